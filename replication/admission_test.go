@@ -16,8 +16,8 @@ import (
 func TestAdmit(t *testing.T) {
 	own := peerClaim{cluster: 1, disk: 10, generation: 5, version: 7}
 	member := ring.Member{ID: "n2", Addr: "recorded", Disk: 20}
-	claim := func(disk, line, turn uint64) *peerClaim {
-		return &peerClaim{cluster: 1, disk: disk, generation: line, version: turn}
+	claim := func(disk, generation, turn uint64) *peerClaim {
+		return &peerClaim{cluster: 1, disk: disk, generation: generation, version: turn}
 	}
 	restored := func(p *peerClaim) *peerClaim { p.restored = true; return p }
 	fresh := func(p *peerClaim) *peerClaim { p.fresh = true; return p }
@@ -60,8 +60,8 @@ func FuzzPeerClaim(f *testing.F) {
 	})
 }
 
-// A recovery of restored copies follows on from the topology of the original cluster. An original
-// that heard of it adopted it, and then stopped because its disk had been replaced.
+// A recovery of restored copies continues the topology of the original cluster. An original node
+// must not adopt it, or the node would stop because its disk appears to be replaced.
 func TestOriginalsIgnoreRecoveryOfCopies(t *testing.T) {
 	s := changingCluster(3, 3)
 	n := s.nodes[0]
@@ -79,7 +79,7 @@ func TestOriginalsIgnoreRecoveryOfCopies(t *testing.T) {
 	}
 }
 
-// clusterOn opens n1 of a cluster of so many nodes on a directory.
+// clusterOn opens node n1 of a cluster of the given size in dir.
 func clusterOn(t *testing.T, fs vfs.FS, dir string, nodes int) (*Cluster, *lsm.DB) {
 	db, err := lsm.Open(dir, lsm.Options{FS: fs})
 	if err != nil {
@@ -93,8 +93,8 @@ func clusterOn(t *testing.T, fs vfs.FS, dir string, nodes int) (*Cluster, *lsm.D
 	return c, db
 }
 
-// A backup of a node that was still catching up passed for an empty disk, which may replace the
-// disk of a member.
+// A backup of a node that is still catching up must not count as an empty disk, because an empty
+// disk may replace the disk of a member.
 func TestCopyOfFreshDiskIsNotFresh(t *testing.T) {
 	fs := vfs.NewMem()
 	original, db := clusterOn(t, fs, "original", 3)

@@ -20,7 +20,7 @@ func openOn(t *testing.T, disk vfs.FS, dir string) *lsm.DB {
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = db.Close() }) // closed before where that counts
+	t.Cleanup(func() { _ = db.Close() }) // the tests in which the error matters close it themselves
 	return db
 }
 
@@ -35,30 +35,30 @@ func putAll(t *testing.T, db *lsm.DB, pairs ...string) {
 	}
 }
 
-// A node by itself took two keys of its users for the marks of a cluster's node and did not start.
-func TestKeysOfUsersAreNoMarks(t *testing.T) {
-	marks := []string{"mid", "Mand", "mn", "Cyrl", "mp", "12345678Mand Latn, 2 replicas"}
+// A standalone node must start even if user keys look like the metadata keys of a cluster node.
+func TestUserKeysAreNotMistakenForClusterMetadata(t *testing.T) {
+	metadata := []string{"mid", "Mand", "mn", "Cyrl", "mp", "12345678Mand Latn, 2 replicas"}
 	for name, pairs := range map[string][]string{
-		"languages":             {"de", "Latn", "ja", "Jpan", "mid", "Mand", "mn", "Cyrl"},
-		"nothing but two":       marks[:4],
-		"all marks and more":    append([]string{"a", "1"}, marks...),
-		"behind the marks":      append([]string{"zh", "Hani"}, marks...),
-		"among the marks":       append([]string{"mkd", "Cyrl"}, marks...),
-		"like a note of a node": append([]string{"mdma", "Latn"}, marks...),
-		"where objects are":     append([]string{"de", "Latn"}, marks...),
-		"long, where they are":  append([]string{"d\x00\x01key", "Latn"}, marks...),
-		"where hints are":       append([]string{"hr", "Latn"}, marks...),
+		"languages":              {"de", "Latn", "ja", "Jpan", "mid", "Mand", "mn", "Cyrl"},
+		"only two metadata keys": metadata[:4],
+		"all metadata and more":  append([]string{"a", "1"}, metadata...),
+		"after the metadata":     append([]string{"zh", "Hani"}, metadata...),
+		"among the metadata":     append([]string{"mkd", "Cyrl"}, metadata...),
+		"like other metadata":    append([]string{"mdma", "Latn"}, metadata...),
+		"in the object range":    append([]string{"de", "Latn"}, metadata...),
+		"like an object key":     append([]string{"d\x00\x01key", "Latn"}, metadata...),
+		"in the hint range":      append([]string{"hr", "Latn"}, metadata...),
 	} {
 		disk := vfs.NewMem()
 		db := openOn(t, disk, "d")
 		putAll(t, db, pairs...)
 		if err := CheckUnowned(db); err != nil {
-			t.Errorf("%s, said by nobody: %v", name, err)
+			t.Errorf("%s, without an application ID: %v", name, err)
 		}
 		if err := ClaimAlone(db); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
-		// The rest is removed: what the database says of itself holds.
+		// With the other keys deleted, the application ID still decides.
 		for i := 0; i < len(pairs); i += 2 {
 			if pairs[i][0] != 'm' || pairs[i] == "mkd" {
 				if err := db.Delete([]byte(pairs[i]), lsm.Sync); err != nil {
@@ -67,7 +67,7 @@ func TestKeysOfUsersAreNoMarks(t *testing.T) {
 			}
 		}
 		if err := ClaimAlone(db); err != nil {
-			t.Errorf("%s, of which the marks are left: %v", name, err)
+			t.Errorf("%s, with only the metadata-like keys left: %v", name, err)
 		}
 		var wrong *IdentityError
 		_, err := NewCluster(db, ClusterOptions{Self: "Mand", Placement: mandPlacement(t)})
@@ -75,7 +75,7 @@ func TestKeysOfUsersAreNoMarks(t *testing.T) {
 			t.Errorf("%s, for the node that it names: %v", name, err)
 		}
 		if text, err := disk.ReadFile("d/CURRENT"); err != nil || string(text[:5]) != "kvd-2" {
-			t.Errorf("%s: older versions would take it for the node's: %q, %v", name, text, err)
+			t.Errorf("%s: older versions would treat it as a cluster node's database: %q, %v", name, text, err)
 		}
 	}
 }
@@ -89,15 +89,15 @@ func mandPlacement(t *testing.T) *ring.Placement {
 	return p
 }
 
-// TestClusterDatabaseIsKnown: also one of a version that did not say so, a checkpoint and a
-// salvage, and with a deleted object in it. An older version that ran in between forgets what it
-// says.
-func TestClusterDatabaseIsKnown(t *testing.T) {
+// The database of a cluster node is recognized, as are its checkpoint and its salvaged copy, with
+// or without a deleted object. This includes a database without an application ID, which an older
+// version does not write or preserve.
+func TestClusterDatabaseIsRecognized(t *testing.T) {
 	disk := vfs.NewMem()
 	o := ClusterOptions{Self: "Mand", Placement: mandPlacement(t)}
-	for _, says := range []bool{true, false} {
+	for _, hasAppID := range []bool{true, false} {
 		for _, hasObject := range []bool{true, false} {
-			dir := map[bool]string{true: "new", false: "old"}[says] + map[bool]string{true: "+"}[hasObject]
+			dir := map[bool]string{true: "new", false: "old"}[hasAppID] + map[bool]string{true: "+"}[hasObject]
 			db := openOn(t, disk, dir)
 			if _, err := NewCluster(db, o); err != nil {
 				t.Fatal(err)
@@ -107,7 +107,7 @@ func TestClusterDatabaseIsKnown(t *testing.T) {
 				putAll(t, db, string(replica.AppendDataKey(nil, 5, []byte("k"))), string(object.AppendTo(nil)),
 					string(replica.TombstoneKey(5, []byte("k"))), "", string(replica.DroppedKey(6)), "epoch  7")
 			}
-			if !says {
+			if !hasAppID {
 				if err := db.SetApplicationID(0); err != nil {
 					t.Fatal(err)
 				}
@@ -122,7 +122,7 @@ func TestClusterDatabaseIsKnown(t *testing.T) {
 			for _, dir := range []string{dir, dir + "copy", dir + "saved"} {
 				db := openOn(t, disk, dir)
 				if e, ok := errors.AsType[*OwnedError](ClaimAlone(db)); !ok || e.Node != "Mand" {
-					t.Errorf("%s for a node by itself: %v", dir, ClaimAlone(db))
+					t.Errorf("opening %s as a standalone node: %v", dir, ClaimAlone(db))
 				}
 				if _, err := NewCluster(db, o); err != nil {
 					t.Errorf("%s for its node: %v", dir, err)
@@ -132,25 +132,25 @@ func TestClusterDatabaseIsKnown(t *testing.T) {
 	}
 }
 
-// TestDatabaseChangesHands only while there is nothing in it.
-func TestDatabaseChangesHands(t *testing.T) {
+// A database can change its owner only while it is empty.
+func TestEmptyDatabaseCanChangeOwner(t *testing.T) {
 	db := openOn(t, vfs.NewMem(), "d")
 	if err := ClaimAlone(db); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := NewCluster(db, ClusterOptions{Self: "Mand", Placement: mandPlacement(t)}); err != nil {
-		t.Errorf("an empty one of a node by itself: %v", err)
+		t.Errorf("an empty standalone database: %v", err)
 	}
 	if err := db.SetApplicationID(1); err != nil {
 		t.Fatal(err)
 	}
 	if err := ClaimAlone(db); !errors.Is(err, standalone.ErrOtherProgram) {
-		t.Errorf("that of another program: %v", err)
+		t.Errorf("the database of another program: %v", err)
 	}
 }
 
-// TestCheckpointOfMarksSaysSo: a key that came after the start counts.
-func TestCheckpointOfMarksSaysSo(t *testing.T) {
+// A checkpoint is marked as standalone if a metadata-like key was written after the node started.
+func TestCheckpointWithMetadataLikeKeyIsMarkedStandalone(t *testing.T) {
 	disk := vfs.NewMem()
 	db := openOn(t, disk, "d")
 	if err := ClaimAlone(db); err != nil {
@@ -164,9 +164,8 @@ func TestCheckpointOfMarksSaysSo(t *testing.T) {
 	}
 }
 
-// TestDamagedDatabaseKeepsItsOwner: one whose first block cannot be read was taken for an empty
-// one.
-func TestDamagedDatabaseKeepsItsOwner(t *testing.T) {
+// A database whose first block is corrupt must not be treated as empty.
+func TestCorruptDatabaseKeepsItsOwner(t *testing.T) {
 	disk := vfs.NewMem()
 	db := openOn(t, disk, "d")
 	if _, err := NewCluster(db, ClusterOptions{Self: "Mand", Placement: mandPlacement(t)}); err != nil {
@@ -188,6 +187,6 @@ func TestDamagedDatabaseKeepsItsOwner(t *testing.T) {
 	}
 	db = openOn(t, disk, "d")
 	if e, ok := errors.AsType[*OwnedError](ClaimAlone(db)); !ok || e.Node != "?" {
-		t.Errorf("a node by itself may have it: %v", ClaimAlone(db))
+		t.Errorf("a standalone node can claim the database: %v", ClaimAlone(db))
 	}
 }

@@ -18,9 +18,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// A page of digests covered the beginning of a partition, and nobody asked for the next: what
-// differed behind it stayed different.
-func TestTreesGoOnBehindThePageThatIsEqual(t *testing.T) {
+// If a page of digests covers only the beginning of a partition, anti-entropy must request the next
+// page, or differences beyond the first are never repaired.
+func TestAntiEntropyContinuesAfterEqualPage(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
 	s := quietCluster(3, switches{Hints: true})
@@ -44,12 +44,12 @@ func TestTreesGoOnBehindThePageThatIsEqual(t *testing.T) {
 		}
 	}
 	if n < keys {
-		t.Errorf("%d of %d came", n, keys)
+		t.Errorf("%d of %d keys were repaired", n, keys)
 	}
 }
 
-// A partition that was written every now and then was taken for one that settles soon, for ever.
-func TestBusyPartitionIsComparedToo(t *testing.T) {
+// Anti-entropy must not postpone a partition forever because it receives occasional writes.
+func TestAntiEntropyRepairsBusyPartition(t *testing.T) {
 	oneGoroutine(t)
 	s := quietCluster(3, switches{Hints: true})
 	away := s.nodes[2]
@@ -72,19 +72,20 @@ func TestBusyPartitionIsComparedToo(t *testing.T) {
 		}
 	}
 	if n < 50 {
-		t.Errorf("%d of 50 came while a key of the partition was written each 300 ms", n)
+		t.Errorf("%d of 50 keys were repaired while the partition was written every 300 ms", n)
 	}
 }
 
-// A stand-in that had not answered a write owed an answer for ever, and was asked last for ever.
-func TestSilentStandInIsGivenUp(t *testing.T) {
+// A write to which a fallback replica never responded must not stay outstanding, or that node would
+// be ranked last forever.
+func TestWriteToUnresponsiveFallbackDoesNotStayOutstanding(t *testing.T) {
 	oneGoroutine(t)
 	s := quietCluster(5, switches{})
 	owners, others := s.owners("k")
 	owners[0].crash()
 	s.net.Run(s.net.Now() + 30*time.Second)
 	for i := range 3 {
-		// the stand-in is silent for a moment
+		// The fallback replica is briefly unresponsive.
 		others[0].paused = true
 		op := wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte{byte(i)}, Level: ring.Quorum}
 		s.request(owners[1], &op, time.Second, func([]byte) {})
@@ -99,31 +100,31 @@ func TestSilentStandInIsGivenUp(t *testing.T) {
 	s.net.Run(s.net.Now() + 5*time.Minute)
 	l := owners[1].core.env.Links[others[0].id]
 	if l.Outstanding != 0 || !owners[1].core.env.IsResponsive(others[0].id) {
-		t.Errorf("%d answers are outstanding, it answers: %v", l.Outstanding,
+		t.Errorf("%d responses are outstanding, responsive: %v", l.Outstanding,
 			owners[1].core.env.IsResponsive(others[0].id))
 	}
 }
 
-// A write whose store failed after its deadline was answered a second time, and counted as ended
-// twice.
-func TestWriteIsAnsweredOnce(t *testing.T) {
+// A write whose store operation fails after the deadline must not get a second response, or be
+// counted as finished twice.
+func TestWriteGetsOneResponse(t *testing.T) {
 	s := quietCluster(3, switches{})
 	n := s.nodes[0]
 	n.slow = 1500 * time.Millisecond
-	answers := 0
+	responses := 0
 	op := wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("v"), Durability: lsm.Sync}
-	s.request(n, &op, time.Second, func([]byte) { answers++ })
+	s.request(n, &op, time.Second, func([]byte) { responses++ })
 	s.net.Run(s.net.Now() + 500*time.Millisecond)
 	n.disk.full = true
 	s.net.Run(s.net.Now() + 10*time.Second)
-	if n.core.env.Pending != 0 || answers != 1 {
-		t.Errorf("%d answers, %d requests under way", answers, n.core.env.Pending)
+	if n.core.env.Pending != 0 || responses != 1 {
+		t.Errorf("%d responses, %d requests in flight", responses, n.core.env.Pending)
 	}
 }
 
-// A context with the stamp of a day far ahead took the clock of the node there: its writes of all
-// other keys won over whatever was written later.
-func TestStampOfOneKeyIsNotThatOfAll(t *testing.T) {
+// A context with a timestamp far in the future must not advance the node's clock. Otherwise the
+// node's writes to all other keys would win over later writes.
+func TestFutureTimestampAffectsOnlyItsKey(t *testing.T) {
 	s := quietCluster(3, switches{})
 	n := s.nodes[0]
 	forged := version.EncodeContext(nil, version.Stamp(1)<<63, simCluster, []byte("k"))
@@ -148,8 +149,9 @@ func TestStampOfOneKeyIsNotThatOfAll(t *testing.T) {
 	}
 }
 
-// A stand-in for a node that is owed too much already writes nothing, and said that it might have.
-func TestStandInWithoutRoomForHintsRefuses(t *testing.T) {
+// A fallback replica that has reached the hint limit for the target writes nothing, so it must
+// report a definite failure, not an unknown outcome.
+func TestFallbackAtHintLimitRejectsWrite(t *testing.T) {
 	s := quietCluster(4, switches{})
 	owners, others := s.owners("k")
 	for _, n := range owners {
@@ -160,13 +162,13 @@ func TestStandInWithoutRoomForHintsRefuses(t *testing.T) {
 	s.net.Run(s.net.Now() + 20*time.Second)
 	_, err := s.put(others[0], "k", "v", ring.One, false)
 	if _, ok := errors.AsType[*wire.UnavailableError](err); !ok || others[0].has("k") {
-		t.Errorf("written: %v, and the client is told %v", others[0].has("k"), err)
+		t.Errorf("written: %v, client error: %v", others[0].has("k"), err)
 	}
 }
 
-// A partition that cannot be read was never answered for: eight of them held up each comparison of
-// trees for as long as a round is waited for, and what lay behind them was never compared.
-func TestDamagedPartitionsHoldUpNoOthers(t *testing.T) {
+// A node must respond for a partition that it cannot read. Otherwise a few corrupt partitions stall
+// each anti-entropy round until its timeout, and later partitions are never compared.
+func TestCorruptPartitionsDoNotBlockAntiEntropy(t *testing.T) {
 	s := newSimulation(1, func(c *simSetup) {
 		*c = simSetup{nodes: 2, replicas: 2, off: switches{Hints: true}, length: time.Second}
 	})
@@ -174,15 +176,15 @@ func TestDamagedPartitionsHoldUpNoOthers(t *testing.T) {
 	good := version.Object{}.Update(nil, version.Sibling{
 		Dot: version.Dot{Actor: version.MakeActor(1, 1), Seq: 1},
 	}, version.KeepSiblings).AppendTo(nil)
-	const damaged = 2 * repair.SyncParallel
-	for i := range ring.Partition(damaged) {
+	const corrupt = 2 * repair.SyncParallel
+	for i := range ring.Partition(corrupt) {
 		for j, value := range [][]byte{good, []byte("damage")} {
 			s.nodes[(int(i)+j)%2].disk.durable.apply(simWrite{
 				key: replica.AppendDataKey(nil, i, []byte("x")), value: value})
 		}
 	}
 	key := "k"
-	for i := 0; ring.PartitionOf([]byte(key)) < damaged; i++ {
+	for i := 0; ring.PartitionOf([]byte(key)) < corrupt; i++ {
 		key = fmt.Sprint("k", i)
 	}
 	b.crash()
@@ -195,13 +197,13 @@ func TestDamagedPartitionsHoldUpNoOthers(t *testing.T) {
 	b.start()
 	s.net.Run(s.net.Now() + 30*time.Second)
 	if !b.has(key) {
-		t.Error("what differs behind the damaged partitions still differs")
+		t.Error("a partition after the corrupt ones was not repaired")
 	}
 }
 
-// A write that was answered kept its object, and its owners without hints, until the deadline, as
-// long as one owner was silent; its timers stayed until then in any case.
-func TestAnsweredWritesKeepLittle(t *testing.T) {
+// An acknowledged write must not retain its object or delay its hints until the deadline because
+// one owner is unresponsive. Its timers must be released too.
+func TestAcknowledgedWritesReleaseResources(t *testing.T) {
 	s := quietCluster(3, switches{Trees: true})
 	a, silent := s.nodes[0], s.nodes[2]
 	silent.paused = true
@@ -209,20 +211,20 @@ func TestAnsweredWritesKeepLittle(t *testing.T) {
 	const puts = 100
 	for i := range puts {
 		op := wire.Op{Kind: wire.KindWrite, Key: fmt.Append(nil, "k", i), Value: make([]byte, 1000)}
-		answered := false
-		s.request(a, &op, 24*time.Hour, func([]byte) { answered = true })
-		for end := s.net.Now() + time.Second; !answered && s.net.Now() < end; {
+		responded := false
+		s.request(a, &op, 24*time.Hour, func([]byte) { responded = true })
+		for end := s.net.Now() + time.Second; !responded && s.net.Now() < end; {
 			s.net.Run(s.net.Now() + time.Millisecond)
 		}
 	}
 	for _, op := range a.core.env.Ops {
 		if n := quorum.Inspect(op).RetainedBytes; n > 0 {
-			t.Fatalf("it keeps %d bytes", n)
+			t.Fatalf("an acknowledged write retains %d bytes", n)
 		}
 	}
 	s.net.Run(s.net.Now() + 12*time.Second)
 	if n := a.replica.Hints().Of(silent.id.Number()); n != puts || len(a.core.env.Ops) > 0 {
-		t.Errorf("%d hints after %d writes, %d still under way", n, puts, len(a.core.env.Ops))
+		t.Errorf("%d hints after %d writes, %d still in flight", n, puts, len(a.core.env.Ops))
 	}
 	s.net.Run(s.net.Now() + time.Minute)
 	if n := env.CountTimers(a.core.env); n > timers+puts/10 {
@@ -230,9 +232,9 @@ func TestAnsweredWritesKeepLittle(t *testing.T) {
 	}
 }
 
-// Owners that could not hear each other took values of up to 8 MiB each. Together they fitted no
-// object, so the replicas never became equal, and the key could not be read at QUORUM any more.
-func TestValuesTakenApartFitTogether(t *testing.T) {
+// The siblings that disconnected owners accept independently must fit in one object when merged.
+// Otherwise the replicas never converge, and the key cannot be read at QUORUM.
+func TestSiblingsOfDisconnectedOwnersFitInOneObject(t *testing.T) {
 	oneGoroutine(t)
 	key := []byte("k")
 	part := ring.PartitionOf(key)
@@ -283,9 +285,10 @@ func TestValuesTakenApartFitTogether(t *testing.T) {
 	}
 }
 
-// Where more owners than the largest values leave room for took one each, nothing is lost: a read
-// says why it fails, and at ONE it gives what there is, and the context to replace that with.
-func TestValuesThatFitNoAnswerAreReadApart(t *testing.T) {
+// If so many owners each accept a maximum-size value that the siblings do not fit in a response, no
+// value is lost. The read reports why it fails, and a read at ONE returns that replica's values
+// with the context to replace them.
+func TestOversizedSiblingsAreReadableAtLevelOne(t *testing.T) {
 	oneGoroutine(t)
 	s := newSimulation(1, func(c *simSetup) {
 		*c = simSetup{nodes: 5, replicas: 5, off: switches{Hints: true, Trees: true}, length: time.Second}

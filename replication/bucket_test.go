@@ -15,14 +15,15 @@ import (
 	"kvd/replication/wire"
 )
 
-// setBucket gives the bucket b another rule.
+// setBucket changes the conflict rule of bucket b.
 func (s *simulation) setBucket(n *simNode, rule version.Policy) error {
 	return s.changeMembers(n, ring.Change{Do: ring.Bucket, Bucket: "b", Rule: rule.String()})
 }
 
 func (n *simNode) rule() ring.Rule { return n.core.env.Topology.Rules().Rule("b") }
 
-// A bucket becomes linearizable only when nobody has anything of it, and people are told who has.
+// A bucket can become linearizable only if no node stores any of its keys. The error names what
+// prevents the change.
 func TestOnlyEmptyBucketBecomesLinearizable(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
@@ -47,7 +48,7 @@ func TestOnlyEmptyBucketBecomesLinearizable(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	put("b", false) // in the bucket without a name
+	put("b", false) // in the default bucket
 	put("bb/k", false)
 	put("b/k", false)
 	refused("with a key", `has keys: 1 with a value, such as "b/k"`)
@@ -57,7 +58,7 @@ func TestOnlyEmptyBucketBecomesLinearizable(t *testing.T) {
 	s.net.Run(s.net.Now() + 20*time.Second)
 	refused("with a node down", "down or run an older version: "+s.nodes[3].name)
 	s.nodes[3].start()
-	s.until(t, "the deletion is forgotten", func() bool {
+	s.until(t, "the tombstone is purged", func() bool {
 		return !s.nodes[0].has("b/k") && !s.nodes[1].has("b/k") && !s.nodes[2].has("b/k") &&
 			!s.nodes[3].has("b/k")
 	})
@@ -75,9 +76,9 @@ func TestOnlyEmptyBucketBecomesLinearizable(t *testing.T) {
 	}
 }
 
-// Whatever is written while a bucket changes: what was acknowledged is there, and all that there is
-// is of the kind that the rule wants.
-func TestBucketChangesAmidWrites(t *testing.T) {
+// With writes concurrent to a rule change, every acknowledged write survives, and all stored
+// objects have the format of the final rule.
+func TestBucketRuleChangeDuringWrites(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
 	changed, kept := 0, 0
@@ -90,14 +91,14 @@ func TestBucketChangesAmidWrites(t *testing.T) {
 			n := s.nodes[rng.IntN(len(s.nodes))]
 			s.net.After(time.Duration(rng.IntN(150))*time.Millisecond, func() {
 				op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Value: []byte("v"), Durability: lsm.Sync}
-				s.request(n, op, time.Second, func(answer []byte) {
-					if _, err := wire.DecodeAnswer(answer); err == nil {
+				s.request(n, op, time.Second, func(response []byte) {
+					if _, err := wire.DecodeAnswer(response); err == nil {
 						acked = append(acked, key)
 					}
 				})
 			})
 		}
-		if seed%4 == 3 { // the steward ends amid it, and another one goes on
+		if seed%4 == 3 { // the rebalance coordinator crashes during the change, and another node continues
 			n := s.byID[s.nodes[0].core.topology.Rebalancer.Coordinator()]
 			s.net.After(time.Duration(rng.IntN(60))*time.Millisecond, func() {
 				n.crash()
@@ -108,7 +109,7 @@ func TestBucketChangesAmidWrites(t *testing.T) {
 		s.net.Run(s.net.Now() + 30*time.Second)
 		isLinearizable := s.nodes[0].rule() == ring.Steady(version.Linearizable)
 		if err == nil && !isLinearizable {
-			t.Errorf("seed %d: it is said to be changed, and is %v", seed, s.nodes[0].rule())
+			t.Errorf("seed %d: the change succeeded, but the rule is %v", seed, s.nodes[0].rule())
 		}
 		for _, n := range s.nodes {
 			if n.rule() != s.nodes[0].rule() || n.rule().Changes() {
@@ -134,11 +135,12 @@ func TestBucketChangesAmidWrites(t *testing.T) {
 		}
 	}
 	if t.Logf("%d changed, %d kept", changed, kept); changed == 0 || kept == 0 {
-		t.Error("the test shows one side only")
+		t.Error("the seeds cover only one of the two outcomes")
 	}
 }
 
-// A member of an older version could not read what is in such a bucket, and is named.
+// A member of an older version cannot read linearizable buckets, so the change is rejected with its
+// name.
 func TestOldMemberKeepsBucketsFromBecomingLinearizable(t *testing.T) {
 	m := newMovingCluster(3, switches{})
 	c := m.nodes[1].core

@@ -32,54 +32,54 @@ func TestWritesWithTTLWorkWithinASecondOfARestart(t *testing.T) {
 	}
 }
 
-// withStandby is a cluster of one node with all data and one standby node.
-func withStandby(t *testing.T) (s *simulation, holder, standby *simNode) {
+// withStandby returns a cluster of one data node and one standby node.
+func withStandby(t *testing.T) (s *simulation, dataNode, standby *simNode) {
 	t.Helper()
 	s = changingCluster(1, 1)
-	holder, standby = s.nodes[0], s.spare("n2")
+	dataNode, standby = s.nodes[0], s.spare("n2")
 	first := ring.Found(s.place, simCluster, "")
 	first.Replicas = 3 // as in a cluster that was started with one node
-	holder.crash()
-	s.known, holder.disk = topology.BootstrapValue(first), s.newDisk()
-	holder.start()
+	dataNode.crash()
+	s.known, dataNode.disk = topology.BootstrapValue(first), s.newDisk()
+	dataNode.start()
 	s.net.Run(s.net.Now() + 5*time.Second)
-	err := s.join(standby, holder)
+	err := s.join(standby, dataNode)
 	s.net.Run(s.net.Now() + 10*time.Second)
-	if m, _ := holder.core.env.Place.Member(standby.id); err != nil || m.State != ring.Full ||
-		holder.core.env.Place.HoldsData(standby.id) {
+	if m, _ := dataNode.core.env.Place.Member(standby.id); err != nil || m.State != ring.Full ||
+		dataNode.core.env.Place.HoldsData(standby.id) {
 		t.Fatalf("%s is no standby node: %v", standby.id, err)
 	}
-	return s, holder, standby
+	return s, dataNode, standby
 }
 
 // This holds for the first value with a TTL too, which raises the feature level of the cluster.
 func TestValuesExpireWhileAStandbyNodeIsDown(t *testing.T) {
 	oneGoroutine(t)
-	s, holder, standby := withStandby(t)
+	s, dataNode, standby := withStandby(t)
 	standby.crash()
 	for _, key := range []string{"first", "after a restart"} {
-		holder.crash()
-		holder.start()
+		dataNode.crash()
+		dataNode.start()
 		s.net.Run(s.net.Now() + time.Second)
-		if err := s.putFor(holder, key, time.Minute); err != nil {
+		if err := s.putFor(dataNode, key, time.Minute); err != nil {
 			t.Fatalf("%s: %v", key, err)
 		}
 	}
 	s.net.Run(s.net.Now() + 4*time.Minute)
-	if _, full, _ := s.left(); full != 0 {
+	if _, full, _ := s.countStored(); full != 0 {
 		t.Errorf("%d expired values are not purged", full)
 	}
 }
 
-func TestClockOfAStandbyNodeHasNoSay(t *testing.T) {
+func TestClockOfAStandbyNodeIsIgnored(t *testing.T) {
 	oneGoroutine(t)
-	s, holder, standby := withStandby(t)
+	s, dataNode, standby := withStandby(t)
 	standby.clock = time.Hour
-	if err := s.putFor(holder, "k", time.Minute); err != nil {
+	if err := s.putFor(dataNode, "k", time.Minute); err != nil {
 		t.Fatal(err)
 	}
 	s.net.Run(s.net.Now() + time.Second)
-	if err := s.putFor(holder, "k2", time.Minute); err != nil {
+	if err := s.putFor(dataNode, "k2", time.Minute); err != nil {
 		t.Error(err)
 	}
 	if a, err := s.get(standby, "k", ring.One); err != nil || len(a.Values) != 1 {

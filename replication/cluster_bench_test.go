@@ -12,8 +12,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// BenchmarkCluster is three nodes in one process, 64 callers, 100-byte values: what the core and
-// its shell cost, without a network and a disk.
+// BenchmarkCluster measures the cost of Core and Cluster without a network or a disk: three nodes
+// in one process, 64 callers and 100-byte values.
 func BenchmarkCluster(b *testing.B) {
 	const keys, callers = 1000, 64
 	for _, c := range []struct {

@@ -13,16 +13,17 @@ import (
 	"kvd/replication/ring"
 )
 
-// The connections of a member that had gone were kept until it had been told. Those of one that
-// went a moment later ended with them: it was never told, and ran on.
-func TestWhoGoesIsToldBeforeConnectionsEnd(t *testing.T) {
+// The connections to a removed member stay open until it has been notified. If a second member is
+// removed shortly afterwards, its connections must not close together with those of the first, or
+// it never learns of its removal.
+func TestRemovedMemberIsNotifiedBeforeDisconnect(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer db.Close()
-		var mu sync.Mutex // the race detector does not see what synctest orders
+		var mu sync.Mutex // the race detector does not see the ordering that synctest imposes
 		var connected []string
 		c, err := NewCluster(db, ClusterOptions{Self: "n1", Placement: simPlacement(4, 3, 0),
 			Members: func(members []ring.Member) {
@@ -53,17 +54,17 @@ func TestWhoGoesIsToldBeforeConnectionsEnd(t *testing.T) {
 		leave(3)
 		time.Sleep(removalPause * 3 / 4)
 		leave(2)
-		is("when both have gone", "n1", "n2", "n3", "n4")
+		is("when both are removed", "n1", "n2", "n3", "n4")
 		time.Sleep(removalPause / 2)
-		is("when the first was told", "n1", "n2", "n3")
+		is("when the first was notified", "n1", "n2", "n3")
 		time.Sleep(removalPause)
-		is("when both were told", "n1", "n2")
+		is("when both were notified", "n1", "n2")
 	})
 }
 
-// A node that was given up and came back when the members had forgotten it took itself for one that
-// had left, and ended as if it held nothing.
-func TestGivenUpAndForgotten(t *testing.T) {
+// A node that was declared dead and returns after the members have forgotten it must report
+// ErrGivenUp. It must not stop as if it had left and handed off its data.
+func TestNodeDeclaredDeadDoesNotExitAsDecommissioned(t *testing.T) {
 	for state, want := range map[ring.MemberState]error{ring.Full: ErrGivenUp, ring.Leaving: nil} {
 		db, err := lsm.Open(t.TempDir(), lsm.Options{})
 		if err != nil {

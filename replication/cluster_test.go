@@ -18,19 +18,20 @@ import (
 	"kvd/replication/wire"
 )
 
-// patience is when what a test waits for hangs: a busy machine may take far longer than usual.
-const patience = 5 * time.Minute
+// hangTimeout is how long a test waits before it assumes a hang. A busy machine may take far longer
+// than usual.
+const hangTimeout = 5 * time.Minute
 
-// localCluster is nodes in one process, whose messages are function calls: the shell around the
-// core with real engines, without a network.
+// localCluster is a cluster in one process, with real engines and function calls instead of a
+// network.
 type localCluster struct {
 	nodes                  []*Cluster
 	stop                   context.CancelFunc
 	down                   []atomic.Bool
 	sent                   []atomic.Int64 // bytes of messages, by receiver
 	place                  *ring.Placement
-	pages                  atomic.Int64 // of scans that clients have asked for
-	inFlight, mostInFlight atomic.Int64 // of them
+	pages                  atomic.Int64 // scan pages that clients have requested
+	inFlight, mostInFlight atomic.Int64 // concurrent page requests
 }
 
 func newLocalCluster(t testing.TB, n int, off ...switches) *localCluster {
@@ -40,7 +41,7 @@ func newLocalCluster(t testing.TB, n int, off ...switches) *localCluster {
 	}, off...)
 }
 
-// newLocalClusterOn has nodes on databases with these options.
+// newLocalClusterOn opens the database of each node with the given options.
 func newLocalClusterOn(t testing.TB, n int, options func(i int) lsm.Options, off ...switches) *localCluster {
 	t.Helper()
 	l := &localCluster{down: make([]atomic.Bool, n), place: simPlacement(n, 3, 0),
@@ -109,13 +110,13 @@ func newLocalClusterOn(t testing.TB, n int, options func(i int) lsm.Options, off
 	return l
 }
 
-// delivery is a message on its way to a node.
+// delivery is a message in flight to a node.
 type delivery struct {
 	from string
 	msg  []byte
 }
 
-// deliver hands a message to a node, and those of the same sender that have come behind it.
+// deliver passes d and all queued messages to c, batching consecutive messages of one sender.
 func deliver(c *Cluster, d delivery, queue chan delivery) {
 	from, msgs := d.from, [][]byte{d.msg}
 	for len(queue) > 0 {
@@ -128,7 +129,7 @@ func deliver(c *Cluster, d delivery, queue chan delivery) {
 	c.HandlePeer(from, msgs)
 }
 
-// client asks the nodes by their addresses.
+// client returns a client that reaches the nodes by their addresses.
 func (l *localCluster) client() *client.ClusterClient {
 	byAddr := map[string]client.Caller{}
 	for i, m := range l.place.Members {
@@ -164,7 +165,7 @@ func (l localCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) 
 func TestClusterPutGetDelete(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	c := l.client()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), hangTimeout)
 	defer cancel()
 	w, err := c.Put(ctx, []byte("k"), []byte("v"), client.WriteOptions{Level: ring.All})
 	if err != nil || len(w.Nodes) != 3 {
@@ -191,7 +192,7 @@ func TestClusterPutGetDelete(t *testing.T) {
 func TestClusterScanAndBatches(t *testing.T) {
 	l := newLocalCluster(t, 5)
 	c := l.client()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), hangTimeout)
 	defer cancel()
 	var pairs []client.Pair
 	var keys [][]byte
@@ -234,11 +235,11 @@ func TestClusterScanAndBatches(t *testing.T) {
 	}
 }
 
-func TestClusterServesWithOneOwnerAway(t *testing.T) {
+func TestClusterServesWithOneOwnerDown(t *testing.T) {
 	t.Parallel()
 	l := newLocalCluster(t, 3)
 	c := l.client()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), hangTimeout)
 	defer cancel()
 	l.down[2].Store(true)
 	for _, i := range []int{0, 1} {
@@ -256,16 +257,16 @@ func TestClusterServesWithOneOwnerAway(t *testing.T) {
 	for _, i := range []int{0, 1} {
 		l.nodes[i].PeerUp("n3")
 	}
-	for end := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
-		owed := 0
+	for end := time.Now().Add(hangTimeout); ; time.Sleep(20 * time.Millisecond) {
+		hinted := 0
 		for _, n := range l.nodes[:2] {
-			owed += n.replica.Hints().Of(ring.NodeID("n3").Number())
+			hinted += n.replica.Hints().Of(ring.NodeID("n3").Number())
 		}
-		if owed == 0 {
+		if hinted == 0 {
 			break
 		}
 		if time.Now().After(end) {
-			t.Fatalf("%d hints are left", owed)
+			t.Fatalf("%d hints are left", hinted)
 		}
 	}
 	for i := range 200 {
@@ -277,20 +278,20 @@ func TestClusterServesWithOneOwnerAway(t *testing.T) {
 	}
 }
 
-// A node serves whoever asks, whatever placement that one knows.
+// A node serves a client regardless of the client's placement epoch.
 func TestClientOfAnotherEpochIsServed(t *testing.T) {
 	l := newLocalCluster(t, 3)
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), hangTimeout)
 	defer cancel()
 	if _, err := l.client().Put(ctx, []byte("k"), []byte("v"), client.WriteOptions{}); err != nil {
 		t.Fatal(err)
 	}
 	op := wire.Op{Kind: wire.KindRead, Epoch: 9, Key: []byte("k")}
-	answer, err := l.nodes[0].Call(ctx, op.AppendTo(nil), nil)
+	response, err := l.nodes[0].Call(ctx, op.AppendTo(nil), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	body, err := wire.DecodeAnswer(answer)
+	body, err := wire.DecodeAnswer(response)
 	if err != nil {
 		t.Fatalf("with another placement: %v", err)
 	}
@@ -299,11 +300,11 @@ func TestClientOfAnotherEpochIsServed(t *testing.T) {
 	}
 }
 
-// A node that has stopped answers at once, and does not keep its callers.
-func TestStoppedClusterAnswers(t *testing.T) {
+// A stopped node responds immediately instead of blocking its callers.
+func TestStoppedNodeRespondsImmediately(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	l.stop()
-	for end := time.Now().Add(patience); ; time.Sleep(time.Millisecond) {
+	for end := time.Now().Add(hangTimeout); ; time.Sleep(time.Millisecond) {
 		l.nodes[0].mu.Lock()
 		stopped := l.nodes[0].stopped
 		l.nodes[0].mu.Unlock()
@@ -315,17 +316,17 @@ func TestStoppedClusterAnswers(t *testing.T) {
 		}
 	}
 	op := wire.Op{Kind: wire.KindRead, Key: []byte("k")}
-	answer, _ := l.nodes[0].Call(context.Background(), op.AppendTo(nil), nil)
-	if _, err := wire.DecodeAnswer(answer); !errors.Is(err, wire.ErrDraining) {
+	response, _ := l.nodes[0].Call(context.Background(), op.AppendTo(nil), nil)
+	if _, err := wire.DecodeAnswer(response); !errors.Is(err, wire.ErrDraining) {
 		t.Errorf("a stopped node: %v", err)
 	}
 }
 
-// What a node that stops leaves undone is told as what it is: a write may have been done.
-func TestStoppedClusterTellsOfWritesUnderWay(t *testing.T) {
+// When a node stops, a write in flight is reported as in doubt, and a read as ErrDraining.
+func TestStoppedNodeReportsInFlightWritesInDoubt(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	c := l.nodes[0]
-	for end := time.Now().Add(patience); c.replica.IsCatchingUp(); {
+	for end := time.Now().Add(hangTimeout); c.replica.IsCatchingUp(); {
 		if time.Now().After(end) {
 			t.Fatal("a node of a new cluster does not begin to serve")
 		}
@@ -334,23 +335,23 @@ func TestStoppedClusterTellsOfWritesUnderWay(t *testing.T) {
 	l.down[1].Store(true) // messages to it are lost
 	l.down[2].Store(true)
 	want := []error{wire.ErrInDoubt, wire.ErrDraining}
-	answers := make([]chan []byte, len(want))
+	responses := make([]chan []byte, len(want))
 	for i, op := range []wire.Op{{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("v"), Level: ring.All},
 		{Kind: wire.KindRead, Key: []byte("k"), Level: ring.All}} {
-		answers[i] = make(chan []byte, 1)
+		responses[i] = make(chan []byte, 1)
 		c.Start([][]byte{op.AppendTo(nil)}, []time.Time{time.Now().Add(time.Hour)},
-			[]func([]byte){func(resp []byte) { answers[i] <- resp }})
+			[]func([]byte){func(resp []byte) { responses[i] <- resp }})
 	}
 	l.stop()
-	for i, answer := range answers {
-		if _, err := wire.DecodeAnswer(<-answer); !errors.Is(err, want[i]) {
+	for i, response := range responses {
+		if _, err := wire.DecodeAnswer(<-response); !errors.Is(err, want[i]) {
 			t.Errorf("request %d: %v, not %v", i, err, want[i])
 		}
 	}
 }
 
-// What a node was sent too late for, or what waits behind much work, is not begun.
-func TestWhatIsNotStarted(t *testing.T) {
+// A node does not start a request whose deadline has passed, or while its work queue is long.
+func TestLateOrExcessRequestsAreNotStarted(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	c := l.nodes[0]
 	write := wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("v"), Level: ring.All}
@@ -358,19 +359,19 @@ func TestWhatIsNotStarted(t *testing.T) {
 	if !c.Starts(req) || c.Starts(nil) || c.Starts([]byte{byte(wire.KindPage)}) {
 		t.Error("Starts is for reads and writes")
 	}
-	answers := make(chan []byte, 2)
-	answer := func(resp []byte) { answers <- resp }
+	responses := make(chan []byte, 2)
+	response := func(resp []byte) { responses <- resp }
 	c.Start([][]byte{req, req}, []time.Time{time.Now().Add(-time.Second), time.Now()},
-		[]func([]byte){answer, answer})
+		[]func([]byte){response, response})
 	for range 2 {
-		if _, err := wire.DecodeAnswer(<-answers); !errors.Is(err, context.DeadlineExceeded) ||
+		if _, err := wire.DecodeAnswer(<-responses); !errors.Is(err, context.DeadlineExceeded) ||
 			errors.Is(err, wire.ErrInDoubt) {
 			t.Errorf("a request that came too late: %v", err)
 		}
 	}
 	if v, err := l.client().Get(t.Context(), write.Key, client.ReadOptions{}); err != nil ||
 		len(v.All) != 0 {
-		t.Errorf("it was done: %q, %v", v.All, err)
+		t.Errorf("the expired request was executed: %q, %v", v.All, err)
 	}
 
 	db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
@@ -382,21 +383,21 @@ func TestWhatIsNotStarted(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for range workQueue/2 + 1 { // it does not run: nobody takes the work
+	for range workQueue/2 + 1 { // the node is not running, so the queue is not drained
 		busy.enqueue(&Work{})
 	}
 	if busy.Starts(req) {
-		t.Error("it takes more although much work waits")
+		t.Error("the node starts requests although its work queue is long")
 	}
 }
 
-// An answer without a byte, to a request that was passed on, ended the process.
-func TestEmptyForwardedAnswer(t *testing.T) {
+// An empty response to a forwarded request is counted as malformed and must not crash the process.
+func TestEmptyForwardedResponseIsMalformed(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	before := l.nodes[0].Counts().Malformed
 	m := env.Message{Kind: env.MsgForwarded, Cluster: l.nodes[0].id, Epoch: l.place.Epoch, ID: 7}
 	if _, err := env.DecodeMessage(m.AppendTo(nil)); err == nil {
-		t.Error("it is taken for one")
+		t.Error("the empty response was decoded")
 	}
 	l.nodes[0].HandlePeer(string(l.place.Members[1].ID), [][]byte{m.AppendTo(nil)})
 	if got := l.nodes[0].Counts().Malformed; got != before+1 {
@@ -404,8 +405,9 @@ func TestEmptyForwardedAnswer(t *testing.T) {
 	}
 }
 
-// The core, and all requests with it, waited for whoever held a partition while its write waited.
-func TestRootsWaitForNoWrite(t *testing.T) {
+// The core must not block on a partition lock that a stalled write holds, because all requests
+// would block with it.
+func TestMerkleRootsDoNotWaitForPartitionLock(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	r := l.nodes[0].replica
 	mu := replica.Inspect(r).PartitionLock(ring.PartitionOf([]byte("k")))
@@ -420,13 +422,12 @@ func TestRootsWaitForNoWrite(t *testing.T) {
 	}()
 	select {
 	case <-done:
-	case <-time.After(patience):
-		t.Error("they wait for the partition")
+	case <-time.After(hangTimeout):
+		t.Error("reading the Merkle tree blocks on the partition lock")
 	}
 }
 
-// A database of a node by itself is not taken for that of a node of a cluster, nor one node's for
-// another's.
+// A cluster node rejects the database of a standalone node or of another cluster node.
 func TestClusterRefusesForeignData(t *testing.T) {
 	disk := vfs.NewMem()
 	db, err := lsm.Open("data", lsm.Options{FS: disk})
@@ -437,7 +438,7 @@ func TestClusterRefusesForeignData(t *testing.T) {
 	if err := db.Put([]byte("k"), []byte("v"), lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
-	// Keys that a cluster would use are a user's here.
+	// In a standalone database, a cluster metadata key is an ordinary user key.
 	if err := db.Put(replica.IdentityKey, []byte("n1"), lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
@@ -463,9 +464,9 @@ func TestClusterRefusesForeignData(t *testing.T) {
 		t.Errorf("the database of n1 for n2: %v", err)
 	}
 	if e, ok := errors.AsType[*OwnedError](CheckUnowned(db)); !ok || e.Node != "n1" {
-		t.Errorf("the database of n1 for a node by itself: %v", CheckUnowned(db))
+		t.Errorf("opening the database of n1 as a standalone node: %v", CheckUnowned(db))
 	}
-	// With one node more other nodes own a part of the keys, and would say that there are none.
+	// With one more node, some keys would have other owners, which would report them as absent.
 	o = ClusterOptions{Self: "n1", Placement: simPlacement(4, 3, 0)}
 	if _, err := NewCluster(db, o); !errors.As(err, &wrong) {
 		t.Errorf("the database of n1 of three for n1 of four: %v", err)
@@ -473,21 +474,22 @@ func TestClusterRefusesForeignData(t *testing.T) {
 	want := "the data directory belongs to the cluster of n1 n2 n3, 3 replicas, not to the cluster of " +
 		"n1 n2 n3 n4, 3 replicas"
 	if wrong.Error() != want {
-		t.Errorf("it says %q, want %q", wrong, want)
+		t.Errorf("got %q, want %q", wrong, want)
 	}
 }
 
-// A node that keeps the last of concurrent writes has all others drop the rest, though they keep
-// siblings: those two do not talk.
-func TestClusterIsOfOnePolicy(t *testing.T) {
+// Nodes with different conflict policies must not form one cluster: a last-writer-wins node would
+// make the others discard their siblings.
+func TestClusterIDDependsOnConflictPolicy(t *testing.T) {
 	p := simPlacement(3, 3, 0)
 	if clusterID(1, p, 0) == clusterID(1, p, 7) || clusterID(1, p, 7) == clusterID(1, p, 8) {
-		t.Error("two policies make one cluster")
+		t.Error("different policies have the same cluster ID")
 	}
 }
 
-// What a peer may send that is not for this node is refused, counted and leaves nothing behind.
-func TestStrangeMessagesAreRefused(t *testing.T) {
+// Peer messages that are malformed or not meant for this node are rejected and counted, and leave
+// no state.
+func TestInvalidPeerMessagesAreRejected(t *testing.T) {
 	s := quietCluster(3, switches{})
 	n := s.nodes[0]
 	before := n.core.Counts
@@ -506,7 +508,7 @@ func TestStrangeMessagesAreRefused(t *testing.T) {
 	send("n9", func(*env.Message) {})
 	send("n2", func(m *env.Message) { m.Object = object[:5] })
 	n.step(Event{Kind: EventMessage, From: "n2", Message: []byte("nonsense")})
-	for _, m := range peerMessages() { // well formed, and answers to questions that nobody asked
+	for _, m := range peerMessages() { // well-formed, but unsolicited
 		m.Cluster = simCluster
 		if m.Kind != env.MsgWrite {
 			n.step(Event{Kind: EventMessage, From: "n2", Message: m.AppendTo(nil)})
@@ -519,6 +521,6 @@ func TestStrangeMessagesAreRefused(t *testing.T) {
 		t.Errorf("refused: %+v", c)
 	}
 	if n.has("k") || len(n.core.env.Ops) != 0 {
-		t.Errorf("it left something behind: %v, %d operations", n.has("k"), len(n.core.env.Ops))
+		t.Errorf("the messages left state behind: %v, %d operations", n.has("k"), len(n.core.env.Ops))
 	}
 }

@@ -14,11 +14,12 @@ import (
 	"kvd/replication/ring"
 )
 
-// scanned is a cluster of three with 5000 keys, key0000 and so on, and more pairs.
-func scanned(t *testing.T, more ...client.Pair) (context.Context, *localCluster, *client.ClusterClient) {
+// scanCluster returns a three-node cluster with the 5000 keys key0000, key0001, ... and the given
+// pairs.
+func scanCluster(t *testing.T, more ...client.Pair) (context.Context, *localCluster, *client.ClusterClient) {
 	l := newLocalCluster(t, 3)
 	c := l.client()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), hangTimeout)
 	t.Cleanup(cancel)
 	for i := range 5000 {
 		more = append(more, client.Pair{Key: fmt.Appendf(nil, "key%04d", i), Value: []byte("v")})
@@ -29,16 +30,15 @@ func scanned(t *testing.T, more ...client.Pair) (context.Context, *localCluster,
 	return ctx, l, c
 }
 
-// TestClusterScanReadsNoMoreThanItNeeds counts what a scan asks for until it is given what it
-// wants, or until its caller takes time: a scan once read 16 partitions at a time for a few pairs,
-// and each of them as a whole before it gave any.
+// A scan that has a limit or a slow consumer must request only a few pages, not many partitions or
+// whole partitions.
 func TestClusterScanReadsNoMoreThanItNeeds(t *testing.T) {
 	large := bytes.Repeat([]byte{'v'}, replica.PageBytes/4)
 	var pairs []client.Pair
 	for i := range 40 { // ten pages or more, in one partition
 		pairs = append(pairs, client.Pair{Key: fmt.Appendf(nil, "{large}%02d", i), Value: large})
 	}
-	ctx, l, c := scanned(t, pairs...)
+	ctx, l, c := scanCluster(t, pairs...)
 	stop := errors.New("stop")
 	for _, r := range []struct {
 		name                string
@@ -49,14 +49,14 @@ func TestClusterScanReadsNoMoreThanItNeeds(t *testing.T) {
 		{"one pair", "key", "l", 1, 0, 1, 3},                   // the first partition may have none
 		{"all of one tag", "{large}", "{large~", 0, 0, 40, 14}, // pages of three pairs
 		{"a part of it", "{large}", "{large~", 6, 0, 6, 3},
-		{"a caller who takes time", "{large}", "{large~", 0, 1, 1, 3},
+		{"a slow consumer", "{large}", "{large~", 0, 1, 1, 3},
 		{"in other partitions", "key", "l", 0, 1000, 1000, ring.Partitions/3 + 16},
 	} {
 		before, seen := l.pages.Load(), 0
 		err := c.Scan(ctx, []byte(r.lower), []byte(r.upper), r.limit, client.ReadOptions{},
 			func(_ []byte, _ [][]byte) error {
 				if seen++; seen == r.stopAt {
-					time.Sleep(100 * time.Millisecond) // what is read ahead is read by then
+					time.Sleep(100 * time.Millisecond) // lets the read-ahead finish
 					return stop
 				}
 				return nil
@@ -70,15 +70,15 @@ func TestClusterScanReadsNoMoreThanItNeeds(t *testing.T) {
 	}
 	none := func(_ []byte, _ [][]byte) error { return nil }
 	if err := c.Scan(ctx, nil, nil, -1, client.ReadOptions{}, none); err == nil {
-		t.Error("a negative limit is taken")
+		t.Error("a negative limit is accepted")
 	}
 }
 
-// TestScansShareWhatIsReadAhead: each once read 16 partitions at a time, also of 64 scans, and then
-// calls timed out.
-func TestScansShareWhatIsReadAhead(t *testing.T) {
+// Concurrent scans share one read-ahead budget. If each read 16 partitions at a time, 64 scans
+// would make calls time out.
+func TestConcurrentScansShareReadAheadBudget(t *testing.T) {
 	t.Parallel()
-	ctx, l, c := scanned(t)
+	ctx, l, c := scanCluster(t)
 	scans := int64(64)
 	if raceEnabled {
 		scans = 16
@@ -99,6 +99,6 @@ func TestScansShareWhatIsReadAhead(t *testing.T) {
 	wg.Wait()
 	// The first to begin and the last to end read ahead.
 	if n := l.mostInFlight.Load(); n > 2*scans {
-		t.Errorf("%d pages were asked for at a time by %d scans", n, scans)
+		t.Errorf("%d pages were requested concurrently by %d scans", n, scans)
 	}
 }

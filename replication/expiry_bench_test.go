@@ -17,7 +17,7 @@ import (
 
 const benchValueBytes = 600
 
-// afterLoading ends what the engine has to do after a load, and begins to measure.
+// afterLoading waits for the flush and compactions that follow a load, and resets the timer.
 func afterLoading(b *testing.B, db *lsm.DB) {
 	if err := db.Flush(); err != nil {
 		b.Fatal(err)
@@ -31,7 +31,7 @@ func afterLoading(b *testing.B, db *lsm.DB) {
 	b.ResetTimer()
 }
 
-// BenchmarkEmpty takes away the bytes of values that have expired within a minute.
+// BenchmarkEmpty purges values that have expired within the same minute.
 func BenchmarkEmpty(b *testing.B) {
 	db, err := lsm.Open(b.TempDir(), lsm.Options{})
 	if err != nil {
@@ -58,11 +58,11 @@ func BenchmarkEmpty(b *testing.B) {
 		emptied += len(w.Result.Entries)
 	}
 	if emptied != b.N {
-		b.Fatalf("%d of %d emptied", emptied, b.N)
+		b.Fatalf("%d of %d purged", emptied, b.N)
 	}
 }
 
-// BenchmarkEmptyAlone is BenchmarkEmpty for a node by itself.
+// BenchmarkEmptyAlone is BenchmarkEmpty for a standalone node.
 func BenchmarkEmptyAlone(b *testing.B) {
 	db, err := lsm.Open(b.TempDir(), lsm.Options{})
 	if err == nil {
@@ -89,6 +89,6 @@ func BenchmarkEmptyAlone(b *testing.B) {
 		}
 	}
 	if n := p.ExpiredCount(); n != uint64(b.N) {
-		b.Fatalf("%d of %d emptied", n, b.N)
+		b.Fatalf("%d of %d purged", n, b.N)
 	}
 }

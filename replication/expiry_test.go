@@ -17,16 +17,16 @@ import (
 	"kvd/replication/wire"
 )
 
-// putFor writes a value that lives for so long.
+// putFor writes a value with the given TTL.
 func (s *simulation) putFor(n *simNode, key string, ttl time.Duration) error {
 	_, err := s.ask(n, &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Value: []byte("value of " + key),
 		TTL: uint64(ttl.Milliseconds()), Durability: lsm.Sync})
 	return err
 }
 
-// left counts what the disks of all members have: entries of the index, and objects, those with bytes of
-// values apart.
-func (s *simulation) left() (indexed, full, all int) {
+// countStored counts, over the disks of all members, the expiry index entries, the objects that
+// still have a value, and all objects.
+func (s *simulation) countStored() (indexed, full, all int) {
 	for _, n := range s.nodes {
 		if n.lost {
 			continue
@@ -46,8 +46,8 @@ func (s *simulation) left() (indexed, full, all int) {
 	return indexed, full, all
 }
 
-// A value is there until its time, at every node. Then nobody reads it, a little later its bytes are
-// gone, and at last there is nothing of it.
+// A value is readable at every node until it expires, and at none afterwards. Its bytes are purged
+// soon, and its tombstone later.
 func TestValuesExpire(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(3, 3)
@@ -77,11 +77,11 @@ func TestValuesExpire(t *testing.T) {
 	s.net.Run(written + time.Minute)
 	read(0)
 	s.net.Run(written + 3*time.Minute)
-	if indexed, full, _ := s.left(); indexed != 0 || full != 3 {
-		t.Errorf("after three minutes %d are in the index, and %d have bytes", indexed, full)
+	if indexed, full, _ := s.countStored(); indexed != 0 || full != 3 {
+		t.Errorf("after three minutes, %d index entries and %d values remain", indexed, full)
 	}
 	s.net.Run(written + 10*time.Minute)
-	if _, _, all := s.left(); all != 3 {
+	if _, _, all := s.countStored(); all != 3 {
 		t.Errorf("%d objects are left", all)
 	}
 	s.checker.idle()
@@ -90,8 +90,8 @@ func TestValuesExpire(t *testing.T) {
 	}
 }
 
-// A value that expired while a replica was away does not come back with it: neither by hints, nor by
-// read repair, nor because trees differ.
+// A value that expired while a replica was down is not resurrected by hinted handoff, read repair
+// or anti-entropy.
 func TestExpiredValuesDoNotComeBack(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(4, 3)
@@ -104,23 +104,23 @@ func TestExpiredValuesDoNotComeBack(t *testing.T) {
 	away.crash()
 	s.net.Run(s.net.Now() + 4*time.Minute)
 	if o := owners[0].disk.live.object(ring.PartitionOf([]byte("k")), []byte("k")); !o.Deleted() {
-		t.Errorf("the others still have the bytes: %s", describeObject(o))
+		t.Errorf("the other replicas have not purged the value: %s", describeObject(o))
 	}
 	away.start()
 	for end := s.net.Now() + 5*time.Minute; s.net.Now() < end; s.net.Run(s.net.Now() + 5*time.Second) {
 		for _, n := range s.nodes {
 			if a, err := s.get(n, "k", ring.One); err == nil && len(a.Values) > 0 {
-				t.Fatalf("%s has it again", n.id)
+				t.Fatalf("%s returns the expired value", n.id)
 			}
 		}
 	}
-	if _, _, all := s.left(); all != 0 {
+	if _, _, all := s.countStored(); all != 0 {
 		t.Errorf("%d objects are left", all)
 	}
 }
 
-// A member that cannot read such values, or may not be able to, keeps them out of the cluster.
-func TestOldMembersKeepExpiryOut(t *testing.T) {
+// Writes with a TTL are rejected while a member does not support them, or its version is unknown.
+func TestTTLIsRejectedWithOldMember(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(3, 3)
 	old := s.nodes[2]
@@ -160,8 +160,9 @@ func TestOldMembersKeepExpiryOut(t *testing.T) {
 	}
 }
 
-// A node whose clock is off refuses, and another one takes the write. Once it is mended it does too.
-func TestWrongClocksGiveNoTimes(t *testing.T) {
+// A node with a skewed clock rejects writes with a TTL until its clock is corrected. Other nodes
+// accept them.
+func TestNodeWithSkewedClockRejectsTTL(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(3, 3)
 	if err := s.putFor(s.nodes[0], "first", time.Minute); err != nil {
@@ -189,7 +190,7 @@ func TestWrongClocksGiveNoTimes(t *testing.T) {
 }
 
 // A node whose clock is ahead neither purges nor hides a value.
-func TestBytesStayUntilAllClocksHavePassed(t *testing.T) {
+func TestValueIsPurgedOnlyWhenExpiredByAllClocks(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(3, 3)
 	if err := s.putFor(s.nodes[0], "k", 10*time.Minute); err != nil {
@@ -198,7 +199,7 @@ func TestBytesStayUntilAllClocksHavePassed(t *testing.T) {
 	ahead := s.nodes[1]
 	ahead.clock = time.Hour
 	s.net.Run(s.net.Now() + 5*time.Minute)
-	if _, full, _ := s.left(); full != 3 {
+	if _, full, _ := s.countStored(); full != 3 {
 		t.Errorf("%d of 3 replicas have the bytes", full)
 	}
 	for _, n := range s.nodes {
@@ -208,7 +209,7 @@ func TestBytesStayUntilAllClocksHavePassed(t *testing.T) {
 	}
 }
 
-func TestImpossibleTimesAreRefused(t *testing.T) {
+func TestInvalidExpiryTimesAreRejected(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(3, 3)
 	for name, op := range map[string]wire.Op{
@@ -226,7 +227,7 @@ func TestImpossibleTimesAreRefused(t *testing.T) {
 	}
 }
 
-// countingStore counts what is read, and how often the order of keys was asked for.
+// countingStore counts reads and iterators.
 type countingStore struct {
 	Store
 	reads, walks int
@@ -252,9 +253,8 @@ func (it *countingIter) Next() bool {
 	return it.StoreIter.Next()
 }
 
-// To empty what has expired costs reads of that alone, however much there is besides: values that
-// stay, and values that expire later.
-func TestLiveValuesCostExpiryNothing(t *testing.T) {
+// Purging reads only the expired values, however many values have no TTL or expire later.
+func TestExpirySweepReadsOnlyExpiredValues(t *testing.T) {
 	oneGoroutine(t)
 	const live, expired = 4000, 100
 	store := &countingStore{Store: new(simDisk)}
@@ -277,18 +277,18 @@ func TestLiveValuesCostExpiryNothing(t *testing.T) {
 	for i := range expired {
 		write(live+i, now+1000)
 	}
-	write(live, 0) // one of them was written again
+	write(live, 0) // overwrites one of the expired values
 	store.reads, store.walks = 0, 0
 	w := &Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(simWall+2*replica.MinuteMillis, false), Limit: 8}
 	for emptied := 0; !w.Due.IsDone() || emptied != expired-1; emptied += len(w.Result.Entries) {
 		if r.Do(w); w.Result.Err != nil || len(w.Result.Entries) == 0 {
-			t.Fatalf("%d emptied, %v", emptied, w.Result.Err)
+			t.Fatalf("%d purged, %v", emptied, w.Result.Err)
 		}
 	}
 	if most := 2*expired + 1; store.reads > most {
 		t.Errorf("%d reads for %d expired values", store.reads, expired)
 	}
-	if store.walks != 1 { // for each the engine sorts what was written last
+	if store.walks != 1 { // the engine sorts its latest writes for each iterator
 		t.Errorf("the index was read in %d parts", store.walks)
 	}
 	store.reads = 0
@@ -298,21 +298,21 @@ func TestLiveValuesCostExpiryNothing(t *testing.T) {
 	}
 }
 
-// Requests have the processors for most of the time while values are emptied, unless that takes so long
-// that more are due.
-func TestEmptyingRests(t *testing.T) {
+// The expiry sweep leaves most of the CPU time to requests, unless it falls behind.
+func TestExpirySweepPauses(t *testing.T) {
 	const ms = time.Millisecond
 	for _, c := range []struct{ took, late, want time.Duration }{
 		{0, 0, ms}, {2 * ms, 0, 10 * ms}, {2 * ms, time.Hour, 2 * ms}, {0, time.Hour, ms},
-		{time.Minute, 0, replica.SweepPauseFactor * replica.MaxSweepStep}, // it waited for something
+		{time.Minute, 0, replica.SweepPauseFactor * replica.MaxSweepStep}, // the step was blocked
 	} {
 		if got := replica.SweepPause(c.took, c.late); got != c.want {
-			t.Errorf("it took %v and rests for %v, not %v, when it is %v late", c.took, got, c.want, c.late)
+			t.Errorf("after a step of %v the pause is %v, want %v, when the sweep is %v late",
+				c.took, got, c.want, c.late)
 		}
 	}
 }
 
-// cutStore cannot read the order of its keys from one on.
+// cutStore fails iteration from the key at onward.
 type cutStore struct {
 	Store
 	at []byte
@@ -320,7 +320,7 @@ type cutStore struct {
 
 type cutIter struct{ StoreIter }
 
-var errCut = errors.New("damaged")
+var errCut = errors.New("corrupt")
 
 func (c cutStore) Iter(lower, upper []byte) StoreIter {
 	if bytes.Compare(upper, c.at) <= 0 {
@@ -331,8 +331,8 @@ func (c cutStore) Iter(lower, upper []byte) StoreIter {
 
 func (c cutIter) Close() error { return errors.Join(c.StoreIter.Close(), errCut) }
 
-// Damage to the index kept all values, also those that it has before the damage.
-func TestDamagedIndexHasABeginning(t *testing.T) {
+// If the expiry index is corrupt, the values before the corruption are still purged.
+func TestExpirySweepPurgesUpToCorruption(t *testing.T) {
 	const minute, values = 1, 100
 	store := cutStore{new(simDisk), replica.ExpiryKey(minute, ring.Partitions/2, nil)}
 	r, err := replica.Open("n1", store, simPlacement(3, 3, 0), 1, func([]byte) version.Policy { return 0 })
@@ -356,11 +356,11 @@ func TestDamagedIndexHasABeginning(t *testing.T) {
 		}
 	}
 	if emptied != whole || !errors.Is(err, errCut) {
-		t.Errorf("%d values are emptied of %d that can be, %v", emptied, whole, err)
+		t.Errorf("%d of %d reachable values were purged, %v", emptied, whole, err)
 	}
 }
 
-// silentStore has all objects but one in an object store that does not answer.
+// silentStore keeps all objects but one in an unresponsive object store.
 type silentStore struct {
 	Store
 	here  []byte
@@ -383,8 +383,9 @@ func (s *silentStore) Get(dst, key []byte) ([]byte, error) {
 	return s.Store.Get(dst, key)
 }
 
-// Each value in an object store that hung kept all others waiting, for as long as a request does.
-func TestSilentObjectStoreIsAskedOnceInAWalk(t *testing.T) {
+// A sweep tries an unresponsive object store only once. Otherwise each tiered value would delay all
+// others by a request timeout.
+func TestExpirySweepTriesUnresponsiveObjectStoreOnce(t *testing.T) {
 	store := &silentStore{Store: new(simDisk)}
 	r, err := replica.Open("n1", store, simPlacement(3, 3, 0), 1, func([]byte) version.Policy { return 0 })
 	if err != nil {
@@ -407,6 +408,6 @@ func TestSilentObjectStoreIsAskedOnceInAWalk(t *testing.T) {
 		left++
 	}
 	if err := it.Close(); err != nil || emptied != 1 || left != 19 || store.asked != 1 {
-		t.Errorf("%d values are emptied and %d left, after %d requests, %v", emptied, left, store.asked, err)
+		t.Errorf("%d values were purged and %d remain, after %d requests, %v", emptied, left, store.asked, err)
 	}
 }

@@ -16,9 +16,9 @@ import (
 	"kvd/replication/version"
 )
 
-// The disk did not get smaller by what had expired until the last was forgotten of it: with
-// requests that write now and then, and with none.
-func TestExpiredValuesLeaveTheDisk(t *testing.T) {
+// Disk usage shrinks when values expire, without waiting for their tombstones to be purged, both
+// with occasional writes and with none.
+func TestExpiredValuesFreeDiskSpace(t *testing.T) {
 	for _, valueBytes := range []int{200, 1000} {
 		for _, isBusy := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%d bytes, busy=%v", valueBytes, isBusy), func(t *testing.T) {
@@ -28,7 +28,7 @@ func TestExpiredValuesLeaveTheDisk(t *testing.T) {
 	}
 }
 
-// putUntil takes in a write, the one with that number, as another replica sends it. It expires; 0: never.
+// putUntil merges a replicated write with the given sequence number and expiry time (0 for none).
 func putUntil(t testing.TB, r *replica.Replica, number int, key, value []byte, expires uint64) {
 	t.Helper()
 	dot := version.Dot{Actor: version.MakeActor(1, 1), Seq: uint64(number + 1)}

@@ -12,9 +12,10 @@ import (
 	"kvd/replication/internal/replica"
 )
 
-var expiredKeys = flag.Int("expired", 20000, "values in TestExpiredValuesLeaveAsFastAsTheyCome")
+var expiredKeys = flag.Int("expired", 20000, "values in TestExpiryKeepsUpWithManyValues")
 
-// count is how many keys of some kinds all nodes have, at most that many of each.
+// count returns the number of keys with the given prefixes on all nodes, up to most for each node
+// and prefix.
 func (l *localCluster) count(t *testing.T, most int, prefixes ...byte) (n int) {
 	t.Helper()
 	for _, c := range l.nodes {
@@ -31,7 +32,7 @@ func (l *localCluster) count(t *testing.T, most int, prefixes ...byte) (n int) {
 	return n
 }
 
-// expire has the nodes take away what has ended, and forget it, after so long.
+// expire sets the grace periods after which the nodes purge expired values and their tombstones.
 func (l *localCluster) expire(grace, collect time.Duration) {
 	for _, c := range l.nodes {
 		c.mu.Lock()
@@ -42,20 +43,20 @@ func (l *localCluster) expire(grace, collect time.Duration) {
 	}
 }
 
-// Many values end at once, while a client goes on: their bytes are given back soon, and then they are
-// forgotten. The log has how long that took, and how long requests did meanwhile.
-func TestExpiredValuesLeaveAsFastAsTheyCome(t *testing.T) {
+// When many values expire at once while a client keeps writing, the values and then their
+// tombstones are purged promptly. The test logs how long that took, and the request latency.
+func TestExpiryKeepsUpWithManyValues(t *testing.T) {
 	t.Parallel()
 	l := newLocalCluster(t, 3)
 	l.expire(time.Hour, time.Hour)
 	cluster, keys := l.client(), *expiredKeys
 	defer cluster.Close()
 	if raceEnabled {
-		keys /= 100 // each is in a partition of its own, and those are asked about one by one
+		keys /= 100 // each key is in its own partition, and partitions are checked one at a time
 	} else if !longForm {
 		keys /= 5
 	}
-	for { // all have to be up
+	for { // until all nodes are up
 		_, err := cluster.Put(t.Context(), []byte("first"), nil, client.WriteOptions{TTL: time.Hour})
 		if err == nil {
 			break
@@ -84,12 +85,12 @@ func TestExpiredValuesLeaveAsFastAsTheyCome(t *testing.T) {
 		}
 	}
 	pause := time.Duration(keys) * 50 * time.Microsecond
-	time.Sleep(pause) // compactions end
+	time.Sleep(pause) // lets compactions finish
 	quiet := time.Now().Add(time.Second + pause)
 	before := requests(func() bool { return time.Now().After(quiet) })
 	l.expire(time.Millisecond, time.Hour)
 	began := time.Now()
-	// The counters say it: to look would read what was deleted, again and again.
+	// Poll the counters, because each scan would read all the deleted entries again.
 	all := func(count func(c *CoreCounts) uint64) func() bool {
 		return func() (done bool) {
 			sum := uint64(0)
@@ -97,8 +98,8 @@ func TestExpiredValuesLeaveAsFastAsTheyCome(t *testing.T) {
 				n := c.Counts()
 				sum += count(&n)
 			}
-			if done = sum >= uint64(3*keys); !done && time.Since(began) > patience {
-				t.Fatalf("%d of %d in %v", sum, 3*keys, patience)
+			if done = sum >= uint64(3*keys); !done && time.Since(began) > hangTimeout {
+				t.Fatalf("%d of %d in %v", sum, 3*keys, hangTimeout)
 			}
 			return done
 		}
@@ -107,15 +108,16 @@ func TestExpiredValuesLeaveAsFastAsTheyCome(t *testing.T) {
 	emptied, bytes := time.Since(began), l.nodes[0].dataBytes()
 	l.expire(time.Millisecond, time.Second)
 	requests(all(func(c *CoreCounts) uint64 { return c.Collected }))
-	// A comparison of trees that was under way may have brought one back: that goes a little later.
+	// An anti-entropy round in progress may have restored a tombstone, which is purged a little
+	// later.
 	left := func() int { return l.count(t, 1, replica.TombstonePrefix) + l.count(t, 2, replica.ExpiryPrefix) }
 	for left() != 3 {
-		if time.Since(began) > patience {
-			t.Fatalf("%d entries are left, not the 3 of the value that lives", left())
+		if time.Since(began) > hangTimeout {
+			t.Fatalf("%d entries are left, want the 3 of the unexpired value", left())
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
-	t.Logf("%d values were emptied in %v, and forgotten in %v; 99 of 100 puts took %v before and %v "+
+	t.Logf("%d values were purged in %v, and their tombstones in %v; put p99 was %v before and %v "+
 		"meanwhile; the database had %d MB, and then %d", keys, emptied.Round(time.Millisecond),
 		time.Since(began).Round(time.Millisecond), before, during, bytes>>20, l.nodes[0].dataBytes()>>20)
 }

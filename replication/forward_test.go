@@ -8,19 +8,19 @@ import (
 	"kvd/replication/wire"
 )
 
-// A client that reaches one node only has most of its writes passed on. When the owner that has one
-// dies, that is told soon, not at the deadline.
-func TestOwnerDiesWithWriteThatWasPassedOn(t *testing.T) {
+// A client that is connected to only one node has most of its writes forwarded. If the owner that
+// received a write crashes, the client gets an error promptly, not at the deadline.
+func TestForwardedWriteFailsPromptlyWhenOwnerCrashes(t *testing.T) {
 	oneGoroutine(t)
 	s := quietCluster(5, switches{})
 	owners, others := s.owners("k")
 	for _, n := range owners {
 		n.slow = 5 * time.Second
 	}
-	var answer []byte
+	var response []byte
 	began, took := s.net.Now(), time.Duration(0)
 	s.request(others[0], &wire.Op{Kind: wire.KindWrite, Key: []byte("k")}, time.Minute, func(a []byte) {
-		answer, took = a, s.net.Now()-began
+		response, took = a, s.net.Now()-began
 	})
 	s.net.Run(began + 100*time.Millisecond)
 	for _, n := range owners {
@@ -29,18 +29,19 @@ func TestOwnerDiesWithWriteThatWasPassedOn(t *testing.T) {
 		}
 	}
 	s.net.Run(began + time.Minute + time.Second)
-	if _, err := wire.DecodeAnswer(answer); !errors.Is(err, wire.ErrInDoubt) || took > 5*time.Second {
+	if _, err := wire.DecodeAnswer(response); !errors.Is(err, wire.ErrInDoubt) || took > 5*time.Second {
 		t.Errorf("after %v: %v", took, err)
 	}
 }
 
-// The steward has stopped a moment ago when a client asks for a change: the node that is asked makes it.
-func TestChangeBesideSilentSteward(t *testing.T) {
+// If the rebalance coordinator has just become unresponsive, the node that receives a membership
+// change makes it itself.
+func TestMembershipChangeWithUnresponsiveCoordinator(t *testing.T) {
 	s := changingCluster(5, 3)
-	steward := s.byID[s.nodes[0].core.topology.Rebalancer.Coordinator()]
-	steward.paused = true
+	coordinator := s.byID[s.nodes[0].core.topology.Rebalancer.Coordinator()]
+	coordinator.paused = true
 	for _, n := range s.nodes {
-		if n == steward {
+		if n == coordinator {
 			continue
 		}
 		began := s.net.Now()

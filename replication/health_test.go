@@ -17,7 +17,7 @@ func (s *simulation) runUntil(t *testing.T, what string, holds func() bool) {
 	t.Helper()
 	for end := s.net.Now() + 2*time.Minute; !holds(); s.net.Run(s.net.Now() + 20*time.Millisecond) {
 		if s.net.Now() > end {
-			t.Fatalf("never: %s", what)
+			t.Fatalf("timed out waiting for: %s", what)
 		}
 	}
 }
@@ -40,8 +40,8 @@ func (s *simulation) fillBothKinds(t *testing.T, n int) (keys []string) {
 	return keys
 }
 
-// Each node was ready as soon as it had started with an empty disk, so a rolling replacement lost
-// all keys and the majority of the voters.
+// A node with an empty disk must not be ready before it has caught up, or a rolling replacement
+// loses all keys and the majority of the voters.
 func TestRollingWipeGatedOnReadinessLosesNothing(t *testing.T) {
 	oneGoroutine(t)
 	s := atomicCluster(3, 3)
@@ -140,8 +140,8 @@ func TestFirstLinearizableBucketKeepsNodesReady(t *testing.T) {
 	}
 }
 
-// A node that started empty from the original member list took the partitions that it had been
-// given since for complete.
+// A node that starts empty from the original member list must also catch up on the partitions that
+// it was assigned later.
 func TestEmptyNodeCatchesUpOnPartitionsBeyondItsList(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(4, 3)
@@ -181,7 +181,7 @@ func TestReplacementOfDeadNodeIsReadyWithItsData(t *testing.T) {
 }
 
 // A peer with a full disk never has the same tree as a node that has taken later writes.
-func TestEmptyNodeCatchesUpBesideFullDisk(t *testing.T) {
+func TestEmptyNodeCatchesUpFromPeerWithFullDisk(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(3, 3)
 	s.putAll(t, s.nodes[0], 20, ring.All)

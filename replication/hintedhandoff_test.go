@@ -12,13 +12,14 @@ import (
 	"kvd/replication/version"
 )
 
-// doubtfulDisk is one whose writes may be visible and not yet logged: it is full for a moment.
-type doubtfulDisk struct {
+// inDoubtDisk simulates a briefly full disk: while doubt is set, writes become visible but fail
+// with ErrInDoubt.
+type inDoubtDisk struct {
 	*simDisk
 	doubt bool
 }
 
-func (d *doubtfulDisk) Apply(b *lsm.Batch) error {
+func (d *inDoubtDisk) Apply(b *lsm.Batch) error {
 	err := d.simDisk.Apply(b)
 	if d.doubt && err == nil {
 		return fmt.Errorf("%w: %w", lsm.ErrInDoubt, lsm.ErrDiskFull)
@@ -26,8 +27,8 @@ func (d *doubtfulDisk) Apply(b *lsm.Batch) error {
 	return err
 }
 
-func newDoubtfulReplica(t *testing.T, self ring.NodeID, p *ring.Placement) (*replica.Replica, *doubtfulDisk) {
-	disk := &doubtfulDisk{simDisk: new(simDisk)}
+func newInDoubtReplica(t *testing.T, self ring.NodeID, p *ring.Placement) (*replica.Replica, *inDoubtDisk) {
+	disk := &inDoubtDisk{simDisk: new(simDisk)}
 	r, err := replica.Open(self, disk, p, 1, func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		t.Fatal(err)
@@ -35,33 +36,33 @@ func newDoubtfulReplica(t *testing.T, self ring.NodeID, p *ring.Placement) (*rep
 	return r, disk
 }
 
-// A hint that was visible but in doubt was never counted: the object that it is for was deleted as
-// owed to nobody.
+// A hint that is visible but in doubt must be counted. Otherwise its object is deleted as if it had
+// no pending hints.
 func TestHintInDoubtIsCounted(t *testing.T) {
 	p := simPlacement(4, 3, 0)
 	key := []byte("k")
 	part := ring.PartitionOf(key)
 	owner, other := p.Owners(part)[0], p.Owners(part)[1]
-	r, disk := newDoubtfulReplica(t, p.Fallbacks(part)[0], p)
+	r, disk := newInDoubtReplica(t, p.Fallbacks(part)[0], p)
 	o := version.Object{}.Update(nil, version.Sibling{
 		Dot:   version.Dot{Actor: version.MakeActor(owner.Number(), 1), Seq: 1},
 		Stamp: 1, Value: []byte("v"),
 	}, version.KeepSiblings)
-	standIn := func(node ring.NodeID) error {
+	writeAsFallback := func(node ring.NodeID) error {
 		w := &Work{Kind: WorkMerge, Part: part, Key: key, Object: o,
 			Targets: []uint32{node.Number()}}
 		r.Do(w)
 		return w.Result.Err
 	}
-	if err := standIn(other); err != nil {
+	if err := writeAsFallback(other); err != nil {
 		t.Fatal(err)
 	}
 	disk.doubt = true
-	if err := standIn(owner); err == nil {
+	if err := writeAsFallback(owner); err == nil {
 		t.Fatal("the disk was full")
 	}
 	disk.doubt = false
-	if err := standIn(owner); err != nil { // the sender repeats it
+	if err := writeAsFallback(owner); err != nil { // the sender repeats it
 		t.Fatal(err)
 	}
 	done := &Work{Kind: WorkHintDone, Part: part, Key: key, Target: other.Number(),
@@ -71,7 +72,7 @@ func TestHintInDoubtIsCounted(t *testing.T) {
 	}
 	got, _, err := r.Read(part, key)
 	if err != nil || len(got.Clock) == 0 || r.Hints().Of(owner.Number()) != 1 {
-		t.Errorf("the stand-in has %v, %v, and %d hints, of 1", got, err, r.Hints().Of(owner.Number()))
+		t.Errorf("the fallback replica has %v, %v, and %d hints, want 1", got, err, r.Hints().Of(owner.Number()))
 	}
 	done = &Work{Kind: WorkHintDone, Part: part, Key: key, Target: owner.Number(),
 		Digest: o.Digest()}
@@ -82,13 +83,14 @@ func TestHintInDoubtIsCounted(t *testing.T) {
 	}
 }
 
-// A tree kept what the store had forgotten in doubt, and differed from then on.
-func TestDropInDoubtIsInTheTree(t *testing.T) {
+// A deletion that is in doubt must update the Merkle tree, or the tree differs from the store from
+// then on.
+func TestDeletionInDoubtUpdatesMerkleTree(t *testing.T) {
 	p := simPlacement(4, 3, 0)
 	key := []byte("k")
 	part := ring.PartitionOf(key)
 	owner := p.Owners(part)[0]
-	r, disk := newDoubtfulReplica(t, owner, p)
+	r, disk := newInDoubtReplica(t, owner, p)
 	if err := replica.Inspect(r).BuildTree(part); err != nil {
 		t.Fatal(err)
 	}
@@ -108,15 +110,14 @@ func TestDropInDoubtIsInTheTree(t *testing.T) {
 	}
 }
 
-// A key that changed faster than its hint could be handed over kept trees from being compared, for
-// ever.
-func TestHotHintDoesNotStopTrees(t *testing.T) {
+// A key that changes faster than its hint can be delivered must not block anti-entropy.
+func TestHotHintDoesNotBlockAntiEntropy(t *testing.T) {
 	oneGoroutine(t)
 	s := quietCluster(3, switches{})
 	a, b, c := s.nodes[0], s.nodes[1], s.nodes[2]
 	a.core.env.Config.HintAge = 30 * time.Second
 	c.crash()
-	b.crash() // it would bring c what a does not
+	b.crash() // otherwise b would repair c
 	s.net.Run(s.net.Now() + 16*time.Second)
 	if _, err := s.put(a, "hot", "v", ring.One, true); err != nil {
 		t.Fatal(err)
@@ -129,7 +130,7 @@ func TestHotHintDoesNotStopTrees(t *testing.T) {
 		}
 	}
 	var write func()
-	write = func() { // past the core, which makes it fast
+	write = func() { // bypasses the core for speed
 		a.replica.Do(&Work{Kind: WorkUpdate, Part: ring.PartitionOf([]byte("hot")), Key: []byte("hot"),
 			Value: []byte("v"), Blind: true, WallMillis: a.instant().WallMillis})
 		a.disk.durableTo(a.disk.mark())
@@ -149,10 +150,10 @@ func TestHotHintDoesNotStopTrees(t *testing.T) {
 	}
 }
 
-// A partition that cannot be read looked the same as one that holds nothing.
+// The root of an unreadable partition must differ from that of an empty one.
 func TestUnreadablePartitionIsNotEmpty(t *testing.T) {
 	p := simPlacement(4, 3, 0)
-	r, _ := newDoubtfulReplica(t, p.Owners(0)[0], p)
+	r, _ := newInDoubtReplica(t, p.Owners(0)[0], p)
 	if root := r.Root(0); root != replica.UnknownRoot {
 		t.Errorf("a partition that was not read has root %x", root)
 	}
@@ -161,8 +162,8 @@ func TestUnreadablePartitionIsNotEmpty(t *testing.T) {
 	}
 }
 
-// A node that is owed as much as may be: an owner takes the write and leaves the rest to the
-// comparison of trees, a stand-in, which no tree covers, refuses it.
+// At the hint limit for a target, an owner accepts the write and leaves the repair to anti-entropy.
+// A fallback replica, which anti-entropy does not cover, rejects it.
 func TestHintsBeyondTheLimit(t *testing.T) {
 	p := simPlacement(4, 3, 0)
 	key := []byte("k")
@@ -177,7 +178,7 @@ func TestHintsBeyondTheLimit(t *testing.T) {
 		err     error
 		dropped uint64
 	}{{p.Owners(part)[0], nil, 1}, {p.Fallbacks(part)[0], replica.ErrHintsFull, 0}} {
-		r, _ := newDoubtfulReplica(t, c.node, p)
+		r, _ := newInDoubtReplica(t, c.node, p)
 		r.Hints().Add([]uint32{away}, replica.HintsMax)
 		w := &Work{Kind: WorkMerge, Part: part, Key: key, Object: o, Targets: []uint32{away}}
 		r.Do(w)

@@ -8,14 +8,14 @@ import (
 	"kvd/replication/ring"
 )
 
-// clockAt sets the clock of a node that is down: it shows that many seconds since 1970.
+// clockAt sets the clock of a stopped node to the given Unix time.
 func (n *simNode) clockAt(second uint32) {
 	n.clock = time.Duration(int64(second)*1000-simWall)*time.Millisecond - n.sim.net.Now()
 }
 
-// rewritten writes a key at all nodes and tells whether both others have it, whatever the node that
-// coordinated the write has forgotten.
-func (s *simulation) rewritten(owners []*simNode) error {
+// checkOverwrite overwrites a key at ALL through owners[0], which has lost its disk, and checks
+// that every owner ends up with the new value.
+func (s *simulation) checkOverwrite(owners []*simNode) error {
 	if _, err := s.put(owners[0], "k", "new", ring.All, true); err != nil {
 		return err
 	}
@@ -30,8 +30,8 @@ func (s *simulation) rewritten(owners []*simNode) error {
 	return nil
 }
 
-// A node on an empty disk that was started again before it had heard from anybody took itself for
-// one that knows its lives: with its clock behind, it gave out dots of a life before once more.
+// A node with an empty disk that restarts before it has heard from a peer still does not know its
+// previous incarnations. If it assumed so while its clock is behind, it would reissue dots.
 func TestEmptyDiskIsRememberedAcrossARestart(t *testing.T) {
 	oneGoroutine(t)
 	s := quietCluster(3, switches{})
@@ -49,17 +49,17 @@ func TestEmptyDiskIsRememberedAcrossARestart(t *testing.T) {
 	a.clockAt(first - 1)
 	a.start()
 	if a.core.env.Ready {
-		t.Error("it is ready before it has asked")
+		t.Error("the node is ready before it has asked its peers")
 	}
 	s.net.Run(s.net.Now() + 30*time.Second)
-	if err := s.rewritten(owners); err != nil {
+	if err := s.checkOverwrite(owners); err != nil {
 		t.Error(err)
 	}
 }
 
-// What others know of lives counts whichever of them answers first, and also when the disk refuses
-// to note it at first.
-func TestLastLifeIsTheLatestThatAnybodyKnows(t *testing.T) {
+// The new incarnation exceeds the highest that any peer knows, whichever peer responds first, and
+// even if the disk fails to store it at first.
+func TestIncarnationExceedsHighestKnownToPeers(t *testing.T) {
 	s := quietCluster(3, switches{})
 	a := s.nodes[0]
 	a.crash()
@@ -78,13 +78,13 @@ func TestLastLifeIsTheLatestThatAnybodyKnows(t *testing.T) {
 	a.disk.full = false
 	s.net.Run(s.net.Now() + 5*time.Second)
 	if n := a.replica.Incarnation(); !a.core.env.Ready || n <= first+5 {
-		t.Errorf("life %d after one that is known as %d, ready: %v", n, first+5, a.core.env.Ready)
+		t.Errorf("incarnation %d, but a peer knows %d; ready: %v", n, first+5, a.core.env.Ready)
 	}
 }
 
-// Where all nodes were started anew, nobody has heard of the life whose disk is gone. What it has
-// written tells of it.
-func TestLivesAreKnownAfterARestartOfAll(t *testing.T) {
+// After a restart of all nodes, no peer remembers the incarnation of the lost disk from gossip. The
+// dots of its stored writes reveal it.
+func TestIncarnationIsRecoveredAfterClusterRestart(t *testing.T) {
 	oneGoroutine(t)
 	s := quietCluster(3, switches{})
 	owners, _ := s.owners("k")
@@ -103,9 +103,9 @@ func TestLivesAreKnownAfterARestartOfAll(t *testing.T) {
 	}
 	s.net.Run(s.net.Now() + 30*time.Second)
 	if n := a.replica.Incarnation(); n <= first {
-		t.Errorf("life %d after %d", n, first)
+		t.Errorf("incarnation %d after %d", n, first)
 	}
-	if err := s.rewritten(owners); err != nil {
+	if err := s.checkOverwrite(owners); err != nil {
 		t.Error(err)
 	}
 }

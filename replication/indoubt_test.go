@@ -14,7 +14,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// A write that the engine had made visible and logged, but could not sync, was reported as refused.
+// A write that the engine has logged and made visible, but could not sync, is in doubt, not
+// rejected.
 func TestWriteThatMayHaveHappenedIsInDoubt(t *testing.T) {
 	for _, fault := range []error{syscall.EIO, syscall.ENOSPC} {
 		var on atomic.Bool
@@ -46,8 +47,8 @@ func TestWriteThatMayHaveHappenedIsInDoubt(t *testing.T) {
 	}
 }
 
-// An answer that nobody understands was taken for a failure of the write.
-func TestWriteWithUnknownAnswerIsInDoubt(t *testing.T) {
+// A response that the client cannot decode does not mean that the write failed.
+func TestWriteWithUnknownResponseIsInDoubt(t *testing.T) {
 	c := client.NewClient(repeating{[]byte{99, 1, 'x'}}, errLost)
 	err := c.Put(context.Background(), []byte("k"), []byte("v"), lsm.Sync)
 	if !errors.Is(err, wire.ErrInDoubt) {
@@ -55,8 +56,8 @@ func TestWriteWithUnknownAnswerIsInDoubt(t *testing.T) {
 	}
 }
 
-// A scan whose time ran out at the node a moment before it did at the client failed with a text
-// that no program could tell from any other failure.
+// If a deadline expires at the node just before it does at the client, the error must still match
+// context.DeadlineExceeded.
 func TestExpiredAtNodeIsDeadlineExceeded(t *testing.T) {
 	c, node, _ := newTestNode(t)
 	if err := c.Put(context.Background(), []byte("k"), []byte("v"), lsm.NoSync); err != nil {
@@ -66,15 +67,15 @@ func TestExpiredAtNodeIsDeadlineExceeded(t *testing.T) {
 	defer cancel()
 	<-late.Done()
 	r := wire.Request{Kind: wire.KindScan}
-	answer, err := node.Call(late, r.AppendTo(nil), nil)
+	response, err := node.Call(late, r.AppendTo(nil), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := wire.DecodeAnswer(answer); !errors.Is(err, context.DeadlineExceeded) {
+	if _, err := wire.DecodeAnswer(response); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("%v, want one that is context.DeadlineExceeded", err)
 	}
-	answer = wire.AppendError(nil, context.DeadlineExceeded, true)
-	if _, err := wire.DecodeAnswer(answer); !errors.Is(err, wire.ErrInDoubt) {
+	response = wire.AppendError(nil, context.DeadlineExceeded, true)
+	if _, err := wire.DecodeAnswer(response); !errors.Is(err, wire.ErrInDoubt) {
 		t.Errorf("a write: %v, want it in doubt", err)
 	}
 }

@@ -10,9 +10,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// A node that joins has its name from the first attempt on, and may be given another one as long as
-// it has stored nothing. It knows the cluster that let it in as soon as it has begun, also if it is
-// stopped before it hears of anything else.
+// A joining node stores its ID at the first attempt, and can be renamed as long as it has stored
+// nothing else. It stores the cluster that admitted it as soon as it starts, so that it knows the
+// cluster even if it stops immediately.
 func TestJoinerKnowsItsCluster(t *testing.T) {
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
 	if err != nil {
@@ -31,8 +31,8 @@ func TestJoinerKnowsItsCluster(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	told := topology.BootstrapValue(ring.Found(place, 7, "a=lww"))
-	if _, err := NewCluster(db, ClusterOptions{Self: "n2", Topology: told.AppendTo(nil)}); err != nil {
+	value := topology.BootstrapValue(ring.Found(place, 7, "a=lww"))
+	if _, err := NewCluster(db, ClusterOptions{Self: "n2", Topology: value.AppendTo(nil)}); err != nil {
 		t.Fatal(err)
 	}
 	self, known, err := StoredCluster(db)
@@ -48,7 +48,7 @@ func TestJoinerKnowsItsCluster(t *testing.T) {
 	}
 }
 
-// The founder of a cluster that was stopped within its first moments did not know it any more.
+// The first node of a cluster knows the cluster even if it stops immediately after the bootstrap.
 func TestFounderKnowsItsCluster(t *testing.T) {
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
 	if err != nil {

@@ -11,7 +11,7 @@ import (
 	"kvd/replication/version"
 )
 
-// largeCore is a core among a thousand members.
+// largeCore returns a core in a cluster of 1,000 members.
 func largeCore(t testing.TB) *Core {
 	t.Helper()
 	members := make([]ring.Member, 1000)
@@ -34,8 +34,9 @@ func largeCore(t testing.TB) *Core {
 		Rand: rand.New(rand.NewPCG(1, 1))}, r, coreOptions{})
 }
 
-// least is the shortest of some runs: what is left when others take the processor.
-func least(runs int, fn func()) time.Duration {
+// fastestRun returns the shortest of several runs of fn, which excludes interference by other
+// processes.
+func fastestRun(runs int, fn func()) time.Duration {
 	best := time.Hour
 	for range runs {
 		began := time.Now()
@@ -45,29 +46,29 @@ func least(runs int, fn func()) time.Duration {
 	return best
 }
 
-// In a large cluster everything that waits for a core waits for what it does with each event. A
-// hint for anybody made that 84 µs, a gossip table 7.7 ms.
-func TestLargeClusterTakesLittleOfTheCore(t *testing.T) {
+// All requests wait while the core handles an event, so that cost must stay low in a large cluster,
+// even with pending hints.
+func TestCoreStepIsFastInLargeCluster(t *testing.T) {
 	oneGoroutine(t)
 	c := largeCore(t)
 	now := Instant{Since: time.Second}
 	c.Step(now, Event{Kind: EventTick})
 	c.env.Replica.Hints().Add([]uint32{ring.NodeID("n7").Number()}, 1)
 	const events = 100
-	if took := least(20, func() {
+	if took := fastestRun(20, func() {
 		for range events {
 			c.Step(now, Event{Kind: EventLink, From: "nobody"})
 		}
 	}) / events; took > 10*time.Microsecond {
-		t.Errorf("an event with a hint for somebody takes %v", took)
+		t.Errorf("an event with a pending hint takes %v", took)
 	}
-	if took := least(20, func() { c.repair.TombstoneGC.AllReachable() }); took > time.Millisecond {
-		t.Errorf("to look whether all are there takes %v", took)
+	if took := fastestRun(20, func() { c.repair.TombstoneGC.AllReachable() }); took > time.Millisecond {
+		t.Errorf("AllReachable takes %v", took)
 	}
 }
 
-// Two members share what both own, whoever is asked about first.
-func TestSharedIsWhatBothOwn(t *testing.T) {
+// Shared returns the partitions that both members own, in either argument order.
+func TestSharedReturnsCommonPartitions(t *testing.T) {
 	p := simPlacement(7, 3, 2)
 	for _, a := range p.Members {
 		for _, b := range p.Members {
@@ -84,6 +85,6 @@ func TestSharedIsWhatBothOwn(t *testing.T) {
 		}
 	}
 	if p.Shared("n1", "nobody") != nil || p.Shared("nobody", "n1") != nil {
-		t.Error("nobody owns something")
+		t.Error("a non-member shares partitions")
 	}
 }

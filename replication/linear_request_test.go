@@ -16,8 +16,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// decideInTurn has two nodes take keys over from each other, so that each thinks the other decides.
-func decideInTurn(t *testing.T, s *simulation, a, b *simNode, keys []string) {
+// alternateLeaders makes two nodes take over keys from each other, so that each believes that the
+// other is the leader.
+func alternateLeaders(t *testing.T, s *simulation, a, b *simNode, keys []string) {
 	t.Helper()
 	get := func(n *simNode) {
 		for _, key := range keys {
@@ -41,16 +42,16 @@ func decideInTurn(t *testing.T, s *simulation, a, b *simNode, keys []string) {
 	s.net.Run(s.net.Now() + 5*time.Second)
 }
 
-// replaceDisk has a node start again with an empty disk.
+// replaceDisk restarts n with an empty disk.
 func (s *simulation) replaceDisk(n *simNode) {
 	n.crash()
 	n.disk = s.newDisk()
 	n.start()
 }
 
-// Two owners that had decided in turn each sent requests to the other when a change of the owners,
-// or a new disk, had ended the last round. They went round until their deadline.
-func TestSomebodyDecides(t *testing.T) {
+// After two owners have alternated as leader and a move or a new disk has ended the last ballot,
+// they must not redirect requests to each other until the deadline.
+func TestOwnersDoNotRedirectInALoop(t *testing.T) {
 	oneGoroutine(t)
 	for why, end := range map[string]func(s *simulation, c *simNode) error{
 		"a new disk": func(s *simulation, c *simNode) error { s.replaceDisk(c); return nil },
@@ -61,7 +62,7 @@ func TestSomebodyDecides(t *testing.T) {
 		s := atomicCluster(4, 3)
 		key := "atomic/k"
 		owners, others := s.owners(key)
-		decideInTurn(t, s, owners[0], owners[1], []string{key})
+		alternateLeaders(t, s, owners[0], owners[1], []string{key})
 		if err := end(s, owners[2]); err != nil {
 			t.Fatal(err)
 		}
@@ -75,8 +76,8 @@ func TestSomebodyDecides(t *testing.T) {
 	}
 }
 
-// The first owner had a new disk, which was full. Each of the others was told by it that another one
-// decides.
+// If the first owner cannot vote because its new disk is full, another owner must become the leader
+// instead of being redirected.
 func TestFirstOwnerThatCannotVote(t *testing.T) {
 	oneGoroutine(t)
 	s := atomicCluster(3, 3)
@@ -87,33 +88,34 @@ func TestFirstOwnerThatCannotVote(t *testing.T) {
 	first.start()
 	first.disk.full = true
 	s.net.Run(s.net.Now() + 20*time.Second)
-	for _, n := range []*simNode{owners[1], owners[2], first} { // who decides is known after the first
+	for _, n := range []*simNode{owners[1], owners[2], first} { // the leader is known after the first request
 		if _, err := s.change(n, "atomic/k", wire.Change{Do: wire.DoAdd, By: 1}); err != nil {
 			t.Errorf("at %s: %v", n.id, err)
 		}
 	}
 }
 
-// What is no context was taken for one that has seen no value: a key without one was written.
-func TestGarbageIsNoContext(t *testing.T) {
+// An invalid context is rejected. If it were treated as an empty context, an absent key would be
+// written.
+func TestInvalidContextIsRejected(t *testing.T) {
 	oneGoroutine(t)
-	alone, _ := aloneClient(t)
+	single, _ := aloneClient(t)
 	garbage := WriteOptions{Context: []byte("-1")}
-	if _, err := alone.Put(t.Context(), []byte("atomic/k"), nil, garbage); !errors.Is(err, wire.ErrBadRequest) {
-		t.Errorf("a node by itself: %v", err)
+	if _, err := single.Put(t.Context(), []byte("atomic/k"), nil, garbage); !errors.Is(err, wire.ErrBadRequest) {
+		t.Errorf("a standalone node: %v", err)
 	}
 	s := atomicCluster(3, 3)
 	op := &wire.Op{Kind: wire.KindWrite, Key: []byte("atomic/k"), HasContext: true, Context: garbage.Context}
-	err := errors.New("no answer")
-	s.request(s.nodes[0], op, time.Second, func(answer []byte) { _, err = wire.DecodeAnswer(answer) })
+	err := errors.New("no response")
+	s.request(s.nodes[0], op, time.Second, func(response []byte) { _, err = wire.DecodeAnswer(response) })
 	s.net.Run(s.net.Now() + 2*time.Second)
 	if !errors.Is(err, wire.ErrBadRequest) {
 		t.Errorf("a cluster: %v", err)
 	}
 }
 
-// Requests that nobody waited for any more were kept with their values until a majority was back.
-func TestMinorityForgetsRequests(t *testing.T) {
+// A leader without a majority must release timed-out requests and their values.
+func TestLeaderWithoutMajorityReleasesRequests(t *testing.T) {
 	oneGoroutine(t)
 	s := atomicCluster(3, 3)
 	n := s.nodes[0]
@@ -134,12 +136,12 @@ func TestMinorityForgetsRequests(t *testing.T) {
 		kept += len(l.Unsent())
 	}
 	if kept > 0 {
-		t.Errorf("%d requests are kept a minute after the last was answered", kept)
+		t.Errorf("%d requests are retained a minute after the last response", kept)
 	}
 }
 
-// One read alone waited until gossip said that the node was down that was to answer it.
-func TestReadPassesOverWhoHangs(t *testing.T) {
+// A single read must not wait for gossip to mark an unresponsive leader as down.
+func TestReadBypassesUnresponsiveLeader(t *testing.T) {
 	oneGoroutine(t)
 	s := atomicCluster(3, 3)
 	owners, _ := s.owners("atomic/k")
@@ -153,11 +155,11 @@ func TestReadPassesOverWhoHangs(t *testing.T) {
 	}
 }
 
-// Records that trees brought were not acknowledged, so the next ones were held back.
-func TestTreesBringRecordsInTime(t *testing.T) {
+// Records that anti-entropy delivers must be acknowledged, or the following ones are held back.
+func TestAntiEntropyRepairsRecordsPromptly(t *testing.T) {
 	oneGoroutine(t)
 	s := newSimulation(1, func(c *simSetup) {
-		*c = simSetup{nodes: 3, replicas: 3, founds: true, moves: true, cas: true, length: time.Second,
+		*c = simSetup{nodes: 3, replicas: 3, bootstraps: true, moves: true, cas: true, length: time.Second,
 			faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 		c.off.Hints = true
 	})
@@ -181,9 +183,9 @@ func TestTreesBringRecordsInTime(t *testing.T) {
 	}
 }
 
-// An owner that had forgotten a deletion refused a later record from one that had not heard of that,
-// again and again, and stayed without it until somebody asked for the key.
-func TestTreesBringRecordsPastAForgetting(t *testing.T) {
+// An owner that has purged a tombstone must accept a later record from an owner that does not know
+// of the purge. Otherwise it lacks the key until a client requests it.
+func TestAntiEntropyRepairsRecordsAfterTombstonePurge(t *testing.T) {
 	oneGoroutine(t)
 	s := atomicCluster(3, 3)
 	key, away := "atomic/k", s.nodes[2]
@@ -194,18 +196,18 @@ func TestTreesBringRecordsPastAForgetting(t *testing.T) {
 	}
 	away.start()
 	state, part := replica.Inspect(away.core.env.Replica), ring.PartitionOf([]byte(key))
-	pledge := state.Promise(part)
-	pledge.Gen++
-	state.SetPromise(part, pledge)
+	promise := state.Promise(part)
+	promise.Gen++
+	state.SetPromise(part, promise)
 	s.net.Run(s.net.Now() + 30*time.Second)
 	if !away.has(key) {
 		t.Errorf("%s lacks %s after 30 s", away.id, key)
 	}
 }
 
-// A record that was proposed again keeps its version. So the trees took one that was never chosen for
-// the newer one: it was sent to all who refused it, and its owner was never sent theirs.
-func TestTreesBringWhatWasProposedAgain(t *testing.T) {
+// A record that is proposed again keeps its version, so anti-entropy cannot order records by
+// version. It would prefer a record that was never chosen, and never repair that record's owner.
+func TestAntiEntropyRepairsReproposedRecord(t *testing.T) {
 	oneGoroutine(t)
 	s := atomicCluster(3, 3)
 	key := []byte("atomic/k")
@@ -231,8 +233,8 @@ func TestTreesBringWhatWasProposedAgain(t *testing.T) {
 	}
 }
 
-// A change waited for its deadline when no disk had room, and its key could not be read meanwhile.
-func TestFullDisksAreTold(t *testing.T) {
+// If all disks are full, a change fails promptly and its key stays readable.
+func TestChangeFailsPromptlyOnFullDisks(t *testing.T) {
 	oneGoroutine(t)
 	for _, nodes := range []int{1, 3} {
 		s := atomicCluster(nodes, nodes)
@@ -257,7 +259,7 @@ func TestFullDisksAreTold(t *testing.T) {
 	}
 }
 
-// A lock that is valid was deleted because the clock of the node that decides was ahead for a moment.
+// A valid lock must not be deleted because the leader's clock is briefly ahead.
 func TestWrongClockDeletesNoLock(t *testing.T) {
 	oneGoroutine(t)
 	s := atomicCluster(3, 3)
@@ -269,18 +271,18 @@ func TestWrongClockDeletesNoLock(t *testing.T) {
 	for _, n := range s.nodes {
 		n.clock = time.Hour
 		if a, err := s.get(n, "atomic/k", 0); err == nil && len(a.Values) == 0 {
-			t.Errorf("%s takes it for expired", n.id)
+			t.Errorf("%s treats the lock as expired", n.id)
 		}
 		n.clock = 0
 		s.net.Run(s.net.Now() + 10*time.Second)
 	}
 	if a, err := s.get(s.nodes[0], "atomic/k", 0); err != nil || len(a.Values) != 1 {
-		t.Errorf("after the clock was mended: %q, %v", a.Values, err)
+		t.Errorf("after the clock was corrected: %q, %v", a.Values, err)
 	}
 }
 
-// Who gave partitions away kept the times at which their values end for ever.
-func TestMovedKeysLeaveNoTimes(t *testing.T) {
+// The previous owner of a partition deletes its expiry index entries.
+func TestMovedKeysLeaveNoExpiryIndexEntries(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
 	s := atomicCluster(3, 3)
@@ -307,8 +309,8 @@ func TestMovedKeysLeaveNoTimes(t *testing.T) {
 	}
 }
 
-// A change that was under way when its bucket stopped to be linearizable was proposed for ever.
-func TestBucketStopsAmidChanges(t *testing.T) {
+// A change in flight when its bucket stops being linearizable must not be proposed forever.
+func TestRuleChangeEndsInFlightProposals(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
 	for seed := 0; seed < 30; seed += byForm(15, 6, 1) {
@@ -320,7 +322,7 @@ func TestBucketStopsAmidChanges(t *testing.T) {
 				s.request(s.nodes[i], op, time.Second, func([]byte) {})
 			})
 		}
-		// It is refused if there are keys already.
+		// The change is rejected if the bucket already has keys.
 		_ = s.changeMembers(s.nodes[0], ring.Change{Do: ring.Bucket, Bucket: "atomic", Rule: "siblings"})
 		s.net.Run(s.net.Now() + time.Minute)
 		for _, n := range s.nodes {
@@ -333,9 +335,9 @@ func TestBucketStopsAmidChanges(t *testing.T) {
 	}
 }
 
-// Who passed a change on gave it up at the moment at which the other node did, and could not tell
-// that nothing had been sent.
-func TestUnavailableIsNoDoubt(t *testing.T) {
+// A forwarded change that the leader never proposed is reported as unavailable, not in doubt. The
+// forwarding node must therefore wait longer than the leader.
+func TestUnavailableChangeIsNotInDoubt(t *testing.T) {
 	oneGoroutine(t)
 	s := atomicCluster(4, 3)
 	owners, others := s.owners("atomic/k")

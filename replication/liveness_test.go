@@ -15,8 +15,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// The log never said that a node was suspect, down or back.
-func TestVerdictsAreLogged(t *testing.T) {
+// A node logs when a peer becomes suspect, down or alive.
+func TestLivenessChangesAreLogged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		place := simPlacement(3, 3, 0)
 		var ids []ring.NodeID
@@ -37,7 +37,7 @@ func TestVerdictsAreLogged(t *testing.T) {
 		ran := make(chan error, 1)
 		go func() { ran <- c.Run(ctx) }()
 
-		// What the other two say is made up here.
+		// The test generates the gossip of the other two nodes.
 		began, rng := time.Now(), rand.New(rand.NewPCG(1, 2))
 		say := func(id ring.NodeID, m *gossip.Membership) {
 			m.Tick(time.Since(began))
@@ -53,8 +53,8 @@ func TestVerdictsAreLogged(t *testing.T) {
 				if secondHearsIt {
 					second.Heard(time.Since(began), ids[2])
 				}
-				// The third comes first: between the two the node may look, and what it then knew of a
-				// node that is back would be that others do not miss it any more.
+				// The third node gossips first. Otherwise the node could evaluate between the two
+				// messages, and see only that the second no longer suspects the third.
 				if thirdTalks {
 					say(ids[2], third)
 				}

@@ -15,10 +15,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// Each mechanism is shown to be needed: with it what is told here goes well, and without it the
-// same does not.
+// Several tests in this file show that a mechanism is necessary: their scenario passes with it and
+// fails without it.
 
-// quietCluster is a cluster in which nothing goes wrong by itself and nobody writes by himself.
+// quietCluster returns a cluster without faults and without simulated clients.
 func quietCluster(nodes int, off switches) *simulation {
 	s := newSimulation(1, func(c *simSetup) {
 		*c = simSetup{nodes: nodes, replicas: 3, off: off, length: time.Second,
@@ -28,23 +28,23 @@ func quietCluster(nodes int, off switches) *simulation {
 	return s
 }
 
-var errNoAnswer = errors.New("no answer")
+var errNoResponse = errors.New("no response")
 
-// body makes a request at a node and lets time pass until it is answered.
+// body sends a request to n, runs the simulation until the response arrives, and returns its body.
 func (s *simulation) body(n *simNode, op *wire.Op) ([]byte, error) {
-	var answer []byte
+	var response []byte
 	done := false
-	s.request(n, op, simTimeout, func(a []byte) { answer, done = a, true })
+	s.request(n, op, simTimeout, func(a []byte) { response, done = a, true })
 	for end := s.net.Now() + 10*time.Second; !done && s.net.Now() < end; {
 		s.net.Run(s.net.Now() + time.Millisecond)
 	}
-	if answer == nil {
-		return nil, errNoAnswer
+	if response == nil {
+		return nil, errNoResponse
 	}
-	return wire.DecodeAnswer(answer)
+	return wire.DecodeAnswer(response)
 }
 
-// ask makes a read or write at a node.
+// ask sends a read or write to n and decodes the response.
 func (s *simulation) ask(n *simNode, op *wire.Op) (wire.Answer, error) {
 	body, err := s.body(n, op)
 	if err != nil {
@@ -62,7 +62,7 @@ func (s *simulation) get(n *simNode, key string, r ring.Level) (wire.Answer, err
 	return s.ask(n, &wire.Op{Kind: wire.KindRead, Key: []byte(key), Level: r})
 }
 
-// owners returns the nodes that hold a key, in their order, and the others.
+// owners returns the owners of key in preference order, and the fallback replicas.
 func (s *simulation) owners(key string) (owners, others []*simNode) {
 	part := ring.PartitionOf([]byte(key))
 	for _, id := range s.place.Owners(part) {
@@ -78,22 +78,23 @@ func (n *simNode) has(key string) bool {
 	return len(n.disk.live.object(ring.PartitionOf([]byte(key)), []byte(key)).Clock) > 0
 }
 
-// with runs a story with a mechanism, which must end well, and without it, when it must not.
-func with(t *testing.T, off switches, story func(off switches) error) {
+// checkNecessary checks that scenario passes with all mechanisms, and fails with those in off
+// disabled.
+func checkNecessary(t *testing.T, off switches, scenario func(off switches) error) {
 	t.Helper()
-	if err := story(switches{}); err != nil {
+	if err := scenario(switches{}); err != nil {
 		t.Errorf("with everything on: %v", err)
 	}
-	if err := story(off); err == nil {
-		t.Error("it goes well without: the story shows nothing")
+	if err := scenario(off); err == nil {
+		t.Error("the scenario also passes without the mechanism, so it tests nothing")
 	} else {
 		t.Logf("without: %v", err)
 	}
 }
 
-// missed writes while an owner is away, brings it back and says how many keys it lacks a while
-// later.
-func missed(off switches) error {
+// recoverMissedWrites writes while an owner is down, restarts it, and returns an error if it still
+// lacks keys a minute later.
+func recoverMissedWrites(off switches) error {
 	s := quietCluster(3, off)
 	away := s.nodes[2]
 	away.crash()
@@ -118,23 +119,23 @@ func missed(off switches) error {
 	return nil
 }
 
-func TestHintsBringWhatWasMissed(t *testing.T) {
-	with(t, switches{Hints: true, Trees: true}, func(off switches) error {
-		off.Trees = true // nothing else could
-		return missed(off)
+func TestHintedHandoffRepairsMissedWrites(t *testing.T) {
+	checkNecessary(t, switches{Hints: true, Trees: true}, func(off switches) error {
+		off.Trees = true // only hints can repair the replica
+		return recoverMissedWrites(off)
 	})
 }
 
-func TestTreesBringWhatWasMissed(t *testing.T) {
+func TestAntiEntropyRepairsMissedWrites(t *testing.T) {
 	oneGoroutine(t)
-	with(t, switches{Hints: true, Trees: true}, func(off switches) error {
-		off.Hints = true // nothing else could
-		return missed(off)
+	checkNecessary(t, switches{Hints: true, Trees: true}, func(off switches) error {
+		off.Hints = true // only anti-entropy can repair the replica
+		return recoverMissedWrites(off)
 	})
 }
 
-func TestReadRepairBringsWhatIsRead(t *testing.T) {
-	with(t, switches{ReadRepair: true}, func(off switches) error {
+func TestReadRepairUpdatesStaleReplica(t *testing.T) {
+	checkNecessary(t, switches{ReadRepair: true}, func(off switches) error {
 		off.Hints, off.Trees = true, true
 		s := quietCluster(3, off)
 		away := s.nodes[2]
@@ -156,9 +157,9 @@ func TestReadRepairBringsWhatIsRead(t *testing.T) {
 	})
 }
 
-func TestSloppyQuorumTakesWritesOfAMinority(t *testing.T) {
+func TestSloppyQuorumAcceptsWritesWithOneOwner(t *testing.T) {
 	oneGoroutine(t)
-	with(t, switches{Sloppy: true}, func(off switches) error {
+	checkNecessary(t, switches{Sloppy: true}, func(off switches) error {
 		s := quietCluster(5, off)
 		owners, others := s.owners("k")
 		owners[0].crash()
@@ -179,19 +180,19 @@ func TestSloppyQuorumTakesWritesOfAMinority(t *testing.T) {
 		s.net.Run(s.net.Now() + 30*time.Second)
 		for _, n := range owners {
 			if !n.has("k") {
-				return fmt.Errorf("%s has not got it since", n.id)
+				return fmt.Errorf("%s has not received the write", n.id)
 			}
 		}
 		for _, n := range others {
 			if n.has("k") {
-				return fmt.Errorf("%s still keeps it", n.id)
+				return fmt.Errorf("the fallback replica %s still stores the key", n.id)
 			}
 		}
 		return nil
 	})
 }
 
-// A strict quorum does not count who stands in.
+// A strict quorum does not count fallback replicas.
 func TestStrictQuorumIsRefusedWithoutOwners(t *testing.T) {
 	s := quietCluster(5, switches{})
 	owners, others := s.owners("k")
@@ -204,13 +205,13 @@ func TestStrictQuorumIsRefusedWithoutOwners(t *testing.T) {
 		t.Errorf("a strict write with one of three owners: %v", err)
 	}
 	if s.byID[owners[2].id].has("k") || others[0].has("k") {
-		t.Error("it was refused and written")
+		t.Error("the rejected write was stored")
 	}
 }
 
-func TestConfirmationKeepsANodeThatOneCannotHear(t *testing.T) {
+func TestUnconfirmedSuspectIsNotMarkedDown(t *testing.T) {
 	oneGoroutine(t)
-	with(t, switches{Confirm: true}, func(off switches) error {
+	checkNecessary(t, switches{Confirm: true}, func(off switches) error {
 		s := quietCluster(3, off)
 		// n1 receives no messages from n3, and ignores the heartbeats that n2 relays because they
 		// seem to be of an old incarnation. n2 still hears n3, so it does not confirm the suspicion.
@@ -220,7 +221,7 @@ func TestConfirmationKeepsANodeThatOneCannotHear(t *testing.T) {
 		for range 60 {
 			s.net.Run(s.net.Now() + time.Second)
 			if m.Verdict("n3") == Down {
-				return errors.New("n1 takes n3 for down, which n2 hears")
+				return errors.New("n1 marks n3 as down, although n2 hears it")
 			}
 		}
 		return nil
@@ -229,7 +230,7 @@ func TestConfirmationKeepsANodeThatOneCannotHear(t *testing.T) {
 
 func TestTombstonesAreCollected(t *testing.T) {
 	oneGoroutine(t)
-	with(t, switches{Collect: true}, func(off switches) error {
+	checkNecessary(t, switches{Collect: true}, func(off switches) error {
 		s := quietCluster(3, off)
 		if _, err := s.put(s.nodes[0], "k", "v", ring.All, false); err != nil {
 			return err
@@ -248,8 +249,8 @@ func TestTombstonesAreCollected(t *testing.T) {
 	})
 }
 
-// A tombstone stays while a node is away that may hold what it covers.
-func TestTombstonesStayWhileANodeIsAway(t *testing.T) {
+// A tombstone is kept while a node that may store the deleted value is down.
+func TestTombstonesAreKeptWhileANodeIsDown(t *testing.T) {
 	oneGoroutine(t)
 	s := quietCluster(3, switches{})
 	if _, err := s.put(s.nodes[0], "k", "v", ring.All, false); err != nil {
@@ -262,7 +263,7 @@ func TestTombstonesStayWhileANodeIsAway(t *testing.T) {
 	}
 	s.net.Run(s.net.Now() + 5*time.Minute)
 	if !s.nodes[0].has("k") || !s.nodes[1].has("k") {
-		t.Fatal("the tombstone is gone although a node that has the value is away")
+		t.Fatal("the tombstone is gone although a node that has the value is down")
 	}
 	s.nodes[2].start()
 	s.net.Run(s.net.Now() + 10*time.Second)
@@ -272,7 +273,7 @@ func TestTombstonesStayWhileANodeIsAway(t *testing.T) {
 }
 
 // Concurrent writes are both kept, a write with the context of both replaces both.
-func TestSiblingsStayUntilTheyAreSeen(t *testing.T) {
+func TestSiblingsAreKeptUntilSuperseded(t *testing.T) {
 	s := quietCluster(3, switches{})
 	first, err := s.ask(s.nodes[0], &wire.Op{Kind: wire.KindRead, Key: []byte("k")})
 	if err != nil {
@@ -323,29 +324,30 @@ func TestFullQueueRefusesAtOnce(t *testing.T) {
 	}
 }
 
-// Equal reads share answers, but none uses answers that were asked for before it came.
-func TestEqualReadsShareAnswers(t *testing.T) {
+// Identical reads share replica responses, but no read uses responses that were requested before it
+// arrived.
+func TestIdenticalReadsAreCoalesced(t *testing.T) {
 	s := quietCluster(3, switches{})
 	if _, err := s.put(s.nodes[0], "k", "v", ring.All, false); err != nil {
 		t.Fatal(err)
 	}
-	answers := 0
+	responses := 0
 	for range 50 {
 		s.request(s.nodes[0], &wire.Op{Kind: wire.KindRead, Key: []byte("k")}, simTimeout, func(a []byte) {
 			if _, err := wire.DecodeAnswer(a); err == nil {
-				answers++
+				responses++
 			}
 		})
 	}
 	before := s.nodes[1].core.Counts.Received[env.MsgRead] + s.nodes[2].core.Counts.Received[env.MsgRead]
 	s.net.Run(s.net.Now() + time.Second)
 	asked := s.nodes[1].core.Counts.Received[env.MsgRead] + s.nodes[2].core.Counts.Received[env.MsgRead] - before
-	if answers != 50 || asked != 2 {
-		t.Errorf("%d of 50 answered, after %d questions to other nodes", answers, asked)
+	if responses != 50 || asked != 2 {
+		t.Errorf("%d of 50 reads succeeded, with %d requests to other nodes", responses, asked)
 	}
 }
 
-// A hint stays until its node has acknowledged what was owed, however often messages are lost.
+// A hint is kept until its target has acknowledged the data, however many messages are lost.
 func TestHintsSurviveLoss(t *testing.T) {
 	s := quietCluster(3, switches{Trees: true})
 	away := s.nodes[2]
@@ -370,8 +372,8 @@ func TestHintsSurviveLoss(t *testing.T) {
 	}
 }
 
-// A tombstone that one replica has missed comes to it by the comparison of trees too.
-func TestTreesCompareTombstones(t *testing.T) {
+// Anti-entropy also repairs a missed tombstone.
+func TestAntiEntropyRepairsTombstones(t *testing.T) {
 	s := quietCluster(3, switches{Hints: true})
 	away := s.nodes[2]
 	if _, err := s.put(s.nodes[0], "k", "v", ring.All, false); err != nil {
@@ -389,8 +391,9 @@ func TestTreesCompareTombstones(t *testing.T) {
 	}
 }
 
-// What was written to a stand-in again while the first was handed over is handed over too.
-func TestHandoffKeepsWhatIsNewer(t *testing.T) {
+// If a fallback replica receives a newer write during a handoff, it keeps that write for the next
+// one.
+func TestHandoffKeepsNewerWrite(t *testing.T) {
 	s := quietCluster(5, switches{Trees: true})
 	owners, others := s.owners("k")
 	owners[0].crash()
@@ -399,29 +402,30 @@ func TestHandoffKeepsWhatIsNewer(t *testing.T) {
 	if _, err := s.put(owners[2], "k", "old", ring.Quorum, false); err != nil {
 		t.Fatal(err)
 	}
-	stand := others[0]
-	if !stand.has("k") {
-		stand = others[1]
+	fallback := others[0]
+	if !fallback.has("k") {
+		fallback = others[1]
 	}
 	part := ring.PartitionOf([]byte("k"))
-	old := stand.disk.live.object(part, []byte("k"))
+	old := fallback.disk.live.object(part, []byte("k"))
 	if _, err := s.put(owners[2], "k", "new", ring.Quorum, false); err != nil {
 		t.Fatal(err)
 	}
-	// The acknowledgement of the older one is late.
+	// The acknowledgment of the older write arrives late.
 	w := &Work{Kind: WorkHintDone, Target: owners[0].id.Number(), Part: part, Key: []byte("k"),
 		Digest: old.Digest()}
-	stand.replica.Do(w)
+	fallback.replica.Do(w)
 	w.Target = owners[1].id.Number()
-	stand.replica.Do(w)
-	if w.Result.Err != nil || !stand.has("k") {
-		t.Fatalf("the stand-in has forgotten the newer write: %v", w.Result.Err)
+	fallback.replica.Do(w)
+	if w.Result.Err != nil || !fallback.has("k") {
+		t.Fatalf("the fallback replica has deleted the newer write: %v", w.Result.Err)
 	}
 }
 
-// A stand-in that had handed over what it kept, and so forgotten it, counted on for the same key:
-// its clock covered its own earlier write, which nobody had replaced, and the owner dropped that.
-func TestStandInDoesNotCoverWhatItForgot(t *testing.T) {
+// A fallback replica that has handed off and deleted a key must not continue its dot sequence for
+// that key. Its new clock would cover its earlier write, which was never superseded, and the owner
+// would discard that write.
+func TestFallbackDoesNotSupersedeHandedOffWrite(t *testing.T) {
 	s := newSimulation(1, func(c *simSetup) {
 		*c = simSetup{nodes: 3, replicas: 1, length: time.Second,
 			faults: simnet.Faults{Delay: 200 * time.Microsecond}}
@@ -444,24 +448,24 @@ func TestStandInDoesNotCoverWhatItForgot(t *testing.T) {
 		owners[0].start()
 		s.net.Run(s.net.Now() + 20*time.Second)
 		if others[0].has("k") {
-			t.Fatal("it was not handed over")
+			t.Fatal("the write was not handed off")
 		}
 	}
 	v, err := s.get(owners[0], "k", ring.One)
 	if err != nil || len(v.Values) != 2 {
-		t.Errorf("of two writes that had seen nothing %q is left, %v", v.Values, err)
+		t.Errorf("of two concurrent writes, %q is left, %v", v.Values, err)
 	}
 }
 
-// A read does not wait for a replica that is slow: another one is asked, long before the connection
-// counts as broken.
+// A read does not wait for a slow replica: it is sent to another one long before the connection
+// times out.
 func TestReadsAreHedged(t *testing.T) {
 	s := quietCluster(5, switches{})
 	owners, _ := s.owners("k")
 	if _, err := s.put(owners[0], "k", "v", ring.All, false); err != nil {
 		t.Fatal(err)
 	}
-	for range 20 { // so that it is known what is usual
+	for range 20 { // establishes the usual latency
 		if _, err := s.get(owners[0], "k", ring.Two); err != nil {
 			t.Fatal(err)
 		}
@@ -473,13 +477,13 @@ func TestReadsAreHedged(t *testing.T) {
 		t.Errorf("with two of three owners silent: %q after %v, %v", v.Values, took, err)
 	}
 	if owners[0].core.Counts.Hedged == 0 {
-		t.Error("nobody else was asked")
+		t.Error("no read was hedged")
 	}
 }
 
-// A tombstone stays while a stand-in keeps what it covers for an owner: when that is handed over
-// late, it must find the tombstone.
-func TestTombstonesStayBesideHints(t *testing.T) {
+// A tombstone is kept while a fallback replica has a hint with the deleted value, because a late
+// handoff must find the tombstone.
+func TestTombstonesAreKeptWhileHintsArePending(t *testing.T) {
 	s := quietCluster(4, switches{Trees: true})
 	owners, others := s.owners("k")
 	owners[2].crash()
@@ -488,7 +492,7 @@ func TestTombstonesStayBesideHints(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !others[0].has("k") {
-		t.Fatal("nobody stands in")
+		t.Fatal("the fallback replica does not have the key")
 	}
 	s.net.Cut(others[0].name, owners[2].name)
 	owners[2].start()
@@ -500,7 +504,7 @@ func TestTombstonesStayBesideHints(t *testing.T) {
 	s.net.Run(s.net.Now() + 4*time.Minute)
 	for _, n := range owners {
 		if !n.has("k") {
-			t.Errorf("%s has forgotten the tombstone while %s keeps the value", n.id, others[0].id)
+			t.Errorf("%s has purged the tombstone while %s stores the value", n.id, others[0].id)
 		}
 	}
 	s.healNetwork()
@@ -516,8 +520,8 @@ func TestTombstonesStayBesideHints(t *testing.T) {
 	}
 }
 
-// Owners make no new hints for a node that has been away for hours.
-func TestHintsEndWithTheirAge(t *testing.T) {
+// Owners store no new hints for a node that has been down for longer than HintAge.
+func TestNoHintsAreStoredAfterHintWindow(t *testing.T) {
 	s := quietCluster(3, switches{Trees: true})
 	away := s.nodes[2]
 	away.crash()
@@ -533,16 +537,16 @@ func TestHintsEndWithTheirAge(t *testing.T) {
 	}
 }
 
-// Owners that were slow, and not away, were stood in for by nodes that had nothing and said so at
-// once: a key that all its owners held was reported as not there.
-func TestSlowOwnersAreNotStoodInFor(t *testing.T) {
+// Fallback replicas must not substitute for owners that are merely slow. They have no data and
+// respond immediately, so an existing key would be reported as absent.
+func TestFallbacksDoNotReplaceSlowOwners(t *testing.T) {
 	for _, slow := range []time.Duration{100 * time.Millisecond, 400 * time.Millisecond} {
 		s := quietCluster(5, switches{})
 		owners, others := s.owners("k")
 		if _, err := s.put(owners[0], "k", "v", ring.All, false); err != nil {
 			t.Fatal(err)
 		}
-		for range 20 { // so that it is known what is usual
+		for range 20 { // establishes the usual latency
 			if _, err := s.get(others[0], "k", ring.Two); err != nil {
 				t.Fatal(err)
 			}
@@ -559,8 +563,9 @@ func TestSlowOwnersAreNotStoodInFor(t *testing.T) {
 	}
 }
 
-// Without any owner nobody knows that a key does not exist. What was written meanwhile is read.
-func TestNothingIsNotSaidWithoutAnOwner(t *testing.T) {
+// With all owners down, a key cannot be reported as absent. Writes made during the outage are
+// readable.
+func TestKeyIsNotReportedAbsentWithoutAnOwner(t *testing.T) {
 	s := quietCluster(5, switches{})
 	owners, others := s.owners("k")
 	if _, err := s.put(owners[0], "k", "v", ring.All, false); err != nil {
@@ -581,6 +586,6 @@ func TestNothingIsNotSaidWithoutAnOwner(t *testing.T) {
 		t.Fatal(err)
 	}
 	if v, err := s.get(others[1], "k", ring.Two); err != nil || len(v.Values) != 1 {
-		t.Errorf("what stand-ins were given: %q, %v", v.Values, err)
+		t.Errorf("reading from the fallback replicas: %q, %v", v.Values, err)
 	}
 }

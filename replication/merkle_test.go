@@ -20,16 +20,16 @@ import (
 	"kvd/replication/version"
 )
 
-// outcome is what a start is to do about the trees of the life before.
-type outcome string
+// treeOutcome is whether a start should reuse the stored Merkle trees or rebuild them.
+type treeOutcome string
 
 const (
-	taken  outcome = "taken"
-	made   outcome = "made"
-	either outcome = ""
+	treesReused  treeOutcome = "taken"
+	treesRebuilt treeOutcome = "made"
+	treesAny     treeOutcome = ""
 )
 
-// treesNode is a node whose lives begin and end in all ways that there are.
+// treesNode is a node that can be stopped, crashed and restarted in every supported way.
 type treesNode struct {
 	t     *testing.T
 	rng   *rand.Rand
@@ -40,8 +40,8 @@ type treesNode struct {
 	*Cluster
 }
 
-// start begins a life and checks its trees: those of the life before, and all.
-func (n *treesNode) start(want outcome) {
+// start opens the node and checks its trees, both before and after it builds the missing ones.
+func (n *treesNode) start(want treeOutcome) {
 	n.t.Helper()
 	n.open(want)
 	n.check()
@@ -49,7 +49,7 @@ func (n *treesNode) start(want outcome) {
 	n.check()
 }
 
-func (n *treesNode) open(want outcome) {
+func (n *treesNode) open(want treeOutcome) {
 	n.t.Helper()
 	var err error
 	n.db = openOn(n.t, n.disk, n.dir)
@@ -58,12 +58,12 @@ func (n *treesNode) open(want outcome) {
 	if err != nil {
 		n.t.Fatal(err)
 	}
-	if left := len(repair.Inspect(&n.core.repair).Unbuilt); want != either && (left == 0) != (want == taken) {
-		n.t.Fatalf("%d trees are left to make, and all should be %s", left, want)
+	if left := len(repair.Inspect(&n.core.repair).Unbuilt); want != treesAny && (left == 0) != (want == treesReused) {
+		n.t.Fatalf("%d trees remain to be built, want all to be %s", left, want)
 	}
 }
 
-// build makes the trees that the node has not taken.
+// build builds the trees that the node has not reused.
 func (n *treesNode) build() {
 	var all []replica.Entry
 	for _, part := range repair.Inspect(&n.core.repair).Unbuilt {
@@ -78,7 +78,8 @@ func (n *treesNode) build() {
 	}
 }
 
-// check compares trees, and where there are all, the list of deleted keys, with the objects.
+// check compares the trees with the objects. If all trees are built, it also checks the tombstone
+// index.
 func (n *treesNode) check() {
 	n.t.Helper()
 	made, _ := treesOf(n.replica.Store())
@@ -90,7 +91,7 @@ func (n *treesNode) check() {
 			want = new(ring.Tree)
 		}
 		if all = all && got != nil; got != nil && *got != *want {
-			n.t.Fatalf("the tree of partition %d is not that of its objects", part)
+			n.t.Fatalf("the tree of partition %d does not match its objects", part)
 		}
 	}
 	it := n.replica.Store().Iter(replica.ObjectKeys())
@@ -133,9 +134,9 @@ func (n *treesNode) crash() {
 	n.disk = n.disk.Crash(n.rng, vfs.CrashMode(n.rng.IntN(3)))
 }
 
-// older is the life of a version that knows neither of trees that are kept nor of the list of
-// deleted keys.
-func (n *treesNode) older() {
+// runOlderVersion simulates a run of a version that maintains neither stored trees nor the
+// tombstone index.
+func (n *treesNode) runOlderVersion() {
 	db := openOn(n.t, n.disk, n.dir)
 	defer db.Close()
 	store := EngineStore{DB: db}
@@ -153,7 +154,7 @@ func (n *treesNode) older() {
 	}
 }
 
-// salvage has the node go on with what a salvage has found.
+// salvage salvages the database and continues with the result.
 func (n *treesNode) salvage() (losses int) {
 	to := n.dir + "s"
 	r, err := lsm.Salvage(context.Background(), n.disk, n.dir, to, lsm.SalvageOptions{})
@@ -164,8 +165,8 @@ func (n *treesNode) salvage() (losses int) {
 	return len(r.Losses)
 }
 
-// damage changes a byte of what is the last place in a table to have these.
-func (n *treesNode) damage(bytesOf []byte) {
+// corrupt flips a byte of the last occurrence of bytesOf in the first table that contains it.
+func (n *treesNode) corrupt(bytesOf []byte) {
 	for _, name := range n.tables() {
 		data, err := n.disk.ReadFile(name)
 		if err != nil {
@@ -181,7 +182,7 @@ func (n *treesNode) damage(bytesOf []byte) {
 	n.t.Fatalf("%x is in no table", bytesOf)
 }
 
-// tables are the files of the tables, oldest first.
+// tables returns the table files, oldest first.
 func (n *treesNode) tables() (names []string) {
 	all, err := n.disk.List(n.dir)
 	if err != nil {
@@ -195,27 +196,26 @@ func (n *treesNode) tables() (names []string) {
 	return names
 }
 
-// TestTreesAreThoseOfWhatIsThere has a node live through whatever may lie between two lives. It goes
-// on with the trees of the one before when nothing does that may have changed objects without them,
-// and they are always right.
-func TestTreesAreThoseOfWhatIsThere(t *testing.T) {
+// The Merkle trees match the objects after every kind of restart. The stored trees are reused
+// unless objects may have changed without them.
+func TestMerkleTreesMatchObjectsAfterRestart(t *testing.T) {
 	t.Parallel()
-	between := map[string]func(n *treesNode) outcome{
-		"a stop":             func(n *treesNode) outcome { n.close(); return taken },
-		"a stop and a crash": func(n *treesNode) outcome { n.close(); n.crash(); return taken },
-		"a crash":            func(n *treesNode) outcome { n.crash(); return taken },
-		"another incarnation, and a crash": func(n *treesNode) outcome {
+	between := map[string]func(n *treesNode) treeOutcome{
+		"a stop":             func(n *treesNode) treeOutcome { n.close(); return treesReused },
+		"a stop and a crash": func(n *treesNode) treeOutcome { n.close(); n.crash(); return treesReused },
+		"a crash":            func(n *treesNode) treeOutcome { n.crash(); return treesReused },
+		"another incarnation, and a crash": func(n *treesNode) treeOutcome {
 			if err := replica.Inspect(n.replica).RaiseIncarnation(n.replica.Incarnation() + 5); err != nil {
 				n.t.Fatal(err)
 			}
 			n.write()
 			n.crash()
-			return taken
+			return treesReused
 		},
-		"a start that crashes amid making trees": func(n *treesNode) outcome {
+		"a start that crashes while building trees": func(n *treesNode) treeOutcome {
 			n.close()
-			n.older()
-			n.open(made)
+			n.runOlderVersion()
+			n.open(treesRebuilt)
 			some := repair.Inspect(&n.core.repair).Unbuilt[:n.rng.IntN(len(repair.Inspect(&n.core.repair).Unbuilt))]
 			for _, part := range some {
 				if err := replica.Inspect(n.replica).BuildTree(part); err != nil {
@@ -224,9 +224,9 @@ func TestTreesAreThoseOfWhatIsThere(t *testing.T) {
 				n.write()
 			}
 			n.crash()
-			return made
+			return treesRebuilt
 		},
-		"a checkpoint amid writes": func(n *treesNode) outcome {
+		"a checkpoint during writes": func(n *treesNode) treeOutcome {
 			to := n.dir + "c"
 			if err := n.db.Checkpoint(to); err != nil {
 				n.t.Fatal(err)
@@ -234,25 +234,25 @@ func TestTreesAreThoseOfWhatIsThere(t *testing.T) {
 			n.write()
 			n.close()
 			n.dir = to
-			return taken
+			return treesReused
 		},
-		"an older version": func(n *treesNode) outcome {
+		"an older version": func(n *treesNode) treeOutcome {
 			n.close()
-			n.older()
-			return made
+			n.runOlderVersion()
+			return treesRebuilt
 		},
-		"an older version, and a crash": func(n *treesNode) outcome {
+		"an older version, and a crash": func(n *treesNode) treeOutcome {
 			n.crash()
-			n.older()
+			n.runOlderVersion()
 			n.crash()
-			return made
+			return treesRebuilt
 		},
-		"a salvage": func(n *treesNode) outcome {
+		"a salvage": func(n *treesNode) treeOutcome {
 			n.close()
 			n.salvage()
-			return made
+			return treesRebuilt
 		},
-		"a salvage that lacks a table": func(n *treesNode) outcome {
+		"a salvage that lacks a table": func(n *treesNode) treeOutcome {
 			if err := n.db.Flush(); err != nil {
 				n.t.Fatal(err)
 			}
@@ -263,21 +263,21 @@ func TestTreesAreThoseOfWhatIsThere(t *testing.T) {
 			if n.salvage() == 0 {
 				n.t.Fatal("nothing was lost")
 			}
-			return made
+			return treesRebuilt
 		},
 	}
 	seeds := byForm[uint64](1, 2, 5)
 	if raceEnabled {
-		seeds = 1 // what runs beside the test is the same in all
+		seeds = 1 // the concurrency is the same for all seeds
 	}
 	for name, end := range between {
-		// In simulated time nobody pauses so long that the engine merges tables for want of work.
+		// Simulated time keeps a slow machine from triggering idle compactions.
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				for seed := range seeds {
 					n := &treesNode{t: t, rng: rand.New(rand.NewPCG(seed, 0)), disk: vfs.NewMem(),
 						place: simPlacement(3, 3, 0), dir: "d"}
-					n.start(made)
+					n.start(treesRebuilt)
 					for range 3 {
 						for range n.rng.IntN(100) {
 							n.write()
@@ -291,36 +291,36 @@ func TestTreesAreThoseOfWhatIsThere(t *testing.T) {
 	}
 }
 
-// Trees that cannot be read are made anew, and so are all behind a life that has met damage: the
-// next one is to find what cannot be read.
-func TestDamageHasTreesMadeAnew(t *testing.T) {
+// Unreadable trees are rebuilt. After a run that has found corruption, all trees are rebuilt, so
+// that the next run finds the unreadable objects.
+func TestCorruptionRebuildsMerkleTrees(t *testing.T) {
 	n := &treesNode{t: t, rng: rand.New(rand.NewPCG(1, 0)), disk: vfs.NewMem(),
 		place: simPlacement(3, 3, 0), dir: "d"}
-	n.start(made)
+	n.start(treesRebuilt)
 	if err := n.db.Flush(); err != nil {
 		t.Fatal(err)
 	}
 	n.close()
-	n.damage(binary.BigEndian.AppendUint32(nil, replica.Inspect(n.replica).TreesSince())) // the mark of a partition
-	n.open(made)
-	for n.db.Metrics().Damaged == 0 { // it is noted a moment after it was met
+	n.corrupt(binary.BigEndian.AppendUint32(nil, replica.Inspect(n.replica).TreesSince())) // the marker of a partition
+	n.open(treesRebuilt)
+	for n.db.Metrics().Damaged == 0 { // corruption is recorded asynchronously
 		time.Sleep(time.Millisecond)
 	}
 	n.build()
 	n.trustTrees()
 	n.close()
-	n.open(made)
+	n.open(treesRebuilt)
 }
 
-// TestStartReadsNotAllObjects measures the start of a node with many objects behind a crash.
-func TestStartReadsNotAllObjects(t *testing.T) {
+// A node with many objects reuses its stored trees after a crash. The test logs the start time.
+func TestStartReusesStoredMerkleTrees(t *testing.T) {
 	t.Parallel()
 	objects := 1_000_000
 	if !longForm || testing.Short() || raceEnabled {
 		objects = 20_000
 	}
 	n := &treesNode{t: t, disk: vfs.NewMem(), place: simPlacement(3, 3, 0), dir: "d"}
-	n.start(made)
+	n.start(treesRebuilt)
 	var b lsm.Batch
 	for i := range objects {
 		key := fmt.Appendf(nil, "key %d", i)
@@ -341,7 +341,7 @@ func TestStartReadsNotAllObjects(t *testing.T) {
 	}
 	n.close()
 
-	open := func(want outcome) (took time.Duration) {
+	open := func(want treeOutcome) (took time.Duration) {
 		began := time.Now()
 		n.open(want)
 		n.build()
@@ -351,13 +351,13 @@ func TestStartReadsNotAllObjects(t *testing.T) {
 		}
 		return took
 	}
-	before := open(made)
+	before := open(treesRebuilt)
 	if err := n.db.Apply(new(lsm.Batch), lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
 	n.disk = n.disk.Crash(nil, vfs.KeepNone)
-	after := open(taken)
+	after := open(treesReused)
 	n.check()
-	t.Logf("a start with %d objects has its trees after %v, and after %v if it has to make them",
+	t.Logf("a start with %d objects takes %v with stored trees, and %v if it rebuilds them",
 		objects, after, before)
 }

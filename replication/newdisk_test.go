@@ -10,15 +10,15 @@ import (
 	"kvd/replication/wire"
 )
 
-// A node with a new disk had the members changed to say so, and was the only one who heard that it
-// was done. The others refused it for its unknown disk, and with it the topology in which it was.
-func TestNewDiskThatOnlyItsNodeKnowsOf(t *testing.T) {
+// A node has committed its new disk ID, and is the only one that knows the result. The others must
+// accept that topology from it, although they do not know its disk yet.
+func TestTopologyWithNewDiskIsAcceptedFromItsNode(t *testing.T) {
 	s := changingCluster(3, 3)
 	if err := s.changeMembers(s.nodes[1], ring.Change{Do: ring.Pause}); err != nil {
 		t.Fatal(err)
 	}
 	s.net.Run(s.net.Now() + time.Second)
-	for _, n := range s.nodes[1:] { // a report came first
+	for _, n := range s.nodes[1:] { // a report arrived first
 		n.do(func(c *Core) {
 			c.env.Link("n1").Replaced = true
 			topology.Inspect(&c.topology).SetDisk("n1", 99)
@@ -37,35 +37,35 @@ func TestNewDiskThatOnlyItsNodeKnowsOf(t *testing.T) {
 		if m, _ := n.core.env.Place.Member("n1"); m.Disk != 99 {
 			t.Errorf("%s knows n1 with disk %d", n.id, m.Disk)
 		}
-		if n.core.env.Link("n1").Replaced { // then it ignored n1 until the next connection
-			t.Errorf("%s takes the disk of n1 for one that was replaced", n.id)
+		if n.core.env.Link("n1").Replaced { // the node would ignore n1 until the next connection
+			t.Errorf("%s treats the disk of n1 as replaced", n.id)
 		}
 	}
 }
 
-// A node whose disk was lost had to be equal with each other owner before its reads counted. When
-// one of these left, it was no longer asked for what only that one had had.
-func TestLostDiskBesideAMoveIsNoWitness(t *testing.T) {
-	e := newExchange(t, 3, 10)
-	lost, other := e.stays[0], e.stays[1]
+// A node that lost its disk must sync with every other owner before its reads count. If one of
+// those owners leaves, the node must still obtain the data that only that owner had.
+func TestEmptyDiskDoesNotCountInQuorumDuringMove(t *testing.T) {
+	e := newPartitionMove(t, 3, 10)
+	lost, other := e.otherOwners[0], e.otherOwners[1]
 	e.net.Cut(lost.name, other.name)
-	e.net.Cut(e.goes.name, other.name)
-	e.net.Cut(other.name, e.goes.name)
+	e.net.Cut(e.oldOwner.name, other.name)
+	e.net.Cut(other.name, e.oldOwner.name)
 	if _, err := e.put(lost, e.key(1), "new", ring.Quorum, true); err != nil {
 		t.Fatal(err)
 	}
 	lost.crash()
 	lost.disk = e.newDisk()
 	e.net.Heal()
-	e.net.Cut(e.goes.name, other.name)
-	e.net.Cut(other.name, e.goes.name)
+	e.net.Cut(e.oldOwner.name, other.name)
+	e.net.Cut(other.name, e.oldOwner.name)
 	lost.start()
-	e.copies()
-	e.until(20*time.Second, "the newcomer has what others have", e.isCovered)
+	e.startCopying()
+	e.until(20*time.Second, "the new owner has the data", e.isStreamed)
 	e.phase(func(o *ring.Ownership) { o.Phase = ring.Switching })
-	for _, n := range []*simNode{lost, other} { // the newcomer is cut off before it gives others anything
-		e.net.Cut(n.name, e.comes.name)
-		e.net.Cut(e.comes.name, n.name)
+	for _, n := range []*simNode{lost, other} { // disconnects the new owner before it repairs the others
+		e.net.Cut(n.name, e.newOwner.name)
+		e.net.Cut(e.newOwner.name, n.name)
 	}
 	for range 100 {
 		a, err := e.ask(other, &wire.Op{Kind: wire.KindRead, Key: []byte(e.key(1)), Level: ring.Quorum, Strict: true})
@@ -76,8 +76,9 @@ func TestLostDiskBesideAMoveIsNoWitness(t *testing.T) {
 	}
 }
 
-// A node with a new disk goes by the list that the cluster was founded with until it hears of a later
-// topology. It took writes meanwhile for what it holds no more, and kept its copies for nobody.
+// A node with a new disk has only the initial member list until it receives a later topology. It
+// must not accept writes meanwhile, because it may no longer own their partitions and would never
+// hand them off.
 func TestNewDiskWaitsForTheTopology(t *testing.T) {
 	oneGoroutine(t)
 	for seed := range 2 {
@@ -93,21 +94,20 @@ func TestNewDiskWaitsForTheTopology(t *testing.T) {
 		n.start()
 		for range 500 {
 			if n.core.env.Ready && n.core.env.Place.Epoch == 1 {
-				t.Fatal("it gives out dots by the list of the founding")
+				t.Fatal("the node issues dots under the initial member list")
 			}
 			s.net.Run(s.net.Now() + 100*time.Microsecond)
 		}
 		s.net.Run(s.net.Now() + 10*time.Second)
 		if !n.core.env.Ready || n.core.env.Place.Epoch == 1 {
-			t.Fatal("it never begins")
+			t.Fatal("the node never becomes ready")
 		}
 	}
 }
 
-// Before the first change of the members a node that became the steward put the number of a disk back
-// that had been lost meanwhile, by what it had heard before. The node with the new disk was then taken
-// for one that was replaced, and ended.
-func TestDiskOfAnEarlierConnectionIsNotPutBack(t *testing.T) {
+// Before the first membership change, a new rebalance coordinator must not restore a lost disk ID
+// from an outdated report. The node with the new disk would be treated as replaced, and stop.
+func TestStaleReportDoesNotRestoreOldDiskID(t *testing.T) {
 	s := changingCluster(3, 3)
 	old := s.nodes[2].disk.number
 	s.replaceDisk(s.nodes[2])
@@ -115,7 +115,7 @@ func TestDiskOfAnEarlierConnectionIsNotPutBack(t *testing.T) {
 	s.nodes[2].paused = true
 	for _, n := range s.nodes[:2] {
 		n.do(func(c *Core) {
-			topology.Inspect(&c.topology).SetReport("n3", old, 0) // as if nothing had come since
+			topology.Inspect(&c.topology).SetReport("n3", old, 0) // as if no later report had arrived
 			c.linkChanged("n3", false)
 			topology.Inspect(&c.topology).Evaluate()
 		})
@@ -128,7 +128,8 @@ func TestDiskOfAnEarlierConnectionIsNotPutBack(t *testing.T) {
 	}
 }
 
-// A member of a listed cluster that came back with --join was refused for being down itself.
+// A member of a static cluster that returns with --join must not be rejected because it is itself
+// down.
 func TestMemberRejoinsBeforeTheFirstChange(t *testing.T) {
 	s := changingCluster(3, 3)
 	n := s.nodes[1]

@@ -8,9 +8,9 @@ import (
 	"kvd/replication/version"
 )
 
-// TestWorkThatWouldHaveToWait: whatever keeps work waiting, trying it does nothing, and doing it
-// afterwards is as if it had not been tried.
-func TestWorkThatWouldHaveToWait(t *testing.T) {
+// Whatever would block a Work, TryDo has no effect, and a later Do behaves as if it had not been
+// tried.
+func TestTryDoHasNoEffectIfItWouldBlock(t *testing.T) {
 	self := ring.NodeID("a")
 	place, err := ring.NewPlacement(1, []ring.Member{{ID: self, Addr: "a:1"}, {ID: "b", Addr: "b:1"}}, 2)
 	if err != nil {
@@ -35,14 +35,14 @@ func TestWorkThatWouldHaveToWait(t *testing.T) {
 		}, version.KeepSiblings)
 		return w
 	}
-	owed := func(w *Work) *Work { w.Targets = []uint32{ring.NodeID("b").Number()}; return w }
+	hinted := func(w *Work) *Work { w.Targets = []uint32{ring.NodeID("b").Number()}; return w }
 	lock := func(r *replica.Replica, _ *simDisk) func() {
 		replica.Inspect(r).PartitionLock(part).Lock()
 		return replica.Inspect(r).PartitionLock(part).Unlock
 	}
 	busy := func(_ *replica.Replica, d *simDisk) func() {
-		d.refuse = true
-		return func() { d.refuse = false }
+		d.wouldBlock = true
+		return func() { d.wouldBlock = false }
 	}
 	busyWrite := func(_ *replica.Replica, d *simDisk) func() {
 		d.tries = 5 // the read succeeds, the write after it does not
@@ -72,8 +72,8 @@ func TestWorkThatWouldHaveToWait(t *testing.T) {
 		"merge, write waits":           {busyWrite, merge()},
 		"update, large value":          {free, large(update())},
 		"merge, large object":          {free, largeMerge()},
-		"update, hints":                {free, owed(update())},
-		"merge, hints":                 {free, owed(merge())},
+		"update, hints":                {free, hinted(update())},
+		"merge, hints":                 {free, hinted(merge())},
 		"update, incarnation to raise": {forgot, update()},
 		"merge, object becomes large":  {sibling, merge()},
 		"a scan":                       {free, &Work{Kind: WorkScan, Part: part, Limit: 10}},
@@ -90,10 +90,10 @@ func TestWorkThatWouldHaveToWait(t *testing.T) {
 				t.Fatalf("done, sync %v, %v", sync, c.work.Result.Err)
 			}
 			if disk.mark() != batches || replica.Inspect(r).LastDotSeq(part) != seq || r.ObjectsWritten() != changed {
-				t.Error("something was done")
+				t.Error("TryDo had an effect")
 			}
 			if w := c.work; w.MinBytes() > replica.MaxInlineBytes && disk.tries > 0 {
-				t.Error("it was read, although it is known to be too large")
+				t.Error("the object was read, although the work is known to be too large")
 			}
 			free()
 			disk.tries = 0
@@ -125,6 +125,6 @@ func TestWorkThatWouldHaveToWait(t *testing.T) {
 	}
 	disk.full, disk.tries = true, 0
 	if _, done := r.TryDo(update()); !done {
-		t.Error("a full disk is no reason to wait")
+		t.Error("TryDo treats a full disk as blocking")
 	}
 }

@@ -16,11 +16,11 @@ import (
 	"kvd/replication/wire"
 )
 
-var missedWrites = flag.Int("missed", 3000, "writes that a node misses in TestOutageIsMadeUpFor")
+var missedWrites = flag.Int("missed", 3000, "writes that a node misses in TestMissedWritesAreRepairedAfterOutage")
 
-// A node that was away gets what it missed: by hints alone, or by the comparison of trees alone.
-// What it costs is bytes over the network and time.
-func TestOutageIsMadeUpFor(t *testing.T) {
+// A node that was down receives the writes that it missed, through hints alone or anti-entropy
+// alone. The test measures the time and the network traffic.
+func TestMissedWritesAreRepairedAfterOutage(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
 	for _, way := range []struct {
@@ -99,16 +99,16 @@ func testOutage(t *testing.T, off switches) {
 		time.Sleep(5 * time.Millisecond)
 	}
 	took, total := time.Since(began), sent()-before
-	t.Logf("%d keys of %d bytes in all came in %v; %d bytes were sent in all directions, %.2f times that",
+	t.Logf("%d keys of %d bytes in total arrived in %v; %d bytes were sent in all directions, %.2f times that",
 		*missedWrites, bytes, took.Round(time.Millisecond), total, float64(total)/float64(bytes))
 	if limit := 3.0; *missedWrites >= 3000 && float64(total) > limit*float64(bytes) {
 		t.Errorf("more than %.1f times what was missed was sent", limit)
 	}
 }
 
-// Requests that were passed on and lost with their connection left the nodes they had been passed
-// on to silent until the deadline of the clients.
-func TestLostForwardSilencesNobody(t *testing.T) {
+// Forwarded requests that are lost with their connection must not leave their targets marked as
+// unresponsive until the client deadline.
+func TestLostForwardDoesNotMarkOwnersUnresponsive(t *testing.T) {
 	s := quietCluster(4, switches{})
 	owners, others := s.owners("k")
 	d := others[0]
@@ -135,13 +135,13 @@ func TestLostForwardSilencesNobody(t *testing.T) {
 	}
 	s.net.Run(s.net.Now() + 20*time.Second)
 	if _, err := s.put(d, "k", "v", ring.Quorum, true); err != nil {
-		t.Errorf("all are there since twenty seconds: %v", err)
+		t.Errorf("20 s after all links are restored: %v", err)
 	}
 }
 
-// acked tells how many of some keys, which were all written at QUORUM, a strict read at QUORUM does
-// not find, and how many it cannot read.
-func (s *simulation) acked(n *simNode, keys int) (missed, failed int) {
+// countUnreadable reads keys at a strict QUORUM, and returns how many are not found and how many
+// reads fail.
+func (s *simulation) countUnreadable(n *simNode, keys int) (missed, failed int) {
 	for i := range keys {
 		a, err := s.ask(n, &wire.Op{Kind: wire.KindRead, Key: fmt.Append(nil, "k", i), Strict: true})
 		switch {
@@ -154,9 +154,9 @@ func (s *simulation) acked(n *simNode, keys int) (missed, failed int) {
 	return missed, failed
 }
 
-// A disk was lost that had held what another owner had missed. While it was empty it counted in
-// strict quorums: what was acknowledged at QUORUM was not found at QUORUM, with all nodes up.
-func TestEmptyDiskIsNoWitness(t *testing.T) {
+// A lost disk held writes that another owner had missed. While the new disk is empty, it must not
+// count toward strict quorums, or QUORUM reads would miss writes acknowledged at QUORUM.
+func TestEmptyDiskDoesNotCountInStrictQuorum(t *testing.T) {
 	oneGoroutine(t)
 	const keys = 50
 	s := quietCluster(3, switches{})
@@ -174,7 +174,7 @@ func TestEmptyDiskIsNoWitness(t *testing.T) {
 	a.start()
 	s.net.Run(s.net.Now() + 30*time.Millisecond)
 	for _, n := range s.nodes {
-		if missed, failed := s.acked(n, keys); missed > 0 || failed > 0 {
+		if missed, failed := s.countUnreadable(n, keys); missed > 0 || failed > 0 {
 			t.Errorf("at %s: %d of %d are not found, %d not read", n.id, missed, keys, failed)
 		}
 	}
@@ -182,31 +182,31 @@ func TestEmptyDiskIsNoWitness(t *testing.T) {
 	if err != nil || !strings.Contains(string(page), "k0") {
 		t.Errorf("a page: %q, %v", page, err)
 	}
-	s.net.Cut(a.name, c.name) // until a has what both others have
+	s.net.Cut(a.name, c.name) // keeps a from catching up with both peers
 	a.crash()
 	a.start()
 	s.net.Run(s.net.Now() + time.Second)
 	if a.core.repair.CatchUp.ReadsCount(ring.PartitionOf([]byte("k0"))) {
-		t.Error("after a restart it counts")
+		t.Error("the node counts toward quorums after a restart")
 	}
 	s.healNetwork()
 	s.net.Run(s.net.Now() + time.Minute)
 	if len(repair.Inspect(&a.core.repair).Awaited) > 0 || a.replica.IsCatchingUp() {
-		t.Errorf("it is behind in %d partitions for ever", len(repair.Inspect(&a.core.repair).Awaited))
+		t.Errorf("the node never catches up on %d partitions", len(repair.Inspect(&a.core.repair).Awaited))
 	}
 	b.crash()
 	s.net.Run(s.net.Now() + 20*time.Second)
-	if missed, failed := s.acked(a, keys); missed > 0 || failed > 0 {
-		t.Errorf("of what came back %d of %d are not found, %d not read", missed, keys, failed)
+	if missed, failed := s.countUnreadable(a, keys); missed > 0 || failed > 0 {
+		t.Errorf("after catching up, %d of %d keys are not found, %d not read", missed, keys, failed)
 	}
 	a.crash()
 	a.start()
 	if a.core.env.Config.Behind {
-		t.Error("it has forgotten that it is not behind any more")
+		t.Error("the node has not stored that it has caught up")
 	}
 }
 
-// A cluster that is new serves at once, also when one of its nodes never comes.
+// A new cluster serves requests immediately, even if one of its nodes never starts.
 func TestNewClusterServes(t *testing.T) {
 	oneGoroutine(t)
 	for _, missing := range []int{0, 1} {
@@ -220,7 +220,7 @@ func TestNewClusterServes(t *testing.T) {
 		}
 		s.net.Run(time.Second + time.Duration(missing)*15*time.Second)
 		for i, n := range s.nodes[missing:] {
-			if _, failed := s.acked(n, 20); failed > 0 {
+			if _, failed := s.countUnreadable(n, 20); failed > 0 {
 				t.Errorf("without %d nodes: %d of 20 reads fail", missing, failed)
 			}
 			if _, err := s.put(n, fmt.Sprint("k", i), "v", ring.Quorum, true); err != nil {

@@ -17,9 +17,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// A message that is all counts, with nothing or next to nothing behind each, is refused before it
-// takes memory: one mebibyte of empty values took 128.
-func TestCountsTakeNoMemory(t *testing.T) {
+// A message with huge element counts and almost no data is rejected before memory is allocated for
+// the elements. Otherwise 1 MiB of empty values would allocate 128 MiB.
+func TestHugeElementCountsAreRejectedBeforeAllocation(t *testing.T) {
 	oneGoroutine(t)
 	const n = 1 << 18
 	count := binary.AppendUvarint(nil, n)
@@ -46,16 +46,16 @@ func TestCountsTakeNoMemory(t *testing.T) {
 		taken := decode()
 		runtime.ReadMemStats(&after)
 		if got := after.TotalAlloc - before.TotalAlloc; taken || got > 8<<20 {
-			t.Errorf("%d %s: taken %v, with %d bytes", n, name, taken, got)
+			t.Errorf("%d %s: accepted %v, %d bytes allocated", n, name, taken, got)
 		}
 	}
 	many.Siblings = many.Siblings[:version.MaxMergedSiblings]
 	if o, err := version.DecodeObject(many.AppendTo(nil)); err != nil || !reflect.DeepEqual(o.Clock, many.Clock) {
-		t.Errorf("as many siblings as there may be: %v", err)
+		t.Errorf("the maximum number of siblings: %v", err)
 	}
 }
 
-// peerMessages is one of each kind.
+// peerMessages returns a message of each kind.
 func peerMessages() (all []env.Message) {
 	object := version.Object{}.Update(nil, version.Sibling{
 		Dot: version.Dot{Actor: version.MakeActor(1, 1), Seq: 1}, Value: []byte("v"),

@@ -28,7 +28,7 @@ type timedResponse struct {
 }
 
 func (s *simulation) timedRequest(n *simNode, op *wire.Op) *timedResponse {
-	r := &timedResponse{what: fmt.Sprintf("%v of %s at %s", op.Kind, op.Key, n.id), took: env.Never, err: errNoAnswer}
+	r := &timedResponse{what: fmt.Sprintf("%v of %s at %s", op.Kind, op.Key, n.id), took: env.Never, err: errNoResponse}
 	began := s.net.Now()
 	s.request(n, op, frontEndDeadline, func(response []byte) {
 		r.took = s.net.Now() - began
@@ -60,7 +60,7 @@ func (s *simulation) requestEverywhere() (all []*timedResponse) {
 	return all
 }
 
-// A write that needed a dead peer waited 6 to 10 s for its error. Clients repeat it after 5 s.
+// A write that needs a dead peer must fail within deadPeerBound, because clients retry after 5 s.
 func TestDeadPeerIsReportedInTime(t *testing.T) {
 	oneGoroutine(t)
 	cut := func(in, out bool) func(*simulation, *simNode) {
@@ -111,8 +111,8 @@ func TestDeadPeerIsReportedInTime(t *testing.T) {
 	}
 }
 
-// An owner without requests of its own did not notice that the leader was dead, and redirected the
-// requests of other nodes to it until its connection timed out.
+// An owner without requests of its own must notice that the leader is dead, instead of redirecting
+// other nodes to it until its connection times out.
 func TestOwnerStopsRedirectingToDeadLeader(t *testing.T) {
 	oneGoroutine(t)
 	s := atomicCluster(4, 3)

@@ -30,16 +30,16 @@ func batchOf(value string, level ring.Level, keys ...string) *wire.Op {
 	return op
 }
 
-// What a batch has written leaves a node only when all of the batch is on its disk. Else a reader could
-// take one of the writes to another node, and the others would be lost with the power.
-func TestPartOfABatchDoesNotOutliveTheRest(t *testing.T) {
+// A write of a batch leaves a node only when the whole batch is durable there. Otherwise a read
+// could replicate one write, and a power failure could lose the others.
+func TestBatchIsNotReplicatedBeforeItIsDurable(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(3, 3)
 	if _, err := s.batch(s.nodes[0], "before", ring.All, "{t}a", "{t}b"); err != nil {
 		t.Fatal(err)
 	}
 	first, others := s.nodes[0], s.nodes[1:]
-	first.slow = 300 * time.Millisecond // so long until it is visible, and as long until it is durable
+	first.slow = 300 * time.Millisecond // delays visibility, and durability by the same time again
 	for _, n := range others {
 		s.net.Cut(first.name, n.name)
 	}
@@ -67,8 +67,8 @@ func TestPartOfABatchDoesNotOutliveTheRest(t *testing.T) {
 	}
 }
 
-// An old member keeps batches out of the cluster.
-func TestOldMembersKeepBatchesOut(t *testing.T) {
+// Batches are rejected while a member does not support them.
+func TestBatchIsRejectedWithOldMember(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(3, 3)
 	old := s.nodes[2]
@@ -80,21 +80,21 @@ func TestOldMembersKeepBatchesOut(t *testing.T) {
 		t.Error(err)
 	}
 	if err := s.putFor(s.nodes[0], "k", time.Minute); err != nil {
-		t.Errorf("a value that expires, which they know: %v", err)
+		t.Errorf("a write with a TTL, which all members support: %v", err)
 	}
 	for _, n := range s.nodes {
 		if n.has("{t}a") || n.core.env.Level() != ring.Expiry {
-			t.Errorf("%s has some of it, or is at level %d", n.id, n.core.env.Level())
+			t.Errorf("%s has part of the batch, or is at level %d", n.id, n.core.env.Level())
 		}
 	}
 }
 
-// A batch as programs make it, also those that know nothing of clusters.
+// Batches work through the cluster client and through the single-node client.
 func TestClusterAppliesBatches(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	c := l.client()
 	one := client.NewClient(localCaller{LocalCaller{l.nodes[1]}, &l.down[1], l}, nil)
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), hangTimeout)
 	defer cancel()
 	reads := func(key, want string) {
 		t.Helper()
@@ -144,10 +144,10 @@ func TestClusterAppliesBatches(t *testing.T) {
 	}
 }
 
-// batchingCluster is a quiet one of three nodes.
+// batchingCluster returns a fault-free cluster of three nodes.
 func batchingCluster(change func(*simSetup)) *simulation {
 	s := newSimulation(1, func(c *simSetup) {
-		*c = simSetup{nodes: 3, replicas: 3, founds: true, moves: true, length: time.Second,
+		*c = simSetup{nodes: 3, replicas: 3, bootstraps: true, moves: true, length: time.Second,
 			faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 		change(c)
 	})
@@ -155,8 +155,9 @@ func batchingCluster(change func(*simSetup)) *simulation {
 	return s
 }
 
-// What a batch replaces is what others have too: its coordinator may have been away.
-func TestBatchReplacesWhatItsCoordinatorMissed(t *testing.T) {
+// A batch also supersedes values that only other replicas have, because its coordinator may have
+// been down.
+func TestBatchSupersedesWritesThatItsCoordinatorMissed(t *testing.T) {
 	oneGoroutine(t)
 	s := batchingCluster(func(c *simSetup) { c.off = switches{Hints: true, Trees: true} })
 	if _, err := s.batch(s.nodes[0], "first", ring.All, "{t}a", "{t}b"); err != nil {
@@ -173,7 +174,7 @@ func TestBatchReplacesWhatItsCoordinatorMissed(t *testing.T) {
 	away.start()
 	s.net.Run(s.net.Now() + time.Second)
 	if away.disk.live.object(ring.PartitionOf([]byte("{t}")), []byte("{t}b")).Values()[0].Value[0] != 'f' {
-		t.Fatal("it has missed nothing")
+		t.Fatal("the node has not missed the write")
 	}
 	if _, err := s.batch(away, "third", ring.Quorum, "{t}a", "{t}b"); err != nil {
 		t.Fatal(err)
@@ -186,7 +187,7 @@ func TestBatchReplacesWhatItsCoordinatorMissed(t *testing.T) {
 	}
 }
 
-// Of two batches that have not seen each other one wins everywhere, where only the last write is kept.
+// Under last-writer-wins, the same one of several concurrent batches wins for all keys.
 func TestOneOfTwoBatchesWins(t *testing.T) {
 	oneGoroutine(t)
 	s := batchingCluster(func(c *simSetup) { c.lww = true })
@@ -213,7 +214,7 @@ func TestOneOfTwoBatchesWins(t *testing.T) {
 			won[string(a.Values[0])] = true
 		}
 		if len(won) != 1 {
-			t.Fatalf("they are mixed: %v", won)
+			t.Fatalf("the keys have values of different batches: %v", won)
 		}
 	}
 }

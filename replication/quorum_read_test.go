@@ -12,18 +12,17 @@ import (
 	"kvd/replication/wire"
 )
 
-// until lets time pass until something holds, at most a minute.
+// until runs the simulation until a condition holds, for at most a minute.
 func (s *simulation) until(t *testing.T, what string, holds func() bool) {
 	t.Helper()
 	for end := s.net.Now() + time.Minute; !holds(); s.net.Run(s.net.Now() + 20*time.Microsecond) {
 		if s.net.Now() > end {
-			t.Fatalf("never: %s", what)
+			t.Fatalf("timed out waiting for: %s", what)
 		}
 	}
 }
 
-// oneBehind is a cluster of three in which the last node lacks what the others have, and the first
-// one asks it before the second.
+// oneBehind returns a three-node cluster in which c lacks the keys, and a prefers c for reads.
 func oneBehind(t *testing.T, keys int) (s *simulation, a, c *simNode) {
 	s = quietCluster(3, switches{Hints: true, Trees: true})
 	a, c = s.nodes[0], s.nodes[2]
@@ -40,13 +39,13 @@ func oneBehind(t *testing.T, keys int) (s *simulation, a, c *simNode) {
 	return s, a, c
 }
 
-// A replica died while a read asked it or brought it up to date: the read waited for it until its
-// deadline, and failed, while another one had everything.
-func TestReadsDoNotWaitForWhoDiesAmidThem(t *testing.T) {
+// If a replica fails while a read queries or repairs it, the read must use another replica instead
+// of waiting until its deadline.
+func TestReadsDoNotWaitForFailedReplica(t *testing.T) {
 	amid := map[string]func(op quorum.OpState) bool{
-		"the repair":          func(op quorum.OpState) bool { return op.IsRepairing },
-		"the second question": func(op quorum.OpState) bool { return op.FetchesObject },
-		"the page":            func(op quorum.OpState) bool { return op.FetchesPage },
+		"the repair":       func(op quorum.OpState) bool { return op.IsRepairing },
+		"the object fetch": func(op quorum.OpState) bool { return op.FetchesObject },
+		"the page":         func(op quorum.OpState) bool { return op.FetchesPage },
 	}
 	end := map[string]func(s *simulation, c *simNode){
 		"crashes":      func(_ *simulation, c *simNode) { c.crash() },
@@ -78,7 +77,7 @@ func TestReadsDoNotWaitForWhoDiesAmidThem(t *testing.T) {
 					return false
 				})
 				happens(s, c)
-				s.until(t, "an answer", func() bool { return took > 0 })
+				s.until(t, "a response", func() bool { return took > 0 })
 				if err != nil || took > time.Second {
 					t.Errorf("after %v: %q, %v", took, body, err)
 				}
@@ -87,8 +86,9 @@ func TestReadsDoNotWaitForWhoDiesAmidThem(t *testing.T) {
 	}
 }
 
-// Reads that come together go to one replica, in one packet; later ones to who has less to do.
-func TestReadsOfOneInstantAskOneReplica(t *testing.T) {
+// Reads that arrive together go to one replica, in one packet. Later reads go to the less loaded
+// replica.
+func TestSimultaneousReadsGoToOneReplica(t *testing.T) {
 	c := quietCluster(3, switches{}).nodes[0].core
 	c.env.Links["n2"].Mean, c.env.Links["n3"].Mean = time.Millisecond, 1100*time.Microsecond
 	asked := func(reads int) map[ring.NodeID]int {

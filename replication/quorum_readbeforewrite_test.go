@@ -20,11 +20,11 @@ func (s *simulation) putAll(t *testing.T, n *simNode, keys int, w ring.Level) {
 	}
 }
 
-// replaceAll deletes half of the keys and writes the others anew, all without a context, through
-// one node, and says how many of them hold something else at another one when all is quiet.
+// replaceAll deletes half of the keys and overwrites the rest through at, without a context. It
+// returns how many keys have a different result at other after the cluster has converged.
 func (s *simulation) replaceAll(t *testing.T, at, other *simNode, keys int) (wrong int) {
 	t.Helper()
-	for i := keys - 1; i >= 0; i-- { // what is handed over comes in the other order
+	for i := keys - 1; i >= 0; i-- { // the reverse of the order of hinted handoff
 		op := wire.Op{Kind: wire.KindWrite, Key: fmt.Append(nil, "k", i), Tombstone: i%2 == 0}
 		if !op.Tombstone {
 			op.Value = []byte("new")
@@ -58,12 +58,12 @@ func (s *simulation) connected(n *simNode, to ring.NodeID) {
 	}
 }
 
-// A node that lacked what the others had took writes without a context, which stayed beside that
-// for ever: an acknowledged delete left the value in place.
-func TestWritesWithoutContextReplaceWhatOthersHave(t *testing.T) {
+// A write without a context must also supersede values that its coordinator lacks. Otherwise they
+// remain as siblings, and an acknowledged delete leaves the value in place.
+func TestBlindWritesSupersedeValuesOfOtherReplicas(t *testing.T) {
 	oneGoroutine(t)
 	const keys = 100
-	for name, story := range map[string]func(s *simulation, a, b *simNode){
+	for name, scenario := range map[string]func(s *simulation, a, b *simNode){
 		"restarted": func(s *simulation, a, b *simNode) {
 			a.crash()
 			s.net.Run(s.net.Now() + 15*time.Second)
@@ -95,7 +95,7 @@ func TestWritesWithoutContextReplaceWhatOthersHave(t *testing.T) {
 				n.crash()
 				n.start()
 			}
-			a.stalled = 300 * time.Millisecond // it is slow with what it is handed
+			a.stalled = 300 * time.Millisecond // delays hinted handoff
 			s.healNetwork()
 			s.net.Run(s.net.Now() + 3*time.Second)
 		},
@@ -129,22 +129,22 @@ func TestWritesWithoutContextReplaceWhatOthersHave(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			s := quietCluster(3, switches{})
 			a, b := s.nodes[0], s.nodes[1]
-			story(s, a, b)
+			scenario(s, a, b)
 			s.connected(a, b.id)
 			if wrong := s.replaceAll(t, a, b, keys); wrong > 0 {
-				t.Errorf("%d of %d writes had no effect on what others had", wrong, keys)
+				t.Errorf("%d of %d writes did not supersede the values of other replicas", wrong, keys)
 			}
 		})
 	}
 }
 
-// What an owner took came to the third one only, when it had no connection to the node that was
-// asked to delete it, or one on which nothing came.
+// An owner's writes reach only the third replica, because its link to the coordinator of the later
+// writes is closed or silently broken.
 func TestWriteWithoutContextAroundBrokenLink(t *testing.T) {
 	oneGoroutine(t)
 	const keys = 100
 	for name, breaks := range map[string]func(s *simulation, a, b *simNode){
-		"told": func(s *simulation, a, b *simNode) {
+		"closed": func(s *simulation, a, b *simNode) {
 			s.separate(a, b)
 			s.net.Run(s.net.Now() + 15*time.Second)
 		},
@@ -161,13 +161,14 @@ func TestWriteWithoutContextAroundBrokenLink(t *testing.T) {
 		breaks(s, a, b)
 		s.putAll(t, b, keys, ring.Quorum)
 		if wrong := s.replaceAll(t, a, b, keys); wrong > 0 {
-			t.Errorf("%s: %d of %d writes had no effect on what others had", name, wrong, keys)
+			t.Errorf("%s: %d of %d writes did not supersede the values of other replicas", name, wrong, keys)
 		}
 	}
 }
 
-// Nodes that stand in for all owners replace what others that stand in were given.
-func TestStandInsReplaceWhatOthersWereGiven(t *testing.T) {
+// With all owners down, a fallback replica supersedes the values that other fallback replicas
+// store.
+func TestFallbackSupersedesValuesOfOtherFallbacks(t *testing.T) {
 	oneGoroutine(t)
 	const keys = 40
 	s := quietCluster(9, switches{})
@@ -194,12 +195,12 @@ func TestStandInsReplaceWhatOthersWereGiven(t *testing.T) {
 	}
 }
 
-// Looking what others have is for the time after a start. It costs a round trip, and nothing where
-// there is nobody to ask.
-func TestLooksEndSoon(t *testing.T) {
+// Read-before-write is needed only shortly after a start. It costs one round trip, and is skipped
+// if no other replica is reachable.
+func TestReadBeforeWriteEndsSoonAfterStart(t *testing.T) {
 	oneGoroutine(t)
 	s := quietCluster(3, switches{})
-	looked := func() (n uint64) {
+	readFirst := func() (n uint64) {
 		for _, x := range s.nodes {
 			if x.up {
 				n += x.core.Counts.Looked
@@ -209,15 +210,15 @@ func TestLooksEndSoon(t *testing.T) {
 	}
 	quiet := func(when string) {
 		t.Helper()
-		before := looked()
+		before := readFirst()
 		for _, n := range s.nodes {
 			s.putAll(t, n, 20, ring.Quorum)
 		}
-		if n := looked() - before; n > 0 {
-			t.Errorf("%s: %d of 60 writes looked what others have", when, n)
+		if n := readFirst() - before; n > 0 {
+			t.Errorf("%s: %d of 60 writes read from other replicas first", when, n)
 		}
 	}
-	quiet("five seconds after the founding")
+	quiet("five seconds after the bootstrap")
 	a, b, c := s.nodes[0], s.nodes[1], s.nodes[2]
 	a.crash()
 	s.net.Run(s.net.Now() + 20*time.Second)
@@ -227,14 +228,14 @@ func TestLooksEndSoon(t *testing.T) {
 	began := s.net.Now()
 	s.putAll(t, a, 20, ring.Quorum)
 	if took := (s.net.Now() - began) / 20; took > 10*time.Millisecond {
-		t.Errorf("a write that looks first takes %v", took)
+		t.Errorf("a write that reads first takes %v", took)
 	}
 	if a.core.Counts.Looked == 0 {
-		t.Error("a node that was started anew does not look")
+		t.Error("a restarted node does not read before it writes")
 	}
 	before := b.core.Counts.Looked
 	if s.putAll(t, b, 20, ring.Quorum); b.core.Counts.Looked > before {
-		t.Error("one looks that was up all the time")
+		t.Error("a node that was never down reads before it writes")
 	}
 	s.net.Run(s.net.Now() + 5*time.Second)
 	quiet("five seconds after a start")
@@ -249,8 +250,8 @@ func TestLooksEndSoon(t *testing.T) {
 	b.crash()
 	c.crash()
 	s.net.Run(s.net.Now() + 20*time.Second)
-	before = looked()
-	if _, err := s.put(a, "k0", "v", ring.One, false); err != nil || looked() > before {
-		t.Errorf("with both other owners down: %v, %d looks", err, looked()-before)
+	before = readFirst()
+	if _, err := s.put(a, "k0", "v", ring.One, false); err != nil || readFirst() > before {
+		t.Errorf("with both other owners down: %v, %d reads before writes", err, readFirst()-before)
 	}
 }

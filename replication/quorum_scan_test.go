@@ -53,9 +53,8 @@ func (s *simulation) scan(n *simNode, key string, r ring.Level, limit int, stric
 // received counts the messages of a kind that a node got.
 func (n *simNode) received(k env.Kind) uint64 { return n.core.Counts.Received[k] }
 
-// TestScanFetchesPagesThatDiffer: of replicas that agree one sends its page and the others digests.
-// One that has been away has missed a write and a delete: whoever asks it, nothing is missing, and
-// nothing comes back.
+// If the replicas agree, one sends its page and the others send digests. If one has missed a write
+// and a delete, a scan through any node returns the write and not the deleted key.
 func TestScanFetchesPagesThatDiffer(t *testing.T) {
 	s := quietCluster(3, switches{Hints: true, Trees: true, ReadRepair: true})
 	here, away := s.nodes[0], s.nodes[2]
@@ -105,10 +104,10 @@ func TestScanFetchesPagesThatDiffer(t *testing.T) {
 	check(here, ring.All, 0, 1, 2)
 }
 
-// TestScanWhenNodesAreSlowOrAway: five nodes, and one asks that is no owner. The third owner missed
-// all writes, and is asked first; in the stories that are not strict the first of the others has
-// them in its place.
-func TestScanWhenNodesAreSlowOrAway(t *testing.T) {
+// A non-owner coordinates a scan in a five-node cluster. The third owner has missed all writes and
+// is queried first. In the cases that are not strict, the first fallback replica has the writes
+// instead.
+func TestScanWhenNodesAreSlowOrDown(t *testing.T) {
 	crash := func(s *simulation, owners ...*simNode) {
 		for _, o := range owners {
 			o.crash()
@@ -120,17 +119,17 @@ func TestScanWhenNodesAreSlowOrAway(t *testing.T) {
 		harm           func(s *simulation, o []*simNode)
 		strict         bool
 		limit          time.Duration // for the scan
-		pages, digests uint64        // that came
+		pages, digests uint64        // received
 		fails          bool
 	}{
-		{"nobody", func(*simulation, []*simNode) {}, true, 100 * time.Millisecond, 2, 1, false},
+		{"no fault", func(*simulation, []*simNode) {}, true, 100 * time.Millisecond, 2, 1, false},
 		{"the one with the page is slow", func(_ *simulation, o []*simNode) { o[2].paused = true },
 			true, time.Second, 1, 1, false},
 		{"the one with the digest is slow", func(_ *simulation, o []*simNode) { o[0].paused = true },
 			true, time.Second, 2, 1, false},
-		{"two away", func(s *simulation, o []*simNode) { crash(s, o[:2]...) },
+		{"two down", func(s *simulation, o []*simNode) { crash(s, o[:2]...) },
 			false, 100 * time.Millisecond, 2, 0, false},
-		{"two away, the third silent", func(s *simulation, o []*simNode) {
+		{"two down, the third silent", func(s *simulation, o []*simNode) {
 			crash(s, o[:2]...)
 			o[2].paused = true
 		}, false, 2 * simTimeout, 1, 0, true},
@@ -202,11 +201,11 @@ func scansDuringFaults(seed uint64) error {
 		}
 		switch i := rng.IntN(keys); what {
 		case 0:
-			s.harmOrHeal(n, rng)
+			s.toggleFault(n, rng)
 		case 1, 2, 3:
 			got, err := s.scan(n, "{t}", ring.Quorum, rng.IntN(20), true)
 			_, unavailable := errors.AsType[*wire.UnavailableError](err)
-			if unavailable || err == errNoAnswer {
+			if unavailable || err == errNoResponse {
 				continue
 			}
 			if err != nil {
@@ -233,7 +232,7 @@ func scansDuringFaults(seed uint64) error {
 		}
 	}
 	if scans < 10 {
-		return fmt.Errorf("only %d scans were answered", scans)
+		return fmt.Errorf("only %d scans succeeded", scans)
 	}
 	s.heal()
 	s.net.Run(s.net.Now() + servedFor + simTimeout)
@@ -243,8 +242,8 @@ func scansDuringFaults(seed uint64) error {
 	return nil
 }
 
-// harmOrHeal takes a node away, or brings back the one that is.
-func (s *simulation) harmOrHeal(n *simNode, rng *rand.Rand) {
+// toggleFault crashes or pauses n, or restores the node that is already unavailable.
+func (s *simulation) toggleFault(n *simNode, rng *rand.Rand) {
 	away := slices.IndexFunc(s.nodes, func(n *simNode) bool { return !n.up || n.paused })
 	switch {
 	case away >= 0 && s.nodes[away].paused:
@@ -286,6 +285,6 @@ func TestPageDigestsTellPagesApart(t *testing.T) {
 	add("long, another end", false, "k", long+"w")
 	const golden = 0x61467ff9dc461ac6 // of 02 01 "ab" "c" 01
 	if sums[golden] != "a pair, more" {
-		t.Errorf("nodes before this one make another digest of the same page")
+		t.Errorf("the page digest differs from that of earlier versions")
 	}
 }

@@ -9,9 +9,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// An owner was slow, another node was asked to stand in for it, and both answered: they counted as
-// two, and the stand-in forgot its copy a moment later.
-func TestLateOwnerAndItsStandInAreOneHolder(t *testing.T) {
+// If a slow owner and its fallback replica both acknowledge a write, they count as one replica,
+// because the fallback soon deletes its copy.
+func TestSlowOwnerAndItsFallbackCountAsOneReplica(t *testing.T) {
 	s := quietCluster(4, switches{})
 	owners, _ := s.owners("k")
 	first, late, silent := owners[0], owners[1], owners[2]
@@ -20,6 +20,6 @@ func TestLateOwnerAndItsStandInAreOneHolder(t *testing.T) {
 	_, err := s.put(first, "k", "v", ring.All, false)
 	doubt, ok := errors.AsType[*wire.InDoubtError](err)
 	if !ok || doubt.Need != 3 || doubt.Got != 2 {
-		t.Errorf("W=ALL while one of three owners has got nothing: %v", err)
+		t.Errorf("W=ALL while one of three owners has not received the write: %v", err)
 	}
 }

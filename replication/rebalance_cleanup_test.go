@@ -15,155 +15,156 @@ import (
 	"kvd/replication/wire"
 )
 
-// moved is a partition that has moved, and was left.
-func moved(t *testing.T, keys, valueBytes int) *exchange {
-	e := newExchange(t, keys, valueBytes)
-	e.copies()
-	e.until(20*time.Second, "the newcomer has what others have", e.isCovered)
+// copiedMove returns a move whose partition has been copied to the new owner.
+func copiedMove(t *testing.T, keys, valueBytes int) *partitionMove {
+	e := newPartitionMove(t, keys, valueBytes)
+	e.startCopying()
+	e.until(20*time.Second, "the new owner has the data", e.isStreamed)
 	return e
 }
 
-func (e *exchange) hasDropped(n *simNode) bool {
+func (e *partitionMove) hasDropped(n *simNode) bool {
 	return topology.Inspect(&n.core.topology).HasDropped(e.part)
 }
 
-// What only the node that left has comes to the owners before it goes, and whatever it owes to
-// others stays until they have it.
-func TestWhoLeftDropsWhatOthersHave(t *testing.T) {
-	e := moved(t, 300, 3000)
+// Data that only the previous owner has reaches the owners before it deletes the partition. Objects
+// with pending hints are kept until the hints are delivered.
+func TestPreviousOwnerDeletesOnlyReplicatedData(t *testing.T) {
+	e := copiedMove(t, 300, 3000)
 	late := version.Object{}.Update(nil, version.Sibling{Value: []byte("late"), Stamp: 1,
 		Dot: version.Dot{Actor: version.MakeActor(9, 1), Seq: 1}}, version.KeepSiblings)
-	owed := late.Update(nil, version.Sibling{Value: []byte("owed"), Stamp: 2,
+	hinted := late.Update(nil, version.Sibling{Value: []byte("owed"), Stamp: 2,
 		Dot: version.Dot{Actor: version.MakeActor(9, 1), Seq: 2}}, version.KeepSiblings)
-	away := e.stays[1]
+	away := e.otherOwners[1]
 	for _, w := range []*Work{{Key: []byte(e.key(1000)), Object: late},
-		{Key: []byte(e.key(1001)), Object: owed, Targets: []uint32{away.id.Number()}}} {
+		{Key: []byte(e.key(1001)), Object: hinted, Targets: []uint32{away.id.Number()}}} {
 		w.Kind, w.Part, w.Stamp = WorkMerge, e.part, e.place.Stamp(e.part)
-		if e.goes.replica.Do(w); w.Result.Err != nil {
+		if e.oldOwner.replica.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}
 	}
-	were := e.holds(e.goes)
+	objects := e.holds(e.oldOwner)
 	away.crash()
-	e.rests()
-	e.until(20*time.Second, "who left has dropped the partition", func() bool { return e.hasDropped(e.goes) })
-	if left := e.holds(e.goes); len(left) != 1 || left[e.key(1001)].Clock == nil {
-		t.Errorf("it still has %d objects", len(left))
+	e.finish()
+	e.until(20*time.Second, "the partition is deleted", func() bool { return e.hasDropped(e.oldOwner) })
+	if left := e.holds(e.oldOwner); len(left) != 1 || left[e.key(1001)].Clock == nil {
+		t.Errorf("the previous owner still has %d objects", len(left))
 	}
-	for _, n := range []*simNode{e.stays[0], e.comes} {
-		e.hasAll(n, were)
+	for _, n := range []*simNode{e.otherOwners[0], e.newOwner} {
+		e.hasAll(n, objects)
 	}
-	// After a stop, what was owed stayed here for good if the move had ended before it was handed over.
-	e.goes.crash()
-	if e.goes.start(); replica.Inspect(e.goes.replica).Retains(e.part) {
-		t.Error("started again, it takes the partition for one that it has yet to drop")
+	// After a restart, objects with pending hints must still be deleted once they are handed off,
+	// even if the move has ended by then.
+	e.oldOwner.crash()
+	if e.oldOwner.start(); replica.Inspect(e.oldOwner.replica).Retains(e.part) {
+		t.Error("after a restart, the node considers the partition not yet deleted")
 	}
 	away.start()
-	e.until(time.Minute, "what was owed is handed over", func() bool { return len(e.holds(e.goes)) == 0 })
-	e.net.Run(e.net.Now() + 10*time.Second) // trees bring the rest
-	e.hasAll(away, were)
-	if e.goes.replica.Root(e.part) != replica.UnknownRoot {
-		t.Error("it still has a tree")
+	e.until(time.Minute, "the hints are delivered", func() bool { return len(e.holds(e.oldOwner)) == 0 })
+	e.net.Run(e.net.Now() + 10*time.Second) // anti-entropy repairs the rest
+	e.hasAll(away, objects)
+	if e.oldOwner.replica.Root(e.part) != replica.UnknownRoot {
+		t.Error("the previous owner still has a Merkle tree")
 	}
 }
 
-// A node that had dropped a partition, owed nothing of it, and stopped took it for one that it has yet
-// to drop: what it kept for others from then on stayed there for good.
-func TestWhoHasDroppedKnowsItAfterAStop(t *testing.T) {
+// A node that has deleted a partition without pending hints must remember that after a restart.
+// Otherwise it never deletes objects that it later stores as a fallback replica.
+func TestPartitionDeletionIsRememberedAfterRestart(t *testing.T) {
 	for _, keys := range []int{0, 100} {
-		e := moved(t, keys, 10)
-		e.rests()
-		e.until(20*time.Second, "who left has dropped the partition", func() bool { return e.hasDropped(e.goes) })
-		e.goes.crash()
-		if e.goes.start(); replica.Inspect(e.goes.replica).Retains(e.part) {
-			t.Errorf("of %d objects: it does not know", keys)
+		e := copiedMove(t, keys, 10)
+		e.finish()
+		e.until(20*time.Second, "the partition is deleted", func() bool { return e.hasDropped(e.oldOwner) })
+		e.oldOwner.crash()
+		if e.oldOwner.start(); replica.Inspect(e.oldOwner.replica).Retains(e.part) {
+			t.Errorf("%d objects: the node considers the partition not yet deleted", keys)
 		}
 	}
 }
 
-// A node that has dropped a partition and holds it again gives out no dot that it gave out before.
-func TestWhoReturnsBeginsANewLife(t *testing.T) {
-	e := moved(t, 100, 10)
-	e.rests()
-	e.until(20*time.Second, "who left has dropped the partition", func() bool { return e.hasDropped(e.goes) })
+// A node that has deleted a partition and owns it again must not reissue a dot.
+func TestReturningOwnerRaisesIncarnation(t *testing.T) {
+	e := copiedMove(t, 100, 10)
+	e.finish()
+	e.until(20*time.Second, "the partition is deleted", func() bool { return e.hasDropped(e.oldOwner) })
 	e.phase(func(o *ring.Ownership) { o.Left = nil })
-	e.comes, e.goes = e.goes, e.comes
-	e.copies()
-	e.until(20*time.Second, "it has all again", e.isCovered)
-	e.rests()
-	if _, err := e.put(e.comes, e.key(1), "again", ring.All, true); err != nil {
+	e.newOwner, e.oldOwner = e.oldOwner, e.newOwner
+	e.startCopying()
+	e.until(20*time.Second, "the returning owner has the data", e.isStreamed)
+	e.finish()
+	if _, err := e.put(e.newOwner, e.key(1), "again", ring.All, true); err != nil {
 		t.Fatal(err)
 	}
 	late := &Work{Kind: WorkLeave, Part: e.part, Stamp: e.place.Stamp(e.part) - 1}
-	if e.comes.replica.Do(late); late.Result.Err != replica.ErrStale || !e.comes.has(e.key(1)) {
-		t.Errorf("late work dropped what it holds again: %v", late.Result.Err)
+	if e.newOwner.replica.Do(late); late.Result.Err != replica.ErrStale || !e.newOwner.has(e.key(1)) {
+		t.Errorf("stale work deleted the reacquired partition: %v", late.Result.Err)
 	}
-	if e.comes.replica.Incarnation() == replica.Inspect(e.comes.replica).FirstIncarnation() {
-		t.Error("it goes on counting in the life in which it dropped the partition")
+	if e.newOwner.replica.Incarnation() == replica.Inspect(e.newOwner.replica).FirstIncarnation() {
+		t.Error("the node still uses the incarnation in which it deleted the partition")
 	}
 	if e.failure != "" {
 		t.Error(e.failure)
 	}
 }
 
-// A node that owes some of a partition drops the rest a few objects at a time. A crash amid that costs
-// nothing.
-func TestWhoLeftBeginsAgain(t *testing.T) {
+// A node with pending hints in a partition deletes the other objects in small steps, and resumes
+// after a crash.
+func TestPartitionDeletionResumesAfterCrash(t *testing.T) {
 	t.Parallel()
-	e := moved(t, 3000, 10)
-	away := e.stays[1]
+	e := copiedMove(t, 3000, 10)
+	away := e.otherOwners[1]
 	away.crash()
-	owed := version.Object{}.Update(nil, version.Sibling{Value: []byte("owed"), Stamp: 1,
+	hinted := version.Object{}.Update(nil, version.Sibling{Value: []byte("owed"), Stamp: 1,
 		Dot: version.Dot{Actor: version.MakeActor(9, 1), Seq: 1}}, version.KeepSiblings)
 	w := &Work{Kind: WorkMerge, Part: e.part, Stamp: e.place.Stamp(e.part), Key: []byte("owed"),
-		Object: owed, Targets: []uint32{away.id.Number()}}
-	if e.goes.replica.Do(w); w.Result.Err != nil {
+		Object: hinted, Targets: []uint32{away.id.Number()}}
+	if e.oldOwner.replica.Do(w); w.Result.Err != nil {
 		t.Fatal(w.Result.Err)
 	}
-	e.goes.disk.durableTo(e.goes.disk.mark())
-	e.goes.slow = 300 * time.Millisecond
-	e.rests()
-	e.until(20*time.Second, "who left drops the partition", func() bool {
-		return len(e.holds(e.goes)) < 3000
+	e.oldOwner.disk.durableTo(e.oldOwner.disk.mark())
+	e.oldOwner.slow = 300 * time.Millisecond
+	e.finish()
+	e.until(20*time.Second, "the previous owner starts deleting", func() bool {
+		return len(e.holds(e.oldOwner)) < 3000
 	})
-	e.goes.crash()
+	e.oldOwner.crash()
 	e.net.Run(e.net.Now() + time.Second)
-	e.goes.start()
-	if n := len(e.holds(e.goes)); n <= 1 || n >= 3000 {
-		t.Fatalf("the crash was not amid it: %d objects are left", n)
+	e.oldOwner.start()
+	if n := len(e.holds(e.oldOwner)); n <= 1 || n >= 3000 {
+		t.Fatalf("the crash did not interrupt the deletion: %d objects are left", n)
 	}
-	e.until(time.Minute, "who left has dropped the partition", func() bool { return e.hasDropped(e.goes) })
-	if left := e.holds(e.goes); len(left) != 1 || left["owed"].Clock == nil {
+	e.until(time.Minute, "the partition is deleted", func() bool { return e.hasDropped(e.oldOwner) })
+	if left := e.holds(e.oldOwner); len(left) != 1 || left["owed"].Clock == nil {
 		t.Errorf("%d objects are left", len(left))
 	}
 }
 
-// A tree that was made between two tries to drop a partition outlived its objects: had the node held
-// the partition again, its peers would have taken it for one that has them.
+// A Merkle tree that is built between two attempts to delete a partition must not outlive the
+// objects. If the node owned the partition again, its peers would assume that it has them.
 func TestNoTreeOutlivesItsPartition(t *testing.T) {
-	e := moved(t, 100, 10)
-	e.rests()
-	e.goes.disk.full = true
-	e.until(20*time.Second, "who left cannot drop the partition", func() bool {
-		return replica.Inspect(e.goes.replica).DroppedEpoch(e.part) != 0
+	e := copiedMove(t, 100, 10)
+	e.finish()
+	e.oldOwner.disk.full = true
+	e.until(20*time.Second, "the previous owner fails to delete the partition", func() bool {
+		return replica.Inspect(e.oldOwner.replica).DroppedEpoch(e.part) != 0
 	})
-	if err := replica.Inspect(e.goes.replica).BuildTree(e.part); err != nil {
+	if err := replica.Inspect(e.oldOwner.replica).BuildTree(e.part); err != nil {
 		t.Fatal(err)
 	}
-	e.goes.disk.full = false
-	e.until(20*time.Second, "who left has dropped the partition", func() bool { return e.hasDropped(e.goes) })
-	if root := e.goes.replica.Root(e.part); root != replica.UnknownRoot && root != 0 {
-		t.Errorf("it has dropped all %d objects and kept their tree", 100-len(e.holds(e.goes)))
+	e.oldOwner.disk.full = false
+	e.until(20*time.Second, "the partition is deleted", func() bool { return e.hasDropped(e.oldOwner) })
+	if root := e.oldOwner.replica.Root(e.part); root != replica.UnknownRoot && root != 0 {
+		t.Errorf("the node has deleted all %d objects but kept their tree", 100-len(e.holds(e.oldOwner)))
 	}
 }
 
-// Owners look through what another node has left only if that is not what they had themselves at
-// that time: what they have taken since is no reason.
-func TestWhoLeftIsNotSearchedInVain(t *testing.T) {
+// Owners pull from the previous owner only if its data differs from what they had when it stopped
+// being an owner. Later writes must not cause a pull.
+func TestInSyncOwnersDoNotPullFromPreviousOwner(t *testing.T) {
 	oneGoroutine(t)
-	e := moved(t, 200, 1000)
-	e.net.Run(e.net.Now() + 5*time.Second) // the newcomer makes a tree
-	owners := []*simNode{e.stays[0], e.stays[1], e.comes}
+	e := copiedMove(t, 200, 1000)
+	e.net.Run(e.net.Now() + 5*time.Second) // the new owner builds its tree
+	owners := []*simNode{e.otherOwners[0], e.otherOwners[1], e.newOwner}
 	pulled := func() (n uint64) {
 		for _, owner := range owners {
 			n += owner.core.Counts.Pulled
@@ -171,25 +172,24 @@ func TestWhoLeftIsNotSearchedInVain(t *testing.T) {
 		return n
 	}
 	before := pulled()
-	e.goes.slow = 500 * time.Millisecond // nobody is answered before it has stored that it has left
-	e.rests()
-	if _, err := e.put(e.comes, e.key(1), "later", ring.All, true); err != nil {
+	e.oldOwner.slow = 500 * time.Millisecond // it responds only after it has stored the new topology
+	e.finish()
+	if _, err := e.put(e.newOwner, e.key(1), "later", ring.All, true); err != nil {
 		t.Fatal(err)
 	}
 	for _, owner := range owners {
-		if owner.core.topology.Reports.HasStreamed(e.part, e.goes.id) {
+		if owner.core.topology.Reports.HasStreamed(e.part, e.oldOwner.id) {
 			t.Fatal("the write came too late")
 		}
 	}
-	e.until(20*time.Second, "who left has dropped the partition", func() bool { return e.hasDropped(e.goes) })
+	e.until(20*time.Second, "the partition is deleted", func() bool { return e.hasDropped(e.oldOwner) })
 	if n := pulled() - before; n > 0 {
-		t.Errorf("%d objects were sent for nothing", n)
+		t.Errorf("%d objects were sent unnecessarily", n)
 	}
 }
 
-// TestMoveLosesNothing has a partition move there and back while nodes write to it, messages get
-// lost and nodes crash. In the end its owners have all that was acknowledged, and nobody else has
-// anything of it.
+// TestMoveLosesNothing moves a partition away and back under writes, message loss and crashes. At
+// the end its owners have every acknowledged write, and no other node has any of its data.
 func TestMoveLosesNothing(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
@@ -203,7 +203,7 @@ func TestMoveLosesNothing(t *testing.T) {
 			t.Logf("%d moves there and back", seed-first)
 			break
 		}
-		e := newExchange(t, 0, 0)
+		e := newPartitionMove(t, 0, 0)
 		rng := rand.New(rand.NewPCG(seed, 0))
 		e.net.Faults.Loss = float64(seed%3) * 0.03
 		stop, acked := false, 0
@@ -218,8 +218,8 @@ func TestMoveLosesNothing(t *testing.T) {
 				op.Value = nil
 			}
 			token := uint64(0)
-			token = e.request(e.nodes[rng.IntN(4)], op, time.Second, func(answer []byte) {
-				if _, err := wire.DecodeAnswer(answer); answer != nil && err == nil {
+			token = e.request(e.nodes[rng.IntN(4)], op, time.Second, func(response []byte) {
+				if _, err := wire.DecodeAnswer(response); response != nil && err == nil {
 					acked++
 					e.checker.tokens[token][0].acked = true
 				}
@@ -237,21 +237,21 @@ func TestMoveLosesNothing(t *testing.T) {
 			e.net.Run(e.net.Now() + 100*time.Millisecond)
 		}
 		for range 2 {
-			e.copies()
+			e.startCopying()
 			crash()
-			e.until(time.Minute, "the newcomer has what others have", e.isCovered)
+			e.until(time.Minute, "the new owner has the data", e.isStreamed)
 			e.phase(func(o *ring.Ownership) { o.Phase = ring.Switching })
 			crash()
 			e.until(time.Minute, "all know of the switch", func() bool {
 				return !slices.ContainsFunc(e.nodes, func(n *simNode) bool { return n.core.env.Stored < e.place.Epoch })
 			})
 			e.phase(func(o *ring.Ownership) {
-				*o = ring.Ownership{From: o.To, Left: []ring.NodeID{e.goes.id}}
+				*o = ring.Ownership{From: o.To, Left: []ring.NodeID{e.oldOwner.id}}
 			})
 			crash()
-			e.until(time.Minute, "who left has dropped the partition", func() bool { return e.hasDropped(e.goes) })
+			e.until(time.Minute, "the partition is deleted", func() bool { return e.hasDropped(e.oldOwner) })
 			e.phase(func(o *ring.Ownership) { o.Left = nil })
-			e.comes, e.goes = e.goes, e.comes
+			e.newOwner, e.oldOwner = e.oldOwner, e.newOwner
 		}
 		stop = true
 		e.net.Faults.Loss = 0

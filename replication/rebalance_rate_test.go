@@ -39,7 +39,7 @@ func TestMoveKeepsItsRateLimits(t *testing.T) {
 		{"maximum while idle", 1e5, 4e5, false, 3.6e5, 4.2e5},
 		{"fixed rate under load", 2e5, 2e5, true, 1.9e5, 2.1e5},
 	} {
-		e := newExchange(t, 200, 20_000)
+		e := newPartitionMove(t, 200, 20_000)
 		e.net.Faults.Delay = 10 * time.Millisecond
 		for i, n := range e.nodes {
 			n.core.env.Throttle.SetLimits(c.minRate, c.maxRate)
@@ -49,17 +49,17 @@ func TestMoveKeepsItsRateLimits(t *testing.T) {
 		}
 		e.net.Run(e.net.Now() + 3*time.Second)
 		began := e.net.Now()
-		e.copies()
-		e.until(5*time.Minute, "the newcomer has what others have", e.isCovered)
-		rate := float64(e.comes.core.Counts.PulledBytes) / (e.net.Now() - began).Seconds()
+		e.startCopying()
+		e.until(5*time.Minute, "the new owner has the data", e.isStreamed)
+		rate := float64(e.newOwner.core.Counts.PulledBytes) / (e.net.Now() - began).Seconds()
 		if t.Logf("%s: %.0f bytes a second", c.name, rate); rate < c.least || rate > c.most {
 			t.Errorf("%s: want %.0f to %.0f", c.name, c.least, c.most)
 		}
 	}
 }
 
-// Under load a join moved 1 MB/s. The rate here is that of a whole join with the default settings,
-// from the change of members until the new node owns its partitions.
+// The minimum rate holds for a whole join under load with the default settings, from the membership
+// change until the new node owns its partitions.
 func TestJoinUnderLoadAchievesTheMinimum(t *testing.T) {
 	oneGoroutine(t)
 	if !longForm {
@@ -95,7 +95,7 @@ func TestJoinUnderLoadAchievesTheMinimum(t *testing.T) {
 	}
 }
 
-// The records of linearizable buckets were copied without any limit.
+// The maximum rate also applies to the records of linearizable buckets.
 func TestLinearizableRecordsAreRateLimited(t *testing.T) {
 	oneGoroutine(t)
 	if !longForm {

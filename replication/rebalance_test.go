@@ -17,7 +17,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// movingCluster is a quiet cluster in which a test says who owns what.
+// movingCluster is a fault-free cluster in which the test assigns the partitions.
 type movingCluster struct {
 	*simulation
 	topology *ring.Topology
@@ -30,18 +30,18 @@ func newMovingCluster(nodes int, off switches) *movingCluster {
 	for _, n := range m.nodes {
 		n.core.env.Topology, n.core.env.Known = m.topology, m.known
 		for _, l := range n.core.env.Links {
-			l.NoteRelease(false) // their gossip so far was that of nodes without a topology
+			l.NoteRelease(false) // their earlier gossip was that of nodes without a topology
 		}
 	}
 	return m
 }
 
-// value is what the register holds.
+// value returns the value of the topology register.
 func (m *movingCluster) value() register.Value {
 	return register.Value{Turn: m.topology.Turn, Data: m.topology.AppendTo(nil)}
 }
 
-// decide makes the next topology, of which nobody has heard yet.
+// decide creates the next topology without sending it to any node.
 func (m *movingCluster) decide(t *testing.T, change func(part ring.Partition, o *ring.Ownership)) {
 	t.Helper()
 	next := *m.topology
@@ -62,7 +62,7 @@ func (m *movingCluster) decide(t *testing.T, change func(part ring.Partition, o 
 	m.topology, m.place = &next, place
 }
 
-// change has all nodes hear of the next topology, one after the other within a tenth of a second.
+// change creates the next topology and sends it to the nodes one by one within 100 ms.
 func (m *movingCluster) change(t *testing.T, change func(part ring.Partition, o *ring.Ownership)) {
 	t.Helper()
 	m.decide(t, change)
@@ -81,7 +81,7 @@ func (m *movingCluster) change(t *testing.T, change func(part ring.Partition, o 
 	}
 }
 
-// tell gives a node the present topology, as another node would.
+// tell sends n the current topology, as a peer would.
 func (m *movingCluster) tell(n *simNode) {
 	from := m.nodes[0]
 	if n == from {
@@ -93,8 +93,8 @@ func (m *movingCluster) tell(n *simNode) {
 	n.step(Event{Kind: EventMessage, From: from.id, Message: msg.AppendTo(nil)})
 }
 
-// Nodes that had stored a later topology refused all that was about partitions which had not moved.
-func TestPartitionsThatStayAreServed(t *testing.T) {
+// Nodes that have stored a later topology must keep serving the partitions that have not moved.
+func TestUnmovedPartitionsAreServed(t *testing.T) {
 	m := newMovingCluster(4, switches{})
 	moved := ring.PartitionOf([]byte("moved"))
 	m.change(t, func(part ring.Partition, o *ring.Ownership) {
@@ -113,9 +113,9 @@ func TestPartitionsThatStayAreServed(t *testing.T) {
 	}
 }
 
-// A version that knows of lists only started on data whose owners had changed since, and took itself
-// for the owner of what others had by then.
-func TestListsAreRefusedAfterAChange(t *testing.T) {
+// A version that supports only static member lists must not start on data whose owners have
+// changed, because it would assume the original ownership.
+func TestStaticMemberListIsRejectedAfterOwnershipChange(t *testing.T) {
 	m := newMovingCluster(3, switches{})
 	list := m.place
 	n := m.nodes[0]
@@ -130,13 +130,13 @@ func TestListsAreRefusedAfterAChange(t *testing.T) {
 	})
 	err := replica.ClaimPlacement(n.disk, list)
 	if err == nil || !strings.Contains(err.Error(), "that a later version has changed") {
-		t.Errorf("the list is taken after a change of the owners: %v", err)
+		t.Errorf("the static member list is accepted after a change of the owners: %v", err)
 	}
 }
 
-// A voter of a recovered cluster that had no room for a topology forgot what it had promised when it
-// stored that later: as if it were of the line before.
-func TestVotesOutliveAFullDisk(t *testing.T) {
+// A voter of a recovered cluster that stores a topology late, because its disk was full, must keep
+// its promises. They do not belong to the previous generation.
+func TestVotesSurviveFullDisk(t *testing.T) {
 	m := newMovingCluster(3, switches{})
 	reverse := func(_ ring.Partition, o *ring.Ownership) {
 		o.From = slices.Clone(o.From)
@@ -160,11 +160,11 @@ func TestVotesOutliveAFullDisk(t *testing.T) {
 	}
 }
 
-// When it heard of two changes soon after each other, and the store got to the second one first, it
-// told that while the first one's partitions were still open.
+// If the store handles the second of two topology changes first, it must also fence the partitions
+// of the first before the node reports the second as stored.
 func TestSecondChangeIsStoredFirst(t *testing.T) {
-	e := newExchange(t, 1, 10)
-	n := e.stays[0]
+	e := newPartitionMove(t, 1, 10)
+	n := e.otherOwners[0]
 	before := e.place.Stamp(e.part)
 	var adopt []*Work
 	for range 2 {
@@ -188,22 +188,22 @@ func TestSecondChangeIsStoredFirst(t *testing.T) {
 	n.replica.Do(adopt[1])
 	late := &Work{Kind: WorkUpdate, Part: e.part, Stamp: before, Key: []byte(e.key(1)), Value: []byte("late")}
 	if n.replica.Do(late); late.Result.Err != replica.ErrStale {
-		t.Errorf("epoch %d is stored, and a write for the owners of epoch %d is taken: %v",
+		t.Errorf("epoch %d is stored, but a write for the owners of epoch %d is accepted: %v",
 			adopt[1].Adopt.Epoch, before, late.Result.Err)
 	}
 }
 
-// A write that was passed on to an owner which ceased to be one at that moment was told to be in
-// doubt, and so not tried again. Nothing of it had been written.
+// A write that is forwarded to a node that has just stopped being an owner stores nothing. It must
+// fail definitely, so that it is retried.
 func TestWriteAtAFormerOwnerIsNotInDoubt(t *testing.T) {
-	e := newExchange(t, 0, 0)
-	asks := e.stays[0]
-	e.comes.do(func(c *Core) {
+	e := newPartitionMove(t, 0, 0)
+	asks := e.otherOwners[0]
+	e.newOwner.do(func(c *Core) {
 		quorum.ResumeWrite(c.router.fallback, env.Origin{Node: asks.id, Token: 1}, wire.Op{Key: []byte(e.key(1))}, 2,
 			replica.ErrStale)
 		m, err := env.DecodeMessage(c.env.Effects[len(c.env.Effects)-1].Message)
 		if err != nil || m.Kind != env.MsgForwarded {
-			t.Fatalf("the answer is %v, %v", m.Kind, err)
+			t.Fatalf("the response is %v, %v", m.Kind, err)
 		}
 		if _, err := wire.DecodeAnswer(m.Body); errors.Is(err, wire.ErrInDoubt) {
 			t.Error(err)
@@ -211,17 +211,17 @@ func TestWriteAtAFormerOwnerIsNotInDoubt(t *testing.T) {
 	})
 }
 
-// A node that ceased to be an owner while it looked for what it lacked made the write all the same,
-// with no hint that would have taken its copy away in the end.
+// A node that stops being an owner during a read-before-write must not store the write, because no
+// hint would ever remove that copy.
 func TestFormerOwnerKeepsNoWrite(t *testing.T) {
-	e := newExchange(t, 0, 0)
+	e := newPartitionMove(t, 0, 0)
 	key := e.key(1)
-	e.comes.do(func(c *Core) {
+	e.newOwner.do(func(c *Core) {
 		op := wire.Op{Key: []byte(key), Value: []byte("v")}
-		quorum.ResumeWrite(c.router.fallback, env.Origin{Node: e.stays[0].id, Token: 1}, op, 1, nil)
+		quorum.ResumeWrite(c.router.fallback, env.Origin{Node: e.otherOwners[0].id, Token: 1}, op, 1, nil)
 	})
 	e.net.Run(e.net.Now() + time.Second)
-	if left := e.holds(e.comes); len(left) > 0 {
-		t.Errorf("it keeps %v", left)
+	if left := e.holds(e.newOwner); len(left) > 0 {
+		t.Errorf("the previous owner stores %v", left)
 	}
 }

@@ -5,12 +5,13 @@ import (
 	"time"
 )
 
-// A node that serves clients gives away no more than its pace allows, though the newcomer is idle.
-func TestSlowerEndDecides(t *testing.T) {
+// A source that serves clients sends no faster than its own throttle allows, even if the new owner
+// is idle.
+func TestSourceThrottleLimitsMoveRate(t *testing.T) {
 	took := func(busy bool) time.Duration {
-		e := newExchange(t, 100, 40_000)
+		e := newPartitionMove(t, 100, 40_000)
 		for _, n := range e.nodes {
-			if n == e.comes || !busy {
+			if n == e.newOwner || !busy {
 				continue
 			}
 			n.core.env.Throttle.SetLimits(1<<20, 0)
@@ -21,11 +22,11 @@ func TestSlowerEndDecides(t *testing.T) {
 		}
 		e.net.Run(e.net.Now() + 3*time.Second)
 		began := e.net.Now()
-		e.copies()
-		e.until(time.Minute, "the newcomer has what others have", e.isCovered)
+		e.startCopying()
+		e.until(time.Minute, "the new owner has the data", e.isStreamed)
 		return e.net.Now() - began
 	}
 	if idle, busy := took(false), took(true); idle > time.Second || busy < time.Second || busy > 10*time.Second {
-		t.Errorf("4 MB took %v from nodes that are idle and %v from others", idle, busy)
+		t.Errorf("4 MB took %v from idle nodes and %v from busy nodes", idle, busy)
 	}
 }

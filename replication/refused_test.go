@@ -19,7 +19,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// timeless is a logger that leaves the time out.
+// timeless returns a logger that omits the time.
 func timeless(w io.Writer) *slog.Logger {
 	return slog.New(slog.NewTextHandler(w, &slog.HandlerOptions{
 		ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
@@ -30,7 +30,7 @@ func timeless(w io.Writer) *slog.Logger {
 		}}))
 }
 
-// What is wrong with a node that is refused, or with this one, is for an operator to read.
+// The reason why a peer is rejected, or rejects this node, is logged for the operator.
 func TestRefusalsAreLogged(t *testing.T) {
 	db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
 	if err != nil {
@@ -64,25 +64,25 @@ func TestRefusalsAreLogged(t *testing.T) {
 	}
 }
 
-// A node that was not in the list of the others told clients of them, as if all were one cluster,
-// and they served a part of the requests.
-func TestNodeThatOthersRefuseServesNobody(t *testing.T) {
+// A node that is not in its peers' member list must not serve clients or direct them to those
+// peers, as if they formed one cluster.
+func TestRejectedNodeServesNoClients(t *testing.T) {
 	l := newLocalCluster(t, 4)
 	c := l.nodes[3]
 	served := func(want bool) {
 		t.Helper()
 		for _, op := range []*wire.Op{{Kind: wire.KindRing}, {Kind: wire.KindWrite, Key: []byte("k"), Level: ring.One},
 			{Kind: wire.KindRead, Key: []byte("k"), Level: ring.One}} {
-			answer, err := LocalCaller{c}.Call(t.Context(), op.AppendTo(nil), nil)
+			response, err := LocalCaller{c}.Call(t.Context(), op.AppendTo(nil), nil)
 			if err == nil {
-				_, err = wire.DecodeAnswer(answer)
+				_, err = wire.DecodeAnswer(response)
 			}
 			if want && err != nil || !want && !errors.Is(err, wire.ErrDraining) {
 				t.Errorf("%v, served %v: %v", op.Kind, want, err)
 			}
 		}
 	}
-	for end := time.Now().Add(patience); time.Now().Before(end); { // until it knows its life
+	for end := time.Now().Add(hangTimeout); time.Now().Before(end); { // until it has an incarnation
 		if a, _ := c.Call(t.Context(), (&wire.Op{Kind: wire.KindWrite, Key: []byte("k")}).AppendTo(nil),
 			nil); a[0] == 0 {
 			break
@@ -90,14 +90,14 @@ func TestNodeThatOthersRefuseServesNobody(t *testing.T) {
 		time.Sleep(time.Millisecond)
 	}
 	served(true)
-	l.down[3].Store(true) // nobody speaks to it
+	l.down[3].Store(true) // it receives no messages
 	time.Sleep(10 * time.Millisecond)
 	for _, name := range []string{"n1", "n2", "n3"} {
 		c.PeerRefused(name, true, errors.New("because"))
 	}
 	served(false)
 	if r := c.Ring(); !r.Members[0].Refuses || r.Members[3].Refuses {
-		t.Errorf("who refuses: %+v", r.Members)
+		t.Errorf("rejecting members: %+v", r.Members)
 	}
 	for _, name := range []string{"n1", "n2"} {
 		c.PeerUp(name)
@@ -105,8 +105,8 @@ func TestNodeThatOthersRefuseServesNobody(t *testing.T) {
 	served(true)
 }
 
-// Who uses an id twice is logged once, and shown for as long as it is so.
-func TestTwinsAreTold(t *testing.T) {
+// A duplicate node ID is logged once, and reported for as long as it lasts.
+func TestDuplicateNodeIDIsReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
 		if err != nil {
@@ -127,7 +127,7 @@ func TestTwinsAreTold(t *testing.T) {
 		}
 		r := c.Ring().Members
 		if !slices.Equal(r[1].Twins, []string{"a:1", "b:1"}) || len(r[0].Twins) != 2 || r[2].Twins != nil {
-			t.Errorf("twins: %v, %v, %v", r[0].Twins, r[1].Twins, r[2].Twins)
+			t.Errorf("duplicates: %v, %v, %v", r[0].Twins, r[1].Twins, r[2].Twins)
 		}
 		if n := strings.Count(log.String(), "two nodes use the same ID"); n != 2 {
 			t.Errorf("logged %d times:\n%s", n, log.String())
@@ -135,12 +135,12 @@ func TestTwinsAreTold(t *testing.T) {
 		time.Sleep(time.Minute)
 		c.step(Event{Kind: EventTick})
 		if r := c.Ring().Members; r[0].Twins != nil || r[1].Twins != nil {
-			t.Error("a minute after one was stopped there are still two")
+			t.Error("the duplicate is still reported a minute after it has stopped")
 		}
 	})
 }
 
-// A node whose --buckets differ is heard of once, whatever it sends.
+// A peer with different --buckets is logged once, however many messages it sends.
 func TestOtherClusterIsLoggedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})

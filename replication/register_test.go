@@ -13,9 +13,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// With N=3, R=W=2 and owners only, a key that one client writes is a register: every read returns
-// the last acknowledged write or one that was under way, and never goes back. Porcupine (Athalye,
-// 2017) looks for an order of all operations that says so.
+// With N=3, R=W=2 and strict quorums, a key with a single writer is a linearizable register: every
+// read returns the last acknowledged write or one in flight, and never an older value than an
+// earlier read. Porcupine (Athalye, 2017) searches for a linearization of all operations.
 
 // registerInput is a write of a number, or a read.
 type registerInput struct {
@@ -72,7 +72,7 @@ func registerRun(seed uint64, level ring.Level) (history []porcupine.Operation, 
 				if !in.write {
 					return
 				}
-				end = math.MaxInt64 / 2 // it may happen at any time from now on
+				end = math.MaxInt64 / 2 // it may take effect at any later time
 			}
 			history = append(history, porcupine.Operation{ClientId: client, Input: in,
 				Call: began.Nanoseconds(), Output: output, Return: end})
@@ -89,12 +89,13 @@ func registerRun(seed uint64, level ring.Level) (history []porcupine.Operation, 
 			}
 			number++
 			in := registerInput{key, true, number}
-			// An id for each operation: one whose outcome is unknown is concurrent with the next.
+			// Each write has its own client ID, because one with an unknown outcome is concurrent
+			// with the next.
 			done := record(1000+number, in, s.net.Now())
 			op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Value: fmt.Append(nil, number), Level: level,
 				Strict: true, Durability: lsm.Sync, HasContext: context != nil, Context: context}
-			s.request(s.nodes[s.rng.IntN(len(s.nodes))], op, simTimeout, func(answer []byte) {
-				body, err := wire.DecodeAnswer(answer)
+			s.request(s.nodes[s.rng.IntN(len(s.nodes))], op, simTimeout, func(response []byte) {
+				body, err := wire.DecodeAnswer(response)
 				if err == nil {
 					a, err := wire.DecodeOpAnswer(body, false)
 					if err != nil {
@@ -119,13 +120,13 @@ func registerRun(seed uint64, level ring.Level) (history []porcupine.Operation, 
 				}
 				done := record(client, registerInput{key: key}, s.net.Now())
 				op := &wire.Op{Kind: wire.KindRead, Key: []byte(key), Level: level, Strict: true}
-				s.request(s.nodes[s.rng.IntN(len(s.nodes))], op, simTimeout, func(answer []byte) {
+				s.request(s.nodes[s.rng.IntN(len(s.nodes))], op, simTimeout, func(response []byte) {
 					value := 0
-					body, err := wire.DecodeAnswer(answer)
+					body, err := wire.DecodeAnswer(response)
 					if err == nil {
 						a, _ := wire.DecodeOpAnswer(body, true)
-						// After writes in doubt there may be siblings: the writer's own, the last
-						// of which is the register.
+						// Writes in doubt may leave siblings. All are from the one writer, so the
+						// latest is the value of the register.
 						for _, v := range a.Values {
 							n := 0
 							fmt.Sscan(string(v), &n)
@@ -139,7 +140,7 @@ func registerRun(seed uint64, level ring.Level) (history []porcupine.Operation, 
 			next(read)
 		}
 	}
-	s.disturbOneAtATime(s.setup.length)
+	s.injectSingleFaults(s.setup.length)
 	s.net.Run(s.setup.length)
 	s.ending = true
 	s.heal()
@@ -147,9 +148,9 @@ func registerRun(seed uint64, level ring.Level) (history []porcupine.Operation, 
 	return history, s.failure
 }
 
-// disturbOneAtATime crashes, stops or cuts off one node after the other: what two that crash
-// together had not made durable yet may have been read.
-func (s *simulation) disturbOneAtATime(until time.Duration) {
+// injectSingleFaults crashes, pauses or isolates one node at a time. Two simultaneous crashes could
+// lose a write that was read before it was durable.
+func (s *simulation) injectSingleFaults(until time.Duration) {
 	var next func()
 	next = func() {
 		if s.net.Now() >= until {
@@ -200,7 +201,7 @@ func TestRegister(t *testing.T) {
 	t.Logf("proof: register operations %d", operations)
 }
 
-// The same with R=W=1 is no register, and the checker says so.
+// With R=W=1 a key is not linearizable, and the checker must detect that.
 func TestRegisterCheckerRejects(t *testing.T) {
 	oneGoroutine(t)
 	for seed := uint64(1); seed <= 60; seed++ {
@@ -210,5 +211,5 @@ func TestRegisterCheckerRejects(t *testing.T) {
 			return
 		}
 	}
-	t.Error("60 histories with R=W=1 all pass for a register")
+	t.Error("all 60 histories with R=W=1 are linearizable")
 }

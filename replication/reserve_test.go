@@ -17,7 +17,7 @@ type simReserve struct {
 	record []byte
 }
 
-func (d *simDisk) Reserve() replica.Reserve { return &d.spare }
+func (d *simDisk) Reserve() replica.Reserve { return &d.reserve }
 
 func (r *simReserve) Allocate(size int) error {
 	r.size = max(r.size, size)
@@ -34,10 +34,11 @@ func (r *simReserve) Write(record []byte) error {
 
 func (r *simReserve) Read() ([]byte, error) { return r.record, nil }
 
-// A node with a full disk could not store the topology, so it gave no partition away.
+// A node with a full disk must be able to store the topology, or it could not hand off its
+// partitions.
 func TestFullNodeLeaves(t *testing.T) {
 	oneGoroutine(t)
-	for _, which := range byForm([]int{}, []int{0}, []int{0, 2}) { // the steward, and another node
+	for _, which := range byForm([]int{}, []int{0}, []int{0, 2}) { // the rebalance coordinator, and another node
 		s := changingCluster(3, 3)
 		full, other := s.nodes[which], s.nodes[1]
 		s.putAll(t, other, 100, ring.All)

@@ -8,8 +8,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// batch makes a write one of several keys, some of which are deleted. Half of the batches write keys
-// that nobody writes again, so that what is missing of them stays missing.
+// batch turns op into a batch of several puts and deletes. Half of the batches use keys that are
+// never written again, so that a later write cannot hide a lost one.
 func (c *simClient) batch(op *wire.Op) {
 	op.Kind = wire.KindBatch
 	suffix := ""
@@ -28,15 +28,15 @@ func (c *simClient) batch(op *wire.Op) {
 		}
 		op.Others = append(op.Others, w)
 	}
-	c.sim.figures["batches"]++
+	c.sim.counters["batches"]++
 }
 
-// whole checks S15: if a write of a batch is there, each other one is there too, or something that
-// came after it.
-func (k *checker) whole() {
+// checkBatchAtomicity checks S15: if one write of a batch has survived, every other write of that
+// batch has survived too or was superseded.
+func (k *checker) checkBatchAtomicity() {
 	s := k.sim
-	there := map[string][]*simWritten{}
-	accounted := map[string]map[*simWritten]bool{}
+	there := map[string][]*issuedWrite{}
+	accounted := map[string]map[*issuedWrite]bool{}
 	for key := range k.writes {
 		part := ring.PartitionOf([]byte(key))
 		for _, sib := range s.byID[s.place.Owners(part)[0]].disk.live.object(part, []byte(key)).Siblings {
@@ -45,7 +45,7 @@ func (k *checker) whole() {
 		accounted[key] = k.accounted(key, there[key])
 	}
 	for _, batch := range k.batches {
-		var left, lost *simWritten
+		var left, lost *issuedWrite
 		for _, x := range batch {
 			for _, y := range there[x.key] {
 				if x == y {
@@ -58,17 +58,18 @@ func (k *checker) whole() {
 		}
 		switch {
 		case left != nil && lost == nil:
-			s.figures["batches left"]++
+			s.counters["batches left"]++
 		case lost != nil && left == nil:
-			s.figures["batches lost"]++
+			s.counters["batches lost"]++
 		case lost != nil && !s.anyWiped():
-			s.failf("S15: of a batch %v of %s is there, and %v of %s is not", left.dot, left.key, lost.dot, lost.key)
+			s.failf("S15: batch is partial: write %v of %s survived, but write %v of %s is lost",
+				left.dot, left.key, lost.dot, lost.key)
 		}
 	}
 }
 
 func drawBatches(s *simSetup) {
-	s.founds, s.moves, s.batches = true, true, true
+	s.bootstraps, s.moves, s.batches = true, true, true
 	s.keys = 2 + s.keys%5
 	if s.nodes%2 == 0 {
 		drawMoves(s)
@@ -77,7 +78,7 @@ func drawBatches(s *simSetup) {
 	}
 }
 
-// TestBatchSimulation lives through seeds with batches.
+// TestBatchSimulation runs the simulator with clients that write batches.
 func TestBatchSimulation(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()

@@ -16,17 +16,17 @@ import (
 	"kvd/replication/wire"
 )
 
-// atomicCluster is a quiet cluster with a linearizable bucket.
+// atomicCluster returns a fault-free cluster with the linearizable bucket "atomic".
 func atomicCluster(nodes, replicas int) *simulation {
 	s := newSimulation(1, func(c *simSetup) {
-		*c = simSetup{nodes: nodes, replicas: replicas, founds: true, moves: true, cas: true, length: time.Second,
+		*c = simSetup{nodes: nodes, replicas: replicas, bootstraps: true, moves: true, cas: true, length: time.Second,
 			faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 	})
 	s.net.Run(5 * time.Second)
 	return s
 }
 
-// change makes a change of a key and returns its outcome.
+// change applies m to key through n and returns the outcome.
 func (s *simulation) change(n *simNode, key string, m wire.Change) (wire.Outcome, error) {
 	body, err := s.body(n, &wire.Op{Kind: wire.KindChange, Key: []byte(key), Make: m})
 	if err != nil {
@@ -66,27 +66,28 @@ func TestAtomicKey(t *testing.T) {
 	}
 }
 
-// casInput is what a client asks for, and casOutput what it is told.
+// casInput is a client request, and casOutput its response.
 type casInput struct {
 	isRead bool
 	make   wire.Change
 }
 
 type casOutput struct {
-	isKnown bool // it was answered
-	isMet   bool // so was the condition, if there is one
+	isKnown bool // the outcome is known
+	isMet   bool // the condition, if any, was met
 	wire.Outcome
 }
 
-// casValue is what a key has. The version is 0 if nobody was told.
+// casValue is the state of a key. The version is 0 if no response has revealed it.
 type casValue struct {
 	exists  bool
 	value   string
 	version uint64
 }
 
-// casModel is that of one key: requests happen at once, one after the other, and each answer is
-// that of its moment. What was not answered may have happened.
+// casModel is the sequential specification of one key: requests take effect atomically, one after
+// another, and each response reflects the state at that point. A request without a response may
+// have taken effect.
 var casModel = (&porcupine.NondeterministicModel{
 	Init: func() []any { return []any{casValue{}} },
 	Step: func(state, input, output any) []any {
@@ -97,7 +98,7 @@ var casModel = (&porcupine.NondeterministicModel{
 			if isMet {
 				after = v.after(&in)
 			}
-			if out.isKnown && !after.told(&in, &out, isMet) {
+			if out.isKnown && !after.observe(&in, &out, isMet) {
 				continue
 			}
 			next = append(next, after)
@@ -107,7 +108,8 @@ var casModel = (&porcupine.NondeterministicModel{
 	Equal: func(a, b any) bool { return a == b },
 }).ToModel()
 
-// meets returns whether a condition is met: both if the version is not known.
+// meets returns the possible results of the condition: both true and false if it depends on a
+// version that is unknown.
 func (v casValue) meets(in *casInput) []bool {
 	is := true
 	switch c := &in.make; c.If {
@@ -140,18 +142,19 @@ func (v casValue) after(in *casInput) casValue {
 	return casValue{exists: true, value: strconv.FormatInt(n+in.make.By, 10)}
 }
 
-// told takes in the version that an answer tells, and reports whether that can be the answer.
-func (v *casValue) told(in *casInput, out *casOutput, isMet bool) bool {
+// observe records the version in the response out, and reports whether out is consistent with v.
+func (v *casValue) observe(in *casInput, out *casOutput, isMet bool) bool {
 	isFit := out.isMet == isMet && v.exists == (out.Version > 0) && (v.version == 0 || v.version == out.Version) &&
 		(!out.HasValue || string(out.Value) == v.value)
 	v.version = out.Version
 	return isFit
 }
 
-// atomic does something with a key of the linearizable bucket, by what it has seen there last.
+// atomic sends a random request for a key of the linearizable bucket. Conditions use the last
+// outcome that a client has seen for the key.
 func (c *simClient) atomic(node *simNode) {
 	s := c.sim
-	if !node.up { // the client finds no connection
+	if !node.up { // the connection is refused
 		s.net.After(20*time.Millisecond, c.next)
 		return
 	}
@@ -176,31 +179,32 @@ func (c *simClient) atomic(node *simNode) {
 	}
 	op.Make = in.make
 	began := s.net.Now()
-	c.call(node, op, func(_ uint64, answer []byte) {
-		out, isSure := s.atomicAnswer(&in, answer)
+	c.call(node, op, func(_ uint64, response []byte) {
+		out, isDefinite := s.decodeAtomicResponse(&in, response)
 		h := porcupine.Operation{ClientId: c.number, Input: in, Output: out, Call: int64(began),
 			Return: int64(s.net.Now())}
 		switch {
 		case out.isKnown:
-			s.figures["atomic requests"]++
+			s.counters["atomic requests"]++
 			s.atomics.last[key] = out.Outcome
-		case isSure || in.isRead:
-			s.figures["atomic requests that failed"]++
+		case isDefinite || in.isRead:
+			s.counters["atomic requests that failed"]++
 			return
 		default:
-			s.figures["atomic requests in doubt"]++
+			s.counters["atomic requests in doubt"]++
 			h.Return = math.MaxInt64
 		}
-		s.atomics.of[key] = append(s.atomics.of[key], h)
+		s.atomics.byKey[key] = append(s.atomics.byKey[key], h)
 	})
 }
 
-// atomicAnswer reads an answer. isSure says that nothing was changed.
-func (s *simulation) atomicAnswer(in *casInput, answer []byte) (out casOutput, isSure bool) {
-	if answer == nil {
+// decodeAtomicResponse decodes a response. isDefinite is false if a failed request may have changed
+// the key.
+func (s *simulation) decodeAtomicResponse(in *casInput, response []byte) (out casOutput, isDefinite bool) {
+	if response == nil {
 		return out, false
 	}
-	body, err := wire.DecodeAnswer(answer)
+	body, err := wire.DecodeAnswer(response)
 	if unmet, ok := errors.AsType[*wire.ConditionError](err); ok {
 		return casOutput{isKnown: true, Outcome: unmet.Outcome}, true
 	}
@@ -210,14 +214,14 @@ func (s *simulation) atomicAnswer(in *casInput, answer []byte) (out casOutput, i
 	out = casOutput{isKnown: true, isMet: true}
 	if !in.isRead {
 		if out.Outcome, err = wire.DecodeOutcome(body); err != nil {
-			s.failf("an answer to a change: %v", err)
+			s.failf("decoding the response to a change: %v", err)
 		}
 		return out, true
 	}
 	a, err := wire.DecodeOpAnswer(body, true)
 	at, ok := wire.VersionOf(a.Context)
 	if err != nil || !ok || len(a.Values) > 1 {
-		s.failf("an answer to a read: %+v, %v", a, err)
+		s.failf("decoding the response to a read: %+v, %v", a, err)
 		return out, true
 	}
 	out.Version = at
@@ -227,21 +231,22 @@ func (s *simulation) atomicAnswer(in *casInput, answer []byte) (out casOutput, i
 	return out, true
 }
 
-// atomics is what happened to keys of the linearizable bucket.
-type atomics struct {
-	of   map[string][]porcupine.Operation
-	last map[string]wire.Outcome
+// atomicHistory records the requests for each key of the linearizable bucket.
+type atomicHistory struct {
+	byKey map[string][]porcupine.Operation
+	last  map[string]wire.Outcome
 }
 
-// check looks for an order of the requests for each key (R1), and at the versions (R2).
-func (a *atomics) check(s *simulation) {
-	for key, h := range a.of {
+// check verifies that the history of each key is linearizable (R1) and that its versions never
+// decrease (R2).
+func (a *atomicHistory) check(s *simulation) {
+	for key, h := range a.byKey {
 		r := porcupine.CheckOperationsTimeout(casModel, h, time.Second)
 		if r == porcupine.Unknown {
-			s.figures["histories that take too long to judge"]++
+			s.counters["histories that take too long to judge"]++
 		}
 		if r == porcupine.Illegal {
-			s.failf("R1: the requests for %s have no order", key)
+			s.failf("R1: the history of %s is not linearizable", key)
 			if *simTrace || *simSeed != 0 {
 				for _, o := range h {
 					fmt.Printf("%s client %d %v..%v %+v -> %+v\n", key, o.ClientId, time.Duration(o.Call),
@@ -260,10 +265,10 @@ func (a *atomics) check(s *simulation) {
 	}
 }
 
-// differ says which owner has something else of a key than another one, or nobody should have it:
-// R6, R7.
-func (a *atomics) differ(s *simulation) string {
-	for key := range a.of {
+// divergence describes a key that a non-owner still stores (R6), or for which an owner differs from
+// the others or cannot vote (R7). It returns "" if there is none.
+func (a *atomicHistory) divergence(s *simulation) string {
+	for key := range a.byKey {
 		part := ring.PartitionOf([]byte(key))
 		owners := s.place.Owners(part)
 		first := s.byID[owners[0]].disk.live.object(part, []byte(key))
@@ -285,7 +290,7 @@ func (a *atomics) differ(s *simulation) string {
 }
 
 func drawAtomic(s *simSetup) {
-	s.founds, s.moves, s.cas = true, true, true
+	s.bootstraps, s.moves, s.cas = true, true, true
 	s.nodes = 1 + s.nodes%5
 	s.replicas = min(s.replicas, s.nodes)
 	s.clients, s.keys = 2+s.clients, 1+s.keys%3
@@ -293,8 +298,8 @@ func drawAtomic(s *simSetup) {
 	s.wipes = s.replicas >= 3
 }
 
-// TestAtomicKeys lives through seeds in which clients change keys of a linearizable bucket under
-// conditions. Each key must have one history.
+// TestAtomicKeys runs the simulator with clients that make conditional changes in a linearizable
+// bucket. The history of each key must be linearizable.
 func TestAtomicKeys(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
@@ -305,9 +310,10 @@ func TestAtomicKeys(t *testing.T) {
 	runSeeds(t, "atomic", seeds, 5, drawAtomic)
 }
 
-// While members come and go, and nothing fails, hardly a client notices: what was on its way when
-// the owners changed is done by those of then. Clients of nodes that leave lose their connection.
-func TestMovesAreNotSeen(t *testing.T) {
+// In the absence of faults, membership changes fail almost no requests: a request in flight when
+// the owners change is completed by the previous owners. Only the clients of a node that leaves
+// lose their connection.
+func TestMembershipChangesFailFewRequests(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
 	seeds, all, lost := byForm[uint64](1, 1, 3), int64(0), int64(0)
@@ -324,16 +330,16 @@ func TestMovesAreNotSeen(t *testing.T) {
 		if s.failure != "" {
 			t.Errorf("seed %d: %s", seed+1, s.failure)
 		}
-		all += s.figures["atomic requests"]
-		lost += s.figures["atomic requests in doubt"] + s.figures["atomic requests that failed"]
+		all += s.counters["atomic requests"]
+		lost += s.counters["atomic requests in doubt"] + s.counters["atomic requests that failed"]
 	}
 	if t.Logf("%d of %d requests", lost, all); lost > all/200 {
 		t.Errorf("%d of %d requests are in doubt or failed", lost, all)
 	}
 }
 
-// When the holder of a key is gone, another owner decides about it in less than a second.
-func TestHolderDies(t *testing.T) {
+// When the leader of a key crashes, another owner takes over in less than a second.
+func TestLeaderFailoverTakesUnderASecond(t *testing.T) {
 	oneGoroutine(t)
 	s := atomicCluster(5, 3)
 	key := "atomic/k"
@@ -352,15 +358,16 @@ func TestHolderDies(t *testing.T) {
 		if err != nil || o.Version <= first.Version {
 			t.Errorf("%s: %+v, %v", n.id, o, err)
 		}
-		t.Logf("%s answers after %v", n.id, s.net.Now()-began)
+		t.Logf("%s responds after %v", n.id, s.net.Now()-began)
 	}
 	if took := s.net.Now() - began; took > time.Second {
-		t.Errorf("it took %v", took)
+		t.Errorf("failover took %v", took)
 	}
 }
 
-// All nodes are put back from copies, or one loses its disk: nothing is lost, and versions go on.
-func TestAtomicKeysSurviveDisks(t *testing.T) {
+// If all nodes are restored from backups, or one node loses its disk, no key is lost and versions
+// keep increasing.
+func TestAtomicKeysSurviveDiskLossAndRestore(t *testing.T) {
 	oneGoroutine(t)
 	for _, nodes := range []int{1, 3} {
 		for _, isLost := range []bool{false, true} {
@@ -410,11 +417,11 @@ func TestAtomicKeysSurviveDisks(t *testing.T) {
 	}
 }
 
-// A value in a linearizable bucket ends when it is to, and its bytes go although nobody reads it.
+// A value in a linearizable bucket expires on time, and is purged even if it is never read.
 func TestAtomicKeyExpires(t *testing.T) {
 	oneGoroutine(t)
 	s := atomicCluster(3, 3)
-	s.net.Run(s.net.Now() + 30*time.Second) // they know each other's clocks
+	s.net.Run(s.net.Now() + 30*time.Second) // the nodes learn each other's clocks
 	for _, key := range []string{"atomic/a", "atomic/b"} {
 		op := &wire.Op{Kind: wire.KindChange, Key: []byte(key), Make: wire.Change{Value: []byte("7")}, TTL: 5000}
 		if _, err := s.body(s.nodes[1], op); err != nil {
@@ -422,11 +429,11 @@ func TestAtomicKeyExpires(t *testing.T) {
 		}
 	}
 	if o, err := s.change(s.nodes[2], "atomic/a", wire.Change{Do: wire.DoAdd, By: 1}); err != nil || o.Expires == 0 {
-		t.Errorf("a sum has %+v, %v", o, err)
+		t.Errorf("an increment must keep the TTL: %+v, %v", o, err)
 	}
 	s.net.Run(s.net.Now() + 6*time.Second)
 	if a, err := s.get(s.nodes[0], "atomic/a", ring.Quorum); err != nil || len(a.Values) > 0 {
-		t.Errorf("after its time it has %q, %v", a.Values, err)
+		t.Errorf("the expired key has the values %q, %v", a.Values, err)
 	}
 	if _, err := s.change(s.nodes[0], "atomic/a", wire.Change{If: wire.IfAbsent, Value: []byte("8")}); err != nil {
 		t.Error(err)

@@ -15,51 +15,51 @@ import (
 	"kvd/replication/wire"
 )
 
-// checker knows everything that happened and says what must not have. The names S1 to S13 of the
-// invariants are those of docs/guarantees.md.
+// checker records every write of a simulation and checks the invariants, which are named as in
+// docs/guarantees.md.
 type checker struct {
 	sim     *simulation
-	writes  map[string][]*simWritten // by key, in the order of their dots being given out
-	byDot   map[string]*simWritten   // key and dot
-	values  map[string]*simWritten
-	tokens  map[uint64][]*simWritten // by request: one, or those of a batch
-	batches [][]*simWritten
-	chosen  map[[2]uint64]uint64 // hashes of the values of the register, by line and turn
+	writes  map[string][]*issuedWrite // by key, in the order in which their dots were issued
+	byDot   map[string]*issuedWrite   // by key and dot
+	values  map[string]*issuedWrite
+	tokens  map[uint64][]*issuedWrite // by request: one write, or the writes of a batch
+	batches [][]*issuedWrite
+	chosen  map[[2]uint64]uint64 // hashes of the topologies, by generation and version
 }
 
-// simWritten is a write that was given a dot.
-type simWritten struct {
-	key       string
-	dot       version.Dot
-	stamp     version.Stamp
-	made      time.Duration
-	place     *ring.Placement // by which its coordinator went then
-	tombstone bool
-	value     string
-	expires   uint64
-	acked     bool
-	outcast   bool                     // by a node that was given up: nobody takes it, and the disk is emptied
-	before    []*simWritten            // writes that it had seen
-	kept      map[ring.NodeID][]uint32 // who has stood in, for which owners
+// issuedWrite is a write for which a dot was issued.
+type issuedWrite struct {
+	key          string
+	dot          version.Dot
+	stamp        version.Stamp
+	made         time.Duration
+	place        *ring.Placement // the coordinator's placement at that time
+	tombstone    bool
+	value        string
+	expires      uint64
+	acked        bool
+	fromDeadNode bool                     // made by a node declared dead: peers reject it, and the disk is wiped
+	supersedes   []*issuedWrite           // the writes that it supersedes
+	hintTargets  map[ring.NodeID][]uint32 // the hint targets, by the node that stored the hint
 }
 
 func newChecker(s *simulation) *checker {
-	return &checker{sim: s, writes: map[string][]*simWritten{}, byDot: map[string]*simWritten{},
-		values: map[string]*simWritten{}, tokens: map[uint64][]*simWritten{},
+	return &checker{sim: s, writes: map[string][]*issuedWrite{}, byDot: map[string]*issuedWrite{},
+		values: map[string]*issuedWrite{}, tokens: map[uint64][]*issuedWrite{},
 		chosen: map[[2]uint64]uint64{}}
 }
 
-// topology checks E1: two nodes that know the same turn of a line know the same topology.
+// topology checks E1: nodes at the same generation and version have the same topology.
 func (k *checker) topology(n *simNode) {
 	at, hash := [2]uint64{n.core.env.Generation(), n.core.env.Known.Turn}, ring.KeyHash(n.core.env.Encoded)
 	if other, isKnown := k.chosen[at]; isKnown && other != hash {
-		k.sim.failf("E1: %s knows another turn %d of line %x than others", n.id, at[1], at[0])
+		k.sim.failf("E1: %s disagrees with other nodes on topology version %d of generation %x", n.id, at[1], at[0])
 	}
 	k.chosen[at] = hash
 }
 
-// disturbed reports whether a node was held back since a moment.
-func (k *checker) disturbed(n *simNode, since time.Duration) bool {
+// wasPaused reports whether n was paused at any time after since.
+func (k *checker) wasPaused(n *simNode, since time.Duration) bool {
 	return n.paused || n.resumed >= since
 }
 
@@ -70,26 +70,26 @@ func (k *checker) beforeWork(n *simNode, w *Work, key []byte) version.Object {
 	return n.disk.live.object(w.Part, key)
 }
 
-// afterWork notes writes that were given dots, and what they had seen.
+// afterWork records the writes for which w issued dots, and the writes that they supersede.
 func (k *checker) afterWork(n *simNode, w *Work, old []version.Object) {
 	if w.Result.Err != nil {
 		return
 	}
 	if w.Kind == WorkEmpty {
-		k.emptied(n, w)
+		k.checkPurged(n, w)
 		return
 	}
-	var all []*simWritten
+	var all []*issuedWrite
 	for i := range old {
 		if w.Kind == WorkUpdate {
-			all = append(all, k.written(n, w, w.KeyAt(i), old[i]))
+			all = append(all, k.recordWrite(n, w, w.KeyAt(i), old[i]))
 		}
 		if len(w.Targets) == 0 {
 			continue
 		}
 		for _, x := range k.writes[string(w.KeyAt(i).Key)] {
 			if w.KeyAt(i).Result.Object.Clock.Covers(x.dot) {
-				x.kept[n.id] = append(x.kept[n.id], w.Targets...)
+				x.hintTargets[n.id] = append(x.hintTargets[n.id], w.Targets...)
 			}
 		}
 	}
@@ -101,21 +101,21 @@ func (k *checker) afterWork(n *simNode, w *Work, old []version.Object) {
 	}
 }
 
-// written notes one write of w. S4: no dot twice.
-func (k *checker) written(n *simNode, w, one *Work, old version.Object) *simWritten {
+// recordWrite records one write of w and checks S4: no dot is issued twice.
+func (k *checker) recordWrite(n *simNode, w, one *Work, old version.Object) *issuedWrite {
 	key := string(one.Key)
 	actor := version.MakeActor(n.id.Number(), n.replica.Incarnation())
-	x := &simWritten{key: key, made: k.sim.net.Now(), place: n.core.env.Place,
+	x := &issuedWrite{key: key, made: k.sim.net.Now(), place: n.core.env.Place,
 		tombstone: one.Tombstone, value: string(one.Value), stamp: one.Result.Object.MaxStamp(),
-		expires: one.Expires, outcast: n.lost, kept: map[ring.NodeID][]uint32{}}
+		expires: one.Expires, fromDeadNode: n.lost, hintTargets: map[ring.NodeID][]uint32{}}
 	for _, d := range one.Result.Object.Clock {
 		if d.Actor == actor {
 			x.dot = d
 		}
 	}
 	name := fmt.Sprint(key, x.dot)
-	if other := k.byDot[name]; other != nil && !other.outcast {
-		k.sim.failf("S4: dot %v of %s was given out twice", x.dot, key)
+	if other := k.byDot[name]; other != nil && !other.fromDeadNode {
+		k.sim.failf("S4: dot %v of %s was issued twice", x.dot, key)
 		return x
 	}
 	seen := one.Seen
@@ -124,7 +124,7 @@ func (k *checker) written(n *simNode, w, one *Work, old version.Object) *simWrit
 	}
 	for _, before := range k.writes[key] {
 		if seen.Covers(before.dot) {
-			x.before = append(x.before, before)
+			x.supersedes = append(x.supersedes, before)
 		}
 	}
 	k.writes[key] = append(k.writes[key], x)
@@ -132,12 +132,12 @@ func (k *checker) written(n *simNode, w, one *Work, old version.Object) *simWrit
 	if !x.tombstone {
 		k.values[x.value] = x
 	}
-	k.ends(n, x)
+	k.checkExpiryTime(n, x)
 	return x
 }
 
-// requestOf finds the client's request behind a coordinated write, through a node that passed it
-// on.
+// requestOf returns the token of the client request behind a coordinated write, which another node
+// may have forwarded.
 func (k *checker) requestOf(n *simNode, id uint64) (uint64, bool) {
 	p := quorum.Inspect(n.core.env.Ops[id])
 	if !p.IsWrite || p.From.Node == "" {
@@ -151,22 +151,22 @@ func (k *checker) requestOf(n *simNode, id uint64) (uint64, bool) {
 	return from.Token, ok
 }
 
-// acknowledged checks S5: as many nodes as were asked for hold the write durably.
+// acknowledged checks S5: the write is durable on as many nodes as its consistency level requires.
 func (k *checker) acknowledged(key string, op *wire.Op, token uint64, a wire.Answer) {
 	all := k.tokens[token]
 	if len(all) != 1+len(op.Others) {
-		k.sim.failf("of %d writes with %s that were acknowledged %d were made", 1+len(op.Others), key, len(all))
+		k.sim.failf("%d writes with %s were acknowledged, but %d were made", 1+len(op.Others), key, len(all))
 	}
 	for _, x := range all {
 		k.acknowledgedOne(x, op, a)
 	}
 }
 
-func (k *checker) acknowledgedOne(x *simWritten, op *wire.Op, a wire.Answer) {
+func (k *checker) acknowledgedOne(x *issuedWrite, op *wire.Op, a wire.Answer) {
 	s, key := k.sim, x.key
 	x.acked = true
 	if s.setup.moves {
-		k.holdsEverywhere(key, op, x)
+		k.checkDurableQuorum(key, op, x)
 		return
 	}
 	part := ring.PartitionOf([]byte(key))
@@ -175,7 +175,7 @@ func (k *checker) acknowledgedOne(x *simWritten, op *wire.Op, a wire.Answer) {
 	if len(slices.Compact(a.Nodes)) < need {
 		s.failf("S5: %v of %s at %v names %d nodes", x.dot, key, op.Level, len(a.Nodes))
 	}
-	k.standInsCount(key, x, a.Nodes)
+	k.checkFallbacksCount(key, x, a.Nodes)
 	for _, number := range a.Nodes {
 		m, ok := s.place.ByNumber(number)
 		if !ok {
@@ -185,7 +185,7 @@ func (k *checker) acknowledgedOne(x *simWritten, op *wire.Op, a wire.Answer) {
 		n := s.byID[m.ID]
 		owner := s.place.Owns(m.ID, part)
 		if !owner && op.Strict {
-			s.failf("S5: %s is no owner of %s, and the write was strict", m.ID, key)
+			s.failf("S5: %s is not an owner of %s, and the write was strict", m.ID, key)
 		}
 		if owner && !n.wiped && !n.disk.durable.object(part, []byte(key)).Clock.Covers(x.dot) {
 			s.failf("S5: %s does not hold %v of %s durably", m.ID, x.dot, key)
@@ -193,43 +193,45 @@ func (k *checker) acknowledgedOne(x *simWritten, op *wire.Op, a wire.Answer) {
 	}
 }
 
-// standInsCount checks that nobody is named beside all whom he stood in for: he forgets his copy
-// when they have theirs.
-func (k *checker) standInsCount(key string, x *simWritten, named []uint32) {
-	for id, owners := range x.kept {
+// checkFallbacksCount checks that an acknowledgment does not name a fallback replica together with
+// all of its hint targets. The fallback deletes its copy once they have theirs, so it is not an
+// additional replica.
+func (k *checker) checkFallbacksCount(key string, x *issuedWrite, named []uint32) {
+	for id, owners := range x.hintTargets {
 		counts := slices.ContainsFunc(owners, func(o uint32) bool { return !slices.Contains(named, o) })
 		if !k.sim.place.Owns(id, ring.PartitionOf([]byte(key))) && slices.Contains(named, id.Number()) && !counts {
-			k.sim.failf("S5: %v of %s names %s, and all that it stood in for", x.dot, key, id)
+			k.sim.failf("S5: the acknowledgment of %v of %s names the fallback %s and all of its hint targets",
+				x.dot, key, id)
 		}
 	}
 }
 
-// read checks S2: what is read was written.
+// read checks S2: every value that a read returns was written to that key.
 func (k *checker) read(key string, a wire.Answer) {
 	for _, v := range a.Values {
 		if x := k.values[string(v)]; x == nil || x.key != key {
-			k.sim.failf("S2: %s has the value %q, which nobody wrote to it", key, v)
+			k.sim.failf("S2: %s has the value %q, which was never written to it", key, v)
 		}
 	}
 }
 
-// older reports whether lww drops the one write for the other.
-func (x *simWritten) older(y *simWritten) bool {
+// older reports whether last-writer-wins discards x in favor of y.
+func (x *issuedWrite) older(y *issuedWrite) bool {
 	return cmp.Or(cmp.Compare(x.stamp, y.stamp), cmp.Compare(x.dot.Actor, y.dot.Actor),
 		cmp.Compare(x.dot.Seq, y.dot.Seq)) < 0
 }
 
-// accounted returns the writes of a key that are there, were replaced by one that is, or were
-// replaced by a tombstone that has been forgotten. For lww what was written later counts as if it
-// had seen what was written before.
-func (k *checker) accounted(key string, left []*simWritten) map[*simWritten]bool {
-	queue, all := slices.Clone(left), make(map[*simWritten]bool)
+// accounted returns the writes of key that are not lost: those in left, deletes and expired writes,
+// which may have been purged, and all writes that one of these supersedes. Under last-writer-wins,
+// a write supersedes every older write.
+func (k *checker) accounted(key string, left []*issuedWrite) map[*issuedWrite]bool {
+	queue, all := slices.Clone(left), make(map[*issuedWrite]bool)
 	for _, x := range k.writes[key] {
 		if (x.tombstone || k.sim.hasPassed(x.expires)) && !slices.Contains(left, x) {
 			queue = append(queue, x)
 		}
 	}
-	var newest *simWritten
+	var newest *issuedWrite
 	for len(queue) > 0 {
 		x := queue[len(queue)-1]
 		queue = queue[:len(queue)-1]
@@ -237,7 +239,7 @@ func (k *checker) accounted(key string, left []*simWritten) map[*simWritten]bool
 			continue
 		}
 		all[x] = true
-		queue = append(queue, x.before...)
+		queue = append(queue, x.supersedes...)
 		if k.sim.setup.lww && (newest == nil || newest.older(x)) {
 			newest = x
 			for _, y := range k.writes[key] {
@@ -250,13 +252,14 @@ func (k *checker) accounted(key string, left []*simWritten) map[*simWritten]bool
 	return all
 }
 
-// converged returns what is still different between the replicas, "" when nothing is.
+// converged describes a remaining difference between the replicas, or returns "" if they have
+// converged.
 func (k *checker) converged() string {
 	s := k.sim
 	if left := s.unsettled(); left != "" {
 		return left
 	}
-	if left := s.atomics.differ(s); left != "" {
+	if left := s.atomics.divergence(s); left != "" {
 		return left
 	}
 	for key := range k.writes {
@@ -280,7 +283,7 @@ func (k *checker) converged() string {
 			case w.key[0] == replica.HintPrefix && !s.setup.off.Hints:
 				return fmt.Sprintf("S8: %s still has the hint %x", n.id, w.key)
 			case w.key[0] == replica.DataPrefix && !s.place.Owns(n.id, replica.DecodePartition(w.key[1:])):
-				return fmt.Sprintf("S8: %s still keeps %x for somebody", n.id, w.key)
+				return fmt.Sprintf("S8: %s still stores %x as a fallback replica", n.id, w.key)
 			}
 		}
 	}
@@ -302,10 +305,10 @@ func describeObject(o version.Object) string {
 	return text + fmt.Sprintf(" after %d actors", len(o.Clock))
 }
 
-// final checks S1 and S3 on what is left when everything has converged.
+// final checks S1 and S3 on the stored data after the replicas have converged.
 func (k *checker) final() {
 	s := k.sim
-	k.whole()
+	k.checkBatchAtomicity()
 	keys := make([]string, 0, len(k.writes))
 	for key := range k.writes {
 		keys = append(keys, key)
@@ -314,12 +317,12 @@ func (k *checker) final() {
 	for _, key := range keys {
 		part := ring.PartitionOf([]byte(key))
 		o := s.byID[s.place.Owners(part)[0]].disk.live.object(part, []byte(key))
-		var left []*simWritten
+		var left []*issuedWrite
 		for _, sib := range o.Siblings {
 			x := k.byDot[fmt.Sprint(key, sib.Dot)]
 			if x == nil || x.value != string(sib.Value) && !sib.Emptied || x.tombstone != sib.Tombstone ||
 				x.expires != sib.Expires {
-				s.failf("S2: %s holds %v, which nobody wrote", key, sib.Dot)
+				s.failf("S2: %s stores %v, which was never written", key, sib.Dot)
 				return
 			}
 			left = append(left, x)
@@ -330,12 +333,12 @@ func (k *checker) final() {
 				continue
 			}
 			if !accounted[x] {
-				s.failf("S1: the acknowledged %v of %s (%q, deleted %v) is lost: left is %s",
+				s.failf("S1: the acknowledged %v of %s (%q, deleted %v) is lost: the replicas have %s",
 					x.dot, key, x.value, x.tombstone, describeObject(o))
 			}
 			for _, y := range left {
-				if y != x && !s.setup.lww && slices.Contains(x.before, y) {
-					s.failf("S3: %v of %s is back, which the acknowledged %v had replaced",
+				if y != x && !s.setup.lww && slices.Contains(x.supersedes, y) {
+					s.failf("S3: %v of %s is resurrected, although the acknowledged %v superseded it",
 						y.dot, key, x.dot)
 				}
 			}
@@ -343,29 +346,29 @@ func (k *checker) final() {
 	}
 }
 
-// trees checks that the trees of a node are those of what it has.
+// trees checks that the Merkle trees of n match its stored objects.
 func (k *checker) trees(n *simNode) {
-	made, damaged := treesOf(&simDisk{live: n.disk.live}) // wherever they are
+	made, corrupt := treesOf(&simDisk{live: n.disk.live}) // bypasses the object store
 	for part := range ring.Partition(ring.Partitions) {
 		got := n.replica.Root(part)
-		if got == replica.UnknownRoot || damaged[part] {
+		if got == replica.UnknownRoot || corrupt[part] {
 			continue
 		}
 		if want := made[part]; want == nil && got != 0 || want != nil && got != want.Root() {
-			k.sim.failf("S6: the tree of partition %d at %s is not that of its objects", part, n.id)
+			k.sim.failf("S6: the Merkle tree of partition %d at %s does not match its objects", part, n.id)
 		}
 	}
 }
 
-// treesOf makes the trees of what a store has, and says which partitions cannot be read.
-func treesOf(s Store) (all map[ring.Partition]*ring.Tree, damaged map[ring.Partition]bool) {
-	all, damaged = map[ring.Partition]*ring.Tree{}, map[ring.Partition]bool{}
+// treesOf builds the Merkle trees of the objects in s, and reports which partitions are corrupt.
+func treesOf(s Store) (all map[ring.Partition]*ring.Tree, corrupt map[ring.Partition]bool) {
+	all, corrupt = map[ring.Partition]*ring.Tree{}, map[ring.Partition]bool{}
 	it := s.Iter(replica.ObjectKeys())
 	for it.Next() {
 		part, key, _ := replica.ObjectKey(it.Key())
 		o, err := version.DecodeObject(it.Value())
 		if err != nil {
-			damaged[part] = true
+			corrupt[part] = true
 			continue
 		}
 		if all[part] == nil {
@@ -376,10 +379,10 @@ func treesOf(s Store) (all map[ring.Partition]*ring.Tree, damaged map[ring.Parti
 	if err := it.Close(); err != nil {
 		panic(err)
 	}
-	return all, damaged
+	return all, corrupt
 }
 
-// idle checks that nothing is left under way: S12 and S13.
+// idle checks S12 and S13: no request or operation remains in flight.
 func (k *checker) idle() {
 	for _, n := range k.sim.nodes {
 		if !n.up {
@@ -387,7 +390,7 @@ func (k *checker) idle() {
 		}
 		k.trees(n)
 		if n.core.env.Pending != 0 || len(n.tokens) != 0 {
-			k.sim.failf("S13: %s has %d requests under way, %d unanswered", n.id, n.core.env.Pending,
+			k.sim.failf("S13: %s has %d requests in flight, %d without a response", n.id, n.core.env.Pending,
 				len(n.tokens))
 		}
 		for id, op := range n.core.env.Ops {
@@ -396,9 +399,9 @@ func (k *checker) idle() {
 	}
 }
 
-// deletedLeft returns a key that still has a tombstone, "" when none has.
-func (k *checker) deletedLeft() string {
-	keys := slices.Concat(slices.Collect(maps.Keys(k.writes)), slices.Collect(maps.Keys(k.sim.atomics.of)))
+// remainingTombstone describes a key that still has a tombstone, or returns "" if there is none.
+func (k *checker) remainingTombstone() string {
+	keys := slices.Concat(slices.Collect(maps.Keys(k.writes)), slices.Collect(maps.Keys(k.sim.atomics.byKey)))
 	for _, key := range keys {
 		part := ring.PartitionOf([]byte(key))
 		for _, id := range k.sim.place.Owners(part) {

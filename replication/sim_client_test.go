@@ -9,13 +9,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// simClient does one request after the other: reads, writes with the context of what it read or
-// wrote last, writes without, deletes.
+// simClient sends one request at a time: reads, deletes, and writes with or without the causal
+// context of its last response for the key.
 type simClient struct {
 	sim      *simulation
 	number   int
 	rng      *rand.Rand
-	contexts map[string][]byte // of the last answer, by key
+	contexts map[string][]byte // from the last response, by key
 	writes   int
 }
 
@@ -51,21 +51,21 @@ func (c *simClient) next() {
 	c.write(node, key)
 }
 
-// call makes a request and sees that it ends in time.
-func (c *simClient) call(node *simNode, op *wire.Op, done func(token uint64, answer []byte)) {
+// call sends a request and checks that it completes exactly once and in time.
+func (c *simClient) call(node *simNode, op *wire.Op, done func(token uint64, response []byte)) {
 	s := c.sim
 	ended := false
 	began := s.net.Now()
 	token := uint64(0)
-	token = s.request(node, op, simTimeout, func(answer []byte) {
+	token = s.request(node, op, simTimeout, func(response []byte) {
 		if ended {
-			s.failf("a request was answered twice")
+			s.failf("a request received two responses")
 		}
 		ended = true
-		if took := s.net.Now() - began; took > simTimeout+time.Second && !s.checker.disturbed(node, began) {
+		if took := s.net.Now() - began; took > simTimeout+time.Second && !s.checker.wasPaused(node, began) {
 			s.failf("a request to %s took %v", node.id, took)
 		}
-		done(token, answer)
+		done(token, response)
 		s.net.After(time.Duration(c.rng.IntN(200))*time.Millisecond, c.next)
 	})
 }
@@ -73,15 +73,15 @@ func (c *simClient) call(node *simNode, op *wire.Op, done func(token uint64, ans
 func (c *simClient) read(node *simNode, key string) {
 	op := &wire.Op{Kind: wire.KindRead, Key: []byte(key), Level: c.sim.setup.readLevel,
 		Strict: c.sim.setup.strict}
-	life, clock, began := node.life, node.clock, node.instant().WallMillis
+	process, clock, began := node.process, node.clock, node.instant().WallMillis
 	lag := node.clockLag()
-	c.call(node, op, func(_ uint64, answer []byte) {
-		if answer == nil {
+	c.call(node, op, func(_ uint64, response []byte) {
+		if response == nil {
 			return
 		}
-		body, err := wire.DecodeAnswer(answer)
+		body, err := wire.DecodeAnswer(response)
 		if err != nil {
-			c.sim.figures["reads failed"]++
+			c.sim.counters["reads failed"]++
 			return
 		}
 		a, err := wire.DecodeOpAnswer(body, true)
@@ -89,10 +89,10 @@ func (c *simClient) read(node *simNode, key string) {
 			c.sim.failf("read %s: %v", key, err)
 			return
 		}
-		c.sim.figures["reads"]++
+		c.sim.counters["reads"]++
 		c.contexts[key] = a.Context
 		c.sim.checker.read(key, a)
-		if node.life == life && node.clock == clock { // it has not jumped
+		if node.process == process && node.clock == clock { // neither a restart nor a clock jump
 			c.sim.checker.unexpired(node, key, a, began-max(lag, node.clockLag()))
 		}
 	})
@@ -115,15 +115,15 @@ func (c *simClient) write(node *simNode, key string) {
 	} else if seen, ok := c.contexts[key]; ok && c.rng.IntN(3) > 0 {
 		op.HasContext, op.Context = true, seen
 	}
-	c.sim.figures["writes"]++
+	c.sim.counters["writes"]++
 	key = string(op.Key)
-	c.call(node, op, func(token uint64, answer []byte) {
-		if answer == nil {
+	c.call(node, op, func(token uint64, response []byte) {
+		if response == nil {
 			return
 		}
-		body, err := wire.DecodeAnswer(answer)
+		body, err := wire.DecodeAnswer(response)
 		if err != nil {
-			c.sim.figures["writes failed"]++
+			c.sim.counters["writes failed"]++
 			return
 		}
 		a, err := wire.DecodeOpAnswer(body, false)
@@ -131,7 +131,7 @@ func (c *simClient) write(node *simNode, key string) {
 			c.sim.failf("write %s: %v", key, err)
 			return
 		}
-		c.sim.figures["writes acknowledged"]++
+		c.sim.counters["writes acknowledged"]++
 		if op.Kind == wire.KindWrite {
 			c.contexts[key] = a.Context
 		}

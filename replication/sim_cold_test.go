@@ -7,31 +7,31 @@ import (
 	"kvd/replication/ring"
 )
 
-// simTier is the object store of a simDisk. Two objects of three move there as soon as they are
-// written, unless it is away.
+// simTier is the object store of a simDisk. Two thirds of the objects are tiered as soon as they
+// are written, unless the store is unavailable.
 type simTier struct {
-	away    bool
-	here    map[string]bool // written since it is away
-	behind  int             // times that it will say so
-	figures map[string]int64
+	unavailable bool
+	local       map[string]bool // keys written during the outage, which stay local
+	behind      int             // remaining calls for which IsBehindMarks returns true
+	counters    map[string]int64
 }
 
 func (t *simTier) has(key []byte) bool {
-	return t != nil && key[0] == replica.DataPrefix && !t.here[string(key)] && ring.KeyHash(key)%3 > 0
+	return t != nil && key[0] == replica.DataPrefix && !t.local[string(key)] && ring.KeyHash(key)%3 > 0
 }
 
-func (t *simTier) isAway(key []byte) bool { return t.has(key) && t.away }
+func (t *simTier) isUnavailable(key []byte) bool { return t.has(key) && t.unavailable }
 
 func (t *simTier) written(key []byte) {
-	if t != nil && t.away {
-		t.here[string(key)] = true
+	if t != nil && t.unavailable {
+		t.local[string(key)] = true
 	}
 }
 
-func (t *simTier) comeBack() {
+func (t *simTier) restore() {
 	if t != nil {
-		t.away = false
-		clear(t.here)
+		t.unavailable = false
+		clear(t.local)
 	}
 }
 
@@ -39,15 +39,15 @@ func (d *simDisk) GetStub(dst, key []byte) (value []byte, isStub bool, err error
 	if value, err = d.get(nil, key); err != nil || !d.cold.has(key) {
 		return append(dst, value...), false, err
 	}
-	d.cold.figures["stubs read"]++
+	d.cold.counters["stubs read"]++
 	return replica.ObjectStub(dst, key, value), true, nil
 }
 
 func (it *simIter) IsCold() bool { return it.cold.has(it.Key()) }
 
-// MarkCold has the disk be behind now and then.
+// MarkCold occasionally makes the disk report that its uploads lag behind.
 func (d *simDisk) MarkCold(lower, _ []byte, _ int) {
-	d.cold.figures["cold runs marked"]++
+	d.cold.counters["cold runs marked"]++
 	if ring.KeyHash(lower)%4 == 0 {
 		d.cold.behind = 3
 	}
@@ -58,21 +58,21 @@ func (d *simDisk) IsBehindMarks() bool {
 		return false
 	}
 	d.cold.behind--
-	d.cold.figures["pulls held for the object store"]++
+	d.cold.counters["pulls held for the object store"]++
 	return true
 }
 
-// loseStores has the object store of a node, or those of all, be away for a while.
-func (s *simulation) loseStores(n *simNode, length time.Duration) {
+// failObjectStores makes the object store of n, or those of all nodes, unavailable for length.
+func (s *simulation) failObjectStores(n *simNode, length time.Duration) {
 	lose := []*simNode{n}
 	if s.rng.IntN(2) == 0 {
 		lose = s.nodes
 	}
 	for _, n := range lose {
 		if tier := n.disk.cold; tier != nil {
-			s.figures["object stores away"]++
-			tier.away = true
-			s.net.After(length, tier.comeBack)
+			s.counters["object stores away"]++
+			tier.unavailable = true
+			s.net.After(length, tier.restore)
 		}
 	}
 }

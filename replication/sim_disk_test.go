@@ -14,18 +14,18 @@ import (
 	"kvd/replication/version"
 )
 
-// simDisk is a Store in memory that loses what was not synced when it crashes.
+// simDisk is an in-memory Store that may lose unsynced writes in a crash.
 type simDisk struct {
-	number  uint64 // no other disk has it
-	live    sorted
-	durable sorted
-	log     [][]simWrite // applied, not durable, oldest first
-	base    int          // batches that are durable
-	full    bool
-	tries   int // what is tried must wait now and then
-	refuse  bool
-	cold    *simTier // nil: it has no object store
-	spare   simReserve
+	number     uint64 // unique among all disks
+	live       sorted
+	durable    sorted
+	log        [][]simWrite // batches that are applied but not durable, oldest first
+	base       int          // number of durable batches
+	full       bool
+	tries      int // counts TryGet and TryApply calls; every seventh would block
+	wouldBlock bool
+	cold       *simTier // nil without an object store
+	reserve    simReserve
 }
 
 type simWrite struct {
@@ -40,7 +40,7 @@ type simEntry struct {
 	keyHash, hash uint64
 }
 
-// sorted is a map in the order of its keys.
+// sorted is a map ordered by key.
 type sorted []simWrite
 
 func (s sorted) find(key []byte) (int, bool) {
@@ -62,7 +62,7 @@ func (s *sorted) apply(w simWrite) {
 }
 
 func (d *simDisk) Get(dst, key []byte) ([]byte, error) {
-	if _, there := d.live.find(key); there && d.cold.isAway(key) {
+	if _, there := d.live.find(key); there && d.cold.isUnavailable(key) {
 		return dst, lsm.ErrTierAway
 	}
 	return d.get(dst, key)
@@ -92,7 +92,7 @@ func (d *simDisk) TryApply(b *lsm.Batch) (done bool, err error) {
 
 func (d *simDisk) mustWait() bool {
 	d.tries++
-	return d.refuse || d.tries%7 == 0
+	return d.wouldBlock || d.tries%7 == 0
 }
 
 func (d *simDisk) Apply(b *lsm.Batch) error {
@@ -123,8 +123,8 @@ func (d *simDisk) Apply(b *lsm.Batch) error {
 	return nil
 }
 
-// checkTrees checks behind every write, where a crash may end a life, that the trees in the store
-// are those of its objects, if they count.
+// checkTrees checks that the stored Merkle trees, if they are valid, match the stored objects. It
+// runs after every write, because a crash can happen after any of them.
 func (d *simDisk) checkTrees(written []simWrite) {
 	record, err := d.Get(nil, replica.TreeStateKey)
 	if err != nil {
@@ -152,19 +152,20 @@ func (d *simDisk) checkTrees(written []simWrite) {
 				key := w.key[replica.DataHeadBytes:]
 				o, err := version.DecodeObject(w.value)
 				if err != nil {
-					return // a test has damaged it
+					return // a test has corrupted the object
 				}
 				w.entry = &simEntry{ring.KeyHash(key), replica.EntryHashOf(key, &o)}
 			}
 			objects.Update(ring.LeafOf(w.entry.keyHash), 0, w.entry.hash)
 		}
 		if objects != leaves {
-			panic(fmt.Sprintf("the tree of partition %d in the store is not that of its objects", part))
+			panic(fmt.Sprintf("the stored Merkle tree of partition %d does not match its objects", part))
 		}
 	}
 }
 
-// mark is the end of what is applied; durableTo makes what lies before a mark durable.
+// mark returns the position after the last applied batch. durableTo makes all batches before such a
+// position durable.
 func (d *simDisk) mark() int { return d.base + len(d.log) }
 
 func (d *simDisk) durableTo(mark int) {
@@ -177,8 +178,8 @@ func (d *simDisk) durableTo(mark int) {
 	}
 }
 
-// Sync is for what waits for it within a piece of work, as raising the incarnation does. Else the
-// simulation makes things durable when their time has come.
+// Sync serves work that syncs inline, such as raising the incarnation. All other writes become
+// durable after a delay that the simulator chooses.
 func (d *simDisk) Sync(lsm.Durability) error {
 	d.durableTo(d.mark())
 	return nil
@@ -186,7 +187,7 @@ func (d *simDisk) Sync(lsm.Durability) error {
 
 func (d *simDisk) Iter(lower, upper []byte) StoreIter {
 	it := &simIter{pairs: slices.Clone(d.between(lower, upper)), cold: d.cold}
-	if i := slices.IndexFunc(it.pairs, func(w simWrite) bool { return d.cold.isAway(w.key) }); i >= 0 {
+	if i := slices.IndexFunc(it.pairs, func(w simWrite) bool { return d.cold.isUnavailable(w.key) }); i >= 0 {
 		it.pairs, it.err = it.pairs[:i], lsm.ErrTierAway
 	}
 	return it
@@ -204,7 +205,7 @@ func (d *simDisk) between(lower, upper []byte) sorted {
 type simIter struct {
 	pairs sorted
 	next  int
-	err   error // behind the pairs
+	err   error // reported after the last pair
 	cold  *simTier
 }
 
@@ -219,7 +220,7 @@ func (it *simIter) Close() error {
 	return nil
 }
 
-// crash keeps what is durable and a random beginning of what is not.
+// crash keeps the durable batches and a random prefix of the others.
 func (d *simDisk) crash(rng *rand.Rand) {
 	d.durableTo(d.base + rng.IntN(len(d.log)+1))
 	d.log = nil
@@ -227,7 +228,7 @@ func (d *simDisk) crash(rng *rand.Rand) {
 	d.full = false
 }
 
-// object reads a decoded object out of one of the two maps.
+// object returns the decoded object of key, or the zero Object if there is none.
 func (s sorted) object(part ring.Partition, key []byte) version.Object {
 	i, there := s.find(replica.AppendDataKey(nil, part, key))
 	if !there {

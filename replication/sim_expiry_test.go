@@ -13,14 +13,14 @@ import (
 	"kvd/replication/wire"
 )
 
-// Values that expire in a simulation live for up to simTTL, those of the first client for simLongTTL:
-// longer than the replicas take to agree when all is well again.
+// Simulated values have a TTL of up to simTTL. Those of the first client have simLongTTL, which is
+// longer than the replicas take to converge after the faults end.
 const (
 	simTTL     = 15 * time.Second
 	simLongTTL = 4 * time.Minute
 )
 
-// ttl draws how long a value lives, in ms.
+// ttl returns a TTL for the next value, in milliseconds.
 func (c *simClient) ttl() uint64 {
 	if c.number == 0 {
 		return uint64(simLongTTL.Milliseconds())
@@ -28,23 +28,25 @@ func (c *simClient) ttl() uint64 {
 	return uint64(1 + c.rng.Int64N(simTTL.Milliseconds()))
 }
 
-// livesLong reports whether the first client wrote a value.
-func (x *simWritten) livesLong() bool { return strings.HasPrefix(x.value, "c0-") }
+// hasLongTTL reports whether the first client wrote x.
+func (x *issuedWrite) hasLongTTL() bool { return strings.HasPrefix(x.value, "c0-") }
 
-// wrong is how far the clock of a node is off now.
-func (n *simNode) wrong() time.Duration {
+// clockError returns the current error of the node's wall clock.
+func (n *simNode) clockError() time.Duration {
 	return n.clock + time.Duration(float64(n.sim.net.Now())*n.drift)
 }
 
-func (n *simNode) isHonest() bool { return n.clock == 0 && n.drift == 0 }
+func (n *simNode) hasCorrectClock() bool { return n.clock == 0 && n.drift == 0 }
 
-// mayBeWrong reports whether the clock of a node may jump: those of the most stay right.
-func (n *simNode) mayBeWrong() bool {
+// mayHaveBadClock reports whether the node's clock may jump or drift. A majority of the clocks
+// stays correct.
+func (n *simNode) mayHaveBadClock() bool {
 	return slices.Index(n.sim.nodes, n) < (n.sim.setup.nodes-1)/2
 }
 
-// clockLag is how far a node may judge expiry behind its own clock, in ms: not at all while the majority
-// confirms that clock, else back to the earliest clock that it knows of.
+// clockLag returns how many milliseconds the time by which n judges expiry may lag behind its own
+// clock: zero while a majority confirms that clock, and otherwise back to the earliest peer clock
+// that it knows.
 func (n *simNode) clockLag() (lag int64) {
 	if !n.up {
 		return 0
@@ -57,69 +59,71 @@ func (n *simNode) clockLag() (lag int64) {
 	return lag
 }
 
-// hasPassed reports whether a value that ends at a time has ended by an honest clock.
+// hasPassed reports whether the expiry time has passed according to a correct clock.
 func (s *simulation) hasPassed(expires uint64) bool {
 	return expires > 0 && uint64(simWall+s.net.Now().Milliseconds()) >= expires
 }
 
-// ends checks S14: while most clocks are right a value gets the end that was asked for.
-func (k *checker) ends(n *simNode, x *simWritten) {
+// checkExpiryTime checks S14: while a majority of the clocks is correct, a value gets the requested
+// expiry time.
+func (k *checker) checkExpiryTime(n *simNode, x *issuedWrite) {
 	if x.expires == 0 || !k.sim.setup.expires {
 		return
 	}
-	honest, members := 0, 0
+	correct, members := 0, 0
 	for _, m := range n.core.env.Place.Members {
 		if n.core.env.Clocks.KeepsTime(&m) {
 			members++
-			if k.sim.byID[m.ID].isHonest() {
-				honest++
+			if k.sim.byID[m.ID].hasCorrectClock() {
+				correct++
 			}
 		}
 	}
-	if 2*honest <= members {
+	if 2*correct <= members {
 		return
 	}
-	lives := time.Duration(int64(x.expires)-simWall)*time.Millisecond - k.sim.net.Now()
+	ttl := time.Duration(int64(x.expires)-simWall)*time.Millisecond - k.sim.net.Now()
 	const slack = env.ClockOff + env.ClockDelay + time.Second // a write may wait for the disk
-	isLate := lives < -slack && !k.disturbed(n, k.sim.net.Now()-simTimeout)
+	isLate := ttl < -slack && !k.wasPaused(n, k.sim.net.Now()-simTimeout)
 	most := simTTL
-	if x.livesLong() {
+	if x.hasLongTTL() {
 		most = simLongTTL
 	}
-	if isLate || lives > most+slack {
-		k.sim.failf("S14: %s gives %v of %s %v", n.id, x.dot, x.key, lives)
+	if isLate || ttl > most+slack {
+		k.sim.failf("S14: %s gives %v of %s a TTL of %v", n.id, x.dot, x.key, ttl)
 	}
 }
 
-// unexpired checks S14: no node returns what had expired by its checked clock when it was asked.
+// unexpired checks S14: a node returns no value that had expired by its verified clock when the
+// request arrived.
 func (k *checker) unexpired(n *simNode, key string, a wire.Answer, asked int64) {
 	for _, v := range a.Values {
 		if x := k.values[string(v)]; x != nil && x.expires > 0 && x.expires <= uint64(asked) {
-			k.sim.failf("S14: %s returns %q of %s, which had ended", n.id, v, key)
+			k.sim.failf("S14: %s returns the expired value %q of %s", n.id, v, key)
 		}
 	}
 }
 
-// emptied checks S14: the bytes of a value stay until its end has come by every honest clock.
-func (k *checker) emptied(n *simNode, w *Work) {
+// checkPurged checks S14: a value is not purged before it has expired by every correct clock.
+func (k *checker) checkPurged(n *simNode, w *Work) {
 	for _, e := range w.Result.Entries {
-		k.sim.figures["values emptied"]++
+		k.sim.counters["values emptied"]++
 		for _, sib := range n.disk.live.object(e.Part, e.Key).Siblings {
 			if !sib.Emptied || k.sim.hasPassed(sib.Expires) {
 				continue
 			}
 			for _, m := range n.core.env.Place.Members {
-				if o := k.sim.byID[m.ID]; o.isHonest() && n.core.env.Clocks.KeepsTime(&m) {
-					k.sim.failf("S14: %s empties %q, which has not ended at %s", n.id, e.Key, m.ID)
+				if o := k.sim.byID[m.ID]; o.hasCorrectClock() && n.core.env.Clocks.KeepsTime(&m) {
+					k.sim.failf("S14: %s purges %q, which has not expired at %s", n.id, e.Key, m.ID)
 				}
 			}
 		}
 	}
 }
 
-// living checks S14: what had not ended by an honest clock is read, with its bytes, from each member,
-// whatever the clocks of others have said.
-func (s *simulation) living() {
+// checkUnexpiredReadable checks S14: every member returns the values that have not expired by a
+// correct clock, whatever the other clocks showed earlier.
+func (s *simulation) checkUnexpiredReadable() {
 	for _, key := range slices.Sorted(maps.Keys(s.checker.writes)) {
 		part := ring.PartitionOf([]byte(key))
 		var want []string
@@ -128,7 +132,7 @@ func (s *simulation) living() {
 				want = append(want, s.checker.byDot[fmt.Sprint(key, sib.Dot)].value)
 			}
 		}
-		s.figures["values that lived on"] += int64(len(want))
+		s.counters["values that lived on"] += int64(len(want))
 		for _, n := range s.nodes {
 			if len(want) == 0 || n.lost || n.isSpare() {
 				continue
@@ -136,27 +140,27 @@ func (s *simulation) living() {
 			a, err := s.get(n, key, ring.One)
 			for _, v := range want {
 				if !slices.ContainsFunc(a.Values, func(b []byte) bool { return string(b) == v }) {
-					s.failf("S14: %s has lost %q of %s, which has not ended: %q, %v", n.id, v, key, a.Values, err)
+					s.failf("S14: %s has lost the unexpired value %q of %s: %q, %v", n.id, v, key, a.Values, err)
 				}
 			}
 		}
 	}
 }
 
-// expire waits, with clocks that are right again, until nothing is left of what had an end.
+// expire corrects all clocks and waits until every value with a TTL is purged.
 func (s *simulation) expire() {
 	for _, n := range s.nodes {
 		n.clock, n.drift = 0, 0
 	}
-	s.living()
+	s.checkUnexpiredReadable()
 	end := s.net.Now() + 10*time.Minute
 	for s.failure == "" {
-		indexed, _, _ := s.left()
+		indexed, _, _ := s.countStored()
 		if indexed == 0 {
 			break
 		}
 		if s.net.Now() > end {
-			s.failf("S14: %d values that ended still have their bytes", indexed)
+			s.failf("S14: %d expired values are not purged", indexed)
 		}
 		s.net.Run(s.net.Now() + 5*time.Second)
 	}
@@ -166,7 +170,7 @@ func (s *simulation) expire() {
 }
 
 func drawExpiring(s *simSetup) {
-	s.founds, s.moves, s.expires, s.clocks = true, true, true, true
+	s.bootstraps, s.moves, s.expires, s.clocks = true, true, true, true
 	s.length += time.Minute
 	if s.nodes%2 == 0 {
 		drawMoves(s)
@@ -175,8 +179,8 @@ func drawExpiring(s *simSetup) {
 	}
 }
 
-// TestExpirySimulation lives through seeds in which values expire while the clocks of some nodes jump
-// and drift, and in half of them members come and go.
+// TestExpirySimulation runs the simulator with expiring values while the clocks of some nodes jump
+// and drift. Half of the seeds also change the membership.
 func TestExpirySimulation(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()

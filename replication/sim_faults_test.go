@@ -7,24 +7,24 @@ import (
 	"kvd/replication/internal/replica"
 )
 
-// disturb makes something go wrong now and then until the time is up.
-func (s *simulation) disturb(until time.Duration) {
+// injectFaults injects a fault at random intervals until the given time.
+func (s *simulation) injectFaults(until time.Duration) {
 	var next func()
 	next = func() {
 		if s.net.Now() >= until {
 			return
 		}
-		s.disturbOnce(until)
+		s.injectFault(until)
 		s.net.After(time.Duration(100+s.rng.IntN(3000))*time.Millisecond, next)
 	}
 	s.net.After(time.Duration(500+s.rng.IntN(2000))*time.Millisecond, next)
 }
 
-func (s *simulation) disturbOnce(until time.Duration) {
+func (s *simulation) injectFault(until time.Duration) {
 	n := s.anyMember()
 	length := time.Duration(50+s.rng.IntN(8000)) * time.Millisecond
 	if s.rng.IntN(6) == 0 {
-		length += 10 * time.Second // long enough to be taken for down
+		length += 10 * time.Second // long enough to be marked down
 	}
 	end := min(s.net.Now()+length, until) - s.net.Now()
 	c := &s.setup
@@ -35,27 +35,27 @@ func (s *simulation) disturbOnce(until time.Duration) {
 		}
 	}
 	add(c.crashes && n.up, func() { s.doCrash(n, end, false) })
-	add(c.wipes && n.up && !s.anyWiped() && s.allUp() && s.bearsLoss(), func() { s.doCrash(n, end, true) })
+	add(c.wipes && n.up && !s.anyWiped() && s.allUp() && s.toleratesDiskLoss(), func() { s.doCrash(n, end, true) })
 	add(c.pauses && n.up && !n.paused, func() { s.doPause(n, end) })
 	add(c.cuts, func() { s.doCut(end, false) })
 	add(c.oneWay, func() { s.doCut(end, true) })
 	add(c.moves && !c.recovers, s.drawChange)
-	add(c.recovers, func() { s.loseMost() })
-	add(c.clocks && (!c.expires || n.mayBeWrong()), func() {
-		s.figures["clock jumps"]++
+	add(c.recovers, func() { s.loseMajority() })
+	add(c.clocks && (!c.expires || n.mayHaveBadClock()), func() {
+		s.counters["clock jumps"]++
 		n.clock += time.Duration(s.rng.IntN(240)-120) * time.Second
 	})
 	add(c.slow, func() {
-		s.figures["slow disks"]++
+		s.counters["slow disks"]++
 		n.slow = time.Duration(s.rng.IntN(300)) * time.Millisecond
 		s.net.After(end, func() { n.slow = 0 })
 	})
 	add(c.fullDisks && n.up, func() {
-		s.figures["full disks"]++
+		s.counters["full disks"]++
 		n.disk.full = true
 		s.net.After(end, func() { n.disk.full = false })
 	})
-	add(c.cold, func() { s.loseStores(n, end) })
+	add(c.cold, func() { s.failObjectStores(n, end) })
 	if len(can) > 0 {
 		can[s.rng.IntN(len(can))]()
 	}
@@ -80,7 +80,7 @@ func (s *simulation) allUp() bool {
 }
 
 func (s *simulation) doCrash(n *simNode, down time.Duration, wipe bool) {
-	s.figures["crashes"]++
+	s.counters["crashes"]++
 	s.net.Trace("crash", n.name)
 	if s.stops.IntN(2) == 0 {
 		n.stop()
@@ -88,34 +88,34 @@ func (s *simulation) doCrash(n *simNode, down time.Duration, wipe bool) {
 		n.crash()
 	}
 	if wipe {
-		s.figures["wiped disks"]++
+		s.counters["wiped disks"]++
 		n.disk, n.wiped, n.wipedAt = s.newDisk(), true, s.net.Now()
-		// Whoever loses his disk and sets his clock back to before he last started, and hears from
-		// nobody, is beyond help.
+		// A node cannot choose a new incarnation if it loses its disk, its clock goes back to
+		// before its last start, and no peer responds. Exclude that case.
 		n.clock, down = max(n.clock, 0)+2*time.Minute, down+2*time.Second
 	}
 	s.net.After(down, func() {
 		if !n.up && !n.isSpare() && !n.lost {
-			n.startInVain()
+			n.maybeCrashDuringStart()
 			n.start()
 		}
 	})
 }
 
 func (s *simulation) doPause(n *simNode, length time.Duration) {
-	s.figures["pauses"]++
+	s.counters["pauses"]++
 	n.paused = true
-	life := n.life
+	process := n.process
 	s.net.After(length, func() {
-		if n.life == life && n.paused {
+		if n.process == process && n.paused {
 			n.resume()
 		}
 	})
 }
 
-// doCut separates one part of the nodes from the rest, or stops one direction of one link.
+// doCut splits the nodes into two groups, or cuts one direction of one link.
 func (s *simulation) doCut(length time.Duration, oneWay bool) {
-	s.figures["partitions"]++
+	s.counters["partitions"]++
 	var pairs [][2]*simNode
 	if oneWay {
 		a, b := s.rng.IntN(len(s.nodes)), s.rng.IntN(len(s.nodes))
@@ -139,7 +139,7 @@ func (s *simulation) doCut(length time.Duration, oneWay bool) {
 	for _, p := range pairs {
 		s.net.Cut(p[0].name, p[1].name)
 	}
-	// A connection over which nothing comes is closed after five seconds.
+	// An idle connection is closed after five seconds.
 	s.net.After(5*time.Second, func() {
 		for _, p := range pairs {
 			if s.net.IsCut(p[0].name, p[1].name) {
@@ -161,13 +161,13 @@ func (s *simulation) healNetwork() {
 	}
 }
 
-// heal ends everything that is wrong.
+// heal ends all faults.
 func (s *simulation) heal() {
 	s.healNetwork()
 	s.net.Faults.Loss, s.net.Faults.Double = 0, 0
 	for _, n := range s.nodes {
 		n.slow, n.disk.full = 0, false
-		n.disk.cold.comeBack()
+		n.disk.cold.restore()
 		switch {
 		case !n.up && (n.isSpare() || n.lost):
 		case !n.up:
@@ -179,13 +179,13 @@ func (s *simulation) heal() {
 	s.healNetwork()
 }
 
-// startInVain is, now and then, a start that the node does not survive: before or after its first
+// maybeCrashDuringStart occasionally simulates a start that crashes, before or after its first
 // write is durable.
-func (n *simNode) startInVain() {
+func (n *simNode) maybeCrashDuringStart() {
 	if n.sim.stops.IntN(4) > 0 {
 		return
 	}
-	n.sim.figures["starts in vain"]++
+	n.sim.counters["starts in vain"]++
 	last, err := replica.ClaimStore(n.disk, n.id)
 	if err == nil {
 		_, err = replica.BeginIncarnation(unsynced{n.disk}, last, n.disk.number, n.instant().WallMillis)
@@ -196,7 +196,7 @@ func (n *simNode) startInVain() {
 	n.disk.crash(n.sim.stops)
 }
 
-// unsynced is a disk that crashes before its syncs are done.
+// unsynced is a disk on which Sync does nothing, as if the node crashed before it completed.
 type unsynced struct{ *simDisk }
 
 func (unsynced) Sync(lsm.Durability) error { return nil }

@@ -11,19 +11,19 @@ import (
 	"kvd/replication/simnet"
 )
 
-var manyMembers = flag.Int("members", 0, "nodes of TestManyMembers; 0 is 30, or 100 in the long form")
+var manyMembers = flag.Int("members", 0, "cluster size in TestManyMembers; 0 means 30, or 100 in the long form")
 
-// TestManyMembers has a large cluster rest, take a node in, lose the steward for good, and says
-// what that costs each node.
+// TestManyMembers logs the cost per node of a large cluster while it is idle, adds a node, and
+// permanently loses its rebalance coordinator.
 func TestManyMembers(t *testing.T) {
 	oneGoroutine(t)
 	began, members := time.Now(), cmp.Or(*manyMembers, byForm(30, 30, 100))
 	s := newSimulation(1, func(c *simSetup) {
-		*c = simSetup{nodes: members, replicas: 3, founds: true, moves: true, spares: 1,
-			spread: 20 * time.Millisecond, // each asks all: tables of all to all at once fill any memory
+		*c = simSetup{nodes: members, replicas: 3, bootstraps: true, moves: true, spares: 1,
+			spread: 20 * time.Millisecond, // simultaneous all-to-all gossip tables would exhaust memory
 			faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 	})
-	// phase lets time pass until all has settled, and for a while at least.
+	// phase runs the simulation for a minimum time, and then until the cluster has settled.
 	phase := func(name string, least time.Duration) {
 		t.Helper()
 		cpu, bytes, from := time.Now(), s.sent, s.net.Now()
@@ -48,13 +48,13 @@ func TestManyMembers(t *testing.T) {
 	}
 	phase("one joins", time.Second)
 	if len(n.core.env.Place.Owned(n.id)) == 0 {
-		t.Error("it has no share")
+		t.Error("the new node owns no partitions")
 	}
-	steward := s.byID[s.nodes[0].core.topology.Rebalancer.Coordinator()]
-	steward.lost = true
-	steward.crash()
-	s.net.Run(s.net.Now() + 30*time.Second) // it is known to be down
-	if err := s.changeMembers(n, ring.Change{Do: ring.Remove, Node: steward.id, Dead: true}); err != nil {
+	coordinator := s.byID[s.nodes[0].core.topology.Rebalancer.Coordinator()]
+	coordinator.lost = true
+	coordinator.crash()
+	s.net.Run(s.net.Now() + 30*time.Second) // until it is marked down
+	if err := s.changeMembers(n, ring.Change{Do: ring.Remove, Node: coordinator.id, Dead: true}); err != nil {
 		t.Fatal(err)
 	}
 	phase("the steward is lost", time.Second)

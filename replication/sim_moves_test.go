@@ -15,17 +15,17 @@ import (
 	"kvd/replication/wire"
 )
 
-// changingCluster is a quiet cluster whose members can change.
+// changingCluster returns a fault-free cluster whose membership can change.
 func changingCluster(nodes, replicas int) *simulation {
 	s := newSimulation(1, func(c *simSetup) {
-		*c = simSetup{nodes: nodes, replicas: replicas, founds: true, moves: true, length: time.Second,
+		*c = simSetup{nodes: nodes, replicas: replicas, bootstraps: true, moves: true, length: time.Second,
 			faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 	})
 	s.net.Run(5 * time.Second)
 	return s
 }
 
-// ChangeMembers has a node make a change and lets time pass until that is chosen or refused.
+// changeMembers proposes change at n and runs the simulation until it is committed or rejected.
 func (s *simulation) changeMembers(n *simNode, change ring.Change) error {
 	done := false
 	var failed error
@@ -37,12 +37,12 @@ func (s *simulation) changeMembers(n *simNode, change ring.Change) error {
 		s.net.Run(s.net.Now() + time.Millisecond)
 	}
 	if !done {
-		return errNoAnswer
+		return errNoResponse
 	}
 	return failed
 }
 
-// spare makes a node that is no member yet, with an empty disk.
+// spare adds a node with an empty disk that is not yet a member.
 func (s *simulation) spare(name string) *simNode {
 	n := &simNode{sim: s, id: ring.NodeID(name), name: name, disk: s.newDisk(), spare: true}
 	s.nodes = append(s.nodes, n)
@@ -52,9 +52,9 @@ func (s *simulation) spare(name string) *simNode {
 
 func (n *simNode) isSpare() bool { return n.spare }
 
-// leave ends a node that is a member no more. Its disk is emptied, so that it can join again.
+// leave stops a node that is no longer a member. It gets an empty disk, so that it can join again.
 func (n *simNode) leave() {
-	n.sim.figures["nodes left"]++
+	n.sim.counters["nodes left"]++
 	n.crash()
 	n.disk, n.spare, n.lost = n.sim.newDisk(), true, false
 }
@@ -69,7 +69,7 @@ func (s *simulation) anyMember() *simNode {
 	return all[s.rng.IntN(len(all))]
 }
 
-// join has a node ask another one to become a member, and starts it.
+// join adds n to the cluster through the member at, and starts n.
 func (s *simulation) join(n, at *simNode) error {
 	if err := s.changeMembers(at, n.joining()); err != nil {
 		return err
@@ -85,11 +85,11 @@ func (n *simNode) joining() ring.Change {
 
 func (n *simNode) joined(v register.Value) {
 	n.spare = false
-	n.first = v
+	n.joinTopology = v
 	n.start()
 }
 
-// settled lets time pass until no partition moves, and says how long that took.
+// settled runs the simulation until no partition is moving, and returns how long that took.
 func (s *simulation) settled(most time.Duration) (time.Duration, error) {
 	began := s.net.Now()
 	for s.net.Now() < began+most {
@@ -148,7 +148,7 @@ func TestNodeJoins(t *testing.T) {
 	}
 }
 
-// drawChange has a node ask for any change of the members.
+// drawChange proposes a random membership change at a random member.
 func (s *simulation) drawChange() {
 	at, n := s.anyMember(), s.anyMember()
 	if !at.up || at.paused {
@@ -157,13 +157,13 @@ func (s *simulation) drawChange() {
 	change := ring.Change{Node: n.id}
 	var spares []*simNode
 	for _, o := range s.nodes {
-		if o.isSpare() && !o.asks {
+		if o.isSpare() && !o.isJoining {
 			spares = append(spares, o)
 		}
 	}
 	k := s.rng.IntN(25)
 	if k >= 20 {
-		s.giveUp(n, at, spares)
+		s.declareDead(n, at, spares)
 		return
 	}
 	if len(spares) > 0 && k < 9 {
@@ -192,13 +192,13 @@ func (s *simulation) drawChange() {
 	})
 }
 
-// failPending loses a node for good and has its share restored, or somebody else take its place. Its
-// disk may come back.
-func (s *simulation) giveUp(n, at *simNode, spares []*simNode) {
-	if n == at || !n.up || s.anyWiped() || !s.allUp() || !s.bearsLoss() {
+// declareDead crashes n and proposes to remove it as dead, or to replace it with a spare. The node
+// may later restart with its old disk.
+func (s *simulation) declareDead(n, at *simNode, spares []*simNode) {
+	if n == at || !n.up || s.anyWiped() || !s.allUp() || !s.toleratesDiskLoss() {
 		return
 	}
-	s.figures["nodes given up"]++
+	s.counters["nodes given up"]++
 	n.wiped, n.wipedAt, n.lost = true, s.net.Now(), true
 	n.crash()
 	change := ring.Change{Do: ring.Remove, Node: n.id, Dead: true}
@@ -206,10 +206,10 @@ func (s *simulation) giveUp(n, at *simNode, spares []*simNode) {
 		change = spares[0].joining()
 		change.Do, change.By, change.Node, change.Dead = ring.Replace, spares[0].id, n.id, true
 	}
-	s.insist(change)
+	s.retryChange(change)
 	if s.rng.IntN(2) == 0 {
 		s.net.After(time.Duration(s.rng.IntN(20000))*time.Millisecond, func() {
-			s.figures["nodes that come back"]++
+			s.counters["nodes that come back"]++
 			if !n.up && !n.spare {
 				n.start()
 			}
@@ -217,8 +217,9 @@ func (s *simulation) giveUp(n, at *simNode, spares []*simNode) {
 	}
 }
 
-// bearsLoss reports whether nothing that was acknowledged is lost with a disk, nor the register.
-func (s *simulation) bearsLoss() bool {
+// toleratesDiskLoss reports whether all acknowledged writes and the topology register would survive
+// the loss of a disk.
+func (s *simulation) toleratesDiskLoss() bool {
 	if !s.setup.moves {
 		return true
 	}
@@ -231,7 +232,7 @@ func (s *simulation) bearsLoss() bool {
 			s.setup.writeLevel == ring.One {
 			return false
 		}
-		// One that is about to be the only voter must not lose its disk.
+		// A node that is about to become the only voter must not lose its disk.
 		votes, err := replica.LoadVotes(n.disk, n.disk.number)
 		if err != nil || topology.Inspect(&c.topology).IsProposing ||
 			votes.Accepted.Round > 0 && len(votes.Value.Voters) < 3 {
@@ -249,30 +250,30 @@ func (s *simulation) bearsLoss() bool {
 	return true
 }
 
-// insist has a change asked for until it is made or refused.
-func (s *simulation) insist(change ring.Change) {
+// retryChange proposes change until it is committed or rejected.
+func (s *simulation) retryChange(change ring.Change) {
 	at := s.anyMember()
-	again := func() { s.net.After(500*time.Millisecond, func() { s.insist(change) }) }
+	again := func() { s.net.After(500*time.Millisecond, func() { s.retryChange(change) }) }
 	if !at.up || at.paused || at.lost {
 		again()
 		return
 	}
-	answered := false
+	responded := false
 	at.do(func(c *Core) {
 		c.topology.Manager.ChangeMembers(change, c.env.Now.Since+3*time.Second,
 			func(_, after *ring.Topology, err error) {
-				answered = true
+				responded = true
 				s.changed(change, err)
 				_, joined := c.env.Place.Member(change.By)
 				if old, isMember := c.env.Place.Member(change.Node); joined && (!isMember || old.State == ring.Lost) {
-					err = nil // an earlier try was made, whose answer was lost
+					err = nil // an earlier attempt succeeded, but its response was lost
 				}
 				_, isRefused := errors.AsType[*ring.ChangeError](err)
 				switch {
 				case isRefused && after == nil:
-					again() // by a node alone, because others are down: an earlier try may have been made
+					again() // rejected locally because others are down; an earlier attempt may have succeeded
 				case isRefused:
-					s.figures["changes refused"]++
+					s.counters["changes refused"]++
 					n := s.byID[change.Node]
 					n.lost = false
 					if !n.up && !n.spare {
@@ -286,30 +287,30 @@ func (s *simulation) insist(change ring.Change) {
 				}
 			})
 	})
-	s.orElse(at, &answered, again)
+	s.onCrashBeforeResponse(at, &responded, again)
 }
 
 func (s *simulation) changed(change ring.Change, err error) {
-	s.figures["changes asked for"]++
+	s.counters["changes asked for"]++
 	if err == nil {
-		s.figures["changes: "+string(change.Do)]++
+		s.counters["changes: "+string(change.Do)]++
 	}
 }
 
-// joinSoon has a node ask any member to join until one has answered.
+// joinSoon asks random members to add n until one of them succeeds.
 func (s *simulation) joinSoon(n *simNode) {
-	n.asks = true
+	n.isJoining = true
 	at := s.anyMember()
 	again := func() { s.net.After(500*time.Millisecond, func() { s.joinSoon(n) }) }
 	if !at.up || at.paused {
 		again()
 		return
 	}
-	answered := false
+	responded := false
 	at.do(func(c *Core) {
 		c.topology.Manager.ChangeMembers(n.joining(), c.env.Now.Since+3*time.Second,
 			func(_, _ *ring.Topology, err error) {
-				answered = true
+				responded = true
 				s.changed(n.joining(), err)
 				if err != nil {
 					again()
@@ -317,22 +318,22 @@ func (s *simulation) joinSoon(n *simNode) {
 				}
 				known := c.env.Known
 				s.net.After(time.Millisecond, func() {
-					n.asks = false
+					n.isJoining = false
 					n.joined(known)
 				})
 			})
 	})
-	s.orElse(at, &answered, again)
+	s.onCrashBeforeResponse(at, &responded, again)
 }
 
-// orElse does something when a node ends before it has answered.
-func (s *simulation) orElse(at *simNode, answered *bool, do func()) {
+// onCrashBeforeResponse calls do if the node at stops before it has responded.
+func (s *simulation) onCrashBeforeResponse(at *simNode, responded *bool, do func()) {
 	var look func()
-	life := at.life
+	process := at.process
 	look = func() {
 		switch {
-		case *answered:
-		case at.life != life:
+		case *responded:
+		case at.process != process:
 			do()
 		default:
 			s.net.After(5*time.Second, look)
@@ -341,12 +342,13 @@ func (s *simulation) orElse(at *simNode, answered *bool, do func()) {
 	look()
 }
 
-// unsettled says what moves, or is about to, "" if nothing is; else s.place is what has come of it.
+// unsettled describes a topology change that is in progress or pending. If there is none, it
+// updates s.place and returns "".
 func (s *simulation) unsettled() string {
 	if !s.setup.moves {
 		return ""
 	}
-	if s.setup.recovers && !s.loseMost() {
+	if s.setup.recovers && !s.loseMajority() {
 		return "E5: the cluster is not recovered"
 	}
 	var last *Core
@@ -364,25 +366,25 @@ func (s *simulation) unsettled() string {
 		return "E5: moves are paused"
 	}
 	for _, n := range s.nodes {
-		if n.asks {
+		if n.isJoining {
 			return fmt.Sprintf("E5: %s still asks to join", n.id)
 		}
 		if n.up && n.core.env.Known.Turn != last.env.Known.Turn {
-			return fmt.Sprintf("E1: %s knows turn %d, not %d", n.id, n.core.env.Known.Turn, last.env.Known.Turn)
+			return fmt.Sprintf("E1: %s has topology version %d, want %d", n.id, n.core.env.Known.Turn, last.env.Known.Turn)
 		}
 	}
-	steward := s.byID[last.topology.Rebalancer.Coordinator()].core
-	if topology.Inspect(&steward.topology).IsStepping || topology.Inspect(&steward.topology).WaitFor != "" ||
+	coordinator := s.byID[last.topology.Rebalancer.Coordinator()].core
+	if topology.Inspect(&coordinator.topology).IsStepping || topology.Inspect(&coordinator.topology).WaitFor != "" ||
 		last.env.Place.IsMoving() {
-		return "E5: " + topology.Inspect(&steward.topology).WaitFor
+		return "E5: " + topology.Inspect(&coordinator.topology).WaitFor
 	}
 	s.place = last.env.Place
 	return ""
 }
 
-// holdsEverywhere checks E2: what was acknowledged is durable on enough nodes of each list that
-// some node goes by.
-func (k *checker) holdsEverywhere(key string, op *wire.Op, x *simWritten) {
+// checkDurableQuorum checks E2: an acknowledged write is durable on a quorum according to the
+// placement that its coordinator used or that a running node uses.
+func (k *checker) checkDurableQuorum(key string, op *wire.Op, x *issuedWrite) {
 	part := ring.PartitionOf([]byte(key))
 	var holds []ring.Held
 	for _, n := range k.sim.nodes {
@@ -393,9 +395,9 @@ func (k *checker) holdsEverywhere(key string, op *wire.Op, x *simWritten) {
 		holds = append(holds, ring.Held{Node: n.id, Owner: n.id})
 	}
 	if !op.Strict && len(holds) > 0 {
-		return // others may stand in
+		return // a sloppy quorum may consist of fallback replicas
 	}
-	places := []*ring.Placement{x.place} // the answer may have been under way while another was chosen
+	places := []*ring.Placement{x.place} // the placement may have changed while the response was in flight
 	for _, n := range k.sim.nodes {
 		if n.up {
 			places = append(places, n.core.env.Place)
@@ -410,15 +412,15 @@ func (k *checker) holdsEverywhere(key string, op *wire.Op, x *simWritten) {
 }
 
 func drawMoves(s *simSetup) {
-	s.founds, s.moves, s.spares = true, true, 1+s.nodes%3
+	s.bootstraps, s.moves, s.spares = true, true, 1+s.nodes%3
 	s.nodes = 1 + s.nodes%5
 	s.replicas = min(s.replicas, s.nodes)
 	s.wipes = s.writeLevel != ring.One && s.replicas >= 3
 	s.length += 20 * time.Second
 }
 
-// TestMoves lives through seeds in which the members change. With the build tag fewpartitions it
-// has time for many, each twice.
+// TestMoves runs the simulator with membership changes. With the build tag fewpartitions it runs
+// many more seeds, each twice.
 func TestMoves(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()

@@ -14,22 +14,23 @@ import (
 	"kvd/replication/simnet"
 )
 
-// recover has a node recover the cluster and lets time pass until it has answered.
+// recover starts a cluster recovery at n and runs the simulation until n responds.
 func (s *simulation) recover(n *simNode, change ring.Change) (topology.RecoveryResult, error) {
 	change.Do = ring.Recover
 	var r topology.RecoveryResult
-	err := errNoAnswer
+	err := errNoResponse
 	n.do(func(c *Core) {
 		c.topology.Manager.Recover(change, false, c.env.Now.Since+9*time.Second,
 			func(got topology.RecoveryResult, e error) { r, err = got, e })
 	})
-	for end := s.net.Now() + 10*time.Second; err == errNoAnswer && s.net.Now() < end; {
+	for end := s.net.Now() + 10*time.Second; err == errNoResponse && s.net.Now() < end; {
 		s.net.Run(s.net.Now() + time.Millisecond)
 	}
 	return r, err
 }
 
-// loseVoters ends so many voters, with their disks if they will not come back, and returns the others.
+// loseVoters crashes lost voters, and wipes their disks unless comeBack is set. It returns their
+// IDs and the remaining nodes.
 func (s *simulation) loseVoters(lost int, comeBack bool) (dead []ring.NodeID, left []*simNode) {
 	voters := s.nodes[0].core.env.Known.Voters
 	for _, n := range s.nodes {
@@ -47,8 +48,9 @@ func (s *simulation) loseVoters(lost int, comeBack bool) (dead []ring.NodeID, le
 	return dead, left
 }
 
-// Three of five voters are lost: reads and writes go on, and no member can be changed. After the
-// recovery the others take over what they held, and nodes join and leave again.
+// With three of five voters lost, reads and writes continue, but the membership cannot change.
+// After the recovery, the remaining nodes take over the partitions, and nodes can join and leave
+// again.
 func TestRecoverCluster(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(7, 5)
@@ -101,7 +103,7 @@ func TestRecoverCluster(t *testing.T) {
 	s.hasAll(t, append(left[:3], n), 100)
 }
 
-// hasAll checks that nodes answer with the first keys.
+// hasAll checks that the keys k0, k1, ... can be read through nodes.
 func (s *simulation) hasAll(t *testing.T, nodes []*simNode, keys int) {
 	t.Helper()
 	for i := range keys {
@@ -112,9 +114,9 @@ func (s *simulation) hasAll(t *testing.T, nodes []*simNode, keys int) {
 	}
 }
 
-// All nodes are put back from copies, which have new disks: nobody votes. At epoch 1 they serve all the
-// same, later they wait for the recovery.
-func TestRecoverCopies(t *testing.T) {
+// All nodes are restored from backups, so their disk IDs are new and none can vote. At epoch 1 they
+// still serve requests; at a later epoch they wait for a recovery.
+func TestRecoverClusterRestoredFromBackups(t *testing.T) {
 	oneGoroutine(t)
 	for _, grown := range []bool{false, true} {
 		s := changingCluster(3, 3)
@@ -144,7 +146,7 @@ func TestRecoverCopies(t *testing.T) {
 			t.Errorf("a read in a cluster that has grown (%v): %v", grown, err)
 		}
 		if err := s.changeMembers(s.nodes[0], ring.Change{Do: ring.Replicas, Replicas: 1}); err == nil {
-			t.Error("a change without voters")
+			t.Error("a change was committed without voters")
 		}
 		if _, err := s.recover(s.nodes[1], ring.Change{}); err != nil {
 			t.Fatalf("grown %v: %v", grown, err)
@@ -157,9 +159,9 @@ func TestRecoverCopies(t *testing.T) {
 	}
 }
 
-// One node alone is put back from a copy, which knows the members as they are: it learns from the
-// others that its disk was replaced.
-func TestCopyBesideOthers(t *testing.T) {
+// A single node is restored from a backup that has the current membership. It learns from its peers
+// that its disk was replaced, and stops.
+func TestRestoredNodeStopsInLiveCluster(t *testing.T) {
 	s := changingCluster(3, 3)
 	if err := s.changeMembers(s.nodes[0], ring.Change{Do: ring.Set, Node: "n1", Weight: 2}); err != nil {
 		t.Fatal(err)
@@ -178,12 +180,13 @@ func TestCopyBesideOthers(t *testing.T) {
 	}
 }
 
-// A cluster of a list has never had all its nodes, and one of them will not come: nobody can vote.
-func TestRecoverFounding(t *testing.T) {
+// Some nodes of a static member list never start, so the bootstrap cannot complete and no node can
+// vote. Recovery requires a majority of the nodes.
+func TestRecoverIncompleteBootstrap(t *testing.T) {
 	oneGoroutine(t)
 	for missing, want := range map[int]bool{2: true, 3: false} {
 		s := newSimulation(1, func(c *simSetup) {
-			*c = simSetup{nodes: 5, replicas: 3, founds: true, moves: true, length: time.Second,
+			*c = simSetup{nodes: 5, replicas: 3, bootstraps: true, moves: true, length: time.Second,
 				faults: simnet.Faults{Delay: 200 * time.Microsecond}}
 		})
 		var dead []ring.NodeID
@@ -202,12 +205,12 @@ func TestRecoverFounding(t *testing.T) {
 	}
 }
 
-// Three of five voters are cut off and taken for dead, and the others are recovered. When the cut is
-// over, whoever knows nothing that the others do not know learns that it was given up. Those that went
-// on by themselves cannot follow: they see that the others refuse them.
-func TestRecoveryLeavesBehind(t *testing.T) {
+// Three of five voters are partitioned away and declared dead, and the others are recovered. When
+// the partition heals, the three learn that they were removed, provided that they have committed no
+// change of their own. Otherwise they cannot follow, and see that the others reject them.
+func TestRecoveryExcludesPartitionedVoters(t *testing.T) {
 	oneGoroutine(t)
-	for _, wentOn := range []bool{false, true} {
+	for _, diverged := range []bool{false, true} {
 		s := changingCluster(7, 3)
 		var dead []ring.NodeID
 		var cut, left []*simNode
@@ -226,11 +229,11 @@ func TestRecoveryLeavesBehind(t *testing.T) {
 			}
 		}
 		s.net.Run(s.net.Now() + 15*time.Second)
-		if wentOn {
+		if diverged {
 			if err := s.changeMembers(cut[0], ring.Change{Do: ring.Set, Node: cut[1].id, Weight: 2}); err != nil {
 				t.Fatal(err)
 			}
-			s.net.Run(s.net.Now() + 2*time.Second) // all of them know it
+			s.net.Run(s.net.Now() + 2*time.Second) // until all three have the change
 		}
 		if _, err := s.recover(left[0], ring.Change{Lost: dead, AcceptLoss: true}); err != nil {
 			t.Fatal(err)
@@ -238,8 +241,8 @@ func TestRecoveryLeavesBehind(t *testing.T) {
 		s.healNetwork()
 		s.net.Run(s.net.Now() + 5*time.Second)
 		for _, n := range cut {
-			if wentOn != n.up || n.up && !n.core.env.IsRejected() {
-				t.Errorf("went on %v: %s runs %v", wentOn, n.id, n.up)
+			if diverged != n.up || n.up && !n.core.env.IsRejected() {
+				t.Errorf("diverged %v: %s is running: %v", diverged, n.id, n.up)
 			}
 			if n.up {
 				n.leave()
@@ -249,17 +252,17 @@ func TestRecoveryLeavesBehind(t *testing.T) {
 			t.Fatal(err)
 		}
 		if err := s.join(cut[0], left[1]); err != nil {
-			t.Errorf("it comes back with an empty disk: %v", err)
+			t.Errorf("rejoining with an empty disk: %v", err)
 		}
 		if _, err := s.settled(time.Minute); err != nil || len(cut[0].core.env.Place.Owned(cut[0].id)) == 0 {
-			t.Errorf("it holds nothing: %v", err)
+			t.Errorf("the rejoined node owns no partitions: %v", err)
 		}
 	}
 }
 
-// A node that is pledged to another line takes in nothing more of its own, over a restart too. When
-// nothing comes of the other line, it goes on with its own.
-func TestPledge(t *testing.T) {
+// A node that is fenced for a new generation accepts no further topology of its current one, even
+// after a restart. If the recovery does not complete, the fence expires.
+func TestRecoveryFenceSurvivesRestartAndExpires(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(3, 3)
 	n, from := s.nodes[0], s.nodes[1]
@@ -279,7 +282,7 @@ func TestPledge(t *testing.T) {
 	for _, isAgain := range []bool{false, true} {
 		if tell(env.MsgTopology, late.AppendTo(nil)); topology.Inspect(&n.core.topology).Fence != 9 ||
 			n.core.env.Topology.Paused {
-			t.Fatalf("after a restart (%v): pledged to %d, paused %v", isAgain,
+			t.Fatalf("after a restart (%v): fence %d, paused %v", isAgain,
 				topology.Inspect(&n.core.topology).Fence, n.core.env.Topology.Paused)
 		}
 		if !isAgain {
@@ -290,21 +293,22 @@ func TestPledge(t *testing.T) {
 	s.net.Run(s.net.Now() + topology.FenceTimeout)
 	if tell(env.MsgTopology, late.AppendTo(nil)); topology.Inspect(&n.core.topology).Fence != 0 ||
 		!n.core.env.Topology.Paused {
-		t.Errorf("a minute later: pledged to %d, paused %v", topology.Inspect(&n.core.topology).Fence,
+		t.Errorf("after the fence timeout: fence %d, paused %v", topology.Inspect(&n.core.topology).Fence,
 			n.core.env.Topology.Paused)
 	}
 	if n.start(); topology.Inspect(&n.core.topology).Fence != 0 {
-		t.Error("the next start finds the pledge again")
+		t.Error("the expired fence is back after a restart")
 	}
 }
 
-// oneLine checks that some nodes are in one line, and that any of them can have the topology changed.
-func (s *simulation) oneLine(nodes []*simNode) {
+// checkSameGeneration checks that nodes are in the same generation, and that each of them can
+// change the topology.
+func (s *simulation) checkSameGeneration(nodes []*simNode) {
 	at := nodes[0]
 	for i, n := range nodes {
 		switch {
 		case n.core.env.Generation() != at.core.env.Generation() || topology.Inspect(&n.core.topology).Fence != 0:
-			s.failf("%s is in line %x, pledged to %x, %s in line %x", n.id, n.core.env.Generation(),
+			s.failf("%s is in generation %x with fence %x, %s in generation %x", n.id, n.core.env.Generation(),
 				topology.Inspect(&n.core.topology).Fence, at.id, at.core.env.Generation())
 		default:
 			change := ring.Change{Do: []ring.Verb{ring.Pause, ring.Resume}[i%2]}
@@ -315,10 +319,10 @@ func (s *simulation) oneLine(nodes []*simNode) {
 	}
 }
 
-// recoverySim is a cluster that has lost most voters, and is recovered by one node or several at once
-// while nodes crash and the network is bad. In the end somebody gives the command once more. Or the
-// voters come back amid that and go on, and nobody does: the others go with them, or all of them go
-// over to the other line.
+// recoverySim is a cluster that has lost a majority of its voters. One or several nodes start a
+// recovery concurrently, while nodes crash and the network loses messages. At the end, either the
+// operator repeats the command, or the lost voters have returned and continued. In the second case,
+// all nodes must end up in one generation, old or new.
 type recoverySim struct {
 	*simulation
 	draw *rand.Rand
@@ -330,16 +334,16 @@ func (s *recoverySim) soon(most time.Duration, do func()) {
 	s.net.After(time.Duration(s.draw.Int64N(int64(most))), do)
 }
 
-// command has a node begin to recover the cluster.
+// command starts a recovery at n.
 func (s *recoverySim) command(n *simNode) {
 	if n.up {
-		s.figures["recoveries begun"]++
+		s.counters["recoveries begun"]++
 		n.do(func(c *Core) {
 			change := ring.Change{Do: ring.Recover, Lost: s.dead, AcceptLoss: true}
 			c.topology.Manager.Recover(change, false, c.env.Now.Since+3*time.Second,
 				func(_ topology.RecoveryResult, err error) {
 					if err == nil {
-						s.figures["recoveries made"]++
+						s.counters["recoveries made"]++
 					}
 				})
 		})
@@ -351,9 +355,9 @@ func (s *recoverySim) crashSoon(n *simNode, most time.Duration) {
 		if !n.up {
 			return
 		}
-		s.figures["crashes"]++
+		s.counters["crashes"]++
 		if topology.Inspect(&n.core.topology).Fence != 0 {
-			s.figures["crashes while pledged"]++
+			s.counters["crashes while pledged"]++
 		}
 		n.crash()
 		s.soon(3*time.Second, n.start)
@@ -378,7 +382,7 @@ func (s *recoverySim) run() {
 		for _, id := range s.dead {
 			s.soon(3*most, s.byID[id].start)
 		}
-		s.goOn(3 * most)
+		s.changeTopology(3 * most)
 	}
 	s.net.Run(s.net.Now() + 5*time.Second)
 	s.net.Faults.Loss = 0
@@ -393,16 +397,17 @@ func (s *recoverySim) run() {
 	}
 	for _, n := range s.left {
 		if n.core.env.Generation() != 0 {
-			s.figures["nodes that went over"]++
+			s.counters["nodes that went over"]++
 		} else {
-			s.figures["nodes that went on"]++
+			s.counters["nodes that went on"]++
 		}
 	}
-	s.oneLine(s.left)
+	s.checkSameGeneration(s.left)
 }
 
-// advance has nodes change the topology, if there are voters for that.
-func (s *recoverySim) goOn(most time.Duration) {
+// changeTopology proposes topology changes at random nodes. They succeed if a majority of the
+// voters is available.
+func (s *recoverySim) changeTopology(most time.Duration) {
 	for range 20 {
 		n := s.nodes[s.draw.IntN(len(s.nodes))]
 		s.soon(most, func() {
@@ -413,7 +418,7 @@ func (s *recoverySim) goOn(most time.Duration) {
 				c.topology.Manager.ChangeMembers(ring.Change{Do: []ring.Verb{ring.Pause, ring.Resume}[s.draw.IntN(2)]},
 					c.env.Now.Since+time.Second, func(_, _ *ring.Topology, err error) {
 						if err == nil {
-							s.figures["changes made"]++
+							s.counters["changes made"]++
 						}
 					})
 			})
@@ -439,16 +444,16 @@ func TestRecoveries(t *testing.T) {
 		if s.failure != "" {
 			t.Fatalf("%s\nrepeat: go test ./replication -run 'TestRecoveries$' -sim.seed=%d", s.failure, seed)
 		}
-		for name, n := range s.figures {
+		for name, n := range s.counters {
 			total[name] += n
 		}
 	}
 	t.Log(total)
 }
 
-// loseMost loses most voters with their disks, once, and from then on has any node recover the cluster.
-// It reports whether that is done.
-func (s *simulation) loseMost() bool {
+// loseMajority destroys a majority of the voters with their disks, once. Later calls start a
+// recovery at a random node. It reports whether the recovery is complete.
+func (s *simulation) loseMajority() bool {
 	var dead []ring.NodeID
 	var up []*simNode
 	for _, n := range s.nodes {
@@ -470,7 +475,7 @@ func (s *simulation) loseMost() bool {
 		at.do(func(c *Core) {
 			c.topology.Manager.Recover(ring.Change{Do: ring.Recover, Lost: dead, AcceptLoss: true}, false,
 				c.env.Now.Since+3*time.Second,
-				func(_ topology.RecoveryResult, err error) { s.figures[fmt.Sprintf("recoveries: %v", err == nil)]++ })
+				func(_ topology.RecoveryResult, err error) { s.counters[fmt.Sprintf("recoveries: %v", err == nil)]++ })
 		})
 	case s.allUp() && at.core.env.Known.Turn > 1:
 		s.loseVoters(3, false)
@@ -478,14 +483,15 @@ func (s *simulation) loseMost() bool {
 	return false
 }
 
-// TestRecoveriesUnderLoad lives through seeds in which most voters are lost while clients write, and
-// whatever else goes wrong. Writes at ALL are on five nodes, and three are lost.
+// TestRecoveriesUnderLoad runs the simulator with the loss of a majority of the voters, in addition
+// to client writes and the usual faults. Writes at ALL reach five nodes, of which at most three are
+// lost.
 func TestRecoveriesUnderLoad(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
 	seeds := byForm[uint64](1, 1, 6)
 	runSeeds(t, "recovered", seeds, 6, func(s *simSetup) {
-		s.founds, s.moves, s.recovers, s.wipes = true, true, true, false
+		s.bootstraps, s.moves, s.recovers, s.wipes = true, true, true, false
 		s.nodes, s.replicas, s.writeLevel = 7, 5, ring.All
 		s.length += 15 * time.Second
 	})

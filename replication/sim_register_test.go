@@ -15,19 +15,19 @@ import (
 	"kvd/replication/register"
 )
 
-// registerSim is a cluster that is founded, and whose nodes change its register at once, voters
-// too, amid all that goes wrong in a simulation and disks that are lost one after another. The
-// register holds the names of all changes that were made, in their order.
+// registerSim is a bootstrapped cluster whose nodes concurrently change the topology register,
+// including its voters, under the usual faults and successive disk losses. The register holds the
+// names of all committed changes in order.
 type registerSim struct {
 	*simulation
 	draw    *rand.Rand
 	changes int
-	history []string        // the longest that somebody has seen
-	made    map[string]bool // reported so; false: reported that it was not, and never will be
+	history []string        // the longest history that any node has seen
+	made    map[string]bool // true: reported as committed; false: reported as definitely failed
 	named   []namedVoters
 }
 
-// namedVoters are those of a change that may be on its way until then.
+// namedVoters are the voters of a proposal that may be in flight until the given time.
 type namedVoters struct {
 	voters []register.Voter
 	until  time.Duration
@@ -39,14 +39,14 @@ var errChange = errors.New("not wanted")
 
 func newRegisterSim(seed uint64) *registerSim {
 	s := newSimulation(seed, func(c *simSetup) {
-		c.clients, c.wipes, c.founds = 0, false, true
+		c.clients, c.wipes, c.bootstraps = 0, false, true
 		c.faults.Jitter = min(c.faults.Jitter, 5*time.Millisecond)
 		c.length = min(c.length, 12*time.Second)
 	})
 	return &registerSim{simulation: s, draw: rand.New(rand.NewPCG(seed, 3)), made: map[string]bool{}}
 }
 
-// do has the core of a node do something in a step of its own.
+// do calls fn on the node's core, in a step of its own.
 func (n *simNode) do(fn func(c *Core)) {
 	c := n.core
 	id := c.env.NewID()
@@ -73,7 +73,7 @@ func (s *registerSim) change(name string) register.Change {
 	}
 }
 
-// drawVoters are other voters, for one in four changes.
+// drawVoters returns a new set of voters for one in four changes, and nil otherwise.
 func (s *registerSim) drawVoters() (voters []register.Voter) {
 	if s.draw.IntN(4) > 0 {
 		return nil
@@ -85,7 +85,7 @@ func (s *registerSim) drawVoters() (voters []register.Voter) {
 	return voters
 }
 
-// propose has a node begin a change, a read or one that is refused.
+// propose starts a change, a read, or a change that fails its own check, at n.
 func (s *registerSim) propose(n *simNode) {
 	s.changes++
 	name, before := fmt.Sprint(s.changes), len(s.history)
@@ -99,7 +99,7 @@ func (s *registerSim) propose(n *simNode) {
 	}
 	n.do(func(c *Core) {
 		c.topology.Manager.Propose(c.env.Now.Since+registerTimeout, change, func(v register.Value, err error) {
-			s.figures[fmt.Sprintf("ended with %v", err)]++
+			s.counters[fmt.Sprintf("ended with %v", err)]++
 			switch {
 			case errors.Is(err, register.ErrInDoubt):
 				return
@@ -114,8 +114,8 @@ func (s *registerSim) propose(n *simNode) {
 	})
 }
 
-// saw checks the value that somebody got: it goes on from what was there when he asked, and there
-// is one history.
+// saw checks a value that n received: it includes all changes that were known when the request
+// began, and is consistent with a single history.
 func (s *registerSim) saw(n *simNode, v register.Value, before int, name string, isMade bool) {
 	got := strings.Fields(string(v.Data))
 	short, long := got, s.history
@@ -130,24 +130,24 @@ func (s *registerSim) saw(n *simNode, v register.Value, before int, name string,
 	}
 	switch {
 	case !slices.Equal(short, long[:len(short)]):
-		s.failf("%s sees %v, and somebody has seen %v", n.id, got, s.history)
+		s.failf("%s sees %v, but another node has seen %v", n.id, got, s.history)
 	case len(got) < before:
-		s.failf("%s sees %v, and %d changes were made when it asked", n.id, got, before)
+		s.failf("%s sees %v, but %d changes were committed before its request", n.id, got, before)
 	case isMade != (count == 1):
 		s.failf("%s sees %v: %s is there %d times", n.id, got, name, count)
 	}
 	s.history = long
 }
 
-// tell gives a node what another one knows.
+// tell passes the register value that from knows to another node.
 func (s *registerSim) tell(from, to *simNode) {
 	if v := from.core.env.Known; v.Turn > to.core.env.Known.Turn && v.Turn > 1 {
 		to.do(func(c *Core) { c.topology.Manager.Learn(v) })
 	}
 }
 
-// mayLose reports whether the register survives the loss of a disk: all that somebody may go by has
-// a majority without it.
+// mayLose reports whether the register survives the loss of n's disk: every voter set that may be
+// in use must keep a majority.
 func (s *registerSim) mayLose(n *simNode) bool {
 	var values []register.Value
 	last := uint64(1)
@@ -184,8 +184,8 @@ func (s *registerSim) mayLose(n *simNode) bool {
 	return true
 }
 
-// live has things happen until the time is up.
-func (s *registerSim) live(until time.Duration) {
+// runWorkload schedules random proposals, value exchanges and disk losses until the given time.
+func (s *registerSim) runWorkload(until time.Duration) {
 	s.net.After(time.Duration(s.draw.IntN(400))*time.Millisecond, func() {
 		if s.net.Now() >= until {
 			return
@@ -199,21 +199,21 @@ func (s *registerSim) live(until time.Duration) {
 		case isUp:
 			s.propose(n)
 		}
-		s.live(until)
+		s.runWorkload(until)
 	})
 }
 
-// wait lets time pass until something is so, or too much of it has passed.
-func (s *registerSim) wait(most time.Duration, isSo func() bool) bool {
-	for end := s.net.Now() + most; !isSo() && s.net.Now() < end; {
+// wait runs the simulation until cond holds or the timeout passes, and reports whether cond holds.
+func (s *registerSim) wait(most time.Duration, cond func() bool) bool {
+	for end := s.net.Now() + most; !cond() && s.net.Now() < end; {
 		s.net.Run(s.net.Now() + 100*time.Millisecond)
 	}
-	return isSo()
+	return cond()
 }
 
 func (s *registerSim) run() {
-	s.disturb(s.setup.length)
-	s.live(s.setup.length)
+	s.injectFaults(s.setup.length)
+	s.runWorkload(s.setup.length)
 	s.net.Run(s.setup.length)
 	s.heal()
 	s.net.Run(s.net.Now() + registerTimeout)
@@ -233,7 +233,7 @@ func (s *registerSim) run() {
 			c.topology.Manager.Propose(c.env.Now.Since+10*time.Second, register.Read,
 				func(v register.Value, err error) {
 					if err != nil {
-						s.failf("all is well, and %s cannot read: %v", n.id, err)
+						s.failf("%s cannot read after the faults have ended: %v", n.id, err)
 						return
 					}
 					ended++
@@ -251,7 +251,7 @@ func (s *registerSim) run() {
 	}
 }
 
-func TestRegisterOfCluster(t *testing.T) {
+func TestTopologyRegisterSimulation(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
 	first, seeds := uint64(1), byForm[uint64](8, 40, 200)
@@ -267,10 +267,11 @@ func TestRegisterOfCluster(t *testing.T) {
 		s := newRegisterSim(seed)
 		s.run()
 		if s.failure != "" {
-			t.Fatalf("%s\nrepeat: go test ./replication -run TestRegisterOfCluster -sim.seed=%d", s.failure, seed)
+			t.Fatalf("%s\nrepeat: go test ./replication -run TestTopologyRegisterSimulation -sim.seed=%d",
+				s.failure, seed)
 		}
 		total["seeds"]++
-		for name, n := range s.figures {
+		for name, n := range s.counters {
 			total[name] += n
 		}
 	}

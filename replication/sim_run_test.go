@@ -16,34 +16,34 @@ import (
 )
 
 var (
-	simSeed   = flag.Uint64("sim.seed", 0, "simulate this seed only, and say what happens")
-	simTrace  = flag.Bool("sim.trace", false, "print what each node takes in, but gossip")
-	simBudget = flag.Duration("budget", 0, "go on with fresh seeds for so long")
+	simSeed   = flag.Uint64("sim.seed", 0, "simulate only this seed, and log its setup and counters")
+	simTrace  = flag.Bool("sim.trace", false, "print the events of each node, except gossip")
+	simBudget = flag.Duration("budget", 0, "run new random seeds for this duration")
 )
 
-const simSeeds = 500 // of the long form
+const simSeeds = 500 // in the long form
 
-// run lives through the faults, heals, and waits for the replicas to agree.
+// run injects faults, ends them, waits for the replicas to converge, and checks the invariants.
 func (s *simulation) run() {
-	s.disturb(s.setup.length)
+	s.injectFaults(s.setup.length)
 	s.net.Run(s.setup.length)
 	s.ending = true
 	s.heal()
 	s.net.Run(s.setup.length + simTimeout + 2*time.Second + s.setup.late)
-	const patience = 120 * time.Second
+	const timeout = 120 * time.Second
 	healed := s.net.Now()
 	for s.failure == "" {
 		left := s.checker.converged()
 		if left == "" {
 			break
 		}
-		if s.net.Now() > healed+patience {
-			s.failf("not converged after %v: %s", patience, left)
+		if s.net.Now() > healed+timeout {
+			s.failf("not converged after %v: %s", timeout, left)
 			return
 		}
 		s.net.Run(s.net.Now() + time.Second)
 	}
-	s.figures["seconds to converge"] += int64((s.net.Now() - healed).Seconds())
+	s.counters["seconds to converge"] += int64((s.net.Now() - healed).Seconds())
 	s.checker.final()
 	s.atomics.check(s)
 	if s.seed%4 == 0 && s.setup.deletes && !s.setup.off.Collect {
@@ -56,11 +56,11 @@ func (s *simulation) run() {
 	s.checker.idle()
 }
 
-// collect waits for the tombstones to be forgotten, after which nothing may be back.
+// collect waits until all tombstones are purged, and checks that no deleted value is resurrected.
 func (s *simulation) collect() {
 	began := s.net.Now()
 	for s.failure == "" {
-		left := s.checker.deletedLeft()
+		left := s.checker.remainingTombstone()
 		if left == "" {
 			break
 		}
@@ -70,12 +70,12 @@ func (s *simulation) collect() {
 		s.net.Run(s.net.Now() + 5*time.Second)
 	}
 	if left := s.checker.converged(); left != "" {
-		s.failf("after tombstones were forgotten: %s", left)
+		s.failf("after tombstones were purged: %s", left)
 	}
 	s.checker.final()
 }
 
-// trace prints what a node takes in.
+// trace prints an event that n receives.
 func (n *simNode) trace(e Event) {
 	at := fmt.Sprintf("%12v %s", n.sim.net.Now(), n.id)
 	switch e.Kind {
@@ -108,19 +108,19 @@ func (s *simulation) String() string {
 	return fmt.Sprintf("%+v", s.setup)
 }
 
-// TestSimulation lives through seeds, each twice: the second time everything must happen again.
+// TestSimulation runs each seed twice. The second run must produce the same trace.
 func TestSimulation(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
 	runSeeds(t, "simulated", byForm[uint64](8, 40, simSeeds), 1, nil)
 }
 
-// runSeeds lives through seeds, one in some of them twice, and says what happened in all of them.
-// Seeds run on all processors, so change must not modify anything but its argument.
+// runSeeds simulates seeds, repeats every seed that is a multiple of twice, and logs the summed
+// counters. Seeds run on all processors, so change must not modify anything but its argument.
 func runSeeds(t *testing.T, word string, seeds, twice uint64, change func(*simSetup)) {
 	if *simSeed != 0 {
 		s := simulate(*simSeed, change)
-		t.Logf("%v\n%v\ntrace %x", s, s.figures, s.net.Hash())
+		t.Logf("%v\n%v\ntrace %x", s, s.counters, s.net.Hash())
 		if s.failure != "" {
 			t.Fatal(s.failure)
 		}
@@ -141,9 +141,9 @@ func runSeeds(t *testing.T, word string, seeds, twice uint64, change func(*simSe
 				if seed >= first+seeds {
 					return
 				}
-				figures := runSeed(t, seed, seed%twice == 0, change)
+				counters := runSeed(t, seed, seed%twice == 0, change)
 				mu.Lock()
-				for name, n := range figures {
+				for name, n := range counters {
 					total[name] += n
 				}
 				mu.Unlock()
@@ -161,7 +161,8 @@ func runSeeds(t *testing.T, word string, seeds, twice uint64, change func(*simSe
 	}
 }
 
-// runSeed simulates one seed and returns its figures. With twice, a second run must give the same trace.
+// runSeed simulates one seed and returns its counters. With twice, a second run must give the same
+// trace.
 func runSeed(t *testing.T, seed uint64, twice bool, change func(*simSetup)) map[string]int64 {
 	s := simulate(seed, change)
 	if s.failure != "" {
@@ -171,12 +172,12 @@ func runSeed(t *testing.T, seed uint64, twice bool, change func(*simSetup)) map[
 	}
 	if twice {
 		if again := simulate(seed, change); again.net.Hash() != s.net.Hash() {
-			t.Errorf("seed %d went another way the second time", seed)
+			t.Errorf("seed %d is not deterministic: the second run has a different trace", seed)
 		}
-		s.figures["seeds run twice"]++
+		s.counters["seeds run twice"]++
 	}
-	s.figures["seeds"]++
-	s.figures["virtual seconds"] += int64(s.net.Now().Seconds())
-	s.figures["messages"] += int64(s.net.Delivered)
-	return s.figures
+	s.counters["seeds"]++
+	s.counters["virtual seconds"] += int64(s.net.Now().Seconds())
+	s.counters["messages"] += int64(s.net.Delivered)
+	return s.counters
 }

@@ -19,31 +19,31 @@ import (
 	"kvd/replication/wire"
 )
 
-// A simulation is a cluster of cores on a simulated network with simulated disks, clients that
-// write and read, and things that go wrong, all of it drawn from one seed. It ends with everything
-// healed, and then has to converge. See sim_check_test.go for what must hold.
+// A simulation is a cluster of cores with a simulated network, disks, clients and faults, all
+// derived from one seed. At the end all faults are healed, and the replicas must converge. See
+// sim_check_test.go for the invariants.
 type simulation struct {
-	seed    uint64
-	setup   simSetup
-	net     *simnet.Net
-	rng     *rand.Rand
-	stops   *rand.Rand // how nodes stop and start
-	place   *ring.Placement
-	nodes   []*simNode
-	byID    map[ring.NodeID]*simNode
-	disks   uint64         // numbers that were given out
-	known   register.Value // what the cluster is founded with; none if it has no register
-	checker *checker
-	clients []*simClient
-	atomics atomics
-	ending  bool // no more requests
-	calls   uint64
-	sent    int64 // bytes between nodes
-	figures map[string]int64
-	failure string
+	seed     uint64
+	setup    simSetup
+	net      *simnet.Net
+	rng      *rand.Rand
+	stops    *rand.Rand // chooses how nodes stop and start
+	place    *ring.Placement
+	nodes    []*simNode
+	byID     map[ring.NodeID]*simNode
+	disks    uint64         // the last disk ID that was assigned
+	known    register.Value // the initial topology register; zero if the cluster has none
+	checker  *checker
+	clients  []*simClient
+	atomics  atomicHistory
+	ending   bool // clients send no more requests
+	calls    uint64
+	sent     int64 // bytes sent between nodes
+	counters map[string]int64
+	failure  string
 }
 
-// simSetup is what is drawn first: the shape of the cluster and what it has to live through.
+// simSetup is the shape of the cluster, the workload and the enabled faults. It is drawn first.
 type simSetup struct {
 	nodes, replicas, zones int
 	clients, keys          int
@@ -55,23 +55,23 @@ type simSetup struct {
 	cuts, oneWay           bool
 	wipes, clocks, slow    bool
 	fullDisks              bool
-	cold                   bool // disks have an object store, which may be away
+	cold                   bool // disks have an object store, which may fail
 	deletes                bool
-	founds                 bool          // the cluster has a register
-	moves                  bool          // of its topology, which changes
+	bootstraps             bool          // the cluster has a topology register
+	moves                  bool          // the register holds the topology, which changes
 	spares                 int           // nodes that may join
-	recovers               bool          // most voters are lost, and no other member changes
-	batches                bool          // of some keys, which all have one tag
-	expires                bool          // some values do; the clocks of a minority are wrong
-	cas                    bool          // one bucket is linearizable, and clients use only that
-	late                   time.Duration // one of fifty messages is under way for up to so long
-	spread                 time.Duration // between the starts of two nodes
+	recovers               bool          // a majority of the voters is lost; no other membership changes
+	batches                bool          // clients write batches of keys with one hash tag
+	expires                bool          // some values have a TTL; a minority of the clocks is wrong
+	cas                    bool          // clients use only a linearizable bucket
+	late                   time.Duration // maximum extra delay of one in fifty messages
+	spread                 time.Duration // interval between the starts of the nodes
 	length                 time.Duration
 	off                    switches
 	modes                  []env.NewMode // in addition to the built-in replication modes
 }
 
-// grace is how long tombstones stay. Those of linearizable buckets need none.
+// grace returns the tombstone grace period. Linearizable buckets do not need one.
 func (c *simSetup) grace() time.Duration {
 	if c.cas {
 		return 200 * time.Millisecond
@@ -81,7 +81,7 @@ func (c *simSetup) grace() time.Duration {
 
 const simCluster = 0x51
 
-// simWall is the time of day at which simulations begin.
+// simWall is the wall-clock time at which simulations begin, in Unix milliseconds.
 const simWall = int64(1_700_000_000_000)
 
 func drawSetup(rng *rand.Rand) simSetup {
@@ -111,53 +111,53 @@ func drawSetup(rng *rand.Rand) simSetup {
 	levels := []ring.Level{ring.Quorum, ring.Quorum, ring.Quorum, ring.One, ring.All}
 	s.writeLevel, s.readLevel = levels[rng.IntN(5)], levels[rng.IntN(5)]
 	if s.wipes && (s.writeLevel == ring.One || s.replicas < 3) {
-		s.wipes = false // the only copy would be lost, which nobody promises to survive
+		s.wipes = false // the only copy of a write could be lost, which no guarantee covers
 	}
 	return s
 }
 
-// simNode is a node: what it is, and the life that it lives at the moment.
+// simNode is a simulated node: its identity, its disk and the state of its current process.
 type simNode struct {
 	sim  *simulation
 	id   ring.NodeID
 	name string
 	disk *simDisk
 
-	core    *Core
-	replica *replica.Replica
-	life    int // raised by each start and end: what belongs to an earlier one is dropped
-	up      bool
-	paused  bool
-	resumed time.Duration // when it last went on
-	held    []func()      // what arrived while it was paused
-	born    time.Duration
-	clock   time.Duration // how far its time of day is off
-	drift   float64       // seconds that it gains in each
-	slow    time.Duration // added to everything its disk does
-	stalled time.Duration // added to what it writes for others, and to topologies
-	wakes   time.Duration // the tick that is scheduled
-	tokens  map[uint64]func([]byte)
-	wiped   bool // its disk was lost in this simulation
-	wipedAt time.Duration
-	spare   bool           // it is no member
-	asks    bool           // to join
-	lost    bool           // it was given up
-	first   register.Value // what it was told when it joined
+	core         *Core
+	replica      *replica.Replica
+	process      int // incremented by each start and crash, to drop events of earlier processes
+	up           bool
+	paused       bool
+	resumed      time.Duration // when it was last resumed
+	held         []func()      // events that arrived while it was paused
+	startedAt    time.Duration
+	clock        time.Duration // offset of its wall clock
+	drift        float64       // seconds that its wall clock gains per second
+	slow         time.Duration // added to the latency of all disk work
+	stalled      time.Duration // added to the latency of replicated writes and topology writes
+	nextTick     time.Duration // time of the scheduled tick
+	tokens       map[uint64]func([]byte)
+	wiped        bool // its disk was lost in this simulation
+	wipedAt      time.Duration
+	spare        bool           // it is not a member
+	isJoining    bool           // it is asking to join
+	lost         bool           // it was declared dead
+	joinTopology register.Value // the topology that it received when it joined
 }
 
 func newSimulation(seed uint64, change func(*simSetup)) *simulation {
 	rng := rand.New(rand.NewPCG(seed, 1))
 	s := &simulation{seed: seed, setup: drawSetup(rng), rng: rng,
 		stops: rand.New(rand.NewPCG(seed, 2)), net: simnet.New(seed),
-		byID: map[ring.NodeID]*simNode{}, figures: map[string]int64{}}
+		byID: map[ring.NodeID]*simNode{}, counters: map[string]int64{}}
 	s.setup.cold = rand.New(rand.NewPCG(seed, 3)).IntN(3) == 0
-	s.atomics = atomics{map[string][]porcupine.Operation{}, map[string]wire.Outcome{}}
+	s.atomics = atomicHistory{map[string][]porcupine.Operation{}, map[string]wire.Outcome{}}
 	if change != nil {
 		change(&s.setup)
 	}
 	s.net.Faults = s.setup.faults
 	s.place = simPlacement(s.setup.nodes, s.setup.replicas, s.setup.zones)
-	if s.setup.founds {
+	if s.setup.bootstraps {
 		t := ring.Found(s.place, simCluster, "")
 		if s.setup.cas {
 			t.Buckets, t.Level = "atomic=linearizable", ring.Linearizable
@@ -181,7 +181,7 @@ func newSimulation(seed uint64, change func(*simSetup)) *simulation {
 		}
 	}
 	for _, n := range s.nodes {
-		if s.setup.expires && n.mayBeWrong() {
+		if s.setup.expires && n.mayHaveBadClock() {
 			n.drift = (rng.Float64() - 0.5) / 25
 		}
 	}
@@ -199,7 +199,7 @@ func (s *simulation) newDisk() *simDisk {
 	return &simDisk{number: s.disks}
 }
 
-// placements are made once for all simulations of one shape.
+// placements caches one placement for each cluster shape.
 var placements sync.Map // [3]int -> *ring.Placement
 
 func simPlacement(nodes, replicas, zones int) *ring.Placement {
@@ -236,17 +236,17 @@ func (s *simulation) policy([]byte) version.Policy {
 	return version.KeepSiblings
 }
 
-// start begins a life of a node on what its disk holds.
+// start starts a new process of the node from the contents of its disk.
 func (n *simNode) start() {
-	n.life++
+	n.process++
 	n.up, n.paused, n.held = true, false, nil
-	n.born, n.wakes = n.sim.net.Now(), env.Never
+	n.startedAt, n.nextTick = n.sim.net.Now(), env.Never
 	n.tokens = map[uint64]func([]byte){}
 	last, err := replica.ClaimStore(n.disk, n.id)
 	if err != nil {
 		panic(err)
 	}
-	life, err := replica.BeginIncarnation(n.disk, last, n.disk.number, n.instant().WallMillis)
+	started, err := replica.BeginIncarnation(n.disk, last, n.disk.number, n.instant().WallMillis)
 	if err != nil {
 		panic(err)
 	}
@@ -258,24 +258,24 @@ func (n *simNode) start() {
 			panic(err)
 		}
 	}
-	n.replica, err = replica.Open(n.id, n.disk, place, life.Incarnation, n.sim.policy)
+	n.replica, err = replica.Open(n.id, n.disk, place, started.Incarnation, n.sim.policy)
 	if err != nil {
 		panic(err)
 	}
 	replica.Inspect(n.replica).SetStore(n.disk, n.sim.setup.cold)
 	if n.sim.setup.cold && n.disk.cold == nil {
-		n.disk.cold = &simTier{here: map[string]bool{}, figures: n.sim.figures}
+		n.disk.cold = &simTier{local: map[string]bool{}, counters: n.sim.counters}
 	}
-	n.replica.RestoreTrees(&life)
-	if len(life.Trees) > 0 {
-		n.sim.figures["starts with kept trees"]++
+	n.replica.RestoreTrees(&started)
+	if len(started.Trees) > 0 {
+		n.sim.counters["starts with kept trees"]++
 	}
 	n.sim.checker.trees(n)
 	n.core = newCore(Config{
-		Self: n.id, Placement: place, Cluster: simCluster, Incarnation: life.Incarnation,
-		Fresh: life.Fresh, Empty: life.Empty, Behind: life.CatchingUp,
+		Self: n.id, Placement: place, Cluster: simCluster, Incarnation: started.Incarnation,
+		Fresh: started.Fresh, Empty: started.Empty, Behind: started.CatchingUp,
 		Disk: n.disk.number, Known: known, Topology: topology,
-		Rand:   rand.New(rand.NewPCG(n.sim.seed, uint64(n.life)<<32|uint64(n.id.Number()))),
+		Rand:   rand.New(rand.NewPCG(n.sim.seed, uint64(n.process)<<32|uint64(n.id.Number()))),
 		Policy: n.sim.policy, SettleTime: 500 * time.Millisecond,
 		CollectInterval: n.sim.setup.grace() / 20, CollectGrace: n.sim.setup.grace(), FreshWait: 3 * time.Second,
 		ClockGrace: 20 * time.Second,
@@ -289,11 +289,11 @@ func (n *simNode) start() {
 	n.step(Event{Kind: EventTick})
 }
 
-// known is what a node that starts knows of the register.
+// known returns the register value with which the node starts.
 func (n *simNode) known() register.Value {
 	b, err := replica.LoadTopology(n.disk)
-	if err == nil && b == nil && n.first.Turn > 0 {
-		return n.first
+	if err == nil && b == nil && n.joinTopology.Turn > 0 {
+		return n.joinTopology
 	}
 	if err != nil || b == nil {
 		return n.sim.known
@@ -305,17 +305,17 @@ func (n *simNode) known() register.Value {
 	return v
 }
 
-// linkSoon connects n to m, unless something happens before.
+// linkSoon connects n to m after a delay, unless either restarts or the link is cut by then.
 func (n *simNode) linkSoon(m *simNode) {
-	life, theirs := n.life, m.life
+	process, theirs := n.process, m.process
 	n.sim.net.After(10*time.Millisecond, func() {
-		if n.life == life && m.life == theirs && n.up && m.up && !n.sim.net.IsCut(n.name, m.name) {
+		if n.process == process && m.process == theirs && n.up && m.up && !n.sim.net.IsCut(n.name, m.name) {
 			n.arrives(func() { n.step(Event{Kind: EventLink, From: m.id, Up: true}) })
 		}
 	})
 }
 
-// linkBreaks tells n, once, that it has no connection to m any more.
+// linkBreaks notifies n, once, that its connection to m is closed.
 func (n *simNode) linkBreaks(m *simNode) {
 	if n.up {
 		n.arrives(func() {
@@ -326,7 +326,7 @@ func (n *simNode) linkBreaks(m *simNode) {
 	}
 }
 
-// follow connects n to those who are members from now on.
+// follow connects n to the new set of members, or stops n if it was removed or replaced.
 func (n *simNode) follow(members []ring.Member) {
 	self := slices.IndexFunc(members, func(m ring.Member) bool { return m.ID == n.id })
 	if self < 0 || members[self].State == ring.Lost || n.core.topology.Reports.IsDiskReplaced() {
@@ -342,17 +342,17 @@ func (n *simNode) follow(members []ring.Member) {
 	}
 }
 
-// stop ends a life as an operator does. Its disk may fail amid that.
+// stop shuts the node down cleanly, except that its final sync occasionally fails.
 func (n *simNode) stop() {
 	if n.sim.stops.IntN(4) > 0 {
 		n.disk.durableTo(n.disk.mark())
-		n.sim.figures["clean stops"]++
+		n.sim.counters["clean stops"]++
 	}
 	n.crash()
 }
 
 func (n *simNode) crash() {
-	n.life++
+	n.process++
 	n.up = false
 	n.disk.crash(n.sim.rng)
 	for _, token := range sortedTokens(n.tokens) {
@@ -375,7 +375,7 @@ func sortedTokens(m map[uint64]func([]byte)) (all []uint64) {
 	return all
 }
 
-// arrives runs fn now, or when the node goes on.
+// arrives runs fn now, or when the node resumes if it is paused.
 func (n *simNode) arrives(fn func()) {
 	if n.paused {
 		n.held = append(n.held, fn)
@@ -402,10 +402,10 @@ func (n *simNode) resume() {
 
 func (n *simNode) instant() Instant {
 	now := n.sim.net.Now()
-	return Instant{Since: now - n.born, WallMillis: simWall + (now + n.wrong()).Milliseconds()}
+	return Instant{Since: now - n.startedAt, WallMillis: simWall + (now + n.clockError()).Milliseconds()}
 }
 
-// step gives the core an event and carries out what it wants.
+// step passes an event to the core and executes the resulting effects.
 func (n *simNode) step(e Event) {
 	core := n.core
 	if *simTrace {
@@ -420,7 +420,7 @@ func (n *simNode) step(e Event) {
 		case EffectMembers:
 			n.sim.checker.topology(n)
 			if n.follow(f.Members); n.core != core {
-				return // it has left
+				return // the node has left the cluster
 			}
 		case EffectAnswer:
 			if done := n.tokens[f.Token]; done != nil {
@@ -434,20 +434,20 @@ func (n *simNode) step(e Event) {
 	}
 }
 
-// schedule makes sure of a tick at the latest at the given time of the node.
+// schedule ensures a tick no later than at, on the node's monotonic clock.
 func (n *simNode) schedule(at time.Duration) {
-	if at >= n.wakes || at == env.Never {
+	if at >= n.nextTick || at == env.Never {
 		return
 	}
-	n.wakes = at
-	life := n.life
-	n.sim.net.After(n.born+at-n.sim.net.Now(), func() {
-		if n.life != life || n.wakes != at {
+	n.nextTick = at
+	process := n.process
+	n.sim.net.After(n.startedAt+at-n.sim.net.Now(), func() {
+		if n.process != process || n.nextTick != at {
 			return
 		}
-		n.wakes = env.Never
+		n.nextTick = env.Never
 		n.arrives(func() {
-			if n.life == life {
+			if n.process == process {
 				n.step(Event{Kind: EventTick})
 			}
 		})
@@ -473,15 +473,15 @@ func (n *simNode) send(f Effect) {
 	})
 }
 
-// work does a Work when the disk gets to it, and makes it durable a while later.
+// work executes w after a simulated disk delay, and makes it durable after a further delay.
 func (n *simNode) work(w *Work) {
-	life, rng := n.life, n.sim.net.Rand
+	process, rng := n.process, n.sim.net.Rand
 	delay := time.Duration(rng.IntN(100))*time.Microsecond + n.slow
 	if w.Kind == WorkMerge || w.Kind == WorkAdopt {
 		delay += n.stalled
 	}
 	n.sim.net.After(delay, func() {
-		n.arrivesInLife(life, func() {
+		n.arrivesInProcess(process, func() {
 			before := make([]version.Object, w.NumKeys())
 			for i := range before {
 				before[i] = n.sim.checker.beforeWork(n, w, w.KeyAt(i).Key)
@@ -495,7 +495,7 @@ func (n *simNode) work(w *Work) {
 				mark := n.disk.mark()
 				took := time.Duration(200+rng.IntN(3000))*time.Microsecond + n.slow
 				n.sim.net.After(took, func() {
-					n.arrivesInLife(life, func() {
+					n.arrivesInProcess(process, func() {
 						n.disk.durableTo(mark)
 						w.Result.Durable = true
 						n.step(Event{Kind: EventWork, Work: w})
@@ -507,18 +507,18 @@ func (n *simNode) work(w *Work) {
 	})
 }
 
-func (n *simNode) arrivesInLife(life int, fn func()) {
-	if n.life != life {
+func (n *simNode) arrivesInProcess(process int, fn func()) {
+	if n.process != process {
 		return
 	}
 	n.arrives(func() {
-		if n.life == life {
+		if n.process == process {
 			fn()
 		}
 	})
 }
 
-// request sends a request of a client to a node. done gets nil when the connection breaks.
+// request sends a client request to n. done receives nil if the connection breaks.
 func (s *simulation) request(n *simNode, op *wire.Op, timeout time.Duration, done func([]byte)) uint64 {
 	s.calls++
 	token := s.calls

@@ -13,8 +13,8 @@ import (
 	"kvd/replication/version"
 )
 
-// BenchmarkPull copies a partition from one engine to another, as when a node joins, without
-// cores and a network: pages are read, merged and synced beside each other.
+// BenchmarkPull copies a partition from one engine to another, as when a node joins, without cores
+// or a network. Pages are read, merged and synced concurrently.
 func BenchmarkPull(b *testing.B) {
 	for _, valueBytes := range []int{100, 1000, 100_000} {
 		b.Run(fmt.Sprint(valueBytes), func(b *testing.B) {
@@ -25,9 +25,9 @@ func BenchmarkPull(b *testing.B) {
 			b.ResetTimer()
 			for range b.N {
 				b.StopTimer()
-				newcomer := benchReplica(b)
+				target := benchReplica(b)
 				b.StartTimer()
-				if n := copyPartition(b, source, newcomer); n != total {
+				if n := copyPartition(b, source, target); n != total {
 					b.Fatalf("%d bytes of %d", n, total)
 				}
 			}
@@ -77,7 +77,7 @@ func fillPartition(b *testing.B, r *replica.Replica, valueBytes, partBytes int) 
 	return total
 }
 
-func copyPartition(b *testing.B, source, newcomer *replica.Replica) (total int) {
+func copyPartition(b *testing.B, source, target *replica.Replica) (total int) {
 	pages, taken := make(chan []replica.Entry, 16), make(chan struct{}, 16)
 	go func() {
 		defer close(pages)
@@ -98,14 +98,14 @@ func copyPartition(b *testing.B, source, newcomer *replica.Replica) (total int) 
 			for len(taken) > 0 {
 				<-taken
 			}
-			if err := newcomer.Store().Sync(lsm.Sync); err != nil {
+			if err := target.Store().Sync(lsm.Sync); err != nil {
 				b.Error(err)
 			}
 		}
 	}()
 	for page := range pages {
 		w := &Work{Kind: WorkTake, Part: ring.Partition(1), Entries: page}
-		newcomer.Do(w)
+		target.Do(w)
 		if w.Result.Err != nil {
 			b.Error(w.Result.Err)
 		}

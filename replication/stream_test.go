@@ -11,9 +11,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// A node that had lost its disk, or was just started, was never found equal in a partition that did
-// not rest: its reads did not count, and writes without a context looked what others have.
-func TestBusyPartitionCountsAgain(t *testing.T) {
+// A node that has restarted or lost its disk must get in sync even in a partition that is written
+// continuously. Until then its reads do not count, and writes without a context need a read first.
+func TestBusyPartitionCatchesUp(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
 	for _, lost := range []bool{true, false} {
@@ -52,7 +52,7 @@ func TestBusyPartitionCountsAgain(t *testing.T) {
 			s.net.Run(s.net.Now() + 100*time.Millisecond)
 		}
 		if !all() || !a.core.repair.CatchUp.ReadsCount(part) {
-			t.Errorf("disk lost %v: after 8 s and %d writes it counts: %v", lost, n,
+			t.Errorf("disk lost %v: after 8 s and %d writes, its reads count: %v", lost, n,
 				a.core.repair.CatchUp.ReadsCount(part))
 		}
 		for i := range keys {
@@ -69,29 +69,29 @@ func TestBusyPartitionCountsAgain(t *testing.T) {
 	}
 }
 
-// A node that had said when it wants to be asked again was asked two seconds later, if a pull looked
-// after itself in between.
-func TestPullAsksWhenItMay(t *testing.T) {
-	e := newExchange(t, 3, 10)
+// A pull sends its next request at the time that the source asked for, even if its own timeout
+// fires in between.
+func TestPullResumesAtRequestedTime(t *testing.T) {
+	e := newPartitionMove(t, 3, 10)
 	began, isOver := e.net.Now(), false
-	e.stays[0].do(func(c *Core) {
-		c.env.Link(e.goes.id).PullAt = c.env.Now.Since + repair.PullTimeout + 500*time.Millisecond
-		c.repair.Streams.Pull(e.goes.id, e.part, func(hasAll bool) { isOver = hasAll })
+	e.otherOwners[0].do(func(c *Core) {
+		c.env.Link(e.oldOwner.id).PullAt = c.env.Now.Since + repair.PullTimeout + 500*time.Millisecond
+		c.repair.Streams.Pull(e.oldOwner.id, e.part, func(hasAll bool) { isOver = hasAll })
 	})
-	e.until(20*time.Second, "it has all", func() bool { return isOver })
+	e.until(20*time.Second, "the pull is complete", func() bool { return isOver })
 	if took := e.net.Now() - began; took > repair.PullTimeout+600*time.Millisecond {
 		t.Errorf("it took %v", took)
 	}
 }
 
-// All pulls from a node that had said when it may be asked again asked it at that moment, and
-// requests waited behind what it read and sent for all of them.
-func TestPullsAskInTurn(t *testing.T) {
-	e := newExchange(t, 3, 10)
-	e.stays[0].do(func(c *Core) {
-		c.env.Link(e.goes.id).PullAt = c.env.Now.Since + time.Second
+// Pulls from a throttled source stagger their requests. If all were sent at once, client requests
+// would wait behind the reads for all of them.
+func TestPullsAreStaggered(t *testing.T) {
+	e := newPartitionMove(t, 3, 10)
+	e.otherOwners[0].do(func(c *Core) {
+		c.env.Link(e.oldOwner.id).PullAt = c.env.Now.Since + time.Second
 		for i := range 8 {
-			p := c.repair.Streams.Pull(e.goes.id, e.part, func(bool) {})
+			p := c.repair.Streams.Pull(e.oldOwner.id, e.part, func(bool) {})
 			if at, want := repair.NextRequest(p)-c.env.Now.Since,
 				time.Second+time.Duration(i)*stats.BurstDuration; at != want {
 				t.Errorf("pull %d asks after %v, want %v", i, at, want)

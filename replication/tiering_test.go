@@ -24,48 +24,48 @@ import (
 	"kvd/replication/wire"
 )
 
-// shakyStore is an object store that is away now and then.
-type shakyStore struct {
+// flakyStore is an object store that can be made unavailable.
+type flakyStore struct {
 	tier.Store
-	isAway atomic.Bool
+	isUnavailable atomic.Bool
 }
 
-func (s *shakyStore) err() error {
-	if s.isAway.Load() {
+func (s *flakyStore) err() error {
+	if s.isUnavailable.Load() {
 		return errors.New("connection refused")
 	}
 	return nil
 }
 
-func (s *shakyStore) ReadAt(ctx context.Context, name string, p []byte, off int64) error {
+func (s *flakyStore) ReadAt(ctx context.Context, name string, p []byte, off int64) error {
 	if err := s.err(); err != nil {
 		return err
 	}
 	return s.Store.ReadAt(ctx, name, p, off)
 }
 
-func (s *shakyStore) Size(ctx context.Context, name string) (int64, error) {
+func (s *flakyStore) Size(ctx context.Context, name string) (int64, error) {
 	if err := s.err(); err != nil {
 		return 0, err
 	}
 	return s.Store.Size(ctx, name)
 }
 
-func (s *shakyStore) List(ctx context.Context, prefix string) iter.Seq2[tier.Object, error] {
+func (s *flakyStore) List(ctx context.Context, prefix string) iter.Seq2[tier.Object, error] {
 	if err := s.err(); err != nil {
 		return func(yield func(tier.Object, error) bool) { yield(tier.Object{}, err) }
 	}
 	return s.Store.List(ctx, prefix)
 }
 
-// Three nodes have moved what nobody reads to object stores. While one of these is away, others
-// answer; while all are, what is there cannot be read, writes go on, and nothing is taken for
-// damage. A node that crashes starts without its store, and without reading what it has there.
+// Three nodes have tiered their cold data. While one object store is unavailable, the other nodes
+// serve reads. While all are, cold keys cannot be read, writes continue, and nothing is reported as
+// corrupt. A crashed node restarts without accessing its object store.
 func TestClusterWithColdData(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const pairs = 3000
-		stores := make([]*shakyStore, 3)
+		stores := make([]*flakyStore, 3)
 		options := func(i int) lsm.Options {
 			_, upper := replica.ObjectKeys()
 			return lsm.Options{FS: vfs.NewMem(), ScrubPeriod: -1, CacheBytes: -1,
@@ -78,7 +78,7 @@ func TestClusterWithColdData(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			stores[i] = &shakyStore{Store: dir}
+			stores[i] = &flakyStore{Store: dir}
 		}
 		disks := make([]*vfs.Mem, 3)
 		l := newLocalClusterOn(t, 3, func(i int) lsm.Options {
@@ -135,8 +135,8 @@ func TestClusterWithColdData(t *testing.T) {
 			}
 			return n
 		}
-		before, looked := requests(), l.nodes[0].Counts().Looked
-		for _, n := range l.nodes { // each write looks first what the others have
+		before, readFirst := requests(), l.nodes[0].Counts().Looked
+		for _, n := range l.nodes { // forces a read before each write
 			n.mu.Lock()
 			for _, link := range n.core.env.Links {
 				link.InSync = ring.PartitionSet{}
@@ -148,24 +148,24 @@ func TestClusterWithColdData(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if n, looks := requests()-before, l.nodes[0].Counts().Looked-looked; n > 0 || looks == 0 {
-			t.Errorf("%d requests for writes over cold keys, of which %d looked", n, looks)
+		if n, readsFirst := requests()-before, l.nodes[0].Counts().Looked-readFirst; n > 0 || readsFirst == 0 {
+			t.Errorf("%d object store requests for writes to cold keys, of which %d read first", n, readsFirst)
 		}
 
 		for i, s := range stores {
-			s.isAway.Store(true)
+			s.isUnavailable.Store(true)
 			if err := get(i); err != nil {
-				t.Errorf("one of three stores is away: %v", err)
+				t.Errorf("one of three stores is unavailable: %v", err)
 			}
-			s.isAway.Store(false)
+			s.isUnavailable.Store(false)
 		}
 		for _, s := range stores {
-			s.isAway.Store(true)
+			s.isUnavailable.Store(true)
 		}
 		if err := get(pairs / 2); !isUnavailable(err) {
 			t.Errorf("a cold key without a store: %v", err)
 		}
-		for i := pairs - 300; i < pairs+300; i++ { // over what is there, and beside it
+		for i := pairs - 300; i < pairs+300; i++ { // both existing and new keys
 			if err := errors.Join(put(i), get(i)); err != nil {
 				t.Fatalf("key %d without a store: %v", i, err)
 			}
@@ -174,7 +174,7 @@ func TestClusterWithColdData(t *testing.T) {
 		if _, err := c.Delete(t.Context(), deleted, client.WriteOptions{Level: ring.All}); err != nil {
 			t.Errorf("a cold key is deleted without a store: %v", err)
 		}
-		// It has seen nothing, so the cold value has to stay beside it.
+		// The context is empty, so the cold value must be kept as a sibling.
 		beside := client.WriteOptions{Level: ring.All,
 			Context: version.EncodeContext(nil, 0, l.nodes[0].id, kept)}
 		if _, err := c.Put(t.Context(), kept, nil, beside); !isUnavailable(err) {
@@ -183,7 +183,7 @@ func TestClusterWithColdData(t *testing.T) {
 		time.Sleep(time.Minute)
 		for i, n := range l.nodes {
 			if m := n.node.db.Metrics(); m.Damaged > 0 {
-				t.Errorf("node %d takes a store that is away for damage: %v", i+1, m.DamagedFiles)
+				t.Errorf("node %d reports an unavailable store as corruption: %v", i+1, m.DamagedFiles)
 			}
 		}
 
@@ -199,12 +199,12 @@ func TestClusterWithColdData(t *testing.T) {
 			t.Fatal(err)
 		}
 		if left := len(repair.Inspect(&n.core.repair).Unbuilt); left > 0 || db.Metrics().Tier.Requests > 0 {
-			t.Errorf("behind a crash %d trees are to make, after %d requests", left,
+			t.Errorf("after a crash, %d trees must be rebuilt, after %d requests", left,
 				db.Metrics().Tier.Requests)
 		}
 		_ = db.Close()
 		for _, s := range stores {
-			s.isAway.Store(false)
+			s.isUnavailable.Store(false)
 		}
 		for i := range pairs + 300 {
 			if i == pairs-301 {
@@ -226,22 +226,22 @@ func TestClusterWithColdData(t *testing.T) {
 			made, _ := treesOf(n.replica.Store())
 			for part := range ring.Partition(ring.Partitions) {
 				if n.replica.Root(part) != cmp.Or(made[part], new(ring.Tree)).Root() {
-					t.Fatalf("the tree of partition %d is not that of its objects", part)
+					t.Fatalf("the tree of partition %d does not match its objects", part)
 				}
 			}
 		}
 	})
 }
 
-// awayStore has all objects in an object store that does not answer. Nobody may wait for that under
-// the lock of a partition.
-type awayStore struct {
+// unavailableStore keeps all objects in an unresponsive object store. It fails the test if an
+// object is fetched under a partition lock.
+type unavailableStore struct {
 	*simDisk
 	t *testing.T
 	r *replica.Replica
 }
 
-func (s awayStore) Get(dst, key []byte) ([]byte, error) {
+func (s unavailableStore) Get(dst, key []byte) ([]byte, error) {
 	part, _, isObject := replica.ObjectKey(key)
 	if !isObject {
 		return s.simDisk.Get(dst, key)
@@ -254,14 +254,14 @@ func (s awayStore) Get(dst, key []byte) ([]byte, error) {
 	return dst, lsm.ErrTierAway
 }
 
-func (s awayStore) GetStub(dst, key []byte) ([]byte, bool, error) {
+func (s unavailableStore) GetStub(dst, key []byte) ([]byte, bool, error) {
 	value, err := s.Get(dst, key)
 	return value, false, err
 }
 
-func (awayStore) TryGet(dst, _ []byte) ([]byte, bool, error) { return dst, false, nil }
+func (unavailableStore) TryGet(dst, _ []byte) ([]byte, bool, error) { return dst, false, nil }
 
-// Whoever waited for the object store kept all writes of the partition waiting.
+// Waiting for the object store must not block the other writes of the partition.
 func TestPartitionIsNotLockedForTheObjectStore(t *testing.T) {
 	disk, key := new(simDisk), []byte("k")
 	r, err := replica.Open("n1", disk, simPlacement(3, 3, 0), 1,
@@ -275,7 +275,7 @@ func TestPartitionIsNotLockedForTheObjectStore(t *testing.T) {
 	if err := disk.Apply(&b); err != nil {
 		t.Fatal(err)
 	}
-	replica.Inspect(r).SetStore(awayStore{disk, t, r}, true)
+	replica.Inspect(r).SetStore(unavailableStore{disk, t, r}, true)
 	entries := []replica.Entry{{Key: key}}
 	for _, w := range []*Work{
 		{Kind: WorkUpdate, Key: key, Blind: true},
@@ -299,6 +299,6 @@ func TestPartitionIsNotLockedForTheObjectStore(t *testing.T) {
 		t.Error(empty.Result.Err)
 	}
 	if _, err := disk.Get(nil, replica.ExpiryKey(1, 0, key)); err != nil {
-		t.Errorf("what cannot be emptied yet is not tried again: %v", err)
+		t.Errorf("a value that cannot be purged yet has lost its index entry: %v", err)
 	}
 }

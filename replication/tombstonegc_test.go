@@ -17,10 +17,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// Tombstones are forgotten while clients go on, nodes stop for seconds, disks are slow, and
-// messages are lost, come twice, and long after those that were sent later: no deleted value comes
-// back. With one question instead of two, some do.
-func TestTombstonesAreCollectedAmidFaults(t *testing.T) {
+// Tombstones are purged under client load, pauses, slow disks, and lost, duplicated and reordered
+// messages, and no deleted value is resurrected. With one round of confirmation instead of two,
+// some are.
+func TestTombstonesAreCollectedDuringFaults(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
 	began, first, seeds := time.Now(), uint64(1), byForm[uint64](2, 4, 40)
@@ -35,8 +35,8 @@ func TestTombstonesAreCollectedAmidFaults(t *testing.T) {
 		s := newSimulation(seed, func(c *simSetup) {
 			c.deletes, c.length, c.keys, c.slow = true, 3*time.Minute, 400, true
 			c.wipes, c.cuts, c.oneWay, c.fullDisks = false, false, false, false
-			c.pauses, c.crashes = seed%2 == 0, seed%8 == 0 // long ones stop the collection
-			c.late = 19 * time.Second                      // less than the grace
+			c.pauses, c.crashes = seed%2 == 0, seed%8 == 0 // long outages stop the collection
+			c.late = 19 * time.Second                      // less than the grace period
 		})
 		s.net.After(s.setup.length, func() {
 			for _, n := range s.nodes {
@@ -52,16 +52,16 @@ func TestTombstonesAreCollectedAmidFaults(t *testing.T) {
 		run++
 	}
 	if collected == 0 {
-		t.Error("nothing was forgotten while clients went on")
+		t.Error("no tombstone was purged under load")
 	}
-	t.Logf("%d tombstones forgotten amid %d simulations", collected, run)
+	t.Logf("%d tombstones purged in %d simulations", collected, run)
 }
 
-var deletedKeys = flag.Int("deleted", 20000, "tombstones in TestTombstonesAreCollectedAsFastAsTheyCome")
+var deletedKeys = flag.Int("deleted", 20000, "tombstones in TestTombstoneCollectionKeepsUp")
 
-// The collection took 256 tombstones of a partition in twice its grace, whatever there was: for
-// these, all in one partition, two and a half minutes.
-func TestTombstonesAreCollectedAsFastAsTheyCome(t *testing.T) {
+// Tombstone collection must not be limited to one page per partition and grace period. These
+// tombstones, all in one partition, would then take minutes.
+func TestTombstoneCollectionKeepsUp(t *testing.T) {
 	t.Parallel()
 	l := newLocalCluster(t, 3)
 	for _, c := range l.nodes {
@@ -102,10 +102,10 @@ func TestTombstonesAreCollectedAsFastAsTheyCome(t *testing.T) {
 		}
 		return n
 	}
-	patience := time.Minute + time.Duration(keys)*time.Millisecond/5
+	timeout := time.Minute + time.Duration(keys)*time.Millisecond/5
 	for n := left(); n > 0; n = left() {
-		if time.Since(written) > patience {
-			t.Fatalf("%d entries are left of %d tombstones after %v", n, keys, patience)
+		if time.Since(written) > timeout {
+			t.Fatalf("%d entries are left of %d tombstones after %v", n, keys, timeout)
 		}
 		time.Sleep(100*time.Millisecond + time.Duration(keys)*time.Microsecond)
 	}
@@ -113,9 +113,9 @@ func TestTombstonesAreCollectedAsFastAsTheyCome(t *testing.T) {
 		written.Sub(began).Round(time.Millisecond), time.Since(written).Round(time.Millisecond))
 }
 
-// withoutList makes of a disk what the first version left, which had no list of deleted keys and no
-// trees.
-func (d *simDisk) withoutList() {
+// withoutTombstoneIndex converts the disk to the format of the first release, which had no
+// tombstone index and no stored trees.
+func (d *simDisk) withoutTombstoneIndex() {
 	listed := func(w simWrite) bool {
 		return w.key[0] == replica.TombstonePrefix || bytes.Equal(w.key, replica.TreeStateKey)
 	}
@@ -123,8 +123,8 @@ func (d *simDisk) withoutList() {
 	d.durable = slices.DeleteFunc(d.durable, listed)
 }
 
-// Tombstones in data without a list of deleted keys are forgotten too, and a value that was written
-// while the list was not kept stays.
+// Tombstones in data without a tombstone index are purged too. A value that was written while the
+// index was not maintained is kept.
 func TestTombstonesOfOldDataAreCollected(t *testing.T) {
 	oneGoroutine(t)
 	s := quietCluster(3, switches{})
@@ -139,7 +139,7 @@ func TestTombstonesOfOldDataAreCollected(t *testing.T) {
 	}
 	for _, n := range s.nodes {
 		n.crash()
-		n.disk.withoutList()
+		n.disk.withoutTombstoneIndex()
 		stale := simWrite{key: replica.TombstoneKey(ring.PartitionOf([]byte("kept")), []byte("kept"))}
 		n.disk.live.apply(stale)
 		n.disk.durable.apply(stale)
@@ -165,8 +165,9 @@ func TestTombstonesOfOldDataAreCollected(t *testing.T) {
 	}
 }
 
-// Tombstones of the longest keys were too much for one message, 256 at a time.
-func TestQuestionsAboutLongKeysFitAMessage(t *testing.T) {
+// A confirmation request must fit in one message, even if all tombstones have keys of the maximum
+// length.
+func TestTombstoneRequestsWithLongKeysFitAMessage(t *testing.T) {
 	oneGoroutine(t)
 	s := quietCluster(3, switches{})
 	long := strings.Repeat("k", wire.MaxObjectKeyBytes-20)
@@ -181,7 +182,7 @@ func TestQuestionsAboutLongKeysFitAMessage(t *testing.T) {
 	w := &Work{Kind: WorkDeleted, Limit: repair.MaxCollectPage}
 	owners[0].replica.Do(w)
 	if n := env.EntriesBytes(w.Result.Entries); n == 0 || n > replica.PageBytes || w.Lower == nil {
-		t.Errorf("a question of %d bytes, and more from %.5x on", n, w.Lower)
+		t.Errorf("a request of %d bytes, continued from %.5x", n, w.Lower)
 	}
 	s.net.Run(s.net.Now() + 2*time.Minute)
 	for i := range keys {
@@ -191,42 +192,43 @@ func TestQuestionsAboutLongKeysFitAMessage(t *testing.T) {
 	}
 }
 
-// A node that a partition was being copied to had missed a delete. The owners agreed to forget that
-// while the move took its time, and then the node became an owner and gave the old value to all.
-func TestNoTombstoneIsForgottenAmidAMove(t *testing.T) {
-	e := newExchange(t, 3, 10)
-	e.copies()
-	e.until(20*time.Second, "the newcomer has what others have", e.isCovered)
-	deletes := e.stays[0]
-	e.net.Cut(deletes.name, e.comes.name)
+// The new owner of a moving partition has missed a delete. If the owners purged the tombstone
+// during the move, the new owner would resurrect the value.
+func TestNoTombstoneIsPurgedDuringMove(t *testing.T) {
+	e := newPartitionMove(t, 3, 10)
+	e.startCopying()
+	e.until(20*time.Second, "the new owner has the data", e.isStreamed)
+	deletes := e.otherOwners[0]
+	e.net.Cut(deletes.name, e.newOwner.name)
 	if _, err := e.ask(deletes, &wire.Op{Kind: wire.KindWrite, Key: []byte(e.key(1)), Tombstone: true,
 		Level: ring.Quorum}); err != nil {
 		t.Fatal(err)
 	}
 	e.net.Run(e.net.Now() + 20*time.Millisecond)
-	deletes.crash() // before it has left a hint
+	deletes.crash() // before it has stored a hint
 	e.net.Heal()
 	deletes.start()
 	e.net.Run(e.net.Now() + 2*time.Minute)
-	e.rests()
+	e.finish()
 	e.net.Run(e.net.Now() + time.Minute)
-	if a, err := e.get(e.stays[1], e.key(1), ring.All); err != nil || len(a.Values) > 0 {
+	if a, err := e.get(e.otherOwners[1], e.key(1), ring.All); err != nil || len(a.Values) > 0 {
 		t.Errorf("a deleted key has come back: %q, %v", a.Values, err)
 	}
 }
 
-// A node that had become the first owner of a partition was stopped before it had listed what is
-// deleted there. The next start took the trees as they were, and these tombstones stayed for ever.
-func TestDeletedKeysAreListedAfterAStop(t *testing.T) {
-	e := newExchange(t, 3, 10)
-	next := e.stays[1]
+// A node that has become the first owner of a partition crashes before it has indexed the
+// tombstones. It must index them after the restart, although it reuses its trees, or they are never
+// purged.
+func TestTombstonesAreIndexedAfterCrash(t *testing.T) {
+	e := newPartitionMove(t, 3, 10)
+	next := e.otherOwners[1]
 	if _, err := e.ask(next, &wire.Op{Kind: wire.KindWrite, Key: []byte(e.key(1)), Tombstone: true,
 		Level: ring.All}); err != nil {
 		t.Fatal(err)
 	}
 	e.decide(t, func(part ring.Partition, o *ring.Ownership) {
 		if part == e.part {
-			o.From = []ring.NodeID{next.id, e.stays[0].id, e.goes.id}
+			o.From = []ring.NodeID{next.id, e.otherOwners[0].id, e.oldOwner.id}
 		}
 	})
 	next.do(func(c *Core) {
@@ -238,21 +240,21 @@ func TestDeletedKeysAreListedAfterAStop(t *testing.T) {
 				next.replica.Do(f.Work)
 			}
 		}
-		c.env.Effects = nil // the list waits behind other work
+		c.env.Effects = nil // the indexing is still queued
 	})
 	next.disk.durableTo(next.disk.mark())
 	next.crash()
 	next.start()
-	e.until(time.Minute, "the deleted key is listed", func() bool {
+	e.until(time.Minute, "the tombstone is indexed", func() bool {
 		listed, _ := replica.HasKey(next.disk, replica.TombstoneKey(e.part, []byte(e.key(1))))
 		return listed
 	})
 }
 
-// With a full disk the list was not written, and never tried again: the tombstones stayed for ever.
-func TestDeletedKeysAreListedOnceThereIsRoom(t *testing.T) {
-	e := newExchange(t, 3, 10)
-	next := e.stays[1]
+// If a full disk prevents indexing the tombstones, the node must retry, or they are never purged.
+func TestTombstoneIndexingIsRetriedAfterFullDisk(t *testing.T) {
+	e := newPartitionMove(t, 3, 10)
+	next := e.otherOwners[1]
 	if _, err := e.ask(next, &wire.Op{Kind: wire.KindWrite, Key: []byte(e.key(1)), Tombstone: true,
 		Level: ring.All}); err != nil {
 		t.Fatal(err)
@@ -260,12 +262,12 @@ func TestDeletedKeysAreListedOnceThereIsRoom(t *testing.T) {
 	next.disk.full = true
 	e.change(t, func(part ring.Partition, o *ring.Ownership) {
 		if part == e.part {
-			o.From = []ring.NodeID{next.id, e.stays[0].id, e.goes.id}
+			o.From = []ring.NodeID{next.id, e.otherOwners[0].id, e.oldOwner.id}
 		}
 	})
 	e.net.Run(e.net.Now() + 3*time.Second)
 	next.disk.full = false
-	e.until(time.Minute, "the deleted key is listed", func() bool {
+	e.until(time.Minute, "the tombstone is indexed", func() bool {
 		listed, _ := replica.HasKey(next.disk, replica.TombstoneKey(e.part, []byte(e.key(1))))
 		return listed
 	})

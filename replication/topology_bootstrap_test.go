@@ -11,10 +11,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// Five nodes are new and clients do not wait for them: while some still ask whether they had a life
-// before, others take writes. Nobody takes another for one that has something from before, and who
-// cannot be served yet is told so at once: reads were held until their deadline, with all later
-// ones of the same key behind them.
+// Clients use a new five-node cluster while some nodes are still asking for their previous
+// incarnation and others already accept writes. No node may conclude that a peer has older data. A
+// request that cannot be served yet must fail immediately, because a waiting read blocks all later
+// reads of its key.
 func TestNewClusterServesWhileItsNodesComeUp(t *testing.T) {
 	oneGoroutine(t)
 	for seed := range uint64(6) {
@@ -34,12 +34,12 @@ func TestNewClusterServesWhileItsNodesComeUp(t *testing.T) {
 			key := fmt.Appendf(nil, "k%d", i%300)
 			for _, op := range []*wire.Op{{Kind: wire.KindRead, Key: key}, {Kind: wire.KindWrite, Key: key}} {
 				began := s.net.Now()
-				s.request(s.nodes[i%5], op, simTimeout, func(answer []byte) {
-					if answer == nil {
-						return // the node is not there yet
+				s.request(s.nodes[i%5], op, simTimeout, func(response []byte) {
+					if response == nil {
+						return // the node has not started yet
 					}
 					longest = max(longest, s.net.Now()-began)
-					if _, err := wire.DecodeAnswer(answer); err == nil && op.Kind == wire.KindWrite {
+					if _, err := wire.DecodeAnswer(response); err == nil && op.Kind == wire.KindWrite {
 						written++
 					} else if e, ok := errors.AsType[*wire.UnavailableError](err); err != nil && (!ok ||
 						e.Got >= e.Need) {

@@ -13,18 +13,18 @@ import (
 	"kvd/replication/wire"
 )
 
-// Clients see the members, and what a change would do, from any node.
+// Any node returns the members, and the plan of a membership change.
 func TestMembersAndPlans(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	c := l.client()
 	var m wire.ClusterMembers
-	for end := time.Now().Add(patience); m.Turn < 3; time.Sleep(20 * time.Millisecond) {
+	for end := time.Now().Add(hangTimeout); m.Turn < 3; time.Sleep(20 * time.Millisecond) {
 		var err error
 		if m, err = c.Members(t.Context(), nil, false); err != nil {
 			t.Fatal(err)
 		}
 		if time.Now().After(end) {
-			t.Fatalf("the cluster is not founded: %+v", m)
+			t.Fatalf("the cluster has not bootstrapped: %+v", m)
 		}
 	}
 	voters, parts := 0, 0
@@ -47,16 +47,15 @@ func TestMembersAndPlans(t *testing.T) {
 	}
 	_, err = c.Members(t.Context(), &ring.Change{Do: ring.Drain, Node: "n9"}, false)
 	if e, ok := errors.AsType[*ring.ChangeError](err); !ok {
-		t.Errorf("a node that is none: %v", err)
+		t.Errorf("draining an unknown node: %v", err)
 	} else {
 		t.Log(e)
 	}
 }
 
-// A node that went back to an older version after it had once run this one was forgotten: requests
-// for the members were passed on to it, which it does not know, and a change would have left it
-// behind.
-func TestNodeThatWentBackIsInTheWay(t *testing.T) {
+// A node that is downgraded must be recognized as old. It cannot serve forwarded membership
+// requests, and cannot follow a membership change.
+func TestDowngradedNodeBlocksMembershipChange(t *testing.T) {
 	m := newMovingCluster(3, switches{})
 	c, back := m.nodes[1].core, m.nodes[0].id
 	hears := func(from *simNode, turn uint64) {
@@ -70,20 +69,21 @@ func TestNodeThatWentBackIsInTheWay(t *testing.T) {
 	}
 	change := ring.Change{Do: ring.Drain, Node: back}
 	if err := c.topology.Manager.MayChange(change); err != nil || c.topology.Rebalancer.Coordinator() != back {
-		t.Fatalf("%s of this version: %v, the steward is %s", back, err, c.topology.Rebalancer.Coordinator())
+		t.Fatalf("%s of this version: %v, the rebalance coordinator is %s",
+			back, err, c.topology.Rebalancer.Coordinator())
 	}
 	hears(m.nodes[0], 0)
 	if err := c.topology.Manager.MayChange(change); err == nil || !strings.Contains(err.Error(), string(back)) {
-		t.Errorf("%s of an older version may be left behind: %v", back, err)
+		t.Errorf("a change is allowed although %s runs an older version: %v", back, err)
 	}
 	if s := c.topology.Rebalancer.Coordinator(); s != c.env.Self {
-		t.Errorf("%s is asked about the members", s)
+		t.Errorf("membership requests are forwarded to %s", s)
 	}
 }
 
-// Until its first gossip came, up to a second, a node that had gone back to an older version was
-// taken for what it ran before, and a change would have left it behind.
-func TestNodeThatIsBackHasToShowItsVersion(t *testing.T) {
+// A node that reconnects may have been downgraded. Membership changes must wait until its first
+// gossip or report shows its version.
+func TestReconnectedNodeMustReportItsVersion(t *testing.T) {
 	m := newMovingCluster(3, switches{})
 	c, back := m.nodes[1].core, m.nodes[0]
 	reports := func(from *simNode) {
@@ -112,8 +112,8 @@ func TestNodeThatIsBackHasToShowItsVersion(t *testing.T) {
 	}
 }
 
-// One that was away for long is still taken for down when its connection comes up.
-func TestNodeThatWasDownHasToShowItsVersion(t *testing.T) {
+// The same holds for a node that was down for long, and is still marked down when it reconnects.
+func TestNodeThatWasDownMustReportItsVersion(t *testing.T) {
 	m := newMovingCluster(3, switches{})
 	c, back := m.nodes[1].core, m.nodes[0].id
 	for _, n := range m.nodes {
@@ -130,12 +130,12 @@ func TestNodeThatWasDownHasToShowItsVersion(t *testing.T) {
 	}
 	c.linkChanged(back, true)
 	if c.topology.Manager.MayChange(join) == nil {
-		t.Errorf("%s is back, of whatever version, and may be left behind", back)
+		t.Errorf("a change is allowed although the version of %s is unknown", back)
 	}
 	c.env.Members.Heard(c.env.Now.Since, back)
 	raise := ring.Change{Do: ring.Raise, Level: ring.Expiry}
 	if c.topology.Manager.MayChange(raise) == nil {
-		t.Errorf("%s is back, of whatever version, and may be sent values that expire", back)
+		t.Errorf("TTLs are enabled although the version of %s is unknown", back)
 	}
 	c.env.Link(back).NoteRelease(false)
 	if err := errors.Join(c.topology.Manager.MayChange(join), c.topology.Manager.MayChange(raise)); err != nil {

@@ -14,13 +14,13 @@ import (
 	"kvd/replication/simnet"
 )
 
-// TestFounding: the nodes of a new cluster agree on the disks of the voters by themselves, and all
-// come to know them.
-func TestFounding(t *testing.T) {
+// The nodes of a new cluster agree on the disk IDs of the voters without an operator, and all nodes
+// learn them.
+func TestBootstrapAgreesOnVoterDisks(t *testing.T) {
 	oneGoroutine(t)
 	for nodes, want := range map[int]int{1: 1, 2: 1, 3: 3, 5: 3, 7: 5} {
 		s := newSimulation(1, func(c *simSetup) {
-			*c = simSetup{nodes: nodes, replicas: min(3, nodes), founds: true, length: time.Second,
+			*c = simSetup{nodes: nodes, replicas: min(3, nodes), bootstraps: true, length: time.Second,
 				faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 		})
 		s.net.Run(8 * time.Second)
@@ -38,9 +38,9 @@ func TestFounding(t *testing.T) {
 	}
 }
 
-// TestVotesOfACopy: a disk that was put back from a copy has forgotten what it promised since, so
-// it goes by none of it.
-func TestVotesOfACopy(t *testing.T) {
+// A disk that was restored from a backup lacks the promises made since, so it must not use any of
+// its stored votes.
+func TestRestoredDiskDiscardsVotes(t *testing.T) {
 	disk := new(simDisk)
 	kept := register.Record{Promised: register.Ballot{Round: 1, Node: "a"}}
 	if err := replica.SaveVotes(disk, 7, &kept); err != nil {
@@ -53,7 +53,8 @@ func TestVotesOfACopy(t *testing.T) {
 	}
 }
 
-// registerCluster is a quiet cluster with a register, in which the first nodes vote.
+// registerCluster returns a fault-free cluster with a topology register, whose first nodes are the
+// voters.
 func registerCluster(nodes, voters int) *simulation {
 	s := quietCluster(nodes, switches{})
 	s.known.Turn = 1
@@ -68,7 +69,7 @@ func registerCluster(nodes, voters int) *simulation {
 	return s
 }
 
-// appending is the change that adds a letter.
+// appending returns a change that appends letter.
 func appending(letter string) register.Change {
 	return func(v register.Value) (register.Value, error) {
 		v.Data = append(slices.Clip(v.Data), letter...)
@@ -76,8 +77,8 @@ func appending(letter string) register.Change {
 	}
 }
 
-// TestProposals: each node has a change to make, two of them at the same moment, and another one is
-// cut off from all voters.
+// Every node proposes two changes concurrently. All are committed, except those of the node that
+// cannot reach a voter.
 func TestProposals(t *testing.T) {
 	s := registerCluster(5, 3)
 	s.net.Cut("n5", "n1")
@@ -103,11 +104,11 @@ func TestProposals(t *testing.T) {
 		t.Errorf("%+v, %v", last, errs)
 	}
 	if s.byID["n1"].core.env.Known.Turn == 1 {
-		t.Error("who had a change made does not know it")
+		t.Error("a proposer does not know its committed change")
 	}
 }
 
-// TestVotesWaitForTheDisk: no answer that binds a voter goes out before it is durable.
+// A voter sends no promise before it is durable.
 func TestVotesWaitForTheDisk(t *testing.T) {
 	n := registerCluster(3, 3).nodes[0]
 	ask := register.Message{Kind: register.Prepare, Ballot: register.Ballot{Round: 9, Node: "n2"},
@@ -126,24 +127,24 @@ func TestVotesWaitForTheDisk(t *testing.T) {
 	}
 	w, early := sent(Event{Kind: EventMessage, From: "n2", Message: message.AppendTo(nil)})
 	if w == nil || early || !n.replica.Do(w) {
-		t.Fatalf("%+v, answered %v", w, early)
+		t.Fatalf("%+v, responded %v", w, early)
 	}
 	if _, early = sent(Event{Kind: EventWork, Work: w}); early {
-		t.Error("the answer does not wait")
+		t.Error("the response was sent before the vote was durable")
 	}
 	w.Result.Durable = true
-	if _, answered := sent(Event{Kind: EventWork, Work: w}); !answered {
-		t.Error("there is no answer")
+	if _, responded := sent(Event{Kind: EventWork, Work: w}); !responded {
+		t.Error("no response was sent")
 	}
 }
 
-// TestEmptiedVotersFoundNothing: the voters of the founding have given their votes to another node,
-// and then all of them lose their disks. They know the list only, and would found the cluster again
-// with what they can reach; what was chosen is with the others.
-func TestEmptiedVotersFoundNothing(t *testing.T) {
+// The initial voters have transferred their votes to another node, and then all lose their disks.
+// They know only the member list, but must not bootstrap a second cluster, because other nodes have
+// the committed value.
+func TestWipedVotersDoNotBootstrapAgain(t *testing.T) {
 	oneGoroutine(t)
 	s := newSimulation(1, func(c *simSetup) {
-		*c = simSetup{nodes: 5, replicas: 3, founds: true, length: time.Second,
+		*c = simSetup{nodes: 5, replicas: 3, bootstraps: true, length: time.Second,
 			faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 	})
 	s.net.Run(8 * time.Second)
@@ -190,8 +191,8 @@ func TestEmptiedVotersFoundNothing(t *testing.T) {
 	}
 }
 
-// A voter that was down, and of whom the steward had heard nothing since its start, kept the votes
-// of all others where they were.
+// A voter that is down, and has not reported since the rebalance coordinator started, must not
+// block changes to the other voters.
 func TestVotesMoveWhileAVoterIsDown(t *testing.T) {
 	oneGoroutine(t)
 	s := changingCluster(7, 3)
@@ -213,11 +214,12 @@ func TestVotesMoveWhileAVoterIsDown(t *testing.T) {
 	}
 }
 
-// A change of the voters that was given up half way left those of before with a vote: one that had
-// been removed stayed a member until something else changed.
-func TestChangeOfVotersIsEnded(t *testing.T) {
+// A voter change that is abandoned halfway must be completed. Otherwise the previous voters keep
+// their votes, and a removed one stays a member.
+func TestAbandonedVoterChangeIsCompleted(t *testing.T) {
 	oneGoroutine(t)
-	// try gives up after a while, and returns what is chosen by then and how long that took.
+	// try proposes a voter change with a timeout, and returns the value chosen by then and the time
+	// taken.
 	try := func(most time.Duration) (s *simulation, chosen register.Value, took time.Duration) {
 		s = changingCluster(5, 3)
 		at := s.nodes[0]
@@ -245,18 +247,18 @@ func TestChangeOfVotersIsEnded(t *testing.T) {
 		halfWay++
 		for _, n := range s.nodes {
 			if before := n.core.env.Known.Before; len(before) > 0 {
-				t.Fatalf("given up after %v: %s takes %v for voters, too", most, n.id, before)
+				t.Fatalf("abandoned after %v: %s still has the previous voters %v", most, n.id, before)
 			}
 		}
 	}
 	if halfWay == 0 {
-		t.Error("no change was given up half way")
+		t.Error("no change was abandoned halfway")
 	}
 }
 
-// TestChangeThatNobodyStored: the only member had a newcomer chosen and lost power before it stored
-// that. It never came to know of the newcomer again, which waited for it for ever.
-func TestChangeThatNobodyStored(t *testing.T) {
+// The members commit a join and lose power before they store the new topology. They must learn it
+// again, or the new node waits forever.
+func TestCommittedTopologyIsRelearnedAfterCrash(t *testing.T) {
 	for _, nodes := range []int{1, 3} {
 		s := changingCluster(nodes, nodes)
 		known := map[*simNode]register.Value{}
@@ -278,14 +280,15 @@ func TestChangeThatNobodyStored(t *testing.T) {
 		s.net.Run(s.net.Now() + 5*time.Second)
 		for _, n := range s.nodes[:nodes] {
 			if _, isMember := n.core.env.Place.Member("n9"); !isMember {
-				t.Errorf("%s of %d does not know the newcomer", n.id, nodes)
+				t.Errorf("%s of %d does not know the new node", n.id, nodes)
 			}
 		}
 	}
 }
 
-// A node was down until all whom it knew had left. It took the others for strangers for ever.
-func TestNodeThatKnowsNobodyAnyMore(t *testing.T) {
+// A node that was down until all members that it knew had left must still accept the topology from
+// the current members.
+func TestNodeCatchesUpAfterAllKnownMembersLeft(t *testing.T) {
 	s := changingCluster(1, 1)
 	first := s.nodes[0]
 	var came []*simNode
@@ -310,16 +313,15 @@ func TestNodeThatKnowsNobodyAnyMore(t *testing.T) {
 	came[0].start()
 	s.net.Run(s.net.Now() + 5*time.Second)
 	if got, want := came[0].core.env.Known.Turn, came[1].core.env.Known.Turn; got != want {
-		t.Errorf("it knows turn %d, not %d", got, want)
+		t.Errorf("the node has topology version %d, want %d", got, want)
 	}
 }
 
-// TestNodeThatRemovesItself: a newcomer that was asked to be removed saw that this was chosen, and
-// ended. The others waited for it for ever.
+// A new node commits its own removal and stops. The other nodes must not wait for it.
 func TestNodeThatRemovesItself(t *testing.T) {
 	s := changingCluster(3, 3)
-	steward, at := s.nodes[0], s.nodes[1]
-	steward.paused = true // nothing moves to the newcomer yet
+	coordinator, at := s.nodes[0], s.nodes[1]
+	coordinator.paused = true // no partition moves to the new node yet
 	n := s.spare("n9")
 	if err := s.changeMembers(at, n.joining()); err != nil {
 		t.Fatal(err)
@@ -330,11 +332,11 @@ func TestNodeThatRemovesItself(t *testing.T) {
 		t.Fatal(err)
 	}
 	n.crash()
-	steward.resume()
+	coordinator.resume()
 	s.net.Run(s.net.Now() + 10*time.Second)
 	for _, o := range s.nodes[:3] {
 		if _, isMember := o.core.env.Place.Member(n.id); isMember {
-			t.Errorf("%s takes it for a member", o.id)
+			t.Errorf("%s still lists the removed node as a member", o.id)
 		}
 	}
 }

@@ -7,9 +7,9 @@ import (
 	"time"
 )
 
-// Timers come up in order, none early and none of an operation that has ended, and whoever sleeps
-// until next misses none.
-func TestTimersComeInTime(t *testing.T) {
+// Timers fire in order, never early and never for a finished operation. A caller that sleeps until
+// next misses none.
+func TestTimersFireInOrderAndOnTime(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 1))
 	var all timers
 	var now time.Duration
@@ -17,7 +17,7 @@ func TestTimersComeInTime(t *testing.T) {
 	add := func(id uint64) {
 		at := now + time.Duration(r.Int64N(int64(time.Second)))
 		if r.IntN(8) == 0 {
-			at = now - time.Millisecond // it is late already
+			at = now - time.Millisecond // already overdue
 		}
 		waiting[id] = append(waiting[id], at)
 		all.add(timer{at, id})
@@ -29,14 +29,14 @@ func TestTimersComeInTime(t *testing.T) {
 			add(id) // a second one
 		}
 		if r.IntN(2) == 0 {
-			delete(waiting, 1+r.Uint64N(id)) // it has ended
+			delete(waiting, 1+r.Uint64N(id)) // the operation has finished
 		}
 		now = min(now+time.Duration(r.Int64N(int64(time.Millisecond))), max(now, all.next()))
 		last := time.Duration(0)
 		for due, ok := all.due(now, runs); ok; due, ok = all.due(now, runs) {
 			at := slices.Min(waiting[due])
 			if at > now || at < last {
-				t.Fatalf("at %v: a timer for %v behind one for %v", now, at, last)
+				t.Fatalf("at %v: the timer for %v fired after the one for %v", now, at, last)
 			}
 			last = at
 			if waiting[due] = slices.DeleteFunc(waiting[due], func(x time.Duration) bool {
@@ -47,7 +47,7 @@ func TestTimersComeInTime(t *testing.T) {
 		}
 		for id, ats := range waiting {
 			if id%64 == 0 && slices.Min(ats) <= now {
-				t.Fatalf("at %v: %d is not woken, it was to be at %v", now, id, slices.Min(ats))
+				t.Fatalf("at %v: operation %d was not woken, although it was due at %v", now, id, slices.Min(ats))
 			}
 		}
 	}

@@ -35,7 +35,7 @@ func TestMeanCountsOnlyHeartbeats(t *testing.T) {
 		for range 200 {
 			d.heard(now + every/2)
 			now += every
-			d.heard(now) // as each message of a heartbeat is
+			d.heard(now) // every heartbeat message also counts as heard
 			d.beat(now, time.Second)
 		}
 		if d.mean < every*95/100 || d.mean > every*105/100 {
@@ -86,7 +86,7 @@ func TestResumedProcessDetectsNextCrash(t *testing.T) {
 	g.up[1] = false
 	g.run(30*time.Second, nil)
 	if v := g.members[0].table[1].verdict; v != Down {
-		t.Errorf("30 s after its crash it is %v", v)
+		t.Errorf("30 s after its crash, the member is %v", v)
 	}
 }
 
@@ -103,7 +103,7 @@ func TestResumedProcessSuspectsNoMember(t *testing.T) {
 		m.Tick(g.now)
 		for j := 1; j < n; j++ {
 			if m.table[j].verdict != Alive {
-				t.Errorf("%d members: it takes n%02d for %v", n, j, m.table[j].verdict)
+				t.Errorf("%d members: the resumed process marks n%02d as %v", n, j, m.table[j].verdict)
 			}
 		}
 	}

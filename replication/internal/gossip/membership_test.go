@@ -79,8 +79,8 @@ func TestMergeRule(t *testing.T) {
 		{"an older heartbeat", 2, 9, false, 2, 10, Suspect, Suspect},
 		{"the same", 2, 10, false, 2, 10, Suspect, Suspect},
 		{"the next heartbeat", 2, 11, true, 2, 11, Alive, Down},
-		{"an older life, whatever it counted", 1, 99, false, 2, 10, Suspect, Suspect},
-		{"a new life counts anew", 3, 1, true, 3, 1, Alive, Down},
+		{"an older incarnation with a higher heartbeat", 1, 99, false, 2, 10, Suspect, Suspect},
+		{"a new incarnation restarts the heartbeat", 3, 1, true, 3, 1, Alive, Down},
 	} {
 		ids := []ring.NodeID{"n1", "n2", "n3"}
 		m := New("n1", ids, 1, time.Second, rand.New(rand.NewPCG(1, 1)))
@@ -103,10 +103,10 @@ func TestReceiveReturnsOwnIncarnation(t *testing.T) {
 	m := New("n1", ids, 1, time.Second, rand.New(rand.NewPCG(1, 1)))
 	rows := []Row{{Number: ids[0].Number(), Incarnation: 7, Heartbeat: 3}}
 	if own := m.Receive(0, "n2", rows); own != 7 || m.Incarnation("n1") != 1 {
-		t.Errorf("others know life %d, this is %d", own, m.Incarnation("n1"))
+		t.Errorf("the peer knows incarnation %d, the node has %d", own, m.Incarnation("n1"))
 	}
 	if own := m.Receive(0, "n9", rows); own != 0 {
-		t.Errorf("a stranger says %d and is believed", own)
+		t.Errorf("incarnation %d from a non-member was accepted", own)
 	}
 }
 
@@ -234,14 +234,14 @@ func TestPartition(t *testing.T) {
 	for i, m := range g.members {
 		for j := range side {
 			if want := side[i] != side[j]; i != j && (m.table[j].verdict == Down) != want {
-				t.Errorf("parted: n%02d takes n%02d for %v", i, j, m.table[j].verdict)
+				t.Errorf("during the partition: n%02d marks n%02d as %v", i, j, m.table[j].verdict)
 			}
 		}
 	}
 	clear(g.cut)
 	g.run(10*time.Second, nil)
 	if n := g.falselyDown(); n > 0 {
-		t.Errorf("together again: %d are down", n)
+		t.Errorf("after the partition: %d members are down", n)
 	}
 }
 
@@ -289,7 +289,7 @@ func TestRemovedNodeKeepsOwnRow(t *testing.T) {
 		m.SetMembers(time.Second, slices.DeleteFunc(slices.Clone(ids), func(id ring.NodeID) bool { return id == self }))
 		m.Tick(2 * time.Second)
 		if own := m.table[m.self]; own.id != self || own.incarnation != 7 {
-			t.Errorf("%s takes itself for %s in life %d", self, own.id, own.incarnation)
+			t.Errorf("the own row of %s has the ID %s and incarnation %d", self, own.id, own.incarnation)
 		}
 	}
 }

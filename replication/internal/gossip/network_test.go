@@ -155,7 +155,7 @@ func TestResumedProcessMarksNoMemberDown(t *testing.T) {
 	g.run(5*time.Second, func() {
 		for j := 1; j < 5; j++ {
 			if g.members[0].table[j].verdict == Down {
-				t.Fatalf("it takes n%02d for down", j)
+				t.Fatalf("the resumed process marks n%02d as down", j)
 			}
 		}
 	})
@@ -185,7 +185,7 @@ func TestOutageDoesNotDelayDetection(t *testing.T) {
 		g.up[2] = false
 		g.run(20*time.Second, nil)
 		if g.members[0].table[2].verdict != Down {
-			t.Fatalf("at %v it is not noticed", g.now)
+			t.Fatalf("at %v the outage is not detected", g.now)
 		}
 		g.run(time.Hour, nil)
 		g.up[2] = true

@@ -11,9 +11,9 @@ import (
 	"kvd/replication/internal/replica"
 )
 
-// findRuns gives a runFinder n objects of 1 KB in pages of sizes that are drawn, and returns the
-// numbers of the keys at which runs begin and end, with their pieces joined. Pages with a key for
-// which isPlain is true say nothing.
+// findRuns feeds a runFinder n objects of 1 KB in pages of random size. It returns the key numbers
+// at which cold runs begin and end, with adjacent runs merged. A page with a key for which isPlain
+// is true carries no tiering information.
 func findRuns(r *rand.Rand, n int, isCold, isPlain func(int) bool) (ends []int) {
 	key := func(i int) []byte {
 		if i == 0 || i == n {
@@ -75,7 +75,7 @@ func TestColdRuns(t *testing.T) {
 	}
 }
 
-// Between the objects of a page that says nothing there may be any number that are read.
+// A page without tiering information ends a run, because it may span any number of hot objects.
 func TestColdRunEndsAtAPlainPage(t *testing.T) {
 	for seed := range uint64(50) {
 		got := findRuns(rand.New(rand.NewPCG(seed, 1)), 3000,

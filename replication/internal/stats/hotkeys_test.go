@@ -37,7 +37,7 @@ func TestHotKeysAreReported(t *testing.T) {
 		}
 	}
 	if f := w.Report(now.Add(2 * hotPeriod)); f != nil {
-		t.Errorf("told when they are cold: %+v", f)
+		t.Errorf("keys are still reported after the requests have stopped: %+v", f)
 	}
 }
 
@@ -58,9 +58,9 @@ func TestLargeKeys(t *testing.T) {
 	for i := range 20 {
 		w.Record(fmt.Appendf(nil, "k%d", i), largeBytes+i, false, now)
 	}
-	w.Record([]byte("k19"), 5, true, now)                  // it is small again,
-	w.Record([]byte("k0"), 2*largeBytes, false, now)       // and this one grows
-	w.Record([]byte("\xff\x00"), 3*largeBytes, false, now) // no text
+	w.Record([]byte("k19"), 5, true, now)                  // shrinks
+	w.Record([]byte("k0"), 2*largeBytes, false, now)       // grows
+	w.Record([]byte("\xff\x00"), 3*largeBytes, false, now) // not valid UTF-8
 	f := w.Report(now)
 	if f == nil || len(f.Large) != largeShown || f.Large[0].Bytes != 3*largeBytes ||
 		string(f.Large[0].Key()) != "\xff\x00" || f.Large[0].Text != "" || f.Large[1].Text != "k0" ||
@@ -68,7 +68,7 @@ func TestLargeKeys(t *testing.T) {
 		t.Errorf("%+v", f)
 	}
 	if f := w.Report(now.Add(largePeriod + time.Second)); f != nil {
-		t.Errorf("told after an hour: %+v", f)
+		t.Errorf("keys are still reported after an hour: %+v", f)
 	}
 }
 
@@ -98,7 +98,7 @@ func TestKeySetCountsKeyOnce(t *testing.T) {
 		w.NoteSet(&set)
 		w.NoteSet(&set) // as for a pooled transaction that fails before it begins
 		if got := w.current.total; got != turns {
-			t.Fatalf("%d turns are counted as %d", turns, got)
+			t.Fatalf("%d transactions are counted as %d", turns, got)
 		}
 	}
 }

@@ -16,11 +16,11 @@ type served struct {
 	rng      *rand.Rand
 	now      time.Duration
 	counts   RequestTimes
-	requests int     // a second
-	hurts    float64 // bytes a second that make requests take twice as long
+	requests int     // per second
+	hurts    float64 // move rate, in bytes per second, that doubles the latency
 	moves    bool
-	noise    float64 // others make requests take up to so many times as long
-	unused   float64 // part of the rate that does not move, since each page takes long
+	noise    float64 // maximum factor by which other programs increase the latency
+	unused   float64 // fraction of the allowed rate that is unused because pages are slow
 }
 
 // second simulates one second and returns the number of bytes moved.
@@ -40,14 +40,14 @@ func (s *served) second() float64 {
 		took := time.Duration(float64(200*time.Microsecond) * (0.8 + 0.4*s.rng.Float64()) *
 			(1 + moved/s.hurts) * max(1, s.noise*s.rng.Float64()))
 		if s.rng.IntN(50) == 0 {
-			took *= 40 // it needs the disk
+			took *= 40 // a disk read
 		}
 		s.counts[IndexOf(took)]++
 	}
 	s.now += time.Second
 	s.pace.maxFree = 0
 	s.pace.Update(s.now, startMillis+s.now.Milliseconds(), s.counts)
-	s.pace.free = 0 // what moves in a second is paid for in it
+	s.pace.free = 0 // each second's transfer is charged within that second
 	return moved
 }
 
@@ -58,15 +58,15 @@ func TestThrottleFollowsRequestLatency(t *testing.T) {
 		requests    int
 		hurts       float64
 		unused      float64
-		least, most float64 // bytes a second in the end
+		least, most float64 // bounds of the final rate, in bytes per second
 	}{
-		{"nobody asks", 1, 1 << 20, 0, 200 << 20, 200 << 20},
-		{"requests are hurt at once", 2000, 1 << 20, 0, 10e6, 13e6},
-		{"requests are hurt at once, and pages take long", 2000, 1 << 20, 0.6, 10e6, 13e6},
-		{"few ask, and are hurt at once", 10, 1 << 20, 0, 10e6, 20e6},
-		{"requests are hurt soon", 2000, 20 << 20, 0, 12 << 20, 20 << 20},
-		{"requests are hurt late", 2000, 200 << 20, 0, 100 << 20, 200 << 20},
-		{"pages take long", 2000, 200 << 20, 0.8, 100 << 20, 200 << 20},
+		{"idle", 1, 1 << 20, 0, 200 << 20, 200 << 20},
+		{"latency rises at once", 2000, 1 << 20, 0, 10e6, 13e6},
+		{"latency rises at once, and pages are slow", 2000, 1 << 20, 0.6, 10e6, 13e6},
+		{"few requests, latency rises at once", 10, 1 << 20, 0, 10e6, 20e6},
+		{"latency rises at a low rate", 2000, 20 << 20, 0, 12 << 20, 20 << 20},
+		{"latency rises at a high rate", 2000, 200 << 20, 0, 100 << 20, 200 << 20},
+		{"pages are slow", 2000, 200 << 20, 0.8, 100 << 20, 200 << 20},
 	} {
 		s := &served{rng: rand.New(rand.NewPCG(1, 1)), requests: c.requests, hurts: c.hurts,
 			unused: c.unused}
@@ -97,7 +97,7 @@ func TestThrottleFollowsRequestLatency(t *testing.T) {
 			s.second()
 		}
 		if moved := s.second(); moved < 200<<20 {
-			t.Errorf("%s: %.1f MB a second when nobody asks any more", c.name, moved/1e6)
+			t.Errorf("%s: %.1f MB a second after the requests have stopped", c.name, moved/1e6)
 		}
 	}
 }
