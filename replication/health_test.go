@@ -82,7 +82,7 @@ func TestCatchUpIsMeasuredInKeys(t *testing.T) {
 	}
 	s.runUntil(t, "it has caught up", func() bool { return n.core.nodeHealth().CatchUp.Missing == 0 })
 	if p := n.core.nodeHealth().CatchUp; p.ExpectedKeys != 0 {
-		t.Errorf("it still expects %d keys", p.ExpectedKeys)
+		t.Errorf("the node still expects %d keys", p.ExpectedKeys)
 	}
 }
 
@@ -103,13 +103,13 @@ func TestReadinessDoesNotWaitForNodesThatAreDown(t *testing.T) {
 	c.start()
 	s.runUntil(t, "an empty node whose peers are down is ready", c.isReady)
 	if h := c.core.nodeHealth(); h.CatchUp.Missing != ring.Partitions {
-		t.Errorf("it reports %d missing partitions", h.CatchUp.Missing)
+		t.Errorf("the node reports %d missing partitions", h.CatchUp.Missing)
 	}
 	a.start()
 	s.runUntil(t, "it catches up with the peer that is back", func() bool { return !c.isReady() })
 	s.runUntil(t, "it is ready without the third node", c.isReady)
 	if h := c.core.nodeHealth(); !slices.Equal(h.CatchUp.WaitsFor, []ring.NodeID{b.id}) || !h.VoteLost {
-		t.Errorf("it waits for %v; vote lost: %v", h.CatchUp.WaitsFor, h.VoteLost)
+		t.Errorf("the node waits for %v; vote lost: %v", h.CatchUp.WaitsFor, h.VoteLost)
 	}
 	if got := a.core.nodeHealth().PeersCatchingUp; slices.Contains(got, b.id) {
 		t.Errorf("a node that is down is catching up: %v", got)
@@ -176,7 +176,7 @@ func TestReplacementOfDeadNodeIsReadyWithItsData(t *testing.T) {
 	n.joined(s.nodes[0].core.env.Known)
 	s.runUntil(t, "ready", n.isReady)
 	if got := len(n.core.env.Place.Owned(n.id)); got != ring.Partitions {
-		t.Errorf("it is ready with %d partitions", got)
+		t.Errorf("the node is ready with %d partitions", got)
 	}
 }
 

@@ -17,10 +17,10 @@ import (
 // cannot leave.
 func TestHintsAreRetargetedAfterCrash(t *testing.T) {
 	e := newPartitionMove(t, 1, 10)
-	hintStore := e.otherOwners[0]
+	sender := e.otherOwners[0]
 	e.oldOwner.crash()
 	e.net.Run(e.net.Now() + 20*time.Second)
-	if _, err := e.put(hintStore, e.key(0), "late", ring.Quorum, false); err != nil {
+	if _, err := e.put(sender, e.key(0), "late", ring.Quorum, false); err != nil {
 		t.Fatal(err)
 	}
 	e.net.Run(e.net.Now() + 2*time.Second)
@@ -55,24 +55,24 @@ func TestHintsAreRetargetedAfterCrash(t *testing.T) {
 // Hints are retargeted even if those of one partition do not fit in a single batch.
 func TestHintsExceedingOneBatchAreRetargeted(t *testing.T) {
 	e := newPartitionMove(t, 0, 0)
-	hintStore, key := e.otherOwners[0], make([]byte, 60<<10)
+	sender, key := e.otherOwners[0], make([]byte, 60<<10)
 	e.oldOwner.crash()
 	const hints = lsm.MaxBatchBytes / (3 * 60 << 10)
 	for i := range hints + 10 {
 		binary.BigEndian.PutUint32(key, uint32(i))
 		var b lsm.Batch
 		b.Put(replica.AppendHintKey(nil, e.oldOwner.id.Number(), e.part, key), nil)
-		if err := hintStore.disk.Apply(&b); err != nil {
+		if err := sender.disk.Apply(&b); err != nil {
 			t.Fatal(err)
 		}
-		hintStore.replica.Hints().Add([]uint32{e.oldOwner.id.Number()}, 1)
+		sender.replica.Hints().Add([]uint32{e.oldOwner.id.Number()}, 1)
 	}
 	e.net.Run(e.net.Now() + 20*time.Second) // until it is down
 	e.phase(func(o *ring.Ownership) {
 		o.From = []ring.NodeID{e.otherOwners[0].id, e.otherOwners[1].id, e.newOwner.id}
 	})
 	e.until(10*time.Second, "no hints remain for the previous owner", func() bool {
-		return hintStore.replica.Hints().Of(e.oldOwner.id.Number()) == 0
+		return sender.replica.Hints().Of(e.oldOwner.id.Number()) == 0
 	})
 }
 

@@ -387,7 +387,7 @@ func TestAntiEntropyRepairsTombstones(t *testing.T) {
 	away.start()
 	s.net.Run(s.net.Now() + 20*time.Second)
 	if o := away.disk.live.object(ring.PartitionOf([]byte("k")), []byte("k")); !o.Deleted() {
-		t.Errorf("it still has %s", describeObject(o))
+		t.Errorf("the node still has %s", describeObject(o))
 	}
 }
 

@@ -200,7 +200,7 @@ func TestFallbackSupersedesValuesOfOtherFallbacks(t *testing.T) {
 func TestReadBeforeWriteEndsSoonAfterStart(t *testing.T) {
 	oneGoroutine(t)
 	s := quietCluster(3, switches{})
-	readFirst := func() (n uint64) {
+	countReads := func() (n uint64) {
 		for _, x := range s.nodes {
 			if x.up {
 				n += x.core.Counts.Looked
@@ -210,11 +210,11 @@ func TestReadBeforeWriteEndsSoonAfterStart(t *testing.T) {
 	}
 	quiet := func(when string) {
 		t.Helper()
-		before := readFirst()
+		before := countReads()
 		for _, n := range s.nodes {
 			s.putAll(t, n, 20, ring.Quorum)
 		}
-		if n := readFirst() - before; n > 0 {
+		if n := countReads() - before; n > 0 {
 			t.Errorf("%s: %d of 60 writes read from other replicas first", when, n)
 		}
 	}
@@ -250,8 +250,8 @@ func TestReadBeforeWriteEndsSoonAfterStart(t *testing.T) {
 	b.crash()
 	c.crash()
 	s.net.Run(s.net.Now() + 20*time.Second)
-	before = readFirst()
-	if _, err := s.put(a, "k0", "v", ring.One, false); err != nil || readFirst() > before {
-		t.Errorf("with both other owners down: %v, %d reads before writes", err, readFirst()-before)
+	before = countReads()
+	if _, err := s.put(a, "k0", "v", ring.One, false); err != nil || countReads() > before {
+		t.Errorf("with both other owners down: %v, %d reads before writes", err, countReads()-before)
 	}
 }

@@ -157,7 +157,7 @@ func TestScanWhenNodesAreSlowOrDown(t *testing.T) {
 			t.Errorf("%s: %d pairs, %v", c.name, len(got), err)
 		}
 		if took := s.net.Now() - began; took > c.limit {
-			t.Errorf("%s: it takes %v", c.name, took)
+			t.Errorf("%s: the scan takes %v", c.name, took)
 		}
 		p, d = asking.received(env.MsgPage)-p, asking.received(env.MsgPageDigest)-d
 		if p != c.pages || d != c.digests {

@@ -370,7 +370,7 @@ func (s *simulation) unsettled() string {
 			return fmt.Sprintf("E5: %s still asks to join", n.id)
 		}
 		if n.up && n.core.env.Known.Turn != last.env.Known.Turn {
-			return fmt.Sprintf("E1: %s has topology version %d, want %d", n.id, n.core.env.Known.Turn, last.env.Known.Turn)
+			return fmt.Sprintf("E1: %s is at version %d, want %d", n.id, n.core.env.Known.Turn, last.env.Known.Turn)
 		}
 	}
 	coordinator := s.byID[last.topology.Rebalancer.Coordinator()].core

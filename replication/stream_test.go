@@ -80,7 +80,7 @@ func TestPullResumesAtRequestedTime(t *testing.T) {
 	})
 	e.until(20*time.Second, "the pull is complete", func() bool { return isOver })
 	if took := e.net.Now() - began; took > repair.PullTimeout+600*time.Millisecond {
-		t.Errorf("it took %v", took)
+		t.Errorf("the pull took %v", took)
 	}
 }
 

@@ -135,7 +135,7 @@ func TestClusterWithColdData(t *testing.T) {
 			}
 			return n
 		}
-		before, readFirst := requests(), l.nodes[0].Counts().Looked
+		before, readsBefore := requests(), l.nodes[0].Counts().Looked
 		for _, n := range l.nodes { // forces a read before each write
 			n.mu.Lock()
 			for _, link := range n.core.env.Links {
@@ -148,8 +148,8 @@ func TestClusterWithColdData(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if n, readsFirst := requests()-before, l.nodes[0].Counts().Looked-readFirst; n > 0 || readsFirst == 0 {
-			t.Errorf("%d object store requests for writes to cold keys, of which %d read first", n, readsFirst)
+		if n, reads := requests()-before, l.nodes[0].Counts().Looked-readsBefore; n > 0 || reads == 0 {
+			t.Errorf("%d object store requests for writes to cold keys, of which %d read first", n, reads)
 		}
 
 		for i, s := range stores {
