@@ -50,3 +50,19 @@ func Pipeline(t testing.TB, addr string, isTLS bool, n int, request, reply, tail
 	}
 	return c
 }
+
+// RoundTrips is the loop of a benchmark. Each iteration sends a request depth times and checks the
+// replies. The loop does not allocate, so the reported allocations are those of the server.
+func RoundTrips(b *testing.B, c *Terminal, depth int, request, reply string) {
+	requests, want := []byte(strings.Repeat(request, depth)), strings.Repeat(reply, depth)
+	got := make([]byte, len(want))
+	b.ReportAllocs()
+	for b.Loop() {
+		if _, err := c.Write(requests); err != nil {
+			b.Fatal(err)
+		}
+		if _, err := io.ReadFull(c.In, got); err != nil || string(got) != want {
+			b.Fatalf("%q, %v", got, err)
+		}
+	}
+}
