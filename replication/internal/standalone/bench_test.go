@@ -1,12 +1,9 @@
 package standalone
 
 import (
-	"errors"
 	"testing"
 
 	"kvd/lsm"
-	"kvd/lsm/vfs"
-	"kvd/replication/internal/stats"
 	"kvd/replication/wire"
 )
 
@@ -31,12 +28,7 @@ func BenchmarkWrites(b *testing.B) {
 		},
 	} {
 		b.Run(name, func(b *testing.B) {
-			db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
-			if err := errors.Join(err, FoundAlone(db)); err != nil {
-				b.Fatal(err)
-			}
-			defer func() { _ = db.Close() }()
-			s := Open(db, Options{Watch: new(stats.KeyWatch)})
+			s := openStore(b)
 			b.ReportAllocs()
 			for b.Loop() {
 				if err := write(s); err != nil {

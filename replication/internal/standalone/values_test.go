@@ -9,12 +9,39 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
+	"kvd/replication/client"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
+
+// openStore returns an empty store in memory that has the object layout.
+func openStore(t testing.TB) *Store {
+	t.Helper()
+	db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = db.Close() })
+	if err := FoundAlone(db); err != nil {
+		t.Fatal(err)
+	}
+	return Open(db, Options{Watch: new(stats.KeyWatch)})
+}
+
+// An invalid first pair leaves the engine's batch empty. That must not be mistaken for a transaction
+// without writes, which succeeds.
+func TestInvalidPairFailsBatchWithVersionedKey(t *testing.T) {
+	s := openStore(t)
+	pairs := []client.Pair{{Key: make([]byte, kv.MaxKeyBytes+1)}, {Key: []byte("atomic/k")}}
+	err := s.PutAll(t.Context(), pairs, client.WriteOptions{})
+	if _, ok := errors.AsType[*kv.KeySizeError](err); !ok {
+		t.Errorf("PutAll returned %v, want a *kv.KeySizeError", err)
+	}
+}
 
 // The object formats have the documented bytes, and malformed objects are rejected.
 func TestObjectEncoding(t *testing.T) {
@@ -49,15 +76,8 @@ func TestObjectEncoding(t *testing.T) {
 // whose value expires in the original minute, must write the entry again, or its value is never
 // purged.
 func TestConcurrentWritersKeepExpiryIndexEntry(t *testing.T) {
-	db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = db.Close() }()
-	if err := FoundAlone(db); err != nil {
-		t.Fatal(err)
-	}
-	s := Open(db, Options{})
+	s := openStore(t)
+	db := s.db
 	ending := func(at uint64) *version.Object {
 		return &version.Object{Siblings: []version.Sibling{{Value: []byte("v"), Expires: at}}}
 	}
@@ -82,12 +102,8 @@ func TestConcurrentWritersKeepExpiryIndexEntry(t *testing.T) {
 // A store whose version record is corrupt rejects a transaction with an error. The transaction never
 // begins in that case, so releasing it must not depend on its state.
 func TestUpdateFailsIfVersionRecordIsCorrupt(t *testing.T) {
-	db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = db.Close() }()
-	if err := errors.Join(FoundAlone(db), db.Put(replica.RoundKey, []byte{0x80}, lsm.Sync)); err != nil {
+	db := openStore(t).db
+	if err := db.Put(replica.RoundKey, []byte{0x80}, lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
 	s := Open(db, Options{Watch: new(stats.KeyWatch)})

@@ -188,7 +188,7 @@ func (s *Store) applyOrdered(ctx context.Context, b *lsm.Batch,
 	to := orderedBatch{convertingBatch{objectBatch: objectBatch{b}, g: &s.conversion}, o.last,
 		&o.absences}
 	err := fill(&to)
-	if err = cmp.Or(err, to.err); err != nil || b.Len() == 0 {
+	if err = cmp.Or(err, to.err, b.Err()); err != nil || b.Len() == 0 {
 		return err
 	}
 	o.begun.Store(uint64(to.last))
