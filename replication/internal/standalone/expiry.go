@@ -7,7 +7,6 @@ import (
 	"slices"
 	"time"
 
-	"kvd/lsm"
 	"kvd/lsm/kv"
 	"kvd/replication/internal/replica"
 	"kvd/replication/version"
@@ -40,10 +39,10 @@ func (s *Store) Sweep(ctx context.Context, passed func() int64) error {
 	return nil
 }
 
-// SweepChunk purges the expired values of the next objects of d, at most most of them.
-func (s *Store) SweepChunk(ctx context.Context, d *replica.ExpiryCursor, most int,
+// SweepChunk purges the expired values of the next objects of d, at most limit of them.
+func (s *Store) SweepChunk(ctx context.Context, d *replica.ExpiryCursor, limit int,
 	passed func() int64) error {
-	entries, err := d.NextEntries(replica.EngineStore{DB: s.db}, most)
+	entries, err := d.NextEntries(replica.EngineStore{DB: s.db}, limit)
 	if err != nil {
 		return err
 	}
@@ -52,41 +51,32 @@ func (s *Store) SweepChunk(ctx context.Context, d *replica.ExpiryCursor, most in
 	entries = slices.DeleteFunc(entries, func(entry []byte) bool {
 		return !d.Prefetch(replica.EngineStore{DB: s.db}, s.lower(entry[replica.ExpiryHeadBytes:]))
 	})
-	s.conversion.mu.Lock()
-	defer s.conversion.mu.Unlock()
-	if s.conversion.err != nil {
-		return s.conversion.err
-	}
-	if passed() < d.Until { // new values may expire before d.Until
-		return errClockBack
-	}
-	var b lsm.Batch
-	to := convertingBatch{objectBatch: objectBatch{&b}, g: &s.conversion}
-	emptied := uint64(0)
-	for i, entry := range entries {
-		key := entry[replica.ExpiryHeadBytes:]
-		// It was written again.
-		if i > 0 && bytes.Equal(key, entries[i-1][replica.ExpiryHeadBytes:]) {
-			kv.DeleteUnder(&b, entry[:replica.ExpiryHeadBytes], key)
-			continue
+	purged := uint64(0)
+	err = s.apply(ctx, exclusive, func(b *writeBatch) error {
+		if passed() < d.Until { // new values may expire before d.Until
+			return errClockBack
 		}
-		old, err := s.Object(key)
-		if err != nil {
-			continue // a corrupt object must not block the others
+		for i, entry := range entries {
+			head, key := entry[:replica.ExpiryHeadBytes], entry[replica.ExpiryHeadBytes:]
+			if i > 0 && bytes.Equal(key, entries[i-1][len(head):]) {
+				kv.DeleteUnder(b.b, head, key) // the key was rewritten, so it has two entries
+				continue
+			}
+			old, err := s.Object(key)
+			if err != nil {
+				continue // a corrupt object must not block the others
+			}
+			kv.DeleteUnder(b.b, head, key)
+			left := version.Object{Siblings: old.ValuesAt(d.Until)}
+			if len(left.Siblings) < len(old.Siblings) {
+				b.putValues(key, &old, &left)
+				purged++
+			}
 		}
-		kv.DeleteUnder(&b, entry[:replica.ExpiryHeadBytes], key)
-		left := version.Object{Siblings: old.ValuesAt(d.Until)}
-		if len(left.Siblings) < len(old.Siblings) { // rewritten, so it has two entries
-			to.putValues(key, &old, &left)
-			emptied++
-		}
-	}
-	err = to.err
-	if err == nil && b.Len() > 0 {
-		err = s.db.ApplyContext(ctx, &b, lsm.NoSync)
-	}
+		return nil
+	})
 	if err == nil {
-		s.expired.Add(emptied)
+		s.expired.Add(purged)
 	}
 	return err
 }

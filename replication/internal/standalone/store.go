@@ -4,15 +4,12 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"kvd/lsm"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
-	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -163,27 +160,52 @@ func (s *Store) Apply(b *lsm.Batch, d lsm.Durability) error {
 	if b.Err() != nil {
 		return b.Err()
 	}
-	return s.write(context.Background(), userWrites{batch: b}, new(lsm.Batch), d)
+	return s.write(context.Background(), userWrites{batch: b}, d)
 }
 
-// TryWrite applies the writes of r without making them durable. done is false if that would block,
-// or if the writes need the checks of Write; nothing has been changed then.
+// TryWrite is the fast path for blind writes. It applies the writes of r without making them
+// durable. done is false if that would block, or if the writes need the checks of Write; nothing
+// has been changed then.
 func (s *Store) TryWrite(r *wire.Request) (done bool, err error) {
-	b := batches.Get().(*lsm.Batch)
-	defer batches.Put(b)
-	b.Reset()
-	return s.tryWrite(userWrites{request: r}, b)
+	b := s.newBatch()
+	defer b.release()
+	if !s.isObjects {
+		r.Fill(b.b)
+		return s.db.TryApply(b.b)
+	}
+	if (userWrites{request: r}).hasVersionedKey() || !s.conversion.mu.TryRLock() {
+		return false, nil
+	}
+	defer s.conversion.mu.RUnlock()
+	if r.Fill(&b.convertingBatch); s.conversion.err != nil || b.err != nil {
+		return false, nil
+	}
+	return s.db.TryApply(b.b)
 }
 
 // Write applies the writes of r atomically, with the durability that r requests.
 func (s *Store) Write(ctx context.Context, r *wire.Request) error {
-	b := batches.Get().(*lsm.Batch)
-	b.Reset()
-	err := s.write(ctx, userWrites{request: r}, b, r.Durability)
-	if len(r.Key)+len(r.Value)+len(r.Ops) <= replica.MaxInlineBytes {
-		batches.Put(b)
+	if !s.isObjects {
+		b := s.newBatch()
+		defer b.release()
+		r.Fill(b.b)
+		return s.db.ApplyContext(ctx, b.b, r.Durability)
 	}
-	return err
+	return s.write(ctx, userWrites{request: r}, r.Durability)
+}
+
+// write commits w in the object layout.
+func (s *Store) write(ctx context.Context, w userWrites, d lsm.Durability) error {
+	if w.hasVersionedKey() {
+		return s.commit(ctx, ordered, d, func(b *writeBatch) error {
+			w.fill(b)
+			return nil
+		})
+	}
+	return s.commit(ctx, blind, d, func(b *writeBatch) error {
+		w.fill(&b.convertingBatch)
+		return nil
+	})
 }
 
 // ExpiredCount returns the number of objects from which Sweep has purged expired values.
@@ -218,70 +240,6 @@ func (o objectBatch) Put(key, value []byte) {
 }
 
 func (o objectBatch) Delete(key []byte) { kv.DeleteUnder(o.b, objectKeyPrefix, key) }
-
-// fill adds the writes to b in the object layout. The caller holds conversion.mu.
-func (s *Store) fill(w userWrites, b *lsm.Batch) error {
-	if !s.conversion.enforceLimits && s.conversion.self == "" {
-		w.fill(objectBatch{b})
-		return nil
-	}
-	to := &convertingBatch{objectBatch: objectBatch{b}, g: &s.conversion}
-	w.fill(to)
-	return cmp.Or(s.conversion.err, to.err)
-}
-
-// tryWrite implements TryWrite, with b as its scratch batch.
-func (s *Store) tryWrite(w userWrites, b *lsm.Batch) (done bool, err error) {
-	if !s.isObjects {
-		w.fill(b)
-		return s.db.TryApply(b)
-	}
-	if s.hasVersionedKey(w) {
-		return false, nil
-	}
-	if !s.conversion.mu.TryRLock() {
-		return false, nil
-	}
-	defer s.conversion.mu.RUnlock()
-	if s.fill(w, b) != nil {
-		return false, nil
-	}
-	return s.db.TryApply(b)
-}
-
-// write applies the writes with durability d, with b as its scratch batch.
-func (s *Store) write(ctx context.Context, w userWrites, b *lsm.Batch, d lsm.Durability) error {
-	if !s.isObjects {
-		w.fill(b)
-		return s.db.ApplyContext(ctx, b, d)
-	}
-	if s.hasVersionedKey(w) {
-		return s.writeOrdered(ctx, w, b, d)
-	}
-	s.conversion.mu.RLock()
-	err := s.fill(w, b)
-	if err == nil {
-		err = s.db.ApplyContext(ctx, b, lsm.NoSync)
-	}
-	s.conversion.mu.RUnlock()
-	if err != nil {
-		return err
-	}
-	return Sync(s.db, d) // outside the lock, so that a conversion does not wait for it
-}
-
-// Sync gives all earlier writes to db the durability d. Those writes are already visible, so any
-// error wraps lsm.ErrInDoubt.
-func Sync(db *lsm.DB, d lsm.Durability) error {
-	if d == lsm.NoSync {
-		return nil
-	}
-	err := db.Apply(barrier, d)
-	if err != nil && !errors.Is(err, lsm.ErrInDoubt) { // it describes the barrier, not the writes
-		err = fmt.Errorf("%w: %w", lsm.ErrInDoubt, err)
-	}
-	return err
-}
 
 // Compact compacts the pairs in [lower, upper) into the bottom level.
 func (s *Store) Compact(ctx context.Context, lower, upper []byte) error {
@@ -329,11 +287,6 @@ func UserPair(id lsm.ApplicationID, key, value []byte) (k, v []byte) {
 	}
 	return key[1:], value
 }
-
-// barrier is an empty batch that is never modified. Applying it waits for all earlier writes.
-var barrier = new(lsm.Batch)
-
-var batches = sync.Pool{New: func() any { return new(lsm.Batch) }}
 
 // PutAll writes pairs atomically, replacing any existing values. It uses only the durability of o,
 // and the expiry of o for pairs that have no expiry time of their own.

@@ -132,27 +132,27 @@ func (t *Txn) Get(key []byte) Held {
 		t.err = cmp.Or(t.err, error(&kv.BatchSizeError{Bytes: at}))
 		return Held{}
 	}
-	room := append(append(t.buf, objectPrefix), key...)
-	lower := room[at:]
-	away, err := t.unreachable[string(key)], error(nil)
-	if t.buf = room; t.mayBlock && away == nil {
-		t.buf, err = t.s.db.GetTo(room, lower)
+	withKey := append(append(t.buf, objectPrefix), key...)
+	storageKey := withKey[at:]
+	tierErr, err := t.unreachable[string(key)], error(nil)
+	if t.buf = withKey; t.mayBlock && tierErr == nil {
+		t.buf, err = t.s.db.GetTo(withKey, storageKey)
 	} else {
 		var done bool
-		t.buf, done, err = t.s.db.TryGet(room, lower)
+		t.buf, done, err = t.s.db.TryGet(withKey, storageKey)
 		switch {
-		case t.noWait && (!done || len(t.buf)-len(room) > maxNoWaitValueBytes):
+		case t.noWait && (!done || len(t.buf)-len(withKey) > maxNoWaitValueBytes):
 			t.err, t.buf = ErrSlow, t.buf[:at]
 			return Held{}
-		case !done && away == nil:
+		case !done && tierErr == nil:
 			t.uncached = append(t.uncached, key)
 			return Held{}
 		case !done:
-			t.err = cmp.Or(t.err, away)
+			t.err = cmp.Or(t.err, tierErr)
 			return Held{}
 		}
 	}
-	object := t.buf[len(room):]
+	object := t.buf[len(withKey):]
 	if !t.s.versions.isDurableObject(object) {
 		t.readUnsynced = true
 	}
@@ -341,18 +341,11 @@ var errUncached = errors.New("the keys must first be read from disk")
 func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) error {
 	t := txnPool.Get().(*Txn)
 	defer s.release(t)
-	b := batches.Get().(*lsm.Batch)
-	defer func() {
-		if b.Bytes() <= replica.MaxInlineBytes {
-			batches.Put(b)
-		}
-	}()
-	b.Reset()
-	var away map[string]error
+	var unreachable map[string]error
 	for try := 0; ; try++ {
-		err := s.applyOrdered(ctx, b, func(to *orderedBatch) error {
+		err := s.apply(ctx, ordered, func(to *writeBatch) error {
 			t.begin(s, time.Now(), try > maxPrefetchTries)
-			t.unreachable, t.noWait, t.ordered = away, noWait, true
+			t.unreachable, t.noWait, t.ordered = unreachable, noWait, true
 			err := do(t)
 			if len(t.uncached) > 0 {
 				return errUncached
@@ -367,10 +360,10 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) 
 		case err == errUncached:
 			for _, key := range t.uncached { // read them into the cache
 				if _, err := s.Object(key); errors.Is(err, lsm.ErrTierAway) {
-					if away == nil {
-						away = make(map[string]error)
+					if unreachable == nil {
+						unreachable = make(map[string]error)
 					}
-					away[string(key)] = err
+					unreachable[string(key)] = err
 				}
 			}
 		case err != nil:
@@ -389,7 +382,7 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) 
 const maxPrefetchTries = 2
 
 // fill adds all writes of the transaction to the batch, in order.
-func (t *Txn) fill(to *orderedBatch) {
+func (t *Txn) fill(to *writeBatch) {
 	for i := range t.writes {
 		w := &t.writes[i]
 		if w.Version > 0 && w.Expires == 0 && w.oldExpires == 0 &&
@@ -410,14 +403,13 @@ func (t *Txn) fill(to *orderedBatch) {
 // putWithoutExpiry is a fast path of write for the common case in which neither the new nor the old
 // value expires. It builds no version.Object. It returns false, and does nothing, for a key that is
 // not versioned or that a conversion has already copied.
-func (b *orderedBatch) putWithoutExpiry(key, value []byte) bool {
+func (b *writeBatch) putWithoutExpiry(key, value []byte) bool {
 	if !bytes.HasPrefix(key, versionedPrefix) || b.g.has(key) {
 		return false
 	}
 	b.check(key, value)
-	b.absences.end(key)
-	var room [1 + 2*binary.MaxVarintLen64]byte
-	head := binary.AppendUvarint(append(room[:0], versionedFormat), uint64(b.next()))
+	var buf [1 + 2*binary.MaxVarintLen64]byte
+	head := binary.AppendUvarint(append(buf[:0], versionedFormat), uint64(b.nextVersion(key)))
 	kv.PutUnder(b.b, objectKeyPrefix, key, binary.AppendUvarint(head, 0), value)
 	return true
 }

@@ -1,12 +1,10 @@
 package standalone
 
 import (
-	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"slices"
 
 	"kvd/lsm"
 	"kvd/lsm/kv"
@@ -148,57 +146,46 @@ var errPlainLayout = &wire.ExpiryError{Reason: "the data directory has the legac
 
 // WriteAll applies writes atomically. Each replaces all values of its key.
 func (s *Store) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Durability) error {
-	var b lsm.Batch
-	for i := range writes { // before locking, because the reads may block
-		writes[i].old = s.previousObject(&writes[i])
+	if !s.isObjects {
+		return s.writeAllPlain(ctx, writes, d)
 	}
-	if slices.ContainsFunc(writes, func(w ExpiringWrite) bool { return s.IsVersioned(w.Key) }) {
-		err := s.applyOrdered(ctx, &b, func(to *orderedBatch) error {
-			for i := range writes {
-				next := writes[i].Values()
-				to.write(writes[i].Key, &writes[i].old, &next)
-			}
-			return nil
-		})
-		if err != nil {
-			return err
-		}
-		return s.finishOrdered(d)
-	}
-	s.conversion.mu.RLock()
-	to := convertingBatch{objectBatch: objectBatch{&b}, g: &s.conversion}
-	err := s.conversion.err
+	level := blind
 	for i := range writes {
 		w := &writes[i]
-		switch {
-		case s.isObjects:
-			next := w.Values()
-			to.putValues(w.Key, &w.old, &next)
+		if s.IsVersioned(w.Key) {
+			level = ordered
+		}
+		// Keys that are deleted or given an expiry time are the most likely to have an index entry.
+		// They are read before locking, because the reads may block.
+		if w.Expires > 0 || w.Tombstone {
+			w.old, _ = s.Object(w.Key) // on an error, the sweep removes the entry later
+		}
+	}
+	return s.commit(ctx, level, d, func(b *writeBatch) error {
+		for i := range writes {
+			next := writes[i].Values()
+			b.write(writes[i].Key, &writes[i].old, &next)
+		}
+		return nil
+	})
+}
+
+func (s *Store) writeAllPlain(ctx context.Context, writes []ExpiringWrite, d lsm.Durability) error {
+	var b lsm.Batch
+	for i := range writes {
+		switch w := &writes[i]; {
 		case w.Expires > 0:
-			err = errPlainLayout
+			return errPlainLayout
 		case w.Tombstone:
 			b.Delete(w.Key)
 		default:
 			b.Put(w.Key, w.Value)
 		}
 	}
-	if err = cmp.Or(err, to.err); err == nil {
-		err = s.db.ApplyContext(ctx, &b, lsm.NoSync)
-	}
-	s.conversion.mu.RUnlock()
-	if err != nil {
+	if err := s.db.ApplyContext(ctx, &b, lsm.NoSync); err != nil {
 		return err
 	}
 	return Sync(s.db, d)
-}
-
-// previousObject returns the object that w replaces, if the expiry index may need it.
-func (s *Store) previousObject(w *ExpiringWrite) (old version.Object) {
-	// Keys that are deleted or given an expiry time are the most likely to have an index entry.
-	if s.isObjects && (w.Expires > 0 || w.Tombstone) {
-		old, _ = s.Object(w.Key) // on an error, the sweep removes the entry later
-	}
-	return old
 }
 
 // Replace applies a write with a causal context. It replaces the values that the context covers and
@@ -216,38 +203,26 @@ func (s *Store) Replace(ctx context.Context, w ExpiringWrite, context []byte, no
 	if _, err := s.Object(w.Key); errors.Is(err, lsm.ErrTierAway) {
 		return version.Object{}, err
 	}
-	next, err := s.replaceLocked(ctx, w, seen, now)
-	if err == nil {
-		err = Sync(s.db, d)
-	}
-	return next, err
-}
-
-func (s *Store) replaceLocked(ctx context.Context, w ExpiringWrite, seen version.Seen,
-	now int64) (next version.Object, err error) {
-	s.conversion.mu.Lock()
-	defer s.conversion.mu.Unlock()
-	old, err := s.Object(w.Key)
-	if err = cmp.Or(s.conversion.err, err); err != nil {
-		return next, err
-	}
-	next = w.Values()
-	// a retried write does not become its own sibling
-	seen = append(seen, version.SeenAll(next.Siblings)...)
-	for _, v := range old.ValuesAt(now) {
-		if !seen.Covers(&v) {
-			next.Siblings = append(next.Siblings, v)
+	var next version.Object
+	err = s.commit(ctx, exclusive, d, func(b *writeBatch) error {
+		old, err := s.Object(w.Key)
+		if err != nil {
+			return err
 		}
-	}
-	if n := len(next.Siblings); n > version.MaxSiblings ||
-		n > 1 && next.SiblingsBytes() > version.ShareBytes(1) {
-		return next, wire.ErrTooManySiblings
-	}
-	var b lsm.Batch
-	to := convertingBatch{objectBatch: objectBatch{&b}, g: &s.conversion}
-	to.putValues(w.Key, &old, &next)
-	if to.err == nil {
-		to.err = s.db.ApplyContext(ctx, &b, lsm.NoSync)
-	}
-	return next, to.err
+		next = w.Values()
+		// A retried write does not become its own sibling.
+		seen = append(seen, version.SeenAll(next.Siblings)...)
+		for _, v := range old.ValuesAt(now) {
+			if !seen.Covers(&v) {
+				next.Siblings = append(next.Siblings, v)
+			}
+		}
+		if n := len(next.Siblings); n > version.MaxSiblings ||
+			n > 1 && next.SiblingsBytes() > version.ShareBytes(1) {
+			return wire.ErrTooManySiblings
+		}
+		b.putValues(w.Key, &old, &next)
+		return nil
+	})
+	return next, err
 }

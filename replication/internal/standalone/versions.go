@@ -2,7 +2,6 @@ package standalone
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -89,9 +88,9 @@ func RaiseVersions(db *lsm.DB) error {
 		last = max(last, cas.At(it.Values()[0].Stamp))
 	}
 	// Lost or deleted keys may have had later versions. Each start uses one round, so skip many.
-	const lives = 1 << 16
+	const skippedRounds = 1 << 16
 	return errors.Join(it.Close(),
-		db.Put(replica.RoundKey, binary.AppendUvarint(nil, last.Round()+lives), lsm.Sync))
+		db.Put(replica.RoundKey, binary.AppendUvarint(nil, last.Round()+skippedRounds), lsm.Sync))
 }
 
 // isDurable reports whether every change that a reader may have seen is durable.
@@ -115,11 +114,8 @@ func (s *Store) IsVersioned(key []byte) bool {
 	return s.isObjects && bytes.HasPrefix(key, versionedPrefix)
 }
 
-// hasVersionedKey reports whether w writes a versioned key.
-func (s *Store) hasVersionedKey(w userWrites) bool {
-	if !s.isObjects {
-		return false
-	}
+// hasVersionedKey reports whether w writes a key that is versioned in the object layout.
+func (w userWrites) hasVersionedKey() bool {
 	if w.request != nil && w.request.Kind != wire.KindApply {
 		return bytes.HasPrefix(w.request.Key, versionedPrefix)
 	}
@@ -136,93 +132,15 @@ func (f *versionedKeyFinder) Delete(key []byte) {
 	f.found = f.found || bytes.HasPrefix(key, versionedPrefix)
 }
 
-// orderedBatch collects user writes, and assigns versions to those of versioned keys.
-type orderedBatch struct {
-	convertingBatch
-	last     cas.At
-	absences *absences
-}
-
-func (b *orderedBatch) next() cas.At {
+// nextVersion returns the version for a write of key, and records the round if that begins one.
+func (b *writeBatch) nextVersion(key []byte) cas.At {
+	b.absences.end(key)
 	next := b.last + 1
 	if next.Round() != b.last.Round() {
 		b.b.Put(replica.RoundKey, binary.AppendUvarint(nil, next.Round()))
 	}
 	b.last = next
 	return next
-}
-
-func (b *orderedBatch) Put(key, value []byte) {
-	b.write(key, nil, &version.Object{Siblings: []version.Sibling{{Value: value}}})
-}
-
-func (b *orderedBatch) Delete(key []byte) { b.write(key, nil, &version.Object{}) }
-
-// write replaces the object of key. old is as for putValues, or nil if it is unknown.
-func (b *orderedBatch) write(key []byte, old, next *version.Object) {
-	if old == nil {
-		old = &version.Object{}
-	}
-	if bytes.HasPrefix(key, versionedPrefix) {
-		b.absences.end(key)
-		at := b.next()
-		for i := range next.Siblings {
-			next.Siblings[i].Stamp = version.Stamp(at)
-		}
-	}
-	b.putValues(key, old, next)
-}
-
-// applyOrdered applies the writes that fill adds to b, without syncing. It holds versions.mu, so
-// fill runs in isolation from all other changes of versioned keys.
-func (s *Store) applyOrdered(ctx context.Context, b *lsm.Batch,
-	fill func(*orderedBatch) error) error {
-	o := &s.versions
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	s.conversion.mu.RLock()
-	defer s.conversion.mu.RUnlock()
-	if err := cmp.Or(o.err, s.conversion.err); err != nil {
-		return err
-	}
-	to := orderedBatch{convertingBatch{objectBatch: objectBatch{b}, g: &s.conversion}, o.last,
-		&o.absences}
-	err := fill(&to)
-	if err = cmp.Or(err, to.err, b.Err()); err != nil || b.Len() == 0 {
-		return err
-	}
-	o.begun.Store(uint64(to.last))
-	err = s.db.ApplyContext(ctx, b, lsm.NoSync)
-	switch {
-	case err == nil:
-		o.last = to.last
-	case errors.Is(err, lsm.ErrInDoubt): // the round's record is in doubt too, so start a new round
-		o.last = cas.EndOf(to.last.Round())
-	}
-	o.begun.Store(uint64(o.last))
-	o.applied.Store(uint64(o.last))
-	return err
-}
-
-// writeOrdered is write for a batch that contains versioned keys.
-func (s *Store) writeOrdered(ctx context.Context, w userWrites, b *lsm.Batch,
-	d lsm.Durability) error {
-	err := s.applyOrdered(ctx, b, func(to *orderedBatch) error {
-		w.fill(to)
-		return nil
-	})
-	if err != nil {
-		return err
-	}
-	return s.finishOrdered(d)
-}
-
-// finishOrdered gives the writes of applyOrdered the durability d.
-func (s *Store) finishOrdered(d lsm.Durability) error {
-	if d == lsm.Sync {
-		return s.syncVersioned()
-	}
-	return Sync(s.db, d)
 }
 
 // syncVersioned returns when every change of a versioned key that a reader may have seen is
@@ -271,9 +189,8 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 		}
 		return causeOf(s.syncVersioned())
 	}
-	var b lsm.Batch
 	isChanged := false
-	err = s.applyOrdered(ctx, &b, func(to *orderedBatch) error {
+	err = s.apply(ctx, ordered, func(to *writeBatch) error {
 		old, err := s.Object(key)
 		if err != nil {
 			return err
@@ -352,13 +269,13 @@ func (s *Store) recopyVersioned() error {
 // promiseRounds adds a Paxos promise for the last round to b for every partition, so that the
 // cluster assigns versions above those of the standalone node.
 func (s *Store) promiseRounds(b *lsm.Batch) {
-	pledge := cas.Pledge{Promised: s.versions.last.Round()}
-	if pledge.Promised == 0 {
+	promise := cas.Pledge{Promised: s.versions.last.Round()}
+	if promise.Promised == 0 {
 		return
 	}
 	noDisk := make([]byte, replica.DiskIDBytes)
 	for part := range ring.Partition(ring.Partitions) {
-		b.Put(replica.PromiseKey(part), pledge.AppendTo(slices.Clone(noDisk)))
+		b.Put(replica.PromiseKey(part), promise.AppendTo(slices.Clone(noDisk)))
 	}
 }
 

@@ -1,0 +1,143 @@
+package standalone
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+
+	"kvd/lsm"
+	"kvd/replication/cas"
+	"kvd/replication/internal/replica"
+	"kvd/replication/version"
+)
+
+// isolation selects the writes that a transaction excludes while it reads and applies its batch.
+type isolation int
+
+const (
+	// blind excludes only exclusive transactions and the pages of a conversion. It is for writes of
+	// unversioned keys that do not depend on stored data.
+	blind isolation = iota
+	// ordered also excludes other ordered transactions, by holding versions.mu. Only an ordered
+	// transaction may assign versions.
+	ordered
+	// exclusive excludes all other writes, by locking conversion.mu. It is for a read-modify-write
+	// of an unversioned key, and for the expiry sweep.
+	exclusive
+)
+
+// commit is the write path of the object layout; only TryWrite bypasses it. It calls fill under the
+// locks of the isolation level, applies the batch unless fill fails, and gives it the durability d.
+func (s *Store) commit(ctx context.Context, level isolation, d lsm.Durability,
+	fill func(*writeBatch) error) error {
+	if err := s.apply(ctx, level, fill); err != nil {
+		return err
+	}
+	// The sync runs outside the locks, so that other writes can share it.
+	if level == ordered && d == lsm.Sync {
+		return s.syncVersioned()
+	}
+	return Sync(s.db, d)
+}
+
+// apply is commit without the sync.
+func (s *Store) apply(ctx context.Context, level isolation, fill func(*writeBatch) error) error {
+	b, v := s.newBatch(), &s.versions
+	defer b.release()
+	var err error
+	if level == ordered {
+		v.mu.Lock()
+		defer v.mu.Unlock()
+		b.last, b.absences, err = v.last, &v.absences, v.err
+	}
+	if level == exclusive {
+		s.conversion.mu.Lock()
+		defer s.conversion.mu.Unlock()
+	} else {
+		s.conversion.mu.RLock()
+		defer s.conversion.mu.RUnlock()
+	}
+	if err = cmp.Or(err, s.conversion.err); err == nil {
+		err = fill(b)
+	}
+	switch err = cmp.Or(err, b.err, b.b.Err()); {
+	case err != nil, level != blind && b.b.Len() == 0: // the latter has only read
+		return err
+	case level != ordered:
+		return s.db.ApplyContext(ctx, b.b, lsm.NoSync)
+	}
+	v.begun.Store(uint64(b.last))
+	err = s.db.ApplyContext(ctx, b.b, lsm.NoSync)
+	switch {
+	case err == nil:
+		v.last = b.last
+	case errors.Is(err, lsm.ErrInDoubt): // the round's record is in doubt too, so start a new round
+		v.last = cas.EndOf(b.last.Round())
+	}
+	v.begun.Store(uint64(v.last))
+	v.applied.Store(uint64(v.last))
+	return err
+}
+
+// Sync gives all earlier writes to db the durability d. Those writes are already visible, so any
+// error wraps lsm.ErrInDoubt.
+func Sync(db *lsm.DB, d lsm.Durability) error {
+	if d == lsm.NoSync {
+		return nil
+	}
+	err := db.Apply(barrier, d)
+	if err != nil && !errors.Is(err, lsm.ErrInDoubt) { // it describes the barrier, not the writes
+		err = fmt.Errorf("%w: %w", lsm.ErrInDoubt, err)
+	}
+	return err
+}
+
+// barrier is an empty batch that is never modified. Applying it waits for all earlier writes.
+var barrier = new(lsm.Batch)
+
+// writeBatch collects the user writes of one commit, and assigns versions to those of versioned
+// keys. Its convertingBatch takes the writes of unversioned keys directly, without allocating.
+type writeBatch struct {
+	convertingBatch
+	last     cas.At    // the last version assigned; only in an ordered transaction
+	absences *absences // likewise
+}
+
+var batchPool = sync.Pool{New: func() any {
+	return &writeBatch{convertingBatch: convertingBatch{objectBatch: objectBatch{new(lsm.Batch)}}}
+}}
+
+func (s *Store) newBatch() *writeBatch {
+	b := batchPool.Get().(*writeBatch)
+	b.g = &s.conversion
+	return b
+}
+
+// release returns b to the pool, unless it is larger than the batch of any inline request.
+func (b *writeBatch) release() {
+	if b.b.Bytes() <= 2*replica.MaxInlineBytes {
+		b.b.Reset()
+		b.g, b.err, b.absences = nil, nil, nil
+		batchPool.Put(b)
+	}
+}
+
+func (b *writeBatch) Put(key, value []byte) {
+	b.write(key, &version.Object{}, &version.Object{Siblings: []version.Sibling{{Value: value}}})
+}
+
+func (b *writeBatch) Delete(key []byte) { b.write(key, &version.Object{}, &version.Object{}) }
+
+// write is like putValues, but first assigns the next version if the key is versioned.
+func (b *writeBatch) write(key []byte, old, next *version.Object) {
+	if bytes.HasPrefix(key, versionedPrefix) {
+		at := b.nextVersion(key)
+		for i := range next.Siblings {
+			next.Siblings[i].Stamp = version.Stamp(at)
+		}
+	}
+	b.putValues(key, old, next)
+}
