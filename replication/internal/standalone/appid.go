@@ -47,7 +47,7 @@ func CheckRecords(db *lsm.DB) error {
 }
 
 // hasObjects reports whether db has the object layout of a standalone node.
-func hasObjects(db *lsm.DB) bool { return db.ApplicationID()&^lsm.ApplicationOnly == objectsID }
+func hasObjects(db *lsm.DB) bool { return layoutOf(db.ApplicationID()).isObjects }
 
 // RecognizeObjects restores the application ID of a database that has lost its manifest. It does so
 // if all entries fit the layout of a convertible standalone node, or of a converted one.

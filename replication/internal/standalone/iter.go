@@ -18,12 +18,8 @@ func (s *Store) Iter(lower, upper []byte) *PairIter {
 // IterAt is like Iter, but judges expiry by now, in Unix milliseconds. With now 0 it also returns
 // expired values.
 func (s *Store) IterAt(lower, upper []byte, now int64) *PairIter {
-	it := &PairIter{now: now,
+	return &PairIter{now: now, layout: &s.layout,
 		it: s.db.NewIter(lsm.IterOptions{Lower: s.lower(lower), Upper: s.upper(upper)})}
-	if s.isObjects {
-		it.head = 1
-	}
-	return it
 }
 
 // Last returns the greatest key, or nil if there is none. A key whose value has expired counts
@@ -41,7 +37,7 @@ func (s *Store) Last() (key []byte, err error) {
 // PairIter is a forward iterator. Key and Value are valid until the next call to Next.
 type PairIter struct {
 	it     *lsm.Iter
-	head   int // length of the prefix of keys and blind values
+	layout *layout
 	began  bool
 	now    int64             // values that have expired by then are skipped
 	value  []byte            // the most recently written value
@@ -70,8 +66,8 @@ func (i *PairIter) Next() bool {
 // hasValue decodes the current object, and reports whether it has an unexpired value.
 func (i *PairIter) hasValue() bool {
 	object := i.it.Value()
-	if i.head == 0 || isBlind(object) {
-		i.value, i.values = object[i.head:], nil
+	if i.layout.isBlind(object) {
+		i.value, i.values = object[len(i.layout.blindHead):], nil
 		return true
 	}
 	o, err := decodeValues(object, i.Key())
@@ -82,7 +78,7 @@ func (i *PairIter) hasValue() bool {
 	return true
 }
 
-func (i *PairIter) Key() []byte { return i.it.Key()[i.head:] }
+func (i *PairIter) Key() []byte { return i.it.Key()[len(i.layout.keyPrefix):] }
 
 // Value returns the value that was written last.
 func (i *PairIter) Value() []byte { return i.value }

@@ -15,24 +15,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// Store gives access to the user data in the database of a standalone node. The application ID of
-// the database selects one of two layouts:
-//
-//   - The plain (legacy) layout stores keys and values unchanged. Databases created by earlier
-//     versions or by other programs have it.
-//   - The object layout stores objects in key order, and leaves key space for other records. A node
-//     with this layout can be converted to a cluster.
-//
-// A cluster stores objects too. An object that was written without reading the previous one
-// consists of only a value, and has a compact format:
-//
-//	'a' key   00 | value
-//
-// The byte 00 is also the success status of a response, so the stored bytes are the response to a
-// get. The other object format is described in values.go.
+// Store gives access to the user data in the database of a standalone node, in either layout.
 type Store struct {
+	layout
 	db         *lsm.DB
-	isObjects  bool
 	free       func() (int64, error)     // see Options
 	requests   func() stats.RequestTimes // see Options
 	conversion conversion
@@ -40,19 +26,6 @@ type Store struct {
 	expired    atomic.Uint64   // see ExpiredCount
 	watch      *stats.KeyWatch // see Options
 }
-
-const (
-	objectPrefix = 'a'
-	blindFormat  = 0
-)
-
-// Compile-time check: an object in the blind format is a valid response to a get.
-const _ = -uint(blindFormat ^ byte(wire.StatusOK))
-
-var (
-	objectKeyPrefix = []byte{objectPrefix}
-	blindHead       = []byte{blindFormat}
-)
 
 // Options connect a store to the node that serves it.
 type Options struct {
@@ -69,8 +42,8 @@ type Options struct {
 // Open returns the store of the user data in db. If an internal record cannot be read, the writes
 // that depend on it fail.
 func Open(db *lsm.DB, o Options) *Store {
-	s := &Store{db: db, isObjects: hasObjects(db), free: o.Free, requests: o.Requests,
-		watch: o.Watch}
+	s := &Store{db: db, layout: layoutOf(db.ApplicationID()), free: o.Free,
+		requests: o.Requests, watch: o.Watch}
 	if s.isObjects {
 		s.conversion.load(db)
 		s.versions.load(db)
@@ -92,8 +65,8 @@ func (s *Store) AppendGetResponse(dst, key []byte) ([]byte, error) {
 		}
 		return resp, nil
 	}
-	var room [keyBufferBytes]byte
-	resp, err := s.db.GetTo(dst, append(append(room[:0], objectPrefix), key...))
+	var buf [keyBufferBytes]byte
+	resp, err := s.db.GetTo(dst, append(append(buf[:0], objectPrefix), key...))
 	isRead := err == nil || errors.Is(err, lsm.ErrNotFound)
 	if isRead && s.IsVersioned(key) && !s.versions.isDurableObject(resp[len(dst):]) {
 		err = cmp.Or(s.syncVersioned(), err)
@@ -101,7 +74,7 @@ func (s *Store) AppendGetResponse(dst, key []byte) ([]byte, error) {
 	if err != nil {
 		return dst, err
 	}
-	if !isBlind(resp[len(dst):]) {
+	if !s.isBlind(resp[len(dst):]) {
 		return toGetResponse(resp, len(dst), key)
 	}
 	return resp, nil
@@ -113,18 +86,16 @@ func (s *Store) TryAppendGetResponse(dst, key []byte) (resp []byte, done bool, e
 	if !s.isObjects {
 		return s.db.TryGet(append(dst, byte(wire.StatusOK)), key)
 	}
-	var room [keyBufferBytes]byte
-	resp, done, err = s.db.TryGet(dst, append(append(room[:0], objectPrefix), key...))
+	var buf [keyBufferBytes]byte
+	resp, done, err = s.db.TryGet(dst, append(append(buf[:0], objectPrefix), key...))
 	if done && s.IsVersioned(key) && !s.versions.isDurableObject(resp[len(dst):]) {
 		return dst, false, nil
 	}
-	if done && err == nil && !isBlind(resp[len(dst):]) {
+	if done && err == nil && !s.isBlind(resp[len(dst):]) {
 		resp, err = toGetResponse(resp, len(dst), key)
 	}
 	return resp, done, err
 }
-
-func isBlind(object []byte) bool { return len(object) > 0 && object[0] == blindFormat }
 
 // toGetResponse rewrites the object in resp[at:] in place as the response to a get: the most
 // recently written value that has not expired.
@@ -145,11 +116,11 @@ func toGetResponse(resp []byte, at int, key []byte) ([]byte, error) {
 // Get appends the value of key to dst, or fails with lsm.ErrNotFound.
 func (s *Store) Get(dst, key []byte) ([]byte, error) {
 	at := len(dst)
-	answer, err := s.AppendGetResponse(dst, key)
+	resp, err := s.AppendGetResponse(dst, key)
 	if err != nil {
 		return dst, err
 	}
-	return append(answer[:at], answer[at+1:]...), nil
+	return append(resp[:at], resp[at+1:]...), nil
 }
 
 // Apply applies the writes of a batch atomically.
@@ -249,45 +220,6 @@ func (s *Store) Compact(ctx context.Context, lower, upper []byte) error {
 	return s.db.Compact(ctx, s.lower(lower), s.upper(upper))
 }
 
-// lower and upper convert the bounds of a range of user keys to storage keys.
-func (s *Store) lower(key []byte) []byte {
-	if !s.isObjects {
-		return key
-	}
-	return append([]byte{objectPrefix}, key...)
-}
-
-func (s *Store) upper(key []byte) []byte {
-	if !s.isObjects || key != nil {
-		return s.lower(key)
-	}
-	return []byte{objectPrefix + 1}
-}
-
-// HasObjectLayout reports whether the layout allows converting the node to a cluster.
-func (s *Store) HasObjectLayout() bool { return s.isObjects }
-
-// EngineKey returns the storage key of a user key in a standalone node's database that has the
-// application ID id.
-func EngineKey(id lsm.ApplicationID, key []byte) []byte {
-	if id&^lsm.ApplicationOnly != objectsID {
-		return key
-	}
-	return append([]byte{objectPrefix}, key...)
-}
-
-// UserPair returns the user key and value in an entry of a standalone node's database. It returns
-// any other entry unchanged.
-func UserPair(id lsm.ApplicationID, key, value []byte) (k, v []byte) {
-	if id&^lsm.ApplicationOnly != objectsID || len(key) == 0 || key[0] != objectPrefix {
-		return key, value
-	}
-	if o, err := decodeValues(value, nil); err == nil {
-		value = o.Siblings[0].Value
-	}
-	return key[1:], value
-}
-
 // PutAll writes pairs atomically, replacing any existing values. It uses only the durability of o,
 // and the expiry of o for pairs that have no expiry time of their own.
 func (s *Store) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions) error {
@@ -319,9 +251,4 @@ func (s *Store) CausalContext(key []byte, values []version.Sibling) []byte {
 }
 
 // EstimateKeys estimates the number of user keys without reading from disk.
-func (s *Store) EstimateKeys() uint64 {
-	if s.isObjects {
-		return s.db.EstimateKeys([]byte{objectPrefix})
-	}
-	return s.db.EstimateKeys(nil)
-}
+func (s *Store) EstimateKeys() uint64 { return s.db.EstimateKeys(s.keyPrefix) }

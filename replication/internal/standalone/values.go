@@ -89,10 +89,7 @@ func (s *Store) Object(key []byte) (version.Object, error) {
 	if err != nil {
 		return version.Object{}, err
 	}
-	if !s.isObjects {
-		return version.Object{Siblings: []version.Sibling{{Value: b}}}, nil
-	}
-	return decodeValues(b, key)
+	return s.decode(b, key)
 }
 
 // putValues replaces the object of key with next, or deletes the key if next has no values. Only

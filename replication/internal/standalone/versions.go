@@ -109,11 +109,6 @@ func (o *versionState) isDurableObject(object []byte) bool {
 	return at <= o.durable.Load()
 }
 
-// IsVersioned reports whether key is a versioned key.
-func (s *Store) IsVersioned(key []byte) bool {
-	return s.isObjects && bytes.HasPrefix(key, versionedPrefix)
-}
-
 // hasVersionedKey reports whether w writes a key that is versioned in the object layout.
 func (w userWrites) hasVersionedKey() bool {
 	if w.request != nil && w.request.Kind != wire.KindApply {
