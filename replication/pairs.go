@@ -132,21 +132,3 @@ type TooLargeError = standalone.TooLargeError
 
 // RoomError means that there is not enough free disk space for a second copy of the data.
 type RoomError = standalone.RoomError
-
-// Turn is a transaction on a standalone node. It operates on versioned keys, which are those that
-// begin with atomic/, and it reads its own writes. The slices that it returns are valid until the
-// transaction ends, and the slices passed to it must remain valid as long.
-//
-// A transaction consists of steps that fail independently of each other. See [Turn.Step].
-type Turn = standalone.Txn
-
-// Held is the state of a key in a Turn.
-type Held = standalone.Held
-
-// MaxTurnBytes limits the bytes that a Turn reads, and separately those that it writes. A step that
-// exceeds the limit fails with a *kv.BatchSizeError.
-const MaxTurnBytes = standalone.MaxTxnBytes
-
-// ErrSlow is the error of a step that would delay other requests, because it needs disk I/O or a
-// value larger than 64 KiB.
-var ErrSlow = standalone.ErrSlow

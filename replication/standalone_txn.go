@@ -4,58 +4,77 @@ import (
 	"context"
 	"time"
 
+	"kvd/replication/internal/standalone"
 	"kvd/replication/wire"
 )
 
-// Glance is the non-blocking form of Look. A step that would block fails with ErrSlow. Glance
-// returns false if do read a write that is not yet durable, or if the node cannot run transactions.
-// The caller must then discard the results.
-func (n *Node) Glance(do func(t *Turn)) bool {
+// Txn is a transaction on a standalone node. It operates on versioned keys, which are those that
+// begin with atomic/, and it reads its own writes. The slices that it returns are valid until the
+// transaction ends, and the slices passed to it must remain valid as long.
+//
+// A transaction consists of steps that fail independently of each other. See [Txn.Step].
+type Txn = standalone.Txn
+
+// Held is the state of a key in a Txn.
+type Held = standalone.Held
+
+// MaxTxnBytes limits the bytes that a Txn reads, and separately those that it writes. A step that
+// exceeds the limit fails with a *kv.BatchSizeError.
+const MaxTxnBytes = standalone.MaxTxnBytes
+
+// ErrWouldBlock is the error of a non-blocking step that would delay other requests, because it
+// needs disk I/O or a value larger than 64 KiB.
+var ErrWouldBlock = standalone.ErrWouldBlock
+
+// View runs fn as a read-only transaction. Each key is read independently, not from a snapshot.
+// View returns when all the data that was read is durable.
+func (n *Node) View(fn func(t *Txn)) error {
+	if err := n.checkTransaction(); err != nil {
+		return err
+	}
+	start := time.Now()
+	err := n.store.View(start, fn)
+	n.ops[wire.KindGet].Record(time.Since(start), err == nil)
+	return err
+}
+
+// TryView is the non-blocking form of View. A step that would block fails with ErrWouldBlock.
+// TryView returns false if fn read a write that is not yet durable, or if the node cannot run
+// transactions. The caller must then discard the results.
+func (n *Node) TryView(fn func(t *Txn)) bool {
 	if n.checkTransaction() != nil {
 		return false
 	}
 	start := time.Now()
-	if !n.store.TryView(start, do) {
+	if !n.store.TryView(start, fn) {
 		return false
 	}
 	n.ops[wire.KindGet].Record(time.Since(start), true)
 	return true
 }
 
-// Look runs do as a read-only transaction. Each key is read independently, not from a snapshot.
-// Look returns when all the data that was read is durable.
-func (n *Node) Look(do func(t *Turn)) error {
+// Update runs fn as an isolated, atomic transaction and returns when its writes are durable. It may
+// call fn several times; only the last call takes effect. If fn returns an error, nothing is
+// written and Update returns that error.
+func (n *Node) Update(ctx context.Context, fn func(t *Txn) error) error {
 	if err := n.checkTransaction(); err != nil {
 		return err
 	}
 	start := time.Now()
-	err := n.store.View(start, do)
-	n.ops[wire.KindGet].Record(time.Since(start), err == nil)
-	return err
-}
-
-// Together runs do as an isolated, atomic transaction and returns when its writes are durable. It
-// may call do several times; only the last call takes effect. If do returns an error, nothing is
-// written and Together returns that error.
-func (n *Node) Together(ctx context.Context, do func(t *Turn) error) error {
-	if err := n.checkTransaction(); err != nil {
-		return err
-	}
-	start := time.Now()
-	err := n.store.Update(ctx, do, false)
+	err := n.store.Update(ctx, fn, false)
 	n.ops[wire.KindChange].Record(time.Since(start), err == nil)
 	return tooLate(err)
 }
 
-// Share is like Together, but runs the steps of several callers, which then share one sync. A step
-// that would block fails with ErrSlow. do returns the number of callers, for the metrics.
-func (n *Node) Share(ctx context.Context, do func(t *Turn) (callers int, err error)) error {
+// UpdateShared is like Update, but runs the steps of several callers, which then share one sync. A
+// step that would block fails with ErrWouldBlock. fn returns the number of callers for the metrics.
+func (n *Node) UpdateShared(ctx context.Context, fn func(t *Txn) (callers int, err error)) error {
 	if err := n.checkTransaction(); err != nil {
 		return err
 	}
 	start, callers := time.Now(), 0
-	err := n.store.Update(ctx, func(t *Turn) (err error) {
-		callers, err = do(t)
+	err := n.store.Update(ctx, func(t *Txn) (err error) {
+		callers, err = fn(t)
 		return err
 	}, true)
 	took := time.Since(start)
@@ -74,4 +93,27 @@ func (n *Node) checkTransaction() error {
 		return n.store.NotLinearizable()
 	}
 	return nil
+}
+
+// Deprecated: Use [Txn].
+type Turn = Txn
+
+// Deprecated: Use [MaxTxnBytes].
+const MaxTurnBytes = MaxTxnBytes
+
+// Deprecated: Use [ErrWouldBlock].
+var ErrSlow = ErrWouldBlock
+
+// Deprecated: Use [Node.View].
+func (n *Node) Look(do func(t *Txn)) error { return n.View(do) }
+
+// Deprecated: Use [Node.TryView].
+func (n *Node) Glance(do func(t *Txn)) bool { return n.TryView(do) }
+
+// Deprecated: Use [Node.Update].
+func (n *Node) Together(ctx context.Context, do func(*Txn) error) error { return n.Update(ctx, do) }
+
+// Deprecated: Use [Node.UpdateShared].
+func (n *Node) Share(ctx context.Context, do func(t *Txn) (callers int, err error)) error {
+	return n.UpdateShared(ctx, do)
 }

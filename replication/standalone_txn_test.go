@@ -27,18 +27,18 @@ func TestTurnsAreIsolated(t *testing.T) {
 		}
 		defer db.Close()
 		node := NewNode(db, NodeOptions{})
-		err = node.Together(t.Context(), func(turn *Turn) error {
+		err = node.Update(t.Context(), func(txn *Txn) error {
 			for i := range accounts {
-				turn.Put(account(i), strconv.AppendInt(nil, each, 10), 0)
+				txn.Put(account(i), strconv.AppendInt(nil, each, 10), 0)
 			}
 			return nil
 		})
 		if err := errors.Join(err, db.Flush()); err != nil {
 			t.Fatal(err)
 		}
-		sum := func(turn *Turn) (all int) {
+		sum := func(txn *Txn) (all int) {
 			for i := range accounts {
-				n, _ := strconv.Atoi(string(turn.Get(account(i)).Value))
+				n, _ := strconv.Atoi(string(txn.Get(account(i)).Value))
 				all += n
 			}
 			return all
@@ -49,22 +49,22 @@ func TestTurnsAreIsolated(t *testing.T) {
 				chance := rand.New(rand.NewPCG(seed, 1))
 				for range 50 {
 					from, to := account(chance.IntN(accounts)), account(chance.IntN(accounts))
-					err := node.Together(t.Context(), func(turn *Turn) error {
+					err := node.Update(t.Context(), func(txn *Txn) error {
 						for key, by := range map[string]int{string(from): -1, string(to): 1} {
 							if string(from) == string(to) {
 								break
 							}
-							n, err := strconv.Atoi(string(turn.Get([]byte(key)).Value))
+							n, err := strconv.Atoi(string(txn.Get([]byte(key)).Value))
 							if err != nil {
 								return err
 							}
-							turn.Put([]byte(key), strconv.AppendInt(nil, int64(n+by), 10), 0)
+							txn.Put([]byte(key), strconv.AppendInt(nil, int64(n+by), 10), 0)
 						}
 						return nil
 					})
 					seen := 0
-					err = errors.Join(err, node.Together(t.Context(), func(turn *Turn) error {
-						seen = sum(turn)
+					err = errors.Join(err, node.Update(t.Context(), func(txn *Txn) error {
+						seen = sum(txn)
 						return nil
 					}))
 					if err != nil || seen != accounts*each {
@@ -77,52 +77,52 @@ func TestTurnsAreIsolated(t *testing.T) {
 	}
 }
 
-// TestTurnSteps: a turn sees what it has written, and a step that fails leaves no trace.
+// TestTurnSteps: a txn sees what it has written, and a step that fails leaves no trace.
 func TestTurnSteps(t *testing.T) {
 	_, node, _ := newTestNode(t)
 	a, b := []byte("atomic/a"), []byte("atomic/b")
 	for _, many := range []int{0, 100} { // there is an index for many writes
 		end := time.Now().Add(time.Hour).UnixMilli()
-		err := node.Together(t.Context(), func(turn *Turn) error {
+		err := node.Update(t.Context(), func(txn *Txn) error {
 			for i := range many {
-				turn.Put(account(i), nil, 0)
+				txn.Put(account(i), nil, 0)
 			}
-			turn.Put(a, []byte("1"), end)
-			if h := turn.Get(a); string(h.Value) != "1" || h.Expires != end || h.Version == 0 {
+			txn.Put(a, []byte("1"), end)
+			if h := txn.Get(a); string(h.Value) != "1" || h.Expires != end || h.Version == 0 {
 				t.Errorf("its own write reads as %+v", h)
 			}
-			if err := turn.Step(); err != nil {
+			if err := txn.Step(); err != nil {
 				t.Error(err)
 			}
-			turn.Put(a, []byte("2"), 0)
-			turn.Put(b, make([]byte, kv.MaxValueBytes+1), 0)
-			if _, ok := errors.AsType[*kv.ValueSizeError](turn.Step()); !ok {
+			txn.Put(a, []byte("2"), 0)
+			txn.Put(b, make([]byte, kv.MaxValueBytes+1), 0)
+			if _, ok := errors.AsType[*kv.ValueSizeError](txn.Step()); !ok {
 				t.Error("a value that is too large is taken")
 			}
-			if h := turn.Get(a); string(h.Value) != "1" {
+			if h := txn.Get(a); string(h.Value) != "1" {
 				t.Errorf("a step that has failed leaves %+v", h)
 			}
-			turn.Put(b, []byte("3"), 0)
-			turn.Delete(b)
-			return turn.Step()
+			txn.Put(b, []byte("3"), 0)
+			txn.Delete(b)
+			return txn.Step()
 		})
 		var first, gone Held
-		err = errors.Join(err, node.Look(func(turn *Turn) { first, gone = turn.Get(a), turn.Get(b) }))
+		err = errors.Join(err, node.View(func(txn *Txn) { first, gone = txn.Get(a), txn.Get(b) }))
 		if err != nil || string(first.Value) != "1" || first.Expires != end || gone.Version != 0 {
 			t.Errorf("%v: %+v, %+v", err, first, gone)
 		}
 	}
 	refused := errors.New("refused")
-	err := node.Together(t.Context(), func(turn *Turn) error {
-		turn.Delete(a)
+	err := node.Update(t.Context(), func(txn *Txn) error {
+		txn.Delete(a)
 		return refused
 	})
 	if err != refused {
-		t.Errorf("%v, want the error of the turn", err)
+		t.Errorf("%v, want the error of the txn", err)
 	}
-	if err := node.Look(func(turn *Turn) {
-		if turn.Get(a).Version == 0 {
-			t.Error("a turn that was refused has written")
+	if err := node.View(func(txn *Txn) {
+		if txn.Get(a).Version == 0 {
+			t.Error("a txn that was refused has written")
 		}
 	}); err != nil {
 		t.Error(err)
@@ -146,13 +146,13 @@ func TestWhatATurnTellsIsDurable(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer after.Close()
-		if err := NewNode(after, NodeOptions{}).Look(func(turn *Turn) { h = turn.Get(key) }); err != nil {
+		if err := NewNode(after, NodeOptions{}).View(func(txn *Txn) { h = txn.Get(key) }); err != nil {
 			t.Fatal(err)
 		}
 		return h
 	}
-	err = node.Together(t.Context(), func(turn *Turn) error {
-		turn.Put(own, []byte("v"), 0)
+	err = node.Update(t.Context(), func(txn *Txn) error {
+		txn.Put(own, []byte("v"), 0)
 		return nil
 	})
 	if h := left(own); err != nil || string(h.Value) != "v" {
@@ -164,40 +164,40 @@ func TestWhatATurnTellsIsDurable(t *testing.T) {
 	if h := left(others); err != nil || h.Version != 0 {
 		t.Fatalf("%v; the test shows nothing: there is %+v", err, h)
 	}
-	err = node.Look(func(turn *Turn) { turn.Get(others) })
+	err = node.View(func(txn *Txn) { txn.Get(others) })
 	if h := left(others); err != nil || string(h.Value) != "v" {
 		t.Errorf("%v; what was read is %+v after a power cut", err, h)
 	}
 }
 
-// TestTurnIsBounded: a turn holds no more than it may, however often it reads or writes.
+// TestTurnIsBounded: a txn holds no more than it may, however often it reads or writes.
 func TestTurnIsBounded(t *testing.T) {
 	_, node, _ := newTestNode(t)
 	key, large := []byte("atomic/large"), make([]byte, 4<<20)
-	err := node.Together(t.Context(), func(turn *Turn) error {
+	err := node.Update(t.Context(), func(txn *Txn) error {
 		for range 20 {
-			turn.Put(key, large, 0)
+			txn.Put(key, large, 0)
 		}
-		if _, ok := errors.AsType[*kv.BatchSizeError](turn.Step()); !ok {
+		if _, ok := errors.AsType[*kv.BatchSizeError](txn.Step()); !ok {
 			t.Error("a step may write without end")
 		}
-		turn.Put(key, large, 0)
-		return turn.Step()
+		txn.Put(key, large, 0)
+		return txn.Step()
 	})
-	err = errors.Join(err, node.Look(func(turn *Turn) {
+	err = errors.Join(err, node.View(func(txn *Txn) {
 		for range 100 {
-			if turn.Has(key).Version == 0 {
+			if txn.Has(key).Version == 0 {
 				t.Error("it is not there")
 			}
 		}
-		if turn.Bytes() > 0 {
-			t.Errorf("%d bytes of memory to see that a key is there", turn.Bytes())
+		if txn.Bytes() > 0 {
+			t.Errorf("%d bytes of memory to see that a key is there", txn.Bytes())
 		}
 		for range 100 {
-			turn.Get(key)
+			txn.Get(key)
 		}
-		if _, ok := errors.AsType[*kv.BatchSizeError](turn.Step()); !ok || turn.Bytes() > kv.MaxBatchBytes {
-			t.Errorf("a step has read %d bytes", turn.Bytes())
+		if _, ok := errors.AsType[*kv.BatchSizeError](txn.Step()); !ok || txn.Bytes() > kv.MaxBatchBytes {
+			t.Errorf("a step has read %d bytes", txn.Bytes())
 		}
 	}))
 	if err != nil {
@@ -205,7 +205,7 @@ func TestTurnIsBounded(t *testing.T) {
 	}
 }
 
-// TestNobodyWaitsForSlowSteps: who shares a turn with others does without what is on the disk, and
+// TestNobodyWaitsForSlowSteps: who shares a txn with others does without what is on the disk, and
 // a glance tells nothing that a power cut could undo.
 func TestNobodyWaitsForSlowSteps(t *testing.T) {
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), CacheBytes: -1})
@@ -217,27 +217,27 @@ func TestNobodyWaitsForSlowSteps(t *testing.T) {
 	cold, large, warm, young := []byte("atomic/cold"), []byte("atomic/large"), []byte("atomic/warm"),
 		[]byte("atomic/young")
 	put := func(key, value []byte) error {
-		return node.Together(t.Context(), func(turn *Turn) error {
-			turn.Put(key, value, 0)
+		return node.Update(t.Context(), func(txn *Txn) error {
+			txn.Put(key, value, 0)
 			return nil
 		})
 	}
 	err = errors.Join(put(cold, []byte("v")), db.Flush(), put(large, make([]byte, 64<<10+1)))
 	steps := []struct {
 		want error
-		do   func(turn *Turn)
+		do   func(txn *Txn)
 	}{
-		{nil, func(turn *Turn) { turn.Put(warm, []byte("w"), 0) }},
-		{ErrSlow, func(turn *Turn) { turn.Put(warm, turn.Get(cold).Value, 0) }},
-		{ErrSlow, func(turn *Turn) { turn.Put(cold, nil, turn.Now()+1000) }}, // its end is in the index
-		{ErrSlow, func(turn *Turn) { turn.Delete(cold) }},
-		{ErrSlow, func(turn *Turn) { turn.Put(warm, turn.Get(large).Value, 0) }},
-		{nil, func(turn *Turn) { turn.Get(warm) }},
+		{nil, func(txn *Txn) { txn.Put(warm, []byte("w"), 0) }},
+		{ErrWouldBlock, func(txn *Txn) { txn.Put(warm, txn.Get(cold).Value, 0) }},
+		{ErrWouldBlock, func(txn *Txn) { txn.Put(cold, nil, txn.Now()+1000) }}, // its end is in the index
+		{ErrWouldBlock, func(txn *Txn) { txn.Delete(cold) }},
+		{ErrWouldBlock, func(txn *Txn) { txn.Put(warm, txn.Get(large).Value, 0) }},
+		{nil, func(txn *Txn) { txn.Get(warm) }},
 	}
-	err = errors.Join(err, node.Share(t.Context(), func(turn *Turn) (int, error) {
+	err = errors.Join(err, node.UpdateShared(t.Context(), func(txn *Txn) (int, error) {
 		for i, step := range steps {
-			step.do(turn)
-			if err := turn.Step(); err != step.want {
+			step.do(txn)
+			if err := txn.Step(); err != step.want {
 				t.Errorf("step %d: %v, want %v", i, err, step.want)
 			}
 		}
@@ -248,21 +248,21 @@ func TestNobodyWaitsForSlowSteps(t *testing.T) {
 	if err := errors.Join(err, node.store.Apply(&b, lsm.NoSync)); err != nil {
 		t.Fatal(err)
 	}
-	if node.Glance(func(turn *Turn) { turn.Get(young) }) {
+	if node.TryView(func(txn *Txn) { txn.Get(young) }) {
 		t.Error("what is not durable was told")
 	}
-	if err := node.Look(func(turn *Turn) {
+	if err := node.View(func(txn *Txn) {
 		for key, want := range map[string]string{
 			"atomic/cold": "v", "atomic/warm": "w", "atomic/young": "v",
 		} {
-			if got := turn.Get([]byte(key)); string(got.Value) != want {
+			if got := txn.Get([]byte(key)); string(got.Value) != want {
 				t.Errorf("%s has %q, want %q", key, got.Value, want)
 			}
 		}
 	}); err != nil {
 		t.Error(err)
 	}
-	if !node.Glance(func(turn *Turn) { turn.Get(young) }) {
+	if !node.TryView(func(txn *Txn) { txn.Get(young) }) {
 		t.Error("what is durable and in memory takes long")
 	}
 }

@@ -35,8 +35,8 @@ func (b *batch) writes() bool {
 
 // work executes commands in the transaction t until the batch is full, and processes at least one
 // key. It starts over on each call, because the transaction may be retried.
-func (b *batch) work(t frontend.Turn) {
-	b.Turn, b.out, b.keyBuf = t, b.out[:b.start], b.keyBuf[:0]
+func (b *batch) work(t frontend.Txn) {
+	b.Txn, b.out, b.keyBuf = t, b.out[:b.start], b.keyBuf[:0]
 	b.done, b.part, b.lost, b.lookups, b.hits = 0, 0, nil, 0, 0
 	hasWritten := false
 	for ; b.done < len(b.reqs); b.done++ {
@@ -112,13 +112,13 @@ func (d *Server) run(b *batch) {
 	case !d.isStandalone:
 		d.runConcurrently(b)
 	case b.writes():
-		err = d.o.Node.Together(frontend.Within(d.Life, storeTimeout),
-			func(t *replication.Turn) error {
+		err = d.o.Node.Update(frontend.Within(d.Life, storeTimeout),
+			func(t *replication.Txn) error {
 				b.work(t)
 				return nil
 			})
 	default:
-		err = d.o.Node.Look(func(t *replication.Turn) { b.work(t) })
+		err = d.o.Node.View(func(t *replication.Txn) { b.work(t) })
 	}
 	if err != nil {
 		b.fail(err)
@@ -181,7 +181,7 @@ func (d *Server) each(ctx context.Context, b *batch, reqs []request) []batch {
 		p := &parts[i]
 		p.reqs, p.prefix = reqs[i:i+1], b.prefix
 		rules := frontend.Rules{IsLoose: reqs[i].traits&loose != 0}
-		err := frontend.Try(ctx, d.o.Store, rules, nil, func(t frontend.Turn) error {
+		err := frontend.Try(ctx, d.o.Store, rules, nil, func(t frontend.Txn) error {
 			p.work(t)
 			return nil
 		})

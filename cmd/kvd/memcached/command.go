@@ -69,7 +69,7 @@ func init() {
 // call is one execution of a key command, with its transaction and reply buffer. It may be repeated
 // from the beginning if the transaction is retried.
 type call struct {
-	frontend.Turn
+	frontend.Txn
 	*request
 	prefix  []byte // the bucket prefix
 	keyBuf  []byte // backing memory for storeKey

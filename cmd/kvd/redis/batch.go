@@ -56,16 +56,16 @@ func (b *batch) readsInOrder() bool {
 }
 
 // work executes the requests in the transaction t. It stops early at a request that would block
-// (replication.ErrSlow) or when the batch is full. It starts over on each call, because the
+// (replication.ErrWouldBlock) or when the batch is full. It starts over on each call, because the
 // transaction may be retried.
-func (b *batch) work(t frontend.Turn) error {
+func (b *batch) work(t frontend.Txn) error {
 	start := len(b.w.Out)
-	b.call.Turn, b.call.Writer, b.call.prefix = t, b.w, b.prefix
+	b.call.Txn, b.call.Writer, b.call.prefix = t, b.w, b.prefix
 	b.call.keyBuf = b.call.keyBuf[:0]
 	for b.done = 0; b.done < len(b.reqs); {
 		before := len(b.w.Out)
 		err := b.step(t, &b.reqs[b.done])
-		if err == replication.ErrSlow {
+		if err == replication.ErrWouldBlock {
 			b.w.Out = b.w.Out[:before]
 			return nil
 		}
@@ -86,7 +86,7 @@ func (b *batch) work(t frontend.Turn) error {
 }
 
 // workIfUnchanged runs the requests unless a watched key has changed or cannot be read.
-func (b *batch) workIfUnchanged(t frontend.Turn) error {
+func (b *batch) workIfUnchanged(t frontend.Txn) error {
 	b.isStale = slices.ContainsFunc(b.watched, func(w watched) bool {
 		return t.Revision(w.key) != w.revision
 	})
@@ -98,7 +98,7 @@ func (b *batch) workIfUnchanged(t frontend.Turn) error {
 
 // step executes one request and writes its reply. If the request fails, step writes an error reply
 // and returns the error.
-func (b *batch) step(t frontend.Turn, r *request) error {
+func (b *batch) step(t frontend.Txn, r *request) error {
 	start := len(b.w.Out)
 	b.call.request = *r
 	reserve := b.w.Room
@@ -141,9 +141,9 @@ type standaloneExecutor struct {
 func (a *standaloneExecutor) run(ctx context.Context, b *batch) error {
 	start := len(b.w.Out)
 	if !b.isTransaction && !b.writes() && !b.readsInOrder() {
-		return a.node.Look(func(t *replication.Turn) { _ = b.work(t) })
+		return a.node.View(func(t *replication.Txn) { _ = b.work(t) })
 	}
-	return a.node.Together(frontend.Within(ctx, storeTimeout), func(t *replication.Turn) error {
+	return a.node.Update(frontend.Within(ctx, storeTimeout), func(t *replication.Txn) error {
 		b.w.Out, b.w.Full = b.w.Out[:start], false
 		return b.workIfUnchanged(t)
 	})

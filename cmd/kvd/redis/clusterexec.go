@@ -55,7 +55,7 @@ func (r *clusterExecutor) try(ctx context.Context, b *batch) error {
 	if !b.isTransaction {
 		first = b.readTogether()
 	}
-	return frontend.Try(ctx, r.store, b.rules(), first, func(t frontend.Turn) error {
+	return frontend.Try(ctx, r.store, b.rules(), first, func(t frontend.Txn) error {
 		b.w.Out, b.w.Full = b.w.Out[:start], false
 		return b.workIfUnchanged(t)
 	})

@@ -95,7 +95,7 @@ func (t *transaction) check(ctx context.Context) error {
 		}
 		commands = append(commands, frontend.Command{Rules: t.command(i).rules(),
 			Keys: t.command(i).storeKeys(),
-			Do: func(turn frontend.Turn) error {
+			Do: func(turn frontend.Txn) error {
 				b := t.command(i)
 				b.isTransaction = true // a reply that is too large fails the transaction
 				err := b.work(turn)

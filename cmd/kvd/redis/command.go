@@ -10,7 +10,7 @@ import (
 // call is one execution of a key command, with its transaction and reply writer. It may be repeated
 // from the beginning if the transaction is retried.
 type call struct {
-	frontend.Turn
+	frontend.Txn
 	*resp.Writer
 	request
 	prefix []byte // the bucket prefix

@@ -65,11 +65,11 @@ func (s *session) kind() tcp.Next {
 
 func (s *session) tryNonBlocking() (isDone bool) {
 	defer func() { isDone = recover() == nil && isDone }()
-	return s.server.o.Node.Glance(s.work)
+	return s.server.o.Node.TryView(s.work)
 }
 
 // work executes the session's batch in t, discarding the replies of any earlier attempt.
-func (s *session) work(t *replication.Turn) {
+func (s *session) work(t *replication.Txn) {
 	s.Out, s.Full = s.Out[:0], false
 	s.batch.call.keyBuf = s.keyBuf
 	_ = s.batch.work(t)
@@ -111,7 +111,7 @@ const maxSharedBytes = 8 << 20
 func (d *Server) executeShared(all []tcp.Session) int {
 	done := len(all)
 	ctx := frontend.Within(d.Life, storeTimeout)
-	err := d.o.Node.Share(ctx, func(t *replication.Turn) (_ int, err error) {
+	err := d.o.Node.UpdateShared(ctx, func(t *replication.Txn) (_ int, err error) {
 		defer func() {
 			if recover() != nil {
 				err = errFault

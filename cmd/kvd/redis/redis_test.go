@@ -636,7 +636,7 @@ func testIdle(t *testing.T, d *Server) {
 	s := &session{server: d, Conn: &tcp.Conn{}, isAuthenticated: true}
 	s.reqs = []request{{commands["get"], [][]byte{[]byte("get"), []byte("k")}}}
 	s.executeAll()
-	if string(s.Out) != "$-1\r\n" || s.batch.call.Turn != nil || s.batch.reqs != nil {
+	if string(s.Out) != "$-1\r\n" || s.batch.call.Txn != nil || s.batch.reqs != nil {
 		t.Errorf("%q, and still has %+v", s.Out, s.batch)
 	}
 }

@@ -29,7 +29,7 @@ type Txn struct {
 	s            *Store
 	now          int64 // Unix milliseconds
 	mayBlock     bool  // reads may block on disk I/O
-	noWait       bool  // a step that would block fails with ErrSlow
+	noWait       bool  // a step that would block fails with ErrWouldBlock
 	ordered      bool  // the transaction holds versions.mu
 	uncached     [][]byte
 	unreachable  map[string]error // keys in an unreachable object store
@@ -124,7 +124,7 @@ func (t *Txn) Get(key []byte) Held {
 	if w := t.written(key); w != nil {
 		return w.Held
 	}
-	if t.err == ErrSlow {
+	if t.err == ErrWouldBlock {
 		return Held{} // the caller will repeat the step
 	}
 	at := len(t.buf)
@@ -142,7 +142,7 @@ func (t *Txn) Get(key []byte) Held {
 		t.buf, done, err = t.s.db.TryGet(withKey, storageKey)
 		switch {
 		case t.noWait && (!done || len(t.buf)-len(withKey) > maxNoWaitValueBytes):
-			t.err, t.buf = ErrSlow, t.buf[:at]
+			t.err, t.buf = ErrWouldBlock, t.buf[:at]
 			return Held{}
 		case !done && tierErr == nil:
 			t.uncached = append(t.uncached, key)
@@ -264,7 +264,7 @@ func (t *Txn) write(w txnWrite) {
 	}
 }
 
-// expiryOf returns the expiry time of a key's value. It ignores read errors other than ErrSlow, so
+// expiryOf returns the expiry time of a key's value. It ignores read errors other than ErrWouldBlock, so
 // that a corrupt value can be overwritten.
 func (t *Txn) expiryOf(key []byte) int64 {
 	if w := t.written(key); w == nil && string(t.lastRead.key) == string(key) {
@@ -272,7 +272,7 @@ func (t *Txn) expiryOf(key []byte) int64 {
 	}
 	err := t.err
 	end := t.Has(key).Expires
-	if t.err != ErrSlow {
+	if t.err != ErrWouldBlock {
 		t.err = err
 	}
 	return end
@@ -301,14 +301,14 @@ func (t *Txn) written(key []byte) *txnWrite {
 	return nil
 }
 
-// ErrSlow is the error of a step that would delay other requests, because it needs disk I/O or a
+// ErrWouldBlock is the error of a step that would delay other requests, because it needs disk I/O or a
 // value larger than 64 KiB.
-var ErrSlow = errors.New("the operation would block")
+var ErrWouldBlock = errors.New("the operation would block")
 
 // maxNoWaitValueBytes is the size of the largest value that a non-blocking step reads.
 const maxNoWaitValueBytes = 64 << 10
 
-// TryView is the non-blocking form of View. A step that would block fails with ErrSlow. TryView
+// TryView is the non-blocking form of View. A step that would block fails with ErrWouldBlock. TryView
 // returns false if do read a write that is not yet durable; the caller must discard the results.
 func (s *Store) TryView(now time.Time, do func(t *Txn)) bool {
 	t := txnPool.Get().(*Txn)
@@ -337,7 +337,7 @@ var errUncached = errors.New("the keys must first be read from disk")
 
 // Update runs do as an isolated, atomic transaction, and returns when its writes and the data that
 // it has read are durable. It may call do several times; only the last call takes effect. If do
-// returns an error, nothing is written. With noWait, a step that would block fails with ErrSlow.
+// returns an error, nothing is written. With noWait, a step that would block fails with ErrWouldBlock.
 func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) error {
 	t := txnPool.Get().(*Txn)
 	defer s.release(t)

@@ -12,7 +12,7 @@ import (
 type Command struct {
 	Rules Rules
 	Keys  [][]byte // every key that Do may access, regardless of the stored data
-	Do    func(t Turn) error
+	Do    func(t Txn) error
 }
 
 // Check simulates a sequence of commands on the current data and writes nothing. It returns the

@@ -20,7 +20,7 @@ type Expiry struct {
 }
 
 // Put writes a value with this expiry.
-func (e Expiry) Put(t Turn, key, value []byte) {
+func (e Expiry) Put(t Txn, key, value []byte) {
 	switch {
 	case e.TTL < 0:
 		t.Delete(key)
@@ -32,7 +32,7 @@ func (e Expiry) Put(t Turn, key, value []byte) {
 }
 
 // Time returns the expiry in milliseconds since 1970, by the store's clock; 0 for never.
-func (e Expiry) Time(t Turn) int64 {
+func (e Expiry) Time(t Txn) int64 {
 	if e.TTL == 0 {
 		return e.At
 	}

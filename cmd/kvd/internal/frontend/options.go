@@ -29,7 +29,7 @@ func (o *Options) Prefix() []byte {
 }
 
 // IsAlone reports whether commands run as native transactions of a standalone node
-// (replication.Turn). Otherwise they run through Try.
+// (replication.Txn). Otherwise they run through Try.
 func (o *Options) IsAlone() bool {
 	return o.Node != nil && string(o.Prefix()) == ring.Atomic+"/"
 }

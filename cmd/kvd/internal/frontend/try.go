@@ -35,7 +35,7 @@ const (
 //
 // If a read fails, Try returns that error and writes nothing, whatever do made of the missing
 // value. An error means that nothing was written unless IsInDoubt reports true for it.
-func Try(ctx context.Context, s Store, r Rules, first [][]byte, do func(t Turn) error) error {
+func Try(ctx context.Context, s Store, r Rules, first [][]byte, do func(t Txn) error) error {
 	t := newTry(ctx, s)
 	defer t.close()
 	t.rules = r
@@ -57,7 +57,7 @@ func Try(ctx context.Context, s Store, r Rules, first [][]byte, do func(t Turn) 
 	}
 }
 
-// try implements Turn for Try. It buffers writes until commit. It never judges expiry by the local
+// try implements Txn for Try. It buffers writes until commit. It never judges expiry by the local
 // clock: a value that the store returns has not expired.
 type try struct {
 	parent, ctx context.Context // ctx adds storeTimeout
@@ -125,7 +125,7 @@ func (t *try) progressed() {
 }
 
 // run calls do once and checks the writes that it buffered.
-func (t *try) run(do func(t Turn) error) error {
+func (t *try) run(do func(t Txn) error) error {
 	for _, k := range t.order {
 		k.pending = pending{}
 	}

@@ -11,10 +11,10 @@ import (
 	"kvd/replication/ring"
 )
 
-// Turn is the transaction through which Redis and memcached commands read and write keys. A command
-// is a function of a Turn, so the same code runs on a standalone node, which provides a
-// replication.Turn, and in a cluster, where Try provides the Turn.
-type Turn interface {
+// Txn is the transaction through which Redis and memcached commands read and write keys. A command
+// is a function of a Txn, so the same code runs on a standalone node, which provides a
+// replication.Txn, and in a cluster, where Try provides the Txn.
+type Txn interface {
 	// Now is the store's clock, in ms since 1970. In a cluster it costs a read; see Expiry.
 	Now() int64
 	Get(key []byte) replication.Held
@@ -102,4 +102,4 @@ type deadline struct {
 
 func (d deadline) Deadline() (time.Time, bool) { return d.at, true }
 
-var _ Turn = (*replication.Turn)(nil)
+var _ Txn = (*replication.Txn)(nil)
