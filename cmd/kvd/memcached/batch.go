@@ -112,7 +112,7 @@ func (d *Server) run(b *batch) {
 	case !d.isStandalone:
 		d.runConcurrently(b)
 	case b.writes():
-		err = d.o.Node.Update(frontend.Within(d.Life, storeTimeout),
+		err = d.o.Node.Update(frontend.Within(d.Context, storeTimeout),
 			func(t *replication.Txn) error {
 				b.work(t)
 				return nil
@@ -131,12 +131,12 @@ func (d *Server) run(b *batch) {
 // runConcurrently executes a prefix of the batch through frontend.Try. Each command is a separate
 // transaction, and commands on different hash tags run concurrently.
 func (d *Server) runConcurrently(b *batch) {
-	ctx := d.Life // frontend.Try sets the timeout
+	ctx := d.Context // frontend.Try sets the timeout
 	if len(b.reqs[0].keys) > 1 {
 		d.split(ctx, b)
 		return
 	}
-	n := frontend.Apart(len(b.reqs), func(i int) [][]byte { return b.reqs[i].keys })
+	n := frontend.CountIndependent(len(b.reqs), func(i int) [][]byte { return b.reqs[i].keys })
 	if i := slices.IndexFunc(b.reqs[:n], func(q request) bool { return len(q.keys) > 1 }); i > 0 {
 		n = i
 	}
@@ -148,12 +148,12 @@ func (d *Server) runConcurrently(b *batch) {
 	}
 }
 
-// split executes a multi-key command for up to frontend.AbreastMost of its keys concurrently.
+// split executes a multi-key command for up to frontend.MaxConcurrent of its keys concurrently.
 func (d *Server) split(ctx context.Context, b *batch) {
 	b.request = &b.reqs[0]
 	quiet := *b.command
 	quiet.end = ""
-	reqs := make([]request, min(len(b.keys), frontend.AbreastMost))
+	reqs := make([]request, min(len(b.keys), frontend.MaxConcurrent))
 	for i := range reqs {
 		reqs[i] = *b.request
 		reqs[i].command, reqs[i].keys = &quiet, b.keys[i:i+1]
@@ -177,10 +177,10 @@ func (d *Server) split(ctx context.Context, b *batch) {
 // each executes single-key commands concurrently, and returns one batch per command.
 func (d *Server) each(ctx context.Context, b *batch, reqs []request) []batch {
 	parts := make([]batch, len(reqs))
-	frontend.Abreast(len(parts), func(i int) {
+	frontend.Concurrently(len(parts), func(i int) {
 		p := &parts[i]
 		p.reqs, p.prefix = reqs[i:i+1], b.prefix
-		rules := frontend.Rules{IsLoose: reqs[i].traits&loose != 0}
+		rules := frontend.Rules{AllowsBlindWrite: reqs[i].traits&loose != 0}
 		err := frontend.Try(ctx, d.o.Store, rules, nil, func(t frontend.Txn) error {
 			p.work(t)
 			return nil

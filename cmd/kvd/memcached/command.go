@@ -18,7 +18,7 @@ type command struct {
 	on         func(c *call, key []byte) error // executes a key command; called for each key
 	end        string                          // sent after the last key
 	// do executes a command that has no on function. It returns the reply, or "" for none.
-	do func(s *session, q *request) (answer string, err error)
+	do func(s *session, q *request) (reply string, err error)
 }
 
 type traits uint8

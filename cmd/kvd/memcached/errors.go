@@ -25,25 +25,25 @@ const (
 
 	errBadDelete replyError = "CLIENT_ERROR bad command line format.  Usage: delete <key> [noreply]"
 
-	errManyKeys   replyError = "CLIENT_ERROR too many keys in one command: request fewer keys"
-	errExptime    replyError = "CLIENT_ERROR invalid exptime argument"
-	errNoDelta    replyError = "CLIENT_ERROR invalid numeric delta argument"
-	errNoNumber   replyError = "CLIENT_ERROR cannot increment or decrement non-numeric value"
-	errNoFlush    replyError = "CLIENT_ERROR flush_all not allowed"
-	errFlushDelay replyError = "CLIENT_ERROR flush_all with a delay is not supported"
-	errNoAuth     replyError = "CLIENT_ERROR unauthenticated"
-	errWrongPass  replyError = "CLIENT_ERROR authentication failure"
-	errNoText     replyError = "CLIENT_ERROR the key holds a Redis hash"
-	errTooLarge   replyError = "SERVER_ERROR object too large for cache"
-	errNoMemory   replyError = "SERVER_ERROR out of memory storing object"
-	errNoRoom     replyError = "SERVER_ERROR out of memory writing get response"
-	errTooMany    replyError = "ERROR Too many open connections"
+	errManyKeys      replyError = "CLIENT_ERROR too many keys in one command: request fewer keys"
+	errExptime       replyError = "CLIENT_ERROR invalid exptime argument"
+	errNoDelta       replyError = "CLIENT_ERROR invalid numeric delta argument"
+	errNoNumber      replyError = "CLIENT_ERROR cannot increment or decrement non-numeric value"
+	errNoFlush       replyError = "CLIENT_ERROR flush_all not allowed"
+	errFlushDelay    replyError = "CLIENT_ERROR flush_all with a delay is not supported"
+	errNoAuth        replyError = "CLIENT_ERROR unauthenticated"
+	errWrongPass     replyError = "CLIENT_ERROR authentication failure"
+	errNoText        replyError = "CLIENT_ERROR the key holds a Redis hash"
+	errTooLarge      replyError = "SERVER_ERROR object too large for cache"
+	errNoMemory      replyError = "SERVER_ERROR out of memory storing object"
+	errNoReplyMemory replyError = "SERVER_ERROR out of memory writing get response"
+	errTooMany       replyError = "ERROR Too many open connections"
 )
 
 var (
 	errLongLine = fatalError{errBadLine}
 	errBadChunk = fatalError{replyError("CLIENT_ERROR bad data chunk")}
-	errLate     = fatalError{replyError("CLIENT_ERROR timed out reading the command")}
+	errTimeout  = fatalError{replyError("CLIENT_ERROR timed out reading the command")}
 )
 
 // errStalled is not a replyError, so that a client that sent noreply is disconnected.
@@ -66,8 +66,8 @@ func formatError(err error) string {
 			strings.TrimPrefix(oneLine.Replace(frontend.ErrorText(err)), unknown+": ")
 	case isLarge:
 		return string(errTooLarge)
-	case errors.Is(err, frontend.ErrTooMuch):
-		return string(errNoRoom)
+	case errors.Is(err, frontend.ErrTooLarge):
+		return string(errNoReplyMemory)
 	case errors.Is(err, context.DeadlineExceeded):
 		return "SERVER_ERROR timed out"
 	}

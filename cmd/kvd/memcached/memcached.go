@@ -34,7 +34,7 @@ type Server struct {
 	*tcp.Server
 	o            Options
 	prefix       []byte
-	isStandalone bool // see frontend.Options.IsAlone
+	isStandalone bool // see frontend.Options.HasNativeTxns
 	started      time.Time
 	foreign      foreignLog
 	stats        struct{ commands, gets, hits atomic.Uint64 }
@@ -42,11 +42,11 @@ type Server struct {
 
 // New returns a server that is not listening yet.
 func New(o Options) *Server {
-	d := &Server{o: o, prefix: o.Prefix(), isStandalone: o.IsAlone(), started: time.Now()}
+	d := &Server{o: o, prefix: o.Prefix(), isStandalone: o.HasNativeTxns(), started: time.Now()}
 	d.Server = tcp.New(tcp.Options{Protocol: "memcached", TLS: o.TLS, Logger: o.Logger,
 		TooMany: string(errTooMany) + "\r\n", Open: func(c *tcp.Conn) tcp.Session {
 			s := &session{Conn: c, server: d, in: newReader(c)}
-			s.in.isAuthenticated, s.in.Room = o.Password == "", c.TakeMemory
+			s.in.isAuthenticated, s.in.Reserve = o.Password == "", c.ReserveInput
 			return s
 		}})
 	return d

@@ -523,7 +523,7 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 			if got == string(errTooLarge) {
 				got = c.answer()
 			}
-			if got != errLate.Error() || time.Since(began) != tcp.CommandTime {
+			if got != errTimeout.Error() || time.Since(began) != tcp.CommandTimeout {
 				t.Errorf("%s after %v", got, time.Since(began))
 			}
 			d.Server.Close()
@@ -531,7 +531,7 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 	}
 	synctest.Test(t, func(t *testing.T) {
 		d, c := begin("0123456789abcdef")
-		if got := c.answer(); got != errLate.Error() {
+		if got := c.answer(); got != errTimeout.Error() {
 			t.Error(got)
 		}
 		d.Server.Close()

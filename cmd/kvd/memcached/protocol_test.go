@@ -202,7 +202,7 @@ func TestErrorsInDoubtSaySo(t *testing.T) {
 	t.Parallel()
 	for _, err := range []error{kv.ErrInDoubt, &client.InDoubtError{Need: 2, Got: 1},
 		fmt.Errorf("%w: %w", context.DeadlineExceeded, kv.ErrInDoubt),
-		fmt.Errorf("%w: %w", client.ErrInDoubt, frontend.ErrTooMuch)} {
+		fmt.Errorf("%w: %w", client.ErrInDoubt, frontend.ErrTooLarge)} {
 		if got := formatError(err); !strings.HasPrefix(got, "SERVER_ERROR outcome unknown") {
 			t.Errorf("%v: %s", err, got)
 		}

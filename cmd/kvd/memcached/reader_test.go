@@ -50,7 +50,7 @@ func FuzzReader(f *testing.F) {
 		if fmt.Sprint(got) != fmt.Sprint(want) || why.Error() != err.Error() {
 			t.Errorf("%q, %v in parts, %q, %v as a whole", got, err, want, why)
 		}
-		if _, isSaid := errors.AsType[fatalError](err); !isSaid && err != errOther && err != errBinary &&
+		if _, hasReply := errors.AsType[fatalError](err); !hasReply && err != errOther && err != errBinary &&
 			err != io.EOF {
 			t.Errorf("ended by %v", err)
 		}

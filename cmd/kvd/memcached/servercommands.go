@@ -66,11 +66,11 @@ func statsCommand(s *session, q *request) (string, error) {
 			return "", errUnknown
 		}
 	}
-	var answer strings.Builder
+	var reply strings.Builder
 	for _, stat := range stats {
-		answer.WriteString("STAT " + stat[0] + " " + stat[1] + "\r\n")
+		reply.WriteString("STAT " + stat[0] + " " + stat[1] + "\r\n")
 	}
-	return answer.String() + "END", nil
+	return reply.String() + "END", nil
 }
 
 // touchAndGet implements gat and gats. A touch assigns a new CAS value, which gats must return. A
@@ -81,13 +81,13 @@ func touchAndGet(s *session, q *request) (string, error) {
 	if len(q.keys) > 1 {
 		read.traits |= continues
 	}
-	look := request{command: &read, arguments: q.arguments}
+	lookup := request{command: &read, arguments: q.arguments}
 	// Only gats takes two steps: it returns the version that the touch assigns, if the value stays.
 	// The local clock only chooses between the two forms. The store decides what has expired.
 	e := expiryOf(q.exptime)
 	if q.traits&versioned == 0 || e.TTL < 0 || e.At > 0 && e.At <= time.Now().UnixMilli() {
 		read.traits, read.on = read.traits|writes|loose, getAndTouch
-		return "", s.run([]request{look})
+		return "", s.run([]request{lookup})
 	}
 	write := command{traits: writes | loose | read.traits&continues, on: touchText}
 	touched := request{command: &write, arguments: q.arguments, isQuiet: true}
@@ -95,7 +95,7 @@ func touchAndGet(s *session, q *request) (string, error) {
 	if err := s.run([]request{touched}); err != nil {
 		return "", err
 	}
-	return "", s.run([]request{look})
+	return "", s.run([]request{lookup})
 }
 
 // flushAll implements flush_all. Keys that are written concurrently may survive.
@@ -114,7 +114,7 @@ func flushAll(s *session, q *request) (string, error) {
 	}
 	const scanTime, part = 10 * time.Minute, 1000
 	d := s.server
-	ctx, cancel := context.WithTimeout(d.Life, scanTime)
+	ctx, cancel := context.WithTimeout(d.Context, scanTime)
 	defer cancel()
 	var keys [][]byte
 	hasBegun := false

@@ -80,20 +80,20 @@ func (s *session) gather() error {
 // closeWithError ends the session. It replies with the cause if the client can act on it.
 func (s *session) closeWithError(err error) {
 	s.isClosing = true
-	why, isSaid := errors.AsType[fatalError](err)
+	cause, hasReply := errors.AsType[fatalError](err)
 	switch {
 	case err == errBinary:
 		s.out = refuseBinary(s.out, s.in.Buf[s.in.From:])
 		s.logForeign(binaryProtocol)
 	case err == errOther:
 		s.logForeign(otherProtocol)
-	case s.IsLate(err):
-		why, isSaid = errLate, true
-	case err == tcp.ErrNoRoom:
-		why, isSaid = fatalError{errNoMemory}, true
+	case s.IsTimeout(err):
+		cause, hasReply = errTimeout, true
+	case err == tcp.ErrNoMemory:
+		cause, hasReply = fatalError{errNoMemory}, true
 	}
-	if isSaid {
-		s.reply(why.Error())
+	if hasReply {
+		s.reply(cause.Error())
 	}
 }
 
@@ -123,19 +123,19 @@ func (s *session) executeOne(q *request) {
 	if !s.in.isAuthenticated && q.command != commands["quit"] {
 		do = logIn
 	}
-	answer, err := do(s, q)
+	reply, err := do(s, q)
 	switch {
 	case q.isQuiet: // with noreply, a failure can only be reported by disconnecting
 		s.isClosing = s.isClosing || isLoss(err) || err != nil && q.command == commands["flush_all"]
 	case err != nil:
 		s.reply(formatError(err))
-	case answer != "":
-		s.reply(answer)
+	case reply != "":
+		s.reply(reply)
 	}
 }
 
-// run executes key commands, and flushes whenever the replies exceed tcp.KeptBytes. It returns the
-// error of a failed noreply command or of a failed flush.
+// run executes key commands, and flushes whenever the replies exceed tcp.MaxReusedBytes. It returns
+// the error of a failed noreply command or of a failed flush.
 func (s *session) run(reqs []request) error {
 	for len(reqs) > 0 {
 		b := batch{reqs: reqs, start: len(s.out)}
@@ -149,11 +149,11 @@ func (s *session) run(reqs []request) error {
 		if !isExecuted {
 			b.fail(errStalled)
 		}
-		if !s.TakeAnswer(b.out) && !b.writes() {
-			b.fail(errNoRoom)
+		if !s.ReserveReply(b.out) && !b.writes() {
+			b.fail(errNoReplyMemory)
 		}
 		s.out = b.out
-		if s.keyBuf = b.keyBuf; cap(s.keyBuf) > tcp.KeptBytes {
+		if s.keyBuf = b.keyBuf; cap(s.keyBuf) > tcp.MaxReusedBytes {
 			s.keyBuf = nil
 		}
 		if b.lost != nil {
@@ -162,7 +162,7 @@ func (s *session) run(reqs []request) error {
 		if reqs = reqs[b.done:]; b.part > 0 {
 			reqs[0].keys = reqs[0].keys[b.part:]
 		}
-		if len(s.out) > tcp.KeptBytes {
+		if len(s.out) > tcp.MaxReusedBytes {
 			if err := s.flush(); err != nil {
 				return err
 			}

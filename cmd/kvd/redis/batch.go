@@ -51,7 +51,7 @@ func (b *batch) writes() bool {
 // which must be a consistent snapshot, or the revision of a key.
 func (b *batch) readsInOrder() bool {
 	return slices.ContainsFunc(b.reqs, func(r request) bool {
-		return r.keys.last < 0 && len(r.args) > 2 || r.flags&exact != 0
+		return r.keys.last < 0 && len(r.args) > 2 || r.flags&linearizable != 0
 	})
 }
 
@@ -73,7 +73,7 @@ func (b *batch) work(t frontend.Txn) error {
 		_, isRefusal := errors.AsType[replyError](err)
 		switch isEnough := max(t.Bytes(), len(b.w.Out)-start) > maxBatchBytes; {
 		case b.isTransaction && b.w.Full:
-			return errTooMuch
+			return errTooLarge
 		case b.isTransaction && err != nil && !isRefusal:
 			// A failure of the store aborts the transaction. A command's own error, such as
 			// WRONGTYPE, fails only that command, as in Redis.
@@ -101,15 +101,15 @@ func (b *batch) workIfUnchanged(t frontend.Txn) error {
 func (b *batch) step(t frontend.Txn, r *request) error {
 	start := len(b.w.Out)
 	b.call.request = *r
-	reserve := b.w.Room
+	reserve := b.w.Reserve
 	if r.flags&writes != 0 {
-		b.w.Room = nil // a write must get its reply even if reply memory is exhausted
+		b.w.Reserve = nil // a write must get its reply even if reply memory is exhausted
 	}
 	t.Fail(r.on(&b.call))
-	b.w.Room = reserve
+	b.w.Reserve = reserve
 	if b.w.Full && !b.isTransaction {
 		b.w.Full = false
-		t.Fail(errTooMuch)
+		t.Fail(errTooLarge)
 	}
 	err := t.Step()
 	if err != nil {

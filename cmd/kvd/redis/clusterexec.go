@@ -13,7 +13,7 @@ func (r *clusterExecutor) run(ctx context.Context, b *batch) error {
 	if b.isTransaction {
 		return r.transact(ctx, b)
 	}
-	parts := make([]batch, frontend.Apart(len(b.reqs), func(i int) [][]byte {
+	parts := make([]batch, frontend.CountIndependent(len(b.reqs), func(i int) [][]byte {
 		return b.reqs[i].keys.of(b.reqs[i].args)
 	}))
 	if len(parts) == 1 {
@@ -22,7 +22,7 @@ func (r *clusterExecutor) run(ctx context.Context, b *batch) error {
 		b.done, b.hasStoreFailed = 1, isStoreFailure(parts[0].err)
 		return nil
 	}
-	frontend.Abreast(len(parts), func(i int) {
+	frontend.Concurrently(len(parts), func(i int) {
 		parts[i] = batch{reqs: b.reqs[i : i+1], prefix: b.prefix, w: &resp.Writer{V3: b.w.V3}}
 		r.one(ctx, &parts[i])
 	})
@@ -53,7 +53,7 @@ func (r *clusterExecutor) try(ctx context.Context, b *batch) error {
 	}
 	var first [][]byte
 	if !b.isTransaction {
-		first = b.readTogether()
+		first = b.prefetchKeys()
 	}
 	return frontend.Try(ctx, r.store, b.rules(), first, func(t frontend.Txn) error {
 		b.w.Out, b.w.Full = b.w.Out[:start], false
@@ -63,15 +63,15 @@ func (r *clusterExecutor) try(ctx context.Context, b *batch) error {
 
 func (b *batch) rules() (rules frontend.Rules) {
 	for i := range b.reqs {
-		rules.IsLoose = b.reqs[i].flags&loose != 0 && !b.isTransaction
-		rules.IsAtOnce = rules.IsAtOnce || b.reqs[i].flags&atOnce != 0
-		rules.IsOrdered = rules.IsOrdered || b.reqs[i].flags&exact != 0
+		rules.AllowsBlindWrite = b.reqs[i].flags&loose != 0 && !b.isTransaction
+		rules.IsAtomic = rules.IsAtomic || b.reqs[i].flags&atomicWrite != 0
+		rules.IsLinearizable = rules.IsLinearizable || b.reqs[i].flags&linearizable != 0
 	}
 	return rules
 }
 
-// readTogether returns the keys of a command that reads several.
-func (b *batch) readTogether() [][]byte {
+// prefetchKeys returns the keys of a command that reads several.
+func (b *batch) prefetchKeys() [][]byte {
 	r := &b.reqs[0]
 	keys := r.keys.of(r.args)
 	if len(keys) < 2 || r.flags&writes != 0 && r.flags&loose == 0 {

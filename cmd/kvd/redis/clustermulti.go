@@ -95,13 +95,13 @@ func (t *transaction) check(ctx context.Context) error {
 		}
 		commands = append(commands, frontend.Command{Rules: t.command(i).rules(),
 			Keys: t.command(i).storeKeys(),
-			Do: func(turn frontend.Txn) error {
+			Do: func(txn frontend.Txn) error {
 				b := t.command(i)
 				b.isTransaction = true // a reply that is too large fails the transaction
-				err := b.work(turn)
+				err := b.work(txn)
 				total += len(b.w.Out) - sizes[i]
 				if sizes[i] = len(b.w.Out); total > resp.MaxBytes {
-					return errTooMuch
+					return errTooLarge
 				}
 				return err
 			}})
@@ -119,7 +119,7 @@ func (t *transaction) apply(ctx context.Context) {
 	queues := make([][]int, transactionWorkers)
 	drain := func() {
 		busy := slices.DeleteFunc(slices.Clone(queues), func(l []int) bool { return len(l) == 0 })
-		frontend.Abreast(len(busy), func(worker int) {
+		frontend.Concurrently(len(busy), func(worker int) {
 			for _, i := range busy[worker] {
 				t.execute(ctx, i)
 			}

@@ -91,7 +91,7 @@ func replyOK(c *call) error {
 }
 
 func clusterCommand(s *session, r request) error {
-	ctx, cancel := context.WithTimeout(s.server.Life, storeTimeout)
+	ctx, cancel := context.WithTimeout(s.server.Context, storeTimeout)
 	defer cancel()
 	c, err := s.server.executor.describe(ctx)
 	if err != nil {

@@ -126,14 +126,14 @@ func (s *session) fillIn(reqs []request, at []int) {
 	if !slices.ContainsFunc(reqs, func(r request) bool { return r.on == nil }) {
 		return
 	}
-	said, from := slices.Clone(s.Out), 0
+	replies, from := slices.Clone(s.Out), 0
 	s.Out = s.Out[:0]
 	for i, r := range reqs {
 		if r.on == nil {
-			s.Out = append(s.Out, said[from:at[i]]...)
+			s.Out = append(s.Out, replies[from:at[i]]...)
 			from = at[i]
 			if len(s.Out) > resp.MaxBytes {
-				s.Error(string(errTooMuch))
+				s.Error(string(errTooLarge))
 				continue
 			}
 			start := len(s.Out)
@@ -141,7 +141,7 @@ func (s *session) fillIn(reqs []request, at []int) {
 			s.forbidRetry(start)
 		}
 	}
-	s.Out = append(s.Out, said[from:]...)
+	s.Out = append(s.Out, replies[from:]...)
 }
 
 // forbidRetry applies withoutRetry to the last reply, which begins at start.
@@ -166,13 +166,13 @@ func watch(s *session, r request) error {
 	if s.multi.isOpen {
 		return replyError("ERR WATCH inside MULTI is not allowed")
 	}
-	const most = 1000
-	if len(s.multi.watched)+len(r.args) > most {
+	const limit = 1000
+	if len(s.multi.watched)+len(r.args) > limit {
 		s.multi.hasFailedWatch = true
-		return refuse("ERR too many watched keys: the limit is %d", most-1)
+		return refuse("ERR too many watched keys: the limit is %d", limit-1)
 	}
 	var now []watched
-	look := command{keys: all, flags: exact, on: func(c *call) error {
+	read := command{keys: all, flags: linearizable, on: func(c *call) error {
 		now = now[:0] // it runs again after a read that has to wait for the disk
 		for _, k := range c.args[1:] {
 			key := c.key(k)
@@ -182,7 +182,7 @@ func watch(s *session, r request) error {
 		return nil
 	}}
 	start := len(s.Out)
-	s.run(&batch{reqs: []request{{&look, r.args}}, w: &s.Writer, prefix: s.server.prefix})
+	s.run(&batch{reqs: []request{{&read, r.args}}, w: &s.Writer, prefix: s.server.prefix})
 	switch reply := s.Out[start:]; {
 	case reply[0] != '-':
 		s.multi.watched = append(s.multi.watched, now...)

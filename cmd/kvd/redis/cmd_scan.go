@@ -64,7 +64,7 @@ func scan(s *session, r request) error {
 		return err
 	}
 	d := s.server
-	ctx, cancel := context.WithTimeout(d.Life, scanTimeout)
+	ctx, cancel := context.WithTimeout(d.Context, scanTimeout)
 	defer cancel()
 	isCluster, err := d.scanner.isPartitioned(ctx)
 	if err != nil {
@@ -116,7 +116,7 @@ func (d *Server) prefixOf(o *scanOptions) []byte {
 // scan visits up to limit keys (0 for all) after from, and calls fn for those that match o.
 func (s *session) scan(from *scanPosition, o *scanOptions, limit int,
 	fn func(key []byte)) (*scanPosition, error) {
-	ctx, cancel := context.WithTimeout(s.server.Life, scanTimeout)
+	ctx, cancel := context.WithTimeout(s.server.Context, scanTimeout)
 	defer cancel()
 	d, bytesRead := s.server, 0
 	next, err := d.scanner.scan(ctx, from, d.prefixOf(o), limit, func(key, value []byte) {
@@ -129,7 +129,7 @@ func (s *session) scan(from *scanPosition, o *scanOptions, limit int,
 		}
 	})
 	if err == nil && bytesRead > maxListBytes {
-		err = errTooMuch
+		err = errTooLarge
 	}
 	return next, err
 }
@@ -152,7 +152,7 @@ func listKeys(s *session, r request) error {
 }
 
 func countKeys(s *session, _ request) error {
-	ctx, cancel := context.WithTimeout(s.server.Life, scanTimeout)
+	ctx, cancel := context.WithTimeout(s.server.Context, scanTimeout)
 	defer cancel()
 	n := int64(0)
 	_, err := s.server.scanner.scan(ctx, &scanPosition{}, s.server.prefix, 0,

@@ -10,8 +10,8 @@ import (
 // and they run like any other command.
 
 var scriptCommands = []command{
-	{name: "eval", arity: -3, keys: listed, flags: writes | atOnce, on: eval},
-	{name: "evalsha", arity: -3, keys: listed, flags: writes | atOnce, on: evalHash},
+	{name: "eval", arity: -3, keys: listed, flags: writes | atomicWrite, on: eval},
+	{name: "evalsha", arity: -3, keys: listed, flags: writes | atomicWrite, on: evalHash},
 	{name: "script", arity: -2, do: scriptCommand},
 	{name: "function", arity: -2, do: functionCommand},
 }

@@ -27,7 +27,7 @@ var serverCommands = []command{
 
 // mode returns the server mode that INFO and HELLO report.
 func (d *Server) mode() string {
-	ctx, cancel := context.WithTimeout(d.Life, storeTimeout)
+	ctx, cancel := context.WithTimeout(d.Context, storeTimeout)
 	defer cancel()
 	if c, err := d.executor.describe(ctx); err != nil || c != nil {
 		return "cluster"

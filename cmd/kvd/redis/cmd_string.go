@@ -24,8 +24,8 @@ var stringCommands = []command{
 	{name: "setrange", arity: 4, keys: one, flags: writes, on: setRange},
 	{name: "mget", arity: -2, keys: all, on: mget},
 	{name: "mset", arity: -3, keys: both, flags: writes, on: mset},
-	{name: "msetnx", arity: -3, keys: both, flags: writes | atOnce, on: msetNX},
-	{name: "msetex", arity: -4, keys: counted, flags: writes | atOnce, on: msetEx},
+	{name: "msetnx", arity: -3, keys: both, flags: writes | atomicWrite, on: msetNX},
+	{name: "msetex", arity: -4, keys: counted, flags: writes | atomicWrite, on: msetEx},
 }
 
 func get(c *call) error {

@@ -42,10 +42,10 @@ const (
 	// loose commands may write unconditionally after a read in a non-linearizable bucket, and can
 	// then overwrite a concurrent write.
 	loose
-	// atOnce commands must be atomic across all their keys.
-	atOnce
-	// exact commands require a linearizable bucket.
-	exact
+	// atomicWrite commands must be atomic across all their keys.
+	atomicWrite
+	// linearizable commands require a linearizable bucket.
+	linearizable
 	// open commands are allowed before authentication.
 	open
 	// unqueued commands are executed immediately, even after MULTI.

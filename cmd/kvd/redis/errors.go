@@ -30,7 +30,7 @@ const (
 	errNoAuth      replyError = "NOAUTH Authentication required."
 	errWrongPass   replyError = "WRONGPASS invalid username-password pair or user is disabled."
 	errCorruptHash replyError = "ERR the hash stored at this key cannot be decoded"
-	errTooMuch     replyError = "ERR request or reply too large: request less data, or retry later"
+	errTooLarge    replyError = "ERR request or reply too large: request less data, or retry later"
 	errManyClients replyError = "ERR max number of clients reached"
 	errNoMemory    replyError = "TRYAGAIN too many large commands at the same time"
 	errNoScripts   replyError = "ERR Lua is not supported, except for the lock scripts of common " +
@@ -112,7 +112,7 @@ func formatError(err error) string {
 		return string(e)
 	}
 	if _, ok := errors.AsType[*kv.BatchSizeError](err); ok {
-		return string(errTooMuch)
+		return string(errTooLarge)
 	}
 	return codeOf(err) + " " + messageOf(err)
 }

@@ -15,10 +15,10 @@ import (
 // command that would delay other connections is executed again on its connection's own goroutine.
 // So is a command that panics, which then closes only its own connection.
 
-// Try implements tcp.Shared. It serves reads whose data is in memory and durable.
-func (s *session) Try() tcp.Next {
+// TryServe implements tcp.Shared. It serves reads whose data is in memory and durable.
+func (s *session) TryServe() tcp.Next {
 	if s.readErr = s.in.Fill(); s.readErr == tcp.ErrIdle {
-		return tcp.Answered
+		return tcp.Replied
 	}
 	for s.readErr == nil && s.in.IsFull() && s.in.Fill() == nil {
 	} // the next Fill returns any error again
@@ -27,37 +27,37 @@ func (s *session) Try() tcp.Next {
 	}
 	if s.readErr == resp.ErrMore {
 		s.readErr = nil
-		return tcp.Apart
+		return tcp.Dedicated
 	}
 	kind := s.kind()
 	if s.dedicatedRuns > 0 {
 		s.dedicatedRuns--
-		return tcp.Apart
+		return tcp.Dedicated
 	}
-	if s.readErr != nil || s.in.Pending() || s.multi.isOpen || kind == tcp.Apart {
-		return tcp.Apart
+	if s.readErr != nil || s.in.Pending() || s.multi.isOpen || kind == tcp.Dedicated {
+		return tcp.Dedicated
 	}
 	s.batch = batch{reqs: s.reqs, w: &s.Writer, prefix: s.server.prefix}
-	if kind == tcp.Joins || !s.tryNonBlocking() {
-		return tcp.Joins
+	if kind == tcp.Grouped || !s.tryNonBlocking() {
+		return tcp.Grouped
 	}
 	s.finishShared(nil)
-	return tcp.Answered
+	return tcp.Replied
 }
 
 // kind chooses how to execute the commands in reqs. A single-key read with fixed arity is short,
 // because it makes one pass over the value. Other reads get their own goroutine: they may take
 // arbitrarily long, and a multi-key read should not wait for a batch of writes.
 func (s *session) kind() tcp.Next {
-	kind := tcp.Answered
+	kind := tcp.Replied
 	for _, r := range s.reqs {
 		switch {
 		case r.on == nil:
-			return tcp.Apart
+			return tcp.Dedicated
 		case r.flags&writes != 0:
-			kind = tcp.Joins
+			kind = tcp.Grouped
 		case r.keys != one || r.arity < 0:
-			return tcp.Apart
+			return tcp.Dedicated
 		}
 	}
 	return kind
@@ -110,7 +110,7 @@ const maxSharedBytes = 8 << 20
 // of that prefix.
 func (d *Server) executeShared(all []tcp.Session) int {
 	done := len(all)
-	ctx := frontend.Within(d.Life, storeTimeout)
+	ctx := frontend.Within(d.Context, storeTimeout)
 	err := d.o.Node.UpdateShared(ctx, func(t *replication.Txn) (_ int, err error) {
 		defer func() {
 			if recover() != nil {

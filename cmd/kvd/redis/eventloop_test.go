@@ -163,10 +163,10 @@ func TestDrainingNodeRejectsCommands(t *testing.T) {
 // delay all clients and wait for writes.
 func TestOnlyShortReadsAreShared(t *testing.T) {
 	for line, want := range map[string]tcp.Next{
-		"GET k": tcp.Answered, "HGET h f": tcp.Answered, "TTL k": tcp.Answered,
-		"SET k v": tcp.Joins, "INCR k": tcp.Joins, "MSET a 1 b 2": tcp.Joins,
-		"HSCAN h 0 MATCH *a*b": tcp.Apart, "HRANDFIELD h -1000000": tcp.Apart, "HMGET h f f": tcp.Apart,
-		"MGET a b": tcp.Apart, "EXISTS a b": tcp.Apart, "SCAN 0": tcp.Apart, "MULTI": tcp.Apart,
+		"GET k": tcp.Replied, "HGET h f": tcp.Replied, "TTL k": tcp.Replied,
+		"SET k v": tcp.Grouped, "INCR k": tcp.Grouped, "MSET a 1 b 2": tcp.Grouped,
+		"HSCAN h 0 MATCH *a*b": tcp.Dedicated, "HRANDFIELD h -1000000": tcp.Dedicated, "HMGET h f f": tcp.Dedicated,
+		"MGET a b": tcp.Dedicated, "EXISTS a b": tcp.Dedicated, "SCAN 0": tcp.Dedicated, "MULTI": tcp.Dedicated,
 	} {
 		args := bytes.Fields([]byte(line))
 		c, err := find(args)

@@ -50,12 +50,12 @@ func New(o Options) *Server {
 		TooMany: "-" + string(errManyClients) + "\r\n", Open: func(c *tcp.Conn) tcp.Session {
 			s := &session{Conn: c, server: d, in: resp.NewReader(c),
 				isAuthenticated: o.Password == ""}
-			s.in.Room, s.Room = c.TakeMemory, c.TakeFor
+			s.in.Reserve, s.Reserve = c.ReserveInput, c.ReserveReplyBytes
 			s.setLimits()
 			return s
 		}}
-	if o.IsAlone() {
-		options.Together = d.executeShared
+	if o.HasNativeTxns() {
+		options.ExecuteGroup = d.executeShared
 	}
 	d.Server = tcp.New(options)
 	return d
@@ -66,7 +66,7 @@ func (d *Server) Listen(addr string) error {
 	if err := d.Server.Listen(addr); err != nil {
 		return err
 	}
-	if d.o.IsAlone() {
+	if d.o.HasNativeTxns() {
 		d.executor = &standaloneExecutor{d.o.Node}
 	} else {
 		d.executor = &clusterExecutor{d.o.Store, d.Server.Addr()}

@@ -594,7 +594,7 @@ func TestStalledClientDoesNotBlockOthers(t *testing.T) {
 	slow.Send(strings.Repeat("GET large\r\n", 100)) // 400 MB of replies that are never read
 	story(t, c, `
 		GET k => nil
-		MGET`+strings.Repeat(" large", 20)+` => -`+string(errTooMuch)+`
+		MGET`+strings.Repeat(" large", 20)+` => -`+string(errTooLarge)+`
 		PING => +PONG`)
 }
 
@@ -647,7 +647,7 @@ func TestReplyMemoryExhausted(t *testing.T) {
 	d := serve(t, Options{})
 	story(t, dial(t, d), `SET k old => +OK`)
 	for _, c := range []struct{ line, want string }{
-		{"GET k", "-" + string(errTooMuch) + "\r\n"},
+		{"GET k", "-" + string(errTooLarge) + "\r\n"},
 		{"GETSET k new", "$3\r\nold\r\n"},
 	} {
 		args := bytes.Fields([]byte(c.line))
@@ -655,7 +655,7 @@ func TestReplyMemoryExhausted(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		w := resp.Writer{Room: func(int) bool { return false }}
+		w := resp.Writer{Reserve: func(int) bool { return false }}
 		b := batch{reqs: []request{{command, args}}, w: &w, prefix: d.prefix}
 		if err := d.executor.run(t.Context(), &b); err != nil || string(w.Out) != c.want {
 			t.Errorf("%s: %q, %v, want %q", c.line, w.Out, err, c.want)
@@ -668,7 +668,7 @@ func TestExecReplyIsBounded(t *testing.T) {
 	s := &session{server: serve(t, Options{})}
 	s.Out = make([]byte, resp.MaxBytes+1)
 	s.fillIn([]request{{command: commands["command"], args: [][]byte{[]byte("command")}}}, []int{len(s.Out)})
-	if said := string(s.Out[resp.MaxBytes+1:]); said != "-"+string(errTooMuch)+"\r\n" {
+	if said := string(s.Out[resp.MaxBytes+1:]); said != "-"+string(errTooLarge)+"\r\n" {
 		t.Errorf("%.100q", said)
 	}
 }
@@ -689,17 +689,17 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 		story(t, c, `CLIENT GETNAME => nil`)
 		for range 10 { // a command is always incomplete, but never for long
 			c.Send("CLIENT GET")
-			time.Sleep(tcp.CommandTime / 2)
+			time.Sleep(tcp.CommandTimeout / 2)
 			c.Send("NAME\r\nCLIENT GET")
 			if got := c.answer(); got != "nil" {
 				t.Fatal(got)
 			}
-			time.Sleep(tcp.CommandTime / 2)
+			time.Sleep(tcp.CommandTimeout / 2)
 			story(t, c, `NAME => nil`)
 		}
 		c.Send("GE")
 		began := time.Now()
-		if got := c.answer(); got != late || time.Since(began) != tcp.CommandTime {
+		if got := c.answer(); got != late || time.Since(began) != tcp.CommandTimeout {
 			t.Errorf("%s after %v", got, time.Since(began))
 		}
 		d.Server.Close()
@@ -708,10 +708,10 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 		d, c := begin("0123456789abcdef")
 		began := time.Now()
 		for range 5 {
-			time.Sleep(tcp.CommandTime / 10)
+			time.Sleep(tcp.CommandTimeout / 10)
 			story(t, c, `PING => -NOAUTH Authentication required.`)
 		}
-		if got := c.answer(); got != late || time.Since(began) != tcp.CommandTime {
+		if got := c.answer(); got != late || time.Since(began) != tcp.CommandTimeout {
 			t.Errorf("%s after %v", got, time.Since(began))
 		}
 		d.Server.Close()
@@ -719,7 +719,7 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // replies that are never read
 		d, c := begin("")
 		c.Send("CLIENT GETNAME\r\n")
-		time.Sleep(tcp.AnswerTime)
+		time.Sleep(tcp.ReplyTimeout)
 		synctest.Wait()
 		if got := c.answer(); got != "EOF" {
 			t.Error(got)

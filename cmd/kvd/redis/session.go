@@ -20,8 +20,8 @@ type session struct {
 	isClosing       bool   // close the connection after sending Out
 
 	reqs          []request // parsed commands that await execution
-	readErr       error     // the error that Try met after reqs, for Serve to handle
-	dedicatedRuns int       // number of times that Try will still defer to Serve
+	readErr       error     // the error that TryServe met after reqs, for Serve to handle
+	dedicatedRuns int       // number of times that TryServe will still defer to Serve
 	batch         batch     // the current batch, kept here to avoid an allocation
 	keyBuf        []byte    // reused as call.keyBuf
 	multi         multi
@@ -37,7 +37,7 @@ const (
 // limits apply to each command of an authenticated client. They allow a value of 8 MiB.
 var limits = resp.Limits{Args: 128 << 10, ArgBytes: 8 << 20, Bytes: 16 << 20}
 
-// Serve implements tcp.Session. It first executes the commands that Try has left in reqs.
+// Serve implements tcp.Session. It first executes the commands that TryServe has left in reqs.
 func (s *session) Serve() (isIdle bool) {
 	for err := s.readErr; ; err = s.gather() {
 		if err == tcp.ErrIdle {
@@ -118,10 +118,10 @@ func (s *session) closeWithError(err error) {
 	if e, ok := errors.AsType[*resp.ProtocolError](err); ok {
 		s.Error("ERR " + e.Error())
 	}
-	if err == tcp.ErrNoRoom {
+	if err == tcp.ErrNoMemory {
 		s.Error(formatError(errNoMemory))
 	}
-	if s.IsLate(err) {
+	if s.IsTimeout(err) {
 		s.Error("ERR timed out reading the command")
 	}
 }
@@ -144,7 +144,7 @@ func (s *session) executeAll() {
 			i += s.batch.done
 			s.batch = batch{} // do not retain values while the client is idle
 		}
-		if len(s.Out) > tcp.KeptBytes && s.flush() != nil {
+		if len(s.Out) > tcp.MaxReusedBytes && s.flush() != nil {
 			s.isClosing = true
 		}
 	}
@@ -156,7 +156,7 @@ func (s *session) run(b *batch) {
 	b.call.keyBuf = s.keyBuf
 	err := error(errStalled)
 	s.stall.Run(func() bool {
-		err = s.server.executor.run(s.server.Life, b)
+		err = s.server.executor.run(s.server.Context, b)
 		return b.hasStoreFailed || isStoreFailure(err)
 	})
 	s.finish(b, start, err)
@@ -167,10 +167,10 @@ func (s *session) finish(b *batch, start int, err error) {
 	if err != nil {
 		b.fail(start, err)
 	}
-	if s.keyBuf = b.call.keyBuf; cap(s.keyBuf) > tcp.KeptBytes {
+	if s.keyBuf = b.call.keyBuf; cap(s.keyBuf) > tcp.MaxReusedBytes {
 		s.keyBuf = nil
 	}
-	if !s.TakeAnswer(s.Out) && !b.writes() {
+	if !s.ReserveReply(s.Out) && !b.writes() {
 		b.fail(start, errNoMemory)
 	}
 	s.server.commands.Add(uint64(b.done))
@@ -190,7 +190,7 @@ func (s *session) executeOne(r request) {
 		err = r.do(s, r)
 	}
 	if s.Full {
-		s.Full, err = false, errTooMuch
+		s.Full, err = false, errTooLarge
 	}
 	if err != nil {
 		s.Out = s.Out[:start]

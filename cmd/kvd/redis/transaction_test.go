@@ -67,7 +67,7 @@ func TestWatchNoticesChangeJustBeforeTheWrite(t *testing.T) {
 
 func TestCommandsOnOneHashTagAreNotConcurrent(t *testing.T) {
 	keys := bytes.Fields([]byte("{job}data other {x}a {job}ready"))
-	if n := frontend.Apart(len(keys), func(i int) [][]byte { return keys[i : i+1] }); n != 3 {
+	if n := frontend.CountIndependent(len(keys), func(i int) [][]byte { return keys[i : i+1] }); n != 3 {
 		t.Errorf("%d commands run concurrently, want 3", n)
 	}
 }

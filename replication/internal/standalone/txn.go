@@ -264,8 +264,8 @@ func (t *Txn) write(w txnWrite) {
 	}
 }
 
-// expiryOf returns the expiry time of a key's value. It ignores read errors other than ErrWouldBlock, so
-// that a corrupt value can be overwritten.
+// expiryOf returns the expiry time of a key's value. It ignores read errors other than
+// ErrWouldBlock, so that a corrupt value can be overwritten.
 func (t *Txn) expiryOf(key []byte) int64 {
 	if w := t.written(key); w == nil && string(t.lastRead.key) == string(key) {
 		return t.lastRead.expires
@@ -301,15 +301,16 @@ func (t *Txn) written(key []byte) *txnWrite {
 	return nil
 }
 
-// ErrWouldBlock is the error of a step that would delay other requests, because it needs disk I/O or a
-// value larger than 64 KiB.
+// ErrWouldBlock is the error of a step that would delay other requests, because it needs disk I/O
+// or a value larger than 64 KiB.
 var ErrWouldBlock = errors.New("the operation would block")
 
 // maxNoWaitValueBytes is the size of the largest value that a non-blocking step reads.
 const maxNoWaitValueBytes = 64 << 10
 
-// TryView is the non-blocking form of View. A step that would block fails with ErrWouldBlock. TryView
-// returns false if do read a write that is not yet durable; the caller must discard the results.
+// TryView is the non-blocking form of View. A step that would block fails with ErrWouldBlock.
+// TryView returns false if do read a write that is not yet durable; the caller must discard the
+// results.
 func (s *Store) TryView(now time.Time, do func(t *Txn)) bool {
 	t := txnPool.Get().(*Txn)
 	defer s.release(t)
@@ -337,7 +338,8 @@ var errUncached = errors.New("the keys must first be read from disk")
 
 // Update runs do as an isolated, atomic transaction, and returns when its writes and the data that
 // it has read are durable. It may call do several times; only the last call takes effect. If do
-// returns an error, nothing is written. With noWait, a step that would block fails with ErrWouldBlock.
+// returns an error, nothing is written. With noWait, a step that would block fails with
+// ErrWouldBlock.
 func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) error {
 	t := txnPool.Get().(*Txn)
 	defer s.release(t)

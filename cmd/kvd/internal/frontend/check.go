@@ -21,7 +21,7 @@ type Command struct {
 // of stopping halfway.
 func Check(ctx context.Context, s Store, commands []Command) error {
 	// The first pass only finds out which keys are needed, so that they can be read concurrently.
-	plan := newTry(ctx, s)
+	plan := newOptimisticTxn(ctx, s)
 	defer plan.close()
 	plan.dry = &dryRun{isPlanning: true}
 	for _, c := range commands {
@@ -31,7 +31,7 @@ func Check(ctx context.Context, s Store, commands []Command) error {
 		}
 	}
 
-	t := newTry(ctx, s)
+	t := newOptimisticTxn(ctx, s)
 	defer t.close()
 	t.dry = &dryRun{}
 	if err := t.probe(plan.dry.unreadPartitions(plan.keys)); err != nil {
@@ -69,7 +69,7 @@ func (d *dryRun) defers(key []byte) bool {
 }
 
 // unreadPartitions returns one key for each partition that is written but not read.
-func (d *dryRun) unreadPartitions(keys map[string]*tryKey) (samples [][]byte) {
+func (d *dryRun) unreadPartitions(keys map[string]*txnKey) (samples [][]byte) {
 	var isCovered [ring.Partitions]bool
 	for _, key := range d.reads {
 		isCovered[ring.PartitionOf(key)] = true
@@ -83,8 +83,8 @@ func (d *dryRun) unreadPartitions(keys map[string]*tryKey) (samples [][]byte) {
 }
 
 // probe reads keys only to see that their partitions are available.
-func (t *try) probe(keys [][]byte) error {
-	for part := range slices.Chunk(keys, AbreastMost) {
+func (t *optimisticTxn) probe(keys [][]byte) error {
+	for part := range slices.Chunk(keys, MaxConcurrent) {
 		if _, err := t.store.GetAll(t.ctx, part, client.ReadOptions{}); err != nil {
 			return err
 		}
@@ -97,16 +97,16 @@ func (t *try) probe(keys [][]byte) error {
 }
 
 // simulateCommit makes the buffered writes visible to the next command of a dry run.
-func (t *try) simulateCommit() error {
+func (t *optimisticTxn) simulateCommit() error {
 	for _, k := range t.order {
-		if k.usedIn == t.runs && !k.isLinearizable && !t.rules.IsLoose {
+		if k.usedIn == t.runs && !k.isLinearizable && !t.rules.AllowsBlindWrite {
 			return client.ErrNotLinearizable
 		}
 		t.bytes += len(k.next.Value) - len(k.was.Value)
 		k.was = t.written(k)
 	}
 	if t.bytes > maxReadBytes {
-		return ErrTooMuch
+		return ErrTooLarge
 	}
 	return nil
 }

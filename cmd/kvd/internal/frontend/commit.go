@@ -12,9 +12,9 @@ import (
 )
 
 // check rejects a write set that the store would accept only in part.
-func (t *try) check() error {
-	isRead := func(k *tryKey) bool { return k.usedIn == t.runs }
-	if t.rules.IsAtOnce && len(t.order) > 1 && slices.ContainsFunc(t.order, isRead) {
+func (t *optimisticTxn) check() error {
+	isRead := func(k *txnKey) bool { return k.usedIn == t.runs }
+	if t.rules.IsAtomic && len(t.order) > 1 && slices.ContainsFunc(t.order, isRead) {
 		return ErrSeveralKeys
 	}
 	for _, k := range t.order {
@@ -30,18 +30,18 @@ func (t *try) check() error {
 	return nil
 }
 
-func (t *try) isStandalone() bool {
+func (t *optimisticTxn) isStandalone() bool {
 	_, err := t.store.Ring(t.ctx)
 	return errors.Is(err, client.ErrNoCluster)
 }
 
 // commit sends the writes, several at a time, and stops after the first failure. It returns false
 // if a key changed or expired after it was read: the commands must then run again.
-func (t *try) commit() (isDone bool, err error) {
+func (t *optimisticTxn) commit() (isDone bool, err error) {
 	isDone = true
-	for part := range slices.Chunk(t.order, AbreastMost) {
+	for part := range slices.Chunk(t.order, MaxConcurrent) {
 		errs := make([]error, len(part))
-		Abreast(len(part), func(i int) {
+		Concurrently(len(part), func(i int) {
 			if !part[i].isDone {
 				errs[i] = writeError(t.send(part[i]))
 			}
@@ -71,7 +71,7 @@ const expiryPause = 2 * time.Millisecond
 
 // isConflict reports whether a write was refused because the key is no longer as it was read, and
 // prepares the key for the next attempt.
-func (t *try) isConflict(k *tryKey, err error) bool {
+func (t *optimisticTxn) isConflict(k *txnKey, err error) bool {
 	other, isOther := errors.AsType[*client.ConditionError](err)
 	switch {
 	case IsInDoubt(err):
@@ -93,8 +93,8 @@ func (t *try) isConflict(k *tryKey, err error) bool {
 
 // send writes one key. An expiry that the store finds to be in the past makes the write a delete,
 // unless it is the expiry that was read: then the value has expired under the command.
-func (t *try) send(k *tryKey) (err error) {
-	isBlind := !k.isRead || t.rules.IsLoose && !k.isLinearizable
+func (t *optimisticTxn) send(k *txnKey) (err error) {
+	isBlind := !k.isRead || t.rules.AllowsBlindWrite && !k.isLinearizable
 	when := client.IfVersion(k.was.Version)
 	if k.hasRevision && k.was.Version == 0 {
 		when = client.IfRevision(k.revision)

@@ -41,7 +41,7 @@ func (e Expiry) Time(t Txn) int64 {
 
 // Now asks the store for its clock, with a read of the key that was accessed last. The local clock
 // is the fallback for a store of an older version, which does not report its own.
-func (t *try) Now() int64 {
+func (t *optimisticTxn) Now() int64 {
 	if t.now == 0 && t.last != nil && t.dry == nil {
 		t.read(t.last.key, client.ReadOptions{Detail: true})
 	}
@@ -63,7 +63,7 @@ func clockOf(v *client.Values) int64 {
 	return v.ReadAt.UnixMilli()
 }
 
-func (t *try) TTL(key []byte) (ttl int64, exists bool) {
+func (t *optimisticTxn) TTL(key []byte) (ttl int64, exists bool) {
 	if k := t.at(key); !k.isWritten {
 		t.load(k, true) // one read for the value and the clock
 	}
@@ -75,7 +75,7 @@ func (t *try) TTL(key []byte) (ttl int64, exists bool) {
 }
 
 // written returns a buffered write as a later command of the transaction sees it.
-func (t *try) written(k *tryKey) replication.Held {
+func (t *optimisticTxn) written(k *txnKey) replication.Held {
 	switch {
 	case k.ttl > 0:
 		k.next.Expires = Expiry{TTL: k.ttl}.Time(t)
@@ -86,7 +86,7 @@ func (t *try) written(k *tryKey) replication.Held {
 }
 
 // keepsExpiry reports whether the buffered write has the expiry that the store returned.
-func (k *tryKey) keepsExpiry() bool {
+func (k *txnKey) keepsExpiry() bool {
 	return k.isRead && k.ttl == 0 && k.next.Expires > 0 && k.next.Expires == k.was.Expires
 }
 

@@ -28,8 +28,8 @@ func (o *Options) Prefix() []byte {
 	return []byte(o.Bucket + "/")
 }
 
-// IsAlone reports whether commands run as native transactions of a standalone node
+// HasNativeTxns reports whether commands run as native transactions of a standalone node
 // (replication.Txn). Otherwise they run through Try.
-func (o *Options) IsAlone() bool {
+func (o *Options) HasNativeTxns() bool {
 	return o.Node != nil && string(o.Prefix()) == ring.Atomic+"/"
 }

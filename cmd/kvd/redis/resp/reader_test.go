@@ -119,12 +119,12 @@ func TestAnnouncedLengthAllocatesNothing(t *testing.T) {
 	}
 }
 
-// TestMemoryIsReservedAndReleased checks that large commands are reported to Buffer.Room.
+// TestMemoryIsReservedAndReleased checks that large commands are reported to Buffer.Reserve.
 func TestMemoryIsReservedAndReleased(t *testing.T) {
 	taken := 0
 	large := fmt.Sprintf("*1\r\n$%d\r\n%s\r\n", 1<<20, strings.Repeat("a", 1<<20))
 	r := NewReader(strings.NewReader(large + "PING\r\n"))
-	r.Limits, r.Room = wide, func(change int) bool { taken += change; return true }
+	r.Limits, r.Reserve = wide, func(change int) bool { taken += change; return true }
 	if _, err := r.Next(); err != ErrMore {
 		t.Fatal(err)
 	}
@@ -143,8 +143,8 @@ func TestMemoryIsReservedAndReleased(t *testing.T) {
 		t.Errorf("%q, %v, %d bytes are still taken", got, err, taken)
 	}
 	r = NewReader(strings.NewReader(large))
-	r.Limits, r.Room = wide, func(change int) bool { return change < 0 }
-	if _, err := readAll(r); err != tcp.ErrNoRoom {
+	r.Limits, r.Reserve = wide, func(change int) bool { return change < 0 }
+	if _, err := readAll(r); err != tcp.ErrNoMemory {
 		t.Errorf("%v without room", err)
 	}
 }

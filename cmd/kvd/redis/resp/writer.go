@@ -9,9 +9,10 @@ import (
 type Writer struct {
 	Out []byte
 	V3  bool
-	// Room reserves memory before Bulk grows Out to size. It may be nil.
-	Room func(size int) bool
-	// Full is set when Bulk has dropped a value, because Out would exceed MaxBytes or Room refused.
+	// Reserve reserves memory before Bulk grows Out to size. It may be nil.
+	Reserve func(size int) bool
+	// Full is set when Bulk has dropped a value, because Out would exceed MaxBytes or Reserve
+	// refused.
 	Full bool
 }
 
@@ -45,7 +46,7 @@ func (w *Writer) Int(n int64) { w.count(':', n) }
 // Bulk writes a bulk string, or sets Full if it does not fit.
 func (w *Writer) Bulk(b []byte) {
 	size := len(w.Out) + len(b)
-	if size > MaxBytes || size > cap(w.Out) && w.Room != nil && !w.Room(size) {
+	if size > MaxBytes || size > cap(w.Out) && w.Reserve != nil && !w.Reserve(size) {
 		w.Full = true
 		return
 	}

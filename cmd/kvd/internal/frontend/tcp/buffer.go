@@ -9,9 +9,9 @@ import (
 // Buffer is the input buffer of a connection. It grows with the bytes received, never with a length
 // that the client announces.
 type Buffer struct {
-	// Room reserves memory before the buffer grows beyond LargeBytes, and releases it (with a
+	// Reserve reserves memory before the buffer grows beyond LargeBytes, and releases it (with a
 	// negative change) when the buffer shrinks. It may be nil.
-	Room func(change int) bool
+	Reserve func(change int) bool
 
 	Buf  []byte
 	From int // start of the command that is being parsed
@@ -27,8 +27,8 @@ const (
 	LargeBytes = 64 << 10
 )
 
-// ErrNoRoom means that Buffer.Room has refused to let the buffer grow.
-var ErrNoRoom = errors.New("not enough memory to buffer the command")
+// ErrNoMemory means that Buffer.Reserve has refused to let the buffer grow.
+var ErrNoMemory = errors.New("not enough memory to buffer the command")
 
 // NewBuffer returns a Buffer that reads from r.
 func NewBuffer(r io.Reader) Buffer { return Buffer{r: r, Buf: make([]byte, 0, SmallBytes)} }
@@ -68,8 +68,8 @@ func (b *Buffer) reserve() error {
 		return nil
 	}
 	change := max(size, LargeBytes) - max(cap(b.Buf), LargeBytes)
-	if change != 0 && b.Room != nil && !b.Room(change) {
-		return ErrNoRoom
+	if change != 0 && b.Reserve != nil && !b.Reserve(change) {
+		return ErrNoMemory
 	}
 	b.Buf = append(make([]byte, 0, size), held...)
 	b.At, b.From = b.At-b.From, 0
@@ -78,8 +78,8 @@ func (b *Buffer) reserve() error {
 
 // Release frees the buffer and its reservation. The Buffer must not be used afterwards.
 func (b *Buffer) Release() {
-	if b.Room != nil && cap(b.Buf) > LargeBytes {
-		b.Room(LargeBytes - cap(b.Buf))
+	if b.Reserve != nil && cap(b.Buf) > LargeBytes {
+		b.Reserve(LargeBytes - cap(b.Buf))
 	}
 	b.Buf = nil
 }

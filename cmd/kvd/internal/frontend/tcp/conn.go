@@ -21,32 +21,32 @@ type Conn struct {
 	loop          *loop     // watches the idle connection; nil if it has its own goroutine
 	isNonBlocking bool      // Read and Write return ErrIdle instead of blocking
 	held          int64     // bytes reserved from Server.replyMemory
-	hasDeadline   bool      // the CommandTime read deadline is set
+	hasDeadline   bool      // the CommandTimeout read deadline is set
 	hasNewCommand bool      // a command has been completed since the deadline was set
 }
 
 const (
-	// CommandTime limits the time to send the rest of a command, and the time to authenticate.
-	CommandTime = time.Minute
-	// AnswerTime is how long queued replies wait for a client that makes no progress.
-	AnswerTime = time.Minute
-	// KeptBytes is the largest reply buffer that is reused after sending.
-	KeptBytes = 64 << 10
+	// CommandTimeout limits the time to send the rest of a command, and the time to authenticate.
+	CommandTimeout = time.Minute
+	// ReplyTimeout is how long queued replies wait for a client that makes no progress.
+	ReplyTimeout = time.Minute
+	// MaxReusedBytes is the largest reply buffer that is reused after sending.
+	MaxReusedBytes = 64 << 10
 )
 
 // Arrived records that a complete command has been received.
 func (c *Conn) Arrived() { c.hasNewCommand = true }
 
 // Await sets the deadline for the next read. A partial command and an unauthenticated client are
-// limited by CommandTime; an authenticated client may be idle indefinitely between commands. Await
-// returns io.EOF if the server is shutting down, and ErrIdle if Serve should return the connection
-// to its event loop.
+// limited by CommandTimeout; an authenticated client may be idle indefinitely between commands.
+// Await returns io.EOF if the server is shutting down, and ErrIdle if Serve should return the
+// connection to its event loop.
 func (c *Conn) Await(isPartial, isAuthenticated bool) error {
 	switch {
 	case isPartial && c.hasNewCommand && isAuthenticated,
 		!c.hasDeadline && (isPartial || !isAuthenticated):
 		c.hasDeadline, c.hasNewCommand = true, false
-		_ = c.SetReadDeadline(time.Now().Add(CommandTime))
+		_ = c.SetReadDeadline(time.Now().Add(CommandTimeout))
 	case c.hasDeadline && !isPartial && isAuthenticated:
 		c.hasDeadline = false
 		_ = c.SetReadDeadline(time.Time{})
@@ -65,14 +65,14 @@ func (c *Conn) Await(isPartial, isAuthenticated bool) error {
 // authenticated must not use up the memory that all connections share.
 func (c *Conn) AllowQueue(isAllowed bool) { c.outbox.isMinimal = !isAllowed }
 
-// IsLate reports whether an error says that a command took too long to arrive.
-func (c *Conn) IsLate(err error) bool {
+// IsTimeout reports whether an error says that a command took too long to arrive.
+func (c *Conn) IsTimeout(err error) bool {
 	return errors.Is(err, os.ErrDeadlineExceeded) && !c.server.isClosing.Load()
 }
 
-// TakeMemory reserves memory from the limit for commands that all connections share, or releases it
-// if change is negative. It is meant to be used as Buffer.Room.
-func (c *Conn) TakeMemory(change int) bool {
+// ReserveInput reserves memory from the limit for commands that all connections share, or releases
+// it if change is negative. It is meant to be used as Buffer.Reserve.
+func (c *Conn) ReserveInput(change int) bool {
 	if change < 0 {
 		c.server.commandMemory.Release(int64(-change))
 		return true
@@ -80,13 +80,13 @@ func (c *Conn) TakeMemory(change int) bool {
 	return c.server.commandMemory.TryAcquire(int64(change))
 }
 
-// TakeAnswer reserves memory for a large reply buffer from the limit that all connections share.
-// Send releases it. TakeAnswer reports whether enough memory was available.
-func (c *Conn) TakeAnswer(out []byte) bool { return c.TakeFor(cap(out)) }
+// ReserveReply reserves memory for a large reply buffer from the limit that all connections share.
+// Send releases it. ReserveReply reports whether enough memory was available.
+func (c *Conn) ReserveReply(out []byte) bool { return c.ReserveReplyBytes(cap(out)) }
 
-// TakeFor is like TakeAnswer for a buffer that will have size bytes.
-func (c *Conn) TakeFor(size int) bool {
-	extra := int64(max(size-KeptBytes, 0)) - c.held
+// ReserveReplyBytes is like ReserveReply for a buffer that will have size bytes.
+func (c *Conn) ReserveReplyBytes(size int) bool {
+	extra := int64(max(size-MaxReusedBytes, 0)) - c.held
 	if extra <= 0 {
 		return true
 	}
@@ -111,7 +111,7 @@ func (c *Conn) Send(out []byte) ([]byte, error) {
 	if err == ErrIdle {
 		return out[:copy(out, out[n:])], err
 	}
-	if out = out[:0]; cap(out) > KeptBytes {
+	if out = out[:0]; cap(out) > MaxReusedBytes {
 		out = nil
 	}
 	c.server.replyMemory.Release(c.held)

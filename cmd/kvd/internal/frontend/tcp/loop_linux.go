@@ -21,7 +21,7 @@ import (
 // The loop owns a connection while it is idle. It can hand the connection to one of two owners,
 // which has exclusive use of it until giveBack:
 //
-//   - the runJoined goroutine, which executes the commands of many connections with one sync;
+//   - the runGroups goroutine, which executes the commands of many connections with one sync;
 //   - a dedicated goroutine, for commands that are incomplete or slow.
 type loop struct {
 	server *Server
@@ -31,11 +31,11 @@ type loop struct {
 	waker  int // eventfd, for wake
 	events [maxEvents]unix.EpollEvent
 
-	mu        sync.Mutex
-	sockets   map[int]*socket
-	joining   []*Conn
-	isJoining bool // a runJoined goroutine is running
-	isClosing bool // the loop exits when its last socket closes
+	mu          sync.Mutex
+	sockets     map[int]*socket
+	group       []*Conn
+	isExecuting bool // a runGroups goroutine is running
+	isClosing   bool // the loop exits when its last socket closes
 }
 
 const maxEvents = 256
@@ -78,20 +78,20 @@ func newLoop(s *Server) (*loop, error) {
 }
 
 func (l *loop) run() {
-	var ready, answered, joining []*Conn
+	var ready, replied, group []*Conn
 	n, hasWaited := 0, true
-	var began, gaveWay time.Time
-	most := maxBusyTime
-	look := func(uintptr) bool {
+	var began, yielded time.Time
+	limit := maxBusyTime
+	hasEvents := func(uintptr) bool {
 		if hasWaited {
-			began, most = time.Now(), maxBusyTime
-			if !gaveWay.IsZero() {
-				most = min(max(most, began.Sub(gaveWay)), 10*maxBusyTime)
-				gaveWay = time.Time{}
+			began, limit = time.Now(), maxBusyTime
+			if !yielded.IsZero() {
+				limit = min(max(limit, began.Sub(yielded)), 10*maxBusyTime)
+				yielded = time.Time{}
 			}
-		} else if now := time.Now(); now.Sub(began) > most {
+		} else if now := time.Now(); now.Sub(began) > limit {
 			l.wake()
-			hasWaited, gaveWay = true, now
+			hasWaited, yielded = true, now
 			return false
 		}
 		n = l.pollEvents()
@@ -99,23 +99,23 @@ func (l *loop) run() {
 		return n > 0
 	}
 	defer func() { _ = unix.Close(l.waker) }()
-	for l.raw.Read(look) == nil { // fails once the loop is closed
-		ready, answered, joining = l.take(ready[:0], n), answered[:0], joining[:0]
+	for l.raw.Read(hasEvents) == nil { // fails once the loop is closed
+		ready, replied, group = l.take(ready[:0], n), replied[:0], group[:0]
 		for _, c := range ready {
-			switch l.try(c) {
-			case Answered:
-				answered = append(answered, c)
-			case Joins:
-				joining = append(joining, c)
+			switch l.tryServe(c) {
+			case Replied:
+				replied = append(replied, c)
+			case Grouped:
+				group = append(group, c)
 			default:
 				l.server.start(c)
 			}
 		}
-		l.join(joining)
-		l.send(answered)
+		l.enqueue(group)
+		l.send(replied)
 		clear(ready) // do not retain connections that close while the loop waits
-		clear(answered)
-		clear(joining)
+		clear(replied)
+		clear(group)
 		runtime.Gosched() // a busy loop might otherwise never yield
 	}
 }
@@ -128,15 +128,15 @@ const maxBusyTime = time.Millisecond
 // wake makes the epoll descriptor readable, so that the Go poller resumes the loop.
 func (l *loop) wake() { _, _ = unix.Write(l.waker, []byte{1, 0, 0, 0, 0, 0, 0, 0}) }
 
-// try calls Shared.Try. After a panic it leaves the command to Serve, where a second panic closes
-// only that connection.
-func (l *loop) try(c *Conn) (next Next) {
+// tryServe calls Shared.TryServe. After a panic it leaves the command to Serve, where a second
+// panic closes only that connection.
+func (l *loop) tryServe(c *Conn) (next Next) {
 	defer func() {
 		if recover() != nil {
-			next = Apart
+			next = Dedicated
 		}
 	}()
-	return c.session.(Shared).Try()
+	return c.session.(Shared).TryServe()
 }
 
 // pollEvents returns the number of ready sockets. It never blocks, so it uses a raw system call
@@ -211,8 +211,8 @@ func (l *loop) giveBack(c *Conn) error {
 // send flushes the replies of the connections and returns them to the loop. A connection gets its
 // own goroutine instead if it cannot be flushed completely, or if the server is shutting down and
 // the session has to end.
-func (l *loop) send(answered []*Conn) {
-	for _, c := range answered {
+func (l *loop) send(replied []*Conn) {
+	for _, c := range replied {
 		if !l.flush(c) || l.server.isClosing.Load() || l.giveBack(c) != nil {
 			l.server.start(c)
 		}
@@ -224,45 +224,45 @@ func (l *loop) flush(c *Conn) (isAll bool) {
 	return c.session.(Shared).Flush()
 }
 
-// join queues connections for the next shared batch, and starts runJoined if needed.
-func (l *loop) join(all []*Conn) {
+// enqueue queues connections for the next shared batch, and starts runGroups if needed.
+func (l *loop) enqueue(all []*Conn) {
 	if len(all) == 0 {
 		return
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.joining = append(l.joining, all...)
-	if !l.isJoining {
-		l.isJoining = true
-		l.server.running.Go(l.runJoined)
+	l.group = append(l.group, all...)
+	if !l.isExecuting {
+		l.isExecuting = true
+		l.server.running.Go(l.runGroups)
 	}
 }
 
-// runJoined executes shared batches until no connection is queued.
-func (l *loop) runJoined() {
+// runGroups executes shared batches until no connection is queued.
+func (l *loop) runGroups() {
 	for {
 		l.mu.Lock()
-		all := l.joining
-		l.joining = nil
-		l.isJoining = len(all) > 0
+		all := l.group
+		l.group = nil
+		l.isExecuting = len(all) > 0
 		l.mu.Unlock()
 		if len(all) == 0 {
 			return
 		}
 		for len(all) > 0 {
-			done := l.executeJoined(all)
+			done := l.executeGroup(all)
 			l.send(all[:done])
 			all = all[done:]
 		}
 	}
 }
 
-// executeJoined executes the commands of a prefix of all, and returns its length. After a panic
+// executeGroup executes the commands of a prefix of all, and returns its length. After a panic
 // their outcome is unknown, so it closes all the connections.
-func (l *loop) executeJoined(all []*Conn) (done int) {
+func (l *loop) executeGroup(all []*Conn) (done int) {
 	defer func() {
-		if why := recover(); why != nil {
-			l.server.logFault(why)
+		if fault := recover(); fault != nil {
+			l.server.logFault(fault)
 			for _, c := range all {
 				_ = c.Close()
 			}
@@ -273,7 +273,7 @@ func (l *loop) executeJoined(all []*Conn) (done int) {
 	for i, c := range all {
 		sessions[i] = c.session
 	}
-	return l.server.o.Together(sessions)
+	return l.server.o.ExecuteGroup(sessions)
 }
 
 func (l *loop) endReading(c *Conn) { _ = c.Conn.(*socket).shutdown(unix.SHUT_RD) }

@@ -32,7 +32,7 @@ type outbox struct {
 	budget    *semaphore.Weighted // shared; charged for every chunk of a queue but one
 	maxChunks int
 	isMinimal bool   // only one chunk is queued
-	onTimeout func() // the client has not read for AnswerTime
+	onTimeout func() // the client has not read for ReplyTimeout
 	armed     time.Time
 
 	mu      sync.Mutex
@@ -63,7 +63,7 @@ func (o *outbox) Write(p []byte) (n int, err error) {
 	}
 	// A client whose commands are still being executed is not expected to read yet.
 	o.armed = time.Time{}
-	_ = o.SetWriteDeadline(now.Add(AnswerTime))
+	_ = o.SetWriteDeadline(now.Add(ReplyTimeout))
 	if err := o.enqueue(p[n:]); err != nil {
 		return n, err
 	}
@@ -133,7 +133,7 @@ func (o *outbox) drain() {
 func (o *outbox) send(chunk []byte) error {
 	_, err := o.Conn.Write(chunk)
 	if err == nil {
-		_ = o.SetWriteDeadline(time.Now().Add(AnswerTime))
+		_ = o.SetWriteDeadline(time.Now().Add(ReplyTimeout))
 		return nil
 	}
 	if errors.Is(err, os.ErrDeadlineExceeded) {

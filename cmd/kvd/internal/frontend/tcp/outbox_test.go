@@ -32,16 +32,16 @@ func TestFullOutboxWaitsForClient(t *testing.T) {
 					written <- n
 				}
 			}()
-			time.Sleep(AnswerTime / 2)
+			time.Sleep(ReplyTimeout / 2)
 			if len(written) != 4 {
 				t.Errorf("%+v: %d chunks are queued, want 4", c, len(written))
 			}
 			got := make([]byte, len(want))
-			for i := range 10 { // a slow client, which takes longer than AnswerTime in all
+			for i := range 10 { // a slow client, which takes longer than ReplyTimeout in all
 				if _, err := io.ReadFull(client, got[i*chunkBytes:][:chunkBytes]); err != nil {
 					t.Fatal(err)
 				}
-				time.Sleep(AnswerTime / 2)
+				time.Sleep(ReplyTimeout / 2)
 			}
 			if !bytes.Equal(got, want) || !budget.TryAcquire(int64(c.shared)*chunkBytes) {
 				t.Errorf("%+v: the bytes differ, or memory is still charged", c)
@@ -50,7 +50,7 @@ func TestFullOutboxWaitsForClient(t *testing.T) {
 	}
 }
 
-// A client is disconnected only when it has neither read nor caused a new reply for AnswerTime.
+// A client is disconnected only when it has neither read nor caused a new reply for ReplyTimeout.
 func TestOutboxDisconnectsClientThatNeverReads(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -61,12 +61,12 @@ func TestOutboxDisconnectsClientThatNeverReads(t *testing.T) {
 			if _, err := o.Write(make([]byte, chunkBytes)); err != nil {
 				t.Fatal(err)
 			}
-			time.Sleep(AnswerTime / 2)
+			time.Sleep(ReplyTimeout / 2)
 		}
 		began := time.Now()
 		_, err := o.Write(make([]byte, 10*chunkBytes))
 		o.wait()
-		if !errors.Is(err, os.ErrDeadlineExceeded) || time.Since(began) != AnswerTime || timeouts != 1 {
+		if !errors.Is(err, os.ErrDeadlineExceeded) || time.Since(began) != ReplyTimeout || timeouts != 1 {
 			t.Errorf("%v after %v, %d timeouts", err, time.Since(began), timeouts)
 		}
 		if !budget.TryAcquire(5 * chunkBytes) {

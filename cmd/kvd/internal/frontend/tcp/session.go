@@ -15,19 +15,19 @@ type Session interface {
 // its own.
 type Shared interface {
 	Session
-	// Try executes the commands that have arrived, if it can do so without blocking.
-	Try() Next
+	// TryServe executes the commands that have arrived, if it can do so without blocking.
+	TryServe() Next
 	// Flush sends replies without blocking, and reports whether the session has no work left.
 	Flush() bool
 }
 
-// Next tells the event loop what to call after Shared.Try.
+// Next tells the event loop what to call after Shared.TryServe.
 type Next int
 
 const (
-	Answered Next = iota // Flush
-	Joins                // Options.Together, then Flush
-	Apart                // Serve, in a goroutine of its own
+	Replied   Next = iota // Flush
+	Grouped               // Options.ExecuteGroup, then Flush
+	Dedicated             // Serve, in a goroutine of its own
 )
 
 // ErrIdle means that the connection cannot make progress without blocking, typically because the

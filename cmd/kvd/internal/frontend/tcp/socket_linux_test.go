@@ -34,15 +34,15 @@ func (k *talker) Serve() bool {
 	return false
 }
 
-func (k *talker) End()        {}
-func (k *talker) Try() Next   { return Apart }
-func (k *talker) Flush() bool { return false }
+func (k *talker) End()           {}
+func (k *talker) TryServe() Next { return Dedicated }
+func (k *talker) Flush() bool    { return false }
 
 // connected returns a client connection to a server that creates its sessions with open.
 func connected(t *testing.T, open func(*Conn) Session) net.Conn {
 	t.Helper()
 	s := New(Options{Protocol: "test", Logger: slog.New(slog.DiscardHandler), Open: open,
-		Together: func(all []Session) int { return len(all) }})
+		ExecuteGroup: func(all []Session) int { return len(all) }})
 	if err := s.Listen("127.0.0.1:0"); err != nil {
 		t.Fatal(err)
 	}
@@ -80,11 +80,11 @@ type busy struct {
 func (b *busy) Serve() bool { return b.done.Load() == 0 } // after that only in the end
 func (b *busy) End()        {}
 func (b *busy) Flush() bool { return true }
-func (b *busy) Try() Next {
+func (b *busy) TryServe() Next {
 	for began := time.Now(); time.Since(began) < time.Millisecond; {
 	}
 	b.done.Add(1)
-	return Answered
+	return Replied
 }
 
 // TestBusyLoopLetsOthersRead checks that a busy loop on a single processor does not make other

@@ -33,10 +33,10 @@ type Options struct {
 	Logger   *slog.Logger
 	// Open creates the session of a new connection.
 	Open func(c *Conn) Session
-	// Together executes the pending commands of a prefix of all as one batch, and returns the
+	// ExecuteGroup executes the pending commands of a prefix of all as one batch, and returns the
 	// length of that prefix. If it is set, every session must implement Shared. If it is nil, each
 	// connection has its own goroutine.
-	Together func(all []Session) int
+	ExecuteGroup func(all []Session) int
 	// TooMany is sent to a client that is rejected because of the connection limit.
 	TooMany string
 }
@@ -57,8 +57,8 @@ var Connections = min(maxConnections, maxOpenFiles()/2)
 // Server is a listener and its connections. Listen, Start, Shutdown and Close are called in this
 // order.
 type Server struct {
-	// Life is canceled by Close.
-	Life context.Context
+	// Context is canceled by Close.
+	Context context.Context
 
 	o             Options
 	end           context.CancelFunc
@@ -80,7 +80,7 @@ func New(o Options) *Server {
 	s := &Server{o: o, commandMemory: semaphore.NewWeighted(commandBytes),
 		replyMemory: semaphore.NewWeighted(replyBytes), conns: make(map[*Conn]bool),
 		queued: semaphore.NewWeighted(maxTotalQueuedBytes)}
-	s.Life, s.end = context.WithCancel(context.Background())
+	s.Context, s.end = context.WithCancel(context.Background())
 	return s
 }
 
@@ -104,7 +104,7 @@ func (s *Server) Count() int {
 
 // Start begins accepting connections in the background.
 func (s *Server) Start() {
-	if s.o.Together != nil && s.o.TLS == nil {
+	if s.o.ExecuteGroup != nil && s.o.TLS == nil {
 		s.startLoops()
 	}
 	s.running.Go(func() {
@@ -148,7 +148,7 @@ func (s *Server) admit(conn net.Conn, config *tls.Config) {
 	c.outbox = newOutbox(c.Conn, s.queued, func() {
 		s.o.Logger.Warn("disconnected a client that does not read its replies",
 			"protocol", s.o.Protocol, "client", c.RemoteAddr().String(),
-			"waited", AnswerTime.String(), "max_queued_bytes", maxQueuedBytes)
+			"waited", ReplyTimeout.String(), "max_queued_bytes", maxQueuedBytes)
 	})
 	if c.writer = c.outbox; config != nil {
 		c.Conn = tls.Server(c.outbox, config)
@@ -180,7 +180,7 @@ func (s *Server) serve(c *Conn) (isIdle bool) {
 		}
 	}()
 	if t, ok := c.Conn.(*tls.Conn); ok {
-		ctx, cancel := context.WithTimeout(s.Life, handshakeTimeout)
+		ctx, cancel := context.WithTimeout(s.Context, handshakeTimeout)
 		defer cancel()
 		if t.HandshakeContext(ctx) != nil {
 			return false // the TLS alert tells the client why

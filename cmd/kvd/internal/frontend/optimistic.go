@@ -14,9 +14,9 @@ import (
 
 // Rules are the consistency requirements of a transaction that Try runs.
 type Rules struct {
-	IsLoose   bool // may write unconditionally after a read in a non-linearizable bucket
-	IsAtOnce  bool // writes to several keys that depend on a read must be atomic
-	IsOrdered bool // all keys that are read must be linearizable
+	AllowsBlindWrite bool // may write unconditionally after a read in a non-linearizable bucket
+	IsAtomic         bool // writes to several keys that depend on a read must be atomic
+	IsLinearizable   bool // all keys that are read must be linearizable
 }
 
 const (
@@ -36,7 +36,7 @@ const (
 // If a read fails, Try returns that error and writes nothing, whatever do made of the missing
 // value. An error means that nothing was written unless IsInDoubt reports true for it.
 func Try(ctx context.Context, s Store, r Rules, first [][]byte, do func(t Txn) error) error {
-	t := newTry(ctx, s)
+	t := newOptimisticTxn(ctx, s)
 	defer t.close()
 	t.rules = r
 	t.fetch(first, fetchBytes) // after a failure the keys are read again, one by one
@@ -57,16 +57,16 @@ func Try(ctx context.Context, s Store, r Rules, first [][]byte, do func(t Txn) e
 	}
 }
 
-// try implements Txn for Try. It buffers writes until commit. It never judges expiry by the local
-// clock: a value that the store returns has not expired.
-type try struct {
+// optimisticTxn implements Txn for Try. It buffers writes until commit. It never judges expiry by
+// the local clock: a value that the store returns has not expired.
+type optimisticTxn struct {
 	parent, ctx context.Context // ctx adds storeTimeout
 	cancel      context.CancelFunc
 
 	store Store
-	keys  map[string]*tryKey
-	order []*tryKey // keys with a buffered write, in the order written
-	last  *tryKey   // the most recently accessed key
+	keys  map[string]*txnKey
+	order []*txnKey // keys with a buffered write, in the order written
+	last  *txnKey   // the most recently accessed key
 	now   int64     // the store's clock in this attempt; 0: not requested yet
 	runs  int       // calls of run so far
 	rules Rules
@@ -80,8 +80,8 @@ type try struct {
 	undo    []undo // the writes of the current step
 }
 
-// tryKey holds what a transaction has read from a key, and its buffered write.
-type tryKey struct {
+// txnKey holds what a transaction has read from a key, and its buffered write.
+type txnKey struct {
 	key            []byte
 	isRead         bool
 	usedIn         int  // the last run that depended on what was read
@@ -104,28 +104,28 @@ type pending struct {
 
 // undo is the buffered state of a key before a write.
 type undo struct {
-	k *tryKey
+	k *txnKey
 	pending
 }
 
-func newTry(ctx context.Context, s Store) *try {
-	t := &try{parent: ctx, store: s, keys: map[string]*tryKey{}}
+func newOptimisticTxn(ctx context.Context, s Store) *optimisticTxn {
+	t := &optimisticTxn{parent: ctx, store: s, keys: map[string]*txnKey{}}
 	t.ctx, t.cancel = context.WithTimeout(ctx, storeTimeout)
 	return t
 }
 
-func (t *try) close() { t.cancel() }
+func (t *optimisticTxn) close() { t.cancel() }
 
 // progressed restarts the timeout of a command with many keys. No request may be in flight.
-func (t *try) progressed() {
-	if len(t.keys) > AbreastMost {
+func (t *optimisticTxn) progressed() {
+	if len(t.keys) > MaxConcurrent {
 		t.cancel()
 		t.ctx, t.cancel = context.WithTimeout(t.parent, storeTimeout)
 	}
 }
 
 // run calls do once and checks the writes that it buffered.
-func (t *try) run(do func(t Txn) error) error {
+func (t *optimisticTxn) run(do func(t Txn) error) error {
 	for _, k := range t.order {
 		k.pending = pending{}
 	}
@@ -135,15 +135,15 @@ func (t *try) run(do func(t Txn) error) error {
 	if err = cmp.Or(t.readErr, err, t.Step()); err != nil {
 		return err
 	}
-	if t.rules.IsOrdered && !t.readsAreLinearizable() {
+	if t.rules.IsLinearizable && !t.readsAreLinearizable() {
 		return client.ErrNotLinearizable
 	}
 	return t.check()
 }
 
-func (t *try) Fail(err error) { t.stepErr = cmp.Or(t.stepErr, err) }
+func (t *optimisticTxn) Fail(err error) { t.stepErr = cmp.Or(t.stepErr, err) }
 
-func (t *try) Step() error {
+func (t *optimisticTxn) Step() error {
 	err := cmp.Or(t.readErr, t.stepErr)
 	if err != nil {
 		for _, u := range slices.Backward(t.undo) {
@@ -157,7 +157,7 @@ func (t *try) Step() error {
 }
 
 // readsAreLinearizable reports whether all keys that were read are in a linearizable bucket.
-func (t *try) readsAreLinearizable() bool {
+func (t *optimisticTxn) readsAreLinearizable() bool {
 	for _, k := range t.keys {
 		if k.isRead && !k.isLinearizable {
 			return false
@@ -166,10 +166,10 @@ func (t *try) readsAreLinearizable() bool {
 	return true
 }
 
-func (t *try) at(key []byte) *tryKey {
+func (t *optimisticTxn) at(key []byte) *txnKey {
 	k := t.keys[string(key)]
 	if k == nil {
-		k = &tryKey{key: bytes.Clone(key)}
+		k = &txnKey{key: bytes.Clone(key)}
 		t.keys[string(key)] = k
 	}
 	t.last = k
@@ -177,8 +177,8 @@ func (t *try) at(key []byte) *tryKey {
 }
 
 // fetch reads keys concurrently until it has read maxBytes or a read fails.
-func (t *try) fetch(keys [][]byte, maxBytes int) {
-	for part := range slices.Chunk(keys, AbreastMost) {
+func (t *optimisticTxn) fetch(keys [][]byte, maxBytes int) {
+	for part := range slices.Chunk(keys, MaxConcurrent) {
 		if t.bytes >= maxBytes {
 			return
 		}
@@ -194,9 +194,9 @@ func (t *try) fetch(keys [][]byte, maxBytes int) {
 }
 
 // read sends one read. It reports false if this read or an earlier one has failed.
-func (t *try) read(key []byte, o client.ReadOptions) (v client.Values, ok bool) {
+func (t *optimisticTxn) read(key []byte, o client.ReadOptions) (v client.Values, ok bool) {
 	if t.bytes > maxReadBytes {
-		t.readErr = cmp.Or(t.readErr, ErrTooMuch)
+		t.readErr = cmp.Or(t.readErr, ErrTooLarge)
 	}
 	if t.readErr == nil {
 		v, t.readErr = t.store.Get(t.ctx, key, o)
@@ -209,7 +209,7 @@ func (t *try) read(key []byte, o client.ReadOptions) (v client.Values, ok bool) 
 
 // load makes sure that a key has been read. A second read adds only the revision: commands have
 // already acted on the first, so the write must remain conditional on it.
-func (t *try) load(k *tryKey, withDetail bool) {
+func (t *optimisticTxn) load(k *txnKey, withDetail bool) {
 	k.usedIn = t.runs
 	if t.dry != nil && t.dry.defers(k.key) {
 		return
@@ -233,7 +233,7 @@ func (t *try) load(k *tryKey, withDetail bool) {
 	}
 }
 
-func (t *try) remember(k *tryKey, v *client.Values) {
+func (t *optimisticTxn) remember(k *txnKey, v *client.Values) {
 	t.bytes -= len(k.was.Value)
 	k.isRead, k.context, k.was = true, v.Context, replication.Held{}
 	_, k.isLinearizable = wire.VersionOf(v.Context)
@@ -247,7 +247,7 @@ func (t *try) remember(k *tryKey, v *client.Values) {
 	t.bytes += len(k.was.Value)
 }
 
-func (t *try) Get(key []byte) replication.Held {
+func (t *optimisticTxn) Get(key []byte) replication.Held {
 	k := t.at(key)
 	if k.isWritten {
 		return t.written(k)
@@ -258,13 +258,13 @@ func (t *try) Get(key []byte) replication.Held {
 	return k.was
 }
 
-func (t *try) Has(key []byte) replication.Held {
+func (t *optimisticTxn) Has(key []byte) replication.Held {
 	h := t.Get(key)
 	h.Value = nil
 	return h
 }
 
-func (t *try) Revision(key []byte) uint64 {
+func (t *optimisticTxn) Revision(key []byte) uint64 {
 	k := t.at(key)
 	if t.load(k, true); k.was.Version > 0 {
 		return k.was.Version
@@ -272,9 +272,9 @@ func (t *try) Revision(key []byte) uint64 {
 	return k.revision
 }
 
-func (t *try) Bytes() int { return t.bytes }
+func (t *optimisticTxn) Bytes() int { return t.bytes }
 
-func (t *try) Put(key, value []byte, expires int64) {
+func (t *optimisticTxn) Put(key, value []byte, expires int64) {
 	k := t.at(key)
 	next := replication.Held{Value: value, Expires: expires, Version: 1}
 	if k.ttl > 0 && expires > 0 && expires == k.next.Expires { // it keeps the TTL of a PutFor
@@ -288,11 +288,11 @@ func (t *try) Put(key, value []byte, expires int64) {
 	t.write(k, next, 0)
 }
 
-func (t *try) PutFor(key, value []byte, ttl int64) {
+func (t *optimisticTxn) PutFor(key, value []byte, ttl int64) {
 	t.write(t.at(key), replication.Held{Value: value, Version: 1}, min(ttl, wire.MaxExpires))
 }
 
-func (t *try) Delete(key []byte) {
+func (t *optimisticTxn) Delete(key []byte) {
 	k := t.at(key)
 	if k.next.Version > 0 && k.was.Version == 0 {
 		// A key that is created and deleted in one transaction has changed for WATCH. Only a
@@ -302,7 +302,7 @@ func (t *try) Delete(key []byte) {
 	t.write(k, replication.Held{}, 0)
 }
 
-func (t *try) write(k *tryKey, next replication.Held, ttl int64) {
+func (t *optimisticTxn) write(k *txnKey, next replication.Held, ttl int64) {
 	if !k.isWritten {
 		t.order = append(t.order, k)
 	}

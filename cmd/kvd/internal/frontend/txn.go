@@ -22,7 +22,7 @@ type Txn interface {
 	// TTL returns the ms until the value of a key expires, 0 if it never does.
 	TTL(key []byte) (ttl int64, exists bool)
 	// Revision returns a number that changes with every write of a key, even if the key is absent
-	// before and after. It must be called before the turn writes the key.
+	// before and after. It must be called before the transaction writes the key.
 	Revision(key []byte) uint64
 	Bytes() int // amount of data read or written so far
 	// Put writes a value that expires at a time in ms since 1970; 0: never. A time that has passed
@@ -39,18 +39,18 @@ type Txn interface {
 
 // Errors of transactions that Try runs.
 var (
-	ErrTooMuch     = errors.New("the request reads or writes too much data: split it up")
+	ErrTooLarge    = errors.New("the request reads or writes too much data: split it up")
 	ErrSeveralKeys = errors.New("in a cluster this command cannot operate on more than one key")
 )
 
-// AbreastMost is the maximum number of one client's commands that run concurrently in a cluster.
-const AbreastMost = 16
+// MaxConcurrent is the maximum number of one client's commands that run concurrently in a cluster.
+const MaxConcurrent = 16
 
-// Apart returns how many of the first n commands can run concurrently, because their keys have
-// different hash tags. Commands on one hash tag must take effect in the order sent.
-func Apart(n int, keys func(i int) [][]byte) int {
+// CountIndependent returns how many of the first n commands can run concurrently, because their
+// keys have different hash tags. Commands on one hash tag must take effect in the order sent.
+func CountIndependent(n int, keys func(i int) [][]byte) int {
 	seen := map[string]bool{}
-	for i := range min(n, AbreastMost) {
+	for i := range min(n, MaxConcurrent) {
 		isFree := true
 		for _, k := range keys(i) {
 			tag := string(ring.Tag(k))
@@ -61,12 +61,12 @@ func Apart(n int, keys func(i int) [][]byte) int {
 			return i
 		}
 	}
-	return min(n, AbreastMost)
+	return min(n, MaxConcurrent)
 }
 
-// Abreast calls do(0) to do(n-1) concurrently and waits for them. It re-raises a panic on the
+// Concurrently calls do(0) to do(n-1) concurrently and waits for them. It re-raises a panic on the
 // caller's goroutine, where it closes one connection instead of crashing the node.
-func Abreast(n int, do func(i int)) {
+func Concurrently(n int, do func(i int)) {
 	if n == 1 {
 		do(0)
 		return
@@ -76,16 +76,16 @@ func Abreast(n int, do func(i int)) {
 	for i := range n {
 		wg.Go(func() {
 			defer func() {
-				if why := recover(); why != nil {
-					panics.Store(&why)
+				if fault := recover(); fault != nil {
+					panics.Store(&fault)
 				}
 			}()
 			do(i)
 		})
 	}
 	wg.Wait()
-	if why := panics.Load(); why != nil {
-		panic(*why)
+	if fault := panics.Load(); fault != nil {
+		panic(*fault)
 	}
 }
 
