@@ -1,37 +1,31 @@
 package memcached
 
 import (
-	"context"
 	"errors"
 	"slices"
-	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication"
 )
 
-const (
-	storeTimeout = 10 * time.Second
-	// A batch ends when its replies, or the data that it has read or written, exceed maxBatchBytes.
-	maxBatchBytes = 1 << 20
-)
-
-// batch is a sequence of pipelined key commands and their replies.
+// batch is a sequence of pipelined key commands and their replies. It implements frontend.Batch.
 type batch struct {
 	call
-	reqs  []request
-	start int   // offset of the batch's replies in out
-	done  int   // number of completed commands
-	part  int   // number of completed keys of the next command
-	err   error // of the last command
+	server *Server
+	reqs   []request
+	start  int   // offset of the batch's replies in out
+	done   int   // number of completed commands
+	part   int   // number of completed keys of the next command
+	err    error // of the last command
 	// lost is the error of a noreply command that failed; see isLoss.
 	lost           error
 	hasStoreFailed bool // for any of the commands
 }
 
-func (b *batch) writes() bool {
+func (b *batch) Writes() bool {
 	return slices.ContainsFunc(b.reqs, func(q request) bool { return q.traits&writes != 0 })
 }
+
+func (b *batch) HasStoreFailed() bool { return b.hasStoreFailed }
 
 // work executes commands in the transaction t until the batch is full, and processes at least one
 // key. It starts over on each call, because the transaction may be retried.
@@ -48,7 +42,7 @@ func (b *batch) work(t frontend.Txn) {
 		start, err := len(b.out), error(nil)
 		for i, key := range b.keys {
 			isFirst := b.done == 0 && i == 0
-			if !isFirst && max(t.Bytes(), len(b.out)-b.start) > maxBatchBytes {
+			if !isFirst && max(t.Bytes(), len(b.out)-b.start) > frontend.MaxBatchBytes {
 				if b.part = i; b.isQuiet {
 					b.out = b.out[:start]
 				}
@@ -85,14 +79,15 @@ func (b *batch) finish(start int, err error) {
 	}
 }
 
-// isLoss reports whether err means that a valid command was not applied.
+// isLoss reports whether err means that a valid command was not applied. A client that sent
+// noreply is then disconnected.
 func isLoss(err error) bool {
 	_, isRefused := errors.AsType[replyError](err)
 	return err != nil && (!isRefused || err == errTooLarge)
 }
 
-// fail replaces the replies of the batch with err, after its transaction has failed.
-func (b *batch) fail(err error) {
+// Fail replaces the replies of the batch with err, after its transaction has failed.
+func (b *batch) Fail(err error) {
 	b.out = b.out[:b.start]
 	if b.part > 0 || b.done == 0 {
 		b.done++
@@ -104,52 +99,38 @@ func (b *batch) fail(err error) {
 	}
 }
 
-// run executes a prefix of the batch and records its length in b.done and b.part. On a standalone
-// node, these commands form one transaction and share a sync.
-func (d *Server) run(b *batch) {
-	var err error
-	switch {
-	case !d.isStandalone:
-		d.runConcurrently(b)
-	case b.writes():
-		err = d.o.Node.Update(frontend.Within(d.Context, storeTimeout),
-			func(t *replication.Txn) error {
-				b.work(t)
-				return nil
-			})
-	default:
-		err = d.o.Node.View(func(t *replication.Txn) { b.work(t) })
-	}
-	if err != nil {
-		b.fail(err)
-	}
-	d.stats.gets.Add(uint64(b.lookups))
-	d.stats.hits.Add(uint64(b.hits))
-	d.stats.commands.Add(uint64(b.done))
+// Transact executes a prefix of the batch and records its length in b.done and b.part.
+func (b *batch) Transact() error {
+	needs := frontend.TxnOptions{IsReadOnly: !b.Writes(),
+		AllowsBlindWrite: len(b.reqs) == 1 && b.reqs[0].traits&loose != 0}
+	return b.server.o.Transact(b.server.Context, needs, func(t frontend.Txn) error {
+		b.work(t)
+		return nil
+	})
 }
 
-// runConcurrently executes a prefix of the batch through frontend.Try. Each command is a separate
-// transaction, and commands on different hash tags run concurrently.
-func (d *Server) runConcurrently(b *batch) {
-	ctx := d.Context // frontend.Try sets the timeout
+// TransactEach is like Transact, but each key of each command is a separate transaction. Commands
+// on different hash tags run concurrently.
+func (b *batch) TransactEach() error {
 	if len(b.reqs[0].keys) > 1 {
-		d.split(ctx, b)
-		return
+		b.split()
+		return nil
 	}
 	n := frontend.CountIndependent(len(b.reqs), func(i int) [][]byte { return b.reqs[i].keys })
 	if i := slices.IndexFunc(b.reqs[:n], func(q request) bool { return len(q.keys) > 1 }); i > 0 {
 		n = i
 	}
-	for _, p := range d.each(ctx, b, b.reqs[:n]) {
+	for _, p := range b.each(b.reqs[:n]) {
 		b.out = append(b.out, p.out...)
 		if b.done++; p.lost != nil {
 			b.lost = p.lost
 		}
 	}
+	return nil
 }
 
 // split executes a multi-key command for up to frontend.MaxConcurrent of its keys concurrently.
-func (d *Server) split(ctx context.Context, b *batch) {
+func (b *batch) split() {
 	b.request = &b.reqs[0]
 	quiet := *b.command
 	quiet.end = ""
@@ -159,7 +140,7 @@ func (d *Server) split(ctx context.Context, b *batch) {
 		reqs[i].command, reqs[i].keys = &quiet, b.keys[i:i+1]
 	}
 	var err error
-	for _, p := range d.each(ctx, b, reqs) {
+	for _, p := range b.each(reqs) {
 		if b.out = append(b.out, p.out...); err == nil {
 			err = p.err
 		}
@@ -175,18 +156,13 @@ func (d *Server) split(ctx context.Context, b *batch) {
 }
 
 // each executes single-key commands concurrently, and returns one batch per command.
-func (d *Server) each(ctx context.Context, b *batch, reqs []request) []batch {
+func (b *batch) each(reqs []request) []batch {
 	parts := make([]batch, len(reqs))
 	frontend.Concurrently(len(parts), func(i int) {
 		p := &parts[i]
-		p.reqs, p.prefix = reqs[i:i+1], b.prefix
-		rules := frontend.Rules{AllowsBlindWrite: reqs[i].traits&loose != 0}
-		err := frontend.Try(ctx, d.o.Store, rules, nil, func(t frontend.Txn) error {
-			p.work(t)
-			return nil
-		})
-		if err != nil {
-			p.fail(err)
+		p.server, p.reqs, p.prefix = b.server, reqs[i:i+1], b.prefix
+		if err := p.Transact(); err != nil {
+			p.Fail(err)
 		}
 	})
 	for i := range parts {

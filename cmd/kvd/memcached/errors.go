@@ -46,9 +46,6 @@ var (
 	errTimeout  = fatalError{replyError("CLIENT_ERROR timed out reading the command")}
 )
 
-// errStalled is not a replyError, so that a client that sent noreply is disconnected.
-var errStalled = errors.New("not executed: an earlier command of the pipeline failed")
-
 var oneLine = strings.NewReplacer("\n", " ", "\r", " ")
 
 // formatError formats an error as a memcached reply. A command may have taken effect only if the

@@ -22,14 +22,14 @@ func setLarge(s *session, q *request) (string, error) {
 	if len(q.value) == q.size { // otherwise the reader has discarded the value
 		set := *q
 		set.command, set.isQuiet = commands["set"], true
-		err := s.run([]request{set})
+		err := s.ExecuteBatches([]request{set})
 		if _, isTooLarge := errors.AsType[*kv.ValueSizeError](err); !isTooLarge {
 			return "STORED", err
 		}
 	}
 	remove := request{command: commands["delete"], isQuiet: true}
 	remove.keys = q.keys
-	if err := s.run([]request{remove}); err != nil {
+	if err := s.ExecuteBatches([]request{remove}); err != nil {
 		return "", err
 	}
 	return "", errTooLarge

@@ -3,7 +3,7 @@
 //	memcached.go       the server, and state shared by all connections
 //	reader.go          parsing of commands
 //	arguments.go       parsing of their arguments
-//	session.go         one connection: executes commands and writes replies
+//	session.go         one connection: gathers and dispatches commands
 //	command.go         commands on keys
 //	batch.go           execution of a batch of commands, on a standalone node or in a cluster
 //	largeset.go        set with a value that may exceed the size limit
@@ -32,20 +32,20 @@ type Options = frontend.Options
 // called in this order.
 type Server struct {
 	*tcp.Server
-	o            Options
-	prefix       []byte
-	isStandalone bool // see frontend.Options.HasNativeTxns
-	started      time.Time
-	foreign      foreignLog
-	stats        struct{ commands, gets, hits atomic.Uint64 }
+	o       Options
+	prefix  []byte
+	started time.Time
+	foreign foreignLog
+	stats   struct{ commands, gets, hits atomic.Uint64 }
 }
 
 // New returns a server that is not listening yet.
 func New(o Options) *Server {
-	d := &Server{o: o, prefix: o.Prefix(), isStandalone: o.HasNativeTxns(), started: time.Now()}
+	d := &Server{o: o, prefix: o.Prefix(), started: time.Now()}
 	d.Server = tcp.New(tcp.Options{Protocol: "memcached", TLS: o.TLS, Logger: o.Logger,
 		TooMany: string(errTooMany) + "\r\n", Open: func(c *tcp.Conn) tcp.Session {
-			s := &session{Conn: c, server: d, in: newReader(c)}
+			s := &session{server: d, in: newReader(c)}
+			s.Pipeline = frontend.NewPipeline(c, &d.o, s, &s.batch.out, errNoReplyMemory)
 			s.in.isAuthenticated, s.in.Reserve = o.Password == "", c.ReserveInput
 			return s
 		}})

@@ -24,7 +24,7 @@ func versionCommand(*session, *request) (string, error) {
 }
 
 func quit(s *session, _ *request) (string, error) {
-	s.isClosing = true
+	s.IsClosing = true
 	return "", nil
 }
 
@@ -87,15 +87,15 @@ func touchAndGet(s *session, q *request) (string, error) {
 	e := expiryOf(q.exptime)
 	if q.traits&versioned == 0 || e.TTL < 0 || e.At > 0 && e.At <= time.Now().UnixMilli() {
 		read.traits, read.on = read.traits|writes|loose, getAndTouch
-		return "", s.run([]request{lookup})
+		return "", s.ExecuteBatches([]request{lookup})
 	}
 	write := command{traits: writes | loose | read.traits&continues, on: touchText}
 	touched := request{command: &write, arguments: q.arguments, isQuiet: true}
 	read.traits |= continues
-	if err := s.run([]request{touched}); err != nil {
+	if err := s.ExecuteBatches([]request{touched}); err != nil {
 		return "", err
 	}
-	return "", s.run([]request{lookup})
+	return "", s.ExecuteBatches([]request{lookup})
 }
 
 // flushAll implements flush_all. Keys that are written concurrently may survive.
@@ -122,7 +122,7 @@ func flushAll(s *session, q *request) (string, error) {
 		hasBegun = true
 		r := request{command: commands["delete"], isQuiet: true}
 		r.keys, keys = keys, nil
-		return s.run([]request{r})
+		return s.ExecuteBatches([]request{r})
 	}
 	err := d.o.Store.ScanValues(ctx, d.prefix, frontend.PrefixEnd(d.prefix), 0,
 		client.ReadOptions{},

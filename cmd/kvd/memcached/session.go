@@ -10,48 +10,29 @@ import (
 	"kvd/cmd/kvd/internal/frontend/tcp"
 )
 
-// session is the state of one connection. Pipelined commands are executed in batches.
+// session is the state of one connection. It implements frontend.Protocol.
 type session struct {
-	*tcp.Conn
-	server    *Server
-	in        *reader
-	out       []byte // replies that have not been sent
-	isClosing bool   // close the connection after sending out
-
-	reqs   []request // parsed commands that await execution
-	keyBuf []byte    // reused as call.keyBuf
-	stall  frontend.Stall
-}
-
-// maxPipeline is the maximum number of commands that are parsed before they are executed.
-const maxPipeline = 256
-
-func (s *session) Serve() (isIdle bool) {
-	for !s.isClosing {
-		err := s.gather()
-		s.executeAll()
-		if err != nil {
-			s.closeWithError(err)
-		}
-		if s.flush() != nil {
-			return false
-		}
-	}
-	return false
+	frontend.Pipeline[request]
+	server *Server
+	in     *reader
+	// batch is the current batch. Between batches it keeps only keyBuf, and the unsent replies in
+	// out.
+	batch batch
 }
 
 func (s *session) End() { s.in.Release() }
 
-// gather parses the commands that have arrived into reqs, waiting for at least one.
-func (s *session) gather() error {
-	clear(s.reqs) // drop references to the input buffer
-	s.reqs = s.reqs[:0]
+func (s *session) IsAuthenticated() bool { return s.in.isAuthenticated }
+
+func (s *session) Gather() error {
+	clear(s.Requests) // drop references to the input buffer
+	s.Requests = s.Requests[:0]
 	s.in.forget()
-	for len(s.reqs) < maxPipeline && !s.in.isFull() {
+	for len(s.Requests) < frontend.MaxPipeline && !s.in.isFull() {
 		q, err := s.in.next()
 		_, isRefused := errors.AsType[replyError](err)
 		switch {
-		case err == errMore && len(s.reqs) > 0:
+		case err == errMore && len(s.Requests) > 0:
 			return nil
 		case err == errMore:
 			if err = s.Await(s.in.isPartial(), s.in.isAuthenticated); err == nil {
@@ -69,7 +50,7 @@ func (s *session) gather() error {
 			return err
 		}
 		s.Arrived()
-		s.reqs = append(s.reqs, q)
+		s.Requests = append(s.Requests, q)
 		if !s.in.isAuthenticated { // this command may authenticate, which changes the limits
 			return nil
 		}
@@ -77,13 +58,11 @@ func (s *session) gather() error {
 	return nil
 }
 
-// closeWithError ends the session. It replies with the cause if the client can act on it.
-func (s *session) closeWithError(err error) {
-	s.isClosing = true
+func (s *session) ReportReadError(err error) {
 	cause, hasReply := errors.AsType[fatalError](err)
 	switch {
 	case err == errBinary:
-		s.out = refuseBinary(s.out, s.in.Buf[s.in.From:])
+		s.batch.out = refuseBinary(s.batch.out, s.in.Buf[s.in.From:])
 		s.logForeign(binaryProtocol)
 	case err == errOther:
 		s.logForeign(otherProtocol)
@@ -97,28 +76,11 @@ func (s *session) closeWithError(err error) {
 	}
 }
 
-func (s *session) reply(line string) { s.out = append(append(s.out, line...), '\r', '\n') }
+func (s *session) reply(line string) { _ = s.batch.reply(line) }
 
-// executeAll executes the commands in reqs.
-func (s *session) executeAll() {
-	defer s.stall.Reset()
-	for i := 0; i < len(s.reqs) && !s.isClosing; {
-		end := i
-		for s.in.isAuthenticated && end < len(s.reqs) && s.reqs[end].on != nil {
-			end++
-		}
-		if end == i {
-			s.executeOne(&s.reqs[i])
-			i++
-			continue
-		}
-		s.isClosing = s.run(s.reqs[i:end]) != nil || s.isClosing
-		i = end
-	}
-}
+func (s *session) IsBatched(q *request) bool { return q.on != nil && s.in.isAuthenticated }
 
-// executeOne executes a command that does not run in a batch.
-func (s *session) executeOne(q *request) {
+func (s *session) ExecuteOne(q *request) {
 	do := q.do
 	if !s.in.isAuthenticated && q.command != commands["quit"] {
 		do = logIn
@@ -126,7 +88,7 @@ func (s *session) executeOne(q *request) {
 	reply, err := do(s, q)
 	switch {
 	case q.isQuiet: // with noreply, a failure can only be reported by disconnecting
-		s.isClosing = s.isClosing || isLoss(err) || err != nil && q.command == commands["flush_all"]
+		s.IsClosing = s.IsClosing || isLoss(err) || err != nil && q.command == commands["flush_all"]
 	case err != nil:
 		s.reply(formatError(err))
 	case reply != "":
@@ -134,50 +96,23 @@ func (s *session) executeOne(q *request) {
 	}
 }
 
-// run executes key commands, and flushes whenever the replies exceed tcp.MaxReusedBytes. It returns
-// the error of a failed noreply command or of a failed flush.
-func (s *session) run(reqs []request) error {
-	for len(reqs) > 0 {
-		b := batch{reqs: reqs, start: len(s.out)}
-		b.prefix, b.keyBuf, b.out = s.server.prefix, s.keyBuf, s.out
-		isExecuted := false
-		s.stall.Run(func() bool {
-			s.server.run(&b)
-			isExecuted = true
-			return b.hasStoreFailed
-		})
-		if !isExecuted {
-			b.fail(errStalled)
-		}
-		if !s.ReserveReply(b.out) && !b.writes() {
-			b.fail(errNoReplyMemory)
-		}
-		s.out = b.out
-		if s.keyBuf = b.keyBuf; cap(s.keyBuf) > tcp.MaxReusedBytes {
-			s.keyBuf = nil
-		}
-		if b.lost != nil {
-			return b.lost
-		}
-		if reqs = reqs[b.done:]; b.part > 0 {
-			reqs[0].keys = reqs[0].keys[b.part:]
-		}
-		if len(s.out) > tcp.MaxReusedBytes {
-			if err := s.flush(); err != nil {
-				return err
-			}
-		}
+// ExecuteBatch removes the keys that it has processed from a command that is not complete. It
+// returns the error of a failed noreply command.
+func (s *session) ExecuteBatch(reqs []request) (done int, err error) {
+	b, d := &s.batch, s.server
+	b.server, b.prefix, b.reqs, b.start = d, d.prefix, reqs, len(b.out)
+	s.Run(b)
+	d.stats.gets.Add(uint64(b.lookups))
+	d.stats.hits.Add(uint64(b.hits))
+	d.stats.commands.Add(uint64(b.done))
+	if done, err = b.done, b.lost; b.part > 0 {
+		reqs[done].keys = reqs[done].keys[b.part:]
 	}
-	return nil
-}
-
-// flush sends the replies. It ends the session if that fails.
-func (s *session) flush() (err error) {
-	s.AllowQueue(s.in.isAuthenticated)
-	if s.out, err = s.Send(s.out); err != nil {
-		s.isClosing = true
+	if cap(b.keyBuf) > tcp.MaxReusedBytes {
+		b.keyBuf = nil
 	}
-	return err
+	*b = batch{call: call{out: b.out, keyBuf: b.keyBuf}} // do not retain values while idle
+	return done, err
 }
 
 // logIn authenticates a client if the server has a password. The first command must set any key to

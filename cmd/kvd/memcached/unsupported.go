@@ -4,6 +4,8 @@ import (
 	"encoding/binary"
 	"sync/atomic"
 	"time"
+
+	"kvd/cmd/kvd/internal/frontend"
 )
 
 // This file handles clients that speak a protocol that kvd does not implement. Their libraries
@@ -23,7 +25,7 @@ const (
 // refuseBinary appends an error response for each binary request whose header is in received.
 func refuseBinary(out, received []byte) []byte {
 	const opcodeAt, statusAt, lengthAt, opaqueAt, casAt = 1, 6, 8, 12, 16
-	for i := 0; i < maxPipeline && len(received) >= binaryHeaderBytes; i++ {
+	for i := 0; i < frontend.MaxPipeline && len(received) >= binaryHeaderBytes; i++ {
 		header := [binaryHeaderBytes]byte{binaryResponse, received[opcodeAt]}
 		binary.BigEndian.PutUint16(header[statusAt:], binaryNotSupported)
 		binary.BigEndian.PutUint32(header[lengthAt:], uint32(len(binaryRefusal)))

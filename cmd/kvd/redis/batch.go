@@ -1,7 +1,6 @@
 package redis
 
 import (
-	"context"
 	"errors"
 	"slices"
 
@@ -10,21 +9,13 @@ import (
 	"kvd/replication"
 )
 
-// executor executes key commands. A standalone node combines many commands into one transaction. A
-// cluster executes each command separately.
-type executor interface {
-	// run executes a prefix of the batch and records its length in b.done.
-	run(ctx context.Context, b *batch) error
-	// describe returns the cluster layout to report to clients, or nil if there is none.
-	describe(ctx context.Context) (*cluster, error)
-}
-
-// batch is a sequence of pipelined key commands and their replies.
+// batch is a sequence of pipelined key commands and their replies. It implements frontend.Batch.
 type batch struct {
+	server        *Server
 	call          call // the request that is being executed
 	reqs          []request
 	w             *resp.Writer
-	prefix        []byte
+	start         int  // offset of the batch's replies in w.Out
 	done          int  // number of requests that have a reply
 	isTransaction bool // reqs are the commands between MULTI and EXEC
 	watched       []watched
@@ -40,27 +31,55 @@ type watched struct {
 	revision uint64
 }
 
-// A batch ends when its replies, or the data that it has read or written, exceed maxBatchBytes.
-const maxBatchBytes = 1 << 20
-
-func (b *batch) writes() bool {
+func (b *batch) Writes() bool {
 	return slices.ContainsFunc(b.reqs, func(r request) bool { return r.flags&writes != 0 })
 }
 
-// readsInOrder reports whether a request has to be ordered with all writes: it reads several keys,
-// which must be a consistent snapshot, or the revision of a key.
-func (b *batch) readsInOrder() bool {
-	return slices.ContainsFunc(b.reqs, func(r request) bool {
-		return r.keys.last < 0 && len(r.args) > 2 || r.flags&linearizable != 0
+func (b *batch) HasStoreFailed() bool { return b.hasStoreFailed }
+
+// needs returns the requirements of the requests for their transaction.
+func (b *batch) needs() frontend.TxnOptions {
+	var union flags
+	needsSnapshot := b.isTransaction
+	for i := range b.reqs {
+		r := &b.reqs[i]
+		union |= r.flags
+		needsSnapshot = needsSnapshot || r.keys.last < 0 && len(r.args) > 2 // several keys
+	}
+	return frontend.TxnOptions{
+		IsReadOnly:       union&(writes|linearizable) == 0 && !needsSnapshot,
+		AllowsBlindWrite: union&loose != 0 && len(b.reqs) == 1 && !b.isTransaction,
+		IsAtomic:         union&atomicWrite != 0,
+		IsLinearizable:   union&linearizable != 0,
+	}
+}
+
+func (b *batch) Transact() error { return b.transact(nil) }
+
+// transact runs the requests in one transaction, unless a watched key has changed or cannot be
+// read.
+func (b *batch) transact(prefetch [][]byte) error {
+	needs := b.needs()
+	needs.Prefetch = prefetch
+	return b.server.o.Transact(b.server.Context, needs, func(t frontend.Txn) error {
+		b.discardReplies()
+		b.isStale = slices.ContainsFunc(b.watched, func(w watched) bool {
+			return t.Revision(w.key) != w.revision
+		})
+		if err := t.Step(); err != nil || b.isStale {
+			return err
+		}
+		return b.work(t)
 	})
 }
+
+func (b *batch) discardReplies() { b.w.Out, b.w.Full = b.w.Out[:b.start], false }
 
 // work executes the requests in the transaction t. It stops early at a request that would block
 // (replication.ErrWouldBlock) or when the batch is full. It starts over on each call, because the
 // transaction may be retried.
 func (b *batch) work(t frontend.Txn) error {
-	start := len(b.w.Out)
-	b.call.Txn, b.call.Writer, b.call.prefix = t, b.w, b.prefix
+	b.call.Txn, b.call.Writer, b.call.prefix = t, b.w, b.server.prefix
 	b.call.keyBuf = b.call.keyBuf[:0]
 	for b.done = 0; b.done < len(b.reqs); {
 		before := len(b.w.Out)
@@ -71,7 +90,7 @@ func (b *batch) work(t frontend.Txn) error {
 		}
 		b.done++
 		_, isRefusal := errors.AsType[replyError](err)
-		switch isEnough := max(t.Bytes(), len(b.w.Out)-start) > maxBatchBytes; {
+		switch isEnough := max(t.Bytes(), len(b.w.Out)-b.start) > frontend.MaxBatchBytes; {
 		case b.isTransaction && b.w.Full:
 			return errTooLarge
 		case b.isTransaction && err != nil && !isRefusal:
@@ -83,17 +102,6 @@ func (b *batch) work(t frontend.Txn) error {
 		}
 	}
 	return nil
-}
-
-// workIfUnchanged runs the requests unless a watched key has changed or cannot be read.
-func (b *batch) workIfUnchanged(t frontend.Txn) error {
-	b.isStale = slices.ContainsFunc(b.watched, func(w watched) bool {
-		return t.Revision(w.key) != w.revision
-	})
-	if err := t.Step(); err != nil || b.isStale {
-		return err
-	}
-	return b.work(t)
 }
 
 // step executes one request and writes its reply. If the request fails, step writes an error reply
@@ -119,11 +127,12 @@ func (b *batch) step(t frontend.Txn, r *request) error {
 	return err
 }
 
-// fail replaces the replies from offset start with err, after the batch has failed. For MULTI it
-// only records err, which becomes the reply to EXEC.
-func (b *batch) fail(start int, err error) {
-	b.w.Out, b.w.Full = b.w.Out[:start], false
+// Fail replaces the replies with err, after the batch has failed. For MULTI it only records err,
+// which becomes the reply to EXEC.
+func (b *batch) Fail(err error) {
+	b.discardReplies()
 	b.done = max(b.done, 1)
+	b.hasStoreFailed = b.hasStoreFailed || isStoreFailure(err)
 	if b.err = err; b.isTransaction {
 		return
 	}
@@ -132,21 +141,3 @@ func (b *batch) fail(start int, err error) {
 		b.w.Error(text)
 	}
 }
-
-// standaloneExecutor executes commands in the linearizable bucket of a standalone node.
-type standaloneExecutor struct {
-	node *replication.Node
-}
-
-func (a *standaloneExecutor) run(ctx context.Context, b *batch) error {
-	start := len(b.w.Out)
-	if !b.isTransaction && !b.writes() && !b.readsInOrder() {
-		return a.node.View(func(t *replication.Txn) { _ = b.work(t) })
-	}
-	return a.node.Update(frontend.Within(ctx, storeTimeout), func(t *replication.Txn) error {
-		b.w.Out, b.w.Full = b.w.Out[:start], false
-		return b.workIfUnchanged(t)
-	})
-}
-
-func (a *standaloneExecutor) describe(context.Context) (*cluster, error) { return nil, nil }

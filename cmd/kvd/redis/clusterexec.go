@@ -1,104 +1,80 @@
 package redis
 
 import (
-	"context"
 	"errors"
+	"slices"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/replication/client"
 )
 
-func (r *clusterExecutor) run(ctx context.Context, b *batch) error {
+// TransactEach executes commands in a cluster, and in any non-linearizable bucket. A command reads
+// its keys and writes on the condition that they are unchanged, and is retried otherwise. A
+// single-key command is therefore atomic. A multi-key command is atomic for each key, but other
+// clients may see one key changed before the next.
+func (b *batch) TransactEach() error {
 	if b.isTransaction {
-		return r.transact(ctx, b)
+		return b.executeMulti()
 	}
 	parts := make([]batch, frontend.CountIndependent(len(b.reqs), func(i int) [][]byte {
 		return b.reqs[i].keys.of(b.reqs[i].args)
 	}))
+	b.done = len(parts)
 	if len(parts) == 1 {
-		parts[0] = batch{reqs: b.reqs[:1], prefix: b.prefix, w: b.w}
-		r.one(ctx, &parts[0])
-		b.done, b.hasStoreFailed = 1, isStoreFailure(parts[0].err)
-		return nil
+		parts[0] = batch{server: b.server, reqs: b.reqs[:1], w: b.w, start: b.start}
+		return parts[0].executeCommand()
 	}
 	frontend.Concurrently(len(parts), func(i int) {
-		parts[i] = batch{reqs: b.reqs[i : i+1], prefix: b.prefix, w: &resp.Writer{V3: b.w.V3}}
-		r.one(ctx, &parts[i])
+		parts[i] = b.part(i)
+		if err := parts[i].executeCommand(); err != nil {
+			parts[i].Fail(err)
+		}
 	})
 	for i := range parts {
 		b.w.Out = append(b.w.Out, parts[i].w.Out...)
-		b.hasStoreFailed = b.hasStoreFailed || isStoreFailure(parts[i].err)
+		b.hasStoreFailed = b.hasStoreFailed || parts[i].hasStoreFailed
 	}
-	b.done = len(parts)
 	return nil
 }
 
-// one executes a batch as a unit. If that fails, it writes the error as the reply.
-func (r *clusterExecutor) one(ctx context.Context, b *batch) {
-	start := len(b.w.Out)
-	if err := r.try(ctx, b); err != nil {
-		b.fail(start, err)
-	}
+// part returns a batch of only the command at index i, with a buffer of its own for the reply.
+func (b *batch) part(i int) batch {
+	return batch{server: b.server, reqs: b.reqs[i : i+1], w: &resp.Writer{V3: b.w.V3}}
 }
 
-// try executes a batch as an optimistic transaction, which is retried after each conflict.
-func (r *clusterExecutor) try(ctx context.Context, b *batch) error {
-	start := len(b.w.Out)
-	if !b.isTransaction && b.reqs[0].add != nil {
-		add := b.reqs[0].add
-		if isDone, err := r.add(ctx, b, add); isDone || err != nil {
+// executeCommand executes a batch of one command.
+func (b *batch) executeCommand() error {
+	r := &b.reqs[0]
+	if r.add != nil {
+		if isDone, err := b.add(r); isDone || err != nil {
 			return err
 		}
 	}
-	var first [][]byte
-	if !b.isTransaction {
-		first = b.prefetchKeys()
+	if len(r.keys.of(r.args)) < 2 || r.flags&writes != 0 && r.flags&loose == 0 {
+		return b.Transact()
 	}
-	return frontend.Try(ctx, r.store, b.rules(), first, func(t frontend.Txn) error {
-		b.w.Out, b.w.Full = b.w.Out[:start], false
-		return b.workIfUnchanged(t)
-	})
-}
-
-func (b *batch) rules() (rules frontend.Rules) {
-	for i := range b.reqs {
-		rules.AllowsBlindWrite = b.reqs[i].flags&loose != 0 && !b.isTransaction
-		rules.IsAtomic = rules.IsAtomic || b.reqs[i].flags&atomicWrite != 0
-		rules.IsLinearizable = rules.IsLinearizable || b.reqs[i].flags&linearizable != 0
-	}
-	return rules
-}
-
-// prefetchKeys returns the keys of a command that reads several.
-func (b *batch) prefetchKeys() [][]byte {
-	r := &b.reqs[0]
-	keys := r.keys.of(r.args)
-	if len(keys) < 2 || r.flags&writes != 0 && r.flags&loose == 0 {
-		return nil
-	}
-	return b.storeKeys()
+	return b.transact(b.storeKeys()) // the command reads several keys
 }
 
 // storeKeys returns the keys of the first command as the store names them.
-func (b *batch) storeKeys() (whole [][]byte) {
+func (b *batch) storeKeys() (keys [][]byte) {
 	for _, k := range b.reqs[0].keys.of(b.reqs[0].args) {
-		whole = append(whole, append(append([]byte{}, b.prefix...), k...))
+		keys = append(keys, slices.Concat(b.server.prefix, k))
 	}
-	return whole
+	return keys
 }
 
 // add increments a counter on its replicas, which avoids conflicts between concurrent clients. It
-// returns false, so that the caller falls back to frontend.Try, if the value is not a plain number
+// returns false, so that the caller falls back to a transaction, if the value is not a plain number
 // or the leader is too old to check the number's form.
-func (r *clusterExecutor) add(ctx context.Context, b *batch, by func([][]byte) (int64, error)) (
-	isDone bool, err error) {
-	n, err := by(b.reqs[0].args)
+func (b *batch) add(r *request) (isDone bool, err error) {
+	n, err := r.add(r.args)
 	if err != nil {
 		return false, err
 	}
-	key := append(append([]byte{}, b.prefix...), b.reqs[0].args[1]...)
-	sum, err := frontend.Add(ctx, r.store, key, n)
+	d := b.server
+	sum, err := frontend.Add(d.Context, d.o.Store, slices.Concat(d.prefix, r.args[1]), n)
 	if errors.Is(err, client.ErrNoNumber) || errors.Is(err, client.ErrOverflow) ||
 		errors.Is(err, client.ErrNotLinearizable) {
 		return false, nil

@@ -1,7 +1,6 @@
 package redis
 
 import (
-	"context"
 	"errors"
 	"slices"
 	"sync/atomic"
@@ -23,25 +22,24 @@ const (
 	maxTransactionCommands = 50_000
 )
 
-// transact executes the commands between MULTI and EXEC. On one key they are one atomic write. On
-// several keys they are first checked as a whole, and then applied one by one.
-func (r *clusterExecutor) transact(ctx context.Context, b *batch) error {
+// executeMulti executes the commands between MULTI and EXEC. On one key they are one atomic write.
+// On several keys they are first checked as a whole, and then applied one by one.
+func (b *batch) executeMulti() error {
 	if b.hasOneKey() {
-		start := len(b.w.Out)
-		err := r.try(ctx, b)
+		err := b.Transact()
 		if !errors.Is(err, client.ErrNotLinearizable) || len(b.watched) > 0 {
 			return err
 		}
-		b.w.Out = b.w.Out[:start] // discard the replies, because nothing was applied
+		b.discardReplies() // nothing was applied
 	}
 	if len(b.watched) > 0 {
 		return errWatchKeys
 	}
-	t := transaction{executor: r, batch: b, results: make([]result, len(b.reqs))}
-	if err := t.check(ctx); err != nil {
+	t := transaction{batch: b, results: make([]result, len(b.reqs))}
+	if err := t.check(); err != nil {
 		return err
 	}
-	t.apply(ctx)
+	t.apply()
 	b.hasStoreFailed = t.failure.Load() != nil
 	return t.reply()
 }
@@ -53,7 +51,7 @@ func (b *batch) hasOneKey() bool {
 	}
 	for i := 0; i < len(b.reqs) && len(keys) <= 1; i++ {
 		for _, k := range b.reqs[i].keys.of(b.reqs[i].args) {
-			keys[string(b.prefix)+string(k)] = true
+			keys[string(b.server.prefix)+string(k)] = true
 		}
 	}
 	return len(keys) <= 1
@@ -61,7 +59,6 @@ func (b *batch) hasOneKey() bool {
 
 // transaction is the execution of a MULTI on several keys in a cluster.
 type transaction struct {
-	executor   *clusterExecutor
 	batch      *batch
 	results    []result
 	failure    atomic.Pointer[error] // the first failure of the store; no command starts after it
@@ -74,14 +71,8 @@ type result struct {
 	err   error
 }
 
-// command returns a batch of only the command at index i, with a buffer of its own for the reply.
-func (t *transaction) command(i int) *batch {
-	return &batch{reqs: t.batch.reqs[i : i+1], prefix: t.batch.prefix,
-		w: &resp.Writer{V3: t.batch.w.V3}}
-}
-
 // check refuses a transaction that would fail after its first write.
-func (t *transaction) check(ctx context.Context) error {
+func (t *transaction) check() error {
 	reqs := t.batch.reqs
 	if len(reqs) > maxTransactionCommands {
 		return refuse("ERR in a cluster a transaction on several keys is limited to %d "+
@@ -93,10 +84,10 @@ func (t *transaction) check(ctx context.Context) error {
 		if reqs[i].isPlaceholder() {
 			continue
 		}
-		commands = append(commands, frontend.Command{Rules: t.command(i).rules(),
-			Keys: t.command(i).storeKeys(),
+		part := t.batch.part(i)
+		commands = append(commands, frontend.Command{Options: part.needs(), Keys: part.storeKeys(),
 			Do: func(txn frontend.Txn) error {
-				b := t.command(i)
+				b := t.batch.part(i)
 				b.isTransaction = true // a reply that is too large fails the transaction
 				err := b.work(txn)
 				total += len(b.w.Out) - sizes[i]
@@ -109,19 +100,19 @@ func (t *transaction) check(ctx context.Context) error {
 	if len(commands) < 2 && t.batch.hasOneKey() {
 		return nil // a single write checks itself
 	}
-	return frontend.Check(ctx, t.executor.store, commands)
+	return frontend.Check(t.batch.server.Context, t.batch.server.o.Store, commands)
 }
 
 // apply runs the commands. Those on one hash tag go to the same worker, which keeps their order. A
 // command that spans workers waits for all commands before it.
-func (t *transaction) apply(ctx context.Context) {
+func (t *transaction) apply() {
 	reqs := t.batch.reqs
 	queues := make([][]int, transactionWorkers)
 	drain := func() {
 		busy := slices.DeleteFunc(slices.Clone(queues), func(l []int) bool { return len(l) == 0 })
 		frontend.Concurrently(len(busy), func(worker int) {
 			for _, i := range busy[worker] {
-				t.execute(ctx, i)
+				t.execute(i)
 			}
 		})
 		clear(queues)
@@ -133,7 +124,7 @@ func (t *transaction) apply(ctx context.Context) {
 			queues[worker] = append(queues[worker], i)
 		default:
 			drain()
-			t.execute(ctx, i)
+			t.execute(i)
 		}
 	}
 	drain()
@@ -151,14 +142,14 @@ func workerOf(r *request) (worker int, ok bool) {
 	return worker, true
 }
 
-func (t *transaction) execute(ctx context.Context, i int) {
+func (t *transaction) execute(i int) {
 	if t.failure.Load() != nil {
 		return
 	}
-	b := t.command(i)
-	err := t.executor.try(ctx, b)
+	b := t.batch.part(i)
+	err := b.executeCommand()
 	t.results[i] = result{b.w.Out, err}
-	if b.writes() && (err == nil || frontend.IsInDoubt(err)) {
+	if b.Writes() && (err == nil || frontend.IsInDoubt(err)) {
 		t.hasWritten.Store(true)
 	}
 	// An invalid command fails alone, as in Redis. After a failure of the store, going on would

@@ -6,14 +6,17 @@ import (
 	"context"
 	"crypto/sha1"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"net"
 	"slices"
 	"strconv"
 	"strings"
 
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/netquic"
 	"kvd/replication"
+	"kvd/replication/client"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -38,13 +41,30 @@ type clusterNode struct {
 
 const slots = 16384
 
+// describe returns the live nodes of the cluster, or nil on a standalone node.
+func (d *Server) describe() (*cluster, error) {
+	if d.o.HasNativeTxns() {
+		return nil, nil
+	}
+	ctx, cancel := context.WithTimeout(d.Context, frontend.StoreTimeout)
+	defer cancel()
+	known, err := d.o.Store.Ring(ctx)
+	if errors.Is(err, client.ErrNoCluster) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	return d.clusterOf(&known), nil
+}
+
 // clusterOf returns the cluster layout, or nil if clients could not reach the other nodes. It
 // assumes that every node's Redis port has the same offset from its node port as this node's.
-func (r *clusterExecutor) clusterOf(known *wire.Ring) *cluster {
+func (d *Server) clusterOf(known *wire.Ring) *cluster {
 	self := slices.IndexFunc(known.Members, func(m wire.RingMember) bool {
 		return m.ID == known.Self
 	})
-	own, isTCP := r.addr.(*net.TCPAddr)
+	own, isTCP := d.addr.(*net.TCPAddr)
 	if self < 0 || !isTCP {
 		return nil
 	}
@@ -91,9 +111,7 @@ func replyOK(c *call) error {
 }
 
 func clusterCommand(s *session, r request) error {
-	ctx, cancel := context.WithTimeout(s.server.Context, storeTimeout)
-	defer cancel()
-	c, err := s.server.executor.describe(ctx)
+	c, err := s.server.describe()
 	if err != nil {
 		return err
 	}

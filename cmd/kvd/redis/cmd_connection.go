@@ -117,7 +117,7 @@ func (s *session) logIn(user, password []byte) error {
 }
 
 func quit(s *session, _ request) error {
-	s.isClosing = true
+	s.IsClosing = true
 	s.Status("OK")
 	return nil
 }

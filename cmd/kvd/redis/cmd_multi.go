@@ -85,12 +85,12 @@ func exec(s *session, _ request) error {
 	}
 	start := len(s.Out)
 	reqs, at := keyed(m.reqs)
-	b := batch{reqs: reqs, w: &s.Writer, prefix: s.server.prefix, isTransaction: true,
-		watched: m.watched}
 	s.Array(len(m.reqs))
 	if len(m.reqs)+len(m.watched) == 0 {
 		return nil
 	}
+	b := s.newBatch(reqs)
+	b.isTransaction, b.watched = true, m.watched
 	if s.run(&b); b.err != nil {
 		return b.err
 	}
@@ -137,7 +137,7 @@ func (s *session) fillIn(reqs []request, at []int) {
 				continue
 			}
 			start := len(s.Out)
-			s.executeOne(r)
+			s.ExecuteOne(&reqs[i])
 			s.forbidRetry(start)
 		}
 	}
@@ -182,7 +182,7 @@ func watch(s *session, r request) error {
 		return nil
 	}}
 	start := len(s.Out)
-	s.run(&batch{reqs: []request{{&read, r.args}}, w: &s.Writer, prefix: s.server.prefix})
+	s.run(new(s.newBatch([]request{{&read, r.args}})))
 	switch reply := s.Out[start:]; {
 	case reply[0] != '-':
 		s.multi.watched = append(s.multi.watched, now...)

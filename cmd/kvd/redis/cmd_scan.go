@@ -198,7 +198,7 @@ func flushKeys(s *session, r request) error {
 func (s *session) deleteSilently(args [][]byte) error {
 	start := len(s.Out)
 	defer func() { s.Out = s.Out[:start] }()
-	s.run(&batch{reqs: []request{{commands["del"], args}}, w: &s.Writer, prefix: s.server.prefix})
+	s.run(new(s.newBatch([]request{{commands["del"], args}})))
 	if reply := s.Out[start:]; reply[0] == '-' {
 		return replyError(bytes.TrimSpace(reply[1:]))
 	}

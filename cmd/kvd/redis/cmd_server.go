@@ -2,7 +2,6 @@ package redis
 
 import (
 	"bytes"
-	"context"
 	"fmt"
 	"os"
 	"slices"
@@ -27,9 +26,7 @@ var serverCommands = []command{
 
 // mode returns the server mode that INFO and HELLO report.
 func (d *Server) mode() string {
-	ctx, cancel := context.WithTimeout(d.Context, storeTimeout)
-	defer cancel()
-	if c, err := d.executor.describe(ctx); err != nil || c != nil {
+	if c, err := d.describe(); err != nil || c != nil {
 		return "cluster"
 	}
 	return "standalone"

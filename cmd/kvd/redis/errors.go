@@ -40,7 +40,6 @@ const (
 	errNoSuchKey    replyError = "ERR no such key"
 	errNotFinite    replyError = "ERR increment would produce NaN or Infinity"
 	errSkipped      replyError = "ERR not executed: another command of the transaction failed"
-	errStalled      replyError = "TRYAGAIN not executed: an earlier command of the pipeline failed"
 
 	errWatchKeys replyError = "ERR in a cluster WATCH supports one key, which must be the only " +
 		"key of the transaction"
@@ -68,6 +67,7 @@ var codes = []struct {
 	{client.ErrClock, codeTryAgain},
 	{lsm.ErrTierAway, codeTryAgain},
 	{context.DeadlineExceeded, codeTryAgain},
+	{frontend.ErrStalled, codeTryAgain},
 	{frontend.ErrSeveralKeys, "CROSSSLOT"},
 }
 

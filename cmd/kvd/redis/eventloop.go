@@ -8,7 +8,6 @@ import (
 	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/lsm/kv"
-	"kvd/replication"
 )
 
 // On a standalone node most commands take microseconds, so connections share an event loop. A
@@ -17,16 +16,16 @@ import (
 
 // TryServe implements tcp.Shared. It serves reads whose data is in memory and durable.
 func (s *session) TryServe() tcp.Next {
-	if s.readErr = s.in.Fill(); s.readErr == tcp.ErrIdle {
+	if s.ReadErr = s.in.Fill(); s.ReadErr == tcp.ErrIdle {
 		return tcp.Replied
 	}
-	for s.readErr == nil && s.in.IsFull() && s.in.Fill() == nil {
+	for s.ReadErr == nil && s.in.IsFull() && s.in.Fill() == nil {
 	} // the next Fill returns any error again
-	if s.readErr == nil {
-		s.readErr = s.take()
+	if s.ReadErr == nil {
+		s.ReadErr = s.take()
 	}
-	if s.readErr == resp.ErrMore {
-		s.readErr = nil
+	if s.ReadErr == resp.ErrMore {
+		s.ReadErr = nil
 		return tcp.Dedicated
 	}
 	kind := s.kind()
@@ -34,10 +33,10 @@ func (s *session) TryServe() tcp.Next {
 		s.dedicatedRuns--
 		return tcp.Dedicated
 	}
-	if s.readErr != nil || s.in.Pending() || s.multi.isOpen || kind == tcp.Dedicated {
+	if s.ReadErr != nil || s.in.Pending() || s.multi.isOpen || kind == tcp.Dedicated {
 		return tcp.Dedicated
 	}
-	s.batch = batch{reqs: s.reqs, w: &s.Writer, prefix: s.server.prefix}
+	s.batch = s.newBatch(s.Requests)
 	if kind == tcp.Grouped || !s.tryNonBlocking() {
 		return tcp.Grouped
 	}
@@ -45,12 +44,12 @@ func (s *session) TryServe() tcp.Next {
 	return tcp.Replied
 }
 
-// kind chooses how to execute the commands in reqs. A single-key read with fixed arity is short,
+// kind chooses how to execute the parsed commands. A single-key read with fixed arity is short,
 // because it makes one pass over the value. Other reads get their own goroutine: they may take
 // arbitrarily long, and a multi-key read should not wait for a batch of writes.
 func (s *session) kind() tcp.Next {
 	kind := tcp.Replied
-	for _, r := range s.reqs {
+	for _, r := range s.Requests {
 		switch {
 		case r.on == nil:
 			return tcp.Dedicated
@@ -65,14 +64,14 @@ func (s *session) kind() tcp.Next {
 
 func (s *session) tryNonBlocking() (isDone bool) {
 	defer func() { isDone = recover() == nil && isDone }()
-	return s.server.o.Node.TryView(s.work)
+	needs := frontend.TxnOptions{IsReadOnly: true, NoWait: true}
+	return s.server.o.Transact(s.server.Context, needs, s.work) == nil
 }
 
 // work executes the session's batch in t, discarding the replies of any earlier attempt.
-func (s *session) work(t *replication.Txn) {
-	s.Out, s.Full = s.Out[:0], false
-	s.batch.call.keyBuf = s.keyBuf
-	_ = s.batch.work(t)
+func (s *session) work(t frontend.Txn) error {
+	s.batch.discardReplies()
+	return s.batch.work(t)
 }
 
 // maxDedicatedRuns is how many times a client gets its own goroutine after it has sent a slow
@@ -84,21 +83,23 @@ const maxDedicatedRuns = 16
 // to Serve. After an error, which another client's command may have caused, it leaves all commands
 // to Serve, unless the outcome of this session's write is unknown.
 func (s *session) finishShared(err error) {
-	if err != nil && !(errors.Is(err, kv.ErrInDoubt) && s.batch.writes() && s.batch.done > 0) {
-		s.Out, s.Full, s.batch = s.Out[:0], false, batch{}
+	if err != nil && !(errors.Is(err, kv.ErrInDoubt) && s.batch.Writes() && s.batch.done > 0) {
+		s.batch.discardReplies()
+		s.batch = batch{}
 		return
 	}
-	if s.batch.done < len(s.reqs) {
+	if s.batch.done < len(s.Requests) {
 		s.dedicatedRuns = maxDedicatedRuns
 	}
-	s.finish(&s.batch, 0, err)
-	s.reqs = slices.Delete(s.reqs, 0, s.batch.done)
+	s.Finish(&s.batch, err)
+	s.release(&s.batch)
+	s.Requests = slices.Delete(s.Requests, 0, s.batch.done)
 	s.batch = batch{}
 }
 
 // Flush implements tcp.Shared. It reports whether all commands have been executed and their replies
 // sent.
-func (s *session) Flush() bool { return s.flush() == nil && len(s.reqs) == 0 }
+func (s *session) Flush() bool { return s.SendReplies() == nil && len(s.Requests) == 0 }
 
 var errFault = errors.New("internal error while executing a command")
 
@@ -110,17 +111,17 @@ const maxSharedBytes = 8 << 20
 // of that prefix.
 func (d *Server) executeShared(all []tcp.Session) int {
 	done := len(all)
-	ctx := frontend.Within(d.Context, storeTimeout)
-	err := d.o.Node.UpdateShared(ctx, func(t *replication.Txn) (_ int, err error) {
+	needs := frontend.TxnOptions{NoWait: true, Callers: &done}
+	err := d.o.Transact(d.Context, needs, func(t frontend.Txn) (err error) {
 		defer func() {
 			if recover() != nil {
-				err = errFault
+				done, err = 0, errFault
 			}
 		}()
 		for done = 0; done < len(all) && t.Bytes() < maxSharedBytes; done++ {
-			all[done].(*session).work(t)
+			_ = all[done].(*session).work(t) // only MULTI fails as a whole
 		}
-		return done, nil
+		return nil
 	})
 	if err == errFault {
 		done = len(all)

@@ -173,7 +173,8 @@ func TestOnlyShortReadsAreShared(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		s := session{reqs: []request{{commands["get"], nil}, {c, args}}}
+		var s session
+		s.Requests = []request{{commands["get"], nil}, {c, args}}
 		if got := s.kind(); got != want {
 			t.Errorf("%s: %v, want %v", line, got, want)
 		}

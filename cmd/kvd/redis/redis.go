@@ -1,13 +1,13 @@
 // Package redis is the front end for Redis clients. It speaks RESP2 and RESP3.
 //
 //	redis.go                   the server, and state shared by all connections
-//	session.go                 one connection: executes commands and writes replies
+//	session.go                 one connection: parses and dispatches commands
 //	command.go                 the command table
 //	cmd_*.go                   the commands by group; for example, SET is in cmd_set.go
 //	lockscripts.go             built-in equivalents of well-known lock scripts
-//	batch.go                   execution of a batch of commands on a standalone node
+//	batch.go                   execution of a batch of commands in one transaction
 //	eventloop.go               batches that combine the commands of several connections
-//	cluster.go clusterexec.go  execution in a cluster
+//	clusterexec.go             execution in a cluster, with one transaction per command
 //	clustermulti.go            MULTI in a cluster
 //	scanner.go cursor.go       iteration over all keys, for SCAN, KEYS, DBSIZE and FLUSHDB
 //
@@ -19,6 +19,7 @@
 package redis
 
 import (
+	"net"
 	"sync/atomic"
 	"time"
 
@@ -36,7 +37,7 @@ type Server struct {
 	*tcp.Server
 	o        Options
 	prefix   []byte
-	executor executor
+	addr     net.Addr // the listening address
 	scanner  scanner
 	cursors  cursorCache
 	started  time.Time
@@ -47,13 +48,7 @@ type Server struct {
 func New(o Options) *Server {
 	d := &Server{o: o, prefix: o.Prefix(), started: time.Now(), scanner: scanner{store: o.Store}}
 	options := tcp.Options{Protocol: "Redis", TLS: o.TLS, Logger: o.Logger,
-		TooMany: "-" + string(errManyClients) + "\r\n", Open: func(c *tcp.Conn) tcp.Session {
-			s := &session{Conn: c, server: d, in: resp.NewReader(c),
-				isAuthenticated: o.Password == ""}
-			s.in.Reserve, s.Reserve = c.ReserveInput, c.ReserveReplyBytes
-			s.setLimits()
-			return s
-		}}
+		TooMany: "-" + string(errManyClients) + "\r\n", Open: d.open}
 	if o.HasNativeTxns() {
 		options.ExecuteGroup = d.executeShared
 	}
@@ -61,21 +56,25 @@ func New(o Options) *Server {
 	return d
 }
 
+func (d *Server) open(c *tcp.Conn) tcp.Session {
+	s := &session{server: d, in: resp.NewReader(c), isAuthenticated: d.o.Password == ""}
+	s.Pipeline = frontend.NewPipeline(c, &d.o, s, &s.Out, errNoMemory)
+	s.in.Reserve, s.Reserve = c.ReserveInput, c.ReserveReplyBytes
+	s.setLimits()
+	return s
+}
+
 // Listen binds the port. Clients that connect wait until Start.
 func (d *Server) Listen(addr string) error {
 	if err := d.Server.Listen(addr); err != nil {
 		return err
 	}
-	if d.o.HasNativeTxns() {
-		d.executor = &standaloneExecutor{d.o.Node}
-	} else {
-		d.executor = &clusterExecutor{d.o.Store, d.Server.Addr()}
-	}
+	d.addr = d.Server.Addr()
 	return nil
 }
 
 // Addr returns the listening address.
-func (d *Server) Addr() string { return d.Server.Addr().String() }
+func (d *Server) Addr() string { return d.addr.String() }
 
 func (s *session) setLimits() {
 	if s.in.Limits = limits; !s.isAuthenticated {

@@ -24,6 +24,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/netquic"
+	"kvd/replication/client"
 	"kvd/replication/wire"
 )
 
@@ -633,10 +634,9 @@ func TestOtherBuckets(t *testing.T) {
 func TestIdleClientsHoldNothing(t *testing.T) { eachWay(t, testIdle) }
 
 func testIdle(t *testing.T, d *Server) {
-	s := &session{server: d, Conn: &tcp.Conn{}, isAuthenticated: true}
-	s.reqs = []request{{commands["get"], [][]byte{[]byte("get"), []byte("k")}}}
-	s.executeAll()
-	if string(s.Out) != "$-1\r\n" || s.batch.call.Txn != nil || s.batch.reqs != nil {
+	s := d.open(&tcp.Conn{}).(*session)
+	err := s.ExecuteBatches([]request{{commands["get"], [][]byte{[]byte("get"), []byte("k")}}})
+	if err != nil || string(s.Out) != "$-1\r\n" || s.batch.call.Txn != nil || s.batch.reqs != nil {
 		t.Errorf("%q, and still has %+v", s.Out, s.batch)
 	}
 }
@@ -656,8 +656,8 @@ func TestReplyMemoryExhausted(t *testing.T) {
 			t.Fatal(err)
 		}
 		w := resp.Writer{Reserve: func(int) bool { return false }}
-		b := batch{reqs: []request{{command, args}}, w: &w, prefix: d.prefix}
-		if err := d.executor.run(t.Context(), &b); err != nil || string(w.Out) != c.want {
+		b := batch{reqs: []request{{command, args}}, w: &w, server: d}
+		if err := b.Transact(); err != nil || string(w.Out) != c.want {
 			t.Errorf("%s: %q, %v, want %q", c.line, w.Out, err, c.want)
 		}
 	}
@@ -811,15 +811,16 @@ func TestMultiKeyReadsAreAtomic(t *testing.T) {
 	wg.Wait()
 }
 
-// faulty is an executor that panics.
-type faulty struct{ executor }
+// faultyStore panics when it is read.
+type faultyStore struct{ frontend.Store }
 
-func (faulty) run(context.Context, *batch) error { panic("a fault") }
+func (faultyStore) Get(context.Context, []byte, client.ReadOptions) (client.Values, error) {
+	panic("a fault")
+}
 
 // TestFaultEndsOneConnection checks that a panic closes one connection and does not crash the node.
 func TestFaultEndsOneConnection(t *testing.T) {
-	d := New(Options{Logger: slog.New(slog.DiscardHandler)})
-	d.executor = faulty{}
+	d := New(Options{Store: faultyStore{}, Logger: slog.New(slog.DiscardHandler)})
 	begin := func() *terminal {
 		here, there := net.Pipe()
 		d.Admit(there)

@@ -229,9 +229,8 @@ func TestClusterIsOneShard(t *testing.T) {
 	t.Parallel()
 	s := memberStore(nil, "b", "10.0.0.1")
 	s.ring.Members[2].State = "down"
-	r := &clusterExecutor{store: s, addr: &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 6401}}
-	d := New(Options{Logger: slog.New(slog.DiscardHandler)})
-	d.executor = r
+	d := New(Options{Store: s, Logger: slog.New(slog.DiscardHandler)})
+	d.addr = &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 6401}
 	here, there := net.Pipe()
 	d.Admit(there)
 	defer d.Server.Close()
@@ -250,8 +249,9 @@ func TestClusterIsOneShard(t *testing.T) {
 		t.Error(shards)
 	}
 	// Clients of a loopback listener cannot reach the other nodes.
-	local := clusterExecutor{store: s, addr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 6379}}
-	if c, err := local.describe(t.Context()); c != nil || err != nil {
+	local := New(Options{Store: s})
+	local.addr = &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 6379}
+	if c, err := local.describe(); c != nil || err != nil {
 		t.Errorf("%+v, %v", c, err)
 	}
 	for key, want := range map[string]int{"123456789": 12739, "foo": 12182, "{foo}bar": 12182, "": 0} {

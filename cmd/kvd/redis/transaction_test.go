@@ -219,7 +219,6 @@ func TestPipelineStopsAfterASlowFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := &hookedStore{Store: frontend.Alone(storetest.Node(t))}
 		d := New(Options{Store: store, Logger: slog.New(slog.DiscardHandler)})
-		d.executor = &clusterExecutor{store: store} // as Listen would
 		defer d.Close()
 		conn, served := net.Pipe()
 		d.Admit(served)

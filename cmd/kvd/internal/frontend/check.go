@@ -8,15 +8,15 @@ import (
 	"kvd/replication/ring"
 )
 
-// Command holds the arguments of one call of Try.
+// Command holds the arguments of one call of Transact.
 type Command struct {
-	Rules Rules
-	Keys  [][]byte // every key that Do may access, regardless of the stored data
-	Do    func(t Txn) error
+	Options TxnOptions
+	Keys    [][]byte // every key that Do may access, regardless of the stored data
+	Do      func(t Txn) error
 }
 
 // Check simulates a sequence of commands on the current data and writes nothing. It returns the
-// first error that Try would return for one of them, and fails if a partition that they write
+// first error that Transact would return for one of them, and fails if a partition that they write
 // cannot be read. A caller that applies the commands one by one can thus refuse them all instead
 // of stopping halfway.
 func Check(ctx context.Context, s Store, commands []Command) error {
@@ -39,7 +39,7 @@ func Check(ctx context.Context, s Store, commands []Command) error {
 	}
 	t.fetch(plan.dry.reads, maxReadBytes)
 	for _, c := range commands {
-		t.rules = c.Rules
+		t.needs = c.Options
 		if err := t.run(c.Do); err != nil {
 			return err
 		}
@@ -99,7 +99,7 @@ func (t *optimisticTxn) probe(keys [][]byte) error {
 // simulateCommit makes the buffered writes visible to the next command of a dry run.
 func (t *optimisticTxn) simulateCommit() error {
 	for _, k := range t.order {
-		if k.usedIn == t.runs && !k.isLinearizable && !t.rules.AllowsBlindWrite {
+		if k.usedIn == t.runs && !k.isLinearizable && !t.needs.AllowsBlindWrite {
 			return client.ErrNotLinearizable
 		}
 		t.bytes += len(k.next.Value) - len(k.was.Value)

@@ -14,7 +14,7 @@ import (
 // check rejects a write set that the store would accept only in part.
 func (t *optimisticTxn) check() error {
 	isRead := func(k *txnKey) bool { return k.usedIn == t.runs }
-	if t.rules.IsAtomic && len(t.order) > 1 && slices.ContainsFunc(t.order, isRead) {
+	if t.needs.IsAtomic && len(t.order) > 1 && slices.ContainsFunc(t.order, isRead) {
 		return ErrSeveralKeys
 	}
 	for _, k := range t.order {
@@ -94,7 +94,7 @@ func (t *optimisticTxn) isConflict(k *txnKey, err error) bool {
 // send writes one key. An expiry that the store finds to be in the past makes the write a delete,
 // unless it is the expiry that was read: then the value has expired under the command.
 func (t *optimisticTxn) send(k *txnKey) (err error) {
-	isBlind := !k.isRead || t.rules.AllowsBlindWrite && !k.isLinearizable
+	isBlind := !k.isRead || t.needs.AllowsBlindWrite && !k.isLinearizable
 	when := client.IfVersion(k.was.Version)
 	if k.hasRevision && k.was.Version == 0 {
 		when = client.IfRevision(k.revision)
@@ -121,10 +121,10 @@ func (t *optimisticTxn) send(k *txnKey) (err error) {
 	return t.store.DeleteIf(t.ctx, k.key, when)
 }
 
-// Add increments a counter in canonical decimal form, inside the store. Unlike Try, it does not
-// conflict with concurrent increments.
+// Add increments a counter in canonical decimal form, inside the store. Unlike Transact, it does
+// not conflict with concurrent increments.
 func Add(ctx context.Context, s Store, key []byte, by int64) (sum int64, err error) {
-	ctx, cancel := context.WithTimeout(ctx, storeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, StoreTimeout)
 	defer cancel()
 	sum, err = s.Add(ctx, key, by, client.WriteOptions{Canonical: true})
 	return sum, writeError(err)

@@ -5,41 +5,30 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"time"
 
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/wire"
 )
 
-// Rules are the consistency requirements of a transaction that Try runs.
-type Rules struct {
-	AllowsBlindWrite bool // may write unconditionally after a read in a non-linearizable bucket
-	IsAtomic         bool // writes to several keys that depend on a read must be atomic
-	IsLinearizable   bool // all keys that are read must be linearizable
-}
-
 const (
 	// maxReadBytes limits the data that one transaction reads.
 	maxReadBytes = 64 << 20
-	// fetchBytes is the amount of data after which Try stops prefetching.
+	// fetchBytes is the amount of data after which prefetching stops.
 	fetchBytes = 1 << 20
-	// storeTimeout bounds a command. A command with many keys gets it anew whenever it makes
-	// progress, so that its size alone cannot leave it half applied.
-	storeTimeout = 10 * time.Second
 )
 
-// Try runs do as an optimistic transaction on the keys of a cluster, or of a bucket that is not
-// linearizable. Each write is conditional on the version that was read; after a conflict, do is
-// called again from the beginning. The keys in first are prefetched concurrently.
+// runOptimistic runs do as an optimistic transaction on the keys of a cluster, or of a bucket that
+// is not linearizable. Each write is conditional on the version that was read; after a conflict, do
+// is called again from the beginning.
 //
-// If a read fails, Try returns that error and writes nothing, whatever do made of the missing
-// value. An error means that nothing was written unless IsInDoubt reports true for it.
-func Try(ctx context.Context, s Store, r Rules, first [][]byte, do func(t Txn) error) error {
+// If a read fails, runOptimistic returns that error and writes nothing, whatever do made of the
+// missing value.
+func runOptimistic(ctx context.Context, s Store, needs TxnOptions, do func(t Txn) error) error {
 	t := newOptimisticTxn(ctx, s)
 	defer t.close()
-	t.rules = r
-	t.fetch(first, fetchBytes) // after a failure the keys are read again, one by one
+	t.needs = needs
+	t.fetch(needs.Prefetch, fetchBytes) // after a failure the keys are read again, one by one
 	for {
 		isDone, err := false, t.run(do)
 		if err == nil {
@@ -57,10 +46,10 @@ func Try(ctx context.Context, s Store, r Rules, first [][]byte, do func(t Txn) e
 	}
 }
 
-// optimisticTxn implements Txn for Try. It buffers writes until commit. It never judges expiry by
-// the local clock: a value that the store returns has not expired.
+// optimisticTxn implements Txn on a Store. It buffers writes until commit. It never judges expiry
+// by the local clock: a value that the store returns has not expired.
 type optimisticTxn struct {
-	parent, ctx context.Context // ctx adds storeTimeout
+	parent, ctx context.Context // ctx adds StoreTimeout
 	cancel      context.CancelFunc
 
 	store Store
@@ -69,7 +58,7 @@ type optimisticTxn struct {
 	last  *txnKey   // the most recently accessed key
 	now   int64     // the store's clock in this attempt; 0: not requested yet
 	runs  int       // calls of run so far
-	rules Rules
+	needs TxnOptions
 	bytes int     // total size of the values read
 	dry   *dryRun // nil except in Check
 
@@ -110,7 +99,7 @@ type undo struct {
 
 func newOptimisticTxn(ctx context.Context, s Store) *optimisticTxn {
 	t := &optimisticTxn{parent: ctx, store: s, keys: map[string]*txnKey{}}
-	t.ctx, t.cancel = context.WithTimeout(ctx, storeTimeout)
+	t.ctx, t.cancel = context.WithTimeout(ctx, StoreTimeout)
 	return t
 }
 
@@ -120,7 +109,7 @@ func (t *optimisticTxn) close() { t.cancel() }
 func (t *optimisticTxn) progressed() {
 	if len(t.keys) > MaxConcurrent {
 		t.cancel()
-		t.ctx, t.cancel = context.WithTimeout(t.parent, storeTimeout)
+		t.ctx, t.cancel = context.WithTimeout(t.parent, StoreTimeout)
 	}
 }
 
@@ -135,7 +124,7 @@ func (t *optimisticTxn) run(do func(t Txn) error) error {
 	if err = cmp.Or(t.readErr, err, t.Step()); err != nil {
 		return err
 	}
-	if t.rules.IsLinearizable && !t.readsAreLinearizable() {
+	if t.needs.IsLinearizable && !t.readsAreLinearizable() {
 		return client.ErrNotLinearizable
 	}
 	return t.check()

@@ -28,8 +28,8 @@ func (o *Options) Prefix() []byte {
 	return []byte(o.Bucket + "/")
 }
 
-// HasNativeTxns reports whether commands run as native transactions of a standalone node
-// (replication.Txn). Otherwise they run through Try.
+// HasNativeTxns reports whether Transact uses the transactions of a standalone node. Only those can
+// run without waiting, and make it cheaper to execute many commands together than concurrently.
 func (o *Options) HasNativeTxns() bool {
-	return o.Node != nil && string(o.Prefix()) == ring.Atomic+"/"
+	return o.Node != nil && (o.Bucket == "" || o.Bucket == ring.Atomic)
 }

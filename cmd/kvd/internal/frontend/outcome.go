@@ -12,7 +12,7 @@ import (
 )
 
 // IsInDoubt reports whether a command that failed with err may have taken effect, wholly or in
-// part. After every other error of Try, Add or a standalone node's Txn, nothing was written.
+// part. After every other error of Transact or Add, nothing was written.
 func IsInDoubt(err error) bool {
 	return errors.Is(err, client.ErrInDoubt) || errors.Is(err, kv.ErrInDoubt)
 }

@@ -1,19 +1,16 @@
 package frontend
 
 import (
-	"context"
 	"errors"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"kvd/replication"
 	"kvd/replication/ring"
 )
 
 // Txn is the transaction through which Redis and memcached commands read and write keys. A command
-// is a function of a Txn, so the same code runs on a standalone node, which provides a
-// replication.Txn, and in a cluster, where Try provides the Txn.
+// is a function of a Txn, so the same code runs on every kind of node. See Options.Transact.
 type Txn interface {
 	// Now is the store's clock, in ms since 1970. In a cluster it costs a read; see Expiry.
 	Now() int64
@@ -37,7 +34,7 @@ type Txn interface {
 	Step() error
 }
 
-// Errors of transactions that Try runs.
+// Errors of optimistic transactions.
 var (
 	ErrTooLarge    = errors.New("the request reads or writes too much data: split it up")
 	ErrSeveralKeys = errors.New("in a cluster this command cannot operate on more than one key")
@@ -88,18 +85,5 @@ func Concurrently(n int, do func(i int)) {
 		panic(*fault)
 	}
 }
-
-// Within returns a context that reports a deadline d from now, but has no timer and is not canceled
-// at that deadline. This suffices for a standalone node, which checks the deadline itself.
-func Within(ctx context.Context, d time.Duration) context.Context {
-	return deadline{ctx, time.Now().Add(d)}
-}
-
-type deadline struct {
-	context.Context
-	at time.Time
-}
-
-func (d deadline) Deadline() (time.Time, bool) { return d.at, true }
 
 var _ Txn = (*replication.Txn)(nil)

@@ -31,6 +31,8 @@ type loop struct {
 	waker  int // eventfd, for wake
 	events [maxEvents]unix.EpollEvent
 
+	sessions []Session // scratch buffer of the runGroups goroutine
+
 	mu          sync.Mutex
 	sockets     map[int]*socket
 	group       []*Conn
@@ -269,11 +271,12 @@ func (l *loop) executeGroup(all []*Conn) (done int) {
 			done = len(all)
 		}
 	}()
-	sessions := make([]Session, len(all))
-	for i, c := range all {
-		sessions[i] = c.session
+	l.sessions = l.sessions[:0]
+	for _, c := range all {
+		l.sessions = append(l.sessions, c.session)
 	}
-	return l.server.o.ExecuteGroup(sessions)
+	defer clear(l.sessions)
+	return l.server.o.ExecuteGroup(l.sessions)
 }
 
 func (l *loop) endReading(c *Conn) { _ = c.Conn.(*socket).shutdown(unix.SHUT_RD) }

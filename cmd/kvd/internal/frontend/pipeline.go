@@ -1,0 +1,165 @@
+package frontend
+
+import (
+	"errors"
+	"time"
+
+	"kvd/cmd/kvd/internal/frontend/tcp"
+)
+
+const (
+	// MaxPipeline is the maximum number of commands that are parsed before they are executed.
+	MaxPipeline = 256
+	// MaxBatchBytes ends a batch whose replies, or whose data read or written, exceed it.
+	MaxBatchBytes = 1 << 20
+	// stallTime is how long a failed batch must have taken to count as a stall.
+	stallTime = 500 * time.Millisecond
+)
+
+// ErrStalled protects a pipeline from a store that fails slowly, as a cluster without a quorum
+// does. If each command waited for its own failure, the client would time out and resend the
+// pipeline while the node is still executing it. So after one slow failure, the commands that have
+// already been parsed fail with this error.
+var ErrStalled = errors.New("not executed: an earlier command of the pipeline failed")
+
+// Protocol is the part of a session that is specific to a front end. R is a parsed command.
+type Protocol[R any] interface {
+	// Gather replaces Pipeline.Requests with the commands that have arrived, waiting for at least
+	// one. The commands that precede an error are still executed.
+	Gather() error
+	// ReportReadError replies with the error that ends the session, if the client can act on it.
+	ReportReadError(err error)
+	IsAuthenticated() bool
+	// IsBatched reports whether r is a key command that may run in a batch now.
+	IsBatched(r *R) bool
+	// ExecuteOne executes any other command.
+	ExecuteOne(r *R)
+	// ExecuteBatch passes key commands to Pipeline.Run, and returns how many of them are complete.
+	// An error is a failure that has no reply, and can be reported only by disconnecting.
+	ExecuteBatch(reqs []R) (done int, err error)
+}
+
+// Batch is a sequence of pipelined key commands. Each of its methods that executes or fails
+// commands handles a non-empty prefix of them, and writes their replies.
+type Batch interface {
+	Writes() bool
+	// Transact executes the commands in one transaction, in which they share a sync.
+	Transact() error
+	// TransactEach executes each command in a transaction of its own, concurrently if possible.
+	TransactEach() error
+	// Fail replaces the replies with err.
+	Fail(err error)
+	// HasStoreFailed reports whether a command has failed through no fault of its own.
+	HasStoreFailed() bool
+}
+
+// Pipeline is the command loop of one connection. It executes the commands that have arrived in
+// order, consecutive key commands in batches, and then sends their replies together.
+type Pipeline[R any] struct {
+	*tcp.Conn
+	Requests  []R   // parsed commands that await execution
+	ReadErr   error // the error that an event loop met after Requests, for Serve to handle
+	IsClosing bool  // close the connection after sending the replies
+
+	protocol    Protocol[R]
+	out         *[]byte // the protocol's buffer of replies that have not been sent
+	errNoMemory error   // the reply to a read when the memory for replies is exhausted
+	isNative    bool    // see Options.HasNativeTxns
+	hasStalled  bool    // see ErrStalled
+}
+
+// NewPipeline returns the command loop for a protocol that appends its replies to *out.
+func NewPipeline[R any](c *tcp.Conn, o *Options, protocol Protocol[R], out *[]byte,
+	errNoMemory error) Pipeline[R] {
+	return Pipeline[R]{Conn: c, protocol: protocol, out: out, errNoMemory: errNoMemory,
+		isNative: o.HasNativeTxns()}
+}
+
+// Serve implements tcp.Session. It first executes any commands that an event loop has left.
+func (p *Pipeline[R]) Serve() (isIdle bool) {
+	for err := p.ReadErr; err != tcp.ErrIdle; err = p.protocol.Gather() {
+		p.executeAll()
+		if err != nil {
+			p.IsClosing = true
+			p.protocol.ReportReadError(err)
+		}
+		if p.SendReplies() != nil || p.IsClosing {
+			return false
+		}
+	}
+	return true
+}
+
+func (p *Pipeline[R]) executeAll() {
+	for reqs := p.Requests; len(reqs) > 0 && !p.IsClosing; {
+		n := 0
+		for n < len(reqs) && p.protocol.IsBatched(&reqs[n]) {
+			n++
+		}
+		if n == 0 {
+			p.protocol.ExecuteOne(&reqs[0])
+			_ = p.sendIfLarge() // it sets IsClosing
+		} else if p.ExecuteBatches(reqs[:n]) != nil {
+			p.IsClosing = true
+		}
+		reqs = reqs[max(n, 1):]
+	}
+	p.hasStalled = false
+}
+
+// ExecuteBatches executes key commands, and sends their replies whenever those are large. It stops
+// at an error of Protocol.ExecuteBatch or of the connection.
+func (p *Pipeline[R]) ExecuteBatches(reqs []R) error {
+	for len(reqs) > 0 {
+		done, err := p.protocol.ExecuteBatch(reqs)
+		if err == nil {
+			err = p.sendIfLarge()
+		}
+		if err != nil {
+			return err
+		}
+		reqs = reqs[done:]
+	}
+	return nil
+}
+
+// Run executes or fails a prefix of b.
+func (p *Pipeline[R]) Run(b Batch) {
+	began := time.Now()
+	switch {
+	case p.hasStalled:
+		p.Finish(b, ErrStalled)
+	case p.isNative:
+		p.Finish(b, b.Transact())
+	default:
+		p.Finish(b, b.TransactEach())
+	}
+	p.hasStalled = p.hasStalled || b.HasStoreFailed() && time.Since(began) >= stallTime
+}
+
+// Finish completes a batch whose transaction has returned err, and reserves memory for its replies.
+// A write keeps its reply even without memory, because the client must learn its outcome.
+func (p *Pipeline[R]) Finish(b Batch, err error) {
+	if err != nil {
+		b.Fail(err)
+	}
+	if !p.ReserveReply(*p.out) && !b.Writes() {
+		b.Fail(p.errNoMemory)
+	}
+}
+
+// SendReplies sends the buffered replies.
+func (p *Pipeline[R]) SendReplies() (err error) {
+	p.AllowQueue(p.protocol.IsAuthenticated())
+	*p.out, err = p.Send(*p.out)
+	return err
+}
+
+// sendIfLarge bounds the reply buffer. It ends the session if the replies cannot be sent.
+func (p *Pipeline[R]) sendIfLarge() (err error) {
+	if len(*p.out) > tcp.MaxReusedBytes {
+		err = p.SendReplies()
+		p.IsClosing = p.IsClosing || err != nil
+	}
+	return err
+}

@@ -1,0 +1,81 @@
+package frontend
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"kvd/replication"
+)
+
+// StoreTimeout bounds a transaction. An optimistic transaction with many keys gets it anew whenever
+// it makes progress, so that its size alone cannot leave it half applied.
+const StoreTimeout = 10 * time.Second
+
+// TxnOptions state what a transaction needs, independently of the kind of node that runs it.
+type TxnOptions struct {
+	// IsReadOnly means that the transaction does not write, and needs neither revisions nor a
+	// consistent snapshot of its keys.
+	IsReadOnly bool
+	// AllowsBlindWrite permits an unconditional write after a read in a non-linearizable bucket.
+	AllowsBlindWrite bool
+	// IsAtomic means that writes to several keys that depend on a read must be atomic.
+	IsAtomic bool
+	// IsLinearizable means that all keys that are read must be linearizable.
+	IsLinearizable bool
+	// NoWait is for an event loop. A step that would wait for a disk fails with
+	// replication.ErrWouldBlock. So does the transaction as a whole if it would wait for the
+	// network or, with IsReadOnly, for a sync; the caller then discards its results.
+	NoWait bool
+	// Callers, which may be set with NoWait, points to the number of clients whose commands share
+	// the transaction. It is read for the metrics after the transaction's function has returned.
+	Callers *int
+	// Prefetch lists keys that are worth reading concurrently in advance.
+	Prefetch [][]byte
+}
+
+// Transact runs fn as a transaction and returns when its writes are durable. It may call fn several
+// times; only the last call takes effect. If fn returns an error, Transact returns it. An error
+// means that nothing was written unless IsInDoubt reports true for it.
+//
+// The linearizable bucket of a standalone node has native transactions, which are atomic. In a
+// cluster and in other buckets, the transaction is optimistic and atomic for each key; see
+// runOptimistic.
+func (o *Options) Transact(ctx context.Context, needs TxnOptions, fn func(t Txn) error) error {
+	switch isNative := o.HasNativeTxns(); {
+	case !isNative && needs.NoWait:
+		return replication.ErrWouldBlock
+	case !isNative:
+		return runOptimistic(ctx, o.Store, needs, fn)
+	case needs.IsReadOnly:
+		var err error
+		view := func(t *replication.Txn) { err = fn(t) }
+		if !needs.NoWait {
+			viewErr := o.Node.View(view)
+			return cmp.Or(viewErr, err)
+		}
+		if !o.Node.TryView(view) {
+			return replication.ErrWouldBlock
+		}
+		return err
+	}
+	ctx = deadline{ctx, time.Now().Add(StoreTimeout)}
+	if !needs.NoWait {
+		return o.Node.Update(ctx, func(t *replication.Txn) error { return fn(t) })
+	}
+	return o.Node.UpdateShared(ctx, func(t *replication.Txn) (callers int, err error) {
+		if err = fn(t); needs.Callers == nil {
+			return 1, err
+		}
+		return *needs.Callers, err
+	})
+}
+
+// deadline is a context that reports a deadline, but has no timer and is not canceled at that
+// deadline. This suffices for a standalone node, which checks the deadline itself.
+type deadline struct {
+	context.Context
+	at time.Time
+}
+
+func (d deadline) Deadline() (time.Time, bool) { return d.at, true }
