@@ -3,6 +3,7 @@ package frontendtest
 import (
 	"flag"
 	"fmt"
+	"hash/maphash"
 	"maps"
 	"math"
 	"math/rand/v2"
@@ -50,18 +51,63 @@ var workload = map[protocol][]string{
 
 var readCommand = map[protocol]string{viaRedis: "GET", viaMemcached: "gets", viaHTTP: "GET"}
 
-// registerModel is the model for the history of one key.
-var registerModel = (&porcupine.NondeterministicModel{
-	Init: func() []any { return []any{state{}} },
-	Step: func(s, input, output any) (next []any) {
-		for _, after := range s.(state).afterRequest(input.(request), output.(response)) {
-			next = append(next, after)
-		}
-		return next
-	},
-}).ToModel()
+// maxSteps bounds the search for a linearization of one history, which is exponential in the number of
+// requests with an unknown outcome. Unlike a timeout, it does not depend on the load of the machine.
+// Histories of this workload usually take fewer than 1,000 steps.
+const maxSteps = 1_000_000
 
-// history collects what clients have asked and were told.
+// checkHistory checks the history of one key. It returns porcupine.Unknown after limit steps of the model.
+//
+// The model is deterministic, so that all steps cost about the same: a request with an unknown outcome
+// always takes effect. If it was in fact lost, it can be ordered after all other requests, because it
+// never returns.
+func checkHistory(ops []porcupine.Operation, limit int) porcupine.CheckResult {
+	steps, seed := 0, maphash.MakeSeed()
+	model := porcupine.Model{
+		Init: func() any { return state{} },
+		Step: func(s, input, output any) (bool, any) {
+			if steps++; steps > limit {
+				return false, s // the search backtracks to its start and ends
+			}
+			possible := s.(state).afterRequest(input.(request), output.(response))
+			if len(possible) == 0 {
+				return false, s
+			}
+			return true, possible[len(possible)-1] // the last state has all effects
+		},
+		Hash: func(s any) uint64 { return maphash.Comparable(seed, s.(state)) },
+	}
+	switch {
+	case porcupine.CheckOperations(model, ops):
+		return porcupine.Ok
+	case steps > limit:
+		return porcupine.Unknown
+	}
+	return porcupine.Illegal
+}
+
+func TestCheckHistory(t *testing.T) {
+	op := func(line string, r reply, call, ret int64) porcupine.Operation {
+		return porcupine.Operation{Input: request{commands: []command{{protocol: viaRedis, line: line}}},
+			Output: response{replies: []reply{r}}, Call: call, Return: ret}
+	}
+	for _, c := range []struct {
+		increments int // with an unknown outcome
+		read       string
+		want       porcupine.CheckResult
+	}{
+		{2, "nil", porcupine.Ok}, {2, "1", porcupine.Ok}, {2, "2", porcupine.Ok},
+		{2, "3", porcupine.Illegal}, {60, "61", porcupine.Unknown},
+	} {
+		ops := slices.Repeat([]porcupine.Operation{op("INCR a", reply{outcome: unknown}, 1, math.MaxInt64)},
+			c.increments)
+		if got := checkHistory(append(ops, op("GET a", reply{text: c.read}, 2, 3)), 1000); got != c.want {
+			t.Errorf("%+v: got %s", c, got)
+		}
+	}
+}
+
+// history collects the requests of clients and their responses.
 type history struct {
 	began  time.Time
 	isOver atomic.Bool // clients stop
@@ -251,7 +297,8 @@ func simulate(t *testing.T, seed uint64) *history {
 func (h *history) check(t *testing.T, seed uint64) {
 	for _, key := range slices.Sorted(maps.Keys(h.ofKey)) {
 		ops := h.ofKey[key]
-		if porcupine.CheckOperations(registerModel, ops) {
+		result := checkHistory(ops, maxSteps)
+		if result == porcupine.Ok {
 			continue
 		}
 		var lines []string
@@ -259,7 +306,11 @@ func (h *history) check(t *testing.T, seed uint64) {
 			lines = append(lines, fmt.Sprintf("%v [%d, %d] %v -> %v", op.Metadata, op.Call, op.Return,
 				op.Input.(request).commands, op.Output))
 		}
-		t.Fatalf("the history of %s is not linearizable; repeat the faults with -sim.seed=%d\n%s", key, seed,
+		problem := "is not linearizable"
+		if result == porcupine.Unknown {
+			problem = fmt.Sprintf("is inconclusive: the check gave up after %d steps", maxSteps)
+		}
+		t.Fatalf("the history of %s %s; repeat the faults with -sim.seed=%d\n%s", key, problem, seed,
 			strings.Join(lines, "\n"))
 	}
 	for p := range workload {
