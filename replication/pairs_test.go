@@ -12,9 +12,9 @@ import (
 	"kvd/replication/internal/standalone"
 )
 
-// TestLayoutsOfANode: an empty database gets objects, and versions that would misread them refuse
-// it. One that has pairs keeps them as they are. Both show the same to users.
-func TestLayoutsOfANode(t *testing.T) {
+// An empty database gets the object layout, and older releases then refuse to open it. A database that
+// has pairs keeps the plain layout. Users see the same data in both.
+func TestStandaloneLayouts(t *testing.T) {
 	for _, layout := range []string{"objects", "plain"} {
 		disk := vfs.NewMem()
 		db, err := lsm.Open("/db", lsm.Options{FS: disk})
@@ -51,7 +51,7 @@ func TestLayoutsOfANode(t *testing.T) {
 			t.Errorf("%s: CURRENT says %q", layout, readFile(t, disk, "/db/CURRENT"))
 		}
 
-		// A salvage without a manifest forgets which it was.
+		// A salvage without a manifest loses the application ID.
 		if err := errors.Join(db.SetApplicationID(0), RecognizeObjects(db), ClaimAlone(db)); err != nil {
 			t.Fatal(err)
 		}
@@ -82,9 +82,9 @@ func readFile(t *testing.T, disk *vfs.Mem, name string) string {
 	return string(text)
 }
 
-// TestGrowthSurvivesALostManifest: a node that grows, or has just grown, is recognized by what it
-// has. Taken for plain pairs, its users would see its records, and each pair twice.
-func TestGrowthSurvivesALostManifest(t *testing.T) {
+// A database that is being converted, or has just been, is recognized by its entries after it has lost
+// its manifest. In the plain layout, users would see internal records and each pair twice.
+func TestConversionSurvivesLostManifest(t *testing.T) {
 	g := &grower{t: t, rng: rand.New(rand.NewPCG(3, 9)), disk: vfs.NewMem(), want: map[string]string{}}
 	g.open()
 	defer func() { _ = g.db.Close() }()
@@ -110,13 +110,13 @@ func TestGrowthSurvivesALostManifest(t *testing.T) {
 		}
 	}
 	if forget(); !standalone.Open(g.db, standalone.Options{}).HasObjectLayout() {
-		t.Fatal("the data of a growing node are taken for plain pairs")
+		t.Fatal("a database that is being converted was mistaken for the plain layout")
 	}
 	g.node = NewNode(g.db, NodeOptions{})
 	g.check()
 	g.becomeMember()
 	forget()
 	if _, isMember := errors.AsType[*OwnedError](CheckUnowned(g.db)); !isMember {
-		t.Error("the data of a node that has grown are taken for those of one by itself")
+		t.Error("a converted database was mistaken for that of a standalone node")
 	}
 }

@@ -14,9 +14,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// TestExpiredBytesGoInTheBackground of a node by itself, once its clock has gone on for ten
-// minutes, and nothing else does.
-func TestExpiredBytesGoInTheBackground(t *testing.T) {
+// A standalone node purges expired values, and only those, once its clock has been steady for ten
+// minutes.
+func TestStandaloneNodePurgesExpiredValues(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := &grower{t: t, disk: vfs.NewMem()}
 		g.open()

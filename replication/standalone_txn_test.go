@@ -16,9 +16,9 @@ import (
 
 func account(i int) []byte { return fmt.Appendf(nil, "atomic/account/%d", i) }
 
-// TestTurnsAreIsolated: money that goes from one account to another is never seen twice or nowhere,
-// also when accounts have to be read from the disk.
-func TestTurnsAreIsolated(t *testing.T) {
+// Concurrent transfers between accounts preserve the total, even when the accounts have to be read
+// from disk.
+func TestTxnsAreIsolated(t *testing.T) {
 	const accounts, each = 20, 100
 	for _, cache := range []int64{-1, 1 << 20} {
 		db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20, CacheBytes: cache})
@@ -68,7 +68,7 @@ func TestTurnsAreIsolated(t *testing.T) {
 						return nil
 					}))
 					if err != nil || seen != accounts*each {
-						t.Errorf("%v, %d there, want %d", err, seen, accounts*each)
+						t.Errorf("%v, the total is %d, want %d", err, seen, accounts*each)
 					}
 				}
 			})
@@ -77,8 +77,8 @@ func TestTurnsAreIsolated(t *testing.T) {
 	}
 }
 
-// TestTurnSteps: a txn sees what it has written, and a step that fails leaves no trace.
-func TestTurnSteps(t *testing.T) {
+// A transaction reads its own writes, and the writes of a failed step are discarded.
+func TestTxnSteps(t *testing.T) {
 	_, node, _ := newTestNode(t)
 	a, b := []byte("atomic/a"), []byte("atomic/b")
 	for _, many := range []int{0, 100} { // there is an index for many writes
@@ -97,7 +97,7 @@ func TestTurnSteps(t *testing.T) {
 			txn.Put(a, []byte("2"), 0)
 			txn.Put(b, make([]byte, kv.MaxValueBytes+1), 0)
 			if _, ok := errors.AsType[*kv.ValueSizeError](txn.Step()); !ok {
-				t.Error("a value that is too large is taken")
+				t.Error("an oversized value was accepted")
 			}
 			if h := txn.Get(a); string(h.Value) != "1" {
 				t.Errorf("a step that has failed leaves %+v", h)
@@ -129,9 +129,8 @@ func TestTurnSteps(t *testing.T) {
 	}
 }
 
-// TestWhatATurnTellsIsDurable: neither what it has written nor what it has read of others is gone
-// after a power cut.
-func TestWhatATurnTellsIsDurable(t *testing.T) {
+// What a transaction has written, and what it has read of other writes, survives a power failure.
+func TestTxnResultsAreDurable(t *testing.T) {
 	mem := vfs.NewMem()
 	db, err := lsm.Open("/db", lsm.Options{FS: mem})
 	if err := errors.Join(err, FoundAlone(db)); err != nil {
@@ -162,7 +161,7 @@ func TestWhatATurnTellsIsDurable(t *testing.T) {
 	b.Put(others, []byte("v"))
 	err = node.store.Apply(&b, lsm.NoSync)
 	if h := left(others); err != nil || h.Version != 0 {
-		t.Fatalf("%v; the test shows nothing: there is %+v", err, h)
+		t.Fatalf("%v; the unsynced write already survives a crash: %+v", err, h)
 	}
 	err = node.View(func(txn *Txn) { txn.Get(others) })
 	if h := left(others); err != nil || string(h.Value) != "v" {
@@ -170,8 +169,8 @@ func TestWhatATurnTellsIsDurable(t *testing.T) {
 	}
 }
 
-// TestTurnIsBounded: a txn holds no more than it may, however often it reads or writes.
-func TestTurnIsBounded(t *testing.T) {
+// The memory of a transaction is bounded, however often it reads or writes.
+func TestTxnIsBounded(t *testing.T) {
 	_, node, _ := newTestNode(t)
 	key, large := []byte("atomic/large"), make([]byte, 4<<20)
 	err := node.Update(t.Context(), func(txn *Txn) error {
@@ -179,7 +178,7 @@ func TestTurnIsBounded(t *testing.T) {
 			txn.Put(key, large, 0)
 		}
 		if _, ok := errors.AsType[*kv.BatchSizeError](txn.Step()); !ok {
-			t.Error("a step may write without end")
+			t.Error("the writes of a step are not limited")
 		}
 		txn.Put(key, large, 0)
 		return txn.Step()
@@ -187,7 +186,7 @@ func TestTurnIsBounded(t *testing.T) {
 	err = errors.Join(err, node.View(func(txn *Txn) {
 		for range 100 {
 			if txn.Has(key).Version == 0 {
-				t.Error("it is not there")
+				t.Error("the key is missing")
 			}
 		}
 		if txn.Bytes() > 0 {
@@ -205,9 +204,9 @@ func TestTurnIsBounded(t *testing.T) {
 	}
 }
 
-// TestNobodyWaitsForSlowSteps: who shares a txn with others does without what is on the disk, and
-// a glance tells nothing that a power cut could undo.
-func TestNobodyWaitsForSlowSteps(t *testing.T) {
+// A step of UpdateShared fails instead of waiting for the disk, and TryView returns no data that a
+// power failure could undo.
+func TestNonBlockingTxnsDoNotWait(t *testing.T) {
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), CacheBytes: -1})
 	if err := errors.Join(err, FoundAlone(db)); err != nil {
 		t.Fatal(err)
@@ -229,7 +228,7 @@ func TestNobodyWaitsForSlowSteps(t *testing.T) {
 	}{
 		{nil, func(txn *Txn) { txn.Put(warm, []byte("w"), 0) }},
 		{ErrWouldBlock, func(txn *Txn) { txn.Put(warm, txn.Get(cold).Value, 0) }},
-		{ErrWouldBlock, func(txn *Txn) { txn.Put(cold, nil, txn.Now()+1000) }}, // its end is in the index
+		{ErrWouldBlock, func(txn *Txn) { txn.Put(cold, nil, txn.Now()+1000) }}, // reads the old expiry time
 		{ErrWouldBlock, func(txn *Txn) { txn.Delete(cold) }},
 		{ErrWouldBlock, func(txn *Txn) { txn.Put(warm, txn.Get(large).Value, 0) }},
 		{nil, func(txn *Txn) { txn.Get(warm) }},
@@ -249,7 +248,7 @@ func TestNobodyWaitsForSlowSteps(t *testing.T) {
 		t.Fatal(err)
 	}
 	if node.TryView(func(txn *Txn) { txn.Get(young) }) {
-		t.Error("what is not durable was told")
+		t.Error("TryView returned data that is not durable")
 	}
 	if err := node.View(func(txn *Txn) {
 		for key, want := range map[string]string{
@@ -263,6 +262,45 @@ func TestNobodyWaitsForSlowSteps(t *testing.T) {
 		t.Error(err)
 	}
 	if !node.TryView(func(txn *Txn) { txn.Get(young) }) {
-		t.Error("what is durable and in memory takes long")
+		t.Error("TryView failed for durable data in memory")
+	}
+}
+
+// A transaction counts as one request for each of its keys in the hot key statistics, however often
+// it reads and writes the key.
+func TestTxnCountsKeyOnce(t *testing.T) {
+	_, node, _ := newTestNode(t)
+	often, once := []byte("atomic/often"), []byte("atomic/once")
+	// A report for a time before the first sample estimates rates over one second, so a key's rate
+	// is the number of its samples times sampleEvery.
+	const sampleEvery = 256
+	before, last := time.Now(), 0.0
+	for txns, increases := 0, 0; increases < 5; txns++ {
+		err := node.Update(t.Context(), func(txn *Txn) error {
+			for range 3 {
+				txn.Get(often)
+				txn.Put(often, []byte("1"), 0)
+			}
+			txn.Put(once, []byte("1"), 0)
+			return nil
+		})
+		if err != nil || txns == 1000*sampleEvery {
+			t.Fatalf("after %d transactions the rate is %v: %v", txns, last, err)
+		}
+		f := node.watch.Report(before)
+		if f == nil {
+			last = 0
+			continue
+		}
+		if len(f.Hot) != 2 || f.Hot[0].Share != f.Hot[1].Share {
+			t.Fatalf("the two keys are not counted equally: %+v", f.Hot)
+		}
+		rate := f.Hot[0].PerSecond
+		if last > 0 && rate > last {
+			if increases++; rate != last+sampleEvery {
+				t.Fatalf("one transaction raised the rate from %v to %v", last, rate)
+			}
+		}
+		last = rate
 	}
 }

@@ -22,9 +22,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// TestVersionsRiseFromANodeToItsCluster: through deletions, power cuts, and growth. Counters are
-// exact, and a pair that an earlier version has written counts as any value.
-func TestVersionsRiseFromANodeToItsCluster(t *testing.T) {
+// Versions increase across deletions, power failures and the conversion to a cluster. Counters are
+// exact, and a pair written by an earlier release is treated like any other value.
+func TestVersionsIncreaseAcrossConversion(t *testing.T) {
 	for seed := range uint64(8) {
 		g := &grower{t: t, rng: rand.New(rand.NewPCG(seed, 9)), disk: vfs.NewMem()}
 		g.open()
@@ -40,7 +40,7 @@ func TestVersionsRiseFromANodeToItsCluster(t *testing.T) {
 			t.Fatal(err)
 		}
 		var newest [keys]uint64 // versions of a key
-		// step does something with a key, and checks what is told of it.
+		// step runs a random operation on a key and checks its result.
 		step := func(c *ClusterClient) {
 			t.Helper()
 			i := g.rng.IntN(keys)
@@ -106,7 +106,7 @@ func TestVersionsRiseFromANodeToItsCluster(t *testing.T) {
 		c = NewClusterClient([]string{"n1"}, func(string) (Caller, error) { return LocalCaller{member}, nil },
 			wire.ErrInDoubt)
 		last := slices.Max(newest[:])
-		for i := range newest { // those of a node are above all before, whatever their key
+		for i := range newest { // a standalone node has one counter for all keys
 			newest[i] = last
 		}
 		for range 20 {
@@ -120,8 +120,9 @@ func TestVersionsRiseFromANodeToItsCluster(t *testing.T) {
 	}
 }
 
-// TestCopiesOfAnEarlierVersionBecomeRecords: it began to grow, and copied keys of atomic/ as others.
-func TestCopiesOfAnEarlierVersionBecomeRecords(t *testing.T) {
+// An earlier release began the conversion and copied the keys under atomic/ as ordinary objects. They
+// are copied again as Paxos records.
+func TestConversionRecopiesLegacyVersionedKeys(t *testing.T) {
 	g := &grower{t: t, disk: vfs.NewMem()}
 	g.open()
 	defer func() { _ = g.db.Close() }()
@@ -156,8 +157,8 @@ func TestCopiesOfAnEarlierVersionBecomeRecords(t *testing.T) {
 	}
 }
 
-// TestNoSumIsLost, however many add at a time, and a read shows no sum that was not reached.
-func TestNoSumIsLost(t *testing.T) {
+// Concurrent increments are all counted, and no read returns a sum that was never reached.
+func TestConcurrentIncrementsAreNotLost(t *testing.T) {
 	c, node := aloneClient(t)
 	const clients, enough = 8, 280
 	key := []byte("atomic/visits")
@@ -188,8 +189,8 @@ func TestNoSumIsLost(t *testing.T) {
 	}
 }
 
-// TestSalvagedVersionsRise: the note of the last round was damaged, and versions began anew.
-func TestSalvagedVersionsRise(t *testing.T) {
+// Versions keep increasing after a salvage that has lost the record of the last round.
+func TestVersionsIncreaseAfterSalvage(t *testing.T) {
 	c, node := aloneClient(t)
 	key := []byte("atomic/k")
 	was, err := c.PutIf(t.Context(), key, []byte("1"), client.IfAbsent, WriteOptions{})
@@ -204,7 +205,7 @@ func TestSalvagedVersionsRise(t *testing.T) {
 	}
 }
 
-// When a sync had failed, no key with a version could be read, however old.
+// Durable versioned keys remain readable after a sync has failed.
 func TestOldVersionsAreReadAfterAFailedSync(t *testing.T) {
 	var isBroken atomic.Bool
 	g := &grower{t: t, disk: vfs.NewMem()}
@@ -235,9 +236,9 @@ func TestOldVersionsAreReadAfterAFailedSync(t *testing.T) {
 		t.Errorf("a client of clusters reads %q, %v", v.All, err)
 	}
 	if v, err := plain.Get(t.Context(), []byte("atomic/new"), nil); err == nil {
-		t.Errorf("what a power cut may take is read: %q", v)
+		t.Errorf("a value that is not durable was read: %q", v)
 	}
-	// This was in doubt, though it could not have changed anything.
+	// A failed condition changes nothing, so its outcome must not be in doubt.
 	_, err := c.PutIf(t.Context(), []byte("atomic/new"), nil, client.IfAbsent, WriteOptions{})
 	if !errors.Is(err, lsm.ErrReadOnly) || errors.Is(err, wire.ErrInDoubt) {
 		t.Errorf("a condition that is not met: %v", err)

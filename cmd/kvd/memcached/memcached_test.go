@@ -27,7 +27,7 @@ import (
 // eachWay runs test on both the standalone code path, which uses native transactions, and the
 // cluster code path, which reads and then writes conditionally.
 func eachWay(t *testing.T, test func(t *testing.T, d *Server)) {
-	t.Run("alone", func(t *testing.T) { test(t, serve(t, Options{}, false)) })
+	t.Run("standalone", func(t *testing.T) { test(t, serve(t, Options{}, false)) })
 	t.Run("cluster", func(t *testing.T) { test(t, serve(t, Options{}, true)) })
 }
 
@@ -249,8 +249,8 @@ func testCas(t *testing.T, d *Server) {
 	}
 }
 
-// TestNothingIsCountedTwice runs concurrent increments, with counters and with cas.
-func TestNothingIsCountedTwice(t *testing.T) { eachWay(t, testCounters) }
+// TestConcurrentIncrAndCasAreExact runs concurrent increments, with counters and with cas.
+func TestConcurrentIncrAndCasAreExact(t *testing.T) { eachWay(t, testCounters) }
 
 func testCounters(t *testing.T, d *Server) {
 	const clients, rounds = 8, 25

@@ -180,7 +180,7 @@ func TestFailedFlushIsReportedTruthfully(t *testing.T) {
 }
 
 // CLIENT_ERROR means that nothing was written, but the first key has been touched.
-func TestPartlyAppliedGatSaysSo(t *testing.T) {
+func TestPartlyAppliedGatReportsUnknownOutcome(t *testing.T) {
 	t.Parallel()
 	eachWay(t, func(t *testing.T, d *Server) {
 		hash := append(frontend.HeadOf(frontend.HashType), "\x01a\x01b"...)
@@ -198,7 +198,7 @@ func TestPartlyAppliedGatSaysSo(t *testing.T) {
 	})
 }
 
-func TestErrorsInDoubtSaySo(t *testing.T) {
+func TestInDoubtErrorsReportUnknownOutcome(t *testing.T) {
 	t.Parallel()
 	for _, err := range []error{kv.ErrInDoubt, &client.InDoubtError{Need: 2, Got: 1},
 		fmt.Errorf("%w: %w", context.DeadlineExceeded, kv.ErrInDoubt),

@@ -87,9 +87,9 @@ func TestAnnouncedLengthAllocatesNothing(t *testing.T) {
 	}
 }
 
-// TestManyKeysAreTakenInParts bounds the parsed keys of a pipeline, which take more memory than
+// TestManyKeysAreParsedInParts bounds the parsed keys of a pipeline, which take more memory than
 // their input.
-func TestManyKeysAreTakenInParts(t *testing.T) {
+func TestManyKeysAreParsedInParts(t *testing.T) {
 	d := serve(t, Options{}, false)
 	c := dial(t, d)
 	line := "get" + strings.Repeat(" k", maxWords-1) + "\r\n"

@@ -39,8 +39,8 @@ func serveDisk(t *testing.T) (*Server, *lsm.DB) {
 	return d, db
 }
 
-// TestKeysOnTheDisk checks that commands that wait for the disk run exactly once and in order.
-func TestKeysOnTheDisk(t *testing.T) {
+// TestKeysOnDisk checks that commands that wait for the disk run exactly once and in order.
+func TestKeysOnDisk(t *testing.T) {
 	d, db := serveDisk(t)
 	c := dial(t, d)
 	story(t, c, `

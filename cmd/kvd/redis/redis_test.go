@@ -34,7 +34,7 @@ const asCluster = "atomic"
 
 // eachWay runs test on both the standalone and the cluster code path.
 func eachWay(t *testing.T, test func(t *testing.T, d *Server)) {
-	for name, bucket := range map[string]string{"alone": "", "cluster": asCluster} {
+	for name, bucket := range map[string]string{"standalone": "", "cluster": asCluster} {
 		t.Run(name, func(t *testing.T) { test(t, serve(t, Options{Bucket: bucket})) })
 	}
 }
@@ -559,9 +559,9 @@ func TestPassword(t *testing.T) {
 	}
 }
 
-// TestBadInputEndsTheConnection also checks that the client receives the reason, unless it has sent
+// TestBadInputClosesConnection also checks that the client receives the reason, unless it has sent
 // HTTP.
-func TestBadInputEndsTheConnection(t *testing.T) {
+func TestBadInputClosesConnection(t *testing.T) {
 	d := serve(t, Options{})
 	for in, want := range map[string]string{
 		"*3000000000\r\n":                                   "-ERR Protocol error: invalid multibulk length",
@@ -630,8 +630,8 @@ func TestOtherBuckets(t *testing.T) {
 		GET b => "2"`)
 }
 
-// TestIdleClientsHoldNothing checks that a session does not retain values between commands.
-func TestIdleClientsHoldNothing(t *testing.T) { eachWay(t, testIdle) }
+// TestIdleSessionRetainsNoValues checks that a session does not retain values between commands.
+func TestIdleSessionRetainsNoValues(t *testing.T) { eachWay(t, testIdle) }
 
 func testIdle(t *testing.T, d *Server) {
 	s := d.open(&tcp.Conn{}).(*session)
@@ -818,8 +818,8 @@ func (faultyStore) Get(context.Context, []byte, client.ReadOptions) (client.Valu
 	panic("a fault")
 }
 
-// TestFaultEndsOneConnection checks that a panic closes one connection and does not crash the node.
-func TestFaultEndsOneConnection(t *testing.T) {
+// TestPanicClosesOneConnection checks that a panic closes one connection and does not crash the node.
+func TestPanicClosesOneConnection(t *testing.T) {
 	d := New(Options{Store: faultyStore{}, Logger: slog.New(slog.DiscardHandler)})
 	begin := func() *terminal {
 		here, there := net.Pipe()

@@ -60,7 +60,7 @@ func TestHeadHasContentLength(t *testing.T) {
 	}
 }
 
-func TestConditionsTakeListsAndProxyTags(t *testing.T) {
+func TestConditionsAcceptListsAndProxyTags(t *testing.T) {
 	t.Parallel()
 	do := standalone(t)
 	const key = "/atomic/k"

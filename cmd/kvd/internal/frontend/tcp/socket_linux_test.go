@@ -87,9 +87,9 @@ func (b *busy) TryServe() Next {
 	return Replied
 }
 
-// TestBusyLoopLetsOthersRead checks that a busy loop on a single processor does not make other
+// TestBusyLoopDoesNotStarveOtherReaders checks that a busy loop on a single processor does not make other
 // sockets wait 10 ms for the runtime's monitor thread.
-func TestBusyLoopLetsOthersRead(t *testing.T) {
+func TestBusyLoopDoesNotStarveOtherReaders(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	client := new(busy)
 	c := connected(t, func(*Conn) Session { return client })
