@@ -1,7 +1,6 @@
 package standalone
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -11,7 +10,6 @@ import (
 	"kvd/lsm"
 	"kvd/replication/cas"
 	"kvd/replication/internal/replica"
-	"kvd/replication/version"
 )
 
 // isolation selects the writes that a transaction excludes while it reads and applies its batch.
@@ -98,14 +96,6 @@ func Sync(db *lsm.DB, d lsm.Durability) error {
 // barrier is an empty batch that is never modified. Applying it waits for all earlier writes.
 var barrier = new(lsm.Batch)
 
-// writeBatch collects the user writes of one commit, and assigns versions to those of versioned
-// keys. Its convertingBatch takes the writes of unversioned keys directly, without allocating.
-type writeBatch struct {
-	convertingBatch
-	last     cas.At    // the last version assigned; only in an ordered transaction
-	absences *absences // likewise
-}
-
 var batchPool = sync.Pool{New: func() any {
 	return &writeBatch{convertingBatch: convertingBatch{objectBatch: objectBatch{new(lsm.Batch)}}}
 }}
@@ -123,21 +113,4 @@ func (b *writeBatch) release() {
 		b.g, b.err, b.absences = nil, nil, nil
 		batchPool.Put(b)
 	}
-}
-
-func (b *writeBatch) Put(key, value []byte) {
-	b.write(key, &version.Object{}, &version.Object{Siblings: []version.Sibling{{Value: value}}})
-}
-
-func (b *writeBatch) Delete(key []byte) { b.write(key, &version.Object{}, &version.Object{}) }
-
-// write is like putValues, but first assigns the next version if the key is versioned.
-func (b *writeBatch) write(key []byte, old, next *version.Object) {
-	if bytes.HasPrefix(key, versionedPrefix) {
-		at := b.nextVersion(key)
-		for i := range next.Siblings {
-			next.Siblings[i].Stamp = version.Stamp(at)
-		}
-	}
-	b.putValues(key, old, next)
 }

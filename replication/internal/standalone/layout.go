@@ -83,11 +83,6 @@ func (l *layout) decode(stored, key []byte) (version.Object, error) {
 	return decodeValues(stored, key)
 }
 
-// IsVersioned reports whether key is a versioned key.
-func (l *layout) IsVersioned(key []byte) bool {
-	return l.isObjects && bytes.HasPrefix(key, versionedPrefix)
-}
-
 // HasObjectLayout reports whether the layout allows converting the node to a cluster.
 func (l *layout) HasObjectLayout() bool { return l.isObjects }
 

@@ -144,7 +144,7 @@ func (s *Store) TryWrite(r *wire.Request) (done bool, err error) {
 		r.Fill(b.b)
 		return s.db.TryApply(b.b)
 	}
-	if (userWrites{request: r}).hasVersionedKey() || !s.conversion.mu.TryRLock() {
+	if s.hasVersionedKey(userWrites{request: r}) || !s.conversion.mu.TryRLock() {
 		return false, nil
 	}
 	defer s.conversion.mu.RUnlock()
@@ -167,7 +167,7 @@ func (s *Store) Write(ctx context.Context, r *wire.Request) error {
 
 // write commits w in the object layout.
 func (s *Store) write(ctx context.Context, w userWrites, d lsm.Durability) error {
-	if w.hasVersionedKey() {
+	if s.hasVersionedKey(w) {
 		return s.commit(ctx, ordered, d, func(b *writeBatch) error {
 			w.fill(b)
 			return nil

@@ -410,8 +410,9 @@ func (b *writeBatch) putWithoutExpiry(key, value []byte) bool {
 		return false
 	}
 	b.check(key, value)
+	b.absences.end(key)
 	var buf [1 + 2*binary.MaxVarintLen64]byte
-	head := binary.AppendUvarint(append(buf[:0], versionedFormat), uint64(b.nextVersion(key)))
+	head := binary.AppendUvarint(append(buf[:0], versionedFormat), uint64(b.next()))
 	kv.PutUnder(b.b, objectKeyPrefix, key, binary.AppendUvarint(head, 0), value)
 	return true
 }

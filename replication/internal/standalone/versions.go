@@ -2,6 +2,7 @@ package standalone
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -66,8 +67,8 @@ func (o *versionState) load(db *lsm.DB) {
 	}
 	d := fields.Decoder{Rest: b}
 	o.last = cas.EndOf(d.Uvarint())
-	if err == nil && (d.Reason != "" || len(d.Rest) > 0) {
-		err = fmt.Errorf("cannot decode the record of the latest key versions: %x", b)
+	if d.Reason != "" || len(d.Rest) > 0 {
+		err = cmp.Or(err, fmt.Errorf("cannot decode the record of the latest key versions: %x", b))
 	}
 	o.err = err
 	for _, v := range []*atomic.Uint64{&o.begun, &o.applied, &o.durable} {
@@ -109,8 +110,16 @@ func (o *versionState) isDurableObject(object []byte) bool {
 	return at <= o.durable.Load()
 }
 
-// hasVersionedKey reports whether w writes a key that is versioned in the object layout.
-func (w userWrites) hasVersionedKey() bool {
+// IsVersioned reports whether key is a versioned key.
+func (s *Store) IsVersioned(key []byte) bool {
+	return s.isObjects && bytes.HasPrefix(key, versionedPrefix)
+}
+
+// hasVersionedKey reports whether w writes a versioned key.
+func (s *Store) hasVersionedKey(w userWrites) bool {
+	if !s.isObjects {
+		return false
+	}
 	if w.request != nil && w.request.Kind != wire.KindApply {
 		return bytes.HasPrefix(w.request.Key, versionedPrefix)
 	}
@@ -127,15 +136,42 @@ func (f *versionedKeyFinder) Delete(key []byte) {
 	f.found = f.found || bytes.HasPrefix(key, versionedPrefix)
 }
 
-// nextVersion returns the version for a write of key, and records the round if that begins one.
-func (b *writeBatch) nextVersion(key []byte) cas.At {
-	b.absences.end(key)
+// writeBatch collects the user writes of one commit, and assigns versions to those of versioned
+// keys. Its convertingBatch takes the writes of unversioned keys directly, without allocating.
+type writeBatch struct {
+	convertingBatch
+	last     cas.At    // the last version assigned; only in an ordered transaction
+	absences *absences // likewise
+}
+
+func (b *writeBatch) next() cas.At {
 	next := b.last + 1
 	if next.Round() != b.last.Round() {
 		b.b.Put(replica.RoundKey, binary.AppendUvarint(nil, next.Round()))
 	}
 	b.last = next
 	return next
+}
+
+func (b *writeBatch) Put(key, value []byte) {
+	b.write(key, nil, &version.Object{Siblings: []version.Sibling{{Value: value}}})
+}
+
+func (b *writeBatch) Delete(key []byte) { b.write(key, nil, &version.Object{}) }
+
+// write replaces the object of key. old is as for putValues, or nil if it is unknown.
+func (b *writeBatch) write(key []byte, old, next *version.Object) {
+	if old == nil {
+		old = &version.Object{}
+	}
+	if bytes.HasPrefix(key, versionedPrefix) {
+		b.absences.end(key)
+		at := b.next()
+		for i := range next.Siblings {
+			next.Siblings[i].Stamp = version.Stamp(at)
+		}
+	}
+	b.putValues(key, old, next)
 }
 
 // syncVersioned returns when every change of a versioned key that a reader may have seen is
