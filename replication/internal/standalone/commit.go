@@ -1,7 +1,6 @@
 package standalone
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -43,13 +42,12 @@ func (s *Store) commit(ctx context.Context, level isolation, d lsm.Durability,
 
 // apply is commit without the sync.
 func (s *Store) apply(ctx context.Context, level isolation, fill func(*writeBatch) error) error {
-	b, v := s.newBatch(), &s.versions
+	b := s.newBatch()
 	defer b.release()
-	var err error
 	if level == ordered {
-		v.mu.Lock()
-		defer v.mu.Unlock()
-		b.last, b.absences, err = v.last, &v.absences, v.err
+		s.versions.mu.Lock()
+		defer s.versions.mu.Unlock()
+		b.last, b.absences = s.versions.last, &s.versions.absences
 	}
 	if level == exclusive {
 		s.conversion.mu.Lock()
@@ -58,17 +56,30 @@ func (s *Store) apply(ctx context.Context, level isolation, fill func(*writeBatc
 		s.conversion.mu.RLock()
 		defer s.conversion.mu.RUnlock()
 	}
-	if err = cmp.Or(err, s.conversion.err); err == nil {
-		err = fill(b)
+	return s.applyLocked(ctx, level, b, fill)
+}
+
+func (s *Store) applyLocked(ctx context.Context, level isolation, b *writeBatch,
+	fill func(*writeBatch) error) error {
+	v := &s.versions
+	switch {
+	case level == ordered && v.err != nil:
+		return v.err
+	case s.conversion.err != nil:
+		return s.conversion.err
 	}
-	switch err = cmp.Or(err, b.err, b.b.Err()); {
-	case err != nil, level != blind && b.b.Len() == 0: // the latter has only read
+	switch err := fill(b); {
+	case err != nil:
 		return err
+	case b.err != nil:
+		return b.err
+	case level != blind && b.b.Len() == 0: // fill has only read, or its first write is invalid
+		return b.b.Err()
 	case level != ordered:
 		return s.db.ApplyContext(ctx, b.b, lsm.NoSync)
 	}
 	v.begun.Store(uint64(b.last))
-	err = s.db.ApplyContext(ctx, b.b, lsm.NoSync)
+	err := s.db.ApplyContext(ctx, b.b, lsm.NoSync)
 	switch {
 	case err == nil:
 		v.last = b.last
