@@ -45,8 +45,8 @@ const slowTests = `
 	TestRuleChangeEndsInFlightProposals TestScanModel TestScansDuringFaults
 	TestSiblingsOfDisconnectedOwnersFitInOneObject TestTimersFireInOrderAndOnTime
 	TestTombstoneCollectionKeepsUp TestTombstoneRequestsWithLongKeysFitAMessage
-	TestTombstonesAreCollectedDuringFaults TestTurnIsBounded
-	TestValueIsPurgedOnlyWhenExpiredByAllClocks TestVersionsRiseFromANodeToItsCluster`
+	TestTombstonesAreCollectedDuringFaults TestTxnIsBounded
+	TestValueIsPurgedOnlyWhenExpiredByAllClocks TestVersionsIncreaseAcrossConversion`
 
 // skipSlowTestsIfShort makes -short leave out slowTests, unless -run or -skip selects the tests.
 func skipSlowTestsIfShort() {
