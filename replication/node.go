@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -59,6 +60,9 @@ type Node struct {
 	health  func() NodeHealth // likewise
 
 	// Own synchronisation.
+	// rulesMu is locked to change a bucket rule. Requests hold the read lock from looking up the
+	// policy of a key until they have acted on it.
+	rulesMu       sync.RWMutex
 	draining      atomic.Bool
 	conversionErr atomic.Pointer[error] // why the conversion is stalled
 	malformed     atomic.Uint64
@@ -158,10 +162,11 @@ func (n *Node) tryWrite(req, dst []byte) ([]byte, bool) {
 		return dst, false
 	}
 	r, err := wire.DecodeRequest(req)
-	if err != nil {
+	if err != nil || !n.rulesMu.TryRLock() {
 		return dst, false
 	}
 	done, err := n.store.TryWrite(&r)
+	n.rulesMu.RUnlock()
 	if !done || err != nil && !errors.Is(err, lsm.ErrInDoubt) {
 		return dst, false // nothing was changed
 	}
@@ -199,11 +204,11 @@ func (n *Node) Settle(tags []byte, arrived []time.Time) (instead []byte) {
 func (n *Node) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if len(req) > 0 && n.cluster == nil {
 		switch wire.Kind(req[0]) {
-		case wire.KindMembers:
-			return n.serveConversion(ctx, req, dst), nil
+		case wire.KindMembers, wire.KindExplain:
+			return n.serveAdmin(ctx, req, dst), nil
 		case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindPage, wire.KindChange:
 			return n.serveOp(ctx, req, dst), nil
-		case wire.KindRing: // that is how clients find out what this is
+		case wire.KindRing: // clients of all releases recognize a standalone node by this error
 			err := &wire.MessageError{Kind: wire.KindRing, Reason: "a standalone node has no ring"}
 			return wire.AppendError(dst, err, false), nil
 		}
@@ -297,6 +302,8 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 // write applies a write, unless a write stall would delay it beyond its deadline.
 func (n *Node) write(ctx context.Context, r *wire.Request) error {
 	n.watch.NoteWrites(r)
+	n.rulesMu.RLock()
+	defer n.rulesMu.RUnlock()
 	return tooLate(n.store.Write(ctx, r))
 }
 
@@ -337,7 +344,8 @@ func (n *Node) page(ctx context.Context, r *wire.Request, dst []byte, op *wire.O
 		}
 		switch {
 		case op != nil:
-			dst = wire.AppendPair(dst, it.Key(), it.Values(), op.TellExpiry)
+			values := n.store.Visible(it.Key(), it.Values())
+			dst = wire.AppendPair(dst, it.Key(), values, op.TellExpiry)
 		case r.KeysOnly:
 			dst = wire.AppendEntry(dst, it.Key(), nil, true)
 		default:

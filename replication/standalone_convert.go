@@ -2,7 +2,6 @@ package replication
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"strings"
@@ -13,29 +12,21 @@ import (
 	"kvd/replication/wire"
 )
 
-// serveConversion serves the requests that start or abort a conversion to a cluster. Any other
-// membership change is valid only on a cluster member.
-func (n *Node) serveConversion(ctx context.Context, req, dst []byte) []byte {
-	var change ring.Change
-	op, err := wire.DecodeOp(req)
-	if err != nil || json.Unmarshal(op.Change, &change) != nil ||
-		change.Do != ring.Grow && change.Do != ring.Abort {
-		return n.serveRequest(ctx, req, dst)
-	}
+// changeConversion starts or aborts the conversion to a cluster, and returns its progress.
+func (n *Node) changeConversion(ctx context.Context, change ring.Change,
+	onlyPlan bool) (g wire.Growth, err error) {
 	switch {
-	case n.draining.Load():
-		err = wire.ErrDraining
 	case !n.store.HasObjectLayout():
 		err = &ring.ChangeError{Reason: "the data directory has the legacy layout and cannot be " +
 			"converted to a cluster; migrate it with kvd adopt"}
-	case change.Do == ring.Abort && op.OnlyPlan:
+	case change.Do == ring.Abort && onlyPlan:
 		err = n.store.CheckAbort()
 	case change.Do == ring.Abort:
 		if err = n.store.AbortConversion(); err == nil {
 			n.wakeConversion()
 		}
-	case op.OnlyPlan && n.store.IsConverting():
-	case op.OnlyPlan:
+	case onlyPlan && n.store.IsConverting():
+	case onlyPlan:
 		err = n.store.CheckConversion(ctx)
 	default:
 		if err = n.store.StartConversion(ctx, change.Node); err == nil {
@@ -50,14 +41,7 @@ func (n *Node) serveConversion(ctx context.Context, req, dst []byte) []byte {
 	if isOther || isFull || err == standalone.ErrNotConverting || err == standalone.ErrAllCopied {
 		err = &ring.ChangeError{Reason: err.Error()}
 	}
-	if err != nil {
-		return wire.AppendOpError(dst, err, false)
-	}
-	text, err := json.Marshal(n.conversionStatus())
-	if err != nil {
-		panic(err) // all fields can be encoded
-	}
-	return append(append(dst, byte(wire.StatusOK)), text...)
+	return n.conversionStatus(), err
 }
 
 func (n *Node) conversionStatus() wire.Growth {
@@ -126,8 +110,17 @@ func (n *Node) GrowsInto() ring.NodeID { return n.store.MemberID() }
 func (n *Node) BecomeMember(o ClusterOptions) error { return becomeMember(n.store, o) }
 
 // becomeMember completes the conversion of a standalone store to the first member of the cluster
-// that o describes.
+// that o describes. The rules of the store override those in o, because its data was copied in the
+// form that they require.
 func becomeMember(p *standalone.Store, o ClusterOptions) error {
+	rules, err := p.Rules()
+	if err == nil && rules.String() != standalone.DefaultRules.String() {
+		rules, err = ring.CheckRules(strings.TrimPrefix(o.Buckets+","+rules.String(), ","))
+		o.Buckets = rules.String()
+	}
+	if err != nil {
+		return err
+	}
 	return p.FinishConversion(o.Self, o.Placement, func(db *lsm.DB, expiry bool) ([]byte, error) {
 		if expiry {
 			o.level = ring.Expiry

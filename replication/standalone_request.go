@@ -3,6 +3,7 @@ package replication
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"time"
@@ -12,6 +13,7 @@ import (
 	"kvd/replication/internal/linear"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
+	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
@@ -67,6 +69,10 @@ func (n *Node) serveOp(ctx context.Context, msg, dst []byte) []byte {
 }
 
 func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte, error) {
+	if op.Kind != wire.KindPage {
+		n.rulesMu.RLock()
+		defer n.rulesMu.RUnlock()
+	}
 	if isOne := op.Kind != wire.KindPage && op.Kind != wire.KindBatch; isOne &&
 		n.store.IsVersioned(op.Key) {
 		return n.executeVersioned(ctx, op, dst, now)
@@ -79,7 +85,7 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 		if err != nil {
 			return dst, err
 		}
-		values := o.ValuesAt(now)
+		values := n.store.Visible(op.Key, o.ValuesAt(now))
 		dst = wire.AppendValuesAnswer(dst, op, values, n.store.CausalContext(op.Key, values), nil)
 		return wire.Detail{Now: now}.AppendTo(dst, op), nil
 	case wire.KindPage:
@@ -97,6 +103,13 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 	writes := []standalone.ExpiringWrite{{Write: first, Expires: end}}
 	for _, w := range op.Others {
 		writes = append(writes, standalone.ExpiringWrite{Write: w, Expires: end})
+	}
+	if op.HasContext && n.store.HasObjectLayout() &&
+		n.store.Policy(op.Key) == version.LastWriterWins {
+		if _, err := version.DecodeSeen(op.Context, op.Key); err != nil {
+			return dst, err
+		}
+		op.HasContext = false // this write is the latest, whichever values its client has seen
 	}
 	has := writes[0].Values()
 	if op.HasContext {
@@ -136,6 +149,58 @@ func (n *Node) executeVersioned(ctx context.Context, op *wire.Op, dst []byte, no
 	return wire.AppendOutcome(dst, &r.Outcome), nil
 }
 
+// serveAdmin serves a KindExplain or KindMembers request. The response is JSON.
+func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
+	var change ring.Change
+	op, err := wire.DecodeOp(req)
+	if err == nil && len(op.Change) > 0 {
+		err = json.Unmarshal(op.Change, &change)
+	}
+	isConversion := change.Do == ring.Grow || change.Do == ring.Abort
+	var result any
+	switch {
+	case err != nil || len(op.Change) > 0 && !isConversion && change.Do != ring.Bucket:
+		return n.serveRequest(ctx, req, dst) // rejects it as malformed
+	case n.draining.Load():
+		err = wire.ErrDraining
+	case op.Kind == wire.KindExplain:
+		if err = op.CheckAlone(); err == nil {
+			result, err = n.store.Explain(op.Key, time.Now().UnixMilli())
+		}
+	case isConversion:
+		result, err = n.changeConversion(ctx, change, op.OnlyPlan)
+	case change.Do == ring.Bucket:
+		if err = n.changeRule(ctx, change, op.OnlyPlan); err != nil {
+			return wire.AppendOpError(dst, err, op.Changes())
+		}
+		fallthrough
+	default:
+		result, err = n.store.Members()
+	}
+	if err != nil {
+		return wire.AppendOpError(dst, err, false)
+	}
+	text, err := json.Marshal(result)
+	if err != nil {
+		panic(err) // all fields can be encoded
+	}
+	return append(append(dst, byte(wire.StatusOK)), text...)
+}
+
+// changeRule changes the rule of a bucket. It checks the change before it blocks requests, so that
+// they are not delayed by a refused change or by disk reads.
+func (n *Node) changeRule(ctx context.Context, change ring.Change, onlyPlan bool) error {
+	if err := n.store.CheckRule(change); err != nil || onlyPlan {
+		return err
+	}
+	n.rulesMu.Lock()
+	defer n.rulesMu.Unlock()
+	return tooLate(n.store.SetRule(ctx, change))
+}
+
+// Buckets returns the bucket rules of the standalone node. The plain layout has none.
+func (p *Pairs) Buckets() (ring.Rules, error) { return p.store().Rules() }
+
 // PutAll writes pairs atomically, replacing any existing values. It does not accept a causal
 // context. It returns the same errors that a client would receive.
 func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions) error {
@@ -147,7 +212,9 @@ func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOp
 		return err
 	}
 	start := time.Now()
+	n.rulesMu.RLock()
 	err := n.store.PutAll(ctx, pairs, o)
+	n.rulesMu.RUnlock()
 	n.ops[wire.KindApply].Record(time.Since(start), err == nil)
 	for _, pair := range pairs {
 		n.watch.Note(pair.Key, len(pair.Value))

@@ -12,6 +12,7 @@ import (
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
 	"kvd/replication/internal/standalone"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -96,10 +97,10 @@ func TestProgramOfAClusterMeetsANodeByItself(t *testing.T) {
 	}
 
 	// What only a cluster has.
-	_, ring := c.Ring(ctx)
-	_, members := c.Members(ctx, nil, false)
-	_, explained := c.Explain(ctx, key)
-	for _, err := range []error{ring, members, explained} {
+	_, noRing := c.Ring(ctx)
+	_, paused := c.Members(ctx, &ring.Change{Do: ring.Pause}, false)
+	_, grown := c.Members(ctx, &ring.Change{Do: ring.Grow, Node: "n1"}, false)
+	for _, err := range []error{noRing, paused, grown} {
 		if !errors.Is(err, client.ErrNoCluster) {
 			t.Errorf("%v", err)
 		}

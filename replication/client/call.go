@@ -49,7 +49,7 @@ func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 			}
 			tries++
 			if ctx.Err() == context.Canceled || !c.canRetry(op, err) ||
-				ring.Alone && isDiskError(err) {
+				ring.Alone && (isDiskError(err) || isUnsupported(err)) {
 				return nil, c.explainStandalone(ctx, deadline, ring, err)
 			}
 			if _, broken := errors.AsType[*connError](err); !broken {

@@ -13,6 +13,10 @@ import (
 // Members returns the members of the cluster. If change is not nil, the cluster first applies the
 // change; with onlyPlan it only reports what the change would do. A rejected change returns a
 // [*ring.ChangeError]. If the response is lost, Members returns ErrInDoubt.
+//
+// A standalone node lists itself, with Standalone set in the result. It accepts only a change of
+// the kind [ring.Bucket], for which it returns no plan. Other changes return ErrNoCluster, as does
+// every call if the standalone node runs an older version.
 func (c *ClusterClient) Members(ctx context.Context, change *ring.Change,
 	onlyPlan bool) (m wire.ClusterMembers, err error) {
 	op := wire.Op{Kind: wire.KindMembers, OnlyPlan: onlyPlan}
@@ -28,6 +32,9 @@ func (c *ClusterClient) Members(ctx context.Context, change *ring.Change,
 	}
 	if err = json.Unmarshal(body, &m); err == nil {
 		c.markStaleBefore(m.Epoch)
+	}
+	if m.Standalone && len(m.Members) == 1 {
+		m.Members[0].Addr = c.seeds[0] // the node does not know how clients reach it
 	}
 	return m, err
 }
@@ -75,7 +82,7 @@ var ErrFixedMembers = errors.New("the node runs an older version that does not s
 func changeError(err error) error {
 	e, ok := errors.AsType[*wire.RemoteError](err)
 	switch {
-	case !ok || !errors.Is(e, wire.ErrBadRequest):
+	case !ok || !errors.Is(e, wire.ErrBadRequest) || errors.Is(err, ErrNoCluster):
 		return err
 	case isUnsupported(err):
 		return ErrFixedMembers

@@ -2,15 +2,18 @@ package client
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"time"
+
+	"kvd/replication/ring"
 
 	"kvd/replication/wire"
 )
 
 // A ClusterClient with a single seed may find a standalone node at that address. It then sends
-// reads and writes in the same form as to a cluster, and fails cluster-only requests with
-// ErrNoCluster.
+// requests in the same form as to a cluster. Ring, and all changes of Members except that of a
+// bucket rule, fail with ErrNoCluster.
 
 // errConverted aborts a scan of wire.AllKeys, a partition that only a standalone node has.
 var errConverted = errors.New(
@@ -23,8 +26,14 @@ func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 	case !r.Alone:
 		return op.Check()
 	case op.Kind == wire.KindRead, op.Kind == wire.KindWrite, op.Kind == wire.KindBatch,
-		op.Kind == wire.KindPage, op.Kind == wire.KindChange:
+		op.Kind == wire.KindPage, op.Kind == wire.KindChange, op.Kind == wire.KindExplain:
 		return nil
+	case op.Kind == wire.KindMembers:
+		var change ring.Change
+		if len(op.Change) == 0 ||
+			json.Unmarshal(op.Change, &change) == nil && change.Do == ring.Bucket {
+			return nil
+		}
 	}
 	c.forgetStandalone()
 	return ErrNoCluster

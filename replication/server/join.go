@@ -228,7 +228,9 @@ func (c *memberStartup) retryCluster(ctx context.Context, addrs []string,
 func (c *memberStartup) fetchMembers(ctx context.Context) error {
 	return c.retryCluster(ctx, c.seeds, func(ctx context.Context, x *client.ClusterClient) error {
 		var err error
-		c.seedView, err = x.Members(ctx, nil, false)
+		if c.seedView, err = x.Members(ctx, nil, false); c.seedView.Standalone {
+			return client.ErrNoCluster
+		}
 		return err
 	})
 }

@@ -95,7 +95,8 @@ var (
 // NotLinearizableAlone returns ErrNotLinearizable with advice for a standalone node, which has a
 // single linearizable bucket.
 func NotLinearizableAlone() error {
-	return fmt.Errorf("%w: on a standalone node, use a key that begins with %s/",
+	return fmt.Errorf("%w: on a standalone node, use a key that begins with %s/, or create "+
+		"another such bucket with: kvd bucket set NAME linearizable",
 		ErrNotLinearizable, ring.Atomic)
 }
 

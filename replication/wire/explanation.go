@@ -18,6 +18,9 @@ type Explanation struct {
 	Context    string              `json:"context"`
 	AnsweredBy ring.NodeID         `json:"answered_by"`
 	Round      *ExplainedRound     `json:"round,omitempty"` // in a linearizable bucket
+	// Standalone means that the responding node is standalone. Partition is then AllKeys, and there
+	// are no digests, vector clocks, dots or write times.
+	Standalone bool `json:"standalone,omitempty"`
 }
 
 // ExplainedRound identifies the partition leader of a key in a linearizable bucket: the node that

@@ -25,6 +25,12 @@ type ClusterMembers struct {
 	Buckets  string `json:"buckets,omitempty"`
 	// Settings are the cluster-wide settings that have a value.
 	Settings ring.Settings `json:"settings,omitempty"`
+	// Standalone means that the responding node is standalone. It lists itself as the only member,
+	// with one partition. Its state is "converting" during a conversion to a cluster.
+	Standalone bool `json:"standalone,omitempty"`
+	// LegacyLayout means that the data directory of the standalone node supports no bucket rules.
+	// Every write then replaces the value of its key.
+	LegacyLayout bool `json:"legacy_layout,omitempty"`
 }
 
 // Growth is the progress of converting a standalone node to a cluster. It is the JSON response to a

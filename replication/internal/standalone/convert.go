@@ -13,7 +13,6 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/kv"
-	"kvd/replication/fields"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
 	"kvd/replication/ring"
@@ -25,9 +24,7 @@ import (
 // Nothing reads the copies until the pass is complete and the node has stopped serving as a
 // standalone node.
 //
-// The cursor of the pass, which is the last key copied, is stored in the database:
-//
-//	'm' 'c'   the node ID as a field, the phase, the cursor as a field
+// The cursor of the pass, which is the last key copied, is stored in the stateRecord.
 //
 // Every batch maintains two invariants. A key up to the cursor has a copy if and only if it has an
 // object, and both have the same value. No other key has a copy. After a crash there is therefore
@@ -43,6 +40,10 @@ type conversion struct {
 	mu     sync.RWMutex // read-locked by user writes, locked for each page of the pass
 	copied atomic.Int64 // pairs copied since Open
 	moved  atomic.Int64 // bytes written and not yet charged to the throttle
+
+	// rules are the stored bucket rules, or nil for DefaultRules. They determine the form of an
+	// object and of its copy, and are therefore replaced only under mu.
+	rules atomic.Pointer[ring.Rules]
 
 	// Under mu.
 	enforceLimits bool  // pairs that exceed a cluster's size limits are rejected
@@ -70,25 +71,26 @@ const (
 	maxPageBytes = 64 << 10
 )
 
-// ConversionKey is the storage key of the progress record of a conversion.
-var ConversionKey = []byte{replica.MetaPrefix, 'c'}
-
-// load resumes a conversion in progress. If its record cannot be read, all writes fail, because the
-// copies might miss them.
+// load reads the bucket rules and resumes a conversion in progress.
 func (g *conversion) load(db *lsm.DB) {
-	b, err := db.Get(ConversionKey)
-	if errors.Is(err, lsm.ErrNotFound) {
-		return
+	if r := g.read(db); r.self != "" {
+		g.begin(r.self)
+		g.phase, g.cursor, g.enforceLimits = r.phase, r.cursor, r.phase != rollingBack
 	}
-	d := fields.Decoder{Rest: b}
-	self := ring.NodeID(d.Field())
-	g.phase = phase(d.Byte())
-	g.cursor = bytes.Clone(d.Field())
-	if err == nil && (d.Reason != "" || len(d.Rest) > 0 || self == "" || g.phase >= numPhases) {
-		err = fmt.Errorf("cannot decode the progress record of the conversion to a cluster: %x", b)
+}
+
+// read returns the stored record and adopts its rules. If the record cannot be read, all writes
+// fail, because they might have the wrong form or be missing from the copies.
+func (g *conversion) read(db *lsm.DB) (r stateRecord) {
+	switch b, err := db.Get(ConversionKey); {
+	case err == nil:
+		r, g.err = decodeStateRecord(b)
+	case !errors.Is(err, lsm.ErrNotFound):
+		g.err = err
 	}
-	g.begin(self)
-	g.err, g.enforceLimits = err, g.phase != rollingBack
+	g.enforceLimits = g.enforceLimits || g.err != nil // the write path then checks err
+	g.rules.Store(r.rules)
+	return r
 }
 
 func (g *conversion) begin(self ring.NodeID) {
@@ -100,9 +102,8 @@ func (g *conversion) begin(self ring.NodeID) {
 	g.head = encoded[:len(encoded)-1] // the last byte is the length of the value
 }
 
-func (g *conversion) record() []byte {
-	b := append(fields.AppendField(nil, []byte(g.self)), byte(g.phase))
-	return fields.AppendField(b, g.cursor)
+func (g *conversion) record() stateRecord {
+	return stateRecord{g.self, g.phase, g.cursor, g.rules.Load()}
 }
 
 // has reports whether key must have a copy. The caller holds g.mu.
@@ -113,7 +114,7 @@ func (g *conversion) has(key []byte) bool {
 
 // copyTo adds the copy of an object in the blind format to b.
 func (g *conversion) copyTo(b *lsm.Batch, key, value []byte) {
-	if bytes.HasPrefix(key, versionedPrefix) {
+	if g.isVersioned(key) {
 		copyVersioned(b, key, []version.Sibling{{Value: value}})
 		return
 	}
@@ -125,7 +126,7 @@ func (g *conversion) copyTo(b *lsm.Batch, key, value []byte) {
 
 // copyValues adds the copy of an object in any other format to b.
 func (g *conversion) copyValues(b *lsm.Batch, key []byte, values []version.Sibling) {
-	if bytes.HasPrefix(key, versionedPrefix) {
+	if g.isVersioned(key) {
 		copyVersioned(b, key, values)
 		return
 	}
@@ -207,7 +208,7 @@ func (s *Store) setPhase(self ring.NodeID, to phase) error {
 	wasSelf, was := g.self, g.phase
 	g.begin(self)
 	g.phase = to
-	err := s.db.Put(ConversionKey, g.record(), lsm.Sync)
+	err := s.db.Put(ConversionKey, g.record().encode(), lsm.Sync)
 	if err != nil {
 		g.self, g.phase = wasSelf, was // the next page rewrites the record
 	}
@@ -323,7 +324,7 @@ func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
 	if pairs == 0 {
 		g.phase = allCopied
 	}
-	b.Put(ConversionKey, g.record())
+	g.record().saveTo(&b)
 	g.moved.Add(int64(b.Bytes()))
 	if err = s.db.ApplyContext(ctx, &b, lsm.NoSync); err != nil && !errors.Is(err, lsm.ErrInDoubt) {
 		g.cursor, g.phase = was, copying

@@ -78,9 +78,9 @@ func (s *Store) rollBackPage(ctx context.Context) (pairs int, err error) {
 	}
 	isDone := g.cursor == nil
 	if isDone {
-		b.Delete(ConversionKey)
+		stateRecord{rules: g.rules.Load()}.saveTo(&b)
 	} else {
-		b.Put(ConversionKey, g.record())
+		g.record().saveTo(&b)
 	}
 	g.moved.Add(int64(b.Bytes()))
 	err = s.db.ApplyContext(ctx, &b, lsm.NoSync)

@@ -1,7 +1,6 @@
 package standalone
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/binary"
@@ -22,13 +21,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// Keys that begin with atomic/ are versioned: they support conditions, counters and versions, as
-// they do in a new cluster (see package cas). A standalone node is a majority of one, so a change
+// The keys of linearizable buckets are versioned: they support conditions, counters and versions,
+// as they do in a cluster (see package cas). A standalone node is a majority of one, so a change
 // needs no messages and one sync. The object of such a key holds its version and one value:
 //
 //	'a' key   02 | version uvarint | expires uvarint | value
 //
-// A key with that prefix in another format, written by a release without versioned keys, has the
+// A key under atomic/ in another format, written by a release without versioned keys, has the
 // version firstVersion.
 //
 // Versions come from one counter for the whole node, in the order in which changes are applied.
@@ -84,7 +83,11 @@ func RaiseVersions(db *lsm.DB) error {
 		return s.versions.err
 	}
 	last := s.versions.last
-	it := s.IterAt(versionedPrefix, replica.PrefixEnd(versionedPrefix), 0)
+	lower, upper := versionedPrefix, replica.PrefixEnd(versionedPrefix)
+	if s.conversion.rules.Load() != nil { // other buckets may be linearizable too
+		lower, upper = nil, nil
+	}
+	it := s.IterAt(lower, upper, 0)
 	for it.Next() {
 		last = max(last, cas.At(it.Values()[0].Stamp))
 	}
@@ -112,7 +115,7 @@ func (o *versionState) isDurableObject(object []byte) bool {
 
 // IsVersioned reports whether key is a versioned key.
 func (s *Store) IsVersioned(key []byte) bool {
-	return s.isObjects && bytes.HasPrefix(key, versionedPrefix)
+	return s.isObjects && s.conversion.isVersioned(key)
 }
 
 // hasVersionedKey reports whether w writes a versioned key.
@@ -121,19 +124,22 @@ func (s *Store) hasVersionedKey(w userWrites) bool {
 		return false
 	}
 	if w.request != nil && w.request.Kind != wire.KindApply {
-		return bytes.HasPrefix(w.request.Key, versionedPrefix)
+		return s.conversion.isVersioned(w.request.Key)
 	}
-	var f versionedKeyFinder
+	f := versionedKeyFinder{g: &s.conversion}
 	w.fill(&f)
 	return f.found
 }
 
-type versionedKeyFinder struct{ found bool }
+type versionedKeyFinder struct {
+	g     *conversion
+	found bool
+}
 
 func (f *versionedKeyFinder) Put(key, _ []byte) { f.Delete(key) }
 
 func (f *versionedKeyFinder) Delete(key []byte) {
-	f.found = f.found || bytes.HasPrefix(key, versionedPrefix)
+	f.found = f.found || f.g.isVersioned(key)
 }
 
 // writeBatch collects the user writes of one commit, and assigns versions to those of versioned
@@ -164,7 +170,7 @@ func (b *writeBatch) write(key []byte, old, next *version.Object) {
 	if old == nil {
 		old = &version.Object{}
 	}
-	if bytes.HasPrefix(key, versionedPrefix) {
+	if b.g.isVersioned(key) {
 		b.absences.end(key)
 		at := b.next()
 		for i := range next.Siblings {

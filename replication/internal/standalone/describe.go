@@ -1,0 +1,70 @@
+package standalone
+
+import (
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// Name takes the place of a node ID, which a standalone node does not have.
+const Name ring.NodeID = "standalone"
+
+// Members describes the node as the only member, with one partition that holds all keys. The
+// address is left to the client.
+func (s *Store) Members() (wire.ClusterMembers, error) {
+	self := wire.MemberState{ID: Name, Weight: 1, State: "full", Alive: "alive", Partitions: 1,
+		Bytes: s.diskBytes()}
+	if s.IsConverting() {
+		self.State = "converting"
+	}
+	rules, err := s.Rules()
+	return wire.ClusterMembers{Replicas: 1, Members: []wire.MemberState{self},
+		Buckets: rules.String(), Standalone: true, LegacyLayout: !s.isObjects}, err
+}
+
+// Explain describes the stored values of a key, and what a read at now, in Unix milliseconds,
+// returns. A standalone node stores neither vector clocks nor the times of writes.
+func (s *Store) Explain(key []byte, now int64) (wire.Explanation, error) {
+	o, err := s.Object(key)
+	if err == nil && s.IsVersioned(key) {
+		_, err = s.Get(nil, key) // a version must be durable before it is reported
+	}
+	if err != nil && !errors.Is(err, lsm.ErrNotFound) {
+		return wire.Explanation{}, err
+	}
+	policy, live := s.Policy(key), s.Visible(key, o.ValuesAt(now))
+	has := wire.ReplicaHas{Node: Name, Owner: true, State: "alive", Answer: "object"}
+	for _, v := range o.Siblings {
+		item := wire.ExplainedItem{Bytes: len(v.Value)}
+		if policy == version.Linearizable {
+			item.Version = max(uint64(v.Stamp), uint64(firstVersion))
+		}
+		if v.Expires > 0 {
+			item.Expires = time.UnixMilli(int64(v.Expires)).UTC().Format(time.RFC3339Nano)
+		}
+		has.Siblings = append(has.Siblings, item)
+	}
+	why := "a read returns the most recent value"
+	switch {
+	case len(o.Siblings) == 0:
+		has.Answer, why = "nothing", "the node does not have the key"
+	case len(live) == 0:
+		why = "the value has expired"
+	case len(live) > 1:
+		why = fmt.Sprintf("%d writes were concurrent: all are kept as siblings until a write "+
+			"replaces them", len(live))
+	}
+	x := wire.Explanation{Key: string(key), Partition: wire.AllKeys, Bucket: policy.String(),
+		Owners: []ring.NodeID{Name}, Replicas: []wire.ReplicaHas{has}, Winner: has.Siblings,
+		HintsOwed: map[ring.NodeID]int{}, WinnerWhy: why, AnsweredBy: Name, Standalone: true}
+	if policy != version.Linearizable {
+		x.Context = base64.RawURLEncoding.EncodeToString(s.CausalContext(key, live))
+	}
+	return x, nil
+}
