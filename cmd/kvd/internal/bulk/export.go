@@ -44,6 +44,7 @@ const exportExample = `  kvd export --jsonl all.jsonl
   kvd export --dir photos --prefix photo/
   kvd export --data snapshot --jsonl -    # read a checkpoint without a running node`
 
+// ExportCommand returns the command "kvd export".
 func ExportCommand(env *cli.Env) *cobra.Command {
 	var o exportOptions
 	cmd := &cobra.Command{

@@ -47,6 +47,7 @@ func createOutput(name, begins string) (*outputFile, error) {
 	return &outputFile{f, name, partial}, nil
 }
 
+// MustBeNew returns an error if name exists, even as a dangling symbolic link.
 func MustBeNew(name string) error {
 	_, err := os.Lstat(name)
 	if err == nil {

@@ -32,6 +32,7 @@ func MarkSettings(flags *pflag.FlagSet, names ...string) {
 	}
 }
 
+// EnvironmentName returns the name of the environment variable for a flag.
 func EnvironmentName(flag string) string {
 	return "KVD_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
 }

@@ -37,6 +37,7 @@ const (
 // to --help.
 type UsageError = server.ConfigError
 
+// Usagef returns a *UsageError with a formatted message.
 func Usagef(format string, args ...any) error {
 	return &UsageError{Err: fmt.Errorf(format, args...)}
 }

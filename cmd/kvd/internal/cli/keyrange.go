@@ -11,6 +11,7 @@ type KeyRange struct {
 	prefix, from, to string
 }
 
+// AddFlags defines the flags that select the range.
 func (r *KeyRange) AddFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.StringVar(&r.prefix, "prefix", "", "select only keys that start with this prefix")

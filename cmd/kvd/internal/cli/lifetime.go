@@ -20,6 +20,7 @@ func checkExpiry(cmd *cobra.Command) error {
 // Lifetime is a flag for a positive duration. It also accepts days.
 type Lifetime time.Duration
 
+// String implements pflag.Value.
 func (l *Lifetime) String() string {
 	if *l == 0 {
 		return ""
@@ -27,8 +28,10 @@ func (l *Lifetime) String() string {
 	return time.Duration(*l).String()
 }
 
+// Type implements pflag.Value.
 func (l *Lifetime) Type() string { return "duration" }
 
+// Set implements pflag.Value.
 func (l *Lifetime) Set(s string) error {
 	d, err := frontend.ParseLifetime(s)
 	*l = Lifetime(d)

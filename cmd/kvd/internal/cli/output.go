@@ -18,6 +18,7 @@ const (
 	OutputRaw   = "raw"
 )
 
+// AddOutputFlag defines -o for root and all its subcommands.
 func (env *Env) AddOutputFlag(root *cobra.Command) {
 	flags := root.PersistentFlags()
 	flags.StringVarP(&env.Output, "output", "o", OutputTable,
@@ -48,6 +49,7 @@ type Table struct {
 	fail error
 }
 
+// NewTable returns a table that prints to stdout. Only the table format shows the heading.
 func (env *Env) NewTable(heading ...string) *Table {
 	t := &Table{env: env, w: tabwriter.NewWriter(env.Stdout, 0, 8, 2, ' ', 0)}
 	if env.Output == OutputTable {
@@ -56,6 +58,7 @@ func (env *Env) NewTable(heading ...string) *Table {
 	return t
 }
 
+// Add adds a row. JSON output prints object, and the other formats print fields.
 func (t *Table) Add(object any, fields ...string) {
 	var err error
 	switch t.env.Output {
@@ -71,6 +74,7 @@ func (t *Table) Add(object any, fields ...string) {
 	}
 }
 
+// Flush prints the buffered rows, and returns any error of this or an earlier write.
 func (t *Table) Flush() error {
 	if err := t.w.Flush(); err != nil {
 		return err

@@ -60,6 +60,7 @@ func expandArguments(cmd *cobra.Command, args []string) error {
 	return nil
 }
 
+// NamesDirectory reports whether the value of a flag of cmd can be the path of a directory.
 func NamesDirectory(cmd *cobra.Command, flag string) bool {
 	switch flag {
 	case "data", "dir", "tls":
@@ -72,6 +73,7 @@ func NamesDirectory(cmd *cobra.Command, flag string) bool {
 	return false
 }
 
+// NamesFile reports whether the value of a flag can be the path of a file.
 func NamesFile(flag string) bool {
 	switch flag {
 	case "config", "jsonl", "known-nodes", "join", "http-token", "redis-password",

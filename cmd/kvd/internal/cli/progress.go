@@ -51,6 +51,7 @@ func (env *Env) show(doing string, total int64, g *Progress) *Progress {
 	return g
 }
 
+// Add records one pair of the given size.
 func (g *Progress) Add(bytes int) {
 	g.items.Add(1)
 	g.AddBytes(int64(bytes))
@@ -64,6 +65,7 @@ func (g *Progress) AddBytes(bytes int64) {
 	}
 }
 
+// AddKeys records n keys on a Progress from StartCounting.
 func (g *Progress) AddKeys(n int64) { g.AddBytes(n) }
 
 func (g *Progress) lines(w io.Writer, doing string) {
