@@ -1,6 +1,7 @@
 package bulk
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -19,19 +20,20 @@ import (
 	"kvd/replication/server"
 )
 
-// Store is the destination of an import or the source of an export: a standalone node, a cluster,
-// or an Offline data directory.
+// Store is the destination of an import or the source of an export: a Remote node or cluster, or
+// an Offline data directory.
 type Store interface {
+	// Get appends the most recently written value of key to dst, or fails with lsm.ErrNotFound.
 	Get(ctx context.Context, key, dst []byte) ([]byte, error)
+	// ScanValues calls fn for the keys in [lower, upper), at most limit of them unless that is 0.
 	ScanValues(ctx context.Context, lower, upper []byte, limit int, fn cli.ScanFunc) error
+	// Apply applies a batch atomically. A cluster does not support it.
+	Apply(ctx context.Context, b *lsm.Batch, d lsm.Durability) error
+	// PutPairs writes pairs that may have expiry times.
 	PutPairs(ctx context.Context, pairs []replication.Pair, d lsm.Durability) error
+	// Flush makes all earlier writes durable.
 	Flush(ctx context.Context) error
 	Close() error
-}
-
-// batchStore is a Store that accepts atomic batches. All but a cluster do.
-type batchStore interface {
-	Apply(ctx context.Context, b *lsm.Batch, d lsm.Durability) error
 }
 
 // openStore opens dir offline, or connects to --addr if dir is "".
@@ -40,7 +42,8 @@ func openStore(ctx context.Context, env *cli.Env, dir string, readOnly bool) (St
 		if !readOnly {
 			env.UseBulkTimeout()
 		}
-		return DialStore(ctx, env)
+		c, err := env.Dial(ctx)
+		return Remote{c}, err
 	}
 	db, err := OpenOffline(dir, readOnly)
 	if err != nil {
@@ -49,16 +52,51 @@ func openStore(ctx context.Context, env *cli.Env, dir string, readOnly bool) (St
 	return Offline{db, replication.PairsOf(db)}, nil
 }
 
-// DialStore connects to a node, or to the cluster that it belongs to.
-func DialStore(ctx context.Context, env *cli.Env) (Store, error) {
-	n, err := env.Connect(ctx)
-	if err != nil {
-		return nil, err
+// Remote is a Store on a running standalone node or cluster.
+type Remote struct{ cli.Client }
+
+func isCluster(s Store) bool {
+	r, ok := s.(Remote)
+	return ok && r.Standalone == nil
+}
+
+// Get implements Store.
+func (r Remote) Get(ctx context.Context, key, dst []byte) ([]byte, error) {
+	if r.Standalone != nil { // the node serves this request without a goroutine switch
+		return r.Standalone.Get(ctx, key, dst)
 	}
-	if !n.InCluster {
-		return env.Standalone(n), nil
+	v, err := r.Client.Get(ctx, key, replication.ReadOptions{})
+	if err != nil || len(v.All) == 0 {
+		return dst, cmp.Or(err, lsm.ErrNotFound)
 	}
-	return cli.ClusterStore{Client: env.ClusterClient(n)}, nil
+	return append(dst, v.All[0]...), nil
+}
+
+// ScanValues implements Store.
+func (r Remote) ScanValues(ctx context.Context, lower, upper []byte, limit int,
+	fn cli.ScanFunc) error {
+	return r.Client.ScanValues(ctx, lower, upper, limit, replication.ReadOptions{}, fn)
+}
+
+// Apply implements Store.
+func (r Remote) Apply(ctx context.Context, b *lsm.Batch, d lsm.Durability) error {
+	return r.Standalone.Apply(ctx, b, d)
+}
+
+// PutPairs implements Store. In a cluster it ignores d and syncs every write.
+func (r Remote) PutPairs(ctx context.Context, pairs []replication.Pair, d lsm.Durability) error {
+	if r.Standalone == nil {
+		d = lsm.Sync
+	}
+	return r.ExplainOldNode(r.PutAll(ctx, pairs, replication.WriteOptions{Durability: d}, nil))
+}
+
+// Flush implements Store.
+func (r Remote) Flush(ctx context.Context) error {
+	if r.Standalone == nil {
+		return nil // PutPairs has synced every write
+	}
+	return r.Standalone.Flush(ctx)
 }
 
 // OpenOffline opens the database of a stopped standalone node. Unless readOnly is set, it creates a
@@ -103,23 +141,30 @@ type Offline struct {
 	Pairs *replication.Pairs
 }
 
+// Get implements Store.
 func (o Offline) Get(_ context.Context, key, dst []byte) ([]byte, error) {
 	return o.Pairs.Get(dst, key)
 }
 
+// Apply implements Store.
 func (o Offline) Apply(_ context.Context, b *lsm.Batch, d lsm.Durability) error {
 	return o.Pairs.Apply(b, d)
 }
 
+// Flush implements Store.
 func (o Offline) Flush(context.Context) error { return o.DB.Flush() }
+
+// Close closes the database.
 func (o Offline) Close() error {
 	return errors.Join(reclaimStandalone(o.DB), o.DB.Close())
 }
 
+// PutPairs implements Store.
 func (o Offline) PutPairs(ctx context.Context, pairs []replication.Pair, d lsm.Durability) error {
 	return o.Pairs.PutAll(ctx, pairs, replication.WriteOptions{Durability: d})
 }
 
+// ScanValues implements Store.
 func (o Offline) ScanValues(ctx context.Context, lower, upper []byte, limit int,
 	fn cli.ScanFunc) error {
 	it := o.Pairs.Iter(orNil(lower), orNil(upper))
@@ -157,7 +202,7 @@ func TimeOf(millis uint64) time.Time {
 
 // limits returns the maximum key and value sizes of s. They are smaller in a cluster.
 func limits(s Store) (key, value int) {
-	if _, ok := s.(cli.ClusterStore); ok {
+	if isCluster(s) {
 		return replication.MaxObjectKeyBytes, replication.MaxObjectValueBytes
 	}
 	return lsm.MaxKeyBytes, lsm.MaxValueBytes
@@ -200,6 +245,7 @@ func (n note) String() string {
 
 const maxNotes = 1000
 
+// Wrote counts a pair that was written.
 func (r *Report) Wrote(key, value []byte) {
 	sum := pairSum(key, value)
 	r.mu.Lock()
@@ -209,6 +255,7 @@ func (r *Report) Wrote(key, value []byte) {
 	r.Sum += sum
 }
 
+// Found counts a pair that the destination already had.
 func (r *Report) Found(key, value []byte) {
 	sum := pairSum(key, value)
 	r.mu.Lock()
@@ -217,6 +264,7 @@ func (r *Report) Found(key, value []byte) {
 	r.Sum += sum
 }
 
+// Verify counts n pairs that were read back and compared.
 func (r *Report) Verify(n int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -47,6 +47,7 @@ const importExample = `  kvd import users.csv --columns id,name
   kvd import --dir /etc --prefix etc/
   kvd export --jsonl - --addr old:7400 | kvd import --jsonl -`
 
+// ImportCommand returns the command "kvd import".
 func ImportCommand(env *cli.Env) *cobra.Command {
 	o := ImportOptions{Durability: cli.DurabilityFlag(lsm.Async)}
 	var jsonl string
@@ -112,7 +113,7 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 	if err != nil {
 		return err
 	}
-	if _, inCluster := s.(cli.ClusterStore); inCluster {
+	if isCluster(s) {
 		if o.chosen && lsm.Durability(o.Durability) != lsm.Sync {
 			return errors.Join(cli.Usagef("--durability %v requires a standalone node; a cluster "+
 				"syncs every write of an import", &o.Durability), s.Close())

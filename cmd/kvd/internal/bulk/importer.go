@@ -169,7 +169,7 @@ func (im *Importer) write(ctx context.Context, b *importBatch) error {
 	if b.pairs() == 0 {
 		return nil
 	}
-	if _, inCluster := im.Store.(cli.ClusterStore); inCluster {
+	if isCluster(im.Store) {
 		end, start := im.pace.begin(), time.Now()
 		defer func() { end(time.Since(start)) }()
 	}
@@ -192,7 +192,7 @@ func (im *Importer) write(ctx context.Context, b *importBatch) error {
 // apply writes the pairs without an expiry as one batch if the store supports that, and the rest
 // with PutPairs.
 func (im *Importer) apply(ctx context.Context, b *importBatch) error {
-	to, takesBatches := im.Store.(batchStore)
+	takesBatches := !isCluster(im.Store)
 	d := lsm.Durability(im.Options.Durability)
 	var pairs []replication.Pair
 	b.batch.Reset()
@@ -205,7 +205,7 @@ func (im *Importer) apply(ctx context.Context, b *importBatch) error {
 		}
 	}
 	if b.batch.Len() > 0 {
-		if err := to.Apply(ctx, &b.batch, d); err != nil {
+		if err := im.Store.Apply(ctx, &b.batch, d); err != nil {
 			return err
 		}
 	}

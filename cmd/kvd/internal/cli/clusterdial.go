@@ -2,11 +2,7 @@ package cli
 
 import (
 	"cmp"
-	"context"
 	"encoding/base64"
-	"errors"
-	"fmt"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -88,10 +84,12 @@ func (c *Consistency) level(name string, own levelFlag) replication.Level {
 	return replication.Level(c.both)
 }
 
+// Read returns the read options that the flags specify.
 func (c *Consistency) Read() replication.ReadOptions {
 	return replication.ReadOptions{Level: c.level("r", c.r), Strict: !c.sloppy}
 }
 
+// Write returns the write options that the flags and d specify.
 func (c *Consistency) Write(d DurabilityFlag) (o replication.WriteOptions, err error) {
 	o = replication.WriteOptions{Level: c.level("w", c.w), Strict: !c.sloppy,
 		Durability: lsm.Durability(d)}
@@ -101,36 +99,6 @@ func (c *Consistency) Write(d DurabilityFlag) (o replication.WriteOptions, err e
 		}
 	}
 	return o, nil
-}
-
-// WithEither connects to --addr and calls alone if it is a standalone node, or inCluster if it is a
-// cluster member.
-func (env *Env) WithEither(ctx context.Context, c *Consistency,
-	alone func(*replication.Client) error,
-	inCluster func(*replication.ClusterClient) error) error {
-	return env.WithStandaloneOrCluster(ctx, c, func(n Standalone) error { return alone(n.Client) },
-		inCluster)
-}
-
-// WithStandaloneOrCluster is like WithEither, but passes a Standalone, which also supports expiry
-// and conditions. Consistency flags are an error on a standalone node. c may be nil.
-func (env *Env) WithStandaloneOrCluster(ctx context.Context, c *Consistency,
-	alone func(Standalone) error, inCluster func(*replication.ClusterClient) error) error {
-	n, err := env.Connect(ctx)
-	if err != nil {
-		return err
-	}
-	switch {
-	case !n.InCluster && c != nil && c.used() != "":
-		err = Usagef("--%s requires a cluster, but the node at %s is standalone", c.used(), n.Addr)
-	case !n.InCluster:
-		node := env.Standalone(n)
-		err = errors.Join(alone(node), node.Values.Close())
-	default:
-		cluster := env.ClusterClient(n)
-		err = errors.Join(inCluster(cluster), cluster.Close())
-	}
-	return errors.Join(err, n.Conn.Close())
 }
 
 // ClusterClient returns a client of the cluster at --addr. If n is not nil, the client reuses its
@@ -150,56 +118,3 @@ func (env *Env) ClusterClient(n *Connection) *replication.ClusterClient {
 	c.Timeout = cmp.Or(env.Client.step, env.Client.Timeout)
 	return c
 }
-
-// WithCluster is like WithEither, but fails on a standalone node.
-func (env *Env) WithCluster(ctx context.Context,
-	do func(*replication.ClusterClient) error) error {
-	return env.WithEither(ctx, nil, func(*replication.Client) error { return env.NotInCluster() },
-		do)
-}
-
-func (env *Env) NotInCluster() error {
-	return fmt.Errorf("this command requires a cluster, but the node at %s is standalone",
-		env.Client.Addr)
-}
-
-// ClusterStore adapts a cluster to bulk.Store. Get returns the most recently written sibling, and
-// every write is synced before it returns.
-type ClusterStore struct {
-	Client *replication.ClusterClient
-}
-
-func (s ClusterStore) Get(ctx context.Context, key, dst []byte) ([]byte, error) {
-	v, err := s.Client.Get(ctx, key, replication.ReadOptions{})
-	if err != nil {
-		return dst, err
-	}
-	if len(v.All) == 0 {
-		return dst, lsm.ErrNotFound
-	}
-	return append(dst, v.All[0]...), nil
-}
-
-func (s ClusterStore) ScanValues(ctx context.Context, lower, upper []byte, limit int,
-	fn ScanFunc) error {
-	return s.Client.ScanValues(ctx, lower, upper, limit, replication.ReadOptions{}, fn)
-}
-
-func (s ClusterStore) PutPairs(ctx context.Context, pairs []replication.Pair,
-	_ lsm.Durability) error {
-	return s.Client.PutAll(ctx, pairs, replication.WriteOptions{}, nil)
-}
-
-// ExpiryOf returns the expiry time of value i, or the zero time if it does not expire.
-func ExpiryOf(v replication.Values, i int) time.Time {
-	if v.Expires == nil {
-		return time.Time{}
-	}
-	return v.Expires[i]
-}
-
-func (s ClusterStore) Flush(context.Context) error { return nil } // every write was synced
-func (s ClusterStore) Close() error                { return s.Client.Close() }
-
-// ScanFunc receives a key and its values. There is at least one value.
-type ScanFunc = func(key []byte, v replication.Values) error

@@ -64,6 +64,7 @@ type Connection struct {
 	InCluster bool
 }
 
+// Client returns a client that sends its requests over n.Conn, and so to this node only.
 func (n *Connection) Client() *replication.Client {
 	return replication.NewClient(n.Conn, netquic.ErrInDoubt)
 }
@@ -71,7 +72,7 @@ func (n *Connection) Client() *replication.Client {
 // Connect returns the first node in --addr that responds. It also tries the next address when one
 // fails or has not responded within dialHedge, which bounds the cost of a dead address.
 func (env *Env) Connect(ctx context.Context) (*Connection, error) {
-	if err := env.Client.check(); err != nil {
+	if err := env.checkClient(); err != nil {
 		return nil, err
 	}
 	type attempt struct {

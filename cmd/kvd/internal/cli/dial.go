@@ -71,7 +71,16 @@ func (s *ClientSettings) Addrs() []string {
 	return list
 }
 
-func (s *ClientSettings) check() error {
+// checkClient validates the client settings. The first call also warns about an ignored --pin.
+// Later calls do not, because a command sets TLS itself after it has converted a standalone node.
+func (env *Env) checkClient() error {
+	s := &env.Client
+	env.pinWarning.Do(func() {
+		if s.TLS != "" && s.pin != "" {
+			fmt.Fprintln(env.Stderr, "kvd: warning: --pin is ignored because --tls is set; the "+
+				"node is verified against the cluster's certificate authority")
+		}
+	})
 	for _, addr := range s.Addrs() {
 		if err := CheckAddress("addr", addr); err != nil {
 			return err
@@ -85,7 +94,7 @@ func (s *ClientSettings) check() error {
 
 // dial connects to the node at --addr, which must be a single address.
 func (env *Env) dial(ctx context.Context) (*replication.Client, error) {
-	if err := env.Client.check(); err != nil {
+	if err := env.checkClient(); err != nil {
 		return nil, err
 	}
 	if len(env.Client.Addrs()) > 1 {
@@ -171,6 +180,7 @@ func (s *ClientSettings) certificate(o *netquic.Options) (err error) {
 	return err
 }
 
+// KnownServers returns the path of the known-nodes file.
 func (s *ClientSettings) KnownServers() (string, error) {
 	if s.knownNodes != "" {
 		return s.knownNodes, nil
@@ -208,6 +218,7 @@ type DurabilityFlag lsm.Durability
 
 var DurabilityNames = [...]string{lsm.Sync: "sync", lsm.Async: "async", lsm.NoSync: "nosync"}
 
+// Set implements pflag.Value.
 func (d *DurabilityFlag) Set(s string) error {
 	for i, name := range DurabilityNames {
 		if s == name {
@@ -218,9 +229,13 @@ func (d *DurabilityFlag) Set(s string) error {
 	return errors.New("must be sync, async or nosync")
 }
 
+// String implements pflag.Value.
 func (d *DurabilityFlag) String() string { return DurabilityNames[*d] }
-func (d *DurabilityFlag) Type() string   { return "class" }
 
+// Type implements pflag.Value.
+func (d *DurabilityFlag) Type() string { return "class" }
+
+// AddDurabilityFlag defines --durability.
 func AddDurabilityFlag(cmd *cobra.Command, d *DurabilityFlag) {
 	cmd.Flags().Var(d, "durability", "durability of the write: sync (survives power loss), "+
 		"async (survives a process crash) or nosync (survives only a clean shutdown)")
@@ -232,6 +247,7 @@ func NoArgs(cmd *cobra.Command, args []string) error {
 	return ExactArgs(0, "no arguments")(cmd, args)
 }
 
+// ExactArgs is like cobra.ExactArgs, but returns a UsageError. what describes the arguments.
 func ExactArgs(n int, what string) cobra.PositionalArgs {
 	return func(_ *cobra.Command, args []string) error {
 		if len(args) != n {

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/signal"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -29,6 +30,8 @@ type Env struct {
 	// creates anything that needs cleanup, because the second signal can follow the first
 	// immediately.
 	CleansUp atomic.Bool
+
+	pinWarning sync.Once // see checkClient
 }
 
 // FlagError wraps a flag parsing error. For commands that take a key, it adds a hint, because a key

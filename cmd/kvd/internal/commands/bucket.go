@@ -8,7 +8,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/kvd/internal/cli"
-	"kvd/replication"
 	"kvd/replication/ring"
 )
 
@@ -21,8 +20,8 @@ func bucketCommand(env *cli.Env) *cobra.Command {
 example, cart/7 and cart/8 are in the bucket "cart". Each bucket has a rule that determines how
 concurrent writes to a key are handled: siblings (the default), lww or linearizable.
 
-These commands require a cluster. On a standalone node the rules are fixed, and "atomic" is the
-only linearizable bucket.`,
+A standalone node keeps its rules when it is converted to a cluster. While a node is standalone,
+its bucket "atomic" is always linearizable.`,
 	}
 	cli.RequireSubcommand(cmd)
 	cmd.AddCommand(bucketListCommand(env), bucketSetCommand(env))
@@ -32,7 +31,7 @@ only linearizable bucket.`,
 // meanings describes each bucket rule.
 var meanings = map[string]string{
 	"siblings":     "concurrent writes are all kept as siblings until a later write replaces them",
-	"lww":          "the concurrent write with the latest timestamp is kept (last-write-wins)",
+	"lww":          "only the latest of concurrent writes is kept (last-write-wins)",
 	"linearizable": "strongly consistent; supports conditional writes and counters",
 }
 
@@ -46,14 +45,14 @@ type bucketJSON struct {
 func bucketListCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "ls",
-		Short: "List the bucket rules of the cluster",
+		Short: "List the bucket rules",
 		Args:  cli.NoArgs,
 	}
 	env.AddClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
-		return env.WithCluster(ctx, func(c *replication.ClusterClient) error {
+		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
 			m, err := c.Members(ctx, nil, false)
 			if err != nil {
 				return err
@@ -63,13 +62,13 @@ func bucketListCommand(env *cli.Env) *cobra.Command {
 				return fmt.Errorf("cannot list the bucket rules: the cluster uses custom rules "+
 					"defined by an application: %s", m.Buckets)
 			}
-			return listBuckets(env, rules)
+			return listBuckets(env, rules, m.LegacyLayout)
 		})
 	}
 	return cmd
 }
 
-func listBuckets(env *cli.Env, rules ring.Rules) error {
+func listBuckets(env *cli.Env, rules ring.Rules, isLegacy bool) error {
 	t := env.NewTable("BUCKET", "RULE", "DESCRIPTION")
 	for _, name := range rules.Buckets() {
 		rule := rules.Rule(name)
@@ -81,7 +80,11 @@ func listBuckets(env *cli.Env, rules ring.Rules) error {
 		}
 		t.Add(j, bucketName(name), j.Rule, meaning)
 	}
-	if env.Output == cli.OutputTable {
+	switch {
+	case env.Output != cli.OutputTable:
+	case isLegacy:
+		t.Add(nil, "all keys", "lww", "the legacy data layout has no other rule; see: kvd adopt")
+	default:
 		t.Add(nil, "all others", "siblings", meanings["siblings"])
 	}
 	return t.Flush()
@@ -90,7 +93,7 @@ func listBuckets(env *cli.Env, rules ring.Rules) error {
 func bucketSetCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "set NAME siblings|lww|linearizable",
-		Short: "Change the rule of a bucket in a running cluster",
+		Short: "Change the rule of a bucket",
 		Long: `Change how the bucket NAME handles concurrent writes. The rules are:
 
   siblings      ` + meanings["siblings"] + `
@@ -114,7 +117,7 @@ empty NAME ('') selects the keys that contain no slash.`,
 		}
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
-		return env.WithCluster(ctx, func(c *replication.ClusterClient) error {
+		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
 			change := ring.Change{Do: ring.Bucket, Bucket: name, Rule: args[1]}
 			m, err := c.Members(ctx, &change, false)
 			if refused, ok := errors.AsType[*ring.ChangeError](err); ok &&

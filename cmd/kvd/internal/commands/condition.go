@@ -101,7 +101,7 @@ func notMet(env *cli.Env, key []byte, err error) error {
 }
 
 // deleteIf deletes a key under a condition.
-func deleteIf(ctx context.Context, env *cli.Env, c *replication.ClusterClient, key []byte,
+func deleteIf(ctx context.Context, env *cli.Env, c cli.Client, key []byte,
 	when client.Condition) error {
 	err := c.DeleteIf(ctx, key, when)
 	if err != nil || env.Output != cli.OutputJSON {
@@ -111,7 +111,7 @@ func deleteIf(ctx context.Context, env *cli.Env, c *replication.ClusterClient, k
 }
 
 // putIf writes a value under a condition.
-func putIf(ctx context.Context, env *cli.Env, c *replication.ClusterClient, key, value []byte,
+func putIf(ctx context.Context, env *cli.Env, c cli.Client, key, value []byte,
 	when client.Condition, o replication.WriteOptions) error {
 	w, err := c.PutIf(ctx, key, value, when, o)
 	if err != nil || env.Output != cli.OutputJSON {
@@ -154,10 +154,8 @@ Concurrent increments are never lost.`,
 		}
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
-		incr := func(c *replication.ClusterClient) error {
-			var o replication.WriteOptions
-			e.fill(&o)
-			sum, err := c.Add(ctx, key, by, o)
+		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
+			sum, err := c.Add(ctx, key, by, e.apply(replication.WriteOptions{}))
 			if err != nil {
 				return err
 			}
@@ -166,10 +164,7 @@ Concurrent increments are never lost.`,
 			}
 			_, err = fmt.Fprintln(env.Stdout, sum)
 			return err
-		}
-		return env.WithStandaloneOrCluster(ctx, nil, func(n cli.Standalone) error {
-			return n.Explain(incr(n.Values))
-		}, incr)
+		})
 	}
 	return cmd
 }

@@ -5,7 +5,6 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/formats"
-	"kvd/replication"
 )
 
 func delCommand(env *cli.Env) *cobra.Command {
@@ -36,20 +35,7 @@ If the condition is not met, nothing is deleted and the exit code is 4.`,
 		}
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
-		return env.WithStandaloneOrCluster(ctx, &o, func(n cli.Standalone) error {
-			if isConditional {
-				return n.Explain(deleteIf(ctx, env, n.Values, key, when))
-			}
-			options, err := o.Write(durability)
-			if err != nil {
-				return err
-			}
-			err = n.DeleteValue(ctx, key, options)
-			if err != nil || env.Output != cli.OutputJSON {
-				return err
-			}
-			return env.PrintJSON(formats.KeyJSON(key))
-		}, func(c *replication.ClusterClient) error {
+		return env.WithAnyNode(ctx, &o, func(c cli.Client) error {
 			if isConditional {
 				return deleteIf(ctx, env, c, key, when)
 			}
@@ -57,10 +43,12 @@ If the condition is not met, nothing is deleted and the exit code is 4.`,
 			if err != nil {
 				return err
 			}
-			readContext(ctx, env, c, key, &options)
-			w, err := c.Delete(ctx, key, options)
-			if err != nil || env.Output != cli.OutputJSON {
+			w, err := c.Write(ctx, key, nil, true, options)
+			switch {
+			case err != nil || env.Output != cli.OutputJSON:
 				return err
+			case c.Standalone != nil:
+				return env.PrintJSON(formats.KeyJSON(key))
 			}
 			return env.PrintJSON(makeWrittenJSON(key, w))
 		})

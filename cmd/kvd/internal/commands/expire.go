@@ -25,8 +25,10 @@ func (e *expiry) addFlags(cmd *cobra.Command) {
 
 func (e *expiry) isGiven() bool { return e.ttl != 0 || !time.Time(e.expires).IsZero() }
 
-func (e *expiry) fill(o *replication.WriteOptions) {
+// apply returns o with the expiry that the flags specify.
+func (e *expiry) apply(o replication.WriteOptions) replication.WriteOptions {
 	o.TTL, o.Expires = time.Duration(e.ttl), time.Time(e.expires)
+	return o
 }
 
 // moment is a flag for a time in the future.
@@ -82,12 +84,11 @@ replace them with one value first.`,
 		if err != nil {
 			return err
 		}
-		e.fill(&options)
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
 		key := []byte(args[0])
-		expire := func(c *replication.ClusterClient) error {
-			w, err := c.Expire(ctx, key, options)
+		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
+			w, err := c.Expire(ctx, key, e.apply(options))
 			if errors.Is(err, lsm.ErrNotFound) {
 				return &cli.NotFoundError{Key: key}
 			}
@@ -95,10 +96,7 @@ replace them with one value first.`,
 				return err
 			}
 			return env.PrintJSON(makeWrittenJSON(key, w))
-		}
-		return env.WithStandaloneOrCluster(ctx, nil, func(n cli.Standalone) error {
-			return n.Explain(expire(n.Values))
-		}, expire)
+		})
 	}
 	return cmd
 }

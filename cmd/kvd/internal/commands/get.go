@@ -35,13 +35,7 @@ values and the causal context. To resolve the siblings, pass that context to "kv
 		key := []byte(args[0])
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
-		return env.WithStandaloneOrCluster(ctx, &o, func(n cli.Standalone) error {
-			v, err := n.GetValues(ctx, key)
-			if err != nil {
-				return err
-			}
-			return writeValues(env, key, v)
-		}, func(c *replication.ClusterClient) error {
+		return env.WithAnyNode(ctx, &o, func(c cli.Client) error {
 			v, err := c.Get(ctx, key, o.Read())
 			if err != nil {
 				return err

@@ -229,13 +229,14 @@ func changeCommand(env *cli.Env, cmd *cobra.Command,
 		if err != nil {
 			return err
 		}
-		return env.WithEither(cmd.Context(), nil, func(alone *replication.Client) error {
-			if c.Do == ring.Abort {
-				return cancelConversion(cmd.Context(), env, alone, onlyPlan)
+		return env.WithAnyNode(cmd.Context(), nil, func(to cli.Client) error {
+			switch {
+			case to.Standalone == nil:
+				return applyChange(cmd.Context(), env, to.ClusterClient, c, agreed, onlyPlan)
+			case c.Do == ring.Abort:
+				return cancelConversion(cmd.Context(), env, to.Standalone, onlyPlan)
 			}
 			return env.NotInCluster()
-		}, func(client *replication.ClusterClient) error {
-			return applyChange(cmd.Context(), env, client, c, agreed, onlyPlan)
 		})
 	}
 	return cmd

@@ -29,14 +29,16 @@ func nodeListCommand(env *cli.Env) *cobra.Command {
 		Long: `List each member with its address, zone, weight and state, the number and size
 of its partitions, and whether it is a voter. Voters are the members that agree
 on topology changes. The output also shows the progress of rebalancing and of
-nodes that are catching up (receiving data that they lack, as after a disk loss).`,
+nodes that are catching up (receiving data that they lack, as after a disk loss).
+
+A standalone node lists itself, with one partition that holds all keys.`,
 		Example: "  kvd node ls --tls tls --cert admin --addr 10.0.0.1:7400",
 		Args:    cli.NoArgs,
 	}
 	env.AddClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		ctx := cmd.Context()
-		return env.WithCluster(ctx, func(c *replication.ClusterClient) error {
+		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
 			m, err := c.Members(ctx, nil, false)
 			if err != nil {
 				return err
@@ -46,7 +48,7 @@ nodes that are catching up (receiving data that they lack, as after a disk loss)
 				m.Topology = nil
 				return env.PrintJSON(nodeListJSON{m, v.CatchingUp(), v.StuckMoves()})
 			}
-			return listNodes(env, v, rateOf(ctx, env, c, &m))
+			return listNodes(env, v, rateOf(ctx, env, c.ClusterClient, &m))
 		})
 	}
 	return cmd

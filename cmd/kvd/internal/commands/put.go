@@ -1,7 +1,6 @@
 package commands
 
 import (
-	"context"
 	"encoding/base64"
 	"fmt"
 	"io"
@@ -12,7 +11,6 @@ import (
 	"kvd/cmd/kvd/internal/formats"
 	"kvd/lsm"
 	"kvd/replication"
-	"kvd/replication/wire"
 )
 
 const putHelp = `Put sets the value of KEY. If VALUE is "-", the value is read from stdin.
@@ -67,68 +65,34 @@ func putCommand(env *cli.Env) *cobra.Command {
 		}
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
-		return env.WithStandaloneOrCluster(ctx, &o, func(n cli.Standalone) error {
+		return env.WithAnyNode(ctx, &o, func(c cli.Client) error {
+			key := []byte(args[0])
 			if isConditional {
-				var options replication.WriteOptions
-				e.fill(&options)
-				return n.Explain(putIf(ctx, env, n.Values, []byte(args[0]), value, when, options))
+				return putIf(ctx, env, c, key, value, when, e.apply(replication.WriteOptions{}))
 			}
 			options, err := o.Write(durability)
 			if err != nil {
 				return err
 			}
-			e.fill(&options)
-			err = n.PutValue(ctx, []byte(args[0]), value, options)
-			if err != nil || env.Output != cli.OutputJSON {
+			w, err := c.Write(ctx, key, value, false, e.apply(options))
+			switch {
+			case err != nil || env.Output != cli.OutputJSON:
 				return err
+			case c.Standalone != nil:
+				return env.PrintJSON(storedJSON{formats.KeyJSON(key), len(value),
+					durability.String()})
 			}
-			return env.PrintJSON(struct {
-				formats.PairJSON
-				Bytes      int    `json:"bytes"`
-				Durability string `json:"durability"`
-			}{formats.KeyJSON([]byte(args[0])), len(value), durability.String()})
-		}, func(c *replication.ClusterClient) error {
-			if isConditional {
-				var options replication.WriteOptions
-				e.fill(&options)
-				return putIf(ctx, env, c, []byte(args[0]), value, when, options)
-			}
-			return putInCluster(ctx, env, c, []byte(args[0]), value, &o, durability, &e)
+			return env.PrintJSON(makeWrittenJSON(key, w))
 		})
 	}
 	return cmd
 }
 
-// putInCluster reads the key and writes a value that replaces all its siblings, since a user who
-// types a value expects it to be the only one.
-func putInCluster(ctx context.Context, env *cli.Env, c *replication.ClusterClient, key,
-	value []byte, o *cli.Consistency, d cli.DurabilityFlag, e *expiry) error {
-	options, err := o.Write(d)
-	if err != nil {
-		return err
-	}
-	e.fill(&options)
-	readContext(ctx, env, c, key, &options)
-	w, err := c.Put(ctx, key, value, options)
-	if err != nil || env.Output != cli.OutputJSON {
-		return err
-	}
-	return env.PrintJSON(makeWrittenJSON(key, w))
-}
-
-// readContext sets the causal context of a write from a read, unless it has one. If the read fails,
-// the write replaces the values that its coordinator has.
-func readContext(ctx context.Context, env *cli.Env, c *replication.ClusterClient, key []byte,
-	o *replication.WriteOptions) {
-	if o.Context != nil {
-		return
-	}
-	ctx, cancel := cli.HalfDeadline(ctx)
-	defer cancel()
-	before, err := c.Get(ctx, key, replication.ReadOptions{Level: o.Level, Strict: o.Strict})
-	if _, isVersion := wire.VersionOf(before.Context); err == nil && !isVersion {
-		o.Context = before.Context // in a linearizable bucket it would be a condition
-	}
+// storedJSON is the JSON result of a put to a standalone node.
+type storedJSON struct {
+	formats.PairJSON
+	Bytes      int    `json:"bytes"`
+	Durability string `json:"durability"`
 }
 
 // writtenJSON is the JSON result of a write to a cluster.

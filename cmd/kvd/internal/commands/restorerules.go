@@ -2,6 +2,7 @@ package commands
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 
@@ -24,8 +25,7 @@ func savedRules(ctx context.Context, dbs []*lsm.DB) (rules ring.Rules, isKnown b
 		case err != nil:
 			return rules, false, fmt.Errorf("read the bucket rules of the backup: %w", err)
 		case self == "":
-			rules, err = standaloneRules(ctx, db)
-			return rules, true, err
+			return standaloneRules(ctx, db)
 		case t != nil && (latest == nil || t.Turn > latest.Turn):
 			latest = t
 		}
@@ -37,18 +37,24 @@ func savedRules(ctx context.Context, dbs []*lsm.DB) (rules ring.Rules, isKnown b
 	return rules, err == nil, nil // an embedding program may have custom rules
 }
 
-// fixedRules are those of every standalone node.
+// fixedRules are those of a standalone node whose version cannot change or report its rules.
 var fixedRules = ring.Rules{}.With(ring.Atomic, ring.Steady(versions.Linearizable))
 
-// standaloneRules returns the rules that the keys of a standalone node need.
-func standaloneRules(ctx context.Context, db *lsm.DB) (rules ring.Rules, err error) {
+// standaloneRules returns the rules of a standalone node. The user has not chosen the rule of the
+// bucket atomic, so that rule is included only if the bucket has keys.
+func standaloneRules(ctx context.Context, db *lsm.DB) (rules ring.Rules, isKnown bool, err error) {
+	pairs := replication.PairsOf(db)
+	if rules, err = pairs.Buckets(); err != nil {
+		return rules, false, nil // the keys can still be restored
+	}
+	policy := versions.KeepSiblings
 	lower, upper := []byte(ring.Atomic+"/"), []byte(ring.Atomic+"0")
-	err = bulk.Offline{DB: db, Pairs: replication.PairsOf(db)}.ScanValues(ctx, lower, upper, 1,
+	err = bulk.Offline{DB: db, Pairs: pairs}.ScanValues(ctx, lower, upper, 1,
 		func([]byte, replication.Values) error {
-			rules = fixedRules
+			policy = versions.Linearizable
 			return nil
 		})
-	return rules, err
+	return rules.With(ring.Atomic, ring.Steady(policy)), true, err
 }
 
 // ruleDifference is a bucket whose rule in the target of a restore differs from that in the backup.
@@ -102,7 +108,7 @@ func ruleDifferences(saved, target ring.Rules, prefix string) []ruleDifference {
 
 // restoreRules gives the target the bucket rules of the backup, before any key is written, and
 // reports those that stay different.
-func restoreRules(ctx context.Context, env *cli.Env, to bulk.Store, dbs []*lsm.DB,
+func restoreRules(ctx context.Context, env *cli.Env, to cli.Client, dbs []*lsm.DB,
 	o restoreOptions) error {
 	saved, isKnown, err := savedRules(ctx, dbs)
 	if err != nil {
@@ -113,24 +119,29 @@ func restoreRules(ctx context.Context, env *cli.Env, to bulk.Store, dbs []*lsm.D
 			"the rules of the target with kvd bucket ls")
 		return nil
 	}
-	target := fixedRules
-	cluster, inCluster := to.(cli.ClusterStore)
-	if inCluster {
-		r, err := cluster.Client.Ring(ctx)
-		if err != nil {
-			return err
-		}
-		if target, err = ring.ParseRules(r.Buckets); err != nil {
-			target, o.keepRules = ring.Rules{}, true // an embedding program has custom rules
-		}
+	r, err := ringOf(ctx, to)
+	if to.Standalone != nil && errors.Is(err, replication.ErrNoCluster) {
+		r.Buckets, o.keepRules = fixedRules.String(), true
+	} else if err != nil {
+		return err
+	}
+	target, err := ring.ParseRules(r.Buckets)
+	if err != nil {
+		o.keepRules = true // an embedding program has custom rules
 	}
 	for _, d := range ruleDifferences(saved, target, o.prefix) {
-		if !d.isRestored || !inCluster || o.keepRules {
+		if !d.isRestored || o.keepRules {
 			fmt.Fprintf(env.Stderr, "kvd restore: %v; the rule is not changed\n", d)
 			continue
 		}
 		change := ring.Change{Do: ring.Bucket, Bucket: d.bucket, Rule: d.saved.String()}
-		if _, err := cluster.Client.Members(ctx, &change, false); err != nil {
+		_, err := to.Members(ctx, &change, false)
+		// A restore into a standalone node must succeed wherever it does in released versions.
+		if _, isRefused := errors.AsType[*ring.ChangeError](err); isRefused && r.Alone {
+			fmt.Fprintf(env.Stderr, "kvd restore: %v; the rule is not changed: %v\n", d, err)
+			continue
+		}
+		if err != nil {
 			return fmt.Errorf("no key was restored: %v, and changing the rule failed: %w; to "+
 				"restore the keys under the current rules, add --keep-rules", d, err)
 		}

@@ -44,14 +44,14 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 		dbs = append(dbs, db)
 	}
 	env.UseBulkTimeout()
-	to, err := bulk.DialStore(ctx, env)
+	to, err := env.Dial(ctx)
 	if err != nil {
 		return err
 	}
 	if err := restoreRules(ctx, env, to, dbs, o); err != nil {
 		return errors.Join(err, to.Close())
 	}
-	_, inCluster := to.(cli.ClusterStore)
+	inCluster := to.Standalone == nil
 	durability := lsm.Async // it is flushed at the end
 	if inCluster {
 		durability = lsm.Sync
@@ -59,7 +59,7 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 	report := new(bulk.Report)
 	r := restorer{to: to, prefix: o.prefix, report: report}
 	show := env.StartProgress("restore", -1)
-	im := bulk.Importer{Store: to, Report: report, Progress: show,
+	im := bulk.Importer{Store: bulk.Remote{Client: to}, Report: report, Progress: show,
 		Options: bulk.ImportOptions{Prefix: o.prefix, Resume: o.resume,
 			Verify:     !inCluster, // a quorum has synced it; --resume compares
 			Durability: cli.DurabilityFlag(durability)},
@@ -133,7 +133,7 @@ func equalSets(a, b [][]byte) bool {
 
 // restorer writes keys that have siblings.
 type restorer struct {
-	to     bulk.Store
+	to     cli.Client
 	prefix string
 	report *bulk.Report
 }
@@ -141,13 +141,7 @@ type restorer struct {
 // putSiblings writes the values with the same causal context, so that they remain siblings.
 func (r *restorer) putSiblings(ctx context.Context, key []byte, v replication.Values) error {
 	key = append([]byte(r.prefix), key...)
-	var to *replication.ClusterClient
-	switch s := r.to.(type) {
-	case cli.ClusterStore:
-		to = s.Client
-	case cli.Standalone:
-		to = s.Values
-	}
+	to := r.to.ClusterClient
 	there, err := to.Get(ctx, key, replication.ReadOptions{})
 	if err == nil && equalSets(there.All, v.All) {
 		r.report.Found(key, v.All[0])

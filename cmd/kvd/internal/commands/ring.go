@@ -1,6 +1,8 @@
 package commands
 
 import (
+	"cmp"
+	"context"
 	"fmt"
 	"strings"
 
@@ -10,6 +12,7 @@ import (
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/replication"
+	"kvd/replication/wire"
 )
 
 func ringCommand(env *cli.Env) *cobra.Command {
@@ -23,20 +26,22 @@ rebalancing. Besides the address, zone, weight and state, the columns are:
   PRIMARY     number of partitions of which it is the first replica
   HINTS       number of hints that the queried node stores for the member
   RING        a bar chart of the ring, with one bar for every 16 partitions;
-              a bar's height shows how many of those 16 the member stores`,
+              a bar's height shows how many of those 16 the member stores
+
+A standalone node is shown as the only member, with one partition.`,
 		Args: cli.NoArgs,
 	}
 	env.AddClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
-		return env.WithCluster(ctx, func(c *replication.ClusterClient) error {
-			r, err := c.Ring(ctx)
+		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
+			r, err := ringOf(ctx, c)
 			if err != nil {
 				return err
 			}
 			if env.Output == cli.OutputJSON {
-				return env.PrintJSON(r)
+				return env.PrintJSON(ringJSON{r, r.Alone})
 			}
 			if err := printRing(env, &r); err != nil {
 				return err
@@ -45,30 +50,54 @@ rebalancing. Besides the address, zone, weight and state, the columns are:
 			if err != nil {
 				return nil // older versions do not rebalance
 			}
-			return printMoves(env, &m, rateOf(ctx, env, c, &m))
+			return printMoves(env, &m, rateOf(ctx, env, c.ClusterClient, &m))
 		})
 	}
 	return cmd
 }
 
+// ringJSON is the JSON output of "kvd ring".
+type ringJSON struct {
+	replication.Ring
+	Standalone bool `json:"standalone,omitempty"`
+}
+
+// ringOf returns the ring of a cluster. A standalone node must refuse that request, because clients
+// recognize it by the refusal, so its ring is built from its member list.
+func ringOf(ctx context.Context, c cli.Client) (replication.Ring, error) {
+	if c.Standalone == nil {
+		return c.Ring(ctx)
+	}
+	m, err := c.Members(ctx, nil, false)
+	if err != nil {
+		return replication.Ring{}, err
+	}
+	if !m.Standalone || len(m.Members) != 1 { // the node has just been converted
+		return c.Ring(ctx)
+	}
+	self := m.Members[0]
+	return replication.Ring{Alone: true, Replicas: 1, Buckets: m.Buckets, Self: self.ID,
+		Owners: [][]int{{0}}, Members: []wire.RingMember{{ID: self.ID, Addr: self.Addr, Weight: 1,
+			State: self.Alive, Connected: true, Partitions: 1, Primaries: 1}}}, nil
+}
+
 // printRing prints the members. In each member's bar, one character stands for 16 partitions, and
 // is taller the more of them the member holds.
 func printRing(env *cli.Env, r *replication.Ring) error {
-	fmt.Fprintf(env.Stdout,
-		"cluster %s, epoch %d, %d partitions, %s of each key; reported by %s\n\n",
+	title := fmt.Sprintf("cluster %s, epoch %d, %d partitions, %s of each key; reported by %s",
 		r.Cluster, r.Epoch, len(r.Owners), replicasOf(r), r.Self)
+	if r.Alone {
+		title = "standalone node, 1 partition, 1 replica of each key"
+	}
+	fmt.Fprintf(env.Stdout, "%s\n\n", title)
 	t := env.NewTable("NODE", "ADDRESS", "ZONE", "WEIGHT", "STATE", "PARTITIONS", "PRIMARY",
 		"HINTS", "RING")
 	for i, m := range r.Members {
-		zone := m.Zone
-		if zone == "" {
-			zone = "-"
-		}
 		state := m.State
 		if !m.Connected {
 			state += ", no connection"
 		}
-		t.Add(m, string(m.ID), m.Addr, zone, fmt.Sprint(m.Weight), state,
+		t.Add(m, string(m.ID), m.Addr, cmp.Or(m.Zone, "-"), fmt.Sprint(m.Weight), state,
 			fmt.Sprint(m.Partitions), fmt.Sprint(m.Primaries), display.Count(int64(m.Hints)),
 			holdings(r, i))
 	}
@@ -96,15 +125,15 @@ func holdings(r *replication.Ring, member int) string {
 	marks := []rune(" ▁▂▃▄▅▆▇█")
 	var line strings.Builder
 	for from := 0; from < len(r.Owners); from += each {
-		n := 0
-		for _, owners := range r.Owners[from:min(from+each, len(r.Owners))] {
+		n, group := 0, r.Owners[from:min(from+each, len(r.Owners))]
+		for _, owners := range group {
 			for _, o := range owners {
 				if o == member {
 					n++
 				}
 			}
 		}
-		line.WriteRune(marks[(n*(len(marks)-1)+each-1)/each])
+		line.WriteRune(marks[(n*(len(marks)-1)+len(group)-1)/len(group)])
 	}
 	return line.String()
 }
@@ -116,7 +145,7 @@ func explainCommand(env *cli.Env) *cobra.Command {
 		Long: `Show the partition of KEY in a cluster, its replicas and fallback replicas, and
 the versions of the key that each of them stores. The output also explains which
 value a read returns, and why. For a key in a linearizable bucket, it names the
-partition leader.`,
+partition leader. A standalone node is the only replica of all its keys.`,
 		Example: "  kvd explain sessions/alice",
 		Args:    cli.ExactArgs(1, "a key"),
 	}
@@ -124,7 +153,7 @@ partition leader.`,
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
-		return env.WithCluster(ctx, func(c *replication.ClusterClient) error {
+		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
 			x, err := c.Explain(ctx, []byte(args[0]))
 			if err != nil {
 				return err
@@ -139,8 +168,12 @@ partition leader.`,
 }
 
 func explain(env *cli.Env, x *replication.Explanation) error {
-	fmt.Fprintf(env.Stdout, "%s is in partition %d (epoch %d, rule %s); reported by %s\n\n",
-		display.Printable([]byte(x.Key)), x.Partition, x.Epoch, x.Bucket, x.AnsweredBy)
+	where := fmt.Sprintf("in partition %d (epoch %d, rule %s); reported by %s", x.Partition,
+		x.Epoch, x.Bucket, x.AnsweredBy)
+	if x.Standalone {
+		where = fmt.Sprintf("on a standalone node (rule %s)", x.Bucket)
+	}
+	fmt.Fprintf(env.Stdout, "%s is %s\n\n", display.Printable([]byte(x.Key)), where)
 	t := env.NewTable("NODE", "ROLE", "STATE", "RESPONSE", "DIGEST", "WRITES")
 	for i, r := range x.Replicas {
 		role := "fallback"
@@ -156,17 +189,15 @@ func explain(env *cli.Env, x *replication.Explanation) error {
 			if s.Expires != "" {
 				what += ", expires " + s.Expires
 			}
-			when := s.Written
 			if s.Version > 0 {
-				when = fmt.Sprintf("version %d", s.Version)
+				what += fmt.Sprintf(", version %d", s.Version)
+			} else if s.Written != "" {
+				what += ", " + s.Written
 			}
-			writes = append(writes, fmt.Sprintf("%s (%s, %s)", s.Dot, what, when))
+			writes = append(writes, strings.TrimSpace(s.Dot+" ("+what+")"))
 		}
-		digest := r.Digest
-		if digest == "" {
-			digest = "-"
-		}
-		t.Add(r, string(r.Node), role, r.State, r.Answer, digest, strings.Join(writes, " "))
+		t.Add(r, string(r.Node), role, r.State, r.Answer, cmp.Or(r.Digest, "-"),
+			strings.Join(writes, " "))
 	}
 	if err := t.Flush(); err != nil {
 		return err

@@ -53,17 +53,13 @@ func scanCommand(env *cli.Env) *cobra.Command {
 			return cli.Usagef("limit %d: must not be negative", limit)
 		}
 		ctx := cmd.Context()
-		return env.WithStandaloneOrCluster(ctx, &o, func(n cli.Standalone) error {
+		return env.WithAnyNode(ctx, &o, func(c cli.Client) error {
 			return scan(env, keysOnly, func(print cli.ScanFunc) error {
-				if keysOnly {
+				if keysOnly && c.Standalone != nil { // only a standalone node can omit the values
 					none := replication.Values{All: [][]byte{nil}}
-					return n.ScanKeys(ctx, lower, upper, limit,
+					return c.Standalone.ScanKeys(ctx, lower, upper, limit,
 						func(k []byte) error { return print(k, none) })
 				}
-				return n.ScanValues(ctx, lower, upper, limit, print)
-			})
-		}, func(c *replication.ClusterClient) error {
-			return scan(env, keysOnly, func(print cli.ScanFunc) error {
 				return c.ScanValues(ctx, lower, upper, limit, o.Read(), print)
 			})
 		})

@@ -209,7 +209,8 @@ func (d *demo) load(ctx context.Context) error {
 	slices.Sort(d.files) // key order differs from the order of the walk
 	show := d.env.StartProgress("import", d.bytes)
 	report := new(bulk.Report)
-	im := bulk.Importer{Store: cli.ClusterStore{Client: d.client}, Report: report, Progress: show,
+	to := bulk.Remote{Client: cli.Client{ClusterClient: d.client}}
+	im := bulk.Importer{Store: to, Report: report, Progress: show,
 		Options: bulk.ImportOptions{Dir: d.source, Durability: cli.DurabilityFlag(lsm.Sync)},
 		Load:    func(it formats.Pair) ([]byte, error) { return root.ReadFile(it.File) }}
 	start := time.Now()

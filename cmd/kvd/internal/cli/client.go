@@ -1,0 +1,159 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication"
+	"kvd/replication/client"
+	"kvd/replication/wire"
+)
+
+// Client is the client through which commands use a cluster or a standalone node. Its own methods
+// adapt those of ClusterClient to the standalone nodes of release b97497d, which serve only the
+// basic requests of replication.Client.
+type Client struct {
+	*replication.ClusterClient
+	// Standalone makes the requests that have no equivalent in a cluster, such as a batch of
+	// arbitrary keys. It is nil in a cluster.
+	Standalone *replication.Client
+	first      *Connection // the connection that Dial opened
+}
+
+// Dial connects to the cluster or standalone node at --addr.
+func (env *Env) Dial(ctx context.Context) (Client, error) {
+	n, err := env.Connect(ctx)
+	if err != nil {
+		return Client{}, err
+	}
+	c := Client{ClusterClient: env.ClusterClient(n), first: n}
+	if !n.InCluster {
+		c.Standalone = n.Client()
+	}
+	return c, nil
+}
+
+// WithAnyNode connects to --addr, calls do and closes the client. The consistency flags in flags,
+// which may be nil, are a usage error on a standalone node.
+func (env *Env) WithAnyNode(ctx context.Context, flags *Consistency, do func(Client) error) error {
+	c, err := env.Dial(ctx)
+	if err != nil {
+		return err
+	}
+	if c.Standalone != nil && flags != nil && flags.used() != "" {
+		err = Usagef("--%s requires a cluster, but the node at %s is standalone", flags.used(),
+			c.first.Addr)
+	} else {
+		err = c.ExplainOldNode(do(c))
+	}
+	return errors.Join(err, c.Close())
+}
+
+// WithCluster is like WithAnyNode, but fails on a standalone node.
+func (env *Env) WithCluster(ctx context.Context, do func(*replication.ClusterClient) error) error {
+	return env.WithAnyNode(ctx, nil, func(c Client) error {
+		if c.Standalone != nil {
+			return env.NotInCluster()
+		}
+		return do(c.ClusterClient)
+	})
+}
+
+// NotInCluster returns the error of a command that cannot run on a standalone node.
+func (env *Env) NotInCluster() error {
+	return fmt.Errorf("this command requires a cluster, but the node at %s is standalone",
+		env.Client.Addr)
+}
+
+// Close closes all connections of a client that Dial returned.
+func (c Client) Close() error { return errors.Join(c.ClusterClient.Close(), c.first.Conn.Close()) }
+
+// isOldNode reports whether err means that a standalone node does not support a request.
+func (c Client) isOldNode(err error) bool {
+	return c.Standalone != nil && errors.Is(err, client.ErrNoCluster)
+}
+
+// ExplainOldNode rewrites the error of a standalone node that does not support a request.
+func (c Client) ExplainOldNode(err error) error {
+	if c.isOldNode(err) {
+		return fmt.Errorf("the standalone node at %s runs an older version that does not "+
+			"support this operation; upgrade the node", c.first.Addr)
+	}
+	return err
+}
+
+// Get returns the values of a key, and none if the key does not exist.
+func (c Client) Get(ctx context.Context, key []byte,
+	o replication.ReadOptions) (replication.Values, error) {
+	v, err := c.ClusterClient.Get(ctx, key, o)
+	if !c.isOldNode(err) {
+		return v, err
+	}
+	value, err := c.Standalone.Get(ctx, key, nil)
+	if errors.Is(err, lsm.ErrNotFound) {
+		return replication.Values{}, nil
+	}
+	return replication.Values{All: [][]byte{value}}, err
+}
+
+// Write sets the value of a key, or deletes the key if isDelete is set. Unless o has a causal
+// context, it replaces all values of the key, as a user who types the command expects.
+//
+// A standalone node receives a basic request where that suffices. Every release serves it, and it
+// never reads the old value, so it also replaces one that is corrupt.
+func (c Client) Write(ctx context.Context, key, value []byte, isDelete bool,
+	o replication.WriteOptions) (w replication.Written, err error) {
+	isBasic := c.Standalone != nil && o.Context == nil && o.TTL == 0 && o.Expires.IsZero()
+	if c.Standalone == nil && o.Context == nil {
+		o.Context = c.readContext(ctx, key, o)
+	}
+	switch {
+	case isBasic && isDelete:
+		return w, c.Standalone.Delete(ctx, key, o.Durability)
+	case isBasic:
+		return w, c.Standalone.Put(ctx, key, value, o.Durability)
+	case isDelete:
+		return c.Delete(ctx, key, o)
+	}
+	return c.Put(ctx, key, value, o)
+}
+
+// readContext returns the causal context that covers the values on all replicas of a quorum. It
+// returns nil if the read fails; the write then replaces the values that its coordinator has.
+func (c Client) readContext(ctx context.Context, key []byte, o replication.WriteOptions) []byte {
+	ctx, cancel := HalfDeadline(ctx)
+	defer cancel()
+	before, err := c.Get(ctx, key, replication.ReadOptions{Level: o.Level, Strict: o.Strict})
+	if _, isVersion := wire.VersionOf(before.Context); err != nil || isVersion {
+		return nil // in a linearizable bucket the context would be a condition
+	}
+	return before.Context
+}
+
+// ScanFunc receives a key and its values. There is at least one value.
+type ScanFunc = func(key []byte, v replication.Values) error
+
+// ScanValues calls fn for the keys in [lower, upper); see [replication.ClusterClient.ScanValues].
+func (c Client) ScanValues(ctx context.Context, lower, upper []byte, limit int,
+	o replication.ReadOptions, fn ScanFunc) error {
+	err := c.ClusterClient.ScanValues(ctx, lower, upper, limit, o, fn)
+	if !c.isOldNode(err) {
+		return err
+	}
+	v := replication.Values{All: make([][]byte, 1)}
+	return c.Standalone.Scan(ctx, lower, upper, limit, func(key, value []byte) error {
+		v.All[0] = value
+		return fn(key, v)
+	})
+}
+
+// ExpiryOf returns the expiry time of value i, or the zero time if it does not expire.
+func ExpiryOf(v replication.Values, i int) time.Time {
+	if v.Expires == nil {
+		return time.Time{}
+	}
+	return v.Expires[i]
+}
