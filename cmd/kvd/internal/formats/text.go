@@ -8,9 +8,12 @@ import (
 	"fmt"
 	"io"
 	"strings"
-	"unicode"
-	"unicode/utf16"
 	"unicode/utf8"
+
+	"golang.org/x/text/encoding"
+	"golang.org/x/text/encoding/charmap"
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 )
 
 // windowBytes is the length of the prefix from which a file's format is detected.
@@ -18,21 +21,20 @@ const windowBytes = 64 << 10
 
 const (
 	byteOrderMark = "\ufeff" // Windows tools put it before UTF-8
+	replacement   = "\ufffd"
 
 	notText = "invalid text encoding; specify --encoding (such as windows-1252) or save the file " +
 		"as UTF-8"
 )
 
-// Encodings maps each value of --encoding to a function that decodes the next character. It returns
-// noRune for an invalid one.
-var Encodings = map[string]func(*bufio.Reader) (rune, error){
+// Encodings maps each value of --encoding to its encoding. A byte order mark is decoded like any
+// other character, and openText removes it afterwards.
+var Encodings = map[string]encoding.Encoding{
 	"utf-8":        nil, // needs no conversion
-	"utf-16le":     func(r *bufio.Reader) (rune, error) { return utf16Rune(r, 0, 1) },
-	"utf-16be":     func(r *bufio.Reader) (rune, error) { return utf16Rune(r, 1, 0) },
-	"windows-1252": windows1252Rune,
+	"utf-16le":     unicode.UTF16(unicode.LittleEndian, unicode.IgnoreBOM),
+	"utf-16be":     unicode.UTF16(unicode.BigEndian, unicode.IgnoreBOM),
+	"windows-1252": charmap.Windows1252,
 }
-
-const noRune rune = -1
 
 // openText returns the content of in as UTF-8 without a byte order mark. It decompresses gzip and
 // rejects known binary formats. An invalid character becomes a byte that is invalid in UTF-8, so
@@ -60,8 +62,8 @@ func openText(name string, in io.Reader, encoding string) (*bufio.Reader, error)
 		return nil, &fileError{fmt.Sprintf("%s has the byte order mark of %s, not of %s", name,
 			found, encoding), "omit --encoding"}
 	}
-	if next := Encodings[encoding]; next != nil {
-		r = bufio.NewReaderSize(&decoder{r: r, next: next}, windowBytes)
+	if e := Encodings[encoding]; e != nil {
+		r = bufio.NewReaderSize(decode(r, e), windowBytes)
 	}
 	if start, _ := r.Peek(len(byteOrderMark)); string(start) == byteOrderMark {
 		_, err = r.Discard(len(byteOrderMark))
@@ -142,76 +144,32 @@ func through(command, name string) string {
 	return command + " | kvd import -"
 }
 
-// decoder converts another encoding to UTF-8.
-type decoder struct {
-	r     *bufio.Reader
-	next  func(*bufio.Reader) (rune, error)
-	space [utf8.UTFMax]byte
-	rest  []byte // the part of the last character that did not fit
+// decode converts r from e to UTF-8. Malformed input becomes the byte 0xff.
+func decode(r io.Reader, e encoding.Encoding) io.Reader {
+	literal, _ := e.NewEncoder().String(replacement) // empty if e has no such character
+	return transform.NewReader(r, strictDecoder{e.NewDecoder(), literal})
 }
 
-func (d *decoder) Read(p []byte) (int, error) {
-	n := copy(p, d.rest)
-	d.rest = d.rest[n:]
-	for n < len(p) && (n == 0 || d.r.Buffered() > 0) {
-		c, err := d.next(d.r)
-		if err != nil && n > 0 {
-			break // the next Read repeats the error
-		}
-		if err != nil {
-			return 0, err
-		}
-		if c == noRune {
-			d.rest = append(d.space[:0], 0xff)
-		} else {
-			d.rest = utf8.AppendRune(d.space[:0], c)
-		}
-		copied := copy(p[n:], d.rest)
-		d.rest = d.rest[copied:]
-		n += copied
-	}
-	return n, nil
+// strictDecoder wraps a stateless decoder, which would silently replace malformed input with
+// U+FFFD. It emits 0xff instead, which is invalid in UTF-8. A U+FFFD in the input is preserved.
+type strictDecoder struct {
+	*encoding.Decoder
+	literal string // U+FFFD in the input's encoding
 }
 
-// utf16Rune reads one UTF-16 character. low and high are the byte offsets within a code unit.
-func utf16Rune(r *bufio.Reader, low, high int) (rune, error) {
-	unit, err := r.Peek(2)
-	if len(unit) == 1 && errors.Is(err, io.EOF) {
-		_, err = r.Discard(1)
-		return noRune, err
+func (d strictDecoder) Transform(dst, src []byte, atEOF bool) (nDst, nSrc int, err error) {
+	nDst, nSrc, err = d.Decoder.Transform(dst, src, atEOF)
+	i := bytes.Index(dst[:nDst], []byte(replacement))
+	if i < 0 {
+		return nDst, nSrc, err
 	}
-	if err != nil {
-		return 0, err
+	// The decoder stops when dst is full, which reveals the source bytes of this character.
+	_, start, _ := d.Decoder.Transform(dst[:i], src, atEOF)
+	nDst, nSrc, _ = d.Decoder.Transform(dst[:i+len(replacement)], src, atEOF)
+	if string(src[start:nSrc]) != d.literal {
+		dst[i], nDst = 0xff, i+1
 	}
-	c := rune(unit[low]) | rune(unit[high])<<8
-	if _, err := r.Discard(2); err != nil || !utf16.IsSurrogate(c) {
-		return c, err
-	}
-	if unit, err = r.Peek(2); err != nil && !errors.Is(err, io.EOF) {
-		return 0, err
-	}
-	if len(unit) == 2 {
-		c = utf16.DecodeRune(c, rune(unit[low])|rune(unit[high])<<8)
-		if c != unicode.ReplacementChar {
-			_, err = r.Discard(2)
-			return c, err
-		}
-	}
-	return noRune, nil
-}
-
-// windows1252 has the characters from 0x80 to 0x9f, in which it differs from Unicode.
-var windows1252 = [32]rune{
-	'€', noRune, '‚', 'ƒ', '„', '…', '†', '‡', 'ˆ', '‰', 'Š', '‹', 'Œ', noRune, 'Ž', noRune,
-	noRune, '‘', '’', '“', '”', '•', '–', '—', '˜', '™', 'š', '›', 'œ', noRune, 'ž', 'Ÿ',
-}
-
-func windows1252Rune(r *bufio.Reader) (rune, error) {
-	b, err := r.ReadByte()
-	if 0x80 <= b && b <= 0x9f {
-		return windows1252[b-0x80], err
-	}
-	return rune(b), err
+	return nDst, nSrc, transform.ErrShortDst // the caller continues after this character
 }
 
 // text is a UTF-8 reader that tracks its line and column.
