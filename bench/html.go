@@ -6,6 +6,8 @@ import (
 	"html/template"
 	"io"
 	"strings"
+
+	"github.com/dustin/go-humanize"
 )
 
 //go:embed report.html.tmpl
@@ -66,8 +68,7 @@ func (m *Machine) facts() []Stat {
 		{"Go", m.Go + " " + m.Arch},
 	}
 	if m.MemoryBytes > 0 {
-		size := fmt.Sprintf("%.1f GiB", float64(m.MemoryBytes)/(1<<30))
-		facts = append(facts, Stat{"Memory", size})
+		facts = append(facts, Stat{"Memory", humanize.IBytes(uint64(m.MemoryBytes))})
 	}
 	if m.Governor != "" {
 		facts = append(facts, Stat{"Governor", m.Governor})

@@ -1,46 +1,38 @@
 package cli
 
 import (
-	"fmt"
+	"errors"
 	"math"
 	"strconv"
 	"strings"
+
+	"github.com/dustin/go-humanize"
 )
 
 // ByteSize is a flag for a number of bytes: 65536, 64KiB, 64MiB, 1GiB, or decimal 64MB.
 type ByteSize int64
 
-var byteUnits = []struct {
-	name  string
-	bytes int64
-}{
-	{"KiB", 1 << 10}, {"MiB", 1 << 20}, {"GiB", 1 << 30}, {"TiB", 1 << 40},
-	{"kB", 1e3}, {"KB", 1e3}, {"MB", 1e6}, {"GB", 1e9}, {"TB", 1e12}, {"B", 1}, {"", 1},
-}
-
+// Set passes only the unit to humanize.ParseBytes, which would round a large number to a float64
+// and read "1,5GiB" as 15 GiB. A unit must end in B, because "64M" is binary in many other tools.
 func (s *ByteSize) Set(text string) error {
 	number := strings.TrimRight(text, "KMGTkiB")
-	unit := text[len(number):]
 	n, err := strconv.ParseInt(strings.TrimSpace(number), 10, 64)
-	for _, u := range byteUnits {
-		if err == nil && u.name == unit {
-			if n < 0 || n > math.MaxInt64/u.bytes {
-				break
-			}
-			*s = ByteSize(n * u.bytes)
-			return nil
-		}
+	unit, unitErr := humanize.ParseBytes("1" + text[len(number):])
+	if err != nil || unitErr != nil || unit > 1 && !strings.HasSuffix(text, "B") ||
+		n < 0 || n > math.MaxInt64/int64(unit) {
+		return errors.New("must be a size such as 64MiB")
 	}
-	return fmt.Errorf("must be a size such as 64MiB")
+	*s = ByteSize(n * int64(unit))
+	return nil
 }
 
+// String is exact, so that Set accepts the result as the same size.
 func (s *ByteSize) String() string {
-	for _, u := range []int{3, 2, 1, 0} {
-		if n := byteUnits[u].bytes; *s != 0 && int64(*s)%n == 0 {
-			return strconv.FormatInt(int64(*s)/n, 10) + byteUnits[u].name
-		}
+	n, units := int64(*s), []string{"", "KiB", "MiB", "GiB", "TiB"}
+	for n != 0 && n%1024 == 0 && len(units) > 1 {
+		n, units = n/1024, units[1:]
 	}
-	return strconv.FormatInt(int64(*s), 10)
+	return strconv.FormatInt(n, 10) + units[0]
 }
 
 func (s *ByteSize) Type() string { return "size" }

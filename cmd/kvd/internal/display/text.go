@@ -2,12 +2,13 @@ package display
 
 import (
 	"fmt"
-	"math"
 	"strconv"
 	"strings"
 	"time"
 	"unicode"
 	"unicode/utf8"
+
+	"github.com/dustin/go-humanize"
 )
 
 // Printable formats b on one line that is safe for a terminal: unchanged if it is plain text,
@@ -47,12 +48,11 @@ func Escape(s string) string {
 
 // Bytes formats a size in decimal units, as is usual for disks and networks.
 func Bytes(n int64) string {
-	const units = "kMGTPE"
 	if n < 1000 {
 		return fmt.Sprintf("%d B", n)
 	}
-	exp := min(int(math.Log10(float64(n)))/3, len(units))
-	return fmt.Sprintf("%.1f %cB", float64(n)/math.Pow(1000, float64(exp)), units[exp-1])
+	value, prefix := humanize.ComputeSI(float64(n))
+	return fmt.Sprintf("%.1f %sB", value, prefix)
 }
 
 // Rate formats a throughput in bytes per second.
@@ -61,13 +61,7 @@ func Rate(bytes int64, d time.Duration) string {
 }
 
 // Count formats a count with thousands separators: 12,345.
-func Count(n int64) string {
-	s := strconv.FormatInt(n, 10)
-	for i := len(s) - 3; i > 0 && s[i-1] != '-'; i -= 3 {
-		s = s[:i] + "," + s[i:]
-	}
-	return s
-}
+func Count(n int64) string { return humanize.Comma(n) }
 
 // Plural formats a count with its noun: 1 key, 2 keys.
 func Plural[N int | int64 | uint64](n N, thing string) string {
