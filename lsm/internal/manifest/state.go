@@ -1,6 +1,7 @@
 package manifest
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 
@@ -11,12 +12,13 @@ import (
 type State struct {
 	Edit    // the latest value of each numeric field
 	Tables  map[uint64]LevelTable
-	ranges  rangedel.Layers
+	Ranges  rangedel.Layers
 	Objects Objects
 }
 
-// Apply applies the next edit. It fails with ErrMalformed if e contradicts the state.
-func (s *State) Apply(e *Edit) error {
+// Apply applies the next edit. It returns ErrMalformed if e contradicts the state, but applies all
+// of e even then, so that salvage can ignore the error and continue after missing edits.
+func (s *State) Apply(e *Edit) (err error) {
 	if s.Tables == nil {
 		s.Tables = make(map[uint64]LevelTable)
 	}
@@ -32,18 +34,18 @@ func (s *State) Apply(e *Edit) error {
 	s.Objects = s.Objects.Apply(e)
 	for _, r := range e.Removed {
 		if t, ok := s.Tables[r.Num]; !ok || t.Level != r.Level {
-			return fmt.Errorf("%w: removes unknown SSTable %d", ErrMalformed, r.Num)
+			err = cmp.Or(err, fmt.Errorf("%w: removes unknown SSTable %d", ErrMalformed, r.Num))
 		}
 		delete(s.Tables, r.Num)
 	}
 	for _, a := range e.Added {
 		if _, ok := s.Tables[a.Meta.Num]; ok {
-			return fmt.Errorf("%w: adds SSTable %d twice", ErrMalformed, a.Meta.Num)
+			err = cmp.Or(err, fmt.Errorf("%w: adds SSTable %d twice", ErrMalformed, a.Meta.Num))
 		}
 		s.Tables[a.Meta.Num] = a
 	}
-	s.ranges = s.ranges.With(e.Deleted, nil).Without(e.Ended)
-	return nil
+	s.Ranges = s.Ranges.With(e.Deleted, nil).Without(e.Ended)
+	return err
 }
 
 // Snapshot returns a single edit that describes the whole state.
@@ -53,6 +55,6 @@ func (s *State) Snapshot() *Edit {
 	for _, t := range s.Tables {
 		e.Added = append(e.Added, t)
 	}
-	e.Deleted = s.ranges.Within(0, math.MaxUint64)
+	e.Deleted = s.Ranges.Within(0, math.MaxUint64)
 	return &e
 }

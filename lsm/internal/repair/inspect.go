@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"math"
 	"path/filepath"
 	"slices"
 
@@ -55,8 +54,6 @@ type ManifestEdit struct {
 	Removed    []manifest.RemovedTable
 	Deleted    compaction.RangeTombstones
 	Ended      compaction.RangeTombstones // range tombstones that no longer cover any data
-
-	edit *manifest.Edit
 }
 
 // InspectLayout reads the current manifest of dir. It reports corruption as a [*kv.CorruptError].
@@ -73,41 +70,22 @@ func InspectLayout(fsys vfs.FS, dir string) (*Layout, error) {
 
 // layoutBy returns the layout according to manifest num.
 func layoutBy(fsys vfs.FS, dir string, num uint64) (*Layout, error) {
-	l := &Layout{Dir: dir, Manifest: datadir.ManifestName(dir, num)}
-	tables, ranges := make(map[uint64]manifest.LevelTable), rangedel.Layers(nil)
-	err := InspectManifest(fsys, l.Manifest, func(e ManifestEdit) error {
-		l.Edits = e.Number
-		l.DatabaseID = max(l.DatabaseID, e.DatabaseID)
-		l.LastSeq, l.NextFile = max(l.LastSeq, e.LastSeq), max(l.NextFile, e.NextFile)
-		if e.LogSegment != 0 {
-			l.LogSegment, l.LogStart = e.LogSegment, e.LogStart
-		}
-		l.LogEnd = e.LogEnd // valid only in the last edit; see manifest.State.Apply
-		l.objects = l.objects.Apply(e.edit)
-		for _, r := range e.Removed {
-			if t, ok := tables[r.Num]; !ok || t.Level != r.Level {
-				return fmt.Errorf("%w: removes unknown SSTable %d", manifest.ErrMalformed, r.Num)
-			}
-			delete(tables, r.Num)
-		}
-		for _, t := range e.Added {
-			if _, ok := tables[t.Meta.Num]; ok {
-				return fmt.Errorf("%w: adds SSTable %d twice", manifest.ErrMalformed, t.Meta.Num)
-			}
-			tables[t.Meta.Num] = t
-		}
-		ranges = ranges.With(e.Deleted, nil).Without(e.Ended)
-		return nil
+	var s manifest.State
+	edits := 0
+	err := manifest.Read(fsys, dir, num, func(e *manifest.Edit) error {
+		edits++
+		return s.Apply(e)
 	})
-	l.Deleted = ranges.Within(0, math.MaxUint64)
-	if err == nil {
-		l.Whose, err = manifest.ReadApplicationID(fsys, dir, num)
-	}
 	if err != nil {
 		return nil, err
 	}
-	for _, t := range tables {
-		l.Tables = append(l.Tables, t)
+	all := s.Snapshot()
+	l := &Layout{Dir: dir, Manifest: datadir.ManifestName(dir, num), Edits: edits,
+		DatabaseID: s.DatabaseID, LogSegment: s.LogSegment, LogStart: s.LogStart, LogEnd: s.LogEnd,
+		LastSeq: s.LastSeq, NextFile: s.NextFile, Tables: all.Added, Deleted: all.Deleted,
+		objects: s.Objects}
+	if l.Whose, err = manifest.ReadApplicationID(fsys, dir, num); err != nil {
+		return nil, err
 	}
 	slices.SortFunc(l.Tables, func(a, b manifest.LevelTable) int {
 		return cmp.Or(cmp.Compare(a.Level, b.Level), cmp.Compare(a.Meta.Num, b.Meta.Num))
@@ -132,7 +110,7 @@ func InspectManifest(fsys vfs.FS, name string, fn func(ManifestEdit) error) erro
 	number := 0
 	return manifest.Read(fsys, filepath.Dir(name), num, func(e *manifest.Edit) error {
 		number++
-		m := ManifestEdit{
+		return fn(ManifestEdit{
 			Number:     number,
 			DatabaseID: e.DatabaseID,
 			LogSegment: e.LogSegment,
@@ -140,12 +118,11 @@ func InspectManifest(fsys vfs.FS, name string, fn func(ManifestEdit) error) erro
 			LogEnd:     e.LogEnd,
 			LastSeq:    e.LastSeq,
 			NextFile:   e.NextFile,
+			Added:      e.Added,
+			Removed:    e.Removed,
 			Deleted:    e.Deleted,
 			Ended:      e.Ended,
-			edit:       e,
-		}
-		m.Added, m.Removed = slices.Clone(e.Added), slices.Clone(e.Removed)
-		return fn(m)
+		})
 	})
 }
 

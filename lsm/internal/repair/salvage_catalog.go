@@ -11,7 +11,6 @@ import (
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
-	"kvd/lsm/internal/rangedel"
 	"kvd/lsm/kv"
 	"kvd/sstable"
 	"kvd/wal"
@@ -22,18 +21,11 @@ type catalog struct {
 	// sound is set if one manifest was read completely. Otherwise edits are missing, and every
 	// SSTable on disk is used unless a readable edit removed it.
 	sound bool
-	live  map[uint64]manifest.LevelTable
-	dead  map[uint64]bool
-
-	databaseID uint64 // 0 if unknown
-	logSegment uint64
-	logStart   wal.Pos
-	logEnd     wal.Pos
-	lastSeq    sstable.Seq
+	state manifest.State  // use Ranges only if sound: a lost edit may have ended a tombstone
+	dead  map[uint64]bool // SSTables that are known to be obsolete
 
 	tables []*salvageTable
 	logs   []uint64
-	ranges rangedel.Layers // used only if sound: a lost edit may have ended a tombstone
 }
 
 // salvageTable is an SSTable to salvage.
@@ -49,32 +41,25 @@ type salvageTable struct {
 	found  uint64
 }
 
-// edit applies the next edit. whole is set for the first edit of a manifest, which is a snapshot.
-func (c *catalog) edit(e *manifest.Edit, whole bool) {
+// edit applies the next edit and returns the error of manifest.State.Apply. whole is set for the
+// first edit of a manifest, which is a snapshot.
+func (c *catalog) edit(e *manifest.Edit, whole bool) error {
 	for _, r := range e.Removed {
-		delete(c.live, r.Num)
 		c.dead[r.Num] = true
 	}
 	if whole {
-		for num := range c.live {
+		for num := range c.state.Tables {
 			c.dead[num] = true
 		}
-		clear(c.live)
-		c.ranges = nil
+		c.state.Tables, c.state.Ranges = nil, nil
 	}
-	c.ranges = c.ranges.With(e.Deleted, nil).Without(e.Ended)
 	for _, a := range e.Added {
-		c.live[a.Meta.Num] = a
 		delete(c.dead, a.Meta.Num) // moved to another level
 	}
-	if e.LogSegment >= c.logSegment && e.LogSegment != 0 {
-		c.logSegment, c.logStart = e.LogSegment, e.LogStart
+	if e.LogSegment < c.state.LogSegment {
+		e.LogSegment = 0 // a segment that is known to be obsolete stays obsolete
 	}
-	if e.DatabaseID != 0 {
-		c.databaseID = e.DatabaseID
-	}
-	c.logEnd = e.LogEnd
-	c.lastSeq = max(c.lastSeq, e.LastSeq)
+	return c.state.Apply(e)
 }
 
 // dirFiles lists the file numbers in the source directory.
@@ -151,7 +136,7 @@ func (s *salvage) readCatalog() error {
 	if err := s.findTables(files); err != nil {
 		return err
 	}
-	s.newest = c.lastSeq
+	s.newest = c.state.LastSeq
 	for _, t := range c.tables {
 		if t.meta != nil && t.gone == "" {
 			s.newest = max(s.newest, t.meta.MaxSeq)
@@ -253,24 +238,13 @@ func reasonOf(err error) string {
 	return err.Error()
 }
 
-func (c *catalog) reset() {
-	*c = catalog{live: make(map[uint64]manifest.LevelTable), dead: make(map[uint64]bool)}
-}
+func (c *catalog) reset() { *c = catalog{dead: make(map[uint64]bool)} }
 
 // readSound reads a manifest as Open does.
 func (s *salvage) readSound(num uint64) error {
-	c, first := &s.catalog, true
+	c := &s.catalog
 	c.reset()
-	err := manifest.Read(s.fs, s.dir, num, func(e *manifest.Edit) error {
-		for _, r := range e.Removed {
-			if t, ok := c.live[r.Num]; !ok || t.Level != r.Level {
-				return fmt.Errorf("%w: removes unknown SSTable %d", manifest.ErrMalformed, r.Num)
-			}
-		}
-		c.edit(e, first)
-		first = false
-		return nil
-	})
+	err := manifest.Read(s.fs, s.dir, num, func(e *manifest.Edit) error { return c.edit(e, false) })
 	c.sound = err == nil
 	if err == nil {
 		s.report.Manifest = datadir.ManifestName(s.dir, num)
@@ -315,7 +289,7 @@ func (s *salvage) readPiecesOf(f *source, num uint64) error {
 				break
 			}
 			if e, err := manifest.DecodeEdit(rec); err == nil {
-				s.catalog.edit(e, whole)
+				_ = s.catalog.edit(e, whole) // contradictions are expected after a lost edit
 			}
 			p, whole = rest, false
 		}
@@ -327,15 +301,15 @@ func (s *salvage) readPiecesOf(f *source, num uint64) error {
 // are SSTables that it does not know.
 func (s *salvage) behind(files dirFiles) bool {
 	c := &s.catalog
-	gone := c.logSegment != 0 && !slices.Contains(files.logs, c.logSegment)
-	for _, a := range c.live {
+	gone := c.state.LogSegment != 0 && !slices.Contains(files.logs, c.state.LogSegment)
+	for _, a := range c.state.Tables {
 		gone = gone || !files.has(a.Meta)
 	}
 	if !gone {
 		return false
 	}
 	return slices.ContainsFunc(files.tables, func(num uint64) bool {
-		_, live := c.live[num]
+		_, live := c.state.Tables[num]
 		return !live && !c.dead[num]
 	})
 }
@@ -355,7 +329,7 @@ func (s *salvage) findTables(files dirFiles) error {
 		}
 	}
 	used, known := make(map[uint64]bool), make(map[uint64]bool)
-	for _, a := range c.live {
+	for _, a := range c.state.Tables {
 		t := &salvageTable{id: sstable.ID{Num: a.Meta.Num, UID: a.Meta.UID}, meta: a.Meta,
 			level: a.Level, from: a.Meta.Smallest.User, to: a.Meta.Largest.User}
 		c.tables = append(c.tables, t)

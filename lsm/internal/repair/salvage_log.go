@@ -43,14 +43,14 @@ func (s *salvage) writeLog() error {
 		return err
 	}
 	c := &s.catalog
-	start := c.logStart
-	if c.logSegment == 0 && !c.sound {
+	start := c.state.LogStart
+	if c.state.LogSegment == 0 && !c.sound {
 		start = wal.NoPos
 	}
 	end := wal.NoPos
 	result, err := wal.Recover(l.segments, start, func([]byte) error { return nil })
 	switch {
-	case err == nil && len(l.absent) == 0 && result.End >= c.logEnd:
+	case err == nil && len(l.absent) == 0 && result.End >= c.state.LogEnd:
 		end = result.End
 		if result.Torn {
 			s.note(l.tail(), -1, fmt.Sprintf("torn write after WAL position %d: discarded %d "+
@@ -84,8 +84,8 @@ func (l *salvageLog) open() error {
 		return cmp.Compare(a.Number, b.Number)
 	})
 	l.dropForeign()
-	if c.logSegment != 0 && l.files[c.logSegment] == nil && !l.isAbsent(c.logSegment) {
-		first := absentSegment{c.logSegment, datadir.LogName(l.s.dir, c.logSegment),
+	if num := c.state.LogSegment; num != 0 && l.files[num] == nil && !l.isAbsent(num) {
+		first := absentSegment{num, datadir.LogName(l.s.dir, num),
 			"the file is missing, but the manifest needs it", false}
 		l.absent = slices.Insert(l.absent, 0, first)
 	}
@@ -95,7 +95,7 @@ func (l *salvageLog) open() error {
 // dropForeign skips the segments of other databases. If no manifest has the database ID, it takes
 // the ID from the last segment.
 func (l *salvageLog) dropForeign() {
-	id := l.s.catalog.databaseID
+	id := l.s.catalog.state.DatabaseID
 	if n := len(l.segments); n > 0 && id == 0 {
 		id = l.segments[n-1].Log
 	}
@@ -114,7 +114,7 @@ func (l *salvageLog) dropForeign() {
 
 // openSegment opens the file that is named as segment num.
 func (l *salvageLog) openSegment(num uint64) error {
-	name, need := datadir.LogName(l.s.dir, num), l.s.catalog.logSegment
+	name, need := datadir.LogName(l.s.dir, num), l.s.catalog.state.LogSegment
 	f, reason, err := openSource(l.s.fs, name)
 	if err != nil {
 		return err
@@ -287,7 +287,7 @@ func (l *salvageLog) apply(rec []byte, ops kv.Writes) error {
 
 // finish reports the losses at the end of the WAL, which was read up to x.
 func (l *salvageLog) finish(x wal.Pos) {
-	end := l.s.catalog.logEnd
+	end := l.s.catalog.state.LogEnd
 	if end > 0 && (x == wal.NoPos || x < end) && len(l.pending) == 0 {
 		loss := Loss{File: l.s.report.Manifest, Offset: -1, Reason: fmt.Sprintf("the WAL ended "+
 			"at position %d when the database was closed, but now ends at %d", end, x)}

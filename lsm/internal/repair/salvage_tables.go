@@ -19,7 +19,7 @@ import (
 func (s *salvage) writeTables() error {
 	m := &salvageMerge{s: s}
 	if s.catalog.sound {
-		m.deleted = s.catalog.ranges.Within(0, math.MaxUint64)
+		m.deleted = s.catalog.state.Ranges.Within(0, math.MaxUint64)
 	}
 	for _, tables := range runsOf(s.catalog.tables) {
 		r := &salvageRun{m: m, tables: tables}
