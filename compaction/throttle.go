@@ -3,6 +3,8 @@ package compaction
 import (
 	"math"
 	"time"
+
+	"kvd/lsm/procs"
 )
 
 const (
@@ -99,7 +101,6 @@ func (d *Drain) Rate() float64 {
 
 const (
 	pauseInterval  = 5 * time.Millisecond  // working time between pauses
-	pauseFactor    = 3                     // ratio of pause to working time
 	maxCountedWork = 10 * time.Millisecond // longer intervals are assumed to include waiting
 )
 
@@ -110,5 +111,5 @@ func Rest(worked time.Duration, pressure float64) time.Duration {
 	if pressure > 0 {
 		return 0
 	}
-	return pauseFactor * min(worked, maxCountedWork)
+	return procs.GarbageCompactionShare.Pause(min(worked, maxCountedWork))
 }

@@ -8,6 +8,8 @@ import (
 	"runtime"
 	"sync/atomic"
 	"time"
+
+	"kvd/lsm/procs"
 )
 
 // scrubber detects corruption while the database is open. Once per Options.ScrubPeriod it reads
@@ -253,7 +255,7 @@ func (r *scrubRun) await(bytes int64) error {
 		}
 	}
 	rested := db.uptime()
-	rested += scrubPauseFactor * (rested - r.went)
+	rested += procs.ScrubShare.Pause(rested - r.went)
 	for {
 		now := db.uptime()
 		r.earned += r.rate * (now - r.counted).Seconds()

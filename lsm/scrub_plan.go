@@ -48,7 +48,3 @@ func scrubRate(items []scrubItem, more int64, now, period time.Duration) float64
 func scrubPause(bytes, rate float64) time.Duration {
 	return time.Duration(min(bytes/max(rate, 1e-9), float64(1<<32)) * float64(time.Second))
 }
-
-// scrubPauseFactor is the minimum ratio of pauses to work in a background scrub. It leaves three
-// quarters of the disk and of one processor to other work, even if the scrub is behind schedule.
-const scrubPauseFactor = 3
