@@ -140,15 +140,11 @@ func (r Reserve) latest() (last reserved, err error) {
 }
 
 func (r Reserve) readFile(slot int) ([]byte, error) {
-	f, err := r.db.opts.FS.Open(r.path(slot))
+	f, size, err := datadir.OpenSized(r.db.opts.FS, r.path(slot))
 	if err != nil {
 		return nil, err
 	}
 	defer f.Close()
-	size, err := f.Size()
-	if err != nil {
-		return nil, err
-	}
 	return io.ReadAll(io.NewSectionReader(f, 0, size))
 }
 

@@ -118,3 +118,17 @@ func openDir(
 	}
 	return fsys, &lockedDir{open, lock}, nil
 }
+
+// OpenSized opens a file for reading and returns it with its size.
+func OpenSized(fsys vfs.FS, name string) (vfs.File, int64, error) {
+	f, err := fsys.Open(name)
+	if err != nil {
+		return nil, 0, err
+	}
+	size, err := f.Size()
+	if err != nil {
+		_ = f.Close() // report the first error
+		return nil, 0, err
+	}
+	return f, size, nil
+}

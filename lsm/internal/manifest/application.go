@@ -20,15 +20,11 @@ const ApplicationOnly ApplicationID = 1 << 63
 // ReadApplicationID returns the ID in the header of a manifest.
 func ReadApplicationID(fsys vfs.FS, dir string, num uint64) (ApplicationID, error) {
 	name := datadir.ManifestName(dir, num)
-	f, err := fsys.Open(name)
+	f, size, err := datadir.OpenSized(fsys, name)
 	if err != nil {
 		return 0, err
 	}
 	defer f.Close()
-	size, err := f.Size()
-	if err != nil {
-		return 0, err
-	}
 	h, err := wal.ReadHeader(f, size)
 	return ApplicationID(h.Log), datadir.WithFile(err, name)
 }

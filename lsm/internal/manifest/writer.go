@@ -145,7 +145,7 @@ func create(fsys vfs.FS, name string, h wal.Header) (*wal.Writer, error) {
 // Read calls fn for each edit of manifest num, in order.
 func Read(fsys vfs.FS, dir string, num uint64, fn func(*Edit) error) error {
 	name := datadir.ManifestName(dir, num)
-	f, err := fsys.Open(name)
+	f, size, err := datadir.OpenSized(fsys, name)
 	if errors.Is(err, fs.ErrNotExist) {
 		return &kv.CorruptError{File: name, Offset: -1, Reason: "named by CURRENT, but missing"}
 	}
@@ -153,10 +153,6 @@ func Read(fsys vfs.FS, dir string, num uint64, fn func(*Edit) error) error {
 		return err
 	}
 	defer f.Close()
-	size, err := f.Size()
-	if err != nil {
-		return err
-	}
 	edits := 0
 	segment := wal.Segment{Number: num, R: f, Size: size}
 	_, err = wal.Recover([]wal.Segment{segment}, 0, func(rec []byte) error {

@@ -159,15 +159,11 @@ func InspectLog(fsys vfs.FS, name string, fn func(LogWrite) error) (info LogInfo
 	if kind != datadir.FileLog {
 		return info, fmt.Errorf("%s is not a WAL segment file name", name)
 	}
-	f, err := fsys.Open(name)
+	f, size, err := datadir.OpenSized(fsys, name)
 	if err != nil {
 		return info, err
 	}
 	defer f.Close()
-	size, err := f.Size()
-	if err != nil {
-		return info, err
-	}
 	r, err := wal.NewReader(wal.Segment{Number: num, R: f, Size: size})
 	if err != nil {
 		return info, datadir.WithFile(err, name)
@@ -244,18 +240,11 @@ func (l *Layout) InspectTable(
 	fsys vfs.FS, t manifest.LevelTable, fn func(r *sstable.Reader) error,
 ) error {
 	name := l.TableName(t)
-	f, err := fsys.Open(name)
-	if errors.Is(err, fs.ErrNotExist) {
-		return &kv.CorruptError{File: name, Offset: -1, Reason: "the file is missing"}
-	}
+	f, size, err := datadir.OpenSized(fsys, name)
 	if err != nil {
-		return err
+		return datadir.MissingFile(name, err)
 	}
 	defer f.Close()
-	size, err := f.Size()
-	if err != nil {
-		return err
-	}
 	if size != int64(t.Meta.Bytes) && !t.Meta.Away() {
 		return datadir.CorruptAt(name, size,
 			fmt.Sprintf("wrong file size: the manifest records %d bytes",

@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"syscall"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
@@ -34,16 +35,10 @@ func mediaError(err error) bool { return errors.Is(err, syscall.EIO) }
 // openSource opens a file for salvage. If the file is missing or the disk fails, it returns the
 // reason instead of an error.
 func openSource(fsys vfs.FS, name string) (f *source, reason string, err error) {
-	file, err := fsys.Open(name)
-	if err == nil {
-		f = &source{file: file, name: name, bad: -1}
-		if f.size, err = file.Size(); err != nil {
-			_ = file.Close()
-		}
-	}
+	file, size, err := datadir.OpenSized(fsys, name)
 	switch {
 	case err == nil:
-		return f, "", nil
+		return &source{file: file, name: name, size: size, bad: -1}, "", nil
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, "the file is missing", nil
 	case mediaError(err):

@@ -23,13 +23,8 @@ type logFile struct {
 func (f logFile) close() { _ = f.file.Close() } // opened only for reading
 
 func (c *checker) open(name string, num uint64) (logFile, error) {
-	f, err := c.fs.Open(name)
+	f, size, err := datadir.OpenSized(c.fs, name)
 	if err != nil {
-		return logFile{}, err
-	}
-	size, err := f.Size()
-	if err != nil {
-		_ = f.Close() // report the first error
 		return logFile{}, err
 	}
 	return logFile{name, f, wal.Segment{Number: num, R: f, Size: size}}, nil
