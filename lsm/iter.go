@@ -3,6 +3,8 @@ package lsm
 import (
 	"bytes"
 	"iter"
+
+	"kvd/lsm/kv"
 )
 
 // IterOptions restricts the keys that an iterator returns.
@@ -72,11 +74,8 @@ func (c *cursor) keepTo(prefix []byte) {
 		(bytes.Compare(c.upper, prefix) <= 0 || bytes.HasPrefix(c.upper, prefix)) {
 		return // upper is already before or within the prefix's range
 	}
-	// The successor of the range is the prefix without trailing 0xff bytes, with its last byte
-	// incremented.
-	if end := len(bytes.TrimRight(prefix, "\xff")); end > 0 {
-		c.upper = append(c.upper[:0], prefix[:end]...)
-		c.upper[end-1]++
+	if end := kv.AppendPrefixEnd(c.upper[:0], prefix); len(end) > 0 {
+		c.upper = end
 	}
 }
 

@@ -55,3 +55,25 @@ func TestPrefix(t *testing.T) {
 		}
 	}
 }
+
+// A prefix is binary: bytes that are invalid in UTF-8 are not trimmed like 0xff.
+func TestPrefixThatIsNotText(t *testing.T) {
+	db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
+	defer db.Close()
+	keys := []string{"a\x80", "a\x81", "a\ufffd", "a\xfe\xff", "a\xff", "\x80", "\x81"}
+	for _, key := range keys {
+		if err := db.Put([]byte(key), nil, NoSync); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for _, prefix := range keys {
+		var got []string
+		it := db.NewIter(IterOptions{Prefix: []byte(prefix)})
+		for ok := it.First(); ok; ok = it.Next() {
+			got = append(got, string(it.Key()))
+		}
+		if err := it.Close(); err != nil || !slices.Equal(got, []string{prefix}) {
+			t.Errorf("prefix %q: keys %q, error %v", prefix, got, err)
+		}
+	}
+}
