@@ -125,7 +125,7 @@ var imports = map[string][]string{
 		"kvd/replication/fields", "kvd/replication/ring",
 	},
 	"replication/internal/replica": {
-		"github.com/cespare/xxhash/v2", "kvd/lsm", "kvd/replication/cas",
+		"github.com/cespare/xxhash/v2", "kvd/lsm", "kvd/lsm/kv", "kvd/replication/cas",
 		"kvd/replication/register", "kvd/replication/ring", "kvd/replication/version",
 		"kvd/replication/wire",
 	},
@@ -163,7 +163,7 @@ var imports = map[string][]string{
 		"github.com/quic-go/quic-go", "golang.org/x/net/ipv4", "golang.org/x/sync/semaphore",
 		"golang.org/x/sys/unix", "kvd/lsm/procs",
 	},
-	"bench": {"github.com/HdrHistogram/hdrhistogram-go", "kvd/lsm/procs"},
+	"bench": {"github.com/HdrHistogram/hdrhistogram-go", "github.com/dustin/go-humanize", "kvd/lsm/procs"},
 }
 
 // pure lists the files of decisions: functions of values, without clock or chance.

@@ -7,6 +7,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/dustin/go-humanize"
 )
 
 // fuzzTarget is one FuzzXxx.
@@ -33,7 +35,7 @@ func fuzzAll(ctx context.Context, name string, budget time.Duration) (result, er
 		if m := fuzzExecs.FindAllStringSubmatch(string(out), -1); m != nil {
 			n, _ = strconv.ParseInt(m[len(m)-1][1], 10, 64) // digits
 		}
-		fmt.Printf("%24s %s %s\n", grouped(n), t.pkg, t.name)
+		fmt.Printf("%24s %s %s\n", humanize.Comma(n), t.pkg, t.name)
 		r.figures["fuzz executions"] += n
 		if err != nil {
 			r.failure += fmt.Sprintf("%s %s: %v\n%s", t.pkg, t.name, err, out)

@@ -195,14 +195,6 @@ func TestTestingPageQuotesTheResults(t *testing.T) {
 	}
 }
 
-func TestGrouped(t *testing.T) {
-	for n, want := range map[int64]string{0: "0", 999: "999", 1000: "1,000", 1234567: "1,234,567"} {
-		if got := grouped(n); got != want {
-			t.Errorf("%d is %q, want %q", n, got, want)
-		}
-	}
-}
-
 // TestPartsNameTests fails when a part runs nothing.
 func TestPartsNameTests(t *testing.T) {
 	inRoot(t)

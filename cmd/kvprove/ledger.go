@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"os"
 	"strings"
+
+	"github.com/dustin/go-humanize"
 )
 
 // The ledger keeps what long runs counted: one line of JSON for each, and a page made from all.
@@ -69,7 +71,8 @@ func renderLedger(data []byte) ([]byte, error) {
 				last = n
 			}
 		}
-		fmt.Fprintf(&b, "| %s | %s | %s |\n", name, grouped(total[name]), grouped(last))
+		fmt.Fprintf(&b, "| %s | %s | %s |\n", name,
+			humanize.Comma(total[name]), humanize.Comma(last))
 	}
 	b.WriteString("\n| date | commit | minutes | suites | failed |\n|---|---|---:|---|---|\n")
 	for _, e := range entries {

@@ -15,6 +15,8 @@ import (
 	"strings"
 	"text/tabwriter"
 	"time"
+
+	"github.com/dustin/go-humanize"
 )
 
 // figures are sums by name.
@@ -123,7 +125,7 @@ func (r *result) print(w io.Writer) {
 
 func printFigures(w io.Writer, f figures) {
 	for _, name := range sortedNames(f) {
-		fmt.Fprintf(w, "%24s %s\n", grouped(f[name]), name)
+		fmt.Fprintf(w, "%24s %s\n", humanize.Comma(f[name]), name)
 	}
 }
 
@@ -134,15 +136,6 @@ func sortedNames(f figures) []string {
 	}
 	slices.Sort(names)
 	return names
-}
-
-// grouped writes a number with commas between thousands.
-func grouped(n int64) string {
-	s := strconv.FormatInt(n, 10)
-	for i := len(s) - 3; i > 0; i -= 3 {
-		s = s[:i] + "," + s[i:]
-	}
-	return s
 }
 
 // slack is what a part may take beyond its budget, for the seed that it is in and for compiling.

@@ -321,12 +321,3 @@ func (l *Lead) clockFault() error {
 	}
 	return l.ClockFault()
 }
-
-func without(nodes, others []ring.NodeID) (left []ring.NodeID) {
-	for _, id := range nodes {
-		if !slices.Contains(others, id) {
-			left = append(left, id)
-		}
-	}
-	return left
-}

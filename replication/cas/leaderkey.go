@@ -263,7 +263,8 @@ func (k *activeKey) failInDoubt(l *Lead) {
 
 // quorumImpossible reports whether so many acceptors have failed that the rest are not a quorum.
 func (k *activeKey) quorumImpossible(l *Lead) bool {
-	return len(k.failed) > 0 && !l.Enough(without(l.Owners(), k.failed))
+	failed := func(id ring.NodeID) bool { return slices.Contains(k.failed, id) }
+	return len(k.failed) > 0 && !l.Enough(slices.DeleteFunc(slices.Clone(l.Owners()), failed))
 }
 
 // fail fails all requests for the key when a quorum is impossible.

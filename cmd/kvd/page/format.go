@@ -6,6 +6,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/dustin/go-humanize"
 )
 
 // Numbers are formatted with three significant digits, so that their width stays stable as they
@@ -42,16 +44,9 @@ func count(v float64) string {
 		return strconv.FormatFloat(v, 'f', 1, 64)
 	}
 	if v < 99_999.5 { // a unit would not make it shorter
-		return grouped(int64(math.Round(v)))
+		return humanize.Comma(int64(math.Round(v)))
 	}
 	return scaled(v, []string{"", "k", "M", "G", "T"})
-}
-
-func grouped(n int64) string {
-	if n < 1000 {
-		return strconv.FormatInt(n, 10)
-	}
-	return fmt.Sprintf("%d,%03d", n/1000, n%1000)
 }
 
 func size(bytes float64) string {

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 
 	"kvd/lsm"
+	"kvd/lsm/kv"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -141,12 +142,4 @@ func DecodePartition(b []byte) ring.Partition { return ring.Partition(binary.Big
 
 // PrefixEnd returns the smallest key that is greater than all keys with the prefix, or nil if there
 // is none.
-func PrefixEnd(prefix []byte) []byte {
-	end := append([]byte(nil), prefix...)
-	for i := len(end) - 1; i >= 0; i-- {
-		if end[i]++; end[i] != 0 {
-			return end[:i+1]
-		}
-	}
-	return nil
-}
+func PrefixEnd(prefix []byte) []byte { return kv.AppendPrefixEnd(nil, prefix) }

@@ -16,6 +16,7 @@ func TestByteSize(t *testing.T) {
 	for text, want := range map[string]int64{
 		"0": 0, "65536": 65536, "64KiB": 64 << 10, "64MiB": 64 << 20, "2GiB": 2 << 30,
 		"1TiB": 1 << 40, "5MB": 5e6, "7B": 7, "3kB": 3000,
+		"3KB": 3000, "+2 GB": 2e9, "4TB": 4e12, "2048TiB": 1 << 51, "9223372036854775807": 1<<63 - 1,
 	} {
 		var s ByteSize
 		if err := s.Set(text); err != nil || int64(s) != want {
@@ -26,7 +27,7 @@ func TestByteSize(t *testing.T) {
 			t.Errorf("%q prints as %q, which is %d", text, s.String(), again)
 		}
 	}
-	for _, text := range []string{"", "MiB", "-1", "1.5GiB", "64 QiB", "9999999TiB", "1k"} {
+	for _, text := range []string{"", "MiB", "-1", "1.5GiB", "64 QiB", "9999999TiB", "1k", "1Mi", "1,5GiB"} {
 		var s ByteSize
 		if err := s.Set(text); err == nil {
 			t.Errorf("%q is %d, want an error", text, s)

@@ -9,8 +9,10 @@ import (
 	"fmt"
 	"io"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
+	"testing/iotest"
 	"time"
 	"unicode/utf16"
 	"unicode/utf8"
@@ -161,7 +163,7 @@ func FuzzText(f *testing.F) {
 	f.Add([]byte("a\x00\x3d\xd8\x00\xde"), 3)
 	f.Add([]byte("\x3d\xd8a"), 1)
 	f.Fuzz(func(t *testing.T, b []byte, most int) {
-		d := &decoder{r: bufio.NewReader(bytes.NewReader(b)), next: Encodings["utf-16le"]}
+		d := decode(bytes.NewReader(b), Encodings["utf-16le"])
 		var got []byte
 		p := make([]byte, 1+(most&15))
 		for {
@@ -179,13 +181,32 @@ func FuzzText(f *testing.F) {
 			units = append(units, uint16(b[i])|uint16(b[i+1])<<8)
 		}
 		want := string(utf16.Decode(units))
-		if len(b)%2 == 0 && !strings.ContainsRune(want, utf8.RuneError) && want != string(got) {
+		valid := len(b)%2 == 0 && slices.Equal(utf16.Encode([]rune(want)), units)
+		if valid && want != string(got) {
 			t.Errorf("%q: %q, want %q", b, got, want)
 		}
-		if len(b)%2 == 1 && utf8.Valid(got) {
-			t.Errorf("%q: half a character is not told", b)
+		if !valid && utf8.Valid(got) {
+			t.Errorf("%q: malformed input was decoded as %q", b, got)
 		}
 	})
+}
+
+// Malformed input becomes 0xff in its place, and a U+FFFD in the input is not taken for malformed.
+func TestDecodeMarksMalformedInput(t *testing.T) {
+	for _, c := range []struct{ encoding, in, want string }{
+		{"utf-16le", "a\x00\xfd\xff\x3d\xd8b\x00\xfd\xff", "a\ufffd\xffb\ufffd"},
+		{"utf-16be", "\xde\x00\xff\xfd\xd8\x3d\xde\x00\xd8\x3d", "\xff\ufffd😀\xff"},
+		{"utf-16le", "\x3d\xd8\x3d\xd8\x00\xde", "\xff😀"},
+		{"utf-16le", "\x3d\xfd\xff", "\ufd3d\xff"},
+		{"utf-16le", strings.Repeat("a\x00b\x00\x3d\xd8", 1500), strings.Repeat("ab\xff", 1500)},
+		{"windows-1252", "\x80\x81\x8d\x8f\x90\x9d\x9f\xff", "€\xff\xff\xff\xff\xffŸÿ"},
+	} {
+		for _, r := range []io.Reader{strings.NewReader(c.in), iotest.OneByteReader(strings.NewReader(c.in))} {
+			if got, err := io.ReadAll(decode(r, Encodings[c.encoding])); err != nil || string(got) != c.want {
+				t.Errorf("%s %.40q: %.40q, %v; want %.40q", c.encoding, c.in, got, err, c.want)
+			}
+		}
+	}
 }
 
 // BenchmarkForms reads a million pairs of each form, and writes none.

@@ -9,9 +9,9 @@ package frontend
 
 import (
 	"context"
-	"slices"
 	"time"
 
+	"kvd/lsm/kv"
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
@@ -68,14 +68,4 @@ func (c clusterStore) PutAll(ctx context.Context, pairs []client.Pair, o client.
 
 // PrefixEnd returns the smallest key that is greater than all keys with the prefix, or nil if there
 // is no such key.
-func PrefixEnd(prefix []byte) []byte {
-	end := slices.Clone(prefix)
-	for len(end) > 0 {
-		end[len(end)-1]++
-		if end[len(end)-1] != 0 {
-			return end
-		}
-		end = end[:len(end)-1]
-	}
-	return nil
-}
+func PrefixEnd(prefix []byte) []byte { return kv.AppendPrefixEnd(nil, prefix) }
