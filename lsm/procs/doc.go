@@ -34,4 +34,8 @@
 // does, and a program that embeds the engine may choose to. Without Follow, Begin and End only
 // update a counter, and a [Gatherer] has no effect. A [Yielder] works with or without Follow. It
 // lets background work yield its processor without being starved.
+//
+// # Background work
+//
+// A [Share] limits a background task to a percentage of the time, by pausing it between steps.
 package procs

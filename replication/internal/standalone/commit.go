@@ -26,8 +26,7 @@ const (
 	exclusive
 )
 
-// commit is the write path of the object layout; only TryWrite bypasses it. It calls fill under the
-// locks of the isolation level, applies the batch unless fill fails, and gives it the durability d.
+// commit calls apply and then gives the batch the durability d.
 func (s *Store) commit(ctx context.Context, level isolation, d lsm.Durability,
 	fill func(*writeBatch) error) error {
 	if err := s.apply(ctx, level, fill); err != nil {
@@ -40,7 +39,9 @@ func (s *Store) commit(ctx context.Context, level isolation, d lsm.Durability,
 	return Sync(s.db, d)
 }
 
-// apply is commit without the sync.
+// apply calls fill under the locks of the isolation level, and applies the batch without a sync
+// unless fill fails. In the object layout, the expiry sweep and all user writes except TryWrite
+// take this path.
 func (s *Store) apply(ctx context.Context, level isolation, fill func(*writeBatch) error) error {
 	b := s.newBatch()
 	defer b.release()

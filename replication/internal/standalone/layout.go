@@ -98,7 +98,10 @@ func EngineKey(id lsm.ApplicationID, key []byte) []byte {
 func UserPair(id lsm.ApplicationID, key, value []byte) (k, v []byte) {
 	l := layoutOf(id)
 	key, isPair := bytes.CutPrefix(key, l.keyPrefix)
-	if o, err := l.decode(value, nil); isPair && err == nil {
+	if !isPair || !l.isObjects {
+		return key, value
+	}
+	if o, err := l.decode(value, nil); err == nil {
 		value = o.Siblings[0].Value
 	}
 	return key, value

@@ -158,6 +158,8 @@ type strictDecoder struct {
 }
 
 func (d strictDecoder) Transform(dst, src []byte, atEOF bool) (nDst, nSrc int, err error) {
+	// Everything after the first U+FFFD is decoded again, so a small window bounds the wasted work.
+	dst = dst[:min(len(dst), 256)]
 	nDst, nSrc, err = d.Decoder.Transform(dst, src, atEOF)
 	i := bytes.Index(dst[:nDst], []byte(replacement))
 	if i < 0 {
