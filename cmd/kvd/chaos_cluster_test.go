@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math"
 	"math/rand/v2"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -127,25 +126,6 @@ func (c *chaosCluster) drop(i int) {
 	for _, bad := range []string{"panic: ", "DATA RACE", "fatal error: "} {
 		if _, after, isThere := strings.Cut(said, bad); isThere {
 			c.t.Errorf("%s said: %s%.4000s", c.nodes[i].id, bad, after)
-		}
-	}
-}
-
-// givenAddrs are the addresses that freeAddr has returned.
-var givenAddrs sync.Map
-
-// freeAddr is an address for a node of this process alone, which finds it free again after it was
-// down: the port is below those that systems and demos take.
-func freeAddr() string {
-	for {
-		addr := net.UDPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 12000 + rand.IntN(8000)}
-		c, err := net.ListenUDP("udp", &addr)
-		if err != nil {
-			continue
-		}
-		_ = c.Close() // it was opened to see whether it is free
-		if _, isGiven := givenAddrs.LoadOrStore(addr.String(), true); !isGiven {
-			return addr.String()
 		}
 	}
 }
