@@ -179,12 +179,7 @@ func TestWrongProtocol(t *testing.T) {
 // TestServerOfAnotherProtocol calls a QUIC server that is not ours.
 func TestServerOfAnotherProtocol(t *testing.T) {
 	id := identity(t)
-	l, err := quic.ListenAddr("127.0.0.1:0", &tls.Config{
-		Certificates: []tls.Certificate{*id.cert.Load()}, NextProtos: []string{"h3"}}, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
+	l := listenQUIC(t, &tls.Config{Certificates: []tls.Certificate{*id.cert.Load()}, NextProtos: []string{"h3"}})
 	c, err := NewClient(l.Addr().String(), Options{Pin: id.Pin()})
 	if err != nil {
 		t.Fatal(err)
@@ -286,11 +281,7 @@ func TestBadServer(t *testing.T) {
 		"greeting": {false, "ffffffff", ReasonFrameTooLong},
 	} {
 		t.Run(name, func(t *testing.T) {
-			l, err := quic.ListenAddr("127.0.0.1:0", id.tlsConfig(func() {}), nil)
-			if err != nil {
-				t.Fatal(err)
-			}
-			defer l.Close()
+			l := listenQUIC(t, id.tlsConfig(func() {}))
 			got := make(chan error, 1)
 			go func() {
 				qc, err := l.Accept(t.Context())

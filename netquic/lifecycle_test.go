@@ -202,7 +202,7 @@ func TestShutdownAbortsCalls(t *testing.T) {
 
 func TestNoServerListening(t *testing.T) {
 	s, wait := start(t, "127.0.0.1:0", echo{true}, Options{Identity: identity(t)})
-	c := dial(t, s, Options{CallTimeout: 200 * time.Millisecond})
+	c := dial(t, s, Options{})
 	s.Shutdown(t.Context())
 	wait()
 	// Only a real socket gets the refusal. A busy machine can delay one attempt, but not all of them.
@@ -217,7 +217,8 @@ func TestNoServerListening(t *testing.T) {
 	if fastest > time.Second {
 		t.Errorf("noticed after %v", fastest)
 	}
-	_, err := c.Call(t.Context(), nil, nil)
+	// The call reports the refusal only if one of its own dial attempts ends before the deadline.
+	_, err := c.CallBy(t.Context(), time.Now().Add(time.Second), nil, nil)
 	if !errors.Is(err, ErrTimeout) || !errors.Is(err, ErrRefused) || errors.Is(err, ErrInDoubt) {
 		t.Errorf("Call: %v", err)
 	}
@@ -227,11 +228,7 @@ func TestNoServerListening(t *testing.T) {
 // but executes nothing.
 func TestServerThatStartsNothing(t *testing.T) {
 	id := identity(t)
-	l, err := quic.ListenAddr("127.0.0.1:0", id.baseConfig(Protocol), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
+	l := listenQUIC(t, id.baseConfig(Protocol))
 	go func() {
 		for {
 			qc, err := l.Accept(t.Context())

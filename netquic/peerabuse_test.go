@@ -245,11 +245,7 @@ func TestDialReachesWrongNode(t *testing.T) {
 		{CertWrongRole, member(t, dir, "x", RoleClient, noExpiry)},
 		{CertExpired, member(t, dir, "n1", RoleNode, time.Now().Add(-time.Hour))},
 	} {
-		l, err := quic.ListenAddr("127.0.0.1:0", &tls.Config{
-			Certificates: []tls.Certificate{c.cert}, NextProtos: []string{PeerProtocol}}, nil)
-		if err != nil {
-			t.Fatal(err)
-		}
+		l := listenQUIC(t, &tls.Config{Certificates: []tls.Certificate{c.cert}, NextProtos: []string{PeerProtocol}})
 		o := Options{Cluster: clusterIdentity(t, dir, "n0")}
 		n := startNode(t, "127.0.0.1:0", o, PeerOptions{
 			Peers: map[string]string{"n1": l.Addr().String()}}, &inbox{})

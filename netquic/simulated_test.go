@@ -72,6 +72,26 @@ func listen(t testing.TB, addr string, o Options) (*Server, error) {
 	return Listen(addr, o)
 }
 
+// listenQUIC is like quic.ListenAddr, but its goroutines end with the test. Those of quic.ListenAddr
+// outlive the listener until its closed connections have expired.
+func listenQUIC(t testing.TB, conf *tls.Config) *quic.Listener {
+	t.Helper()
+	socket, err := net.ListenPacket("udp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	transport := &quic.Transport{Conn: socket}
+	t.Cleanup(func() {
+		transport.Close()
+		socket.Close()
+	})
+	l, err := transport.Listen(conf, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return l
+}
+
 // dialQUIC is quic.DialAddr on the network of the test.
 func dialQUIC(ctx context.Context, t testing.TB, s *Server, conf *tls.Config,
 	config *quic.Config) (*quic.Conn, error) {

@@ -328,11 +328,12 @@ func TestStartedCallsOfSlowReader(t *testing.T) {
 		}
 	}
 	waitFor(t, s, func(m Metrics) bool { return m.Calls == calls })
-	time.Sleep(50 * time.Millisecond) // calls that are not waiting for quota have completed by now
+	waitUntil(t, func() bool { return h.given.Load() > 0 })
+	time.Sleep(50 * time.Millisecond) // lets the server exceed the limit, if it does not enforce it
 	given := h.given.Load()
 	// Allow for the buffers of the stream and of QUIC, and for the initial size estimate.
 	const most = 2 * (8 << 20) / responseShare / answerBytes
-	if given == 0 || given > most {
+	if given > most {
 		t.Errorf("%d answers given while none was read, want up to %d", given, most)
 	}
 	r := newFrameReader(stream, clientSide, 1<<20)
