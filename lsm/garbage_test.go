@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/compaction"
@@ -152,6 +153,10 @@ func TestDeletedDataLeaveTheDisk(t *testing.T) {
 // The tombstones of short-lived pairs, as in a queue, do not make compactions rewrite the
 // neighboring data repeatedly.
 func TestShortLivedPairsCostNothingLater(t *testing.T) {
+	synctest.Test(t, testShortLivedPairsCostNothingLater)
+}
+
+func testShortLivedPairsCostNothingLater(t *testing.T) {
 	s := newGarbageStory(t, Options{})
 	before := s.db.Metrics()
 	for round := range 5 {
@@ -209,6 +214,10 @@ func TestVersionsOfClosedSnapshotsLeaveTheDisk(t *testing.T) {
 
 // Data that an open snapshot needs is not rewritten repeatedly.
 func TestOpenSnapshotCausesNoRewriting(t *testing.T) {
+	synctest.Test(t, testOpenSnapshotCausesNoRewriting)
+}
+
+func testOpenSnapshotCausesNoRewriting(t *testing.T) {
 	s := newGarbageStory(t, Options{})
 	seen := s.db.NewSnapshot()
 	s.remove(0, garbagePairs)
