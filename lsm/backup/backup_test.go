@@ -2,12 +2,14 @@ package backup_test
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -112,11 +114,14 @@ func compare(t *testing.T, dir string, want map[string]string) {
 }
 
 // A second backup uploads only new files, and both backups can be restored.
-func TestSecondBackupIsIncremental(t *testing.T) {
+func TestSecondBackupIsIncremental(t *testing.T) { synctest.Test(t, testSecondBackupIsIncremental) }
+
+func testSecondBackupIsIncremental(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	for from := range 10 {
 		d.write(from*200, 200)
 	}
+	time.Sleep(time.Minute) // a compaction between the backups would create new files
 	if _, err := backup.Save(t.Context(), s, d.checkpoint(), new(backup.Progress)); err != nil {
 		t.Fatal(err)
 	}
@@ -387,7 +392,9 @@ func TestVerifyNamesLostKeys(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.damage(p.Files[0].Object) // in the middle
+	// The order of the files depends on whether a background compaction has run.
+	largest := slices.MaxFunc(p.Files, func(a, b backup.File) int { return cmp.Compare(a.Entries, b.Entries) })
+	s.damage(largest.Object) // in the middle
 	found, err := backup.Verify(t.Context(), s, p, new(backup.Progress))
 	if err != nil || len(found) != 1 || len(found[0].Lost) != 1 {
 		t.Fatalf("%+v, %v", found, err)
