@@ -40,6 +40,15 @@ func awaitRest(db *DB) {
 	}
 }
 
+// pauseCompactions prevents background compactions from starting; Compact still works. Otherwise one
+// may start at any time, even after awaitRest: level 0 is compacted whenever a busy machine stalls
+// the test for writeIdleAfter.
+func pauseCompactions(db *DB) {
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	db.compactor.retryAfter = time.Now().Add(time.Hour)
+}
+
 func TestCheckFindsWhatIsWrong(t *testing.T) {
 	create := func(base string) func(*testing.T, *DB) {
 		return func(t *testing.T, db *DB) {
@@ -106,6 +115,7 @@ func TestCheckFindsWhatIsWrong(t *testing.T) {
 			if err := errors.Join(it.Close(), db.Flush()); err != nil {
 				t.Fatal(err)
 			}
+			pauseCompactions(db) // a compaction would replace the version that c.do corrupts
 			awaitRest(db)
 			c.do(t, db)
 			if err := db.Check(); err == nil || !strings.Contains(err.Error(), c.want) {

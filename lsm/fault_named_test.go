@@ -191,6 +191,7 @@ func TestCorruptCompactionOutputDoesNotQuarantineInputs(t *testing.T) {
 	})
 	db := mustOpen(t, "data", roomyOptions(fsys))
 	defer mustClose(t, db)
+	pauseCompactions(db) // leaves the fault to Compact
 	for range 2 {
 		if err := errors.Join(db.Put([]byte("k"), []byte("v"), NoSync), db.Flush()); err != nil {
 			t.Fatal(err)

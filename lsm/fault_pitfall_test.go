@@ -358,12 +358,8 @@ func TestReadErrorIsNotAbsence(t *testing.T) {
 	if err := db.Flush(); err != nil {
 		t.Fatal(err)
 	}
-	db.mu.Lock()
-	for db.jobs > 0 {
-		db.work.Wait()
-	}
-	db.compactor.retryAfter = time.Now().Add(time.Hour) // no compaction reads beside us
-	db.mu.Unlock()
+	pauseCompactions(db) // their reads would be counted and would fail too
+	awaitRest(db)
 	failing := func(from int64) { n.Store(0); nth.Store(from) }
 	for i := range keys {
 		failing(1)

@@ -20,6 +20,7 @@ func inspected(t *testing.T) (fsys *vfs.Mem, dir string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	pauseCompactions(db) // keeps the SSTable in level 0
 	put := func(k, v string) {
 		if err := db.Put([]byte(k), []byte(v), Sync); err != nil {
 			t.Fatal(err)

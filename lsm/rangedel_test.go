@@ -109,6 +109,7 @@ func TestCurrentSaysThatThereAreRangeTombstones(t *testing.T) {
 		}
 	}
 	db := mustOpen(t, "data", tinyOptions(mem))
+	pauseCompactions(db) // keeps the tombstone after the snapshot is closed
 	if err := db.Put([]byte("b"), nil, Sync); err != nil {
 		t.Fatal(err)
 	}

@@ -15,7 +15,6 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
-	"time"
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/walfile"
@@ -355,9 +354,7 @@ func TestRestoreFlushAsksNothing(t *testing.T) {
 		return tier.ErrAway
 	}
 	db := mustOpen(t, "d", restoreOptions(disk, saved))
-	db.mu.Lock()
-	db.compactor.retryAfter = time.Now().Add(time.Hour) // a merge behind the flush may ask
-	db.mu.Unlock()
+	pauseCompactions(db) // a compaction after the flush may make requests
 	for i := range 200 {
 		err := db.Put(coldKey(i), []byte("later"), NoSync)
 		if i%3 == 0 && err == nil {

@@ -123,6 +123,7 @@ func TestBoundedScanReadsItsBlocksOnly(t *testing.T) {
 		t.Run(l.name, func(t *testing.T) {
 			db := mustOpen(t, "db", Options{FS: vfs.NewMem(), BlockBytes: 64, CacheBytes: -1})
 			defer mustClose(t, db)
+			pauseCompactions(db) // their reads would be counted too
 			for i := range 1000 {
 				if i/10%2 == 0 {
 					if err := db.Put(fmt.Appendf(nil, "%04d", i), make([]byte, 50), NoSync); err != nil {

@@ -235,6 +235,8 @@ func TestFlushReadsNoTail(t *testing.T) {
 	if err := db.Delete(coldKey(2000), NoSync); err != nil {
 		t.Fatal(err)
 	}
+	pauseCompactions(db) // a compaction after the flush may open tails
+	awaitRest(db)
 	opened.Store(0)
 	if err := db.Flush(); err != nil || opened.Load() > 0 {
 		t.Errorf("%d reads of tails, %v", opened.Load(), err)

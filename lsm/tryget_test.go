@@ -20,6 +20,7 @@ func TestTryGetReadsNoFile(t *testing.T) {
 		return nil
 	})
 	db := mustOpen(t, "data", Options{FS: fsys})
+	pauseCompactions(db) // a compaction would read files and allocate
 	key := func(i int) []byte { return fmt.Appendf(nil, "key%05d", i) }
 	for i := range 1000 {
 		if err := db.Put(key(i), fmt.Append(nil, "value ", i), NoSync); err != nil {
