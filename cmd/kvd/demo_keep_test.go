@@ -58,8 +58,8 @@ func TestDemoKeep(t *testing.T) {
 	}
 	kvd := func(want string, args ...string) {
 		t.Helper()
-		c := exec.Command("kvd", args...)
-		c.Env = append(demo.WithoutSettings(os.Environ()), "KVD_ADDR="+kept.Addr, "KVD_TLS="+kept.TLS)
+		c := kvdCommand(args...)
+		c.Env = append(c.Env, "KVD_ADDR="+kept.Addr, "KVD_TLS="+kept.TLS)
 		out, err := c.CombinedOutput()
 		if err != nil || !strings.Contains(string(out), want) {
 			t.Errorf("%q: %v\n%s", args, err, out)

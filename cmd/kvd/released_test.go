@@ -141,9 +141,10 @@ func released(t *testing.T, commit string) (dir string) {
 	}
 }
 
+// kvdCommand returns a command with a timeout that suits a busy machine, like those of the scripts.
 func kvdCommand(args ...string) *exec.Cmd {
 	cmd := exec.Command("kvd", args...)
-	cmd.Env = demo.WithoutSettings(os.Environ())
+	cmd.Env = append(demo.WithoutSettings(os.Environ()), "KVD_TIMEOUT=1m")
 	return cmd
 }
 
