@@ -67,6 +67,10 @@ func TestRefusalsAreLogged(t *testing.T) {
 // A node that is not in its peers' member list must not serve clients or direct them to those
 // peers, as if they formed one cluster.
 func TestRejectedNodeServesNoClients(t *testing.T) {
+	synctest.Test(t, testRejectedNodeServesNoClients)
+}
+
+func testRejectedNodeServesNoClients(t *testing.T) {
 	l := newLocalCluster(t, 4)
 	c := l.nodes[3]
 	served := func(want bool) {
@@ -91,7 +95,7 @@ func TestRejectedNodeServesNoClients(t *testing.T) {
 	}
 	served(true)
 	l.down[3].Store(true) // it receives no messages
-	time.Sleep(10 * time.Millisecond)
+	synctest.Wait()       // a message that is still queued would count as acceptance by its sender
 	for _, name := range []string{"n1", "n2", "n3"} {
 		c.PeerRefused(name, true, errors.New("because"))
 	}

@@ -109,12 +109,21 @@ func (c *terminal) answer() string {
 // story runs a script with one "command => reply" per line, and checks each reply.
 func story(t *testing.T, c *terminal, lines string) {
 	t.Helper()
+	began := time.Now()
 	for line := range strings.SplitSeq(strings.TrimSpace(lines), "\n") {
 		command, want, _ := strings.Cut(strings.TrimSpace(line), " => ")
-		if got := c.do(command); got != want {
+		got := c.do(command)
+		if got != want && !(strings.HasPrefix(command, "TTL ") && isAgedTTL(got, want, time.Since(began))) {
 			t.Errorf("%s\n  is %s\nwant %s", command, got, want)
 		}
 	}
+}
+
+// isAgedTTL reports whether the TTL reply got is below want by no more than the time that has elapsed.
+func isAgedTTL(got, want string, elapsed time.Duration) bool {
+	left, _ := strconv.Atoi(strings.TrimPrefix(got, ":"))
+	full, _ := strconv.Atoi(strings.TrimPrefix(want, ":"))
+	return 0 < left && left < full && time.Duration(full-left)*time.Second <= elapsed.Round(time.Second)
 }
 
 func TestStrings(t *testing.T) { eachWay(t, testStrings) }
