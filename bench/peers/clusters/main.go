@@ -59,7 +59,7 @@ type measured struct {
 // store is a system under test. The workloads that start returns leave workload.store empty.
 type store struct {
 	name  string
-	start func(temp string) ([]workload, func(), error)
+	start func(running *processes, temp string) ([]workload, error)
 }
 
 func stores() (all []store) {
@@ -69,8 +69,8 @@ func stores() (all []store) {
 			if strings.Contains(*kvd, ",") {
 				name += " of " + binary
 			}
-			all = append(all, store{name, func(temp string) ([]workload, func(), error) {
-				return startKVD(filepath.Join(temp, fmt.Sprintf("kvd%d-%d", n, i)), binary, n)
+			all = append(all, store{name, func(p *processes, temp string) ([]workload, error) {
+				return startKVD(p, filepath.Join(temp, fmt.Sprintf("kvd%d-%d", n, i)), binary, n)
 			}})
 		}
 	}
@@ -97,22 +97,15 @@ func run() error {
 	}
 	defer os.RemoveAll(temp)
 	var all []workload
-	var stops []func()
-	defer func() {
-		for _, stop := range stops {
-			stop()
-		}
-	}()
+	var running processes
+	defer running.stop()
 	there := ""
 	for _, s := range stores() {
 		there += "\n  " + s.name
 		if !wanted.MatchString(s.name) {
 			continue
 		}
-		w, stop, err := s.start(temp)
-		if stop != nil {
-			stops = append(stops, stop)
-		}
+		w, err := s.start(&running, temp)
 		if err != nil {
 			return fmt.Errorf("%s: %w", s.name, err)
 		}
@@ -192,18 +185,28 @@ func load(put func(client int, key, value []byte) error) error {
 	return errors.Join(errs...)
 }
 
-// process starts a program with its output in the file log. stop kills it.
-func process(log, name string, args ...string) (stop func(), err error) {
+// processes holds a function for each started program, which kills it.
+type processes []func()
+
+// start starts a program with its output in the file log.
+func (p *processes) start(log, name string, args ...string) error {
 	cmd := exec.Command(name, args...)
 	f, err := os.Create(log)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	cmd.Stdout, cmd.Stderr = f, f
 	if err := cmd.Start(); err != nil {
-		return nil, err
+		return err
 	}
-	return func() { _ = cmd.Process.Kill(); _ = cmd.Wait(); _ = f.Close() }, nil
+	*p = append(*p, func() { _ = cmd.Process.Kill(); _ = cmd.Wait(); _ = f.Close() })
+	return nil
+}
+
+func (p *processes) stop() {
+	for _, kill := range *p {
+		kill()
+	}
 }
 
 func freePort(network string) int {
@@ -223,35 +226,28 @@ func freePort(network string) int {
 	return l.Addr().(*net.TCPAddr).Port
 }
 
-func startKVD(dir, binary string, n int) ([]workload, func(), error) {
+func startKVD(running *processes, dir, binary string, n int) ([]workload, error) {
 	tls := filepath.Join(dir, "tls")
 	if err := os.MkdirAll(dir, 0o755); err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	authority, err := netquic.CreateAuthority(tls)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	var list, addrs []string
 	for i := range n {
 		addrs = append(addrs, fmt.Sprintf("127.0.0.1:%d", freePort("udp")))
 		list = append(list, fmt.Sprintf("n%d=%s", i+1, addrs[i]))
 	}
-	var stops []func()
-	stop := func() {
-		for _, s := range stops {
-			s()
-		}
-	}
 	for i := range n {
 		id := fmt.Sprintf("n%d", i+1)
-		s, err := process(filepath.Join(dir, id+".log"), binary, "--id", id, "--cluster",
+		err := running.start(filepath.Join(dir, id+".log"), binary, "--id", id, "--cluster",
 			strings.Join(list, ","), "--tls", tls, "--data", filepath.Join(dir, id),
 			"--admin", "off", "--known-nodes", filepath.Join(dir, "known"))
 		if err != nil {
-			return nil, stop, err
+			return nil, err
 		}
-		stops = append(stops, s)
 	}
 	c := replication.NewClusterClient(addrs, func(addr string) (replication.Caller, error) {
 		return netquic.NewClient(addr, netquic.Options{Authority: authority})
@@ -265,10 +261,9 @@ func startKVD(dir, binary string, n int) ([]workload, func(), error) {
 		time.Sleep(100 * time.Millisecond)
 	}
 	if err != nil {
-		return nil, stop, err
+		return nil, err
 	}
-	w, err := kvdWorkloads(c, n)
-	return w, stop, err
+	return kvdWorkloads(c, n)
 }
 
 // kvdWorkloads loads the keys and returns the workloads for a cluster of n nodes.
@@ -307,36 +302,29 @@ func kvdWorkloads(c *replication.ClusterClient, n int) ([]workload, error) {
 	return all, err
 }
 
-func startEtcd(temp string) ([]workload, func(), error) {
+func startEtcd(running *processes, temp string) ([]workload, error) {
 	var peers, urls []string
 	for i := range 3 {
 		peers = append(peers, fmt.Sprintf("e%d=http://127.0.0.1:%d", i+1, freePort("tcp")))
 		urls = append(urls, fmt.Sprintf("http://127.0.0.1:%d", freePort("tcp")))
 	}
-	var stops []func()
-	stop := func() {
-		for _, s := range stops {
-			s()
-		}
-	}
 	for i := range 3 {
 		name, peer, _ := strings.Cut(peers[i], "=")
-		s, err := process(filepath.Join(temp, name+".log"), "etcd", "--name", name, "--data-dir",
+		err := running.start(filepath.Join(temp, name+".log"), "etcd", "--name", name, "--data-dir",
 			filepath.Join(temp, name), "--listen-peer-urls", peer,
 			"--initial-advertise-peer-urls", peer,
 			"--listen-client-urls", urls[i], "--advertise-client-urls", urls[i],
 			"--initial-cluster", strings.Join(peers, ","), "--log-level", "error")
 		if err != nil {
-			return nil, stop, err
+			return nil, err
 		}
-		stops = append(stops, s)
 	}
 	var conns []*clientv3.Client // eight clients per connection, as in etcd's benchmark
 	for range (*clients + 7) / 8 {
 		c, err := clientv3.New(clientv3.Config{Endpoints: urls, DialTimeout: 20 * time.Second,
 			Logger: zap.NewNop()})
 		if err != nil {
-			return nil, stop, err
+			return nil, err
 		}
 		conns = append(conns, c)
 	}
@@ -352,7 +340,7 @@ func startEtcd(temp string) ([]workload, func(), error) {
 		}
 	}
 	if err := load(put); err != nil {
-		return nil, stop, err
+		return nil, err
 	}
 	conditional, err := etcdConditions(conns)
 	return []workload{
@@ -360,21 +348,15 @@ func startEtcd(temp string) ([]workload, func(), error) {
 		{name: "GET (latest)", do: get()},
 		{name: "PUT (majority)", do: put},
 		{name: "conditional PUT", do: conditional},
-	}, stop, err
+	}, err
 }
 
-func startRedis(temp string) ([]workload, func(), error) {
+func startRedis(running *processes, temp string) ([]workload, error) {
 	ports := []int{freePort("tcp"), freePort("tcp")}
-	var stops []func()
-	stop := func() {
-		for _, s := range stops {
-			s()
-		}
-	}
 	for i, port := range ports {
 		dir := filepath.Join(temp, fmt.Sprintf("redis%d", i))
 		if err := os.MkdirAll(dir, 0o755); err != nil {
-			return nil, stop, err
+			return nil, err
 		}
 		args := []string{"--port", fmt.Sprint(port), "--dir", dir, "--appendonly", "yes",
 			"--appendfsync", "always", "--save", "", "--bind", "127.0.0.1",
@@ -383,18 +365,16 @@ func startRedis(temp string) ([]workload, func(), error) {
 			args = append(args, "--replicaof", "127.0.0.1", fmt.Sprint(ports[0]))
 		}
 		log := filepath.Join(temp, fmt.Sprintf("redis%d.log", i))
-		s, err := process(log, "redis-server", args...)
-		if err != nil {
-			return nil, stop, err
+		if err := running.start(log, "redis-server", args...); err != nil {
+			return nil, err
 		}
-		stops = append(stops, s)
 	}
 	time.Sleep(3 * time.Second) // wait for the replica to connect
 	conns := make([]*resp, *clients)
 	for i := range conns {
 		c, err := net.Dial("tcp", fmt.Sprintf("127.0.0.1:%d", ports[0]))
 		if err != nil {
-			return nil, stop, err
+			return nil, err
 		}
 		conns[i] = &resp{bufio.NewReader(c), c}
 	}
@@ -406,12 +386,12 @@ func startRedis(temp string) ([]workload, func(), error) {
 		return conns[client].call([]string{"GET", string(key)})
 	}
 	if err := load(put); err != nil {
-		return nil, stop, err
+		return nil, err
 	}
 	return []workload{
 		{name: "GET (primary)", do: get},
 		{name: "SET, WAIT 1", do: put},
-	}, stop, nil
+	}, nil
 }
 
 // resp is a minimal client for the Redis protocol.
