@@ -84,7 +84,7 @@ type demo struct {
 	source  string
 	temp    string
 	nodes   []*demoNode
-	members []replication.Member
+	members []string               // the initial nodes, as ID=ADDRESS
 	owners  [][]replication.NodeID // by partition
 	client  *replication.ClusterClient
 	files   []string // keys, which are paths below source, ascending

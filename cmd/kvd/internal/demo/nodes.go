@@ -76,7 +76,7 @@ func (d *demo) startNodesOnce() error {
 		n := &demoNode{id: fmt.Sprintf("n%d", i+1), addr: addr}
 		n.data = filepath.Join(d.temp, n.id)
 		d.nodes = append(d.nodes, n)
-		d.members = append(d.members, replication.Member{ID: replication.NodeID(n.id), Addr: addr})
+		d.members = append(d.members, n.id+"="+addr)
 	}
 	for _, n := range d.nodes {
 		if err := d.startFounder(n); err != nil {
@@ -105,7 +105,7 @@ func (d *demo) startNode(n *demoNode, flags ...string) (err error) {
 
 // startFounder starts one of the initial nodes, whose data directory may be empty.
 func (d *demo) startFounder(n *demoNode) error {
-	return d.startNode(n, "--id", n.id, "--cluster", describeMembers(d.members))
+	return d.startNode(n, "--id", n.id, "--cluster", strings.Join(d.members, ","))
 }
 
 // kill ends a node with SIGKILL, if it runs.
@@ -324,12 +324,4 @@ func installHint() string {
 		return ""
 	}
 	return "  go install ./cmd/kvd         install kvd (Go's bin directory must be in your PATH)\n"
-}
-
-func describeMembers(members []replication.Member) string {
-	var names []string
-	for _, m := range members {
-		names = append(names, fmt.Sprintf("%s=%s", m.ID, m.Addr))
-	}
-	return strings.Join(names, ",")
 }
