@@ -45,13 +45,13 @@ func (c *Cluster) follow() {
 	}
 	c.followed.mu.Lock()
 	defer c.followed.mu.Unlock()
-	present := c.present()
+	present := c.Members()
 	gone := notAmong(c.followed.members, present)
 	if len(gone) > 0 {
 		time.AfterFunc(removalPause, func() {
 			c.followed.mu.Lock()
 			defer c.followed.mu.Unlock()
-			gone = notAmong(gone, c.present()) // the members may have changed again
+			gone = notAmong(gone, c.Members()) // the members may have changed again
 			c.publish(notAmong(c.followed.members, gone))
 		})
 	}
@@ -90,13 +90,17 @@ func (c *Cluster) RefusedBy() []ring.Member {
 	c.mu.Lock()
 	by := c.core.env.RejectedBy()
 	c.mu.Unlock()
-	return slices.DeleteFunc(c.present(), func(m ring.Member) bool {
+	return slices.DeleteFunc(c.Members(), func(m ring.Member) bool {
 		return !slices.Contains(by, m.ID)
 	})
 }
 
 // Members returns the members that have not been declared dead, including this node.
-func (c *Cluster) Members() []ring.Member { return c.present() }
+func (c *Cluster) Members() []ring.Member {
+	return slices.DeleteFunc(slices.Clone(c.placement().Members), func(m ring.Member) bool {
+		return m.State == ring.Lost
+	})
+}
 
 // Buckets returns the bucket rules in the format of ClusterOptions.Buckets. The rules may have
 // changed each time ClusterOptions.Members is called.
@@ -115,13 +119,6 @@ func (c *Cluster) publish(members []ring.Member) {
 	if c.options.Members != nil {
 		c.options.Members(members)
 	}
-}
-
-// present returns the members that have not been declared dead.
-func (c *Cluster) present() []ring.Member {
-	return slices.DeleteFunc(slices.Clone(c.placement().Members), func(m ring.Member) bool {
-		return m.State == ring.Lost
-	})
 }
 
 func (c *Cluster) end(why error) {
