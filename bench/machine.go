@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"cmp"
 	"os"
 	"runtime"
 	"runtime/debug"
@@ -87,8 +88,5 @@ func readLine(name, field string) string {
 }
 
 func cpuModel(name string) string {
-	if name == "" {
-		return "unknown CPU"
-	}
-	return name
+	return cmp.Or(name, "unknown CPU")
 }

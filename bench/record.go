@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"cmp"
 	"math"
 	"sync"
 
@@ -93,9 +94,7 @@ func (r *recorder) kindLocked(kind Kind) *tally {
 }
 
 func (r *recorder) intervalLocked(end int64) *interval {
-	if r.width == 0 {
-		r.width = 1e9
-	}
+	r.width = cmp.Or(r.width, 1e9)
 	for end/r.width >= maxIntervals {
 		r.halveLocked()
 	}

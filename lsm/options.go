@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"cmp"
 	"io"
 	"log/slog"
 	"time"
@@ -90,19 +91,11 @@ type Tier struct {
 }
 
 func (t Tier) withDefaults() Tier {
-	if t.After == 0 {
-		t.After = 30 * 24 * time.Hour
-	}
-	if t.DiskFull == 0 {
-		t.DiskFull = 1
-	}
-	if t.CacheBytes == 0 {
-		t.CacheBytes = 256 << 20
-	}
+	t.After = cmp.Or(t.After, 30*24*time.Hour)
+	t.DiskFull = cmp.Or(t.DiskFull, 1)
+	t.CacheBytes = cmp.Or(t.CacheBytes, 256<<20)
 	t.CacheBytes = max(t.CacheBytes, 16*remote.ChunkBytes)
-	if t.Keep == 0 {
-		t.Keep = 24 * time.Hour
-	}
+	t.Keep = cmp.Or(t.Keep, 24*time.Hour)
 	return t
 }
 
@@ -113,22 +106,12 @@ func (o Options) withDefaults() Options {
 	if o.Logger == nil {
 		o.Logger = slog.New(slog.NewTextHandler(io.Discard, nil))
 	}
-	if o.MemtableBytes == 0 {
-		o.MemtableBytes = 64 << 20
-	}
+	o.MemtableBytes = cmp.Or(o.MemtableBytes, 64<<20)
 	o.MemtableBytes = min(max(o.MemtableBytes, memtableBytesMin), memtableBytesMax)
-	if o.CacheBytes == 0 {
-		o.CacheBytes = 64 << 20
-	}
-	if o.BlockBytes == 0 {
-		o.BlockBytes = 4096
-	}
-	if o.FilterBitsPerKey == 0 {
-		o.FilterBitsPerKey = 10
-	}
-	if o.ScrubPeriod == 0 {
-		o.ScrubPeriod = 7 * 24 * time.Hour
-	}
+	o.CacheBytes = cmp.Or(o.CacheBytes, 64<<20)
+	o.BlockBytes = cmp.Or(o.BlockBytes, 4096)
+	o.FilterBitsPerKey = cmp.Or(o.FilterBitsPerKey, 10)
+	o.ScrubPeriod = cmp.Or(o.ScrubPeriod, 7*24*time.Hour)
 	o.Tier = o.Tier.withDefaults()
 	return o
 }

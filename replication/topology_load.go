@@ -72,9 +72,7 @@ func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topolo
 	default:
 		first := ring.Found(o.Placement, clusterID(o.Authority, o.Placement, o.Policies), o.Buckets)
 		first.Level = max(first.Level, o.level)
-		if o.Replicas > first.Replicas {
-			first.Replicas = o.Replicas
-		}
+		first.Replicas = max(first.Replicas, o.Replicas)
 		if err := replica.CheckLinearizableBuckets(EngineStore{DB: db}, first.Rules()); err != nil {
 			return known, nil, err
 		}

@@ -1,6 +1,9 @@
 package main
 
-import "strings"
+import (
+	"slices"
+	"strings"
+)
 
 // row is one line of the table.
 type row struct {
@@ -109,12 +112,7 @@ func (s selection) has(name string) bool {
 	if len(s) == 0 {
 		return !strings.HasPrefix(name, rowSustained)
 	}
-	for _, part := range s {
-		if strings.Contains(name, part) {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(s, func(part string) bool { return strings.Contains(name, part) })
 }
 
 // Facts are supplementary measurements, such as sizes and times, that help to explain the rows.

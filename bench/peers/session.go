@@ -58,12 +58,9 @@ func newSession(c config) (*session, error) {
 
 // wants reports whether any of the rows was requested and applies to this engine.
 func (s *session) wants(names ...string) bool {
-	for _, n := range names {
-		if s.Rows.has(n) && s.engine.row(n) {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(names, func(n string) bool {
+		return s.Rows.has(n) && s.engine.row(n)
+	})
 }
 
 // show emits a row if it was requested.

@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"os"
+	"slices"
 	"strings"
 
 	"github.com/dustin/go-humanize"
@@ -64,7 +66,7 @@ func renderLedger(data []byte) ([]byte, error) {
 		"Generated from [ledger.jsonl](ledger.jsonl) by `go run ./cmd/kvprove -record`. " +
 		"See [Testing](../../../docs/testing.md) for what the suites check.\n\n" +
 		"| counter | all runs | latest run |\n|---|---:|---:|\n")
-	for _, name := range sortedNames(total) {
+	for _, name := range slices.Sorted(maps.Keys(total)) {
 		last := int64(0)
 		for _, e := range entries {
 			if n, ok := e.Figures[name]; ok {

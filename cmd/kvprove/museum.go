@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -197,10 +198,7 @@ func renderMuseum(catches []catch, stale []string) []byte {
 			caught++
 			by = fmt.Sprintf("%s `%s`", strings.TrimPrefix(c.pkg, "./"), c.by)
 		}
-		budget := c.budget
-		if budget == 0 {
-			budget = exhibitBudget
-		}
+		budget := cmp.Or(c.budget, exhibitBudget)
 		fmt.Fprintf(&b, "| %s | %s | %s | %.1f s | %.0f s |\n", c.name, c.story, by,
 			c.took.Seconds(), budget.Seconds())
 	}

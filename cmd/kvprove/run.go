@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -124,18 +125,9 @@ func (r *result) print(w io.Writer) {
 }
 
 func printFigures(w io.Writer, f figures) {
-	for _, name := range sortedNames(f) {
+	for _, name := range slices.Sorted(maps.Keys(f)) {
 		fmt.Fprintf(w, "%24s %s\n", humanize.Comma(f[name]), name)
 	}
-}
-
-func sortedNames(f figures) []string {
-	names := make([]string, 0, len(f))
-	for name := range f {
-		names = append(names, name)
-	}
-	slices.Sort(names)
-	return names
 }
 
 // slack is what a part may take beyond its budget, for the seed that it is in and for compiling.

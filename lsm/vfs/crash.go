@@ -209,9 +209,7 @@ func (c *crash) namesOf(f *dirNode) map[string]entry {
 	names, ok := c.names[f]
 	if !ok {
 		names = make(map[string]entry, len(f.durable))
-		for name, e := range f.durable {
-			names[name] = e
-		}
+		maps.Copy(names, f.durable)
 		c.names[f] = names
 	}
 	return names

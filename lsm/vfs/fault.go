@@ -124,8 +124,7 @@ func (f *Fault) before(o Op) (short int, err error) {
 	if err == nil {
 		return 0, nil
 	}
-	var e *ShortError
-	if errors.As(err, &e) {
+	if e, ok := errors.AsType[*ShortError](err); ok {
 		return int(min(int64(max(e.Bytes, 0)), o.Len)), e.Err
 	}
 	if lost, ok := errors.AsType[*lostSync](err); ok && o.Kind != OpSync && o.Kind != OpSyncDir {

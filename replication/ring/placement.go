@@ -168,9 +168,7 @@ func newUnassigned(epoch uint64, members []Member, n int) (*Placement, error) {
 	addrs := make(map[string]NodeID, len(members))
 	for i := range p.Members {
 		m := &p.Members[i]
-		if m.Weight == 0 {
-			m.Weight = 1
-		}
+		m.Weight = cmp.Or(m.Weight, 1)
 		if reason := m.validate(); reason != "" {
 			return nil, &PlacementError{Member: m.ID, Reason: reason}
 		}

@@ -3,6 +3,7 @@ package redis
 import (
 	"bytes"
 	"fmt"
+	"maps"
 	"os"
 	"slices"
 	"strconv"
@@ -99,11 +100,7 @@ func config(s *session, r request) error {
 }
 
 func describeCommands(s *session, r request) error {
-	names := make([]string, 0, len(commands))
-	for name := range commands {
-		names = append(names, name)
-	}
-	slices.Sort(names)
+	names := slices.Sorted(maps.Keys(commands))
 	if len(r.args) == 1 {
 		s.Array(len(names))
 		for _, name := range names {

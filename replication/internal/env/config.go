@@ -1,6 +1,7 @@
 package env
 
 import (
+	"cmp"
 	"math/rand/v2"
 	"time"
 
@@ -65,22 +66,16 @@ type Switches struct {
 	Hints, ReadRepair, Trees, Sloppy, Confirm, Collect bool
 }
 
-func orElse[T int | time.Duration](v *T, def T) {
-	if *v == 0 {
-		*v = def
-	}
-}
-
 func (c Config) withDefaults() Config {
-	orElse(&c.MaxPending, 4096)
-	orElse(&c.GossipInterval, time.Second)
-	orElse(&c.SyncInterval, time.Second)
-	orElse(&c.SettleTime, 2*time.Second)
-	orElse(&c.CollectInterval, time.Minute)
-	orElse(&c.CollectGrace, 10*time.Minute)
-	orElse(&c.ClockGrace, ClockGrace)
-	orElse(&c.HintAge, 3*time.Hour)
-	orElse(&c.FreshWait, 10*time.Second)
+	c.MaxPending = cmp.Or(c.MaxPending, 4096)
+	c.GossipInterval = cmp.Or(c.GossipInterval, time.Second)
+	c.SyncInterval = cmp.Or(c.SyncInterval, time.Second)
+	c.SettleTime = cmp.Or(c.SettleTime, 2*time.Second)
+	c.CollectInterval = cmp.Or(c.CollectInterval, time.Minute)
+	c.CollectGrace = cmp.Or(c.CollectGrace, 10*time.Minute)
+	c.ClockGrace = cmp.Or(c.ClockGrace, ClockGrace)
+	c.HintAge = cmp.Or(c.HintAge, 3*time.Hour)
+	c.FreshWait = cmp.Or(c.FreshWait, 10*time.Second)
 	if c.Policy == nil {
 		c.Policy = func([]byte) version.Policy { return version.KeepSiblings }
 	}

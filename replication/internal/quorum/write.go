@@ -430,12 +430,7 @@ func (p *putOp) addFallback(e *env.Env, t *target) {
 }
 
 func (p *putOp) isTarget(id ring.NodeID) bool {
-	for i := range p.targets {
-		if p.targets[i].node == id {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(p.targets, func(t target) bool { return t.node == id })
 }
 
 // heldBy lists the targets with the owners that they represent. With onlyAcked, it lists only those
