@@ -281,7 +281,7 @@ func TestBadServer(t *testing.T) {
 		"greeting": {false, "ffffffff", ReasonFrameTooLong},
 	} {
 		t.Run(name, func(t *testing.T) {
-			l := listenQUIC(t, id.tlsConfig(func() {}))
+			l := listenQUIC(t, id.baseConfig(Protocol))
 			got := make(chan error, 1)
 			go func() {
 				qc, err := l.Accept(t.Context())

@@ -15,7 +15,6 @@ import (
 	"math/big"
 	"os"
 	"path/filepath"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -281,19 +280,6 @@ func syncDir(dir string) error {
 		return err
 	}
 	return errors.Join(d.Sync(), d.Close())
-}
-
-// tlsConfig returns a server's TLS configuration for client connections. It calls onWrongProtocol
-// when a client does not offer Protocol; crypto/tls then fails the handshake.
-func (id *Identity) tlsConfig(onWrongProtocol func()) *tls.Config {
-	conf := id.baseConfig(Protocol)
-	conf.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		if !slices.Contains(hello.SupportedProtos, Protocol) {
-			onWrongProtocol()
-		}
-		return nil, nil
-	}
-	return conf
 }
 
 // baseConfig returns a TLS configuration for either role. It loads the certificate at each

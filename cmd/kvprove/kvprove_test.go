@@ -73,19 +73,17 @@ func TestExhibitsAreReadable(t *testing.T) {
 	}
 }
 
-const patchOfGrouped = `a thousand is written without its comma
+const patchOfFigures = `figures are replaced instead of added
 
-tests: ./cmd/kvprove ^TestGrouped$
+tests: ./cmd/kvprove ^TestLedger$
 
 --- a/cmd/kvprove/run.go
 +++ b/cmd/kvprove/run.go
-@@ -1,5 +1,5 @@
- 	s := strconv.FormatInt(n, 10)
--	for i := len(s) - 3; i > 0; i -= 3 {
-+	for i := len(s) - 4; i > 0; i -= 3 {
- 		s = s[:i] + "," + s[i:]
+@@ -26,3 +26,3 @@
+ 	for name, n := range other {
+-		f[name] += n
++		f[name] = n
  	}
- 	return s
 `
 
 // TestMuseumCatches shows one exhibit to a test that finds it, and to some that cannot.
@@ -94,12 +92,12 @@ func TestMuseumCatches(t *testing.T) {
 		t.Skip("too long for -short")
 	}
 	inRoot(t)
-	x, err := parseExhibit("grouped", []byte(patchOfGrouped))
+	x, err := parseExhibit("figures", []byte(patchOfFigures))
 	if err != nil {
 		t.Fatal(err)
 	}
 	c, err := x.show(t.Context(), t.TempDir())
-	if err != nil || !c.caught || c.by != "TestGrouped" {
+	if err != nil || !c.caught || c.by != "TestLedger" {
 		t.Errorf("caught: %v by %q, %v", c.caught, c.by, err)
 	}
 	x.run = "^TestPartsNameTests$"
@@ -110,7 +108,7 @@ func TestMuseumCatches(t *testing.T) {
 	if _, err = x.show(t.Context(), t.TempDir()); err == nil {
 		t.Error("no test ran, and nobody says so")
 	}
-	x.patch = bytes.Replace(x.patch, []byte("FormatInt"), []byte("FormatUint"), 1)
+	x.patch = bytes.Replace(x.patch, []byte("+= n"), []byte("-= n"), 1)
 	if _, err := x.show(t.Context(), t.TempDir()); !errors.Is(err, errStale) {
 		t.Errorf("a patch that fits nowhere: %v", err)
 	}
