@@ -23,7 +23,7 @@ func savedRules(ctx context.Context, dbs []*lsm.DB) (rules ring.Rules, isKnown b
 		self, t, err := replication.StoredCluster(db)
 		switch {
 		case err != nil:
-			return rules, false, fmt.Errorf("read the bucket rules of the backup: %w", err)
+			return rules, false, err
 		case self == "":
 			return standaloneRules(ctx, db)
 		case t != nil && (latest == nil || t.Turn > latest.Turn):
@@ -45,7 +45,7 @@ var fixedRules = ring.Rules{}.With(ring.Atomic, ring.Steady(versions.Linearizabl
 func standaloneRules(ctx context.Context, db *lsm.DB) (rules ring.Rules, isKnown bool, err error) {
 	pairs := replication.PairsOf(db)
 	if rules, err = pairs.Buckets(); err != nil {
-		return rules, false, nil // the keys can still be restored
+		return rules, false, err
 	}
 	policy := versions.KeepSiblings
 	lower, upper := []byte(ring.Atomic+"/"), []byte(ring.Atomic+"0")
@@ -111,10 +111,15 @@ func ruleDifferences(saved, target ring.Rules, prefix string) []ruleDifference {
 func restoreRules(ctx context.Context, env *cli.Env, to cli.Client, dbs []*lsm.DB,
 	o restoreOptions) error {
 	saved, isKnown, err := savedRules(ctx, dbs)
-	if err != nil {
-		return err
-	}
-	if !isKnown {
+	switch {
+	case err != nil && o.keepRules:
+		fmt.Fprintf(env.Stderr, "kvd restore: cannot read the bucket rules of the backup: %v\n",
+			err)
+		return nil
+	case err != nil:
+		return fmt.Errorf("no key was restored: read the bucket rules of the backup: %w; to "+
+			"restore the keys under the current rules, add --keep-rules", err)
+	case !isKnown:
 		fmt.Fprintln(env.Stderr, "kvd restore: the backup does not record its bucket rules; check "+
 			"the rules of the target with kvd bucket ls")
 		return nil
