@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -60,9 +59,6 @@ type Node struct {
 	health  func() NodeHealth // likewise
 
 	// Own synchronisation.
-	// rulesMu is locked to change a bucket rule. Requests hold the read lock from looking up the
-	// policy of a key until they have acted on it.
-	rulesMu       sync.RWMutex
 	draining      atomic.Bool
 	conversionErr atomic.Pointer[error] // why the conversion is stalled
 	malformed     atomic.Uint64
@@ -162,11 +158,10 @@ func (n *Node) tryWrite(req, dst []byte) ([]byte, bool) {
 		return dst, false
 	}
 	r, err := wire.DecodeRequest(req)
-	if err != nil || !n.rulesMu.TryRLock() {
+	if err != nil {
 		return dst, false
 	}
 	done, err := n.store.TryWrite(&r)
-	n.rulesMu.RUnlock()
 	if !done || err != nil && !errors.Is(err, lsm.ErrInDoubt) {
 		return dst, false // nothing was changed
 	}
@@ -302,8 +297,6 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 // write applies a write, unless a write stall would delay it beyond its deadline.
 func (n *Node) write(ctx context.Context, r *wire.Request) error {
 	n.watch.NoteWrites(r)
-	n.rulesMu.RLock()
-	defer n.rulesMu.RUnlock()
 	return tooLate(n.store.Write(ctx, r))
 }
 
@@ -344,8 +337,7 @@ func (n *Node) page(ctx context.Context, r *wire.Request, dst []byte, op *wire.O
 		}
 		switch {
 		case op != nil:
-			values := n.store.Visible(it.Key(), it.Values())
-			dst = wire.AppendPair(dst, it.Key(), values, op.TellExpiry)
+			dst = wire.AppendPair(dst, it.Key(), it.Values(), op.TellExpiry)
 		case r.KeysOnly:
 			dst = wire.AppendEntry(dst, it.Key(), nil, true)
 		default:

@@ -106,7 +106,8 @@ func CheckUnowned(db *lsm.DB) error { return standalone.CheckUnowned(db) }
 func ClaimAlone(db *lsm.DB) error { return standalone.ClaimAlone(db) }
 
 // RaiseVersions makes a salvaged database assign versions above all those that it still contains.
-// This is needed because the record of the last round may have been lost.
+// This is needed because the record of the last round may have been lost. The bucket rules may have
+// been lost too, so it also makes every bucket linearizable in which all keys have versions.
 func RaiseVersions(db *lsm.DB) error { return standalone.RaiseVersions(db) }
 
 // EngineKey returns the storage key of a user key in a standalone node's database that has the

@@ -13,7 +13,6 @@ import (
 	"kvd/replication/internal/linear"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
-	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
@@ -59,6 +58,9 @@ func (n *Node) serveOp(ctx context.Context, msg, dst []byte) []byte {
 	}
 	start := time.Now()
 	out, err := n.executeOp(ctx, &op, dst, start.UnixMilli())
+	for err == standalone.ErrRuleChanged && op.Kind != wire.KindBatch {
+		out, err = n.executeOp(ctx, &op, dst, time.Now().UnixMilli())
+	}
 	isDone := err == nil || errors.Is(err, wire.ErrCondition)
 	n.ops[countedAs[op.Kind]].Record(time.Since(start), isDone)
 	n.watch.NoteOp(&op, len(out)-len(dst))
@@ -69,10 +71,6 @@ func (n *Node) serveOp(ctx context.Context, msg, dst []byte) []byte {
 }
 
 func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte, error) {
-	if op.Kind != wire.KindPage {
-		n.rulesMu.RLock()
-		defer n.rulesMu.RUnlock()
-	}
 	if isOne := op.Kind != wire.KindPage && op.Kind != wire.KindBatch; isOne &&
 		n.store.IsVersioned(op.Key) {
 		return n.executeVersioned(ctx, op, dst, now)
@@ -85,7 +83,10 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 		if err != nil {
 			return dst, err
 		}
-		values := n.store.Visible(op.Key, o.ValuesAt(now))
+		if n.store.IsVersioned(op.Key) { // o may be a version that is not yet durable
+			return dst, standalone.ErrRuleChanged
+		}
+		values := n.store.Resolve(op.Key, o).ValuesAt(now)
 		dst = wire.AppendValuesAnswer(dst, op, values, n.store.CausalContext(op.Key, values), nil)
 		return wire.Detail{Now: now}.AppendTo(dst, op), nil
 	case wire.KindPage:
@@ -103,13 +104,6 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 	writes := []standalone.ExpiringWrite{{Write: first, Expires: end}}
 	for _, w := range op.Others {
 		writes = append(writes, standalone.ExpiringWrite{Write: w, Expires: end})
-	}
-	if op.HasContext && n.store.HasObjectLayout() &&
-		n.store.Policy(op.Key) == version.LastWriterWins {
-		if _, err := version.DecodeSeen(op.Context, op.Key); err != nil {
-			return dst, err
-		}
-		op.HasContext = false // this write is the latest, whichever values its client has seen
 	}
 	has := writes[0].Values()
 	if op.HasContext {
@@ -170,8 +164,8 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 	case isConversion:
 		result, err = n.changeConversion(ctx, change, op.OnlyPlan)
 	case change.Do == ring.Bucket:
-		if err = n.changeRule(ctx, change, op.OnlyPlan); err != nil {
-			return wire.AppendOpError(dst, err, op.Changes())
+		if err = n.store.SetRule(ctx, change, op.OnlyPlan); err != nil {
+			return wire.AppendOpError(dst, tooLate(err), op.Changes())
 		}
 		fallthrough
 	default:
@@ -187,16 +181,8 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 	return append(append(dst, byte(wire.StatusOK)), text...)
 }
 
-// changeRule changes the rule of a bucket. It checks the change before it blocks requests, so that
-// they are not delayed by a refused change or by disk reads.
-func (n *Node) changeRule(ctx context.Context, change ring.Change, onlyPlan bool) error {
-	if err := n.store.CheckRule(change); err != nil || onlyPlan {
-		return err
-	}
-	n.rulesMu.Lock()
-	defer n.rulesMu.Unlock()
-	return tooLate(n.store.SetRule(ctx, change))
-}
+// Buckets calls [Pairs.Buckets] on the database of a standalone node.
+func (n *Node) Buckets() (ring.Rules, error) { return n.store.Rules() }
 
 // Buckets returns the bucket rules of the standalone node. The plain layout has none.
 func (p *Pairs) Buckets() (ring.Rules, error) { return p.store().Rules() }
@@ -212,9 +198,7 @@ func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOp
 		return err
 	}
 	start := time.Now()
-	n.rulesMu.RLock()
 	err := n.store.PutAll(ctx, pairs, o)
-	n.rulesMu.RUnlock()
 	n.ops[wire.KindApply].Record(time.Since(start), err == nil)
 	for _, pair := range pairs {
 		n.watch.Note(pair.Key, len(pair.Value))

@@ -1,6 +1,7 @@
 package replication
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -10,11 +11,14 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/cas"
 	"kvd/replication/client"
+	"kvd/replication/internal/replica"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -55,12 +59,12 @@ func (r *ruleTest) must(_ any, err error) {
 }
 
 func (r *ruleTest) set(bucket, rule string) (wire.ClusterMembers, error) {
-	return r.c.Members(r.t.Context(), &ring.Change{Do: ring.Bucket, Bucket: bucket, Rule: rule}, false)
+	return r.c.MembersOrSelf(r.t.Context(), &ring.Change{Do: ring.Bucket, Bucket: bucket, Rule: rule}, false)
 }
 
 func (r *ruleTest) wantRules(want string) {
 	r.t.Helper()
-	if m, err := r.c.Members(r.t.Context(), nil, false); err != nil || m.Buckets != want {
+	if m, err := r.c.MembersOrSelf(r.t.Context(), nil, false); err != nil || m.Buckets != want {
 		r.t.Fatalf("the rules are %q, want %q; error: %v", m.Buckets, want, err)
 	}
 }
@@ -91,7 +95,7 @@ func TestStandaloneNodeValidatesRules(t *testing.T) {
 		}
 	}
 	r.must(r.set("a", "siblings"))
-	r.must(r.c.Members(t.Context(), &ring.Change{Do: ring.Bucket, Bucket: "a", Rule: "lww"}, true))
+	r.must(r.c.MembersOrSelf(t.Context(), &ring.Change{Do: ring.Bucket, Bucket: "a", Rule: "lww"}, true))
 	r.wantRules("atomic=linearizable")
 	if hasRecord() {
 		t.Error("a record was stored although no rule changed")
@@ -215,7 +219,7 @@ func TestUndecodableRulesStopWrites(t *testing.T) {
 	r.put("k")
 	r.must(nil, r.db.Put(standalone.ConversionKey, []byte("\x00\x00\x00\x03b=x"), lsm.Sync))
 	r.restart()
-	_, listed := r.c.Members(t.Context(), nil, false)
+	_, listed := r.c.MembersOrSelf(t.Context(), nil, false)
 	_, written := r.c.Put(t.Context(), []byte("b/k"), nil, WriteOptions{})
 	basic := NewClient(&direct{node: r.node}, nil).Put(t.Context(), []byte("b/k"), nil, lsm.NoSync)
 	for _, err := range []error{listed, written, basic, r.node.store.StartConversion(t.Context(), "n1")} {
@@ -247,7 +251,7 @@ func TestRulesSurviveConversion(t *testing.T) {
 		versions[bucket+"/k"] = w.Version
 		r.put("w" + bucket + "/k")
 		r.must(nil, step())
-		m, err := r.c.Members(ctx, nil, false)
+		m, err := r.c.MembersOrSelf(ctx, nil, false)
 		r.must(m, err)
 		if want = m.Buckets; strings.Count(want, "=") != 1+2*(i+1) {
 			t.Fatalf("the rules after step %d are %q", i, want)
@@ -284,7 +288,7 @@ func TestPlainLayoutHasNoRules(t *testing.T) {
 	r := &ruleTest{grower: &grower{t: t, db: db, node: NewNode(db, NodeOptions{})}}
 	r.connect()
 	r.put("atomic/k")
-	if m, err := r.c.Members(t.Context(), nil, false); err != nil || !m.LegacyLayout || m.Buckets != "" {
+	if m, err := r.c.MembersOrSelf(t.Context(), nil, false); err != nil || !m.LegacyLayout || m.Buckets != "" {
 		t.Errorf("%+v, %v", m, err)
 	}
 	if x, err := r.c.Explain(t.Context(), []byte("atomic/k")); err != nil || x.Bucket != "lww" || len(x.Winner) != 1 {
@@ -292,5 +296,129 @@ func TestPlainLayoutHasNoRules(t *testing.T) {
 	}
 	if _, err := r.set("b", "lww"); err == nil || !strings.Contains(err.Error(), "kvd adopt") {
 		t.Errorf("got %v", err)
+	}
+}
+
+// Released programs recognize a standalone node by this error.
+func TestMembersFailsOnAStandaloneNode(t *testing.T) {
+	r := newRuleTest(t, 0)
+	for _, change := range []*ring.Change{nil, {Do: ring.Bucket, Bucket: "b", Rule: "lww"}} {
+		if _, err := r.c.Members(t.Context(), change, false); !errors.Is(err, client.ErrNoCluster) {
+			t.Errorf("%+v: %v", change, err)
+		}
+		r.wantRules("atomic=linearizable")
+	}
+}
+
+func TestSupersededSiblingStaysHidden(t *testing.T) {
+	synctest.Test(t, testSupersededSiblingStaysHidden)
+}
+
+func testSupersededSiblingStaysHidden(t *testing.T) {
+	r := newRuleTest(t, 0)
+	ctx, key := t.Context(), []byte("b/k")
+	none, err := r.c.Get(ctx, key, ReadOptions{})
+	r.must(none, err)
+	r.put("b/k")
+	r.must(r.c.Put(ctx, key, []byte("new"), WriteOptions{Context: none.Context, TTL: time.Minute}))
+	r.must(r.set("b", "lww"))
+	offline := PairsOf(r.db)
+	want := func(want string) {
+		t.Helper()
+		v, err := r.c.Get(ctx, key, ReadOptions{})
+		r.must(v, err)
+		value, _ := offline.Get(nil, key)
+		scanned, it := "", offline.Iter(nil, nil)
+		for it.Next() {
+			for _, v := range it.Values() {
+				scanned += string(v.Value)
+			}
+		}
+		r.must(nil, it.Close())
+		if read := bytes.Join(v.All, nil); string(read) != want || string(value) != want || scanned != want {
+			t.Errorf("read %q, get %q, scan %q; want %q", read, value, scanned, want)
+		}
+	}
+	want("new")
+	if x, err := r.c.Explain(ctx, key); err != nil || len(x.Winner) != 1 || len(x.Replicas[0].Siblings) != 2 {
+		t.Errorf("%+v, %v", x, err)
+	}
+	time.Sleep(time.Hour)
+	want("")
+	r.must(nil, r.node.store.Sweep(ctx, func() int64 { return time.Now().UnixMilli() }))
+	r.must(r.set("b", "siblings"))
+	want("")
+}
+
+func TestSalvageRecoversLinearizableRules(t *testing.T) {
+	r := newRuleTest(t, 0)
+	for _, bucket := range []string{"", "b", "mixed"} {
+		r.must(r.set(bucket, "linearizable"))
+	}
+	for _, key := range []string{"k", "b/k", "mixed/k", "plain/k"} {
+		r.put(key)
+	}
+	before, err := r.c.Get(t.Context(), []byte("b/k"), ReadOptions{})
+	r.must(nil, errors.Join(err, r.db.Delete(standalone.ConversionKey, lsm.Sync),
+		r.db.Delete(replica.RoundKey, lsm.Sync)))
+	r.restart()
+	r.put("mixed/other")
+	r.must(nil, RaiseVersions(r.db))
+	r.restart()
+	r.wantRules("=linearizable,atomic=linearizable,b=linearizable")
+	w, err := r.c.PutIf(t.Context(), []byte("b/k"), nil, client.IfVersion(before.Version), WriteOptions{})
+	if err != nil || w.Version <= before.Version {
+		t.Errorf("version %d after %d; error: %v", w.Version, before.Version, err)
+	}
+}
+
+// A conversion that is interrupted after it has stored its topology reuses that topology.
+func TestRuleIsRefusedOnceATopologyIsStored(t *testing.T) {
+	r := newRuleTest(t, 0)
+	r.must(nil, replica.SaveTopology(EngineStore{DB: r.db}, []byte("topology"), false))
+	_, err := r.set("b", "lww")
+	if _, ok := errors.AsType[*ring.ChangeError](err); !ok {
+		t.Errorf("got %v", err)
+	}
+	r.wantRules("atomic=linearizable")
+}
+
+// TestRuleChangeDoesNotBlockRequests serves requests while the change waits for its sync.
+func TestRuleChangeDoesNotBlockRequests(t *testing.T) {
+	var isSlow atomic.Bool
+	syncing, resume := make(chan struct{}), make(chan struct{})
+	r := &ruleTest{grower: &grower{t: t, disk: vfs.NewMem()}}
+	r.fsys = vfs.NewFault(r.disk, func(op vfs.Op) error {
+		if op.Kind == vfs.OpSync && isSlow.Swap(false) {
+			close(syncing)
+			<-resume
+		}
+		return nil
+	})
+	r.open()
+	r.connect()
+	r.put("k")
+	isSlow.Store(true)
+	changed := make(chan error, 1)
+	go func() { _, err := r.set("b", "linearizable"); changed <- err }()
+	<-syncing
+	ctx := t.Context()
+	_, err := r.c.Get(ctx, []byte("k"), ReadOptions{})
+	err = errors.Join(err, NewClient(&direct{node: r.node}, nil).Put(ctx, []byte("k"), nil, lsm.NoSync))
+	close(resume)
+	r.must(nil, errors.Join(err, <-changed))
+}
+
+// TestRequestIsRepeatedAfterRuleChange calls the methods that a request chooses under an earlier rule.
+func TestRequestIsRepeatedAfterRuleChange(t *testing.T) {
+	r := newRuleTest(t, 0)
+	ctx, key, store := t.Context(), []byte("b/k"), r.node.store
+	if err := store.Change(ctx, key, &cas.Request{IsRead: true}, 1, false); err != standalone.ErrRuleChanged {
+		t.Errorf("a change of an unversioned key: %v", err)
+	}
+	r.must(r.set("b", "linearizable"))
+	w := standalone.ExpiringWrite{Write: wire.Write{Key: key}}
+	if _, err := store.Replace(ctx, w, store.CausalContext(key, nil), 1, lsm.Sync); err != standalone.ErrRuleChanged {
+		t.Errorf("a write of a versioned key with a context: %v", err)
 	}
 }

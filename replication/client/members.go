@@ -12,14 +12,27 @@ import (
 
 // Members returns the members of the cluster. If change is not nil, the cluster first applies the
 // change; with onlyPlan it only reports what the change would do. A rejected change returns a
-// [*ring.ChangeError]. If the response is lost, Members returns ErrInDoubt.
-//
-// A standalone node lists itself, with Standalone set in the result. It accepts only a change of
-// the kind [ring.Bucket], for which it returns no plan. Other changes return ErrNoCluster, as does
-// every call if the standalone node runs an older version.
+// [*ring.ChangeError]. If the response is lost, Members returns ErrInDoubt. On a standalone node
+// it returns ErrNoCluster; see [ClusterClient.MembersOrSelf].
 func (c *ClusterClient) Members(ctx context.Context, change *ring.Change,
 	onlyPlan bool) (m wire.ClusterMembers, err error) {
+	return c.callMembers(ctx, wire.Op{Kind: wire.KindMembers, OnlyPlan: onlyPlan}, change)
+}
+
+// MembersOrSelf is like Members, but a standalone node lists itself, with Standalone set in the
+// result. That node accepts only a change of the kind [ring.Bucket], for which it returns no plan.
+// Other changes return ErrNoCluster, as does every call if the node runs an older version.
+func (c *ClusterClient) MembersOrSelf(ctx context.Context, change *ring.Change,
+	onlyPlan bool) (wire.ClusterMembers, error) {
 	op := wire.Op{Kind: wire.KindMembers, OnlyPlan: onlyPlan}
+	if change == nil || change.Do == ring.Bucket {
+		op.Part = wire.AllKeys // tells checkFor to allow a standalone node; it is not sent
+	}
+	return c.callMembers(ctx, op, change)
+}
+
+func (c *ClusterClient) callMembers(ctx context.Context, op wire.Op,
+	change *ring.Change) (m wire.ClusterMembers, err error) {
 	if change != nil {
 		if op.Change, err = json.Marshal(change); err != nil {
 			return m, err

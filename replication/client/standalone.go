@@ -2,18 +2,15 @@ package client
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"time"
-
-	"kvd/replication/ring"
 
 	"kvd/replication/wire"
 )
 
 // A ClusterClient with a single seed may find a standalone node at that address. It then sends
-// requests in the same form as to a cluster. Ring, and all changes of Members except that of a
-// bucket rule, fail with ErrNoCluster.
+// requests in the same form as to a cluster. Ring and Members fail with ErrNoCluster, by which
+// programs recognize a standalone node.
 
 // errConverted aborts a scan of wire.AllKeys, a partition that only a standalone node has.
 var errConverted = errors.New(
@@ -26,14 +23,9 @@ func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 	case !r.Alone:
 		return op.Check()
 	case op.Kind == wire.KindRead, op.Kind == wire.KindWrite, op.Kind == wire.KindBatch,
-		op.Kind == wire.KindPage, op.Kind == wire.KindChange, op.Kind == wire.KindExplain:
+		op.Kind == wire.KindPage, op.Kind == wire.KindChange, op.Kind == wire.KindExplain,
+		op.Kind == wire.KindMembers && op.Part == wire.AllKeys:
 		return nil
-	case op.Kind == wire.KindMembers:
-		var change ring.Change
-		if len(op.Change) == 0 ||
-			json.Unmarshal(op.Change, &change) == nil && change.Do == ring.Bucket {
-			return nil
-		}
 	}
 	c.forgetStandalone()
 	return ErrNoCluster

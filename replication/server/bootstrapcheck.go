@@ -112,7 +112,7 @@ func (c *memberStartup) detectRunningCluster(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	m, err := cluster.Members(ctx, nil, false)
-	if err != nil || m.Standalone {
+	if err != nil {
 		return nil // no other node is up yet, or none has bootstrapped
 	}
 	for _, x := range m.Members {

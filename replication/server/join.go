@@ -228,9 +228,7 @@ func (c *memberStartup) retryCluster(ctx context.Context, addrs []string,
 func (c *memberStartup) fetchMembers(ctx context.Context) error {
 	return c.retryCluster(ctx, c.seeds, func(ctx context.Context, x *client.ClusterClient) error {
 		var err error
-		if c.seedView, err = x.Members(ctx, nil, false); c.seedView.Standalone {
-			return client.ErrNoCluster
-		}
+		c.seedView, err = x.Members(ctx, nil, false)
 		return err
 	})
 }

@@ -36,6 +36,7 @@ import (
 // and so assigns other dots. Expiring values keep their expiry times and their index entries.
 type conversion struct {
 	starting sync.Mutex // held while checking whether the node can be converted
+	changing sync.Mutex // held by SetRule
 
 	mu     sync.RWMutex // read-locked by user writes, locked for each page of the pass
 	copied atomic.Int64 // pairs copied since Open
@@ -50,8 +51,9 @@ type conversion struct {
 	err           error // if set, all writes fail with it
 	self          ring.NodeID
 	phase         phase
-	cursor        []byte // the last key copied
-	head          []byte // encoding of a copy, up to the length of its value
+	cursor        []byte       // the last key copied
+	head          []byte       // encoding of a copy, up to the length of its value
+	watched       *bucketWatch // nil unless SetRule is running
 }
 
 // phase is the stage of a conversion. Its value is stored.
@@ -147,7 +149,11 @@ type convertingBatch struct {
 	err error // set by the first pair that is too large for a cluster
 }
 
+// check must be called for every value that is added to the batch.
 func (b *convertingBatch) check(key, value []byte) {
+	if w := b.g.watched; w != nil && string(ring.BucketOf(key)) == w.bucket {
+		w.isWritten.Store(true)
+	}
 	if b.g.enforceLimits && b.err == nil {
 		b.err = checkPair(key, value)
 	}

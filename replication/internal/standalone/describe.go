@@ -38,7 +38,8 @@ func (s *Store) Explain(key []byte, now int64) (wire.Explanation, error) {
 	if err != nil && !errors.Is(err, lsm.ErrNotFound) {
 		return wire.Explanation{}, err
 	}
-	policy, live := s.Policy(key), s.Visible(key, o.ValuesAt(now))
+	policy, winner := s.Policy(key), s.Resolve(key, o)
+	live := winner.ValuesAt(now)
 	has := wire.ReplicaHas{Node: Name, Owner: true, State: "alive", Answer: "object"}
 	for _, v := range o.Siblings {
 		item := wire.ExplainedItem{Bytes: len(v.Value)}
@@ -61,8 +62,9 @@ func (s *Store) Explain(key []byte, now int64) (wire.Explanation, error) {
 			"replaces them", len(live))
 	}
 	x := wire.Explanation{Key: string(key), Partition: wire.AllKeys, Bucket: policy.String(),
-		Owners: []ring.NodeID{Name}, Replicas: []wire.ReplicaHas{has}, Winner: has.Siblings,
-		HintsOwed: map[ring.NodeID]int{}, WinnerWhy: why, AnsweredBy: Name, Standalone: true}
+		Owners: []ring.NodeID{Name}, Replicas: []wire.ReplicaHas{has},
+		Winner: has.Siblings[:len(winner.Siblings)], WinnerWhy: why,
+		HintsOwed: map[ring.NodeID]int{}, AnsweredBy: Name, Standalone: true}
 	if policy != version.Linearizable {
 		x.Context = base64.RawURLEncoding.EncodeToString(s.CausalContext(key, live))
 	}

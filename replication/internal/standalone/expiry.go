@@ -67,7 +67,7 @@ func (s *Store) SweepChunk(ctx context.Context, d *replica.ExpiryCursor, limit i
 				continue // a corrupt object must not block the others
 			}
 			kv.DeleteUnder(b.b, head, key)
-			left := version.Object{Siblings: old.ValuesAt(d.Until)}
+			left := version.Object{Siblings: s.Resolve(key, old).ValuesAt(d.Until)}
 			if len(left.Siblings) < len(old.Siblings) {
 				b.putValues(key, &old, &left)
 				purged++

@@ -16,9 +16,9 @@ func (s *Store) Iter(lower, upper []byte) *PairIter {
 }
 
 // IterAt is like Iter, but judges expiry by now, in Unix milliseconds. With now 0 it also returns
-// expired values.
+// expired values, and those that the rule of their bucket hides.
 func (s *Store) IterAt(lower, upper []byte, now int64) *PairIter {
-	return &PairIter{now: now, layout: &s.layout,
+	return &PairIter{now: now, s: s,
 		it: s.db.NewIter(lsm.IterOptions{Lower: s.lower(lower), Upper: s.upper(upper)})}
 }
 
@@ -37,7 +37,7 @@ func (s *Store) Last() (key []byte, err error) {
 // PairIter is a forward iterator. Key and Value are valid until the next call to Next.
 type PairIter struct {
 	it     *lsm.Iter
-	layout *layout
+	s      *Store
 	began  bool
 	now    int64             // values that have expired by then are skipped
 	value  []byte            // the most recently written value
@@ -66,11 +66,14 @@ func (i *PairIter) Next() bool {
 // hasValue decodes the current object, and reports whether it has an unexpired value.
 func (i *PairIter) hasValue() bool {
 	object := i.it.Value()
-	if i.layout.isBlind(object) {
-		i.value, i.values = object[len(i.layout.blindHead):], nil
+	if i.s.isBlind(object) {
+		i.value, i.values = object[len(i.s.blindHead):], nil
 		return true
 	}
 	o, err := decodeValues(object, i.Key())
+	if i.now != 0 {
+		o = i.s.Resolve(i.Key(), o)
+	}
 	if i.values, i.err = o.ValuesAt(i.now), err; len(i.values) == 0 {
 		return false
 	}
@@ -78,7 +81,7 @@ func (i *PairIter) hasValue() bool {
 	return true
 }
 
-func (i *PairIter) Key() []byte { return i.it.Key()[len(i.layout.keyPrefix):] }
+func (i *PairIter) Key() []byte { return i.it.Key()[len(i.s.keyPrefix):] }
 
 // Value returns the value that was written last.
 func (i *PairIter) Value() []byte { return i.value }

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"kvd/lsm"
@@ -51,69 +52,96 @@ func (s *Store) Policy(key []byte) version.Policy {
 	return s.conversion.policyOf(key)
 }
 
-// Visible returns those of the unexpired values of a key that a read returns. A key in an lww
-// bucket can have siblings from before the rule was set, and only the most recent one counts.
-func (s *Store) Visible(key []byte, values []version.Sibling) []version.Sibling {
-	if len(values) > 1 && s.Policy(key) == version.LastWriterWins {
-		return values[:1]
+// Resolve returns the values of o that the rule of its bucket keeps. A key in an lww bucket can
+// have siblings from before the rule was set, and only the most recent one counts. As in a cluster,
+// Resolve precedes the test for expiry, so that a superseded value never reappears.
+func (s *Store) Resolve(key []byte, o version.Object) version.Object {
+	if len(o.Siblings) > 1 && s.Policy(key) == version.LastWriterWins {
+		o.Siblings = o.Siblings[:1]
 	}
-	return values
+	return o
 }
 
 // Rules returns the bucket rules. The plain layout has none.
 func (s *Store) Rules() (ring.Rules, error) {
-	s.conversion.mu.RLock()
-	defer s.conversion.mu.RUnlock()
-	return s.rulesLocked()
-}
-
-func (s *Store) rulesLocked() (ring.Rules, error) {
 	if !s.isObjects {
 		return ring.Rules{}, nil
 	}
+	s.conversion.mu.RLock()
+	defer s.conversion.mu.RUnlock()
 	return *cmp.Or(s.conversion.rules.Load(), &DefaultRules), s.conversion.err
 }
 
-// CheckRule returns the error with which SetRule would refuse a change, without changing anything.
-func (s *Store) CheckRule(change ring.Change) error {
-	rules, err := s.Rules()
-	if err == nil {
-		_, err = s.nextRules(rules, change)
-	}
-	return err
+// ErrRuleChanged means that a key has become versioned, or has ceased to be, since the caller chose
+// a method by IsVersioned. Nothing was changed, and the caller must choose again.
+var ErrRuleChanged = errors.New("the rule of the bucket changed during the request")
+
+// bucketWatch detects the writes to a bucket that a concurrent checkEmpty may miss.
+type bucketWatch struct {
+	bucket    string
+	isWritten atomic.Bool
+}
+
+// watch replaces g.watched. Every write has then either been applied, or will be reported to w.
+func (g *conversion) watch(w *bucketWatch) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.watched = w
 }
 
 // SetRule durably applies a change of the kind ring.Bucket, or refuses it with a *ring.ChangeError.
-// The caller must exclude all concurrent writes except transactions and sweeps, because the others
-// choose their path by the policy before they take a lock.
+// With onlyPlan it only checks the change. Writes continue while it scans the bucket and while it
+// syncs. They follow the new rule before it is durable, which is safe because they come after it in
+// the WAL.
 //
 // A conversion in any phase is unaffected. Only a change to or from linearizable alters the form of
 // the copies, and that requires an empty bucket, which has no copies.
-func (s *Store) SetRule(ctx context.Context, change ring.Change) error {
+func (s *Store) SetRule(ctx context.Context, change ring.Change, onlyPlan bool) error {
+	g := &s.conversion
+	g.changing.Lock()
+	defer g.changing.Unlock()
+	w := &bucketWatch{bucket: change.Bucket}
+	g.watch(w)
+	defer g.watch(nil)
+	rules, err := s.Rules()
+	if err != nil {
+		return err
+	}
+	next, err := s.nextRules(rules, change)
+	if err != nil || onlyPlan {
+		return err
+	}
+	if next.String() != rules.String() {
+		if rules.Rule(w.bucket).Policy != version.Linearizable &&
+			next.Rule(w.bucket).Policy != version.Linearizable {
+			w = new(bucketWatch) // the bucket need not be empty
+		}
+		if err := s.saveRules(ctx, next, w); err != nil {
+			return err
+		}
+	}
+	return Sync(s.db, lsm.Sync) // even without a change: an earlier attempt may be in doubt
+}
+
+// saveRules replaces the rules without a sync, unless w has seen a write.
+func (s *Store) saveRules(ctx context.Context, rules ring.Rules, w *bucketWatch) error {
 	g := &s.conversion
 	s.versions.mu.Lock()
 	defer s.versions.mu.Unlock()
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	rules, err := s.rulesLocked()
-	if err != nil {
-		return err
-	}
-	next, err := s.nextRules(rules, change)
-	if err != nil {
-		return err
-	}
-	if next.String() == rules.String() {
-		return Sync(s.db, lsm.Sync) // an earlier attempt may be in doubt
+	if w.isWritten.Load() {
+		return &ring.ChangeError{Reason: mustBeEmpty + "a client is writing to it"}
 	}
 	s.versions.absences = absences{} // writes outside linearizable buckets do not end an absence
 	r := g.record()
-	if r.rules = &next; next.String() == DefaultRules.String() {
+	if r.rules = &rules; rules.String() == DefaultRules.String() {
 		r.rules = nil // older releases can write to the database again
 	}
 	var b lsm.Batch
 	r.saveTo(&b)
-	switch err = s.db.ApplyContext(ctx, &b, lsm.Sync); {
+	err := s.db.ApplyContext(ctx, &b, lsm.NoSync)
+	switch {
 	case err == nil:
 		g.rules.Store(r.rules)
 	case errors.Is(err, lsm.ErrInDoubt): // later writes must follow the rules that the database has
@@ -122,12 +150,43 @@ func (s *Store) SetRule(ctx context.Context, change ring.Change) error {
 	return err
 }
 
+// recoverRules makes the given buckets of a salvaged database linearizable, without a sync. They
+// have objects with versions, but no such rule. A bucket that also has an object without a version
+// is left unchanged: it has had both kinds of rule, and either object may be a deleted one.
+func (s *Store) recoverRules(buckets map[string]bool) error {
+	rules, err := s.Rules()
+	if len(buckets) == 0 || err != nil { // an unreadable record stops all writes, and must remain
+		return nil
+	}
+	it := s.IterAt(nil, nil, 0)
+	for it.Next() {
+		if it.Values()[0].Stamp == 0 {
+			delete(buckets, string(ring.BucketOf(it.Key())))
+		}
+	}
+	for bucket := range buckets {
+		rules = rules.With(bucket, ring.Steady(version.Linearizable))
+	}
+	_, err = ring.CheckRules(rules.String())
+	if err = errors.Join(err, it.Close()); err != nil {
+		return err
+	}
+	return s.saveRules(context.Background(), rules, new(bucketWatch))
+}
+
 // nextRules returns the rules after a change. It applies the change to the topology of a cluster
 // with one member, so that the checks are those of a cluster.
 func (s *Store) nextRules(rules ring.Rules, change ring.Change) (ring.Rules, error) {
 	if !s.isObjects {
 		return rules, &ring.ChangeError{Reason: "the data directory has the legacy layout, which " +
 			"does not support bucket rules; migrate it with kvd adopt"}
+	}
+	switch topology, err := replica.LoadTopology(replica.EngineStore{DB: s.db}); {
+	case err != nil:
+		return rules, err
+	case topology != nil: // FinishConversion was interrupted, and will reuse this topology
+		return rules, &ring.ChangeError{Reason: "the node is becoming the first member of its " +
+			"cluster; retry when the conversion has finished"}
 	}
 	place, err := ring.NewPlacement(1, []ring.Member{{ID: Name, Addr: "localhost:1"}}, 1)
 	if err != nil {
@@ -146,6 +205,8 @@ func (s *Store) nextRules(rules ring.Rules, change ring.Change) (ring.Rules, err
 	return t.Reopened(change.Bucket, true).Rules(), s.checkEmpty(change.Bucket)
 }
 
+const mustBeEmpty = "a bucket can be changed to or from linearizable only while it is empty; "
+
 // checkEmpty returns a *ring.ChangeError if a bucket has an object. As in a cluster, an expired
 // value counts until it is purged.
 func (s *Store) checkEmpty(bucket string) error {
@@ -162,8 +223,7 @@ func (s *Store) checkEmpty(bucket string) error {
 			ok = it.SeekGE(replica.PrefixEnd(s.lower(key[:len(other)+1])))
 			continue
 		}
-		reason := fmt.Sprintf("a bucket can be changed to or from linearizable only while it is "+
-			"empty; the node has the key %.100q", key)
+		reason := mustBeEmpty + fmt.Sprintf("the node has the key %.100q", key)
 		o, err := decodeValues(it.Value(), key)
 		if err == nil && len(o.ValuesAt(time.Now().UnixMilli())) == 0 {
 			reason += ", which has expired and will be purged in a few minutes"

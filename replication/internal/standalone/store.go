@@ -75,7 +75,7 @@ func (s *Store) AppendGetResponse(dst, key []byte) ([]byte, error) {
 		return dst, err
 	}
 	if !s.isBlind(resp[len(dst):]) {
-		return toGetResponse(resp, len(dst), key)
+		return s.toGetResponse(resp, len(dst), key)
 	}
 	return resp, nil
 }
@@ -92,19 +92,19 @@ func (s *Store) TryAppendGetResponse(dst, key []byte) (resp []byte, done bool, e
 		return dst, false, nil
 	}
 	if done && err == nil && !s.isBlind(resp[len(dst):]) {
-		resp, err = toGetResponse(resp, len(dst), key)
+		resp, err = s.toGetResponse(resp, len(dst), key)
 	}
 	return resp, done, err
 }
 
 // toGetResponse rewrites the object in resp[at:] in place as the response to a get: the most
 // recently written value that has not expired.
-func toGetResponse(resp []byte, at int, key []byte) ([]byte, error) {
+func (s *Store) toGetResponse(resp []byte, at int, key []byte) ([]byte, error) {
 	o, err := decodeValues(resp[at:], key)
 	if err != nil {
 		return resp[:at], err
 	}
-	values := o.ValuesAt(time.Now().UnixMilli())
+	values := s.Resolve(key, o).ValuesAt(time.Now().UnixMilli())
 	if len(values) == 0 {
 		return resp[:at], lsm.ErrNotFound
 	}
@@ -144,10 +144,13 @@ func (s *Store) TryWrite(r *wire.Request) (done bool, err error) {
 		r.Fill(b.b)
 		return s.db.TryApply(b.b)
 	}
-	if s.hasVersionedKey(userWrites{request: r}) || !s.conversion.mu.TryRLock() {
+	if !s.conversion.mu.TryRLock() {
 		return false, nil
 	}
 	defer s.conversion.mu.RUnlock()
+	if s.hasVersionedKey(userWrites{request: r}) {
+		return false, nil
+	}
 	if r.Fill(&b.convertingBatch); s.conversion.err != nil || b.err != nil {
 		return false, nil
 	}
@@ -167,17 +170,25 @@ func (s *Store) Write(ctx context.Context, r *wire.Request) error {
 
 // write commits w in the object layout.
 func (s *Store) write(ctx context.Context, w userWrites, d lsm.Durability) error {
-	if s.hasVersionedKey(w) {
-		return s.commit(ctx, ordered, d, func(b *writeBatch) error {
-			w.fill(b)
-			return nil
-		})
-	}
-	return s.commit(ctx, blind, d, func(b *writeBatch) error {
+	err := s.commit(ctx, blind, d, func(b *writeBatch) error {
+		if s.hasVersionedKey(w) {
+			return errVersioned
+		}
 		w.fill(&b.convertingBatch)
 		return nil
 	})
+	if err != errVersioned {
+		return err
+	}
+	return s.commit(ctx, ordered, d, func(b *writeBatch) error {
+		w.fill(b)
+		return nil
+	})
 }
+
+// errVersioned aborts a blind commit that has a versioned key, and must be repeated as an ordered
+// one. The keys are tested under conversion.mu, because a rule can change until then.
+var errVersioned = errors.New("the write needs an ordered transaction")
 
 // ExpiredCount returns the number of objects from which Sweep has purged expired values.
 func (s *Store) ExpiredCount() uint64 { return s.expired.Load() }

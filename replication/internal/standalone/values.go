@@ -146,25 +146,30 @@ func (s *Store) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Dura
 	if !s.isObjects {
 		return s.writeAllPlain(ctx, writes, d)
 	}
-	level := blind
 	for i := range writes {
 		w := &writes[i]
-		if s.IsVersioned(w.Key) {
-			level = ordered
-		}
 		// Keys that are deleted or given an expiry time are the most likely to have an index entry.
 		// They are read before locking, because the reads may block.
 		if w.Expires > 0 || w.Tombstone {
 			w.old, _ = s.Object(w.Key) // on an error, the sweep removes the entry later
 		}
 	}
-	return s.commit(ctx, level, d, func(b *writeBatch) error {
+	level := blind
+	fill := func(b *writeBatch) error {
 		for i := range writes {
+			if level == blind && s.IsVersioned(writes[i].Key) {
+				return errVersioned
+			}
 			next := writes[i].Values()
 			b.write(writes[i].Key, &writes[i].old, &next)
 		}
 		return nil
-	})
+	}
+	if err := s.commit(ctx, level, d, fill); err != errVersioned {
+		return err
+	}
+	level = ordered
+	return s.commit(ctx, level, d, fill)
 }
 
 func (s *Store) writeAllPlain(ctx context.Context, writes []ExpiringWrite, d lsm.Durability) error {
@@ -186,7 +191,8 @@ func (s *Store) writeAllPlain(ctx context.Context, writes []ExpiringWrite, d lsm
 }
 
 // Replace applies a write with a causal context. It replaces the values that the context covers and
-// keeps the others as siblings. It returns the resulting object.
+// keeps the others as siblings, unless the bucket is lww. It returns the resulting object, or
+// ErrRuleChanged if the key is versioned.
 func (s *Store) Replace(ctx context.Context, w ExpiringWrite, context []byte, now int64,
 	d lsm.Durability) (version.Object, error) {
 	if !s.isObjects {
@@ -202,6 +208,10 @@ func (s *Store) Replace(ctx context.Context, w ExpiringWrite, context []byte, no
 	}
 	var next version.Object
 	err = s.commit(ctx, exclusive, d, func(b *writeBatch) error {
+		policy := s.Policy(w.Key)
+		if policy == version.Linearizable {
+			return ErrRuleChanged
+		}
 		old, err := s.Object(w.Key)
 		if err != nil {
 			return err
@@ -210,7 +220,7 @@ func (s *Store) Replace(ctx context.Context, w ExpiringWrite, context []byte, no
 		// A retried write does not become its own sibling.
 		seen = append(seen, version.SeenAll(next.Siblings)...)
 		for _, v := range old.ValuesAt(now) {
-			if !seen.Covers(&v) {
+			if policy != version.LastWriterWins && !seen.Covers(&v) {
 				next.Siblings = append(next.Siblings, v)
 			}
 		}

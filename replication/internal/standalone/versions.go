@@ -76,24 +76,25 @@ func (o *versionState) load(db *lsm.DB) {
 }
 
 // RaiseVersions makes a salvaged database assign versions above all those that it still contains.
-// This is needed because the record of the last round may have been lost.
+// This is needed because the record of the last round may have been lost. It also calls
+// recoverRules.
 func RaiseVersions(db *lsm.DB) error {
 	s := Open(db, Options{})
 	if !s.isObjects || s.versions.err != nil {
 		return s.versions.err
 	}
 	last := s.versions.last
-	lower, upper := versionedPrefix, replica.PrefixEnd(versionedPrefix)
-	if s.conversion.rules.Load() != nil { // other buckets may be linearizable too
-		lower, upper = nil, nil
-	}
-	it := s.IterAt(lower, upper, 0)
+	withoutRule := map[string]bool{}
+	it := s.IterAt(nil, nil, 0)
 	for it.Next() {
-		last = max(last, cas.At(it.Values()[0].Stamp))
+		at := cas.At(it.Values()[0].Stamp)
+		if last = max(last, at); at > 0 && !s.IsVersioned(it.Key()) {
+			withoutRule[string(ring.BucketOf(it.Key()))] = true
+		}
 	}
 	// Lost or deleted keys may have had later versions. Each start uses one round, so skip many.
 	const skippedRounds = 1 << 16
-	return errors.Join(it.Close(),
+	return errors.Join(it.Close(), s.recoverRules(withoutRule),
 		db.Put(replica.RoundKey, binary.AppendUvarint(nil, last.Round()+skippedRounds), lsm.Sync))
 }
 
@@ -118,11 +119,8 @@ func (s *Store) IsVersioned(key []byte) bool {
 	return s.isObjects && s.conversion.isVersioned(key)
 }
 
-// hasVersionedKey reports whether w writes a versioned key.
+// hasVersionedKey reports whether w writes a versioned key. The caller holds conversion.mu.
 func (s *Store) hasVersionedKey(w userWrites) bool {
-	if !s.isObjects {
-		return false
-	}
 	if w.request != nil && w.request.Kind != wire.KindApply {
 		return s.conversion.isVersioned(w.request.Key)
 	}
@@ -213,11 +211,15 @@ func recordAt(o *version.Object, now int64) cas.Record {
 
 // Change executes a read or a conditional change of a versioned key. The outcome, including a
 // failed condition, is stored in r. The revision of an absent key is valid only with needsRevision.
+// Change returns ErrRuleChanged if the key is not versioned.
 func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int64,
 	needsRevision bool) error {
 	old, err := s.Object(key) // warms the cache before the lock is taken
 	if err != nil {
 		return err
+	}
+	if !s.IsVersioned(key) {
+		return ErrRuleChanged
 	}
 	if rec := recordAt(&old, now); r.IsRead && (rec.Exists() || !needsRevision) {
 		r.Change(rec, 0)
@@ -228,6 +230,9 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 	}
 	isChanged := false
 	err = s.apply(ctx, ordered, func(to *writeBatch) error {
+		if !s.IsVersioned(key) {
+			return ErrRuleChanged
+		}
 		old, err := s.Object(key)
 		if err != nil {
 			return err

@@ -9,6 +9,7 @@ import (
 	"kvd/lsm"
 	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -70,6 +71,12 @@ func (env *Env) NotInCluster() error {
 
 // Close closes all connections of a client that Dial returned.
 func (c Client) Close() error { return errors.Join(c.ClusterClient.Close(), c.first.Conn.Close()) }
+
+// Members is like the method of ClusterClient, but also works with a standalone node.
+func (c Client) Members(ctx context.Context, change *ring.Change,
+	onlyPlan bool) (wire.ClusterMembers, error) {
+	return c.MembersOrSelf(ctx, change, onlyPlan)
+}
 
 // isOldNode reports whether err means that a standalone node does not support a request.
 func (c Client) isOldNode(err error) bool {
