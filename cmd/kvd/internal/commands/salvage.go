@@ -1,11 +1,13 @@
 package commands
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"unicode/utf8"
 
@@ -15,6 +17,7 @@ import (
 	"kvd/cmd/kvd/internal/daemon"
 	"kvd/cmd/kvd/internal/display"
 	"kvd/lsm"
+	"kvd/lsm/kv"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/replication"
@@ -106,7 +109,7 @@ func translateSalvage(r *lsm.SalvageReport, from, to string) error {
 	if _, isMember := errors.AsType[*replication.OwnedError](err); isMember {
 		return db.Close()
 	}
-	err = errors.Join(err, replication.RaiseVersions(db))
+	err = errors.Join(err, recoverRecords(r, db))
 	id := db.ApplicationID()
 	for i := range r.Losses {
 		l := &r.Losses[i]
@@ -114,6 +117,32 @@ func translateSalvage(r *lsm.SalvageReport, from, to string) error {
 		l.To, _ = replication.UserPair(id, l.To, nil)
 	}
 	return errors.Join(err, db.Close())
+}
+
+// recoverRecords repairs the internal records of a standalone node, and adds a note to the report
+// if bucket rules may have been lost. The keys in the report must still be storage keys.
+func recoverRecords(r *lsm.SalvageReport, db *lsm.DB) error {
+	before, _ := replication.PairsOf(db).Buckets() // the node reports unreadable rules itself
+	err := replication.RaiseVersions(db)
+	pairs := replication.PairsOf(db)
+	after, _ := pairs.Buckets()
+	reason := "rules may have been lost or reverted; check them with kvd bucket ls"
+	for _, name := range after.Buckets() {
+		if before.Rule(name) != after.Rule(name) {
+			reason += fmt.Sprintf("; bucket %s was made linearizable, because its keys have "+
+				"versions", display.Escape(bucketName(name)))
+		}
+	}
+	// The internal records sort after all user keys.
+	userKeysEnd := kv.AppendPrefixEnd(nil, replication.EngineKey(db.ApplicationID(), nil))
+	reachesRecords := func(l lsm.Loss) bool {
+		return l.To == nil || bytes.Compare(l.To, userKeysEnd) >= 0
+	}
+	if before.String() != after.String() ||
+		pairs.CanGrow() && slices.ContainsFunc(r.Losses, reachesRecords) {
+		r.Notes = append(r.Notes, kv.CorruptError{File: "bucket rules", Offset: -1, Reason: reason})
+	}
+	return err
 }
 
 func printSalvage(env *cli.Env, r *lsm.SalvageReport, to string, wrote bool) error {
