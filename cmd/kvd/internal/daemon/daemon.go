@@ -149,9 +149,7 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 			return fmt.Errorf("open %s: %w", s.Dir, err)
 		}
 	}
-	if s.isMember {
-		n.notice = s.memberNotice(c, d.log)
-	}
+	n.notice = s.startupNotice(c, d.log)
 	if err := d.listenDefaultAdmin(ctx, n.addr); err != nil {
 		return err
 	}
@@ -166,12 +164,20 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	return nil
 }
 
-// memberNotice returns the advice that a starting member prints, and logs the warnings in it.
-func (s *serveSettings) memberNotice(c server.Components, log *slog.Logger) (notice string) {
+// startupNotice returns the advice that a starting node prints, and logs the warnings in it.
+func (s *serveSettings) startupNotice(c server.Components, log *slog.Logger) (notice string) {
 	if c.Joined != nil {
 		notice = status.StandbyNotice(c.Joined)
 	}
-	for _, w := range s.unsuitableBuckets(c.Cluster.Buckets()) {
+	var buckets string
+	if c.Cluster != nil {
+		buckets = c.Cluster.Buckets()
+	} else if rules, err := c.Node.Buckets(); err == nil && len(rules.Buckets()) > 0 {
+		buckets = rules.String()
+	} else {
+		return "" // the legacy layout has no rules, and unreadable rules cannot be changed
+	}
+	for _, w := range s.unsuitableBuckets(buckets) {
 		log.Warn(w.text, "to_change_it", w.command)
 		notice = strings.TrimSpace(fmt.Sprintf("%s\n%s: %s", notice, w.text, w.command))
 	}

@@ -4,11 +4,15 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"net"
 	"syscall"
 	"testing"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/lsm"
+	"kvd/lsm/vfs"
+	"kvd/replication"
 	"kvd/replication/server"
 )
 
@@ -53,5 +57,27 @@ func TestPortConflictPreventsJoin(t *testing.T) {
 				t.Errorf("the cluster has %d members, want 1", len(members))
 			}
 		})
+	}
+}
+
+func TestStandaloneNodeWarnsOfUnsuitableBucket(t *testing.T) {
+	for _, c := range []struct {
+		bucket          string
+		isLegacy, warns bool
+	}{{"atomic", false, false}, {"cache", false, true}, {"atomic", true, false}} {
+		db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
+		if err == nil && !c.isLegacy {
+			err = replication.FoundAlone(db)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer db.Close()
+		s := serveSettings{redis: tcpSettings{bucket: c.bucket}, memcached: tcpSettings{addr: "off"}}
+		node := replication.NewNode(db, replication.NodeOptions{})
+		notice := s.startupNotice(server.Components{Node: node}, slog.New(slog.DiscardHandler))
+		if (notice != "") != c.warns {
+			t.Errorf("%+v: the notice is %q", c, notice)
+		}
 	}
 }

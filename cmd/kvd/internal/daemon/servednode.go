@@ -115,7 +115,7 @@ func (s *serveSettings) requiresClientCert() bool {
 // Plain writes work there and fill the bucket, after which its rule can no longer be changed, so
 // the operator has to learn of it at the start.
 func (s *serveSettings) unsuitableBuckets(buckets string) (all []bucketWarning) {
-	rules, _ := ring.ParseRules(buckets) // they come from the topology
+	rules, _ := ring.ParseRules(buckets) // the node has validated them
 	for _, frontEnd := range []*tcpSettings{&s.redis, &s.memcached} {
 		if frontEnd.addr == "off" || rules.Rule(frontEnd.bucket).Next == versions.Linearizable {
 			continue
