@@ -58,7 +58,7 @@ func (n *Node) serveOp(ctx context.Context, msg, dst []byte) []byte {
 	}
 	start := time.Now()
 	out, err := n.executeOp(ctx, &op, dst, start.UnixMilli())
-	for err == standalone.ErrRuleChanged && op.Kind != wire.KindBatch {
+	for err == standalone.ErrRuleChanged {
 		out, err = n.executeOp(ctx, &op, dst, time.Now().UnixMilli())
 	}
 	isDone := err == nil || errors.Is(err, wire.ErrCondition)

@@ -401,7 +401,11 @@ func TestRuleChangeDoesNotBlockRequests(t *testing.T) {
 	isSlow.Store(true)
 	changed := make(chan error, 1)
 	go func() { _, err := r.set("b", "linearizable"); changed <- err }()
-	<-syncing
+	select {
+	case <-syncing:
+	case err := <-changed:
+		t.Fatalf("the rule change ended without a sync: %v", err)
+	}
 	ctx := t.Context()
 	_, err := r.c.Get(ctx, []byte("k"), ReadOptions{})
 	err = errors.Join(err, NewClient(&direct{node: r.node}, nil).Put(ctx, []byte("k"), nil, lsm.NoSync))

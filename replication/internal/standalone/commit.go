@@ -34,7 +34,8 @@ func (s *Store) commit(ctx context.Context, level isolation, d lsm.Durability,
 	}
 	// The sync runs outside the locks, so that other writes can share it.
 	if level == ordered && d == lsm.Sync {
-		return s.syncVersioned()
+		// syncVersioned would not do: after a rule change, the batch may have assigned no version.
+		return s.syncAll()
 	}
 	return Sync(s.db, d)
 }

@@ -54,7 +54,8 @@ func (s *Store) Policy(key []byte) version.Policy {
 
 // Resolve returns the values of o that the rule of its bucket keeps. A key in an lww bucket can
 // have siblings from before the rule was set, and only the most recent one counts. As in a cluster,
-// Resolve precedes the test for expiry, so that a superseded value never reappears.
+// Resolve precedes the test for expiry, so that no superseded value reappears while the bucket is
+// lww.
 func (s *Store) Resolve(key []byte, o version.Object) version.Object {
 	if len(o.Siblings) > 1 && s.Policy(key) == version.LastWriterWins {
 		o.Siblings = o.Siblings[:1]
@@ -132,6 +133,10 @@ func (s *Store) saveRules(ctx context.Context, rules ring.Rules, w *bucketWatch)
 	defer g.mu.Unlock()
 	if w.isWritten.Load() {
 		return &ring.ChangeError{Reason: mustBeEmpty + "a client is writing to it"}
+	}
+	// Once a bucket is no longer linearizable, its readers do not wait for its last deletion.
+	if err := s.syncVersioned(); err != nil {
+		return causeOf(err)
 	}
 	s.versions.absences = absences{} // writes outside linearizable buckets do not end an absence
 	r := g.record()

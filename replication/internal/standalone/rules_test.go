@@ -35,3 +35,32 @@ func TestWriteAfterScanPreventsRuleChange(t *testing.T) {
 		}
 	}
 }
+
+// A write is repeated as an ordered commit if its key is versioned. If the rule changes in between,
+// the commit assigns no version, and must sync nevertheless.
+func TestOrderedCommitWithoutVersionIsSynced(t *testing.T) {
+	disk := vfs.NewMem()
+	db, err := lsm.Open("/db", lsm.Options{FS: disk})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+	if err := FoundAlone(db); err != nil {
+		t.Fatal(err)
+	}
+	err = Open(db, Options{}).commit(t.Context(), ordered, lsm.Sync, func(b *writeBatch) error {
+		b.Put([]byte("b/k"), []byte("v"))
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	recovered, err := lsm.Open("/db", lsm.Options{FS: disk.Crash(nil, vfs.KeepNone)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer recovered.Close()
+	if v, err := Open(recovered, Options{}).Get(nil, []byte("b/k")); string(v) != "v" {
+		t.Errorf("after a power loss: %q, %v", v, err)
+	}
+}

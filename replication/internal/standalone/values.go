@@ -190,6 +190,15 @@ func (s *Store) writeAllPlain(ctx context.Context, writes []ExpiringWrite, d lsm
 	return Sync(s.db, d)
 }
 
+// possibleSiblings returns the stored values that a write of key may have to keep. In an lww bucket
+// there are none, so the write succeeds even if the old value cannot be read.
+func (s *Store) possibleSiblings(key []byte) (version.Object, error) {
+	if s.Policy(key) == version.LastWriterWins {
+		return version.Object{}, nil
+	}
+	return s.Object(key)
+}
+
 // Replace applies a write with a causal context. It replaces the values that the context covers and
 // keeps the others as siblings, unless the bucket is lww. It returns the resulting object, or
 // ErrRuleChanged if the key is versioned.
@@ -203,16 +212,15 @@ func (s *Store) Replace(ctx context.Context, w ExpiringWrite, context []byte, no
 		return version.Object{}, err
 	}
 	// Read the key into the cache first, so that other writes do not wait for the disk.
-	if _, err := s.Object(w.Key); errors.Is(err, lsm.ErrTierAway) {
+	if _, err := s.possibleSiblings(w.Key); errors.Is(err, lsm.ErrTierAway) {
 		return version.Object{}, err
 	}
 	var next version.Object
 	err = s.commit(ctx, exclusive, d, func(b *writeBatch) error {
-		policy := s.Policy(w.Key)
-		if policy == version.Linearizable {
+		if s.IsVersioned(w.Key) {
 			return ErrRuleChanged
 		}
-		old, err := s.Object(w.Key)
+		old, err := s.possibleSiblings(w.Key)
 		if err != nil {
 			return err
 		}
@@ -220,7 +228,7 @@ func (s *Store) Replace(ctx context.Context, w ExpiringWrite, context []byte, no
 		// A retried write does not become its own sibling.
 		seen = append(seen, version.SeenAll(next.Siblings)...)
 		for _, v := range old.ValuesAt(now) {
-			if policy != version.LastWriterWins && !seen.Covers(&v) {
+			if !seen.Covers(&v) {
 				next.Siblings = append(next.Siblings, v)
 			}
 		}

@@ -181,10 +181,15 @@ func (b *writeBatch) write(key []byte, old, next *version.Object) {
 // syncVersioned returns when every change of a versioned key that a reader may have seen is
 // durable.
 func (s *Store) syncVersioned() error {
-	o := &s.versions
-	if o.isDurable() {
+	if s.versions.isDurable() {
 		return nil
 	}
+	return s.syncAll()
+}
+
+// syncAll makes all earlier writes durable, and records that their versions are.
+func (s *Store) syncAll() error {
+	o := &s.versions
 	last := o.applied.Load()
 	if err := Sync(s.db, lsm.Sync); err != nil {
 		return err
