@@ -18,8 +18,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// chaosWriter writes and reads keys of its own and keys that it shares with others, and notes how
-// that went.
+// chaosWriter reads and writes private and shared keys, and records the outcome of each request.
 type chaosWriter struct {
 	t      *testing.T
 	number int
@@ -30,19 +29,19 @@ type chaosWriter struct {
 }
 
 const (
-	chaosWriters = 8
-	chaosKeys    = 20              // of each writer
-	chaosShared  = 16              // of all
-	chaosPatient = 5 * time.Second // with a request
-	inTime       = time.Second     // a request that succeeds within this does
-	failureSeen  = time.Second     // when clients have noticed a failure
+	chaosWriters  = 8
+	chaosKeys     = 20              // private keys per writer
+	chaosShared   = 16              // keys shared by all writers
+	chaosTimeout  = 5 * time.Second // for one request
+	latencyTarget = time.Second     // a slower request counts as late
+	detectionTime = time.Second     // time for clients to notice a failure
 )
 
 func (w *chaosWriter) run(ctx context.Context) {
 	for n := 0; ctx.Err() == nil; n++ {
 		k := w.keys[w.r.IntN(len(w.keys))]
 		if w.r.IntN(3) == 0 {
-			_, _, _ = w.read(k) // what it finds is checked there, how it went is counted
+			_, _, _ = w.read(k) // read checks the values and counts errors
 		} else {
 			w.write(k, n)
 		}
@@ -50,7 +49,7 @@ func (w *chaosWriter) run(ctx context.Context) {
 	}
 }
 
-// read returns what a key has, with the context that covers it.
+// read returns the writes whose values k holds, and the causal context that covers them.
 func (w *chaosWriter) read(k *chaosKey) (saw []*chaosWrite, covers []byte, err error) {
 	var v client.Values
 	err = w.stats.timed("read", k.name, func(ctx context.Context) (err error) {
@@ -60,14 +59,14 @@ func (w *chaosWriter) read(k *chaosKey) (saw []*chaosWrite, covers []byte, err e
 	if err != nil {
 		return nil, nil, err
 	}
-	if saw, err = k.known(v.All); err != nil {
+	if saw, err = k.writesOf(v.All); err != nil {
 		w.t.Error(err)
 	}
 	return saw, v.Context, err
 }
 
-// write writes a key: over what it reads there if others write it too, over its own last write if
-// not, or just so if the key is of that kind.
+// write puts or deletes k. For a shared key, it uses the context of a preceding read; for a private
+// key, that of the last acknowledged write. Half of the writes to a blind key have no context.
 func (w *chaosWriter) write(k *chaosKey, n int) {
 	x := &chaosWrite{value: fmt.Sprintf("w%d-%d", w.number, n), deletes: w.r.IntN(8) == 0}
 	var o client.WriteOptions
@@ -81,7 +80,7 @@ func (w *chaosWriter) write(k *chaosKey, n int) {
 		}
 	case k.last != nil:
 		x.saw, o.Context = []*chaosWrite{k.last}, k.lastContext
-		x.blind = k.blind // the context is of all that the key had: more than its writer knows of
+		x.blind = k.blind // the context may cover values that this writer never read
 	}
 	k.begin(x)
 	var done client.Written
@@ -106,33 +105,33 @@ func (w *chaosWriter) write(k *chaosKey, n int) {
 	}
 }
 
-// chaosStats is how requests went.
+// chaosStats counts requests by outcome and by the state of the cluster.
 type chaosStats struct {
 	acked, inDoubt, refused atomic.Int64
-	ring                    atomic.Pointer[wire.Ring] // who holds what
-	pause                   sync.RWMutex              // requests hold it
+	ring                    atomic.Pointer[wire.Ring] // the latest partition ownership
+	pause                   sync.RWMutex              // each request holds a read lock
 
-	mu       sync.Mutex
-	hurt     map[string]time.Time // nodes that were in trouble, until then; the zero time: still
-	trouble  string
-	since    time.Time
-	calm     chaosShare     // while all nodes were up
-	troubled chaosShare     // while not
-	held     chaosShare     // of keys of which most owners had been up for upFor
-	settled  chaosShare     // of those, begun later than failureSeen after the last change
-	slow     map[string]int // what was late of those
+	mu             sync.Mutex
+	faultEnded     map[string]time.Time // when the last fault of each node ended; zero while it lasts
+	fault          string
+	since          time.Time
+	healthy        requestTally   // requests begun while all nodes were up
+	degraded       requestTally   // requests begun during a fault
+	withQuorum     requestTally   // requests whose key had a majority of owners up for minUptime
+	afterDetection requestTally   // those of withQuorum begun over detectionTime after the last event
+	slow           map[string]int // late requests of withQuorum, by description
 }
 
-// upFor is how long nodes have to be up for requests to be counted as theirs.
-const upFor = 2 * time.Second
+// minUptime is how long a node must have been up to count as available for a request.
+const minUptime = 2 * time.Second
 
 func newChaosStats() *chaosStats {
-	return &chaosStats{hurt: map[string]time.Time{}, slow: map[string]int{}, trouble: "start",
+	return &chaosStats{faultEnded: map[string]time.Time{}, slow: map[string]int{}, fault: "start",
 		since: time.Now()}
 }
 
-// follow keeps the ring up to date until ctx ends.
-func (s *chaosStats) follow(ctx context.Context, c *client.ClusterClient) {
+// trackRing refreshes s.ring until ctx is canceled.
+func (s *chaosStats) trackRing(ctx context.Context, c *client.ClusterClient) {
 	for ctx.Err() == nil {
 		if r, err := c.Ring(ctx); err == nil {
 			s.ring.Store(&r)
@@ -141,39 +140,40 @@ func (s *chaosStats) follow(ctx context.Context, c *client.ClusterClient) {
 	}
 }
 
-// chaosShare counts requests.
-type chaosShare struct{ all, late int64 }
+// requestTally counts requests, and those among them that failed or exceeded latencyTarget.
+type requestTally struct{ all, late int64 }
 
-func (t *chaosShare) add(late bool) {
+func (t *requestTally) add(late bool) {
 	t.all++
 	if late {
 		t.late++
 	}
 }
 
-func (t *chaosShare) percent() float64 {
+func (t *requestTally) percent() float64 {
 	return 100 * float64(t.all-t.late) / float64(max(t.all, 1))
 }
 
-func (t *chaosShare) String() string { return fmt.Sprintf("%.3f %% of %d", t.percent(), t.all) }
+func (t *requestTally) String() string { return fmt.Sprintf("%.3f %% of %d", t.percent(), t.all) }
 
-// befall notes which nodes are in trouble from now on, and in which.
-func (s *chaosStats) befall(trouble string, nodes ...string) {
+// noteFault records that fault now affects the given nodes, and that all earlier faults have ended.
+func (s *chaosStats) noteFault(fault string, nodes ...string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.trouble, s.since = trouble, time.Now()
-	for id, until := range s.hurt {
+	s.fault, s.since = fault, time.Now()
+	for id, until := range s.faultEnded {
 		if until.IsZero() {
-			s.hurt[id] = s.since
+			s.faultEnded[id] = s.since
 		}
 	}
 	for _, id := range nodes {
-		s.hurt[id] = time.Time{}
+		s.faultEnded[id] = time.Time{}
 	}
 }
 
-// isHeldLocked reports whether most owners of a key are up, and have been since a time.
-func (s *chaosStats) isHeldLocked(key string, since time.Time) bool {
+// hasQuorumLocked reports whether a majority of the owners of key have been up since the given
+// time.
+func (s *chaosStats) hasQuorumLocked(key string, since time.Time) bool {
 	r := s.ring.Load()
 	if r == nil {
 		return false
@@ -181,7 +181,7 @@ func (s *chaosStats) isHeldLocked(key string, since time.Time) bool {
 	all := owners(r, ring.PartitionOf([]byte(key)))
 	up := 0
 	for _, id := range all {
-		if until, wasHurt := s.hurt[id]; !wasHurt || !until.IsZero() && until.Before(since) {
+		if until, hadFault := s.faultEnded[id]; !hadFault || !until.IsZero() && until.Before(since) {
 			up++
 		}
 	}
@@ -193,29 +193,29 @@ func (s *chaosStats) timed(kind, key string, request func(ctx context.Context) e
 	defer s.pause.RUnlock()
 	began := time.Now()
 	s.mu.Lock()
-	trouble, since := s.trouble, began.Sub(s.since)
-	isCalm := !slices.ContainsFunc(slices.Collect(maps.Values(s.hurt)), time.Time.IsZero)
-	isHeld := s.isHeldLocked(key, began.Add(-upFor))
+	fault, since := s.fault, began.Sub(s.since)
+	isHealthy := !slices.ContainsFunc(slices.Collect(maps.Values(s.faultEnded)), time.Time.IsZero)
+	hasQuorum := s.hasQuorumLocked(key, began.Add(-minUptime))
 	s.mu.Unlock()
-	ctx, cancel := context.WithTimeout(context.Background(), chaosPatient)
+	ctx, cancel := context.WithTimeout(context.Background(), chaosTimeout)
 	defer cancel()
 	err := request(ctx)
-	late := err != nil || time.Since(began) > inTime
+	late := err != nil || time.Since(began) > latencyTarget
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if isCalm {
-		s.calm.add(late)
+	if isHealthy {
+		s.healthy.add(late)
 	} else {
-		s.troubled.add(late)
+		s.degraded.add(late)
 	}
-	if !isHeld || !s.isHeldLocked(key, began.Add(-upFor)) {
+	if !hasQuorum || !s.hasQuorumLocked(key, began.Add(-minUptime)) {
 		return err
 	}
-	if s.held.add(late); since > failureSeen {
-		s.settled.add(late)
+	if s.withQuorum.add(late); since > detectionTime {
+		s.afterDetection.add(late)
 	}
 	if late {
-		s.slow[fmt.Sprintf("%s %v after %s: %.60v", kind, since.Truncate(time.Second), trouble,
+		s.slow[fmt.Sprintf("%s %v after %s: %.60v", kind, since.Truncate(time.Second), fault,
 			err)]++
 	}
 	return err
@@ -224,18 +224,19 @@ func (s *chaosStats) timed(kind, key string, request func(ctx context.Context) e
 func (s *chaosStats) requests() int64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.calm.all + s.troubled.all
+	return s.healthy.all + s.degraded.all
 }
 
-// String tells what share of the requests succeeded in time, and what the others were.
+// String reports the shares of requests that succeeded within latencyTarget, and lists the late
+// ones.
 func (s *chaosStats) String() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var b strings.Builder
-	fmt.Fprintf(&b, "within %v succeeded %v requests while all nodes were up and %v while not; %v "+
-		"of keys of which most owners had been up for %v, and %v of these that began more than %v "+
-		"after trouble; %d writes acknowledged, %d in doubt, %d refused", inTime, &s.calm,
-		&s.troubled, &s.held, upFor, &s.settled, failureSeen, s.acked.Load(), s.inDoubt.Load(),
+	fmt.Fprintf(&b, "succeeded within %v: %v requests with all nodes up, %v during faults, %v "+
+		"with a majority of owners up for %v, and %v of those that began more than %v "+
+		"after a fault began or ended; %d writes acknowledged, %d in doubt, %d refused", latencyTarget, &s.healthy,
+		&s.degraded, &s.withQuorum, minUptime, &s.afterDetection, detectionTime, s.acked.Load(), s.inDoubt.Load(),
 		s.refused.Load())
 	for _, what := range slices.Sorted(maps.Keys(s.slow)) {
 		fmt.Fprintf(&b, "\n\t%d late: %s", s.slow[what], what)

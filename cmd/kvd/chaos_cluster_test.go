@@ -25,29 +25,29 @@ import (
 	"kvd/replication/wire"
 )
 
-// chaosCluster is nodes in processes of their own, with a proxy on the way to each.
+// chaosCluster is a cluster of kvd processes, each behind a proxy that injects network faults.
 type chaosCluster struct {
-	t         *testing.T
-	r         *rand.Rand
-	dir       string
-	authority *netquic.Authority
-	nodes     []*chaosNode
-	real      sync.Map // address where others find a node -> where it is
+	t           *testing.T
+	r           *rand.Rand
+	dir         string
+	authority   *netquic.Authority
+	nodes       []*chaosNode
+	listenAddrs sync.Map // maps an advertised address to the listen address of the node
 }
 
 type chaosNode struct {
-	id      string
-	addr    string
-	proxy   *udpProxy
-	data    string
-	binary  string
-	origin  []string // flags that say how it comes to its cluster
-	running *runningNode
-	stopped bool // by SIGSTOP
-	leaves  bool // the cluster: it ends by itself, and perhaps does not start any more
+	id           string
+	addr         string
+	proxy        *udpProxy
+	data         string
+	binary       string
+	clusterFlags []string // flags that bootstrap or join the cluster
+	running      *runningNode
+	stopped      bool // by SIGSTOP
+	leaving      bool // being removed: the process exits by itself and may refuse to restart
 }
 
-// newChaosCluster makes n nodes, which know each other by a list.
+// newChaosCluster starts n nodes from a member list.
 func newChaosCluster(t *testing.T, seed uint64, n int) *chaosCluster {
 	t.Helper()
 	c := emptyChaosCluster(t, seed)
@@ -63,7 +63,7 @@ func (c *chaosCluster) startListed(n int, binary string) {
 		list = append(list, x.id+"="+x.proxy.addr())
 	}
 	for i, x := range c.nodes {
-		x.binary, x.origin = binary, []string{"--cluster", strings.Join(list, ",")}
+		x.binary, x.clusterFlags = binary, []string{"--cluster", strings.Join(list, ",")}
 		c.start(i)
 	}
 }
@@ -77,28 +77,28 @@ func emptyChaosCluster(t *testing.T, seed uint64) *chaosCluster {
 	}
 	t.Cleanup(func() {
 		for i := range c.nodes {
-			c.drop(i)
+			c.teardown(i)
 			if t.Failed() {
-				t.Logf("%s said last:\n%s", c.nodes[i].id, c.said(c.nodes[i], 60))
+				t.Logf("the log of %s ends with:\n%s", c.nodes[i].id, c.logTail(c.nodes[i], 60))
 			}
 		}
 	})
 	return c
 }
 
-// said returns the last lines of the log of a node.
-func (c *chaosCluster) said(n *chaosNode, most int) string {
+// logTail returns the last lines of the log of n.
+func (c *chaosCluster) logTail(n *chaosNode, limit int) string {
 	log, err := os.ReadFile(filepath.Join(c.dir, n.id+".log"))
 	if err != nil {
 		return err.Error()
 	}
 	lines := strings.Split(strings.TrimSpace(string(log)), "\n")
-	return strings.Join(lines[len(lines)-min(most, len(lines)):], "\n")
+	return strings.Join(lines[len(lines)-min(limit, len(lines)):], "\n")
 }
 
 func (c *chaosCluster) tls() string { return filepath.Join(c.dir, "tls") }
 
-// add makes a node, which is not started yet.
+// add creates a node and its proxy without starting the node.
 func (c *chaosCluster) add(id string) *chaosNode {
 	c.t.Helper()
 	x := &chaosNode{id: id, addr: freeAddr(), data: filepath.Join(c.dir, id), binary: "kvd"}
@@ -106,33 +106,33 @@ func (c *chaosCluster) add(id string) *chaosNode {
 	if x.proxy, err = newUDPProxy(x.addr); err != nil {
 		c.t.Fatal(err)
 	}
-	c.real.Store(x.addr, x.addr)
-	c.real.Store(x.proxy.addr(), x.addr)
+	c.listenAddrs.Store(x.addr, x.addr)
+	c.listenAddrs.Store(x.proxy.addr(), x.addr)
 	for _, o := range c.nodes {
-		o.proxy.way(x.addr)
-		x.proxy.way(o.addr)
+		o.proxy.route(x.addr)
+		x.proxy.route(o.addr)
 	}
 	c.nodes = append(c.nodes, x)
 	return x
 }
 
-// drop ends what there is of a node, and looks for what it must never have said.
-func (c *chaosCluster) drop(i int) {
+// teardown kills node i, closes its proxy, and checks its log for panics and data races.
+func (c *chaosCluster) teardown(i int) {
 	if c.nodes[i].running != nil {
 		c.kill(i)
 	}
 	_ = c.nodes[i].proxy.socket.Close()
-	said := c.said(c.nodes[i], math.MaxInt)
+	output := c.logTail(c.nodes[i], math.MaxInt)
 	for _, bad := range []string{"panic: ", "DATA RACE", "fatal error: "} {
-		if _, after, isThere := strings.Cut(said, bad); isThere {
-			c.t.Errorf("%s said: %s%.4000s", c.nodes[i].id, bad, after)
+		if _, after, found := strings.Cut(output, bad); found {
+			c.t.Errorf("%s logged: %s%.4000s", c.nodes[i].id, bad, after)
 		}
 	}
 }
 
 func (c *chaosCluster) start(i int) {
 	c.t.Helper()
-	if err := c.tryStart(i); err != nil && !c.nodes[i].leaves {
+	if err := c.tryStart(i); err != nil && !c.nodes[i].leaving {
 		c.t.Fatal(err)
 	}
 }
@@ -141,7 +141,7 @@ func (c *chaosCluster) tryStart(i int) (err error) {
 	n := c.nodes[i]
 	n.running, err = startNodeOf(n.binary, append([]string{"serve", "-o", "json", "--id", n.id, "--listen",
 		n.addr, "--tls", c.tls(), "--data", n.data, "--admin", "127.0.0.1:0", "--memtable", "8MiB",
-		"--cache", "8MiB"}, n.origin...), filepath.Join(c.dir, n.id+".log"))
+		"--cache", "8MiB"}, n.clusterFlags...), filepath.Join(c.dir, n.id+".log"))
 	return err
 }
 
@@ -152,7 +152,7 @@ func (c *chaosCluster) kill(i int) {
 	n.running, n.stopped = nil, false
 }
 
-// pause stops or continues a process.
+// pause sends SIGSTOP or SIGCONT to node i.
 func (c *chaosCluster) pause(i int, stop bool) {
 	n := c.nodes[i]
 	if n.running == nil || n.stopped == stop {
@@ -168,14 +168,15 @@ func (c *chaosCluster) pause(i int, stop bool) {
 	n.stopped = stop
 }
 
-// cut stops what from sends to to, whoever made the connection.
+// cut blocks or unblocks packets from one node to another, regardless of which opened the
+// connection.
 func (c *chaosCluster) cut(from, to int, stop bool) {
 	a, b := c.nodes[from], c.nodes[to]
-	b.proxy.way(a.addr).cutThere.Store(stop)
-	a.proxy.way(b.addr).cutBack.Store(stop)
+	b.proxy.route(a.addr).cutToTarget.Store(stop)
+	a.proxy.route(b.addr).cutFromTarget.Store(stop)
 }
 
-// isolate stops everything between one node and the others.
+// isolate blocks or unblocks all packets between node i and the other nodes.
 func (c *chaosCluster) isolate(i int, stop bool) {
 	for j := range c.nodes {
 		if j != i {
@@ -185,25 +186,26 @@ func (c *chaosCluster) isolate(i int, stop bool) {
 	}
 }
 
-// lossy has the network lose and repeat some packets, and delay all.
-func (c *chaosCluster) lossy(lossPercent, twicePercent int, delay time.Duration) {
+// degradeNetwork makes the proxies drop and duplicate a share of the packets, and delay all of
+// them.
+func (c *chaosCluster) degradeNetwork(lossPercent, duplicatePercent int, delay time.Duration) {
 	for _, n := range c.nodes {
 		n.proxy.lossPercent.Store(int64(lossPercent))
-		n.proxy.twicePercent.Store(int64(twicePercent))
+		n.proxy.duplicatePercent.Store(int64(duplicatePercent))
 		n.proxy.delay.Store(int64(delay))
 	}
 }
 
-// client is one that goes to where the nodes really are.
+// client returns a cluster client that bypasses the proxies.
 func (c *chaosCluster) client(first int) *client.ClusterClient {
 	return client.NewClusterClient([]string{c.nodes[first].addr},
 		func(addr string) (client.Caller, error) {
-			real, _ := c.real.Load(addr)
+			real, _ := c.listenAddrs.Load(addr)
 			return netquic.NewClient(real.(string), netquic.Options{Authority: c.authority})
 		}, netquic.ErrInDoubt)
 }
 
-// command runs kvd, which may ask any node.
+// command runs kvd with the addresses of all nodes.
 func (c *chaosCluster) command(args ...string) error {
 	var addrs []string
 	for _, n := range c.nodes {
@@ -222,9 +224,9 @@ func (c *chaosCluster) commandAt(addr string, args ...string) error {
 	return nil
 }
 
-// settled waits until nobody is owed anything and all owners of the keys hold the same, and returns
-// how long it took.
-func (c *chaosCluster) settled(keys []string, patience time.Duration) time.Duration {
+// awaitConvergence waits until no hints remain and all owners of keys agree. It returns the time
+// that it waited.
+func (c *chaosCluster) awaitConvergence(keys []string, timeout time.Duration) time.Duration {
 	c.t.Helper()
 	began := time.Now()
 	ctx := context.Background()
@@ -247,7 +249,7 @@ func (c *chaosCluster) settled(keys []string, patience time.Duration) time.Durat
 			}
 			for _, m := range r.Members {
 				if m.Hints > 0 {
-					left = fmt.Sprintf("%s owes %d keys to %s", c.nodes[i].id, m.Hints, m.ID)
+					left = fmt.Sprintf("%s has %d hints for %s", c.nodes[i].id, m.Hints, m.ID)
 				}
 			}
 		}
@@ -260,8 +262,8 @@ func (c *chaosCluster) settled(keys []string, patience time.Duration) time.Durat
 		if left == "" {
 			return time.Since(began)
 		}
-		if time.Since(began) > patience {
-			c.t.Fatalf("after %v the replicas are not equal: %s", time.Since(began), left)
+		if time.Since(began) > timeout {
+			c.t.Fatalf("after %v the replicas have not converged: %s", time.Since(began), left)
 		}
 		time.Sleep(200 * time.Millisecond)
 	}
@@ -276,17 +278,17 @@ func (c *chaosCluster) differs(ctx context.Context, k *client.ClusterClient, key
 	for _, r := range x.Replicas {
 		switch {
 		case r.Answer == "none" || r.Answer == "failed":
-			return fmt.Sprintf("%s: %s does not answer", key, r.Node)
+			return fmt.Sprintf("%s: %s does not respond", key, r.Node)
 		case r.Owner && r.Digest != digest:
 			return fmt.Sprintf("%s: %s and %s differ", key, x.Replicas[0].Node, r.Node)
 		case !r.Owner && r.Digest != "":
-			return fmt.Sprintf("%s: %s keeps it for somebody", key, r.Node)
+			return fmt.Sprintf("%s: %s stores the key but does not own it", key, r.Node)
 		}
 	}
 	return ""
 }
 
-// ring is the cluster as its nodes see it.
+// ring returns the current ring as the cluster reports it.
 func (c *chaosCluster) ring() wire.Ring {
 	c.t.Helper()
 	k := c.client(0)
@@ -306,7 +308,7 @@ func owners(r *wire.Ring, part ring.Partition) (ids []string) {
 	return ids
 }
 
-// stop ends a node as its operator does.
+// stop shuts node i down with SIGTERM and checks that it exits with 0.
 func (c *chaosCluster) stop(i int) {
 	c.t.Helper()
 	n := c.nodes[i]
@@ -347,7 +349,7 @@ func (c *chaosCluster) compareDisks() (objects int) {
 		for key, value := range mine {
 			owners := owners(&r, ring.Partition(key[1])<<8|ring.Partition(key[2]))
 			if !slices.Contains(owners, c.nodes[i].id) {
-				c.t.Errorf("%s keeps %q, which is not its own", c.nodes[i].id, key)
+				c.t.Errorf("%s stores %q but does not own it", c.nodes[i].id, key)
 			}
 			objects++
 			for j, n := range c.nodes {

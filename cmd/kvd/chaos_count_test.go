@@ -13,19 +13,19 @@ import (
 	"kvd/replication/wire"
 )
 
-// chaosCounter is a counter in a linearizable bucket, and what its callers were told.
+// chaosCounter records the results of the increments of one counter in a linearizable bucket.
 type chaosCounter struct {
 	name string
 
 	mu      sync.Mutex
-	sums    map[int64]bool // that were confirmed
-	last    int64          // the greatest of them
+	sums    map[int64]bool // the results of acknowledged increments
+	last    int64          // the largest of sums
 	inDoubt int64
 }
 
-// TestClusterCounts: however many add to a counter while nodes are killed, stopped, cut off and lose
-// a disk, each addition that was confirmed counts once, and each that is in doubt at most once. So in
-// the end there is no less than anybody was told.
+// TestClusterCounts increments counters concurrently while nodes are killed, paused, isolated and
+// wiped. Each acknowledged increment must count exactly once, and each one in doubt at most once.
+// The final value must be at least as large as every result that a client received.
 func TestClusterCounts(t *testing.T) {
 	if raceDetector && *budget == 0 {
 		t.Skip("real processes")
@@ -34,7 +34,7 @@ func TestClusterCounts(t *testing.T) {
 	t.Parallel()
 	const callers, counters = 16, 10
 	c := newChaosCluster(t, drawSeed(t), 5)
-	for err := c.makeAtomic(); err != nil; err = c.makeAtomic() { // the nodes have to meet first
+	for err := c.makeAtomic(); err != nil; err = c.makeAtomic() { // fails until the nodes are connected
 		if t.Context().Err() != nil {
 			t.Fatal(err)
 		}
@@ -58,10 +58,10 @@ func TestClusterCounts(t *testing.T) {
 			}
 		})
 	}
-	events := c.disturb(max(8*time.Second, *budget), keys, stats)
+	events := c.injectFaults(max(8*time.Second, *budget), keys, stats)
 	stop()
 	wg.Wait()
-	c.settled(keys, time.Minute)
+	c.awaitConvergence(keys, time.Minute)
 	reader := c.client(0)
 	defer reader.Close()
 	for _, k := range all {
@@ -73,7 +73,7 @@ func TestClusterCounts(t *testing.T) {
 		sum, err := strconv.ParseInt(string(v.All[0]), 10, 64)
 		confirmed := int64(len(k.sums))
 		if err != nil || sum < max(confirmed, k.last) || sum > confirmed+k.inDoubt {
-			t.Errorf("%s is %s after %d confirmed additions, the last of which made it %d, and %d "+
+			t.Errorf("%s is %s after %d acknowledged increments (largest result %d) and %d "+
 				"in doubt", k.name, v.All[0], confirmed, k.last, k.inDoubt)
 		}
 	}
@@ -89,7 +89,7 @@ func (c *chaosCluster) makeAtomic() error {
 	return c.command("bucket", "set", "atomic", "linearizable")
 }
 
-// add adds 1, which gives a sum that nobody else was told.
+// add increments the counter and checks that no other caller received the same result.
 func (k *chaosCounter) add(t *testing.T, caller *client.ClusterClient, stats *chaosStats) {
 	var sum int64
 	err := stats.timed("addition", k.name, func(ctx context.Context) (err error) {
@@ -105,7 +105,7 @@ func (k *chaosCounter) add(t *testing.T, caller *client.ClusterClient, stats *ch
 	case err != nil:
 		stats.refused.Add(1)
 	case k.sums[sum]:
-		t.Errorf("%s: two callers were told the sum %d", k.name, sum)
+		t.Errorf("%s: two callers received the result %d", k.name, sum)
 	default:
 		k.sums[sum], k.last = true, max(k.last, sum)
 		stats.acked.Add(1)

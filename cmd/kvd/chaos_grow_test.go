@@ -15,31 +15,31 @@ import (
 	"kvd/replication/wire"
 )
 
-// TestClusterGrows has a cluster grow from one node to three and more and shrink to three again,
-// while clients write and read, and one node after the other is in trouble: those that come, those
-// that leave, those that vote. Nothing acknowledged is lost, nothing deleted comes back, no strict
-// read is stale, and in the end all owners have the same.
+// TestClusterGrows grows a cluster from one node to three or more and shrinks it back to three,
+// while clients read and write and faults hit one node at a time, including joining nodes, leaving
+// nodes and voters. No acknowledged write may be lost, no deleted value may reappear, no strict
+// read may be stale, and all replicas must converge.
 func TestClusterGrows(t *testing.T) {
 	if raceDetector && *budget == 0 {
-		t.Skip("real processes; with the detector they take minutes, for which -budget=1s asks")
+		t.Skip("real processes; they take minutes with the race detector; set -budget=1s to run them")
 	}
 	skipUnlessLong(t, "real processes under faults")
 	t.Parallel()
-	g := newGrowth(t, 1)
-	g.fill()
+	g := newElasticCluster(t, 1)
+	g.preload()
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	var wg sync.WaitGroup
-	registers := g.workOnRegisters(ctx, &wg, g.stats)
-	keys, rest := g.work(g.stats)
-	g.to(3)
-	most := 4
+	registers := g.startRegisterClients(ctx, &wg, g.stats)
+	keys, stopClients := g.startClients(g.stats)
+	g.resize(3)
+	limit := 4
 	if *budget > 0 {
-		most = 5
+		limit = 5
 	}
 	for began := time.Now(); ; {
-		g.to(most)
-		g.to(3)
+		g.resize(limit)
+		g.resize(3)
 		if time.Since(began) > *budget {
 			break
 		}
@@ -47,17 +47,17 @@ func TestClusterGrows(t *testing.T) {
 	time.Sleep(500 * time.Millisecond)
 	stop()
 	wg.Wait()
-	rest()
+	stopClients()
 
-	took := g.settled(names(keys), time.Minute)
+	took := g.awaitConvergence(keyNames(keys), time.Minute)
 	g.checkKeys(keys)
 	operations := 0
 	for _, r := range registers {
 		operations += r.check(t)
 	}
 	objects := g.compareDisks()
-	if want := ballast * 3; objects < want {
-		t.Errorf("%d objects on disk, want %d and more", objects, want)
+	if want := preloadKeys * 3; objects < want {
+		t.Errorf("%d objects on disk, want at least %d", objects, want)
 	}
 	t.Logf("%s\nconverged in %v; %d objects equal on disk; %d operations on registers", g.stats,
 		took.Round(time.Millisecond), objects, operations)
@@ -68,133 +68,134 @@ func TestClusterGrows(t *testing.T) {
 	count(t, "cluster requests", g.stats.requests())
 }
 
-// growth is a cluster whose members come and go.
-type growth struct {
+// elasticCluster is a chaosCluster whose membership changes.
+type elasticCluster struct {
 	*chaosCluster
-	stats  *chaosStats
-	asker  *client.ClusterClient
-	events map[string]int64
-	named  int // nodes so far
+	stats   *chaosStats
+	admin   *client.ClusterClient
+	events  map[string]int64
+	created int // the number of nodes created so far
 }
 
 const (
-	ballast      = 3000 // keys that are there from the beginning
-	ballastBytes = 1000
-	movesMax     = 5 * time.Minute // for what takes seconds on a machine at rest
+	preloadKeys       = 3000 // keys written before the first membership change
+	preloadValueBytes = 1000
+	rebalanceTimeout  = 5 * time.Minute // for steps that take seconds on an idle machine
 )
 
-// newGrowth makes a cluster of one node, or of several that a list names.
-func newGrowth(t *testing.T, n int) *growth { return newGrowthOf(t, "kvd", n) }
+// newElasticCluster starts a cluster of one node, or of n nodes from a member list.
+func newElasticCluster(t *testing.T, n int) *elasticCluster { return newElasticClusterOf(t, "kvd", n) }
 
-func newGrowthOf(t *testing.T, binary string, n int) *growth {
+func newElasticClusterOf(t *testing.T, binary string, n int) *elasticCluster {
 	t.Helper()
-	g := &growth{chaosCluster: emptyChaosCluster(t, drawSeed(t)), stats: newChaosStats(),
-		events: map[string]int64{}, named: n}
+	g := &elasticCluster{chaosCluster: emptyChaosCluster(t, drawSeed(t)), stats: newChaosStats(),
+		events: map[string]int64{}, created: n}
 	if n == 1 {
 		first := g.add("n1")
-		first.origin = []string{"--advertise", first.proxy.addr()}
+		first.clusterFlags = []string{"--advertise", first.proxy.addr()}
 		g.start(0)
 	} else {
 		g.startListed(n, binary)
 	}
-	g.asker = g.client(0)
-	t.Cleanup(func() { _ = g.asker.Close() })
+	g.admin = g.client(0)
+	t.Cleanup(func() { _ = g.admin.Close() })
 	return g
 }
 
-// await waits until something is so.
-func (g *growth) await(what string, is func() bool) {
+// await polls until cond holds, and fails the test after rebalanceTimeout.
+func (g *elasticCluster) await(what string, cond func() bool) {
 	g.t.Helper()
-	for began := time.Now(); !is(); time.Sleep(10 * time.Millisecond) {
-		if time.Since(began) > movesMax {
-			g.t.Fatalf("%v passed before %s: %s", movesMax, what, g.state())
+	for began := time.Now(); !cond(); time.Sleep(10 * time.Millisecond) {
+		if time.Since(began) > rebalanceTimeout {
+			g.t.Fatalf("timed out after %v waiting until %s: %s", rebalanceTimeout, what, g.describeMembership())
 		}
 	}
 }
 
-// fill writes what takes a while to move.
-func (g *growth) fill() {
+// preload writes enough data for rebalancing to take a while.
+func (g *elasticCluster) preload() {
 	g.t.Helper()
-	pairs := make([]client.Pair, ballast)
+	pairs := make([]client.Pair, preloadKeys)
 	for i := range pairs {
-		pairs[i] = client.Pair{Key: fmt.Appendf(nil, "ballast%d", i), Value: make([]byte, ballastBytes)}
+		pairs[i] = client.Pair{Key: fmt.Appendf(nil, "ballast%d", i), Value: make([]byte, preloadValueBytes)}
 	}
-	if err := g.asker.PutAll(g.t.Context(), pairs, client.WriteOptions{}, nil); err != nil {
+	if err := g.admin.PutAll(g.t.Context(), pairs, client.WriteOptions{}, nil); err != nil {
 		g.t.Fatal(err)
 	}
 }
 
-// to changes the number of nodes. Each comes or is sent away amid trouble; in the long form that
-// goes on until all has moved.
-func (g *growth) to(n int) {
+// resize adds or removes nodes until there are n. Each change is made during a fault. With -budget,
+// faults continue until rebalancing has finished.
+func (g *elasticCluster) resize(n int) {
 	g.t.Helper()
 	began := time.Now()
 	var todo []func() error
 	var leaving []*chaosNode
 	for len(g.nodes) < n {
-		todo = append(todo, g.joining())
+		todo = append(todo, g.prepareJoin())
 	}
 	for _, i := range g.r.Perm(len(g.nodes))[:len(g.nodes)-n] {
 		x := g.nodes[i]
-		x.leaves, leaving = true, append(leaving, x)
+		x.leaving, leaving = true, append(leaving, x)
 		todo = append(todo, func() error { return g.remove(x.id) })
 	}
-	troubles := 0
+	injected := 0
 	for isSettled := false; len(todo) > 0 || !isSettled; isSettled = g.isSettled(n) {
 		switch {
-		case time.Since(began) > movesMax:
-			g.t.Fatalf("after %v the cluster is not one of %d nodes: %s", movesMax, n, g.state())
+		case time.Since(began) > rebalanceTimeout:
+			g.t.Fatalf("after %v the cluster has not settled with %d nodes: %s", rebalanceTimeout, n,
+				g.describeMembership())
 		case len(todo) > 0:
-			g.trouble(todo[0])
+			g.injectFault(todo[0])
 			todo = todo[1:]
 		case *budget > 0:
-			g.trouble(nil)
+			g.injectFault(nil)
 		default:
 			time.Sleep(100 * time.Millisecond)
 			continue
 		}
-		troubles++
+		injected++
 	}
 	for _, x := range leaving {
-		g.farewell(x)
+		g.awaitRemovedExit(x)
 	}
-	g.events["troubles amid moves"] += int64(troubles)
-	g.t.Logf("%d nodes after %v and %d troubles", n, time.Since(began).Round(time.Millisecond),
-		troubles)
+	g.events["troubles amid moves"] += int64(injected)
+	g.t.Logf("%d nodes after %v and %d faults", n, time.Since(began).Round(time.Millisecond),
+		injected)
 }
 
-// joining makes a node and returns what starts it.
-func (g *growth) joining(flags ...string) func() error {
+// prepareJoin creates a node and returns a function that starts it with --join.
+func (g *elasticCluster) prepareJoin(flags ...string) func() error {
 	var proxyAddrs []string
 	for _, x := range g.nodes {
 		if x.running != nil {
 			proxyAddrs = append(proxyAddrs, x.proxy.addr())
 		}
 	}
-	g.named++
-	x := g.add(fmt.Sprintf("n%d", g.named))
-	x.origin = append([]string{"--advertise", x.proxy.addr(), "--join", strings.Join(proxyAddrs, ",")},
+	g.created++
+	x := g.add(fmt.Sprintf("n%d", g.created))
+	x.clusterFlags = append([]string{"--advertise", x.proxy.addr(), "--join", strings.Join(proxyAddrs, ",")},
 		flags...)
 	i := len(g.nodes) - 1
 	return func() error { return g.tryStart(i) }
 }
 
-// remove has a node leave. An operator repeats a command that was not answered.
-func (g *growth) remove(id string) error {
+// remove runs kvd node remove, and retries after an error as an operator would.
+func (g *elasticCluster) remove(id string) error {
 	for began := time.Now(); ; {
 		err := g.command("node", "remove", id, "--yes")
 		if err == nil || strings.Contains(err.Error(), "is not a member") ||
-			strings.Contains(err.Error(), "is no member") { // from an older version
+			strings.Contains(err.Error(), "is no member") { // the wording of older versions
 			return nil
 		}
-		if time.Since(began) > movesMax {
+		if time.Since(began) > rebalanceTimeout {
 			return err
 		}
 	}
 }
 
-// trouble befalls one node, and something may be done meanwhile.
-func (g *growth) trouble(do func() error) {
+// injectFault applies a random fault to one node. If do is not nil, it runs during the fault.
+func (g *elasticCluster) injectFault(do func() error) {
 	g.t.Helper()
 	time.Sleep(time.Duration(g.r.IntN(300)) * time.Millisecond)
 	var up []int
@@ -205,40 +206,40 @@ func (g *growth) trouble(do func() error) {
 	}
 	if g.r.IntN(4) == 0 {
 		g.events["lossy times"]++
-		g.lossy(1+g.r.IntN(10), g.r.IntN(5), time.Duration(1+g.r.IntN(20))*time.Millisecond)
+		g.degradeNetwork(1+g.r.IntN(10), g.r.IntN(5), time.Duration(1+g.r.IntN(20))*time.Millisecond)
 	}
-	i, kind := up[g.r.IntN(len(up))], troubles[g.r.IntN(len(troubles))]
+	i, kind := up[g.r.IntN(len(up))], nodeFaults[g.r.IntN(len(nodeFaults))]
 	x := g.nodes[i]
 	g.events[kind.name]++
 	end := kind.begin(g.chaosCluster, i)
-	g.stats.befall(kind.name, x.id)
+	g.stats.noteFault(kind.name, x.id)
 	done := make(chan error, 1)
 	if do == nil {
 		done <- nil
 	} else {
 		go func() { done <- do() }()
 	}
-	time.Sleep(g.troubleTime())
+	time.Sleep(g.faultDuration())
 	end()
-	g.lossy(0, 0, 0)
-	g.stats.befall("the end of " + kind.name)
+	g.degradeNetwork(0, 0, 0)
+	g.stats.noteFault("the end of " + kind.name)
 	if err := <-done; err != nil {
 		g.t.Fatal(err)
 	}
 }
 
-// members asks who the members are.
-func (g *growth) members() (wire.ClusterMembers, error) {
+// members fetches the current membership.
+func (g *elasticCluster) members() (wire.ClusterMembers, error) {
 	ctx, cancel := context.WithTimeout(g.t.Context(), 5*time.Second)
 	defer cancel()
-	return g.asker.Members(ctx, nil, false)
+	return g.admin.Members(ctx, nil, false)
 }
 
-// IsSettled reports whether there are so many members, and nothing moves: at the end of some moves
-// others may be planned a moment later.
-func (g *growth) isSettled(n int) bool {
-	for look := range 2 {
-		if look > 0 {
+// isSettled reports whether the cluster has n members and is not rebalancing. It checks twice,
+// because further moves may be planned shortly after the previous ones finish.
+func (g *elasticCluster) isSettled(n int) bool {
+	for attempt := range 2 {
+		if attempt > 0 {
 			time.Sleep(commands.PollInterval)
 		}
 		if m, err := g.members(); err != nil || len(m.Members) != n || !status.IsSettled(&m) {
@@ -248,11 +249,11 @@ func (g *growth) isSettled(n int) bool {
 	return true
 }
 
-// state is what each node says of the members.
-func (g *growth) state() string {
+// describeMembership returns each node's view of the membership, for failure messages.
+func (g *elasticCluster) describeMembership() string {
 	var b strings.Builder
 	m, err := g.members()
-	fmt.Fprintf(&b, "\nwho asks was told: %v, %+v", err, m)
+	fmt.Fprintf(&b, "\nthe admin client received: %v, %+v", err, m)
 	for i, x := range g.nodes {
 		k := g.client(i)
 		ctx, cancel := context.WithTimeout(g.t.Context(), 5*time.Second)
@@ -269,22 +270,22 @@ func (g *growth) state() string {
 	return b.String()
 }
 
-// farewell sees to it that the process of a node that has left ends by itself and says why.
-func (g *growth) farewell(x *chaosNode) {
+// awaitRemovedExit checks that the process of a removed node exits by itself and logs the reason.
+func (g *elasticCluster) awaitRemovedExit(x *chaosNode) {
 	g.t.Helper()
 	if x.running != nil {
 		ended := make(chan error, 1)
 		go func() { ended <- x.running.cmd.Wait() }()
 		select {
 		case <-ended:
-		case <-time.After(movesMax):
-			g.t.Fatalf("%s has left, and its process goes on", x.id)
+		case <-time.After(rebalanceTimeout):
+			g.t.Fatalf("%s was removed, but its process is still running", x.id)
 		}
 		x.running = nil
 	}
-	if said := g.said(x, 100); !strings.Contains(said, "is no longer a member of") {
-		g.t.Errorf("%s does not say why it has ended: %s", x.id, said)
+	if output := g.logTail(x, 100); !strings.Contains(output, "is no longer a member of") {
+		g.t.Errorf("%s did not log why it exited: %s", x.id, output)
 	}
-	g.drop(slices.Index(g.nodes, x))
+	g.teardown(slices.Index(g.nodes, x))
 	g.nodes = slices.DeleteFunc(g.nodes, func(o *chaosNode) bool { return o == x })
 }

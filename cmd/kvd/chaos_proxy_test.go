@@ -9,25 +9,25 @@ import (
 	"time"
 )
 
-// udpProxy is the address at which other processes reach a node. It loses, repeats, delays and reorders the
-// packets between nodes when it is told to. They send from the port that they listen on, by which
-// it knows them; with clients it does nothing of that.
+// udpProxy forwards packets to one node. On request it drops, duplicates, delays and reorders the
+// packets between nodes. It recognizes nodes by their source address, because they send from their
+// listen port. Packets of clients are forwarded unchanged.
 type udpProxy struct {
 	socket *net.UDPConn
 	to     *net.UDPAddr
 
-	lossPercent, twicePercent atomic.Int64 // of packets in both directions
-	delay                     atomic.Int64 // nanoseconds
+	lossPercent, duplicatePercent atomic.Int64 // apply to both directions
+	delay                         atomic.Int64 // nanoseconds
 
-	mu   sync.Mutex
-	ways map[string]*udpWay // by the address of the sender
+	mu     sync.Mutex
+	routes map[string]*udpRoute // by the address of the sender
 }
 
-// udpWay is the way between one sender and the target.
-type udpWay struct {
-	isNode            bool
-	cutThere, cutBack atomic.Bool  // stop packets in one direction
-	up                *net.UDPConn // stands for the sender towards the target; nil before it sends
+// udpRoute is the path between one sender and the target of the proxy.
+type udpRoute struct {
+	isNode                     bool
+	cutToTarget, cutFromTarget atomic.Bool  // drop the packets of one direction
+	up                         *net.UDPConn // the sender's socket to the target; nil until its first packet
 }
 
 func newUDPProxy(to string) (*udpProxy, error) {
@@ -39,27 +39,27 @@ func newUDPProxy(to string) (*udpProxy, error) {
 	if err != nil {
 		return nil, err
 	}
-	p := &udpProxy{socket: socket, to: addr, ways: map[string]*udpWay{}}
+	p := &udpProxy{socket: socket, to: addr, routes: map[string]*udpRoute{}}
 	go p.run()
 	return p, nil
 }
 
 func (p *udpProxy) addr() string { return p.socket.LocalAddr().String() }
 
-// way is that of the node that listens at an address.
-func (p *udpProxy) way(from string) *udpWay {
+// route returns the route of the node that listens on from, and creates it if necessary.
+func (p *udpProxy) route(from string) *udpRoute {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	w := p.ways[from]
+	w := p.routes[from]
 	if w == nil {
-		w = &udpWay{isNode: true}
-		p.ways[from] = w
+		w = &udpRoute{isNode: true}
+		p.routes[from] = w
 	}
 	return w
 }
 
-// pass gives a packet to send, or not.
-func (p *udpProxy) pass(w *udpWay, cut *atomic.Bool, packet []byte, send func([]byte)) {
+// forward calls send zero, one or two times, according to the configured faults.
+func (p *udpProxy) forward(w *udpRoute, cut *atomic.Bool, packet []byte, send func([]byte)) {
 	if !w.isNode {
 		send(packet)
 		return
@@ -68,7 +68,7 @@ func (p *udpProxy) pass(w *udpWay, cut *atomic.Bool, packet []byte, send func([]
 		return
 	}
 	times := 1
-	if rand.Int64N(100) < p.twicePercent.Load() {
+	if rand.Int64N(100) < p.duplicatePercent.Load() {
 		times = 2
 	}
 	d := time.Duration(p.delay.Load())
@@ -90,23 +90,23 @@ func (p *udpProxy) run() {
 	for {
 		n, from, err := p.socket.ReadFromUDP(buf)
 		if errors.Is(err, net.ErrClosed) {
-			p.hangUp()
+			p.closeRoutes()
 			return
 		}
 		if err != nil {
 			continue
 		}
 		if w := p.upstream(from); w != nil {
-			p.pass(w, &w.cutThere, buf[:n], func(b []byte) { _, _ = w.up.Write(b) })
+			p.forward(w, &w.cutToTarget, buf[:n], func(b []byte) { _, _ = w.up.Write(b) })
 		}
 	}
 }
 
-// upstream is the way of a sender, open towards the target.
-func (p *udpProxy) upstream(from *net.UDPAddr) *udpWay {
+// upstream returns the route of a sender, and connects it to the target if necessary.
+func (p *udpProxy) upstream(from *net.UDPAddr) *udpRoute {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	w := p.ways[from.String()]
+	w := p.routes[from.String()]
 	if w != nil && w.up != nil {
 		return w
 	}
@@ -115,8 +115,8 @@ func (p *udpProxy) upstream(from *net.UDPAddr) *udpWay {
 		return nil
 	}
 	if w == nil {
-		w = new(udpWay)
-		p.ways[from.String()] = w
+		w = new(udpRoute)
+		p.routes[from.String()] = w
 	}
 	w.up = c
 	go func() {
@@ -127,19 +127,19 @@ func (p *udpProxy) upstream(from *net.UDPAddr) *udpWay {
 				return
 			}
 			if err != nil {
-				time.Sleep(time.Millisecond) // nobody listens there at the moment
+				time.Sleep(time.Millisecond) // the target is down
 				continue
 			}
-			p.pass(w, &w.cutBack, buf[:n], func(b []byte) { _, _ = p.socket.WriteToUDP(b, from) })
+			p.forward(w, &w.cutFromTarget, buf[:n], func(b []byte) { _, _ = p.socket.WriteToUDP(b, from) })
 		}
 	}()
 	return w
 }
 
-func (p *udpProxy) hangUp() {
+func (p *udpProxy) closeRoutes() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for _, w := range p.ways {
+	for _, w := range p.routes {
 		if w.up != nil {
 			_ = w.up.Close()
 		}

@@ -18,9 +18,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// chaosRegister is a key that one client writes, numbers that grow, and others read, with only the
-// owners counted. Such a key is a register: a read returns the last acknowledged write or one that
-// was under way, and no later read returns an older one.
+// chaosRegister is a key to which one client writes increasing numbers while others read it, all
+// with strict quorums. The key must behave as a register: a read returns the last acknowledged
+// write or a concurrent one, and no later read returns an older value.
 type chaosRegister struct {
 	name  string
 	began time.Time
@@ -29,18 +29,18 @@ type chaosRegister struct {
 	history []registerOperation
 }
 
-// registerOperation is a write of a number, or a read, whose input is 0.
+// registerOperation is a write of a positive number, or a read if its input is 0.
 type registerOperation struct {
 	porcupine.Operation
-	nodes []ring.NodeID // whose answers counted
+	nodes []ring.NodeID // the nodes that formed the quorum
 }
 
 const (
 	chaosRegisters = 4
-	chaosReaders   = 2 // of each
+	chaosReaders   = 2 // per register
 )
 
-// registerModel is that of numbers: 0 as the input reads.
+// registerModel models an integer register. An input of 0 is a read.
 var registerModel = porcupine.Model{
 	Init: func() any { return 0 },
 	Step: func(state, input, output any) (bool, any) {
@@ -51,8 +51,8 @@ var registerModel = porcupine.Model{
 	},
 }
 
-// workOnRegisters lets clients loose on registers until ctx ends.
-func (c *chaosCluster) workOnRegisters(ctx context.Context, wg *sync.WaitGroup,
+// startRegisterClients starts clients that read and write registers until ctx is canceled.
+func (c *chaosCluster) startRegisterClients(ctx context.Context, wg *sync.WaitGroup,
 	stats *chaosStats) (all []*chaosRegister) {
 	for i := range chaosRegisters {
 		g := &chaosRegister{name: fmt.Sprintf("register%d", i), began: time.Now()}
@@ -75,10 +75,10 @@ func (c *chaosCluster) workOnRegisters(ctx context.Context, wg *sync.WaitGroup,
 	return all
 }
 
-func (g *chaosRegister) note(client, input, output int, began time.Duration, isOpen bool,
+func (g *chaosRegister) record(client, input, output int, began time.Duration, inDoubt bool,
 	nodes []ring.NodeID) {
 	end := time.Since(g.began).Nanoseconds()
-	if isOpen { // it may happen at any time from now on
+	if inDoubt { // the write may take effect at any later time
 		end = math.MaxInt64 / 2
 	}
 	g.mu.Lock()
@@ -97,20 +97,20 @@ func (g *chaosRegister) read(number int, k *client.ClusterClient, stats *chaosSt
 	if err != nil {
 		return
 	}
-	// After a write in doubt there may be several values, the last of which is the register.
+	// A write in doubt may leave siblings. The largest one is the value of the register.
 	last := 0
 	for _, value := range v.All {
 		n := 0
 		_, _ = fmt.Sscan(string(value), &n)
 		last = max(last, n)
 	}
-	g.note(number, 0, last, began, false, v.Nodes)
+	g.record(number, 0, last, began, false, v.Nodes)
 }
 
-// writer returns what makes the next write.
+// writer returns a function that writes the next number on each call.
 func (g *chaosRegister) writer() func(int, *client.ClusterClient, *chaosStats) {
 	n := 0
-	var last []byte // context
+	var last []byte // the context of the last acknowledged write
 	return func(_ int, k *client.ClusterClient, stats *chaosStats) {
 		n++
 		began := time.Since(g.began)
@@ -120,21 +120,21 @@ func (g *chaosRegister) writer() func(int, *client.ClusterClient, *chaosStats) {
 				client.WriteOptions{Strict: true, Context: last})
 			return err
 		})
-		isOpen := errors.Is(err, wire.ErrInDoubt)
-		if err != nil && !isOpen {
-			return // it was not begun
+		inDoubt := errors.Is(err, wire.ErrInDoubt)
+		if err != nil && !inDoubt {
+			return // the write was not applied
 		}
-		if !isOpen {
+		if !inDoubt {
 			last = w.Context
 		}
-		// An id for each write: one whose outcome is unknown is concurrent with the next.
-		g.note(1000+n, n, 0, began, isOpen, w.Nodes)
+		// Each write has its own client ID, because a write in doubt is concurrent with the next
+		// one.
+		g.record(1000+n, n, 0, began, inDoubt, w.Nodes)
 	}
 }
 
-// check looks for an order of all reads and writes that is that of a register. Reads are left out
-// that returned a number before its write was acknowledged: a process that is killed may take that
-// back.
+// check verifies that the history is linearizable, and returns its length. It omits reads that
+// returned a number before its write was acknowledged, because a crash may undo such a write.
 func (g *chaosRegister) check(t *testing.T) int {
 	t.Helper()
 	acked := map[any]int64{0: 0}
@@ -152,15 +152,16 @@ func (g *chaosRegister) check(t *testing.T) int {
 	}
 	switch porcupine.CheckOperationsTimeout(registerModel, history, time.Minute) {
 	case porcupine.Illegal:
-		t.Errorf("%s: a strict read was stale: %s", g.name, g.stale())
+		t.Errorf("%s: a strict read was stale: %s", g.name, g.describeStaleRead())
 	case porcupine.Unknown:
-		t.Logf("%s: no order of %d operations was found in a minute", g.name, len(history))
+		t.Logf("%s: the check of %d operations timed out after a minute", g.name, len(history))
 	}
 	return len(history)
 }
 
-// stale describes the first read that returned less than was known when it began.
-func (g *chaosRegister) stale() string {
+// describeStaleRead describes the first read that returned a smaller number than an operation that
+// finished before it began.
+func (g *chaosRegister) describeStaleRead() string {
 	for _, read := range g.history {
 		for _, before := range g.history {
 			if read.Input == 0 && before.Return < read.Call &&
@@ -170,5 +171,5 @@ func (g *chaosRegister) stale() string {
 			}
 		}
 	}
-	return "there is no order"
+	return "the history is not linearizable"
 }

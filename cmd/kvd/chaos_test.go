@@ -14,9 +14,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// TestClusterChaos lives through kills, stopped processes, partitions, loss and a lost disk, with a
-// minority of the nodes in trouble at a time, while eight clients write and read at QUORUM. Nothing
-// acknowledged is lost, and a minute after the end all replicas are equal, byte for byte.
+// TestClusterChaos subjects a minority of the nodes at a time to kills, pauses, network partitions,
+// packet loss and a lost disk, while eight clients read and write at QUORUM. No acknowledged write
+// may be lost, and all replicas must be identical within a minute after the faults end.
 func TestClusterChaos(t *testing.T) {
 	if testing.Short() {
 		t.Skip("real processes")
@@ -34,11 +34,11 @@ func TestClusterChaos(t *testing.T) {
 func testChaos(t *testing.T, n int) {
 	c := newChaosCluster(t, drawSeed(t), n)
 	stats := newChaosStats()
-	keys, rest := c.work(stats)
-	events := c.disturb(max(8*time.Second, *budget/2), names(keys), stats)
+	keys, stopClients := c.startClients(stats)
+	events := c.injectFaults(max(8*time.Second, *budget/2), keyNames(keys), stats)
 	time.Sleep(500 * time.Millisecond)
-	rest()
-	took := c.settled(names(keys), time.Minute)
+	stopClients()
+	took := c.awaitConvergence(keyNames(keys), time.Minute)
 	c.checkKeys(keys)
 	objects := c.compareDisks()
 	t.Logf("%d nodes: %s\nconverged in %v; %d objects equal on disk", n, stats,
@@ -50,13 +50,13 @@ func testChaos(t *testing.T, n int) {
 	count(t, "cluster requests", stats.requests())
 }
 
-// work lets clients loose on the cluster until rest is called.
-func (c *chaosCluster) work(stats *chaosStats) (all []*chaosKey, rest func()) {
+// startClients starts the writers. They run until stopClients is called.
+func (c *chaosCluster) startClients(stats *chaosStats) (all []*chaosKey, stopClients func()) {
 	ctx, stop := context.WithCancel(c.t.Context())
 	var wg sync.WaitGroup
 	follower := c.client(0)
 	clients := []*client.ClusterClient{follower}
-	wg.Go(func() { stats.follow(ctx, follower) })
+	wg.Go(func() { stats.trackRing(ctx, follower) })
 	for i := range chaosShared {
 		all = append(all, newChaosKey(fmt.Sprintf("shared/key%d", i), true, i%4 == 0))
 	}
@@ -75,12 +75,12 @@ func (c *chaosCluster) work(stats *chaosStats) (all []*chaosKey, rest func()) {
 		stop()
 		wg.Wait()
 		for _, k := range clients {
-			_ = k.Close() // the nodes may be gone
+			_ = k.Close() // the nodes may have exited
 		}
 	}
 }
 
-func names(keys []*chaosKey) (names []string) {
+func keyNames(keys []*chaosKey) (names []string) {
 	for _, k := range keys {
 		names = append(names, k.name)
 	}
@@ -103,8 +103,9 @@ func (c *chaosCluster) checkKeys(keys []*chaosKey) {
 	}
 }
 
-// troubles are what befalls a node. Each begins it and returns what ends it.
-var troubles = []struct {
+// nodeFaults lists the faults that can hit a node. begin injects one and returns a function that
+// ends it.
+var nodeFaults = []struct {
 	name  string
 	begin func(c *chaosCluster, i int) (end func())
 }{
@@ -127,8 +128,9 @@ var troubles = []struct {
 	}},
 }
 
-// disturb makes trouble for at most a minority of the nodes at a time, and ends all of it.
-func (c *chaosCluster) disturb(length time.Duration, names []string,
+// injectFaults applies faults to a minority of the nodes at a time for the given duration, and
+// returns their counts by name. No fault is active when it returns.
+func (c *chaosCluster) injectFaults(length time.Duration, names []string,
 	stats *chaosStats) map[string]int64 {
 	events := map[string]int64{}
 	began := time.Now()
@@ -143,57 +145,56 @@ func (c *chaosCluster) disturb(length time.Duration, names []string,
 		}
 		if c.r.IntN(4) == 0 {
 			events["lossy times"]++
-			c.lossy(1+c.r.IntN(10), c.r.IntN(5), time.Duration(1+c.r.IntN(20))*time.Millisecond)
+			c.degradeNetwork(1+c.r.IntN(10), c.r.IntN(5), time.Duration(1+c.r.IntN(20))*time.Millisecond)
 		}
 		same := c.r.IntN(3) > 0
-		kind := c.r.IntN(len(troubles))
+		kind := c.r.IntN(len(nodeFaults))
 		victims := c.r.Perm(len(c.nodes))[:1+c.r.IntN((len(c.nodes)-1)/2)]
 		var what, ids []string
 		var ends []func()
 		for _, i := range victims {
 			if !same {
-				kind = c.r.IntN(len(troubles))
+				kind = c.r.IntN(len(nodeFaults))
 			}
-			events[troubles[kind].name]++
-			ends = append(ends, troubles[kind].begin(c, i))
-			what, ids = append(what, troubles[kind].name), append(ids, c.nodes[i].id)
+			events[nodeFaults[kind].name]++
+			ends = append(ends, nodeFaults[kind].begin(c, i))
+			what, ids = append(what, nodeFaults[kind].name), append(ids, c.nodes[i].id)
 		}
-		stats.befall(strings.Join(what, " and "), ids...)
-		time.Sleep(c.troubleTime())
+		stats.noteFault(strings.Join(what, " and "), ids...)
+		time.Sleep(c.faultDuration())
 		for _, end := range ends {
 			end()
 		}
-		c.lossy(0, 0, 0)
-		stats.befall("the end of " + strings.Join(what, " and "))
+		c.degradeNetwork(0, 0, 0)
+		stats.noteFault("the end of " + strings.Join(what, " and "))
 	}
 	return events
 }
 
-// troubleTime is how long a trouble lasts: in the long form also long enough for a node to be taken
-// for down, which takes ten seconds and more.
-func (c *chaosCluster) troubleTime() time.Duration {
-	most := 3000
+// faultDuration picks the length of a fault. With -budget it may exceed the ten or more seconds
+// after which a node is marked down.
+func (c *chaosCluster) faultDuration() time.Duration {
+	limit := 3000
 	if *budget > 0 {
-		most = 15000
+		limit = 15000
 	}
-	return time.Duration(500+c.r.IntN(most)) * time.Millisecond
+	return time.Duration(500+c.r.IntN(limit)) * time.Millisecond
 }
 
-// loseDisk kills a node and gives it back without its data. What only this node held must be
-// elsewhere too before: a disk is lost when all are up and hold the same, as they do only while
-// nobody writes.
+// loseDisk kills node i and restarts it without its data. It first pauses the clients and waits for
+// the replicas to converge, so that no write exists only on the lost disk.
 func (c *chaosCluster) loseDisk(i int, names []string, stats *chaosStats) {
 	settle := func() {
 		stats.pause.Lock()
 		defer stats.pause.Unlock()
-		c.settled(names, time.Minute)
+		c.awaitConvergence(names, time.Minute)
 	}
 	settle()
 	c.wipe(i)
-	stats.befall("lost disk", c.nodes[i].id)
-	time.Sleep(c.troubleTime())
+	stats.noteFault("lost disk", c.nodes[i].id)
+	time.Sleep(c.faultDuration())
 	c.start(i)
-	time.Sleep(c.troubleTime())
+	time.Sleep(c.faultDuration())
 	settle()
-	stats.befall("the end of lost disk")
+	stats.noteFault("the end of lost disk")
 }

@@ -14,7 +14,8 @@ import (
 	"kvd/cmd/kvd/internal/demo"
 )
 
-// What the demo says a visitor may try works, also with a node less; Ctrl-C leaves nothing.
+// TestDemoKeep checks that the commands that the demo suggests work, even with one node down, and
+// that Ctrl-C removes all files.
 func TestDemoKeep(t *testing.T) {
 	t.Parallel()
 	temp, tree := t.TempDir(), t.TempDir()
@@ -27,8 +28,8 @@ func TestDemoKeep(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var said strings.Builder
-	cmd.Stderr = &said
+	var output strings.Builder
+	cmd.Stderr = &output
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -40,7 +41,7 @@ func TestDemoKeep(t *testing.T) {
 	var phases strings.Builder
 	for lines := bufio.NewScanner(stdout); kept.Phase != "keep"; {
 		if !lines.Scan() {
-			t.Fatalf("it ended before it kept the nodes up: %v\n%s", cmd.Wait(), said.String())
+			t.Fatalf("the demo exited before the keep phase: %v\n%s", cmd.Wait(), output.String())
 		}
 		phases.Write(lines.Bytes())
 		if err := json.Unmarshal(lines.Bytes(), &kept); err != nil {
@@ -54,7 +55,7 @@ func TestDemoKeep(t *testing.T) {
 		}
 	}
 	if strings.Contains(phases.String(), "Imported") {
-		t.Errorf("words for people in %s", phases.String())
+		t.Errorf("human-readable text in the JSON output: %s", phases.String())
 	}
 	kvd := func(want string, args ...string) {
 		t.Helper()
@@ -78,9 +79,9 @@ func TestDemoKeep(t *testing.T) {
 	if err := cmd.Process.Signal(os.Interrupt); err != nil {
 		t.Fatal(err)
 	}
-	_, _ = io.Copy(io.Discard, stdout) // Wait closes it
+	_, _ = io.Copy(io.Discard, stdout) // drain the pipe before Wait closes it
 	if err := cmd.Wait(); err != nil {
-		t.Errorf("%v\n%s", err, said.String())
+		t.Errorf("%v\n%s", err, output.String())
 	}
 	if left, err := os.ReadDir(temp); err != nil || len(left) > 0 {
 		t.Errorf("the demo left %v, %v", left, err)

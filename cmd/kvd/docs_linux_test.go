@@ -43,19 +43,19 @@ func manualPages(t *testing.T) []string {
 // pageScript is set in the process that becomes the shell of a page.
 const pageScript = "KVD_TEST_PAGE_SCRIPT"
 
-// TestManual does what the manual says: for each page in a copy of the source, with a HOME and a
-// network of its own, for which every port is free.
+// TestManual runs the commands of the manual. Each page runs in a copy of the source tree, with its
+// own HOME and its own network namespace, in which every port is free.
 func TestManual(t *testing.T) {
 	if script := os.Getenv(pageScript); script != "" {
 		becomeShell(t, script)
 	}
 	if raceDetector {
-		t.Skip("its programs are built without the detector")
+		t.Skip("the programs of the manual are built without the race detector")
 	}
 	t.Parallel()
 	var pages []*manualPage
 	work := t.TempDir()
-	source := filepath.Join(work, "kvd") // the same for all pages: Go compiles anew what has moved
+	source := filepath.Join(work, "kvd") // one path for all pages, so that the build cache applies
 	linkSource(t, source)
 	for _, name := range manualPages(t) {
 		pages = append(pages, readPage(t, name, source))
@@ -72,8 +72,8 @@ func TestManual(t *testing.T) {
 	}
 }
 
-// manualEnv is the environment of the blocks. It leaves what Go has downloaded and built in reach,
-// and gives requests more time than a user would on a machine with nothing else to do.
+// manualEnv returns the environment for the code blocks. It keeps the caches of the go command
+// available, and raises the request timeout for busy machines.
 func manualEnv(t *testing.T, bin string) []string {
 	t.Helper()
 	env := append(demo.WithoutSettings(os.Environ()), "GOBIN="+bin, "KVD_TIMEOUT=1m",
@@ -88,7 +88,7 @@ func manualEnv(t *testing.T, bin string) []string {
 	return env
 }
 
-// linkSource makes dir anew, as what looks like a copy of the source.
+// linkSource recreates dir with symbolic links to the source tree.
 func linkSource(t *testing.T, dir string) {
 	t.Helper()
 	root, err := filepath.Abs("../..")
@@ -105,11 +105,11 @@ func linkSource(t *testing.T, dir string) {
 
 type manualPage struct {
 	name   string
-	script string // has every line where the page has it
+	script string // keeps the line numbers of the page
 }
 
-// readPage makes a script of the blocks of a page, and writes its programs and parts of programs to
-// packages of their own below dir.
+// readPage converts the code blocks of a page into a shell script, and writes each Go program or
+// fragment to its own package under dir.
 func readPage(t *testing.T, name, dir string) *manualPage {
 	t.Helper()
 	text, err := os.ReadFile(filepath.Join("..", "..", name))
@@ -136,7 +136,7 @@ func readPage(t *testing.T, name, dir string) *manualPage {
 			checkFlags(t, fmt.Sprintf("%s:%d", name, i+1), line)
 		default:
 			if strings.HasPrefix(line, "    kvd ") {
-				t.Errorf("%s:%d: commands stand behind a fence, where they are run", name, i+1)
+				t.Errorf("%s:%d: put commands in a fenced block, so that they are run", name, i+1)
 			}
 			for _, code := range regexp.MustCompile("`([^`]+)`").FindAllStringSubmatch(line, -1) {
 				checkFlags(t, fmt.Sprintf("%s:%d", name, i+1), strings.ReplaceAll(code[1], `\|`, " "))
@@ -147,12 +147,13 @@ func readPage(t *testing.T, name, dir string) *manualPage {
 	return &manualPage{name: name, script: strings.Join(script, "\n")}
 }
 
-// writeSnippet returns the command that runs the lines, if they are a program.
+// writeSnippet writes a Go block to a package. It returns the command that runs the block, or ""
+// for a fragment.
 func writeSnippet(t *testing.T, dir, name string, lines []string) string {
 	t.Helper()
 	source, run := strings.Join(lines, "\n"), name
 	if !strings.HasPrefix(source, "package main\n") {
-		source, run = partOfProgram(t, name, source), ""
+		source, run = wrapFragment(t, name, source), ""
 	}
 	file := filepath.Join(dir, "snippets", name, "main.go")
 	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
@@ -164,10 +165,10 @@ func writeSnippet(t *testing.T, dir, name string, lines []string) string {
 	return run
 }
 
-// partOfProgram puts lines into a function, where they find what a reader of the page has: a
-// context, a database, a client of a cluster, an iterator over what the reader comes from. What
-// they declare counts as used.
-func partOfProgram(t *testing.T, name, lines string) string {
+// wrapFragment wraps lines in a function whose parameters are the variables that the manual
+// assumes: a context, a database, a cluster client, and an iterator over the store being migrated
+// from. It adds a use of every variable that the lines declare.
+func wrapFragment(t *testing.T, name, lines string) string {
 	t.Helper()
 	const around = `package snippet
 
@@ -217,7 +218,7 @@ func _(ctx context.Context, db *lsm.DB, c *client.ClusterClient, old iterator) (
 	return fmt.Sprintf(around, imports, lines, uses)
 }
 
-// checkFlags looks for the flags of a command that is only to be read.
+// checkFlags checks that the flags exist in a kvd command line that is shown but not run.
 func checkFlags(t *testing.T, at, line string) {
 	t.Helper()
 	command, _, _ := strings.Cut(strings.TrimPrefix(strings.TrimSpace(line), "$ "), "#")
@@ -241,7 +242,7 @@ func checkFlags(t *testing.T, at, line string) {
 	}
 }
 
-// TestManualLinks: what the pages link to is there, headings too.
+// TestManualLinks checks that the files and headings that the pages link to exist.
 func TestManualLinks(t *testing.T) {
 	for _, name := range append(manualPages(t), "bench/peers/README.md") {
 		page := filepath.Join("..", "..", name)
@@ -258,13 +259,14 @@ func TestManualLinks(t *testing.T) {
 			if _, err := os.Stat(target); err != nil {
 				t.Errorf("%s: %v", page, err)
 			} else if heading != "" && !slices.Contains(headings(t, target), heading) {
-				t.Errorf("%s: there is no %s", page, link[1])
+				t.Errorf("%s: the heading %s does not exist", page, link[1])
 			}
 		}
 	}
 }
 
-// Help texts, alerts, configuration files and comments name pages of the manual.
+// TestSourcesNameExistingPages checks the references to the manual in help texts, alerts,
+// configuration files and comments.
 func TestSourcesNameExistingPages(t *testing.T) {
 	root := os.DirFS(filepath.Join("..", ".."))
 	reference := regexp.MustCompile(`\b(docs/[a-z-]+\.md)(?:#([a-z0-9-]+))?`)
@@ -286,7 +288,7 @@ func TestSourcesNameExistingPages(t *testing.T) {
 	}
 }
 
-// headings returns the headings of a page as links name them.
+// headings returns the link anchors of the headings of a page.
 func headings(t *testing.T, page string) (names []string) {
 	t.Helper()
 	text, err := os.ReadFile(page)
@@ -301,7 +303,8 @@ func headings(t *testing.T, page string) (names []string) {
 	return names
 }
 
-// run has a shell do what the page says. Whatever it leaves running ends with it.
+// run executes the script of the page in a shell, and then kills the processes that it left
+// running.
 func (p *manualPage) run(t *testing.T, dir string, env []string) {
 	if strings.TrimSpace(p.script) == "" {
 		return
@@ -315,18 +318,18 @@ func (p *manualPage) run(t *testing.T, dir string, env []string) {
 	if err := os.WriteFile(script, []byte(p.script), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	said, err := os.Create(filepath.Join(home, "said"))
+	output, err := os.Create(filepath.Join(home, "output"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer said.Close()
+	defer output.Close()
 	self, err := os.Executable()
 	if err != nil {
 		t.Fatal(err)
 	}
 	start := func(attributes *syscall.SysProcAttr) (*exec.Cmd, error) {
 		cmd := exec.Command(self, "-test.run=^TestManual$")
-		cmd.Dir, cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = dir, said, said, attributes
+		cmd.Dir, cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = dir, output, output, attributes
 		cmd.Env = append(slices.Clone(env), "HOME="+home, pageScript+"="+script)
 		return cmd, cmd.Start()
 	}
@@ -337,7 +340,7 @@ func (p *manualPage) run(t *testing.T, dir string, env []string) {
 		GidMappings: []syscall.SysProcIDMap{{HostID: os.Getgid(), Size: 1}},
 	})
 	if err != nil {
-		p.needPorts(t, err)
+		p.skipIfPortsInUse(t, err)
 		cmd, err = start(&syscall.SysProcAttr{Setpgid: true})
 	}
 	if err != nil {
@@ -346,14 +349,14 @@ func (p *manualPage) run(t *testing.T, dir string, env []string) {
 	tooLong := time.AfterFunc(3*time.Minute, func() { _ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) })
 	defer tooLong.Stop()
 	err = cmd.Wait()
-	// The next page may need the ports of what still runs: wait until it is gone.
+	// Wait until the process group is gone, because the next page may need its ports.
 	for range 1000 {
 		if syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) != nil {
 			break
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
-	out, _ := os.ReadFile(said.Name())
+	out, _ := os.ReadFile(output.Name())
 	if err != nil {
 		t.Errorf("%v\n%s", err, out)
 	} else {
@@ -361,8 +364,9 @@ func (p *manualPage) run(t *testing.T, dir string, env []string) {
 	}
 }
 
-// needPorts skips a page whose ports are taken, where it cannot have a network of its own.
-func (p *manualPage) needPorts(t *testing.T, reason error) {
+// skipIfPortsInUse skips the page if its ports are in use. It is the fallback when no network
+// namespace is available.
+func (p *manualPage) skipIfPortsInUse(t *testing.T, reason error) {
 	t.Helper()
 	addrs := regexp.MustCompile(`127\.0\.0\.1:\d+`).FindAllString(p.script, -1)
 	for _, addr := range append(addrs, "127.0.0.1:7400", "127.0.0.1:7401") {
@@ -375,12 +379,12 @@ func (p *manualPage) needPorts(t *testing.T, reason error) {
 			err2 = stream.Close()
 		}
 		if err = errors.Join(err, err2); err != nil {
-			t.Skipf("%v, and no network of its own: %v", err, reason)
+			t.Skipf("%v, and no network namespace is available: %v", err, reason)
 		}
 	}
 }
 
-// becomeShell is the process of a page.
+// becomeShell replaces the test process with a shell that runs script.
 func becomeShell(t *testing.T, script string) {
 	if err := loopbackUp(); err != nil {
 		t.Fatal(err)
@@ -396,7 +400,7 @@ func becomeShell(t *testing.T, script string) {
 	t.Fatal(syscall.Exec(shell, []string{"bash", "-exo", "pipefail", script}, env))
 }
 
-// loopbackUp switches the loopback interface on, which is off in a new network.
+// loopbackUp brings up the loopback interface, which is down in a new network namespace.
 func loopbackUp() error {
 	if lo, err := net.InterfaceByName("lo"); err != nil || lo.Flags&net.FlagUp != 0 {
 		return err

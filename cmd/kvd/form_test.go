@@ -29,16 +29,17 @@ func skipUnlessLong(t *testing.T, why string) {
 	}
 }
 
-// slowTests are those that cost the most time in the short form.
+// slowTests lists the tests that take the most time under -short.
 const slowTests = `
-	TestDemoInterruptedTwice TestDemoKeep TestInterruptedDemoDiesOfTheSignal
-	TestNamesAreKnownLate TestNodeGrowsUnderLoad TestNodeStartsWhereThePortForHTTPIsTaken
-	TestProcessDeaths TestProcessDiskFull TestReleasedBackupOfACluster TestReleasedClusterWithTier
-	TestReleasedNamesCompile TestScripts/alone_grows TestScripts/backup_cluster TestScripts/cluster
-	TestScripts/datadir TestScripts/expire TestScripts/expire_alone TestScripts/founding
-	TestScripts/grow TestScripts/import_export TestScripts/lists TestScripts/nodes TestScripts/recover
-	TestScripts/replace TestScripts/restore TestScripts/scrub TestScripts/tier TestScripts/tier_cluster
-	TestSilentAddressCostsLittle TestStopLetsHTTPFinish TestTimeoutIsThatOfTheCommand`
+	TestDefaultHTTPPortInUse TestDemoInterruptedTwice TestDemoKeep TestHostNamesResolveLate
+	TestInterruptedDemoExitsBySignal TestProcessDeaths TestProcessDiskFull TestReleasedBackupOfACluster
+	TestReleasedClusterWithTier TestReleasedNamesCompile TestScripts/alone_grows
+	TestScripts/backup_cluster TestScripts/bootstrap TestScripts/cluster TestScripts/datadir
+	TestScripts/expire TestScripts/expire_standalone TestScripts/grow TestScripts/import_export
+	TestScripts/member_list TestScripts/nodes TestScripts/recover TestScripts/replace
+	TestScripts/restore TestScripts/scrub TestScripts/tier TestScripts/tier_cluster
+	TestShutdownDrainsHTTPRequests TestStandaloneConvertsUnderLoad TestTimeoutCoversWholeCommand
+	TestUnresponsiveAddressIsSkipped`
 
 // skipSlowTestsIfShort makes -short leave out slowTests, unless -run or -skip selects the tests.
 func skipSlowTestsIfShort() {

@@ -15,8 +15,8 @@ import (
 	"kvd/cmd/kvd/internal/demo"
 )
 
-// terminal opens one of which nobody types anything.
-func terminal(t *testing.T) *os.File {
+// openTerminal opens a pseudo-terminal that receives no input.
+func openTerminal(t *testing.T) *os.File {
 	t.Helper()
 	screen, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
 	if err != nil {
@@ -36,9 +36,9 @@ func terminal(t *testing.T) *os.File {
 	return tty
 }
 
-// The demo cleans up undisturbed and then dies of the signal, as other commands do: else the loop
-// of a shell around it goes on.
-func TestInterruptedDemoDiesOfTheSignal(t *testing.T) {
+// TestInterruptedDemoExitsBySignal checks that the demo cleans up and then terminates by SIGINT, as
+// other commands do. Otherwise a shell loop around it would continue.
+func TestInterruptedDemoExitsBySignal(t *testing.T) {
 	t.Parallel()
 	// A script starts its background jobs with SIGINT ignored, and children inherit that unless
 	// this process handles the signal.
@@ -46,7 +46,7 @@ func TestInterruptedDemoDiesOfTheSignal(t *testing.T) {
 		signal.Notify(make(chan os.Signal, 1), os.Interrupt)
 	}
 	cmd := exec.Command("kvd", "demo", "testdata/script", "-o", "json")
-	cmd.Env, cmd.Stdin = append(demo.WithoutSettings(os.Environ()), "TMPDIR="+t.TempDir()), terminal(t)
+	cmd.Env, cmd.Stdin = append(demo.WithoutSettings(os.Environ()), "TMPDIR="+t.TempDir()), openTerminal(t)
 	stdout, err := cmd.StdoutPipe()
 	if err == nil {
 		err = cmd.Start()
@@ -56,7 +56,7 @@ func TestInterruptedDemoDiesOfTheSignal(t *testing.T) {
 	}
 	defer func() { _ = cmd.Process.Kill() }()
 	if !bufio.NewScanner(stdout).Scan() {
-		t.Error("it says nothing")
+		t.Error("the demo printed nothing")
 	}
 	if err := cmd.Process.Signal(os.Interrupt); err != nil {
 		t.Fatal(err)

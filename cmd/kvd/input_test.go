@@ -15,13 +15,14 @@ import (
 	"kvd/cmd/kvd/internal/demo"
 )
 
-// TestInterruptWhileReading: a command that waits for its stdin ends with the first interrupt.
+// TestInterruptWhileReading checks that a command that is blocked on stdin exits at the first
+// interrupt.
 func TestInterruptWhileReading(t *testing.T) {
 	for _, args := range [][]string{{"put", "k", "-"}, {"import", "--data", "data", "--jsonl", "-"}} {
 		cmd := exec.Command("kvd", args...)
 		cmd.Env, cmd.Dir = demo.WithoutSettings(os.Environ()), t.TempDir()
-		var said bytes.Buffer
-		cmd.Stderr = &said
+		var output bytes.Buffer
+		cmd.Stderr = &output
 		stdin, err := cmd.StdinPipe()
 		if err != nil {
 			t.Fatal(err)
@@ -30,7 +31,7 @@ func TestInterruptWhileReading(t *testing.T) {
 			t.Fatal(err)
 		}
 		stuck := time.AfterFunc(time.Minute, func() { _ = cmd.Process.Kill() })
-		// More than a pipe holds: it has begun to read when this is written.
+		// The data exceeds the pipe buffer, so the command has started to read when Write returns.
 		if _, err := stdin.Write(bytes.Repeat([]byte{'\n'}, 1<<20)); err != nil {
 			t.Fatal(err)
 		}
@@ -40,13 +41,14 @@ func TestInterruptWhileReading(t *testing.T) {
 		err = cmd.Wait()
 		stuck.Stop()
 		if e, ok := errors.AsType[*exec.ExitError](err); !ok || e.ExitCode() != cli.ExitFailed ||
-			!strings.Contains(said.String(), "interrupted") {
-			t.Errorf("kvd %s ends with %v and says %q", strings.Join(args, " "), err, said.String())
+			!strings.Contains(output.String(), "interrupted") {
+			t.Errorf("kvd %s exited with %v and printed %q", strings.Join(args, " "), err, output.String())
 		}
 	}
 }
 
-// TestInterruptWhileReadingPipe: the same for a pipe with a name, as a shell makes for <(command).
+// TestInterruptWhileReadingPipe is TestInterruptWhileReading for a named pipe, such as a shell
+// creates for <(command).
 func TestInterruptWhileReadingPipe(t *testing.T) {
 	pipe := filepath.Join(t.TempDir(), "pipe")
 	if err := syscall.Mkfifo(pipe, 0o600); err != nil {

@@ -55,7 +55,7 @@ type operator struct {
 	authority *netquic.Authority
 	writers   *operatorWriters
 	list      string // the --cluster list; empty if the first node bootstrapped alone
-	named     int
+	created   int
 	backups   int
 	began     time.Time
 
@@ -116,8 +116,8 @@ func (o *operator) listFlags() []string {
 func (o *operator) add() *operatedNode {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.named++
-	n := &operatedNode{id: fmt.Sprint("n", o.named), addr: freeAddr()}
+	o.created++
+	n := &operatedNode{id: fmt.Sprint("n", o.created), addr: freeAddr()}
 	o.nodes = append(o.nodes, n)
 	return n
 }
@@ -158,7 +158,7 @@ func (o *operator) tryStart(n *operatedNode, flags ...string) error {
 		if err != nil {
 			return err
 		}
-	case <-time.After(operatorTimeout): // the process ends with this one
+	case <-time.After(operatorTimeout): // the node exits with the test process
 		o.t.Fatalf("%s is still waiting for the cluster after %v", n.id, operatorTimeout)
 	}
 	exited := make(chan struct{})
@@ -234,7 +234,8 @@ func (o *operator) run(args ...string) {
 	})
 }
 
-// whyNotHealthy is all that the operator knows of the cluster.
+// whyNotHealthy returns why /readyz or kvd health fails, or "". The operator uses no other
+// information.
 func (o *operator) whyNotHealthy() string {
 	for _, n := range o.nodes {
 		resp, err := http.Get("http://" + n.running.ready.Admin + "/readyz")
@@ -268,7 +269,7 @@ func (o *operator) startEmpty(n *operatedNode) {
 	o.start(n, "--join", strings.Join(o.addrs(n), ","))
 }
 
-// wipeAll gives the nodes empty disks, one after the other.
+// wipeAll restarts each node in turn with an empty disk.
 func (o *operator) wipeAll() {
 	for _, i := range o.rng.Perm(len(o.nodes)) {
 		n := o.nodes[i]
@@ -297,7 +298,7 @@ func (o *operator) outage() {
 	o.gate("wipe %s", wiped.id)
 }
 
-// replace has a new node take the place of a dead or a running one.
+// replace replaces a dead or a running node with a new one.
 func (o *operator) replace() {
 	old, isDead := o.anyNode(), o.rng.IntN(2) == 0
 	if isDead {
@@ -316,7 +317,7 @@ func (o *operator) join() {
 	o.gate("join %s", n.id)
 }
 
-// remove takes a dead or a running node out. Three nodes always remain.
+// remove removes a dead or a running node. At least three nodes remain.
 func (o *operator) remove() {
 	if len(o.nodes) == 3 {
 		o.join()
@@ -345,8 +346,8 @@ func (o *operator) restoreDisk(n *operatedNode, url string) {
 	o.run("restore", url, "--node", n.id, "--data", o.path(n.id))
 }
 
-// restoreAll restores the whole cluster from a backup, and recovers it when kvd health says so. The
-// clients pause from before the backup: later writes would be lost by intention.
+// restoreAll restores the whole cluster from a backup, and runs kvd node recover if kvd health asks
+// for it. The writers pause before the backup, because a restore discards later writes.
 func (o *operator) restoreAll() {
 	o.writers.stop()
 	url := o.backUp()
@@ -370,8 +371,8 @@ func (o *operator) restoreAll() {
 	})
 }
 
-// restoreOne puts an outdated backup in the place of one node's disk, against the advice of the
-// manual. If the cluster rejects that disk, the node exits and is started empty.
+// restoreOne replaces the disk of one node with an outdated backup, against the advice of the
+// manual. If the cluster rejects that disk, the node exits and is restarted empty.
 func (o *operator) restoreOne() {
 	n, url := o.anyNode(), o.backUp()
 	o.restoreDisk(n, url)

@@ -15,92 +15,93 @@ import (
 	"kvd/cmd/kvd/internal/demo"
 )
 
-// A death is a way for the process of a node to end. It returns whether that was in order.
-type death struct {
+// An exitMode is a way to end the process of a node. run reports whether all acknowledged writes
+// must have survived, as after a clean shutdown.
+type exitMode struct {
 	name   string
 	weight int
-	die    func(l *lane) (orderly bool)
+	run    func(l *nodeRunner) (graceful bool)
 }
 
-var deaths = []death{
-	{"kill", 60, (*lane).dieKilled},
-	{"kill amid maintenance", 8, (*lane).dieMaintained},
-	{"kill at rest", 1, (*lane).dieAtRest},
-	{"term", 6, (*lane).dieInOrder},
-	{"term and kill", 6, (*lane).dieDraining},
-	{"term twice", 4, (*lane).dieHurried},
-	{"stop, go on, kill", 6, (*lane).diePaused},
-	{"kill while stopped", 4, (*lane).dieStopped},
+var exitModes = []exitMode{
+	{"kill", 60, (*nodeRunner).killUnderLoad},
+	{"kill amid maintenance", 8, (*nodeRunner).killDuringMaintenance},
+	{"kill at rest", 1, (*nodeRunner).killWhenIdle},
+	{"term", 6, (*nodeRunner).stopGracefully},
+	{"term and kill", 6, (*nodeRunner).killWhileDraining},
+	{"term twice", 4, (*nodeRunner).terminateTwice},
+	{"stop, go on, kill", 6, (*nodeRunner).pauseAndResume},
+	{"kill while stopped", 4, (*nodeRunner).killWhilePaused},
 }
 
-// TestProcessDeaths ends nodes in all ways that a process can end, at random moments, under load.
-// After every start all that was acknowledged is there, nothing is there that nobody wrote, and
-// every byte on disk is sound.
+// TestProcessDeaths ends nodes under load in every exitMode, at random moments. After each restart,
+// the acknowledged writes must be present, no other data may appear, and all files must pass
+// verification.
 func TestProcessDeaths(t *testing.T) {
 	t.Parallel()
 	s := drawSeed(t)
 	began := time.Now()
 	var killed atomic.Int64
-	for i := range lanes {
-		t.Run(fmt.Sprintf("lane%d", i), func(t *testing.T) {
+	for i := range runners {
+		t.Run(fmt.Sprintf("runner%d", i), func(t *testing.T) {
 			t.Parallel()
-			l := newLane(t, s+uint64(i), 6, groupKeys+40)
+			l := newNodeRunner(t, s+uint64(i), 6, groupKeys+40)
 			defer l.report()
-			orderly := true
-			// Every way once, each lane its share of them.
-			for j := i; j < len(deaths); j += lanes {
+			graceful := true
+			// The runners divide the modes among themselves, so that each mode runs at least once.
+			for j := i; j < len(exitModes); j += runners {
 				before := l.kills
-				orderly = l.live(&deaths[j], orderly)
+				graceful = l.runOnce(&exitModes[j], graceful)
 				killed.Add(l.kills - before)
 			}
 			for killed.Load() < int64(*kills) || time.Since(began) < *budget {
 				before := l.kills
-				orderly = l.live(l.chooseDeath(), orderly)
+				graceful = l.runOnce(l.chooseExitMode(), graceful)
 				killed.Add(l.kills - before)
 			}
 			l.open()
-			l.check(orderly)
-			if !l.dieInOrder() {
-				t.Error("a node without load does not stop in order")
+			l.check(graceful)
+			if !l.stopGracefully() {
+				t.Error("the node did not shut down cleanly")
 			}
-			l.ended()
+			l.afterExit()
 		})
 	}
 }
 
-func (l *lane) chooseDeath() *death {
+func (l *nodeRunner) chooseExitMode() *exitMode {
 	total := 0
-	for i := range deaths {
-		total += deaths[i].weight
+	for i := range exitModes {
+		total += exitModes[i].weight
 	}
 	pick := l.r.IntN(total)
-	for i := range deaths {
-		if pick -= deaths[i].weight; pick < 0 {
-			return &deaths[i]
+	for i := range exitModes {
+		if pick -= exitModes[i].weight; pick < 0 {
+			return &exitModes[i]
 		}
 	}
 	panic("unreachable")
 }
 
-// live is one life of a node.
-func (l *lane) live(d *death, orderly bool) bool {
-	// Small memtables, so that flushes and compactions are killed too.
+// runOnce starts the node, checks its contents, and ends it in mode d.
+func (l *nodeRunner) runOnce(d *exitMode, graceful bool) bool {
+	// Small memtables make the kills interrupt flushes and compactions too.
 	l.args = []string{"--memtable", fmt.Sprintf("%dKiB", 64<<l.r.IntN(3)),
 		"--cache", fmt.Sprintf("%dKiB", l.r.IntN(3)*512)}
 	for l.r.IntN(5) == 0 {
 		l.killWhileOpening()
-		orderly = false // and if it was before: nothing but NoSync writes may be lost by that
+		graceful = false // even after a clean shutdown; only NoSync writes may be lost
 	}
 	l.open()
-	l.check(orderly)
+	l.check(graceful)
 	l.events[d.name]++
-	orderly = d.die(l)
-	l.ended()
-	return orderly
+	graceful = d.run(l)
+	l.afterExit()
+	return graceful
 }
 
-// killWhileOpening kills a node at some moment of its start: recovery itself must survive it.
-func (l *lane) killWhileOpening() {
+// killWhileOpening kills the node at a random moment of its startup, to interrupt recovery.
+func (l *nodeRunner) killWhileOpening() {
 	cmd := exec.Command("kvd", l.nodeArgs()...)
 	if err := cmd.Start(); err != nil {
 		l.t.Fatal(err)
@@ -113,20 +114,20 @@ func (l *lane) killWhileOpening() {
 	l.verify()
 }
 
-// loadFor is how long clients work at most before something happens.
-const loadFor = 150 * time.Millisecond
+// maxLoadTime is the longest time that clients run before the next signal.
+const maxLoadTime = 150 * time.Millisecond
 
-func (l *lane) dieKilled() bool {
-	l.work(2)
-	l.pause(loadFor)
+func (l *nodeRunner) killUnderLoad() bool {
+	l.startLoad(2)
+	l.pause(maxLoadTime)
 	l.signal(syscall.SIGKILL)
 	l.awaitExit()
 	return false
 }
 
-// dieMaintained dies while it flushes, compacts or makes a checkpoint for somebody.
-func (l *lane) dieMaintained() bool {
-	w := l.work(1)
+// killDuringMaintenance kills the node during requested flushes, compactions or checkpoints.
+func (l *nodeRunner) killDuringMaintenance() bool {
+	w := l.startLoad(1)
 	client := l.clients[2]
 	for range 1 + l.r.IntN(3) {
 		var do func() error
@@ -141,22 +142,22 @@ func (l *lane) dieMaintained() bool {
 			do = func() error { return w.checkpoint(client, dir) }
 		}
 		w.wg.Go(func() {
-			if err := do(); err != nil && !endOfNode(err) {
+			if err := do(); err != nil && !isUnavailable(err) {
 				l.t.Errorf("maintenance: %v", err)
 			}
 		})
-		l.pause(loadFor / 2)
+		l.pause(maxLoadTime / 2)
 	}
 	l.signal(syscall.SIGKILL)
 	l.awaitExit()
 	return false
 }
 
-// dieAtRest dies a while after the last write, which is then with the operating system, however
-// it was written: half a second is a hundred times what the log waits.
-func (l *lane) dieAtRest() bool {
-	w := l.work(1)
-	l.pause(loadFor)
+// killWhenIdle kills the node half a second after the last write. That is 100 times the delay of
+// the WAL, so writes of every durability class have reached the operating system.
+func (l *nodeRunner) killWhenIdle() bool {
+	w := l.startLoad(1)
+	l.pause(maxLoadTime)
 	w.end()
 	time.Sleep(500 * time.Millisecond)
 	l.signal(syscall.SIGKILL)
@@ -164,60 +165,60 @@ func (l *lane) dieAtRest() bool {
 	return true
 }
 
-// dieInOrder stops by SIGTERM. Whoever has the patience gets an answer that is in no doubt.
-func (l *lane) dieInOrder() bool {
+// stopGracefully stops the node with SIGTERM. No request without a deadline may end in doubt.
+func (l *nodeRunner) stopGracefully() bool {
 	l.t.Helper()
-	w := &load{t: l.t, rec: l.rec, clients: l.clients, choose: l.choose, patient: true}
+	w := &workload{t: l.t, model: l.model, clients: l.clients, choose: l.choose, noDeadlines: true}
 	w.start(l.r, 2)
 	l.load = w
-	l.pause(loadFor)
+	l.pause(maxLoadTime)
 	l.signal(syscall.SIGTERM)
 	if code := l.awaitExit(); code != cli.ExitOK {
-		l.t.Errorf("the node ends with %d after SIGTERM", code)
+		l.t.Errorf("the node exited with %d after SIGTERM", code)
 	}
 	w.end()
-	if n := w.doubts.Load(); n > 0 {
+	if n := w.inDoubt.Load(); n > 0 {
 		l.t.Errorf("%d writes in doubt after an orderly stop", n)
 	}
 	return true
 }
 
-// dieDraining is killed while it stops in order, or just after.
-func (l *lane) dieDraining() bool {
-	l.work(2)
-	l.pause(loadFor)
+// killWhileDraining kills the node during a graceful shutdown, or just after it.
+func (l *nodeRunner) killWhileDraining() bool {
+	l.startLoad(2)
+	l.pause(maxLoadTime)
 	l.signal(syscall.SIGTERM)
 	l.pause(15 * time.Millisecond)
 	l.signal(syscall.SIGKILL)
 	return l.awaitExit() == cli.ExitOK
 }
 
-// dieHurried gets a second SIGTERM, which ends it at once.
-func (l *lane) dieHurried() bool {
-	l.work(2)
-	l.pause(loadFor)
+// terminateTwice sends a second SIGTERM, which makes the node exit immediately.
+func (l *nodeRunner) terminateTwice() bool {
+	l.startLoad(2)
+	l.pause(maxLoadTime)
 	l.signal(syscall.SIGTERM)
 	l.pause(15 * time.Millisecond)
 	l.signal(syscall.SIGTERM)
 	code := l.awaitExit()
 	if code != cli.ExitOK && code != cli.ExitFailed {
-		l.t.Errorf("the node ends with %d after two SIGTERM", code)
+		l.t.Errorf("the node exited with %d after two SIGTERMs", code)
 	}
 	return code == cli.ExitOK
 }
 
-// diePaused is stopped and goes on, as on a machine that swaps or a virtual one that moves: its
-// clients run out of time, and afterwards they are served again.
-func (l *lane) diePaused() bool {
-	w := l.work(2)
+// pauseAndResume suspends and resumes the node, as swapping or a VM migration would, and then ends
+// it. Requests time out during a pause, and must succeed again afterwards.
+func (l *nodeRunner) pauseAndResume() bool {
+	w := l.startLoad(2)
 	for range 1 + l.r.IntN(2) {
-		l.pause(loadFor)
+		l.pause(maxLoadTime)
 		l.signal(syscall.SIGSTOP)
-		l.pause(stopFor(l))
+		l.pause(maxPause(l))
 		l.signal(syscall.SIGCONT)
 		l.awaitProgress(w)
 	}
-	l.pause(loadFor)
+	l.pause(maxLoadTime)
 	if l.r.IntN(3) == 0 {
 		l.signal(syscall.SIGTERM)
 		return l.awaitExit() == cli.ExitOK
@@ -227,8 +228,8 @@ func (l *lane) diePaused() bool {
 	return false
 }
 
-// stopFor is how long a node is stopped at most: short most often, and now and then some seconds.
-func stopFor(l *lane) time.Duration {
+// maxPause returns the limit for the next pause: usually short, and with -budget sometimes seconds.
+func maxPause(l *nodeRunner) time.Duration {
 	if l.r.IntN(8) == 0 && *budget > 0 {
 		return 3 * time.Second
 	}
@@ -236,18 +237,18 @@ func stopFor(l *lane) time.Duration {
 }
 
 // awaitProgress waits until a write is acknowledged.
-func (l *lane) awaitProgress(w *load) {
+func (l *nodeRunner) awaitProgress(w *workload) {
 	l.t.Helper()
 	before := w.acked.Load()
 	if !l.await(func() bool { return w.acked.Load() > before }) {
-		l.t.Errorf("no write is acknowledged any more")
+		l.t.Errorf("no write was acknowledged after the pause")
 	}
 }
 
-// dieStopped is killed while it is stopped.
-func (l *lane) dieStopped() bool {
-	l.work(2)
-	l.pause(loadFor)
+// killWhilePaused kills the node while it is suspended by SIGSTOP.
+func (l *nodeRunner) killWhilePaused() bool {
+	l.startLoad(2)
+	l.pause(maxLoadTime)
 	l.signal(syscall.SIGSTOP)
 	l.pause(150 * time.Millisecond)
 	l.signal(syscall.SIGKILL)
@@ -255,27 +256,28 @@ func (l *lane) dieStopped() bool {
 	return false
 }
 
-// A node that was started milliseconds after another one was killed said that its directory or its
-// port was in use: the kernel was still cleaning up behind the dead one.
-func TestStartBesideDyingNode(t *testing.T) {
+// TestStartWaitsForExitingNode checks that a node waits for its directory and ports. The kernel may
+// still hold them for a process that was killed milliseconds earlier.
+func TestStartWaitsForExitingNode(t *testing.T) {
 	t.Parallel()
-	l := newLane(t, drawSeed(t), 1, groupKeys+1)
-	l.args = []string{"--admin", l.listen} // the same number, in TCP
+	l := newNodeRunner(t, drawSeed(t), 1, groupKeys+1)
+	l.args = []string{"--admin", l.listen} // the same port number, for TCP
 	l.open()
-	l.hangUp()
+	l.closeClients()
 	dying := l.node
 	time.AfterFunc(300*time.Millisecond, func() { _ = dying.cmd.Process.Kill() })
 	l.open()
 	if err := dying.cmd.Wait(); err == nil {
-		t.Error("the node that was killed ended in order")
+		t.Error("the killed node exited with 0")
 	}
 	l.check(true)
 	l.signal(syscall.SIGKILL)
 	l.awaitExit()
-	l.ended()
+	l.afterExit()
 }
 
-// The second of two interrupts ended the demo before it had removed its node and its files.
+// TestDemoInterruptedTwice checks that a second interrupt does not end the demo before it has
+// stopped its nodes and removed its files.
 func TestDemoInterruptedTwice(t *testing.T) {
 	t.Parallel()
 	temp := t.TempDir()
@@ -289,7 +291,7 @@ func TestDemoInterruptedTwice(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = cmd.Process.Kill() }()
-	if _, err := bufio.NewReader(stdout).ReadString('\n'); err != nil { // a node runs
+	if _, err := bufio.NewReader(stdout).ReadString('\n'); err != nil { // a node is running
 		t.Fatal(err)
 	}
 	for range 2 {
@@ -299,7 +301,7 @@ func TestDemoInterruptedTwice(t *testing.T) {
 		time.Sleep(2 * time.Millisecond)
 	}
 	if err := cmd.Wait(); err == nil || cmd.ProcessState.ExitCode() != cli.ExitFailed {
-		t.Errorf("an interrupted demo ends with %v", err)
+		t.Errorf("the interrupted demo exited with %v", err)
 	}
 	left, err := os.ReadDir(temp)
 	if err != nil || len(left) > 0 {

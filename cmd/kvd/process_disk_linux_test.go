@@ -18,16 +18,16 @@ import (
 	"kvd/lsm"
 )
 
-// inNamespace is set in the process that has a mount namespace of its own.
+// inNamespace is set in the child process that runs in its own mount namespace.
 const inNamespace = "KVD_TEST_IN_NAMESPACE"
 
 const mayNotMount = "may not mount:"
 
-// TestProcessDiskFull runs nodes on a small file system that fills up, and gets room again: writes
-// are refused by name, reads go on, nothing that was acknowledged is lost, whatever kills the node
-// meanwhile, and with room again writes go on by themselves.
+// TestProcessDiskFull runs nodes on a small file system that repeatedly fills up. Writes must fail
+// with ErrDiskFull, reads must continue, no acknowledged write may be lost even if the node is
+// killed, and writes must resume automatically when space is available.
 //
-// The file system is mounted in a namespace of a process of its own, and ends with that.
+// The file system is mounted in the namespace of a child process, and disappears with it.
 func TestProcessDiskFull(t *testing.T) {
 	if os.Getenv(inNamespace) != "" {
 		fillDisks(t)
@@ -48,7 +48,7 @@ func TestProcessDiskFull(t *testing.T) {
 		cmd.SysProcAttr = a
 		out, err := cmd.CombinedOutput()
 		if len(out) == 0 && err != nil {
-			reasons = append(reasons, err) // it did not even start
+			reasons = append(reasons, err) // the child did not start
 			continue
 		}
 		if _, reason, ok := strings.Cut(string(out), mayNotMount); ok {
@@ -59,7 +59,7 @@ func TestProcessDiskFull(t *testing.T) {
 		for line := range strings.Lines(string(out)) {
 			if at := strings.Index(line, "proof: "); at >= 0 {
 				t.Log(strings.TrimSpace(line[at:]))
-			} else if at := strings.Index(line, "lives "); at >= 0 {
+			} else if at := strings.Index(line, "starts "); at >= 0 {
 				t.Log(strings.TrimSpace(line[at:]))
 			}
 		}
@@ -68,7 +68,7 @@ func TestProcessDiskFull(t *testing.T) {
 		}
 		return
 	}
-	t.Skipf("there is no way to mount a file system: %v", errors.Join(reasons...))
+	t.Skipf("cannot mount a file system: %v", errors.Join(reasons...))
 }
 
 // smallDisk is a file system of a few megabytes.
@@ -103,7 +103,7 @@ func (d *smallDisk) used() int64 {
 	return int64(s.Blocks-s.Bfree) * s.Bsize
 }
 
-// fillDisks is TestProcessDiskFull in its namespace.
+// fillDisks is the part of TestProcessDiskFull that runs in the child process.
 func fillDisks(t *testing.T) {
 	err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, "")
 	if err == nil {
@@ -116,8 +116,8 @@ func fillDisks(t *testing.T) {
 		t.Skip(mayNotMount, err)
 	}
 	began := time.Now()
-	for i := range diskLanes {
-		t.Run(fmt.Sprintf("lane%d", i), func(t *testing.T) {
+	for i := range diskRunners {
+		t.Run(fmt.Sprintf("runner%d", i), func(t *testing.T) {
 			t.Parallel()
 			for disk := uint64(0); disk == 0 || time.Since(began) < *budget; disk++ {
 				t.Run("disk", func(t *testing.T) { fillOneDisk(t, *seed+disk<<8+uint64(i), i) })
@@ -129,7 +129,7 @@ func fillDisks(t *testing.T) {
 	}
 }
 
-// fillOneDisk fills a small disk some times. The first round is the one of that number.
+// fillOneDisk fills a small disk one or more times. round selects the scenario of the first fill.
 func fillOneDisk(t *testing.T, seed uint64, round int) {
 	r := rand.New(rand.NewPCG(seed, 11))
 	size := int64(4<<20 + r.IntN(3)<<20)
@@ -137,9 +137,9 @@ func fillOneDisk(t *testing.T, seed uint64, round int) {
 		size += int64(r.IntN(12)) << 20
 	}
 	disk := mountSmallDisk(t, size)
-	// Twice as many bytes as fit.
+	// The keys hold twice as many bytes as fit on the disk.
 	const writers, meanBytes = 4, 8 << 10
-	l := newLane(t, seed, writers, int(2*size/(writers*meanBytes)))
+	l := newNodeRunner(t, seed, writers, int(2*size/(writers*meanBytes)))
 	defer l.report()
 	l.data = filepath.Join(disk.dir, "data")
 	l.choose = chooseFilling
@@ -154,25 +154,25 @@ func fillOneDisk(t *testing.T, seed uint64, round int) {
 		l.fill(disk, round+i)
 	}
 	disk.resize(64 << 20)
-	w := l.workOnFull()
+	w := l.startFullDiskLoad()
 	l.awaitWrites(disk, w, 10)
-	l.rest()
+	l.stopLoad()
 	l.signal(syscall.SIGTERM)
 	if code := l.awaitExit(); code != cli.ExitOK {
-		t.Errorf("the node ends with %d after SIGTERM", code)
+		t.Errorf("the node exited with %d after SIGTERM", code)
 	}
-	l.ended()
+	l.afterExit()
 	l.open()
 	l.check(true)
 	l.signal(syscall.SIGKILL)
 	l.awaitExit()
-	l.ended()
+	l.afterExit()
 }
 
 // chooseFilling chooses operations that fill a disk.
-func chooseFilling(r *rand.Rand, w *writerRecord) (lsm.Durability, []change) {
+func chooseFilling(r *rand.Rand, w *writerModel) (lsm.Durability, []change) {
 	class := lsm.Durability(r.IntN(3))
-	name := w.free(r)
+	name := w.pickKey(r)
 	switch pick := r.IntN(100); {
 	case name == "":
 		return class, nil
@@ -190,59 +190,59 @@ func chooseFilling(r *rand.Rand, w *writerRecord) (lsm.Durability, []change) {
 	return class, []change{{name, r.IntN(16 << 10)}}
 }
 
-// fill fills the disk under a node that is open, does something to the node, makes room, and sees
-// the writes go on.
-func (l *lane) fill(disk *smallDisk, round int) {
+// fill fills the disk under a running node, then kills, keeps or stops the node depending on round.
+// It then frees space and checks that writes resume.
+func (l *nodeRunner) fill(disk *smallDisk, round int) {
 	t := l.t
 	ballast := filepath.Join(disk.dir, "ballast")
 	if err := os.WriteFile(ballast, make([]byte, 1<<20+l.r.IntN(1<<19)), 0o600); err != nil {
-		_ = os.Remove(ballast) // there was no room for it: as full as it gets
+		_ = os.Remove(ballast) // the disk is already full
 	}
 	w := l.fillUntilFull()
 	l.measure()
-	l.lookAround()
+	l.checkReadsWhileFull()
 	running := true
 	switch round % 3 {
 	case 0: // killed while full
 		l.signal(syscall.SIGKILL)
 		l.awaitExit()
-		l.ended()
+		l.afterExit()
 		running = l.reopenFull(disk)
 	case 1:
 	case 2: // stopped while full
 		l.signal(syscall.SIGTERM)
-		orderly := l.awaitExit() == cli.ExitOK
-		l.ended()
+		graceful := l.awaitExit() == cli.ExitOK
+		l.afterExit()
 		if running = l.tryReopenFull(disk); running {
-			l.check(orderly)
+			l.check(graceful)
 		}
 	}
 	if running && l.load == nil {
-		w = l.workOnFull()
+		w = l.startFullDiskLoad()
 	}
 	acked := w.acked.Load()
 	smaller := l.makeRoom(disk, ballast)
 	if pick := l.r.IntN(4); running && pick < 2 {
 		if pick == 0 {
-			l.pause(time.Second) // amid the attempts to go on
+			l.pause(time.Second) // kill while the node tries to resume writes
 		} else {
-			l.measure()                     // which takes too long at that moment
-			l.awaitWrites(disk, w, acked+1) // when they have just succeeded
+			l.measure()                     // now, because it would delay the kill
+			l.awaitWrites(disk, w, acked+1) // kill just after writes resume
 		}
 		l.signal(syscall.SIGKILL)
 		l.awaitExit()
-		l.ended()
+		l.afterExit()
 		// By then the writers may have filled the disk again.
 		running = l.reopenFull(disk)
 		disk.resize(disk.bytes + 4<<20)
 		if running {
-			w, acked = l.workOnFull(), 0
+			w, acked = l.startFullDiskLoad(), 0
 		}
 	}
 	if !running {
 		l.open()
 		l.check(false)
-		w, acked = l.workOnFull(), 0
+		w, acked = l.startFullDiskLoad(), 0
 	}
 	l.awaitWrites(disk, w, acked+10)
 	if smaller > 0 {
@@ -251,21 +251,21 @@ func (l *lane) fill(disk *smallDisk, round int) {
 	if t.Failed() {
 		t.FailNow()
 	}
-	l.rest()
+	l.stopLoad()
 }
 
-// workOnFull lets clients loose that expect to be refused.
-func (l *lane) workOnFull() *load {
-	l.load = &load{t: l.t, rec: l.rec, clients: l.clients, choose: l.choose,
-		fullFor: time.Millisecond}
+// startFullDiskLoad starts clients that tolerate ErrDiskFull.
+func (l *nodeRunner) startFullDiskLoad() *workload {
+	l.load = &workload{t: l.t, model: l.model, clients: l.clients, choose: l.choose,
+		diskFullPause: time.Millisecond}
 	l.load.start(l.r, 1)
 	return l.load
 }
 
-// fillUntilFull writes until every writer has been told that the disk is full.
-func (l *lane) fillUntilFull() *load {
+// fillUntilFull writes until every writer has received ErrDiskFull at least twice.
+func (l *nodeRunner) fillUntilFull() *workload {
 	l.t.Helper()
-	w := l.workOnFull()
+	w := l.startFullDiskLoad()
 	told := 0
 	full := l.await(func() bool {
 		told = 0
@@ -277,40 +277,40 @@ func (l *lane) fillUntilFull() *load {
 		return told == len(w.full)
 	})
 	if !full {
-		l.t.Fatalf("after %d writes only %d writers were told that the disk is full", w.acked.Load(),
+		l.t.Fatalf("after %d writes only %d writers received ErrDiskFull", w.acked.Load(),
 			told)
 	}
 	l.fills++
 	return w
 }
 
-// lookAround reads everything of a node that refuses writes.
-func (l *lane) lookAround() {
+// checkReadsWhileFull scans and validates all keys while the node refuses writes.
+func (l *nodeRunner) checkReadsWhileFull() {
 	l.t.Helper()
 	floors := map[string]int{}
-	for _, w := range l.rec.writers {
+	for _, w := range l.model.writers {
 		for _, name := range w.names {
 			floors[name] = w.floor(name)
 		}
 	}
-	there, err := scanned(l.t.Context(), l.clients[2])
+	stored, err := scanAll(l.t.Context(), l.clients[2])
 	if err != nil {
 		l.t.Fatalf("reading while the disk is full: %v", err)
 	}
 	for name, floor := range floors {
-		value, ok := there[name]
-		if _, err := l.rec.writerOf(name).seen(name, value, ok, floor); err != nil {
+		value, ok := stored[name]
+		if _, err := l.model.writerOf(name).checkRead(name, value, ok, floor); err != nil {
 			l.t.Fatalf("while the disk is full: %v", err)
 		}
 	}
 }
 
-// failedStartBytes is what starts that fail may leave behind, however many there are: a log.
+// failedStartBytes is the space that any number of failed starts may consume: one log file.
 const failedStartBytes = 32 << 10
 
-// tryReopenFull starts a node while the disk is full. It may fail, if it says so and leaves no
-// more behind with every attempt.
-func (l *lane) tryReopenFull(disk *smallDisk) bool {
+// tryReopenFull starts the node on a full disk and reports whether it succeeded. A failed start
+// must explain the cause and must not consume more space with each attempt.
+func (l *nodeRunner) tryReopenFull(disk *smallDisk) bool {
 	l.t.Helper()
 	before := disk.used()
 	for range 3 {
@@ -322,17 +322,17 @@ func (l *lane) tryReopenFull(disk *smallDisk) bool {
 		l.events["not opened while full"]++
 		if !strings.Contains(err.Error(), "no space left on device") ||
 			!strings.Contains(err.Error(), "no data is lost; free some disk space") {
-			l.t.Fatalf("a node that does not start on a full disk says: %v", err)
+			l.t.Fatalf("unexpected error from a start on a full disk: %v", err)
 		}
 		l.verify()
 		if used := disk.used(); used > before+failedStartBytes {
-			l.t.Errorf("starts that failed took %d bytes of a full disk", used-before)
+			l.t.Errorf("failed starts consumed %d bytes of a full disk", used-before)
 		}
 	}
 	return false
 }
 
-func (l *lane) reopenFull(disk *smallDisk) bool {
+func (l *nodeRunner) reopenFull(disk *smallDisk) bool {
 	l.t.Helper()
 	if !l.tryReopenFull(disk) {
 		return false
@@ -341,9 +341,9 @@ func (l *lane) reopenFull(disk *smallDisk) bool {
 	return true
 }
 
-// makeRoom gives the disk room. If that is only for deletes to make more it returns the size that
-// the disk has without.
-func (l *lane) makeRoom(disk *smallDisk, ballast string) (smaller int64) {
+// makeRoom frees space or enlarges the disk. If the extra space is only lent so that deletes can
+// run, it returns the size to shrink the disk back to.
+func (l *nodeRunner) makeRoom(disk *smallDisk, ballast string) (smaller int64) {
 	_, err := os.Stat(ballast)
 	switch pick := l.r.IntN(3); {
 	case pick == 0 && err == nil:
@@ -362,22 +362,22 @@ func (l *lane) makeRoom(disk *smallDisk, ballast string) (smaller int64) {
 	return smaller
 }
 
-// awaitWrites waits until the writes go on: until so many were acknowledged.
-func (l *lane) awaitWrites(disk *smallDisk, w *load, n int64) {
+// awaitWrites waits until w has n acknowledged writes.
+func (l *nodeRunner) awaitWrites(disk *smallDisk, w *workload, n int64) {
 	l.t.Helper()
 	began := time.Now()
 	if !l.await(func() bool { return w.acked.Load() >= n }) {
 		text, _ := os.ReadFile(l.log())
-		l.t.Fatalf("writes do not go on although there is room; of %d bytes %d are used, %d writes "+
-			"acknowledged, %d in doubt, %d wanted; the node said: %s", disk.bytes, disk.used(),
-			w.acked.Load(), w.doubts.Load(), n, text[max(0, len(text)-4000):])
+		l.t.Fatalf("writes did not resume after space was freed; of %d bytes %d are used, %d writes "+
+			"acknowledged, %d in doubt, %d wanted; node log: %s", disk.bytes, disk.used(),
+			w.acked.Load(), w.inDoubt.Load(), n, text[max(0, len(text)-4000):])
 	}
-	l.healed = append(l.healed, time.Since(began))
+	l.resumeTimes = append(l.resumeTimes, time.Since(began))
 }
 
-// deleteMost deletes most keys and compacts, for which a disk needs room. Afterwards everything has
-// room on the smaller one that was full before, of which the ballast has its part still.
-func (l *lane) deleteMost(disk *smallDisk, ballast string, smaller int64) {
+// deleteMost deletes most keys and compacts, which needs extra space. It then shrinks the disk back
+// to the size that was full, on which the remaining data and the ballast file must fit.
+func (l *nodeRunner) deleteMost(disk *smallDisk, ballast string, smaller int64) {
 	l.t.Helper()
 	var others int64
 	if b, err := os.Stat(ballast); err == nil {
@@ -385,9 +385,9 @@ func (l *lane) deleteMost(disk *smallDisk, ballast string, smaller int64) {
 	}
 	disk.resize(2 * disk.bytes)
 	l.awaitWrites(disk, l.load, l.load.acked.Load()+10)
-	l.rest()
-	next := make([]int, len(l.rec.writers))
-	l.choose = func(r *rand.Rand, w *writerRecord) (lsm.Durability, []change) {
+	l.stopLoad()
+	next := make([]int, len(l.model.writers))
+	l.choose = func(r *rand.Rand, w *writerModel) (lsm.Durability, []change) {
 		var changes []change
 		for ; next[w.id] < len(w.names)*9/10 && len(changes) < 20; next[w.id]++ {
 			w.mu.Lock()
@@ -398,16 +398,16 @@ func (l *lane) deleteMost(disk *smallDisk, ballast string, smaller int64) {
 		}
 		return lsm.Async, changes
 	}
-	w := l.workOnFull()
+	w := l.startFullDiskLoad()
 	l.choose = chooseFilling
-	w.writing.Wait() // they end with the last key
+	w.writing.Wait() // the writers return after their last key
 	if err := l.clients[2].Compact(w.ctx, nil, nil); err != nil {
 		l.t.Errorf("compact: %v", err)
 	}
 	if !l.await(func() bool { return disk.used()-others < (smaller-others)*3/4 }) {
-		l.t.Fatalf("%d bytes are used, of %d that were full, after most was deleted and compacted",
+		l.t.Fatalf("%d of %d bytes are still used after most keys were deleted and compacted",
 			disk.used()-others, smaller-others)
 	}
-	l.rest()
+	l.stopLoad()
 	disk.resize(smaller)
 }

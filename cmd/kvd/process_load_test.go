@@ -21,33 +21,33 @@ import (
 	"kvd/replication"
 )
 
-// load is what clients do to a node in one life of its process. It notes every outcome in the
-// record, and has the record judge every read at once.
-type load struct {
-	t       *testing.T
-	rec     *record
-	clients []*replication.Client
-	choose  func(r *rand.Rand, w *writerRecord) (lsm.Durability, []change)
-	patient bool          // calls have no deadlines of their own, only the one of ctx
-	fullFor time.Duration // how long a writer pauses when the disk is full; 0: it may not be
+// workload runs clients against one process of a node. It records the outcome of every write in the
+// model, and validates every read against the model immediately.
+type workload struct {
+	t             *testing.T
+	model         *nodeModel
+	clients       []*replication.Client
+	choose        func(r *rand.Rand, w *writerModel) (lsm.Durability, []change)
+	noDeadlines   bool          // calls end only when ctx is canceled
+	diskFullPause time.Duration // a writer's pause after ErrDiskFull; 0 makes that error a failure
 
 	ctx     context.Context
 	stop    context.CancelFunc
-	wg      sync.WaitGroup // all but the writers
+	wg      sync.WaitGroup // all goroutines except the writers
 	writing sync.WaitGroup
 	acked   atomic.Int64
-	doubts  atomic.Int64
+	inDoubt atomic.Int64
 	reads   atomic.Int64
-	full    []atomic.Int64 // by writer: refused because the disk is full
+	full    []atomic.Int64 // ErrDiskFull responses per writer
 }
 
-// groupKeys is how many of a writer's keys, the first ones, are only ever written together.
+// groupKeys is the size of a writer's group: its first keys, which are always written in one batch.
 const groupKeys = 5
 
-func (l *load) start(r *rand.Rand, readers int) {
+func (l *workload) start(r *rand.Rand, readers int) {
 	l.ctx, l.stop = context.WithCancel(l.t.Context())
-	l.full = make([]atomic.Int64, len(l.rec.writers))
-	for i, w := range l.rec.writers {
+	l.full = make([]atomic.Int64, len(l.model.writers))
+	for i, w := range l.model.writers {
 		r := rand.New(rand.NewPCG(r.Uint64(), uint64(i)))
 		l.writing.Go(func() { l.write(r, w) })
 	}
@@ -58,15 +58,15 @@ func (l *load) start(r *rand.Rand, readers int) {
 }
 
 // end stops the clients and waits for them.
-func (l *load) end() {
+func (l *workload) end() {
 	l.stop()
 	l.writing.Wait()
 	l.wg.Wait()
 }
 
-// callContext gives a call some time: sometimes less than it needs.
-func (l *load) callContext(r *rand.Rand) (context.Context, context.CancelFunc) {
-	if l.patient {
+// callContext returns a context with a random timeout, which is sometimes too short for the call.
+func (l *workload) callContext(r *rand.Rand) (context.Context, context.CancelFunc) {
+	if l.noDeadlines {
 		return context.WithCancel(l.ctx)
 	}
 	if r.IntN(20) == 0 {
@@ -75,8 +75,8 @@ func (l *load) callContext(r *rand.Rand) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(l.ctx, time.Duration(100+r.IntN(900))*time.Millisecond)
 }
 
-// write makes one operation after the other.
-func (l *load) write(r *rand.Rand, w *writerRecord) {
+// write issues operations sequentially until the workload ends.
+func (l *workload) write(r *rand.Rand, w *writerModel) {
 	client := l.clients[w.id%len(l.clients)]
 	for l.ctx.Err() == nil {
 		class, changes := l.choose(r, w)
@@ -96,24 +96,24 @@ func (l *load) write(r *rand.Rand, w *writerRecord) {
 			continue
 		case errors.Is(err, replication.ErrInDoubt):
 			w.finish(op, outcomeDoubt)
-			l.doubts.Add(1)
-			// The node itself is only in doubt when it could not write its log.
-			if _, remote := errors.AsType[*replication.RemoteError](err); remote && l.fullFor == 0 {
+			l.inDoubt.Add(1)
+			// The node itself reports ErrInDoubt only if it could not write its WAL.
+			if _, remote := errors.AsType[*replication.RemoteError](err); remote && l.diskFullPause == 0 {
 				l.t.Errorf("writer %d: %v", w.id, err)
 			}
 			continue
-		case full && l.fullFor > 0:
+		case full && l.diskFullPause > 0:
 			l.full[w.id].Add(1)
 			if took := time.Since(began); took > 5*time.Second {
-				l.t.Errorf("writer %d: it took %v to say that the disk is full", w.id, took)
+				l.t.Errorf("writer %d: ErrDiskFull was returned only after %v", w.id, took)
 			}
-		case !endOfNode(err):
+		case !isUnavailable(err):
 			l.t.Errorf("writer %d: %v", w.id, err)
 		}
 		w.finish(op, outcomeRefused)
 		pause := time.Millisecond
 		if full {
-			pause = l.fullFor
+			pause = l.diskFullPause
 		}
 		select {
 		case <-l.ctx.Done():
@@ -122,14 +122,14 @@ func (l *load) write(r *rand.Rand, w *writerRecord) {
 	}
 }
 
-// endOfNode tells the errors that a client gets because the node ends, is stopped or slow.
-func endOfNode(err error) bool {
+// isUnavailable reports whether err is expected from a node that is exiting, paused or slow.
+func isUnavailable(err error) bool {
 	_, call := errors.AsType[*netquic.CallError](err)
 	return call || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) ||
 		errors.Is(err, replication.ErrDraining) || errors.Is(err, replication.ErrOverloaded)
 }
 
-// send makes the call of an operation.
+// send issues op as a put, a delete or a batch.
 func send(ctx context.Context, c *replication.Client, op *operation) error {
 	first := op.changes[0]
 	if len(op.changes) == 1 && first.size < 0 {
@@ -149,8 +149,8 @@ func send(ctx context.Context, c *replication.Client, op *operation) error {
 	return c.Apply(ctx, &b, op.class)
 }
 
-// free returns a key behind the group that is not in doubt, and empty when it finds none.
-func (w *writerRecord) free(r *rand.Rand) string {
+// pickKey returns a random key outside the group that is not in doubt, or "" if it finds none.
+func (w *writerModel) pickKey(r *rand.Rand) string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for range 20 {
@@ -162,21 +162,21 @@ func (w *writerRecord) free(r *rand.Rand) string {
 	return ""
 }
 
-func (w *writerRecord) groupInDoubt() bool {
+func (w *writerModel) groupInDoubt() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.keys[w.names[0]].inDoubt() // all or none of them
+	return w.keys[w.names[0]].inDoubt() // the keys of a group share their state
 }
 
-// chooseMixed chooses an operation of any kind. Half of the writers keep to one durability class.
-func chooseMixed(r *rand.Rand, w *writerRecord) (lsm.Durability, []change) {
+// chooseMixed picks a put, a delete or a batch. Half of the writers use a fixed durability class.
+func chooseMixed(r *rand.Rand, w *writerModel) (lsm.Durability, []change) {
 	class := lsm.Durability(w.id % 6)
 	if class > lsm.NoSync {
 		class = lsm.Durability(r.IntN(3))
 	}
 	switch pick := r.IntN(100); {
 	case pick < 10 && !w.groupInDoubt():
-		// The group has one fate: all of it deleted, or all of it written.
+		// The group is written or deleted as a whole.
 		size := 20 + r.IntN(300)
 		if r.IntN(8) == 0 {
 			size = -1
@@ -189,7 +189,7 @@ func chooseMixed(r *rand.Rand, w *writerRecord) (lsm.Durability, []change) {
 	case pick < 25:
 		var changes []change
 		for range 2 + r.IntN(10) {
-			name := w.free(r)
+			name := w.pickKey(r)
 			taken := slices.ContainsFunc(changes, func(c change) bool { return c.key == name })
 			if name != "" && !taken {
 				changes = append(changes, change{name, mixedSize(r)})
@@ -197,7 +197,7 @@ func chooseMixed(r *rand.Rand, w *writerRecord) (lsm.Durability, []change) {
 		}
 		return class, changes
 	default:
-		name := w.free(r)
+		name := w.pickKey(r)
 		if name == "" {
 			return class, nil
 		}
@@ -205,7 +205,8 @@ func chooseMixed(r *rand.Rand, w *writerRecord) (lsm.Durability, []change) {
 	}
 }
 
-// mixedSize is mostly small, sometimes more than a memtable; one in seven deletes.
+// mixedSize returns a value size that is usually small and sometimes exceeds a memtable. One in
+// seven results is -1, for a delete.
 func mixedSize(r *rand.Rand) int {
 	switch pick := r.IntN(1000); {
 	case pick < 140:
@@ -223,11 +224,11 @@ func mixedSize(r *rand.Rand) int {
 	}
 }
 
-// read reads single keys, groups and ranges, and never sees an older state than before.
-func (l *load) read(r *rand.Rand, client *replication.Client) {
+// read reads single keys, groups and ranges, and checks that the reads are monotonic.
+func (l *workload) read(r *rand.Rand, client *replication.Client) {
 	low := map[string]int{}
 	for l.ctx.Err() == nil {
-		w := l.rec.writers[r.IntN(len(l.rec.writers))]
+		w := l.model.writers[r.IntN(len(l.model.writers))]
 		ctx, cancel := l.callContext(r)
 		var err error
 		switch pick := r.IntN(10); {
@@ -244,7 +245,7 @@ func (l *load) read(r *rand.Rand, client *replication.Client) {
 			l.reads.Add(1)
 			continue
 		}
-		if !endOfNode(err) {
+		if !isUnavailable(err) {
 			l.t.Errorf("reader: %v", err)
 			return
 		}
@@ -252,25 +253,25 @@ func (l *load) read(r *rand.Rand, client *replication.Client) {
 	}
 }
 
-func (l *load) readKey(ctx context.Context, client *replication.Client, w *writerRecord, key string,
+func (l *workload) readKey(ctx context.Context, client *replication.Client, w *writerModel, key string,
 	low map[string]int) error {
 	floor := max(low[key], w.floor(key))
 	value, err := client.Get(ctx, []byte(key), nil)
 	if err != nil && !errors.Is(err, lsm.ErrNotFound) {
 		return err
 	}
-	low[key], err = w.seen(key, value, err == nil, floor)
+	low[key], err = w.checkRead(key, value, err == nil, floor)
 	return err
 }
 
-// readRange scans the keys [from, to) of a writer. The keys of its group must be of one operation.
-func (l *load) readRange(ctx context.Context, client *replication.Client, w *writerRecord,
+// readRange scans the keys [from, to) of a writer. A scan of the group must see a single operation.
+func (l *workload) readRange(ctx context.Context, client *replication.Client, w *writerModel,
 	from, to int, low map[string]int) error {
 	floors := map[string]int{}
 	for _, key := range w.names[from:to] {
 		floors[key] = max(low[key], w.floor(key))
 	}
-	there := map[string][]byte{}
+	stored := map[string][]byte{}
 	upper := append([]byte(w.names[to-1]), 0)
 	previous := ""
 	err := client.Scan(ctx, []byte(w.names[from]), upper, 0, func(key, value []byte) error {
@@ -279,87 +280,87 @@ func (l *load) readRange(ctx context.Context, client *replication.Client, w *wri
 		}
 		previous = string(key)
 		if _, ok := floors[previous]; !ok {
-			return fmt.Errorf("scan: %q, which nobody wrote", key)
+			return fmt.Errorf("scan: %q, which was never written", key)
 		}
-		there[previous] = bytes.Clone(value)
+		stored[previous] = bytes.Clone(value)
 		return nil
 	})
 	if err != nil {
 		return err
 	}
 	for key, floor := range floors {
-		value, ok := there[key]
-		if low[key], err = w.seen(key, value, ok, floor); err != nil {
+		value, ok := stored[key]
+		if low[key], err = w.checkRead(key, value, ok, floor); err != nil {
 			return fmt.Errorf("scan: %w", err)
 		}
 	}
 	if from == 0 && to == groupKeys {
-		return oneOperation(w, there)
+		return checkGroupAtomic(w, stored)
 	}
 	return nil
 }
 
-// oneOperation checks that a group of keys was read as one operation wrote it: with its number, or
-// not at all.
-func oneOperation(w *writerRecord, there map[string][]byte) error {
+// checkGroupAtomic checks that the keys of the group all carry the same operation number, or are
+// all absent.
+func checkGroupAtomic(w *writerModel, stored map[string][]byte) error {
 	var first []byte
 	for i, name := range w.names[:groupKeys] {
 		number := []byte("absent")
-		if value, ok := there[name]; ok {
+		if value, ok := stored[name]; ok {
 			number = value[len(name) : len(name)+bytes.IndexByte(value[len(name)+1:], '#')+1]
 		}
 		if i == 0 {
 			first = number
 		} else if !bytes.Equal(number, first) {
-			return fmt.Errorf("batch in part: %s is of %s, %s of %s", w.names[0], first, name, number)
+			return fmt.Errorf("partial batch: %s is from operation %s, %s from %s", w.names[0], first, name, number)
 		}
 	}
 	return nil
 }
 
-// scanned reads everything by a scan. A machine that was suspended may make it run out of time.
-func scanned(ctx context.Context, client *replication.Client) (map[string][]byte, error) {
+// scanAll reads all pairs. It retries, because the scan may time out if the machine is suspended.
+func scanAll(ctx context.Context, client *replication.Client) (map[string][]byte, error) {
 	for tries := 1; ; tries++ {
-		there := map[string][]byte{}
+		stored := map[string][]byte{}
 		err := client.Scan(ctx, nil, nil, 0, func(key, value []byte) error {
-			there[string(key)] = bytes.Clone(value)
+			stored[string(key)] = bytes.Clone(value)
 			return nil
 		})
-		if err == nil || !endOfNode(err) || tries == 5 {
-			return there, err
+		if err == nil || !isUnavailable(err) || tries == 5 {
+			return stored, err
 		}
 	}
 }
 
-// contents reads everything of a node that nobody writes to by a scan, and some of it again by
-// gets, which must agree.
-func contents(ctx context.Context, r *rand.Rand, client *replication.Client, rec *record) (
+// readContents scans an idle node, and checks that a keys-only scan and a sample of gets agree with
+// the result.
+func readContents(ctx context.Context, r *rand.Rand, client *replication.Client, model *nodeModel) (
 	map[string][]byte, error) {
-	there, err := scanned(ctx, client)
+	stored, err := scanAll(ctx, client)
 	if err != nil {
 		return nil, err
 	}
 	count := 0
 	err = client.ScanKeys(ctx, nil, nil, 0, func(key []byte) error {
 		count++
-		if _, ok := there[string(key)]; !ok {
-			return fmt.Errorf("a scan of the keys finds %q, one of the pairs does not", key)
+		if _, ok := stored[string(key)]; !ok {
+			return fmt.Errorf("ScanKeys returned %q, but Scan did not", key)
 		}
 		return nil
 	})
-	if err == nil && count != len(there) {
-		err = fmt.Errorf("a scan of the keys finds %d, one of the pairs %d", count, len(there))
+	if err == nil && count != len(stored) {
+		err = fmt.Errorf("ScanKeys returned %d keys, but Scan returned %d", count, len(stored))
 	}
 	if err != nil {
 		return nil, err
 	}
 	var gets errgroup.Group
 	for range 24 {
-		w := rec.writers[r.IntN(len(rec.writers))]
+		w := model.writers[r.IntN(len(model.writers))]
 		key := w.names[r.IntN(len(w.names))]
 		gets.Go(func() error {
 			value, err := client.Get(ctx, []byte(key), nil)
-			want, ok := there[key]
+			want, ok := stored[key]
 			if errors.Is(err, lsm.ErrNotFound) && !ok {
 				return nil
 			}
@@ -370,14 +371,14 @@ func contents(ctx context.Context, r *rand.Rand, client *replication.Client, rec
 			return nil
 		})
 	}
-	return there, gets.Wait()
+	return stored, gets.Wait()
 }
 
-// checkpoint takes a checkpoint under load and looks into it: it is sound, and each key is in a
-// state that it had meanwhile.
-func (l *load) checkpoint(client *replication.Client, dir string) error {
+// checkpoint takes a checkpoint under load, and checks that it opens and that each key has a state
+// that it had during the call.
+func (l *workload) checkpoint(client *replication.Client, dir string) error {
 	floors := map[string]int{}
-	for _, w := range l.rec.writers {
+	for _, w := range l.model.writers {
 		for _, name := range w.names {
 			floors[name] = w.floor(name)
 		}
@@ -393,7 +394,7 @@ func (l *load) checkpoint(client *replication.Client, dir string) error {
 	for key, floor := range floors {
 		value, err := replication.PairsOf(db).Get(nil, []byte(key))
 		if err == nil || errors.Is(err, lsm.ErrNotFound) {
-			_, err = l.rec.writerOf(key).seen(key, value, err == nil, floor)
+			_, err = l.model.writerOf(key).checkRead(key, value, err == nil, floor)
 		}
 		if err != nil {
 			return errors.Join(fmt.Errorf("checkpoint: %w", err), db.Close())

@@ -25,12 +25,12 @@ import (
 )
 
 var (
-	kills = flag.Int("kills", 0, "how often TestProcessDeaths kills nodes by SIGKILL, at least")
-	seed  = flag.Uint64("seed", 0, "seed of what the tests of processes choose; 0 draws one. "+
-		"The moments that signals arrive are not repeatable")
+	kills = flag.Int("kills", 0, "minimum number of SIGKILLs in TestProcessDeaths")
+	seed  = flag.Uint64("seed", 0, "seed for the process tests; 0 picks a random one. "+
+		"The timing of signals is not reproducible")
 )
 
-// drawSeed returns the seed of a test and has it told if the test fails.
+// drawSeed returns the seed for a test, and logs it if the test fails.
 func drawSeed(t *testing.T) uint64 {
 	s := *seed
 	for s == 0 {
@@ -38,110 +38,110 @@ func drawSeed(t *testing.T) uint64 {
 	}
 	t.Cleanup(func() {
 		if t.Failed() {
-			t.Logf("repeat the choices by: go test ./cmd/kvd -run '^%s$' -seed=%d", t.Name(), s)
+			t.Logf("repeat with: go test ./cmd/kvd -run '^%s$' -seed=%d", t.Name(), s)
 		}
 	})
 	return s
 }
 
-// lane is a node that is started and ended again and again, and what is known of its contents.
-// Lanes run beside each other.
-type lane struct {
+// nodeRunner repeatedly starts and ends one node, and keeps a model of its contents. Several
+// runners work in parallel.
+type nodeRunner struct {
 	t      *testing.T
 	r      *rand.Rand
-	dir    string // data is below, and what is not the node's
+	dir    string // holds the data directory, the log and checkpoints
 	data   string
 	listen string
-	args   []string // more flags of the node
-	rec    *record
-	choose func(r *rand.Rand, w *writerRecord) (lsm.Durability, []change)
+	args   []string // additional flags for the node
+	model  *nodeModel
+	choose func(r *rand.Rand, w *writerModel) (lsm.Durability, []change)
 
-	node     *runningNode
-	measured bool
-	lasting  *netquic.Client // one connection through all lives of the node
-	clients  []*replication.Client
-	load     *load
+	node       *runningNode
+	measured   bool
+	persistent *netquic.Client // one client that is kept across restarts
+	clients    []*replication.Client
+	load       *workload
 
-	tally
+	runnerStats
 }
 
-// tally is what a lane has done.
-type tally struct {
+// runnerStats counts what a nodeRunner has done.
+type runnerStats struct {
 	kills, terms, stops, fills, acked, reads, lost, verified, checkpoints int64
 
-	ready, healed []time.Duration
-	rssMax        int64 // bytes
-	descriptors   int
-	events        map[string]int64 // deaths by name
+	startTimes, resumeTimes []time.Duration
+	rssMax                  int64 // bytes
+	descriptors             int
+	events                  map[string]int64 // counts by event name
 }
 
-func newLane(t *testing.T, seed uint64, writers, keys int) *lane {
-	l := &lane{t: t, r: rand.New(rand.NewPCG(seed, 7)), dir: t.TempDir(), listen: freeAddr(),
-		choose: chooseMixed, rec: newRecord(writers, keys), tally: tally{events: map[string]int64{}}}
+func newNodeRunner(t *testing.T, seed uint64, writers, keys int) *nodeRunner {
+	l := &nodeRunner{t: t, r: rand.New(rand.NewPCG(seed, 7)), dir: t.TempDir(), listen: freeAddr(),
+		choose: chooseMixed, model: newNodeModel(writers, keys), runnerStats: runnerStats{events: map[string]int64{}}}
 	l.data = filepath.Join(l.dir, "data")
-	t.Cleanup(l.clear)
+	t.Cleanup(l.cleanup)
 	return l
 }
 
-// clear ends what a failed test leaves.
-func (l *lane) clear() {
+// cleanup kills the node if a failed test left it running, and closes the clients.
+func (l *nodeRunner) cleanup() {
 	if l.node != nil {
 		_ = l.node.cmd.Process.Kill()
 		_ = l.node.cmd.Wait()
 	}
-	l.hangUp()
-	if l.lasting != nil {
-		_ = l.lasting.Close()
+	l.closeClients()
+	if l.persistent != nil {
+		_ = l.persistent.Close()
 	}
 }
 
-func (l *lane) nodeArgs() []string {
+func (l *nodeRunner) nodeArgs() []string {
 	return append([]string{"serve", "-o", "json", "--data", l.data, "--listen", l.listen,
 		"--admin", "off"}, l.args...)
 }
 
-func (l *lane) log() string { return filepath.Join(l.dir, "log") }
+func (l *nodeRunner) log() string { return filepath.Join(l.dir, "log") }
 
-// readyMax is when a node that does not start hangs. One with little data takes milliseconds, but a
-// busy disk may keep every process of a machine waiting for most of a minute.
-const readyMax = 3 * time.Minute
+// startTimeout is the time after which a starting node counts as hung. A start with little data
+// takes milliseconds, but a busy disk can stall every process for most of a minute.
+const startTimeout = 3 * time.Minute
 
 // open starts the node and connects.
-func (l *lane) open() {
+func (l *nodeRunner) open() {
 	l.t.Helper()
 	if err := l.tryOpen(); err != nil {
 		l.t.Fatal(err)
 	}
 }
 
-func (l *lane) tryOpen() error {
-	_ = os.Remove(l.log()) // only the present life is of interest
+func (l *nodeRunner) tryOpen() error {
+	_ = os.Remove(l.log()) // keep only the log of this process
 	began := time.Now()
 	n, err := startNode(l.nodeArgs(), l.log())
 	if err != nil {
 		return err
 	}
 	l.node, l.measured = n, false
-	l.ready = append(l.ready, time.Since(began))
-	if took := time.Since(began); took > readyMax {
+	l.startTimes = append(l.startTimes, time.Since(began))
+	if took := time.Since(began); took > startTimeout {
 		return fmt.Errorf("the node took %v to start", took)
 	}
 	return l.dial()
 }
 
-func (l *lane) dial() error {
+func (l *nodeRunner) dial() error {
 	pin, err := netquic.ReadPin(filepath.Join(l.data, "tls", netquic.CertFile))
 	if err != nil {
 		return err
 	}
 	o := netquic.Options{Pin: pin}
-	if l.lasting == nil {
-		if l.lasting, err = netquic.NewClient(l.listen, o); err != nil {
+	if l.persistent == nil {
+		if l.persistent, err = netquic.NewClient(l.listen, o); err != nil {
 			return err
 		}
 	}
-	// The first one outlives the node. It is never closed through this.
-	l.clients = []*replication.Client{replication.NewClient(l.lasting, netquic.ErrInDoubt)}
+	// The first client outlives the process, so closeClients skips it.
+	l.clients = []*replication.Client{replication.NewClient(l.persistent, netquic.ErrInDoubt)}
 	for range 2 {
 		c, err := netquic.NewClient(l.listen, o)
 		if err != nil {
@@ -152,48 +152,48 @@ func (l *lane) dial() error {
 	return nil
 }
 
-func (l *lane) hangUp() {
+func (l *nodeRunner) closeClients() {
 	for i, c := range l.clients {
 		if i > 0 {
-			_ = c.Close() // its node is gone
+			_ = c.Close() // the node has exited
 		}
 	}
 	l.clients = nil
 }
 
-// check compares what is in the node with what is known.
-func (l *lane) check(orderly bool) {
+// check validates the contents of the node against the model.
+func (l *nodeRunner) check(graceful bool) {
 	l.t.Helper()
-	ctx, cancel := context.WithTimeout(l.t.Context(), readyMax)
+	ctx, cancel := context.WithTimeout(l.t.Context(), startTimeout)
 	defer cancel()
-	there, err := contents(ctx, l.r, l.clients[1], l.rec)
+	stored, err := readContents(ctx, l.r, l.clients[1], l.model)
 	if err != nil {
 		l.t.Fatal(err)
 	}
-	lost, err := l.rec.settle(there, orderly)
+	lost, err := l.model.checkRecovered(stored, graceful)
 	if err != nil {
 		l.t.Fatal(err)
 	}
 	l.lost += int64(lost)
-	// The old connection finds out by the first answer that its node is another process now.
+	// The old connection learns of the restart from its first response, so one ping may fail.
 	err = l.clients[0].Ping(ctx)
 	if err != nil {
 		err = l.clients[0].Ping(ctx)
 	}
 	if err != nil {
-		l.t.Fatalf("a client of the node as it was before does not reach it: %v", err)
+		l.t.Fatalf("a client from before the restart cannot reach the node: %v", err)
 	}
 }
 
-// work lets clients loose on the node.
-func (l *lane) work(readers int) *load {
-	l.load = &load{t: l.t, rec: l.rec, clients: l.clients, choose: l.choose}
+// startLoad starts the writers and the given number of readers.
+func (l *nodeRunner) startLoad(readers int) *workload {
+	l.load = &workload{t: l.t, model: l.model, clients: l.clients, choose: l.choose}
 	l.load.start(l.r, readers)
 	return l.load
 }
 
-// rest ends the work.
-func (l *lane) rest() {
+// stopLoad stops the workload and adds its counts to the statistics.
+func (l *nodeRunner) stopLoad() {
 	if l.load != nil {
 		l.load.end()
 		l.acked += l.load.acked.Load()
@@ -202,22 +202,21 @@ func (l *lane) rest() {
 	}
 }
 
-// ended is called when the process is dead: the clients stop, the log is looked through, and the
-// data directory is verified.
-func (l *lane) ended() {
+// afterExit stops the clients, checks the log, and verifies the data directory of the exited node.
+func (l *nodeRunner) afterExit() {
 	l.t.Helper()
 	l.node = nil
-	l.rest()
-	l.hangUp()
-	l.readLog()
+	l.stopLoad()
+	l.closeClients()
+	l.checkLog()
 	l.verify()
 	if l.t.Failed() {
 		l.t.FailNow()
 	}
 }
 
-// readLog looks for what a node must never say.
-func (l *lane) readLog() {
+// checkLog fails the test if the node logged a panic, a data race or an unexpected error.
+func (l *nodeRunner) checkLog() {
 	l.t.Helper()
 	text, err := os.ReadFile(l.log())
 	if err != nil {
@@ -226,18 +225,18 @@ func (l *lane) readLog() {
 	for line := range strings.Lines(string(text)) {
 		for _, bad := range []string{"panic", "DATA RACE", "fatal error", `"level":"ERROR"`} {
 			if strings.Contains(line, bad) && !strings.Contains(line, "no space left on device") {
-				l.t.Fatalf("the node said: %.4000s", text)
+				l.t.Fatalf("the node logged an error: %.4000s", text)
 			}
 		}
 	}
 }
 
-// verify reads every byte of the data directory. Now and then the command does, which does the
-// same in a process of its own.
-func (l *lane) verify() {
+// verify checks every byte of the data directory. Every eighth call uses kvd debug verify instead
+// of calling lsm.Verify in this process.
+func (l *nodeRunner) verify() {
 	l.t.Helper()
 	_, err := os.Stat(filepath.Join(l.data, "CURRENT"))
-	if errors.Is(err, os.ErrNotExist) && len(l.ready) == 0 {
+	if errors.Is(err, os.ErrNotExist) && len(l.startTimes) == 0 {
 		return // killed before there was a database
 	}
 	l.verified++
@@ -257,8 +256,8 @@ func (l *lane) verify() {
 	}
 }
 
-// measure checks what the process uses of the machine, once in a life, before its end begins.
-func (l *lane) measure() {
+// measure checks the memory and file descriptors of the process, once, before its first signal.
+func (l *nodeRunner) measure() {
 	l.t.Helper()
 	if l.measured {
 		return
@@ -291,15 +290,16 @@ func (l *lane) measure() {
 	if rss<<10 > rssMax {
 		l.t.Errorf("the node uses %d MiB of memory, more than %d", rss>>10, rssMax>>20)
 	}
-	// A file each, streams, sockets and what the runtime needs. Tables that a compaction has
-	// replaced are open and have no name for a moment.
+	// Allow for the data files, the standard streams, sockets and the runtime. Tables that a
+	// compaction has replaced stay open briefly after they are unlinked.
 	if limit := 2*len(files) + 40; len(open) > limit {
-		l.t.Errorf("the node has %d files open, its directory %d", len(open), len(files))
+		l.t.Errorf("the node has %d open files, but its directory has only %d", len(open), len(files))
 	}
 }
 
-// awaitExit waits for the end of the process and returns its exit code, below zero for a signal.
-func (l *lane) awaitExit() int {
+// awaitExit waits for the process and returns its exit code, which is negative after a fatal
+// signal.
+func (l *nodeRunner) awaitExit() int {
 	err := l.node.cmd.Wait()
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
 		return exit.ExitCode()
@@ -310,7 +310,7 @@ func (l *lane) awaitExit() int {
 	return 0
 }
 
-func (l *lane) signal(s syscall.Signal) {
+func (l *nodeRunner) signal(s syscall.Signal) {
 	l.measure()
 	if err := l.node.cmd.Process.Signal(s); err != nil && !errors.Is(err, os.ErrProcessDone) {
 		l.t.Errorf("%v: %v", s, err)
@@ -325,9 +325,9 @@ func (l *lane) signal(s syscall.Signal) {
 	}
 }
 
-// await polls until done says so, for half a minute, which is far above what anything here takes. It
-// counts polls and not time, of which a machine that is suspended loses any amount.
-func (l *lane) await(done func() bool) bool {
+// await polls done for at least 30 seconds, far longer than any step takes. It counts polls instead
+// of elapsed time, because the machine may be suspended for any duration.
+func (l *nodeRunner) await(done func() bool) bool {
 	for range 300_000 {
 		if done() {
 			return true
@@ -340,11 +340,11 @@ func (l *lane) await(done func() bool) bool {
 	return false
 }
 
-// pause sleeps up to d, for a random moment.
-func (l *lane) pause(d time.Duration) { time.Sleep(time.Duration(l.r.Int64N(int64(d)))) }
+// pause sleeps for a random duration below d.
+func (l *nodeRunner) pause(d time.Duration) { time.Sleep(time.Duration(l.r.Int64N(int64(d)))) }
 
-// report prints what a lane has done.
-func (l *lane) report() {
+// report logs the statistics of the runner.
+func (l *nodeRunner) report() {
 	l.t.Helper()
 	count(l.t, "kills", l.kills)
 	count(l.t, "terms", l.terms)
@@ -352,13 +352,13 @@ func (l *lane) report() {
 	count(l.t, "acknowledged writes", l.acked)
 	if l.fills > 0 {
 		count(l.t, "disk fills", l.fills)
-		l.t.Logf("writes went on after %v (median) to %v with room", demo.Percentile(l.healed, 50),
-			demo.Percentile(l.healed, 100))
+		l.t.Logf("writes resumed %v (median) to %v after space was freed", demo.Percentile(l.resumeTimes, 50),
+			demo.Percentile(l.resumeTimes, 100))
 	}
-	ready := demo.Percentile(l.ready, 50)
+	ready := demo.Percentile(l.startTimes, 50)
 	names, _ := json.Marshal(l.events)
-	l.t.Logf("lives %d, ready after %v (median) to %v, %d MiB and %d descriptors at most; %d reads, "+
-		"%d unsynced writes lost as they may, %d directories verified, %d checkpoints; %s",
-		len(l.ready), ready, demo.Percentile(l.ready, 100), l.rssMax>>20, l.descriptors, l.reads, l.lost,
+	l.t.Logf("starts %d, ready after %v (median) to %v, %d MiB and %d descriptors at most; %d reads, "+
+		"%d NoSync writes lost (allowed), %d directories verified, %d checkpoints; %s",
+		len(l.startTimes), ready, demo.Percentile(l.startTimes, 100), l.rssMax>>20, l.descriptors, l.reads, l.lost,
 		l.verified, l.checkpoints, names)
 }

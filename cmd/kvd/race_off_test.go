@@ -4,10 +4,10 @@ package main
 
 const raceDetector = false
 
-// How many nodes the tests of processes have at a time.
+// The number of nodes that the process tests run in parallel.
 const (
-	lanes     = 2
-	diskLanes = 2
+	runners     = 2
+	diskRunners = 2
 )
 
 // rssMax bounds the memory of a node with a small memtable and a small cache.

@@ -2,11 +2,11 @@
 
 package main
 
-// The race detector takes several times the memory and the time.
+// The race detector multiplies memory use and run time.
 const (
 	raceDetector = true
 
-	lanes     = 2
-	diskLanes = 1
-	rssMax    = 1 << 30
+	runners     = 2
+	diskRunners = 1
+	rssMax      = 1 << 30
 )

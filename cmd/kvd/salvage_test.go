@@ -10,8 +10,9 @@ import (
 	"kvd/replication"
 )
 
-// TestSalvageKeepsPlainPairs: counters under keys with an a look like the objects of a node that can
-// grow. Without a manifest they were taken for such, and every key lost its first letter.
+// TestSalvageKeepsPlainPairs salvages a database without a manifest. Counters under keys that start
+// with "a" resemble the objects of a standalone node. Salvage must not mistake them for such
+// objects, which would strip the first byte of every key.
 func TestSalvageKeepsPlainPairs(t *testing.T) {
 	t.Chdir(t.TempDir())
 	db, err := lsm.Open("data", lsm.Options{})
@@ -31,11 +32,11 @@ func TestSalvageKeepsPlainPairs(t *testing.T) {
 	if err := os.Remove(manifests[0]); err != nil {
 		t.Fatal(err)
 	}
-	_ = exec.Command("kvd", "debug", "salvage", "--data", "data", "--to", "new").Run() // a loss: 1
+	_ = exec.Command("kvd", "debug", "salvage", "--data", "data", "--to", "new").Run() // exits with 1
 	if db, err = lsm.Open("new", lsm.Options{}); err != nil {
 		t.Fatal(err)
 	}
-	defer db.Close() // it was only read
+	defer db.Close() // nothing was written
 	value, err := replication.PairsOf(db).Get(nil, []byte("account"))
 	if err != nil || string(value) != "\x00\x00\x00\x07" {
 		t.Errorf("account is %q, %v", value, err)

@@ -27,8 +27,8 @@ import (
 	"kvd/cmd/kvd/internal/demo"
 )
 
-// TestMain makes the test binary answer to the name kvd, so that scripts and tests run the real
-// command in processes of its own.
+// TestMain makes the test binary available as kvd, so that scripts and tests run the real command
+// in separate processes.
 func TestMain(m *testing.M) {
 	// A race-enabled process otherwise sleeps a second before it exits, and there are hundreds.
 	if err := os.Setenv("GORACE", "atexit_sleep_ms=0"); err != nil {
@@ -51,10 +51,10 @@ func TestScripts(t *testing.T) {
 		Setup: func(e *testscript.Env) error {
 			e.Setenv("KVD_KNOWN_NODES", e.WorkDir+"/known_nodes")
 			e.Setenv("GORACE", "atexit_sleep_ms=0")
-			e.Setenv("KVD_TIMEOUT", "1m") // a command waits as long for a busy machine as a test does
+			e.Setenv("KVD_TIMEOUT", "1m") // allows for a busy machine
 			e.Setenv("TMPDIR", e.WorkDir)
 			e.Setenv("GOROOT", "")
-			if !otherDisk() {
+			if !hasSecondFileSystem() {
 				return nil
 			}
 			dir, err := os.MkdirTemp(sharedMemory, "kvd-test-")
@@ -67,7 +67,7 @@ func TestScripts(t *testing.T) {
 			case "root":
 				return os.Geteuid() == 0, nil
 			case "elsewhere":
-				return otherDisk(), nil
+				return hasSecondFileSystem(), nil
 			case "race":
 				return raceDetector, nil
 			case "long":
@@ -96,22 +96,22 @@ func TestScripts(t *testing.T) {
 
 const sharedMemory = "/dev/shm"
 
-// otherDisk reports whether there is a file system besides that of the scripts: ELSEWHERE is a
-// directory on it.
-func otherDisk() bool {
+// hasSecondFileSystem reports whether sharedMemory is on a different file system than the scripts.
+// If so, $ELSEWHERE is a directory on it.
+func hasSecondFileSystem() bool {
 	var here, there syscall.Stat_t
 	return syscall.Stat(os.TempDir(), &here) == nil && syscall.Stat(sharedMemory, &there) == nil &&
 		here.Dev != there.Dev
 }
 
-// runningNode is the node of a script.
+// runningNode is the process of a started node.
 type runningNode struct {
 	cmd   *exec.Cmd
 	ready cli.ReadyLine
 }
 
-// nodes maps the work directory of a script to its node, or with the name behind it to one of the
-// nodes of its cluster. Scripts run in parallel.
+// nodes maps the work directory of a script to its node, and WORK/NAME to the cluster member NAME.
+// Scripts run in parallel.
 var nodes = newNodeTable()
 
 // scriptNode is "node [flags]": it starts a node on $WORK/data unless --data says otherwise, waits
@@ -134,9 +134,9 @@ func scriptNode(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Setenv("HTTP", n.ready.HTTP)
 }
 
-// scriptMember is "member NAME [flags]": it starts one more node of a cluster, on $WORK/NAME and with
-// its log beside that, and waits until it serves. NAME becomes its address,
-// NAME_http that for HTTP.
+// scriptMember is "member NAME [flags]": it starts a cluster member on $WORK/NAME, logging to
+// $WORK/NAME.log, and waits until it serves. It sets $NAME to its address and $NAME_http to its
+// HTTP URL.
 func scriptMember(ts *testscript.TestScript, neg bool, args []string) {
 	dir := ts.Getenv("WORK") + "/" + args[0]
 	full := []string{"serve", "-o", "json", "--admin", "off", "--data", dir}
@@ -151,11 +151,11 @@ func scriptMember(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Setenv(args[0]+"_http", n.ready.HTTP)
 }
 
-// scriptEnded is "ended NAME": the member ends by itself, with exit code 0 unless negated.
+// scriptEnded is "ended NAME": it waits for the member to exit, with code 0 unless negated.
 func scriptEnded(ts *testscript.TestScript, neg bool, args []string) {
 	err := nodes.get(ts.Getenv("WORK") + "/" + args[0]).cmd.Wait()
 	if (err != nil) != neg {
-		ts.Fatalf("%s ended: %v", args[0], err)
+		ts.Fatalf("%s exited: %v", args[0], err)
 	}
 }
 
@@ -163,12 +163,12 @@ func startNode(args []string, logName string) (*runningNode, error) {
 	return startNodeOf("kvd", args, logName)
 }
 
-// startNodeOf starts a node of any version.
+// startNodeOf starts a node with the given kvd binary and waits until it serves.
 func startNodeOf(binary string, args []string, logName string) (*runningNode, error) {
 	known := filepath.Join(filepath.Dir(logName), "known_nodes")
 	args = slices.Insert(slices.Clone(args), 1, "--known-nodes", known, "--with-stdin")
 	n := &runningNode{cmd: exec.Command(binary, args...)}
-	// Never written to: it ends with this process, and the node with it.
+	// The pipe is never written to. It closes when this process exits, which stops the node.
 	if _, err := n.cmd.StdinPipe(); err != nil {
 		return nil, err
 	}
@@ -193,14 +193,14 @@ func startNodeOf(binary string, args []string, logName string) (*runningNode, er
 	if err != nil {
 		_ = n.cmd.Process.Kill()
 		_ = n.cmd.Wait()
-		said, _ := os.ReadFile(logName)
-		return nil, fmt.Errorf("node did not start: %w: %s", err, said)
+		output, _ := os.ReadFile(logName)
+		return nil, fmt.Errorf("node did not start: %w: %s", err, output)
 	}
 	return n, nil
 }
 
-// scriptStopNode is "stopnode [signal]": it stops the node and checks that it exits with 0. With the
-// name of a member before the signal it stops that.
+// scriptStopNode is "stopnode [NAME] [KILL|INT]": it signals the node, or the member NAME. Except
+// after KILL, the exit code must be 0.
 func scriptStopNode(ts *testscript.TestScript, neg bool, args []string) {
 	n := nodes.get(ts.Getenv("WORK"))
 	if len(args) > 0 {
@@ -248,13 +248,14 @@ func scriptAwait(ts *testscript.TestScript, neg bool, args []string) {
 		if err == nil && pattern.MatchString(ts.ReadFile("stdout")) {
 			return
 		}
-		if time.Since(began) > readyMax {
-			ts.Fatalf("no match for %#q after %v: %v", args[0], readyMax, err)
+		if time.Since(began) > startTimeout {
+			ts.Fatalf("no match for %#q after %v: %v", args[0], startTimeout, err)
 		}
 	}
 }
 
-// scriptRepeat is "repeat VAR TEXT N": VAR becomes N times TEXT. With @FILE it goes to a file.
+// scriptRepeat is "repeat VAR TEXT N": it sets VAR to TEXT repeated N times. With @FILE in place of
+// VAR, it writes a file.
 func scriptRepeat(ts *testscript.TestScript, neg bool, args []string) {
 	n, err := strconv.Atoi(args[2])
 	ts.Check(err)
@@ -266,7 +267,7 @@ func scriptRepeat(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Setenv(args[0], text)
 }
 
-// scriptHTTPGet is "httpget PATH CODE FILE": the admin's answer goes to FILE.
+// scriptHTTPGet is "httpget PATH CODE FILE": it writes the response of the admin endpoint to FILE.
 func scriptHTTPGet(ts *testscript.TestScript, neg bool, args []string) {
 	r, err := http.Get("http://" + ts.Getenv("ADMIN") + args[0])
 	ts.Check(err)
@@ -274,20 +275,20 @@ func scriptHTTPGet(ts *testscript.TestScript, neg bool, args []string) {
 	body, err := io.ReadAll(r.Body)
 	ts.Check(err)
 	if strconv.Itoa(r.StatusCode) != args[1] {
-		ts.Fatalf("%s answers %s, want %s: %s", args[0], r.Status, args[1], body)
+		ts.Fatalf("%s returned %s, want %s: %s", args[0], r.Status, args[1], body)
 	}
 	ts.Check(os.WriteFile(ts.MkAbs(args[2]), body, 0o644))
 }
 
-// scriptCurl is "curl CODE args...": it runs curl. The answer goes to the files head and body, ETAG
-// becomes what it has seen.
+// scriptCurl is "curl CODE args...": it runs curl, writes the response to the files head and body,
+// and sets ETAG.
 func scriptCurl(ts *testscript.TestScript, neg bool, args []string) {
 	body := ts.MkAbs("body")
-	ts.Check(os.WriteFile(body, nil, 0o644)) // curl makes none for an empty answer
+	ts.Check(os.WriteFile(body, nil, 0o644)) // curl creates no file for an empty body
 	ts.Check(ts.Exec("curl", append([]string{"-sS", "--noproxy", "*", "-o", body, "-D",
 		ts.MkAbs("head"), "-w", "%{http_code}"}, args[1:]...)...))
 	if code := ts.ReadFile("stdout"); code != args[0] {
-		ts.Fatalf("answer %s, want %s: %s", code, args[0], ts.ReadFile("body"))
+		ts.Fatalf("status %s, want %s: %s", code, args[0], ts.ReadFile("body"))
 	}
 	_, tag, _ := strings.Cut(ts.ReadFile("head"), "\nEtag: ")
 	tag, _, _ = strings.Cut(tag, "\r\n")
@@ -310,19 +311,19 @@ func scriptFIFO(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Check(syscall.Mkfifo(ts.MkAbs(args[0]), 0o644))
 }
 
-// scriptAddress is "address VAR": VAR becomes an address that is free, for the list of a cluster.
+// scriptAddress is "address VAR": it sets VAR to a free address, for use in a member list.
 func scriptAddress(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Setenv(args[0], freeAddr())
 }
 
-// scriptContext is "context VAR": VAR becomes the context in the JSON on stdout.
+// scriptContext is "context VAR": it sets VAR to the context in the JSON on stdout.
 func scriptContext(ts *testscript.TestScript, neg bool, args []string) {
 	var got struct{ Context string }
 	ts.Check(json.Unmarshal([]byte(ts.ReadFile("stdout")), &got))
 	ts.Setenv(args[0], got.Context)
 }
 
-// scriptGlob is "glob VAR PATTERN": VAR becomes the last file that matches.
+// scriptGlob is "glob VAR PATTERN": it sets VAR to the last file that matches.
 func scriptGlob(ts *testscript.TestScript, neg bool, args []string) {
 	names, err := filepath.Glob(ts.MkAbs(args[1]))
 	ts.Check(err)

@@ -48,7 +48,7 @@ func TestNodeNotifiesSystemdAndDrainsOnHangup(t *testing.T) {
 	kvd(t, "put", "k", "v", "--addr", addr, "--known-nodes", known, "--timeout", "1m")
 
 	stop := syscall.SIGHUP
-	if signal.Ignored(stop) { // under nohup the node inherits that, and has to survive the signal
+	if signal.Ignored(stop) { // under nohup, the node inherits the ignored signal and must survive it
 		if err := node.Process.Signal(stop); err != nil {
 			t.Fatal(err)
 		}

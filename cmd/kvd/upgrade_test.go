@@ -9,26 +9,26 @@ import (
 	"time"
 )
 
-// TestUpgradeFromList upgrades a cluster that a list has made, one node after the other, while
-// clients go on. Until all are of this version members cannot be changed, and until the first
-// change there is a way back.
+// TestUpgradeFromList performs a rolling upgrade, under load, of a cluster that was bootstrapped
+// from a member list. Membership changes must be refused until all nodes are upgraded, and a
+// downgrade must be possible until the first change.
 func TestUpgradeFromList(t *testing.T) {
 	if raceDetector {
-		t.Skip("builds kvd once more, as it is without the detector")
+		t.Skip("builds kvd again, without the race detector")
 	}
-	skipUnlessLong(t, "builds kvd once more")
+	skipUnlessLong(t, "builds kvd again")
 	t.Parallel()
 	old := releasedBinary(t)
-	g := newGrowthOf(t, old, 3)
-	keys, rest := g.work(g.stats)
+	g := newElasticClusterOf(t, old, 3)
+	keys, stopClients := g.startClients(g.stats)
 	time.Sleep(time.Second)
 
 	replace := func(i int, binary string) {
-		g.stats.befall("an upgrade", g.nodes[i].id)
+		g.stats.noteFault("an upgrade", g.nodes[i].id)
 		g.stop(i)
 		g.nodes[i].binary = binary
 		g.start(i)
-		g.stats.befall("the end of an upgrade")
+		g.stats.noteFault("the end of an upgrade")
 	}
 	refused := func(old string) {
 		t.Helper()
@@ -43,11 +43,11 @@ func TestUpgradeFromList(t *testing.T) {
 				return err != nil && strings.Contains(err.Error(), "the first membership change") &&
 					strings.Contains(err.Error(), "run an older version: "+old)
 			}
-			g.await(n.id+" sees that "+old+" is of an older version", func() bool {
+			g.await(n.id+" sees that "+old+" runs an older version", func() bool {
 				return isRefused(change("--dry-run"))
 			})
 			if err := change("--yes"); !isRefused(err) {
-				t.Errorf("members can be changed at %s while %s is of an older version: %v", n.id, old, err)
+				t.Errorf("%s did not refuse a membership change while %s runs an older version: %v", n.id, old, err)
 			}
 		}
 	}
@@ -65,23 +65,23 @@ func TestUpgradeFromList(t *testing.T) {
 	g.await("members can be changed", func() bool {
 		return g.command("node", "set", "n1", "--weight", "1", "--yes") == nil
 	})
-	do := g.joining()
+	do := g.prepareJoin()
 	if err := do(); err != nil {
 		t.Fatal(err)
 	}
 	g.await("the fourth node has its share", func() bool { return g.isSettled(4) })
-	rest()
-	g.settled(names(keys), time.Minute)
+	stopClients()
+	g.awaitConvergence(keyNames(keys), time.Minute)
 	g.checkKeys(keys)
 	t.Logf("%s; %d objects equal on disk", g.stats, g.compareDisks())
 
 	g.nodes[0].binary = old
 	if err := g.tryStart(0); err == nil {
-		t.Error("an older version starts after the first change")
+		t.Error("an older version started after the first membership change")
 	}
 }
 
-// releasedBinary builds the version that was released, as the history has it.
+// releasedBinary builds the released version from the git history.
 func releasedBinary(t *testing.T) string {
 	t.Helper()
 	const released = "b97497d"
@@ -89,7 +89,7 @@ func releasedBinary(t *testing.T) string {
 	archive := exec.Command("git", "-C", filepath.Join("..", ".."), "archive", "--output",
 		filepath.Join(dir, "source.tar"), released)
 	if out, err := archive.CombinedOutput(); err != nil {
-		t.Skipf("there is no history to build %s from: %v: %s", released, err, out)
+		t.Skipf("commit %s is not in the git history: %v: %s", released, err, out)
 	}
 	source := filepath.Join(dir, "source")
 	if err := os.Mkdir(source, 0o755); err != nil {
@@ -97,7 +97,7 @@ func releasedBinary(t *testing.T) string {
 	}
 	binary := filepath.Join(dir, "kvd")
 	build := exec.Command("go", "build", "-trimpath", "-o", binary, "./cmd/kvd")
-	// With the settings of package/build, so that the two share their compiled dependencies.
+	// Use the settings of package/build, so that both builds share their compiled dependencies.
 	build.Dir, build.Env = source, append(os.Environ(), "CGO_ENABLED=0")
 	for _, cmd := range []*exec.Cmd{
 		exec.Command("tar", "-xf", filepath.Join(dir, "source.tar"), "-C", source), build,

@@ -11,9 +11,9 @@ import (
 	"kvd/cmd/kvd/internal/commands"
 )
 
-// TestPathsAreKnown: a flag that names a file or a directory completes as one, and its ~ is the home
-// directory.
-func TestPathsAreKnown(t *testing.T) {
+// TestPathFlagsAreAnnotated checks that every flag that names a file or directory is marked as a
+// path, which enables path completion and the expansion of ~.
+func TestPathFlagsAreAnnotated(t *testing.T) {
 	aboutFiles := regexp.MustCompile(`\b(directory|file)\b`)
 	seen := 0
 	var visit func(cmd *cobra.Command)
@@ -22,7 +22,7 @@ func TestPathsAreKnown(t *testing.T) {
 			takesPath := f.Value.Type() == "string" && f.Name != "pin" && f.Name != "cert" &&
 				aboutFiles.MatchString(f.Usage)
 			if takesPath != cli.IsPath(f) {
-				t.Errorf("%s --%s is a path: %v, is known as one: %v", cmd.CommandPath(), f.Name,
+				t.Errorf("%s --%s takes a path: %v, but IsPath returns %v", cmd.CommandPath(), f.Name,
 					takesPath, cli.IsPath(f))
 			}
 			if takesPath {

@@ -17,7 +17,7 @@ import (
 	"kvd/cmd/kvd/internal/commands"
 )
 
-// silentAddress is one where packets come to and nothing comes from.
+// silentAddress returns an address that accepts packets and never responds.
 func silentAddress(t *testing.T) string {
 	t.Helper()
 	c, err := net.ListenUDP("udp", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
@@ -28,8 +28,8 @@ func silentAddress(t *testing.T) string {
 	return c.LocalAddr().String()
 }
 
-// serveHere runs a node in this process and returns where it listens.
-func serveHere(t *testing.T, flags ...string) string {
+// serveInProcess runs a node in this process and returns its listen address.
+func serveInProcess(t *testing.T, flags ...string) string {
 	t.Helper()
 	stdin, stop := io.Pipe()
 	ready, stdout := io.Pipe()
@@ -44,7 +44,7 @@ func serveHere(t *testing.T, flags ...string) string {
 	t.Cleanup(func() {
 		_ = stop.Close()
 		if code := <-ended; code != cli.ExitOK {
-			t.Errorf("the node ended with %d", code)
+			t.Errorf("the node exited with %d", code)
 		}
 	})
 	var r cli.ReadyLine
@@ -58,8 +58,8 @@ func serveHere(t *testing.T, flags ...string) string {
 	return r.Listen
 }
 
-// command runs one and returns its exit code, its output and how long it took.
-func command(t *testing.T, args ...string) (code int, out string, took time.Duration) {
+// runInProcess runs a kvd command in this process and returns its exit code, output and duration.
+func runInProcess(t *testing.T, args ...string) (code int, out string, took time.Duration) {
 	t.Helper()
 	var stdout bytes.Buffer
 	began := time.Now()
@@ -67,9 +67,10 @@ func command(t *testing.T, args ...string) (code int, out string, took time.Dura
 	return code, stdout.String(), time.Since(began)
 }
 
-// passed returns how much time this process has seen go by since now: less than a clock says where the
-// machine is suspended or leaves it no processor.
-func passed(t *testing.T) func() time.Duration {
+// startTickClock returns a function that reports how long this process has run since the call.
+// Unlike the wall clock, it excludes time in which the machine was suspended or the process got no
+// CPU.
+func startTickClock(t *testing.T) func() time.Duration {
 	const step = 50 * time.Millisecond
 	var steps atomic.Int64
 	go func() {
@@ -81,19 +82,19 @@ func passed(t *testing.T) func() time.Duration {
 	return func() time.Duration { return time.Duration(steps.Load()) * step }
 }
 
-// What --timeout says is the time of the whole command, whatever it asks for how often. A put took
-// twice as long, and other commands as long for each address.
-func TestTimeoutIsThatOfTheCommand(t *testing.T) {
+// TestTimeoutCoversWholeCommand checks that --timeout limits the whole command, regardless of the
+// number of requests and addresses.
+func TestTimeoutCoversWholeCommand(t *testing.T) {
 	t.Parallel()
 	flags := []string{"--known-nodes", filepath.Join(t.TempDir(), "known"), "--timeout", "4s",
 		"--addr", silentAddress(t) + "," + silentAddress(t)}
-	seen := passed(t)
+	seen := startTickClock(t)
 	var all sync.WaitGroup
 	for _, args := range [][]string{{"put", "k", "v"}, {"get", "k"}, {"del", "k"}, {"ring"},
 		{"explain", "k"}, {"scan"}, {"export", "--jsonl", "-"}, {"import", "--jsonl", "-"},
 		{"status", "--addr", silentAddress(t)}} {
 		all.Go(func() {
-			code, _, took := command(t, slices.Concat(args[:1], flags, args[1:])...)
+			code, _, took := runInProcess(t, slices.Concat(args[:1], flags, args[1:])...)
 			if code != cli.ExitFailed || took < 3900*time.Millisecond || seen() > 7500*time.Millisecond {
 				t.Errorf("%s: exit code %d after %v", args[0], code, took)
 			}
@@ -102,20 +103,21 @@ func TestTimeoutIsThatOfTheCommand(t *testing.T) {
 	all.Wait()
 }
 
-// A dead address costs little wherever it stands: first in --addr, and as that of the ring.
-func TestSilentAddressCostsLittle(t *testing.T) {
+// TestUnresponsiveAddressIsSkipped checks that commands do not wait out their timeout for a dead
+// address, whether it is first in --addr or advertised in the ring.
+func TestUnresponsiveAddressIsSkipped(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("KVD_TLS", filepath.Join(dir, "tls"))
-	t.Setenv("KVD_TIMEOUT", "1m") // what it would cost
-	if code, _, _ := command(t, "cert", "init"); code != cli.ExitOK {
+	t.Setenv("KVD_TIMEOUT", "1m") // the cost of waiting for the dead address
+	if code, _, _ := runInProcess(t, "cert", "init"); code != cli.ExitOK {
 		t.Fatal(code)
 	}
 	silent := silentAddress(t)
-	addr := serveHere(t, "--id", "n1", "--cluster", "n1="+silent, "--listen", "127.0.0.1:0",
+	addr := serveInProcess(t, "--id", "n1", "--cluster", "n1="+silent, "--listen", "127.0.0.1:0",
 		"--data", filepath.Join(dir, "data"))
 	t.Setenv("KVD_ADDR", silent+","+addr)
 	for _, args := range [][]string{{"put", "k", "v"}, {"get", "k"}, {"ring"}, {"scan"}} {
-		code, out, took := command(t, args...)
+		code, out, took := runInProcess(t, args...)
 		if code != cli.ExitOK || took > 30*time.Second {
 			t.Errorf("%v: exit code %d after %v: %s", args, code, took, out)
 		}

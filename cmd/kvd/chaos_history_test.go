@@ -8,29 +8,32 @@ import (
 	"time"
 )
 
-// chaosKey is what is known of a key from outside: each write, how it ended, and what it had seen.
+// chaosKey is the history of a key as its clients see it: each write, its outcome, and the writes
+// that its context covered.
 type chaosKey struct {
 	name   string
-	shared bool // by all clients
-	blind  bool // some writes come without a context
+	shared bool // written by all clients
+	blind  bool // some writes have no context
 
-	mu     sync.Mutex
-	writes []*chaosWrite
-	byName map[string]*chaosWrite // by value
-	// Of the last acknowledged write, if the key has one owner.
+	mu      sync.Mutex
+	writes  []*chaosWrite
+	byValue map[string]*chaosWrite // by value
+	// The last acknowledged write and its context. They are used only for private keys.
 	last        *chaosWrite
 	lastContext []byte
 }
 
 type chaosWrite struct {
-	value   string // unique, also of a delete
+	value   string // unique, even for a delete
 	deletes bool
 	state   chaosState
 	began   time.Time
-	ended   time.Time // the zero time: perhaps not yet, or never
-	// What its context covers for certain: the values that were read, or the writer's write before.
+	ended   time.Time // zero while the write may still take effect
+	// saw lists the writes that the context is known to cover: those that were read, or the
+	// writer's previous write.
 	saw []*chaosWrite
-	// It replaced whatever its coordinator had: perhaps everything that had begun before its end.
+	// A blind write replaces whatever its coordinator holds, which may be any write that began
+	// before it ended.
 	blind bool
 }
 
@@ -39,21 +42,21 @@ type chaosState uint8
 const (
 	chaosInDoubt chaosState = iota
 	chaosAcked
-	chaosRefused // it was not begun, said the cluster
+	chaosRefused // the cluster reported that the write was not applied
 )
 
 func newChaosKey(name string, shared, blind bool) *chaosKey {
-	return &chaosKey{name: name, shared: shared, blind: blind, byName: map[string]*chaosWrite{}}
+	return &chaosKey{name: name, shared: shared, blind: blind, byValue: map[string]*chaosWrite{}}
 }
 
-// begin notes a write before it is sent.
+// begin records a write before it is sent.
 func (k *chaosKey) begin(w *chaosWrite) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	w.began = time.Now()
 	k.writes = append(k.writes, w)
 	if !w.deletes {
-		k.byName[w.value] = w
+		k.byValue[w.value] = w
 	}
 }
 
@@ -68,15 +71,16 @@ func (k *chaosKey) end(w *chaosWrite, s chaosState, context []byte) {
 	}
 }
 
-// known turns values into the writes that they are of.
-func (k *chaosKey) known(values [][]byte) (writes []*chaosWrite, err error) {
+// writesOf maps values to the writes that produced them. Values of unknown or refused writes are
+// errors.
+func (k *chaosKey) writesOf(values [][]byte) (writes []*chaosWrite, err error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	for _, v := range values {
-		w := k.byName[string(v)]
+		w := k.byValue[string(v)]
 		switch {
 		case w == nil:
-			return nil, fmt.Errorf("%s has %q, which nobody wrote", k.name, v)
+			return nil, fmt.Errorf("%s has %q, which was never written", k.name, v)
 		case w.state == chaosRefused:
 			return nil, fmt.Errorf("%s has %q, which was refused", k.name, v)
 		}
@@ -95,11 +99,11 @@ func (w *chaosWrite) mayHaveSeen(older *chaosWrite) bool {
 	return w.blind && (w.ended.IsZero() || older.began.Before(w.ended))
 }
 
-// check compares what a key has in the end with what may be left. Each acknowledged write is there,
-// or a write that may have seen it is, or one that replaced that in turn, or it was deleted. And
-// nothing is there that an acknowledged write had seen, or what that had seen.
+// check validates the final values of the key. Each acknowledged write must be present, or have
+// been superseded by a chain of writes that ends in a present value or a delete. No value may be
+// present that an acknowledged write superseded, directly or transitively.
 func (k *chaosKey) check(values [][]byte) error {
-	left, err := k.known(values)
+	left, err := k.writesOf(values)
 	if err != nil {
 		return err
 	}
@@ -132,7 +136,8 @@ func (k *chaosKey) check(values [][]byte) error {
 	return nil
 }
 
-// accounted goes from what is left, and from deletes, back to what they may have replaced.
+// accounted returns the remaining writes, the deletes, and all writes that those may have
+// superseded.
 func (k *chaosKey) accounted(left []*chaosWrite) map[*chaosWrite]bool {
 	queue := append([]*chaosWrite(nil), left...)
 	for _, w := range k.writes {
@@ -161,7 +166,8 @@ func (k *chaosKey) accounted(left []*chaosWrite) map[*chaosWrite]bool {
 	return all
 }
 
-// The record is itself to be trusted: each kind of loss is found, and what is allowed is.
+// TestChaosRecord tests the checker itself: it must detect each kind of loss and accept legal
+// outcomes.
 func TestChaosRecord(t *testing.T) {
 	now := time.Now()
 	at := func(second int) time.Time { return now.Add(time.Duration(second) * time.Second) }
@@ -186,27 +192,27 @@ func TestChaosRecord(t *testing.T) {
 	}{
 		{[]*chaosWrite{a}, "a", ""},
 		{[]*chaosWrite{a}, "", "lost"},
-		{[]*chaosWrite{a}, "a x", "nobody wrote"},
+		{[]*chaosWrite{a}, "a x", "never written"},
 		{[]*chaosWrite{a, b}, "b", ""},
 		{[]*chaosWrite{a, b}, "a", "lost"},
 		{[]*chaosWrite{a, b}, "a b", "replaced"},
 		{[]*chaosWrite{a, b, doubt}, "doubt", ""},
 		{[]*chaosWrite{a, b, doubt}, "b", ""},
-		{[]*chaosWrite{a, b, doubt}, "b doubt", ""}, // still on its way
+		{[]*chaosWrite{a, b, doubt}, "b doubt", ""}, // the write in doubt is still propagating
 		{[]*chaosWrite{a, b, doubt}, "", "lost"},
 		{[]*chaosWrite{a, b, doubt, after}, "after", ""},
 		{[]*chaosWrite{a, b, doubt, after}, "b after", "replaced"},
 		{[]*chaosWrite{a, b, gone}, "", ""},
 		{[]*chaosWrite{a, b, refused}, "refused", "refused"},
 		{[]*chaosWrite{a, blind}, "blind", ""},
-		{[]*chaosWrite{a, blind}, "a blind", ""}, // another coordinator
+		{[]*chaosWrite{a, blind}, "a blind", ""}, // the coordinator did not have a
 		{[]*chaosWrite{a, blind}, "a", "lost"},
 		{[]*chaosWrite{late, blind}, "blind", "lost"},
 	} {
 		k := newChaosKey("k", true, true)
 		for _, w := range c.writes {
 			k.writes = append(k.writes, w)
-			k.byName[w.value] = w
+			k.byValue[w.value] = w
 		}
 		var values [][]byte
 		for v := range strings.FieldsSeq(c.left) {

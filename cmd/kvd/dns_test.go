@@ -15,8 +15,9 @@ import (
 	"kvd/cmd/kvd/internal/demo"
 )
 
-// nameServer answers for this process: every name is this machine, once they are known.
-func nameServer(t *testing.T) (known *atomic.Bool) {
+// startNameServer installs a DNS server for this process. It returns NXDOMAIN until known is set,
+// and then resolves every name to 127.0.0.1.
+func startNameServer(t *testing.T) (known *atomic.Bool) {
 	t.Helper()
 	socket, err := net.ListenUDP("udp", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	if err != nil {
@@ -53,20 +54,20 @@ func nameServer(t *testing.T) (known *atomic.Bool) {
 					Body:   &dnsmessage.AResource{A: [4]byte{127, 0, 0, 1}}}}
 			}
 			if answer, err := m.Pack(); err == nil {
-				_, _ = socket.WriteToUDP(answer, from) // who asks asks again
+				_, _ = socket.WriteToUDP(answer, from) // the resolver retries
 			}
 		}
 	}()
 	return known
 }
 
-// Containers that are started together have names a moment later than processes. The nodes wait for
-// their own and for each other's, and clients for those of the nodes.
-func TestNamesAreKnownLate(t *testing.T) {
-	known := nameServer(t)
+// TestHostNamesResolveLate covers containers whose DNS names appear shortly after their processes
+// start. Nodes must wait for their own and each other's names, and clients for those of the nodes.
+func TestHostNamesResolveLate(t *testing.T) {
+	known := startNameServer(t)
 	dir := t.TempDir()
 	t.Setenv("KVD_TLS", filepath.Join(dir, "tls"))
-	if code, _, _ := command(t, "cert", "init"); code != cli.ExitOK {
+	if code, _, _ := runInProcess(t, "cert", "init"); code != cli.ExitOK {
 		t.Fatal(code)
 	}
 	ports, err := demo.FreePorts(2)
@@ -80,17 +81,17 @@ func TestNamesAreKnownLate(t *testing.T) {
 	}
 	put := make(chan int, 1)
 	go func() {
-		code, _, _ := command(t, "put", "k", "v", "--w", "ALL", "--addr", addrs[0],
+		code, _, _ := runInProcess(t, "put", "k", "v", "--w", "ALL", "--addr", addrs[0],
 			"--timeout", "60s")
 		put <- code
 	}()
 	time.AfterFunc(500*time.Millisecond, func() { known.Store(true) })
 	for i := range addrs {
 		id := fmt.Sprintf("n%d", i+1)
-		serveHere(t, "--id", id, "--cluster", "n1="+addrs[0]+",n2="+addrs[1],
+		serveInProcess(t, "--id", id, "--cluster", "n1="+addrs[0]+",n2="+addrs[1],
 			"--insecure-any-client", "--data", filepath.Join(dir, id))
 	}
 	if code := <-put; code != cli.ExitOK {
-		t.Errorf("put ended with %d", code)
+		t.Errorf("put exited with %d", code)
 	}
 }

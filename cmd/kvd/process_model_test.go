@@ -13,24 +13,24 @@ import (
 	"kvd/lsm"
 )
 
-// record is what the clients of a node know of its contents, kept outside of it: what was
-// acknowledged, and what nobody knows the end of. It judges every read, and what a node that was
-// started again has. Each key belongs to one writer, and a writer makes one operation at a time.
-type record struct {
-	writers []*writerRecord
+// nodeModel tracks the contents of a node as its clients know them: the acknowledged operations and
+// those in doubt. It validates every read, and the contents after a restart. Each key belongs to
+// one writer, and a writer issues one operation at a time.
+type nodeModel struct {
+	writers []*writerModel
 
-	tick atomic.Int64 // a clock that orders what happens here
+	tick atomic.Int64 // a logical clock that orders the operations
 }
 
-type writerRecord struct {
-	// Fixed.
+type writerModel struct {
+	// These fields are immutable.
 	tick  *atomic.Int64
 	id    int
 	names []string
-	keys  map[string]*keyRecord
+	keys  map[string]*keyModel
 
-	mu    sync.Mutex // guards all below, and the keys
-	n     int        // number of the last operation, rising for ever
+	mu    sync.Mutex // guards the fields below and the values of keys
+	n     int        // the number of the last operation; never reset
 	acked []*operation
 }
 
@@ -41,8 +41,8 @@ type operation struct {
 	changes []change
 
 	issued, acked int64 // ticks
-	// Of an acknowledged one its place among them since the start of the node, from 1. Of another
-	// one how many were acknowledged before it began.
+	// position is the 1-based index of an acknowledged operation among those of its writer since
+	// the node started. For other operations, it is the number acknowledged before they began.
 	position int
 	doubt    bool
 }
@@ -53,54 +53,54 @@ type change struct {
 	size int
 }
 
-// keyVersion is the state of a key after an operation. op is nil for the one a node started with.
+// keyVersion is the state of a key after an operation. op is nil for the state at startup.
 type keyVersion struct {
 	n, size int
 	op      *operation
 }
 
-// keyRecord is the history of a key since the node was started. A key in doubt is left alone until
-// the node is started again: a request that nobody waits for any more may still be executed.
-type keyRecord struct {
+// keyModel is the history of a key since the node started. A key in doubt is not written again
+// until the node restarts, because an abandoned request may still be executed.
+type keyModel struct {
 	versions []keyVersion
 }
 
-func (k *keyRecord) last() keyVersion { return k.versions[len(k.versions)-1] }
+func (k *keyModel) last() keyVersion { return k.versions[len(k.versions)-1] }
 
-func (k *keyRecord) inDoubt() bool {
+func (k *keyModel) inDoubt() bool {
 	op := k.last().op
 	return op != nil && op.doubt
 }
 
-// newRecord returns the record of an empty node.
-func newRecord(writers, keys int) *record {
-	rec := new(record)
+// newNodeModel returns the model of an empty node.
+func newNodeModel(writers, keys int) *nodeModel {
+	model := new(nodeModel)
 	for id := range writers {
-		w := &writerRecord{tick: &rec.tick, id: id, keys: make(map[string]*keyRecord)}
+		w := &writerModel{tick: &model.tick, id: id, keys: make(map[string]*keyModel)}
 		for i := range keys {
 			name := fmt.Sprintf("w%02d/%04d", id, i)
 			w.names = append(w.names, name)
-			w.keys[name] = &keyRecord{versions: []keyVersion{{size: -1}}}
+			w.keys[name] = &keyModel{versions: []keyVersion{{size: -1}}}
 		}
-		rec.writers = append(rec.writers, w)
+		model.writers = append(model.writers, w)
 	}
-	return rec
+	return model
 }
 
-// writerOf returns the writer of a key, nil if there is none.
-func (rec *record) writerOf(key string) *writerRecord {
+// writerOf returns the writer of key, or nil if there is none.
+func (model *nodeModel) writerOf(key string) *writerModel {
 	var id int
-	if _, err := fmt.Sscanf(key, "w%02d/", &id); err != nil || id >= len(rec.writers) {
+	if _, err := fmt.Sscanf(key, "w%02d/", &id); err != nil || id >= len(model.writers) {
 		return nil
 	}
-	if w := rec.writers[id]; w.keys[key] != nil {
+	if w := model.writers[id]; w.keys[key] != nil {
 		return w
 	}
 	return nil
 }
 
-// appendValue appends the value that operation n gives a key: its name and n as far as they fit,
-// then bytes of which half can be compressed.
+// appendValue appends the value that operation n writes to key: the key and n, as far as they fit,
+// followed by bytes that compress to half their size.
 func appendValue(dst []byte, key string, n, size int) []byte {
 	start := len(dst)
 	dst = fmt.Appendf(dst, "%s#%d#", key, n)
@@ -115,23 +115,23 @@ func appendValue(dst []byte, key string, n, size int) []byte {
 	return dst[:start+max(size, 0)]
 }
 
-// is tells whether the version looks like what was read.
-func (v keyVersion) is(key string, value []byte, there bool) bool {
-	if !there || v.size < 0 {
-		return !there && v.size < 0
+// matches reports whether v is consistent with the result of a read.
+func (v keyVersion) matches(key string, value []byte, present bool) bool {
+	if !present || v.size < 0 {
+		return !present && v.size < 0
 	}
 	if len(value) != v.size {
 		return false
 	}
 	head := fmt.Appendf(nil, "%s#%d#", key, v.n)
 	if n := min(len(head), len(value)); !bytes.Equal(head[:n], value[:n]) {
-		return false // most often, and cheap
+		return false // the common case, and cheap to detect
 	}
 	return bytes.Equal(value, appendValue(nil, key, v.n, v.size))
 }
 
-// begin notes an operation that is about to be sent.
-func (w *writerRecord) begin(class lsm.Durability, changes []change) *operation {
+// begin records an operation that is about to be sent.
+func (w *writerModel) begin(class lsm.Durability, changes []change) *operation {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.n++
@@ -152,8 +152,8 @@ const (
 	outcomeDoubt
 )
 
-// finish notes how an operation ended.
-func (w *writerRecord) finish(op *operation, how outcome) {
+// finish records the outcome of an operation.
+func (w *writerModel) finish(op *operation, how outcome) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	switch how {
@@ -163,7 +163,7 @@ func (w *writerRecord) finish(op *operation, how outcome) {
 		op.position = len(w.acked)
 	case outcomeDoubt:
 		op.doubt = true
-	case outcomeRefused: // from here on, whoever sees it has seen something that never was
+	case outcomeRefused: // from now on, a read that returns this write is an error
 		for _, c := range op.changes {
 			k := w.keys[c.key]
 			k.versions = slices.DeleteFunc(k.versions, func(v keyVersion) bool { return v.op == op })
@@ -171,9 +171,9 @@ func (w *writerRecord) finish(op *operation, how outcome) {
 	}
 }
 
-// floor returns the number of the newest operation on key that is known to have happened: a read
-// that begins now sees that one or a later one.
-func (w *writerRecord) floor(key string) int {
+// floor returns the number of the newest operation on key that is known to have been applied. A
+// read that begins now must see that operation or a later one.
+func (w *writerModel) floor(key string) int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	versions := w.keys[key].versions
@@ -185,29 +185,29 @@ func (w *writerRecord) floor(key string) int {
 	return versions[0].n
 }
 
-// seen judges what a read of key found, which must be of operation low or a later one. It returns
-// the number of the operation: the next read by the same reader must not find an earlier one.
-func (w *writerRecord) seen(key string, value []byte, there bool, low int) (int, error) {
+// checkRead checks that a read of key returned the result of operation low or a later one. It
+// returns the number of that operation, which is the lower bound for the reader's next read.
+func (w *writerModel) checkRead(key string, value []byte, present bool, low int) (int, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, v := range w.keys[key].versions {
-		if v.n >= low && v.is(key, value, there) {
+		if v.n >= low && v.matches(key, value, present) {
 			return v.n, nil
 		}
 	}
-	return low, fmt.Errorf("%s is %s; operation %d or later was to be seen of %s", key,
-		shortValue(value, there), low, w.historyLocked(key))
+	return low, fmt.Errorf("%s is %s; want operation %d or later; history: %s", key,
+		shortValue(value, present), low, w.historyLocked(key))
 }
 
-func shortValue(value []byte, there bool) string {
-	if !there {
+func shortValue(value []byte, present bool) string {
+	if !present {
 		return "absent"
 	}
 	return fmt.Sprintf("%.40q (%d bytes)", value, len(value))
 }
 
-// historyLocked describes what is known of a key.
-func (w *writerRecord) historyLocked(key string) string {
+// historyLocked formats the history of key.
+func (w *writerModel) historyLocked(key string) string {
 	var b strings.Builder
 	versions := w.keys[key].versions
 	if n := len(versions); n > 8 {
@@ -230,28 +230,28 @@ func (w *writerRecord) historyLocked(key string) string {
 	return b.String()
 }
 
-// settle judges what a node has that was killed and started again, and makes it the state from
-// which the record goes on. All that was acknowledged is there if the node was stopped in order,
-// else all that was acknowledged as Sync or Async, and all that was acknowledged before any
-// operation began that is there: what is lost is the end of the history, never its middle. It
-// returns how many acknowledged operations are lost, which only NoSync ones may be.
-func (rec *record) settle(there map[string][]byte, orderly bool) (lost int, err error) {
-	for key, value := range there {
-		if rec.writerOf(key) == nil {
-			return 0, fmt.Errorf("%q, which nobody wrote, is %s", key, shortValue(value, true))
+// checkRecovered validates the contents of a restarted node and makes them the new initial state.
+// After a clean shutdown, all acknowledged operations must be present. Otherwise, those
+// acknowledged with Sync or Async must be present, and so must every operation that was
+// acknowledged before a surviving one began: a crash may lose only a suffix of the history.
+// checkRecovered returns the number of lost acknowledged operations, all of which are NoSync.
+func (model *nodeModel) checkRecovered(stored map[string][]byte, graceful bool) (lost int, err error) {
+	for key, value := range stored {
+		if model.writerOf(key) == nil {
+			return 0, fmt.Errorf("%q, which was never written, is %s", key, shortValue(value, true))
 		}
 	}
-	fits := make([][]bool, len(rec.writers))
-	at := make([]int, len(rec.writers)) // how many of the writer's operations there must be
-	since := int64(0)                   // what was acknowledged before must be there
-	for i, w := range rec.writers {
+	fits := make([][]bool, len(model.writers))
+	at := make([]int, len(model.writers)) // how many operations of each writer must have survived
+	since := int64(0)                     // operations acknowledged before this tick must have survived
+	for i, w := range model.writers {
 		var began int64
-		if fits[i], began, err = w.fits(there); err != nil {
+		if fits[i], began, err = w.matchingPrefixes(stored); err != nil {
 			return 0, err
 		}
 		since = max(since, began)
 		for _, op := range w.acked {
-			if orderly || op.class != lsm.NoSync {
+			if graceful || op.class != lsm.NoSync {
 				at[i] = op.position
 				since = max(since, op.issued)
 			}
@@ -259,7 +259,7 @@ func (rec *record) settle(there map[string][]byte, orderly bool) (lost int, err 
 	}
 	for again := true; again; {
 		again = false
-		for i, w := range rec.writers {
+		for i, w := range model.writers {
 			need := max(at[i], sort.Search(len(w.acked), func(j int) bool {
 				return w.acked[j].acked >= since
 			}))
@@ -268,7 +268,7 @@ func (rec *record) settle(there map[string][]byte, orderly bool) (lost int, err 
 				p++
 			}
 			if p > len(w.acked) {
-				return 0, w.lostError(there, need, slices.Index(fits[i], true))
+				return 0, w.lostError(stored, need, slices.Index(fits[i], true))
 			}
 			if p > at[i] {
 				at[i], again = p, true
@@ -278,49 +278,49 @@ func (rec *record) settle(there map[string][]byte, orderly bool) (lost int, err 
 			}
 		}
 	}
-	for i, w := range rec.writers {
+	for i, w := range model.writers {
 		lost += len(w.acked) - at[i]
-		w.restart(there)
+		w.restart(stored)
 	}
 	return lost, nil
 }
 
-// fits finds the moments in the history of a writer whose state is the one that is there: [p] is
-// the one after p acknowledged operations. began is when the last operation in doubt began that is
-// there.
-func (w *writerRecord) fits(there map[string][]byte) (at []bool, began int64, err error) {
-	happened, gone := map[*operation]string{}, map[*operation]string{}
+// matchingPrefixes finds the prefixes of the writer's history that produce the stored state: at[p]
+// is true if the state after p acknowledged operations matches. began is the start tick of the last
+// operation in doubt that was applied.
+func (w *writerModel) matchingPrefixes(stored map[string][]byte) (at []bool, began int64, err error) {
+	applied, gone := map[*operation]string{}, map[*operation]string{}
 	for _, key := range w.names {
 		k := w.keys[key]
 		if !k.inDoubt() {
 			continue
 		}
-		value, ok := there[key]
+		value, ok := stored[key]
 		before := slices.ContainsFunc(k.versions[:len(k.versions)-1], func(v keyVersion) bool {
-			return v.is(key, value, ok)
+			return v.matches(key, value, ok)
 		})
-		switch is := k.last().is(key, value, ok); {
+		switch is := k.last().matches(key, value, ok); {
 		case is && !before:
-			happened[k.last().op] = key
+			applied[k.last().op] = key
 			began = max(began, k.last().op.issued)
 		case !is:
 			gone[k.last().op] = key
 		}
 	}
-	for op, key := range happened {
+	for op, key := range applied {
 		if gone[op] != "" {
-			return nil, 0, fmt.Errorf("operation %d is there in part: %s has it, %s has not", op.n,
+			return nil, 0, fmt.Errorf("operation %d was applied partially: %s has it, but %s does not", op.n,
 				key, gone[op])
 		}
 	}
 	votes := make([]int, len(w.acked)+1)
 	for _, key := range w.names {
-		k, value, ok := w.keys[key], there[key], false
-		if _, ok = there[key]; len(k.versions) == 1 && !k.last().is(key, value, ok) {
+		k, value, ok := w.keys[key], stored[key], false
+		if _, ok = stored[key]; len(k.versions) == 1 && !k.last().matches(key, value, ok) {
 			return nil, 0, fmt.Errorf("%s, which was not written, is %s instead of%s", key,
 				shortValue(value, ok), w.historyLocked(key))
 		}
-		for p, ok := range k.fits(key, there, len(w.acked), happened, gone) {
+		for p, ok := range k.matchingPrefixes(key, stored, len(w.acked), applied, gone) {
 			if ok {
 				votes[p]++
 			}
@@ -331,16 +331,16 @@ func (w *writerRecord) fits(there map[string][]byte) (at []bool, began int64, er
 		at[p] = n == len(w.names)
 	}
 	if !slices.Contains(at, true) {
-		return nil, 0, w.mixedError(there, slices.Index(votes, slices.Max(votes)), happened, gone)
+		return nil, 0, w.mixedError(stored, slices.Index(votes, slices.Max(votes)), applied, gone)
 	}
 	return at, began, nil
 }
 
-// fits is writerRecord.fits for one key and a history of n acknowledged operations.
-func (k *keyRecord) fits(key string, there map[string][]byte, n int,
-	happened, gone map[*operation]string) []bool {
+// matchingPrefixes is writerModel.matchingPrefixes for one key and n acknowledged operations.
+func (k *keyModel) matchingPrefixes(key string, stored map[string][]byte, n int,
+	applied, gone map[*operation]string) []bool {
 	at := make([]bool, n+1)
-	value, ok := there[key]
+	value, ok := stored[key]
 	for i, v := range k.versions {
 		from, to := 0, n
 		if v.op != nil {
@@ -351,11 +351,11 @@ func (k *keyRecord) fits(key string, there map[string][]byte, n int,
 			switch {
 			case !next.doubt:
 				to = next.position - 1
-			case happened[next] != "":
+			case applied[next] != "":
 				continue
 			}
 		}
-		if v.op != nil && v.op.doubt && gone[v.op] != "" || !v.is(key, value, ok) {
+		if v.op != nil && v.op.doubt && gone[v.op] != "" || !v.matches(key, value, ok) {
 			continue
 		}
 		for p := from; p <= to; p++ {
@@ -366,46 +366,46 @@ func (k *keyRecord) fits(key string, there map[string][]byte, n int,
 }
 
 // lostError describes the loss of an acknowledged operation.
-func (w *writerRecord) lostError(there map[string][]byte, need, have int) error {
+func (w *writerModel) lostError(stored map[string][]byte, need, have int) error {
 	detail := ""
 	for _, op := range w.acked[min(have, need):need] {
 		for _, c := range op.changes {
-			value, ok := there[c.key]
-			if detail == "" && !w.keys[c.key].last().is(c.key, value, ok) {
-				detail = fmt.Sprintf("; %s is %s, known of it:%s", c.key, shortValue(value, ok),
+			value, ok := stored[c.key]
+			if detail == "" && !w.keys[c.key].last().matches(c.key, value, ok) {
+				detail = fmt.Sprintf("; %s is %s, history:%s", c.key, shortValue(value, ok),
 					w.historyLocked(c.key))
 			}
 		}
 	}
-	return fmt.Errorf("writer %d: of %d acknowledged operations %d had to survive, what is there "+
-		"is the state after %d%s", w.id, len(w.acked), need, have, detail)
+	return fmt.Errorf("writer %d: of %d acknowledged operations %d had to survive, but the node "+
+		"has the state after %d%s", w.id, len(w.acked), need, have, detail)
 }
 
-// mixedError describes a state that is none of the history, best like the one at p.
-func (w *writerRecord) mixedError(there map[string][]byte, p int,
-	happened, gone map[*operation]string) error {
+// mixedError describes a state that matches no prefix of the history. Prefix p is the closest.
+func (w *writerModel) mixedError(stored map[string][]byte, p int,
+	applied, gone map[*operation]string) error {
 	text := ""
 	for _, key := range w.names {
-		if !w.keys[key].fits(key, there, len(w.acked), happened, gone)[p] {
-			value, ok := there[key]
-			text += fmt.Sprintf("; %s is %s, known of it:%s", key, shortValue(value, ok),
+		if !w.keys[key].matchingPrefixes(key, stored, len(w.acked), applied, gone)[p] {
+			value, ok := stored[key]
+			text += fmt.Sprintf("; %s is %s, history:%s", key, shortValue(value, ok),
 				w.historyLocked(key))
 			if len(text) > 1000 {
 				break
 			}
 		}
 	}
-	return fmt.Errorf("writer %d: what is there was never the state; after operation %d of %d it "+
-		"was, but for this%s", w.id, p, len(w.acked), text)
+	return fmt.Errorf("writer %d: the contents match no prefix of the history; the closest is %d of %d "+
+		"operations%s", w.id, p, len(w.acked), text)
 }
 
-// restart makes what is there the state at the start.
-func (w *writerRecord) restart(there map[string][]byte) {
+// restart makes the stored state the start of a new history.
+func (w *writerModel) restart(stored map[string][]byte) {
 	for _, key := range w.names {
 		k := w.keys[key]
-		value, ok := there[key]
+		value, ok := stored[key]
 		for i := len(k.versions) - 1; i >= 0; i-- {
-			if v := k.versions[i]; v.is(key, value, ok) {
+			if v := k.versions[i]; v.matches(key, value, ok) {
 				k.versions = append(k.versions[:0], keyVersion{n: v.n, size: v.size})
 				break
 			}
@@ -414,24 +414,25 @@ func (w *writerRecord) restart(there map[string][]byte) {
 	w.acked = nil
 }
 
-// TestRecord shows that the record rejects what must not happen and takes what may.
-func TestRecord(t *testing.T) {
+// TestModelChecksRecovery checks that the model rejects illegal states after a restart and accepts
+// legal ones.
+func TestModelChecksRecovery(t *testing.T) {
 	const s, a, n = lsm.Sync, lsm.Async, lsm.NoSync
 	type step struct {
 		writer int
 		class  lsm.Durability
-		keys   []int // of the writer; below zero: deleted, counted from -1
+		keys   []int // key indexes; -1-i deletes key i
 		how    outcome
 	}
-	type has map[string]int // key -> operation of its writer, 0 for a value that nobody wrote
+	type has map[string]int // maps a key to an operation number; 0 is a value that was never written
 	acked, refused, doubt := outcomeAcked, outcomeRefused, outcomeDoubt
 	for _, c := range []struct {
 		name    string
 		steps   []step
-		there   has
+		stored  has
 		orderly bool
 		lost    int
-		wrong   string // what the error says, empty if all is well
+		wrong   string // part of the expected error, or "" for success
 	}{
 		{"all there", []step{{0, s, []int{0}, acked}}, has{"0/0": 1}, false, 0, ""},
 		{"synced and lost", []step{{0, s, []int{0}, acked}}, has{}, false, 0, "had to survive"},
@@ -443,7 +444,7 @@ func TestRecord(t *testing.T) {
 		{"deleted and back", []step{{0, s, []int{0}, acked}, {0, s, []int{-1}, acked}},
 			has{"0/0": 1}, false, 0, "had to survive"},
 		{"the middle lost", []step{{0, n, []int{0}, acked}, {0, n, []int{1}, acked}},
-			has{"0/1": 2}, false, 0, "never the state"},
+			has{"0/1": 2}, false, 0, "match no prefix"},
 		{"the end lost", []step{{0, n, []int{0}, acked}, {0, n, []int{1}, acked}},
 			has{"0/0": 1}, false, 1, ""},
 		{"another's middle lost", []step{{0, n, []int{0}, acked}, {1, n, []int{0}, acked}},
@@ -455,22 +456,22 @@ func TestRecord(t *testing.T) {
 			[]step{{0, n, []int{0}, acked}, {1, s, []int{0}, doubt}}, has{"1/0": 1}, false, 0,
 			"had to survive"},
 		{"half a batch", []step{{0, n, []int{0, 1}, acked}}, has{"0/0": 1}, false, 0,
-			"never the state"},
+			"match no prefix"},
 		{"half a batch in doubt", []step{{0, s, []int{0, 1}, doubt}}, has{"0/1": 1}, false, 0,
-			"in part"},
+			"applied partially"},
 		{"in doubt, there", []step{{0, s, []int{0, 1}, doubt}}, has{"0/0": 1, "0/1": 1}, false, 0,
 			""},
 		{"in doubt, not there", []step{{0, s, []int{0, 1}, doubt}}, has{}, true, 0, ""},
 		{"in doubt, nothing before", []step{{0, n, []int{0}, acked}, {0, s, []int{1}, doubt}},
-			has{"0/1": 2}, false, 0, "never the state"},
+			has{"0/1": 2}, false, 0, "match no prefix"},
 		{"refused, there", []step{{0, s, []int{0}, refused}}, has{"0/0": 1}, false, 0,
 			"which was not written"},
 		{"unknown value", nil, has{"0/0": 0}, false, 0, "which was not written"},
 		{"unknown value of a written key", []step{{0, s, []int{0}, acked}}, has{"0/0": 0}, false, 0,
-			"never the state"},
-		{"unknown key", nil, has{"7/0": 1}, false, 0, "nobody wrote"},
+			"match no prefix"},
+		{"unknown key", nil, has{"7/0": 1}, false, 0, "never written"},
 	} {
-		rec := newRecord(2, 3)
+		model := newNodeModel(2, 3)
 		for _, st := range c.steps {
 			var changes []change
 			for _, k := range st.keys {
@@ -480,29 +481,29 @@ func TestRecord(t *testing.T) {
 				}
 				changes = append(changes, ch)
 			}
-			w := rec.writers[st.writer]
+			w := model.writers[st.writer]
 			w.finish(w.begin(st.class, changes), st.how)
 		}
-		there := map[string][]byte{}
-		for name, n := range c.there {
+		stored := map[string][]byte{}
+		for name, n := range c.stored {
 			var w, k int
 			_, _ = fmt.Sscanf(name, "%d/%d", &w, &k)
 			key := fmt.Sprintf("w%02d/%04d", w, k)
-			there[key] = appendValue(nil, key, n, 100)
+			stored[key] = appendValue(nil, key, n, 100)
 		}
-		lost, err := rec.settle(there, c.orderly)
+		lost, err := model.checkRecovered(stored, c.orderly)
 		switch {
 		case (err == nil) != (c.wrong == ""), err != nil && !strings.Contains(err.Error(), c.wrong):
-			t.Errorf("%s: error %v, want one that says %q", c.name, err, c.wrong)
+			t.Errorf("%s: error %v, want one that contains %q", c.name, err, c.wrong)
 		case lost != c.lost:
 			t.Errorf("%s: %d lost, want %d", c.name, lost, c.lost)
 		}
 	}
 }
 
-// TestRecordReads is TestRecord for what readers see.
-func TestRecordReads(t *testing.T) {
-	w := newRecord(1, 1).writers[0]
+// TestModelChecksReads is TestModelChecksRecovery for reads.
+func TestModelChecksReads(t *testing.T) {
+	w := newNodeModel(1, 1).writers[0]
 	key := w.names[0]
 	put := func(size int, how outcome) {
 		w.finish(w.begin(lsm.Sync, []change{{key, size}}), how)
@@ -521,10 +522,10 @@ func TestRecordReads(t *testing.T) {
 	} {
 		low := c.low
 		if c.size < 0 {
-			low = 1 // absent is what it was at first, too
+			low = 1 // the key was also absent initially
 		}
 		value := appendValue(nil, key, c.n, c.size)
-		got, err := w.seen(key, value, c.size >= 0, low)
+		got, err := w.checkRead(key, value, c.size >= 0, low)
 		if (err != nil) != (c.want == 0) || err == nil && got != c.want {
 			t.Errorf("read of %d (%d bytes) from %d: %d, %v", c.n, c.size, low, got, err)
 		}

@@ -10,13 +10,13 @@ import (
 	"kvd/cmd/kvd/internal/demo"
 )
 
-// TestToolOfAnotherModule takes kvd from a git URL, as the README says, which leads to a repository
-// on this disk.
-func TestToolOfAnotherModule(t *testing.T) {
+// TestInstallAsGoTool adds kvd to another module as a tool from a git URL, as the README describes.
+// The URL is redirected to a local repository.
+func TestInstallAsGoTool(t *testing.T) {
 	if raceDetector {
-		t.Skip("builds kvd once more, as it is without the detector")
+		t.Skip("builds kvd again, without the race detector")
 	}
-	skipUnlessLong(t, "builds kvd once more")
+	skipUnlessLong(t, "builds kvd again")
 	t.Parallel()
 	dir := t.TempDir()
 	env := append(demo.WithoutSettings(os.Environ()), "GOPRIVATE=example.test", "GOFLAGS=-modcacherw",
@@ -33,7 +33,7 @@ func TestToolOfAnotherModule(t *testing.T) {
 		return strings.TrimSpace(string(out))
 	}
 	if err := exec.Command("git", "rev-parse", "HEAD").Run(); err != nil {
-		t.Skip("not a checkout of git")
+		t.Skip("not a git checkout")
 	}
 	commit := run(".", "git", "rev-parse", "--short=12", "HEAD")
 	run(".", "git", "clone", "--quiet", "--bare", "../..", dir+"/kvd.git")
@@ -47,6 +47,6 @@ func TestToolOfAnotherModule(t *testing.T) {
 	run(app, "go", "mod", "edit", "-replace=kvd=example.test/kvd.git@trunk")
 	run(app, "go", "get", "-tool", "kvd/cmd/kvd")
 	if got := run(app, "go", "tool", "kvd", "version"); !strings.HasSuffix(got, "-"+commit) {
-		t.Errorf("%s, built from commit %s", got, commit)
+		t.Errorf("version is %q, want the suffix -%s", got, commit)
 	}
 }

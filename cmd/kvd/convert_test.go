@@ -16,10 +16,10 @@ import (
 	"kvd/replication"
 )
 
-// TestNodeGrowsUnderLoad: clients that know a node by its key write to it while it becomes the first
-// of three. Each write that was acknowledged is there at the end, and nothing else. The values of
-// some writers end an hour later, and still do.
-func TestNodeGrowsUnderLoad(t *testing.T) {
+// TestStandaloneConvertsUnderLoad converts a standalone node into the first of three members while
+// clients that pin its key write to it. At the end, the cluster must hold exactly the acknowledged
+// writes, and values that were written with a TTL must still have an expiry time.
+func TestStandaloneConvertsUnderLoad(t *testing.T) {
 	t.Chdir(t.TempDir())
 	n, err := startNode([]string{"serve", "-o", "json", "--data", "n1", "--listen", "127.0.0.1:0",
 		"--admin", "off"}, "n1.log")
@@ -38,7 +38,7 @@ func TestNodeGrowsUnderLoad(t *testing.T) {
 	var all sync.WaitGroup
 	for w := range writers {
 		want[w] = map[string]string{}
-		all.Go(func() { writeWhileGrowing(t, ctx, n.ready.Listen, pin, w, keys, want[w]) })
+		all.Go(func() { writeDuringConversion(t, ctx, n.ready.Listen, pin, w, keys, want[w]) })
 	}
 	time.Sleep(200 * time.Millisecond)
 	args := []string{"--addr", n.ready.Listen, "--pin", pin.String()}
@@ -63,8 +63,8 @@ func TestNodeGrowsUnderLoad(t *testing.T) {
 		if err := json.Unmarshal([]byte(line), &pair); err != nil {
 			t.Fatal(err)
 		}
-		if w := pair.Key[0] - '0'; (pair.Expires != "") != isEnding(int(w)) {
-			t.Errorf("%s ends at %q", pair.Key, pair.Expires)
+		if w := pair.Key[0] - '0'; (pair.Expires != "") != writerUsesTTL(int(w)) {
+			t.Errorf("%s: unexpected expiry time %q", pair.Key, pair.Expires)
 		}
 		got[pair.Key] = pair.Value
 	}
@@ -72,18 +72,18 @@ func TestNodeGrowsUnderLoad(t *testing.T) {
 	for _, pairs := range want {
 		for key, value := range pairs {
 			if total++; got[key] != value {
-				t.Errorf("%s is %q, not %q", key, got[key], value)
+				t.Errorf("%s is %q, want %q", key, got[key], value)
 			}
 		}
 	}
 	if len(got) != total {
-		t.Errorf("%d pairs, not %d", len(got), total)
+		t.Errorf("exported %d pairs, want %d", len(got), total)
 	}
 }
 
-// TestGrowthGoesOnAfterAStop: a node that was stopped while it became the first of a cluster, even
-// when the authority was there and the cluster was not, goes on by itself.
-func TestGrowthGoesOnAfterAStop(t *testing.T) {
+// TestConversionResumesAfterRestart checks that a node resumes an interrupted conversion to a
+// cluster, even if it stopped after creating the CA and before bootstrapping the cluster.
+func TestConversionResumesAfterRestart(t *testing.T) {
 	t.Chdir(t.TempDir())
 	args := []string{"serve", "-o", "json", "--data", "data", "--listen", "127.0.0.1:0", "--admin", "off"}
 	n, err := startNode(args, "first.log")
@@ -115,22 +115,24 @@ func TestGrowthGoesOnAfterAStop(t *testing.T) {
 	}
 	defer end(t, n)
 	m, err := startNode([]string{"serve", "-o", "json", "--data", "n2", "--join", n.ready.Listen, "--admin",
-		"off", "--tls", "data/tls"}, "n2.log") // it waits for the cluster
+		"off", "--tls", "data/tls"}, "n2.log") // waits for the cluster
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer end(t, m)
 	got := kvd(t, "get", "apple", "--addr", n.ready.Listen, "--pin", pin.String())
 	if got != "red\n" && got != "red" {
-		t.Errorf("apple is %q", got)
+		t.Errorf("apple is %q, want red", got)
 	}
 }
 
-// isEnding reports whether the values of a writer end. He is a client of a cluster from the first.
-func isEnding(writer int) bool { return writer%2 == 1 }
+// writerUsesTTL reports whether a writer sets a TTL. Such a writer uses a cluster client from the
+// start.
+func writerUsesTTL(writer int) bool { return writer%2 == 1 }
 
-// writeWhileGrowing writes and deletes keys of its own, each until that is acknowledged.
-func writeWhileGrowing(t *testing.T, ctx context.Context, addr string, pin netquic.Pin, w, keys int,
+// writeDuringConversion puts and deletes the keys of writer w, retries each operation until it is
+// acknowledged, and records the result in want.
+func writeDuringConversion(t *testing.T, ctx context.Context, addr string, pin netquic.Pin, w, keys int,
 	want map[string]string) {
 	conn, err := netquic.NewClient(addr, netquic.Options{Pin: pin})
 	if err != nil {
@@ -138,22 +140,22 @@ func writeWhileGrowing(t *testing.T, ctx context.Context, addr string, pin netqu
 		return
 	}
 	client := replication.NewClient(conn, netquic.ErrInDoubt)
-	defer client.Close() // it has its answers
-	ofCluster := replication.NewClusterClient([]string{addr}, func(addr string) (replication.Caller, error) {
+	defer client.Close() // no request is in flight by then
+	clusterClient := replication.NewClusterClient([]string{addr}, func(addr string) (replication.Caller, error) {
 		return netquic.NewClient(addr, netquic.Options{Pin: pin})
 	}, netquic.ErrInDoubt)
-	defer ofCluster.Close()
+	defer clusterClient.Close()
 	last, longest, failed := time.Now(), time.Duration(0), map[string]int{}
 	for i := 0; ctx.Err() == nil; i++ {
 		key, value := fmt.Sprintf("%d/%d", w, i*7%keys), fmt.Sprint(i)
 		for {
 			switch {
-			case i%5 == 0 && isEnding(w):
-				_, err = ofCluster.Delete(t.Context(), []byte(key), replication.WriteOptions{})
+			case i%5 == 0 && writerUsesTTL(w):
+				_, err = clusterClient.Delete(t.Context(), []byte(key), replication.WriteOptions{})
 			case i%5 == 0:
 				err = client.Delete(t.Context(), []byte(key), lsm.Sync)
-			case isEnding(w):
-				_, err = ofCluster.Put(t.Context(), []byte(key), []byte(value),
+			case writerUsesTTL(w):
+				_, err = clusterClient.Put(t.Context(), []byte(key), []byte(value),
 					replication.WriteOptions{TTL: time.Hour})
 			default:
 				err = client.Put(t.Context(), []byte(key), []byte(value), lsm.Sync)
@@ -168,7 +170,7 @@ func writeWhileGrowing(t *testing.T, ctx context.Context, addr string, pin netqu
 			time.Sleep(time.Millisecond)
 		}
 		longest, last = max(longest, time.Since(last)), time.Now()
-		time.Sleep(5 * time.Millisecond) // partitions move when requests leave time for that
+		time.Sleep(5 * time.Millisecond) // leaves capacity for rebalancing
 		if want[key] = value; i%5 == 0 {
 			delete(want, key)
 		}

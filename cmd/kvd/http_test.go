@@ -14,8 +14,8 @@ import (
 	"kvd/cmd/kvd/internal/daemon"
 )
 
-// upload begins to put a value, and returns when the node waits for its bytes.
-func upload(t *testing.T, url, key string, size int) (net.Conn, *bufio.Reader) {
+// startUpload sends the header of a PUT request and returns once the node is waiting for the body.
+func startUpload(t *testing.T, url, key string, size int) (net.Conn, *bufio.Reader) {
 	t.Helper()
 	host := strings.TrimPrefix(url, "http://")
 	conn, err := net.Dial("tcp", host)
@@ -25,17 +25,17 @@ func upload(t *testing.T, url, key string, size int) (net.Conn, *bufio.Reader) {
 	t.Cleanup(func() { _ = conn.Close() })
 	fmt.Fprintf(conn, "PUT /v1/kv/%s HTTP/1.1\r\nHost: %s\r\nContent-Length: %d\r\n"+
 		"Expect: 100-continue\r\n\r\n", key, host, size)
-	answers := bufio.NewReader(conn)
-	if line, err := answers.ReadString('\n'); err != nil || !strings.Contains(line, "100") {
+	responses := bufio.NewReader(conn)
+	if line, err := responses.ReadString('\n'); err != nil || !strings.Contains(line, "100") {
 		t.Fatal(line, err)
 	}
-	_, _ = answers.ReadString('\n') // the empty line
-	return conn, answers
+	_, _ = responses.ReadString('\n') // the empty line
+	return conn, responses
 }
 
-// TestStopLetsHTTPFinish: a value that is on its way when the node is stopped gets there. A client
-// that never sends the rest of his does not keep the node from ending.
-func TestStopLetsHTTPFinish(t *testing.T) {
+// TestShutdownDrainsHTTPRequests checks that an upload in flight completes during shutdown, and
+// that a client that never sends its body does not prevent the node from exiting.
+func TestShutdownDrainsHTTPRequests(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	args := []string{"serve", "-o", "json", "--listen", "127.0.0.1:0", "--admin", "off",
@@ -44,12 +44,12 @@ func TestStopLetsHTTPFinish(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	upload(t, n.ready.HTTP, "stuck", 5)
-	conn, answers := upload(t, n.ready.HTTP, "slow", 5)
+	startUpload(t, n.ready.HTTP, "stuck", 5)
+	conn, responses := startUpload(t, n.ready.HTTP, "slow", 5)
 	if err := n.cmd.Process.Signal(syscall.SIGTERM); err != nil {
 		t.Fatal(err)
 	}
-	for { // until nobody else is let in
+	for { // wait until the listener is closed
 		other, err := net.Dial("tcp", strings.TrimPrefix(n.ready.HTTP, "http://"))
 		if err != nil {
 			break
@@ -59,7 +59,7 @@ func TestStopLetsHTTPFinish(t *testing.T) {
 	if _, err := conn.Write([]byte("hello")); err != nil {
 		t.Fatal(err)
 	}
-	resp, err := http.ReadResponse(answers, nil)
+	resp, err := http.ReadResponse(responses, nil)
 	if err != nil || resp.StatusCode != http.StatusNoContent {
 		t.Fatal(resp, err)
 	}
@@ -76,8 +76,9 @@ func TestStopLetsHTTPFinish(t *testing.T) {
 	_ = resp.Body.Close()
 }
 
-// TestNodeStartsWhereThePortForHTTPIsTaken: nobody has asked for it, so it takes another one.
-func TestNodeStartsWhereThePortForHTTPIsTaken(t *testing.T) {
+// TestDefaultHTTPPortInUse checks that a node picks another HTTP port if the default one is in use,
+// but fails if the port was set explicitly.
+func TestDefaultHTTPPortInUse(t *testing.T) {
 	t.Parallel()
 	var listen string
 	var taken net.Listener
@@ -88,7 +89,7 @@ func TestNodeStartsWhereThePortForHTTPIsTaken(t *testing.T) {
 			t.Fatal(err)
 		}
 		addr.Port += daemon.HTTPPortOffset
-		taken, _ = net.Listen("tcp", addr.String()) // else the next one
+		taken, _ = net.Listen("tcp", addr.String()) // on failure, try the next address
 	}
 	defer taken.Close()
 	dir := t.TempDir()
@@ -109,7 +110,7 @@ func TestNodeStartsWhereThePortForHTTPIsTaken(t *testing.T) {
 	args = append(args, "--http", taken.Addr().String())
 	n, err = startNode(args, filepath.Join(dir, "log"))
 	if err == nil || !strings.Contains(err.Error(), "start the HTTP front end: listen tcp") {
-		t.Errorf("the port that was asked for is taken: %v", err)
+		t.Errorf("start with --http on a port in use: got %v, want a listen error", err)
 	}
 	if err == nil {
 		_ = n.cmd.Process.Kill()
