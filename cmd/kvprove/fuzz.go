@@ -16,14 +16,14 @@ type fuzzTarget struct{ pkg, name string }
 
 var fuzzExecs = regexp.MustCompile(`execs: (\d+)`)
 
-// fuzzAll gives each fuzz target of the module the same time.
+// fuzzAll divides budget equally among the fuzz targets of the module and runs them.
 func fuzzAll(ctx context.Context, name string, budget time.Duration) (result, error) {
 	targets, err := fuzzTargets(ctx)
 	if err != nil {
 		return result{}, err
 	}
 	began := time.Now()
-	r := result{part: name, figures: figures{"fuzz targets": int64(len(targets))}}
+	r := result{suite: name, counters: counters{"fuzz targets": int64(len(targets))}}
 	each := max(budget/time.Duration(len(targets)), time.Second).Round(time.Second)
 	for _, t := range targets {
 		out, err := goCommand(ctx, "test", "-run", "^$", "-fuzz", "^"+t.name+"$",
@@ -33,10 +33,10 @@ func fuzzAll(ctx context.Context, name string, budget time.Duration) (result, er
 		}
 		n := int64(0)
 		if m := fuzzExecs.FindAllStringSubmatch(string(out), -1); m != nil {
-			n, _ = strconv.ParseInt(m[len(m)-1][1], 10, 64) // digits
+			n, _ = strconv.ParseInt(m[len(m)-1][1], 10, 64) // the pattern matches only digits
 		}
 		fmt.Printf("%24s %s %s\n", humanize.Comma(n), t.pkg, t.name)
-		r.figures["fuzz executions"] += n
+		r.counters["fuzz executions"] += n
 		if err != nil {
 			r.failure += fmt.Sprintf("%s %s: %v\n%s", t.pkg, t.name, err, out)
 		}
@@ -45,7 +45,7 @@ func fuzzAll(ctx context.Context, name string, budget time.Duration) (result, er
 	return r, nil
 }
 
-// fuzzTargets asks the go command.
+// fuzzTargets lists the fuzz targets of the module with go test -list.
 func fuzzTargets(ctx context.Context) ([]fuzzTarget, error) {
 	out, err := goCommand(ctx, "test", "-list", "^Fuzz", "./...")
 	if err != nil {

@@ -22,7 +22,7 @@ func inRoot(t *testing.T) {
 // A seeded bug whose patch or test no longer exists checks nothing.
 func TestEverySeededBugApplies(t *testing.T) {
 	inRoot(t)
-	all, err := readExhibits()
+	all, err := readSeededBugs()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -58,22 +58,22 @@ func testNames(t *testing.T, dir string) (names []string) {
 	return names
 }
 
-func TestExhibitsAreReadable(t *testing.T) {
+func TestParseSeededBugs(t *testing.T) {
 	inRoot(t)
-	all, err := readExhibits()
+	all, err := readSeededBugs()
 	if err != nil || len(all) < 25 {
-		t.Errorf("%d exhibits are no museum, %v", len(all), err)
+		t.Errorf("read %d seeded bugs, want at least 25; error: %v", len(all), err)
 	}
-	for _, text := range []string{"", "a story\n", "a story\n\ntests: ./lsm ^TestA$\n",
-		"a story\n\ntests: ./lsm (\n\n--- a/x.go\n", "a story\n\nbudget: long\n\n--- a/x.go\n",
-		"a story\n\nwhat: is this\n\n--- a/x.go\n"} {
-		if x, err := parseExhibit("none", []byte(text)); err == nil {
-			t.Errorf("%q is taken for %+v", text, x)
+	for _, text := range []string{"", "a description\n", "a description\n\ntests: ./lsm ^TestA$\n",
+		"a description\n\ntests: ./lsm (\n\n--- a/x.go\n", "a description\n\nbudget: long\n\n--- a/x.go\n",
+		"a description\n\nwhat: is this\n\n--- a/x.go\n"} {
+		if x, err := parseSeededBug("none", []byte(text)); err == nil {
+			t.Errorf("invalid patch %q was parsed as %+v", text, x)
 		}
 	}
 }
 
-const patchOfFigures = `figures are replaced instead of added
+const counterPatch = `counters are replaced instead of added
 
 tests: ./cmd/kvprove ^TestLedger$
 
@@ -86,53 +86,55 @@ tests: ./cmd/kvprove ^TestLedger$
  	}
 `
 
-// TestMuseumCatches shows one exhibit to a test that finds it, and to some that cannot.
-func TestMuseumCatches(t *testing.T) {
+// TestSeededBugIsCaught runs one seeded bug against a test that catches it, an unrelated test and a
+// missing test, and then makes its patch stale.
+func TestSeededBugIsCaught(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
 	}
 	inRoot(t)
-	x, err := parseExhibit("figures", []byte(patchOfFigures))
+	x, err := parseSeededBug("counters", []byte(counterPatch))
 	if err != nil {
 		t.Fatal(err)
 	}
-	c, err := x.show(t.Context(), t.TempDir())
+	c, err := x.buildAndTest(t.Context(), t.TempDir())
 	if err != nil || !c.caught || c.by != "TestLedger" {
 		t.Errorf("caught: %v by %q, %v", c.caught, c.by, err)
 	}
 	x.run = "^TestPartsNameTests$"
-	if c, err = x.show(t.Context(), t.TempDir()); err != nil || c.caught {
-		t.Errorf("caught by a test of other things: %v by %q, %v", c.caught, c.by, err)
+	if c, err = x.buildAndTest(t.Context(), t.TempDir()); err != nil || c.caught {
+		t.Errorf("caught by an unrelated test: %v by %q, %v", c.caught, c.by, err)
 	}
 	x.run = "^TestThatIsNotThere$"
-	if _, err = x.show(t.Context(), t.TempDir()); err == nil {
-		t.Error("no test ran, and nobody says so")
+	if _, err = x.buildAndTest(t.Context(), t.TempDir()); err == nil {
+		t.Error("no error although no test ran")
 	}
 	x.patch = bytes.Replace(x.patch, []byte("+= n"), []byte("-= n"), 1)
-	if _, err := x.show(t.Context(), t.TempDir()); !errors.Is(err, errStale) {
-		t.Errorf("a patch that fits nowhere: %v", err)
+	if _, err := x.buildAndTest(t.Context(), t.TempDir()); !errors.Is(err, errStale) {
+		t.Errorf("stale patch: got %v, want errStale", err)
 	}
 }
 
-// A page of some exhibits was not written, and nobody told.
-func TestMuseumPageIsOfAll(t *testing.T) {
+// TestRecordRequiresAllSeededBugs checks that -record with -only is an error, because the results
+// page must list all seeded bugs.
+func TestRecordRequiresAllSeededBugs(t *testing.T) {
 	inRoot(t)
 	s := settings{museum: true, list: true, record: true, only: "ack-before-sync"}
 	if err := runMuseum(t.Context(), s, t.TempDir()); err == nil {
-		t.Error("-record and -only go together")
+		t.Error("-record with -only was accepted")
 	}
 }
 
-func TestScannerSumsFigures(t *testing.T) {
-	s := &scanner{figures: figures{}}
+func TestScannerSumsCounters(t *testing.T) {
+	s := &scanner{counters: counters{}}
 	out := "=== RUN   TestA\n    a_test.go:12: proof: crash points 12\n    a_test.go:13: proof: recov"
 	for _, p := range []string{out, "eries 7\n--- PASS: TestA (0.1s)\n", "  proof: recoveries 3\n"} {
 		if n, err := s.Write([]byte(p)); n != len(p) || err != nil {
 			t.Fatal(n, err)
 		}
 	}
-	if want := (figures{"crash points": 12, "recoveries": 10}); !maps.Equal(s.figures, want) {
-		t.Errorf("%v, want %v", s.figures, want)
+	if want := (counters{"crash points": 12, "recoveries": 10}); !maps.Equal(s.counters, want) {
+		t.Errorf("%v, want %v", s.counters, want)
 	}
 	if s.passed != 1 {
 		t.Errorf("%d tests passed", s.passed)
@@ -154,7 +156,7 @@ func TestLedger(t *testing.T) {
 		}
 	}
 	if _, err := renderLedger([]byte("no JSON\n")); err == nil {
-		t.Error("a ledger that is none is rendered")
+		t.Error("an invalid ledger was rendered without an error")
 	}
 	inRoot(t)
 	data, err := os.ReadFile(ledgerFile)
@@ -166,7 +168,7 @@ func TestLedger(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got, err := os.ReadFile(ledgerPage); err != nil || !bytes.Equal(got, want) {
-		t.Errorf("%s is not what %s gives: %v", ledgerPage, ledgerFile, err)
+		t.Errorf("%s does not match %s: %v", ledgerPage, ledgerFile, err)
 	}
 }
 
@@ -175,7 +177,7 @@ func TestTestingPageQuotesTheResults(t *testing.T) {
 	inRoot(t)
 	page, pageErr := os.ReadFile("docs/testing.md")
 	totals, totalsErr := os.ReadFile(ledgerPage)
-	bugs, err := readExhibits()
+	bugs, err := readSeededBugs()
 	if err = errors.Join(err, pageErr, totalsErr); err != nil {
 		t.Fatal(err)
 	}
@@ -193,10 +195,10 @@ func TestTestingPageQuotesTheResults(t *testing.T) {
 	}
 }
 
-// TestPartsNameTests fails when a part runs nothing.
+// TestPartsNameTests checks that every suite in parts.go selects at least one test.
 func TestPartsNameTests(t *testing.T) {
 	inRoot(t)
-	for _, p := range parts {
+	for _, p := range suites {
 		if p.pkg == "" {
 			continue
 		}

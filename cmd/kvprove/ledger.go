@@ -12,24 +12,25 @@ import (
 	"github.com/dustin/go-humanize"
 )
 
-// The ledger keeps what long runs counted: one line of JSON for each, and a page made from all.
+// The ledger stores the counters of recorded runs, one JSON line per run. The page is generated
+// from it.
 const (
 	ledgerFile = "cmd/kvprove/results/ledger.jsonl"
 	ledgerPage = "cmd/kvprove/results/ledger.md"
 )
 
-// entry is one run.
-type entry struct {
-	Date    string   `json:"date"`
-	Commit  string   `json:"commit"` // a + says that the tree was changed
-	Seconds int64    `json:"seconds"`
-	Parts   []string `json:"parts"`
-	Failed  []string `json:"failed,omitempty"`
-	Figures figures  `json:"figures"`
+// ledgerEntry describes one run.
+type ledgerEntry struct {
+	Date     string   `json:"date"`
+	Commit   string   `json:"commit"` // ends with + if the tree had uncommitted changes
+	Seconds  int64    `json:"seconds"`
+	Suites   []string `json:"parts"`
+	Failed   []string `json:"failed,omitempty"`
+	Counters counters `json:"figures"`
 }
 
 // record adds a run to the ledger.
-func record(e entry) error {
+func record(e ledgerEntry) error {
 	line, err := json.Marshal(e)
 	if err != nil {
 		return err
@@ -49,17 +50,17 @@ func record(e entry) error {
 	return os.WriteFile(moduleFile(ledgerPage), page, 0o644)
 }
 
-// renderLedger makes the page of the lines.
+// renderLedger generates the Markdown page from the JSON lines in data.
 func renderLedger(data []byte) ([]byte, error) {
-	var entries []entry
-	total := figures{}
+	var entries []ledgerEntry
+	total := counters{}
 	for _, line := range bytes.Split(bytes.TrimSpace(data), []byte("\n")) {
-		var e entry
+		var e ledgerEntry
 		if err := json.Unmarshal(line, &e); err != nil {
 			return nil, fmt.Errorf("%s: %w: %s", ledgerFile, err, line)
 		}
 		entries = append(entries, e)
-		total.add(e.Figures)
+		total.add(e.Counters)
 	}
 	var b bytes.Buffer
 	b.WriteString("# Counters of recorded test runs\n\n" +
@@ -69,7 +70,7 @@ func renderLedger(data []byte) ([]byte, error) {
 	for _, name := range slices.Sorted(maps.Keys(total)) {
 		last := int64(0)
 		for _, e := range entries {
-			if n, ok := e.Figures[name]; ok {
+			if n, ok := e.Counters[name]; ok {
 				last = n
 			}
 		}
@@ -83,7 +84,7 @@ func renderLedger(data []byte) ([]byte, error) {
 			failed = strings.Join(e.Failed, ", ")
 		}
 		fmt.Fprintf(&b, "| %s | %s | %.1f | %s | %s |\n", e.Date, e.Commit,
-			float64(e.Seconds)/60, strings.Join(e.Parts, ", "), failed)
+			float64(e.Seconds)/60, strings.Join(e.Suites, ", "), failed)
 	}
 	return b.Bytes(), nil
 }

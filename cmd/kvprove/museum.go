@@ -16,19 +16,19 @@ import (
 
 const museumPage = "cmd/kvprove/results/museum.md"
 
-// exhibitBudget is enough for most: the everyday form of a test on a busy machine.
-const exhibitBudget = time.Minute
+// defaultBugBudget is enough for the fixed workload of most tests on a busy machine.
+const defaultBugBudget = time.Minute
 
-// catch is what became of one exhibit.
-type catch struct {
-	exhibit
+// bugResult is the outcome of running the tests against one seeded bug.
+type bugResult struct {
+	seededBug
 	caught bool
 	by     string // the first test that failed
 	took   time.Duration
 }
 
 func runMuseum(ctx context.Context, s settings, temp string) error {
-	all, err := readExhibits()
+	all, err := readSeededBugs()
 	if err != nil {
 		return err
 	}
@@ -42,7 +42,7 @@ func runMuseum(ctx context.Context, s settings, temp string) error {
 	if s.record && s.only != "" {
 		return errors.New("-record requires all seeded bugs; remove -only")
 	}
-	var catches []catch
+	var results []bugResult
 	var missed, stale []string
 	caught := 0
 	for _, x := range all {
@@ -50,14 +50,14 @@ func runMuseum(ctx context.Context, s settings, temp string) error {
 			continue
 		}
 		if s.list {
-			fmt.Printf("%-34s %s\n", x.name, x.about(ctx, filepath.Join(temp, x.name)))
+			fmt.Printf("%-34s %s\n", x.name, x.summary(ctx, filepath.Join(temp, x.name)))
 			continue
 		}
-		c, err := x.show(ctx, temp)
+		c, err := x.buildAndTest(ctx, temp)
 		switch {
 		case ctx.Err() != nil:
 			return ctx.Err()
-		case errors.Is(err, errStale): // no hole in the tests, but one less to try them with
+		case errors.Is(err, errStale): // not a gap in the tests, so it does not fail the run
 			stale = append(stale, x.name)
 			fmt.Printf("%-34s %v\n", x.name, err)
 			continue
@@ -74,7 +74,7 @@ func runMuseum(ctx context.Context, s settings, temp string) error {
 			missed = append(missed, x.name)
 		}
 		fmt.Printf("%-34s %5.1f s  %s\n", x.name, c.took.Seconds(), verdict)
-		catches = append(catches, c)
+		results = append(results, c)
 	}
 	if s.list {
 		return nil
@@ -84,7 +84,7 @@ func runMuseum(ctx context.Context, s settings, temp string) error {
 		fmt.Printf("%d no longer apply: %s\n", len(stale), strings.Join(stale, ", "))
 	}
 	if s.record {
-		page := renderMuseum(catches, stale)
+		page := renderMuseum(results, stale)
 		if err := os.WriteFile(moduleFile(museumPage), page, 0o644); err != nil {
 			return err
 		}
@@ -95,40 +95,40 @@ func runMuseum(ctx context.Context, s settings, temp string) error {
 	return nil
 }
 
-// about names the tests, or says why the bug cannot be seeded. It tries that in dir.
-func (x *exhibit) about(ctx context.Context, dir string) string {
+// summary returns the tests of the bug, or the reason why its patch cannot be applied in dir.
+func (x *seededBug) summary(ctx context.Context, dir string) string {
 	if _, err := x.overlay(ctx, dir); err != nil {
 		return err.Error()
 	}
 	return x.pkg + " " + x.run
 }
 
-// show builds the tests with the bug in and runs them.
-func (x *exhibit) show(ctx context.Context, temp string) (catch, error) {
-	c := catch{exhibit: *x}
-	dir, err := os.MkdirTemp(temp, "exhibit")
+// buildAndTest builds the tests with the bug applied and runs them.
+func (x *seededBug) buildAndTest(ctx context.Context, temp string) (bugResult, error) {
+	c := bugResult{seededBug: *x}
+	dir, err := os.MkdirTemp(temp, "bug")
 	if err != nil {
 		return c, err
 	}
 	defer os.RemoveAll(dir)
-	description, err := x.overlay(ctx, dir)
+	overlayFile, err := x.overlay(ctx, dir)
 	if err != nil {
 		return c, err
 	}
 	binary := filepath.Join(dir, "with.test")
-	out, err := goCommand(ctx, "test", "-overlay", description, "-c", "-o", binary, x.pkg)
+	out, err := goCommand(ctx, "test", "-overlay", overlayFile, "-c", "-o", binary, x.pkg)
 	if err != nil {
 		return c, fmt.Errorf("does not compile: %w\n%s", err, out)
 	}
-	return c, c.judge(ctx, binary)
+	return c, c.runTests(ctx, binary)
 }
 
-// judge runs the tests within the budget. Running out of it is no catch, unless hanging is the bug.
-func (c *catch) judge(ctx context.Context, binary string) error {
+// runTests runs the test binary within the budget. A timeout catches the bug only if hangs is set.
+func (c *bugResult) runTests(ctx context.Context, binary string) error {
 	budget := c.budget
 	args := []string{"-test.run", c.run, "-test.failfast", "-test.v"}
 	if budget == 0 {
-		budget = exhibitBudget
+		budget = defaultBugBudget
 	} else {
 		args = append(args, "-budget", budget.String())
 	}
@@ -164,7 +164,7 @@ var (
 	runLine   = regexp.MustCompile(`(?m)^=== (?:RUN|CONT) +([^\s/]+)`)
 )
 
-// failedTest finds the name of the test that failed in its output.
+// failedTest extracts the name of the failed test from the output of a test binary.
 func failedTest(out []byte, hung bool) string {
 	if m := failLine.FindSubmatch(out); m != nil {
 		return string(m[1])
@@ -182,7 +182,7 @@ func failedTest(out []byte, hung bool) string {
 	return name
 }
 
-func renderMuseum(catches []catch, stale []string) []byte {
+func renderMuseum(results []bugResult, stale []string) []byte {
 	var b bytes.Buffer
 	b.WriteString("# Seeded bugs\n\n" +
 		"Each row is a deliberate bug and the test that caught it. " +
@@ -192,17 +192,17 @@ func renderMuseum(catches []catch, stale []string) []byte {
 		"The times are of one run on two cores,\nwithout compiling.\n\n" +
 		"| bug | what it does | caught by | after | budget |\n|---|---|---|---:|---:|\n")
 	caught := 0
-	for _, c := range catches {
+	for _, c := range results {
 		by := "**not caught**"
 		if c.caught {
 			caught++
 			by = fmt.Sprintf("%s `%s`", strings.TrimPrefix(c.pkg, "./"), c.by)
 		}
-		budget := cmp.Or(c.budget, exhibitBudget)
-		fmt.Fprintf(&b, "| %s | %s | %s | %.1f s | %.0f s |\n", c.name, c.story, by,
+		budget := cmp.Or(c.budget, defaultBugBudget)
+		fmt.Fprintf(&b, "| %s | %s | %s | %.1f s | %.0f s |\n", c.name, c.description, by,
 			c.took.Seconds(), budget.Seconds())
 	}
-	fmt.Fprintf(&b, "\n%d of %d are caught.\n", caught, len(catches))
+	fmt.Fprintf(&b, "\n%d of %d are caught.\n", caught, len(results))
 	if len(stale) > 0 {
 		fmt.Fprintf(&b, "\nOmitted because their patches no longer apply: %s.\n",
 			strings.Join(stale, ", "))

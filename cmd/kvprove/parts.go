@@ -1,18 +1,18 @@
 package main
 
-// part is a share of the programme.
-type part struct {
-	name  string
-	pkg   string // "" runs every fuzz target there is
-	run   string // regular expression of the tests
-	share int    // of the budget, relative to the other parts
-	tests int    // that search one after the other: each gets its part of the share
-	tags  string // to build with
-	what  string
+// suite is a group of tests that gets a share of the time budget.
+type suite struct {
+	name        string
+	pkg         string // "" runs all fuzz targets
+	run         string // regular expression that selects the tests
+	share       int    // of the budget, relative to the other suites
+	tests       int    // number of tests that run sequentially and divide the share
+	tags        string // build tags
+	description string
 }
 
-// parts are in the order in which they run.
-var parts = []part{
+// suites lists the suites in the order in which they run.
+var suites = []suite{
 	{"metamorphic", "./lsm/metamorphic", "^TestMetamorphic$", 12, 1, "",
 		"the same operations give the same results under many option sets and in a model"},
 	{"faults", "./lsm", "^TestEveryOperationFails$", 12, 1, "",

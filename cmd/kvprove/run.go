@@ -20,28 +20,28 @@ import (
 	"github.com/dustin/go-humanize"
 )
 
-// figures are sums by name.
-type figures map[string]int64
+// counters maps the name of a counter to its sum.
+type counters map[string]int64
 
-func (f figures) add(other figures) {
+func (f counters) add(other counters) {
 	for name, n := range other {
 		f[name] += n
 	}
 }
 
-// result is what became of one part.
+// result is the outcome of one suite.
 type result struct {
-	part    string
-	figures figures
-	took    time.Duration
-	failure string // the end of its output; "" when it passed
+	suite    string
+	counters counters
+	took     time.Duration
+	failure  string // the end of the output, or "" if the suite passed
 }
 
-// runParts runs the parts that are wanted one after the other, each with every processor.
-func runParts(ctx context.Context, s settings, temp string) error {
+// runSuites runs the selected suites sequentially, so that each can use all processors.
+func runSuites(ctx context.Context, s settings, temp string) error {
 	var names []string
 	total := 0
-	for _, p := range parts {
+	for _, p := range suites {
 		names = append(names, p.name)
 		if s.wanted(p.name) {
 			total += p.share
@@ -51,17 +51,17 @@ func runParts(ctx context.Context, s settings, temp string) error {
 		return err
 	}
 	if s.list {
-		return listParts()
+		return listSuites()
 	}
 	began := time.Now()
 	var results []result
-	for _, p := range parts {
+	for _, p := range suites {
 		if !s.wanted(p.name) {
 			continue
 		}
 		budget := s.budget * time.Duration(p.share) / time.Duration(total)
 		fmt.Printf("%s  %-12s %v: %s\n", time.Now().Format("15:04:05"), p.name,
-			budget.Round(time.Second), p.what)
+			budget.Round(time.Second), p.description)
 		r, err := p.runFor(ctx, budget, temp)
 		if ctx.Err() != nil {
 			return ctx.Err()
@@ -72,34 +72,34 @@ func runParts(ctx context.Context, s settings, temp string) error {
 		results = append(results, r)
 		r.print(os.Stdout)
 	}
-	return conclude(s, results, time.Since(began))
+	return reportTotals(s, results, time.Since(began))
 }
 
-func listParts() error {
+func listSuites() error {
 	w := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)
-	for _, p := range parts {
-		fmt.Fprintf(w, "%s\t%s %s\t%s\n", p.name, p.pkg, p.run, p.what)
+	for _, p := range suites {
+		fmt.Fprintf(w, "%s\t%s %s\t%s\n", p.name, p.pkg, p.run, p.description)
 	}
 	return w.Flush()
 }
 
-// conclude prints the sums and keeps them when asked to.
-func conclude(s settings, results []result, took time.Duration) error {
-	e := entry{
-		Date:    time.Now().UTC().Format("2006-01-02"),
-		Commit:  commit(),
-		Seconds: int64(took.Seconds()),
-		Figures: figures{},
+// reportTotals prints the summed counters and, with -record, appends them to the ledger.
+func reportTotals(s settings, results []result, took time.Duration) error {
+	e := ledgerEntry{
+		Date:     time.Now().UTC().Format("2006-01-02"),
+		Commit:   commit(),
+		Seconds:  int64(took.Seconds()),
+		Counters: counters{},
 	}
 	for _, r := range results {
-		e.Parts = append(e.Parts, r.part)
-		e.Figures.add(r.figures)
+		e.Suites = append(e.Suites, r.suite)
+		e.Counters.add(r.counters)
 		if r.failure != "" {
-			e.Failed = append(e.Failed, r.part)
+			e.Failed = append(e.Failed, r.suite)
 		}
 	}
 	fmt.Printf("\nAll suites, %v at %s\n", took.Round(time.Second), e.Commit)
-	printFigures(os.Stdout, e.Figures)
+	printCounters(os.Stdout, e.Counters)
 	if s.record {
 		if err := record(e); err != nil {
 			return err
@@ -117,23 +117,23 @@ func (r *result) print(w io.Writer) {
 	if r.failure != "" {
 		verdict = "FAILED"
 	}
-	fmt.Fprintf(w, "          %-12s %s in %v\n", r.part, verdict, r.took.Round(time.Second))
-	printFigures(w, r.figures)
+	fmt.Fprintf(w, "          %-12s %s in %v\n", r.suite, verdict, r.took.Round(time.Second))
+	printCounters(w, r.counters)
 	if r.failure != "" {
 		fmt.Fprintln(w, r.failure)
 	}
 }
 
-func printFigures(w io.Writer, f figures) {
+func printCounters(w io.Writer, f counters) {
 	for _, name := range slices.Sorted(maps.Keys(f)) {
 		fmt.Fprintf(w, "%24s %s\n", humanize.Comma(f[name]), name)
 	}
 }
 
-// slack is what a part may take beyond its budget, for the seed that it is in and for compiling.
+// slack is how long a suite may exceed its budget, to compile and to finish its current seed.
 const slack = 10 * time.Minute
 
-func (p *part) runFor(ctx context.Context, budget time.Duration, temp string) (result, error) {
+func (p *suite) runFor(ctx context.Context, budget time.Duration, temp string) (result, error) {
 	if p.pkg == "" {
 		return fuzzAll(ctx, p.name, budget)
 	}
@@ -145,15 +145,16 @@ func (p *part) runFor(ctx context.Context, budget time.Duration, temp string) (r
 }
 
 // runBinary runs a test binary as go test does, in the directory of its package.
-func (p *part) runBinary(ctx context.Context, binary string, budget time.Duration) (result, error) {
+func (p *suite) runBinary(ctx context.Context, binary string,
+	budget time.Duration) (result, error) {
 	began := time.Now()
 	cmd := exec.CommandContext(ctx, binary, "-test.run", p.run, "-test.v", "-test.timeout",
 		(budget + slack).String(), "-budget", (budget / time.Duration(max(p.tests, 1))).String())
 	cmd.Dir, cmd.Env = moduleFile(p.pkg), longFormEnv()
-	out := &scanner{figures: figures{}}
+	out := &scanner{counters: counters{}}
 	cmd.Stdout, cmd.Stderr = out, out
 	err := cmd.Run()
-	r := result{part: p.name, figures: out.figures, took: time.Since(began)}
+	r := result{suite: p.name, counters: out.counters, took: time.Since(began)}
 	switch {
 	case err != nil:
 		r.failure = fmt.Sprintf("%s\n%v", out.tail(), err)
@@ -170,7 +171,7 @@ func goCommand(ctx context.Context, args ...string) ([]byte, error) {
 	return exec.CommandContext(ctx, "go", args...).CombinedOutput()
 }
 
-// commit names the source that is run.
+// commit returns the abbreviated hash of HEAD, followed by + if the tree has uncommitted changes.
 func commit() string {
 	out, err := exec.Command("git", "rev-parse", "--short", "HEAD").Output()
 	if err != nil {
@@ -185,16 +186,16 @@ func commit() string {
 }
 
 var (
-	figureLine = regexp.MustCompile(`proof: (.+) (\d+)$`)
-	passLine   = regexp.MustCompile(`^--- PASS`)
+	counterLine = regexp.MustCompile(`proof: (.+) (\d+)$`)
+	passLine    = regexp.MustCompile(`^--- PASS`)
 )
 
-// scanner reads the output of a test as it comes.
+// scanner parses the output of a test binary as it is written.
 type scanner struct {
-	figures figures
-	passed  int
-	part    []byte // of a line
-	last    []string
+	counters counters
+	passed   int
+	partial  []byte // an incomplete last line
+	last     []string
 }
 
 // tailLines is how much of the output of a failed test is shown.
@@ -202,21 +203,21 @@ const tailLines = 60
 
 // Write implements io.Writer.
 func (s *scanner) Write(p []byte) (int, error) {
-	s.part = append(s.part, p...)
+	s.partial = append(s.partial, p...)
 	for {
-		line, rest, ok := bytes.Cut(s.part, []byte("\n"))
+		line, rest, ok := bytes.Cut(s.partial, []byte("\n"))
 		if !ok {
 			return len(p), nil
 		}
 		s.line(strings.TrimRight(string(line), "\r"))
-		s.part = append(s.part[:0], rest...)
+		s.partial = append(s.partial[:0], rest...)
 	}
 }
 
 func (s *scanner) line(line string) {
-	if m := figureLine.FindStringSubmatch(line); m != nil {
+	if m := counterLine.FindStringSubmatch(line); m != nil {
 		if n, err := strconv.ParseInt(m[2], 10, 64); err == nil {
-			s.figures[m[1]] += n
+			s.counters[m[1]] += n
 		}
 	}
 	if passLine.MatchString(line) {

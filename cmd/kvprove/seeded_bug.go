@@ -14,10 +14,9 @@ import (
 	"time"
 )
 
-// exhibitDir has a patch for each seeded bug. A patch begins with lines for people and kvprove,
-// which git passes over:
+// seededBugDir holds one patch per seeded bug. Each patch starts with a header, which git ignores:
 //
-//	what goes wrong, in one line, and who shipped the like if it is known
+//	a one-line description, naming any project known to have shipped a similar bug
 //
 //	tests: ./lsm ^TestCrash(AtEveryOperation|DuringRecovery)$
 //	budget: 2m0s
@@ -27,35 +26,35 @@ import (
 //	+++ b/lsm/commit.go
 //	...
 //
-// "tests" is where the tests are that must catch it, and a regular expression of them. With
-// "budget" they go on with fresh seeds for so long, otherwise they run in their everyday form.
-// "hangs" says that tests catch the bug by never ending.
-const exhibitDir = "cmd/kvprove/museum"
+// "tests" gives the package and a regular expression for the tests that must catch the bug. With
+// "budget", they continue with new seeds for that long; otherwise they run their fixed workload.
+// "hangs" means that a test that never finishes counts as catching the bug.
+const seededBugDir = "cmd/kvprove/museum"
 
-// exhibit is a seeded bug.
-type exhibit struct {
-	name   string // of the file, without .patch
-	story  string
-	pkg    string
-	run    string
-	budget time.Duration
-	hangs  bool
-	patch  []byte   // all of the file
-	files  []string // that it changes
+// seededBug is a parsed patch from seededBugDir.
+type seededBug struct {
+	name        string // the file name without .patch
+	description string
+	pkg         string
+	run         string
+	budget      time.Duration
+	hangs       bool
+	patch       []byte   // the whole file
+	files       []string // the files that the patch changes
 }
 
-func readExhibits() ([]exhibit, error) {
-	names, err := filepath.Glob(filepath.Join(moduleFile(exhibitDir), "*.patch"))
+func readSeededBugs() ([]seededBug, error) {
+	names, err := filepath.Glob(filepath.Join(moduleFile(seededBugDir), "*.patch"))
 	if err != nil {
 		return nil, err
 	}
-	var all []exhibit
+	var all []seededBug
 	for _, name := range names {
 		text, err := os.ReadFile(name)
 		if err != nil {
 			return nil, err
 		}
-		x, err := parseExhibit(strings.TrimSuffix(filepath.Base(name), ".patch"), text)
+		x, err := parseSeededBug(strings.TrimSuffix(filepath.Base(name), ".patch"), text)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", name, err)
 		}
@@ -66,11 +65,11 @@ func readExhibits() ([]exhibit, error) {
 
 var changedFile = regexp.MustCompile(`(?m)^--- a/(\S+)`)
 
-func parseExhibit(name string, text []byte) (exhibit, error) {
-	x := exhibit{name: name, patch: text}
+func parseSeededBug(name string, text []byte) (seededBug, error) {
+	x := seededBug{name: name, patch: text}
 	head, _, _ := strings.Cut(string(text), "\n--- a/")
-	story, settings, _ := strings.Cut(head, "\n")
-	x.story = story
+	description, settings, _ := strings.Cut(head, "\n")
+	x.description = description
 	for line := range strings.SplitSeq(settings, "\n") {
 		what, value, _ := strings.Cut(line, ": ")
 		var err error
@@ -93,18 +92,18 @@ func parseExhibit(name string, text []byte) (exhibit, error) {
 	for _, m := range changedFile.FindAllSubmatch(text, -1) {
 		x.files = append(x.files, string(m[1]))
 	}
-	if x.story == "" || x.run == "" || len(x.files) == 0 {
+	if x.description == "" || x.run == "" || len(x.files) == 0 {
 		return x, errors.New("the patch lacks a description, a tests line or a change")
 	}
 	return x, nil
 }
 
-// errStale is that the source has changed where the bug was: the patch wants to be made anew.
+// errStale means that the patched source has changed, so the patch must be regenerated.
 var errStale = errors.New("the patch no longer applies")
 
-// overlay writes the changed source files to dir, and the description of them that the go command
-// wants.
-func (x *exhibit) overlay(ctx context.Context, dir string) (string, error) {
+// overlay writes patched copies of the source files to dir, and returns the path of a file for go
+// test -overlay.
+func (x *seededBug) overlay(ctx context.Context, dir string) (string, error) {
 	replace := map[string]string{}
 	for _, name := range x.files {
 		full, err := filepath.Abs(moduleFile(name))
@@ -124,10 +123,10 @@ func (x *exhibit) overlay(ctx context.Context, dir string) (string, error) {
 		}
 		replace[full] = to
 	}
-	// One line around a change is enough to find it: less often stale.
+	// Requiring only one line of context keeps patches applicable for longer.
 	cmd := exec.CommandContext(ctx, "git", "apply", "-C1", "-")
 	cmd.Dir, cmd.Stdin = dir, strings.NewReader(string(x.patch))
-	// A repository around dir would take the names for its own.
+	// If dir is inside a repository, git would otherwise resolve the paths against its root.
 	cmd.Env = append(slices.Clone(os.Environ()), "GIT_CEILING_DIRECTORIES="+filepath.Dir(dir))
 	if out, err := cmd.CombinedOutput(); err != nil {
 		if _, refused := errors.AsType[*exec.ExitError](err); refused && ctx.Err() == nil {
