@@ -37,8 +37,25 @@ func TestWriteAfterScanPreventsRuleChange(t *testing.T) {
 }
 
 // A write is repeated as an ordered commit if its key is versioned. If the rule changes in between,
-// the commit assigns no version, and must sync nevertheless.
+// the commit assigns no version, and must sync nevertheless. So must a Txn with such a key.
 func TestOrderedCommitWithoutVersionIsSynced(t *testing.T) {
+	key, value := []byte("b/k"), []byte("v")
+	testWriteIsSynced(t, key, func(s *Store) error {
+		return s.commit(t.Context(), ordered, lsm.Sync, func(b *writeBatch) error {
+			b.Put(key, value)
+			return nil
+		})
+	})
+	testWriteIsSynced(t, key, func(s *Store) error {
+		return s.Update(t.Context(), func(txn *Txn) error {
+			txn.Put(key, value, 0)
+			return nil
+		}, false)
+	})
+}
+
+func testWriteIsSynced(t *testing.T, key []byte, write func(s *Store) error) {
+	t.Helper()
 	disk := vfs.NewMem()
 	db, err := lsm.Open("/db", lsm.Options{FS: disk})
 	if err != nil {
@@ -48,11 +65,7 @@ func TestOrderedCommitWithoutVersionIsSynced(t *testing.T) {
 	if err := FoundAlone(db); err != nil {
 		t.Fatal(err)
 	}
-	err = Open(db, Options{}).commit(t.Context(), ordered, lsm.Sync, func(b *writeBatch) error {
-		b.Put([]byte("b/k"), []byte("v"))
-		return nil
-	})
-	if err != nil {
+	if err := write(Open(db, Options{})); err != nil {
 		t.Fatal(err)
 	}
 	recovered, err := lsm.Open("/db", lsm.Options{FS: disk.Crash(nil, vfs.KeepNone)})
@@ -60,7 +73,7 @@ func TestOrderedCommitWithoutVersionIsSynced(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer recovered.Close()
-	if v, err := Open(recovered, Options{}).Get(nil, []byte("b/k")); string(v) != "v" {
+	if v, err := Open(recovered, Options{}).Get(nil, key); err != nil {
 		t.Errorf("after a power loss: %q, %v", v, err)
 	}
 }

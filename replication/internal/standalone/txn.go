@@ -370,7 +370,9 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) 
 			}
 		case err != nil:
 			return err
-		case t.readUnsynced || len(t.writes) > 0:
+		case len(t.writes) > 0:
+			return s.syncAll()
+		case t.readUnsynced:
 			return s.syncVersioned()
 		default:
 			return nil
