@@ -38,6 +38,21 @@ func (n *simNode) clockError() time.Duration {
 
 func (n *simNode) hasCorrectClock() bool { return n.clock == 0 && n.drift == 0 }
 
+// hasCorrectReference reports whether a majority of the members that keep time for n have correct
+// clocks. Membership changes can leave a node with a bad clock as the only such member.
+func (n *simNode) hasCorrectReference() bool {
+	correct, members := 0, 0
+	for _, m := range n.core.env.Place.Members {
+		if n.core.env.Clocks.KeepsTime(&m) {
+			members++
+			if n.sim.byID[m.ID].hasCorrectClock() {
+				correct++
+			}
+		}
+	}
+	return 2*correct > members
+}
+
 // mayHaveBadClock reports whether the node's clock may jump or drift. A majority of the clocks
 // stays correct.
 func (n *simNode) mayHaveBadClock() bool {
@@ -70,16 +85,7 @@ func (k *checker) checkExpiryTime(n *simNode, x *issuedWrite) {
 	if x.expires == 0 || !k.sim.setup.expires {
 		return
 	}
-	correct, members := 0, 0
-	for _, m := range n.core.env.Place.Members {
-		if n.core.env.Clocks.KeepsTime(&m) {
-			members++
-			if k.sim.byID[m.ID].hasCorrectClock() {
-				correct++
-			}
-		}
-	}
-	if 2*correct <= members {
+	if !n.hasCorrectReference() {
 		return
 	}
 	ttl := time.Duration(int64(x.expires)-simWall)*time.Millisecond - k.sim.net.Now()
@@ -149,8 +155,14 @@ func (s *simulation) checkUnexpiredReadable() {
 
 // expire corrects all clocks and waits until every value with a TTL is purged.
 func (s *simulation) expire() {
+	wasReferenceWrong := slices.ContainsFunc(s.nodes, func(n *simNode) bool {
+		return n.up && !n.hasCorrectReference()
+	})
 	for _, n := range s.nodes {
 		n.clock, n.drift = 0, 0
+	}
+	if wasReferenceWrong { // the nodes follow the wrong reference until they query it again
+		s.net.Run(s.net.Now() + env.ClockEvery + env.ClockDelay)
 	}
 	s.checkUnexpiredReadable()
 	end := s.net.Now() + 10*time.Minute

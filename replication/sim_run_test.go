@@ -153,7 +153,9 @@ func runSeeds(t *testing.T, word string, seeds, twice uint64, change func(*simSe
 	if workers.Wait(); t.Failed() {
 		t.FailNow()
 	}
-	if total["seeds"] >= simSeeds && (total["stubs read"] == 0 || total["object stores away"] == 0) {
+	// Only quorum writes read stubs.
+	lacksStubs := total["stubs read"] == 0 && total["atomic requests"] == 0
+	if total["seeds"] >= simSeeds && (lacksStubs || total["object stores away"] == 0) {
 		t.Error("no cluster had an object store")
 	}
 	for _, name := range slices.Sorted(maps.Keys(total)) {
