@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/cas"
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/linear"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
@@ -276,6 +277,14 @@ func TestWrongClockDeletesNoLock(t *testing.T) {
 		n.clock = 0
 		s.net.Run(s.net.Now() + 10*time.Second)
 	}
+	// Without a majority that agrees, even the median of the clocks is past the expiry time.
+	s.nodes[1].clock, s.nodes[2].clock = time.Hour, 2*time.Hour
+	s.net.Run(s.net.Now() + 2*env.ClockEvery)
+	if a, err := s.get(s.nodes[0], "atomic/k", 0); !errors.Is(err, wire.ErrClock) {
+		t.Errorf("while all clocks disagree: %q, %v", a.Values, err)
+	}
+	s.nodes[1].clock, s.nodes[2].clock = 0, 0
+	s.net.Run(s.net.Now() + 2*env.ClockEvery)
 	if a, err := s.get(s.nodes[0], "atomic/k", 0); err != nil || len(a.Values) != 1 {
 		t.Errorf("after the clock was corrected: %q, %v", a.Values, err)
 	}
