@@ -1,7 +1,6 @@
 package sstable
 
 import (
-	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -32,9 +31,9 @@ type Cache struct {
 
 	hits, misses rcu.Counter // sharded, because every block lookup updates one
 	pinned       atomic.Int64
-	created      time.Time
-	noYieldUntil atomic.Int64 // nanoseconds since created; misses do not yield before then
-	alwaysYield  bool         // for tests: disables yieldBackoff
+	scanned      atomic.Int64 // the part of hits and misses that NoFill iterators caused
+	waiting      atomic.Int32 // lookups that are waiting for the disk
+	yielder      missYielder
 
 	mu        sync.Mutex
 	log       cacheLog
@@ -57,10 +56,8 @@ type CacheMetrics struct {
 // NewCache returns a Cache that holds at most budgetBytes of blocks. A block larger than an eighth
 // of the budget is not cached, and a budget of 0 disables caching. Close frees the memory.
 func NewCache(budgetBytes int64) *Cache {
-	c := &Cache{
-		budget: min(max(budgetBytes, 0), maxCacheBytes), owners: map[uint32]*Reader{},
-		created: time.Now(),
-	}
+	c := &Cache{budget: min(max(budgetBytes, 0), maxCacheBytes), owners: map[uint32]*Reader{}}
+	c.yielder.created = time.Now()
 	c.scratch.New = func() any { return new(scratch) }
 	memory, err := offheap.Alloc(c.budget/frameUnit*frameUnit, 1<<20)
 	if err != nil { // out of address space: run without a cache, which Metrics shows
@@ -93,6 +90,10 @@ func (c *Cache) Metrics() CacheMetrics {
 	m.Evictions, m.Blocks, m.UsedBytes = c.evictions, c.blocks, c.used
 	return m
 }
+
+// Lookups returns the number of block lookups so far, except those of NoFill iterators. It changes
+// while there are foreground reads.
+func (c *Cache) Lookups() int64 { return c.hits.Sum() + c.misses.Sum() - c.scanned.Load() }
 
 // markReferenced sets the reference bit. It loads the bit first, because a store would invalidate
 // the cache line on every other core that reads the block.
@@ -137,25 +138,7 @@ func (c *Cache) insert(r *Reader, i int, b *block) {
 		return
 	}
 	if !c.mu.TryLock() || !c.insertLocked(r, i, b, bytes) {
-		c.yield()
-	}
-}
-
-const (
-	longYield    = 5 * time.Millisecond
-	yieldBackoff = 50 * time.Millisecond // time without yields after a yield exceeds longYield
-)
-
-// yield lets other goroutines run. It backs off after a long yield, because CPU-bound goroutines
-// each take a full time slice, which a reader cannot afford on every miss.
-func (c *Cache) yield() {
-	began := time.Since(c.created)
-	if began < time.Duration(c.noYieldUntil.Load()) {
-		return
-	}
-	runtime.Gosched()
-	if ended := time.Since(c.created); ended > began+longYield && !c.alwaysYield {
-		c.noYieldUntil.Store(int64(ended + yieldBackoff))
+		c.yielder.yield()
 	}
 }
 

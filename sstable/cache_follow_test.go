@@ -27,7 +27,7 @@ func TestCacheAdaptsWithManyReaders(t *testing.T) {
 		es[i].value = bytes.Repeat(es[i].value[:1], 8000)
 	}
 	c := NewCache(16 << 20)
-	c.alwaysYield = true // a yield is long on a busy machine too
+	c.yielder.always = true // a yield is long on a busy machine too
 	rd := open(t, build(t, WriterOptions{}, es), c)
 	var asked atomic.Int32
 	asked.Store(blocks) // twice what fits

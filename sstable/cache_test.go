@@ -159,7 +159,7 @@ func TestMissYieldBacksOff(t *testing.T) {
 	c := NewCache(1 << 20)
 	began := processorTime(t) // the machine may be shared
 	for range 1000 {
-		c.yield()
+		c.yielder.yield()
 	}
 	took := processorTime(t) - began
 	stop.Store(true)

@@ -22,6 +22,7 @@ import (
 // are wrapped.
 type Reader struct {
 	f           io.ReaderAt
+	try         tryReaderAt // f, or nil if it lacks the method
 	id          ID
 	filter      filter
 	index       index
@@ -44,6 +45,7 @@ func NewReader(f io.ReaderAt, size int64, id ID, c *Cache) (*Reader, error) {
 		c = NewCache(0)
 	}
 	r := &Reader{f: f, id: id, cache: c}
+	r.try, _ = f.(tryReaderAt)
 	foot, err := readFooter(f, size, id.Num)
 	if err != nil {
 		return nil, err
@@ -216,7 +218,7 @@ func (r *Reader) HasFilter() bool { return r.filter.lines > 0 }
 func (r *Reader) Get(dst, user []byte, hash uint64, at Seq) (
 	val []byte, kind Kind, seq Seq, ok bool, err error,
 ) {
-	return r.get(dst, user, hash, at, true)
+	return r.get(dst, user, hash, at, readWait)
 }
 
 // ErrNotCached is what TryGet returns instead of reading the file.
@@ -226,10 +228,19 @@ var ErrNotCached = errors.New("SSTable block is not cached")
 func (r *Reader) TryGet(dst, user []byte, hash uint64, at Seq) (
 	val []byte, kind Kind, seq Seq, ok bool, err error,
 ) {
-	return r.get(dst, user, hash, at, false)
+	return r.get(dst, user, hash, at, readNever)
 }
 
-func (r *Reader) get(dst, user []byte, hash uint64, at Seq, wait bool) (
+// StartGet is like TryGet, but also uses the operating system's page cache. Before it returns
+// ErrNotCached, it starts to read the block if the file supports that, so that several calls of
+// StartGet followed by calls of Get overlap their disk reads.
+func (r *Reader) StartGet(dst, user []byte, hash uint64, at Seq) (
+	val []byte, kind Kind, seq Seq, ok bool, err error,
+) {
+	return r.get(dst, user, hash, at, readStart)
+}
+
+func (r *Reader) get(dst, user []byte, hash uint64, at Seq, mode readMode) (
 	val []byte, kind Kind, seq Seq, ok bool, err error,
 ) {
 	if !r.filter.mayContain(hash) {
@@ -242,10 +253,10 @@ func (r *Reader) get(dst, user []byte, hash uint64, at Seq, wait bool) (
 		if b != nil {
 			b.markReferenced()
 			r.cache.hits.Add(1)
-		} else if !wait {
+		} else if mode == readNever {
 			return dst, 0, 0, false, ErrNotCached
 		} else {
-			if s, err = r.load(i); err != nil {
+			if s, err = r.load(i, mode); err != nil {
 				return dst, 0, 0, false, err
 			}
 			b = &s.block
@@ -268,12 +279,14 @@ func (r *Reader) get(dst, user []byte, hash uint64, at Seq, wait bool) (
 }
 
 // load reads block i, offers it to the cache, and returns it in s, which the caller must release.
-func (r *Reader) load(i int) (s *scratch, err error) {
-	r.cache.misses.Add(1)
+func (r *Reader) load(i int, mode readMode) (s *scratch, err error) {
 	s = r.cache.scratch.Get().(*scratch)
 	start, end := r.index.offsets[i], r.index.offsets[i+1]
 	s.stored = resize(s.stored, int(end-start))
-	if err = readFull(r.f, s.stored, r.id.Num, int64(start)); err == nil {
+	if err = r.readBlock(s.stored, int64(start), mode); err != ErrNotCached {
+		r.cache.misses.Add(1)
+	}
+	if err == nil {
 		err = r.decode(i, s.stored, s)
 	}
 	if err != nil {

@@ -98,6 +98,9 @@ func (it *TableIter) flushStats() {
 	if it.misses > 0 {
 		it.r.cache.misses.Add(it.misses)
 	}
+	if n := it.hits + it.misses; n > 0 && it.o.NoFill {
+		it.r.cache.scanned.Add(n)
+	}
 	it.hits, it.misses = 0, 0
 }
 
@@ -327,9 +330,16 @@ func (it *TableIter) read(i int, backward bool) error {
 	offsets := it.r.index.offsets
 	if i < it.windowFrom || i >= it.windowTo {
 		from, to := it.window(i, backward)
+		// After a seek the read is random. From then on, the kernel's read-ahead serves a scan.
+		random := it.o.ReadaheadBytes == 0 && (backward || i != it.index+1)
 		it.windowFrom, it.windowTo = 0, 0
 		it.scratch.stored = resize(it.scratch.stored, int(offsets[to]-offsets[from]))
-		err := readFull(it.r.f, it.scratch.stored, it.r.id.Num, int64(offsets[from]))
+		var err error
+		if random {
+			err = it.r.readBlock(it.scratch.stored, int64(offsets[from]), readWait)
+		} else {
+			err = readFull(it.r.f, it.scratch.stored, it.r.id.Num, int64(offsets[from]))
+		}
 		if err != nil {
 			return err
 		}

@@ -33,7 +33,8 @@ var imports = map[string][]string{
 	"wal": {"github.com/cespare/xxhash/v2"},
 	"sstable": {
 		"github.com/bits-and-blooms/bloom/v3", "github.com/cespare/xxhash/v2",
-		"github.com/golang/snappy", "kvd/lsm/kv", "kvd/sstable/offheap", "kvd/sstable/rcu",
+		"github.com/golang/snappy", "kvd/lsm/kv", "kvd/lsm/procs", "kvd/sstable/offheap",
+		"kvd/sstable/rcu",
 	},
 	"sstable/offheap": {"golang.org/x/sys/unix"},
 	"compaction":      {"golang.org/x/sync/errgroup", "kvd/lsm/procs", "kvd/sstable"},
@@ -54,6 +55,7 @@ var imports = map[string][]string{
 	},
 	"lsm/tier/tierurl": {"kvd/lsm/tier", "kvd/lsm/tier/s3"},
 	"lsm": {
+		"golang.org/x/sync/errgroup",
 		"kvd/compaction", "kvd/lsm/internal/datadir", "kvd/lsm/internal/manifest",
 		"kvd/lsm/internal/memindex", "kvd/lsm/internal/opened", "kvd/lsm/internal/rangedel",
 		"kvd/lsm/internal/remote", "kvd/lsm/internal/repair", "kvd/lsm/internal/walfile",

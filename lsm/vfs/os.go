@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"os"
 	"slices"
+	"sync/atomic"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -22,9 +23,9 @@ func (s osFS) Create(name string) (File, error) {
 	return asFile(s.openFile(name, os.O_RDWR|os.O_CREATE|os.O_TRUNC))
 }
 
-// Open keeps the kernel's default read-ahead. Advising random access with posix_fadvise does not
-// speed up reads of a database five times the size of memory, and makes loading it 20% slower,
-// because compaction then waits for each read.
+// Open keeps the kernel's default read-ahead. Advising random access with posix_fadvise makes
+// loading a database five times the size of memory 20% slower, because compaction then waits for
+// each read. Random reads avoid read-ahead with TryReadAt instead.
 func (s osFS) Open(name string) (File, error) {
 	f, err := s.openFile(name, os.O_RDONLY)
 	if err != nil {
@@ -152,7 +153,8 @@ func (l lock) Close() error {
 type osFile struct {
 	file        *os.File
 	raw         syscall.RawConn
-	checkLinked bool // Sync fails if the file has been unlinked
+	checkLinked bool        // Sync fails if the file has been unlinked
+	missed      atomic.Bool // the last TryReadAt missed the page cache
 }
 
 func (s osFS) openFile(name string, flag int) (*osFile, error) {

@@ -1,0 +1,54 @@
+package vfs
+
+import (
+	"bytes"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"golang.org/x/sys/unix"
+)
+
+// TryReadAt may fail at any time, but if it succeeds it has filled the buffer correctly.
+func TestTryReadAtFillsTheBufferOrFails(t *testing.T) {
+	name := filepath.Join(t.TempDir(), "file")
+	data := make([]byte, 64<<10)
+	for i := range data {
+		data[i] = byte(i ^ i>>8)
+	}
+	if err := os.WriteFile(name, data, 0o644); err != nil {
+		t.Fatal(err)
+	}
+	file, err := OS.Open(name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	f, p := file.(*osFile), make([]byte, 5000)
+	if f.TryReadAt(p, int64(len(data)-100)) || f.TryReadAt(p, 1<<32) {
+		t.Error("a read beyond the end of the file succeeded")
+	}
+	_ = f.Sync()
+	_ = f.control("fadvise", func(fd int) error { return unix.Fadvise(fd, 0, 0, unix.FADV_DONTNEED) })
+	filled := 0
+	for off := 0; off+len(p) < len(data); off += 3001 {
+		for range 2 { // before and after ReadAt has cached the pages
+			if clear(p); f.TryReadAt(p, int64(off)) {
+				if filled++; !bytes.Equal(p, data[off:off+len(p)]) {
+					t.Fatalf("wrong bytes at offset %d", off)
+				}
+			}
+			if _, err := f.ReadAt(p, int64(off)); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	if n := testing.AllocsPerRun(1000, func() { f.TryReadAt(p, 0) }); n > 0 { // rounds down under -race
+		t.Errorf("%v allocations", n)
+	}
+	if err := f.Close(); err != nil || f.TryReadAt(p, 0) {
+		t.Errorf("Close returned %v, or a read of the closed file succeeded", err)
+	}
+	if filled == 0 {
+		t.Skip("this file system does not support RWF_NOWAIT")
+	}
+}

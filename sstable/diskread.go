@@ -1,0 +1,78 @@
+package sstable
+
+import (
+	"runtime"
+	"sync/atomic"
+	"time"
+
+	"kvd/lsm/procs"
+)
+
+// tryReaderAt is implemented by files that can start a read without waiting for it, such as those
+// of vfs.OS on Linux. TryReadAt reports whether it has filled p. If not, ReadAt must be used.
+type tryReaderAt interface {
+	TryReadAt(p []byte, off int64) bool
+}
+
+// readMode says how far a lookup goes for a block that is not in the block cache.
+type readMode uint8
+
+const (
+	readNever readMode = iota // fail with ErrNotCached
+	readStart                 // read from the page cache, or start a disk read and fail
+	readWait                  // read from the disk
+)
+
+// readBlock reads the stored bytes of a block at a random position.
+//
+// A goroutine that blocks in a read keeps its processor until the runtime hands that to another
+// thread, which is slow and costs more CPU time than the read. Readers could then have little more
+// than one read in flight per processor. readBlock therefore starts the read, lets other goroutines
+// start theirs, and blocks only if the data has not arrived by then.
+func (r *Reader) readBlock(p []byte, off int64, mode readMode) error {
+	if r.try != nil && r.try.TryReadAt(p, off) {
+		return nil
+	}
+	if mode == readStart {
+		return ErrNotCached
+	}
+	if r.try != nil {
+		defer r.cache.waiting.Add(-1)
+		// While a processor is left for other goroutines, a yield would only wake it for nothing.
+		if int(r.cache.waiting.Add(1)) >= procs.Now() {
+			r.cache.yielder.yield()
+		}
+	}
+	return readFull(r.f, p, r.id.Num, off)
+}
+
+// missYielder lets a reader that has missed the cache yield its processor, unless yields have
+// recently been slow: CPU-bound goroutines each take a full time slice, which a reader cannot
+// afford on every miss.
+type missYielder struct {
+	created time.Time
+	until   atomic.Int64  // nanoseconds since created; there are no yields before then
+	yields  atomic.Uint32 // wraps around
+	always  bool          // for tests: disables the backoff
+}
+
+const (
+	// A yield is slow if it exceeds longYield plus readerTurn for each reader that ran meanwhile.
+	longYield  = 5 * time.Millisecond
+	readerTurn = 30 * time.Microsecond
+	// yieldBackoff is the time without yields after a slow one.
+	yieldBackoff = 50 * time.Millisecond
+)
+
+func (y *missYielder) yield() {
+	began := time.Since(y.created)
+	if began < time.Duration(y.until.Load()) {
+		return
+	}
+	before := y.yields.Add(1)
+	runtime.Gosched()
+	allowed := longYield + time.Duration(y.yields.Load()-before)*readerTurn
+	if ended := time.Since(y.created); ended > began+allowed && !y.always {
+		y.until.Store(int64(ended + yieldBackoff))
+	}
+}
