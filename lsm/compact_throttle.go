@@ -2,6 +2,7 @@ package lsm
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 
 	"kvd/compaction"
@@ -10,14 +11,20 @@ import (
 // diskFullFraction is the disk usage above which compactions that reclaim space are not throttled.
 const diskFullFraction = 0.9
 
-// throttleFor returns the function that pauses a compaction that only reclaims space or splits an
-// SSTable. It returns nil for other compactions. Without pauses, requests would wait for a
-// processor: for tens of milliseconds when a million values have expired at once.
+// throttleFor returns the function that pauses an optional compaction: one that only reclaims space
+// or splits an SSTable, and an idle compaction while there are reads. It returns nil for other
+// compactions. Without pauses, requests would wait for a processor: for tens of milliseconds when a
+// million values have expired at once.
 func (cp *compactor) throttleFor(ctx context.Context, m *compactionRun) func(worked time.Duration) {
-	if m.unread == nil && (!m.background || m.Idle || m.Reason != compaction.Garbage) {
+	if m.unread == nil && (!m.background || !m.Idle && m.Reason != compaction.Garbage) {
 		return nil
 	}
+	var lookups atomic.Int64 // at the previous call by any of the compaction's goroutines
+	lookups.Store(cp.db.cache.Lookups())
 	return func(worked time.Duration) {
+		if now := cp.db.cache.Lookups(); m.Idle && m.unread == nil && lookups.Swap(now) == now {
+			return
+		}
 		pause := cp.throttlePause(worked)
 		if pause == 0 || cp.db.diskUsage() > diskFullFraction {
 			return

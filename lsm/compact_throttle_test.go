@@ -67,6 +67,32 @@ func TestGarbageCompactionIsThrottled(t *testing.T) {
 	})
 }
 
+// An idle compaction pauses only while there are reads. The reads of compactions do not count.
+func TestIdleCompactionYieldsToReads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
+		defer db.Close()
+		m := &compactionRun{Job: compaction.Job{Reason: "idle", Idle: true}, background: true}
+		rest := db.compactor.throttleFor(t.Context(), m)
+		for range 2 {
+			if err := errors.Join(db.Put([]byte("k"), nil, NoSync), db.Compact(t.Context(), nil, nil)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if rest(time.Millisecond); m.paused.Load() > 0 {
+			t.Fatal("the compaction paused although there was no read")
+		}
+		if _, err := db.Get([]byte("k")); err != nil {
+			t.Fatal(err)
+		}
+		rest(time.Millisecond)
+		paused := m.paused.Load()
+		if rest(time.Millisecond); paused == 0 || m.paused.Load() != paused {
+			t.Errorf("it paused for %d ns after a read, and for %d ns in total", paused, m.paused.Load())
+		}
+	})
+}
+
 // Compactions that are due, or that run on a nearly full disk, do not pause.
 func TestUnthrottledCompactions(t *testing.T) {
 	disk := vfs.NewMem()
@@ -74,7 +100,6 @@ func TestUnthrottledCompactions(t *testing.T) {
 	defer db.Close()
 	for _, m := range []*compactionRun{
 		{Job: compaction.Job{Reason: "level 0"}, background: true},
-		{Job: compaction.Job{Reason: compaction.Garbage, Idle: true}, background: true},
 		{Job: compaction.Job{Reason: compaction.Garbage}}, // by Compact
 	} {
 		if db.compactor.throttleFor(t.Context(), m) != nil {
