@@ -1,6 +1,10 @@
 package lsm
 
-import "kvd/sstable"
+import (
+	"sync"
+
+	"kvd/sstable"
+)
 
 // Get returns a copy of the value of key, or [ErrNotFound]. It returns a [*CorruptError] if a
 // corrupt file prevents it from determining the value.
@@ -19,8 +23,38 @@ func (db *DB) Get(key []byte) ([]byte, error) {
 // It does not allocate if dst has enough capacity and the data block is cached.
 func (db *DB) GetTo(dst, key []byte) ([]byte, error) { return db.get(dst, key, readLocalFirst) }
 
+// Has reports whether key exists. It returns the same errors as [DB.Get], except [ErrNotFound].
+func (db *DB) Has(key []byte) (bool, error) {
+	buffer := discardedValues.Get().(*[]byte)
+	defer discardedValues.Put(buffer)
+	value, err := db.GetTo((*buffer)[:0], key)
+	if cap(value) <= batchKeepBytes {
+		*buffer = value
+	}
+	return exists(err)
+}
+
+// discardedValues holds the buffers into which Has reads values.
+var discardedValues = sync.Pool{New: func() any { return new([]byte) }}
+
+// Has reports whether key exists in the snapshot.
+func (s *Snapshot) Has(key []byte) (bool, error) {
+	_, err := s.Get(key)
+	return exists(err)
+}
+
+// exists converts the error of a lookup to the results of Has.
+func exists(err error) (bool, error) {
+	if err == ErrNotFound {
+		return false, nil
+	}
+	return err == nil, err
+}
+
 // TryGet is the non-blocking form of [DB.GetTo]. If the lookup would have to read a file, TryGet
 // returns dst unchanged with done set to false. The caller can then fall back to GetTo.
+//
+// It is meant for the kvd server; programs that embed the engine do not need it.
 func (db *DB) TryGet(dst, key []byte) (value []byte, done bool, err error) {
 	value, err = db.get(dst, key, readCached)
 	if err == sstable.ErrNotCached {
@@ -31,6 +65,8 @@ func (db *DB) TryGet(dst, key []byte) (value []byte, done bool, err error) {
 
 // GetHere is like [DB.GetTo], but reads only memory and the local disk. If the lookup would need a
 // request to the object store, GetHere returns dst unchanged with done set to false.
+//
+// It is meant for the kvd server; programs that embed the engine do not need it.
 func (db *DB) GetHere(dst, key []byte) (value []byte, done bool, err error) {
 	value, err = db.get(dst, key, readLocal)
 	if err == errRemote {

@@ -37,6 +37,7 @@ type readTier uint8
 
 const (
 	readCached       readTier = iota // memory only; otherwise sstable.ErrNotCached
+	readStart                        // like readLocal, but only starts disk reads; see MultiGet
 	readLocal                        // memory and the local disk; otherwise errRemote
 	readLocalFirst                   // like readLocal, but DB.get then retries with readRemote
 	readRemote                       // also the object store; outside an RCU section
@@ -53,6 +54,8 @@ func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier
 		value, kind, seq, ok, err = t.reader.TryGet(dst, user, hash, at)
 	case wait == readCached:
 		return dst, 0, 0, false, sstable.ErrNotCached
+	case wait == readStart && t.remote == nil:
+		value, kind, seq, ok, err = t.reader.StartGet(dst, user, hash, at)
 	case wait < readRemote && t.remote == nil:
 		value, kind, seq, ok, err = t.reader.Get(dst, user, hash, at)
 	case wait < readRemote:

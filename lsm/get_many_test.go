@@ -1,0 +1,214 @@
+package lsm
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"kvd/lsm/vfs"
+)
+
+// pageCacheFS imitates an empty page cache. A read is in flight from TryReadAt until ReadAt.
+type pageCacheFS struct {
+	vfs.FS
+	mu        sync.Mutex
+	started   map[string]bool
+	maxFlight int
+	fail      error
+}
+
+type pageCacheFile struct {
+	vfs.File
+	fs   *pageCacheFS
+	name string
+}
+
+func (p *pageCacheFS) Open(name string) (vfs.File, error) {
+	f, err := p.FS.Open(name)
+	if err != nil {
+		return nil, err
+	}
+	return pageCacheFile{f, p, name}, nil
+}
+
+func (f pageCacheFile) TryReadAt(_ []byte, off int64) bool {
+	f.fs.mu.Lock()
+	defer f.fs.mu.Unlock()
+	f.fs.started[fmt.Sprint(f.name, off)] = true
+	f.fs.maxFlight = max(f.fs.maxFlight, len(f.fs.started))
+	return false
+}
+
+func (f pageCacheFile) ReadAt(p []byte, off int64) (int, error) {
+	f.fs.mu.Lock()
+	defer f.fs.mu.Unlock()
+	if delete(f.fs.started, fmt.Sprint(f.name, off)); f.fs.fail != nil {
+		return 0, f.fs.fail
+	}
+	return f.File.ReadAt(p, off)
+}
+
+// loadBlocks writes n pairs that each fill a block, and returns their keys.
+func loadBlocks(t *testing.T, db *DB, n int) (keys [][]byte) {
+	t.Helper()
+	for i := range n {
+		keys = append(keys, fmt.Appendf(nil, "key%05d", i))
+		if err := db.Put(keys[i], bytes.Repeat(keys[i], 600), NoSync); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := db.Flush(); err != nil {
+		t.Fatal(err)
+	}
+	return keys
+}
+
+func TestMultiGetOverlapsABoundedNumberOfReads(t *testing.T) {
+	disk := &pageCacheFS{FS: vfs.NewMem(), started: map[string]bool{}}
+	db := mustOpen(t, "data", Options{FS: disk, CacheBytes: -1, ScrubPeriod: -1})
+	defer db.Close()
+	pauseCompactions(db)
+	keys := loadBlocks(t, db, 2*multiGetWindow+10)
+	values, err := db.MultiGet(keys)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i, v := range values {
+		if !bytes.Equal(v, bytes.Repeat(keys[i], 600)) {
+			t.Fatalf("%s has the wrong value", keys[i])
+		}
+	}
+	if disk.maxFlight != multiGetWindow {
+		t.Errorf("%d reads were in flight, want %d", disk.maxFlight, multiGetWindow)
+	}
+	if m := db.Metrics().Cache; m.Misses != uint64(len(keys)) {
+		t.Errorf("%d cache misses for %d keys", m.Misses, len(keys))
+	}
+
+	disk.fail = errors.New("the disk has failed")
+	if values, err := db.MultiGet(keys); !errors.Is(err, disk.fail) || values != nil {
+		t.Errorf("MultiGet on a failed disk: %d values, %v", len(values), err)
+	}
+	if has, err := db.Has(keys[0]); has || !errors.Is(err, disk.fail) {
+		t.Errorf("Has on a failed disk: %v, %v", has, err)
+	}
+}
+
+// MultiGet and Has agree with Get, on the real file system and at a snapshot too.
+func TestMultiGetAndHasAgreeWithGet(t *testing.T) {
+	db := mustOpen(t, t.TempDir(), Options{CacheBytes: 64 << 10, BlockBytes: 64})
+	random := rand.New(rand.NewPCG(1, 2))
+	key := func() []byte { return fmt.Appendf(nil, "%03d", random.IntN(300)) }
+	type reader interface {
+		Get([]byte) ([]byte, error)
+		Has([]byte) (bool, error)
+		MultiGet([][]byte) ([][]byte, error)
+	}
+	snapshot := db.NewSnapshot()
+	for round := range 8 {
+		var b Batch
+		var keys [][]byte
+		for range 100 {
+			b.Put(key(), bytes.Repeat(key(), random.IntN(3)))
+			b.Delete(key())
+			keys = append(keys, key(), key())
+		}
+		from := key()
+		b.DeleteRange(from[:2], append(from[:2:2], '5'))
+		err := db.Apply(&b, NoSync)
+		if round%2 == 0 {
+			err = errors.Join(err, db.Flush())
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, r := range []reader{db, snapshot} {
+			values, err := r.MultiGet(keys)
+			if err != nil {
+				t.Fatal(err)
+			}
+			for i, k := range keys {
+				want, _ := r.Get(k)
+				has, err := r.Has(k)
+				if !bytes.Equal(values[i], want) || (values[i] != nil) != (want != nil) ||
+					has != (want != nil) || err != nil {
+					t.Fatalf("%T, %s: Get %q, MultiGet %q, Has %v, %v", r, k, want, values[i], has, err)
+				}
+			}
+		}
+		_ = snapshot.Close()
+		if _, err := snapshot.MultiGet(keys); err != ErrClosed {
+			t.Errorf("MultiGet of a closed snapshot: %v", err)
+		}
+		snapshot = db.NewSnapshot()
+	}
+	if err := errors.Join(snapshot.Close(), db.Close()); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := db.MultiGet(nil); err != ErrClosed {
+		t.Errorf("MultiGet after Close: %v", err)
+	}
+}
+
+func TestMultiGetReadsOnePointInTime(t *testing.T) {
+	db := mustOpen(t, "data", Options{FS: vfs.NewMem(), MemtableBytes: 64 << 10})
+	defer db.Close()
+	keys := [][]byte{[]byte("a"), []byte("b"), []byte("c")}
+	var done atomic.Bool
+	var writer sync.WaitGroup
+	defer writer.Wait()
+	writer.Go(func() {
+		defer done.Store(true)
+		for i := range 5000 {
+			var b Batch
+			for _, k := range keys {
+				b.Put(k, fmt.Append(nil, i))
+			}
+			if err := db.Apply(&b, NoSync); err != nil {
+				t.Error(err)
+				return
+			}
+		}
+	})
+	for !done.Load() {
+		v, err := db.MultiGet(keys)
+		if err != nil || !bytes.Equal(v[0], v[1]) || !bytes.Equal(v[0], v[2]) {
+			t.Fatalf("MultiGet returned %q, %v", v, err)
+		}
+	}
+}
+
+func TestMultiGetOfRemoteTables(t *testing.T) {
+	var down atomic.Bool
+	store := newMemoryStore(t)
+	store.before = func(string, string) error {
+		if down.Load() {
+			return errors.New("the store is down")
+		}
+		return nil
+	}
+	db := coldDB(t, "data", coldOptions(vfs.NewMem(), store))
+	defer db.Close()
+	moveAll(t, db)
+	var keys [][]byte
+	for i := range 100 {
+		keys = append(keys, coldKey(19*i))
+	}
+	values, err := db.MultiGet(keys)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i, v := range values {
+		if i%2 == 0 && !bytes.Equal(v, coldValue(19*i)) || i%2 == 1 && v != nil {
+			t.Errorf("%s has the wrong value", keys[i])
+		}
+	}
+	down.Store(true)
+	if values, err := db.MultiGet(append(keys, coldKey(3998))); !errors.Is(err, ErrTierAway) || values != nil {
+		t.Errorf("MultiGet while the store is down: %d values, %v", len(values), err)
+	}
+}
