@@ -32,6 +32,14 @@ type data struct {
 	second     bench.Permutation // key order of the overwrite row
 	seed       uint64
 	valueBytes int
+	readSeed   uint64 // see newReadSeed
+}
+
+// newReadSeed returns the first of 1,000 seeds that no earlier readers have used. Readers that
+// repeated the keys of an earlier row or of the warm-up would find them in the caches.
+func (d *data) newReadSeed() uint64 {
+	d.readSeed += 1000
+	return 10_000 + d.readSeed
 }
 
 func newData(c config) (*data, error) {
@@ -174,9 +182,9 @@ type operation func(*reader) error
 func (d *data) readFor(t store, readers int, limit time.Duration, low, top uint64,
 	zipfian bool, op operation,
 ) (outcome, error) {
-	rs := make([]*reader, readers)
+	rs, seed := make([]*reader, readers), d.newReadSeed()
 	for i := range rs {
-		rs[i] = d.newReader(t, low, top, uint64(i)+1000)
+		rs[i] = d.newReader(t, low, top, seed+uint64(i))
 		if zipfian {
 			rs[i].draw()
 		}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"slices"
 	"syscall"
 	"time"
 
@@ -24,7 +25,7 @@ func (s *session) stageLarge(open opener) error {
 		if err := s.loadLarge(t, dir, rowLargeLoad); err != nil {
 			return err
 		}
-		if err := s.readLarge(t); err != nil {
+		if err := s.readLarge(t, dir); err != nil {
 			return err
 		}
 		s.fact(factRSS, residentMegabytes())
@@ -61,10 +62,16 @@ func (s *session) loadLarge(t store, dir, row string) error {
 
 // readLarge warms the caches with random reads for s.Cell, and then measures each number of
 // readers.
-func (s *session) readLarge(t store) error {
-	if !s.wants(rowLargeRead1, rowLargeRead16, rowLargeRead64) {
+func (s *session) readLarge(t store, dir string) error {
+	if !s.wants(rowLargeRead1, rowLargeRead16, rowLargeRead64, rowLargeMultiGet) {
 		return nil
 	}
+	written := writtenBytes()
+	defer func() {
+		if n := writtenBytes() - written; n > 1<<20 {
+			s.note("wrote %d MB during the reads, so the load had not finished", n/1e6)
+		}
+	}()
 	if _, err := s.readFor(t, 16, s.Cell, 1, 1, false, readUniform); err != nil {
 		return err
 	}
@@ -72,12 +79,50 @@ func (s *session) readLarge(t store) error {
 		if !s.wants(c.row) {
 			continue
 		}
+		before := readCostNow(dir)
 		o, err := s.readFor(t, c.readers, s.Cell, 1, 1, false, readUniform)
 		if err != nil {
 			return fmt.Errorf("%s: %w", c.row, err)
 		}
 		s.showRate(c.row, o)
+		if c.row == rowLargeRead16 {
+			s.showReadCost(dir, before, float64(o.ops))
+		}
 	}
+	return s.multiGetLarge(t)
+}
+
+// multiGetKeys is the number of keys in one call of the MultiGet row.
+const multiGetKeys = 64
+
+// multiGetLarge measures the keys per second that one reader gets with MultiGet. Of the linked
+// engines, only kvd has such a call.
+func (s *session) multiGetLarge(t store) error {
+	kvd, ok := t.(*kvdStore)
+	if !ok || !s.wants(rowLargeMultiGet) {
+		return nil
+	}
+	numbers, keys := make([]bench.Number, multiGetKeys), make([][]byte, multiGetKeys)
+	o, err := s.readFor(t, 1, s.Cell, 1, 1, false, func(r *reader) error {
+		for i := range keys {
+			numbers[i] = r.space.Loaded(r.random.Uint64N(r.keys))
+			keys[i] = r.space.AppendKey(keys[i][:0], numbers[i])
+		}
+		values, err := kvd.db.MultiGet(keys)
+		if err != nil {
+			return err
+		}
+		if i := slices.IndexFunc(values, func(v []byte) bool { return v == nil }); i >= 0 {
+			return fmt.Errorf("peers: key %s was written and is not there", keys[i])
+		}
+		i := r.count % multiGetKeys
+		return r.check(numbers[i], values[i])
+	})
+	if err != nil {
+		return fmt.Errorf("%s: %w", rowLargeMultiGet, err)
+	}
+	o.ops *= multiGetKeys
+	s.showRate(rowLargeMultiGet, o)
 	return nil
 }
 

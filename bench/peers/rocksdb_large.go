@@ -9,8 +9,7 @@ import (
 	"time"
 )
 
-// rocksLarge is the db_bench equivalent of stageLarge. Each thread count needs a new process, whose
-// cache starts empty, so it runs readrandom once as a warm-up before the measured run.
+// rocksLarge is the db_bench equivalent of stageLarge.
 func rocksLarge(s *session) error {
 	dir := filepath.Join(s.Dir, "large")
 	defer os.RemoveAll(dir)
@@ -18,20 +17,43 @@ func rocksLarge(s *session) error {
 		return err
 	}
 	for _, c := range largeReads {
-		if !s.wants(c.row) {
-			continue
-		}
-		cells, err := s.dbBench(dir, "readrandom,readrandom", "--use_existing_db=1",
-			fmt.Sprintf("--threads=%d", c.readers), s.seconds(s.Cell))
+		err := s.rocksReadLarge(dir, c.row, "readrandom", fmt.Sprintf("--threads=%d", c.readers))
 		if err != nil {
 			return err
 		}
-		s.show(c.row, cells[len(cells)-1].rate)
+	}
+	err := s.rocksReadLarge(dir, rowLargeMultiGet, "multireadrandom", "--multiread_batched=1",
+		fmt.Sprintf("--batch_size=%d", multiGetKeys))
+	if err != nil {
+		return err
 	}
 	if !s.wants(sustainedRows(rowLargeOverwrite)...) {
 		return nil
 	}
 	return s.rocksOverwriteLarge(dir, rowLargeOverwrite)
+}
+
+// rocksReadLarge runs one read row. Each row needs a new process, whose cache starts empty, so it
+// runs the benchmark once as a warm-up before the measured run.
+func (s *session) rocksReadLarge(dir, row, benchmark string, flags ...string) error {
+	if !s.wants(row) {
+		return nil
+	}
+	before := readCostNow(dir)
+	cells, err := s.dbBench(dir, benchmark+","+benchmark, append(flags, "--use_existing_db=1",
+		s.seconds(s.Cell), fmt.Sprintf("--seed=%d", s.Seed+s.newReadSeed()))...)
+	if err != nil {
+		return err
+	}
+	s.show(row, cells[len(cells)-1].rate)
+	if row == rowLargeRead16 {
+		reads := 0.0
+		for _, c := range cells {
+			reads += c.rate * c.seconds
+		}
+		s.showReadCost(dir, before, reads)
+	}
+	return nil
 }
 
 // rocksLoadLarge measures from the start of the process until the last SSTable was written, because

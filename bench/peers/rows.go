@@ -50,6 +50,7 @@ const (
 	rowLargeRead1     = "large-read1"
 	rowLargeRead16    = "large-read16"
 	rowLargeRead64    = "large-read64"
+	rowLargeMultiGet  = "large-multiget"
 	rowLargeOverwrite = "large-overwrite"
 
 	rowScaleGet = "scale-get"
@@ -70,6 +71,7 @@ func (c *config) rows() []row {
 			{rowLargeRead1, "large: readrandom, 1 reader", false},
 			{rowLargeRead16, "large: readrandom, 16 readers", false},
 			{rowLargeRead64, "large: readrandom, 64 readers", false},
+			{rowLargeMultiGet, "large: MultiGet of 64 keys, 1 reader (keys)", false},
 		}
 		return append(lines, sustainedLines(rowLargeOverwrite, "large: overwrite")...)
 	}
@@ -143,6 +145,7 @@ func facts() []string {
 		factRSS, factPeak, factDiskLeft, factDiskCompact, factSettle, factCompact,
 		"load" + settleSuffix, "load" + writeSuffix, "load" + spaceSuffix,
 		"overwrite" + settleSuffix, "overwrite" + writeSuffix, "overwrite" + spaceSuffix,
+		factReadCPU, factReadCalls, factDeviceReads, factDeviceKB, factSwitches,
 		factSteady, factSlow, factBlamed, factPause,
 		factCollector, factForeign,
 	}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -19,8 +20,9 @@ const (
 // settle waits for the engine's background work to finish, and returns how long that took.
 //
 // For fairness, the rule is the same for all engines. The work is finished when, for three
-// consecutive windows of 100 ms, the process used less than 5% of a core and no file in dir was
-// created, removed or modified. Those windows are not counted. The second result is false if the
+// consecutive windows of 100 ms, the process used less than 5% of a core, no file in dir was
+// created, removed or modified, and no thread was waiting for the disk at the end. A long sync uses
+// no CPU and changes no file. Those windows are not counted. The second result is false if the
 // process was still busy after longest.
 func settle(dir string, longest time.Duration) (time.Duration, bool) {
 	start := time.Now()
@@ -28,7 +30,7 @@ func settle(dir string, longest time.Duration) (time.Duration, bool) {
 	for {
 		time.Sleep(quietWindow)
 		nowFiles, nowCPU := listing(dir), processCPU()
-		if nowFiles == files && nowCPU-cpu < quietCPU {
+		if nowFiles == files && nowCPU-cpu < quietCPU && !waitingForDisk() {
 			quiet++
 		} else {
 			quiet = 0
@@ -42,6 +44,14 @@ func settle(dir string, longest time.Duration) (time.Duration, bool) {
 			return took, false
 		}
 	}
+}
+
+// waitingForDisk reports whether a thread of this process is in uninterruptible sleep.
+func waitingForDisk() bool {
+	threads, _ := filepath.Glob("/proc/self/task/*/stat") // the pattern is valid
+	return slices.ContainsFunc(threads, func(stat string) bool {
+		return strings.Contains(contents(stat), ") D ")
+	})
 }
 
 // quiet is a store's directory. A store embeds it to implement Settle with settle.
