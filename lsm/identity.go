@@ -1,6 +1,12 @@
 package lsm
 
-import "kvd/lsm/internal/manifest"
+import (
+	"fmt"
+	"path/filepath"
+
+	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
+)
 
 // ApplicationID identifies the application whose records a database holds, so that a program can
 // refuse a database that belongs to another. The ID is not stored as a key. Zero means that no ID
@@ -17,6 +23,8 @@ const ApplicationOnly = manifest.ApplicationOnly
 
 // ApplicationID returns the ID most recently set by [DB.SetApplicationID]. A checkpoint or a
 // salvaged database inherits the ID of its source.
+//
+// It is meant for the kvd server; programs that embed the engine do not need it.
 func (db *DB) ApplicationID() ApplicationID {
 	db.installing.Lock()
 	defer db.installing.Unlock()
@@ -28,6 +36,8 @@ func (db *DB) ApplicationID() ApplicationID {
 func (db *DB) ID() uint64 { return db.databaseID }
 
 // SetApplicationID durably records which application owns the records in the database.
+//
+// It is meant for the kvd server; programs that embed the engine do not need it.
 func (db *DB) SetApplicationID(id ApplicationID) error {
 	db.installing.Lock() // held throughout, because the scrubber compares CURRENT with the ID
 	defer db.installing.Unlock()
@@ -41,4 +51,34 @@ func (db *DB) SetApplicationID(id ApplicationID) error {
 		db.manifest.Application = was
 	}
 	return err
+}
+
+// DiskNumber returns a random, nonzero number that identifies this instance of the database. The
+// number is stable for the lifetime of the database, and checkpoints and salvaged databases get
+// different numbers. A consensus protocol can use it to detect a member that was restored from a
+// copy and has therefore lost its later promises.
+//
+// The first call generates the number and stores it durably in the file "disk" in the data
+// directory. If you copy the whole directory, delete that file from the copy.
+//
+// It is meant for the kvd server; programs that embed the engine do not need it.
+func (db *DB) DiskNumber() (uint64, error) {
+	if err := db.beginCall(); err != nil {
+		return 0, err
+	}
+	defer db.endCall()
+	db.installing.Lock() // serializes concurrent first calls
+	defer db.installing.Unlock()
+	number, isCorrupt, err := datadir.ReadDiskNumber(db.opts.FS, db.dir, db.databaseID)
+	if err != nil || number != 0 {
+		return number, err
+	}
+	if isCorrupt {
+		db.log.Warn("disk number file is corrupt; assigning a new number",
+			"file", filepath.Join(db.dir, datadir.DiskName))
+	}
+	if db.opts.ReadOnly {
+		return 0, fmt.Errorf("%w: cannot assign a disk number", ErrReadOnly)
+	}
+	return datadir.AssignDiskNumber(db.dirSync, db.databaseID)
 }
