@@ -16,11 +16,36 @@ const (
 	MaxBatchBytes = kv.MaxBatchBytes // encoded size of one Batch
 )
 
-// Batch is a list of writes that [DB.Apply] commits atomically. Add writes with Put, Delete and
-// DeleteRange, and clear the batch with Reset. See [kv.Batch].
+// Batch is a list of writes that [DB.Apply] commits atomically. A later write to a key overrides an
+// earlier one. The zero value is an empty batch. A Batch is not safe for concurrent use. It has
+// these methods:
+//
+//	// Put and Delete add a write. They copy their arguments.
+//	func (b *Batch) Put(key, value []byte)
+//	func (b *Batch) Delete(key []byte)
+//
+//	// DeleteRange adds a deletion of [lower, upper). A nil or empty bound is unbounded.
+//	func (b *Batch) DeleteRange(lower, upper []byte)
+//
+//	// Err returns the error of the first invalid write. Apply then returns it and writes nothing.
+//	func (b *Batch) Err() error
+//
+//	// Len returns the number of writes, and Bytes their encoded size.
+//	func (b *Batch) Len() int
+//	func (b *Batch) Bytes() int
+//
+//	// Each calls fn for every write in order until fn returns false.
+//	func (b *Batch) Each(fn func(kind Kind, key, value []byte) bool)
+//
+//	// Reset empties the batch and keeps its memory. Apply does not empty it.
+//	func (b *Batch) Reset()
+//
+// See [kv.Batch] for details.
 type Batch = kv.Batch
 
 // Kind is the type of a write. See [kv.Batch.Each].
+//
+//	func (k Kind) String() string
 type Kind = kv.Kind
 
 // The kinds of writes.
@@ -33,8 +58,15 @@ const (
 	KindDeleteRange = kv.KindDeleteRange
 )
 
-// Durability selects when a write is acknowledged. The zero value, [Sync], is the safest. See
-// [kv.Durability].
+// Durability selects when a write is acknowledged. The zero value, [Sync], is the safest. Writes
+// are ordered and atomic at every level.
+//
+//   - [Sync] waits until the WAL is synced. The write survives a power loss.
+//   - [Async] waits until the operating system has the write. It survives a process crash.
+//   - [NoSync] only buffers the write, for up to 5 ms. It survives a clean [DB.Close].
+//
+// A power loss may lose all writes since the last Sync write or memtable flush, however long ago
+// that was. To bound the loss, periodically apply an empty batch with Sync.
 type Durability = kv.Durability
 
 const (
@@ -53,22 +85,63 @@ var (
 	ErrSuspended = kv.ErrSuspended // writes fail until a file or memory can be allocated
 )
 
-type (
-	// KeySizeError is returned for a key that is empty or too long.
-	KeySizeError = kv.KeySizeError
-	// ValueSizeError is returned for a value that is too long.
-	ValueSizeError = kv.ValueSizeError
-	// RangeError is returned for a range whose end is before its start.
-	RangeError = kv.RangeError
-	// BatchSizeError is returned for a batch that is too large.
-	BatchSizeError = kv.BatchSizeError
-	// CorruptError reports the file, offset and nature of corruption.
-	CorruptError = kv.CorruptError
+// KeySizeError is returned for a key that is empty or too long.
+//
+//	Bytes int // length of the key
+//	Max   int // the limit; 0 means MaxKeyBytes
+//
+//	func (e *KeySizeError) Error() string
+type KeySizeError = kv.KeySizeError
 
-	// ScrubReport is the result of [DB.Scrub]. Damage is one corrupt region in the report.
-	ScrubReport = kv.ScrubReport
-	Damage      = kv.Damage
-)
+// ValueSizeError is returned for a value that is too long.
+//
+//	Bytes int // length of the value
+//	Max   int // the limit; 0 means MaxValueBytes
+//
+//	func (e *ValueSizeError) Error() string
+type ValueSizeError = kv.ValueSizeError
+
+// RangeError is returned for a range whose end is before its start.
+//
+//	Lower []byte
+//	Upper []byte
+//
+//	func (e *RangeError) Error() string
+type RangeError = kv.RangeError
+
+// BatchSizeError is returned for a batch that exceeds [MaxBatchBytes].
+//
+//	Bytes int // encoded size that the batch would have had
+//
+//	func (e *BatchSizeError) Error() string
+type BatchSizeError = kv.BatchSizeError
+
+// CorruptError reports that a file does not contain what was written to it.
+//
+//	File   string // path of the corrupt file
+//	Offset int64  // byte offset of the corrupt block or frame; -1 for the whole file
+//	Reason string
+//
+//	func (e *CorruptError) Error() string
+type CorruptError = kv.CorruptError
+
+// ScrubReport is the result of [DB.Scrub].
+//
+//	Files   int           // files read
+//	Bytes   int64         // bytes read
+//	Took    time.Duration // duration of the scrub
+//	Found   int           // corrupt regions found
+//	Healed  int           // corrupt regions repaired
+//	Damages []Damage      // the first 100 corrupt regions
+type ScrubReport = kv.ScrubReport
+
+// Damage is one corrupt region in a [ScrubReport].
+//
+//	File   string // path of the file
+//	Offset int64  // byte offset; -1 for the whole file
+//	Reason string
+//	Healed bool   // the scrub has repaired it
+type Damage = kv.Damage
 
 // RestoringName is the name that CURRENT has until a restore has written all other files.
 const RestoringName = datadir.RestoringName

@@ -73,6 +73,8 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 //
 // Like every commit, TryApply waits for earlier commits to finish their memtable inserts. To make
 // its writes durable, apply an empty batch with [Sync].
+//
+// It is meant for the kvd server; programs that embed the engine do not need it.
 func (db *DB) TryApply(b *Batch) (done bool, err error) {
 	if b.Err() != nil || b.Len() == 0 {
 		return true, db.Apply(b, NoSync)
@@ -237,7 +239,7 @@ func (db *DB) freeze(next *memtable) {
 	db.setStateLocked(next, db.frozen, db.state.Load().version)
 	db.pace.updateLocked()
 	db.mu.Unlock()
-	db.trimTimer.Reset(trimAfter)
+	db.trimmer.schedule()
 }
 
 // newMemtable returns an empty memtable with space for at least the given node bytes and entries.

@@ -248,9 +248,7 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 		cp.requested = nil
 		cp.db.pace.updateLocked() // its progress no longer reduces the pressure
 	}
-	if cp.db.trimTimer != nil && !cp.db.closing {
-		cp.db.trimTimer.Reset(trimAfter)
-	}
+	cp.db.trimmer.schedule()
 	cp.db.work.Broadcast()
 }
 

@@ -8,9 +8,9 @@ import (
 	"log/slog"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/filecache"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/memindex"
 	"kvd/lsm/internal/rangedel"
@@ -34,6 +34,7 @@ type DB struct {
 	log        *slog.Logger
 	lock       io.Closer
 	cache      *sstable.Cache
+	files      *filecache.Cache
 	databaseID uint64
 	agedAtOpen atomic.Int64 // see manifest.Objects.Age
 	dirSync    *datadir.Syncer
@@ -46,7 +47,7 @@ type DB struct {
 	segments   walfile.Pool
 	remover    datadir.Remover
 	arenas     memindex.ArenaPool
-	trimTimer  *time.Timer             // nil if read only
+	trimmer    memoryTrimmer
 	fileNum    atomic.Uint64           // next file number
 	failure    atomic.Pointer[failure] // why writes are rejected; nil while they are accepted
 	walFlusher walFlusher
@@ -154,9 +155,6 @@ func (db *DB) batch() *Batch {
 // newFileNum returns a number that no file of this database has had.
 func (db *DB) newFileNum() uint64 { return db.fileNum.Add(1) - 1 }
 
-// newUID returns the unique ID of a new SSTable.
-func (db *DB) newUID() uint64 { return datadir.RandomID() }
-
 // Close stops background work, syncs the WAL and unlocks the directory. All writes, including
 // [NoSync] writes, are present at the next Open.
 //
@@ -174,8 +172,8 @@ func (db *DB) Close() error {
 	db.closing = true
 	close(db.done)
 	db.cancel()
-	if db.trimTimer != nil {
-		db.trimTimer.Stop()
+	db.trimmer.stop()
+	if db.writeIdle.timer != nil {
 		db.writeIdle.timer.Stop()
 	}
 	db.work.Broadcast()

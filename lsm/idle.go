@@ -168,16 +168,50 @@ func (d *idleDetector) consumeLocked(now sstable.Seq) bool {
 	return false
 }
 
-// trimMemory releases spare arenas, spare SSTable writers and the unused part of the active
-// memtable. If the commit lock is held, it retries after trimAfter instead of blocking, because the
-// holder may be in a write stall.
-func (db *DB) trimMemory() {
+// memoryTrimmer releases spare memory once it has not been needed for trimAfter.
+type memoryTrimmer struct {
+	db *DB
+
+	mu    sync.Mutex
+	timer *time.Timer // nil in read-only mode and after stop
+}
+
+func (t *memoryTrimmer) start(db *DB) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.db, t.timer = db, time.AfterFunc(trimAfter, t.trim)
+}
+
+// schedule sets the next trim to trimAfter from now. The caller may hold any lock of the DB.
+func (t *memoryTrimmer) schedule() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.timer != nil {
+		t.timer.Reset(trimAfter)
+	}
+}
+
+// stop cancels all future trims. It does not wait for a trim in progress.
+func (t *memoryTrimmer) stop() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.timer != nil {
+		t.timer.Stop()
+		t.timer = nil
+	}
+}
+
+// trim releases spare arenas, spare SSTable writers and the unused part of the active memtable. If
+// the commit lock is held, it retries after trimAfter instead of blocking, because the holder may
+// be in a write stall.
+func (t *memoryTrimmer) trim() {
+	db := t.db
 	db.arenas.ReleaseSpare()
 	db.writers.empty()
 	const step = 64 << 20 // bytes released per acquisition of the commit lock
 	for from, more := int64(0), true; more; from += step {
 		if !db.commit.TryLock() {
-			db.trimLater()
+			t.schedule()
 			return
 		}
 		// This also means not closed, so the arena is mapped.
@@ -188,13 +222,5 @@ func (db *DB) trimMemory() {
 			more = from+step < end
 		}
 		db.commit.Unlock()
-	}
-}
-
-func (db *DB) trimLater() {
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	if !db.closing {
-		db.trimTimer.Reset(trimAfter)
 	}
 }

@@ -112,7 +112,7 @@ func TestIdleMemoryIsGivenBackAfterTheCommit(t *testing.T) {
 		db.commit.Lock()
 		unused := &db.commit.mem.arena.Bytes[3<<20]
 		*unused = 1
-		db.trimTimer.Reset(trimAfter)
+		db.trimmer.schedule()
 		time.Sleep(2*trimAfter + trimAfter/2)
 		if *unused != 1 {
 			t.Error("given back under the hands of a commit")

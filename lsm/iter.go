@@ -111,6 +111,8 @@ func (it *Iter) Value() []byte {
 // IsCold reports whether the current pair is in a remote SSTable. It reports true only after First,
 // SeekGE or Next. A caller that copies pairs to another database can pass this information on with
 // [DB.MarkCold].
+//
+// It is meant for the kvd server; programs that embed the engine do not need it.
 func (it *Iter) IsCold() bool {
 	if it.c == nil || it.c.place != placeForward {
 		return false

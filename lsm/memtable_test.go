@@ -332,9 +332,9 @@ func TestIdleDatabaseGivesMemoryBack(t *testing.T) {
 		t.Fatal(err)
 	}
 	put(10_000, 10_500)
-	awaitRest(db)       // else the cleaner may come with an arena
-	db.trimTimer.Stop() // one at a time
-	db.trimMemory()
+	awaitRest(db)     // else the cleaner may come with an arena
+	db.trimmer.stop() // one at a time
+	db.trimmer.trim()
 	spare := 0
 	db.arenas.EachSpare(func(*memindex.Arena) { spare++ })
 	if spare != 0 {
@@ -352,7 +352,7 @@ func TestIdleDatabaseGivesMemoryBack(t *testing.T) {
 		}
 	}
 	mustClose(t, db)
-	db.trimMemory() // a timer that was too late for Close
+	db.trimmer.trim() // a timer that was too late for Close
 }
 
 // A memtable is sorted again only if it has grown quickly. Otherwise it switches to the skip list,

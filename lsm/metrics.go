@@ -25,6 +25,9 @@ type Metrics struct {
 	Log   wal.Metrics
 	Cache sstable.CacheMetrics
 
+	OpenFiles   int    // SSTables that count against Options.MaxOpenFiles
+	FileReopens uint64 // times that an SSTable was reopened because of that limit
+
 	FlushedBytes          uint64 // SSTable bytes written by flushes
 	Compactions           uint64
 	CompactionMoves       uint64 // compactions that moved an SSTable without rewriting it
@@ -131,6 +134,7 @@ func (db *DB) Metrics() Metrics {
 	if db.cache != nil {
 		m.Cache = db.cache.Metrics()
 	}
+	m.OpenFiles, m.FileReopens = db.files.Stats()
 	m.MemtableBytes = int64(len(s.mem.arena.Bytes))
 	if db.commit.TryLock() { // the holder may be in a write stall; report the memtable as full
 		m.MemtableBytes = db.commit.mem.used

@@ -10,6 +10,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/filecache"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/memindex"
 	"kvd/lsm/internal/opened"
@@ -58,6 +59,7 @@ func Open(dir string, o Options) (*DB, error) {
 	}
 	fsys := db.opts.FS
 	db.remover.FS = fsys
+	db.files = filecache.New(fsys, o.MaxOpenFiles)
 	db.dirSync = &datadir.Syncer{FS: fsys, Dir: dir}
 	db.segments = walfile.Pool{FS: fsys, Dir: dir, DirSync: db.dirSync, NewFileNum: db.newFileNum,
 		PrewriteBytes: o.prewriteBytes()}
@@ -288,7 +290,7 @@ func (db *DB) start(added []LevelTable) error {
 	db.wal.Store(wal.NewWriter(next.File, next.Header, mem.start))
 	db.removeObsolete()
 	db.scrub.pass.Store(1)
-	db.trimTimer = time.AfterFunc(trimAfter, db.trimMemory)
+	db.trimmer.start(db)
 	db.mu.Lock()
 	db.writeIdle.timer = time.AfterFunc(writeIdleAfter, db.writeIdle.onTimer)
 	db.pace.updateLocked()

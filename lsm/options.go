@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/filecache"
 	"kvd/lsm/internal/remote"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
@@ -25,6 +26,14 @@ type Options struct {
 	MemtableBytes int64
 	// CacheBytes is the size of the block cache. 0 means 64 MiB. A negative value disables it.
 	CacheBytes int64
+	// MaxOpenFiles limits how many SSTables are open at the same time. Beyond the limit, the files
+	// that were not read recently are closed, and reopened when needed. Their indexes and filters
+	// stay in memory. 0 means a quarter of the process's limit (RLIMIT_NOFILE), so set it if a
+	// process opens more than three large databases. A negative value means no limit.
+	//
+	// The database needs about ten more descriptors for the WAL and other files, and one for each
+	// SSTable that a flush or a compaction is writing.
+	MaxOpenFiles int
 	// BlockBytes is the target size of a data block before compression. 0 means 4096.
 	BlockBytes int
 	// FilterBitsPerKey sizes the bloom filters. 0 means 10, which gives 1% false positives. A
@@ -109,6 +118,9 @@ func (o Options) withDefaults() Options {
 	o.MemtableBytes = cmp.Or(o.MemtableBytes, 64<<20)
 	o.MemtableBytes = min(max(o.MemtableBytes, memtableBytesMin), memtableBytesMax)
 	o.CacheBytes = cmp.Or(o.CacheBytes, 64<<20)
+	if o.MaxOpenFiles == 0 {
+		o.MaxOpenFiles = filecache.DefaultLimit()
+	}
 	o.BlockBytes = cmp.Or(o.BlockBytes, 4096)
 	o.FilterBitsPerKey = cmp.Or(o.FilterBitsPerKey, 10)
 	o.ScrubPeriod = cmp.Or(o.ScrubPeriod, 7*24*time.Hour)

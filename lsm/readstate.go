@@ -188,9 +188,7 @@ func (db *DB) free(dead []*readState) {
 			if m.refs.Add(-1) == 0 {
 				db.arenas.Put(m.arena)
 				m.drop()
-				if db.trimTimer != nil {
-					db.trimTimer.Reset(trimAfter)
-				}
+				db.trimmer.schedule()
 			}
 		}
 		if s.version.states.Add(-1) == 0 {

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/filecache"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/remote"
 	"kvd/lsm/procs"
@@ -168,7 +169,7 @@ func (t *table) openTail() (*sstable.Reader, vfs.File, error) {
 		r, err := t.openInBackup()
 		return r, nil, err
 	}
-	file, err := t.db.opts.FS.Open(t.name)
+	file, err := t.db.files.Open(t.name)
 	if err != nil {
 		return nil, nil, datadir.MissingFile(t.name, err)
 	}
@@ -392,6 +393,16 @@ type trackedFile struct {
 func (f trackedFile) ReadAt(p []byte, off int64) (int, error) {
 	f.t.usage.RecordRead(off, int64(len(p)), int64(f.t.meta.Bytes), f.t.db.age())
 	return f.File.ReadAt(p, off)
+}
+
+// TryReadAt implements filecache.TryReaderAt. It records only successful reads, because the caller
+// repeats the others with ReadAt.
+func (f trackedFile) TryReadAt(p []byte, off int64) bool {
+	file, ok := f.File.(filecache.TryReaderAt)
+	if ok = ok && file.TryReadAt(p, off); ok {
+		f.t.usage.RecordRead(off, int64(len(p)), int64(f.t.meta.Bytes), f.t.db.age())
+	}
+	return ok
 }
 
 // openVerified verifies all of a local SSTable and returns a copy of t that supports only newIter.

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -414,16 +413,3 @@ func (s *readState) checkRestored() error {
 
 var errStillRestoring = errors.New(
 	"the database is still being restored from a backup; try again when the restore has finished")
-
-// missingTable handles the error from opening the file of t. A missing file is corruption, except
-// during a restore, when it means that t is still in the backup.
-func (db *DB) missingTable(t *table, err error) error {
-	if !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-	if !db.manifest.Restoring {
-		return datadir.CorruptAt(t.name, -1, "the file is missing")
-	}
-	db.restore.initInBackup(t)
-	return nil
-}

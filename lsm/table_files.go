@@ -1,7 +1,9 @@
 package lsm
 
 import (
+	"errors"
 	"io"
+	"io/fs"
 	"sync"
 
 	"kvd/compaction"
@@ -46,6 +48,8 @@ type tableWriter struct {
 	num    uint64
 	out    tableFile
 	shadow shadowEstimator // inactive unless the caller sets shadow.older
+
+	reserved bool // the file is finished but still open, under filecache.Cache.ReserveWriter
 }
 
 var _ compaction.Output = (*tableWriter)(nil)
@@ -60,20 +64,16 @@ func (db *DB) createTable(level int) (*tableWriter, error) {
 		return nil, err
 	}
 	w.out.file = file
+	sizes := db.state.Load().version.levels.Sizes()
 	w.Writer = db.writers.get()
 	w.Reset(&w.out, sstable.WriterOptions{
 		Num:              num,
-		UID:              db.newUID(),
+		UID:              datadir.RandomID(),
 		BlockBytes:       db.opts.BlockBytes,
 		FilterBitsPerKey: db.opts.FilterBitsPerKey,
-		Compress:         db.compresses(level),
+		Compress:         db.opts.Compaction.Compress(&sizes, level),
 	})
 	return w, nil
-}
-
-func (db *DB) compresses(level int) bool {
-	sizes := db.state.Load().version.levels.Sizes()
-	return db.opts.Compaction.Compress(&sizes, level)
 }
 
 // Add adds an entry and updates the estimate of shadowed bytes.
@@ -84,7 +84,9 @@ func (w *tableWriter) Add(k sstable.Key, value []byte) error {
 	return w.Writer.Add(k, value)
 }
 
-// Finish completes the SSTable and starts writeback of the remainder.
+// Finish completes the SSTable and starts writeback of the remainder. A compaction syncs its
+// outputs together at its end, and they stay open until then. If Options.MaxOpenFiles does not
+// allow that, Finish syncs the SSTable immediately.
 func (w *tableWriter) Finish() (sstable.Meta, error) {
 	w.Bury(w.shadow.bytes())
 	meta, err := w.Writer.Finish()
@@ -94,24 +96,38 @@ func (w *tableWriter) Finish() (sstable.Meta, error) {
 	w.out.startWriting()
 	w.db.writers.put(w.Writer)
 	w.Writer = nil // the pool now owns it
+	if w.reserved = w.db.files.ReserveWriter(); !w.reserved {
+		return meta, w.Sync()
+	}
 	return meta, nil
 }
 
 // Sync makes the contents of a finished SSTable durable and closes its file. The caller syncs the
 // directory, once for all new SSTables.
 func (w *tableWriter) Sync() error {
+	if w.out.file == nil {
+		return nil // Finish has synced it
+	}
 	err := w.out.file.Sync()
-	if closeErr := w.out.file.Close(); err == nil {
+	if closeErr := w.close(); err == nil {
 		err = closeErr
 	}
+	return err
+}
+
+func (w *tableWriter) close() error {
+	err := w.out.file.Close()
 	w.out.file = nil
+	if w.reserved {
+		w.db.files.ReleaseWriter()
+	}
 	return err
 }
 
 // Abort discards the SSTable and deletes its file.
 func (w *tableWriter) Abort() {
 	if w.out.file != nil {
-		_ = w.out.file.Close() // its contents do not matter
+		_ = w.close() // its contents do not matter
 	}
 	w.remove()
 }
@@ -175,7 +191,8 @@ func (db *DB) removePending(num uint64) {
 	db.mu.Unlock()
 }
 
-// openTable opens a table for reading and pins its index and filter.
+// openTable opens a table for reading and pins its index and filter. Its descriptor belongs to
+// db.files, which may reopen the file by name, so the file must not be deleted before table.close.
 func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	t := &table{meta: meta, name: datadir.LocalName(db.dir, meta), db: db,
 		usage: remote.NewUsage(int64(meta.Bytes), db.age())}
@@ -187,12 +204,13 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 		}
 		return t, nil
 	}
-	t.file, err = db.opts.FS.Open(t.name)
-	if err != nil {
-		if err = db.missingTable(t, err); err != nil {
-			return nil, err
-		}
+	t.file, err = db.files.Open(t.name)
+	if errors.Is(err, fs.ErrNotExist) && db.manifest.Restoring {
+		db.restore.initInBackup(t)
 		return t, nil
+	}
+	if err != nil {
+		return nil, datadir.MissingFile(t.name, err)
 	}
 	size, err := t.file.Size()
 	if err == nil && size != int64(meta.Bytes) {

@@ -61,7 +61,9 @@ var imports = map[string][]string{
 		"kvd/lsm/internal/remote", "kvd/lsm/internal/repair", "kvd/lsm/internal/walfile",
 		"kvd/lsm/kv", "kvd/lsm/procs", "kvd/lsm/tier", "kvd/lsm/vfs", "kvd/sstable",
 		"kvd/sstable/rcu", "kvd/wal",
+		"kvd/lsm/internal/filecache",
 	},
+	"lsm/internal/filecache": {"kvd/lsm/internal/datadir", "kvd/lsm/vfs"},
 	"lsm/internal/datadir": {
 		"kvd/lsm/kv", "kvd/lsm/vfs", "kvd/sstable", "kvd/wal",
 	},
@@ -461,7 +463,7 @@ func TestTidyClock(t *testing.T) {
 		switch s.dir() {
 		case "wal", "sstable", "compaction", "lsm", "lsm/procs", "lsm/vfs",
 			"lsm/internal/datadir", "lsm/internal/manifest", "lsm/internal/memindex", "lsm/internal/rangedel",
-			"lsm/internal/remote", "lsm/internal/repair", "lsm/internal/walfile":
+			"lsm/internal/remote", "lsm/internal/repair", "lsm/internal/walfile", "lsm/internal/filecache":
 		default:
 			continue
 		}

@@ -1,0 +1,301 @@
+package filecache
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"math/rand/v2"
+	"runtime"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/lsm/kv"
+	"kvd/lsm/vfs"
+)
+
+// process is a file system with a limit on descriptors. Each file contains its own name.
+type process struct {
+	*vfs.Mem
+	beforeRead func(name string) // may be nil
+	canTry     bool              // its files implement TryReaderAt
+
+	mu                      sync.Mutex
+	limit                   int
+	open, peak, opens, fail int
+}
+
+type processFile struct {
+	vfs.File
+	p    *process
+	name string
+}
+
+type tryFile struct{ processFile }
+
+func (p *process) Open(name string) (vfs.File, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.open >= p.limit {
+		p.fail++
+		return nil, &fs.PathError{Op: "open", Path: name, Err: syscall.EMFILE}
+	}
+	f, err := p.Mem.Open(name)
+	if err != nil {
+		return nil, err
+	}
+	p.open++
+	p.opens++
+	p.peak = max(p.peak, p.open)
+	if p.canTry {
+		return tryFile{processFile{f, p, name}}, nil
+	}
+	return processFile{f, p, name}, nil
+}
+
+func (f processFile) ReadAt(b []byte, off int64) (int, error) {
+	if f.p.beforeRead != nil {
+		f.p.beforeRead(f.name)
+	}
+	return f.File.ReadAt(b, off)
+}
+
+func (f processFile) Close() error {
+	f.p.mu.Lock()
+	defer f.p.mu.Unlock()
+	f.p.open--
+	return f.File.Close()
+}
+
+func (f tryFile) TryReadAt(b []byte, off int64) bool {
+	_, err := f.ReadAt(b, off)
+	return err == nil
+}
+
+func newProcess() *process { return &process{Mem: vfs.NewMem(), limit: 1000} }
+
+func nameOf(i int) string { return fmt.Sprintf("f%03d", i) }
+
+func create(t *testing.T, p *process, i int) {
+	t.Helper()
+	f, err := p.Create(nameOf(i))
+	if err == nil {
+		_, err = f.WriteAt([]byte(nameOf(i)), 0)
+		err = errors.Join(err, f.Close())
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func openFiles(t *testing.T, p *process, c *Cache, n int) (files []*File) {
+	t.Helper()
+	for i := range n {
+		create(t, p, i)
+		f, err := c.Open(nameOf(i))
+		if err != nil {
+			t.Fatal(err)
+		}
+		files = append(files, f.(*File))
+	}
+	return files
+}
+
+func read(f *File) error {
+	b := make([]byte, 4)
+	if _, err := f.ReadAt(b, 0); err != nil {
+		return err
+	}
+	if string(b) != f.name {
+		return fmt.Errorf("read %q from %s", b, f.name)
+	}
+	return nil
+}
+
+func mustRead(t *testing.T, files ...*File) {
+	t.Helper()
+	for _, f := range files {
+		if err := read(f); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
+// Readers outnumber the limit, and files are closed while they are being read.
+func TestLimitHoldsUnderConcurrentReads(t *testing.T) {
+	for _, limit := range []int{1, 2, 5} {
+		p := newProcess()
+		p.beforeRead, p.canTry = func(string) { runtime.Gosched() }, true
+		c := New(p, limit)
+		files := openFiles(t, p, c, 12)
+		var closing [12]atomic.Bool
+		var wg sync.WaitGroup
+		for seed := range uint64(12) {
+			wg.Go(func() {
+				r := rand.New(rand.NewPCG(seed, 1))
+				for range 200 {
+					i := r.IntN(len(files))
+					if b := make([]byte, 4); files[i].TryReadAt(b, 0) && string(b) != nameOf(i) {
+						t.Errorf("TryReadAt read %q from file %d", b, i)
+					}
+					if err := read(files[i]); err != nil && !(closing[i].Load() && errors.Is(err, fs.ErrClosed)) {
+						t.Error(err)
+					}
+				}
+				closing[seed].Store(true)
+				if err := files[seed].Close(); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		wg.Wait()
+		open, reopens := c.Stats()
+		if p.peak != limit || p.open != 0 || open != 0 || int(reopens) != p.opens-len(files) {
+			t.Errorf("limit %d: peak %d, %d left open, %d opens; Stats reports %d open and %d reopens",
+				limit, p.peak, p.open, p.opens, open, reopens)
+		}
+	}
+}
+
+func TestReadsOfOpenFilesTakeNoLock(t *testing.T) {
+	for _, n := range []int{4, 5} { // below the limit and beyond it
+		p := newProcess()
+		c := New(p, 4)
+		f, b := openFiles(t, p, c, n)[n-1], make([]byte, 4)
+		c.mu.Lock()
+		f.mu.Lock()
+		allocs := testing.AllocsPerRun(10, func() {
+			if _, err := f.ReadAt(b, 0); err != nil {
+				t.Error(err)
+			}
+		})
+		if n, err := f.ReadAt(b, 2); allocs != 0 || n != 2 || err != io.EOF {
+			t.Errorf("%v allocations; a read across the end returned %d, %v", allocs, n, err)
+		}
+	}
+}
+
+func TestFrequentlyReadFileStaysOpen(t *testing.T) {
+	p := newProcess()
+	files := openFiles(t, p, New(p, 4), 40)
+	hot := files[39]
+	d := hot.open.Load()
+	for _, cold := range files[:30] {
+		mustRead(t, hot, cold)
+	}
+	if hot.open.Load() != d {
+		t.Error("the file was evicted")
+	}
+}
+
+func TestEvictionDuringRead(t *testing.T) {
+	for _, isFirst := range []bool{true, false} {
+		synctest.Test(t, func(t *testing.T) {
+			p := newProcess()
+			c := New(p, 1)
+			c.evicting.Store(!isFirst)
+			f := openFiles(t, p, c, 1)[0]
+			create(t, p, 1)
+			resume := make(chan struct{})
+			p.beforeRead = func(string) { <-resume }
+			var wg sync.WaitGroup
+			wg.Go(func() { mustRead(t, f) })
+			synctest.Wait()
+			var opened atomic.Bool
+			wg.Go(func() {
+				_, err := c.Open(nameOf(1))
+				opened.Store(err == nil)
+			})
+			synctest.Wait()
+			// The first eviction interrupts the read, which is repeated. Later ones wait for it.
+			if opened.Load() != isFirst {
+				t.Errorf("first eviction: %v, opened during the read: %v", isFirst, opened.Load())
+			}
+			close(resume)
+			if wg.Wait(); !opened.Load() || p.peak != 1 {
+				t.Errorf("opened: %v, peak %d", opened.Load(), p.peak)
+			}
+		})
+	}
+}
+
+func TestMissingFileIsCorruption(t *testing.T) {
+	p := newProcess()
+	c := New(p, 1)
+	files := openFiles(t, p, c, 2)
+	if err := p.Remove(nameOf(0)); err != nil {
+		t.Fatal(err)
+	}
+	if e, ok := errors.AsType[*kv.CorruptError](read(files[0])); !ok || e.File != nameOf(0) {
+		t.Errorf("read of a missing file: %v", read(files[0]))
+	}
+	if _, err := c.Open(nameOf(0)); !errors.Is(err, fs.ErrNotExist) {
+		t.Errorf("Open of a missing file: %v", err)
+	}
+	create(t, p, 0)
+	mustRead(t, files...)
+}
+
+func TestClosedFileIsNotReopened(t *testing.T) {
+	p := newProcess()
+	p.canTry = true
+	for _, f := range openFiles(t, p, New(p, 1), 2) { // one evicted, one open
+		if err := f.Close(); err != nil {
+			t.Error(err)
+		}
+		if !errors.Is(read(f), fs.ErrClosed) || !errors.Is(f.Close(), fs.ErrClosed) || f.TryReadAt(make([]byte, 1), 0) {
+			t.Errorf("%s is usable after Close", f.name)
+		}
+	}
+	if p.opens != 2 || p.open != 0 {
+		t.Errorf("%d opens, %d left open", p.opens, p.open)
+	}
+}
+
+func TestTryReadAtNeverOpens(t *testing.T) {
+	for _, canTry := range []bool{true, false} {
+		p := newProcess()
+		p.canTry = canTry
+		files, b := openFiles(t, p, New(p, 1), 2), make([]byte, 4)
+		if files[0].TryReadAt(b, 0) || files[1].TryReadAt(b, 0) != canTry || p.opens != 2 {
+			t.Errorf("underlying TryReadAt: %v; read %q with %d opens", canTry, b, p.opens)
+		}
+	}
+}
+
+func TestProcessRunsOutOfDescriptors(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newProcess()
+		p.limit = 40
+		c := New(p, 0)
+		files := openFiles(t, p, c, 100)
+		mustRead(t, files...)
+		if p.open != 30 || p.fail != 1 {
+			t.Errorf("%d open after %d failures, want 30 after 1", p.open, p.fail)
+		}
+
+		p.limit = 0 // new files fail and leave descriptors for reads
+		for range 5 {
+			if _, err := c.Open(nameOf(0)); !errors.Is(err, syscall.EMFILE) {
+				t.Errorf("Open: %v", err)
+			}
+		}
+		if p.open < keepForReads-1 {
+			t.Errorf("failed opens left only %d descriptors", p.open)
+		}
+		err := read(files[0])
+		if _, isCorrupt := errors.AsType[*kv.CorruptError](err); isCorrupt || !errors.Is(err, syscall.EMFILE) {
+			t.Errorf("read without descriptors: %v", err)
+		}
+
+		p.limit = 1000
+		time.Sleep(reduceFor)
+		if mustRead(t, files...); p.open != len(files) {
+			t.Errorf("%d files are open after the shortage", p.open)
+		}
+	})
+}
