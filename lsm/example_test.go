@@ -192,6 +192,18 @@ func ExampleDB_Checkpoint() {
 	// true
 }
 
+func ExampleDB_EstimateSize() {
+	db := fruits()
+	defer db.Close()
+	check(db.Flush()) // the estimate covers only SSTables
+
+	all := must(db.Size()) // also counts the WAL and the manifest
+	some := must(db.EstimateSize([]byte("a"), []byte("z")))
+	none := must(db.EstimateSize([]byte("z"), nil))
+	fmt.Println(all.Local > some.Local, some.Local > 0, none.Local)
+	// Output: true true 0
+}
+
 func ExampleSalvage() {
 	disk := vfs.NewMem()
 	db := must(lsm.Open("/fruits", lsm.Options{FS: disk}))
