@@ -17,6 +17,23 @@
 // also reclaim the space of deleted and overwritten data, so there is no garbage collection to
 // call.
 //
+// # Common tasks
+//
+//   - Write: [DB.Put], [DB.Delete], [DB.DeleteRange], and [DB.Apply] for an atomic [Batch].
+//   - Read: [DB.Get], [DB.NewIter], and [DB.NewSnapshot] for several reads of one state.
+//   - Copy: [DB.Checkpoint], and package [kvd/lsm/backup] for incremental backups.
+//   - Monitor: [DB.Metrics], [DB.Size] and [DB.EstimateSize].
+//   - Limit memory and open files: [Options].
+//   - Move cold data to an object store: [Tier] and package [kvd/lsm/tier].
+//   - Test with an in-memory file system and simulated crashes: package [kvd/lsm/vfs].
+//
+// A key has 1 byte to 64 KiB, a value at most 8 MiB, and a batch at most 64 MiB. In DeleteRange and
+// in iterators, a nil or empty bound is unbounded. If you come from Pebble, Badger or bbolt, read
+// docs/from-pebble-or-badger.md in the repository.
+//
+// Most programs need neither the Inspect functions, which serve diagnostic tools, nor the names
+// whose comments say that they are meant for the kvd server.
+//
 // # Concurrency
 //
 // A [DB] and a [Snapshot] are safe for concurrent use. An [Iter] or a [Batch] must be used by one
@@ -54,29 +71,29 @@
 //
 // # Corruption
 //
-// A background scrub verifies every file once per Options.ScrubPeriod, bypassing the page cache. If
-// an intact copy of the data is still available, the scrub rewrites the manifest, CURRENT, the WAL
-// records or the SSTable. All corruption is logged with its file and offset and counted in
-// [Metrics], even if it is repaired.
+// Every read verifies checksums, and a background scrub reads all files once per
+// Options.ScrubPeriod. Corruption is logged and counted in [Metrics]. If an SSTable cannot be
+// repaired, only reads of its corrupt parts fail. Three calls examine a database on demand:
 //
-// An SSTable that cannot be repaired stays in place and is excluded from compaction. Only reads of
-// its corrupt parts fail. [Verify] checks a closed database, and [Salvage] copies the intact data
-// into a new one. The fields of their results are documented in package [kvd/lsm/internal/repair].
+//   - [DB.Scrub] finds corruption in an open, writable database. It reads the local files from the
+//     disk, bypassing the page cache, and repairs a file if an intact copy of its data is still
+//     available. It is the right choice for a running program.
+//   - [Verify] finds corruption in a closed database, even one that [Open] refuses. It changes
+//     nothing. Use it for a checkpoint or after a failure, and then [Salvage] to copy the intact
+//     data into a new database.
+//   - [DB.Check] tests the engine's invariants in an open database, such as the order of keys and
+//     the absence of leaked files. It does not read the WAL and repairs nothing. It is meant for
+//     tests and for diagnosing bugs.
+//
+// Scrub and Verify list corruption in their results, and return an error only if they could not
+// finish. Check returns what it finds as an error.
 //
 // # Performance
 //
-// [DB.DeleteRange] writes one record regardless of the size of the range.
-//
-// The database can serve as a queue. Scans remember key ranges that contain only tombstones and
-// skip them, so reading the first or last key does not slow down as keys are deleted. Seeking past
-// the last consumed key is faster still.
+// [DB.DeleteRange] writes one record regardless of the size of the range. The database can also
+// serve as a queue: reading the first or last key does not slow down as keys are deleted.
 //
 // A goroutine that waits for a disk read briefly holds one of the Go scheduler's processors. If
 // many goroutines read a database that is larger than memory, setting GOMAXPROCS above the number
 // of cores can increase throughput.
-//
-// # Related packages
-//
-// Package [kvd/lsm/backup] makes incremental backups. Package [kvd/lsm/tier] provides object
-// stores. Package [kvd/lsm/vfs] provides an in-memory file system with simulated crashes for tests.
 package lsm
