@@ -256,6 +256,20 @@ func TestClosedFileIsNotReopened(t *testing.T) {
 	}
 }
 
+func TestCloseDoesNotReportErrorOfEviction(t *testing.T) {
+	p := newProcess()
+	failing := vfs.NewFault(p, func(o vfs.Op) error {
+		if o.Kind == vfs.OpClose {
+			return syscall.EIO
+		}
+		return nil
+	})
+	files := openFiles(t, p, New(failing, 1), 2)
+	if evicted, open := files[0].Close(), files[1].Close(); evicted != nil || !errors.Is(open, syscall.EIO) {
+		t.Errorf("Close of the evicted file: %v; of the open file: %v", evicted, open)
+	}
+}
+
 func TestTryReadAtNeverOpens(t *testing.T) {
 	for _, canTry := range []bool{true, false} {
 		p := newProcess()

@@ -139,12 +139,14 @@ func (f *File) Close() error {
 	f.cache.mu.Lock()
 	d := f.cache.detachLocked(f)
 	f.cache.mu.Unlock()
-	if d != nil {
-		defer f.cache.freeSlot()
-		d.release()
+	if d == nil {
+		<-f.last.closed // an eviction may still be closing it
+		return nil
 	}
-	<-f.last.closed
-	return f.last.closeErr
+	d.release()
+	<-d.closed
+	f.cache.freeSlot()
+	return d.closeErr
 }
 
 // WriteAt fails, because the file is read-only.
