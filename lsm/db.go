@@ -61,6 +61,7 @@ type DB struct {
 	scrub      scrubber
 	compactor  compactor
 	loops      sync.WaitGroup
+	multiGets  sync.RWMutex // held shared by each MultiGet, so that Close can wait for them
 
 	tiering tierManager
 	restore restorer
@@ -262,6 +263,8 @@ func (db *DB) endCall() {
 
 // closeFiles closes the SSTables and frees the memtables.
 func (db *DB) closeFiles() (errs []error) {
+	db.multiGets.Lock()
+	defer db.multiGets.Unlock()
 	// The last state must not be passed to free, which would delete its SSTables as obsolete. An
 	// iterator that is closed from now on may queue it, but the cleaner has stopped.
 	db.mu.Lock()

@@ -41,6 +41,8 @@ type multiGet struct {
 }
 
 func (g *multiGet) run(snap *Snapshot) ([][]byte, error) {
+	g.db.multiGets.RLock()
+	defer g.db.multiGets.RUnlock()
 	if g.state, g.seq = g.db.acquireView(); g.state == nil {
 		return nil, ErrClosed
 	}
