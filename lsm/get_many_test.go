@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -35,12 +36,12 @@ func (p *pageCacheFS) Open(name string) (vfs.File, error) {
 	return pageCacheFile{f, p, name}, nil
 }
 
-func (f pageCacheFile) TryReadAt(_ []byte, off int64) bool {
+func (f pageCacheFile) TryReadAt(_ []byte, off int64) (filled, started bool) {
 	f.fs.mu.Lock()
 	defer f.fs.mu.Unlock()
 	f.fs.started[fmt.Sprint(f.name, off)] = true
 	f.fs.maxFlight = max(f.fs.maxFlight, len(f.fs.started))
-	return false
+	return false, true
 }
 
 func (f pageCacheFile) ReadAt(p []byte, off int64) (int, error) {
@@ -179,6 +180,38 @@ func TestMultiGetReadsOnePointInTime(t *testing.T) {
 		if err != nil || !bytes.Equal(v[0], v[1]) || !bytes.Equal(v[0], v[2]) {
 			t.Fatalf("MultiGet returned %q, %v", v, err)
 		}
+	}
+}
+
+// Close waits for a MultiGet in progress, instead of reporting it as an open iterator.
+func TestCloseWaitsForMultiGet(t *testing.T) {
+	var db *DB
+	var armed atomic.Bool
+	closed := make(chan error, 1)
+	disk := vfs.NewFault(vfs.NewMem(), func(o vfs.Op) error {
+		if o.Kind == vfs.OpReadAt && armed.Swap(false) {
+			go func() { closed <- db.Close() }()
+			for db.multiGets.TryRLock() { // until Close is waiting
+				db.multiGets.RUnlock()
+				runtime.Gosched()
+			}
+		}
+		return nil
+	})
+	db = mustOpen(t, "data", Options{FS: disk, ScrubPeriod: -1})
+	pauseCompactions(db)
+	keys := loadBlocks(t, db, 10)
+	db.mu.Lock()
+	for len(db.cleanQueue) > 0 || db.cleaning { // the cleaner would wait for the blocked read
+		db.work.Wait()
+	}
+	db.mu.Unlock()
+	armed.Store(true)
+	if _, err := db.MultiGet(keys); err != nil {
+		t.Error(err)
+	}
+	if err := <-closed; err != nil {
+		t.Error(err)
 	}
 }
 

@@ -93,10 +93,10 @@ func (f countedTable) Close() error {
 	return f.File.Close()
 }
 
-func (f countedTable) TryReadAt(p []byte, off int64) bool {
+func (f countedTable) TryReadAt(p []byte, off int64) (filled, started bool) {
 	f.c.tries.Add(1)
 	_, err := f.ReadAt(p, off)
-	return err == nil
+	return err == nil, false
 }
 
 // strictExceptCache exempts the file of the remote cache, which is unlinked while open by design.
@@ -236,7 +236,10 @@ func TestTryReadAtReachesTheFile(t *testing.T) {
 	for _, f := range []io.ReaderAt{first.file, trackedFile{first.file, first}} {
 		before := counter.tries.Load()
 		try, ok := f.(filecache.TryReaderAt)
-		if !ok || !try.TryReadAt(make([]byte, 8), 0) || counter.tries.Load() != before+1 {
+		if ok {
+			ok, _ = try.TryReadAt(make([]byte, 8), 0)
+		}
+		if !ok || counter.tries.Load() != before+1 {
 			t.Errorf("%T does not forward TryReadAt", f)
 		}
 	}

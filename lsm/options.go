@@ -30,6 +30,7 @@ type Options struct {
 	// that were not read recently are closed, and reopened when needed. Their indexes and filters
 	// stay in memory. 0 means a quarter of the process's limit (RLIMIT_NOFILE), so set it if a
 	// process opens more than three large databases. A negative value means no limit.
+	// An eighth of the limit is set aside for the finished outputs of running compactions.
 	//
 	// The database needs about ten more descriptors for the WAL and other files, and one for each
 	// SSTable that a flush or a compaction is writing.

@@ -397,12 +397,14 @@ func (f trackedFile) ReadAt(p []byte, off int64) (int, error) {
 
 // TryReadAt implements filecache.TryReaderAt. It records only successful reads, because the caller
 // repeats the others with ReadAt.
-func (f trackedFile) TryReadAt(p []byte, off int64) bool {
-	file, ok := f.File.(filecache.TryReaderAt)
-	if ok = ok && file.TryReadAt(p, off); ok {
+func (f trackedFile) TryReadAt(p []byte, off int64) (filled, started bool) {
+	if file, ok := f.File.(filecache.TryReaderAt); ok {
+		filled, started = file.TryReadAt(p, off)
+	}
+	if filled {
 		f.t.usage.RecordRead(off, int64(len(p)), int64(f.t.meta.Bytes), f.t.db.age())
 	}
-	return ok
+	return filled, started
 }
 
 // openVerified verifies all of a local SSTable and returns a copy of t that supports only newIter.

@@ -9,9 +9,9 @@ import (
 )
 
 // tryReaderAt is implemented by files that can start a read without waiting for it, such as those
-// of vfs.OS on Linux. TryReadAt reports whether it has filled p. If not, ReadAt must be used.
+// of vfs.OS on Linux. If TryReadAt has not filled p, ReadAt must be used.
 type tryReaderAt interface {
-	TryReadAt(p []byte, off int64) bool
+	TryReadAt(p []byte, off int64) (filled, started bool)
 }
 
 // readMode says how far a lookup goes for a block that is not in the block cache.
@@ -30,13 +30,16 @@ const (
 // than one read in flight per processor. readBlock therefore starts the read, lets other goroutines
 // start theirs, and blocks only if the data has not arrived by then.
 func (r *Reader) readBlock(p []byte, off int64, mode readMode) error {
-	if r.try != nil && r.try.TryReadAt(p, off) {
-		return nil
-	}
-	if mode == readStart {
-		return ErrNotCached
-	}
+	var filled, started bool
 	if r.try != nil {
+		filled, started = r.try.TryReadAt(p, off)
+	}
+	switch {
+	case filled:
+		return nil
+	case mode == readStart:
+		return ErrNotCached
+	case started:
 		defer r.cache.waiting.Add(-1)
 		// While a processor is left for other goroutines, a yield would only wake it for nothing.
 		if int(r.cache.waiting.Add(1)) >= procs.Now() {
@@ -60,7 +63,7 @@ const (
 	// A yield is slow if it exceeds longYield plus readerTurn for each reader that ran meanwhile.
 	longYield  = 5 * time.Millisecond
 	readerTurn = 30 * time.Microsecond
-	// yieldBackoff is the time without yields after a slow one.
+	// After a slow yield there is none for yieldBackoff, or for five times its duration.
 	yieldBackoff = 50 * time.Millisecond
 )
 
@@ -73,6 +76,6 @@ func (y *missYielder) yield() {
 	runtime.Gosched()
 	allowed := longYield + time.Duration(y.yields.Load()-before)*readerTurn
 	if ended := time.Since(y.created); ended > began+allowed && !y.always {
-		y.until.Store(int64(ended + yieldBackoff))
+		y.until.Store(int64(ended + max(yieldBackoff, 5*(ended-began))))
 	}
 }

@@ -155,6 +155,7 @@ type osFile struct {
 	raw         syscall.RawConn
 	checkLinked bool        // Sync fails if the file has been unlinked
 	missed      atomic.Bool // the last TryReadAt missed the page cache
+	cannotTry   atomic.Bool // the file does not support TryReadAt
 }
 
 func (s osFS) openFile(name string, flag int) (*osFile, error) {

@@ -24,7 +24,8 @@ func TestTryReadAtFillsTheBufferOrFails(t *testing.T) {
 		t.Fatal(err)
 	}
 	f, p := file.(*osFile), make([]byte, 5000)
-	if f.TryReadAt(p, int64(len(data)-100)) || f.TryReadAt(p, 1<<32) {
+	try := func(off int64) bool { filled, _ := f.TryReadAt(p, off); return filled }
+	if try(int64(len(data)-100)) || try(1<<32) {
 		t.Error("a read beyond the end of the file succeeded")
 	}
 	_ = f.Sync()
@@ -32,7 +33,7 @@ func TestTryReadAtFillsTheBufferOrFails(t *testing.T) {
 	filled := 0
 	for off := 0; off+len(p) < len(data); off += 3001 {
 		for range 2 { // before and after ReadAt has cached the pages
-			if clear(p); f.TryReadAt(p, int64(off)) {
+			if clear(p); try(int64(off)) {
 				if filled++; !bytes.Equal(p, data[off:off+len(p)]) {
 					t.Fatalf("wrong bytes at offset %d", off)
 				}
@@ -45,7 +46,7 @@ func TestTryReadAtFillsTheBufferOrFails(t *testing.T) {
 	if n := testing.AllocsPerRun(1000, func() { f.TryReadAt(p, 0) }); n > 0 { // rounds down under -race
 		t.Errorf("%v allocations", n)
 	}
-	if err := f.Close(); err != nil || f.TryReadAt(p, 0) {
+	if err := f.Close(); err != nil || try(0) {
 		t.Errorf("Close returned %v, or a read of the closed file succeeded", err)
 	}
 	if filled == 0 {

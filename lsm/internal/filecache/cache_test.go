@@ -71,9 +71,14 @@ func (f processFile) Close() error {
 	return f.File.Close()
 }
 
-func (f tryFile) TryReadAt(b []byte, off int64) bool {
+func (f tryFile) TryReadAt(b []byte, off int64) (filled, started bool) {
 	_, err := f.ReadAt(b, off)
-	return err == nil
+	return err == nil, false
+}
+
+func tryFill(f *File, b []byte) bool {
+	filled, _ := f.TryReadAt(b, 0)
+	return filled
 }
 
 func newProcess() *process { return &process{Mem: vfs.NewMem(), limit: 1000} }
@@ -139,7 +144,7 @@ func TestLimitHoldsUnderConcurrentReads(t *testing.T) {
 				r := rand.New(rand.NewPCG(seed, 1))
 				for range 200 {
 					i := r.IntN(len(files))
-					if b := make([]byte, 4); files[i].TryReadAt(b, 0) && string(b) != nameOf(i) {
+					if b := make([]byte, 4); tryFill(files[i], b) && string(b) != nameOf(i) {
 						t.Errorf("TryReadAt read %q from file %d", b, i)
 					}
 					if err := read(files[i]); err != nil && !(closing[i].Load() && errors.Is(err, fs.ErrClosed)) {
@@ -247,7 +252,7 @@ func TestClosedFileIsNotReopened(t *testing.T) {
 		if err := f.Close(); err != nil {
 			t.Error(err)
 		}
-		if !errors.Is(read(f), fs.ErrClosed) || !errors.Is(f.Close(), fs.ErrClosed) || f.TryReadAt(make([]byte, 1), 0) {
+		if !errors.Is(read(f), fs.ErrClosed) || !errors.Is(f.Close(), fs.ErrClosed) || tryFill(f, make([]byte, 1)) {
 			t.Errorf("%s is usable after Close", f.name)
 		}
 	}
@@ -275,7 +280,7 @@ func TestTryReadAtNeverOpens(t *testing.T) {
 		p := newProcess()
 		p.canTry = canTry
 		files, b := openFiles(t, p, New(p, 1), 2), make([]byte, 4)
-		if files[0].TryReadAt(b, 0) || files[1].TryReadAt(b, 0) != canTry || p.opens != 2 {
+		if tryFill(files[0], b) || tryFill(files[1], b) != canTry || p.opens != 2 {
 			t.Errorf("underlying TryReadAt: %v; read %q with %d opens", canTry, b, p.opens)
 		}
 	}

@@ -12,8 +12,9 @@ import (
 
 // TryReaderAt is an optional interface of a vfs.File.
 type TryReaderAt interface {
-	// TryReadAt fills p and returns true if that is possible without waiting for the disk.
-	TryReadAt(p []byte, off int64) bool
+	// TryReadAt fills p if that is possible without waiting for the disk. Otherwise it may start
+	// the read in the background.
+	TryReadAt(p []byte, off int64) (filled, started bool)
 }
 
 // descriptor is an open file. The cache holds one reference until it evicts or closes the file, and
@@ -74,16 +75,16 @@ func (f *File) ReadAt(p []byte, off int64) (int, error) {
 	return d.file.ReadAt(p, off)
 }
 
-// TryReadAt implements [TryReaderAt]. It returns false if the file has no descriptor, because
+// TryReadAt implements [TryReaderAt]. It does nothing if the file has no descriptor, because
 // opening one may block, or if the underlying file lacks the method.
-func (f *File) TryReadAt(p []byte, off int64) bool {
+func (f *File) TryReadAt(p []byte, off int64) (filled, started bool) {
 	d := f.open.Load()
 	if d == nil || d.try == nil {
-		return false
+		return false, false
 	}
 	if f.cache.evicting.Load() {
 		if !d.acquire() {
-			return false
+			return false, false
 		}
 		defer d.release()
 		f.markUsed()
