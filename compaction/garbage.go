@@ -26,14 +26,27 @@ func hasGarbage(m *sstable.Meta) bool {
 	return !m.Away() && (obsoleteEntries(m) > 0 || m.Buried*idleRewriteRatio >= m.Bytes)
 }
 
-// snapshotBetween reports whether there is a snapshot in [from, to). Such a snapshot can separate
-// two versions of a key whose sequence numbers are in [from, to].
-func (o *Limits) snapshotBetween(from, to sstable.Seq) bool {
-	if o == nil {
-		return false
+// firstSnapshot returns the oldest snapshot in [from, to). Such a snapshot can separate two
+// versions of a key whose sequence numbers are in [from, to].
+func (o *Limits) firstSnapshot(from, to sstable.Seq) (sstable.Seq, bool) {
+	if o == nil || o.Snapshots == nil {
+		return 0, false
 	}
-	at, _ := slices.BinarySearch(o.Snapshots, from)
-	return at < len(o.Snapshots) && o.Snapshots[at] < to
+	return o.Snapshots.FirstIn(from, to)
+}
+
+// snapshotBetween reports whether there is a snapshot in [from, to).
+func (o *Limits) snapshotBetween(from, to sstable.Seq) bool {
+	_, ok := o.firstSnapshot(from, to)
+	return ok
+}
+
+// released returns Snapshots.Released.
+func (o *Limits) released() uint64 {
+	if o == nil || o.Snapshots == nil {
+		return 0
+	}
+	return o.Snapshots.Released()
 }
 
 // unpinnedFraction estimates the fraction of the tombstones in m whose deleted data is not pinned
@@ -41,11 +54,10 @@ func (o *Limits) snapshotBetween(from, to sstable.Seq) bool {
 // snapshot that may see the data count as unpinned. They are assumed to be evenly distributed over
 // the sequence numbers of m.
 func (o *Limits) unpinnedFraction(m *sstable.Meta, oldest sstable.Seq) float64 {
-	if !o.snapshotBetween(oldest, m.MaxSeq) {
+	first, ok := o.firstSnapshot(oldest, m.MaxSeq)
+	if !ok {
 		return 1
 	}
-	at, _ := slices.BinarySearch(o.Snapshots, oldest)
-	first := o.Snapshots[at]
 	if first < m.MinSeq {
 		return 0
 	}
@@ -172,8 +184,8 @@ type failedSearch struct {
 	levels            Levels
 	cost              uint64
 	running           int
-	snapshots         []sstable.Seq
-	deleted           RangeTombstones
+	released          uint64
+	deleted           RangeTombstoneStack
 	remoteUnavailable bool
 }
 
@@ -186,7 +198,7 @@ func (p *Picker) Forget() { p.noGarbage, p.noDrop = failedSearch{}, failedSearch
 func (s *failedSearch) record(l *Levels, cost uint64, o *Limits) {
 	*s = failedSearch{levels: *l, cost: cost}
 	if o != nil {
-		s.running, s.snapshots, s.deleted = len(o.Running), o.Snapshots, o.Deleted
+		s.running, s.released, s.deleted = len(o.Running), o.released(), o.Deleted
 		s.remoteUnavailable = o.Away
 	}
 }
@@ -203,14 +215,10 @@ func (s *failedSearch) stillValid(l *Levels, cost uint64, o *Limits) bool {
 		return false
 	}
 	if o == nil {
-		return cost <= s.cost && s.running == 0 && len(s.snapshots) == 0
+		o = new(Limits)
 	}
-	if len(o.Deleted) != len(s.deleted) || len(o.Deleted) > 0 && &o.Deleted[0] != &s.deleted[0] {
-		return false
-	}
-	n := len(s.snapshots)
-	return cost <= s.cost && s.running <= len(o.Running) && n <= len(o.Snapshots) &&
-		slices.Equal(s.snapshots, o.Snapshots[:n])
+	return cost <= s.cost && s.running <= len(o.Running) && s.released == o.released() &&
+		s.deleted.same(o.Deleted)
 }
 
 // garbageJob returns a job that reclaims the garbage that m contains or shadows, if it reclaims at

@@ -78,6 +78,17 @@ func (j *Job) Range() (lo, hi []byte) {
 	return lo, hi
 }
 
+// Seqs returns the lowest and highest sequence number of the inputs.
+func (j *Job) Seqs() (lo, hi sstable.Seq) {
+	lo = sstable.SeqMax
+	for _, tables := range j.Inputs {
+		for _, m := range tables {
+			lo, hi = min(lo, m.MinSeq), max(hi, m.MaxSeq)
+		}
+	}
+	return lo, hi
+}
+
 // span returns the smallest and largest user key of tables in any order; nil for no tables.
 func span(tables []*sstable.Meta) (lo, hi []byte) {
 	for i, m := range tables {

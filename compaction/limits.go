@@ -6,19 +6,29 @@ import (
 	"kvd/sstable"
 )
 
+// Snapshots gives the picker access to the open snapshots without copying their list.
+type Snapshots interface {
+	// FirstIn returns the sequence number of the oldest snapshot in [from, to).
+	FirstIn(from, to sstable.Seq) (seq sstable.Seq, ok bool)
+	// Released returns a number that changes when a snapshot that FirstIn has returned is closed.
+	Released() uint64
+}
+
 // Limits holds the constraints on a new job. A nil *Limits imposes none.
 type Limits struct {
-	// Busy reports whether a table is unavailable as an input, because a running job uses it or it
-	// is corrupt. If Busy is nil, all tables are available.
+	// Busy reports whether a table is unavailable as an input, because a running job uses it. If
+	// Busy is nil, all tables are available.
 	Busy func(num uint64) bool
+	// Corrupt reports whether a table cannot be read. It then counts as busy, except for a
+	// delete-only job. Corrupt may be nil.
+	Corrupt func(num uint64) bool
 	// Running lists the jobs in progress. Their outputs may span the gaps between their inputs, so
 	// no other job may write to those key ranges.
 	Running []*Job
-	// Snapshots are the sequence numbers of the open snapshots, ascending. Versions visible to them
-	// are retained.
-	Snapshots []sstable.Seq
+	// Snapshots are the open snapshots, or nil. Versions visible to them are retained.
+	Snapshots Snapshots
 	// Deleted holds the range tombstones that compactions may apply. See Env.Deleted.
-	Deleted RangeTombstones
+	Deleted RangeTombstoneStack
 	// Between estimates the bytes that l[level][i] holds for keys in [lower, upper). It must be set
 	// if Deleted is not empty.
 	Between func(level, i int, lower, upper []byte) uint64
@@ -36,15 +46,20 @@ func (o *Limits) unjoinable(l *Levels, level, i int) bool {
 
 // anyBusy reports whether any of the tables is unavailable as an input.
 func (o *Limits) anyBusy(tables ...*sstable.Meta) bool {
-	if o == nil || o.Busy == nil && !o.Away {
+	if o == nil {
 		return false
 	}
 	for _, m := range tables {
-		if o.Away && m.Away() || o.Busy != nil && o.Busy(m.Num) {
+		if o.inUse(m) || o.Corrupt != nil && o.Corrupt(m.Num) {
 			return true
 		}
 	}
 	return false
+}
+
+// inUse reports whether m is unavailable even to a job that does not read it.
+func (o *Limits) inUse(m *sstable.Meta) bool {
+	return o.Away && m.Away() || o.Busy != nil && o.Busy(m.Num)
 }
 
 // countBusy returns the number and total size of the busy tables.

@@ -25,6 +25,7 @@ type Manual struct {
 	lo, hi      []byte      // inclusive; nil is unbounded
 	hiExclusive bool        // hi is not in the range
 	maxSeq      sstable.Seq // L0 tables newer than this were flushed after the start
+	newest      sstable.Seq // highest sequence number in any level at the start
 
 	level  int
 	bottom int    // Levels.Bottom when the level was started
@@ -39,6 +40,11 @@ func NewManual(l *Levels, lo, hi []byte) *Manual {
 	for _, t := range l[0] {
 		m.maxSeq = max(m.maxSeq, t.MaxSeq)
 	}
+	for _, tables := range l {
+		for _, t := range tables {
+			m.newest = max(m.newest, t.MaxSeq)
+		}
+	}
 	return m
 }
 
@@ -51,6 +57,10 @@ func NewManualBefore(l *Levels, lower, upper []byte) *Manual {
 
 // Next returns the next job, if the step is Ready.
 func (m *Manual) Next(l *Levels, c Config, o *Limits) (Job, Step) {
+	inRange := func(t *sstable.Meta) bool { return t.MaxSeq <= m.newest && t.Overlaps(m.lo, m.hi) }
+	if j, ok := o.dropJob(l, inRange); ok {
+		return j, Ready
+	}
 	c = c.WithDefaults()
 	sizes := l.Sizes()
 	t := c.Targets(&sizes)

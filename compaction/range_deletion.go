@@ -1,7 +1,7 @@
 package compaction
 
 import (
-	"bytes"
+	"slices"
 
 	"kvd/sstable"
 )
@@ -18,10 +18,23 @@ func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
 	if o == nil || len(o.Deleted) == 0 || p.noDrop.stillValid(l, 0, o) {
 		return Job{}, false
 	}
+	j, ok := o.dropJob(l, func(*sstable.Meta) bool { return true })
+	if !ok {
+		p.noDrop.record(l, 0, o)
+	}
+	return j, ok
+}
+
+// dropJob returns a delete-only compaction of the covered tables, among those wanted, of the first
+// level that has any. It includes corrupt tables, because it does not read them.
+func (o *Limits) dropJob(l *Levels, wanted func(*sstable.Meta) bool) (Job, bool) {
+	if o == nil || len(o.Deleted) == 0 {
+		return Job{}, false
+	}
 	for level, tables := range l {
 		var gone []*sstable.Meta
 		for _, m := range tables {
-			if o.Deleted.covers(m) && !o.anyBusy(m) {
+			if wanted(m) && o.Deleted.covers(m) && !o.inUse(m) {
 				gone = append(gone, m)
 			}
 		}
@@ -31,8 +44,19 @@ func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
 			return j, true
 		}
 	}
-	p.noDrop.record(l, 0, o)
 	return Job{}, false
+}
+
+// withoutCovered returns j without the inputs of which deleted covers every entry. They need not be
+// read.
+func (j Job) withoutCovered(deleted RangeTombstones) Job {
+	if len(deleted) > 0 {
+		stack := RangeTombstoneStack{deleted}
+		for i, tables := range j.Inputs {
+			j.Inputs[i] = slices.DeleteFunc(slices.Clone(tables), stack.covers)
+		}
+	}
+	return j
 }
 
 // pickDeleted picks a table to rewrite without its range-deleted keys, if that reclaims at least
@@ -64,35 +88,68 @@ func (p *Picker) pickDeletedIn(l *Levels, t *Targets, level int, cost uint64, o 
 	return Job{}, false
 }
 
-// affecting returns the tombstones that may delete an entry of m.
-func (r RangeTombstones) affecting(m *sstable.Meta) (found RangeTombstones) {
-	for i, _ := r.Find(m.Smallest.User); i < len(r); i++ {
-		if bytes.Compare(r[i].Lower, m.Largest.User) > 0 {
-			break
-		}
-		if r[i].mayDeleteFrom(m) {
-			found = append(found, r[i])
-		}
-	}
-	return found
-}
-
 // mayDeleteFrom reports whether a range tombstone may delete an entry of m.
 func (o *Limits) mayDeleteFrom(m *sstable.Meta) bool {
-	return o != nil && len(o.Deleted.affecting(m)) > 0
+	return o != nil && slices.ContainsFunc(o.Deleted.Overlapping(m.Smallest.User, m.Largest.User),
+		func(t RangeTombstone) bool { return t.mayDeleteFrom(m) })
 }
 
+const (
+	// exactTombstones is the number of tombstones over one table up to which each is examined.
+	exactTombstones = 64
+	// With more, consecutive tombstones that together span at most 1/sampledParts of the table are
+	// represented by one of them. A tombstone that deletes more than that is never missed.
+	sampledParts = 16
+)
+
 // rangeDeletedBytes estimates the bytes that range tombstones delete from m, which is table i of
-// the level, plus rangeTombstoneCost for each of those tombstones.
+// the level, plus rangeTombstoneCost for each of those tombstones. Its cost is logarithmic in their
+// number.
 func (o *Limits) rangeDeletedBytes(level, i int, m *sstable.Meta) (sum uint64) {
-	for _, t := range o.Deleted.affecting(m) {
-		n := o.Between(level, i, t.Lower, t.Upper)
-		if t.Seq <= m.MaxSeq { // assume that sequence numbers are evenly distributed
-			n = scale(n, uint64(t.Seq-m.MinSeq), uint64(m.MaxSeq-m.MinSeq+1))
+	lo, hi, n := m.Smallest.User, m.Largest.User, 0
+	for _, r := range o.Deleted {
+		n += len(r.overlapping(lo, hi))
+	}
+	if n == 0 {
+		return 0
+	}
+	if n <= exactTombstones {
+		for _, t := range o.Deleted.Overlapping(lo, hi) {
+			sum += o.benefit(level, i, m, t, 1, m.Bytes)
 		}
-		sum += n + rangeTombstoneCost
+		return sum
+	}
+	for _, r := range o.Deleted { // keys that several lists delete are counted repeatedly
+		sum += o.sampleDeletedBytes(level, i, m, r.overlapping(lo, hi))
 	}
 	return sum
+}
+
+// sampleDeletedBytes implements rangeDeletedBytes for a long list of tombstones that overlap m.
+func (o *Limits) sampleDeletedBytes(level, i int, m *sstable.Meta, r RangeTombstones) uint64 {
+	if len(r) == 0 {
+		return 0
+	}
+	half, spanned := len(r)/2, o.Between(level, i, r[0].Lower, r[len(r)-1].Upper)
+	if len(r) == 1 || spanned <= m.Bytes/sampledParts {
+		return o.benefit(level, i, m, r[half], len(r), spanned)
+	}
+	return o.sampleDeletedBytes(level, i, m, r[:half]) + o.sampleDeletedBytes(level, i, m, r[half:])
+}
+
+// benefit estimates the benefit of applying count tombstones like t to m, of which they span at
+// most the given bytes.
+func (o *Limits) benefit(
+	level, i int, m *sstable.Meta, t RangeTombstone, count int, spanned uint64,
+) uint64 {
+	if !t.mayDeleteFrom(m) {
+		return 0
+	}
+	n := min(uint64(count)*o.Between(level, i, t.Lower, t.Upper), spanned)
+	if t.Seq <= m.MaxSeq { // assume that sequence numbers are evenly distributed
+		n = scale(n, uint64(t.Seq-m.MinSeq), uint64(m.MaxSeq-m.MinSeq+1))
+	}
+	return n + uint64(count)*rangeTombstoneCost
 }
 
 // DeletedBytes estimates the table bytes that range tombstones delete.

@@ -51,16 +51,6 @@ func (r RangeTombstones) Find(user []byte) (i int, in bool) {
 	return lo, lo < len(r) && bytes.Compare(r[lo].Lower, user) <= 0
 }
 
-// Under returns the tombstones that overlap [lower, upper). A nil upper is unbounded.
-func (r RangeTombstones) Under(lower, upper []byte) RangeTombstones {
-	from, _ := r.Find(lower)
-	to := from
-	for to < len(r) && before(r[to].Lower, upper) {
-		to++
-	}
-	return r[from:to:to]
-}
-
 // Without returns the parts of r that are not covered by an equally new or newer tombstone in
 // others.
 func (r RangeTombstones) Without(others RangeTombstones) RangeTombstones {
@@ -99,9 +89,15 @@ func (r RangeTombstones) Onto(older RangeTombstones) RangeTombstones {
 	if len(r) == 0 {
 		return older
 	}
-	all := slices.Concat(older, r)
-	slices.SortFunc(all, func(a, b RangeTombstone) int { return bytes.Compare(a.Lower, b.Lower) })
-	return all
+	all := make(RangeTombstones, 0, len(older)+len(r))
+	for len(older) > 0 && len(r) > 0 {
+		if bytes.Compare(older[0].Lower, r[0].Lower) < 0 {
+			all, older = append(all, older[0]), older[1:]
+		} else {
+			all, r = append(all, r[0]), r[1:]
+		}
+	}
+	return append(append(all, older...), r...)
 }
 
 // Newest returns the highest sequence number.
@@ -116,19 +112,6 @@ func (r RangeTombstones) Newest() (newest sstable.Seq) {
 func (t *RangeTombstone) mayDeleteFrom(m *sstable.Meta) bool {
 	return m.MinSeq < t.Seq && m.Cleared < t.Seq && before(m.Smallest.User, t.Upper) &&
 		bytes.Compare(t.Lower, m.Largest.User) <= 0
-}
-
-// covers reports whether the tombstones delete every entry of m.
-func (r RangeTombstones) covers(m *sstable.Meta) bool {
-	i, in := r.Find(m.Smallest.User)
-	for in && r[i].Seq > m.MaxSeq {
-		if before(m.Largest.User, r[i].Upper) {
-			return true
-		}
-		i++
-		in = i < len(r) && bytes.Equal(r[i-1].Upper, r[i].Lower)
-	}
-	return false
 }
 
 // Ended returns the tombstones in r that are obsolete, because no table contains an entry that they

@@ -82,11 +82,12 @@ func TestRangeTombstonesAgainstModel(t *testing.T) {
 				t.Fatalf("seed %d: %v without %v is %v", seed, mixed, newer, mixed.Without(newer))
 			}
 		}
-		checkCovers(t, newer, wasNewer, r)
+		checkCovers(t, RangeTombstoneStack{newer}, wasNewer, r)
+		checkCovers(t, RangeTombstoneStack{older, newer}, lettersOf(t, newer.Onto(older)), r)
 	}
 }
 
-func checkCovers(t *testing.T, list RangeTombstones, over keySeqs, r *rand.Rand) {
+func checkCovers(t *testing.T, stack RangeTombstoneStack, over keySeqs, r *rand.Rand) {
 	t.Helper()
 	from := r.IntN(26)
 	to := from + r.IntN(26-from)
@@ -94,10 +95,10 @@ func checkCovers(t *testing.T, list RangeTombstones, over keySeqs, r *rand.Rand)
 	m.Smallest.User, m.Largest.User = letter(from), letter(to)
 	covered := true
 	for i := from; i <= to; i++ {
-		covered = covered && over[i] > m.MaxSeq
+		covered = covered && over[i] >= max(m.MaxSeq, 1)
 	}
-	if got := list.covers(m); got != covered {
-		t.Fatalf("%v covers a table from %q to %q up to %d: %v", list, letter(from), letter(to), m.MaxSeq, got)
+	if got := stack.covers(m); got != covered {
+		t.Fatalf("%v covers a table from %q to %q up to %d: %v", stack, letter(from), letter(to), m.MaxSeq, got)
 	}
 }
 
@@ -109,7 +110,7 @@ func TestPickDropRetriesBusyTable(t *testing.T) {
 	l := &Levels{bottomLevel: {m}}
 	p := NewPicker(Config{})
 	busy := true
-	o := &Limits{Deleted: RangeTombstones{{Lower: []byte("a"), Seq: 9}}, Away: true,
+	o := &Limits{Deleted: RangeTombstoneStack{{{Lower: []byte("a"), Seq: 9}}}, Away: true,
 		Busy: func(uint64) bool { return busy }}
 	pick := func(want bool, when string) {
 		t.Helper()
@@ -189,7 +190,7 @@ func reduceUnder(t *testing.T, n, kinds, inJob, under, snapshots int) {
 // range-deleted data reclaims that data rather than downloading the remote tables below it.
 func TestRangeDeletionPrecedesRemoteFetch(t *testing.T) {
 	l := Levels{5: {gapTable(2, "a", "m", 5, 0, 1_500_000)}, 6: {gapTable(1, "a", "m", 1, 0, 9_000_000)}}
-	o := &Limits{Deleted: RangeTombstones{{Lower: []byte("c"), Upper: []byte("f"), Seq: 9}},
+	o := &Limits{Deleted: RangeTombstoneStack{{{Lower: []byte("c"), Upper: []byte("f"), Seq: 9}}},
 		Between: func(level, _ int, _, _ []byte) uint64 { return uint64(6-level) * 300_000 }}
 	for _, want := range []string{"size", "deleted"} {
 		j, ok := NewPicker(Config{BaseBytes: 600_000}).Pick(&l, o)

@@ -182,7 +182,7 @@ func TestRunModel(t *testing.T) {
 // compactAll runs jobs until there are no more.
 func (o *model) compactAll(pick func(*Levels, *Limits) (Job, bool)) {
 	for n := 0; ; n++ {
-		j, ok := pick(&o.levels, &Limits{Snapshots: o.snapshots})
+		j, ok := pick(&o.levels, &Limits{Snapshots: snapshotList(o.snapshots)})
 		if !ok {
 			return
 		}
