@@ -43,7 +43,7 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 	}
 	w := prepareBatch(b)
 	if w.Ranges > 0 {
-		if err := db.enableRangeFormat(); err != nil {
+		if err := db.ranges.enableFormat(); err != nil {
 			return err
 		}
 	}
@@ -118,12 +118,12 @@ func (db *DB) commitReserved(w *preparedBatch, at uint32, links bool) (*wal.Writ
 
 	mem.apply(w, at, links, first)
 	if w.Ranges > 0 {
-		db.deleteRanges(w.Record, first)
+		db.ranges.add(w.Record, first)
 	}
 	db.spans.put(w.Record, last)
 	db.published.publish(first, last)
-	if w.Ranges > 0 && first == last {
-		db.recordDeletedRange(w.Record, last)
+	if w.Ranges > 0 {
+		db.spans.recordDeleted(w.Record, last)
 	}
 	db.writeIdle.noticeWrite()
 	return log, pos

@@ -141,7 +141,7 @@ func (cp *compactor) compactAtOpen() {
 func (cp *compactor) requestCompaction(lower, upper []byte) {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
-	if cp.requested != nil || len(cp.db.snapshots) > 0 || cp.db.closing || cp.db.opts.ReadOnly {
+	if cp.requested != nil || cp.db.snapshots.Len() > 0 || cp.db.closing || cp.db.opts.ReadOnly {
 		return
 	}
 	levels, deletions := &cp.db.state.Load().version.levels, uint64(0)
@@ -172,13 +172,15 @@ func (cp *compactor) pickRequestedLocked(limits *compaction.Limits) (job compact
 // limitsLocked returns the constraints under which the next job is picked.
 func (cp *compactor) limitsLocked() *compaction.Limits {
 	limits := &compaction.Limits{
-		Busy:      func(num uint64) bool { return cp.db.busy[num] || cp.db.quarantined[num] != "" },
-		Snapshots: cp.db.snapshotSeqsLocked(),
+		Busy:      func(num uint64) bool { return cp.db.busy[num] },
+		Corrupt:   func(num uint64) bool { return cp.db.quarantined[num] != "" },
+		Snapshots: &cp.db.snapshots,
 		Away:      cp.db.tiering.isUnavailableLocked(),
 	}
 	s := cp.db.state.Load()
 	if len(s.ranges) > 0 {
-		limits.Deleted, limits.Between = cp.db.stableRangesLocked(s.flushed()), s.version.between
+		limits.Deleted = cp.db.ranges.stableLocked(s.flushed()).Lists()
+		limits.Between = s.version.between
 	}
 	if cp.db.opts.Tier.Store != nil {
 		limits.Leaving = cp.db.tiering.leavingLocked(s.version)
@@ -299,9 +301,10 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 		defer procs.End()
 	}
 	cp.db.mu.Lock()
-	snapshots := cp.db.snapshotSeqsLocked()
-	deleted := cp.db.stableRangesLocked(cp.db.state.Load().flushed())
+	snapshots := cp.db.snapshots.Separating(job.Seqs())
+	stable := cp.db.ranges.stableLocked(cp.db.state.Load().flushed())
 	cp.db.mu.Unlock()
+	deleted := stable.Lists().Overlapping(job.Range())
 
 	began, mark := time.Now(), cp.db.dirSync.Mark()
 	result, err := compaction.Run(ctx, job, cp.db.opts.Compaction, compaction.Env{
@@ -322,6 +325,7 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 		},
 		Snapshots: snapshots,
 		Deleted:   deleted,
+		Unflushed: s.flushed() + 1,
 	})
 	if err != nil {
 		return err

@@ -6,6 +6,7 @@ import (
 	"kvd/compaction"
 	"kvd/lsm/internal/memindex"
 	"kvd/lsm/internal/rangedel"
+	"kvd/lsm/internal/spans"
 	"kvd/sstable"
 )
 
@@ -17,7 +18,7 @@ type cursor struct {
 	seq   sstable.Seq
 	lower []byte
 	upper []byte
-	spans *spanList // loaded after seq; see tombstoneSpans
+	spans *spans.List // loaded after seq; see package spans
 
 	ranges *rangedel.View // nil if there are none; covered entries count as tombstones
 
@@ -45,7 +46,7 @@ type cursor struct {
 	from    []byte // key of the first one, or its successor if moving backward; nil if none
 	start   []byte // buffer for from
 
-	reported int // calls of recordSpan
+	reported int // calls of tombstoneSpans.record
 }
 
 type place uint8
@@ -67,7 +68,7 @@ func (c *cursor) open() {
 	}
 	n, bounds := 0, sstable.IterOptions{Lower: c.lower, Upper: c.upper}
 	for _, t := range s.version.tables[0] {
-		if t.meta.MinSeq <= c.seq && t.within(c.lower, c.upper) {
+		if c.ranges == nil && t.meta.MinSeq <= c.seq && t.within(c.lower, c.upper) {
 			if n == len(c.tables) {
 				c.tables = append(c.tables, namedIter{})
 			}
@@ -83,6 +84,9 @@ func (c *cursor) open() {
 			c.levels[levels].init(tables, c.seq, bounds)
 			levels++
 		}
+	}
+	if c.ranges != nil {
+		levels = c.skipRanges(levels, bounds)
 	}
 	c.children = c.children[:0]
 	for i := range c.runs {
@@ -100,6 +104,23 @@ func (c *cursor) open() {
 		c.children = append(c.children, sstable.MergeInput{Iterator: l, Table: &l.it})
 	}
 	c.merge.Init(c.children)
+}
+
+// skipRanges makes the first n level iterators skip deleted ranges. Only a levelIter can do that,
+// so it adds one for each level 0 SSTable. It returns their new number.
+func (c *cursor) skipRanges(n int, bounds sstable.IterOptions) int {
+	tables := c.state.version.tables[0]
+	for i, t := range tables {
+		if t.meta.MinSeq <= c.seq && t.within(c.lower, c.upper) {
+			c.levels = grow(c.levels, n+1)
+			c.levels[n].init(tables[i:i+1], c.seq, bounds)
+			n++
+		}
+	}
+	for i := range c.levels[:n] {
+		c.levels[i].ranges = *c.ranges
+	}
+	return n
 }
 
 // openMemtable adds iterators over the entries of m that are visible at c.seq.
@@ -255,12 +276,12 @@ func (c *cursor) passDeletion() (ok, skip bool) {
 		return c.merge.Next(), true
 	}
 	c.key = nil // the seek invalidates it
-	return rangedel.Before(g.upper, rangedel.NilIfEmpty(c.upper)) && c.merge.SeekGE(g.upper), false
+	return rangedel.Before(g.Upper, rangedel.NilIfEmpty(c.upper)) && c.merge.SeekGE(g.Upper), false
 }
 
 // deletion returns the span that contains c.key, if it searches for one and finds it. Otherwise it
 // counts the tombstone and returns nil.
-func (c *cursor) deletion(backward bool) *span {
+func (c *cursor) deletion(backward bool) *spans.Span {
 	if c.from == nil {
 		c.start = append(c.start[:0], c.key...)
 		if backward {
@@ -269,7 +290,7 @@ func (c *cursor) deletion(backward bool) *span {
 		c.from = c.start
 	}
 	if c.deleted >= c.look {
-		if g := c.spans.over(c.key, c.seq); g != nil {
+		if g := c.spans.Over(c.key, c.seq); g != nil {
 			c.look = c.deleted + 1 // a span that was cut is often followed by another
 			return g
 		}
@@ -287,7 +308,7 @@ func (c *cursor) endDeletions(lower, upper []byte) {
 		if lower == nil {
 			lower = []byte{}
 		}
-		c.db.recordSpan(lower, upper, c.seq, c.deleted)
+		c.db.spans.record(lower, upper, c.seq, c.deleted)
 	}
 	c.deleted, c.look, c.from = 0, 0, nil
 }
@@ -329,7 +350,7 @@ func (c *cursor) backward(ok bool) bool {
 		if g := c.deletion(true); g == nil {
 			c.deleted += passed - 1
 		} else if ok {
-			ok = bytes.Compare(c.lower, g.lower) < 0 && c.merge.SeekLT(g.lower)
+			ok = bytes.Compare(c.lower, g.Lower) < 0 && c.merge.SeekLT(g.Lower)
 		}
 	}
 	c.endDeletions(c.lower, c.from)

@@ -13,7 +13,7 @@ import (
 	"kvd/lsm/internal/filecache"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/memindex"
-	"kvd/lsm/internal/rangedel"
+	"kvd/lsm/internal/snapshots"
 	"kvd/lsm/internal/walfile"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
@@ -94,14 +94,14 @@ type DB struct {
 	mu        sync.Mutex
 	work      sync.Cond // broadcast when a field guarded by mu changes
 	frozen    []*memtable
-	ranges    rangedel.Layers         // copied, with rangeWrites, into the next read state
+	ranges    rangeTombstones
 	oldStates map[*readState]struct{} // replaced, but not yet freed
 	// cleanQueue lists the states that the cleaner must examine. They may still be referenced, or
 	// already freed.
 	cleanQueue    []*readState
 	pendingTables map[uint64]struct{} // SSTables being written, which no version lists yet
 	cleaning      bool
-	snapshots     []*Snapshot // oldest first
+	snapshots     snapshots.Set
 	writeIdle     idleDetector
 	busy          map[uint64]bool   // SSTables that a compaction or a move is using
 	quarantined   map[uint64]string // corrupt SSTables, excluded from compaction: number to file
@@ -109,9 +109,7 @@ type DB struct {
 	activeCalls   int               // calls that Close waits for; see beginCall
 	closing       bool
 
-	rangeWrites uint64
-	stable      stableRanges
-	stopped     bool // closing, and no job can queue more work for the cleaner
+	stopped bool // closing, and no job can queue more work for the cleaner
 
 	// Close closes done and cancels ctx.
 	done   chan struct{}
@@ -286,7 +284,7 @@ func (db *DB) closeFiles() (errs []error) {
 			}
 		}
 	}
-	if n := len(db.snapshots); iterators > 0 || n > 0 {
+	if n := db.snapshots.Len(); iterators > 0 || n > 0 {
 		errs = append(errs, fmt.Errorf("database closed with %d iterators and %d snapshots open",
 			iterators, n))
 	}

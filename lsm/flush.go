@@ -10,6 +10,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/rangedel"
 	"kvd/lsm/internal/walfile"
 	"kvd/lsm/procs"
 	"kvd/sstable"
@@ -156,7 +157,8 @@ var errEntriesLost = errors.New("memtable entries were lost")
 // entry that is lost here is lost permanently.
 func (db *DB) writeMemtable(m *memtable, older *version) (*sstable.Meta, error) {
 	db.mu.Lock()
-	snapshots, deleted := db.snapshotSeqsLocked(), db.stableRangesLocked(m.lastSeq)
+	snapshots := db.snapshots.Separating(m.base+1, m.lastSeq)
+	deleted := db.ranges.stableLocked(m.lastSeq).View()
 	db.mu.Unlock()
 	if m.entries == 0 {
 		return nil, nil
@@ -222,7 +224,7 @@ const filterLookBytes = 256
 // returns the numbers of entries read and written.
 func copyNewest(
 	w *tableWriter, it sstable.Iterator, snapshots []sstable.Seq,
-	deleted compaction.RangeTombstones, older *version, yielder *procs.Yielder,
+	deleted rangedel.View, older *version, yielder *procs.Yielder,
 ) (read, written uint64, err error) {
 	var user []byte
 	stripe, credit := 0, flushYieldBytes

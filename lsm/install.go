@@ -33,7 +33,7 @@ func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
 		return fmt.Errorf("apply a manifest edit of %d SSTables: %w",
 			len(e.Added)+len(e.Removed), err)
 	}
-	db.endRanges(e, next, opened)
+	db.ranges.end(e, next, opened)
 	e.NextFile = db.fileNum.Load()
 	drops := objectsDroppedBy(e, db.objects, opened, db.age())
 	if len(drops) > 0 {
@@ -68,7 +68,7 @@ func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
 	for _, a := range e.Added {
 		delete(db.pendingTables, a.Meta.Num)
 	}
-	db.ranges = db.ranges.Without(e.Ended)
+	db.ranges.live = db.ranges.live.Without(e.Ended)
 	for _, d := range drops {
 		db.tiering.held[d.Table] = struct{}{}
 	}

@@ -57,7 +57,7 @@ func (db *DB) newIter(o IterOptions, snap *Snapshot) *Iter {
 		c.ranges = s.ranges.ViewAt(c.seq)
 	}
 	c.reported = 0
-	c.spans = db.spans.list.Load() // after the sequence number; see tombstoneSpans
+	c.spans = db.spans.set.Load() // after the sequence number; see package spans
 	c.lower = append(c.lower[:0], o.Lower...)
 	c.upper = append(c.upper[:0], o.Upper...)
 	c.keepTo(o.Prefix)

@@ -4,6 +4,7 @@ import (
 	"bytes"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/rangedel"
 	"kvd/sstable"
 )
 
@@ -17,6 +18,7 @@ type levelIter struct {
 	it     sstable.TableIter
 	open   bool // the it field is open on tables[at]
 	err    error
+	ranges rangedel.View // deleted ranges to skip; set after init and cleared by Close
 }
 
 var _ sstable.Iterator = (*levelIter)(nil)
@@ -26,10 +28,15 @@ func (l *levelIter) init(tables []*table, seq sstable.Seq, o sstable.IterOptions
 	l.open, l.err = false, nil
 }
 
+// reaches reports whether there is a table i within the bounds, and no error has occurred.
+func (l *levelIter) reaches(i int) bool {
+	return i >= 0 && i < len(l.tables) && l.err == nil &&
+		l.tables[i].within(l.opts.Lower, l.opts.Upper)
+}
+
 // enter opens table i and reports whether there is one within the bounds.
 func (l *levelIter) enter(i int) bool {
-	if i < 0 || i >= len(l.tables) || l.err != nil ||
-		!l.tables[i].within(l.opts.Lower, l.opts.Upper) {
+	if !l.reaches(i) {
 		return false
 	}
 	if !l.open || l.at != i {
@@ -72,6 +79,9 @@ func (l *levelIter) landed(ok bool) bool {
 
 // forward goes to the first entry of the next table that has one.
 func (l *levelIter) forward(ok bool) bool {
+	if !ok && !l.ranges.Empty() {
+		return l.skipForward(l.at+1, nil)
+	}
 	for !ok && l.enter(l.at+1) {
 		ok = l.visible() && l.landed(l.it.First())
 	}
@@ -80,6 +90,9 @@ func (l *levelIter) forward(ok bool) bool {
 
 // backward goes to the last entry of the nearest table before that has one.
 func (l *levelIter) backward(ok bool) bool {
+	if !ok && !l.ranges.Empty() {
+		return l.skipBackward(l.at-1, nil)
+	}
 	for !ok && l.enter(l.at-1) {
 		ok = l.visible() && l.landed(l.it.Last())
 	}
@@ -87,14 +100,23 @@ func (l *levelIter) backward(ok bool) bool {
 }
 
 func (l *levelIter) First() bool {
+	if !l.ranges.Empty() {
+		return l.skipForward(0, nil)
+	}
 	return l.enter(0) && l.forward(l.visible() && l.landed(l.it.First()))
 }
 
 func (l *levelIter) Last() bool {
+	if !l.ranges.Empty() {
+		return l.skipBackward(len(l.tables)-1, nil)
+	}
 	return l.enter(len(l.tables)-1) && l.backward(l.visible() && l.landed(l.it.Last()))
 }
 
 func (l *levelIter) SeekGE(user []byte) bool {
+	if !l.ranges.Empty() {
+		return l.skipForward(find(l.tables, user), user)
+	}
 	return l.enter(find(l.tables, user)) && l.forward(l.visible() && l.landed(l.it.SeekGE(user)))
 }
 
@@ -103,11 +125,25 @@ func (l *levelIter) SeekLT(user []byte) bool {
 	if i == len(l.tables) || bytes.Compare(l.tables[i].meta.Smallest.User, user) >= 0 {
 		i--
 	}
+	if !l.ranges.Empty() {
+		return l.skipBackward(i, user)
+	}
 	return l.enter(i) && l.backward(l.visible() && l.landed(l.it.SeekLT(user)))
 }
 
-func (l *levelIter) Next() bool { return l.open && l.forward(l.landed(l.it.Next())) }
-func (l *levelIter) Prev() bool { return l.open && l.backward(l.landed(l.it.Prev())) }
+func (l *levelIter) Next() bool {
+	if l.open && l.onHidden() {
+		return l.skipForward(l.at, l.it.Key().User)
+	}
+	return l.open && l.forward(l.landed(l.it.Next()))
+}
+
+func (l *levelIter) Prev() bool {
+	if l.open && l.onHidden() {
+		return len(l.it.Key().User) > 0 && l.skipBackward(l.at, l.it.Key().User)
+	}
+	return l.open && l.backward(l.landed(l.it.Prev()))
+}
 
 func (l *levelIter) Key() sstable.Key { return l.it.Key() }
 func (l *levelIter) Value() []byte    { return l.it.Value() }
@@ -115,7 +151,70 @@ func (l *levelIter) Err() error       { return l.err }
 
 func (l *levelIter) Close() error {
 	l.leave()
+	l.ranges = rangedel.View{}
 	return l.err
+}
+
+// The following methods of levelIter move it past keys for which a range tombstone hides the whole
+// SSTable. They never open an SSTable that is covered entirely. Elsewhere they can land on a
+// deleted entry, in the first or last block of a deleted range, so the cursor still checks each
+// entry. Like every move, they change the position of the TableIter at most once, which keeps the
+// previous key valid.
+
+// newest returns the highest sequence number in table i that the reader can see.
+func (l *levelIter) newest(i int) sstable.Seq { return min(l.tables[i].meta.MaxSeq, l.seq) }
+
+// onHidden reports whether a range tombstone hides the current SSTable at the current key.
+func (l *levelIter) onHidden() bool {
+	return !l.ranges.Empty() && l.ranges.Hides(l.it.Key().User, l.newest(l.at))
+}
+
+// skipForward is SeekGE, starting in table i.
+func (l *levelIter) skipForward(i int, user []byte) bool {
+	if bytes.Compare(user, l.opts.Lower) < 0 {
+		user = l.opts.Lower
+	}
+	for ; l.reaches(i); i++ {
+		m, from := l.tables[i].meta, user
+		if bytes.Compare(from, m.Smallest.User) < 0 {
+			from = m.Smallest.User
+		}
+		from, ok := l.ranges.SkipForward(from, m.Largest.User, l.newest(i))
+		ok = ok && m.MinSeq <= l.seq &&
+			(len(l.opts.Upper) == 0 || bytes.Compare(from, l.opts.Upper) < 0)
+		if ok && l.enter(i) && l.landed(l.it.SeekGE(from)) {
+			return true
+		}
+	}
+	return false
+}
+
+// skipBackward is SeekLT, starting in table i. An empty key is after all keys.
+func (l *levelIter) skipBackward(i int, user []byte) bool {
+	if len(user) == 0 {
+		user = l.opts.Upper
+	}
+	for ; l.reaches(i); i-- {
+		m, upper := l.tables[i].meta, user
+		if m.MinSeq > l.seq {
+			continue
+		}
+		if len(upper) == 0 || bytes.Compare(m.Largest.User, upper) < 0 {
+			upper = m.Largest.User
+			if !l.ranges.Hides(upper, l.newest(i)) {
+				if l.enter(i) && l.landed(l.it.Last()) {
+					return true
+				}
+				continue
+			}
+		}
+		upper, ok := l.ranges.SkipBackward(upper, m.Smallest.User, l.newest(i))
+		ok = ok && bytes.Compare(l.opts.Lower, upper) < 0
+		if ok && l.enter(i) && l.landed(l.it.SeekLT(upper)) {
+			return true
+		}
+	}
+	return false
 }
 
 // within reports whether the key range of t overlaps [lower, upper). An empty bound is unbounded.

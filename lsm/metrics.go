@@ -141,7 +141,7 @@ func (db *DB) Metrics() Metrics {
 		db.commit.Unlock()
 	}
 	db.mu.Lock()
-	m.MemtablesFrozen, m.Snapshots = len(db.frozen), len(db.snapshots)
+	m.MemtablesFrozen, m.Snapshots = len(db.frozen), db.snapshots.Len()
 	m.CompactionsRunning = db.jobs
 	m.Damaged = len(db.quarantined)
 	m.DamagedFiles = slices.Sorted(maps.Values(db.quarantined))

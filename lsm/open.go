@@ -44,6 +44,7 @@ func Open(dir string, o Options) (*DB, error) {
 	db.compactor = compactor{db: db, picker: compaction.NewPicker(o.Compaction),
 		running: make(map[*compactionRun]struct{})}
 	db.tiering.db, db.restore.db, db.scrub.db, db.pace.db, db.writeIdle.db = db, db, db, db, db
+	db.ranges.db, db.spans.db = db, db
 	db.scrub.requests = make(chan *scrubRequest)
 	db.cache = sstable.NewCache(o.CacheBytes)
 	db.readers = db.cache.Readers()
@@ -212,7 +213,7 @@ func (db *DB) load(num uint64) error {
 		db.fileNum.Store(max(db.fileNum.Load(), num+1))
 	}
 	all := m.Snapshot()
-	db.ranges = db.ranges.With(all.Deleted, nil)
+	db.ranges.live = db.ranges.live.With(all.Deleted, nil)
 	all = &manifest.Edit{Added: all.Added}
 	if err := db.openVersion(all, datadir.ManifestName(db.dir, num)); err != nil {
 		return err
@@ -278,7 +279,7 @@ func (db *DB) start(added []LevelTable) error {
 	db.mu.Unlock()
 	e := &manifest.Edit{
 		LogSegment: mem.segment, LogStart: mem.start, LastSeq: db.commit.lastSeq, Added: added,
-		Deleted: db.ranges.Within(0, db.commit.lastSeq),
+		Deleted: db.ranges.live.Within(0, db.commit.lastSeq),
 		Owner:   db.objects.Owner, Inode: db.objects.Inode,
 	}
 	if err := db.install(e, nil); err != nil {

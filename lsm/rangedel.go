@@ -3,18 +3,20 @@ package lsm
 import (
 	"bytes"
 	"math"
+	"slices"
 
 	"kvd/compaction"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/rangedel"
-	"kvd/lsm/kv"
+	"kvd/lsm/internal/spans"
 	"kvd/sstable"
 )
 
 // DeleteRange removes all keys in [lower, upper) with one small write, regardless of their number.
 // A nil or empty bound is unbounded, so DeleteRange(nil, nil, d) empties the database. Reads see
-// the deletion immediately, and existing snapshots are unaffected. After the next flush, SSTables
-// that contain only deleted keys are removed without being read.
+// the deletion immediately, and existing snapshots are unaffected. Reads skip the range in all
+// SSTables that are older than the deletion. After the next flush, SSTables that contain only
+// deleted keys are removed without being read, even if they are corrupt.
 //
 // DeleteRange returns the same errors as [DB.Put], and a [*RangeError] if upper is less than lower.
 func (db *DB) DeleteRange(lower, upper []byte, d Durability) error {
@@ -25,33 +27,34 @@ func (db *DB) DeleteRange(lower, upper []byte, d Durability) error {
 	return err
 }
 
-// deleteRanges adds the range tombstones of a commit to the read state, before the commit becomes
-// visible.
-func (db *DB) deleteRanges(record []byte, first sstable.Seq) {
-	ranges := rangedel.FromRecord(record, first)
+// rangeTombstones owns the live range tombstones of a DB. Each read state has a copy of live and
+// writes, which DB.mu guards.
+type rangeTombstones struct {
+	db     *DB
+	live   rangedel.Layers
+	writes uint64 // number of commits with range tombstones so far
+}
+
+// add adds the range tombstones of a commit to the read state, before the commit becomes visible.
+func (r *rangeTombstones) add(record []byte, first sstable.Seq) {
+	db, list := r.db, rangedel.FromRecord(record, first)
 	db.published.wait(first - 1) // Layers.With requires all earlier tombstones to be visible
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	s := db.state.Load()
-	cuts := append(db.snapshotSeqsLocked(), s.mem.base)
-	for _, m := range s.frozen {
-		cuts = append(cuts, m.base)
-	}
-	db.ranges = db.ranges.With(ranges, cuts)
-	db.rangeWrites++
+	r.live = r.live.With(list, func(from, to sstable.Seq) bool {
+		starts := func(m *memtable) bool { return from <= m.base && m.base < to }
+		return starts(s.mem) || slices.ContainsFunc(s.frozen, starts) ||
+			db.snapshots.AnyIn(from, to)
+	})
+	r.writes++
 	db.setStateLocked(s.mem, db.frozen, s.version)
 }
 
-// recordDeletedRange records a tombstone span for a commit that consists of one range deletion.
-func (db *DB) recordDeletedRange(record []byte, seq sstable.Seq) {
-	if ops := kv.WritesOf(record); ops.Next() {
-		db.recordSpan(ops.Key, rangedel.NilIfEmpty(ops.Value), seq, compactSpanTombstones-1)
-	}
-}
-
-// enableRangeFormat upgrades the format in CURRENT before the first range tombstone is written to
-// the WAL, so that versions without range tombstones refuse the database.
-func (db *DB) enableRangeFormat() error {
+// enableFormat upgrades the format in CURRENT before the first range tombstone is written to the
+// WAL, so that versions without range tombstones refuse the database.
+func (r *rangeTombstones) enableFormat() error {
+	db := r.db
 	db.installing.Lock()
 	defer db.installing.Unlock()
 	if f := db.failure.Load(); f != nil {
@@ -69,31 +72,17 @@ func (db *DB) enableRangeFormat() error {
 	return nil
 }
 
-// stableRangesLocked returns the range tombstones whose covered entries may be dropped, given that
-// all writes up to flushed are in SSTables. No snapshot is older than these tombstones, and a power
-// loss cannot undo them. The result is cached. The caller holds mu.
-func (db *DB) stableRangesLocked(flushed sstable.Seq) compaction.RangeTombstones {
-	if len(db.snapshots) > 0 {
-		flushed = min(flushed, db.snapshots[0].seq)
-	}
-	if v := db.state.Load().version; db.stable.version != v || db.stable.upTo != flushed {
-		db.stable = stableRanges{v, flushed, db.ranges.Within(0, flushed)}
-	}
-	return db.stable.ranges
-}
-
-// stableRanges caches a result of stableRangesLocked. It is keyed by the version, because an edit
-// may end range tombstones.
-type stableRanges struct {
-	version *version
-	upTo    sstable.Seq
-	ranges  compaction.RangeTombstones
+// stableLocked returns the range tombstones whose covered entries may be dropped, given that all
+// writes up to flushed are in SSTables. No snapshot is older than these tombstones, and a power
+// loss cannot undo them. The caller holds DB.mu.
+func (r *rangeTombstones) stableLocked(flushed sstable.Seq) rangedel.Layers {
+	return r.live.Slice(0, min(flushed, r.db.snapshots.Oldest()))
 }
 
 // deletedBytes estimates the SSTable bytes that range tombstones newer than after cover.
 func (s *readState) deletedBytes(after sstable.Seq) uint64 {
 	return s.version.levels.DeletedBytes(&compaction.Limits{
-		Deleted: s.ranges.Within(after, math.MaxUint64), Between: s.version.between,
+		Deleted: s.ranges.Slice(after, math.MaxUint64).Lists(), Between: s.version.between,
 	})
 }
 
@@ -119,16 +108,17 @@ func (s *readState) flushed() sstable.Seq {
 	return s.mem.base
 }
 
-// endRanges adds to e the range tombstones that cover nothing in the version next. Only flushed
+// end adds to e the range tombstones that cover nothing in the version next. Only flushed
 // tombstones are candidates, and only if they overlap an SSTable that e removes or are new in e.
-func (db *DB) endRanges(e *manifest.Edit, next *version, tables map[uint64]*table) {
-	s := db.state.Load()
+// The caller holds DB.installing.
+func (r *rangeTombstones) end(e *manifest.Edit, next *version, tables map[uint64]*table) {
+	s := r.db.state.Load()
 	if len(s.ranges) == 0 {
 		return
 	}
 	var lo, hi []byte // bounds of the removed SSTables
-	for i, r := range e.Removed {
-		m := tables[r.Num].meta
+	for i, removed := range e.Removed {
+		m := tables[removed.Num].meta
 		if i == 0 || bytes.Compare(m.Smallest.User, lo) < 0 {
 			lo = m.Smallest.User
 		}
@@ -136,12 +126,59 @@ func (db *DB) endRanges(e *manifest.Edit, next *version, tables map[uint64]*tabl
 			hi = m.Largest.User
 		}
 	}
-	var perhaps compaction.RangeTombstones
-	for _, t := range s.ranges.Within(0, max(db.lastSeq, e.LastSeq)) {
-		if t.Seq > db.lastSeq || rangedel.Before(lo, t.Upper) && bytes.Compare(t.Lower, hi) <= 0 {
-			perhaps = append(perhaps, t)
-		}
+	perhaps := s.ranges.Within(r.db.lastSeq, max(r.db.lastSeq, e.LastSeq))
+	if len(e.Removed) > 0 {
+		perhaps = perhaps.Onto(s.ranges.Slice(0, r.db.lastSeq).Lists().Overlapping(lo, hi))
 	}
 	e.Ended = next.levels.Ended(perhaps)
 	e.Deleted = e.Deleted.Without(e.Ended)
+}
+
+const (
+	spanCheckInterval     = 16   // tombstones between two searches for a span
+	minSpanTombstones     = 32   // tombstones needed to record a span
+	compactSpanTombstones = 1024 // tombstones that trigger a compaction
+	// One scan records at most this many spans. A long scan gains little from them.
+	maxSpansPerScan = 8
+)
+
+// tombstoneSpans connects the spans of a DB to its commits and its compactor. See package spans.
+type tombstoneSpans struct {
+	db  *DB
+	set spans.Set
+}
+
+// put cuts the keys that record puts out of the spans. last is the record's last sequence number,
+// which must not be visible yet.
+func (g *tombstoneSpans) put(record []byte, last sstable.Seq) { g.set.Put(record, last) }
+
+// recordDeleted records the range deletions of a visible commit.
+func (g *tombstoneSpans) recordDeleted(record []byte, last sstable.Seq) {
+	g.set.RecordDeleted(record, last, g)
+}
+
+// record records that a reader at seq stepped over met tombstones, and found no live key, from
+// lower to upper.
+func (g *tombstoneSpans) record(lower, upper []byte, seq sstable.Seq, met int) {
+	if met >= compactSpanTombstones {
+		g.db.compactor.requestCompaction(lower, upper)
+	}
+	g.set.Record(lower, upper, seq, met, g)
+}
+
+// TryLock implements spans.CommitLock.
+func (g *tombstoneSpans) TryLock() (last sstable.Seq, ok bool) {
+	if !g.db.tryLockCommit() {
+		return 0, false
+	}
+	return g.db.commit.lastSeq, true
+}
+
+// Unlock implements spans.CommitLock.
+func (g *tombstoneSpans) Unlock() { g.db.commit.Unlock() }
+
+// hiddenBy reports whether a range tombstone at over, which is 0 if there is none, deletes every
+// version of a key in t that a reader at seq can see.
+func (t *table) hiddenBy(over, seq sstable.Seq) bool {
+	return over > 0 && min(t.meta.MaxSeq, seq) <= over
 }

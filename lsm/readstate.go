@@ -46,10 +46,7 @@ func (s *readState) get(dst, user []byte, at sstable.Seq, wait readTier) ([]byte
 		}
 		return append(dst, value...), nil
 	}
-	if over > s.flushed() {
-		return dst, ErrNotFound // the tombstone is newer than all SSTables
-	}
-	value, kind, seq, ok, err := s.version.get(dst, user, sstable.Hash(user), at, wait)
+	value, kind, seq, ok, err := s.version.get(dst, user, sstable.Hash(user), at, over, wait)
 	if err != nil {
 		return dst, err
 	}
@@ -125,7 +122,7 @@ func (db *DB) releaseState(s *readState) {
 // setStateLocked makes a new state current. The caller holds mu.
 func (db *DB) setStateLocked(mem *memtable, frozen []*memtable, v *version) {
 	next := &readState{mem: mem, version: v, frozen: make([]*memtable, 0, len(frozen)),
-		ranges: db.ranges, rangeWrites: db.rangeWrites}
+		ranges: db.ranges.live, rangeWrites: db.ranges.writes}
 	for i := len(frozen) - 1; i >= 0; i-- {
 		next.frozen = append(next.frozen, frozen[i])
 	}

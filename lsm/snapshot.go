@@ -1,7 +1,6 @@
 package lsm
 
 import (
-	"slices"
 	"sync/atomic"
 
 	"kvd/sstable"
@@ -23,7 +22,7 @@ func (db *DB) NewSnapshot() *Snapshot {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	s := &Snapshot{db: db, seq: db.published.seq()}
-	db.snapshots = append(db.snapshots, s)
+	db.snapshots.Add(s.seq)
 	return s
 }
 
@@ -67,20 +66,7 @@ func (s *Snapshot) Close() error {
 	}
 	s.db.mu.Lock()
 	defer s.db.mu.Unlock()
-	i := slices.Index(s.db.snapshots, s)
-	s.db.snapshots = slices.Delete(s.db.snapshots, i, i+1)
+	s.db.snapshots.Remove(s.seq)
 	s.db.writeIdle.snapshotClosedLocked()
 	return nil
-}
-
-// snapshotSeqsLocked returns the distinct sequence numbers of the open snapshots, in ascending
-// order. The caller holds mu.
-func (db *DB) snapshotSeqsLocked() []sstable.Seq {
-	var seqs []sstable.Seq
-	for _, s := range db.snapshots {
-		if n := len(seqs); n == 0 || seqs[n-1] != s.seq {
-			seqs = append(seqs, s.seq)
-		}
-	}
-	return seqs
 }

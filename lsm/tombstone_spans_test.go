@@ -4,17 +4,13 @@ import (
 	"bytes"
 	"fmt"
 	"math/rand/v2"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"kvd/compaction"
-	"kvd/lsm/internal/rangedel"
-	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
-	"kvd/sstable"
 )
 
 // queue is a way to take pairs one by one.
@@ -151,129 +147,6 @@ func TestTakingWhatComesAnywhereIsLinear(t *testing.T) {
 				t.Errorf("4000 pairs cost %d moves, 16000 cost %d", some, more)
 			}
 		})
-	}
-}
-
-// Commits and scans are interleaved step by step. No reader may skip a span that contains a key
-// visible to it.
-func TestTombstoneSpansAgainstModel(t *testing.T) {
-	for seed := range uint64(300) {
-		r := rand.New(rand.NewPCG(seed, 3))
-		m := &holeModel{t: t, seed: seed, r: r, db: new(DB), keys: 4 + r.IntN(30)}
-		m.db.compactor.db = m.db
-		m.versions = make([][]holeVersion, m.keys)
-		for range 400 {
-			m.step()
-		}
-		if t.Failed() {
-			return
-		}
-	}
-}
-
-type holeVersion struct {
-	seq uint64
-	put bool
-}
-
-// holeModel has the steps of commits under way, in their order, and of scans.
-type holeModel struct {
-	t        *testing.T
-	seed     uint64
-	r        *rand.Rand
-	db       *DB
-	keys     int
-	versions [][]holeVersion // by key
-	visible  uint64
-	commits  []*holeCommit // not visible yet, oldest first
-	scans    []*holeScan
-}
-
-type holeCommit struct {
-	seq uint64
-	b   Batch
-	cut bool
-}
-
-type holeScan struct {
-	seq  uint64
-	list *spanList
-}
-
-func modelKey(i int) []byte { return fmt.Appendf(nil, "%03d", i) }
-
-func (m *holeModel) alive(key int, at uint64) bool {
-	alive := false
-	for _, v := range m.versions[key] {
-		if v.seq <= at {
-			alive = v.put
-		}
-	}
-	return alive
-}
-
-func (m *holeModel) step() {
-	switch m.r.IntN(8) {
-	case 0, 1: // a commit takes its sequence number
-		c := &holeCommit{seq: uint64(m.db.commit.lastSeq) + 1}
-		key, put := m.r.IntN(m.keys), m.r.IntN(4) == 0
-		if put {
-			c.b.Put(modelKey(key), nil)
-		} else {
-			c.b.Delete(modelKey(key))
-		}
-		m.db.commit.lastSeq++
-		m.versions[key] = append(m.versions[key], holeVersion{c.seq, put})
-		m.commits = append(m.commits, c)
-	case 2, 3: // one cuts
-		if len(m.commits) > 0 {
-			c := m.commits[m.r.IntN(len(m.commits))]
-			if !c.cut {
-				m.db.spans.put(kv.ContentOf(&c.b).Record, sstable.Seq(c.seq))
-				c.cut = true
-			}
-		}
-	case 4: // the oldest becomes visible
-		if len(m.commits) > 0 && m.commits[0].cut {
-			m.visible = m.commits[0].seq
-			m.commits = m.commits[1:]
-		}
-	case 5: // a scan begins
-		m.scans = append(m.scans, &holeScan{m.visible, m.db.spans.list.Load()})
-	default:
-		if len(m.scans) > 0 {
-			i := m.r.IntN(len(m.scans))
-			m.scan(m.scans[i])
-			if m.r.IntN(3) == 0 {
-				m.scans = slices.Delete(m.scans, i, i+1)
-			}
-		}
-	}
-}
-
-// scan looks at all keys as s sees them, and reports one range without any.
-func (m *holeModel) scan(s *holeScan) {
-	from := m.r.IntN(m.keys)
-	to := from
-	for ; to < m.keys && !m.alive(to, s.seq); to++ {
-	}
-	for key := range m.keys {
-		if h := s.list.over(modelKey(key), sstable.Seq(s.seq)); h != nil && m.alive(key, s.seq) {
-			m.t.Fatalf("seed %d: a reader at %d sees %d, which is in a hole since %d from %q to %q",
-				m.seed, s.seq, key, h.since, h.lower, h.upper)
-		}
-	}
-	upper := modelKey(to)
-	if to == m.keys {
-		upper = nil
-	}
-	m.db.recordSpan(modelKey(from), upper, sstable.Seq(s.seq), minSpanTombstones)
-	if l := m.db.spans.list.Load(); l != nil {
-		for i, h := range l.spans {
-			if !rangedel.Before(h.lower, h.upper) || i > 0 && rangedel.Before(h.lower, l.spans[i-1].upper) {
-				m.t.Fatalf("seed %d: hole %d from %q to %q", m.seed, i, h.lower, h.upper)
-			}
-		}
 	}
 }
 

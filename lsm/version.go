@@ -151,12 +151,13 @@ func find(tables []*table, user []byte) int {
 }
 
 // get finds the newest version of user that is not newer than at. It searches from the newest
-// SSTable to the oldest, so the first match is the result.
-func (v *version) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier) (
+// SSTable to the oldest, so the first match is the result. It skips the SSTables that a range
+// tombstone at over hides.
+func (v *version) get(dst, user []byte, hash uint64, at, over sstable.Seq, wait readTier) (
 	value []byte, kind sstable.Kind, seq sstable.Seq, ok bool, err error,
 ) {
 	for _, t := range v.tables[0] {
-		if !t.covers(user) {
+		if !t.covers(user) || t.hiddenBy(over, at) {
 			continue
 		}
 		if value, kind, seq, ok, err = t.get(dst, user, hash, at, wait); ok || err != nil {
@@ -165,7 +166,8 @@ func (v *version) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTi
 	}
 	for level := 1; level < compaction.NumLevels; level++ {
 		tables := v.tables[level]
-		if i := find(tables, user); i < len(tables) && tables[i].covers(user) {
+		if i := find(tables, user); i < len(tables) && tables[i].covers(user) &&
+			!tables[i].hiddenBy(over, at) {
 			value, kind, seq, ok, err = tables[i].get(dst, user, hash, at, wait)
 			if ok || err != nil {
 				return value, kind, seq, ok, err

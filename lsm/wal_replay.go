@@ -143,7 +143,7 @@ func (r *replayer) apply(record []byte) error {
 	r.mem.lastSeq = r.last
 	r.mem.apply(w, at, links, base)
 	if w.Ranges > 0 {
-		r.db.ranges = r.db.ranges.With(rangedel.FromRecord(record, base), nil)
+		r.db.ranges.live = r.db.ranges.live.With(rangedel.FromRecord(record, base), nil)
 	}
 	r.db.published.visible.Store(uint64(r.last)) // for this replay only; there are no readers yet
 	return nil

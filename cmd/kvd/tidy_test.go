@@ -59,6 +59,7 @@ var imports = map[string][]string{
 		"kvd/compaction", "kvd/lsm/internal/datadir", "kvd/lsm/internal/manifest",
 		"kvd/lsm/internal/memindex", "kvd/lsm/internal/opened", "kvd/lsm/internal/rangedel",
 		"kvd/lsm/internal/remote", "kvd/lsm/internal/repair", "kvd/lsm/internal/walfile",
+		"kvd/lsm/internal/snapshots", "kvd/lsm/internal/spans",
 		"kvd/lsm/kv", "kvd/lsm/procs", "kvd/lsm/tier", "kvd/lsm/vfs", "kvd/sstable",
 		"kvd/sstable/rcu", "kvd/wal",
 		"kvd/lsm/internal/filecache",
@@ -86,6 +87,8 @@ var imports = map[string][]string{
 		"kvd/lsm/internal/rangedel", "kvd/lsm/internal/remote", "kvd/lsm/internal/walfile",
 		"kvd/lsm/kv", "kvd/lsm/tier", "kvd/lsm/vfs", "kvd/sstable", "kvd/wal",
 	},
+	"lsm/internal/snapshots": {"kvd/sstable"},
+	"lsm/internal/spans":     {"kvd/lsm/internal/rangedel", "kvd/lsm/kv", "kvd/sstable"},
 	"lsm/internal/walfile": {
 		"kvd/lsm/internal/datadir", "kvd/lsm/kv", "kvd/lsm/vfs", "kvd/sstable", "kvd/wal",
 	},
@@ -463,7 +466,8 @@ func TestTidyClock(t *testing.T) {
 		switch s.dir() {
 		case "wal", "sstable", "compaction", "lsm", "lsm/procs", "lsm/vfs",
 			"lsm/internal/datadir", "lsm/internal/manifest", "lsm/internal/memindex", "lsm/internal/rangedel",
-			"lsm/internal/remote", "lsm/internal/repair", "lsm/internal/walfile", "lsm/internal/filecache":
+			"lsm/internal/remote", "lsm/internal/repair", "lsm/internal/snapshots", "lsm/internal/spans",
+			"lsm/internal/walfile", "lsm/internal/filecache":
 		default:
 			continue
 		}

@@ -10,129 +10,193 @@ import (
 	"kvd/sstable"
 )
 
-// Layers holds the live range tombstones as a stack of sorted lists, oldest first. A reader sees
-// each layer either entirely or not at all. Future readers see all layers, so adjacent layers can
-// be merged unless a snapshot or the start of a memtable lies between them. (Memtables are flushed
-// separately.) Layers are merged so that each is less than half the size of the one before it. With
-// a single list, adding one tombstone would copy all of them.
+// Layers holds the live range tombstones as a stack of sorted lists, oldest first. Layers are
+// merged so that each weighs less than half as much as the one before it, which makes their number
+// logarithmic. With a single list, adding one tombstone would copy all of them.
+//
+// A cut is a sequence number at which the tombstones must stay separable: that of a snapshot, or
+// the start of a memtable, which is flushed separately. A merged layer that contains a cut keeps
+// the two layers from which it was made. Only a reader at that cut descends into them, and it also
+// searches a logarithmic number of lists.
 //
 // A Layers value is immutable. Nil is empty.
-type Layers []layer
+type Layers []*layer
 
 type layer struct {
-	compaction.RangeTombstones
-	newest sstable.Seq // upper bound of the layer's sequence numbers
+	list compaction.RangeTombstones
+	runs runIndex // of list
+
+	// The layer contains the commits that ended from oldest to newest. Readers before oldest see
+	// none of it, and readers from newest on see all of it.
+	oldest, newest sstable.Seq
+
+	older, newer *layer // both nil unless there was a cut in [oldest, newest)
+	weight       int    // total length of the lists that have no parts
 }
 
-// With returns r with list added as the newest layer. All tombstones in r must be visible; those in
-// list need not be. cuts are the sequence numbers of the snapshots and of the starts of memtables.
-func (r Layers) With(list compaction.RangeTombstones, cuts []sstable.Seq) Layers {
+// Cuts reports whether there is a cut in [from, to). Nil means that there are no cuts.
+type Cuts func(from, to sstable.Seq) bool
+
+func newLayer(list compaction.RangeTombstones, oldest, newest sstable.Seq) *layer {
+	return &layer{
+		list: list, runs: newRunIndex(list), oldest: oldest, newest: newest, weight: len(list),
+	}
+}
+
+// withParts returns a copy of l with other parts.
+func (l *layer) withParts(older, newer *layer) *layer {
+	next := *l
+	next.older, next.newer, next.weight = older, newer, len(l.list)
+	if older != nil {
+		next.weight = older.weight + newer.weight
+	}
+	return &next
+}
+
+// pruned returns l without the parts that no cut needs.
+func (l *layer) pruned(cuts Cuts) *layer {
+	if l.older == nil {
+		return l
+	}
+	if cuts == nil || !cuts(l.oldest, l.newest) {
+		return l.withParts(nil, nil)
+	}
+	if older, newer := l.older.pruned(cuts), l.newer.pruned(cuts); older != l.older ||
+		newer != l.newer {
+		return l.withParts(older, newer)
+	}
+	return l
+}
+
+// With returns r with list added as the newest layer. All tombstones in r must be visible, so that
+// no new cut can separate them. Those in list need not be visible.
+func (r Layers) With(list compaction.RangeTombstones, cuts Cuts) Layers {
 	if len(list) == 0 {
 		return r
 	}
-	next := slices.Clone(r)
-	for n := len(next); n > 1; n-- {
+	next := append(make(Layers, 0, len(r)+1), r...)
+	for n := len(next); n > 1 && next[n-2].weight <= 2*next[n-1].weight; n-- {
 		older, newer := next[n-2], next[n-1]
-		apart := func(cut sstable.Seq) bool { return older.newest <= cut && cut < newer.newest }
-		if len(older.RangeTombstones) > 2*len(newer.RangeTombstones) ||
-			slices.ContainsFunc(cuts, apart) {
-			break
-		}
-		newer.RangeTombstones = newer.Onto(older.RangeTombstones)
-		next = append(next[:n-2], newer)
+		merged := newLayer(newer.list.Onto(older.list), older.oldest, newer.newest)
+		merged.older, merged.newer, merged.weight = older, newer, older.weight+newer.weight
+		next = append(next[:n-2], merged.pruned(cuts))
 	}
-	return append(next, layer{list, list.Newest()})
+	newest := list.Newest()
+	return append(next, newLayer(list, newest, newest))
 }
 
-// Without returns r without the tombstones in ended.
+// Without returns r without the tombstones in ended. It copies only the lists that overlap them.
 func (r Layers) Without(ended compaction.RangeTombstones) (left Layers) {
 	if len(ended) == 0 {
 		return r
 	}
 	for _, l := range r {
-		if l.RangeTombstones = l.Without(ended); len(l.RangeTombstones) > 0 {
+		if l = l.without(ended); l != nil {
 			left = append(left, l)
 		}
 	}
 	return left
 }
 
-// Within returns the tombstones with sequence numbers in (after, upTo] as one list. Both bounds
-// must be cuts; see With.
-func (r Layers) Within(after, upTo sstable.Seq) (all compaction.RangeTombstones) {
-	for _, l := range slices.Backward(r) {
-		if after < l.newest && l.newest <= upTo {
-			all = all.Onto(l.RangeTombstones)
-		}
+// without returns nil if nothing is left of l.
+func (l *layer) without(ended compaction.RangeTombstones) *layer {
+	if !overlap(l.list, ended) {
+		return l
 	}
-	return all
+	list := l.list.Without(ended)
+	if len(list) == 0 {
+		return nil
+	}
+	left := newLayer(list, l.oldest, l.newest)
+	if l.older == nil {
+		return left
+	}
+	older, newer := l.older.without(ended), l.newer.without(ended)
+	switch {
+	case older == nil:
+		return newer
+	case newer == nil:
+		return older
+	}
+	return left.withParts(older, newer)
+}
+
+// overlap reports whether two lists have a key in common.
+func overlap(a, b compaction.RangeTombstones) bool {
+	if len(a) > len(b) {
+		a, b = b, a
+	}
+	return slices.ContainsFunc(a, func(t compaction.RangeTombstone) bool {
+		i, _ := b.Find(t.Lower)
+		return i < len(b) && Before(b[i].Lower, t.Upper)
+	})
+}
+
+// Slice returns the tombstones with sequence numbers in (after, upTo]. Both bounds must be cuts.
+func (r Layers) Slice(after, upTo sstable.Seq) (found Layers) {
+	if len(r) == 0 || after < r[0].oldest && r[len(r)-1].newest <= upTo {
+		return r
+	}
+	for _, l := range r {
+		found = l.appendSlice(found, after, upTo)
+	}
+	return found
+}
+
+func (l *layer) appendSlice(dst Layers, after, upTo sstable.Seq) Layers {
+	switch {
+	case l.newest <= after || upTo < l.oldest:
+		return dst
+	case l.newest <= upTo && (after < l.oldest || l.older == nil):
+		return append(dst, l)
+	case l.older == nil:
+		return dst
+	}
+	return l.newer.appendSlice(l.older.appendSlice(dst, after, upTo), after, upTo)
+}
+
+// Lists returns the list of each layer.
+func (r Layers) Lists() compaction.RangeTombstoneStack {
+	lists := make(compaction.RangeTombstoneStack, len(r))
+	for i, l := range r {
+		lists[i] = l.list
+	}
+	return lists
+}
+
+// Within returns the result of Slice as one list. It takes time linear in the length of that list.
+func (r Layers) Within(after, upTo sstable.Seq) compaction.RangeTombstones {
+	return r.Slice(after, upTo).Lists().Flatten()
 }
 
 // Over returns the sequence number of the newest tombstone that covers user and is visible at seq,
 // or 0 if there is none.
 func (r Layers) Over(user []byte, seq sstable.Seq) sstable.Seq {
-	for i := len(r) - 1; i >= 0; i-- {
-		if r[i].newest > seq {
-			continue
-		}
-		if j, in := r[i].Find(user); in {
-			return r[i].RangeTombstones[j].Seq
+	for _, l := range slices.Backward(r) {
+		if over := l.over(user, seq); over > 0 {
+			return over
 		}
 	}
 	return 0
 }
 
-// ViewAt returns a View for a reader at seq, or nil if no tombstone is visible.
-func (r Layers) ViewAt(seq sstable.Seq) *View {
-	for len(r) > 0 && r[len(r)-1].newest > seq {
-		r = r[:len(r)-1]
+func (l *layer) over(user []byte, seq sstable.Seq) sstable.Seq {
+	if seq < l.oldest {
+		return 0
 	}
-	if len(r) == 0 {
-		return nil
+	i, in := l.list.Find(user)
+	switch {
+	case !in:
+		return 0
+	case l.newest <= seq:
+		return l.list[i].Seq
+	case l.older == nil:
+		return 0
 	}
-	return &View{layers: r, from: []byte{}, to: []byte{}}
-}
-
-// View answers Over for an iterator. It caches the key range for which the last result holds.
-type View struct {
-	layers   Layers      // the visible layers
-	from, to []byte      // seq applies to the keys in [from, to)
-	seq      sstable.Seq // newest covering tombstone, or 0
-}
-
-// Deletes reports whether a range tombstone deletes the entry with key k.
-func (v *View) Deletes(k sstable.Key) bool {
-	if bytes.Compare(k.User, v.from) < 0 || v.to != nil && bytes.Compare(k.User, v.to) >= 0 {
-		v.seek(k.User)
+	if over := l.newer.over(user, seq); over > 0 {
+		return over
 	}
-	return k.Seq() < v.seq
-}
-
-func (v *View) seek(user []byte) {
-	v.seq, v.from, v.to = 0, []byte{}, nil
-	for _, l := range slices.Backward(v.layers) {
-		i, in := l.Find(user)
-		from, to := []byte{}, []byte(nil)
-		switch {
-		case in:
-			from, to = l.RangeTombstones[i].Lower, l.RangeTombstones[i].Upper
-			v.seq = l.RangeTombstones[i].Seq
-		case i < len(l.RangeTombstones):
-			to = l.RangeTombstones[i].Lower
-		}
-		if !in && i > 0 {
-			from = l.RangeTombstones[i-1].Upper
-		}
-		if bytes.Compare(from, v.from) > 0 {
-			v.from = from
-		}
-		if Before(to, v.to) {
-			v.to = to
-		}
-		if in {
-			return // older layers cannot change the result
-		}
-	}
+	return l.older.over(user, seq)
 }
 
 // FromRecord returns the range tombstones of a batch whose first write has sequence number first.

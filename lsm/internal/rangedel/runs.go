@@ -1,0 +1,72 @@
+package rangedel
+
+import (
+	"bytes"
+	"math/bits"
+
+	"kvd/compaction"
+	"kvd/sstable"
+)
+
+// runIndex finds the ends of a run of adjacent tombstones in logarithmic time. A log that is
+// truncated step by step leaves one long run.
+//
+// It is a complete binary tree of minimums in an array, with the root at index 1. Leaf i is the
+// lower of the sequence numbers of tombstones i-1 and i if they are adjacent, and otherwise 0. The
+// first and the last leaf are always 0. The index is nil if no tombstones are adjacent.
+type runIndex []sstable.Seq
+
+func newRunIndex(list compaction.RangeTombstones) (x runIndex) {
+	leaves := 1 << bits.Len(uint(len(list)))
+	for i := 1; i < len(list); i++ {
+		if bytes.Equal(list[i-1].Upper, list[i].Lower) {
+			if x == nil {
+				x = make(runIndex, 2*leaves)
+			}
+			x[leaves+i] = min(list[i-1].Seq, list[i].Seq)
+		}
+	}
+	for node := len(x)/2 - 1; node > 0; node-- {
+		x[node] = min(x[2*node], x[2*node+1])
+	}
+	return x
+}
+
+// last returns the last tombstone of the run that starts at i and in which no sequence number is
+// below least, which must be positive.
+func (x runIndex) last(i int, least sstable.Seq) int {
+	if x == nil {
+		return i
+	}
+	leaves := len(x) / 2
+	node := leaves + i + 1
+	for x[node] >= least {
+		node++
+		node >>= bits.TrailingZeros(uint(node)) // the largest subtree that starts here
+	}
+	for node < leaves {
+		if node *= 2; x[node] >= least {
+			node++
+		}
+	}
+	return node - leaves - 1
+}
+
+// first is like last, but returns the first tombstone of the run that ends at i.
+func (x runIndex) first(i int, least sstable.Seq) int {
+	if x == nil {
+		return i
+	}
+	leaves := len(x) / 2
+	node := leaves + i
+	for x[node] >= least {
+		node--
+		node >>= bits.TrailingZeros(^uint(node)) // the largest subtree that ends here
+	}
+	for node < leaves {
+		if node = 2*node + 1; x[node] >= least {
+			node--
+		}
+	}
+	return node - leaves
+}

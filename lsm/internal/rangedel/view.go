@@ -1,0 +1,129 @@
+package rangedel
+
+import (
+	"bytes"
+	"slices"
+
+	"kvd/sstable"
+)
+
+// View answers the queries of one iterator or flush. It caches the key range for which the last
+// result holds, so it is not safe for concurrent use. A copy is independent of the original. The
+// zero View has no tombstones.
+type View struct {
+	layers   Layers      // the visible layers
+	from, to []byte      // seq applies to the keys in [from, to)
+	seq      sstable.Seq // newest covering tombstone, or 0
+}
+
+// View returns a View of all tombstones in r.
+func (r Layers) View() View { return View{layers: r, to: []byte{}} }
+
+// ViewAt returns a View for a reader at seq, or nil if no tombstone is visible.
+func (r Layers) ViewAt(seq sstable.Seq) *View {
+	if r = r.Slice(0, seq); len(r) == 0 {
+		return nil
+	}
+	return new(r.View())
+}
+
+// Empty reports whether v has no tombstones.
+func (v *View) Empty() bool { return len(v.layers) == 0 }
+
+// Newest returns a sequence number up to which v has all tombstones, and after which it has none.
+func (v *View) Newest() sstable.Seq {
+	if v.Empty() {
+		return 0
+	}
+	return v.layers[len(v.layers)-1].newest
+}
+
+// Over returns the sequence number of the newest tombstone that covers user, or 0 if there is none.
+func (v *View) Over(user []byte) sstable.Seq {
+	if bytes.Compare(user, v.from) < 0 || v.to != nil && bytes.Compare(user, v.to) >= 0 {
+		v.seek(user)
+	}
+	return v.seq
+}
+
+// Deletes reports whether a range tombstone deletes the entry with key k.
+func (v *View) Deletes(k sstable.Key) bool { return k.Seq() < v.Over(k.User) }
+
+// Hides reports whether a range tombstone deletes all versions of user up to newest.
+func (v *View) Hides(user []byte, newest sstable.Seq) bool { return v.Over(user) >= max(newest, 1) }
+
+func (v *View) seek(user []byte) {
+	if user == nil {
+		user = []byte{} // Find would take nil for the end of the key space
+	}
+	v.seq, v.from, v.to = 0, nil, nil
+	for _, l := range slices.Backward(v.layers) {
+		i, in := l.list.Find(user)
+		var from, to []byte
+		switch {
+		case in:
+			from, to, v.seq = l.list[i].Lower, l.list[i].Upper, l.list[i].Seq
+		case i < len(l.list):
+			to = l.list[i].Lower
+		}
+		if !in && i > 0 {
+			from = l.list[i-1].Upper
+		}
+		if bytes.Compare(from, v.from) > 0 {
+			v.from = from
+		}
+		if Before(to, v.to) {
+			v.to = to
+		}
+		if in {
+			return // older layers cannot change the result
+		}
+	}
+}
+
+// SkipForward returns the first key in [user, last] for which Hides is false. ok is false if there
+// is none.
+func (v *View) SkipForward(user, last []byte, newest sstable.Seq) (next []byte, ok bool) {
+	least := max(newest, 1)
+	for bytes.Compare(user, last) <= 0 {
+		if v.Over(user) < least {
+			return user, true
+		}
+		end := v.to
+		if end == nil || bytes.Compare(last, end) < 0 {
+			break
+		}
+		for _, l := range v.layers {
+			if i, in := l.list.Find(end); in && l.list[i].Seq >= least {
+				if end = l.list[l.runs.last(i, least)].Upper; end == nil {
+					return nil, false
+				}
+			}
+		}
+		user = end
+	}
+	return nil, false
+}
+
+// SkipBackward lowers the exclusive bound upper past the keys before it for which Hides is true. ok
+// is false if that leaves no key from first on.
+func (v *View) SkipBackward(upper, first []byte, newest sstable.Seq) (next []byte, ok bool) {
+	least := max(newest, 1)
+	for moved := true; bytes.Compare(first, upper) < 0; {
+		if !moved {
+			return upper, true
+		}
+		moved = false
+		for _, l := range v.layers {
+			i, _ := l.list.Find(upper)
+			if i > 0 && bytes.Equal(l.list[i-1].Upper, upper) {
+				i--
+			}
+			if i < len(l.list) && l.list[i].Seq >= least &&
+				bytes.Compare(l.list[i].Lower, upper) < 0 {
+				upper, moved = l.list[l.runs.first(i, least)].Lower, true
+			}
+		}
+	}
+	return nil, false
+}
