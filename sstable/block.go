@@ -3,6 +3,7 @@ package sstable
 import (
 	"bytes"
 	"encoding/binary"
+	"math"
 	"math/bits"
 	"sync/atomic"
 	"unsafe"
@@ -49,7 +50,11 @@ const _ = uint(frameUnit-unsafe.Sizeof(block{})) + uint(unsafe.Sizeof(block{})-f
 
 func (b *block) entries() int { return len(b.searchTable)/8 - 1 }
 
+// commonPrefix returns the bytes with which all keys of the block begin.
 func (b *block) commonPrefix() []byte {
+	if b.prefix <= leadBytes {
+		return b.lead[:b.prefix]
+	}
 	return b.data[blockHeaderBytes : blockHeaderBytes+b.prefix]
 }
 
@@ -89,7 +94,7 @@ func decodeBlock(b *block, data, table []byte) (reason string) {
 	if b.base > uint64(SeqMax) {
 		return "invalid sequence number in block header"
 	}
-	copy(b.lead[:], b.commonPrefix())
+	copy(b.lead[:], data[blockHeaderBytes:blockHeaderBytes+prefix])
 	ends := data[blockHeaderBytes+prefix : blockHeaderBytes+prefix+width*n]
 	start := blockHeaderBytes + prefix + width*n
 	for i := range n {
@@ -209,6 +214,23 @@ func (b *block) find(user []byte, trailer uint64) (i int, same bool) {
 	return lo, same
 }
 
+// noLimit is above every search word.
+const noLimit = math.MaxUint64
+
+// limit returns a bound for search words: an entry whose word is below it has a user key before
+// user. The converse does not hold for entries that have the same head as user.
+func (b *block) limit(user []byte) uint64 {
+	prefix := b.commonPrefix()
+	n := min(len(prefix), len(user))
+	switch bytes.Compare(user[:n], prefix) {
+	case -1:
+		return 0
+	case 1:
+		return noLimit
+	}
+	return shortHead(user[n:]) << 32
+}
+
 // lowerBound returns the first entry in [lo, hi) whose search word is at least v, or hi.
 func (b *block) lowerBound(lo, hi int, v uint64) int {
 	for lo < hi {
@@ -220,21 +242,4 @@ func (b *block) lowerBound(lo, hi int, v uint64) int {
 		}
 	}
 	return lo
-}
-
-const (
-	prefetchBytes  = 1 << 10 // about ten small entries
-	cacheLineBytes = 64
-)
-
-// prefetchFrom reads one byte of each cache line, starting at entry i. A scan after a seek would
-// otherwise miss on each line in turn, whereas these independent loads overlap. A seek followed by
-// ten steps becomes 10% faster. Prefetching the header and search table of a cached block, or
-// memtable nodes, gains nothing. The sum only keeps the compiler from removing the loads.
-func (b *block) prefetchFrom(i int) (sum byte) {
-	at := int(uint32(b.searchWord(i)))
-	for end := min(at+prefetchBytes, len(b.data)); at < end; at += cacheLineBytes {
-		sum += b.data[at]
-	}
-	return sum
 }

@@ -34,7 +34,7 @@ func encodeBlock(es []entry) []byte {
 func FuzzBlock(f *testing.F) {
 	f.Add(encodeBlock(goldenEntries))
 	f.Add(encodeBlock(randomEntries(seeded(f, 1), 50)))
-	var short []entry // entries for the fast path of nextInBlock
+	var short []entry // entries for the fast path of nextBelow
 	for i := range 20 {
 		key := append([]byte("prefix"), bytes.Repeat([]byte{byte(i)}, 1+i)...)
 		short = append(short, entry{MakeKey(key, Seq(1)<<(2*i), KindPut), key[i/4:]})
@@ -89,16 +89,22 @@ func checkBlock(t *testing.T, data []byte) {
 	}
 }
 
-// checkMoves checks that iterating over a block yields its entries and their heads.
+// checkMoves checks that iterating over a block yields its entries, singly and in runs.
 func checkMoves(t *testing.T, b *block, es []entry) {
 	it := TableIter{block: b}
-	ok := it.setHead(0)
+	ok := it.set(0)
 	for i, e := range es {
-		if !ok || Compare(it.Key(), e.key) != 0 || !bytes.Equal(it.value, e.value) ||
-			it.head != Head(e.key.User) {
-			t.Fatalf("move %d: %v, head %#x, want %v", i, it.Key(), it.head, e.key)
+		if !ok || Compare(it.Key(), e.key) != 0 || !bytes.Equal(it.value, e.value) {
+			t.Fatalf("move %d: %v, want %v", i, it.Key(), e.key)
 		}
-		ok = it.nextInBlock()
+		var run [3]Entry
+		var keys [256]byte
+		for j, got := range run[:b.decodeRun(run[:], keys[:], i, noLimit, SeqMax)] {
+			if want := es[i+1+j]; Compare(got.Key, want.key) != 0 || !bytes.Equal(got.Value, want.value) {
+				t.Fatalf("run after entry %d: %v, want %v", i, got.Key, want.key)
+			}
+		}
+		ok = it.nextBelow(noLimit)
 	}
 	if ok {
 		t.Fatal("more moves than entries")

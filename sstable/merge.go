@@ -21,13 +21,13 @@ type Merge struct {
 	valid    bool
 	err      error
 
-	// top is the winner's TableIter if it has won twice in a row during forward iteration, and
-	// otherwise nil. second is the smallest prefix of the other children. While top advances within
-	// its block and stays below second, Next skips the tree update, so the key and prefix in its
-	// mergeChild are stale. Setting top after a single win makes merges of interleaved tables 20%
-	// slower.
-	top    *TableIter
-	second uint64
+	// leader is the winner's TableIter if it has won twice in a row during forward iteration, and
+	// otherwise nil. The entries of its current block whose search words are below limit precede
+	// the keys of all other children and the leader's upper bound. Moves among those entries skip
+	// the tree update, so the key and prefix in the leader's mergeChild are stale. After a single
+	// win, computing limit would cost a merge of interleaved tables more than it saves.
+	leader *TableIter
+	limit  uint64
 }
 
 // MergeInput is a child of a Merge. Table may be set if, within a block, Iterator only delegates to
@@ -69,7 +69,7 @@ func (m *Merge) Init(its []MergeInput) {
 		m.tree = make([]int32, len(its))
 	}
 	m.tree = m.tree[:len(its)]
-	m.valid, m.backward, m.err, m.top = false, false, nil, nil
+	m.valid, m.backward, m.err, m.leader = false, false, nil, nil
 }
 
 // Close closes the children and returns their errors. Only Init may follow.
@@ -79,7 +79,7 @@ func (m *Merge) Close() error {
 		err = errors.Join(err, m.children[i].Iterator.Close())
 	}
 	clear(m.children)
-	m.children, m.tree, m.valid, m.top = m.children[:0], m.tree[:0], false, nil
+	m.children, m.tree, m.valid, m.leader = m.children[:0], m.tree[:0], false, nil
 	return err
 }
 
@@ -89,7 +89,7 @@ func (m *Merge) Err() error { return m.err }
 // Key returns the current key, which is valid until the next move. It remains valid for one more
 // move if every child is a TableIter, concatenates TableIters, or never overwrites its keys.
 func (m *Merge) Key() Key {
-	if t := m.top; t != nil {
+	if t := m.leader; t != nil {
 		return Key{User: t.key, Trailer: t.trailer}
 	}
 	return m.children[m.tree[0]].key
@@ -97,7 +97,7 @@ func (m *Merge) Key() Key {
 
 // Value returns the value of the entry, valid until the next move.
 func (m *Merge) Value() []byte {
-	if t := m.top; t != nil {
+	if t := m.leader; t != nil {
 		return t.value
 	}
 	return m.children[m.tree[0]].Iterator.Value()
@@ -144,14 +144,8 @@ func (m *Merge) SeekLT(user []byte) bool {
 
 // Next moves to the entry after this one.
 func (m *Merge) Next() bool {
-	if t := m.top; t != nil && t.nextInBlock() {
-		if t.head < m.second {
-			return true
-		}
-		c := &m.children[m.tree[0]]
-		c.key = Key{User: t.key, Trailer: t.trailer}
-		c.prefix = t.head
-		return m.replay(c)
+	if t := m.leader; t != nil && t.nextBelow(m.limit) {
+		return true
 	}
 	if !m.valid {
 		return false
@@ -160,11 +154,12 @@ func (m *Merge) Next() bool {
 		return m.switchDirection()
 	}
 	c := &m.children[m.tree[0]]
-	if t := c.Table; t != nil && m.top == nil && t.setNext() {
+	if t := c.Table; t != nil && t.valid && t.nextBelow(noLimit) {
 		c.key = Key{User: t.key, Trailer: t.trailer}
 		c.prefix = Head(t.key)
 		return m.replay(c)
 	}
+	m.leader = nil // limit applies to one block
 	c.done = !c.Iterator.Next()
 	return m.refresh(c) && m.replay(c)
 }
@@ -183,7 +178,7 @@ func (m *Merge) Prev() bool {
 }
 
 func (m *Merge) start(backward bool) {
-	m.backward, m.valid, m.top = backward, false, nil
+	m.backward, m.valid, m.leader = backward, false, nil
 }
 
 // switchDirection reverses the iteration. The winner is at the current entry and every other child
@@ -212,7 +207,7 @@ func (m *Merge) refresh(c *mergeChild) bool {
 	if c.done {
 		c.prefix = math.MaxUint64
 		if err := c.Iterator.Err(); err != nil {
-			m.err, m.valid, m.top = err, false, nil
+			m.err, m.valid, m.leader = err, false, nil
 			return false
 		}
 		return true
@@ -236,7 +231,7 @@ func (m *Merge) build() bool {
 		}
 	}
 	m.tree[0] = m.play(1)
-	m.valid, m.top = !m.children[m.tree[0]].done, nil
+	m.valid, m.leader = !m.children[m.tree[0]].done, nil
 	return m.valid
 }
 
@@ -256,21 +251,39 @@ func (m *Merge) play(node int) int32 {
 
 // replay plays the matches of the winner c again after it was moved and refreshed.
 func (m *Merge) replay(c *mergeChild) bool {
-	winner, second := m.tree[0], uint64(math.MaxUint64)
+	winner := m.tree[0]
 	for node := (len(m.children) + int(winner)) / 2; node > 0; node /= 2 {
 		l := &m.children[m.tree[node]]
 		if l.prefix < c.prefix || l.prefix == c.prefix && m.breakTie(l, c) {
 			m.tree[node], winner = winner, m.tree[node]
 			c = l
 		}
-		second = min(second, l.prefix)
 	}
-	m.valid, m.top = !c.done, nil
-	if winner == m.tree[0] && m.valid && !m.backward {
-		m.top, m.second = c.Table, second
+	m.valid = !c.done
+	if winner != m.tree[0] {
+		m.tree[0], m.leader = winner, nil
+	} else if m.leader == nil && c.Table != nil && m.valid && !m.backward {
+		m.lead(c.Table)
 	}
-	m.tree[0] = winner
 	return m.valid
+}
+
+// lead makes t, the TableIter of the winner, the leader. The smallest key of the other children
+// belongs to one of those that lost directly to the winner.
+func (m *Merge) lead(t *TableIter) {
+	if !t.valid {
+		return
+	}
+	m.leader, m.limit = t, noLimit
+	if len(t.o.Upper) > 0 {
+		m.limit = t.block.limit(t.o.Upper)
+	}
+	smallest := uint64(math.MaxUint64)
+	for node := (len(m.children) + int(m.tree[0])) / 2; node > 0; node /= 2 {
+		if l := &m.children[m.tree[node]]; !l.done && l.prefix <= smallest {
+			smallest, m.limit = l.prefix, min(m.limit, t.block.limit(l.key.User))
+		}
+	}
 }
 
 func (m *Merge) less(a, b *mergeChild) bool {

@@ -2,8 +2,9 @@ package sstable
 
 import (
 	"encoding/binary"
-	"math/bits"
 	"slices"
+
+	"kvd/sstable/prefetch"
 )
 
 // IterOptions control how an iterator uses the cache and reads the file.
@@ -33,14 +34,13 @@ type TableIter struct {
 	entry int    // in block
 	valid bool   // the iterator is positioned at entry
 
-	key          []byte // current user key: the block's common prefix, then the suffix
-	prevKey      []byte // previous user key; the next key is written to this buffer
-	primed       int    // how many of those two buffers hold this block's common prefix
-	head         uint64 // Head(key), after nextInBlock only
-	lead         uint64 // Head of the common prefix, when primed is 2
-	trailer      uint64
-	value        []byte
-	prefetchSink byte // see prefetchFrom
+	scanning bool // Next has left a block since the last SeekGE, so the next block is prefetched
+
+	key     []byte // current user key: the block's common prefix, then the suffix
+	prevKey []byte // previous user key; the next key is written to this buffer
+	primed  int    // how many of those two buffers hold this block's common prefix
+	trailer uint64
+	value   []byte
 
 	scratch    scratch // for uncached blocks; stored is the readahead window
 	windowFrom int     // blocks [windowFrom, windowTo) are in scratch.stored
@@ -53,8 +53,13 @@ type TableIter struct {
 
 var _ Iterator = (*TableIter)(nil)
 
-// maxInlineSuffix is the longest key suffix that the fast path of nextInBlock copies.
-const maxInlineSuffix = 16
+const (
+	// maxInlineSuffix is the longest key suffix that nextBelow and decodeRun copy without a call.
+	maxInlineSuffix = 16
+	// inlineEntryBytes is how much of an entry they read: the length of the suffix, the sequence
+	// code and the suffix.
+	inlineEntryBytes = 1 + 4 + maxInlineSuffix
+)
 
 // NewIter returns an unpositioned iterator. Close it before the Reader.
 func (r *Reader) NewIter(o IterOptions) *TableIter {
@@ -136,7 +141,45 @@ func (it *TableIter) nextBlock() bool {
 		it.valid = false
 		return false
 	}
-	return it.load(it.index+1, false) && it.set(0)
+	if !it.load(it.index+1, false) {
+		return false
+	}
+	if it.scanning { // assume that the next block is as large as this one
+		it.prefetchBlock(it.index+1, frameUnit+len(it.block.searchTable)+len(it.block.data))
+	}
+	it.scanning = true
+	return it.set(0)
+}
+
+const (
+	// searchPrefetchBytes covers the header and search table of a typical cached block.
+	searchPrefetchBytes = 512
+	// seekPrefetchBytes is prefetched after the entry that a seek finds: about ten small entries.
+	seekPrefetchBytes = 1280
+	// maxPrefetchBytes keeps a large block from displacing the current one in the CPU cache.
+	maxPrefetchBytes = 8 << 10
+)
+
+// prefetchBlock starts loading the first n bytes of the frame of block i into the CPU cache, if
+// there is such a block and it is cached. A prefetch reads nothing, so it needs no read section.
+func (it *TableIter) prefetchBlock(i, n int) {
+	if i >= len(it.r.slots) {
+		return
+	}
+	if slot := it.r.slots[i].Load(); slot != 0 {
+		frame := it.r.cache.log.memory.Bytes[uint64(slot-1)*frameUnit:]
+		prefetch.Slice(frame[:min(n, maxPrefetchBytes, len(frame))])
+	}
+}
+
+// prefetchFrom starts loading entry i and those after it into the CPU cache. A scan after a seek
+// would otherwise miss on each cache line in turn.
+func (it *TableIter) prefetchFrom(i int) {
+	rest := it.block.data[uint32(it.block.searchWord(i)):]
+	prefetch.Slice(rest[:min(len(rest), seekPrefetchBytes)])
+	if missing := seekPrefetchBytes - len(rest); missing > 0 {
+		it.prefetchBlock(it.index+1, searchPrefetchBytes+missing)
+	}
 }
 
 // previousBlock moves to the last entry of the block before this one.
@@ -153,11 +196,12 @@ func (it *TableIter) lastOf(i int) bool { return it.load(i, true) && it.set(it.b
 
 // SeekGE moves to the newest version of the first user key at or after user.
 func (it *TableIter) SeekGE(user []byte) bool {
+	it.scanning = false
 	if it.r == nil || !it.load(it.r.index.find(user), false) {
 		return false
 	}
 	if i, _ := it.block.find(user, ^uint64(0)); i < it.block.entries() {
-		it.prefetchSink += it.block.prefetchFrom(i)
+		it.prefetchFrom(i)
 		return it.set(i)
 	}
 	return it.nextBlock()
@@ -183,68 +227,43 @@ func (it *TableIter) SeekLT(user []byte) bool {
 
 // Next moves to the entry after this one.
 func (it *TableIter) Next() bool {
-	if it.nextInBlock() {
-		return true
-	}
-	return it.valid && it.nextBlock()
+	return it.valid && (it.nextBelow(noLimit) || it.nextBlock())
 }
 
-// setNext advances to the next entry of the current block. At the end of the block it returns false
-// and does not move.
-func (it *TableIter) setNext() bool {
-	return it.valid && it.entry+1 < it.block.entries() && it.set(it.entry+1)
-}
-
-// nextInBlock is like setNext, but also sets head. Its fast path makes no calls, and handles a
-// sequence code of up to 4 bytes with a suffix of 1 to 16 bytes (8 to 16 if the prefix is shorter
-// than 4). Together with Merge.top, it reduces BenchmarkIterNext in lsm from 54 ns to 41 ns.
-// Neither helps alone, and this one does not help if the merge switches tables every entry or two.
-//
-// Prefetching all cache lines of the current or next block gains less than 10%.
-func (it *TableIter) nextInBlock() bool {
-	i, b := it.entry+1, it.block
-	if !it.valid || i >= b.entries() {
+// nextBelow advances to the next entry of the current block, provided that its search word is below
+// limit; see block.limit. Otherwise it returns false and does not move. The iterator must be at an
+// entry. It makes no calls for an entry with a sequence code of up to 4 bytes and a suffix of up to
+// maxInlineSuffix bytes.
+func (it *TableIter) nextBelow(limit uint64) bool {
+	le, b, i := binary.LittleEndian, it.block, it.entry
+	if len(b.searchTable) < 8*i+24 {
 		return false
 	}
-	if it.primed < 2 {
-		return it.setHead(i)
+	words := (*[24]byte)(b.searchTable[8*i:]) // of this entry and the next two
+	word := le.Uint64(words[8:])
+	if word >= limit {
+		return false
 	}
-	le := binary.LittleEndian
-	t := b.searchTable[8*i : 8*i+16]
-	number, end := le.Uint64(t), uint32(le.Uint64(t[8:]))
-	e := b.data[uint32(number):end:end]
-	if len(e) < 1+8 {
-		return it.setHead(i)
+	start, end := int(uint32(word)), int(le.Uint32(words[16:]))
+	if it.primed < 2 || start+inlineEntryBytes > len(b.data) {
+		return it.set(i + 1)
 	}
-	length, prefix := int(e[0]), int(b.prefix)
-	code, n := shortUvarint(le.Uint64(e[1:]))
-	if n > 4 || length == 0 || length > maxInlineSuffix {
-		return it.setHead(i)
+	e := (*[inlineEntryBytes]byte)(b.data[start:]) // may extend into the following entries
+	length, code, n := int(e[0]), uint64(e[1]), 1
+	if code >= 0x80 {
+		code, n = shortUvarint(le.Uint64(e[1:]))
 	}
-	e = e[1+n:]
-	suffix := e[:length]
-	key := it.prevKey[:prefix+length]
-	to := key[prefix:]
-	switch { // copy the first and last bytes of the suffix, which may overlap
-	case length >= 8:
-		first, last := le.Uint64(suffix), le.Uint64(suffix[length-8:])
-		le.PutUint64(to, first)
-		le.PutUint64(to[length-8:], last)
-		it.head = it.lead | bits.ReverseBytes64(first)>>(8*prefix)
-	case prefix < 4:
-		return it.setHead(i) // head needs more suffix bytes than the search word has
-	case length >= 4:
-		first, last := le.Uint32(suffix), le.Uint32(suffix[length-4:])
-		le.PutUint32(to, first)
-		le.PutUint32(to[length-4:], last)
-		it.head = it.lead | number>>32<<32>>(8*prefix)
-	default:
-		to[0], to[length/2], to[length-1] = suffix[0], suffix[length/2], suffix[length-1]
-		it.head = it.lead | number>>32<<32>>(8*prefix)
+	if uint(n) > 4 || length > maxInlineSuffix {
+		return it.set(i + 1)
 	}
-	it.key, it.prevKey = key, it.key
-	it.trailer, it.value = (b.base+code>>3)<<8|code&7, e[length:]
-	it.entry = i
+	// A copy of constant size needs no call. The bytes after the suffix are not part of the key.
+	key, prefix := it.prevKey, int(b.prefix)
+	to := key[prefix : prefix+maxInlineSuffix]
+	le.PutUint64(to, le.Uint64(e[1+n:]))
+	le.PutUint64(to[8:], le.Uint64(e[9+n:]))
+	it.key, it.prevKey = key[:prefix+length], it.key
+	it.value = b.data[start+1+n+length : end : end]
+	it.trailer, it.entry = (b.base+code>>3)<<8|code&7, i+1
 	return true
 }
 
@@ -264,22 +283,13 @@ func (it *TableIter) set(i int) bool {
 	b := it.block
 	suffix, trailer, value := b.entry(i)
 	if it.primed < 2 {
-		it.prevKey = slices.Grow(it.prevKey[:0], int(b.prefix)+maxInlineSuffix) // see nextInBlock
+		it.prevKey = slices.Grow(it.prevKey[:0], int(b.prefix)+maxInlineSuffix) // see nextBelow
 		it.prevKey = append(it.prevKey, b.commonPrefix()...)
-		if it.primed++; it.primed == 2 {
-			it.lead = Head(b.commonPrefix())
-		}
+		it.primed++
 	}
 	it.key, it.prevKey = append(it.prevKey[:b.prefix], suffix...), it.key
 	it.trailer, it.value = trailer, value
 	it.entry, it.valid = i, true
-	return true
-}
-
-// setHead is set, and sets head.
-func (it *TableIter) setHead(i int) bool {
-	it.set(i)
-	it.head = Head(it.key)
 	return true
 }
 
@@ -315,6 +325,7 @@ func (it *TableIter) pin(i int) *block {
 	if it.r.slots[i].Load() == 0 {
 		return nil
 	}
+	it.prefetchBlock(i, searchPrefetchBytes)
 	cell := c.readers.Enter()
 	b := c.block(&it.r.slots[i])
 	if b != nil {

@@ -273,9 +273,8 @@ func TestHeadOrders(t *testing.T) {
 	}
 }
 
-// TestMovesInBlock checks forward moves at the boundaries of the fast path of nextInBlock: suffix
-// lengths near maxInlineSuffix, prefix lengths near the width of a head, and sequence codes of
-// every length.
+// TestMovesInBlock checks forward moves at the boundaries of the fast path of nextBelow: suffix
+// lengths near maxInlineSuffix, short prefixes, and sequence codes of every length.
 func TestMovesInBlock(t *testing.T) {
 	r := seeded(t, 8)
 	random := func(p []byte) {
@@ -302,9 +301,6 @@ func TestMovesInBlock(t *testing.T) {
 		for i, e := range es {
 			if !ok || Compare(it.Key(), e.key) != 0 || !bytes.Equal(it.Value(), e.value) {
 				t.Fatalf("prefix %d, entry %d: %v %v, want %v", prefix, i, ok, it.Key(), e.key)
-			}
-			if it.entry > 0 && it.head != Head(e.key.User) {
-				t.Fatalf("prefix %d, %q: head %#x", prefix, e.key.User, it.head)
 			}
 			ok = it.Next()
 		}
