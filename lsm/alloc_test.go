@@ -160,7 +160,7 @@ func TestReadsAllocateNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 	bounds := IterOptions{Lower: key(100), Upper: key(300)}
-	allocAtMost(t, 1, "NewIter, ten steps, Close", func() {
+	allocAtMost(t, 0, "NewIter, ten steps, Close", func() {
 		it := db.NewIter(bounds)
 		ok := it.SeekGE(keyTo(dst, 150))
 		for range 10 {

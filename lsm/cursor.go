@@ -38,7 +38,8 @@ type cursor struct {
 	value []byte // backward only
 	err   error
 
-	copied []byte // buffer for a copy of a key
+	copied   []byte // buffer for a copy of a key
+	keysOnly bool   // value is not needed
 
 	// The run of tombstones since the last pair or seek.
 	deleted int    // includes their older versions, but not those in skipped spans
@@ -331,7 +332,7 @@ func (c *cursor) backward(ok bool) bool {
 			}
 			if k.Seq() <= c.seq {
 				put = k.Kind() == sstable.KindPut && (c.ranges == nil || !c.ranges.Deletes(k))
-				if put {
+				if put && !c.keysOnly {
 					c.value = append(c.value[:0], c.merge.Value()...)
 				}
 			}
@@ -365,7 +366,9 @@ func (c *cursor) newest() bool {
 			break
 		}
 		if k.Seq() <= c.seq {
-			c.value = append(c.value[:0], c.merge.Value()...)
+			if !c.keysOnly {
+				c.value = append(c.value[:0], c.merge.Value()...)
+			}
 			return k.Kind() == sstable.KindPut && (c.ranges == nil || !c.ranges.Deletes(k))
 		}
 	}

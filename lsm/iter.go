@@ -5,6 +5,7 @@ import (
 	"iter"
 
 	"kvd/lsm/kv"
+	"kvd/sstable"
 )
 
 // IterOptions restricts the keys that an iterator returns.
@@ -15,6 +16,11 @@ type IterOptions struct {
 
 	// Prefix further restricts the iterator to keys that start with these bytes.
 	Prefix []byte
+
+	// KeysOnly makes [Iter.Value] return nil, and saves the copy of each value that backward
+	// iteration otherwise makes. It does not reduce disk reads, because SSTables store keys and
+	// values in the same blocks.
+	KeysOnly bool
 }
 
 // Iter iterates over a point-in-time view of the database in key order, forward or backward.
@@ -23,30 +29,46 @@ type IterOptions struct {
 // false, [Iter.Err] distinguishes the end of the range from an error. After reaching either end,
 // Next and Prev return false until First, Last or a seek repositions the iterator.
 //
-// Call Key and Value only when the iterator is at a pair. The returned slices point into the
-// database's memory. They must not be modified, and are valid until the iterator moves or is
-// closed.
+// Key and Value return nil unless the iterator is at a pair; see [Iter.Valid]. The returned slices
+// point into the database's memory. They must not be modified, and are valid until the iterator
+// moves or is closed.
 //
 // An Iter pins the files and memtables that existed when it was created, so always close it.
 // Closing it twice is safe. An Iter is not safe for concurrent use.
 type Iter struct {
 	c   *cursor // nil once closed
 	err error   // after Close
+
+	// The current pair is pairs[at], and pairs is empty if there is none. The cursor is on the last
+	// element of pairs, so most calls of Next only increment at.
+	pairs    []sstable.Entry // in buffer
+	at       int
+	buffer   *pairBuffer
+	keysOnly bool
 }
 
 // NewIter returns an iterator over the current state of the database. Errors are reported by
 // [Iter.Err].
 func (db *DB) NewIter(o IterOptions) *Iter { return db.newIter(o, nil) }
 
+// newIter is small enough to be inlined, so that the Iter can be on the caller's stack.
 func (db *DB) newIter(o IterOptions, snap *Snapshot) *Iter {
+	var it Iter
+	it.open(db, o, snap)
+	return &it
+}
+
+func (it *Iter) open(db *DB, o IterOptions, snap *Snapshot) {
 	s, seq := db.acquireView()
 	if s == nil {
-		return &Iter{err: ErrClosed}
+		it.err = ErrClosed
+		return
 	}
-	c, ok := db.cursors.Get().(*cursor)
+	buffer, ok := db.cursors.Get().(*pairBuffer)
 	if !ok {
-		c = new(cursor)
+		buffer = new(pairBuffer)
 	}
+	c := &buffer.cursor
 	c.db, c.state, c.place, c.err = db, s, placeNone, nil
 	c.seq = seq
 	if snap != nil {
@@ -62,7 +84,8 @@ func (db *DB) newIter(o IterOptions, snap *Snapshot) *Iter {
 	c.upper = append(c.upper[:0], o.Upper...)
 	c.keepTo(o.Prefix)
 	c.open()
-	return &Iter{c: c}
+	c.keysOnly = o.KeysOnly
+	it.c, it.buffer, it.keysOnly = c, buffer, o.KeysOnly
 }
 
 // keepTo narrows the bounds to the keys that begin with prefix.
@@ -80,32 +103,83 @@ func (c *cursor) keepTo(prefix []byte) {
 }
 
 // First moves to the first pair.
-func (it *Iter) First() bool { return it.c != nil && it.c.first() }
+func (it *Iter) First() bool { return it.c != nil && it.reposition(it.c.first()) }
 
 // Last moves to the last pair.
-func (it *Iter) Last() bool { return it.c != nil && it.c.last() }
+func (it *Iter) Last() bool { return it.c != nil && it.reposition(it.c.last()) }
 
 // SeekGE moves to the first pair whose key is greater than or equal to key.
-func (it *Iter) SeekGE(key []byte) bool { return it.c != nil && it.c.seekGE(key) }
+func (it *Iter) SeekGE(key []byte) bool { return it.c != nil && it.reposition(it.c.seekGE(key)) }
 
 // SeekLT moves to the last pair whose key is less than key.
-func (it *Iter) SeekLT(key []byte) bool { return it.c != nil && it.c.seekLT(key) }
+func (it *Iter) SeekLT(key []byte) bool { return it.c != nil && it.reposition(it.c.seekLT(key)) }
 
 // Next moves to the pair after the current one.
-func (it *Iter) Next() bool { return it.c != nil && it.c.next() }
+func (it *Iter) Next() bool {
+	it.at++ // this method is small enough to be inlined
+	return it.at < len(it.pairs) || it.advance()
+}
+
+// advance moves to the pair after the last one in it.pairs.
+func (it *Iter) advance() bool {
+	c := it.c
+	if c == nil {
+		it.at = 0
+		return false
+	}
+	if c.place == placeForward {
+		if it.pairs, it.at = it.buffer.readRun(), 0; len(it.pairs) > 0 {
+			return true
+		}
+	}
+	return it.setPair(c.next())
+}
 
 // Prev moves to the pair before the current one.
-func (it *Iter) Prev() bool { return it.c != nil && it.c.prev() }
-
-// Key returns the key of the current pair, valid until the next move. It must not be changed.
-func (it *Iter) Key() []byte { return it.c.key }
-
-// Value returns the value of the current pair, valid until the next move. It must not be changed.
-func (it *Iter) Value() []byte {
-	if it.c.place == placeBackward {
-		return it.c.value
+func (it *Iter) Prev() bool {
+	if !it.Valid() {
+		return false
 	}
-	return it.c.merge.Value()
+	it.c.key = it.Key() // the cursor may be ahead
+	return it.reposition(it.c.prev())
+}
+
+// reposition is setPair after a move that ends a forward scan.
+func (it *Iter) reposition(ok bool) bool {
+	it.buffer.runLength = minRunLength
+	return it.setPair(ok)
+}
+
+// setPair takes the current pair from the cursor after a move, and returns ok, the result of that
+// move.
+func (it *Iter) setPair(ok bool) bool {
+	it.pairs, it.at = nil, 0
+	if ok {
+		it.pairs = it.buffer.readPair()
+	}
+	return ok
+}
+
+// Valid reports whether the iterator is at a pair, which is the result of the last positioning
+// method. It is false before the first one, after an error and after Close.
+func (it *Iter) Valid() bool { return it.at < len(it.pairs) }
+
+// Key returns the key of the current pair, or nil if the iterator is not at a pair. The key is
+// valid until the next move and must not be modified.
+func (it *Iter) Key() []byte {
+	if !it.Valid() {
+		return nil
+	}
+	return it.pairs[it.at].Key.User
+}
+
+// Value returns the value of the current pair, or nil if the iterator is not at a pair or
+// [IterOptions.KeysOnly] is set. The value is valid until the next move and must not be modified.
+func (it *Iter) Value() []byte {
+	if it.keysOnly || !it.Valid() {
+		return nil
+	}
+	return it.pairs[it.at].Value
 }
 
 // IsCold reports whether the current pair is in a remote SSTable. It reports true only after First,
@@ -148,8 +222,11 @@ func (it *Iter) Close() error {
 	if c == nil {
 		return it.err
 	}
-	it.c = nil
-	it.err = c.close()
+	buffer := it.buffer
+	*it = Iter{err: c.close()}
+	clear(buffer.pairs[:buffer.used]) // they point into blocks and memtables
+	buffer.used = 0
+	c.db.cursors.Put(buffer)
 	return it.err
 }
 
@@ -169,6 +246,56 @@ func (c *cursor) close() error {
 		c.value = nil
 	}
 	db.releaseState(s)
-	db.cursors.Put(c)
 	return err
+}
+
+// The number of pairs that an iterator decodes at once starts small after a seek, so that a short
+// scan wastes little work, and then doubles.
+const (
+	minRunLength = 4
+	maxRunLength = 64
+)
+
+// pairBuffer holds the pairs that an Iter has read from its cursor. It is pooled with that cursor.
+type pairBuffer struct {
+	cursor    cursor
+	runLength int // how many pairs readRun asks for
+	used      int // pairs[used:] is zero
+	pairs     [maxRunLength]sstable.Entry
+	keys      [maxRunLength * 64]byte
+}
+
+// readPair returns the pair that the cursor is on.
+func (b *pairBuffer) readPair() []sstable.Entry {
+	c, pair := &b.cursor, &b.pairs[0]
+	b.used = max(b.used, 1)
+	if pair.Key.User = c.key; c.place == placeBackward {
+		pair.Value = c.value
+	} else {
+		pair.Value = c.merge.Value()
+	}
+	return b.pairs[:1]
+}
+
+// readRun returns the following pairs, as far as they are consecutive entries of one SSTable block,
+// and moves the cursor to the last of them. There may be none. The cursor must be on a pair that it
+// reached by moving forward.
+func (b *pairBuffer) readRun() []sstable.Entry {
+	c := &b.cursor
+	n := c.merge.Peek(b.pairs[:b.runLength], b.keys[:], c.seq)
+	b.used = max(b.used, min(n+1, b.runLength)) // Peek may have written the entry that it rejected
+	for i := 0; c.ranges != nil && i < n; i++ {
+		if c.ranges.Deletes(b.pairs[i].Key) {
+			n, b.runLength = i, minRunLength // the rest was decoded in vain
+		}
+	}
+	if n == 0 {
+		return nil
+	}
+	if n == b.runLength {
+		b.runLength = min(2*n, maxRunLength)
+	}
+	c.merge.Skip(n)
+	c.key = c.merge.Key().User
+	return b.pairs[:n]
 }

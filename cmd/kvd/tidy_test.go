@@ -34,13 +34,14 @@ var imports = map[string][]string{
 	"sstable": {
 		"github.com/bits-and-blooms/bloom/v3", "github.com/cespare/xxhash/v2",
 		"github.com/golang/snappy", "kvd/lsm/kv", "kvd/lsm/procs", "kvd/sstable/offheap",
-		"kvd/sstable/rcu",
+		"kvd/sstable/prefetch", "kvd/sstable/rcu",
 	},
-	"sstable/offheap": {"golang.org/x/sys/unix"},
-	"compaction":      {"golang.org/x/sync/errgroup", "kvd/lsm/procs", "kvd/sstable"},
-	"lsm/kv":          {},
-	"lsm/procs":       {},
-	"lsm/vfs":         {"golang.org/x/sys/unix"},
+	"sstable/offheap":  {"golang.org/x/sys/unix"},
+	"sstable/prefetch": {},
+	"compaction":       {"golang.org/x/sync/errgroup", "kvd/lsm/procs", "kvd/sstable"},
+	"lsm/kv":           {},
+	"lsm/procs":        {},
+	"lsm/vfs":          {"golang.org/x/sys/unix"},
 	"lsm/backup": {
 		"golang.org/x/sync/errgroup", "kvd/lsm", "kvd/lsm/internal/opened", "kvd/lsm/tier",
 		"kvd/lsm/vfs", "kvd/sstable",
@@ -73,7 +74,7 @@ var imports = map[string][]string{
 		"kvd/lsm/vfs", "kvd/sstable", "kvd/wal",
 	},
 	"lsm/internal/memindex": {
-		"kvd/lsm/procs", "kvd/sstable", "kvd/sstable/offheap",
+		"kvd/lsm/procs", "kvd/sstable", "kvd/sstable/offheap", "kvd/sstable/prefetch",
 	},
 	"lsm/internal/rangedel": {
 		"kvd/compaction", "kvd/lsm/kv", "kvd/sstable",

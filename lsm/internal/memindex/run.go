@@ -10,6 +10,7 @@ import (
 	"kvd/lsm/procs"
 	"kvd/sstable"
 	"kvd/sstable/offheap"
+	"kvd/sstable/prefetch"
 )
 
 // Run is an immutable sorted array of the nodes that a memtable had at the time of a sort.
@@ -257,10 +258,23 @@ func (r *Run) Seek(key sstable.Key) int {
 	return r.find(r.Items, sstable.Head(rest), key)
 }
 
+const (
+	// prefetchedItems is the size of the range that a search prefetches. Its last steps are the
+	// ones that miss the CPU cache.
+	prefetchedItems = 32
+	// prefetchedNodes is how far a RunIter prefetches ahead. Nodes are in the order of insertion,
+	// so each one is a cache miss.
+	prefetchedNodes = 3
+)
+
 // find returns the index of the first of some items at or after key, whose head is given.
 func (r *Run) find(items []runItem, head uint64, key sstable.Key) int {
-	lo, hi := 0, len(items)
+	lo, hi, prefetched := 0, len(items), false
 	for lo < hi {
+		if !prefetched && hi-lo <= prefetchedItems {
+			prefetch.Slice(items[lo:hi])
+			prefetched = true
+		}
 		mid := int(uint(lo+hi) >> 1)
 		it := &items[mid]
 		if it.Head < head ||
@@ -294,14 +308,30 @@ func (it *RunIter) First() bool { return it.move(0) }
 func (it *RunIter) Last() bool  { return it.move(len(it.Run.Items) - 1) }
 
 func (it *RunIter) SeekGE(user []byte) bool {
-	return it.move(it.Run.Seek(sstable.MakeKey(user, it.Seq, 0xff)))
+	pos := it.Run.Seek(sstable.MakeKey(user, it.Seq, 0xff))
+	for i := range prefetchedNodes {
+		it.prefetch(pos + i)
+	}
+	return it.move(pos)
+}
+
+// prefetch starts loading the header and a short key of item i, if there is such an item.
+func (it *RunIter) prefetch(i int) {
+	if r := it.Run; i < len(r.Items) {
+		node := r.Arena.Words[r.Items[i].Node:]
+		prefetch.Slice(node[:min(len(node), NodeHeader+4)])
+	}
 }
 
 func (it *RunIter) SeekLT(user []byte) bool {
 	return it.move(it.Run.Seek(sstable.MakeKey(user, sstable.SeqMax, 0xff)) - 1)
 }
 
-func (it *RunIter) Next() bool       { return it.Pos < len(it.Run.Items) && it.move(it.Pos+1) }
+func (it *RunIter) Next() bool {
+	it.prefetch(it.Pos + prefetchedNodes)
+	return it.Pos < len(it.Run.Items) && it.move(it.Pos+1)
+}
+
 func (it *RunIter) Prev() bool       { return it.Pos >= 0 && it.move(it.Pos-1) }
 func (it *RunIter) Key() sstable.Key { return it.Run.Arena.Key(it.node()) }
 func (it *RunIter) Value() []byte    { return it.Run.Arena.Value(it.node()) }
