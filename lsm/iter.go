@@ -127,7 +127,7 @@ func (it *Iter) advance() bool {
 		it.at = 0
 		return false
 	}
-	if c.place == placeForward {
+	if c.merge.CanPeek() && c.place == placeForward {
 		if it.pairs, it.at = it.buffer.readRun(), 0; len(it.pairs) > 0 {
 			return true
 		}
@@ -153,11 +153,18 @@ func (it *Iter) reposition(ok bool) bool {
 // setPair takes the current pair from the cursor after a move, and returns ok, the result of that
 // move.
 func (it *Iter) setPair(ok bool) bool {
-	it.pairs, it.at = nil, 0
-	if ok {
-		it.pairs = it.buffer.readPair()
+	if !ok {
+		it.pairs, it.at = nil, 0
+		return false
 	}
-	return ok
+	c, pair := it.c, &it.buffer.pairs[0]
+	it.pairs, it.at = it.buffer.pairs[:1], 0
+	if pair.Key.User = c.key; c.place == placeBackward {
+		pair.Value = c.value
+	} else {
+		pair.Value = c.merge.Value()
+	}
+	return true
 }
 
 // Valid reports whether the iterator is at a pair, which is the result of the last positioning
@@ -224,7 +231,7 @@ func (it *Iter) Close() error {
 	}
 	buffer := it.buffer
 	*it = Iter{err: c.close()}
-	clear(buffer.pairs[:buffer.used]) // they point into blocks and memtables
+	clear(buffer.pairs[:max(buffer.used, 1)]) // they point into blocks and memtables
 	buffer.used = 0
 	c.db.cursors.Put(buffer)
 	return it.err
@@ -260,21 +267,9 @@ const (
 type pairBuffer struct {
 	cursor    cursor
 	runLength int // how many pairs readRun asks for
-	used      int // pairs[used:] is zero
+	used      int // how many pairs readRun has written; setPair writes only the first
 	pairs     [maxRunLength]sstable.Entry
 	keys      [maxRunLength * 64]byte
-}
-
-// readPair returns the pair that the cursor is on.
-func (b *pairBuffer) readPair() []sstable.Entry {
-	c, pair := &b.cursor, &b.pairs[0]
-	b.used = max(b.used, 1)
-	if pair.Key.User = c.key; c.place == placeBackward {
-		pair.Value = c.value
-	} else {
-		pair.Value = c.merge.Value()
-	}
-	return b.pairs[:1]
 }
 
 // readRun returns the following pairs, as far as they are consecutive entries of one SSTable block,

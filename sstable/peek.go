@@ -28,6 +28,9 @@ func (m *Merge) Peek(dst []Entry, keys []byte, seq Seq) int {
 	return t.block.decodeRun(dst, keys, t.entry, m.limit, seq)
 }
 
+// CanPeek is false if Peek would certainly return 0, as it does while the inputs alternate.
+func (m *Merge) CanPeek() bool { return m.leader != nil }
+
 // Skip moves to the nth entry that the preceding call of Peek returned, counting from 1. It counts
 // as one move for the lifetime of keys.
 func (m *Merge) Skip(n int) { m.leader.set(m.leader.entry + n) }

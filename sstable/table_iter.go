@@ -34,7 +34,7 @@ type TableIter struct {
 	entry int    // in block
 	valid bool   // the iterator is positioned at entry
 
-	scanning bool // Next has left a block since the last SeekGE, so the next block is prefetched
+	scanning bool // a step has entered another block since the last seek
 
 	key     []byte // current user key: the block's common prefix, then the suffix
 	prevKey []byte // previous user key; the next key is written to this buffer
@@ -144,11 +144,17 @@ func (it *TableIter) nextBlock() bool {
 	if !it.load(it.index+1, false) {
 		return false
 	}
-	if it.scanning { // assume that the next block is as large as this one
-		it.prefetchBlock(it.index+1, frameUnit+len(it.block.searchTable)+len(it.block.data))
+	it.prefetchNeighbor(it.index + 1)
+	return it.set(0)
+}
+
+// prefetchNeighbor is called when a step has entered a block. From the second such step after a
+// seek, it prefetches block i, which is assumed to be as large as the current one.
+func (it *TableIter) prefetchNeighbor(i int) {
+	if it.scanning {
+		it.prefetchBlock(i, frameUnit+len(it.block.searchTable)+len(it.block.data))
 	}
 	it.scanning = true
-	return it.set(0)
 }
 
 const (
@@ -163,7 +169,7 @@ const (
 // prefetchBlock starts loading the first n bytes of the frame of block i into the CPU cache, if
 // there is such a block and it is cached. A prefetch reads nothing, so it needs no read section.
 func (it *TableIter) prefetchBlock(i, n int) {
-	if i >= len(it.r.slots) {
+	if i < 0 || i >= len(it.r.slots) {
 		return
 	}
 	if slot := it.r.slots[i].Load(); slot != 0 {
@@ -189,7 +195,11 @@ func (it *TableIter) previousBlock() bool {
 		it.valid = false
 		return false
 	}
-	return it.lastOf(it.index - 1)
+	if !it.lastOf(it.index - 1) {
+		return false
+	}
+	it.prefetchNeighbor(it.index - 1)
+	return true
 }
 
 func (it *TableIter) lastOf(i int) bool { return it.load(i, true) && it.set(it.block.entries()-1) }
@@ -209,6 +219,7 @@ func (it *TableIter) SeekGE(user []byte) bool {
 
 // SeekLT moves to the oldest version of the last user key before user.
 func (it *TableIter) SeekLT(user []byte) bool {
+	it.scanning = false
 	if it.r == nil {
 		return false
 	}
