@@ -271,3 +271,25 @@ func TestClosedIterKeepsNoPairs(t *testing.T) {
 		}
 	}
 }
+
+// TestRunEndsAtRangeTombstone puts new keys into a deleted range. A snapshot keeps the deleted puts
+// in the same block, where only their sequence numbers tell them from the new ones.
+func TestRunEndsAtRangeTombstone(t *testing.T) {
+	key := scanKeyShapes[1]
+	s := &scanStory{
+		t: t, r: rand.New(rand.NewPCG(1, 1)), key: key, model: map[string]string{},
+		db: iterDB(t, scanStoryKeys/10, func(i int) string { return key(10 * i) }, []byte("deleted")),
+	}
+	defer mustClose(t, s.db)
+	defer s.db.NewSnapshot().Close()
+	s.check(s.db.DeleteRange([]byte(key(0)), []byte(key(scanStoryKeys)), NoSync))
+	for i := range scanStoryKeys {
+		if i%10 != 0 {
+			s.put(i)
+		}
+	}
+	s.check(s.db.Compact(t.Context(), nil, nil))
+	if inRun, _ := s.walk(s.db.NewIter, s.model); inRun == 0 {
+		t.Fatal("no move landed in a run")
+	}
+}
