@@ -144,7 +144,11 @@ type ScrubReport = kv.ScrubReport
 type Damage = kv.Damage
 
 // RestoringName is the name that CURRENT has until a restore has written all other files.
+//
+// It is meant for the kvd server; programs that embed the engine do not need it.
 const RestoringName = datadir.RestoringName
 
 // OwnsName reports whether base is a file name that the engine uses in a data directory.
+//
+// It is meant for the kvd server; programs that embed the engine do not need it.
 func OwnsName(base string) bool { return datadir.OwnsName(base) }

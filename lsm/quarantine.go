@@ -15,6 +15,9 @@ func (t *table) reportError(err error) {
 		go t.db.restore.cache.Drop(t.meta.Object)
 		return
 	}
+	if ok && t.inStore() && t.db.opts.ReadOnly { // no scrub will drop a corrupt response
+		go t.db.tiering.cache.Drop(t.meta.Object)
+	}
 	if ok && t.sawCorruption.CompareAndSwap(false, true) {
 		go t.db.scrub.handleReadCorruption(t, e)
 	}

@@ -30,6 +30,8 @@ import (
 //
 // All methods except Done may be called concurrently. If the source also has a method
 // AwaitReaders(context.Context), background downloads start only after that method returns.
+//
+// It is meant for the kvd server; programs that embed the engine do not need it.
 type RestoreSource interface {
 	// Bytes returns the total size of the SSTables in the backup.
 	Bytes() int64
@@ -131,6 +133,10 @@ func (f backupFile) ReadAt(p []byte, off int64) (int, error) {
 }
 
 func (t *table) openInBackup() (*sstable.Reader, error) {
+	// Read the filter and index as a lookup does: through the cache, however large they are, and
+	// without readahead.
+	t.remote.lookups.Add(1)
+	defer t.remote.lookups.Add(-1)
 	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
 	r, err := sstable.NewReader(backupFile{t}, int64(t.meta.Bytes), id, t.db.cache)
 	return r, datadir.WithFile(err, t.name)

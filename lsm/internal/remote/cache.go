@@ -1,9 +1,9 @@
 package remote
 
 import (
+	"bytes"
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"path/filepath"
 	"sync"
@@ -11,8 +11,6 @@ import (
 	"time"
 
 	"kvd/lsm/internal/datadir"
-	"kvd/lsm/kv"
-	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -21,29 +19,28 @@ const (
 	// ChunkBytes is the unit in which objects are fetched and cached. A request takes 20 to 100 ms
 	// regardless of its size, and nearby data is often read next.
 	ChunkBytes = 256 << 10
-	// maxReadahead is the maximum number of chunks that a scan reads ahead in one request.
-	maxReadahead = 8
-	// BulkBytes is the size from which a read bypasses the cache. Such reads come from callers that
-	// read a whole SSTable once.
+	// maxRequestChunks is the maximum number of chunks in one request, including readahead.
+	maxRequestChunks = 8
+	// BulkBytes is the size from which the read of a scan bypasses the cache. Such reads come from
+	// callers that read a whole SSTable once.
 	BulkBytes = 1 << 20
-	// RequestTimeout is how long a read may take before it fails with tier.ErrAway.
-	RequestTimeout = 10 * time.Second
-	// unresponsiveAfter is how long requests may go without any response before the store counts as
-	// unresponsive.
-	unresponsiveAfter = 2 * time.Second
-	// refusalBackoff is how long a store that responds only with errors counts as unresponsive.
-	refusalBackoff = 5 * time.Second
+	// maxMemoryBytes limits the chunks that are kept in memory because the file cannot take them.
+	maxMemoryBytes = 32 << 20
 )
 
 // Cache reads objects and caches their chunks in one local file. The file is unlinked, so it
-// disappears with the process.
+// disappears with the process. If there is no file or its disk is full, the cache keeps a smaller
+// number of chunks in memory. Otherwise a scan would fetch a whole chunk for each block.
 //
-// Concurrent readers of a chunk share one request. The cache does not verify data. Callers check
-// the block checksums and call Drop or DropCorrupt after a mismatch.
+// Concurrent readers of a chunk share one request, and the requests in flight are limited. The
+// cache does not verify data. Callers check the block checksums and call Drop or DropCorrupt after
+// a mismatch.
 type Cache struct {
 	store objectReader
 	ctx   context.Context // canceled when the DB closes
-	file  vfs.File        // nil if caching is disabled
+	file  vfs.File        // nil if the DB is read-only
+
+	chunkLimit, bulkLimit limiter
 
 	Requests, Failures, Fetched atomic.Uint64
 
@@ -57,10 +54,9 @@ type Cache struct {
 	refused    atomic.Int64 // time at which the last request failed; 0 after a success or timeout
 	probing    atomic.Bool
 
-	mu     sync.Mutex
-	chunks map[chunkID]*chunk
-	slots  []*chunk // the chunk in each slot of file; nil if the slot is free
-	hand   int      // next slot that the CLOCK eviction examines
+	mu           sync.Mutex
+	chunks       map[chunkID]*chunk // cached or being fetched
+	disk, memory clock
 }
 
 // objectReader is the part of tier.Store that the cache uses.
@@ -73,25 +69,33 @@ type chunkID struct {
 	index  int64
 }
 
-// chunk is a part of an object that is cached or being fetched. Its fields are guarded by Cache.mu,
-// except for data and err, which are immutable once done is closed.
+// chunk is a part of an object that is cached or being fetched. A chunk in the file has no data, so
+// that the buffer of its request can be freed.
 type chunk struct {
-	id      chunkID
-	done    chan struct{}
-	data    []byte // for the readers that waited for the request
-	err     error
-	slot    int // index in Cache.slots; -1 until the chunk is in the file
-	readers int // reads of the slot in progress
-	used    bool
+	id chunkID
+
+	// done is non-nil while the chunk is being fetched. Such a chunk only passes the result to the
+	// readers that wait for it; a new chunk takes its place in the cache.
+	done chan struct{}
+	data []byte // immutable, once done is closed
+	err  error  // likewise
+
+	// Guarded by Cache.mu.
+	slot int // position in the file
+	pins int // reads and writes of the slot in progress
+	used bool
 }
 
-// NewCache returns a cache of size bytes in dir. If readOnly is set, it creates no file and caches
-// nothing, because the directory may be read-only too.
+// NewCache returns a cache of size bytes in dir. If readOnly is set, it creates no file, because
+// the directory may be read-only too.
 func NewCache(
 	ctx context.Context, fsys vfs.FS, dir string, store objectReader, size int64, readOnly bool,
 ) (*Cache, error) {
 	c := &Cache{store: store, ctx: ctx, chunks: make(map[chunkID]*chunk),
-		epoch: time.Now().Add(-1)}
+		chunkLimit: limiter{unit: ChunkBytes, capacity: maxChunksInFlight * ChunkBytes},
+		bulkLimit:  limiter{unit: BulkBytes, capacity: maxBulkInFlight * BulkBytes},
+		epoch:      time.Now().Add(-1)}
+	c.memory.slots = make([]*chunk, min(size, maxMemoryBytes)/ChunkBytes)
 	if readOnly {
 		return c, nil
 	}
@@ -104,7 +108,7 @@ func NewCache(
 		_ = file.Close()
 		return nil, err
 	}
-	c.file, c.slots = file, make([]*chunk, size/ChunkBytes)
+	c.file, c.disk.slots = file, make([]*chunk, size/ChunkBytes)
 	return c, nil
 }
 
@@ -117,11 +121,14 @@ func (c *Cache) Close() error {
 }
 
 // ReadAt fills p from offset off of the named object, which has size bytes. isScan enables
-// readahead.
+// readahead, and lets a read of at least BulkBytes bypass the cache.
 func (c *Cache) ReadAt(
 	id sstable.ObjectID, name string, size int64, p []byte, off int64, isScan bool,
 ) error {
-	if len(p) >= BulkBytes {
+	if off+int64(len(p)) > size {
+		return io.ErrUnexpectedEOF
+	}
+	if isScan && len(p) >= BulkBytes {
 		// A request to a hung file server keeps its buffer allocated, so probe with one byte first.
 		if c.isUnresponsive() {
 			if err := c.Request(name, p[:1], off, false); err != nil {
@@ -144,218 +151,146 @@ func (c *Cache) ReadAt(
 // request returns.
 func (c *Cache) readSome(
 	id sstable.ObjectID, name string, size int64, p []byte, off int64, isScan bool,
-) (int, error) {
-	first := off / ChunkBytes
+) (n int, err error) {
 	c.mu.Lock()
-	k := c.chunks[chunkID{id, first}]
-	if k != nil && k.slot >= 0 {
-		k.readers++
-		k.used = true
+	k := c.chunks[chunkID{id, off / ChunkBytes}]
+	switch {
+	case k == nil:
+		claimed := c.claimLocked(id, size, off, len(p), isScan)
 		c.mu.Unlock()
-		n := min(len(p), int((first+1)*ChunkBytes-off))
-		_, err := c.file.ReadAt(p[:n], int64(k.slot)*ChunkBytes+off%ChunkBytes)
-		c.mu.Lock()
-		k.readers--
+		return c.fetch(claimed, name, size, p, off, isScan)
+	case k.done != nil:
 		c.mu.Unlock()
-		if err != nil && err != io.EOF { // the local disk failed, so read from the store instead
-			c.Drop(id)
-			return n, c.Request(name, p[:n], off, false)
-		}
-		return n, nil
-	}
-	if k != nil {
-		c.mu.Unlock()
-		if !c.await(k) {
-			return 0, errSkipped
+		if err := c.await(k.done, c.isUnresponsive); err != nil {
+			return 0, err
 		}
 		if k.err != nil {
 			return 0, k.err
 		}
 		return copy(p, k.data[off%ChunkBytes:]), nil
-	}
-	// A block may span two chunks. Fetch both with one request.
-	end := off + int64(len(p))
-	if isScan {
-		end = min(max(end, (first+c.readaheadLocked(id, first))*ChunkBytes), size)
-	}
-	var fetched []*chunk
-	for i := first; i*ChunkBytes < end; i++ {
-		if c.chunks[chunkID{id, i}] != nil {
-			break
-		}
-		k := &chunk{id: chunkID{id, i}, done: make(chan struct{}), slot: -1}
-		c.chunks[k.id] = k
-		fetched = append(fetched, k)
-	}
-	c.mu.Unlock()
-	from := first * ChunkBytes
-	data := make([]byte, min(int64(len(fetched))*ChunkBytes, size-from))
-	err := c.Request(name, data, from, len(data) >= BulkBytes)
-	for i, k := range fetched {
-		k.err = err
-		if err == nil {
-			k.data = data[i*ChunkBytes : min((i+1)*ChunkBytes, len(data))]
-		}
-		close(k.done)
-		c.insert(k)
-	}
-	if err != nil {
-		return 0, err
-	}
-	return copy(p, data[off-from:]), nil
-}
-
-// readaheadLocked returns how many chunks a scan should fetch, starting at chunk first: one more
-// than the number of cached chunks directly before it, up to a limit. While the store is
-// unresponsive, it returns 1.
-func (c *Cache) readaheadLocked(id sstable.ObjectID, first int64) (n int64) {
-	most := min(maxReadahead, int64(len(c.slots)/4))
-	if c.isUnresponsive() {
-		most = 1
-	}
-	for n = 1; n < most && c.chunks[chunkID{id, first - n}] != nil; n++ {
-	}
-	return n
-}
-
-// await waits for a chunk that another goroutine has requested. It returns false if the store
-// becomes unresponsive, but keeps waiting while the store responds to other requests.
-func (c *Cache) await(k *chunk) bool {
-	for {
-		select {
-		case <-k.done:
-			return true
-		case <-time.After(unresponsiveAfter / 8):
-			if c.isUnresponsive() {
-				return false
-			}
-		}
-	}
-}
-
-// isUnresponsive reports whether requests should fail fast; see Cache.unanswered.
-func (c *Cache) isUnresponsive() bool {
-	since, now := c.unanswered.Load(), int64(time.Since(c.epoch))
-	if refused := c.refused.Load(); refused != 0 && now-refused >= int64(refusalBackoff) {
-		c.unanswered.CompareAndSwap(since, 0) // the next request will show whether it has recovered
-		return false
-	}
-	return since != 0 && now-since >= int64(unresponsiveAfter)
-}
-
-// Request reads from the store, bypassing the cache. A bulk request may take longer than
-// unresponsiveAfter on a healthy store, so it counts against the store only if it fails.
-func (c *Cache) Request(name string, p []byte, off int64, isBulk bool) error {
-	began := int64(time.Since(c.epoch))
-	switch {
-	case isBulk:
-	case c.isUnresponsive():
-		if !c.probing.CompareAndSwap(false, true) {
-			return errSkipped
-		}
-		defer c.probing.Store(false)
-	default:
-		c.unanswered.CompareAndSwap(0, began)
-	}
-	most := RequestTimeout + time.Duration(len(p)/MinTransferRate)*time.Second
-	ctx, cancel := context.WithTimeout(c.ctx, most)
-	defer cancel()
-	c.Requests.Add(1)
-	c.Fetched.Add(uint64(len(p)))
-	// Enforce the deadline even if the store ignores ctx, as a directory on a hung file server
-	// does. The read gets its own buffer, because it may continue after Request returns.
-	data, done := make([]byte, len(p)), make(chan error, 1)
-	go func() { done <- c.store.ReadAt(ctx, name, data, off) }()
-	var err error
-	select {
-	case err = <-done:
-	case <-ctx.Done():
-		err = ctx.Err()
-	}
-	err = AsUnavailable(err)
-	now := int64(time.Since(c.epoch))
-	switch isAway := errors.Is(err, tier.ErrAway); {
-	case !isAway:
-		c.unanswered.Store(0)
-		c.answered.Store(now)
-	case c.answered.Load() < began: // a bulk request is recorded only here
-		c.unanswered.CompareAndSwap(0, began)
-	}
-	if c.refused.Store(0); err != nil && ctx.Err() == nil {
-		c.refused.Store(now)
-	}
-	if err == nil {
-		copy(p, data)
-		return nil
-	}
-	c.Failures.Add(1)
-	if c.ctx.Err() != nil {
-		return kv.ErrClosed
-	}
-	return err
-}
-
-var errSkipped = fmt.Errorf("%w: request skipped because a recent request failed", tier.ErrAway)
-
-// AsUnavailable wraps in tier.ErrAway every error that says nothing about the object itself.
-// Whether the store is unreachable or refuses requests, for example because credentials have
-// expired, a later request may succeed.
-func AsUnavailable(err error) error {
-	_, damaged := errors.AsType[*kv.CorruptError](err)
-	if err == nil || damaged || errors.Is(err, tier.ErrAway) || errors.Is(err, tier.ErrNotFound) ||
-		errors.Is(err, io.ErrUnexpectedEOF) {
-		return err
-	}
-	return fmt.Errorf("%w: %w", tier.ErrAway, err)
-}
-
-// insert writes a fetched chunk to a slot of the file. If that is not possible, it removes the
-// chunk from the cache.
-func (c *Cache) insert(k *chunk) {
-	c.mu.Lock()
-	slot := -1
-	if k.err == nil {
-		slot = c.evictLocked()
-	}
-	if slot < 0 {
-		delete(c.chunks, k.id)
+	case k.data != nil:
+		k.used = true
 		c.mu.Unlock()
-		return
+		return copy(p, k.data[off%ChunkBytes:]), nil
 	}
-	c.slots[slot] = k
+	k.pins++
+	k.used = true
 	c.mu.Unlock()
-	_, err := c.file.WriteAt(k.data, int64(slot)*ChunkBytes)
+	n = min(len(p), int(ChunkBytes-off%ChunkBytes))
+	_, err = c.file.ReadAt(p[:n], int64(k.slot)*ChunkBytes+off%ChunkBytes)
+	c.mu.Lock()
+	k.pins--
+	c.mu.Unlock()
+	if err != nil && err != io.EOF { // the local disk failed, so read from the store instead
+		c.Drop(id)
+		return n, c.Request(name, p[:n], off, false)
+	}
+	return n, nil
+}
+
+// claimLocked chooses the consecutive chunks of one request for n bytes at off, whose first chunk
+// is missing, and registers them as being fetched.
+//
+// Cached chunks next to the read show the direction of a scan and how far it has come. The scan
+// reads ahead half as far, unless other readers need the capacity. Concurrent scans evict each
+// other's old chunks first, which shortens their readahead, so little of it is evicted unread.
+func (c *Cache) claimLocked(
+	id sstable.ObjectID, size, off int64, n int, isScan bool,
+) (claimed []*chunk) {
+	first, chunks := off/ChunkBytes, (size+ChunkBytes-1)/ChunkBytes
+	// run counts the consecutive chunks from start on that are present, or that are missing.
+	run := func(start, step, most int64, isPresent bool) (count int64) {
+		for i := start; count < most && i >= 0 && i < chunks; i += step {
+			if (c.chunks[chunkID{id, i}] != nil) != isPresent {
+				break
+			}
+			count++
+		}
+		return count
+	}
+	needed := (off+int64(n)-1)/ChunkBytes + 1 - first // a block may span several chunks
+	most := min(maxRequestChunks, int64(max(len(c.disk.slots), len(c.memory.slots))/4))
+	if c.isUnresponsive() {
+		needed, most = min(needed, 2), 0 // keep the probe small
+	}
+	count := run(first, 1, min(needed, maxRequestChunks), false)
+	if isScan && count < most && !c.chunkLimit.isBusy() {
+		if before := run(first-1, -1, 2*most-1, true); before > 0 {
+			count = run(first, 1, max(count, before/2+1), false)
+		} else {
+			after := run(first+count, 1, 2*most-1, true)
+			back := run(first-1, -1, after/2+1-count, false)
+			first, count = first-back, count+back
+		}
+	}
+	for i := range count {
+		k := &chunk{id: chunkID{id, first + i}, done: make(chan struct{})}
+		c.chunks[k.id] = k
+		claimed = append(claimed, k)
+	}
+	return claimed
+}
+
+// fetch requests the claimed chunks, caches them, and copies the bytes from off on to p.
+func (c *Cache) fetch(
+	claimed []*chunk, name string, size int64, p []byte, off int64, isScan bool,
+) (n int, err error) {
+	r := request{name: name, off: claimed[0].id.index * ChunkBytes}
+	r.size = min(int64(len(claimed))*ChunkBytes, size-r.off)
+	r.isLong = r.size >= BulkBytes
+	err = c.send(r, &c.chunkLimit, func(data []byte) {
+		n = copy(p, data[off-r.off:])
+		for i, k := range claimed {
+			// A scan is about to read its chunks, so they must outlive those that it has left.
+			c.insert(k, data[i*ChunkBytes:min((i+1)*ChunkBytes, len(data))], isScan)
+		}
+	})
+	if err != nil {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		for _, k := range claimed {
+			delete(c.chunks, k.id)
+			k.err = err
+			close(k.done)
+		}
+	}
+	return n, err
+}
+
+// insert caches the data of a claimed chunk, in the file or else in memory, and then wakes the
+// readers that wait for it. In that order, a reader that finds the data corrupt can drop it.
+func (c *Cache) insert(claimed *chunk, data []byte, used bool) {
+	claimed.data = data
+	defer close(claimed.done)
+	k := &chunk{id: claimed.id, used: used, pins: 1}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if err != nil { // for example a full disk; the chunk can be fetched again
-		c.slots[slot] = nil
+	if c.placeLocked(&c.disk, k) {
+		c.mu.Unlock()
+		_, err := c.file.WriteAt(data, int64(k.slot)*ChunkBytes)
+		c.mu.Lock()
+		if err == nil {
+			c.chunks[k.id], k.pins = k, 0
+			return
+		}
+		c.disk.slots[k.slot] = nil // for example a full disk
+	}
+	if !c.placeLocked(&c.memory, k) {
 		delete(c.chunks, k.id)
 		return
 	}
-	// The waiting readers keep k.data. Later readers use the file.
-	c.chunks[k.id] = &chunk{id: k.id, slot: slot}
-	c.slots[slot] = c.chunks[k.id]
+	k.data = bytes.Clone(data) // data may be part of a larger buffer
+	c.chunks[k.id], k.pins = k, 0
 }
 
-// evictLocked returns a free slot, evicting by the CLOCK algorithm the first chunk that has not
-// been read since the hand last passed it. It returns -1 if all slots are in use.
-func (c *Cache) evictLocked() int {
-	for range 2 * len(c.slots) {
-		at := c.hand
-		c.hand = (c.hand + 1) % len(c.slots)
-		k := c.slots[at]
-		switch {
-		case k == nil:
-			return at
-		case k.slot < 0 || k.readers > 0: // being written or read
-		case k.used:
-			k.used = false
-		default:
-			delete(c.chunks, k.id)
-			return at
-		}
+// placeLocked gives k a slot, and reports whether there was one.
+func (c *Cache) placeLocked(in *clock, k *chunk) bool {
+	var evicted *chunk
+	k.slot, evicted = in.place(k)
+	if evicted != nil && c.chunks[evicted.id] == evicted { // otherwise it was dropped earlier
+		delete(c.chunks, evicted.id)
 	}
-	return -1
+	return k.slot >= 0
 }
 
 // Drop evicts the chunks of an object that is corrupt or obsolete.
@@ -380,10 +315,16 @@ func (c *Cache) DropCorrupt(id sstable.ObjectID, found []error) (dropped bool) {
 func (c *Cache) dropIf(is func(chunkID) bool) (dropped bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for i, k := range c.slots {
-		if k != nil && k.slot >= 0 && k.readers == 0 && is(k.id) {
+	for _, slots := range [][]*chunk{c.disk.slots, c.memory.slots} {
+		for i, k := range slots {
+			if k == nil || c.chunks[k.id] != k || !is(k.id) {
+				continue
+			}
 			delete(c.chunks, k.id)
-			c.slots[i], dropped = nil, true
+			k.used, dropped = false, true
+			if k.pins == 0 { // otherwise eviction frees the slot after the read
+				slots[i] = nil
+			}
 		}
 	}
 	return dropped
@@ -398,8 +339,7 @@ func (c *Cache) Warm(id sstable.ObjectID, file io.ReaderAt, size int64, use *Usa
 		if _, err := file.ReadAt(data, off); err != nil {
 			return // the chunk can be fetched from the object
 		}
-		k := &chunk{id: chunkID{id, index}, done: make(chan struct{}), data: data, slot: -1}
-		close(k.done)
+		k := &chunk{id: chunkID{id, index}, done: make(chan struct{})}
 		c.mu.Lock()
 		isNew := c.chunks[k.id] == nil
 		if isNew {
@@ -407,11 +347,7 @@ func (c *Cache) Warm(id sstable.ObjectID, file io.ReaderAt, size int64, use *Usa
 		}
 		c.mu.Unlock()
 		if isNew {
-			c.insert(k)
+			c.insert(k, data, false)
 		}
 	}
 }
-
-// MinTransferRate is the slowest transfer, in bytes per second, that timeouts allow for in addition
-// to RequestTimeout.
-const MinTransferRate = 256 << 10

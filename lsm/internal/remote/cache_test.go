@@ -34,7 +34,7 @@ func (s *silentStore) ReadAt(ctx context.Context, name string, p []byte, off int
 func TestUnresponsiveStoreBlocksOneReader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := new(silentStore)
-		c := &Cache{store: store, ctx: t.Context(), epoch: time.Now().Add(-1)}
+		c := memoryCache(t.Context(), store)
 		ask := func() error { return c.Request("x", make([]byte, 1), 0, false) }
 		first := make(chan error)
 		for range 2 {
@@ -78,7 +78,7 @@ func (s *refusingStore) ReadAt(context.Context, string, []byte, int64) error {
 func TestRefusingStoreBlocksOneReader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := new(refusingStore)
-		c := &Cache{store: store, ctx: t.Context(), epoch: time.Now().Add(-1)}
+		c := memoryCache(t.Context(), store)
 		ask := func() error { return c.Request("x", make([]byte, 1), 0, false) }
 		for range 3 {
 			if err := ask(); !errors.Is(err, tier.ErrAway) {
@@ -109,8 +109,7 @@ func TestRefusingStoreBlocksOneReader(t *testing.T) {
 // Readers that share a request to an unresponsive store fail without waiting for its timeout.
 func TestReadersOfOneChunkFailTogether(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := &Cache{store: new(silentStore), ctx: t.Context(), epoch: time.Now().Add(-1),
-			chunks: map[chunkID]*chunk{}}
+		c := memoryCache(t.Context(), new(silentStore))
 		read := func() error {
 			_, err := c.readSome(sstable.ObjectID{}, "x", ChunkBytes, make([]byte, 1), 0, false)
 			return err
@@ -139,8 +138,7 @@ func (slowStore) ReadAt(_ context.Context, name string, _ []byte, _ int64) error
 // Readers keep waiting for a slow chunk while the store responds to other requests.
 func TestReadersWaitForSlowChunk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := &Cache{store: slowStore{}, ctx: t.Context(), epoch: time.Now().Add(-1),
-			chunks: map[chunkID]*chunk{}}
+		c := memoryCache(t.Context(), slowStore{})
 		read := func() error {
 			_, err := c.readSome(sstable.ObjectID{}, "slow", ChunkBytes, make([]byte, 1), 0, false)
 			return err
@@ -165,9 +163,9 @@ func TestReadersWaitForSlowChunk(t *testing.T) {
 func TestBulkReadsProbeUnresponsiveStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := new(silentStore)
-		c := &Cache{store: store, ctx: t.Context(), epoch: time.Now().Add(-1)}
+		c := memoryCache(t.Context(), store)
 		read := func() error {
-			return c.ReadAt(sstable.ObjectID{}, "x", 4*BulkBytes, make([]byte, 4*BulkBytes), 0, false)
+			return c.ReadAt(sstable.ObjectID{}, "x", 4*BulkBytes, make([]byte, 4*BulkBytes), 0, true)
 		}
 		for range 10 {
 			if err := read(); !errors.Is(err, tier.ErrAway) {

@@ -1,0 +1,91 @@
+package remote
+
+import (
+	"container/list"
+	"sync"
+)
+
+// limiter bounds the total size of the requests in flight, and thereby their number and memory.
+// It grants permits in arrival order, so a large request is never overtaken by small ones.
+type limiter struct {
+	unit     int64 // the least that a request counts for, in bytes
+	capacity int64 // in bytes
+
+	mu        sync.Mutex
+	held      int64     // total size of the granted permits
+	abandoned int64     // the part of held whose requests have timed out but not returned
+	queue     list.List // of *permit; the first one does not fit
+}
+
+// permit is the right to have one request in flight.
+type permit struct {
+	limiter *limiter
+	bytes   int64
+	granted chan struct{} // closed when the request may start
+
+	// Guarded by limiter.mu.
+	queued      *list.Element // nil once granted
+	isAbandoned bool
+}
+
+// enqueue asks for a permit for n bytes and does not block. The caller must release the permit
+// exactly once, whether or not it was granted. A request larger than the capacity runs alone.
+func (l *limiter) enqueue(n int64) *permit {
+	p := &permit{limiter: l, bytes: min(max(n, l.unit), l.capacity), granted: make(chan struct{})}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	p.queued = l.queue.PushBack(p)
+	l.grantLocked()
+	return p
+}
+
+func (l *limiter) grantLocked() {
+	for l.queue.Len() > 0 {
+		p := l.queue.Front().Value.(*permit)
+		if l.held+p.bytes > l.capacity {
+			return
+		}
+		l.queue.Remove(p.queued)
+		l.held, p.queued = l.held+p.bytes, nil
+		close(p.granted)
+	}
+}
+
+// isBusy reports whether half of the capacity is in use or a request is waiting.
+func (l *limiter) isBusy() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.held >= l.capacity/2 || l.queue.Len() > 0
+}
+
+// release returns a granted permit, or withdraws one that is still waiting.
+func (p *permit) release() {
+	l := p.limiter
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if p.queued != nil {
+		l.queue.Remove(p.queued)
+	} else {
+		l.held -= p.bytes
+	}
+	if p.isAbandoned {
+		l.abandoned -= p.bytes
+	}
+	l.grantLocked()
+}
+
+// abandon records that the request of a granted permit has timed out, but is still running.
+func (p *permit) abandon() {
+	p.limiter.mu.Lock()
+	defer p.limiter.mu.Unlock()
+	p.isAbandoned = true
+	p.limiter.abandoned += p.bytes
+}
+
+// isStuck reports whether p can be granted only after an abandoned request has returned, which may
+// never happen.
+func (p *permit) isStuck() bool {
+	p.limiter.mu.Lock()
+	defer p.limiter.mu.Unlock()
+	return p.limiter.abandoned+p.bytes > p.limiter.capacity
+}

@@ -1,0 +1,187 @@
+package remote
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"kvd/lsm/kv"
+	"kvd/lsm/tier"
+)
+
+const (
+	// RequestTimeout is how long a read may take before it fails with tier.ErrAway.
+	RequestTimeout = 10 * time.Second
+	// unresponsiveAfter is how long requests may go without any response before the store counts as
+	// unresponsive.
+	unresponsiveAfter = 2 * time.Second
+	// refusalBackoff is how long a store that responds only with errors counts as unresponsive.
+	refusalBackoff = 5 * time.Second
+	// MinTransferRate is the slowest transfer, in bytes per second, that timeouts allow for in
+	// addition to RequestTimeout.
+	MinTransferRate = 256 << 10
+
+	// Requests for chunks and bulk requests have separate limits, so a lookup never waits for the
+	// bulk request of a compaction. Together they allow 128 requests and 56 MiB of buffers.
+	maxChunksInFlight = 96
+	maxBulkInFlight   = 32 // in units of BulkBytes
+)
+
+// request is one read from the store.
+type request struct {
+	name      string
+	off, size int64
+	// isLong marks a request that may take longer than unresponsiveAfter on a healthy store. It
+	// counts against the store only if it fails.
+	isLong bool
+}
+
+// Request reads from the store, bypassing the cache. A bulk request may take longer than
+// unresponsiveAfter on a healthy store, so it counts against the store only if it fails.
+func (c *Cache) Request(name string, p []byte, off int64, isBulk bool) error {
+	limit := &c.chunkLimit
+	if isBulk {
+		limit = &c.bulkLimit
+	}
+	r := request{name: name, off: off, size: int64(len(p)), isLong: isBulk}
+	return c.send(r, limit, func(data []byte) { copy(p, data) })
+}
+
+// send waits for a permit, reads from the store and, on success, calls consume with the data. The
+// buffer is allocated only once the permit is granted, and the permit is held until both the store
+// and consume are done with the buffer. No caller holds one permit while it waits for another.
+func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error {
+	// A burst on a slow link can delay the first response beyond unresponsiveAfter. The requests of
+	// that burst get as much time in the queue as they would have had in flight.
+	patientUntil := time.Now()
+	if !c.isUnresponsive() {
+		patientUntil = patientUntil.Add(RequestTimeout)
+	}
+	p := limit.enqueue(r.size)
+	isHopeless := func() bool {
+		return p.isStuck() || c.isUnresponsive() && !time.Now().Before(patientUntil)
+	}
+	if err := c.await(p.granted, isHopeless); err != nil {
+		p.release()
+		return err
+	}
+	data, running, err := c.read(r)
+	if running != nil {
+		p.abandon()
+		go func() {
+			<-running
+			p.release()
+		}()
+		return err
+	}
+	defer p.release()
+	if err == nil {
+		consume(data)
+	}
+	return err
+}
+
+// await waits until ready is closed. It fails when the DB closes or isHopeless reports true, but
+// has no deadline of its own: a long queue in front of a healthy store is not an outage.
+func (c *Cache) await(ready <-chan struct{}, isHopeless func() bool) error {
+	for {
+		select {
+		case <-ready:
+			return nil
+		default:
+		}
+		if c.ctx.Err() != nil {
+			return kv.ErrClosed
+		}
+		if isHopeless() {
+			return errSkipped
+		}
+		select {
+		case <-ready:
+		case <-c.ctx.Done():
+		case <-time.After(unresponsiveAfter / 8):
+		}
+	}
+}
+
+// read sends r, unless the store is unresponsive and another request is probing it. It enforces the
+// deadline even if the store ignores the context, as a directory on a hung file server does. If it
+// gives up on the call, running delivers the eventual result.
+func (c *Cache) read(r request) (data []byte, running <-chan error, err error) {
+	began := int64(time.Since(c.epoch))
+	switch {
+	case c.ctx.Err() != nil:
+		return nil, nil, kv.ErrClosed
+	case r.isLong:
+	case c.isUnresponsive():
+		if !c.probing.CompareAndSwap(false, true) {
+			return nil, nil, errSkipped
+		}
+		defer c.probing.Store(false)
+	default:
+		c.unanswered.CompareAndSwap(0, began)
+	}
+	most := RequestTimeout + time.Duration(r.size/MinTransferRate)*time.Second
+	ctx, cancel := context.WithTimeout(c.ctx, most)
+	defer cancel()
+	c.Requests.Add(1)
+	c.Fetched.Add(uint64(r.size))
+	buffer, done := make([]byte, r.size), make(chan error, 1)
+	go func() { done <- c.store.ReadAt(ctx, r.name, buffer, r.off) }()
+	select {
+	case err = <-done:
+	case <-ctx.Done():
+		running, err = done, ctx.Err()
+	}
+	err = AsUnavailable(err)
+	c.recordOutcome(began, err, ctx.Err() != nil)
+	if err == nil {
+		return buffer, nil, nil
+	}
+	c.Failures.Add(1)
+	if c.ctx.Err() != nil {
+		err = kv.ErrClosed
+	}
+	return nil, running, err
+}
+
+// recordOutcome updates the state from which isUnresponsive decides.
+func (c *Cache) recordOutcome(began int64, err error, hasTimedOut bool) {
+	now := int64(time.Since(c.epoch))
+	switch isAway := errors.Is(err, tier.ErrAway); {
+	case !isAway:
+		c.unanswered.Store(0)
+		c.answered.Store(now)
+	case c.answered.Load() < began: // a long request is recorded only here
+		c.unanswered.CompareAndSwap(0, began)
+	}
+	if c.refused.Store(0); err != nil && !hasTimedOut {
+		c.refused.Store(now)
+	}
+}
+
+// isUnresponsive reports whether requests should fail fast; see Cache.unanswered.
+func (c *Cache) isUnresponsive() bool {
+	since, now := c.unanswered.Load(), int64(time.Since(c.epoch))
+	if refused := c.refused.Load(); refused != 0 && now-refused >= int64(refusalBackoff) {
+		c.unanswered.CompareAndSwap(since, 0) // the next request will show whether it has recovered
+		return false
+	}
+	return since != 0 && now-since >= int64(unresponsiveAfter)
+}
+
+var errSkipped = fmt.Errorf("%w: request skipped because a recent request failed", tier.ErrAway)
+
+// AsUnavailable wraps in tier.ErrAway every error that says nothing about the object itself.
+// Whether the store is unreachable or refuses requests, for example because credentials have
+// expired, a later request may succeed.
+func AsUnavailable(err error) error {
+	_, damaged := errors.AsType[*kv.CorruptError](err)
+	if err == nil || damaged || errors.Is(err, tier.ErrAway) || errors.Is(err, tier.ErrNotFound) ||
+		errors.Is(err, io.ErrUnexpectedEOF) {
+		return err
+	}
+	return fmt.Errorf("%w: %w", tier.ErrAway, err)
+}

@@ -1,0 +1,147 @@
+package lsm
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/lsm/vfs"
+)
+
+// undownloaded is a backup whose SSTables are never downloaded in the background.
+type undownloaded struct {
+	*savedTables
+	bytes atomic.Int64 // total size of all reads
+}
+
+func (s *undownloaded) AwaitReaders(ctx context.Context) { <-ctx.Done() }
+
+func (s *undownloaded) ReadAt(ctx context.Context, file string, p []byte, off int64) error {
+	s.bytes.Add(int64(len(p)))
+	return s.savedTables.ReadAt(ctx, file, p, off)
+}
+
+// scanCold checks all pairs of a coldDB.
+func scanCold(t *testing.T, db *DB, isReverse bool) {
+	t.Helper()
+	it, n := db.NewIter(IterOptions{}), 0
+	start, step := it.First, it.Next
+	if isReverse {
+		start, step = it.Last, it.Prev
+	}
+	for ok := start(); ok; ok = step() {
+		i := 2 * n
+		if n++; isReverse {
+			i = 3998 - i
+		}
+		if !bytes.Equal(it.Key(), coldKey(i)) || n%50 == 0 && !bytes.Equal(it.Value(), coldValue(i)) {
+			t.Fatalf("pair %d is %s", n, it.Key())
+		}
+	}
+	if err := it.Close(); err != nil || n != 2000 {
+		t.Errorf("%d pairs, %v", n, err)
+	}
+}
+
+func TestRemoteScanFetchesDataOnce(t *testing.T) {
+	store, disk := newMemoryStore(t), vfs.NewMem()
+	o := coldOptions(disk, store)
+	o.CacheBytes, o.Compaction.TableBytes = -1, 600<<10
+	db := coldDB(t, "tiered", o)
+	if err := db.Checkpoint("saved"); err != nil {
+		t.Fatal(err)
+	}
+	moveAll(t, db)
+	mustClose(t, db)
+	saved := &undownloaded{savedTables: restoringDir(t, disk, "saved")}
+	for _, o.ReadOnly = range []bool{true, false} {
+		for _, isReverse := range []bool{false, true} {
+			db := mustOpen(t, "tiered", o)
+			scanCold(t, db, isReverse)
+			m := db.Metrics().Tier
+			if m.FetchedBytes < m.Bytes || m.FetchedBytes > m.Bytes+m.LocalBytes || m.Bytes == 0 {
+				t.Errorf("read-only %v, reverse %v: fetched %d bytes of %d",
+					o.ReadOnly, isReverse, m.FetchedBytes, m.Bytes)
+			}
+			mustClose(t, db)
+
+		}
+	}
+	for _, isReverse := range []bool{false, true} {
+		db := mustOpen(t, "d", Options{FS: disk, CacheBytes: -1, ScrubPeriod: -1, Restore: saved})
+		scanCold(t, db, isReverse)
+		mustClose(t, db)
+		if n := saved.bytes.Swap(0); n != saved.Bytes() {
+			t.Errorf("restore, reverse %v: fetched %d bytes of %d", isReverse, n, saved.Bytes())
+		}
+	}
+}
+
+// Close releases the readers that are in a request, queued for one, or waiting for another reader's.
+func TestCloseReleasesRemoteReaders(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const pairs = 5000 // enough for more SSTables than requests in flight
+		store, disk := newMemoryStore(t), vfs.NewMem()
+		savedPairs(t, disk, pairs)
+		saved := &undownloaded{savedTables: restoringDir(t, disk, "saved")}
+		tiered := coldOptions(disk, store)
+		tiered.Compaction.TableBytes = 4 << 10
+		db := mustOpen(t, "saved", tiered)
+		moveAll(t, db)
+		_, tables := db.countCold()
+		mustClose(t, db)
+
+		var requests atomic.Int64
+		proceed := make(chan struct{})
+		defer close(proceed)
+		store.before = func(string, string) error {
+			requests.Add(1)
+			<-proceed
+			return nil
+		}
+		saved.before = store.before
+		for dir, o := range map[string]Options{"saved": tiered, "d": restoreOptions(disk, saved)} {
+			db := mustOpen(t, dir, o)
+			var group sync.WaitGroup
+			for i := range pairs / 10 {
+				group.Go(func() {
+					if _, err := db.Get(coldKey(10 * i)); !errors.Is(err, ErrClosed) {
+						t.Errorf("%s: %v", dir, err)
+					}
+				})
+			}
+			synctest.Wait()
+			began := time.Now()
+			mustClose(t, db)
+			group.Wait()
+			if n := requests.Swap(0); n == 0 || n >= int64(tables) || time.Since(began) > 0 {
+				t.Errorf("%s: %d requests for %d SSTables; Close took %v", dir, n, tables, time.Since(began))
+			}
+		}
+	})
+}
+
+// A read-only database runs no scrub that would drop a corrupt response from the cache.
+func TestCorruptResponseIsNotCachedWhenReadOnly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, store, o := coldClosed(t)
+		liar := &lyingStore{Store: store}
+		o.Tier.Store, o.CacheBytes, o.ReadOnly = liar, -1, true
+		db := mustOpen(t, "d", o)
+		defer mustClose(t, db)
+		liar.lies.Store(1)
+		it := db.NewIter(IterOptions{})
+		for range it.All() {
+		}
+		if _, ok := errors.AsType[*CorruptError](it.Close()); !ok {
+			t.Fatal("the corrupt response was not detected")
+		}
+		synctest.Wait()
+		scanCold(t, db, false)
+	})
+}
