@@ -29,7 +29,8 @@ func Open(ctx context.Context, s tier.Store, p *Part) (*lsm.DB, error) {
 }
 
 func mount(ctx context.Context, s tier.Store, p *Part) *partFS {
-	m := &partFS{ctx: ctx, store: s, files: map[string]*File{}, chunks: map[chunkKey]*chunk{}}
+	m := &partFS{ctx: ctx, store: s, files: map[string]*File{}, chunks: map[chunkKey]*chunk{},
+		requests: make(chan struct{}, maxMountRequests)}
 	m.maxChunks, m.readAhead = chunkBudget(maxOverlap(p.Files))
 	for i := range p.Files {
 		m.files[filepath.Join(mountDir, p.Files[i].Name)] = &p.Files[i]
@@ -48,6 +49,10 @@ const (
 
 	// minCachedChunks is the minimum capacity of the chunk cache. See chunkBudget.
 	minCachedChunks = 64
+
+	// maxMountRequests is the maximum number of requests in flight. Read-ahead stops at half of it,
+	// so that it does not delay the chunks that readers are waiting for.
+	maxMountRequests = 64
 )
 
 // chunkBudget returns the capacity of the chunk cache and the read-ahead per table, both in chunks,
@@ -88,9 +93,12 @@ type partFS struct {
 
 	maxChunks, readAhead int // in chunks; see chunkBudget
 
-	mu     sync.Mutex
-	chunks map[chunkKey]*chunk
-	lru    []chunkKey // least recently used first
+	requests chan struct{} // semaphore for the requests in flight
+
+	mu      sync.Mutex
+	chunks  map[chunkKey]*chunk
+	lru     []chunkKey // the keys of chunks, least recently used first
+	pending int        // chunks that are not fetched yet; they are never evicted
 }
 
 type chunkKey struct {
@@ -103,6 +111,8 @@ type chunk struct {
 	done chan struct{}
 	data []byte
 	err  error
+
+	isFetched bool // guarded by partFS.mu
 }
 
 func (m *partFS) file(name string) (*File, error) {
@@ -142,8 +152,8 @@ func (m *partFS) chunk(f *File, at int64) ([]byte, error) {
 	m.mu.Lock()
 	c := m.fetchLocked(f, at)
 	if at == 0 || m.chunks[chunkKey{f, at - 1}] != nil { // sequential access
-		last := at + int64(m.readAhead)
-		for next := at + 1; next <= last && next*mountChunkBytes < f.Bytes; next++ {
+		last := min(at+int64(m.readAhead), (f.Bytes-1)/mountChunkBytes)
+		for next := at + 1; next <= last && m.pending < maxMountRequests/2; next++ {
 			m.fetchLocked(f, next)
 		}
 	}
@@ -163,17 +173,38 @@ func (m *partFS) fetchLocked(f *File, at int64) *chunk {
 	}
 	c := &chunk{done: make(chan struct{})}
 	m.chunks[key], m.lru = c, append(m.lru, key)
-	if len(m.lru) > m.maxChunks {
-		delete(m.chunks, m.lru[0])
-		m.lru = m.lru[1:]
-	}
-	go func() {
-		defer close(c.done)
-		off := at * mountChunkBytes
-		c.data = make([]byte, min(f.Bytes-off, mountChunkBytes))
-		c.err = readAt(m.ctx, m.store, f.Object, c.data, off)
-	}()
+	m.pending++
+	go m.fetch(key, c)
 	return c
+}
+
+// fetch waits for its turn, fills c, and then evicts a chunk if the cache is full. A chunk whose
+// request failed is removed, so that the next read tries again.
+func (m *partFS) fetch(key chunkKey, c *chunk) {
+	defer close(c.done)
+	select {
+	case m.requests <- struct{}{}:
+		defer func() { <-m.requests }()
+		off := key.at * mountChunkBytes
+		c.data = make([]byte, min(key.file.Bytes-off, mountChunkBytes))
+		c.err = readAt(m.ctx, m.store, key.file.Object, c.data, off)
+	case <-m.ctx.Done():
+		c.err = m.ctx.Err()
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.pending--
+	c.isFetched = true
+	evict := -1
+	if c.err != nil {
+		evict = slices.Index(m.lru, key)
+	} else if len(m.lru)-m.pending > m.maxChunks {
+		evict = slices.IndexFunc(m.lru, func(k chunkKey) bool { return m.chunks[k].isFetched })
+	}
+	if evict >= 0 {
+		delete(m.chunks, m.lru[evict])
+		m.lru = slices.Delete(m.lru, evict, evict+1)
+	}
 }
 
 type partFile struct {
