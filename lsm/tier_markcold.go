@@ -22,6 +22,8 @@ import (
 // Marks are advisory. If a compaction fails, or the database is closed before the round runs, the
 // keys are treated like any others. While the object store is unavailable, they remain on the local
 // disk.
+//
+// It is meant for the kvd server; programs that embed the engine do not need it.
 func (db *DB) MarkCold(lower, upper []byte, size int) {
 	if db.opts.Tier.Store == nil || db.opts.ReadOnly || bytes.Compare(lower, upper) >= 0 {
 		return
@@ -44,6 +46,8 @@ func (db *DB) MarkCold(lower, upper []byte, size int) {
 // IsBehindMarks reports whether a full round of data marked by [DB.MarkCold] is waiting for the
 // previous round to finish. It reports true for at most ten minutes per round, so that a slow
 // object store cannot block the caller indefinitely.
+//
+// It is meant for the kvd server; programs that embed the engine do not need it.
 func (db *DB) IsBehindMarks() bool {
 	db.mu.Lock()
 	defer db.mu.Unlock()
