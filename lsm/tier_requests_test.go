@@ -85,13 +85,23 @@ func TestRemoteScanFetchesDataOnce(t *testing.T) {
 // Close releases the readers that are in a request, queued for one, or waiting for another reader's.
 func TestCloseReleasesRemoteReaders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const pairs = 5000 // enough for more SSTables than requests in flight
+		const pairs, limit = 120, 96 // one SSTable per pair; requests in flight
 		store, disk := newMemoryStore(t), vfs.NewMem()
-		savedPairs(t, disk, pairs)
-		saved := &undownloaded{savedTables: restoringDir(t, disk, "saved")}
 		tiered := coldOptions(disk, store)
-		tiered.Compaction.TableBytes = 4 << 10
-		db := mustOpen(t, "saved", tiered)
+		tiered.Compaction.TableBytes = 1
+		db := mustOpen(t, "tiered", tiered)
+		for i := range pairs {
+			if err := db.Put(coldKey(i), bytes.Repeat(coldValue(i), 10), NoSync); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := db.Compact(t.Context(), nil, nil); err != nil {
+			t.Fatal(err)
+		}
+		if err := db.Checkpoint("saved"); err != nil {
+			t.Fatal(err)
+		}
+		saved := &undownloaded{savedTables: restoringDir(t, disk, "saved")}
 		moveAll(t, db)
 		_, tables := db.countCold()
 		mustClose(t, db)
@@ -105,12 +115,12 @@ func TestCloseReleasesRemoteReaders(t *testing.T) {
 			return nil
 		}
 		saved.before = store.before
-		for dir, o := range map[string]Options{"saved": tiered, "d": restoreOptions(disk, saved)} {
+		for dir, o := range map[string]Options{"tiered": tiered, "d": restoreOptions(disk, saved)} {
 			db := mustOpen(t, dir, o)
 			var group sync.WaitGroup
-			for i := range pairs / 10 {
+			for i := range 2 * pairs {
 				group.Go(func() {
-					if _, err := db.Get(coldKey(10 * i)); !errors.Is(err, ErrClosed) {
+					if _, err := db.Get(coldKey(i / 2)); !errors.Is(err, ErrClosed) {
 						t.Errorf("%s: %v", dir, err)
 					}
 				})
@@ -119,7 +129,7 @@ func TestCloseReleasesRemoteReaders(t *testing.T) {
 			began := time.Now()
 			mustClose(t, db)
 			group.Wait()
-			if n := requests.Swap(0); n == 0 || n >= int64(tables) || time.Since(began) > 0 {
+			if n := requests.Swap(0); n != limit || tables < limit+10 || time.Since(began) > 0 {
 				t.Errorf("%s: %d requests for %d SSTables; Close took %v", dir, n, tables, time.Since(began))
 			}
 		}
