@@ -175,6 +175,14 @@ func (b *indexBuilder) add(length int, last, next []byte) {
 	b.lengths = append(b.lengths, uint32(length))
 }
 
+// separatorBytes returns the length of the separator that add would record between two keys.
+func (b *indexBuilder) separatorBytes(last, next []byte) int {
+	n := len(b.keys)
+	with := appendSeparator(b.keys, last, next)
+	b.keys = with[:n] // keep the capacity
+	return len(with) - n
+}
+
 // bytes returns an upper bound on the encoded size.
 func (b *indexBuilder) bytes() int { return indexHeaderBytes + len(b.keys) + 8*len(b.ends) }
 

@@ -17,10 +17,19 @@ const (
 	writeChunkBytes         = 256 << 10 // size of writes to the underlying writer
 )
 
+// The index holds one separator per block, uncompressed and always in memory. A separator is about
+// as long as the prefix that the keys on both sides of it share. A block therefore ends at a
+// separator longer than longPrefixBytes only if it would otherwise exceed blockPerSeparator times
+// that separator. This also spreads the cost of the prefix that each block stores.
+const (
+	longPrefixBytes   = defaultBlockBytes / blockPerSeparator
+	blockPerSeparator = 16
+)
+
 // WriterOptions configure a Writer. Num and UID are required. Other zero fields select the default.
 type WriterOptions struct {
 	Num, UID         uint64
-	BlockBytes       int  // uncompressed target, default 4096; entries are never split
+	BlockBytes       int  // uncompressed target, default 4096; see Writer for larger blocks
 	FilterBitsPerKey int  // default 10 (1% false positives); negative for no filter
 	Compress         bool // use snappy for blocks that shrink by at least an eighth
 }
@@ -28,6 +37,9 @@ type WriterOptions struct {
 // Writer builds a table from entries in ascending order. It writes sequentially, in chunks of 256
 // KiB. It holds one chunk, one block, the index, and 8 to 16 bytes per key for the filter in
 // memory.
+//
+// A block exceeds BlockBytes if a single entry does, or if adjacent keys share more than 256 bytes.
+// In that case it may grow to 16 times the shared length, which keeps the index small.
 //
 // The first error is permanent, and every later call returns it. A Writer is not safe for
 // concurrent use. It can be reused after Reset.
@@ -37,6 +49,7 @@ type Writer struct {
 	err error
 
 	block   blockWriter
+	spare   blockWriter // for splitBeforeRun
 	index   indexBuilder
 	hashes  []uint64 // of the distinct user keys
 	offset  uint64   // of the next byte of the table
@@ -87,8 +100,8 @@ func (w *Writer) Add(k Key, value []byte) error {
 		return err
 	}
 	full := len(k.User) + len(value)
-	if len(w.block.entries) > 0 && w.block.sizeWith(k.Trailer, full, common) > w.o.BlockBytes {
-		if w.finishBlock(k.User) != nil {
+	if w.exceeds(w.o.BlockBytes, k.Trailer, full, common) {
+		if w.makeRoom(k, full, common) != nil {
 			return w.err
 		}
 	}
@@ -114,6 +127,49 @@ func (w *Writer) Add(k Key, value []byte) error {
 		p.Tombstones++
 	}
 	return nil
+}
+
+// exceeds reports whether the block has entries and would exceed limit with one more. See
+// blockWriter.sizeWith for the other arguments.
+func (w *Writer) exceeds(limit int, trailer uint64, full, common int) bool {
+	return len(w.block.entries) > 0 && w.block.sizeWith(trailer, full, common) > int64(limit)
+}
+
+// makeRoom is called before adding an entry with which the block would exceed BlockBytes. It ends
+// the block, unless the separator would be too long for a block of that size.
+func (w *Writer) makeRoom(k Key, full, common int) error {
+	separator := 0
+	if len(w.last) > longPrefixBytes {
+		separator = w.index.separatorBytes(w.last, k.User)
+	}
+	if separator <= longPrefixBytes {
+		return w.finishBlock(k.User)
+	}
+	if common > longPrefixBytes && w.block.run > 0 && w.splitBeforeRun() != nil {
+		return w.err
+	}
+	if w.exceeds(max(w.o.BlockBytes, blockPerSeparator*separator), k.Trailer, full, common) {
+		return w.finishBlock(k.User)
+	}
+	return nil
+}
+
+// splitBeforeRun ends the block before its last run of keys with a long common prefix, and starts
+// the next block with that run. The separator there is short, and the new block stores the prefix
+// once instead of with every key.
+func (w *Writer) splitBeforeRun() error {
+	w.block, w.spare = w.spare, w.block
+	w.block.reset()
+	w.last = nil
+	i := 0
+	for k, value := range w.spare.all {
+		if i == w.spare.run && w.finishBlock(k.User) != nil {
+			break
+		}
+		w.last = w.block.add(k, value, CommonPrefix(w.last, k.User))
+		i++
+	}
+	return w.err
 }
 
 // Bury adds to Meta.Buried, the estimated bytes by which older versions in other tables exceed the
