@@ -155,7 +155,8 @@ func (db *DB) batch() *Batch {
 func (db *DB) newFileNum() uint64 { return db.fileNum.Add(1) - 1 }
 
 // Close stops background work, syncs the WAL and unlocks the directory. All writes, including
-// [NoSync] writes, are present at the next Open.
+// [NoSync] writes, are present at the next Open. Close releases the disk space that the WAL and the
+// manifest had reserved. Call [DB.Flush] first to leave no records in the WAL either.
 //
 // Close iterators and snapshots first; otherwise Close returns an error that reports how many are
 // open. After Close, snapshot reads fail, and iterators may fail when they need data that is not in
@@ -179,6 +180,7 @@ func (db *DB) Close() error {
 	db.mu.Unlock()
 	var errs []error
 	var sealed wal.Pos
+	var extents []wal.Extent
 	broken := db.failure.Load()
 	if broken != nil && !db.opts.ReadOnly {
 		// Writes that were not synced before the failure may be lost.
@@ -194,12 +196,18 @@ func (db *DB) Close() error {
 		errs = append(errs, unproven.Close()) // bypasses the writer, so no END frame is written
 	} else if w := db.wal.Load(); w != nil {
 		if err := w.Close(); err == nil {
-			sealed = w.End()
+			sealed, extents = w.End(), w.Extents()
 		} else if broken == nil {
 			errs = append(errs, fmt.Errorf("close the WAL: %w", err))
 		}
 	}
 	db.awaitIdle()
+	if broken == nil || broken.transient {
+		// This comes first because sealLog may need the space. No edit can change logSegment now.
+		if err := db.segments.Shrink(db.logSegment, extents); err != nil {
+			db.log.Warn("cannot release unused WAL space", "error", err)
+		}
+	}
 	db.sealLog(sealed)
 	errs = append(errs, db.segments.Close())
 	errs = append(errs, db.closeFiles()...)
@@ -223,7 +231,9 @@ func (db *DB) sealLog(end wal.Pos) {
 			db.log.Warn("cannot record the end of the WAL in the manifest", "error", err)
 		}
 	}
-	db.manifest.Abandon()
+	if err := db.manifest.Close(); err != nil {
+		db.log.Warn("cannot release unused manifest space", "error", err)
+	}
 }
 
 // awaitIdle waits for the background goroutines: first those that change the tree, then the

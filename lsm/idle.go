@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"errors"
 	"math"
 	"sync"
 	"sync/atomic"
@@ -203,9 +204,17 @@ func (t *memoryTrimmer) stop() {
 
 // trim releases spare arenas, spare SSTable writers and the unused part of the active memtable. If
 // the commit lock is held, it retries after trimAfter instead of blocking, because the holder may
-// be in a write stall.
+// be in a write stall. Once writes have stopped, it also releases recycled WAL space.
 func (t *memoryTrimmer) trim() {
 	db := t.db
+	if db.writeIdle.written.Load() {
+		t.schedule() // synced writes are faster in recycled segments
+	} else if db.failure.Load() == nil && db.beginCall() == nil {
+		if err := errors.Join(db.segments.Trim(), db.wal.Load().Trim()); err != nil {
+			db.log.Warn("cannot release unused WAL space", "error", err)
+		}
+		db.endCall()
+	}
 	db.arenas.ReleaseSpare()
 	db.writers.empty()
 	const step = 64 << 20 // bytes released per acquisition of the commit lock

@@ -35,7 +35,9 @@ type Options struct {
 	// The database needs about ten more descriptors for the WAL and other files, and one for each
 	// SSTable that a flush or a compaction is writing.
 	MaxOpenFiles int
-	// BlockBytes is the target size of a data block before compression. 0 means 4096.
+	// BlockBytes is the target size of a data block before compression. 0 means 4096. Where
+	// adjacent keys share more than 256 bytes, a block may grow to 16 times the shared length,
+	// which keeps the index small.
 	BlockBytes int
 	// FilterBitsPerKey sizes the bloom filters. 0 means 10, which gives 1% false positives. A
 	// negative value disables the filters.
@@ -70,7 +72,7 @@ type Options struct {
 // Once a database has been opened with a Store, versions of this package without tiering refuse it.
 // A database that has remote SSTables cannot be opened without its store.
 //
-// Objects belong to the database that wrote them. A checkpoint on the same file system protects the
+// Objects belong to the database that wrote them. A checkpoint made of hard links protects the
 // objects that it needs from deletion. Any other copy of the directory can rely on them only for
 // the duration of Keep.
 type Tier struct {

@@ -349,7 +349,7 @@ func (tm *tierManager) deleteObject(ctx context.Context, name string) error {
 }
 
 // RemoveObjects deletes the objects that the database has written to its object store, except those
-// that a checkpoint on the same disk needs. Call it before closing a database whose directory you
+// that a hard-linked checkpoint needs. Call it before closing a database whose directory you
 // will delete. Data in remote SSTables is unreadable afterward.
 func (db *DB) RemoveObjects(ctx context.Context) error { return db.tiering.removeAllObjects(ctx) }
 

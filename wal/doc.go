@@ -31,7 +31,8 @@
 // recycled or misplaced file.
 //
 // When writers sync, segments are extended with zeros ahead of the writes, because a sync that also
-// changes the file size is slower. Recycled segments already have their size.
+// changes the file size is slower. Recycled segments already have their size. Recovery does not
+// need the space after the frames: see [Writer.Trim] and [Writer.Extents].
 //
 // # Errors
 //

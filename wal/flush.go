@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"runtime"
+	"slices"
 	"syscall"
 )
 
@@ -63,6 +64,7 @@ type group struct {
 	sync     bool
 	released uint64
 	records  uint64 // total records appended so far
+	trim     *error // see Writer.trim
 
 	frames, bytes, padding, syncs, closes uint64 // metrics of this flush
 }
@@ -119,6 +121,9 @@ func (w *Writer) leadLocked() {
 	w.mu.Unlock()
 
 	err := w.flush(&g)
+	if g.trim != nil && err == nil {
+		*g.trim = g.seg.trim()
+	}
 
 	w.mu.Lock()
 	w.flushing = false
@@ -202,7 +207,9 @@ func (w *Writer) takeLocked() group {
 		sync:     w.syncTarget > Pos(w.durable.Load()),
 		released: w.released,
 		records:  w.records,
+		trim:     w.trim,
 	}
+	w.trim = nil
 	w.parts, w.spareParts = w.spareParts[:0], nil
 	w.gathering, w.taken, w.syncing = false, g.end, g.sync
 	return g
@@ -300,19 +307,31 @@ func (s *segment) prewrite(g *group) error {
 	if s.initialized <= s.prewritten {
 		return nil
 	}
-	step := min(s.PrewriteBytes, prewriteBytes)
-	s.prewritten = (s.initialized + step - 1) / step * step
+	s.prewritten = s.prewriteEnd()
+	if s.prewritten == s.initialized {
+		return nil
+	}
 	n, err := s.file.WriteAt(zeros[:s.prewritten-s.initialized], s.initialized)
 	g.padding += uint64(n)
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
-		// Prewriting is only an optimization, and the frames may still fit.
+		// Prewriting is only an optimization, and the frames may still fit. The zeros that were
+		// written must not keep the last free space from other files.
 		s.prewritten = math.MaxInt64
+		if f, ok := s.file.(truncater); ok {
+			_ = f.Truncate(s.initialized) // if this fails, the zeros stay
+		}
 		return nil
 	}
 	if err != nil {
 		return fmt.Errorf("extend log segment %d: %w", s.Segment, err)
 	}
 	return nil
+}
+
+// prewriteEnd returns the end of the prewrite step that holds the last frame.
+func (s *segment) prewriteEnd() int64 {
+	step := min(s.PrewriteBytes, prewriteBytes)
+	return (s.initialized + step - 1) / step * step
 }
 
 // sync makes the frames of the segment durable.
@@ -344,6 +363,8 @@ func (w *Writer) closeRotated(g *group) error {
 		}
 		w.durable.Store(max(w.durable.Load(), uint64(s.end)))
 		w.unsynced = append(w.unsynced[:0], w.unsynced[1:]...)
+		w.extents = slices.DeleteFunc(append(w.extents, s.extent()),
+			func(e Extent) bool { return e.Segment < g.released })
 		g.closes++
 		if err := s.file.Close(); err != nil {
 			return fmt.Errorf("close log segment %d: %w", s.Segment, err)
@@ -365,5 +386,6 @@ func (w *Writer) writeEnd(s *segment, at Pos) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.countLocked(&g)
+	w.sealed = true
 	return nil
 }

@@ -50,6 +50,7 @@ type Writer struct {
 
 	// Owned by the leader, which is the goroutine that set flushing.
 	unsynced []*segment // rotated and written, but not yet synced; oldest first
+	extents  []Extent   // of the synced and closed segments that are not released; oldest first
 
 	mu sync.Mutex
 	// conds[g&1] is the condition variable for the callers that flush g will serve. Wait unlocks mu
@@ -70,9 +71,11 @@ type Writer struct {
 	gatherCredit int      // remaining flushes that will try gathering
 	taken        Pos      // end of the last group formed
 	syncing      bool     // the current flush syncs
+	trim         *error   // if not nil, the next flush trims its segment and stores the result
 	released     uint64   // segments below this number need no sync
 	oldest       uint64   // number of the oldest segment whose file is open
 	closed       bool     // the files are closed
+	sealed       bool     // the END frame is durable
 	err          error    // permanent once set
 	records      uint64
 	synced       uint64 // value of records at the last sync

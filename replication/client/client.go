@@ -113,8 +113,8 @@ func (c *Client) Compact(ctx context.Context, lower, upper []byte) error {
 }
 
 // Checkpoint makes the node write a consistent copy of its database to dir. The path must be
-// absolute and must not exist yet. It refers to the node's machine, and must be on the same file
-// system as the database.
+// absolute and must not exist yet. It refers to the node's machine. If it is not on the file system
+// of the database, the node copies the SSTables instead of linking them.
 func (c *Client) Checkpoint(ctx context.Context, dir string) error {
 	return c.command(ctx, &wire.Request{Kind: wire.KindCheckpoint, Dir: []byte(dir)})
 }

@@ -46,8 +46,7 @@ func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
 	next := whole.NextFile
 	whole.NextFile++
 	m := Writer{FS: fsys, Dir: dir, DirSync: &datadir.Syncer{FS: fsys, Dir: dir},
-		PrewriteBytes: 1 << 20,
-		Remover:       &datadir.Remover{FS: fsys}, Application: id, Num: num}
+		Remover: &datadir.Remover{FS: fsys}, Application: id, Num: num}
 	defer m.Abandon()
 	if err := m.rotate(whole, next); err != nil {
 		return nil, fmt.Errorf("write the manifest of %s: %w", dir, err)

@@ -18,7 +18,7 @@ type Writer struct {
 	FS            vfs.FS
 	Dir           string
 	DirSync       *datadir.Syncer
-	PrewriteBytes int64 // step in which the file is extended ahead of syncs
+	PrewriteBytes int64 // step in which the file is extended ahead of syncs; 0 for no padding
 	Remover       *datadir.Remover
 
 	Application ApplicationID // written to the header of the next manifest
@@ -87,6 +87,22 @@ func (m *Writer) Abandon() {
 	}
 }
 
+// Close closes the file and truncates the padding after its last edit. An error means only that the
+// padding remains.
+func (m *Writer) Close() error {
+	log := m.Log
+	m.Abandon()
+	if log == nil {
+		return nil
+	}
+	for _, e := range log.Extents() { // at most one, because the log never rotates
+		if err := datadir.Truncate(m.FS, datadir.ManifestName(m.Dir, m.Num), e.Bytes); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // rotate writes manifest num with the snapshot all as its only edit, and makes it current.
 func (m *Writer) rotate(all *Edit, num uint64) error {
 	old := m.Num
@@ -94,7 +110,7 @@ func (m *Writer) rotate(all *Edit, num uint64) error {
 	m.MayBeCurrent = false
 	name, mark := datadir.ManifestName(m.Dir, num), m.DirSync.Mark()
 	h := wal.Header{Segment: num, Nonce: datadir.RandomID(), Log: uint64(m.Application),
-		PrewriteBytes: m.PrewriteBytes}
+		PrewriteBytes: max(m.PrewriteBytes, wal.HeaderBytes)}
 	w, err := create(m.FS, name, h)
 	if err != nil {
 		_ = m.Remover.Remove(name)

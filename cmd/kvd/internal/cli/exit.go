@@ -193,8 +193,8 @@ func missingHint(command string) string {
 func checkpointHint(text string) string {
 	switch {
 	case strings.Contains(text, "cross-device link"):
-		return "a checkpoint consists of hard links; create it on the file system of the data " +
-			"directory, then copy it"
+		return "this node's version needs hard links; create the checkpoint on the file system " +
+			"of the data directory, then copy it"
 	case strings.Contains(text, fs.ErrExist.Error()):
 		return "choose a directory that does not exist yet; DIR is a path on the node's machine"
 	case strings.Contains(text, fs.ErrPermission.Error()):

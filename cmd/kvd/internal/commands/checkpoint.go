@@ -21,8 +21,8 @@ func checkpointCommand(env *cli.Env) *cobra.Command {
 		Short: "Create a consistent local copy of a node's database",
 		Long: `Create a consistent copy of a running node's database in the new directory DIR,
 on the node's machine. The checkpoint shares SSTables with the database through
-hard links. It is therefore fast and initially takes almost no space, but DIR
-must be on the same file system as the data directory.
+hard links. It is therefore fast and initially takes almost no space. If DIR is
+on another file system, or hard links are not supported, the node copies them.
 
 A checkpoint is a data directory: you can start a node on it, or pass it to a
 command with --data. However, "kvd import" and "kvd export" cannot open the
@@ -30,13 +30,13 @@ checkpoint of a cluster member. A checkpoint does not contain the node's private
 key (the tls directory). To roll a cluster back to checkpoints, you must roll
 back all members together. See docs/backup.md.
 
-To protect against a disk failure, copy the checkpoint to another disk. With
+To protect against a disk failure, create the checkpoint on another disk. With
 tiering, such a copy lacks the SSTables in the object store, so use "kvd backup"
 instead.
 
 If the node knows of corrupt SSTables, the checkpoint contains them too. The
 command then lists them and exits with code 1.`,
-		Example: "  kvd checkpoint /srv/kvd/today && cp -r /srv/kvd/today /backup/today",
+		Example: "  kvd checkpoint /backup/today",
 		Args:    cli.ExactArgs(1, "a directory"),
 	}
 	env.AddClientFlags(cmd)
@@ -46,7 +46,7 @@ command then lists them and exits with code 1.`,
 			return err
 		}
 		return env.WithClient(cmd.Context(), func(c *replication.Client) error {
-			ctx, cancel := context.WithTimeout(cmd.Context(), cli.BulkTimeout)
+			ctx, cancel := context.WithTimeout(cmd.Context(), cli.CompactTimeout)
 			defer cancel()
 			if err := c.Checkpoint(ctx, dir); err != nil {
 				return err
