@@ -1,11 +1,14 @@
 package lsm
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"path/filepath"
 	"slices"
+	"syscall"
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
@@ -17,8 +20,12 @@ import (
 // completed before the call and a prefix of the concurrent writes. It is durable when Checkpoint
 // returns.
 //
-// dir must be empty or not exist. SSTables are shared through hard links, so a checkpoint is cheap,
-// and dir must be on the same file system as the database.
+// dir must be empty or not exist. SSTables are shared through hard links, which makes a checkpoint
+// cheap. If dir is on another file system, or the file system has no hard links, they are copied
+// instead. Reads, writes, flushes and compactions continue meanwhile.
+//
+// Remote SSTables stay in the object store. The database keeps their objects for a checkpoint only
+// if it consists of hard links. A checkpoint that was copied can rely on them for [Tier.Keep].
 func (db *DB) Checkpoint(dir string) error {
 	if err := db.Flush(); err != nil {
 		return err
@@ -61,15 +68,14 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 	if err := checkEmpty(fsys, dir); err != nil {
 		return err
 	}
-	var linked []string
+	files := checkpointFiles{from: db.opts.FS, to: fsys, dir: dir}
 	m := manifest.Writer{FS: fsys, Dir: dir, DirSync: &datadir.Syncer{FS: fsys, Dir: dir},
-		PrewriteBytes: db.opts.prewriteBytes(), Remover: &datadir.Remover{FS: fsys},
-		Application: db.ApplicationID()}
+		Remover: &datadir.Remover{FS: fsys}, Application: db.ApplicationID()}
 	defer func() {
 		_ = fsys.Remove(filepath.Join(dir, datadir.LockName)) // a leftover lock file is harmless
 		m.Abandon()
 		if err != nil && !m.MayBeCurrent { // keep the files if CURRENT may exist
-			for _, name := range linked {
+			for _, name := range files.created {
 				_ = fsys.Remove(name) // so that the next try finds the directory empty
 			}
 			if isNew {
@@ -79,15 +85,14 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 	}()
 	for _, tables := range v.tables {
 		for _, t := range tables {
-			if db.ctx.Err() != nil {
-				return ErrClosed
-			}
-			name := datadir.LocalName(dir, t.meta)
-			if err := vfs.Link(db.opts.FS, t.name, fsys, name); err != nil {
+			if err := files.add(db.ctx, t); err != nil {
 				return err
 			}
-			linked = append(linked, name)
 		}
+	}
+	if files.unprotected > 0 {
+		db.log.Warn("a copied checkpoint does not protect remote SSTables from deletion",
+			"dir", dir, "tables", files.unprotected, "usable_for", db.opts.Tier.Keep)
 	}
 	whole := func() *manifest.Edit {
 		return &manifest.Edit{DatabaseID: db.databaseID, NextFile: db.fileNum.Load(),
@@ -95,6 +100,76 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 			LastSeq: db.tablesSeq(), Deleted: s.ranges.Within(0, s.flushed())}
 	}
 	return m.Append(nil, whole, db.newFileNum)
+}
+
+// checkpointFiles puts the local files of SSTables into the directory of a checkpoint. Writing the
+// manifest afterward makes their names durable.
+type checkpointFiles struct {
+	from, to vfs.FS
+	dir      string
+
+	created     []string // includes a partial copy
+	unprotected int      // remote SSTables whose tail file was copied; see isCheckpointed
+	buffer      []byte
+}
+
+const checkpointCopyBytes = 1 << 20
+
+// add links or copies the file of t. It returns ErrClosed once ctx is canceled.
+func (c *checkpointFiles) add(ctx context.Context, t *table) error {
+	if ctx.Err() != nil {
+		return ErrClosed
+	}
+	name := datadir.LocalName(c.dir, t.meta)
+	err := vfs.Link(c.from, t.name, c.to, name)
+	if err == nil {
+		c.created = append(c.created, name)
+	}
+	if !isLinkRefused(err) {
+		return err
+	}
+	if t.meta.Away() {
+		c.unprotected++
+	}
+	if err := c.copy(ctx, t.name, name); err != nil {
+		return fmt.Errorf("copy %s: %w", t.name, err)
+	}
+	return nil
+}
+
+// isLinkRefused reports whether err means that a hard link is impossible, rather than that the disk
+// has failed. File systems without hard links do not agree on the error.
+func isLinkRefused(err error) bool {
+	return errors.Is(err, syscall.EXDEV) || errors.Is(err, syscall.EMLINK) ||
+		errors.Is(err, syscall.EINVAL) || errors.Is(err, fs.ErrPermission) ||
+		errors.Is(err, errors.ErrUnsupported)
+}
+
+// copy copies a file and syncs the copy. Like a link, it preserves any corruption.
+func (c *checkpointFiles) copy(ctx context.Context, from, to string) error {
+	src, size, err := datadir.OpenSized(c.from, from)
+	if err != nil {
+		return err
+	}
+	defer src.Close()
+	c.created = append(c.created, to)
+	dst, err := c.to.Create(to)
+	if err != nil {
+		return err
+	}
+	for off := int64(0); off < size && err == nil; off += checkpointCopyBytes {
+		n := min(size-off, checkpointCopyBytes)
+		c.buffer = slices.Grow(c.buffer[:0], int(n))[:n]
+		if ctx.Err() != nil {
+			err = ErrClosed
+		} else if _, err = io.ReadFull(io.NewSectionReader(src, off, n), c.buffer); err == nil {
+			_, err = dst.WriteAt(c.buffer, off)
+		}
+	}
+	if err == nil {
+		err = dst.Sync()
+	}
+	return errors.Join(err, dst.Close())
 }
 
 // checkEmpty fails if dir does not exist or contains anything other than a lock file.

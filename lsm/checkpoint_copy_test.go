@@ -1,0 +1,140 @@
+package lsm
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"strings"
+	"syscall"
+	"testing"
+	"testing/synctest"
+
+	"kvd/lsm/internal/datadir"
+	"kvd/lsm/vfs"
+)
+
+func withoutLinks(disk vfs.FS, refusal error) vfs.FS {
+	return vfs.NewFault(disk, func(op vfs.Op) error {
+		if op.Kind == vfs.OpLink {
+			return &os.LinkError{Op: "link", Old: op.Name, New: op.NewName, Err: refusal}
+		}
+		return nil
+	})
+}
+
+func isCopyOfTable(op vfs.Op) bool {
+	kind, _ := datadir.ParseName(strings.TrimPrefix(op.Name, "/copy/"))
+	return kind == datadir.FileTable
+}
+
+func TestCheckpointWithoutLinks(t *testing.T) {
+	for _, refusal := range []error{syscall.EXDEV, syscall.EPERM, syscall.ENOTSUP, syscall.EMLINK} {
+		synctest.Test(t, func(t *testing.T) {
+			disk := vfs.NewMem()
+			db := recycledDB(t, withoutLinks(disk, refusal))
+			defer mustClose(t, db)
+			if err := db.Checkpoint("/copy"); err != nil {
+				t.Fatal(err)
+			}
+			crashed := disk.Crash(nil, vfs.KeepNone)
+			checkRecycled(t, crashed, "/copy")
+			checkSmall(t, crashed, "/copy", 0)
+		})
+	}
+}
+
+// largeTableDB has one SSTable that takes three steps to copy.
+func largeTableDB(t *testing.T, fsys vfs.FS) *DB {
+	t.Helper()
+	db := mustOpen(t, "data", Options{FS: withoutLinks(fsys, syscall.EXDEV), MemtableBytes: 8 << 20, ScrubPeriod: -1})
+	var b Batch
+	for i := range 5000 {
+		b.Put(coldKey(i), coldValue(i))
+	}
+	if err := errors.Join(db.Apply(&b, NoSync), db.Flush()); err != nil {
+		t.Fatal(err)
+	}
+	return db
+}
+
+// The hook runs inside the copy, so the test deadlocks if the copy holds a lock that these calls need.
+func TestCheckpointCopyBlocksNothing(t *testing.T) {
+	disk := vfs.NewMem()
+	fsys, hook := hookedFS(disk)
+	db := largeTableDB(t, fsys)
+	defer mustClose(t, db)
+	hook.Store(new(func(op vfs.Op) (err error) {
+		if op.Kind != vfs.OpWriteAt || !isCopyOfTable(op) {
+			return nil
+		}
+		hook.Store(nil)
+		for i := range 10 { // more memtables than the database keeps
+			err = errors.Join(err, db.Delete(coldKey(i), Sync), db.Flush())
+		}
+		return errors.Join(err, db.Compact(t.Context(), nil, nil))
+	}))
+	if err := db.Checkpoint("/copy"); err != nil || hook.Load() != nil {
+		t.Fatal(err)
+	}
+	copied := mustOpen(t, "/copy", Options{FS: disk, ReadOnly: true})
+	defer mustClose(t, copied)
+	if _, err := copied.Get(coldKey(0)); err != nil {
+		t.Error(err)
+	}
+	if err := copied.Check(); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestFailedCheckpointCopyLeavesNothing(t *testing.T) {
+	disk := vfs.NewMem()
+	fsys, hook := hookedFS(disk)
+	db := largeTableDB(t, fsys)
+	expect := func(want error) {
+		t.Helper()
+		if err := db.Checkpoint("/copy"); !errors.Is(err, want) {
+			t.Errorf("got %v, want %v", err, want)
+		}
+		if names, err := disk.List("/copy"); !errors.Is(err, fs.ErrNotExist) {
+			t.Errorf("left %v, %v", names, err)
+		}
+	}
+	for _, kind := range []vfs.OpKind{vfs.OpCreate, vfs.OpReadAt, vfs.OpWriteAt, vfs.OpSync, vfs.OpClose} {
+		hook.Store(new(func(op vfs.Op) error {
+			if op.Kind == kind && (isCopyOfTable(op) || op.Off == checkpointCopyBytes) {
+				return syscall.EIO
+			}
+			return nil
+		}))
+		expect(syscall.EIO)
+	}
+	closed := make(chan error)
+	hook.Store(new(func(op vfs.Op) error {
+		if op.Kind == vfs.OpWriteAt && isCopyOfTable(op) {
+			hook.Store(nil)
+			go func() { closed <- db.Close() }()
+			<-db.ctx.Done()
+		}
+		return nil
+	}))
+	expect(ErrClosed)
+	if err := <-closed; err != nil || disk.OpenFiles() != 0 {
+		t.Errorf("%d files are open after Close: %v", disk.OpenFiles(), err)
+	}
+}
+
+func TestCopiedCheckpointReadsRemoteTables(t *testing.T) {
+	o := coldOptions(withoutLinks(vfs.NewMem(), syscall.EXDEV), newMemoryStore(t))
+	db := coldDB(t, "data", o)
+	defer mustClose(t, db)
+	moveAll(t, db)
+	if err := db.Checkpoint("/copy"); err != nil {
+		t.Fatal(err)
+	}
+	copied := mustOpen(t, "/copy", o)
+	defer mustClose(t, copied)
+	if cold, _ := copied.countCold(); cold == 0 {
+		t.Error("no SSTable is remote")
+	}
+	checkCold(t, copied)
+}
