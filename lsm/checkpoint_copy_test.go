@@ -90,10 +90,11 @@ func TestFailedCheckpointCopyLeavesNothing(t *testing.T) {
 	disk := vfs.NewMem()
 	fsys, hook := hookedFS(disk)
 	db := largeTableDB(t, fsys)
+	pauseCompactions(db)
 	expect := func(want error) {
 		t.Helper()
 		if err := db.Checkpoint("/copy"); !errors.Is(err, want) {
-			t.Errorf("got %v, want %v", err, want)
+			t.Fatalf("got %v, want %v", err, want)
 		}
 		if names, err := disk.List("/copy"); !errors.Is(err, fs.ErrNotExist) {
 			t.Errorf("left %v, %v", names, err)

@@ -151,7 +151,8 @@ func TestCloseTruncatesUnflushedSegments(t *testing.T) {
 		fsys, hook := hookedFS(disk)
 		db := recycledDB(t, fsys)
 		hook.Store(new(func(op vfs.Op) error {
-			if kind, _ := datadir.ParseName(filepath.Base(op.Name)); op.Kind == vfs.OpCreate && kind == datadir.FileTable {
+			kind, _ := datadir.ParseName(filepath.Base(op.Name))
+			if op.Kind == vfs.OpCreate && kind == datadir.FileTable {
 				return syscall.ENOSPC
 			}
 			return nil
@@ -277,7 +278,8 @@ func TestScrubOfSegmentThatIsTrimmed(t *testing.T) {
 			t.Fatal(err)
 		}
 		hook.Store(new(func(op vfs.Op) error {
-			if kind, _ := datadir.ParseName(filepath.Base(op.Name)); op.Kind != vfs.OpReadAt || kind != datadir.FileLog {
+			kind, _ := datadir.ParseName(filepath.Base(op.Name))
+			if op.Kind != vfs.OpReadAt || kind != datadir.FileLog {
 				return nil
 			}
 			hook.Store(nil)

@@ -187,7 +187,7 @@ func (b *indexBuilder) separatorBytes(last, next []byte) int {
 func (b *indexBuilder) bytes() int { return indexHeaderBytes + len(b.keys) + 8*len(b.ends) }
 
 // tooLarge reports whether the separator offsets overflow 32 bits.
-func (b *indexBuilder) tooLarge() bool { return len(b.keys) > math.MaxUint32 }
+func (b *indexBuilder) tooLarge() bool { return uint64(len(b.keys)) > math.MaxUint32 }
 
 // append appends the section: u32 blocks, u32 prefix length, prefix, u32 stored length of each
 // block, u32 end of each separator, separators without the prefix.

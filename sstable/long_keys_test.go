@@ -22,14 +22,17 @@ func TestLongKeysDoNotInflateIndexOrFile(t *testing.T) {
 	pad := func(n int) string { return strings.Repeat("p", n) }
 	var versions []entry
 	for i := range 600 {
-		versions = append(versions, entry{MakeKey(fmt.Appendf(nil, "%d%s", i/200, pad(5000)), Seq(1000-i), KindPut), nil})
+		key := fmt.Appendf(nil, "%d%s", i/200, pad(5000))
+		versions = append(versions, entry{MakeKey(key, Seq(1000-i), KindPut), nil})
 	}
 	for _, c := range []struct {
 		name      string
 		entries   []entry
 		fileShare uint64 // the uncompressed blocks are at most 1/fileShare of the keys and values; 0 for no limit
 	}{
-		{"groups", entriesOf(600, func(i int) string { return fmt.Sprintf("%d/%s%03d", i/200, pad(5000), i%200) }), 100},
+		{"groups", entriesOf(600, func(i int) string {
+			return fmt.Sprintf("%d/%s%03d", i/200, pad(5000), i%200)
+		}), 100},
 		{"large groups", entriesOf(1600, func(i int) string {
 			return fmt.Sprintf("%d/%s%04d", i/800, pad(600), i%800)
 		}), 30},

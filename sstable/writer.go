@@ -100,7 +100,8 @@ func (w *Writer) Add(k Key, value []byte) error {
 		return err
 	}
 	full := len(k.User) + len(value)
-	if w.exceeds(w.o.BlockBytes, k.Trailer, full, common) {
+	if len(w.block.entries) > 0 &&
+		w.block.sizeWith(k.Trailer, full, common) > int64(w.o.BlockBytes) {
 		if w.makeRoom(k, full, common) != nil {
 			return w.err
 		}
@@ -129,12 +130,6 @@ func (w *Writer) Add(k Key, value []byte) error {
 	return nil
 }
 
-// exceeds reports whether the block has entries and would exceed limit with one more. See
-// blockWriter.sizeWith for the other arguments.
-func (w *Writer) exceeds(limit int, trailer uint64, full, common int) bool {
-	return len(w.block.entries) > 0 && w.block.sizeWith(trailer, full, common) > int64(limit)
-}
-
 // makeRoom is called before adding an entry with which the block would exceed BlockBytes. It ends
 // the block, unless the separator would be too long for a block of that size.
 func (w *Writer) makeRoom(k Key, full, common int) error {
@@ -148,7 +143,8 @@ func (w *Writer) makeRoom(k Key, full, common int) error {
 	if common > longPrefixBytes && w.block.run > 0 && w.splitBeforeRun() != nil {
 		return w.err
 	}
-	if w.exceeds(max(w.o.BlockBytes, blockPerSeparator*separator), k.Trailer, full, common) {
+	limit := max(w.o.BlockBytes, blockPerSeparator*separator)
+	if w.block.sizeWith(k.Trailer, full, common) > int64(limit) {
 		return w.finishBlock(k.User)
 	}
 	return nil
