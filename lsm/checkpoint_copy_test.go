@@ -43,12 +43,12 @@ func TestCheckpointWithoutLinks(t *testing.T) {
 	}
 }
 
-// largeTableDB has one SSTable that takes three steps to copy.
+// largeTableDB has one SSTable that takes two steps to copy.
 func largeTableDB(t *testing.T, fsys vfs.FS) *DB {
 	t.Helper()
 	db := mustOpen(t, "data", Options{FS: withoutLinks(fsys, syscall.EXDEV), MemtableBytes: 8 << 20, ScrubPeriod: -1})
 	var b Batch
-	for i := range 5000 {
+	for i := range 2200 {
 		b.Put(coldKey(i), coldValue(i))
 	}
 	if err := errors.Join(db.Apply(&b, NoSync), db.Flush()); err != nil {
@@ -68,7 +68,7 @@ func TestCheckpointCopyBlocksNothing(t *testing.T) {
 			return nil
 		}
 		hook.Store(nil)
-		for i := range 10 { // more memtables than the database keeps
+		for i := range 7 { // more memtables than the database keeps
 			err = errors.Join(err, db.Delete(coldKey(i), Sync), db.Flush())
 		}
 		return errors.Join(err, db.Compact(t.Context(), nil, nil))

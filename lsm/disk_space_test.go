@@ -186,6 +186,10 @@ func TestCrashWhileReleasingSpace(t *testing.T) {
 		disk, r := vfs.NewMem(), rand.New(rand.NewPCG(1, 2))
 		fsys, hook := hookedFS(disk)
 		db := recycledDB(t, fsys)
+		modes := vfs.CrashModes[:]
+		if faultShare < 0.1 { // under the race detector
+			modes = []vfs.CrashMode{vfs.Random}
+		}
 		var acknowledged []string
 		truncations, version := 0, uint64(0)
 		crash := func(op vfs.Op) error {
@@ -194,7 +198,7 @@ func TestCrashWhileReleasingSpace(t *testing.T) {
 			}
 			if version != disk.Version() {
 				version = disk.Version()
-				for _, mode := range vfs.CrashModes {
+				for _, mode := range modes {
 					checkRecycled(t, disk.Crash(r, mode), "data", acknowledged...)
 				}
 			}

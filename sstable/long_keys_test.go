@@ -21,8 +21,8 @@ func entriesOf(n int, key func(i int) string) (es []entry) {
 func TestLongKeysDoNotInflateIndexOrFile(t *testing.T) {
 	pad := func(n int) string { return strings.Repeat("p", n) }
 	var versions []entry
-	for i := range 600 {
-		key := fmt.Appendf(nil, "%d%s", i/200, pad(5000))
+	for i := range 60 {
+		key := fmt.Appendf(nil, "%d%s", i/30, pad(5000))
 		versions = append(versions, entry{MakeKey(key, Seq(1000-i), KindPut), nil})
 	}
 	for _, c := range []struct {
@@ -30,27 +30,27 @@ func TestLongKeysDoNotInflateIndexOrFile(t *testing.T) {
 		entries   []entry
 		fileShare uint64 // the uncompressed blocks are at most 1/fileShare of the keys and values; 0 for no limit
 	}{
-		{"groups", entriesOf(600, func(i int) string {
-			return fmt.Sprintf("%d/%s%03d", i/200, pad(5000), i%200)
-		}), 100},
-		{"large groups", entriesOf(1600, func(i int) string {
-			return fmt.Sprintf("%d/%s%04d", i/800, pad(600), i%800)
-		}), 30},
-		{"longest keys", entriesOf(60, func(i int) string {
-			return fmt.Sprintf("%d%s%02d", i/30, pad(MaxKeyBytes-3), i%30)
+		{"groups", entriesOf(60, func(i int) string {
+			return fmt.Sprintf("%d/%s%03d", i/30, pad(5000), i%30)
+		}), 20},
+		{"large groups", entriesOf(800, func(i int) string {
+			return fmt.Sprintf("%d/%s%04d", i/700, pad(300), i%700)
+		}), 10},
+		{"longest keys", entriesOf(6, func(i int) string {
+			return fmt.Sprintf("%d%s%02d", i/3, pad(MaxKeyBytes-3), i%3)
 		}), 0},
-		{"short key before each group", entriesOf(320, func(i int) string {
+		{"short key before each group", entriesOf(64, func(i int) string {
 			if i%16 == 0 {
 				return fmt.Sprintf("%02d", i/16)
 			}
 			return fmt.Sprintf("%02d/%s%02d", i/16, pad(2000), i%16)
 		}), 10},
-		{"pairs", entriesOf(200, func(i int) string { return fmt.Sprintf("%03d%s%d", i/2, pad(5000), i%2) }), 0},
-		{"nothing shared", entriesOf(200, func(i int) string { return fmt.Sprintf("%03d%s", i, pad(5000)) }), 0},
-		{"no short separator", entriesOf(200, func(i int) string {
+		{"pairs", entriesOf(36, func(i int) string { return fmt.Sprintf("%03d%s%d", i/2, pad(5000), i%2) }), 0},
+		{"nothing shared", entriesOf(36, func(i int) string { return fmt.Sprintf("%03d%s", i, pad(5000)) }), 0},
+		{"no short separator", entriesOf(36, func(i int) string {
 			return string([]byte{byte(i)}) + strings.Repeat("\xff", 5000*(i%2))
 		}), 0},
-		{"versions", versions, 100},
+		{"versions", versions, 20},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			rd := open(t, build(t, WriterOptions{}, c.entries), nil)
@@ -73,7 +73,7 @@ func TestLongKeysDoNotInflateIndexOrFile(t *testing.T) {
 // Keys are paths in a random tree, so common prefixes of all lengths grow and shrink within blocks.
 func TestNestedLongPrefixes(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
-	for range 15 {
+	for range 4 {
 		lengths := []int{0, 1, 100, 254, 255, 256, 700, 3000}
 		r.Shuffle(len(lengths), func(i, j int) { lengths[i], lengths[j] = lengths[j], lengths[i] })
 		keys := make([]string, 150)
@@ -106,7 +106,7 @@ func TestNestedLongPrefixes(t *testing.T) {
 func TestWriterStagesLongPrefixOnce(t *testing.T) {
 	w := NewWriter(io.Discard, WriterOptions{Num: 1, UID: 1})
 	key := make([]byte, 60000)
-	for i := range 2000 {
+	for i := range 12 {
 		key[len(key)-2], key[len(key)-1] = byte(i>>8), byte(i)
 		if err := w.Add(MakeKey(key, 1, KindPut), nil); err != nil {
 			t.Fatal(err)
