@@ -72,14 +72,14 @@ func (t *table) check() error {
 func (db *DB) checkFiles(v *version) error {
 	db.installing.Lock()
 	defer db.installing.Unlock()
-	known := &knownFiles{tables: make(map[uint64]bool)}
-	if err := db.knownTables(known); err != nil {
+	audit := &fileAudit{db: db, tables: make(map[uint64]bool)}
+	if err := audit.findTables(); err != nil {
 		return err
 	}
 	// Holding installing excludes edits and new manifests. Pause excludes changes of the WAL files.
 	var needed, taken []uint64
 	var resume func()
-	known.segments, taken, resume = db.segments.Pause(func() { needed = db.neededSegments() })
+	audit.segments, taken, resume = db.segments.Pause(func() { needed = audit.neededSegments() })
 	defer resume()
 	names, err := db.opts.FS.List(db.dir)
 	if err != nil {
@@ -99,22 +99,26 @@ func (db *DB) checkFiles(v *version) error {
 	if db.opts.ReadOnly {
 		return nil // only a writable Open removes the leftovers of a crash
 	}
-	return errors.Join(db.checkLog(known, needed, taken, on), db.checkOrphans(known, names))
+	return errors.Join(audit.checkLog(needed, taken, on), audit.checkOrphans(names))
 }
 
-// knownFiles lists the files that may exist at one point in time.
-type knownFiles struct {
+// fileAudit lists the files that may exist at one point in time, and compares the directory with
+// that list.
+type fileAudit struct {
+	db *DB
+
 	tables   map[uint64]bool // listed by a live version, or being written
 	next     uint64          // SSTables from this number on were created later
 	segments []uint64        // taken, ready and spare
 }
 
-// knownTables fills in the SSTables of known and checks the reference counts. The caller holds
-// installing. knownTables releases it while waiting for the cleaner, which may be waiting for a
+// findTables fills in the SSTables and checks the reference counts. The caller holds
+// installing. findTables releases it while waiting for the cleaner, which may be waiting for a
 // reader; otherwise flushes would be blocked too. During back-to-back flushes it may have to wait
 // repeatedly. The result stays valid, because later SSTables have higher numbers and a file is
 // deleted before its record is.
-func (db *DB) knownTables(known *knownFiles) error {
+func (a *fileAudit) findTables() error {
+	db := a.db
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	for db.cleaning || db.releasingLocked() {
@@ -136,17 +140,18 @@ func (db *DB) knownTables(known *knownFiles) error {
 		counts.add(s)
 	}
 	for num := range db.pendingTables {
-		known.tables[num] = true
+		a.tables[num] = true
 	}
 	for t := range counts.tables {
-		known.tables[t.meta.Num] = true
+		a.tables[t.meta.Num] = true
 	}
-	known.next = db.fileNum.Load()
+	a.next = db.fileNum.Load()
 	return counts.check()
 }
 
 // neededSegments returns the segments of the memtables.
-func (db *DB) neededSegments() []uint64 {
+func (a *fileAudit) neededSegments() []uint64 {
+	db := a.db
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	s := db.state.Load()
@@ -217,9 +222,8 @@ const maxUnretired = 2
 
 // checkLog checks that the needed WAL segments are taken, that obsolete ones were retired, and that
 // all known segments exist.
-func (db *DB) checkLog(
-	known *knownFiles, needed, taken []uint64, on map[string]bool,
-) error {
+func (a *fileAudit) checkLog(needed, taken []uint64, on map[string]bool) error {
+	db := a.db
 	for _, num := range needed {
 		if !slices.Contains(taken, num) {
 			return fmt.Errorf("WAL segment %d is still needed but was retired", num)
@@ -228,7 +232,7 @@ func (db *DB) checkLog(
 	if extra := len(taken) - len(needed); extra > maxUnretired && db.failure.Load() == nil {
 		return fmt.Errorf("%d obsolete WAL segments were not retired", extra)
 	}
-	for _, num := range known.segments {
+	for _, num := range a.segments {
 		if name := datadir.LogName(db.dir, num); !on[filepath.Base(name)] {
 			return fmt.Errorf("%s is missing", name)
 		}
@@ -237,7 +241,8 @@ func (db *DB) checkLog(
 }
 
 // checkOrphans reports files that should have been deleted. The caller holds installing.
-func (db *DB) checkOrphans(known *knownFiles, names []string) error {
+func (a *fileAudit) checkOrphans(names []string) error {
+	db := a.db
 	left := db.remover.Leftovers()
 	// After a failed append, the failed manifest and its CURRENT.tmp may exist.
 	settled := db.manifest.Log != nil
@@ -248,13 +253,13 @@ func (db *DB) checkOrphans(known *knownFiles, names []string) error {
 		forgotten := false
 		switch kind {
 		case datadir.FileTable:
-			forgotten = num < known.next && !known.tables[num]
+			forgotten = num < a.next && !a.tables[num]
 		case datadir.FileTail:
-			forgotten = !known.tables[num] && !db.objects.IsPending(num)
+			forgotten = !a.tables[num] && !db.objects.IsPending(num)
 		case datadir.FileStubs:
-			forgotten = !known.tables[num]
+			forgotten = !a.tables[num]
 		case datadir.FileLog:
-			forgotten = !slices.Contains(known.segments, num)
+			forgotten = !slices.Contains(a.segments, num)
 		case datadir.FileManifest:
 			forgotten = settled && num != db.manifest.Num
 		case datadir.FileTemp:
