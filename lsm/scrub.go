@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/lsm/internal/scrubplan"
 	"kvd/lsm/procs"
 )
 
@@ -16,7 +17,7 @@ import (
 // every file that recovery or a read would need, bypassing the page cache, and repairs what it can
 // from memory.
 //
-// One goroutine, loop, does all the work. It schedules files (scrub_plan.go), checks them one at a
+// One goroutine, loop, does all the work. It schedules files (scrubplan), checks them one at a
 // time (scrub_files.go) in small steps (scrub_read.go), and repairs them (scrub_repair.go). Between
 // steps it holds neither a read state nor an open file, so even a slow scrub does not pin disk
 // space or memtables.
@@ -195,7 +196,11 @@ func (r *scrubRun) plan() []scrubItem {
 		ahead -= r.done
 	}
 	r.planned = r.db.uptime()
-	r.rate = scrubRate(items, ahead, r.planned, r.period)
+	files := make([]scrubplan.File, len(items))
+	for i := range items {
+		files[i] = scrubplan.File{Bytes: items[i].bytes, Read: items[i].read}
+	}
+	r.rate = scrubplan.Rate(files, ahead, r.planned, r.period)
 	return items
 }
 
@@ -260,15 +265,15 @@ func (r *scrubRun) await(bytes int64) error {
 		now := db.uptime()
 		r.earned += r.rate * (now - r.counted).Seconds()
 		r.counted = now
-		if now >= r.planned+r.period/scrubMinShare && r.plan() == nil {
+		if now >= r.planned+r.period/scrubplan.MinShare && r.plan() == nil {
 			return ErrClosed
 		}
-		left := scrubPause(float64(bytes+r.owed)-r.earned, r.rate)
+		left := scrubplan.Pause(float64(bytes+r.owed)-r.earned, r.rate)
 		if left = max(left, rested-now); left <= 0 {
 			r.went, r.earned, r.owed = now, 0, 0
 			return nil
 		}
-		r.timer.Reset(min(left, max(r.period/scrubMinShare, time.Millisecond)))
+		r.timer.Reset(min(left, max(r.period/scrubplan.MinShare, time.Millisecond)))
 		select {
 		case <-db.done:
 			return ErrClosed

@@ -16,6 +16,25 @@ import (
 	"kvd/wal"
 )
 
+// scrubItem is a file to scrub: an SSTable, the WAL segment of a memtable or, if table and mem are
+// both nil, the manifest together with CURRENT.
+type scrubItem struct {
+	table    *table
+	mem      *memtable
+	mark     *scrubMark
+	bytes    int64         // estimated size
+	read     time.Duration // DB.uptime when it was last scrubbed, or created
+	tiebreak uint64        // orders files with the same read time
+}
+
+// sortScrub sorts files by due time. All have the same period, so that is the order of their last
+// scrubs.
+func sortScrub(items []scrubItem) {
+	slices.SortFunc(items, func(a, b scrubItem) int {
+		return cmp.Or(cmp.Compare(a.read, b.read), cmp.Compare(a.tiebreak, b.tiebreak))
+	})
+}
+
 // items lists every file that the database needs. It returns nil if the DB is closed.
 func (sc *scrubber) items() []scrubItem {
 	s := sc.db.acquireState()

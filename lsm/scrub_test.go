@@ -643,36 +643,6 @@ func TestScrubRandomDamage(t *testing.T) {
 	count(t, "damages", int64(healed+left))
 }
 
-func TestScrubRate(t *testing.T) {
-	const period = 100 * time.Second
-	item := func(bytes int64, read time.Duration) scrubItem {
-		return scrubItem{bytes: bytes, read: read * time.Second}
-	}
-	for _, c := range []struct {
-		name  string
-		now   time.Duration
-		items []scrubItem
-		want  float64
-	}{
-		{"nothing", 0, nil, 0},
-		{"all due at the end", 0, []scrubItem{item(100, 0), item(300, 0)}, 4},
-		{"halfway through", 50, []scrubItem{item(200, 0), item(100, 10), item(100, 40)}, 5},
-		{"the last one is far away", 0, []scrubItem{item(1000, 0), item(1, 90)}, 10},
-		{"its neighbours are gone", 90, []scrubItem{item(100, 0)}, 10},
-		{"overdue", 500, []scrubItem{item(100, 0)}, 64},
-	} {
-		if got := scrubRate(c.items, 0, c.now*time.Second, period); got < c.want*0.999 || got > c.want*1.001 {
-			t.Errorf("%s: %v, want %v", c.name, got, c.want)
-		}
-	}
-	if got := scrubPause(100, 10); got != 10*time.Second {
-		t.Errorf("pause %v", got)
-	}
-	if got := scrubPause(1, 0); got < 24*time.Hour {
-		t.Errorf("pause without a rate: %v", got)
-	}
-}
-
 // A scrub waits for a compaction that is using a corrupt SSTable, but only until its context ends.
 func TestScrubEndsWithItsContext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
