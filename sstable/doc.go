@@ -47,7 +47,7 @@
 //	             | u32 length of each block | u32 end of each suffix | suffixes
 //	properties = (uvarint number<<1|required | uvarint length | bytes) ..., numbers ascending
 //	footer     = u64 UID | u64 Num | (u64 offset | u64 length | u64 checksum) of filter, index and
-//	             properties | u32 version | u32 probes | u64 file size | u64 zero | u64 xxhash64
+//	             properties | u32 version | u32 probes | u64 file size | u64 seq | u64 xxhash64
 //	             of the footer so far | 8 bytes magic
 //
 // The index has one separator per block: a short user key that is at or after the block's last key
@@ -60,6 +60,10 @@
 //
 // Checksums are xxhash64 with the seed UID ^ offset*0x9e3779b97f4a7c15, where offset is the file
 // offset of the checksummed bytes.
+//
+// seq is 0 unless the table was ingested (see [External]). The entries and properties of such a
+// table are stored with sequence number 0, and readers add seq. Its checksums use the UID that it
+// was built with, which is UID ^ xxhash64(u64 Num | u64 seq).
 //
 // For a user key with [Hash] h, the filter sets bits in line (h>>32)*lines>>32. Let x be the low 32
 // bits of h. For each probe, the filter sets bit x>>23 and then multiplies x by 0x9e3779b9 modulo

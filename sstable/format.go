@@ -85,6 +85,7 @@ type footer struct {
 	filter, index, properties section
 	probes                    uint32 // bits per key that the filter sets and tests; 0 = no filter
 	fileBytes                 uint64
+	seq                       Seq // of all entries of an ingested table; otherwise 0
 }
 
 func appendFooter(p []byte, f footer) []byte {
@@ -99,7 +100,7 @@ func appendFooter(p []byte, f footer) []byte {
 	p = le.AppendUint32(p, formatVersion)
 	p = le.AppendUint32(p, f.probes)
 	p = le.AppendUint64(p, f.fileBytes)
-	p = le.AppendUint64(p, 0)
+	p = le.AppendUint64(p, uint64(f.seq))
 	p = le.AppendUint64(p, xxhash.Sum64(p[start:]))
 	return append(p, footerMagic...)
 }
@@ -126,11 +127,12 @@ func decodeFooter(p []byte, size uint64) (f footer, reason string) {
 		}
 	}
 	f.probes, f.fileBytes = le.Uint32(p[92:]), le.Uint64(p[96:])
+	f.seq = Seq(le.Uint64(p[104:]))
 	switch {
 	case f.fileBytes != size:
 		return f, fmt.Sprintf("file has %d bytes, but its footer records %d", size, f.fileBytes)
-	case le.Uint64(p[104:]) != 0:
-		return f, "reserved footer bytes are not zero"
+	case f.seq > SeqMax:
+		return f, "invalid sequence number in footer"
 	case f.filter.offset%lineBytes != 0, f.filter.length%lineBytes != 0,
 		(f.filter.length == 0) != (f.probes == 0), f.probes > maxProbes:
 		return f, "invalid filter parameters in footer"

@@ -16,6 +16,10 @@ type Meta struct {
 	Tombstones uint64
 	RawBytes   uint64 // sum of user key and value lengths, before prefix and block compression
 
+	// Ingested marks a table that was built outside the database. All its entries have the sequence
+	// number MinSeq, which is stored in the footer. See External.
+	Ingested bool
+
 	// Object identifies the remote object that holds the data blocks. It is zero for a local table.
 	Object ObjectID
 

@@ -88,10 +88,10 @@ func (s *Salvager) setMeta(m Meta) {
 	s.entries, s.from, s.to = m.Entries, m.Smallest.User, m.Largest.User
 }
 
-// Meta returns the table's metadata. If ok is false, at most Num and UID are known.
+// Meta returns the table's metadata. If ok is false, at most Num, UID and Ingested are known.
 func (s *Salvager) Meta() (m Meta, ok bool) {
 	m = s.meta
-	m.Num, m.UID = s.r.id.Num, s.r.id.UID
+	m.Num, m.UID, m.Ingested = s.r.id.Num, s.r.id.UID, s.r.stamp.seq != 0
 	return m, s.known
 }
 
@@ -109,6 +109,9 @@ func (s *Salvager) noteHarmless(offset int64, reason string) {
 func (s *Salvager) readMetadata(known *Meta) error {
 	id := &s.r.id
 	end := s.size
+	if s.r.stamp = stampOf(*id, 0); known != nil && known.Ingested {
+		s.r.stamp = stampOf(*id, known.MinSeq)
+	}
 	if known != nil && int64(known.Bytes) < end && known.Bytes >= footerBytes {
 		s.noteHarmless(int64(known.Bytes), "trailing bytes after the end of the SSTable")
 		end = int64(known.Bytes)
@@ -137,7 +140,36 @@ func (s *Salvager) readMetadata(known *Meta) error {
 		}
 	}
 	s.footerTrusted = reason == ""
+	if s.footerTrusted {
+		s.r.stamp = stampOf(*id, foot.seq)
+	} else if known == nil {
+		if err := s.guessStamp(foot); err != nil {
+			return err
+		}
+	}
 	return s.readSections(foot, end)
+}
+
+// guessStamp uses the sequence number in an invalid footer if the checksum of a section confirms
+// it. Otherwise it assumes that the table was not ingested.
+func (s *Salvager) guessStamp(foot footer) error {
+	s.r.stamp = stampOf(s.r.id, 0)
+	if foot.seq == 0 || foot.seq > SeqMax {
+		return nil
+	}
+	guess := stampOf(s.r.id, foot.seq)
+	for _, sec := range [...]section{foot.properties, foot.index} {
+		p := make([]byte, sec.length)
+		err := readFull(s.f, p, s.r.id.Num, int64(sec.offset))
+		if _, short := errors.AsType[*CorruptError](err); err != nil && !short {
+			return err
+		}
+		if err == nil && checksum(p, guess.seed, sec.offset) == sec.sum {
+			s.r.stamp = guess
+			break
+		}
+	}
+	return nil
 }
 
 // withoutFooter records that the footer is corrupt. It returns an error if the UID is unknown.
@@ -154,7 +186,7 @@ func (s *Salvager) withoutFooter(reason string) error {
 // must still match their own checksums.
 func guessFooter(p []byte, end int64) (f footer) {
 	le := binary.LittleEndian
-	f.id = ID{UID: le.Uint64(p), Num: le.Uint64(p[8:])}
+	f.id, f.seq = ID{UID: le.Uint64(p), Num: le.Uint64(p[8:])}, Seq(le.Uint64(p[104:]))
 	for i, s := range [...]*section{&f.filter, &f.index, &f.properties} {
 		q := p[16+24*i:]
 		*s = section{le.Uint64(q), le.Uint64(q[8:]), le.Uint64(q[16:])}
@@ -174,6 +206,7 @@ func (s *Salvager) readSections(foot footer, end int64) error {
 		}
 		if props, reason := decodeProperties(p); p != nil && reason == "" {
 			if !s.known {
+				s.r.stamp.apply(&props.Meta)
 				s.setMeta(props.Meta)
 			}
 			s.dataEnd = int64(props.DataBytes)
@@ -210,7 +243,7 @@ func (s *Salvager) readSection(sec section, name string) ([]byte, error) {
 	if _, short := errors.AsType[*CorruptError](err); err != nil && !short {
 		return nil, err
 	}
-	if err != nil || checksum(p, s.r.id.UID, sec.offset) != sec.sum {
+	if err != nil || checksum(p, s.r.stamp.seed, sec.offset) != sec.sum {
 		s.noteHarmless(int64(sec.offset), name+" checksum mismatch")
 		return nil, nil
 	}
