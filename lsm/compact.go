@@ -177,6 +177,9 @@ func (cp *compactor) limitsLocked() *compaction.Limits {
 		Snapshots: &cp.db.snapshots,
 		Away:      cp.db.tiering.isUnavailableLocked(),
 	}
+	if cp.db.ingester.placing {
+		limits.Busy = func(uint64) bool { return true }
+	}
 	s := cp.db.state.Load()
 	if len(s.ranges) > 0 {
 		limits.Deleted = cp.db.ranges.stableLocked(s.flushed()).Lists()

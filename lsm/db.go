@@ -66,6 +66,8 @@ type DB struct {
 	tiering tierManager
 	restore restorer
 
+	ingester ingester
+
 	// commit is the commit lock. It puts sequence numbers, WAL records and memtable reservations in
 	// the same order.
 	commit struct {

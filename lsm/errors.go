@@ -2,11 +2,12 @@ package lsm
 
 import (
 	"errors"
-	"syscall"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/staging"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
+	"kvd/sstable"
 )
 
 // Errors specific to the embedded engine. Errors shared with clients are defined in package kv.
@@ -26,9 +27,12 @@ var (
 	ErrRestoring = datadir.ErrRestoring
 	// ErrFormat means that the directory is in a format that this version cannot read.
 	ErrFormat = datadir.ErrFormat
+	// ErrOverlap means that the key ranges of two tables passed to [DB.Ingest] overlap.
+	ErrOverlap = staging.ErrOverlap
+	// ErrNotExternal means that a file passed to [DB.Ingest] is an SSTable of a database, or has
+	// been ingested before.
+	ErrNotExternal = sstable.ErrNotExternal
 )
 
 // diskFull reports whether err means that the disk or the quota is full.
-func diskFull(err error) bool {
-	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
-}
+func diskFull(err error) bool { return datadir.IsDiskFull(err) }

@@ -269,24 +269,36 @@ func (db *DB) Flush() error { return db.flush(false) }
 // WAL segments become obsolete.
 func (db *DB) flush(renew bool) error {
 	db.commit.Lock()
-	if f := db.failure.Load(); f != nil {
-		db.commit.Unlock()
-		return f.err
-	}
-	last := db.commit.lastSeq
-	if db.commit.mem.entries > 0 || renew {
-		if err := db.rotate(0, 0); err != nil {
-			db.commit.Unlock()
-			return err
-		}
-	}
+	last, err := db.freezeForFlush(renew)
 	db.commit.Unlock()
+	if err != nil {
+		return err
+	}
+	return db.awaitFlushed(last)
+}
 
+// freezeForFlush freezes the active memtable unless it is empty and renew is not set. It returns
+// the sequence number to pass to awaitFlushed. The caller holds the commit lock.
+func (db *DB) freezeForFlush(renew bool) (last sstable.Seq, err error) {
+	if f := db.failure.Load(); f != nil {
+		return 0, f.err
+	}
+	if db.commit.mem.entries > 0 || renew {
+		err = db.rotate(0, 0)
+	}
+	return db.commit.lastSeq, err
+}
+
+// awaitFlushed returns when the frozen memtables with writes up to last are flushed.
+func (db *DB) awaitFlushed(last sstable.Seq) error {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	for len(db.frozen) > 0 && db.frozen[0].lastSeq <= last {
 		if f := db.failure.Load(); f != nil {
 			return f.err
+		}
+		if db.closing { // Close records its failure only after it has woken the waiters
+			return ErrClosed
 		}
 		db.work.Wait()
 	}
@@ -319,6 +331,11 @@ func (db *DB) resumeWrites() error {
 		if err := db.flushOldest(); err != nil {
 			return err
 		}
+	}
+	// If a failed edit of an ingestion took effect, recovery expects the WAL to continue after the
+	// sequence numbers of its tables, so the edit must be revoked before the next write.
+	if err := db.resolveFailedEdits(); err != nil {
+		return err
 	}
 	if err := db.segments.Prepare(walfile.ReadyTarget); err != nil {
 		return err // still no disk space: the next memtables would have no WAL segment

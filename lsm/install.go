@@ -14,6 +14,14 @@ func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
 	if added == nil {
 		return err
 	}
+	return db.installOpened(e, flushed, added, err)
+}
+
+// installOpened is install for an edit whose new SSTables are open in added. It takes ownership of
+// them. If err is not nil, opening them has failed, and installOpened only cleans up.
+func (db *DB) installOpened(
+	e *manifest.Edit, flushed *memtable, added map[uint64]*table, err error,
+) error {
 	db.installing.Lock()
 	defer db.installing.Unlock()
 	if f := db.failure.Load(); f != nil && !f.transient {

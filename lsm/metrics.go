@@ -29,6 +29,7 @@ type Metrics struct {
 	FileReopens uint64 // times that an SSTable was reopened because of that limit
 
 	FlushedBytes          uint64 // SSTable bytes written by flushes
+	IngestedBytes         uint64 // SSTable bytes added by Ingest
 	Compactions           uint64
 	CompactionMoves       uint64 // compactions that moved an SSTable without rewriting it
 	CompactionsRunning    int
@@ -99,7 +100,7 @@ type LevelMetrics struct {
 // counters holds the cumulative statistics of a DB.
 type counters struct {
 	stalls, stallNanos              atomic.Int64
-	flushed                         atomic.Uint64
+	flushed, ingested               atomic.Uint64
 	compactions, moves              atomic.Uint64
 	compactedRead, compactedWritten atomic.Uint64
 	corruptions                     atomic.Uint64
@@ -149,7 +150,7 @@ func (db *DB) Metrics() Metrics {
 	db.mu.Unlock()
 	c := &db.counters
 	m.FlushedBytes, m.Compactions = c.flushed.Load(), c.compactions.Load()
-	m.CompactionMoves = c.moves.Load()
+	m.CompactionMoves, m.IngestedBytes = c.moves.Load(), c.ingested.Load()
 	m.CompactedReadBytes = c.compactedRead.Load()
 	m.CompactedWrittenBytes = c.compactedWritten.Load()
 	m.Stalls, m.StallTime = uint64(c.stalls.Load()), time.Duration(c.stallNanos.Load())
@@ -184,13 +185,14 @@ func (sc *scrubber) metrics() ScrubMetrics {
 	return m
 }
 
-// WriteAmplification returns the SSTable bytes written per byte flushed, or 0 before the first
-// flush.
+// WriteAmplification returns the SSTable bytes written per byte flushed or ingested, or 0 if there
+// are none.
 func (m *Metrics) WriteAmplification() float64 {
-	if m.FlushedBytes == 0 {
+	added := m.FlushedBytes + m.IngestedBytes
+	if added == 0 {
 		return 0
 	}
-	return float64(m.FlushedBytes+m.CompactedWrittenBytes) / float64(m.FlushedBytes)
+	return float64(added+m.CompactedWrittenBytes) / float64(added)
 }
 
 // String formats the metrics as a table with one row per nonempty level, followed by a summary.

@@ -215,7 +215,7 @@ func (r *scrubRun) readLog(m *memtable) ([]Damage, error) {
 		return nil, nil
 	}
 	if size, err := db.opts.FS.Size(f.name); err == nil && size < f.size {
-		return r.readLog(m) // trimMemory has truncated the recycled space during the read
+		return r.readLog(m) // memoryTrimmer has truncated the recycled space during the read
 	}
 	return []Damage{f.damage(err)}, nil
 }

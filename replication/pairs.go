@@ -35,6 +35,13 @@ func (p *Pairs) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteO
 	return p.store().PutAll(ctx, pairs, o)
 }
 
+// Ingest atomically and durably sets keys, which must be in strictly ascending order, to values. It
+// builds SSTables in the directory scratch and ingests them. If a pair needs an ordinary write, for
+// example because its key is versioned, Ingest writes nothing and returns errors.ErrUnsupported.
+func (p *Pairs) Ingest(ctx context.Context, scratch string, keys, values [][]byte) error {
+	return p.store().Ingest(ctx, scratch, keys, values)
+}
+
 // Compact compacts the pairs in [lower, upper) into the bottom level.
 func (p *Pairs) Compact(ctx context.Context, lower, upper []byte) error {
 	return p.store().Compact(ctx, lower, upper)

@@ -24,6 +24,7 @@ type Reader struct {
 	f           io.ReaderAt
 	try         tryReaderAt // f, or nil if it lacks the method
 	id          ID
+	stamp       stamp
 	filter      filter
 	index       index
 	slots       []atomic.Uint32 // cache location of each data block; 0 if not cached
@@ -54,9 +55,11 @@ func NewReader(f io.ReaderAt, size int64, id ID, c *Cache) (*Reader, error) {
 		return nil, r.corrupt(uint64(size-footerBytes), fmt.Sprintf("file contains SSTable %d "+
 			"with UID %016x, expected UID %016x", foot.id.Num, foot.id.UID, id.UID))
 	}
+	r.stamp = stampOf(id, foot.seq)
 	if err := r.readSections(foot); err != nil {
 		return nil, err
 	}
+	r.stamp.apply(&r.props.Meta)
 	r.props.Num, r.props.UID, r.props.Bytes = id.Num, id.UID, foot.fileBytes
 	r.slots = make([]atomic.Uint32, r.index.blocks())
 	r.pinnedBytes = int64(r.index.memoryBytes() + 8*len(r.filter.words) + 4*len(r.slots))
@@ -151,7 +154,7 @@ func (r *Reader) readSection(p []byte, s section, name string) ([]byte, error) {
 	if err := readFull(r.f, p, r.id.Num, int64(s.offset)); err != nil {
 		return nil, err
 	}
-	if checksum(p, r.id.UID, s.offset) != s.sum {
+	if checksum(p, r.stamp.seed, s.offset) != s.sum {
 		return nil, r.corrupt(s.offset, name+" checksum mismatch")
 	}
 	return p, nil
@@ -313,13 +316,14 @@ func (r *Reader) decode(i int, stored []byte, s *scratch) error {
 	if reason := decodeBlock(&s.block, data, s.table); reason != "" {
 		return r.corrupt(r.index.offsets[i], reason)
 	}
+	s.block.base += uint64(r.stamp.seq)
 	return nil
 }
 
 // unpack verifies the stored bytes of block i and returns its payload, in stored or in s.plain.
 func (r *Reader) unpack(i int, stored []byte, s *scratch) ([]byte, error) {
 	offset, n := r.index.offsets[i], len(stored)-4
-	sum := uint32(checksum(stored[:n], r.id.UID, offset))
+	sum := uint32(checksum(stored[:n], r.stamp.seed, offset))
 	if binary.LittleEndian.Uint32(stored[n:]) != sum {
 		return nil, r.corrupt(offset, "block checksum mismatch")
 	}

@@ -48,7 +48,7 @@ var retiredTerms = []struct{ pattern, instead string }{
 // comment.
 var documentedPackages = []string{
 	"lsm", "lsm/backup", "lsm/kv", "lsm/tier", "lsm/tier/s3", "lsm/tier/tierurl", "lsm/vfs",
-	"netquic", "replication", "replication/client", "replication/connect",
+	"lsm/ingest", "netquic", "replication", "replication/client", "replication/connect",
 }
 
 var (

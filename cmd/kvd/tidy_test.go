@@ -64,6 +64,12 @@ var imports = map[string][]string{
 		"kvd/lsm/kv", "kvd/lsm/procs", "kvd/lsm/tier", "kvd/lsm/vfs", "kvd/sstable",
 		"kvd/sstable/rcu", "kvd/wal",
 		"kvd/lsm/internal/filecache",
+		"kvd/lsm/internal/scrubplan", "kvd/lsm/internal/staging",
+	},
+	"lsm/ingest": {"kvd/lsm/internal/datadir", "kvd/lsm/kv", "kvd/lsm/vfs", "kvd/sstable"},
+	"lsm/internal/staging": {
+		"kvd/compaction", "kvd/lsm/internal/datadir", "kvd/lsm/internal/manifest", "kvd/lsm/kv",
+		"kvd/lsm/vfs", "kvd/sstable",
 	},
 	"lsm/internal/filecache": {"kvd/lsm/internal/datadir", "kvd/lsm/vfs"},
 	"lsm/internal/datadir": {
@@ -138,6 +144,7 @@ var imports = map[string][]string{
 		"kvd/replication/wire",
 	},
 	"replication/internal/standalone": {
+		"kvd/lsm/ingest",
 		"kvd/lsm", "kvd/lsm/kv", "kvd/replication/cas", "kvd/replication/client",
 		"kvd/replication/fields", "kvd/replication/internal/replica",
 		"kvd/replication/internal/stats", "kvd/replication/ring", "kvd/replication/version",

@@ -17,16 +17,17 @@ import (
 
 // The first word of CURRENT names the format. Each format locks out older versions that would
 // misread the database: kvd-2 those without application IDs, kvd-3 those without range tombstones,
-// and kvd-4 those without tiering.
+// kvd-4 those without tiering, and kvd-5 those without ingestion.
 const (
 	FormatFamily      = "kvd-"
 	FormatName        = FormatFamily + "1"
 	FormatApplication = FormatFamily + "2"
 	FormatRanges      = FormatFamily + "3"
 	FormatObjects     = FormatFamily + "4"
+	FormatIngested    = FormatFamily + "5"
 )
 
-var formats = []string{FormatName, FormatApplication, FormatRanges, FormatObjects}
+var formats = []string{FormatName, FormatApplication, FormatRanges, FormatObjects, FormatIngested}
 
 // CRCTable is the CRC-32C table for the checksums of small files.
 var CRCTable = crc32.MakeTable(crc32.Castagnoli)

@@ -36,8 +36,9 @@ import (
 //	14 age of the database in seconds; see Objects.Age
 //	15 SSTable number, age at its last use; replaces all such fields of earlier edits
 //	16 Meta.Cleared of the preceding added SSTable, if it is remote
+//	17 the preceding added SSTable was ingested; no value
 //
-// Tags 10 and above occur only in the format kvd-4. An unknown tag is an error.
+// Tags 10 to 16 need the format kvd-4, and tag 17 needs kvd-5. An unknown tag is an error.
 //
 // For example, an edit that only sets the next file number to 9 is 04 09. A tombstone for the keys
 // in ["a", "c") at sequence number 300 is 08 01 61 01 63 ac 02.
@@ -78,6 +79,7 @@ const (
 	tagAge        = 14
 	tagRead       = 15
 	tagCleared    = 16
+	tagIngested   = 17
 )
 
 // ErrMalformed means that an edit cannot be decoded or contradicts the edits before it.
@@ -103,6 +105,9 @@ func (e *Edit) encode(dst []byte) []byte {
 		dst = appendKey(appendKey(dst, m.Smallest), m.Largest)
 		dst = u(u(dst, uint64(m.MinSeq)), uint64(m.MaxSeq))
 		dst = u(u(u(dst, m.Entries), m.Tombstones), m.RawBytes)
+		if m.Ingested {
+			dst = u(dst, tagIngested)
+		}
 		if datadir.InTier(m) {
 			dst = u(u(u(dst, tagObject), m.Object.Owner), m.Object.Number)
 			if m.Cleared > 0 { // a local SSTable has this in its properties
@@ -138,6 +143,21 @@ func (e *Edit) encode(dst []byte) []byte {
 		dst = u(u(u(dst, tagRead), r.Table), uint64(r.At))
 	}
 	return dst
+}
+
+// hasIngested reports whether e has a field that requires the format kvd-5.
+func (e *Edit) hasIngested() bool {
+	isIngested := func(a LevelTable) bool { return a.Meta.Ingested }
+	return e != nil && slices.ContainsFunc(e.Added, isIngested)
+}
+
+// markIngested applies tagIngested to the last of added.
+func (r *editReader) markIngested(added []LevelTable) {
+	if len(added) == 0 {
+		r.fail("ingestion mark without an SSTable")
+		return
+	}
+	added[len(added)-1].Meta.Ingested = true
 }
 
 func appendRange(dst []byte, t compaction.RangeTombstone) []byte {
@@ -192,6 +212,8 @@ func DecodeEdit(data []byte) (*Edit, error) {
 					ErrMalformed)
 			}
 			e.Added[len(e.Added)-1].Meta.Cleared = cleared
+		case tagIngested:
+			r.markIngested(e.Added)
 		case tagOwner:
 			e.Owner, e.Inode = r.uint(), r.uint()
 			if e.Owner == 0 {

@@ -24,6 +24,7 @@ type Writer struct {
 	Application ApplicationID // written to the header of the next manifest
 	HasRanges   bool          // the manifest or the WAL may contain range tombstones
 	HasObjects  bool          // the current manifest uses the format kvd-4
+	HasIngested bool          // the current manifest uses the format kvd-5
 	Restoring   bool          // CURRENT is named datadir.RestoringName
 
 	Num          uint64
@@ -42,7 +43,8 @@ const minRotateBytes = 1 << 20
 // the new number. After an error, MayBeCurrent reports whether e may have taken effect. The next
 // Append resolves that by writing a snapshot to a new manifest.
 func (m *Writer) Append(e *Edit, all func() *Edit, draw func() uint64) error {
-	if m.Log == nil || m.bytes > m.Limit || e.hasObjects() && !m.HasObjects {
+	if m.Log == nil || m.bytes > m.Limit || e.hasObjects() && !m.HasObjects ||
+		e.hasIngested() && !m.HasIngested {
 		num := draw()
 		return m.rotate(all(), num)
 	}
@@ -61,6 +63,8 @@ func (m *Writer) Append(e *Edit, all func() *Edit, draw func() uint64) error {
 func (m *Writer) CurrentText(num uint64) string {
 	format := datadir.FormatName
 	switch {
+	case m.HasIngested:
+		format = datadir.FormatIngested
 	case m.HasObjects:
 		format = datadir.FormatObjects
 	case m.HasRanges:
@@ -117,6 +121,7 @@ func (m *Writer) rotate(all *Edit, num uint64) error {
 		return err
 	}
 	m.HasRanges, m.HasObjects = m.HasRanges || len(all.Deleted) > 0, all.hasObjects()
+	m.HasIngested = all.hasIngested()
 	data := all.encode(nil)
 	if err = w.Sync(w.Append(data)); err == nil {
 		err = m.DirSync.Sync(mark)

@@ -39,7 +39,14 @@ type salvageTable struct {
 	gone   string // why nothing can be read; empty otherwise
 	losses int
 	found  uint64
+
+	ingested bool // set only if level is unknown
 }
+
+// provesFlush reports whether all writes up to the sequence numbers in t are in SSTables. An
+// ingested SSTable that no edit lists proves nothing: a crash may have interrupted its ingestion,
+// and its sequence number is then ahead of writes that are only in the WAL.
+func (t *salvageTable) provesFlush() bool { return t.level >= 0 || !t.ingested }
 
 // edit applies the next edit and returns the error of manifest.State.Apply. whole is set for the
 // first edit of a manifest, which is a snapshot.
@@ -138,7 +145,7 @@ func (s *salvage) readCatalog() error {
 	}
 	s.newest = c.state.LastSeq
 	for _, t := range c.tables {
-		if t.meta != nil && t.gone == "" {
+		if t.meta != nil && t.gone == "" && t.provesFlush() {
 			s.newest = max(s.newest, t.meta.MaxSeq)
 		}
 	}
@@ -188,7 +195,8 @@ func (s *salvage) readManifests(files dirFiles) error {
 	}
 	line, _ := datadir.ReadSmall(s.fs, current)
 	s.ranged = err != nil || strings.HasPrefix(line, datadir.FormatRanges) ||
-		strings.HasPrefix(line, datadir.FormatObjects)
+		strings.HasPrefix(line, datadir.FormatObjects) ||
+		strings.HasPrefix(line, datadir.FormatIngested)
 	inForce := err == nil
 	if !inForce && len(files.manifests) > 0 {
 		num = files.manifests[len(files.manifests)-1]
@@ -417,7 +425,8 @@ func (s *salvage) addUnlisted(num uint64, id sstable.ID) error {
 	if err != nil {
 		return err
 	}
-	if m, ok := r.Meta(); ok {
+	m, ok := r.Meta()
+	if t.ingested = m.Ingested; ok {
 		t.id, t.meta = sstable.ID{Num: m.Num, UID: m.UID}, &m
 		t.from, t.to = m.Smallest.User, m.Largest.User
 	}

@@ -189,7 +189,9 @@ func (m *salvageMerge) run() error {
 		}
 		r := m.runs[0]
 		k := r.r.Key()
-		m.s.newest = max(m.s.newest, k.Seq())
+		if r.tables[0].provesFlush() {
+			m.s.newest = max(m.s.newest, k.Seq())
+		}
 		if !started || !bytes.Equal(k.User, m.user) {
 			m.user, started = append(m.user[:0], k.User...), true
 			if k.Kind() == sstable.KindPut && k.Seq() >= m.deleted.Over(k.User) {

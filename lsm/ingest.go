@@ -1,0 +1,292 @@
+package lsm
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/staging"
+	"kvd/sstable"
+)
+
+// IngestOptions configures [DB.Ingest]. The zero value selects the defaults.
+type IngestOptions struct {
+	// SkipChecksums skips the pass that reads the tables and verifies the checksums of their data
+	// blocks. Set it for tables that this process has just built. A corrupt block is then ingested,
+	// and reported as a [*CorruptError] by the read or scrub that reaches it.
+	SkipChecksums bool
+
+	// Overlay, if not nil, adds puts and deletes to b, which become visible and durable atomically
+	// with the tables and override them. Use it for records that describe the tables, or to merge
+	// ingested values with existing ones. get returns the value of a key in the tables, or
+	// [ErrNotFound]; it is valid only during the call and is not safe for concurrent use.
+	//
+	// Overlay is called at most once, on the caller's goroutine, after all bulk I/O. It may read
+	// and write the database. A write that happens between Overlay and the end of Ingest is older
+	// than the ingestion, so a caller that merges must block the writers of these keys in Overlay
+	// and release them after Ingest returns. An error from Overlay cancels the ingestion.
+	Overlay func(b *Batch, get func(key []byte) ([]byte, error)) error
+}
+
+// Ingest atomically and durably adds the tables at paths, which were built with package
+// kvd/lsm/ingest, without writing their data again. It has the effect of one batch with all their
+// puts and deletes: they override earlier writes, and existing snapshots and iterators do not see
+// them. The paths may be in any order, but the key ranges of the tables must not overlap.
+//
+// Ingest moves the files into the database. It uses hard links, or copies them if that is
+// impossible. It also flushes the memtables, so for less than a few megabytes [DB.Apply] is cheaper.
+// Writers are blocked only while the last writes are flushed and the manifest is synced.
+//
+// If the error matches [ErrInDoubt], the files are consumed and the ingestion is not visible, but it
+// may be present, entirely, after the next Open. After any other error, the database and the files
+// are unchanged. Invalid input causes [ErrOverlap], [ErrNotExternal], [ErrLocked] (a file is listed
+// twice or is being ingested) or a [*CorruptError]. After a crash during Ingest, the database has
+// all tables or none, and files that remain at paths may have to be built again.
+//
+// While the database contains ingested tables, versions without ingestion refuse to open it.
+func (db *DB) Ingest(ctx context.Context, paths []string, o IngestOptions) error {
+	if err := db.beginCall(); err != nil {
+		return err
+	}
+	defer db.endCall()
+	if f := db.failure.Load(); f != nil {
+		return f.err
+	}
+	within, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(db.ctx, cancel)()
+
+	in := &ingestion{db: db}
+	in.set = staging.Set{Outside: db.baseFS, FS: db.opts.FS, Dir: db.dir, NewNum: in.newTable}
+	err := in.prepare(within, paths, o)
+	if err == nil && len(in.nums) > 0 {
+		err = in.commit(within)
+	}
+	if errors.Is(err, context.Canceled) && ctx.Err() == nil && db.ctx.Err() != nil {
+		err = ErrClosed
+	}
+	if err = in.finish(err); err != nil {
+		return fmt.Errorf("ingest tables: %w", datadir.MarkDiskFull(err))
+	}
+	return nil
+}
+
+// ingester is the state that the ingestions of a DB share.
+type ingester struct {
+	// committing is held from the choice of an ingestion's sequence numbers until they are
+	// published. It comes before the commit lock in the lock order.
+	committing sync.Mutex
+	// placing stops new compactions from the choice of the levels until the tables are visible. A
+	// compaction picked in between could write to the same key range, or drop versions that the
+	// tables override and that readers still need. It is guarded by DB.mu.
+	placing bool
+}
+
+const (
+	// ingestSeqGap is how far ahead of the last write an ingestion chooses its sequence numbers.
+	// Writers can then continue while the tables are stamped and synced. The numbers in between
+	// that they do not use are skipped.
+	ingestSeqGap = 1 << 20
+	// ingestBacklogBytes is how much memtable data an ingestion may flush while it blocks writers.
+	// After ingestFlushesMax flushes without blocking them, it accepts any amount, because writers
+	// that are as fast as the flush would postpone it forever.
+	ingestBacklogBytes = 1 << 20
+	ingestFlushesMax   = 4
+)
+
+// ingestion is one call of Ingest.
+//
+// The tables are installed only while all memtables are empty. As without ingestion, everything in
+// SSTables is then older than everything in memtables, and the WAL continues directly after the
+// manifest's last sequence number. Lookups, range tombstones, the order of level 0, WAL replay,
+// checkpoints and salvage all rely on that.
+type ingestion struct {
+	db      *DB
+	set     staging.Set
+	nums    []uint64 // of the files in the data directory
+	inDoubt bool     // a failed manifest edit may list the tables
+}
+
+func (in *ingestion) newTable() uint64 {
+	num := in.db.beginTable()
+	in.nums = append(in.nums, num)
+	return num
+}
+
+// prepare validates the tables and brings them and the overlay into the data directory.
+func (in *ingestion) prepare(ctx context.Context, paths []string, o IngestOptions) error {
+	db, mark := in.db, in.db.dirSync.Mark()
+	if err := in.set.Open(paths); err != nil {
+		return err
+	}
+	if err := in.set.Bring(ctx, !o.SkipChecksums); err != nil {
+		return err
+	}
+	if db.pace.active() { // tables that enter level 0 add to the compaction debt, like writes
+		if err := db.pace.wait(ctx, MaxBatchBytes); err != nil {
+			return err
+		}
+	}
+	if o.Overlay != nil {
+		if err := db.Flush(); err != nil { // before Overlay blocks any writers
+			return err
+		}
+		var b Batch
+		if err := o.Overlay(&b, in.set.Get); err != nil {
+			return err
+		}
+		err := in.set.AddOverlay(&b, sstable.WriterOptions{Compress: true,
+			BlockBytes: db.opts.BlockBytes, FilterBitsPerKey: db.opts.FilterBitsPerKey})
+		if err != nil {
+			return err
+		}
+	}
+	return db.dirSync.Sync(mark)
+}
+
+// commit stamps the tables and installs them. If writers use up the gap meanwhile, it stamps the
+// tables again with a larger one.
+func (in *ingestion) commit(ctx context.Context) error {
+	db := in.db
+	db.ingester.committing.Lock()
+	defer db.ingester.committing.Unlock()
+	for gap := sstable.Seq(ingestSeqGap); ; gap *= 16 {
+		metas, err := in.set.Stamp(db.published.seq() + gap)
+		if err != nil {
+			return err
+		}
+		opened := make(map[uint64]*table)
+		for i := 0; i < len(metas) && err == nil; i++ {
+			err = db.openTables([]LevelTable{{Meta: metas[i]}}, opened)
+		}
+		if err == nil {
+			err = in.blockWriters(ctx)
+		}
+		if err != nil {
+			db.closeUnlisted(&version{}, opened)
+			return err
+		}
+		if db.commit.lastSeq < metas[0].MinSeq {
+			defer db.commit.Unlock()
+			return in.install(metas, opened)
+		}
+		db.commit.Unlock()
+		db.closeUnlisted(&version{}, opened)
+	}
+}
+
+// blockWriters flushes all memtables. If it returns nil, the caller holds the commit lock.
+func (in *ingestion) blockWriters(ctx context.Context) error {
+	db := in.db
+	for flushes := 0; ; flushes++ {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		db.commit.Lock()
+		if flushes == ingestFlushesMax || in.backlogBytes() <= ingestBacklogBytes {
+			break
+		}
+		db.commit.Unlock()
+		if err := db.Flush(); err != nil {
+			return err
+		}
+	}
+	last, err := db.freezeForFlush(false)
+	if err == nil {
+		err = db.awaitFlushed(last)
+	}
+	if err != nil {
+		db.commit.Unlock()
+	}
+	return err
+}
+
+// backlogBytes returns the size of the data in all memtables. The caller holds the commit lock.
+func (in *ingestion) backlogBytes() int64 {
+	s := in.db.state.Load()
+	n := s.mem.used
+	for _, m := range s.frozen {
+		n += m.used
+	}
+	return n
+}
+
+// install adds the opened tables to the tree and publishes their sequence numbers. The caller holds
+// the commit lock, and all memtables are empty.
+func (in *ingestion) install(metas []*sstable.Meta, opened map[uint64]*table) error {
+	db := in.db
+	first, last := db.commit.lastSeq+1, metas[len(metas)-1].MaxSeq
+	e := &manifest.Edit{LastSeq: last, Added: in.beginPlacing(metas)}
+	defer in.endPlacing()
+	if err := db.installOpened(e, nil, opened, nil); err != nil {
+		db.installing.Lock()
+		in.inDoubt = slices.ContainsFunc(db.inDoubt, func(t LevelTable) bool {
+			return t.Meta == metas[0]
+		})
+		db.installing.Unlock()
+		return err
+	}
+	db.commit.lastSeq = last
+	// Later writes must go to a new memtable, or a reader that still has the previous read state
+	// would see them without the tables. If rotate fails, it rejects writes until one succeeds.
+	_ = db.rotate(0, 0)
+
+	db.spans.set.Clear() // the spans may contain ingested keys
+	db.mu.Lock()
+	db.ranges.writes++ // so that acquireView does not pair an older state with the new numbers
+	db.setStateLocked(db.commit.mem, db.frozen, db.state.Load().version)
+	db.mu.Unlock()
+	db.published.publish(first, last)
+	for _, m := range metas {
+		db.counters.ingested.Add(m.Bytes)
+	}
+	db.writeIdle.noticeWrite()
+	return nil
+}
+
+// beginPlacing chooses the levels of the tables. No compaction starts until endPlacing.
+func (in *ingestion) beginPlacing(metas []*sstable.Meta) []LevelTable {
+	db := in.db
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	db.ingester.placing = true
+	db.jobs++ // a blocked manual compaction waits only while there are jobs
+	var running []*compaction.Job
+	for m := range db.compactor.running {
+		running = append(running, &m.Job)
+	}
+	return staging.Place(&db.state.Load().version.levels, running, metas)
+}
+
+func (in *ingestion) endPlacing() {
+	db := in.db
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	db.ingester.placing = false
+	db.jobs--
+	db.compactor.picker.Forget()
+	db.pace.updateLocked()
+	db.work.Broadcast()
+}
+
+// finish disposes of the files according to the outcome err, and returns the error for the caller.
+func (in *ingestion) finish(err error) error {
+	if err != nil && !in.inDoubt {
+		for _, num := range in.nums {
+			in.db.removePending(num)
+		}
+		return errors.Join(err, in.set.Restore())
+	}
+	if err := in.set.Consume(); err != nil {
+		in.db.log.Warn("cannot remove the source of an ingested table", "error", err)
+	}
+	if err != nil {
+		return fmt.Errorf("%w: %w", ErrInDoubt, err)
+	}
+	return nil
+}

@@ -1,0 +1,40 @@
+package staging
+
+import (
+	"slices"
+
+	"kvd/compaction"
+	"kvd/lsm/internal/manifest"
+	"kvd/sstable"
+)
+
+// Place assigns each table the deepest level that it can enter. The tables are ordered oldest
+// first, and are newer than everything in levels.
+//
+// A table must stay above every table that it overlaps. It also cannot enter the target level of a
+// running job whose key range it overlaps, because an output of the job may span a gap between the
+// inputs. It may pass that level: the job has no keys in its range, or an input would have stopped
+// it earlier.
+func Place(levels *compaction.Levels, running []*compaction.Job,
+	tables []*sstable.Meta) []manifest.LevelTable {
+	placed := make([]manifest.LevelTable, 0, len(tables))
+	for _, m := range tables {
+		lo, hi := m.Smallest.User, m.Largest.User
+		limit := compaction.NumLevels // the first level that has an overlapping table
+		for _, older := range placed {
+			if older.Meta.Overlaps(lo, hi) {
+				limit = min(limit, older.Level)
+			}
+		}
+		best := 0
+		for level := 0; level < limit && len(levels.Overlaps(level, lo, hi)) == 0; level++ {
+			if !slices.ContainsFunc(running, func(j *compaction.Job) bool {
+				return j.Target == level && m.Overlaps(j.Range())
+			}) {
+				best = level
+			}
+		}
+		placed = append(placed, manifest.LevelTable{Level: best, Meta: m})
+	}
+	return placed
+}
