@@ -39,14 +39,14 @@ type IngestOptions struct {
 // them. The paths may be in any order, but the key ranges of the tables must not overlap.
 //
 // Ingest moves the files into the database. It uses hard links, or copies them if that is
-// impossible. It also flushes the memtables, so for less than a few megabytes [DB.Apply] is cheaper.
+// impossible. It also flushes the memtables, so [DB.Apply] is cheaper for up to a few megabytes.
 // Writers are blocked only while the last writes are flushed and the manifest is synced.
 //
-// If the error matches [ErrInDoubt], the files are consumed and the ingestion is not visible, but it
-// may be present, entirely, after the next Open. After any other error, the database and the files
-// are unchanged. Invalid input causes [ErrOverlap], [ErrNotExternal], [ErrLocked] (a file is listed
-// twice or is being ingested) or a [*CorruptError]. After a crash during Ingest, the database has
-// all tables or none, and files that remain at paths may have to be built again.
+// If the error matches [ErrInDoubt], the files are consumed and the ingestion is not visible, but
+// it may be present, entirely, after the next Open. After any other error, the database and the
+// files are unchanged. Invalid input causes [ErrOverlap], [ErrNotExternal], [ErrLocked] (a file is
+// listed twice or is being ingested) or a [*CorruptError]. After a crash during Ingest, the
+// database has all tables or none, and files that remain at paths may have to be built again.
 //
 // While the database contains ingested tables, versions without ingestion refuse to open it.
 func (db *DB) Ingest(ctx context.Context, paths []string, o IngestOptions) error {

@@ -57,7 +57,7 @@ func BenchmarkSortedLoad(b *testing.B) {
 				db := mustOpen(b, b.TempDir(), Options{})
 				b.StartTimer()
 				c.load(b, db)
-				for m := db.Metrics(); m.CompactionsRunning+m.MemtablesFrozen > 0 || m.CompactionDebtBytes > 0; m = db.Metrics() {
+				for !isQuiet(db.Metrics()) {
 					time.Sleep(time.Millisecond)
 				}
 				b.StopTimer()
@@ -68,6 +68,10 @@ func BenchmarkSortedLoad(b *testing.B) {
 			b.ReportMetric((processWrittenBytes()-before)/float64(b.N)/float64(int64(*loadMiB)<<20), "written/B")
 		})
 	}
+}
+
+func isQuiet(m Metrics) bool {
+	return m.CompactionsRunning+m.MemtablesFrozen == 0 && m.CompactionDebtBytes == 0
 }
 
 func applySorted(b *testing.B, db *DB) {

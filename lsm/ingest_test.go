@@ -115,7 +115,8 @@ func checkGets(t *testing.T, get func([]byte) ([]byte, error), model map[string]
 	t.Helper()
 	for i := range keys {
 		value, err := get(coldKey(i))
-		if want := model[string(coldKey(i))]; string(value) != want || err != nil && (want != "" || err != ErrNotFound) {
+		want := model[string(coldKey(i))]
+		if string(value) != want || err != nil && (want != "" || err != ErrNotFound) {
 			t.Fatalf("key %d is %q, %v; want %q", i, value, err, want)
 		}
 	}
@@ -145,7 +146,10 @@ func runIngestModel(t *testing.T, r *rand.Rand) {
 	draw := func(step, most int) ingestWrites {
 		w, lo, width := ingestWrites{}, r.IntN(keys), 1+r.IntN(keys/2)
 		for range r.IntN(most) {
-			w[string(coldKey((lo+r.IntN(width))%keys))] = []string{"", fmt.Sprint(step, "-", r.Uint64())}[min(r.IntN(4), 1)]
+			key := string(coldKey((lo + r.IntN(width)) % keys))
+			if w[key] = ""; r.IntN(4) > 0 {
+				w[key] = fmt.Sprint(step, "-", r.Uint64())
+			}
 		}
 		return w
 	}
@@ -170,7 +174,8 @@ func runIngestModel(t *testing.T, r *rand.Rand) {
 			snap, it, then := db.NewSnapshot(), db.NewIter(IterOptions{}), model
 			views = append(views, func() {
 				checkGets(t, snap.Get, then, keys)
-				if !maps.Equal(drainPairs(t, it), then) || !maps.Equal(drainPairs(t, snap.NewIter(IterOptions{})), then) {
+				if !maps.Equal(drainPairs(t, it), then) ||
+					!maps.Equal(drainPairs(t, snap.NewIter(IterOptions{})), then) {
 					t.Fatalf("the view of step %d has changed", step)
 				}
 				check(t, snap.Close())
@@ -215,7 +220,8 @@ func TestIngestIsAtomicForConcurrentReaders(t *testing.T) {
 			for _, value := range it.All() {
 				seen = append(seen, string(value))
 			}
-			if err := it.Close(); err != nil || len(seen) != 100 || slices.Min(seen) != slices.Max(seen) || seen[0] < last {
+			err := it.Close()
+			if err != nil || len(seen) != 100 || slices.Min(seen) != slices.Max(seen) || seen[0] < last {
 				t.Errorf("after %q: %v, %v", last, seen, err)
 				return
 			}
@@ -254,7 +260,7 @@ func TestIngestWritesEachByteOnce(t *testing.T) {
 		}
 		if len(paths) != 4 || bottom.Tables != 4 || written.Load() != want || bottom.Bytes > 525_000 ||
 			m.IngestedBytes != bottom.Bytes || m.FlushedBytes+m.CompactedWrittenBytes > 0 {
-			t.Errorf("link error %v: wrote %d bytes, want %d, for %d files\n%v", linkErr, written.Load(), want, len(paths), m)
+			t.Errorf("link error %v: wrote %d bytes, want %d\n%v", linkErr, written.Load(), want, m)
 		}
 		if left := filesOf(t, disk, "ext"); len(left) > 0 {
 			t.Errorf("%d source files remain", len(left))

@@ -33,12 +33,13 @@ func checkNothingLeft(t *testing.T, disk *vfs.Mem) {
 }
 
 func TestBadInputFailsTheBuilderAndLeavesNoFiles(t *testing.T) {
+	huge := make([]byte, kv.MaxValueBytes+1)
 	for want, more := range map[string]func(*Builder){
 		`ascending order: "a" after "key59"`:     func(b *Builder) { _ = b.Put([]byte("a"), nil) },
 		`ascending order: "key59" after "key59"`: func(b *Builder) { _ = b.Delete([]byte("key59")) },
 		"invalid key of 0":                       func(b *Builder) { _ = b.Put(nil, nil) },
 		"invalid key of 65537":                   func(b *Builder) { _ = b.Delete(make([]byte, kv.MaxKeyBytes+1)) },
-		"invalid value":                          func(b *Builder) { _ = b.Put([]byte("z"), make([]byte, kv.MaxValueBytes+1)) },
+		"invalid value":                          func(b *Builder) { _ = b.Put([]byte("z"), huge) },
 		"is finished":                            (*Builder).Abort,
 	} {
 		disk := vfs.NewMem()
