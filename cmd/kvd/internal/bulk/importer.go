@@ -30,7 +30,8 @@ const (
 
 // Importer copies pairs from a source into a store. A key always goes to the same worker, which
 // writes its batches in order, so the last pair with a given key wins, as in the source. Memory is
-// bounded by the workers' batches and importQueueBytes.
+// bounded by the workers' batches and importQueueBytes. Sorted input for a data directory bypasses
+// the workers; see sortedLoader.
 type Importer struct {
 	Store    Store
 	Options  ImportOptions
@@ -57,9 +58,13 @@ func (im *Importer) Run(ctx context.Context,
 				close(queue)
 			}
 		}()
-		return walk(running, func(it formats.Pair) error {
+		sorted := newSortedLoader(im)
+		return sorted.finish(running, walk(running, func(it formats.Pair) error {
 			if im.Options.Dir == "" {
 				it.Key = append([]byte(im.Options.Prefix), it.Key...)
+			}
+			if taken, err := sorted.offer(running, it); taken || err != nil {
+				return err
 			}
 			if err := waiting.Acquire(running, queued(it)); err != nil {
 				return err
@@ -70,7 +75,7 @@ func (im *Importer) Run(ctx context.Context,
 			case <-running.Done():
 				return running.Err()
 			}
-		}, im.Report)
+		}, im.Report))
 	})
 	if err := group.Wait(); err != nil {
 		return err
@@ -176,6 +181,11 @@ func (im *Importer) write(ctx context.Context, b *importBatch) error {
 	if err := im.apply(ctx, b); err != nil {
 		return fmt.Errorf("write batch: %w (continue with --resume)", err)
 	}
+	return im.confirm(ctx, b)
+}
+
+// confirm verifies a written batch if requested, and reports its pairs.
+func (im *Importer) confirm(ctx context.Context, b *importBatch) error {
 	if im.Options.Verify {
 		if err := im.readBack(ctx, b); err != nil {
 			return err

@@ -1,0 +1,150 @@
+package bulk
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	"kvd/cmd/kvd/internal/formats"
+	"kvd/lsm"
+)
+
+const (
+	// scratchName is the subdirectory of the data directory in which tables are built.
+	scratchName = "kvd-import.tmp"
+	// sortedChunkBytes is the size of the pairs in one ingestion. Two chunks are in memory at most.
+	sortedChunkBytes = 32 << 20
+	// sortedMinBytes is the size below which batches are cheaper than an ingestion.
+	sortedMinBytes = 4 << 20
+	// sortedPairBytes is the memory that a pair needs in a chunk, apart from its key and value.
+	sortedPairBytes = 72
+)
+
+// sortedLoader imports pairs into a data directory by ingestion, as long as their keys ascend. It
+// collects them in chunks, and loads one chunk while the next is being read.
+//
+// While the keys ascend, none occurs twice, so the workers may write the pairs that the loader does
+// not take in any order. At the first key that is out of order, the loader completes all its writes
+// and takes no more pairs. The last pair with a given key therefore still wins.
+type sortedLoader struct {
+	im      *Importer
+	store   Offline
+	scratch string // empty if the destination is not a data directory
+	active  bool   // pairs may be taken
+
+	last    []byte // the previous key of the input
+	chunk   *importBatch
+	loading chan error // receives the result of the chunk in progress; nil if there is none
+	refused int        // consecutive chunks that needed batches; valid while loading is nil
+}
+
+func newSortedLoader(im *Importer) *sortedLoader {
+	l := &sortedLoader{im: im, chunk: new(importBatch)}
+	if store, ok := im.Store.(Offline); ok && im.Options.data != "" {
+		l.store, l.scratch = store, filepath.Join(im.Options.data, scratchName)
+		// Only a file of pairs has its values in memory, and --resume must look up every key.
+		l.active = im.file != "" && !im.Options.Resume
+	}
+	return l
+}
+
+// offer reports whether the loader has taken the pair. If not, the caller must write it.
+func (l *sortedLoader) offer(ctx context.Context, it formats.Pair) (taken bool, err error) {
+	if !l.active {
+		return false, nil
+	}
+	if bytes.Compare(it.Key, l.last) <= 0 {
+		return false, l.stop(ctx)
+	}
+	l.last = it.Key
+	if !it.Expires.IsZero() || len(it.Key) >= lsm.MaxKeyBytes ||
+		max(it.Size, int64(len(it.Value))) >= lsm.MaxValueBytes {
+		return false, nil
+	}
+	c := l.chunk
+	c.keys, c.values = append(c.keys, it.Key), append(c.values, it.Value)
+	c.ends = append(c.ends, time.Time{})
+	if c.bytes += len(it.Key) + len(it.Value) + sortedPairBytes; c.bytes < sortedChunkBytes {
+		return true, nil
+	}
+	if err := l.wait(); err != nil {
+		l.active = false
+		return true, err
+	}
+	if l.refused > 1 { // not just a few versioned keys, and the workers write batches faster
+		return true, l.stop(ctx)
+	}
+	done := make(chan error, 1)
+	l.chunk, l.loading = new(importBatch), done
+	go func() { done <- l.load(ctx, c) }()
+	return true, nil
+}
+
+// wait returns the result of the chunk in progress.
+func (l *sortedLoader) wait() error {
+	if l.loading == nil {
+		return nil
+	}
+	err := <-l.loading
+	l.loading = nil
+	return err
+}
+
+// stop writes all pairs that were taken, and ends the taking of pairs.
+func (l *sortedLoader) stop(ctx context.Context) error {
+	l.active = false
+	if err := l.wait(); err != nil {
+		return err
+	}
+	return l.load(ctx, l.chunk)
+}
+
+// finish ends the import after the input has ended with readErr, and returns the first error. It
+// also removes the tables that an earlier import left when it was killed.
+func (l *sortedLoader) finish(ctx context.Context, readErr error) error {
+	var err error
+	if l.active {
+		// After an error, the workers drop the few pairs that they hold. A larger chunk is written,
+		// so that an interrupted import loses no more progress than it does with them.
+		if readErr != nil && l.chunk.pairs() < importBatchPairs &&
+			l.chunk.bytes < importBatchBytes {
+			l.chunk.reset()
+		}
+		err = l.stop(ctx)
+	}
+	if l.scratch != "" {
+		_ = os.RemoveAll(l.scratch) // the database ignores it, and the next import tries again
+	}
+	return cmp.Or(readErr, err)
+}
+
+// load writes, verifies and reports a chunk, even if ctx has ended.
+func (l *sortedLoader) load(ctx context.Context, c *importBatch) error {
+	ctx = context.WithoutCancel(ctx)
+	if c.bytes >= sortedMinBytes {
+		switch err := l.store.Pairs.Ingest(ctx, l.scratch, c.keys, c.values); err {
+		case nil:
+			l.refused = 0
+			return l.im.confirm(ctx, c)
+		case errors.ErrUnsupported:
+			l.refused++
+		default:
+			return fmt.Errorf("write batch: %w (continue with --resume)", err)
+		}
+	}
+	var b importBatch
+	for i, key := range c.keys {
+		b.add(key, c.values[i], time.Time{})
+		if b.pairs() >= importBatchPairs || b.bytes >= importBatchBytes {
+			if err := l.im.write(ctx, &b); err != nil {
+				return err
+			}
+		}
+	}
+	return l.im.write(ctx, &b)
+}

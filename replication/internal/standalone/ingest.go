@@ -1,0 +1,63 @@
+package standalone
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+
+	"kvd/lsm"
+	"kvd/lsm/ingest"
+)
+
+// Ingest atomically and durably sets keys, which must be in strictly ascending order, to values. It
+// builds SSTables in the directory scratch of the operating system's file system and ingests them.
+// The result is that of blind writes. If a blind write would not do for some pair, Ingest writes
+// nothing and returns errors.ErrUnsupported.
+func (s *Store) Ingest(ctx context.Context, scratch string, keys, values [][]byte) error {
+	if len(keys) != len(values) {
+		return fmt.Errorf("ingest pairs: %d keys, but %d values", len(keys), len(values))
+	}
+	g := &s.conversion
+	g.mu.RLock() // as for a blind write: the rules and the phase must not change
+	defer g.mu.RUnlock()
+	if g.err != nil || g.self != "" || g.enforceLimits || g.watched != nil {
+		return errors.ErrUnsupported
+	}
+	for i, key := range keys {
+		if len(key) == 0 {
+			return &lsm.KeySizeError{}
+		}
+		if s.IsVersioned(key) || len(s.keyPrefix)+len(key) > lsm.MaxKeyBytes ||
+			len(s.blindHead)+len(values[i]) > lsm.MaxValueBytes {
+			return errors.ErrUnsupported
+		}
+	}
+	paths, err := s.buildTables(scratch, keys, values)
+	if err != nil {
+		return err
+	}
+	if err = s.db.Ingest(ctx, paths, lsm.IngestOptions{SkipChecksums: true}); err != nil {
+		for _, path := range paths {
+			_ = os.Remove(path) // report the first error
+		}
+	}
+	return err
+}
+
+// buildTables writes the pairs to external tables as they are stored in the layout.
+func (l *layout) buildTables(dir string, keys, values [][]byte) (paths []string, err error) {
+	b, err := ingest.NewBuilder(dir, ingest.Options{})
+	if err != nil {
+		return nil, err
+	}
+	var key, value []byte
+	for i := range keys {
+		key = append(append(key[:0], l.keyPrefix...), keys[i]...)
+		value = append(append(value[:0], l.blindHead...), values[i]...)
+		if err := b.Put(key, value); err != nil {
+			return nil, err
+		}
+	}
+	return b.Finish()
+}
