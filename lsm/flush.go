@@ -334,8 +334,11 @@ func (db *DB) resumeWrites() error {
 	}
 	// If a failed edit of an ingestion took effect, recovery expects the WAL to continue after the
 	// sequence numbers of its tables, so the edit must be revoked before the next write.
-	if err := db.resolveFailedEdits(); err != nil {
-		return err
+	if db.ingester.unrevoked.Load() {
+		if err := db.resolveFailedEdits(); err != nil {
+			return err
+		}
+		db.ingester.unrevoked.Store(false)
 	}
 	if err := db.segments.Prepare(walfile.ReadyTarget); err != nil {
 		return err // still no disk space: the next memtables would have no WAL segment

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
@@ -85,6 +86,9 @@ type ingester struct {
 	// compaction picked in between could write to the same key range, or drop versions that the
 	// tables override and that readers still need. It is guarded by DB.mu.
 	placing bool
+	// unrevoked is set, under the commit lock, when the edit of an ingestion has failed but may
+	// have taken effect. Writes do not resume until a new manifest has replaced that edit.
+	unrevoked atomic.Bool
 }
 
 const (
@@ -156,7 +160,10 @@ func (in *ingestion) commit(ctx context.Context) error {
 	db.ingester.committing.Lock()
 	defer db.ingester.committing.Unlock()
 	for gap := sstable.Seq(ingestSeqGap); ; gap *= 16 {
-		metas, err := in.set.Stamp(db.published.seq() + gap)
+		db.commit.Lock()
+		first := db.commit.lastSeq + gap
+		db.commit.Unlock()
+		metas, err := in.set.Stamp(first)
 		if err != nil {
 			return err
 		}
@@ -229,6 +236,9 @@ func (in *ingestion) install(metas []*sstable.Meta, opened map[uint64]*table) er
 			return t.Meta == metas[0]
 		})
 		db.installing.Unlock()
+		if in.inDoubt {
+			db.ingester.unrevoked.Store(true)
+		}
 		return err
 	}
 	db.commit.lastSeq = last
