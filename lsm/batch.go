@@ -5,9 +5,116 @@ import (
 	"math/rand/v2"
 
 	"kvd/lsm/internal/memindex"
+	"kvd/lsm/internal/overlay"
+	"kvd/lsm/internal/txn"
 	"kvd/lsm/kv"
 	"kvd/sstable"
 )
+
+// IndexedBatch is a batch that can be read. A read returns the batch's own writes, and the current
+// state of the database for all other keys. Other readers see none of the writes until Commit.
+//
+// An IndexedBatch is not isolated from concurrent writes, and Commit detects no conflicts; use
+// [DB.Update] for that. It holds no resources, so it needs no Close. A write that returns an error
+// leaves the batch unchanged and usable. An IndexedBatch is not safe for concurrent use.
+type IndexedBatch struct {
+	db     *DB
+	writes overlay.Batch
+}
+
+// NewIndexedBatch returns an empty batch that reads from db and commits to it.
+func (db *DB) NewIndexedBatch() *IndexedBatch { return &IndexedBatch{db: db} }
+
+// Put sets the value of key, copying both. It returns a [*KeySizeError], [*ValueSizeError] or
+// [*BatchSizeError] if a limit would be exceeded.
+func (b *IndexedBatch) Put(key, value []byte) error { return b.writes.Put(key, value) }
+
+// Delete removes key if it exists. It returns the same errors as Put.
+func (b *IndexedBatch) Delete(key []byte) error { return b.writes.Delete(key) }
+
+// DeleteRange removes all keys in [lower, upper), including those that the batch has put so far. A
+// nil or empty bound is unbounded. It returns the same errors as Put, and a [*RangeError] if upper
+// is less than lower.
+func (b *IndexedBatch) DeleteRange(lower, upper []byte) error {
+	return b.writes.DeleteRange(lower, upper)
+}
+
+// Get returns a copy of the value of key, or [ErrNotFound].
+func (b *IndexedBatch) Get(key []byte) ([]byte, error) { return nilOnError(b.GetTo([]byte{}, key)) }
+
+// GetTo appends the value of key to dst and returns the result. On error it returns dst unchanged.
+func (b *IndexedBatch) GetTo(dst, key []byte) ([]byte, error) {
+	switch value, deleted, written := b.writes.Get(key); {
+	case !written || b.db.state.Load() == nil: // the DB also reports that it is closed
+		return b.db.GetTo(dst, key)
+	case deleted:
+		return dst, ErrNotFound
+	default:
+		return append(dst, value...), nil
+	}
+}
+
+// Has reports whether key exists.
+func (b *IndexedBatch) Has(key []byte) (bool, error) { return keyExists(b.GetTo(nil, key)) }
+
+func keyExists(_ []byte, err error) (bool, error) {
+	if err == ErrNotFound {
+		return false, nil
+	}
+	return err == nil, err
+}
+
+// NewIter returns an iterator over the database as it would be if the batch were committed now. The
+// iterator sees no later writes, neither to the batch nor to the database, and remains valid after
+// Commit and Reset.
+func (b *IndexedBatch) NewIter(o IterOptions) *Iter {
+	return overlayIter(b.db, b.db.NewIter(o), o, &b.writes, nil)
+}
+
+// overlayIter returns an iterator that merges writes with base, an iterator of db with the options
+// o. If reads is not nil, the ranges that the iterator passes are added to it.
+//
+// The result is an ordinary Iter at sequence number 0, where it sees no range tombstones, and whose
+// only input is the merged pairs. Plain iterators therefore contain no code for batches.
+func overlayIter(db *DB, base *Iter, o IterOptions, writes *overlay.Batch,
+	reads *txn.ReadSet,
+) *Iter {
+	if base.Err() != nil {
+		return base
+	}
+	it := db.newIter(o, &Snapshot{db: db})
+	c := it.c
+	if c == nil { // db was closed
+		_ = base.Close()
+		return it
+	}
+	var pairs sstable.Iterator = writes.NewIter(base, c.lower, c.upper)
+	if reads != nil {
+		pairs = txn.NewTracker(pairs, reads, txn.Range{Lower: c.lower, Upper: c.upper})
+	}
+	_ = c.merge.Close() // its inputs have read nothing, so they have no errors
+	c.merge.Init([]sstable.MergeInput{{Iterator: pairs}})
+	return it
+}
+
+// Len returns the number of writes.
+func (b *IndexedBatch) Len() int { return b.writes.Writes().Len() }
+
+// Bytes returns the encoded size, which is limited to [MaxBatchBytes].
+func (b *IndexedBatch) Bytes() int { return b.writes.Writes().Bytes() }
+
+// Reset discards the writes.
+func (b *IndexedBatch) Reset() { b.writes.Reset() }
+
+// Commit applies the writes atomically, like [DB.Apply], and returns the same errors. On success it
+// empties the batch, which can then be reused. On error the batch keeps its writes.
+func (b *IndexedBatch) Commit(d Durability) error {
+	err := b.db.Apply(b.writes.Writes(), d)
+	if err == nil {
+		b.Reset()
+	}
+	return err
+}
 
 // preparedBatch is a batch together with the memtable space that it needs.
 type preparedBatch struct {

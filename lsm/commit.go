@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"runtime"
 	"sync"
 	"time"
 
@@ -34,7 +33,7 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 		return b.Err()
 	}
 	if b.Len() == 0 {
-		return db.applyEmpty(d)
+		return db.walFlusher.awaitAll(d)
 	}
 	if db.pace.active() {
 		if err := db.pace.wait(ctx, b.Bytes()); err != nil {
@@ -47,7 +46,7 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 			return err
 		}
 	}
-	db.lockCommit()
+	db.commit.Acquire()
 	if f := db.failure.Load(); f != nil {
 		db.commit.Unlock()
 		return f.err
@@ -61,7 +60,7 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 		at, links, ok = db.commit.mem.reserve(&w)
 	}
 	log, pos := db.commitReserved(&w, at, links)
-	return db.awaitDurability(log, pos, d)
+	return db.walFlusher.await(log, pos, d)
 }
 
 // TryApply is like [DB.Apply] with [NoSync], but never waits for disk I/O. If done is true, err is
@@ -83,7 +82,7 @@ func (db *DB) TryApply(b *Batch) (done bool, err error) {
 		return false, nil
 	}
 	w := prepareBatch(b)
-	if !db.tryLockCommit() {
+	if !db.commit.TryAcquire() {
 		return false, nil
 	}
 	if f := db.failure.Load(); f != nil {
@@ -100,7 +99,7 @@ func (db *DB) TryApply(b *Batch) (done bool, err error) {
 		return false, nil
 	}
 	log, pos := db.commitReserved(&w, at, links)
-	return true, db.awaitDurability(log, pos, NoSync)
+	return true, db.walFlusher.await(log, pos, NoSync)
 }
 
 // commitReserved commits a batch whose memtable space is reserved at word offset at, and returns
@@ -121,83 +120,12 @@ func (db *DB) commitReserved(w *preparedBatch, at uint32, links bool) (*wal.Writ
 		db.ranges.add(w.Record, first)
 	}
 	db.spans.put(w.Record, last)
-	db.published.publish(first, last)
+	db.published.Publish(first, last)
 	if w.Ranges > 0 {
 		db.spans.recordDeleted(w.Record, last)
 	}
 	db.writeIdle.noticeWrite()
 	return log, pos
-}
-
-// lockCommit acquires the commit lock, trying a few times before it blocks. Once a waiter has
-// queued for 1 ms, sync.Mutex hands the lock directly from one sleeping waiter to the next, which
-// is very slow for a critical section this short.
-func (db *DB) lockCommit() {
-	if !db.tryLockCommit() {
-		db.commit.Lock()
-	}
-}
-
-func (db *DB) tryLockCommit() bool {
-	for range 4 {
-		if db.commit.TryLock() {
-			return true
-		}
-		runtime.Gosched()
-	}
-	return false
-}
-
-// awaitDurability returns when the WAL up to pos has the durability d.
-func (db *DB) awaitDurability(log *wal.Writer, pos wal.Pos, d Durability) error {
-	var err error
-	switch d {
-	case Sync:
-		err = log.Sync(pos)
-	case Async:
-		err = log.Write(pos)
-	default:
-		if buffered := log.Buffered(); buffered > walStallBytes || pos == wal.NoPos {
-			err = log.Write(pos) // NoPos means that the WAL has failed and rejected the record
-		} else {
-			db.walFlusher.notice(buffered)
-		}
-	}
-	if err != nil {
-		return fmt.Errorf("%w: %w", ErrInDoubt, db.fail("write the WAL", err))
-	}
-	return nil
-}
-
-// applyEmpty commits an empty batch: it waits until all earlier writes have the durability d.
-func (db *DB) applyEmpty(d Durability) error {
-	// Load the WAL before the failure. A WAL that replaces a failed one is empty, and therefore
-	// fully synced, before the earlier writes are durable.
-	log, f := db.wal.Load(), db.failure.Load()
-	switch {
-	case f == nil && d == NoSync:
-		return nil
-	case f == nil:
-		return db.awaitDurability(log, log.End(), d)
-	case d == NoSync || !f.transient:
-		return f.err
-	}
-	if log = db.intactLog(); log == nil {
-		return f.err
-	}
-	return db.awaitDurability(log, log.End(), d)
-}
-
-// intactLog returns the WAL if syncing it makes all writes durable even though new writes are
-// rejected. That requires that the WAL has not failed and has not replaced a failed WAL whose
-// entries are still unflushed. Otherwise it returns nil.
-func (db *DB) intactLog() *wal.Writer {
-	db.commit.Lock()
-	defer db.commit.Unlock()
-	if log := db.wal.Load(); db.commit.unproven == nil && log.Err() == nil {
-		return log
-	}
-	return nil
 }
 
 // The arena pool must cover the active memtable, the frozen ones and two that await the cleaner.
@@ -308,8 +236,10 @@ func (db *DB) rejectWrites(doing string, err error, transient bool) error {
 	return f.err
 }
 
-// walFlusher writes buffered NoSync records to the operating system within walFlushDelay.
+// walFlusher gives committed WAL records their durability. Sync and Async commits wait for it. Its
+// goroutine writes the records of NoSync commits to the operating system within walFlushDelay.
 type walFlusher struct {
+	db   *DB
 	wake chan struct{} // signaled when records are buffered
 	full chan struct{} // signaled when more than walFlushBytes are buffered
 	done chan struct{}
@@ -322,9 +252,62 @@ const (
 	walStallBytes = 8 << 20   // above this, the committing goroutine writes the buffer itself
 )
 
-func (w *walFlusher) init() {
+func (w *walFlusher) init(db *DB) {
+	w.db = db
 	w.wake, w.full = make(chan struct{}, 1), make(chan struct{}, 1)
 	w.done = make(chan struct{})
+}
+
+// await returns when the WAL up to pos has the durability d.
+func (w *walFlusher) await(log *wal.Writer, pos wal.Pos, d Durability) error {
+	var err error
+	switch d {
+	case Sync:
+		err = log.Sync(pos)
+	case Async:
+		err = log.Write(pos)
+	default:
+		if buffered := log.Buffered(); buffered > walStallBytes || pos == wal.NoPos {
+			err = log.Write(pos) // NoPos means that the WAL has failed and rejected the record
+		} else {
+			w.notice(buffered)
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("%w: %w", ErrInDoubt, w.db.fail("write the WAL", err))
+	}
+	return nil
+}
+
+// awaitAll returns when all earlier writes have the durability d.
+func (w *walFlusher) awaitAll(d Durability) error {
+	// Load the WAL before the failure. A WAL that replaces a failed one is empty, and therefore
+	// fully synced, before the earlier writes are durable.
+	log, f := w.db.wal.Load(), w.db.failure.Load()
+	switch {
+	case f == nil && d == NoSync:
+		return nil
+	case f == nil:
+		return w.await(log, log.End(), d)
+	case d == NoSync || !f.transient:
+		return f.err
+	}
+	if log = w.intactLog(); log == nil {
+		return f.err
+	}
+	return w.await(log, log.End(), d)
+}
+
+// intactLog returns the WAL if syncing it makes all writes durable even though new writes are
+// rejected. That requires that the WAL has not failed and has not replaced a failed WAL whose
+// entries are still unflushed. Otherwise it returns nil.
+func (w *walFlusher) intactLog() *wal.Writer {
+	w.db.commit.Lock()
+	defer w.db.commit.Unlock()
+	if log := w.db.wal.Load(); w.db.commit.unproven == nil && log.Err() == nil {
+		return log
+	}
+	return nil
 }
 
 func (w *walFlusher) notice(buffered int) {
@@ -346,26 +329,26 @@ func signal(c chan struct{}) {
 
 func (w *walFlusher) stop() { w.once.Do(func() { close(w.done) }) }
 
-// walFlushLoop is the goroutine of walFlusher.
-func (db *DB) walFlushLoop() {
-	defer db.loops.Done()
+// loop is the goroutine of walFlusher.
+func (w *walFlusher) loop() {
+	defer w.db.loops.Done()
 	timer := time.NewTimer(walFlushDelay)
 	for {
 		select {
-		case <-db.walFlusher.done:
+		case <-w.done:
 			return
-		case <-db.walFlusher.wake:
+		case <-w.wake:
 		}
 		timer.Reset(walFlushDelay)
 		select {
-		case <-db.walFlusher.done:
+		case <-w.done:
 			return
 		case <-timer.C:
-		case <-db.walFlusher.full:
+		case <-w.full:
 		}
-		log := db.wal.Load()
+		log := w.db.wal.Load()
 		if err := log.Write(log.End()); err != nil {
-			_ = db.fail("write the WAL", err) // writers get the error from db.failure
+			_ = w.db.fail("write the WAL", err) // writers get the error from db.failure
 		}
 	}
 }

@@ -89,7 +89,7 @@ func (cp *compactor) awaitJob() *compactionRun {
 			if !ok {
 				job, ok = cp.pickRequestedLocked(limits)
 			}
-			if !ok && cp.db.writeIdle.consumeLocked(cp.db.published.seq()) {
+			if !ok && cp.db.writeIdle.consumeLocked(cp.db.published.Seq()) {
 				job, ok = cp.picker.PickIdle(levels, limits)
 			}
 			if ok {

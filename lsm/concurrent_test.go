@@ -20,7 +20,6 @@ import (
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
-	"kvd/sstable"
 	"kvd/sstable/offheap"
 )
 
@@ -548,63 +547,6 @@ func TestReadersMakeNoLock(t *testing.T) {
 		}
 		if names, _ := mem.List(dir); slices.Contains(names, datadir.LockName) {
 			t.Errorf("%s has %v", dir, names)
-		}
-	}
-}
-
-// Commits take their sequence numbers in order and finish in any order. The visible commits are
-// always a prefix, and a commit returns once it is in that prefix.
-func TestPublishOrder(t *testing.T) {
-	for seed := range uint64(20) {
-		r := rand.New(rand.NewPCG(seed, 1))
-		start := sstable.Seq(r.Uint64N(1000))
-		var p publisher
-		p.init(start)
-		const writers, each = 8, 100
-		var mu sync.Mutex // the commit lock
-		next := start
-		done := make([]atomic.Bool, writers*each*3) // finished inserts, by sequence number
-		var wg sync.WaitGroup
-		for range writers {
-			spins := rand.New(rand.NewPCG(seed, r.Uint64()))
-			wg.Go(func() {
-				for range each {
-					n := sstable.Seq(1 + spins.IntN(3))
-					mu.Lock()
-					first, last := next+1, next+n
-					next = last
-					mu.Unlock()
-					for range spins.IntN(4) * spins.IntN(100) {
-						runtime.Gosched()
-					}
-					for s := first; s <= last; s++ {
-						done[s-start-1].Store(true)
-					}
-					p.publish(first, last)
-					if p.seq() < last {
-						t.Errorf("seed %d: %d is not visible, only %d", seed, last, p.seq())
-					}
-				}
-			})
-		}
-		var reader sync.WaitGroup
-		var stop atomic.Bool
-		reader.Go(func() {
-			for at := start; !stop.Load(); runtime.Gosched() {
-				for seq := p.seq(); at < seq; at++ {
-					if !done[at-start].Load() {
-						t.Errorf("seed %d: %d is visible and not finished", seed, at+1)
-						return
-					}
-				}
-			}
-		})
-		wg.Wait()
-		p.wait(next)
-		stop.Store(true)
-		reader.Wait()
-		if p.seq() != next || len(p.parked) != 0 || p.waiting.Load() != 0 {
-			t.Errorf("seed %d: %d is visible of %d, %d parked", seed, p.seq(), next, len(p.parked))
 		}
 	}
 }

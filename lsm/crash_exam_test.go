@@ -291,7 +291,7 @@ func (r *recoveryExam) open(fsys vfs.FS, result *crashResult) (err error) {
 	if r.db, r.log, err = r.e.opts.open(crashDir, fsys, false); err != nil {
 		return fmt.Errorf("recover: %w", err)
 	}
-	result.seq = r.db.published.seq()
+	result.seq = r.db.published.Seq()
 	n, ok := r.h.prefix(result.seq)
 	if !ok {
 		err = fmt.Errorf("recovered up to sequence number %d, where no commit ends", result.seq)
@@ -396,7 +396,7 @@ func (r *recoveryExam) reopen(fsys vfs.FS) (err error) {
 	if r.db, r.log, err = r.e.opts.open(crashDir, fsys, false); err != nil {
 		return fmt.Errorf("open once more: %w", err)
 	}
-	if seq := r.db.published.seq(); seq != r.after.last() {
+	if seq := r.db.published.Seq(); seq != r.after.last() {
 		err = fmt.Errorf("sequence number %d after %d", seq, r.after.last())
 	} else {
 		err = r.examine()

@@ -234,7 +234,7 @@ func (r *crashRun) open() (err error) {
 	if err != nil {
 		return err
 	}
-	if seq := r.db.published.seq(); seq != r.h.last() {
+	if seq := r.db.published.Seq(); seq != r.h.last() {
 		return fmt.Errorf("opened with sequence number %d after %d", seq, r.h.last())
 	}
 	return contents(r.db, r.h.state(len(r.h.commits)))

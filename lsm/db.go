@@ -13,6 +13,7 @@ import (
 	"kvd/lsm/internal/filecache"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/memindex"
+	"kvd/lsm/internal/sequence"
 	"kvd/lsm/internal/snapshots"
 	"kvd/lsm/internal/walfile"
 	"kvd/lsm/kv"
@@ -42,7 +43,7 @@ type DB struct {
 	// These fields have their own synchronization.
 	readers    *rcu.Domain               // protects read states and cached blocks from being freed
 	state      atomic.Pointer[readState] // nil once closed
-	published  publisher
+	published  sequence.Publisher
 	wal        atomic.Pointer[wal.Writer] // replaced only after a full disk
 	segments   walfile.Pool
 	remover    datadir.Remover
@@ -65,13 +66,14 @@ type DB struct {
 
 	tiering tierManager
 	restore restorer
+	txns    txnState
 
 	ingester ingester
 
 	// commit is the commit lock. It puts sequence numbers, WAL records and memtable reservations in
 	// the same order.
 	commit struct {
-		sync.Mutex
+		sequence.Mutex
 		mem     *memtable
 		lastSeq sstable.Seq
 
@@ -192,7 +194,7 @@ func (db *DB) Close() error {
 	last, unproven := db.commit.lastSeq, db.commit.unproven
 	db.commit.Unlock()
 
-	db.published.wait(last)
+	db.published.Wait(last)
 	db.walFlusher.stop()
 	if unproven != nil {
 		errs = append(errs, unproven.Close()) // bypasses the writer, so no END frame is written
@@ -296,7 +298,7 @@ func (db *DB) closeFiles() (errs []error) {
 			}
 		}
 	}
-	if n := db.snapshots.Len(); iterators > 0 || n > 0 {
+	if n := db.snapshots.Len() - db.txns.open; iterators > 0 || n > 0 {
 		errs = append(errs, fmt.Errorf("database closed with %d iterators and %d snapshots open",
 			iterators, n))
 	}

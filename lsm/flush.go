@@ -99,7 +99,7 @@ func (db *DB) flushOldest() error {
 	m, began := db.frozen[0], time.Now()
 	db.pace.flushBegan = began
 	db.mu.Unlock()
-	db.published.wait(m.lastSeq) // until all reserved entries are inserted
+	db.published.Wait(m.lastSeq) // until all reserved entries are inserted
 
 	large := 2*m.used > int64(len(m.arena.Bytes))
 	e := &manifest.Edit{LogSegment: m.next.segment, LogStart: m.next.start, LastSeq: m.lastSeq}

@@ -85,7 +85,7 @@ func (db *DB) get(dst, key []byte, wait readTier) ([]byte, error) {
 		cell.Exit()
 		return dst, ErrClosed
 	}
-	value, err := s.get(dst, key, db.published.seq(), wait)
+	value, err := s.get(dst, key, db.published.Seq(), wait)
 	cell.Exit()
 	if err == errRemote && wait == readLocalFirst {
 		return db.getRemote(dst, key, nil, readRemote)

@@ -58,7 +58,7 @@ func (d *idleDetector) armLocked() (looks bool) {
 	if !d.written.Load() && len(s.ranges) == 0 && d.db.compactor.picker.Clean(&s.version.levels) {
 		return false
 	}
-	d.seen = d.db.published.seq()
+	d.seen = d.db.published.Seq()
 	d.timer.Reset(writeIdleAfter)
 	return true
 }
@@ -105,7 +105,7 @@ func (d *idleDetector) poll() (of uint64) {
 		d.db.work.Broadcast()
 	}
 	was := d.written.Swap(false) // before reading the sequence number, or a commit could be missed
-	if d.seen != d.db.published.seq() || len(d.db.frozen) > 0 || d.db.jobs > 0 {
+	if d.seen != d.db.published.Seq() || len(d.db.frozen) > 0 || d.db.jobs > 0 {
 		if was {
 			d.written.Store(true)
 		}
@@ -128,7 +128,7 @@ func (d *idleDetector) poll() (of uint64) {
 func (d *idleDetector) flushReclaims(of uint64) bool {
 	s := d.db.acquireState() // not nil, because the caller is between beginCall and endCall
 	defer d.db.releaseState(s)
-	if !d.db.tryLockCommit() {
+	if !d.db.commit.TryAcquire() {
 		return false
 	}
 	m, last := d.db.commit.mem, d.db.commit.lastSeq
@@ -150,7 +150,7 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 	if entries*(total/max(all, 1)) < least { // too few, even if every entry shadows one
 		return false
 	}
-	d.db.published.wait(last)
+	d.db.published.Wait(last)
 	d.estimating.Lock()
 	defer d.estimating.Unlock()
 	return m.shadowedBytes(s.version, used) >= least

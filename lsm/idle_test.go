@@ -154,7 +154,7 @@ func TestIdleDetectorRearmsAfterShortPause(t *testing.T) {
 		flush()
 		db.mu.Lock()
 		db.writeIdle.timer.Stop()
-		db.writeIdle.idle, db.writeIdle.seen = true, db.published.seq()
+		db.writeIdle.idle, db.writeIdle.seen = true, db.published.Seq()
 		if db.writeIdle.consumeLocked(db.writeIdle.seen + 1) {
 			t.Error("found calm, though somebody wrote")
 		}

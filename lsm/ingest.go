@@ -251,7 +251,7 @@ func (in *ingestion) install(metas []*sstable.Meta, opened map[uint64]*table) er
 	db.ranges.writes++ // so that acquireView does not pair an older state with the new numbers
 	db.setStateLocked(db.commit.mem, db.frozen, db.state.Load().version)
 	db.mu.Unlock()
-	db.published.publish(first, last)
+	db.published.Publish(first, last)
 	for _, m := range metas {
 		db.counters.ingested.Add(m.Bytes)
 	}

@@ -429,7 +429,7 @@ func TestIngestDoesNotBlockWritersDuringTableIO(t *testing.T) {
 				check(t, db.Flush())
 				db.commit.Lock()
 				db.commit.lastSeq += ingestSeqGap
-				db.published.visible.Store(uint64(db.commit.lastSeq))
+				db.published.Publish(db.commit.lastSeq-ingestSeqGap+1, db.commit.lastSeq)
 				db.commit.Unlock()
 			}
 		}

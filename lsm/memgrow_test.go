@@ -32,7 +32,7 @@ func TestOrderGrowsAsItWouldBeSorted(t *testing.T) {
 				want = append(want, sstable.MakeKey(user, sstable.Seq(len(want)+1), sstable.KindPut))
 			}
 			m.sorted = 0 // else the order is kept
-			run, sorted := db.sortMemtable(m, db.published.seq(), nil), slices.Clone(want)
+			run, sorted := db.sortMemtable(m, db.published.Seq(), nil), slices.Clone(want)
 			slices.SortFunc(sorted, sstable.Compare)
 			it, i := m.walk(run), 0
 			for ok := it.First(); ok; ok, i = it.Next(), i+1 {
@@ -68,7 +68,7 @@ func TestExtendDoesNotSortAgain(t *testing.T) {
 	for i := range 5 * memindex.NodesPerStep {
 		put(i)
 	}
-	run := db.sortMemtable(m, db.published.seq(), nil)
+	run := db.sortMemtable(m, db.published.Seq(), nil)
 	put(0)
 	step := &memindex.SortStep{Yielder: new(procs.Yielder), Waiters: &m.sortWaiters}
 	run, _ = run.Extend(uint32(m.used/8), int(m.entries), false, step)

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 
 	"kvd/lsm/internal/memindex"
+	"kvd/lsm/internal/txn"
 	"kvd/lsm/kv"
 	"kvd/lsm/procs"
 	"kvd/sstable"
@@ -135,6 +136,38 @@ func (m *memtable) get(user []byte, hash uint64, at sstable.Seq) (
 	return m.arena.Value(node), m.arena.Words[node+1], true
 }
 
+// commitMark is a position in the order of commits, and the state of the active memtable there.
+type commitMark struct {
+	seq     sstable.Seq
+	mem     *memtable
+	offset  uint32 // of the next node, in words
+	entries uint64
+}
+
+// markAt returns the current position. m is the active memtable and last is the last allocated
+// sequence number. The caller holds the commit lock.
+func (m *memtable) markAt(last sstable.Seq) commitMark {
+	return commitMark{last, m, uint32(m.used / 8), m.entries}
+}
+
+// continues reports whether the writes from the earlier mark to m are exactly the nodes between
+// their offsets. That is false after a rotation, and after an ingestion, which takes sequence
+// numbers without adding entries.
+func (m commitMark) continues(earlier commitMark) bool {
+	return m.mem == earlier.mem && uint64(m.seq-earlier.seq) == m.entries-earlier.entries
+}
+
+// wrote reports whether a node between the offsets from and to is newer than after and has a key in
+// reads. The nodes must be visible.
+func (m *memtable) wrote(from, to uint32, after sstable.Seq, reads *txn.ReadSet) bool {
+	for node := from; node < to; node = m.arena.NextNode(node) {
+		if k := m.arena.Key(node); k.Seq() > after && reads.Contains(k.User) {
+			return true
+		}
+	}
+	return false
+}
+
 // sortMemtable returns a run that, together with the skip list of m, contains every entry up to
 // seq, which must be visible. It does not block commits. A flush passes its yielder as y. A reader
 // passes nil, and the sort then does not yield.
@@ -168,7 +201,7 @@ func (db *DB) sortMemtable(m *memtable, seq sstable.Seq, y *procs.Yielder) *memi
 		m.links = final
 		db.commit.Unlock()
 	}
-	db.published.wait(last) // until all reserved entries are inserted
+	db.published.Wait(last) // until all reserved entries are inserted
 	if r == nil {
 		r = &memindex.Run{Arena: m.arena, Start: memindex.FirstOffset, End: memindex.FirstOffset}
 	}

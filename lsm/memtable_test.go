@@ -24,7 +24,7 @@ func memtableDB(t *testing.T, arenaBytes int64, prefix []byte) *DB {
 		t.Fatal(err)
 	}
 	db := new(DB)
-	db.published.init(0)
+	db.published.Init(0)
 	db.commit.mem = new(memtable)
 	db.commit.mem.init(a, prefix)
 	return db
@@ -44,7 +44,7 @@ func commitTo(db *DB, b *Batch) bool {
 	db.commit.Unlock()
 	if ok {
 		m.apply(&w, at, links, first)
-		db.published.publish(first, last)
+		db.published.Publish(first, last)
 	}
 	return ok
 }
@@ -88,7 +88,7 @@ func TestMemtableAgainstModel(t *testing.T) {
 		wg.Go(func() {
 			if seed%3 > 0 {
 				for range seed % 3 * 3 {
-					db.sortMemtable(m, db.published.seq(), nil)
+					db.sortMemtable(m, db.published.Seq(), nil)
 				}
 			}
 		})
@@ -113,14 +113,14 @@ func reserveOnly(db *DB, b *Batch) func() {
 	m.lastSeq = last
 	return func() {
 		m.apply(&w, at, links, first)
-		db.published.publish(first, last)
+		db.published.Publish(first, last)
 	}
 }
 
 func compareMemtable(t *testing.T, seed uint64, db *DB, model []sstable.Key, users [][]byte) {
 	t.Helper()
 	m := db.commit.mem
-	it := m.walk(db.sortMemtable(m, db.published.seq(), nil))
+	it := m.walk(db.sortMemtable(m, db.published.Seq(), nil))
 	i := 0
 	for ok := it.First(); ok; ok = it.Next() {
 		if i == len(model) || sstable.Compare(it.Key(), model[i]) != 0 ||
@@ -220,8 +220,8 @@ func TestIteratorBesideWritersSeesItsMoment(t *testing.T) {
 		})
 	}
 	for range 20 {
-		seq := db.published.seq()
-		it := m.walk(db.sortMemtable(m, db.published.seq(), nil))
+		seq := db.published.Seq()
+		it := m.walk(db.sortMemtable(m, db.published.Seq(), nil))
 		n := 0
 		for ok := it.First(); ok; ok = it.Next() {
 			if it.Key().Seq() <= seq {
@@ -372,7 +372,7 @@ func TestOrderAskedAgain(t *testing.T) {
 	}
 	look := func(runs, listed int) {
 		t.Helper()
-		r := db.sortMemtable(m, db.published.seq(), nil)
+		r := db.sortMemtable(m, db.published.Seq(), nil)
 		inList := 0
 		for n := m.list.First(); n != 0; n = m.list.Next(n) {
 			inList++
@@ -434,7 +434,7 @@ func TestFlushedMemtablesAreGone(t *testing.T) {
 		db.commit.Lock()
 		m := db.commit.mem
 		db.commit.Unlock()
-		runs = append(runs, weak.Make(db.sortMemtable(m, db.published.seq(), nil)))
+		runs = append(runs, weak.Make(db.sortMemtable(m, db.published.Seq(), nil)))
 		if err := db.Flush(); err != nil {
 			t.Fatal(err)
 		}

@@ -128,7 +128,7 @@ func (db *DB) Metrics() Metrics {
 	}
 	m.CompactionDebtBytes = db.opts.Compaction.Debt(&sizes, float64(len(s.version.levels[0])))
 	m.GarbageBytes = s.version.levels.Garbage() + s.deletedBytes(0)
-	m.Sequence = uint64(db.published.seq())
+	m.Sequence = uint64(db.published.Seq())
 	if w := db.wal.Load(); w != nil {
 		m.Log = w.Metrics()
 	}

@@ -51,7 +51,7 @@ func Open(dir string, o Options) (*DB, error) {
 	db.work.L = &db.mu
 	db.arenas.ArenaBytes = o.MemtableBytes
 	db.pace.epoch = time.Now()
-	db.walFlusher.init()
+	db.walFlusher.init(db)
 	db.fileNum.Store(1)
 	db.ctx, db.cancel = context.WithCancel(context.Background())
 	if err := db.acquireDir(); err != nil {
@@ -300,7 +300,7 @@ func (db *DB) start(added []LevelTable) error {
 	compactors := compaction.WorkersMax(procs.All())
 	db.loops.Add(4 + compactors)
 	go db.cleanLoop()
-	go db.walFlushLoop()
+	go db.walFlusher.loop()
 	go db.flushLoop()
 	go db.scrub.loop()
 	if db.opts.Tier.Store != nil {

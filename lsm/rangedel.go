@@ -38,7 +38,7 @@ type rangeTombstones struct {
 // add adds the range tombstones of a commit to the read state, before the commit becomes visible.
 func (r *rangeTombstones) add(record []byte, first sstable.Seq) {
 	db, list := r.db, rangedel.FromRecord(record, first)
-	db.published.wait(first - 1) // Layers.With requires all earlier tombstones to be visible
+	db.published.Wait(first - 1) // Layers.With requires all earlier tombstones to be visible
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	s := db.state.Load()
@@ -168,7 +168,7 @@ func (g *tombstoneSpans) record(lower, upper []byte, seq sstable.Seq, met int) {
 
 // TryLock implements spans.CommitLock.
 func (g *tombstoneSpans) TryLock() (last sstable.Seq, ok bool) {
-	if !g.db.tryLockCommit() {
+	if !g.db.commit.TryAcquire() {
 		return 0, false
 	}
 	return g.db.commit.lastSeq, true

@@ -67,7 +67,7 @@ func (db *DB) acquireView() (*readState, sstable.Seq) {
 		if s == nil {
 			return nil, 0
 		}
-		seq := db.published.seq() // after the state; see DB.get
+		seq := db.published.Seq() // after the state; see DB.get
 		if now := db.state.Load(); now != nil && now.rangeWrites == s.rangeWrites {
 			return s, seq
 		}

@@ -1,8 +1,13 @@
 package lsm
 
 import (
+	"bytes"
+	"cmp"
 	"sync/atomic"
 
+	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/memindex"
+	"kvd/lsm/internal/txn"
 	"kvd/sstable"
 )
 
@@ -17,34 +22,47 @@ type Snapshot struct {
 // NewSnapshot returns a snapshot of the current state. The snapshot includes every write that has
 // returned. It includes each concurrent write either entirely or not at all.
 func (db *DB) NewSnapshot() *Snapshot {
-	// Read and register the sequence number in one critical section. Compactions copy the list
-	// under mu, so none can start in between and miss this snapshot.
+	s := &Snapshot{db: db}
 	db.mu.Lock()
 	defer db.mu.Unlock()
-	s := &Snapshot{db: db, seq: db.published.seq()}
-	db.snapshots.Add(s.seq)
+	// Read and register the sequence number in one critical section. Compactions copy the list
+	// under mu, so none can start in between and miss this snapshot.
+	s.registerLocked(db.published.Seq())
 	return s
 }
 
+// registerLocked opens s at seq, the visible sequence number. The caller holds DB.mu.
+func (s *Snapshot) registerLocked(seq sstable.Seq) {
+	s.seq = seq
+	s.db.snapshots.Add(seq)
+}
+
 // Get returns a copy of the value of key in the snapshot, or [ErrNotFound].
-func (s *Snapshot) Get(key []byte) ([]byte, error) {
+func (s *Snapshot) Get(key []byte) ([]byte, error) { return nilOnError(s.getTo([]byte{}, key)) }
+
+func nilOnError(value []byte, err error) ([]byte, error) {
+	if err != nil {
+		return nil, err
+	}
+	return value, nil
+}
+
+// getTo is like [DB.GetTo].
+func (s *Snapshot) getTo(dst, key []byte) ([]byte, error) {
 	cell := s.db.readers.Enter()
 	state := s.db.state.Load()
 	// Check closed after loading the state. The snapshot's versions are dropped only after Close,
 	// and only from later states.
 	if state == nil || s.closed.Load() {
 		cell.Exit()
-		return nil, ErrClosed
+		return dst, ErrClosed
 	}
-	value, err := state.get([]byte{}, key, s.seq, readLocalFirst)
+	value, err := state.get(dst, key, s.seq, readLocalFirst)
 	cell.Exit()
 	if err == errRemote {
-		value, err = s.db.getRemote([]byte{}, key, s, readRemote)
+		return s.db.getRemote(dst, key, s, readRemote)
 	}
-	if err != nil {
-		return nil, err
-	}
-	return value, nil
+	return value, err
 }
 
 // NewIter returns an iterator over the snapshot. The iterator remains valid after the snapshot is
@@ -66,7 +84,124 @@ func (s *Snapshot) Close() error {
 	}
 	s.db.mu.Lock()
 	defer s.db.mu.Unlock()
+	s.unregisterLocked()
+	return nil
+}
+
+// unregisterLocked removes s from the open snapshots. The caller holds DB.mu.
+func (s *Snapshot) unregisterLocked() {
 	s.db.snapshots.Remove(s.seq)
 	s.db.writeIdle.snapshotClosedLocked()
-	return nil
+}
+
+// changeSearch searches the tree for writes that are newer than an open snapshot and affect a read
+// set. The snapshot keeps the evidence: while it is open, compactions drop neither the newest
+// version of a key, even if that is a tombstone, nor the sequence number of a newer entry. A newer
+// range tombstone can end only if it deletes nothing, and then it changes no read.
+type changeSearch struct {
+	snap  *Snapshot
+	reads *txn.ReadSet // sorted
+}
+
+// inRanges searches the range tombstones of s.
+func (c changeSearch) inRanges(s *readState) bool {
+	if len(s.ranges) == 0 {
+		return false
+	}
+	for _, t := range s.ranges.Within(c.snap.seq, sstable.SeqMax) {
+		if t.Seq > c.snap.seq && c.reads.Overlaps(t.Lower, t.Upper) {
+			return true
+		}
+	}
+	return false
+}
+
+// inEntries searches the memtables and SSTables of s for entries in (after, upTo], and may also
+// find newer ones. upTo must have been visible before s was acquired.
+func (c changeSearch) inEntries(s *readState, after, upTo sstable.Seq) (bool, error) {
+	for m, older := s.mem, s.frozen; ; m, older = older[0], older[1:] {
+		if m.base < upTo && c.inMemtable(m, after, upTo) {
+			return true, nil
+		}
+		if m.base <= after || len(older) == 0 {
+			break
+		}
+	}
+	// An ingested SSTable can be in any level, and can be newer than the memtables.
+	for _, tables := range s.version.tables {
+		for _, t := range tables {
+			if t.meta.MaxSeq <= after {
+				continue
+			}
+			if found, err := c.inTable(t, after); found || err != nil {
+				return found, err
+			}
+		}
+	}
+	return false, nil
+}
+
+func (c changeSearch) inMemtable(m *memtable, after, upTo sstable.Seq) bool {
+	for _, key := range c.reads.Keys {
+		_, trailer, ok := m.get(key, memindex.Hash(key), upTo)
+		if ok && (sstable.Key{Trailer: trailer}).Seq() > after {
+			return true
+		}
+	}
+	return len(c.reads.Ranges) > 0 &&
+		hasNewer(m.walk(c.snap.db.sortMemtable(m, upTo, nil)), c.reads.Ranges, after)
+}
+
+func (c changeSearch) inTable(t *table, after sstable.Seq) (bool, error) {
+	keys, ranges := c.reads.Between(t.meta.Smallest.User, t.meta.Largest.User)
+	var value []byte
+	for _, key := range keys {
+		v, _, seq, ok, err := t.get(value[:0], key, sstable.Hash(key), sstable.SeqMax, readRemote)
+		if value = v; err != nil || ok && seq > after {
+			return err == nil, err
+		}
+	}
+	if len(ranges) == 0 {
+		return false, nil
+	}
+	r, err := t.acquireReader()
+	if err != nil {
+		return false, err
+	}
+	defer t.releaseReader()
+	it := r.NewIter(sstable.IterOptions{Lower: ranges[0].Lower, Upper: ranges[len(ranges)-1].Upper})
+	found := hasNewer(it, ranges, after)
+	if err := cmp.Or(it.Err(), it.Close()); err != nil {
+		err = datadir.WithFile(err, t.name)
+		t.reportError(err)
+		return false, err
+	}
+	return found, nil
+}
+
+// hasNewer reports whether it has an entry that is in one of the ranges and newer than after. If it
+// returns false, the caller must check the iterator's error.
+func hasNewer(it sstable.Iterator, ranges []txn.Range, after sstable.Seq) bool {
+	var previous []byte
+	for _, r := range ranges {
+		for ok := it.SeekGE(r.Lower); ok; {
+			k := it.Key()
+			if len(r.Upper) > 0 && bytes.Compare(k.User, r.Upper) >= 0 {
+				break
+			}
+			if k.Seq() > after {
+				return true
+			}
+			if bytes.Equal(k.User, previous) { // a memtable can be full of older versions
+				ok = it.SeekGE(append(previous, 0))
+				continue
+			}
+			previous = append(previous[:0], k.User...)
+			ok = it.Next()
+		}
+		if it.Err() != nil {
+			break
+		}
+	}
+	return false
 }

@@ -31,12 +31,12 @@ func TestTryApplyNeverWaits(t *testing.T) {
 		t.Helper()
 		var b Batch
 		b.Put([]byte(key), make([]byte, 1000))
-		before := db.published.seq()
+		before := db.published.Seq()
 		done, err := db.TryApply(&b)
 		if done != want || err != nil {
 			t.Errorf("%s: done %v, %v", key, done, err)
 		}
-		if moved := db.published.seq() != before; moved != want {
+		if moved := db.published.Seq() != before; moved != want {
 			t.Errorf("%s: changed something: %v", key, moved)
 		}
 		if _, err := db.Get([]byte(key)); (err == nil) != want {

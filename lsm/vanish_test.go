@@ -133,7 +133,7 @@ func TestStateBeforeSequence(t *testing.T) {
 				case strings.HasSuffix(path, ".state.Load"), strings.HasSuffix(path, ".acquireState"),
 					strings.HasSuffix(path, "db.mu.Lock"):
 					before = true
-				case strings.HasSuffix(path, ".published.seq"):
+				case strings.HasSuffix(path, ".published.Seq"):
 					readers++
 					if !before {
 						t.Errorf("%s: %s takes the sequence number before the state", name,

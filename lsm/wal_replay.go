@@ -55,7 +55,7 @@ func (db *DB) replay() (*replayer, error) {
 	}
 	db.logStart = result.End
 	db.commit.lastSeq = r.last
-	db.published.init(r.last)
+	db.published.Init(r.last)
 	ok = true
 	return r, nil
 }
@@ -145,7 +145,7 @@ func (r *replayer) apply(record []byte) error {
 	if w.Ranges > 0 {
 		r.db.ranges.live = r.db.ranges.live.With(rangedel.FromRecord(record, base), nil)
 	}
-	r.db.published.visible.Store(uint64(r.last)) // for this replay only; there are no readers yet
+	r.db.published.Init(r.last) // for this replay only; there are no readers yet
 	return nil
 }
 

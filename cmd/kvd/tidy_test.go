@@ -61,6 +61,7 @@ var imports = map[string][]string{
 		"kvd/lsm/internal/memindex", "kvd/lsm/internal/opened", "kvd/lsm/internal/rangedel",
 		"kvd/lsm/internal/remote", "kvd/lsm/internal/repair", "kvd/lsm/internal/walfile",
 		"kvd/lsm/internal/snapshots", "kvd/lsm/internal/spans",
+		"kvd/lsm/internal/overlay", "kvd/lsm/internal/sequence", "kvd/lsm/internal/txn",
 		"kvd/lsm/kv", "kvd/lsm/procs", "kvd/lsm/tier", "kvd/lsm/vfs", "kvd/sstable",
 		"kvd/sstable/rcu", "kvd/wal",
 		"kvd/lsm/internal/filecache",
@@ -96,6 +97,9 @@ var imports = map[string][]string{
 	},
 	"lsm/internal/snapshots": {"kvd/sstable"},
 	"lsm/internal/spans":     {"kvd/lsm/internal/rangedel", "kvd/lsm/kv", "kvd/sstable"},
+	"lsm/internal/overlay":   {"kvd/lsm/kv", "kvd/sstable"},
+	"lsm/internal/sequence":  {"kvd/sstable"},
+	"lsm/internal/txn":       {"kvd/lsm/kv", "kvd/sstable"},
 	"lsm/internal/walfile": {
 		"kvd/lsm/internal/datadir", "kvd/lsm/kv", "kvd/lsm/vfs", "kvd/sstable", "kvd/wal",
 	},
@@ -474,6 +478,7 @@ func TestTidyClock(t *testing.T) {
 		switch s.dir() {
 		case "wal", "sstable", "compaction", "lsm", "lsm/procs", "lsm/vfs",
 			"lsm/internal/datadir", "lsm/internal/manifest", "lsm/internal/memindex", "lsm/internal/rangedel",
+			"lsm/internal/overlay", "lsm/internal/sequence", "lsm/internal/txn",
 			"lsm/internal/remote", "lsm/internal/repair", "lsm/internal/snapshots", "lsm/internal/spans",
 			"lsm/internal/walfile", "lsm/internal/filecache":
 		default:

@@ -1,4 +1,4 @@
-package lsm
+package sequence
 
 import (
 	"sync"
@@ -7,36 +7,38 @@ import (
 	"kvd/sstable"
 )
 
-// publisher makes commits visible in sequence number order, regardless of the order in which their
+// Publisher makes commits visible in sequence number order, regardless of the order in which their
 // memtable inserts finish. A reader therefore sees a prefix of the commits, and each commit
 // entirely.
 //
 // A commit whose predecessor is visible advances visible itself, without a lock. A commit that
 // finishes early parks its range for the predecessor to publish, and then waits, because a writer
 // must be able to read its own write.
-type publisher struct {
+type Publisher struct {
 	visible atomic.Uint64 // highest sequence number that readers may see
 
-	waiting atomic.Int32 // goroutines in the slow path; if nonzero, publish must take mu
+	waiting atomic.Int32 // goroutines in the slow path; if nonzero, Publish must take mu
 	mu      sync.Mutex
 	moved   sync.Cond         // broadcast when visible advances
 	parked  map[uint64]uint64 // first to last sequence number of each parked commit
 }
 
-func (p *publisher) init(visible sstable.Seq) {
+// Init makes everything up to visible visible. No commit may be in progress.
+func (p *Publisher) Init(visible sstable.Seq) {
 	p.visible.Store(uint64(visible))
 	p.moved.L = &p.mu
 	p.parked = make(map[uint64]uint64)
 }
 
-func (p *publisher) seq() sstable.Seq { return sstable.Seq(p.visible.Load()) }
+// Seq returns the highest visible sequence number.
+func (p *Publisher) Seq() sstable.Seq { return sstable.Seq(p.visible.Load()) }
 
 // publishSpins is how often a commit checks for its turn before it parks. Its predecessor is
 // usually running on another core and finishes in less than the 1 to 5 us that parking costs.
 const publishSpins = 64
 
-// publish makes [first, last] visible and returns when it is.
-func (p *publisher) publish(first, last sstable.Seq) {
+// Publish makes [first, last] visible and returns when it is.
+func (p *Publisher) Publish(first, last sstable.Seq) {
 	for range publishSpins {
 		if p.visible.Load() == uint64(first)-1 {
 			p.visible.Store(uint64(last))
@@ -60,7 +62,7 @@ func (p *publisher) publish(first, last sstable.Seq) {
 }
 
 // advanceLocked publishes the parked commits that are now next in order, and wakes all waiters.
-func (p *publisher) advanceLocked() {
+func (p *Publisher) advanceLocked() {
 	for {
 		next := p.visible.Load() + 1
 		last, ok := p.parked[next]
@@ -73,8 +75,8 @@ func (p *publisher) advanceLocked() {
 	p.moved.Broadcast()
 }
 
-// wait returns when everything up to seq is visible.
-func (p *publisher) wait(seq sstable.Seq) {
+// Wait returns when everything up to seq is visible.
+func (p *Publisher) Wait(seq sstable.Seq) {
 	if p.visible.Load() >= uint64(seq) {
 		return
 	}

@@ -1,0 +1,92 @@
+package overlay
+
+import (
+	"bytes"
+	"math/bits"
+
+	"kvd/lsm/kv"
+)
+
+// Batch is a batch whose writes can be looked up. The zero value is empty. A write that returns an
+// error leaves the batch unchanged.
+type Batch struct {
+	writes kv.Batch
+	index  index // covers the first len(index.record) bytes of writes
+}
+
+// Writes returns the writes in their original order. The caller must not add any.
+func (b *Batch) Writes() *kv.Batch { return &b.writes }
+
+// Put is like [kv.Batch.Put].
+func (b *Batch) Put(key, value []byte) error {
+	b.writes.Put(key, value)
+	return b.takeError()
+}
+
+// Delete is like [kv.Batch.Delete].
+func (b *Batch) Delete(key []byte) error {
+	b.writes.Delete(key)
+	return b.takeError()
+}
+
+// DeleteRange is like [kv.Batch.DeleteRange].
+func (b *Batch) DeleteRange(lower, upper []byte) error {
+	b.writes.DeleteRange(lower, upper)
+	return b.takeError()
+}
+
+// takeError returns and clears the error of the last write, which has added nothing if it failed.
+func (b *Batch) takeError() (err error) {
+	c := kv.ContentOf(&b.writes)
+	err, c.Err = c.Err, nil
+	return err
+}
+
+// Reset empties the batch. It keeps the memory unless an iterator may still read it.
+func (b *Batch) Reset() {
+	if b.index.generation > 0 {
+		b.writes = kv.Batch{}
+	}
+	b.writes.Reset()
+	b.index = index{}
+}
+
+// Get reports whether the batch has written key, and if so whether it has deleted it. The value
+// points into the batch.
+func (b *Batch) Get(key []byte) (value []byte, deleted, written bool) {
+	if b.writes.Len() == 0 || len(key) == 0 {
+		return nil, false, false
+	}
+	x := b.indexed()
+	if n := x.after(x.points, key, true); n != nil && bytes.Equal(x.bytes(n.key), key) {
+		return x.bytes(n.value), n.deleted, true
+	}
+	deleted = x.rangeOver(key) != nil
+	return nil, deleted, deleted
+}
+
+// indexed adds the writes since its last call to the index, and returns the index.
+func (b *Batch) indexed() *index {
+	x, record := &b.index, kv.ContentOf(&b.writes).Record
+	at := max(len(x.record), kv.BatchHeaderBytes)
+	if len(record) <= at {
+		return x
+	}
+	x.record = record
+	next := func(content []byte) field { // each field follows its length, a uvarint
+		at += (bits.Len(uint(len(content))|1)+6)/7 + len(content)
+		return field{uint32(at - len(content)), uint32(len(content))}
+	}
+	for w := kv.WritesOf(record[at-kv.BatchHeaderBytes:]); w.Next(); { // it skips a header
+		at++ // the kind
+		switch key := next(w.Key); w.Kind {
+		case kv.KindPut:
+			x.points = x.insert(x.points, x.newNode(key, next(w.Value), false))
+		case kv.KindDelete:
+			x.points = x.insert(x.points, x.newNode(key, field{}, true))
+		default:
+			x.deleteRange(key, next(w.Value))
+		}
+	}
+	return x
+}

@@ -1,0 +1,105 @@
+package txn
+
+import "kvd/sstable"
+
+// Tracker is the only input of a database iterator. It adds the key ranges that the user of that
+// iterator observes to a read set: one range for each seek and the steps that follow it. A range is
+// added by the next seek or by Close. Only a seek may change the direction.
+//
+// Moving backward, a database iterator reads one entry ahead to find the newest version of a key. A
+// key therefore counts as observed when Prev leaves it, not when Prev arrives at it.
+type Tracker struct {
+	sstable.Iterator
+	reads  *ReadSet
+	bounds Range
+
+	seen    Range // since the last seek
+	hasSeen bool
+	err     error
+}
+
+// NewTracker returns a Tracker for it, which must stay within bounds.
+func NewTracker(it sstable.Iterator, reads *ReadSet, bounds Range) *Tracker {
+	return &Tracker{Iterator: it, reads: reads, bounds: bounds}
+}
+
+func (t *Tracker) flush() {
+	if t.hasSeen {
+		t.reads.addRange(t.seen.Lower, t.seen.Upper)
+	}
+	t.hasSeen = false
+}
+
+// restart begins a new range, of which a seek fixes one end at key. It returns false if the read
+// set is full.
+func (t *Tracker) restart(end *[]byte, key []byte) bool {
+	t.flush()
+	if len(key) > MaxReadBytes-2*entryBytes-t.reads.size {
+		t.err = errTooManyReads
+	}
+	if t.err == nil {
+		*end = append((*end)[:0], key...)
+	}
+	return t.err == nil
+}
+
+// forward extends the range to include the current key, or to the bound if there is none.
+func (t *Tracker) forward(ok bool) bool {
+	if t.hasSeen = true; ok {
+		t.seen.Upper = append(append(t.seen.Upper[:0], t.Key().User...), 0)
+	} else {
+		t.seen.Upper = append(t.seen.Upper[:0], t.bounds.Upper...)
+	}
+	return ok
+}
+
+// backward extends the range to the bound if there is no current key.
+func (t *Tracker) backward(ok bool) bool {
+	if !ok {
+		t.hasSeen, t.seen.Lower = true, append(t.seen.Lower[:0], t.bounds.Lower...)
+	}
+	return ok
+}
+
+// First moves to the first entry.
+func (t *Tracker) First() bool {
+	return t.restart(&t.seen.Lower, t.bounds.Lower) && t.forward(t.Iterator.First())
+}
+
+// SeekGE moves to the first entry at or after key.
+func (t *Tracker) SeekGE(key []byte) bool {
+	return t.restart(&t.seen.Lower, key) && t.forward(t.Iterator.SeekGE(key))
+}
+
+// Next moves to the next entry.
+func (t *Tracker) Next() bool { return t.forward(t.Iterator.Next()) }
+
+// Last moves to the last entry.
+func (t *Tracker) Last() bool {
+	return t.restart(&t.seen.Upper, t.bounds.Upper) && t.backward(t.Iterator.Last())
+}
+
+// SeekLT moves to the last entry before key.
+func (t *Tracker) SeekLT(key []byte) bool {
+	return t.restart(&t.seen.Upper, key) && t.backward(t.Iterator.SeekLT(key))
+}
+
+// Prev moves to the previous entry.
+func (t *Tracker) Prev() bool {
+	t.hasSeen, t.seen.Lower = true, append(t.seen.Lower[:0], t.Key().User...)
+	return t.backward(t.Iterator.Prev())
+}
+
+// Err returns ErrTooLarge if a seek was refused, and otherwise the error of the iterator.
+func (t *Tracker) Err() error {
+	if t.err != nil {
+		return t.err
+	}
+	return t.Iterator.Err()
+}
+
+// Close adds the last range to the read set and closes the iterator.
+func (t *Tracker) Close() error {
+	t.flush()
+	return t.Iterator.Close()
+}

@@ -1,0 +1,490 @@
+package lsm
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"kvd/lsm/internal/overlay"
+	"kvd/lsm/internal/txn"
+	"kvd/wal"
+)
+
+// Errors of transactions. Each of them means that the call wrote nothing.
+var (
+	// ErrConflict means that a key or range that a transaction had read was written before the
+	// transaction could commit. Running the transaction again may succeed.
+	ErrConflict = errors.New("transaction conflicts with a concurrent write")
+	// ErrTxnDone means that a transaction, or one of its iterators, was used after its end.
+	ErrTxnDone = errors.New("transaction has already been committed or discarded")
+	// ErrTxnReadOnly means that a read-only transaction was asked to write.
+	ErrTxnReadOnly = errors.New("cannot write in a read-only transaction")
+	// ErrTxnTooLarge means that a write would exceed [MaxBatchBytes], or that a read would exceed
+	// [MaxTxnReadBytes]. The transaction can still commit its earlier writes.
+	ErrTxnTooLarge = txn.ErrTooLarge
+	// ErrIterOpen means that a transaction ended while one of its iterators was open.
+	ErrIterOpen = errors.New("transaction ended with an open iterator")
+
+	errTxnManaged = errors.New("cannot call Commit inside Update or View")
+)
+
+// MaxTxnReadBytes limits the read set of a writable transaction. A lookup counts as the length of
+// its key plus 32 bytes. A seek counts as two lookups, regardless of the steps that follow it.
+const MaxTxnReadBytes = txn.MaxReadBytes
+
+// Txn is a serializable transaction. It reads a snapshot of the database merged with its own
+// writes, and takes no locks while it runs. Its writes are committed atomically, and only if
+// nothing that it has read has been written since it began, whether by a transaction, a plain write
+// or an ingestion. Reads include keys that were not found, and for each seek of an iterator, the
+// range from the seek key to the last key returned, or to the iterator's bound if it reached the
+// end. Moving backward, the smallest key within the bounds already counts as the end.
+//
+// A write or read that returns an error leaves the transaction unchanged and usable. Like a
+// [Snapshot], a transaction keeps compactions from dropping old data until it ends. [DB.Close] does
+// not wait for it; its reads and writes then return [ErrClosed]. A Txn is not safe for concurrent
+// use.
+type Txn struct {
+	snap    Snapshot
+	sets    *txnSets // nil if read-only or ended
+	iters   []*Iter  // includes all that are open
+	managed bool     // by Update or View
+
+	priority    *txn.Priority
+	checked     commitMark // validation has covered the writes up to it, which are visible
+	rangeWrites uint64     // of the last read state whose range tombstones were searched
+}
+
+// txnSets is the write set and the read set of a transaction.
+type txnSets struct {
+	writes overlay.Batch
+	reads  txn.ReadSet
+}
+
+// txnState is the state that the transactions of a DB share. Plain commits never use it.
+type txnState struct {
+	arbiter txn.Arbiter
+	sets    sync.Pool // of *txnSets
+
+	// recent is the newest mark that a finished transaction has validated up to. It is visible, so
+	// it precedes the snapshots of later transactions, which can start their validation from it.
+	// Guarded by DB.mu.
+	recent commitMark
+	open   int // transactions among DB.snapshots; guarded by DB.mu
+}
+
+// Update is [DB.UpdateContext] with [Sync] and without a deadline.
+func (db *DB) Update(fn func(*Txn) error) error {
+	return db.UpdateContext(context.Background(), Sync, fn)
+}
+
+// UpdateContext runs fn in a transaction and, if fn returns nil, commits it with the durability d.
+// After a conflict it runs fn again, so fn must have no effects that cannot be repeated. If fn
+// returns an error or panics, nothing is written. On success, everything that fn has read also has
+// the durability d, even if fn wrote nothing. The other errors are those of [Txn.Commit].
+//
+// Other transactions cannot starve fn. After two conflicts it gets priority, in the order of
+// arrival: other transactions wait before they commit writes to what it has read, and after a third
+// conflict, before they commit any write. It therefore commits by its fourth attempt. Priority
+// expires after 100 ms plus four times the duration of the second attempt, so fn may itself write
+// or run transactions without a deadlock.
+//
+// Plain writes and ingestions never wait for a transaction, and can cause any number of conflicts.
+// UpdateContext returns [ErrConflict] after 1,000 conflicts, or after four attempts that conflicted
+// because they outlasted their priority, which doubles each time.
+//
+// If ctx ends before an attempt or while waiting for another transaction, UpdateContext returns the
+// error of ctx. ctx also limits throttling, as in [DB.ApplyContext].
+func (db *DB) UpdateContext(ctx context.Context, d Durability, fn func(*Txn) error) error {
+	u := update{db: db, ctx: ctx, fn: fn}
+	for {
+		end, retry, err := u.attempt()
+		if err == nil {
+			return end.await(db, d)
+		}
+		if !retry {
+			return err
+		}
+	}
+}
+
+// update is the state of an UpdateContext call.
+type update struct {
+	db      *DB
+	ctx     context.Context
+	fn      func(*Txn) error
+	retries txn.Retries
+	reads   *txn.ReadSet // of the previous attempt
+}
+
+// attempt runs and commits the transaction once. It releases the snapshot and the priority before
+// the caller waits for the WAL, so that conflicting transactions can share a sync.
+func (u *update) attempt() (end commitEnd, retry bool, err error) {
+	if err := u.ctx.Err(); err != nil {
+		return end, false, err
+	}
+	var p *txn.Priority
+	if u.retries.Scope() != txn.NoKeys {
+		if p, err = u.db.txns.arbiter.Acquire(u.ctx, u.db.done, &u.retries, u.reads); err != nil {
+			return end, false, err
+		}
+		defer p.Release()
+		// Commits that did not see the priority must be in the snapshot.
+		u.db.commit.Acquire()
+		last := u.db.commit.lastSeq
+		u.db.commit.Unlock()
+		u.db.published.Wait(last)
+	}
+	var began time.Time
+	if u.retries.Conflicts > 0 { // reading the clock is a noticeable part of a short transaction
+		began = time.Now()
+	}
+	t, err := u.db.Begin(true)
+	if err != nil {
+		return end, false, err
+	}
+	defer t.Discard()
+	t.managed, t.priority = true, p
+	if err := u.fn(t); err != nil {
+		return end, false, err
+	}
+	if end, err = t.commit(u.ctx); err != ErrConflict {
+		return end, false, err
+	}
+	u.reads, t.sets = &t.sets.reads, nil // other goroutines will read it, so it is not reused
+	var took time.Duration
+	if !began.IsZero() {
+		took = time.Since(began)
+	}
+	return end, u.retries.Conflict(took, p != nil && p.Expired()), err
+}
+
+// View runs fn in a read-only transaction and returns its error. fn runs once, because a read-only
+// transaction cannot conflict. Like [DB.Get], it can see writes that are not durable yet. To wait
+// until they are, use [DB.Update] instead. View returns [ErrIterOpen] if fn succeeds but leaves an
+// iterator open.
+func (db *DB) View(fn func(*Txn) error) error {
+	t, err := db.Begin(false)
+	if err != nil {
+		return err
+	}
+	defer t.Discard()
+	t.managed = true
+	if err := fn(t); err != nil {
+		return err
+	}
+	return t.checkEnd()
+}
+
+// Begin starts a transaction, which the caller must end with [Txn.Commit] or [Txn.Discard]. Prefer
+// [DB.Update] and [DB.View]: a transaction from Begin is not retried and never gets priority.
+func (db *DB) Begin(writable bool) (*Txn, error) {
+	if writable && db.opts.ReadOnly {
+		return nil, db.failure.Load().err
+	}
+	t := &Txn{snap: Snapshot{db: db}}
+	db.mu.Lock()
+	if db.closing {
+		db.mu.Unlock()
+		return nil, ErrClosed
+	}
+	t.snap.registerLocked(db.published.Seq())
+	t.checked = db.txns.recent
+	db.txns.open++
+	db.mu.Unlock()
+	if writable {
+		if t.sets, _ = db.txns.sets.Get().(*txnSets); t.sets == nil {
+			t.sets = new(txnSets)
+		}
+	}
+	return t, nil
+}
+
+// checkOpen returns an error if the transaction has ended or the DB is closed.
+func (t *Txn) checkOpen() error {
+	switch {
+	case t.snap.closed.Load():
+		return ErrTxnDone
+	case t.snap.db.state.Load() == nil:
+		return ErrClosed
+	}
+	return nil
+}
+
+// write runs a method of the write set.
+func (t *Txn) write(method func(*overlay.Batch) error) error {
+	if err := t.checkOpen(); err != nil {
+		return err
+	}
+	if t.sets == nil {
+		return ErrTxnReadOnly
+	}
+	err := method(&t.sets.writes)
+	if _, tooLarge := err.(*BatchSizeError); tooLarge {
+		return fmt.Errorf("%w: %w", ErrTxnTooLarge, err)
+	}
+	return err
+}
+
+// Put sets the value of key, copying both. It returns a [*KeySizeError], a [*ValueSizeError] or
+// [ErrTxnTooLarge] if a limit would be exceeded.
+func (t *Txn) Put(key, value []byte) error {
+	return t.write(func(b *overlay.Batch) error { return b.Put(key, value) })
+}
+
+// Delete removes key if it exists. It returns the same errors as Put.
+func (t *Txn) Delete(key []byte) error {
+	return t.write(func(b *overlay.Batch) error { return b.Delete(key) })
+}
+
+// DeleteRange removes all keys that are in [lower, upper) when the transaction commits, except
+// those that it puts later. A nil or empty bound is unbounded. It returns the same errors as Put,
+// and a [*RangeError] if upper is less than lower.
+func (t *Txn) DeleteRange(lower, upper []byte) error {
+	return t.write(func(b *overlay.Batch) error { return b.DeleteRange(lower, upper) })
+}
+
+// Get returns a copy of the value of key, or [ErrNotFound].
+func (t *Txn) Get(key []byte) ([]byte, error) { return nilOnError(t.GetTo([]byte{}, key)) }
+
+// GetTo appends the value of key to dst and returns the result. On error it returns dst unchanged.
+func (t *Txn) GetTo(dst, key []byte) ([]byte, error) {
+	if err := t.checkOpen(); err != nil {
+		return dst, err
+	}
+	if t.sets != nil {
+		if value, deleted, written := t.sets.writes.Get(key); deleted {
+			return dst, ErrNotFound
+		} else if written {
+			return append(dst, value...), nil
+		}
+		if err := t.sets.reads.AddKey(key); err != nil {
+			return dst, err
+		}
+	}
+	return t.snap.getTo(dst, key)
+}
+
+// Has reports whether key exists.
+func (t *Txn) Has(key []byte) (bool, error) { return keyExists(t.GetTo(nil, key)) }
+
+// NewIter returns an iterator over the snapshot and the writes that the transaction has made so
+// far. The transaction may write while the iterator is open, but the iterator does not see those
+// writes. It must be closed before the transaction commits.
+func (t *Txn) NewIter(o IterOptions) *Iter {
+	if err := t.checkOpen(); err != nil {
+		return &Iter{err: err}
+	}
+	it := t.snap.NewIter(o)
+	if t.sets != nil {
+		it = overlayIter(t.snap.db, it, o, &t.sets.writes, &t.sets.reads)
+	}
+	t.iters = append(slices.DeleteFunc(t.iters, func(it *Iter) bool { return !it.isOpen() }), it)
+	return it
+}
+
+func (it *Iter) isOpen() bool { return it.c != nil }
+
+// checkEnd returns the reason why the transaction cannot end successfully, if there is one.
+func (t *Txn) checkEnd() error {
+	if t.snap.closed.Load() {
+		return ErrTxnDone
+	}
+	if slices.ContainsFunc(t.iters, (*Iter).isOpen) {
+		return ErrIterOpen
+	}
+	return nil
+}
+
+// Commit ends a transaction from [DB.Begin], whatever its result. It returns nil once the writes,
+// and everything that the transaction has read, have the durability d. For a read-only transaction
+// it only ends the transaction. A transaction without writes never conflicts.
+//
+// Commit returns [ErrConflict], [ErrIterOpen], an error from reading the SSTables written since the
+// transaction began, or one of the errors of [DB.Put]. Unless the error matches [ErrInDoubt],
+// nothing was written. Rarely, it reports a conflict because writers kept filling memtables faster
+// than it could validate its reads.
+func (t *Txn) Commit(d Durability) error {
+	if t.managed && !t.snap.closed.Load() {
+		return errTxnManaged
+	}
+	writable := t.sets != nil
+	end, err := t.commit(context.Background())
+	if t.Discard(); err != nil || !writable {
+		return err
+	}
+	return end.await(t.snap.db, d)
+}
+
+// Discard ends the transaction without writing, and closes its iterators, which then report
+// [ErrTxnDone]. It does nothing if the transaction has ended, so it can be deferred.
+func (t *Txn) Discard() {
+	if t.snap.closed.Swap(true) {
+		return
+	}
+	for _, it := range t.iters {
+		if it.isOpen() && it.Close() == nil {
+			it.err = ErrTxnDone
+		}
+	}
+	db, s := t.snap.db, t.sets
+	db.mu.Lock()
+	t.snap.unregisterLocked()
+	db.txns.open--
+	if t.checked.seq >= db.txns.recent.seq {
+		db.txns.recent = t.checked
+	}
+	db.mu.Unlock()
+	if s != nil && s.writes.Writes().Bytes()+s.reads.Size() <= batchKeepBytes {
+		s.writes.Reset()
+		s.reads.Reset()
+		db.txns.sets.Put(s)
+	}
+	t.sets, t.iters = nil, nil
+}
+
+// commitEnd is the WAL position after a commit. log is nil if the transaction wrote nothing.
+type commitEnd struct {
+	log *wal.Writer
+	pos wal.Pos
+}
+
+// await returns when the commit and all earlier ones have the durability d.
+func (e commitEnd) await(db *DB, d Durability) error {
+	if e.log == nil {
+		return db.walFlusher.awaitAll(d)
+	}
+	return db.walFlusher.await(e.log, e.pos, d)
+}
+
+// commit validates the reads and makes the writes visible. A transaction that writes is serialized
+// at its commit, and any other at its snapshot.
+func (t *Txn) commit(ctx context.Context) (end commitEnd, err error) {
+	if err := t.checkEnd(); err != nil || t.sets == nil || t.sets.writes.Writes().Len() == 0 {
+		return end, err
+	}
+	db, b := t.snap.db, t.sets.writes.Writes()
+	t.sets.reads.Sort()
+	if db.pace.active() {
+		if err := db.pace.wait(ctx, b.Bytes()); err != nil {
+			return end, err
+		}
+	}
+	w := prepareBatch(b)
+	if w.Ranges > 0 {
+		if err := db.ranges.enableFormat(); err != nil {
+			return end, err
+		}
+	}
+	if err := t.lockValidated(ctx); err != nil {
+		return end, err
+	}
+	at, links, ok := db.commit.mem.reserve(&w)
+	for !ok {
+		if err := db.rotate(w.nodeBytes, w.Count); err != nil { // keeps the commit lock
+			db.commit.Unlock()
+			return end, err
+		}
+		at, links, ok = db.commit.mem.reserve(&w)
+	}
+	end.log, end.pos = db.commitReserved(&w, at, links)
+	return end, nil
+}
+
+// Validation either scans the memtable entries since a mark, or searches the tree for each read.
+const (
+	// lockedScanEntries is the number of entries that may be scanned under the commit lock. After
+	// unlockedRounds, the writers are evidently faster than the scan, and the limit is lifted.
+	lockedScanEntries = 128
+	unlockedRounds    = 4
+	// firstScanEntries is the number of entries above which the first round searches instead.
+	firstScanEntries = 4096
+	// maxRounds ends a validation during each round of which the memtable was rotated.
+	maxRounds = 32
+)
+
+// lockValidated acquires the commit lock at a moment when no write since the snapshot conflicts
+// with the reads. On error it does not hold the lock.
+//
+// Each round notes the current mark under the lock, and validates up to that mark without it. The
+// last round validates the remainder under the lock. That is allowed only if the remainder is in
+// the active memtable, so it waits neither for the disk nor for an ingestion.
+func (t *Txn) lockValidated(ctx context.Context) error {
+	db := t.snap.db
+	for round, waited := 0, false; round < maxRounds; {
+		db.commit.Acquire()
+		if f := db.failure.Load(); f != nil {
+			db.commit.Unlock()
+			return f.err
+		}
+		if p := db.txns.arbiter.Blocking(t.sets.writes.Writes(), t.priority); p != nil {
+			db.commit.Unlock()
+			if waited && t.managed { // a series of priorities must not starve it, so it joins them
+				return ErrConflict
+			}
+			if err := p.Wait(ctx, db.done); err != nil {
+				return err
+			}
+			waited = true
+			continue
+		}
+		now := db.commit.mem.markAt(db.commit.lastSeq)
+		switch {
+		case t.sets.reads.Empty():
+			return nil
+		case now.seq == t.snap.seq || now.seq == t.checked.seq:
+			t.checked = now
+			return nil
+		case now.continues(t.checked) &&
+			(now.entries-t.checked.entries <= lockedScanEntries || round >= unlockedRounds):
+			db.published.Wait(now.seq)
+			err := t.validate(db.state.Load(), now, true)
+			if err != nil {
+				db.commit.Unlock()
+			}
+			return err
+		}
+		db.commit.Unlock()
+		if err := t.validateUnlocked(now, round); err != nil {
+			return err
+		}
+		round++
+	}
+	return ErrConflict
+}
+
+// validateUnlocked is a round of validation without the commit lock.
+func (t *Txn) validateUnlocked(now commitMark, round int) error {
+	db := t.snap.db
+	if err := db.beginCall(); err != nil {
+		return err
+	}
+	defer db.endCall()
+	db.published.Wait(now.seq)
+	s := db.acquireState() // after the wait, so that it has every write up to now
+	defer db.releaseState(s)
+	scan := now.continues(t.checked) && s.mem == now.mem &&
+		(now.entries-t.checked.entries <= firstScanEntries || round > 0)
+	return t.validate(s, now, scan)
+}
+
+// validate advances t.checked to now, and returns ErrConflict if a write in between affects the
+// reads. s must contain all writes up to now. If scan is set, now must continue t.checked.
+func (t *Txn) validate(s *readState, now commitMark, scan bool) (err error) {
+	search, from := changeSearch{&t.snap, &t.sets.reads}, t.checked
+	found := s.rangeWrites != t.rangeWrites && search.inRanges(s)
+	t.checked, t.rangeWrites = now, s.rangeWrites
+	switch {
+	case found:
+	case scan:
+		found = now.mem.wrote(from.offset, now.offset, t.snap.seq, search.reads)
+	default:
+		found, err = search.inEntries(s, max(from.seq, t.snap.seq), now.seq)
+	}
+	if found {
+		return ErrConflict
+	}
+	return err
+}
