@@ -43,6 +43,11 @@ const (
 	rowPacedLatency  = "paced-p99"
 	rowPacedTail     = "paced-p99.9"
 
+	rowTxnOne         = "txn1-system"
+	rowTxnSixteen     = "txn16-system"
+	rowTxnSyncOne     = "txn1-synced"
+	rowTxnSyncSixteen = "txn16-synced"
+
 	// Run only on request, because it takes ten minutes.
 	rowSustained = "sustained"
 
@@ -85,6 +90,10 @@ func (c *config) rows() []row {
 		{rowSyncOne, "synced, 1 writer", false},
 		{rowSyncSixteen, "synced, 16 writers", false},
 		{rowSyncMany, "synced, 256 writers", false},
+		{rowTxnOne, "transactions surviving kill -9, 1 writer", false},
+		{rowTxnSixteen, "transactions surviving kill -9, 16 writers", false},
+		{rowTxnSyncOne, "transactions, synced, 1 writer", false},
+		{rowTxnSyncSixteen, "transactions, synced, 16 writers", false},
 		{rowReadLeft, "readrandom, left", false},
 		{rowReadCompact, "readrandom, compacted", false},
 		{rowZipfLeft, "readzipfian, left", false},

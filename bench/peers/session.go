@@ -90,7 +90,7 @@ func (s *session) note(format string, a ...any) {
 func runStore(s *session, open opener) error {
 	stages := []func(opener) error{
 		s.stageSequential, s.stageSystem, s.stageWriters, s.stageTree, s.stageSynced,
-		s.stageSustained,
+		s.stageTransactions, s.stageSustained,
 	}
 	switch {
 	case s.Large:

@@ -27,7 +27,8 @@ type settings struct {
 	Class         class
 	CacheBytes    int64
 	MemtableBytes int64
-	Writers       int // concurrent writers, for engines that batch by count
+	Writers       int  // concurrent writers, for engines that batch by count
+	Transactions  bool // detect conflicts, for engines that can switch that off
 }
 
 // store is an open database of one engine. All engines implement Target.Settle by the same rule
@@ -71,8 +72,12 @@ func (e *engine) row(name string) bool { _, out := e.skip[name]; return !out }
 // engines returns all engines in column order, with kvd first.
 func engines() []*engine {
 	return []*engine{
-		kvdEngine(), pebbleEngine(), badgerEngine(), goleveldbEngine(), bboltEngine(),
-		rocksdbEngine(),
+		kvdEngine(),
+		withoutTransactions(pebbleEngine(), "no transactions"),
+		badgerEngine(),
+		withoutTransactions(goleveldbEngine(), "each of its transactions writes an SSTable"),
+		bboltEngine(),
+		withoutTransactions(rocksdbEngine(), "db_bench has no such workload"),
 	}
 }
 

@@ -24,14 +24,14 @@ type badgerStore struct {
 }
 
 // openBadger keeps values in the LSM tree, as they are far below the value log threshold. It
-// disables conflict detection, which a plain put does not need, and runs two compactors, the
-// minimum that Badger allows.
+// detects conflicts only in the transaction rows, because a plain put does not need that, and runs
+// two compactors, the minimum that Badger allows.
 func openBadger(dir string, o settings) (store, error) {
 	opts := badger.DefaultOptions(dir).
 		WithLogger(nil).
 		WithMetricsEnabled(false).
 		WithSyncWrites(o.Class == synced).
-		WithDetectConflicts(false).
+		WithDetectConflicts(o.Transactions).
 		WithValueThreshold(min(1<<20, o.MemtableBytes/10)). // Badger refuses more
 		WithMemTableSize(o.MemtableBytes).
 		WithBlockCacheSize(o.CacheBytes).
