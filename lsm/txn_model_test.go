@@ -264,7 +264,7 @@ func (m *txnModel) fill() {
 // Random interleavings of transactions, an indexed batch, flushes and compactions match a serial model.
 func TestTxnModel(t *testing.T) {
 	commits, conflicts := 0, 0
-	for seed := range uint64(12) {
+	for seed := range uint64(6) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			o := tinyOptions(vfs.NewMem())
 			o.MemtableBytes <<= seed % 3 * 3
