@@ -187,6 +187,9 @@ func TestVersionsOfClosedSnapshotsLeaveTheDisk(t *testing.T) {
 	} {
 		for _, reopened := range []bool{false, true} {
 			for _, deleted := range []bool{false, true} {
+				if reopened != deleted && byForm(true, true, false) {
+					continue // only the long form tries every combination
+				}
 				t.Run(fmt.Sprintf("%s reopened=%v deleted=%v", name, reopened, deleted),
 					func(t *testing.T) {
 						s := newGarbageStory(t, o)

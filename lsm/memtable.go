@@ -2,6 +2,7 @@ package lsm
 
 import (
 	"bytes"
+	"math"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -17,8 +18,9 @@ import (
 // memtableBytesMin leaves space for the head node of the skip list and a few entries.
 const memtableBytesMin = 1 << 10
 
-// memtableBytesMax keeps the index of a word within 32 bits.
-const memtableBytesMax = 16 << 30
+// memtableBytesMax keeps the index of a word within 32 bits. On a 32-bit platform it is 128 MiB, so
+// that memindex.MaxArenas arenas and the largest block cache fit in the address space.
+const memtableBytesMax = min(16<<30, math.MaxInt/16+1)
 
 // memtable holds the newest writes, which its WAL segment can recover. Committing goroutines fill
 // it. It is then frozen and flushed, and its arena is reused.

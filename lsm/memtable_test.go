@@ -458,7 +458,7 @@ func TestCloseFreesOrderOfMemtable(t *testing.T) {
 	mem := vfs.NewMem()
 	o := Options{FS: mem}
 	db := mustOpen(t, "data", o)
-	const entries = 40_000 // two megabytes to order
+	const entries = 50_000 // enough for an off-heap run on 32-bit platforms too
 	for i := range entries {
 		if err := db.Put(fmt.Appendf(nil, "%d", i), nil, NoSync); err != nil {
 			t.Fatal(err)

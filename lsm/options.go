@@ -22,9 +22,11 @@ type Options struct {
 	Logger *slog.Logger
 	// MemtableBytes is the size of one memtable, at most 16 GiB. The memtable's index adds one
 	// eighth to this size. Up to three memtables hold unflushed writes. During sustained writes,
-	// the memory of two more is kept for reuse. 0 means 64 MiB.
+	// the memory of two more is kept for reuse. 0 means 64 MiB. On a 32-bit platform, a value above
+	// 128 MiB is reduced to 128 MiB.
 	MemtableBytes int64
 	// CacheBytes is the size of the block cache. 0 means 64 MiB. A negative value disables it.
+	// On a 32-bit platform, a value above 1 GiB is reduced to 1 GiB.
 	CacheBytes int64
 	// MaxOpenFiles limits how many SSTables are open at the same time. Beyond the limit, the files
 	// that were not read recently are closed, and reopened when needed. Their indexes and filters

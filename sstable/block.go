@@ -43,7 +43,7 @@ type block struct {
 	owner uint32 // Reader.cacheID, or 0 if no slot refers to the frame
 	index uint32 // of the block in its table
 
-	_ [16]byte // pads the struct to frameUnit
+	_ [64 - 6*bits.UintSize/8]byte // pads the struct to frameUnit
 }
 
 const _ = uint(frameUnit-unsafe.Sizeof(block{})) + uint(unsafe.Sizeof(block{})-frameUnit) // equal
@@ -64,7 +64,7 @@ func searchTableBytes(data []byte) int {
 		return 0
 	}
 	// An entry and its offset take at least four bytes. decodeBlock rejects a larger count.
-	n := min(int(binary.LittleEndian.Uint32(data)), len(data)/4)
+	n := int(min(uint(binary.LittleEndian.Uint32(data)), uint(len(data)/4)))
 	return 8 * (n + 1)
 }
 
@@ -83,7 +83,7 @@ func decodeBlock(b *block, data, table []byte) (reason string) {
 	if flags != want || data[7] != 0 {
 		return "unknown flags in block header"
 	}
-	if n == 0 || n > len(data)/width || blockHeaderBytes+prefix+width*n > len(data) {
+	if n <= 0 || n > len(data)/width || blockHeaderBytes+prefix+width*n > len(data) {
 		return "block is shorter than its entries"
 	}
 	if len(table) != 8*(n+1) {

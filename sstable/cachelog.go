@@ -1,6 +1,7 @@
 package sstable
 
 import (
+	"math"
 	"slices"
 	"unsafe"
 
@@ -11,8 +12,9 @@ const (
 	// frameUnit is the granularity of frame sizes: two cache lines. The first unit of a frame holds
 	// the block struct, and the search table and payload follow.
 	frameUnit     = 128
-	maxCacheBytes = 1 << 38 // a slot holds a 32-bit offset in frameUnits
 	maxBatchBytes = 1 << 20
+	// A slot holds a 32-bit offset in frameUnits. On a 32-bit platform, the limit is 1 GiB.
+	maxCacheBytes = min(1<<38, math.MaxInt/2+1)
 )
 
 // cacheLog manages the memory of a Cache as a circular log of frames. Positions increase

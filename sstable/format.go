@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 
 	"github.com/cespare/xxhash/v2"
 
@@ -141,6 +142,8 @@ func decodeFooter(p []byte, size uint64) (f footer, reason string) {
 		return f, "sections are not contiguous"
 	case f.properties.length > maxPropertiesBytes:
 		return f, "properties are too long"
+	case max(f.filter.length, f.index.length) > math.MaxInt:
+		return f, "filter or index is too long for a 32-bit platform"
 	}
 	return f, ""
 }

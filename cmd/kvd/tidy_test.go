@@ -506,7 +506,7 @@ func TestTidyMmap(t *testing.T) {
 		mapped += calls
 		if calls > 0 && (s.path != "sstable/offheap/memory.go" ||
 			calls != strings.Count(s.text, "unix.Mmap(-1, 0, ") ||
-			!strings.Contains(s.text, "unix.MAP_PRIVATE|unix.MAP_ANON|unix.MAP_NORESERVE)")) {
+			!strings.Contains(s.text, "unix.MAP_PRIVATE|unix.MAP_ANON|mapNoReserve)")) {
 			t.Errorf("%s maps memory", s.path)
 		}
 	}

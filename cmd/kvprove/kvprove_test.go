@@ -89,8 +89,8 @@ tests: ./cmd/kvprove ^TestLedger$
 // TestSeededBugIsCaught runs one seeded bug against a test that catches it, an unrelated test and a
 // missing test, and then makes its patch stale.
 func TestSeededBugIsCaught(t *testing.T) {
-	if testing.Short() {
-		t.Skip("too long for -short")
+	if testing.Short() || os.Getenv("KVD_TEST_LONG") == "" {
+		t.Skip("compiles and links three test binaries; set KVD_TEST_LONG=1 to run it")
 	}
 	inRoot(t)
 	x, err := parseSeededBug("counters", []byte(counterPatch))

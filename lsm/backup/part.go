@@ -9,6 +9,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"net/url"
 	"path"
 	"strings"
@@ -189,10 +190,12 @@ func (p *Part) withFiles(ctx context.Context, s tier.Store) (*Part, error) {
 
 // readPart reads a part with one request. Unless whole is set, it reads only the header.
 func readPart(ctx context.Context, s tier.Store, o tier.Object, whole bool) (p Part, err error) {
-	data := make([]byte, o.Size)
 	if !whole {
-		data = data[:min(o.Size, maxHeaderBytes)]
+		o.Size = min(o.Size, maxHeaderBytes)
+	} else if o.Size > math.MaxInt {
+		return p, fmt.Errorf("backup file list %s is too large for a 32-bit platform", o.Name)
 	}
+	data := make([]byte, o.Size)
 	if err = s.ReadAt(ctx, o.Name, data, 0); err == nil {
 		if whole {
 			p, err = decode(data)

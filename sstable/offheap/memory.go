@@ -1,6 +1,8 @@
 package offheap
 
 import (
+	"fmt"
+	"math"
 	"sync/atomic"
 	"unsafe"
 
@@ -26,16 +28,21 @@ func Mapped() int64 { return mapped.Load() }
 //
 // Pages are committed on first access. Alloc requests huge pages where available, because each
 // small page costs a fault of 1 to 4 us on virtual machines, and most lookups would miss the TLB.
+//
+// A size that does not fit in the address space fails with an error that wraps ENOMEM.
 func Alloc(bytes, mappedMin int64) (Memory, error) {
+	if bytes > math.MaxInt-7 { // the conversion to int would map fewer bytes than the slices cover
+		return Memory{}, fmt.Errorf("%d bytes exceed the address space: %w", bytes, unix.ENOMEM)
+	}
 	n := (bytes + 7) / 8
 	if n*8 < mappedMin {
 		words := make([]uint64, max(n, 64)) // the runtime aligns 512 bytes and more to 64
 		return view(words[:n:n]), nil
 	}
 	mem, err := unix.Mmap(-1, 0, int(n*8), unix.PROT_READ|unix.PROT_WRITE,
-		unix.MAP_PRIVATE|unix.MAP_ANON|unix.MAP_NORESERVE)
+		unix.MAP_PRIVATE|unix.MAP_ANON|mapNoReserve)
 	if err != nil {
-		return Memory{}, err
+		return Memory{}, fmt.Errorf("map %d bytes of memory: %w", n*8, err)
 	}
 	adviseHuge(mem)
 	m := view(unsafe.Slice((*uint64)(unsafe.Pointer(unsafe.SliceData(mem))), n))

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -142,7 +143,7 @@ func (im *Importer) loadChecked(it formats.Pair) ([]byte, error) {
 		return nil, &lsm.KeySizeError{Bytes: len(it.Key), Max: keyMax}
 	}
 	if it.Size > int64(valueMax) { // no need to read the file
-		return nil, &lsm.ValueSizeError{Bytes: int(it.Size), Max: valueMax}
+		return nil, &lsm.ValueSizeError{Bytes: int(min(it.Size, math.MaxInt)), Max: valueMax}
 	}
 	value, err := im.Load(it)
 	if err == nil && len(value) > valueMax { // the file has grown

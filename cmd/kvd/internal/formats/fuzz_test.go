@@ -211,7 +211,10 @@ func TestDecodeMarksMalformedInput(t *testing.T) {
 
 // BenchmarkForms reads a million pairs of each form, and writes none.
 func BenchmarkForms(b *testing.B) {
-	const pairs = 1_000_000
+	pairs := 1_000_000
+	if testing.Short() {
+		pairs = 10_000
+	}
 	for form, line := range map[string]string{
 		"a.csv":   "user:%07d,\"Name, and a street of some length %[1]d\"\n",
 		"a.jsonl": `{"key":"user:%07d","value":"Name, and a street of some length %[1]d"}` + "\n",
