@@ -36,7 +36,8 @@ func filterShape(keys, bitsPerKey int) (lines int, probes uint32) {
 	if bitsPerKey <= 0 || keys == 0 {
 		return 0, 0
 	}
-	lines = min((keys*bitsPerKey+lineBits-1)/lineBits, math.MaxUint32)
+	bits := int64(keys) * int64(bitsPerKey) // can overflow a 32-bit int
+	lines = int(min((bits+lineBits-1)/lineBits, math.MaxUint32))
 	return lines, uint32(min(max(bitsPerKey*6/10, 1), maxProbes))
 }
 
