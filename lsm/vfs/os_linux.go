@@ -128,6 +128,7 @@ func statfs(dirfd int, base string) (used, capacity int64, err error) {
 	if err := unix.Fstatfs(fd, &info); err != nil {
 		return 0, 0, err
 	}
-	used = int64(info.Blocks-info.Bfree) * info.Bsize
-	return used, used + int64(info.Bavail)*info.Bsize, nil
+	blockBytes := int64(info.Bsize) // the type of the field depends on the architecture
+	used = int64(info.Blocks-info.Bfree) * blockBytes
+	return used, used + int64(info.Bavail)*blockBytes, nil
 }
