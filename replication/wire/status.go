@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 
 	"kvd/lsm/kv"
 	"kvd/replication/fields"
@@ -223,7 +224,7 @@ func (d *Decoder) size() int {
 		d.Fail("size out of range")
 		return 0
 	}
-	return int(n)
+	return int(min(n, math.MaxInt)) // a 64-bit peer can report more than a 32-bit int holds
 }
 
 func (d *Decoder) varint() int64 {

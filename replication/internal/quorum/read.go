@@ -1,6 +1,7 @@
 package quorum
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -161,7 +162,9 @@ func (qm *Mode) readOrder(part ring.Partition, strict bool) (order []ring.NodeID
 		}
 		return qm.env.Links[id].Cost(qm.env.Now.Since)
 	}
-	slices.SortStableFunc(order, func(a, b ring.NodeID) int { return int(cost(a) - cost(b)) })
+	slices.SortStableFunc(order, func(a, b ring.NodeID) int {
+		return cmp.Compare(cost(a), cost(b))
+	})
 	missing := len(owners) - len(order)
 	if strict || missing == 0 {
 		return order
