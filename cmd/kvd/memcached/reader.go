@@ -22,8 +22,10 @@ type reader struct {
 	tcp.Buffer
 	isAuthenticated bool // if false, tighter size limits apply
 	need            int  // total size of the incomplete command, if known
-	skip            int  // remaining bytes of a discarded data block, including CRLF
 	words           [][]byte
+	// skip is the number of remaining bytes of a discarded data block, including CRLF. It can
+	// exceed a 32-bit int.
+	skip int64
 }
 
 const (
@@ -102,12 +104,12 @@ func (r *reader) next() (q request, err error) {
 		r.take(end + 1)
 		return q, err
 	}
-	whole := end + 1 + size + len(newline)
 	if err != nil || q.isDiscarded {
-		r.skip = size + len(newline)
+		r.skip = int64(size) + int64(len(newline))
 		r.take(end + 1)
 		return q, err
 	}
+	whole := end + 1 + size + len(newline)
 	if r.need = whole; len(held) < whole {
 		return q, errMore
 	}
@@ -126,9 +128,9 @@ func (r *reader) discard() error {
 	if r.skip == 0 {
 		return nil
 	}
-	n := min(r.skip-len(newline), len(r.Buf)-r.From)
+	n := min(int(r.skip-int64(len(newline))), len(r.Buf)-r.From)
 	r.take(n)
-	if r.skip -= n; len(r.Buf)-r.From < r.skip {
+	if r.skip -= int64(n); int64(len(r.Buf)-r.From) < r.skip {
 		return errMore
 	}
 	if !bytes.HasPrefix(r.Buf[r.From:], []byte(newline)) {

@@ -43,7 +43,7 @@ func (s *Server) share(c *Conn) {
 	}) != nil || err != nil {
 		return
 	}
-	l := s.loops[int(c.ID)%len(s.loops)]
+	l := s.loops[uint(c.ID)%uint(len(s.loops))]
 	k := &socket{fd: fd, loop: l, conn: c, local: conn.LocalAddr(), remote: conn.RemoteAddr(),
 		isTaken: true}
 	_ = conn.Close() // removes the connection from the Go poller
