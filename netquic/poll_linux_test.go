@@ -101,8 +101,24 @@ func TestPollsAreCountedOnce(t *testing.T) {
 	}
 	wg.Wait()
 	polled, wall := procs.PolledSoFar()-before, time.Since(start)
-	if polled <= 0 || polled > wall {
+	if polled > wall {
 		t.Errorf("%v were polled for in %v", polled, wall)
+	}
+	// Where system calls are slow, as on 386, no iteration may be short enough to count.
+	if last := pollEpoch.Add(time.Duration(pollTimes.last.Load())); last.Before(start) {
+		t.Error("polling did not advance the shared clock")
+	}
+}
+
+func TestOnlyShortIntervalsCountAsPolling(t *testing.T) {
+	var c pollClock
+	before, now := procs.PolledSoFar(), pollEpoch
+	for _, interval := range []time.Duration{time.Second, time.Microsecond, contendedYield, 2 * time.Microsecond} {
+		now = now.Add(interval)
+		c.tick(now)
+	}
+	if polled := procs.PolledSoFar() - before; polled != 3*time.Microsecond {
+		t.Errorf("%v counted as polling, want 3us", polled)
 	}
 }
 

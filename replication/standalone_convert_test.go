@@ -165,6 +165,7 @@ func (g *grower) write() {
 // cutPower has everything that was not synced lost, or a part of it.
 func (g *grower) cutPower() {
 	g.disk = g.disk.Crash(g.rng, vfs.CrashMode(g.rng.IntN(int(vfs.KeepOne)+1)))
+	_ = g.db.Close() // frees its off-heap memory; it writes only to the disk from before the crash
 	g.open()
 }
 

@@ -43,7 +43,10 @@ func TestAloneWhileItsObjectStoreHangs(t *testing.T) {
 		db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), ScrubPeriod: -1, CacheBytes: -1,
 			Compaction: compaction.Config{TableBytes: 64 << 10},
 			Tier:       lsm.Tier{Store: store, After: time.Minute, Keep: time.Hour}})
-		if err := errors.Join(err, FoundAlone(db)); err != nil {
+		if err == nil {
+			err = FoundAlone(db)
+		}
+		if err != nil {
 			t.Fatal(err)
 		}
 		defer db.Close()

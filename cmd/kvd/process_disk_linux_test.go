@@ -100,7 +100,7 @@ func (d *smallDisk) used() int64 {
 	if err := unix.Statfs(d.dir, &s); err != nil {
 		d.t.Error(err)
 	}
-	return int64(s.Blocks-s.Bfree) * s.Bsize
+	return int64(s.Blocks-s.Bfree) * int64(s.Bsize)
 }
 
 // fillDisks is the part of TestProcessDiskFull that runs in the child process.

@@ -47,10 +47,10 @@ func shift(at time.Time, by time.Duration) time.Time {
 }
 
 // wantTTL allows for the time that a slow test takes.
-func wantTTL(t *testing.T, c *terminal, key string, want int) {
+func wantTTL(t *testing.T, c *terminal, key string, want int64) {
 	t.Helper()
 	reply := c.do("TTL " + key)
-	if got, err := strconv.Atoi(reply[1:]); err != nil || got > want || got < want-120 {
+	if got, err := strconv.ParseInt(reply[1:], 10, 64); err != nil || got > want || got < want-120 {
 		t.Errorf("TTL %s is %s, want %d", key, reply, want)
 	}
 }
