@@ -18,7 +18,7 @@ import (
 func BenchmarkPull(b *testing.B) {
 	for _, valueBytes := range []int{100, 1000, 100_000} {
 		b.Run(fmt.Sprint(valueBytes), func(b *testing.B) {
-			const partBytes = 256 << 20
+			partBytes := byForm(8<<20, 256<<20, 256<<20)
 			source := benchReplica(b)
 			total := fillPartition(b, source, valueBytes, partBytes)
 			b.SetBytes(int64(total))

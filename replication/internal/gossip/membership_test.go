@@ -252,7 +252,7 @@ func TestHeartbeatSpreadsInLogarithmicRounds(t *testing.T) {
 	t.Parallel()
 	for _, n := range []int{3, 10, 25, 50} {
 		var rounds []float64
-		for seed := uint64(1); seed <= 10; seed++ {
+		for seed := uint64(1); seed <= byForm[uint64](3, 3, 10); seed++ {
 			g := newGossipNet(n, seed)
 			g.run(20*time.Second, nil)
 			beat := g.members[0].table[0].heartbeat + 1
@@ -274,7 +274,7 @@ func TestHeartbeatSpreadsInLogarithmicRounds(t *testing.T) {
 			rounds = append(rounds, (g.now - began).Seconds())
 		}
 		worst, limit := slices.Max(rounds), math.Log2(float64(n))+2
-		t.Logf("%d members: %.1f rounds at most in 10 seeds", n, worst)
+		t.Logf("%d members: %.1f rounds at most in %d seeds", n, worst, len(rounds))
 		if worst > limit {
 			t.Errorf("%d members: more than %.1f rounds", n, limit)
 		}
