@@ -131,6 +131,9 @@ func (s *scanStory) walk(newIter func(IterOptions) *Iter, model map[string]strin
 func TestScanRunsAgainstModel(t *testing.T) {
 	inRun, moves := 0, 0
 	for seed := range 36 {
+		if defaultModelSeeds < 1000 && seed%7 != 0 { // under the race detector, one seed per key shape
+			continue
+		}
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			r := rand.New(rand.NewPCG(uint64(seed), 1))
 			o := Options{
