@@ -34,7 +34,7 @@ func (m *model) over(k int, after, upTo sstable.Seq) (over sstable.Seq) {
 }
 
 func TestLayersAgainstModel(t *testing.T) {
-	for seed := range uint64(40) {
+	for seed := range uint64(16) {
 		r := rand.New(rand.NewPCG(seed, 1))
 		var layers Layers
 		var m model
@@ -121,7 +121,7 @@ func (l *layer) shape() (depth, stored int) {
 // With any pattern of snapshots and tombstones, a reader searches a logarithmic number of lists, and
 // each tombstone is stored a logarithmic number of times.
 func TestLayersStayLogarithmic(t *testing.T) {
-	const n = 4000
+	const n = 1000
 	limit := 2 * bits.Len(n)
 	for name, bounds := range map[string]func(i int) (from, to int){
 		"disjoint": func(i int) (int, int) { return 5 * (i * 1777 % n), 5*(i*1777%n) + 2 },

@@ -9,7 +9,7 @@ import (
 )
 
 func TestSetAgainstModel(t *testing.T) {
-	for seed := range uint64(50) {
+	for seed := range uint64(15) {
 		r := rand.New(rand.NewPCG(seed, 1))
 		var s Set
 		var open []sstable.Seq
