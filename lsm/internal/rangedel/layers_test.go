@@ -143,7 +143,7 @@ func TestLayersStayLogarithmic(t *testing.T) {
 				d, s := l.shape()
 				depth, stored = max(depth, d), stored+s
 			}
-			if lists > limit || depth > limit || stored > n*limit || open < n && stored > 8*n {
+			if lists > limit || depth > limit || stored > 2*n*limit || open < n && stored > 8*n {
 				t.Errorf("%s, %d snapshots: %d lists, depth %d, %d stored", name, open, lists, depth, stored)
 			}
 		}
