@@ -60,15 +60,3 @@ func TestCoveredInputsAreNotOpened(t *testing.T) {
 		t.Errorf("%v, %+v, inputs %v", err, result, j.Inputs)
 	}
 }
-
-// A range tombstone in a memtable would delete a newer entry whose sequence number was zeroed.
-func TestEntriesNewerThanAMemtableKeepTheirSequenceNumbers(t *testing.T) {
-	for seq, want := range map[sstable.Seq]sstable.Seq{9: 0, 10: 10, 11: 11} {
-		r := makeVersionFilter(nil, nil)
-		r.unflushed = 10
-		trailer, _, _, err := r.step(sstable.MakeKey([]byte("k"), seq, sstable.KindPut))
-		if got := (sstable.Key{Trailer: trailer}).Seq(); err != nil || got != want {
-			t.Errorf("%d became %d, want %d: %v", seq, got, want, err)
-		}
-	}
-}

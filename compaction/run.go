@@ -57,10 +57,6 @@ type Env struct {
 	// Deleted holds the range tombstones that the job may apply. They must be durable, and no
 	// snapshot may be older than any of them. An input that they cover entirely is not read.
 	Deleted RangeTombstones
-	// Unflushed, if not 0, is the lowest sequence number that may still be in a memtable. Entries
-	// from there on keep their sequence numbers, because an older range tombstone may be missing
-	// from Deleted. Only an ingested table has such entries.
-	Unflushed sstable.Seq
 }
 
 // Stats counts the work of one job. All counts are zero for a trivial move.
@@ -111,7 +107,7 @@ func Run(ctx context.Context, j Job, c Config, e Env) (Result, error) {
 		}
 		r.splitter.tableBytes, r.splitter.cuts = j.TableBytes, j.Cuts
 		r.filter.intraL0 = j.Target == 0
-		r.filter.deleted, r.filter.unflushed = e.Deleted, e.Unflushed
+		r.filter.deleted = e.Deleted
 		if len(j.Below) > 0 {
 			r.splitter.grandparents = j.Below[0]
 		}

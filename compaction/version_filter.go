@@ -41,7 +41,6 @@ type versionFilter struct {
 	below     []runCursor
 	deleted   RangeTombstones // those that end after the current key
 	intraL0   bool            // the target is L0, so any key may have older versions elsewhere
-	unflushed sstable.Seq     // see Env.Unflushed
 
 	user    []byte // copy of the user key of the previous entry
 	trailer uint64 // trailer of the previous entry
@@ -104,7 +103,7 @@ func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey 
 	if k.Kind() == sstable.KindDelete {
 		return 0, dropped, newKey, nil
 	}
-	if over > 0 || r.unflushed > 0 && k.Seq() >= r.unflushed {
+	if over > 0 {
 		return k.Trailer, keep, newKey, nil // zeroing would expose it to a range tombstone
 	}
 	return uint64(k.Kind()), keep, newKey, nil

@@ -328,7 +328,6 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 		},
 		Snapshots: snapshots,
 		Deleted:   deleted,
-		Unflushed: s.flushed() + 1,
 	})
 	if err != nil {
 		return err
