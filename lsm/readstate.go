@@ -60,7 +60,8 @@ func (s *readState) get(dst, user []byte, at sstable.Seq, wait readTier) ([]byte
 }
 
 // acquireView returns the current state, with a reference, and a sequence number at which to read
-// it. The state contains every range tombstone up to that number. It is nil if the DB is closed.
+// it. The state contains every write up to that number; a scan that missed one could record a
+// tombstone span over a live key. The state is nil if the DB is closed.
 func (db *DB) acquireView() (*readState, sstable.Seq) {
 	for {
 		s := db.acquireState()
@@ -68,7 +69,8 @@ func (db *DB) acquireView() (*readState, sstable.Seq) {
 			return nil, 0
 		}
 		seq := db.published.Seq() // after the state; see DB.get
-		if now := db.state.Load(); now != nil && now.rangeWrites == s.rangeWrites {
+		if now := db.state.Load(); now != nil && now.mem == s.mem &&
+			now.rangeWrites == s.rangeWrites {
 			return s, seq
 		}
 		db.releaseState(s)
