@@ -137,11 +137,12 @@ func (cp *compactor) compactAtOpen() {
 // skipping their tombstones. A nil bound is unbounded. It returns immediately. The compaction
 // starts when no other is due, and does not include memtables. The request is ignored if another is
 // pending or if there are snapshots, which may need the deleted data. Readers simply request it
-// again.
+// again. Transactions do not count, because they are short and a busy program always has some.
 func (cp *compactor) requestCompaction(lower, upper []byte) {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
-	if cp.requested != nil || cp.db.snapshots.Len() > 0 || cp.db.closing || cp.db.opts.ReadOnly {
+	if cp.requested != nil || cp.db.snapshots.Len() > cp.db.txns.open || cp.db.closing ||
+		cp.db.opts.ReadOnly {
 		return
 	}
 	levels, deletions := &cp.db.state.Load().version.levels, uint64(0)

@@ -67,7 +67,9 @@ func (d *idleDetector) armLocked() (looks bool) {
 // holds DB.mu.
 func (d *idleDetector) snapshotClosedLocked() {
 	if !d.snapshotClosed { // otherwise a series of closes would postpone the timer forever
+		idle, seen := d.idle, d.seen
 		d.snapshotClosed = d.armLocked()
+		d.idle = idle && d.seen == seen // the compactor may not have consumed it yet
 	}
 }
 

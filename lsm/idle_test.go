@@ -182,3 +182,16 @@ func TestIdleDetectorStopsAfterClose(t *testing.T) {
 	mustClose(t, db)
 	db.writeIdle.onTimer()
 }
+
+// Every transaction closes a snapshot, so a stream of them must not cancel the idle work.
+func TestClosedSnapshotKeepsIdleWork(t *testing.T) {
+	db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
+	defer db.Close()
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	db.writeIdle.idle = true
+	db.writeIdle.snapshotClosedLocked()
+	if !db.writeIdle.consumeLocked(db.published.Seq()) {
+		t.Error("the idle period was lost")
+	}
+}
