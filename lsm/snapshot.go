@@ -103,12 +103,13 @@ type changeSearch struct {
 	reads *txn.ReadSet // sorted
 }
 
-// inRanges searches the range tombstones of s.
-func (c changeSearch) inRanges(s *readState) bool {
+// inRanges searches the range tombstones of s that are newer than after, and may also search older
+// ones that are newer than the snapshot.
+func (c changeSearch) inRanges(s *readState, after sstable.Seq) bool {
 	if len(s.ranges) == 0 {
 		return false
 	}
-	for _, t := range s.ranges.Within(c.snap.seq, sstable.SeqMax) {
+	for _, t := range s.ranges.Within(after, sstable.SeqMax) {
 		if t.Seq > c.snap.seq && c.reads.Overlaps(t.Lower, t.Upper) {
 			return true
 		}

@@ -42,7 +42,7 @@ const MaxTxnReadBytes = txn.MaxReadBytes
 // range from the seek key to the last key returned, or to the iterator's bound if it reached the
 // end. Moving backward, the smallest key within the bounds already counts as the end.
 //
-// A write or read that returns an error leaves the transaction unchanged and usable. Like a
+// A write or read that returns an error leaves the transaction usable. Like a
 // [Snapshot], a transaction keeps compactions from dropping old data until it ends. [DB.Close] does
 // not wait for it; its reads and writes then return [ErrClosed]. A Txn is not safe for concurrent
 // use.
@@ -51,6 +51,7 @@ type Txn struct {
 	sets    *txnSets // nil if read-only or ended
 	iters   []*Iter  // includes all that are open
 	managed bool     // by Update or View
+	isRetry bool     // an earlier attempt has served the write delay
 
 	priority    *txn.Priority
 	checked     commitMark // validation has covered the writes up to it, which are visible
@@ -146,7 +147,7 @@ func (u *update) attempt() (end commitEnd, retry bool, err error) {
 		return end, false, err
 	}
 	defer t.Discard()
-	t.managed, t.priority = true, p
+	t.managed, t.priority, t.isRetry = true, p, u.retries.Conflicts > 0
 	if err := u.fn(t); err != nil {
 		return end, false, err
 	}
@@ -304,8 +305,9 @@ func (t *Txn) checkEnd() error {
 //
 // Commit returns [ErrConflict], [ErrIterOpen], an error from reading the SSTables written since the
 // transaction began, or one of the errors of [DB.Put]. Unless the error matches [ErrInDoubt],
-// nothing was written. Rarely, it reports a conflict because writers kept filling memtables faster
-// than it could validate its reads.
+// nothing was written. Commit waits for transactions that have priority (see [DB.UpdateContext]).
+// Rarely, it reports a conflict because it waited for too many of them, or because writers kept
+// filling memtables faster than it could validate its reads.
 func (t *Txn) Commit(d Durability) error {
 	if t.managed && !t.snap.closed.Load() {
 		return errTxnManaged
@@ -367,7 +369,7 @@ func (t *Txn) commit(ctx context.Context) (end commitEnd, err error) {
 	}
 	db, b := t.snap.db, t.sets.writes.Writes()
 	t.sets.reads.Sort()
-	if db.pace.active() {
+	if db.pace.active() && !t.isRetry {
 		if err := db.pace.wait(ctx, b.Bytes()); err != nil {
 			return end, err
 		}
@@ -413,7 +415,7 @@ const (
 // the active memtable, so it waits neither for the disk nor for an ingestion.
 func (t *Txn) lockValidated(ctx context.Context) error {
 	db := t.snap.db
-	for round, waited := 0, false; round < maxRounds; {
+	for round, waits := 0, 0; round < maxRounds; {
 		db.commit.Acquire()
 		if f := db.failure.Load(); f != nil {
 			db.commit.Unlock()
@@ -421,13 +423,14 @@ func (t *Txn) lockValidated(ctx context.Context) error {
 		}
 		if p := db.txns.arbiter.Blocking(t.sets.writes.Writes(), t.priority); p != nil {
 			db.commit.Unlock()
-			if waited && t.managed { // a series of priorities must not starve it, so it joins them
+			// A series of priorities must not starve it. Update retries, and then joins them.
+			if waits > 0 && t.managed || waits == maxRounds {
 				return ErrConflict
 			}
 			if err := p.Wait(ctx, db.done); err != nil {
 				return err
 			}
-			waited = true
+			waits++
 			continue
 		}
 		now := db.commit.mem.markAt(db.commit.lastSeq)
@@ -474,14 +477,15 @@ func (t *Txn) validateUnlocked(now commitMark, round int) error {
 // reads. s must contain all writes up to now. If scan is set, now must continue t.checked.
 func (t *Txn) validate(s *readState, now commitMark, scan bool) (err error) {
 	search, from := changeSearch{&t.snap, &t.sets.reads}, t.checked
-	found := s.rangeWrites != t.rangeWrites && search.inRanges(s)
+	after := max(from.seq, t.snap.seq)
+	found := s.rangeWrites != t.rangeWrites && search.inRanges(s, after)
 	t.checked, t.rangeWrites = now, s.rangeWrites
 	switch {
 	case found:
 	case scan:
 		found = now.mem.wrote(from.offset, now.offset, t.snap.seq, search.reads)
 	default:
-		found, err = search.inEntries(s, max(from.seq, t.snap.seq), now.seq)
+		found, err = search.inEntries(s, after, now.seq)
 	}
 	if found {
 		return ErrConflict

@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	"kvd/lsm/ingest"
 	"kvd/lsm/vfs"
 )
 
@@ -239,8 +240,10 @@ func (m *txnModel) step() {
 	case kind < 92:
 		m.commit(c, c.readWriter.(*Txn))
 		m.clients[n] = nil
-	case kind < 96:
+	case kind < 95:
 		m.closeIters(c)
+	case kind < 96:
+		m.ingest()
 	case kind < 98: // more entries than a commit scans under the lock
 		m.fill()
 	case kind < 99:
@@ -248,6 +251,28 @@ func (m *txnModel) step() {
 	default:
 		m.must(m.db.Compact(context.Background(), nil, nil))
 	}
+}
+
+// ingest writes one key by ingestion, and sometimes another by its overlay.
+func (m *txnModel) ingest() {
+	c, i, j := &modelClient{}, m.key(), m.key()
+	m.values++
+	c.own[i], c.wrote[i] = fmt.Sprint(m.values), true
+	builder, err := ingest.NewBuilder("external", ingest.Options{FS: m.db.baseFS})
+	m.must(err)
+	m.must(builder.Put(txnKey(i), []byte(c.own[i])))
+	paths, err := builder.Finish()
+	m.must(err)
+	var o IngestOptions
+	if m.IntN(2) == 0 {
+		c.own[j], c.wrote[j] = "", true
+		o.Overlay = func(b *Batch, _ func([]byte) ([]byte, error)) error {
+			b.Delete(txnKey(j))
+			return nil
+		}
+	}
+	m.must(m.db.Ingest(m.Context(), paths, o))
+	m.applied(c)
 }
 
 func (m *txnModel) fill() {
@@ -261,7 +286,8 @@ func (m *txnModel) fill() {
 	m.applied(c)
 }
 
-// Random interleavings of transactions, an indexed batch, flushes and compactions match a serial model.
+// Random interleavings of transactions, an indexed batch, ingestions, flushes and compactions match a
+// serial model.
 func TestTxnModel(t *testing.T) {
 	commits, conflicts := 0, 0
 	for seed := range uint64(6) {
