@@ -95,6 +95,9 @@ func (it *TableIter) unpin() {
 	it.block = nil
 }
 
+// statsFlushBlocks is how often a long scan publishes its counts, which Cache.Lookups must show.
+const statsFlushBlocks = 64
+
 // flushStats adds the iterator's hit and miss counts to those of the cache.
 func (it *TableIter) flushStats() {
 	if it.hits > 0 {
@@ -315,6 +318,9 @@ func (it *TableIter) load(i int, backward bool) bool {
 		return true
 	}
 	it.unpin()
+	if it.hits+it.misses >= statsFlushBlocks {
+		it.flushStats()
+	}
 	b := it.pin(i)
 	if b != nil {
 		it.hits++
