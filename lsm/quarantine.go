@@ -67,7 +67,7 @@ func (sc *scrubber) quarantine(t *table, e *CorruptError) bool {
 }
 
 // clearQuarantine removes t from the quarantine. A quarantined SSTable can become obsolete if a
-// running compaction had read all of it before the corruption occurred.
+// range deletion covers it, or if a running compaction had read it before the corruption occurred.
 func (db *DB) clearQuarantine(t *table) {
 	db.mu.Lock()
 	defer db.mu.Unlock()

@@ -73,7 +73,8 @@ func (t *table) findObject() error {
 //
 // If the SSTable is still corrupt, repairRemote tries to rewrite it from the data in the caches.
 func (sc *scrubber) repairRemote(ctx context.Context, t *table) error {
-	s := sc.db.acquireState() // no claim is needed: a compaction cannot replace a corrupt t
+	// No claim is needed. A compaction can only drop a corrupt t, and the state keeps it open.
+	s := sc.db.acquireState()
 	if s == nil {
 		return ErrClosed
 	}

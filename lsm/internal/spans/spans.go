@@ -67,7 +67,7 @@ type CommitLock interface {
 // Load returns the current spans. A reader must call it after it has chosen its sequence number.
 func (g *Set) Load() *List { return g.list.Load() }
 
-// Clear discards all spans. Keys that are added without Put must not become visible before it.
+// Clear discards all spans. Call it before keys that bypass Put become visible.
 func (g *Set) Clear() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
