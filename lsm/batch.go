@@ -55,14 +55,7 @@ func (b *IndexedBatch) GetTo(dst, key []byte) ([]byte, error) {
 }
 
 // Has reports whether key exists.
-func (b *IndexedBatch) Has(key []byte) (bool, error) { return keyExists(b.GetTo(nil, key)) }
-
-func keyExists(_ []byte, err error) (bool, error) {
-	if err == ErrNotFound {
-		return false, nil
-	}
-	return err == nil, err
-}
+func (b *IndexedBatch) Has(key []byte) (bool, error) { return exists(b.GetTo(nil, key)) }
 
 // NewIter returns an iterator over the database as it would be if the batch were committed now. The
 // iterator sees no later writes, neither to the batch nor to the database, and remains valid after

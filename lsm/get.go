@@ -31,20 +31,17 @@ func (db *DB) Has(key []byte) (bool, error) {
 	if cap(value) <= batchKeepBytes {
 		*buffer = value
 	}
-	return exists(err)
+	return exists(value, err)
 }
 
 // discardedValues holds the buffers into which Has reads values.
 var discardedValues = sync.Pool{New: func() any { return new([]byte) }}
 
 // Has reports whether key exists in the snapshot.
-func (s *Snapshot) Has(key []byte) (bool, error) {
-	_, err := s.Get(key)
-	return exists(err)
-}
+func (s *Snapshot) Has(key []byte) (bool, error) { return exists(s.Get(key)) }
 
-// exists converts the error of a lookup to the results of Has.
-func exists(err error) (bool, error) {
+// exists converts the results of a lookup to those of Has.
+func exists(_ []byte, err error) (bool, error) {
 	if err == ErrNotFound {
 		return false, nil
 	}

@@ -269,7 +269,7 @@ func (t *Txn) GetTo(dst, key []byte) ([]byte, error) {
 }
 
 // Has reports whether key exists.
-func (t *Txn) Has(key []byte) (bool, error) { return keyExists(t.GetTo(nil, key)) }
+func (t *Txn) Has(key []byte) (bool, error) { return exists(t.GetTo(nil, key)) }
 
 // NewIter returns an iterator over the snapshot and the writes that the transaction has made so
 // far. The transaction may write while the iterator is open, but the iterator does not see those
