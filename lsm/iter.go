@@ -34,15 +34,14 @@ type IterOptions struct {
 // moves or is closed.
 //
 // An Iter pins the files and memtables that existed when it was created, so always close it.
-// Closing it twice is safe. An Iter is not safe for concurrent use.
+// Closing it twice is safe. An Iter must not be copied, and is not safe for concurrent use.
 type Iter struct {
 	c   *cursor // nil once closed
 	err error   // after Close
 
-	// The current pair is pairs[at], and pairs is empty if there is none. The cursor is on the last
-	// element of pairs, so most calls of Next only increment at.
-	pairs    []sstable.Entry // in buffer
-	at       int
+	// The current pair is buffer.pairs[at] if at < n. The cursor is on buffer.pairs[n-1], so most
+	// calls of Next only increment at. A slice would make Iter incomparable, a break of its API.
+	at, n    int
 	buffer   *pairBuffer
 	keysOnly bool
 }
@@ -117,10 +116,10 @@ func (it *Iter) SeekLT(key []byte) bool { return it.c != nil && it.reposition(it
 // Next moves to the pair after the current one.
 func (it *Iter) Next() bool {
 	it.at++ // this method is small enough to be inlined
-	return it.at < len(it.pairs) || it.advance()
+	return it.at < it.n || it.advance()
 }
 
-// advance moves to the pair after the last one in it.pairs.
+// advance moves to the pair after the last one in the buffer.
 func (it *Iter) advance() bool {
 	c := it.c
 	if c == nil {
@@ -128,7 +127,7 @@ func (it *Iter) advance() bool {
 		return false
 	}
 	if c.merge.CanPeek() && c.place == placeForward {
-		if it.pairs, it.at = it.buffer.readRun(), 0; len(it.pairs) > 0 {
+		if it.n, it.at = it.buffer.readRun(), 0; it.n > 0 {
 			return true
 		}
 	}
@@ -144,7 +143,7 @@ func (it *Iter) Prev() bool {
 	return it.reposition(it.c.prev())
 }
 
-// reposition is setPair after a move that ends a forward scan.
+// reposition resets the run length after a seek or Prev, and calls setPair.
 func (it *Iter) reposition(ok bool) bool {
 	it.buffer.runLength = minRunLength
 	return it.setPair(ok)
@@ -154,11 +153,11 @@ func (it *Iter) reposition(ok bool) bool {
 // move.
 func (it *Iter) setPair(ok bool) bool {
 	if !ok {
-		it.pairs, it.at = nil, 0
+		it.n, it.at = 0, 0
 		return false
 	}
 	c, pair := it.c, &it.buffer.pairs[0]
-	it.pairs, it.at = it.buffer.pairs[:1], 0
+	it.n, it.at = 1, 0
 	if pair.Key.User = c.key; c.place == placeBackward {
 		pair.Value = c.value
 	} else {
@@ -167,9 +166,9 @@ func (it *Iter) setPair(ok bool) bool {
 	return true
 }
 
-// Valid reports whether the iterator is at a pair, which is the result of the last positioning
-// method. It is false before the first one, after an error and after Close.
-func (it *Iter) Valid() bool { return it.at < len(it.pairs) }
+// Valid reports whether the iterator is at a pair, that is, whether the last positioning method
+// returned true. It is false before the first one, after an error and after Close.
+func (it *Iter) Valid() bool { return it.at < it.n }
 
 // Key returns the key of the current pair, or nil if the iterator is not at a pair. The key is
 // valid until the next move and must not be modified.
@@ -177,7 +176,7 @@ func (it *Iter) Key() []byte {
 	if !it.Valid() {
 		return nil
 	}
-	return it.pairs[it.at].Key.User
+	return it.buffer.pairs[it.at].Key.User
 }
 
 // Value returns the value of the current pair, or nil if the iterator is not at a pair or
@@ -186,7 +185,7 @@ func (it *Iter) Value() []byte {
 	if it.keysOnly || !it.Valid() {
 		return nil
 	}
-	return it.pairs[it.at].Value
+	return it.buffer.pairs[it.at].Value
 }
 
 // IsCold reports whether the current pair is in a remote SSTable. It reports true only after First,
@@ -261,21 +260,22 @@ func (c *cursor) close() error {
 const (
 	minRunLength = 4
 	maxRunLength = 64
+	runKeyBytes  = 64 // average space per key; longer keys make shorter runs
 )
 
 // pairBuffer holds the pairs that an Iter has read from its cursor. It is pooled with that cursor.
 type pairBuffer struct {
 	cursor    cursor
 	runLength int // how many pairs readRun asks for
-	used      int // how many pairs readRun has written; setPair writes only the first
+	used      int // the most pairs that readRun has written; setPair writes only the first
 	pairs     [maxRunLength]sstable.Entry
-	keys      [maxRunLength * 64]byte
+	keys      [maxRunLength * runKeyBytes]byte
 }
 
-// readRun returns the following pairs, as far as they are consecutive entries of one SSTable block,
-// and moves the cursor to the last of them. There may be none. The cursor must be on a pair that it
-// reached by moving forward.
-func (b *pairBuffer) readRun() []sstable.Entry {
+// readRun decodes the following pairs, as far as they are consecutive entries of one SSTable block,
+// moves the cursor to the last of them and returns their number, which may be 0. The cursor must be
+// on a pair that it reached by moving forward.
+func (b *pairBuffer) readRun() int {
 	c := &b.cursor
 	n := c.merge.Peek(b.pairs[:b.runLength], b.keys[:], c.seq)
 	b.used = max(b.used, min(n+1, b.runLength)) // Peek may have written the entry that it rejected
@@ -285,12 +285,12 @@ func (b *pairBuffer) readRun() []sstable.Entry {
 		}
 	}
 	if n == 0 {
-		return nil
+		return 0
 	}
 	if n == b.runLength {
 		b.runLength = min(2*n, maxRunLength)
 	}
 	c.merge.Skip(n)
 	c.key = c.merge.Key().User
-	return b.pairs[:n]
+	return n
 }

@@ -96,7 +96,7 @@ func (s *scanStory) walk(newIter func(IterOptions) *Iter, model map[string]strin
 		if ok != valid || it.Valid() != valid || string(it.Key()) != key || string(it.Value()) != value {
 			s.t.Fatalf("%s with %+v: %v at %q=%q, want %q=%q", move, o, ok, it.Key(), it.Value(), key, value)
 		}
-		if moves++; len(it.pairs) > 1 {
+		if moves++; it.n > 1 {
 			inRun++
 		}
 	}

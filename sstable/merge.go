@@ -31,8 +31,9 @@ type Merge struct {
 }
 
 // MergeInput is a child of a Merge. Table may be set if, within a block, Iterator only delegates to
-// that TableIter. The Merge then calls Table directly, and skips the tree update while Table is
-// known to have the smallest key. That is the common case, because one level holds most entries.
+// that TableIter or skips entries that the caller also discards. The Merge then calls Table
+// directly, and skips the tree update while Table is known to have the smallest key. That is the
+// common case, because one level holds most entries.
 type MergeInput struct {
 	Iterator
 	Table *TableIter
