@@ -1,6 +1,7 @@
 // Package lsm is an embedded, ordered key-value store built on a log-structured merge (LSM) tree.
-// It provides atomic batches, snapshots, iterators, range deletions, checkpoints, and tiering to an
-// object store. Keys and values are byte strings, and keys are sorted bytewise.
+// It provides atomic batches, serializable transactions, snapshots, iterators, range deletions,
+// bulk ingestion, checkpoints, and tiering to an object store. Keys and values are byte strings,
+// and keys are sorted bytewise.
 //
 //	db, err := lsm.Open("data", lsm.Options{})
 //	if err != nil {
@@ -20,7 +21,10 @@
 // # Common tasks
 //
 //   - Write: [DB.Put], [DB.Delete], [DB.DeleteRange], and [DB.Apply] for an atomic [Batch].
-//   - Read: [DB.Get], [DB.NewIter], and [DB.NewSnapshot] for several reads of one state.
+//   - Read: [DB.Get], [DB.Has], [DB.MultiGet], [DB.NewIter], and [DB.NewSnapshot] for several reads
+//     of one state.
+//   - Read and write atomically: [DB.Update], or [DB.NewIndexedBatch] without conflict detection.
+//   - Load sorted data: package [kvd/lsm/ingest] and [DB.Ingest].
 //   - Copy: [DB.Checkpoint], and package [kvd/lsm/backup] for incremental backups.
 //   - Monitor: [DB.Metrics], [DB.Size] and [DB.EstimateSize].
 //   - Limit memory and open files: [Options].
@@ -36,8 +40,8 @@
 //
 // # Concurrency
 //
-// A [DB] and a [Snapshot] are safe for concurrent use. An [Iter] or a [Batch] must be used by one
-// goroutine at a time. Only one DB at a time can have a directory open.
+// A [DB] and a [Snapshot] are safe for concurrent use. An [Iter], a [Txn] or a batch must be used by
+// one goroutine at a time. Only one DB at a time can have a directory open.
 //
 // Writes are committed in a total order. A read sees every write that returned before the read
 // began. All writes in a batch become visible together. When flushes or compactions fall behind,
@@ -61,6 +65,7 @@
 // error matches [ErrInDoubt].
 //
 //   - [ErrNotFound]: the key does not exist.
+//   - [ErrConflict]: a transaction read something that was written before it could commit.
 //   - [ErrInDoubt]: the outcome is unknown. The write was applied entirely or not at all.
 //   - [ErrDiskFull], [ErrSuspended]: a resource is exhausted. Writes resume automatically.
 //   - [ErrReadOnly]: the database was opened read-only, or a write or sync of the WAL or the
@@ -93,7 +98,8 @@
 // [DB.DeleteRange] writes one record regardless of the size of the range. The database can also
 // serve as a queue: reading the first or last key does not slow down as keys are deleted.
 //
-// A goroutine that waits for a disk read briefly holds one of the Go scheduler's processors. If
-// many goroutines read a database that is larger than memory, setting GOMAXPROCS above the number
-// of cores can increase throughput.
+// On Linux, a lookup starts its disk read and lets other goroutines run until the data arrives.
+// That needs a file system with nonblocking reads (RWF_NOWAIT), such as ext4 or XFS. Elsewhere, a
+// disk read holds one of the Go scheduler's processors, so a program with many readers of a large
+// database benefits from a GOMAXPROCS above the number of cores.
 package lsm
