@@ -39,15 +39,19 @@ type IngestOptions struct {
 // puts and deletes: they override earlier writes, and existing snapshots and iterators do not see
 // them. The paths may be in any order, but the key ranges of the tables must not overlap.
 //
-// Ingest moves the files into the database. It uses hard links, or copies them if that is
-// impossible. It also flushes the memtables, so [DB.Apply] is cheaper for up to a few megabytes.
+// Ingest moves the files into the database and gives them the mode of its other files. It copies a
+// file that is on another file system, is not writable, has several hard links, or has another user
+// or group than a new file of the database. It then removes the original if it can.
+//
+// Ingest also flushes the memtables, so [DB.Apply] is cheaper for up to a few megabytes.
 // Writers are blocked only while the last writes are flushed and the manifest is synced.
 //
 // If the error matches [ErrInDoubt], the files are consumed and the ingestion is not visible, but
 // it may be present, entirely, after the next Open. After any other error, the database and the
-// files are unchanged. Invalid input causes [ErrOverlap], [ErrNotExternal], [ErrLocked] (a file is
-// listed twice or is being ingested) or a [*CorruptError]. After a crash during Ingest, the
-// database has all tables or none, and files that remain at paths may have to be built again.
+// files are unchanged, unless the error names a file that could not be put back. Invalid input
+// causes [ErrOverlap], [ErrNotExternal], [ErrLocked] (a file is listed twice or is being ingested)
+// or a [*CorruptError]. After a crash during Ingest, the database has all tables or none. In both
+// cases, files may be missing from paths; those that remain are unchanged.
 //
 // While the database contains ingested tables, versions without ingestion refuse to open it.
 func (db *DB) Ingest(ctx context.Context, paths []string, o IngestOptions) error {
@@ -149,6 +153,9 @@ func (in *ingestion) prepare(ctx context.Context, paths []string, o IngestOption
 		if err != nil {
 			return err
 		}
+	}
+	if err := in.set.Detach(); err != nil {
+		return err
 	}
 	return db.dirSync.Sync(mark)
 }
@@ -284,13 +291,32 @@ func (in *ingestion) endPlacing() {
 	db.work.Broadcast()
 }
 
+// notInDoubt matches everything that err matches, except ErrInDoubt. It wraps an error about
+// another write, such as one in Overlay, that has canceled an ingestion.
+type notInDoubt struct{ err error }
+
+func (e notInDoubt) Error() string { return "nothing was ingested: " + e.err.Error() }
+
+func (e notInDoubt) Is(target error) bool {
+	return target != ErrInDoubt && errors.Is(e.err, target)
+}
+
+func (e notInDoubt) As(target any) bool { return errors.As(e.err, target) }
+
 // finish disposes of the files according to the outcome err, and returns the error for the caller.
 func (in *ingestion) finish(err error) error {
 	if err != nil && !in.inDoubt {
+		if errors.Is(err, ErrInDoubt) {
+			err = notInDoubt{err}
+		}
+		err = errors.Join(err, in.set.Restore())
 		for _, num := range in.nums {
 			in.db.removePending(num)
 		}
-		return errors.Join(err, in.set.Restore())
+		return err
+	}
+	for _, num := range in.set.Spares() {
+		in.db.removePending(num)
 	}
 	if err := in.set.Consume(); err != nil {
 		in.db.log.Warn("cannot remove the source of an ingested table", "error", err)

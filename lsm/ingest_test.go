@@ -281,8 +281,8 @@ func TestIngestRejectsBadInputAndChangesNothing(t *testing.T) {
 	live := db.state.Load().version.tables[0][0].name
 
 	other, used := mustOpen(t, "other", tinyOptions(disk)), writesBetween(500, 501, "x").build(t, disk)
-	check(t, disk.Link(used[0], "ext/used"))
 	check(t, other.Ingest(t.Context(), used, IngestOptions{}))
+	copyFile(t, disk, other.tablesWhere(func(*table) bool { return true })[0].name, "ext/used")
 	defer mustClose(t, other)
 
 	good, touching := writesBetween(0, 100, "new").build(t, disk), writesBetween(99, 101, "x").build(t, disk)
@@ -418,7 +418,7 @@ func TestIngestDoesNotBlockWritersDuringTableIO(t *testing.T) {
 	paths, stamps := w.build(t, fsys), 0
 	var linked sync.Map
 	during := func(op vfs.Op) error {
-		if op.Kind == vfs.OpLink {
+		if op.Kind == vfs.OpLink && slices.Contains(paths, op.Name) {
 			linked.Store(op.NewName, true)
 		}
 		if _, ok := linked.Load(op.Name); !ok {

@@ -195,6 +195,18 @@ func (f *osFile) WriteAt(p []byte, off int64) (int, error) { return f.file.Write
 
 func (f *osFile) Close() error { return f.file.Close() }
 
+// Stat describes the open file. Like Chmod, it is not part of File, because other file systems have
+// no owners or modes.
+func (f *osFile) Stat() (fs.FileInfo, error) { return f.file.Stat() }
+
+// Chmod durably changes the mode of the open file.
+func (f *osFile) Chmod(mode fs.FileMode) error {
+	if err := f.file.Chmod(mode); err != nil {
+		return err
+	}
+	return f.file.Sync() // File.Sync does not cover the mode
+}
+
 func (f *osFile) Size() (int64, error) {
 	info, err := f.file.Stat()
 	if err != nil {

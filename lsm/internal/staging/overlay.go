@@ -22,13 +22,13 @@ func (s *Set) Get(key []byte) ([]byte, error) {
 	}
 	f := s.files[i]
 	if err := s.openReader(f); err != nil {
-		return nil, fileError(err, f.source)
+		return nil, fileError(err, f.source.path)
 	}
 	// The reader caches nothing, so it needs no read section.
 	value, kind, _, ok, err := f.reader.Get([]byte{}, key, sstable.Hash(key), sstable.SeqMax)
 	switch {
 	case err != nil:
-		return nil, fileError(err, f.source)
+		return nil, fileError(err, f.source.path)
 	case !ok || kind == kv.KindDelete:
 		return nil, kv.ErrNotFound
 	}

@@ -10,7 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
+	"io/fs"
 	"path/filepath"
 	"slices"
 	"syscall"
@@ -25,26 +25,34 @@ var ErrOverlap = errors.New("tables overlap")
 
 // Set is the tables of one ingestion. It must be ended with Consume or Restore. A Set is not safe
 // for concurrent use.
+//
+// A stamped table has no name outside the data directory, even after a crash. Whoever rewrote the
+// file through such a name would destroy committed data.
 type Set struct {
 	Outside vfs.FS        // resolves the caller's paths
 	FS      vfs.FS        // bound to Dir
 	Dir     string        // the data directory
 	NewNum  func() uint64 // allocates a file number; the caller removes unused files
 
-	files   []*file // the caller's tables, in key order after Open
-	overlay *file   // nil if there is none
+	files   []*file     // the caller's tables, in key order after Open
+	overlay *file       // nil if there is none
+	newFile fs.FileInfo // the owner and mode of a new file in Dir; nil until it is needed
 }
 
 // file is one table of a Set.
 type file struct {
-	source string    // the caller's path; empty for the overlay
-	lock   io.Closer // on source, so that no other ingestion stamps the same file
+	source source // zero for the overlay
 	table  *sstable.External
 	meta   sstable.Meta // as built
 	num    uint64
 
-	linked  bool // the file in the data directory is the caller's file
-	stamped bool // its footer may have been overwritten
+	linked   bool // the file in the data directory is the caller's file
+	detached bool // the caller's name has been removed
+	chmodded bool // the mode of the caller's file may have been changed
+	stamped  bool // the footer may have been overwritten
+	// spare is the number of a second link to the caller's file, or 0. Restore needs it, because a
+	// failed manifest edit deletes the tables that it would have added.
+	spare uint64
 
 	opened vfs.File // set while reader is open
 	reader *sstable.Reader
@@ -53,11 +61,13 @@ type file struct {
 // Open locks the files at paths and checks that they are external tables with disjoint key ranges.
 func (s *Set) Open(paths []string) error {
 	for _, path := range paths {
-		f := &file{source: path}
+		f := &file{source: source{fs: s.Outside, path: path}}
 		s.files = append(s.files, f)
-		if err := f.inspect(s.Outside); err != nil {
+		table, err := f.source.open()
+		if err != nil {
 			return fileError(err, path)
 		}
+		f.table, f.meta = table, table.Meta()
 	}
 	slices.SortFunc(s.files, func(a, b *file) int {
 		return bytes.Compare(a.meta.Smallest.User, b.meta.Smallest.User)
@@ -66,35 +76,10 @@ func (s *Set) Open(paths []string) error {
 		a, b := s.files[i-1], s.files[i]
 		if bytes.Compare(a.meta.Largest.User, b.meta.Smallest.User) >= 0 {
 			return fmt.Errorf("%w: %s ends at %.100q, but %s starts at %.100q", ErrOverlap,
-				a.source, a.meta.Largest.User, b.source, b.meta.Smallest.User)
+				a.source.path, a.meta.Largest.User, b.source.path, b.meta.Smallest.User)
 		}
 	}
 	return nil
-}
-
-func (f *file) inspect(fsys vfs.FS) error {
-	if fsys == vfs.OS { // a hard link to a symbolic link would not contain the data
-		if info, err := os.Lstat(f.source); err == nil && !info.Mode().IsRegular() {
-			return errors.New("not a regular file")
-		}
-	}
-	in, size, err := datadir.OpenSized(fsys, f.source) // first, because Lock creates missing files
-	if err != nil {
-		return err
-	}
-	defer in.Close()
-	lock, err := fsys.Lock(f.source)
-	if errors.Is(err, vfs.ErrLocked) {
-		return fmt.Errorf("listed twice, or in use by another ingestion: %w", vfs.ErrLocked)
-	}
-	if err != nil {
-		return err
-	}
-	f.lock = lock
-	if f.table, err = sstable.ReadExternal(in, size); err == nil {
-		f.meta = f.table.Meta()
-	}
-	return err
 }
 
 // fileError adds path to err, and converts corruption to a *kv.CorruptError.
@@ -113,8 +98,8 @@ func (s *Set) Bring(ctx context.Context, verify bool) error {
 			return err
 		}
 		f.num = s.NewNum()
-		err := vfs.Link(s.Outside, f.source, s.FS, s.name(f))
-		if f.linked = err == nil; cannotLink(err) {
+		err := s.link(f)
+		if err == nil && !f.linked {
 			err = s.copy(f)
 		}
 		if err == nil && verify {
@@ -124,10 +109,48 @@ func (s *Set) Bring(ctx context.Context, verify bool) error {
 			f.closeReader()
 		}
 		if err != nil {
-			return fileError(err, f.source)
+			return fileError(err, f.source.path)
 		}
 	}
 	return nil
+}
+
+// link links the caller's file into the data directory if it can become a file of the database: it
+// is writable, has no other name, and has the user and group that a new file would have.
+func (s *Set) link(f *file) error {
+	c := &f.source
+	if !c.writable || c.inode.Links > 1 || !c.isAtPath() {
+		return nil
+	}
+	if c.info != nil {
+		if err := s.probe(s.name(f)); err != nil {
+			return err
+		}
+		if s.newFile == nil || !sameOwner(c.info, s.newFile) {
+			return nil
+		}
+	}
+	err := vfs.Link(s.Outside, c.path, s.FS, s.name(f))
+	if f.linked = err == nil; cannotLink(err) {
+		return nil
+	}
+	return err
+}
+
+// probe sets s.newFile by creating and removing the file name. The result depends on the umask, the
+// directory, the mount options and the operating system, so it cannot be computed reliably.
+func (s *Set) probe(name string) error {
+	if s.newFile != nil {
+		return nil
+	}
+	out, err := s.FS.Create(name)
+	if err != nil {
+		return err
+	}
+	if owned, ok := out.(ownedFile); ok {
+		s.newFile, err = owned.Stat()
+	}
+	return errors.Join(err, out.Close(), s.FS.Remove(name))
 }
 
 // cannotLink reports whether a link failed because the file systems differ or lack hard links.
@@ -140,16 +163,11 @@ func (s *Set) name(f *file) string { return datadir.TableName(s.Dir, f.num) }
 
 // copy copies the caller's file into the data directory. Stamp syncs the copy.
 func (s *Set) copy(f *file) error {
-	in, err := s.Outside.Open(f.source)
-	if err != nil {
-		return err
-	}
-	defer in.Close()
 	out, err := s.FS.Create(s.name(f))
 	if err != nil {
 		return err
 	}
-	from := io.NewSectionReader(in, 0, int64(f.meta.Bytes))
+	from := io.NewSectionReader(f.source.handle, 0, int64(f.meta.Bytes))
 	_, err = io.CopyBuffer(io.NewOffsetWriter(out, 0), from, make([]byte, 256<<10))
 	return errors.Join(err, out.Close())
 }
@@ -177,6 +195,68 @@ func (f *file) closeReader() {
 		_, _ = f.reader.Close(), f.opened.Close() // opened only for reading
 		f.reader, f.opened = nil, nil
 	}
+}
+
+// Detach durably removes the caller's names of the linked tables, and gives these tables the mode
+// of a new file. It must precede Stamp. The caller syncs the data directory.
+func (s *Set) Detach() error {
+	for _, f := range s.files {
+		if !f.linked {
+			continue
+		}
+		if err := s.detach(f); err != nil {
+			return fileError(err, f.source.path)
+		}
+	}
+	return s.syncDetached()
+}
+
+func (s *Set) detach(f *file) error {
+	c := &f.source
+	f.spare = s.NewNum()
+	if err := s.FS.Link(s.name(f), datadir.TableName(s.Dir, f.spare)); err != nil {
+		return err
+	}
+	f.detached = c.isAtPath() && s.Outside.Remove(c.path) == nil
+	inode, err := vfs.StatInode(s.FS, s.name(f))
+	if err != nil {
+		return err
+	}
+	if !f.detached || inode.Links > 2 { // an outside name may remain, so use a copy after all
+		f.closeReader()
+		if err := s.FS.Remove(s.name(f)); err != nil {
+			return err
+		}
+		f.linked = false
+		return s.copy(f)
+	}
+	if f.chmodded = c.info != nil && c.info.Mode() != s.newFile.Mode(); f.chmodded {
+		return c.chmod(s.newFile.Mode())
+	}
+	return nil
+}
+
+// syncDetached syncs the directories of the detached files.
+func (s *Set) syncDetached() error {
+	var errs []error
+	synced := make(map[string]bool)
+	for _, f := range s.files {
+		if dir := filepath.Dir(f.source.path); f.detached && !synced[dir] {
+			synced[dir] = true
+			errs = append(errs, s.Outside.SyncDir(dir))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// Spares returns the numbers of the files in the data directory that only Restore needs.
+func (s *Set) Spares() (nums []uint64) {
+	for _, f := range s.files {
+		if f.spare != 0 {
+			nums = append(nums, f.spare)
+		}
+	}
+	return nums
 }
 
 // Stamp durably gives the tables consecutive sequence numbers from first, the overlay last, and
@@ -217,43 +297,54 @@ func update(fsys vfs.FS, name string, change func(vfs.File) error) error {
 	return errors.Join(err, out.Close())
 }
 
-// Consume removes the caller's names of the tables, which now belong to the database. A name that
-// remains after an error or a crash is harmless: a stamped file cannot be ingested again.
+// Consume removes the caller's files that were copied. A file that remains after an error or a
+// crash shares nothing with the database.
 func (s *Set) Consume() error {
 	defer s.release()
 	var errs []error
-	dirs := make(map[string]bool)
 	for _, f := range s.files {
-		errs = append(errs, s.Outside.Remove(f.source))
-		dirs[filepath.Dir(f.source)] = true
+		// From here on, detached marks only the names whose removal is not durable yet.
+		if f.detached = !f.detached && f.source.isAtPath(); f.detached {
+			errs = append(errs, s.Outside.Remove(f.source.path))
+		}
 	}
-	for dir := range dirs {
-		errs = append(errs, s.Outside.SyncDir(dir))
-	}
-	return errors.Join(errs...)
+	return errors.Join(append(errs, s.syncDetached())...)
 }
 
-// Restore returns the caller's files to their original contents. No manifest may list the tables.
+// Restore gives the caller's files their original contents, modes and names. It never replaces a
+// file. No manifest may list the tables, and the spare links must still exist.
 func (s *Set) Restore() error {
 	defer s.release()
 	var errs []error
 	for _, f := range s.files {
-		if !f.linked || !f.stamped {
+		if !f.detached {
 			continue
 		}
-		err := update(s.Outside, f.source, func(out vfs.File) error { return f.table.Unstamp(out) })
-		if err != nil {
-			errs = append(errs, fmt.Errorf("%s may have to be built again: %w", f.source, err))
+		if err := s.restore(f); err != nil {
+			errs = append(errs, fmt.Errorf("%s must be built again: %w", f.source.path, err))
 		}
 	}
-	return errors.Join(errs...)
+	return errors.Join(append(errs, s.syncDetached())...)
+}
+
+func (s *Set) restore(f *file) error {
+	c := &f.source
+	if f.linked && f.stamped {
+		if err := errors.Join(f.table.Unstamp(c.handle), c.handle.Sync()); err != nil {
+			return err
+		}
+	}
+	if f.chmodded {
+		if err := c.chmod(c.info.Mode()); err != nil {
+			return err
+		}
+	}
+	return vfs.Link(s.FS, datadir.TableName(s.Dir, f.spare), s.Outside, c.path)
 }
 
 func (s *Set) release() {
 	for _, f := range s.files {
 		f.closeReader()
-		if f.lock != nil {
-			_ = f.lock.Close() // nothing was written through it
-		}
+		f.source.close()
 	}
 }
