@@ -380,6 +380,10 @@ func (s *salvage) findTables(files dirFiles) error {
 			s.note(datadir.TableName(s.dir, num), -1, "obsolete according to the manifest; skipped")
 			continue
 		}
+		if id, ok := named[num]; ok && id.Num == 0 { // not stamped, so it was never committed
+			s.note(datadir.TableName(s.dir, num), -1, "left by an interrupted ingestion; skipped")
+			continue
+		}
 		if err := s.addUnlisted(num, named[num]); err != nil {
 			return err
 		}
@@ -429,6 +433,11 @@ func (s *salvage) addUnlisted(num uint64, id sstable.ID) error {
 	if t.ingested = m.Ingested; ok {
 		t.id, t.meta = sstable.ID{Num: m.Num, UID: m.UID}, &m
 		t.from, t.to = m.Smallest.User, m.Largest.User
+	}
+	if t.ingested {
+		s.lose(Loss{File: t.name, Offset: -1, From: t.from, To: t.to, MayBeOld: allKeys,
+			Reason: "no readable manifest lists this ingested SSTable; salvage used it, but its " +
+				"ingestion may have failed or been interrupted"})
 	}
 	return nil
 }
