@@ -19,7 +19,8 @@ const (
 	scratchName = "kvd-import.tmp"
 	// sortedChunkBytes is the size of the pairs in one ingestion. Two chunks are in memory at most.
 	sortedChunkBytes = 32 << 20
-	// sortedMinBytes is the size below which batches are cheaper than an ingestion.
+	// sortedMinBytes is the size of keys and values below which a chunk is written in batches. An
+	// ingestion would be slower, and would change the format of the directory for little data.
 	sortedMinBytes = 4 << 20
 	// sortedPairBytes is the memory that a pair needs in a chunk, apart from its key and value.
 	sortedPairBytes = 72
@@ -126,7 +127,9 @@ func (l *sortedLoader) finish(ctx context.Context, readErr error) error {
 // load writes, verifies and reports a chunk, even if ctx has ended.
 func (l *sortedLoader) load(ctx context.Context, c *importBatch) error {
 	ctx = context.WithoutCancel(ctx)
-	if c.bytes >= sortedMinBytes {
+	if c.bytes-c.pairs()*sortedPairBytes < sortedMinBytes {
+		l.refused++
+	} else {
 		switch err := l.store.Pairs.Ingest(ctx, l.scratch, c.keys, c.values); err {
 		case nil:
 			l.refused = 0

@@ -32,6 +32,10 @@ func ascendingPairs(total int) (pairs []formats.Pair) {
 func TestSortedImportIntoDataDirectory(t *testing.T) {
 	sorted, expires := ascendingPairs(sortedMinBytes), time.Now().Add(time.Hour)
 	pair := func(key string) []formats.Pair { return []formats.Pair{{Key: []byte(key), Value: []byte("other")}} }
+	var tiny []formats.Pair // they exceed sortedMinBytes only in memory
+	for i := range sortedMinBytes / sortedPairBytes {
+		tiny = append(tiny, pair(fmt.Sprintf("%05d", i))...)
+	}
 	for name, c := range map[string]struct {
 		pairs    []formats.Pair
 		readErr  error
@@ -40,6 +44,7 @@ func TestSortedImportIntoDataDirectory(t *testing.T) {
 	}{
 		"two chunks":    {pairs: ascendingPairs(sortedChunkBytes + 1<<20), ingested: true},
 		"small":         {pairs: sorted[:3]},
+		"tiny pairs":    {pairs: tiny},
 		"unsorted":      {pairs: slices.Concat(pair("z"), sorted)},
 		"repeated key":  {pairs: slices.Concat(sorted, pair("key0063"), pair("key0001")), ingested: true},
 		"versioned key": {pairs: slices.Concat(pair("atomic/a"), sorted)},
