@@ -188,7 +188,7 @@ func (im *Importer) write(ctx context.Context, b *importBatch) error {
 // confirm verifies a written batch if requested, and reports its pairs.
 func (im *Importer) confirm(ctx context.Context, b *importBatch) error {
 	if im.Options.Verify {
-		if err := im.readBack(ctx, b); err != nil {
+		if err := im.readBack(ctx, im.unconfirmed(ctx, b)); err != nil {
 			return err
 		}
 		im.Report.Verify(b.pairs())
@@ -253,6 +253,25 @@ func (im *Importer) dropExisting(ctx context.Context, b *importBatch) error {
 	return nil
 }
 
+// unconfirmed returns the pairs of b that need a lookup to be verified. It first compares a sorted
+// batch with a scan, which is much cheaper. The scan is limited, because the store may have any
+// number of other keys in the range.
+func (im *Importer) unconfirmed(ctx context.Context, b *importBatch) *importBatch {
+	if !b.sorted {
+		return b
+	}
+	n, upper := 0, append(bytes.Clone(b.keys[b.pairs()-1]), 0)
+	see := func(key []byte, v replication.Values) error {
+		if n < b.pairs() && bytes.Equal(key, b.keys[n]) &&
+			len(v.All) == 1 && bytes.Equal(v.All[0], b.values[n]) {
+			n++
+		}
+		return nil
+	}
+	_ = im.Store.ScanValues(ctx, b.keys[0], upper, 2*b.pairs(), see) // the lookups report errors
+	return &importBatch{keys: b.keys[n:], values: b.values[n:], ends: b.ends[n:]}
+}
+
 // readBack compares what the store has with the batch.
 func (im *Importer) readBack(ctx context.Context, b *importBatch) error {
 	return im.readAll(ctx, b, func(i int, there []byte, err error) error {
@@ -300,6 +319,7 @@ type importBatch struct {
 	ends   []time.Time    // expiry times
 	place  map[string]int // key -> index
 	bytes  int            // sum of pairBytes over all added pairs
+	sorted bool           // there are keys, and they ascend
 }
 
 // pairBytes bounds the share of one pair in the encoded batch.

@@ -132,7 +132,7 @@ func (l *sortedLoader) load(ctx context.Context, c *importBatch) error {
 	} else {
 		switch err := l.store.Pairs.Ingest(ctx, l.scratch, c.keys, c.values); err {
 		case nil:
-			l.refused = 0
+			l.refused, c.sorted = 0, true
 			return l.im.confirm(ctx, c)
 		case errors.ErrUnsupported:
 			l.refused++

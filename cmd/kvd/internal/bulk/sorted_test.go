@@ -111,3 +111,29 @@ func checkImported(t *testing.T, s Store, pairs []formats.Pair) {
 		t.Errorf("%d keys are missing, %v", len(want), err)
 	}
 }
+
+func TestScanConfirmsOnlyPairsThatAreStored(t *testing.T) {
+	db, err := OpenOffline(t.TempDir(), false)
+	if err != nil {
+		t.Fatal(err)
+	}
+	im := Importer{Store: Offline{db, replication.PairsOf(db)}}
+	defer im.Store.Close()
+	var stored lsm.Batch
+	for _, key := range "abcdefgh" {
+		stored.Put([]byte{byte(key)}, []byte("v"))
+	}
+	if err := im.Store.Apply(t.Context(), &stored, lsm.NoSync); err != nil {
+		t.Fatal(err)
+	}
+	for pairs, lookups := range map[string]int{"a=v c=v d=v": 0, "a=v b=x c=v": 2, "a=v bb=v c=v": 2, "a=v h=v": 1} {
+		b := &importBatch{sorted: true}
+		for pair := range strings.FieldsSeq(pairs) {
+			key, value, _ := strings.Cut(pair, "=")
+			b.add([]byte(key), []byte(value), time.Time{})
+		}
+		if got := im.unconfirmed(t.Context(), b).pairs(); got != lookups {
+			t.Errorf("%s: %d lookups, want %d", pairs, got, lookups)
+		}
+	}
+}
