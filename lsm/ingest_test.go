@@ -589,6 +589,8 @@ func TestSalvageOrdersIngestedTables(t *testing.T) {
 	check(t, err)
 	var places []Place
 	err = layout.Find(disk, coldKey(10), func(p Place) error { places = append(places, p); return nil })
+	// An obsolete WAL segment may not have been deleted yet.
+	places = slices.DeleteFunc(places, func(p Place) bool { return strings.HasSuffix(p.File, ".wal") })
 	if err != nil || len(places) != 2 {
 		t.Errorf("found %+v, %v", places, err)
 	}
