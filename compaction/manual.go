@@ -165,7 +165,7 @@ func (m *Manual) nextBottomJob(l *Levels, c Config, t *Targets, o *Limits) (Job,
 			size += tables[n].Bytes
 			n++
 		}
-		if n == 1 && !c.mayShrink(l, m.level, tables[0]) && !o.mayDeleteFrom(tables[0]) {
+		if n == 1 && !c.needsRewrite(l, m.level, tables[0]) && !o.mayDeleteFrom(tables[0]) {
 			continue
 		}
 		j := makeJob(l, c, t, m.level, m.level, tables[:n:n], nil)
@@ -195,12 +195,16 @@ func (m *Manual) remaining(l *Levels) []*sstable.Meta {
 func (m *Manual) finishJob(l *Levels, c Config, j Job) Job {
 	j.Reason = "manual"
 	j.Move = j.Level != j.Target && len(j.Inputs[0]) == 1 && len(j.Inputs[1]) == 0 &&
-		!c.mayShrink(l, j.Target, j.Inputs[0][0])
+		!c.needsRewrite(l, j.Target, j.Inputs[0][0])
 	return j
 }
 
-// mayShrink reports whether rewriting m into the level may make it smaller.
-func (c Config) mayShrink(l *Levels, level int, m *sstable.Meta) bool {
+// needsRewrite reports whether rewriting m into the level may make it smaller, or returns it to the
+// format that versions without ingestion can read.
+func (c Config) needsRewrite(l *Levels, level int, m *sstable.Meta) bool {
+	if m.Ingested {
+		return true
+	}
 	if obsoleteEntries(m) > 0 || !m.Raw {
 		return obsoleteEntries(m) > 0
 	}
