@@ -110,6 +110,8 @@ type fileAudit struct {
 	tables   map[uint64]bool // listed by a live version, or being written
 	next     uint64          // SSTables from this number on were created later
 	segments []uint64        // taken, ready and spare
+
+	removingTails bool // see tierManager.removingTails
 }
 
 // findTables fills in the SSTables and checks the reference counts. The caller holds
@@ -145,7 +147,7 @@ func (a *fileAudit) findTables() error {
 	for t := range counts.tables {
 		a.tables[t.meta.Num] = true
 	}
-	a.next = db.fileNum.Load()
+	a.next, a.removingTails = db.fileNum.Load(), db.tiering.removingTails.Load()
 	return counts.check()
 }
 
@@ -255,7 +257,7 @@ func (a *fileAudit) checkOrphans(names []string) error {
 		case datadir.FileTable:
 			forgotten = num < a.next && !a.tables[num]
 		case datadir.FileTail:
-			forgotten = !a.tables[num] && !db.objects.IsPending(num)
+			forgotten = !a.tables[num] && !db.objects.IsPending(num) && !a.removingTails
 		case datadir.FileStubs:
 			forgotten = !a.tables[num]
 		case datadir.FileLog:

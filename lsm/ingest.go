@@ -136,7 +136,7 @@ func (in *ingestion) prepare(ctx context.Context, paths []string, o IngestOption
 		return err
 	}
 	if db.pace.active() { // tables that enter level 0 add to the compaction debt, like writes
-		if err := db.pace.wait(ctx, MaxBatchBytes); err != nil {
+		if err := db.pace.wait(ctx, int(min(in.set.Bytes(), MaxBatchBytes))); err != nil {
 			return err
 		}
 	}

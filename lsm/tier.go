@@ -37,6 +37,10 @@ type tierManager struct {
 	token   chan struct{} // semaphore, held during moveTables and RemoveObjects
 	stopped atomic.Bool   // set by RemoveObjects
 
+	// removingTails is set from before an edit that forgets dropped objects until their tail files
+	// are removed. Check does not report tail files meanwhile.
+	removingTails atomic.Bool
+
 	// Guarded by DB.mu.
 	// Remote SSTables that were removed but may still have readers.
 	held             map[uint64]struct{}

@@ -86,6 +86,8 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 		tm.db.log.Warn(
 			"a copy of this database writes to the same object store; objects that both "+
 				"may need will not be deleted", "object", foreign)
+		tm.removingTails.Store(true)
+		defer tm.removingTails.Store(false)
 		owner := datadir.RandomID() | 1
 		if err := tm.db.install(&manifest.Edit{Owner: owner, Inode: known.Inode}, nil); err != nil {
 			return err
@@ -287,6 +289,8 @@ func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMark ui
 	for _, d := range gone {
 		e.DeletedObjects = append(e.DeletedObjects, d.Object)
 	}
+	tm.removingTails.Store(true)
+	defer tm.removingTails.Store(false)
 	if installErr := tm.db.install(e, nil); installErr != nil {
 		return errors.Join(err, installErr)
 	}

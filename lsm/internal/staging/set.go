@@ -58,6 +58,14 @@ type file struct {
 	reader *sstable.Reader
 }
 
+// Bytes returns the total size of the caller's tables.
+func (s *Set) Bytes() (n uint64) {
+	for _, f := range s.files {
+		n += f.meta.Bytes
+	}
+	return n
+}
+
 // Open locks the files at paths and checks that they are external tables with disjoint key ranges.
 func (s *Set) Open(paths []string) error {
 	for _, path := range paths {
