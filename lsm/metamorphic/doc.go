@@ -10,8 +10,8 @@
 //
 // Each list is replayed under about ten plans. A plan gives the options for each Open. Plans vary
 // the block size from one byte to 64 KiB, the memtable from three pairs to all data, and the tree
-// from one level to seven. They also vary filters, caching and syncing, and some change the options
-// at every Open.
+// from one level to seven. They also vary filters, caching, syncing, the limit on open files and
+// tiering, and some change the options at every Open.
 //
 // The result of each operation is one line of a history. Options affect only performance, so all
 // histories must be identical. A reference model, a sorted list of pairs that is copied for each
@@ -20,6 +20,13 @@
 // The replay also checks internal state. It runs DB.Check after flushes, compactions, checkpoints
 // and recoveries, and occasionally between writes. It checks for impossible metrics and leaked
 // files, and that a full compaction leaves exactly one entry per live key.
+//
+// # Transactions
+//
+// The model records the read set of each transaction and decides whether its commit conflicts, so
+// both missed and spurious conflicts fail the test. Either result is allowed in one case: a range
+// deletion overlaps the read set, but deletes no key in it. If such a commit conflicts, the replay
+// applies its writes as a batch, so that the histories agree again.
 //
 // # Power loss
 //
@@ -40,6 +47,15 @@
 //	batch db nosync put "a" 1:2 delete "a" put "b" 0:0 deleterange "x" -
 //	take db 1 first nosync
 //	get db "b"
+//	multiget db "b" "a" "b"
+//	ingest db 2 put "c" 9:1 delete "b" put "d" 1:1 overlay put "c" 2:2
+//	begin t0 writable sync
+//	get t0 "c"
+//	put t0 "e" 1:1 sync
+//	commit t0 close
+//	begin t1 indexed nosync
+//	scan t1 - - forward keysonly
+//	discard t1
 //	snapshot s0
 //	get s0 "a"
 //	iter i0 s0 "a" -
@@ -70,13 +86,20 @@
 //     bound.
 //   - 30:7 is a value of 30 bytes generated from the seed 7. Odd seeds give incompressible bytes.
 //   - The durability level comes last in a write and before the writes in a batch.
-//   - db is the database, c0 and c1 are checkpoints, s0 to s3 are snapshots, and i0 to i5 are
-//     iterators. An operation on a handle that is not open does nothing, so any subset of a list is
-//     also a valid list.
+//   - db is the database, c0 and c1 are checkpoints, s0 to s3 are snapshots, t0 to t2 are
+//     transactions or indexed batches, and i0 to i5 are iterators. An operation on a handle that is
+//     not open does nothing, so any subset of a list is also a valid list.
 //
 // Some operations need explanation:
 //
 //   - "take" deletes the given number of pairs from the first or last end, in one batch.
+//   - "ingest" builds tables with the given number of keys each, and ingests them. An even number
+//     sets SkipChecksums. The writes after "overlay" are made by IngestOptions.Overlay.
+//   - "begin" takes a kind and the durability of the commit; writes to the handle ignore their own.
+//     The kinds "writable" and "readonly" call Begin, "update" and "view" suspend UpdateContext and
+//     View inside their function, and "indexed" creates an indexed batch.
+//   - "commit" first closes the transaction's iterators, unless its operand is "leak". An indexed
+//     batch stays open. So does an update after its first conflict, for its second attempt.
 //   - "compacting" starts a compaction that runs concurrently with the following operations.
 //   - "crash" takes a mode of vfs.Mem.Crash, a seed, and the action before the crash (sync, flush
 //     or none). With "peek", the crashed database is first opened read-only. With "again", the

@@ -14,6 +14,7 @@ import (
 	"sync/atomic"
 
 	"kvd/lsm"
+	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 )
 
@@ -24,9 +25,13 @@ type database interface {
 	Delete(key []byte, d lsm.Durability) error
 	DeleteRange(lower, upper []byte, d lsm.Durability) error
 	Apply(b *lsm.Batch, d lsm.Durability) error
-	Get(key []byte) ([]byte, error)
-	GetTo(dst, key []byte) ([]byte, error)
-	NewIter(o lsm.IterOptions) *lsm.Iter
+	Ingest(ctx context.Context, paths []string, o lsm.IngestOptions) error
+	reader
+	MultiGet(keys [][]byte) ([][]byte, error)
+	Begin(writable bool) (*lsm.Txn, error)
+	UpdateContext(ctx context.Context, d lsm.Durability, fn func(*lsm.Txn) error) error
+	View(fn func(*lsm.Txn) error) error
+	NewIndexedBatch() *lsm.IndexedBatch
 	NewSnapshot() *lsm.Snapshot
 	Flush() error
 	Compact(ctx context.Context, lo, hi []byte) error
@@ -35,6 +40,13 @@ type database interface {
 	Scrub(ctx context.Context) (lsm.ScrubReport, error)
 	Metrics() lsm.Metrics
 	Close() error
+}
+
+// reader is implemented by databases, snapshots, transactions and indexed batches.
+type reader interface {
+	Get(key []byte) ([]byte, error)
+	Has(key []byte) (bool, error)
+	NewIter(o lsm.IterOptions) *lsm.Iter
 }
 
 // opened is the database or an open checkpoint.
@@ -50,12 +62,15 @@ type opened struct {
 
 type openIter struct {
 	*lsm.Iter
-	of string
+	of  string
+	txn *openTxn // nil unless it reads a transaction or an indexed batch
 }
 
 // stats counts the work done by replays.
 type stats struct {
 	operations, recoveries, crashes, lost int64
+
+	remote, reopens int64 // checks that found remote SSTables, and files reopened because of MaxOpenFiles
 
 	levels map[string]int // by plan: a bit for each level that had tables
 }
@@ -65,6 +80,8 @@ func (f *stats) add(g *stats) {
 	f.recoveries += g.recoveries
 	f.crashes += g.crashes
 	f.lost += g.lost
+	f.remote += g.remote
+	f.reopens += g.reopens
 	if f.levels == nil {
 		f.levels = map[string]int{}
 	}
@@ -79,12 +96,14 @@ type engine struct {
 	wrap  func(*lsm.DB) database // nil for the unmodified database
 	trace *trace
 	mem   *vfs.Mem
+	store tier.Store // nil unless the plan uses tiering
 	opens int
 	step  int
 
 	targets map[string]*opened
 	snaps   map[string]*lsm.Snapshot
 	iters   map[string]*openIter
+	txns    map[string]*openTxn
 
 	hadSnapshot bool // a snapshot may have made a compaction keep old versions
 
@@ -113,7 +132,11 @@ func replay(ops []op, t *trace, p plan, wrap func(*lsm.DB) database, f *stats) *
 	e.targets = map[string]*opened{}
 	e.snaps = map[string]*lsm.Snapshot{}
 	e.iters = map[string]*openIter{}
+	e.txns = map[string]*openTxn{}
 	e.levels = map[string]int{}
+	if slices.ContainsFunc(p.sets, func(s settings) bool { return s.tier > 0 }) {
+		e.store = new(memoryStore)
+	}
 	defer func() { f.add(&e.stats) }()
 	end := op{"the end"}
 	if err := e.open("db", "data", false); err != nil {
@@ -156,9 +179,9 @@ func (e *engine) doRecovering(o op) (result string) {
 // tree, and periodically after those that may trigger background work.
 func (e *engine) shouldCheck(o op) bool {
 	switch o[0] {
-	case "flush", "compact", "checkpoint", "reopen", "crash":
+	case "flush", "compact", "checkpoint", "reopen", "crash", "ingest":
 		return true
-	case "put", "delete", "deleterange", "batch", "take", "close", "drop":
+	case "put", "delete", "deleterange", "batch", "take", "close", "drop", "commit":
 		return e.step%checkEvery == 0
 	}
 	return false
@@ -173,7 +196,9 @@ func (e *engine) check() error {
 		if err := t.Check(); err != nil {
 			errs = append(errs, fmt.Errorf("%s: %w", name, err))
 		}
-		for level, l := range t.Metrics().Levels {
+		m := t.Metrics()
+		e.remote += int64(min(m.Tier.Tables, 1))
+		for level, l := range m.Levels {
 			if l.Tables > 0 {
 				e.levels[e.plan.name] |= 1 << level
 			}
@@ -183,7 +208,7 @@ func (e *engine) check() error {
 }
 
 func (e *engine) open(name, dir string, readOnly bool) error {
-	o := e.plan.at(e.opens).options(e.mem)
+	o := e.plan.at(e.opens).options(e.mem, e.store)
 	o.ReadOnly = readOnly
 	e.opens++
 	db, err := lsm.Open(dir, o)
@@ -199,7 +224,7 @@ func (e *engine) open(name, dir string, readOnly bool) error {
 	return nil
 }
 
-// close closes a target, with its iterators and snapshots.
+// close closes a target, with its iterators, snapshots and transactions.
 func (e *engine) close(name string) error {
 	var errs []error
 	for slot, it := range e.iters {
@@ -216,7 +241,14 @@ func (e *engine) close(name string) error {
 	}
 	t := e.targets[name]
 	delete(e.targets, name)
+	e.reopens += int64(t.Metrics().FileReopens)
 	errs = append(errs, t.Close())
+	if name == "db" { // Close does not wait for transactions
+		for _, tx := range e.txns {
+			errs = append(errs, tx.discard())
+		}
+		clear(e.txns)
+	}
 	t.compacting.Wait()
 	if err := t.compactErr.Load(); err != nil {
 		errs = append(errs, *err)
@@ -270,8 +302,14 @@ func result(err error) string {
 	if errors.Is(err, lsm.ErrNotFound) {
 		return "not found"
 	}
-	if errors.Is(err, lsm.ErrReadOnly) {
+	if errors.Is(err, lsm.ErrReadOnly) || errors.Is(err, lsm.ErrTxnReadOnly) {
 		return "read only"
+	}
+	if errors.Is(err, lsm.ErrConflict) {
+		return "conflict"
+	}
+	if errors.Is(err, lsm.ErrIterOpen) {
+		return "iterator open"
 	}
 	return err.Error()
 }
@@ -282,6 +320,16 @@ func (e *engine) do(o op) string {
 		return e.write(o)
 	case "get":
 		return e.get(o)
+	case "multiget":
+		return e.multiGet(o)
+	case "ingest":
+		return e.ingest(o)
+	case "begin":
+		return e.begin(o)
+	case "commit":
+		return e.commit(o)
+	case "discard":
+		return e.discard(o[1])
 	case "snapshot":
 		if s := e.snaps[o[1]]; s != nil {
 			_ = s.Close()
@@ -290,28 +338,11 @@ func (e *engine) do(o op) string {
 		e.hadSnapshot = true
 		return "ok"
 	case "drop":
-		s := e.snaps[o[1]]
-		if s == nil {
-			return skipped
-		}
-		delete(e.snaps, o[1])
-		err := s.Close()
-		if again := s.Close(); !errors.Is(again, lsm.ErrClosed) {
-			return fmt.Sprintf("a second close: %v", again)
-		}
-		return result(err)
+		return e.drop(o[1])
 	case "iter", "first", "last", "seekge", "seeklt", "next", "prev", "close":
 		return e.iterate(o)
 	case "scan":
-		it := e.newIter(o[1], o[2], o[3])
-		if it == nil {
-			return skipped
-		}
-		pairs, err := pairsOf(it, o[4])
-		if err != nil {
-			return err.Error()
-		}
-		return listing(pairs)
+		return e.scan(o)
 	case "flush":
 		e.markDurable()
 		return result(e.targets["db"].Flush())
@@ -346,7 +377,69 @@ func (e *engine) do(o op) string {
 	return "no such verb"
 }
 
+func (e *engine) drop(name string) string {
+	s := e.snaps[name]
+	if s == nil {
+		return skipped
+	}
+	delete(e.snaps, name)
+	err := s.Close()
+	if again := s.Close(); !errors.Is(again, lsm.ErrClosed) {
+		return fmt.Sprintf("a second close: %v", again)
+	}
+	return result(err)
+}
+
+func (e *engine) scan(o op) string {
+	it := e.newIter(o[1], o[2], o[3], o.keysOnly())
+	if it == nil {
+		return skipped
+	}
+	pairs, err := pairsOf(it, o[4])
+	if err != nil {
+		return err.Error()
+	}
+	return listing(pairs)
+}
+
+// durability returns the level that an operand names, unless the plan overrides it.
+func (e *engine) durability(word string) lsm.Durability {
+	if forced := e.plan.at(e.opens - 1).durability; forced >= 0 {
+		return lsm.Durability(forced)
+	}
+	return durabilities[word]
+}
+
+// acknowledge records what survives a crash after a write to the database has returned err.
+func (e *engine) acknowledge(d lsm.Durability, err error) string {
+	if err == nil && d == lsm.Sync {
+		e.durable = e.step + 1
+	}
+	if err == nil && d != lsm.NoSync {
+		e.written = e.step + 1
+	}
+	return result(err)
+}
+
+// batchOf adds writes to b and returns b.
+func batchOf(b *lsm.Batch, writes []write) *lsm.Batch {
+	for _, w := range writes {
+		switch w.verb {
+		case "put":
+			b.Put(keyOf(w.key), valueOf(w.value))
+		case "delete":
+			b.Delete(keyOf(w.key))
+		default:
+			b.DeleteRange(boundOf(w.key), boundOf(w.value))
+		}
+	}
+	return b
+}
+
 func (e *engine) write(o op) string {
+	if tx := e.txns[o[1]]; tx != nil && o[0] != "take" {
+		return result(tx.write(writesOf(o)))
+	}
 	t := e.targets[o[1]]
 	if t == nil {
 		return skipped
@@ -355,10 +448,7 @@ func (e *engine) write(o op) string {
 	if o[0] != "batch" {
 		at = len(o) - 1
 	}
-	d := durabilities[o[at]]
-	if forced := e.plan.at(e.opens - 1).durability; forced >= 0 {
-		d = lsm.Durability(forced)
-	}
+	d := e.durability(o[at])
 	if o[1] != "db" {
 		d = lsm.Sync // makes a checkpoint's contents after a crash predictable
 	}
@@ -373,26 +463,10 @@ func (e *engine) write(o op) string {
 	case "take":
 		err = take(t, o, d)
 	default:
-		var b lsm.Batch
-		for _, w := range writesOf(o) {
-			switch w.verb {
-			case "put":
-				b.Put(keyOf(w.key), valueOf(w.value))
-			case "delete":
-				b.Delete(keyOf(w.key))
-			default:
-				b.DeleteRange(boundOf(w.key), boundOf(w.value))
-			}
-		}
-		err = t.Apply(&b, d)
+		err = t.Apply(batchOf(new(lsm.Batch), writesOf(o)), d)
 	}
-	if err == nil && o[1] == "db" {
-		if d == lsm.Sync {
-			e.durable = e.step + 1
-		}
-		if d != lsm.NoSync {
-			e.written = e.step + 1
-		}
+	if o[1] == "db" {
+		return e.acknowledge(d, err)
 	}
 	return result(err)
 }
@@ -416,24 +490,38 @@ func take(t *opened, o op, d lsm.Durability) error {
 	return t.Apply(&b, d)
 }
 
-func (e *engine) get(o op) string {
-	key := keyOf(o[2])
-	if s := e.snaps[o[1]]; s != nil {
-		v, err := s.Get(key)
-		if err != nil {
-			return result(err)
-		}
-		return digest(v)
+// reader returns nil if the handle is not open.
+func (e *engine) reader(name string) reader {
+	if s := e.snaps[name]; s != nil {
+		return s
 	}
-	t := e.targets[o[1]]
-	if t == nil {
+	if t := e.txns[name]; t != nil {
+		return t.readWriter
+	}
+	if t := e.targets[name]; t != nil {
+		return t.database
+	}
+	return nil
+}
+
+// get looks up a key with Get, and checks that GetTo and Has agree.
+func (e *engine) get(o op) string {
+	key, r := keyOf(o[2]), e.reader(o[1])
+	if r == nil {
 		return skipped
 	}
-	v, err := t.Get(key)
-	to, errTo := t.GetTo([]byte("to"), key)
-	switch {
-	case result(err) != result(errTo) || string(to) != "to"+string(v):
-		return fmt.Sprintf("get: %s, %v; to: %s, %v", digest(v), err, digest(to), errTo)
+	v, err := r.Get(key)
+	if r, ok := r.(interface {
+		GetTo(dst, key []byte) ([]byte, error)
+	}); ok {
+		to, errTo := r.GetTo([]byte("to"), key)
+		if result(err) != result(errTo) || string(to) != "to"+string(v) {
+			return fmt.Sprintf("get: %s, %v; to: %s, %v", digest(v), err, digest(to), errTo)
+		}
+	}
+	switch has, errHas := r.Has(key); {
+	case errHas != nil || has != (err == nil):
+		return fmt.Sprintf("get: %s, %v; has: %t, %v", digest(v), err, has, errHas)
 	case err != nil:
 		return result(err)
 	case v == nil:
@@ -442,13 +530,33 @@ func (e *engine) get(o op) string {
 	return digest(v)
 }
 
-func (e *engine) newIter(of, lo, hi string) *lsm.Iter {
-	bounds := lsm.IterOptions{Lower: boundOf(lo), Upper: boundOf(hi)}
-	if s := e.snaps[of]; s != nil {
-		return s.NewIter(bounds)
+func (e *engine) multiGet(o op) string {
+	r, ok := e.reader(o[1]).(interface {
+		MultiGet(keys [][]byte) ([][]byte, error)
+	})
+	if !ok {
+		return skipped
 	}
-	if t := e.targets[of]; t != nil {
-		return t.NewIter(bounds)
+	var keys [][]byte
+	for _, text := range o[2:] {
+		keys = append(keys, keyOf(text))
+	}
+	values, err := r.MultiGet(keys)
+	if err != nil {
+		return err.Error()
+	}
+	texts := make([]string, len(values))
+	for i, v := range values {
+		if texts[i] = "not found"; v != nil {
+			texts[i] = digest(v)
+		}
+	}
+	return strings.Join(texts, ", ")
+}
+
+func (e *engine) newIter(of, lo, hi string, keysOnly bool) *lsm.Iter {
+	if r := e.reader(of); r != nil {
+		return r.NewIter(lsm.IterOptions{Lower: boundOf(lo), Upper: boundOf(hi), KeysOnly: keysOnly})
 	}
 	return nil
 }
@@ -466,7 +574,7 @@ func pairsOf(it *lsm.Iter, way string) (pairs []pair, err error) {
 			add(it.Key(), it.Value())
 		}
 	default:
-		for ok := it.First(); ok; ok = it.Next() {
+		for it.First(); it.Valid(); it.Next() {
 			add(it.Key(), it.Value())
 		}
 	}
@@ -476,11 +584,14 @@ func pairsOf(it *lsm.Iter, way string) (pairs []pair, err error) {
 func (e *engine) iterate(o op) string {
 	it := e.iters[o[1]]
 	if o[0] == "iter" {
-		opened := e.newIter(o[2], o[3], o[4])
+		opened := e.newIter(o[2], o[3], o[4], o.keysOnly())
 		if opened == nil {
 			return skipped
 		}
-		e.iters[o[1]] = &openIter{opened, ownerOf(o[2])}
+		e.iters[o[1]] = &openIter{opened, ownerOf(o[2]), e.txns[o[2]]}
+		if opened.Valid() {
+			return "valid before the first move"
+		}
 		if it != nil {
 			return result(it.Close())
 		}
@@ -510,7 +621,11 @@ func (e *engine) iterate(o op) string {
 	}
 	var b strings.Builder
 	for range n {
-		if !move() {
+		ok := move()
+		if it.Valid() != ok {
+			return fmt.Sprintf("the move returns %t, and Valid does not", ok)
+		}
+		if !ok {
 			if err := it.Err(); err != nil {
 				return err.Error()
 			}
@@ -631,10 +746,16 @@ func (e *engine) reopenReadOnly() string {
 }
 
 func (e *engine) metrics() string {
+	snaps := len(e.snaps)
+	for _, t := range e.txns {
+		if t.kind != "indexed" {
+			snaps++
+		}
+	}
 	for name, t := range e.targets {
 		m := t.Metrics()
 		wrong := ""
-		switch snaps := len(e.snaps); {
+		switch {
 		case !t.readOnly && m.State != "healthy":
 			wrong = "state"
 		case name == "db" && m.Snapshots != snaps || name != "db" && m.Snapshots != 0:

@@ -98,6 +98,29 @@ func (c *dropsEmptyValue) Compact(ctx context.Context, lo, hi []byte) error {
 	return c.DB.Compact(ctx, lo, hi)
 }
 
+// dropsOverlay ingests the tables without the overlay.
+type dropsOverlay struct{ *lsm.DB }
+
+func (d *dropsOverlay) Ingest(ctx context.Context, paths []string, o lsm.IngestOptions) error {
+	o.Overlay = nil
+	return d.DB.Ingest(ctx, paths, o)
+}
+
+// neverRetries returns the first conflict of an update to the caller.
+type neverRetries struct{ *lsm.DB }
+
+func (n *neverRetries) UpdateContext(_ context.Context, d lsm.Durability, fn func(*lsm.Txn) error) error {
+	tx, err := n.Begin(true)
+	if err != nil {
+		return err
+	}
+	defer tx.Discard()
+	if err := fn(tx); err != nil {
+		return err
+	}
+	return tx.Commit(d)
+}
+
 func TestFindsAndShrinks(t *testing.T) {
 	middle := fixedPlans()[4]
 	for _, c := range []struct {
@@ -111,6 +134,8 @@ func TestFindsAndShrinks(t *testing.T) {
 		{"unbounded", func(db *lsm.DB) database { return &unbounded{db} }, 4, `"`},
 		{"merging", func(db *lsm.DB) database { return &firstWriteWins{db} }, 2, "batch"},
 		{"compacted", func(db *lsm.DB) database { return &dropsEmptyValue{db} }, 4, "compact"},
+		{"overlay", func(db *lsm.DB) database { return &dropsOverlay{db} }, 3, "overlay"},
+		{"retry", func(db *lsm.DB) database { return &neverRetries{db} }, 7, "commit"},
 	} {
 		if raceDetector && c.name != "forgetful" {
 			continue

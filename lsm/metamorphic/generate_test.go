@@ -3,6 +3,7 @@ package metamorphic
 import (
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strconv"
 
 	"kvd/lsm"
@@ -13,6 +14,7 @@ import (
 var (
 	copies    = []string{"c0", "c1"}
 	snapSlots = []string{"s0", "s1", "s2", "s3"}
+	txnSlots  = []string{"t0", "t1", "t2"}
 	iterSlots = []string{"i0", "i1", "i2", "i3", "i4", "i5"}
 )
 
@@ -21,7 +23,10 @@ type generator struct {
 	r            *rand.Rand
 	keys         []string // in list syntax
 	big          int      // one value in big is larger than most memtables
-	useSnapshots bool     // the list uses snapshots
+	useSnapshots bool     // the list uses snapshots and transactions
+
+	later map[int][]op // remaining operations of transactions, by the turn after which they run
+	turn  int          // number of calls of op
 }
 
 func generate(seed uint64, n int) []op {
@@ -30,10 +35,11 @@ func generate(seed uint64, n int) []op {
 	g.useSnapshots = g.r.IntN(3) > 0
 	g.drawKeys(pick(g.r, 10, 60, 200, 500))
 	var ops []op
-	for len(ops) < n {
-		ops = append(ops, g.op())
+	g.later = map[int][]op{}
+	for ; len(ops) < n; g.turn++ {
+		ops = append(append(ops, g.op()), g.later[g.turn]...)
 	}
-	return ops
+	return ops[:n]
 }
 
 // drawKeys fills the key pool with short keys, runs of 0x00 and 0xff, keys with long shared prefixes, keys that are
@@ -124,7 +130,10 @@ func (g *generator) op() op {
 		weight int
 		draw   func() op
 	}{
-		{260, func() op { return op{"put", g.writeTarget(), g.key(), g.value(), g.durability()} }},
+		{28, g.transaction},
+		{16, g.ingest},
+		{16, g.multiGet},
+		{235, func() op { return op{"put", g.writeTarget(), g.key(), g.value(), g.durability()} }},
 		{80, func() op { return op{"delete", g.writeTarget(), g.key(), g.durability()} }},
 		{10, func() op {
 			lo, hi := g.span()
@@ -134,15 +143,11 @@ func (g *generator) op() op {
 			n := strconv.Itoa(pick(g.r, 1, 10, 100, 300))
 			return op{"take", g.writeTarget(), n, pick(g.r, "first", "last"), g.durability()}
 		}},
-		{80, g.batch},
-		{112, func() op { return op{"get", g.readTarget(), g.key()} }},
-		{60, func() op {
-			return op{"scan", g.readTarget(), g.bound(), g.bound(), pick(g.r, "forward", "reverse", "all")}
-		}},
-		{50, func() op {
-			return op{"iter", pick(g.r, iterSlots...), g.readTarget(), g.bound(), g.bound()}
-		}},
-		{180, g.move},
+		{80, func() op { return g.batch(g.writeTarget()) }},
+		{92, func() op { return op{"get", g.readTarget(), g.key()} }},
+		{60, func() op { return g.scan(g.readTarget(), g.bound(), g.bound()) }},
+		{50, func() op { return g.iter(pick(g.r, iterSlots...), g.readTarget()) }},
+		{165, func() op { return g.move(pick(g.r, iterSlots...)) }},
 		{10, func() op { return op{"close", pick(g.r, iterSlots...)} }},
 		{22, g.snapshot},
 		{22, func() op { return op{"drop", pick(g.r, snapSlots...)} }},
@@ -167,8 +172,131 @@ func (g *generator) op() op {
 	panic("the weights sum up to less than 1000")
 }
 
-func (g *generator) batch() op {
-	o := op{"batch", g.writeTarget(), g.durability()}
+func (g *generator) scan(target, lo, hi string) op {
+	return g.maybeKeysOnly(op{"scan", target, lo, hi, pick(g.r, "forward", "reverse", "all")})
+}
+
+func (g *generator) iter(slot, target string) op {
+	return g.maybeKeysOnly(op{"iter", slot, target, g.bound(), g.bound()})
+}
+
+func (g *generator) maybeKeysOnly(o op) op {
+	if g.r.IntN(6) == 0 {
+		return append(o, "keysonly")
+	}
+	return o
+}
+
+func (g *generator) multiGet() op {
+	o := op{"multiget", g.readTarget()}
+	for range pick(g.r, 0, 1, 3, 10, 40, 100) {
+		o = append(o, g.key())
+	}
+	return o
+}
+
+// ingest generates an ingestion. Half of them stay within a narrow range, so that their tables can enter deep levels.
+func (g *generator) ingest() op {
+	o := op{"ingest", g.writeTarget(), strconv.Itoa(pick(g.r, 1, 2, 5, 10, 99))}
+	keys := g.keys
+	if lo, hi := g.span(); g.r.IntN(2) == 0 {
+		keys = slices.DeleteFunc(slices.Clone(keys), func(k string) bool { return reversed(lo, k) || reversed(k, hi) })
+	}
+	add := func(n int) {
+		for range n {
+			if key := pick(g.r, keys...); g.r.IntN(4) == 0 {
+				o = append(o, "delete", key)
+			} else {
+				o = append(o, "put", key, g.value())
+			}
+		}
+	}
+	add(pick(g.r, 0, 1, 2, 5, 10, 30))
+	if g.r.IntN(2) == 0 {
+		o = append(o, "overlay")
+		add(pick(g.r, 0, 1, 5))
+		if g.r.IntN(10) == 0 {
+			o = append(o, "deleterange", "-", "-") // refused
+		}
+	}
+	return o
+}
+
+// transaction returns the beginning of a transaction or an indexed batch, and schedules its other operations.
+func (g *generator) transaction() op {
+	name, kind := pick(g.r, txnSlots...), "indexed"
+	if g.useSnapshots {
+		kind = pick(g.r, "writable", "writable", "writable", "update", "update", "readonly", "view", "indexed")
+	}
+	turn, pace := g.turn, pick(g.r, 1, 3, 8)
+	add := func(o op) {
+		turn += g.r.IntN(pace)
+		g.later[turn] = append(g.later[turn], o)
+	}
+	rounds := 1
+	if kind == "update" || kind == "indexed" { // the handle may still be open after a commit
+		rounds += g.r.IntN(2)
+	}
+	for range rounds {
+		keys := []string{g.key(), g.key()}
+		for range 1 + g.r.IntN(3) {
+			g.txnStep(name, keys, add)
+		}
+		if g.r.IntN(5) > 0 {
+			add(op{"put", name, pick(g.r, keys...), g.value(), "sync"})
+		}
+		if g.r.IntN(2) == 0 {
+			add(g.interference(pick(g.r, keys...)))
+			if g.r.IntN(2) == 0 { // validation must then find the write in an SSTable
+				add(pick(g.r, op{"flush"}, op{"compact", "-", "-"}))
+			}
+		}
+		add(pick(g.r, op{"discard", name}, op{"commit", name, "leak"}, op{"commit", name, "close"},
+			op{"commit", name, "close"}, op{"commit", name, "close"}, op{"commit", name, "close"}))
+	}
+	return op{"begin", name, kind, g.durability()}
+}
+
+// txnStep adds a read or a write of a transaction, which often uses one of keys.
+func (g *generator) txnStep(name string, keys []string, add func(op)) {
+	switch key := pick(g.r, keys...); g.r.IntN(8) {
+	case 0:
+		add(g.batch(name))
+	case 1:
+		lo, hi := g.span()
+		add(pick(g.r, op{"deleterange", name, lo, hi, "sync"}, op{"delete", name, key, "sync"}))
+	case 2:
+		lo, hi := g.span()
+		add(g.scan(name, lo, hi))
+	case 3, 4:
+		slot := pick(g.r, iterSlots...)
+		add(g.iter(slot, name))
+		add(op{pick(g.r, "seekge", "seeklt"), slot, key})
+		for range g.r.IntN(3) {
+			add(g.move(slot))
+		}
+	default:
+		add(op{"get", name, key})
+	}
+}
+
+// interference generates a write to the database at or just before key.
+func (g *generator) interference(key string) op {
+	lo, hi := g.key(), key
+	if reversed(lo, hi) {
+		lo, hi = hi, lo
+	}
+	return pick(g.r,
+		op{"put", "db", key, g.value(), g.durability()},
+		op{"delete", "db", key, g.durability()},
+		op{"deleterange", "db", lo, hi, g.durability()},
+		op{"ingest", "db", "1", "put", key, g.value()},
+		op{"ingest", "db", "1", "delete", key},
+		op{"ingest", "db", "1", "overlay", "delete", key})
+}
+
+func (g *generator) batch(target string) op {
+	o := op{"batch", target, g.durability()}
 	n := pick(g.r, 0, 1, 2, 5, 10, 40)
 	few := []string{g.key(), g.key(), g.key()}
 	for range n {
@@ -189,8 +317,7 @@ func (g *generator) batch() op {
 	return o
 }
 
-func (g *generator) move() op {
-	slot := pick(g.r, iterSlots...)
+func (g *generator) move(slot string) op {
 	switch n := g.r.IntN(12); n {
 	case 0, 1:
 		return op{pick(g.r, "first", "last"), slot}

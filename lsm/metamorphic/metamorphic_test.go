@@ -18,6 +18,7 @@ import (
 var (
 	seedFlag   = flag.Uint64("metamorphic.seed", 0, "run this seed only")
 	opsFlag    = flag.Int("metamorphic.ops", 800, "operations of each seed")
+	shrinkFlag = flag.Duration("metamorphic.shrink", shrinkTime, "time limit for shrinking a failing list")
 	replayFlag = flag.String("metamorphic.replay", "", "replay the list in this file only")
 )
 
@@ -68,6 +69,7 @@ func TestMetamorphic(t *testing.T) {
 	count(t, "recoveries", all.recoveries)
 	t.Logf("%d seeds; %d losses of power, after %d of them there was less than before", seeds,
 		all.crashes, all.lost)
+	t.Logf("%d checks found remote SSTables; %d files were reopened", all.remote, all.reopens)
 	if *seedFlag == 0 {
 		checkCoverage(t, &all)
 	}
@@ -81,6 +83,9 @@ func checkCoverage(t *testing.T, f *stats) {
 	}
 	if got := f.levels["flat"]; got&^(1|1<<6) != 0 {
 		t.Errorf("the flat tree used the levels %07b", got)
+	}
+	if f.reopens == 0 {
+		t.Error("MaxOpenFiles never caused a file to be reopened")
 	}
 	if f.lost == 0 && allSeeds() {
 		t.Error("no loss of power lost anything")
@@ -139,7 +144,8 @@ func runPlans(ops []op, plans []plan, repeat string, f *stats) *mismatch {
 // report shrinks a failing list, saves it, and prints the command that replays it.
 func report(t *testing.T, ops []op, m *mismatch, wrap func(*lsm.DB) database, repeat string) {
 	t.Helper()
-	short, p := shrinkFailure(ops, m, wrap, shrinkTime)
+	t.Logf("shrinking the failure of %s", repeat) // visible with -v even if the test times out
+	short, p := shrinkFailure(ops, m, wrap, *shrinkFlag)
 	last := failure(short, p, wrap, triesOnce)
 	if last == nil {
 		last = m // the failure is intermittent

@@ -39,6 +39,8 @@ func TestInvalidListIsRejected(t *testing.T) {
 		"jump", "put db k 1:1 sync", `put db "k" 1 sync`, `put db "k" 1:1 fast`, `put db "k" 1:1`,
 		`delete db "k"*x sync`, `get db "k"x`, `next i0 -1`, `batch db sync put "k"`,
 		`batch db sync erase "k"`, `crash Softly 1 sync`, "flush now", `get db "unended`,
+		`ingest db 1 deleterange - -`, `ingest db 1 overlay overlay`, `ingest db 1 put "k" overlay`,
+		`multiget db "k" k`, `begin t0 nested sync`, `commit t0`, `scan db - - all values`,
 	} {
 		if _, err := parseOps("flush\n" + line + "\n"); err == nil {
 			t.Errorf("%s: accepted", line)

@@ -2,6 +2,7 @@ package metamorphic
 
 import (
 	"bufio"
+	"errors"
 	"fmt"
 	"hash/crc32"
 	"math/rand/v2"
@@ -19,14 +20,16 @@ type op []string
 
 func (o op) String() string { return strings.Join(o, " ") }
 
-// words gives the operands of each verb: t is a target, k a key, v a value, d a durability level, b a bound, n a number
-// and m a crash mode. checkWord accepts anything for the other letters. * allows any number of further words.
+// words gives the operands of each verb: t a target, k a key, v a value, d a durability level, b a bound, n a number,
+// m a crash mode and g a kind of transaction. checkWord accepts anything for the other letters. * allows any number of
+// further words.
 var words = map[string]string{
 	"put": "tkvd", "delete": "tkd", "deleterange": "tbbd", "batch": "td*", "take": "tnwd", "get": "tk",
+	"ingest": "tn*", "multiget": "t*", "begin": "xgd", "commit": "xw", "discard": "x",
 	"snapshot": "s", "drop": "s",
-	"iter": "itbb", "first": "i", "last": "i", "seekge": "ik", "seeklt": "ik", "next": "in",
+	"iter": "itbb*", "first": "i", "last": "i", "seekge": "ik", "seeklt": "ik", "next": "in",
 	"prev": "in", "close": "i",
-	"scan": "tbbw", "flush": "", "compact": "bb", "compacting": "bb", "checkpoint": "co", "leave": "c",
+	"scan": "tbbw*", "flush": "", "compact": "bb", "compacting": "bb", "checkpoint": "co", "leave": "c",
 	"reopen": "", "readonly": "", "crash": "mnx*", "metrics": "", "scrub": "",
 }
 
@@ -68,7 +71,37 @@ func (o op) check() error {
 		}
 	}
 	rest = rest[len(fixed):]
-	for o[0] == "batch" && len(rest) > 0 {
+	switch o[0] {
+	case "batch":
+		return checkWrites(rest)
+	case "ingest":
+		tables, overlay := rest, op(nil)
+		if i := slices.Index(rest, "overlay"); i >= 0 {
+			tables, overlay = rest[:i], rest[i+1:]
+		}
+		if slices.Contains(tables, "deleterange") {
+			return fmt.Errorf("a table cannot hold a range deletion")
+		}
+		return errors.Join(checkWrites(tables), checkWrites(overlay))
+	case "multiget":
+		for _, word := range rest {
+			if err := checkWord('k', word); err != nil {
+				return err
+			}
+		}
+	case "iter", "scan":
+		if len(rest) > 1 || len(rest) == 1 && !o.keysOnly() {
+			return fmt.Errorf("the only flag is keysonly")
+		}
+	}
+	return nil
+}
+
+// keysOnly reports whether an iter or a scan omits the values.
+func (o op) keysOnly() bool { return o[len(o)-1] == "keysonly" }
+
+func checkWrites(rest []string) error {
+	for len(rest) > 0 {
 		kinds := inBatch[rest[0]]
 		if kinds == "" || len(rest) <= len(kinds) {
 			return fmt.Errorf("a batch holds put KEY VALUE, delete KEY and deleterange BOUND BOUND")
@@ -99,6 +132,10 @@ func checkWord(kind rune, word string) (err error) {
 		}
 	case 'n':
 		_, err = strconv.ParseUint(word, 10, 64)
+	case 'g':
+		if !slices.Contains(txnKinds, word) {
+			err = fmt.Errorf("no kind of transaction: %s", word)
+		}
 	case 'm':
 		if _, ok := crashModes[word]; !ok {
 			err = fmt.Errorf("no crash mode: %s", word)
@@ -106,6 +143,8 @@ func checkWord(kind rune, word string) (err error) {
 	}
 	return err
 }
+
+var txnKinds = []string{"writable", "readonly", "update", "view", "indexed"}
 
 var durabilities = map[string]lsm.Durability{
 	"sync": lsm.Sync, "async": lsm.Async, "nosync": lsm.NoSync,

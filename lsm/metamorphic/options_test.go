@@ -8,6 +8,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm"
+	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 )
 
@@ -19,19 +20,21 @@ type settings struct {
 	multiplier, level int
 	scrub             int // milliseconds
 	durability        int
+	files             int // MaxOpenFiles
+	tier              int // Tier.After in milliseconds; with 0, no SSTable becomes cold
 }
 
 const settingsFormat = "memtable=%d,cache=%d,block=%d,filter=%d,base=%d,table=%d," +
-	"multiplier=%d,level0=%d,scrub=%d,durability=%d"
+	"multiplier=%d,level0=%d,scrub=%d,durability=%d,files=%d,tier=%d"
 
 func (s settings) String() string {
 	return fmt.Sprintf(settingsFormat, s.memtable, s.cache, s.block, s.filter, s.base, s.table,
-		s.multiplier, s.level, s.scrub, s.durability)
+		s.multiplier, s.level, s.scrub, s.durability, s.files, s.tier)
 }
 
 func parseSettings(text string) (s settings, err error) {
 	_, err = fmt.Sscanf(text, settingsFormat, &s.memtable, &s.cache, &s.block, &s.filter, &s.base,
-		&s.table, &s.multiplier, &s.level, &s.scrub, &s.durability)
+		&s.table, &s.multiplier, &s.level, &s.scrub, &s.durability, &s.files, &s.tier)
 	if err == nil && (s.durability < -1 || s.durability > int(lsm.NoSync)) {
 		err = fmt.Errorf("no durability: %d", s.durability)
 	}
@@ -41,8 +44,10 @@ func parseSettings(text string) (s settings, err error) {
 	return s, nil
 }
 
-func (s settings) options(fsys vfs.FS) lsm.Options {
+func (s settings) options(fsys vfs.FS, store tier.Store) lsm.Options {
 	return lsm.Options{
+		MaxOpenFiles:     s.files,
+		Tier:             lsm.Tier{Store: store, After: time.Duration(s.tier) * time.Millisecond, CacheBytes: 1},
 		FS:               fsys,
 		MemtableBytes:    s.memtable,
 		CacheBytes:       s.cache,
@@ -97,12 +102,12 @@ func parsePlans(text string) ([]plan, error) {
 
 // fixedPlans returns the plans that every seed runs under.
 func fixedPlans() []plan {
-	usual := settings{64 << 20, 64 << 20, 4096, 10, 256 << 20, 8 << 20, 10, 4, 0, -1}
-	tiny := settings{1 << 10, -1, 1, -1, 256, 1, 2, 1, -1, int(lsm.NoSync)}
-	deep := settings{1 << 10, 1, 64, 1, 256, 512, 2, 2, 0, int(lsm.Sync)}
-	flat := settings{4 << 10, 1 << 20, 64 << 10, 20, 1 << 40, 1 << 40, 10, 4, 20, int(lsm.Async)}
-	middle := settings{32 << 10, 16 << 10, 512, 10, 16 << 10, 4 << 10, 4, 2, 1, -1}
-	heaped := settings{2 << 10, 64 << 10, 1 << 10, 10, 4 << 10, 16 << 10, 3, 30, -1, int(lsm.NoSync)}
+	usual := settings{64 << 20, 64 << 20, 4096, 10, 256 << 20, 8 << 20, 10, 4, 0, -1, 0, 0}
+	tiny := settings{1 << 10, -1, 1, -1, 256, 1, 2, 1, -1, int(lsm.NoSync), 8, 0}
+	deep := settings{1 << 10, 1, 64, 1, 256, 512, 2, 2, 0, int(lsm.Sync), -1, 0}
+	flat := settings{4 << 10, 1 << 20, 64 << 10, 20, 1 << 40, 1 << 40, 10, 4, 20, int(lsm.Async), 1, 0}
+	middle := settings{32 << 10, 16 << 10, 512, 10, 16 << 10, 4 << 10, 4, 2, 1, -1, 2, 0}
+	heaped := settings{2 << 10, 64 << 10, 1 << 10, 10, 4 << 10, 16 << 10, 3, 30, -1, int(lsm.NoSync), 3, 1}
 	return []plan{
 		{"usual", []settings{usual}},
 		{"tiny", []settings{tiny}},
@@ -129,6 +134,8 @@ func randomPlan(r *rand.Rand, name string) plan {
 			level:      pick(r, 1, 2, 4, 8),
 			scrub:      pick(r, -1, 0, 1, 50),
 			durability: pick(r, -1, -1, int(lsm.Sync), int(lsm.Async), int(lsm.NoSync)),
+			files:      pick(r, -1, 0, 1, 2, 5, 16),
+			tier:       pick(r, 0, 0, 0, 0, 1, 10),
 		})
 	}
 	return p

@@ -82,38 +82,29 @@ func simplerOps(o op) (list []op) {
 			list = append(list, c)
 		}
 	}
+	if o.keysOnly() {
+		list = append(list, o[:len(o)-1])
+	}
 	switch o[0] {
 	case "batch":
-		writes := writesOf(o)
-		rebuilt := func(writes []write) {
-			c := slices.Clone(o[:3])
-			for _, w := range writes {
-				c = append(c, w.words()...)
-			}
-			list = append(list, c)
-		}
-		if n := len(writes); n > 2 {
-			rebuilt(writes[:n/2])
-			rebuilt(writes[n/2:])
-		}
-		if len(writes) == 1 {
+		if writes := writesOf(o); len(writes) == 1 {
 			words := writes[0].words()
 			return append(list, slices.Concat(op{words[0], o[1]}, words[1:], op{o[2]}))
 		}
-		for i := range writes {
-			rebuilt(slices.Concat(writes[:i], writes[i+1:]))
-		}
-		for i, w := range writes {
-			if w.verb != "put" {
-				continue
-			}
-			for _, v := range simplerValues(w.value) {
-				changed := slices.Clone(writes)
-				changed[i].value = v
-				rebuilt(changed)
-			}
-		}
+		list = simplerWrites(o)
 		with(2, "sync")
+	case "ingest":
+		list = simplerWrites(o)
+		with(2, "99")
+	case "multiget":
+		for i := 2; i < len(o); i++ {
+			list = append(list, slices.Concat(o[:i], o[i+1:]))
+		}
+	case "begin":
+		with(2, "writable")
+		with(3, "sync")
+	case "commit":
+		with(2, "close")
 	case "put":
 		for _, v := range simplerValues(o[3]) {
 			with(3, v)
@@ -147,6 +138,38 @@ func simplerOps(o op) (list []op) {
 		with(2, "0")
 	case "checkpoint":
 		with(2, "readonly")
+	}
+	return list
+}
+
+// simplerWrites returns variants of a batch or an ingestion with fewer writes or simpler values.
+func simplerWrites(o op) (list []op) {
+	writes := writesOf(o)
+	rebuilt := func(writes []write) {
+		c := slices.Clone(o[:3])
+		for _, w := range writes {
+			c = append(c, w.words()...)
+		}
+		if c.check() == nil { // a range deletion cannot move from an overlay into a table
+			list = append(list, c)
+		}
+	}
+	if n := len(writes); n > 2 {
+		rebuilt(writes[:n/2])
+		rebuilt(writes[n/2:])
+	}
+	for i := range writes {
+		rebuilt(slices.Concat(writes[:i], writes[i+1:]))
+	}
+	for i, w := range writes {
+		if w.verb != "put" {
+			continue
+		}
+		for _, v := range simplerValues(w.value) {
+			changed := slices.Clone(writes)
+			changed[i].value = v
+			rebuilt(changed)
+		}
 	}
 	return list
 }
