@@ -105,7 +105,8 @@ type engine struct {
 	iters   map[string]*openIter
 	txns    map[string]*openTxn
 
-	hadSnapshot bool // a snapshot may have made a compaction keep old versions
+	hadSnapshot  bool // a snapshot may have made a compaction keep old versions
+	hadIngestion bool // an ingestion can put tables into any level
 
 	// The number of operations that survive a power loss, and a process crash.
 	durable, written int
@@ -189,6 +190,9 @@ func (e *engine) shouldCheck(o op) bool {
 
 const checkEvery = 4
 
+// withoutIngestion is appended to a plan's name in stats.levels for the levels used before the first ingestion.
+const withoutIngestion = " without ingestion"
+
 func (e *engine) check() error {
 	var errs []error
 	for _, name := range slices.Sorted(maps.Keys(e.targets)) {
@@ -201,6 +205,9 @@ func (e *engine) check() error {
 		for level, l := range m.Levels {
 			if l.Tables > 0 {
 				e.levels[e.plan.name] |= 1 << level
+			}
+			if l.Tables > 0 && !e.hadIngestion {
+				e.levels[e.plan.name+withoutIngestion] |= 1 << level
 			}
 		}
 	}

@@ -142,8 +142,8 @@ func TestFindsAndShrinks(t *testing.T) {
 		}
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			for seed := uint64(1); seed <= 20; seed++ {
-				ops, p := generate(seed, 500), middle
+			for seed := uint64(1); seed <= 200; seed++ {
+				ops, p := generate(seed, 100), middle
 				m := failure(ops, p, c.wrap, triesOnce)
 				if m == nil {
 					continue

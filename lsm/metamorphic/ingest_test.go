@@ -63,6 +63,7 @@ func (e *engine) ingest(o op) string {
 			return checkOverlayGet(get, last, slices.Concat(tables, overlay))
 		}
 	}
+	e.hadIngestion = true
 	err = t.Ingest(context.Background(), paths, options)
 	for _, name := range paths { // only a successful ingestion consumes the files
 		if left := e.mem.Remove(name) == nil; left != (err != nil) {

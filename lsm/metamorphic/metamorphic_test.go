@@ -81,7 +81,7 @@ func checkCoverage(t *testing.T, f *stats) {
 	if got := f.levels["deep"]; got != everyLevel {
 		t.Errorf("the deep tree used the levels %07b", got)
 	}
-	if got := f.levels["flat"]; got&^(1|1<<6) != 0 {
+	if got := f.levels["flat"+withoutIngestion]; got&^(1|1<<6) != 0 {
 		t.Errorf("the flat tree used the levels %07b", got)
 	}
 	if f.reopens == 0 {
