@@ -48,6 +48,7 @@
 //	take db 1 first nosync
 //	get db "b"
 //	multiget db "b" "a" "b"
+//	interrupt Torn 9
 //	ingest db 2 put "c" 9:1 delete "b" put "d" 1:1 overlay put "c" 2:2
 //	begin t0 writable sync
 //	get t0 "c"
@@ -104,6 +105,9 @@
 //   - "crash" takes a mode of vfs.Mem.Crash, a seed, and the action before the crash (sync, flush
 //     or none). With "peek", the crashed database is first opened read-only. With "again", the
 //     power fails a second time after recovery.
+//   - "interrupt" copies the disk as a power loss before the nth following file modification would
+//     leave it, usually in the middle of an operation. The copy is recovered and checked, and the
+//     list continues on the original disk.
 //   - "options" lines give the plans under which to replay the list.
 //
 // # Failures

@@ -111,6 +111,8 @@ type engine struct {
 	// The number of operations that survive a power loss, and a process crash.
 	durable, written int
 
+	interrupter interrupter
+
 	stats
 }
 
@@ -167,7 +169,11 @@ func (e *engine) doRecovering(o op) (result string) {
 			result = fmt.Sprintf("panic: %v", r)
 		}
 	}()
+	durable := e.durable
 	result = e.do(o)
+	if err := e.checkInterruption(durable); err != nil {
+		return fmt.Sprintf("%s, but after a power loss during it: %v", result, err)
+	}
 	if e.shouldCheck(o) {
 		if err := e.check(); err != nil {
 			return fmt.Sprintf("%s, but check finds: %v", result, err)
@@ -216,6 +222,9 @@ func (e *engine) check() error {
 
 func (e *engine) open(name, dir string, readOnly bool) error {
 	o := e.plan.at(e.opens).options(e.mem, e.store)
+	if name == "db" {
+		o.FS = e.interrupter.watch(e.mem)
+	}
 	o.ReadOnly = readOnly
 	e.opens++
 	db, err := lsm.Open(dir, o)
@@ -372,6 +381,8 @@ func (e *engine) do(o op) string {
 		return e.reopenReadOnly()
 	case "crash":
 		return e.crash(o)
+	case "interrupt":
+		return e.interrupt(o)
 	case "metrics":
 		return e.metrics()
 	case "scrub":
@@ -795,6 +806,7 @@ func (e *engine) metrics() string {
 // some operation, and include every durable one. Lost writes are then repeated, so that the history continues as under
 // the other plans.
 func (e *engine) crash(o op) string {
+	e.interrupter.schedule(0, 0) // restore passes through contents that the model never has
 	seed, _ := strconv.ParseUint(o[2], 10, 64)
 	r := rand.New(rand.NewPCG(seed, 1))
 	db := e.targets["db"]

@@ -131,7 +131,9 @@ func (g *generator) op() op {
 		draw   func() op
 	}{
 		{28, g.transaction},
-		{16, g.ingest},
+		{10, g.ingest},
+		{6, func() op { return g.interrupt(g.ingest()) }},
+		{4, func() op { return g.interrupt(g.batch("db")) }},
 		{16, g.multiGet},
 		{235, func() op { return op{"put", g.writeTarget(), g.key(), g.value(), g.durability()} }},
 		{80, func() op { return op{"delete", g.writeTarget(), g.key(), g.durability()} }},
@@ -143,7 +145,7 @@ func (g *generator) op() op {
 			n := strconv.Itoa(pick(g.r, 1, 10, 100, 300))
 			return op{"take", g.writeTarget(), n, pick(g.r, "first", "last"), g.durability()}
 		}},
-		{80, func() op { return g.batch(g.writeTarget()) }},
+		{76, func() op { return g.batch(g.writeTarget()) }},
 		{92, func() op { return op{"get", g.readTarget(), g.key()} }},
 		{60, func() op { return g.scan(g.readTarget(), g.bound(), g.bound()) }},
 		{50, func() op { return g.iter(pick(g.r, iterSlots...), g.readTarget()) }},
@@ -368,6 +370,13 @@ func (g *generator) crash() op {
 		o = append(o, "again")
 	}
 	return o
+}
+
+// interrupt requests a power loss during next or soon after it, and schedules next.
+func (g *generator) interrupt(next op) op {
+	g.later[g.turn] = slices.Insert(g.later[g.turn], 0, next)
+	mode := vfs.CrashModes[g.r.IntN(len(vfs.CrashModes))]
+	return op{"interrupt", mode.String(), strconv.Itoa(1 + g.r.IntN(40))}
 }
 
 func (g *generator) snapshot() op {

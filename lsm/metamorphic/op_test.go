@@ -30,7 +30,7 @@ var words = map[string]string{
 	"iter": "itbb*", "first": "i", "last": "i", "seekge": "ik", "seeklt": "ik", "next": "in",
 	"prev": "in", "close": "i",
 	"scan": "tbbw*", "flush": "", "compact": "bb", "compacting": "bb", "checkpoint": "co", "leave": "c",
-	"reopen": "", "readonly": "", "crash": "mnx*", "metrics": "", "scrub": "",
+	"reopen": "", "readonly": "", "crash": "mnx*", "interrupt": "mn", "metrics": "", "scrub": "",
 }
 
 // inBatch gives the operands of the verbs within a batch.

@@ -136,6 +136,8 @@ func simplerOps(o op) (list []op) {
 		with(3, "sync")
 		with(1, "KeepNone")
 		with(2, "0")
+	case "interrupt":
+		with(1, "KeepNone")
 	case "checkpoint":
 		with(2, "readonly")
 	}
