@@ -118,5 +118,7 @@
 //
 //	go test ./lsm/metamorphic -run 'TestMetamorphic$' -metamorphic.replay=FILE
 //
+// -metamorphic.shrink limits the time for shrinking, and -failfast skips it.
+//
 // Detection and shrinking are themselves tested against deliberately faulty databases.
 package metamorphic

@@ -145,7 +145,11 @@ func runPlans(ops []op, plans []plan, repeat string, f *stats) *mismatch {
 func report(t *testing.T, ops []op, m *mismatch, wrap func(*lsm.DB) database, repeat string) {
 	t.Helper()
 	t.Logf("shrinking the failure of %s", repeat) // visible with -v even if the test times out
-	short, p := shrinkFailure(ops, m, wrap, *shrinkFlag)
+	within := *shrinkFlag
+	if flag.Lookup("test.failfast").Value.String() == "true" { // cmd/kvprove needs only the result
+		within = 0
+	}
+	short, p := shrinkFailure(ops, m, wrap, within)
 	last := failure(short, p, wrap, triesOnce)
 	if last == nil {
 		last = m // the failure is intermittent
