@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"runtime"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -111,7 +110,8 @@ func runSeed(t *testing.T, seed uint64, f *stats) {
 	}
 }
 
-// runPlans returns the first mismatch of any plan.
+// runPlans returns the first mismatch of any plan. It does not wait for the other replays, because the same bug may
+// make them hang.
 func runPlans(ops []op, plans []plan, repeat string, f *stats) *mismatch {
 	watchdog := time.AfterFunc(5*time.Minute, func() {
 		buf := make([]byte, 1<<20)
@@ -119,37 +119,40 @@ func runPlans(ops []op, plans []plan, repeat string, f *stats) *mismatch {
 	})
 	defer watchdog.Stop()
 	trace := runModel(ops)
-	var mu sync.Mutex
-	var found *mismatch
-	var running sync.WaitGroup
-	turn := make(chan struct{}, 2*runtime.GOMAXPROCS(0)) // replays also block
-	for _, p := range plans {
-		turn <- struct{}{}
-		running.Go(func() {
-			defer func() { <-turn }()
-			var mine stats
-			m := replay(ops, trace, p, nil, &mine)
-			mu.Lock()
-			defer mu.Unlock()
-			f.add(&mine)
-			if m != nil && found == nil {
-				found = m
-			}
-		})
+	type outcome struct {
+		stats
+		mismatch *mismatch
 	}
-	running.Wait()
-	return found
+	outcomes := make(chan outcome, len(plans))
+	turn := make(chan struct{}, 2*runtime.GOMAXPROCS(0)) // replays also block
+	go func() {
+		for _, p := range plans {
+			turn <- struct{}{}
+			go func() {
+				defer func() { <-turn }()
+				var o outcome
+				o.mismatch = replay(ops, trace, p, nil, &o.stats)
+				outcomes <- o
+			}()
+		}
+	}()
+	for range plans {
+		o := <-outcomes
+		if f.add(&o.stats); o.mismatch != nil {
+			return o.mismatch
+		}
+	}
+	return nil
 }
 
 // report shrinks a failing list, saves it, and prints the command that replays it.
 func report(t *testing.T, ops []op, m *mismatch, wrap func(*lsm.DB) database, repeat string) {
 	t.Helper()
-	t.Logf("shrinking the failure of %s", repeat) // visible with -v even if the test times out
-	within := *shrinkFlag
 	if flag.Lookup("test.failfast").Value.String() == "true" { // cmd/kvprove needs only the result
-		within = 0
+		t.Fatalf("%v\nrepeat: %s", m, repeat)
 	}
-	short, p := shrinkFailure(ops, m, wrap, within)
+	t.Logf("shrinking the failure of %s", repeat) // visible with -v even if the test times out
+	short, p := shrinkFailure(ops, m, wrap, *shrinkFlag)
 	last := failure(short, p, wrap, triesOnce)
 	if last == nil {
 		last = m // the failure is intermittent
