@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"math/rand/v2"
 	"runtime/debug"
 	"strings"
 	"sync"
@@ -85,6 +86,8 @@ type crashExam struct {
 	trace   []string // fixed while images are examined
 
 	recoveries, points, cells, same, reopens atomic.Int64
+
+	during [commitPaths]atomic.Int64 // examined points inside a commit, by its path
 }
 
 // crashResult is what an image was recovered to. It depends on nothing but the disk.
@@ -117,6 +120,11 @@ func (e *crashExam) point(h *crashHistory, p *crashPoint, depth int) error {
 		}
 	}
 	e.points.Add(1)
+	for path, inside := range p.during {
+		if inside {
+			e.during[path].Add(1)
+		}
+	}
 	return nil
 }
 
@@ -352,11 +360,26 @@ func (r *recoveryExam) use(fsys vfs.FS) error {
 	return r.close()
 }
 
+// commit commits ops, sometimes in a transaction or after an ingestion.
+func (r *recoveryExam) commit(ops []crashOp) error {
+	d := Durability(r.variant / 64 % 3)
+	switch n := r.variant >> 16 % 128; {
+	case n < 2:
+		err := r.after.ingest(r.db, r.disk, rand.New(rand.NewPCG(r.variant, 0)), viaIngest+commitPath(n))
+		if err != nil {
+			return err
+		}
+	case n < 32:
+		return r.after.transact(r.db, ops[0].Key, ops, d, n%2 == 0)
+	}
+	return r.after.commit(r.db, ops, d)
+}
+
 // write makes a write that must win over all older ones of its key.
 func (r *recoveryExam) write() error {
 	key := int(r.variant % uint64(len(crashKeys)))
 	ops := []crashOp{{Key: key, Value: fmt.Sprintf("written after the recovery %016x", r.variant)}}
-	if err := r.after.commit(r.db, ops, Durability(r.variant/64%3)); err != nil {
+	if err := r.commit(ops); err != nil {
 		return err
 	}
 	if err := r.after.settle(); err != nil { // the sequence numbers go on where they were

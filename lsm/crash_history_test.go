@@ -9,7 +9,6 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"kvd/lsm/internal/walfile"
 	"kvd/lsm/kv"
 	"kvd/sstable"
 )
@@ -49,6 +48,8 @@ type crashCommit struct {
 	Ops         []crashOp
 	First, Last sstable.Seq
 	Ticket      uint64 // given out before it began
+	Path        commitPath
+	Read        *crashOp // the key and value that a transaction has read
 
 	state  []string // by key: the contents after it
 	newest uint64   // the highest ticket of it and all before it
@@ -64,6 +65,11 @@ type crashHistory struct {
 	durable atomic.Uint64 // the last sequence number that was acknowledged to survive a power loss
 	written atomic.Uint64 // and the death of the process
 	copy    atomic.Pointer[crashCopy]
+	running [commitPaths]atomic.Int32 // transactions and ingestions in progress
+
+	// txnMu is held during a transaction, because the next one reuses the buffer from which its
+	// sequence number is read.
+	txnMu sync.Mutex
 
 	mu    sync.Mutex
 	fresh []*crashCommit // not settled
@@ -79,7 +85,20 @@ type crashCopy struct {
 // commit applies ops and keeps account of it. It may be called concurrently.
 func (h *crashHistory) commit(db *DB, ops []crashOp, d Durability) error {
 	c := &crashCommit{Ops: ops, Ticket: h.tickets.Add(1)}
-	var b Batch
+	b := crashBatch(ops)
+	if err := db.Apply(b, d); err != nil {
+		return err
+	}
+	return h.logged(c, kv.ContentOf(b).Record, d)
+}
+
+func crashBatch(ops []crashOp) *Batch {
+	b := new(Batch)
+	addCrashOps(b, ops)
+	return b
+}
+
+func addCrashOps(b *Batch, ops []crashOp) {
 	for _, op := range ops {
 		switch {
 		case op.To > op.Key:
@@ -90,24 +109,22 @@ func (h *crashHistory) commit(db *DB, ops []crashOp, d Durability) error {
 			b.Put([]byte(crashKeys[op.Key]), []byte(op.Value))
 		}
 	}
-	if err := db.Apply(&b, d); err != nil {
-		return err
-	}
-	_, first, _, err := walfile.OpenBatch(kv.ContentOf(&b).Record)
-	if err != nil {
-		return err
-	}
-	c.First, c.Last = first, first+sstable.Seq(len(ops))-1
+}
+
+func (h *crashHistory) add(c *crashCommit) {
 	h.mu.Lock()
+	defer h.mu.Unlock()
 	h.fresh = append(h.fresh, c)
-	h.mu.Unlock()
+}
+
+// acknowledge records that everything up to seq has the durability d.
+func (h *crashHistory) acknowledge(seq sstable.Seq, d Durability) {
 	if d != NoSync {
-		raise(&h.written, c.Last)
+		raise(&h.written, seq)
 	}
 	if d == Sync {
-		raise(&h.durable, c.Last)
+		raise(&h.durable, seq)
 	}
-	return nil
 }
 
 func raise(n *atomic.Uint64, to sstable.Seq) {
@@ -121,11 +138,20 @@ func (h *crashHistory) settle() error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	slices.SortFunc(h.fresh, func(a, b *crashCommit) int { return cmp.Compare(a.First, b.First) })
-	for _, c := range h.fresh {
+	for i, c := range h.fresh {
+		if c.Path.ingests() { // it takes all numbers between its neighbors
+			c.First = h.last() + 1
+			if i+1 < len(h.fresh) {
+				c.Last = min(c.Last, h.fresh[i+1].First-1)
+			}
+		}
 		if c.First != h.last()+1 {
 			return fmt.Errorf("a commit got sequence number %d after %d", c.First, h.last())
 		}
 		c.state = slices.Clone(h.state(len(h.commits)))
+		if c.Read != nil && c.Read.Value != c.state[c.Read.Key] {
+			return fmt.Errorf("a transaction committed at %d with a stale read of %q", c.First, crashKeys[c.Read.Key])
+		}
 		for _, op := range c.Ops {
 			for key := op.Key; key < max(op.To, op.Key+1); key++ {
 				c.state[key] = op.Value

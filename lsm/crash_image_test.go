@@ -53,6 +53,7 @@ type crashPoint struct {
 	images  []crashImage
 	version uint64
 	steady  bool // the disk did not change while the images were taken
+	during  [commitPaths]bool
 }
 
 func (p *crashPoint) String() string { return p.at + p.op.String() }
@@ -114,6 +115,9 @@ func (c *crashCapture) take(o vfs.Op) {
 		return
 	}
 	p := &crashPoint{at: c.at, op: o, version: version}
+	for path := range commitPaths {
+		p.during[path] = c.h.running[path].Load() > 0
+	}
 	for _, way := range ways {
 		r := rand.New(rand.NewPCG(c.seed+o.N, uint64(way.mode)<<8|way.draw))
 		image := crashImage{disk: c.mem.Crash(r, way.mode), way: way}

@@ -34,9 +34,11 @@ const (
 	crashPending = 64
 )
 
-// TestCrashAtEveryOperation runs a workload that uses every feature. Before each file system
-// operation, it takes the disk images that a power loss could leave, one for each of crashWays, and
-// recovers them. Each must contain a prefix of the commits that includes all durable ones and none
+// TestCrashAtEveryOperation runs a workload that uses every feature, including transactions and
+// ingestion. Before each file system operation, it takes the disk images that a power loss could
+// leave, one for each of crashWays, and recovers them.
+//
+// Each image must contain a prefix of the commits that includes all durable ones and none
 // that had not begun. A checkpoint must be complete or absent. Verify and Check must find nothing,
 // no file may leak, a new write must win, and reopening must give the same contents.
 //
@@ -106,6 +108,9 @@ func crashSearch(t *testing.T, name string, short crashShort, compound func(uint
 		total.reopens.Add(r.exam.reopens.Load())
 		total.cells.Add(r.exam.cells.Load())
 		total.same.Add(r.exam.same.Load())
+		for path := range commitPaths {
+			total.during[path].Add(r.exam.during[path].Load())
+		}
 		ops += r.ops
 		if *crashSeedFlag != 0 {
 			break
@@ -114,6 +119,13 @@ func crashSearch(t *testing.T, name string, short crashShort, compound func(uint
 	t.Logf("%d operations and ways, %d operations of them changed nothing on the disk; %d reopenings"+
 		"; %v of a processor for each recovery, all told", total.cells.Load(), total.same.Load(),
 		total.reopens.Load(), (processorTime()-used)/time.Duration(max(1, total.recoveries.Load())))
+	for path := viaTxn; path < commitPaths; path++ {
+		n := total.during[path].Load()
+		t.Logf("%v: %d crash points inside", path, n)
+		if n == 0 && *budget == 0 && *crashSteps == 0 { // these flags can end a run early
+			t.Errorf("the runs do not cover the path %q", path)
+		}
+	}
 	count(t, "operations", ops)
 	count(t, "crash points", total.points.Load())
 	count(t, "recoveries", total.recoveries.Load())
@@ -141,6 +153,9 @@ type crashRun struct {
 	snaps   []*Snapshot
 	last    []*crashPoint // examined last
 	copies  int
+
+	due       []commitPath // that the run must still use
+	stepsLeft int          // in all lives
 }
 
 func newCrashRun(seed uint64, compound func(uint64, int) int) *crashRun {
@@ -167,6 +182,8 @@ func newCrashRun(seed uint64, compound func(uint64, int) int) *crashRun {
 
 // run lives several lives. All but the last end with a crash.
 func (r *crashRun) run(lives, steps int) error {
+	r.due, r.stepsLeft = []commitPath{viaTxn, viaIngest, viaOverlay}, lives*steps
+	r.r.Shuffle(len(r.due), func(i, j int) { r.due[i], r.due[j] = r.due[j], r.due[i] })
 	for life := range lives {
 		r.capture = (&crashCapture{
 			seed: r.seed<<20 + uint64(life)<<16, mem: r.mem, h: r.h,
@@ -257,9 +274,22 @@ func (r *crashRun) dropSnaps() {
 	r.snaps = nil
 }
 
-// step does one thing.
+// step does one thing. The paths in r.due are spread over the steps, so that even a short run has
+// all of them.
 func (r *crashRun) step() error {
+	left := r.stepsLeft
+	if r.stepsLeft--; r.r.IntN(left) < len(r.due) {
+		path := r.due[0]
+		r.due = r.due[1:]
+		return r.commitVia(path, r.writes(r.r), Sync)
+	}
 	switch n := r.r.IntN(100); {
+	case n < 3:
+		return r.commitVia(viaIngest+commitPath(r.r.IntN(2)), nil, Sync)
+	case n < 6:
+		return r.commitVia(viaTxn, nil, Durability(r.r.IntN(3)))
+	case n < 15:
+		return r.commitVia(viaTxn, r.writes(r.r), Durability(r.r.IntN(3)))
 	case n < 45:
 		d := Durability(r.r.IntN(3))
 		ops := r.writes(r.r)
@@ -310,6 +340,18 @@ func (r *crashRun) step() error {
 	return nil
 }
 
+// commitVia runs a transaction with ops and the durability d, or an ingestion.
+func (r *crashRun) commitVia(path commitPath, ops []crashOp, d Durability) (err error) {
+	if path == viaTxn {
+		r.did(fmt.Sprintf("transaction%d/%d", len(ops), d))
+		err = r.h.transact(r.db, r.r.IntN(len(crashKeys)), ops, d, r.r.IntN(2) == 0)
+	} else {
+		r.did(strings.ReplaceAll(path.String(), " ", "-"))
+		err = r.h.ingest(r.db, r.mem, r.r, path)
+	}
+	return errors.Join(err, r.h.settle())
+}
+
 // writes makes up a commit: mostly of one write, sometimes of many.
 func (r *crashRun) writes(from *rand.Rand) []crashOp {
 	n := 1
@@ -336,7 +378,7 @@ func (r *crashRun) writes(from *rand.Rand) []crashOp {
 	return ops
 }
 
-// writers has several goroutines write side by side.
+// writers commits batches and transactions concurrently, sometimes during an ingestion.
 func (r *crashRun) writers() error {
 	errs := make([]error, 2+r.r.IntN(3))
 	var group sync.WaitGroup
@@ -344,8 +386,17 @@ func (r *crashRun) writers() error {
 		seed := r.r.Uint64()
 		group.Go(func() {
 			from := rand.New(rand.NewPCG(seed, uint64(i)))
+			if i == 0 && from.IntN(2) == 0 {
+				errs[i] = r.h.ingest(r.db, r.mem, from, viaIngest+commitPath(from.IntN(2)))
+				return
+			}
 			for range 1 + from.IntN(5) {
-				err := r.h.commit(r.db, r.writes(from), Durability(from.IntN(3)))
+				var err error
+				if ops, d := r.writes(from), Durability(from.IntN(3)); from.IntN(3) == 0 {
+					err = r.h.transact(r.db, from.IntN(len(crashKeys)), ops, d, from.IntN(2) == 0)
+				} else {
+					err = r.h.commit(r.db, ops, d)
+				}
 				errs[i] = errors.Join(errs[i], err)
 			}
 		})

@@ -22,8 +22,8 @@ import (
 var faultCrowdSeed = flag.Uint64("fault.crowd", 0, "run this seed of TestFaultsInACrowd only")
 
 // TestFaultsInACrowd is like TestEveryOperationFails, but with concurrent writers, a reader,
-// flushes, compactions and checkpoints. One or two operations fail, and each writer's results are
-// checked in the same way.
+// flushes, compactions and checkpoints. The writers use batches, transactions and ingestions. One
+// or two operations fail, and each writer's results are checked in the same way.
 func TestFaultsInACrowd(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	if *faultCrowdSeed != 0 {
@@ -33,16 +33,24 @@ func TestFaultsInACrowd(t *testing.T) {
 		return
 	}
 	var cases, recoveries int64
+	var coverage faultCoverage
 	began := time.Now()
 	for seed := uint64(1); !t.Failed() &&
 		(seed <= faultCrowds || time.Since(began) < *budget); seed++ {
 		c := newFaultCrowd(seed)
 		c.test(t)
+		for i := range c.ledgers {
+			coverage.addWrites(&c.ledgers[i])
+		}
+		for path := range commitPaths {
+			coverage.hit[path].Add(int64(c.hit[path].Load()))
+		}
 		recoveries += 4
 		if c.fired.Load() != nil {
 			cases++
 		}
 	}
+	coverage.require(t)
 	count(t, "fault cases", cases)
 	count(t, "recoveries", recoveries)
 }
@@ -65,6 +73,8 @@ type faultCrowd struct {
 	after    atomic.Int32
 	evicted  atomic.Bool
 	readOnly atomic.Bool // somebody was told so
+
+	running, hit [commitPaths]atomic.Int32 // commits in progress: now, and at the first fault
 
 	db      *DB
 	ledgers [faultWriters]faultLedger
@@ -98,6 +108,9 @@ func (c *faultCrowd) inject(o vfs.Op) error {
 		// The first from there on that can fail so.
 		if n < c.at || !kind.applies(o.Kind) || !c.fired.CompareAndSwap(nil, &o) {
 			return nil
+		}
+		for path := range commitPaths {
+			c.hit[path].Store(min(c.running[path].Load(), 1))
 		}
 	case (c.c.forever || kind == faultDead) && kind.persists(first.Kind, o.Kind):
 	case c.c.later > 0 && c.c.laterKind.applies(o.Kind) && int(c.after.Add(1)) == c.c.later:
@@ -184,17 +197,25 @@ func (c *faultCrowd) meet() {
 
 // write is a writer: it reads what it has written.
 func (c *faultCrowd) write(l *faultLedger, r *rand.Rand) {
-	for range 25 {
-		w := l.next(r.IntN(300), r.IntN(faultKeys), r.IntN(8) == 0)
+	const writes = 18
+	ingestAt := r.IntN(writes / 2) // early, because most faults are early
+	for i := range writes {
+		path := commitPath(r.IntN(3) / 2) // one in three is a transaction
+		if i == ingestAt {
+			path = viaIngest + commitPath(r.IntN(2))
+		}
+		w := l.next(path, r.IntN(300), r.IntN(faultKeys), r.IntN(8) == 0)
 		d := Durability(r.IntN(3))
 		readOnly := c.readOnly.Load()
-		err := c.db.Apply(w.batch(), d)
-		c.check("write", err)
+		c.running[path].Add(1)
+		err := l.commit(c.db, c.mem, w, d)
+		c.running[path].Add(-1)
+		c.check(w.doing(c.mayFail(err)), err)
 		if err == nil && readOnly {
 			c.errorf("%v: acknowledged after somebody was told that no more are", w)
 		}
 		l.outcome(w, d, err)
-		if w.fate != fateRefused {
+		if w.fate == fateAcked || w.fate == fateInDoubt {
 			c.get(w.one, w.value)
 		}
 		if r.IntN(12) == 0 {
@@ -247,7 +268,7 @@ func (c *faultCrowd) resume() {
 	l := &c.ledgers[0]
 	for began := time.Now(); ; time.Sleep(10 * time.Millisecond) {
 		final := strings.HasPrefix(c.db.Metrics().State, ErrReadOnly.Error())
-		w := l.next(10, 0, false)
+		w := l.next(viaApply, 10, 0, false)
 		err := c.db.Apply(w.batch(), Sync)
 		c.check("write", err)
 		l.outcome(w, Sync, err)

@@ -16,6 +16,9 @@ type faultWrite struct {
 	value     string // never empty
 	remove    bool   // the key, instead of setting it
 	upTo      string // if not empty, all keys from that on and before this one are removed
+	drop      string // another shared key, which an ingestion deletes
+	path      commitPath
+	acked     bool // the commit returned nil
 	fate      faultFate
 	held      faultHold
 }
@@ -29,6 +32,7 @@ const (
 	fateAcked                    // it is visible, and what follows depends on what holds it
 	fateGone                     // it was not there at a reopening: it never comes back
 	fateStays                    // it was there at a reopening: it is in a table by now
+	fateHidden                   // an ingestion in doubt: it is not visible, but may be there after a reopening
 )
 
 // faultHold is what an acknowledged write must survive.
@@ -46,9 +50,9 @@ func faultHoldOf(d Durability) faultHold {
 
 func (w *faultWrite) String() string {
 	fate := [...]string{"refused", "in doubt", "acknowledged", "gone at a reopening",
-		"there at a reopening"}[w.fate]
+		"there at a reopening", "in doubt and not visible"}[w.fate]
 	hold := [...]string{"the log buffer", "the system", "the disk"}[w.held]
-	return fmt.Sprintf("write %d of writer %d (%s, held by %s)", w.n, w.writer, fate, hold)
+	return fmt.Sprintf("%v %d of writer %d (%s, held by %s)", w.path, w.n, w.writer, fate, hold)
 }
 
 func (w *faultWrite) batch() *Batch {
@@ -65,9 +69,15 @@ func (w *faultWrite) batch() *Batch {
 	return &b
 }
 
+// touches reports whether w writes the shared key.
+func (w *faultWrite) touches(key string) bool {
+	return key == w.key || key == w.drop || w.key <= key && key < w.upTo
+}
+
 // apply does to contents what the write does.
 func (w *faultWrite) apply(contents map[string]string) {
 	contents[w.one], contents[w.two] = w.value, w.value
+	delete(contents, w.drop)
 	if w.upTo != "" {
 		maps.DeleteFunc(contents, func(key, _ string) bool { return w.key <= key && key < w.upTo })
 	} else if w.remove {
@@ -87,7 +97,7 @@ type faultLedger struct {
 const faultKeys = 20
 
 // next returns the next write. Its values are as random as r is.
-func (l *faultLedger) next(size, key int, remove bool) *faultWrite {
+func (l *faultLedger) next(path commitPath, size, key int, remove bool) *faultWrite {
 	n := len(l.writes)
 	w := &faultWrite{
 		writer: l.writer,
@@ -96,6 +106,10 @@ func (l *faultLedger) next(size, key int, remove bool) *faultWrite {
 		two:    fmt.Sprintf("u%d-%04d-1", l.writer, n),
 		key:    l.key(key),
 		remove: remove,
+		path:   path,
+	}
+	if path.ingests() {
+		w.drop = l.key(key + faultKeys/2)
 	}
 	if remove && n%2 == 0 {
 		w.upTo = w.key + "~"
@@ -116,14 +130,26 @@ func (l *faultLedger) key(i int) string {
 // outcome notes how a write with durability d ended. What comes before it in the log is at least
 // as safe as it is.
 func (l *faultLedger) outcome(w *faultWrite, d Durability, err error) {
+	if err != nil && !errors.Is(err, ErrInDoubt) {
+		return
+	}
+	for _, earlier := range l.writes {
+		if earlier.fate == fateHidden { // writes resume only after it is revoked
+			earlier.fate = fateGone
+		}
+	}
+	if w.path.ingests() {
+		d = Sync
+	}
 	switch {
 	case err == nil:
-		w.fate = fateAcked
+		w.fate, w.acked = fateAcked, true
 		l.hold(faultHoldOf(d))
-	case errors.Is(err, ErrInDoubt):
-		w.fate = fateInDoubt
-	default:
+	case w.path.ingests():
+		w.fate = fateHidden
 		return
+	default:
+		w.fate = fateInDoubt
 	}
 	if l.live == nil {
 		l.live = make(map[string]string)
@@ -173,6 +199,8 @@ func (l *faultLedger) check(contents map[string]string, at faultMoment) error {
 		switch w.fate {
 		case fateRefused, fateGone:
 			must, mustNot = false, true
+		case fateHidden:
+			must, mustNot = false, at.live
 		case fateStays:
 			must = true
 		}

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -13,6 +14,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 )
 
@@ -32,6 +34,8 @@ var (
 //   - a write that was acknowledged is there, in the instance, after reopening and after a loss of
 //     power as far as its durability says; one that was refused is not; one in doubt is there whole
 //     or not at all, and not without those before it;
+//   - the same holds for transactions and ingestions, except that an ingestion in doubt is not
+//     visible, and is gone for good once writes resume;
 //   - after a write that was refused for good none is acknowledged; anything else ends by itself
 //     when the fault does; Metrics says which it is;
 //   - after reopening Check finds nothing, and no file, lock or goroutine is left behind.
@@ -55,13 +59,15 @@ func TestEveryOperationFails(t *testing.T) {
 	var sum faultSum
 	began := time.Now()
 	for seed := *faultSeed; !t.Failed() && (seed == *faultSeed || time.Since(began) < *budget); seed++ {
-		cells := faultSampleOf(faultMatrixOf(t, seed, &sum), seed)
+		cells, required := faultMatrixOf(t, seed, &sum)
+		cells = faultSampleOf(cells, required, seed)
 		deadline := began.Add(*budget)
 		if seed == *faultSeed {
 			deadline = time.Time{} // the whole of it
 		}
 		runFaultCells(t, cells, deadline, &sum)
 	}
+	sum.coverage.require(t)
 	count(t, "fault points", sum.points)
 	count(t, "fault cases", sum.cases.Load())
 	count(t, "recoveries", sum.recoveries.Load())
@@ -76,21 +82,31 @@ type faultSum struct {
 	cases, single, full atomic.Int64 // run: all, of a matrix, of a disk that fills up
 	recoveries          atomic.Int64
 	missed              atomic.Int64 // whose operation did not come in any attempt
+	coverage            faultCoverage
 }
 
 // faultMatrixOf returns every cell of the matrix of a workload, then the disks that fill up at each
-// operation, then double faults.
-func faultMatrixOf(t *testing.T, seed uint64, sum *faultSum) []faultCase {
+// operation, then double faults. required has cells inside each commitPath, for every sample.
+func faultMatrixOf(t *testing.T, seed uint64, sum *faultSum) (cells, required []faultCase) {
+	var inside [commitPaths]int
 	var mu sync.Mutex
 	used := make(map[int64]bool) // bytes on the disk before each write
 	clean := runFaultCase(t, faultCase{seed: seed}, func(r *faultRun, o vfs.Op) {
+		mu.Lock()
+		defer mu.Unlock()
 		if o.Kind == vfs.OpWriteAt {
-			mu.Lock()
 			used[r.mem.UsedBytes()] = true
-			mu.Unlock()
+		}
+		// Only the committing goroutine causes these operations, so their numbers are reproducible.
+		path, class := commitPath(r.running.Load()), faultClassOf(o.Name)
+		if path == viaTxn && o.Kind == vfs.OpWriteAt && strings.Contains(o.Name, datadir.LogSuffix) ||
+			path.ingests() && o.Kind == vfs.OpLink {
+			if inside[path]++; inside[path] <= 2 {
+				p := faultPoint{o.Kind, class, int(r.seen[o.Kind][class].Load()) + 1}
+				required = append(required, faultCase{seed: seed, point: p, kind: faultIO})
+			}
 		}
 	})
-	var cells []faultCase
 	for op := range vfs.OpKind(opKindCount) {
 		for class := range faultClasses {
 			for nth := 1; nth <= int(clean.seen[op][class].Load()); nth++ {
@@ -114,7 +130,7 @@ func faultMatrixOf(t *testing.T, seed uint64, sum *faultSum) []faultCase {
 			cells = append(cells, c)
 		}
 	}
-	return cells
+	return cells, required
 }
 
 // faultCellsOf returns the ways in which an operation can fail.
@@ -132,14 +148,16 @@ func faultCellsOf(seed uint64, p faultPoint) (cells []faultCase) {
 	return cells
 }
 
-// faultSampleOf returns a share of the cells.
-func faultSampleOf(cells []faultCase, seed uint64) []faultCase {
+// faultSampleOf returns a share of the cells that includes the required ones.
+func faultSampleOf(cells, required []faultCase, seed uint64) []faultCase {
 	share := min(faultShare, byForm(0.01, 0.1, 1))
 	if share == 1 || *budget > 0 {
 		return cells
 	}
 	r := rand.New(rand.NewPCG(seed, 3))
-	return slices.DeleteFunc(cells, func(faultCase) bool { return r.Float64() >= share })
+	return slices.DeleteFunc(cells, func(c faultCase) bool {
+		return r.Float64() >= share && !slices.Contains(required, c)
+	})
 }
 
 // runFaultCells runs cells side by side, until the deadline if there is one.
@@ -172,6 +190,8 @@ func runFaultCell(t *testing.T, c faultCase, sum *faultSum) {
 			continue
 		}
 		sum.cases.Add(1)
+		sum.coverage.addWrites(&r.ledger)
+		sum.coverage.hit[r.hit.Load()].Add(1)
 		switch {
 		case c.capacity > 0:
 			sum.full.Add(1)

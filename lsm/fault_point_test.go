@@ -93,13 +93,14 @@ const (
 	classManifest
 	classTable
 	classLog
-	classTemp // a log or CURRENT being prepared
-	classCopy // anything in a checkpoint
+	classTemp     // a log or CURRENT being prepared
+	classCopy     // anything in a checkpoint
+	classExternal // the source files of an ingestion and their directory
 	faultClasses
 )
 
 var faultClassNames = [faultClasses]string{"other", "dir", "lock", "current", "manifest", "table",
-	"log", "temp", "copy"}
+	"log", "temp", "copy", "external"}
 
 func (c faultClass) String() string { return faultClassNames[c] }
 
@@ -112,6 +113,8 @@ func faultClassOf(name string) faultClass {
 	switch {
 	case name == "data":
 		return classDir
+	case name == externalDir || dir == externalDir+"/":
+		return classExternal
 	case dir != "data/":
 		return classOther
 	case base == datadir.LockName:

@@ -35,23 +35,35 @@ const (
 	stepPin   // an iterator that holds on to the tables of this moment
 	stepUnpin // and what it sees
 	stepReopen
+	stepTxn
+	stepIngest
+	stepOverlay
+	stepBegin  // a transaction that stays open
+	stepCommit // and its end
 )
 
 // faultProgram is the workload of a seed: the same steps in another order, with other options.
 func faultProgram(r *rand.Rand) []faultStep {
 	var steps []faultStep
 	add := func(n int, s faultStep) { steps = append(steps, slices.Repeat([]faultStep{s}, n)...) }
-	add(16, stepWrite)
+	add(10, stepWrite)
+	add(2, stepTxn)
+	add(1, stepIngest)
+	add(1, stepOverlay)
 	add(1, stepLarge)
 	add(2, stepGet)
 	add(1, stepScan)
-	add(1, stepFlush)
+
 	add(1, stepCompact)
 	add(1, stepManifest)
 	add(1, stepCheckpoint)
 	add(1, stepPin)
 	add(1, stepUnpin)
 	r.Shuffle(len(steps), func(i, j int) { steps[i], steps[j] = steps[j], steps[i] })
+	// The open transaction spans at least one ingestion, unless the reopening ends it earlier.
+	at := slices.Index(steps, stepIngest+faultStep(r.IntN(2)))
+	steps = slices.Insert(steps, min(at+1+r.IntN(4), len(steps)), stepCommit)
+	steps = slices.Insert(steps, max(at-r.IntN(4), 0), stepBegin)
 	steps = slices.Insert(steps, len(steps)/2+r.IntN(5), stepReopen)
 	return append(steps, stepFlush)
 }
@@ -76,7 +88,11 @@ type faultRun struct {
 	headers sync.Map                // names of logs whose header is synced
 	observe func(*faultRun, vfs.Op) // what else wants to know of each operation
 
+	running atomic.Uint32 // the commitPath of the transaction or ingestion in progress, or viaApply
+	hit     atomic.Uint32 // the value of running at the first fault
+
 	db     *DB
+	txn    faultTxn
 	open   []*DB // to be closed if the case fails
 	broken bool  // this instance has said that it is read only
 	ledger faultLedger
@@ -137,6 +153,7 @@ func (r *faultRun) inject(o vfs.Op) error {
 			return nil
 		}
 		r.fired.Store(&o)
+		r.hit.Store(r.running.Load())
 		r.final.Store(frames && !kind.full() && r.c.later == 0)
 	case (r.c.forever || kind == faultDead) && kind.persists(first.Kind, o.Kind):
 	case r.c.later > 0 && r.c.laterKind.applies(o.Kind) &&
@@ -225,7 +242,7 @@ func (r *faultRun) run() {
 		r.failf("does not open without faults")
 	}
 	r.cut(vfs.KeepNone)
-	r.write(100, Sync)
+	r.write(viaApply, 100, Sync)
 	r.check("compact", r.db.Compact(context.Background(), nil, nil))
 	r.compare()
 	if err := r.db.Check(); err != nil {
@@ -243,9 +260,19 @@ func (r *faultRun) run() {
 func (r *faultRun) do(step faultStep) bool {
 	switch step {
 	case stepWrite:
-		r.write(r.rand.IntN(400), Durability(r.rand.IntN(3)))
+		r.write(viaApply, r.rand.IntN(400), Durability(r.rand.IntN(3)))
 	case stepLarge:
-		r.write(int(r.opts.MemtableBytes), Sync)
+		r.write(commitPath(r.rand.IntN(2)), int(r.opts.MemtableBytes), Sync)
+	case stepTxn:
+		r.write(viaTxn, r.rand.IntN(400), []Durability{Async, Sync}[r.rand.IntN(2)])
+	case stepIngest:
+		r.write(viaIngest, r.rand.IntN(400), Sync)
+	case stepOverlay:
+		r.write(viaOverlay, r.rand.IntN(400), Sync)
+	case stepBegin:
+		r.begin()
+	case stepCommit:
+		r.commitTxn()
 	case stepGet:
 		for range 3 {
 			r.get(r.ledger.key(r.rand.IntN(faultKeys)))
@@ -275,6 +302,7 @@ func (r *faultRun) do(step faultStep) bool {
 	case stepUnpin:
 		r.unpin()
 	case stepReopen:
+		r.commitTxn()
 		r.unpin()
 		_ = r.close()
 		return r.reopen()
@@ -308,6 +336,8 @@ func (c faultCase) promised(doing string, err error, active bool) error {
 	}
 	var corrupt *CorruptError
 	switch {
+	case errors.Is(err, errFaultCheck):
+		return err
 	case err == nil || errors.Is(err, ErrSuspended) && other:
 	case errors.As(err, &corrupt):
 		return fmt.Errorf("%s: nothing was damaged: %w", doing, err)
@@ -328,11 +358,13 @@ func (c faultCase) promised(doing string, err error, active bool) error {
 	return nil
 }
 
-func (r *faultRun) write(size int, d Durability) *faultWrite {
-	w := r.ledger.next(size, r.rand.IntN(faultKeys), r.rand.IntN(8) == 0)
+func (r *faultRun) write(path commitPath, size int, d Durability) *faultWrite {
+	w := r.ledger.next(path, size, r.rand.IntN(faultKeys), r.rand.IntN(8) == 0)
 	before, began := r.db.Metrics().State, time.Now()
-	err := r.check("write", r.db.Apply(w.batch(), d))
-	r.ledger.outcome(w, d, err)
+	r.running.Store(uint32(path))
+	err := r.ledger.commit(r.db, r.mem, w, d)
+	r.running.Store(uint32(viaApply))
+	r.ledger.outcome(w, d, r.check(w.doing(r.readsFail()), err))
 	if err == nil && before != "healthy" && !r.cleared.Load() && time.Now().Equal(began) {
 		r.failf("a write is acknowledged although the state is: %s", before)
 	}
@@ -553,14 +585,14 @@ func (r *faultRun) close() error {
 // are refused for good.
 func (r *faultRun) resume() {
 	if r.state(); r.broken {
-		if w := r.write(10, Sync); w.fate != fateRefused {
+		if w := r.write(viaApply, 10, Sync); w.fate != fateRefused {
 			r.failf("%v after the state was read only", w)
 		}
 		r.compare() // reads go on
 		return
 	}
 	for began := time.Now(); ; time.Sleep(10 * time.Millisecond) {
-		if w := r.write(10, Sync); w.fate == fateAcked {
+		if w := r.write(viaApply, 10, Sync); w.fate == fateAcked {
 			return
 		}
 		if r.broken || time.Since(began) > 5*time.Second {
