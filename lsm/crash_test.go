@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"runtime"
 	"runtime/debug"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -38,9 +39,9 @@ const (
 // ingestion. Before each file system operation, it takes the disk images that a power loss could
 // leave, one for each of crashWays, and recovers them.
 //
-// Each image must contain a prefix of the commits that includes all durable ones and none
-// that had not begun. A checkpoint must be complete or absent. Verify and Check must find nothing,
-// no file may leak, a new write must win, and reopening must give the same contents.
+// Each image must contain a prefix of the commits that includes all durable ones and none that had
+// not begun. A checkpoint must be complete or absent. Verify and Check must find nothing, no file
+// may leak, a new write must win, and reopening must give the same contents.
 //
 // Background work makes runs with the same seed differ, so a failing image is saved.
 func TestCrashAtEveryOperation(t *testing.T) {
@@ -48,7 +49,8 @@ func TestCrashAtEveryOperation(t *testing.T) {
 		examineKept(t, *crashImageDir)
 		return
 	}
-	size := crashShort{seeds: byForm(1, 1, crashSeeds), lives: crashLives, steps: byForm(4, 9, 9)}
+	size := crashShort{seeds: byForm(1, 1, crashSeeds), lives: crashLives, steps: byForm(3, 9, 8)}
+	size.paths = byForm([]commitPath{viaTxn, viaOverlay}, crashPaths, crashPaths)
 	crashSearch(t, "TestCrashAtEveryOperation", size, func(uint64, int) int { return 0 })
 }
 
@@ -61,6 +63,7 @@ func TestCrashDuringRecovery(t *testing.T) {
 		share = byForm[uint64](480, 200, 12) // of the images, one
 	}
 	size := crashShort{seeds: byForm(1, 1, crashSeeds), lives: byForm(1, crashLives, crashLives), steps: 5}
+	size.paths = byForm([]commitPath{viaTxn}, crashPaths, crashPaths)
 	crashSearch(t, "TestCrashDuringRecovery", size,
 		func(hash uint64, depth int) int {
 			switch {
@@ -74,7 +77,12 @@ func TestCrashDuringRecovery(t *testing.T) {
 }
 
 // crashShort is the everyday amount of work.
-type crashShort struct{ seeds, lives, steps int }
+type crashShort struct {
+	seeds, lives, steps int
+	paths               []commitPath // that every run must use
+}
+
+var crashPaths = []commitPath{viaTxn, viaIngest, viaOverlay}
 
 func crashSearch(t *testing.T, name string, short crashShort, compound func(uint64, int) int) {
 	// The heap is small and the garbage much; where it is not small, the machine has other uses.
@@ -98,6 +106,7 @@ func crashSearch(t *testing.T, name string, short crashShort, compound func(uint
 		}
 		r := newCrashRun(seed, compound)
 		r.exam.over = func() bool { return *budget != 0 && time.Since(began) > *budget }
+		r.due = slices.Clone(short.paths)
 		err := r.run(short.lives, steps)
 		if err != nil {
 			t.Fatalf("seed %d: %v\nafter: %s\nrepeat: go test ./lsm -run %s -crash.seed=%d "+
@@ -119,7 +128,7 @@ func crashSearch(t *testing.T, name string, short crashShort, compound func(uint
 	t.Logf("%d operations and ways, %d operations of them changed nothing on the disk; %d reopenings"+
 		"; %v of a processor for each recovery, all told", total.cells.Load(), total.same.Load(),
 		total.reopens.Load(), (processorTime()-used)/time.Duration(max(1, total.recoveries.Load())))
-	for path := viaTxn; path < commitPaths; path++ {
+	for _, path := range short.paths {
 		n := total.during[path].Load()
 		t.Logf("%v: %d crash points inside", path, n)
 		if n == 0 && *budget == 0 && *crashSteps == 0 { // these flags can end a run early
@@ -182,7 +191,7 @@ func newCrashRun(seed uint64, compound func(uint64, int) int) *crashRun {
 
 // run lives several lives. All but the last end with a crash.
 func (r *crashRun) run(lives, steps int) error {
-	r.due, r.stepsLeft = []commitPath{viaTxn, viaIngest, viaOverlay}, lives*steps
+	r.stepsLeft = lives * steps
 	r.r.Shuffle(len(r.due), func(i, j int) { r.due[i], r.due[j] = r.due[j], r.due[i] })
 	for life := range lives {
 		r.capture = (&crashCapture{

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"sync"
@@ -46,6 +47,7 @@ var (
 // sample of it. With a budget the matrices of other seeds follow.
 func TestEveryOperationFails(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
+	defer debug.SetGCPercent(debug.SetGCPercent(400)) // the live heap is small, and garbage is plentiful
 	if *faultShow != "" {
 		c, err := parseFaultCase(*faultShow)
 		if err != nil {
@@ -97,7 +99,7 @@ func faultMatrixOf(t *testing.T, seed uint64, sum *faultSum) (cells, required []
 		if o.Kind == vfs.OpWriteAt {
 			used[r.mem.UsedBytes()] = true
 		}
-		// Only the committing goroutine causes these operations, so their numbers are reproducible.
+		// These operations do not race with background work, so their numbers are reproducible.
 		path, class := commitPath(r.running.Load()), faultClassOf(o.Name)
 		if path == viaTxn && o.Kind == vfs.OpWriteAt && strings.Contains(o.Name, datadir.LogSuffix) ||
 			path.ingests() && o.Kind == vfs.OpLink {

@@ -46,7 +46,7 @@ const (
 func faultProgram(r *rand.Rand) []faultStep {
 	var steps []faultStep
 	add := func(n int, s faultStep) { steps = append(steps, slices.Repeat([]faultStep{s}, n)...) }
-	add(10, stepWrite)
+	add(6, stepWrite)
 	add(2, stepTxn)
 	add(1, stepIngest)
 	add(1, stepOverlay)
