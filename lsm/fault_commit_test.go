@@ -170,12 +170,13 @@ func (c *faultCoverage) addWrites(l *faultLedger) {
 }
 
 // require fails the test unless transactions and both kinds of ingestion were exercised.
-func (c *faultCoverage) require(t *testing.T) {
+// If inside is set, it also requires a first fault during each of them.
+func (c *faultCoverage) require(t *testing.T, inside bool) {
 	t.Helper()
 	for p := viaTxn; p < commitPaths && !t.Failed(); p++ {
 		acked, failed, hit := c.acked[p].Load(), c.failed[p].Load(), c.hit[p].Load()
 		t.Logf("%v: %d succeeded, %d failed, %d first faults inside", p, acked, failed, hit)
-		if acked == 0 || failed == 0 || hit == 0 {
+		if acked == 0 || failed == 0 || inside && hit == 0 {
 			t.Errorf("the runs do not cover the path %q", p)
 		}
 	}

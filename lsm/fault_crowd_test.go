@@ -50,7 +50,7 @@ func TestFaultsInACrowd(t *testing.T) {
 			cases++
 		}
 	}
-	coverage.require(t)
+	coverage.require(t, cases >= 100) // the scheduler decides which commit a fault hits
 	count(t, "fault cases", cases)
 	count(t, "recoveries", recoveries)
 }

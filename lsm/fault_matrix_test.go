@@ -69,7 +69,7 @@ func TestEveryOperationFails(t *testing.T) {
 		}
 		runFaultCells(t, cells, deadline, &sum)
 	}
-	sum.coverage.require(t)
+	sum.coverage.require(t, true)
 	count(t, "fault points", sum.points)
 	count(t, "fault cases", sum.cases.Load())
 	count(t, "recoveries", sum.recoveries.Load())
