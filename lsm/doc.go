@@ -40,8 +40,8 @@
 //
 // # Concurrency
 //
-// A [DB] and a [Snapshot] are safe for concurrent use. An [Iter], a [Txn] or a batch must be used by
-// one goroutine at a time. Only one DB at a time can have a directory open.
+// A [DB] and a [Snapshot] are safe for concurrent use. An [Iter], a [Txn] or a batch must be used
+// by one goroutine at a time. Only one DB at a time can have a directory open.
 //
 // Writes are committed in a total order. A read sees every write that returned before the read
 // began. All writes in a batch become visible together. When flushes or compactions fall behind,
