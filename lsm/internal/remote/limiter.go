@@ -3,7 +3,11 @@ package remote
 import (
 	"container/list"
 	"sync"
+	"time"
 )
+
+// probeInterval is the minimum time between two probes outside a limit.
+const probeInterval = 30 * time.Second
 
 // limiter bounds the total size of the requests in flight, and thereby their number and memory.
 // It grants permits in arrival order, so a large request is never overtaken by small ones.
@@ -15,6 +19,10 @@ type limiter struct {
 	held      int64     // total size of the granted permits
 	abandoned int64     // the part of held whose requests have timed out but not returned
 	queue     list.List // of *permit; the first one does not fit
+
+	writeOffs int // how often the abandoned permits have been written off
+	probes    int // probes since the permits were abandoned
+	nextProbe time.Time
 }
 
 // permit is the right to have one request in flight.
@@ -26,17 +34,44 @@ type permit struct {
 	// Guarded by limiter.mu.
 	queued      *list.Element // nil once granted
 	isAbandoned bool
+	writeOffs   int // limiter.writeOffs when the permit was abandoned
 }
 
 // enqueue asks for a permit for n bytes and does not block. The caller must release the permit
 // exactly once, whether or not it was granted. A request larger than the capacity runs alone.
 func (l *limiter) enqueue(n int64) *permit {
-	p := &permit{limiter: l, bytes: min(max(n, l.unit), l.capacity), granted: make(chan struct{})}
+	p := &permit{limiter: l, bytes: l.cost(n), granted: make(chan struct{})}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	p.queued = l.queue.PushBack(p)
 	l.grantLocked()
 	return p
+}
+
+// cost returns how much of the capacity a request for n bytes takes.
+func (l *limiter) cost(n int64) int64 { return min(max(n, l.unit), l.capacity) }
+
+// claimProbe reports whether a request for n bytes should first probe the store outside the limit,
+// because it does not fit and abandoned requests hold capacity. A probe may hang too and keep a
+// thread, so the interval grows by one second with each probe.
+func (l *limiter) claimProbe(n int64) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.abandoned == 0 || l.held+l.cost(n) <= l.capacity || time.Now().Before(l.nextProbe) {
+		return false
+	}
+	l.nextProbe = time.Now().Add(probeInterval + time.Duration(l.probes)*time.Second)
+	l.probes++
+	return true
+}
+
+// writeOff frees the capacity of the abandoned permits, whose requests may never return.
+func (l *limiter) writeOff() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.held, l.abandoned = l.held-l.abandoned, 0
+	l.writeOffs++
+	l.grantLocked()
 }
 
 func (l *limiter) grantLocked() {
@@ -63,12 +98,13 @@ func (p *permit) release() {
 	l := p.limiter
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if p.queued != nil {
+	switch {
+	case p.queued != nil:
 		l.queue.Remove(p.queued)
-	} else {
+	case !p.isAbandoned:
 		l.held -= p.bytes
-	}
-	if p.isAbandoned {
+	case p.writeOffs == l.writeOffs: // otherwise it has been written off
+		l.held -= p.bytes
 		l.abandoned -= p.bytes
 	}
 	l.grantLocked()
@@ -78,12 +114,15 @@ func (p *permit) release() {
 func (p *permit) abandon() {
 	p.limiter.mu.Lock()
 	defer p.limiter.mu.Unlock()
-	p.isAbandoned = true
+	if p.limiter.abandoned == 0 {
+		p.limiter.probes = 0
+	}
+	p.isAbandoned, p.writeOffs = true, p.limiter.writeOffs
 	p.limiter.abandoned += p.bytes
 }
 
-// isStuck reports whether p can be granted only after an abandoned request has returned, which may
-// never happen.
+// isStuck reports whether p can be granted only after an abandoned request has returned or has been
+// written off.
 func (p *permit) isStuck() bool {
 	p.limiter.mu.Lock()
 	defer p.limiter.mu.Unlock()

@@ -51,8 +51,16 @@ func (c *Cache) Request(name string, p []byte, off int64, isBulk bool) error {
 
 // send waits for a permit, reads from the store and, on success, calls consume with the data. The
 // buffer is allocated only once the permit is granted, and the permit is held until both the store
-// and consume are done with the buffer. No caller holds one permit while it waits for another.
+// and consume are done with the buffer, or until a probe shows that the store has recovered without
+// completing the call. No caller holds one permit while it waits for another.
 func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error {
+	if limit.claimProbe(r.size) {
+		_, _, err := c.read(request{name: r.name, off: r.off, size: min(r.size, 1)})
+		if errors.Is(err, tier.ErrAway) {
+			return err
+		}
+		limit.writeOff()
+	}
 	// A burst on a slow link can delay the first response beyond unresponsiveAfter. The requests of
 	// that burst get as much time in the queue as they would have had in flight.
 	patientUntil := time.Now()

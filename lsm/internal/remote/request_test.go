@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -189,17 +190,24 @@ func TestHungRequestsStayBounded(t *testing.T) {
 		proceed := make(chan struct{})
 		store := &meteredStore{wait: func(string) { <-proceed }}
 		c := memoryCache(t.Context(), store)
-		for _, limit := range []time.Duration{RequestTimeout + time.Second, 0, 0} {
+		for probes := range 3 { // each later burst adds one probe, and only that reader waits
 			var group sync.WaitGroup
+			var waited atomic.Int32
 			began := time.Now()
 			for i := range 2 * maxChunksInFlight {
 				group.Go(func() {
 					if err := lookUp(c, i); !errors.Is(err, tier.ErrAway) {
 						t.Error(err)
 					}
+					if time.Since(began) > 0 {
+						waited.Add(1)
+					}
 				})
 			}
-			if group.Wait(); time.Since(began) > limit || store.count() != maxChunksInFlight {
+			if group.Wait(); probes > 0 && waited.Load() != 1 {
+				t.Errorf("%d readers waited", waited.Load())
+			}
+			if time.Since(began) > RequestTimeout+time.Second || store.count() != maxChunksInFlight+probes {
 				t.Errorf("%d requests; the readers waited for %v", store.count(), time.Since(began))
 			}
 			time.Sleep(time.Minute)

@@ -1,0 +1,55 @@
+package remote
+
+import (
+	"errors"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/lsm/tier"
+)
+
+func mustBeAway(t *testing.T, err error) {
+	t.Helper()
+	if !errors.Is(err, tier.ErrAway) {
+		t.Errorf("got %v, want %v", err, tier.ErrAway)
+	}
+}
+
+func TestReadsResumeThoughHungCallsNeverReturn(t *testing.T) {
+	for _, tc := range []struct{ burst, size int }{{maxChunksInFlight, page}, {4, 8 * BulkBytes}} {
+		synctest.Test(t, func(t *testing.T) {
+			hung := make(chan struct{})
+			store := &meteredStore{wait: func(name string) {
+				if name != "1000" {
+					<-hung
+				}
+			}}
+			c := memoryCache(t.Context(), store)
+			read := func(object int) error { return readPages(c, object, tc.size, 0, tc.size, true) }
+			var group sync.WaitGroup
+			for i := range tc.burst {
+				group.Go(func() { mustBeAway(t, read(i)) })
+			}
+			group.Wait()
+			if tc.size == page { // a bulk read also probes within the limit for chunks
+				for range 10 {
+					mustBeAway(t, read(0))
+				}
+				if probes := store.count() - tc.burst; probes != 1 {
+					t.Errorf("%d probes", probes)
+				}
+				time.Sleep(probeInterval)
+			}
+			must(t, read(1000))
+			close(hung) // a permit that was written off must not be returned again
+			synctest.Wait()
+			for _, l := range []*limiter{&c.chunkLimit, &c.bulkLimit} {
+				if l.held != 0 || l.abandoned != 0 {
+					t.Errorf("%d bytes are held and %d abandoned", l.held, l.abandoned)
+				}
+			}
+		})
+	}
+}
