@@ -31,6 +31,8 @@ type permit struct {
 	bytes   int64
 	granted chan struct{} // closed when the request may start
 
+	wasQueued bool // whether enqueue could not grant it immediately
+
 	// Guarded by limiter.mu.
 	queued      *list.Element // nil once granted
 	isAbandoned bool
@@ -45,6 +47,7 @@ func (l *limiter) enqueue(n int64) *permit {
 	defer l.mu.Unlock()
 	p.queued = l.queue.PushBack(p)
 	l.grantLocked()
+	p.wasQueued = p.queued != nil
 	return p
 }
 

@@ -53,3 +53,20 @@ func TestReadsResumeThoughHungCallsNeverReturn(t *testing.T) {
 		})
 	}
 }
+
+// The store honors the context, so the timeouts of the first requests free their permits.
+func TestQueuedReadDoesNotBecomeTheProbe(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store := new(silentStore)
+		c := memoryCache(t.Context(), store)
+		c.chunkLimit.capacity = ChunkBytes
+		var group sync.WaitGroup
+		group.Go(func() { mustBeAway(t, lookUp(c, 0)) })
+		time.Sleep(time.Second)
+		began := time.Now()
+		mustBeAway(t, lookUp(c, 1))
+		if group.Wait(); time.Since(began) > RequestTimeout || store.asked.Load() != 1 {
+			t.Errorf("%d requests; the reader waited for %v", store.asked.Load(), time.Since(began))
+		}
+	})
+}

@@ -75,6 +75,10 @@ func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error
 		p.release()
 		return err
 	}
+	if p.wasQueued && c.isUnresponsive() { // as the probe, it would wait for a second timeout
+		p.release()
+		return errSkipped
+	}
 	data, running, err := c.read(r)
 	if running != nil {
 		p.abandon()
