@@ -70,3 +70,25 @@ func TestQueuedReadDoesNotBecomeTheProbe(t *testing.T) {
 		}
 	})
 }
+
+// Large lookups do not count against the store by themselves, but a read that waits for them does.
+func TestReadsFailFastBehindHungLargeLookups(t *testing.T) {
+	const large = maxRequestChunks * ChunkBytes
+	for _, queued := range []int{page, large} {
+		synctest.Test(t, func(t *testing.T) {
+			c := memoryCache(t.Context(), new(silentStore))
+			var group sync.WaitGroup
+			for i := range maxChunksInFlight / maxRequestChunks {
+				group.Go(func() { mustBeAway(t, readPages(c, i, large, 0, large, false)) })
+			}
+			synctest.Wait()
+			group.Go(func() { mustBeAway(t, readPages(c, 100, queued, 0, queued, false)) })
+			time.Sleep(unresponsiveAfter)
+			began := time.Now()
+			if mustBeAway(t, lookUp(c, 101)); time.Since(began) > 0 {
+				t.Errorf("the reader waited for %v", time.Since(began))
+			}
+			group.Wait()
+		})
+	}
+}

@@ -68,6 +68,11 @@ func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error
 		patientUntil = patientUntil.Add(RequestTimeout)
 	}
 	p := limit.enqueue(r.size)
+	// Long requests may hold all permits, and then nothing else would reveal a hung store. A queue
+	// of bulk requests reveals nothing, because it also moves slowly on a healthy store.
+	if p.wasQueued && limit == &c.chunkLimit {
+		c.unanswered.CompareAndSwap(0, int64(time.Since(c.epoch)))
+	}
 	isHopeless := func() bool {
 		return p.isStuck() || c.isUnresponsive() && !time.Now().Before(patientUntil)
 	}
