@@ -62,7 +62,7 @@ func TestQueuedReadDoesNotBecomeTheProbe(t *testing.T) {
 		c.chunkLimit.capacity = ChunkBytes
 		var group sync.WaitGroup
 		group.Go(func() { mustBeAway(t, lookUp(c, 0)) })
-		time.Sleep(time.Second)
+		time.Sleep(1100 * time.Millisecond) // the timeout falls between two polls of the queued read
 		began := time.Now()
 		mustBeAway(t, lookUp(c, 1))
 		if group.Wait(); time.Since(began) > RequestTimeout || store.asked.Load() != 1 {
