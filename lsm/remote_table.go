@@ -173,7 +173,7 @@ func (t *table) openTail() (*sstable.Reader, vfs.File, error) {
 	if err != nil {
 		return nil, nil, datadir.MissingFile(t.name, err)
 	}
-	r, err := t.readerOf(file, t.db.cache)
+	r, err := t.readerOf(file, t.db.cache, nil)
 	if err != nil {
 		_ = file.Close() // report the first error
 		return nil, nil, err
@@ -181,10 +181,12 @@ func (t *table) openTail() (*sstable.Reader, vfs.File, error) {
 	return r, file, nil
 }
 
-// readerOf opens a reader over the object of t and the given tail.
-func (t *table) readerOf(tail io.ReaderAt, c *sstable.Cache) (*sstable.Reader, error) {
-	size := int64(t.meta.Bytes)
-	f := &remote.File{Data: objectReader{t}, Tail: tail, TailOffset: size - t.remote.bytes}
+// readerOf opens a reader over the object of t and the given tail. For largeReads, see remote.File.
+func (t *table) readerOf(
+	tail io.ReaderAt, c *sstable.Cache, largeReads map[int64]int,
+) (*sstable.Reader, error) {
+	f := &remote.File{Data: objectReader{t}, Tail: tail,
+		TailOffset: int64(t.meta.Bytes) - t.remote.bytes, LargeReads: largeReads}
 	r, err := f.NewReader(t.meta, c)
 	return r, datadir.WithFile(err, t.name)
 }

@@ -25,7 +25,8 @@ func (t *table) fileBytes() int64 {
 // found corruption, because a scrub should not download cold data. tierManager.reconcile checks
 // that the object exists.
 func (t *table) verifyRemote(tail io.ReaderAt) (failed []error, err error) {
-	fresh, err := t.readerOf(tail, nil)
+	largeBlocks := map[int64]int{} // Failures reads one block at a time
+	fresh, err := t.readerOf(tail, nil, largeBlocks)
 	if err != nil {
 		return nil, err
 	}
@@ -35,7 +36,8 @@ func (t *table) verifyRemote(tail io.ReaderAt) (failed []error, err error) {
 			failed = append(failed, err)
 		}
 		found := fresh.Failures(maxReportedDamages)
-		if t.db.tiering.cache.DropCorrupt(t.meta.Object, found) { // the object may be intact
+		// The object may be intact.
+		if t.db.tiering.cache.DropCorrupt(t.meta.Object, found, largeBlocks) {
 			found = fresh.Failures(maxReportedDamages)
 		}
 		failed = append(failed, found...)

@@ -300,13 +300,17 @@ func (c *Cache) Drop(id sstable.ObjectID) {
 
 // DropCorrupt evicts the chunks in which corruption was found, because one response may have been
 // wrong. It keeps the other chunks in case the object itself is corrupt. It reports whether it
-// evicted anything.
-func (c *Cache) DropCorrupt(id sstable.ObjectID, found []error) (dropped bool) {
+// evicted anything. largeBlocks has the size of each block above ChunkBytes, by offset.
+func (c *Cache) DropCorrupt(
+	id sstable.ObjectID, found []error, largeBlocks map[int64]int,
+) (dropped bool) {
 	damaged := map[int64]bool{}
 	for _, err := range found {
 		if e, ok := errors.AsType[*sstable.CorruptError](err); ok {
-			at := e.Offset / ChunkBytes
-			damaged[at], damaged[at+1] = true, true // a block may extend into the next chunk
+			end := e.Offset + int64(max(largeBlocks[e.Offset], ChunkBytes))
+			for at := e.Offset / ChunkBytes; at*ChunkBytes < end; at++ {
+				damaged[at] = true
+			}
 		}
 	}
 	return c.dropIf(func(k chunkID) bool { return k.object == id && damaged[k.index] })

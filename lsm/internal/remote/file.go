@@ -13,6 +13,10 @@ type File struct {
 	Data       io.ReaderAt
 	Tail       io.ReaderAt
 	TailOffset int64 // where the tail begins; no read spans this offset
+
+	// LargeReads, if not nil, receives the size of each read from Data above ChunkBytes, by offset.
+	// Reads must then not be concurrent.
+	LargeReads map[int64]int
 }
 
 // NewReader opens the SSTable that m describes.
@@ -30,6 +34,9 @@ func (f *File) NewReader(m *sstable.Meta, c *sstable.Cache) (*sstable.Reader, er
 func (f *File) ReadAt(p []byte, off int64) (int, error) {
 	if off >= f.TailOffset {
 		return f.Tail.ReadAt(p, off-f.TailOffset)
+	}
+	if f.LargeReads != nil && len(p) > ChunkBytes {
+		f.LargeReads[off] = len(p)
 	}
 	return f.Data.ReadAt(p, off)
 }
