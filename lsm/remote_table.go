@@ -137,6 +137,17 @@ func (c *remoteTable) closeLocked(p *readerCache) error {
 // isScanned reports whether current reads come from a scan, because no lookup is in progress.
 func (c *remoteTable) isScanned() bool { return c.lookups.Load() == 0 }
 
+// spansBlocks reports whether the n bytes at off are known to cover several blocks. Such a read
+// comes from a scan even while a lookup is in progress, because a lookup reads one block at a time.
+func (t *table) spansBlocks(off int64, n int) bool {
+	r := t.readerIfOpen()
+	if r == nil {
+		return false
+	}
+	defer t.releaseReader()
+	return !same(r.KeyAt(uint64(off)+1), r.KeyAt(uint64(off)+uint64(n)))
+}
+
 // closeRemote closes the reader of a remote SSTable, if it is open.
 func (t *table) closeRemote() error {
 	p := &t.db.tiering.readers
@@ -197,7 +208,7 @@ type objectReader struct{ t *table }
 // ReadAt implements io.ReaderAt.
 func (o objectReader) ReadAt(p []byte, off int64) (int, error) {
 	t := o.t
-	isScan := t.remote.isScanned()
+	isScan := t.remote.isScanned() || len(p) >= remote.BulkBytes && t.spansBlocks(off, len(p))
 	if !isScan { // a scan reads the data once, which is no reason to move it back
 		t.remote.fetched.Add(uint64(len(p)))
 	}
