@@ -21,11 +21,11 @@ import (
 // returns.
 //
 // dir must be empty or not exist. SSTables are shared through hard links, which makes a checkpoint
-// cheap. If dir is on another file system, or the file system has no hard links, they are copied
-// instead. Reads, writes, flushes and compactions continue meanwhile.
+// cheap. They are copied instead if dir is on another file system or bind mount, or if hard links
+// are not supported or not permitted. Reads, writes, flushes and compactions continue meanwhile.
 //
-// Remote SSTables stay in the object store. The database keeps their objects for a checkpoint only
-// if it consists of hard links. A checkpoint that was copied can rely on them for [Tier.Keep].
+// Remote SSTables stay in the object store, and only hard links keep the database from deleting
+// their objects. If there are remote SSTables, Checkpoint therefore fails instead of copying.
 func (db *DB) Checkpoint(dir string) error {
 	if err := db.Flush(); err != nil {
 		return err
@@ -83,16 +83,8 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 			}
 		}
 	}()
-	for _, tables := range v.tables {
-		for _, t := range tables {
-			if err := files.add(db.ctx, t); err != nil {
-				return err
-			}
-		}
-	}
-	if files.unprotected > 0 {
-		db.log.Warn("a copied checkpoint does not protect remote SSTables from deletion",
-			"dir", dir, "tables", files.unprotected, "usable_for", db.opts.Tier.Keep)
+	if err := files.addAll(db.ctx, slices.Concat(v.tables[:]...)); err != nil {
+		return err
 	}
 	whole := func() *manifest.Edit {
 		return &manifest.Edit{DatabaseID: db.databaseID, NextFile: db.fileNum.Load(),
@@ -108,12 +100,29 @@ type checkpointFiles struct {
 	from, to vfs.FS
 	dir      string
 
-	created     []string // includes a partial copy
-	unprotected int      // remote SSTables whose tail file was copied; see isCheckpointed
-	buffer      []byte
+	created []string // includes a partial copy
+	buffer  []byte
 }
 
 const checkpointCopyBytes = 1 << 20
+
+// addAll adds the remote SSTables first, so that nothing is copied if they cannot be linked.
+func (c *checkpointFiles) addAll(ctx context.Context, tables []*table) error {
+	var remote, local []*table
+	for _, t := range tables {
+		if t.meta.Away() {
+			remote = append(remote, t)
+		} else {
+			local = append(local, t)
+		}
+	}
+	for _, t := range append(remote, local...) {
+		if err := c.add(ctx, t); err != nil {
+			return err
+		}
+	}
+	return nil
+}
 
 // add links or copies the file of t. It returns ErrClosed once ctx is canceled.
 func (c *checkpointFiles) add(ctx context.Context, t *table) error {
@@ -128,8 +137,10 @@ func (c *checkpointFiles) add(ctx context.Context, t *table) error {
 	if !isLinkRefused(err) {
 		return err
 	}
-	if t.meta.Away() {
-		c.unprotected++
+	if t.meta.Away() { // a copy of the tail file would not protect the object; see isCheckpointed
+		return fmt.Errorf("remote SSTables require hard links, which keep their objects from "+
+			"being deleted; use a directory on the same mount as the database, on a file system "+
+			"that allows hard links: %w", err)
 	}
 	if err := c.copy(ctx, t.name, name); err != nil {
 		return fmt.Errorf("copy %s: %w", t.name, err)

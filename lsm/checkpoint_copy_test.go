@@ -5,6 +5,7 @@ import (
 	"io/fs"
 	"os"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -96,9 +97,7 @@ func TestFailedCheckpointCopyLeavesNothing(t *testing.T) {
 		if err := db.Checkpoint("/copy"); !errors.Is(err, want) {
 			t.Fatalf("got %v, want %v", err, want)
 		}
-		if names, err := disk.List("/copy"); !errors.Is(err, fs.ErrNotExist) {
-			t.Errorf("left %v, %v", names, err)
-		}
+		checkNoCheckpoint(t, disk)
 	}
 	for _, kind := range []vfs.OpKind{vfs.OpCreate, vfs.OpReadAt, vfs.OpWriteAt, vfs.OpSync, vfs.OpClose} {
 		hook.Store(new(func(op vfs.Op) error {
@@ -124,18 +123,36 @@ func TestFailedCheckpointCopyLeavesNothing(t *testing.T) {
 	}
 }
 
-func TestCopiedCheckpointReadsRemoteTables(t *testing.T) {
-	o := coldOptions(withoutLinks(vfs.NewMem(), syscall.EXDEV), newMemoryStore(t))
-	db := coldDB(t, "data", o)
+func TestCheckpointRefusesToCopyRemoteTables(t *testing.T) {
+	disk := vfs.NewMem()
+	fsys, hook := hookedFS(disk)
+	db := coldDB(t, "data", coldOptions(withoutLinks(fsys, syscall.EXDEV), newMemoryStore(t)))
 	defer mustClose(t, db)
 	moveAll(t, db)
-	if err := db.Checkpoint("/copy"); err != nil {
+	pauseCompactions(db)
+	if err := db.Put([]byte("local"), nil, NoSync); err != nil {
 		t.Fatal(err)
 	}
-	copied := mustOpen(t, "/copy", o)
-	defer mustClose(t, copied)
-	if cold, _ := copied.countCold(); cold == 0 {
-		t.Error("no SSTable is remote")
+	forbidCopies(t, hook)
+	err := db.Checkpoint("/copy")
+	if !errors.Is(err, syscall.EXDEV) || !strings.Contains(err.Error(), "remote SSTables require hard links") {
+		t.Errorf("got %v", err)
 	}
-	checkCold(t, copied)
+	checkNoCheckpoint(t, disk)
+}
+
+func forbidCopies(t *testing.T, hook *atomic.Pointer[func(vfs.Op) error]) {
+	hook.Store(new(func(op vfs.Op) error {
+		if op.Kind == vfs.OpCreate && isCopyOfTable(op) {
+			t.Errorf("%s was copied", op.Name)
+		}
+		return nil
+	}))
+}
+
+func checkNoCheckpoint(t *testing.T, disk vfs.FS) {
+	t.Helper()
+	if names, err := disk.List("/copy"); !errors.Is(err, fs.ErrNotExist) {
+		t.Errorf("left %v, %v", names, err)
+	}
 }

@@ -74,9 +74,10 @@ type Options struct {
 // Once a database has been opened with a Store, versions of this package without tiering refuse it.
 // A database that has remote SSTables cannot be opened without its store.
 //
-// Objects belong to the database that wrote them. A checkpoint made of hard links protects the
-// objects that it needs from deletion. Any other copy of the directory can rely on them only for
-// the duration of Keep.
+// Objects belong to the database that wrote them. A checkpoint protects the objects that it needs
+// from deletion through hard links, so checkpoints and backups of an open database with remote
+// SSTables fail without hard links. Any other copy of the directory can rely on the objects only
+// for the duration of Keep.
 type Tier struct {
 	// Store holds the objects. Several databases may share a store. The caller must close it.
 	Store tier.Store

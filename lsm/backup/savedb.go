@@ -22,7 +22,7 @@ const checkpointName = "backup-checkpoint"
 //
 // SaveDB creates a checkpoint in the subdirectory backup-checkpoint and removes it afterward. If
 // the process crashes first, the next call removes it. Only one call at a time may back up a
-// database.
+// database. If the database has remote SSTables, its file system must allow hard links.
 //
 // If the database has corrupt SSTables, SaveDB completes the backup and returns both the part and
 // an error.

@@ -192,6 +192,8 @@ func missingHint(command string) string {
 // text; the phrase that reports corrupt SSTables is the same in all versions.
 func checkpointHint(text string) string {
 	switch {
+	case strings.Contains(text, "remote SSTables require hard links"):
+		return "to copy a tiered database to another disk, run: kvd backup"
 	case strings.Contains(text, "cross-device link"):
 		return "this node's version needs hard links; create the checkpoint on the file system " +
 			"of the data directory, then copy it"

@@ -22,7 +22,8 @@ func checkpointCommand(env *cli.Env) *cobra.Command {
 		Long: `Create a consistent copy of a running node's database in the new directory DIR,
 on the node's machine. The checkpoint shares SSTables with the database through
 hard links. It is therefore fast and initially takes almost no space. If DIR is
-on another file system, or hard links are not supported, the node copies them.
+on another file system or bind mount, or hard links are not supported or not
+permitted, the node copies them.
 
 A checkpoint is a data directory: you can start a node on it, or pass it to a
 command with --data. However, "kvd import" and "kvd export" cannot open the
@@ -30,9 +31,9 @@ checkpoint of a cluster member. A checkpoint does not contain the node's private
 key (the tls directory). To roll a cluster back to checkpoints, you must roll
 back all members together. See docs/backup.md.
 
-To protect against a disk failure, create the checkpoint on another disk. With
-tiering, such a copy lacks the SSTables in the object store, so use "kvd backup"
-instead.
+To protect against a disk failure, create the checkpoint on another disk. A node
+that has SSTables in an object store refuses to copy, because only hard links
+keep it from deleting those objects. Use "kvd backup" for such a node.
 
 If the node knows of corrupt SSTables, the checkpoint contains them too. The
 command then lists them and exits with code 1.`,
