@@ -23,6 +23,8 @@ import (
 // dir must be empty or not exist. SSTables are shared through hard links, which makes a checkpoint
 // cheap. They are copied instead if dir is on another file system or bind mount, or if hard links
 // are not supported or not permitted. Reads, writes, flushes and compactions continue meanwhile.
+// Checkpoint fails with an error that wraps [syscall.ENOSPC] if the copy would leave less free
+// space than a fifth of its size or 1 GiB, whichever is larger, up to a tenth of the disk.
 //
 // Remote SSTables stay in the object store, and only hard links keep the database from deleting
 // their objects. If there are remote SSTables, Checkpoint therefore fails instead of copying.
@@ -100,8 +102,9 @@ type checkpointFiles struct {
 	from, to vfs.FS
 	dir      string
 
-	created []string // includes a partial copy
-	buffer  []byte
+	total, remaining int64    // bytes of all files, and of those that have not been added yet
+	created          []string // includes a partial copy
+	buffer           []byte
 }
 
 const checkpointCopyBytes = 1 << 20
@@ -110,16 +113,19 @@ const checkpointCopyBytes = 1 << 20
 func (c *checkpointFiles) addAll(ctx context.Context, tables []*table) error {
 	var remote, local []*table
 	for _, t := range tables {
+		c.total += t.fileBytes()
 		if t.meta.Away() {
 			remote = append(remote, t)
 		} else {
 			local = append(local, t)
 		}
 	}
+	c.remaining = c.total
 	for _, t := range append(remote, local...) {
 		if err := c.add(ctx, t); err != nil {
 			return err
 		}
+		c.remaining -= t.fileBytes()
 	}
 	return nil
 }
@@ -142,8 +148,27 @@ func (c *checkpointFiles) add(ctx context.Context, t *table) error {
 			"being deleted; use a directory on the same mount as the database, on a file system "+
 			"that allows hard links: %w", err)
 	}
+	if err := c.checkSpace(); err != nil {
+		return err
+	}
 	if err := c.copy(ctx, t.name, name); err != nil {
 		return fmt.Errorf("copy %s: %w", t.name, err)
+	}
+	return nil
+}
+
+// checkSpace fails if copying the remaining files would leave too little space for the writes and
+// compactions of the database, which may be on the same disk. It runs before every file, because
+// they keep using space during the copy.
+func (c *checkpointFiles) checkSpace() error {
+	used, capacity, err := vfs.Usage(c.to, c.dir)
+	if err != nil || capacity == 0 { // usage is unknown
+		return nil
+	}
+	margin := min(max(c.total/5, 1<<30), capacity/10)
+	if free := capacity - used; free < c.remaining+margin {
+		return fmt.Errorf("without hard links the SSTables must be copied, which needs %d bytes "+
+			"and a margin of %d, but %d are free: %w", c.remaining, margin, free, syscall.ENOSPC)
 	}
 	return nil
 }

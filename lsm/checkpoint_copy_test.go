@@ -156,3 +156,52 @@ func checkNoCheckpoint(t *testing.T, disk vfs.FS) {
 		t.Errorf("left %v, %v", names, err)
 	}
 }
+
+func TestCheckpointCopyLeavesFreeSpace(t *testing.T) { synctest.Test(t, testCheckpointCopyLeavesFreeSpace) }
+
+func testCheckpointCopyLeavesFreeSpace(t *testing.T) {
+	disk := vfs.NewMem()
+	fsys, hook := hookedFS(disk)
+	db := largeTableDB(t, fsys)
+	defer mustClose(t, db)
+	pauseCompactions(db)
+	if err := errors.Join(db.Put([]byte("second table"), nil, NoSync), db.Flush()); err != nil {
+		t.Fatal(err)
+	}
+	synctest.Wait() // for background work that changes the disk usage
+	var size int64
+	s := db.acquireState()
+	for _, table := range s.version.all() {
+		size += int64(table.Meta.Bytes)
+	}
+	db.releaseState(s)
+	expectRefusal := func() {
+		t.Helper()
+		err := db.Checkpoint("/copy")
+		if !errors.Is(err, syscall.ENOSPC) || !strings.Contains(err.Error(), "margin") {
+			t.Fatalf("got %v", err)
+		}
+		checkNoCheckpoint(t, disk)
+	}
+
+	// The copy would fit, but the margin would not.
+	disk.SetCapacity(disk.UsedBytes() + size + 64<<10)
+	forbidCopies(t, hook)
+	expectRefusal()
+
+	// The disk fills up after the first SSTable has been copied.
+	disk.SetCapacity(64 << 20)
+	hook.Store(new(func(op vfs.Op) error {
+		if op.Kind == vfs.OpSync && isCopyOfTable(op) {
+			disk.SetCapacity(disk.UsedBytes() + 64<<10)
+		}
+		return nil
+	}))
+	expectRefusal()
+
+	hook.Store(nil)
+	disk.SetCapacity(2 * (disk.UsedBytes() + size))
+	if err := db.Checkpoint("/copy"); err != nil {
+		t.Error(err)
+	}
+}

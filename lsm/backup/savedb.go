@@ -22,7 +22,8 @@ const checkpointName = "backup-checkpoint"
 //
 // SaveDB creates a checkpoint in the subdirectory backup-checkpoint and removes it afterward. If
 // the process crashes first, the next call removes it. Only one call at a time may back up a
-// database. If the database has remote SSTables, its file system must allow hard links.
+// database. Without hard links the checkpoint is a full copy, so SaveDB fails if the disk has too
+// little free space or the database has remote SSTables; see [lsm.DB.Checkpoint].
 //
 // If the database has corrupt SSTables, SaveDB completes the backup and returns both the part and
 // an error.
