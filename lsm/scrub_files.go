@@ -214,10 +214,16 @@ func (r *scrubRun) readLog(m *memtable) ([]Damage, error) {
 	if db.failure.Load() != nil {
 		return nil, nil
 	}
-	if size, err := db.opts.FS.Size(f.name); err == nil && size < f.size {
+	if f.hasShrunk() {
 		return r.readLog(m) // memoryTrimmer has truncated the recycled space during the read
 	}
 	return []Damage{f.damage(err)}, nil
+}
+
+// hasShrunk reports whether the file is smaller than when it was opened.
+func (f *scrubFile) hasShrunk() bool {
+	size, err := f.r.db.opts.FS.Size(f.name)
+	return err == nil && size < f.size
 }
 
 // readRecords reads the frames of a WAL segment or manifest from position start to end, which must
@@ -303,6 +309,9 @@ func (r *scrubRun) readManifest() ([]Damage, error) {
 	}
 	if f.stopped != nil {
 		return nil, f.stopped
+	}
+	if err != nil && f.hasShrunk() {
+		return r.readManifest() // a full disk has made an append truncate its prewritten zeros
 	}
 	var found []Damage
 	db.installing.Lock()
