@@ -13,7 +13,6 @@ import (
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/vfs"
-	"kvd/sstable"
 )
 
 // Checkpoint creates an independent copy of the database in dir. The copy contains every write that
@@ -29,6 +28,12 @@ import (
 // Remote SSTables stay in the object store, and only hard links keep the database from deleting
 // their objects. If there are remote SSTables, Checkpoint therefore fails instead of copying.
 func (db *DB) Checkpoint(dir string) error {
+	return db.CheckpointContext(context.Background(), dir)
+}
+
+// CheckpointContext is like [DB.Checkpoint], but stops linking and copying SSTables once ctx is
+// done. It then removes what it has created and returns an error that wraps ctx.Err().
+func (db *DB) CheckpointContext(ctx context.Context, dir string) error {
 	if err := db.Flush(); err != nil {
 		return err
 	}
@@ -40,7 +45,7 @@ func (db *DB) Checkpoint(dir string) error {
 	defer db.releaseState(s)
 	err := s.checkRestored()
 	if err == nil {
-		err = db.checkpoint(dir, s)
+		err = db.checkpoint(ctx, dir, s)
 	}
 	if err != nil {
 		return fmt.Errorf("create checkpoint in %s: %w", dir, err)
@@ -48,7 +53,7 @@ func (db *DB) Checkpoint(dir string) error {
 	return nil
 }
 
-func (db *DB) checkpoint(dir string, s *readState) (err error) {
+func (db *DB) checkpoint(ctx context.Context, dir string, s *readState) (err error) {
 	outside, v := db.baseFS, s.version
 	if dir, err = datadir.AbsPath(outside, dir); err != nil {
 		return err
@@ -70,7 +75,7 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 	if err := checkEmpty(fsys, dir); err != nil {
 		return err
 	}
-	files := checkpointFiles{from: db.opts.FS, to: fsys, dir: dir}
+	files := checkpointFiles{from: db.opts.FS, to: fsys, dir: dir, closing: db.ctx}
 	m := manifest.Writer{FS: fsys, Dir: dir, DirSync: &datadir.Syncer{FS: fsys, Dir: dir},
 		Remover: &datadir.Remover{FS: fsys}, Application: db.ApplicationID()}
 	defer func() {
@@ -85,13 +90,18 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 			}
 		}
 	}()
-	if err := files.addAll(db.ctx, slices.Concat(v.tables[:]...)); err != nil {
+	if err := files.addAll(ctx, slices.Concat(v.tables[:]...)); err != nil {
 		return err
 	}
+	// The upper bound of the sequence numbers in all SSTables comes from the manifest, because
+	// compactions zero the sequence numbers in the bottom level.
+	db.installing.Lock()
+	lastSeq := db.lastSeq
+	db.installing.Unlock()
 	whole := func() *manifest.Edit {
 		return &manifest.Edit{DatabaseID: db.databaseID, NextFile: db.fileNum.Load(),
 			Added:   v.all(),
-			LastSeq: db.tablesSeq(), Deleted: s.ranges.Within(0, s.flushed())}
+			LastSeq: lastSeq, Deleted: s.ranges.Within(0, s.flushed())}
 	}
 	return m.Append(nil, whole, db.newFileNum)
 }
@@ -101,6 +111,7 @@ func (db *DB) checkpoint(dir string, s *readState) (err error) {
 type checkpointFiles struct {
 	from, to vfs.FS
 	dir      string
+	closing  context.Context // canceled by DB.Close
 
 	total, remaining int64    // bytes of all files, and of those that have not been added yet
 	created          []string // includes a partial copy
@@ -130,10 +141,18 @@ func (c *checkpointFiles) addAll(ctx context.Context, tables []*table) error {
 	return nil
 }
 
-// add links or copies the file of t. It returns ErrClosed once ctx is canceled.
-func (c *checkpointFiles) add(ctx context.Context, t *table) error {
-	if ctx.Err() != nil {
+// interrupted returns an error once the database is closing or ctx is done.
+func (c *checkpointFiles) interrupted(ctx context.Context) error {
+	if c.closing.Err() != nil {
 		return ErrClosed
+	}
+	return ctx.Err()
+}
+
+// add links or copies the file of t.
+func (c *checkpointFiles) add(ctx context.Context, t *table) error {
+	if err := c.interrupted(ctx); err != nil {
+		return err
 	}
 	name := datadir.LocalName(c.dir, t.meta)
 	err := vfs.Link(c.from, t.name, c.to, name)
@@ -196,9 +215,10 @@ func (c *checkpointFiles) copy(ctx context.Context, from, to string) error {
 	for off := int64(0); off < size && err == nil; off += checkpointCopyBytes {
 		n := min(size-off, checkpointCopyBytes)
 		c.buffer = slices.Grow(c.buffer[:0], int(n))[:n]
-		if ctx.Err() != nil {
-			err = ErrClosed
-		} else if _, err = io.ReadFull(io.NewSectionReader(src, off, n), c.buffer); err == nil {
+		if err = c.interrupted(ctx); err != nil {
+			break
+		}
+		if _, err = io.ReadFull(io.NewSectionReader(src, off, n), c.buffer); err == nil {
 			_, err = dst.WriteAt(c.buffer, off)
 		}
 	}
@@ -216,12 +236,4 @@ func checkEmpty(fsys vfs.FS, dir string) error {
 		return fmt.Errorf("%w: the directory is not empty", fs.ErrExist)
 	}
 	return err
-}
-
-// tablesSeq returns an upper bound of the sequence numbers in all SSTables. It comes from the
-// manifest, because compactions zero the sequence numbers in the bottom level.
-func (db *DB) tablesSeq() sstable.Seq {
-	db.installing.Lock()
-	defer db.installing.Unlock()
-	return db.lastSeq
 }

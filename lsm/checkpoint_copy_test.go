@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"context"
 	"errors"
 	"io/fs"
 	"os"
@@ -204,4 +205,25 @@ func testCheckpointCopyLeavesFreeSpace(t *testing.T) {
 	if err := db.Checkpoint("/copy"); err != nil {
 		t.Error(err)
 	}
+}
+
+func TestCheckpointCopyStopsWithItsContext(t *testing.T) {
+	disk := vfs.NewMem()
+	fsys, hook := hookedFS(disk)
+	db := largeTableDB(t, fsys)
+	defer mustClose(t, db)
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	writes := 0
+	hook.Store(new(func(op vfs.Op) error {
+		if op.Kind == vfs.OpWriteAt && isCopyOfTable(op) {
+			writes++
+			cancel()
+		}
+		return nil
+	}))
+	if err := db.CheckpointContext(ctx, "/copy"); !errors.Is(err, context.Canceled) || writes != 1 {
+		t.Errorf("got %v after %d writes", err, writes)
+	}
+	checkNoCheckpoint(t, disk)
 }

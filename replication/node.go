@@ -271,7 +271,7 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 		if !filepath.IsAbs(dir) {
 			return dst, &wire.MessageError{Kind: r.Kind, Reason: "the path must be absolute"}
 		}
-		return dst, n.Checkpoint(filepath.Clean(dir))
+		return dst, n.CheckpointContext(ctx, filepath.Clean(dir))
 	case wire.KindBackup:
 		if n.options.Backups == nil {
 			return dst, &wire.MessageError{Kind: r.Kind, Reason: "this server does not support " +
@@ -438,13 +438,19 @@ func (n *Node) EstimateKeys() uint64 { return n.store.EstimateKeys() }
 // Checkpoint writes a checkpoint of the database to dir; see [lsm.DB.Checkpoint]. The copy records
 // its owner, as [ClaimAlone] requires.
 func (n *Node) Checkpoint(dir string) error {
+	return n.CheckpointContext(context.Background(), dir)
+}
+
+// CheckpointContext is like [Node.Checkpoint], but stops once ctx is done; see
+// [lsm.DB.CheckpointContext].
+func (n *Node) CheckpointContext(ctx context.Context, dir string) error {
 	if n.cluster == nil {
 		err := ClaimAlone(n.db)
 		if _, isOwned := errors.AsType[*OwnedError](err); err != nil && !isOwned {
 			return err
 		}
 	}
-	return n.db.Checkpoint(dir)
+	return n.db.CheckpointContext(ctx, dir)
 }
 
 // Metrics are a node's counters since it was created. They are not read atomically, so a request in

@@ -71,7 +71,7 @@ func saveOpen(ctx context.Context, s tier.Store, db *lsm.DB, d *opened.Database,
 		return nil, err
 	}
 	defer os.RemoveAll(from.Dir) // if this fails, the next call reports it
-	if err := db.Checkpoint(from.Dir); err != nil {
+	if err := db.CheckpointContext(ctx, from.Dir); err != nil {
 		return nil, err
 	}
 	return Save(ctx, s, from, progress)

@@ -114,7 +114,8 @@ func (c *Client) Compact(ctx context.Context, lower, upper []byte) error {
 
 // Checkpoint makes the node write a consistent copy of its database to dir. The path must be
 // absolute and must not exist yet. It refers to the node's machine. If it is not on the file system
-// of the database, the node copies the SSTables instead of linking them.
+// of the database, the node copies the SSTables instead of linking them. The node abandons the
+// copy if the deadline of ctx passes or the connection closes.
 func (c *Client) Checkpoint(ctx context.Context, dir string) error {
 	return c.command(ctx, &wire.Request{Kind: wire.KindCheckpoint, Dir: []byte(dir)})
 }

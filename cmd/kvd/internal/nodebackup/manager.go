@@ -183,7 +183,7 @@ func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(from.Dir)) }()
-	if err := b.node.Checkpoint(from.Dir); err != nil {
+	if err := b.node.CheckpointContext(ctx, from.Dir); err != nil {
 		return nil, err
 	}
 	layout, err := lsm.InspectLayout(vfs.OS, from.Dir)
