@@ -158,7 +158,9 @@ func checkNoCheckpoint(t *testing.T, disk vfs.FS) {
 	}
 }
 
-func TestCheckpointCopyLeavesFreeSpace(t *testing.T) { synctest.Test(t, testCheckpointCopyLeavesFreeSpace) }
+func TestCheckpointCopyLeavesFreeSpace(t *testing.T) {
+	synctest.Test(t, testCheckpointCopyLeavesFreeSpace)
+}
 
 func testCheckpointCopyLeavesFreeSpace(t *testing.T) {
 	disk := vfs.NewMem()
