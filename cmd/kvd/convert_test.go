@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -114,8 +115,14 @@ func TestConversionResumesAfterRestart(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer end(t, n)
-	m, err := startNode([]string{"serve", "-o", "json", "--data", "n2", "--join", n.ready.Listen, "--admin",
-		"off", "--tls", "data/tls"}, "n2.log") // waits for the cluster
+	join := []string{"serve", "-o", "json", "--data", "n2", "--join", n.ready.Listen, "--admin", "off",
+		"--tls", "data/tls"}
+	m, err := startNode(join, "n2.log")
+	// The first node is ready before the conversion has ended, and has its old certificate until then.
+	for try := 0; err != nil && strings.Contains(err.Error(), "the node is standalone") && try < 100; try++ {
+		time.Sleep(100 * time.Millisecond)
+		m, err = startNode(join, "n2.log")
+	}
 	if err != nil {
 		t.Fatal(err)
 	}
