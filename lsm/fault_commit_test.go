@@ -89,7 +89,7 @@ func (l *faultLedger) ingest(db *DB, disk *vfs.Mem, w *faultWrite) error {
 	}
 	for i, path := range paths {
 		now, _ := disk.ReadFile(path)
-		if !bytes.Equal(now, built[i]) && !strings.Contains(err.Error(), path+" may have to be built again") {
+		if !bytes.Equal(now, built[i]) && !strings.Contains(err.Error(), path+" must be built again") {
 			return fmt.Errorf("%w: %s has changed after: %w", errFaultCheck, path, err)
 		}
 	}

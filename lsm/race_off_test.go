@@ -9,3 +9,5 @@ const (
 	crashLives        = 2
 	faultCrowds       = 150
 )
+
+const raceDetector = false

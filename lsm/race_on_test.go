@@ -10,3 +10,5 @@ const (
 	crashLives        = 1
 	faultCrowds       = 15
 )
+
+const raceDetector = true

@@ -248,6 +248,9 @@ func TestSkippingRangesAgainstModel(t *testing.T) {
 // Operations that merged all range tombstones or copied the list of snapshots would allocate in
 // proportion to their number.
 func TestWorkDoesNotGrowWithTombstonesAndSnapshots(t *testing.T) {
+	if raceDetector {
+		t.Skip("sync.Pool drops items at random under the race detector")
+	}
 	measure := func(n int) map[string]uint64 {
 		db := mustOpen(t, "data", Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
 		defer mustClose(t, db)
@@ -263,7 +266,7 @@ func TestWorkDoesNotGrowWithTombstonesAndSnapshots(t *testing.T) {
 			check(t, s.Close())
 		}
 		least := map[string]uint64{}
-		for round := range 5 {
+		for round := range 8 {
 			for _, op := range []struct {
 				name string
 				do   func()

@@ -145,8 +145,8 @@ func TestFindsAndShrinks(t *testing.T) {
 			t.Parallel()
 			for seed := uint64(1); seed <= 200; seed++ {
 				ops, p := generate(seed, 100), middle
-				// An interruption depends on background work, and this test needs repeatable failures.
-				ops = slices.DeleteFunc(ops, func(o op) bool { return o[0] == "interrupt" })
+				// These operations depend on background work, and this test needs repeatable failures.
+				ops = slices.DeleteFunc(ops, func(o op) bool { return o[0] == "interrupt" || o[0] == "compacting" })
 				m := failure(ops, p, c.wrap, triesOnce)
 				if m == nil {
 					continue
