@@ -110,6 +110,13 @@ func (s *Set) Bring(ctx context.Context, verify bool) error {
 		if err == nil && !f.linked {
 			err = s.copy(f)
 		}
+		// A failed sync can drop unsynced data. After this one, that can only be a stamp, which
+		// Restore overwrites.
+		if err == nil && f.linked {
+			if err := f.source.handle.Sync(); err != nil {
+				return fmt.Errorf("%s must be built again: %w", f.source.path, err)
+			}
+		}
 		if err == nil && verify {
 			if err = s.openReader(f); err == nil {
 				err = f.reader.VerifyChecksums()
