@@ -67,7 +67,13 @@ func (e *engine) loadClass() class {
 	return system
 }
 
-func (e *engine) row(name string) bool { _, out := e.skip[name]; return !out }
+func (e *engine) row(name string) bool {
+	if name == rowLargeMultiGet { // the other engines have no such call
+		return e.name == "kvd" || e.name == "rocksdb"
+	}
+	_, out := e.skip[name]
+	return !out
+}
 
 // engines returns all engines in column order, with kvd first.
 func engines() []*engine {
