@@ -6,6 +6,7 @@ package staging
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -330,16 +331,19 @@ func (s *Set) Consume() error {
 // file. No manifest may list the tables, and the spare links must still exist.
 func (s *Set) Restore() error {
 	defer s.release()
-	var errs []error
-	for _, f := range s.files {
-		if !f.detached {
-			continue
-		}
-		if err := s.restore(f); err != nil {
-			errs = append(errs, fmt.Errorf("%s must be built again: %w", f.source.path, err))
+	errs := make([]error, len(s.files))
+	for i, f := range s.files {
+		if f.detached {
+			errs[i] = s.restore(f)
 		}
 	}
-	return errors.Join(append(errs, s.syncDetached())...)
+	syncErr := s.syncDetached() // if it fails, any of the restored names may be lost
+	for i, f := range s.files {
+		if err := cmp.Or(errs[i], syncErr); err != nil && f.detached {
+			errs[i] = fmt.Errorf("%s must be built again: %w", f.source.path, err)
+		}
+	}
+	return errors.Join(errs...)
 }
 
 func (s *Set) restore(f *file) error {
