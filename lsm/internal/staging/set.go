@@ -27,7 +27,7 @@ var ErrOverlap = errors.New("tables overlap")
 // Set is the tables of one ingestion. It must be ended with Consume or Restore. A Set is not safe
 // for concurrent use.
 //
-// A stamped table has no name outside the data directory, even after a crash. Whoever rewrote the
+// A stamped table has no name outside the data directory, even after a crash. Rewriting the
 // file through such a name would destroy committed data.
 type Set struct {
 	Outside vfs.FS        // resolves the caller's paths
