@@ -29,9 +29,9 @@ const (
 // sortedLoader imports pairs into a data directory by ingestion, as long as their keys ascend. It
 // collects them in chunks, and loads one chunk while the next is being read.
 //
-// While the keys ascend, none occurs twice, so the workers may write the pairs that the loader does
-// not take in any order. At the first key that is out of order, the loader completes all its writes
-// and takes no more pairs. The last pair with a given key therefore still wins.
+// While the keys ascend, no key occurs twice, so the workers may write the pairs that the loader
+// rejects in any order. When a key is out of order, the loader finishes its pending writes and
+// rejects all further pairs. The last pair with a given key therefore still wins.
 type sortedLoader struct {
 	im      *Importer
 	store   Offline
