@@ -235,7 +235,9 @@ const (
 	spareTimeout   = 100 * time.Millisecond
 	// attemptTimeout limits the first attempt of a read. See readAttemptTimeout for later attempts.
 	attemptTimeout = 400 * time.Millisecond
-	// slowAfter is how long a request may be in flight before its node is marked as failed.
+	// slowAfter is how long a request may be in flight before its node is marked as failed. Like
+	// attemptTimeout and ringHedge, it includes the time for which the transport holds a request to
+	// fill a batch, so it must stay far above that time.
 	slowAfter = 300 * time.Millisecond
 	// probeTimeout limits one probe of a failed node. The pause between probes doubles from
 	// firstProbePause to lastProbePause, because some addresses are never reachable from a client.
@@ -252,21 +254,21 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 	if err != nil {
 		return nil, &connError{addr, err}
 	}
-	if err := c.connect(ctx, deadline, addr, conn); err != nil {
+	if err := c.connect(ctx, deadline, addr, conn.Caller); err != nil {
 		c.noteFailure(ctx, addr, op.Key)
 		return nil, &connError{addr, err}
 	}
+	a := attempts.Get().(*attempt)
+	a.request = op.AppendTo(a.request[:0])
 	// If the node is slow, later requests try other nodes first. This request keeps waiting,
 	// because the node may already be executing it.
-	slow := time.AfterFunc(slowAfter, func() { c.markFailed(addr, op.Key) })
-	defer slow.Stop()
-	if limit > 0 {
-		attempt := time.Now().Add(limit)
-		if attempt.Before(deadline) {
-			deadline = attempt
-		}
+	now := conn.inFlight.begin(a, op.Key)
+	if limit > 0 && now.Add(limit).Before(deadline) {
+		deadline = now.Add(limit)
 	}
-	resp, err := callBy(ctx, deadline, conn, op.Encode())
+	resp, err := callBy(ctx, deadline, conn.Caller, a.request)
+	conn.inFlight.end(a)
+	a.recycle()
 	if err != nil {
 		c.noteFailure(ctx, addr, op.Key)
 		if op.Changes() && (c.inDoubt == nil || errors.Is(err, c.inDoubt)) {
@@ -303,20 +305,21 @@ func (c *ClusterClient) connect(ctx context.Context, deadline time.Time, addr st
 
 // setSpare records the address that responded after other addresses had failed.
 func (c *ClusterClient) setSpare(addr string) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.spare = addr
+	if c.table().spare != addr {
+		c.update(func(t *routingTable) { t.spare = addr })
+	}
 }
 
 // hasSpare reports whether the spare address differs from addr, is not marked as failed, and is
 // connected.
 func (c *ClusterClient) hasSpare(addr string) bool {
-	c.mu.Lock()
-	spare := c.conns[c.spare]
-	ok := c.spare != addr && !c.bad[c.spare]
-	c.mu.Unlock()
-	to, is := spare.(Connector)
-	return ok && is && to.Connected()
+	t := c.table()
+	spare := t.conns[t.spare]
+	if spare == nil || t.spare == addr || t.bad[t.spare] {
+		return false
+	}
+	to, ok := spare.Caller.(Connector)
+	return ok && to.Connected()
 }
 
 // noteFailure marks addr as failed, unless the attempt ended because the caller canceled it. A scan
@@ -328,27 +331,26 @@ func (c *ClusterClient) noteFailure(ctx context.Context, addr string, key []byte
 }
 
 // conn returns the transport to addr, and creates it on first use.
-func (c *ClusterClient) conn(addr string) (Caller, error) {
-	c.mu.Lock()
-	conn := c.conns[addr]
-	c.mu.Unlock()
-	if conn != nil {
+func (c *ClusterClient) conn(addr string) (*nodeConn, error) {
+	if conn := c.table().conns[addr]; conn != nil {
 		return conn, nil
 	}
-	conn, err := c.dial(addr)
+	caller, err := c.dial(addr)
 	if err != nil {
 		c.markFailed(addr, nil)
 		return nil, err
 	}
+	conn := &nodeConn{Caller: caller}
+	conn.inFlight.onSlow = func(key []byte) { c.markFailed(addr, key) }
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closing.Err() != nil { // Close may have run already, and would miss conn
 		return nil, errors.Join(errClientClosed, conn.Close())
 	}
-	if other := c.conns[addr]; other != nil {
+	if other := c.table().conns[addr]; other != nil {
 		return other, conn.Close()
 	}
-	c.conns[addr] = conn
+	c.updateLocked(func(t *routingTable) { t.conns = withEntry(t.conns, addr, conn) })
 	return conn, nil
 }
 
@@ -358,13 +360,13 @@ func (c *ClusterClient) conn(addr string) (Caller, error) {
 func (c *ClusterClient) markFailed(addr string, key []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.bad[addr] || c.closing.Err() != nil {
+	if c.table().bad[addr] || c.closing.Err() != nil {
 		return
 	}
-	c.bad[addr] = true
+	c.updateLocked(func(t *routingTable) { t.bad = withEntry(t.bad, addr, true) })
 	// A standalone node needs no quorum, so its probe need not fetch a possibly large value again.
 	// The probe is still sent, because it makes a node that has restarted reset the connection.
-	if len(key) == 0 || c.ring != nil && c.ring.Alone {
+	if r := c.table().ring; len(key) == 0 || r != nil && r.Alone {
 		key = []byte{0} // any key will do, whether or not it exists
 	}
 	probe := (&wire.Op{Kind: wire.KindRead, Key: key}).AppendTo(nil)
@@ -379,10 +381,7 @@ func (c *ClusterClient) probe(addr string, request []byte) {
 		case <-c.closing.Done():
 			return
 		}
-		c.mu.Lock()
-		departed := !c.bad[addr]
-		c.mu.Unlock()
-		if departed {
+		if !c.table().bad[addr] {
 			return // closeDepartedLocked has removed the address
 		}
 		conn, err := c.conn(addr)
@@ -396,9 +395,7 @@ func (c *ClusterClient) probe(addr string, request []byte) {
 			_, err = wire.DecodeAnswer(resp)
 		}
 		if err == nil {
-			c.mu.Lock()
-			delete(c.bad, addr)
-			c.mu.Unlock()
+			c.update(func(t *routingTable) { t.bad = withoutEntry(t.bad, addr) })
 			return
 		}
 	}

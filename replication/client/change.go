@@ -189,12 +189,11 @@ func explainChange(err error) error {
 // notLinearizable returns the error that a node would return for a conditional write outside a
 // linearizable bucket.
 func (c *ClusterClient) notLinearizable() error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.ring != nil && c.ring.Alone {
+	t := c.table()
+	if t.ring != nil && t.ring.Alone {
 		return wire.NotLinearizableAlone()
 	}
-	return fmt.Errorf("%w: %s", wire.ErrNotLinearizable, c.rules.WayOut())
+	return fmt.Errorf("%w: %s", wire.ErrNotLinearizable, t.rules.WayOut())
 }
 
 // versionOf returns the version that a linearizable bucket sends in place of a causal context, or 0
@@ -209,27 +208,24 @@ func (c *ClusterClient) versionOf(key []byte, a *wire.Answer) uint64 {
 
 // noteLeader records node as the leader of the partition of key.
 func (c *ClusterClient) noteLeader(key []byte, node uint32) {
-	part := ring.PartitionOf(key)
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.leaders == nil {
-		c.leaders = make(map[ring.Partition]uint32)
-	}
-	c.leaders[part] = node
+	c.leaders.set(ring.PartitionOf(key), node)
 }
 
 // firstReplica returns the index in owners of the replica to try first. That is the partition
 // leader, if it is known and op is a conditional write or accesses a linearizable bucket.
 func (c *ClusterClient) firstReplica(r *wire.Ring, op *wire.Op, part ring.Partition,
 	owners []int) int {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	node, isKnown := c.leaders[part]
-	if !isKnown || len(op.Key) == 0 {
+	if len(op.Key) == 0 || part >= ring.Partitions {
 		return 0
 	}
-	if p, _ := c.rules.Of(op.Key); op.Kind != wire.KindChange && p.String() != "linearizable" {
+	node, isKnown := c.leaders.get(part)
+	if !isKnown {
 		return 0
+	}
+	if op.Kind != wire.KindChange {
+		if p, _ := c.table().rules.Of(op.Key); p.String() != "linearizable" {
+			return 0
+		}
 	}
 	return max(0, slices.IndexFunc(owners, func(i int) bool {
 		return r.Members[i].ID.Number() == node

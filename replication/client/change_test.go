@@ -213,7 +213,7 @@ func TestUpdateOutsideLinearizableBucket(t *testing.T) {
 		t.Error("it was begun")
 		return nil, nil
 	})
-	if !errors.Is(err, ErrNotLinearizable) || !strings.HasSuffix(err.Error(), c.rules.WayOut()) {
+	if !errors.Is(err, ErrNotLinearizable) || !strings.HasSuffix(err.Error(), c.table().rules.WayOut()) {
 		t.Errorf("%v", err)
 	}
 }

@@ -44,27 +44,21 @@ type ClusterClient struct {
 
 	refreshEvery time.Duration // overrides the constant in tests
 
+	routing atomic.Pointer[routingTable] // replaced under mu
+	leaders leaderTable
+
 	mu       sync.Mutex
 	refresh  *time.Timer     // triggers the periodic fetch of the ring
 	departed map[string]bool // connected addresses that the last ring did not list
-	ring     *wire.Ring
-	ids      map[uint32]ring.NodeID // members of ring, by node number
-	rules    ring.Rules             // bucket rules of ring
-	stale    bool                   // ring may be out of date: see markStale
-	fetching *ringFetch             // nil unless a fetch is in flight
-	conns    map[string]Caller
-	bad      map[string]bool // addresses that are tried last: see markFailed
-	spare    string          // the address that responded when others did not
-
-	leaders map[ring.Partition]uint32 // node numbers of the partition leaders
+	fetching *ringFetch      // nil unless a fetch is in flight
 }
 
 // NewClusterClient returns a client that discovers the cluster through any of the seed addresses
 // addrs. It calls dial to create the transport to a node. See [NewClient] for inDoubt.
 func NewClusterClient(addrs []string, dial func(addr string) (Caller, error),
 	inDoubt error) *ClusterClient {
-	c := &ClusterClient{Timeout: wire.DefaultTimeout, inDoubt: inDoubt, seeds: addrs,
-		conns: make(map[string]Caller), bad: make(map[string]bool)}
+	c := &ClusterClient{Timeout: wire.DefaultTimeout, inDoubt: inDoubt, seeds: addrs}
+	c.routing.Store(new(routingTable))
 	c.dial = c.withServerCheck(dial)
 	c.closing, c.close = context.WithCancel(context.Background())
 	return c
@@ -82,10 +76,10 @@ func (c *ClusterClient) Close() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var errs []error
-	for _, conn := range c.conns {
+	for _, conn := range c.table().conns {
 		errs = append(errs, conn.Close())
 	}
-	clear(c.conns)
+	c.updateLocked(func(t *routingTable) { t.conns = nil })
 	return errors.Join(errs...)
 }
 

@@ -159,8 +159,8 @@ func TestClosedClientKeepsNoConnection(t *testing.T) {
 	if err := <-got; err == nil {
 		t.Error("the read of a closed client went on")
 	}
-	if len(c.conns) > 0 {
-		t.Errorf("%d connections after Close", len(c.conns))
+	if len(c.table().conns) > 0 {
+		t.Errorf("%d connections after Close", len(c.table().conns))
 	}
 }
 
@@ -287,9 +287,7 @@ func TestCanceledPrefetchMarksNoNodeFailed(t *testing.T) {
 		}
 		return nil
 	})
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if err != stop || len(c.bad) > 0 || c.scans.Load() != 0 {
-		t.Errorf("%v; blamed: %v; %d scans are left", err, c.bad, c.scans.Load())
+	if err != stop || len(c.table().bad) > 0 || c.scans.Load() != 0 {
+		t.Errorf("%v; blamed: %v; %d scans are left", err, c.table().bad, c.scans.Load())
 	}
 }

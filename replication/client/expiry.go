@@ -82,9 +82,7 @@ func (c *ClusterClient) noteExpiry(op *wire.Op) {
 	if !op.Ends() {
 		return
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.stale = c.stale || c.ring != nil && c.ring.Level < expiryLevel
+	c.markStaleIf(func(r *wire.Ring) bool { return r.Level < expiryLevel })
 }
 
 // explainUnsupported adds upgrade advice if a node does not support batches or expiry.

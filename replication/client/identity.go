@@ -39,9 +39,7 @@ func (c *ClusterClient) withServerCheck(
 // checkNode checks that the node behind a connection belongs to the client's cluster.
 func (c *ClusterClient) checkNode(addr string, call func([]byte) ([]byte, error)) (final bool,
 	err error) {
-	c.mu.Lock()
-	known := c.ring
-	c.mu.Unlock()
+	known := c.table().ring
 	if known == nil || known.Alone {
 		// Only requests for the ring are sent so far. A sole seed defines the cluster.
 		return len(slices.Compact(slices.Clone(c.seeds))) == 1, nil
@@ -60,9 +58,7 @@ func (c *ClusterClient) checkNode(addr string, call func([]byte) ([]byte, error)
 
 // checkRing checks that a ring from the node at addr describes the client's cluster.
 func (c *ClusterClient) checkRing(addr string, r *wire.Ring) error {
-	c.mu.Lock()
-	known := c.ring
-	c.mu.Unlock()
+	known := c.table().ring
 	switch {
 	case known == nil || known.Alone:
 	case r.Cluster != known.Cluster:

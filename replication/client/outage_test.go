@@ -29,7 +29,7 @@ func TestUnavailableTimeout(t *testing.T) {
 			return wire.AppendOpError(nil, &wire.UnavailableError{Need: 2}, op.Changes())
 		}}}, "a")
 		c.UnavailableTimeout = time.Second
-		c.bad["a"] = true // no background read of the key is started
+		markBad(c, "a") // no background read of the key is started
 		for name, request := range map[string]func() error{
 			"write": func() error { _, err := c.Put(t.Context(), []byte("k"), nil, WriteOptions{}); return err },
 			"read":  func() error { _, err := c.Get(t.Context(), []byte("k"), ReadOptions{}); return err },

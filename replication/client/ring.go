@@ -41,13 +41,11 @@ var errNoNode = errors.New("no node of the cluster can be reached")
 
 // currentRing returns the cached ring. It fetches the ring first if there is none or it is stale.
 func (c *ClusterClient) currentRing(ctx context.Context, deadline time.Time) (*wire.Ring, error) {
-	c.mu.Lock()
-	r, stale := c.ring, c.stale
-	c.mu.Unlock()
-	if r == nil {
+	t := c.table()
+	if t.ring == nil {
 		return c.awaitRing(ctx, deadline, true)
 	}
-	if stale {
+	if t.stale {
 		latest := time.Now().Add(staleRingWait)
 		if deadline.Before(latest) {
 			latest = deadline
@@ -56,22 +54,26 @@ func (c *ClusterClient) currentRing(ctx context.Context, deadline time.Time) (*w
 			return fresh, nil
 		} // otherwise use the stale ring: its nodes may be back soon
 	}
-	return r, nil
+	return t.ring, nil
 }
 
 // markStale makes the next request fetch the ring. The stale ring is kept because the fetch needs
 // its addresses if the seeds are down.
 func (c *ClusterClient) markStale() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.stale = true
+	c.update(func(t *routingTable) { t.stale = true })
+}
+
+// markStaleIf marks the ring as stale if there is one and isStale returns true for it. It takes no
+// lock otherwise.
+func (c *ClusterClient) markStaleIf(isStale func(r *wire.Ring) bool) {
+	if t := c.table(); !t.stale && t.ring != nil && isStale(t.ring) {
+		c.update(func(t *routingTable) { t.stale = t.stale || t.ring != nil && isStale(t.ring) })
+	}
 }
 
 // markStaleBefore marks the ring as stale if it is older than an epoch that a node has reported.
 func (c *ClusterClient) markStaleBefore(epoch uint64) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.stale = c.stale || c.ring != nil && c.ring.Epoch < epoch
+	c.markStaleIf(func(r *wire.Ring) bool { return r.Epoch < epoch })
 }
 
 // awaitRing fetches the ring, or joins the fetch in flight. If retry is set, it repeats failed
@@ -123,7 +125,7 @@ func (c *ClusterClient) startRingFetch() *ringFetch {
 	}
 	fetch := &ringFetch{done: make(chan struct{})}
 	c.fetching = fetch
-	addrs, isFirst := c.addressesLocked(), c.ring == nil
+	addrs, isFirst := c.addresses(), c.table().ring == nil
 	c.probes.Go(func() {
 		ctx, cancel := context.WithTimeout(c.closing, max(c.Timeout, wire.DefaultTimeout))
 		defer cancel()
@@ -131,14 +133,7 @@ func (c *ClusterClient) startRingFetch() *ringFetch {
 		fetch.ring, addr, fetch.err = c.fetchRing(ctx, addrs, isFirst)
 		c.mu.Lock()
 		if c.fetching = nil; fetch.err == nil {
-			c.ring, c.stale, c.spare = fetch.ring, false, addr
-			// Ignore a parse error: a program that embeds the nodes may have its own rules.
-			c.rules, _ = ring.ParseRules(fetch.ring.Buckets)
-			c.ids = make(map[uint32]ring.NodeID, len(fetch.ring.Members))
-			for i := range fetch.ring.Members {
-				id := fetch.ring.Members[i].ID
-				c.ids[id.Number()] = id
-			}
+			c.updateLocked(func(t *routingTable) { t.setRing(fetch.ring, addr) })
 			c.closeDepartedLocked()
 		}
 		c.refreshLaterLocked()
@@ -162,34 +157,35 @@ func (c *ClusterClient) refreshLaterLocked() {
 // closeDepartedLocked closes the connections to addresses that were absent from two consecutive
 // rings. Waiting for the second ring lets the requests in flight on them finish.
 func (c *ClusterClient) closeDepartedLocked() {
-	members, before := c.addressesLocked(), c.departed
+	members, before := c.addresses(), c.departed
 	c.departed = make(map[string]bool)
-	for addr, conn := range c.conns {
+	for addr, conn := range c.table().conns {
 		switch {
 		case slices.Contains(members, addr):
 		case !before[addr]:
 			c.departed[addr] = true
 		default:
-			delete(c.conns, addr)
-			delete(c.bad, addr)
+			c.updateLocked(func(t *routingTable) {
+				t.conns, t.bad = withoutEntry(t.conns, addr), withoutEntry(t.bad, addr)
+			})
 			c.probes.Go(func() { conn.Close() })
 		}
 	}
 }
 
-// addressesLocked returns the addresses of all seeds and members, without duplicates. Addresses
-// that are marked as failed come last.
-func (c *ClusterClient) addressesLocked() (addrs []string) {
-	all := slices.Clone(c.seeds)
-	if c.ring != nil {
-		for i := range c.ring.Members {
-			all = append(all, c.ring.Members[i].Addr)
+// addresses returns the addresses of all seeds and members, without duplicates. Addresses that are
+// marked as failed come last.
+func (c *ClusterClient) addresses() (addrs []string) {
+	t, all := c.table(), slices.Clone(c.seeds)
+	if t.ring != nil {
+		for i := range t.ring.Members {
+			all = append(all, t.ring.Members[i].Addr)
 		}
 	}
 	seen := make(map[string]bool, len(all))
 	for _, bad := range []bool{false, true} {
 		for _, addr := range all {
-			if addr != "" && c.bad[addr] == bad && !seen[addr] {
+			if addr != "" && t.bad[addr] == bad && !seen[addr] {
 				seen[addr] = true
 				addrs = append(addrs, addr)
 			}
@@ -299,7 +295,7 @@ func (c *ClusterClient) ringOf(ctx context.Context, addr string) (*wire.Ring, er
 	if err != nil {
 		return nil, &connError{addr, err}
 	}
-	if to, ok := conn.(Connector); ok && !to.Connected() {
+	if to, ok := conn.Caller.(Connector); ok && !to.Connected() {
 		err = to.Connect(ctx)
 	}
 	var resp []byte
@@ -342,18 +338,22 @@ func (c *ClusterClient) isFinal(addr string, err error) bool {
 	if errors.Is(err, ErrNoCluster) || errors.Is(err, ErrOtherCluster) {
 		return true
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	f, ok := c.conns[addr].(FinalCaller)
+	conn := c.table().conns[addr]
+	if conn == nil {
+		return false
+	}
+	f, ok := conn.Caller.(FinalCaller)
 	return ok && f.Final(err)
 }
 
 // names converts the node numbers of a response to IDs. It omits numbers that are not in the ring.
 func (c *ClusterClient) names(numbers []uint32) (ids []ring.NodeID) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	t := c.table()
 	for _, n := range numbers {
-		if id, ok := c.ids[n]; ok {
+		if id, ok := t.ids[n]; ok {
+			if ids == nil {
+				ids = make([]ring.NodeID, 0, len(numbers))
+			}
 			ids = append(ids, id)
 		}
 	}

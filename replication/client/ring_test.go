@@ -112,9 +112,7 @@ func TestClientWaitsForNodesToStart(t *testing.T) {
 		if _, err := c.Get(t.Context(), []byte("k"), ReadOptions{}); err != nil {
 			t.Error(err)
 		}
-		c.mu.Lock()
-		c.ring = nil
-		c.mu.Unlock()
+		c.update(func(t *routingTable) { t.ring = nil })
 		n.refusals.Store(1 << 40)
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
@@ -164,7 +162,7 @@ func TestRouteIsComputedLazily(t *testing.T) {
 	c := NewClusterClient([]string{"seed"}, nil, nil)
 	op := &wire.Op{Kind: wire.KindRead, Key: []byte("k")}
 	owners := r.Owners[ring.PartitionOf(op.Key)]
-	c.bad[r.Members[owners[0]].Addr] = true
+	markBad(c, r.Members[owners[0]].Addr)
 	looks := 0
 	if n := testing.AllocsPerRun(100, func() {
 		w := c.route(r, op)
@@ -197,7 +195,7 @@ func BenchmarkRouteAmongThousand(b *testing.B) {
 		r.Owners[p] = []int{p % 1000, (p + 1) % 1000, (p + 2) % 1000}
 	}
 	c := NewClusterClient(nil, nil, nil)
-	c.bad[r.Members[1].Addr] = true
+	markBad(c, r.Members[1].Addr)
 	op := &wire.Op{Kind: wire.KindRead, Key: []byte("k")}
 	for b.Loop() {
 		w := c.route(r, op)
@@ -227,9 +225,7 @@ func TestIdleClientFollowsTheMembers(t *testing.T) {
 	for first := range names[1:] {
 		now.Store(int64(first))
 		for end := time.Now().Add(20 * time.Second); ; time.Sleep(time.Millisecond) {
-			c.mu.Lock()
-			epoch := c.ring.Epoch
-			c.mu.Unlock()
+			epoch := c.table().ring.Epoch
 			if epoch == uint64(first+1) {
 				break
 			}
@@ -242,9 +238,7 @@ func TestIdleClientFollowsTheMembers(t *testing.T) {
 		t.Error(err)
 	}
 	for end := time.Now().Add(20 * time.Second); ; time.Sleep(time.Millisecond) {
-		c.mu.Lock()
-		conns := len(c.conns)
-		c.mu.Unlock()
+		conns := len(c.table().conns)
 		if conns <= 3 { // to the members and to the address that it was given
 			break
 		}

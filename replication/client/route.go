@@ -42,10 +42,9 @@ func (w *route) next() string {
 	if w.last != "" {
 		w.tried = append(w.tried, w.last)
 	}
-	w.c.mu.Lock()
-	defer w.c.mu.Unlock()
+	t := w.c.table()
 	for {
-		addr, end := w.at(w.pos)
+		addr, end := w.at(w.pos, t.spare)
 		w.pos++
 		switch {
 		case end && w.bad:
@@ -53,7 +52,7 @@ func (w *route) next() string {
 			return ""
 		case end:
 			w.bad, w.pos = true, 0
-		case addr != "" && w.c.bad[addr] == w.bad && !slices.Contains(w.tried, addr):
+		case addr != "" && t.bad[addr] == w.bad && !slices.Contains(w.tried, addr):
 			w.last = addr
 			return addr
 		}
@@ -61,12 +60,12 @@ func (w *route) next() string {
 }
 
 // at returns the address at position i, even if it has failed or was already returned.
-func (w *route) at(i int) (addr string, end bool) {
+func (w *route) at(i int, spare string) (addr string, end bool) {
 	if i < len(w.owners) {
 		return w.ring.Members[w.owners[(w.first+i)%len(w.owners)]].Addr, false
 	}
 	if i -= len(w.owners); i == 0 {
-		return w.c.spare, false
+		return spare, false
 	}
 	if i--; i < len(w.ring.Members) {
 		if i == 0 {

@@ -34,11 +34,11 @@ func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 // forgetStandalone discards the placeholder ring of a standalone node, so that the next request
 // checks whether the node has been converted to a cluster.
 func (c *ClusterClient) forgetStandalone() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.ring != nil && c.ring.Alone {
-		c.ring = nil
-	}
+	c.update(func(t *routingTable) {
+		if t.ring != nil && t.ring.Alone {
+			t.ring = nil
+		}
+	})
 }
 
 // explainStandalone translates the error of a standalone node that does not support a request.
