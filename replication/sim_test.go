@@ -429,6 +429,9 @@ func (n *simNode) step(e Event) {
 			}
 		}
 	}
+	if e.Work != nil {
+		core.env.Reuse(e.Work)
+	}
 	if n.core == core {
 		n.schedule(core.NextWake())
 	}

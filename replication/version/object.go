@@ -107,15 +107,21 @@ func (o Object) BytesMost() int {
 // Merge combines the objects of two replicas. A sibling survives if both objects have it, or if the
 // object that lacks it has not seen it. Merge is commutative, associative and idempotent, so
 // replicas converge in any order of delivery. The result may share memory with a and b.
-func Merge(a, b Object, p Policy) Object {
+func Merge(a, b Object, p Policy) Object { return (*Arena)(nil).Merge(a, b, p) }
+
+// Merge is like the function [Merge], but takes memory from the arena.
+func (ar *Arena) Merge(a, b Object, p Policy) Object {
 	switch {
 	case len(a.Clock) == 0:
 		return b
 	case len(b.Clock) == 0:
 		return a
 	}
-	o := Object{Clock: a.Clock.Merge(b.Clock)}
+	o := Object{Clock: ar.mergeClocks(a.Clock, b.Clock)}
 	x, y := a.Siblings, b.Siblings
+	if ar != nil {
+		o.Siblings = ar.newSiblings(max(len(x), len(y)))
+	}
 	for len(x) > 0 || len(y) > 0 {
 		switch {
 		case len(y) == 0 || len(x) > 0 && compareDots(x[0].Dot, y[0].Dot) < 0:
@@ -144,8 +150,13 @@ func Merge(a, b Object, p Policy) Object {
 // Update returns the object after the write s, whose causal context is seen. The write replaces the
 // siblings that seen covers, and becomes a sibling of the others. The dot of s must be new.
 func (o Object) Update(seen Clock, s Sibling, p Policy) Object {
-	next := Object{Clock: o.Clock.Merge(seen).With(s.Dot)}
-	next.Siblings = make([]Sibling, 0, len(o.Siblings)+1)
+	return (*Arena)(nil).Update(o, seen, s, p)
+}
+
+// Update is like [Object.Update], but takes memory from the arena.
+func (ar *Arena) Update(o Object, seen Clock, s Sibling, p Policy) Object {
+	next := Object{Clock: ar.clockWith(ar.mergeClocks(o.Clock, seen), s.Dot)}
+	next.Siblings = ar.newSiblings(len(o.Siblings) + 1)
 	for _, old := range o.Siblings {
 		if !seen.Covers(old.Dot) {
 			next.Siblings = append(next.Siblings, old)
@@ -161,7 +172,7 @@ func (o Object) Update(seen Clock, s Sibling, p Policy) Object {
 
 // applyPolicy keeps only the sibling with the highest timestamp if p is LastWriterWins. The higher
 // dot breaks a tie. The clock still covers the discarded siblings, so every replica that merges the
-// object treats them as replaced.
+// object treats them as replaced. It modifies the list of siblings, which must not be shared yet.
 func (o *Object) applyPolicy(p Policy) {
 	if p != LastWriterWins || len(o.Siblings) < 2 {
 		return
@@ -172,7 +183,9 @@ func (o *Object) applyPolicy(p Policy) {
 			best = i
 		}
 	}
-	o.Siblings = []Sibling{o.Siblings[best]}
+	o.Siblings[0] = o.Siblings[best]
+	clear(o.Siblings[1:])
+	o.Siblings = o.Siblings[:1]
 }
 
 // Values returns the siblings that are not tombstones, newest first. It includes expired values
@@ -331,21 +344,24 @@ const (
 
 // DecodeObject decodes an object, whose values alias b. It accepts only canonical encodings, so
 // [Object.AppendTo] reproduces b.
-func DecodeObject(b []byte) (Object, error) {
+func DecodeObject(b []byte) (Object, error) { return (*Arena)(nil).DecodeObject(b) }
+
+// DecodeObject is like the function [DecodeObject], but takes memory from the arena.
+func (ar *Arena) DecodeObject(b []byte) (Object, error) {
 	d := fields.Decoder{Rest: b}
 	format := d.Byte()
 	if format != objectFormat && format != expiringFormat {
 		d.Fail("unknown format")
 	}
 	var o Object
-	o.Clock = decodeClock(&d)
+	o.Clock = ar.decodeClock(&d)
 	n := d.Uvarint()
 	if n > min(uint64(len(d.Rest)/minSiblingBytes), MaxMergedSiblings) {
 		d.Fail("too many siblings")
 		n = 0
 	}
 	if n > 0 {
-		o.Siblings = make([]Sibling, n)
+		o.Siblings = ar.newSiblings(int(n))[:n]
 	}
 	for i := range o.Siblings {
 		s := &o.Siblings[i]
@@ -398,7 +414,7 @@ func (s *Sibling) decodeValue(d *fields.Decoder, size uint64) {
 	s.Value = d.Take(int(size))
 }
 
-func decodeClock(d *fields.Decoder) Clock {
+func (ar *Arena) decodeClock(d *fields.Decoder) Clock {
 	n := d.Uvarint()
 	if n > uint64(len(d.Rest)/minClockEntryBytes) {
 		d.Fail("clock longer than its message")
@@ -407,7 +423,7 @@ func decodeClock(d *fields.Decoder) Clock {
 	if n == 0 {
 		return nil
 	}
-	c := make(Clock, n)
+	c := ar.newClock(int(n))[:n]
 	for i := range c {
 		c[i] = Dot{Actor(d.Fixed64()), d.Uvarint()}
 		if d.Reason == "" && (c[i].Seq == 0 || i > 0 && c[i].Actor <= c[i-1].Actor) {
@@ -480,7 +496,7 @@ func DecodeContext(b []byte, cluster uint64, key []byte) (c Clock, newest Stamp,
 	if d.Byte() != contextFormat {
 		d.Fail("unknown format")
 	}
-	c, newest = decodeClock(&d), Stamp(d.Uvarint())
+	c, newest = (*Arena)(nil).decodeClock(&d), Stamp(d.Uvarint())
 	if d.Reason == "" && len(d.Rest) > 0 {
 		d.Fail("trailing bytes")
 	}

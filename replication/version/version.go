@@ -82,14 +82,16 @@ func (c Clock) Compare(o Clock) Order {
 }
 
 // Merge returns the smallest clock that covers both c and o. The result may alias either of them.
-func (c Clock) Merge(o Clock) Clock {
+func (c Clock) Merge(o Clock) Clock { return (*Arena)(nil).mergeClocks(c, o) }
+
+func (a *Arena) mergeClocks(c, o Clock) Clock {
 	switch c.Compare(o) {
 	case Equal, After:
 		return c
 	case Before:
 		return o
 	}
-	all := make(Clock, 0, len(c)+len(o))
+	all := a.newClock(len(c) + len(o))
 	for len(c) > 0 && len(o) > 0 {
 		switch {
 		case c[0].Actor < o[0].Actor:
@@ -105,11 +107,19 @@ func (c Clock) Merge(o Clock) Clock {
 }
 
 // With returns a clock that covers c and d.
-func (c Clock) With(d Dot) Clock {
-	one := [1]Dot{d}
-	m := c.Merge(one[:])
-	if len(m) == 1 && len(c) == 0 {
-		return Clock{d}
+func (c Clock) With(d Dot) Clock { return (*Arena)(nil).clockWith(c, d) }
+
+func (a *Arena) clockWith(c Clock, d Dot) Clock {
+	at := 0
+	for at < len(c) && c[at].Actor < d.Actor {
+		at++
 	}
-	return m
+	rest := c[at:]
+	if len(rest) > 0 && rest[0].Actor == d.Actor {
+		if rest[0].Seq >= d.Seq {
+			return c
+		}
+		rest = rest[1:]
+	}
+	return append(append(append(a.newClock(at+1+len(rest)), c[:at]...), d), rest...)
 }

@@ -46,9 +46,8 @@ type Env struct {
 	Ops     map[uint64]Operation // in progress, by ID
 	timers  timers
 	lastID  uint64
-	Pending int             // client requests in flight
-	Effects []Effect        // of the current step
-	spare   []*replica.Work // see NewWork
+	Pending int      // client requests in flight
+	Effects []Effect // of the current step
 }
 
 // New returns the environment of a node that has just started. The subsystems update counts.

@@ -1,34 +1,28 @@
 package env
 
 import (
+	"sync"
+
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
-// maxSpareWork limits the free list of Work values.
-const maxSpareWork = 512
+// spareWork recycles Work values. Allocating them would be nearly half of the garbage of a write.
+var spareWork = sync.Pool{New: func() any { return new(replica.Work) }}
 
-// NewWork returns a zero Work from the free list. Allocating it would be nearly half of the garbage
-// of a write.
-func (e *Env) NewWork() *replica.Work {
-	last := len(e.spare) - 1
-	if last < 0 {
-		return new(replica.Work)
-	}
-	w := e.spare[last]
-	e.spare = e.spare[:last]
-	return w
-}
+// NewWork returns a zero Work. It is safe for concurrent use.
+func (*Env) NewWork() *replica.Work { return spareWork.Get().(*replica.Work) }
 
-// Reuse returns the Work of a request to the free list, if the core has just handled its final
-// event. The caller must not use w afterwards.
-func (e *Env) Reuse(w *replica.Work) {
+// Reuse recycles the Work of a request and its replica.Scratch, if its final event has just been
+// handled. The caller must not use w or its Result afterwards. It is safe for concurrent use.
+func (*Env) Reuse(w *replica.Work) {
 	isOver := w.Result.Durable || w.Kind == replica.WorkRead && !w.AwaitsSync()
 	switch w.For {
 	case ForPut, ForGet, ForPeerWrite, ForPeerRead:
-		if isOver && len(e.spare) < maxSpareWork {
+		if isOver {
+			replica.ReleaseScratch(w)
 			*w = replica.Work{} // keep nothing alive
-			e.spare = append(e.spare, w)
+			spareWork.Put(w)
 		}
 	}
 }

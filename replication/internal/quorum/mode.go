@@ -82,6 +82,7 @@ func (*Mode) Tick() time.Duration { return env.Never }
 func (qm *Mode) putWork(w *replica.Work) {
 	if op, ok := qm.env.Ops[w.ID].(*putOp); ok {
 		op.stored(qm.env, w)
+		op.recycleIfOver()
 	}
 }
 
@@ -89,6 +90,7 @@ func (qm *Mode) getWork(w *replica.Work) {
 	switch op := qm.env.Ops[w.ID].(type) {
 	case *getOp:
 		op.localRead(qm.env, w)
+		op.recycleIfOver()
 	case *prereadOp:
 		op.localRead(qm.env, w)
 	}

@@ -1,8 +1,6 @@
 package quorum
 
 import (
-	"slices"
-
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
@@ -15,10 +13,10 @@ import (
 // peerWrite merges an object, or all objects of a batch atomically, and acknowledges once the write
 // has the requested durability.
 func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
-	both := slices.Concat(m.Key, m.Object) // the message's memory is reused after Step
-	key := both[:len(m.Key):len(m.Key)]
-	o, err := version.DecodeObject(both[len(key):])
-	if err != nil || len(o.Clock) == 0 {
+	w := qm.env.NewWork()
+	*w = replica.Work{Kind: replica.WorkMerge, For: env.ForPeerWrite, From: from, ID: m.ID,
+		Part: ring.PartitionOf(m.Key), Durability: m.Durability}
+	if replica.SetMerge(w, m.Key, m.Object) != nil { // the message's memory is reused after Step
 		qm.env.Counts.Malformed++
 		return
 	}
@@ -27,11 +25,8 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 	}
 	if m.Flags&env.FlagHandoff != 0 {
 		qm.env.Counts.HintsReceived++
-		qm.catchUp.Missed(from, ring.PartitionOf(m.Key))
+		qm.catchUp.Missed(from, w.Part)
 	}
-	w := qm.env.NewWork()
-	*w = replica.Work{Kind: replica.WorkMerge, For: env.ForPeerWrite, From: from, ID: m.ID,
-		Part: ring.PartitionOf(key), Key: key, Object: o, Durability: m.Durability}
 	for _, e := range m.Entries {
 		o, err := version.DecodeObject(append([]byte(nil), e.Object...))
 		if err != nil || len(o.Clock) == 0 {
@@ -72,7 +67,8 @@ func (qm *Mode) peerRead(from ring.NodeID, m *env.Message) {
 	}
 	w := qm.env.NewWork()
 	*w = replica.Work{Kind: replica.WorkRead, For: env.ForPeerRead, From: from, ID: m.ID,
-		Part: part, Key: append([]byte(nil), m.Key...), OnlyDigest: m.Flags&env.FlagDigest != 0}
+		Part: part, OnlyDigest: m.Flags&env.FlagDigest != 0}
+	replica.SetKey(w, m.Key)
 	qm.env.Do(w)
 }
 
@@ -93,6 +89,7 @@ func (qm *Mode) writeAck(from ring.NodeID, m *env.Message) {
 	switch op := qm.env.Ops[m.ID].(type) {
 	case *putOp:
 		op.acked(qm.env, from, m)
+		op.recycleIfOver()
 	case *getOp:
 		op.repaired(qm.env, from, m.Ack)
 	case writeWaiter:
@@ -104,6 +101,7 @@ func (qm *Mode) readAck(from ring.NodeID, m *env.Message) {
 	switch op := qm.env.Ops[m.ID].(type) {
 	case *getOp:
 		op.readAck(qm.env, from, m)
+		op.recycleIfOver()
 	case *prereadOp:
 		op.readAck(qm.env, from, m)
 	case readWaiter:

@@ -1,9 +1,12 @@
 package quorum
 
 import (
+	"bytes"
 	"cmp"
 	"slices"
 	"time"
+
+	"github.com/cespare/xxhash/v2"
 
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
@@ -32,6 +35,15 @@ type getOp struct {
 	merging bool          // read repair is in progress
 	failing []ring.NodeID // replicas that could not be repaired
 	recheck time.Duration // next check whether slow owners have become silent
+	// hasTimers is set once every deadline and hedge delay has a timer. Until then only the
+	// earliest has one, because most reads end before it.
+	hasTimers bool
+	isOver    bool // end has been called
+
+	scratch     *replica.Scratch // holds the local object
+	waiterSpace [1]waiter
+	leftSpace   [inlineReplicas]ring.NodeID
+	askedSpace  [inlineReplicas]asked
 }
 
 // waiter is a client read that awaits the result of a getOp.
@@ -40,12 +52,25 @@ type waiter struct {
 	deadline time.Duration
 }
 
-// flight identifies reads that may share one result.
-type flight struct {
-	key    string
-	level  ring.Level
-	strict bool
-	expiry bool // the response includes expiry times
+// flight is a hash that is equal for reads that may share one result. A collision only prevents
+// sharing.
+type flight uint64
+
+func flightOf(op *wire.Op) flight {
+	f := flight(op.Level) << 2
+	if op.Strict {
+		f |= 1
+	}
+	if op.TellExpiry {
+		f |= 2
+	}
+	return f ^ flight(xxhash.Sum64(op.Key))
+}
+
+// isSameRead reports whether two reads may share one result.
+func isSameRead(a, b *wire.Op) bool {
+	return bytes.Equal(a.Key, b.Key) && a.Level == b.Level && a.Strict == b.Strict &&
+		a.TellExpiry == b.TellExpiry
 }
 
 // asked is the state of the query to one replica.
@@ -56,6 +81,7 @@ type asked struct {
 	hedged bool // it is slow, and another replica has been queried
 	stale  bool // already retried once after a stale partition epoch
 	sent   time.Duration
+	slowAt time.Duration // the end of its hedge delay
 	digest uint64
 	object version.Object // if full
 }
@@ -74,19 +100,20 @@ const (
 // follows it. It must not share responses that were requested before it arrived, because it could
 // miss a write that was acknowledged in between.
 func (qm *Mode) startGet(from env.Origin, op wire.Op, deadline time.Duration) {
-	f := flight{string(op.Key), op.Level, op.Strict, op.TellExpiry}
-	if g := qm.flights[f]; g != nil {
+	f := flightOf(&op)
+	if g := qm.flights[f]; g != nil && isSameRead(&g.op, &op) {
 		qm.env.Counts.Shared++
 		g.next = append(g.next, waiter{from, deadline})
 		qm.env.WakeAt(g.id, deadline)
 		return
 	}
-	qm.startSharedRead(f, op, []waiter{{from, deadline}})
+	qm.startSharedRead(f, &op, waiter{from, deadline})
 }
 
 // startSharedRead queries the replicas once for all waiters.
-func (qm *Mode) startSharedRead(f flight, op wire.Op, waiters []waiter) {
-	g := &getOp{mode: qm, flight: f, waiters: waiters, op: op, part: ring.PartitionOf(op.Key)}
+func (qm *Mode) startSharedRead(f flight, op *wire.Op, waiters ...waiter) {
+	g := qm.newGet(waiters)
+	g.flight, g.op, g.part = f, *op, ring.PartitionOf(op.Key)
 	if err := g.choose(qm.env); err != nil {
 		for _, w := range waiters {
 			qm.env.Reject(w.from, err)
@@ -102,7 +129,7 @@ func (g *getOp) choose(e *env.Env) (err error) {
 	if g.need, err = g.op.Level.Need(len(e.Place.Owners(g.part))); err != nil {
 		return err
 	}
-	g.left = g.mode.readOrder(g.part, g.op.Strict || e.Off.Sloppy)
+	g.left = g.mode.readOrder(g.leftSpace[:0], g.part, g.op.Strict || e.Off.Sloppy)
 	if len(g.left) < g.need {
 		e.Counts.Unavailable++
 		return &wire.UnavailableError{Need: g.need, Got: len(g.left)}
@@ -130,23 +157,36 @@ func (g *getOp) restartIfStale(e *env.Env) bool {
 func (g *getOp) begin(e *env.Env) {
 	g.id, g.epoch = e.NewID(), e.Place.Stamp(g.part)
 	e.Begin(g.id, g)
+	g.asked, g.hasTimers = g.askedSpace[:0], false
+	for i, node := range g.left[:g.need] {
+		g.asked = append(g.asked, asked{node: node})
+		g.query(e, &g.asked[i], i == 0)
+	}
+	g.left = g.left[g.need:]
+	first := env.Never
+	g.eachTimer(func(at time.Duration) { first = min(first, at) })
+	e.WakeAt(g.id, first)
+}
+
+// eachTimer calls fn with the deadlines of the reads and the ends of the pending hedge delays.
+func (g *getOp) eachTimer(fn func(at time.Duration)) {
 	for _, waiting := range [][]waiter{g.waiters, g.next} {
 		for _, w := range waiting {
-			e.WakeAt(g.id, w.deadline)
+			fn(w.deadline)
 		}
 	}
-	g.asked = make([]asked, 0, g.need)
-	for i := range g.need {
-		g.ask(e, i == 0)
+	for i := range g.asked {
+		if a := &g.asked[i]; a.state == askedWaiting {
+			fn(a.slowAt)
+		}
 	}
 }
 
 // readOrder returns the nodes to read from, best first: this node if its reads count, the other
 // reachable owners by expected latency, and then, unless strict, one fallback replica for each
-// missing owner.
-func (qm *Mode) readOrder(part ring.Partition, strict bool) (order []ring.NodeID) {
-	owners := qm.env.Place.Owners(part)
-	order = make([]ring.NodeID, 0, len(owners))
+// missing owner. It reuses the memory of buf.
+func (qm *Mode) readOrder(buf []ring.NodeID, part ring.Partition, strict bool) []ring.NodeID {
+	owners, order := qm.env.Place.Owners(part), buf[:0]
 	for _, id := range owners {
 		if qm.env.Reachable(id) && (id != qm.env.Self || qm.catchUp.ReadsCount(part)) {
 			order = append(order, id)
@@ -194,14 +234,21 @@ func (g *getOp) ask(e *env.Env, full bool) bool {
 	return true
 }
 
+// askFor queries a replica, and sets the timer for hedging.
 func (g *getOp) askFor(e *env.Env, a *asked, full bool) {
+	g.query(e, a, full)
+	e.WakeAt(g.id, a.slowAt)
+}
+
+func (g *getOp) query(e *env.Env, a *asked, full bool) {
 	a.state, a.full, a.sent, a.hedged = askedWaiting, full, e.Now.Since, false
+	a.slowAt = a.sent + e.HedgeDelay(a.node)
 	if a.node == e.Self {
 		a.full = true // a local object costs no more than its digest
-		e.WakeAt(g.id, e.Now.Since+e.HedgeDelay(a.node))
 		w := e.NewWork()
 		*w = replica.Work{Kind: replica.WorkRead, For: env.ForGet, ID: g.id, Part: g.part,
 			Key: g.op.Key}
+		replica.UseScratch(w)
 		e.Do(w)
 		return
 	}
@@ -211,7 +258,6 @@ func (g *getOp) askFor(e *env.Env, a *asked, full bool) {
 	}
 	e.Send(a.node, env.ClassRequest, &m)
 	e.RequestSent(a.node)
-	e.WakeAt(g.id, e.Now.Since+e.HedgeDelay(a.node))
 }
 
 // localRead handles the result of the local read.
@@ -225,6 +271,7 @@ func (g *getOp) localRead(e *env.Env, w *replica.Work) {
 		return
 	}
 	a.state, a.object, a.digest = askedResponded, w.Result.Object, w.Result.Digest
+	g.scratch = replica.RetainScratch(w)
 	g.check(e)
 }
 
@@ -290,7 +337,7 @@ func (g *getOp) check(e *env.Env) {
 		g.checkRepairs(e)
 		return
 	}
-	if g.isUndecided() {
+	if g.isUndecided() || g.endIfUnanimous(e) {
 		return
 	}
 	responses, possible, full := g.countedResponses(e), len(g.left), false
@@ -345,6 +392,24 @@ func (g *getOp) check(e *env.Env) {
 		return
 	}
 	g.repair(e, digest)
+}
+
+// endIfUnanimous is a shortcut of check for the usual case, in which the partition is not moving
+// and the first R owners confirm the local object. It reports whether the read has ended.
+func (g *getOp) endIfUnanimous(e *env.Env) bool {
+	local := &g.asked[0]
+	if len(g.asked) != g.need || local.node != e.Self || e.Place.Move(g.part) != nil {
+		return false
+	}
+	for i := range g.asked {
+		a := &g.asked[i]
+		if a.state != askedResponded || a.digest != local.digest || !e.Place.Owns(a.node, g.part) {
+			return false
+		}
+	}
+	g.merged = local.object
+	g.end(e, g.success(e))
+	return true
 }
 
 // isUndecided reports whether check has nothing to evaluate yet: exactly R replicas were queried,
@@ -405,7 +470,7 @@ func (g *getOp) success(e *env.Env) []byte {
 		}
 	}
 	now := e.Clocks.ExpiryTime()
-	if len(g.merged.ValuesAt(now)) > 1 {
+	if len(g.merged.Siblings) > 1 && len(g.merged.ValuesAt(now)) > 1 {
 		e.Counts.Siblings++
 	}
 	return wire.AppendReadAnswer(nil, &g.op, &g.merged, now, e.Config.Cluster, nodes)
@@ -414,12 +479,13 @@ func (g *getOp) success(e *env.Env) []byte {
 // end responds to all waiters, and starts the round for the reads that arrived later.
 func (g *getOp) end(e *env.Env, response []byte) {
 	g.cancel(e)
+	g.isOver = true
 	delete(g.mode.flights, g.flight)
 	for _, w := range g.waiters {
 		e.Respond(w.from, response)
 	}
 	if len(g.next) > 0 {
-		g.mode.startSharedRead(g.flight, g.op, g.next)
+		g.mode.startSharedRead(g.flight, &g.op, g.next...)
 	}
 }
 
@@ -457,6 +523,14 @@ func (g *getOp) Wake(e *env.Env) {
 	if !g.expire(e) {
 		g.end(e, nil)
 		return
+	}
+	if !g.hasTimers {
+		g.hasTimers = true
+		g.eachTimer(func(at time.Duration) {
+			if at > e.Now.Since {
+				e.WakeAt(g.id, at)
+			}
+		})
 	}
 	if g.merging {
 		g.checkRepairs(e)

@@ -30,7 +30,7 @@ func TestReadOrderWithLatenciesSecondsApart(t *testing.T) {
 	e.Members = gossip.New(e.Self, append(ids[:3:3], e.Self), 1, time.Second, rand.New(rand.NewPCG(1, 1)))
 	qm := &Mode{env: e}
 	for part := range ring.Partition(16) {
-		if got := qm.readOrder(part, true); !slices.Equal(got, ids) {
+		if got := qm.readOrder(nil, part, true); !slices.Equal(got, ids) {
 			t.Fatalf("partition %d is read from %v, want %v", part, got, ids)
 		}
 	}

@@ -72,6 +72,7 @@ func (g *getOp) repair(e *env.Env, digest uint64) {
 func (g *getOp) sendRepair(e *env.Env, a *asked, encoded []byte) {
 	a.state, a.sent = askedRepairing, e.Now.Since
 	if a.node == e.Self {
+		g.scratch = nil // never released: the Work refers to it, and may outlive the read
 		e.Do(&replica.Work{Kind: replica.WorkMerge, For: env.ForRepair, ID: g.id, Part: g.part,
 			Key: g.op.Key, Object: g.merged, Durability: env.DurabilityOfRepair})
 		return
@@ -139,7 +140,7 @@ func (g *getOp) restartIfRepairStuck(e *env.Env) bool {
 		return false
 	}
 	var order, last []ring.NodeID
-	for _, id := range g.mode.readOrder(g.part, g.op.Strict || e.Off.Sloppy) {
+	for _, id := range g.mode.readOrder(nil, g.part, g.op.Strict || e.Off.Sloppy) {
 		switch {
 		case stuck(id):
 			last = append(last, id)

@@ -68,7 +68,7 @@ func (s *scanOp) begin(e *env.Env) {
 		return
 	}
 	s.id, s.epoch, s.pages = e.NewID(), e.Place.Stamp(s.op.Part), nil
-	s.left = s.mode.readOrder(s.op.Part, s.op.Strict || e.Off.Sloppy)
+	s.left = s.mode.readOrder(nil, s.op.Part, s.op.Strict || e.Off.Sloppy)
 	if len(s.left) < s.need || !e.Place.Owns(s.left[0], s.op.Part) { // owners come first
 		e.Counts.Unavailable++
 		e.Reject(s.from, &wire.UnavailableError{Need: s.need, Got: len(s.left)})

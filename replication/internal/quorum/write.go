@@ -41,7 +41,12 @@ type putOp struct {
 	replied         bool
 	repliedAt       time.Duration
 	lingering       bool
-	alarm           env.Alarm // next check for unresponsive targets, or the deadline
+	alarm           env.Alarm // next check for unresponsive targets, the deadline, or hintTime
+	isOver          bool      // finish has been called
+
+	scratch     *replica.Scratch // holds object and causalContext, after written
+	targetSpace [inlineReplicas]target
+	keySpace    [64]byte // see linger
 }
 
 // causalContext is a vector clock and the greatest timestamp of the values that it covers.
@@ -86,10 +91,9 @@ const (
 
 // planWrite assigns a target to each owner: the owner itself if it is reachable, and otherwise,
 // with a sloppy quorum, the next reachable fallback replica. It returns the owners without a target
-// as unassigned.
-func planWrite(owners, fallbacks []ring.NodeID, sloppy bool, reachable func(ring.NodeID) bool) (
-	targets []target, unassigned []ring.NodeID) {
-	targets = make([]target, 0, len(owners))
+// as unassigned. It appends to targets.
+func planWrite(targets []target, owners, fallbacks []ring.NodeID, sloppy bool,
+	reachable func(ring.NodeID) bool) (_ []target, unassigned []ring.NodeID) {
 	for _, owner := range owners {
 		if reachable(owner) {
 			targets = append(targets, target{node: owner, owner: owner})
@@ -141,8 +145,9 @@ func (qm *Mode) startPut(from env.Origin, op wire.Op, raw []byte, deadline time.
 		qm.env.Reject(from, &wire.UnavailableError{Need: need})
 		return
 	}
-	p := &putOp{mode: qm, from: from, op: op, part: part, deadline: deadline, need: need,
-		causalContext: causalContext{seen, newest}}
+	p := qm.newPut()
+	p.from, p.op, p.part, p.deadline, p.need = from, op, part, deadline, need
+	p.causalContext = causalContext{seen, newest}
 	for _, w := range op.Others {
 		p.others = append(p.others, &otherWrite{Write: w})
 	}
@@ -173,7 +178,8 @@ func (p *putOp) begin(e *env.Env) {
 		return
 	}
 	if e.Ready { // a node that is not ready must not assign dots
-		p.targets, p.unassigned = planWrite(e.Place.Writers(p.part), fallbacks, sloppy, can)
+		p.targets, p.unassigned = planWrite(p.targetSpace[:0], e.Place.Writers(p.part), fallbacks,
+			sloppy, can)
 	}
 	p.epoch = e.Place.Stamp(p.part)
 	if _, enough := e.Place.Enough(p.part, op.Level, heldBy(p.targets, false)); !enough {
@@ -215,6 +221,7 @@ func (p *putOp) begin(e *env.Env) {
 		p.failedHere(e, replica.ErrStale)
 		return
 	}
+	replica.UseScratch(w)
 	e.Do(w)
 }
 
@@ -238,7 +245,7 @@ func (p *putOp) stored(e *env.Env, w *replica.Work) {
 		p.mark(e, e.Self, targetFailed)
 	case !w.Result.Durable:
 		p.written, p.object, p.seen = true, w.Result.Encoded, w.Result.Object.Clock
-		p.newest = w.Result.Object.MaxStamp()
+		p.newest, p.scratch = w.Result.Object.MaxStamp(), replica.RetainScratch(w)
 		p.op.Value, p.op.Others = nil, nil // the encoded objects contain them
 		for i, o := range p.others {
 			o.Value, o.object = nil, w.Others[i].Result.Encoded
@@ -249,7 +256,7 @@ func (p *putOp) stored(e *env.Env, w *replica.Work) {
 	default:
 		p.mark(e, e.Self, targetHolds)
 	}
-	if e.Ops[p.id] == p {
+	if w.Result.Err == nil || e.Ops[p.id] == p {
 		p.check(e)
 	}
 }
@@ -382,7 +389,7 @@ func (p *putOp) followTopology(e *env.Env) bool {
 			fallbacks = append(fallbacks, id)
 		}
 	}
-	more, _ := planWrite(owners, fallbacks, p.isSloppy(e), e.Reachable)
+	more, _ := planWrite(nil, owners, fallbacks, p.isSloppy(e), e.Reachable)
 	for i := range more {
 		if more[i].node == e.Self {
 			more[i].state = here
@@ -459,7 +466,7 @@ func (p *putOp) check(e *env.Env) {
 	if !waiting || p.replied && e.Now.Since >= p.hintTime() {
 		p.finish(e)
 	} else if p.replied {
-		p.linger(e)
+		p.linger()
 	}
 }
 
@@ -499,15 +506,15 @@ func (p *putOp) hintTime() time.Duration {
 // linger frees all of a completed write except what its hints need, because the number of such
 // writes is unbounded while an owner is silent. The key is copied because it aliases the request,
 // which also holds the value.
-func (p *putOp) linger(e *env.Env) {
-	p.object = nil
+func (p *putOp) linger() {
+	p.scratch.Release()
+	p.object, p.seen, p.scratch = nil, nil, nil
 	if !p.lingering {
 		p.lingering = true
-		p.op = wire.Op{Key: bytes.Clone(p.op.Key), Durability: p.op.Durability}
+		p.op = wire.Op{Key: append(p.keySpace[:0], p.op.Key...), Durability: p.op.Durability}
 		for i, o := range p.others {
 			p.others[i] = &otherWrite{Write: wire.Write{Key: bytes.Clone(o.Key)}}
 		}
-		e.WakeAt(p.id, p.hintTime())
 	}
 }
 
@@ -519,8 +526,10 @@ func (p *putOp) reply(e *env.Env, response []byte) {
 // finish ends the operation, and stores a hint for each owner for which neither the owner nor a
 // fallback replica has acknowledged the write.
 func (p *putOp) finish(e *env.Env) {
-	e.End(p.id)
-	e.End(p.messageID)
+	p.isOver = true
+	if e.End(p.id); p.messageID != p.id {
+		e.End(p.messageID)
+	}
 	for i := range p.targets {
 		if t := &p.targets[i]; p.written && t.node != e.Self && t.state == targetWaiting {
 			e.RequestDone(t.node, -1) // including fallback replicas
@@ -540,8 +549,8 @@ func (p *putOp) finish(e *env.Env) {
 	if len(hintFor) == 0 || !p.written {
 		return
 	}
-	w := &replica.Work{Kind: replica.WorkHint, For: env.ForNothing, Part: p.part, Key: p.op.Key,
-		Targets: hintFor, Durability: p.op.Durability}
+	w := &replica.Work{Kind: replica.WorkHint, For: env.ForNothing, Part: p.part,
+		Key: bytes.Clone(p.op.Key), Targets: hintFor, Durability: p.op.Durability}
 	for _, o := range p.others {
 		w.Others = append(w.Others, &replica.Work{Key: o.Key})
 	}
@@ -560,7 +569,11 @@ func (p *putOp) Wake(e *env.Env) {
 		}
 	}
 	p.check(e)
-	if p.alarm.IsDue(e) && !p.replied && e.Ops[p.id] == p {
+	switch {
+	case p.isOver || !p.alarm.IsDue(e):
+	case p.replied:
+		p.alarm.Set(e, p.id, p.hintTime())
+	default:
 		p.alarm.Set(e, p.id, min(p.deadline, e.Now.Since+env.ProbeInterval))
 	}
 }

@@ -112,11 +112,32 @@ func (st *objectStore) readFor(w *Work, key []byte) (version.Object, []byte, err
 	if !w.noWait {
 		return st.read(w.Part, key)
 	}
-	o, data, done, err := st.tryRead(nil, w.Part, key)
+	data, err := st.tryGet(w, key)
+	return decodeStoredIn(w.scratch.arena(), data, err, w.Part, key)
+}
+
+// tryGet returns the encoded object of one key of w, or errWouldWait if reading it would block.
+func (st *objectStore) tryGet(w *Work, key []byte) ([]byte, error) {
+	name := AppendDataKey(w.scratch.alloc(DataHeadBytes+len(key)), w.Part, key)
+	data, done, err := w.scratch.tryGet(st.store, name)
 	if !done {
-		return version.Object{}, nil, errWouldWait
+		return nil, errWouldWait
 	}
-	return o, data, err
+	return data, err
+}
+
+// tryReadDigest sets the digest of w.Key without blocking. Most objects are hashed as stored, and
+// need not be decoded. An invalid encoding then differs from the objects of the other replicas, and
+// is reported when the coordinator requests it.
+func (st *objectStore) tryReadDigest(w *Work) error {
+	data, err := st.tryGet(w, w.Key)
+	if err == nil && len(data) > 0 && !version.MayExpire(data) {
+		w.Result.Digest = version.DigestOf(data)
+		return nil
+	}
+	o, _, err := decodeStoredIn(w.scratch.arena(), data, err, w.Part, w.Key)
+	w.Result.Digest = o.Digest()
+	return err
 }
 
 // applyFor applies b, without blocking if w must not block.

@@ -93,13 +93,20 @@ func (st *objectStore) read(part ring.Partition, key []byte) (version.Object, []
 func decodeStored(data []byte, err error, part ring.Partition, key []byte) (
 	version.Object, []byte, error,
 ) {
+	return decodeStoredIn(nil, data, err, part, key)
+}
+
+// decodeStoredIn is like decodeStored, but takes memory from a.
+func decodeStoredIn(a *version.Arena, data []byte, err error, part ring.Partition, key []byte) (
+	version.Object, []byte, error,
+) {
 	if errors.Is(err, lsm.ErrNotFound) {
 		return version.Object{}, nil, nil
 	}
 	if err != nil {
 		return version.Object{}, nil, err
 	}
-	o, err := version.DecodeObject(data)
+	o, err := a.DecodeObject(data)
 	if err != nil {
 		return version.Object{}, nil, fmt.Errorf("%w: partition %d, key %q", err, part, key)
 	}

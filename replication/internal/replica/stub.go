@@ -58,6 +58,9 @@ func (st *objectStore) readOne(w *Work) (err error) {
 			return err
 		}
 	}
+	if w.OnlyDigest && w.noWait {
+		return st.tryReadDigest(w)
+	}
 	w.Result.Object, w.Result.Encoded, err = st.readFor(w, w.Key)
 	w.Result.Digest = digestOf(&w.Result.Object, w.Result.Encoded)
 	return err
@@ -113,7 +116,7 @@ func (c *change) updated(seen version.Clock, s version.Sibling) (next version.Ob
 	if c.stub != nil {
 		return c.stub.Update(seen, s, c.policy)
 	}
-	return c.old.Update(seen, s, c.policy), true
+	return c.scratch.arena().Update(c.old, seen, s, c.policy), true
 }
 
 // merged returns the object after a merge with other. ok is false if the stub is not sufficient.
@@ -121,5 +124,5 @@ func (c *change) merged(other version.Object) (next version.Object, ok bool) {
 	if c.stub != nil {
 		return c.stub.Merge(other, c.policy)
 	}
-	return version.Merge(c.old, other, c.policy), true
+	return c.scratch.arena().Merge(c.old, other, c.policy), true
 }

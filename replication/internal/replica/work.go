@@ -112,6 +112,9 @@ type Work struct {
 	unsynced   bool // its keys are in writer.unsynced
 	awaitsSync bool // see AwaitsSync
 
+	scratch *Scratch // memory for Result, or nil
+	encoded []byte   // the encoding of Object, if known; see SetMerge
+
 	Result Result
 }
 

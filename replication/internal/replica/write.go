@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -115,6 +116,7 @@ type change struct {
 	stored    []byte        // old, encoded
 	stub      *version.Stub // set if old is a stub, which lacks the values
 	object    []byte        // next, encoded
+	scratch   *Scratch      // memory for next and object, or nil
 
 	// The effect on the Merkle tree; see treeStore.stage.
 	digests          [2]uint64 // of old and next; both 0 until computed
@@ -136,12 +138,15 @@ func (c *change) applyWrite(seen version.Clock, s version.Sibling, replicas int,
 	return c.setResult(next, w)
 }
 
-// setResult records next as the new object and as the result of w.
+// setResult records next as the new object and as the result of w. It encodes next, unless
+// c.object is set already.
 func (c *change) setResult(next version.Object, w *Work) error {
 	if !next.Fits() {
 		return wire.ErrTooManySiblings
 	}
-	c.next, c.object = next, next.AppendTo(make([]byte, 0, next.BytesMost()))
+	if c.next = next; c.object == nil {
+		c.object = next.AppendTo(c.scratch.alloc(next.BytesMost()))
+	}
 	w.Result.Object, w.Result.Encoded, w.Result.Changed = c.next, c.object, true
 	return nil
 }
@@ -155,16 +160,16 @@ func (wr *writer) readAll(w *Work, changes []change) ([]change, error) {
 		if !rulesOf(policy).merges {
 			return nil, ErrBucketClosed
 		}
-		c, err := change{key: key, policy: policy}, error(nil)
+		changes = append(changes, change{key: key, policy: policy, scratch: w.scratch})
+		c, err := &changes[len(changes)-1], error(nil)
 		if w.useStubs {
-			err = wr.objects.readStub(w.Part, &c)
+			err = wr.objects.readStub(w.Part, c)
 		} else {
 			c.old, c.stored, err = wr.objects.readFor(w, key)
 		}
 		if err != nil {
 			return nil, err
 		}
-		changes = append(changes, c)
 	}
 	return changes, nil
 }
@@ -183,14 +188,17 @@ func (wr *writer) merge(w *Work) error {
 		return err
 	}
 	changes := all[:0]
-	for i, c := range all {
-		x := w.KeyAt(i)
+	for i := range all {
+		x, c := w.KeyAt(i), &all[i]
 		next, ok := c.merged(x.Object)
 		if !ok {
 			return errNeedsValues
 		}
 		x.Result.Object = next
-		c.digests = [2]uint64{c.oldDigest(), next.Digest()}
+		if isSameVersion(&next, &x.Object) { // the usual case: it replaces the stored object
+			c.object = x.encoded
+		}
+		c.digests = [2]uint64{c.oldDigest(), digestOf(&next, c.object)}
 		if c.digests[0] == c.digests[1] {
 			continue
 		}
@@ -198,12 +206,21 @@ func (wr *writer) merge(w *Work) error {
 			return err // both nodes keep their own object
 		}
 		w.Result.Changed = true
-		changes = append(changes, c)
+		changes = append(changes, *c)
 	}
 	if len(changes) == 0 && len(w.Targets) == 0 {
 		return nil
 	}
 	return wr.writeOnce(w, changes)
+}
+
+// isSameVersion reports whether two objects have the same encoding. It does not compare the bytes
+// of their values, which the dots identify.
+func isSameVersion(a, b *version.Object) bool {
+	return slices.Equal(a.Clock, b.Clock) &&
+		slices.EqualFunc(a.Siblings, b.Siblings, func(x, y version.Sibling) bool {
+			return x.Dot == y.Dot && x.Emptied == y.Emptied
+		})
 }
 
 // writeOnce calls writeLocked with a pooled batch.
@@ -221,9 +238,10 @@ func (wr *writer) writeOnce(w *Work, changes []change) error {
 func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 	b.Reset()
 	var actors []version.Actor
+	var name [128]byte
 	for i := range changes {
 		c := &changes[i]
-		b.Put(DataKey(w.Part, c.key), c.object)
+		b.Put(AppendDataKey(name[:0], w.Part, c.key), c.object)
 		wr.objects.updateIndexes(b, w.Part, c.key, &c.old, &c.next)
 		actors = append(actors, wr.stageIncarnations(b, c.next.Clock)...)
 	}
