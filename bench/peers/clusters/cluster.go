@@ -1,0 +1,189 @@
+package main
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+
+	"kvd/bench"
+	"kvd/bench/peers/clusters/driver"
+	"kvd/netquic"
+)
+
+// cluster is a kvd cluster with a driver process of the same build.
+type cluster struct {
+	*group
+	build   *build
+	nodes   []*node
+	config  driver.Config
+	jobs    *json.Encoder
+	replies *json.Decoder
+}
+
+type node struct {
+	*process
+	id, listen, advertise, admin string
+}
+
+// withCluster starts n nodes, waits until they are healthy, calls use, and removes them.
+func (t *turn) withCluster(ctx context.Context, n int, use func(*cluster) error) error {
+	g, err := newGroup(ctx)
+	if err != nil {
+		return err
+	}
+	defer g.close()
+	c := &cluster{group: g, build: t.build}
+	if err = c.bootstrap(n); err == nil {
+		t.logf("  started %d nodes; n1 has pid %d and http://%s", n, c.nodes[0].Pid, c.nodes[0].admin)
+		err = use(c)
+	}
+	return cmp.Or(context.Cause(g.ctx), err)
+}
+
+func (c *cluster) bootstrap(n int) error {
+	tls := filepath.Join(c.dir, "tls")
+	if _, err := netquic.CreateAuthority(tls); err != nil {
+		return err
+	}
+	c.config = driver.Config{Authority: filepath.Join(tls, netquic.AuthorityCertFile),
+		Direct: map[string]string{}}
+	var members []string
+	for range n {
+		x := c.addNode()
+		members = append(members, x.id+"="+x.advertise)
+		c.config.Addrs = append(c.config.Addrs, x.advertise)
+		c.config.Direct[x.advertise] = x.listen
+	}
+	for _, x := range c.nodes {
+		err := c.startNode(x, "--cluster", strings.Join(members, ","),
+			"--buckets", "atomic=linearizable")
+		if err != nil {
+			return err
+		}
+	}
+	if err := retry(c.ctx, c.checkHealth); err != nil {
+		return err
+	}
+	return c.startDriver()
+}
+
+func (c *cluster) addNode() *node {
+	x := &node{id: fmt.Sprintf("n%d", len(c.nodes)+1), listen: freeAddr(), admin: freeAddr()}
+	x.advertise = x.listen
+	c.nodes = append(c.nodes, x)
+	return x
+}
+
+func (c *cluster) startNode(x *node, args ...string) (err error) {
+	x.process, err = c.start(x.id, c.command(c.build.kvd, append([]string{"serve", "--id", x.id,
+		"--data", x.id, "--tls", "tls", "--listen", x.listen, "--admin", x.admin, "--http", "off"},
+		args...)...))
+	return err
+}
+
+func (c *cluster) checkHealth() error {
+	var out bytes.Buffer
+	if _, err := c.kvd(&out, "health"); err != nil {
+		return fmt.Errorf("%w%s", err, &out)
+	}
+	return nil
+}
+
+// kvd runs a command of the cluster's build against the newest node.
+func (c *cluster) kvd(stdout io.Writer, args ...string) (*os.ProcessState, error) {
+	var stderr bytes.Buffer
+	cmd := c.command(c.build.kvd, append(args, "--tls", "tls", "--addr",
+		c.nodes[len(c.nodes)-1].listen)...)
+	cmd.Stdout, cmd.Stderr = stdout, &stderr
+	if err := cmd.Run(); err != nil {
+		return nil, fmt.Errorf("kvd %s: %w: %s", args[0], err, &stderr)
+	}
+	return cmd.ProcessState, nil
+}
+
+func (c *cluster) startDriver() error {
+	cmd := c.command(c.build.driver)
+	stdin, err := cmd.StdinPipe()
+	if err != nil {
+		return err
+	}
+	stdout, err := cmd.StdoutPipe()
+	if err != nil {
+		return err
+	}
+	if _, err := c.start("driver", cmd); err != nil {
+		return err
+	}
+	c.jobs, c.replies = json.NewEncoder(stdin), json.NewDecoder(stdout)
+	return c.jobs.Encode(c.config)
+}
+
+// run runs a job in the driver process.
+func (c *cluster) run(job driver.Job) (*bench.Result, error) {
+	if err := c.jobs.Encode(job); err != nil {
+		return nil, err
+	}
+	return c.awaitReply()
+}
+
+func (c *cluster) awaitReply() (*bench.Result, error) {
+	var reply driver.Reply
+	if err := c.replies.Decode(&reply); err != nil {
+		<-c.ctx.Done() // the driver has exited, and the cause has its log
+		return nil, context.Cause(c.ctx)
+	}
+	if reply.Error != "" {
+		return nil, errors.New(reply.Error)
+	}
+	return reply.Result, nil
+}
+
+// metric returns the sum of a metric over its labels and over the given nodes.
+func (c *cluster) metric(name string, nodes ...*node) (sum float64, _ error) {
+	for _, x := range nodes {
+		request, err := http.NewRequestWithContext(c.ctx, "GET", "http://"+x.admin+"/metrics", nil)
+		if err != nil {
+			return 0, err
+		}
+		response, err := http.DefaultClient.Do(request)
+		if err != nil {
+			return 0, err
+		}
+		v, err := sumMetric(response.Body, name)
+		if err = errors.Join(err, response.Body.Close()); err != nil {
+			return 0, fmt.Errorf("metrics of %s: %w", x.id, err)
+		}
+		sum += v
+	}
+	return sum, nil
+}
+
+// sumMetric adds up the samples of one metric in the Prometheus text format.
+func sumMetric(text io.Reader, name string) (sum float64, _ error) {
+	found := false
+	lines := bufio.NewScanner(text)
+	for lines.Scan() {
+		line := lines.Text()
+		if strings.HasPrefix(line, name+" ") || strings.HasPrefix(line, name+"{") {
+			v, err := strconv.ParseFloat(line[strings.LastIndexByte(line, ' ')+1:], 64)
+			if err != nil {
+				return 0, err
+			}
+			sum, found = sum+v, true
+		}
+	}
+	if lines.Err() == nil && !found {
+		return 0, fmt.Errorf("%s is missing", name)
+	}
+	return sum, lines.Err()
+}

@@ -1,0 +1,145 @@
+package main
+
+import (
+	"bufio"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+
+	"kvd/bench"
+	"kvd/bench/peers/clusters/driver"
+)
+
+// redis is the client of a Redis primary with one replica. The primary syncs each write, and the
+// client then waits for the replica with WAIT 1. Each caller uses a connection of its own.
+type redis struct {
+	driver.PointTarget
+	addr string
+
+	mu   sync.Mutex
+	idle []*redisConn
+}
+
+type redisConn struct {
+	net.Conn
+	in      *bufio.Reader
+	request []byte
+}
+
+func startRedis(g *group) (bench.Target, error) {
+	r := &redis{addr: freeAddr()}
+	host, primary, _ := net.SplitHostPort(r.addr)
+	_, replica, _ := net.SplitHostPort(freeAddr())
+	for _, port := range []string{primary, replica} {
+		name := "redis" + port
+		if err := os.Mkdir(filepath.Join(g.dir, name), 0o755); err != nil {
+			return nil, err
+		}
+		args := []string{"--bind", host, "--port", port, "--dir", name, "--appendonly", "yes",
+			"--appendfsync", "always", "--save", "", "--repl-diskless-sync-delay", "0"}
+		if port == replica {
+			args = append(args, "--replicaof", host, primary)
+		}
+		if _, err := g.start(name, g.command("redis-server", args...)); err != nil {
+			return nil, err
+		}
+	}
+	g.cleanups = append(g.cleanups, func() {
+		for _, c := range r.idle {
+			_ = c.Close()
+		}
+	})
+	return r, retry(g.ctx, func() error { return r.Put([]byte("ready"), nil) })
+}
+
+// with calls use with a connection that no other caller has.
+func (r *redis) with(use func(*redisConn) error) error {
+	var c *redisConn
+	r.mu.Lock()
+	if n := len(r.idle); n > 0 {
+		c, r.idle = r.idle[n-1], r.idle[:n-1]
+	}
+	r.mu.Unlock()
+	if c == nil {
+		conn, err := net.Dial("tcp", r.addr)
+		if err != nil {
+			return err
+		}
+		c = &redisConn{Conn: conn, in: bufio.NewReader(conn)}
+	}
+	if err := use(c); err != nil {
+		return errors.Join(err, c.Close())
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.idle = append(r.idle, c)
+	return nil
+}
+
+func (r *redis) Put(key, value []byte) error {
+	return r.with(func(c *redisConn) error {
+		c.request = appendCommand(c.request[:0], []byte("SET"), key, value)
+		c.request = appendCommand(c.request, []byte("WAIT"), []byte("1"), []byte("1000"))
+		if _, err := c.Write(c.request); err != nil {
+			return err
+		}
+		if _, err := c.readLine('+'); err != nil {
+			return err
+		}
+		replicas, err := c.readLine(':')
+		if err == nil && replicas == "0" {
+			err = errors.New("the replica has not acknowledged the write")
+		}
+		return err
+	})
+}
+
+func (r *redis) Get(dst, key []byte) (value []byte, found bool, err error) {
+	value = dst
+	err = r.with(func(c *redisConn) error {
+		c.request = appendCommand(c.request[:0], []byte("GET"), key)
+		if _, err := c.Write(c.request); err != nil {
+			return err
+		}
+		line, err := c.readLine('$')
+		if err != nil {
+			return err
+		}
+		n, err := strconv.Atoi(line)
+		if err != nil || n < 0 {
+			return err
+		}
+		value, found = slices.Grow(dst, n+2)[:len(dst)+n], true
+		_, err = io.ReadFull(c.in, value[len(dst):len(value)+2]) // with the line end
+		return err
+	})
+	return value, found, err
+}
+
+func appendCommand(dst []byte, words ...[]byte) []byte {
+	dst = append(strconv.AppendInt(append(dst, '*'), int64(len(words)), 10), "\r\n"...)
+	for _, word := range words {
+		dst = append(strconv.AppendInt(append(dst, '$'), int64(len(word)), 10), "\r\n"...)
+		dst = append(append(dst, word...), "\r\n"...)
+	}
+	return dst
+}
+
+// readLine reads a response line of the given RESP type and returns its content.
+func (c *redisConn) readLine(kind byte) (string, error) {
+	line, err := c.in.ReadString('\n')
+	if err != nil {
+		return "", err
+	}
+	if line[0] != kind {
+		return "", fmt.Errorf("unexpected response %q", line)
+	}
+	return strings.TrimSpace(line[1:]), nil
+}

@@ -1,0 +1,144 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// group owns the temporary directory, the processes and the connections of one store.
+type group struct {
+	dir       string
+	processes []*process
+	cleanups  []func()
+	ctx       context.Context // canceled, with the reason, if a process exits by itself
+	cancel    context.CancelCauseFunc
+}
+
+type process struct {
+	*os.Process
+	expected chan struct{} // closed before the process is killed
+	exited   chan struct{}
+}
+
+func newGroup(ctx context.Context) (*group, error) {
+	dir, err := os.MkdirTemp("", "clusters")
+	if err != nil {
+		return nil, err
+	}
+	g := &group{dir: dir}
+	g.ctx, g.cancel = context.WithCancelCause(ctx)
+	return g, nil
+}
+
+// command returns a command that ignores the user's kvd settings and does not outlive this process.
+func (g *group) command(name string, args ...string) *exec.Cmd {
+	cmd := exec.CommandContext(g.ctx, name, args...)
+	cmd.Dir = g.dir
+	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool {
+		return strings.HasPrefix(v, "KVD_")
+	})
+	cmd.Env = append(cmd.Env, "XDG_CONFIG_HOME="+filepath.Join(g.dir, "config"))
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	return cmd
+}
+
+// start starts a server, with its output in the file NAME.log.
+func (g *group) start(name string, cmd *exec.Cmd) (*process, error) {
+	log, err := os.Create(filepath.Join(g.dir, name+".log"))
+	if err != nil {
+		return nil, err
+	}
+	defer log.Close()
+	if cmd.Stderr = log; cmd.Stdout == nil {
+		cmd.Stdout = log
+	}
+	if err := cmd.Start(); err != nil {
+		return nil, err
+	}
+	p := &process{cmd.Process, make(chan struct{}), make(chan struct{})}
+	g.processes = append(g.processes, p)
+	go func() {
+		defer close(p.exited)
+		err := cmd.Wait()
+		if !isClosed(p.expected) {
+			text, _ := os.ReadFile(log.Name())
+			g.cancel(fmt.Errorf("%s exited (%v); its log ends with:\n%s", name, err,
+				text[max(0, len(text)-4000):]))
+		}
+	}()
+	return p, nil
+}
+
+func isClosed(c chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}
+
+func (p *process) kill() {
+	if !isClosed(p.expected) {
+		close(p.expected)
+	}
+	_ = p.Kill() // it may have exited
+	<-p.exited
+}
+
+func (g *group) close() {
+	for _, cleanup := range g.cleanups {
+		cleanup()
+	}
+	g.cancel(nil)
+	for _, p := range g.processes {
+		p.kill()
+	}
+	_ = os.RemoveAll(g.dir)
+}
+
+// cpu returns the CPU time of the running processes and of this one, which is the client of a peer.
+func (g *group) cpu() time.Duration {
+	total := cpuTime(os.Getpid())
+	for _, p := range g.processes {
+		if !isClosed(p.exited) {
+			total += cpuTime(p.Pid)
+		}
+	}
+	return total
+}
+
+// cpuTime reads the clock that clock_getcpuclockid(3) returns. It counts nanoseconds, whereas /proc
+// counts ticks of 10 ms.
+func cpuTime(pid int) time.Duration {
+	var t unix.Timespec
+	_ = unix.ClockGettime(int32(^pid<<3|2), &t) // fails only after an exit, which start reports
+	return time.Duration(t.Nano())
+}
+
+// freeAddr returns a loopback address whose port is free for both TCP and UDP.
+func freeAddr() string {
+	for {
+		l, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			panic(err)
+		}
+		addr := l.Addr().String()
+		c, err := net.ListenPacket("udp", addr)
+		_ = l.Close()
+		if err == nil {
+			_ = c.Close()
+			return addr
+		}
+	}
+}

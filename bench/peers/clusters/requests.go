@@ -1,0 +1,150 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"kvd/bench"
+	"kvd/bench/peers/clusters/driver"
+)
+
+// requestTypes are the values of -requests.
+var requestTypes = map[string]struct {
+	title, workload string
+	readOne         bool
+}{
+	"put":    {"PUT W=2", "overwrite", false},
+	"cas":    {"conditional PUT", "cas", false},
+	"get":    {"GET R=2", "readrandom", false},
+	"get1":   {"GET R=1", "readrandom", true},
+	"ycsb-a": {"YCSB A", "ycsb-a", false},
+	"ycsb-b": {"YCSB B", "ycsb-b", false},
+	"ycsb-f": {"YCSB F", "ycsb-f", false},
+}
+
+// store is a running system that serves requests.
+type store interface {
+	run(driver.Job) (*bench.Result, error)
+	cpu() time.Duration
+}
+
+// peerNodes is the cluster size whose rows show the peers.
+const peerNodes = 3
+
+func measureRequests(ctx context.Context, t *turn) error {
+	if t.build == nil {
+		return t.withPeer(ctx, func(p *peer) error {
+			requests := slices.Clone(t.requests)
+			if _, ok := p.target.(bench.Changer); !ok {
+				requests = slices.DeleteFunc(requests, func(r string) bool { return r == "cas" })
+			}
+			return t.closedLoops(p, peerNodes, requests)
+		})
+	}
+	for _, n := range t.nodes {
+		err := t.withCluster(ctx, n, func(c *cluster) error {
+			return t.closedLoops(c, n, t.requests)
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// loadKeys writes the keys that requests use.
+func (t *turn) loadKeys(s store, verify bool) error {
+	return runWithoutErrors(s, driver.Job{Workload: "fillrandom", Keys: uint64(t.keys),
+		Callers: min(256, t.keys), Verify: verify})
+}
+
+func runWithoutErrors(s store, job driver.Job) error {
+	r, err := s.run(job)
+	if err == nil && r.Errors() > 0 {
+		err = fmt.Errorf("%d requests failed during the set-up: %s", r.Errors(), r.FirstError)
+	}
+	return err
+}
+
+// conditionalKeys limits the keys of conditional writes, so that a short warm-up creates nearly all
+// of them and the measurement updates existing keys.
+const conditionalKeys = 8192
+
+func (t *turn) closedLoops(s store, nodes int, requests []string) error {
+	if err := t.loadKeys(s, false); err != nil {
+		return err
+	}
+	for _, name := range requests {
+		request := requestTypes[name]
+		job := driver.Job{Workload: request.workload, ReadOne: request.readOne,
+			Keys: uint64(t.keys)}
+		if name == "cas" {
+			job.Keys = min(job.Keys, conditionalKeys)
+			create := job
+			create.Callers, create.Ops = 256, 3*job.Keys
+			if err := runWithoutErrors(s, create); err != nil {
+				return err
+			}
+		}
+		for _, job.Callers = range t.callers {
+			what := fmt.Sprintf("%s, nodes: %d, callers: %d", request.title, nodes, job.Callers)
+			if err := t.closedLoop(s, what, job); err != nil {
+				return fmt.Errorf("%s: %w", what, err)
+			}
+		}
+	}
+	return nil
+}
+
+// warmUp runs the job briefly, so that connections and caches adapt to it.
+func (t *turn) warmUp(s store, job driver.Job) error {
+	job.Duration = min(t.window/4, 500*time.Millisecond)
+	_, err := s.run(job)
+	return err
+}
+
+func (t *turn) closedLoop(s store, what string, job driver.Job) error {
+	if err := t.warmUp(s, job); err != nil {
+		return err
+	}
+	job.Duration = t.window
+	syncsBefore, err := syncs(s)
+	if err != nil {
+		return err
+	}
+	cpu := s.cpu()
+	r, err := s.run(job)
+	cpu = s.cpu() - cpu
+	syncsAfter, syncsErr := syncs(s)
+	if err = cmp.Or(err, syncsErr); err != nil {
+		return err
+	}
+	t.checkResult(what, r)
+	ops := float64(r.Ops())
+	figures := []figure{{"kops/s", ops / r.Seconds / 1000},
+		{"µs of CPU per request", float64(cpu.Microseconds()) / ops}}
+	for _, o := range r.Operations {
+		kind := ""
+		if len(r.Operations) > 1 {
+			kind = " of " + o.Kind
+		}
+		figures = append(figures, figure{"ms p50" + kind, o.P50Micros / 1000},
+			figure{"ms p99" + kind, o.P99Micros / 1000})
+	}
+	if syncsAfter > syncsBefore && job.Workload != "readrandom" {
+		figures = append(figures, figure{"syncs per request", (syncsAfter - syncsBefore) / ops})
+	}
+	t.record(what, figures...)
+	return nil
+}
+
+// syncs returns the number of WAL syncs of all nodes, or 0 for a peer.
+func syncs(s store) (float64, error) {
+	if c, ok := s.(*cluster); ok {
+		return c.metric("kvd_engine_wal_syncs_total", c.nodes...)
+	}
+	return 0, nil
+}
