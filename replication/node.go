@@ -65,6 +65,7 @@ type Node struct {
 	refused       atomic.Uint64
 	ops           [wire.Kinds]stats.Counters
 	watch         stats.KeyWatch
+	multiReads    readWaves
 }
 
 // NewNode returns a node that serves db. It starts no goroutines.
@@ -203,6 +204,8 @@ func (n *Node) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 			return n.serveAdmin(ctx, req, dst), nil
 		case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindPage, wire.KindChange:
 			return n.serveOp(ctx, req, dst), nil
+		case wire.KindMultiRead, wire.KindMultiWrite:
+			return n.serveMulti(ctx, req, dst, n.serveOps, n.serveWrites), nil
 		case wire.KindRing: // clients of all releases recognize a standalone node by this error
 			err := &wire.MessageError{Kind: wire.KindRing, Reason: "a standalone node has no ring"}
 			return wire.AppendError(dst, err, false), nil
@@ -220,7 +223,9 @@ func (n *Node) Metrics() Metrics {
 		Expired:   n.store.ExpiredCount(),
 	}
 	for k := wire.KindPing; k < wire.Kinds; k++ {
-		m.Ops = append(m.Ops, n.ops[k].Snapshot(k))
+		if k != wire.KindMultiRead && k != wire.KindMultiWrite { // counted as their elements
+			m.Ops = append(m.Ops, n.ops[k].Snapshot(k))
+		}
 	}
 	return m
 }

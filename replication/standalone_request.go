@@ -46,28 +46,45 @@ func (n *Node) serveOp(ctx context.Context, msg, dst []byte) []byte {
 		n.malformed.Add(1)
 		return wire.AppendError(dst, err, false)
 	}
-	if n.draining.Load() {
-		n.refused.Add(1)
-		return wire.AppendError(dst, wire.ErrDraining, false)
-	}
-	if err = op.CheckAlone(); err == nil {
-		err = checkLevel(op.Level)
-	}
-	if err != nil {
+	if err := n.admitOp(&op); err != nil {
 		return wire.AppendOpError(dst, err, false)
 	}
 	start := time.Now()
-	out, err := n.executeOp(ctx, &op, dst, start.UnixMilli())
-	for err == standalone.ErrRuleChanged {
-		out, err = n.executeOp(ctx, &op, dst, time.Now().UnixMilli())
-	}
-	isDone := err == nil || errors.Is(err, wire.ErrCondition)
-	n.ops[countedAs[op.Kind]].Record(time.Since(start), isDone)
-	n.watch.NoteOp(&op, len(out)-len(dst))
-	if err != nil {
-		return wire.AppendOpError(dst, err, op.Changes())
-	}
+	out, err := n.runOp(ctx, &op, dst)
+	n.countOp(op.Kind, start, err)
 	return out
+}
+
+// admitOp returns an error if the node must not execute op.
+func (n *Node) admitOp(op *wire.Op) error {
+	if n.draining.Load() {
+		n.refused.Add(1)
+		return wire.ErrDraining
+	}
+	if err := op.CheckAlone(); err != nil {
+		return err
+	}
+	return checkLevel(op.Level)
+}
+
+// runOp executes op and appends its response to dst. If that reports an error, runOp returns the
+// error too.
+func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, error) {
+	out, err := n.executeOp(ctx, op, dst, time.Now().UnixMilli())
+	for err == standalone.ErrRuleChanged {
+		out, err = n.executeOp(ctx, op, dst, time.Now().UnixMilli())
+	}
+	n.watch.NoteOp(op, len(out)-len(dst))
+	if err != nil {
+		return wire.AppendOpError(dst, err, op.Changes()), err
+	}
+	return out, nil
+}
+
+// countOp records a request that has ended with err in the metrics.
+func (n *Node) countOp(kind wire.Kind, start time.Time, err error) {
+	isDone := err == nil || errors.Is(err, wire.ErrCondition)
+	n.ops[countedAs[kind]].Record(time.Since(start), isDone)
 }
 
 func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte, error) {

@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -41,6 +40,9 @@ type ClusterClient struct {
 	close   context.CancelFunc
 	probes  sync.WaitGroup
 	scans   atomic.Int32 // scans in progress
+	// withoutMulti maps the address of a node that does not support multi-key requests to the time
+	// until which it receives none.
+	withoutMulti sync.Map
 
 	refreshEvery time.Duration // overrides the constant in tests
 
@@ -145,8 +147,7 @@ type Written struct {
 // Get reads a key. If the key has no value, Get returns no values and no error, but still returns a
 // causal context.
 func (c *ClusterClient) Get(ctx context.Context, key []byte, o ReadOptions) (Values, error) {
-	op := wire.Op{Kind: wire.KindRead, Key: key, Level: o.Level, Strict: o.Strict,
-		TellDetail: o.Detail}
+	op := o.request(key)
 	body, err := c.call(ctx, &op)
 	if op.TellDetail && isUnsupported(err) {
 		op.TellDetail = false
@@ -155,6 +156,17 @@ func (c *ClusterClient) Get(ctx context.Context, key []byte, o ReadOptions) (Val
 	if err != nil {
 		return Values{}, err
 	}
+	return c.decodeValues(key, body, o)
+}
+
+// request returns the request that reads key.
+func (o ReadOptions) request(key []byte) wire.Op {
+	return wire.Op{Kind: wire.KindRead, Key: key, Level: o.Level, Strict: o.Strict,
+		TellDetail: o.Detail}
+}
+
+// decodeValues decodes the response body of a successful read.
+func (c *ClusterClient) decodeValues(key, body []byte, o ReadOptions) (Values, error) {
 	a, err := wire.DecodeOpAnswer(body, true)
 	if err != nil {
 		return Values{}, err
@@ -212,15 +224,25 @@ func (c *ClusterClient) write(ctx context.Context, op *wire.Op, o WriteOptions) 
 	if version, ok := wire.VersionOf(o.Context); ok {
 		return c.replace(ctx, op, version, o)
 	}
-	op.Level, op.Strict, op.Durability = o.Level, o.Strict, o.Durability
-	op.HasContext, op.Context = o.Context != nil, o.Context
-	if err := o.expiry(op); err != nil {
+	if err := o.fill(op); err != nil {
 		return Written{}, err
 	}
 	body, err := c.call(ctx, op)
 	if err != nil {
 		return Written{}, explainUnsupported(op, err)
 	}
+	return c.decodeWritten(op, body)
+}
+
+// fill validates the options and copies them to the write op.
+func (o *WriteOptions) fill(op *wire.Op) error {
+	op.Level, op.Strict, op.Durability = o.Level, o.Strict, o.Durability
+	op.HasContext, op.Context = o.Context != nil, o.Context
+	return o.expiry(op)
+}
+
+// decodeWritten decodes the response body of the successful write op.
+func (c *ClusterClient) decodeWritten(op *wire.Op, body []byte) (Written, error) {
 	c.noteExpiry(op)
 	a, err := wire.DecodeOpAnswer(body, false)
 	if err != nil {
@@ -255,74 +277,4 @@ func (c *ClusterClient) Ring(ctx context.Context) (wire.Ring, error) {
 		return wire.Ring{}, err
 	}
 	return *r, nil
-}
-
-// Pair is a key-value pair for [ClusterClient.PutAll].
-type Pair struct {
-	Key, Value []byte
-	Expires    time.Time // expiry time; if zero, the WriteOptions apply
-}
-
-// bulkConcurrency is the number of requests that PutAll and GetAll keep in flight.
-const bulkConcurrency = 64
-
-// PutAll writes pairs concurrently, as independent writes in no particular order. It stops after
-// the first error, which implies nothing about the other pairs. If done is not nil, it is called
-// with the index of each pair that was written, from several goroutines at once.
-func (c *ClusterClient) PutAll(ctx context.Context, pairs []Pair, o WriteOptions,
-	done func(i int)) error {
-	return c.each(len(pairs), func(i int) error {
-		o := o
-		if end := pairs[i].Expires; !end.IsZero() {
-			o.TTL, o.Expires = 0, end
-		}
-		_, err := c.Put(ctx, pairs[i].Key, pairs[i].Value, o)
-		if err == nil && done != nil {
-			done(i)
-		}
-		return err
-	})
-}
-
-// GetAll reads keys concurrently, as independent reads. The results are in the order of keys.
-func (c *ClusterClient) GetAll(ctx context.Context, keys [][]byte,
-	o ReadOptions) ([]Values, error) {
-	all := make([]Values, len(keys))
-	err := c.each(len(keys), func(i int) (err error) {
-		all[i], err = c.Get(ctx, keys[i], o)
-		return err
-	})
-	return all, err
-}
-
-// each calls do for every index below n, from up to bulkConcurrency goroutines. It starts no
-// further calls after an error, and returns the distinct errors joined.
-func (c *ClusterClient) each(n int, do func(i int) error) error {
-	var wg sync.WaitGroup
-	var mu sync.Mutex
-	var first error
-	next := 0
-	for range min(n, bulkConcurrency) {
-		wg.Go(func() {
-			for {
-				mu.Lock()
-				i := next
-				next++
-				stop := first != nil || i >= n
-				mu.Unlock()
-				if stop {
-					return
-				}
-				if err := do(i); err != nil {
-					mu.Lock()
-					if first == nil || !strings.Contains(first.Error(), err.Error()) {
-						first = errors.Join(first, err) // concurrent calls often fail alike
-					}
-					mu.Unlock()
-				}
-			}
-		})
-	}
-	wg.Wait()
-	return first
 }

@@ -82,5 +82,5 @@ func (d *Decoder) members(o *Op) {
 // response is lost.
 func (o *Op) Changes() bool {
 	return o.Kind == KindWrite || o.Kind == KindBatch || o.Kind == KindChange ||
-		o.Kind == KindMembers && len(o.Change) > 0 && !o.OnlyPlan
+		o.Kind == KindMultiWrite || o.Kind == KindMembers && len(o.Change) > 0 && !o.OnlyPlan
 }

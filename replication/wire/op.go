@@ -21,8 +21,8 @@ type Op struct {
 	Tombstone  bool // write: delete
 	HasContext bool // write: Context is set; otherwise replace the coordinator's values
 	Context    []byte
-	Key        []byte // batch: of its first write
-	Value      []byte
+	Key        []byte         // batch: of its first write
+	Value      []byte         // multi-key request: its requests, each encoded as a field
 	Others     []Write        // batch: its other writes
 	TTL        uint64         // write, change: in milliseconds; if 0, Expires applies
 	Expires    uint64         // write, change: in Unix milliseconds; 0 means never
@@ -35,6 +35,10 @@ type Op struct {
 	OnlyPlan   bool   // members: the change is not made
 	Change     []byte // members: a ring.Change as JSON, or nothing
 	Make       Change // change
+
+	// AwaitReplicas makes a write that has reached its consistency level wait, for a limited time,
+	// for the other responsive replicas. It does not affect the outcome.
+	AwaitReplicas bool
 
 	// Patient is used only by the client. It means that the node must wait for other nodes before
 	// it responds, so the client must not send the request elsewhere in the meantime.
@@ -51,6 +55,7 @@ const (
 	opDetail     = 1 << 4 // read
 	opFlags      = 1<<5 - 1
 	opCanonical  = 1 << 5 // change
+	opAwait      = 1 << 5 // write
 )
 
 // Encode returns the encoded request.
@@ -63,6 +68,9 @@ func (o *Op) Encode() []byte {
 // AppendTo appends the encoded request to dst.
 func (o *Op) AppendTo(dst []byte) []byte {
 	dst = append(dst, byte(o.Kind))
+	if o.Kind == KindMultiRead || o.Kind == KindMultiWrite {
+		return append(dst, o.Value...)
+	}
 	dst = binary.AppendUvarint(dst, o.Epoch)
 	flags := byte(0)
 	if o.Strict {
@@ -88,6 +96,9 @@ func (o *Op) AppendTo(dst []byte) []byte {
 		dst = append(dst, flags, byte(o.Level))
 		dst = fields.AppendField(dst, o.Key)
 	case KindWrite:
+		if o.AwaitReplicas {
+			flags |= opAwait
+		}
 		dst = append(dst, flags, byte(o.Level), byte(o.Durability))
 		if o.HasContext {
 			dst = fields.AppendField(dst, o.Context)
@@ -117,7 +128,8 @@ func (o *Op) AppendTo(dst []byte) []byte {
 	return dst
 }
 
-// DecodeOp decodes a request without copying. The slices in the result alias msg.
+// DecodeOp decodes a request without copying. The slices in the result alias msg. It rejects
+// multi-key requests; see DecodeMulti.
 func DecodeOp(msg []byte) (o Op, err error) {
 	d := Decode(msg)
 	o.Kind = Kind(d.Byte())
@@ -132,7 +144,8 @@ func DecodeOp(msg []byte) (o Op, err error) {
 		o.Level = ring.Level(d.Byte())
 		o.Key = d.Field()
 	case KindWrite:
-		flags := d.opFlags(&o, opFlags)
+		flags := d.opFlags(&o, opFlags|opAwait)
+		o.AwaitReplicas = flags&opAwait != 0
 		o.Level = ring.Level(d.Byte())
 		o.Durability = d.Durability()
 		if o.HasContext {

@@ -37,14 +37,18 @@ const (
 
 	KindBackup Kind = 20 // object store URL and backup time; returns JSON
 
+	// Multi-key requests: see DecodeMulti.
+	KindMultiRead  Kind = 21 // independent reads; returns a response for each
+	KindMultiWrite Kind = 22 // independent writes; likewise
+
 	// Kinds is one more than the largest Kind.
-	Kinds = 21
+	Kinds = 23
 )
 
 var kindNames = [Kinds]string{
 	"invalid", "ping", "get", "put", "delete", "apply", "scan", "status", "flush", "compact",
 	"checkpoint", "scrub", "read", "write", "page", "explain", "ring", "members",
-	"change", "batch", "backup",
+	"change", "batch", "backup", "multiread", "multiwrite",
 }
 
 func (k Kind) String() string {

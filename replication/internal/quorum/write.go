@@ -488,6 +488,7 @@ func (p *putOp) isHopeless(e *env.Env) bool {
 func (p *putOp) tryReply(e *env.Env, waiting bool) {
 	nodes, enough := e.Place.Enough(p.part, p.op.Level, heldBy(p.targets, true))
 	switch {
+	case enough && p.awaitsAny(e):
 	case enough && p.op.Kind == wire.KindBatch:
 		p.reply(e, wire.AppendBatchAnswer(nil, nodes))
 	case enough:
@@ -562,7 +563,7 @@ func (p *putOp) Wake(e *env.Env) {
 	if p.object != nil { // written locally, response pending
 		for i := range len(p.targets) {
 			t := &p.targets[i]
-			if t.state == targetWaiting && t.node != e.Self &&
+			if t.state == targetWaiting && t.node != e.Self && !p.awaits(e, t) &&
 				e.Now.Since >= t.sent+e.HedgeDelay(t.node) {
 				p.addFallback(e, t)
 			}

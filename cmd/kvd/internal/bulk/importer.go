@@ -27,6 +27,11 @@ const (
 	importBatchPairs = 256
 	importPairBytes  = 16       // upper bound of a batch's overhead per pair
 	importQueueBytes = 64 << 20 // limit of the values that wait for a worker
+	// importWindowBytes limits the batches that are in flight in a cluster. More would not be
+	// faster, but would delay other clients, whose requests wait in the same queues. Each pair
+	// counts as importWeightBytes more than its size, for the cost of a write.
+	importWindowBytes = 4 << 20
+	importWeightBytes = 3800
 )
 
 // Importer copies pairs from a source into a store. A key always goes to the same worker, which
@@ -39,13 +44,14 @@ type Importer struct {
 	Report   *Report
 	Progress *cli.Progress
 	Load     func(it formats.Pair) ([]byte, error)
-	file     string // see source.file
-	pace     importPace
+	file     string              // see source.file
+	window   *semaphore.Weighted // see importWindowBytes
 }
 
 // Run imports all pairs that walk emits. If it returns nil, all of them are durable.
 func (im *Importer) Run(ctx context.Context,
 	walk func(context.Context, func(formats.Pair) error, *Report) error) error {
+	im.window = semaphore.NewWeighted(importWindowBytes)
 	group, running := errgroup.WithContext(ctx)
 	queues := make([]chan formats.Pair, importWorkers)
 	waiting := semaphore.NewWeighted(importQueueBytes)
@@ -167,6 +173,13 @@ func (im *Importer) skip(it formats.Pair, err error, failure bool) {
 // write applies the batch, verifies it if requested, and resets it.
 func (im *Importer) write(ctx context.Context, b *importBatch) error {
 	defer b.reset()
+	if isCluster(im.Store) {
+		weight := int64(min(b.bytes+b.pairs()*importWeightBytes, importWindowBytes))
+		if err := im.window.Acquire(ctx, weight); err != nil {
+			return err
+		}
+		defer im.window.Release(weight)
+	}
 	if im.Options.Resume {
 		if err := im.dropExisting(ctx, b); err != nil {
 			return err
@@ -174,10 +187,6 @@ func (im *Importer) write(ctx context.Context, b *importBatch) error {
 	}
 	if b.pairs() == 0 {
 		return nil
-	}
-	if isCluster(im.Store) {
-		end, start := im.pace.begin(), time.Now()
-		defer func() { end(time.Since(start)) }()
 	}
 	if err := im.apply(ctx, b); err != nil {
 		return fmt.Errorf("write batch: %w (continue with --resume)", err)
@@ -294,6 +303,9 @@ func (im *Importer) readBack(ctx context.Context, b *importBatch) error {
 // concurrently, because the round trip dominates the cost of a read.
 func (im *Importer) readAll(ctx context.Context, b *importBatch,
 	see func(i int, there []byte, err error) error) error {
+	if isCluster(im.Store) {
+		return im.Store.(Remote).getEach(ctx, b.keys, replication.Quorum, see)
+	}
 	group, ctx := errgroup.WithContext(ctx)
 	for first := range min(importReads, b.pairs()) {
 		group.Go(func() error {

@@ -1,0 +1,162 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"sync"
+	"time"
+
+	"kvd/replication/wire"
+)
+
+// Pair is a key-value pair for [ClusterClient.PutAll].
+type Pair struct {
+	Key, Value []byte
+	Expires    time.Time // expiry time; if zero, the WriteOptions apply
+}
+
+// Write holds the arguments of one Put, for [ClusterClient.PutEach].
+type Write struct {
+	Key, Value []byte
+	Options    WriteOptions
+}
+
+// PutAll writes pairs concurrently, as independent writes in no particular order. It stops after
+// the first error, which implies nothing about the other pairs. If done is not nil, it is called
+// with the index of each pair that was written, from several goroutines at once.
+//
+// PutAll is meant for bulk loads. It proceeds at the speed of the slowest responsive replica, so
+// that no replica falls behind. Whether a write succeeds still depends only on o.Level.
+func (c *ClusterClient) PutAll(ctx context.Context, pairs []Pair, o WriteOptions,
+	done func(i int)) error {
+	var failures errorSet
+	at := func(i int) Write {
+		w := Write{Key: pairs[i].Key, Value: pairs[i].Value, Options: o}
+		if end := pairs[i].Expires; !end.IsZero() {
+			w.Options.TTL, w.Options.Expires = 0, end
+		}
+		return w
+	}
+	report := func(i int, _ Written, err error) {
+		if failures.add(err); err == nil && done != nil {
+			done(i)
+		}
+	}
+	c.callMulti(ctx, len(pairs), &multiWrites{c: c, at: at, report: report, awaitReplicas: true},
+		stopAfterError)
+	return failures.err
+}
+
+// PutEach executes writes concurrently and in no particular order, each as by [ClusterClient.Put].
+// It calls result exactly once for each write, from several goroutines at once, and returns after
+// the last call. A write that fails does not affect the others.
+func (c *ClusterClient) PutEach(ctx context.Context, writes []Write,
+	result func(i int, w Written, err error)) {
+	at := func(i int) Write { return writes[i] }
+	c.callMulti(ctx, len(writes), &multiWrites{c: c, at: at, report: result}, continueAfterError)
+}
+
+// GetAll reads keys concurrently, as independent reads. The results are in the order of keys. It
+// stops after the first error.
+func (c *ClusterClient) GetAll(ctx context.Context, keys [][]byte,
+	o ReadOptions) ([]Values, error) {
+	var failures errorSet
+	all := make([]Values, len(keys))
+	report := func(i int, v Values, err error) {
+		all[i] = v
+		failures.add(err)
+	}
+	c.callMulti(ctx, len(keys), &multiReads{c, keys, o, report}, stopAfterError)
+	return all, failures.err
+}
+
+// GetEach reads keys concurrently, each as by [ClusterClient.Get]. It calls result exactly once for
+// each key, from several goroutines at once, and returns after the last call. A read that fails
+// does not affect the others.
+func (c *ClusterClient) GetEach(ctx context.Context, keys [][]byte, o ReadOptions,
+	result func(i int, v Values, err error)) {
+	c.callMulti(ctx, len(keys), &multiReads{c, keys, o, result}, continueAfterError)
+}
+
+// errorSet joins the distinct errors of concurrent requests, which often fail alike.
+type errorSet struct {
+	mu  sync.Mutex
+	err error
+}
+
+func (s *errorSet) add(err error) {
+	if err == nil {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.err == nil || !strings.Contains(s.err.Error(), err.Error()) {
+		s.err = errors.Join(s.err, err)
+	}
+}
+
+// multiReads implements multiKeys for reads.
+type multiReads struct {
+	c       *ClusterClient
+	keys    [][]byte
+	options ReadOptions
+	report  func(i int, v Values, err error)
+}
+
+func (*multiReads) kind() wire.Kind { return wire.KindMultiRead }
+
+func (r *multiReads) request(i int, op *wire.Op) bool {
+	*op = r.options.request(r.keys[i])
+	return true
+}
+
+func (r *multiReads) decode(i int, body []byte) error {
+	v, err := r.c.decodeValues(r.keys[i], body, r.options)
+	r.report(i, v, err)
+	return err
+}
+
+func (r *multiReads) sendAlone(ctx context.Context, i int) error {
+	v, err := r.c.Get(ctx, r.keys[i], r.options)
+	r.report(i, v, err)
+	return err
+}
+
+func (r *multiReads) fail(i int, err error) { r.report(i, Values{}, err) }
+
+// multiWrites implements multiKeys for writes.
+type multiWrites struct {
+	c             *ClusterClient
+	at            func(i int) Write
+	report        func(i int, w Written, err error)
+	awaitReplicas bool // see wire.Op.AwaitReplicas
+}
+
+func (*multiWrites) kind() wire.Kind { return wire.KindMultiWrite }
+
+func (m *multiWrites) request(i int, op *wire.Op) bool {
+	w := m.at(i)
+	if _, isConditional := wire.VersionOf(w.Options.Context); isConditional {
+		return false
+	}
+	*op = wire.Op{Kind: wire.KindWrite, Key: w.Key, Value: w.Value, AwaitReplicas: m.awaitReplicas}
+	return w.Options.fill(op) == nil
+}
+
+func (m *multiWrites) decode(i int, body []byte) error {
+	var op wire.Op
+	m.request(i, &op)
+	w, err := m.c.decodeWritten(&op, body)
+	m.report(i, w, err)
+	return err
+}
+
+func (m *multiWrites) sendAlone(ctx context.Context, i int) error {
+	w := m.at(i)
+	written, err := m.c.Put(ctx, w.Key, w.Value, w.Options)
+	m.report(i, written, err)
+	return err
+}
+
+func (m *multiWrites) fail(i int, err error) { m.report(i, Written{}, err) }

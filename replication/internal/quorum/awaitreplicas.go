@@ -1,0 +1,34 @@
+package quorum
+
+import (
+	"time"
+
+	"kvd/replication/internal/env"
+)
+
+// A bulk load that waits only for a quorum runs at the speed of the faster replicas. The backlog of
+// the slowest one then grows until it misses writes and needs hints. A write with
+// wire.Op.AwaitReplicas therefore delays its response while a responsive replica has not
+// acknowledged it. The delay never changes the outcome, which depends only on the consistency
+// level.
+
+// maxAwaitTime limits the delay, in case the message to a responsive replica was lost.
+const maxAwaitTime = 2 * time.Second
+
+// awaits reports whether the write should wait for t, instead of responding without it or using a
+// fallback replica. Until it responds, a write is checked every env.ProbeInterval, so the wait ends
+// at least that long before the deadline.
+func (p *putOp) awaits(e *env.Env, t *target) bool {
+	return p.op.AwaitReplicas && t.state == targetWaiting && e.IsResponsive(t.node) &&
+		e.Now.Since < min(p.began+maxAwaitTime, p.deadline-2*env.ProbeInterval)
+}
+
+// awaitsAny reports whether the write should wait for any of its targets.
+func (p *putOp) awaitsAny(e *env.Env) bool {
+	for i := range p.targets {
+		if p.awaits(e, &p.targets[i]) {
+			return true
+		}
+	}
+	return false
+}
