@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/background"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/gossip"
 	"kvd/replication/internal/replica"
@@ -71,6 +72,8 @@ type Cluster struct {
 	work    chan *Work
 	bulk    chan *Work // see Work.IsBulk
 	synced  [3]*syncer // by durability
+
+	background *background.Scheduler
 
 	gone     chan error // see Gone
 	followed followed
@@ -163,7 +166,8 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 		Known: known, Topology: topology, Disk: disk, DataBytes: c.dataBytes,
 		Incarnation: start.Incarnation, Fresh: start.Fresh, Empty: start.Empty,
 		Behind: start.CatchingUp, Rand: rand.New(rand.NewPCG(seed, seed>>32)),
-		Policy: o.Policy, Requests: c.requestTimes}, r, coreOptions{copied: copied, off: o.off})
+		Policy: o.Policy}, r, coreOptions{copied: copied, off: o.off})
+	c.background = c.newScheduler()
 	c.node.cluster, c.node.health = c.Ring, c.health
 	for d := range c.synced {
 		c.synced[d] = newSyncer(c, lsm.Durability(d))
@@ -211,6 +215,7 @@ func (c *Cluster) Run(ctx context.Context) error {
 	for _, s := range c.synced {
 		wg.Go(func() { s.loop(ctx) })
 	}
+	wg.Go(func() { c.background.Run(ctx) })
 	wg.Go(func() { c.tickLoop(ctx) })
 	wg.Go(func() {
 		if err := standalone.DropConverted(ctx, c.node.db); err != nil && ctx.Err() == nil {
@@ -275,11 +280,6 @@ func (c *Cluster) dataBytes() int64 {
 		n += int64(level.Bytes)
 	}
 	return n
-}
-
-// requestTimes returns the latency histogram of client reads and writes.
-func (c *Cluster) requestTimes() RequestTimes {
-	return c.node.RequestTimes(wire.KindRead, wire.KindWrite)
 }
 
 // placement returns the current placement.

@@ -133,6 +133,9 @@ func (c *Cluster) carryOut(s *stepping) {
 // enqueue hands w to the workers. If their queue is full, the caller executes w itself, which
 // applies backpressure to the source of the load.
 func (c *Cluster) enqueue(w *Work) {
+	if c.schedule(w) {
+		return
+	}
 	queue := c.work
 	if w.IsBulk() {
 		queue = c.bulk

@@ -298,20 +298,6 @@ func TestExpirySweepReadsOnlyExpiredValues(t *testing.T) {
 	}
 }
 
-// The expiry sweep leaves most of the CPU time to requests, unless it falls behind.
-func TestExpirySweepPauses(t *testing.T) {
-	const ms = time.Millisecond
-	for _, c := range []struct{ took, late, want time.Duration }{
-		{0, 0, ms}, {2 * ms, 0, 10 * ms}, {2 * ms, time.Hour, 2 * ms}, {0, time.Hour, ms},
-		{time.Minute, 0, replica.SweepPauseFactor * replica.MaxSweepStep}, // the step was blocked
-	} {
-		if got := replica.SweepPause(c.took, c.late); got != c.want {
-			t.Errorf("after a step of %v the pause is %v, want %v, when the sweep is %v late",
-				c.took, got, c.want, c.late)
-		}
-	}
-}
-
 // cutStore fails iteration from the key at onward.
 type cutStore struct {
 	Store

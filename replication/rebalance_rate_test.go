@@ -5,47 +5,25 @@ import (
 	"testing"
 	"time"
 
-	"kvd/replication/internal/stats"
 	"kvd/replication/internal/topology"
 	"kvd/replication/ring"
 )
 
-// overload makes a node see 1,000 requests a second that take 1 ms in seconds in which it moves
-// nothing and 100 ms in the others, so that only the minimum keeps a move going.
-func overload(n *simNode) {
-	var times RequestTimes
-	last := n.sim.net.Now()
-	n.core.env.Config.Requests = func() RequestTimes {
-		took := time.Millisecond
-		if n.core.env.Throttle.IsMoving() {
-			took = 100 * time.Millisecond
-		}
-		times[stats.IndexOf(took)] += uint64((n.sim.net.Now() - last).Milliseconds())
-		last = n.sim.net.Now()
-		return times
-	}
-}
-
-// The limits hold for the bytes that arrive, including all pauses, round trips and scans.
+// The maximum rate is reached but not exceeded, whatever the round trips and scans cost.
 func TestMoveKeepsItsRateLimits(t *testing.T) {
 	oneGoroutine(t)
 	for _, c := range []struct {
 		name             string
 		minRate, maxRate float64
-		loaded           bool
 		least, most      float64
 	}{
-		{"minimum under load", 1e5, 0, true, 1e5, 1.5e5},
-		{"maximum while idle", 1e5, 4e5, false, 3.6e5, 4.2e5},
-		{"fixed rate under load", 2e5, 2e5, true, 1.9e5, 2.1e5},
+		{"maximum", 1e5, 4e5, 3.6e5, 4.2e5},
+		{"fixed rate", 2e5, 2e5, 1.9e5, 2.1e5},
 	} {
 		e := newPartitionMove(t, 200, 20_000)
 		e.net.Faults.Delay = 10 * time.Millisecond
-		for i, n := range e.nodes {
+		for _, n := range e.nodes {
 			n.core.env.Throttle.SetLimits(c.minRate, c.maxRate)
-			if n.clock = time.Duration(i) * 3 * time.Second; c.loaded { // the nodes pause at different times
-				overload(n)
-			}
 		}
 		e.net.Run(e.net.Now() + 3*time.Second)
 		began := e.net.Now()
@@ -55,43 +33,6 @@ func TestMoveKeepsItsRateLimits(t *testing.T) {
 		if t.Logf("%s: %.0f bytes a second", c.name, rate); rate < c.least || rate > c.most {
 			t.Errorf("%s: want %.0f to %.0f", c.name, c.least, c.most)
 		}
-	}
-}
-
-// The minimum rate holds for a whole join under load with the default settings, from the membership
-// change until the new node owns its partitions.
-func TestJoinUnderLoadAchievesTheMinimum(t *testing.T) {
-	oneGoroutine(t)
-	if !longForm {
-		t.Skip("copies 300 MB; set KVD_TEST_LONG")
-	}
-	s := changingCluster(3, 3)
-	value := string(make([]byte, 100_000))
-	for i := range 4000 {
-		if _, err := s.put(s.nodes[i%3], fmt.Sprint("k", i), value, ring.All, true); err != nil {
-			t.Fatal(err)
-		}
-	}
-	s.net.Faults.Delay = 5 * time.Millisecond
-	for _, n := range s.nodes {
-		overload(n)
-	}
-	s.net.Run(s.net.Now() + 3*time.Second)
-	n := s.spare("n4")
-	if err := s.join(n, s.nodes[0]); err != nil {
-		t.Fatal(err)
-	}
-	overload(n)
-	began := s.net.Now()
-	for len(n.core.env.Place.Owned(n.id)) < ring.Partitions*3/4 {
-		if s.net.Run(s.net.Now() + 50*time.Millisecond); s.net.Now() > began+10*time.Minute {
-			t.Fatal("the join does not end")
-		}
-	}
-	took, bytes := s.net.Now()-began, float64(n.core.Counts.PulledBytes)
-	rate := bytes / took.Seconds()
-	if t.Logf("%.0f MB in %v: %.1f MB/s", bytes/1e6, took, rate/1e6); rate < 10e6 || rate > 15e6 {
-		t.Error("want 10 to 15 MB/s")
 	}
 }
 

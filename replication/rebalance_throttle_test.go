@@ -5,8 +5,7 @@ import (
 	"time"
 )
 
-// A source that serves clients sends no faster than its own throttle allows, even if the new owner
-// is idle.
+// A source sends no faster than its own throttle allows, even if the new owner has no limit.
 func TestSourceThrottleLimitsMoveRate(t *testing.T) {
 	took := func(busy bool) time.Duration {
 		e := newPartitionMove(t, 100, 40_000)
@@ -14,11 +13,7 @@ func TestSourceThrottleLimitsMoveRate(t *testing.T) {
 			if n == e.newOwner || !busy {
 				continue
 			}
-			n.core.env.Throttle.SetLimits(1<<20, 0)
-			n.core.env.Config.Requests = func() (times RequestTimes) {
-				times[40] = uint64(e.net.Now() / time.Millisecond)
-				return times
-			}
+			n.core.env.Throttle.SetLimits(1<<20, 1<<20)
 		}
 		e.net.Run(e.net.Now() + 3*time.Second)
 		began := e.net.Now()
@@ -27,6 +22,6 @@ func TestSourceThrottleLimitsMoveRate(t *testing.T) {
 		return e.net.Now() - began
 	}
 	if idle, busy := took(false), took(true); idle > time.Second || busy < time.Second || busy > 10*time.Second {
-		t.Errorf("4 MB took %v from idle nodes and %v from busy nodes", idle, busy)
+		t.Errorf("4 MB took %v without a limit and %v with one", idle, busy)
 	}
 }

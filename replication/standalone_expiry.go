@@ -23,6 +23,7 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 		return now.WallMillis
 	}
 	for done := int64(0); ; { // the last minute that has been swept
+		n.store.ObserveRequests()
 		minute := passed() / replica.MinuteMillis
 		// Else retried; the disk may be full.
 		if minute != done && n.store.Sweep(ctx, passed) == nil {

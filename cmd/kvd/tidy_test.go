@@ -105,6 +105,7 @@ var imports = map[string][]string{
 	},
 	"replication": {
 		"kvd/lsm", "kvd/lsm/procs", "kvd/replication/cas", "kvd/replication/client",
+		"kvd/replication/internal/background",
 		"kvd/replication/internal/env", "kvd/replication/internal/gossip",
 		"kvd/replication/internal/linear", "kvd/replication/internal/quorum",
 		"kvd/replication/internal/repair", "kvd/replication/internal/replica",
@@ -112,6 +113,7 @@ var imports = map[string][]string{
 		"kvd/replication/internal/topology", "kvd/replication/register", "kvd/replication/ring",
 		"kvd/replication/version", "kvd/replication/wire",
 	},
+	"replication/internal/background": {"kvd/lsm/procs", "kvd/replication/internal/stats"},
 	"replication/internal/env": {
 		"kvd/lsm", "kvd/replication/fields", "kvd/replication/internal/gossip",
 		"kvd/replication/internal/replica", "kvd/replication/internal/stats",
@@ -148,7 +150,7 @@ var imports = map[string][]string{
 		"kvd/replication/wire",
 	},
 	"replication/internal/standalone": {
-		"kvd/lsm/ingest",
+		"kvd/lsm/ingest", "kvd/replication/internal/background",
 		"kvd/lsm", "kvd/lsm/kv", "kvd/replication/cas", "kvd/replication/client",
 		"kvd/replication/fields", "kvd/replication/internal/replica",
 		"kvd/replication/internal/stats", "kvd/replication/ring", "kvd/replication/version",

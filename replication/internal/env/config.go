@@ -30,7 +30,8 @@ type Config struct {
 	Disk uint64
 	// DataBytes estimates the size of the store. It is nil if the size is unknown.
 	DataBytes func() int64
-	// Requests returns the latency histogram of client requests. It may be nil.
+	// Requests is not called. The program that executes Work decides how fast background Work runs,
+	// as Cluster does from the latency of requests.
 	Requests func() stats.RequestTimes
 	// Topology is the topology in Known, or nil for a cluster with a fixed placement.
 	Topology *ring.Topology

@@ -13,6 +13,7 @@ const (
 	MaxSweepEntries  = 128             // index entries per step
 	SweepInterval    = 5 * time.Second // between checks while nothing is due
 	sweepVoteTimeout = time.Second     // that a step waits for the previous step's Paxos rounds
+	sweepVotePoll    = 50 * time.Millisecond
 )
 
 // Expiry purges expired values. See package replica for the expiry index.
@@ -46,7 +47,7 @@ func (ex *Expiry) Tick() {
 			return !ex.linear.IsExpiring(v.Part, v.Key)
 		})
 		if len(ex.votes) > 0 {
-			ex.next = ex.env.Now.Since + replica.MaxSweepStep
+			ex.next = ex.env.Now.Since + sweepVotePoll
 			return
 		}
 	}
@@ -61,14 +62,14 @@ func (ex *Expiry) Tick() {
 		}
 		ex.due = replica.NewExpiryCursor(until, false)
 	}
+	ex.due.Observe(until)
 	ex.busy, ex.began = true, ex.env.Now.Since
 	ex.env.Do(&replica.Work{Kind: replica.WorkEmpty, For: env.ForExpiry, Due: ex.due,
 		Limit: MaxSweepEntries})
 }
 
-// sweepStepDone schedules the next step after a pause.
+// sweepStepDone makes the next step due at once. The scheduler of background work paces the steps.
 func (ex *Expiry) sweepStepDone(w *replica.Work) {
-	now := ex.env.Now.Since
 	ex.busy = false
 	ex.env.Counts.Expired += uint64(len(w.Result.Entries))
 	ex.votes = w.Result.Ended
@@ -81,7 +82,6 @@ func (ex *Expiry) sweepStepDone(w *replica.Work) {
 	case ex.due.IsDone():
 		ex.due, ex.done = nil, ex.due.Until/replica.MinuteMillis
 	default:
-		late := time.Duration(ex.env.Clocks.Passed()-ex.due.Until) * time.Millisecond
-		ex.next = now + replica.SweepPause(now-ex.began, late)
+		ex.next = ex.env.Now.Since
 	}
 }

@@ -44,6 +44,8 @@ type Services struct {
 	Cleanup     Cleanup
 	TombstoneGC TombstoneGC
 	Expiry      Expiry
+
+	nextRateCheck time.Duration
 }
 
 // Init connects and starts the subsystems.
@@ -89,7 +91,7 @@ func (s *Services) Tick() {
 	s.Handoff.tickRetarget()
 	s.Handoff.tick()
 	s.AntiEntropy.tick()
-	s.Streams.tickThrottle()
+	s.followRateSettings()
 	s.CatchUp.tickBusy()
 	s.Incoming.tick()
 	s.Cleanup.tick()

@@ -1,22 +1,26 @@
 package repair
 
-import "kvd/replication/ring"
+import (
+	"time"
 
-// maxSenderWaitMillis limits the delay that a sender's throttle can impose on a receiver.
-const maxSenderWaitMillis = 10_000
+	"kvd/replication/ring"
+)
 
-// tickThrottle evaluates each second when it is over.
-func (st *Streams) tickThrottle() {
-	if !st.env.Throttle.IsNewSecond(st.env.Now.WallMillis) {
+const (
+	// maxSenderWaitMillis limits the delay that a sender's throttle can impose on a receiver.
+	maxSenderWaitMillis = 10_000
+	rateCheckInterval   = time.Second
+)
+
+// followRateSettings passes the cluster-wide rate limits to the throttle.
+func (s *Services) followRateSettings() {
+	e := s.env
+	if e.Now.Since < s.nextRateCheck {
 		return
 	}
-	if st.env.Level() >= ring.ClusterSettings {
-		low, high := st.env.Topology.Settings.MoveRates()
-		st.env.Throttle.SetLimits(float64(low), float64(high))
+	s.nextRateCheck = e.Now.Since + rateCheckInterval
+	if e.Level() >= ring.ClusterSettings {
+		low, high := e.Topology.Settings.MoveRates()
+		e.Throttle.SetLimits(float64(low), float64(high))
 	}
-	if st.env.Config.Requests == nil {
-		st.env.Throttle.SkipSecond(st.env.Now.WallMillis)
-		return
-	}
-	st.env.Throttle.Update(st.env.Now.Since, st.env.Now.WallMillis, st.env.Config.Requests())
 }

@@ -47,8 +47,10 @@ type collectRound struct {
 const (
 	MaxCollectPage        = 1024 // tombstones per round
 	collectTimeout        = 5 * time.Second
-	collectPauseFactor    = 4 // ratio of the pause to the duration of a round
 	livenessCheckInterval = 200 * time.Millisecond
+	// collectPause separates rounds. Each round costs a message to every member and a sync on every
+	// owner, for which the scheduler of background work does not account.
+	collectPause = 5 * time.Millisecond
 )
 
 func (gc *TombstoneGC) start() {
@@ -94,8 +96,7 @@ func (gc *TombstoneGC) tick() {
 // endCollectRound ends the current round, and schedules the next page or the next walk.
 func (gc *TombstoneGC) endCollectRound() {
 	gc.round = nil
-	gc.next = gc.env.Now.Since + max(collectPauseFactor*(gc.env.Now.Since-gc.began),
-		time.Millisecond)
+	gc.next = gc.env.Now.Since + collectPause
 	if gc.from == nil {
 		gc.next = max(gc.next, gc.walk)
 	}

@@ -5,7 +5,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"slices"
-	"time"
 
 	"kvd/lsm"
 	"kvd/replication/ring"
@@ -32,7 +31,14 @@ const (
 	ExpiryHeadBytes = 7
 	MinuteMillis    = 60_000
 
-	maxCursorEntries, maxCursorBytes = 128 << 10, 4 << 20 // per read of the index
+	// These limit one read of the index. The iterator of each read sorts what the sweep has written
+	// since the previous one, without yielding, so reads are small unless their entries must be
+	// sorted by key.
+	maxCursorEntries, maxSortedEntries, maxCursorBytes = 16 << 10, 128 << 10, 4 << 20
+	// comparisonsPerStep is the number of key comparisons between yields while entries are sorted.
+	comparisonsPerStep = 256
+	// maxSweepLag is how long a sweep may take, in milliseconds, before it is overdue.
+	maxSweepLag = MinuteMillis
 )
 
 // ExpiryMinute returns the index minute of an expiry time in Unix milliseconds, or 0 for never.
@@ -74,6 +80,7 @@ type ExpiryCursor struct {
 	next            []byte   // start of the next read; nil at the end
 	byKey           bool     // objects are stored in key order (standalone)
 	tierUnreachable bool     // a read from the object store has failed; do not retry
+	isOverdue       bool
 }
 
 // NewExpiryCursor returns a cursor over the values that have expired by until, in Unix
@@ -85,10 +92,18 @@ func NewExpiryCursor(until int64, byKey bool) *ExpiryCursor {
 // IsDone reports whether the cursor has returned all entries.
 func (c *ExpiryCursor) IsDone() bool { return len(c.entries) == 0 && c.next == nil }
 
-// NextEntries returns up to limit index keys, in the storage order of their objects.
-func (c *ExpiryCursor) NextEntries(store Store, limit int) ([][]byte, error) {
+// Observe tells the cursor the current time, in Unix milliseconds.
+func (c *ExpiryCursor) Observe(now int64) { c.isOverdue = now-c.Until >= maxSweepLag }
+
+// IsOverdue reports whether the sweep has taken so long that the next one is due. Values may then
+// be expiring faster than they are purged.
+func (c *ExpiryCursor) IsOverdue() bool { return c.isOverdue }
+
+// NextEntries returns up to limit index keys, in the storage order of their objects. It calls yield
+// between the steps of reading the index.
+func (c *ExpiryCursor) NextEntries(store Store, limit int, yield func()) ([][]byte, error) {
 	if len(c.entries) == 0 && c.next != nil {
-		if err := c.read(store); err != nil {
+		if err := c.read(store, yield); err != nil {
 			return nil, err
 		}
 	}
@@ -98,14 +113,18 @@ func (c *ExpiryCursor) NextEntries(store Store, limit int) ([][]byte, error) {
 	return taken, nil
 }
 
-func (c *ExpiryCursor) read(store Store) error {
+func (c *ExpiryCursor) read(store Store, yield func()) error {
+	limit := maxCursorEntries
+	if c.byKey {
+		limit = maxSortedEntries
+	}
 	it := store.Iter(c.next, ExpiryKey(uint32(max(c.Until, 0)/MinuteMillis)+1, 0, nil))
 	var entries [][]byte
 	var next []byte
 	var mem Arena
-	for bytes := 0; it.Next(); {
+	for bytes := 0; it.Next(); yield() {
 		k := it.Key()
-		if len(entries) == maxCursorEntries || bytes >= maxCursorBytes {
+		if len(entries) == limit || bytes >= maxCursorBytes {
 			next = append(next, k...)
 			break
 		}
@@ -121,7 +140,11 @@ func (c *ExpiryCursor) read(store Store) error {
 		return err
 	}
 	if c.byKey { // avoids one block read per object
+		compared := 0
 		slices.SortFunc(entries, func(a, b []byte) int {
+			if compared++; compared%comparisonsPerStep == 0 {
+				yield()
+			}
 			return bytes.Compare(a[ExpiryHeadBytes:], b[ExpiryHeadBytes:])
 		})
 	}
@@ -149,34 +172,41 @@ func (c *ExpiryCursor) Prefetch(store Store, name []byte) bool {
 
 // purgeExpired purges the expired values of up to w.Limit index entries.
 func (st *objectStore) purgeExpired(w *Work) error {
-	entries, err := w.Due.NextEntries(st.store, w.Limit)
+	entries, err := w.Due.NextEntries(st.store, w.Limit, w.yield)
 	for err == nil && len(entries) > 0 {
 		n, head := 1, entries[0][:ExpiryHeadBytes]
 		for n < min(len(entries), lockedObjects) && bytes.HasPrefix(entries[n], head) {
 			n++
 		}
-		err = st.purgeExpiredChunk(w, entries[:n])
-		entries = entries[n:]
+		chunk := entries[:n]
+		if entries = entries[n:]; st.hasRemote { // unreachable objects stay in the index
+			part := DecodePartition(head[ExpiryHeadBytes-2:])
+			chunk = slices.DeleteFunc(chunk, func(e []byte) bool {
+				w.yield()
+				return !w.Due.Prefetch(st.store, DataKey(part, e[ExpiryHeadBytes:]))
+			})
+		}
+		for ; err == nil && len(chunk) > 0; w.yield() {
+			chunk, err = st.purgeExpiredChunk(w, chunk)
+		}
 	}
 	return err
 }
 
 // purgeExpiredChunk purges the expired values of index entries that share a minute and a partition.
-// This changes neither the digests of the objects nor the Merkle tree.
-func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) error {
+// This changes neither the digests of the objects nor the Merkle tree. It stops after
+// maxStepBytes, and returns the remaining entries.
+func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) ([][]byte, error) {
 	head := entries[0][:ExpiryHeadBytes]
 	minute, part := binary.BigEndian.Uint32(head[1:]), DecodePartition(head[ExpiryHeadBytes-2:])
-	if st.hasRemote { // unreachable objects stay in the index
-		entries = slices.DeleteFunc(entries, func(e []byte) bool {
-			return !w.Due.Prefetch(st.store, DataKey(part, e[ExpiryHeadBytes:]))
-		})
-	}
 	p := st.lock(part)
 	defer p.mu.Unlock()
 	var b lsm.Batch
 	var purged []Entry
 	var name, data, object []byte
-	for _, indexed := range entries {
+	for read := 0; len(entries) > 0 && read < maxStepBytes; read += len(data) {
+		indexed := entries[0]
+		entries = entries[1:]
 		e := Entry{Part: part, Key: indexed[ExpiryHeadBytes:]}
 		name = AppendDataKey(name[:0], part, e.Key)
 		var err error
@@ -201,32 +231,11 @@ func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) error {
 		purged = append(purged, e)
 	}
 	if b.Len() == 0 {
-		return nil
+		return entries, nil
 	}
 	err := st.store.Apply(&b)
 	if err == nil {
 		w.Result.Entries = append(w.Result.Entries, purged...)
 	}
-	return err
-}
-
-const (
-	// SweepPauseFactor is the ratio of a pause to the duration of the preceding sweep step.
-	SweepPauseFactor = 5
-	// MaxSweepStep is the longest duration of a step that counts toward the pause. A longer step
-	// has waited for a lock or for an object store.
-	MaxSweepStep = 50 * time.Millisecond
-	// maxSweepLag is how far a sweep may lag before it pauses only as long as it works.
-	maxSweepLag = time.Minute
-)
-
-// SweepPause returns how long an expiry sweep pauses after a step of duration took. A step takes
-// longer when requests compete for the CPU or the disk, and so does the pause. late is how long ago
-// the values of the sweep were due.
-func SweepPause(took, late time.Duration) time.Duration {
-	took = min(took, MaxSweepStep)
-	if late < maxSweepLag {
-		took *= SweepPauseFactor
-	}
-	return max(took, time.Millisecond)
+	return entries, err
 }

@@ -174,7 +174,7 @@ func (hs *hintStore) page(w *Work) error {
 	}
 	it := hs.objects.store.Iter(lower, PrefixEnd(prefix))
 	size := 0
-	for it.Next() {
+	for ; it.Next(); w.yield() {
 		if len(w.Result.Entries) >= w.Limit || size > PageBytes {
 			w.Result.More = true
 			break

@@ -14,7 +14,7 @@ import (
 func (hs *hintStore) retarget(w *Work) (err error) {
 	for _, e := range w.Entries {
 		for _, node := range hs.counts.Targets() {
-			for next := AppendHintKey(nil, node, e.Part, nil); next != nil; {
+			for next := AppendHintKey(nil, node, e.Part, nil); next != nil; w.yield() {
 				if next, err = hs.retargetChunk(node, e.Part, next); err != nil {
 					return err
 				}

@@ -56,7 +56,7 @@ func (i Inspector) RaiseIncarnation(n uint32) error { return i.r.incarnation.rai
 func (i Inspector) TreesSince() uint32 { return i.r.trees.since }
 
 // BuildTree builds the Merkle tree of a partition, if it has none.
-func (i Inspector) BuildTree(part ring.Partition) error { return i.r.buildTree(part) }
+func (i Inspector) BuildTree(part ring.Partition) error { return i.r.buildTree(new(Work), part) }
 
 // Promise returns the state of a partition's Paxos acceptor.
 func (i Inspector) Promise(part ring.Partition) cas.Pledge {

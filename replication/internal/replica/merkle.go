@@ -28,10 +28,10 @@ type merkleState struct {
 }
 
 // buildTrees builds the Merkle trees of the partitions that the entries name.
-func (r *Replica) buildTrees(parts []Entry) error {
+func (r *Replica) buildTrees(w *Work) error {
 	var errs []error
-	for _, e := range parts {
-		errs = append(errs, r.buildTree(e.Part))
+	for _, e := range w.Entries {
+		errs = append(errs, r.buildTree(w, e.Part))
 	}
 	return errors.Join(errs...)
 }
@@ -39,7 +39,7 @@ func (r *Replica) buildTrees(parts []Entry) error {
 // buildTree builds the Merkle tree of a partition without blocking writes. From the moment of the
 // snapshot, the tree tracks changes. The contents of the snapshot are added at the end, which is
 // correct because tree updates commute.
-func (r *Replica) buildTree(part ring.Partition) error {
+func (r *Replica) buildTree(w *Work, part ring.Partition) error {
 	p := r.objects.lock(part)
 	state := &r.trees.parts[part]
 	discards, started := state.beginBuild()
@@ -51,7 +51,7 @@ func (r *Replica) buildTree(part ring.Partition) error {
 	p.mu.Unlock()
 
 	var sum *ring.Tree
-	err := r.tombstones.reindexFrom(part, it, func(key, object []byte) (bool, error) {
+	err := r.tombstones.reindexFrom(w, part, it, func(key, object []byte) (bool, error) {
 		o, err := version.DecodeObject(object)
 		if err != nil {
 			return false, err

@@ -147,6 +147,7 @@ func (st *objectStore) inLockedChunks(w *Work, fn func(entries []Entry, b *lsm.B
 		if err := doChunk(chunk); err != nil {
 			return err
 		}
+		w.yield()
 	}
 	return nil
 }

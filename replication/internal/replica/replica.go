@@ -131,7 +131,7 @@ func (r *Replica) doWithoutSync(w *Work) error {
 	case WorkHeirs:
 		return r.hints.retarget(w)
 	case WorkBuild:
-		return r.buildTrees(w.Entries)
+		return r.buildTrees(w)
 	case WorkKeepTree:
 		p := r.objects.lock(w.Part)
 		defer p.mu.Unlock()
@@ -143,7 +143,7 @@ func (r *Replica) doWithoutSync(w *Work) error {
 	case WorkDrop:
 		return r.tombstones.purge(w)
 	case WorkRelist:
-		return r.tombstones.reindexPartition(w.Part)
+		return r.tombstones.reindexPartition(w)
 	case WorkRecords:
 		return r.acceptor.recordPage(w)
 	case WorkTakeCopies:

@@ -41,7 +41,7 @@ func (st *objectStore) leafPage(w *Work) error {
 	}
 	it := st.store.Iter(lower, upper)
 	size := 0
-	for it.Next() {
+	for ; it.Next(); w.yield() {
 		key := it.Key()[DataHeadBytes:]
 		if !w.Leaves[ring.LeafOf(ring.KeyHash(key))] {
 			continue
@@ -69,6 +69,7 @@ func (st *objectStore) leafPage(w *Work) error {
 func (st *objectStore) readNamedObjects(w *Work) error {
 	size := 0
 	for _, e := range w.Entries {
+		w.yield()
 		o, data, err := st.read(w.Part, e.Key)
 		if err != nil {
 			return err

@@ -34,7 +34,7 @@ func (st *objectStore) hashObjects(w *Work) error {
 		return nil
 	}
 	it := st.store.Iter(dataSpan(w.Part, w.Lower, nil))
-	for it.Next() {
+	for ; it.Next(); w.yield() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
 		w.Result.Read += len(object)
 		if len(w.Value) == w.Limit*HashBytes || w.Result.Read > maxHashReadBytes {
@@ -70,7 +70,7 @@ func (st *objectStore) missingPage(w *Work) error {
 	w.After = w.Upper
 	it := st.store.Iter(dataSpan(w.Part, w.Lower, w.Upper))
 	size, mem := 0, Arena{}
-	for it.Next() {
+	for ; it.Next(); w.yield() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
 		w.Result.Read += len(object)
 		_, has := w.Sums[ring.EntryHash(key, version.DigestOf(object))]
@@ -92,7 +92,7 @@ func (st *objectStore) missingPage(w *Work) error {
 // it writes any, the partition's Merkle tree is not persisted until the next WorkKeepTree.
 func (wr *writer) receivePage(w *Work) error {
 	var b lsm.Batch
-	for rest := w.Entries; len(rest) > 0; {
+	for rest := w.Entries; len(rest) > 0; w.yield() {
 		taken, err := wr.receiveChunk(w, &b, rest)
 		if err != nil {
 			return err

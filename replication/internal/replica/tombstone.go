@@ -89,9 +89,10 @@ func (ti *tombstoneIndex) reindexKeys(part ring.Partition, keys ...[]byte) error
 
 // reindexPartition builds the tombstone index of a partition of which this node has become the
 // first owner.
-func (ti *tombstoneIndex) reindexPartition(part ring.Partition) error {
+func (ti *tombstoneIndex) reindexPartition(w *Work) error {
+	part := w.Part
 	it := ti.objects.store.Iter(DataRange(part))
-	err := ti.reindexFrom(part, it, func(_, object []byte) (bool, error) {
+	err := ti.reindexFrom(w, part, it, func(_, object []byte) (bool, error) {
 		o, err := version.DecodeObject(object)
 		return err == nil && o.Deleted(), nil // a corrupt object must not block other tombstones
 	})
@@ -107,11 +108,11 @@ func (ti *tombstoneIndex) reindexPartition(part ring.Partition) error {
 
 // reindexFrom calls visit for each object of it, an iterator over a partition, and closes it. The
 // keys that visit reports as tombstones are added to the index if they are missing. The first error
-// ends the iteration.
-func (ti *tombstoneIndex) reindexFrom(part ring.Partition, it StoreIter,
+// ends the iteration. It yields on behalf of w.
+func (ti *tombstoneIndex) reindexFrom(w *Work, part ring.Partition, it StoreIter,
 	visit func(key, object []byte) (isTombstone bool, err error)) (err error) {
 	var keys [][]byte
-	for err == nil && it.Next() {
+	for ; err == nil && it.Next(); w.yield() {
 		key, isTombstone := it.Key()[DataHeadBytes:], false
 		if isTombstone, err = visit(key, it.Value()); !isTombstone {
 			continue
@@ -136,6 +137,7 @@ func (ti *tombstoneIndex) page(w *Work) error {
 	it := ti.objects.store.Iter(lower, []byte{TombstonePrefix + 1})
 	all, size := w.Result.Entries, 0
 	for read := 0; it.Next(); read++ {
+		w.yield()
 		k := it.Key()
 		part, key := DecodePartition(k[1:]), k[DataHeadBytes:]
 		if read == maxIndexEntriesPerPage ||

@@ -115,6 +115,8 @@ type Work struct {
 	scratch *Scratch // memory for Result, or nil
 	encoded []byte   // the encoding of Object, if known; see SetMerge
 
+	yieldFunc func() // see SetYield
+
 	Result Result
 }
 

@@ -9,12 +9,11 @@ import (
 	"fmt"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"kvd/lsm"
 	"kvd/lsm/kv"
+	"kvd/replication/internal/background"
 	"kvd/replication/internal/replica"
-	"kvd/replication/internal/stats"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -224,9 +223,7 @@ func (s *Store) setPhase(self ring.NodeID, to phase) error {
 // Convert copies the data to the cluster layout, resuming where it last stopped. It returns true
 // when all data is copied, and false when the conversion was aborted and the copies are deleted.
 func (s *Store) Convert(ctx context.Context) (isGrown bool, err error) {
-	pace := s.newCopyThrottle()
-	for {
-		began := time.Now()
+	for task := s.background.NewTask(ctx, background.Transfer); ; task.Yield() {
 		n, err := s.ConvertPage(ctx)
 		switch {
 		case err != nil || ctx.Err() != nil:
@@ -235,44 +232,7 @@ func (s *Store) Convert(ctx context.Context) (isGrown bool, err error) {
 			return s.isCopied(), s.db.Apply(barrier, lsm.Sync)
 		}
 		s.conversion.copied.Add(int64(n))
-		pace.pause(ctx, began, int(s.conversion.moved.Swap(0)))
-	}
-}
-
-// copyThrottle limits a conversion to half of the time. While there are client requests, it slows
-// the conversion further as their latency requires.
-type copyThrottle struct {
-	throttle stats.Throttle
-	start    time.Time
-	requests func() stats.RequestTimes
-}
-
-func (s *Store) newCopyThrottle() *copyThrottle {
-	r := &copyThrottle{start: time.Now(), requests: s.requests}
-	if r.requests != nil {
-		r.throttle.IgnoreEarlier(r.requests())
-	}
-	return r
-}
-
-// pause sleeps after a page of the given size that began at the given time.
-func (r *copyThrottle) pause(ctx context.Context, began time.Time, bytes int) {
-	for isLonger := true; isLonger && ctx.Err() == nil; { // again if the throttle is paused
-		now := time.Now()
-		since := now.Sub(r.start)
-		pause := now.Sub(began)
-		if r.requests != nil {
-			r.throttle.ChargeTransfer(since, bytes)
-			if r.throttle.IsNewSecond(now.UnixMilli()) {
-				r.throttle.Update(since, now.UnixMilli(), r.requests())
-			}
-			pause = max(pause, r.throttle.Delay(since))
-		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(pause):
-		}
-		isLonger, began, bytes = r.throttle.IsPaused(), time.Now(), 0
+		s.throttle.ChargeTransfer(0, int(s.conversion.moved.Swap(0)))
 	}
 }
 

@@ -5,9 +5,9 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"time"
 
 	"kvd/lsm/kv"
+	"kvd/replication/internal/background"
 	"kvd/replication/internal/replica"
 	"kvd/replication/version"
 )
@@ -24,31 +24,41 @@ var errClockBack = errors.New("the system clock was set back")
 // Sweep purges expired values. passed returns a wall clock time that has certainly passed, in Unix
 // milliseconds, or 0 if the clock cannot be trusted.
 func (s *Store) Sweep(ctx context.Context, passed func() int64) error {
-	for d := replica.NewExpiryCursor(passed(), true); !d.IsDone(); {
-		began := time.Now()
-		if err := s.SweepChunk(ctx, d, SweepChunkSize, passed); err != nil {
+	task := s.background.NewTask(ctx, background.Reclaim)
+	for d := replica.NewExpiryCursor(passed(), true); !d.IsDone(); task.Yield() {
+		if d.Observe(passed()); d.IsOverdue() {
+			task.SetClass(background.Overdue)
+		}
+		if err := ctx.Err(); err != nil {
 			return err
 		}
-		late := time.Duration(passed()-d.Until) * time.Millisecond
-		select {
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-time.After(replica.SweepPause(time.Since(began), late)):
+		if err := s.sweepChunk(ctx, d, SweepChunkSize, passed, task.Yield); err != nil {
+			return err
 		}
 	}
 	return nil
 }
 
+// ObserveRequests keeps the baseline of the store's scheduler recent. Call it every few seconds.
+func (s *Store) ObserveRequests() { s.background.Observe() }
+
 // SweepChunk purges the expired values of the next objects of d, at most limit of them.
 func (s *Store) SweepChunk(ctx context.Context, d *replica.ExpiryCursor, limit int,
 	passed func() int64) error {
-	entries, err := d.NextEntries(replica.EngineStore{DB: s.db}, limit)
+	return s.sweepChunk(ctx, d, limit, passed, func() {})
+}
+
+// sweepChunk is SweepChunk for a background task. It calls yield only while writes are not blocked.
+func (s *Store) sweepChunk(ctx context.Context, d *replica.ExpiryCursor, limit int,
+	passed func() int64, yield func()) error {
+	entries, err := d.NextEntries(replica.EngineStore{DB: s.db}, limit, yield)
 	if err != nil {
 		return err
 	}
 	// Read the objects into the cache first, so that no write waits for the disk. Objects in an
 	// unreachable object store stay in the index.
 	entries = slices.DeleteFunc(entries, func(entry []byte) bool {
+		yield()
 		return !d.Prefetch(replica.EngineStore{DB: s.db}, s.lower(entry[replica.ExpiryHeadBytes:]))
 	})
 	purged := uint64(0)

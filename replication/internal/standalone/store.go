@@ -10,6 +10,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
+	"kvd/replication/internal/background"
 	"kvd/replication/internal/stats"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -19,8 +20,9 @@ import (
 type Store struct {
 	layout
 	db         *lsm.DB
-	free       func() (int64, error)     // see Options
-	requests   func() stats.RequestTimes // see Options
+	free       func() (int64, error) // see Options
+	background *background.Scheduler // of expiry and conversion
+	throttle   stats.Throttle        // counts the bytes of a conversion
 	conversion conversion
 	versions   versionState
 	expired    atomic.Uint64   // see ExpiredCount
@@ -32,7 +34,7 @@ type Options struct {
 	// Free returns the free disk space in bytes. If it is nil, a conversion does not check the
 	// space.
 	Free func() (int64, error)
-	// Requests returns the latencies of client requests, which throttle a conversion. It may be
+	// Requests returns the latencies of client requests, which steer background work. It may be
 	// nil.
 	Requests func() stats.RequestTimes
 	// Watch receives the keys of transactions. It may be nil if no transactions are run.
@@ -42,8 +44,9 @@ type Options struct {
 // Open returns the store of the user data in db. If an internal record cannot be read, the writes
 // that depend on it fail.
 func Open(db *lsm.DB, o Options) *Store {
-	s := &Store{db: db, layout: layoutOf(db.ApplicationID()), free: o.Free,
-		requests: o.Requests, watch: o.Watch}
+	s := &Store{db: db, layout: layoutOf(db.ApplicationID()), free: o.Free, watch: o.Watch}
+	s.background = background.New(
+		background.Sources{Requests: o.Requests, Transfers: s.throttle.Transfers})
 	if s.isObjects {
 		s.conversion.load(db)
 		s.versions.load(db)

@@ -2,6 +2,5 @@
 //
 // [Counters] count the requests of one kind and their latencies. A [KeyWatch] samples requests to
 // find hot keys and large keys. Both are safe for concurrent use and cheap enough to call for every
-// request. A [Throttle] uses the measured latencies to limit the rate of background data movement.
-// It is deterministic, and not safe for concurrent use.
+// request. A [Throttle] counts the bytes of partition transfers and enforces their maximum rate.
 package stats

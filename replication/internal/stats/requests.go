@@ -51,7 +51,7 @@ type Counters struct {
 }
 
 // bucketParts is the number of linear subdivisions of each bucket. A power-of-two bucket is too
-// coarse for the latency comparisons of Throttle.
+// coarse for the latency comparisons of the background scheduler.
 const bucketParts = 4
 
 // Record counts one completed request.
@@ -103,12 +103,6 @@ func (c *Counters) Snapshot(k wire.Kind) OpMetrics {
 
 // RequestTimes is a latency histogram of requests. It subdivides the buckets of [BucketBound].
 type RequestTimes [DurationBuckets * bucketParts]uint64
-
-func (t *RequestTimes) add(o *RequestTimes) {
-	for i := range t {
-		t[i] += o[i]
-	}
-}
 
 // Since returns the difference between t and an earlier histogram.
 func (t RequestTimes) Since(earlier *RequestTimes) RequestTimes {

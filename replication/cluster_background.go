@@ -1,0 +1,52 @@
+package replication
+
+import (
+	"kvd/replication/internal/background"
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
+	"kvd/replication/wire"
+)
+
+// newScheduler returns the scheduler for the background work of c, whose core must exist.
+func (c *Cluster) newScheduler() *background.Scheduler {
+	return background.New(background.Sources{
+		Transfers: c.core.env.Throttle.Transfers,
+		Requests: func() RequestTimes {
+			return c.node.RequestTimes(wire.KindRead, wire.KindWrite, wire.KindBatch,
+				wire.KindChange)
+		},
+	})
+}
+
+// schedule hands w to the scheduler if it is background work, unless the scheduler's queue is full.
+// If it returns false, w does not yield, so any goroutine may execute it.
+func (c *Cluster) schedule(w *Work) bool {
+	class, isBackground := backgroundClass(w)
+	if !isBackground {
+		return false
+	}
+	replica.SetYield(w, nil) // the core may submit a Work more than once
+	return c.background.Submit(class, func(t *background.Task) {
+		replica.SetYield(w, t.Yield)
+		c.do(w)
+	})
+}
+
+// backgroundClass returns the class in which w is scheduled. Work for which a client may be
+// waiting, such as the recovery of a Paxos acceptor, is not background work.
+func backgroundClass(w *Work) (class background.Class, isBackground bool) {
+	switch w.For {
+	case env.ForPull:
+		return background.Transfer, true
+	case env.ForSync, env.ForHandoff, env.ForRetarget, env.ForRelist, env.ForLeaving:
+		return background.Repair, true
+	case env.ForExpiry:
+		if w.Due.IsOverdue() {
+			return background.Overdue, true
+		}
+		return background.Reclaim, true
+	case env.ForCollect:
+		return background.Reclaim, true
+	}
+	return 0, false
+}

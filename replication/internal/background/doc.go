@@ -1,0 +1,12 @@
+// Package background schedules the background work of a node: partition transfers, repair, expiry
+// and tombstone garbage collection.
+//
+// Two mechanisms protect client requests. Work runs in short time slices, between which the process
+// polls the network, so that a request waits for at most one slice ([Task.Yield]). And each [Class]
+// of work has a share of the CPU time, which a controller derives from the latency of requests and
+// from the minimum transfer rate (controller.go). A node that serves hardly any requests has no
+// limit on the shares.
+//
+// The scheduler only delays work. It is not part of the deterministic core, to which scheduled work
+// looks like slow storage.
+package background

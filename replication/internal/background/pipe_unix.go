@@ -1,0 +1,48 @@
+//go:build unix
+
+package background
+
+import (
+	"os"
+	"syscall"
+)
+
+// pipe is a pipe whose read end is registered with the runtime's network poller.
+type pipe struct {
+	r, w *os.File
+	raw  syscall.RawConn // of r
+	buf  [1]byte
+}
+
+// openPipe returns nil if the process has no file descriptors to spare.
+func openPipe() *pipe {
+	r, w, err := os.Pipe()
+	if err != nil {
+		return nil
+	}
+	p := &pipe{r: r, w: w}
+	if p.raw, err = r.SyscallConn(); err != nil {
+		p.close()
+		return nil
+	}
+	return p
+}
+
+// roundTrip writes a byte, and reads it only once the runtime has reported it. It returns false if
+// that fails.
+func (p *pipe) roundTrip() bool {
+	var failed error
+	isWritten := false
+	err := p.raw.Read(func(fd uintptr) (isDone bool) {
+		if !isWritten {
+			_, failed = p.w.Write(p.buf[:])
+			isWritten = true
+			return failed != nil
+		}
+		_, failed = syscall.Read(int(fd), p.buf[:])
+		return true
+	})
+	return err == nil && failed == nil
+}
+
+func (p *pipe) close() { _, _ = p.r.Close(), p.w.Close() } // the pipe holds no data

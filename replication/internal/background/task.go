@@ -1,0 +1,90 @@
+package background
+
+import (
+	"context"
+	"time"
+)
+
+const (
+	// slice is how long a task runs before it lets the process poll the network.
+	slice = 250 * time.Microsecond
+	// idleSlice applies on a node without client requests, which may still serve other members.
+	idleSlice = time.Millisecond
+	// A poll that takes starvedPoll or longer shows that no processor is free. The task then gets a
+	// longer slice, up to the 10 ms after which Go would preempt it.
+	starvedPoll = 2 * time.Millisecond
+	maxSlice    = 10 * time.Millisecond
+)
+
+// Task is background work on one goroutine. It is not safe for concurrent use.
+type Task struct {
+	scheduler *Scheduler
+	ctx       context.Context
+	class     Class
+
+	began time.Time     // of the current slice
+	slice time.Duration // its length
+}
+
+// NewTask returns a task for work on the caller's goroutine, once the task may begin its first
+// slice. The task is no longer delayed when ctx is done. It needs no cleanup.
+func (s *Scheduler) NewTask(ctx context.Context, class Class) *Task {
+	t := &Task{scheduler: s, ctx: ctx, class: class}
+	t.beginSlice()
+	return t
+}
+
+// SetClass moves the task to another class.
+func (t *Task) SetClass(class Class) { t.class = class }
+
+// Yield returns immediately unless the task has used up its slice. It then parks the goroutine,
+// usually for a few milliseconds at most, but for half a second during a pause. The caller must
+// therefore hold nothing that requests need. Steps between calls should be shorter than 100 µs.
+func (t *Task) Yield() {
+	if time.Since(t.began) >= t.slice {
+		t.endSlice(time.Now())
+		t.beginSlice()
+	}
+}
+
+func (t *Task) endSlice(now time.Time) { t.scheduler.charge(t.class, now, now.Sub(t.began)) }
+
+// beginSlice waits until the share of the class allows more work, and then for the requests that
+// have already arrived.
+func (t *Task) beginSlice() {
+	wait, guaranteed := t.scheduler.admit(t.class, time.Now())
+	for wait > 0 && t.sleep(wait) {
+		wait, guaranteed = t.scheduler.admit(t.class, time.Now())
+	}
+	t.slice = sliceAfter(t.scheduler.poller.await(), guaranteed)
+	t.began = time.Now()
+}
+
+// sleep returns false if the task's context has ended.
+func (t *Task) sleep(d time.Duration) bool {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+	select {
+	case <-timer.C:
+		return true
+	case <-t.ctx.Done():
+		return false
+	}
+}
+
+// sliceAfter returns the length of a slice that follows a poll of the given duration. guaranteed is
+// the share to which the task is entitled, or 0 on an idle node.
+//
+// A slice stays shorter than the poll that earned it. A poll may have waited for the slice of
+// another task, so tasks would otherwise keep earning long slices from each other.
+func sliceAfter(polled time.Duration, guaranteed float64) time.Duration {
+	const maxRatio = 0.9
+	normal, ratio := slice, min(2*guaranteed, maxRatio)
+	if guaranteed == 0 {
+		normal, ratio = idleSlice, maxRatio
+	}
+	if polled < starvedPoll {
+		return normal
+	}
+	return max(normal, time.Duration(ratio*float64(min(polled, maxSlice))))
+}
