@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"runtime"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -40,7 +41,7 @@ type messageBuffer struct {
 
 const steppedCallers = 64
 
-func newSteppedCluster(t testing.TB, n int) *steppedCluster {
+func newSteppedCluster(t testing.TB, n int, buckets ...string) *steppedCluster {
 	s := &steppedCluster{t: t, place: simPlacement(n, 3, 0)}
 	for range steppedCallers {
 		s.deadlines = append(s.deadlines, time.Now().Add(hangTimeout))
@@ -60,7 +61,8 @@ func newSteppedCluster(t testing.TB, n int) *steppedCluster {
 		}
 		t.Cleanup(func() { _ = db.Close() })
 		c, err := NewCluster(db, ClusterOptions{Self: m.ID, Placement: s.place, Authority: 1,
-			Send: func(to ring.NodeID, _ Class, msg []byte) bool { return s.links[i][index[to]].send(msg) }})
+			Buckets: strings.Join(buckets, ","),
+			Send:    func(to ring.NodeID, _ Class, msg []byte) bool { return s.links[i][index[to]].send(msg) }})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -1,6 +1,7 @@
 package cas
 
 import (
+	"bytes"
 	"maps"
 	"slices"
 
@@ -39,10 +40,17 @@ type Lead struct {
 	lastID       uint64                // ID of the last Learn, Accept or Confirm
 	promised     []ring.NodeID         // acceptors that have promised Round
 	keys         map[string]*activeKey // keys with pending work
-	cache        map[string]Record     // current records of idle keys; valid for this round only
+	spare        []*activeKey          // released keys, kept for their buffers
+	cache        map[string]cachedKey  // records of idle keys; valid for this round only
 	cacheBytes   int                   // size of the keys and values added to cache
 	confirms     confirmBatch
 	off          ruleSwitches
+}
+
+// cachedKey is the current record of an idle key. It owns the memory of the value.
+type cachedKey struct {
+	name string // the key in Lead.cache, so that activating it allocates no new string
+	rec  Record
 }
 
 // ruleSwitches disable individual protocol rules, so that tests can show that each is necessary.
@@ -75,6 +83,10 @@ const (
 	maxRecordsPerRound = 1<<countBits - 1<<16
 	maxCacheBytes      = 64 << 10 // total size of the keys and values in Lead.cache
 	maxCacheEntryBytes = 4 << 10  // size of one key and its value
+
+	// A node has a Lead for each partition, so each keeps only small buffers for reuse.
+	maxSpareKeys    = 4
+	maxSpareEntries = 16 // capacity of a slice
 )
 
 // Begin starts Paxos phase 1 with a round higher than any that this node has seen. promised is the
@@ -96,13 +108,13 @@ func (l *Lead) End() {
 	}
 	c := l.confirms
 	l.confirms = confirmBatch{}
-	for name, k := range l.keys {
+	for _, k := range l.keys {
 		k.endRound(l)
-		l.releaseIfIdle(name, k)
+		l.releaseIfIdle(k)
 	}
 	all := slices.Concat(c.sent, c.next)
 	for i, name := range slices.Concat(c.sentKeys, c.nextKeys) {
-		k := l.activate(name)
+		k := l.activate([]byte(name))
 		k.queue = append(k.queue, all[i])
 	}
 }
@@ -110,9 +122,9 @@ func (l *Lead) End() {
 // Add queues a request for the key name. The request runs as soon as this node is the leader. now
 // is the wall clock in Unix milliseconds.
 func (l *Lead) Add(name []byte, r *Request, now int64) {
-	k := l.activate(string(name))
+	k := l.activate(name)
 	k.queue = append(k.queue, r)
-	l.advance(string(name), k, now)
+	l.advance(k, now)
 }
 
 // Unsent removes and returns the queued requests, which are not part of an outstanding or
@@ -122,7 +134,7 @@ func (l *Lead) Unsent() (requests []*Request) {
 		k := l.keys[name]
 		requests = append(requests, k.queue...)
 		k.queue = nil
-		l.releaseIfIdle(name, k)
+		l.releaseIfIdle(k)
 	}
 	return requests
 }
@@ -134,7 +146,7 @@ func (l *Lead) GiveUp() {
 		k := l.keys[name]
 		if k.unresolved != nil {
 			k.failInDoubt(l)
-			l.releaseIfIdle(name, k)
+			l.releaseIfIdle(k)
 		}
 	}
 }
@@ -148,10 +160,10 @@ func (l *Lead) Drop(isDropped func(key string) bool, why error) {
 				k.failInDoubt(l)
 			}
 			k.queue, k.inFlight = append(k.inFlight, k.queue...), nil
-			k.reject(l, name, why)
+			k.reject(l, why)
 		}
 	}
-	maps.DeleteFunc(l.cache, func(name string, _ Record) bool { return isDropped(name) })
+	maps.DeleteFunc(l.cache, func(name string, _ cachedKey) bool { return isDropped(name) })
 }
 
 // IsAsked reports whether a key has pending work.
@@ -164,9 +176,9 @@ func (l *Lead) IsBusy() bool { return len(l.keys)+len(l.confirms.sent) > 0 }
 // that have not responded. It also discards cancelled requests, and fails the keys for which no
 // quorum is possible.
 func (l *Lead) Again() {
-	for name, k := range l.keys {
+	for _, k := range l.keys {
 		k.queue = slices.DeleteFunc(k.queue, func(r *Request) bool { return r.IsGone })
-		l.releaseIfIdle(name, k)
+		l.releaseIfIdle(k)
 	}
 	if l.Round != 0 && !l.IsLeading {
 		l.send(Send{Message: Message{Kind: Promise, Holder: l.Holder}, But: l.promised})
@@ -175,12 +187,12 @@ func (l *Lead) Again() {
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		switch k := l.keys[name]; {
 		case k.quorumImpossible(l):
-			k.fail(l, name)
+			k.fail(l)
 		case k.justSent:
 			k.justSent = false
 		default:
 			k.resent = true
-			k.sendRequest(l, name)
+			k.sendRequest(l)
 		}
 	}
 	if c := &l.confirms; c.justSent {
@@ -190,7 +202,8 @@ func (l *Lead) Again() {
 	}
 }
 
-// Take processes a response from an acceptor. Responses for other rounds are ignored.
+// Take processes a response from an acceptor, and retains no part of it. Responses for other rounds
+// are ignored.
 func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 	l.highestRound = max(l.highestRound, m.Last)
 	if m.Round != l.Round || l.Round == 0 {
@@ -224,7 +237,7 @@ func (l *Lead) handlePromised(from ring.NodeID, m *Message, now int64) {
 	}
 	l.IsLeading = true
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
-		l.advance(name, l.keys[name], now)
+		l.advance(l.keys[name], now)
 	}
 }
 
@@ -242,66 +255,100 @@ func (l *Lead) sendConfirm() {
 		return
 	}
 	l.lastID++
-	*c = confirmBatch{id: l.lastID, justSent: true, sent: c.next, sentKeys: c.nextKeys}
+	c.id, c.justSent, c.responded = l.lastID, true, c.responded[:0]
+	c.sent, c.next, c.sentKeys, c.nextKeys = c.next, c.sent, c.nextKeys, c.sentKeys
 	l.send(Send{Message: Message{Kind: Confirm, ID: c.id}})
 }
 
 func (l *Lead) handleConfirmed(from ring.NodeID, m *Message) {
 	c := &l.confirms
-	if m.ID != c.id {
+	if m.ID != c.id || c.id == 0 {
 		return
 	}
 	if c.responded = appendUnique(c.responded, from); !l.Enough(c.responded) {
 		return
 	}
 	l.Done = append(l.Done, c.sent...)
-	*c = confirmBatch{next: c.next, nextKeys: c.nextKeys}
+	c.id, c.justSent, c.sent, c.sentKeys = 0, false, emptied(c.sent), emptied(c.sentKeys)
 	l.sendConfirm()
 }
 
 func (l *Lead) send(s Send) {
 	s.Round, s.Gen = l.Round, l.gen
+	s.But = append([]ring.NodeID(nil), s.But...) // the lists of acceptors are reused
 	l.Sends = append(l.Sends, s)
+}
+
+// Drained empties Sends and Done and keeps their memory, which the caller must no longer use.
+func (l *Lead) Drained() { l.Sends, l.Done = emptied(l.Sends), emptied(l.Done) }
+
+// emptied returns an empty slice that reuses the memory of s, unless s is large.
+func emptied[T any](s []T) []T {
+	if cap(s) > maxSpareEntries {
+		return nil
+	}
+	clear(s)
+	return s[:0]
 }
 
 // activate returns the state of a key. It creates the state if necessary, from the cache if
 // possible.
-func (l *Lead) activate(name string) *activeKey {
-	k := l.keys[name]
-	if k == nil {
-		if l.keys == nil {
-			l.keys = make(map[string]*activeKey)
-		}
-		k = &activeKey{}
-		l.keys[name] = k
-		if rec, ok := l.cache[name]; ok {
-			k.state, k.rec = known, rec
-			delete(l.cache, name)
-			l.cacheBytes -= len(name) + len(rec.Value)
-		}
+func (l *Lead) activate(name []byte) *activeKey {
+	k := l.keys[string(name)]
+	if k != nil {
+		return k
 	}
+	if last := len(l.spare) - 1; last >= 0 {
+		k, l.spare = l.spare[last], l.spare[:last]
+	} else {
+		k = new(activeKey)
+	}
+	if c, ok := l.cache[string(name)]; ok {
+		k.name, k.state, k.rec = c.name, known, c.rec
+		delete(l.cache, c.name)
+		l.cacheBytes -= len(name) + len(c.rec.Value)
+	} else {
+		k.name = string(name)
+	}
+	if l.keys == nil {
+		l.keys = make(map[string]*activeKey)
+	}
+	l.keys[k.name] = k
 	return k
 }
 
-// releaseIfIdle discards the state of a key without pending work and caches its record. The cache
-// is simply cleared when it is full, because any record can be learned again from the acceptors.
-func (l *Lead) releaseIfIdle(name string, k *activeKey) {
+// releaseIfIdle discards the state of a key without pending work and caches its record. It does
+// nothing if k has been released already. The next call of activate may reuse k for another key.
+func (l *Lead) releaseIfIdle(k *activeKey) {
 	isBusy := k.state == learning || k.state == accepting
-	if isBusy || len(k.queue) > 0 || k.unresolved != nil || l.keys[name] != k {
+	if isBusy || len(k.queue) > 0 || k.unresolved != nil || l.keys[k.name] != k {
 		return
 	}
-	delete(l.keys, name)
-	if k.state != known {
-		return
+	delete(l.keys, k.name)
+	if k.state == known {
+		l.cacheRecord(k)
 	}
-	size := len(name) + len(k.rec.Value)
+	if len(l.spare) < maxSpareKeys {
+		*k = activeKey{queue: emptied(k.queue), responded: k.responded[:0], votes: k.votes[:0]}
+		l.spare = append(l.spare, k)
+	}
+}
+
+// cacheRecord caches the current record of k. The cache is simply cleared when it is full, because
+// any record can be learned again from the acceptors.
+func (l *Lead) cacheRecord(k *activeKey) {
+	size := len(k.name) + len(k.rec.Value)
 	if size > maxCacheEntryBytes {
 		return
 	}
 	if l.cacheBytes += size; l.cacheBytes > maxCacheBytes || l.cache == nil {
-		l.cache, l.cacheBytes = make(map[string]Record), size
+		l.cache, l.cacheBytes = make(map[string]cachedKey), size
 	}
-	l.cache[name] = k.rec
+	rec := k.rec
+	if k.borrowsValue {
+		rec.Value = bytes.Clone(rec.Value)
+	}
+	l.cache[k.name] = cachedKey{k.name, rec}
 }
 
 // nextAt returns the position for the next record. A caller that uses it must increment l.count.

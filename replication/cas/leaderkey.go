@@ -11,6 +11,7 @@ import (
 // activeKey is the leader's state for a key with pending work. At most one Learn or Accept is
 // outstanding for a key, and client requests queue behind it.
 type activeKey struct {
+	name       string
 	state      keyState
 	id         uint64              // ID of the outstanding Learn or Accept
 	gen        uint64              // learning: the purge generation of the counted responses
@@ -27,6 +28,9 @@ type activeKey struct {
 	// resent is set once the message has been sent again. An acceptor that failed to store one copy
 	// of an Accept may still accept the other.
 	resent bool
+	// borrowsValue is set if rec.Value may be part of a request. Caching it would then retain more
+	// memory than the cache accounts for.
+	borrowsValue bool
 }
 
 type keyState uint8
@@ -64,7 +68,7 @@ func (k *activeKey) endRound(l *Lead) {
 
 // advance starts the next step for a key that has queued requests or an unresolved proposal, unless
 // a message for the key is outstanding.
-func (l *Lead) advance(name string, k *activeKey, now int64) {
+func (l *Lead) advance(k *activeKey, now int64) {
 	if !l.IsLeading || len(k.queue) == 0 && k.unresolved == nil {
 		return
 	}
@@ -76,7 +80,7 @@ func (l *Lead) advance(name string, k *activeKey, now int64) {
 	case unknown:
 		l.lastID++
 		k.state, k.id, k.gen, k.rec = learning, l.lastID, l.gen, Record{}
-		k.responded, k.votes, k.failed, k.justSent = nil, nil, nil, true
+		k.responded, k.votes, k.failed, k.justSent = k.responded[:0], k.votes[:0], nil, true
 		for _, r := range k.queue {
 			r.precedesLearn = true
 		}
@@ -85,15 +89,15 @@ func (l *Lead) advance(name string, k *activeKey, now int64) {
 				r.precedesLearn = true
 			}
 		}
-		k.sendRequest(l, name)
+		k.sendRequest(l)
 	case known:
-		k.decide(l, name, true, now)
+		k.decide(l, true, now)
 	}
 }
 
 // sendRequest sends the outstanding Learn or Accept to the acceptors that have not responded.
-func (k *activeKey) sendRequest(l *Lead, name string) {
-	m := Message{ID: k.id, Key: []byte(name)}
+func (k *activeKey) sendRequest(l *Lead) {
+	m := Message{ID: k.id, Key: []byte(k.name)}
 	switch k.state {
 	case learning:
 		m.Kind = Learn
@@ -107,30 +111,33 @@ func (k *activeKey) sendRequest(l *Lead, name string) {
 
 // handleResponse processes an acceptor's response to the outstanding Learn or Accept.
 func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now int64) {
-	name := string(m.Key)
 	switch {
 	case m.Verdict == Forgotten && k.state == accepting:
 		l.gen = max(l.gen, m.Gen)
-		l.send(Send{Message: Message{Kind: Accept, ID: k.id, Key: m.Key, Record: k.next}, To: from})
+		accept := Message{Kind: Accept, ID: k.id, Key: []byte(k.name), Record: k.next}
+		l.send(Send{Message: accept, To: from})
 	case m.Verdict == Failed:
 		k.failed = appendUnique(k.failed, from)
 		// If some acceptors have not responded yet, Lead.Again fails the key instead.
 		if k.quorumImpossible(l) && len(k.responded)+len(k.failed) >= len(l.Owners()) {
-			k.fail(l, name)
+			k.fail(l)
 		}
 	case m.Verdict != Done:
 	case m.Kind == Learned && k.state == learning:
 		k.handleLearned(l, from, m)
 		if l.Enough(k.responded) {
-			k.decide(l, name, l.Enough(k.votes), now)
+			k.decide(l, l.Enough(k.votes), now)
 		}
 	case m.Kind == Accepted && k.state == accepting:
 		if k.responded = appendUnique(k.responded, from); l.Enough(k.responded) {
-			k.rec, k.state = k.next, known
+			k.rec, k.state, k.borrowsValue = k.next, known, true
 			l.Done = append(l.Done, k.inFlight...)
+			if k.queue == nil {
+				k.queue = emptied(k.inFlight)
+			}
 			k.inFlight = nil
-			l.advance(name, k, now)
-			l.releaseIfIdle(name, k)
+			l.advance(k, now)
+			l.releaseIfIdle(k)
 		}
 	}
 }
@@ -148,7 +155,7 @@ func (k *activeKey) handleLearned(l *Lead, from ring.NodeID, m *Message) {
 	}
 	k.responded = appendUnique(k.responded, from)
 	if m.Record.At > k.rec.At {
-		k.rec, k.votes = m.Record, nil
+		k.rec, k.votes = m.Record, k.votes[:0]
 		k.rec.Value = bytes.Clone(m.Record.Value)
 	}
 	if m.Record.At == k.rec.At && m.IsVote {
@@ -160,11 +167,11 @@ func (k *activeKey) handleLearned(l *Lead, from ring.NodeID, m *Message) {
 // one record. isChosen reports whether k.rec is known to be chosen. If it is not, an earlier leader
 // may have left it on a minority, where a later read could miss it. It is therefore proposed again
 // before any client sees it.
-func (k *activeKey) decide(l *Lead, name string, isChosen bool, now int64) {
+func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 	k.state = known
 	if t := k.unresolved; t != nil {
 		if k.rec.Version == t.proposed && !isChosen {
-			k.propose(l, name, k.rec, nil)
+			k.propose(l, k.rec, nil)
 			return
 		}
 		isChosen = k.resolve(l) && isChosen
@@ -174,7 +181,7 @@ func (k *activeKey) decide(l *Lead, name string, isChosen bool, now int64) {
 		// Expiry is a deletion that the leader proposes. A leader that distrusts its clock must not
 		// propose it, because the value may still be live according to the other nodes.
 		if err := l.clockFault(); err != nil {
-			k.reject(l, name, err)
+			k.reject(l, err)
 			return
 		}
 		next = Record{At: l.nextAt(), Version: l.nextAt(), Deleted: true}
@@ -192,21 +199,22 @@ func (k *activeKey) decide(l *Lead, name string, isChosen bool, now int64) {
 		next = made
 	}
 	if next.At != k.rec.At || !isChosen && !l.off.noWriteBack {
-		k.propose(l, name, next, queue)
+		k.propose(l, next, queue)
 		return
 	}
 	for _, r := range queue {
 		if r.precedesLearn || l.off.readAlone || l.off.refuseAlone && r.Err != nil {
 			l.Done = append(l.Done, r)
 		} else {
-			l.confirm(name, r)
+			l.confirm(k.name, r)
 		}
 	}
-	l.releaseIfIdle(name, k)
+	k.queue = emptied(queue)
+	l.releaseIfIdle(k)
 }
 
 // propose sends an Accept for next. The requests are done once next is chosen.
-func (k *activeKey) propose(l *Lead, name string, next Record, requests []*Request) {
+func (k *activeKey) propose(l *Lead, next Record, requests []*Request) {
 	if next.At == k.rec.At { // re-proposal: keep the version, take a position in this round
 		next.At = l.nextAt()
 		l.count++
@@ -215,9 +223,9 @@ func (k *activeKey) propose(l *Lead, name string, next Record, requests []*Reque
 		}
 	}
 	l.lastID++
-	k.state, k.id, k.next, k.inFlight, k.responded = accepting, l.lastID, next, requests, nil
-	k.failed, k.justSent, k.resent = nil, true, false
-	k.sendRequest(l, name)
+	k.state, k.id, k.next, k.inFlight = accepting, l.lastID, next, requests
+	k.responded, k.failed, k.justSent, k.resent = k.responded[:0], nil, true, false
+	k.sendRequest(l)
 }
 
 // resolve determines the outcome of the unresolved proposal from the learned record:
@@ -268,7 +276,7 @@ func (k *activeKey) quorumImpossible(l *Lead) bool {
 }
 
 // fail fails all requests for the key when a quorum is impossible.
-func (k *activeKey) fail(l *Lead, name string) {
+func (k *activeKey) fail(l *Lead) {
 	owners, why := l.Owners(), l.Failure
 	if l.Failure = nil; why == nil {
 		why = &wire.UnavailableError{Need: len(owners)/2 + 1, Got: len(owners) - len(k.failed)}
@@ -283,12 +291,12 @@ func (k *activeKey) fail(l *Lead, name string) {
 		k.failInDoubt(l)
 	}
 	k.queue, k.inFlight = append(k.inFlight, k.queue...), nil
-	k.reject(l, name, why)
+	k.reject(l, why)
 }
 
 // reject fails all queued requests with why, or with an unknown outcome if their writes have been
 // proposed, and invalidates the state of the key.
-func (k *activeKey) reject(l *Lead, name string, why error) {
+func (k *activeKey) reject(l *Lead, why error) {
 	for _, r := range k.queue {
 		if r.Err = why; r.IsSent {
 			r.Err = &wire.InDoubtError{Need: 1}
@@ -296,5 +304,5 @@ func (k *activeKey) reject(l *Lead, name string, why error) {
 		l.Done = append(l.Done, r)
 	}
 	k.queue, k.state = nil, unknown
-	l.releaseIfIdle(name, k)
+	l.releaseIfIdle(k)
 }

@@ -3,6 +3,7 @@ package cas
 import (
 	"encoding/binary"
 	"errors"
+	"slices"
 
 	"kvd/replication/fields"
 	"kvd/replication/version"
@@ -59,7 +60,11 @@ func (m *Message) AppendTo(dst []byte) []byte {
 	if m.Record.At == 0 {
 		return fields.AppendField(dst, nil)
 	}
-	return fields.AppendField(dst, m.Record.Object().AppendTo(nil))
+	// Encode the object in place and then insert its length, which avoids a temporary buffer.
+	at := len(dst)
+	dst = m.Record.Object().AppendTo(dst)
+	var length [binary.MaxVarintLen64]byte
+	return slices.Insert(dst, at, binary.AppendUvarint(length[:0], uint64(len(dst)-at))...)
 }
 
 // DecodeMessage decodes the output of [Message.AppendTo]. Key and Record.Value alias b.
@@ -73,7 +78,8 @@ func DecodeMessage(b []byte) (m Message, err error) {
 	m.Gen, m.Last = d.Uvarint(), d.Uvarint()
 	m.Key = d.Field()
 	if object := d.Field(); len(object) > 0 {
-		o, err := version.DecodeObject(object)
+		var memory version.Arena
+		o, err := memory.DecodeObject(object)
 		ok := false
 		if m.Record, ok = RecordOf(o); err != nil || !ok {
 			d.Fail("no record")

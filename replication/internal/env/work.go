@@ -24,6 +24,8 @@ func (*Env) Reuse(w *replica.Work) {
 			*w = replica.Work{} // keep nothing alive
 			spareWork.Put(w)
 		}
+	case ForPaxos:
+		replica.ReusePaxosWork(w)
 	}
 }
 

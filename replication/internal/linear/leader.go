@@ -2,7 +2,6 @@ package linear
 
 import (
 	"errors"
-	"maps"
 	"slices"
 	"time"
 
@@ -36,9 +35,9 @@ func (lm *Mode) leadOf(part ring.Partition) *leadOp {
 	if l == nil {
 		l = &leadOp{mode: lm, id: lm.env.NewID(), part: part}
 		l.lead.Enough = func(nodes []ring.NodeID) bool {
-			holds := make([]ring.Held, len(nodes))
-			for i, id := range nodes {
-				holds[i] = ring.Held{Node: id, Owner: id}
+			holds := make([]ring.Held, 0, 4) // on the stack
+			for _, id := range nodes {
+				holds = append(holds, ring.Held{Node: id, Owner: id})
 			}
 			_, ok := lm.env.Place.Enough(part, ring.Quorum, holds)
 			return ok
@@ -56,18 +55,16 @@ func (l *leadOp) advance(e *env.Env) {
 	if l.lead.Round == 0 && l.lead.IsBusy() {
 		l.leadOrForward(e)
 	}
-	for len(l.lead.Sends)+len(l.lead.Done) > 0 {
-		sends, done := l.lead.Sends, l.lead.Done
-		l.lead.Sends, l.lead.Done = nil, nil
-		for i := range sends {
-			l.send(e, &sends[i])
-		}
-		for _, r := range done {
-			if op, isAsked := r.Of.(*casOp); isAsked {
-				op.done(e)
-			}
+	// These loops only emit effects, so they add nothing to Sends and Done.
+	for i := range l.lead.Sends {
+		l.send(e, &l.lead.Sends[i])
+	}
+	for _, r := range l.lead.Done {
+		if op, isAsked := r.Of.(*casOp); isAsked {
+			op.done(e)
 		}
 	}
+	l.lead.Drained()
 	switch isBusy := l.lead.IsBusy(); {
 	case !isBusy && l.isOp:
 		e.End(l.id)
@@ -146,22 +143,39 @@ func (l *leadOp) send(e *env.Env, s *cas.Send) {
 			l.mode.AskAcceptor(id, l.part, s.Message)
 		default:
 			if body == nil {
-				body = s.AppendTo(nil)
+				body = l.mode.encode(&s.Message)
 			}
 			e.Send(id, env.ClassRequest, &env.Message{Kind: env.MsgPaxos, Part: l.part, Body: body})
 		}
 	}
 }
 
-// AskAcceptor passes a leader's request to the local acceptor.
+// maxBodyBytes is the largest capacity of Mode.body.
+const maxBodyBytes = 16 << 10
+
+// encode returns the encoding of m, which is valid until the next call.
+func (lm *Mode) encode(m *cas.Message) []byte {
+	body := m.AppendTo(lm.body[:0])
+	if cap(body) <= maxBodyBytes {
+		lm.body = body
+	}
+	return body
+}
+
+// AskAcceptor passes a leader's request to the local acceptor. The key and the value of m must not
+// change afterwards.
 func (lm *Mode) AskAcceptor(from ring.NodeID, part ring.Partition, m cas.Message) {
-	lm.env.Do(&replica.Work{Kind: replica.WorkAnswer, For: env.ForPaxos, From: from, Part: part,
-		Key: m.Key, Question: &replica.PaxosRequest{Request: m}})
+	lm.ask(from, replica.NewPaxosWork(part, &m))
+}
+
+func (lm *Mode) ask(from ring.NodeID, w *replica.Work) {
+	w.For, w.From = env.ForPaxos, from
+	lm.env.Do(w)
 }
 
 // paxosMessage handles a leader's request or an acceptor's response.
 func (lm *Mode) paxosMessage(from ring.NodeID, m *env.Message) {
-	about, err := cas.DecodeMessage(append([]byte(nil), m.Body...))
+	about, err := cas.DecodeMessage(m.Body)
 	switch {
 	case err != nil || len(about.Key) > 0 && ring.PartitionOf(about.Key) != m.Part:
 		lm.env.Counts.Malformed++
@@ -169,7 +183,9 @@ func (lm *Mode) paxosMessage(from ring.NodeID, m *env.Message) {
 		lm.env.Link(from).Replied(lm.env.Now.Since)
 		lm.paxosResponse(from, m.Part, &about)
 	default:
-		lm.AskAcceptor(from, m.Part, about)
+		w := replica.NewPaxosWork(m.Part, &about)
+		w.Question.CopyRequest()
+		lm.ask(from, w)
 	}
 }
 
@@ -200,9 +216,10 @@ func (lm *Mode) acceptorResponded(w *replica.Work) {
 		return
 	}
 	lm.env.Send(w.From, env.ClassRequest, &env.Message{Kind: env.MsgPaxos, Part: w.Part,
-		Body: q.Response.AppendTo(nil)})
+		Body: lm.encode(&q.Response)})
 }
 
+// paxosResponse handles an acceptor's response, which is valid only during the call.
 func (lm *Mode) paxosResponse(from ring.NodeID, part ring.Partition, m *cas.Message) {
 	// The IDs of a leader's requests never collide with that of a promiseWaiter.
 	if op, ok := lm.env.Ops[m.ID].(promiseWaiter); ok {
@@ -231,10 +248,11 @@ func (lm *Mode) paxosResponse(from ring.NodeID, part ring.Partition, m *cas.Mess
 // RulesChanged fails the requests for keys whose bucket is no longer linearizable.
 func (lm *Mode) RulesChanged() {
 	isOver := func(key string) bool { return !lm.env.IsLinearizable([]byte(key)) }
-	for _, part := range slices.Sorted(maps.Keys(lm.leads)) {
-		l := lm.leads[part]
-		l.lead.Drop(isOver, lm.env.NotLinearizable())
-		l.advance(lm.env)
+	for _, l := range &lm.leads {
+		if l != nil {
+			l.lead.Drop(isOver, lm.env.NotLinearizable())
+			l.advance(lm.env)
+		}
 	}
 }
 

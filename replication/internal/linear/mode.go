@@ -14,15 +14,16 @@ type Mode struct {
 	env  *env.Env
 	gate env.Gate
 
-	leads     map[ring.Partition]*leadOp
+	leads     [ring.Partitions]*leadOp       // nil until a partition has had a request
 	leaders   map[ring.Partition]ring.NodeID // last reported leader of each partition
 	acceptors acceptorRecovery
+	body      []byte // see encode
 }
 
 // New returns the linearizable mode of a node.
 func New(e *env.Env, g env.Gate) *Mode {
 	e.Replica.SetDisk(e.Config.Disk)
-	return &Mode{env: e, gate: g, leads: make(map[ring.Partition]*leadOp),
+	return &Mode{env: e, gate: g,
 		leaders:   make(map[ring.Partition]ring.NodeID),
 		acceptors: acceptorRecovery{ops: make(map[ring.Partition]*acceptorRecoveryOp)}}
 }
@@ -48,12 +49,12 @@ func (lm *Mode) Tick() time.Duration {
 	return lm.nextAcceptorRecovery()
 }
 
-// Leads iterates over the leader state of this node's partitions, in no particular order, for
-// tests. The second value reports whether the leader is registered as an operation.
+// Leads iterates over the leader state of this node's partitions, for tests. The second value
+// reports whether the leader is registered as an operation.
 func Leads(lm *Mode) iter.Seq2[*cas.Lead, bool] {
 	return func(yield func(*cas.Lead, bool) bool) {
 		for _, l := range lm.leads {
-			if !yield(&l.lead, l.isOp) {
+			if l != nil && !yield(&l.lead, l.isOp) {
 				return
 			}
 		}

@@ -2,6 +2,7 @@ package linear
 
 import (
 	"fmt"
+	"sync"
 	"time"
 
 	"kvd/replication/cas"
@@ -27,7 +28,12 @@ type casOp struct {
 	to       ring.NodeID  // set while it is forwarded
 	sending  uint64       // ID of the forwarded message, which is executed only once
 	sent     time.Duration
+	local    cas.Request // the memory of request
 }
+
+// casOps recycles the operations that a local leader has completed. Other operations are left to
+// the garbage collector, because the leader may still hold their request.
+var casOps = sync.Pool{New: func() any { return new(casOp) }}
 
 const (
 	casPause = 10 * time.Millisecond // before a request looks for a leader again
@@ -56,8 +62,9 @@ func (lm *Mode) Start(from env.Origin, op wire.Op, raw []byte, deadline time.Dur
 		lm.env.Reject(from, err)
 		return
 	}
-	r := &casOp{mode: lm, id: lm.env.NewID(), from: from, op: op, raw: raw,
-		part: ring.PartitionOf(op.Key), began: lm.env.Now.Since, deadline: deadline}
+	r := casOps.Get().(*casOp)
+	r.mode, r.id, r.from, r.op, r.raw = lm, lm.env.NewID(), from, op, raw
+	r.part, r.began, r.deadline = ring.PartitionOf(op.Key), lm.env.Now.Since, deadline
 	lm.env.Begin(r.id, r)
 	r.route(lm.env)
 }
@@ -110,9 +117,10 @@ func (lm *Mode) leaderOf(part ring.Partition) ring.NodeID {
 	return ""
 }
 
-// route executes the request locally, forwards it to the leader, or redirects its sender.
+// route executes the request locally, forwards it to the leader, or redirects its sender. The local
+// leader must not hold the request. r may have been recycled when route returns.
 func (r *casOp) route(e *env.Env) {
-	e.End(r.sending)
+	r.endForward(e)
 	r.request, r.to = nil, ""
 	to := r.mode.leaderOf(r.part)
 	switch {
@@ -145,7 +153,8 @@ func (r *casOp) begin(e *env.Env) {
 		r.respond(e, wire.AppendOpError(nil, err, true))
 		return
 	}
-	r.request = &cas.Request{IsRead: r.op.Kind == wire.KindRead, Make: r.op.Make, Ends: ends, Of: r}
+	r.local = cas.Request{IsRead: r.op.Kind == wire.KindRead, Make: r.op.Make, Ends: ends, Of: r}
+	r.request = &r.local
 	r.wakeIn(e, env.ProbeInterval)
 	l := r.mode.leadOf(r.part)
 	l.lead.Add(r.op.Key, r.request, e.Clocks.ExpiryTime())
@@ -163,6 +172,13 @@ func (r *casOp) forward(e *env.Env, to ring.NodeID) {
 	e.Send(to, env.ClassRequest, &env.Message{Kind: env.MsgForward, ID: r.sending,
 		Millis: uint64(left / time.Millisecond), Body: r.raw})
 	r.wakeIn(e, leaderCheckInterval)
+}
+
+// endForward ignores any further response to the forwarded request.
+func (r *casOp) endForward(e *env.Env) {
+	if r.sending != 0 {
+		e.End(r.sending)
+	}
 }
 
 // Forwarded handles the response to the forwarded request.
@@ -260,7 +276,10 @@ func (r *casOp) fail(e *env.Env) {
 	r.respond(e, wire.AppendOpError(nil, &wire.UnavailableError{Need: need}, true))
 }
 
-// done responds with the outcome that the local leader has reached.
+// outcomeHeadBytes is enough for a response to a read or a write, without the value.
+const outcomeHeadBytes = 48
+
+// done responds with the outcome that the local leader has reached, and recycles r.
 func (r *casOp) done(e *env.Env) {
 	q := r.request
 	if q == nil || q.IsGone {
@@ -273,21 +292,25 @@ func (r *casOp) done(e *env.Env) {
 			q.Err = ErrNotAsRead
 		}
 	}
+	response := make([]byte, 0, outcomeHeadBytes+len(q.Outcome.Value))
 	switch {
 	case q.Err != nil:
-		r.respond(e, wire.AppendOpError(nil, q.Err, true))
+		response = wire.AppendOpError(response, q.Err, true)
 	case r.op.Kind == wire.KindRead:
 		detail := wire.Detail{Revision: q.Revision, Now: e.Clocks.ExpiryTime()}
-		r.respond(e, detail.AppendTo(wire.AppendReadOutcome(nil, &r.op, &q.Outcome), &r.op))
+		response = detail.AppendTo(wire.AppendReadOutcome(response, &r.op, &q.Outcome), &r.op)
 	case r.op.Kind == wire.KindWrite:
-		r.respond(e, wire.AppendWriteOutcome(nil, &q.Outcome))
+		response = wire.AppendWriteOutcome(response, &q.Outcome)
 	default:
-		r.respond(e, wire.AppendOutcome(nil, &q.Outcome))
+		response = wire.AppendOutcome(response, &q.Outcome)
 	}
+	r.respond(e, response)
+	*r = casOp{}
+	casOps.Put(r)
 }
 
 func (r *casOp) respond(e *env.Env, response []byte) {
 	e.End(r.id)
-	e.End(r.sending)
+	r.endForward(e)
 	e.Respond(r.from, response)
 }

@@ -56,6 +56,13 @@ func (s *promiseState) set(p cas.Pledge) {
 	s.canVote.Store(p.Whole)
 }
 
+// update calls set if the promise has changed. Most requests do not change it.
+func (s *promiseState) update(p cas.Pledge) {
+	if p != s.promise {
+		s.set(p)
+	}
+}
+
 // markDurable notes that a promise is durable.
 func (s *promiseState) markDurable(round uint64) {
 	for {
@@ -106,12 +113,6 @@ func (a *acceptor) putPromise(b *lsm.Batch, part ring.Partition, p *cas.Pledge) 
 	b.Put(PromiseKey(part), p.AppendTo(binary.BigEndian.AppendUint64(nil, a.disk)))
 }
 
-// PaxosRequest is a partition leader's request to this acceptor, and its response.
-type PaxosRequest struct {
-	Request, Response cas.Message
-	NeedsSync         bool // the response must wait for a sync of the store
-}
-
 // RecordOf decodes the Paxos record in the object of key.
 func RecordOf(o version.Object, key []byte) (cas.Record, error) {
 	rec, ok := cas.RecordOf(o)
@@ -131,15 +132,17 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 		return false, err
 	}
 	defer p.mu.Unlock()
-	m := &w.Question.Request
-	var old version.Object
+	UseScratch(w)
+	defer ReleaseScratch(w)
+	q, m := w.Question, &w.Question.Request
+	c := change{key: w.Key}
 	var have cas.Record
 	if len(w.Key) > 0 {
 		if !a.objects.isPaxos(w.Key) {
 			return false, ErrBucketClosed // the request predates a change of the bucket's rule
 		}
-		if old, _, err = a.objects.readFor(w, w.Key); err == nil {
-			have, err = RecordOf(old, w.Key)
+		if c.old, c.stored, err = a.objects.readFor(w, w.Key); err == nil {
+			have, err = RecordOf(c.old, w.Key)
 		}
 		if err != nil {
 			return false, err
@@ -148,27 +151,47 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 	state := &a.parts[w.Part]
 	promise := state.promise
 	response, next, isBinding := promise.Answer(m, have)
-	var b lsm.Batch
-	if isBinding && promise != state.promise {
-		a.putPromise(&b, w.Part, &promise)
-	}
 	if next.At != have.At {
+		// Decoding places the object in the Scratch; next.Object() would escape to the heap.
 		object := next.Object()
-		w.Result.Encoded = object.AppendTo(nil)
-		b.Put(DataKey(w.Part, w.Key), w.Result.Encoded)
-		a.objects.updateIndexes(&b, w.Part, w.Key, &old, &object)
-		err = a.apply(w, &b, []change{{key: w.Key, old: old, next: object}}, promise)
-	} else if b.Len() > 0 {
-		err = a.objects.applyFor(w, &b)
+		c.object = object.AppendTo(w.scratch.alloc(object.BytesMost()))
+		if c.next, err = w.scratch.arena().DecodeObject(c.object); err != nil {
+			return false, err
+		}
 	}
-	if !isVisible(err) {
-		return false, err
+	if storesPromise := isBinding && promise != state.promise; storesPromise || c.object != nil {
+		if err = a.store(w, &c, promise, storesPromise); !isVisible(err) {
+			return false, err
+		}
 	}
-	state.set(promise) // a promise that may be in the store is binding
+	state.update(promise) // a promise that may be in the store is binding
 	isUnsynced := m.Kind == cas.Learn && state.synced.Load() < m.Round
-	w.Question.Response = response
-	w.Question.NeedsSync = isBinding || isUnsynced && response.Verdict == cas.Done
-	return w.Question.NeedsSync, err
+	response.Record.Value = q.keep(response.Record.Value) // it is in the Scratch
+	q.Response = response
+	q.NeedsSync = isBinding || isUnsynced && response.Verdict == cas.Done
+	return q.NeedsSync, err
+}
+
+// store atomically writes c.object, unless it is nil, and the promise, if storesPromise is set. The
+// caller holds the partition's lock.
+func (a *acceptor) store(w *Work, c *change, promise cas.Pledge, storesPromise bool) (err error) {
+	b := writeBatches.Get().(*lsm.Batch)
+	b.Reset()
+	if storesPromise {
+		a.putPromise(b, w.Part, &promise)
+	}
+	if c.object == nil {
+		err = a.objects.applyFor(w, b)
+	} else {
+		name := AppendDataKey(w.scratch.alloc(DataHeadBytes+len(w.Key)), w.Part, w.Key)
+		b.Put(name, c.object)
+		a.objects.updateIndexes(b, w.Part, w.Key, &c.old, &c.next)
+		err = a.apply(w, b, []change{*c}, promise)
+	}
+	if b.Bytes() <= MaxInlineBytes {
+		writeBatches.Put(b)
+	}
+	return err
 }
 
 // apply applies b, which holds the changes and the promise. The promise is binding as soon as it
@@ -178,7 +201,7 @@ func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, promise cas.Pl
 	a.trees.stage(b, w.Part, changes)
 	err := a.objects.applyFor(w, b)
 	if isVisible(err) {
-		a.parts[w.Part].set(promise)
+		a.parts[w.Part].update(promise)
 		a.objects.written.Add(uint64(len(changes)))
 		a.trees.commit(w.Part, changes, w.WallMillis)
 	}

@@ -1,0 +1,86 @@
+package cas
+
+import (
+	"bytes"
+	"slices"
+	"testing"
+
+	"kvd/replication/fields"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// pairOfAcceptors responds to the messages of a Lead about one key.
+type pairOfAcceptors struct {
+	lead    Lead
+	pledges [2]Pledge
+	records [2]Record
+}
+
+func newPairOfAcceptors() *pairOfAcceptors {
+	p := &pairOfAcceptors{pledges: [2]Pledge{{Whole: true}, {Whole: true}},
+		lead: Lead{Holder: 7, Enough: func(ids []ring.NodeID) bool { return len(ids) > 1 }}}
+	p.lead.Begin(0)
+	p.settle()
+	return p
+}
+
+func (p *pairOfAcceptors) respond(i int, m *Message) {
+	var response Message
+	response, p.records[i], _ = p.pledges[i].Answer(m, p.records[i])
+	p.lead.Take(names[i], &response, 0)
+}
+
+func (p *pairOfAcceptors) settle() {
+	for len(p.lead.Sends) > 0 {
+		sends := slices.Clone(p.lead.Sends)
+		p.lead.Drained()
+		for _, s := range sends {
+			p.respond(0, &s.Message)
+			p.respond(1, &s.Message)
+		}
+	}
+}
+
+// A value may be a small part of a large request, which the cache must not keep alive.
+func TestCacheDoesNotRetainRequests(t *testing.T) {
+	p, value := newPairOfAcceptors(), []byte("value")
+	p.lead.Add(keyNames[0], &Request{Make: wire.Change{Value: value}}, 0)
+	p.settle()
+	cached := p.lead.cache[string(keyNames[0])].rec.Value
+	if !bytes.Equal(cached, value) || &cached[0] == &value[0] {
+		t.Errorf("the cache has %q at %p, and the request %q at %p", cached, cached, value, value)
+	}
+}
+
+// The acceptors that a resent message skips must not change when the key's state is reused.
+func TestSendOutlivesTheStateOfItsKey(t *testing.T) {
+	p := newPairOfAcceptors()
+	p.lead.Add(keyNames[0], &Request{IsRead: true}, 0)
+	learn := p.lead.Sends[0].Message
+	p.respond(0, &learn)
+	p.lead.Again()
+	p.lead.Again()
+	resent := p.lead.Sends[1]
+	p.respond(1, &learn)
+	p.lead.Add(keyNames[1], &Request{IsRead: true}, 0)
+	p.respond(1, &p.lead.Sends[2].Message)
+	if !slices.Equal(resent.But, []ring.NodeID{names[0]}) || !bytes.Equal(resent.Key, keyNames[0]) {
+		t.Errorf("the message for key %q skips %v", resent.Key, resent.But)
+	}
+}
+
+// The object is an ordinary field, whatever the size of its length and of the buffer.
+func TestObjectIsEncodedAsField(t *testing.T) {
+	for _, size := range []int{0, 90, 110, 128, 16300, 16400} {
+		m := Message{Kind: Accept, Round: 1, Key: []byte("k")}
+		want := m.AppendTo([]byte("head"))
+		m.Record = Record{At: makeAt(1, 1), Version: makeAt(1, 1), Value: bytes.Repeat([]byte("v"), size)}
+		want = fields.AppendField(want[:len(want)-1], m.Record.Object().AppendTo(nil))
+		for _, capacity := range []int{0, len(want) - 1, len(want)} {
+			if got := m.AppendTo(append(make([]byte, 0, capacity), "head"...)); !bytes.Equal(got, want) {
+				t.Errorf("value of %d bytes, buffer of %d: the encodings differ", size, capacity)
+			}
+		}
+	}
+}

@@ -1,0 +1,63 @@
+package replica
+
+import (
+	"sync"
+
+	"kvd/replication/cas"
+	"kvd/replication/ring"
+)
+
+// PaxosRequest is a partition leader's request to this acceptor, and its response.
+type PaxosRequest struct {
+	Request, Response cas.Message
+	NeedsSync         bool // the response must wait for a sync of the store
+
+	work Work   // its Question is this request
+	kept []byte // the bytes that keep has copied
+}
+
+// maxKeptBytes is the largest capacity of PaxosRequest.kept that is recycled.
+const maxKeptBytes = 8 << 10
+
+var paxosRequests = sync.Pool{New: func() any { return new(PaxosRequest) }}
+
+// NewPaxosWork returns a WorkAnswer for the request m. The key and the value of m must not change
+// while the Work is in use, unless the caller calls [PaxosRequest.CopyRequest].
+func NewPaxosWork(part ring.Partition, m *cas.Message) *Work {
+	q := paxosRequests.Get().(*PaxosRequest)
+	w := &q.work
+	q.Request, w.Kind, w.Part, w.Key, w.Question = *m, WorkAnswer, part, m.Key, q
+	return w
+}
+
+// CopyRequest replaces the key and the value of the request with copies that q owns.
+func (q *PaxosRequest) CopyRequest() {
+	m := &q.Request
+	m.Key, m.Record.Value = q.keep(m.Key), q.keep(m.Record.Value)
+	q.work.Key = m.Key
+}
+
+// keep returns a copy of b that is valid until q is recycled.
+func (q *PaxosRequest) keep(b []byte) []byte {
+	if len(b) == 0 {
+		return nil
+	}
+	at := len(q.kept)
+	q.kept = append(q.kept, b...)
+	return q.kept[at:len(q.kept):len(q.kept)]
+}
+
+// ReusePaxosWork recycles a Work from NewPaxosWork if the event that has just been handled was its
+// last. The caller must not use w afterwards. The memory is zeroed, so that such a use fails in
+// tests.
+func ReusePaxosWork(w *Work) {
+	q := w.Question
+	if q.NeedsSync && !w.Result.Durable || cap(q.kept) > maxKeptBytes {
+		return
+	}
+	kept := q.kept
+	clear(kept)
+	*q = PaxosRequest{}
+	q.kept = kept[:0]
+	paxosRequests.Put(q)
+}
