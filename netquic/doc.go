@@ -50,6 +50,11 @@
 // over long-lived streams, by default one stream on one connection. Concurrent requests share
 // system calls, so throughput grows with concurrency.
 //
+// On a busy connection, requests are held while an earlier batch awaits its responses, for at most
+// 10 ms, and are then sent together. A connection is busy if several requests are in flight and
+// its packets wait for a CPU at either end. Responses and lone requests are never held. Peer
+// messages are held only if [PeerOptions].Classify identifies them as requests.
+//
 // The server first offers each request to the handler's TryCall method, on the goroutine that reads
 // the stream. A request that would block goes to Call on a pooled goroutine, unless the handler
 // accepts it as a [Deferrer] or a [Starter].

@@ -144,6 +144,7 @@ func (l *peerStream) deliver() error {
 	}
 	if len(l.batch) > 0 {
 		l.c.p.h.HandlePeer(l.c.name, l.batch)
+		l.c.p.noteResponses(l.c.name, l.batch)
 		l.c.p.counters.received.Add(uint64(len(l.batch)))
 		clear(l.batch) // it may be the last reference to a large buffer
 	}

@@ -212,6 +212,7 @@ func newPeerLink(pr *peer, qc *quic.Conn) (*peerLink, error) {
 		l.streams[i].limit = pr.p.s.o.FrameTimeout
 		l.streams[i].stall = stoppedTimer(func() { l.close(ReasonSlowReader, "") })
 	}
+	l.streams[Request].enableHolding(queueingDelay(qc))
 	if qc.ConnectionState().SupportsDatagrams.Remote {
 		l.gossip = make(chan []byte, gossipQueue)
 	}
@@ -251,7 +252,8 @@ func (l *peerLink) send(class Class, msg []byte) bool {
 	case class == Bulk:
 		return l.streams[1].tryMessage(kindMessage, msg, l.budget[1])
 	case class == Request || l.gossip == nil || messageBytes+len(msg) > gossipBytes:
-		return l.streams[0].tryMessage(kindMessage, msg, l.budget[0])
+		t, id := l.pr.p.o.Classify(msg)
+		return l.streams[0].tryTyped(kindMessage, msg, l.budget[0], t, id)
 	}
 	select {
 	case l.gossip <- appendMessage(nil, kindMessage, msg):

@@ -3,6 +3,7 @@ package netquic
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -56,6 +57,11 @@ type PeerOptions struct {
 	// IdleTimeout closes the connection to a peer from which nothing has arrived for this long. An
 	// idle connection sends a keep-alive within a third of it. Default 5 s.
 	IdleTimeout time.Duration
+	// Classify returns the type of a message, and the ID that a request shares with its response.
+	// It lets a busy connection send requests of the class Request in larger batches. It is called
+	// concurrently, for outgoing and incoming messages, and must accept any bytes. IDs need not be
+	// unique, and a request need not get a response. By default, every message is a OneWayMessage.
+	Classify func(msg []byte) (t MessageType, id uint64)
 }
 
 const (
@@ -96,6 +102,9 @@ func (s *Server) StartPeers(o PeerOptions, h PeerHandler) (*Peers, error) {
 	orDefault(&o.RequestBytes, 8<<20)
 	orDefault(&o.BulkBytes, 8<<20)
 	orDefault(&o.IdleTimeout, 5*time.Second)
+	if o.Classify == nil {
+		o.Classify = func([]byte) (MessageType, uint64) { return OneWayMessage, 0 }
+	}
 	p := &Peers{s: s, o: o, h: h, incoming: map[string]*peerConn{},
 		ending: map[string]<-chan struct{}{}}
 	if err := p.check(o.Peers); err != nil {
@@ -138,6 +147,27 @@ func (p *Peers) Send(to string, class Class, msg []byte) bool {
 		p.counters.dropped[class].Add(1)
 	}
 	return sent
+}
+
+// noteResponses releases the requests that are held for a peer if msgs, which came from that peer,
+// include the awaited response.
+func (p *Peers) noteResponses(from string, msgs [][]byte) {
+	pr := p.list.Load().byName[from]
+	if pr == nil {
+		return
+	}
+	l := pr.current.Load()
+	if l == nil {
+		return
+	}
+	w := l.streams[Request]
+	marker := w.marker()
+	for _, msg := range slices.Backward(msgs) { // the marker was the last request of its batch
+		if t, id := p.o.Classify(msg); t == ResponseMessage && id == marker {
+			w.answered(id)
+			return
+		}
+	}
 }
 
 // accept registers an incoming peer connection whose certificate the handshake has verified.

@@ -39,6 +39,7 @@ func newSession(c *Client, qc *quic.Conn) (*session, error) {
 		l := &clientStream{s: s}
 		l.in = newFrameReader(stream, clientSide, c.o.MaxFrameBytes)
 		l.out = newGroupWriter(stream, &s.waiting)
+		l.out.enableHolding(queueingDelay(qc))
 		l.slots.Store(new([]*call))
 		s.streams = append(s.streams, l)
 	}
@@ -146,10 +147,19 @@ func (l *clientStream) begin(ctx context.Context, deadline time.Time, req, dst [
 	k.batch, k.offset = w.taken, len(w.out)
 	k.state.Store(k.id)
 	l.s.waiting.Add(1)
-	w.out = appendRequest(w.out, k.id, millisLeft(deadline), req)
-	w.sends++
-	w.work.Signal()
+	millis := millisLeft(deadline)
+	w.out = appendRequest(w.out, k.id, millis, req)
+	w.queuedLocked(requestType(millis), k.id)
 	return k, nil
+}
+
+// requestType returns the type of a request with a timeout in milliseconds. A request is sent
+// immediately if a hold could use up a significant part of its timeout.
+func requestType(millis uint32) MessageType {
+	if time.Duration(millis)*time.Millisecond < 10*maxHold {
+		return OneWayMessage
+	}
+	return RequestMessage
 }
 
 // slotLocked returns a free slot, or nil if all maxSlots are in use.
@@ -254,6 +264,7 @@ func (l *clientStream) read() {
 	defer l.s.c.wg.Done()
 	for {
 		_, err := l.in.fill()
+		marker, isAnswered := l.out.marker(), false
 		for err == nil {
 			var f frame
 			var ok bool
@@ -261,6 +272,10 @@ func (l *clientStream) read() {
 				break
 			}
 			l.deliver(f)
+			isAnswered = isAnswered || f.id == marker
+		}
+		if isAnswered {
+			l.out.answered(marker)
 		}
 		if err != nil {
 			l.ended(err)

@@ -13,14 +13,17 @@ const (
 	// Maximum size of one Write, which must complete within groupWriter.limit.
 	writeBytes = 256 << 10
 
-	gatherYields   = 2 // maximum number of yields before a batch is taken
-	longYield      = time.Millisecond
+	gatherYields = 2 // maximum number of yields before a batch is taken
+	// longYield is nearly the time slice of a CPU-bound goroutine. Shorter yields are normal under
+	// load, when gathering saves the most.
+	longYield      = 8 * time.Millisecond
 	noYieldBatches = 64 // batches taken without yielding after a yield that exceeded longYield
 )
 
 // groupWriter batches the frames that many goroutines send on one stream. Senders append to out.
 // The writer goroutine takes everything that is queued and writes it while the next batch
-// accumulates. Under load, many small frames therefore share a packet and a system call.
+// accumulates. Under load, many small frames therefore share a packet and a system call. A stream
+// that carries requests may also hold them for a larger batch; see batchClock.
 //
 // Senders never write to the stream themselves, even if that would not block. In benchmarks, that
 // gained only 3% for the GETs of a single caller, and nothing for PUTs or for more callers.
@@ -40,6 +43,7 @@ type groupWriter struct {
 	noYield int    // batches to take without a yield
 	taken   uint64 // number of batches taken; a frame of batch n is unsent while n == taken
 	state   writerState
+	hold    holdState
 
 	small, large sendQuota // bound the size of out; see quotaFor
 }
@@ -67,6 +71,7 @@ func (w *groupWriter) run() error {
 		for len(w.out) == 0 && w.state == writerOpen {
 			w.work.Wait()
 		}
+		w.holdLocked()
 		w.gatherLocked()
 		if w.state == writerDead {
 			w.mu.Unlock()
@@ -100,6 +105,7 @@ func (w *groupWriter) run() error {
 func (w *groupWriter) takeLocked() []byte {
 	batch := w.out
 	w.last = w.sends
+	w.hold.take()
 	w.out, w.spare, w.sends = w.spare[:0], nil, 0
 	w.taken++
 	w.writing = len(batch)
@@ -211,6 +217,11 @@ func (w *groupWriter) queue(b []byte, quota *sendQuota, taken int64) {
 // would hold more than budget bytes, including the batch that is being written. An empty writer
 // accepts one message of any size.
 func (w *groupWriter) tryMessage(kind byte, msg []byte, budget int) bool {
+	return w.tryTyped(kind, msg, budget, OneWayMessage, 0)
+}
+
+// tryTyped is tryMessage for a message with the given type and ID.
+func (w *groupWriter) tryTyped(kind byte, msg []byte, budget int, t MessageType, id uint64) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	held := len(w.out) + w.writing
@@ -218,8 +229,7 @@ func (w *groupWriter) tryMessage(kind byte, msg []byte, budget int) bool {
 		return false
 	}
 	w.out = appendMessage(w.out, kind, msg)
-	w.sends++
-	w.work.Signal()
+	w.queuedLocked(t, id)
 	return true
 }
 

@@ -325,7 +325,8 @@ func (c *memberStartup) start(o replication.ClusterOptions) (*servedNode, error)
 	n.removed = make(chan error, 2) // one each for watchMembership and announceAddress
 	n.background = append(n.background, c.watchCertificate,
 		func(ctx context.Context) { c.watchMembership(ctx, n, h.refused) })
-	n.peers, err = n.server.StartPeers(netquic.PeerOptions{Peers: c.others(members)}, h)
+	n.peers, err = n.server.StartPeers(
+		netquic.PeerOptions{Peers: c.others(members), Classify: classify}, h)
 	if err != nil {
 		return nil, err
 	}
