@@ -22,6 +22,12 @@ type IngestOptions struct {
 	// and reported as a [*CorruptError] by the read or scrub that reaches it.
 	SkipChecksums bool
 
+	// Build, if not nil, writes the tables directly into the data directory, which needs no scratch
+	// directory and fewer syncs. The list of paths must then be empty. Build is called at most
+	// once, on the caller's goroutine, and blocks no reader or writer. An error from Build cancels
+	// the ingestion. The files of a failed ingestion are deleted, after a crash by the next Open.
+	Build func(w IngestWriter) error
+
 	// Overlay, if not nil, adds puts and deletes to b, which become visible and durable atomically
 	// with the tables and override them. Use it for records that describe the tables, or to merge
 	// ingested values with existing ones. get returns the value of a key in the tables, or
@@ -33,6 +39,19 @@ type IngestOptions struct {
 	// and release them after Ingest returns. An error from Overlay cancels the ingestion.
 	Overlay func(b *Batch, get func(key []byte) ([]byte, error)) error
 }
+
+// IngestWriter writes the tables of an ingestion. It is valid only during the call of
+// IngestOptions.Build, and is not safe for concurrent use. The first error is permanent and cancels
+// the ingestion.
+type IngestWriter struct{ w *staging.Writer }
+
+// Put adds a pair, copying both key and value. Keys must be in strictly ascending order.
+func (w IngestWriter) Put(key, value []byte) error { return w.w.Put(key, value) }
+
+// EndTable makes the next pair start a new table. Call it before a gap in the keys in which the
+// database has other data, or will have: tables that overlap are rewritten by compactions. Each
+// table costs two syncs. A table also ends when it reaches 64 MiB.
+func (w IngestWriter) EndTable() error { return w.w.EndTable() }
 
 // Ingest atomically and durably adds the tables at paths, which were built with package
 // kvd/lsm/ingest, without writing their data again. It has the effect of one batch with all their
@@ -129,11 +148,25 @@ func (in *ingestion) newTable() uint64 {
 // prepare validates the tables and brings them and the overlay into the data directory.
 func (in *ingestion) prepare(ctx context.Context, paths []string, o IngestOptions) error {
 	db, mark := in.db, in.db.dirSync.Mark()
+	format := sstable.WriterOptions{Compress: true, BlockBytes: db.opts.BlockBytes,
+		FilterBitsPerKey: db.opts.FilterBitsPerKey}
+	if o.Build != nil && len(paths) > 0 {
+		return errors.New("IngestOptions.Build cannot be combined with paths")
+	}
 	if err := in.set.Open(paths); err != nil {
 		return err
 	}
 	if err := in.set.Bring(ctx, !o.SkipChecksums); err != nil {
 		return err
+	}
+	if o.Build != nil {
+		table := db.writers.get()
+		err := in.set.Build(table, format, func(w *staging.Writer) error {
+			return o.Build(IngestWriter{w})
+		})
+		if db.writers.put(table); err != nil {
+			return err
+		}
 	}
 	if db.pace.active() { // tables that enter level 0 add to the compaction debt, like writes
 		if err := db.pace.wait(ctx, int(min(in.set.Bytes(), MaxBatchBytes))); err != nil {
@@ -148,9 +181,7 @@ func (in *ingestion) prepare(ctx context.Context, paths []string, o IngestOption
 		if err := o.Overlay(&b, in.set.Get); err != nil {
 			return err
 		}
-		err := in.set.AddOverlay(&b, sstable.WriterOptions{Compress: true,
-			BlockBytes: db.opts.BlockBytes, FilterBitsPerKey: db.opts.FilterBitsPerKey})
-		if err != nil {
+		if err := in.set.AddOverlay(&b, format); err != nil {
 			return err
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/staging"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -33,7 +34,7 @@ type Options struct {
 
 var (
 	// ErrOrder means that a key is not greater than the previous one.
-	ErrOrder = errors.New("keys are not in strictly ascending order")
+	ErrOrder = staging.ErrOrder
 	// ErrFinished means that a Builder was used after Finish or Abort.
 	ErrFinished = errors.New("table builder is finished")
 )

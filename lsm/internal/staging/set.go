@@ -47,6 +47,7 @@ type file struct {
 	meta   sstable.Meta // as built
 	num    uint64
 
+	built    bool // a Writer has created it in the data directory; source has only a path
 	linked   bool // the file in the data directory is the caller's file
 	detached bool // the caller's name has been removed
 	chmodded bool // the mode of the caller's file may have been changed
@@ -320,7 +321,7 @@ func (s *Set) Consume() error {
 	var errs []error
 	for _, f := range s.files {
 		// From here on, detached marks only the names whose removal is not durable yet.
-		if f.detached = !f.detached && f.source.isAtPath(); f.detached {
+		if f.detached = !f.built && !f.detached && f.source.isAtPath(); f.detached {
 			errs = append(errs, s.Outside.Remove(f.source.path))
 		}
 	}

@@ -1,0 +1,118 @@
+package staging
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+
+	"kvd/lsm/internal/datadir"
+	"kvd/lsm/kv"
+	"kvd/lsm/vfs"
+	"kvd/sstable"
+)
+
+// ErrOrder means that a key is not greater than the previous one.
+var ErrOrder = errors.New("keys are not in strictly ascending order")
+
+const (
+	// maxTableBytes is the size at which a Writer starts the next table.
+	maxTableBytes = 64 << 20
+	// writebackBytes is the step in which writeback is started, so that the final sync is short.
+	writebackBytes = 1 << 20
+)
+
+// Writer builds the tables of a Set directly in the data directory. No manifest lists them yet, so
+// the next Open deletes them after a crash. The first error is permanent.
+type Writer struct {
+	set     *Set
+	options sstable.WriterOptions
+	table   *sstable.Writer
+	out     output // file is nil between tables
+	last    []byte // the previous key
+	err     error
+}
+
+// output is the file of the table that is being written.
+type output struct {
+	file           vfs.File
+	bytes, started int64 // written, and passed to writeback
+}
+
+func (o *output) Write(p []byte) (int, error) {
+	n, err := o.file.WriteAt(p, o.bytes)
+	if o.bytes += int64(n); o.bytes-o.started >= writebackBytes {
+		vfs.StartWriting(o.file, o.started, o.bytes-o.started)
+		o.started = o.bytes
+	}
+	return n, err
+}
+
+// Build adds the tables that fill writes to the Set, which must have no others, and syncs them. It
+// uses the buffers of table. The caller syncs the directory.
+func (s *Set) Build(table *sstable.Writer, o sstable.WriterOptions,
+	fill func(*Writer) error) error {
+	w := &Writer{set: s, options: o, table: table}
+	err := fill(w)
+	if err == nil {
+		err = w.EndTable()
+	}
+	if w.out.file != nil {
+		_ = w.out.file.Close() // report the first error
+		w.out.file = nil
+	}
+	w.err = errors.New("the table writer was used after Build had returned")
+	return err
+}
+
+// Put adds a pair, copying both key and value.
+func (w *Writer) Put(key, value []byte) error {
+	switch {
+	case w.err != nil:
+	case len(key) == 0 || len(key) > kv.MaxKeyBytes:
+		w.err = &kv.KeySizeError{Bytes: len(key)}
+	case len(value) > kv.MaxValueBytes:
+		w.err = &kv.ValueSizeError{Bytes: len(value)}
+	case bytes.Compare(key, w.last) <= 0:
+		w.err = fmt.Errorf("%w: %.100q after %.100q", ErrOrder, key, w.last)
+	case w.out.file == nil:
+		w.err = w.startTable()
+	}
+	if w.err != nil {
+		return w.err
+	}
+	w.last = append(w.last[:0], key...)
+	w.err = w.table.Add(sstable.MakeKey(key, 0, kv.KindPut), value)
+	if w.out.bytes >= maxTableBytes {
+		return w.EndTable()
+	}
+	return w.err
+}
+
+func (w *Writer) startTable() error {
+	f := &file{num: w.set.NewNum(), built: true}
+	f.source.path = w.set.name(f)
+	out, err := w.set.FS.Create(f.source.path)
+	if err != nil {
+		return err
+	}
+	w.set.files = append(w.set.files, f)
+	w.out, w.options.UID = output{file: out}, datadir.RandomID()
+	w.table.Reset(&w.out, w.options)
+	return nil
+}
+
+// EndTable completes and syncs the current table, if there is one.
+func (w *Writer) EndTable() error {
+	if w.err != nil || w.out.file == nil {
+		return w.err
+	}
+	f, out := w.set.files[len(w.set.files)-1], w.out.file
+	if f.meta, w.err = w.table.Finish(); w.err == nil {
+		f.table, w.err = sstable.ReadExternal(out, int64(f.meta.Bytes))
+	}
+	if w.err == nil {
+		w.err = out.Sync() // here, because writers may be blocked when Stamp syncs the file
+	}
+	w.err, w.out = errors.Join(w.err, out.Close()), output{}
+	return w.err
+}
