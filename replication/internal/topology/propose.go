@@ -6,6 +6,7 @@ import (
 
 	"kvd/replication/internal/env"
 	"kvd/replication/register"
+	"kvd/replication/ring"
 )
 
 // proposeOp is a pending proposal to change the topology register.
@@ -78,12 +79,40 @@ func (p *proposeOp) responded(e *env.Env, m *register.Message) {
 	}
 }
 
+// announce sends the topology to the members that must act on its differences from before: all of
+// them if a member was added, and otherwise the replicas of the partitions that have changed. With
+// gossip alone, each step of a move could wait for a gossip interval.
+func announce(e *env.Env, before *ring.Placement) {
+	if e.Place.Epoch == before.Epoch {
+		return
+	}
+	concerned := make(map[ring.NodeID]bool)
+	for part := range ring.Partition(ring.Partitions) {
+		if e.Place.Stamp(part) == before.Stamp(part) {
+			continue
+		}
+		for _, nodes := range [][]ring.NodeID{before.Writers(part), e.Place.Writers(part)} {
+			for _, id := range nodes {
+				concerned[id] = true
+			}
+		}
+	}
+	hasGrown := len(e.Place.Members) > len(before.Members)
+	for _, m := range e.Place.Members {
+		if (hasGrown || concerned[m.ID]) && m.ID != e.Self && e.Reachable(m.ID) {
+			e.SendTopology(m.ID)
+		}
+	}
+}
+
 // finish ends the proposal, whatever its outcome, and starts the next one.
 func (p *proposeOp) finish(e *env.Env) {
 	v, err := e.Known, register.ErrNoMajority
 	if p.proposal != nil {
 		v, err = p.proposal.Result()
+		before := e.Place
 		p.manager.Learn(v)
+		announce(e, before)
 	}
 	e.End(p.id)
 	isFirst := p.manager.proposing[0] == p

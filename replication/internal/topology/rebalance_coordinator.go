@@ -30,11 +30,12 @@ type Rebalancer struct {
 }
 
 const (
-	stepPause       = 100 * time.Millisecond // between proposals
-	stepPoll        = time.Second            // between evaluations without news
-	proposalTimeout = 10 * time.Second       // timeout of a proposal
-	voteKnown       = 2 * time.Second        // time in which a voter should learn the outcome
-	voterLost       = 10 * time.Minute       // a voter that is down this long is replaced
+	stepPause       = 100 * time.Millisecond // between proposals; see pause
+	shortStepPause  = 10 * time.Millisecond
+	stepPoll        = time.Second      // between evaluations without news
+	proposalTimeout = 10 * time.Second // timeout of a proposal
+	voteKnown       = 2 * time.Second  // time in which a voter should learn the outcome
+	voterLost       = 10 * time.Minute // a voter that is down this long is replaced
 )
 
 // errMoved rejects a step that was computed from an earlier topology.
@@ -73,7 +74,7 @@ func (rb *Rebalancer) tick() {
 		!rb.due && rb.env.Now.Since < rb.nextPoll {
 		return
 	}
-	rb.due, rb.next, rb.nextPoll = false, rb.env.Now.Since+stepPause, rb.env.Now.Since+stepPoll
+	rb.due, rb.next, rb.nextPoll = false, rb.env.Now.Since+rb.pause(), rb.env.Now.Since+stepPoll
 	if !rb.env.Ready || rb.manager.fence != 0 || rb.inProgress || rb.bucket ||
 		len(rb.manager.proposing) > 0 {
 		return
@@ -88,6 +89,10 @@ func (rb *Rebalancer) tick() {
 		return
 	}
 	base := rb.env.Topology
+	isJoining := func(m ring.Member) bool { return m.State == ring.Joining }
+	if slices.ContainsFunc(base.Members, isJoining) {
+		rb.nextPoll = rb.env.Now.Since + stepPause // no event tells that it has become reachable
+	}
 	if closed := base.Closed(); len(closed) > 0 {
 		rb.manager.openBucket(closed[0])
 		return
@@ -104,6 +109,26 @@ func (rb *Rebalancer) tick() {
 	} else if len(rb.env.Known.Before) > 0 {
 		rb.proposeStep(register.Read) // complete an unfinished change of the voters
 	}
+}
+
+// pause returns the time until the next evaluation. While partitions are being copied, a long pause
+// lets one topology advance many of them, and delays no transfer. Before and after that, every
+// pause adds to the duration of the membership change.
+func (rb *Rebalancer) pause() time.Duration {
+	for part := range ring.Partition(ring.Partitions) {
+		o := rb.env.Place.Move(part)
+		if o != nil && o.Phase == ring.Copying && !rb.isCopied(part, o) {
+			return stepPause
+		}
+	}
+	return shortStepPause
+}
+
+// isCopied reports whether every new owner of a partition has begun to report it as streamed.
+func (rb *Rebalancer) isCopied(part ring.Partition, o *ring.Ownership) bool {
+	return !slices.ContainsFunc(o.To, func(id ring.NodeID) bool {
+		return !slices.Contains(o.From, id) && rb.reports.progressOf(part, id) == nil
+	})
 }
 
 // newDisk returns the disk ID to record for a member, or 0. A disk with data never supersedes the
