@@ -53,6 +53,7 @@ type conversion struct {
 	cursor        []byte       // the last key copied
 	head          []byte       // encoding of a copy, up to the length of its value
 	watched       *bucketWatch // nil unless SetRule is running
+	chunk         *chunk       // nil unless convertChunk is running
 }
 
 // phase is the stage of a conversion. Its value is stored.
@@ -107,10 +108,33 @@ func (g *conversion) record() stateRecord {
 	return stateRecord{g.self, g.phase, g.cursor, g.rules.Load()}
 }
 
-// has reports whether key must have a copy. The caller holds g.mu.
+// has reports whether key must have a copy. Every write of an object calls it, so it also records
+// the other keys for a chunk in progress. The caller holds g.mu.
 func (g *conversion) has(key []byte) bool {
-	return g.self != "" && (g.phase == allCopied ||
+	has := g.self != "" && (g.phase == allCopied ||
 		len(g.cursor) > 0 && bytes.Compare(key, g.cursor) <= 0)
+	if !has && g.chunk != nil {
+		g.chunk.noteWrite(key)
+	}
+	return has
+}
+
+// iterAfter returns an iterator over the keys after cursor. It includes expired values, because the
+// clock may be wrong.
+func (s *Store) iterAfter(cursor []byte) *PairIter {
+	if len(cursor) == 0 {
+		return s.IterAt(nil, nil, 0)
+	}
+	return s.IterAt(append(bytes.Clone(cursor), 0), nil, 0)
+}
+
+// copyCurrent adds the copy of the iterator's current object to b.
+func (g *conversion) copyCurrent(b *lsm.Batch, it *PairIter) {
+	if it.values != nil {
+		g.copyValues(b, it.Key(), it.values)
+	} else {
+		g.copyTo(b, it.Key(), it.Value())
+	}
 }
 
 // copyTo adds the copy of an object in the blind format to b.
@@ -223,8 +247,18 @@ func (s *Store) setPhase(self ring.NodeID, to phase) error {
 // Convert copies the data to the cluster layout, resuming where it last stopped. It returns true
 // when all data is copied, and false when the conversion was aborted and the copies are deleted.
 func (s *Store) Convert(ctx context.Context) (isGrown bool, err error) {
+	pagedBytes := 0 // still to be copied in pages, after a canceled chunk
 	for task := s.background.NewTask(ctx, background.Transfer); ; task.Yield() {
-		n, err := s.ConvertPage(ctx)
+		n := 0
+		if pagedBytes > 0 {
+			n, err = s.ConvertPage(ctx)
+		} else {
+			n, err = s.convertChunk(ctx, chunkBytes, task.Yield)
+		}
+		if errors.Is(err, errChunkCanceled) {
+			pagedBytes = chunkBytes
+			continue
+		}
 		switch {
 		case err != nil || ctx.Err() != nil:
 			return false, errors.Join(err, ctx.Err())
@@ -232,7 +266,9 @@ func (s *Store) Convert(ctx context.Context) (isGrown bool, err error) {
 			return s.isCopied(), s.db.Apply(barrier, lsm.Sync)
 		}
 		s.conversion.copied.Add(int64(n))
-		s.throttle.ChargeTransfer(0, int(s.conversion.moved.Swap(0)))
+		moved := int(s.conversion.moved.Swap(0))
+		s.throttle.ChargeTransfer(0, moved)
+		pagedBytes -= moved
 	}
 }
 
@@ -267,19 +303,11 @@ func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
 	if err := s.checkDiskSpace(0); err != nil {
 		return 0, err
 	}
-	var from []byte
-	if len(g.cursor) > 0 {
-		from = append(bytes.Clone(g.cursor), 0)
-	}
 	var b lsm.Batch
 	was := g.cursor
-	it := s.IterAt(from, nil, 0) // include expired values: the clock may be wrong
+	it := s.iterAfter(g.cursor)
 	for pairs < maxPagePairs && b.Bytes() < maxPageBytes && it.Next() {
-		if it.values != nil {
-			g.copyValues(&b, it.Key(), it.values)
-		} else {
-			g.copyTo(&b, it.Key(), it.Value())
-		}
+		g.copyCurrent(&b, it)
 		g.cursor = append(g.cursor[:0:0], it.Key()...)
 		pairs++
 	}

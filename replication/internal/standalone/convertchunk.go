@@ -1,0 +1,182 @@
+package standalone
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"sync"
+
+	"kvd/lsm"
+	"kvd/lsm/kv"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+)
+
+// A conversion copies most data in chunks, which it ingests as SSTables, so that the copies bypass
+// the WAL and the memtable. The cursor advances with the ingestion, in the same manifest edit,
+// which maintains the invariants of the conversion.
+//
+// A key that is written after the chunk has read it has no copy yet, so the write only records the
+// key. The overlay of the ingestion copies the recorded keys again, and overrides the tables.
+
+const (
+	// chunkBytes is the size of the copies in one chunk. Less than 1/minChunkShare of that is
+	// cheaper to copy in pages.
+	chunkBytes, minChunkShare = 32 << 20, 8
+	// The keys that were written during a chunk are copied in rounds. User writes are blocked
+	// during the last round, which begins when at most maxPagePairs keys are left, or after
+	// maxRounds.
+	maxRounds = 4
+)
+
+// errChunkCanceled means that a chunk has had no effect, and that pages must copy its keys.
+var errChunkCanceled = errors.New("the chunk of the conversion was canceled")
+
+// chunk holds the copies of the keys after the cursor, up to last, until they are ingested.
+type chunk struct {
+	store  *Store
+	yield  func()
+	parts  [ring.Partitions]lsm.Batch // each in key order
+	bytes  int
+	pairs  int
+	cursor []byte // of the conversion, when the chunk began
+	last   []byte // the last key that was read; guarded by conversion.mu
+	locked bool   // the overlay has locked conversion.mu
+
+	mu      sync.Mutex
+	written map[string]struct{} // keys up to last whose copies are outdated
+}
+
+// noteWrite records a write of a key after the cursor. The caller holds conversion.mu until the
+// write is visible.
+func (c *chunk) noteWrite(key []byte) {
+	if bytes.Compare(key, c.last) <= 0 {
+		c.mu.Lock()
+		c.written[string(key)] = struct{}{}
+		c.mu.Unlock()
+	}
+}
+
+// convertChunk advances the conversion by about size bytes, and returns the number of pairs copied.
+// It returns errChunkCanceled if the conversion is not copying, or has too little data left. It
+// calls yield between steps, without holding a lock. Calls must not overlap.
+func (s *Store) convertChunk(ctx context.Context, size int, yield func()) (pairs int, err error) {
+	g := &s.conversion
+	c := &chunk{store: s, yield: yield, written: make(map[string]struct{})}
+	g.mu.Lock()
+	g.chunk, c.cursor, c.last = c, g.cursor, g.cursor
+	g.mu.Unlock()
+	defer func() {
+		if !c.locked {
+			g.mu.Lock()
+		}
+		g.chunk = nil
+		g.mu.Unlock()
+	}()
+	for more := true; more && c.bytes < size; yield() {
+		if more, err = c.readPage(); err != nil || ctx.Err() != nil {
+			return 0, errors.Join(err, ctx.Err())
+		}
+	}
+	if c.pairs == 0 || c.bytes < size/minChunkShare {
+		return 0, errChunkCanceled
+	}
+	err = s.db.Ingest(ctx, nil, lsm.IngestOptions{Build: c.writeTables, Overlay: c.writeOverlay})
+	if err != nil {
+		return 0, err
+	}
+	g.cursor = c.last
+	return c.pairs, nil
+}
+
+// isCurrent reports whether the conversion still continues where the chunk began. The caller holds
+// conversion.mu.
+func (c *chunk) isCurrent() bool {
+	g := &c.store.conversion
+	return g.err == nil && g.self != "" && g.phase == copying && bytes.Equal(g.cursor, c.cursor)
+}
+
+// readPage adds the next keys to the chunk, and reports whether more may follow.
+func (c *chunk) readPage() (more bool, err error) {
+	g := &c.store.conversion
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if !c.isCurrent() {
+		return false, errChunkCanceled
+	}
+	if err := c.store.checkDiskSpace(0); err != nil {
+		return false, err
+	}
+	it, last := c.store.iterAfter(c.last), bytes.Clone(c.last)
+	pairs, size := 0, 0
+	for pairs < maxPagePairs && size < maxPageBytes && it.Next() {
+		b := &c.parts[ring.PartitionOf(it.Key())]
+		before := b.Bytes()
+		g.copyCurrent(b, it)
+		pairs, size, last = pairs+1, size+b.Bytes()-before, append(last[:0], it.Key()...)
+	}
+	c.pairs, c.bytes, c.last = c.pairs+pairs, c.bytes+size, last
+	c.store.throttle.ChargeTransfer(0, size)
+	return pairs > 0, it.Close()
+}
+
+func (c *chunk) writeTables(w lsm.IngestWriter) (err error) {
+	for part := range c.parts {
+		b := &c.parts[part]
+		b.Each(func(_ lsm.Kind, key, value []byte) bool {
+			err = w.Put(key, value)
+			c.yield()
+			return err == nil
+		})
+		if err = errors.Join(err, b.Err()); err != nil {
+			return err
+		}
+		*b = lsm.Batch{}
+	}
+	return nil
+}
+
+// writeOverlay adds the current copies of the written keys and the new cursor to b. It returns with
+// conversion.mu locked.
+func (c *chunk) writeOverlay(b *lsm.Batch, _ func([]byte) ([]byte, error)) error {
+	g := &c.store.conversion
+	for round := 1; !c.locked; round++ {
+		g.mu.Lock() // the recorded writes are then visible
+		written, isCurrent := c.written, c.isCurrent()
+		c.written = make(map[string]struct{})
+		if c.locked = len(written) <= maxPagePairs || round == maxRounds; !c.locked {
+			g.mu.Unlock()
+		}
+		if !isCurrent {
+			return errChunkCanceled
+		}
+		for key := range written {
+			if err := c.copyAgain(b, []byte(key)); err != nil {
+				return err
+			}
+		}
+	}
+	record := g.record()
+	record.cursor = c.last
+	record.saveTo(b)
+	return nil
+}
+
+// copyAgain adds the current copy of key to b, or its deletion.
+func (c *chunk) copyAgain(b *lsm.Batch, key []byte) error {
+	g := &c.store.conversion
+	if b.Bytes() > chunkBytes {
+		return errChunkCanceled // the chunk is being overwritten
+	}
+	if !c.locked {
+		g.mu.RLock()
+		defer g.mu.RUnlock()
+	}
+	it := c.store.IterAt(key, append(key[:len(key):len(key)], 0), 0)
+	if it.Next() {
+		g.copyCurrent(b, it)
+	} else {
+		kv.DeleteUnder(b, replica.AppendDataKey(nil, ring.PartitionOf(key), nil), key)
+	}
+	return it.Close()
+}
