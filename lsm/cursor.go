@@ -60,7 +60,7 @@ const (
 
 // open initializes merge with an iterator for each memtable, level 0 SSTable and deeper level that
 // can contain a visible key within the bounds.
-func (c *cursor) open() {
+func (c *cursor) open(noFill bool) {
 	s := c.state
 	c.runs, c.lists = c.runs[:0], c.lists[:0]
 	c.openMemtable(s.mem)
@@ -68,6 +68,9 @@ func (c *cursor) open() {
 		c.openMemtable(m)
 	}
 	n, bounds := 0, sstable.IterOptions{Lower: c.lower, Upper: c.upper}
+	if noFill {
+		bounds.NoFill, bounds.ReadaheadBytes = true, 32<<10
+	}
 	for _, t := range s.version.tables[0] {
 		if c.ranges == nil && t.meta.MinSeq <= c.seq && t.within(c.lower, c.upper) {
 			if n == len(c.tables) {

@@ -21,6 +21,10 @@ type IterOptions struct {
 	// iteration otherwise makes. It does not reduce disk reads, because SSTables store keys and
 	// values in the same blocks.
 	KeysOnly bool
+
+	// NoFill is for a scan of data that will not be read again soon. The iterator does not add
+	// blocks to the block cache, and reads several blocks from disk at a time.
+	NoFill bool
 }
 
 // Iter iterates over a point-in-time view of the database in key order, forward or backward.
@@ -82,7 +86,7 @@ func (it *Iter) open(db *DB, o IterOptions, snap *Snapshot) {
 	c.lower = append(c.lower[:0], o.Lower...)
 	c.upper = append(c.upper[:0], o.Upper...)
 	c.keepTo(o.Prefix)
-	c.open()
+	c.open(o.NoFill)
 	c.keysOnly = o.KeysOnly
 	it.c, it.buffer, it.keysOnly = c, buffer, o.KeysOnly
 }

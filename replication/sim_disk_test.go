@@ -26,6 +26,11 @@ type simDisk struct {
 	wouldBlock bool
 	cold       *simTier // nil without an object store
 	reserve    simReserve
+
+	ingestBytes int         // if not 0, the size of an ingestion, and ingestions do not fail
+	ingestions  int         // calls of Ingest
+	ingested    int         // pairs in ingested tables
+	tables      [][2]string // their key ranges
 }
 
 type simWrite struct {
@@ -120,6 +125,61 @@ func (d *simDisk) Apply(b *lsm.Batch) error {
 	}
 	d.log = append(d.log, all)
 	d.checkTrees(all)
+	return nil
+}
+
+// Ingest writes the tables and the overlay as one durable batch. Every fifth call fails after the
+// overlay, as if the manifest could not be written.
+func (d *simDisk) Ingest(build func(replica.TableWriter) error, overlay func(*lsm.Batch) error) error {
+	var t simTables
+	if err := build(&t); err != nil {
+		return err
+	}
+	if err := overlay(&t.batch); err != nil {
+		return err
+	}
+	if d.ingestions++; d.ingestions%5 == 0 && d.ingestBytes == 0 {
+		return lsm.ErrDiskFull
+	}
+	if err := d.Apply(&t.batch); err != nil {
+		return err
+	}
+	d.ingested += t.pairs
+	d.tables = append(d.tables, t.ranges...)
+	return d.Sync(lsm.Sync)
+}
+
+// IngestBytes is small enough for the few keys of a simulation, and differs between disks.
+func (d *simDisk) IngestBytes() (least, enough int) {
+	if d.ingestBytes > 0 {
+		return d.ingestBytes / 8, d.ingestBytes
+	}
+	return int(d.number%3) * 40, 100 << (d.number % 4)
+}
+
+// simTables is the TableWriter of a simDisk.
+type simTables struct {
+	batch  lsm.Batch
+	pairs  int
+	ranges [][2]string // the first and last key of each table
+	isOpen bool
+}
+
+func (t *simTables) Put(key, value []byte) error {
+	if n := len(t.ranges); n > 0 && string(key) <= t.ranges[n-1][1] {
+		panic(fmt.Sprintf("the ingested key %q follows %q", key, t.ranges[n-1][1]))
+	}
+	if !t.isOpen {
+		t.ranges, t.isOpen = append(t.ranges, [2]string{string(key)}), true
+	}
+	t.ranges[len(t.ranges)-1][1] = string(key)
+	t.batch.Put(key, value)
+	t.pairs++
+	return nil
+}
+
+func (t *simTables) EndTable() error {
+	t.isOpen = false
 	return nil
 }
 

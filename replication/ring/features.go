@@ -13,8 +13,12 @@ const (
 	Linearizable = 3
 	// ClusterSettings is the first level at which the topology has [Settings].
 	ClusterSettings = 4
+	// Ingestion is the first level whose versions can open a data directory with ingested SSTables.
+	// Members only report it. The topology is never raised to it, so that a downgrade stays
+	// possible.
+	Ingestion = 5
 	// Features is the highest level that this version supports.
-	Features = ClusterSettings
+	Features = Ingestion
 )
 
 // raiseLevel raises the feature level to c.Level. The caller must have checked that all members

@@ -29,8 +29,8 @@ type Cleanup struct {
 }
 
 const (
-	maxConcurrentDrops = 4
-	leavePause         = 100 * time.Millisecond
+	maxConcurrentDrops = 16 // they share one sync
+	leavePause         = 20 * time.Millisecond
 	// leaveRetry is the delay after a storage error.
 	leaveRetry = time.Second
 )

@@ -30,13 +30,23 @@ type Incoming struct {
 	more    int                             // allowed streams beyond minPulls
 }
 
-// widen allows one more concurrent stream for each page from an unthrottled sender, and returns to
-// the minimum when a sender is throttled. Whether it is throttled is unknown before its first page.
-func (in *Incoming) widen(isFree bool) {
-	if in.more++; !isFree {
+// adapt adjusts the number of concurrent streams after p has received the page m. The streams share
+// PullAhead, so their number grows only while one request suffices for a partition. It returns to
+// the minimum when a sender is throttled, which is unknown before its first page.
+func (in *Incoming) adapt(p *pullOp, m *env.Message) {
+	switch {
+	case m.Millis > 0:
 		in.more = 0
+	case p.atEnd:
+		in.more = min(in.more+1, PullAhead/minPullBytes)
+	case !p.awaits && len(m.Entries) > 0:
+		in.more /= 2
 	}
 }
+
+// receiving returns the number of streams that count toward the concurrency limit. Those that only
+// wait for an ingestion do not.
+func (in *Incoming) receiving() int { return len(in.pulls) - in.streams.parked }
 
 const (
 	sourceRetryPause = 250 * time.Millisecond
@@ -51,12 +61,16 @@ func (in *Incoming) tick() {
 	if in.env.Now.Since >= in.next {
 		in.todo, in.waiting, in.next = append(in.todo, in.waiting...), nil, env.Never
 	}
+	in.next = min(in.next, in.streams.tickIngest(len(in.todo) > 0))
 	if len(in.pulls) == 0 {
 		in.more = 0
 	}
 	limit := max(min(minPulls+in.more, in.streams.ahead()/minPullBytes), minPulls)
-	for len(in.todo) > 0 && len(in.pulls) < limit {
+	for len(in.todo) > 0 && in.receiving() < limit {
 		part := in.todo[0]
+		if in.streams.isQueueFull() && !in.reports.HasProgress(part) {
+			break
+		}
 		in.todo = in.todo[1:]
 		switch from, isDone := in.nextSource(part); {
 		case from != "":
@@ -158,7 +172,9 @@ func (in *Incoming) fastest(part ring.Partition, nodes []ring.NodeID) (best ring
 // records. From a previous owner it takes only ordinary objects, because that node may have records
 // that have been purged since.
 func (in *Incoming) pullMoving(from ring.NodeID, part ring.Partition, ended func(bool)) *pullOp {
-	return in.streams.Pull(from, part, func(hasAll bool) {
+	isNew := !slices.Contains(in.env.Place.Move(part).From, in.env.Self) &&
+		!in.reports.HasProgress(part)
+	return in.streams.pull(from, part, isNew, func(hasAll bool) {
 		move := in.env.Place.Move(part)
 		if !hasAll || in.env.Level() < ring.Linearizable || move == nil || !move.Moving() {
 			ended(hasAll)

@@ -21,6 +21,7 @@ type Reports interface {
 	HasProgress(part ring.Partition) bool
 	PulledFromHere(part ring.Partition) func(ring.NodeID) bool
 	HasTier(id ring.NodeID) bool
+	AllSupport(level uint64) bool
 	Send(to ring.NodeID)
 }
 

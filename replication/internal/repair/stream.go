@@ -2,6 +2,7 @@ package repair
 
 import (
 	"bytes"
+	"slices"
 	"time"
 
 	"kvd/lsm"
@@ -29,7 +30,10 @@ type Streams struct {
 	incoming *Incoming
 	reports  Reports
 
-	pulls int // streams that this node is receiving
+	pulls   int       // streams that have not received their last page
+	filling []*pullOp // those of them whose pages are ingested
+	parked  int       // see pullOp.park
+	queue   ingestQueue
 }
 
 // pullOp is the receiving side of one stream.
@@ -50,8 +54,14 @@ type pullOp struct {
 	atEnd   bool               // the last page has arrived
 	came    map[string]pageEnd // pages that arrived out of order, by first key
 	merging int                // pages that are not durable yet
-	size    int                // bytes of those pages
+	queued  int                // those of them that await an ingestion
+	size    int                // bytes of the others
 	runs    runFinder
+
+	isNew      bool // this node should have almost nothing of the partition
+	ingests    bool // pages go to the ingestQueue
+	isParked   bool
+	hasWritten bool // a WorkTake may have stopped persisting the Merkle tree
 
 	faulty ring.NodeID // node whose storage error ended the stream
 	ended  func(hasAll bool)
@@ -80,10 +90,17 @@ const (
 
 // Pull starts streaming a partition from a peer. ended is called once, after Pull has returned.
 func (st *Streams) Pull(peer ring.NodeID, part ring.Partition, ended func(bool)) *pullOp {
+	return st.pull(peer, part, false, ended)
+}
+
+func (st *Streams) pull(peer ring.NodeID, part ring.Partition, isNew bool,
+	ended func(bool)) *pullOp {
 	p := &pullOp{streams: st, id: st.env.NewID(), peer: peer, part: part,
 		epoch: st.env.Place.Stamp(part), progress: st.env.Now.Since, came: make(map[string]pageEnd),
-		ended: ended}
-	st.pulls++
+		isNew: isNew, ingests: isNew && st.mayIngest(), ended: ended}
+	if st.pulls++; p.ingests {
+		st.filling = append(st.filling, p)
+	}
 	st.env.Begin(p.id, p)
 	p.ask(st.env)
 	p.alarm.Set(st.env, p.id, st.env.Now.Since+PullTimeout)
@@ -95,9 +112,20 @@ func (p *pullOp) end(e *env.Env, hasAll bool) {
 		return // already ended; see pullMoving
 	}
 	e.End(p.id)
-	p.streams.pulls--
-	e.PersistTree(p.part)
+	if p.park(false); !p.atEnd {
+		p.stopReceiving()
+	}
+	if p.hasWritten {
+		e.PersistTree(p.part)
+	}
 	p.ended(hasAll)
+}
+
+// stopReceiving is called once, when no more pages are expected.
+func (p *pullOp) stopReceiving() {
+	st := p.streams
+	st.pulls--
+	st.filling = slices.DeleteFunc(st.filling, func(other *pullOp) bool { return other == p })
 }
 
 // ahead returns the limit on the bytes that all streams together may have requested.
@@ -109,7 +137,7 @@ func (st *Streams) share() int {
 	if st.env.Throttle.IsLimited() {
 		return st.ahead()
 	}
-	return st.ahead() / st.pulls
+	return st.ahead() / max(st.pulls, 1)
 }
 
 // nextPullSlot returns when p may send its next request. Under a rate limit, the streams from one
@@ -135,8 +163,12 @@ func (p *pullOp) ask(e *env.Env) {
 	}
 	p.awaits, p.askAt, p.hasSlot = true, 0, false
 	limit := replica.MaxHashes
-	if len(p.next) == 0 {
+	switch {
+	case len(p.next) > 0:
+	case p.isNew:
 		limit = replica.FirstHashes
+	default:
+		limit = 0
 	}
 	e.Do(&replica.Work{Kind: replica.WorkSums, For: env.ForPull, ID: p.id, Part: p.part,
 		Lower: p.next, Limit: limit})
@@ -144,11 +176,21 @@ func (p *pullOp) ask(e *env.Env) {
 
 // workDone continues a stream, on the sender or the receiver, with the result of a Work.
 func (st *Streams) workDone(w *replica.Work) {
-	if w.Kind == replica.WorkLacking {
+	switch w.Kind {
+	case replica.WorkLacking:
 		st.sendLacking(w)
 		return
+	case replica.WorkIngest:
+		st.ingested(w)
+		return
+	}
+	if w.Result.Durable || w.Result.Err != nil {
+		defer w.ReleasePage()
 	}
 	p, ok := st.env.Ops[w.ID].(*pullOp)
+	if ok && len(w.Entries) > 0 && !w.Result.Changed {
+		p.hasWritten = true
+	}
 	switch {
 	case !ok:
 		if w.Kind == replica.WorkTake {
@@ -227,6 +269,7 @@ func (st *Streams) sendLacking(w *replica.Work) {
 		m.Flags = env.FlagMore
 	}
 	st.env.Send(w.From, env.ClassBulk, &m)
+	w.ReleasePage()
 	if goesOn {
 		st.env.Do(&replica.Work{Kind: replica.WorkLacking, For: env.ForPull, From: w.From, ID: w.ID,
 			Part: w.Part, Lower: w.After, Upper: w.Upper, Sums: w.Sums, Limit: left})
@@ -259,31 +302,44 @@ func (st *Streams) pulled(from ring.NodeID, m *env.Message) {
 		delete(p.came, string(p.next))
 		p.next, p.awaits, p.atEnd = end.next, end.more, len(end.next) == 0
 	}
-	p.merging++
-	p.size += env.EntriesBytes(m.Entries)
+	if p.atEnd {
+		p.stopReceiving()
+	}
 	st.env.Throttle.ChargeTransfer(st.env.Now.Since, env.EntriesBytes(m.Entries))
 	wait := time.Duration(min(m.Millis, maxSenderWaitMillis)) * time.Millisecond
 	st.env.Link(from).PullAt = st.env.Now.Since + wait
-	st.incoming.widen(m.Millis == 0)
-	mem := replica.Arena{}
-	for i := range m.Entries {
-		e := &m.Entries[i]
-		st.env.Counts.Pulled++
-		st.env.Counts.PulledBytes += uint64(len(e.Key) + len(e.Object))
-		e.Key, e.Object = mem.Copy(e.Key), mem.Copy(e.Object)
-	}
-	// The objects that were hashed may not be durable yet, so even an empty page needs a sync.
-	st.env.Do(&replica.Work{Kind: replica.WorkTake, For: env.ForPull, ID: p.id, Part: p.part,
-		Entries: m.Entries, Cold: p.runs.page(m), Durability: lsm.Sync})
+	st.incoming.adapt(p, m)
+	st.store(p, m)
+	p.park(p.atEnd && p.queued > 0)
 	p.advance(st.env)
 }
 
+// store starts making a page durable.
+func (st *Streams) store(p *pullOp, m *env.Message) {
+	size := env.EntriesBytes(m.Entries)
+	data := size - len(m.Entries)*replica.MaxEntryOverhead
+	st.env.Counts.Pulled += uint64(len(m.Entries))
+	st.env.Counts.PulledBytes += uint64(data)
+	page := &replica.Work{Kind: replica.WorkTake, For: env.ForPull, ID: p.id, Part: p.part,
+		Lower: bytes.Clone(m.Key), Upper: bytes.Clone(m.Upper), Cold: p.runs.page(m),
+		Durability: lsm.Sync}
+	page.KeepPage(m.Entries, data)
+	if p.merging++; p.ingests && size > 0 {
+		st.enqueue(p, page)
+		return
+	}
+	// The objects that were hashed may not be durable yet, so even an empty page needs a sync.
+	p.size += size
+	st.env.Do(page)
+}
+
 // advance ends the stream when all pages are durable. It requests more when at most half a
-// request's worth of data still awaits a sync.
+// request's worth of data still awaits a sync, unless it must wait for an ingestion.
 func (p *pullOp) advance(e *env.Env) {
 	switch {
 	case p.atEnd && p.merging == 0:
 		p.end(e, true)
+	case p.queued > 0 && p.streams.isQueueFull(): // tickIngest calls advance again
 	case !p.atEnd && !p.awaits && p.askAt == 0 && p.size <= p.streams.share()/2:
 		p.ask(e)
 	}

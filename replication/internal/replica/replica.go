@@ -119,7 +119,9 @@ func (r *Replica) doWithoutSync(w *Work) error {
 		w.Result.Gen = r.acceptor.parts[w.Part].gen.Load()
 		return r.objects.leafPage(w)
 	case WorkSums:
-		return r.objects.hashObjects(w)
+		return r.hashObjects(w)
+	case WorkIngest: // it is durable on return
+		return r.writer.ingestPages(w)
 	case WorkEmpty:
 		return r.objects.purgeExpired(w)
 	case WorkHolding:

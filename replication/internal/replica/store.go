@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"context"
 	"errors"
 
 	"kvd/lsm"
@@ -63,6 +64,67 @@ func (s EngineStore) hasRemote() bool {
 
 func (s EngineStore) Iter(lower, upper []byte) StoreIter {
 	return &engineIter{it: s.DB.NewIter(lsm.IterOptions{Lower: lower, Upper: upper})}
+}
+
+// scanOnce returns an iterator for objects that are read once, in bulk. It keeps them out of the
+// block cache, where they would displace the data of client requests.
+func (st *objectStore) scanOnce(lower, upper []byte) StoreIter {
+	s, isEngine := st.store.(EngineStore)
+	if !isEngine || st.hasRemote { // reading ahead would download data beyond upper
+		return st.store.Iter(lower, upper)
+	}
+	return &engineIter{it: s.DB.NewIter(lsm.IterOptions{Lower: lower, Upper: upper, NoFill: true})}
+}
+
+// Ingester is a Store that can add sorted tables; see lsm.DB.Ingest.
+type Ingester interface {
+	// Ingest calls build and then overlay. The pairs of both become visible and durable atomically,
+	// together with all earlier writes. After an error they are not visible, but they may all be
+	// present after a crash.
+	Ingest(build func(TableWriter) error, overlay func(*lsm.Batch) error) error
+	// IngestBytes returns the least data for which Ingest is cheaper than Apply, and the amount
+	// beyond which a larger ingestion gains little.
+	IngestBytes() (least, enough int)
+}
+
+// TableWriter writes pairs in ascending key order; see lsm.IngestWriter.
+type TableWriter interface {
+	Put(key, value []byte) error
+	EndTable() error
+}
+
+// engineIngester implements Ingester on the storage engine.
+type engineIngester struct{ db *lsm.DB }
+
+func (s engineIngester) Ingest(build func(TableWriter) error,
+	overlay func(*lsm.Batch) error) error {
+	return s.db.Ingest(context.Background(), nil, lsm.IngestOptions{
+		Build:   func(w lsm.IngestWriter) error { return build(w) },
+		Overlay: func(b *lsm.Batch, _ func([]byte) ([]byte, error)) error { return overlay(b) },
+	})
+}
+
+func (engineIngester) IngestBytes() (least, enough int) { return 2 << 20, 16 << 20 }
+
+// ingester returns the store as an Ingester, or nil if streams must use ordinary writes. That is so
+// with remote SSTables, because only flushes and compactions separate the data that is marked cold.
+func (st *objectStore) ingester() Ingester {
+	if st.hasRemote {
+		return nil
+	}
+	if s, isEngine := st.store.(EngineStore); isEngine {
+		return engineIngester{s.DB}
+	}
+	s, _ := st.store.(Ingester)
+	return s
+}
+
+// IngestBytes returns the result of Ingester.IngestBytes, or zeros if the replica cannot ingest.
+func (r *Replica) IngestBytes() (least, enough int) {
+	if s := r.objects.ingester(); s != nil {
+		return s.IngestBytes()
+	}
+	return 0, 0
 }
 
 type engineIter struct {

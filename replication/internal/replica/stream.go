@@ -17,8 +17,8 @@ import (
 const (
 	HashBytes = 8
 	// MaxHashes and maxHashReadBytes limit the objects that are read for one list of hashes. The
-	// first list is limited to FirstHashes, because equal Merkle roots often show that there is
-	// nothing to send.
+	// first list of a partition that should be almost empty is limited to FirstHashes. Any other
+	// first list is empty, because equal Merkle roots often show that there is nothing to send.
 	MaxHashes        = 8 << 10
 	FirstHashes      = 32
 	maxHashReadBytes = 8 << 20
@@ -27,13 +27,28 @@ const (
 	lockedObjects = 32
 )
 
+// hashObjects executes a WorkSums. If the partition is almost empty, it also builds its Merkle
+// tree, which would otherwise read all streamed objects again.
+func (r *Replica) hashObjects(w *Work) error {
+	err := r.objects.hashObjects(w)
+	if err == nil && !w.Result.Later && len(w.Lower) == 0 && w.Upper == nil &&
+		!r.objects.hasRemote && !r.objects.isStale(w) && r.Root(w.Part) == UnknownRoot {
+		_ = r.buildTree(w, w.Part) // after an error, anti-entropy builds it
+	}
+	return err
+}
+
 // hashObjects appends the hashes of the objects from w.Lower on to w.Value. It sets w.Upper to the
 // end of the hashed range, which is nil at the end of the partition.
 func (st *objectStore) hashObjects(w *Work) error {
 	if w.Result.Later = st.isTieringBacklogged(); w.Result.Later {
 		return nil
 	}
-	it := st.store.Iter(dataSpan(w.Part, w.Lower, nil))
+	iterate := st.scanOnce
+	if w.Limit <= FirstHashes {
+		iterate = st.store.Iter // too few objects to read ahead
+	}
+	it := iterate(dataSpan(w.Part, w.Lower, nil))
 	for ; it.Next(); w.yield() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
 		w.Result.Read += len(object)
@@ -54,6 +69,14 @@ func (st *objectStore) hashObjects(w *Work) error {
 // HashSet is a set of object hashes.
 type HashSet map[uint64]struct{}
 
+func (s HashSet) has(key, object []byte) bool {
+	if len(s) == 0 {
+		return false
+	}
+	_, has := s[ring.EntryHash(key, version.DigestOf(object))]
+	return has
+}
+
 // DecodeHashes decodes a list of hashes that WorkSums produced. len(b) must be a multiple of
 // HashBytes.
 func DecodeHashes(b []byte) HashSet {
@@ -68,13 +91,13 @@ func DecodeHashes(b []byte) HashSet {
 // sets w.After to the end of the page, which is w.Upper for the last page.
 func (st *objectStore) missingPage(w *Work) error {
 	w.After = w.Upper
-	it := st.store.Iter(dataSpan(w.Part, w.Lower, w.Upper))
-	size, mem := 0, Arena{}
+	it := st.scanOnce(dataSpan(w.Part, w.Lower, w.Upper))
+	size, mem := 0, newPageBuffer(PageBytes)
+	w.page, w.Result.Entries = mem, mem.entries
 	for ; it.Next(); w.yield() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
 		w.Result.Read += len(object)
-		_, has := w.Sums[ring.EntryHash(key, version.DigestOf(object))]
-		if has || !rulesOf(st.policy(key)).streams {
+		if w.Sums.has(key, object) || !rulesOf(st.policy(key)).streams {
 			continue
 		}
 		n := len(key) + len(object) + MaxEntryOverhead
@@ -83,8 +106,9 @@ func (st *objectStore) missingPage(w *Work) error {
 			break
 		}
 		w.Result.Entries = append(w.Result.Entries,
-			Entry{Part: w.Part, Key: mem.Copy(key), Object: mem.Copy(object), Remote: isRemote(it)})
+			Entry{Part: w.Part, Key: mem.keep(key), Object: mem.keep(object), Remote: isRemote(it)})
 	}
+	mem.entries = w.Result.Entries
 	return it.Close()
 }
 

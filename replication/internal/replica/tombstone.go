@@ -91,7 +91,8 @@ func (ti *tombstoneIndex) reindexKeys(part ring.Partition, keys ...[]byte) error
 // first owner.
 func (ti *tombstoneIndex) reindexPartition(w *Work) error {
 	part := w.Part
-	it := ti.objects.store.Iter(DataRange(part))
+	ti.objects.lock(part).mu.Unlock() // a write in progress may have seen the previous first owner
+	it := ti.objects.scanOnce(DataRange(part))
 	err := ti.reindexFrom(w, part, it, func(_, object []byte) (bool, error) {
 		o, err := version.DecodeObject(object)
 		return err == nil && o.Deleted(), nil // a corrupt object must not block other tombstones

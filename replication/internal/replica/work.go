@@ -50,6 +50,7 @@ const (
 	WorkTakeCopies                      // apply Paxos records received through repair
 	WorkDropRecords                     // delete all Paxos records of a partition
 	WorkComplete                        // let this replica vote from now on
+	WorkIngest                          // merge many pages of streams by ingesting SSTables
 )
 
 // Work is a storage operation. The core creates it, [Replica.Do] executes it and sets Result, and
@@ -93,6 +94,8 @@ type Work struct {
 	Entries []Entry            // agreed, check, drop, take
 	Sums    HashSet            // lacking: what the peer has
 	Cold    []RemoteRange      // take: the peer's remote SSTable data
+	Pages   []*Work            // ingest: Work of kind WorkTake
+	page    *pageBuffer        // lacking, take: the memory of the entries
 	Number  uint32             // incarnation
 	Gen     uint64             // drop: new generation of the Paxos records
 	Due     *ExpiryCursor      // empty: expired values; Limit are purged
@@ -124,7 +127,7 @@ type Work struct {
 func (w *Work) IsBulk() bool {
 	switch w.Kind {
 	case WorkBuild, WorkRelist, WorkSums, WorkLacking, WorkTake, WorkKeepTree, WorkLeave,
-		WorkEmpty, WorkHolding, WorkRecords, WorkTakeRecords, WorkDropRecords:
+		WorkEmpty, WorkHolding, WorkRecords, WorkTakeRecords, WorkDropRecords, WorkIngest:
 		return true
 	}
 	return false

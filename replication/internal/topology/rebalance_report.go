@@ -261,6 +261,16 @@ func (rs *Reports) HasTier(id ring.NodeID) bool {
 	return r != nil && r.flags&reportsTier != 0
 }
 
+// AllSupport reports whether every other member, except those declared dead, has reported on its
+// current connection that it supports a feature level.
+func (rs *Reports) AllSupport(level uint64) bool {
+	return !slices.ContainsFunc(rs.env.Place.Members, func(m ring.Member) bool {
+		r := rs.of[m.ID]
+		return m.ID != rs.env.Self && m.State != ring.Lost &&
+			(r == nil || r.isPast || r.level() < level)
+	})
+}
+
 // LastDisk returns the disk in a peer's last report, and whether that disk was catching up.
 func (rs *Reports) LastDisk(id ring.NodeID) (disk uint64, isFresh, ok bool) {
 	if r := rs.of[id]; r != nil {

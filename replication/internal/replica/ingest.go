@@ -1,0 +1,331 @@
+package replica
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"maps"
+	"slices"
+
+	"kvd/lsm"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// A WorkIngest stores many pages of partition streams as SSTables, so that their objects bypass the
+// WAL, the memtable and most compactions. The result is the same as that of a WorkTake per page:
+//
+//  1. Without any lock, the pages are validated and written to tables as if no key existed here.
+//  2. The partitions are locked. The few keys that do exist, mostly from live writes, are merged
+//     with the streamed objects. The results, the corrections of the indexes, the incarnations and
+//     the Merkle trees go into an overlay, which overrides the tables.
+//  3. The store commits the tables and the overlay atomically, and the partitions are unlocked.
+//
+// A page that is unusual in any way is left to a WorkTake, which also reports its errors.
+
+const (
+	// A page is ingested only if its key range has at most minLocalBytes of local data, or the
+	// fraction 1/localShare of the page. That data is read while the partitions are locked.
+	minLocalBytes, localShare = 16 << 10, 8
+	// maxTables limits the tables of objects, each of which is synced while the partitions are
+	// locked.
+	maxTables = 12
+)
+
+// errOutdated cancels an ingestion whose pages were validated for other replicas or bucket rules.
+var errOutdated = errors.New("the topology changed during the ingestion")
+
+// ingestion is the execution of one WorkIngest.
+type ingestion struct {
+	*writer
+	work    *Work
+	rules   string              // the bucket rules under which the pages were validated
+	pages   []ingestedPage      // in key order, without overlaps
+	parts   []*ingestedPart     // ascending
+	expiry  map[uint32][]*Entry // the objects that expire, by minute and in key order
+	arena   version.Arena
+	dots    version.Clock // one dot of each actor
+	locked  int           // parts[:locked] are locked
+	learned []version.Actor
+}
+
+type ingestedPage struct {
+	*Work
+	bytes int
+}
+
+// ingestedPart is the effect of an ingestion on one partition.
+type ingestedPart struct {
+	part    ring.Partition
+	change  ring.Tree // to be joined with the Merkle tree
+	deleted [][]byte  // keys of the tombstones
+}
+
+// ingestPages executes a WorkIngest. It sets Result.Changed in the pages that it has durably
+// stored. The other pages have had no visible effect.
+func (wr *writer) ingestPages(w *Work) error {
+	in := &ingestion{writer: wr, work: w, rules: wr.objects.rules.Load().String(),
+		expiry: make(map[uint32][]*Entry)}
+	pages := slices.DeleteFunc(slices.Clone(w.Pages), func(p *Work) bool {
+		return len(p.Entries) == 0
+	})
+	slices.SortStableFunc(pages, func(a, b *Work) int {
+		return cmp.Or(cmp.Compare(a.Part, b.Part),
+			bytes.Compare(a.Entries[0].Key, b.Entries[0].Key))
+	})
+	for _, page := range pages {
+		in.add(page)
+	}
+	if len(in.pages) == 0 {
+		return nil
+	}
+	defer in.unlock()
+	switch err := wr.objects.ingester().Ingest(in.writeTables, in.writeOverlay); {
+	case errors.Is(err, errOutdated):
+		return nil
+	case err != nil:
+		return err
+	}
+	in.commit()
+	return nil
+}
+
+// add adds the next page to the ingestion, unless it must be left to a WorkTake.
+func (in *ingestion) add(page *Work) {
+	size := 0
+	for i := range page.Entries {
+		size += len(page.Entries[i].Key) + len(page.Entries[i].Object) + MaxEntryOverhead
+	}
+	if in.objects.isStale(page) || !in.isSparse(page, size) {
+		return
+	}
+	part, previous := &ingestedPart{part: page.Part}, []byte(nil)
+	isKnown := len(in.parts) > 0 && in.parts[len(in.parts)-1].part == page.Part
+	if isKnown {
+		previous = in.pages[len(in.pages)-1].lastKey()
+	}
+	expiry, dots := map[uint32][]*Entry{}, in.dots
+	for i := range page.Entries {
+		in.work.yield()
+		in.arena.Reset()
+		e := &page.Entries[i]
+		o, err := in.arena.DecodeObject(e.Object)
+		if err != nil || !o.Fits() || bytes.Compare(e.Key, previous) <= 0 ||
+			!rulesOf(in.objects.policy(e.Key)).merges {
+			return
+		}
+		previous = e.Key
+		part.change.Update(ring.LeafOf(ring.KeyHash(e.Key)), 0,
+			ring.EntryHash(e.Key, digestOf(&o, e.Object)))
+		if minute := ExpiryMinute(o.NextExpiry()); minute > 0 {
+			expiry[minute] = append(expiry[minute], e)
+		}
+		if o.Deleted() {
+			part.deleted = append(part.deleted, e.Key)
+		}
+		for _, d := range o.Clock {
+			if d.Seq = 1; !dots.Covers(d) {
+				dots = dots.With(d)
+			}
+		}
+	}
+	in.pages, in.dots = append(in.pages, ingestedPage{page, size}), dots
+	for minute, entries := range expiry {
+		in.expiry[minute] = append(in.expiry[minute], entries...)
+	}
+	if !isKnown {
+		in.parts = append(in.parts, part)
+		return
+	}
+	known := in.parts[len(in.parts)-1]
+	known.change.Join(&part.change)
+	known.deleted = append(known.deleted, part.deleted...)
+}
+
+func (w *Work) lastKey() []byte { return w.Entries[len(w.Entries)-1].Key }
+
+// localObjects returns an iterator over the stored objects from the first to the last key of page.
+func (in *ingestion) localObjects(page *Work) StoreIter {
+	return in.objects.store.Iter(DataKey(page.Part, page.Entries[0].Key),
+		append(DataKey(page.Part, page.lastKey()), 0))
+}
+
+// isSparse reports whether the store has little data in the key range of a page of size bytes.
+func (in *ingestion) isSparse(page *Work, size int) bool {
+	it, left := in.localObjects(page), max(minLocalBytes, size/localShare)
+	for left >= 0 && it.Next() {
+		left -= len(it.Key()) + len(it.Value()) + MaxEntryOverhead
+	}
+	return it.Close() == nil && left >= 0
+}
+
+// writeTables writes the objects and their entries of the expiry index. The errors of t are
+// permanent, so it checks them only at the end of each page.
+func (in *ingestion) writeTables(t TableWriter) (err error) {
+	var key []byte
+	for i, isLast := range in.tableEnds() {
+		page := in.pages[i]
+		for j := range page.Entries {
+			key = AppendDataKey(key[:0], page.Part, page.Entries[j].Key)
+			err = t.Put(key, page.Entries[j].Object)
+			in.work.yield()
+		}
+		if isLast {
+			err = t.EndTable()
+		}
+		if err != nil {
+			return err
+		}
+	}
+	for _, minute := range slices.Sorted(maps.Keys(in.expiry)) {
+		for _, e := range in.expiry[minute] {
+			err = t.Put(ExpiryKey(minute, e.Part, e.Key), nil)
+			in.work.yield()
+		}
+	}
+	return err
+}
+
+// tableEnds reports for each page whether a table ends with it. A table ends at a gap in which this
+// node has or will receive other objects, because tables that overlap are compacted. If there are
+// too many gaps, small tables are combined.
+func (in *ingestion) tableEnds() []bool {
+	ends, tables, total := make([]bool, len(in.pages)), 0, 0
+	for i, page := range in.pages {
+		ends[i] = i == len(in.pages)-1 || !in.areAdjacent(page.Work, in.pages[i+1].Work)
+		if total += page.bytes; ends[i] {
+			tables++
+		}
+	}
+	if tables <= maxTables {
+		return ends
+	}
+	size := 0
+	for i, page := range in.pages[:len(in.pages)-1] {
+		size += page.bytes
+		if ends[i] = ends[i] && size >= total/maxTables; ends[i] {
+			size = 0
+		}
+	}
+	return ends
+}
+
+// areAdjacent reports whether no other page can belong between a and b.
+func (in *ingestion) areAdjacent(a, b *Work) bool {
+	if a.Part == b.Part {
+		return bytes.Equal(a.Upper, b.Lower)
+	}
+	place := in.objects.placement.Load()
+	for part := a.Part + 1; part < b.Part; part++ {
+		if o := place.Move(part); place.Writes(in.objects.self, part) ||
+			o != nil && slices.Contains(o.To, in.objects.self) {
+			return false
+		}
+	}
+	return len(a.Upper) == 0 && len(b.Lower) == 0
+}
+
+// writeOverlay locks the partitions, and adds to b everything that depends on their state. Only an
+// ingestion waits for the lock of a partition while it holds another, in ascending order.
+func (in *ingestion) writeOverlay(b *lsm.Batch) error {
+	for ; in.locked < len(in.parts); in.locked++ {
+		in.objects.lock(in.parts[in.locked].part)
+	}
+	if in.objects.rules.Load().String() != in.rules {
+		return errOutdated
+	}
+	pages := in.pages
+	for _, p := range in.parts {
+		if in.objects.collectsTombstones(p.part) {
+			for _, key := range p.deleted {
+				b.Put(TombstoneKey(p.part, key), nil)
+			}
+		}
+		for ; len(pages) > 0 && pages[0].Part == p.part; pages = pages[1:] {
+			if in.objects.isStale(pages[0].Work) {
+				return errOutdated
+			}
+			if err := in.mergeLocal(b, p, pages[0].Work); err != nil {
+				return err
+			}
+		}
+		in.stageTree(b, p)
+	}
+	in.learned = in.stageIncarnations(b, in.dots)
+	return nil
+}
+
+// mergeLocal merges the objects of a page with the stored objects that have the same keys.
+func (in *ingestion) mergeLocal(b *lsm.Batch, p *ingestedPart, page *Work) (err error) {
+	it := in.localObjects(page)
+	for err == nil && it.Next() {
+		i, isStreamed := slices.BinarySearchFunc(page.Entries, it.Key()[DataHeadBytes:],
+			func(e Entry, key []byte) int { return bytes.Compare(e.Key, key) })
+		if isStreamed {
+			err = in.mergeObject(b, p, &page.Entries[i], it.Value())
+		}
+	}
+	return errors.Join(err, it.Close())
+}
+
+// mergeObject replaces both a streamed object and the stored one with their merge.
+func (in *ingestion) mergeObject(b *lsm.Batch, p *ingestedPart, e *Entry, stored []byte) error {
+	old, _, err := decodeStored(stored, nil, p.part, e.Key)
+	if err != nil {
+		return err
+	}
+	theirs, _ := version.DecodeObject(e.Object) // add has validated it
+	next := version.Merge(old, theirs, in.objects.policy(e.Key))
+	if !next.Fits() {
+		return wire.ErrTooManySiblings
+	}
+	b.Put(DataKey(p.part, e.Key), next.AppendTo(nil))
+	in.objects.updateIndexes(b, p.part, e.Key, &theirs, &next)
+	in.objects.updateIndexes(b, p.part, e.Key, &old, &next)
+	leaf := ring.LeafOf(ring.KeyHash(e.Key))
+	p.change.Update(leaf, EntryHashOf(e.Key, &theirs), EntryHashOf(e.Key, &next))
+	p.change.Update(leaf, EntryHashOf(e.Key, &old), 0)
+	return nil
+}
+
+// stageTree adds the new Merkle tree of a partition to b, if that tree is persisted.
+func (in *ingestion) stageTree(b *lsm.Batch, p *ingestedPart) {
+	s := &in.trees.parts[p.part]
+	if !s.persisted {
+		return
+	}
+	tree := p.change
+	if s.tree != nil {
+		tree.Join(s.tree)
+	}
+	in.trees.deleteStored(b, p.part)
+	b.Put(TreeKey(p.part),
+		ring.AppendLeaves(binary.BigEndian.AppendUint32(nil, in.trees.since), tree.Leaves()))
+}
+
+// commit updates the state in memory after the ingestion has become visible.
+func (in *ingestion) commit() {
+	in.peers.learn(in.learned)
+	for _, p := range in.parts {
+		s := &in.trees.parts[p.part]
+		s.mu.Lock()
+		s.changedAt, s.rootValid = in.work.WallMillis, false
+		if s.tracked {
+			s.tree = cmp.Or(s.tree, new(ring.Tree))
+			s.tree.Join(&p.change)
+		}
+		s.mu.Unlock()
+	}
+	for _, page := range in.pages {
+		page.Result.Changed = true
+		in.objects.written.Add(uint64(len(page.Entries)))
+	}
+}
+
+func (in *ingestion) unlock() {
+	for _, p := range in.parts[:in.locked] {
+		in.objects.parts[p.part].mu.Unlock()
+	}
+}
