@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/lsm/procs"
 	"kvd/replication/internal/background"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/gossip"
@@ -84,32 +85,23 @@ type Cluster struct {
 	rejections streaks                            // of peer connections, in both directions
 	second     atomic.Pointer[secondClusterError] // the last call from another cluster, or nil
 
-	mu        sync.Mutex
-	core      *Core
-	waiting   map[uint64]pendingCall
-	stopped   bool // Run has returned; requests are rejected
-	lastToken uint64
-	sleeping  time.Duration // when tickLoop wakes next
-	wake      chan struct{}
-}
+	core *Core
+	mu   *sync.Mutex // the lock of the core's control shard
 
-// pendingCall is a client request in flight.
-type pendingCall struct {
-	kind   wire.Kind
-	began  time.Time
-	answer func(resp []byte) // must not block
-	read   []byte            // key of a sampled read; see stats.KeyWatch
+	calls           callTable
+	steppings       sync.Pool
+	statelessCounts lockedCounts
+	processors      func() int   // how many the process uses now
+	busy            atomic.Int32 // goroutines that are running shards
+	stopped         atomic.Bool  // Run has returned; events are dropped
+	sleeping        wakeTime     // when tickLoop wakes next
+	wake            chan struct{}
 }
 
 // NewCluster returns a member that stores its data in db. The database must belong to this node, or
 // be empty, in which case the node claims it. The node does nothing until Run is called.
 func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
-	if o.Logger == nil {
-		o.Logger = slog.New(slog.DiscardHandler)
-	}
-	if o.Policy == nil {
-		o.Policy = func([]byte) version.Policy { return version.KeepSiblings }
-	}
+	o.setDefaults()
 	store := EngineStore{DB: db}
 	known, topology, err := o.firstTopology(db)
 	if err != nil {
@@ -159,20 +151,30 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 		node: NewNode(db, o.Node), replica: r, options: o,
 		id: id, born: time.Now(), gone: make(chan error, 1),
 		work: make(chan *Work, workQueue), bulk: make(chan *Work, workQueue),
-		waiting: make(map[uint64]pendingCall), wake: make(chan struct{}, 1),
+		processors: procs.Now, wake: make(chan struct{}, 1),
 	}
 	c.followed.members = place.Members
 	c.core = newCore(Config{Self: o.Self, Placement: place, Cluster: c.id,
 		Known: known, Topology: topology, Disk: disk, DataBytes: c.dataBytes,
 		Incarnation: start.Incarnation, Fresh: start.Fresh, Empty: start.Empty,
 		Behind: start.CatchingUp, Rand: rand.New(rand.NewPCG(seed, seed>>32)),
-		Policy: o.Policy}, r, coreOptions{copied: copied, off: o.off})
+		Policy: o.Policy}, r, coreOptions{copied: copied, off: o.off, isConcurrent: true})
+	c.mu = &c.core.mu
 	c.background = c.newScheduler()
 	c.node.cluster, c.node.health = c.Ring, c.health
 	for d := range c.synced {
 		c.synced[d] = newSyncer(c, lsm.Durability(d))
 	}
 	return c, nil
+}
+
+func (o *ClusterOptions) setDefaults() {
+	if o.Logger == nil {
+		o.Logger = slog.New(slog.DiscardHandler)
+	}
+	if o.Policy == nil {
+		o.Policy = func([]byte) version.Policy { return version.KeepSiblings }
+	}
 }
 
 // identity returns the cluster ID and this node's disk ID, which is 0 for a fixed placement.
@@ -232,11 +234,8 @@ func (c *Cluster) Run(ctx context.Context) error {
 
 // failPending fails all requests in flight.
 func (c *Cluster) failPending() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.stopped = true
-	for token, p := range c.waiting {
-		delete(c.waiting, token)
+	c.stopped.Store(true)
+	for _, p := range c.calls.close() {
 		err := wire.ErrDraining
 		mayBeApplied := p.kind == wire.KindWrite || p.kind == wire.KindBatch ||
 			p.kind == wire.KindChange
@@ -299,27 +298,23 @@ func (c *Cluster) tickLoop(ctx context.Context) {
 		select {
 		case <-timer.C:
 		case <-c.wake:
-			c.mu.Lock()
-			next := c.sleeping
-			c.mu.Unlock()
-			if left := next - time.Since(c.born); left > 0 {
+			if left := c.sleeping.get() - time.Since(c.born); left > 0 {
 				timer.Reset(left)
 				continue
 			}
 		case <-ctx.Done():
 			return
 		}
-		c.mu.Lock()
-		c.sleeping = env.Never
-		c.mu.Unlock()
 		c.step(Event{Kind: EventTick})
-		c.mu.Lock()
+		// A concurrent step either is seen by NextWake, or finds Never and lowers it.
+		c.sleeping.set(env.Never)
 		// Sleep at least a millisecond, which is the resolution of the core's timeouts.
-		c.sleeping = max(c.core.NextWake(), time.Since(c.born)+time.Millisecond)
-		next, changes := c.sleeping, c.core.env.Members.Changes()
+		c.sleeping.lower(max(c.core.NextWake(), time.Since(c.born)+time.Millisecond))
+		timer.Reset(c.sleeping.get() - time.Since(c.born))
+		c.mu.Lock()
+		changes := c.core.env.Members.Changes()
 		warn := c.core.Counts.WrongCluster > 0 && c.core.env.Standings[env.Rejecting] > 0 && !warned
 		c.mu.Unlock()
-		timer.Reset(next - time.Since(c.born))
 		c.updateRejection()
 		for _, o := range changes {
 			c.logLiveness(o)
@@ -343,10 +338,9 @@ func (c *Cluster) logLiveness(o gossip.Change) {
 
 // HandlePeer processes messages from a peer. It does not retain them.
 func (c *Cluster) HandlePeer(from string, msgs [][]byte) {
-	s := steppingPool.Get().(*stepping)
+	s := c.newStepping()
 	for _, msg := range msgs {
-		s.events = append(s.events,
-			Event{Kind: EventMessage, From: ring.NodeID(from), Message: msg})
+		s.addMessage(ring.NodeID(from), msg)
 	}
 	c.drive(s)
 }
@@ -475,33 +469,32 @@ func (c *Cluster) Starts(req []byte) bool {
 // Start passes requests to the core. Each request receives a response by its deadline.
 func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte)) {
 	now, reads := time.Now(), c.node.watch.NoteRequests(reqs)
-	c.mu.Lock()
-	if c.stopped {
-		c.mu.Unlock()
-		for _, answer := range answers {
-			answer(wire.AppendError(nil, wire.ErrDraining, false))
-		}
-		return
-	}
-	s := steppingPool.Get().(*stepping)
+	s := c.newStepping()
 	for i, req := range reqs {
-		p := pendingCall{kind: wire.Kind(req[0]), began: now, answer: answers[i]}
+		s.calls = append(s.calls, pendingCall{kind: wire.Kind(req[0]), began: now,
+			answer: answers[i]})
 		if reads != nil {
-			p.read = reads[i]
+			s.calls[i].read = reads[i]
 		}
-		left := deadlines[i].Sub(now)
-		if left <= 0 {
-			s.answered = append(s.answered,
-				answeredCall{p, wire.AppendError(nil, context.DeadlineExceeded, false)})
-			continue
-		}
-		left -= min(left/20, 20*time.Millisecond) // respond before the client times out
-		c.lastToken++
-		c.waiting[c.lastToken] = p
-		s.events = append(s.events, Event{Kind: EventRequest, Token: c.lastToken, Request: req,
-			Deadline: now.Sub(c.born) + left})
 	}
-	c.mu.Unlock()
+	var isOpen bool
+	s.tokens, isOpen = c.calls.add(s.tokens[:0], s.calls)
+	clear(s.calls)
+	s.calls = s.calls[:0]
+	for i, req := range reqs {
+		switch left := deadlines[i].Sub(now); {
+		case !isOpen:
+			answers[i](wire.AppendError(nil, wire.ErrDraining, false))
+		case left > 0:
+			left -= min(left/20, 20*time.Millisecond) // respond before the client times out
+			s.addRequest(s.tokens[i], req, now.Sub(c.born)+left)
+		default:
+			if call, ok := c.calls.take(s.tokens[i]); ok {
+				c.answer([]answeredCall{
+					{call, wire.AppendError(nil, context.DeadlineExceeded, false)}})
+			}
+		}
+	}
 	c.drive(s)
 }
 
@@ -554,15 +547,6 @@ func (c *Cluster) health() NodeHealth {
 		h.NotReady = err.Error()
 	}
 	return h
-}
-
-// Counts returns the counters of the core and its replica.
-func (c *Cluster) Counts() CoreCounts {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	n := c.core.Counts
-	n.HintsDropped = c.core.env.Replica.Hints().Dropped()
-	return n
 }
 
 // LocalCaller is a Caller that invokes this node directly, without a network.

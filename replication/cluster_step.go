@@ -2,7 +2,6 @@ package replication
 
 import (
 	"context"
-	"sync"
 	"time"
 
 	"kvd/replication/internal/env"
@@ -12,83 +11,117 @@ import (
 // stepping holds the events, effects and responses of one call of drive. It is pooled with its
 // buffers.
 type stepping struct {
-	events   []Event
-	effects  []Effect
+	batch
+	counts   CoreCounts // of the stateless shard, since the last call of react
+	calls    []pendingCall
+	tokens   []uint64
 	answered []answeredCall
 	unsynced []*Work // visible, but not yet durable
 }
 
-type answeredCall struct {
-	pendingCall
-	resp []byte
+func (c *Cluster) newStepping() *stepping {
+	s, _ := c.steppings.Get().(*stepping)
+	if s == nil {
+		s = new(stepping)
+		s.batch = c.core.newBatch(&s.counts)
+		s.out.Recycles = true
+	}
+	return s
 }
 
-var steppingPool = sync.Pool{New: func() any { return new(stepping) }}
+func (c *Cluster) release(s *stepping) {
+	clear(s.unsynced)
+	s.unsynced = s.unsynced[:0]
+	c.steppings.Put(s)
+}
 
 // step passes events to the core and performs the resulting effects.
 func (c *Cluster) step(events ...Event) {
-	s := steppingPool.Get().(*stepping)
-	s.events = append(s.events, events...)
+	s, now := c.newStepping(), c.instant()
+	for i := range events {
+		s.add(now, &events[i])
+	}
 	c.drive(s)
 }
 
-// drive passes the events of s to the core, and performs the effects outside the lock. Work that
-// completes inline becomes a further event. Requests that arrived in one packet stay batched
-// through their writes, peer messages, acknowledgments and responses, because packets and system
-// calls dominate their cost. With three nodes, 64 clients read 102,000 pairs per second at R = 1
-// and 34,000 at R = 2, against 75,000 and 21,000 without batching.
+// drive runs the shards that have inputs in s, and performs the effects outside their locks. Work
+// that completes inline becomes a further input. Requests that arrived in one packet stay batched
+// through their writes, peer messages, acknowledgments and responses, whichever shards they belong
+// to, because packets and system calls dominate their cost.
 func (c *Cluster) drive(s *stepping) {
-	for len(s.events)+len(s.answered) > 0 {
-		c.react(s)
-		c.carryOut(s)
+	busy := int(c.busy.Add(1))
+	if n := parallelism(s.size, c.processors(), busy); n > 1 {
+		for s.pending&(1<<env.Control) != 0 {
+			c.round(s, 1<<env.Control)
+		}
+		c.runInParallel(s, n)
 	}
+	for s.pending != 0 {
+		c.round(s, allShards)
+	}
+	c.busy.Add(-1)
 	// Sync last: the core has seen all writes, and the peers work on theirs in parallel.
-	for i, w := range s.unsynced {
+	for _, w := range s.unsynced {
 		c.synced[w.Durability].add(w)
-		s.unsynced[i] = nil
 	}
-	s.unsynced = s.unsynced[:0]
-	steppingPool.Put(s)
+	c.release(s)
 }
 
-// react runs the core on the events of s, and sends the resulting responses to clients.
-func (c *Cluster) react(s *stepping) {
-	c.mu.Lock()
-	if c.stopped { // writes would not be synced, and would invalidate the stored trees
-		clear(s.events)
-		s.events = s.events[:0]
-	}
-	if len(s.events) > 0 {
-		s.effects = c.core.stepAll(s.effects, c.instant(), s.events)
-	}
-	for i := range s.events {
-		if w := s.events[i].Work; w != nil {
-			c.core.env.Reuse(w)
+const allShards = 1<<env.Shards - 1
+
+// round runs one step of the given shards, and performs the effects.
+func (c *Cluster) round(s *stepping, shards uint32) {
+	c.react(s, shards)
+	c.respondAndSend(s)
+	c.execute(s, s.out.Effects)
+	s.out.Reset()
+}
+
+// react runs one step of each of the given shards that has inputs.
+func (c *Cluster) react(s *stepping, shards uint32) {
+	if c.stopped.Load() { // writes would not be synced, and would invalidate the stored trees
+		for s.pending != 0 {
+			s.done(s.next())
 		}
+		return
 	}
-	if next := c.core.NextWake(); next < c.sleeping {
-		c.sleeping = next
+	now, wakeAt := c.instant(), env.Never
+	hasStateless := s.pending&shards&(1<<env.Stateless) != 0
+	for s.pending&shards != 0 {
+		wakeAt = min(wakeAt, s.step(s.next(), now))
+	}
+	s.takeTasks()
+	if hasStateless && s.counts != (CoreCounts{}) {
+		c.statelessCounts.take(&s.counts)
+	}
+	if c.sleeping.lower(wakeAt) {
 		select {
 		case c.wake <- struct{}{}:
 		default:
 		}
 	}
-	for i := range s.effects {
-		e := &s.effects[i]
-		if e.Kind != EffectAnswer {
-			continue
-		}
-		if p, ok := c.waiting[e.Token]; ok {
-			delete(c.waiting, e.Token)
-			s.answered = append(s.answered, answeredCall{p, e.Answer})
+}
+
+// respondAndSend performs all effects of s except Work.
+func (c *Cluster) respondAndSend(s *stepping) {
+	for i := range s.out.Effects {
+		if e := &s.out.Effects[i]; e.Kind == EffectAnswer {
+			if call, ok := c.calls.take(e.Token); ok {
+				s.answered = append(s.answered, answeredCall{call, e.Answer})
+			}
 		}
 	}
-	c.mu.Unlock()
 	c.answer(s.answered)
 	clear(s.answered)
 	s.answered = s.answered[:0]
-	clear(s.events)
-	s.events = s.events[:0]
+	for i := range s.out.Effects {
+		switch e := &s.out.Effects[i]; e.Kind {
+		case EffectMembers:
+			c.follow()
+		case EffectSend:
+			c.options.Send(e.To, e.Class, e.Message)
+		}
+	}
 }
 
 // answer delivers responses and counts them in the statistics.
@@ -109,25 +142,19 @@ func (c *Cluster) answer(all []answeredCall) {
 	}
 }
 
-// carryOut sends messages and executes Work. It hands Work that would block to the workers.
-func (c *Cluster) carryOut(s *stepping) {
-	for i := range s.effects {
-		switch e := &s.effects[i]; e.Kind {
-		case EffectMembers:
-			c.follow()
-		case EffectSend:
-			c.options.Send(e.To, e.Class, e.Message)
-		case EffectWork:
-			sync, done := c.replica.TryDo(e.Work)
-			if !done {
-				c.enqueue(e.Work)
-				continue
-			}
-			s.done(e.Work, sync)
+// execute executes the Work among effects. It hands Work that would block to the workers.
+func (c *Cluster) execute(s *stepping, effects []Effect) {
+	for i := range effects {
+		w := effects[i].Work
+		if w == nil {
+			continue
+		}
+		if sync, done := c.replica.TryDo(w); done {
+			s.executed(w, sync)
+		} else {
+			c.enqueue(w)
 		}
 	}
-	clear(s.effects)
-	s.effects = s.effects[:0]
 }
 
 // enqueue hands w to the workers. If their queue is full, the caller executes w itself, which
@@ -163,15 +190,15 @@ func (c *Cluster) do(w *Work) {
 	if w.For == env.ForNothing {
 		return
 	}
-	s := steppingPool.Get().(*stepping)
-	s.done(w, sync)
+	s := c.newStepping()
+	s.executed(w, sync)
 	c.drive(s)
 }
 
-// done queues the event for Work that has become visible. The core owns w until it has handled that
-// event. If w needs a sync, it then goes to a syncer, which delivers a second event.
-func (s *stepping) done(w *Work, sync bool) {
-	s.events = append(s.events, Event{Kind: EventWork, Work: w})
+// executed queues the event for Work that has become visible. The core owns w until it has handled
+// that event. If w needs a sync, it then goes to a syncer, which delivers a second event.
+func (s *stepping) executed(w *Work, sync bool) {
+	s.addWork(w)
 	if sync {
 		s.unsynced = append(s.unsynced, w)
 	}

@@ -305,10 +305,7 @@ func TestStoppedNodeRespondsImmediately(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	l.stop()
 	for end := time.Now().Add(hangTimeout); ; time.Sleep(time.Millisecond) {
-		l.nodes[0].mu.Lock()
-		stopped := l.nodes[0].stopped
-		l.nodes[0].mu.Unlock()
-		if stopped {
+		if l.nodes[0].stopped.Load() {
 			break
 		}
 		if time.Now().After(end) {
@@ -520,7 +517,7 @@ func TestInvalidPeerMessagesAreRejected(t *testing.T) {
 		c.Strangers != before.Strangers+1 || c.Malformed < before.Malformed+2 {
 		t.Errorf("refused: %+v", c)
 	}
-	if n.has("k") || len(n.core.env.Ops) != 0 {
-		t.Errorf("the messages left state behind: %v, %d operations", n.has("k"), len(n.core.env.Ops))
+	if n.has("k") || len(n.operations()) != 0 {
+		t.Errorf("the messages left state behind: %v, %d operations", n.has("k"), len(n.operations()))
 	}
 }

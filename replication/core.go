@@ -1,35 +1,38 @@
 package replication
 
 import (
+	"math/rand/v2"
 	"time"
 
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/linear"
-	"kvd/replication/internal/quorum"
 	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/topology"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // Core is the logic of a cluster member as a deterministic state machine that consumes events and
 // returns effects. It starts no goroutines, reads no clock, never blocks, and takes randomness only
-// from Config.Rand. A whole cluster can therefore be simulated reproducibly in one goroutine. A
+// from its Config. A whole cluster can therefore be simulated reproducibly in one goroutine. A
 // Core is not safe for concurrent use.
 type Core struct {
-	// Core itself only connects the subsystems and dispatches events to them.
-	env      *env.Env
-	topology topology.Services
-	repair   repair.Services
-	linear   *linear.Mode // also in router; explain queries its acceptor
-	router   router
+	// Core itself only connects the subsystems and dispatches events to them. Step runs its shards
+	// one after the other, whereas a Cluster runs them concurrently.
 
-	modesNext time.Duration // when the modes need their next tick
-	// received is the message being dispatched. A local variable would escape to the heap.
-	received   env.Message
-	served     map[env.Origin]bool         // requests forwarded by other nodes
+	// The control shard. Its lock also covers the other fields of this group, and Counts.
+	shard
+	topology   topology.Services
+	repair     repair.Services
 	duplicates map[ring.NodeID]duplicateID // duplicate node IDs
 	health     healthState
+
+	// Fixed after newCore.
+	shards [1 + env.DataShards]*shard // by number
+	modes  []env.NewMode
+
+	batch batch // of Step
 
 	Counts CoreCounts
 }
@@ -39,6 +42,9 @@ type coreOptions struct {
 	copied bool // see env.Env.Copied
 	off    env.Switches
 	modes  []env.NewMode // take precedence over the built-in modes
+	// isConcurrent gives each shard its own counters. Core.Counts then has those of the control
+	// shard only.
+	isConcurrent bool
 }
 
 // NewCore returns a core for a replica that has claimed its store.
@@ -47,78 +53,140 @@ func NewCore(cfg Config, r *Replica) *Core {
 }
 
 func newCore(cfg Config, r *replica.Replica, o coreOptions) *Core {
-	c := &Core{served: make(map[env.Origin]bool), duplicates: make(map[ring.NodeID]duplicateID)}
+	c := &Core{duplicates: make(map[ring.NodeID]duplicateID), modes: o.modes}
 	e := env.New(cfg, r, &c.Counts, o.off)
-	c.env, e.Copied = e, o.copied
-	gate, catchUp := &c.topology.Manager, &c.repair.CatchUp
-	c.linear = linear.New(e, gate)
-	c.topology.Init(e, topology.Hooks{PlacementChanged: c.placementChanged,
-		RulesChanged: c.router.rulesChanged, Serve: c.serve}, catchUp, c.linear)
-	c.repair.Init(e, &c.topology.Reports, c.linear)
+	c.core, c.env, e.Copied = c, e, o.copied
+	gate, catchUp := c.topology.Manager.Gate(e), &c.repair.CatchUp
+	c.linear = linear.New(e, gate) // recovers the acceptors; the leaders are in the data shards
+	c.topology.Init(e, topology.Hooks{PlacementChanged: c.placementChanged, Serve: c.serveAgain},
+		catchUp, c.linear)
+	c.repair.Init(e, &c.topology.Reports, linearShards{c.linear, c})
 	c.health.isCopy = e.IsRestored()
 
-	c.router.add(env.Routes{
-		Messages: env.MessageHandlers{env.MsgForward: c.forwardedHere,
-			env.MsgForwarded: e.ForwardResponse, env.MsgClock: e.Clocks.Message},
-		Work: env.WorkHandlers{env.ForExplain: c.explainWork},
-	})
+	c.router.add(env.Routes{Messages: env.MessageHandlers{env.MsgClock: e.Clocks.Message}})
 	c.router.add(c.topology.Routes())
 	c.router.add(c.repair.Routes())
-	for _, newMode := range o.modes {
-		c.router.addMode(newMode(e, env.Guards{Gate: gate, ReadsCount: catchUp.ReadsCount}))
+	c.addBuiltInModes(catchUp, &c.repair.Backoff, gate)
+
+	e.Publish(&c.repair)
+	c.shards[env.Control] = &c.shard
+	for number := uint8(1); number <= env.DataShards; number++ {
+		counts := &c.Counts
+		if o.isConcurrent {
+			counts = new(CoreCounts)
+		}
+		// The randomness of a data shard only has to differ from that of the other nodes.
+		seed := uint64(cfg.Self.Number())<<32 | uint64(cfg.Incarnation)
+		c.shards[number] = c.newShard(number, counts, rand.New(rand.NewPCG(seed, uint64(number))))
 	}
-	c.router.addMode(c.linear)
-	c.router.addMode(quorum.New(e, catchUp, &c.repair.Backoff, gate, c.router.isUnclaimed))
+	c.batch = c.newBatch(&c.Counts)
 	return c
 }
 
-// Step processes one event. The returned effects are valid until the next call to Step.
-func (c *Core) Step(now Instant, e Event) []Effect {
-	clear(c.env.Effects) // keep nothing alive
-	c.env.Effects = c.stepAll(c.env.Effects[:0], now, []Event{e})
-	return c.env.Effects
+// batch is what one goroutine needs in order to run the shards of a Core.
+type batch struct {
+	inbox
+	out       env.Output
+	stateless *shard
 }
 
-// stepAll is Step for a batch of events. It appends the effects to dst.
-func (c *Core) stepAll(dst []Effect, now Instant, events []Event) []Effect {
-	c.env.Now, c.env.Effects = now, dst
-	c.env.Clocks.Observe(now)
-	for i := range events {
-		switch e := &events[i]; e.Kind {
-		case EventRequest:
-			c.request(*e)
-		case EventMessage:
-			c.message(e.From, e.Message)
-		case EventWork:
-			c.workDone(e.Work)
-		case EventLink:
-			c.linkChanged(e.From, e.Up)
-		}
+// newBatch returns an empty batch whose stateless shard updates counts.
+func (c *Core) newBatch(counts *CoreCounts) batch {
+	return batch{inbox: inbox{core: c}, stateless: c.newShard(env.Stateless, counts, nil)}
+}
+
+// controlInterval is the longest time between two steps of the control shard while other shards are
+// busy. Its subsystems react to what requests leave in the replica, such as hints.
+const controlInterval = 20 * time.Millisecond
+
+// step runs one shard on its inputs, and appends the effects and tasks to b.out. It returns the
+// earliest time at which a shard that it has affected needs a tick.
+func (b *batch) step(number uint8, now Instant) (wakeAt time.Duration) {
+	c, inputs := b.core, b.inputs[number]
+	wakeAt = now.Since + controlInterval
+	switch number {
+	case env.Control:
+		c.stepControl(now, inputs, &b.out)
+		b.done(number)
+		return c.NextWake()
+	case env.Stateless:
+		b.stateless.stepStateless(now, inputs, &b.out)
+	default:
+		c.shards[number].stepData(now, inputs, &b.out)
+		wakeAt = min(wakeAt, c.shards[number].wakeAt.get())
 	}
-	c.tick()
-	c.received = env.Message{} // it aliases an event
-	dst, c.env.Effects = c.env.Effects, nil
-	return dst
+	b.done(number)
+	c.wakeAt.lower(now.Since + controlInterval)
+	return wakeAt
+}
+
+// takeTasks moves the tasks that the steps have posted to the inbox.
+func (b *batch) takeTasks() {
+	b.addTasks(b.out.Tasks)
+	clear(b.out.Tasks)
+	b.out.Tasks = b.out.Tasks[:0]
+}
+
+// Step processes one event. The returned effects are valid until the next call to Step.
+func (c *Core) Step(now Instant, e Event) []Effect { return c.stepAll(now, e) }
+
+// stepAll is Step for a batch of events.
+func (c *Core) stepAll(now Instant, events ...Event) []Effect {
+	b := &c.batch
+	b.out.Reset()
+	for i := range events {
+		b.add(now, &events[i])
+	}
+	for b.addDue(now); b.pending != 0; b.takeTasks() {
+		b.step(b.next(), now)
+	}
+	return b.out.Effects
 }
 
 // NextWake returns the latest time at which the core needs an EventTick.
 func (c *Core) NextWake() time.Duration {
-	return min(c.env.NextTimer(), c.env.Clocks.NextWake(), c.topology.NextWake(),
-		c.repair.NextWake(), c.modesNext)
+	next := env.Never
+	for _, s := range c.shards {
+		next = min(next, s.wakeAt.get())
+	}
+	return next
 }
 
-// tick runs the expired timers and the periodic tasks.
-func (c *Core) tick() {
+// stepControl runs one step of the control shard, and appends its effects to out.
+func (c *Core) stepControl(now Instant, inputs []input, out *env.Output) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.runControl(now, inputs, out)
+	c.publish(out)
+}
+
+// runControl is the first half of stepControl. The other shards still have the previous view.
+func (c *Core) runControl(now Instant, inputs []input, out *env.Output) {
+	c.begin(now, out)
+	if c.env.Now.Since >= c.env.Members.Next() {
+		c.env.BeforeGossip()
+	}
+	c.dispatch(inputs)
 	c.env.WakeDue()
 	c.topology.Tick()
 	c.repair.Tick()
 	c.env.Clocks.Tick()
 	c.repair.Expiry.Tick()
-	c.modesNext = env.Never
-	for _, m := range c.router.modes {
-		c.modesNext = min(c.modesNext, m.Tick())
-	}
+	modesNext := c.tickModes()
 	c.tickHealth()
+	c.wakeAt.set(min(c.env.NextTimer(), c.env.Clocks.NextWake(), c.topology.NextWake(),
+		c.repair.NextWake(), modesNext))
+	c.end(inputs, out)
+}
+
+// publish is the second half of stepControl. A new topology is in all data shards when it returns,
+// and so before the node stores or reports that topology.
+func (c *Core) publish(out *env.Output) {
+	if c.env.Publish(&c.repair) {
+		for _, s := range c.shards[1:] {
+			s.stepData(c.env.Now, nil, out)
+		}
+	}
 }
 
 func (c *Core) linkChanged(from ring.NodeID, up bool) {
@@ -134,7 +202,8 @@ func (c *Core) linkChanged(from ring.NodeID, up bool) {
 	}
 }
 
-// placementChanged notifies the subsystems of the members and owners that differ from before.
+// placementChanged notifies the subsystems of the control shard of the members and owners that
+// differ from before.
 func (c *Core) placementChanged(before *ring.Placement) {
 	removed, anyAdded := c.env.UpdateLinks(before)
 	c.topology.MembersRemoved(removed)
@@ -143,79 +212,67 @@ func (c *Core) placementChanged(before *ring.Placement) {
 		if c.env.Place.Stamp(part) == before.Stamp(part) {
 			continue
 		}
-		for _, m := range c.router.modes {
-			m.OwnersChanged(part, before)
-		}
+		c.router.ownersChanged(part, before)
 		c.repair.OwnersChanged(part, before.Owners(part), c.env.Place.Owners(part))
 	}
 	c.repair.PlacementApplied()
 }
 
-// message validates and dispatches a peer message. It drops messages from other clusters, from
-// non-members and for other partition epochs.
-func (c *Core) message(from ring.NodeID, msg []byte) {
-	var err error
-	c.received, err = env.DecodeMessage(msg)
-	e, m := c.env, &c.received
-	handle := c.router.messages[m.Kind]
+// checkSender reports whether the sender of a message is a member of this cluster, and records that
+// it is alive. It handles MsgRecovery itself, which may come from any generation.
+func (c *Core) checkSender(from ring.NodeID, m *env.Message) bool {
+	e := c.env
 	switch {
-	case err != nil, m.Kind >= env.FirstModeKind && handle == nil:
-		c.Counts.Malformed++
-		return
 	case m.Kind == env.MsgRecovery && m.Cluster == e.Config.Cluster:
 		c.topology.Manager.HandleRecovery(from, m)
-		return
+		return false
 	case e.Links[from] == nil:
 		c.Counts.Strangers++
 		c.topology.Manager.NotifyFormerMember(from)
-		return
+		return false
 	case m.Cluster != e.Mark:
 		c.topology.Manager.OtherMark(from)
-		return
+		return false
 	}
 	// This node's topology may be the outdated one, so reports and topologies are still accepted. A
 	// chosen topology is valid whichever node sends it.
 	if e.Links[from].Replaced && m.Kind != env.MsgReport && m.Kind != env.MsgTopology {
 		e.SendTopology(from) // so that it learns that it must stop
-		return
+		return false
 	}
 	e.SetStanding(from, env.Accepting)
 	e.Members.Heard(e.Now.Since, from)
-	if int(m.Kind) < len(c.Counts.Received) {
-		c.Counts.Received[m.Kind]++
+	e.Touch(from)
+	if m.Kind == env.MsgGossip {
+		e.BeforeGossip()
 	}
-	// MsgStale, which an older release sends if it has another member list, has no handler.
-	if e.CheckEpoch(from, m) && handle != nil {
-		handle(from, m)
-	}
+	return true
 }
 
-// workDone handles a Work event. A Work that needs a sync has two: when it is visible and when it
-// is durable. The first is withheld while the Work awaits the sync of a batch, for the reason given
-// in internal/quorum/batch.go.
-func (c *Core) workDone(w *Work) {
-	isLast := w.Result.Durable || w.Result.Err != nil
-	if isLast {
-		c.env.Replica.Finish(w)
-	}
-	if w.AwaitsSync() && !isLast {
-		return
-	}
-	if w.AwaitsSync() && w.Kind == WorkUpdate { // deliver the withheld first event
-		result := w.Result
-		w.Result.Err, w.Result.Durable = nil, false
-		c.deliver(w)
-		w.Result = result
-	}
-	c.deliver(w)
+// serveAgain returns a request that has waited in the control shard to its data shard.
+func (c *Core) serveAgain(from env.Origin, raw []byte, deadline time.Duration) {
+	op, err := wire.DecodeOp(raw)
+	number := shardOfOp(&op)
+	c.env.Post(number, func() { c.shards[number].serve(from, &op, err, raw, deadline) })
 }
 
-// deliver passes the result of a Work to the subsystem that requested it.
-func (c *Core) deliver(w *Work) {
-	if w.Result.Err != nil {
-		c.Counts.StoreErrors++
-	}
-	if handle := c.router.work[w.For]; handle != nil {
-		handle(w)
-	}
+// linearShards implements repair.Linear. The leader of a partition is in its data shard.
+type linearShards struct {
+	*linear.Mode // of the control shard
+	core         *Core
+}
+
+func (l linearShards) ExpireKey(part ring.Partition, key []byte) {
+	l.inShardOf(part, func(m *linear.Mode) { m.ExpireKey(part, key) })
+}
+
+func (l linearShards) IsExpiring(part ring.Partition, key []byte) (isExpiring bool) {
+	l.inShardOf(part, func(m *linear.Mode) { isExpiring = m.IsExpiring(part, key) })
+	return isExpiring
+}
+
+// inShardOf runs a step of a data shard within a step of the control shard.
+func (l linearShards) inShardOf(part ring.Partition, run func(*linear.Mode)) {
+	s, control := l.core.shards[env.ShardOf(part)], l.core.env
+	s.stepData(control.Now, []input{{task: func() { run(s.linear) }}}, &control.Output)
 }

@@ -15,7 +15,7 @@ import (
 
 // explainOp queries every node that may have a key, for kvd explain.
 type explainOp struct {
-	core     *Core
+	shard    *shard
 	id       uint64
 	from     env.Origin
 	op       wire.Op
@@ -30,27 +30,27 @@ type explainOp struct {
 // explainTimeout is how long an explanation waits for nodes that do not respond.
 const explainTimeout = 500 * time.Millisecond
 
-func (c *Core) startExplain(from env.Origin, op wire.Op, deadline time.Duration) {
-	ex := &explainOp{core: c, id: c.env.NewID(), from: from, op: op, part: ring.PartitionOf(op.Key),
-		deadline: min(deadline, c.env.Now.Since+explainTimeout)}
-	c.env.Begin(ex.id, ex)
-	c.env.WakeAt(ex.id, ex.deadline)
-	if c.env.IsLinearizable(op.Key) {
-		ex.askRound(c.env)
+func (s *shard) startExplain(from env.Origin, op wire.Op, deadline time.Duration) {
+	ex := &explainOp{shard: s, id: s.env.NewID(), from: from, op: op,
+		part: ring.PartitionOf(op.Key), deadline: min(deadline, s.env.Now.Since+explainTimeout)}
+	s.env.Begin(ex.id, ex)
+	s.env.WakeAt(ex.id, ex.deadline)
+	if s.env.IsLinearizable(op.Key) {
+		ex.askRound(s.env)
 	}
-	owners := c.env.Place.Owners(ex.part)
+	owners := s.env.Place.Owners(ex.part)
 	// Owners come first.
-	nodes := slices.Concat(c.env.Place.Writers(ex.part), c.env.Place.Fallbacks(ex.part))
+	nodes := slices.Concat(s.env.Place.Writers(ex.part), s.env.Place.Fallbacks(ex.part))
 	for i, id := range nodes {
 		ex.nodes = append(ex.nodes, wire.ReplicaHas{Node: id, Owner: i < len(owners),
-			State: c.env.Liveness(id).String(), Answer: "none"})
+			State: s.env.Liveness(id).String(), Answer: "none"})
 		ex.waiting++
-		if id == c.env.Self {
-			c.env.Do(&Work{Kind: WorkRead, For: env.ForExplain, ID: ex.id, Part: ex.part,
+		if id == s.env.Self {
+			s.env.Do(&Work{Kind: WorkRead, For: env.ForExplain, ID: ex.id, Part: ex.part,
 				Key: op.Key})
 			continue
 		}
-		c.env.Send(id, ClassRequest, &env.Message{Kind: env.MsgRead, ID: ex.id, Key: op.Key})
+		s.env.Send(id, ClassRequest, &env.Message{Kind: env.MsgRead, ID: ex.id, Key: op.Key})
 	}
 }
 
@@ -70,9 +70,9 @@ func (ex *explainOp) record(e *env.Env, node ring.NodeID, o version.Object, a en
 		default:
 			r.Answer = "object"
 			r.Digest = fmt.Sprintf("%016x", o.Digest())
-			r.Siblings = ex.core.explained(o.Siblings)
+			r.Siblings = ex.shard.explained(o.Siblings)
 			for _, d := range o.Clock {
-				r.Clock = append(r.Clock, ex.core.dotName(d))
+				r.Clock = append(r.Clock, ex.shard.dotName(d))
 			}
 			ex.objects = append(ex.objects, o)
 		}
@@ -82,27 +82,27 @@ func (ex *explainOp) record(e *env.Env, node ring.NodeID, o version.Object, a en
 	}
 }
 
-func (c *Core) dotName(d version.Dot) string {
+func (s *shard) dotName(d version.Dot) string {
 	if d.Actor == cas.Actor {
 		return cas.At(d.Seq).String()
 	}
 	name := fmt.Sprintf("%08x", d.Actor.Node())
-	if m, ok := c.env.Place.ByNumber(d.Actor.Node()); ok {
+	if m, ok := s.env.Place.ByNumber(d.Actor.Node()); ok {
 		name = string(m.ID)
 	}
 	return fmt.Sprintf("%s.%d:%d", name, d.Actor.Incarnation(), d.Seq)
 }
 
-func (c *Core) explained(siblings []version.Sibling) (all []wire.ExplainedItem) {
-	for _, s := range siblings {
-		item := wire.ExplainedItem{Dot: c.dotName(s.Dot), Tombstone: s.Tombstone,
-			Written: time.UnixMilli(int64(s.Stamp >> 16)).UTC().Format(time.RFC3339Nano),
-			Bytes:   len(s.Value)}
-		if s.Dot.Actor == cas.Actor {
-			item.Written, item.Version = "", uint64(s.Stamp)
+func (s *shard) explained(siblings []version.Sibling) (all []wire.ExplainedItem) {
+	for _, x := range siblings {
+		item := wire.ExplainedItem{Dot: s.dotName(x.Dot), Tombstone: x.Tombstone,
+			Written: time.UnixMilli(int64(x.Stamp >> 16)).UTC().Format(time.RFC3339Nano),
+			Bytes:   len(x.Value)}
+		if x.Dot.Actor == cas.Actor {
+			item.Written, item.Version = "", uint64(x.Stamp)
 		}
-		if s.Expires > 0 {
-			item.Expires = time.UnixMilli(int64(s.Expires)).UTC().Format(time.RFC3339Nano)
+		if x.Expires > 0 {
+			item.Expires = time.UnixMilli(int64(x.Expires)).UTC().Format(time.RFC3339Nano)
 		}
 		all = append(all, item)
 	}
@@ -126,7 +126,7 @@ func (ex *explainOp) finish(e *env.Env) {
 	x := wire.Explanation{Key: string(ex.op.Key), Partition: ex.part, Epoch: e.Place.Epoch,
 		Bucket: policy.String(), Owners: e.Place.Owners(ex.part),
 		Fallbacks: e.Place.Fallbacks(ex.part), Replicas: ex.nodes, HintsOwed: map[ring.NodeID]int{},
-		Winner:     ex.core.explained(merged.Siblings),
+		Winner:     ex.shard.explained(merged.Siblings),
 		WinnerWhy:  why(ex.objects, &merged, policy, now),
 		AnsweredBy: e.Self}
 	if ex.round != nil {
@@ -186,8 +186,8 @@ func (ex *explainOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 }
 
 // explainWork records this node's object.
-func (c *Core) explainWork(w *Work) {
-	if ex, ok := c.env.Ops[w.ID].(*explainOp); ok {
-		ex.record(c.env, c.env.Self, w.Result.Object, env.AckOf(w.Result.Err))
+func (s *shard) explainWork(w *Work) {
+	if ex, ok := s.env.Ops[w.ID].(*explainOp); ok {
+		ex.record(s.env, s.env.Self, w.Result.Object, env.AckOf(w.Result.Err))
 	}
 }

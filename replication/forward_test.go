@@ -24,7 +24,7 @@ func TestForwardedWriteFailsPromptlyWhenOwnerCrashes(t *testing.T) {
 	})
 	s.net.Run(began + 100*time.Millisecond)
 	for _, n := range owners {
-		if len(n.core.served) > 0 {
+		if len(n.shardOf("k").served) > 0 {
 			n.crash()
 		}
 	}

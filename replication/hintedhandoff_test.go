@@ -115,7 +115,7 @@ func TestHotHintDoesNotBlockAntiEntropy(t *testing.T) {
 	oneGoroutine(t)
 	s := quietCluster(3, switches{})
 	a, b, c := s.nodes[0], s.nodes[1], s.nodes[2]
-	a.core.env.Config.HintAge = 30 * time.Second
+	a.configure(func(c *Config) { c.HintAge = 30 * time.Second })
 	c.crash()
 	b.crash() // otherwise b would repair c
 	s.net.Run(s.net.Now() + 16*time.Second)

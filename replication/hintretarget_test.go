@@ -81,7 +81,7 @@ func TestHintsExceedingOneBatchAreRetargeted(t *testing.T) {
 func TestNewMemberGetsHintsBeforeItConnects(t *testing.T) {
 	s := changingCluster(3, 3)
 	n := s.nodes[0]
-	n.core.env.Config.HintAge = time.Second
+	n.configure(func(c *Config) { c.HintAge = time.Second })
 	n4 := s.spare("n4")
 	s.net.Cut(n.name, n4.name)
 	s.net.Cut(n4.name, n.name)

@@ -133,7 +133,7 @@ func TestLeaderWithoutMajorityReleasesRequests(t *testing.T) {
 	}
 	s.net.Run(s.net.Now() + time.Minute)
 	kept := 0
-	for l := range linear.Leads(n.core.linear) {
+	for l := range linear.Leads(n.shardOf("atomic/k").linear) {
 		kept += len(l.Unsent())
 	}
 	if kept > 0 {
@@ -335,7 +335,7 @@ func TestRuleChangeEndsInFlightProposals(t *testing.T) {
 		_ = s.changeMembers(s.nodes[0], ring.Change{Do: ring.Bucket, Bucket: "atomic", Rule: "siblings"})
 		s.net.Run(s.net.Now() + time.Minute)
 		for _, n := range s.nodes {
-			for _, isOp := range linear.Leads(n.core.linear) {
+			for _, isOp := range n.leads {
 				if isOp {
 					t.Errorf("%d: %s still has a busy partition leader", seed, n.id)
 				}

@@ -305,7 +305,7 @@ func TestSiblingsAreKeptUntilSuperseded(t *testing.T) {
 func TestFullQueueRefusesAtOnce(t *testing.T) {
 	s := quietCluster(3, switches{})
 	n := s.nodes[0]
-	n.core.env.Config.MaxPending = 4
+	n.configure(func(c *Config) { c.MaxPending = 4 })
 	refused, served := 0, 0
 	for i := range 10 {
 		op := wire.Op{Kind: wire.KindWrite, Key: fmt.Append(nil, "k", i), Value: []byte("v")}
@@ -533,7 +533,7 @@ func TestNoHintsAreStoredAfterHintWindow(t *testing.T) {
 		if n := s.nodes[0].replica.Hints().Of(away.id.Number()); n != want {
 			t.Errorf("write %d: %d hints, not %d", i, n, want)
 		}
-		s.nodes[0].core.env.Config.HintAge = time.Second // as if three hours had passed
+		s.nodes[0].configure(func(c *Config) { c.HintAge = time.Second }) // as if three hours had passed
 	}
 }
 

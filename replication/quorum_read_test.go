@@ -35,7 +35,7 @@ func oneBehind(t *testing.T, keys int) (s *simulation, a, c *simNode) {
 	}
 	c.start()
 	s.net.Run(s.net.Now() + 5*time.Second)
-	a.core.env.Links["n2"].Mean = 20 * time.Millisecond
+	env.SetMean(a.core.env.Links["n2"], 20*time.Millisecond)
 	return s, a, c
 }
 
@@ -69,7 +69,7 @@ func TestReadsDoNotWaitForFailedReplica(t *testing.T) {
 					body, err = wire.DecodeAnswer(b)
 				})
 				s.until(t, when, func() bool {
-					for _, op := range a.core.env.Ops {
+					for _, op := range a.operations() {
 						if begun(quorum.Inspect(op)) {
 							return true
 						}
@@ -90,15 +90,17 @@ func TestReadsDoNotWaitForFailedReplica(t *testing.T) {
 // replica.
 func TestSimultaneousReadsGoToOneReplica(t *testing.T) {
 	c := quietCluster(3, switches{}).nodes[0].core
-	c.env.Links["n2"].Mean, c.env.Links["n3"].Mean = time.Millisecond, 1100*time.Microsecond
+	env.SetMean(c.env.Links["n2"], time.Millisecond)
+	env.SetMean(c.env.Links["n3"], 1100*time.Microsecond)
+	now := c.env.Now
 	asked := func(reads int) map[ring.NodeID]int {
+		now.Since++
 		events, all := make([]Event, reads), map[ring.NodeID]int{}
 		for i := range events {
 			op := wire.Op{Kind: wire.KindRead, Level: ring.Two, Key: fmt.Append(nil, c.env.NewID())}
 			events[i] = Event{Kind: EventRequest, Token: c.env.NewID(), Request: op.AppendTo(nil), Deadline: time.Hour}
 		}
-		for _, e := range c.stepAll(nil, Instant{Since: c.env.Now.Since + 1, WallMillis: c.env.Now.WallMillis},
-			events) {
+		for _, e := range c.stepAll(now, events...) {
 			if e.Kind == EffectSend && env.Kind(e.Message[0]) == env.MsgRead {
 				all[e.To]++
 			}

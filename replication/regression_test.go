@@ -99,8 +99,8 @@ func TestWriteToUnresponsiveFallbackDoesNotStayOutstanding(t *testing.T) {
 	owners[0].start()
 	s.net.Run(s.net.Now() + 5*time.Minute)
 	l := owners[1].core.env.Links[others[0].id]
-	if l.Outstanding != 0 || !owners[1].core.env.IsResponsive(others[0].id) {
-		t.Errorf("%d responses are outstanding, responsive: %v", l.Outstanding,
+	if env.Outstanding(l) != 0 || !owners[1].core.env.IsResponsive(others[0].id) {
+		t.Errorf("%d responses are outstanding, responsive: %v", env.Outstanding(l),
 			owners[1].core.env.IsResponsive(others[0].id))
 	}
 }
@@ -117,8 +117,8 @@ func TestWriteGetsOneResponse(t *testing.T) {
 	s.net.Run(s.net.Now() + 500*time.Millisecond)
 	n.disk.full = true
 	s.net.Run(s.net.Now() + 10*time.Second)
-	if n.core.env.Pending != 0 || responses != 1 {
-		t.Errorf("%d responses, %d requests in flight", responses, n.core.env.Pending)
+	if n.core.env.Pending() != 0 || responses != 1 {
+		t.Errorf("%d responses, %d requests in flight", responses, n.core.env.Pending())
 	}
 }
 
@@ -207,7 +207,7 @@ func TestAcknowledgedWritesReleaseResources(t *testing.T) {
 	s := quietCluster(3, switches{Trees: true})
 	a, silent := s.nodes[0], s.nodes[2]
 	silent.paused = true
-	timers := env.CountTimers(a.core.env)
+	timers := a.timers()
 	const puts = 100
 	for i := range puts {
 		op := wire.Op{Kind: wire.KindWrite, Key: fmt.Append(nil, "k", i), Value: make([]byte, 1000)}
@@ -217,17 +217,17 @@ func TestAcknowledgedWritesReleaseResources(t *testing.T) {
 			s.net.Run(s.net.Now() + time.Millisecond)
 		}
 	}
-	for _, op := range a.core.env.Ops {
+	for _, op := range a.operations() {
 		if n := quorum.Inspect(op).RetainedBytes; n > 0 {
 			t.Fatalf("an acknowledged write retains %d bytes", n)
 		}
 	}
 	s.net.Run(s.net.Now() + 12*time.Second)
-	if n := a.replica.Hints().Of(silent.id.Number()); n != puts || len(a.core.env.Ops) > 0 {
-		t.Errorf("%d hints after %d writes, %d still in flight", n, puts, len(a.core.env.Ops))
+	if n := a.replica.Hints().Of(silent.id.Number()); n != puts || len(a.operations()) > 0 {
+		t.Errorf("%d hints after %d writes, %d still in flight", n, puts, len(a.operations()))
 	}
 	s.net.Run(s.net.Now() + time.Minute)
-	if n := env.CountTimers(a.core.env); n > timers+puts/10 {
+	if n := a.timers(); n > timers+puts/10 {
 		t.Errorf("%d timers are left, there were %d", n, timers)
 	}
 }

@@ -17,52 +17,50 @@ import (
 const maxRequestTime = time.Minute
 
 // request admits a client request, or rejects it if too many are in flight.
-func (c *Core) request(e Event) {
-	from := env.Origin{Token: e.Token}
-	c.env.Pending++
-	if c.env.Pending > c.env.Config.MaxPending {
-		c.Counts.Overloaded++
-		c.env.Reject(from, wire.ErrOverloaded)
+func (s *shard) request(r *clientRequest) {
+	from := env.Origin{Token: r.token}
+	if !s.env.Admit() {
+		s.env.Counts.Overloaded++
+		s.env.Reject(from, wire.ErrOverloaded)
 		return
 	}
-	deadline := min(e.Deadline, c.env.Now.Since+maxRequestTime)
-	c.serve(from, append([]byte(nil), e.Request...), deadline)
+	s.serve(from, &r.op, r.err, r.raw, min(r.deadline, s.env.Now.Since+maxRequestTime))
 }
 
-// serve decodes and dispatches a request. It takes ownership of raw.
-func (c *Core) serve(from env.Origin, raw []byte, deadline time.Duration) {
-	op, err := wire.DecodeOp(raw)
+// serve dispatches a request. op and err are the result of decoding raw, of which serve takes
+// ownership.
+func (s *shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadline time.Duration) {
 	if err == nil {
 		err = op.Check()
 	}
-	if err == nil && c.isMisled(&op) {
-		err = &wire.EpochError{Have: op.Epoch, Want: c.env.Place.Epoch}
+	if err == nil && s.isMisled(op) {
+		err = &wire.EpochError{Have: op.Epoch, Want: s.env.Place.Epoch}
 	}
 	if err == nil && op.Kind != wire.KindExplain && len(op.Key) > 0 &&
-		c.env.Config.Policy(op.Key) == version.Closed {
+		s.env.Config.Policy(op.Key) == version.Closed {
 		err = replica.ErrBucketClosed
 	}
 	if err != nil {
-		c.env.Reject(from, err)
+		s.env.Reject(from, err)
 		return
 	}
 	switch op.Kind {
 	case wire.KindRead, wire.KindWrite, wire.KindChange:
-		c.router.modeOf(op.Key).Start(from, op, raw, deadline)
+		s.router.modeOf(op.Key).Start(from, *op, raw, deadline)
 	case wire.KindBatch, wire.KindPage: // these may span buckets
-		c.router.fallback.Start(from, op, raw, deadline)
+		s.router.fallback.Start(from, *op, raw, deadline)
 	case wire.KindExplain:
-		c.startExplain(from, op, deadline)
+		s.startExplain(from, *op, deadline)
 	case wire.KindMembers:
-		c.topology.Manager.StartMembers(from, op, raw, deadline)
+		s.core.topology.Manager.StartMembers(from, *op, raw, deadline)
 	case wire.KindRing:
-		c.env.RespondJSON(from, c.Ring())
+		s.env.RespondJSON(from, s.core.Ring())
 	}
 }
 
 // isMisled reports whether a client has chosen this node by an outdated ring. Any node can serve
 // any request, but a current owner responds sooner.
-func (c *Core) isMisled(op *wire.Op) bool {
+func (s *shard) isMisled(op *wire.Op) bool {
 	part := op.Part
 	switch op.Kind {
 	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange:
@@ -71,30 +69,32 @@ func (c *Core) isMisled(op *wire.Op) bool {
 	default:
 		return false
 	}
-	return op.Epoch != 0 && part < ring.Partitions && op.Epoch < c.env.Place.Stamp(part) &&
-		!c.env.Place.Owns(c.env.Self, part)
+	return op.Epoch != 0 && part < ring.Partitions && op.Epoch < s.env.Place.Stamp(part) &&
+		!s.env.Place.Owns(s.env.Self, part)
 }
 
 // forwardedHere serves a request that another node has forwarded.
-func (c *Core) forwardedHere(from ring.NodeID, m *env.Message) {
+func (s *shard) forwardedHere(from ring.NodeID, m *env.Message) {
 	const maxMillis = uint64(maxRequestTime / time.Millisecond)
 	left := time.Duration(min(m.Millis, maxMillis)) * time.Millisecond
 	o := env.Origin{Node: from, Token: m.ID}
-	if c.served[o] {
+	if s.served[o] {
 		return // a duplicate message must not be executed twice
 	}
-	c.served[o] = true
-	id := c.env.NewID()
-	c.env.Begin(id, &servedOp{core: c, id: id, origin: o,
-		until: c.env.Now.Since + left + servedFor})
-	c.env.WakeAt(id, c.env.Now.Since+left+servedFor)
-	c.serve(o, append([]byte(nil), m.Body...), c.env.Now.Since+left)
+	s.served[o] = true
+	id := s.env.NewID()
+	s.env.Begin(id, &servedOp{shard: s, id: id, origin: o,
+		until: s.env.Now.Since + left + servedFor})
+	s.env.WakeAt(id, s.env.Now.Since+left+servedFor)
+	raw := append([]byte(nil), m.Body...)
+	op, err := wire.DecodeOp(raw)
+	s.serve(o, &op, err, raw, s.env.Now.Since+left)
 }
 
-// servedOp keeps a forwarded request in Core.served for longer than a duplicate message can be in
+// servedOp keeps a forwarded request in shard.served for longer than a duplicate message can be in
 // flight.
 type servedOp struct {
-	core   *Core
+	shard  *shard
 	id     uint64
 	origin env.Origin
 	until  time.Duration
@@ -102,10 +102,10 @@ type servedOp struct {
 
 const servedFor = 10 * time.Second
 
-func (s *servedOp) Wake(e *env.Env) {
-	if e.Now.Since >= s.until {
-		delete(s.core.served, s.origin)
-		e.End(s.id)
+func (o *servedOp) Wake(e *env.Env) {
+	if e.Now.Since >= o.until {
+		delete(o.shard.served, o.origin)
+		e.End(o.id)
 	}
 }
 

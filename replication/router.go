@@ -65,6 +65,12 @@ func (r *router) modeOf(key []byte) env.Mode {
 
 func (r *router) isUnclaimed(key []byte) bool { return r.modeOf(key) == r.fallback }
 
+func (r *router) ownersChanged(part ring.Partition, before *ring.Placement) {
+	for _, m := range r.modes {
+		m.OwnersChanged(part, before)
+	}
+}
+
 func (r *router) rulesChanged() {
 	for _, m := range r.modes {
 		m.RulesChanged()

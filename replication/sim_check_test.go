@@ -139,7 +139,7 @@ func (k *checker) recordWrite(n *simNode, w, one *Work, old version.Object) *iss
 // requestOf returns the token of the client request behind a coordinated write, which another node
 // may have forwarded.
 func (k *checker) requestOf(n *simNode, id uint64) (uint64, bool) {
-	p := quorum.Inspect(n.core.env.Ops[id])
+	p := quorum.Inspect(n.operation(id))
 	if !p.IsWrite || p.From.Node == "" {
 		return p.From.Token, p.IsWrite
 	}
@@ -147,7 +147,7 @@ func (k *checker) requestOf(n *simNode, id uint64) (uint64, bool) {
 	if !other.up {
 		return 0, false
 	}
-	from, ok := env.ForwardedFrom(other.core.env.Ops[p.From.Token])
+	from, ok := env.ForwardedFrom(other.operation(p.From.Token))
 	return from.Token, ok
 }
 
@@ -389,12 +389,12 @@ func (k *checker) idle() {
 			continue
 		}
 		k.trees(n)
-		if n.core.env.Pending != 0 || len(n.tokens) != 0 {
-			k.sim.failf("S13: %s has %d requests in flight, %d without a response", n.id, n.core.env.Pending,
+		if n.core.env.Pending() != 0 || len(n.tokens) != 0 {
+			k.sim.failf("S13: %s has %d requests in flight, %d without a response", n.id, n.core.env.Pending(),
 				len(n.tokens))
 		}
-		for id, op := range n.core.env.Ops {
-			k.sim.failf("S12: %s still has the operation %x, a %T", n.id, id, op)
+		for _, op := range n.operations() {
+			k.sim.failf("S12: %s still has an operation of type %T", n.id, op)
 		}
 	}
 }

@@ -99,7 +99,12 @@ func (n *simNode) trace(e Event) {
 }
 
 func simulate(seed uint64, change func(*simSetup)) *simulation {
-	s := newSimulation(seed, change)
+	s := newSimulation(seed, func(c *simSetup) {
+		if change != nil {
+			change(c)
+		}
+		c.interleaves = seed%5 != 0 // the other seeds test Core.Step
+	})
 	s.run()
 	return s
 }

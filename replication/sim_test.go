@@ -68,6 +68,7 @@ type simSetup struct {
 	spread                 time.Duration // interval between the starts of the nodes
 	length                 time.Duration
 	off                    switches
+	interleaves            bool          // see simShards
 	modes                  []env.NewMode // in addition to the built-in replication modes
 }
 
@@ -124,6 +125,7 @@ type simNode struct {
 	disk *simDisk
 
 	core         *Core
+	shards       *simShards // nil unless the simulation interleaves shards
 	replica      *replica.Replica
 	process      int // incremented by each start and crash, to drop events of earlier processes
 	up           bool
@@ -280,6 +282,9 @@ func (n *simNode) start() {
 		CollectInterval: n.sim.setup.grace() / 20, CollectGrace: n.sim.setup.grace(), FreshWait: 3 * time.Second,
 		ClockGrace: 20 * time.Second,
 	}, n.replica, coreOptions{off: n.sim.setup.off, modes: n.sim.setup.modes})
+	if n.sim.setup.interleaves {
+		n.shards = newSimShards(n)
+	}
 	for _, m := range n.sim.nodes {
 		if m != n && m.up {
 			n.linkSoon(m)
@@ -359,7 +364,7 @@ func (n *simNode) crash() {
 		n.tokens[token](nil) // the client's connection breaks
 	}
 	n.tokens = nil
-	n.core, n.replica, n.held = nil, nil, nil
+	n.core, n.shards, n.replica, n.held = nil, nil, nil, nil
 	for _, m := range n.sim.nodes {
 		if m != n {
 			m.linkBreaks(n)
@@ -405,13 +410,26 @@ func (n *simNode) instant() Instant {
 	return Instant{Since: now - n.startedAt, WallMillis: simWall + (now + n.clockError()).Milliseconds()}
 }
 
-// step passes an event to the core and executes the resulting effects.
+// step passes an event to the core at once, and executes the resulting effects.
 func (n *simNode) step(e Event) {
-	core := n.core
+	if sh := n.shards; sh != nil {
+		if sh.finishControl(); sh.isStopped() {
+			return
+		}
+	}
 	if *simTrace {
 		n.trace(e)
 	}
-	for _, f := range slices.Clone(core.Step(n.instant(), e)) {
+	core := n.core
+	n.perform(slices.Clone(core.Step(n.instant(), e)))
+	if e.Work != nil {
+		core.env.Reuse(e.Work)
+	}
+}
+
+func (n *simNode) perform(effects []Effect) {
+	core := n.core
+	for _, f := range effects {
 		switch f.Kind {
 		case EffectSend:
 			n.send(f)
@@ -428,9 +446,6 @@ func (n *simNode) step(e Event) {
 				done(f.Answer)
 			}
 		}
-	}
-	if e.Work != nil {
-		core.env.Reuse(e.Work)
 	}
 	if n.core == core {
 		n.schedule(core.NextWake())
@@ -451,7 +466,7 @@ func (n *simNode) schedule(at time.Duration) {
 		n.nextTick = env.Never
 		n.arrives(func() {
 			if n.process == process {
-				n.step(Event{Kind: EventTick})
+				n.deliver(Event{Kind: EventTick})
 			}
 		})
 	})
@@ -464,7 +479,7 @@ func (n *simNode) send(f Effect) {
 		arrive := func() {
 			m.arrives(func() {
 				if m.up {
-					m.step(Event{Kind: EventMessage, From: from, Message: msg})
+					m.deliver(Event{Kind: EventMessage, From: from, Message: msg})
 				}
 			})
 		}
@@ -499,13 +514,18 @@ func (n *simNode) work(w *Work) {
 				took := time.Duration(200+rng.IntN(3000))*time.Microsecond + n.slow
 				n.sim.net.After(took, func() {
 					n.arrivesInProcess(process, func() {
+						if sh := n.shards; sh != nil {
+							if sh.handleNow(w); sh.isStopped() {
+								return
+							}
+						}
 						n.disk.durableTo(mark)
 						w.Result.Durable = true
-						n.step(Event{Kind: EventWork, Work: w})
+						n.deliver(Event{Kind: EventWork, Work: w})
 					})
 				})
 			}
-			n.step(Event{Kind: EventWork, Work: w})
+			n.deliver(Event{Kind: EventWork, Work: w})
 		})
 	})
 }
@@ -536,7 +556,7 @@ func (s *simulation) request(n *simNode, op *wire.Op, timeout time.Duration, don
 			if !n.up {
 				return
 			}
-			n.step(Event{Kind: EventRequest, Token: token, Request: msg,
+			n.deliver(Event{Kind: EventRequest, Token: token, Request: msg,
 				Deadline: n.instant().Since + timeout})
 		})
 	})

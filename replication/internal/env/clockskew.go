@@ -26,7 +26,8 @@ type Clocks struct {
 	Steady time.Duration         // since when that has not jumped
 
 	// isConfirmed caches the state ClockOK until a reading changes, or the next round.
-	isConfirmed bool
+	isConfirmed   bool
+	hasNewReading bool // of has changed since the last View
 }
 
 const (
@@ -38,7 +39,7 @@ const (
 	// ClockOff is the largest difference at which two clocks agree.
 	ClockOff = time.Second
 	// ClockJump is the deviation of the wall clock from the monotonic clock that counts as a jump.
-	// It is measured between two steps, which are at most a second apart.
+	// It is measured between two steps of the control shard, which are at most a second apart.
 	ClockJump = 500 * time.Millisecond
 	// ClockGrace is how long the clock must run without a jump before expired values are purged.
 	ClockGrace = 10 * time.Minute
@@ -114,7 +115,7 @@ func (k *Clocks) Message(from ring.NodeID, m *Message) {
 		k.of = make(map[ring.NodeID]int64)
 	}
 	k.of[from] = int64(m.Millis) - (k.env.Now.Since - took/2).Milliseconds()
-	k.isConfirmed = false
+	k.isConfirmed, k.hasNewReading = false, true
 }
 
 // KeepsTime reports whether the clock of a member is part of the reference.

@@ -35,3 +35,41 @@ type Counts struct {
 	Shared          uint64 // reads that reused the responses of another read
 	Siblings        uint64 // reads that returned more than one value
 }
+
+// AddCounts adds the counters of n to sum.
+func AddCounts(sum, n *Counts) {
+	for kind := range n.Received {
+		sum.Received[kind] += n.Received[kind]
+	}
+	sum.Malformed += n.Malformed
+	sum.Strangers += n.Strangers
+	sum.WrongCluster += n.WrongCluster
+	sum.WrongEpoch += n.WrongEpoch
+	sum.NotOwned += n.NotOwned
+	sum.LivesForgotten += n.LivesForgotten
+	sum.StoreErrors += n.StoreErrors
+	sum.Merged += n.Merged
+	sum.RepairsReceived += n.RepairsReceived
+	sum.RepairsSent += n.RepairsSent
+	sum.HintsReceived += n.HintsReceived
+	sum.HintsSent += n.HintsSent
+	sum.HintBytesSent += n.HintBytesSent
+	sum.HintsDropped += n.HintsDropped
+	sum.SyncSent += n.SyncSent
+	sum.SyncBytesSent += n.SyncBytesSent
+	sum.SyncRounds += n.SyncRounds
+	sum.SyncEqual += n.SyncEqual
+	sum.Pulled += n.Pulled
+	sum.PulledBytes += n.PulledBytes
+	sum.Collected += n.Collected
+	sum.Expired += n.Expired
+	sum.Overloaded += n.Overloaded
+	sum.Unavailable += n.Unavailable
+	sum.InDoubt += n.InDoubt
+	sum.Looked += n.Looked
+	sum.Hedged += n.Hedged
+	sum.StoodIn += n.StoodIn
+	sum.Forwarded += n.Forwarded
+	sum.Shared += n.Shared
+	sum.Siblings += n.Siblings
+}

@@ -12,7 +12,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// Env is the environment that the subsystems of one node share. It is not safe for concurrent use.
+// Env is the environment that the subsystems of one shard share. It is not safe for concurrent use.
 type Env struct {
 	// Fixed after New.
 	Config  Config
@@ -21,10 +21,15 @@ type Env struct {
 	Self    ring.NodeID
 	Replica *replica.Replica // only for in-memory state; I/O goes through Do
 	Counts  *Counts
+	Shard   uint8
+	shared  *shared
+	initial Config // for NewShard, because the control shard changes Config
 
 	Now Instant // time of the current step
 
-	// The current topology. Only package topology changes these fields.
+	// The current topology. Only package topology changes these fields, in the control shard. The
+	// other shards copy them from view, as they do Ready and Links.
+	view     *View
 	Known    register.Value // latest chosen value of the register, or the bootstrap value
 	Topology *ring.Topology // decoded from Known; nil for a fixed placement
 	Encoded  []byte         // encoding of Known
@@ -33,24 +38,26 @@ type Env struct {
 	Mark     uint64 // identifies cluster and generation in message headers
 	// Ready is set once the node knows its incarnation, and may therefore assign dots.
 	Ready bool
+
+	Links  map[ring.NodeID]*Link // for a deterministic order, iterate over Place.Members
+	Clocks Clocks
+
+	// Only in the control shard.
+	Members   *gossip.Membership
+	touched   touchedLinks
+	Standings [3]int         // number of peers with each Standing
+	Throttle  stats.Throttle // limits the rate of partition transfers
 	// StartedEmpty is set while the store has the catch-up marker. Package repair clears it.
 	StartedEmpty bool
 
-	Members   *gossip.Membership
-	Links     map[ring.NodeID]*Link // never iterated, for determinism; use Place.Members
-	Standings [3]int                // number of peers with each Standing
-	askNext   time.Duration         // earliest time of the next topology request
-	Clocks    Clocks
-	Throttle  stats.Throttle // limits the rate of partition transfers
-
-	Ops     map[uint64]Operation // in progress, by ID
-	timers  timers
-	lastID  uint64
-	Pending int      // client requests in flight
-	Effects []Effect // of the current step
+	Ops    map[uint64]Operation // in progress, by ID
+	timers timers
+	lastID uint64
+	Output // of the current step
 }
 
-// New returns the environment of a node that has just started. The subsystems update counts.
+// New returns the environment of the control shard of a node that has just started. The subsystems
+// update counts.
 func New(cfg Config, r *replica.Replica, counts *Counts, off Switches) *Env {
 	e := &Env{
 		Config: cfg.withDefaults(), Off: off, Self: cfg.Self, Replica: r, Counts: counts,
@@ -63,6 +70,9 @@ func New(cfg Config, r *replica.Replica, counts *Counts, off Switches) *Env {
 		lastID:       uint64(cfg.Incarnation) << 32,
 	}
 	e.Config.Policy, e.Clocks.env = r.Policy, e
+	e.initial, e.shared = e.Config, &shared{control: e}
+	e.shared.view.Store(new(View))
+	e.touched.isAll = true
 	if cfg.Topology != nil {
 		r.SetRules(cfg.Topology.Rules())
 	}
@@ -85,9 +95,10 @@ type Operation interface {
 	Wake(e *Env)
 }
 
-// NewID returns an ID for an operation or a message. Its upper half is the node's incarnation.
+// NewID returns an ID for an operation or a message. Its upper half is the node's incarnation, and
+// its lowest bits route a response to this shard; see ShardOfID.
 func (e *Env) NewID() uint64 {
-	e.lastID++
+	e.lastID += 1 << shardBits
 	return e.lastID
 }
 
@@ -111,19 +122,19 @@ func (e *Env) Send(to ring.NodeID, class Class, m *Message) {
 		m.Cluster = e.Config.Cluster
 	}
 	e.Effects = append(e.Effects, Effect{Kind: EffectSend, To: to, Class: class,
-		Message: m.AppendTo(make([]byte, 0, m.MaxBytes()))})
+		Message: e.encode(m)})
 }
 
 // Do emits a storage operation. Its result goes to the handler of w.For; see Routes.
 func (e *Env) Do(w *replica.Work) {
-	w.WallMillis, w.Stamp = e.Now.WallMillis, e.Place.Stamp(w.Part)
+	w.WallMillis, w.Stamp, w.Shard = e.Now.WallMillis, e.Place.Stamp(w.Part), e.Shard
 	e.Effects = append(e.Effects, Effect{Kind: EffectWork, Work: w})
 }
 
 // Respond responds to a client request or to a forwarded request.
 func (e *Env) Respond(o Origin, response []byte) {
 	if o.Node == "" {
-		e.Pending--
+		e.shared.pending.Add(-1)
 		e.Effects = append(e.Effects, Effect{Kind: EffectAnswer, Token: o.Token, Answer: response})
 		return
 	}

@@ -61,17 +61,30 @@ func (e *Env) CheckEpoch(from ring.NodeID, m *Message) bool {
 
 // AskTopology requests the topology from a node that has a newer one.
 func (e *Env) AskTopology(from ring.NodeID) {
-	if e.Now.Since < e.askNext {
+	if e.Now.Since < e.shared.askNext.get() {
 		return
 	}
-	e.askNext = e.Now.Since + askPause
+	e.shared.askNext.raise(e.Now.Since + askPause)
 	e.Send(from, ClassRequest, &Message{Kind: MsgTopology})
 }
 
 // SendTopology sends the current topology to a node, unless it was already sent on this connection.
 func (e *Env) SendTopology(to ring.NodeID) {
-	if l := e.Link(to); l.SentVersion < e.Known.Turn {
-		l.SentVersion = e.Known.Turn
+	if e.Link(to).NoteVersion(e.Known.Turn) {
 		e.Send(to, ClassRequest, &Message{Kind: MsgTopology, Body: e.Encoded})
 	}
 }
+
+// NoteVersion records that the peer has a topology version. It returns false if the peer was
+// already known to have that version or a later one.
+func (t *traffic) NoteVersion(version uint64) bool {
+	for old := t.sentVersion.Load(); old < version; old = t.sentVersion.Load() {
+		if t.sentVersion.CompareAndSwap(old, version) {
+			return true
+		}
+	}
+	return false
+}
+
+// ForgetVersion makes the next SendTopology send the topology again.
+func (t *traffic) ForgetVersion() { t.sentVersion.Store(0) }

@@ -1,6 +1,10 @@
 package env
 
-import "kvd/replication/ring"
+import (
+	"time"
+
+	"kvd/replication/ring"
+)
 
 // This file serves the simulator tests of package replication.
 
@@ -25,3 +29,29 @@ func ForwardedFrom(op Operation) (from Origin, ok bool) {
 
 // PeerClocks returns the wall clock of each peer at the start of this node, in milliseconds.
 func PeerClocks(e *Env) map[ring.NodeID]int64 { return e.Clocks.of }
+
+// ConnectedLink returns the link to a connected peer with the given mean response time.
+func ConnectedLink(mean time.Duration) *Link {
+	l := newLink()
+	l.Up = true
+	SetMean(l, mean)
+	return l
+}
+
+// SetMean replaces the estimate of a peer's response time.
+func SetMean(l *Link, mean time.Duration) { l.mean.set(mean) }
+
+// Outstanding returns the number of requests to a peer that have no response.
+func Outstanding(l *Link) int { return int(l.outstanding.Load()) }
+
+// UnpublishedLink returns a peer whose link differs from the latest View, or "" if there is none.
+func UnpublishedLink(e *Env, r RepairState) ring.NodeID {
+	published := e.shared.view.Load().links
+	for _, m := range e.Place.Members {
+		l, p := e.Links[m.ID], published[m.ID]
+		if (l == nil) != (p == nil) || l != nil && *p != e.copyLink(m.ID, l, r) {
+			return m.ID
+		}
+	}
+	return ""
+}

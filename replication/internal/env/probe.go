@@ -1,6 +1,7 @@
 package env
 
 import (
+	"sync/atomic"
 	"time"
 
 	"kvd/replication/ring"
@@ -26,15 +27,19 @@ const (
 
 // probeState is what probes have found out about one peer.
 type probeState struct {
-	isProbing bool          // a probeOp is running
-	repliedAt time.Duration // of the last reply to a probe or a request
-	silence   time.Duration // for how long probes have gone unanswered
+	isProbing atomic.Bool    // a probeOp is running
+	repliedAt atomicDuration // of the last reply to a probe or a request
+	silence   atomicDuration // for how long probes have gone unanswered
 }
 
 // Replied records a completed round trip to the peer.
-func (l *probeState) Replied(now time.Duration) { l.repliedAt, l.silence = now, 0 }
+func (l *probeState) Replied(now time.Duration) {
+	l.repliedAt.raise(now)
+	l.silence.set(0)
+}
 
-// probeOp probes one peer until it replies, or until it is unresponsive and disconnected.
+// probeOp probes one peer until it replies, or until it is unresponsive and disconnected. It runs
+// in the control shard.
 type probeOp struct {
 	id   uint64
 	peer ring.NodeID
@@ -44,11 +49,15 @@ type probeOp struct {
 // Probe starts probing a peer, unless its state is known already.
 func (e *Env) Probe(id ring.NodeID) {
 	l := e.Links[id]
-	if l == nil || l.isProbing || e.Now.Since < l.repliedAt+ProbeInterval ||
-		!l.Up && l.silence >= probeTimeout {
+	if l == nil || l.isProbing.Load() || e.Now.Since < l.repliedAt.get()+ProbeInterval ||
+		!l.Up && l.silence.get() >= probeTimeout || l.isProbing.Swap(true) {
 		return
 	}
-	l.isProbing = true
+	control := e.shared.control
+	e.Post(Control, func() { control.startProbe(id) })
+}
+
+func (e *Env) startProbe(id ring.NodeID) {
 	p := &probeOp{id: e.NewID(), peer: id}
 	e.Begin(p.id, p)
 	p.send(e)
@@ -66,13 +75,13 @@ func (p *probeOp) Wake(e *Env) {
 		e.End(p.id) // the peer has left the cluster
 		return
 	}
-	hasReplied := l.repliedAt >= p.sent
+	hasReplied := l.repliedAt.get() >= p.sent
 	if !hasReplied {
 		// A much longer interval means that this node was paused itself: the reply may be waiting.
-		l.silence += min(e.Now.Since-p.sent, 2*ProbeInterval)
+		l.silence.ns.Add(int64(min(e.Now.Since-p.sent, 2*ProbeInterval)))
 	}
-	if hasReplied || !l.Up && l.silence >= probeTimeout {
-		l.isProbing = false
+	if hasReplied || !l.Up && l.silence.get() >= probeTimeout {
+		l.isProbing.Store(false)
 		e.End(p.id)
 		return
 	}
@@ -83,7 +92,7 @@ func (p *probeOp) Wake(e *Env) {
 // a caller asks again every ProbeInterval while it waits.
 func (e *Env) IsUnresponsive(id ring.NodeID) bool {
 	e.Probe(id)
-	return e.Link(id).silence >= probeTimeout
+	return e.Link(id).silence.get() >= probeTimeout
 }
 
 // IsResponseLost reports whether there is no point in waiting any longer for the response to a
@@ -111,7 +120,8 @@ func (e *Env) LacksQuorum(part ring.Partition) bool {
 
 // SendGossip sends the membership table to a peer.
 func (e *Env) SendGossip(to ring.NodeID, wantReply bool) {
-	if e.Ready { // the replica may have raised it
+	e.touched.isAll = true // incarnations may change
+	if e.Ready {           // the replica may have raised it
 		e.Members.SetIncarnation(e.Replica.Incarnation())
 	}
 	e.Members.SetEmpty(e.Config.Empty && e.Replica.ObjectsWritten() == 0)

@@ -277,6 +277,13 @@ func (m *Membership) Heard(now time.Duration, id ring.NodeID) {
 	}
 }
 
+// HeardEarlier is like Heard, but does nothing if the member was heard at that time or later.
+func (m *Membership) HeardEarlier(at time.Duration, id ring.NodeID) {
+	if i := m.index(id); i >= 0 && at > m.table[i].detector.last {
+		m.Heard(at, id)
+	}
+}
+
 // Lived records that a member has had the given incarnation, even if no heartbeat of that
 // incarnation was received.
 func (m *Membership) Lived(id ring.NodeID, incarnation uint32) {

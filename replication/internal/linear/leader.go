@@ -265,6 +265,9 @@ func (lm *Mode) OwnersChanged(part ring.Partition, before *ring.Placement) {
 		l.next = 0
 		l.advance(lm.env)
 	}
+	if lm.env.Shard != env.Control {
+		return
+	}
 	if m, _ := before.Member(lm.env.Self); m.Disk == lm.env.Config.Disk && m.Disk != 0 &&
 		lm.env.Place.Writes(lm.env.Self, part) && !before.Writes(lm.env.Self, part) &&
 		!slices.Contains(lm.acceptors.gained, part) {

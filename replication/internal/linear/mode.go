@@ -9,7 +9,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// Mode serves linearizable buckets. It implements env.Mode.
+// Mode serves linearizable buckets. It implements env.Mode. The partition leaders run in the data
+// shards. The control shard recovers acceptors and transfers records.
 type Mode struct {
 	env  *env.Env
 	gate env.Gate
@@ -22,7 +23,9 @@ type Mode struct {
 
 // New returns the linearizable mode of a node.
 func New(e *env.Env, g env.Gate) *Mode {
-	e.Replica.SetDisk(e.Config.Disk)
+	if e.Shard == env.Control {
+		e.Replica.SetDisk(e.Config.Disk)
+	}
 	return &Mode{env: e, gate: g,
 		leaders:   make(map[ring.Partition]ring.NodeID),
 		acceptors: acceptorRecovery{ops: make(map[ring.Partition]*acceptorRecoveryOp)}}
@@ -45,6 +48,9 @@ func (lm *Mode) Routes() env.Routes {
 
 // Tick implements env.Mode.
 func (lm *Mode) Tick() time.Duration {
+	if lm.env.Shard != env.Control {
+		return env.Never
+	}
 	lm.tickAcceptorRecovery()
 	return lm.nextAcceptorRecovery()
 }

@@ -23,9 +23,9 @@ func TestReadOrderWithLatenciesSecondsApart(t *testing.T) {
 		t.Fatal(err)
 	}
 	e := &env.Env{Self: "coordinator", Place: place, Links: map[ring.NodeID]*env.Link{
-		"n1": {Up: true, Mean: time.Millisecond},
-		"n2": {Up: true, Mean: 3 * time.Second},
-		"n3": {Up: true, Mean: 6 * time.Second},
+		"n1": env.ConnectedLink(time.Millisecond),
+		"n2": env.ConnectedLink(3 * time.Second),
+		"n3": env.ConnectedLink(6 * time.Second),
 	}}
 	e.Members = gossip.New(e.Self, append(ids[:3:3], e.Self), 1, time.Second, rand.New(rand.NewPCG(1, 1)))
 	qm := &Mode{env: e}

@@ -61,6 +61,8 @@ type Work struct {
 	ID   uint64
 	From ring.NodeID
 	For  Purpose
+	// Shard is the part of the core that receives the result.
+	Shard uint8
 
 	Part       ring.Partition
 	Stamp      uint64 // partition epoch known to the core

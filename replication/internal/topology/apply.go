@@ -37,7 +37,7 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 			return err
 		}
 	}
-	generation, hasNewRules := tm.env.Generation(), t != nil && t.Buckets != tm.env.Topology.Buckets
+	generation := tm.env.Generation()
 	tm.env.Known, tm.env.Topology, tm.env.Encoded = v, t, v.AppendTo(nil)
 	tm.env.Place = next
 	tm.env.Replica.SetPlacement(next)
@@ -56,9 +56,6 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 	}
 	for id, r := range tm.reports.of { // the topology may now name a reported disk
 		tm.env.Link(id).Replaced = tm.env.IsReplaced(id, r.disk, r.flags&reportsFresh != 0)
-	}
-	if hasNewRules {
-		tm.hooks.RulesChanged()
 	}
 	tm.catchUp.Finish()
 	tm.env.AnnounceMembers()
@@ -122,7 +119,7 @@ func (tm *Manager) NotifyFormerMember(to ring.NodeID) {
 // topology.
 func (tm *Manager) topologyMessage(from ring.NodeID, m *env.Message) {
 	if len(m.Body) == 0 {
-		tm.env.Link(from).SentVersion = 0 // an earlier copy may have been lost
+		tm.env.Link(from).ForgetVersion() // an earlier copy may have been lost
 		tm.env.SendTopology(from)
 		return
 	}
@@ -135,6 +132,6 @@ func (tm *Manager) topologyMessage(from ring.NodeID, m *env.Message) {
 		return
 	}
 	if l := tm.env.Links[from]; l != nil {
-		l.SentVersion = max(l.SentVersion, v.Turn)
+		l.NoteVersion(v.Turn)
 	}
 }

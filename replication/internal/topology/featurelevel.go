@@ -50,17 +50,8 @@ const (
 	levelPoll = 10 * time.Millisecond // between checks
 )
 
-// MayBegin reports whether the feature level and the clocks allow a write to begin now. If not, it
-// has rejected the write or will serve it again later.
-func (tm *Manager) MayBegin(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) bool {
-	need := levelOf(&op)
-	if need == 0 {
-		return true
-	}
-	if _, err := op.EndsAt(tm.env.Clocks.ExpiryTime()); err != nil {
-		tm.env.Reject(from, err)
-		return false
-	}
+// awaitLevel rejects a write that the Gate has not let begin, or serves it again later.
+func (tm *Manager) awaitLevel(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) {
 	if tm.env.Topology == nil {
 		if op.Ends() {
 			tm.env.Reject(from, &wire.ExpiryError{Reason: "expiry is not supported in a " +
@@ -69,29 +60,28 @@ func (tm *Manager) MayBegin(from env.Origin, op wire.Op, raw []byte, deadline ti
 			tm.env.Reject(from, &wire.BatchError{Reason: "batches are not supported in a " +
 				"cluster with a fixed member list"})
 		}
-		return false
+		return
 	}
 	o := &levelOp{manager: tm, id: tm.env.NewID(), from: from, op: op, raw: raw, deadline: deadline,
 		began: tm.env.Now.Since, until: tm.env.Now.Since + min(levelWait,
 			tm.env.InnerDeadline(deadline)-tm.env.Now.Since)}
-	if tm.env.Level() >= need && o.knowsClocks(tm.env) {
-		return true
-	}
 	tm.env.Begin(o.id, o)
 	o.Wake(tm.env)
-	return false
 }
 
-func (o *levelOp) knowsClocks(e *env.Env) bool {
+func knowsClocks(e *env.Env, op *wire.Op) bool {
+	if !op.Ends() {
+		return true
+	}
 	v, _ := e.Clocks.Assess()
-	return v != env.ClockUnknown || !o.op.Ends()
+	return v != env.ClockUnknown
 }
 
 func (o *levelOp) Wake(e *env.Env) {
 	need, r := levelOf(&o.op), &o.manager.leveling
 	isRaised, isOver := e.Level() >= need, e.Now.Since >= o.until
 	switch {
-	case isRaised && o.knowsClocks(e):
+	case isRaised && knowsClocks(e, &o.op):
 		e.End(o.id)
 		o.manager.hooks.Serve(o.from, o.raw, o.deadline) // the bucket may have another rule by now
 		return

@@ -72,7 +72,7 @@ func (tm *Manager) generationChanged() {
 	// A stored fence is harmless, because it is not above this generation.
 	tm.env.Replica.SetRecoveryFence(0)
 	for _, m := range tm.env.Place.Members {
-		tm.env.Link(m.ID).SentVersion = 0
+		tm.env.Link(m.ID).ForgetVersion()
 	}
 	tm.endProposals()
 }

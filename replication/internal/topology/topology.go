@@ -16,8 +16,6 @@ import (
 type Hooks struct {
 	// PlacementChanged is called when Env.Place has another epoch than before.
 	PlacementChanged func(before *ring.Placement)
-	// RulesChanged is called after the bucket rules have changed.
-	RulesChanged func()
 	// Serve dispatches a request again, after it has waited for the feature level.
 	Serve func(from env.Origin, raw []byte, deadline time.Duration)
 }

@@ -50,7 +50,7 @@ func (tm *Manager) voter() register.Voter {
 func (tm *Manager) vote(from ring.NodeID, id uint64, asked register.Message) {
 	switch {
 	case asked.Kind == register.Ask && tm.env.Known.Turn > 1:
-		tm.env.Link(from).SentVersion = 0 // the peer has missed the topology
+		tm.env.Link(from).ForgetVersion() // the peer has missed the topology
 		tm.env.SendTopology(from)
 		return
 	case tm.env.Config.Disk == 0 || tm.fence != 0:

@@ -1,0 +1,35 @@
+package replication
+
+import (
+	"sync"
+
+	"kvd/replication/internal/env"
+)
+
+// Counts returns the counters of the core and its replica.
+func (c *Cluster) Counts() CoreCounts {
+	c.statelessCounts.mu.Lock()
+	n := c.statelessCounts.sum
+	c.statelessCounts.mu.Unlock()
+	for _, s := range c.core.shards {
+		s.mu.Lock()
+		env.AddCounts(&n, s.env.Counts)
+		s.mu.Unlock()
+	}
+	n.HintsDropped = c.replica.Hints().Dropped()
+	return n
+}
+
+// lockedCounts sums the counters of the stateless shards, which are created and discarded freely.
+type lockedCounts struct {
+	mu  sync.Mutex
+	sum CoreCounts
+}
+
+// take adds n to the sum, and resets n.
+func (l *lockedCounts) take(n *CoreCounts) {
+	l.mu.Lock()
+	env.AddCounts(&l.sum, n)
+	l.mu.Unlock()
+	*n = CoreCounts{}
+}

@@ -1,0 +1,146 @@
+package env
+
+import (
+	"sync/atomic"
+	"time"
+
+	"kvd/replication/ring"
+)
+
+// traffic describes the messages to and from one peer. All shards share it, so that one slow
+// response warns them all, and so that reads that arrive together choose the same replica and share
+// a packet. The fields are updated one by one: a sample that is lost to a concurrent update only
+// makes an estimate a little less precise.
+//
+// It estimates the peer's response time as TCP does (RFC 6298). The mean plus four mean deviations
+// is near the 95th percentile on a typical network.
+type traffic struct {
+	mean         atomicDuration // response time; 0 before the first response
+	deviation    atomicDuration
+	outstanding  atomic.Int32   // requests without a response
+	burst        atomic.Int32   // requests that were sent at burstAt
+	burstAt      atomicDuration // time of the latest request
+	lastResponse atomicDuration // last response, or first request since then
+	heardAt      atomicDuration // last message outside the control shard
+	sentVersion  atomic.Uint64  // topology version that the peer is known to have
+	probeState
+}
+
+const (
+	hedgeFloor   = 1 * time.Millisecond   // a shorter delay is normal
+	hedgeUnknown = 50 * time.Millisecond  // before anything was measured
+	hedgeCeiling = 500 * time.Millisecond // the longest wait before hedging
+)
+
+// noteResponse updates the estimate with one response time.
+func (t *traffic) noteResponse(now, took time.Duration) {
+	t.lastResponse.raise(now)
+	t.Replied(now)
+	mean, deviation := t.mean.get(), t.deviation.get()
+	if mean == 0 {
+		t.deviation.set(took / 2)
+		t.mean.set(took)
+		return
+	}
+	diff := took - mean
+	t.mean.set(mean + diff/8)
+	t.deviation.set(deviation + (max(diff, -diff)-deviation)/4)
+}
+
+// hedgeDelay returns how long to wait for a response before another node is tried.
+func (t *traffic) hedgeDelay() time.Duration {
+	mean := t.mean.get()
+	if mean == 0 {
+		return hedgeUnknown
+	}
+	return min(max(mean+4*t.deviation.get(), hedgeFloor), hedgeCeiling)
+}
+
+// SilentAfter is how long a node may leave requests without a response before it is queried last.
+const SilentAfter = 250 * time.Millisecond
+
+// silent reports whether requests or probes have gone without a response for more than SilentAfter.
+func (t *traffic) silent(now time.Duration) bool {
+	return t.outstanding.Load() > 0 && now-t.lastResponse.get() > SilentAfter ||
+		t.silence.get() > SilentAfter
+}
+
+// IsResponsive reports whether a node is reachable and not silent.
+func (e *Env) IsResponsive(id ring.NodeID) bool {
+	return e.Reachable(id) && (id == e.Self || !e.Links[id].silent(e.Now.Since))
+}
+
+// MaxBurst is the approximate number of requests that fit in one or two packets.
+const MaxBurst = 32
+
+// Cost returns the expected response time, by which replicas are ranked. Requests sent at this
+// instant do not count: one more would share their packet, whereas another replica would need its
+// own.
+func (t *traffic) Cost(now time.Duration) time.Duration {
+	if t.silent(now) {
+		return time.Hour
+	}
+	waiting := t.outstanding.Load()
+	if t.burstAt.get() == now {
+		waiting -= min(t.burst.Load(), MaxBurst, waiting)
+	}
+	return (t.mean.get() + time.Microsecond) * time.Duration(1+waiting)
+}
+
+// RequestSent records an outstanding request to a peer. Each call needs a matching call of
+// RequestDone.
+func (e *Env) RequestSent(to ring.NodeID) {
+	l, now := e.Links[to], e.Now.Since
+	if l == nil {
+		return
+	}
+	if l.outstanding.Load() == 0 { // first, or another shard could take the peer for silent
+		l.lastResponse.raise(now)
+	}
+	l.outstanding.Add(1)
+	if l.burstAt.get() != now {
+		l.burstAt.set(now)
+		l.burst.Store(1)
+	} else if l.burst.Load() < MaxBurst {
+		l.burst.Add(1)
+	}
+}
+
+// RequestDone ends an outstanding request. took is its response time, or negative if it was
+// abandoned.
+func (e *Env) RequestDone(node ring.NodeID, took time.Duration) {
+	l := e.Links[node]
+	if l == nil {
+		return
+	}
+	// The count is reset when the connection changes, so it may be zero already.
+	for n := l.outstanding.Load(); n > 0 && !l.outstanding.CompareAndSwap(n, n-1); {
+		n = l.outstanding.Load()
+	}
+	if took >= 0 {
+		l.noteResponse(e.Now.Since, took)
+	}
+}
+
+// HedgeDelay returns how long to wait for a node's response before another node is tried.
+func (e *Env) HedgeDelay(node ring.NodeID) time.Duration {
+	if l := e.Links[node]; l != nil {
+		return l.hedgeDelay()
+	}
+	return hedgeCeiling // a local read, possibly from the object store
+}
+
+// Heard records that a shard other than the control shard has received a message from the peer.
+func (t *traffic) Heard(now time.Duration) { t.heardAt.raise(now) }
+
+// BeforeGossip must precede every update of the liveness states, in the same step of the control
+// shard. It passes the calls of Heard to the failure detector.
+func (e *Env) BeforeGossip() {
+	e.touched.isAll = true
+	for i := range e.Place.Members {
+		id := e.Place.Members[i].ID
+		if l := e.Links[id]; l != nil {
+			e.Members.HeardEarlier(l.heardAt.get(), id)
+		}
+	}
+}

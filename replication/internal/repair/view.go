@@ -1,0 +1,61 @@
+package repair
+
+import (
+	"kvd/replication/internal/env"
+	"kvd/replication/ring"
+)
+
+// CatchingUp implements env.RepairState.
+func (s *Services) CatchingUp() (parts ring.PartitionSet) {
+	for part := range s.CatchUp.awaited {
+		if !s.CatchUp.ReadsCount(part) {
+			parts.Flip(int(part))
+		}
+	}
+	return parts
+}
+
+// DescribePeer implements env.RepairState.
+func (s *Services) DescribePeer(id ring.NodeID, state env.PeerState) env.PeerState {
+	r := s.Backoff.of[id]
+	state.WasCutOff = s.CatchUp.wasCutOff(id)
+	state.LimitsRepair = r != nil && (r.pause > 0 || r.failures > 0)
+	return state
+}
+
+// Proxy stands in for [CatchUp] and [Backoff] outside the control shard. It answers queries from
+// the shard's env.View, and posts an update to the control shard only if it changes something.
+type Proxy struct {
+	env      *env.Env
+	services *Services // only for use in a task of the control shard
+}
+
+// Proxy returns the proxy for the shard of e.
+func (s *Services) Proxy(e *env.Env) *Proxy { return &Proxy{e, s} }
+
+// ReadsCount is CatchUp.ReadsCount.
+func (p *Proxy) ReadsCount(part ring.Partition) bool { return !p.env.IsCatchingUp(part) }
+
+// IsInSyncWith is CatchUp.IsInSyncWith.
+func (p *Proxy) IsInSyncWith(id ring.NodeID, part ring.Partition) bool {
+	l := p.env.Link(id)
+	return l.InSync.Has(int(part)) && !l.State.WasCutOff
+}
+
+// Missed is CatchUp.Missed.
+func (p *Proxy) Missed(from ring.NodeID, part ring.Partition) {
+	if l := p.env.Link(from); l.BrokenIncarnation != 0 || l.InSync.Has(int(part)) {
+		p.env.Post(env.Control, func() { p.services.CatchUp.Missed(from, part) })
+	}
+}
+
+// NoteWriteAck is Backoff.NoteWriteAck for the response to a client's write.
+func (p *Proxy) NoteWriteAck(id ring.NodeID, m *env.Message) {
+	if m.Ack == env.AckOK && p.env.Link(id).State.LimitsRepair {
+		ack := &env.Message{Kind: m.Kind, ID: m.ID, Ack: m.Ack}
+		p.env.Post(env.Control, func() {
+			p.services.Backoff.NoteWriteAck(id, ack)
+			p.services.env.Touch(id)
+		})
+	}
+}

@@ -1,0 +1,183 @@
+package replication
+
+import (
+	"bytes"
+	"math/bits"
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/env"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// input is a decoded event. One of work, message, request and task is set.
+type input struct {
+	work    *Work
+	from    ring.NodeID
+	message *env.Message
+	request *clientRequest
+	task    func()
+}
+
+// clientRequest is a decoded EventRequest.
+type clientRequest struct {
+	token    uint64
+	deadline time.Duration
+	raw      []byte
+	op       wire.Op // aliases raw
+	err      error   // of decoding
+}
+
+// inbox decodes the events of a batch and sorts them by shard, without any lock. The events of one
+// shard keep their order.
+type inbox struct {
+	core    *Core
+	inputs  [env.Shards][]input
+	pending uint32 // one bit for each shard that needs a step
+	size    int    // inputs since the last reset
+
+	// The inputs point into these. If append moves one, the earlier pointers remain valid.
+	messages []env.Message
+	requests []clientRequest
+
+	chunk []byte // see keep
+}
+
+// add queues an event. A Message must remain valid until its shard has run.
+func (in *inbox) add(now Instant, e *Event) {
+	switch e.Kind {
+	case EventTick:
+		in.pending |= 1 << env.Control
+		in.addDue(now)
+	case EventRequest:
+		in.addRequest(e.Token, e.Request, e.Deadline)
+	case EventMessage:
+		in.addMessage(e.From, e.Message)
+	case EventWork:
+		in.addWork(e.Work)
+	case EventLink:
+		from, up := e.From, e.Up
+		in.put(env.Control, input{task: func() { in.core.linkChanged(from, up) }})
+	}
+}
+
+// addDue requests a step of every shard that has a timer due.
+func (in *inbox) addDue(now Instant) {
+	for number, s := range in.core.shards {
+		if s.wakeAt.get() <= now.Since {
+			in.pending |= 1 << number
+		}
+	}
+}
+
+func (in *inbox) addWork(w *Work) { in.put(w.Shard, input{work: w}) }
+
+func (in *inbox) addTasks(tasks []env.Task) {
+	for _, t := range tasks {
+		in.put(t.Shard, input{task: t.Run})
+	}
+}
+
+func (in *inbox) addRequest(token uint64, req []byte, deadline time.Duration) {
+	in.requests = append(in.requests, clientRequest{token: token, deadline: deadline})
+	r := &in.requests[len(in.requests)-1]
+	r.raw = in.keep(req)
+	r.op, r.err = wire.DecodeOp(r.raw)
+	in.put(shardOfOp(&r.op), input{request: r})
+}
+
+func (in *inbox) addMessage(from ring.NodeID, msg []byte) {
+	in.messages = append(in.messages, env.Message{})
+	m := &in.messages[len(in.messages)-1]
+	var err error
+	if *m, err = env.DecodeMessage(msg); err != nil {
+		in.put(env.Control, input{task: func() { in.core.Counts.Malformed++ }})
+		return
+	}
+	in.put(shardOfMessage(m), input{from: from, message: m})
+	// Both a partition leader and the recovery of an acceptor collect promises. Each ignores those
+	// for other rounds.
+	if m.Kind == env.MsgPaxos && paxosKind(m) == cas.Promised {
+		in.put(env.Control, input{from: from, message: m})
+	}
+}
+
+func (in *inbox) put(shard uint8, x input) {
+	in.inputs[shard] = append(in.inputs[shard], x)
+	in.pending |= 1 << shard
+	in.size++
+}
+
+// next returns the first shard that needs a step. The control shard comes first, because a peer
+// sends a new topology ahead of the messages that depend on it.
+func (in *inbox) next() uint8 { return uint8(bits.TrailingZeros32(in.pending)) }
+
+// done removes the inputs of a shard that has run.
+func (in *inbox) done(shard uint8) {
+	clear(in.inputs[shard])
+	in.inputs[shard] = in.inputs[shard][:0]
+	if in.pending &^= 1 << shard; in.pending == 0 {
+		clear(in.messages)
+		clear(in.requests)
+		in.messages, in.requests, in.size = in.messages[:0], in.requests[:0], 0
+	}
+}
+
+// requestChunkBytes is small, because one slow request keeps its whole chunk in memory.
+const requestChunkBytes = 4 << 10
+
+// keep returns a copy of a request that is never overwritten. Small requests share an allocation.
+func (in *inbox) keep(req []byte) []byte {
+	if len(req) > requestChunkBytes/8 {
+		return bytes.Clone(req)
+	}
+	if len(req) > cap(in.chunk)-len(in.chunk) {
+		in.chunk = make([]byte, 0, requestChunkBytes)
+	}
+	at := len(in.chunk)
+	in.chunk = append(in.chunk, req...)
+	return in.chunk[at:len(in.chunk):len(in.chunk)]
+}
+
+// shardOfOp returns the shard that serves a request. The control shard rejects malformed ones.
+func shardOfOp(op *wire.Op) uint8 {
+	switch op.Kind {
+	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindExplain:
+		return env.ShardOf(ring.PartitionOf(op.Key))
+	case wire.KindPage:
+		return env.ShardOf(op.Part)
+	}
+	return env.Control
+}
+
+// shardOfMessage returns the shard that handles a peer message.
+func shardOfMessage(m *env.Message) uint8 {
+	switch m.Kind {
+	case env.MsgWrite, env.MsgRead, env.MsgScan, env.MsgScanDigest:
+		return env.Stateless
+	case env.MsgWriteAck, env.MsgReadAck, env.MsgPage, env.MsgPageDigest, env.MsgForwarded:
+		return env.ShardOfID(m.ID)
+	case env.MsgForward:
+		op, _ := wire.DecodeOp(m.Body)
+		return shardOfOp(&op)
+	case env.MsgPaxos:
+		// A promise may end the round of the leader that the data shard knows.
+		if kind := paxosKind(m); kind.IsAnswer() || kind == cas.Promise {
+			return env.ShardOf(m.Part)
+		}
+		return env.Stateless
+	}
+	if m.Kind >= env.FirstModeKind {
+		return env.ShardOf(ring.PartitionOf(m.Key))
+	}
+	return env.Control
+}
+
+// paxosKind returns the kind of the cas.Message in a MsgPaxos, without decoding it.
+func paxosKind(m *env.Message) cas.Kind {
+	if len(m.Body) == 0 {
+		return 0
+	}
+	return cas.Kind(m.Body[0])
+}
