@@ -81,6 +81,12 @@ func (l *leadOp) advance(e *env.Env) {
 	}
 }
 
+// isBackingOff reports whether requests are waiting for the pause after a lost round to end. The
+// alarm is then set for the end of that pause at the latest.
+func (l *leadOp) isBackingOff(e *env.Env) bool {
+	return l.isOp && l.lead.Round == 0 && e.Now.Since < l.next
+}
+
 // leadOrForward reroutes the unsent requests if another node is the leader by now. It starts a new
 // round if requests remain, which includes proposals that may still be chosen.
 func (l *leadOp) leadOrForward(e *env.Env) {

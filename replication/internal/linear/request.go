@@ -158,7 +158,9 @@ func (r *casOp) begin(e *env.Env) {
 	r.wakeIn(e, env.ProbeInterval)
 	l := r.mode.leadOf(r.part)
 	l.lead.Add(r.op.Key, r.request, e.Clocks.ExpiryTime())
-	l.advance(e)
+	if !l.isBackingOff(e) { // advancing would reroute all queued requests for each new one
+		l.advance(e)
+	}
 }
 
 // forward forwards the request.
