@@ -75,8 +75,8 @@ func TestCostOfLinearizableRequests(t *testing.T) {
 		op            wire.Op
 		allocs, syncs float64
 	}{
-		{"conditional PUT", steppedChange(wire.IfPresent, 1), 9, 0.1},
-		{"GET", wire.Op{Kind: wire.KindRead}, 7.9, 0},
+		{"conditional PUT", steppedChange(wire.IfPresent, 1), 4.5, 0.1},
+		{"GET", wire.Op{Kind: wire.KindRead}, 2.9, 0},
 	} {
 		const runs = 5
 		reqs := s.linearRequests(c.op, 0)

@@ -31,7 +31,7 @@ type leadOp struct {
 const paxosResend = 200 * time.Millisecond
 
 func (lm *Mode) leadOf(part ring.Partition) *leadOp {
-	l := lm.leads[part]
+	l := lm.leads.get(part)
 	if l == nil {
 		l = &leadOp{mode: lm, id: lm.env.NewID(), part: part}
 		l.lead.Enough = func(nodes []ring.NodeID) bool {
@@ -44,7 +44,7 @@ func (lm *Mode) leadOf(part ring.Partition) *leadOp {
 		}
 		l.lead.Owners = func() []ring.NodeID { return lm.env.Place.Writers(part) }
 		l.lead.ClockFault = lm.env.Clocks.Fault
-		lm.leads[part] = l
+		lm.leads.set(part, l)
 	}
 	return l
 }
@@ -202,7 +202,7 @@ func (lm *Mode) acceptorResponded(w *replica.Work) {
 	case err == replica.ErrStale || errors.Is(err, lsm.ErrInDoubt): // the leader will resend
 		return
 	case err != nil:
-		if l := lm.leads[w.Part]; l != nil && w.From == lm.env.Self {
+		if l := lm.leads.get(w.Part); l != nil && w.From == lm.env.Self {
 			l.lead.Failure = err
 		}
 		q.Response = cas.Message{Kind: q.Request.Kind + 1, Verdict: cas.Failed,
@@ -236,7 +236,7 @@ func (lm *Mode) paxosResponse(from ring.NodeID, part ring.Partition, m *cas.Mess
 		o.closed(lm.env, from, m)
 		return
 	}
-	l := lm.leads[part]
+	l := lm.leads.get(part)
 	if l == nil {
 		return
 	}
@@ -254,7 +254,7 @@ func (lm *Mode) paxosResponse(from ring.NodeID, part ring.Partition, m *cas.Mess
 // RulesChanged fails the requests for keys whose bucket is no longer linearizable.
 func (lm *Mode) RulesChanged() {
 	isOver := func(key string) bool { return !lm.env.IsLinearizable([]byte(key)) }
-	for _, l := range &lm.leads {
+	for _, l := range lm.leads {
 		if l != nil {
 			l.lead.Drop(isOver, lm.env.NotLinearizable())
 			l.advance(lm.env)
@@ -266,7 +266,7 @@ func (lm *Mode) RulesChanged() {
 // this node has gained the partition.
 func (lm *Mode) OwnersChanged(part ring.Partition, before *ring.Placement) {
 	delete(lm.leaders, part)
-	if l := lm.leads[part]; l != nil {
+	if l := lm.leads.get(part); l != nil {
 		l.lead.End()
 		l.next = 0
 		l.advance(lm.env)

@@ -15,10 +15,28 @@ type Mode struct {
 	env  *env.Env
 	gate env.Gate
 
-	leads     [ring.Partitions]*leadOp       // nil until a partition has had a request
+	leads     leadTable
 	leaders   map[ring.Partition]ring.NodeID // last reported leader of each partition
 	acceptors acceptorRecovery
 	body      []byte // see encode
+}
+
+// leadTable holds the leaders by partition. An entry is nil until its partition has had a request.
+// The table is allocated on first use, because most shards of most nodes never have a leader.
+type leadTable []*leadOp
+
+func (t leadTable) get(part ring.Partition) *leadOp {
+	if t == nil {
+		return nil
+	}
+	return t[part]
+}
+
+func (t *leadTable) set(part ring.Partition, l *leadOp) {
+	if *t == nil {
+		*t = make(leadTable, ring.Partitions)
+	}
+	(*t)[part] = l
 }
 
 // New returns the linearizable mode of a node.

@@ -100,7 +100,7 @@ func (lm *Mode) mayLead(part ring.Partition) bool {
 // leaderOf returns the node that should lead a partition: the last known leader if it is
 // responsive, and otherwise the first responsive owner. It returns "" if there is none.
 func (lm *Mode) leaderOf(part ring.Partition) ring.NodeID {
-	if l := lm.leads[part]; l != nil && l.lead.Round != 0 && lm.mayLead(part) {
+	if l := lm.leads.get(part); l != nil && l.lead.Round != 0 && lm.mayLead(part) {
 		return lm.env.Self
 	}
 	switch id := lm.leaders[part]; {
