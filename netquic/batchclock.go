@@ -22,8 +22,9 @@ const (
 	holdFactor = 12
 	// minQueueing is the queueing delay below which both ends are assumed to have spare CPU time.
 	minQueueing = 100 * time.Microsecond
-	// minBusyRequests is the number of requests per round trip from which a stream is busy.
-	minBusyRequests = 3
+	// minBusyRequests is the number of requests per round trip from which a stream is busy. Below
+	// that, holding saves few sends, and reduces the concurrency that the receiver can batch.
+	minBusyRequests = 12
 	// fullBatchBytes is the size from which a larger batch saves no further system calls.
 	fullBatchBytes = 16 << 10
 
@@ -56,7 +57,8 @@ type batchClock struct {
 	deadline   time.Time // after which the marker's response is late
 	sent       int       // requests written in this round trip
 
-	score int // how reliably recent markers got a timely response
+	previous int // requests written in the previous round trip, if it has only just ended
+	score    int // how reliably recent markers got a timely response
 }
 
 // holdLimit returns how long after a batch was written further requests may be held.
@@ -79,7 +81,7 @@ func (c *batchClock) add(t MessageType, id uint64, queuedBytes int) {
 // mayHold reports whether the queued frames are to be held until c.deadline.
 func (c *batchClock) mayHold() bool {
 	return c.isAwaiting && !c.isUrgent && c.score >= minHoldScore &&
-		c.sent+c.requests >= minBusyRequests
+		max(c.previous, c.sent+c.requests) >= minBusyRequests
 }
 
 // take records that the queued frames are written at now. It starts a round trip of at most limit,
@@ -89,6 +91,10 @@ func (c *batchClock) take(now time.Time, limit time.Duration) {
 		c.endRoundTrip(now)
 	}
 	if !c.isAwaiting && c.requests > 0 && limit > 0 {
+		c.previous = 0
+		if now.Before(c.deadline) {
+			c.previous = c.sent
+		}
 		c.isAwaiting, c.marker, c.deadline, c.sent = true, c.lastID, now.Add(limit), 0
 	}
 	c.sent += c.requests

@@ -100,7 +100,8 @@ func TestBatchesFollowResponses(t *testing.T) {
 	}{
 		{"busy", 500 * us, 50 * us, every(ms), 95, ms, requests},
 		{"lone requests", 500 * us, 2 * ms, every(ms), requests, 0, 0},
-		{"spare CPU time", 50 * us, 50 * us, every(300 * us), requests, 0, 0},
+		{"few requests", 500 * us, 200 * us, every(ms), requests, 0, 0},
+		{"spare CPU time", 99 * us, 50 * us, every(ms), requests, 0, 0},
 		{"distant or slow", 500 * us, 500 * us, every(20 * ms), requests, 0, 0},
 		{"one batch unanswered", 200 * us, 50 * us, from(150, 175, unanswered), 95, 2400 * us, requests},
 		{"responses cease", 100 * us, 50 * us, from(120, requests, unanswered), 200, 1200 * us, 220},
@@ -175,7 +176,7 @@ func TestWhatReleasesAHeldBatch(t *testing.T) {
 			w.hold.clock.score = maxScore
 			go w.run()
 			defer w.abort()
-			for id := range uint64(5) {
+			for id := range uint64(minBusyRequests + 2) {
 				queue(w, RequestMessage, id+1, 1)
 				synctest.Wait()
 			}

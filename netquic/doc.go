@@ -51,7 +51,7 @@
 // system calls, so throughput grows with concurrency.
 //
 // On a busy connection, requests are held while an earlier batch awaits its responses, for at most
-// 10 ms, and are then sent together. A connection is busy if several requests are in flight and
+// 10 ms, and are then sent together. A connection is busy if a dozen requests are in flight and
 // its packets wait for a CPU at either end. Responses and lone requests are never held. Peer
 // messages are held only if [PeerOptions].Classify identifies them as requests.
 //
