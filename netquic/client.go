@@ -52,7 +52,7 @@ func NewClient(addr string, o Options) (*Client, error) {
 		if err != nil {
 			return nil, fmt.Errorf("open UDP socket: %w", err)
 		}
-		socket = polling(udp)
+		socket = tuneSocket(udp)
 	}
 	c := &Client{
 		addr:      addr,

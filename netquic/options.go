@@ -134,5 +134,5 @@ func (o *Options) listenSocket(addr string) (net.PacketConn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return polling(socket), nil
+	return tuneSocket(socket), nil
 }

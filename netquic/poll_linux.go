@@ -34,12 +34,20 @@ type pollingSocket struct {
 // contendedYield is the duration above which sched_yield is assumed to have run another thread.
 const contendedYield = 10 * time.Microsecond
 
-// polling wraps c in a pollingSocket. It returns c itself if that fails.
-func polling(c *net.UDPConn) net.PacketConn {
+// tuneSocket wraps c for raw system calls, polling and GRO, as far as they are available.
+func tuneSocket(c *net.UDPConn) net.PacketConn {
 	d, err := newDatagramSocket(c)
 	if err != nil {
 		return c
 	}
+	s := newPollingSocket(d)
+	if g, ok := enableGRO(s); ok {
+		return g
+	}
+	return s
+}
+
+func newPollingSocket(d *datagramSocket) *pollingSocket {
 	s := &pollingSocket{datagramSocket: d, expected: initialWaitEstimate}
 	s.tryReceive = func(fd uintptr) bool { s.in.receive(fd); return true }
 	return s

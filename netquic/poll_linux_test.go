@@ -16,16 +16,12 @@ import (
 
 func newPolling(t *testing.T) (*pollingSocket, net.Conn) {
 	t.Helper()
-	udp, err := net.ListenUDP("udp", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
+	s := newPollingSocket(newDatagrams(t, "udp", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)}))
+	to, err := net.Dial("udp", s.LocalAddr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := polling(udp).(*pollingSocket)
-	to, err := net.Dial("udp", udp.LocalAddr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { to.Close(); s.Close() })
+	t.Cleanup(func() { to.Close() })
 	return s, to
 }
 

@@ -4,5 +4,5 @@ package netquic
 
 import "net"
 
-// polling returns c unchanged, because polling depends on [procs.Follow], which needs Linux.
-func polling(c *net.UDPConn) net.PacketConn { return c }
+// tuneSocket returns c unchanged, because the optimizations of the socket need Linux.
+func tuneSocket(c *net.UDPConn) net.PacketConn { return c }
