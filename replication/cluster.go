@@ -339,6 +339,7 @@ func (c *Cluster) logLiveness(o gossip.Change) {
 // HandlePeer processes messages from a peer. It does not retain them.
 func (c *Cluster) HandlePeer(from string, msgs [][]byte) {
 	s := c.newStepping()
+	s.fromPeer = true
 	for _, msg := range msgs {
 		s.addMessage(ring.NodeID(from), msg)
 	}

@@ -17,6 +17,7 @@ type stepping struct {
 	tokens   []uint64
 	answered []answeredCall
 	unsynced []*Work // visible, but not yet durable
+	fromPeer bool    // the events are messages from a peer
 }
 
 func (c *Cluster) newStepping() *stepping {
@@ -31,7 +32,7 @@ func (c *Cluster) newStepping() *stepping {
 
 func (c *Cluster) release(s *stepping) {
 	clear(s.unsynced)
-	s.unsynced = s.unsynced[:0]
+	s.unsynced, s.fromPeer = s.unsynced[:0], false
 	c.steppings.Put(s)
 }
 
@@ -61,9 +62,7 @@ func (c *Cluster) drive(s *stepping) {
 	}
 	c.busy.Add(-1)
 	// Sync last: the core has seen all writes, and the peers work on theirs in parallel.
-	for _, w := range s.unsynced {
-		c.synced[w.Durability].add(w)
-	}
+	c.syncAll(s.unsynced, s.fromPeer)
 	c.release(s)
 }
 

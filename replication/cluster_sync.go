@@ -2,63 +2,110 @@ package replication
 
 import (
 	"context"
+	"slices"
 	"sync"
+	"time"
 
 	"kvd/lsm"
 	"kvd/lsm/procs"
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
 )
 
 // syncer implements group commit: one sync covers all Work that has arrived during the previous
 // one.
 //
-// It does not delay a sync to collect more Work. Waiting 300 µs or 1 ms for a batch as large as the
-// previous one gave 64 clients no higher write throughput, in six alternating runs.
+// A coordinator cannot respond before it hears from a peer, so the sync of its own writes is not
+// urgent until then. Under load, such writes wait for the next messages from any peer, and usually
+// share a sync with the writes among them. Other Work never waits: a fixed delay saves syncs too,
+// but gives no higher throughput.
 type syncer struct {
 	c          *Cluster
 	durability lsm.Durability
-	mu         sync.Mutex
-	gathered   []*Work
-	wake       chan struct{}
+	wake       chan struct{} // signaled when a group has begun or has become urgent
+
+	mu       sync.Mutex
+	gathered []*Work
+	isUrgent bool // gathered must not wait
 }
 
-// minGatherBatch is the batch size from which more Work is likely to arrive soon, so that the
-// syncer yields before the next sync. A single client would gain nothing from that.
-const minGatherBatch = 4
+const (
+	// minGatherBatch is the batch size from which more Work is likely to arrive soon. A single
+	// client would gain nothing from waiting for it.
+	minGatherBatch = 4
+	// maxSyncDelay limits how long after a sync the coordinator's writes wait for a peer.
+	maxSyncDelay = 2 * time.Millisecond
+)
 
 func newSyncer(c *Cluster, d lsm.Durability) *syncer {
 	return &syncer{c: c, durability: d, wake: make(chan struct{}, 1)}
 }
 
-func (s *syncer) add(w *Work) {
-	s.mu.Lock()
-	s.gathered = append(s.gathered, w)
-	s.mu.Unlock()
-	select {
-	case s.wake <- struct{}{}:
-	default:
+// syncAll passes Work that has become visible to the syncers. fromPeer is set if the caller has
+// just handled messages from a peer, which may be the acknowledgments of writes that are waiting.
+func (c *Cluster) syncAll(all []*Work, fromPeer bool) {
+	for len(all) > 0 {
+		d, n := all[0].Durability, 1
+		for n < len(all) && all[n].Durability == d {
+			n++
+		}
+		c.synced[d].add(all[:n], false)
+		all = all[n:]
 	}
+	if fromPeer {
+		c.synced[lsm.Sync].add(nil, true)
+	}
+}
+
+// add queues Work of the syncer's durability. If isUrgent is set, no queued Work waits any longer.
+func (s *syncer) add(all []*Work, isUrgent bool) {
+	isUrgent = isUrgent || !canAllWait(all, s.c.options.Self)
+	s.mu.Lock()
+	wasEmpty, wasUrgent := len(s.gathered) == 0, s.isUrgent
+	s.gathered = append(s.gathered, all...)
+	s.isUrgent = len(s.gathered) > 0 && (wasUrgent || isUrgent)
+	hasChanged := wasEmpty && len(all) > 0 || s.isUrgent != wasUrgent
+	s.mu.Unlock()
+	if hasChanged {
+		select {
+		case s.wake <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// canAllWait reports whether all Work consists of local writes of requests that node self
+// coordinates, and that also need the acknowledgment of a peer. Only disk syncs are worth waiting
+// for.
+func canAllWait(all []*Work, self ring.NodeID) bool {
+	for _, w := range all {
+		needsPeer := replica.NeedsPeer(w) || w.For == env.ForPaxos && w.From == self
+		if !needsPeer || w.Durability != lsm.Sync || w.AwaitsSync() {
+			return false
+		}
+	}
+	return true
 }
 
 func (s *syncer) loop(ctx context.Context) {
 	var batch []*Work
 	var events []Event
 	var others procs.Gatherer
-	for {
-		select {
-		case <-s.wake:
-		case <-ctx.Done():
-			return
-		}
+	var busyUntil time.Time // until then, writes from peers are expected
+	timer := time.NewTimer(0)
+	defer timer.Stop()
+	for s.awaitGroup(ctx, timer, busyUntil) {
 		if len(batch) >= minGatherBatch {
 			others.Gather()
 		}
 		s.mu.Lock()
-		batch, s.gathered = s.gathered, batch[:0]
+		batch, s.gathered, s.isUrgent = s.gathered, batch[:0], false
 		s.mu.Unlock()
-		if len(batch) == 0 {
-			continue
-		}
 		err := s.c.replica.Store().Sync(s.durability)
+		if len(batch) >= minGatherBatch && slices.ContainsFunc(batch, s.isFromPeer) {
+			busyUntil = time.Now().Add(maxSyncDelay)
+		}
 		events = events[:0]
 		for _, w := range batch {
 			w.Result.Err, w.Result.Durable = err, true
@@ -66,5 +113,37 @@ func (s *syncer) loop(ctx context.Context) {
 		}
 		s.c.step(events...)
 		clear(batch)
+	}
+}
+
+func (s *syncer) isFromPeer(w *Work) bool {
+	return w.For == env.ForPeerWrite || w.For == env.ForPaxos && w.From != s.c.options.Self
+}
+
+// awaitGroup returns true when there is urgent Work, or any Work after busyUntil. It returns false
+// when ctx is done.
+func (s *syncer) awaitGroup(ctx context.Context, timer *time.Timer, busyUntil time.Time) bool {
+	var timeout <-chan time.Time
+	for {
+		select {
+		case <-s.wake:
+		case <-timeout:
+			return true
+		case <-ctx.Done():
+			return false
+		}
+		s.mu.Lock()
+		isEmpty, isUrgent := len(s.gathered) == 0, s.isUrgent
+		s.mu.Unlock()
+		if isEmpty {
+			continue // the previous sync has covered the Work
+		}
+		left := time.Until(busyUntil)
+		if isUrgent || left <= 0 {
+			timer.Stop()
+			return true
+		}
+		timer.Reset(left)
+		timeout = timer.C
 	}
 }

@@ -24,6 +24,8 @@ type steppedCluster struct {
 	nodes []*Cluster
 	links [][]steppedLink // by sender and receiver
 
+	pause func() // if set, it is called after each delivery
+
 	open, failed atomic.Int64 // requests
 	deadlines    []time.Time
 	answers      []func([]byte)
@@ -102,6 +104,9 @@ func (s *steppedCluster) deliver() (isAny bool) {
 			if len(l.arrived.all) > 0 {
 				isAny = true
 				s.nodes[to].HandlePeer(string(s.place.Members[from].ID), l.arrived.all)
+				if s.pause != nil {
+					s.pause()
+				}
 			}
 		}
 	}
@@ -122,11 +127,18 @@ func (s *steppedCluster) requests(op wire.Op, first int) [][][]byte {
 	return byNode
 }
 
+func (s *steppedCluster) start(node int, reqs [][]byte) {
+	s.open.Add(int64(len(reqs)))
+	s.nodes[node].Start(reqs, s.deadlines[:len(reqs)], s.answers[:len(reqs)])
+	if s.pause != nil {
+		s.pause()
+	}
+}
+
 // round starts the requests and waits for their responses. It reports whether all have succeeded.
 func (s *steppedCluster) round(byNode [][][]byte) bool {
 	for i, reqs := range byNode {
-		s.open.Add(int64(len(reqs)))
-		s.nodes[i].Start(reqs, s.deadlines[:len(reqs)], s.answers[:len(reqs)])
+		s.start(i, reqs)
 	}
 	for s.deliver() || s.open.Load() > 0 {
 		runtime.Gosched()
@@ -170,7 +182,7 @@ func TestAllocationsOfQuorumRequests(t *testing.T) {
 		name  string
 		op    wire.Op
 		limit float64
-	}{{"PUT W=2", steppedPut, 6.5}, {"GET R=2", steppedGet, 4.5}} {
+	}{{"PUT W=2", steppedPut, 3}, {"GET R=2", steppedGet, 2}} {
 		reqs := s.requests(c.op, 0)
 		least := 1e9 // of several tries, because background work allocates too
 		for range 10 {

@@ -222,6 +222,7 @@ func (p *putOp) begin(e *env.Env) {
 		return
 	}
 	replica.UseScratch(w)
+	replica.SetNeedsPeer(w, p.need > 1)
 	e.Do(w)
 }
 

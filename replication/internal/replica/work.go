@@ -116,6 +116,7 @@ type Work struct {
 	useStubs   bool // see writer.withStubs
 	unsynced   bool // its keys are in writer.unsynced
 	awaitsSync bool // see AwaitsSync
+	needsPeer  bool // see SetNeedsPeer
 
 	scratch *Scratch // memory for Result, or nil
 	encoded []byte   // the encoding of Object, if known; see SetMerge
@@ -224,3 +225,11 @@ type Purpose uint8
 // AwaitsSync reports whether the result of w must not be used until the store has been synced,
 // because it may contain objects of a multi-key batch that is not yet durable.
 func (w *Work) AwaitsSync() bool { return w.awaitsSync }
+
+// SetNeedsPeer records whether the request that w belongs to also needs the acknowledgment of
+// another node. The sync of w may then be delayed until a peer sends a message. It is not a method,
+// because Work is part of the public API.
+func SetNeedsPeer(w *Work, needsPeer bool) { w.needsPeer = needsPeer }
+
+// NeedsPeer returns the value of SetNeedsPeer.
+func NeedsPeer(w *Work) bool { return w.needsPeer }
