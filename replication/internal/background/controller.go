@@ -25,6 +25,7 @@ const (
 	initialShare = 0.4  // at the start of a job
 	maxFraction  = 0.75 // of the processors, while there are requests
 	reclaimShare = 0.2  // upper bound for Reclaim
+	repairShare  = 0.1  // lower bound for Repair
 	overdueShare = 0.5  // lower bound for Overdue
 	quietShare   = 0.02 // less work than this is assumed not to affect requests
 )
@@ -208,7 +209,7 @@ func (c *controller) divide(minRate, most float64) limits {
 		l.share[class], l.guaranteed[class] = c.share/sharers, minShare/sharers
 	}
 	l.share[Reclaim] = min(l.share[Reclaim], reclaimShare)
-	l.guaranteed[Overdue] = overdueShare
+	l.guaranteed[Repair], l.guaranteed[Overdue] = repairShare, overdueShare
 	needed := c.cost * (rateMargin*minRate + c.deficit/catchUpSeconds)
 	l.guaranteed[Transfer] = max(l.guaranteed[Transfer], min(needed, most/maxFraction))
 	for class := range classes {

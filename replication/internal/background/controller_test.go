@@ -127,7 +127,8 @@ func TestTransfersAchieveTheMinimumRate(t *testing.T) {
 				m.harm, m.cost = time.Second, cost
 				m.demand = [classes]float64{Transfer: 4, Repair: others, Reclaim: others}
 			})
-			if o := m.run(120); o.rate < m.minRate || o.rate > 1.3*m.minRate || o.used[Repair] < others/50 {
+			o := m.run(120)
+			if o.rate < m.minRate || o.rate > 1.3*m.minRate || o.used[Repair] < 0.9*repairShare*others {
 				t.Errorf("%v per MB, other demand %v: %+v", cost, others, o)
 			}
 		}

@@ -105,8 +105,23 @@ func (s *Scheduler) serve(ctx context.Context, class Class) {
 		case job := <-s.queues[class]:
 			t.beginSlice()
 			job(t)
+			s.drain(t)
 			t.endSlice(time.Now())
 		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// drain runs the jobs that are already queued as further steps of t. Small jobs, such as the
+// deletion of one hint, thus share a slice instead of waiting for a poll each.
+func (s *Scheduler) drain(t *Task) {
+	for t.ctx.Err() == nil {
+		select {
+		case job := <-s.queues[t.class]:
+			t.Yield()
+			job(t)
+		default:
 			return
 		}
 	}

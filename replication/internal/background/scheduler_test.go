@@ -60,6 +60,27 @@ func TestJobsShareTheirBudgetInSlices(t *testing.T) {
 	}
 }
 
+func TestQueuedJobsShareASlice(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := New(Sources{})
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		const jobs, perSlice = 100, 10
+		slices := map[time.Time]int{}
+		for range jobs {
+			s.Submit(Overdue, func(task *Task) { // this class has one worker
+				slices[task.began]++
+				time.Sleep(idleSlice / perSlice)
+			})
+		}
+		go s.Run(ctx)
+		time.Sleep(time.Second)
+		if synctest.Wait(); len(slices) != jobs/perSlice {
+			t.Errorf("%d jobs ran in %d slices", jobs, len(slices))
+		}
+	})
+}
+
 // A backlog in one class delays neither other classes nor the shutdown.
 func TestBacklogDelaysOnlyItsClass(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
