@@ -100,8 +100,8 @@ func (d *Drain) Rate() float64 {
 }
 
 const (
-	pauseInterval  = 5 * time.Millisecond  // working time between pauses
-	maxCountedWork = 10 * time.Millisecond // longer intervals are assumed to include waiting
+	pauseInterval  = 500 * time.Microsecond // working time between pauses
+	maxCountedWork = 10 * time.Millisecond  // longer intervals are assumed to include waiting
 )
 
 // Rest returns how long a garbage compaction pauses after working for the given time, to leave CPU

@@ -67,28 +67,34 @@ func TestGarbageCompactionIsThrottled(t *testing.T) {
 	})
 }
 
-// An idle compaction pauses only while there are reads. The reads of compactions do not count.
+// An idle compaction pauses only while there are requests, even if they are less frequent than its
+// pauses. The reads of compactions do not count.
 func TestIdleCompactionYieldsToReads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
 		defer db.Close()
 		m := &compactionRun{Job: compaction.Job{Reason: "idle", Idle: true}, background: true}
-		rest := db.compactor.throttleFor(t.Context(), m)
-		for range 2 {
-			if err := errors.Join(db.Put([]byte("k"), nil, NoSync), db.Compact(t.Context(), nil, nil)); err != nil {
-				t.Fatal(err)
-			}
-		}
-		if rest(time.Millisecond); m.paused.Load() > 0 {
-			t.Fatal("the compaction paused although there was no read")
-		}
-		if _, err := db.Get([]byte("k")); err != nil {
+		write := func() error { return db.Put([]byte("k"), nil, NoSync) }
+		read := func() error { _, err := db.Get([]byte("k")); return err }
+		if err := errors.Join(write(), db.Compact(t.Context(), nil, nil), write(), db.Flush()); err != nil {
 			t.Fatal(err)
 		}
-		rest(time.Millisecond)
-		paused := m.paused.Load()
-		if rest(time.Millisecond); paused == 0 || m.paused.Load() != paused {
-			t.Errorf("it paused for %d ns after a read, and for %d ns in total", paused, m.paused.Load())
+		rest := db.compactor.throttleFor(t.Context(), m)
+		pauses := func() bool {
+			before := m.paused.Load()
+			rest(time.Millisecond)
+			return m.paused.Load() > before
+		}
+		if err := db.Compact(t.Context(), nil, nil); err != nil || pauses() {
+			t.Fatalf("the compaction paused although there was no request (error %v)", err)
+		}
+		for i, request := range []func() error{read, write} {
+			if err := request(); err != nil || !pauses() || !pauses() {
+				t.Errorf("it did not pause twice after request %d (error %v)", i, err)
+			}
+			if time.Sleep(activityMemory); pauses() {
+				t.Errorf("it still pauses %v after request %d", activityMemory, i)
+			}
 		}
 	})
 }
