@@ -6,12 +6,15 @@ import (
 	"crypto/sha256"
 	"embed"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
+	"time"
 )
 
 //go:embed driver/*.go
@@ -29,7 +32,7 @@ type build struct{ kvd, driver string }
 
 // buildSource builds a directory, a commit, or for "" the working tree of the current directory.
 // The binaries stay in the cache, so the go command does not link them again.
-func buildSource(ctx context.Context, source, cache string) (*build, error) {
+func buildSource(ctx context.Context, source, cache string, grace time.Duration) (*build, error) {
 	if cache == "" {
 		user, err := os.UserCacheDir()
 		if err != nil {
@@ -45,7 +48,7 @@ func buildSource(ctx context.Context, source, cache string) (*build, error) {
 	if err != nil {
 		return nil, err
 	}
-	bin := filepath.Join(cache, fmt.Sprintf("bin-%.8x", sha256.Sum256([]byte(tree))))
+	bin := filepath.Join(cache, fmt.Sprintf("bin-%.8x-%v", sha256.Sum256([]byte(tree)), grace))
 	if err := os.MkdirAll(bin, 0o755); err != nil {
 		return nil, err
 	}
@@ -54,7 +57,7 @@ func buildSource(ctx context.Context, source, cache string) (*build, error) {
 		return nil, err
 	}
 	defer os.RemoveAll(temp)
-	overlay, err := writeOverlay(temp, tree)
+	overlay, err := writeOverlay(temp, tree, grace)
 	if err != nil {
 		return nil, err
 	}
@@ -101,8 +104,8 @@ func sourceTree(ctx context.Context, source, cache string) (string, error) {
 }
 
 // writeOverlay writes the driver's source to dir. It returns a file for "go build -overlay" that
-// adds the source to tree without changing the tree.
-func writeOverlay(dir, tree string) (string, error) {
+// adds the source to tree, and sets the clock grace period unless it is 0, without changing tree.
+func writeOverlay(dir, tree string, grace time.Duration) (string, error) {
 	if err := os.CopyFS(dir, driverSource); err != nil {
 		return "", err
 	}
@@ -118,12 +121,42 @@ func writeOverlay(dir, tree string) (string, error) {
 	if err := os.WriteFile(main, []byte(driverMain), 0o644); err != nil {
 		return "", err
 	}
+	if grace > 0 {
+		patched := filepath.Join(dir, "grace.go")
+		original, err := setClockGrace(tree, patched, grace)
+		if err != nil {
+			return "", err
+		}
+		files[original] = patched
+	}
 	text, err := json.Marshal(map[string]any{"Replace": files})
 	if err != nil {
 		return "", err
 	}
 	overlay := filepath.Join(dir, "overlay.json")
 	return overlay, os.WriteFile(overlay, text, 0o644)
+}
+
+// clockGrace matches the constant that keeps a node from purging expired values for ten minutes
+// after its start. No flag of kvd changes it.
+var clockGrace = regexp.MustCompile(`(?m)^(\s*[cC]lockGrace +=) \d+ \* time\.Minute`)
+
+// setClockGrace finds the file with that constant and writes a copy with another value to patched.
+func setClockGrace(tree, patched string, grace time.Duration) (original string, _ error) {
+	for _, dir := range []string{"replication/internal/env", "replication"} {
+		names, _ := filepath.Glob(filepath.Join(tree, dir, "*.go"))
+		for _, name := range names {
+			text, err := os.ReadFile(name)
+			if err != nil {
+				return "", err
+			}
+			if clockGrace.Match(text) {
+				text = clockGrace.ReplaceAll(text, fmt.Appendf(nil, "$1 time.Duration(%d)", grace))
+				return name, os.WriteFile(patched, text, 0o644)
+			}
+		}
+	}
+	return "", errors.New("-clock-grace: the source has no constant ClockGrace")
 }
 
 // output runs a program in dir and returns what it prints.

@@ -11,23 +11,42 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
+	"time"
 
 	"kvd/bench"
 	"kvd/bench/peers/clusters/driver"
 	"kvd/netquic"
 )
 
+// replicas is kvd's default replication factor.
+const replicas = 3
+
 // cluster is a kvd cluster with a driver process of the same build.
 type cluster struct {
 	*group
 	build   *build
 	nodes   []*node
+	trust   []string // flags with which kvd authenticates the nodes
 	config  driver.Config
 	jobs    *json.Encoder
 	replies *json.Decoder
+
+	syncDelay    time.Duration
+	delayedSyncs atomic.Int64
+}
+
+// layout describes a new cluster.
+type layout struct {
+	nodes      int
+	standalone bool          // one node that is not yet a member
+	roundTrip  time.Duration // added between nodes, but not between clients and nodes
+	syncDelay  time.Duration // added to each sync of the first node
 }
 
 type node struct {
@@ -35,31 +54,44 @@ type node struct {
 	id, listen, advertise, admin string
 }
 
-// withCluster starts n nodes, waits until they are healthy, calls use, and removes them.
-func (t *turn) withCluster(ctx context.Context, n int, use func(*cluster) error) error {
+// withCluster starts a cluster, waits until it is healthy, calls use, and removes the cluster.
+func (t *turn) withCluster(ctx context.Context, l layout, use func(*cluster) error) error {
 	g, err := newGroup(ctx)
 	if err != nil {
 		return err
 	}
 	defer g.close()
-	c := &cluster{group: g, build: t.build}
-	if err = c.bootstrap(n); err == nil {
-		t.logf("  started %d nodes; n1 has pid %d and http://%s", n, c.nodes[0].Pid, c.nodes[0].admin)
+	c := &cluster{group: g, build: t.build, syncDelay: l.syncDelay}
+	if l.standalone {
+		err = c.startStandalone()
+	} else {
+		err = c.bootstrap(l)
+	}
+	if err == nil {
+		t.logf("  the cluster is up; n1 has pid %d and http://%s", c.nodes[0].Pid, c.nodes[0].admin)
 		err = use(c)
 	}
 	return cmp.Or(context.Cause(g.ctx), err)
 }
 
-func (c *cluster) bootstrap(n int) error {
+func (c *cluster) bootstrap(l layout) error {
 	tls := filepath.Join(c.dir, "tls")
 	if _, err := netquic.CreateAuthority(tls); err != nil {
 		return err
 	}
+	c.trust = []string{"--tls", tls}
 	c.config = driver.Config{Authority: filepath.Join(tls, netquic.AuthorityCertFile),
 		Direct: map[string]string{}}
 	var members []string
-	for range n {
+	for range l.nodes {
 		x := c.addNode()
+		if l.roundTrip > 0 {
+			proxy, err := newDelayProxy(x.listen, l.roundTrip/2)
+			if err != nil {
+				return err
+			}
+			x.advertise, c.cleanups = proxy.addr(), append(c.cleanups, proxy.close)
+		}
 		members = append(members, x.id+"="+x.advertise)
 		c.config.Addrs = append(c.config.Addrs, x.advertise)
 		c.config.Direct[x.advertise] = x.listen
@@ -77,6 +109,28 @@ func (c *cluster) bootstrap(n int) error {
 	return c.startDriver()
 }
 
+func (c *cluster) startStandalone() (err error) {
+	x := c.addNode()
+	if x.process, err = c.start(x.id, c.serveCommand(x)); err != nil {
+		return err
+	}
+	tls := filepath.Join(c.dir, x.id, "tls")
+	err = retry(c.ctx, func() error {
+		pin, err := netquic.ReadPin(filepath.Join(tls, netquic.CertFile))
+		if err != nil {
+			return err
+		}
+		c.trust = []string{"--pin", pin.String()}
+		c.config = driver.Config{Addrs: []string{x.listen}, Pin: pin.String(),
+			Authority: filepath.Join(tls, netquic.AuthorityCertFile)}
+		return c.checkHealth()
+	})
+	if err != nil {
+		return err
+	}
+	return c.startDriver()
+}
+
 func (c *cluster) addNode() *node {
 	x := &node{id: fmt.Sprintf("n%d", len(c.nodes)+1), listen: freeAddr(), admin: freeAddr()}
 	x.advertise = x.listen
@@ -84,16 +138,29 @@ func (c *cluster) addNode() *node {
 	return x
 }
 
+func (c *cluster) serveCommand(x *node, args ...string) *exec.Cmd {
+	return c.command(c.build.kvd, append([]string{"serve", "--data", x.id, "--listen", x.listen,
+		"--admin", x.admin, "--http", "off"}, args...)...)
+}
+
+// startNode starts a member.
 func (c *cluster) startNode(x *node, args ...string) (err error) {
-	x.process, err = c.start(x.id, c.command(c.build.kvd, append([]string{"serve", "--id", x.id,
-		"--data", x.id, "--tls", "tls", "--listen", x.listen, "--admin", x.admin, "--http", "off"},
-		args...)...))
+	cmd := c.serveCommand(x, slices.Concat([]string{"--id", x.id}, c.trust, args)...)
+	if c.syncDelay > 0 && x == c.nodes[0] {
+		x.process, err = c.startWithSlowDisk(x.id, cmd, c.syncDelay, &c.delayedSyncs)
+	} else {
+		x.process, err = c.start(x.id, cmd)
+	}
 	return err
 }
 
 func (c *cluster) checkHealth() error {
+	command := []string{"health"}
+	if len(c.nodes) < replicas {
+		command = []string{"node", "ls"} // health would warn of the missing replicas
+	}
 	var out bytes.Buffer
-	if _, err := c.kvd(&out, "health"); err != nil {
+	if _, err := c.kvd(&out, command...); err != nil {
 		return fmt.Errorf("%w%s", err, &out)
 	}
 	return nil
@@ -102,8 +169,8 @@ func (c *cluster) checkHealth() error {
 // kvd runs a command of the cluster's build against the newest node.
 func (c *cluster) kvd(stdout io.Writer, args ...string) (*os.ProcessState, error) {
 	var stderr bytes.Buffer
-	cmd := c.command(c.build.kvd, append(args, "--tls", "tls", "--addr",
-		c.nodes[len(c.nodes)-1].listen)...)
+	cmd := c.command(c.build.kvd, slices.Concat(args, c.trust,
+		[]string{"--addr", c.nodes[len(c.nodes)-1].listen})...)
 	cmd.Stdout, cmd.Stderr = stdout, &stderr
 	if err := cmd.Run(); err != nil {
 		return nil, fmt.Errorf("kvd %s: %w: %s", args[0], err, &stderr)

@@ -35,6 +35,19 @@ var measurements = []measurement{
 		[]string{"-rounds=3"}, measureRequests},
 	{"ycsb", "the same for the YCSB workloads A, B and F",
 		[]string{"-rounds=3", "-requests=ycsb-a,ycsb-b,ycsb-f", "-keys=100000"}, measureRequests},
+	{"latency", "open-loop latency at shares of the first build's peak throughput",
+		[]string{"-callers=1024"}, measureLatency},
+	{"import", "kvd import of 100-byte values into three nodes",
+		[]string{"-pairs=200000"}, measureImport},
+	{"join", "a fourth node joins three idle ones", nil, measureJoin},
+	{"busyjoin", "a fourth node joins three that serve a steady load",
+		[]string{"-for=5s"}, measureBusyJoin},
+	{"expiry", "100-byte values expire on three nodes that serve a steady load",
+		[]string{"-pairs=1000000", "-for=5s", "-clock-grace=1s"}, measureExpiry},
+	{"afterload", "latency of a steady load some time after a bulk load and an export",
+		[]string{"-for=5s"}, measureAfterLoad},
+	{"grow", "one node grows to three under a steady load; the exports must be equal",
+		nil, measureGrowth},
 	{"build", "only build, so that a later measurement starts at once", nil, nil},
 }
 
@@ -49,7 +62,7 @@ func main() {
 }
 
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
-	s := &session{progress: stderr, began: time.Now()}
+	s := &session{progress: stderr, began: time.Now(), peaks: map[string]float64{}}
 	flags := s.settings.flags()
 	flags.SetOutput(stderr)
 	flags.Usage = func() { usage(flags) }

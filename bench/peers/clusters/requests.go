@@ -45,7 +45,7 @@ func measureRequests(ctx context.Context, t *turn) error {
 		})
 	}
 	for _, n := range t.nodes {
-		err := t.withCluster(ctx, n, func(c *cluster) error {
+		err := t.withCluster(ctx, layout{nodes: n}, func(c *cluster) error {
 			return t.closedLoops(c, n, t.requests)
 		})
 		if err != nil {
@@ -126,14 +126,7 @@ func (t *turn) closedLoop(s store, what string, job driver.Job) error {
 	ops := float64(r.Ops())
 	figures := []figure{{"kops/s", ops / r.Seconds / 1000},
 		{"µs of CPU per request", float64(cpu.Microseconds()) / ops}}
-	for _, o := range r.Operations {
-		kind := ""
-		if len(r.Operations) > 1 {
-			kind = " of " + o.Kind
-		}
-		figures = append(figures, figure{"ms p50" + kind, o.P50Micros / 1000},
-			figure{"ms p99" + kind, o.P99Micros / 1000})
-	}
+	figures = append(figures, latencies(r)...)
 	if syncsAfter > syncsBefore && job.Workload != "readrandom" {
 		figures = append(figures, figure{"syncs per request", (syncsAfter - syncsBefore) / ops})
 	}

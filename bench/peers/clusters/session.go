@@ -18,6 +18,7 @@ type session struct {
 	began    time.Time
 	subjects []subject // the builds of -against, the peers, and last the new build
 	table    table
+	peaks    map[string]float64 // latency: the first build's requests per second, by condition
 }
 
 // subject is a column of the table: a build of kvd or a peer.
@@ -51,7 +52,7 @@ func (s *session) prepare(ctx context.Context) error {
 			name = "new"
 		}
 		s.logf("building %s", name)
-		b, err := buildSource(ctx, source, s.cache)
+		b, err := buildSource(ctx, source, s.cache, s.clockGrace)
 		if err != nil {
 			return fmt.Errorf("cannot build %s: %w", name, err)
 		}
@@ -114,6 +115,19 @@ func (t *turn) checkResult(what string, r *bench.Result) {
 	if read := r.Operation(bench.Read); read != nil && read.Missing > 0 {
 		t.warnf("%s: %d reads found no value", what, read.Missing)
 	}
+}
+
+// latencies returns p50 and p99 of each kind of request in r.
+func latencies(r *bench.Result) (figures []figure) {
+	for _, o := range r.Operations {
+		kind := ""
+		if len(r.Operations) > 1 {
+			kind = " of " + o.Kind
+		}
+		figures = append(figures, figure{"ms p50" + kind, o.P50Micros / 1000},
+			figure{"ms p99" + kind, o.P99Micros / 1000})
+	}
+	return figures
 }
 
 // sleep waits for d or until ctx is done.

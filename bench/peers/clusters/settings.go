@@ -17,9 +17,18 @@ type settings struct {
 	against, peers []string
 	rounds, keys   int
 	window         time.Duration
+	clockGrace     time.Duration
 
 	requests       []string
 	nodes, callers []int
+
+	conditions           []string
+	loads                []int // percent
+	roundTrip, syncDelay time.Duration
+
+	rate, megabytes, pairs int
+	limit, pause           time.Duration
+	standalone             bool
 }
 
 func (s *settings) flags() *flag.FlagSet {
@@ -29,6 +38,8 @@ func (s *settings) flags() *flag.FlagSet {
 	listFlag(f, &s.against, "against", "", "`commits or directories` to compare with", anyName)
 	f.StringVar(&s.cache, "cache", "",
 		"`directory` for checkouts and binaries (default: kvd-clusters in the user's cache)")
+	valueFlag(f, &s.clockGrace, "clock-grace", "", "build kvd to purge expired values this "+
+		"`time` after a node starts, instead of ten minutes", duration)
 	valueFlag(f, &s.rounds, "rounds", "1", "`number` of times to measure each store", positive)
 	valueFlag(f, &s.window, "for", "2s", "`duration` of each measurement", duration)
 	valueFlag(f, &s.keys, "keys", "20000",
@@ -37,7 +48,26 @@ func (s *settings) flags() *flag.FlagSet {
 	choiceFlag(f, &s.peers, "peers", "", "requests, ycsb: other `stores`", peers)
 	choiceFlag(f, &s.requests, "requests", "put,cas,get", "requests, ycsb: `types`", requestTypes)
 	listFlag(f, &s.nodes, "nodes", "3", "requests, ycsb: `numbers` of nodes", positive)
-	listFlag(f, &s.callers, "callers", "64", "requests, ycsb: `numbers` of callers", positive)
+	listFlag(f, &s.callers, "callers", "64",
+		"requests, ycsb: `numbers` of callers; latency: callers that find the peak", positive)
+
+	choiceFlag(f, &s.conditions, "conditions", "plain,distant,slow-disk", "latency: `list` of",
+		conditions)
+	listFlag(f, &s.loads, "loads", "10,50,80", "latency: `percentages` of the peak", positive)
+	valueFlag(f, &s.roundTrip, "round-trip", "20ms",
+		"latency: round-trip `time` between distant nodes", duration)
+	valueFlag(f, &s.syncDelay, "sync-delay", "10ms",
+		"latency: `time` that the slow disk adds to each sync", duration)
+
+	valueFlag(f, &s.rate, "rate", "1000", "`requests` per second of the steady load", positive)
+	valueFlag(f, &s.megabytes, "mb", "300",
+		"join, busyjoin, afterload, grow: `megabytes` of 1000-byte values", positive)
+	valueFlag(f, &s.pairs, "pairs", "", "import, expiry: `number` of pairs", positive)
+	valueFlag(f, &s.limit, "limit", "1m",
+		"join, busyjoin, expiry: `time` after which an incomplete measurement ends", duration)
+	valueFlag(f, &s.pause, "pause", "20s", "afterload: `time` after the export", duration)
+	f.BoolVar(&s.standalone, "standalone", false,
+		"grow: start from a standalone node, not from a cluster of one (not with ac710e0)")
 	return f
 }
 

@@ -20,6 +20,7 @@ import (
 type Config struct {
 	Addrs     []string
 	Authority string            // file with the CA certificate
+	Pin       string            // public key of the first node, if it starts without a CA
 	Direct    map[string]string // listen address by advertised address, to bypass a proxy
 }
 
@@ -64,10 +65,7 @@ func serve(in io.Reader, out io.Writer) error {
 	if err := messages.Decode(&config); err != nil {
 		return err
 	}
-	t, err := dial(config)
-	if err != nil {
-		return err
-	}
+	t := &target{client: NewClient(config)}
 	defer t.Close()
 	finish := func() {}
 	for {

@@ -58,21 +58,20 @@ type target struct {
 	ledger   *bench.Ledger
 }
 
-// Dial returns a client of the cluster.
-func Dial(c Config) (*client.ClusterClient, error) {
-	authority, err := netquic.LoadAuthority(c.Authority)
-	if err != nil {
-		return nil, err
-	}
-	options := netquic.Options{Authority: authority}
-	return client.NewClusterClient(c.Addrs, func(addr string) (client.Caller, error) {
-		return netquic.NewClient(cmp.Or(c.Direct[addr], addr), options)
-	}, netquic.ErrInDoubt), nil
-}
-
-func dial(c Config) (*target, error) {
-	k, err := Dial(c)
-	return &target{client: k}, err
+// NewClient returns a client of the cluster.
+func NewClient(c Config) *client.ClusterClient {
+	return client.NewClusterClient(c.Addrs, func(addr string) (_ client.Caller, err error) {
+		var o netquic.Options
+		if c.Pin != "" && addr == c.Addrs[0] {
+			o.Pin, err = netquic.ParsePin(c.Pin)
+		} else {
+			o.Authority, err = netquic.LoadAuthority(c.Authority)
+		}
+		if err != nil {
+			return nil, err
+		}
+		return netquic.NewClient(cmp.Or(c.Direct[addr], addr), o)
+	}, netquic.ErrInDoubt)
 }
 
 func (t *target) run(ctx context.Context, job Job) (*bench.Result, error) {

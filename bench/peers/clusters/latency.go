@@ -1,0 +1,90 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"kvd/bench/peers/clusters/driver"
+)
+
+// conditions are the values of -conditions. Each function returns a title and the cluster.
+var conditions = map[string]func(*settings) (string, layout){
+	"plain": func(*settings) (string, layout) { return "plain", layout{nodes: 3} },
+	"distant": func(s *settings) (string, layout) {
+		return fmt.Sprintf("%v between nodes", s.roundTrip),
+			layout{nodes: 3, roundTrip: s.roundTrip}
+	},
+	"slow-disk": func(s *settings) (string, layout) {
+		return fmt.Sprintf("one disk %v slower", s.syncDelay),
+			layout{nodes: 3, syncDelay: s.syncDelay}
+	},
+}
+
+// measureLatency runs open loops at shares of the first build's peak throughput.
+func measureLatency(ctx context.Context, t *turn) error {
+	for _, name := range t.conditions {
+		title, l := conditions[name](&t.settings)
+		err := t.withCluster(ctx, l, func(c *cluster) error {
+			if err := t.openLoops(c, title); err != nil {
+				return err
+			}
+			if l.syncDelay > 0 && c.delayedSyncs.Load() < minDelayedSyncs {
+				return errors.New("the slow node hardly called fdatasync, so its disk was not slow")
+			}
+			return nil
+		})
+		if err != nil {
+			return fmt.Errorf("%s: %w", title, err)
+		}
+	}
+	return nil
+}
+
+const (
+	// openLoopCallers bounds the requests in flight. A request that is due while all callers are
+	// busy waits, and its latency includes that time.
+	openLoopCallers = 2048
+	minDelayedSyncs = 10
+)
+
+func (t *turn) openLoops(c *cluster, title string) error {
+	if err := t.loadKeys(c, false); err != nil {
+		return err
+	}
+	job := driver.Job{Workload: "mixed", Keys: uint64(t.keys), Callers: slices.Max(t.callers),
+		Duration: t.window}
+	if err := t.warmUp(c, job); err != nil {
+		return err
+	}
+	// Every build measures its peak, so that all have served the same workloads before.
+	r, err := c.run(job)
+	if err != nil {
+		return err
+	}
+	what := fmt.Sprintf("%s, peak with %d callers", title, job.Callers)
+	t.checkResult(what, r)
+	peak := float64(r.Ops()) / r.Seconds
+	t.record(what, figure{"kops/s", peak / 1000})
+	if _, ok := t.peaks[title]; !ok {
+		t.peaks[title] = peak
+	}
+	for _, percent := range t.loads {
+		job.Callers, job.Rate = openLoopCallers, t.peaks[title]*float64(percent)/100
+		if err := t.awaitIdle(c); err != nil {
+			return err
+		}
+		if err := t.warmUp(c, job); err != nil {
+			return err
+		}
+		r, err := c.run(job)
+		if err != nil {
+			return err
+		}
+		what := fmt.Sprintf("%s, %d%% (%.0f/s)", title, percent, job.Rate)
+		t.checkResult(what, r)
+		t.record(what, latencies(r)...)
+	}
+	return nil
+}
