@@ -65,17 +65,7 @@ func TestClusterCounts(t *testing.T) {
 	reader := c.client(0)
 	defer reader.Close()
 	for _, k := range all {
-		v, err := reader.Get(context.Background(), []byte(k.name), client.ReadOptions{})
-		if err != nil || len(v.All) != 1 {
-			t.Errorf("%s: %q, %v", k.name, v.All, err)
-			continue
-		}
-		sum, err := strconv.ParseInt(string(v.All[0]), 10, 64)
-		confirmed := int64(len(k.sums))
-		if err != nil || sum < max(confirmed, k.last) || sum > confirmed+k.inDoubt {
-			t.Errorf("%s is %s after %d acknowledged increments (largest result %d) and %d "+
-				"in doubt", k.name, v.All[0], confirmed, k.last, k.inDoubt)
-		}
+		k.check(t, reader)
 	}
 	t.Log(stats)
 	for what, times := range events {
@@ -87,6 +77,24 @@ func TestClusterCounts(t *testing.T) {
 
 func (c *chaosCluster) makeAtomic() error {
 	return c.command("bucket", "set", "atomic", "linearizable")
+}
+
+// check compares the final value of the counter with the results of its increments.
+func (k *chaosCounter) check(t *testing.T, reader *client.ClusterClient) {
+	t.Helper()
+	confirmed := int64(len(k.sums))
+	checkCounter(t, reader, k.name, max(confirmed, k.last), confirmed+k.inDoubt)
+}
+
+func checkCounter(t *testing.T, reader *client.ClusterClient, name string, least, most int64) {
+	t.Helper()
+	v, err := reader.Get(context.Background(), []byte(name), client.ReadOptions{})
+	if err != nil || len(v.All) != 1 {
+		t.Errorf("%s: %q, %v", name, v.All, err)
+	} else if sum, err := strconv.ParseInt(string(v.All[0]), 10, 64); err != nil || sum < least || sum > most {
+		t.Errorf("%s is %s; its acknowledged increments and those in doubt allow %d to %d", name, v.All[0],
+			least, most)
+	}
 }
 
 // add increments the counter and checks that no other caller received the same result.

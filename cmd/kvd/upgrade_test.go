@@ -18,18 +18,11 @@ func TestUpgradeFromList(t *testing.T) {
 	}
 	skipUnlessLong(t, "builds kvd again")
 	t.Parallel()
-	old := releasedBinary(t)
+	old := releasedBinaries(t, "b97497d", "kvd")[0]
 	g := newElasticClusterOf(t, old, 3)
 	keys, stopClients := g.startClients(g.stats)
 	time.Sleep(time.Second)
 
-	replace := func(i int, binary string) {
-		g.stats.noteFault("an upgrade", g.nodes[i].id)
-		g.stop(i)
-		g.nodes[i].binary = binary
-		g.start(i)
-		g.stats.noteFault("the end of an upgrade")
-	}
 	refused := func(old string) {
 		t.Helper()
 		for _, n := range g.nodes {
@@ -52,15 +45,15 @@ func TestUpgradeFromList(t *testing.T) {
 		}
 	}
 	for i := range g.nodes {
-		replace(i, "kvd")
+		g.restartAs(i, "kvd")
 		time.Sleep(time.Second)
 		if i == 1 {
 			refused("n3")
 		}
 	}
-	replace(0, old)
+	g.restartAs(0, old)
 	refused("n1")
-	replace(0, "kvd")
+	g.restartAs(0, "kvd")
 
 	g.await("members can be changed", func() bool {
 		return g.command("node", "set", "n1", "--weight", "1", "--yes") == nil
@@ -81,10 +74,19 @@ func TestUpgradeFromList(t *testing.T) {
 	}
 }
 
-// releasedBinary builds the released version from the git history.
-func releasedBinary(t *testing.T) string {
+// restartAs stops node i and starts it with another binary.
+func (g *elasticCluster) restartAs(i int, binary string) {
+	g.t.Helper()
+	g.stats.noteFault("an upgrade", g.nodes[i].id)
+	g.stop(i)
+	g.nodes[i].binary = binary
+	g.start(i)
+	g.stats.noteFault("the end of an upgrade")
+}
+
+// releasedBinaries builds commands of a released version from the git history.
+func releasedBinaries(t *testing.T, released string, commands ...string) (binaries []string) {
 	t.Helper()
-	const released = "b97497d"
 	dir := t.TempDir()
 	archive := exec.Command("git", "-C", filepath.Join("..", ".."), "archive", "--output",
 		filepath.Join(dir, "source.tar"), released)
@@ -95,8 +97,11 @@ func releasedBinary(t *testing.T) string {
 	if err := os.Mkdir(source, 0o755); err != nil {
 		t.Fatal(err)
 	}
-	binary := filepath.Join(dir, "kvd")
-	build := exec.Command("go", "build", "-trimpath", "-o", binary, "./cmd/kvd")
+	build := exec.Command("go", "build", "-trimpath", "-o", dir)
+	for _, name := range commands {
+		build.Args = append(build.Args, "./cmd/"+name)
+		binaries = append(binaries, filepath.Join(dir, name))
+	}
 	// Use the settings of package/build, so that both builds share their compiled dependencies.
 	build.Dir, build.Env = source, append(os.Environ(), "CGO_ENABLED=0")
 	for _, cmd := range []*exec.Cmd{
@@ -106,5 +111,5 @@ func releasedBinary(t *testing.T) string {
 			t.Fatalf("%v: %v: %s", cmd, err, out)
 		}
 	}
-	return binary
+	return binaries
 }
