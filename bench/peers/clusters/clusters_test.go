@@ -1,0 +1,130 @@
+package main
+
+import (
+	"bytes"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+// TestSmoke runs measurements of the working tree at tiny sizes, and checks only that they produce
+// their figures.
+func TestSmoke(t *testing.T) {
+	if os.Getenv("KVD_TEST_LONG") == "" {
+		t.Skip("builds kvd; set KVD_TEST_LONG=1 to run it")
+	}
+	t.Setenv("CGO_ENABLED", "0") // as in cmd/kvd/package/build, to share its compiled packages
+	common := []string{"-cache", t.TempDir(), "-rounds=1", "-for=100ms", "-keys=100", "-callers=4"}
+	if err := run(t.Context(), append([]string{"build"}, common...), io.Discard, t.Output()); err != nil {
+		t.Fatal(err)
+	}
+	for command, want := range map[string]string{
+		"requests -requests=put,cas,ycsb-f":       `YCSB F, nodes: 3, callers: 4 \| µs of CPU per request`,
+		"latency -conditions=slow-disk -loads=50": `one disk 10ms slower, 50% .* \| ms p99 of update`,
+		"join -mb=1": `join at rest, 1 MB \| MB streamed`,
+	} {
+		args := slices.Concat(strings.Fields(command), common)
+		t.Run(args[0], func(t *testing.T) {
+			t.Parallel()
+			var table bytes.Buffer
+			if err := run(t.Context(), args, &table, t.Output()); err != nil {
+				t.Fatal(err)
+			}
+			if !regexp.MustCompile(want + ` \| [0-9.]*[1-9]`).Match(table.Bytes()) {
+				t.Errorf("no positive figure for %s in:\n%s", want, &table)
+			}
+		})
+	}
+}
+
+func TestBadArgumentsAreRejected(t *testing.T) {
+	for args, want := range map[string]string{
+		"":                       "must be a measurement",
+		"requests -callers=1,0":  "not a positive integer",
+		"requests -requests=del": "not one of",
+		"requests -for=0s":       "not a positive duration",
+		"requests put":           "unexpected argument",
+		"join -peers=redis":      "only to requests",
+	} {
+		err := run(t.Context(), strings.Fields(args), io.Discard, io.Discard)
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%q: got %v, want %q", args, err, want)
+		}
+	}
+}
+
+func TestTableHasMediansAndRatios(t *testing.T) {
+	results := table{columns: []string{"old", "redis", "new"}, warnings: []string{"old: slow"}}
+	for column, values := range map[string][]float64{"old": {900, 2, 4}, "new": {12, 8}} {
+		for _, v := range values {
+			results.add(row{"PUT", "kops/s"}, column, v)
+		}
+	}
+	var got strings.Builder
+	results.print(&got)
+	const want = `| measurement | figure | old | redis | new | new / old | new / redis |
+|---|---|---:|---:|---:|---:|---:|
+| PUT | kops/s | 4.00 |  | 10.0 | 2.50 |  |
+
+Warning: old: slow
+`
+	if got.String() != want {
+		t.Errorf("got:\n%swant:\n%s", &got, want)
+	}
+}
+
+func TestLineSumIgnoresOnlyOrderAndChunks(t *testing.T) {
+	sum := func(chunks ...string) uint64 {
+		var s lineSum
+		for _, chunk := range chunks {
+			_, _ = s.Write([]byte(chunk))
+		}
+		return s.sum
+	}
+	want := sum("ab\ncd\n")
+	if sum("c", "d\na", "b", "\n") != want {
+		t.Error("the same lines have different sums")
+	}
+	if sum("ab\nce\n") == want || sum("ab\nab\n") == want || sum("a\nbcd\n") == want {
+		t.Error("different lines have the same sum")
+	}
+}
+
+func TestProxyDelaysBothDirections(t *testing.T) {
+	const delay = 10 * time.Millisecond
+	echo, err := listenLoopback()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer echo.Close()
+	go readPackets(echo, func(data []byte, from netip.AddrPort) { _, _ = echo.WriteToUDPAddrPort(data, from) })
+	proxy, err := newDelayProxy(echo.LocalAddr().String(), delay)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer proxy.close()
+	conn, err := net.Dial("udp", proxy.addr())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	_ = conn.SetDeadline(time.Now().Add(time.Minute))
+	began := time.Now()
+	for i := range byte(10) {
+		if _, err := conn.Write([]byte{i}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for i := range byte(10) {
+		var got [1]byte
+		if _, err := conn.Read(got[:]); err != nil || got[0] != i || time.Since(began) < 2*delay {
+			t.Fatalf("packet %d: got %d after %v: %v", i, got[0], time.Since(began), err)
+		}
+	}
+}
