@@ -431,6 +431,8 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		return c.plain(ctx, req, dst), nil
 	case wire.KindMultiRead, wire.KindMultiWrite:
 		return c.serveMulti(ctx, req, dst), nil
+	case wire.KindDigest:
+		return c.serveDigest(ctx, req, dst), nil
 	case wire.KindScan:
 		return wire.AppendError(dst, &wire.MessageError{Kind: kind,
 			Reason: "a cluster must be scanned partition by partition"}, false), nil

@@ -128,7 +128,7 @@ func (n *Node) serveWrites(ctx context.Context, reqs, resps [][]byte) {
 	strictest, start := lsm.NoSync, time.Now()
 	for i, req := range reqs {
 		op, err := wire.DecodeOp(req)
-		if err != nil || op.HasContext || n.store.IsVersioned(op.Key) {
+		if err != nil || op.Kind != wire.KindWrite || op.HasContext || n.store.IsVersioned(op.Key) {
 			others, otherIndexes = append(others, req), append(otherIndexes, i)
 			continue
 		}

@@ -11,14 +11,14 @@ import (
 // batch turns op into a batch of several puts and deletes. Half of the batches use keys that are
 // never written again, so that a later write cannot hide a lost one.
 func (c *simClient) batch(op *wire.Op) {
-	op.Kind = wire.KindBatch
+	op.Kind, op.Independent = wire.KindBatch, c.sim.setup.bulk
 	suffix := ""
 	if c.rng.IntN(2) == 0 {
 		suffix = fmt.Sprintf(" of c%d-%d", c.number, c.writes)
 		op.Key = append(op.Key, suffix...)
 	}
 	for i := range c.sim.setup.keys {
-		key := fmt.Sprintf("{t}k%d%s", i, suffix)
+		key := c.sim.setup.tagged(fmt.Sprintf("k%d%s", i, suffix))
 		if key == string(op.Key) || c.rng.IntN(3) == 0 {
 			continue
 		}

@@ -96,7 +96,7 @@ func (k *checker) afterWork(n *simNode, w *Work, old []version.Object) {
 	if token, ok := k.requestOf(n, w.ID); ok && len(all) > 0 {
 		k.tokens[token] = all
 	}
-	if len(all) > 1 {
+	if len(all) > 1 && !k.sim.setup.bulk {
 		k.batches = append(k.batches, all)
 	}
 }

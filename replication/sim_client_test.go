@@ -34,7 +34,7 @@ func (c *simClient) next() {
 	}
 	key := fmt.Sprintf("k%d", c.rng.IntN(c.sim.setup.keys))
 	if c.sim.setup.batches {
-		key = "{t}" + key
+		key = c.sim.setup.tagged(key)
 	}
 	node := c.sim.nodes[c.rng.IntN(len(c.sim.nodes))]
 	if node.isSpare() {
@@ -101,7 +101,7 @@ func (c *simClient) read(node *simNode, key string) {
 func (c *simClient) write(node *simNode, key string) {
 	c.writes++
 	op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Level: c.sim.setup.writeLevel,
-		Strict: c.sim.setup.strict, Durability: lsm.Sync}
+		Strict: c.sim.setup.strict, Durability: lsm.Sync, AwaitReplicas: c.sim.setup.bulk}
 	if c.sim.setup.deletes && c.rng.IntN(4) == 0 {
 		op.Tombstone = true
 	} else {

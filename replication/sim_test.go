@@ -62,6 +62,7 @@ type simSetup struct {
 	spares                 int           // nodes that may join
 	recovers               bool          // a majority of the voters is lost; no other membership changes
 	batches                bool          // clients write batches of keys with one hash tag
+	bulk                   bool          // their batches are independent; see TestBulkSimulation
 	expires                bool          // some values have a TTL; a minority of the clocks is wrong
 	cas                    bool          // clients use only a linearizable bucket
 	late                   time.Duration // maximum extra delay of one in fifty messages

@@ -5,16 +5,9 @@ import (
 	"errors"
 	"strings"
 	"sync"
-	"time"
 
 	"kvd/replication/wire"
 )
-
-// Pair is a key-value pair for [ClusterClient.PutAll].
-type Pair struct {
-	Key, Value []byte
-	Expires    time.Time // expiry time; if zero, the WriteOptions apply
-}
 
 // Write holds the arguments of one Put, for [ClusterClient.PutEach].
 type Write struct {
@@ -22,39 +15,12 @@ type Write struct {
 	Options    WriteOptions
 }
 
-// PutAll writes pairs concurrently, as independent writes in no particular order. It stops after
-// the first error, which implies nothing about the other pairs. If done is not nil, it is called
-// with the index of each pair that was written, from several goroutines at once.
-//
-// PutAll is meant for bulk loads. It proceeds at the speed of the slowest responsive replica, so
-// that no replica falls behind. Whether a write succeeds still depends only on o.Level.
-func (c *ClusterClient) PutAll(ctx context.Context, pairs []Pair, o WriteOptions,
-	done func(i int)) error {
-	var failures errorSet
-	at := func(i int) Write {
-		w := Write{Key: pairs[i].Key, Value: pairs[i].Value, Options: o}
-		if end := pairs[i].Expires; !end.IsZero() {
-			w.Options.TTL, w.Options.Expires = 0, end
-		}
-		return w
-	}
-	report := func(i int, _ Written, err error) {
-		if failures.add(err); err == nil && done != nil {
-			done(i)
-		}
-	}
-	c.callMulti(ctx, len(pairs), &multiWrites{c: c, at: at, report: report, awaitReplicas: true},
-		stopAfterError)
-	return failures.err
-}
-
 // PutEach executes writes concurrently and in no particular order, each as by [ClusterClient.Put].
 // It calls result exactly once for each write, from several goroutines at once, and returns after
 // the last call. A write that fails does not affect the others.
 func (c *ClusterClient) PutEach(ctx context.Context, writes []Write,
 	result func(i int, w Written, err error)) {
-	at := func(i int) Write { return writes[i] }
-	c.callMulti(ctx, len(writes), &multiWrites{c: c, at: at, report: result}, continueAfterError)
+	c.callMulti(ctx, len(writes), &multiWrites{c, writes, result}, continueAfterError)
 }
 
 // GetAll reads keys concurrently, as independent reads. The results are in the order of keys. It
@@ -96,7 +62,7 @@ func (s *errorSet) add(err error) {
 	}
 }
 
-// multiReads implements multiKeys for reads.
+// multiReads implements multiItems for reads.
 type multiReads struct {
 	c       *ClusterClient
 	keys    [][]byte
@@ -110,6 +76,8 @@ func (r *multiReads) request(i int, op *wire.Op) bool {
 	*op = r.options.request(r.keys[i])
 	return true
 }
+
+func (*multiReads) split(int) (multiItems, int) { return nil, 0 }
 
 func (r *multiReads) decode(i int, body []byte) error {
 	v, err := r.c.decodeValues(r.keys[i], body, r.options)
@@ -125,35 +93,36 @@ func (r *multiReads) sendAlone(ctx context.Context, i int) error {
 
 func (r *multiReads) fail(i int, err error) { r.report(i, Values{}, err) }
 
-// multiWrites implements multiKeys for writes.
+// multiWrites implements multiItems for PutEach.
 type multiWrites struct {
-	c             *ClusterClient
-	at            func(i int) Write
-	report        func(i int, w Written, err error)
-	awaitReplicas bool // see wire.Op.AwaitReplicas
+	c      *ClusterClient
+	writes []Write
+	report func(i int, w Written, err error)
 }
 
 func (*multiWrites) kind() wire.Kind { return wire.KindMultiWrite }
 
-func (m *multiWrites) request(i int, op *wire.Op) bool {
-	w := m.at(i)
-	if _, isConditional := wire.VersionOf(w.Options.Context); isConditional {
-		return false
-	}
-	*op = wire.Op{Kind: wire.KindWrite, Key: w.Key, Value: w.Value, AwaitReplicas: m.awaitReplicas}
-	return w.Options.fill(op) == nil
+// request sets op to the request for w. It returns false if w is invalid or conditional.
+func (w Write) request(op *wire.Op) bool {
+	*op = wire.Op{Kind: wire.KindWrite, Key: w.Key, Value: w.Value}
+	_, isConditional := wire.VersionOf(w.Options.Context)
+	return !isConditional && w.Options.fill(op) == nil
 }
+
+func (m *multiWrites) request(i int, op *wire.Op) bool { return m.writes[i].request(op) }
+
+func (*multiWrites) split(int) (multiItems, int) { return nil, 0 }
 
 func (m *multiWrites) decode(i int, body []byte) error {
 	var op wire.Op
-	m.request(i, &op)
+	m.writes[i].request(&op)
 	w, err := m.c.decodeWritten(&op, body)
 	m.report(i, w, err)
 	return err
 }
 
 func (m *multiWrites) sendAlone(ctx context.Context, i int) error {
-	w := m.at(i)
+	w := &m.writes[i]
 	written, err := m.c.Put(ctx, w.Key, w.Value, w.Options)
 	m.report(i, written, err)
 	return err

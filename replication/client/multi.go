@@ -35,15 +35,19 @@ const (
 	upgradeCheckInterval = time.Minute
 )
 
-// multiKeys describes the keys of a bulk call. For each key, at most one of decode, sendAlone and
-// fail is called, and reports the result to the caller. The first two also return its error.
-type multiKeys interface {
+// multiItems describes the items of a bulk call. An item is one element of a multi-key request,
+// and usually one key. For an item that is not split, at most one of decode, sendAlone and fail is
+// called, and reports the result to the caller. The first two also return its error.
+type multiItems interface {
 	kind() wire.Kind
-	// request sets op to the request for key i. It returns false if the key must be sent alone.
+	// request sets op to the request for item i. It returns false if a multi-key request cannot
+	// carry the item. op is valid until the next call.
 	request(i int, op *wire.Op) bool
+	// split returns the n keys of an item as items of their own, or nil if it has only one.
+	split(i int) (keys multiItems, n int)
 	// decode handles the body of a successful response.
 	decode(i int, body []byte) error
-	// sendAlone executes the key as a single request.
+	// sendAlone executes an item with one key as a single request.
 	sendAlone(ctx context.Context, i int) error
 	fail(i int, err error)
 }
@@ -56,74 +60,88 @@ const (
 	continueAfterError errorPolicy = false
 )
 
-// multiCall is a bulk call in progress.
+// multiCall is a bulk call in progress, or the part of one that executes a split item.
 type multiCall struct {
-	c      *ClusterClient
-	ctx    context.Context
-	keys   multiKeys
-	policy errorPolicy
+	c       *ClusterClient
+	ctx     context.Context
+	items   multiItems
+	window  *semaphore.Weighted // see multiWindowBytes
+	running sync.WaitGroup
+	*multiShared
+}
 
-	window    *semaphore.Weighted // see multiWindowBytes
-	singles   chan struct{}       // holds one element per single request in flight
-	running   sync.WaitGroup
+// multiShared is the state that all parts of a bulk call share.
+type multiShared struct {
+	policy    errorPolicy
+	singles   chan struct{} // holds one element per single request in flight
 	isStopped atomic.Bool
 }
 
-// keyGroup is one multi-key request.
-type keyGroup struct {
-	addr    string
-	ring    *wire.Ring
-	op      wire.Op
-	indexes []int // of its keys in the call
+// multiRequest is one multi-key request.
+type multiRequest struct {
+	addr  string
+	ring  *wire.Ring
+	op    wire.Op
+	items []int
+	keys  int
 }
 
-// callMulti executes n keys, and returns when all requests have finished.
-func (c *ClusterClient) callMulti(ctx context.Context, n int, keys multiKeys, policy errorPolicy) {
-	m := &multiCall{c: c, ctx: ctx, keys: keys, policy: policy,
-		window:  semaphore.NewWeighted(multiWindowBytes),
-		singles: make(chan struct{}, bulkConcurrency)}
+// callMulti executes n items, and returns when all requests have finished.
+func (c *ClusterClient) callMulti(ctx context.Context, n int, items multiItems,
+	policy errorPolicy) {
+	shared := &multiShared{policy: policy, singles: make(chan struct{}, bulkConcurrency)}
+	(&multiCall{c: c, ctx: ctx, items: items, multiShared: shared}).run(n)
+}
+
+func (m *multiCall) run(n int) {
+	m.window = semaphore.NewWeighted(multiWindowBytes)
 	defer m.running.Wait()
-	groups := map[string]*keyGroup{}
+	filling := map[string]*multiRequest{} // by address
 	var ring *wire.Ring
 	var op wire.Op
 	var encoded []byte
 	for i := 0; i < n && !m.isStopped.Load(); i++ {
 		if i%multiKeyLimit == 0 {
 			var err error
-			if ring, err = c.currentRing(ctx, wire.DeadlineOf(ctx, c.Timeout)); err != nil {
+			if ring, err = m.c.currentRing(m.ctx, wire.DeadlineOf(m.ctx, m.c.Timeout)); err != nil {
 				m.failFrom(i, n, err)
 				break
 			}
 		}
 		addr := m.prepare(i, ring, &op)
 		if addr == "" {
-			m.sendAlone(ctx, i, &m.running)
+			if !m.runSplit(m.ctx, i) {
+				m.sendAlone(m.ctx, i, &m.running)
+			}
 			continue
 		}
 		encoded = op.AppendTo(encoded[:0])
-		g := groups[addr]
-		if g != nil && (len(g.indexes) == multiKeyLimit ||
-			len(g.op.Value)+len(encoded) > multiByteLimit) {
-			m.start(g)
-			g = nil
+		r, keys := filling[addr], 1+len(op.Others)
+		if r != nil && (r.keys+keys > multiKeyLimit ||
+			len(r.op.Value)+len(encoded) > multiByteLimit) {
+			m.start(r)
+			r = nil
 		}
-		if g == nil {
+		if r == nil {
 			// The client probes a node that has failed with the key of the request.
-			g = &keyGroup{addr: addr, ring: ring, op: wire.Op{Kind: keys.kind(), Key: op.Key}}
-			groups[addr] = g
+			r = &multiRequest{addr: addr, ring: ring,
+				op: wire.Op{Kind: m.items.kind(), Key: op.Key}}
+			filling[addr] = r
 		}
-		g.op.Value, g.indexes = fields.AppendField(g.op.Value, encoded), append(g.indexes, i)
+		r.op.Value = fields.AppendField(r.op.Value, encoded)
+		r.items, r.keys = append(r.items, i), r.keys+keys
 	}
-	for _, g := range groups {
-		m.start(g)
+	for _, r := range filling {
+		m.start(r)
 	}
 }
 
-// prepare sets op to the request for key i, and returns the address of its coordinator. It returns
-// "" if the key must be sent alone. That includes invalid keys, for which the single request
-// returns the error.
+// prepare sets op to the request for item i, and returns the address of its coordinator. It returns
+// "" if a multi-key request cannot carry the item. That includes invalid keys, for which the single
+// request returns the error.
 func (m *multiCall) prepare(i int, ring *wire.Ring, op *wire.Op) (addr string) {
-	if !m.keys.request(i, op) || op.CheckAlone() != nil || m.c.checkFor(ring, op) != nil {
+	if !m.items.request(i, op) || ring.Alone && op.CheckAlone() != nil ||
+		m.c.checkFor(ring, op) != nil {
 		return ""
 	}
 	op.Epoch = ring.Epoch
@@ -132,78 +150,96 @@ func (m *multiCall) prepare(i int, ring *wire.Ring, op *wire.Op) (addr string) {
 	return order.next()
 }
 
-// start sends g in the background, as soon as it fits in the window.
-func (m *multiCall) start(g *keyGroup) {
-	weight := int64(min(len(g.op.Value)+len(g.indexes)*keyWeightBytes, multiWindowBytes))
+// start sends r in the background, as soon as it fits in the window.
+func (m *multiCall) start(r *multiRequest) {
+	weight := int64(min(len(r.op.Value)+r.keys*keyWeightBytes, multiWindowBytes))
 	// The requests in flight end when the call's context does, so this wait needs no context.
 	_ = m.window.Acquire(context.Background(), weight)
 	m.running.Go(func() {
 		defer m.window.Release(weight)
 		if !m.isStopped.Load() {
-			m.send(g)
+			m.send(r)
 		}
 	})
 }
 
-// send sends g and completes each of its keys.
-func (m *multiCall) send(g *keyGroup) {
+// send sends r and completes each of its items.
+func (m *multiCall) send(r *multiRequest) {
 	deadline := wire.DeadlineOf(m.ctx, m.c.Timeout)
 	retryCtx, cancel := m.ctx, context.CancelFunc(nil) // limited to deadline on first use
-	var singles sync.WaitGroup
-	responses, groupErr := m.exchange(g, deadline)
-	for j, i := range g.indexes {
-		body, err := []byte(nil), groupErr
+	var retries sync.WaitGroup
+	responses, requestErr := m.exchange(r, deadline)
+	for j, i := range r.items {
+		body, err := []byte(nil), requestErr
 		if err == nil {
-			body, err = decodeElement(&g.op, responses[j])
+			body, err = decodeElement(&r.op, responses[j])
 		}
 		switch {
 		case err == nil:
-			m.note(m.keys.decode(i, body))
+			m.note(m.items.decode(i, body))
 		case err == errNotAttempted || isUnsupported(err):
-			m.sendAlone(m.ctx, i, &singles) // the key gets a timeout of its own
-		case m.c.canRetry(&g.op, err) && m.ctx.Err() == nil && time.Now().Before(deadline):
+			m.retry(m.ctx, i, &retries) // the item gets a timeout of its own
+		case m.mayRetry(r, i, err) && m.ctx.Err() == nil && time.Now().Before(deadline):
 			if _, isStale := errors.AsType[*wire.EpochError](err); isStale {
-				m.c.markStaleBefore(g.ring.Epoch + 1)
+				m.c.markStaleBefore(r.ring.Epoch + 1)
 			}
 			if cancel == nil {
 				retryCtx, cancel = context.WithDeadline(m.ctx, deadline)
 			}
-			m.sendAlone(retryCtx, i, &singles)
+			m.retry(retryCtx, i, &retries)
 		default:
-			m.keys.fail(i, err)
+			m.items.fail(i, err)
 			m.note(err)
 		}
 	}
-	singles.Wait()
+	retries.Wait()
 	if cancel != nil {
 		cancel()
 	}
+}
+
+// mayRetry reports whether item i of r may be sent again after err. An item with several keys that
+// was not executed always may, because the error may concern only one key, or only their grouping.
+func (m *multiCall) mayRetry(r *multiRequest, i int, err error) bool {
+	if m.c.canRetry(&r.op, err) {
+		return true
+	}
+	keys, _ := m.items.split(i)
+	return keys != nil && !errors.Is(err, wire.ErrInDoubt)
+}
+
+// exchange makes one attempt of r, and returns the response for each item.
+func (m *multiCall) exchange(r *multiRequest, deadline time.Time) ([][]byte, error) {
+	body, err := m.c.callIfSupported(m.ctx, deadline, r.ring, r.addr, &r.op)
+	if err != nil {
+		return nil, err
+	}
+	responses, err := wire.DecodeMultiAnswer(body, r.op.Kind, len(r.items))
+	return responses, inDoubtIfUnreadable(&r.op, err)
 }
 
 // errNotAttempted is the result of a key that a multi-key request cannot carry: the node runs an
 // older version, or has omitted the read because the response is full.
 var errNotAttempted = errors.New("the key needs a single request")
 
-// exchange makes one attempt of g, and returns the response for each key.
-func (m *multiCall) exchange(g *keyGroup, deadline time.Time) ([][]byte, error) {
-	if until, ok := m.c.withoutMulti.Load(g.addr); ok {
+// callIfSupported makes one attempt of a multi-key request, unless the node at addr has recently
+// rejected one as unknown.
+func (c *ClusterClient) callIfSupported(ctx context.Context, deadline time.Time, r *wire.Ring,
+	addr string, op *wire.Op) ([]byte, error) {
+	if until, ok := c.withoutMulti.Load(addr); ok {
 		if time.Now().Before(until.(time.Time)) {
 			return nil, errNotAttempted
 		}
-		m.c.withoutMulti.Delete(g.addr)
+		c.withoutMulti.Delete(addr)
 	}
-	body, err := m.c.callNode(m.ctx, deadline, g.addr, &g.op, attemptLimit(g.ring, &g.op, 0))
+	body, err := c.callNode(ctx, deadline, addr, op, attemptLimit(r, op, 0))
 	if isUnsupported(err) {
-		m.c.withoutMulti.Store(g.addr, time.Now().Add(upgradeCheckInterval))
+		c.withoutMulti.Store(addr, time.Now().Add(upgradeCheckInterval))
 	}
-	if err != nil {
-		return nil, err
-	}
-	responses, err := wire.DecodeMultiAnswer(body, g.op.Kind, len(g.indexes))
-	return responses, inDoubtIfUnreadable(&g.op, err)
+	return body, err
 }
 
-// decodeElement returns the body or the error of the response for one key of the request op.
+// decodeElement returns the body or the error of the response for one item of the request op.
 func decodeElement(op *wire.Op, resp []byte) (body []byte, err error) {
 	if len(resp) == 0 {
 		return nil, errNotAttempted
@@ -220,21 +256,39 @@ func inDoubtIfUnreadable(op *wire.Op, err error) error {
 	return err
 }
 
-// sendAlone sends key i as a single request, in a goroutine of group.
+// retry executes item i again, in a goroutine of group.
+func (m *multiCall) retry(ctx context.Context, i int, group *sync.WaitGroup) {
+	if keys, _ := m.items.split(i); keys != nil {
+		group.Go(func() { m.runSplit(ctx, i) })
+	} else {
+		m.sendAlone(ctx, i, group)
+	}
+}
+
+// runSplit executes the keys of item i separately. It returns false if the item has only one.
+func (m *multiCall) runSplit(ctx context.Context, i int) bool {
+	keys, n := m.items.split(i)
+	if keys != nil {
+		(&multiCall{c: m.c, ctx: ctx, items: keys, multiShared: m.multiShared}).run(n)
+	}
+	return keys != nil
+}
+
+// sendAlone sends item i as a single request, in a goroutine of group.
 func (m *multiCall) sendAlone(ctx context.Context, i int, group *sync.WaitGroup) {
 	m.singles <- struct{}{}
 	group.Go(func() {
 		defer func() { <-m.singles }()
 		if !m.isStopped.Load() {
-			m.note(m.keys.sendAlone(ctx, i))
+			m.note(m.items.sendAlone(ctx, i))
 		}
 	})
 }
 
-// failFrom fails the keys from first to n, none of which was sent.
+// failFrom fails the items from first to n, none of which was sent.
 func (m *multiCall) failFrom(first, n int, err error) {
 	for i := first; i < n && !m.isStopped.Load(); i++ {
-		m.keys.fail(i, err)
+		m.items.fail(i, err)
 		m.note(err)
 	}
 }

@@ -79,6 +79,12 @@ func (o *Op) add(w Write) {
 }
 
 func (o *Op) appendBatch(dst []byte, flags byte) []byte {
+	if o.AwaitReplicas {
+		flags |= opAwait
+	}
+	if o.Independent {
+		flags |= opIndependent
+	}
 	dst = append(dst, flags&^opTombstone, byte(o.Level), byte(o.Durability))
 	if end := max(o.TTL, o.Expires); end > 0 {
 		dst = binary.AppendUvarint(dst, end)
@@ -101,7 +107,8 @@ func (w Write) appendTo(dst []byte) []byte {
 }
 
 func (d *Decoder) batch(o *Op) {
-	flags := d.opFlags(o, opStrict|opExpires|opTTL)
+	flags := d.opFlags(o, opStrict|opExpires|opTTL|opAwait|opIndependent)
+	o.AwaitReplicas, o.Independent = flags&opAwait != 0, flags&opIndependent != 0
 	o.Level, o.Durability = ring.Level(d.Byte()), d.Durability()
 	d.expiry(o, flags)
 	d.writes(o)
@@ -109,6 +116,9 @@ func (d *Decoder) batch(o *Op) {
 
 // writes reads operations up to the end of the message.
 func (d *Decoder) writes(o *Op) {
+	if n := d.countWrites(); n > 1 {
+		o.Others = make([]Write, 0, n-1)
+	}
 	for len(d.Rest) > 0 {
 		w := Write{}
 		switch d.Byte() {
@@ -125,8 +135,20 @@ func (d *Decoder) writes(o *Op) {
 	}
 }
 
-// checkBatch enforces the limits of a batch in a cluster: its size, one hash tag, and no duplicate
-// keys.
+// countWrites returns the number of operations that remain, up to the number that Op.add stores.
+// It does not advance d.
+func (d Decoder) countWrites() (n int) {
+	for ; len(d.Rest) > 0 && n <= MaxBatchWrites; n++ {
+		if d.Byte() == opPut {
+			d.Field()
+		}
+		d.Field()
+	}
+	return n
+}
+
+// checkBatch enforces the limits of a batch in a cluster: its size, one hash tag or partition, and
+// no duplicate keys.
 func (o *Op) checkBatch() error {
 	n, size := 1+len(o.Others), 0
 	switch {
@@ -135,12 +157,20 @@ func (o *Op) checkBatch() error {
 	case n > MaxBatchWrites:
 		return &BatchError{fmt.Sprintf("it has more than %d writes", MaxBatchWrites)}
 	}
-	keys := make([][]byte, 0, n)
-	for _, w := range append([]Write{{o.Key, o.Value, o.Tombstone}}, o.Others...) {
+	keys, part := make([][]byte, 0, n), ring.PartitionOf(o.Key)
+	for i := range n {
+		w := Write{Key: o.Key, Value: o.Value}
+		if i > 0 {
+			w = o.Others[i-1]
+		}
 		if len(w.Key) == 0 || len(w.Key) > MaxObjectKeyBytes {
 			return &kv.KeySizeError{Bytes: len(w.Key), Max: MaxObjectKeyBytes}
 		}
-		if !bytes.Equal(ring.Tag(w.Key), ring.Tag(o.Key)) {
+		if o.Independent && ring.PartitionOf(w.Key) != part {
+			return &BatchError{fmt.Sprintf("%s and %s are in different partitions", quote(o.Key),
+				quote(w.Key))}
+		}
+		if !o.Independent && !bytes.Equal(ring.Tag(w.Key), ring.Tag(o.Key)) {
 			return &BatchError{fmt.Sprintf("all keys of a batch must have the same {hash tag}, "+
 				"but %s and %s do not; use keys such as {x}a and {x}b, or write them separately",
 				quote(o.Key), quote(w.Key))}

@@ -6,9 +6,9 @@ import (
 	"kvd/replication/fields"
 )
 
-// A multi-key request is an envelope of ordinary requests: reads in a KindMultiRead, and writes in
-// a KindMultiWrite. The node executes them independently and in no particular order. The response
-// has the ordinary response to each of them, in the order of the requests:
+// A multi-key request is an envelope of ordinary requests: reads in a KindMultiRead, and writes and
+// batches in a KindMultiWrite. The node executes them independently and in no particular order. The
+// response has the ordinary response to each of them, in the order of the requests:
 //
 //	request:  kind | ( request field )+
 //	response: 00 | ( response field )+
@@ -17,7 +17,7 @@ import (
 // response. A response with another status than StatusOK means that nothing was executed.
 
 const (
-	// MaxMultiKeys limits the requests in a multi-key request.
+	// MaxMultiKeys limits the requests in a multi-key request, and the keys of a KindDigest.
 	MaxMultiKeys = 1024
 	// MaxMultiBytes limits the sum of the responses to the reads of a KindMultiRead.
 	MaxMultiBytes = 1 << 20
@@ -32,22 +32,28 @@ var errResponseTooLarge = fmt.Errorf("%w: the response is too large", ErrInDoubt
 // kinds, so that an invalid request fails alone when it is executed.
 func DecodeMulti(msg []byte) (requests [][]byte, err error) {
 	d := Decode(msg)
-	kind, element := Kind(d.Byte()), KindRead
-	if kind == KindMultiWrite {
-		element = KindWrite
-	} else if kind != KindMultiRead {
+	kind := Kind(d.Byte())
+	if kind != KindMultiRead && kind != KindMultiWrite {
 		d.Fail("unknown kind")
 	}
 	requests = d.fieldList()
 	for _, req := range requests {
-		if len(req) == 0 || Kind(req[0]) != element {
-			d.Fail("it contains a request that is not a " + element.String())
+		if len(req) == 0 || !kind.carries(Kind(req[0])) {
+			d.Fail("it contains a request of the wrong kind")
 		}
 	}
 	if d.Reason != "" {
 		return nil, &MessageError{Kind: kind, Reason: d.Reason}
 	}
 	return requests, nil
+}
+
+// carries reports whether a multi-key request of kind k may contain a request of kind element.
+func (k Kind) carries(element Kind) bool {
+	if k == KindMultiRead {
+		return element == KindRead
+	}
+	return element == KindWrite || element == KindBatch
 }
 
 // fieldList reads 1 to MaxMultiKeys fields, up to the end of the message.
@@ -57,7 +63,7 @@ func (d *Decoder) fieldList() [][]byte {
 		counter.Field()
 	}
 	if n == 0 || n > MaxMultiKeys {
-		d.Fail(fmt.Sprintf("it must have 1 to %d keys", MaxMultiKeys))
+		d.Fail(fmt.Sprintf("it must have 1 to %d elements", MaxMultiKeys))
 		return nil
 	}
 	list := make([][]byte, n)

@@ -22,7 +22,7 @@ type Op struct {
 	HasContext bool // write: Context is set; otherwise replace the coordinator's values
 	Context    []byte
 	Key        []byte         // batch: of its first write
-	Value      []byte         // multi-key request: its requests, each encoded as a field
+	Value      []byte         // multi-key request: all that follows the kind
 	Others     []Write        // batch: its other writes
 	TTL        uint64         // write, change: in milliseconds; if 0, Expires applies
 	Expires    uint64         // write, change: in Unix milliseconds; 0 means never
@@ -39,6 +39,9 @@ type Op struct {
 	// AwaitReplicas makes a write that has reached its consistency level wait, for a limited time,
 	// for the other responsive replicas. It does not affect the outcome.
 	AwaitReplicas bool
+	// Independent marks a batch that only groups writes for efficiency. Its keys need the same
+	// partition instead of the same hash tag, and it is not atomic.
+	Independent bool
 
 	// Patient is used only by the client. It means that the node must wait for other nodes before
 	// it responds, so the client must not send the request elsewhere in the meantime.
@@ -46,16 +49,17 @@ type Op struct {
 }
 
 const (
-	opStrict     = 1 << 0
-	opTombstone  = 1 << 1
-	opContext    = 1 << 2
-	opExpires    = 1 << 3
-	opTTL        = 1 << 4
-	opWithExpiry = 1 << 3 // read, page
-	opDetail     = 1 << 4 // read
-	opFlags      = 1<<5 - 1
-	opCanonical  = 1 << 5 // change
-	opAwait      = 1 << 5 // write
+	opStrict      = 1 << 0
+	opTombstone   = 1 << 1
+	opContext     = 1 << 2
+	opExpires     = 1 << 3
+	opTTL         = 1 << 4
+	opWithExpiry  = 1 << 3 // read, page
+	opDetail      = 1 << 4 // read
+	opFlags       = 1<<5 - 1
+	opCanonical   = 1 << 5 // change
+	opAwait       = 1 << 5 // write, batch
+	opIndependent = 1 << 6 // batch
 )
 
 // Encode returns the encoded request.
@@ -68,7 +72,7 @@ func (o *Op) Encode() []byte {
 // AppendTo appends the encoded request to dst.
 func (o *Op) AppendTo(dst []byte) []byte {
 	dst = append(dst, byte(o.Kind))
-	if o.Kind == KindMultiRead || o.Kind == KindMultiWrite {
+	if o.Kind == KindMultiRead || o.Kind == KindMultiWrite || o.Kind == KindDigest {
 		return append(dst, o.Value...)
 	}
 	dst = binary.AppendUvarint(dst, o.Epoch)

@@ -37,18 +37,19 @@ const (
 
 	KindBackup Kind = 20 // object store URL and backup time; returns JSON
 
-	// Multi-key requests: see DecodeMulti.
+	// Multi-key requests: see DecodeMulti and DecodeDigestRequest.
 	KindMultiRead  Kind = 21 // independent reads; returns a response for each
 	KindMultiWrite Kind = 22 // independent writes; likewise
+	KindDigest     Kind = 23 // keys; returns a Digest of the node's own values
 
 	// Kinds is one more than the largest Kind.
-	Kinds = 23
+	Kinds = 24
 )
 
 var kindNames = [Kinds]string{
 	"invalid", "ping", "get", "put", "delete", "apply", "scan", "status", "flush", "compact",
 	"checkpoint", "scrub", "read", "write", "page", "explain", "ring", "members",
-	"change", "batch", "backup", "multiread", "multiwrite",
+	"change", "batch", "backup", "multiread", "multiwrite", "digest",
 }
 
 func (k Kind) String() string {

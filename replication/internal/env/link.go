@@ -23,6 +23,7 @@ type Link struct {
 	Standing          Standing      // whether the peer accepts this node
 	PullAt            time.Duration // earliest stream request that the peer allows
 	NextPullSlot      time.Duration // earliest free slot for a stream request
+	Level             uint64        // highest feature level that the peer last reported to support
 	Older             bool          // the peer's release supports only fixed member lists
 	// ReleaseStale is set if the peer has not gossiped since the last disconnect, so that Older may
 	// be outdated.

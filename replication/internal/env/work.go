@@ -20,13 +20,20 @@ func (*Env) Reuse(w *replica.Work) {
 	switch w.For {
 	case ForPut, ForGet, ForPeerWrite, ForPeerRead:
 		if isOver {
-			replica.ReleaseScratch(w)
-			*w = replica.Work{} // keep nothing alive
-			spareWork.Put(w)
+			for _, other := range w.Others {
+				recycle(other)
+			}
+			recycle(w)
 		}
 	case ForPaxos:
 		replica.ReusePaxosWork(w)
 	}
+}
+
+func recycle(w *replica.Work) {
+	replica.ReleaseScratch(w)
+	*w = replica.Work{} // keep nothing alive
+	spareWork.Put(w)
 }
 
 // The values of Work.For. They select the part of the core that receives the result.

@@ -1,6 +1,13 @@
 package quorum
 
-import "kvd/replication/wire"
+import (
+	"slices"
+
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
 
 // Each node applies a multi-key batch atomically, so a crash keeps all of its writes or none.
 // Repair copies single objects. That suffices, because every object eventually reaches all replicas
@@ -21,5 +28,45 @@ func (qm *Mode) checkBatch(op *wire.Op) error {
 		return &wire.BatchError{Reason: "linearizable buckets do not support batches; write one " +
 			"key at a time"}
 	}
+	if op.Independent && !qm.peersReadBatches(ring.PartitionOf(op.Key)) {
+		return &wire.BatchError{Reason: "a node may run an older version that does not support " +
+			"batches; write one key at a time"}
+	}
 	return nil
+}
+
+// addOthers adds the further keys of a batch to its local write w, and removes the expiry time from
+// its deletes.
+func (p *putOp) addOthers(e *env.Env, w *replica.Work) {
+	w.Others = slices.Grow(w.Others, len(p.others))
+	for i := range p.others {
+		o, x := &p.others[i], e.NewWork()
+		x.Key, x.Value, x.Tombstone, x.Seen, x.Newest = o.Key, o.Value, o.Tombstone, o.seen, o.newest
+		if !o.Tombstone {
+			x.Expires = w.Expires
+		}
+		w.Others = append(w.Others, x)
+	}
+	if w.Tombstone {
+		w.Expires = 0
+	}
+}
+
+// peersReadBatches reports whether all nodes that a write may be sent to can read a batch. An
+// independent batch does not raise the feature level to ensure that: a node that is down now
+// receives its objects one by one, and nothing stored depends on the level.
+func (qm *Mode) peersReadBatches(part ring.Partition) bool {
+	e := qm.env
+	if e.Level() >= ring.Batches {
+		return true
+	}
+	for _, nodes := range [][]ring.NodeID{e.Place.Writers(part), e.Place.Fallbacks(part)} {
+		for _, id := range nodes {
+			if id != e.Self && e.Reachable(id) &&
+				(e.Link(id).Older || e.Link(id).Level < ring.Batches) {
+				return false
+			}
+		}
+	}
+	return true
 }

@@ -1,10 +1,11 @@
 package quorum
 
 import (
+	"slices"
+
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
-	"kvd/replication/version"
 )
 
 // This file handles the read and write requests of other coordinators, and routes the responses to
@@ -27,13 +28,14 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 		qm.env.Counts.HintsReceived++
 		qm.catchUp.Missed(from, w.Part)
 	}
-	for _, e := range m.Entries {
-		o, err := version.DecodeObject(append([]byte(nil), e.Object...))
-		if err != nil || len(o.Clock) == 0 {
+	w.Others = slices.Grow(w.Others, len(m.Entries))
+	for i := range m.Entries {
+		other := qm.env.NewWork()
+		if replica.SetMerge(other, m.Entries[i].Key, m.Entries[i].Object) != nil {
 			qm.env.Counts.Malformed++
 			return
 		}
-		w.Others = append(w.Others, &replica.Work{Key: append([]byte(nil), e.Key...), Object: o})
+		w.Others = append(w.Others, other)
 	}
 	if m.Target != 0 {
 		w.Targets = []uint32{m.Target}

@@ -47,8 +47,8 @@ func (qm *Mode) preread(p *putOp) bool {
 	qm.env.Counts.Looked++
 	p.pendingPrereads = 1 + len(p.others)
 	p.startPreread(qm.env, nodes, p.op.Key, &p.causalContext)
-	for _, o := range p.others {
-		p.startPreread(qm.env, nodes, o.Key, &o.causalContext)
+	for i := range p.others {
+		p.startPreread(qm.env, nodes, p.others[i].Key, &p.others[i].causalContext)
 	}
 	return true
 }

@@ -36,7 +36,7 @@ type putOp struct {
 	written         bool          // applied locally, but not necessarily durable
 	object          []byte        // encoded; kept from then until the response
 	causalContext                 // of the write, and after written of the object
-	others          []*otherWrite // further keys of a batch
+	others          []otherWrite  // further keys of a batch
 	pendingPrereads int           // prereadOps in progress
 	replied         bool
 	repliedAt       time.Duration
@@ -148,8 +148,9 @@ func (qm *Mode) startPut(from env.Origin, op wire.Op, raw []byte, deadline time.
 	p := qm.newPut()
 	p.from, p.op, p.part, p.deadline, p.need = from, op, part, deadline, need
 	p.causalContext = causalContext{seen, newest}
-	for _, w := range op.Others {
-		p.others = append(p.others, &otherWrite{Write: w})
+	p.others = make([]otherWrite, len(op.Others))
+	for i, w := range op.Others {
+		p.others[i].Write = w
 	}
 	if op.HasContext || !qm.preread(p) {
 		p.begin(qm.env)
@@ -197,15 +198,7 @@ func (p *putOp) begin(e *env.Env) {
 		Key: op.Key, Value: op.Value, Expires: ends, Tombstone: op.Tombstone, Seen: p.seen,
 		Newest: p.newest,
 		Blind:  !op.HasContext, Durability: op.Durability}
-	for _, o := range p.others {
-		w.Others = append(w.Others, &replica.Work{Key: o.Key, Value: o.Value, Expires: ends,
-			Tombstone: o.Tombstone, Seen: o.seen, Newest: o.newest})
-	}
-	for i := range w.NumKeys() {
-		if x := w.KeyAt(i); x.Tombstone {
-			x.Expires = 0
-		}
-	}
+	p.addOthers(e, w)
 	for _, id := range p.unassigned {
 		if e.Hintable(id) || !own {
 			w.Targets = append(w.Targets, id.Number())
@@ -248,8 +241,8 @@ func (p *putOp) stored(e *env.Env, w *replica.Work) {
 		p.written, p.object, p.seen = true, w.Result.Encoded, w.Result.Object.Clock
 		p.newest, p.scratch = w.Result.Object.MaxStamp(), replica.RetainScratch(w)
 		p.op.Value, p.op.Others = nil, nil // the encoded objects contain them
-		for i, o := range p.others {
-			o.Value, o.object = nil, w.Others[i].Result.Encoded
+		for i := range p.others {
+			p.others[i].Value, p.others[i].object = nil, w.Others[i].Result.Encoded
 		}
 		if !p.followTopology(e) {
 			p.sendFrom(e, 0)
@@ -302,6 +295,7 @@ func (p *putOp) sendTo(e *env.Env, t *target) {
 	t.sent = e.Now.Since
 	m := env.Message{Kind: env.MsgWrite, ID: p.messageID, Durability: p.op.Durability,
 		Key: p.op.Key, Object: p.object}
+	m.Entries = slices.Grow(m.Entries, len(p.others))
 	for _, o := range p.others {
 		m.Entries = append(m.Entries, replica.Entry{Key: o.Key, Object: o.object})
 	}
@@ -515,7 +509,7 @@ func (p *putOp) linger() {
 		p.lingering = true
 		p.op = wire.Op{Key: append(p.keySpace[:0], p.op.Key...), Durability: p.op.Durability}
 		for i, o := range p.others {
-			p.others[i] = &otherWrite{Write: wire.Write{Key: bytes.Clone(o.Key)}}
+			p.others[i] = otherWrite{Write: wire.Write{Key: bytes.Clone(o.Key)}}
 		}
 	}
 }

@@ -1,13 +1,26 @@
 package replica
 
 import (
+	"bytes"
 	"sync"
 	"sync/atomic"
 
 	"kvd/lsm"
+	"kvd/replication/ring"
 )
 
-// unsyncedKeys tracks the keys of multi-key batches that are visible but not yet durable. Their
+// isAtomicBatch reports whether w may write an atomic batch. All keys of one have the same hash
+// tag; see wire.Op.Independent for the other batches.
+func isAtomicBatch(w *Work) bool {
+	for _, other := range w.Others {
+		if !bytes.Equal(ring.Tag(other.Key), ring.Tag(w.Key)) {
+			return false
+		}
+	}
+	return len(w.Others) > 0
+}
+
+// unsyncedKeys tracks the keys of atomic batches that are visible but not yet durable. Their
 // objects must not be sent to other nodes: if this node then lost power, only a part of the batch
 // would survive.
 type unsyncedKeys struct {

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"cmp"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -49,16 +50,19 @@ func (wr *writer) update(w *Work) error {
 	if err != nil {
 		return err
 	}
-	newest := version.Stamp(0)
-	for i := range changes {
+	newest, isAtomic := version.Stamp(0), isAtomicBatch(w)
+	for i := 0; i < len(changes) && (i == 0 || isAtomic); i++ {
 		newest = max(newest, changes[i].old.MaxStamp(), w.KeyAt(i).Newest)
 	}
 	actor := version.MakeActor(wr.objects.self.Number(), wr.incarnation.current.Load())
-	// All keys of a batch share one timestamp, so that under last-write-wins the same batch wins
-	// for every key.
+	// All keys of an atomic batch share one timestamp, so that under last-write-wins the same batch
+	// wins for every key.
 	timestamp, size := wr.nextTimestamp(w.WallMillis, newest), 0
 	for i := range changes {
 		x, c := w.KeyAt(i), &changes[i]
+		if i > 0 && !isAtomic {
+			timestamp = wr.nextTimestamp(w.WallMillis, max(c.old.MaxStamp(), x.Newest))
+		}
 		seen := x.Seen
 		if w.Blind {
 			seen = c.old.Clock.Merge(seen)
@@ -154,13 +158,15 @@ func (c *change) setResult(next version.Object, w *Work) error {
 // readAll reads the current object of each key of w. It fails if a key's bucket is closed or
 // linearizable.
 func (wr *writer) readAll(w *Work, changes []change) ([]change, error) {
+	changes = slices.Grow(changes, w.NumKeys())
 	for i := range w.NumKeys() {
 		key := w.KeyAt(i).Key
 		policy := wr.objects.policy(key)
 		if !rulesOf(policy).merges {
 			return nil, ErrBucketClosed
 		}
-		changes = append(changes, change{key: key, policy: policy, scratch: w.scratch})
+		scratch := cmp.Or(w.KeyAt(i).scratch, w.scratch)
+		changes = append(changes, change{key: key, policy: policy, scratch: scratch})
 		c, err := &changes[len(changes)-1], error(nil)
 		if w.useStubs {
 			err = wr.objects.readStub(w.Part, c)
@@ -250,7 +256,7 @@ func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 		return err
 	}
 	wr.trees.stage(b, w.Part, changes)
-	if len(w.Others) > 0 && len(changes) > 0 {
+	if len(changes) > 0 && isAtomicBatch(w) {
 		wr.unsynced.add(w, 1)
 		w.unsynced = true
 	}

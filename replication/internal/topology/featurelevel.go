@@ -29,7 +29,7 @@ type levelOp struct {
 // levelOf returns the feature level that a write needs.
 func levelOf(op *wire.Op) uint64 {
 	switch {
-	case op.Kind == wire.KindBatch:
+	case op.Kind == wire.KindBatch && !op.Independent: // see quorum.Mode.peersReadBatches
 		return ring.Batches
 	case op.Ends():
 		return ring.Expiry

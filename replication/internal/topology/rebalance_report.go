@@ -245,6 +245,7 @@ func (rs *Reports) message(from ring.NodeID, m *env.Message) {
 	}
 	rs.of[from] = r
 	rs.env.Link(from).NoteRelease(false)
+	rs.env.Link(from).Level = r.level()
 	rs.rebalancer.due = true
 	rs.env.Link(from).Replaced = rs.env.IsReplaced(from, r.disk, r.flags&reportsFresh != 0)
 	if rs.IsDiskReplaced() { // detectable only through reports; the topology may be unchanged

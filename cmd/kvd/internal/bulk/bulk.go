@@ -9,7 +9,6 @@ import (
 	"io/fs"
 	"os"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
@@ -71,29 +70,6 @@ func (r Remote) Get(ctx context.Context, key, dst []byte) ([]byte, error) {
 		return dst, cmp.Or(err, lsm.ErrNotFound)
 	}
 	return append(dst, v.All[0]...), nil
-}
-
-// getEach reads keys with multi-key requests. It passes to see what Get would return for each key,
-// from several goroutines at once, and returns the first error of see.
-func (r Remote) getEach(ctx context.Context, keys [][]byte, level replication.Level,
-	see func(i int, value []byte, err error) error) error {
-	var first atomic.Pointer[error]
-	r.GetEach(ctx, keys, replication.ReadOptions{Level: level},
-		func(i int, v replication.Values, err error) {
-			var value []byte
-			if err == nil && len(v.All) > 0 {
-				value = v.All[0]
-			} else {
-				err = cmp.Or(err, lsm.ErrNotFound)
-			}
-			if err := see(i, value, err); err != nil {
-				first.CompareAndSwap(nil, new(err))
-			}
-		})
-	if err := first.Load(); err != nil {
-		return *err
-	}
-	return nil
 }
 
 // ScanValues implements Store.

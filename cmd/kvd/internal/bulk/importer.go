@@ -37,7 +37,7 @@ const (
 // Importer copies pairs from a source into a store. A key always goes to the same worker, which
 // writes its batches in order, so the last pair with a given key wins, as in the source. Memory is
 // bounded by the workers' batches and importQueueBytes. Sorted input for a data directory bypasses
-// the workers; see sortedLoader.
+// the workers, and so does a file of pairs for a cluster; see sortedLoader and groupedLoader.
 type Importer struct {
 	Store    Store
 	Options  ImportOptions
@@ -48,10 +48,15 @@ type Importer struct {
 	window   *semaphore.Weighted // see importWindowBytes
 }
 
+// walkFunc calls emit for each pair of the input. The importer retains the value.
+type walkFunc = func(ctx context.Context, emit func(formats.Pair) error, report *Report) error
+
 // Run imports all pairs that walk emits. If it returns nil, all of them are durable.
-func (im *Importer) Run(ctx context.Context,
-	walk func(context.Context, func(formats.Pair) error, *Report) error) error {
+func (im *Importer) Run(ctx context.Context, walk walkFunc) error {
 	im.window = semaphore.NewWeighted(importWindowBytes)
+	if isCluster(im.Store) && im.Options.Dir == "" {
+		return im.runGrouped(ctx, walk) // a cluster has synced every write
+	}
 	group, running := errgroup.WithContext(ctx)
 	queues := make([]chan formats.Pair, importWorkers)
 	waiting := semaphore.NewWeighted(importQueueBytes)
@@ -173,13 +178,6 @@ func (im *Importer) skip(it formats.Pair, err error, failure bool) {
 // write applies the batch, verifies it if requested, and resets it.
 func (im *Importer) write(ctx context.Context, b *importBatch) error {
 	defer b.reset()
-	if isCluster(im.Store) {
-		weight := int64(min(b.bytes+b.pairs()*importWeightBytes, importWindowBytes))
-		if err := im.window.Acquire(ctx, weight); err != nil {
-			return err
-		}
-		defer im.window.Release(weight)
-	}
 	if im.Options.Resume {
 		if err := im.dropExisting(ctx, b); err != nil {
 			return err
@@ -197,7 +195,11 @@ func (im *Importer) write(ctx context.Context, b *importBatch) error {
 // confirm verifies a written batch if requested, and reports its pairs.
 func (im *Importer) confirm(ctx context.Context, b *importBatch) error {
 	if im.Options.Verify {
-		if err := im.readBack(ctx, im.unconfirmed(ctx, b)); err != nil {
+		unconfirmed, err := im.unconfirmed(ctx, b)
+		if err == nil {
+			err = im.readBack(ctx, unconfirmed)
+		}
+		if err != nil {
 			return err
 		}
 		im.Report.Verify(b.pairs())
@@ -215,6 +217,14 @@ func (im *Importer) apply(ctx context.Context, b *importBatch) error {
 	takesBatches := !isCluster(im.Store)
 	d := lsm.Durability(im.Options.Durability)
 	var pairs []replication.Pair
+	if !takesBatches {
+		weight := int64(min(b.bytes+b.pairs()*importWeightBytes, importWindowBytes))
+		if err := im.window.Acquire(ctx, weight); err != nil {
+			return err
+		}
+		defer im.window.Release(weight)
+		pairs = make([]replication.Pair, 0, b.pairs())
+	}
 	b.batch.Reset()
 	for i, key := range b.keys {
 		if takesBatches && b.ends[i].IsZero() {
@@ -236,20 +246,13 @@ func (im *Importer) apply(ctx context.Context, b *importBatch) error {
 // a batch, so only its last value is compared. Pairs with an expiry are always written, because the
 // stored value may lack the expiry.
 func (im *Importer) dropExisting(ctx context.Context, b *importBatch) error {
-	equal := make([]bool, b.pairs())
-	err := im.readAll(ctx, b, func(i int, there []byte, err error) error {
-		equal[i] = err == nil && b.ends[i].IsZero() && bytes.Equal(there, b.values[i])
-		if errors.Is(err, lsm.ErrNotFound) {
-			return nil
-		}
-		return err
-	})
+	equal, err := im.compare(ctx, b)
 	if err != nil {
 		return err
 	}
 	kept := 0
 	for i, key := range b.keys {
-		if equal[i] {
+		if equal[i] && b.ends[i].IsZero() {
 			im.Report.Found(key, b.values[i])
 			im.Progress.Add(len(b.values[i]))
 			continue
@@ -262,13 +265,54 @@ func (im *Importer) dropExisting(ctx context.Context, b *importBatch) error {
 	return nil
 }
 
-// unconfirmed returns the pairs of b that need a lookup to be verified. It first compares a sorted
-// batch with a scan, which is much cheaper. The scan is limited, because the store may have any
-// number of other keys in the range.
-func (im *Importer) unconfirmed(ctx context.Context, b *importBatch) *importBatch {
-	if !b.sorted {
-		return b
+// compare reports for each pair of b whether the store has its value.
+func (im *Importer) compare(ctx context.Context, b *importBatch) (equal []bool, err error) {
+	equal = make([]bool, b.pairs())
+	if !isCluster(im.Store) {
+		return equal, im.readAll(ctx, b, func(i int, there []byte, err error) error {
+			equal[i] = err == nil && bytes.Equal(there, b.values[i])
+			if errors.Is(err, lsm.ErrNotFound) {
+				return nil
+			}
+			return err
+		})
 	}
+	pairs := make([]replication.Pair, b.pairs())
+	for i, key := range b.keys {
+		pairs[i], equal[i] = replication.Pair{Key: key, Value: b.values[i]}, true
+	}
+	differing, err := im.Store.(Remote).CompareAll(ctx, pairs)
+	for _, i := range differing {
+		equal[i] = false
+	}
+	return equal, err
+}
+
+// unconfirmed returns the pairs of b that need a lookup to be verified. It first tries what is much
+// cheaper: a comparison of digests in a cluster, and a scan for a sorted batch.
+func (im *Importer) unconfirmed(ctx context.Context, b *importBatch) (*importBatch, error) {
+	if b.sorted {
+		return im.unscanned(ctx, b), nil
+	}
+	if !isCluster(im.Store) {
+		return b, nil
+	}
+	equal, err := im.compare(ctx, b)
+	if err != nil {
+		return nil, fmt.Errorf("verify batch: %w (continue with --resume)", err)
+	}
+	rest := new(importBatch)
+	for i, key := range b.keys {
+		if !equal[i] {
+			rest.addNew(key, b.values[i], b.ends[i])
+		}
+	}
+	return rest, nil
+}
+
+// unscanned returns the pairs of a sorted batch that a scan does not confirm. The scan is limited,
+// because the store may have any number of other keys in the range.
+func (im *Importer) unscanned(ctx context.Context, b *importBatch) *importBatch {
 	n, upper := 0, append(bytes.Clone(b.keys[b.pairs()-1]), 0)
 	see := func(key []byte, v replication.Values) error {
 		if n < b.pairs() && bytes.Equal(key, b.keys[n]) &&
@@ -303,9 +347,6 @@ func (im *Importer) readBack(ctx context.Context, b *importBatch) error {
 // concurrently, because the round trip dominates the cost of a read.
 func (im *Importer) readAll(ctx context.Context, b *importBatch,
 	see func(i int, there []byte, err error) error) error {
-	if isCluster(im.Store) {
-		return im.Store.(Remote).getEach(ctx, b.keys, replication.Quorum, see)
-	}
 	group, ctx := errgroup.WithContext(ctx)
 	for first := range min(importReads, b.pairs()) {
 		group.Go(func() error {
@@ -343,12 +384,22 @@ func (b *importBatch) add(key, value []byte, end time.Time) {
 	if b.place == nil {
 		b.place = map[string]int{}
 	}
-	b.bytes += pairBytes(key, value)
 	if i, ok := b.place[string(key)]; ok {
+		b.bytes += pairBytes(key, value)
 		b.values[i], b.ends[i] = value, end
 		return
 	}
 	b.place[string(key)] = len(b.keys)
+	b.addNew(key, value, end)
+}
+
+// addNew adds a pair whose key is not in the batch.
+func (b *importBatch) addNew(key, value []byte, end time.Time) {
+	if b.keys == nil {
+		b.keys, b.values = make([][]byte, 0, importBatchPairs), make([][]byte, 0, importBatchPairs)
+		b.ends = make([]time.Time, 0, importBatchPairs)
+	}
+	b.bytes += pairBytes(key, value)
 	b.keys = append(b.keys, key)
 	b.values, b.ends = append(b.values, value), append(b.ends, end)
 }

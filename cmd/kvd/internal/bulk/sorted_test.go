@@ -132,7 +132,7 @@ func TestScanConfirmsOnlyPairsThatAreStored(t *testing.T) {
 			key, value, _ := strings.Cut(pair, "=")
 			b.add([]byte(key), []byte(value), time.Time{})
 		}
-		if got := im.unconfirmed(t.Context(), b).pairs(); got != lookups {
+		if got := im.unscanned(t.Context(), b).pairs(); got != lookups {
 			t.Errorf("%s: %d lookups, want %d", pairs, got, lookups)
 		}
 	}

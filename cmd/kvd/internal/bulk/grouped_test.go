@@ -1,0 +1,161 @@
+package bulk
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/formats"
+	"kvd/lsm"
+	"kvd/lsm/vfs"
+	"kvd/replication"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// slowMember is a cluster of one node whose multi-key writes take a random time.
+type slowMember struct {
+	replication.LocalCaller
+	// intercept, if not nil, may return the response for each element instead of the node.
+	intercept      func() []byte
+	reads          atomic.Int64 // requests for values
+	inFlight, peak atomic.Int64 // bytes of writes
+}
+
+func (m *slowMember) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
+	switch kind := wire.Kind(req[0]); kind {
+	case wire.KindRead, wire.KindMultiRead:
+		m.reads.Add(1)
+	case wire.KindMultiWrite:
+		for n, peak := m.inFlight.Add(int64(len(req))), int64(0); n > peak; peak = m.peak.Load() {
+			m.peak.CompareAndSwap(peak, n)
+		}
+		defer m.inFlight.Add(-int64(len(req)))
+		time.Sleep(time.Duration(len(req)%7+1) * time.Millisecond)
+		if m.intercept != nil {
+			if resp := m.intercept(); resp != nil {
+				elements, err := wire.DecodeMulti(req)
+				for i := range elements {
+					elements[i] = resp
+				}
+				return wire.AppendMultiAnswer(dst, kind, elements), err
+			}
+		}
+	}
+	return m.LocalCaller.Call(ctx, req, dst)
+}
+
+func startMember(t *testing.T) (*slowMember, Remote) {
+	db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 8 << 20})
+	place, placeErr := ring.NewPlacement(1, []ring.Member{{ID: "n1", Addr: "n1"}}, 1)
+	if err := errors.Join(err, placeErr); err != nil {
+		t.Fatal(err)
+	}
+	node, err := replication.NewCluster(db, replication.ClusterOptions{Self: "n1", Placement: place,
+		Send: func(ring.NodeID, replication.Class, []byte) bool { return false }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	ran := make(chan error)
+	go func() { ran <- node.Run(t.Context()) }()
+	m := &slowMember{LocalCaller: replication.LocalCaller{Cluster: node}}
+	c := replication.NewClusterClient([]string{"n1"}, func(string) (replication.Caller, error) { return m, nil }, nil)
+	t.Cleanup(func() {
+		<-ran
+		_ = errors.Join(c.Close(), db.Close())
+	})
+	return m, Remote{cli.Client{ClusterClient: c}}
+}
+
+// importPairs imports pairs at a rate of 1,000 per millisecond.
+func importPairs(t *testing.T, s Store, o ImportOptions, pairs []formats.Pair) (*Report, error) {
+	progress := (&cli.Env{Stderr: io.Discard}).StartProgress("import", -1)
+	defer progress.Stop()
+	im := Importer{Store: s, Options: o, Report: new(Report), Progress: progress,
+		Load: func(it formats.Pair) ([]byte, error) { return it.Value, nil }}
+	return im.Report, im.Run(t.Context(), func(_ context.Context, emit func(formats.Pair) error, _ *Report) error {
+		for i, p := range pairs {
+			if i%1000 == 999 {
+				time.Sleep(time.Millisecond)
+			}
+			if err := emit(p); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+func TestClusterImportKeepsTheLastValidDuplicateAndResumes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m, s := startMember(t)
+		rng, want := rand.New(rand.NewPCG(1, 2)), map[string]formats.Pair{}
+		var pairs []formats.Pair
+		for i := range 12000 {
+			// One tag has more keys than fit in a batch.
+			key := fmt.Sprint([]string{"", "{t}"}[rng.IntN(2)], rng.IntN(700))
+			p := formats.Pair{Key: []byte(key), Value: fmt.Append(nil, i)}
+			switch rng.IntN(20) {
+			case 0:
+				p.Expires = time.Now().Add(-time.Hour)
+			case 1:
+				p.Expires = time.Now().Add(time.Hour).UTC()
+				fallthrough
+			default:
+				want["p/"+key] = p
+			}
+			pairs = append(pairs, p)
+		}
+		var writes atomic.Int64
+		m.intercept = func() []byte {
+			if writes.Add(1) == 6 {
+				return wire.AppendOpError(nil, &wire.InDoubtError{Need: 1}, true)
+			}
+			return nil
+		}
+		o := ImportOptions{Prefix: "p/", Verify: true}
+		if _, err := importPairs(t, s, o, pairs); !errors.Is(err, wire.ErrInDoubt) {
+			t.Fatalf("the interrupted import: %v", err)
+		}
+		o.Resume = true
+		if report, err := importPairs(t, s, o, pairs); err != nil || report.equal == 0 {
+			t.Fatalf("the resumed import: %v; %s", err, report.summary("wrote"))
+		}
+		for key, p := range want {
+			v, err := s.Client.Get(t.Context(), []byte(key), replication.ReadOptions{})
+			if err != nil || len(v.All) != 1 || string(v.All[0]) != string(p.Value) || cli.ExpiryOf(v, 0) != p.Expires {
+				t.Fatalf("%s is %s until %v (%v), want %s until %v", key, v.All, v.Expires, err, p.Value, p.Expires)
+			}
+		}
+	})
+}
+
+func TestClusterImportVerifiesByDigestAndBoundsBytesInFlight(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m, s := startMember(t)
+		var pairs []formats.Pair
+		value := make([]byte, 700<<10)
+		for i := range 24 {
+			pairs = append(pairs, formats.Pair{Key: fmt.Append(nil, i), Value: value[i:]})
+		}
+		report, err := importPairs(t, s, ImportOptions{Verify: true}, pairs)
+		if err != nil || report.verified != 24 || m.reads.Load() > 0 || m.peak.Load() > importWindowBytes {
+			t.Errorf("%v; %s; %d reads, %d bytes in flight", err, report.summary("wrote"), m.reads.Load(), m.peak.Load())
+		}
+		m.intercept = func() []byte { return wire.AppendWritten(nil, nil, nil) } // acknowledged, but not stored
+		for key, want := range map[string]string{"0": "the stored value differs", "new": "not found"} {
+			_, err := importPairs(t, s, ImportOptions{Verify: true}, []formats.Pair{{Key: []byte(key)}})
+			if err == nil || !strings.Contains(err.Error(), want) {
+				t.Errorf("a lost write of %s: %v", key, err)
+			}
+		}
+	})
+}

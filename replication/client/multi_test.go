@@ -1,0 +1,233 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// multiNode is the only node of a scripted cluster. Each request takes a millisecond.
+type multiNode struct {
+	isOld bool // it knows no multi-key requests
+	// result returns the error for a key in its nth attempt, counted from 1. It may be nil.
+	result func(key string, attempt int) error
+	// replace, if not nil, replaces the response to a multi-key request.
+	replace func(resp []byte) ([]byte, error)
+
+	mu             sync.Mutex
+	requests       map[wire.Kind]int
+	attempts       map[string]int // by key
+	inFlight, peak int            // keys
+}
+
+var errNoResponse = errors.New("no response")
+
+func (n *multiNode) client(t *testing.T) *ClusterClient {
+	n.requests, n.attempts = map[wire.Kind]int{}, map[string]int{}
+	c := NewClusterClient([]string{"a"}, func(string) (Caller, error) { return n, nil }, errNoResponse)
+	t.Cleanup(func() { _ = c.Close() })
+	return c
+}
+
+func (*multiNode) Close() error { return nil }
+
+func (n *multiNode) Call(_ context.Context, req, _ []byte) ([]byte, error) {
+	kind := wire.Kind(req[0])
+	if kind == wire.KindRing {
+		return scriptedRing(1, "a"), nil
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.requests[kind]++
+	if kind >= wire.KindMultiRead && (n.isOld || kind == wire.KindDigest) {
+		_, err := wire.DecodeRequest(req)
+		return wire.AppendError(nil, err, false), nil
+	}
+	reqs, err := wire.DecodeMulti(req)
+	if err != nil {
+		reqs = [][]byte{req}
+	}
+	resps, keys := make([][]byte, len(reqs)), 0
+	for i, req := range reqs {
+		op, _ := wire.DecodeOp(req)
+		resps[i], keys = n.execute(&op), keys+1+len(op.Others)
+	}
+	n.inFlight += keys
+	n.peak = max(n.peak, n.inFlight)
+	n.mu.Unlock()
+	time.Sleep(time.Millisecond)
+	n.mu.Lock()
+	n.inFlight -= keys
+	switch {
+	case err != nil:
+		return resps[0], nil
+	case n.replace != nil:
+		return n.replace(wire.AppendMultiAnswer(nil, kind, resps))
+	}
+	return wire.AppendMultiAnswer(nil, kind, resps), nil
+}
+
+func (n *multiNode) execute(op *wire.Op) []byte {
+	var errs []error
+	for _, w := range append(op.Others, wire.Write{Key: op.Key}) {
+		if n.attempts[string(w.Key)]++; n.result != nil {
+			errs = append(errs, n.result(string(w.Key), n.attempts[string(w.Key)]))
+		}
+	}
+	switch err := errors.Join(errs...); {
+	case err != nil:
+		return wire.AppendOpError(nil, err, op.Changes())
+	case op.Changes():
+		return wire.AppendWritten(nil, nil, nil)
+	}
+	return wire.AppendValuesAnswer(nil, op, []version.Sibling{{Value: op.Key}}, nil, nil)
+}
+
+// selfPairs returns n pairs whose values equal their keys.
+func selfPairs(format string, n int) (pairs []Pair, keys [][]byte) {
+	for i := range n {
+		keys = append(keys, fmt.Appendf(nil, format, i))
+		pairs = append(pairs, Pair{Key: keys[i], Value: keys[i]})
+	}
+	return pairs, keys
+}
+
+func putEach(t *testing.T, c *ClusterClient, keys ...string) []error {
+	writes, errs := make([]Write, len(keys)), make([]error, len(keys))
+	for i, key := range keys {
+		writes[i].Key = []byte(key)
+	}
+	var calls atomic.Int32
+	c.PutEach(t.Context(), writes, func(i int, _ Written, err error) { errs[i], _ = err, calls.Add(1) })
+	if int(calls.Load()) != len(keys) {
+		t.Errorf("%d results for %d writes", calls.Load(), len(keys))
+	}
+	return errs
+}
+
+func TestBulkCallsFallBackOnReleasedNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := &multiNode{isOld: true}
+		c := n.client(t)
+		pairs, keys := selfPairs("{t}%d", 3000)
+		var done atomic.Int32
+		if err := c.PutAll(t.Context(), pairs, WriteOptions{}, func(int) { done.Add(1) }); err != nil {
+			t.Fatal(err)
+		}
+		if n.requests[wire.KindWrite] != len(pairs) || int(done.Load()) != len(pairs) || n.peak > bulkConcurrency {
+			t.Errorf("requests %v, %d done, %d in flight", n.requests, done.Load(), n.peak)
+		}
+		if differing, err := c.CompareAll(t.Context(), pairs[:100]); err != nil || differing != nil {
+			t.Errorf("CompareAll: %v, %v", differing, err)
+		}
+		if n.requests[wire.KindMultiWrite] > 8 || n.requests[wire.KindMultiRead]+n.requests[wire.KindDigest] > 0 {
+			t.Errorf("the client did not remember the node's version: %v", n.requests)
+		}
+		n.isOld = false
+		time.Sleep(upgradeCheckInterval)
+		all, err := c.GetAll(t.Context(), keys[:100], ReadOptions{})
+		if err != nil || string(all[99].All[0]) != "{t}99" || n.requests[wire.KindMultiRead] != 1 {
+			t.Errorf("after the upgrade: %v, requests %v", err, n.requests)
+		}
+	})
+}
+
+func TestEachKeyHasItsOwnOutcome(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		first := map[string]error{"doubt": &wire.InDoubtError{Need: 2}, "overloaded": wire.ErrOverloaded,
+			"moved": &wire.EpochError{Have: 1, Want: 2}, "siblings": wire.ErrTooManySiblings}
+		n := &multiNode{result: func(key string, attempt int) error {
+			if attempt == 1 {
+				return first[key]
+			}
+			return nil
+		}}
+		errs := putEach(t, n.client(t), "ok", "doubt", "overloaded", "moved", "siblings", "")
+		if errors.Join(errs[0], errs[2], errs[3]) != nil || !errors.Is(errs[1], ErrInDoubt) ||
+			!errors.Is(errs[4], ErrTooManySiblings) || errs[5] == nil || errors.Is(errs[5], ErrInDoubt) {
+			t.Errorf("errors %v", errs)
+		}
+		if got := fmt.Sprint(n.attempts); got != "map[doubt:1 moved:2 ok:1 overloaded:2 siblings:1]" {
+			t.Errorf("attempts %s", got)
+		}
+	})
+}
+
+func TestWritesWithoutUsableResponseAreInDoubtAndNotRepeated(t *testing.T) {
+	for name, replace := range map[string]func([]byte) ([]byte, error){
+		"lost":           func([]byte) ([]byte, error) { return nil, errNoResponse },
+		"truncated":      func(resp []byte) ([]byte, error) { return resp[:len(resp)-1], nil },
+		"too many":       func(resp []byte) ([]byte, error) { return append(resp, 1, 0), nil },
+		"omitted":        func([]byte) ([]byte, error) { return []byte{0, 0}, nil },
+		"unknown status": func([]byte) ([]byte, error) { return []byte{0, 1, 200}, nil },
+		"invalid body":   func([]byte) ([]byte, error) { return []byte{0, 1, 0}, nil },
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			n := &multiNode{replace: replace}
+			c := n.client(t)
+			pairs, _ := selfPairs("{t}%d", 2)
+			err := c.PutAll(t.Context(), pairs, WriteOptions{}, func(int) { t.Errorf("%s: a pair is done", name) })
+			errs := putEach(t, c, "k")
+			if !errors.Is(err, ErrInDoubt) || !errors.Is(errs[0], ErrInDoubt) ||
+				fmt.Sprint(n.attempts) != "map[k:1 {t}0:1 {t}1:1]" {
+				t.Errorf("%s: PutAll %v, PutEach %v, attempts %v", name, err, errs, n.attempts)
+			}
+		})
+	}
+}
+
+// One key makes the node reject its whole group, so the client writes the keys separately.
+func TestRejectedGroupIsSplit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := &multiNode{result: func(key string, _ int) error {
+			if key == "{t}1" {
+				return wire.ErrTooManySiblings
+			}
+			return nil
+		}}
+		pairs, _ := selfPairs("{t}%d", 3)
+		done := make([]bool, len(pairs))
+		err := n.client(t).PutAll(t.Context(), pairs, WriteOptions{}, func(i int) { done[i] = true })
+		if !errors.Is(err, ErrTooManySiblings) || !slices.Equal(done, []bool{true, false, true}) {
+			t.Errorf("%v, done %v", err, done)
+		}
+	})
+}
+
+func TestBulkCallsBoundKeysInFlightAndStopAfterAnError(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := &multiNode{}
+		c := n.client(t)
+		pairs, keys := selfPairs("%d", 5000)
+		_, err := c.GetAll(t.Context(), keys, ReadOptions{})
+		if err := errors.Join(err, c.PutAll(t.Context(), pairs, WriteOptions{}, nil)); err != nil {
+			t.Fatal(err)
+		}
+		if n.peak < 512 || n.peak > 1024 || n.requests[wire.KindMultiRead] != 40 || len(n.requests) != 2 {
+			t.Errorf("%d keys in flight, requests %v", n.peak, n.requests)
+		}
+		n.peak = 0
+		for i := range pairs[:50] {
+			pairs[i].Value = make([]byte, 1<<19)
+		}
+		if err := c.PutAll(t.Context(), pairs[:50], WriteOptions{}, nil); err != nil || n.peak > 8 {
+			t.Errorf("%d large values in flight, %v", n.peak, err)
+		}
+		clear(n.attempts)
+		n.result = func(string, int) error { return errors.New("corrupt") }
+		if _, err := c.GetAll(t.Context(), keys, ReadOptions{}); err == nil ||
+			strings.Contains(err.Error(), "\n") || len(n.attempts) > 1024 {
+			t.Errorf("%d keys were read; error: %v", len(n.attempts), err)
+		}
+	})
+}

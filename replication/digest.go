@@ -1,0 +1,67 @@
+package replication
+
+import (
+	"context"
+	"time"
+
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// serveDigest serves a wire.KindDigest request from the local store. The digest is only a shortcut
+// for the common case. In any other case the response has none, and the client reads the keys.
+func (c *Cluster) serveDigest(ctx context.Context, msg, dst []byte) []byte {
+	epoch, keys, err := wire.DecodeDigestRequest(msg)
+	if err != nil {
+		c.node.malformed.Add(1)
+		return wire.AppendError(dst, err, false)
+	}
+	if err := c.closed(); err != nil {
+		c.node.refused.Add(1)
+		return wire.AppendError(dst, err, false)
+	}
+	start := time.Now()
+	dst = append(dst, byte(wire.StatusOK))
+	if digest, ok := c.digestOf(ctx, epoch, keys, start.UnixMilli()); ok {
+		dst = digest.AppendTo(dst)
+	}
+	c.node.ops[wire.KindDigest].Record(time.Since(start), true)
+	return dst
+}
+
+// digestOf returns the digest of the local values of keys. It returns false unless each key has
+// exactly one value, and this node's read of it would count toward a quorum of the replicas that
+// the client knows.
+func (c *Cluster) digestOf(ctx context.Context, epoch uint64, keys [][]byte,
+	now int64) (wire.Digest, bool) {
+	digest, place := wire.NewDigest(), c.placement()
+	if c.replica.IsCatchingUp() {
+		return digest, false
+	}
+	buf := readBuffers.Get().(*[readBufferBytes]byte)
+	defer readBuffers.Put(buf)
+	for _, key := range keys {
+		part, policy := ring.PartitionOf(key), c.replica.Policy(key)
+		move := place.Move(part)
+		if !place.Owns(c.options.Self, part) || place.Stamp(part) > epoch ||
+			move != nil && move.Moving() ||
+			policy != version.KeepSiblings && policy != version.LastWriterWins {
+			return digest, false
+		}
+		o, _, done, err := c.replica.TryReadInto(buf[:0], part, key)
+		if !done {
+			if err = ctx.Err(); err == nil {
+				o, _, err = c.replica.Read(part, key)
+			}
+		}
+		if err != nil || len(o.Siblings) != 1 || c.placement().Stamp(part) != place.Stamp(part) {
+			return digest, false
+		}
+		if s := &o.Siblings[0]; s.Tombstone || s.Expires != 0 && len(o.ValuesAt(now)) == 0 {
+			return digest, false
+		}
+		digest.Add(o.Siblings[0].Value)
+	}
+	return digest, true
+}

@@ -1,0 +1,306 @@
+package replication
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"reflect"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/lsm"
+	"kvd/lsm/vfs"
+	"kvd/replication/client"
+	"kvd/replication/fields"
+	"kvd/replication/internal/env"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// onBothKindsOfNode runs test with a client of a cluster and with a client of a standalone node.
+func onBothKindsOfNode(t *testing.T, test func(t *testing.T, c *client.ClusterClient, node Caller)) {
+	t.Run("cluster", func(t *testing.T) {
+		withSettledCluster(t, 3, func(t *testing.T, l *localCluster, c *client.ClusterClient) {
+			test(t, c, LocalCaller{l.nodes[0]})
+		})
+	})
+	t.Run("standalone", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			c, node := aloneClient(t)
+			test(t, c, &direct{node: node})
+		})
+	})
+}
+
+// withSettledCluster runs test with a fake clock, once the nodes have found that they are in sync.
+func withSettledCluster(t *testing.T, nodes int, test func(*testing.T, *localCluster, *client.ClusterClient)) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLocalCluster(t, nodes)
+		c := l.client()
+		defer c.Close()
+		time.Sleep(5 * time.Second)
+		test(t, l, c)
+	})
+}
+
+// requests returns the number of completed requests of a kind on all nodes.
+func (l *localCluster) requests(kind wire.Kind) (n int) {
+	for _, c := range l.nodes {
+		m := c.node.ops[kind].Snapshot(kind)
+		n += int(m.OK + m.Failed)
+	}
+	return n
+}
+
+// pairsInPartitions returns n pairs with different hash tags in the first few partitions.
+func pairsInPartitions(n int, partitions ring.Partition) (pairs []client.Pair) {
+	for i := 0; len(pairs) < n; i++ {
+		if key := fmt.Append(nil, "key", i); ring.PartitionOf(key) < partitions {
+			pairs = append(pairs, client.Pair{Key: key, Value: fmt.Appendf(nil, "%0100d", i)})
+		}
+	}
+	return pairs
+}
+
+func TestMultiKeyRequestsMatchSingleRequests(t *testing.T) {
+	onBothKindsOfNode(t, func(t *testing.T, c *client.ClusterClient, _ Caller) {
+		ctx := t.Context()
+		rule := ring.Change{Do: ring.Bucket, Bucket: "cp", Rule: "linearizable"}
+		if _, err := c.MembersOrSelf(ctx, &rule, false); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(2 * time.Second) // until the replicas have become acceptors
+		// The same writes go to the keys that end in 0 one by one, and to those in 1 together.
+		var results [2][]string
+		var keys [][]byte
+		for mode := range results {
+			var writes []client.Write
+			add := func(name string, o WriteOptions, isOutdated bool) {
+				key := fmt.Append(nil, name, mode)
+				if isOutdated {
+					v, err := c.Get(ctx, key, ReadOptions{})
+					if _, putErr := c.Put(ctx, key, []byte("concurrent"), WriteOptions{}); errors.Join(err, putErr) != nil {
+						t.Fatal(err, putErr)
+					}
+					o.Context = v.Context
+				}
+				writes, keys = append(writes, client.Write{Key: key, Value: []byte(name), Options: o}), append(keys, key)
+			}
+			add("plain", WriteOptions{}, false)
+			add("siblings", WriteOptions{}, true)
+			add("ttl", WriteOptions{TTL: time.Hour, Durability: lsm.Async}, false)
+			add("past", WriteOptions{Expires: time.Now().Add(-time.Hour)}, false)
+			add("level", WriteOptions{Level: 9}, false)
+			add("context", WriteOptions{Context: []byte("invalid")}, false)
+			add("cp/plain", WriteOptions{}, false)
+			add("cp/outdated", WriteOptions{}, true)
+			results[mode] = make([]string, len(writes))
+			record := func(i int, w client.Written, err error) {
+				v, getErr := c.Get(ctx, writes[i].Key, ReadOptions{})
+				results[mode][i] = fmt.Sprintf("%v %v %v %v: %s %d %v", err == nil, errors.Is(err, ErrBadRequest),
+					errors.Is(err, client.ErrCondition), w.Version > 0, v.All, len(v.Expires), getErr)
+			}
+			if mode == 1 {
+				c.PutEach(ctx, writes, record)
+				continue
+			}
+			for i, w := range writes {
+				written, err := c.Put(ctx, w.Key, w.Value, w.Options)
+				record(i, written, err)
+			}
+		}
+		if !slices.Equal(results[0], results[1]) {
+			t.Errorf("single requests:\n%q\nmulti-key request:\n%q", results[0], results[1])
+		}
+		for _, o := range []ReadOptions{{}, {Level: ring.One}, {Detail: true}} {
+			c.GetEach(ctx, keys, o, func(i int, got client.Values, err error) {
+				want, wantErr := c.Get(ctx, keys[i], o)
+				if got.Nodes, want.Nodes = nil, nil; errors.Join(err, wantErr) != nil || !reflect.DeepEqual(got, want) {
+					t.Errorf("%s with %+v: got %+v, %v; want %+v, %v", keys[i], o, got, err, want, wantErr)
+				}
+			})
+		}
+	})
+}
+
+func TestMultiKeyReadOfLargeValuesIsBounded(t *testing.T) {
+	onBothKindsOfNode(t, func(t *testing.T, c *client.ClusterClient, node Caller) {
+		key, value := []byte("large"), bytes.Repeat([]byte("v"), 300<<10)
+		if _, err := c.Put(t.Context(), key, value, WriteOptions{Level: ring.All}); err != nil {
+			t.Fatal(err)
+		}
+		multi := wire.Op{Kind: wire.KindMultiRead}
+		for range wire.MaxMultiKeys {
+			multi.Value = fields.AppendField(multi.Value, (&wire.Op{Kind: wire.KindRead, Key: key}).Encode())
+		}
+		resp, err := node.Call(t.Context(), multi.Encode(), nil)
+		if err != nil || len(resp) < 3*len(value) || len(resp) > wire.MaxMultiBytes+4*wire.MaxMultiKeys {
+			t.Errorf("response of %d bytes, %v", len(resp), err)
+		}
+		all, err := c.GetAll(t.Context(), slices.Repeat([][]byte{key}, 10), ReadOptions{})
+		if err != nil || slices.ContainsFunc(all, func(v client.Values) bool { return !bytes.Equal(v.All[0], value) }) {
+			t.Errorf("GetAll lost the omitted reads: %v", err)
+		}
+	})
+}
+
+func TestReadWavesStopWhenTheResponseIsFull(t *testing.T) {
+	var w readWaves
+	for _, c := range []struct {
+		bytes int
+		want  []int // sizes of the waves
+	}{
+		{1 << 20, []int{firstWaveKeys}},
+		{1 << 20, []int{1}},
+		{100, []int{1, maxWaveKeys, 71}},
+		{1 << 20, []int{maxWaveKeys}},
+		{400 << 10, []int{1, 1, 1}},
+	} {
+		var waves []int
+		resp := make([]byte, c.bytes)
+		w.run(t.Context(), make([][]byte, 200), make([][]byte, 200), func(_ context.Context, _, resps [][]byte) {
+			waves = append(waves, len(resps))
+			for i := range resps {
+				resps[i] = resp
+			}
+		})
+		if !slices.Equal(waves, c.want) {
+			t.Errorf("values of %d bytes: waves of %v, want %v", c.bytes, waves, c.want)
+		}
+	}
+}
+
+func TestStandaloneMultiKeyWriteTakesOneSyncAndSurvivesACrash(t *testing.T) {
+	disk := vfs.NewMem()
+	g := &grower{t: t, disk: disk}
+	g.open()
+	c := NewClusterClient([]string{"here"}, func(string) (Caller, error) { return &direct{node: g.node}, nil }, nil)
+	defer c.Close()
+	var writes []client.Write
+	for i, p := range pairsInPartitions(100, ring.Partitions) {
+		o := WriteOptions{Durability: []lsm.Durability{lsm.Async, lsm.Sync, lsm.NoSync}[i%3]}
+		writes = append(writes, client.Write{Key: p.Key, Value: p.Value, Options: o})
+	}
+	before := g.db.Metrics().Log.Syncs
+	c.PutEach(t.Context(), writes, func(_ int, _ client.Written, err error) {
+		if err != nil {
+			t.Error(err)
+		}
+	})
+	if syncs := g.db.Metrics().Log.Syncs - before; syncs != 1 {
+		t.Errorf("%d syncs", syncs)
+	}
+	running := g.db
+	defer running.Close()
+	g.disk = disk.Crash(rand.New(rand.NewPCG(1, 1)), vfs.KeepNone)
+	g.open()
+	defer g.db.Close()
+	for _, w := range writes {
+		if v, err := c.Get(t.Context(), w.Key, ReadOptions{}); err != nil || len(v.All) != 1 {
+			t.Fatalf("%s after the crash: %q, %v", w.Key, v.All, err)
+		}
+	}
+}
+
+func TestPutAllReplicatesByPartition(t *testing.T) {
+	withSettledCluster(t, 3, func(t *testing.T, l *localCluster, c *client.ClusterClient) {
+		const partitions = 8
+		pairs, level := pairsInPartitions(600, partitions), l.nodes[0].Ring().Level
+		if err := c.PutAll(t.Context(), pairs, WriteOptions{}, nil); err != nil {
+			t.Fatal(err)
+		}
+		messages := 0
+		for _, n := range l.nodes {
+			messages += int(n.Counts().Received[env.MsgWrite])
+			if r := n.Ring(); r.Objects != len(pairs) || r.Level != level {
+				t.Errorf("%s has %d objects and feature level %d", r.Self, r.Objects, r.Level)
+			}
+		}
+		if messages != 2*partitions {
+			t.Errorf("%d write messages for %d partitions", messages, partitions)
+		}
+		if differing, err := c.CompareAll(t.Context(), pairs); err != nil || differing != nil ||
+			l.requests(wire.KindRead) > 0 || l.requests(wire.KindDigest) > 3 {
+			t.Errorf("CompareAll: %v, %v; %d reads", differing, err, l.requests(wire.KindRead))
+		}
+		// A duplicate key makes its group invalid, which must not fail the call.
+		if err := c.PutAll(t.Context(), append(pairs[:50:50], pairs[0]), WriteOptions{}, nil); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+func TestCompareAllFindsEveryDifference(t *testing.T) {
+	onBothKindsOfNode(t, func(t *testing.T, c *client.ClusterClient, _ Caller) {
+		ctx, pairs := t.Context(), pairsInPartitions(6, 1)
+		pairs[3].Expires = time.Now().Add(time.Second)
+		pairs[4].Value = nil
+		if err := c.PutAll(ctx, pairs[:5], WriteOptions{}, nil); err != nil {
+			t.Fatal(err)
+		}
+		_, putErr := c.Put(ctx, pairs[1].Key, []byte("other"), WriteOptions{})
+		_, deleteErr := c.Delete(ctx, pairs[4].Key, WriteOptions{})
+		if err := errors.Join(putErr, deleteErr); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		want := []int{1, 3, 4, 5}
+		if got, err := c.CompareAll(ctx, pairs); err != nil || !slices.Equal(got, want) {
+			t.Errorf("got %v, %v; want %v", got, err, want)
+		}
+		for i := range pairs { // alone, so that no other key causes the fallback to reads
+			if got, err := c.CompareAll(ctx, pairs[i:i+1]); err != nil || (got != nil) != slices.Contains(want, i) {
+				t.Errorf("pair %d: %v, %v", i, got, err)
+			}
+		}
+	})
+}
+
+func TestPutAllWaitsForAReplicaOnlyWhileItIsResponsive(t *testing.T) {
+	withSettledCluster(t, 3, func(t *testing.T, l *localCluster, c *client.ClusterClient) {
+		pairs := pairsInPartitions(2, 1)
+		last := slices.IndexFunc(l.place.Members, func(m ring.Member) bool { return m.ID == l.place.Owners(0)[2] })
+		timed := func() time.Duration {
+			start := time.Now()
+			if err := c.PutAll(t.Context(), pairs, WriteOptions{}, nil); err != nil {
+				t.Fatal(err)
+			}
+			return time.Since(start)
+		}
+		timed()
+		l.down[last].Store(true) // its connections stay up
+		if took := timed(); took < env.SilentAfter || took > env.SilentAfter+env.ProbeInterval {
+			t.Errorf("the first write without the replica took %v", took)
+		}
+		time.Sleep(time.Second) // until the client uses the slow coordinator again
+		if took := timed(); took >= env.ProbeInterval {
+			t.Errorf("a write waited %v for a replica that is known to be silent", took)
+		}
+		if differing, err := c.CompareAll(t.Context(), pairs); err != nil || differing != nil {
+			t.Errorf("CompareAll: %v, %v", differing, err)
+		}
+	})
+}
+
+// A key with a timestamp from a clock that is far ahead must not pass it on to the rest of its group.
+func TestIndependentBatchHasATimestampPerKey(t *testing.T) {
+	withSettledCluster(t, 3, func(t *testing.T, l *localCluster, c *client.ClusterClient) {
+		pairs := pairsInPartitions(3, 1)
+		future := version.Stamp(time.Now().Add(1000*time.Hour).UnixMilli()) << 16
+		seen := version.AppendContext(nil, nil, future, l.nodes[0].id, pairs[1].Key)
+		_, err := c.Put(t.Context(), pairs[1].Key, nil, WriteOptions{Context: seen, Level: ring.All})
+		if err := errors.Join(err, c.PutAll(t.Context(), pairs, WriteOptions{}, nil)); err != nil {
+			t.Fatal(err)
+		}
+		for i, p := range pairs {
+			if o, _, err := l.nodes[0].replica.Read(0, p.Key); err != nil || (o.MaxStamp() > future) != (i == 1) {
+				t.Errorf("key %d has timestamp %d, %v", i, o.MaxStamp(), err)
+			}
+		}
+	})
+}
