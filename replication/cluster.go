@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/lsm/procs"
 	"kvd/replication/internal/background"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/gossip"
@@ -91,7 +90,7 @@ type Cluster struct {
 	calls           callTable
 	steppings       sync.Pool
 	statelessCounts lockedCounts
-	processors      func() int   // how many the process uses now
+	processors      atomic.Int32 // for tests; 0 means as many as the process uses
 	busy            atomic.Int32 // goroutines that are running shards
 	stopped         atomic.Bool  // Run has returned; events are dropped
 	sleeping        wakeTime     // when tickLoop wakes next
@@ -151,7 +150,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 		node: NewNode(db, o.Node), replica: r, options: o,
 		id: id, born: time.Now(), gone: make(chan error, 1),
 		work: make(chan *Work, workQueue), bulk: make(chan *Work, workQueue),
-		processors: procs.Now, wake: make(chan struct{}, 1),
+		wake: make(chan struct{}, 1),
 	}
 	c.followed.members = place.Members
 	c.core = newCore(Config{Self: o.Self, Placement: place, Cluster: c.id,

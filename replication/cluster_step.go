@@ -1,9 +1,11 @@
 package replication
 
 import (
+	"cmp"
 	"context"
 	"time"
 
+	"kvd/lsm/procs"
 	"kvd/replication/internal/env"
 	"kvd/replication/wire"
 )
@@ -50,8 +52,8 @@ func (c *Cluster) step(events ...Event) {
 // through their writes, peer messages, acknowledgments and responses, whichever shards they belong
 // to, because packets and system calls dominate their cost.
 func (c *Cluster) drive(s *stepping) {
-	busy := int(c.busy.Add(1))
-	if n := parallelism(s.size, c.processors(), busy); n > 1 {
+	busy, processors := int(c.busy.Add(1)), cmp.Or(int(c.processors.Load()), procs.Now())
+	if n := parallelism(s.size, processors, busy); n > 1 {
 		for s.pending&(1<<env.Control) != 0 {
 			c.round(s, 1<<env.Control)
 		}

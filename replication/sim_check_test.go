@@ -56,6 +56,11 @@ func (k *checker) topology(n *simNode) {
 		k.sim.failf("E1: %s disagrees with other nodes on topology version %d of generation %x", n.id, at[1], at[0])
 	}
 	k.chosen[at] = hash
+	for _, s := range n.core.shards {
+		if n.shards != nil && s.env.Topology != n.core.env.Topology {
+			k.sim.failf("E1: %s announces a topology that its shard %d does not have", n.id, s.env.Shard)
+		}
+	}
 }
 
 // wasPaused reports whether n was paused at any time after since.

@@ -163,6 +163,9 @@ func runSeeds(t *testing.T, word string, seeds, twice uint64, change func(*simSe
 	if total["seeds"] >= simSeeds && (lacksStubs || total["object stores away"] == 0) {
 		t.Error("no cluster had an object store")
 	}
+	if total["seeds"] >= 4 && total["steps with several events"] == 0 {
+		t.Error("no events were delivered in a batch")
+	}
 	for _, name := range slices.Sorted(maps.Keys(total)) {
 		t.Logf("proof: %s %s %d", word, name, total[name])
 	}

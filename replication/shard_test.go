@@ -1,0 +1,265 @@
+package replication
+
+import (
+	"bytes"
+	"fmt"
+	"reflect"
+	"runtime"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"kvd/lsm"
+	"kvd/lsm/vfs"
+	"kvd/replication/cas"
+	"kvd/replication/internal/env"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// startAll starts one request for each of n keys at a node, in one batch, and then overwrites the
+// requests. The returned function delivers messages until all requests have their responses.
+func (s *steppedCluster) startAll(c *Cluster, n int, op func(i int) wire.Op) (wait func() [][]byte) {
+	reqs, responses, answers := make([][]byte, n), make([][]byte, n), make([]func([]byte), n)
+	var open atomic.Int32
+	open.Store(int32(n))
+	for i := range reqs {
+		o := op(i)
+		reqs[i], answers[i] = o.AppendTo(nil), func(resp []byte) {
+			responses[i] = bytes.Clone(resp)
+			open.Add(-1)
+		}
+	}
+	c.Start(reqs, slices.Repeat([]time.Time{time.Now().Add(hangTimeout)}, n), answers)
+	for _, req := range reqs {
+		clear(req)
+	}
+	return func() [][]byte {
+		for s.deliver() || open.Load() > 0 {
+			runtime.Gosched()
+		}
+		return responses
+	}
+}
+
+func numberedOp(op wire.Op, value string) func(i int) wire.Op {
+	return func(i int) wire.Op {
+		op.Key = fmt.Appendf(nil, "divided%d", i)
+		if op.Kind == wire.KindWrite {
+			op.Value = fmt.Appendf(nil, "%s%d", value, i)
+		}
+		return op
+	}
+}
+
+// A batch that is divided among goroutines has the same results as one that is not.
+func TestLargeBatchIsDividedAmongProcessors(t *testing.T) {
+	const keys = 400
+	s := newSteppedCluster(t, 3)
+	s.settle(s.requests(steppedPut, 0))
+	for _, c := range s.nodes {
+		c.processors.Store(8)
+	}
+	received := func() (n uint64) {
+		for _, c := range s.nodes {
+			n += c.Counts().Received[env.MsgWriteAck]
+		}
+		return n
+	}
+	put, before := steppedPut, received()
+	put.Level = ring.All
+	for _, value := range []string{"old", "new"} {
+		for _, resp := range s.startAll(s.nodes[0], keys, numberedOp(put, value))() {
+			if _, err := wire.DecodeAnswer(resp); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	if got := received() - before; got < 2*2*keys {
+		t.Errorf("the shards have counted %d acknowledgments, want at least %d", got, 2*2*keys)
+	}
+	for i, resp := range s.startAll(s.nodes[1], keys, numberedOp(steppedGet, ""))() {
+		body, err := wire.DecodeAnswer(resp)
+		if err != nil {
+			t.Fatal(err)
+		}
+		a, err := wire.DecodeOpAnswer(body, true)
+		if want := fmt.Sprint("new", i); err != nil || len(a.Values) != 1 || string(a.Values[0]) != want {
+			t.Fatalf("read %q, %v; want %s", a.Values, err, want)
+		}
+	}
+}
+
+// idleMember returns a connected member of a cluster of three that runs no goroutines.
+func idleMember(t *testing.T, send func(env.Kind)) *Cluster {
+	db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = db.Close() })
+	c, err := NewCluster(db, ClusterOptions{Self: "n1", Placement: simPlacement(3, 3, 0),
+		Send: func(_ ring.NodeID, _ Class, msg []byte) bool {
+			send(env.Kind(msg[0]))
+			return true
+		}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.PeerUp("n2")
+	c.PeerUp("n3")
+	return c
+}
+
+// The messages of a batch must leave together, or the transport would put them into more packets.
+func TestMessagesOfBatchLeaveAfterAllShardsHaveRun(t *testing.T) {
+	const keys = 256
+	for _, processors := range []int32{2, 8} {
+		var c *Cluster
+		var early, sent atomic.Int32
+		c = idleMember(t, func(kind env.Kind) {
+			if kind == env.MsgRead {
+				if sent.Add(1); c.core.env.Pending() != keys {
+					early.Add(1)
+				}
+			}
+		})
+		c.processors.Store(processors)
+		new(steppedCluster).startAll(c, keys, numberedOp(steppedGet, ""))
+		if sent.Load() < keys || early.Load() > 0 {
+			t.Errorf("%d processors: %d of %d messages were sent early", processors, early.Load(), sent.Load())
+		}
+	}
+}
+
+func TestBatchIsDividedOnlyIfProcessorsAreIdle(t *testing.T) {
+	for _, c := range []struct{ size, processors, busy, want int }{
+		{1000, 2, 1, 1}, {63, 32, 1, 1}, {64, 32, 1, 2}, {1000, 8, 8, 1}, {1000, 8, 3, 5}, {1 << 20, 64, 1, 16},
+	} {
+		if got := parallelism(c.size, c.processors, c.busy); got != c.want {
+			t.Errorf("%+v: %d goroutines", c, got)
+		}
+	}
+}
+
+// A coordinator takes only the lock of the request's shard, and a replica takes none.
+func TestRequestsTakeOnlyTheLockOfTheirShard(t *testing.T) {
+	var sent []env.Kind
+	c := idleMember(t, func(kind env.Kind) { sent = append(sent, kind) })
+	key := []byte("divided0")
+	part := ring.PartitionOf(key)
+	write := &Work{Kind: WorkUpdate, Part: part, Stamp: c.placement().Stamp(part), Key: key}
+	c.replica.Do(write)
+	message := func(m env.Message) []byte {
+		m.Cluster, m.Epoch, m.Part = c.core.env.Mark, write.Stamp, part
+		return m.AppendTo(nil)
+	}
+	tagged := []byte("{divided0}2")
+	msgs := [][]byte{message(env.Message{Kind: env.MsgRead, Key: key}),
+		message(env.Message{Kind: env.MsgWrite, Key: tagged, Object: write.Result.Encoded}),
+		message(env.Message{Kind: env.MsgPaxos, Body: (&cas.Message{Kind: cas.Confirm}).AppendTo(nil)})}
+	for _, s := range c.core.shards {
+		s.mu.Lock()
+	}
+	sent = nil
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		c.HandlePeer("n2", msgs)
+		c.core.shards[env.ShardOf(part)].mu.Unlock()
+		new(steppedCluster).startAll(c, 1, numberedOp(steppedGet, ""))
+	}()
+	select {
+	case <-done:
+	case <-time.After(hangTimeout):
+		t.Fatal("a request waits for a lock")
+	}
+	if want := []env.Kind{env.MsgReadAck, env.MsgPaxos, env.MsgRead}; !slices.Equal(slices.Compact(sent), want) {
+		t.Errorf("sent %v, want %v", sent, want)
+	}
+	if o, _, err := c.replica.Read(ring.PartitionOf(tagged), tagged); err != nil || len(o.Clock) == 0 {
+		t.Errorf("the write was not stored: %v", err)
+	}
+}
+
+// A late or repeated response must never reach the client of another request.
+func TestTokenMatchesOnlyItsOwnCall(t *testing.T) {
+	var table callTable
+	add := func(kind wire.Kind) uint64 {
+		table.turn.Store(0)
+		tokens, ok := table.add(nil, []pendingCall{{kind: kind, answer: func([]byte) {}}})
+		if !ok {
+			t.Fatal("the table is closed")
+		}
+		return tokens[0]
+	}
+	first := add(wire.KindRead)
+	if call, ok := table.take(first); !ok || call.kind != wire.KindRead {
+		t.Fatalf("took %v, %v", call.kind, ok)
+	}
+	second := add(wire.KindWrite)
+	if _, ok := table.take(first); ok || uint32(first) != uint32(second) {
+		t.Errorf("the token %x matches the call with the token %x: %v", first, second, ok)
+	}
+	if calls := table.close(); len(calls) != 1 || calls[0].kind != wire.KindWrite {
+		t.Errorf("close returned %d calls", len(calls))
+	}
+	_, isTaken := table.take(second)
+	if _, isAdded := table.add(nil, nil); isTaken || isAdded {
+		t.Errorf("after close: take %v, add %v", isTaken, isAdded)
+	}
+}
+
+func TestAddCountsCoversEveryCounter(t *testing.T) {
+	var n, sum CoreCounts
+	for _, field := range reflect.ValueOf(&n).Elem().Fields() {
+		if field.Kind() == reflect.Array {
+			field = field.Index(field.Len() - 1)
+		}
+		field.SetUint(1)
+	}
+	if env.AddCounts(&sum, &n); sum != n {
+		t.Errorf("the sum is %+v, want %+v", sum, n)
+	}
+}
+
+// A peer chooses the ID in a response, so every value must name a shard that exists.
+func TestEveryMessageIDHasAShard(t *testing.T) {
+	n := quietCluster(3, switches{}).nodes[0]
+	for _, s := range n.core.shards {
+		if id := s.env.NewID(); env.ShardOfID(id) != s.env.Shard {
+			t.Errorf("the ID %x of shard %d is routed to shard %d", id, s.env.Shard, env.ShardOfID(id))
+		}
+	}
+	before := n.received(env.MsgWriteAck)
+	for id := range uint64(256) {
+		m := env.Message{Kind: env.MsgWriteAck, Cluster: simCluster, Epoch: 1, ID: id}
+		n.step(Event{Kind: EventMessage, From: "n2", Message: m.AppendTo(nil)})
+	}
+	if got := n.received(env.MsgWriteAck) - before; got != 256 {
+		t.Errorf("%d of 256 acknowledgments were dispatched", got)
+	}
+}
+
+// The failure detector is in the control shard, but any message shows that its sender is alive.
+func TestRequestsKeepTheirSenderAliveWithoutGossip(t *testing.T) {
+	s := quietCluster(3, switches{})
+	n, peer := s.nodes[0], s.nodes[1]
+	s.net.Cut(peer.name, n.name)
+	s.net.Cut(s.nodes[2].name, n.name)
+	read := env.Message{Kind: env.MsgRead, Cluster: simCluster, Epoch: 1, Key: []byte("k")}
+	for range 60 {
+		n.step(Event{Kind: EventMessage, From: peer.id, Message: read.AppendTo(nil)})
+		if s.net.Run(s.net.Now() + time.Second); n.core.env.Liveness(peer.id) != Alive {
+			t.Fatalf("the peer is %v at %v", n.core.env.Liveness(peer.id), s.net.Now())
+		}
+	}
+	s.net.Run(s.net.Now() + time.Minute)
+	if n.core.env.Liveness(peer.id) != Down {
+		t.Fatalf("the silent peer is %v", n.core.env.Liveness(peer.id))
+	}
+	n.step(Event{Kind: EventMessage, From: peer.id, Message: read.AppendTo(nil)})
+	if got := n.core.env.Liveness(peer.id); got != Alive {
+		t.Errorf("after a request the peer is %v", got)
+	}
+}
