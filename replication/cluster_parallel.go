@@ -44,12 +44,26 @@ func (c *Cluster) runInParallel(s *stepping, n int) {
 		s.done(s.next())
 	}
 	for _, part := range parts {
+		c.sendTopologies(part.out.Effects)
+	}
+	for _, part := range parts {
 		c.respondAndSend(part)
 	}
 	for _, part := range parts {
 		part.out.Reset()
 		s.unsynced = append(s.unsynced, part.unsynced...)
 		c.release(part)
+	}
+}
+
+// sendTopologies sends the topology messages among effects, and replaces them with empty effects. A
+// peer is sent a topology only once, and rejects the messages of other shards that overtake it.
+func (c *Cluster) sendTopologies(effects []Effect) {
+	for i := range effects {
+		if e := &effects[i]; e.Kind == EffectSend && env.Kind(e.Message[0]) == env.MsgTopology {
+			c.options.Send(e.To, e.Class, e.Message)
+			*e = Effect{}
+		}
 	}
 }
 

@@ -18,12 +18,13 @@ import (
 type shard struct {
 	wakeAt wakeTime // when the shard needs its next step
 
-	mu     sync.Mutex // a stateless shard does not use it
-	core   *Core
-	env    *env.Env
-	linear *linear.Mode // also in router; explain queries its acceptor
-	router router
-	served map[env.Origin]bool // requests forwarded by other nodes
+	mu        sync.Mutex // a stateless shard does not use it
+	core      *Core
+	env       *env.Env
+	linear    *linear.Mode // also in router; explain queries its acceptor
+	router    router
+	modesNext time.Duration       // when the modes of a data shard need their next tick
+	served    map[env.Origin]bool // requests forwarded by other nodes
 }
 
 // newShard returns a data shard or a stateless shard. It may be called concurrently.
@@ -59,8 +60,10 @@ func (s *shard) stepData(now Instant, inputs []input, out *env.Output) {
 	s.followView()
 	s.dispatch(inputs)
 	s.env.WakeDue()
-	next := s.tickModes()
-	s.wakeAt.set(min(next, s.env.NextTimer()))
+	if s.env.Now.Since >= s.modesNext {
+		s.modesNext = s.tickModes()
+	}
+	s.wakeAt.set(min(s.modesNext, s.env.NextTimer()))
 	s.end(inputs, out)
 	s.mu.Unlock()
 }
@@ -99,6 +102,7 @@ func (s *shard) followView() {
 	if !e.Refresh() {
 		return
 	}
+	s.modesNext = 0
 	if e.Place != place {
 		for part := range ring.Partition(ring.Partitions) {
 			if env.ShardOf(part) == e.Shard && e.Place.Stamp(part) != place.Stamp(part) {

@@ -263,3 +263,24 @@ func TestRequestsKeepTheirSenderAliveWithoutGossip(t *testing.T) {
 		t.Errorf("after a request the peer is %v", got)
 	}
 }
+
+func TestNewTopologyIsInAllShardsBeforeItIsStored(t *testing.T) {
+	e := newPartitionMove(t, 0, 0)
+	e.decide(t, func(part ring.Partition, o *ring.Ownership) {
+		if part == e.part {
+			e.copying(o)
+		}
+	})
+	n := e.oldOwner
+	m := env.Message{Kind: env.MsgTopology, Cluster: n.core.env.Mark, Epoch: e.place.Epoch,
+		Body: new(e.value()).AppendTo(nil)}
+	effects := n.core.Step(n.instant(), Event{Kind: EventMessage, From: e.newOwner.id, Message: m.AppendTo(nil)})
+	if !slices.ContainsFunc(effects, func(f Effect) bool { return f.Work != nil && f.Work.Kind == WorkAdopt }) {
+		t.Fatal("the topology is not stored")
+	}
+	for _, s := range n.core.shards {
+		if s.env.Place.Epoch != e.place.Epoch {
+			t.Errorf("shard %d has the epoch %d, want %d", s.env.Shard, s.env.Place.Epoch, e.place.Epoch)
+		}
+	}
+}

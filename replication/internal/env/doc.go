@@ -3,6 +3,7 @@
 // counters. A subsystem acts only through [Env.Send], [Env.Do] and [Env.Respond], which append
 // effects to the current step, so a whole cluster can be simulated deterministically.
 //
-// Env is a concrete struct, because indirect calls would slow down every request. The package also
-// defines [Mode], the interface of a replication mode.
+// Env is a concrete struct, because indirect calls would slow down every request. Each shard of a
+// member has its own; see [View]. The package also defines [Mode], the interface of a replication
+// mode.
 package env

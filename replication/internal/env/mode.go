@@ -8,25 +8,27 @@ import (
 	"kvd/replication/wire"
 )
 
-// Mode is a replication protocol for the keys of some buckets. The dispatcher calls its methods
-// within a step, one at a time. A Mode acts only through its Env, and must not block, read a clock
-// or use randomness other than Config.Rand.
+// Mode is a replication protocol for the keys of some buckets. Each data shard has its own
+// instance, which serves the partitions of that shard. The dispatcher calls its methods within a
+// step, one at a time. A Mode acts only through its Env, and must not block, read a clock or use
+// randomness other than Config.Rand.
 type Mode interface {
 	// Routes is called once, and returns the inputs that the mode handles.
 	Routes() Routes
 	// Start begins a request, and takes ownership of raw, the encoding of op. The mode must call
 	// Env.Respond or Env.Reject exactly once, by the deadline.
 	Start(from Origin, op wire.Op, raw []byte, deadline time.Duration)
-	// OwnersChanged is called for each partition whose epoch differs between before and Env.Place.
+	// OwnersChanged is called for each partition of the shard whose epoch differs between before
+	// and Env.Place.
 	OwnersChanged(part ring.Partition, before *ring.Placement)
 	// RulesChanged is called after the bucket rules have changed.
 	RulesChanged()
-	// Tick is called at the end of every step. It returns the latest time at which the mode needs
-	// another call, or Never. Operations use Env.WakeAt instead.
+	// Tick is called in the first step, in a step with a new View, and at the time that it has last
+	// returned, which may be Never. Operations use Env.WakeAt instead.
 	Tick() (next time.Duration)
 }
 
-// NewMode creates a replication mode for one node.
+// NewMode creates a replication mode for one shard.
 type NewMode func(e *Env, g Guards) Mode
 
 // Guards are the checks that every mode must apply to its requests.
@@ -38,7 +40,7 @@ type Guards struct {
 	ReadsCount func(part ring.Partition) bool
 }
 
-// Gate delays a write until the cluster supports its features. See topology.Manager.
+// Gate delays a write until the cluster supports its features. See topology.Gate.
 type Gate interface {
 	// MayBegin reports whether the write may begin now. If not, the Gate has rejected the write or
 	// will pass it to Mode.Start again.
