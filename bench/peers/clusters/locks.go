@@ -32,7 +32,7 @@ var lockInstances = map[string]float64{
 // measureLocks profiles the nodes under load, and reports the share of their CPU time under the
 // busiest lock. The inverse of that share limits the number of cores that a node can use.
 func measureLocks(ctx context.Context, t *turn) error {
-	return t.withCluster(ctx, t.nodes[0], func(c *cluster) error {
+	return t.withCluster(ctx, layout{nodes: t.nodes[0]}, func(c *cluster) error {
 		if err := t.loadKeys(c, false); err != nil {
 			return err
 		}
