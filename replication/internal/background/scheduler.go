@@ -161,9 +161,21 @@ func (s *Scheduler) decideLocked(now time.Time) {
 
 // charge accounts for a slice that has just ended.
 func (s *Scheduler) charge(class Class, now time.Time, worked time.Duration) {
-	worked = min(worked, maxCharge)
+	if s.account(class, now, min(worked, maxCharge)) {
+		// Some steps cannot yield, such as the sorting of a memtable for an iterator, and the
+		// garbage collector has more to do. Requests then need a processor of their own.
+		procs.Begin()
+		time.AfterFunc(3*interval, procs.End) // outlasts a pause
+	}
+}
+
+// account is the part of charge that needs the lock. It reports whether the work of the class has
+// just become substantial, which happens at most once per sample.
+func (s *Scheduler) account(class Class, now time.Time, worked time.Duration) bool {
+	const substantial = time.Duration(quietShare * float64(interval))
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	before := s.worked[class]
 	s.worked[class] += worked
 	if share := s.limits.share[class]; share > 0 {
 		if earliest := now.Add(-worked - maxCredit); s.paid[class].Before(earliest) {
@@ -171,6 +183,7 @@ func (s *Scheduler) charge(class Class, now time.Time, worked time.Duration) {
 		}
 		s.paid[class] = s.paid[class].Add(time.Duration(float64(worked) / share))
 	}
+	return before < substantial && s.worked[class] >= substantial
 }
 
 // admit returns how long a task must wait before it asks again, or 0 if it may begin a slice.

@@ -29,6 +29,12 @@ type Expiry struct {
 	votes []replica.Entry       // linearizable keys of the last step, being deleted by Paxos
 }
 
+// sweepPhase returns when a node first checks for expired values. Nodes that start together thus
+// sweep, flush and compact at different times, and a quorum can do without the one that is slow.
+func sweepPhase(self ring.NodeID) time.Duration {
+	return time.Duration(ring.KeyHash([]byte(self)) % uint64(SweepInterval))
+}
+
 func (ex *Expiry) nextWake() time.Duration {
 	if ex.env.Level() < ring.Expiry || ex.busy {
 		return env.Never

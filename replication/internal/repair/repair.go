@@ -62,7 +62,7 @@ func (s *Services) Init(e *env.Env, r Reports, l Linear) {
 	s.Incoming = Incoming{env: e, streams: &s.Streams, linear: l, reports: r}
 	s.Cleanup = Cleanup{env: e, reports: r}
 	s.TombstoneGC = TombstoneGC{env: e}
-	s.Expiry = Expiry{env: e, linear: l}
+	s.Expiry = Expiry{env: e, linear: l, next: sweepPhase(e.Self)}
 	s.AntiEntropy.start()
 	s.CatchUp.start()
 	s.Handoff.initRetarget()

@@ -31,10 +31,7 @@ const (
 	ExpiryHeadBytes = 7
 	MinuteMillis    = 60_000
 
-	// These limit one read of the index. The iterator of each read sorts what the sweep has written
-	// since the previous one, without yielding, so reads are small unless their entries must be
-	// sorted by key.
-	maxCursorEntries, maxSortedEntries, maxCursorBytes = 16 << 10, 128 << 10, 4 << 20
+	maxCursorEntries, maxCursorBytes = 128 << 10, 4 << 20 // per read of the index
 	// comparisonsPerStep is the number of key comparisons between yields while entries are sorted.
 	comparisonsPerStep = 256
 	// maxSweepLag is how long a sweep may take, in milliseconds, before it is overdue.
@@ -72,8 +69,8 @@ func indexExpiry(b *lsm.Batch, part ring.Partition, key []byte, old, next *versi
 }
 
 // ExpiryCursor walks the expiry index up to a wall clock time. It reads many entries at once,
-// because each iterator makes the engine sort its memtable, and frequent iterators make it keep the
-// memtable sorted, which slows down all writes.
+// because each iterator makes the engine sort its memtable, which does not yield, and frequent
+// iterators make it keep the memtable sorted, which slows down all writes.
 type ExpiryCursor struct {
 	Until           int64    // Unix milliseconds
 	entries         [][]byte // index keys that were read but not yet returned
@@ -114,17 +111,13 @@ func (c *ExpiryCursor) NextEntries(store Store, limit int, yield func()) ([][]by
 }
 
 func (c *ExpiryCursor) read(store Store, yield func()) error {
-	limit := maxCursorEntries
-	if c.byKey {
-		limit = maxSortedEntries
-	}
 	it := store.Iter(c.next, ExpiryKey(uint32(max(c.Until, 0)/MinuteMillis)+1, 0, nil))
 	var entries [][]byte
 	var next []byte
 	var mem Arena
 	for bytes := 0; it.Next(); yield() {
 		k := it.Key()
-		if len(entries) == limit || bytes >= maxCursorBytes {
+		if len(entries) == maxCursorEntries || bytes >= maxCursorBytes {
 			next = append(next, k...)
 			break
 		}
