@@ -27,13 +27,14 @@ func measureLatency(ctx context.Context, t *turn) error {
 	for _, name := range t.conditions {
 		title, l := conditions[name](&t.settings)
 		err := t.withCluster(ctx, l, func(c *cluster) error {
-			if err := t.openLoops(c, title); err != nil {
+			if err := t.openLoops(c, title); err != nil || l.syncDelay == 0 {
 				return err
 			}
-			if l.syncDelay > 0 && c.delayedSyncs.Load() < minDelayedSyncs {
-				return errors.New("the slow node hardly called fdatasync, so its disk was not slow")
+			synced, err := c.metric(walSyncs, c.nodes[0])
+			if err == nil && float64(c.delayedSyncs.Load()) < synced/2 {
+				err = errors.New("the node syncs its WAL with calls that the filter does not delay")
 			}
-			return nil
+			return err
 		})
 		if err != nil {
 			return fmt.Errorf("%s: %w", title, err)
@@ -42,12 +43,9 @@ func measureLatency(ctx context.Context, t *turn) error {
 	return nil
 }
 
-const (
-	// openLoopCallers bounds the requests in flight. A request that is due while all callers are
-	// busy waits, and its latency includes that time.
-	openLoopCallers = 2048
-	minDelayedSyncs = 10
-)
+// openLoopCallers bounds the requests in flight. A request that is due while all callers are busy
+// waits, and its latency includes that time.
+const openLoopCallers = 2048
 
 func (t *turn) openLoops(c *cluster, title string) error {
 	if err := t.loadKeys(c, false); err != nil {
@@ -84,7 +82,8 @@ func (t *turn) openLoops(c *cluster, title string) error {
 		}
 		what := fmt.Sprintf("%s, %d%% (%.0f/s)", title, percent, job.Rate)
 		t.checkResult(what, r)
-		t.record(what, latencies(r)...)
+		t.record(what, append(latencies(r),
+			figure{"ms p99 scheduling delay of the client", r.ClientLag / 1000})...)
 	}
 	return nil
 }

@@ -134,10 +134,12 @@ func (t *turn) closedLoop(s store, what string, job driver.Job) error {
 	return nil
 }
 
+const walSyncs = "kvd_engine_wal_syncs_total"
+
 // syncs returns the number of WAL syncs of all nodes, or 0 for a peer.
 func syncs(s store) (float64, error) {
 	if c, ok := s.(*cluster); ok {
-		return c.metric("kvd_engine_wal_syncs_total", c.nodes...)
+		return c.metric(walSyncs, c.nodes...)
 	}
 	return 0, nil
 }
