@@ -174,7 +174,7 @@ func (in *ingestion) prepare(ctx context.Context, paths []string, o IngestOption
 		}
 	}
 	if o.Overlay != nil {
-		if err := db.Flush(); err != nil { // before Overlay blocks any writers
+		if err := in.flushBacklog(); err != nil { // before Overlay blocks any writers
 			return err
 		}
 		var b Batch
@@ -189,6 +189,17 @@ func (in *ingestion) prepare(ctx context.Context, paths []string, o IngestOption
 		return err
 	}
 	return db.dirSync.Sync(mark)
+}
+
+// flushBacklog flushes the memtables, unless that would cost more than it shortens the final flush.
+func (in *ingestion) flushBacklog() error {
+	in.db.commit.Lock()
+	backlog := in.backlogBytes()
+	in.db.commit.Unlock()
+	if backlog <= ingestBacklogBytes/8 {
+		return nil
+	}
+	return in.db.Flush()
 }
 
 // commit stamps the tables and installs them. If writers use up the gap meanwhile, it stamps the
