@@ -22,6 +22,7 @@ type Rebalancer struct {
 	due        bool          // there is news to evaluate
 	next       time.Duration // earliest time of the next evaluation
 	nextPoll   time.Duration // latest time of the next evaluation
+	nextStep   time.Duration // earliest time of the next step if expectsProgress
 	inProgress bool          // a proposal is pending
 	voted      uint64        // version of the last value that this voter accepted
 	votedAt    time.Duration // when it did; 0 if in an earlier incarnation
@@ -30,12 +31,13 @@ type Rebalancer struct {
 }
 
 const (
-	stepPause       = 100 * time.Millisecond // between proposals; see pause
-	shortStepPause  = 10 * time.Millisecond
-	stepPoll        = time.Second      // between evaluations without news
-	proposalTimeout = 10 * time.Second // timeout of a proposal
-	voteKnown       = 2 * time.Second  // time in which a voter should learn the outcome
-	voterLost       = 10 * time.Minute // a voter that is down this long is replaced
+	stepPause       = 20 * time.Millisecond  // between evaluations
+	batchPause      = 250 * time.Millisecond // between proposals; see expectsProgress
+	joinerPoll      = 50 * time.Millisecond  // between evaluations while a member is joining
+	stepPoll        = time.Second            // between evaluations without news
+	proposalTimeout = 10 * time.Second       // timeout of a proposal
+	voteKnown       = 2 * time.Second        // time in which a voter should learn the outcome
+	voterLost       = 10 * time.Minute       // a voter that is down this long is replaced
 )
 
 // errMoved rejects a step that was computed from an earlier topology.
@@ -56,7 +58,7 @@ func (rb *Rebalancer) nextWake() time.Duration {
 	if rb.env.Topology == nil {
 		return env.Never
 	}
-	next := min(rb.reports.repeat, rb.nextPoll)
+	next := min(max(rb.reports.repeat, rb.reports.next), max(rb.nextPoll, rb.next))
 	if rb.manager.storeNext > 0 {
 		next = min(next, rb.manager.storeNext)
 	}
@@ -74,7 +76,7 @@ func (rb *Rebalancer) tick() {
 		!rb.due && rb.env.Now.Since < rb.nextPoll {
 		return
 	}
-	rb.due, rb.next, rb.nextPoll = false, rb.env.Now.Since+rb.pause(), rb.env.Now.Since+stepPoll
+	rb.due, rb.next, rb.nextPoll = false, rb.env.Now.Since+stepPause, rb.env.Now.Since+stepPoll
 	if !rb.env.Ready || rb.manager.fence != 0 || rb.inProgress || rb.bucket ||
 		len(rb.manager.proposing) > 0 {
 		return
@@ -91,14 +93,19 @@ func (rb *Rebalancer) tick() {
 	base := rb.env.Topology
 	isJoining := func(m ring.Member) bool { return m.State == ring.Joining }
 	if slices.ContainsFunc(base.Members, isJoining) {
-		rb.nextPoll = rb.env.Now.Since + stepPause // no event tells that it has become reachable
+		rb.nextPoll = rb.env.Now.Since + joinerPoll // no event tells that it has become reachable
 	}
 	if closed := base.Closed(); len(closed) > 0 {
 		rb.manager.openBucket(closed[0])
 		return
 	}
+	if rb.env.Now.Since < rb.nextStep && rb.expectsProgress() {
+		rb.nextPoll = min(rb.nextPoll, rb.nextStep)
+		return
+	}
 	next, why := ring.Steer(base, rb.View())
 	if rb.waitFor = why; next != nil {
+		rb.nextStep = rb.env.Now.Since + batchPause
 		rb.proposeTopology(base, next, rb.env.Known.Voters)
 		return
 	}
@@ -111,17 +118,25 @@ func (rb *Rebalancer) tick() {
 	}
 }
 
-// pause returns the time until the next evaluation. While partitions are being copied, a long pause
-// lets one topology advance many of them, and delays no transfer. Before and after that, every
-// pause adds to the duration of the membership change.
-func (rb *Rebalancer) pause() time.Duration {
+// expectsProgress reports whether a step should wait for batchPause, because further partitions
+// will soon be ready for it. That is so while a new owner is still streaming a partition, and while
+// only deletions remain. Each topology costs every member a sync, and CPU time for all partitions.
+func (rb *Rebalancer) expectsProgress() bool {
+	isDropping, isMoving := false, false
 	for part := range ring.Partition(ring.Partitions) {
-		o := rb.env.Place.Move(part)
-		if o != nil && o.Phase == ring.Copying && !rb.isCopied(part, o) {
-			return stepPause
+		switch o := rb.env.Place.Move(part); {
+		case o == nil:
+		case o.Phase == ring.Copying && !rb.isCopied(part, o):
+			return true
+		case o.Phase != ring.Rest:
+			isMoving = true
+		default:
+			isDropping = isDropping || slices.ContainsFunc(o.Left, func(id ring.NodeID) bool {
+				return !rb.reports.isDropped(part, id)
+			})
 		}
 	}
-	return shortStepPause
+	return isDropping && !isMoving
 }
 
 // isCopied reports whether every new owner of a partition has begun to report it as streamed.
@@ -199,10 +214,7 @@ func (rb *Rebalancer) View() ring.View {
 				func(v register.Voter) bool { return v.Node == id })
 		},
 		Covered: rb.reports.isStreamed,
-		Dropped: func(part ring.Partition, node ring.NodeID) bool {
-			p := rb.reports.progressOf(part, node)
-			return p != nil && p.dropped
-		},
+		Dropped: rb.reports.isDropped,
 		Faulty: func(part ring.Partition, node ring.NodeID) ring.NodeID {
 			if p := rb.reports.progressOf(part, node); p != nil && p.faulty != 0 {
 				m, _ := rb.env.Place.ByNumber(p.faulty)

@@ -48,7 +48,10 @@ const (
 	entryFailed   = 3
 
 	reportPause = 20 * time.Millisecond // minimum time between reports
-	reportEvery = time.Second           // repetition while partitions move
+	// Progress is reported once it has stopped for reportQuiet, or reportDelay after the last
+	// report.
+	reportQuiet, reportDelay = 5 * time.Millisecond, 150 * time.Millisecond
+	reportEvery              = time.Second // repetition while partitions move
 )
 
 func (r *report) appendTo(dst []byte) []byte {
@@ -80,6 +83,9 @@ func (r *report) level() uint64 { return uint64(r.flags >> reportsLevel) }
 func decodeReport(b []byte) (*report, error) {
 	d := wire.Decode(b)
 	r := &report{disk: d.Fixed64(), stored: d.Uvarint(), flags: d.Byte()}
+	if len(d.Rest) > 0 {
+		r.parts = make(map[ring.Partition]*progress, min(len(d.Rest)/8, ring.Partitions))
+	}
 	for len(d.Rest) > 0 && d.Reason == "" {
 		part, what, epoch, node := d.Partition(), d.Byte(), d.Uvarint(), d.Fixed32()
 		p := r.at(part, epoch)
@@ -122,6 +128,7 @@ type Reports struct {
 	of     map[ring.NodeID]*report // the latest report of each member
 	due    bool                    // own has changed
 	next   time.Duration           // earliest time of the next report
+	sent   time.Duration           // time of the last report
 	repeat time.Duration           // when an unchanged report is repeated
 }
 
@@ -130,8 +137,15 @@ type Reports struct {
 func (rs *Reports) NoteStreamed(part ring.Partition, source ring.NodeID) {
 	p := rs.own.at(part, rs.env.Place.Stamp(part))
 	if p.faulty = 0; !slices.Contains(p.streamed, source.Number()) {
-		p.streamed, rs.due = append(p.streamed, source.Number()), true
+		p.streamed = append(p.streamed, source.Number())
+		rs.noteProgress()
 	}
+}
+
+// noteProgress schedules a report. A report lists all moving partitions, and many of them make
+// progress at about the same time.
+func (rs *Reports) noteProgress() {
+	rs.due, rs.next = true, max(rs.next, min(rs.env.Now.Since+reportQuiet, rs.sent+reportDelay))
 }
 
 // NoteFailed records the node whose storage error has ended a stream. It ignores "".
@@ -151,7 +165,8 @@ func (rs *Reports) HasStreamed(part ring.Partition, source ring.NodeID) bool {
 
 // NoteDropped records that this node has deleted a partition that has moved away.
 func (rs *Reports) NoteDropped(part ring.Partition) {
-	rs.own.at(part, rs.env.Place.Stamp(part)).dropped, rs.due = true, true
+	rs.own.at(part, rs.env.Place.Stamp(part)).dropped = true
+	rs.noteProgress()
 }
 
 // PulledFromHere returns a predicate for the nodes that have streamed a partition from this node.
@@ -164,6 +179,13 @@ func (rs *Reports) PulledFromHere(part ring.Partition) func(ring.NodeID) bool {
 func (rs *Reports) isStreamed(part ring.Partition, node, source ring.NodeID) bool {
 	p := rs.progressOf(part, node)
 	return p != nil && slices.Contains(p.streamed, source.Number())
+}
+
+// isDropped reports whether node has reported, in the current partition epoch, that it has deleted
+// the partition.
+func (rs *Reports) isDropped(part ring.Partition, node ring.NodeID) bool {
+	p := rs.progressOf(part, node)
+	return p != nil && p.dropped
 }
 
 // progressOf returns a member's progress with a partition in the current partition epoch, or nil.
@@ -196,6 +218,7 @@ func (rs *Reports) tick() {
 		return
 	}
 	rs.due, rs.next, rs.repeat = false, rs.env.Now.Since+reportPause, env.Never
+	rs.sent = rs.env.Now.Since
 	for part, p := range rs.own.parts {
 		if p.epoch != rs.env.Place.Stamp(part) {
 			delete(rs.own.parts, part)
