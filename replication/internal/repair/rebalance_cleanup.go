@@ -26,11 +26,16 @@ type Cleanup struct {
 	next     time.Duration             // when parts is examined next
 	dropping map[ring.Partition]uint64 // started or finished, with the partition epoch
 	doing    int                       // WorkLeave in progress
+	// While isSending, more partitions are about to move away, and deletions start only once per
+	// dropInterval. Neighbouring partitions share SSTables, which compactions then rewrite once.
+	isSending bool
+	nextRound time.Duration
 }
 
 const (
-	maxConcurrentDrops = 16 // they share one sync
+	maxConcurrentDrops = 64 // they share one sync
 	leavePause         = 20 * time.Millisecond
+	dropInterval       = 5 * time.Second
 	// leaveRetry is the delay after a storage error.
 	leaveRetry = time.Second
 )
@@ -44,6 +49,10 @@ func (cl *Cleanup) tick() {
 	if cl.env.Now.Since < cl.next {
 		return
 	}
+	if cl.isSending && cl.env.Now.Since < cl.nextRound {
+		cl.next = cl.nextRound
+		return
+	}
 	cl.next = env.Never
 	cl.parts = slices.DeleteFunc(cl.parts, func(part ring.Partition) bool {
 		if cl.doing == maxConcurrentDrops ||
@@ -55,6 +64,9 @@ func (cl *Cleanup) tick() {
 		cl.deletePage(part, nil)
 		return true
 	})
+	if cl.doing == 0 {
+		cl.nextRound = cl.env.Now.Since + dropInterval
+	}
 }
 
 // list lists the partitions that this node has left and not dropped yet.
@@ -62,7 +74,13 @@ func (cl *Cleanup) list() {
 	before := cl.dropping
 	cl.epoch, cl.parts, cl.next = cl.env.Place.Epoch, nil, env.Never
 	cl.dropping = make(map[ring.Partition]uint64)
+	wasSending := cl.isSending
+	cl.isSending = false
 	for part := range ring.Partition(ring.Partitions) {
+		if o := cl.env.Place.Move(part); o != nil && o.Phase == ring.Copying {
+			cl.isSending = cl.isSending ||
+				slices.Contains(o.From, cl.env.Self) && !slices.Contains(o.To, cl.env.Self)
+		}
 		switch epoch := cl.env.Place.Stamp(part); {
 		case !cl.env.HasLeft(cl.env.Self, part):
 		case before[part] == epoch:
@@ -70,6 +88,9 @@ func (cl *Cleanup) list() {
 		default:
 			cl.parts, cl.next = append(cl.parts, part), cl.env.Now.Since
 		}
+	}
+	if !wasSending {
+		cl.nextRound = cl.env.Now.Since + dropInterval
 	}
 }
 

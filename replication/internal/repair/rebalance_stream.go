@@ -30,13 +30,14 @@ type Incoming struct {
 	more    int                             // allowed streams beyond minPulls
 }
 
-// adapt adjusts the number of concurrent streams after p has received the page m. The streams share
+// adapt adjusts the number of active streams after p has received the page m. These streams share
 // PullAhead, so their number grows only while one request suffices for a partition. It returns to
 // the minimum when a sender is throttled, which is unknown before its first page.
 func (in *Incoming) adapt(p *pullOp, m *env.Message) {
 	switch {
 	case m.Millis > 0:
 		in.more = 0
+	case !p.isNew:
 	case p.atEnd:
 		in.more = min(in.more+1, PullAhead/minPullBytes)
 	case !p.awaits && len(m.Entries) > 0:
@@ -44,9 +45,23 @@ func (in *Incoming) adapt(p *pullOp, m *env.Message) {
 	}
 }
 
-// receiving returns the number of streams that count toward the concurrency limit. Those that only
-// wait for an ingestion do not.
-func (in *Incoming) receiving() int { return len(in.pulls) - in.streams.parked }
+// mayStart reports whether the concurrency limits allow a stream of a partition. Most streams of
+// partitions that are not new find equal Merkle roots, so they need no share of PullAhead. Streams
+// that only wait for an ingestion do not count.
+func (in *Incoming) mayStart(part ring.Partition) bool {
+	st := in.streams
+	most := max(st.ahead()/minPullBytes, minPulls)
+	if len(in.pulls)-st.parked >= most {
+		return false
+	}
+	return !in.isNew(part) || st.pulls < minPulls+in.more && !st.isQueueFull()
+}
+
+// isNew reports whether this node is about to stream a partition for the first time.
+func (in *Incoming) isNew(part ring.Partition) bool {
+	o := in.env.Place.Move(part)
+	return o != nil && !slices.Contains(o.From, in.env.Self) && !in.reports.HasProgress(part)
+}
 
 const (
 	sourceRetryPause = 250 * time.Millisecond
@@ -65,12 +80,8 @@ func (in *Incoming) tick() {
 	if len(in.pulls) == 0 {
 		in.more = 0
 	}
-	limit := max(min(minPulls+in.more, in.streams.ahead()/minPullBytes), minPulls)
-	for len(in.todo) > 0 && in.receiving() < limit {
+	for len(in.todo) > 0 && in.mayStart(in.todo[0]) {
 		part := in.todo[0]
-		if in.streams.isQueueFull() && !in.reports.HasProgress(part) {
-			break
-		}
 		in.todo = in.todo[1:]
 		switch from, isDone := in.nextSource(part); {
 		case from != "":
@@ -172,9 +183,7 @@ func (in *Incoming) fastest(part ring.Partition, nodes []ring.NodeID) (best ring
 // records. From a previous owner it takes only ordinary objects, because that node may have records
 // that have been purged since.
 func (in *Incoming) pullMoving(from ring.NodeID, part ring.Partition, ended func(bool)) *pullOp {
-	isNew := !slices.Contains(in.env.Place.Move(part).From, in.env.Self) &&
-		!in.reports.HasProgress(part)
-	return in.streams.pull(from, part, isNew, func(hasAll bool) {
+	return in.streams.pull(from, part, in.isNew(part), func(hasAll bool) {
 		move := in.env.Place.Move(part)
 		if !hasAll || in.env.Level() < ring.Linearizable || move == nil || !move.Moving() {
 			ended(hasAll)

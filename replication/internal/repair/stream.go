@@ -30,7 +30,7 @@ type Streams struct {
 	incoming *Incoming
 	reports  Reports
 
-	pulls   int       // streams that have not received their last page
+	pulls   int       // streams with isActive set
 	filling []*pullOp // those of them whose pages are ingested
 	parked  int       // see pullOp.park
 	queue   ingestQueue
@@ -60,6 +60,7 @@ type pullOp struct {
 
 	isNew      bool // this node should have almost nothing of the partition
 	ingests    bool // pages go to the ingestQueue
+	isActive   bool // it expects objects, and so has a share of PullAhead
 	isParked   bool
 	hasWritten bool // a WorkTake may have stopped persisting the Merkle tree
 
@@ -98,7 +99,10 @@ func (st *Streams) pull(peer ring.NodeID, part ring.Partition, isNew bool,
 	p := &pullOp{streams: st, id: st.env.NewID(), peer: peer, part: part,
 		epoch: st.env.Place.Stamp(part), progress: st.env.Now.Since, came: make(map[string]pageEnd),
 		isNew: isNew, ingests: isNew && st.mayIngest(), ended: ended}
-	if st.pulls++; p.ingests {
+	if isNew {
+		p.activate()
+	}
+	if p.ingests {
 		st.filling = append(st.filling, p)
 	}
 	st.env.Begin(p.id, p)
@@ -121,10 +125,18 @@ func (p *pullOp) end(e *env.Env, hasAll bool) {
 	p.ended(hasAll)
 }
 
+func (p *pullOp) activate() {
+	if !p.isActive {
+		p.isActive, p.streams.pulls = true, p.streams.pulls+1
+	}
+}
+
 // stopReceiving is called once, when no more pages are expected.
 func (p *pullOp) stopReceiving() {
 	st := p.streams
-	st.pulls--
+	if p.isActive {
+		p.isActive, st.pulls = false, st.pulls-1
+	}
 	st.filling = slices.DeleteFunc(st.filling, func(other *pullOp) bool { return other == p })
 }
 
@@ -162,6 +174,9 @@ func (p *pullOp) ask(e *env.Env) {
 		return
 	}
 	p.awaits, p.askAt, p.hasSlot = true, 0, false
+	if len(p.next) > 0 {
+		p.activate()
+	}
 	limit := replica.MaxHashes
 	switch {
 	case len(p.next) > 0:
@@ -206,8 +221,12 @@ func (st *Streams) workDone(w *replica.Work) {
 		p.alarm.Set(st.env, p.id, p.askAt)
 	case w.Kind == replica.WorkSums:
 		st.env.Throttle.ChargeScan(st.env.Now.Since, w.Result.Read)
+		size := st.share()
+		if !p.isActive { // the request mainly compares the Merkle roots
+			size = min(size, minPullBytes)
+		}
 		st.env.Send(p.peer, env.ClassRequest, &env.Message{Kind: env.MsgPull, ID: p.id,
-			Part: p.part, Key: w.Lower, Upper: w.Upper, Limit: uint64(st.share()),
+			Part: p.part, Key: w.Lower, Upper: w.Upper, Limit: uint64(size),
 			Digest: p.root(st.env), Body: w.Value})
 	case w.Result.Durable:
 		p.merging--

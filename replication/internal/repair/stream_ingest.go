@@ -19,10 +19,15 @@ const maxIngestWait = time.Second
 // The queue is in memory. A stream ends only when all its pages are durable, so a crash loses
 // nothing that was reported. The streams pause while the queue is full.
 type ingestQueue struct {
-	pages   []*replica.Work // of kind WorkTake
+	pages   []queuedPage
 	bytes   int
 	due     time.Duration // when the pages are stored at the latest
 	running bool          // a WorkIngest is in progress
+}
+
+type queuedPage struct {
+	*replica.Work // of kind WorkTake
+	bytes         int
 }
 
 // mayIngest reports whether streams may be ingested. A version that cannot open ingested SSTables
@@ -44,7 +49,7 @@ func (st *Streams) enqueue(p *pullOp, page *replica.Work) {
 		q.due = st.env.Now.Since + maxIngestWait
 	}
 	page.Stamp = p.epoch
-	q.pages, q.bytes = append(q.pages, page), q.bytes+size
+	q.pages, q.bytes = append(q.pages, queuedPage{page, size}), q.bytes+size
 	p.queued++
 }
 
@@ -70,7 +75,10 @@ func (st *Streams) tickIngest(hasMore bool) time.Duration {
 	if !st.isQueueFull() && st.env.Now.Since < q.due && (hasMore || len(st.filling) > 0) {
 		return q.due
 	}
-	pages, size := q.take(st.filling)
+	pages, size := q.take(st.filling, st.env.Now.Since < q.due)
+	if len(pages) == 0 {
+		return q.due
+	}
 	q.due = st.env.Now.Since + maxIngestWait
 	if least, _ := st.env.Replica.IngestBytes(); size >= least && st.mayIngest() {
 		q.running = true
@@ -87,25 +95,34 @@ func (st *Streams) tickIngest(hasMore bool) time.Duration {
 	return q.due
 }
 
-// take removes and returns the pages to store next. If possible, it keeps the partitions from the
-// first incomplete one on, so that the tables of consecutive ingestions do not overlap.
-func (q *ingestQueue) take(filling []*pullOp) (pages []*replica.Work, size int) {
-	first := ring.Partition(ring.Partitions)
+// take removes and returns the pages to store next. So that the tables of consecutive ingestions do
+// not overlap, it prefers to keep the partitions from the first incomplete one on. If that would
+// keep most pages, it takes them all, or none if it may wait for a page that is on its way.
+func (q *ingestQueue) take(filling []*pullOp, mayWait bool) (pages []*replica.Work, size int) {
+	first, isAwaited := ring.Partition(ring.Partitions), false
 	for _, p := range filling {
-		first = min(first, p.part)
+		if p.part < first {
+			first, isAwaited = p.part, p.awaits
+		}
 	}
-	var kept []*replica.Work
 	for _, page := range q.pages {
 		if page.Part < first {
-			pages, size = append(pages, page), size+env.EntriesBytes(page.Entries)
-		} else {
-			kept = append(kept, page)
+			size += page.bytes
 		}
 	}
 	if size <= q.bytes/2 {
-		pages, size, kept = q.pages, q.bytes, nil
+		if mayWait && isAwaited {
+			return nil, 0
+		}
+		first, size = ring.Partitions, q.bytes
 	}
-	q.pages, q.bytes = kept, q.bytes-size
+	q.bytes -= size
+	q.pages = slices.DeleteFunc(q.pages, func(page queuedPage) bool {
+		if page.Part < first {
+			pages = append(pages, page.Work)
+		}
+		return page.Part < first
+	})
 	return pages, size
 }
 
