@@ -2,6 +2,7 @@ package replication
 
 import (
 	"bytes"
+	"context"
 	"encoding/binary"
 	"fmt"
 	"math/rand/v2"
@@ -27,10 +28,10 @@ type simDisk struct {
 	cold       *simTier // nil without an object store
 	reserve    simReserve
 
-	ingestBytes int         // if not 0, the size of an ingestion, and ingestions do not fail
-	ingestions  int         // calls of Ingest
-	ingested    int         // pairs in ingested tables
-	tables      [][2]string // their key ranges
+	ingestBytes int     // if not 0, the size of an ingestion, and ingestions do not fail
+	ingestions  int     // calls of Ingest
+	ingested    int     // pairs in ingested tables
+	mirror      *lsm.DB // if not nil, it receives all writes and ingestions too
 }
 
 type simWrite struct {
@@ -101,6 +102,15 @@ func (d *simDisk) mustWait() bool {
 }
 
 func (d *simDisk) Apply(b *lsm.Batch) error {
+	if d.mirror != nil {
+		if err := d.mirror.Apply(b, lsm.NoSync); err != nil {
+			return err
+		}
+	}
+	return d.apply(b)
+}
+
+func (d *simDisk) apply(b *lsm.Batch) error {
 	if err := b.Err(); err != nil {
 		return err
 	}
@@ -132,21 +142,39 @@ func (d *simDisk) Apply(b *lsm.Batch) error {
 // overlay, as if the manifest could not be written.
 func (d *simDisk) Ingest(build func(replica.TableWriter) error, overlay func(*lsm.Batch) error) error {
 	var t simTables
+	var above lsm.Batch
 	if err := build(&t); err != nil {
 		return err
 	}
-	if err := overlay(&t.batch); err != nil {
+	if err := overlay(&above); err != nil {
 		return err
 	}
 	if d.ingestions++; d.ingestions%5 == 0 && d.ingestBytes == 0 {
 		return lsm.ErrDiskFull
 	}
-	if err := d.Apply(&t.batch); err != nil {
+	if d.mirror != nil {
+		if err := t.ingestInto(d.mirror, &above); err != nil {
+			return err
+		}
+	}
+	pairs := t.batch.Len()
+	appendBatch(&t.batch, &above)
+	if err := d.apply(&t.batch); err != nil {
 		return err
 	}
-	d.ingested += t.pairs
-	d.tables = append(d.tables, t.ranges...)
+	d.ingested += pairs
 	return d.Sync(lsm.Sync)
+}
+
+func appendBatch(to, from *lsm.Batch) {
+	from.Each(func(kind lsm.Kind, key, value []byte) bool {
+		if kind == lsm.KindDelete {
+			to.Delete(key)
+		} else {
+			to.Put(key, value)
+		}
+		return true
+	})
 }
 
 // IngestBytes is small enough for the few keys of a simulation, and differs between disks.
@@ -159,28 +187,42 @@ func (d *simDisk) IngestBytes() (least, enough int) {
 
 // simTables is the TableWriter of a simDisk.
 type simTables struct {
-	batch  lsm.Batch
-	pairs  int
-	ranges [][2]string // the first and last key of each table
-	isOpen bool
+	batch lsm.Batch
+	last  string
+	ends  []string // the last key of each table
 }
 
 func (t *simTables) Put(key, value []byte) error {
-	if n := len(t.ranges); n > 0 && string(key) <= t.ranges[n-1][1] {
-		panic(fmt.Sprintf("the ingested key %q follows %q", key, t.ranges[n-1][1]))
+	if string(key) <= t.last {
+		panic(fmt.Sprintf("the ingested key %q follows %q", key, t.last))
 	}
-	if !t.isOpen {
-		t.ranges, t.isOpen = append(t.ranges, [2]string{string(key)}), true
-	}
-	t.ranges[len(t.ranges)-1][1] = string(key)
 	t.batch.Put(key, value)
-	t.pairs++
+	t.last = string(key)
 	return nil
 }
 
 func (t *simTables) EndTable() error {
-	t.isOpen = false
+	t.ends = append(t.ends, t.last)
 	return nil
+}
+
+// ingestInto ingests the same tables into db.
+func (t *simTables) ingestInto(db *lsm.DB, overlay *lsm.Batch) error {
+	return db.Ingest(context.Background(), nil, lsm.IngestOptions{
+		Build: func(w lsm.IngestWriter) (err error) {
+			t.batch.Each(func(_ lsm.Kind, key, value []byte) bool {
+				if err = w.Put(key, value); slices.Contains(t.ends, string(key)) {
+					err = w.EndTable()
+				}
+				return err == nil
+			})
+			return err
+		},
+		Overlay: func(b *lsm.Batch, _ func([]byte) ([]byte, error)) error {
+			appendBatch(b, overlay)
+			return nil
+		},
+	})
 }
 
 // checkTrees checks that the stored Merkle trees, if they are valid, match the stored objects. It

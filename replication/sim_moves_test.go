@@ -379,6 +379,10 @@ func (s *simulation) unsettled() string {
 		return "E5: " + topology.Inspect(&coordinator.topology).WaitFor
 	}
 	s.place = last.env.Place
+	for _, n := range s.nodes {
+		s.counters["pairs ingested"] += int64(n.disk.ingested)
+		n.disk.ingested = 0
+	}
 	return ""
 }
 

@@ -89,7 +89,7 @@ func (o *Output) Reset() {
 }
 
 const (
-	maxBufferedMessage = 16 << 10
+	maxBufferedMessage = maxMessageBuffer // includes the pages of a stream
 	maxMessageBuffer   = 256 << 10
 )
 
