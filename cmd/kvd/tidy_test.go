@@ -172,7 +172,8 @@ var imports = map[string][]string{
 	},
 	"replication/server": {
 		"golang.org/x/sys/unix", "kvd/lsm", "kvd/lsm/vfs", "kvd/netquic", "kvd/replication",
-		"kvd/replication/client", "kvd/replication/ring", "kvd/replication/wire",
+		"kvd/replication/cas", "kvd/replication/client", "kvd/replication/internal/env",
+		"kvd/replication/ring", "kvd/replication/wire",
 	},
 	"replication/fields": {},
 	"replication/ring": {
