@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sort"
+	"time"
 
 	"kvd/lsm"
 	"kvd/replication/internal/replica"
@@ -177,12 +178,15 @@ func appendBatch(to, from *lsm.Batch) {
 	})
 }
 
-// IngestBytes is small enough for the few keys of a simulation, and differs between disks.
-func (d *simDisk) IngestBytes() (least, enough int) {
+// IngestLimits are small enough for the few keys of a simulation, and differ between disks.
+func (d *simDisk) IngestLimits(isBusy bool) replica.IngestLimits {
+	l := replica.IngestLimits{Least: int(d.number%3) * 40, Enough: 100 << (d.number % 4), Wait: time.Second}
 	if d.ingestBytes > 0 {
-		return d.ingestBytes / 8, d.ingestBytes
+		l.Least, l.Enough = d.ingestBytes/8, d.ingestBytes
+	} else if isBusy {
+		l.Enough *= 2
 	}
-	return int(d.number%3) * 40, 100 << (d.number % 4)
+	return l
 }
 
 // simTables is the TableWriter of a simDisk.

@@ -9,9 +9,6 @@ import (
 	"kvd/replication/ring"
 )
 
-// maxIngestWait limits how long a page waits for further pages.
-const maxIngestWait = time.Second
-
 // ingestQueue collects the pages of partitions that are new to this node, and stores them as
 // SSTables with one WorkIngest at a time. An ingestion costs several syncs and a flush, and a
 // partition may be small, so one ingestion covers many streams.
@@ -21,6 +18,7 @@ const maxIngestWait = time.Second
 type ingestQueue struct {
 	pages   []queuedPage
 	bytes   int
+	limits  replica.IngestLimits
 	due     time.Duration // when the pages are stored at the latest
 	running bool          // a WorkIngest is in progress
 }
@@ -33,20 +31,25 @@ type queuedPage struct {
 // mayIngest reports whether streams may be ingested. A version that cannot open ingested SSTables
 // must not be a member, because the operator may still return all members to it.
 func (st *Streams) mayIngest() bool {
-	_, enough := st.env.Replica.IngestBytes()
-	return enough > 0 && st.reports.AllSupport(ring.Ingestion)
+	return st.env.Replica.IngestLimits().Enough > 0 && st.reports.AllSupport(ring.Ingestion)
 }
 
 func (st *Streams) isQueueFull() bool {
-	_, enough := st.env.Replica.IngestBytes()
-	return st.queue.bytes > 0 && st.queue.bytes >= enough
+	return st.queue.bytes > 0 && st.queue.bytes >= st.queue.limits.Enough
+}
+
+// restartQueue sets the limits for the pages that are collected next.
+func (st *Streams) restartQueue() {
+	q := &st.queue
+	q.limits = st.env.Replica.IngestLimits()
+	q.due = st.env.Now.Since + q.limits.Wait
 }
 
 // enqueue adds a page of p to the queue.
 func (st *Streams) enqueue(p *pullOp, page *replica.Work) {
 	q, size := &st.queue, env.EntriesBytes(page.Entries)
 	if len(q.pages) == 0 {
-		q.due = st.env.Now.Since + maxIngestWait
+		st.restartQueue()
 	}
 	page.Stamp = p.epoch
 	q.pages, q.bytes = append(q.pages, queuedPage{page, size}), q.bytes+size
@@ -79,8 +82,8 @@ func (st *Streams) tickIngest(hasMore bool) time.Duration {
 	if len(pages) == 0 {
 		return q.due
 	}
-	q.due = st.env.Now.Since + maxIngestWait
-	if least, _ := st.env.Replica.IngestBytes(); size >= least && st.mayIngest() {
+	least := q.limits.Least
+	if st.restartQueue(); size >= least && st.mayIngest() {
 		q.running = true
 		st.env.Do(&replica.Work{Kind: replica.WorkIngest, For: env.ForPull, Pages: pages})
 	} else {

@@ -231,6 +231,19 @@ func TestIngestionMergesLiveWrites(t *testing.T) {
 	}
 }
 
+// Beside other writes, small ingestions would rewrite the base level again and again.
+func TestIngestionsGrowBesideOtherWrites(t *testing.T) {
+	s := newMoveStory(t, 1)
+	busy := s.r.IngestLimits()
+	must(t, s.ingest(nil))
+	if idle := s.r.IngestLimits(); idle.Enough > busy.Least {
+		t.Errorf("limits %+v without other writes, and %+v with them", idle, busy)
+	}
+	if s.writeLive(); s.r.IngestLimits() != busy {
+		t.Errorf("limits %+v after a write, want %+v", s.r.IngestLimits(), busy)
+	}
+}
+
 // A write that arrives after the overlay was computed must wait for the ingestion, which would override it.
 func TestWriteDuringIngestionCommitIsNotOverwritten(t *testing.T) {
 	s, blocked := newMoveStory(t, 1), 0

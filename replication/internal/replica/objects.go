@@ -25,6 +25,10 @@ type objectStore struct {
 	rules     atomic.Pointer[ring.Rules]     // replaced by Replica.SetRules
 	written   atomic.Uint64                  // object writes since Open
 	parts     [ring.Partitions]partition
+
+	// writtenIfIdle is the value of written if nothing else has written objects since the last
+	// ingestion began.
+	writtenIfIdle atomic.Uint64
 }
 
 // partition is the in-memory state of one partition. mu guards the fields that are not atomic, and

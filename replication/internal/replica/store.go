@@ -3,6 +3,7 @@ package replica
 import (
 	"context"
 	"errors"
+	"time"
 
 	"kvd/lsm"
 )
@@ -82,9 +83,16 @@ type Ingester interface {
 	// together with all earlier writes. After an error they are not visible, but they may all be
 	// present after a crash.
 	Ingest(build func(TableWriter) error, overlay func(*lsm.Batch) error) error
-	// IngestBytes returns the least data for which Ingest is cheaper than Apply, and the amount
-	// beyond which a larger ingestion gains little.
-	IngestBytes() (least, enough int)
+	// IngestLimits returns how much data an ingestion should have. isBusy says whether objects are
+	// also being written with Apply.
+	IngestLimits(isBusy bool) IngestLimits
+}
+
+// IngestLimits bound the data that is collected for one ingestion.
+type IngestLimits struct {
+	Least  int           // bytes below which Apply is cheaper
+	Enough int           // bytes beyond which a larger ingestion gains little; 0: cannot ingest
+	Wait   time.Duration // maximum time to collect them
 }
 
 // TableWriter writes pairs in ascending key order; see lsm.IngestWriter.
@@ -104,7 +112,15 @@ func (s engineIngester) Ingest(build func(TableWriter) error,
 	})
 }
 
-func (engineIngester) IngestBytes() (least, enough int) { return 2 << 20, 16 << 20 }
+// IngestLimits asks for the size of a memtable if other objects are being written. Their flushed
+// table overlaps the ingested ones, which therefore enter level 0, and every second ingestion
+// triggers a compaction of the whole base level.
+func (engineIngester) IngestLimits(isBusy bool) IngestLimits {
+	if isBusy {
+		return IngestLimits{Least: 32 << 20, Enough: 64 << 20, Wait: 4 * time.Second}
+	}
+	return IngestLimits{Least: 2 << 20, Enough: 16 << 20, Wait: time.Second}
+}
 
 // ingester returns the store as an Ingester, or nil if streams must use ordinary writes. That is so
 // with remote SSTables, because only flushes and compactions separate the data that is marked cold.
@@ -119,12 +135,12 @@ func (st *objectStore) ingester() Ingester {
 	return s
 }
 
-// IngestBytes returns the result of Ingester.IngestBytes, or zeros if the replica cannot ingest.
-func (r *Replica) IngestBytes() (least, enough int) {
+// IngestLimits returns the limits for the next ingestion, or zeros if the replica cannot ingest.
+func (r *Replica) IngestLimits() IngestLimits {
 	if s := r.objects.ingester(); s != nil {
-		return s.IngestBytes()
+		return s.IngestLimits(r.objects.written.Load() > r.objects.writtenIfIdle.Load())
 	}
-	return 0, 0
+	return IngestLimits{}
 }
 
 type engineIter struct {
