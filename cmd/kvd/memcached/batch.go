@@ -101,22 +101,29 @@ func (b *batch) Fail(err error) {
 
 // Transact executes a prefix of the batch and records its length in b.done and b.part.
 func (b *batch) Transact() error {
-	needs := frontend.TxnOptions{IsReadOnly: !b.Writes(),
+	return b.server.o.Transact(b.server.Context, b.needs(), b.attempt)
+}
+
+func (b *batch) needs() frontend.TxnOptions {
+	return frontend.TxnOptions{IsReadOnly: !b.Writes(),
 		AllowsBlindWrite: len(b.reqs) == 1 && b.reqs[0].traits&loose != 0}
-	return b.server.o.Transact(b.server.Context, needs, func(t frontend.Txn) error {
-		b.work(t)
-		return nil
-	})
+}
+
+// attempt is the function of the transaction.
+func (b *batch) attempt(t frontend.Txn) error {
+	b.work(t)
+	return nil
 }
 
 // TransactEach is like Transact, but each key of each command is a separate transaction. Commands
 // on different hash tags run concurrently.
-func (b *batch) TransactEach() error {
+func (b *batch) TransactEach(width int) error {
 	if len(b.reqs[0].keys) > 1 {
-		b.split()
+		b.split(width)
 		return nil
 	}
-	n := frontend.CountIndependent(len(b.reqs), func(i int) [][]byte { return b.reqs[i].keys })
+	n := frontend.CountIndependent(min(len(b.reqs), width),
+		func(i int) [][]byte { return b.reqs[i].keys })
 	if i := slices.IndexFunc(b.reqs[:n], func(q request) bool { return len(q.keys) > 1 }); i > 0 {
 		n = i
 	}
@@ -129,23 +136,24 @@ func (b *batch) TransactEach() error {
 	return nil
 }
 
-// split executes a multi-key command for up to frontend.MaxConcurrent of its keys concurrently.
-func (b *batch) split() {
+// split executes a multi-key command for up to width of its keys concurrently.
+func (b *batch) split(width int) {
 	b.request = &b.reqs[0]
 	quiet := *b.command
 	quiet.end = ""
-	reqs := make([]request, min(len(b.keys), frontend.MaxConcurrent))
+	reqs := make([]request, min(len(b.keys), width))
 	for i := range reqs {
 		reqs[i] = *b.request
 		reqs[i].command, reqs[i].keys = &quiet, b.keys[i:i+1]
 	}
 	var err error
-	for _, p := range b.each(reqs) {
+	parts := b.each(reqs)
+	for _, p := range parts {
 		if b.out = append(b.out, p.out...); err == nil {
 			err = p.err
 		}
 	}
-	if b.part = len(reqs); b.part == len(b.keys) || err != nil {
+	if b.part = len(parts); b.part == len(b.keys) || err != nil {
 		b.done, b.part = 1, 0
 		start := len(b.out)
 		if err != nil {
@@ -155,17 +163,30 @@ func (b *batch) split() {
 	}
 }
 
-// each executes single-key commands concurrently, and returns one batch per command.
+// each concurrently executes a non-empty prefix of single-key commands, and returns one batch for
+// each of them.
 func (b *batch) each(reqs []request) []batch {
 	parts := make([]batch, len(reqs))
-	frontend.Concurrently(len(parts), func(i int) {
+	fresh := func(i int) *batch {
 		p := &parts[i]
-		p.server, p.reqs, p.prefix = b.server, reqs[i:i+1], b.prefix
-		if err := p.Transact(); err != nil {
-			p.Fail(err)
+		*p = batch{server: b.server, reqs: reqs[i : i+1], call: call{prefix: b.prefix}}
+		return p
+	}
+	errs := b.server.o.TransactEach(b.server.Context, frontend.Independent{Len: len(reqs),
+		Command: func(i int) (frontend.Command, bool) {
+			p := fresh(i)
+			if len(reqs[i].keys) != 1 {
+				return frontend.Command{}, false
+			}
+			return frontend.Command{Options: p.needs(), Do: p.attempt,
+				Keys: [][]byte{slices.Concat(b.prefix, reqs[i].keys[0])}}, true
+		},
+		Alone: func(i int) error { return fresh(i).Transact() }})
+	parts = parts[:len(errs)]
+	for i, err := range errs {
+		if err != nil {
+			parts[i].Fail(err)
 		}
-	})
-	for i := range parts {
 		b.lookups, b.hits = b.lookups+parts[i].lookups, b.hits+parts[i].hits
 		b.hasStoreFailed = b.hasStoreFailed || parts[i].hasStoreFailed
 	}

@@ -61,16 +61,19 @@ func (b *batch) Transact() error { return b.transact(nil) }
 func (b *batch) transact(prefetch [][]byte) error {
 	needs := b.needs()
 	needs.Prefetch = prefetch
-	return b.server.o.Transact(b.server.Context, needs, func(t frontend.Txn) error {
-		b.discardReplies()
-		b.isStale = slices.ContainsFunc(b.watched, func(w watched) bool {
-			return t.Revision(w.key) != w.revision
-		})
-		if err := t.Step(); err != nil || b.isStale {
-			return err
-		}
-		return b.work(t)
+	return b.server.o.Transact(b.server.Context, needs, b.attempt)
+}
+
+// attempt is the function of the transaction.
+func (b *batch) attempt(t frontend.Txn) error {
+	b.discardReplies()
+	b.isStale = slices.ContainsFunc(b.watched, func(w watched) bool {
+		return t.Revision(w.key) != w.revision
 	})
+	if err := t.Step(); err != nil || b.isStale {
+		return err
+	}
+	return b.work(t)
 }
 
 func (b *batch) discardReplies() { b.w.Out, b.w.Full = b.w.Out[:b.start], false }

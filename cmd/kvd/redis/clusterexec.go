@@ -13,25 +13,31 @@ import (
 // its keys and writes on the condition that they are unchanged, and is retried otherwise. A
 // single-key command is therefore atomic. A multi-key command is atomic for each key, but other
 // clients may see one key changed before the next.
-func (b *batch) TransactEach() error {
+func (b *batch) TransactEach(width int) error {
 	if b.isTransaction {
 		return b.executeMulti()
 	}
-	parts := make([]batch, frontend.CountIndependent(len(b.reqs), func(i int) [][]byte {
+	parts := make([]batch, frontend.CountIndependent(min(len(b.reqs), width), func(i int) [][]byte {
 		return b.reqs[i].keys.of(b.reqs[i].args)
 	}))
-	b.done = len(parts)
-	if len(parts) == 1 {
+	if b.done = 1; len(parts) == 1 {
 		parts[0] = batch{server: b.server, reqs: b.reqs[:1], w: b.w, start: b.start}
 		return parts[0].executeCommand()
 	}
-	frontend.Concurrently(len(parts), func(i int) {
-		parts[i] = b.part(i)
-		if err := parts[i].executeCommand(); err != nil {
+	errs := b.server.o.TransactEach(b.server.Context, frontend.Independent{Len: len(parts),
+		Command: func(i int) (frontend.Command, bool) {
+			parts[i] = b.part(i)
+			return parts[i].asCommand()
+		},
+		Alone: func(i int) error {
+			parts[i] = b.part(i)
+			return parts[i].executeCommand()
+		}})
+	b.done = len(errs)
+	for i, err := range errs {
+		if err != nil {
 			parts[i].Fail(err)
 		}
-	})
-	for i := range parts {
 		b.w.Out = append(b.w.Out, parts[i].w.Out...)
 		b.hasStoreFailed = b.hasStoreFailed || parts[i].hasStoreFailed
 	}
@@ -41,6 +47,14 @@ func (b *batch) TransactEach() error {
 // part returns a batch of only the command at index i, with a buffer of its own for the reply.
 func (b *batch) part(i int) batch {
 	return batch{server: b.server, reqs: b.reqs[i : i+1], w: &resp.Writer{V3: b.w.V3}}
+}
+
+// asCommand returns a batch of one command as a transaction, if it is one and has one key.
+func (b *batch) asCommand() (frontend.Command, bool) {
+	if r := &b.reqs[0]; r.add != nil || len(r.keys.of(r.args)) != 1 {
+		return frontend.Command{}, false
+	}
+	return frontend.Command{Options: b.needs(), Keys: b.storeKeys(), Do: b.attempt}, true
 }
 
 // executeCommand executes a batch of one command.

@@ -39,13 +39,9 @@ func (t *optimisticTxn) isStandalone() bool {
 // if a key changed or expired after it was read: the commands must then run again.
 func (t *optimisticTxn) commit() (isDone bool, err error) {
 	isDone = true
-	for part := range slices.Chunk(t.order, MaxConcurrent) {
-		errs := make([]error, len(part))
-		Concurrently(len(part), func(i int) {
-			if !part[i].isDone {
-				errs[i] = writeError(t.send(part[i]))
-			}
-		})
+	for rest := t.order; len(rest) > 0; {
+		part, errs := t.sendNext(rest)
+		rest = rest[len(part):]
 		for i, k := range part {
 			switch {
 			case k.isDone:
@@ -63,6 +59,25 @@ func (t *optimisticTxn) commit() (isDone bool, err error) {
 		}
 	}
 	return isDone, nil
+}
+
+// sendNext concurrently sends a prefix of the given writes, and returns it with their errors.
+func (t *optimisticTxn) sendNext(order []*txnKey) (part []*txnKey, errs []error) {
+	part, areBlindPuts := nextWrites(order)
+	if areBlindPuts {
+		writes := make([]txnWrite, len(part))
+		for i, k := range part {
+			writes[i] = txnWrite{t, k}
+		}
+		return part, putTogether(t.ctx, t.store, writes)
+	}
+	errs = make([]error, len(part))
+	Concurrently(len(part), func(i int) {
+		if !part[i].isDone {
+			errs[i] = writeError(t.send(part[i]))
+		}
+	})
+	return part, errs
 }
 
 // expiryPause limits the rate of retries while this node considers a value expired and the leader

@@ -62,6 +62,7 @@ type optimisticTxn struct {
 	bytes int     // total size of the values read
 	dry   *dryRun // nil except in Check
 
+	isOffline  bool  // a read fails with errNeedsRead; see TransactEach
 	readErr    error // the first failed read; it fails the whole transaction
 	hasWritten bool  // the store has accepted a write
 
@@ -167,10 +168,8 @@ func (t *optimisticTxn) at(key []byte) *txnKey {
 
 // fetch reads keys concurrently until it has read maxBytes or a read fails.
 func (t *optimisticTxn) fetch(keys [][]byte, maxBytes int) {
-	for part := range slices.Chunk(keys, MaxConcurrent) {
-		if t.bytes >= maxBytes {
-			return
-		}
+	for width := MaxConcurrent; len(keys) > 0 && t.bytes < maxBytes; {
+		part, before := keys[:min(len(keys), width)], t.bytes
 		all, err := t.store.GetAll(t.ctx, part, client.ReadOptions{})
 		if err != nil {
 			return
@@ -178,6 +177,7 @@ func (t *optimisticTxn) fetch(keys [][]byte, maxBytes int) {
 		for i := range all {
 			t.remember(t.at(part[i]), &all[i])
 		}
+		keys, width = keys[len(part):], widthAfter(t.bytes-before)
 		t.progressed()
 	}
 }
@@ -186,6 +186,9 @@ func (t *optimisticTxn) fetch(keys [][]byte, maxBytes int) {
 func (t *optimisticTxn) read(key []byte, o client.ReadOptions) (v client.Values, ok bool) {
 	if t.bytes > maxReadBytes {
 		t.readErr = cmp.Or(t.readErr, ErrTooLarge)
+	}
+	if t.isOffline {
+		t.readErr = errNeedsRead
 	}
 	if t.readErr == nil {
 		v, t.readErr = t.store.Get(t.ctx, key, o)

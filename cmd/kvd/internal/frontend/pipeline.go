@@ -46,7 +46,8 @@ type Batch interface {
 	// Transact executes the commands in one transaction, in which they share a sync.
 	Transact() error
 	// TransactEach executes each command in a transaction of its own, concurrently if possible.
-	TransactEach() error
+	// It handles at most width commands, or keys of one command.
+	TransactEach(width int) error
 	// Fail replaces the replies with err.
 	Fail(err error)
 	// HasStoreFailed reports whether a command has failed through no fault of its own.
@@ -66,13 +67,14 @@ type Pipeline[R any] struct {
 	errNoMemory error   // the reply to a read when the memory for replies is exhausted
 	isNative    bool    // see Options.HasNativeTxns
 	hasStalled  bool    // see ErrStalled
+	width       int     // for the next Batch.TransactEach; see widthAfter
 }
 
 // NewPipeline returns the command loop for a protocol that appends its replies to *out.
 func NewPipeline[R any](c *tcp.Conn, o *Options, protocol Protocol[R], out *[]byte,
 	errNoMemory error) Pipeline[R] {
 	return Pipeline[R]{Conn: c, protocol: protocol, out: out, errNoMemory: errNoMemory,
-		isNative: o.HasNativeTxns()}
+		isNative: o.HasNativeTxns(), width: MaxConcurrent}
 }
 
 // Serve implements tcp.Session. It first executes any commands that an event loop has left.
@@ -104,7 +106,7 @@ func (p *Pipeline[R]) executeAll() {
 		}
 		reqs = reqs[max(n, 1):]
 	}
-	p.hasStalled = false
+	p.hasStalled, p.width = false, MaxConcurrent
 }
 
 // ExecuteBatches executes key commands, and sends their replies whenever those are large. It stops
@@ -132,7 +134,10 @@ func (p *Pipeline[R]) Run(b Batch) {
 	case p.isNative:
 		p.Finish(b, b.Transact())
 	default:
-		p.Finish(b, b.TransactEach())
+		before := len(*p.out)
+		err := b.TransactEach(p.width)
+		p.width = widthAfter(len(*p.out) - before)
+		p.Finish(b, err)
 	}
 	p.hasStalled = p.hasStalled || b.HasStoreFailed() && time.Since(began) >= stallTime
 }

@@ -29,6 +29,10 @@ type Store interface {
 	DeleteIf(ctx context.Context, key []byte, when client.Condition) error
 	Add(ctx context.Context, key []byte, by int64, o client.WriteOptions) (sum int64, err error)
 	GetAll(ctx context.Context, keys [][]byte, o client.ReadOptions) ([]client.Values, error)
+	GetEach(ctx context.Context, keys [][]byte, o client.ReadOptions,
+		result func(i int, v client.Values, err error))
+	PutEach(ctx context.Context, writes []client.Write,
+		result func(i int, w client.Written, err error))
 	// PutAll writes many pairs, whose keys must be distinct. On a standalone node it is atomic.
 	PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions, done func(i int)) error
 	ScanValues(ctx context.Context, lower, upper []byte, limit int, o client.ReadOptions,

@@ -40,14 +40,15 @@ var (
 	ErrSeveralKeys = errors.New("in a cluster this command cannot operate on more than one key")
 )
 
-// MaxConcurrent is the maximum number of one client's commands that run concurrently in a cluster.
+// MaxConcurrent is the maximum number of one client's commands that run concurrently in a cluster,
+// apart from those that share multi-key requests; see Options.TransactEach.
 const MaxConcurrent = 16
 
 // CountIndependent returns how many of the first n commands can run concurrently, because their
 // keys have different hash tags. Commands on one hash tag must take effect in the order sent.
 func CountIndependent(n int, keys func(i int) [][]byte) int {
 	seen := map[string]bool{}
-	for i := range min(n, MaxConcurrent) {
+	for i := range n {
 		isFree := true
 		for _, k := range keys(i) {
 			tag := string(ring.Tag(k))
@@ -58,7 +59,7 @@ func CountIndependent(n int, keys func(i int) [][]byte) int {
 			return i
 		}
 	}
-	return min(n, MaxConcurrent)
+	return n
 }
 
 // Concurrently calls do(0) to do(n-1) concurrently and waits for them. It re-raises a panic on the
