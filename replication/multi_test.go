@@ -84,12 +84,14 @@ func TestMultiKeyRequestsMatchSingleRequests(t *testing.T) {
 				key := fmt.Append(nil, name, mode)
 				if isOutdated {
 					v, err := c.Get(ctx, key, ReadOptions{})
-					if _, putErr := c.Put(ctx, key, []byte("concurrent"), WriteOptions{}); errors.Join(err, putErr) != nil {
+					_, putErr := c.Put(ctx, key, []byte("concurrent"), WriteOptions{})
+					if err != nil || putErr != nil {
 						t.Fatal(err, putErr)
 					}
 					o.Context = v.Context
 				}
-				writes, keys = append(writes, client.Write{Key: key, Value: []byte(name), Options: o}), append(keys, key)
+				writes = append(writes, client.Write{Key: key, Value: []byte(name), Options: o})
+				keys = append(keys, key)
 			}
 			add("plain", WriteOptions{}, false)
 			add("siblings", WriteOptions{}, true)

@@ -164,11 +164,13 @@ var imports = map[string][]string{
 		"kvd/replication/wire",
 	},
 	"replication/client": {
-		"kvd/lsm/kv", "kvd/replication/ring", "kvd/replication/wire",
+		"golang.org/x/sync/semaphore", "kvd/lsm/kv", "kvd/replication/fields", "kvd/replication/ring",
+		"kvd/replication/version", "kvd/replication/wire",
 	},
 	"replication/connect": {"kvd/netquic", "kvd/replication/client", "kvd/replication/wire"},
 	"replication/wire": {
-		"kvd/lsm/kv", "kvd/replication/fields", "kvd/replication/ring", "kvd/replication/version",
+		"github.com/cespare/xxhash/v2", "kvd/lsm/kv", "kvd/replication/fields", "kvd/replication/ring",
+		"kvd/replication/version",
 	},
 	"replication/server": {
 		"golang.org/x/sys/unix", "kvd/lsm", "kvd/lsm/vfs", "kvd/netquic", "kvd/replication",

@@ -41,7 +41,8 @@ func (p *putOp) addOthers(e *env.Env, w *replica.Work) {
 	w.Others = slices.Grow(w.Others, len(p.others))
 	for i := range p.others {
 		o, x := &p.others[i], e.NewWork()
-		x.Key, x.Value, x.Tombstone, x.Seen, x.Newest = o.Key, o.Value, o.Tombstone, o.seen, o.newest
+		x.Key, x.Value, x.Tombstone = o.Key, o.Value, o.Tombstone
+		x.Seen, x.Newest = o.seen, o.newest
 		if !o.Tombstone {
 			x.Expires = w.Expires
 		}

@@ -148,7 +148,8 @@ func TestClusterImportVerifiesByDigestAndBoundsBytesInFlight(t *testing.T) {
 		}
 		report, err := importPairs(t, s, ImportOptions{Verify: true}, pairs)
 		if err != nil || report.verified != 24 || m.reads.Load() > 0 || m.peak.Load() > importWindowBytes {
-			t.Errorf("%v; %s; %d reads, %d bytes in flight", err, report.summary("wrote"), m.reads.Load(), m.peak.Load())
+			t.Errorf("%v; %d verified, %d reads, %d bytes in flight", err, report.verified, m.reads.Load(),
+				m.peak.Load())
 		}
 		m.intercept = func() []byte { return wire.AppendWritten(nil, nil, nil) } // acknowledged, but not stored
 		for key, want := range map[string]string{"0": "the stored value differs", "new": "not found"} {

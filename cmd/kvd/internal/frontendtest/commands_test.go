@@ -476,8 +476,11 @@ func TestEveryStoreMethodCanFail(t *testing.T) {
 			switch in {
 			case reflect.TypeFor[context.Context]():
 				args = append(args, reflect.ValueOf(t.Context()))
-			case reflect.TypeFor[[][]byte](), reflect.TypeFor[[]client.Pair]():
+			case reflect.TypeFor[[][]byte](), reflect.TypeFor[[]client.Pair](), reflect.TypeFor[[]client.Write]():
 				args = append(args, reflect.MakeSlice(in, 1, 1))
+			case reflect.TypeFor[func(int, client.Values, error)](),
+				reflect.TypeFor[func(int, client.Written, error)]():
+				args = append(args, reflect.MakeFunc(in, func([]reflect.Value) []reflect.Value { return nil }))
 			default:
 				args = append(args, reflect.Zero(in))
 			}
