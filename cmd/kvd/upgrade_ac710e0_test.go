@@ -26,7 +26,7 @@ import (
 // read may be stale, and each increment must count exactly once.
 func TestUpgradeFromAC710E0(t *testing.T) {
 	if *budget == 0 {
-		t.Skip("builds a release and takes about a minute; set -budget=1s to run it")
+		t.Skip("builds a release and takes minutes; set -budget=1s to run it")
 	}
 	t.Parallel()
 	binaries := releasedBinaries(t, "ac710e0", "kvd", "kvbench")
