@@ -138,10 +138,11 @@ func TestClusterWithColdData(t *testing.T) {
 		before, readsBefore := requests(), l.nodes[0].Counts().Looked
 		for _, n := range l.nodes { // forces a read before each write
 			n.mu.Lock()
-			for _, link := range n.core.env.Links {
-				link.InSync = ring.PartitionSet{}
+			for id := range n.core.env.Links {
+				n.core.env.Link(id).InSync = ring.PartitionSet{}
 			}
 			n.mu.Unlock()
+			n.step(Event{Kind: EventTick}) // publishes the change to the data shards
 		}
 		for i := 100; i < 200; i++ {
 			if err := put(i); err != nil {

@@ -41,6 +41,15 @@ func (t *T) release() {
 
 func (t *T) acquire() { t.other.Lock() }
 
+func (t *T) flag() {
+	locked := t.mu.TryLock()
+	work() // want: p.T.mu
+	if locked {
+		t.mu.Unlock()
+	}
+	work() // want:
+}
+
 func work() bool { return true }
 `
 

@@ -167,6 +167,12 @@ func (w *walk) statement(stmt ast.Stmt, s state) state {
 	case *ast.IfStmt:
 		s = w.calls(stmt.Init, s)
 		then, otherwise := w.calls(stmt.Cond, s), s // a TryLock succeeds in one branch
+		if _, isFlag := stmt.Cond.(*ast.Ident); isFlag && stmt.Else == nil {
+			// As in "if locked { mu.Unlock() }", where the other branch does not hold the lock.
+			if after := w.block(stmt.Body.List, s); after != nil {
+				return after
+			}
+		}
 		if not, ok := stmt.Cond.(*ast.UnaryExpr); ok && not.Op == token.NOT {
 			then, otherwise = otherwise, then
 		}
