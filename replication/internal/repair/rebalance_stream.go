@@ -66,6 +66,7 @@ func (in *Incoming) isNew(part ring.Partition) bool {
 const (
 	sourceRetryPause = 250 * time.Millisecond
 	failedPause      = 2 * time.Second
+	startupWait      = time.Second // for the members to connect to this node
 )
 
 // tick starts streams up to the concurrency limit.
@@ -77,6 +78,12 @@ func (in *Incoming) tick() {
 		in.todo, in.waiting, in.next = append(in.todo, in.waiting...), nil, env.Never
 	}
 	in.next = min(in.next, in.streams.tickIngest(len(in.todo) > 0))
+	// A member reports once it has connected to this node. Until then its pages would be lost, and
+	// this node could not tell whether it may ingest.
+	if len(in.todo) > 0 && in.env.Now.Since < startupWait && !in.reports.AllSupport(0) {
+		in.next = min(in.next, startupWait)
+		return
+	}
 	if len(in.pulls) == 0 {
 		in.more = 0
 	}

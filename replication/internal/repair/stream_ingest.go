@@ -9,6 +9,9 @@ import (
 	"kvd/replication/ring"
 )
 
+// maxGapWait limits how long an ingestion waits for a page that would close a gap in its key range.
+const maxGapWait = 100 * time.Millisecond
+
 // ingestQueue collects the pages of partitions that are new to this node, and stores them as
 // SSTables with one WorkIngest at a time. An ingestion costs several syncs and a flush, and a
 // partition may be small, so one ingestion covers many streams.
@@ -78,9 +81,10 @@ func (st *Streams) tickIngest(hasMore bool) time.Duration {
 	if !st.isQueueFull() && st.env.Now.Since < q.due && (hasMore || len(st.filling) > 0) {
 		return q.due
 	}
-	pages, size := q.take(st.filling, st.env.Now.Since < q.due)
+	first := st.firstIncomplete()
+	pages, size := q.take(first, st.env.Now.Since < q.due)
 	if len(pages) == 0 {
-		return q.due
+		return min(q.due, first.progress+maxGapWait)
 	}
 	least := q.limits.Least
 	if st.restartQueue(); size >= least && st.mayIngest() {
@@ -98,15 +102,24 @@ func (st *Streams) tickIngest(hasMore bool) time.Duration {
 	return q.due
 }
 
+// firstIncomplete returns the stream of the lowest partition that lacks pages, or nil. It ignores
+// streams that are not progressing, so that a lost message or a slow sender delays no other stream.
+func (st *Streams) firstIncomplete() (first *pullOp) {
+	for _, p := range st.filling {
+		if st.env.Now.Since < p.progress+maxGapWait && (first == nil || p.part < first.part) {
+			first = p
+		}
+	}
+	return first
+}
+
 // take removes and returns the pages to store next. So that the tables of consecutive ingestions do
 // not overlap, it prefers to keep the partitions from the first incomplete one on. If that would
 // keep most pages, it takes them all, or none if it may wait for a page that is on its way.
-func (q *ingestQueue) take(filling []*pullOp, mayWait bool) (pages []*replica.Work, size int) {
+func (q *ingestQueue) take(incomplete *pullOp, mayWait bool) (pages []*replica.Work, size int) {
 	first, isAwaited := ring.Partition(ring.Partitions), false
-	for _, p := range filling {
-		if p.part < first {
-			first, isAwaited = p.part, p.awaits
-		}
+	if incomplete != nil {
+		first, isAwaited = incomplete.part, incomplete.awaits
 	}
 	for _, page := range q.pages {
 		if page.Part < first {

@@ -1,0 +1,38 @@
+package repair
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+)
+
+func TestIngestionAvoidsGapsButNotForStalledStream(t *testing.T) {
+	const now = time.Minute
+	for name, c := range map[string]struct {
+		incomplete pullOp
+		want       []ring.Partition
+	}{
+		"keeps the end":    {pullOp{part: 4, progress: now, awaits: true}, []ring.Partition{3, 1, 2}},
+		"awaits a page":    {pullOp{part: 2, progress: now, awaits: true}, nil},
+		"a paused stream":  {pullOp{part: 2, progress: now}, []ring.Partition{3, 1, 5, 2}},
+		"a stalled stream": {pullOp{part: 2, progress: now - maxGapWait, awaits: true}, []ring.Partition{3, 1, 5, 2}},
+	} {
+		st := Streams{env: &env.Env{Now: env.Instant{Since: now}}, filling: []*pullOp{&c.incomplete}}
+		for _, part := range []ring.Partition{3, 1, 5, 2} {
+			st.queue.pages = append(st.queue.pages, queuedPage{&replica.Work{Part: part}, 10})
+			st.queue.bytes += 10
+		}
+		pages, size := st.queue.take(st.firstIncomplete(), true)
+		var got []ring.Partition
+		for _, page := range pages {
+			got = append(got, page.Part)
+		}
+		if !slices.Equal(got, c.want) || size != 10*len(got) || st.queue.bytes != 10*len(st.queue.pages) {
+			t.Errorf("%s: took %v with %d bytes and kept %d bytes, want %v", name, got, size, st.queue.bytes, c.want)
+		}
+	}
+}
