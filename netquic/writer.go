@@ -97,6 +97,9 @@ func (w *groupWriter) run() error {
 		}
 		if cap(batch) <= retainBufferBytes {
 			w.spare = batch
+		} else {
+			large := batch[:0]
+			largeBuffers.Put(&large)
 		}
 	}
 }
@@ -228,9 +231,23 @@ func (w *groupWriter) tryTyped(kind byte, msg []byte, budget int, t MessageType,
 	if w.state != writerOpen || held > 0 && held+messageBytes+len(msg) > budget {
 		return false
 	}
-	w.out = appendMessage(w.out, kind, msg)
+	w.out = appendMessage(growLarge(w.out, messageBytes+len(msg)), kind, msg)
 	w.queuedLocked(t, id)
 	return true
+}
+
+// largeBuffers recycles the buffers that are too large for a writer to keep. A bulk transfer would
+// otherwise allocate every byte about twice.
+var largeBuffers sync.Pool // of *[]byte
+
+// growLarge moves b to a recycled buffer if n more bytes do not fit and make it large.
+func growLarge(b []byte, n int) []byte {
+	if need := len(b) + n; need > cap(b) && need > retainBufferBytes/2 {
+		if large, ok := largeBuffers.Get().(*[]byte); ok && cap(*large) >= need {
+			return append(*large, b...)
+		}
+	}
+	return b
 }
 
 // queued returns the number of bytes that are queued or being written.

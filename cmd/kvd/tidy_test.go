@@ -67,7 +67,7 @@ var imports = map[string][]string{
 		"kvd/lsm/internal/filecache",
 		"kvd/lsm/internal/scrubplan", "kvd/lsm/internal/staging",
 	},
-	"lsm/ingest": {"kvd/lsm/internal/datadir", "kvd/lsm/kv", "kvd/lsm/vfs", "kvd/sstable"},
+	"lsm/ingest": {"kvd/lsm/internal/datadir", "kvd/lsm/internal/staging", "kvd/lsm/kv", "kvd/lsm/vfs", "kvd/sstable"},
 	"lsm/internal/staging": {
 		"kvd/compaction", "kvd/lsm/internal/datadir", "kvd/lsm/internal/manifest", "kvd/lsm/kv",
 		"kvd/lsm/vfs", "kvd/sstable",

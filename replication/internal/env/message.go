@@ -374,6 +374,7 @@ func (d *decoder) entries(kind Kind, part ring.Partition) (all []replica.Entry) 
 			d.Fail("too many entries")
 			return nil
 		}
+		left := len(d.Rest)
 		e := replica.Entry{Part: part, Key: d.objectKey()}
 		if kind.hasObjects() {
 			e.Object = d.Field()
@@ -382,6 +383,9 @@ func (d *decoder) entries(kind Kind, part ring.Partition) (all []replica.Entry) 
 		}
 		if kind == MsgWrite && ring.PartitionOf(e.Key) != part {
 			d.Fail("batch spans several partitions")
+		}
+		if all == nil && d.Reason == "" { // assume that the entries have about the same size
+			all = make([]replica.Entry, 0, min(left/(left-len(d.Rest))*9/8, 256))
 		}
 		all = append(all, e)
 	}

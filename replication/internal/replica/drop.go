@@ -78,7 +78,11 @@ func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 			return false, err
 		}
 	}
-	r.trees.deleteStored(&b, w.Part)
+	if tree := TreeKey(w.Part); b.Len() > 0 { // cheaper than a deletion per leaf
+		b.DeleteRange(tree, PrefixEnd(tree))
+	} else { // range tombstones would change the format of an empty database
+		r.trees.deleteStored(&b, w.Part)
+	}
 	b.Put(DroppedKey(w.Part), binary.BigEndian.AppendUint64(nil, w.Stamp))
 	p.dropped = w.Stamp
 	return true, r.trees.applyAndDiscard(w.Part, &b)
