@@ -89,6 +89,7 @@ func canAllWait(all []*Work, self ring.NodeID) bool {
 }
 
 func (s *syncer) loop(ctx context.Context) {
+	procs.AllowAsync() // a member has its peers' messages to handle during a sync
 	var batch []*Work
 	var events []Event
 	var others procs.Gatherer

@@ -1,0 +1,27 @@
+package wal
+
+// durableWriter is a File that can write and sync a range in one operation, such as a file of
+// package vfs. If done is false, the caller must use WriteAt and Sync instead.
+type durableWriter interface {
+	TryWriteDurably(p []byte, off int64) (done bool, err error)
+}
+
+// writeFrame writes a frame at the current offset of its segment. If the group needs a sync and the
+// frame is all that the sync would have to cover, it tries to do both in one operation.
+func (s *segment) writeFrame(g *group, frame []byte) error {
+	// The first sync also covers what the creator of the file has written. Beyond the prewritten
+	// range, the sync has to cover the next step of prewriting.
+	isAlone := g.sync && len(g.parts) == 1 && s == g.seg && s.hasSynced && !s.dirty &&
+		s.initialized <= s.prewritten
+	if f, ok := s.file.(durableWriter); ok && isAlone {
+		if done, err := f.TryWriteDurably(frame, s.off); done {
+			if err == nil {
+				g.syncs++
+			}
+			return err
+		}
+	}
+	s.dirty = true
+	_, err := s.file.WriteAt(frame, s.off)
+	return err
+}
