@@ -57,7 +57,7 @@ func newPollingSocket(d *datagramSocket) *pollingSocket {
 func (s *pollingSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 	start := time.Now()
 	s.in.prepare(ms, flags)
-	if s.expected.soon() && procs.Idle() && !s.backoff.skip() {
+	if s.expected.soon() && procs.Idle() && !procs.InAsync() && !s.backoff.skip() {
 		if s.poll(start) {
 			s.backoff.increase()
 		} else {
@@ -72,7 +72,7 @@ func (s *pollingSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 // poll spins until a read has a result, maxPoll has passed, or another thread needs the CPU. It
 // returns true in the last case.
 func (s *pollingSocket) poll(start time.Time) (crowded bool) {
-	for now := start; now.Sub(start) < maxPoll && !crowded; {
+	for now := start; now.Sub(start) < maxPoll && !crowded && !procs.InAsync(); {
 		// raw.Read honors the read deadline, which quic-go sets to stop reading even while packets
 		// keep arriving.
 		if s.raw.Read(s.tryReceive) != nil || s.in.ready {

@@ -33,7 +33,8 @@ func TestSyncWithDurableWritesCoversAllEarlierWrites(t *testing.T) {
 		rng := rand.New(rand.NewPCG(seed, 1))
 		var files []*durableFile
 		next := func() (File, Header) {
-			f, h := &durableFile{rng: rng}, Header{Segment: uint64(len(files) + 1), Nonce: seed, PrewriteBytes: 16 << 10}
+			f := &durableFile{rng: rng}
+			h := Header{Segment: uint64(len(files) + 1), Nonce: seed, PrewriteBytes: 16 << 10}
 			h.Prewritten = int64(rng.IntN(2)) * 32 << 10
 			_, _ = f.WriteAt(bytes.Repeat([]byte{1}, HeaderBytes), 0) // its creator has not synced it
 			files = append(files, f)

@@ -41,6 +41,7 @@ type segment struct {
 	prewritten  int64 // end of the range that is allocated and written
 	end         Pos   // position after the last record; set after rotation
 	dirty       bool  // written since the last sync
+	hasSynced   bool  // Sync has been called
 }
 
 func newSegment(f File, h Header) *segment {
@@ -289,11 +290,10 @@ func (w *Writer) writePart(g *group, p *part) error {
 		p.buf = append(p.buf, zeros[:s.initialized-next]...)
 		g.padding += uint64(s.initialized - next)
 	}
-	if _, err := s.file.WriteAt(p.buf[contextBytes:], s.off); err != nil {
+	if err := s.writeFrame(g, p.buf[contextBytes:]); err != nil {
 		return fmt.Errorf("write log segment %d: %w", s.Segment, err)
 	}
 	s.off = next
-	s.dirty = true
 	g.frames++
 	g.bytes += uint64(frame)
 	if g.sync && !p.seals && frame <= maxPrewriteFrame {
@@ -342,7 +342,7 @@ func (s *segment) sync(g *group) error {
 	if err := s.file.Sync(); err != nil {
 		return fmt.Errorf("sync log segment %d: %w", s.Segment, err)
 	}
-	s.dirty = false
+	s.dirty, s.hasSynced = false, true
 	g.syncs++
 	return nil
 }

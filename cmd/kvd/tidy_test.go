@@ -41,7 +41,7 @@ var imports = map[string][]string{
 	"compaction":       {"golang.org/x/sync/errgroup", "kvd/lsm/procs", "kvd/sstable"},
 	"lsm/kv":           {},
 	"lsm/procs":        {},
-	"lsm/vfs":          {"golang.org/x/sys/unix"},
+	"lsm/vfs":          {"golang.org/x/sys/unix", "kvd/lsm/internal/uring", "kvd/lsm/procs"},
 	"lsm/backup": {
 		"golang.org/x/sync/errgroup", "kvd/lsm", "kvd/lsm/internal/opened", "kvd/lsm/tier",
 		"kvd/lsm/vfs", "kvd/sstable",
@@ -100,6 +100,7 @@ var imports = map[string][]string{
 	"lsm/internal/overlay":   {"kvd/lsm/kv", "kvd/sstable"},
 	"lsm/internal/sequence":  {"kvd/sstable"},
 	"lsm/internal/txn":       {"kvd/lsm/kv", "kvd/sstable"},
+	"lsm/internal/uring":     {"golang.org/x/sys/unix"},
 	"lsm/internal/walfile": {
 		"kvd/lsm/internal/datadir", "kvd/lsm/kv", "kvd/lsm/vfs", "kvd/sstable", "kvd/wal",
 	},
@@ -126,6 +127,7 @@ var imports = map[string][]string{
 		"kvd/replication/wire",
 	},
 	"replication/internal/quorum": {
+		"github.com/cespare/xxhash/v2",
 		"kvd/lsm", "kvd/replication/internal/env", "kvd/replication/internal/gossip",
 		"kvd/replication/internal/replica", "kvd/replication/ring", "kvd/replication/version",
 		"kvd/replication/wire",
@@ -502,11 +504,12 @@ func TestTidyClock(t *testing.T) {
 }
 
 // TestTidyMmap: no file is mapped into memory, where a full or broken disk would be a fault that
-// kills the process instead of an error. Memtables and cache are mapped, without a file.
+// kills the process instead of an error. Memtables and cache are mapped, without a file, and so are the
+// queues of io_uring, which are kernel memory.
 func TestTidyMmap(t *testing.T) {
 	mapped := 0
 	for _, s := range sources(t) {
-		if s.isTest || strings.HasPrefix(s.path, "bench/peers/") {
+		if s.isTest || strings.HasPrefix(s.path, "bench/peers/") || s.path == "lsm/internal/uring/ring_linux.go" {
 			continue
 		}
 		calls := strings.Count(s.text, "Mmap(") + strings.Count(s.text, "MmapPtr(") +

@@ -12,8 +12,8 @@ import (
 // everything if the Scratch is nil.
 //
 // A Scratch is recycled when its Work and the operation that has retained it, if any, have both
-// released it. Until then the Result of the Work is valid. A program that drives a Core itself never
-// releases a Work, and may therefore keep its Result.
+// released it. Until then the Result of the Work is valid. A program that drives a Core itself
+// never releases a Work, and may therefore keep its Result.
 //
 // The functions in this file are not methods of Work, because Work is part of the public API.
 type Scratch struct {
