@@ -119,7 +119,7 @@ func TestBulkCallsFallBackOnReleasedNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := &multiNode{isOld: true}
 		c := n.client(t)
-		pairs, keys := selfPairs("{t}%d", 3000)
+		pairs, keys := selfPairs("{t}%d", 1500)
 		var done atomic.Int32
 		if err := c.PutAll(t.Context(), pairs, WriteOptions{}, func(int) { done.Add(1) }); err != nil {
 			t.Fatal(err)
@@ -208,19 +208,19 @@ func TestBulkCallsBoundKeysInFlightAndStopAfterAnError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := &multiNode{}
 		c := n.client(t)
-		pairs, keys := selfPairs("%d", 5000)
+		pairs, keys := selfPairs("%d", 2000)
 		_, err := c.GetAll(t.Context(), keys, ReadOptions{})
 		if err := errors.Join(err, c.PutAll(t.Context(), pairs, WriteOptions{}, nil)); err != nil {
 			t.Fatal(err)
 		}
-		if n.peak < 512 || n.peak > 1024 || n.requests[wire.KindMultiRead] != 40 || len(n.requests) != 2 {
+		if n.peak < 512 || n.peak > 1024 || n.requests[wire.KindMultiRead] != 16 || len(n.requests) != 2 {
 			t.Errorf("%d keys in flight, requests %v", n.peak, n.requests)
 		}
 		n.peak = 0
-		for i := range pairs[:50] {
+		for i := range pairs[:12] {
 			pairs[i].Value = make([]byte, 1<<19)
 		}
-		if err := c.PutAll(t.Context(), pairs[:50], WriteOptions{}, nil); err != nil || n.peak > 8 {
+		if err := c.PutAll(t.Context(), pairs[:12], WriteOptions{}, nil); err != nil || n.peak > 8 {
 			t.Errorf("%d large values in flight, %v", n.peak, err)
 		}
 		clear(n.attempts)

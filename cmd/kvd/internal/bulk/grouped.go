@@ -23,9 +23,9 @@ const groupedChunkBytes = 12 << 20
 // groupedLoader imports pairs into a cluster. It collects them in chunks and writes each chunk in
 // the order of the partitions, because a cluster replicates the pairs of one partition together.
 //
-// A chunk is written while the next is being read, and grows until the previous one is complete, so
-// slow input is not held back. Within a chunk, only the last pair of each key is written. Chunks
-// never overlap in time, so the last pair with a given key wins.
+// A chunk is written while the next is being read. The next one ends with the first pair that
+// arrives after that write, so slow input makes small chunks. Within a chunk, only the last pair of
+// each key is written. Chunks never overlap in time, so the last pair with a given key wins.
 type groupedLoader struct {
 	im      *Importer
 	chunk   *groupedChunk

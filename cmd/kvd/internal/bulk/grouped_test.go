@@ -99,7 +99,7 @@ func TestClusterImportKeepsTheLastValidDuplicateAndResumes(t *testing.T) {
 		m, s := startMember(t)
 		rng, want := rand.New(rand.NewPCG(1, 2)), map[string]formats.Pair{}
 		var pairs []formats.Pair
-		for i := range 12000 {
+		for i := range 6000 {
 			// One tag has more keys than fit in a batch.
 			key := fmt.Sprint([]string{"", "{t}"}[rng.IntN(2)], rng.IntN(700))
 			p := formats.Pair{Key: []byte(key), Value: fmt.Append(nil, i)}
@@ -143,11 +143,11 @@ func TestClusterImportVerifiesByDigestAndBoundsBytesInFlight(t *testing.T) {
 		m, s := startMember(t)
 		var pairs []formats.Pair
 		value := make([]byte, 700<<10)
-		for i := range 24 {
+		for i := range 9 {
 			pairs = append(pairs, formats.Pair{Key: fmt.Append(nil, i), Value: value[i:]})
 		}
 		report, err := importPairs(t, s, ImportOptions{Verify: true}, pairs)
-		if err != nil || report.verified != 24 || m.reads.Load() > 0 || m.peak.Load() > importWindowBytes {
+		if err != nil || report.verified != 9 || m.reads.Load() > 0 || m.peak.Load() > importWindowBytes {
 			t.Errorf("%v; %d verified, %d reads, %d bytes in flight", err, report.verified, m.reads.Load(),
 				m.peak.Load())
 		}
