@@ -49,8 +49,9 @@ type moveStory struct {
 	streamed objects
 	seq      uint64
 
-	mu   sync.Mutex
-	live objects // the live writes that are durable
+	mu        sync.Mutex
+	live      objects // the live writes that are durable
+	isWriting bool    // the disk may have a write that live lacks
 }
 
 const storyKeys = 12
@@ -129,11 +130,14 @@ func (s *moveStory) writeLive() {
 	w := &Work{Kind: WorkMerge, Part: part, Stamp: 1, Key: key, Object: s.write(99, seen)}
 	hook := s.hook.Swap(nil) // faults and crashes concern the ingestion
 	defer s.hook.Store(hook)
+	s.mu.Lock()
+	s.isWriting = true
+	s.mu.Unlock()
 	s.r.Do(w)
 	must(s.t, errors.Join(w.Result.Err, s.r.Store().Sync(lsm.Sync)))
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.live = s.live.with(objects{name: w.Object})
+	s.live, s.isWriting = s.live.with(objects{name: w.Object}), false
 }
 
 // ingest ingests the pages, and calls between in the steps in which no partition is locked.
@@ -283,7 +287,7 @@ func TestIngestedMoveCrashesAnywhere(t *testing.T) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		for _, mode := range []vfs.CrashMode{vfs.KeepAll, vfs.KeepNone, vfs.CrashModes[rng.IntN(len(vfs.CrashModes))]} {
-			if op.Kind.Writes() {
+			if op.Kind.Writes() && !s.isWriting {
 				images = append(images, image{fmt.Sprint(mode, " before ", op), s.disk.Crash(rng, mode), s.live})
 			}
 		}

@@ -28,8 +28,9 @@ type chunkStory struct {
 	s    *Store
 	keys int
 
-	mu    sync.Mutex
-	model map[string]string // the durable pairs; replaced by each write
+	mu        sync.Mutex
+	model     map[string]string // the durable pairs; replaced by each write
+	isWriting bool              // the disk may have a write that model lacks
 }
 
 func must(t *testing.T, err error) {
@@ -62,7 +63,9 @@ func newChunkStory(t *testing.T, keys int) *chunkStory {
 
 // write durably puts or deletes n random keys, some of which are versioned.
 func (c *chunkStory) write(n int) {
-	defer c.hook.Store(c.hook.Swap(nil))
+	c.mu.Lock()
+	c.isWriting = true
+	c.mu.Unlock()
 	var b lsm.Batch
 	model := maps.Clone(c.model)
 	for range n {
@@ -78,7 +81,7 @@ func (c *chunkStory) write(n int) {
 	must(c.t, c.s.Apply(&b, lsm.Sync))
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.model = model
+	c.model, c.isWriting = model, false
 }
 
 // checkCopies checks that exactly the keys up to the cursor have copies, with the values of model.
@@ -117,7 +120,7 @@ func TestIngestedConversionCrashesAnywhere(t *testing.T) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		for _, mode := range []vfs.CrashMode{vfs.KeepAll, vfs.CrashModes[rng.IntN(len(vfs.CrashModes))]} {
-			if op.Kind.Writes() {
+			if op.Kind.Writes() && !c.isWriting {
 				images = append(images, image{fmt.Sprint(mode, " before ", op), c.disk.Crash(rng, mode), c.model})
 			}
 		}
