@@ -14,7 +14,8 @@ import (
 
 // startWithSlowDisk starts a server whose fsync and fdatasync calls each wait for delay before the
 // kernel executes them, and counts those calls. A seccomp filter reports the calls to this process
-// (seccomp_unotify(2), Linux 5.5). That needs no privileges and no support in the server.
+// (seccomp_unotify(2), Linux 5.5). That needs no privileges and no support in the server. The
+// filter rejects io_uring, whose syncs it cannot delay, so that kvd falls back to fdatasync.
 func (g *group) startWithSlowDisk(name string, cmd *exec.Cmd, delay time.Duration,
 	count *atomic.Int64) (p *process, err error) {
 	started := make(chan struct{})
@@ -42,6 +43,8 @@ func (g *group) startWithSlowDisk(name string, cmd *exec.Cmd, delay time.Duratio
 func reportSyncs() (int, error) {
 	filter := []unix.SockFilter{
 		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, K: 0}, // the number of the system call
+		{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: unix.SYS_IO_URING_SETUP, Jf: 1},
+		{Code: unix.BPF_RET | unix.BPF_K, K: unix.SECCOMP_RET_ERRNO | uint32(unix.EPERM)},
 		{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: unix.SYS_FDATASYNC, Jt: 2},
 		{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: unix.SYS_FSYNC, Jt: 1},
 		{Code: unix.BPF_RET | unix.BPF_K, K: unix.SECCOMP_RET_ALLOW},
