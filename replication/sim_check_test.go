@@ -110,7 +110,7 @@ func (k *checker) afterWork(n *simNode, w *Work, old []version.Object) {
 func (k *checker) recordWrite(n *simNode, w, one *Work, old version.Object) *issuedWrite {
 	key := string(one.Key)
 	actor := version.MakeActor(n.id.Number(), n.replica.Incarnation())
-	x := &issuedWrite{key: key, made: k.sim.net.Now(), place: n.core.env.Place,
+	x := &issuedWrite{key: key, made: k.sim.net.Now(), place: n.core.shards[w.Shard].env.Place,
 		tombstone: one.Tombstone, value: string(one.Value), stamp: one.Result.Object.MaxStamp(),
 		expires: one.Expires, fromDeadNode: n.lost, hintTargets: map[ring.NodeID][]uint32{}}
 	for _, d := range one.Result.Object.Clock {
