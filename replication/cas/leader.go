@@ -218,6 +218,8 @@ func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 	// The acceptor missed phase 1 and still has an earlier promise.
 	case m.Verdict == Later:
 		l.send(Send{Message: Message{Kind: Promise, Holder: l.Holder}, To: from})
+	// The promise was requested by a recovery or an earlier incarnation of this node.
+	case m.Kind == Promised && m.Holder != l.Holder:
 	case m.Kind == Promised:
 		l.handlePromised(from, m, now)
 	case m.Kind == Confirmed:

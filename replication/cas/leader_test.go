@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"kvd/replication/ring"
+	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
@@ -43,6 +44,31 @@ func TestCancelledWriteLeavesNoValue(t *testing.T) {
 	for i := range recs {
 		if recs[i].Exists() {
 			t.Errorf("owner %d has a value that nobody wrote: %+v", i, recs[i])
+		}
+	}
+}
+
+// A node whose acceptor has recovered may try to lead the round that the recovery closed. Delayed
+// responses to the recovery are not promises to the leader. If it counted them, it would propose in
+// a round that must have no proposals. Promises to an earlier incarnation do not count either.
+func TestPromiseToAnotherHolderDoesNotElectLeader(t *testing.T) {
+	for _, other := range []version.Actor{Closed, 8} {
+		l := Lead{Holder: 7, Enough: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
+		l.Begin(4)
+		l.Add(keyNames[0], &Request{Make: wire.Change{Value: []byte("v")}}, 0)
+		l.Drained()
+		promise := func(holder version.Actor) {
+			for _, from := range names[:2] {
+				acceptor := Pledge{Whole: true}
+				resp, _, _ := acceptor.Answer(&Message{Kind: Promise, Round: l.Round, Holder: holder}, Record{})
+				l.Take(from, &resp, 0)
+			}
+		}
+		if promise(other); l.IsLeading || len(l.Sends) > 0 {
+			t.Errorf("after promises to %d: leading %v, sends %+v", other, l.IsLeading, l.Sends)
+		}
+		if promise(l.Holder); !l.IsLeading {
+			t.Error("promises to the leader were not counted")
 		}
 	}
 }

@@ -129,7 +129,7 @@ func (o *acceptorRecoveryOp) closed(e *env.Env, from ring.NodeID, m *cas.Message
 	o.heard = max(o.heard, m.Last)
 	switch {
 	case m.Round != o.cover.Round || m.Kind != cas.Promised || o.hasSources:
-	case m.Verdict == cas.Done:
+	case m.Verdict == cas.Done && m.Holder == cas.Closed: // otherwise a leader has requested it
 		o.cover.HasClosed(from, m.IsVote)
 		o.check(e)
 	case m.Verdict == cas.Later: // two recoveries may share a round, but not with a leader
