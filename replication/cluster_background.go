@@ -38,7 +38,9 @@ func backgroundClass(w *Work) (class background.Class, isBackground bool) {
 	switch w.For {
 	case env.ForPull:
 		return background.Transfer, true
-	case env.ForSync, env.ForHandoff, env.ForRetarget, env.ForRelist, env.ForLeaving:
+	case env.ForHandoff:
+		return background.Handoff, true
+	case env.ForSync, env.ForRetarget, env.ForRelist, env.ForLeaving:
 		return background.Repair, true
 	case env.ForExpiry:
 		if w.Due.IsOverdue() {

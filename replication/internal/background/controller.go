@@ -13,7 +13,8 @@ type Class int
 
 const (
 	Transfer Class = iota // streaming of partitions, which has a guaranteed minimum rate
-	Repair                // anti-entropy, hinted handoff and the cleanup after a move
+	Repair                // anti-entropy and the cleanup after a move
+	Handoff               // hinted handoff, whose small jobs must not wait for scans of partitions
 	Reclaim               // expiry and tombstone garbage collection, which are not urgent
 	Overdue               // expiry that has fallen behind, and would let the disk fill up
 	classes
@@ -25,7 +26,7 @@ const (
 	initialShare = 0.4  // at the start of a job
 	maxFraction  = 0.75 // of the processors, while there are requests
 	reclaimShare = 0.2  // upper bound for Reclaim
-	repairShare  = 0.1  // lower bound for Repair
+	repairShare  = 0.1  // lower bound for Repair, and for Handoff
 	overdueShare = 0.5  // lower bound for Overdue
 	quietShare   = 0.02 // less work than this is assumed not to affect requests
 )
@@ -209,7 +210,8 @@ func (c *controller) divide(minRate, most float64) limits {
 		l.share[class], l.guaranteed[class] = c.share/sharers, minShare/sharers
 	}
 	l.share[Reclaim] = min(l.share[Reclaim], reclaimShare)
-	l.guaranteed[Repair], l.guaranteed[Overdue] = repairShare, overdueShare
+	l.guaranteed[Repair], l.guaranteed[Handoff] = repairShare, repairShare
+	l.guaranteed[Overdue] = overdueShare
 	needed := c.cost * (rateMargin*minRate + c.deficit/catchUpSeconds)
 	l.guaranteed[Transfer] = max(l.guaranteed[Transfer], min(needed, most/maxFraction))
 	for class := range classes {

@@ -46,7 +46,7 @@ const (
 )
 
 // workers is the number of goroutines of each class. Several let disk reads overlap.
-var workers = [classes]int{Transfer: 4, Repair: 8, Reclaim: 4, Overdue: 1}
+var workers = [classes]int{Transfer: 4, Repair: 8, Handoff: 4, Reclaim: 4, Overdue: 1}
 
 // New returns a scheduler. It starts no goroutines.
 func New(sources Sources) *Scheduler {

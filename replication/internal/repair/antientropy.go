@@ -40,6 +40,8 @@ type AntiEntropy struct {
 	retry   time.Duration
 	peer    int // index in Members of the last round's peer
 	round   *syncRound
+	timeout syncTimeout
+	scanned time.Duration                   // when a round last asked for the scan of a partition
 	differs map[peerPartition]time.Duration // since when a busy partition has differed
 	resume  map[peerPartition][]byte        // key after which the next comparison starts
 }
@@ -65,7 +67,6 @@ const (
 	corruptRetry        = time.Minute
 	handoffStallTimeout = 30 * time.Second // then anti-entropy runs despite pending hints
 	SyncParallel        = 8                // partitions compared concurrently
-	syncTimeout         = 5 * time.Second  // a round without progress is abandoned
 )
 
 func (ae *AntiEntropy) start() {
@@ -106,9 +107,10 @@ func (ae *AntiEntropy) tick() {
 		return
 	}
 	if r := ae.round; r != nil {
-		if ae.env.Now.Since < r.progress+syncTimeout {
+		if ae.env.Now.Since < r.progress+ae.timeout.duration() {
 			return
 		}
+		ae.timeout.abandoned(r.id)
 		ae.round = nil
 	}
 	for range ae.env.Place.Members {
@@ -181,12 +183,15 @@ func (ae *AntiEntropy) message(from ring.NodeID, m *env.Message) {
 	mine := ae.round != nil && ae.round.id == m.ID && ae.round.peer == from
 	if mine {
 		ae.round.progress = ae.env.Now.Since
+	} else if m.Kind == env.MsgDigests {
+		ae.timeout.arrivedLate(m.ID)
 	}
 	switch {
 	case m.Kind == env.MsgSummary && m.Flags&env.FlagReply == 0:
 		ae.compareSummary(from, m)
 	case m.Kind == env.MsgSummary && mine:
 		ae.env.Counts.SyncEqual++
+		ae.timeout.settle(ae.env.Now.Since - ae.scanned)
 		ae.env.Link(from).EqualAt = ae.env.Now.Since
 		ae.catchUp.foundEqual(from, ae.shared[from]...)
 		ae.round = nil
@@ -263,7 +268,7 @@ func (ae *AntiEntropy) continueRound() {
 		part := r.left[0]
 		r.left = r.left[1:]
 		t, _ := ae.env.Replica.Tree(part)
-		r.inFlight[part] = true
+		r.inFlight[part], ae.scanned = true, ae.env.Now.Since
 		ae.env.Send(r.peer, env.ClassBulk, &env.Message{Kind: env.MsgLeaves, ID: r.id, Part: part,
 			Key: ae.resume[peerPartition{r.peer, part}], Body: ring.AppendLeaves(nil, t.Leaves())})
 	}
@@ -430,8 +435,10 @@ func (ae *AntiEntropy) askDigests(from ring.NodeID, m *env.Message) {
 func (ae *AntiEntropy) compareDigests(w *replica.Work) {
 	r := ae.round
 	if r == nil || r.id != w.ID {
+		ae.timeout.arrivedLate(w.ID)
 		return
 	}
+	r.progress = ae.env.Now.Since
 	var send, want []replica.Entry
 	ours, theirs := w.Result.Entries, w.Entries
 	end := w.Upper // the last key that both pages cover; nil: everything

@@ -38,6 +38,7 @@ type targetHandoff struct {
 	next     time.Duration // earliest start of the next window
 	failed   bool          // a write of this window was rejected or lost
 	began    time.Duration // start of the window
+	acked    time.Duration // arrival of its latest acknowledgment
 	deleting int           // WorkHintDone in progress
 	progress time.Duration // when a hint was last deleted
 }
@@ -175,6 +176,7 @@ func (h *targetHandoff) WriteAcked(e *env.Env, from ring.NodeID, m *env.Message)
 	}
 	delete(h.inFlight, m.ID)
 	e.End(m.ID)
+	h.acked = e.Now.Since
 	if m.Ack == env.AckOK {
 		h.deleteHint(e, hint)
 	} else {
@@ -199,7 +201,7 @@ func (h *targetHandoff) windowDone(e *env.Env) {
 	case h.failed:
 		h.window = max(h.window/2, handoffWindowMin)
 		h.next = e.Now.Since + handoffPause
-	case e.Now.Since-h.began < handoffSoon:
+	case h.acked-h.began < handoffSoon: // the deletions are throttled, and therefore do not count
 		h.window = min(2*h.window, handoffWindowMax)
 	}
 	if !h.more {

@@ -19,8 +19,7 @@ import (
 //
 // The collector walks the tombstone index (see package replica) page by page. Each page is one
 // round of requests to all nodes, which is the first check for some of its tombstones and the
-// second for others. After a round, the collector pauses for a multiple of the round's duration. It
-// thus keeps up with deletes, but remains a small part of the cluster's load.
+// second for others. The scheduler of background work limits the load that the rounds cause.
 type TombstoneGC struct {
 	env *env.Env
 
@@ -29,7 +28,8 @@ type TombstoneGC struct {
 	allUp     time.Duration // since when all nodes have been up; negative if they are not
 	from      []byte        // index key of the next page; nil starts a new walk
 	walk      time.Duration // when the next walk may begin
-	began     time.Duration // start of the current page
+	began     time.Duration // start of the current round
+	page      int           // tombstones per round; reduced while rounds time out
 	busy      bool          // a page is being read
 	round     *collectRound
 }
@@ -46,6 +46,7 @@ type collectRound struct {
 
 const (
 	MaxCollectPage        = 1024 // tombstones per round
+	minCollectPage        = 16
 	collectTimeout        = 5 * time.Second
 	livenessCheckInterval = 200 * time.Millisecond
 	// collectPause separates rounds. Each round costs a message to every member and a sync on every
@@ -55,6 +56,7 @@ const (
 
 func (gc *TombstoneGC) start() {
 	gc.allUp, gc.next = -1, gc.env.Jitter(gc.env.Config.CollectInterval)
+	gc.page = MaxCollectPage
 	if gc.env.Off.Collect {
 		gc.next, gc.nextCheck = env.Never, env.Never
 	}
@@ -74,6 +76,7 @@ func (gc *TombstoneGC) tick() {
 		gc.allUp = gc.env.Now.Since
 	}
 	if gc.round != nil && gc.env.Now.Since >= gc.began+collectTimeout {
+		gc.page = max(gc.page/2, minCollectPage) // an owner may be throttled, or have a slow disk
 		gc.endCollectRound()
 	}
 	if gc.env.Now.Since < gc.next {
@@ -84,12 +87,12 @@ func (gc *TombstoneGC) tick() {
 		gc.env.Now.Since < gc.allUp+gc.env.Config.CollectGrace {
 		return
 	}
-	gc.busy, gc.began = true, gc.env.Now.Since
+	gc.busy = true
 	if gc.from == nil {
 		gc.walk = gc.next
 	}
 	gc.env.Do(&replica.Work{Kind: replica.WorkDeleted, For: env.ForCollect, Lower: gc.from,
-		Limit: MaxCollectPage, Earliest: gc.allUp,
+		Limit: gc.page, Earliest: gc.allUp,
 		Latest: gc.env.Now.Since - gc.env.Config.CollectGrace})
 }
 
@@ -155,7 +158,7 @@ func (gc *TombstoneGC) startCollectRound(w *replica.Work) {
 	}
 	r := &collectRound{id: gc.env.NewID(), part: w.Part, entries: w.Result.Entries,
 		agreed: make([]int, len(w.Result.Entries)), waiting: make(map[ring.NodeID]bool)}
-	gc.round = r
+	gc.round, gc.began = r, gc.env.Now.Since
 	for _, m := range gc.env.Place.Members {
 		if m.State == ring.Lost {
 			continue
@@ -247,6 +250,9 @@ func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 	}
 	if len(r.waiting) > 0 {
 		return
+	}
+	if len(r.entries) >= gc.page && gc.env.Now.Since < gc.began+collectTimeout/4 {
+		gc.page = min(2*gc.page, MaxCollectPage)
 	}
 	gc.endCollectRound()
 	gc.allAgreed(r)
