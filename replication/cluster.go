@@ -75,6 +75,8 @@ type Cluster struct {
 
 	background *background.Scheduler
 
+	peerBatches atomic.Uint32 // calls of HandlePeer; see syncAll
+
 	gone     chan error // see Gone
 	followed followed
 
@@ -338,9 +340,10 @@ func (c *Cluster) logLiveness(o gossip.Change) {
 // HandlePeer processes messages from a peer. It does not retain them.
 func (c *Cluster) HandlePeer(from string, msgs [][]byte) {
 	s := c.newStepping()
-	s.fromPeer = true
+	c.peerBatches.Add(1)
 	for _, msg := range msgs {
 		s.addMessage(ring.NodeID(from), msg)
+		c.runChunk(s)
 	}
 	c.drive(s)
 }
@@ -490,6 +493,7 @@ func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(res
 		case left > 0:
 			left -= min(left/20, 20*time.Millisecond) // respond before the client times out
 			s.addRequest(s.tokens[i], req, now.Sub(c.born)+left)
+			c.runChunk(s)
 		default:
 			if call, ok := c.calls.take(s.tokens[i]); ok {
 				c.answer([]answeredCall{

@@ -19,7 +19,8 @@ type stepping struct {
 	tokens   []uint64
 	answered []answeredCall
 	unsynced []*Work // visible, but not yet durable
-	fromPeer bool    // the events are messages from a peer
+	// peerBatches is the value of Cluster.peerBatches before the first event.
+	peerBatches uint32
 }
 
 func (c *Cluster) newStepping() *stepping {
@@ -29,12 +30,13 @@ func (c *Cluster) newStepping() *stepping {
 		s.batch = c.core.newBatch(&s.counts)
 		s.out.Recycles = true
 	}
+	s.peerBatches = c.peerBatches.Load()
 	return s
 }
 
 func (c *Cluster) release(s *stepping) {
 	clear(s.unsynced)
-	s.unsynced, s.fromPeer = s.unsynced[:0], false
+	s.unsynced = s.unsynced[:0]
 	c.steppings.Put(s)
 }
 
@@ -64,8 +66,23 @@ func (c *Cluster) drive(s *stepping) {
 	}
 	c.busy.Add(-1)
 	// Sync last: the core has seen all writes, and the peers work on theirs in parallel.
-	c.syncAll(s.unsynced, s.fromPeer)
+	c.syncAll(s.unsynced, s.peerBatches)
 	c.release(s)
+}
+
+// chunkInputs is the number of inputs whose state stays in the CPU caches through all their rounds.
+const chunkInputs = 32
+
+// runChunk processes the inputs of s once there are chunkInputs of them, if the process has one
+// processor. The transport cannot run meanwhile, so the messages of all chunks still share packets.
+// Their writes reach the syncer together, at the end of drive.
+func (c *Cluster) runChunk(s *stepping) {
+	if s.size < chunkInputs || cmp.Or(int(c.processors.Load()), procs.Now()) > 1 {
+		return
+	}
+	for s.pending != 0 {
+		c.round(s, allShards)
+	}
 }
 
 const allShards = 1<<env.Shards - 1

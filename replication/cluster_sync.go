@@ -16,10 +16,10 @@ import (
 // syncer implements group commit: one sync covers all Work that has arrived during the previous
 // one.
 //
-// A coordinator cannot respond before it hears from a peer, so the sync of its own writes is not
-// urgent until then. Under load, such writes wait for the next messages from any peer, and usually
-// share a sync with the writes among them. Other Work never waits: a fixed delay saves syncs too,
-// but gives no higher throughput.
+// Under load, a coordinator's own writes that also need a peer wait for the next messages from any
+// peer, and usually share a sync with the writes among them. This saves syncs, but can delay a
+// response by up to maxSyncDelay. Other Work never waits: a fixed delay saves syncs too, but gives
+// no higher throughput.
 type syncer struct {
 	c          *Cluster
 	durability lsm.Durability
@@ -42,9 +42,10 @@ func newSyncer(c *Cluster, d lsm.Durability) *syncer {
 	return &syncer{c: c, durability: d, wake: make(chan struct{}, 1)}
 }
 
-// syncAll passes Work that has become visible to the syncers. fromPeer is set if the caller has
-// just handled messages from a peer, which may be the acknowledgments of writes that are waiting.
-func (c *Cluster) syncAll(all []*Work, fromPeer bool) {
+// syncAll passes Work that has become visible to the syncers. peerBatches is the value of
+// Cluster.peerBatches when the caller began. If it has changed, nothing waits any longer: an
+// acknowledgment may have arrived, even for a write that reaches the syncer only now.
+func (c *Cluster) syncAll(all []*Work, peerBatches uint32) {
 	for len(all) > 0 {
 		d, n := all[0].Durability, 1
 		for n < len(all) && all[n].Durability == d {
@@ -53,7 +54,7 @@ func (c *Cluster) syncAll(all []*Work, fromPeer bool) {
 		c.synced[d].add(all[:n], false)
 		all = all[n:]
 	}
-	if fromPeer {
+	if c.peerBatches.Load() != peerBatches { // after add, so that no batch goes unnoticed
 		c.synced[lsm.Sync].add(nil, true)
 	}
 }

@@ -45,6 +45,10 @@ func TestSyncsOfQuorumWrites(t *testing.T) {
 			time.Sleep(maxSyncDelay)
 		})
 		round()
+		overtake := func(from int) { s.nodes[from].HandlePeer(string(s.place.Members[1].ID), nil) }
+		s.onSend.Store(&overtake)
+		expect("a message from a peer arrives before the writes reach the syncer", 1, func() { s.start(0, puts[0]) })
+		round()
 		one := steppedPut
 		one.Level = ring.One
 		expect("writes with W=1 under load", 1, func() { s.start(0, s.requests(one, 0)[0]) })

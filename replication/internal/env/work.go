@@ -24,6 +24,9 @@ func (*Env) Reuse(w *replica.Work) {
 				recycle(other)
 			}
 			recycle(w)
+		} else if w.For == ForPeerWrite && len(w.Others) == 0 {
+			// The acknowledgment needs neither key nor object, and the memory is still cached.
+			replica.ReleaseScratch(w)
 		}
 	case ForPaxos:
 		replica.ReusePaxosWork(w)

@@ -23,9 +23,9 @@ type Scratch struct {
 	bytes   [scratchBytes]byte
 }
 
-// scratchBytes holds a short key with its old and its new object for values of up to 1 KiB, and
-// keeps a Scratch within 4 KiB.
-const scratchBytes = 3000
+// scratchBytes holds a short key with its old and its new object for values of up to 1 KiB. It
+// keeps a Scratch out of the size class of 4 KiB, whose objects compete for the same cache sets.
+const scratchBytes = 2400
 
 var scratches = sync.Pool{New: func() any { return new(Scratch) }}
 

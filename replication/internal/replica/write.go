@@ -202,7 +202,7 @@ func (wr *writer) merge(w *Work) error {
 		}
 		x.Result.Object = next
 		if isSameVersion(&next, &x.Object) { // the usual case: it replaces the stored object
-			c.object = x.encoded
+			next, c.object = x.Object, x.encoded
 		}
 		c.digests = [2]uint64{c.oldDigest(), digestOf(&next, c.object)}
 		if c.digests[0] == c.digests[1] {
