@@ -5,7 +5,9 @@ import (
 	"cmp"
 	"context"
 	"encoding/binary"
+	"errors"
 	"slices"
+	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -23,22 +25,26 @@ const groupedChunkBytes = 12 << 20
 // groupedLoader imports pairs into a cluster. It collects them in chunks and writes each chunk in
 // the order of the partitions, because a cluster replicates the pairs of one partition together.
 //
-// A chunk is written while the next is being read. The next one ends with the first pair that
-// arrives after that write, so slow input makes small chunks. Within a chunk, only the last pair of
-// each key is written. Chunks never overlap in time, so the last pair with a given key wins.
+// A chunk is written while the next is being read, which ends with that write. Slow input therefore
+// makes small chunks, and no pair waits for further input. Within a chunk, only the last pair of
+// each key is written. Chunks never overlap in time, so the last pair with a given key wins. The
+// report counts the earlier pairs too, because it must not depend on the boundaries of the chunks.
 type groupedLoader struct {
-	im      *Importer
-	chunk   *groupedChunk
-	spare   *groupedChunk // is being written while loading is not nil
-	loading chan error    // receives the result of the chunk in progress; nil if there is none
+	im *Importer
+
+	mu         sync.Mutex
+	changed    sync.Cond
+	chunk      *groupedChunk // is being filled
+	isFinished bool          // the input has ended
+	err        error         // of the chunk that has failed
 }
 
 // groupedChunk holds pairs by partition, each in the order of the input. The pairs are encoded, so
 // that those of one batch are adjacent in memory, and the garbage collector need not scan them.
 type groupedChunk struct {
-	parts        [ring.Partitions][]byte
-	pairs, bytes int
-	order        []keyAt // reused by appendLatest
+	parts [ring.Partitions][]byte
+	bytes int
+	order []keyAt // reused by appendLatest
 }
 
 // keyAt is a key and the offset of its pair in the buffer of its partition.
@@ -54,13 +60,19 @@ func (c *groupedChunk) add(key, value []byte, end time.Time) {
 		millis = uint64(end.UnixMilli()) // positive, because the pair has not expired
 	}
 	*part = binary.AppendUvarint(fields.AppendField(fields.AppendField(*part, key), value), millis)
-	c.pairs++
 	c.bytes += len(*part) - before
+}
+
+// latestPair is the last pair of a key in a chunk.
+type latestPair struct {
+	replication.Pair
+	replaced [][]byte // the values of the earlier pairs
 }
 
 // appendLatest appends the last pair of each key of a partition to dst. The pairs are sorted by
 // key, and valid until reset.
-func (c *groupedChunk) appendLatest(dst []replication.Pair, part int) []replication.Pair {
+func (c *groupedChunk) appendLatest(dst []latestPair, part int) []latestPair {
+	var replaced [][]byte
 	encoded := c.parts[part]
 	c.order = c.order[:0]
 	for d := (fields.Decoder{Rest: encoded}); len(d.Rest) > 0; d.Uvarint() {
@@ -71,12 +83,13 @@ func (c *groupedChunk) appendLatest(dst []replication.Pair, part int) []replicat
 		return cmp.Or(bytes.Compare(a.key, b.key), a.offset-b.offset)
 	})
 	for i, k := range c.order {
+		d := fields.Decoder{Rest: encoded[k.offset:]}
+		p := replication.Pair{Key: d.Field(), Value: d.Field(), Expires: TimeOf(d.Uvarint())}
 		if i+1 < len(c.order) && bytes.Equal(k.key, c.order[i+1].key) {
+			replaced = append(replaced, p.Value)
 			continue
 		}
-		d := fields.Decoder{Rest: encoded[k.offset:]}
-		dst = append(dst,
-			replication.Pair{Key: d.Field(), Value: d.Field(), Expires: TimeOf(d.Uvarint())})
+		dst, replaced = append(dst, latestPair{p, replaced}), nil
 	}
 	return dst
 }
@@ -89,48 +102,67 @@ func (c *groupedChunk) reset() {
 			c.parts[i] = nil
 		}
 	}
-	c.pairs, c.bytes = 0, 0
+	c.bytes = 0
 }
 
 func newGroupedLoader(im *Importer) *groupedLoader {
-	return &groupedLoader{im: im, chunk: new(groupedChunk), spare: new(groupedChunk)}
+	l := &groupedLoader{im: im, chunk: new(groupedChunk)}
+	l.changed.L = &l.mu
+	return l
 }
 
-// add imports a pair. It returns the error of an earlier chunk.
-func (l *groupedLoader) add(ctx context.Context, it formats.Pair) error {
+// add imports a pair. It waits while the chunk is full, and returns the error of an earlier chunk.
+func (l *groupedLoader) add(it formats.Pair) error {
 	value, ok := l.im.fetch(it)
 	if !ok {
 		return nil
 	}
-	c := l.chunk
-	c.add(it.Key, value, it.Expires)
-	isBusy := l.loading != nil && len(l.loading) == 0
-	isSmall := c.pairs < importBatchPairs && c.bytes < importBatchBytes
-	if c.bytes < groupedChunkBytes && (isBusy || isSmall) {
-		return nil
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for l.err == nil && l.chunk.bytes >= groupedChunkBytes {
+		l.changed.Wait()
 	}
-	return l.flush(ctx)
+	if l.err == nil {
+		l.chunk.add(it.Key, value, it.Expires)
+		l.changed.Broadcast()
+	}
+	return l.err
 }
 
-// flush waits for the previous chunk, and starts to write the current one.
-func (l *groupedLoader) flush(ctx context.Context) error {
-	if err := l.wait(); err != nil {
-		return err
+// finish ends the input.
+func (l *groupedLoader) finish() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.isFinished = true
+	l.changed.Broadcast()
+}
+
+// run writes chunks until one fails, or all pairs of a finished input are written.
+func (l *groupedLoader) run(ctx context.Context) error {
+	for c := l.swap(new(groupedChunk)); c.bytes > 0; c = l.swap(c) {
+		if err := l.load(ctx, c); err != nil {
+			l.mu.Lock()
+			defer l.mu.Unlock()
+			l.err = err
+			l.changed.Broadcast()
+			return err
+		}
 	}
-	c, done := l.chunk, make(chan error, 1)
-	l.chunk, l.spare, l.loading = l.spare, c, done
-	go func() { done <- l.load(ctx, c) }()
 	return nil
 }
 
-// wait returns the result of the chunk in progress.
-func (l *groupedLoader) wait() error {
-	if l.loading == nil {
-		return nil
+// swap replaces the current chunk with an empty one, and returns it. It first waits for a pair or
+// for the end of the input.
+func (l *groupedLoader) swap(empty *groupedChunk) *groupedChunk {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for l.chunk.bytes == 0 && !l.isFinished {
+		l.changed.Wait()
 	}
-	err := <-l.loading
-	l.loading = nil
-	return err
+	c := l.chunk
+	l.chunk = empty
+	l.changed.Broadcast()
+	return c
 }
 
 // load writes, verifies and reports a chunk, and empties it.
@@ -144,7 +176,7 @@ func (l *groupedLoader) load(ctx context.Context, c *groupedChunk) error {
 		group.Go(func() error { return l.im.write(running, full) })
 		b = new(importBatch)
 	}
-	var pairs []replication.Pair
+	var pairs []latestPair
 	for part := 0; part < len(c.parts) && running.Err() == nil; part++ {
 		pairs = c.appendLatest(pairs[:0], part)
 		if b.pairs() > 0 && b.pairs()+len(pairs) > importBatchPairs {
@@ -156,6 +188,7 @@ func (l *groupedLoader) load(ctx context.Context, c *groupedChunk) error {
 				start()
 			}
 			b.addNew(p.Key, p.Value, p.Expires)
+			b.setReplaced(p.Key, p.replaced)
 		}
 	}
 	start()
@@ -168,19 +201,23 @@ func (l *groupedLoader) load(ctx context.Context, c *groupedChunk) error {
 // runGrouped imports all pairs that walk emits into a cluster.
 func (im *Importer) runGrouped(ctx context.Context, walk walkFunc) error {
 	l := newGroupedLoader(im)
-	var writeErr error
+	reading, stopReading := context.WithCancel(ctx)
+	written := make(chan error)
+	go func() {
+		err := l.run(ctx)
+		stopReading()
+		written <- err
+	}()
 	var key []byte
-	readErr := walk(ctx, func(it formats.Pair) error {
+	readErr := walk(reading, func(it formats.Pair) error {
 		key = append(append(key[:0], im.Options.Prefix...), it.Key...)
 		it.Key = key
-		writeErr = l.add(ctx, it)
-		return writeErr
+		return l.add(it)
 	}, im.Report)
-	// The pairs before an unreadable part of the input are still written.
-	if writeErr == nil {
-		if writeErr = l.flush(ctx); writeErr == nil {
-			writeErr = l.wait()
-		}
+	l.finish() // the pairs before an unreadable part of the input are still written
+	writeErr := <-written
+	if errors.Is(readErr, writeErr) || errors.Is(readErr, context.Canceled) {
+		return cmp.Or(writeErr, readErr) // both have the same cause
 	}
-	return cmp.Or(readErr, writeErr)
+	return errors.Join(readErr, writeErr)
 }

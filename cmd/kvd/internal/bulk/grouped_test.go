@@ -160,3 +160,71 @@ func TestClusterImportVerifiesByDigestAndBoundsBytesInFlight(t *testing.T) {
 		}
 	})
 }
+
+func TestClusterImportReportDoesNotDependOnChunks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, s := startMember(t)
+		var pairs []formats.Pair
+		var want Report
+		for i := range 3000 {
+			pairs = append(pairs, formats.Pair{Key: fmt.Append(nil, i%50), Value: fmt.Append(nil, i%100)})
+			want.Wrote(pairs[i].Key, pairs[i].Value)
+		}
+		for _, isResumed := range []bool{false, true} {
+			got, err := importPairs(t, s, ImportOptions{Verify: true, Resume: isResumed}, pairs)
+			if err != nil || got.Pairs+got.equal != want.Pairs || got.verified != got.Pairs || got.Sum != want.Sum {
+				t.Errorf("resumed %v: %v; %s; checksum %x, want %x", isResumed, err, got.summary("wrote"), got.Sum,
+					want.Sum)
+			}
+		}
+	})
+}
+
+func TestClusterImportDoesNotWaitForPausedInput(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m, s := startMember(t)
+		var isFailing atomic.Bool
+		m.intercept = func() []byte {
+			if isFailing.Load() {
+				return wire.AppendOpError(nil, &wire.InDoubtError{Need: 1}, true)
+			}
+			return nil
+		}
+		stdin, producer := io.Pipe()
+		defer producer.Close()
+		env := &cli.Env{Stdin: stdin, Stderr: io.Discard}
+		o := ImportOptions{file: "-", read: formats.Options{Format: formats.JSONL}}
+		source, _, err := openSource(t.Context(), env, o)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer source.close()
+		progress := env.StartProgress("import", -1)
+		defer progress.Stop()
+		im := Importer{Store: s, Options: o, Report: new(Report), Progress: progress, Load: source.load}
+		done := make(chan error, 1)
+		go func() { done <- im.Run(t.Context(), source.walk) }()
+		produce := func(key string) { // enough for the detection of the format
+			fmt.Fprintf(producer, "{\"key\":%q,\"value\":%q}\n", key, strings.Repeat("v", 128<<10))
+			time.Sleep(time.Second)
+		}
+		produce("a")
+		if _, err := s.Get(t.Context(), []byte("a"), nil); err != nil {
+			t.Errorf("the pair before the pause: %v", err)
+		}
+		isFailing.Store(true)
+		produce("b")
+		if len(done) == 0 {
+			t.Fatal("the failed write was not reported during the pause")
+		}
+		if err := <-done; !errors.Is(err, wire.ErrInDoubt) || errors.Is(err, context.Canceled) {
+			t.Error(err)
+		}
+		err = im.Run(t.Context(), func(_ context.Context, emit func(formats.Pair) error, _ *Report) error {
+			return errors.Join(emit(formats.Pair{Key: []byte("c")}), io.ErrUnexpectedEOF)
+		})
+		if !errors.Is(err, wire.ErrInDoubt) || !errors.Is(err, io.ErrUnexpectedEOF) {
+			t.Errorf("after a failed read and a failed write: %v", err)
+		}
+	})
+}

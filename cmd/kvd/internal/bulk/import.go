@@ -157,9 +157,11 @@ func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, t
 	if o.Dir != "" {
 		return openDirectory(ctx, env, o)
 	}
-	in, name := io.NopCloser(env.Stdin), "stdin"
+	reading, stopReading := context.WithCancel(ctx)
+	in, name := io.NopCloser(cli.NewInput(reading, env.Stdin)), "stdin"
 	if o.file != "-" {
-		if in, err = cli.OpenInput(ctx, o.file); err != nil {
+		if in, err = cli.OpenInput(reading, o.file); err != nil {
+			stopReading()
 			return s, 0, err
 		}
 		name = o.file
@@ -170,13 +172,18 @@ func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, t
 	})
 	if o.file != "-" { // fail before a data directory is created
 		if _, err := open(); err != nil {
+			stopReading()
 			return s, 0, errors.Join(err, in.Close())
 		}
 	}
 	s.file = name
-	s.close = func() { _ = in.Close() } // opened read-only
+	s.close = func() {
+		stopReading()
+		_ = in.Close() // opened read-only
+	}
 	s.load = func(it formats.Pair) ([]byte, error) { return it.Value, nil }
 	s.walk = func(ctx context.Context, emit func(formats.Pair) error, report *Report) error {
+		defer context.AfterFunc(ctx, stopReading)() // a failed write must not wait for a pipe
 		pairs, err := open()
 		if err != nil {
 			return err

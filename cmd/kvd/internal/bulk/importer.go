@@ -202,13 +202,28 @@ func (im *Importer) confirm(ctx context.Context, b *importBatch) error {
 		if err != nil {
 			return err
 		}
-		im.Report.Verify(b.pairs())
 	}
-	for i, key := range b.keys {
-		im.Report.Wrote(key, b.values[i])
-		im.Progress.Add(len(b.values[i]))
+	counted := 0
+	for i := range b.keys {
+		counted += im.count(b, i, im.Report.Wrote)
+	}
+	if im.Options.Verify {
+		im.Report.Verify(counted)
 	}
 	return nil
+}
+
+// count reports pair i of b and the pairs that it has replaced, and returns their number.
+func (im *Importer) count(b *importBatch, i int, report func(key, value []byte)) int {
+	key := b.keys[i]
+	replaced := b.replaced[string(key)]
+	for _, value := range replaced {
+		report(key, value)
+		im.Progress.Add(len(value))
+	}
+	report(key, b.values[i])
+	im.Progress.Add(len(b.values[i]))
+	return 1 + len(replaced)
 }
 
 // apply writes the pairs without an expiry as one batch if the store supports that, and the rest
@@ -253,8 +268,7 @@ func (im *Importer) dropExisting(ctx context.Context, b *importBatch) error {
 	kept := 0
 	for i, key := range b.keys {
 		if equal[i] && b.ends[i].IsZero() {
-			im.Report.Found(key, b.values[i])
-			im.Progress.Add(len(b.values[i]))
+			im.count(b, i, im.Report.Found)
 			continue
 		}
 		b.keys[kept], b.values[kept], b.ends[kept] = key, b.values[i], b.ends[i]
@@ -373,6 +387,8 @@ type importBatch struct {
 	place  map[string]int // key -> index
 	bytes  int            // sum of pairBytes over all added pairs
 	sorted bool           // there are keys, and they ascend
+
+	replaced map[string][][]byte // by key; see latestPair
 }
 
 // pairBytes bounds the share of one pair in the encoded batch.
@@ -404,7 +420,19 @@ func (b *importBatch) addNew(key, value []byte, end time.Time) {
 	b.values, b.ends = append(b.values, value), append(b.ends, end)
 }
 
+// setReplaced records the values that the pair of key has replaced.
+func (b *importBatch) setReplaced(key []byte, values [][]byte) {
+	if len(values) == 0 {
+		return
+	}
+	if b.replaced == nil {
+		b.replaced = map[string][][]byte{}
+	}
+	b.replaced[string(key)] = values
+}
+
 func (b *importBatch) reset() {
+	clear(b.replaced)
 	clear(b.values) // release the memory
 	b.keys, b.values, b.ends, b.bytes = b.keys[:0], b.values[:0], b.ends[:0], 0
 	clear(b.place)
