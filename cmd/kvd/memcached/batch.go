@@ -117,27 +117,27 @@ func (b *batch) attempt(t frontend.Txn) error {
 
 // TransactEach is like Transact, but each key of each command is a separate transaction. Commands
 // on different hash tags run concurrently.
-func (b *batch) TransactEach(width int) error {
+func (b *batch) TransactEach(width int) (bytesRead int, err error) {
 	if len(b.reqs[0].keys) > 1 {
-		b.split(width)
-		return nil
+		return b.split(width), nil
 	}
 	n := frontend.CountIndependent(min(len(b.reqs), width),
 		func(i int) [][]byte { return b.reqs[i].keys })
 	if i := slices.IndexFunc(b.reqs[:n], func(q request) bool { return len(q.keys) > 1 }); i > 0 {
 		n = i
 	}
-	for _, p := range b.each(b.reqs[:n]) {
+	parts, bytesRead := b.each(b.reqs[:n])
+	for _, p := range parts {
 		b.out = append(b.out, p.out...)
 		if b.done++; p.lost != nil {
 			b.lost = p.lost
 		}
 	}
-	return nil
+	return bytesRead, nil
 }
 
 // split executes a multi-key command for up to width of its keys concurrently.
-func (b *batch) split(width int) {
+func (b *batch) split(width int) (bytesRead int) {
 	b.request = &b.reqs[0]
 	quiet := *b.command
 	quiet.end = ""
@@ -147,7 +147,7 @@ func (b *batch) split(width int) {
 		reqs[i].command, reqs[i].keys = &quiet, b.keys[i:i+1]
 	}
 	var err error
-	parts := b.each(reqs)
+	parts, bytesRead := b.each(reqs)
 	for _, p := range parts {
 		if b.out = append(b.out, p.out...); err == nil {
 			err = p.err
@@ -161,18 +161,20 @@ func (b *batch) split(width int) {
 		}
 		b.finish(start, err)
 	}
+	return bytesRead
 }
 
 // each concurrently executes a non-empty prefix of single-key commands, and returns one batch for
 // each of them.
-func (b *batch) each(reqs []request) []batch {
-	parts := make([]batch, len(reqs))
+func (b *batch) each(reqs []request) (parts []batch, bytesRead int) {
+	parts = make([]batch, len(reqs))
 	fresh := func(i int) *batch {
 		p := &parts[i]
 		*p = batch{server: b.server, reqs: reqs[i : i+1], call: call{prefix: b.prefix}}
 		return p
 	}
-	errs := b.server.o.TransactEach(b.server.Context, frontend.Independent{Len: len(reqs),
+	errs, bytesRead := b.server.o.TransactEach(b.server.Context, frontend.Independent{
+		Len: len(reqs),
 		Command: func(i int) (frontend.Command, bool) {
 			p := fresh(i)
 			if len(reqs[i].keys) != 1 {
@@ -190,5 +192,5 @@ func (b *batch) each(reqs []request) []batch {
 		b.lookups, b.hits = b.lookups+parts[i].lookups, b.hits+parts[i].hits
 		b.hasStoreFailed = b.hasStoreFailed || parts[i].hasStoreFailed
 	}
-	return parts
+	return parts, bytesRead
 }

@@ -13,18 +13,19 @@ import (
 // its keys and writes on the condition that they are unchanged, and is retried otherwise. A
 // single-key command is therefore atomic. A multi-key command is atomic for each key, but other
 // clients may see one key changed before the next.
-func (b *batch) TransactEach(width int) error {
+func (b *batch) TransactEach(width int) (bytesRead int, err error) {
 	if b.isTransaction {
-		return b.executeMulti()
+		return 0, b.executeMulti()
 	}
 	parts := make([]batch, frontend.CountIndependent(min(len(b.reqs), width), func(i int) [][]byte {
 		return b.reqs[i].keys.of(b.reqs[i].args)
 	}))
 	if b.done = 1; len(parts) == 1 {
 		parts[0] = batch{server: b.server, reqs: b.reqs[:1], w: b.w, start: b.start}
-		return parts[0].executeCommand()
+		return 0, parts[0].executeCommand()
 	}
-	errs := b.server.o.TransactEach(b.server.Context, frontend.Independent{Len: len(parts),
+	errs, bytesRead := b.server.o.TransactEach(b.server.Context, frontend.Independent{
+		Len: len(parts),
 		Command: func(i int) (frontend.Command, bool) {
 			parts[i] = b.part(i)
 			return parts[i].asCommand()
@@ -41,7 +42,7 @@ func (b *batch) TransactEach(width int) error {
 		b.w.Out = append(b.w.Out, parts[i].w.Out...)
 		b.hasStoreFailed = b.hasStoreFailed || parts[i].hasStoreFailed
 	}
-	return nil
+	return bytesRead, nil
 }
 
 // part returns a batch of only the command at index i, with a buffer of its own for the reply.

@@ -46,8 +46,9 @@ type Batch interface {
 	// Transact executes the commands in one transaction, in which they share a sync.
 	Transact() error
 	// TransactEach executes each command in a transaction of its own, concurrently if possible.
-	// It handles at most width commands, or keys of one command.
-	TransactEach(width int) error
+	// It handles at most width commands, or keys of one command. bytesRead is the result of
+	// Options.TransactEach, or 0.
+	TransactEach(width int) (bytesRead int, err error)
 	// Fail replaces the replies with err.
 	Fail(err error)
 	// HasStoreFailed reports whether a command has failed through no fault of its own.
@@ -135,8 +136,8 @@ func (p *Pipeline[R]) Run(b Batch) {
 		p.Finish(b, b.Transact())
 	default:
 		before := len(*p.out)
-		err := b.TransactEach(p.width)
-		p.width = widthAfter(len(*p.out) - before)
+		bytesRead, err := b.TransactEach(p.width)
+		p.width = widthAfter(max(bytesRead, len(*p.out)-before))
 		p.Finish(b, err)
 	}
 	p.hasStalled = p.hasStalled || b.HasStoreFailed() && time.Since(began) >= stallTime

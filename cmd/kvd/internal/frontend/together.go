@@ -12,7 +12,7 @@ import (
 // maxTogether is the maximum number of one client's keys that share multi-key requests.
 const maxTogether = 64
 
-// widthAfter returns how many keys to process at once, after the previous ones have returned the
+// widthAfter returns how many keys to process at once, after the previous ones have read the
 // given amount of data. The first step of a command or pipeline has MaxConcurrent keys. Wider steps
 // follow only small values, which bounds the memory that one client's reads take.
 func widthAfter(bytes int) int {
@@ -36,9 +36,11 @@ type Independent struct {
 // TransactEach executes a non-empty prefix of commands concurrently, each as by Transact, and
 // returns their errors. Commands that only read their key share a multi-key request, and so do
 // commands that only set it. The prefix ends before the other commands exceed MaxConcurrent.
-func (o *Options) TransactEach(ctx context.Context, commands Independent) []error {
+// bytesRead is the size of the values that the shared request has returned.
+func (o *Options) TransactEach(ctx context.Context, commands Independent) (errs []error,
+	bytesRead int) {
 	if commands.Len == 1 {
-		return []error{commands.Alone(0)}
+		return []error{commands.Alone(0)}, 0
 	}
 	storeCtx, cancel := context.WithTimeout(ctx, StoreTimeout)
 	defer cancel()
@@ -49,7 +51,7 @@ func (o *Options) TransactEach(ctx context.Context, commands Independent) []erro
 		tasks = append(tasks, func() { g.errs[i] = commands.Alone(i) })
 	}
 	Concurrently(len(tasks), func(i int) { tasks[i]() })
-	return g.errs
+	return g.errs, g.bytesRead
 }
 
 // together is one call of TransactEach.
@@ -63,6 +65,7 @@ type together struct {
 	writeIndexes []int // the commands of writes
 	others       []int
 	errs         []error // by command
+	bytesRead    int
 }
 
 // sharedRead is a read-only command, with its index.
@@ -125,6 +128,9 @@ func (g *together) read() {
 	for j, r := range g.reads {
 		if g.errs[r.index] != nil {
 			continue
+		}
+		for _, value := range values[j].All {
+			g.bytesRead += len(value)
 		}
 		t := g.newTxn(r.Options)
 		t.remember(t.at(keys[j]), &values[j])

@@ -1,0 +1,45 @@
+package redis
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
+	"kvd/replication/client"
+)
+
+// largeValueStore returns one large value for every key of a multi-key read.
+type largeValueStore struct {
+	frontend.Store
+	value  []byte
+	widest atomic.Int64 // keys of one read
+}
+
+func (s *largeValueStore) GetEach(_ context.Context, keys [][]byte, _ client.ReadOptions,
+	result func(int, client.Values, error)) {
+	s.widest.Store(max(s.widest.Load(), int64(len(keys))))
+	for i := range keys {
+		result(i, client.Values{All: [][]byte{s.value}}, nil)
+	}
+}
+
+func TestShortRepliesToLargeValuesDoNotWidenAPipeline(t *testing.T) {
+	store := &largeValueStore{Store: frontend.Alone(storetest.Node(t)), value: make([]byte, 1<<20)}
+	c := dial(t, serveStore(t, store))
+	const commands = 6 * frontend.MaxConcurrent
+	var pipeline strings.Builder
+	for i := range commands {
+		fmt.Fprintf(&pipeline, "STRLEN k%d\r\n", i)
+	}
+	c.Send(pipeline.String())
+	for range commands {
+		wantPrefix(t, "reply", c.answer(), ":")
+	}
+	if n := store.widest.Load(); n == 0 || n > frontend.MaxConcurrent {
+		t.Errorf("%d values were read at once", n)
+	}
+}
