@@ -16,8 +16,9 @@ import (
 // has the guarantees of one, and is counted as one in the metrics. The elements start together, and
 // therefore share peer packets and syncs.
 
-// executeFunc executes requests concurrently, and stores their responses at the same indexes.
-type executeFunc func(ctx context.Context, reqs, resps [][]byte)
+// executeFunc executes requests concurrently, and stores their responses at the same indexes. It
+// discards a response that does not fit in room as soon as it arrives.
+type executeFunc func(ctx context.Context, reqs, resps [][]byte, room *responseRoom)
 
 // serveMulti serves a multi-key request with the function for its kind.
 func (n *Node) serveMulti(ctx context.Context, msg, dst []byte, read, write executeFunc) []byte {
@@ -28,41 +29,41 @@ func (n *Node) serveMulti(ctx context.Context, msg, dst []byte, read, write exec
 	}
 	kind, resps := wire.Kind(msg[0]), make([][]byte, len(reqs))
 	if kind == wire.KindMultiWrite {
-		write(ctx, reqs, resps)
+		write(ctx, reqs, resps, nil)
 	} else {
-		n.multiReads.run(ctx, reqs, resps, read)
+		readInWaves(ctx, reqs, resps, read)
 	}
 	return wire.AppendMultiAnswer(dst, kind, resps)
 }
 
-// readWaves bounds the memory of multi-key reads. The size of a value is unknown until it has been
-// read, so the reads of a request start in waves that are expected to fit in the response. The zero
-// value is ready to use, and is safe for concurrent use.
-type readWaves struct {
-	meanBytes atomic.Int64 // of the responses of the node's last wave; 0 before the first
-}
+// responseRoom counts the bytes that remain in the response to a multi-key read. It becomes
+// negative when a read does not fit. A nil responseRoom is unlimited.
+type responseRoom struct{ atomic.Int64 }
+
+// take reserves room for resp, and reports whether it fits.
+func (r *responseRoom) take(resp []byte) bool { return r == nil || r.Add(-int64(len(resp))) >= 0 }
 
 const (
 	firstWaveKeys = 8
-	// maxWaveKeys bounds the memory if large values follow small ones.
-	maxWaveKeys = 128
+	// waveGrowth and maxWaveKeys bound the memory if large values follow small ones.
+	waveGrowth  = 4
+	maxWaveKeys = 64
 )
 
-// run executes a prefix of reqs, until their responses fill wire.MaxMultiBytes.
-func (w *readWaves) run(ctx context.Context, reqs, resps [][]byte, read executeFunc) {
-	for room := wire.MaxMultiBytes; len(reqs) > 0 && room > 0; {
-		n := firstWaveKeys
-		if mean := int(w.meanBytes.Load()); mean > 0 {
-			n = min(max(room/mean, 1), maxWaveKeys)
-		}
+// readInWaves executes a prefix of reqs, until their responses fill wire.MaxMultiBytes. The size of
+// a value is unknown until it has been read, so the reads start in waves that are expected to fit,
+// judging by the previous wave of the same request.
+func readInWaves(ctx context.Context, reqs, resps [][]byte, read executeFunc) {
+	var room responseRoom
+	room.Store(wire.MaxMultiBytes)
+	for n := firstWaveKeys; len(reqs) > 0 && room.Load() > 0; {
 		n = min(n, len(reqs))
-		read(ctx, reqs[:n], resps[:n])
-		size := 0
-		for _, resp := range resps[:n] {
-			size += len(resp)
-		}
-		w.meanBytes.Store(int64(size / n))
-		reqs, resps, room = reqs[n:], resps[n:], room-size
+		before := room.Load()
+		read(ctx, reqs[:n], resps[:n], &room)
+		reqs, resps = reqs[n:], resps[n:]
+		left := max(room.Load(), 0)
+		mean := max((before-left)/int64(n), 1)
+		n = min(max(int(left/mean), 1), waveGrowth*n, maxWaveKeys)
 	}
 }
 
@@ -73,25 +74,31 @@ func (c *Cluster) serveMulti(ctx context.Context, msg, dst []byte) []byte {
 		return wire.AppendError(dst, err, false)
 	}
 	deadline := wire.DeadlineOf(ctx, wire.DefaultTimeout)
-	execute := func(_ context.Context, reqs, resps [][]byte) { c.askAll(deadline, reqs, resps) }
+	execute := func(_ context.Context, reqs, resps [][]byte, room *responseRoom) {
+		c.askAll(deadline, reqs, resps, room)
+	}
 	return c.node.serveMulti(ctx, msg, dst, execute, execute)
 }
 
 // askAll passes requests to the core as one batch, and waits for their responses, which arrive by
 // the deadline.
-func (c *Cluster) askAll(deadline time.Time, reqs, resps [][]byte) {
+func (c *Cluster) askAll(deadline time.Time, reqs, resps [][]byte, room *responseRoom) {
 	var pending sync.WaitGroup
 	started := make([][]byte, 0, len(reqs))
 	deadlines := make([]time.Time, 0, len(reqs))
 	answers := make([]func([]byte), 0, len(reqs))
 	for i, req := range reqs {
 		if resp, ok := c.TryCall(req, nil); ok {
-			resps[i] = resp
+			if room.take(resp) {
+				resps[i] = resp
+			}
 			continue
 		}
 		started, deadlines = append(started, req), append(deadlines, deadline)
 		answers = append(answers, func(resp []byte) {
-			resps[i] = bytes.Clone(resp) // it is valid only during this call
+			if room.take(resp) {
+				resps[i] = bytes.Clone(resp) // it is valid only during this call
+			}
 			pending.Done()
 		})
 	}
@@ -107,13 +114,15 @@ func (c *Cluster) askAll(deadline time.Time, reqs, resps [][]byte) {
 const maxMultiWorkers = 64
 
 // serveOps executes requests concurrently on a standalone node.
-func (n *Node) serveOps(ctx context.Context, reqs, resps [][]byte) {
+func (n *Node) serveOps(ctx context.Context, reqs, resps [][]byte, room *responseRoom) {
 	var workers sync.WaitGroup
 	var next atomic.Int64
 	for range min(len(reqs), maxMultiWorkers) {
 		workers.Go(func() {
 			for i := int(next.Add(1)) - 1; i < len(reqs); i = int(next.Add(1)) - 1 {
-				resps[i] = n.serveOp(ctx, reqs[i], nil)
+				if resp := n.serveOp(ctx, reqs[i], nil); room.take(resp) {
+					resps[i] = resp
+				}
 			}
 		})
 	}
@@ -122,7 +131,7 @@ func (n *Node) serveOps(ctx context.Context, reqs, resps [][]byte) {
 
 // serveWrites executes writes on a standalone node. It applies those of unversioned keys without a
 // sync, and then gives them the strictest durability that any of them requests.
-func (n *Node) serveWrites(ctx context.Context, reqs, resps [][]byte) {
+func (n *Node) serveWrites(ctx context.Context, reqs, resps [][]byte, _ *responseRoom) {
 	var others [][]byte
 	var otherIndexes, unsynced []int
 	strictest, start := lsm.NoSync, time.Now()
@@ -148,7 +157,7 @@ func (n *Node) serveWrites(ctx context.Context, reqs, resps [][]byte) {
 		}
 	}
 	otherResps := make([][]byte, len(others))
-	n.serveOps(ctx, others, otherResps)
+	n.serveOps(ctx, others, otherResps, nil)
 	for j, i := range otherIndexes {
 		resps[i] = otherResps[j]
 	}

@@ -8,6 +8,8 @@ import (
 	"math/rand/v2"
 	"reflect"
 	"slices"
+	"sync/atomic"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -74,7 +76,6 @@ func TestMultiKeyRequestsMatchSingleRequests(t *testing.T) {
 		if _, err := c.MembersOrSelf(ctx, &rule, false); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(2 * time.Second) // until the replicas have become acceptors
 		// The same writes go to the keys that end in 0 one by one, and to those in 1 together.
 		var results [2][]string
 		var keys [][]byte
@@ -151,29 +152,56 @@ func TestMultiKeyReadOfLargeValuesIsBounded(t *testing.T) {
 	})
 }
 
-func TestReadWavesStopWhenTheResponseIsFull(t *testing.T) {
-	var w readWaves
+func TestReadWavesDoNotDependOnEarlierRequests(t *testing.T) {
 	for _, c := range []struct {
 		bytes int
 		want  []int // sizes of the waves
 	}{
-		{1 << 20, []int{firstWaveKeys}},
-		{1 << 20, []int{1}},
-		{100, []int{1, maxWaveKeys, 71}},
-		{1 << 20, []int{maxWaveKeys}},
-		{400 << 10, []int{1, 1, 1}},
+		{100, []int{8, 32, 64, 64, 32}},
+		{1 << 20, []int{8}},
+		{100 << 10, []int{8, 2, 1}},
 	} {
 		var waves []int
 		resp := make([]byte, c.bytes)
-		w.run(t.Context(), make([][]byte, 200), make([][]byte, 200), func(_ context.Context, _, resps [][]byte) {
-			waves = append(waves, len(resps))
-			for i := range resps {
-				resps[i] = resp
-			}
-		})
+		readInWaves(t.Context(), make([][]byte, 200), make([][]byte, 200),
+			func(_ context.Context, reqs, _ [][]byte, room *responseRoom) {
+				waves = append(waves, len(reqs))
+				for range reqs {
+					room.take(resp)
+				}
+			})
 		if !slices.Equal(waves, c.want) {
 			t.Errorf("values of %d bytes: waves of %v, want %v", c.bytes, waves, c.want)
 		}
+	}
+}
+
+func TestStandaloneMultiKeyWriteIsInDoubtAfterAFailedSync(t *testing.T) {
+	var isBroken atomic.Bool
+	g := &grower{t: t, fsys: vfs.NewFault(vfs.NewMem(), func(op vfs.Op) error {
+		if isBroken.Load() && op.Kind == vfs.OpSync {
+			return syscall.EIO
+		}
+		return nil
+	})}
+	g.open()
+	defer g.db.Close()
+	c := NewClusterClient([]string{"here"}, func(string) (Caller, error) { return &direct{node: g.node}, nil }, nil)
+	defer c.Close()
+	isBroken.Store(true)
+	errs := make([]error, 4)
+	c.PutEach(t.Context(), []client.Write{
+		{Key: []byte("a"), Options: WriteOptions{Durability: lsm.Sync}},
+		{Key: []byte("b"), Options: WriteOptions{Durability: lsm.Sync}},
+		{Key: []byte("unsynced"), Options: WriteOptions{Durability: lsm.NoSync}},
+		{Key: []byte("invalid"), Options: WriteOptions{Expires: time.Now().Add(-time.Hour)}},
+	}, func(i int, _ client.Written, err error) { errs[i] = err })
+	if !errors.Is(errs[0], wire.ErrInDoubt) || !errors.Is(errs[1], wire.ErrInDoubt) || errs[2] != nil ||
+		!errors.Is(errs[3], ErrBadRequest) || errors.Is(errs[3], wire.ErrInDoubt) {
+		t.Errorf("errors %q", errs)
+	}
+	if m := g.node.ops[countedAs[wire.KindWrite]].Snapshot(wire.KindWrite); m.OK != 1 {
+		t.Errorf("%d writes are counted as successful", m.OK)
 	}
 }
 
@@ -279,7 +307,6 @@ func TestPutAllWaitsForAReplicaOnlyWhileItIsResponsive(t *testing.T) {
 		if took := timed(); took < env.SilentAfter || took > env.SilentAfter+env.ProbeInterval {
 			t.Errorf("the first write without the replica took %v", took)
 		}
-		time.Sleep(time.Second) // until the client uses the slow coordinator again
 		if took := timed(); took >= env.ProbeInterval {
 			t.Errorf("a write waited %v for a replica that is known to be silent", took)
 		}

@@ -65,7 +65,6 @@ type Node struct {
 	refused       atomic.Uint64
 	ops           [wire.Kinds]stats.Counters
 	watch         stats.KeyWatch
-	multiReads    readWaves
 }
 
 // NewNode returns a node that serves db. It starts no goroutines.

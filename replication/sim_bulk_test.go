@@ -3,10 +3,12 @@ package replication
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"time"
 
+	"kvd/lsm"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -68,5 +70,60 @@ func TestIndependentBatchWithOldMember(t *testing.T) {
 	s.net.Run(s.net.Now() + 10*time.Second)
 	if !old.has(keys[0]) || !old.has(keys[1]) {
 		t.Error("the member has not received the keys")
+	}
+}
+
+// A member that has reconnected may run an older release, even if it does so during a write.
+func TestIndependentBatchIsNotSentToAReconnectedMember(t *testing.T) {
+	oneGoroutine(t)
+	s := changingCluster(3, 3)
+	keys := []string{bulkTags()[0], bulkTags()[1]}
+	first, other := s.nodes[0], s.nodes[2]
+	op := batchOf("v", ring.Quorum, keys...)
+	op.Independent = true
+	// Gossip clears the mark, so it is set again in each millisecond.
+	runWhileStale := func(d time.Duration) {
+		for end := s.net.Now() + d; s.net.Now() < end; {
+			first.do(func(c *Core) { c.env.Link(other.id).ReleaseStale = true })
+			s.net.Run(s.net.Now() + time.Millisecond)
+		}
+	}
+	var err error
+	done := func(resp []byte) { _, err = wire.DecodeAnswer(resp) }
+	runWhileStale(time.Millisecond)
+	s.request(first, op, simTimeout, done)
+	if runWhileStale(20 * time.Millisecond); !errors.Is(err, wire.ErrBadRequest) {
+		t.Fatalf("a batch that starts after the reconnection: %v", err)
+	}
+	s.net.Run(s.net.Now() + 5*time.Second)
+	first.slow = 20 * time.Millisecond
+	s.request(first, op, simTimeout, done)
+	s.net.Run(s.net.Now() + 5*time.Millisecond)
+	if runWhileStale(150 * time.Millisecond); err != nil || other.has(keys[0]) {
+		t.Errorf("a batch in progress: %v; the member has received it: %v", err, other.has(keys[0]))
+	}
+	s.net.Run(s.net.Now() + 20*time.Second)
+	if !other.has(keys[0]) || !other.has(keys[1]) {
+		t.Error("the member has not received the keys")
+	}
+}
+
+func TestAwaitingWriteUsesFallbackReplicasUntilItHasAQuorum(t *testing.T) {
+	oneGoroutine(t)
+	for slow, wantsFallback := range map[int]bool{1: false, 2: true} {
+		s := changingCluster(5, 3)
+		part := ring.PartitionOf([]byte("k"))
+		owners := s.nodes[0].core.env.Place.Owners(part)
+		for _, id := range owners[1 : 1+slow] {
+			s.byID[id].slow = 100 * time.Millisecond
+		}
+		_, err := s.ask(s.byID[owners[0]], &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Level: ring.Quorum,
+			Durability: lsm.Sync, AwaitReplicas: true})
+		hasFallback := slices.ContainsFunc(s.nodes, func(n *simNode) bool {
+			return !slices.Contains(owners, n.id) && n.has("k")
+		})
+		if err != nil || hasFallback != wantsFallback {
+			t.Errorf("%d slow replicas: %v; a fallback replica was used: %v", slow, err, hasFallback)
+		}
 	}
 }

@@ -35,6 +35,8 @@ var suites = []suite{
 		"simulated clusters whose values expire while clocks jump and drift"},
 	{"batches", "./replication", "^TestBatchSimulation$", 6, 1, "fewpartitions",
 		"batches in simulated clusters are applied completely or not at all"},
+	{"bulk", "./replication", "^TestBulkSimulation$", 6, 1, "fewpartitions",
+		"bulk loads in simulated clusters give each key the guarantees of a single write"},
 	{"atomic", "./replication", "^TestAtomicKeys$", 12, 1, "fewpartitions",
 		"conditional writes in simulated clusters are linearizable"},
 	{"frontends", "./cmd/kvd/internal/frontendtest", "^TestLinearizable$", 8, 1, "",

@@ -261,8 +261,14 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 	a := attempts.Get().(*attempt)
 	a.request = op.AppendTo(a.request[:0])
 	// If the node is slow, later requests try other nodes first. This request keeps waiting,
-	// because the node may already be executing it.
-	now := conn.inFlight.begin(a, op.Key)
+	// because the node may already be executing it. A write that awaits all replicas is exempt: it
+	// is slow if any one of them is.
+	var now time.Time
+	if op.AwaitReplicas {
+		now = time.Now()
+	} else {
+		now = conn.inFlight.begin(a, op.Key)
+	}
 	if limit > 0 && now.Add(limit).Before(deadline) {
 		deadline = now.Add(limit)
 	}

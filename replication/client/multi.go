@@ -123,9 +123,9 @@ func (m *multiCall) run(n int) {
 			r = nil
 		}
 		if r == nil {
-			// The client probes a node that has failed with the key of the request.
+			// Key and AwaitReplicas are not sent, but callNode needs them to detect a failed node.
 			r = &multiRequest{addr: addr, ring: ring,
-				op: wire.Op{Kind: m.items.kind(), Key: op.Key}}
+				op: wire.Op{Kind: m.items.kind(), Key: op.Key, AwaitReplicas: op.AwaitReplicas}}
 			filling[addr] = r
 		}
 		r.op.Value = fields.AppendField(r.op.Value, encoded)

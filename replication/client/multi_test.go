@@ -231,3 +231,24 @@ func TestBulkCallsBoundKeysInFlightAndStopAfterAnError(t *testing.T) {
 		}
 	})
 }
+
+// PutAll waits for the slowest replica, which says nothing about the health of the coordinator.
+func TestSlowPutAllDoesNotMarkItsCoordinatorAsFailed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := &multiNode{}
+		c := n.client(t)
+		var isMarked bool
+		n.replace = func(resp []byte) ([]byte, error) {
+			time.Sleep(slowAfter + time.Millisecond)
+			isMarked = c.table().bad["a"]
+			return resp, nil
+		}
+		pairs, _ := selfPairs("{t}%d", 2)
+		if err := c.PutAll(t.Context(), pairs, WriteOptions{}, nil); err != nil || isMarked {
+			t.Errorf("PutAll: %v; marked as failed: %v", err, isMarked)
+		}
+		if errs := putEach(t, c, "k"); errs[0] != nil || !isMarked {
+			t.Errorf("PutEach: %v; marked as failed: %v", errs[0], isMarked)
+		}
+	})
+}

@@ -28,6 +28,7 @@ type casOp struct {
 	to       ring.NodeID  // set while it is forwarded
 	sending  uint64       // ID of the forwarded message, which is executed only once
 	sent     time.Duration
+	hops     int         // redirects so far
 	local    cas.Request // the memory of request
 }
 
@@ -44,6 +45,9 @@ const (
 	// casRedirects is how long a request may be redirected to an unresponsive leader. The other
 	// owners notice a dead leader sooner; after this, only this node cannot reach it.
 	casRedirects = time.Second
+	// maxPromptHops is how many redirects a request follows without a pause. Owners that cannot
+	// vote yet redirect to each other.
+	maxPromptHops = 3
 )
 
 // ErrNotAsRead rejects a write whose causal context is outdated. Released clients know this status.
@@ -207,8 +211,8 @@ func (r *casOp) Forwarded(e *env.Env, from ring.NodeID, m *env.Message) {
 // redirected handles the response of a node that has not executed the request and names the leader.
 func (r *casOp) redirected(e *env.Env, from, leader ring.NodeID) {
 	r.mode.leaders[r.part], r.to = leader, ""
-	switch {
-	case leader != from && e.IsResponsive(leader):
+	switch r.hops++; {
+	case leader != from && e.IsResponsive(leader) && r.hops <= maxPromptHops:
 		r.route(e)
 	case e.IsUnresponsive(leader) && e.Now.Since >= r.began+casRedirects:
 		r.fail(e)

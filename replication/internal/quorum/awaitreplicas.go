@@ -15,12 +15,22 @@ import (
 // maxAwaitTime limits the delay, in case the message to a responsive replica was lost.
 const maxAwaitTime = 2 * time.Second
 
-// awaits reports whether the write should wait for t, instead of responding without it or using a
-// fallback replica. Until it responds, a write is checked every env.ProbeInterval, so the wait ends
-// at least that long before the deadline.
+// awaits reports whether the write should wait for t, instead of responding without it. Until it
+// responds, a write is checked every env.ProbeInterval, so the wait ends at least that long before
+// the deadline.
 func (p *putOp) awaits(e *env.Env, t *target) bool {
 	return p.op.AwaitReplicas && t.state == targetWaiting && e.IsResponsive(t.node) &&
 		e.Now.Since < min(p.began+maxAwaitTime, p.deadline-2*env.ProbeInterval)
+}
+
+// onlyAwaits reports whether the write waits for t although it has succeeded. A fallback replica
+// for t would then be useless.
+func (p *putOp) onlyAwaits(e *env.Env, t *target) bool {
+	if !p.awaits(e, t) {
+		return false
+	}
+	_, isEnough := e.Place.Enough(p.part, p.op.Level, heldBy(p.targets, true))
+	return isEnough
 }
 
 // awaitsAny reports whether the write should wait for any of its targets.

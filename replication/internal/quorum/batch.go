@@ -63,11 +63,31 @@ func (qm *Mode) peersReadBatches(part ring.Partition) bool {
 	}
 	for _, nodes := range [][]ring.NodeID{e.Place.Writers(part), e.Place.Fallbacks(part)} {
 		for _, id := range nodes {
-			if id != e.Self && e.Reachable(id) &&
-				(e.Link(id).Older || e.Link(id).Level < ring.Batches) {
+			if e.Reachable(id) && !readsBatches(e, id) {
 				return false
 			}
 		}
 	}
 	return true
+}
+
+// readsBatches reports whether a node is known to read batches. A peer that has reconnected may run
+// another release, so it is not until it has gossiped.
+func readsBatches(e *env.Env, id ring.NodeID) bool {
+	if id == e.Self || e.Level() >= ring.Batches {
+		return true
+	}
+	l := e.Link(id)
+	return !l.Older && !l.ReleaseStale && l.Level >= ring.Batches
+}
+
+// isReadableBy reports whether a node can read the messages of the write. The result of checkBatch
+// does not last, because peers may connect or become replicas while the write is in progress.
+func (p *putOp) isReadableBy(id ring.NodeID) bool {
+	return !p.op.Independent || readsBatches(p.mode.env, id)
+}
+
+// canReach reports whether a node may become a target. An owner that may not receives hints.
+func (p *putOp) canReach(id ring.NodeID) bool {
+	return p.mode.env.Reachable(id) && p.isReadableBy(id)
 }

@@ -162,7 +162,7 @@ func (p *putOp) begin(e *env.Env) {
 	op, own := &p.op, e.Place.Owns(e.Self, p.part)
 	sloppy := p.isSloppy(e)
 	fallbacks := e.Place.Fallbacks(p.part)
-	can := e.Reachable
+	can := p.canReach
 	if !own {
 		if !sloppy || !slices.Contains(fallbacks, e.Self) {
 			e.Counts.Unavailable++
@@ -171,7 +171,7 @@ func (p *putOp) begin(e *env.Env) {
 		}
 		fallbacks = append([]ring.NodeID{e.Self}, env.Without(fallbacks, e.Self)...)
 		// Any responsive owner would have received the forwarded request.
-		can = e.IsResponsive
+		can = func(id ring.NodeID) bool { return e.IsResponsive(id) && p.isReadableBy(id) }
 	}
 	ends, err := e.Clocks.ExpiryOf(op)
 	if err != nil {
@@ -303,7 +303,9 @@ func (p *putOp) sendTo(e *env.Env, t *target) {
 		m.Target = t.owner.Number()
 		e.Counts.StoodIn++
 	}
-	e.Send(t.node, env.ClassRequest, &m)
+	if p.isReadableBy(t.node) { // else it has reconnected, and the message counts as lost
+		e.Send(t.node, env.ClassRequest, &m)
+	}
 	e.RequestSent(t.node)
 	// else there is no fallback to hedge with
 	if p.isSloppy(e) && len(e.Place.Fallbacks(p.part)) > 0 {
@@ -384,7 +386,7 @@ func (p *putOp) followTopology(e *env.Env) bool {
 			fallbacks = append(fallbacks, id)
 		}
 	}
-	more, _ := planWrite(nil, owners, fallbacks, p.isSloppy(e), e.Reachable)
+	more, _ := planWrite(nil, owners, fallbacks, p.isSloppy(e), p.canReach)
 	for i := range more {
 		if more[i].node == e.Self {
 			more[i].state = here
@@ -421,7 +423,7 @@ func (p *putOp) addFallback(e *env.Env, t *target) {
 		return
 	}
 	for _, id := range e.Place.Fallbacks(p.part) {
-		if p.isTarget(id) || !e.Reachable(id) || id == e.Self {
+		if p.isTarget(id) || !p.canReach(id) || id == e.Self {
 			continue
 		}
 		t.replaced = true
@@ -558,7 +560,7 @@ func (p *putOp) Wake(e *env.Env) {
 	if p.object != nil { // written locally, response pending
 		for i := range len(p.targets) {
 			t := &p.targets[i]
-			if t.state == targetWaiting && t.node != e.Self && !p.awaits(e, t) &&
+			if t.state == targetWaiting && t.node != e.Self && !p.onlyAwaits(e, t) &&
 				e.Now.Since >= t.sent+e.HedgeDelay(t.node) {
 				p.addFallback(e, t)
 			}
