@@ -13,9 +13,9 @@ const (
 )
 
 // syncTimeout is the time after which an anti-entropy round without progress is abandoned. The scan
-// of a partition can take much longer than a message, because background work is throttled. A result
-// that arrives for an abandoned round shows that the round was slow and that no message was lost.
-// The timeout then doubles; otherwise every round could be abandoned before it repairs anything.
+// of a partition can take much longer than a message, because background work is throttled. A
+// result that arrives for an abandoned round shows that the round was slow, not that a message was
+// lost. The timeout then doubles; otherwise every round could end before it repairs anything.
 type syncTimeout struct {
 	doublings int
 	rounds    []uint64 // IDs of the latest rounds that were abandoned with the current timeout
