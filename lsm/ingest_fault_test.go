@@ -184,6 +184,8 @@ func TestCloseEndsIngestionThatWaitsForFlush(t *testing.T) {
 			return nil
 		}
 		s.hook.Store(&hold)
+		// With this backlog, the ingestion flushes before it writes the overlay.
+		check(t, s.db.Put([]byte("backlog"), make([]byte, ingestBacklogBytes/4), NoSync))
 		ingested, closed := make(chan error), make(chan error)
 		go func() { ingested <- s.db.Ingest(t.Context(), s.paths, s.o) }()
 		synctest.Wait()

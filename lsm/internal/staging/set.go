@@ -14,6 +14,7 @@ import (
 	"io/fs"
 	"path/filepath"
 	"slices"
+	"sync"
 	"syscall"
 
 	"kvd/lsm/internal/datadir"
@@ -287,31 +288,41 @@ func (s *Set) Stamp(first sstable.Seq) ([]*sstable.Meta, error) {
 		all = append(slices.Clip(all), s.overlay)
 	}
 	metas := make([]*sstable.Meta, len(all))
-	for i, f := range all {
-		f.closeReader()
-		err := update(s.FS, s.name(f), func(out vfs.File) error {
-			f.stamped = true
-			m, err := f.table.Stamp(out, f.num, first+sstable.Seq(i))
-			metas[i] = &m
-			return err
-		})
-		if err != nil {
+	for i := 0; i < len(all); i += concurrentSyncs {
+		group := all[i:min(i+concurrentSyncs, len(all))]
+		if err := s.stampGroup(group, first+sstable.Seq(i), metas[i:]); err != nil {
 			return nil, err
 		}
 	}
 	return metas, nil
 }
 
-// update changes an existing file and syncs it.
-func update(fsys vfs.FS, name string, change func(vfs.File) error) error {
-	out, err := fsys.OpenReadWrite(name)
-	if err != nil {
-		return err
+// concurrentSyncs is the number of tables that Stamp syncs at once. The caller may be blocking
+// writers meanwhile.
+const concurrentSyncs = 16
+
+// stampGroup stamps files, stores their metadata in metas, and syncs them concurrently.
+func (s *Set) stampGroup(files []*file, first sstable.Seq, metas []*sstable.Meta) error {
+	var syncs sync.WaitGroup
+	errs := make([]error, len(files))
+	for i, f := range files {
+		f.closeReader()
+		out, err := s.FS.OpenReadWrite(s.name(f))
+		if err != nil {
+			errs[i] = err
+			break
+		}
+		f.stamped = true
+		m, err := f.table.Stamp(out, f.num, first+sstable.Seq(i))
+		if err != nil {
+			errs[i] = errors.Join(err, out.Close())
+			break
+		}
+		metas[i] = &m
+		syncs.Go(func() { errs[i] = errors.Join(out.Sync(), out.Close()) })
 	}
-	if err = change(out); err == nil {
-		err = out.Sync()
-	}
-	return errors.Join(err, out.Close())
+	syncs.Wait()
+	return errors.Join(errs...)
 }
 
 // Consume removes the caller's files that were copied. A file that remains after an error or a
