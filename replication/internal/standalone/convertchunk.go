@@ -25,8 +25,11 @@ const (
 	chunkBytes, minChunkShare = 32 << 20, 8
 	// The keys that were written during a chunk are copied in rounds. User writes are blocked
 	// during the last round, which begins when at most maxPagePairs keys are left, or after
-	// maxRounds.
-	maxRounds = 4
+	// maxRounds. The chunk is canceled if more than maxLockedKeys are left then.
+	maxRounds, maxLockedKeys = 4, 8 * maxPagePairs
+	// The chunk is also canceled if the recorded keys take more than maxWrittenBytes. Each takes
+	// about writtenKeyOverhead in addition to its length.
+	maxWrittenBytes, writtenKeyOverhead = 16 << 20, 48
 )
 
 // errChunkCanceled means that a chunk has had no effect, and that pages must copy its keys.
@@ -43,17 +46,25 @@ type chunk struct {
 	last   []byte // the last key that was read; guarded by conversion.mu
 	locked bool   // the overlay has locked conversion.mu
 
-	mu      sync.Mutex
-	written map[string]struct{} // keys up to last whose copies are outdated
+	mu           sync.Mutex
+	written      map[string]struct{} // keys up to last whose copies are outdated; nil if too many
+	writtenBytes int                 // memory of written
 }
 
 // noteWrite records a write of a key after the cursor. The caller holds conversion.mu until the
 // write is visible.
 func (c *chunk) noteWrite(key []byte) {
-	if bytes.Compare(key, c.last) <= 0 {
-		c.mu.Lock()
-		c.written[string(key)] = struct{}{}
-		c.mu.Unlock()
+	if bytes.Compare(key, c.last) > 0 {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if _, isKnown := c.written[string(key)]; isKnown || c.written == nil {
+		return
+	}
+	c.written[string(key)] = struct{}{}
+	if c.writtenBytes += len(key) + writtenKeyOverhead; c.writtenBytes > maxWrittenBytes {
+		c.written = nil
 	}
 }
 
@@ -89,11 +100,12 @@ func (s *Store) convertChunk(ctx context.Context, size int, yield func()) (pairs
 	return c.pairs, nil
 }
 
-// isCurrent reports whether the conversion still continues where the chunk began. The caller holds
-// conversion.mu.
+// isCurrent reports whether the conversion still continues where the chunk began, and all written
+// keys have been recorded. The caller holds conversion.mu exclusively.
 func (c *chunk) isCurrent() bool {
 	g := &c.store.conversion
-	return g.err == nil && g.self != "" && g.phase == copying && bytes.Equal(g.cursor, c.cursor)
+	return g.err == nil && g.self != "" && g.phase == copying && bytes.Equal(g.cursor, c.cursor) &&
+		c.written != nil
 }
 
 // readPage adds the next keys to the chunk, and reports whether more may follow.
@@ -143,17 +155,22 @@ func (c *chunk) writeOverlay(b *lsm.Batch, _ func([]byte) ([]byte, error)) error
 	for round := 1; !c.locked; round++ {
 		g.mu.Lock() // the recorded writes are then visible
 		written, isCurrent := c.written, c.isCurrent()
-		c.written = make(map[string]struct{})
-		if c.locked = len(written) <= maxPagePairs || round == maxRounds; !c.locked {
+		c.written, c.writtenBytes = make(map[string]struct{}), 0
+		isCanceled := !isCurrent || round == maxRounds && len(written) > maxLockedKeys
+		c.locked = !isCanceled && (len(written) <= maxPagePairs || round == maxRounds)
+		if !c.locked {
 			g.mu.Unlock()
 		}
-		if !isCurrent {
+		if isCanceled {
 			return errChunkCanceled
 		}
 		for key := range written {
 			if err := c.copyAgain(b, []byte(key)); err != nil {
 				return err
 			}
+		}
+		if !c.locked {
+			c.yield()
 		}
 	}
 	record := g.record()

@@ -215,3 +215,22 @@ func TestConversionIngestsLargeData(t *testing.T) {
 		t.Errorf("the conversion wrote %d bytes to the WAL", n)
 	}
 }
+
+// A chunk whose keys are written faster than it copies them again must neither block the writers nor grow.
+func TestHeavyWritesCancelConversionChunk(t *testing.T) {
+	for name, x := range map[string]struct{ keys, keyBytes int }{
+		"too many for the last round": {maxLockedKeys + 1, 8},
+		"too large to record":         {maxPagePairs, maxWrittenBytes / maxPagePairs},
+	} {
+		c := newChunkStory(t, 2)
+		_, err := c.s.convertChunk(t.Context(), 8, func() {
+			for i := range x.keys {
+				c.s.HasCopy(append(make([]byte, x.keyBytes), fmt.Sprint(i)...)) // records the key like a write
+			}
+		})
+		if !errors.Is(err, errChunkCanceled) || c.s.conversion.cursor != nil || c.db.Metrics().IngestedBytes > 0 {
+			t.Errorf("%s: the chunk ended with %v", name, err)
+		}
+		checkCopies(t, name, c.db, c.s, c.model)
+	}
+}
