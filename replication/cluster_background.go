@@ -32,6 +32,14 @@ func (c *Cluster) schedule(w *Work) bool {
 	})
 }
 
+// logBackgroundError logs the error of w if the core works around it without reporting it.
+func (c *Cluster) logBackgroundError(w *Work) {
+	if w.Kind == replica.WorkIngest {
+		c.options.Logger.Warn("cannot ingest streamed partitions; using ordinary writes",
+			"error", w.Result.Err)
+	}
+}
+
 // backgroundClass returns the class in which w is scheduled. Work for which a client may be
 // waiting, such as the recovery of a Paxos acceptor, is not background work.
 func backgroundClass(w *Work) (class background.Class, isBackground bool) {

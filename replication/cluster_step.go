@@ -205,6 +205,9 @@ func (c *Cluster) workLoop(ctx context.Context, queue chan *Work) {
 
 func (c *Cluster) do(w *Work) {
 	sync := c.replica.Do(w)
+	if w.Result.Err != nil {
+		c.logBackgroundError(w)
+	}
 	if w.For == env.ForNothing {
 		return
 	}

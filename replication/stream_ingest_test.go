@@ -157,3 +157,13 @@ func TestNoIngestionBesideOlderMember(t *testing.T) {
 	}
 	s.checkReceived(t, n, keys)
 }
+
+// The scheduler may delay the hashing of the receiver's objects for longer than all timeouts of a stream together.
+func TestStreamOutlastsSlowHashing(t *testing.T) {
+	e := newPartitionMove(t, 5, 10)
+	objects := e.holds(e.oldOwner)
+	e.newOwner.slow = 10 * time.Second
+	e.startCopying()
+	e.until(3*time.Minute, "the new owner has the data", e.isStreamed)
+	e.hasAll(e.newOwner, objects)
+}

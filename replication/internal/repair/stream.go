@@ -43,7 +43,7 @@ type pullOp struct {
 	peer     ring.NodeID
 	part     ring.Partition
 	epoch    uint64
-	progress time.Duration // when a page last arrived or was merged
+	progress time.Duration // when a request was last sent, or a page arrived or was merged
 	silent   int           // consecutive timeouts
 	alarm    env.Alarm
 	askAt    time.Duration // time of the next request; 0 if it has been sent
@@ -53,6 +53,7 @@ type pullOp struct {
 	awaits  bool               // requested pages are outstanding
 	atEnd   bool               // the last page has arrived
 	came    map[string]pageEnd // pages that arrived out of order, by first key
+	hashing int                // WorkSums in progress, which the scheduler may delay for long
 	merging int                // pages that are not durable yet
 	queued  int                // those of them that await an ingestion
 	size    int                // bytes of the others
@@ -185,6 +186,7 @@ func (p *pullOp) ask(e *env.Env) {
 	default:
 		limit = 0
 	}
+	p.hashing++
 	e.Do(&replica.Work{Kind: replica.WorkSums, For: env.ForPull, ID: p.id, Part: p.part,
 		Lower: p.next, Limit: limit})
 }
@@ -205,6 +207,9 @@ func (st *Streams) workDone(w *replica.Work) {
 	p, ok := st.env.Ops[w.ID].(*pullOp)
 	if ok && len(w.Entries) > 0 && !w.Result.Changed {
 		p.hasWritten = true
+	}
+	if ok && w.Kind == replica.WorkSums {
+		p.hashing, p.progress = p.hashing-1, max(p.progress, st.env.Now.Since)
 	}
 	switch {
 	case !ok:
@@ -373,7 +378,7 @@ func (p *pullOp) Wake(e *env.Env) {
 	case p.isStale(e), !e.Reachable(p.peer), p.silent == pullTries:
 		p.end(e, false)
 		return
-	case now >= p.progress+PullTimeout && p.merging == 0:
+	case now >= p.progress+PullTimeout && p.merging == 0 && p.hashing == 0:
 		p.silent++
 		p.progress = now
 		p.ask(e)

@@ -9,8 +9,14 @@ import (
 	"kvd/replication/ring"
 )
 
-// maxGapWait limits how long an ingestion waits for a page that would close a gap in its key range.
-const maxGapWait = 100 * time.Millisecond
+const (
+	// maxGapWait limits how long an ingestion waits for a page that would close a gap in its keys.
+	maxGapWait = 100 * time.Millisecond
+	// busyMemory is how long after a live write the limits of a busy node apply.
+	busyMemory = 4 * time.Second
+	// ingestRetryPause is how long streams use ordinary writes after an ingestion has failed.
+	ingestRetryPause = 30 * time.Second
+)
 
 // ingestQueue collects the pages of partitions that are new to this node, and stores them as
 // SSTables with one WorkIngest at a time. An ingestion costs several syncs and a flush, and a
@@ -24,6 +30,25 @@ type ingestQueue struct {
 	limits  replica.IngestLimits
 	due     time.Duration // when the pages are stored at the latest
 	running bool          // a WorkIngest is in progress
+
+	liveWrites uint64        // the last value of Replica.LiveWrites
+	busyUntil  time.Duration // busyMemory after it changed
+	retryAt    time.Duration // no ingestion starts earlier
+}
+
+// noteWrites records the current value of Replica.LiveWrites.
+func (q *ingestQueue) noteWrites(now time.Duration, liveWrites uint64) {
+	if liveWrites != q.liveWrites {
+		q.liveWrites, q.busyUntil = liveWrites, now+busyMemory
+	}
+}
+
+// isWorthFilling reports whether pages that arrive at up to maxRate, or at any rate if that is 0,
+// can be ingested. Otherwise they would wait in vain, and then be written in one burst.
+func (q *ingestQueue) isWorthFilling(now time.Duration, l replica.IngestLimits,
+	maxRate float64) bool {
+	return l.Enough > 0 && now >= q.retryAt &&
+		(maxRate == 0 || maxRate*l.Wait.Seconds() >= float64(l.Least))
 }
 
 type queuedPage struct {
@@ -34,7 +59,12 @@ type queuedPage struct {
 // mayIngest reports whether streams may be ingested. A version that cannot open ingested SSTables
 // must not be a member, because the operator may still return all members to it.
 func (st *Streams) mayIngest() bool {
-	return st.env.Replica.IngestLimits().Enough > 0 && st.reports.AllSupport(ring.Ingestion)
+	return st.queue.isWorthFilling(st.env.Now.Since, st.ingestLimits(),
+		st.env.Throttle.MaxRate()) && st.reports.AllSupport(ring.Ingestion)
+}
+
+func (st *Streams) ingestLimits() replica.IngestLimits {
+	return st.env.Replica.IngestLimits(st.env.Now.Since < st.queue.busyUntil)
 }
 
 func (st *Streams) isQueueFull() bool {
@@ -44,7 +74,7 @@ func (st *Streams) isQueueFull() bool {
 // restartQueue sets the limits for the pages that are collected next.
 func (st *Streams) restartQueue() {
 	q := &st.queue
-	q.limits = st.env.Replica.IngestLimits()
+	q.limits = st.ingestLimits()
 	q.due = st.env.Now.Since + q.limits.Wait
 }
 
@@ -75,6 +105,7 @@ func (p *pullOp) park(isParked bool) {
 // must be called again at the latest.
 func (st *Streams) tickIngest(hasMore bool) time.Duration {
 	q := &st.queue
+	q.noteWrites(st.env.Now.Since, st.env.Replica.LiveWrites())
 	if len(q.pages) == 0 || q.running {
 		return env.Never
 	}
@@ -146,7 +177,9 @@ func (q *ingestQueue) take(incomplete *pullOp, mayWait bool) (pages []*replica.W
 // writes then either succeed, or put the engine into a state that the node reports, such as that of
 // a full disk.
 func (st *Streams) ingested(w *replica.Work) {
-	st.queue.running = false
+	if st.queue.running = false; w.Result.Err != nil {
+		st.queue.retryAt = st.env.Now.Since + ingestRetryPause
+	}
 	st.finishPages(w.Pages)
 }
 

@@ -1,6 +1,7 @@
 package repair
 
 import (
+	"errors"
 	"slices"
 	"testing"
 	"time"
@@ -34,5 +35,31 @@ func TestIngestionAvoidsGapsButNotForStalledStream(t *testing.T) {
 		if !slices.Equal(got, c.want) || size != 10*len(got) || st.queue.bytes != 10*len(st.queue.pages) {
 			t.Errorf("%s: took %v with %d bytes and kept %d bytes, want %v", name, got, size, st.queue.bytes, c.want)
 		}
+	}
+}
+
+func TestOneWriteDoesNotKeepNodeBusy(t *testing.T) {
+	var q ingestQueue
+	q.noteWrites(time.Second, 1)
+	q.noteWrites(time.Minute, 1)
+	if q.busyUntil != time.Second+busyMemory {
+		t.Errorf("busy until %v after a write at 1s", q.busyUntil)
+	}
+}
+
+func TestPagesAreNotQueuedIfTheyCannotBeIngested(t *testing.T) {
+	st := Streams{env: &env.Env{Now: env.Instant{Since: time.Minute}}}
+	q, now := &st.queue, st.env.Now.Since
+	limits := replica.IngestLimits{Least: 32, Enough: 64, Wait: 4 * time.Second}
+	for rate, want := range map[float64]bool{0: true, 7: false, 8: true} {
+		if q.isWorthFilling(now, limits, rate) != want {
+			t.Errorf("at a maximum rate of %v, isWorthFilling is %v", rate, !want)
+		}
+	}
+	failed := &replica.Work{Kind: replica.WorkIngest}
+	failed.Result.Err = errors.New("input/output error")
+	st.ingested(failed)
+	if q.isWorthFilling(now, limits, 0) || !q.isWorthFilling(now+ingestRetryPause, limits, 0) {
+		t.Errorf("after an error at %v, ingestion resumes at %v", now, q.retryAt)
 	}
 }

@@ -49,8 +49,6 @@ type ingestion struct {
 	dots    version.Clock // one dot of each actor
 	locked  int           // parts[:locked] are locked
 	learned []version.Actor
-
-	writtenBefore uint64 // objectStore.written at the start
 }
 
 type ingestedPage struct {
@@ -70,7 +68,6 @@ type ingestedPart struct {
 func (wr *writer) ingestPages(w *Work) error {
 	in := &ingestion{writer: wr, work: w, rules: wr.objects.rules.Load().String(),
 		expiry: make(map[uint32][]*Entry)}
-	in.writtenBefore = wr.objects.written.Load()
 	pages := slices.DeleteFunc(slices.Clone(w.Pages), func(p *Work) bool {
 		return len(p.Entries) == 0
 	})
@@ -321,12 +318,10 @@ func (in *ingestion) commit() {
 		}
 		s.mu.Unlock()
 	}
-	objects := uint64(0)
 	for _, page := range in.pages {
-		page.Result.Changed, objects = true, objects+uint64(len(page.Entries))
+		page.Result.Changed = true
+		in.objects.countWrites(page.Work, len(page.Entries))
 	}
-	in.objects.writtenIfIdle.Store(in.writtenBefore + objects)
-	in.objects.written.Add(objects)
 }
 
 func (in *ingestion) unlock() {

@@ -238,13 +238,18 @@ func TestIngestionMergesLiveWrites(t *testing.T) {
 // Beside other writes, small ingestions would rewrite the base level again and again.
 func TestIngestionsGrowBesideOtherWrites(t *testing.T) {
 	s := newMoveStory(t, 1)
-	busy := s.r.IngestLimits()
-	must(t, s.ingest(nil))
-	if idle := s.r.IngestLimits(); idle.Enough > busy.Least {
+	if idle, busy := s.r.IngestLimits(false), s.r.IngestLimits(true); idle.Enough > busy.Least {
 		t.Errorf("limits %+v without other writes, and %+v with them", idle, busy)
 	}
-	if s.writeLive(); s.r.IngestLimits() != busy {
-		t.Errorf("limits %+v after a write, want %+v", s.r.IngestLimits(), busy)
+	live, all := s.r.LiveWrites(), s.r.ObjectsWritten()
+	s.r.Do(s.pages[0])
+	must(t, errors.Join(s.pages[0].Result.Err, s.ingest(nil)))
+	if s.r.LiveWrites() != live || s.r.ObjectsWritten() == all {
+		t.Errorf("streams changed the live writes from %d to %d, and all writes from %d to %d",
+			live, s.r.LiveWrites(), all, s.r.ObjectsWritten())
+	}
+	if s.writeLive(); s.r.LiveWrites() != live+1 {
+		t.Errorf("%d live writes, want %d", s.r.LiveWrites(), live+1)
 	}
 }
 

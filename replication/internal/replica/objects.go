@@ -23,18 +23,15 @@ type objectStore struct {
 
 	placement atomic.Pointer[ring.Placement] // replaced by Replica.SetPlacement
 	rules     atomic.Pointer[ring.Rules]     // replaced by Replica.SetRules
-	written   atomic.Uint64                  // object writes since Open
+	written   atomic.Uint64                  // object writes since Open, except streamed ones
+	streamed  atomic.Uint64                  // streamed objects written since Open
 	parts     [ring.Partitions]partition
-
-	// writtenIfIdle is the value of written if nothing else has written objects since the last
-	// ingestion began.
-	writtenIfIdle atomic.Uint64
 }
 
 // partition is the in-memory state of one partition. mu guards the fields that are not atomic, and
 // serializes the writes of the partition's objects and of all records derived from them. It is held
 // across a read and a write of the store, which may block on a cache miss or a write stall. It is
-// held across a sync only when writer.update raises the incarnation.
+// held across syncs only when writer.update raises the incarnation, and while an ingestion commits.
 type partition struct {
 	mu  sync.Mutex
 	seq uint64 // sequence number of the last dot

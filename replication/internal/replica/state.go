@@ -46,7 +46,7 @@ func (r *Replica) Incarnation() uint32 { return r.incarnation.current.Load() }
 func (r *Replica) KnownIncarnations() map[uint32]uint32 { return *r.writer.peers.known.Load() }
 
 // ObjectsWritten returns the number of object writes since the replica was opened.
-func (r *Replica) ObjectsWritten() uint64 { return r.objects.written.Load() }
+func (r *Replica) ObjectsWritten() uint64 { return r.LiveWrites() + r.objects.streamed.Load() }
 
 // Hints returns the counts of the pending hints.
 func (r *Replica) Hints() *HintCounts { return &r.hints.counts }

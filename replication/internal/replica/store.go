@@ -136,11 +136,24 @@ func (st *objectStore) ingester() Ingester {
 }
 
 // IngestLimits returns the limits for the next ingestion, or zeros if the replica cannot ingest.
-func (r *Replica) IngestLimits() IngestLimits {
+// isBusy says whether LiveWrites has grown recently.
+func (r *Replica) IngestLimits(isBusy bool) IngestLimits {
 	if s := r.objects.ingester(); s != nil {
-		return s.IngestLimits(r.objects.written.Load() > r.objects.writtenIfIdle.Load())
+		return s.IngestLimits(isBusy)
 	}
 	return IngestLimits{}
+}
+
+// LiveWrites returns the number of objects written since Open, other than by streams.
+func (r *Replica) LiveWrites() uint64 { return r.objects.written.Load() }
+
+// countWrites counts n objects that w has written.
+func (st *objectStore) countWrites(w *Work, n int) {
+	if w.Kind == WorkTake {
+		st.streamed.Add(uint64(n))
+	} else {
+		st.written.Add(uint64(n))
+	}
 }
 
 type engineIter struct {

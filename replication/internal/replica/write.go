@@ -272,7 +272,7 @@ func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 	// what is visible.
 	wr.hints.counts.Add(added, 1)
 	wr.peers.learn(actors)
-	wr.objects.written.Add(uint64(len(changes)))
+	wr.objects.countWrites(w, len(changes))
 	wr.trees.commit(w.Part, changes, w.WallMillis)
 	return err
 }
