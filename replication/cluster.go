@@ -342,6 +342,11 @@ func (c *Cluster) HandlePeer(from string, msgs [][]byte) {
 	s := c.newStepping()
 	c.peerBatches.Add(1)
 	for _, msg := range msgs {
+		// The control shard runs first, so a topology would overtake the earlier messages of the
+		// batch, and they would be rejected for their epoch.
+		for len(msg) > 0 && env.Kind(msg[0]) == env.MsgTopology && s.pending != 0 {
+			c.round(s, allShards)
+		}
 		s.addMessage(ring.NodeID(from), msg)
 		c.runChunk(s)
 	}

@@ -44,9 +44,6 @@ func (c *Cluster) runInParallel(s *stepping, n int) {
 		s.done(s.next())
 	}
 	for _, part := range parts {
-		c.sendTopologies(part.out.Effects)
-	}
-	for _, part := range parts {
 		c.respondAndSend(part)
 	}
 	for _, part := range parts {
@@ -57,7 +54,7 @@ func (c *Cluster) runInParallel(s *stepping, n int) {
 }
 
 // sendTopologies sends the topology messages among effects, and replaces them with empty effects. A
-// peer is sent a topology only once, and rejects the messages of other shards that overtake it.
+// peer is sent a topology only once, and rejects the messages of any goroutine that overtake it.
 func (c *Cluster) sendTopologies(effects []Effect) {
 	for i := range effects {
 		if e := &effects[i]; e.Kind == EffectSend && env.Kind(e.Message[0]) == env.MsgTopology {
@@ -82,12 +79,13 @@ func laneOf(shard uint8, in *input) uint8 {
 	}
 }
 
-// runWithoutSending runs the shards and their Work until s has no inputs left. The messages and
-// responses remain in s.out.
+// runWithoutSending runs the shards and their Work until s has no inputs left. The responses, and
+// all messages except topologies, remain in s.out.
 func (c *Cluster) runWithoutSending(s *stepping) {
 	for s.pending != 0 {
 		first := len(s.out.Effects)
 		c.react(s, allShards)
+		c.sendTopologies(s.out.Effects[first:])
 		c.execute(s, s.out.Effects[first:])
 	}
 }

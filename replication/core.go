@@ -249,6 +249,16 @@ func (c *Core) checkSender(from ring.NodeID, m *env.Message) bool {
 	return true
 }
 
+// promised passes a Paxos promise to the control shard. A data shard receives the same message, and
+// is the one that counts it and reacts if it is invalid.
+func (c *Core) promised(from ring.NodeID, m *env.Message) {
+	e := c.env
+	if l := e.Links[from]; l != nil && !l.Replaced && m.Cluster == e.Mark &&
+		m.Epoch == e.Place.Stamp(m.Part) {
+		c.linear.Promised(from, m)
+	}
+}
+
 // serveAgain returns a request that has waited in the control shard to its data shard.
 func (c *Core) serveAgain(from env.Origin, raw []byte, deadline time.Duration) {
 	op, err := wire.DecodeOp(raw)

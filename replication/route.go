@@ -97,9 +97,9 @@ func (in *inbox) addMessage(from ring.NodeID, msg []byte) {
 	}
 	in.put(shardOfMessage(m), input{from: from, message: m})
 	// Both a partition leader and the recovery of an acceptor collect promises. Each ignores those
-	// for other rounds.
+	// for other rounds and other holders.
 	if m.Kind == env.MsgPaxos && paxosKind(m) == cas.Promised {
-		in.put(env.Control, input{from: from, message: m})
+		in.put(env.Control, input{task: func() { in.core.promised(from, m) }})
 	}
 }
 

@@ -16,6 +16,10 @@ import (
 // performed. Another shard loads the View once per step, after the step's events have arrived. Each
 // step therefore sees all steps of the control shard that may have caused its events, and no part
 // of any later one. The outcome is the same as if all steps had run under one lock.
+//
+// Some state is read outside the View, and may change during a step: Replica.CanVote,
+// Replica.Rules, the node's incarnation, and the traffic counters of a Link. These are safe for
+// concurrent use, but may be newer than the View, and two reads in one step may differ.
 type View struct {
 	viewKey
 	known   register.Value

@@ -195,6 +195,14 @@ func (lm *Mode) paxosMessage(from ring.NodeID, m *env.Message) {
 	}
 }
 
+// Promised handles a response to a Promise in the control shard. It ignores a malformed one, which
+// the data shard of the partition counts.
+func (lm *Mode) Promised(from ring.NodeID, m *env.Message) {
+	if about, err := cas.DecodeMessage(m.Body); err == nil && len(about.Key) == 0 {
+		lm.paxosResponse(from, m.Part, &about)
+	}
+}
+
 // acceptorResponded sends the local acceptor's response, once it is durable if it must be.
 func (lm *Mode) acceptorResponded(w *replica.Work) {
 	q := w.Question

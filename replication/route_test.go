@@ -1,0 +1,66 @@
+package replication
+
+import (
+	"slices"
+	"testing"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/env"
+	"kvd/replication/ring"
+)
+
+// A message that a peer has sent before a topology must be checked against the previous topology.
+func TestTopologyDoesNotOvertakeEarlierMessagesOfItsBatch(t *testing.T) {
+	var c *Cluster
+	var topologiesAtAck []uint64
+	c = idleMember(t, func(kind env.Kind) {
+		if kind == env.MsgReadAck {
+			topologiesAtAck = append(topologiesAtAck, c.Counts().Malformed)
+		}
+	})
+	key := []byte("k")
+	read := env.Message{Kind: env.MsgRead, Cluster: c.core.env.Mark, Key: key,
+		Epoch: c.placement().Stamp(ring.PartitionOf(key))}
+	topology := env.Message{Kind: env.MsgTopology} // truncated below, so that it is counted
+	c.HandlePeer("n2", [][]byte{read.AppendTo(nil), topology.AppendTo(nil)[:1], read.AppendTo(nil)})
+	if !slices.Equal(topologiesAtAck, []uint64{0, 1}) {
+		t.Errorf("the reads were handled after %v topologies, want [0 1]", topologiesAtAck)
+	}
+}
+
+// Other goroutines take a topology for sent, so it must not wait for the rest of a divided batch.
+func TestDividedBatchSendsTopologyImmediately(t *testing.T) {
+	var sent []env.Kind
+	c := idleMember(t, func(kind env.Kind) { sent = append(sent, kind) })
+	s, e := c.newStepping(), c.core.shards[1].env
+	s.put(1, input{task: func() {
+		e.Send("n2", env.ClassRequest, &env.Message{Kind: env.MsgTopology})
+		e.Send("n2", env.ClassRequest, &env.Message{Kind: env.MsgForwarded})
+	}})
+	sent = nil
+	if c.runWithoutSending(s); !slices.Equal(sent, []env.Kind{env.MsgTopology}) {
+		t.Errorf("sent %v before the end of the batch", sent)
+	}
+	if c.respondAndSend(s); !slices.Equal(sent, []env.Kind{env.MsgTopology, env.MsgForwarded}) {
+		t.Errorf("sent %v in total", sent)
+	}
+}
+
+// Two shards receive each response to a Promise.
+func TestPromiseIsCountedOnce(t *testing.T) {
+	c := idleMember(t, func(env.Kind) {})
+	stamp, body := c.placement().Stamp(0), (&cas.Message{Kind: cas.Promised}).AppendTo(nil)
+	receive := func(from string, epoch uint64, body []byte) {
+		m := env.Message{Kind: env.MsgPaxos, Cluster: c.core.env.Mark, Epoch: epoch, Body: body}
+		c.HandlePeer(from, [][]byte{m.AppendTo(nil)})
+	}
+	receive("n2", stamp, body)
+	receive("n2", stamp+1, body)
+	receive("n2", stamp, body[:1])
+	receive("n9", stamp, body)
+	n := c.Counts()
+	if n.WrongEpoch != 1 || n.Malformed != 1 || n.Strangers != 1 {
+		t.Errorf("%d with a wrong epoch, %d malformed, %d from non-members; want 1 of each",
+			n.WrongEpoch, n.Malformed, n.Strangers)
+	}
+}
