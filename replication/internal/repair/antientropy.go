@@ -107,7 +107,8 @@ func (ae *AntiEntropy) tick() {
 		return
 	}
 	if r := ae.round; r != nil {
-		if ae.env.Now.Since < r.progress+ae.timeout.duration() {
+		awaitsScan := len(r.inFlight) > 0 && ae.env.Reachable(r.peer)
+		if ae.env.Now.Since < r.progress+ae.timeout.duration(awaitsScan) {
 			return
 		}
 		ae.timeout.abandoned(r.id)

@@ -21,7 +21,14 @@ type syncTimeout struct {
 	rounds    []uint64 // IDs of the latest rounds that were abandoned with the current timeout
 }
 
-func (t *syncTimeout) duration() time.Duration { return minSyncTimeout << t.doublings }
+// duration returns the timeout of a round. It is the minimum unless the round waits for a scan,
+// because a peer ignores summaries while it is busy, and only one round runs at a time.
+func (t *syncTimeout) duration(awaitsScan bool) time.Duration {
+	if !awaitsScan {
+		return minSyncTimeout
+	}
+	return minSyncTimeout << t.doublings
+}
 
 func (t *syncTimeout) abandoned(round uint64) {
 	if len(t.rounds) == maxAbandoned {
