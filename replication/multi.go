@@ -44,7 +44,7 @@ type responseRoom struct{ atomic.Int64 }
 func (r *responseRoom) take(resp []byte) bool { return r == nil || r.Add(-int64(len(resp))) >= 0 }
 
 const (
-	firstWaveKeys = 8
+	firstWaveKeys = 16
 	// waveGrowth and maxWaveKeys bound the memory if large values follow small ones.
 	waveGrowth  = 4
 	maxWaveKeys = 64
@@ -52,14 +52,19 @@ const (
 
 // readInWaves executes a prefix of reqs, until their responses fill wire.MaxMultiBytes. The size of
 // a value is unknown until it has been read, so the reads start in waves that are expected to fit,
-// judging by the previous wave of the same request.
+// judging by the previous wave of the same request. No wave starts after half of the time, because
+// its reads might time out, whereas the client repeats omitted reads with a timeout of their own.
 func readInWaves(ctx context.Context, reqs, resps [][]byte, read executeFunc) {
 	var room responseRoom
 	room.Store(wire.MaxMultiBytes)
+	halfTime := time.Now().Add(time.Until(wire.DeadlineOf(ctx, wire.DefaultTimeout)) / 2)
 	for n := firstWaveKeys; len(reqs) > 0 && room.Load() > 0; {
 		n = min(n, len(reqs))
 		before := room.Load()
 		read(ctx, reqs[:n], resps[:n], &room)
+		if time.Now().After(halfTime) {
+			return
+		}
 		reqs, resps = reqs[n:], resps[n:]
 		left := max(room.Load(), 0)
 		mean := max((before-left)/int64(n), 1)

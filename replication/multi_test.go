@@ -157,9 +157,9 @@ func TestReadWavesDoNotDependOnEarlierRequests(t *testing.T) {
 		bytes int
 		want  []int // sizes of the waves
 	}{
-		{100, []int{8, 32, 64, 64, 32}},
-		{1 << 20, []int{8}},
-		{100 << 10, []int{8, 2, 1}},
+		{100, []int{16, 64, 64, 56}},
+		{1 << 20, []int{16}},
+		{50 << 10, []int{16, 4, 1}},
 	} {
 		var waves []int
 		resp := make([]byte, c.bytes)
@@ -174,6 +174,20 @@ func TestReadWavesDoNotDependOnEarlierRequests(t *testing.T) {
 			t.Errorf("values of %d bytes: waves of %v, want %v", c.bytes, waves, c.want)
 		}
 	}
+}
+
+func TestStalledReadDoesNotTimeOutLaterWaves(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		waves := 0
+		readInWaves(t.Context(), make([][]byte, 200), make([][]byte, 200),
+			func(context.Context, [][]byte, [][]byte, *responseRoom) {
+				waves++
+				time.Sleep(wire.DefaultTimeout - 20*time.Millisecond)
+			})
+		if waves != 1 {
+			t.Errorf("%d waves started, want the later reads to be left to the client", waves)
+		}
+	})
 }
 
 func TestStandaloneMultiKeyWriteIsInDoubtAfterAFailedSync(t *testing.T) {

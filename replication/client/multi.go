@@ -219,7 +219,7 @@ func (m *multiCall) exchange(r *multiRequest, deadline time.Time) ([][]byte, err
 }
 
 // errNotAttempted is the result of a key that a multi-key request cannot carry: the node runs an
-// older version, or has omitted the read because the response is full.
+// older version, or has omitted the read for lack of room or time.
 var errNotAttempted = errors.New("the key needs a single request")
 
 // callIfSupported makes one attempt of a multi-key request, unless the node at addr has recently
