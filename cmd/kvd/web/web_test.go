@@ -165,6 +165,7 @@ func FuzzRequests(f *testing.F) {
 		}
 		if method == "PUT" && w.Code == http.StatusNoContent {
 			r.Method, r.URL.RawQuery = "GET", ""
+			r.Header.Del("If-Match") // it names the value that the PUT has replaced
 			w = httptest.NewRecorder()
 			d.ServeHTTP(timed{w}, r)
 			if w.Code != http.StatusOK || w.Body.String() != body {
