@@ -23,7 +23,7 @@ func (s *Services) DescribePeer(id ring.NodeID, state env.PeerState) env.PeerSta
 	return state
 }
 
-// Proxy stands in for [CatchUp] and [Backoff] outside the control shard. It answers queries from
+// Proxy represents [CatchUp] and [Backoff] outside the control shard. It answers queries from
 // the shard's env.View, and posts an update to the control shard only if it changes something.
 type Proxy struct {
 	env      *env.Env
