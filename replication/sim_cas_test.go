@@ -93,6 +93,9 @@ var casModel = (&porcupine.NondeterministicModel{
 	Step: func(state, input, output any) []any {
 		var next []any
 		v, in, out := state.(casValue), input.(casInput), output.(casOutput)
+		if !out.isKnown {
+			next = append(next, v)
+		}
 		for _, isMet := range v.meets(&in) {
 			after := v
 			if isMet {
@@ -237,11 +240,32 @@ type atomicHistory struct {
 	last  map[string]wire.Outcome
 }
 
+// withBoundedDoubt returns a stricter history, which is much faster to check: a request without a
+// response either never takes effect, or does so before the next successful write that is sent
+// after its timeout. If that history is linearizable, then so is h.
+func withBoundedDoubt(h []porcupine.Operation) []porcupine.Operation {
+	bounded := slices.Clone(h)
+	for i, x := range h {
+		if x.Output.(casOutput).isKnown {
+			continue
+		}
+		for _, y := range h {
+			if y.Call > x.Call+int64(simTimeout) && y.Output.(casOutput).isMet && !y.Input.(casInput).isRead {
+				bounded[i].Return = min(bounded[i].Return, y.Return)
+			}
+		}
+	}
+	return bounded
+}
+
 // check verifies that the history of each key is linearizable (R1) and that its versions never
 // decrease (R2).
 func (a *atomicHistory) check(s *simulation) {
 	for key, h := range a.byKey {
-		r := porcupine.CheckOperationsTimeout(casModel, h, time.Second)
+		r := porcupine.CheckOperationsTimeout(casModel, withBoundedDoubt(h), time.Second)
+		if r != porcupine.Ok {
+			r = porcupine.CheckOperationsTimeout(casModel, h, time.Second)
+		}
 		if r == porcupine.Unknown {
 			s.counters["histories that take too long to judge"]++
 		}
