@@ -452,6 +452,9 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		c.node.refused.Add(1)
 		return wire.AppendError(dst, err, false), nil
 	}
+	if err := c.node.allowBackupSetting(req); err != nil {
+		return wire.AppendError(dst, err, false), nil
+	}
 	return append(dst, c.ask(ctx, req)...), nil
 }
 

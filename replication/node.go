@@ -25,6 +25,9 @@ type NodeOptions struct {
 	Transport func() any
 	// Backups saves the database to object stores. It is nil if backups are not supported.
 	Backups Backups
+	// AllowDestination checks a checkpoint directory or a cluster-wide backup location that a
+	// client names. Its error should match ErrBadRequest. If it is nil, all are allowed.
+	AllowDestination func(where string) error
 	// Certificates is the directory that will hold the cluster's certificates if the standalone
 	// node is converted to a cluster. Clients on the same machine need them.
 	Certificates string
@@ -274,6 +277,9 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 		dir := string(r.Dir)
 		if !filepath.IsAbs(dir) {
 			return dst, &wire.MessageError{Kind: r.Kind, Reason: "the path must be absolute"}
+		}
+		if err := n.allowDestination(dir); err != nil {
+			return dst, err
 		}
 		return dst, n.CheckpointContext(ctx, filepath.Clean(dir))
 	case wire.KindBackup:

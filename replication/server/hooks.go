@@ -40,6 +40,8 @@ type Hooks struct {
 
 	// Backups handles the backup requests of clients. If it is nil, they are rejected.
 	Backups replication.Backups
+	// AllowDestination restricts the destinations that clients name; see replication.NodeOptions.
+	AllowDestination func(where string) error
 }
 
 // Components describes an open node, and lets hooks send it requests without the network. The

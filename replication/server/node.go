@@ -65,7 +65,9 @@ func (s *settings) openStandalone(db *lsm.DB) (*servedNode, error) {
 func (s *settings) nodeOptions(n *servedNode) replication.NodeOptions {
 	return replication.NodeOptions{Version: s.Version, Backups: s.Hooks.Backups,
 		Free:      func() (int64, error) { return freeBytes(s.Dir) },
-		Transport: func() any { return n.server.Metrics() }}
+		Transport: func() any { return n.server.Metrics() },
+
+		AllowDestination: s.Hooks.AllowDestination}
 }
 
 // serve handles requests until the transport is shut down, and then waits for the background tasks,

@@ -44,6 +44,12 @@ func Keys() (*credentials.Credentials, error) {
 	return keys, err
 }
 
+// HasKeys reports whether this process has a source of credentials.
+func HasKeys() bool {
+	_, err := Keys()
+	return err == nil
+}
+
 var errNoKeys = errors.New("no object store credentials found: set AWS_ACCESS_KEY_ID and " +
 	"AWS_SECRET_ACCESS_KEY, or add them to ~/.aws/credentials")
 

@@ -40,10 +40,15 @@ func Open(where string) (tier.Store, error) {
 	}
 	p.s3.Keys = keys
 	env := os.Getenv
-	p.s3.Endpoint = cmp.Or(p.s3.Endpoint, env("AWS_ENDPOINT_URL_S3"), env("AWS_ENDPOINT_URL"))
+	p.s3.Endpoint = endpointOf(p.s3)
 	p.s3.DefaultRegion = cmp.Or(env("AWS_REGION"), env("AWS_DEFAULT_REGION"))
 	p.s3.CAFile = env("AWS_CA_BUNDLE")
 	return s3.Open(p.s3)
+}
+
+// endpointOf returns the endpoint that a URL or the environment names, or "" for Amazon S3.
+func endpointOf(o s3.Options) string {
+	return cmp.Or(o.Endpoint, os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"))
 }
 
 // Check validates a URL without opening the store.
@@ -59,6 +64,8 @@ func Check(where string) error {
 type location struct {
 	dir string
 	s3  s3.Options
+
+	hasRepeats bool // an option is given more than once; the first value is used
 }
 
 const forms = "must be s3://BUCKET/PREFIX, file:///DIR or /DIR"
@@ -95,6 +102,7 @@ func parse(where string) (p location, err error) {
 	}
 	p.s3 = s3.Options{Bucket: u.Host, Prefix: strings.Trim(u.Path, "/")}
 	for name, values := range query {
+		p.hasRepeats = p.hasRepeats || len(values) > 1
 		switch name {
 		case "endpoint":
 			p.s3.Endpoint = values[0]

@@ -37,7 +37,7 @@ var ServerFlagGroups = []flagGroup{
 		"memcached-flush"}},
 	{"Storage engine", []string{"memtable", "cache", "scrub-period"}},
 	{"Tiering", []string{"tier", "tier-after", "tier-disk", "tier-cache"}},
-	{"Scheduled backup", []string{"backup", "backup-every", "backup-keep"}},
+	{"Scheduled backup", []string{"backup", "backup-every", "backup-keep", "backup-allow"}},
 }
 
 // ClientFlagGroup lists the flags that AddClientFlags defines.

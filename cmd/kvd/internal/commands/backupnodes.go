@@ -85,7 +85,11 @@ func backupNodes(ctx context.Context, env *cli.Env, url string) error {
 	default:
 		errs = append(errs, checkBackupComplete(ctx, env, url, parts))
 	}
-	return errors.Join(append(errs, printBackup(env, done))...)
+	if err := errors.Join(append(errs, printBackup(env, done))...); err != nil {
+		// Some parts were saved, so one node's refusal must not mean that nothing was done.
+		return &cli.PartialError{Err: err}
+	}
+	return nil
 }
 
 // backupTargets returns the nodes that may hold data, and the moment of the backup by the clock of

@@ -94,6 +94,8 @@ func (d *nodeDaemon) hooks(ctx context.Context) server.Hooks {
 		},
 		Closing: func() error { return node().closeFrontEnds() },
 		Backups: d,
+
+		AllowDestination: d.s.backupAllow.Allow,
 	}
 }
 
@@ -141,7 +143,7 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 		identity: c.Identity, peerMetrics: c.PeerMetrics, openedIn: c.OpenedIn,
 		isConverted: d.monitor.node.Load() != nil}
 	n.setPhase(status.Starting)
-	n.backups = nodebackup.NewManager(c, d.log)
+	n.backups = nodebackup.NewManager(c, &s.backupAllow, d.log)
 	wasMember := s.isMember
 	s.Config, s.isMember = c.Config, c.Cluster != nil
 	if wasMember && !s.isMember { // the data is standalone despite the cluster certificates

@@ -30,6 +30,7 @@ type serveSettings struct {
 	http             httpSettings
 	redis, memcached tcpSettings
 	backups          nodebackup.Schedule
+	backupAllow      nodebackup.AllowList
 	tier             TierSettings
 
 	client   *cli.ClientSettings // locates the known-nodes file of local clients
@@ -84,6 +85,7 @@ func Command(env *cli.Env) *cobra.Command {
 	s.redis.addFlags(f, "redis", "Redis", "FLUSHALL and FLUSHDB")
 	s.memcached.addFlags(f, "memcached", "memcached", "flush_all")
 	s.backups.AddFlags(f)
+	s.backupAllow.AddFlag(f)
 	s.tier.addFlags(f)
 	f.Var(&s.memtable, "memtable",
 		"size of one memtable, 64KiB to 4GiB; a node keeps up to five in memory")
@@ -167,6 +169,9 @@ func (s *serveSettings) check() error {
 		return cli.Usagef("scrub-period %v: must not be negative", s.scrub)
 	}
 	if err := s.backups.Check(); err != nil {
+		return err
+	}
+	if err := s.backupAllow.Check(s.backups, s.Dir); err != nil {
 		return err
 	}
 	return s.checkExposure()

@@ -13,7 +13,6 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/lsm/backup"
-	"kvd/lsm/tier/tierurl"
 	"kvd/lsm/vfs"
 	"kvd/replication/ring"
 )
@@ -161,7 +160,7 @@ func (b *Manager) inspect(ctx context.Context, url string, since time.Time) (
 // listScheduled lists the backups in a store, and those that other members have announced.
 func (b *Manager) listScheduled(ctx context.Context, url string, since time.Time) (
 	[]backupState, error) {
-	s, err := tierurl.Open(url)
+	s, err := b.open(url)
 	if err != nil {
 		return nil, err
 	}
@@ -180,7 +179,7 @@ func (b *Manager) listScheduled(ctx context.Context, url string, since time.Time
 
 func (b *Manager) listURL(ctx context.Context, url string, since time.Time) (
 	[]backupState, error) {
-	s, err := tierurl.Open(url)
+	s, err := b.open(url)
 	if err != nil {
 		return nil, err
 	}
@@ -189,7 +188,7 @@ func (b *Manager) listURL(ctx context.Context, url string, since time.Time) (
 }
 
 func (b *Manager) saveAndPrune(ctx context.Context, s Schedule, moment time.Time) error {
-	to, err := tierurl.Open(s.url)
+	to, err := b.open(s.url)
 	if err != nil {
 		return err
 	}

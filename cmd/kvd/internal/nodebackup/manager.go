@@ -32,6 +32,7 @@ type Manager struct {
 	cluster *replication.Cluster // nil for a standalone node
 	data    string
 	tier    tier.Store // the node's object store; nil if it has none
+	allowed *AllowList
 	log     *slog.Logger
 
 	saving sync.Mutex // held during a backup, so that only one runs at a time
@@ -53,9 +54,18 @@ type Manager struct {
 }
 
 // NewManager returns the Manager of an open node.
-func NewManager(c server.Components, log *slog.Logger) *Manager {
+func NewManager(c server.Components, allowed *AllowList, log *slog.Logger) *Manager {
 	return &Manager{id: c.DatabaseID, node: c.Node, cluster: c.Cluster, data: c.Config.Dir,
-		tier: c.Config.Engine.Tier.Store, log: log}
+		tier: c.Config.Engine.Tier.Store, allowed: allowed, log: log}
+}
+
+// open opens a backup location if it is allowed. The Manager opens stores in no other way, because
+// every URL except the node's own may come from a client.
+func (b *Manager) open(url string) (tier.Store, error) {
+	if err := b.allowed.Allow(url); err != nil {
+		return nil, err
+	}
+	return tierurl.Open(url)
 }
 
 // awaitedBackup is a backup that a client has asked for, and that lacked parts when last listed.
@@ -92,7 +102,10 @@ var errBackingUp = errors.New("a backup is already in progress on this node; wai
 
 // Save backs up the database to the object store at url, for a client that waits for the result.
 func (b *Manager) Save(ctx context.Context, url string, moment time.Time) (any, error) {
-	if err := checkMoment(ctx, url, moment); err != nil {
+	if err := b.allowed.Allow(url); err != nil { // a refusal must not count as a failed backup
+		return nil, err
+	}
+	if err := b.checkMoment(ctx, url, moment); err != nil {
 		return nil, err
 	}
 	r, err := b.save(ctx, url, moment)
@@ -118,11 +131,11 @@ func (b *Manager) Save(ctx context.Context, url string, moment time.Time) (any, 
 
 // checkMoment refuses a moment from a wrong clock, since the age of a backup and the choice of one
 // to restore depend on it. The store is the second opinion in case the node's own clock is wrong.
-func checkMoment(ctx context.Context, url string, moment time.Time) error {
+func (b *Manager) checkMoment(ctx context.Context, url string, moment time.Time) error {
 	if time.Since(moment).Abs() <= status.BackupWindow {
 		return nil
 	}
-	s, err := tierurl.Open(url)
+	s, err := b.open(url)
 	if err != nil {
 		return err
 	}
@@ -149,7 +162,7 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time) (
 	progress, start := new(backup.Progress), time.Now()
 	b.begin(url, progress)
 	defer func() { b.end(moment, &r, err) }()
-	s, err := tierurl.Open(url)
+	s, err := b.open(url)
 	if err != nil {
 		return r, err
 	}

@@ -1,0 +1,124 @@
+package tierurl
+
+import (
+	"cmp"
+	"errors"
+	"io/fs"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"kvd/lsm/tier/s3"
+)
+
+// Contains reports whether the store at the URL where is the store at the URL root, or lies below
+// it. The result is false if either URL is invalid or ambiguous, so where may be untrusted.
+//
+// A directory must be below root both as written and after symbolic links are resolved. Neither
+// directory needs to exist. A location in S3 must have the same bucket, endpoint and options as
+// root, because each option can change who receives the data or who can decrypt it. Its prefix must
+// be that of root, or continue it after a slash.
+func Contains(root, where string) bool {
+	if Check(root) != nil || Check(where) != nil {
+		return false
+	}
+	if root == where {
+		return true
+	}
+	outer, _ := parse(root) // Check has parsed both
+	inner, _ := parse(where)
+	if outer.dir != "" || inner.dir != "" {
+		return outer.dir != "" && inner.dir != "" && containsDir(outer.dir, inner.dir)
+	}
+	return !inner.hasRepeats && bucketOf(outer.s3) == bucketOf(inner.s3) &&
+		containsPrefix(outer.s3.Prefix, inner.s3.Prefix)
+}
+
+// containsDir removes ".." before it resolves links, as tier.OpenDir and checkpoints do. It rejects
+// a link that leads into root from outside, because the link's owner could redirect it after the
+// check.
+func containsDir(root, dir string) bool {
+	root, dir = filepath.Clean(root), filepath.Clean(dir)
+	realRoot, err := resolve(root)
+	if err != nil || !isBelow(root, dir) && !isBelow(realRoot, dir) {
+		return false
+	}
+	realDir, err := resolve(dir)
+	return err == nil && isBelow(realRoot, realDir)
+}
+
+// isBelow reports whether path is root or inside it. Both must be clean.
+func isBelow(root, path string) bool {
+	return path == root || strings.HasPrefix(path, strings.TrimSuffix(root, "/")+"/")
+}
+
+// resolve follows the symbolic links in the part of a clean, absolute path that exists. A dangling
+// link is an error.
+func resolve(path string) (string, error) {
+	for existing := path; ; existing = filepath.Dir(existing) {
+		if _, err := os.Lstat(existing); errors.Is(err, fs.ErrNotExist) && existing != "/" {
+			continue
+		} else if err != nil {
+			return "", err
+		}
+		target, err := filepath.EvalSymlinks(existing)
+		return filepath.Join(target, path[len(existing):]), err
+	}
+}
+
+// bucketOf returns valid options without their prefix, in a form that can be compared.
+func bucketOf(o s3.Options) s3.Options {
+	at, _ := url.Parse(cmp.Or(endpointOf(o), "https://s3.amazonaws.com"))
+	if at == nil { // the environment names an invalid endpoint, so the store cannot be opened
+		at = &url.URL{}
+	}
+	defaultPort := map[string]string{"http": ":80", "https": ":443"}[at.Scheme]
+	o.Endpoint = at.Scheme + "://" + lowerASCII(strings.TrimSuffix(at.Host, defaultPort))
+	if o.KMSKeyID != "" {
+		o.Encryption = "aws:kms"
+	}
+	o.Prefix = ""
+	return o
+}
+
+// lowerASCII leaves other letters alone, because Unicode case folding joins distinct host names.
+func lowerASCII(s string) string {
+	b := []byte(s)
+	for i, c := range b {
+		if 'A' <= c && c <= 'Z' {
+			b[i] += 'a' - 'A'
+		}
+	}
+	return string(b)
+}
+
+// containsPrefix compares prefixes without leading and trailing slashes.
+func containsPrefix(root, prefix string) bool {
+	if prefix == root {
+		return true
+	}
+	if root != "" {
+		root += "/"
+	}
+	rest, ok := strings.CutPrefix(prefix, root)
+	if !ok {
+		return false
+	}
+	for segment := range strings.SplitSeq(rest, "/") {
+		if !isPlainSegment(segment) {
+			return false
+		}
+	}
+	return true
+}
+
+// isPlainSegment reports whether every server takes a segment of an object name literally. S3 does
+// so for any segment, but proxies and stores that are backed by files may resolve "..", decode a
+// second time, or treat a backslash or a semicolon as a separator.
+func isPlainSegment(s string) bool {
+	return strings.Trim(s, ". ") != "" && utf8.ValidString(s) && !strings.ContainsAny(s, `%\;`) &&
+		!strings.ContainsFunc(s, unicode.IsControl)
+}
