@@ -12,7 +12,7 @@ import (
 func Guard(serve http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		switch {
-		case isFromLoopback(r) && !web.IsLocal(r.Host):
+		case IsFromLoopback(r) && !web.IsLocal(r.Host):
 			http.Error(w, "host "+r.Host+" is not allowed; use localhost or 127.0.0.1",
 				http.StatusForbidden)
 		case web.IsForeign(r) && !isNavigation(r):
@@ -38,8 +38,8 @@ func confined(serve http.HandlerFunc) http.HandlerFunc {
 	})
 }
 
-// isFromLoopback reports whether a request comes from this machine.
-func isFromLoopback(r *http.Request) bool {
+// IsFromLoopback reports whether a request comes from this machine.
+func IsFromLoopback(r *http.Request) bool {
 	host, _, err := net.SplitHostPort(r.RemoteAddr)
 	ip := net.ParseIP(host)
 	return err == nil && ip != nil && ip.IsLoopback()

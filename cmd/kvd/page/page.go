@@ -57,7 +57,7 @@ const (
 	stateTimeout = 500 * time.Millisecond
 )
 
-// New returns a Page. Call Register to serve it.
+// New returns a Page. Routes returns its handlers.
 func New(o Options) *Page {
 	p := &Page{o: o, pause: 2 * time.Second, streams: make(chan struct{}, maxStreams)}
 	p.ctx, p.cancel = context.WithCancel(context.Background())
@@ -67,15 +67,18 @@ func New(o Options) *Page {
 // Close ends all live streams.
 func (p *Page) Close() { p.cancel() }
 
-// Register adds the page's handlers to mux.
-func (p *Page) Register(mux *http.ServeMux) {
-	mux.HandleFunc("GET /{$}", confined(p.serve))
-	mux.HandleFunc("GET /live", confined(p.serveLive))
-	for _, name := range []string{"page.css", "page.js", "icon.svg"} {
-		mux.HandleFunc("GET /"+name, confined(func(w http.ResponseWriter, r *http.Request) {
-			http.ServeFileFS(w, r, files, name)
-		}))
+// Routes returns the page's handlers by their http.ServeMux patterns.
+func (p *Page) Routes() map[string]http.HandlerFunc {
+	routes := map[string]http.HandlerFunc{
+		"GET /{$}":  confined(p.serve),
+		"GET /live": confined(p.serveLive),
 	}
+	for _, name := range []string{"page.css", "page.js", "icon.svg"} {
+		routes["GET /"+name] = confined(func(w http.ResponseWriter, r *http.Request) {
+			http.ServeFileFS(w, r, files, name)
+		})
+	}
+	return routes
 }
 
 // currentState returns the state of the node. It is cached briefly, so that concurrent viewers
@@ -93,11 +96,11 @@ func (p *Page) currentState() status.Node {
 
 func (p *Page) view(r *http.Request) *view {
 	s := p.currentState()
-	if !isFromLoopback(r) { // remote viewers see the node's state, but no keys
+	if !IsFromLoopback(r) { // remote viewers see the node's state, but no keys
 		s.Keys = nil
 	}
 	v := makeView(&s, p.o.History, time.Now())
-	if isFromLoopback(r) {
+	if IsFromLoopback(r) {
 		v.Key = new(keyView)
 	}
 	return v

@@ -32,12 +32,19 @@ func served(t *testing.T, state func() status.Node) *httptest.Server {
 	p := New(Options{Status: func(context.Context) status.Node { return state() }, Key: key,
 		History: new(History), Logger: slog.New(slog.DiscardHandler)})
 	p.pause = time.Millisecond
-	mux := http.NewServeMux()
-	p.Register(mux)
+	mux := muxOf(p)
 	s := httptest.NewServer(mux)
 	t.Cleanup(s.Close)
 	t.Cleanup(p.Close)
 	return s
+}
+
+func muxOf(p *Page) *http.ServeMux {
+	mux := http.NewServeMux()
+	for pattern, serve := range p.Routes() {
+		mux.HandleFunc(pattern, serve)
+	}
+	return mux
 }
 
 func get(t *testing.T, url string, headers ...string) (status int, body string) {
@@ -213,8 +220,7 @@ func TestRemoteViewersSeeNoKeys(t *testing.T) {
 	p := New(Options{History: new(History), Status: func(context.Context) status.Node {
 		return withHotKey(nodeOf(nil), "secret")
 	}, Key: func(context.Context, string) Key { return Key{Name: "secret"} }})
-	mux := http.NewServeMux()
-	p.Register(mux)
+	mux := muxOf(p)
 	for from, want := range map[string]bool{"127.0.0.1:5000": true, "10.0.0.9:5000": false} {
 		r := httptest.NewRequest(http.MethodGet, "http://127.0.0.1:7401/?key=any", nil)
 		r.RemoteAddr = from

@@ -8,14 +8,12 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"net/http/pprof"
 	"runtime"
 	"strconv"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
-	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/status"
@@ -28,12 +26,16 @@ type admin struct {
 	listener net.Listener // nil if disabled
 	server   *http.Server
 	registry *prometheus.Registry
+	monitor  *monitor
+	page     *page.Page
 	log      *slog.Logger
+
+	isOpenToNetwork bool // --insecure-any-admin; must be set before listen
 }
 
 // newAdmin creates the server without binding a port.
 func newAdmin(m *monitor, log *slog.Logger) *admin {
-	a := &admin{registry: prometheus.NewRegistry(), log: log}
+	a := &admin{registry: prometheus.NewRegistry(), monitor: m, log: log}
 	build := prometheus.NewGauge(prometheus.GaugeOpts{
 		Name:        "kvd_build_info",
 		Help:        "Always 1; the labels give the kvd version and the Go version.",
@@ -42,27 +44,16 @@ func newAdmin(m *monitor, log *slog.Logger) *admin {
 	build.Set(1)
 	a.registry.MustRegister(m, build, collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
-	mux := http.NewServeMux()
-	mux.Handle("GET /metrics", promhttp.HandlerFor(a.registry, promhttp.HandlerOpts{}))
-	p := page.New(page.Options{Status: m.pageStatus, Key: m.key, History: &m.history, Logger: log})
-	p.Register(mux)
-	for _, path := range []string{"/livez", "/healthz", "/health"} {
-		mux.HandleFunc("GET "+path, serveLive)
-	}
-	mux.HandleFunc("GET /readyz", m.serveReady)
-	mux.HandleFunc("/debug/pprof/", page.Guard(pprof.Index))
-	mux.HandleFunc("/debug/pprof/cmdline", page.Guard(pprof.Cmdline))
-	mux.HandleFunc("/debug/pprof/profile", page.Guard(pprof.Profile))
-	mux.HandleFunc("/debug/pprof/symbol", page.Guard(pprof.Symbol))
-	mux.HandleFunc("/debug/pprof/trace", page.Guard(pprof.Trace))
+	a.page = page.New(page.Options{Status: m.pageStatus, Key: m.key, History: &m.history,
+		Logger: log})
 	a.server = &http.Server{
-		Handler:           mux,
+		Handler:           a.handler(),
 		ReadHeaderTimeout: 5 * time.Second,
 		IdleTimeout:       time.Minute,
 		MaxHeaderBytes:    16 << 10,
 		ErrorLog:          slog.NewLogLogger(log.Handler(), slog.LevelWarn),
 	}
-	a.server.RegisterOnShutdown(p.Close)
+	a.server.RegisterOnShutdown(a.page.Close)
 	return a
 }
 

@@ -98,8 +98,7 @@ func Command(env *cli.Env) *cobra.Command {
 	f.BoolVar(&s.InsecureAnyClient, "insecure-any-client", false,
 		"allow unauthenticated clients when --listen is not a loopback address")
 	f.BoolVar(&s.anyAdmin, "insecure-any-admin", false,
-		"allow a non-loopback --admin address, which exposes metrics and profiles without "+
-			"authentication")
+		"serve the web page and profiles to other machines while authentication is disabled")
 	f.BoolVar(&s.withStdin, "with-stdin", false, "shut down when stdin is closed")
 	_ = f.MarkHidden("with-stdin") // fails only for a flag that does not exist
 	addClusterFlags(cmd, &s)
@@ -177,14 +176,9 @@ func (s *serveSettings) check() error {
 	return s.checkExposure()
 }
 
-// checkExposure rejects admin and front-end addresses that other machines could use without
-// authentication, unless a flag allows that.
+// checkExposure rejects front-end addresses that other machines could use without
+// authentication.
 func (s *serveSettings) checkExposure() error {
-	if s.admin != "" && s.admin != "off" && !s.anyAdmin && !netquic.IsLoopback(s.admin) {
-		return cli.Usagef("%s can be reached from other machines, and the admin listener does not "+
-			"authenticate clients; set --admin to 127.0.0.1:PORT, or add --insecure-any-admin",
-			s.admin)
-	}
 	if err := s.http.check(s.isMember); err != nil {
 		return err
 	}

@@ -47,6 +47,19 @@ func (s *Node) EngineText() string {
 	return display.Escape(cli.ServerPrefixes.Replace(s.Engine.State))
 }
 
+// String describes the state without the error that caused it.
+func (e EngineState) String() string {
+	switch e {
+	case Writable:
+		return healthyText
+	case DiskFull:
+		return lsm.ErrDiskFull.Error()
+	case Suspended:
+		return lsm.ErrSuspended.Error()
+	}
+	return lsm.ErrReadOnly.Error()
+}
+
 // advice returns the fix for an engine that rejects writes.
 func (e EngineState) advice() string {
 	switch e {

@@ -95,7 +95,8 @@ type Check struct {
 	Why  string `json:"why,omitempty"` // empty if OK
 }
 
-// Readiness evaluates the conditions of /readyz.
+// Readiness evaluates the conditions of /readyz. Anonymous callers read the result, so it omits
+// the errors of the storage engine, which contain paths.
 func (s *Node) Readiness() (all []Check) {
 	add := func(name string, ok bool, why string) {
 		if ok {
@@ -109,7 +110,8 @@ func (s *Node) Readiness() (all []Check) {
 		"the node is not accepting connections yet")
 	add("not-draining", phase != Stopping, "the node is shutting down")
 	if phase != Opening {
-		add("takes-writes", s.EngineState() == Writable, s.EngineText())
+		state := s.EngineState()
+		add("takes-writes", state == Writable, state.String())
 	}
 	if h := s.Health; h != nil {
 		why := h.NotReady
