@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/access"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/internal/stats"
@@ -33,6 +34,9 @@ type NodeOptions struct {
 	Certificates string
 	// Free returns the free space on the database's disk, in bytes. It may be nil.
 	Free func() (int64, error)
+	// Guard receives the node's users whenever they change. The node does not check requests
+	// itself; the server in front of it does. If Guard is nil, the node uses one of its own.
+	Guard *access.Guard
 }
 
 // Backups is implemented by a program that can back up its node's database. The results of its

@@ -24,7 +24,7 @@ func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 		return op.Check()
 	case op.Kind == wire.KindRead, op.Kind == wire.KindWrite, op.Kind == wire.KindBatch,
 		op.Kind == wire.KindPage, op.Kind == wire.KindChange, op.Kind == wire.KindExplain,
-		op.Kind == wire.KindMembers && op.Part == wire.AllKeys:
+		op.Kind == wire.KindMembers && op.Part == wire.AllKeys, op.Kind == wire.KindUsers:
 		return nil
 	}
 	c.forgetStandalone()

@@ -82,5 +82,6 @@ func (d *Decoder) members(o *Op) {
 // response is lost.
 func (o *Op) Changes() bool {
 	return o.Kind == KindWrite || o.Kind == KindBatch || o.Kind == KindChange ||
-		o.Kind == KindMultiWrite || o.Kind == KindMembers && len(o.Change) > 0 && !o.OnlyPlan
+		o.Kind == KindMultiWrite ||
+		(o.Kind == KindMembers || o.Kind == KindUsers) && len(o.Change) > 0 && !o.OnlyPlan
 }

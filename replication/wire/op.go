@@ -75,6 +75,9 @@ func (o *Op) AppendTo(dst []byte) []byte {
 	if o.Kind == KindMultiRead || o.Kind == KindMultiWrite || o.Kind == KindDigest {
 		return append(dst, o.Value...)
 	}
+	if o.Kind == KindUsers { // Change is a UsersRequest, and OnlyPlan marks one that only reads
+		return append(dst, o.Change...)
+	}
 	dst = binary.AppendUvarint(dst, o.Epoch)
 	flags := byte(0)
 	if o.Strict {

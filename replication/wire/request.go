@@ -42,14 +42,16 @@ const (
 	KindMultiWrite Kind = 22 // independent writes; likewise
 	KindDigest     Kind = 23 // keys; returns a Digest of the node's own values
 
+	KindUsers Kind = 24 // a UsersRequest as JSON; returns a UsersResponse as JSON
+
 	// Kinds is one more than the largest Kind.
-	Kinds = 24
+	Kinds = 25
 )
 
 var kindNames = [Kinds]string{
 	"invalid", "ping", "get", "put", "delete", "apply", "scan", "status", "flush", "compact",
 	"checkpoint", "scrub", "read", "write", "page", "explain", "ring", "members",
-	"change", "batch", "backup", "multiread", "multiwrite", "digest",
+	"change", "batch", "backup", "multiread", "multiwrite", "digest", "users",
 }
 
 func (k Kind) String() string {

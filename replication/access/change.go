@@ -1,0 +1,218 @@
+package access
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+)
+
+// Action is the kind of a Change.
+type Action string
+
+const (
+	AddUsers     Action = "add"     // Users
+	RemoveUser   Action = "remove"  // Name
+	GrantRights  Action = "grant"   // Name, and Grants or Admin or both
+	RevokeRights Action = "revoke"  // likewise
+	RotateToken  Action = "rotate"  // Name, Token, Overlap
+	Enable       Action = "enable"  // no arguments
+	Disable      Action = "disable" // no arguments
+)
+
+// Change is an atomic change of a Policy. It contains hashes of tokens, never tokens.
+//
+// A change whose outcome is unknown can be repeated. If it had been applied, the repetition
+// succeeds without an effect, except that RemoveUser and RevokeRights report that the user or right
+// does not exist.
+type Change struct {
+	Do     Action    `json:"do"`
+	Users  []NewUser `json:"users,omitempty"`
+	Name   string    `json:"name,omitempty"`
+	Grants []Grant   `json:"grants,omitempty"`
+	Admin  bool      `json:"admin,omitempty"` // grant or revoke the administrator role
+	Token  TokenHash `json:"token_hash,omitzero"`
+	// Overlap is how long the replaced token stays valid. The overlap of an earlier rotation ends.
+	Overlap time.Duration `json:"overlap_ns,omitempty"`
+	// Now is the start of the overlap. The node that applies the change sets it.
+	Now time.Time `json:"-"`
+}
+
+// NewUser is a user to add. Without a Token, only a certificate authenticates the user.
+type NewUser struct {
+	Name   string    `json:"name"`
+	Admin  bool      `json:"admin,omitempty"`
+	Grants []Grant   `json:"grants,omitempty"`
+	Token  TokenHash `json:"token_hash,omitzero"`
+}
+
+// ChangeError rejects a Change. Nothing was changed.
+type ChangeError struct{ Reason string }
+
+func (e *ChangeError) Error() string { return e.Reason }
+
+func refuse(format string, args ...any) error { return &ChangeError{fmt.Sprintf(format, args...)} }
+
+// Apply returns the Policy that results from c, or a [*ChangeError]. It returns p itself if c has
+// no effect. It modifies neither p nor c.
+func (p *Policy) Apply(c Change) (*Policy, error) {
+	if err := c.checkFields(); err != nil {
+		return nil, err
+	}
+	next := &Policy{version: p.Version() + 1, enabled: p.Enabled(), users: slices.Clone(p.all())}
+	var err error
+	switch c.Do {
+	case AddUsers:
+		err = next.add(p, c.Users)
+	case Enable, Disable:
+		next.enabled = c.Do == Enable
+	default:
+		err = next.changeUser(&c)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if next.enabled == p.Enabled() && slices.Equal(next.users, p.all()) {
+		return p, nil
+	}
+	if err := next.index(); err != nil {
+		return nil, err
+	}
+	if n := next.encodedBytes(); n > MaxPolicyBytes {
+		return nil, refuse("the users and their grants would take %d bytes, and the limit is %d; "+
+			"remove users or grants first", n, MaxPolicyBytes)
+	}
+	return next, nil
+}
+
+// checkFields rejects arguments that the action would ignore.
+func (c *Change) checkFields() error {
+	hasRights, hasToken := len(c.Grants) > 0 || c.Admin, !c.Token.IsZero()
+	switch c.Do {
+	case AddUsers, RemoveUser, GrantRights, RevokeRights, RotateToken, Enable, Disable:
+	default:
+		return refuse("unknown change of users %.40q", c.Do)
+	}
+	needsName := c.Do != AddUsers && c.Do != Enable && c.Do != Disable
+	if len(c.Users) > 0 != (c.Do == AddUsers) || c.Name != "" && !needsName ||
+		hasRights != (c.Do == GrantRights || c.Do == RevokeRights) ||
+		hasToken != (c.Do == RotateToken) || c.Overlap != 0 && !hasToken {
+		return refuse("the change %q lacks an argument, or has one that does not apply", c.Do)
+	}
+	if c.Overlap < 0 || c.Overlap > MaxOverlap {
+		return refuse("the overlap must be between 0 and %d days", MaxOverlap/(24*time.Hour))
+	}
+	if needsName {
+		return CheckName(c.Name)
+	}
+	return nil
+}
+
+func (p *Policy) add(before *Policy, users []NewUser) error {
+	for _, n := range users {
+		if err := CheckName(n.Name); err != nil {
+			return err
+		}
+		gs, err := grants(nil).with(n.Grants)
+		if err != nil {
+			return refuse("user %q: %v", n.Name, err)
+		}
+		if u := before.named(n.Name); u == nil {
+			p.users = append(p.users,
+				&user{name: n.Name, isAdmin: n.Admin, grants: gs, token: n.Token})
+		} else if u.token != n.Token || u.isAdmin != n.Admin || !u.grants.equal(gs) {
+			return refuse("user %q already exists; change its rights, rotate its token, or "+
+				"remove it first", n.Name)
+		}
+	}
+	slices.SortFunc(p.users, func(a, b *user) int { return strings.Compare(a.name, b.name) })
+	return nil
+}
+
+// changeUser replaces or removes one user, and keeps the pointer if nothing changes.
+func (p *Policy) changeUser(c *Change) (err error) {
+	i, found := p.find(c.Name)
+	if !found {
+		return refuse("user %q does not exist; `kvd user ls` shows the users", c.Name)
+	}
+	old := p.users[i]
+	if isDemoted := c.Do == RemoveUser || c.Do == RevokeRights && c.Admin; isDemoted &&
+		old.isAdmin && p.enabled && p.Admins() == 1 {
+		return refuse("user %q is the last administrator; add another one first, or run "+
+			"`kvd auth disable`", c.Name)
+	}
+	u := *old
+	switch c.Do {
+	case RemoveUser:
+		p.users = slices.Delete(p.users, i, i+1)
+		return nil
+	case GrantRights:
+		u.isAdmin = u.isAdmin || c.Admin
+		u.grants, err = u.grants.with(c.Grants)
+	case RevokeRights:
+		if c.Admin && !u.isAdmin {
+			return refuse("user %q is not an administrator", c.Name)
+		}
+		u.isAdmin = u.isAdmin && !c.Admin
+		u.grants, err = u.grants.without(c.Name, c.Grants)
+	case RotateToken:
+		err = u.rotate(c)
+	}
+	if u.isAdmin != old.isAdmin || u.token != old.token || !u.grants.equal(old.grants) {
+		p.users[i] = &u
+	}
+	return err
+}
+
+func (u *user) rotate(c *Change) error {
+	switch c.Token {
+	case u.token:
+		return nil
+	case u.previous: // a late repetition of an earlier rotation must not undo the last one
+		return refuse("the token for user %q has already been replaced; generate a new one", u.name)
+	}
+	u.previous, u.previousEnd = TokenHash{}, 0
+	if c.Overlap > 0 && !u.token.IsZero() {
+		u.previous, u.previousEnd = u.token, max(c.Now.Add(c.Overlap).UnixMilli(), 1)
+	}
+	u.token = c.Token
+	return nil
+}
+
+// String describes the change for the audit log. It contains no hashes, and its length is bounded.
+func (c Change) String() string {
+	const maxListed = 8
+	var b strings.Builder
+	describe := func(name string, isAdmin bool, gs []Grant) {
+		if CheckName(name) != nil {
+			name = "(invalid name)"
+		}
+		b.WriteString(" " + name)
+		if isAdmin {
+			b.WriteString(" admin")
+		}
+		for _, g := range gs[:min(len(gs), maxListed)] {
+			fmt.Fprintf(&b, " %s:%.80q", g.Rights, g.Prefix)
+		}
+		if len(gs) > maxListed {
+			fmt.Fprintf(&b, " and %d more grants", len(gs)-maxListed)
+		}
+	}
+	fmt.Fprintf(&b, "%.20s", c.Do)
+	if c.Name != "" {
+		describe(c.Name, c.Admin, c.Grants)
+	}
+	for i, u := range c.Users[:min(len(c.Users), maxListed)] {
+		if i > 0 {
+			b.WriteByte(',')
+		}
+		describe(u.Name, u.Admin, u.Grants)
+	}
+	if len(c.Users) > maxListed {
+		fmt.Fprintf(&b, ", and %d more users", len(c.Users)-maxListed)
+	}
+	if c.Do == RotateToken {
+		fmt.Fprintf(&b, " with overlap %s", c.Overlap)
+	}
+	return b.String()
+}
