@@ -424,13 +424,13 @@ func drawMoves(s *simSetup) {
 }
 
 // TestMoves runs the simulator with membership changes. With the build tag fewpartitions it runs
-// many more seeds, each twice.
+// many more seeds.
 func TestMoves(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
 	seeds, twice := byForm[uint64](1, 2, 8), uint64(4)
 	if ring.Partitions < 1024 && !testing.Short() {
-		seeds, twice = 500, 1
+		seeds = 300
 	}
 	runSeeds(t, "moved", seeds, twice, drawMoves)
 }

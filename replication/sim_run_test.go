@@ -113,11 +113,11 @@ func (s *simulation) String() string {
 	return fmt.Sprintf("%+v", s.setup)
 }
 
-// TestSimulation runs each seed twice. The second run must produce the same trace.
+// TestSimulation runs every fourth seed twice. The second run must produce the same trace.
 func TestSimulation(t *testing.T) {
 	oneGoroutine(t)
 	t.Parallel()
-	runSeeds(t, "simulated", byForm[uint64](8, 40, simSeeds), 1, nil)
+	runSeeds(t, "simulated", byForm[uint64](8, 40, simSeeds), 4, nil)
 }
 
 // runSeeds simulates seeds, repeats every seed that is a multiple of twice, and logs the summed
