@@ -258,8 +258,7 @@ func (s *sink) Close() error                { return nil }
 // not allocate.
 func TestCallsAllocateNothing(t *testing.T) {
 	for _, h := range []Handler{echo{true}, echo{false}, startEcho{echo{false}}} {
-		s := &Server{o: Options{}.withDefaults(time.Second), handler: h}
-		s.starter, _ = h.(Starter)
+		s := &Server{o: Options{}.withDefaults(time.Second), handlers: handlersOf(h)}
 		s.workers.jobs = make(chan *job)
 		conn := &serverConn{s: s, ctx: context.Background()}
 		requests := &chunks{}

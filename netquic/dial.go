@@ -32,6 +32,7 @@ type link struct {
 	changed  chan struct{} // closed and replaced after each dial attempt
 	attempts int           // number of completed dial attempts
 	err      error         // result of the last completed attempt
+	ended    time.Time     // when that attempt ended
 	final    bool          // err is permanent; see isFinal
 	backoff  time.Duration // delay before the next attempt; owned by dialLoop while dialing
 }
@@ -55,6 +56,10 @@ func (l *link) acquire(ctx context.Context, deadline time.Time) (*session, error
 		if s := l.current.Load(); s != nil && !s.retired.Load() {
 			l.mu.Unlock()
 			return s, nil
+		}
+		if err := l.refusalLocked(); err != nil {
+			l.mu.Unlock()
+			return nil, err
 		}
 		l.dialLocked()
 		changed := l.changed
@@ -99,6 +104,10 @@ func (l *link) connect(ctx context.Context) error {
 	if s := l.current.Load(); s != nil && !s.retired.Load() {
 		l.mu.Unlock()
 		return nil
+	}
+	if err := l.refusalLocked(); err != nil {
+		l.mu.Unlock()
+		return err
 	}
 	l.dialLocked()
 	changed := l.changed
@@ -154,7 +163,7 @@ func (l *link) dialLoop() {
 			l.replaceLocked(s)
 		}
 		l.attempts++
-		l.err, l.final = err, isFinal(err)
+		l.err, l.final, l.ended = err, isFinal(err), time.Now()
 		close(l.changed)
 		l.changed = make(chan struct{})
 		if err == nil || l.final || l.waiters == 0 {
@@ -180,8 +189,9 @@ func isFinal(err error) bool {
 	var unknown *UnknownServerError
 	var cert *CertError
 	var frame *FrameError
+	var login *LoginError
 	return errors.As(err, &mismatch) || errors.As(err, &unknown) || errors.As(err, &cert) ||
-		errors.As(err, &frame) || errors.Is(err, ErrCertRefused) ||
+		errors.As(err, &frame) || errors.As(err, &login) || errors.Is(err, ErrCertRefused) ||
 		errors.Is(err, ErrWrongProtocol) || errors.Is(err, ErrClosed)
 }
 

@@ -71,6 +71,9 @@
 // authenticates a node by its pin or by the CA ([Options].Authority). A node can also require
 // client certificates ([Options].RequireClientCert).
 //
+// A client can also present a token ([Options].Token). The server passes it, with the client's
+// address and certificate name, to a handler that is an [Authenticator].
+//
 // To add a node, call [IssueNextNode] on the machine that has the CA's key. [WriteInvitation] puts
 // the new node's credentials into one file. On the new node's machine, [ReadInvitation] reads that
 // file and [Invitation.Unpack] creates the directory for [LoadCluster].

@@ -24,12 +24,13 @@ const (
 	ReasonUnstarted    Reason = 8  // the server stopped; it executed none of the requests
 	ReasonReplaced     Reason = 9  // the peer has opened a newer connection
 	ReasonRemoved      Reason = 10 // the remote side is no longer a member
-	reasonCount               = 11
+	ReasonLoginFailed  Reason = 11 // the client's credentials were rejected; nothing was executed
+	reasonCount               = 12
 )
 
 var reasonNames = [reasonCount]string{
 	"done", "shutdown", "frame too long", "unknown kind", "malformed frame", "truncated frame",
-	"slow frame", "slow reader", "unstarted", "replaced", "no longer a member",
+	"slow frame", "slow reader", "unstarted", "replaced", "no longer a member", "login failed",
 }
 
 func (r Reason) String() string {
@@ -130,6 +131,9 @@ func (e *SizeError) Error() string {
 func closeCause(err error) error {
 	var app *quic.ApplicationError
 	if errors.As(err, &app) {
+		if app.Remote && Reason(app.ErrorCode) == ReasonLoginFailed {
+			return &LoginError{Message: app.ErrorMessage}
+		}
 		return &CloseError{Reason: Reason(app.ErrorCode), Remote: app.Remote,
 			Detail: app.ErrorMessage}
 	}

@@ -57,6 +57,9 @@ type Options struct {
 	// presents the node's current certificate, so the client follows ClusterIdentity.Renew. The
 	// client still needs Pin, Authority or KnownServers to authenticate the server.
 	ClientNode *ClusterIdentity
+	// Token is presented on every connection, after the client has authenticated the server and
+	// before any request. See [Authenticator]. A server that does not use tokens ignores it.
+	Token string
 	// KnownServers is the path of a file of "address pin" lines. An unknown server on a loopback
 	// address is added on first use. Any other unknown server is rejected until it is listed.
 	KnownServers string
@@ -136,3 +139,6 @@ func (o *Options) listenSocket(addr string) (net.PacketConn, error) {
 	}
 	return tuneSocket(socket), nil
 }
+
+// KeepMonitorAwake does nothing. It exists for compatibility.
+func KeepMonitorAwake() {}

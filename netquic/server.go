@@ -15,7 +15,7 @@ import (
 )
 
 // Handler serves the requests of a Server. Both methods are called concurrently. A Handler may also
-// implement [Deferrer] or [Starter].
+// implement [Deferrer], [Starter] or [Authenticator].
 type Handler interface {
 	// TryCall serves a request that does not block, on the goroutine that reads the stream. It
 	// appends the response to dst and returns it with ok true. If ok is false, the request goes to
@@ -44,9 +44,7 @@ type Server struct {
 	o         Options
 	transport *quic.Transport
 	listener  *quic.Listener
-	handler   Handler  // set once, by Serve
-	deferrer  Deferrer // handler, if it implements Deferrer
-	starter   Starter  // handler, if it implements Starter
+	handlers  // set once, by Serve
 
 	peers atomic.Pointer[Peers] // set once, by StartPeers
 
@@ -169,9 +167,7 @@ func (s *Server) Serve(ctx context.Context, h Handler) error {
 		return errors.New("cannot serve: Serve was already called")
 	}
 	s.serving = true
-	s.handler = h
-	s.deferrer, _ = h.(Deferrer)
-	s.starter, _ = h.(Starter)
+	s.handlers = handlersOf(h)
 	s.wg.Add(1)
 	s.mu.Unlock()
 

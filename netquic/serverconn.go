@@ -18,6 +18,11 @@ type serverConn struct {
 	qc  *quic.Conn
 	ctx context.Context // canceled when the connection closes
 
+	// Set once, by login, which each stream calls before it serves its first request.
+	loginOnce sync.Once
+	loginErr  error
+	handlers
+
 	// Safe for concurrent use.
 	calls atomic.Int64 // admitted calls that are queued for or in Call, Settle or Start
 	bytes atomic.Int64 // total size of their requests
@@ -120,6 +125,7 @@ type serverStream struct {
 	settler   *settler // nil until the first call is deferred
 	starting  starting // calls of the current read batch that await Starter.Start
 	slow      frameTimer
+	loggedIn  bool // serverConn.login has succeeded for this stream
 }
 
 func newServerStream(c *serverConn, stream *quic.Stream) *serverStream {
@@ -167,6 +173,8 @@ func (l *serverStream) read() {
 			var fe *FrameError
 			if errors.As(err, &fe) {
 				l.c.close(fe.Reason, fe.Detail)
+			} else { // outside batch, so that Shutdown does not wait for the delay
+				l.c.refuse(err)
 			}
 			l.out.abort()
 			return
@@ -192,7 +200,7 @@ func (l *serverStream) ended(err error) {
 const maxBatchDelay = 200 * time.Microsecond
 
 // batch handles all complete frames in the read buffer. It queues the immediate responses together,
-// and passes the deferred ones to the settler.
+// and passes the deferred ones to the settler. It returns a *FrameError or the error of the login.
 func (l *serverStream) batch(now time.Time) error {
 	s := l.c.s
 	s.enter()
@@ -210,16 +218,19 @@ func (l *serverStream) batch(now time.Time) error {
 			break
 		}
 		l.slow.stop()
+		if !l.loggedIn {
+			if err := l.c.login(f); err != nil {
+				return err
+			}
+			l.loggedIn = true
+		}
 		l.count++
 		switch {
 		case draining:
 			s.counters.drained.Add(1)
 			l.responses = appendStatus(l.responses, f.id, statusDraining)
 		case f.millis == 0:
-			if len(f.body) > 0 { // an empty request is a greeting; see session.greet
-				s.counters.expired.Add(1)
-			}
-			l.responses = appendStatus(l.responses, f.id, statusExpired)
+			l.expire(f)
 		default:
 			calls++
 			switch {
@@ -262,11 +273,19 @@ func (l *serverStream) batch(now time.Time) error {
 	return nil
 }
 
+// expire responds to a request whose timeout is zero. It does not count a greeting as expired.
+func (l *serverStream) expire(f frame) {
+	if _, hasToken := tokenOf(f); len(f.body) > 0 && !hasToken {
+		l.c.s.counters.expired.Add(1)
+	}
+	l.responses = appendStatus(l.responses, f.id, statusExpired)
+}
+
 // tryCall offers a request to Handler.TryCall, which appends its response directly to l.responses.
 func (l *serverStream) tryCall(f frame) bool {
 	start := len(l.responses)
 	head := openResponse(l.responses, f.id, statusOK)
-	resp, ok := l.c.s.handler.TryCall(f.body, head)
+	resp, ok := l.c.handler.TryCall(f.body, head)
 	if !ok {
 		l.responses = head[:start]
 		return false
@@ -278,7 +297,7 @@ func (l *serverStream) tryCall(f frame) bool {
 // tryDefer offers an admitted request to Deferrer.TryDefer, which appends its response directly to
 // the responses that wait for Settle.
 func (l *serverStream) tryDefer(f frame, now time.Time) bool {
-	d := l.c.s.deferrer
+	d := l.c.deferrer
 	if d == nil {
 		return false
 	}

@@ -55,10 +55,12 @@ func newSession(c *Client, qc *quic.Conn) (*session, error) {
 // response. No call is made before that. A server that stops before it has served a connection
 // closes it with ReasonUnstarted, but that packet may be lost or overtaken by the next server's
 // stateless reset. The outcome of all calls on the connection would then be unknown.
+//
+// The greeting carries the client's token. The handshake has authenticated the server by now.
 func (s *session) greet(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, handshakeTimeout, ErrTimeout)
 	defer cancel()
-	_, _, err := s.streams[0].call(ctx, time.Time{}, false, nil, nil)
+	_, _, err := s.streams[0].call(ctx, time.Time{}, false, greeting(s.c.o.Token), nil)
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}

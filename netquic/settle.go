@@ -143,7 +143,7 @@ func (s *settler) run() {
 	var group deferred
 	for s.take(&group) {
 		began := time.Now()
-		if instead := c.s.deferrer.Settle(group.tags, group.arrived); instead != nil {
+		if instead := c.deferrer.Settle(group.tags, group.arrived); instead != nil {
 			group.replace(instead, c.s.o.MaxFrameBytes)
 		}
 		s.setTarget(&group, time.Since(began))

@@ -34,7 +34,7 @@ type starting struct {
 // tryStart adds an admitted request to l.starting. It returns false if the Starter declines the
 // request or the responseGate is full. The request must then go to a worker, which can wait.
 func (l *serverStream) tryStart(f frame, now time.Time) bool {
-	s := l.c.s.starter
+	s := l.c.starter
 	if s == nil || !s.Starts(f.body) {
 		return false
 	}
@@ -60,7 +60,7 @@ func (l *serverStream) start() {
 	if len(w.reqs) == 0 {
 		return
 	}
-	l.c.s.starter.Start(w.reqs, w.deadlines, w.responders)
+	l.c.starter.Start(w.reqs, w.deadlines, w.responders)
 	clear(w.reqs)
 	clear(w.responders)
 	w.reqs, w.deadlines, w.responders = w.reqs[:0], w.deadlines[:0], w.responders[:0]

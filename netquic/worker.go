@@ -135,7 +135,7 @@ func (j *job) callHandler() []byte {
 		s.counters.expired.Add(1)
 		return appendStatus(head[:0], j.id, statusExpired)
 	}
-	resp, err := s.handler.Call(j.ctx, j.req, head)
+	resp, err := j.stream.c.handler.Call(j.ctx, j.req, head)
 	j.handled = err == nil
 	if err == nil {
 		return finish(resp, 0, j.id, s.o.MaxFrameBytes)

@@ -1,0 +1,166 @@
+package netquic
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+)
+
+// A client logs in once per connection, with the first frame that it sends. That frame is the
+// greeting (see session.greet), whose body is then loginPrefix and the token. The greeting has a
+// timeout of zero, so a server of a version without logins responds as to any other greeting.
+const loginPrefix = "\x00login\x00" // wire value
+
+const (
+	// maxTokenBytes limits the size of a token.
+	maxTokenBytes = 512
+	// maxLoginDelay limits LoginError.Delay, so that the client receives the refusal before its
+	// greeting times out.
+	maxLoginDelay = handshakeTimeout / 2
+)
+
+// Credentials describe the client of a connection.
+type Credentials struct {
+	Addr string // the client's host:port
+	// Role and Name are those of the client's certificate, which the server has verified. They are
+	// empty if the client presented none.
+	Role Role
+	Name string
+	// Token is the client's Options.Token. The server has not validated it.
+	Token string
+}
+
+// Authenticator is a Handler that serves each connection with a Handler of its own. The server
+// calls only Login, and none of the Authenticator's other methods.
+type Authenticator interface {
+	Handler
+	// Login is called once per connection, before its first request. It returns the Handler of
+	// that connection, which may be a [Deferrer] or a [Starter]. If Login returns an error, the
+	// server closes the connection without executing any request, and the client receives the
+	// error's text as a [*LoginError]. Login is called concurrently, and must not block.
+	Login(c Credentials) (Handler, error)
+}
+
+// LoginError means that the server rejected the credentials of a connection. No request was
+// executed on that connection.
+type LoginError struct {
+	Message string
+	// Delay is how long the server waits before it closes the connection, up to 2.5 s. Other
+	// connections are not affected. It is not sent to the client.
+	Delay time.Duration
+}
+
+func (e *LoginError) Error() string { return "login failed: " + e.Message }
+
+// Unauthenticated lets packages that do not import netquic recognize the error.
+func (e *LoginError) Unauthenticated() bool { return true }
+
+// ReadToken reads a file that contains one token, and ignores white space around it. The file must
+// have the permissions that [ReadPrivate] requires.
+func ReadToken(path string) (string, error) {
+	b, err := ReadPrivate(path)
+	if err != nil {
+		return "", err
+	}
+	token := strings.TrimSpace(string(b))
+	if token == "" {
+		return "", &IdentityError{path, "the token file is empty"}
+	}
+	if err := checkToken(token); err != nil {
+		return "", &IdentityError{path, err.Error()}
+	}
+	return token, nil
+}
+
+// checkToken returns an error if token cannot be valid on any server. The error does not quote it.
+func checkToken(token string) error {
+	if len(token) > maxTokenBytes {
+		return fmt.Errorf("the token has %d bytes, and the limit is %d", len(token), maxTokenBytes)
+	}
+	if strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }) {
+		return errors.New("a token must be a single word of printable ASCII characters")
+	}
+	return nil
+}
+
+// greeting returns the body of the first request on a connection.
+func greeting(token string) []byte {
+	if token == "" {
+		return nil
+	}
+	return []byte(loginPrefix + token)
+}
+
+// tokenOf returns the token in f, and whether f is a greeting that has one. It cuts an oversized
+// token to one byte above the limit, so that the token stays invalid but uses little memory.
+func tokenOf(f frame) (token string, ok bool) {
+	if f.millis != 0 {
+		return "", false
+	}
+	b, ok := bytes.CutPrefix(f.body, []byte(loginPrefix))
+	if !ok {
+		return "", false
+	}
+	return string(b[:min(len(b), maxTokenBytes+1)]), true
+}
+
+// handlers is a Handler with its optional interfaces, which are nil unless it implements them.
+type handlers struct {
+	handler  Handler
+	deferrer Deferrer
+	starter  Starter
+}
+
+func handlersOf(h Handler) handlers {
+	deferrer, _ := h.(Deferrer)
+	starter, _ := h.(Starter)
+	return handlers{h, deferrer, starter}
+}
+
+// login selects the handlers of the connection, given the first frame of one of its streams. Only
+// the first call has an effect, so a connection never changes its identity. login returns the same
+// error to all callers, and the connection is then about to be closed.
+func (c *serverConn) login(first frame) error {
+	c.loginOnce.Do(func() {
+		a, ok := c.s.handler.(Authenticator)
+		if !ok {
+			c.handlers = c.s.handlers
+			return
+		}
+		who := Credentials{Addr: c.qc.RemoteAddr().String()}
+		who.Token, _ = tokenOf(first)
+		if cluster := c.s.o.Cluster; cluster != nil {
+			who.Role, who.Name, _ = cluster.authority.verify(c.qc.ConnectionState().TLS)
+		}
+		h, err := a.Login(who)
+		c.handlers, c.loginErr = handlersOf(h), err
+	})
+	return c.loginErr
+}
+
+// refuse closes a connection whose login has failed, after the delay that err asks for.
+func (c *serverConn) refuse(err error) {
+	refusal, ok := errors.AsType[*LoginError](err)
+	if !ok {
+		refusal = &LoginError{Message: err.Error()}
+	}
+	delay := time.NewTimer(min(refusal.Delay, maxLoginDelay))
+	defer delay.Stop()
+	select {
+	case <-delay.C:
+		c.close(ReasonLoginFailed, refusal.Message)
+	case <-c.ctx.Done():
+	}
+}
+
+// refusalLocked returns the error of the last dial attempt, if that was a recent failed login. The
+// server delays each refusal, and a caller that waits only briefly for a connection would otherwise
+// see nothing but timeouts. It also limits the failed logins of a busy client.
+func (l *link) refusalLocked() error {
+	if _, ok := errors.AsType[*LoginError](l.err); ok && time.Since(l.ended) < maxBackoff {
+		return l.err
+	}
+	return nil
+}

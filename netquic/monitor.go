@@ -1,4 +1,0 @@
-package netquic
-
-// KeepMonitorAwake does nothing. It exists for compatibility.
-func KeepMonitorAwake() {}
