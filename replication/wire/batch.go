@@ -107,11 +107,16 @@ func (w Write) appendTo(dst []byte) []byte {
 }
 
 func (d *Decoder) batch(o *Op) {
+	d.batchHeader(o)
+	d.writes(o)
+}
+
+// batchHeader reads the fields between the epoch and the operations.
+func (d *Decoder) batchHeader(o *Op) {
 	flags := d.opFlags(o, opStrict|opExpires|opTTL|opAwait|opIndependent)
 	o.AwaitReplicas, o.Independent = flags&opAwait != 0, flags&opIndependent != 0
 	o.Level, o.Durability = ring.Level(d.Byte()), d.Durability()
 	d.expiry(o, flags)
-	d.writes(o)
 }
 
 // writes reads operations up to the end of the message.
@@ -120,19 +125,23 @@ func (d *Decoder) writes(o *Op) {
 		o.Others = make([]Write, 0, n-1)
 	}
 	for len(d.Rest) > 0 {
-		w := Write{}
-		switch d.Byte() {
-		case opDelete:
-			w.Key, w.Tombstone = d.Field(), true
-		case opPut:
-			w.Key, w.Value = d.Field(), d.Field()
-		default:
-			d.Fail("unknown operation")
-		}
-		if d.Reason == "" {
+		if w := d.write(); d.Reason == "" {
 			o.add(w)
 		}
 	}
+}
+
+// write reads one operation.
+func (d *Decoder) write() (w Write) {
+	switch d.Byte() {
+	case opDelete:
+		w.Key, w.Tombstone = d.Field(), true
+	case opPut:
+		w.Key, w.Value = d.Field(), d.Field()
+	default:
+		d.Fail("unknown operation")
+	}
+	return w
 }
 
 // countWrites returns the number of operations that remain, up to the number that Op.add stores.

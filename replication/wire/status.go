@@ -72,8 +72,8 @@ var (
 // RemoteError is a failure that a node reported, with the node's message as Text. It unwraps to the
 // sentinel error for the response status, if there is one: kv.ErrDiskFull, kv.ErrReadOnly,
 // kv.ErrSuspended, kv.ErrClosed, ErrDraining, ErrInDoubt, ErrOverloaded, ErrTooManySiblings,
-// ErrBadRequest, ErrClock, ErrNotLinearizable, ErrNoNumber, ErrOverflow, ErrFuture or
-// context.DeadlineExceeded.
+// ErrBadRequest, ErrClock, ErrNotLinearizable, ErrNoNumber, ErrOverflow, ErrFuture,
+// ErrUnauthenticated, ErrDenied or context.DeadlineExceeded.
 type RemoteError struct {
 	Text     string
 	Sentinel error
@@ -118,6 +118,9 @@ var textStatuses = []struct {
 // AppendError appends the response that reports err. An unrecognized error of a write is reported
 // as an unknown outcome, because the engine cannot tell whether the write took effect.
 func AppendError(dst []byte, err error, write bool) []byte {
+	if resp, ok := appendRefusal(dst, err); ok {
+		return resp
+	}
 	if errors.Is(err, kv.ErrNotFound) {
 		return append(dst, byte(StatusNotFound))
 	}
@@ -207,7 +210,7 @@ func (d *Decoder) failure(s Status) error {
 	case StatusHolder:
 		return &HolderError{d.Fixed32()}
 	case StatusFailed:
-		return &RemoteError{Text: string(d.Field())}
+		return failedError(string(d.Field()))
 	}
 	for _, t := range textStatuses {
 		if s == t.status {
