@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -15,12 +16,14 @@ import (
 	"kvd/lsm"
 	"kvd/netquic"
 	"kvd/replication"
+	"kvd/replication/client"
 )
 
 // networkSettings are the flags for connecting to a node or a cluster.
 type networkSettings struct {
 	knownNodes, pin    string
 	tls, cert          string // of a cluster
+	tokenFile          string
 	connections, lanes int
 	timeout            time.Duration
 }
@@ -35,6 +38,8 @@ func (s *networkSettings) addTo(f *pflag.FlagSet) {
 			"config directory)")
 	f.StringVar(&s.tls, "tls", "", "certificate directory of the cluster (has ca.pem)")
 	f.StringVar(&s.cert, "cert", "", "name of the client certificate in the --tls directory")
+	f.StringVar(&s.tokenFile, "token-file", os.Getenv("KVD_TOKEN_FILE"),
+		"file with the token of a user (default: $KVD_TOKEN_FILE, or the token in $KVD_TOKEN)")
 	f.StringVar(&s.pin, "pin", "", "expected public key of the node (sha256:...)")
 }
 
@@ -73,8 +78,13 @@ func (s *networkSettings) options() (o netquic.Options, err error) {
 		return o, usagef("--timeout, --connections and --lanes must be positive")
 	}
 	o = netquic.Options{CallTimeout: s.timeout, Connections: s.connections, Lanes: s.lanes,
-		KnownServers: s.knownNodes}
+		KnownServers: s.knownNodes, Token: strings.TrimSpace(os.Getenv("KVD_TOKEN"))}
+	if s.tokenFile != "" {
+		o.Token, err = netquic.ReadToken(s.tokenFile)
+	}
 	switch {
+	case err != nil:
+		err = &usageError{err}
 	case s.cert != "" && s.tls == "":
 		err = usagef("--cert %s requires --tls, the certificate directory", s.cert)
 	case s.tls != "":
@@ -133,7 +143,13 @@ func (n *node) Scan(start []byte, limit int, fn func(key, value []byte) bool) (i
 func (n *node) Ping() error { return n.client.Ping(n.ctx) }
 
 func (n *node) Settle() error {
-	return settle(n.ctx, func() error { return n.client.Flush(n.ctx) }, n.metrics)
+	flush := func() error {
+		if err := n.client.Flush(n.ctx); !errors.Is(err, client.ErrDenied) {
+			return err
+		}
+		return nil // only an administrator can flush; still wait for the compactions
+	}
+	return settle(n.ctx, flush, n.metrics)
 }
 
 // metrics fetches the metrics of the node's storage engine.

@@ -85,7 +85,8 @@ func defaultTarget() string {
 // checkPaths rejects a leading ~ that the shell did not expand, which would name a directory "~".
 func (s *settings) checkPaths() error {
 	dir, _ := strings.CutPrefix(s.target, "embedded:")
-	for _, path := range []string{dir, s.json, s.html, s.network.tls, s.network.knownNodes} {
+	for _, path := range []string{dir, s.json, s.html, s.network.tls, s.network.knownNodes,
+		s.network.tokenFile} {
 		if strings.HasPrefix(path, "~") {
 			return usagef("%s: ~ is not expanded; use the full path, or ./%[1]s", path)
 		}

@@ -41,6 +41,7 @@ var (
 	ErrBadRequest      = wire.ErrBadRequest
 	ErrClock           = wire.ErrClock
 	ErrCondition       = wire.ErrCondition
+	ErrDenied          = wire.ErrDenied
 	ErrDraining        = wire.ErrDraining
 	ErrFuture          = wire.ErrFuture
 	ErrInDoubt         = wire.ErrInDoubt
@@ -49,6 +50,7 @@ var (
 	ErrOverflow        = wire.ErrOverflow
 	ErrOverloaded      = wire.ErrOverloaded
 	ErrTooManySiblings = wire.ErrTooManySiblings
+	ErrUnauthenticated = wire.ErrUnauthenticated
 
 	ErrClosed    = kv.ErrClosed
 	ErrDiskFull  = kv.ErrDiskFull

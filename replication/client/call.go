@@ -162,7 +162,7 @@ func errorRank(err error) int {
 // canRetry reports whether op may be sent again after it failed with err. It never allows retrying
 // a write that may have been started.
 func (c *ClusterClient) canRetry(op *wire.Op, err error) bool {
-	if errors.Is(err, wire.ErrInDoubt) {
+	if errors.Is(err, wire.ErrInDoubt) || isAccessError(err) {
 		return false
 	}
 	if _, broken := errors.AsType[*connError](err); broken {
@@ -255,8 +255,7 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 		return nil, &connError{addr, err}
 	}
 	if err := c.connect(ctx, deadline, addr, conn.Caller); err != nil {
-		c.noteFailure(ctx, addr, op.Key)
-		return nil, &connError{addr, err}
+		return nil, c.connFailure(ctx, addr, op.Key, err)
 	}
 	a := attempts.Get().(*attempt)
 	a.request = op.AppendTo(a.request[:0])
@@ -276,11 +275,11 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 	conn.inFlight.end(a)
 	a.recycle()
 	if err != nil {
-		c.noteFailure(ctx, addr, op.Key)
+		failure := c.connFailure(ctx, addr, op.Key, err)
 		if op.Changes() && (c.inDoubt == nil || errors.Is(err, c.inDoubt)) {
 			return nil, fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
 		}
-		return nil, &connError{addr, err}
+		return nil, failure
 	}
 	body, err := wire.DecodeAnswer(resp)
 	if _, malformed := errors.AsType[*wire.MessageError](err); malformed && op.Changes() {
@@ -328,12 +327,14 @@ func (c *ClusterClient) hasSpare(addr string) bool {
 	return ok && to.Connected()
 }
 
-// noteFailure marks addr as failed, unless the attempt ended because the caller canceled it. A scan
-// that reaches its limit cancels its prefetches, which says nothing about the nodes.
-func (c *ClusterClient) noteFailure(ctx context.Context, addr string, key []byte) {
-	if ctx.Err() != context.Canceled {
+// connFailure returns the transport error err as a *connError. It marks addr as failed, unless the
+// node has rejected the client's credentials or the caller has canceled the attempt. A scan that
+// reaches its limit cancels its prefetches, which says nothing about the nodes.
+func (c *ClusterClient) connFailure(ctx context.Context, addr string, key []byte, err error) error {
+	if err = transportError(err); ctx.Err() != context.Canceled && !isAccessError(err) {
 		c.markFailed(addr, key)
 	}
+	return &connError{addr, err}
 }
 
 // conn returns the transport to addr, and creates it on first use.
@@ -379,7 +380,8 @@ func (c *ClusterClient) markFailed(addr string, key []byte) {
 	c.probes.Go(func() { c.probe(addr, probe) })
 }
 
-// probe repeats request until it succeeds at addr, and then clears the mark of markFailed.
+// probe repeats request until it succeeds at addr, and then clears the mark of markFailed. A denial
+// counts as a success, because the user may have no right to read the key of the probe.
 func (c *ClusterClient) probe(addr string, request []byte) {
 	for pause := firstProbePause; ; pause = min(2*pause, lastProbePause) {
 		select {
@@ -400,7 +402,7 @@ func (c *ClusterClient) probe(addr string, request []byte) {
 		if err == nil {
 			_, err = wire.DecodeAnswer(resp)
 		}
-		if err == nil {
+		if err == nil || isAccessError(transportError(err)) {
 			c.update(func(t *routingTable) { t.bad = withoutEntry(t.bad, addr) })
 			return
 		}

@@ -151,7 +151,7 @@ var ErrNoCluster = errors.New("the node is a standalone node, not a member of a 
 // Ring returns the node's view of the cluster. It returns ErrNoCluster for a standalone node.
 func (c *Client) Ring(ctx context.Context) (r wire.Ring, err error) {
 	op := wire.Op{Kind: wire.KindRing}
-	resp, err := c.caller.Call(ctx, op.AppendTo(nil), nil)
+	resp, err := c.call(ctx, op.AppendTo(nil), nil)
 	if err != nil {
 		return r, err
 	}
@@ -185,7 +185,7 @@ func (c *Client) write(ctx context.Context, r *wire.Request) error {
 	}
 	reply := c.buffer.Get().(*[]byte)
 	defer c.recycle(reply)
-	out, err := c.caller.Call(ctx, *buf, (*reply)[:0])
+	out, err := c.call(ctx, *buf, (*reply)[:0])
 	*reply = out
 	if err != nil {
 		return c.callError(err)
@@ -195,6 +195,12 @@ func (c *Client) write(ctx context.Context, r *wire.Request) error {
 		return fmt.Errorf("%w: %w", wire.ErrInDoubt, err) // the response is unreadable
 	}
 	return err
+}
+
+// call passes a request to the transport.
+func (c *Client) call(ctx context.Context, req, dst []byte) ([]byte, error) {
+	out, err := c.caller.Call(ctx, req, dst)
+	return out, transportError(err)
 }
 
 // callError wraps the transport error of a write in ErrInDoubt, unless the transport guarantees
@@ -216,7 +222,7 @@ func (c *Client) roundTrip(ctx context.Context, r *wire.Request, dst []byte) ([]
 	buf := c.buffer.Get().(*[]byte)
 	defer c.recycle(buf)
 	*buf = r.AppendTo((*buf)[:0])
-	out, err := c.caller.Call(ctx, *buf, dst)
+	out, err := c.call(ctx, *buf, dst)
 	if err != nil {
 		return dst, err
 	}

@@ -49,6 +49,9 @@ func (c *ClusterClient) checkNode(addr string, call func([]byte) ([]byte, error)
 		return false, err
 	}
 	r, err := decodeRing(resp)
+	if isAccessError(err) {
+		return false, err // the request that waits for this check would be refused too
+	}
 	if err != nil {
 		// The request that waits for this check was not sent, so the status is not its outcome.
 		return false, errors.New(err.Error())

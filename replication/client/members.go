@@ -74,7 +74,7 @@ func (c *Client) changeStandalone(ctx context.Context, change ring.Change,
 	if op.Change, err = json.Marshal(change); err != nil {
 		return g, err
 	}
-	resp, err := c.caller.Call(ctx, op.AppendTo(nil), nil)
+	resp, err := c.call(ctx, op.AppendTo(nil), nil)
 	if err != nil {
 		return g, err
 	}

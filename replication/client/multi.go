@@ -205,7 +205,8 @@ func (m *multiCall) mayRetry(r *multiRequest, i int, err error) bool {
 		return true
 	}
 	keys, _ := m.items.split(i)
-	return keys != nil && !errors.Is(err, wire.ErrInDoubt)
+	return keys != nil && !errors.Is(err, wire.ErrInDoubt) &&
+		!errors.Is(err, wire.ErrUnauthenticated)
 }
 
 // exchange makes one attempt of r, and returns the response for each item.

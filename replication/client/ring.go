@@ -235,6 +235,7 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 		startNext()
 	}
 	errs, final := []error{errNoNode}, len(addrs) > 0
+	var refusal error // of the client's credentials
 	hedge, began := time.NewTimer(ringHedge), time.Now()
 	defer hedge.Stop()
 	for len(errs) <= len(addrs) {
@@ -248,6 +249,9 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 				return a.ring, a.addr, nil
 			}
 			errs, final = append(errs, a.err), final && c.isFinal(a.addr, a.err)
+			if isAccessError(a.err) {
+				refusal = a.err
+			}
 			hedge.Reset(0)
 		case <-hedge.C:
 			if started < len(addrs) {
@@ -261,6 +265,9 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 	err := errors.Join(errs...)
 	if len(addrs) == 1 && errors.Is(err, ErrNoCluster) {
 		return &wire.Ring{Alone: true, Level: expiryLevel}, addrs[0], nil
+	}
+	if refusal != nil { // the nodes that are down would refuse them too
+		err, final = refusal, true
 	}
 	if final {
 		err = &finalError{err}
@@ -303,8 +310,7 @@ func (c *ClusterClient) ringOf(ctx context.Context, addr string) (*wire.Ring, er
 		resp, err = conn.Call(ctx, (&wire.Op{Kind: wire.KindRing}).AppendTo(nil), nil)
 	}
 	if err != nil {
-		c.noteFailure(ctx, addr, nil)
-		return nil, &connError{addr, err}
+		return nil, c.connFailure(ctx, addr, nil, err)
 	}
 	r, err := decodeRing(resp)
 	if err != nil {
@@ -335,7 +341,7 @@ func (e *finalError) Unwrap() error { return e.error }
 type FinalCaller interface{ Final(err error) bool }
 
 func (c *ClusterClient) isFinal(addr string, err error) bool {
-	if errors.Is(err, ErrNoCluster) || errors.Is(err, ErrOtherCluster) {
+	if errors.Is(err, ErrNoCluster) || errors.Is(err, ErrOtherCluster) || isAccessError(err) {
 		return true
 	}
 	conn := c.table().conns[addr]

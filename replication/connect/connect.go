@@ -40,6 +40,9 @@ type Config struct {
 	// KnownNodes is the path of the known-nodes file. If TLSDir, Pin and KnownNodes are all empty,
 	// the file is $KVD_KNOWN_NODES, or else kvd/known_nodes in [os.UserConfigDir].
 	KnownNodes string
+	// Token authenticates the client as a user. TokenFile is the path of a file that contains the
+	// token; Dial reads it once. At most one of them may be set.
+	Token, TokenFile string
 	// Timeout limits Dial and each later request, unless their context has a deadline. The default
 	// is 10 s.
 	Timeout time.Duration
@@ -49,9 +52,10 @@ type Config struct {
 //
 //	[kvd://]HOST[:PORT][,HOST[:PORT]...][?OPTION=VALUE[&OPTION=VALUE...]]
 //
-// The options are tls, cert, pin, known-nodes and timeout. They have the names of the kvd command's
-// flags, and set the fields TLSDir, Cert, Pin, KnownNodes and Timeout of a [Config]. Values are
-// encoded as in any URL query. An option that is unknown, repeated or empty is an error.
+// The options are tls, cert, pin, known-nodes, token-file and timeout. They have the names of the
+// kvd command's flags, and set the fields TLSDir, Cert, Pin, KnownNodes, TokenFile and Timeout of a
+// [Config]. Values are encoded as in any URL query. An option that is unknown, repeated or empty is
+// an error. A URL cannot contain the token itself, because URLs are often logged.
 //
 // See [Config.Dial] for how the connection is established.
 func Dial(ctx context.Context, url string) (*client.ClusterClient, error) {
@@ -66,7 +70,7 @@ func Dial(ctx context.Context, url string) (*client.ClusterClient, error) {
 // authenticated and has responded; the other nodes may be down. While no node is reachable, Dial
 // retries until the deadline of ctx, or for cfg.Timeout if ctx has none. It does not retry if
 // authentication fails at every address. The error then wraps the cause, such as a
-// [*netquic.PinMismatchError] or a [*netquic.CertError].
+// [*netquic.PinMismatchError], a [*netquic.CertError] or [client.ErrUnauthenticated].
 //
 // The context applies only to Dial. The client reconnects as needed until the caller closes it.
 func (cfg Config) Dial(ctx context.Context) (*client.ClusterClient, error) {
@@ -114,6 +118,8 @@ func (cfg Config) validate() (seeds []string, err error) {
 	case cfg.Pin != "" && cfg.TLSDir != "", cfg.KnownNodes != "" && cfg.Pin+cfg.TLSDir != "":
 		// netquic would use one of them and ignore the other.
 		return nil, errors.New("tls, pin and known-nodes are mutually exclusive")
+	case cfg.Token != "" && cfg.TokenFile != "":
+		return nil, errors.New("Token and TokenFile are mutually exclusive")
 	case cfg.Pin != "" && len(seeds) > 1:
 		return nil, errors.New("pin identifies a single node; use tls with a list of addresses")
 	}
@@ -124,7 +130,13 @@ func (cfg Config) validate() (seeds []string, err error) {
 // authenticate the server.
 func (cfg Config) transportOptions() (o netquic.Options, err error) {
 	o.CallTimeout = cmp.Or(cfg.Timeout, wire.DefaultTimeout)
+	if o.Token = cfg.Token; cfg.TokenFile != "" {
+		o.Token, err = netquic.ReadToken(cfg.TokenFile)
+	} else {
+		err = netquic.CheckToken(o.Token)
+	}
 	switch {
+	case err != nil:
 	case cfg.Cert != "":
 		o.ClientCert, err = netquic.LoadClient(cfg.TLSDir, cfg.Cert) // includes the CA
 	case cfg.TLSDir != "":

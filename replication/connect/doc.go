@@ -17,6 +17,12 @@
 //     This is the default method. A node on a loopback address that is not listed yet is trusted on
 //     first use, and its key is added to the file. Any other node must already be listed.
 //
+// # Authenticating the client
+//
+// If the nodes have authentication enabled, the client needs the token of a user (token-file=FILE,
+// or [Config].Token) or a certificate with the name of a user (cert=NAME). It sends the token only
+// to a node that it has authenticated.
+//
 // Programs that need other transport options can pass their own dial function to
 // [client.NewClusterClient] instead.
 package connect

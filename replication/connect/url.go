@@ -22,8 +22,8 @@ const defaultPort = "7400"
 func parseURL(s string) (cfg Config, err error) {
 	hosts, query, _ := strings.Cut(strings.TrimSpace(s), "?")
 	if strings.Contains(hosts, "@") {
-		return Config{}, errors.New("user names and passwords are not supported; use a client " +
-			"certificate (tls=DIR&cert=NAME)")
+		return Config{}, errors.New("user names and passwords are not supported; use a token " +
+			"(token-file=FILE) or a client certificate (tls=DIR&cert=NAME)")
 	}
 	if scheme, rest, ok := strings.Cut(hosts, "://"); ok {
 		if !strings.EqualFold(scheme, "kvd") {
@@ -69,13 +69,15 @@ func (cfg *Config) setOption(name string, values []string) (err error) {
 		cfg.Pin = value
 	case "known-nodes":
 		cfg.KnownNodes = value
+	case "token-file":
+		cfg.TokenFile = value
 	case "timeout":
 		if cfg.Timeout, err = time.ParseDuration(value); err != nil || cfg.Timeout <= 0 {
 			return fmt.Errorf("timeout %q: must be a positive duration, such as 10s", value)
 		}
 	default:
-		return fmt.Errorf("unknown option %q; the options are tls, cert, pin, known-nodes and "+
-			"timeout", name)
+		return fmt.Errorf("unknown option %q; the options are tls, cert, pin, known-nodes, "+
+			"token-file and timeout", name)
 	}
 	switch {
 	case len(values) > 1:

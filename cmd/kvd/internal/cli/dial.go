@@ -34,6 +34,7 @@ type ClientSettings struct {
 	Timeout    time.Duration
 	step       time.Duration // timeout of each request; 0 means Timeout
 	TLS, Name  string        // the certificate directory, and this client's name in it
+	TokenFile  string        // the file with this client's token; it takes precedence over KVD_TOKEN
 }
 
 // AddClientFlags defines the flags that select a node and authenticate it.
@@ -47,8 +48,11 @@ func (env *Env) AddClientFlags(cmd *cobra.Command) {
 	AddTLSFlag(cmd, &env.Client.TLS)
 	f.StringVar(&env.Client.Name, "cert", "",
 		"name of the client certificate in the --tls directory, for a cluster that requires one")
+	f.StringVar(&env.Client.TokenFile, "token-file", "",
+		"file with the token of a user, if authentication is enabled (default: the token in "+
+			tokenVariable+")")
 	f.DurationVar(&env.Client.Timeout, "timeout", 10*time.Second, timeoutUsage(cmd.Name()))
-	MarkSettings(f, "addr", "pin", "timeout", "cert")
+	MarkSettings(f, "addr", "pin", "timeout", "cert", "token-file")
 	GroupFlags(f, ClientFlagGroup)
 }
 
@@ -136,6 +140,9 @@ func (env *Env) DialOne(ctx context.Context, addr string) (*netquic.Client, erro
 			case <-time.After(dialPause):
 			}
 		}
+		if isUnauthenticated(err) {
+			return nil, errors.Join(fmt.Errorf("node at %s: %w", addr, err), c.Close())
+		}
 		if over {
 			err = fmt.Errorf("cannot reach the node at %s: %w", addr, last)
 			return nil, errors.Join(err, c.Close())
@@ -160,10 +167,39 @@ func (env *Env) Caller(addr string) (c *netquic.Client, err error) {
 	if s.TLS != "" && errors.Is(err, fs.ErrNotExist) {
 		err = &UsageError{Err: err, Hint: tlsHint}
 	}
+	if err == nil {
+		o.Token, err = s.token()
+	}
 	if err != nil {
 		return nil, err
 	}
 	return netquic.NewClient(addr, o)
+}
+
+// tokenVariable is the environment variable with the client's token. There is no such flag, because
+// other users of a machine can see command lines.
+const tokenVariable = "KVD_TOKEN"
+
+// HasToken reports whether the user has specified a token.
+func (s *ClientSettings) HasToken() bool {
+	return s.TokenFile != "" || os.Getenv(tokenVariable) != ""
+}
+
+// token returns the client's token, or "" if it has none.
+func (s *ClientSettings) token() (token string, err error) {
+	source := tokenVariable
+	if s.TokenFile != "" {
+		source = "--token-file"
+		token, err = netquic.ReadToken(s.TokenFile)
+	} else {
+		token = strings.TrimSpace(os.Getenv(tokenVariable))
+		err = netquic.CheckToken(token)
+	}
+	if err != nil {
+		return "", &UsageError{Err: fmt.Errorf("%s: %w", source, err),
+			Hint: "it must contain only the token that kvd user add or kvd user rotate generated"}
+	}
+	return token, nil
 }
 
 const tlsHint = "--tls must be a directory with the cluster's ca.pem, plus NAME.pem and NAME.key " +

@@ -31,6 +31,7 @@ const (
 	exitNotFound = 3 // get: the key has no value
 	exitNotMet   = 4 // put, del: the condition is not met; nothing was done
 	ExitWarning  = 5 // health: there are warnings, or work in progress
+	exitDenied   = 6 // the client is not authenticated or lacks a permission; nothing was done
 )
 
 // UsageError is a mistake in the command line or in a setting. Without a Hint, the user is referred
@@ -111,6 +112,9 @@ func exitCode(err error) int {
 	if _, ok := errors.AsType[*NotFoundError](err); ok {
 		return exitNotFound
 	}
+	if isUnauthenticated(err) || errors.Is(err, client.ErrDenied) {
+		return exitDenied
+	}
 	if errors.Is(err, client.ErrCondition) {
 		return exitNotMet
 	}
@@ -133,6 +137,28 @@ func exitCode(err error) int {
 		return exitUsage
 	}
 	return ExitFailed
+}
+
+// isUnauthenticated reports whether a node has rejected a login, or a request for lack of one.
+func isUnauthenticated(err error) bool {
+	_, isLogin := errors.AsType[*netquic.LoginError](err)
+	return isLogin || errors.Is(err, client.ErrUnauthenticated)
+}
+
+// accessHint returns the hint for a client that is not authenticated or lacks a permission.
+func (env *Env) accessHint(err error) string {
+	switch {
+	case errors.Is(err, client.ErrDenied):
+		return "an administrator can list permissions with kvd user ls, and add them with kvd " +
+			"user grant"
+	case !isUnauthenticated(err):
+		return ""
+	case env.Client.HasToken():
+		return "check the token in --token-file or " + tokenVariable + "; an administrator can " +
+			"issue a new one with kvd user rotate"
+	}
+	return "pass the token of a user with --token-file or " + tokenVariable + ", or the " +
+		"certificate of a user with --cert"
 }
 
 // lockedHint returns the hint for a data directory that another process has open.
@@ -308,7 +334,7 @@ func listenHint(err error) string {
 
 // hint suggests a fix for err. It returns "" if the error needs none.
 func (env *Env) hint(err error, command string) string {
-	if h := cmp.Or(typedHint(err, command), listenHint(err)); h != "" {
+	if h := cmp.Or(typedHint(err, command), listenHint(err), env.accessHint(err)); h != "" {
 		return h
 	}
 	unknown, isLookup := errors.AsType[*net.DNSError](err)

@@ -77,7 +77,7 @@ func NamesDirectory(cmd *cobra.Command, flag string) bool {
 func NamesFile(flag string) bool {
 	switch flag {
 	case "config", "jsonl", "known-nodes", "join", "http-token", "redis-password",
-		"memcached-password":
+		"memcached-password", "token-file":
 		return true
 	}
 	return false
