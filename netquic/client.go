@@ -45,7 +45,7 @@ func NewClient(addr string, o Options) (*Client, error) {
 	if _, _, err := net.SplitHostPort(addr); err != nil {
 		return nil, fmt.Errorf("invalid server address: %w", err)
 	}
-	if err := checkToken(o.Token); err != nil {
+	if err := CheckToken(o.Token); err != nil {
 		return nil, fmt.Errorf("invalid token: %w", err)
 	}
 	o = o.withDefaults(15 * time.Second)

@@ -68,14 +68,14 @@ func ReadToken(path string) (string, error) {
 	if token == "" {
 		return "", &IdentityError{path, "the token file is empty"}
 	}
-	if err := checkToken(token); err != nil {
+	if err := CheckToken(token); err != nil {
 		return "", &IdentityError{path, err.Error()}
 	}
 	return token, nil
 }
 
-// checkToken returns an error if token cannot be valid on any server. The error does not quote it.
-func checkToken(token string) error {
+// CheckToken returns an error if token cannot be valid on any server. The error does not quote it.
+func CheckToken(token string) error {
 	if len(token) > maxTokenBytes {
 		return fmt.Errorf("the token has %d bytes, and the limit is %d", len(token), maxTokenBytes)
 	}

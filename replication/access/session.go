@@ -145,6 +145,9 @@ func (s *Session) AllowAdmin() error {
 	return fmt.Errorf("%w: user %q is not an administrator", ErrDenied, id.name)
 }
 
+// AllowsAll reports whether AllowAdmin would return nil. Unlike AllowAdmin, it never allocates.
+func (s *Session) AllowsAll() bool { return s == nil || s.identify().allowAll }
+
 // AllowUser checks that the caller is authenticated.
 func (s *Session) AllowUser() error {
 	if s == nil {

@@ -34,7 +34,7 @@ func (c *ClusterClient) Users() Users { return Users{c.call} }
 func (c *Client) Users() Users { return Users{c.callUsers} }
 
 func (c *Client) callUsers(ctx context.Context, op *wire.Op) ([]byte, error) {
-	resp, err := c.caller.Call(ctx, op.Encode(), nil)
+	resp, err := c.call(ctx, op.Encode(), nil)
 	if err != nil {
 		if op.Changes() && (c.inDoubt == nil || errors.Is(err, c.inDoubt)) {
 			err = fmt.Errorf("%w: %w", wire.ErrInDoubt, err)

@@ -13,6 +13,7 @@ import (
 	"kvd/lsm"
 	"kvd/netquic"
 	"kvd/replication"
+	"kvd/replication/access"
 	"kvd/replication/ring"
 )
 
@@ -111,7 +112,8 @@ func (c Config) IsMember() bool { return newSettings(c).inCluster() }
 // completed from the data directory, the invitation and the cluster.
 type settings struct {
 	Config
-	isImplied bool // TLSDir was found in the data directory, and nothing else asks for a cluster
+	guard     *access.Guard // set by Open; it outlives a conversion
+	isImplied bool          // TLSDir was found in the data directory, and nothing else asks for a cluster
 }
 
 func newSettings(c Config) *settings {

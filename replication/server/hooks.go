@@ -6,6 +6,7 @@ import (
 
 	"kvd/netquic"
 	"kvd/replication"
+	"kvd/replication/access"
 	"kvd/replication/wire"
 )
 
@@ -55,6 +56,9 @@ type Components struct {
 	DatabaseID uint64        // see lsm.DB.ID
 	OpenedIn   time.Duration // the time it took to open and recover the database
 	Node       *replication.Node
+	// Guard has the node's users and writes its audit log. It stays the same across a conversion.
+	// Node and Cluster check no permissions, so a hook that serves clients must ask Guard first.
+	Guard *access.Guard
 
 	// The remaining fields are nil for a standalone node.
 	Cluster     *replication.Cluster

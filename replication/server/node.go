@@ -26,6 +26,7 @@ var (
 type servedNode struct {
 	server     *netquic.Server
 	node       *replication.Node
+	gate       netquic.Authenticator // checks each request, and passes it to node or cluster
 	pin        netquic.Pin
 	background []func(ctx context.Context) // background tasks that run while the node serves
 
@@ -63,7 +64,7 @@ func (s *settings) openStandalone(db *lsm.DB) (*servedNode, error) {
 }
 
 func (s *settings) nodeOptions(n *servedNode) replication.NodeOptions {
-	return replication.NodeOptions{Version: s.Version, Backups: s.Hooks.Backups,
+	return replication.NodeOptions{Version: s.Version, Backups: s.Hooks.Backups, Guard: s.guard,
 		Free:      func() (int64, error) { return freeBytes(s.Dir) },
 		Transport: func() any { return n.server.Metrics() },
 
@@ -75,18 +76,16 @@ func (s *settings) nodeOptions(n *servedNode) replication.NodeOptions {
 func (n *servedNode) serve(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	var tasks sync.WaitGroup
-	var handler netquic.Handler = n.node
 	if n.cluster == nil {
 		tasks.Go(func() { n.convertWhileServing(ctx) })
 		tasks.Go(func() { n.node.EmptyExpired(ctx) })
 	} else {
-		handler = n.cluster
 		tasks.Go(func() { _ = n.cluster.Run(ctx) }) // it returns only when ctx is canceled
 	}
 	for _, task := range n.background {
 		tasks.Go(func() { task(ctx) })
 	}
-	err := n.server.Serve(ctx, handler)
+	err := n.server.Serve(ctx, n.gate)
 	stop()
 	tasks.Wait()
 	if n.cluster == nil {

@@ -12,6 +12,7 @@ import (
 	"kvd/lsm"
 	"kvd/netquic"
 	"kvd/replication"
+	"kvd/replication/access"
 	"kvd/replication/client"
 )
 
@@ -23,6 +24,7 @@ var ErrClosed = errors.New("the server is closed or has already run")
 type Server struct {
 	settings *settings // used by Open, and then only by Run
 	openedIn time.Duration
+	operator string // see OperatorTokenPath; it does not change once it is set
 	current  atomic.Pointer[Components]
 	client   *client.ClusterClient
 	close    func() error
@@ -47,6 +49,7 @@ func Open(ctx context.Context, c Config) (*Server, error) {
 	if err := s.settings.check(); err != nil {
 		return nil, err
 	}
+	s.settings.guard = access.NewGuard(s.settings.Logger)
 	start := time.Now()
 	var err error
 	if s.db, err = s.settings.openDatabase(ctx); err != nil {
@@ -67,9 +70,13 @@ func (s *Server) openNode(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if s.operator == "" {
+		s.operator = s.settings.operatorToken(n.cluster == nil)
+	}
+	n.gate = s.settings.newGate(n, s.operator)
 	c := Components{Config: s.settings.Config, Addr: n.server.Addr().String(), Pin: n.pin,
 		DatabaseID: s.db.ID(), OpenedIn: s.openedIn, Node: n.node, Cluster: n.cluster,
-		Identity: n.identity, Joined: n.joined}
+		Identity: n.identity, Joined: n.joined, Guard: s.settings.guard}
 	if n.peers != nil {
 		c.PeerMetrics = n.peers.Metrics
 	}
@@ -189,20 +196,20 @@ func (s *Server) Addr() string { return s.current.Load().Addr }
 // Status returns the report that "kvd status" shows. It must not be called after Close.
 func (s *Server) Status() replication.Status { return s.current.Load().Node.Status() }
 
-// Client returns a client of the node and its cluster, which works while Run is running. It
-// authenticates with the node's current certificate. Every call returns the same client, and Close
-// closes it.
+// Client returns a client of the node and its cluster, which works while Run is running. It is an
+// administrator: it authenticates with the node's current certificate, or with the operator token
+// of a standalone node. Every call returns the same client, and Close closes it.
 func (s *Server) Client() *client.ClusterClient { return s.client }
 
 // dial creates a connection for s.client. It selects the credentials at every call, because a
 // conversion to a cluster changes them.
 func (s *Server) dial(addr string) (client.Caller, error) {
 	c := s.current.Load()
-	o := netquic.Options{Pin: c.Pin}
-	if c.Cluster != nil {
-		o = netquic.Options{Authority: c.Identity.Authority(), ClientNode: c.Identity}
+	if c.Cluster == nil {
+		return netquic.NewClient(addr, netquic.Options{Pin: c.Pin, Token: s.operator})
 	}
-	return netquic.NewClient(addr, o)
+	return netquic.NewClient(addr,
+		netquic.Options{Authority: c.Identity.Authority(), ClientNode: c.Identity})
 }
 
 // localAddress returns the address at which this machine reaches a listener on addr.

@@ -1,0 +1,177 @@
+package gate
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"kvd/replication/access"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// command describes an administrative request for the audit log.
+type command struct {
+	name string
+	args []any // names and values
+	// isQuery means that the request changes nothing. It is logged only if it is refused.
+	isQuery bool
+	// hasSecret means that args omit a secret, which an error of the node might quote.
+	hasSecret bool
+	// invalid is why the request has no rule: it is malformed, or its command is unknown.
+	invalid error
+}
+
+const (
+	// maxArgumentBytes limits one value in the audit log. It fits every valid path and URL.
+	maxArgumentBytes = wire.MaxPathBytes
+	// maxAnonymousBytes is the size of the largest request whose JSON is decoded for the audit log
+	// although the caller is not authenticated.
+	maxAnonymousBytes = 8 << 10
+)
+
+func (cmd *command) add(name, value string) {
+	if len(value) > maxArgumentBytes {
+		value = value[:maxArgumentBytes] + "..."
+	}
+	cmd.args = append(cmd.args, name, value)
+}
+
+// location returns a path or URL without its secrets.
+func (cmd *command) location(s string) string {
+	clean, hadSecret := withoutSecrets(s)
+	cmd.hasSecret = cmd.hasSecret || hadSecret
+	return clean
+}
+
+var errHidden = errors.New("the error is not logged, because it could contain a secret")
+
+// administer executes a request if the caller is an administrator, and audits it.
+func (c *conn) administer(ctx context.Context, cmd command, req, dst []byte) ([]byte, error) {
+	err := c.allow(administrator, req)
+	if err == nil && c.guard.Enabled() {
+		err = cmd.invalid
+	}
+	if err != nil {
+		c.session.Audit(cmd.name, err, cmd.args...)
+		return refuse(dst, err), nil
+	}
+	resp, err := c.node.Call(ctx, req, dst)
+	if cmd.isQuery {
+		return resp, err
+	}
+	result := err
+	if result == nil {
+		_, result = wire.DecodeAnswer(resp[len(dst):])
+	}
+	if result != nil && cmd.hasSecret {
+		result = errHidden
+	}
+	c.session.Audit(cmd.name, result, cmd.args...)
+	return resp, err
+}
+
+// serveMaintenance serves a flush, compaction, scrub, checkpoint or backup.
+func (c *conn) serveMaintenance(ctx context.Context, req, dst []byte) ([]byte, error) {
+	r, err := wire.DecodeRequest(req)
+	cmd := command{name: wire.Kind(req[0]).String(), invalid: err}
+	switch r.Kind {
+	case wire.KindCompact:
+		cmd.add("from", string(r.Lower))
+		cmd.add("to", string(r.Upper))
+	case wire.KindCheckpoint:
+		cmd.add("directory", string(r.Dir))
+	case wire.KindBackup:
+		cmd.add("url", cmd.location(string(r.URL)))
+	}
+	return c.administer(ctx, cmd, req, dst)
+}
+
+// refuseUndecoded refuses a large request of an unauthenticated caller, so that such a caller
+// cannot make the node decode megabytes of JSON. It returns nil for any other request.
+func (c *conn) refuseUndecoded(req, dst []byte) []byte {
+	err := c.allow(anyUser, req)
+	if err == nil || len(req) <= maxAnonymousBytes {
+		return nil
+	}
+	c.session.Audit(wire.Kind(req[0]).String(), err)
+	return refuse(dst, err)
+}
+
+func (c *conn) serveMembers(ctx context.Context, req, dst []byte) ([]byte, error) {
+	if resp := c.refuseUndecoded(req, dst); resp != nil {
+		return resp, nil
+	}
+	op, err := wire.DecodeOp(req)
+	if err != nil {
+		return c.administer(ctx, command{name: "members", invalid: err}, req, dst)
+	}
+	if len(op.Change) == 0 {
+		return c.serveRedacted(ctx, req, dst, redactMembers)
+	}
+	return c.administer(ctx, describeChange(&op), req, dst)
+}
+
+// describeChange describes a KindMembers request that has a change.
+func describeChange(op *wire.Op) command {
+	var change ring.Change
+	if err := json.Unmarshal(op.Change, &change); err != nil {
+		return command{name: "members",
+			invalid: &wire.MessageError{Kind: op.Kind, Reason: "invalid JSON"}}
+	}
+	cmd := command{name: memberCommands[change.Do],
+		isQuery: op.OnlyPlan || change.Do == ring.Holding}
+	if cmd.name == "" {
+		// The CLI matches `no change "NAME"`, as in the error of ring.Topology.With.
+		cmd.name, cmd.invalid = "members", &ring.ChangeError{
+			Reason: fmt.Sprintf("this version supports no change %.64q", change.Do)} // wire value
+	}
+	if op.OnlyPlan {
+		cmd.args = append(cmd.args, "dry_run", true)
+	}
+	for name, value := range change.Settings {
+		change.Settings[name] = cmd.location(value)
+	}
+	// The arguments are the fields that are set, under their JSON names.
+	var fields map[string]json.RawMessage
+	text, _ := json.Marshal(change) // it was decoded from JSON
+	_ = json.Unmarshal(text, &fields)
+	if cmd.invalid == nil {
+		delete(fields, "do")
+	}
+	for _, name := range slices.Sorted(maps.Keys(fields)) {
+		value := string(fields[name])
+		_ = json.Unmarshal(fields[name], &value) // it unquotes a string, and fails for other values
+		cmd.add(name, value)
+	}
+	return cmd
+}
+
+func (c *conn) serveUsers(ctx context.Context, req, dst []byte) ([]byte, error) {
+	if resp := c.refuseUndecoded(req, dst); resp != nil {
+		return resp, nil
+	}
+	ctx = access.NewContext(ctx, c.session)
+	r, err := wire.DecodeUsersRequest(req)
+	cmd := command{name: "users", invalid: err}
+	switch {
+	case err != nil:
+	case !r.NeedsAdmin():
+		if err := c.allow(anyUser, req); err != nil {
+			return refuse(dst, err), nil
+		}
+		return c.node.Call(ctx, req, dst)
+	case r.Change == nil:
+		cmd = command{name: "user ls", isQuery: true}
+	case userCommands[r.Change.Do] == "":
+		cmd.invalid = &wire.MessageError{Kind: wire.KindUsers,
+			Reason: fmt.Sprintf("unknown change %.64q", r.Change.Do)}
+	default:
+		cmd.name = userCommands[r.Change.Do]
+		cmd.add("change", r.Change.String())
+	}
+	return c.administer(ctx, cmd, req, dst)
+}

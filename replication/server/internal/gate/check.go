@@ -1,0 +1,96 @@
+package gate
+
+import (
+	"kvd/replication/access"
+	"kvd/replication/wire"
+)
+
+// The checks in this file use the decoders of the node, so both find the same keys in a request. A
+// request that they cannot decode is refused with the decoder's error. They do not allocate when
+// they allow a request, and do not decode the requests of callers who may do everything.
+
+func anyUser(s *access.Session, _ []byte) error       { return s.AllowUser() }
+func administrator(s *access.Session, _ []byte) error { return s.AllowAdmin() }
+
+// needsKeys reports whether the decision depends on the keys of a request. If it does not, err is
+// the decision.
+func needsKeys(s *access.Session) (yes bool, err error) {
+	if s.AllowsAll() {
+		return false, nil
+	}
+	err = s.AllowUser()
+	return err == nil, err
+}
+
+// checkBasic checks a get, put, delete or scan.
+func checkBasic(s *access.Session, req []byte) error {
+	if yes, err := needsKeys(s); !yes {
+		return err
+	}
+	switch r, err := wire.DecodeRequest(req); {
+	case err != nil:
+		return err
+	case r.Kind == wire.KindScan:
+		return s.AllowRange(access.Read, r.Lower, r.Upper)
+	case r.Kind == wire.KindGet:
+		return s.Allow(access.Read, r.Key)
+	default:
+		return s.Allow(access.Write, r.Key)
+	}
+}
+
+// checkOp checks a cluster request for one key or one range.
+func checkOp(s *access.Session, req []byte) error {
+	if yes, err := needsKeys(s); !yes {
+		return err
+	}
+	switch op, err := wire.DecodeOp(req); {
+	case err != nil:
+		return err
+	case op.Kind == wire.KindPage:
+		return s.AllowRange(access.Read, op.Lower, op.Upper)
+	default:
+		return s.Allow(rightsOf(&op), op.Key)
+	}
+}
+
+// rightsOf returns the rights that op needs on its key. A write needs Read too if its result
+// depends on the stored value. That includes a write with a causal context: in a linearizable
+// bucket the context is a condition, and a standalone node returns hashes of the remaining values.
+func rightsOf(op *wire.Op) access.Right {
+	switch {
+	case op.Kind == wire.KindRead, op.Kind == wire.KindExplain:
+		return access.Read
+	case op.HasContext, op.Make.If != wire.Always, op.Make.Do == wire.DoAdd:
+		return access.Read | access.Write
+	}
+	return access.Write
+}
+
+// checkWrites checks every key of an apply or a batch.
+func checkWrites(s *access.Session, req []byte) error { return checkKeys(s, access.Write, req) }
+
+func checkDigest(s *access.Session, req []byte) error { return checkKeys(s, access.Read, req) }
+
+func checkKeys(s *access.Session, r access.Right, req []byte) error {
+	if yes, err := needsKeys(s); !yes {
+		return err
+	}
+	return wire.EachKey(req, func(key []byte) error { return s.Allow(r, key) })
+}
+
+// checkMulti checks every element of a multi-key request.
+func checkMulti(s *access.Session, req []byte) error {
+	if yes, err := needsKeys(s); !yes {
+		return err
+	}
+	return wire.EachRequest(req, func(element []byte) error { return checkElement(s, element) })
+}
+
+// checkElement checks a read, write or batch in a multi-key request.
+func checkElement(s *access.Session, req []byte) error {
+	if wire.Kind(req[0]) == wire.KindBatch {
+		return checkWrites(s, req)
+	}
+	return checkOp(s, req)
+}

@@ -1,0 +1,173 @@
+package gate
+
+import (
+	"context"
+	"crypto/subtle"
+	"errors"
+	"fmt"
+	"time"
+
+	"kvd/netquic"
+	"kvd/replication/access"
+	"kvd/replication/wire"
+)
+
+// Protocol is the name of the native protocol in the audit log and in the counts of failed logins.
+const Protocol = "native"
+
+// Gate is the netquic.Authenticator of one node. It is immutable.
+type Gate struct {
+	Guard *access.Guard
+	// Node executes the requests that are allowed.
+	Node netquic.Handler
+	// OperatorToken proves access to the node's data directory. It may be empty.
+	OperatorToken string
+	// Unprotected says whom the node serves while authentication is disabled.
+	Unprotected Audience
+}
+
+// Audience is a set of clients. Each includes the operator and the nodes of the cluster.
+type Audience uint8
+
+const (
+	OperatorOnly Audience = iota
+	CertificateHolders
+	Everyone
+)
+
+var errUsersOnly = fmt.Errorf("%w: authentication is disabled, and this node does not accept "+
+	"tokens or anonymous clients from the network without it; run kvd auth enable on the node's "+
+	"machine", access.ErrUnauthenticated)
+
+// Login implements netquic.Authenticator. It refuses a connection only for an invalid token. Other
+// callers that are not authenticated get an error for each request instead, because released
+// clients, which send no token, would keep reconnecting until their deadline.
+func (g *Gate) Login(from netquic.Credentials) (netquic.Handler, error) {
+	who := access.Credentials{Token: from.Token, Certificate: from.Name,
+		Node: from.Role == netquic.RoleNode}
+	if from.Token != "" &&
+		subtle.ConstantTimeCompare([]byte(from.Token), []byte(g.OperatorToken)) == 1 {
+		who = access.Credentials{Operator: true}
+	}
+	session, err := g.Guard.Login(Protocol, from.Addr, who)
+	refusal, isRefused := errors.AsType[*access.LoginError](err)
+	if isRefused && who.Token != "" && !errors.Is(err, access.ErrStale) {
+		return nil, &netquic.LoginError{Message: err.Error(), Delay: refusal.Delay}
+	}
+	c := &conn{guard: g.Guard, session: session, node: g.Node}
+	c.isUsersOnly = !who.Operator && !who.Node && (g.Unprotected == OperatorOnly ||
+		g.Unprotected == CertificateHolders && who.Certificate == "")
+	c.deferrer, _ = g.Node.(netquic.Deferrer)
+	c.starter, _ = g.Node.(netquic.Starter)
+	return c, nil
+}
+
+// TryCall declines every request. The transport uses the handler that Login returns.
+func (*Gate) TryCall(_, dst []byte) ([]byte, bool) { return dst, false }
+
+// Call refuses every request. The transport uses the handler that Login returns.
+func (*Gate) Call(_ context.Context, _, dst []byte) ([]byte, error) {
+	return refuse(dst, access.ErrUnauthenticated), nil
+}
+
+// conn is the handler of one connection. It is immutable.
+type conn struct {
+	guard   *access.Guard
+	session *access.Session
+	// isUsersOnly means that only a user account lets the caller in. Such a caller must not gain
+	// full access when authentication is disabled.
+	isUsersOnly bool
+
+	node     netquic.Handler
+	deferrer netquic.Deferrer // node, if it implements the interface
+	starter  netquic.Starter  // likewise
+}
+
+// allow applies the check of a rule to a request.
+func (c *conn) allow(check check, req []byte) error {
+	for {
+		policy := c.guard.Policy()
+		if c.isUsersOnly && !policy.Enabled() {
+			return errUsersOnly
+		}
+		err := check(c.session, req)
+		// A session allows everything while authentication is disabled, so a check that overlaps
+		// with a change of the policy is repeated.
+		if !c.isUsersOnly || c.guard.Policy() == policy {
+			return err
+		}
+	}
+}
+
+// TryCall checks a data request. The transport offers every request to TryCall first, so TryDefer
+// and Start receive only data requests that have passed this check.
+func (c *conn) TryCall(req, dst []byte) ([]byte, bool) {
+	r := ruleOf(req)
+	if !r.isData {
+		return dst, false
+	}
+	if err := c.allow(r.check, req); err != nil {
+		return refuse(dst, err), true
+	}
+	return c.node.TryCall(req, dst)
+}
+
+func (c *conn) TryDefer(req, dst []byte) ([]byte, byte, bool) {
+	if c.deferrer == nil || !ruleOf(req).isData {
+		return dst, 0, false
+	}
+	return c.deferrer.TryDefer(req, dst)
+}
+
+func (c *conn) Settle(tags []byte, arrived []time.Time) []byte {
+	return c.deferrer.Settle(tags, arrived)
+}
+
+func (c *conn) Starts(req []byte) bool {
+	return c.starter != nil && ruleOf(req).isData && c.starter.Starts(req)
+}
+
+func (c *conn) Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte)) {
+	c.starter.Start(reqs, deadlines, answers)
+}
+
+// Call checks and serves any request. It checks a data request again, because the request may have
+// waited for a worker since TryCall.
+func (c *conn) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
+	r := ruleOf(req)
+	switch {
+	case r.serve != nil:
+		return r.serve(c, ctx, req, dst)
+	case r.check == nil:
+		return refuse(dst, fmt.Errorf("%w: the request kind %s has no access rule",
+			access.ErrDenied, wire.Kind(req[0]))), nil
+	}
+	if err := c.allow(r.check, req); err != nil {
+		return refuse(dst, err), nil
+	}
+	return c.node.Call(ctx, req, dst)
+}
+
+// refuse appends the response to a request that was not executed.
+func refuse(dst []byte, err error) []byte { return wire.AppendOpError(dst, err, false) }
+
+// serveUnknown rejects a request of a kind that this version does not have. Clients recognize an
+// older node by that error.
+func (c *conn) serveUnknown(ctx context.Context, req, dst []byte) ([]byte, error) {
+	if err := c.allow(anyUser, req); err != nil {
+		return refuse(dst, err), nil
+	}
+	if !c.guard.Enabled() {
+		return c.node.Call(ctx, req, dst) // which also counts it as malformed
+	}
+	unknown := &wire.MessageError{Reason: "unknown kind"} // wire value
+	if len(req) > 0 {
+		unknown.Kind = wire.Kind(req[0])
+	}
+	return refuse(dst, unknown), nil
+}
+
+// servePing serves any caller.
+func (c *conn) servePing(ctx context.Context, req, dst []byte) ([]byte, error) {
+	return c.node.Call(ctx, req, dst)
+}

@@ -1,0 +1,50 @@
+package gate
+
+import (
+	"context"
+
+	"kvd/replication/fields"
+	"kvd/replication/wire"
+)
+
+// serveMulti serves a multi-key request. Its elements are independent, so a denied one fails alone.
+func (c *conn) serveMulti(ctx context.Context, req, dst []byte) ([]byte, error) {
+	if c.allow(checkMulti, req) == nil {
+		return c.node.Call(ctx, req, dst)
+	}
+	if err := c.allow(anyUser, req); err != nil {
+		return refuse(dst, err), nil
+	}
+	elements, err := wire.DecodeMulti(req)
+	if err != nil {
+		return refuse(dst, err), nil
+	}
+	kind, responses := wire.Kind(req[0]), make([][]byte, len(elements))
+	allowed, indexes := []byte{byte(kind)}, []int(nil)
+	for i, element := range elements {
+		if err := c.allow(checkElement, element); err != nil {
+			responses[i] = refuse(nil, err)
+			continue
+		}
+		allowed, indexes = fields.AppendField(allowed, element), append(indexes, i)
+	}
+	if len(indexes) == 0 {
+		return wire.AppendMultiAnswer(dst, kind, responses), nil
+	}
+	resp, err := c.node.Call(ctx, allowed, nil)
+	if err != nil {
+		return dst, err
+	}
+	body, err := wire.DecodeAnswer(resp)
+	if err != nil {
+		return append(dst, resp...), nil // nothing was executed
+	}
+	executed, err := wire.DecodeMultiAnswer(body, kind, len(indexes))
+	if err != nil {
+		return wire.AppendText(dst, wire.StatusInDoubt, err), nil
+	}
+	for j, i := range indexes {
+		responses[i] = executed[j]
+	}
+	return wire.AppendMultiAnswer(dst, kind, responses), nil
+}
