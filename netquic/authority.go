@@ -1,6 +1,7 @@
 package netquic
 
 import (
+	"crypto"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
@@ -8,16 +9,20 @@ import (
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/binary"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"io/fs"
 	"math/big"
+	"net"
 	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
+
+	"kvd/netquic/internal/pki"
 )
 
 // File names in a cluster's certificate directory. Besides the CA's certificate and key, the
@@ -54,52 +59,62 @@ func certificateExpiry(now time.Time) time.Time {
 	return now.Add(certificateLifetime)
 }
 
-// expiryOf returns the expiry time of a certificate, or zero if it never expires. A certificate
-// that was issued while the clock was wrong never expires.
+// expiryOf returns the expiry time of a certificate, or zero if it never expires.
 func expiryOf(leaf *x509.Certificate) time.Time {
-	if leaf.NotAfter.Before(minPlausibleTime) || !leaf.NotAfter.Before(noExpiry) {
+	if hasWrongExpiry(leaf) || !leaf.NotAfter.Before(noExpiry) {
 		return time.Time{}
 	}
 	return leaf.NotAfter
 }
 
+// hasWrongExpiry reports whether kvd issued a certificate while the clock was wrong. Such a
+// certificate never expires.
+func hasWrongExpiry(leaf *x509.Certificate) bool {
+	return leaf.NotBefore.Equal(validFrom) && leaf.NotAfter.Before(minPlausibleTime)
+}
+
 // Authority is the certificate authority (CA) that signs the certificates of a cluster's nodes and
-// clients. It identifies the cluster. An Authority is immutable.
+// clients, or a bundle of such CAs. An Authority is immutable, except that the one of a
+// ClusterIdentity follows [ClusterIdentity.Renew].
 type Authority struct {
-	cert *x509.Certificate
-	pool *x509.CertPool
+	bundle *atomic.Pointer[pki.Bundle]
 }
 
 // ID identifies the CA: it is the first 8 bytes of the SHA-256 hash of the CA's public key
-// (SubjectPublicKeyInfo).
+// (SubjectPublicKeyInfo), so it survives a renewal of the CA certificate. The first CA of a bundle
+// determines its ID.
 func (a *Authority) ID() uint64 {
-	sum := sha256.Sum256(a.cert.RawSubjectPublicKeyInfo)
+	sum := sha256.Sum256(a.certs()[0].RawSubjectPublicKeyInfo)
 	return binary.LittleEndian.Uint64(sum[:])
 }
 
-// LoadAuthority reads a CA certificate, such as AuthorityCertFile in a certificate directory. It
-// does not need the CA's private key.
+func (a *Authority) certs() []*x509.Certificate { return a.bundle.Load().Certs }
+
+// LoadAuthority reads one or more CA certificates, such as those at the [AuthorityPath] of a
+// certificate directory. It does not need a private key.
 func LoadAuthority(path string) (*Authority, error) {
 	b, err := os.ReadFile(path)
 	if err != nil {
 		return nil, fmt.Errorf("read CA certificate: %w", err)
 	}
-	cert, err := parseCert(path, b)
+	certs, err := parseChain(path, b)
 	if err != nil {
 		return nil, err
 	}
-	return newAuthority(path, cert)
+	if filepath.Base(path) == secretCertFile && !certs[0].IsCA {
+		return nil, &IdentityError{path, "not a CA certificate, and " + secretAuthorityFile +
+			" is missing or empty; put the CA certificate into that file"}
+	}
+	return newAuthority(path, certs)
 }
 
-func newAuthority(path string, cert *x509.Certificate) (*Authority, error) {
-	if !cert.IsCA || cert.KeyUsage&x509.KeyUsageCertSign == 0 {
-		return nil, &IdentityError{path, "not a CA certificate"}
-	}
-	if err := cert.CheckSignatureFrom(cert); err != nil {
+func newAuthority(path string, certs []*x509.Certificate) (*Authority, error) {
+	bundle, err := pki.NewBundle(certs)
+	if err != nil {
 		return nil, &IdentityError{path, err.Error()}
 	}
-	a := &Authority{cert: cert, pool: x509.NewCertPool()}
-	a.pool.AddCert(cert)
+	a := &Authority{new(atomic.Pointer[pki.Bundle])}
+	a.bundle.Store(bundle)
 	return a, nil
 }
 
@@ -115,7 +130,7 @@ func CreateAuthority(dir string) (*Authority, error) {
 		return nil, fmt.Errorf("lock certificate directory: %w", err)
 	}
 	defer unlock()
-	path := filepath.Join(dir, AuthorityCertFile)
+	path := AuthorityPath(dir)
 	if err := refuseExisting(path); err != nil {
 		return nil, err
 	}
@@ -132,7 +147,8 @@ func CreateAuthority(dir string) (*Authority, error) {
 	template.IsCA, template.BasicConstraintsValid = true, true
 	template.MaxPathLenZero = true // no intermediate CAs
 	template.KeyUsage = x509.KeyUsageCertSign
-	if err := writeCert(path, template, template, &key.PublicKey, key); err != nil {
+	self := &signer{chain: []*x509.Certificate{template}, key: key}
+	if err := self.write(path, template, key.Public()); err != nil {
 		return nil, err
 	}
 	return LoadAuthority(path)
@@ -141,68 +157,166 @@ func CreateAuthority(dir string) (*Authority, error) {
 // IssueNode creates the key NAME.key and the certificate NAME.pem of a node in dir, which must
 // contain the CA and its private key. It never replaces an existing certificate. An existing key
 // without a certificate is reused, which preserves the node's pin.
-func IssueNode(dir, name string) error {
-	return issue(dir, name, RoleNode, certificateExpiry(time.Now()))
+//
+// The certificate is valid for the hosts "kvd", NAME and the loopback addresses. A node that has
+// the CA's key adds its own hosts; see [ClusterIdentity.CoverHosts].
+func IssueNode(dir, name string) error { return IssueNodeFor(dir, name, nil) }
+
+// IssueNodeFor is like IssueNode, but makes the certificate valid for more DNS names and IP
+// addresses. If hosts is not empty, the node does not change them.
+func IssueNodeFor(dir, name string, hosts []string) error {
+	return issueNew(dir, request{name: name, role: RoleNode, hosts: hosts,
+		isAutomatic: len(hosts) == 0, notAfter: certificateExpiry(time.Now())})
 }
 
 // IssueClient is like IssueNode, but issues a client certificate.
 func IssueClient(dir, name string) error {
-	return issue(dir, name, RoleClient, certificateExpiry(time.Now()))
+	return issueNew(dir, request{name: name, role: RoleClient,
+		notAfter: certificateExpiry(time.Now())})
 }
 
-func issue(dir, name string, role Role, notAfter time.Time) error {
-	if err := CheckName(name); err != nil {
+// CheckHost returns an error unless host is a DNS name or an IP address that a certificate can
+// hold.
+func CheckHost(host string) error { return pki.CheckHost(host) }
+
+// request describes a certificate to be issued.
+type request struct {
+	name        string
+	role        Role
+	hosts       []string // of a node, in addition to those that all nodes have
+	isAutomatic bool     // no operator has chosen the hosts, so the node may replace them
+	notAfter    time.Time
+}
+
+// automaticUnit is the organizational unit of a certificate with request.isAutomatic.
+const automaticUnit = "automatic hosts"
+
+// hasAutomaticHosts reports whether a node may replace the hosts in its certificate. That includes
+// the certificates of versions that recorded no hosts.
+func hasAutomaticHosts(leaf *x509.Certificate) bool {
+	return leaf.NotBefore.Equal(validFrom) &&
+		(slices.Contains(leaf.Subject.OrganizationalUnit, automaticUnit) ||
+			slices.Equal(pki.Hosts(leaf), []string{plainServerName}))
+}
+
+func (r request) check() error {
+	for _, host := range r.hosts {
+		if err := CheckHost(host); err != nil {
+			return err
+		}
+	}
+	return CheckName(r.name)
+}
+
+func (r request) template() (*x509.Certificate, error) {
+	template, err := newTemplate(r.name)
+	if err != nil {
+		return nil, err
+	}
+	template.NotAfter = r.notAfter
+	template.URIs = []*url.URL{memberURI(r.role, r.name)}
+	template.KeyUsage = x509.KeyUsageDigitalSignature
+	template.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+	if r.role != RoleNode {
+		return template, nil
+	}
+	template.ExtKeyUsage = append(template.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
+	pki.AddHosts(template, r.hosts...)
+	if CheckHost(r.name) == nil && net.ParseIP(r.name) == nil {
+		pki.AddHosts(template, r.name)
+	}
+	pki.AddHosts(template, plainServerName, "localhost", "127.0.0.1", "::1")
+	if r.isAutomatic {
+		template.Subject.OrganizationalUnit = []string{automaticUnit}
+	}
+	return template, nil
+}
+
+// issueNew issues a certificate in dir with the CA of dir, unless the certificate exists.
+func issueNew(dir string, r request) error {
+	if err := r.check(); err != nil {
 		return err
 	}
-	a, signer, err := loadSigner(dir)
+	s, err := loadSigner(dir)
 	if err != nil {
 		return err
 	}
+	return s.issue(dir, r, false)
+}
+
+// signer is a CA with its private key.
+type signer struct {
+	authority *Authority          // the trusted CAs of the signer's directory
+	chain     []*x509.Certificate // the signer's certificate, followed by its issuers
+	key       crypto.Signer
+}
+
+// loadSigner reads the CA certificate and its private key. In a bundle, the key selects the CA.
+func loadSigner(dir string) (*signer, error) {
+	a, err := LoadAuthority(AuthorityPath(dir))
+	if err != nil {
+		return nil, err
+	}
+	certPath, keyPath := signerFiles(dir)
+	key, err := readKey(keyPath)
+	if err != nil {
+		return nil, err
+	}
+	certs, err := readChain(certPath)
+	if err != nil {
+		return nil, err
+	}
+	i := slices.IndexFunc(certs, func(c *x509.Certificate) bool { return pki.Matches(key, c) })
+	if i < 0 {
+		return nil, &IdentityError{keyPath, "the private key does not match " +
+			filepath.Base(certPath)}
+	}
+	if certPath == AuthorityPath(dir) { // the other certificates are trusted CAs, not its issuers
+		certs = certs[:i+1]
+	}
+	return &signer{authority: a, chain: certs[i:], key: key}, nil
+}
+
+// intermediates returns the certificates that must be presented after one that s has signed.
+func (s *signer) intermediates() []*x509.Certificate {
+	return slices.DeleteFunc(slices.Clone(s.chain), pki.IsRoot)
+}
+
+// issue writes the certificate for r to dir, and its key if there is none.
+func (s *signer) issue(dir string, r request, replace bool) error {
 	unlock, err := lockDir(dir)
 	if err != nil {
 		return fmt.Errorf("lock certificate directory: %w", err)
 	}
 	defer unlock()
-	path := filepath.Join(dir, name+".pem")
-	if err := refuseExisting(path); err != nil {
+	path := filepath.Join(dir, r.name+".pem")
+	if strings.EqualFold(r.name+".key", secretKeyFile) &&
+		exists(filepath.Join(dir, secretCertFile)) {
+		return &IdentityError{path, "the name is reserved, because " + secretKeyFile +
+			" is the key of " + secretCertFile + "; choose another name"}
+	}
+	if err := refuseExisting(path); err != nil && !replace {
 		return err
 	}
-	key, err := ensureKey(filepath.Join(dir, name+".key"), path)
+	key, err := ensureKey(filepath.Join(dir, r.name+".key"), path)
 	if err != nil {
 		return err
 	}
-	template, err := newTemplate(name)
+	template, err := r.template()
 	if err != nil {
 		return err
 	}
-	template.NotAfter = notAfter
-	template.URIs = []*url.URL{memberURI(role, name)}
-	template.KeyUsage = x509.KeyUsageDigitalSignature
-	template.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
-	if role == RoleNode {
-		template.ExtKeyUsage = append(template.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
-		template.DNSNames = []string{"kvd"} // the TLS server name that clients send
-	}
-	return writeCert(path, template, a.cert, &key.PublicKey, signer)
+	return s.write(path, template, key.Public())
 }
 
-// loadSigner reads the CA certificate and its private key.
-func loadSigner(dir string) (*Authority, *ecdsa.PrivateKey, error) {
-	certPath := filepath.Join(dir, AuthorityCertFile)
-	a, err := LoadAuthority(certPath)
+// write signs a certificate and writes it to path, followed by the intermediates.
+func (s *signer) write(path string, template *x509.Certificate, public crypto.PublicKey) error {
+	der, err := x509.CreateCertificate(rand.Reader, template, s.chain[0], public, s.key)
 	if err != nil {
-		return nil, nil, err
+		return fmt.Errorf("sign certificate: %w", err)
 	}
-	keyPath := filepath.Join(dir, authorityKeyFile)
-	key, err := readKey(keyPath)
-	if err != nil {
-		return nil, nil, err
-	}
-	if !key.PublicKey.Equal(a.cert.PublicKey) {
-		return nil, nil, &IdentityError{keyPath, "the private key does not " +
-			"match " + AuthorityCertFile}
-	}
-	return a, key, nil
+	chain := append([]*x509.Certificate{{Raw: der}}, s.intermediates()...)
+	return writeFile(path, pki.EncodeCertificates(chain...), 0o644)
 }
 
 func newTemplate(name string) (*x509.Certificate, error) {
@@ -212,16 +326,6 @@ func newTemplate(name string) (*x509.Certificate, error) {
 	}
 	return &x509.Certificate{SerialNumber: serial, Subject: pkix.Name{CommonName: name},
 		NotBefore: validFrom}, nil
-}
-
-func writeCert(path string, template, parent *x509.Certificate, public *ecdsa.PublicKey,
-	signer *ecdsa.PrivateKey) error {
-	der, err := x509.CreateCertificate(rand.Reader, template, parent, public, signer)
-	if err != nil {
-		return fmt.Errorf("sign certificate: %w", err)
-	}
-	b := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
-	return writeFile(path, b, 0o644)
 }
 
 // refuseExisting returns an error that matches fs.ErrExist if path exists.
@@ -262,14 +366,11 @@ func CheckName(name string) error {
 }
 
 // generateKey returns a new private key and its PEM encoding.
-func generateKey() (*ecdsa.PrivateKey, []byte, error) {
+func generateKey() (crypto.Signer, []byte, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, nil, fmt.Errorf("generate private key: %w", err)
 	}
-	der, err := x509.MarshalPKCS8PrivateKey(key)
-	if err != nil {
-		return nil, nil, fmt.Errorf("encode private key: %w", err)
-	}
-	return key, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}), nil
+	text, err := pki.EncodeKey(key)
+	return key, text, err
 }

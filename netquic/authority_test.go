@@ -13,6 +13,11 @@ import (
 	"time"
 )
 
+// issue issues a certificate with the given expiry time.
+func issue(dir, name string, role Role, notAfter time.Time) error {
+	return issueNew(dir, request{name: name, role: role, notAfter: notAfter})
+}
+
 func TestAuthorityIsKept(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "deep", "tls")
 	a, err := CreateAuthority(dir)

@@ -1,18 +1,20 @@
 package netquic
 
 import (
-	"crypto/ecdsa"
+	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"io/fs"
 	"net/url"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"time"
+
+	"kvd/netquic/internal/pki"
 )
 
 // Role is the role that a cluster certificate grants to its holder.
@@ -73,46 +75,80 @@ func (a *Authority) verify(cs tls.ConnectionState) (Role, string, error) {
 	if len(cs.PeerCertificates) == 0 {
 		return "", "", &CertError{Fault: CertMissing}
 	}
-	return a.check(cs.PeerCertificates[0], time.Now())
+	return a.check(cs.PeerCertificates, time.Now())
 }
 
-// check validates leaf at the time now and returns the role and name in it.
-func (a *Authority) check(leaf *x509.Certificate, now time.Time) (Role, string, error) {
-	if expiryOf(leaf).IsZero() {
+// check validates a leaf and its intermediates at the time now, and returns the role and name in
+// the leaf.
+func (a *Authority) check(chain []*x509.Certificate, now time.Time) (Role, string, error) {
+	leaf := chain[0]
+	if hasWrongExpiry(leaf) {
 		now = leaf.NotAfter
 	}
-	_, err := leaf.Verify(x509.VerifyOptions{
-		Roots:       a.pool,
-		CurrentTime: now,
-		KeyUsages:   []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
-	})
+	_, err := a.bundle.Load().Verify(chain, now)
+	if expired, ok := errors.AsType[*pki.ExpiredError](err); ok {
+		return "", "", &CertError{CertExpired, expired.Error()}
+	}
 	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok &&
-		invalid.Reason == x509.Expired && leaf.CheckSignatureFrom(a.cert) == nil {
-		return "", "", &CertError{CertExpired, fmt.Sprintf("valid from %s to %s",
-			leaf.NotBefore.Format(time.DateOnly), leaf.NotAfter.Format(time.DateOnly))}
+		invalid.Reason == x509.IncompatibleUsage {
+		return "", "", &CertError{CertMalformed, "its extended key usage must allow client " +
+			"authentication, also for a node"}
 	}
 	if err != nil {
 		return "", "", &CertError{CertOtherAuthority, err.Error()}
 	}
 	role, name, ok := memberOf(leaf)
 	if !ok {
-		return "", "", &CertError{Fault: CertMalformed}
+		return "", "", &CertError{CertMalformed, "it must not be a CA, and needs exactly one " +
+			"URI SAN of the form kvd://node/NAME or kvd://client/NAME"}
 	}
 	return role, name, nil
 }
 
-// memberOf returns the role and name in a certificate, without validating its signature.
+// memberOf returns the role and name in a certificate, without validating its signature. Only the
+// URI with the scheme "kvd" counts, so a certificate that the CA has issued for another purpose has
+// no role. The name of a node may be a pattern; see isShared.
 func memberOf(leaf *x509.Certificate) (Role, string, bool) {
-	if leaf.IsCA || len(leaf.URIs) != 1 {
+	uris := slices.DeleteFunc(slices.Clone(leaf.URIs), func(u *url.URL) bool {
+		return u.Scheme != "kvd"
+	})
+	if leaf.IsCA || len(uris) != 1 {
 		return "", "", false
 	}
-	u := leaf.URIs[0]
+	u := *uris[0]
+	u.RawPath = "" // "*" may be escaped or not
 	role, name := Role(u.Host), strings.TrimPrefix(u.Path, "/")
-	if role != RoleNode && role != RoleClient || CheckName(name) != nil ||
+	example := name
+	if role == RoleNode && isShared(name) {
+		example = strings.TrimSuffix(name, "*") + "0"
+	}
+	if role != RoleNode && role != RoleClient || CheckName(example) != nil ||
 		u.String() != memberURI(role, name).String() {
 		return "", "", false
 	}
 	return role, name, true
+}
+
+// isShared reports whether the name in a node certificate is a pattern, PREFIX*. All nodes whose
+// names begin with PREFIX can share such a certificate.
+func isShared(holder string) bool { return strings.HasSuffix(holder, "*") }
+
+// isHolder reports whether the name in a certificate is name, or a pattern that matches it.
+func isHolder(holder, name string) bool {
+	prefix, isPattern := strings.CutSuffix(holder, "*")
+	return holder == name || isPattern && strings.HasPrefix(name, prefix)
+}
+
+// HolderOf returns the role and the name in the certificate that the remote side has presented, or
+// empty strings if there is none. cs must belong to a completed handshake with a configuration of
+// this package, which has verified the certificate. The name in a certificate that several nodes
+// share is a pattern such as "kvd-*".
+func HolderOf(cs tls.ConnectionState) (Role, string) {
+	if len(cs.PeerCertificates) == 0 {
+		return "", ""
+	}
+	role, name, _ := memberOf(cs.PeerCertificates[0])
+	return role, name
 }
 
 // verifyNode checks that the remote side is a node of the cluster, and returns its name.
@@ -124,14 +160,29 @@ func (a *Authority) verifyNode(cs tls.ConnectionState) (string, error) {
 	return name, err
 }
 
-// verifyNodeOf checks that the remote side is a node of the cluster with one of the given names. It
-// reports any other node with fault.
-func (a *Authority) verifyNodeOf(cs tls.ConnectionState, names []string, fault CertFault) error {
-	name, err := a.verifyNode(cs)
-	if err == nil && !slices.Contains(names, name) {
-		err = &CertError{fault, name}
+// verifyDialed checks that the remote side has a certificate of the named node.
+func (a *Authority) verifyDialed(cs tls.ConnectionState, name string) error {
+	holder, err := a.verifyNode(cs)
+	if err == nil && !isHolder(holder, name) {
+		err = &CertError{CertWrongName, holder}
 	}
 	return err
+}
+
+// verifyCaller checks that an incoming connection is from a node with one of the given names.
+func (a *Authority) verifyCaller(cs tls.ConnectionState, names []string) error {
+	holder, err := a.verifyNode(cs)
+	if err != nil {
+		return err
+	}
+	name := callerName(cs)
+	switch {
+	case name == "":
+		return &CertError{CertWrongName, "the caller has not stated a name that matches " + holder}
+	case !slices.Contains(names, name):
+		return &CertError{CertUnknownName, name}
+	}
+	return nil
 }
 
 // ClusterIdentity holds the credentials of a cluster member: its key, and a certificate with its
@@ -140,6 +191,10 @@ type ClusterIdentity struct {
 	Identity
 	authority *Authority
 	dir, name string
+	issuer    string // the directory of a CA that issues the certificate into dir, or ""
+
+	renewing      *sync.Mutex                // serializes reloads
+	issuersExpire *atomic.Pointer[time.Time] // when the CA certificates of the chain expire
 }
 
 // ClientIdentity holds the credentials of a cluster's client. It is immutable.
@@ -157,130 +212,99 @@ func (id *ClusterIdentity) Authority() *Authority { return id.authority }
 // ID returns the ID of the CA. See [Authority.ID].
 func (id *ClusterIdentity) ID() uint64 { return id.authority.ID() }
 
-// Expires returns the expiry time of the node's certificate.
-func (id *ClusterIdentity) Expires() time.Time { return id.cert.Load().Leaf.NotAfter }
+// Dir returns the certificate directory that holds the node's certificate and key.
+func (id *ClusterIdentity) Dir() string { return id.dir }
 
-// Renew reloads the node's certificate and key. If they have changed, all later handshakes use
-// them. Existing connections are not affected. If the files are unusable, for example because only
-// one of them has been replaced so far, the identity stays unchanged.
+// Expires returns the expiry time of the node's certificate, or of a CA certificate that it depends
+// on if that is earlier.
+func (id *ClusterIdentity) Expires() time.Time {
+	own, issuers := id.cert.Load().Leaf.NotAfter, *id.issuersExpire.Load()
+	if issuers.Before(own) {
+		return issuers
+	}
+	return own
+}
+
+// expiry is like Expires, but returns zero if the certificate never expires.
+func (id *ClusterIdentity) expiry() time.Time {
+	leaf := id.cert.Load().Leaf
+	if end := id.Expires(); end.Before(leaf.NotAfter) {
+		return end
+	}
+	return expiryOf(leaf)
+}
+
+// isShared reports whether other nodes may have the same certificate.
+func (id *ClusterIdentity) isShared() bool {
+	_, holder, _ := memberOf(id.cert.Load().Leaf)
+	return isShared(holder)
+}
+
+// Renew reloads the node's certificate and key, and the CA certificates. If they have changed, all
+// later handshakes use them. Existing connections are not affected. If the files are unusable, for
+// example because only one of them has been replaced so far, the identity stays unchanged. That
+// includes CA certificates of which none is trusted now, because the other nodes would reject this
+// one.
 func (id *ClusterIdentity) Renew() (changed bool, err error) {
-	a, cert, err := loadMember(id.dir, id.name, RoleNode)
+	id.renewing.Lock()
+	defer id.renewing.Unlock()
+	if id.issuer != "" {
+		if err := issueOwn(id.issuer, id.dir, id.name, id.authority); err != nil {
+			return false, err
+		}
+	}
+	m, err := loadMember(id.dir, id.name, RoleNode)
 	if err != nil {
 		return false, err
 	}
-	if a.ID() != id.ID() {
-		return false, &IdentityError{filepath.Join(id.dir, AuthorityCertFile),
-			"not the CA that the cluster is running with; changing the CA requires restarting " +
-				"all nodes"}
+	if err := checkSuccessor(id.authority, m.authority, id.dir); err != nil {
+		return false, err
 	}
-	if cert.Leaf.Equal(id.cert.Load().Leaf) {
+	bundle := m.authority.bundle.Load()
+	if bundle.Equal(id.authority.bundle.Load()) &&
+		slices.EqualFunc(m.cert.Certificate, id.cert.Load().Certificate, slices.Equal) {
 		return false, nil
 	}
-	id.cert.Store(&cert)
+	id.authority.bundle.Store(bundle)
+	id.issuersExpire.Store(&m.issuersExpire)
+	id.cert.Store(&m.cert)
 	return true, nil
+}
+
+// checkSuccessor returns an error unless next, the CAs in dir, includes one of the current CAs.
+func checkSuccessor(current, next *Authority, dir string) error {
+	if current.bundle.Load().SharesKey(next.bundle.Load()) {
+		return nil
+	}
+	return &IdentityError{AuthorityPath(dir), "not the CA that the cluster is running with; to " +
+		"change the CA, first list both CA certificates in this file, or restart all nodes"}
+}
+
+// CoverHosts makes the node's certificate valid for the given DNS names and IP addresses. If one is
+// missing, it reissues the certificate with the same key, provided that the CA's key is available
+// and that no operator has chosen the hosts. It returns the hosts that are still missing.
+func (id *ClusterIdentity) CoverHosts(hosts []string) (missing []string, err error) {
+	leaf := id.cert.Load().Leaf
+	missing = pki.Missing(leaf, hosts)
+	from := cmp.Or(id.issuer, id.dir)
+	if len(missing) == 0 || !hasAutomaticHosts(leaf) || !canSign(from) ||
+		!exists(filepath.Join(id.dir, id.name+".pem")) {
+		return missing, nil
+	}
+	r := request{name: id.name, role: RoleNode, hosts: hosts, isAutomatic: true,
+		notAfter: certificateExpiry(time.Now())}
+	if err := r.check(); err != nil {
+		return missing, err
+	}
+	s, err := loadSigner(from)
+	if err == nil {
+		err = s.issue(id.dir, r, true)
+	}
+	if err == nil {
+		_, err = id.Renew()
+	}
+	return pki.Missing(id.cert.Load().Leaf, hosts), err
 }
 
 // Authority returns the CA of the client's cluster.
 func (id *ClientIdentity) Authority() *Authority { return id.authority }
-
-// HTTPS returns a TLS configuration for an HTTP server that uses the node's certificate. If
-// clientCert is set, it authenticates clients by a certificate that the cluster's CA has signed.
-func (id *ClusterIdentity) HTTPS(clientCert bool) *tls.Config {
-	c := id.baseConfig("http/1.1")
-	if clientCert {
-		c.ClientAuth = tls.RequireAnyClientCert
-		c.VerifyConnection = func(cs tls.ConnectionState) error {
-			_, _, err := id.authority.verify(cs)
-			return err
-		}
-	}
-	return c
-}
-
-// LoadCluster reads the identity of the named node from a certificate directory. If the node has no
-// certificate and the directory holds the CA's key, LoadCluster issues one.
-func LoadCluster(dir, name string) (*ClusterIdentity, error) {
-	if err := CheckName(name); err != nil {
-		return nil, err
-	}
-	_, err := os.Stat(filepath.Join(dir, name+".pem"))
-	if errors.Is(err, fs.ErrNotExist) {
-		if _, err := os.Stat(filepath.Join(dir, authorityKeyFile)); err == nil {
-			// Another process may issue the certificate concurrently.
-			if err := IssueNode(dir, name); err != nil && !errors.Is(err, fs.ErrExist) {
-				return nil, err
-			}
-		}
-	}
-	a, cert, err := loadMember(dir, name, RoleNode)
-	if err != nil {
-		return nil, err
-	}
-	key, ok := cert.PrivateKey.(*ecdsa.PrivateKey)
-	if !ok {
-		return nil, &IdentityError{filepath.Join(dir, name+".key"), "not an ECDSA key"}
-	}
-	// Derive the QUIC reset and token keys from the private key, which only this node has.
-	secret, err := key.Bytes()
-	if err != nil {
-		return nil, fmt.Errorf("encode private key: %w", err)
-	}
-	id, err := newIdentity(secret, key, cert.Certificate[0])
-	if err != nil {
-		return nil, err
-	}
-	return &ClusterIdentity{Identity: *id, authority: a, dir: dir, name: name}, nil
-}
-
-// LoadClient reads the identity of the named client from a certificate directory. The name may also
-// be that of a node, because node certificates are accepted wherever client certificates are.
-func LoadClient(dir, name string) (*ClientIdentity, error) {
-	if err := CheckName(name); err != nil {
-		return nil, err
-	}
-	a, cert, err := loadMember(dir, name, RoleClient)
-	if err != nil {
-		return nil, err
-	}
-	return &ClientIdentity{cert: cert, authority: a}, nil
-}
-
-// loadMember reads the CA certificate and the key and certificate of the named member. The
-// certificate must have the role want or RoleNode.
-func loadMember(dir, name string, want Role) (*Authority, tls.Certificate, error) {
-	var none tls.Certificate
-	a, err := LoadAuthority(filepath.Join(dir, AuthorityCertFile))
-	if err != nil {
-		return nil, none, err
-	}
-	path := filepath.Join(dir, name+".pem")
-	b, err := os.ReadFile(path)
-	if err != nil {
-		return nil, none, fmt.Errorf("read certificate: %w", err)
-	}
-	leaf, err := parseCert(path, b)
-	if err != nil {
-		return nil, none, err
-	}
-	keyPath := filepath.Join(dir, name+".key")
-	key, err := readKey(keyPath)
-	if err != nil {
-		return nil, none, err
-	}
-	if !key.PublicKey.Equal(leaf.PublicKey) {
-		return nil, none, &IdentityError{path, "the certificate does not match " + name + ".key"}
-	}
-	role, holder, err := a.check(leaf, time.Now())
-	if fault, ok := errors.AsType[*CertError](err); ok {
-		reason := fault.reason()
-		if fault.Fault == CertExpired {
-			reason += "; delete the certificate and issue it again (the key is kept)"
-		}
-		return nil, none, &IdentityError{path, reason}
-	}
-	if holder != name || role != want && role != RoleNode {
-		return nil, none, &IdentityError{path, fmt.Sprintf(
-			"the certificate was issued to %s %s, not to %s %s", role, holder, want, name)}
-	}
-	return a, tls.Certificate{Certificate: [][]byte{leaf.Raw}, PrivateKey: key, Leaf: leaf}, nil
-}

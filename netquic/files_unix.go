@@ -27,6 +27,12 @@ func isGroupTrusted(info fs.FileInfo) bool {
 	return s.Uid == 0 || slices.Contains(append(groups, os.Getegid()), int(s.Gid))
 }
 
+// isWritable reports whether this process may create files in dir.
+func isWritable(dir string) bool {
+	const write = 2 // W_OK
+	return syscall.Access(dir, write) == nil
+}
+
 // lockDir serializes processes that create files in dir. It has no effect on a file system that
 // does not support flock.
 func lockDir(dir string) (unlock func(), err error) {

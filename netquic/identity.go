@@ -1,7 +1,7 @@
 package netquic
 
 import (
-	"crypto/ecdsa"
+	"crypto"
 	"crypto/hkdf"
 	"crypto/rand"
 	"crypto/sha256"
@@ -19,6 +19,8 @@ import (
 	"time"
 
 	"github.com/quic-go/quic-go"
+
+	"kvd/netquic/internal/pki"
 )
 
 // File names in an identity directory.
@@ -72,16 +74,25 @@ func EnsureIdentity(dir string) (*Identity, error) {
 	if err != nil {
 		return nil, err
 	}
-	return newIdentity(secret, key, der)
-}
-
-func newIdentity(secret []byte, key *ecdsa.PrivateKey, der []byte) (*Identity, error) {
 	leaf, err := x509.ParseCertificate(der)
 	if err != nil {
 		return nil, fmt.Errorf("parse certificate: %w", err)
 	}
+	return newIdentity(secret, keyPair([]*x509.Certificate{leaf}, key))
+}
+
+// keyPair returns a chain, which begins with the leaf, and its key in the form of crypto/tls.
+func keyPair(chain []*x509.Certificate, key crypto.Signer) tls.Certificate {
+	cert := tls.Certificate{PrivateKey: key, Leaf: chain[0]}
+	for _, c := range chain {
+		cert.Certificate = append(cert.Certificate, c.Raw)
+	}
+	return cert
+}
+
+func newIdentity(secret []byte, cert tls.Certificate) (*Identity, error) {
 	id := &Identity{cert: new(atomic.Pointer[tls.Certificate])}
-	id.cert.Store(&tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: leaf})
+	id.cert.Store(&cert)
 	for info, dst := range map[string][]byte{
 		"kvd stateless reset": id.reset[:], "kvd address token": id.token[:],
 	} {
@@ -109,7 +120,7 @@ func ensureSecret(path string) ([]byte, error) {
 	return b, err
 }
 
-func ensureKey(path, certPath string) (*ecdsa.PrivateKey, error) {
+func ensureKey(path, certPath string) (crypto.Signer, error) {
 	key, err := readKey(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return createKey(path, certPath)
@@ -117,33 +128,21 @@ func ensureKey(path, certPath string) (*ecdsa.PrivateKey, error) {
 	return key, err
 }
 
-func readKey(path string) (*ecdsa.PrivateKey, error) {
+func readKey(path string) (crypto.Signer, error) {
 	b, err := ReadPrivate(path)
 	if err != nil {
 		return nil, err
 	}
-	return parseKey(path, b)
-}
-
-func parseKey(path string, b []byte) (*ecdsa.PrivateKey, error) {
-	block, _ := pem.Decode(b)
-	if block == nil {
-		return nil, &IdentityError{path, "no PEM block"}
-	}
-	k, err := x509.ParsePKCS8PrivateKey(block.Bytes)
+	key, err := pki.ParseKey(b)
 	if err != nil {
 		return nil, &IdentityError{path, err.Error()}
-	}
-	key, ok := k.(*ecdsa.PrivateKey)
-	if !ok {
-		return nil, &IdentityError{path, fmt.Sprintf("a %T, not an ECDSA key", k)}
 	}
 	return key, nil
 }
 
 // createKey creates the key on the first start. It fails if the certificate exists: the key was
 // then lost, and a new key would silently invalidate every client's pin.
-func createKey(path, certPath string) (*ecdsa.PrivateKey, error) {
+func createKey(path, certPath string) (crypto.Signer, error) {
 	if _, err := os.Stat(certPath); err == nil {
 		cert := filepath.Base(certPath)
 		return nil, &IdentityError{path, "the key file is missing, but " + cert +
@@ -156,7 +155,7 @@ func createKey(path, certPath string) (*ecdsa.PrivateKey, error) {
 	return key, writeFile(path, b, 0o600)
 }
 
-func ensureCert(path string, key *ecdsa.PrivateKey) ([]byte, error) {
+func ensureCert(path string, key crypto.Signer) ([]byte, error) {
 	b, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		der, err := selfSign(key)
@@ -173,7 +172,7 @@ func ensureCert(path string, key *ecdsa.PrivateKey) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if !key.PublicKey.Equal(leaf.PublicKey) {
+	if !pki.Matches(key, leaf) {
 		return nil, &IdentityError{path, "the certificate does not match " + keyFile +
 			"; delete the certificate to have a new one generated"}
 	}
@@ -183,7 +182,7 @@ func ensureCert(path string, key *ecdsa.PrivateKey) ([]byte, error) {
 // selfSign creates a self-signed certificate. Clients authenticate only the key, so the certificate
 // names no real host and in practice never expires. There is no intermediate certificate, so the
 // first flight of the handshake fits into three packets.
-func selfSign(key *ecdsa.PrivateKey) ([]byte, error) {
+func selfSign(key crypto.Signer) ([]byte, error) {
 	serial, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 120))
 	if err != nil {
 		return nil, err
@@ -197,19 +196,32 @@ func selfSign(key *ecdsa.PrivateKey) ([]byte, error) {
 		KeyUsage:     x509.KeyUsageDigitalSignature,
 		ExtKeyUsage:  []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 	}
-	return x509.CreateCertificate(rand.Reader, template, template, &key.PublicKey, key)
+	return x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 }
 
+// parseCert returns the first certificate in the contents b of the file at path.
 func parseCert(path string, b []byte) (*x509.Certificate, error) {
-	block, _ := pem.Decode(b)
-	if block == nil || block.Type != "CERTIFICATE" {
-		return nil, &IdentityError{path, "no PEM-encoded certificate found"}
+	chain, err := parseChain(path, b)
+	if err != nil {
+		return nil, err
 	}
-	leaf, err := x509.ParseCertificate(block.Bytes)
+	return chain[0], nil
+}
+
+func parseChain(path string, b []byte) ([]*x509.Certificate, error) {
+	chain, err := pki.ParseCertificates(b)
 	if err != nil {
 		return nil, &IdentityError{path, err.Error()}
 	}
-	return leaf, nil
+	return chain, nil
+}
+
+func readChain(path string) ([]*x509.Certificate, error) {
+	b, err := os.ReadFile(path)
+	if err != nil {
+		return nil, fmt.Errorf("read certificate: %w", err)
+	}
+	return parseChain(path, b)
 }
 
 // ReadPrivate reads a secret, and refuses a file that other users can access. The file's group may

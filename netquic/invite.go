@@ -2,7 +2,7 @@ package netquic
 
 import (
 	"bytes"
-	"crypto/ecdsa"
+	"cmp"
 	"crypto/x509"
 	"encoding/pem"
 	"errors"
@@ -11,8 +11,11 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
+
+	"kvd/netquic/internal/pki"
 )
 
 // Invitation holds what a node needs to join a cluster. It is copied to the node's machine as a
@@ -30,7 +33,8 @@ type Invitation struct {
 
 	authority *Authority
 	cert      *x509.Certificate
-	key       []byte // PKCS #8
+	issuers   []*x509.Certificate // the intermediates of cert
+	key       []byte              // PEM
 }
 
 const (
@@ -43,12 +47,25 @@ const (
 // no certificate in the certificate directory dir, WriteInvitation issues one, which requires the
 // CA's key. It overwrites file only if that is an earlier invitation for the same node.
 func WriteInvitation(file, dir, name string, addrs []string) error {
+	return WriteInvitationFor(file, dir, name, addrs, nil)
+}
+
+// WriteInvitationFor is like WriteInvitation, but makes the node's certificate valid for the given
+// DNS names and IP addresses. If an existing certificate lacks one, it is reissued with its key.
+func WriteInvitationFor(file, dir, name string, addrs, hosts []string) error {
 	if err := checkInvitationAddrs(addrs); err != nil {
 		return fmt.Errorf("write invitation for %s: %w", name, err)
+	}
+	if err := addHosts(dir, name, hosts); err != nil {
+		return err
 	}
 	id, err := LoadCluster(dir, name)
 	if err != nil {
 		return err
+	}
+	if id.isShared() {
+		return &IdentityError{dir, "the nodes share one certificate, so " + name + " needs no " +
+			"invitation; start it with a copy of this directory, --id and --join"}
 	}
 	old, err := ReadInvitation(file)
 	if err != nil || old.Name != name || old.authority.ID() != id.ID() {
@@ -57,12 +74,36 @@ func WriteInvitation(file, dir, name string, addrs []string) error {
 		}
 	}
 	cert := id.cert.Load()
-	key, err := x509.MarshalPKCS8PrivateKey(cert.PrivateKey)
-	if err != nil {
-		return fmt.Errorf("encode private key: %w", err)
+	i := &Invitation{Name: name, Addrs: addrs, authority: id.authority, cert: cert.Leaf}
+	if i.key, err = pki.EncodeKey(cert.PrivateKey); err != nil {
+		return err
 	}
-	i := &Invitation{name, addrs, id.authority, cert.Leaf, key}
+	if i.issuers, err = x509.ParseCertificates(slices.Concat(cert.Certificate[1:]...)); err != nil {
+		return err
+	}
 	return writeFile(file, i.encode(), 0o600)
+}
+
+// addHosts issues or reissues the certificate of the named node in dir, unless it is valid for
+// hosts already.
+func addHosts(dir, name string, hosts []string) error {
+	r := request{name: name, role: RoleNode, hosts: hosts, notAfter: certificateExpiry(time.Now())}
+	if err := r.check(); err != nil || len(hosts) == 0 {
+		return err
+	}
+	m, err := loadMember(dir, name, RoleNode)
+	switch {
+	case needsCertificate(dir, name):
+		return issueNew(dir, r)
+	case err != nil || len(pki.Missing(m.cert.Leaf, hosts)) == 0:
+		return err
+	}
+	s, err := loadSigner(dir)
+	if err != nil {
+		return err
+	}
+	r.hosts = append(pki.Hosts(m.cert.Leaf), hosts...)
+	return s.issue(dir, r, true)
 }
 
 // checkInvitationAddrs rejects addresses that another machine cannot dial, such as ":7400", and
@@ -81,19 +122,40 @@ func checkInvitationAddrs(addrs []string) error {
 
 // invitedFile is a file that an invitation adds to a certificate directory.
 type invitedFile struct {
-	name  string
-	perm  fs.FileMode
-	block pem.Block
+	name string
+	perm fs.FileMode
+	text []byte // PEM
 }
 
 // files returns the node's files in the order in which to write them. The key precedes its
 // certificate, because a certificate without a key is an error.
 func (i *Invitation) files() []invitedFile {
 	return []invitedFile{
-		{AuthorityCertFile, 0o644, pem.Block{Type: "CERTIFICATE", Bytes: i.authority.cert.Raw}},
-		{i.Name + ".key", 0o600, pem.Block{Type: "PRIVATE KEY", Bytes: i.key}},
-		{i.Name + ".pem", 0o644, pem.Block{Type: "CERTIFICATE", Bytes: i.cert.Raw}},
+		{AuthorityCertFile, 0o644, pki.EncodeCertificates(i.authority.certs()...)},
+		{i.Name + ".key", 0o600, i.key},
+		{i.Name + ".pem", 0o644, pki.EncodeCertificates(i.chain()...)},
 	}
+}
+
+func (i *Invitation) chain() []*x509.Certificate {
+	return append([]*x509.Certificate{i.cert}, i.issuers...)
+}
+
+// isInstalledAs reports whether text, the contents of an existing file, has the same key as f. The
+// file itself may differ, because certificates are renewed and CAs are added to bundles.
+func (f invitedFile) isInstalledAs(text []byte) bool {
+	want, err := pki.ParseCertificates(f.text)
+	if err != nil {
+		key, err := pki.ParseKey(text)
+		if err == nil {
+			text, err = pki.EncodeKey(key)
+		}
+		return err == nil && bytes.Equal(text, f.text)
+	}
+	have, _ := pki.ParseCertificates(text) // a damaged file has no certificate
+	return slices.ContainsFunc(have, func(c *x509.Certificate) bool {
+		return pinOf(c) == pinOf(want[0])
+	})
 }
 
 func (i *Invitation) encode() []byte {
@@ -103,8 +165,7 @@ This file contains the private key of %[2]s. Keep it secret, and delete it after
 %s %s
 `, invitationMark, i.Name, invitationNodes, strings.Join(i.Addrs, ", "))
 	for _, f := range i.files() {
-		fmt.Fprintf(&b, "\n%s\n", f.name)
-		pem.Encode(&b, &f.block)
+		fmt.Fprintf(&b, "\n%s\n%s", f.name, f.text)
 	}
 	return b.Bytes()
 }
@@ -152,34 +213,30 @@ func parseInvitation(file string, b []byte) (*Invitation, error) {
 	if err := checkInvitationAddrs(i.Addrs); err != nil {
 		return fail(err.Error())
 	}
-	var blocks [][]byte // in the order of Invitation.files
-	for block, rest := pem.Decode(b); block != nil; block, rest = pem.Decode(rest) {
-		blocks = append(blocks, block.Bytes)
-	}
-	if len(blocks) != 3 {
+	parts, blocks := splitAtKey(b)
+	if blocks < 3 {
 		return fail(fmt.Sprintf("found %d PEM blocks, expected 3 (two certificates and a key)",
-			len(blocks)))
+			blocks))
 	}
-	ca, err := x509.ParseCertificate(blocks[0])
+	cas, caErr := pki.ParseCertificates(parts[0])
+	key, keyErr := pki.ParseKey(parts[1])
+	chain, chainErr := pki.ParseCertificates(parts[2])
+	err := cmp.Or(caErr, keyErr, chainErr)
 	if err != nil {
 		return fail(err.Error())
 	}
-	if i.authority, err = newAuthority(file, ca); err != nil {
+	if i.authority, err = newAuthority(file, cas); err != nil {
 		return nil, err
 	}
-	if i.cert, err = x509.ParseCertificate(blocks[2]); err != nil {
-		return fail(err.Error())
-	}
-	i.key = blocks[1]
-	key, err := x509.ParsePKCS8PrivateKey(i.key)
-	if k, ok := key.(*ecdsa.PrivateKey); err != nil || !ok || !k.PublicKey.Equal(i.cert.PublicKey) {
+	i.cert, i.issuers = chain[0], chain[1:]
+	if i.key, err = pki.EncodeKey(key); err != nil || !pki.Matches(key, i.cert) {
 		return fail("the key does not match the certificate")
 	}
-	role, name, err := i.authority.check(i.cert, time.Now())
+	role, name, err := i.authority.check(chain, time.Now())
 	if fault, ok := errors.AsType[*CertError](err); ok {
 		return nil, &IdentityError{file, "invalid certificate in the invitation: " + fault.reason()}
 	}
-	if role != RoleNode {
+	if role != RoleNode || isShared(name) {
 		return nil, &IdentityError{file, fmt.Sprintf("the invitation is for %s %s, not for a node",
 			role, name)}
 	}
@@ -187,9 +244,23 @@ func parseInvitation(file string, b []byte) (*Invitation, error) {
 	return i, nil
 }
 
+// splitAtKey returns the PEM blocks of an invitation as the three parts of Invitation.files, and
+// their number.
+func splitAtKey(text []byte) (parts [3][]byte, blocks int) {
+	at := 0
+	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
+		if at == 1 || at == 0 && block.Type != "CERTIFICATE" {
+			at++
+		}
+		parts[at] = append(parts[at], pem.EncodeToMemory(block)...)
+		blocks++
+	}
+	return parts, blocks
+}
+
 // Unpack writes the certificates and the key to the certificate directory dir, for use by
 // LoadCluster. It creates the directory if needed and keeps existing files. If an existing file
-// differs from the invitation's, Unpack fails and changes nothing.
+// is for another key, Unpack fails and changes nothing.
 func (i *Invitation) Unpack(dir string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return fmt.Errorf("create certificate directory: %w", err)
@@ -210,14 +281,14 @@ func (i *Invitation) Unpack(dir string) error {
 		if err != nil {
 			return fmt.Errorf("unpack invitation: %w", err)
 		}
-		if have, _ := pem.Decode(b); have == nil || !bytes.Equal(have.Bytes, f.block.Bytes) {
+		if !f.isInstalledAs(b) {
 			return &IdentityError{path, "differs from the file in the invitation for " + i.Name +
 				"; refusing to overwrite it"}
 		}
 	}
 	for _, f := range missing {
 		path := filepath.Join(dir, f.name)
-		if err := writeFile(path, pem.EncodeToMemory(&f.block), f.perm); err != nil {
+		if err := writeFile(path, f.text, f.perm); err != nil {
 			return err
 		}
 	}

@@ -1,6 +1,7 @@
 package netquic
 
 import (
+	"cmp"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -10,6 +11,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"kvd/netquic/internal/pki"
 )
 
 // Member describes a certificate in a cluster's certificate directory.
@@ -21,15 +24,28 @@ type Member struct {
 	Expires time.Time
 	HasKey  bool  // the private key is in the directory too
 	Err     error // why the certificate is invalid, or nil
+
+	cert *x509.Certificate // nil if the file cannot be parsed
 }
+
+// Hosts returns the DNS names and IP addresses for which the certificate is valid.
+func (m Member) Hosts() []string {
+	if m.cert == nil {
+		return nil
+	}
+	return pki.Hosts(m.cert)
+}
+
+// NeverExpires reports whether the certificate is valid indefinitely.
+func (m Member) NeverExpires() bool { return m.cert != nil && expiryOf(m.cert).IsZero() }
 
 // RoleAuthority is the role of the CA's own certificate.
 const RoleAuthority Role = "authority"
 
-// ListMembers returns the certificates in a certificate directory: the CA's first, and the others
-// sorted by name. An invalid certificate is listed with its Err set.
+// ListMembers returns the certificates in a certificate directory: those of the CAs first, and the
+// others sorted by name. An invalid certificate is listed with its Err set.
 func ListMembers(dir string) (*Authority, []Member, error) {
-	a, err := LoadAuthority(filepath.Join(dir, AuthorityCertFile))
+	a, err := LoadAuthority(AuthorityPath(dir))
 	if err != nil {
 		return nil, nil, err
 	}
@@ -37,13 +53,17 @@ func ListMembers(dir string) (*Authority, []Member, error) {
 	if err != nil {
 		return nil, nil, fmt.Errorf("list certificates: %w", err)
 	}
-	list := []Member{newMember(dir, authorityName, a.cert)}
-	list[0].Role = RoleAuthority
+	list := a.listAuthorities(dir)
 	for _, e := range entries {
 		name, ok := strings.CutSuffix(e.Name(), ".pem")
 		if ok && name != authorityName {
-			list = append(list, a.readMember(dir, name))
+			list = append(list, a.readMember(name, filepath.Join(dir, e.Name()),
+				filepath.Join(dir, name+".key")))
 		}
+	}
+	if hasSecretLeaf(dir) {
+		list = append(list, a.readMember("", filepath.Join(dir, secretCertFile),
+			filepath.Join(dir, secretKeyFile)))
 	}
 	return a, list, nil
 }
@@ -58,7 +78,7 @@ func NodeNames(dir string) ([]string, error) {
 	var names, bad []string
 	for _, m := range list {
 		switch {
-		case !m.HasKey || m.Role == RoleAuthority:
+		case !m.HasKey || m.Role == RoleAuthority || isShared(m.Name):
 		case m.Err != nil:
 			bad = append(bad, m.Name)
 		case m.Role == RoleNode:
@@ -105,43 +125,48 @@ func nextNode(dir string) (string, error) {
 	return fmt.Sprintf("n%d", last+1), nil
 }
 
-func newMember(dir, name string, cert *x509.Certificate) Member {
-	m := Member{Name: name, File: filepath.Join(dir, name+".pem")}
-	if cert != nil {
-		m.Pin, m.Expires = pinOf(cert), cert.NotAfter
+// listAuthorities describes the trusted CAs of dir, and the CA that issues certificates there.
+func (a *Authority) listAuthorities(dir string) (list []Member) {
+	add := func(file string, c *x509.Certificate, hasKey bool) {
+		list = append(list, Member{Name: authorityName, File: file, Role: RoleAuthority,
+			Pin: pinOf(c), Expires: c.NotAfter, HasKey: hasKey, cert: c})
 	}
-	_, err := os.Stat(filepath.Join(dir, name+".key"))
-	m.HasKey = err == nil
-	return m
+	s, err := loadSigner(dir)
+	isListed := err != nil
+	for i, c := range a.certs() {
+		isSigner := err == nil && pki.Matches(s.key, c)
+		isListed = isListed || isSigner
+		add(AuthorityPath(dir), c, isSigner || err != nil && i == 0 && canSign(dir))
+	}
+	if !isListed {
+		add(filepath.Join(dir, secretCertFile), s.chain[0], true)
+	}
+	return list
 }
 
-func (a *Authority) readMember(dir, name string) Member {
-	m := newMember(dir, name, nil)
-	b, err := os.ReadFile(m.File)
+// readMember describes a certificate file. If name is empty, the certificate supplies it.
+func (a *Authority) readMember(name, file, keyFile string) Member {
+	m := Member{Name: cmp.Or(name, filepath.Base(file)), File: file, HasKey: exists(keyFile)}
+	chain, err := readChain(file)
 	if err != nil {
 		m.Err = err
 		return m
 	}
-	leaf, err := parseCert(m.File, b)
-	if err != nil {
-		m.Err = err
+	m.cert, m.Pin, m.Expires = chain[0], pinOf(chain[0]), chain[0].NotAfter
+	var holder string
+	if m.Role, holder, m.Err = a.check(chain, time.Now()); m.Err != nil {
 		return m
 	}
-	m = newMember(dir, name, leaf)
-	role, holder, err := a.check(leaf, time.Now())
-	m.Role, m.Err = role, err
-	if err == nil && holder != name {
+	if m.Name = cmp.Or(name, holder); !isHolder(holder, m.Name) {
 		m.Err = &CertError{CertWrongName, holder}
-	}
-	if m.Err != nil {
 		return m
 	}
-	key, err := readKey(filepath.Join(dir, name+".key"))
+	key, err := readKey(keyFile)
 	switch {
 	case !m.HasKey:
 	case err != nil:
 		m.Err = err
-	case !key.PublicKey.Equal(leaf.PublicKey):
+	case !pki.Matches(key, m.cert):
 		m.Err = errors.New("the key file does not match the certificate")
 	}
 	return m

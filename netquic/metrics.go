@@ -114,7 +114,7 @@ func (s *Server) Metrics() Metrics {
 		m.CertsRefused[CertFault(i).String()] = c.certs[i].Load()
 	}
 	if s.o.Cluster != nil {
-		m.CertExpires = expiryOf(s.o.Cluster.cert.Load().Leaf)
+		m.CertExpires = s.o.Cluster.expiry()
 	}
 	return m
 }

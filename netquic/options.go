@@ -31,6 +31,9 @@ type Options struct {
 	// RequireClientCert makes a server with Cluster accept requests only from clients and nodes
 	// that present a certificate of the cluster.
 	RequireClientCert bool
+	// Users suspends RequireClientCert while it is enabled, and learns of refused certificates. The
+	// Handler must then authenticate the clients that have no certificate.
+	Users Users
 	// MaxConnections limits the connections of a server, including handshakes. Default 1000.
 	MaxConnections int
 	// MaxInFlight limits the requests of one connection that are running or queued in Handler.Call,

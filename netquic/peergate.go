@@ -49,6 +49,7 @@ func (p *Peers) serverName() string {
 
 // claimIn returns the claim in a TLS server name, or nil.
 func claimIn(serverName string) []byte {
+	_, serverName = cutCaller(serverName)
 	label, ok := strings.CutSuffix(serverName, "."+plainServerName)
 	claim, err := claimEncoding.DecodeString(label)
 	if !ok || err != nil {

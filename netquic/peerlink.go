@@ -151,9 +151,10 @@ func (pr *peer) dial() (*peerLink, error) {
 func (pr *peer) tlsConfig() *tls.Config {
 	conf := pr.p.s.o.Identity.baseConfig(PeerProtocol)
 	conf.ServerName = pr.p.serverName()
+	pr.p.s.o.Cluster.introduce(conf, pr.name)
 	conf.InsecureSkipVerify = true // VerifyConnection checks the node name instead of a host name
 	conf.VerifyConnection = pr.p.s.counted(func(cs tls.ConnectionState) error {
-		return pr.p.s.o.Cluster.authority.verifyNodeOf(cs, []string{pr.name}, CertWrongName)
+		return pr.p.s.o.Cluster.authority.verifyDialed(cs, pr.name)
 	})
 	return conf
 }

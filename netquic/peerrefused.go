@@ -61,7 +61,7 @@ func (p *Peers) refuseCaller(cs tls.ConnectionState, err error) {
 	fault, ok := errors.AsType[*CertError](err)
 	if ok && (fault.Fault == CertExpired || fault.Fault == CertUnknownName) {
 		// The CA has signed this name. With any other fault, the name could be forged.
-		_, name, _ = memberOf(cs.PeerCertificates[0])
+		name = callerName(cs)
 	}
 	p.refuse(name, err)
 }

@@ -172,7 +172,7 @@ func (p *Peers) noteResponses(from string, msgs [][]byte) {
 
 // accept registers an incoming peer connection whose certificate the handshake has verified.
 func (p *Peers) accept(qc *quic.Conn) {
-	_, name, _ := memberOf(qc.ConnectionState().TLS.PeerCertificates[0])
+	name := callerName(qc.ConnectionState().TLS)
 	c := &peerConn{p: p, qc: qc, name: name}
 	if rejection := p.rejection(name, qc); rejection != "" {
 		c.close(ReasonRemoved, rejection)

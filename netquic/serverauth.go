@@ -2,28 +2,89 @@ package netquic
 
 import (
 	"crypto/tls"
+	"encoding/hex"
 	"errors"
 	"slices"
+	"strings"
+	"time"
 )
+
+// Users tells a listener whether clients authenticate as users after the handshake. It is
+// implemented by the Guard of package kvd/replication/access.
+type Users interface {
+	// Enabled is called for every handshake. If it returns true, a client needs no certificate.
+	Enabled() bool
+	// LoginFailed is called when a client's certificate is refused. The delay that it returns is
+	// not applied, because a private key cannot be guessed.
+	LoginFailed(protocol, addr, user string) time.Duration
+}
+
+// HTTPS returns a TLS configuration for an HTTP server that uses the node's certificate. If
+// clientCert is set, it authenticates clients by a certificate that the cluster's CA has signed.
+func (id *ClusterIdentity) HTTPS(clientCert bool) *tls.Config {
+	c := id.baseConfig("http/1.1")
+	if clientCert {
+		c.ClientAuth = tls.RequireAnyClientCert
+		c.VerifyConnection = id.clientVerifier(true, nil, "", nil)
+	}
+	return c
+}
+
+// TLSConfig is like HTTPS while users is not enabled. While it is, a client certificate is
+// optional, and is verified if it is presented. Refused certificates are reported to users under
+// the name of the protocol.
+func (id *ClusterIdentity) TLSConfig(protocol string, users Users, clientCert bool) *tls.Config {
+	conf := id.HTTPS(clientCert)
+	conf.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+		c, hasUsers := id.HTTPS(false), users.Enabled()
+		if hasUsers || clientCert {
+			c.ClientAuth = tls.RequestClientCert
+			c.VerifyConnection = id.clientVerifier(!hasUsers, users, protocol, hello)
+		}
+		return c, nil
+	}
+	return conf
+}
+
+// clientVerifier returns the check of one client's certificate. If users is not nil, it learns of a
+// refusal.
+func (id *ClusterIdentity) clientVerifier(isRequired bool, users Users, protocol string,
+	hello *tls.ClientHelloInfo) func(tls.ConnectionState) error {
+	return func(cs tls.ConnectionState) error {
+		if len(cs.PeerCertificates) == 0 && !isRequired {
+			return nil
+		}
+		_, _, err := id.authority.verify(cs)
+		if err != nil && users != nil {
+			users.LoginFailed(protocol, hello.Conn.RemoteAddr().String(), "")
+		}
+		return err
+	}
+}
+
+// clientConfig returns the TLS configuration for one client of the native protocol. A server with
+// a CA always requests a certificate, because the certificate can identify a user.
+func (s *Server) clientConfig(hello *tls.ClientHelloInfo) *tls.Config {
+	conf := s.o.Identity.baseConfig(Protocol)
+	if s.o.Cluster == nil {
+		return conf
+	}
+	isRequired := s.o.RequireClientCert && (s.o.Users == nil || !s.o.Users.Enabled())
+	conf.ClientAuth = tls.RequestClientCert // VerifyConnection rejects and counts a missing one
+	conf.VerifyConnection = s.counted(
+		s.o.Cluster.clientVerifier(isRequired, s.o.Users, "native", hello))
+	return conf
+}
 
 // tlsConfig returns a TLS configuration that authenticates the remote side according to its ALPN
 // protocol. A client needs a certificate only with RequireClientCert. A peer needs the certificate
 // of a node in the peer list. These checks complete in the handshake, before any frame is read.
 func (s *Server) tlsConfig() *tls.Config {
-	clients := s.o.Identity.baseConfig(Protocol)
-	if s.o.RequireClientCert {
-		// VerifyConnection rejects and counts a missing one.
-		clients.ClientAuth = tls.RequestClientCert
-		clients.VerifyConnection = s.counted(func(cs tls.ConnectionState) error {
-			_, _, err := s.o.Cluster.authority.verify(cs)
-			return err
-		})
-	}
 	peers := s.o.Identity.baseConfig(PeerProtocol)
 	peers.ClientAuth = tls.RequestClientCert
 	peers.VerifyConnection = s.counted(func(cs tls.ConnectionState) error {
 		p := s.peers.Load()
-		err := s.o.Cluster.authority.verifyNodeOf(cs, p.list.Load().names, CertUnknownName)
+		err := s.o.Cluster.authority.verifyCaller(cs, p.list.Load().names)
 		if err != nil {
 			p.refuseCaller(cs, err)
 		}
@@ -33,10 +94,15 @@ func (s *Server) tlsConfig() *tls.Config {
 		}
 		return err
 	})
-	conf := clients.Clone()
+	conf := s.o.Identity.baseConfig(Protocol)
 	conf.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		switch {
 		case slices.Contains(hello.SupportedProtos, PeerProtocol) && s.peers.Load() != nil:
+			if id := s.o.Cluster; id.isShared() &&
+				!slices.Contains(hello.SupportedProtos, dialedPrefix+id.name) {
+				s.counters.certs[CertWrongName].Add(1)
+				return nil, errors.New("the caller has dialed another node")
+			}
 			return peers, nil
 		case !slices.Contains(hello.SupportedProtos, Protocol):
 			s.counters.wrongProtocol.Add(1)
@@ -44,9 +110,50 @@ func (s *Server) tlsConfig() *tls.Config {
 			s.counters.refused.Add(1)
 			return nil, errors.New("too many connections") // the remainder is reserved for peers
 		}
-		return clients, nil // crypto/tls fails the handshake if the protocol is wrong
+		return s.clientConfig(hello), nil // crypto/tls fails the handshake if the protocol is wrong
 	}
 	return conf
+}
+
+// A certificate that several nodes share does not say which node has presented it. The caller
+// therefore states both names in its ClientHello, which the handshake authenticates. It names the
+// dialed node in an extra ALPN entry, so that a node that has taken over the address of another
+// refuses the connection. If its own certificate is shared, it puts its name in front of the TLS
+// server name. Versions without shared certificates ignore the entry and reject such certificates.
+const (
+	dialedPrefix = "kvd-node/"
+	callerSuffix = "-caller." // follows the name in hexadecimal; a claim contains no "-"
+)
+
+// introduce adds the names of both nodes to the configuration for dialing a peer.
+func (id *ClusterIdentity) introduce(conf *tls.Config, dialed string) {
+	conf.NextProtos = append(conf.NextProtos, dialedPrefix+dialed)
+	if id.isShared() {
+		conf.ServerName = hex.EncodeToString([]byte(id.name)) + callerSuffix + conf.ServerName
+	}
+}
+
+// cutCaller splits a TLS server name into the name that introduce has added, if any, and the rest.
+func cutCaller(serverName string) (caller, rest string) {
+	digits, rest, ok := strings.Cut(serverName, callerSuffix)
+	name, err := hex.DecodeString(digits)
+	if !ok || err != nil {
+		return "", serverName
+	}
+	return string(name), rest
+}
+
+// callerName returns the name of the node behind an incoming connection, without validating its
+// certificate. It returns "" if the certificate is shared and not valid for the stated name.
+func callerName(cs tls.ConnectionState) string {
+	_, holder := HolderOf(cs)
+	if !isShared(holder) {
+		return holder
+	}
+	if name, _ := cutCaller(cs.ServerName); CheckName(name) == nil && isHolder(holder, name) {
+		return name
+	}
+	return ""
 }
 
 // maxConnections returns the connection limit, including handshakes. It adds a reserve for peers,

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"path/filepath"
 	"sync"
 
 	"kvd/bench"
@@ -136,6 +135,6 @@ func (s *networkSettings) certificates(o *netquic.Options) (err error) {
 			return err
 		}
 	}
-	o.Authority, err = netquic.LoadAuthority(filepath.Join(s.tls, netquic.AuthorityCertFile))
+	o.Authority, err = netquic.LoadAuthority(netquic.AuthorityPath(s.tls))
 	return err
 }

@@ -187,8 +187,9 @@ var imports = map[string][]string{
 	"replication/version":  {"github.com/cespare/xxhash/v2", "kvd/replication/fields"},
 	"netquic": {
 		"github.com/quic-go/quic-go", "golang.org/x/net/ipv4", "golang.org/x/sync/semaphore",
-		"golang.org/x/sys/unix", "kvd/lsm/procs",
+		"golang.org/x/sys/unix", "kvd/lsm/procs", "kvd/netquic/internal/pki",
 	},
+	"netquic/internal/pki": {},
 	"bench": {"github.com/HdrHistogram/hdrhistogram-go", "kvd/lsm/procs"},
 }
 

@@ -140,7 +140,7 @@ func (cfg Config) transportOptions() (o netquic.Options, err error) {
 	case cfg.Cert != "":
 		o.ClientCert, err = netquic.LoadClient(cfg.TLSDir, cfg.Cert) // includes the CA
 	case cfg.TLSDir != "":
-		path := filepath.Join(cfg.TLSDir, netquic.AuthorityCertFile)
+		path := netquic.AuthorityPath(cfg.TLSDir)
 		o.Authority, err = netquic.LoadAuthority(path)
 	case cfg.Pin != "":
 		if o.Pin, err = netquic.ParsePin(cfg.Pin); err == nil && o.Pin == (netquic.Pin{}) {

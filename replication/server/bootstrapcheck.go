@@ -65,7 +65,7 @@ func (s *settings) isUnused() (bool, error) {
 
 // checkAuthority returns an error if the certificate directory has no CA certificate.
 func (s *settings) checkAuthority() error {
-	_, err := os.Stat(filepath.Join(s.TLSDir, netquic.AuthorityCertFile))
+	_, err := os.Stat(netquic.AuthorityPath(s.TLSDir))
 	if !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}

@@ -44,6 +44,10 @@ type Config struct {
 	// a member, unless the node joins by invitation or has its certificates in the subdirectory
 	// "tls" of Dir.
 	TLSDir string
+	// TLSHosts is a comma-separated list of DNS names and IP addresses that the node adds to a
+	// certificate that it issues to itself, besides its own addresses and its host name. 0.0.0.0
+	// stands for all addresses of the machine.
+	TLSHosts string
 	// Join is a comma-separated list of member addresses, or the path of an invitation file.
 	Join string
 	// Replace is the member that a joining node replaces. It is declared dead if it is down.
@@ -112,8 +116,9 @@ func (c Config) IsMember() bool { return newSettings(c).inCluster() }
 // completed from the data directory, the invitation and the cluster.
 type settings struct {
 	Config
-	guard     *access.Guard // set by Open; it outlives a conversion
-	isImplied bool          // TLSDir was found in the data directory, and nothing else asks for a cluster
+	guard *access.Guard // set by Open; it outlives a conversion
+
+	isImplied bool // TLSDir was found in the data directory, and nothing else asks for a cluster
 }
 
 func newSettings(c Config) *settings {
@@ -144,7 +149,7 @@ func (s *settings) check() error {
 			return err
 		}
 	}
-	if err := s.checkExposure(); err != nil {
+	if err := cmp.Or(s.checkExtraHosts(), s.checkExposure()); err != nil {
 		return err
 	}
 	if err := s.checkOrigin(); err != nil {

@@ -39,7 +39,7 @@ type memberStartup struct {
 // openMember binds the port of a cluster member, bootstraps or joins, and creates the node.
 func (s *settings) openMember(ctx context.Context, db *lsm.DB) (n *servedNode, err error) {
 	c := &memberStartup{s: s, db: db, log: s.Logger}
-	wasIssued := s.hasCertificate()
+	wasIssued := s.hasCertificate() || s.hasProvidedCertificates()
 	if err := c.identify(ctx); err != nil {
 		return nil, err
 	}
@@ -61,6 +61,7 @@ func (s *settings) openMember(ctx context.Context, db *lsm.DB) (n *servedNode, e
 			closeTransport(c.server)
 		}
 	}()
+	s.coverHosts(c.identity, c.addr)
 	o, joined, err := c.options(ctx)
 	if err != nil {
 		return nil, err
@@ -116,7 +117,7 @@ func (c *memberStartup) identify(ctx context.Context) error {
 		return err
 	}
 	if s.ID = cmp.Or(s.ID, string(stored)); s.ID == "" {
-		if s.ID, err = chooseName(s.TLSDir); err != nil {
+		if s.ID, err = s.nameFromCertificates(); err != nil {
 			return err
 		}
 	}
@@ -129,7 +130,7 @@ func (c *memberStartup) identify(ctx context.Context) error {
 			return err
 		}
 	}
-	if c.identity, err = netquic.LoadCluster(s.TLSDir, s.ID); err != nil {
+	if c.identity, err = s.loadIdentity(s.ID); err != nil {
 		return err
 	}
 	if stored == "" && s.Cluster != "" {
@@ -194,7 +195,7 @@ func (c *memberStartup) acquire(ctx context.Context) error {
 }
 
 func (c *memberStartup) open(addr string) (*netquic.Server, error) {
-	return netquic.Listen(addr, netquic.Options{Cluster: c.identity,
+	return netquic.Listen(addr, netquic.Options{Cluster: c.identity, Users: c.s.guard,
 		RequireClientCert: !c.s.InsecureAnyClient && !netquic.IsLoopback(addr)})
 }
 

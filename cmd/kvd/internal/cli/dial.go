@@ -209,7 +209,7 @@ const tlsHint = "--tls must be a directory with the cluster's ca.pem, plus NAME.
 // certificate if --cert names one.
 func (s *ClientSettings) certificate(o *netquic.Options) (err error) {
 	if s.Name == "" {
-		o.Authority, err = netquic.LoadAuthority(filepath.Join(s.TLS, netquic.AuthorityCertFile))
+		o.Authority, err = netquic.LoadAuthority(netquic.AuthorityPath(s.TLS))
 		return err
 	}
 	o.ClientCert, err = netquic.LoadClient(s.TLS, s.Name)

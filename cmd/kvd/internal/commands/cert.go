@@ -1,6 +1,7 @@
 package commands
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"path/filepath"
@@ -32,7 +33,8 @@ Anyone who has ca.key can issue certificates for the cluster.
 
 A node that bootstraps a cluster with --id creates the CA and its own
 certificate automatically. A node started with --join creates its own
-certificate if its --tls directory contains ca.key. See docs/security.md.`,
+certificate if its --tls directory contains ca.key. The directory may instead
+have the layout of a Kubernetes TLS Secret. See docs/tls.md.`,
 		Example: "  kvd cert init --tls tls\n  kvd cert node n1 --tls tls\n" +
 			"  kvd cert client app --tls tls",
 	}
@@ -59,12 +61,13 @@ type memberJSON struct {
 	Pin     string    `json:"pin"`
 	Expires time.Time `json:"expires"`
 	Key     bool      `json:"key"`
+	Hosts   []string  `json:"hosts,omitempty"`
 	Problem string    `json:"problem,omitempty"`
 }
 
 func makeMemberJSON(a *netquic.Authority, m netquic.Member) memberJSON {
 	return memberJSON{m.Name, string(m.Role), clusterName(a), m.File, m.Pin.String(), m.Expires,
-		m.HasKey, problem(m)}
+		m.HasKey, m.Hosts(), problem(m)}
 }
 
 // clusterName formats the ID of a CA for display.
@@ -107,18 +110,21 @@ directory. An existing CA is never overwritten.`,
 	return cmd
 }
 
+const certHostsHelp = `HTTP, Redis and memcached clients check that the certificate is valid for the
+host that they connect to. It is valid for the hosts in --host, and for NAME,
+"kvd", localhost, 127.0.0.1 and ::1. Without --host, a node that has the CA's
+key adds its own addresses when it starts.`
+
 func certIssueCommand(env *cli.Env, role netquic.Role) *cobra.Command {
 	var dir string
-	issue := netquic.IssueNode
-	if role == netquic.RoleClient {
-		issue = netquic.IssueClient
-	}
+	var hosts []string
+	issue := netquic.IssueClient
 	cmd := &cobra.Command{
 		Use:   string(role) + " NAME",
 		Short: "Issue the certificate and private key of a " + string(role),
 		Long: fmt.Sprintf(`Write NAME.pem and NAME.key for a %s to the --tls directory, which must
-contain ca.key. NAME identifies the %[1]s and is not checked against a host name.
-It consists of 1 to 64 letters, digits, ".", "_" or "-".
+contain the CA's private key. NAME identifies the %[1]s. It consists of 1 to 64
+letters, digits, ".", "_" or "-".
 
 The certificate is valid for ten years. An existing certificate is never
 overwritten. To renew a certificate, delete NAME.pem and run the command again.
@@ -127,9 +133,21 @@ column of "kvd cert ls") does not change.`, role),
 		Args: cli.ExactArgs(1, "a name"),
 	}
 	cli.AddTLSFlag(cmd, &dir)
+	if role == netquic.RoleNode {
+		issue = func(dir, name string) error { return netquic.IssueNodeFor(dir, name, hosts) }
+		cmd.Long += "\n\n" + certHostsHelp
+		cmd.Example = "  kvd cert node n2 --host db2.example.com,10.0.0.2 --tls tls"
+		cmd.Flags().StringSliceVar(&hosts, "host", nil,
+			"DNS names and IP addresses at which clients reach the node, comma-separated")
+	}
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
 		if err := checkTLS(dir); err != nil {
 			return err
+		}
+		for _, host := range hosts {
+			if err := netquic.CheckHost(host); err != nil {
+				return cli.Usagef("--host: %v", err)
+			}
 		}
 		name := args[0]
 		if err := issue(dir, name); err != nil {
@@ -142,7 +160,8 @@ column of "kvd cert ls") does not change.`, role),
 			return showMember(env, dir, name)
 		}
 		_, err := fmt.Fprintf(env.Stdout, "created %s, the certificate of %s %s; install it "+
-			"together with %s.key and ca.pem\n", filepath.Join(dir, name+".pem"), role, name, name)
+			"together with %s.key and %s\n", filepath.Join(dir, name+".pem"), role, name, name,
+			filepath.Base(netquic.AuthorityPath(dir)))
 		return err
 	}
 	return cmd
@@ -167,9 +186,9 @@ func certListCommand(env *cli.Env) *cobra.Command {
 		Use:   "ls",
 		Short: "List the certificates in the --tls directory",
 		Long: `List the CA certificate and all other certificates in the --tls directory. The
-KEY column shows whether the private key is in the directory as well. If a
-certificate is unusable, the PROBLEM column gives the reason and the exit code
-is 1.`,
+KEY column shows whether the private key is in the directory as well, and HOSTS
+the DNS names and IP addresses for which a certificate is valid. If a certificate
+is unusable, the PROBLEM column gives the reason and the exit code is 1.`,
 		Args: cli.NoArgs,
 	}
 	cli.AddTLSFlag(cmd, &dir)
@@ -187,15 +206,18 @@ func listMembers(env *cli.Env, dir string) error {
 	if err != nil {
 		return err
 	}
-	bad := 0
-	t := env.NewTable("NAME", "ROLE", "EXPIRES", "KEY", "PIN", "PROBLEM")
+	bad, issued := 0, 0
+	t := env.NewTable("NAME", "ROLE", "EXPIRES", "KEY", "PIN", "HOSTS", "PROBLEM")
 	for _, m := range list {
 		key, expires := "present", m.Expires.Format(time.DateOnly)
 		if !m.HasKey {
 			key = "absent"
 		}
-		if m.Role == netquic.RoleAuthority {
+		if m.NeverExpires() {
 			expires = "never"
+		}
+		if m.Role != netquic.RoleAuthority {
+			issued++
 		}
 		if m.Err != nil {
 			bad++
@@ -205,12 +227,13 @@ func listMembers(env *cli.Env, dir string) error {
 			role = "?"
 		}
 		t.Add(makeMemberJSON(a, m), display.Printable([]byte(m.Name)), role, expires, key,
-			m.Pin.String(), display.Escape(problem(m)))
+			m.Pin.String(), display.Escape(cmp.Or(strings.Join(m.Hosts(), ","), "-")),
+			display.Escape(problem(m)))
 	}
 	if err := t.Flush(); err != nil {
 		return err
 	}
-	fmt.Fprintf(env.Stderr, "cluster %s: %d certificates\n", clusterName(a), len(list)-1)
+	fmt.Fprintf(env.Stderr, "cluster %s: %d certificates\n", clusterName(a), issued)
 	if bad > 0 {
 		return fmt.Errorf("%d of the certificates in %s cannot be used", bad, dir)
 	}

@@ -66,6 +66,7 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings) (err error) {
 
 	c := s.Config
 	c.Logger, c.Version, c.Hooks = log, cli.Version(), d.hooks(ctx)
+	c.TLSHosts = s.certificateHosts()
 	c.DrainTimeout = cmp.Or(s.drain, -1)
 	c.Engine = lsm.Options{MemtableBytes: int64(s.memtable), CacheBytes: cacheOption(s.cache),
 		ScrubPeriod: scrubOption(s.scrub), Tier: s.tier.options(), Restore: restore.source}

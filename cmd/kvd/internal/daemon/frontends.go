@@ -4,10 +4,13 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"net"
+	"strings"
 	"sync"
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/netquic"
 )
 
 // Front ends serve the clients of other protocols: HTTP, Redis and memcached.
@@ -25,6 +28,22 @@ func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *s
 		err = errors.Join(err, n.closeFrontEnds())
 	}
 	return err
+}
+
+// certificateHosts returns --tls-hosts with the hosts of the node's TCP listeners added.
+func (s *serveSettings) certificateHosts() string {
+	hosts := []string{s.TLSHosts}
+	for _, addr := range []string{s.http.addr, s.redis.addr, s.memcached.addr, s.admin} {
+		host, _, err := net.SplitHostPort(addr)
+		switch {
+		case err != nil: // the listener is off
+		case host == "" || net.ParseIP(host).IsUnspecified():
+			hosts = append(hosts, "0.0.0.0")
+		case netquic.CheckHost(host) == nil:
+			hosts = append(hosts, host)
+		}
+	}
+	return strings.Join(hosts, ",")
 }
 
 // store returns a new frontend.Store for the node. Each front end has its own and closes it.

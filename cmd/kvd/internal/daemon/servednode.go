@@ -87,6 +87,8 @@ func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 			"(default: the --listen address)"},
 		{&s.AdvertiseClients, "advertise-clients",
 			"host:port at which clients reach this node (default: the --advertise address)"},
+		{&s.TLSHosts, "tls-hosts", "additional DNS names and IP addresses, comma-separated, for " +
+			"a certificate that the node issues to itself"},
 		{&s.Zone, "zone",
 			"failure domain (rack or availability zone) of this node, set when it joins"},
 		{&s.Cluster, "cluster", "bootstrap a cluster from this member list, which must be the " +
