@@ -27,7 +27,7 @@ import (
 // with a --cluster list that names only itself.
 func (c *memberStartup) bootstrapsSingle() bool {
 	listed, _ := parseMembers(c.s.Cluster) // validated by Config.Check
-	return c.isNew && c.seeds == nil && len(listed) <= 1
+	return c.isNew && c.seeds == nil && c.first == nil && len(listed) <= 1
 }
 
 // uniqueAuthority returns a value for ClusterOptions.Authority that gives a new cluster of one an

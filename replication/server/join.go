@@ -259,7 +259,17 @@ func (c *memberStartup) join(ctx context.Context) (m wire.ClusterMembers, err er
 				return err
 			}
 		}
+		var before wire.ClusterMembers
+		if c.s.initial != "" {
+			if before, err = x.Members(ctx, nil, false); err != nil {
+				return err
+			}
+		}
 		m, err = x.Members(ctx, &request, false)
+		if refusal, is := errors.AsType[*ring.ChangeError](err); is &&
+			mayAdmitLater(&before, change.Node) {
+			return errors.New(refusal.Reason) // not permanent
+		}
 		return err
 	})
 	if _, isRefused := errors.AsType[*ring.ChangeError](err); isRefused && c.s.isInvited() {

@@ -58,6 +58,14 @@ func (h *peerHandler) PeerRefused(name string, byPeer bool, err error) {
 	}
 }
 
+// volumeHint completes the advice to a removed node whose settings are those of a pod template.
+func (s *settings) volumeHint() string {
+	if s.initial == "" {
+		return ""
+	}
+	return "; on Kubernetes, delete the pod's PersistentVolumeClaim and then the pod"
+}
+
 // refusedPause is the interval between queries to the peers that refuse this node.
 const refusedPause = 2 * time.Second
 

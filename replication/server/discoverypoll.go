@@ -1,0 +1,228 @@
+package server
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"sync"
+
+	"kvd/netquic"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// This file has both sides of the poll that discovery.go describes.
+
+// emptyQuery asks a node to confirm that it has no data. A member rejects it as an unknown change.
+var emptyQuery = (&wire.Op{Kind: wire.KindMembers, OnlyPlan: true,
+	Change: []byte(`{"do":"confirm-empty"}`)}).AppendTo(nil) // wire value
+
+// emptyNode is the JSON response to emptyQuery.
+type emptyNode struct {
+	Session    uint64      `json:"session,string"` // random and nonzero
+	ID         ring.NodeID `json:"id"`
+	Addr       string      `json:"addr,omitempty"`
+	ClientAddr string      `json:"client_addr,omitempty"`
+	Zone       string      `json:"zone,omitempty"`
+	Weight     int         `json:"weight,omitempty"`
+}
+
+func decodeEmptyNode(response []byte) (n emptyNode, err error) {
+	body, err := wire.DecodeAnswer(response)
+	if err == nil {
+		err = json.Unmarshal(body, &n)
+	}
+	if err == nil && (n.Session == 0 || n.ID == "") {
+		err = errors.New("the node does not confirm that it has no data")
+	}
+	return n, err
+}
+
+// emptySession is the transport handler of a node that has no data and waits for its cluster.
+type emptySession struct {
+	callWatcher
+	response []byte       // to emptyQuery
+	members  []string     // addresses of the members that have called
+	end      func() error // closes the port
+}
+
+// startSession binds the node's port and serves emptyQuery on it. If watches is set, the session
+// also records the members that take this node for their peer.
+func (c *memberStartup) startSession(ctx context.Context, watches bool) (*emptySession, error) {
+	s := c.s
+	body, err := json.Marshal(emptyNode{Session: rand.Uint64() | 1, ID: ring.NodeID(s.ID),
+		Addr: s.Advertise, ClientAddr: s.AdvertiseClients, Zone: s.Zone, Weight: s.Weight})
+	if err != nil {
+		return nil, err
+	}
+	session := &emptySession{callWatcher: callWatcher{make(chan string, 1)},
+		response: append([]byte{byte(wire.StatusOK)}, body...), end: func() error { return nil }}
+	if s.Listen = cmp.Or(s.Listen, s.Advertise); s.Listen == "" {
+		return session, nil // the node chooses its port when it joins, so no other node polls it
+	}
+	if err := awaitHostName(ctx, s.Listen, c.log); err != nil {
+		return nil, err
+	}
+	if err := c.acquire(ctx); err != nil {
+		return nil, err
+	}
+	server := c.server
+	if c.server = nil; watches {
+		if _, err := server.StartPeers(netquic.PeerOptions{}, session); err != nil {
+			closeTransport(server)
+			return nil, err
+		}
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	served := make(chan error, 1)
+	go func() { served <- server.Serve(ctx, session) }()
+	session.end = func() error {
+		cancel()
+		return <-served
+	}
+	return session, nil
+}
+
+func (s *emptySession) Call(_ context.Context, req, dst []byte) ([]byte, error) {
+	if bytes.Equal(req, emptyQuery) {
+		return append(dst, s.response...), nil
+	}
+	return wire.AppendError(dst, fmt.Errorf("the node has no data and is waiting for its "+
+		"cluster: %w", wire.ErrDraining), false), nil
+}
+
+// callers returns the addresses of the members that have called during the session. They are kept,
+// so a member that calls once and is then silent still prevents a bootstrap.
+func (s *emptySession) callers() []string {
+	select {
+	case addr := <-s.callWatcher.callers:
+		if !slices.Contains(s.members, addr) {
+			s.members = append(s.members, addr)
+		}
+	default:
+	}
+	return s.members
+}
+
+// pollResult is the outcome of polling one IP address.
+type pollResult struct {
+	name      string      // the host:port in the settings
+	id        ring.NodeID // the node that the member list has there; "" for other addresses
+	isOwnName bool        // name is a host name that stands for one particular node
+	node      emptyNode   // valid if err is nil
+	err       error
+}
+
+// poll queries the listed nodes and every IP address of seeds. It returns as soon as it finds a
+// running member. Otherwise it returns at least one result for each listed node and each seed.
+func (c *memberStartup) poll(ctx context.Context, listed []ring.Member,
+	seeds []string) (member string, results []pollResult) {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	var mu sync.Mutex
+	queries := map[string]func() (emptyNode, error){} // so that each IP address is queried once
+	query := func(addr string) (emptyNode, error) {
+		mu.Lock()
+		if queries[addr] == nil {
+			queries[addr] = sync.OnceValues(func() (emptyNode, error) {
+				return c.queryEmpty(ctx, addr)
+			})
+		}
+		once := queries[addr]
+		mu.Unlock()
+		return once()
+	}
+	record := func(r pollResult, addr string) {
+		mu.Lock()
+		defer mu.Unlock()
+		if results = append(results, r); r.err == errIsMember && member == "" {
+			member = addr
+			cancel()
+		}
+	}
+	targets := slices.Clone(listed)
+	for _, addr := range seeds {
+		targets = append(targets, ring.Member{Addr: addr})
+	}
+	var tasks sync.WaitGroup
+	for _, target := range targets {
+		tasks.Go(func() {
+			addrs, err := resolveOneFamily(ctx, target.Addr)
+			if err != nil {
+				record(pollResult{name: target.Addr, err: err}, "")
+			}
+			for _, addr := range addrs {
+				tasks.Go(func() {
+					r := pollResult{name: target.Addr, id: target.ID, isOwnName: target.ID == "" &&
+						hasHostName(target.Addr) && len(addrs) == 1 && len(listed) > 1}
+					r.node, r.err = query(addr)
+					record(r, addr)
+				})
+			}
+		})
+	}
+	tasks.Wait()
+	slices.SortFunc(results, func(a, b pollResult) int { return cmp.Compare(a.name, b.name) })
+	return member, results
+}
+
+var errIsMember = errors.New("the node is a member of a cluster")
+
+// queryEmpty returns the confirmation of the node at addr, or errIsMember.
+func (c *memberStartup) queryEmpty(ctx context.Context, addr string) (n emptyNode, err error) {
+	cert, err := netquic.LoadClient(c.s.TLSDir, c.s.ID)
+	if err != nil {
+		return n, err
+	}
+	conn, err := netquic.NewClient(addr, netquic.Options{ClientCert: cert})
+	if err != nil {
+		return n, err
+	}
+	defer conn.Close()
+	if err := conn.Connect(ctx); err != nil {
+		return n, err
+	}
+	_, err = client.NewClient(conn, netquic.ErrInDoubt).Ring(ctx)
+	if !errors.Is(err, wire.ErrDraining) {
+		return n, cmp.Or(err, errIsMember)
+	}
+	response, err := conn.Call(ctx, emptyQuery, nil)
+	if err != nil {
+		return n, err
+	}
+	return decodeEmptyNode(response)
+}
+
+// resolveOneFamily returns the IPv4 addresses of host:port, or its IPv6 addresses if it has no
+// others. A node with a name in both families may listen on IPv4 only. Without an error, the result
+// is not empty.
+func resolveOneFamily(ctx context.Context, addr string) ([]string, error) {
+	host, port, _ := net.SplitHostPort(addr) // validated by Config.Check
+	ips, err := net.DefaultResolver.LookupIPAddr(ctx, host)
+	if err == nil && len(ips) == 0 {
+		err = &net.AddrError{Err: "no address", Addr: host}
+	}
+	var v4, all []string
+	for _, ip := range ips {
+		if all = append(all, net.JoinHostPort(ip.String(), port)); ip.IP.To4() != nil {
+			v4 = append(v4, all[len(all)-1])
+		}
+	}
+	if v4 != nil {
+		return v4, err
+	}
+	return all, err
+}
+
+// hasHostName reports whether addr is a host:port whose host is not an IP address.
+func hasHostName(addr string) bool {
+	host, _, err := net.SplitHostPort(addr)
+	return err == nil && net.ParseIP(host) == nil
+}
