@@ -177,6 +177,7 @@ var imports = map[string][]string{
 	"replication/server": {
 		"golang.org/x/sys/unix", "kvd/lsm", "kvd/lsm/vfs", "kvd/netquic", "kvd/replication",
 		"kvd/replication/cas", "kvd/replication/client", "kvd/replication/internal/env",
+		"kvd/replication/internal/topology",
 		"kvd/replication/ring", "kvd/replication/wire",
 	},
 	"replication/fields": {},

@@ -53,7 +53,8 @@ type Config struct {
 	// Replace is the member that a joining node replaces. It is declared dead if it is down.
 	Replace string
 	// Cluster bootstraps a cluster from a member list that is the same on every node:
-	// id=host:port[@zone][*weight],...
+	// id=host:port[@zone][*weight],... Together with Join, a node without data joins the cluster if
+	// it exists, and the list is bootstrapped only if all nodes in both settings have no data.
 	Cluster string
 	// Advertise is the address at which other nodes and clients reach the node. It defaults to
 	// Listen. AdvertiseClients overrides it for clients.
@@ -119,10 +120,13 @@ type settings struct {
 	guard *access.Guard // set by Open; it outlives a conversion
 
 	isImplied bool // TLSDir was found in the data directory, and nothing else asks for a cluster
+
+	initial string // Config.Cluster if Join is set too; Cluster is then empty
 }
 
 func newSettings(c Config) *settings {
 	s := &settings{Config: c}
+	s.splitInitial()
 	own := s.ownCertificates()
 	_, err := os.Stat(filepath.Join(own, netquic.AuthorityCertFile))
 	if s.TLSDir == "" && (err == nil || s.isInvited()) {
@@ -183,9 +187,8 @@ func (s *settings) checkCluster() error {
 		}
 		return nil
 	}
-	if s.Join != "" && s.Cluster != "" {
-		return configErrorf("--cluster and --join cannot be combined: --cluster bootstraps a new " +
-			"cluster, and --join joins an existing one")
+	if err := s.checkInitial(); err != nil {
+		return err
 	}
 	if s.Cluster != "" && (s.Advertise != "" || s.Zone != "" || s.Weight != 0) {
 		return configErrorf("--cluster already sets the address, zone and weight of each node; " +

@@ -26,6 +26,7 @@ type memberStartup struct {
 	log *slog.Logger
 
 	known    *ring.Topology      // the stored topology; nil on the first start
+	first    *ring.Topology      // the topology of a new cluster that discover has found, or nil
 	seeds    []string            // addresses of the cluster to join; nil if not joining
 	seedView wire.ClusterMembers // members of that cluster before this node joined
 	isEmpty  bool                // the node has stored no data
@@ -45,6 +46,11 @@ func (s *settings) openMember(ctx context.Context, db *lsm.DB) (n *servedNode, e
 	}
 	if c.bootstrapsSingle() && wasIssued {
 		if err := c.awaitFormerCluster(ctx); err != nil {
+			return nil, err
+		}
+	}
+	if c.known == nil && s.initial != "" {
+		if err := c.discover(ctx); err != nil {
 			return nil, err
 		}
 	}
@@ -83,7 +89,7 @@ func (s *settings) openMember(ctx context.Context, db *lsm.DB) (n *servedNode, e
 
 // bootstrapsWithoutList reports whether the node bootstraps a cluster of one without a member list.
 func (c *memberStartup) bootstrapsWithoutList() bool {
-	return c.known == nil && c.seeds == nil && c.s.Cluster == ""
+	return c.known == nil && c.seeds == nil && c.s.Cluster == "" && c.first == nil
 }
 
 // identify determines the node's ID, loads its certificate, and decides whether it restarts,
@@ -142,7 +148,8 @@ func (c *memberStartup) identify(ctx context.Context) error {
 // removedError returns the error that stops a node that its cluster has removed.
 func (s *settings) removedError() error {
 	return &ConfigError{fmt.Errorf("%s is no longer a member of its cluster", s.ID),
-		"to rejoin, empty the data directory " + s.Dir + " and start the node with --join"}
+		"to rejoin, empty the data directory " + s.Dir + " and start the node with --join" +
+			s.volumeHint()}
 }
 
 func isMember(t *ring.Topology, id string) bool {
@@ -275,6 +282,8 @@ func (c *memberStartup) options(ctx context.Context) (o replication.ClusterOptio
 		for _, d := range s.differences(c.known) {
 			c.log.Warn(d.text, "to_change_it", d.command)
 		}
+	case c.first != nil:
+		o.Topology, o.Buckets = encodeFirst(c.first), c.first.Buckets
 	case c.seeds != nil:
 		var m wire.ClusterMembers
 		m, err = c.join(ctx)

@@ -72,7 +72,7 @@ func TestInvalidConfig(t *testing.T) {
 		"does not authenticate clients":  {Dir: dir, Listen: ":0"},
 		"apply only to cluster members":  {Dir: dir, Zone: "east"},
 		"--tls is required":              {Dir: dir, ID: "n1"},
-		"cannot be combined":             {Dir: dir, TLSDir: tls, Join: anyPort, Cluster: "n1=" + anyPort},
+		"cannot be combined":             {Dir: dir, ID: "n1", Join: anyPort, Cluster: "n1=" + anyPort, Replace: "n2"},
 		"--replace requires --join":      {Dir: dir, TLSDir: tls, ID: "n2", Replace: "n1"},
 		"does not belong to a cluster":   {Dir: dir, TLSDir: tls},
 		"existing invitation file":       {Dir: dir, TLSDir: tls, Join: "missing.invite"},

@@ -38,7 +38,7 @@ See docs/scaling.md and docs/recovery.md for the procedures.`,
 		nodeDrainCommand(env), nodeRemoveCommand(env), nodeReplaceCommand(env), nodeSetCommand(env),
 		nodeReplicasCommand(env), nodeBucketsCommand(env), nodePauseCommand(env),
 		nodeResumeCommand(env), nodeAbortCommand(env), nodeRecoverCommand(env),
-		nodeSettingsCommand(env))
+		nodeSettingsCommand(env), nodeDecommissionCommand(env))
 	return cmd
 }
 

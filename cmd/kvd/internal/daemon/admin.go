@@ -105,7 +105,7 @@ func serveLive(w http.ResponseWriter, r *http.Request) {
 
 func (m *monitor) serveReady(w http.ResponseWriter, r *http.Request) {
 	s := m.node.Load().status()
-	writeChecks(w, r, s.Readiness())
+	writeChecks(w, r, m.synced.checks(r, &s))
 }
 
 // writeChecks responds with 200 if all checks pass and 503 otherwise. With ?verbose it lists every

@@ -20,6 +20,7 @@ type monitor struct {
 	// node is nil until the database is open. A conversion to a cluster replaces it.
 	node    atomic.Pointer[servedNode]
 	history page.History
+	synced  syncGate
 	// members is the client of pageStatus, which is never called concurrently.
 	members *client.ClusterClient
 }

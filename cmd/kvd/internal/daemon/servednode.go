@@ -92,7 +92,8 @@ func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 		{&s.Zone, "zone",
 			"failure domain (rack or availability zone) of this node, set when it joins"},
 		{&s.Cluster, "cluster", "bootstrap a cluster from this member list, which must be the " +
-			"same on every node: id=host:port[@zone][*weight],..."},
+			"same on every node: id=host:port[@zone][*weight],... With --join, the list is " +
+			"bootstrapped only if all nodes in both settings have no data"},
 		{&s.Buckets, "buckets",
 			"bucket rules of a new cluster: NAME=siblings|lww|linearizable,..."},
 	} {

@@ -1,0 +1,52 @@
+package daemon
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"testing"
+
+	"kvd/cmd/kvd/internal/status"
+	"kvd/replication"
+	"kvd/replication/wire"
+)
+
+func TestSyncedReadiness(t *testing.T) {
+	member := func(uptime float64, isConnected bool, h replication.NodeHealth) *status.Node {
+		s := new(status.Node)
+		s.UptimeSeconds, s.Health = uptime, &h
+		s.Cluster = &wire.Ring{Self: "a", Members: []wire.RingMember{{ID: "a"}, {ID: "b", Connected: isConnected}}}
+		return s
+	}
+	isSynced := func(g *syncGate, url string, s *status.Node) bool {
+		checks := g.checks(httptest.NewRequest(http.MethodGet, url, nil), s)
+		last := checks[len(checks)-1]
+		return last.Name != "synced" || last.OK
+	}
+	var complete replication.NodeHealth
+	behind := replication.NodeHealth{CatchUp: replication.CatchUp{Partitions: 9, Unverified: 1}}
+	crashed := behind
+	crashed.BuildingTrees = true
+	for name, c := range map[string]struct {
+		node *status.Node
+		want bool
+	}{
+		"peer not connected yet": {member(1, false, complete), false},
+		"peer down":              {member(11, false, complete), true},
+		"missed writes":          {member(99, true, behind), false},
+		"short tree rebuild":     {member(1, true, crashed), false},
+		"long tree rebuild":      {member(11, true, crashed), true},
+		"compared":               {member(1, true, complete), true},
+		"standalone":             {new(status.Node), true},
+	} {
+		g := new(syncGate)
+		if got := isSynced(g, "/readyz?synced", c.node); got != c.want {
+			t.Errorf("%s: got %v", name, got)
+		}
+		if !isSynced(g, "/readyz", c.node) {
+			t.Errorf("%s: /readyz without the parameter has the check", name)
+		}
+		if got := isSynced(g, "/readyz?synced", member(99, true, behind)); c.node.Health != nil && got != c.want {
+			t.Errorf("%s: when a peer returns later, got %v", name, got)
+		}
+	}
+}
