@@ -52,6 +52,7 @@ var imports = map[string][]string{
 	"lsm/tier/s3": {
 		"github.com/minio/minio-go/v7", "github.com/minio/minio-go/v7/pkg/credentials",
 		"github.com/minio/minio-go/v7/pkg/encrypt", "github.com/minio/minio-go/v7/pkg/s3utils",
+		"gopkg.in/ini.v1",
 		"kvd/lsm/tier",
 	},
 	"lsm/tier/tierurl": {"kvd/lsm/tier", "kvd/lsm/tier/s3"},

@@ -12,6 +12,7 @@ import (
 	"net/url"
 
 	"github.com/minio/minio-go/v7"
+	"github.com/minio/minio-go/v7/pkg/credentials"
 
 	"kvd/lsm/tier"
 )
@@ -96,6 +97,9 @@ func (s *Store) translate(ctx context.Context, name string, err error) error {
 	case response.Code == "PathStyleDomainForbidden", response.Code == "SecondLevelDomainForbidden":
 		return fmt.Errorf("%s: the store requires the bucket in the host name: set "+
 			"addressing=virtual in the URL", at)
+	case reason == expired && s.expireKeys(ctx):
+		return fmt.Errorf("%s: %w: the temporary credentials have expired and will be renewed", at,
+			tier.ErrAway)
 	case known:
 		return fmt.Errorf("%s: %s", at, reason)
 	case busy:
@@ -103,6 +107,17 @@ func (s *Store) translate(ctx context.Context, name string, err error) error {
 	}
 	return fmt.Errorf("%s: the object store rejected the request: %s (%s)",
 		at, response.Message, response.Code)
+}
+
+// expireKeys makes the next request fetch new credentials. It reports false if the credentials have
+// no expiry time, which means that their source cannot renew them.
+func (s *Store) expireKeys(ctx context.Context) bool {
+	v, err := s.options.Keys.GetWithContext(&credentials.CredContext{Context: ctx})
+	if err == nil && v.Expiration.IsZero() {
+		return false
+	}
+	s.options.Keys.Expire()
+	return true
 }
 
 // transportError translates an error that is not an S3 error response. TLS configuration errors are

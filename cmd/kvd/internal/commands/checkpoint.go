@@ -23,7 +23,8 @@ func checkpointCommand(env *cli.Env) *cobra.Command {
 on the node's machine. The checkpoint shares SSTables with the database through
 hard links. It is therefore fast and initially takes almost no space. If DIR is
 on another file system or bind mount, or hard links are not supported or not
-permitted, the node copies them.
+permitted, the node copies them. If the node runs with --backup-allow, DIR must
+be in one of the directories that it lists.
 
 A checkpoint is a data directory: you can start a node on it, or pass it to a
 command with --data. However, "kvd import" and "kvd export" cannot open the

@@ -232,8 +232,9 @@ func TestIncompleteBackupWithMomentOfCompleteBackup(t *testing.T) {
 }
 
 func TestMomentFromWrongClockIsRefused(t *testing.T) {
+	b := &Manager{allowed: new(AllowList)}
 	for off, isRefused := range map[time.Duration]bool{time.Minute: false, time.Hour: true, -time.Hour: true} {
-		if err := checkMoment(t.Context(), t.TempDir(), time.Now().Add(off)); (err != nil) != isRefused {
+		if err := b.checkMoment(t.Context(), t.TempDir(), time.Now().Add(off)); (err != nil) != isRefused {
 			t.Errorf("a clock that is off by %v: %v", off, err)
 		}
 	}
