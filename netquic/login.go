@@ -119,6 +119,15 @@ func handlersOf(h Handler) handlers {
 	return handlers{h, deferrer, starter}
 }
 
+// login calls serverConn.login with the first frame of the stream, and ignores all later frames.
+func (l *serverStream) login(f frame) (err error) {
+	if !l.loggedIn {
+		err = l.c.login(f)
+		l.loggedIn = err == nil
+	}
+	return err
+}
+
 // login selects the handlers of the connection, given the first frame of one of its streams. Only
 // the first call has an effect, so a connection never changes its identity. login returns the same
 // error to all callers, and the connection is then about to be closed.
@@ -131,9 +140,7 @@ func (c *serverConn) login(first frame) error {
 		}
 		who := Credentials{Addr: c.qc.RemoteAddr().String()}
 		who.Token, _ = tokenOf(first)
-		if cluster := c.s.o.Cluster; cluster != nil {
-			who.Role, who.Name, _ = cluster.authority.verify(c.qc.ConnectionState().TLS)
-		}
+		who.Role, who.Name = HolderOf(c.qc.ConnectionState().TLS) // verified in the handshake
 		h, err := a.Login(who)
 		c.handlers, c.loginErr = handlersOf(h), err
 	})

@@ -218,11 +218,8 @@ func (l *serverStream) batch(now time.Time) error {
 			break
 		}
 		l.slow.stop()
-		if !l.loggedIn {
-			if err := l.c.login(f); err != nil {
-				return err
-			}
-			l.loggedIn = true
+		if err := l.login(f); err != nil {
+			return err
 		}
 		l.count++
 		switch {

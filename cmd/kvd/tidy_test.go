@@ -175,7 +175,12 @@ var imports = map[string][]string{
 		"github.com/cespare/xxhash/v2", "kvd/lsm/kv", "kvd/replication/fields", "kvd/replication/ring",
 		"kvd/replication/version",
 	},
+	"replication/server/internal/gate": {
+		"kvd/lsm/kv", "kvd/netquic", "kvd/replication/access", "kvd/replication/fields",
+		"kvd/replication/ring", "kvd/replication/wire",
+	},
 	"replication/server": {
+		"kvd/replication/access", "kvd/replication/server/internal/gate",
 		"golang.org/x/sys/unix", "kvd/lsm", "kvd/lsm/vfs", "kvd/netquic", "kvd/replication",
 		"kvd/replication/cas", "kvd/replication/client", "kvd/replication/internal/env",
 		"kvd/replication/internal/topology",

@@ -16,6 +16,7 @@ var validURLs = map[string]Config{
 	" a:1, node_2.test,a:1\n": {Addrs: []string{"a:1", "node_2.test:7400"}},
 	"kvd://[::1],[::1%lo]:2":  {Addrs: []string{"[::1]:7400", "[::1%lo]:2"}},
 	"a?pin=sha256:00":         {Addrs: []string{"a:7400"}, Pin: "sha256:00"},
+	"a?token-file=/t":         {Addrs: []string{"a:7400"}, TokenFile: "/t"},
 	"a?known-nodes=/x@y%23+z": {Addrs: []string{"a:7400"}, KnownNodes: "/x@y# z"},
 	"kvd://a:1,b:2?tls=/etc/kvd&cert=app&timeout=1m": {
 		Addrs: []string{"a:1", "b:2"}, TLSDir: "/etc/kvd", Cert: "app", Timeout: time.Minute},
@@ -91,7 +92,8 @@ func FuzzParseURL(f *testing.F) {
 			}
 		}
 		query := url.Values{}
-		for name, value := range map[string]string{"tls": cfg.TLSDir, "pin": cfg.Pin, "known-nodes": cfg.KnownNodes} {
+		for name, value := range map[string]string{"tls": cfg.TLSDir, "pin": cfg.Pin, "known-nodes": cfg.KnownNodes,
+			"token-file": cfg.TokenFile} {
 			if value != "" {
 				query.Set(name, value)
 			}

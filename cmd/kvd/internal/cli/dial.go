@@ -34,7 +34,7 @@ type ClientSettings struct {
 	Timeout    time.Duration
 	step       time.Duration // timeout of each request; 0 means Timeout
 	TLS, Name  string        // the certificate directory, and this client's name in it
-	TokenFile  string        // the file with this client's token; it takes precedence over KVD_TOKEN
+	TokenFile  string        // the file with this client's token; it overrides KVD_TOKEN
 }
 
 // AddClientFlags defines the flags that select a node and authenticate it.
