@@ -83,7 +83,7 @@ func (b *batch) finish(start int, err error) {
 // noreply is then disconnected.
 func isLoss(err error) bool {
 	_, isRefused := errors.AsType[replyError](err)
-	return err != nil && (!isRefused || err == errTooLarge)
+	return err != nil && (!isRefused || err == errTooLarge || err == errWrongPass)
 }
 
 // Fail replaces the replies of the batch with err, after its transaction has failed.

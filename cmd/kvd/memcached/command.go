@@ -11,6 +11,8 @@ import (
 
 // command describes how to parse and execute a memcached command.
 type command struct {
+	name       string
+	needs      frontend.Need // for each key; a command without it is denied
 	read       func(a *arguments, words [][]byte) error
 	hasValue   bool // a data block follows the command line
 	canBeQuiet bool // accepts noreply
@@ -37,31 +39,42 @@ const (
 var commands = map[string]*command{}
 
 func init() {
-	// Storage commands, which have a data block.
-	for name, on := range map[string]func(c *call, key []byte) error{"set": set, "add": add,
-		"replace": replace, "append": appendTo, "prepend": prependTo} {
-		commands[name] = &command{read: (*arguments).readStore, hasValue: true, canBeQuiet: true,
-			traits: writes, on: on}
+	const read, write, readWrite = frontend.Read, frontend.Write, frontend.ReadWrite
+	storage := func(needs frontend.Need, on func(c *call, key []byte) error) command {
+		return command{read: (*arguments).readStore, hasValue: true, canBeQuiet: true,
+			traits: writes, needs: needs, on: on}
 	}
 	for name, c := range map[string]command{
+		"set":     storage(write, set),
+		"add":     storage(readWrite, add),
+		"replace": storage(readWrite, replace),
+		"append":  storage(readWrite, appendTo),
+		"prepend": storage(readWrite, prependTo),
 		"cas": {read: (*arguments).readCas, hasValue: true, canBeQuiet: true,
-			traits: writes | versioned, on: cas},
-		"get":  {read: (*arguments).readKeys, on: get, end: "END\r\n"},
-		"gets": {read: (*arguments).readKeys, traits: versioned, on: get, end: "END\r\n"},
-		"gat":  {read: (*arguments).readTouchKeys, do: touchAndGet},
-		"gats": {read: (*arguments).readTouchKeys, traits: versioned, do: touchAndGet},
-		"incr": {read: (*arguments).readAdd, canBeQuiet: true, traits: writes, on: incr},
-		"decr": {read: (*arguments).readAdd, canBeQuiet: true, traits: writes, on: decr},
+			traits: writes | versioned, needs: readWrite, on: cas},
+		"get": {read: (*arguments).readKeys, needs: read, on: get, end: "END\r\n"},
+		"gets": {read: (*arguments).readKeys, traits: versioned, needs: read, on: get,
+			end: "END\r\n"},
+		"gat": {read: (*arguments).readTouchKeys, needs: readWrite, do: touchAndGet},
+		"gats": {read: (*arguments).readTouchKeys, traits: versioned, needs: readWrite,
+			do: touchAndGet},
+		"incr": {read: (*arguments).readAdd, canBeQuiet: true, traits: writes, needs: readWrite,
+			on: incr},
+		"decr": {read: (*arguments).readAdd, canBeQuiet: true, traits: writes, needs: readWrite,
+			on: decr},
 		"touch": {read: (*arguments).readTouch, canBeQuiet: true, traits: writes | loose,
-			on: touch},
+			needs: readWrite, on: touch},
 		"delete": {read: (*arguments).readDelete, canBeQuiet: true, traits: writes | loose,
-			on: del},
-		"flush_all": {read: (*arguments).readWords, canBeQuiet: true, do: flushAll},
-		"verbosity": {read: (*arguments).readLevel, canBeQuiet: true, do: verbosity},
-		"version":   {read: (*arguments).readNothing, do: versionCommand},
-		"stats":     {read: (*arguments).readWords, do: statsCommand},
-		"quit":      {read: (*arguments).readNothing, do: quit},
+			needs: write, on: del},
+		"flush_all": {read: (*arguments).readWords, canBeQuiet: true, needs: frontend.Admin,
+			do: flushAll},
+		"verbosity": {read: (*arguments).readLevel, canBeQuiet: true, needs: frontend.User,
+			do: verbosity},
+		"version": {read: (*arguments).readNothing, needs: frontend.User, do: versionCommand},
+		"stats":   {read: (*arguments).readWords, needs: frontend.User, do: statsCommand},
+		"quit":    {read: (*arguments).readNothing, needs: frontend.Nothing, do: quit},
 	} {
+		c.name = name
 		commands[name] = &c
 	}
 }

@@ -7,6 +7,7 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm/kv"
+	"kvd/replication/access"
 )
 
 // replyError is an error that is sent to the client verbatim. It uses memcached's wording where
@@ -33,6 +34,7 @@ const (
 	errFlushDelay    replyError = "CLIENT_ERROR flush_all with a delay is not supported"
 	errNoAuth        replyError = "CLIENT_ERROR unauthenticated"
 	errWrongPass     replyError = "CLIENT_ERROR authentication failure"
+	errDenied        replyError = "CLIENT_ERROR permission denied"
 	errNoText        replyError = "CLIENT_ERROR the key holds a Redis hash"
 	errTooLarge      replyError = "SERVER_ERROR object too large for cache"
 	errNoMemory      replyError = "SERVER_ERROR out of memory storing object"
@@ -61,6 +63,10 @@ func formatError(err error) string {
 		const unknown = "outcome unknown"
 		return "SERVER_ERROR " + unknown + ": " +
 			strings.TrimPrefix(oneLine.Replace(frontend.ErrorText(err)), unknown+": ")
+	case errors.Is(err, access.ErrUnauthenticated):
+		return string(errNoAuth)
+	case errors.Is(err, access.ErrDenied) && !errors.Is(err, access.ErrStale):
+		return string(errDenied)
 	case isLarge:
 		return string(errTooLarge)
 	case errors.Is(err, frontend.ErrTooLarge):

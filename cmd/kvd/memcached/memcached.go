@@ -4,6 +4,7 @@
 //	reader.go          parsing of commands
 //	arguments.go       parsing of their arguments
 //	session.go         one connection: gathers and dispatches commands
+//	auth.go            authentication, and the check of each command's permissions
 //	command.go         commands on keys
 //	batch.go           execution of a batch of commands, on a standalone node or in a cluster
 //	largeset.go        set with a value that may exceed the size limit
@@ -13,8 +14,8 @@
 // The front end serves the keys of one bucket. Its values are strings to Redis clients. The flags
 // of an item are stored with its value.
 //
-// Depending on the [Options], clients authenticate with a certificate, with a password or not at
-// all. An HTTP request closes the connection, because a web page may have sent it.
+// A [frontend.Caller] authenticates the client of a connection. An HTTP request closes the
+// connection, because a web page may have sent it.
 package memcached
 
 import (
@@ -44,9 +45,9 @@ func New(o Options) *Server {
 	d := &Server{o: o, prefix: o.Prefix(), started: time.Now()}
 	d.Server = tcp.New(tcp.Options{Protocol: "memcached", TLS: o.TLS, Logger: o.Logger,
 		TooMany: string(errTooMany) + "\r\n", Open: func(c *tcp.Conn) tcp.Session {
-			s := &session{server: d, in: newReader(c)}
+			s := &session{server: d, in: newReader(c), caller: d.o.NewCaller("memcached", c)}
 			s.Pipeline = frontend.NewPipeline(c, &d.o, s, &s.batch.out, errNoReplyMemory)
-			s.in.isAuthenticated, s.in.Reserve = o.Password == "", c.ReserveInput
+			s.in.Reserve = c.ReserveInput
 			return s
 		}})
 	return d

@@ -86,10 +86,10 @@ func touchAndGet(s *session, q *request) (string, error) {
 	// The local clock only chooses between the two forms. The store decides what has expired.
 	e := expiryOf(q.exptime)
 	if q.traits&versioned == 0 || e.TTL < 0 || e.At > 0 && e.At <= time.Now().UnixMilli() {
-		read.traits, read.on = read.traits|writes|loose, getAndTouch
+		read.traits, read.needs, read.on = read.traits|writes|loose, q.needs, getAndTouch
 		return "", s.ExecuteBatches([]request{lookup})
 	}
-	write := command{traits: writes | loose | read.traits&continues, on: touchText}
+	write := command{traits: writes | loose | read.traits&continues, needs: q.needs, on: touchText}
 	touched := request{command: &write, arguments: q.arguments, isQuiet: true}
 	read.traits |= continues
 	if err := s.ExecuteBatches([]request{touched}); err != nil {
@@ -119,6 +119,9 @@ func flushAll(s *session, q *request) (string, error) {
 	var keys [][]byte
 	hasBegun := false
 	wipe := func() error {
+		if err := s.authorize(q); err != nil {
+			return err
+		}
 		hasBegun = true
 		r := request{command: commands["delete"], isQuiet: true}
 		r.keys, keys = keys, nil

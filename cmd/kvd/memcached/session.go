@@ -1,9 +1,6 @@
 package memcached
 
 import (
-	"bytes"
-	"crypto/sha256"
-	"crypto/subtle"
 	"errors"
 
 	"kvd/cmd/kvd/internal/frontend"
@@ -13,8 +10,10 @@ import (
 // session is the state of one connection. It implements frontend.Protocol.
 type session struct {
 	frontend.Pipeline[request]
-	server *Server
-	in     *reader
+	server   *Server
+	in       *reader
+	caller   frontend.Caller
+	hasBegun bool // a command has been parsed
 	// batch is the current batch. Between batches it keeps only keyBuf, and the unsent replies in
 	// out.
 	batch batch
@@ -22,12 +21,13 @@ type session struct {
 
 func (s *session) End() { s.in.Release() }
 
-func (s *session) IsAuthenticated() bool { return s.in.isAuthenticated }
+func (s *session) IsAuthenticated() bool { return s.caller.IsAuthenticated() }
 
 func (s *session) Gather() error {
 	clear(s.Requests) // drop references to the input buffer
 	s.Requests = s.Requests[:0]
 	s.in.forget()
+	s.in.isAuthenticated = s.IsAuthenticated()
 	for len(s.Requests) < frontend.MaxPipeline && !s.in.isFull() {
 		q, err := s.in.next()
 		_, isRefused := errors.AsType[replyError](err)
@@ -41,14 +41,19 @@ func (s *session) Gather() error {
 			if err != nil {
 				return err
 			}
+			s.in.isAuthenticated = s.IsAuthenticated()
 			continue
 		case isLargeSet(&q, err):
-			q.command = &command{do: setLarge}
+			q.command = &command{needs: frontend.Write, do: setLarge}
 		case isRefused:
-			q.command = &command{do: func(*session, *request) (string, error) { return "", err }}
+			q.command, q.keys = refused(err), nil
 		case err != nil:
 			return err
 		}
+		if !s.hasBegun && s.isLogin(&q) {
+			s.in.isAuthenticated = false
+		}
+		s.hasBegun = true
 		s.Arrived()
 		s.Requests = append(s.Requests, q)
 		if !s.in.isAuthenticated { // this command may authenticate, which changes the limits
@@ -56,6 +61,12 @@ func (s *session) Gather() error {
 		}
 	}
 	return nil
+}
+
+// refused returns a command that only replies with an error.
+func refused(err error) *command {
+	return &command{needs: frontend.User,
+		do: func(*session, *request) (string, error) { return "", err }}
 }
 
 func (s *session) ReportReadError(err error) {
@@ -81,11 +92,14 @@ func (s *session) reply(line string) { _ = s.batch.reply(line) }
 func (s *session) IsBatched(q *request) bool { return q.on != nil && s.in.isAuthenticated }
 
 func (s *session) ExecuteOne(q *request) {
-	do := q.do
-	if !s.in.isAuthenticated && q.command != commands["quit"] {
-		do = logIn
+	var reply string
+	var err error
+	if !s.in.isAuthenticated && q.needs != frontend.Nothing {
+		reply, err = logIn(s, q)
+	} else if err = s.authorize(q); err == nil {
+		reply, err = q.do(s, q)
 	}
-	reply, err := do(s, q)
+	s.audit(q, err)
 	switch {
 	case q.isQuiet: // with noreply, a failure can only be reported by disconnecting
 		s.IsClosing = s.IsClosing || isLoss(err) || err != nil && q.command == commands["flush_all"]
@@ -97,11 +111,17 @@ func (s *session) ExecuteOne(q *request) {
 }
 
 // ExecuteBatch removes the keys that it has processed from a command that is not complete. It
-// returns the error of a failed noreply command.
+// returns the error of a failed noreply command. It authorizes the requests anew for each batch,
+// because a client that reads its replies slowly can postpone the rest of its pipeline.
 func (s *session) ExecuteBatch(reqs []request) (done int, err error) {
 	b, d := &s.batch, s.server
 	b.server, b.prefix, b.reqs, b.start = d, d.prefix, reqs, len(b.out)
-	s.Run(b)
+	if n, denied := s.countAuthorized(reqs); n > 0 {
+		b.reqs = reqs[:n]
+		s.Run(b)
+	} else {
+		b.Fail(denied)
+	}
 	d.stats.gets.Add(uint64(b.lookups))
 	d.stats.hits.Add(uint64(b.hits))
 	d.stats.commands.Add(uint64(b.done))
@@ -113,19 +133,4 @@ func (s *session) ExecuteBatch(reqs []request) (done int, err error) {
 	}
 	*b = batch{call: call{out: b.out, keyBuf: b.keyBuf}} // do not retain values while idle
 	return done, err
-}
-
-// logIn authenticates a client if the server has a password. The first command must set any key to
-// "default PASSWORD".
-func logIn(s *session, q *request) (string, error) {
-	if q.on == nil || !q.hasValue {
-		return "", errNoAuth
-	}
-	user, password, _ := bytes.Cut(q.value, []byte(" "))
-	want, got := sha256.Sum256([]byte(s.server.o.Password)), sha256.Sum256(password)
-	if string(user) != "default" || subtle.ConstantTimeCompare(want[:], got[:]) != 1 {
-		return "", errWrongPass
-	}
-	s.in.isAuthenticated = true
-	return "STORED", nil
 }

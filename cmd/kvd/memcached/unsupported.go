@@ -73,10 +73,10 @@ func (s *session) logForeign(protocol foreign) {
 // metaCommands are refused. The reader knows them to tell whether a data block follows.
 var metaCommands = map[string]*command{
 	"mg": &meta, "md": &meta, "ma": &meta, "me": &meta, "mn": &meta,
-	"ms": {read: (*arguments).readMetaSet, hasValue: true, do: refuseMeta},
+	"ms": {read: (*arguments).readMetaSet, hasValue: true, needs: frontend.User, do: refuseMeta},
 }
 
-var meta = command{read: (*arguments).readWords, do: refuseMeta}
+var meta = command{read: (*arguments).readWords, needs: frontend.User, do: refuseMeta}
 
 func refuseMeta(s *session, _ *request) (string, error) {
 	s.logForeign(metaProtocol)

@@ -8,9 +8,9 @@ import (
 
 // Bitmap commands. Bit 0 is the most significant bit of the first byte.
 var bitCommands = []command{
-	{name: "setbit", arity: 4, keys: one, flags: writes, on: setBit},
-	{name: "getbit", arity: 3, keys: one, on: getBit},
-	{name: "bitcount", arity: -2, keys: one, on: countBits},
+	{name: "setbit", arity: 4, keys: one, flags: writes, rule: canUpdate, on: setBit},
+	{name: "getbit", arity: 3, keys: one, rule: canRead, on: getBit},
+	{name: "bitcount", arity: -2, keys: one, rule: canRead, on: countBits},
 }
 
 const errBitOffset replyError = "ERR bit offset is not an integer or out of range"

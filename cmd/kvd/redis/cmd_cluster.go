@@ -99,9 +99,9 @@ func (n *clusterNode) redisID() string {
 }
 
 var slotCommands = []command{
-	{name: "cluster", arity: -2, do: clusterCommand},
-	{name: "readonly", arity: 1, on: replyOK},
-	{name: "readwrite", arity: 1, on: replyOK},
+	{name: "cluster", arity: -2, rule: anyUser, do: clusterCommand},
+	{name: "readonly", arity: 1, rule: anyUser, on: replyOK},
+	{name: "readwrite", arity: 1, rule: anyUser, on: replyOK},
 }
 
 // replyOK implements commands that have no effect in kvd.

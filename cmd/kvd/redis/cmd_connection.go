@@ -2,23 +2,24 @@ package redis
 
 import (
 	"bytes"
-	"crypto/sha256"
-	"crypto/subtle"
+	"errors"
 	"strconv"
 	"time"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/access"
 )
 
 // Commands on the connection.
 var connectionCommands = []command{
-	{name: "hello", arity: -1, flags: open | unqueued, do: hello},
-	{name: "auth", arity: -2, flags: open | unqueued, do: auth},
-	{name: "quit", arity: -1, flags: open | unqueued, do: quit},
-	{name: "reset", arity: 1, flags: open | unqueued, do: reset},
-	{name: "select", arity: 2, on: selectDatabase},
-	{name: "ping", arity: -1, on: ping},
-	{name: "echo", arity: 2, on: echo},
-	{name: "time", arity: 1, on: timeCommand},
-	{name: "client", arity: -2, do: clientCommand},
+	{name: "hello", arity: -1, flags: unqueued, rule: anyone, do: hello},
+	{name: "quit", arity: -1, flags: unqueued, rule: anyone, do: quit},
+	{name: "reset", arity: 1, flags: unqueued, rule: anyone, do: reset},
+	{name: "select", arity: 2, rule: anyUser, on: selectDatabase},
+	{name: "ping", arity: -1, rule: anyUser, on: ping},
+	{name: "echo", arity: 2, rule: anyUser, on: echo},
+	{name: "time", arity: 1, rule: anyUser, on: timeCommand},
+	{name: "client", arity: -2, rule: anyUser, do: clientCommand},
 }
 
 // serverVersion is the Redis version that the server reports. Clients use it to detect features.
@@ -44,7 +45,7 @@ func hello(s *session, r request) error {
 	for len(options) > 0 {
 		switch {
 		case is(options[0], "auth") && len(options) > 2:
-			if err := s.logIn(options[1], options[2]); err != nil {
+			if err := s.logIn(string(options[1]), string(options[2])); err != nil {
 				return err
 			}
 			options = options[3:]
@@ -57,7 +58,9 @@ func hello(s *session, r request) error {
 			return refuse("ERR Syntax error in HELLO option '%s'", options[0])
 		}
 	}
-	if !s.isAuthenticated {
+	if err := s.caller.Allow(frontend.User); errors.Is(err, access.ErrStale) {
+		return err
+	} else if err != nil {
 		return replyError("NOAUTH HELLO must be called with the client already authenticated, " +
 			"otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate " +
 			"the client and select the RESP protocol version at the same time")
@@ -83,39 +86,6 @@ func hello(s *session, r request) error {
 	return nil
 }
 
-func auth(s *session, r request) error {
-	user := []byte("default")
-	switch len(r.args) {
-	case 2:
-	case 3:
-		user = r.args[1]
-	default:
-		return errSyntax
-	}
-	if s.server.o.Password == "" {
-		return replyError("ERR AUTH <password> called without any password configured for the " +
-			"default user. Are you sure your configuration is correct?")
-	}
-	if err := s.logIn(user, r.args[len(r.args)-1]); err != nil {
-		return err
-	}
-	s.Status("OK")
-	return nil
-}
-
-// logIn authenticates the client. The only user is "default". An empty user name is also accepted,
-// because URLs of the form redis://:password@host produce one.
-func (s *session) logIn(user, password []byte) error {
-	want, got := sha256.Sum256([]byte(s.server.o.Password)), sha256.Sum256(password)
-	isRight := subtle.ConstantTimeCompare(want[:], got[:]) == 1 || s.server.o.Password == ""
-	if len(user) > 0 && string(user) != "default" || !isRight {
-		return errWrongPass
-	}
-	s.isAuthenticated = true
-	s.setLimits()
-	return nil
-}
-
 func quit(s *session, _ request) error {
 	s.IsClosing = true
 	s.Status("OK")
@@ -124,8 +94,7 @@ func quit(s *session, _ request) error {
 
 func reset(s *session, _ request) error {
 	s.multi, s.name, s.V3 = multi{}, nil, false
-	s.isAuthenticated = s.server.o.Password == ""
-	s.setLimits()
+	s.caller.LogOut()
 	s.Status("RESET")
 	return nil
 }
@@ -198,7 +167,8 @@ func clientCommand(s *session, r request) error {
 		return nil
 	case "info":
 		s.Text("id=" + strconv.FormatInt(s.ID, 10) + " addr=" + s.RemoteAddr().String() +
-			" laddr=" + s.LocalAddr().String() + " name=" + string(s.name) + " db=0\n")
+			" laddr=" + s.LocalAddr().String() + " name=" + string(s.name) + " db=0 user=" +
+			s.userName() + "\n")
 		return nil
 	case "setname":
 		if !isName(r.args[2]) {

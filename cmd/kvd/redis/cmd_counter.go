@@ -9,11 +9,11 @@ import (
 
 // Commands on numbers, which are strings.
 var numberCommands = []command{
-	{name: "incr", arity: 2, keys: one, flags: writes, on: add, add: fixed(1)},
-	{name: "decr", arity: 2, keys: one, flags: writes, on: add, add: fixed(-1)},
-	{name: "incrby", arity: 3, keys: one, flags: writes, on: add, add: given},
-	{name: "decrby", arity: 3, keys: one, flags: writes, on: add, add: taken},
-	{name: "incrbyfloat", arity: 3, keys: one, flags: writes, on: incrByFloat},
+	{name: "incr", arity: 2, keys: one, flags: writes, rule: canUpdate, on: add, add: fixed(1)},
+	{name: "decr", arity: 2, keys: one, flags: writes, rule: canUpdate, on: add, add: fixed(-1)},
+	{name: "incrby", arity: 3, keys: one, flags: writes, rule: canUpdate, on: add, add: given},
+	{name: "decrby", arity: 3, keys: one, flags: writes, rule: canUpdate, on: add, add: taken},
+	{name: "incrbyfloat", arity: 3, keys: one, flags: writes, rule: canUpdate, on: incrByFloat},
 }
 
 func fixed(by int64) func([][]byte) (int64, error) {

@@ -2,9 +2,11 @@ package redis
 
 import (
 	"bytes"
+	"errors"
 	"slices"
 
 	"kvd/cmd/kvd/redis/resp"
+	"kvd/replication/access"
 	"kvd/replication/client"
 )
 
@@ -20,11 +22,11 @@ type multi struct {
 }
 
 var multiCommands = []command{
-	{name: "multi", arity: 1, flags: unqueued, do: begin},
-	{name: "exec", arity: 1, flags: unqueued, do: exec},
-	{name: "discard", arity: 1, flags: unqueued, do: discard},
-	{name: "watch", arity: -2, keys: all, flags: unqueued, do: watch},
-	{name: "unwatch", arity: 1, do: unwatch},
+	{name: "multi", arity: 1, flags: unqueued, rule: multiRule, do: begin},
+	{name: "exec", arity: 1, flags: unqueued, rule: anyUser, do: exec},
+	{name: "discard", arity: 1, flags: unqueued, rule: multiRule, do: discard},
+	{name: "watch", arity: -2, keys: all, flags: unqueued, rule: canRead, do: watch},
+	{name: "unwatch", arity: 1, rule: anyUser, do: unwatch},
 }
 
 func begin(s *session, _ request) error {
@@ -34,6 +36,28 @@ func begin(s *session, _ request) error {
 	s.multi.isOpen = true
 	s.Status("OK")
 	return nil
+}
+
+// deny records that a command was not authorized, and returns its reply. The transaction must not
+// run without that command, or without the condition of a denied WATCH.
+func (m *multi) deny(r *request, reason error) error {
+	switch {
+	case m.isOpen && r.name == "exec":
+		*m = multi{}
+		return abortedBy(reason)
+	case m.isOpen:
+		m.isBroken = true
+	case r.name == "watch":
+		m.hasFailedWatch = true
+	}
+	return reason
+}
+
+func abortedBy(reason error) error {
+	if errors.Is(reason, access.ErrStale) {
+		return reason // the client may repeat the transaction
+	}
+	return refuse("EXECABORT Transaction discarded because of: %v", reason)
 }
 
 // queue keeps a command for EXEC.
@@ -78,6 +102,9 @@ func exec(s *session, _ request) error {
 	s.multi = multi{}
 	if m.isBroken {
 		return errAborted
+	}
+	if err := s.authorizeTransaction(&m); err != nil {
+		return abortedBy(err)
 	}
 	if m.hasFailedWatch {
 		s.NullArray()

@@ -8,9 +8,11 @@ import (
 
 // Commands that move or copy a value to another key, together with its expiry.
 var moveCommands = []command{
-	{name: "rename", arity: 3, keys: all, flags: writes | atomicWrite, on: rename},
-	{name: "renamenx", arity: 3, keys: all, flags: writes | atomicWrite, on: renameNX},
-	{name: "copy", arity: -3, keys: keys{first: 1, last: 2, step: 1}, flags: writes,
+	{name: "rename", arity: 3, keys: all, flags: writes | atomicWrite, rule: renameRule,
+		on: rename},
+	{name: "renamenx", arity: 3, keys: all, flags: writes | atomicWrite, rule: canUpdate,
+		on: renameNX},
+	{name: "copy", arity: -3, keys: keys{first: 1, last: 2, step: 1}, flags: writes, rule: copyRule,
 		on: copyValue},
 }
 

@@ -2,10 +2,12 @@ package redis
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"strconv"
 	"time"
 
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication"
 )
 
@@ -70,7 +72,7 @@ func scan(s *session, r request) error {
 	if err != nil {
 		return err
 	}
-	from, err := d.resume(ctx, &o)
+	from, err := s.resume(ctx, &o)
 	if err != nil {
 		return err
 	}
@@ -94,11 +96,15 @@ func scan(s *session, r request) error {
 
 // resume returns the position at which a SCAN continues. After a long search for that position it
 // raises o.count, so that a client which changes nodes at every step does not take quadratic time.
-func (d *Server) resume(ctx context.Context, o *scanOptions) (*scanPosition, error) {
+func (s *session) resume(ctx context.Context, o *scanOptions) (*scanPosition, error) {
 	if o.cursor == 0 {
 		return &scanPosition{}, nil
 	}
-	if at := d.cursors.use(cursor(o.cursor)); at != nil {
+	// All users share the cache, and anyone can compute the cursor of a key. Using a position that
+	// the caller may not read would confirm that its key exists.
+	d := s.server
+	at := d.cursors.use(cursor(o.cursor))
+	if at != nil && s.caller.AllowKey(frontend.Read, at.after[len(d.prefix):]) == nil {
 		return at, nil
 	}
 	at, searched, err := d.scanner.locate(ctx, cursor(o.cursor), d.prefixOf(o))
@@ -128,6 +134,9 @@ func (s *session) scan(from *scanPosition, o *scanOptions, limit int,
 			fn(bytes.Clone(key))
 		}
 	})
+	if denied := s.authorizeListing(o.pattern); denied != nil { // revoked during the scan
+		return nil, denied
+	}
 	if err == nil && bytesRead > maxListBytes {
 		err = errTooLarge
 	}
@@ -157,7 +166,7 @@ func countKeys(s *session, _ request) error {
 	n := int64(0)
 	_, err := s.server.scanner.scan(ctx, &scanPosition{}, s.server.prefix, 0,
 		func(_, _ []byte) { n++ })
-	if err == nil {
+	if err = cmp.Or(s.authorizeListing(nil), err); err == nil {
 		s.Int(n)
 	}
 	return err
@@ -179,6 +188,9 @@ func flushKeys(s *session, r request) error {
 		args := [][]byte{[]byte("del")}
 		o, err := scanOptions{}, error(nil)
 		at, err = s.scan(at, &o, part, func(key []byte) { args = append(args, key) })
+		if err == nil {
+			err = s.authorize(&r)
+		}
 		if err == nil && len(args) > 1 {
 			hasBegun, err = true, s.deleteSilently(args)
 		}

@@ -10,10 +10,11 @@ import (
 // and they run like any other command.
 
 var scriptCommands = []command{
-	{name: "eval", arity: -3, keys: listed, flags: writes | atomicWrite, on: eval},
-	{name: "evalsha", arity: -3, keys: listed, flags: writes | atomicWrite, on: evalHash},
-	{name: "script", arity: -2, do: scriptCommand},
-	{name: "function", arity: -2, do: functionCommand},
+	{name: "eval", arity: -3, keys: listed, flags: writes | atomicWrite, rule: canUpdate, on: eval},
+	{name: "evalsha", arity: -3, keys: listed, flags: writes | atomicWrite, rule: canUpdate,
+		on: evalHash},
+	{name: "script", arity: -2, rule: scriptRule, do: scriptCommand},
+	{name: "function", arity: -2, rule: anyUser, do: functionCommand},
 }
 
 // loaded caches the scripts that clients have sent, by hash. All connections share it, because a

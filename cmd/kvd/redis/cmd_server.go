@@ -15,14 +15,14 @@ import (
 
 // Commands about the server.
 var serverCommands = []command{
-	{name: "info", arity: -1, do: info},
-	{name: "config", arity: -2, do: config},
-	{name: "command", arity: -1, do: describeCommands},
-	{name: "scan", arity: -2, do: scan},
-	{name: "keys", arity: 2, do: listKeys},
-	{name: "dbsize", arity: 1, do: countKeys},
-	{name: "flushdb", arity: -1, flags: writes, do: flushKeys},
-	{name: "flushall", arity: -1, flags: writes, do: flushKeys},
+	{name: "info", arity: -1, rule: anyUser, do: info},
+	{name: "config", arity: -2, rule: anyUser, do: config},
+	{name: "command", arity: -1, rule: anyUser, do: describeCommands},
+	{name: "scan", arity: -2, rule: scanRule, do: scan},
+	{name: "keys", arity: 2, rule: keysRule, do: listKeys},
+	{name: "dbsize", arity: 1, rule: dbsizeRule, do: countKeys},
+	{name: "flushdb", arity: -1, flags: writes, rule: adminOnly, do: flushKeys},
+	{name: "flushall", arity: -1, flags: writes, rule: adminOnly, do: flushKeys},
 }
 
 // mode returns the server mode that INFO and HELLO report.

@@ -1,6 +1,7 @@
 package redis
 
 import (
+	"bytes"
 	"strings"
 
 	"kvd/cmd/kvd/internal/frontend"
@@ -15,10 +16,37 @@ type call struct {
 	request
 	prefix []byte // the bucket prefix
 	keyBuf []byte // backing memory for key
+
+	authorized [][]byte // the request's arguments from its first key to its last
+	nextKey    int      // the index in authorized at which isAuthorized begins to search
 }
 
-// key returns k with the bucket prefix. The result is valid until the transaction ends.
+// begin prepares the call for a request that session.authorize has accepted.
+func (c *call) begin(r *request) {
+	first, last := r.keys.span(r.args)
+	c.request, c.authorized, c.nextKey = *r, r.args[first:last+1], 0
+}
+
+// isAuthorized reports whether the command table declares k as a key of the request. Commands visit
+// their keys in order, so the search continues at the previous match.
+func (c *call) isAuthorized(k []byte) bool {
+	for n := 0; n < len(c.authorized); n += c.keys.step {
+		if bytes.Equal(c.authorized[c.nextKey], k) {
+			return true
+		}
+		if c.nextKey += c.keys.step; c.nextKey >= len(c.authorized) {
+			c.nextKey = 0
+		}
+	}
+	return false
+}
+
+// key returns k with the bucket prefix. The result is valid until the transaction ends. If k has
+// not been authorized, the command fails, which discards its writes and its reply.
 func (c *call) key(k []byte) []byte {
+	if !c.isAuthorized(k) {
+		c.Fail(errUndeclaredKey)
+	}
 	at := len(c.keyBuf)
 	c.keyBuf = append(append(c.keyBuf, c.prefix...), k...)
 	return c.keyBuf[at:len(c.keyBuf):len(c.keyBuf)]
@@ -30,6 +58,7 @@ type command struct {
 	arity int // number of arguments, including the name; -n means at least n
 	flags flags
 	keys  keys
+	rule  rule
 	on    func(c *call) error                // executes a command inside a transaction
 	add   func(args [][]byte) (int64, error) // parses the delta of a pure increment; else nil
 	do    func(s *session, r request) error  // executes a command that has no on function
@@ -46,8 +75,6 @@ const (
 	atomicWrite
 	// linearizable commands require a linearizable bucket.
 	linearizable
-	// open commands are allowed before authentication.
-	open
 	// unqueued commands are executed immediately, even after MULTI.
 	unqueued
 )
@@ -67,12 +94,13 @@ var (
 	listed  = keys{first: 3, last: -1, step: 1, isCounted: true}
 )
 
-// of returns the keys among the arguments.
-func (k keys) of(args [][]byte) (found [][]byte) {
+// span returns the range of args in which every step-th argument is a key. If there are no keys,
+// last is first-1.
+func (k keys) span(args [][]byte) (first, last int) {
 	if k.first == 0 {
-		return nil
+		return 0, -1
 	}
-	last := k.last
+	last = k.last
 	if last < 0 {
 		last += len(args)
 	}
@@ -80,7 +108,13 @@ func (k keys) of(args [][]byte) (found [][]byte) {
 		n, _ := parseInt(args[k.first-1]) // the command itself reports an invalid count
 		last = k.first + int(min(max(n, 0), int64(len(args))))*k.step - 1
 	}
-	for i := k.first; i <= last && i < len(args); i += k.step {
+	return k.first, min(last, len(args)-1)
+}
+
+// of returns the keys among the arguments.
+func (k keys) of(args [][]byte) (found [][]byte) {
+	first, last := k.span(args)
+	for i := first; i <= last; i += k.step {
 		found = append(found, args[i])
 	}
 	return found
@@ -97,7 +131,7 @@ var commands = map[string]*command{}
 func init() {
 	for _, list := range [][]command{stringCommands, bitCommands, numberCommands, keyCommands,
 		moveCommands, hashCommands, connectionCommands, serverCommands, multiCommands,
-		scriptCommands, slotCommands} {
+		scriptCommands, slotCommands, authCommands} {
 		for i := range list {
 			commands[list[i].name] = &list[i]
 		}

@@ -9,6 +9,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm"
 	"kvd/lsm/kv"
+	"kvd/replication/access"
 	"kvd/replication/client"
 	"kvd/replication/wire"
 )
@@ -41,6 +42,11 @@ const (
 	errNotFinite    replyError = "ERR increment would produce NaN or Infinity"
 	errSkipped      replyError = "ERR not executed: another command of the transaction failed"
 
+	errNoKeyPermission  replyError = "NOPERM No permissions to access a key"
+	errNoListPermission replyError = "NOPERM No permissions to list these keys: use SCAN or KEYS " +
+		"with a pattern that begins with a prefix that you may read"
+	errUndeclaredKey replyError = "ERR internal error: the command has used an undeclared key"
+
 	errWatchKeys replyError = "ERR in a cluster WATCH supports one key, which must be the only " +
 		"key of the transaction"
 )
@@ -68,6 +74,7 @@ var codes = []struct {
 	{lsm.ErrTierAway, codeTryAgain},
 	{context.DeadlineExceeded, codeTryAgain},
 	{frontend.ErrStalled, codeTryAgain},
+	{access.ErrStale, codeTryAgain},
 	{frontend.ErrSeveralKeys, "CROSSSLOT"},
 }
 

@@ -36,6 +36,9 @@ func (s *session) TryServe() tcp.Next {
 	if s.ReadErr != nil || s.in.Pending() || s.multi.isOpen || kind == tcp.Dedicated {
 		return tcp.Dedicated
 	}
+	if _, err := s.countAuthorized(s.Requests); err != nil {
+		return tcp.Dedicated
+	}
 	s.batch = s.newBatch(s.Requests)
 	if kind == tcp.Grouped || !s.tryNonBlocking() {
 		return tcp.Grouped

@@ -64,7 +64,7 @@ func TestKeysOnDisk(t *testing.T) {
 
 // Register the command FAULT key, which panics.
 func init() {
-	commands["fault"] = &command{name: "fault", arity: 2, on: func(c *call) error {
+	commands["fault"] = &command{name: "fault", arity: 2, keys: one, rule: canUpdate, on: func(c *call) error {
 		c.Put(c.key(c.args[1]), []byte("v"), 0)
 		panic("a fault")
 	}}

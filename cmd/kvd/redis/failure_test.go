@@ -157,10 +157,11 @@ func TestFailedReadWritesNothing(t *testing.T) {
 
 // HALF key writes a key and then fails, as a script can.
 func init() {
-	commands["half"] = &command{name: "half", arity: 2, keys: one, flags: writes, on: func(c *call) error {
-		c.Put(c.key(c.args[1]), []byte("half"), 0)
-		return errType
-	}}
+	commands["half"] = &command{name: "half", arity: 2, keys: one, flags: writes, rule: canUpdate,
+		on: func(c *call) error {
+			c.Put(c.key(c.args[1]), []byte("half"), 0)
+			return errType
+		}}
 }
 
 func TestFailedCommandWritesNothing(t *testing.T) {

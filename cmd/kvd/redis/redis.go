@@ -3,6 +3,7 @@
 //	redis.go                   the server, and state shared by all connections
 //	session.go                 one connection: parses and dispatches commands
 //	command.go                 the command table
+//	rule.go                    the permissions that commands need, and their check
 //	cmd_*.go                   the commands by group; for example, SET is in cmd_set.go
 //	lockscripts.go             built-in equivalents of well-known lock scripts
 //	batch.go                   execution of a batch of commands in one transaction
@@ -14,8 +15,8 @@
 // The front end serves the keys of one bucket, by default the linearizable bucket "atomic". It
 // prefixes each key with the name of the bucket and a slash.
 //
-// Depending on the [Options], clients authenticate with a certificate, with a password or not at
-// all. An HTTP request closes the connection, because a web page may have sent it.
+// A [frontend.Caller] authenticates the client of a connection. An HTTP request closes the
+// connection, because a web page may have sent it.
 package redis
 
 import (
@@ -57,10 +58,9 @@ func New(o Options) *Server {
 }
 
 func (d *Server) open(c *tcp.Conn) tcp.Session {
-	s := &session{server: d, in: resp.NewReader(c), isAuthenticated: d.o.Password == ""}
+	s := &session{server: d, in: resp.NewReader(c), caller: d.o.NewCaller("redis", c)}
 	s.Pipeline = frontend.NewPipeline(c, &d.o, s, &s.Out, errNoMemory)
 	s.in.Reserve, s.Reserve = c.ReserveInput, c.ReserveReplyBytes
-	s.setLimits()
 	return s
 }
 
@@ -75,12 +75,6 @@ func (d *Server) Listen(addr string) error {
 
 // Addr returns the listening address.
 func (d *Server) Addr() string { return d.addr.String() }
-
-func (s *session) setLimits() {
-	if s.in.Limits = limits; !s.isAuthenticated {
-		s.in.Limits = resp.BeforeAuth
-	}
-}
 
 // Close aborts running commands, waits for them to end, and closes the store.
 func (d *Server) Close() error {

@@ -643,7 +643,7 @@ func TestOtherBuckets(t *testing.T) {
 func TestIdleSessionRetainsNoValues(t *testing.T) { eachWay(t, testIdle) }
 
 func testIdle(t *testing.T, d *Server) {
-	s := d.open(&tcp.Conn{}).(*session)
+	s := d.open(connOf(t, d)).(*session)
 	err := s.ExecuteBatches([]request{{commands["get"], [][]byte{[]byte("get"), []byte("k")}}})
 	if err != nil || string(s.Out) != "$-1\r\n" || s.batch.call.Txn != nil || s.batch.reqs != nil {
 		t.Errorf("%q, and still has %+v", s.Out, s.batch)

@@ -12,10 +12,10 @@ import (
 type session struct {
 	resp.Writer
 	frontend.Pipeline[request]
-	server          *Server
-	in              *resp.Reader
-	name            []byte // set by CLIENT SETNAME
-	isAuthenticated bool   // all commands are allowed
+	server *Server
+	in     *resp.Reader
+	name   []byte // set by CLIENT SETNAME
+	caller frontend.Caller
 
 	dedicatedRuns int    // number of times that TryServe will still defer to Serve
 	batch         batch  // the current batch, kept here to avoid an allocation
@@ -28,7 +28,7 @@ var limits = resp.Limits{Args: 128 << 10, ArgBytes: 8 << 20, Bytes: 16 << 20}
 
 func (s *session) End() { s.in.Release() }
 
-func (s *session) IsAuthenticated() bool { return s.isAuthenticated }
+func (s *session) IsAuthenticated() bool { return s.caller.IsAuthenticated() }
 
 func (s *session) Gather() error {
 	for {
@@ -45,6 +45,10 @@ func (s *session) Gather() error {
 func (s *session) take() error {
 	clear(s.Requests) // drop references to the input buffer
 	s.Requests = s.Requests[:0]
+	isAuthenticated := s.IsAuthenticated()
+	if s.in.Limits = limits; !isAuthenticated {
+		s.in.Limits = resp.BeforeAuth
+	}
 	for len(s.Requests) < frontend.MaxPipeline {
 		args, err := s.in.Next()
 		if limit, ok := err.(*resp.LimitError); ok {
@@ -66,7 +70,7 @@ func (s *session) take() error {
 			r.command = refused(err)
 		}
 		s.Requests = append(s.Requests, r)
-		if !s.isAuthenticated { // this command may authenticate, which changes the limits
+		if !isAuthenticated { // this command may authenticate, which changes the limits
 			return nil
 		}
 	}
@@ -75,12 +79,12 @@ func (s *session) take() error {
 
 // refused returns a command that only replies with an error.
 func refused(err error) *command {
-	return &command{do: func(*session, request) error { return err }}
+	return &command{rule: anyUser, do: func(*session, request) error { return err }}
 }
 
 // fill reads more input. A client may be idle indefinitely between commands, but not within one.
 func (s *session) fill() error {
-	if err := s.Await(s.in.Pending(), s.isAuthenticated); err != nil {
+	if err := s.Await(s.in.Pending(), s.IsAuthenticated()); err != nil {
 		return err
 	}
 	return s.in.Fill()
@@ -98,12 +102,18 @@ func (s *session) ReportReadError(err error) {
 	}
 }
 
-func (s *session) IsBatched(r *request) bool {
-	return r.on != nil && !s.multi.isOpen && s.isAuthenticated
-}
+func (s *session) IsBatched(r *request) bool { return r.on != nil && !s.multi.isOpen }
 
+// ExecuteBatch authorizes the requests anew for each batch, because a client that reads its replies
+// slowly can postpone the rest of its pipeline.
 func (s *session) ExecuteBatch(reqs []request) (done int, err error) {
-	s.batch = s.newBatch(reqs)
+	n, denied := s.countAuthorized(reqs)
+	if n == 0 {
+		s.server.commands.Add(1)
+		s.Error(formatError(denied))
+		return 1, nil
+	}
+	s.batch = s.newBatch(reqs[:n])
 	s.run(&s.batch)
 	done, s.batch = s.batch.done, batch{} // do not retain values while the client is idle
 	return done, nil
@@ -133,14 +143,16 @@ func (s *session) release(b *batch) {
 func (s *session) ExecuteOne(r *request) {
 	start := len(s.Out)
 	s.server.commands.Add(1)
-	var err error
+	err := s.authorize(r)
 	switch {
-	case !s.isAuthenticated && r.flags&open == 0:
-		err = errNoAuth
+	case err != nil:
+		s.audit(r, err)
+		err = s.multi.deny(r, err)
 	case s.multi.isOpen && r.flags&unqueued == 0:
 		err = s.queue(*r)
 	default:
 		err = r.do(s, *r)
+		s.audit(r, err)
 	}
 	if s.Full {
 		s.Full, err = false, errTooLarge

@@ -10,6 +10,7 @@ import (
 	"strconv"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/access"
 	"kvd/replication/client"
 )
 
@@ -35,6 +36,9 @@ var statuses = []struct {
 	err    error
 	status int
 }{
+	{access.ErrStale, http.StatusServiceUnavailable},
+	{access.ErrUnauthenticated, http.StatusUnauthorized},
+	{access.ErrDenied, http.StatusForbidden},
 	{client.ErrCondition, http.StatusPreconditionFailed},
 	{client.ErrNotLinearizable, http.StatusNotImplemented},
 	{client.ErrFuture, http.StatusBadRequest},
@@ -87,10 +91,7 @@ func fail(w http.ResponseWriter, err error) {
 		setETag(w, versionTag(there.Version))
 	}
 	status := statusOf(err)
-	switch status {
-	case http.StatusUnauthorized:
-		w.Header().Set("WWW-Authenticate", "Bearer")
-	case http.StatusServiceUnavailable:
+	if status == http.StatusServiceUnavailable {
 		w.Header().Set("Retry-After", "1")
 	}
 	respondJSON(w, status, failureOf(err))

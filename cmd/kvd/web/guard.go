@@ -1,33 +1,31 @@
 package web
 
 import (
-	"crypto/subtle"
 	"net"
 	"net/http"
 	"strings"
 )
 
-// admit checks the host, the origin and the token of a request.
+// admit checks the host and the origin of a request.
 func (d *Server) admit(r *http.Request) error {
 	if d.IsOpen() && !IsLocal(r.Host) {
 		return refuse(http.StatusForbidden, "host %q is not allowed without authentication: "+
 			"use localhost or 127.0.0.1, or start the node with --http-token", r.Host)
 	}
-	if r.URL.Path == "/" {
+	if r.URL.Path == pathOfPage {
 		return nil // the usage page reveals no data
 	}
 	if IsForeign(r) {
 		return refuse(http.StatusForbidden, "cross-origin requests are not allowed")
 	}
-	if d.o.Token != "" && !hasToken(r, d.o.Token) {
-		return refuse(http.StatusUnauthorized, "missing or invalid token: send the node's token "+
-			"in the header 'Authorization: Bearer TOKEN'")
-	}
 	return nil
 }
 
 // IsOpen reports whether the server accepts requests without authentication.
-func (d *Server) IsOpen() bool { return d.o.Token == "" && d.o.TLS == nil }
+func (d *Server) IsOpen() bool {
+	return d.o.Token == "" && d.o.TLS == nil && !d.o.Auth.RejectAnonymous &&
+		!d.o.Auth.Guard.Enabled()
+}
 
 // IsLocal reports whether a Host header names this machine. It defends against DNS rebinding: a web
 // page can make its own host name resolve to 127.0.0.1 and so share this server's origin, but its
@@ -57,10 +55,4 @@ func IsForeign(r *http.Request) bool {
 		}
 	}
 	return false
-}
-
-func hasToken(r *http.Request, token string) bool {
-	kind, shown, _ := strings.Cut(r.Header.Get("Authorization"), " ")
-	return strings.EqualFold(kind, "Bearer") &&
-		subtle.ConstantTimeCompare([]byte(strings.TrimSpace(shown)), []byte(token)) == 1
 }

@@ -4,58 +4,14 @@ import (
 	"context"
 	"mime"
 	"net/http"
-	"strings"
 	"unicode/utf8"
 
 	"kvd/lsm/kv"
 	"kvd/replication/client"
 )
 
-const (
-	pathOfAll = "/v1/kv"
-	pathOfKey = "/v1/kv/"
-)
-
-// route dispatches a request. It avoids http.ServeMux, which would rewrite keys such as a//b and
-// a/../b.
-func (d *Server) route(w http.ResponseWriter, r *http.Request) error {
-	key, isKey := strings.CutPrefix(r.URL.Path, pathOfKey)
-	switch {
-	case r.URL.Path == "/" && isRead(r):
-		return d.servePage(w, r)
-	case r.URL.Path == "/":
-		return wrongMethod(w, "GET, HEAD")
-	case r.URL.Path == pathOfAll && isRead(r):
-		return d.list(w, r)
-	case r.URL.Path == pathOfAll && r.Method == http.MethodPost:
-		return d.putLines(w, r)
-	case r.URL.Path == pathOfAll:
-		return wrongMethod(w, "GET, HEAD, POST")
-	case !isKey:
-		return refuse(http.StatusNotFound, "unknown path: use /v1/kv/KEY or /v1/kv, or / for help")
-	case key == "":
-		return badRequest("the path has no key: use /v1/kv/KEY, or /v1/kv to list all keys")
-	case isRead(r):
-		return d.get(w, r, []byte(key))
-	case r.Method == http.MethodPut:
-		return d.put(w, r, []byte(key))
-	case r.Method == http.MethodDelete:
-		return d.delete(w, r, []byte(key))
-	}
-	return wrongMethod(w, "GET, HEAD, PUT, DELETE")
-}
-
-func isRead(r *http.Request) bool {
-	return r.Method == http.MethodGet || r.Method == http.MethodHead
-}
-
-func wrongMethod(w http.ResponseWriter, allowed string) error {
-	w.Header().Set("Allow", allowed)
-	return refuse(http.StatusMethodNotAllowed, "method not allowed: use one of %s", allowed)
-}
-
 // get responds with the value of a key, or with all its siblings.
-func (d *Server) get(w http.ResponseWriter, r *http.Request, key []byte) error {
+func (h handler) get(w http.ResponseWriter, r *http.Request) error {
 	q, err := parameters(r, "r")
 	if err != nil {
 		return err
@@ -66,7 +22,7 @@ func (d *Server) get(w http.ResponseWriter, r *http.Request, key []byte) error {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
 	defer cancel()
-	v, err := d.o.Store.Get(ctx, key, client.ReadOptions{Level: level})
+	v, err := h.store.get(ctx, h.key, client.ReadOptions{Level: level})
 	if err != nil {
 		return err
 	}
@@ -82,12 +38,12 @@ func (d *Server) get(w http.ResponseWriter, r *http.Request, key []byte) error {
 	case len(v.All) == 1:
 		respond(w, http.StatusOK, typeOf(v.All[0]), v.All[0])
 	default:
-		respondJSON(w, http.StatusMultipleChoices, d.o.Lines.Pair(key, v))
+		respondJSON(w, http.StatusMultipleChoices, h.lines.Pair(h.key, v))
 	}
 	return nil
 }
 
-func (d *Server) put(w http.ResponseWriter, r *http.Request, key []byte) error {
+func (h handler) put(w http.ResponseWriter, r *http.Request) error {
 	o, err := writeOptions(r)
 	if err != nil {
 		return err
@@ -109,14 +65,14 @@ func (d *Server) put(w http.ResponseWriter, r *http.Request, key []byte) error {
 	defer cancel()
 	if m.isCondition {
 		return written(w)(m.apply(func(when client.Condition) (client.Written, error) {
-			return d.o.Store.PutIf(ctx, key, value, when, o)
+			return h.store.putIf(ctx, h.key, value, when, o)
 		}))
 	}
 	o.Context = m.context
-	return written(w)(d.o.Store.Put(ctx, key, value, o))
+	return written(w)(h.store.put(ctx, h.key, value, o))
 }
 
-func (d *Server) delete(w http.ResponseWriter, r *http.Request, key []byte) error {
+func (h handler) delete(w http.ResponseWriter, r *http.Request) error {
 	o, err := writeOptions(r)
 	if err != nil {
 		return err
@@ -129,11 +85,11 @@ func (d *Server) delete(w http.ResponseWriter, r *http.Request, key []byte) erro
 	defer cancel()
 	if m.isCondition {
 		return written(w)(m.apply(func(when client.Condition) (client.Written, error) {
-			return client.Written{}, d.o.Store.DeleteIf(ctx, key, when)
+			return client.Written{}, h.store.deleteIf(ctx, h.key, when)
 		}))
 	}
 	o.Context = m.context
-	return written(w)(d.o.Store.Delete(ctx, key, o))
+	return written(w)(h.store.delete(ctx, h.key, o))
 }
 
 func written(w http.ResponseWriter) func(client.Written, error) error {

@@ -15,7 +15,6 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
 	"kvd/replication/ring"
@@ -24,7 +23,7 @@ import (
 const linesType = "application/x-ndjson"
 
 // list streams the pairs whose keys have a prefix, one per line.
-func (d *Server) list(w http.ResponseWriter, r *http.Request) error {
+func (h handler) list(w http.ResponseWriter, r *http.Request) error {
 	q, err := parameters(r, "prefix", "limit", "r")
 	if err != nil {
 		return err
@@ -45,13 +44,13 @@ func (d *Server) list(w http.ResponseWriter, r *http.Request) error {
 	encoder := json.NewEncoder(out)
 	encoder.SetEscapeHTML(false)
 	lower, isEmpty := []byte(q.Get("prefix")), true
-	err = d.o.Store.ScanValues(r.Context(), lower, frontend.PrefixEnd(lower), limit,
-		client.ReadOptions{Level: level}, func(key []byte, v client.Values) error {
+	err = h.store.scan(r.Context(), lower, limit, client.ReadOptions{Level: level},
+		func(key []byte, v client.Values) error {
 			isEmpty = false
-			return encoder.Encode(d.o.Lines.Pair(key, v))
+			return encoder.Encode(h.lines.Pair(key, v))
 		})
 	if err == nil && isEmpty {
-		err = d.checkPlusSign(r, lower, level)
+		err = h.checkPlusSign(r, lower, level)
 	}
 	if err != nil && !to.begun {
 		return err
@@ -69,18 +68,22 @@ func (d *Server) list(w http.ResponseWriter, r *http.Request) error {
 
 // checkPlusSign explains an empty list that is probably a mistake. In a path + is a plus sign, but
 // in a query it is a space, because that is how client libraries encode one.
-func (d *Server) checkPlusSign(r *http.Request, prefix []byte, level ring.Level) error {
+func (h handler) checkPlusSign(r *http.Request, prefix []byte, level ring.Level) error {
 	q, _ := url.ParseQuery(strings.NewReplacer("+", "%2B", ";", "%3B").Replace(r.URL.RawQuery))
 	literal := []byte(q.Get("prefix"))
 	if bytes.Equal(literal, prefix) {
 		return nil
 	}
-	return d.o.Store.ScanValues(r.Context(), literal, frontend.PrefixEnd(literal), 1,
-		client.ReadOptions{Level: level}, func([]byte, client.Values) error {
+	err := h.store.scan(r.Context(), literal, 1, client.ReadOptions{Level: level},
+		func([]byte, client.Values) error {
 			return badRequest(
 				"no key begins with %q, but some begin with %q: + in a query means a "+
 					"space, so write %%2B for a plus sign or %%20 for a space", prefix, literal)
 		})
+	if isDenial(err) { // the caller must not learn whether such keys exist
+		return nil
+	}
+	return err
 }
 
 // listWriter renews the write deadline for each part of a list.
@@ -99,7 +102,7 @@ func (l *listWriter) Write(p []byte) (int, error) {
 }
 
 // putLines writes the pairs in the request body. It writes nothing if any line is invalid.
-func (d *Server) putLines(w http.ResponseWriter, r *http.Request) error {
+func (h handler) putLines(w http.ResponseWriter, r *http.Request) error {
 	if !isJSON(r.Header.Get("Content-Type")) {
 		return refuse(http.StatusUnsupportedMediaType, "the body must be JSON Lines with a JSON "+
 			"content type (with curl, use -H 'Content-Type: %s' --data-binary @FILE)", linesType)
@@ -115,13 +118,16 @@ func (d *Server) putLines(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	pairs, err := parseLines(body, d.o.Lines.Parse)
+	pairs, err := parseLines(body, h.lines.Parse)
 	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), bulkTimeout)
 	defer cancel()
-	if err := d.o.Store.PutAll(ctx, pairs, o, nil); err != nil {
+	switch err := h.store.putAll(ctx, pairs, o); {
+	case isDenial(err):
+		return err
+	case err != nil:
 		return fmt.Errorf("some or all pairs may not have been written: %w", err)
 	}
 	respondJSON(w, http.StatusOK, struct {

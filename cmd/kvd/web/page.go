@@ -21,13 +21,18 @@ var asPage = template.Must(template.New("").Parse(`<!DOCTYPE html>
 <pre style="white-space: pre-wrap">{{.}}</pre>
 `))
 
-// servePage serves the usage text, as HTML for browsers and as plain text otherwise.
-func (d *Server) servePage(w http.ResponseWriter, r *http.Request) error {
+// usage returns the usage text, with commands that work for the client of r.
+func (d *Server) usage(r *http.Request) string {
 	addr := d.listener.Addr()
 	if own, ok := r.Context().Value(http.LocalAddrContextKey).(net.Addr); ok {
 		addr = own // the listener's address may be a wildcard
 	}
-	text := strings.NewReplacer("CURL", d.curl(addr), "BASE", d.base(r.Host, addr)).Replace(page)
+	return strings.NewReplacer("CURL", d.curl(addr), "BASE", d.base(r.Host, addr)).Replace(page)
+}
+
+// servePage serves the usage text, as HTML for browsers and as plain text otherwise.
+func (h handler) servePage(w http.ResponseWriter, r *http.Request) error {
+	text := h.page.usage(r)
 	if strings.Contains(r.Header.Get("Accept"), "text/html") {
 		w.Header().Set("Content-Type", "text/html; charset=utf-8")
 		return asPage.Execute(w, text)
@@ -44,7 +49,7 @@ func (d *Server) curl(addr net.Addr) string {
 		_, port, _ := net.SplitHostPort(addr.String())
 		command += " --cacert ca.pem --connect-to kvd:" + port + ":" + addr.String()
 	}
-	if d.o.Token != "" {
+	if d.o.Token != "" || d.o.Auth.Guard.Enabled() {
 		return command + ` -H "Authorization: Bearer $TOKEN"`
 	}
 	if d.o.TLS != nil {

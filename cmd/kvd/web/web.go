@@ -4,9 +4,10 @@
 //	GET|POST       /v1/kv        many pairs, as JSON Lines (lines.go)
 //	GET            /             usage, with example commands (page.go)
 //
-// Depending on the [Options], clients authenticate with a certificate, with a token or not at all.
-// A browser on the same machine can reach the listener too, so cross-origin requests are rejected
-// (guard.go).
+// Depending on the [Options], clients authenticate with a certificate, with a token or not at all
+// (login.go). Each route declares the right that it needs (route.go), and every access to the store
+// is checked (store.go). A browser on the same machine can reach the listener too, so cross-origin
+// requests are rejected (guard.go).
 package web
 
 import (
@@ -17,6 +18,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/net/netutil"
@@ -29,7 +31,8 @@ import (
 type Options struct {
 	Store  frontend.Store
 	Lines  Lines
-	Token  string      // bearer token required from clients, unless empty
+	Auth   frontend.Auth
+	Token  string      // shared secret required from clients while users are disabled, unless empty
 	TLS    *tls.Config // nil for plain HTTP; may require client certificates
 	Logger *slog.Logger
 }
@@ -54,6 +57,7 @@ const (
 	bulkTimeout     = time.Minute      // for a store request that writes many pairs
 	maxConnections  = 512
 	maxRequests     = 128 // requests in flight
+	maxDelayed      = 64  // failed logins that wait for their refusal
 
 	// headerBytes fits the longest key with every byte percent-encoded.
 	headerBytes = 256 << 10
@@ -65,6 +69,7 @@ type Server struct {
 	server   *http.Server
 	listener net.Listener
 	slots    chan struct{} // semaphore with one token per request in flight
+	delayed  atomic.Int32  // see maxDelayed
 	ctx      context.Context
 	cancel   context.CancelFunc
 }
@@ -81,6 +86,7 @@ func New(o Options) *Server {
 		IdleTimeout:       idleTimeout,
 		MaxHeaderBytes:    headerBytes,
 		ErrorLog:          slog.NewLogLogger(o.Logger.Handler(), slog.LevelWarn),
+		ConnContext:       withLastLogin,
 		BaseContext:       func(net.Listener) context.Context { return d.ctx },
 	}
 	return d
@@ -140,18 +146,24 @@ func (d *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("Cross-Origin-Resource-Policy", "same-origin")
 	h.Set("Cache-Control", "no-store")
-	err := d.admit(r)
-	if err == nil {
-		err = d.acquireSlot(r.Context())
+	if err := d.serve(w, r); err != nil {
+		fail(w, d.challenge(w, err))
 	}
+}
+
+func (d *Server) serve(w http.ResponseWriter, r *http.Request) error {
+	if err := d.admit(r); err != nil {
+		return err
+	}
+	caller, err := d.authenticate(w, r) // first, so that a delayed refusal holds no slot
 	if err != nil {
-		fail(w, err)
-		return
+		return err
+	}
+	if err := d.acquireSlot(r.Context()); err != nil {
+		return err
 	}
 	defer func() { <-d.slots }()
-	if err := d.route(w, r); err != nil {
-		fail(w, err)
-	}
+	return d.route(w, r, caller)
 }
 
 func (d *Server) acquireSlot(ctx context.Context) error {

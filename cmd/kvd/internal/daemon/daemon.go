@@ -143,7 +143,7 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	s := d.s
 	n := &servedNode{daemon: d, addr: c.Addr, node: c.Node, pin: c.Pin, cluster: c.Cluster,
 		identity: c.Identity, peerMetrics: c.PeerMetrics, openedIn: c.OpenedIn,
-		isConverted: d.monitor.node.Load() != nil}
+		guard: c.Guard, isConverted: d.monitor.node.Load() != nil}
 	n.setPhase(status.Starting)
 	n.backups = nodebackup.NewManager(c, &s.backupAllow, d.log)
 	wasMember := s.isMember

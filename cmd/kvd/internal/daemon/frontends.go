@@ -54,6 +54,11 @@ func (n *servedNode) store() frontend.Store {
 	return frontend.Alone(n.node)
 }
 
+// auth returns how the front end that listens on addr identifies its clients.
+func (n *servedNode) auth(addr string) frontend.Auth {
+	return frontend.Auth{Guard: n.guard, RejectAnonymous: !netquic.IsLoopback(addr)}
+}
+
 func (n *servedNode) startFrontEnds() {
 	if n.http != nil {
 		n.http.Start()

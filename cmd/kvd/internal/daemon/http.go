@@ -96,7 +96,7 @@ func (s *serveSettings) openHTTP(ctx context.Context, n *servedNode, log *slog.L
 	if encrypted {
 		o.TLS = n.identity.HTTPS(o.Token == "")
 	}
-	o.Store = n.store()
+	o.Store, o.Auth = n.store(), n.auth(addr)
 	d := web.New(o)
 	err := server.RetryInUse(ctx, func() error { return d.Listen(addr) })
 	if err != nil && !s.http.isSet {

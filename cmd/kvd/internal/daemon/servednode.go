@@ -14,6 +14,7 @@ import (
 	"kvd/cmd/kvd/web"
 	"kvd/netquic"
 	"kvd/replication"
+	"kvd/replication/access"
 	"kvd/replication/ring"
 	versions "kvd/replication/version"
 )
@@ -26,6 +27,7 @@ type servedNode struct {
 	openedIn    time.Duration
 	addr        string
 	node        *replication.Node
+	guard       *access.Guard
 	pin         netquic.Pin
 	cluster     *replication.Cluster // nil for a standalone node, as are the next two fields
 	identity    *netquic.ClusterIdentity

@@ -13,10 +13,11 @@ type Options struct {
 	Store    Store
 	Node     *replication.Node // set on a standalone node; nil in a cluster
 	Bucket   string            // the bucket to serve; "" selects "atomic"
-	Password string            // required from clients, unless empty
-	TLS      *tls.Config       // nil disables TLS; may require client certificates
-	Flush    bool              // allows the commands that delete all keys
-	Version  string            // the version of kvd
+	Auth     Auth
+	Password string      // required from clients while users are disabled, unless empty
+	TLS      *tls.Config // nil disables TLS; may require client certificates
+	Flush    bool        // allows the commands that delete all keys
+	Version  string      // the version of kvd
 	Logger   *slog.Logger
 }
 

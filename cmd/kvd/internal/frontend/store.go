@@ -3,6 +3,8 @@
 // the node executes in-process. A [Store] has the same interface on a standalone node and on a
 // member of a cluster, so a front end can use the same code for both.
 //
+// All front ends authenticate and authorize a client through a [Caller].
+//
 // The Redis and memcached front ends share more: a [Pipeline] is the command loop of a connection,
 // and [Options.Transact] runs commands as a transaction on either kind of node.
 package frontend

@@ -1,6 +1,7 @@
 package tcp
 
 import (
+	"crypto/tls"
 	"errors"
 	"io"
 	"net"
@@ -64,6 +65,22 @@ func (c *Conn) Await(isPartial, isAuthenticated bool) error {
 // AllowQueue sets whether Send may queue more than 64 KiB of replies. A client that has not
 // authenticated must not use up the memory that all connections share.
 func (c *Conn) AllowQueue(isAllowed bool) { c.outbox.isMinimal = !isAllowed }
+
+// TLS returns the result of the TLS handshake, or nil if the connection is not encrypted.
+func (c *Conn) TLS() *tls.ConnectionState {
+	if t, ok := c.Conn.(*tls.Conn); ok {
+		return new(t.ConnectionState())
+	}
+	return nil
+}
+
+// Pause delays the session, unless the server is closed. An event loop must not call it.
+func (c *Conn) Pause(d time.Duration) {
+	select {
+	case <-time.After(d):
+	case <-c.server.Context.Done():
+	}
+}
 
 // IsTimeout reports whether an error says that a command took too long to arrive.
 func (c *Conn) IsTimeout(err error) bool {

@@ -1,0 +1,248 @@
+package frontend
+
+import (
+	"crypto/sha256"
+	"crypto/subtle"
+	"crypto/tls"
+	"errors"
+	"time"
+
+	"kvd/cmd/kvd/internal/frontend/tcp"
+	"kvd/netquic"
+	"kvd/replication/access"
+)
+
+// Auth configures how a front end identifies its clients. The zero value has no users.
+type Auth struct {
+	Guard *access.Guard
+	// RejectAnonymous refuses clients that have neither the shared secret nor a certificate while
+	// users are disabled. Without it, disabling users would give full access to the connections
+	// that a TLS listener has admitted for their token.
+	RejectAnonymous bool
+}
+
+// Need is what a caller must have for a command. The zero value denies the command to everyone, so
+// a command cannot become available by omission.
+type Need uint8
+
+const (
+	Nothing   Need = iota + 1
+	User           // any authenticated caller
+	Admin          // an administrator
+	Read           // the right to read the command's keys
+	Write          // the right to write them
+	ReadWrite      // both, for a write that returns or tests the old value
+)
+
+var rights = [...]access.Right{Read: access.Read, Write: access.Write,
+	ReadWrite: access.Read | access.Write}
+
+// DefaultUser is the user name that goes with a shared secret. Many clients send it if they are
+// configured with only a password, so it is also accepted with the token of any user.
+const DefaultUser = "default"
+
+// Caller is the client of a connection. It decides what the client may do: by the rights of its
+// user while users are enabled, and otherwise by the shared secret or the certificate.
+//
+// The Allow methods return nil or an error of package access. They use the current users, so a
+// revocation applies to open connections.
+type Caller struct {
+	auth     *Auth
+	protocol string
+	secret   string // the shared secret; "" if there is none
+	prefix   []byte // added to each key
+	addr     string
+	conn     *tcp.Conn // set until the first use, because the TLS handshake has to finish
+
+	certificate access.Credentials
+	session     *access.Session
+	// hasUnknownCertificate postpones the login with a certificate that names no user. The client
+	// may still send a token, and has then not failed to log in.
+	hasUnknownCertificate bool
+	hasSecret             bool   // the client has sent the shared secret
+	wasAuthenticated      bool   // the last result of IsAuthenticated
+	key                   []byte // scratch buffer
+}
+
+// NewCaller returns the caller of an HTTP request. state is nil without TLS. Once the caller is
+// authenticated, its Allow methods are safe for concurrent use.
+func (a *Auth) NewCaller(protocol, secret, addr string, state *tls.ConnectionState) Caller {
+	c := Caller{auth: a, protocol: protocol, secret: secret}
+	c.open(addr, state)
+	return c
+}
+
+// NewCaller returns the caller of a Redis or memcached connection.
+func (o *Options) NewCaller(protocol string, conn *tcp.Conn) Caller {
+	return Caller{auth: &o.Auth, protocol: protocol, secret: o.Password, prefix: o.Prefix(),
+		conn: conn}
+}
+
+// open relies on the TLS configuration, which package netquic builds, to have verified a
+// certificate in state.
+func (c *Caller) open(addr string, state *tls.ConnectionState) {
+	if c.addr = addr; state != nil {
+		role, name := netquic.HolderOf(*state)
+		c.certificate = access.Credentials{Certificate: name, Node: role == netquic.RoleNode}
+	}
+	c.LogOut()
+}
+
+// LogOut forgets the token or the shared secret. A certificate remains valid.
+func (c *Caller) LogOut() {
+	c.hasSecret, c.wasAuthenticated = false, false
+	c.useCertificate()
+}
+
+func (c *Caller) useCertificate() {
+	guard, credentials := c.auth.Guard, c.certificate
+	c.hasUnknownCertificate = false
+	if credentials.Certificate != "" && !credentials.Node && guard.Enabled() {
+		if _, isUser := guard.Policy().User(credentials.Certificate); !isUser {
+			c.hasUnknownCertificate, credentials = true, access.Credentials{}
+		}
+	}
+	c.session, _ = guard.Login(c.protocol, c.addr, credentials) // a failed session refuses all
+}
+
+// Expects reports whether credentials mean anything to the front end. If no authentication is
+// configured, only the valid token of a user does. Clients can thus be given their tokens before
+// users are enabled, and their connections keep working afterwards.
+func (c *Caller) Expects(user, secret string) bool {
+	if c.secret != "" || c.auth.Guard.Enabled() {
+		return true
+	}
+	if access.CheckToken(secret) != nil {
+		return false
+	}
+	session, _ := c.auth.Guard.Login(c.protocol, c.addr, credentialsOf(user, secret))
+	return session.Identity().Authenticated
+}
+
+func credentialsOf(user, token string) access.Credentials {
+	if user == DefaultUser {
+		user = ""
+	}
+	return access.Credentials{User: user, Token: token}
+}
+
+// LogIn authenticates the client with a token or the shared secret. user may be empty. A failure is
+// counted and leaves the caller unchanged; the front end must wait for delay before it replies.
+func (c *Caller) LogIn(user, secret string) (delay time.Duration, err error) {
+	c.ensureOpen()
+	guard := c.auth.Guard
+	switch isEnabled := guard.Enabled(); {
+	case secret == "": // the Guard would take it for an anonymous login
+	case !isEnabled && c.secret != "":
+		want, got := sha256.Sum256([]byte(c.secret)), sha256.Sum256([]byte(secret))
+		if subtle.ConstantTimeCompare(want[:], got[:]) == 1 && (user == "" || user == DefaultUser) {
+			c.hasSecret = true
+			return 0, nil
+		}
+	case isEnabled || c.isTrusted() && c.Expects(user, secret):
+		session, err := guard.Login(c.protocol, c.addr, credentialsOf(user, secret))
+		if refusal, ok := errors.AsType[*access.LoginError](err); ok {
+			return refusal.Delay, err
+		}
+		c.session, c.hasUnknownCertificate = session, false
+		return 0, nil
+	}
+	// The user name is not logged, because it could be a misplaced secret.
+	return guard.LoginFailed(c.protocol, c.addr, ""), access.ErrUnauthenticated
+}
+
+// isTrusted reports whether the caller has access while users are disabled.
+func (c *Caller) isTrusted() bool {
+	if c.secret != "" {
+		return c.hasSecret
+	}
+	return !c.auth.RejectAnonymous || c.certificate.Certificate != ""
+}
+
+// ensureOpen identifies the client of a connection, at the first use of its caller.
+func (c *Caller) ensureOpen() {
+	if conn := c.conn; conn != nil {
+		c.conn = nil
+		c.open(conn.RemoteAddr().String(), conn.TLS())
+	}
+}
+
+func (c *Caller) allowUser() error {
+	c.ensureOpen()
+	if !c.isTrusted() && !c.auth.Guard.Enabled() {
+		return access.ErrUnauthenticated
+	}
+	return c.session.AllowUser()
+}
+
+// IsAuthenticated reports whether the connection gets the input limits and timeouts of a known
+// client. A connection keeps them while the node waits for the current users.
+func (c *Caller) IsAuthenticated() bool {
+	if c.hasUnknownCertificate {
+		c.useCertificate() // its user may have been added
+	}
+	if err := c.allowUser(); !errors.Is(err, access.ErrStale) {
+		c.wasAuthenticated = err == nil
+	}
+	return c.wasAuthenticated
+}
+
+// Allow checks the part of a need that does not depend on keys.
+func (c *Caller) Allow(need Need) error {
+	err := c.allowUser()
+	switch {
+	case need == Nothing:
+		return nil
+	case err != nil && c.hasUnknownCertificate:
+		c.hasUnknownCertificate = false
+		c.session, _ = c.auth.Guard.Login(c.protocol, c.addr, c.certificate)
+		return c.Allow(need)
+	case err != nil:
+		return err
+	case need == Admin:
+		return c.session.AllowAdmin()
+	case need == 0:
+		return access.ErrDenied
+	}
+	return nil
+}
+
+// AllowKey checks a need for a key, which is given without the bucket prefix.
+func (c *Caller) AllowKey(need Need, key []byte) error {
+	if rights[need] == 0 {
+		return access.ErrDenied
+	}
+	if err := c.allowUser(); err != nil || !c.auth.Guard.Enabled() {
+		return err
+	}
+	return c.session.Allow(rights[need], c.storedKey(key))
+}
+
+// AllowListing checks that the caller may read all keys that begin with prefix.
+func (c *Caller) AllowListing(prefix []byte) error {
+	if err := c.allowUser(); err != nil {
+		return err
+	}
+	lower := c.storedKey(prefix)
+	return c.session.AllowRange(access.Read, lower, PrefixEnd(lower))
+}
+
+// storedKey returns key with the bucket prefix. The result is valid until the next call.
+func (c *Caller) storedKey(key []byte) []byte {
+	if len(c.prefix) == 0 {
+		return key
+	}
+	stored := append(append(c.key[:0], c.prefix...), key...)
+	if cap(stored) <= tcp.MaxReusedBytes {
+		c.key = stored
+	}
+	return stored
+}
+
+// Name returns the name of the caller's user or certificate, or "".
+func (c *Caller) Name() string { return c.session.Name() }
+
+// Audit logs an administrative command on the front end's bucket.
+func (c *Caller) Audit(command string, result error) {
+	c.session.Audit(command, result, "prefix", string(c.prefix))
+}

@@ -1,0 +1,261 @@
+package storetest
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/lsm"
+	"kvd/lsm/vfs"
+	"kvd/netquic"
+	"kvd/replication"
+	"kvd/replication/access"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+)
+
+// Caller is a row of an authorization matrix. The samples of a matrix use keys that begin with
+// "atomic/a/", and state what they need with one of the words that May lists.
+type Caller struct {
+	Name   string
+	prefix string
+	rights access.Right
+	may    string
+}
+
+// Callers are the rows of every matrix. The caller "revoked" is an administrator who is removed
+// while its connection is open.
+var Callers = []Caller{
+	{Name: "anonymous", may: "nothing"},
+	{Name: "revoked", may: "nothing"},
+	{"stranger", "atomic/b/", access.Read | access.Write, "nothing user"},
+	{"reader", "atomic/a/", access.Read, "nothing user read"},
+	{"writer", "atomic/a/", access.Write, "nothing user write"},
+	{"updater", "atomic/a/", access.Read | access.Write, "nothing user read write both"},
+	{Name: "root", may: "nothing user read write both admin"},
+}
+
+// May reports whether the caller meets a need: nothing, user, read, write, both or admin.
+func (c Caller) May(need string) bool { return strings.Contains(" "+c.may+" ", " "+need+" ") }
+
+// Token returns the token of a user of the tests.
+func Token(name string) string {
+	return fmt.Sprintf("%s%048x", access.TokenPrefix, name)
+}
+
+// Users is a Guard with the users of Callers, and its log.
+type Users struct {
+	*access.Guard
+	t   testing.TB
+	mu  sync.Mutex
+	log bytes.Buffer
+}
+
+// NewUsers returns users that are not enabled yet.
+func NewUsers(t testing.TB) *Users {
+	u := &Users{t: t}
+	u.Guard = access.NewGuard(slog.New(slog.NewTextHandler(u, nil)))
+	for _, c := range Callers[1:] {
+		u.add(c)
+	}
+	return u
+}
+
+func (u *Users) add(c Caller) {
+	user := access.NewUser{Name: c.Name, Admin: c.rights == 0,
+		Token: access.HashToken(Token(c.Name))}
+	if c.rights != 0 {
+		user.Grants = []access.Grant{{Prefix: []byte(c.prefix), Rights: c.rights}}
+	}
+	u.Change(access.Change{Do: access.AddUsers, Users: []access.NewUser{user}})
+}
+
+// Change applies a change of the users.
+func (u *Users) Change(c access.Change) {
+	u.t.Helper()
+	next, err := u.Policy().Apply(c)
+	if err != nil {
+		u.t.Error(err)
+		return
+	}
+	u.SetPolicy(next)
+}
+
+// Enable enables the users and returns u.
+func (u *Users) Enable() *Users {
+	u.Change(access.Change{Do: access.Enable})
+	return u
+}
+
+// Remove removes a user.
+func (u *Users) Remove(name string) { u.Change(access.Change{Do: access.RemoveUser, Name: name}) }
+
+// LogIn makes a connection that of c. It calls send to present a token.
+func (u *Users) LogIn(c Caller, send func(token string)) {
+	switch c.Name {
+	case "anonymous":
+	case "revoked":
+		u.add(c)
+		send(Token(c.Name))
+		u.Remove(c.Name)
+	default:
+		send(Token(c.Name))
+	}
+}
+
+// Auth returns the options of a front end for the users.
+func (u *Users) Auth() frontend.Auth { return frontend.Auth{Guard: u.Guard} }
+
+func (u *Users) Write(p []byte) (int, error) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.log.Write(p)
+}
+
+// TakeLog returns what has been logged since the last call.
+func (u *Users) TakeLog() string {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	defer u.log.Reset()
+	return u.log.String()
+}
+
+// CheckAudit checks that a command has left one audit line if it is administrative, and none
+// otherwise. The lines of unauthenticated callers are rate-limited, so they may be missing.
+func (u *Users) CheckAudit(c Caller, command string, isAdministrative bool) {
+	u.t.Helper()
+	log, result, want := u.TakeLog(), "denied", 0
+	if c.May("admin") {
+		result = "ok"
+	}
+	if isAdministrative {
+		want = 1
+	}
+	n := strings.Count(log, "msg=audit")
+	isNamed := strings.Contains(log, " user="+c.Name+" address=") &&
+		strings.Contains(log, " result="+result)
+	if n > want || c.May("user") && want == 1 && !isNamed || strings.Contains(log, "kvd_0") {
+		u.t.Errorf("%s as %s has logged %q", command, c.Name, log)
+	}
+}
+
+// Certificates returns the TLS configuration of a server, and a function that returns that of a
+// client. The name "n1" is that of a node, and "" is a client without a certificate.
+func (u *Users) Certificates() (server *tls.Config, named func(name string) *tls.Config) {
+	t := u.t
+	dir := t.TempDir()
+	_, createErr := netquic.CreateAuthority(dir)
+	node, err := netquic.LoadCluster(dir, "n1")
+	if err := errors.Join(createErr, err); err != nil {
+		t.Fatal(err)
+	}
+	return node.TLSConfig("test", u.Guard, true), func(name string) *tls.Config {
+		config := &tls.Config{InsecureSkipVerify: true}
+		if name == "" {
+			return config
+		}
+		_ = netquic.IssueClient(dir, name) // it may exist
+		path := filepath.Join(dir, name)
+		cert, err := tls.LoadX509KeyPair(path+".pem", path+".key")
+		if err != nil {
+			t.Fatal(err)
+		}
+		config.Certificates = []tls.Certificate{cert}
+		return config
+	}
+}
+
+// EachStore runs a test with the options for a standalone node and for a cluster of one member.
+func EachStore(t *testing.T, test func(t *testing.T, o frontend.Options)) {
+	for kind, open := range stores {
+		t.Run(kind, func(t *testing.T) { test(t, open(t)) })
+	}
+}
+
+// EachStoreWithFakeTime is like EachStore, but in a synctest bubble, where the delays of failed
+// logins take no time. The test cannot use sockets.
+func EachStoreWithFakeTime(t *testing.T, test func(t *testing.T, o frontend.Options)) {
+	for kind, open := range stores {
+		t.Run(kind, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { test(t, open(t)) })
+		})
+	}
+}
+
+var discard = slog.New(slog.DiscardHandler)
+
+var stores = map[string]func(t testing.TB) frontend.Options{
+	"standalone": func(t testing.TB) frontend.Options {
+		node := Node(t)
+		return frontend.Options{Store: frontend.Alone(node), Node: node, Logger: discard}
+	},
+	"cluster": func(t testing.TB) frontend.Options {
+		return frontend.Options{Store: frontend.InCluster(member(t)), Logger: discard}
+	},
+}
+
+func member(t testing.TB) *replication.Cluster {
+	db, openErr := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
+	place, err := ring.NewPlacement(1, []ring.Member{{ID: "n1", Addr: "127.0.0.1:1"}}, 1)
+	if err := errors.Join(openErr, err); err != nil {
+		t.Fatal(err)
+	}
+	c, err := replication.NewCluster(db, replication.ClusterOptions{Self: "n1", Placement: place,
+		Authority: 1, Buckets: ring.Atomic + "=linearizable", Members: func([]ring.Member) {},
+		Send: func(ring.NodeID, replication.Class, []byte) bool { return false }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	running.Go(func() { _ = c.Run(ctx) })
+	t.Cleanup(func() {
+		cancel()
+		running.Wait()
+		if err := db.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	return c
+}
+
+// Secret is a part of each value that Seed writes, and of a key that no sample names.
+const Secret = "secret"
+
+var seeded = []string{"atomic/a/k", "atomic/b/k", "atomic/a/" + Secret}
+
+// Seed writes the keys that the samples of a matrix use, and returns a function that reports
+// whether they are unchanged. The keys "atomic/a/new" and "atomic/b/new" do not exist.
+func Seed(t testing.TB, s frontend.Store) (isUnchanged func() bool) {
+	t.Helper()
+	keys := [][]byte{[]byte("atomic/a/new"), []byte("atomic/b/new")}
+	_, err := s.Delete(t.Context(), keys[0], client.WriteOptions{})
+	for _, key := range seeded {
+		_, putErr := s.Put(t.Context(), []byte(key), []byte(Secret), client.WriteOptions{})
+		keys, err = append(keys, []byte(key)), errors.Join(err, putErr)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	state := func() (text string) {
+		all, err := s.GetAll(t.Context(), keys, client.ReadOptions{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, v := range all {
+			text += fmt.Sprintln(v.All, v.Version, v.Expires)
+		}
+		return text
+	}
+	before := state()
+	return func() bool { return state() == before }
+}

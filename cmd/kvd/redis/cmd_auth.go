@@ -1,0 +1,64 @@
+package redis
+
+import (
+	"cmp"
+	"errors"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/access"
+)
+
+// Commands that authenticate a client. HELLO and RESET are in cmd_connection.go.
+var authCommands = []command{
+	{name: "auth", arity: -2, flags: unqueued, rule: anyone, do: auth},
+	{name: "acl", arity: -2, rule: anyUser, do: aclCommand},
+}
+
+func auth(s *session, r request) error {
+	var user string
+	switch len(r.args) {
+	case 2:
+	case 3:
+		user = string(r.args[1])
+	default:
+		return errSyntax
+	}
+	secret := string(r.args[len(r.args)-1])
+	if !s.caller.Expects(user, secret) {
+		return replyError("ERR AUTH <password> called without any password configured for the " +
+			"default user. Are you sure your configuration is correct?")
+	}
+	if err := s.logIn(user, secret); err != nil {
+		return err
+	}
+	s.Status("OK")
+	return nil
+}
+
+// logIn authenticates the client. An empty user name means "default", because URLs of the form
+// redis://:password@host produce one.
+func (s *session) logIn(user, secret string) error {
+	if (user == "" || user == frontend.DefaultUser) && !s.caller.Expects(user, secret) {
+		return nil // as in Redis, a user without a password accepts any password
+	}
+	delay, err := s.caller.LogIn(user, secret)
+	if errors.Is(err, access.ErrUnauthenticated) {
+		s.Pause(delay) // AUTH and HELLO never run on an event loop
+		return errWrongPass
+	}
+	return err
+}
+
+func (s *session) userName() string { return cmp.Or(s.caller.Name(), frontend.DefaultUser) }
+
+func aclCommand(s *session, r request) error {
+	switch {
+	case !is(r.args[1], "whoami"):
+		return refuse("ERR unknown subcommand '%.128s': only ACL WHOAMI is supported; manage "+
+			"users with 'kvd user'", r.args[1])
+	case len(r.args) != 2:
+		return wrongNumber("acl|whoami")
+	}
+	s.Text(s.userName())
+	return nil
+}

@@ -1,0 +1,185 @@
+package redis
+
+import (
+	"bytes"
+	"errors"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/access"
+)
+
+// rule states what a caller needs for a command. The zero value denies the command to everyone.
+type rule struct {
+	need frontend.Need
+	// byArgs replaces need if the arguments matter. For a command with keys, first applies to the
+	// first key and rest to the others.
+	byArgs func(args [][]byte) (first, rest frontend.Need)
+	// pattern is set for a command that lists keys. The need then applies to all keys that begin
+	// with the literal prefix of the pattern.
+	pattern func(args [][]byte) ([]byte, error)
+	// ignoresStale admits a command while the node waits for the current users. If MULTI failed
+	// only for that moment, the commands that follow it in a pipeline would run one by one.
+	ignoresStale bool
+}
+
+var (
+	anyone    = rule{need: frontend.Nothing}
+	anyUser   = rule{need: frontend.User}
+	adminOnly = rule{need: frontend.Admin}
+	canRead   = rule{need: frontend.Read}
+	canWrite  = rule{need: frontend.Write}
+	canUpdate = rule{need: frontend.ReadWrite}
+
+	multiRule  = rule{need: frontend.User, ignoresStale: true}
+	setRule    = writeUnless(func(args [][]byte) bool { return testsValue(args[3:]) })
+	delExRule  = writeUnless(func(args [][]byte) bool { return len(args) > 2 })
+	msetExRule = writeUnless(func(args [][]byte) bool {
+		_, last := counted.span(args)
+		return testsValue(args[min(last+1, len(args)):])
+	})
+	renameRule = rule{byArgs: func([][]byte) (from, to frontend.Need) {
+		return frontend.ReadWrite, frontend.Write
+	}}
+	copyRule = rule{byArgs: func(args [][]byte) (from, to frontend.Need) {
+		for _, option := range args[3:] {
+			if is(option, "replace") {
+				return frontend.Read, frontend.Write
+			}
+		}
+		return frontend.Read, frontend.ReadWrite
+	}}
+	scriptRule = rule{byArgs: func(args [][]byte) (need, _ frontend.Need) {
+		if is(args[1], "flush") { // all clients share the script cache
+			return frontend.Admin, frontend.Admin
+		}
+		return frontend.User, frontend.User
+	}}
+
+	dbsizeRule = listing(func([][]byte) ([]byte, error) { return nil, nil })
+	keysRule   = listing(func(args [][]byte) ([]byte, error) { return args[1], nil })
+	scanRule   = listing(func(args [][]byte) ([]byte, error) {
+		o, err := parseScan(args[1], args[2:], false)
+		return o.pattern, err
+	})
+)
+
+func listing(pattern func(args [][]byte) ([]byte, error)) rule {
+	return rule{need: frontend.Read, pattern: pattern}
+}
+
+// writeUnless returns the rule of a write that also needs the right to read if reads returns true.
+func writeUnless(reads func(args [][]byte) bool) rule {
+	return rule{byArgs: func(args [][]byte) (first, rest frontend.Need) {
+		if reads(args) {
+			return frontend.ReadWrite, frontend.ReadWrite
+		}
+		return frontend.Write, frontend.Write
+	}}
+}
+
+// testsValue reports whether the options of SET may test or return the old value. It assumes so for
+// every option except those of the expiry, so that a new option is safe by default.
+func testsValue(options [][]byte) bool {
+	for i := 0; i < len(options); i++ {
+		if unitOf(options[i]).size > 0 {
+			i++
+		} else if !is(options[i], "keepttl") {
+			return true
+		}
+	}
+	return false
+}
+
+func (r *request) needs() (first, rest frontend.Need) {
+	if r.rule.byArgs != nil {
+		return r.rule.byArgs(r.args)
+	}
+	return r.rule.need, r.rule.need
+}
+
+// authorize returns the error reply for a request that the caller may not execute now. It checks
+// all keys, so a command is denied as a whole. Every request passes it before it is executed, and
+// call.key confines a command to the keys that it has checked.
+func (s *session) authorize(r *request) error {
+	need, rest := r.needs()
+	if err := s.caller.Allow(need); err != nil && !(r.rule.ignoresStale && s.IsAuthenticated()) {
+		return denial(err, replyError("NOPERM User "+s.userName()+
+			" has no permissions to run the '"+r.name+"' command"))
+	}
+	if r.rule.pattern != nil {
+		pattern, err := r.rule.pattern(r.args)
+		if err != nil {
+			return nil // the command reports the same error, and lists nothing
+		}
+		return s.authorizeListing(pattern)
+	}
+	first, last := r.keys.span(r.args)
+	for i := first; i <= last; i += r.keys.step {
+		if err := s.caller.AllowKey(need, r.args[i]); err != nil {
+			return denial(err, errNoKeyPermission)
+		}
+		need = rest
+	}
+	return nil
+}
+
+func (s *session) authorizeListing(pattern []byte) error {
+	return denial(s.caller.AllowListing(literal(pattern)), errNoListPermission)
+}
+
+// countAuthorized returns how many of the first requests the caller may execute, and the error
+// reply for the next one.
+func (s *session) countAuthorized(reqs []request) (n int, err error) {
+	for i := range reqs {
+		if err := s.authorize(&reqs[i]); err != nil {
+			return i, err
+		}
+	}
+	return len(reqs), nil
+}
+
+// authorizeTransaction checks a transaction again at EXEC, because the caller or its rights may
+// have changed since the commands were queued.
+func (s *session) authorizeTransaction(m *multi) error {
+	for _, w := range m.watched {
+		if err := s.caller.AllowKey(frontend.Read, w.key[len(s.server.prefix):]); err != nil {
+			return denial(err, errNoKeyPermission)
+		}
+	}
+	n, err := s.countAuthorized(m.reqs)
+	if err != nil {
+		s.audit(&m.reqs[n], err)
+	}
+	return err
+}
+
+// deniedError is the reply to a failed check. It keeps the cause for the audit log.
+type deniedError struct {
+	replyError
+	cause error
+}
+
+func (e deniedError) Unwrap() []error { return []error{e.replyError, e.cause} }
+
+// denial returns the reply for the result of a check. noPermission is the reply to a known user.
+func denial(err error, noPermission replyError) error {
+	switch {
+	case err == nil, errors.Is(err, access.ErrStale):
+		return err
+	case errors.Is(err, access.ErrUnauthenticated):
+		return deniedError{errNoAuth, err}
+	}
+	return deniedError{noPermission, err}
+}
+
+// audit records the result of a request if it is administrative.
+func (s *session) audit(r *request, result error) {
+	if need, _ := r.needs(); need != frontend.Admin {
+		return
+	}
+	name := r.name
+	if r.rule.byArgs != nil { // the subcommand has selected the rule
+		name += " " + string(bytes.ToLower(r.args[1]))
+	}
+	s.caller.Audit(name, result)
+}
