@@ -55,8 +55,9 @@ type ClusterOptions struct {
 	// Node describes the program that embeds the node.
 	Node NodeOptions
 
-	level uint64       // feature level that the data of a converted standalone node needs
-	off   env.Switches // for tests
+	level uint64        // feature level that the data of a converted standalone node needs
+	users ring.UsersRef // the users of that node
+	off   env.Switches  // for tests
 }
 
 // Cluster is one member of a cluster. It combines a [Core], its storage engine and the goroutines
@@ -97,6 +98,7 @@ type Cluster struct {
 	stopped         atomic.Bool  // Run has returned; events are dropped
 	sleeping        wakeTime     // when tickLoop wakes next
 	wake            chan struct{}
+	ended           chan struct{} // closed when stopped is set
 }
 
 // NewCluster returns a member that stores its data in db. The database must belong to this node, or
@@ -149,20 +151,21 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	}
 	seed := new(maphash.Hash).Sum64()
 	c := &Cluster{
-		node: NewNode(db, o.Node), replica: r, options: o,
+		node: newNode(db, o.Node), replica: r, options: o,
 		id: id, born: time.Now(), gone: make(chan error, 1),
 		work: make(chan *Work, workQueue), bulk: make(chan *Work, workQueue),
-		wake: make(chan struct{}, 1),
+		wake: make(chan struct{}, 1), ended: make(chan struct{}),
 	}
 	c.followed.members = place.Members
 	c.core = newCore(Config{Self: o.Self, Placement: place, Cluster: c.id,
 		Known: known, Topology: topology, Disk: disk, DataBytes: c.dataBytes,
 		Incarnation: start.Incarnation, Fresh: start.Fresh, Empty: start.Empty,
 		Behind: start.CatchingUp, Rand: rand.New(rand.NewPCG(seed, seed>>32)),
-		Policy: o.Policy}, r, coreOptions{copied: copied, off: o.off, isConcurrent: true})
+		Policy: o.Policy}, r, coreOptions{copied: copied, off: o.off, isConcurrent: true,
+		guard: c.node.Guard()})
 	c.mu = &c.core.mu
 	c.background = c.newScheduler()
-	c.node.cluster, c.node.health = c.Ring, c.health
+	c.node.cluster, c.node.health, c.node.users = c.Ring, c.health, memberUsers{c}
 	for d := range c.synced {
 		c.synced[d] = newSyncer(c, lsm.Durability(d))
 	}
@@ -235,7 +238,9 @@ func (c *Cluster) Run(ctx context.Context) error {
 
 // failPending fails all requests in flight.
 func (c *Cluster) failPending() {
-	c.stopped.Store(true)
+	if !c.stopped.Swap(true) {
+		close(c.ended)
+	}
 	for _, p := range c.calls.close() {
 		err := wire.ErrDraining
 		mayBeApplied := p.kind == wire.KindWrite || p.kind == wire.KindBatch ||
@@ -294,7 +299,7 @@ func (c *Cluster) instant() Instant {
 func (c *Cluster) tickLoop(ctx context.Context) {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	warned := false
+	warned, isStale := false, false
 	for {
 		select {
 		case <-timer.C:
@@ -317,6 +322,7 @@ func (c *Cluster) tickLoop(ctx context.Context) {
 		warn := c.core.Counts.WrongCluster > 0 && c.core.env.Standings[env.Rejecting] > 0 && !warned
 		c.mu.Unlock()
 		c.updateRejection()
+		isStale = c.logStaleUsers(isStale)
 		for _, o := range changes {
 			c.logLiveness(o)
 		}

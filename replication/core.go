@@ -4,6 +4,7 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"kvd/replication/access"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/linear"
 	"kvd/replication/internal/repair"
@@ -42,6 +43,7 @@ type coreOptions struct {
 	copied bool // see env.Env.Copied
 	off    env.Switches
 	modes  []env.NewMode // take precedence over the built-in modes
+	guard  *access.Guard // receives the users; nil for one of the core's own
 	// isConcurrent gives each shard its own counters. Core.Counts then has those of the control
 	// shard only.
 	isConcurrent bool
@@ -60,6 +62,10 @@ func newCore(cfg Config, r *replica.Replica, o coreOptions) *Core {
 	c.linear = linear.New(e, gate) // recovers the acceptors; the leaders are in the data shards
 	c.topology.Init(e, topology.Hooks{PlacementChanged: c.placementChanged, Serve: c.serveAgain},
 		catchUp, c.linear)
+	if o.guard == nil {
+		o.guard = access.NewGuard(nil)
+	}
+	c.topology.Users.Start(o.guard)
 	c.repair.Init(e, &c.topology.Reports, linearShards{c.linear, c})
 	c.health.isCopy = e.IsRestored()
 
@@ -194,6 +200,7 @@ func (c *Core) linkChanged(from ring.NodeID, up bool) {
 		return
 	}
 	if up {
+		c.topology.Users.LinkUp(from)
 		c.topology.Reports.Send(from)
 		c.env.Clocks.LinkUp(from)
 	} else {

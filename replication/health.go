@@ -132,6 +132,8 @@ func (c *Core) whyNotReady(isReceiving bool) string {
 	switch {
 	case c.env.IsRejected():
 		return "the other members reject this node"
+	case c.topology.Users.Guard().Stale() && c.reachesPeer():
+		return "waiting for the current users"
 	case c.health.wasComplete:
 		return ""
 	case !c.env.Ready:
@@ -144,6 +146,12 @@ func (c *Core) whyNotReady(isReceiving bool) string {
 		return "its new disk has no topology vote yet"
 	}
 	return ""
+}
+
+func (c *Core) reachesPeer() bool {
+	return slices.ContainsFunc(c.env.Place.Members, func(m ring.Member) bool {
+		return m.ID != c.env.Self && c.env.Reachable(m.ID)
+	})
 }
 
 // catchUp measures what this node lacks. canProgress reports whether some of it can be received

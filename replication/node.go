@@ -62,6 +62,7 @@ type Node struct {
 	started        time.Time
 	conversionWake chan struct{} // signals the start or abort of a conversion
 
+	users   usersStore
 	cluster func() wire.Ring  // nil on a standalone node
 	health  func() NodeHealth // likewise
 
@@ -74,8 +75,18 @@ type Node struct {
 	watch         stats.KeyWatch
 }
 
-// NewNode returns a node that serves db. It starts no goroutines.
+// NewNode returns a node that serves db, and loads its users. It starts no goroutines.
 func NewNode(db *lsm.DB, o NodeOptions) *Node {
+	n := newNode(db, o)
+	n.users = standaloneUsers{standalone.OpenUsers(db, n.Guard())}
+	return n
+}
+
+// newNode leaves the guard unchanged, and the users to the caller.
+func newNode(db *lsm.DB, o NodeOptions) *Node {
+	if o.Guard == nil {
+		o.Guard = access.NewGuard(nil)
+	}
 	n := &Node{db: db, options: o, started: time.Now(), conversionWake: make(chan struct{}, 1)}
 	requests := func() RequestTimes {
 		return n.RequestTimes(wire.KindGet, wire.KindPut, wire.KindDelete, wire.KindApply,
@@ -204,6 +215,9 @@ func (n *Node) Settle(tags []byte, arrived []time.Time) (instead []byte) {
 // Call serves any request. All failures, including malformed requests, are encoded in the response,
 // so the error is always nil.
 func (n *Node) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
+	if len(req) > 0 && wire.Kind(req[0]) == wire.KindUsers {
+		return n.serveUsers(ctx, req, dst), nil
+	}
 	if len(req) > 0 && n.cluster == nil {
 		switch wire.Kind(req[0]) {
 		case wire.KindMembers, wire.KindExplain:

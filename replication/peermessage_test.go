@@ -76,7 +76,7 @@ func peerMessages() (all []env.Message) {
 			m.Flags, m.Digest, m.Object = env.FlagFound, 7, object
 		case env.MsgForward:
 			m.Millis, m.Body = 1000, []byte("op")
-		case env.MsgForwarded, env.MsgGossip, env.MsgStale:
+		case env.MsgForwarded, env.MsgGossip, env.MsgStale, env.MsgUsers:
 			m.Body = []byte("body")
 		case env.MsgRegister:
 			ask := register.Message{Kind: register.Prepare, Voter: register.Voter{Node: "a", Disk: 4}}

@@ -121,8 +121,11 @@ func becomeMember(p *standalone.Store, o ClusterOptions) error {
 	if err != nil {
 		return err
 	}
-	return p.FinishConversion(o.Self, o.Placement, func(db *lsm.DB, expiry bool) ([]byte, error) {
-		if expiry {
+	return p.FinishConversion(o.Self, o.Placement, func(db *lsm.DB, expiry bool,
+		users ring.UsersRef) ([]byte, error) {
+		if o.users = users; users.Version > 0 {
+			o.level = ring.Users
+		} else if expiry {
 			o.level = ring.Expiry
 		}
 		o.Buckets = ring.WithAtomic(o.Buckets)

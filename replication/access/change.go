@@ -18,6 +18,9 @@ const (
 	RotateToken  Action = "rotate"  // Name, Token, Overlap
 	Enable       Action = "enable"  // no arguments
 	Disable      Action = "disable" // no arguments
+	// Reset replaces all users with Users, which must include an administrator if the Policy is
+	// enabled. It is the only change that a node accepts if its Policy has been lost.
+	Reset Action = "reset"
 )
 
 // Change is an atomic change of a Policy. It contains hashes of tokens, never tokens.
@@ -64,6 +67,9 @@ func (p *Policy) Apply(c Change) (*Policy, error) {
 	switch c.Do {
 	case AddUsers:
 		err = next.add(p, c.Users)
+	case Reset:
+		next.users = nil
+		err = next.add(nil, c.Users)
 	case Enable, Disable:
 		next.enabled = c.Do == Enable
 	default:
@@ -72,7 +78,7 @@ func (p *Policy) Apply(c Change) (*Policy, error) {
 	if err != nil {
 		return nil, err
 	}
-	if next.enabled == p.Enabled() && slices.Equal(next.users, p.all()) {
+	if c.Do != Reset && next.enabled == p.Enabled() && slices.Equal(next.users, p.all()) {
 		return p, nil
 	}
 	if err := next.index(); err != nil {
@@ -85,16 +91,22 @@ func (p *Policy) Apply(c Change) (*Policy, error) {
 	return next, nil
 }
 
+// Lost returns the Policy to which a node applies a Reset if it knows only the version of the
+// current Policy, and whether that is enabled.
+func Lost(version uint64, enabled bool) *Policy {
+	return &Policy{version: version, enabled: enabled}
+}
+
 // checkFields rejects arguments that the action would ignore.
 func (c *Change) checkFields() error {
 	hasRights, hasToken := len(c.Grants) > 0 || c.Admin, !c.Token.IsZero()
 	switch c.Do {
-	case AddUsers, RemoveUser, GrantRights, RevokeRights, RotateToken, Enable, Disable:
+	case AddUsers, RemoveUser, GrantRights, RevokeRights, RotateToken, Enable, Disable, Reset:
 	default:
 		return refuse("unknown change of users %.40q", c.Do)
 	}
-	needsName := c.Do != AddUsers && c.Do != Enable && c.Do != Disable
-	if len(c.Users) > 0 != (c.Do == AddUsers) || c.Name != "" && !needsName ||
+	needsName := c.Do != AddUsers && c.Do != Enable && c.Do != Disable && c.Do != Reset
+	if c.Do != Reset && len(c.Users) > 0 != (c.Do == AddUsers) || c.Name != "" && !needsName ||
 		hasRights != (c.Do == GrantRights || c.Do == RevokeRights) ||
 		hasToken != (c.Do == RotateToken) || c.Overlap != 0 && !hasToken {
 		return refuse("the change %q lacks an argument, or has one that does not apply", c.Do)

@@ -17,8 +17,10 @@ const (
 	// Members only report it. The topology is never raised to it, so that a downgrade stays
 	// possible.
 	Ingestion = 5
+	// Users is the first level at which the topology has a [UsersRef].
+	Users = 6
 	// Features is the highest level that this version supports.
-	Features = Ingestion
+	Features = Users
 )
 
 // raiseLevel raises the feature level to c.Level. The caller must have checked that all members

@@ -20,6 +20,7 @@ type Topology struct {
 	Paused   bool   // rebalancing is paused
 	Replan   bool   // moves in progress differ from the last plan; plan again when they finish
 	Settings Settings
+	Users    UsersRef
 	Members  []Member
 	Parts    [Partitions]Ownership
 }

@@ -18,6 +18,7 @@ import (
 //	unless line is 0: the line before u64 | its last turn
 //	birth u64 | epoch | level | replicas | buckets field
 //	from level 4 on: n, n × setting in the order of their names: name field | value field
+//	from level 6 on: version of the users | they are enabled u8 | their SHA-256 hash
 //	n, n × member: id field | addr field | client addr field | zone field | weight
 //	    state u8 | disk u64
 //	1024 × partition: since | phase u8 | from | to | left
@@ -73,6 +74,9 @@ func (t *Topology) AppendTo(dst []byte) []byte {
 	dst = fields.AppendField(dst, []byte(t.Buckets))
 	if t.Level >= ClusterSettings {
 		dst = t.Settings.appendTo(dst)
+	}
+	if t.Level >= Users {
+		dst = t.Users.AppendTo(dst)
 	}
 	dst = binary.AppendUvarint(dst, uint64(len(t.Members)))
 	places := make(map[NodeID]uint64, len(t.Members))
@@ -138,6 +142,9 @@ func DecodeTopology(b []byte) (*Topology, error) {
 	t.Replicas, t.Buckets = d.boundedInt(MaxReplicas), string(d.Field())
 	if t.Level >= ClusterSettings {
 		t.Settings = d.settings()
+	}
+	if t.Level >= Users {
+		t.Users.Decode(&d.Decoder)
 	}
 	d.members = make([]Member, 0, min(MaxMembers, len(d.Rest)))
 	for n := d.boundedInt(MaxMembers); n > 0 && d.Reason == ""; n-- {

@@ -34,6 +34,12 @@ type UsersResponse struct {
 	Pending []string `json:"pending,omitempty"`
 }
 
+// NewUsersResponse returns a response with the summary of p.
+func NewUsersResponse(p *access.Policy) UsersResponse {
+	return UsersResponse{Enabled: p.Enabled(), Version: p.Version(), Count: p.Len(),
+		Admins: p.Admins()}
+}
+
 // NeedsAdmin reports whether only an administrator may make the request.
 func (r *UsersRequest) NeedsAdmin() bool { return r.Change != nil || r.List || r.Name != "" }
 

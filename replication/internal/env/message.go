@@ -52,16 +52,20 @@ const (
 	// MsgPulledCold is MsgPulled with a bitmap of the remote objects (package repair). It is
 	// sent only to a node that has reported an object store.
 	MsgPulledCold Kind = 31
+
+	// MsgUsers replicates the user policy (package topology). It is sent only after all members
+	// have reported the feature level ring.Users.
+	MsgUsers Kind = 32
 )
 
 // Kinds is the number of built-in kinds, including the invalid kind 0.
-const Kinds = 32
+const Kinds = 33
 
 var kindNames = [Kinds]string{"invalid", "write", "write-ack", "read", "read-ack",
 	"forward", "forwarded", "gossip", "stale", "summary", "roots", "leaves", "digests", "want",
 	"collect", "collected", "forget", "scan", "page", "scan-digest", "page-digest",
 	"topology", "register", "report", "pull", "pulled", "line", "clock", "cas", "records", "copies",
-	"pulled-cold"}
+	"pulled-cold", "users"}
 
 func (k Kind) String() string {
 	if k < Kinds {
@@ -191,7 +195,7 @@ func (m *Message) AppendTo(dst []byte) []byte {
 		dst = binary.AppendUvarint(dst, m.Millis)
 		dst = fields.AppendField(dst, m.Body)
 	case MsgForwarded, MsgGossip, MsgStale, MsgTopology, MsgRegister, MsgReport,
-		MsgRecovery:
+		MsgRecovery, MsgUsers:
 		dst = fields.AppendField(dst, m.Body)
 	case MsgPaxos, MsgRecords, MsgCopies:
 		dst = m.appendCas(dst)
@@ -321,7 +325,7 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 	case MsgForward:
 		m.Millis, m.Body = d.Uvarint(), d.Field()
 	case MsgForwarded, MsgGossip, MsgStale, MsgTopology, MsgRegister, MsgReport,
-		MsgRecovery:
+		MsgRecovery, MsgUsers:
 		m.Body = d.Field()
 		if (m.Kind == MsgForwarded || m.Kind == MsgRegister) && len(m.Body) == 0 {
 			d.Fail("empty body")

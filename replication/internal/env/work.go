@@ -67,6 +67,8 @@ const (
 	ForRecords
 	ForCopies
 	ForExplain
+	ForUsers       // the policy that the topology names
+	ForStagedUsers // a proposed policy
 )
 
 // PersistTree persists the Merkle tree of a partition after a stream has ended, and again after any

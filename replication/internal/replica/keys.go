@@ -30,6 +30,7 @@ import (
 //	    's'                 which persisted Merkle trees are valid: merklestore.go
 //	    'r'                 the node's record as a topology voter: voter.go
 //	    'v'                 the latest chosen topology: topology.go
+//	    'u' ...             the user policy: users.go
 //	    'g'                 the recovery fence: voter.go
 //	    'd' partition u16   a partition that was deleted, except for hinted keys: drop.go
 //	    'o' partition u16   the Paxos promise of the partition's acceptor: acceptor.go
@@ -117,7 +118,7 @@ func IsMetadata(k, value []byte) bool {
 	isPromise := bytes.HasPrefix(k, promisePrefix) && isOfPartition && len(value) > DiskIDBytes
 	return len(k) == 2 || bytes.Equal(k, IdentityKey) ||
 		bytes.HasPrefix(k, peerIncarnationPrefix) ||
-		isDropped || isPromise
+		isDropped || isPromise || isUsersKey(k)
 }
 
 // DataKey returns the storage key of an object.

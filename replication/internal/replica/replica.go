@@ -94,6 +94,8 @@ func (r *Replica) do(w *Work) (sync bool, err error) {
 		err = r.voter.storeBootstrapValue(w)
 	case WorkPledge:
 		err = r.voter.storeRecoveryFence(w)
+	case WorkStoreUsers:
+		err = storeUsers(r.objects.store, w.Users)
 	case WorkAnswer:
 		return r.acceptor.respond(w)
 	case WorkTakeRecords:
@@ -152,6 +154,10 @@ func (r *Replica) doWithoutSync(w *Work) error {
 		return r.acceptor.repairRecords(w)
 	case WorkDropRecords:
 		return r.acceptor.dropRecords(w)
+	case WorkLoadUsers:
+		return LoadUsers(r.objects.store, w.Users)
+	case WorkPruneUsers:
+		return pruneUsers(r.objects.store, w.Users)
 	case WorkIncarnation:
 		return r.incarnation.confirm(w.Number)
 	case WorkCaughtUp: // the deletion cannot become durable before the data that preceded it

@@ -24,6 +24,7 @@ type TopologyUpdate struct {
 	Generation uint64
 	Epoch      uint64
 	Placement  *ring.Placement
+	Users      uint64 // version of the user policy that the topology names
 
 	ToReserve bool // the engine failed to store it; see reserve.go
 }

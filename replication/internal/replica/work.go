@@ -51,6 +51,9 @@ const (
 	WorkDropRecords                     // delete all Paxos records of a partition
 	WorkComplete                        // let this replica vote from now on
 	WorkIngest                          // merge many pages of streams by ingesting SSTables
+	WorkLoadUsers                       // read a user policy
+	WorkStoreUsers                      // store a user policy
+	WorkPruneUsers                      // delete the user policies that another has replaced
 )
 
 // Work is a storage operation. The core creates it, [Replica.Do] executes it and sets Result, and
@@ -103,6 +106,7 @@ type Work struct {
 	Due     *ExpiryCursor      // empty: expired values; Limit are purged
 	Ballot  *Ballot            // vote, found
 	Known   *register.Value    // found
+	Users   *UsersRecord       // load, store and prune users
 	// Question is the partition leader's request, for WorkAnswer.
 	Question *PaxosRequest
 	// Copies holds the Paxos records for WorkRecords and the kinds after it.

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"kvd/lsm"
+	"kvd/replication/access"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
@@ -22,6 +23,7 @@ import (
 const (
 	plainID   lsm.ApplicationID = 0x6f6c6f732d64766b // "kvd-solo", little endian: plain pairs
 	objectsID lsm.ApplicationID = 0x7379656b2d64766b // "kvd-keys": the object layout
+	guardedID lsm.ApplicationID = 0x687475612d64766b // "kvd-auth": likewise; see Users
 	memberID  lsm.ApplicationID = 0x676e69722d64766b // "kvd-ring"
 )
 
@@ -38,7 +40,7 @@ func FoundAlone(db *lsm.DB) error {
 // CheckRecords returns an error while the internal records of a standalone node are in a backup
 // that is unreachable. Open would treat such records as corrupt.
 func CheckRecords(db *lsm.DB) error {
-	for _, key := range [][]byte{ConversionKey, replica.RoundKey} {
+	for _, key := range [][]byte{ConversionKey, replica.RoundKey, replica.UsersKey} {
 		if _, err := db.Get(key); errors.Is(err, lsm.ErrTierAway) {
 			return err
 		}
@@ -64,16 +66,22 @@ func RecognizeObjects(db *lsm.DB) error {
 		_, err := decodeValues(v, nil)
 		isPair := k[0] == objectPrefix && err == nil
 		isRecord := replica.IsExpiryEntry(k, v) || bytes.Equal(k, replica.RoundKey) ||
+			bytes.Equal(k, replica.UsersKey) && isPolicy(v) ||
 			isGrowing && (replica.IsObject(k, v) || replica.IsMetadata(k, v))
 		if !isPair && !isRecord {
 			break
 		}
-		found = found || isPair || isGrowing
+		found = found || isPair || isGrowing || bytes.Equal(k, replica.UsersKey)
 	}
 	if err := errors.Join(it.Err(), it.Close()); err != nil || ok || !found {
 		return err
 	}
 	return db.SetApplicationID(objectsID | lsm.ApplicationOnly)
+}
+
+func isPolicy(value []byte) bool {
+	_, err := access.DecodePolicy(value)
+	return err == nil
 }
 
 // hasUnconvertedObjects reports whether db contains standalone objects next to cluster records.
@@ -105,7 +113,7 @@ var ErrOtherProgram = errors.New("the data directory belongs to another program"
 func CheckUnowned(db *lsm.DB) error {
 	isMember := false
 	switch db.ApplicationID() &^ lsm.ApplicationOnly {
-	case plainID, objectsID:
+	case plainID, objectsID, guardedID:
 	case memberID:
 		_, err := db.Get(replica.IdentityKey)
 		isMember = err == nil || !IsEmpty(db) // else claimed, but never written
@@ -144,7 +152,7 @@ func ClaimAlone(db *lsm.DB) error {
 // ClaimForCluster marks db as the database of the cluster member self. It returns the node's last
 // incarnation, as replica.ClaimStore does.
 func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
-	isOurs := false
+	isOurs, id := false, memberID
 	switch db.ApplicationID() &^ lsm.ApplicationOnly {
 	case plainID:
 		isOurs = IsEmpty(db)
@@ -152,8 +160,9 @@ func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 		if isOurs, err = replica.HasIndexOnly(replica.EngineStore{DB: db}); err != nil {
 			return 0, err
 		}
+	case guardedID: // joining would discard its users
 	case memberID:
-		isOurs = true
+		isOurs, id = true, db.ApplicationID()
 	case 0:
 		isOurs = HasOnlyClusterRecords(db)
 	default:
@@ -166,7 +175,7 @@ func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	if last, err = replica.ClaimStore(replica.EngineStore{DB: db}, self); err != nil {
 		return 0, err
 	}
-	return last, db.SetApplicationID(memberID)
+	return last, db.SetApplicationID(id)
 }
 
 // hasMemberMetadata reports whether db has all the records that a cluster member writes before any

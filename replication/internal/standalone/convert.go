@@ -338,10 +338,10 @@ func (s *Store) HasCopy(key []byte) bool {
 
 // FinishConversion turns the database into that of the cluster member self, after all data has been
 // copied. bootstrap returns the encoded first value of the topology register; its argument expiry
-// says whether the expiry index has entries. The caller must not write to the database during the
-// call, or use s afterward.
+// says whether the expiry index has entries, and users names the node's users. The caller must not
+// write to the database during the call, or use s afterward.
 func (s *Store) FinishConversion(self ring.NodeID, placement *ring.Placement,
-	bootstrap func(db *lsm.DB, expiry bool) ([]byte, error)) error {
+	bootstrap func(db *lsm.DB, expiry bool, users ring.UsersRef) ([]byte, error)) error {
 	if g := &s.conversion; !s.isCopied() || g.self != self {
 		return fmt.Errorf("the database has not been converted for cluster member %s", self)
 	}
@@ -349,7 +349,12 @@ func (s *Store) FinishConversion(self ring.NodeID, placement *ring.Placement,
 	if err := cmp.Or(s.versions.err, s.recopyVersioned()); err != nil {
 		return err
 	}
-	topology, err := bootstrap(s.db, expiry)
+	policy, err := LoadUsers(s.db)
+	if err != nil {
+		return err
+	}
+	users := replica.NewUsersRecord(policy)
+	topology, err := bootstrap(s.db, expiry, users.Ref)
 	if err != nil {
 		return err
 	}
@@ -364,10 +369,15 @@ func (s *Store) FinishConversion(self ring.NodeID, placement *ring.Placement,
 	b.Put(replica.IdentityKey, []byte(self))
 	b.Put(replica.IncarnationKey, binary.BigEndian.AppendUint32(nil, FirstIncarnation))
 	s.promiseRounds(&b)
+	id := memberID
+	if users.Data != nil {
+		b.Put(users.Key(), users.Data)
+		id |= lsm.ApplicationOnly // versions that ignore the topology would ignore the users too
+	}
 	if err := replica.ApplySynced(store, &b); err != nil {
 		return err
 	}
-	return s.db.SetApplicationID(memberID) // this commits the conversion
+	return s.db.SetApplicationID(id) // this commits the conversion
 }
 
 // DropConverted deletes the standalone objects and records that remain in the database of a
@@ -381,6 +391,7 @@ func DropConverted(ctx context.Context, db *lsm.DB) error {
 	var b lsm.Batch
 	b.DeleteRange(objectKeyPrefix, replica.PrefixEnd(objectKeyPrefix))
 	b.Delete(replica.RoundKey)
+	b.Delete(replica.UsersKey)
 	b.Delete(ConversionKey)
 	if err := db.ApplyContext(ctx, &b, lsm.NoSync); err != nil {
 		return err

@@ -47,7 +47,7 @@ var (
 var objectLayout = layout{true, objectKeyPrefix, []byte{objectPrefix + 1}, blindHead}
 
 func layoutOf(id lsm.ApplicationID) layout {
-	if id&^lsm.ApplicationOnly == objectsID {
+	if id &^= lsm.ApplicationOnly; id == objectsID || id == guardedID {
 		return objectLayout
 	}
 	return layout{}

@@ -57,6 +57,7 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 	for id, r := range tm.reports.of { // the topology may now name a reported disk
 		tm.env.Link(id).Replaced = tm.env.IsReplaced(id, r.disk, r.flags&reportsFresh != 0)
 	}
+	tm.users.topologyChanged()
 	tm.catchUp.Finish()
 	tm.env.AnnounceMembers()
 	tm.env.Do(&replica.Work{Kind: replica.WorkAdopt, For: env.ForTopology,
@@ -92,7 +93,7 @@ func (tm *Manager) tickStore() {
 func (tm *Manager) topologyUpdate() *replica.TopologyUpdate {
 	return &replica.TopologyUpdate{Value: tm.env.Encoded, Version: tm.env.Known.Turn,
 		Generation: tm.env.Generation(), Epoch: tm.env.Place.Epoch, Placement: tm.env.Place,
-		Gained: tm.linear.GainedPartitions()}
+		Users: tm.users.wanted.Version, Gained: tm.linear.GainedPartitions()}
 }
 
 func (tm *Manager) topologyStored(w *replica.Work) {
@@ -104,6 +105,7 @@ func (tm *Manager) topologyStored(w *replica.Work) {
 	case w.Result.Err == nil && (w.Result.Durable || a.ToReserve):
 		tm.env.Stored = max(tm.env.Stored, w.Adopt.Epoch)
 		tm.reports.due, tm.rebalancer.due = true, true
+		tm.users.topologyStored(w.Adopt.Users)
 	}
 }
 

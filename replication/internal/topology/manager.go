@@ -15,6 +15,7 @@ type Manager struct {
 	reports     *Reports
 	catchUp     CatchUp
 	incarnation *Incarnation
+	users       *Users
 	linear      Linear
 	hooks       Hooks
 

@@ -1,8 +1,8 @@
 // Package topology decides which nodes are members of the cluster and which partitions they own.
 // [Manager] runs the consensus on the topology register, applies chosen topologies, serves
 // membership requests and performs forced recoveries. [Rebalancer] advances partition moves from
-// the progress in [Reports]. [Incarnation] drives gossip. The data itself is moved by package
-// repair.
+// the progress in [Reports]. [Incarnation] drives gossip. [Users] replicates the user policy that
+// the topology names. The data itself is moved by package repair.
 package topology
 
 import (
@@ -37,17 +37,19 @@ type Services struct {
 	Rebalancer  Rebalancer
 	Reports     Reports
 	Incarnation Incarnation
+	Users       Users
 }
 
-// Init connects and starts the subsystems.
+// Init connects the subsystems, and starts all except Users.
 func (s *Services) Init(e *env.Env, hooks Hooks, c CatchUp, l Linear) {
 	s.Manager = Manager{env: e, hooks: hooks, catchUp: c, linear: l, rebalancer: &s.Rebalancer,
-		reports: &s.Reports, incarnation: &s.Incarnation,
+		reports: &s.Reports, incarnation: &s.Incarnation, users: &s.Users,
 		nonMembers: make(map[ring.NodeID]time.Duration)}
 	s.Rebalancer = Rebalancer{env: e, reports: &s.Reports, manager: &s.Manager}
 	s.Reports = Reports{env: e, rebalancer: &s.Rebalancer, of: make(map[ring.NodeID]*report)}
 	s.Incarnation = Incarnation{env: e, catchUp: c, querying: !e.Ready,
 		responded: make(map[ring.NodeID]bool)}
+	s.Users = Users{env: e, manager: &s.Manager, unconfirmed: make(map[ring.NodeID]uint64)}
 	s.Manager.initGeneration()
 	s.Manager.startBootstrap()
 }
@@ -60,11 +62,13 @@ func (s *Services) Routes() env.Routes {
 		Messages: env.MessageHandlers{
 			env.MsgGossip: s.Incarnation.gossipMessage, env.MsgReport: s.Reports.message,
 			env.MsgRegister: tm.registerMessage, env.MsgTopology: tm.topologyMessage,
+			env.MsgUsers: s.Users.message,
 		},
 		Work: env.WorkHandlers{
 			env.ForIncarnation: s.Incarnation.incarnationRaised, env.ForVote: tm.voted,
 			env.ForFence: tm.fenceStored, env.ForTopology: tm.topologyStored,
 			env.ForBootstrap: tm.bootstrapValueStored, env.ForBucket: tm.holdingCounted,
+			env.ForUsers: s.Users.workDone, env.ForStagedUsers: s.Users.stageDone,
 		},
 	}
 }
@@ -76,11 +80,12 @@ func (s *Services) Tick() {
 	s.Reports.tick()
 	s.Rebalancer.tick()
 	s.Manager.tickStore()
+	s.Users.tick()
 }
 
 // NextWake returns the latest time at which a subsystem needs a tick.
 func (s *Services) NextWake() time.Duration {
-	return min(s.Incarnation.env.Members.Next(), s.Rebalancer.nextWake())
+	return min(s.Incarnation.env.Members.Next(), s.Rebalancer.nextWake(), s.Users.nextWake())
 }
 
 // MembersRemoved deletes the state of removed members.
@@ -88,5 +93,6 @@ func (s *Services) MembersRemoved(removed []ring.NodeID) {
 	for _, id := range removed {
 		delete(s.Incarnation.responded, id)
 		delete(s.Reports.of, id)
+		delete(s.Users.unconfirmed, id)
 	}
 }

@@ -1,0 +1,83 @@
+package replica
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+
+	"kvd/lsm"
+	"kvd/replication/access"
+	"kvd/replication/ring"
+)
+
+// UsersKey holds the user policy of a standalone node. A member stores each policy under this
+// prefix, followed by its version and hash. Only the topology says which of them is valid.
+var UsersKey = []byte{MetaPrefix, 'u'}
+
+// UsersRecord is the policy that a Work stores or loads.
+type UsersRecord struct {
+	Ref  ring.UsersRef
+	Data []byte // the encoded policy; immutable
+}
+
+// NewUsersRecord encodes p. The record of a policy that has never been changed is zero.
+func NewUsersRecord(p *access.Policy) UsersRecord {
+	if p.Version() == 0 {
+		return UsersRecord{}
+	}
+	data := p.Encode()
+	return UsersRecord{ring.UsersRef{Version: p.Version(), Enabled: p.Enabled(),
+		Hash: sha256.Sum256(data)}, data}
+}
+
+// IsValid reports whether the data has the hash in the reference.
+func (r *UsersRecord) IsValid() bool { return sha256.Sum256(r.Data) == r.Ref.Hash }
+
+// Key returns the key under which a member stores the record.
+func (r *UsersRecord) Key() []byte {
+	key := binary.BigEndian.AppendUint64(bytes.Clone(UsersKey), r.Ref.Version)
+	return append(key, r.Ref.Hash[:]...)
+}
+
+func isUsersKey(k []byte) bool {
+	return bytes.HasPrefix(k, UsersKey) && len(k) == len(UsersKey)+8+sha256.Size
+}
+
+// LoadUsers sets r.Data to the stored policy that r.Ref names, or to nil if there is none.
+func LoadUsers(s Store, r *UsersRecord) (err error) {
+	if r.Data, err = s.Get(nil, r.Key()); err != nil || !r.IsValid() {
+		r.Data = nil
+	}
+	if errors.Is(err, lsm.ErrNotFound) {
+		return nil
+	}
+	return err
+}
+
+// storeUsers stores a policy, unless an intact copy is present. It does not sync.
+func storeUsers(s Store, r *UsersRecord) error {
+	if have, err := s.Get(nil, r.Key()); err == nil && bytes.Equal(have, r.Data) {
+		return nil
+	}
+	return put(s, r.Key(), r.Data)
+}
+
+// pruneUsers deletes the policies that no topology can name any more, once one that names r is
+// durable. Later versions are kept, because a proposal may rely on them.
+func pruneUsers(s Store, r *UsersRecord) error {
+	var b lsm.Batch
+	keep := r.Key()
+	it := s.Iter(UsersKey, binary.BigEndian.AppendUint64(bytes.Clone(UsersKey), r.Ref.Version+1))
+	n := 0
+	for it.Next() {
+		if !bytes.Equal(it.Key(), keep) {
+			b.Delete(it.Key())
+			n++
+		}
+	}
+	if err := it.Close(); err != nil || n == 0 {
+		return err
+	}
+	return s.Apply(&b)
+}

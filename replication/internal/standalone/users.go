@@ -1,0 +1,142 @@
+package standalone
+
+import (
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/access"
+	"kvd/replication/internal/replica"
+)
+
+// Users stores the user policy of a standalone node under replica.UsersKey.
+//
+// While authentication is enabled, the database has the application ID guardedID, which versions
+// without users refuse. The ID is set after an enabled policy is stored, and reset before a
+// disabled one is. A database with that ID therefore never serves anonymous clients, even if its
+// policy has been lost or a salvage has restored an earlier one.
+type Users struct {
+	db    *lsm.DB
+	guard *access.Guard
+
+	mu     sync.Mutex
+	policy *access.Policy
+	err    error // why the stored policy is unknown
+}
+
+// OpenUsers loads the stored policy into guard.
+func OpenUsers(db *lsm.DB, guard *access.Guard) *Users {
+	u := &Users{db: db, guard: guard}
+	u.load()
+	if u.policy.Enabled() {
+		// A crash may have interrupted a change, which then was not acknowledged. If this fails
+		// too, the next change tries again.
+		_ = setGuarded(db, true)
+	}
+	return u
+}
+
+func (u *Users) load() {
+	u.policy, u.err = LoadUsers(u.db)
+	if u.err != nil && isGuarded(u.db) {
+		u.guard.SetStale()
+	} else {
+		u.guard.SetPolicy(u.policy)
+	}
+}
+
+// LoadUsers returns the policy of a standalone node, which is nil if it has never had users.
+func LoadUsers(db *lsm.DB) (p *access.Policy, err error) {
+	if !hasObjects(db) {
+		return nil, nil // any key may be a user's
+	}
+	data, err := db.Get(replica.UsersKey)
+	switch {
+	case err == nil:
+		p, err = access.DecodePolicy(data)
+	case errors.Is(err, lsm.ErrNotFound):
+		err = nil
+	}
+	if err == nil && isGuarded(db) {
+		if p, err = p.Apply(access.Change{Do: access.Enable}); err != nil {
+			err = errors.New("the record is missing or outdated")
+		}
+	}
+	if err != nil { // it is not wrapped, because clients must not take it for their own error
+		return nil, fmt.Errorf("cannot read the stored users: %v; restore a backup, or replace "+
+			"the users with `kvd auth reset`", err)
+	}
+	return p, nil
+}
+
+func isGuarded(db *lsm.DB) bool { return db.ApplicationID()&^lsm.ApplicationOnly == guardedID }
+
+func setGuarded(db *lsm.DB, isGuarded bool) error {
+	if isGuarded {
+		return db.SetApplicationID(guardedID | lsm.ApplicationOnly)
+	}
+	return db.SetApplicationID(objectsID | lsm.ApplicationOnly)
+}
+
+// Policy returns the current policy. It reads the database again if that has failed before.
+func (u *Users) Policy() (*access.Policy, error) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if u.err != nil {
+		u.load()
+	}
+	return u.policy, u.err
+}
+
+// doubt marks the error of a write as in doubt, unless the engine is known to have rejected it.
+func doubt(err error) error {
+	if errors.Is(err, lsm.ErrDiskFull) || errors.Is(err, lsm.ErrReadOnly) ||
+		errors.Is(err, lsm.ErrSuspended) || errors.Is(err, lsm.ErrClosed) {
+		return err
+	}
+	return fmt.Errorf("%w: %v", lsm.ErrInDoubt, err)
+}
+
+// Change applies a change durably and returns the resulting policy. An error matches
+// lsm.ErrInDoubt if the change may have been made.
+func (u *Users) Change(c access.Change) (*access.Policy, error) {
+	if !hasObjects(u.db) {
+		return nil, &access.ChangeError{Reason: "the data directory has the legacy layout, which " +
+			"cannot store users; migrate it with kvd adopt"}
+	}
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if u.err != nil {
+		u.load()
+	}
+	before := u.policy
+	if u.err != nil {
+		if c.Do != access.Reset {
+			return nil, u.err
+		}
+		before = access.Lost(0, isGuarded(u.db))
+	}
+	c.Now = time.Now()
+	p, err := before.Apply(c)
+	if err != nil || p.Version() == 0 {
+		return p, err
+	}
+	// A change without effect is stored too, because an earlier one may have ended in doubt.
+	if !p.Enabled() {
+		if err := setGuarded(u.db, false); err != nil {
+			return nil, err
+		}
+	}
+	if err := u.db.Put(replica.UsersKey, p.Encode(), lsm.Sync); err != nil {
+		return nil, errors.Join(doubt(err), setGuarded(u.db, before.Enabled()))
+	}
+	u.policy, u.err = p, nil
+	u.guard.SetPolicy(p)
+	if err := setGuarded(u.db, p.Enabled()); err != nil {
+		return nil, fmt.Errorf("%w: authentication is enabled, but older versions could still "+
+			"open the data directory; repeat the change: %v", lsm.ErrInDoubt, err)
+	}
+	return p, nil
+}

@@ -1,0 +1,150 @@
+package replication
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/access"
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/standalone"
+	"kvd/replication/wire"
+)
+
+// usersStore holds the user policy of a standalone node or a cluster member.
+type usersStore interface {
+	// policy returns the current policy, or an error if the node does not have it.
+	policy() (*access.Policy, error)
+	// change returns an error that matches wire.ErrInDoubt if the change may have been made.
+	change(ctx context.Context, c access.Change) (wire.UsersResponse, error)
+}
+
+// Guard returns the guard that holds the node's users. See [NodeOptions].
+func (n *Node) Guard() *access.Guard { return n.options.Guard }
+
+// serveUsers serves a KindUsers request. The caller's rights have been checked.
+func (n *Node) serveUsers(ctx context.Context, req, dst []byte) []byte {
+	r, err := wire.DecodeUsersRequest(req)
+	if err != nil {
+		n.malformed.Add(1)
+		return wire.AppendError(dst, err, false)
+	}
+	if n.draining.Load() {
+		n.refused.Add(1)
+		return wire.AppendError(dst, wire.ErrDraining, false)
+	}
+	start := time.Now()
+	var resp wire.UsersResponse
+	switch {
+	case r.Change != nil:
+		resp, err = n.users.change(ctx, *r.Change)
+	case r.NeedsAdmin():
+		resp, err = n.listUsers(&r)
+	default:
+		p := n.Guard().Policy()
+		resp = wire.UsersResponse{Enabled: p.Enabled(), Version: p.Version(),
+			Caller: new(access.FromContext(ctx).Identity())}
+	}
+	n.ops[wire.KindUsers].Record(time.Since(start), err == nil)
+	if err != nil {
+		return wire.AppendUsersError(dst, err, false)
+	}
+	return resp.AppendTo(dst)
+}
+
+// A page of users ends after usersPerPage users or grantsPerPage grants. With the longest prefixes,
+// it takes less than half of a message.
+const (
+	usersPerPage  = 1000
+	grantsPerPage = 4000
+)
+
+func (n *Node) listUsers(r *wire.UsersRequest) (wire.UsersResponse, error) {
+	p, err := n.users.policy()
+	resp := wire.NewUsersResponse(p)
+	if !r.List {
+		if u, ok := p.User(r.Name); ok {
+			resp.Users = []access.User{u}
+		}
+		return resp, err
+	}
+	resp.Users = p.Users(r.After, usersPerPage+1)
+	grants := 0
+	for i, u := range resp.Users {
+		if i == usersPerPage || grants >= grantsPerPage {
+			resp.Users, resp.Next = resp.Users[:i], resp.Users[i-1].Name
+			break
+		}
+		grants += len(u.Grants)
+	}
+	return resp, err
+}
+
+// standaloneUsers is the usersStore of a standalone node.
+type standaloneUsers struct{ users *standalone.Users }
+
+func (s standaloneUsers) policy() (*access.Policy, error) { return s.users.Policy() }
+
+func (s standaloneUsers) change(_ context.Context, c access.Change) (wire.UsersResponse, error) {
+	p, err := s.users.Change(c)
+	if errors.Is(err, lsm.ErrInDoubt) { // the cause must not decide the status
+		err = fmt.Errorf("%w: %v", wire.ErrInDoubt, err)
+	}
+	return wire.NewUsersResponse(p), err
+}
+
+// memberUsers is the usersStore of a cluster member.
+type memberUsers struct{ c *Cluster }
+
+func (m memberUsers) policy() (*access.Policy, error) {
+	m.c.mu.Lock()
+	defer m.c.mu.Unlock()
+	if !m.c.core.topology.Users.IsCurrent() { // clients retry this status on another node
+		return nil, fmt.Errorf("%w: %v", wire.ErrOverloaded, access.ErrStale)
+	}
+	return m.c.node.Guard().Policy(), nil
+}
+
+// change passes a change that is already decoded to the core, because decoding a large one would
+// hold up the control shard.
+func (m memberUsers) change(ctx context.Context, change access.Change) (resp wire.UsersResponse,
+	err error) {
+	c, left := m.c, min(time.Until(wire.DeadlineOf(ctx, wire.DefaultTimeout)), maxRequestTime)
+	if err := c.closed(); err != nil {
+		return resp, err
+	}
+	type outcome struct {
+		resp wire.UsersResponse
+		err  error
+	}
+	done, s := make(chan outcome, 1), c.newStepping()
+	s.put(env.Control, input{task: func() {
+		e := c.core.env
+		c.core.topology.Users.Change(change, e.InnerDeadline(e.Now.Since+left),
+			func(resp wire.UsersResponse, err error) { done <- outcome{resp, err} })
+	}})
+	c.drive(s)
+	select {
+	case o := <-done:
+		return o.resp, o.err
+	case <-c.ended:
+		return resp, fmt.Errorf("%w: the node stopped during the change", wire.ErrInDoubt)
+	case <-ctx.Done():
+		return resp, fmt.Errorf("%w: %v", wire.ErrInDoubt, ctx.Err())
+	}
+}
+
+// logStaleUsers logs when the node starts or stops refusing clients for lack of the current users.
+// It returns the argument for the next call.
+func (c *Cluster) logStaleUsers(wasStale bool) (isStale bool) {
+	switch isStale = c.node.Guard().Stale(); {
+	case isStale && !wasStale:
+		c.options.Logger.Warn("refusing clients until this node has received the current users " +
+			"from another member")
+	case wasStale && !isStale:
+		c.options.Logger.Info("received the current users")
+	}
+	return isStale
+}
