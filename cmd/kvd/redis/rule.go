@@ -63,6 +63,8 @@ var (
 	})
 )
 
+func (r *rule) isDeclared() bool { return r.need != 0 || r.byArgs != nil }
+
 func listing(pattern func(args [][]byte) ([]byte, error)) rule {
 	return rule{need: frontend.Read, pattern: pattern}
 }
@@ -130,7 +132,11 @@ func (s *session) authorizeListing(pattern []byte) error {
 // countAuthorized returns how many of the first requests the caller may execute, and the error
 // reply for the next one.
 func (s *session) countAuthorized(reqs []request) (n int, err error) {
+	isUnrestricted := s.caller.IsUnrestricted()
 	for i := range reqs {
+		if isUnrestricted && reqs[i].rule.isDeclared() {
+			continue
+		}
 		if err := s.authorize(&reqs[i]); err != nil {
 			return i, err
 		}

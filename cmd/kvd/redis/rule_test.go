@@ -67,7 +67,7 @@ func TestEveryCommandHasARuleAndASample(t *testing.T) {
 		}
 	}
 	for name, c := range commands {
-		if c.rule.need == 0 && c.rule.byArgs == nil || !hasSample[name] {
+		if !c.rule.isDeclared() || !hasSample[name] {
 			t.Errorf("%s needs a rule in the command table, and an entry in samples", name)
 		}
 	}
@@ -91,7 +91,7 @@ func dialAs(t *testing.T, d *Server, name string) *terminal {
 }
 
 // connOf returns a connection for a session that the test drives itself.
-func connOf(t *testing.T, d *Server) *tcp.Conn { return &tcp.Conn{Conn: dial(t, d).Conn} }
+func connOf(t testing.TB, d *Server) *tcp.Conn { return &tcp.Conn{Conn: dial(t, d).Conn} }
 
 func isDenial(reply string) bool {
 	return strings.HasPrefix(reply, "-NOPERM ") || strings.HasPrefix(reply, "-NOAUTH ")
@@ -420,5 +420,26 @@ func TestAuthorizationDoesNotAllocate(t *testing.T) {
 		}
 	}); n > 0 {
 		t.Errorf("%v allocations", n)
+	}
+}
+
+// BenchmarkAuthorize measures the check of a pipeline of 16 GET commands.
+func BenchmarkAuthorize(b *testing.B) {
+	for _, name := range []string{"disabled", "root", "reader"} {
+		b.Run(name, func(b *testing.B) {
+			users := storetest.NewUsers(b)
+			d := serve(b, Options{Auth: users.Auth()})
+			s := d.open(connOf(b, d)).(*session)
+			if name != "disabled" {
+				users.Enable()
+				_ = s.logIn(name, storetest.Token(name))
+			}
+			reqs := slices.Repeat([]request{{commands["get"], [][]byte{nil, []byte("a/0123456789")}}}, 16)
+			for b.Loop() {
+				if _, err := s.countAuthorized(reqs); err != nil {
+					b.Fatal(err)
+				}
+			}
+		})
 	}
 }

@@ -187,6 +187,13 @@ func (c *Caller) IsAuthenticated() bool {
 	return c.wasAuthenticated
 }
 
+// IsUnrestricted reports whether the caller meets every need because users are disabled. A pipeline
+// then needs no check for each command.
+func (c *Caller) IsUnrestricted() bool {
+	c.ensureOpen()
+	return c.isTrusted() && !c.auth.Guard.Enabled()
+}
+
 // Allow checks the part of a need that does not depend on keys.
 func (c *Caller) Allow(need Need) error {
 	err := c.allowUser()
@@ -212,8 +219,8 @@ func (c *Caller) AllowKey(need Need, key []byte) error {
 	if rights[need] == 0 {
 		return access.ErrDenied
 	}
-	if err := c.allowUser(); err != nil || !c.auth.Guard.Enabled() {
-		return err
+	if c.ensureOpen(); !c.auth.Guard.Enabled() {
+		return c.allowUser()
 	}
 	return c.session.Allow(rights[need], c.storedKey(key))
 }
