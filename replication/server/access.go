@@ -71,5 +71,8 @@ func (s *settings) newGate(n *servedNode, operatorToken string) *gate.Gate {
 	if s.InsecureAnyClient || netquic.IsLoopback(s.Listen) {
 		g.Unprotected = gate.Everyone
 	}
+	if s.Secure {
+		g.Unprotected = gate.OperatorOnly
+	}
 	return g
 }

@@ -27,7 +27,7 @@ const defaultDrainTimeout = 10 * time.Second
 // with the same name, and errors refer to a field by that flag.
 //
 // The node is standalone unless ID, Join, Cluster or TLSDir is set, or Dir holds the data and the
-// certificates of a cluster member.
+// certificates of a cluster member. With Secure, TLSDir alone does not make it a member.
 type Config struct {
 	// Dir is the data directory (--data). It is created if it does not exist.
 	Dir string
@@ -68,6 +68,11 @@ type Config struct {
 	// Buckets are the bucket rules of a new cluster: NAME=siblings|lww|linearizable,...
 	Buckets string
 
+	// Secure makes the node serve only users, on any address. Until authentication is enabled, it
+	// serves only the holders of a node certificate or of the operator token. A standalone node
+	// gets a CA and a certificate for the name "n1". They are created in TLSDir or in the
+	// subdirectory "tls" of Dir, unless they exist.
+	Secure bool
 	// InsecureAnyClient allows unauthenticated clients if Listen is not a loopback address.
 	InsecureAnyClient bool
 	// DrainTimeout bounds the wait for requests in progress at shutdown. Zero means 10 seconds, and
@@ -121,7 +126,8 @@ type settings struct {
 
 	isImplied bool // TLSDir was found in the data directory, and nothing else asks for a cluster
 
-	initial string // Config.Cluster if Join is set too; Cluster is then empty
+	initial   string // Config.Cluster if Join is set too; Cluster is then empty
+	secureDir string // the certificate directory of a standalone node with Secure; TLSDir is empty
 }
 
 func newSettings(c Config) *settings {
@@ -133,6 +139,7 @@ func newSettings(c Config) *settings {
 		s.isImplied = !s.inCluster()
 		s.TLSDir = own
 	}
+	s.applySecure()
 	if !s.inCluster() {
 		s.Listen = cmp.Or(s.Listen, DefaultListen)
 	}
@@ -153,7 +160,7 @@ func (s *settings) check() error {
 			return err
 		}
 	}
-	if err := cmp.Or(s.checkExtraHosts(), s.checkExposure()); err != nil {
+	if err := cmp.Or(s.checkExtraHosts(), s.checkSecure(), s.checkExposure()); err != nil {
 		return err
 	}
 	if err := s.checkOrigin(); err != nil {
@@ -164,9 +171,10 @@ func (s *settings) check() error {
 
 // checkExposure rejects a standalone node that other machines could use without authentication.
 func (s *settings) checkExposure() error {
-	if !s.inCluster() && !s.InsecureAnyClient && !netquic.IsLoopback(s.Listen) {
+	if !s.inCluster() && !s.Secure && !s.InsecureAnyClient && !netquic.IsLoopback(s.Listen) {
 		return configErrorf("%s can be reached from other machines, and a standalone node does "+
-			"not authenticate clients; listen on 127.0.0.1, or add --insecure-any-client", s.Listen)
+			"not authenticate clients; listen on 127.0.0.1, add --secure for TLS and users, or "+
+			"add --insecure-any-client", s.Listen)
 	}
 	return nil
 }

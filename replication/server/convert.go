@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -8,7 +9,6 @@ import (
 	"os"
 	"time"
 
-	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/ring"
 )
@@ -27,7 +27,7 @@ func (n *servedNode) convertWhileServing(ctx context.Context) {
 	for {
 		err := n.node.Grow(ctx)
 		if err == nil { // create the CA now, so that a failure leaves the node serving
-			_, err = netquic.FoundCluster(n.certificates, string(n.node.GrowsInto()))
+			_, err = n.certify(string(n.node.GrowsInto()))
 		}
 		switch {
 		case err == nil:
@@ -48,8 +48,8 @@ func (n *servedNode) convertWhileServing(ctx context.Context) {
 // becomeMember completes a conversion: it makes the database that of the cluster's first member,
 // and changes s to the settings of that member.
 func (s *settings) becomeMember(alone *servedNode, log *slog.Logger) error {
-	id, tls := alone.node.GrowsInto(), s.ownCertificates()
-	identity, err := netquic.FoundCluster(tls, string(id))
+	id, tls := alone.node.GrowsInto(), cmp.Or(s.secureDir, s.ownCertificates())
+	identity, err := alone.certify(string(id))
 	if err != nil {
 		return err
 	}

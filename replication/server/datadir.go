@@ -82,7 +82,8 @@ func reclaimStandalone(db *lsm.DB) error {
 func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 	o := s.Engine
 	o.Logger = cmp.Or(o.Logger, s.Logger)
-	if s.inCluster() {
+	wasMember := s.inCluster()
+	if wasMember {
 		// Only objects move to the object store. Their stubs and the node's other records stay on
 		// disk, so that the node starts and accepts writes while the store is unreachable.
 		_, o.Tier.Upper = replication.ObjectKeys()
@@ -98,6 +99,12 @@ func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 	if err := s.claimDatabase(db); err != nil {
 		return nil, errors.Join(err, db.Close())
 	}
+	if wasMember && !s.inCluster() && o.Tier.Store != nil { // the tier options were a member's
+		if err := db.Close(); err != nil {
+			return nil, err
+		}
+		return s.openDatabase(ctx)
+	}
 	return db, nil
 }
 
@@ -106,8 +113,8 @@ func (s *settings) claimDatabase(db *lsm.DB) error {
 	if err := replication.CheckRecords(db); err != nil {
 		return err
 	}
-	if s.isImplied && isStandalone(db) {
-		s.TLSDir, s.Listen = "", cmp.Or(s.Listen, DefaultListen)
+	if s.isImplied && (isStandalone(db) || s.isSecureStandalone(db)) {
+		s.becomeStandalone()
 		if err := s.checkExposure(); err != nil { // check took the node for a member
 			return err
 		}

@@ -60,7 +60,7 @@ type Components struct {
 	// Node and Cluster check no permissions, so a hook that serves clients must ask Guard first.
 	Guard *access.Guard
 
-	// The remaining fields are nil for a standalone node.
+	// The remaining fields are nil for a standalone node, except Identity with Config.Secure.
 	Cluster     *replication.Cluster
 	Identity    *netquic.ClusterIdentity
 	PeerMetrics func() netquic.PeerMetrics

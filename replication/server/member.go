@@ -202,8 +202,9 @@ func (c *memberStartup) acquire(ctx context.Context) error {
 }
 
 func (c *memberStartup) open(addr string) (*netquic.Server, error) {
+	// A secure node refuses requests instead of handshakes, so that the operator token works.
 	return netquic.Listen(addr, netquic.Options{Cluster: c.identity, Users: c.s.guard,
-		RequireClientCert: !c.s.InsecureAnyClient && !netquic.IsLoopback(addr)})
+		RequireClientCert: !c.s.Secure && !c.s.InsecureAnyClient && !netquic.IsLoopback(addr)})
 }
 
 // listed returns the node's address according to the member list, the stored topology or the
@@ -333,7 +334,7 @@ func (c *memberStartup) start(o replication.ClusterOptions) (*servedNode, error)
 		h.searchesUntil = time.Now().Add(copySearchTime)
 	}
 	n.removed = make(chan error, 2) // one each for watchMembership and announceAddress
-	n.background = append(n.background, c.watchCertificate,
+	n.background = append(n.background, c.s.certificateWatcher(c.identity),
 		func(ctx context.Context) { c.watchMembership(ctx, n, h.refused) })
 	n.peers, err = n.server.StartPeers(
 		netquic.PeerOptions{Peers: c.others(members), Classify: classify}, h)

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"path/filepath"
 	"sync"
 	"time"
 
@@ -36,9 +35,11 @@ type servedNode struct {
 	converted    chan struct{} // signalled when the data has been copied to partitions
 	certificates string        // absolute path of the future cluster's certificate directory
 
+	certify func(name string) (*netquic.ClusterIdentity, error) // creates that cluster's CA
+
 	// Set only for a cluster member.
 	cluster  *replication.Cluster
-	identity *netquic.ClusterIdentity
+	identity *netquic.ClusterIdentity // also set for a secure standalone node
 	peers    *netquic.Peers
 	joined   *wire.ClusterMembers // the response to the join request; nil if there was none
 	removed  chan error           // receives the reason if the node must stop being a member
@@ -46,18 +47,15 @@ type servedNode struct {
 
 // openStandalone binds the port of a standalone node and creates the node.
 func (s *settings) openStandalone(db *lsm.DB) (*servedNode, error) {
-	identity, err := netquic.EnsureIdentity(s.ownCertificates())
+	n := &servedNode{db: db, converted: make(chan struct{}, 1), log: s.Logger}
+	transport, err := s.standaloneTransport(n)
 	if err != nil {
 		return nil, err
 	}
-	n := &servedNode{db: db, pin: identity.Pin(), converted: make(chan struct{}, 1), log: s.Logger}
-	if n.server, err = netquic.Listen(s.Listen, netquic.Options{Identity: identity}); err != nil {
+	if n.server, err = netquic.Listen(s.Listen, transport); err != nil {
 		return nil, err
 	}
 	o := s.nodeOptions(n)
-	if n.certificates, err = filepath.Abs(s.ownCertificates()); err != nil {
-		return nil, err
-	}
 	o.Certificates = n.certificates
 	n.node = replication.NewNode(db, o)
 	return n, nil

@@ -11,10 +11,13 @@ import (
 // renewalPeriod is the interval at which the certificate files are checked for changes.
 const renewalPeriod = time.Minute
 
-// watchCertificate reloads the node's certificate when its files change. All ports share the
-// identity, so all of them use the new certificate.
-func (c *memberStartup) watchCertificate(ctx context.Context) {
-	r := renewal{id: c.identity, log: c.log, onNewKey: c.s.Hooks.KeyChanged}
+// certificateWatcher returns a task that reloads the node's certificate when its files change. All
+// ports share the identity, so all of them use the new certificate.
+func (s *settings) certificateWatcher(id *netquic.ClusterIdentity) func(ctx context.Context) {
+	return (&renewal{id: id, log: s.Logger, onNewKey: s.Hooks.KeyChanged}).watch
+}
+
+func (r *renewal) watch(ctx context.Context) {
 	tick := time.NewTicker(renewalPeriod)
 	defer tick.Stop()
 	for {

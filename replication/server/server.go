@@ -205,7 +205,7 @@ func (s *Server) Client() *client.ClusterClient { return s.client }
 // conversion to a cluster changes them.
 func (s *Server) dial(addr string) (client.Caller, error) {
 	c := s.current.Load()
-	if c.Cluster == nil {
+	if c.Identity == nil {
 		return netquic.NewClient(addr, netquic.Options{Pin: c.Pin, Token: s.operator})
 	}
 	return netquic.NewClient(addr,

@@ -27,7 +27,7 @@ func (d *Server) usage(r *http.Request) string {
 	if own, ok := r.Context().Value(http.LocalAddrContextKey).(net.Addr); ok {
 		addr = own // the listener's address may be a wildcard
 	}
-	return strings.NewReplacer("CURL", d.curl(addr), "BASE", d.base(r.Host, addr)).Replace(page)
+	return strings.NewReplacer("CURL", d.curl(r, addr), "BASE", base(r, addr)).Replace(page)
 }
 
 // servePage serves the usage text, as HTML for browsers and as plain text otherwise.
@@ -43,11 +43,14 @@ func (h handler) servePage(w http.ResponseWriter, r *http.Request) error {
 }
 
 // curl returns a curl command with the options needed to authenticate.
-func (d *Server) curl(addr net.Addr) string {
+func (d *Server) curl(r *http.Request, addr net.Addr) string {
 	command := "curl"
 	if d.o.TLS != nil {
+		command += " --cacert ca.pem"
+	}
+	if r.TLS != nil && r.TLS.ServerName == "kvd" {
 		_, port, _ := net.SplitHostPort(addr.String())
-		command += " --cacert ca.pem --connect-to kvd:" + port + ":" + addr.String()
+		command += " --connect-to kvd:" + port + ":" + addr.String()
 	}
 	if d.o.Token != "" || d.o.Auth.Guard.Enabled() {
 		return command + ` -H "Authorization: Bearer $TOKEN"`
@@ -60,15 +63,19 @@ func (d *Server) curl(addr net.Addr) string {
 
 var plainHost = regexp.MustCompile(`^[A-Za-z0-9.:\[\]-]+$`)
 
-// base returns the server's base URL. It uses the host that the client sent or, with TLS, the name
-// that all node certificates contain.
-func (d *Server) base(host string, addr net.Addr) string {
-	if d.o.TLS != nil {
+// base returns the server's base URL. It uses the host that the client sent, unless the client has
+// verified the node under the name "kvd", the only one in certificates of older versions.
+func base(r *http.Request, addr net.Addr) string {
+	host := r.Host
+	if r.TLS != nil && r.TLS.ServerName == "kvd" {
 		_, port, _ := net.SplitHostPort(addr.String())
 		return "https://kvd:" + port
 	}
 	if !plainHost.MatchString(host) {
 		host = addr.String()
+	}
+	if r.TLS != nil {
+		return "https://" + host
 	}
 	return "http://" + host
 }

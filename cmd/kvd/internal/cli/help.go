@@ -30,7 +30,7 @@ var ServerFlagGroups = []flagGroup{
 	{"Node", []string{"data", "listen", "admin", "log-level", "drain-timeout"}},
 	{"Cluster", []string{"id", "join", "cluster", "replace", "advertise", "advertise-clients",
 		"zone", "weight", "replicas", "buckets"}},
-	{"Security", []string{"tls", "tls-hosts", "known-nodes",
+	{"Security", []string{"secure", "tls", "tls-hosts", "known-nodes",
 		"insecure-any-client", "insecure-any-admin"}},
 	{"HTTP front end", []string{"http", "http-token"}},
 	{"Redis front end", []string{"redis", "redis-password", "redis-bucket", "redis-flush"}},

@@ -2,6 +2,7 @@ package daemon
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"log/slog"
 	"net"
@@ -56,7 +57,20 @@ func (n *servedNode) store() frontend.Store {
 
 // auth returns how the front end that listens on addr identifies its clients.
 func (n *servedNode) auth(addr string) frontend.Auth {
-	return frontend.Auth{Guard: n.guard, RejectAnonymous: !netquic.IsLoopback(addr)}
+	return frontend.Auth{Guard: n.guard, RejectAnonymous: !netquic.IsLoopback(addr),
+		UsersOnly: n.daemon.s.Secure}
+}
+
+// encrypts reports whether a front end that listens on addr uses TLS.
+func (s *serveSettings) encrypts(addr string) bool {
+	return addr != "off" && (s.Secure || s.isMember && !netquic.IsLoopback(addr))
+}
+
+// frontEndTLS returns the TLS configuration of a front end. Without users, a client needs the
+// shared secret if there is one, and otherwise a certificate. A secure node leaves the refusal to
+// the front end, which can explain it.
+func (n *servedNode) frontEndTLS(protocol, secret string) *tls.Config {
+	return n.identity.TLSConfig(protocol, n.guard, secret == "" && !n.daemon.s.Secure)
 }
 
 func (n *servedNode) startFrontEnds() {

@@ -47,7 +47,7 @@ func (h *httpSettings) addFlags(f *pflag.FlagSet) {
 
 // check reads the token, and rejects an address that other machines could use without
 // authentication.
-func (h *httpSettings) check(inCluster bool) error {
+func (h *httpSettings) check(hasCA bool) error {
 	if h.addr == "off" {
 		return nil
 	}
@@ -59,9 +59,10 @@ func (h *httpSettings) check(inCluster bool) error {
 		return err
 	}
 	h.token = token
-	if h.token == "" && !inCluster && !netquic.IsLoopback(h.addr) {
+	if h.token == "" && !hasCA && !netquic.IsLoopback(h.addr) {
 		return cli.Usagef("--http %s would give other machines unauthenticated access to all "+
-			"data; listen on 127.0.0.1, or require a token with --http-token FILE", h.addr)
+			"data; listen on 127.0.0.1, add --secure for TLS and users, or require a token with "+
+			"--http-token FILE", h.addr)
 	}
 	return nil
 }
@@ -94,7 +95,7 @@ func (s *serveSettings) openHTTP(ctx context.Context, n *servedNode, log *slog.L
 	o := web.Options{Token: s.http.token, Logger: log, Lines: web.Lines{Parse: parseLine,
 		Pair: func(key []byte, v client.Values) any { return formats.MakeValuesJSON(key, v) }}}
 	if encrypted {
-		o.TLS = n.identity.HTTPS(o.Token == "")
+		o.TLS = n.frontEndTLS("http", o.Token)
 	}
 	o.Store, o.Auth = n.store(), n.auth(addr)
 	d := web.New(o)
@@ -119,14 +120,13 @@ func parseLine(line []byte) (client.Pair, error) {
 }
 
 // httpAddress returns the HTTP address of a node that listens on listen, and whether to use TLS
-// with the cluster's certificates. If the node requires client certificates, HTTP is off by
-// default, so that it does not bypass them.
+// with the node's certificate. If the node requires client certificates, HTTP is off by default, so
+// that it does not bypass them.
 func (s *serveSettings) httpAddress(listen string) (addr string, encrypted bool) {
 	switch {
 	case s.http.isSet:
-		addr = s.http.addr
-		return addr, s.isMember && addr != "off" && !netquic.IsLoopback(addr)
-	case s.isMember && s.requiresClientCert():
+		return s.http.addr, s.encrypts(s.http.addr)
+	case s.isMember && !s.Secure && s.requiresClientCert():
 		return "off", false
 	}
 	_, port, _ := net.SplitHostPort(listen)
@@ -134,7 +134,7 @@ func (s *serveSettings) httpAddress(listen string) (addr string, encrypted bool)
 	if n += HTTPPortOffset; n >= 1<<16 {
 		n = 0 // any free port
 	}
-	return net.JoinHostPort("127.0.0.1", strconv.Itoa(n)), false
+	return net.JoinHostPort("127.0.0.1", strconv.Itoa(n)), s.Secure
 }
 
 // httpURL returns the URL of the HTTP front end, or "off".

@@ -22,6 +22,8 @@ func TestHTTPAddress(t *testing.T) {
 	}{
 		"standalone": {serveSettings{Config: server.Config{Listen: cli.DefaultListen}}, 7400,
 			place{DefaultHTTP, false}},
+		"secure member": {serveSettings{Config: server.Config{Listen: ":7400", Secure: true}, isMember: true}, 7400,
+			place{DefaultHTTP, true}},
 		"other port": {serveSettings{Config: server.Config{Listen: "127.0.0.1:7411"}}, 7411,
 			place{"127.0.0.1:7491", false}},
 		"offset out of range": {serveSettings{Config: server.Config{Listen: "127.0.0.1:65500"}}, 65500,

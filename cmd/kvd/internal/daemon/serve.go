@@ -52,6 +52,7 @@ named by --config.`
 
 const serveExample = `  kvd serve --data /var/lib/kvd/data           # a standalone node
   kvd serve --redis 127.0.0.1:6379             # also accept Redis clients
+  kvd serve --secure --listen 0.0.0.0:7400     # serve other machines, with TLS and users
   kvd serve --id n1 --tls tls --data n1        # bootstrap a new cluster
   kvd serve --join 127.0.0.1:7400 --tls tls --data n2    # add a node on the same machine
   kvd serve --join n3.invite                   # join with a file from "kvd node invite"`
@@ -133,7 +134,7 @@ func (s *serveSettings) applyDefaults(isDefault func(name string) bool) {
 	if s.isMember && isDefault("listen") {
 		s.Listen = ""
 	}
-	if s.isMember && isDefault("admin") && s.Cluster == "" {
+	if (s.isMember || s.Secure) && isDefault("admin") && s.Cluster == "" {
 		s.admin = ""
 	}
 	if !s.isMember && s.Listen == "" && s.InsecureAnyClient {
@@ -179,13 +180,16 @@ func (s *serveSettings) check() error {
 // checkExposure rejects front-end addresses that other machines could use without
 // authentication.
 func (s *serveSettings) checkExposure() error {
-	if err := s.http.check(s.isMember); err != nil {
+	if err := s.checkSecure(); err != nil {
 		return err
 	}
-	if err := s.redis.check(s.isMember); err != nil {
+	if err := s.http.check(s.isMember || s.Secure); err != nil {
 		return err
 	}
-	return s.memcached.check(s.isMember)
+	if err := s.redis.check(s.isMember || s.Secure); err != nil {
+		return err
+	}
+	return s.memcached.check(s.isMember || s.Secure)
 }
 
 // logStopped logs a clean shutdown. A log without this line belongs to a node that failed or was
@@ -249,6 +253,9 @@ func (n *servedNode) printReady() error {
 		return env.PrintJSON(cli.ReadyLine{Ready: true, Listen: listen, Admin: admin,
 			HTTP: n.httpURL(), Redis: addrOf(n.redis),
 			Memcached: addrOf(n.memcached), Data: s.Dir, OpenedSeconds: n.openedIn.Seconds()})
+	}
+	if s.Secure {
+		return n.printSecureReady()
 	}
 	addr := ""
 	if listen != cli.DefaultListen {

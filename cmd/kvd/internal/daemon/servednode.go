@@ -108,7 +108,9 @@ func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 		"with fewer nodes than this number keeps fewer copies. With a factor of 3, a cluster "+
 		"that starts with one node keeps one copy of each key until it has three nodes (default 3)")
 	cli.AddTLSFlag(cmd, &s.TLSDir)
-	cli.MarkSettings(f, "weight", "replicas")
+	f.BoolVar(&s.Secure, "secure", false, "use TLS on every port and serve only users; a "+
+		"standalone node creates a CA, unless --tls has one")
+	cli.MarkSettings(f, "weight", "replicas", "secure")
 }
 
 // requiresClientCert reports whether a member requires client certificates.

@@ -43,7 +43,7 @@ func (s *tcpSettings) addFlags(f *pflag.FlagSet, name, store, flushes string) {
 
 // check reads the password, and rejects an address that other machines could use without
 // authentication.
-func (s *tcpSettings) check(inCluster bool) error {
+func (s *tcpSettings) check(hasCA bool) error {
 	if s.addr == "off" {
 		return nil
 	}
@@ -57,9 +57,10 @@ func (s *tcpSettings) check(inCluster bool) error {
 	if err != nil {
 		return err
 	}
-	if s.password = password; password == "" && !inCluster && !netquic.IsLoopback(s.addr) {
+	if s.password = password; password == "" && !hasCA && !netquic.IsLoopback(s.addr) {
 		return cli.Usagef("--%s %s would give other machines unauthenticated access to the data; "+
-			"listen on 127.0.0.1, or require a password with --%[1]s-password FILE", s.name, s.addr)
+			"listen on 127.0.0.1, add --secure for TLS and users, or require a password with "+
+			"--%[1]s-password FILE", s.name, s.addr)
 	}
 	return nil
 }
@@ -73,8 +74,7 @@ type tcpFrontEnd interface {
 	Close() error
 }
 
-// open binds the port of the front end, or returns nil if it is disabled. On a non-loopback
-// address, a cluster member uses TLS with the cluster's certificates.
+// open binds the port of the front end, or returns nil if it is disabled.
 func (s *tcpSettings) open(ctx context.Context, n *servedNode, log *slog.Logger,
 	make func(o frontend.Options) tcpFrontEnd) (tcpFrontEnd, error) {
 	if s.addr == "off" {
@@ -84,8 +84,9 @@ func (s *tcpSettings) open(ctx context.Context, n *servedNode, log *slog.Logger,
 		Auth: n.auth(s.addr), Version: cli.Version(), Logger: log}
 	if n.cluster == nil {
 		o.Node = n.node
-	} else if !netquic.IsLoopback(s.addr) {
-		o.TLS = n.identity.HTTPS(o.Password == "")
+	}
+	if n.daemon.s.encrypts(s.addr) {
+		o.TLS = n.frontEndTLS(s.name, o.Password)
 	}
 	d := make(o)
 	if err := server.RetryInUse(ctx, func() error { return d.Listen(s.addr) }); err != nil {

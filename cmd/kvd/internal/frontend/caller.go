@@ -19,6 +19,8 @@ type Auth struct {
 	// users are disabled. Without it, disabling users would give full access to the connections
 	// that a TLS listener has admitted for their token.
 	RejectAnonymous bool
+	// UsersOnly refuses all clients while users are disabled.
+	UsersOnly bool
 }
 
 // Need is what a caller must have for a command. The zero value denies the command to everyone, so
@@ -153,6 +155,9 @@ func (c *Caller) LogIn(user, secret string) (delay time.Duration, err error) {
 
 // isTrusted reports whether the caller has access while users are disabled.
 func (c *Caller) isTrusted() bool {
+	if c.auth.UsersOnly {
+		return false
+	}
 	if c.secret != "" {
 		return c.hasSecret
 	}

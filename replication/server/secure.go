@@ -1,0 +1,106 @@
+package server
+
+import (
+	"cmp"
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"kvd/lsm"
+	"kvd/netquic"
+	"kvd/replication"
+)
+
+// With Config.Secure, a standalone node has a CA and a node certificate like a member. Certificates
+// then no longer show that a node is a member, and its database decides.
+
+// standaloneName is the name in the certificate of a secure standalone node. The kvd command gives
+// a converted node the same name, so the certificate stays valid.
+const standaloneName = "n1"
+
+// applySecure completes the settings of a secure node that is not asked to be a member.
+func (s *settings) applySecure() {
+	if !s.Secure || s.ID != "" || s.Join != "" || s.Cluster != "" {
+		return
+	}
+	s.TLSDir, s.isImplied = cmp.Or(s.TLSDir, s.ownCertificates()), true
+	_, err := os.Stat(netquic.AuthorityPath(s.TLSDir))
+	if errors.Is(err, fs.ErrNotExist) || !hasDatabase(s.Dir) && !s.hasBootstrapped() {
+		s.becomeStandalone()
+	}
+}
+
+// becomeStandalone makes s the settings of a standalone node, although it has certificates.
+func (s *settings) becomeStandalone() {
+	if s.Secure {
+		s.secureDir = s.TLSDir
+	}
+	s.TLSDir, s.isImplied, s.Listen = "", false, cmp.Or(s.Listen, DefaultListen)
+}
+
+// hasBootstrapped reports whether the CA may belong to a cluster. A node that has lost the data of
+// that cluster must not serve its clients from an empty database.
+func (s *settings) hasBootstrapped() bool {
+	_, err := os.Stat(filepath.Join(s.TLSDir, bootstrapMarker))
+	return !errors.Is(err, fs.ErrNotExist)
+}
+
+// isSecureStandalone reports whether db, which may be empty, is that of a standalone node that runs
+// or has run with Config.Secure.
+func (s *settings) isSecureStandalone(db *lsm.DB) bool {
+	_, err := os.Stat(filepath.Join(s.ownCertificates(), netquic.CertFile))
+	return (s.Secure || err == nil) && !s.hasBootstrapped() && replication.CheckUnowned(db) == nil
+}
+
+// checkSecure rejects settings that contradict Config.Secure.
+func (s *settings) checkSecure() error {
+	if s.Secure && s.InsecureAnyClient {
+		return configErrorf("--secure and --insecure-any-client cannot be combined; omit one")
+	}
+	if s.secureDir == "" || s.hasOwnAuthority() {
+		return nil
+	}
+	asMember := *s
+	asMember.TLSDir = s.secureDir
+	_, err := asMember.isUnused()
+	return err
+}
+
+// hasOwnAuthority reports whether a secure standalone node keeps its CA in the data directory.
+func (s *settings) hasOwnAuthority() bool {
+	return filepath.Clean(s.secureDir) == s.ownCertificates() && !netquic.IsProvided(s.secureDir)
+}
+
+// standaloneTransport returns the options for the port of the standalone node n, and gives n its
+// key and certificates. It creates those that are missing.
+func (s *settings) standaloneTransport(n *servedNode) (o netquic.Options, err error) {
+	// A secure node needs these files too, because they mark the directory as a standalone one.
+	if o.Identity, err = netquic.EnsureIdentity(s.ownCertificates()); err != nil {
+		return o, err
+	}
+	n.pin, n.certify = o.Identity.Pin(), s.certifyStandalone
+	n.certificates, err = filepath.Abs(cmp.Or(s.secureDir, s.ownCertificates()))
+	if err != nil || !s.Secure {
+		return o, err
+	}
+	if n.identity, err = n.certify(standaloneName); err != nil {
+		return o, err
+	}
+	s.coverHosts(n.identity, "")
+	n.pin = n.identity.Pin()
+	n.background = append(n.background, s.certificateWatcher(n.identity))
+	return netquic.Options{Cluster: n.identity, Users: s.guard}, nil
+}
+
+// certifyStandalone returns the node certificate with the given name for a standalone node, and
+// creates the CA if there is none. With a CA in the data directory, the node keeps its key and pin.
+func (s *settings) certifyStandalone(name string) (*netquic.ClusterIdentity, error) {
+	if s.secureDir == "" || s.hasOwnAuthority() {
+		return netquic.FoundCluster(s.ownCertificates(), name)
+	}
+	if _, err := netquic.CreateAuthority(s.secureDir); err != nil && !errors.Is(err, fs.ErrExist) {
+		return nil, err
+	}
+	return netquic.LoadNode(s.secureDir, s.ownCertificates(), name)
+}
