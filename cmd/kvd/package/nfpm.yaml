@@ -12,7 +12,12 @@ depends: [ca-certificates] # for object stores over HTTPS
 contents:
   - {src: "${OUT}/kvd", dst: /usr/bin/kvd, expand: true}
   - {src: "${OUT}/kvd.service", expand: true, dst: /usr/lib/systemd/system/kvd.service}
-  - {src: "${OUT}/kvd.toml", dst: /etc/kvd/kvd.toml, expand: true, type: config|noreplace}
+  # postinstall.sh and "kvd setup" edit /etc/kvd/kvd.toml. dpkg would interrupt upgrades with a
+  # question about an edited conffile, so on Debian postinstall.sh creates it from this template.
+  - {src: "${OUT}/kvd.toml", dst: /usr/share/kvd/kvd.toml, expand: true}
+  - {src: "${OUT}/kvd.toml", dst: /etc/kvd/kvd.toml, expand: true, type: config|noreplace, packager: rpm}
+  - {src: "${OUT}/kvd.toml", dst: /etc/kvd/kvd.toml, expand: true, type: config|noreplace, packager: apk}
+  - {src: "${OUT}/kvd.toml", dst: /etc/kvd/kvd.toml, expand: true, type: config|noreplace, packager: archlinux}
   # The low number lets the administrator's own sysctl files override this one.
   - {src: "${OUT}/sysctl.conf", dst: /usr/lib/sysctl.d/30-kvd.conf, expand: true}
   - {src: "${OUT}/man/*.1.gz", dst: /usr/share/man/man1/, expand: true}

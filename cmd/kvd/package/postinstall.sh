@@ -11,6 +11,29 @@ if ! id kvd >/dev/null 2>&1; then
 fi
 install -d -o kvd -g kvd -m 750 /var/lib/kvd
 
+config=/etc/kvd/kvd.toml template=/usr/share/kvd/kvd.toml
+if [ ! -e $config ] && [ ! -L $config ]; then
+	[ -d /etc/kvd ] || install -d -m 755 /etc/kvd
+	install -m 644 $template $config
+fi
+# Only a new installation restricts backups, because an existing one may write them anywhere. For an
+# upgrade, rpm passes a count above 1, and the others pass the old version as a second argument.
+case "$1:$2" in
+[2-9]: | abort-*) ;;
+*:)
+	if [ "$(cat $config)" = "$(cat $template)" ]; then
+		[ -e /var/lib/kvd/backups ] || install -d -o kvd -g kvd -m 750 /var/lib/kvd/backups
+		cat >>$config <<-END
+
+			# Clients can request backups and checkpoints only to these comma-separated locations
+			# (docs/backup.md). Add object stores in the form s3://BUCKET/PREFIX.
+			backup-allow = "/var/lib/kvd/backups"
+
+		END
+	fi
+	;;
+esac
+
 if [ -d /run/systemd/system ]; then
 	# Apply all sysctl files, so that overrides keep their effect. This may fail in a container.
 	/usr/lib/systemd/systemd-sysctl --prefix=net/core/rmem_max --prefix=net/core/wmem_max || true

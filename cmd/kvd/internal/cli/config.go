@@ -2,6 +2,7 @@ package cli
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"os"
 	"slices"
@@ -60,7 +61,10 @@ func (env *Env) Configure(cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return &UsageError{Err: err}
 	}
-	return env.checkOutput()
+	if err := env.checkOutput(); err != nil {
+		return err
+	}
+	return env.applyConnectionDefaults(cmd, machineDefaults())
 }
 
 // ReadConfig reads the settings of the configuration file, if there is one.
@@ -210,4 +214,14 @@ func editDistance(a, b string) int {
 		}
 	}
 	return row[len(b)]
+}
+
+// InvalidConfig returns the usage error for a configuration file with which a node would not start.
+func InvalidConfig(path string, err error) error {
+	e := &UsageError{Err: fmt.Errorf("a node would not start with %s: %w", path, err),
+		Hint: "each key in the file has the name of a flag; see: kvd serve --help"}
+	if cause, ok := errors.AsType[*UsageError](err); ok && cause.Hint != "" {
+		e.Hint = cause.Hint
+	}
+	return e
 }

@@ -35,6 +35,9 @@ type ClientSettings struct {
 	step       time.Duration // timeout of each request; 0 means Timeout
 	TLS, Name  string        // the certificate directory, and this client's name in it
 	TokenFile  string        // the file with this client's token; it overrides KVD_TOKEN
+
+	IgnoresToken  bool   // TokenFile and KVD_TOKEN do not apply
+	operatorToken string // see Env.UseNode
 }
 
 // AddClientFlags defines the flags that select a node and authenticate it.
@@ -182,11 +185,14 @@ const tokenVariable = "KVD_TOKEN"
 
 // HasToken reports whether the user has specified a token.
 func (s *ClientSettings) HasToken() bool {
-	return s.TokenFile != "" || os.Getenv(tokenVariable) != ""
+	return !s.IgnoresToken && (s.TokenFile != "" || os.Getenv(tokenVariable) != "")
 }
 
 // token returns the client's token, or "" if it has none.
 func (s *ClientSettings) token() (token string, err error) {
+	if !s.HasToken() {
+		return s.operatorToken, nil
+	}
 	source := tokenVariable
 	if s.TokenFile != "" {
 		source = "--token-file"

@@ -31,7 +31,9 @@ type Env struct {
 	// immediately.
 	CleansUp atomic.Bool
 
-	pinWarning sync.Once // see checkClient
+	pinWarning  sync.Once // see checkClient
+	connectHint string    // what to do if the node cannot be reached; see applyConnectionDefaults
+	loginHint   string    // what to do if the client lacks credentials or cannot verify the node
 }
 
 // FlagError wraps a flag parsing error. For commands that take a key, it adds a hint, because a key

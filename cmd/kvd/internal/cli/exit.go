@@ -334,7 +334,9 @@ func listenHint(err error) string {
 
 // hint suggests a fix for err. It returns "" if the error needs none.
 func (env *Env) hint(err error, command string) string {
-	if h := cmp.Or(typedHint(err, command), listenHint(err), env.accessHint(err)); h != "" {
+	h := cmp.Or(env.defaultsHint(err), typedHint(err, command), listenHint(err),
+		env.accessHint(err))
+	if h != "" {
 		return h
 	}
 	unknown, isLookup := errors.AsType[*net.DNSError](err)

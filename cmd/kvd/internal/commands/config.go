@@ -1,24 +1,37 @@
 package commands
 
 import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/daemon"
+	"kvd/cmd/kvd/internal/service"
 )
 
 // configCommand shows the settings that the other commands would use.
 func configCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "config",
-		Short: "Show the value and the source of every setting",
+		Short: "Show the value and the source of every setting, and validate a file",
 		Long: `Config shows the settings that kvd would use in the current environment. It does not
 contact a running node.
 
 A setting is taken from the first of these sources that has it: the command-line flag (--listen),
-the environment variable (KVD_LISTEN), the TOML file named by --config or KVD_CONFIG, the default.`,
+the environment variable (KVD_LISTEN), the TOML file named by --config or KVD_CONFIG, the default.
+
+If the file configures a node, the command also validates it as "kvd serve" would, and exits with
+code 2 if the node would not start. It changes nothing, so the node can be running. A file in
+/etc/kvd is validated with the user and the environment file of the packaged service.`,
 		Example: "  kvd config\n" +
-			"  kvd config --config /etc/kvd/kvd.toml",
+			"  sudo kvd config --config /etc/kvd/kvd.toml",
 		Args: cli.NoArgs,
 	}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return showConfig(env, cmd) }
@@ -85,5 +98,44 @@ func showConfig(env *cli.Env, cmd *cobra.Command) error {
 		}
 		table.Add(row, row.Name, row.Value, row.Origin)
 	}
-	return table.Flush()
+	if profile, err := cli.ProfilePath(); err == nil && rows["addr"].Origin == cli.OriginDefault {
+		if _, err := os.Stat(profile); err == nil {
+			fmt.Fprintf(env.Stderr, "client commands take their defaults from %s\n", profile)
+		}
+	}
+	if err := table.Flush(); err != nil || !daemon.ConfiguresNode(values) {
+		return err
+	}
+	err = checkNodeFile(env, path, values, cli.SettingNames(cmd.Root()))
+	if errors.Is(err, fs.ErrPermission) && os.Geteuid() != 0 {
+		fmt.Fprintf(env.Stderr, "warning: %s was not fully validated: %v; run the command with "+
+			"sudo\n", path, err)
+		return nil
+	}
+	if err != nil {
+		return cli.InvalidConfig(path, err)
+	}
+	return nil
+}
+
+// checkNodeFile validates the values of the configuration file at path. names are all settings.
+func checkNodeFile(env *cli.Env, path string, values map[string]string, names []string) error {
+	if abs, err := filepath.Abs(path); err == nil && filepath.Dir(abs) == service.ConfigDir {
+		if _, err := os.Stat(service.StateDir); err == nil {
+			return daemon.CheckService(values)
+		}
+	}
+	merged := maps.Clone(values)
+	for _, name := range names {
+		if value := os.Getenv(cli.EnvironmentName(name)); value != "" {
+			merged[name] = value
+		}
+	}
+	err := daemon.CheckSettings(merged)
+	if err != nil && daemon.CheckSettings(values) == nil { // the variables may be for a client
+		fmt.Fprintf(env.Stderr, "warning: %s is valid, but a node would not start with the "+
+			"current KVD_ environment variables: %v\n", path, err)
+		return nil
+	}
+	return err
 }

@@ -5,10 +5,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
 
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/service"
 	"kvd/netquic"
 	"kvd/replication"
 )
@@ -29,15 +33,24 @@ there:
 If the node at --addr is a standalone node, run the command on its machine and
 omit --tls. After confirmation, the command makes that node the first member of
 a new cluster and names it n1. If the node listens on a loopback address, other
-machines cannot use the invitation file. See docs/scaling.md.`,
-		Example: "  kvd node invite n4 --tls tls --addr 10.0.0.1:7400",
+machines cannot use the invitation file. See docs/scaling.md. For nodes that are
+installed from a package, see kvd setup.`,
+		Example: "  kvd node invite n4 --host 10.0.0.4 --tls tls --addr 10.0.0.1:7400",
 		Args:    cli.ExactArgs(1, "a name"),
 	}
 	env.AddClientFlags(cmd)
 	var agreed bool
 	cmd.Flags().BoolVar(&agreed, "yes", false,
 		"convert a standalone node to a cluster without asking for confirmation")
+	var hosts []string
+	cmd.Flags().StringSliceVar(&hosts, "host", nil,
+		"host names and IP addresses for the new node's certificate")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		for _, host := range hosts {
+			if err := netquic.CheckHost(host); err != nil {
+				return &cli.UsageError{Err: err}
+			}
+		}
 		if env.Client.TLS == "" {
 			if args[0] == cli.FirstNode {
 				return cli.Usagef(
@@ -55,7 +68,7 @@ machines cannot use the invitation file. See docs/scaling.md.`,
 		if err := checkTLS(env.Client.TLS); err != nil {
 			return err
 		}
-		return invite(cmd.Context(), env, args[0])
+		return invite(cmd.Context(), env, args[0], hosts)
 	}
 	return cmd
 }
@@ -67,8 +80,43 @@ type invitationJSON struct {
 	Addrs []string `json:"addrs"`
 }
 
-func invite(ctx context.Context, env *cli.Env, name string) error {
-	_, err := netquic.LoadCluster(env.Client.TLS, name) // it makes the certificate
+// belongsToService reports whether dir is a directory of the packaged service.
+func belongsToService(dir string) bool {
+	abs, err := filepath.Abs(dir)
+	return err == nil && strings.HasPrefix(abs, service.StateDir+"/")
+}
+
+// writeInvitation is like netquic.WriteInvitationFor. For the packaged service, the service user
+// issues the certificate, and the invitation belongs to the user who ran sudo.
+func writeInvitation(file, dir, name string, addrs, hosts []string) error {
+	if !belongsToService(dir) {
+		return netquic.WriteInvitationFor(file, dir, name, addrs, hosts)
+	}
+	err := service.AsOwner(service.StateDir, func() error {
+		draft := filepath.Join(dir, name+".draft")
+		defer os.Remove(draft)
+		return netquic.WriteInvitationFor(draft, dir, name, addrs, hosts)
+	})
+	if err == nil {
+		err = netquic.WriteInvitation(file, dir, name, addrs)
+	}
+	if err != nil {
+		return err
+	}
+	uid, gid := service.Invoker()
+	return os.Lchown(file, uid, gid)
+}
+
+func invite(ctx context.Context, env *cli.Env, name string, hosts []string) (err error) {
+	issue := func() error { // the command may need the certificate to connect
+		_, err := netquic.LoadCluster(env.Client.TLS, name)
+		return err
+	}
+	if belongsToService(env.Client.TLS) {
+		err = service.AsOwner(service.StateDir, issue)
+	} else {
+		err = issue()
+	}
 	if bad, ok := errors.AsType[*netquic.NameError](err); ok {
 		return &cli.UsageError{Err: bad}
 	}
@@ -90,7 +138,7 @@ func invite(ctx context.Context, env *cli.Env, name string) error {
 		return err
 	}
 	file := name + ".invite"
-	if err := netquic.WriteInvitation(file, env.Client.TLS, name, addrs); err != nil {
+	if err := writeInvitation(file, env.Client.TLS, name, addrs, hosts); err != nil {
 		return err
 	}
 	if env.Output == cli.OutputJSON {

@@ -12,6 +12,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/daemon"
 	"kvd/cmd/kvd/internal/demo"
+	"kvd/cmd/kvd/internal/setup"
 )
 
 // Run executes one command line and returns its exit code.
@@ -68,7 +69,7 @@ func RootCommand(env *cli.Env) *cobra.Command {
 	shared.StringVar(&env.ConfigFile, "config", "", "TOML file to read settings from")
 	env.AddOutputFlag(root)
 
-	cli.AddCommandGroup(root, "Server", daemon.Command(env), demo.Command(env))
+	cli.AddCommandGroup(root, "Server", daemon.Command(env), setup.Command(env), demo.Command(env))
 	cli.AddCommandGroup(root, "Data", putCommand(env), getCommand(env), delCommand(env),
 		incrCommand(env),
 		expireCommand(env), scanCommand(env), bulk.ImportCommand(env), bulk.ExportCommand(env))

@@ -39,7 +39,7 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings) (err error) {
 	d := &nodeDaemon{env: env, s: &s, log: log}
 	d.admin = newAdmin(&d.monitor, log)
 	d.admin.isOpenToNetwork = s.anyAdmin
-	defer func() { err = logStopped(errors.Join(err, d.admin.close()), log) }()
+	defer func() { err = logStopped(errors.Join(err, d.admin.close(), withdraw()), log) }()
 	if s.admin != "" { // first, so that liveness probes succeed during a long recovery
 		if err := d.admin.listen(ctx, s.admin); err != nil {
 			return err

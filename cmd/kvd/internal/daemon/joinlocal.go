@@ -17,16 +17,18 @@ import (
 	"kvd/replication/server"
 )
 
+// joinsLocally reports whether --join lists only loopback addresses.
+func (s *serveSettings) joinsLocally() bool {
+	return !slices.ContainsFunc((&cli.ClientSettings{Addr: s.Join}).Addrs(),
+		func(addr string) bool {
+			return cli.CheckAddress("addr", addr) != nil || !netquic.IsLoopback(addr)
+		})
+}
+
 // convertLocalSeed handles --join without --tls. If the seed is a standalone node on this machine,
 // it converts that node to a cluster and takes the new node's certificates from its directory.
 func convertLocalSeed(ctx context.Context, env *cli.Env, s *serveSettings) error {
-	addrs := (&cli.ClientSettings{Addr: s.Join}).Addrs()
-	if slices.ContainsFunc(addrs, func(addr string) bool {
-		return cli.CheckAddress("addr", addr) != nil || !netquic.IsLoopback(addr)
-	}) {
-		return nil // the caller reports that --tls is missing
-	}
-	if err := checkJoiner(s.Dir); err != nil {
+	if err := CheckJoiner(s.Dir); err != nil {
 		return err
 	}
 	env.Client.Addr, env.Client.Timeout = s.Join, 3*time.Second
@@ -41,11 +43,11 @@ func convertLocalSeed(ctx context.Context, env *cli.Env, s *serveSettings) error
 			Hint: "set --tls to the cluster's certificate directory; for a converted standalone " +
 				"node, that is tls in its data directory"}
 	}
-	return s.takeCertificates(tls, addrs)
+	return s.takeCertificates(tls, env.Client.Addrs())
 }
 
-// checkJoiner rejects a data directory that holds the pairs of a standalone node.
-func checkJoiner(data string) error {
+// CheckJoiner rejects a data directory that holds the pairs of a standalone node.
+func CheckJoiner(data string) error {
 	if err := server.CheckDataDir(data); err != nil {
 		return err
 	}

@@ -1,11 +1,9 @@
 package daemon
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
-	"net/netip"
 	"strings"
 	"time"
 
@@ -59,6 +57,12 @@ const serveExample = `  kvd serve --data /var/lib/kvd/data           # a standal
 
 // Command returns the command "kvd serve".
 func Command(env *cli.Env) *cobra.Command {
+	cmd, _ := newCommand(env)
+	return cmd
+}
+
+// newCommand returns the command "kvd serve" and the settings that its flags set.
+func newCommand(env *cli.Env) (*cobra.Command, *serveSettings) {
 	s := serveSettings{memtable: 64 << 20, cache: 64 << 20, client: &env.Client}
 	cmd := &cobra.Command{
 		Use:     "serve",
@@ -110,22 +114,32 @@ func Command(env *cli.Env) *cobra.Command {
 		"scrub-period", "log-level", "insecure-any-client", "insecure-any-admin")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		s.applyDefaults(func(name string) bool { return env.Origins[name] == cli.OriginDefault })
-		// A node that joins a local standalone node gets its certificates from the conversion.
-		nodeErr := s.Check()
-		if nodeErr != nil && !errors.Is(nodeErr, server.ErrNoTLS) {
-			return nodeErr
+		needsTLS, err := s.checkAll()
+		if err == nil && needsTLS {
+			err = convertLocalSeed(cmd.Context(), env, &s)
 		}
-		if err := s.check(); err != nil {
+		if err != nil {
 			return err
-		}
-		if nodeErr != nil {
-			if err := convertLocalSeed(cmd.Context(), env, &s); err != nil || s.TLSDir == "" {
-				return cmp.Or(err, nodeErr)
-			}
 		}
 		return serve(cmd.Context(), env, s)
 	}
-	return cmd
+	return cmd, &s
+}
+
+// checkAll validates the settings and changes nothing. needsTLS reports that the node has no
+// certificates and joins a node on this machine, which can provide them.
+func (s *serveSettings) checkAll() (needsTLS bool, err error) {
+	nodeErr := s.Check()
+	if nodeErr != nil && !errors.Is(nodeErr, server.ErrNoTLS) {
+		return false, nodeErr
+	}
+	if err := s.check(); err != nil {
+		return false, err
+	}
+	if nodeErr != nil && !s.joinsLocally() {
+		return false, nodeErr
+	}
+	return nodeErr != nil, nil
 }
 
 // applyDefaults clears the default addresses of a cluster member, which depend on its cluster.
@@ -232,11 +246,18 @@ func scrubOption(period time.Duration) time.Duration {
 	return period
 }
 
+func parseLevel(level string) (l slog.Level, err error) {
+	if l.UnmarshalText([]byte(level)) != nil {
+		return l, cli.Usagef("log-level %q: must be debug, info, warn or error", level)
+	}
+	return l, nil
+}
+
 // newLogger logs as text to a terminal and as JSON elsewhere, one object per line.
 func newLogger(env *cli.Env, level string) (*slog.Logger, error) {
-	var l slog.Level
-	if err := l.UnmarshalText([]byte(level)); err != nil {
-		return nil, cli.Usagef("log-level %q: must be debug, info, warn or error", level)
+	l, err := parseLevel(level)
+	if err != nil {
+		return nil, err
 	}
 	o := &slog.HandlerOptions{Level: l}
 	if cli.IsTerminal(env.Stderr) {
@@ -267,6 +288,9 @@ func (n *servedNode) printReady() error {
 			addr += " --cert NAME"
 		}
 	}
+	if isService() {
+		addr = "" // see publish
+	}
 	byHTTP := ""
 	if url := n.httpURL(); strings.HasPrefix(url, "http:") {
 		byHTTP = "  curl " + url + "/\n"
@@ -291,8 +315,5 @@ Try these commands in another terminal:
 // pageURL returns the URL of the web page for a browser on this machine. admin is the address of a
 // bound listener.
 func pageURL(admin string) string {
-	if at, err := netip.ParseAddrPort(admin); err == nil && at.Addr().IsUnspecified() {
-		return fmt.Sprintf("http://127.0.0.1:%d", at.Port())
-	}
-	return "http://" + admin
+	return "http://" + localAddress(admin)
 }

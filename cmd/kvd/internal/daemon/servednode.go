@@ -56,6 +56,7 @@ func (n *servedNode) start() {
 	d, s, listen := n.daemon, n.daemon.s, n.addr
 	n.startFrontEnds()
 	n.setPhase(status.Serving)
+	n.publish()
 	defer notifyReady(d.log)
 	if n.isConverted {
 		d.log.Info("converted to the first member of a cluster", "id", s.ID, "listen", listen,

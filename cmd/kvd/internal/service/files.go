@@ -1,0 +1,117 @@
+package service
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"reflect"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/BurntSushi/toml"
+)
+
+// ReplaceFile atomically and durably replaces the contents of path. An owner of -1 means the owner
+// of the process.
+func ReplaceFile(path string, b []byte, perm fs.FileMode, uid, gid int) error {
+	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".tmp*")
+	if err != nil {
+		return fmt.Errorf("write %s: %w", path, err)
+	}
+	defer os.Remove(f.Name()) // fails once renamed
+	_, err = f.Write(b)
+	if err = errors.Join(err, f.Chown(uid, gid), f.Chmod(perm), f.Sync(), f.Close()); err != nil {
+		return fmt.Errorf("write %s: %w", path, err)
+	}
+	if err := os.Rename(f.Name(), path); err != nil {
+		return err
+	}
+	dir, err := os.Open(filepath.Dir(path))
+	if err != nil {
+		return err
+	}
+	return errors.Join(dir.Sync(), dir.Close())
+}
+
+// UpdateConfig sets keys in the configuration file at path. It keeps the comments, the other keys,
+// the owner and the mode of the file.
+func UpdateConfig(path string, settings map[string]string) error {
+	path, err := filepath.EvalSymlinks(path)
+	if err != nil {
+		return err
+	}
+	info, statErr := os.Stat(path)
+	old, err := os.ReadFile(path)
+	if err = errors.Join(statErr, err); err != nil {
+		return err
+	}
+	text, err := WithSettings(string(old), settings)
+	if err != nil {
+		return fmt.Errorf("%s: %w", path, err)
+	}
+	owner := info.Sys().(*syscall.Stat_t)
+	return ReplaceFile(path, []byte(text), info.Mode().Perm(), int(owner.Uid), int(owner.Gid))
+}
+
+// WithSettings returns the TOML text with the given keys set. It edits lines, in order to keep the
+// comments, and then verifies with the parser that only those keys have changed.
+func WithSettings(text string, settings map[string]string) (string, error) {
+	want, got := map[string]any{}, map[string]any{}
+	if _, err := toml.Decode(text, &want); err != nil {
+		return "", err
+	}
+	keys := slices.Sorted(maps.Keys(settings))
+	for _, key := range keys {
+		line, err := toml.Marshal(map[string]string{key: settings[key]})
+		if err != nil {
+			return "", err
+		}
+		old := regexp.MustCompile(`(?m)^[ \t]*["']?` + regexp.QuoteMeta(key) + `["']?[ \t]*=.*\n?`)
+		switch {
+		case want[key] == settings[key]:
+		case old.MatchString(text):
+			text = old.ReplaceAllLiteralString(text, string(line))
+		case text == "" || strings.HasSuffix(text, "\n"):
+			text += string(line)
+		default:
+			text += "\n" + string(line)
+		}
+		want[key] = settings[key]
+	}
+	if _, err := toml.Decode(text, &got); err != nil || !reflect.DeepEqual(got, want) {
+		return "", fmt.Errorf("cannot set %s automatically; write each setting on a single line",
+			strings.Join(keys, ", "))
+	}
+	return text, nil
+}
+
+// ReadEnvironment returns the variables in a file with one NAME=value per line. A file that does
+// not exist has none.
+func ReadEnvironment(path string) (map[string]string, error) {
+	b, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	return parseEnvironment(string(b)), err
+}
+
+func parseEnvironment(text string) map[string]string {
+	variables := map[string]string{}
+	for line := range strings.Lines(text) {
+		name, value, ok := strings.Cut(line, "=")
+		name, value = strings.TrimSpace(name), strings.TrimSpace(value)
+		if !ok || name == "" || name[0] == '#' || name[0] == ';' {
+			continue
+		}
+		if n := len(value); n >= 2 && value[0] == value[n-1] && strings.Contains(`"'`, value[:1]) {
+			value = value[1 : n-1]
+		}
+		variables[name] = value
+	}
+	return variables
+}

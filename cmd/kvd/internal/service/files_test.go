@@ -1,0 +1,67 @@
+package service
+
+import (
+	"maps"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/BurntSushi/toml"
+)
+
+func TestWithSettingsChangesOnlyTheGivenKeys(t *testing.T) {
+	for text, want := range map[string]string{
+		"":                                 `id = "n2"` + "\n",
+		"# id = \"n1\"\ncache = 1":         "# id = \"n1\"\ncache = 1\nid = \"n2\"\n",
+		" 'id'='n1'\n# kept\nidle = 'x'\n": "id = \"n2\"\n# kept\nidle = 'x'\n",
+		"id = 'n2' # kept\n":               "id = 'n2' # kept\n",
+		"id = '''\nn1'''\n":                "",
+		"zone = '''\nid = 1\n'''\n":        "",
+		"id =":                             "",
+	} {
+		got, err := WithSettings(text, map[string]string{"id": "n2"})
+		if got != want || (err != nil) != (want == "") {
+			t.Errorf("%q: got %q, %v; want %q", text, got, err, want)
+		}
+	}
+}
+
+func TestUpdateConfigKeepsLinkAndMode(t *testing.T) {
+	dir := t.TempDir()
+	file, link := filepath.Join(dir, "file"), filepath.Join(dir, "link")
+	if err := ReplaceFile(file, nil, 0o640, -1, -1); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.Symlink(file, link); err != nil {
+		t.Fatal(err)
+	}
+	if err := UpdateConfig(link, map[string]string{"id": "n2"}); err != nil {
+		t.Fatal(err)
+	}
+	if info, err := os.Stat(file); err != nil || info.Mode() != 0o640 || info.Size() == 0 {
+		t.Fatal(info, err)
+	}
+}
+
+func TestParseEnvironment(t *testing.T) {
+	got := parseEnvironment("# A=1\n;B=2\nC=\"x y\"\n D = 'z' \nE=a=b\nF=\nG\nH=\"\n")
+	want := map[string]string{"C": "x y", "D": "z", "E": "a=b", "F": "", "H": `"`}
+	if !maps.Equal(got, want) {
+		t.Fatal(got)
+	}
+}
+
+func FuzzServiceFiles(f *testing.F) {
+	f.Add("# a\nid = 'n1'\nA=\"b\"\n")
+	f.Fuzz(func(t *testing.T, text string) {
+		parseEnvironment(text)
+		edited, err := WithSettings(text, map[string]string{"id": "n2"})
+		if err != nil {
+			return
+		}
+		var values map[string]any
+		if _, err := toml.Decode(edited, &values); err != nil || values["id"] != "n2" {
+			t.Fatalf("%q: %v", edited, err)
+		}
+	})
+}

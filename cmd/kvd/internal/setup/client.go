@@ -1,0 +1,121 @@
+package setup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/service"
+	"kvd/replication/client"
+)
+
+// installedJSON is the JSON output of "kvd setup client".
+type installedJSON struct {
+	File  string   `json:"file"`
+	Name  string   `json:"name"`
+	Addrs []string `json:"addrs"`
+}
+
+// installClient makes the cluster in a credentials file the default of the current user.
+func installClient(ctx context.Context, env *cli.Env, arg string, timeout time.Duration) error {
+	profile, err := cli.ProfilePath()
+	if err != nil {
+		return err
+	}
+	staging, err := os.MkdirTemp("", "kvd-setup")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(staging)
+	file, err := inputFile(env, arg, staging)
+	if err != nil {
+		return err
+	}
+	c, err := readCredentials(file)
+	if err == nil {
+		err = c.unpack(staging)
+	}
+	if err != nil {
+		return refusef("create credentials with: sudo kvd setup invite --client NAME", "%w", err)
+	}
+	dir := filepath.Join(filepath.Dir(profile), "tls")
+	if entries, _ := os.ReadDir(dir); len(entries) > 0 && !sameAuthority(staging, dir) {
+		return refusef("to replace them, move that directory away and run the command again",
+			"%s has the credentials of another cluster", dir)
+	}
+	cluster := newClientEnv(env, timeout)
+	cluster.Client.Addr = strings.Join(c.Addrs, ",")
+	cluster.Client.TLS, cluster.Client.Name = staging, c.Name
+	addrs, err := discover(ctx, cluster)
+	if err != nil {
+		return err
+	}
+	if err := c.unpack(dir); err != nil {
+		return err
+	}
+	settings := map[string]string{"addr": strings.Join(addrs, ","), "tls": dir, "cert": c.Name}
+	err = service.UpdateConfig(profile, settings)
+	if errors.Is(err, fs.ErrNotExist) {
+		text, _ := service.WithSettings(profileHeader, settings) // the header is valid
+		err = service.ReplaceFile(profile, []byte(text), 0o600, -1, -1)
+	}
+	if err != nil {
+		return err
+	}
+	if uid, _ := service.Invoker(); uid > 0 {
+		fmt.Fprintln(env.Stderr, "warning: the credentials are installed for root; to install "+
+			"them for yourself, run the command without sudo")
+	}
+	return report(env, installedJSON{profile, c.Name, addrs}, fmt.Sprintf(
+		"kvd commands now connect to %s as %s; see %s\n", settings["addr"], c.Name, profile))
+}
+
+const profileHeader = "# The cluster that kvd commands use unless --addr, --tls or --pin is set.\n"
+
+// discover returns the addresses of all members, and warns about those that do not respond.
+func discover(ctx context.Context, cluster *cli.Env) (addrs []string, err error) {
+	r, err := fetchRing(ctx, cluster)
+	if errors.Is(err, client.ErrUnauthenticated) {
+		return nil, &failure{err.Error() + "; nothing was changed", "the cluster has no such " +
+			"user; on a node, run: sudo kvd user add " + cluster.Client.Name + " --cert-only"}
+	}
+	if err != nil {
+		return nil, unreachable(err, cluster.Client.Addr)
+	}
+	for _, x := range r.Members {
+		if x.State != "lost" && x.Addr != "" {
+			addrs = append(addrs, x.Addr)
+		}
+	}
+	errs := make([]error, len(addrs))
+	var probes sync.WaitGroup
+	for i, addr := range addrs {
+		probes.Go(func() {
+			conn, err := cluster.DialOne(ctx, addr)
+			if errs[i] = err; err == nil {
+				_ = conn.Close()
+			}
+		})
+	}
+	probes.Wait()
+	reached := 0
+	for _, err := range errs {
+		if err == nil {
+			reached++
+			continue
+		}
+		fmt.Fprintf(cluster.Stderr, "warning: %v; check that the node is running and that its "+
+			"UDP port is open\n", err)
+	}
+	if reached == 0 { // for example, the members advertise addresses behind NAT
+		return cluster.Client.Addrs(), ctx.Err()
+	}
+	return addrs, ctx.Err()
+}

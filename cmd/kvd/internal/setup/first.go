@@ -1,0 +1,183 @@
+package setup
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/netip"
+	"strings"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/service"
+	"kvd/netquic"
+	"kvd/replication/wire"
+)
+
+// initOptions are the arguments of "kvd setup init".
+type initOptions struct {
+	address  string
+	hosts    []string
+	agreed   bool
+	invitees []invitee
+}
+
+// initialize makes the service the first member of a cluster. The node is converted before it gets
+// an external address, so it never serves other machines without requiring certificates.
+func (m *machine) initialize(ctx context.Context, o initOptions) error {
+	if err := m.checkInit(o); err != nil {
+		return err
+	}
+	node, err := m.start(ctx, m.manager.Start)
+	if err != nil {
+		return err
+	}
+	client, err := m.connect(node)
+	if err != nil {
+		return err
+	}
+	var list wire.ClusterMembers
+	if node.IsMember() {
+		if list, err = members(ctx, client); err != nil {
+			return err
+		}
+		if err := checkIssuer(node); err != nil {
+			return err
+		}
+	}
+	addr, settings, err := m.firstSettings(o, node, list)
+	if err != nil {
+		return err
+	}
+	if !node.IsMember() {
+		if node, err = m.convert(ctx, client, o.agreed); err != nil {
+			return err
+		}
+	}
+	err = m.expose(ctx, node, addr, settings)
+	if err == nil {
+		fmt.Fprintf(m.env.Stderr, "%s is a cluster member at %s.\n", node.ID, addr)
+		err = m.invite(ctx, o.invitees)
+	}
+	if err != nil {
+		return &cli.PartialError{Err: err}
+	}
+	return nil
+}
+
+// checkInit validates what does not depend on the running node.
+func (m *machine) checkInit(o initOptions) error {
+	for _, host := range o.hosts {
+		if err := netquic.CheckHost(host); err != nil {
+			return &cli.UsageError{Err: err}
+		}
+	}
+	for _, x := range o.invitees {
+		if x.name == cli.FirstNode {
+			return refusef("name only the other nodes; --address sets the address of this one",
+				"the name %s is reserved for the node on this machine", x.name)
+		}
+	}
+	if m.setting("join") != "" {
+		return refusef("to add nodes or clients, run kvd setup invite on the first machine",
+			"this machine is configured to join the cluster at %s", m.setting("join"))
+	}
+	return cmp.Or(m.check(nil), checkOutputs(o.invitees))
+}
+
+// firstSettings returns the address of the first member and the settings that must change for it.
+// list is empty for a standalone node.
+func (m *machine) firstSettings(o initOptions, node service.Node,
+	list wire.ClusterMembers) (addr string, settings map[string]string, err error) {
+	addr, settings = findMember(list, node.ID).Addr, map[string]string{}
+	if o.address != "" || addr == "" || netquic.IsLoopback(addr) {
+		var peers []string
+		for _, x := range o.invitees {
+			peers = append(peers, x.hosts[:min(1, len(x.hosts))]...)
+		}
+		flag := o.address
+		if at, err := netip.ParseAddrPort(node.Addr); err == nil && flag == "" &&
+			m.network.isLocal(at.Addr()) {
+			flag = node.Addr // the operator has chosen it
+		}
+		chosen, err := m.network.choose(flag, nil, peers, m.port())
+		if err != nil {
+			return "", nil, err
+		}
+		if chosen.String() != addr {
+			if len(list.Members) > 1 {
+				return "", nil, refusef("see \"Moving a node\" in docs/recovery.md",
+					"%s is already a member of a cluster at %s", node.ID, addr)
+			}
+			if err := checkPort(chosen, node); err != nil {
+				return "", nil, err
+			}
+			addr, settings = chosen.String(), m.addressSettings(chosen)
+			if !netquic.IsLoopback(cmp.Or(m.setting("listen"), node.Addr)) {
+				settings["advertise"] = addr // listen alone replaces only a loopback address
+			}
+		}
+	}
+	if hosts := strings.Join(o.hosts, ","); hosts != "" && hosts != m.setting("tls-hosts") {
+		settings["tls-hosts"] = hosts
+	}
+	return addr, settings, m.checkOverrides(settings)
+}
+
+// convert converts the standalone node that client connects to, and returns the member. It asks for
+// confirmation only if the node has data.
+func (m *machine) convert(ctx context.Context, client *cli.Env, agreed bool) (service.Node, error) {
+	hasData, err := hasKeys(ctx, client)
+	if err != nil {
+		return service.Node{}, err
+	}
+	if hasData && !agreed {
+		fmt.Fprintln(m.env.Stderr, "The node on this machine has data, which the cluster will "+
+			"keep.\nIts clients will need a certificate and the node's new address, and the "+
+			"default HTTP front end will be off.")
+	}
+	if _, err := client.ConvertToCluster(ctx, agreed || !hasData); err != nil {
+		return service.Node{}, err
+	}
+	for {
+		node, err := service.ReadNode(service.RuntimeDir)
+		if err != nil || node.IsMember() {
+			return node, err
+		}
+		if !cli.Sleep(ctx, pollInterval) {
+			return node, ctx.Err()
+		}
+	}
+}
+
+// expose applies settings to the member, and waits until the cluster has recorded addr for it.
+func (m *machine) expose(ctx context.Context, node service.Node, addr string,
+	settings map[string]string) error {
+	if err := m.manager.Enable(ctx); err != nil || len(settings) == 0 {
+		return err
+	}
+	if err := m.check(settings); err != nil {
+		return err
+	}
+	if err := service.UpdateConfig(service.ConfigFile, settings); err != nil {
+		return err
+	}
+	node, err := m.start(ctx, m.manager.Restart)
+	if err != nil {
+		return err
+	}
+	client, err := m.connect(node)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, memberTimeout)
+	defer cancel()
+	for {
+		if list, err := members(ctx, client); err == nil && findMember(list, node.ID).Addr == addr {
+			return nil
+		}
+		if !cli.Sleep(ctx, pollInterval) {
+			return &failure{"the cluster has not recorded the address " + addr,
+				"find the cause with: " + m.manager.LogCommand() + "; then run this command again"}
+		}
+	}
+}
