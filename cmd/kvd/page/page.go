@@ -35,6 +35,18 @@ type Options struct {
 	Key     func(ctx context.Context, typed string) Key
 	History *History
 	Logger  *slog.Logger
+	// Viewer returns what the sender of r may see, or false if that is nothing. It is called again
+	// for each live update, so that a revocation reaches open pages.
+	Viewer func(r *http.Request) (Viewer, bool)
+}
+
+// Viewer describes the rights of the person who looks at the page.
+type Viewer struct {
+	// MayRead reports whether the name of a key may be shown. If it is nil, the page shows no keys
+	// and has no lookup form.
+	MayRead func(key []byte) bool
+	// IsRedacted hides the text that can contain paths and URLs.
+	IsRedacted bool
 }
 
 // Page serves the web page.
@@ -94,14 +106,19 @@ func (p *Page) currentState() status.Node {
 	return p.state
 }
 
+// view returns what the sender of r may see, or nil if that is nothing.
 func (p *Page) view(r *http.Request) *view {
-	s := p.currentState()
-	if !IsFromLoopback(r) { // remote viewers see the node's state, but no keys
-		s.Keys = nil
+	s := p.currentState() // first, so that the rights are at least as recent as the state
+	viewer, ok := p.o.Viewer(r)
+	if !ok {
+		return nil
 	}
 	v := makeView(&s, p.o.History, time.Now())
-	if IsFromLoopback(r) {
-		v.Key = new(keyView)
+	if viewer.MayRead != nil {
+		v.Keys, v.Key = noteKeys(s.Keys, viewer.MayRead), new(keyView)
+	}
+	if viewer.IsRedacted {
+		v.redact()
 	}
 	return v
 }
@@ -109,6 +126,10 @@ func (p *Page) view(r *http.Request) *view {
 func (p *Page) serve(w http.ResponseWriter, r *http.Request) {
 	var out bytes.Buffer
 	v := p.view(r)
+	if v == nil {
+		http.Error(w, "your access has changed; reload the page", http.StatusForbidden)
+		return
+	}
 	if typed := r.URL.Query().Get("key"); typed != "" && v.Key != nil {
 		v.Key = p.explain(r.Context(), typed)
 	}
@@ -139,7 +160,11 @@ func (p *Page) serveLive(w http.ResponseWriter, r *http.Request) {
 	var sent []byte
 	for polls := 0; ; polls++ {
 		var main bytes.Buffer
-		if err := templates.ExecuteTemplate(&main, "live", p.view(r)); err != nil {
+		v := p.view(r)
+		if v == nil {
+			return
+		}
+		if err := templates.ExecuteTemplate(&main, "live", v); err != nil {
 			p.o.Logger.Error("cannot render the web page", "error", err)
 			return
 		}

@@ -30,13 +30,17 @@ func served(t *testing.T, state func() status.Node) *httptest.Server {
 		return Key{Name: typed, Values: []Value{{Bytes: 12, Data: []byte("<b>hello</b>")}}}
 	}
 	p := New(Options{Status: func(context.Context) status.Node { return state() }, Key: key,
-		History: new(History), Logger: slog.New(slog.DiscardHandler)})
+		History: new(History), Viewer: seesEverything, Logger: slog.New(slog.DiscardHandler)})
 	p.pause = time.Millisecond
 	mux := muxOf(p)
 	s := httptest.NewServer(mux)
 	t.Cleanup(s.Close)
 	t.Cleanup(p.Close)
 	return s
+}
+
+func seesEverything(*http.Request) (Viewer, bool) {
+	return Viewer{MayRead: func([]byte) bool { return true }}, true
 }
 
 func muxOf(p *Page) *http.ServeMux {
@@ -215,19 +219,26 @@ func TestOtherPagesGetNothing(t *testing.T) {
 	}
 }
 
-// TestRemoteViewersSeeNoKeys checks that the page shows no keys to remote viewers.
-func TestRemoteViewersSeeNoKeys(t *testing.T) {
-	p := New(Options{History: new(History), Status: func(context.Context) status.Node {
-		return withHotKey(nodeOf(nil), "secret")
-	}, Key: func(context.Context, string) Key { return Key{Name: "secret"} }})
-	mux := muxOf(p)
-	for from, want := range map[string]bool{"127.0.0.1:5000": true, "10.0.0.9:5000": false} {
-		r := httptest.NewRequest(http.MethodGet, "http://127.0.0.1:7401/?key=any", nil)
-		r.RemoteAddr = from
+func TestPageShowsOnlyWhatTheViewerMaySee(t *testing.T) {
+	s := withHotKey(nodeOf(nil), "secret-key")
+	s.Backup = &status.Backup{URL: "s3://secret-url", Last: new(time.Now()), Error: "open /secret-path"}
+	s.Engine.State = "disk full: /secret-path"
+	all, none := func([]byte) bool { return true }, func([]byte) bool { return false }
+	for want, viewer := range map[string]Viewer{
+		"secret-key secret-url secret-path lookup": {MayRead: all},
+		"secret-url secret-path":                   {},
+		"secret-key lookup":                        {MayRead: all, IsRedacted: true},
+		"lookup":                                   {MayRead: none, IsRedacted: true},
+	} {
+		p := New(Options{History: new(History), Status: func(context.Context) status.Node { return s },
+			Key:    func(context.Context, string) Key { return Key{Name: "lookup"} },
+			Viewer: func(*http.Request) (Viewer, bool) { return viewer, true }})
 		w := httptest.NewRecorder()
-		mux.ServeHTTP(w, r)
-		if got := strings.Contains(w.Body.String(), "secret"); w.Code != http.StatusOK || got != want {
-			t.Errorf("from %s: %d, %s", from, w.Code, w.Body)
+		muxOf(p).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/?key=any", nil))
+		for _, text := range []string{"secret-key", "secret-url", "secret-path", "lookup"} {
+			if got := strings.Contains(w.Body.String(), text); w.Code != 200 || got != strings.Contains(want, text) {
+				t.Errorf("a viewer of %q: status %d, and sees %s: %v", want, w.Code, text, got)
+			}
 		}
 	}
 }
@@ -267,7 +278,7 @@ func TestPageReceivesLiveUpdates(t *testing.T) {
 func TestOpenPagesShareState(t *testing.T) {
 	var polls atomic.Int64
 	p := New(Options{Status: func(context.Context) status.Node { polls.Add(1); return nodeOf(nil) },
-		History: new(History)})
+		History: new(History), Viewer: seesEverything})
 	p.pause = time.Hour
 	server := httptest.NewServer(http.HandlerFunc(p.serveLive))
 	defer server.Close()

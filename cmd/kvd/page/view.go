@@ -48,7 +48,7 @@ func makeView(s *status.Node, h *History, now time.Time) *view {
 		v.Waits = "The node is shutting down and waits for requests in flight to finish."
 		return v
 	}
-	v.Issues, v.Keys = s.Report(now).Issues, noteKeys(s.Keys)
+	v.Issues = s.Report(now).Issues
 	if m := s.Local.Members; m != nil {
 		v.Moves = status.DescribeMoves(m, status.MoveRate{})
 	}
@@ -62,17 +62,28 @@ func makeView(s *status.Node, h *History, now time.Time) *view {
 	return v
 }
 
+// redact removes the text that can quote errors, paths and URLs.
+func (v *view) redact() {
+	if n := len(v.Issues); n > 0 {
+		v.Issues = []status.Issue{{What: "the node reports " + display.Plural(n, "health issue"),
+			Do: "run kvd health, or log in as an administrator"}}
+	}
+	v.Backup, v.BackupErr = "shown only to administrators", ""
+}
+
 // keyNote describes why a key is notable. Typed is what Options.Key takes.
 type keyNote struct{ Name, Typed, Why string }
 
-// noteKeys describes the hottest and the largest keys.
-func noteKeys(f *replication.KeyFigures) (all []keyNote) {
+// noteKeys describes the hottest and the largest keys, except those that the viewer may not read.
+func noteKeys(f *replication.KeyFigures, mayRead func(key []byte) bool) (all []keyNote) {
 	const maxKeys = 3
 	if f == nil {
 		return nil
 	}
 	add := func(key []byte, why string) {
-		all = append(all, keyNote{display.Abbreviate(key), display.Printable(key), why})
+		if mayRead(key) {
+			all = append(all, keyNote{display.Abbreviate(key), display.Printable(key), why})
+		}
 	}
 	for _, k := range f.Hot[:min(len(f.Hot), maxKeys)] {
 		add(k.Key(), fmt.Sprintf("hot key: %.0f%% of requests", 100*k.Share))

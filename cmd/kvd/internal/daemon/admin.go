@@ -2,6 +2,7 @@ package daemon
 
 import (
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -45,10 +46,10 @@ func newAdmin(m *monitor, log *slog.Logger) *admin {
 	a.registry.MustRegister(m, build, collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	a.page = page.New(page.Options{Status: m.pageStatus, Key: m.key, History: &m.history,
-		Logger: log})
+		Viewer: a.viewer, Logger: log})
 	a.server = &http.Server{
 		Handler:           a.handler(),
-		ReadHeaderTimeout: 5 * time.Second,
+		ReadHeaderTimeout: adminHeaderTimeout,
 		IdleTimeout:       time.Minute,
 		MaxHeaderBytes:    16 << 10,
 		ErrorLog:          slog.NewLogLogger(log.Handler(), slog.LevelWarn),
@@ -69,6 +70,8 @@ func (a *admin) listen(ctx context.Context, addr string) error {
 	if err != nil {
 		return fmt.Errorf("start the admin listener (--admin): %w", err)
 	}
+	a.listener = newDualListener(a.listener,
+		func() *tls.Config { return a.monitor.node.Load().adminTLS() })
 	go func() {
 		if err := a.server.Serve(a.listener); !errors.Is(err, http.ErrServerClosed) {
 			a.log.Error("admin listener failed", "error", err)

@@ -5,11 +5,10 @@ import (
 	"net/http/pprof"
 
 	"github.com/prometheus/client_golang/prometheus/promhttp"
-
-	"kvd/cmd/kvd/page"
 )
 
-// adminRule says which callers may use a route of the admin port.
+// adminRule says which callers may use a route of the admin port. While authentication is disabled,
+// every local caller counts as an administrator.
 type adminRule int
 
 const (
@@ -35,11 +34,11 @@ func (a *admin) routes() []adminRoute {
 		{"GET /health", forEveryone, serveLive},
 		{"GET /readyz", forEveryone, a.monitor.serveReady},
 		{"GET /metrics", forEveryone, metrics.ServeHTTP},
-		{"/debug/pprof/", forAdministrators, page.Guard(pprof.Index)},
-		{"/debug/pprof/cmdline", forAdministrators, page.Guard(pprof.Cmdline)},
-		{"/debug/pprof/profile", forAdministrators, page.Guard(pprof.Profile)},
-		{"/debug/pprof/symbol", forAdministrators, page.Guard(pprof.Symbol)},
-		{"/debug/pprof/trace", forAdministrators, page.Guard(pprof.Trace)},
+		{"/debug/pprof/", forAdministrators, pprof.Index},
+		{"/debug/pprof/cmdline", forAdministrators, pprof.Cmdline},
+		{"/debug/pprof/profile", forAdministrators, pprof.Profile},
+		{"/debug/pprof/symbol", forAdministrators, pprof.Symbol},
+		{"/debug/pprof/trace", forAdministrators, pprof.Trace},
 	}
 	for pattern, serve := range a.page.Routes() {
 		all = append(all, adminRoute{pattern, forUsers, serve})
@@ -51,14 +50,7 @@ func (a *admin) routes() []adminRoute {
 func (a *admin) handler() http.Handler {
 	mux := http.NewServeMux()
 	for _, route := range a.routes() {
-		mux.HandleFunc(route.pattern, func(w http.ResponseWriter, r *http.Request) {
-			if route.rule != forEveryone && !a.isOpenToNetwork && !page.IsFromLoopback(r) {
-				http.Error(w, "other machines may use only /livez, /readyz and /metrics; forward "+
-					"the port, for example with ssh -L", http.StatusForbidden)
-				return
-			}
-			route.serve(w, r)
-		})
+		mux.HandleFunc(route.pattern, a.guarded(route))
 	}
 	return mux
 }

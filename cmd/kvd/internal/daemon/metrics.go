@@ -19,7 +19,8 @@ func (m *monitor) Describe(chan<- *prometheus.Desc) {}
 // Collect converts the status of the node to Prometheus metrics. Dashboards depend on the metric
 // names, so a test pins them.
 func (m *monitor) Collect(out chan<- prometheus.Metric) {
-	e, s := emitter{out}, m.node.Load().status()
+	n := m.node.Load()
+	e, s := emitter{out}, n.status()
 	if s.Local.Phase == status.Opening {
 		return
 	}
@@ -27,6 +28,7 @@ func (m *monitor) Collect(out chan<- prometheus.Metric) {
 	e.engine(&s)
 	e.transport(s.Transport)
 	e.backups(s.Backup)
+	e.auth(n.guard)
 	if free := s.DiskFreeBytes; free != nil {
 		e.gauge("kvd_disk_free_bytes", "Free space on the file system of the data directory.",
 			float64(*free))

@@ -34,6 +34,7 @@ var metricSections = []struct{ title, intro, pattern string }{
 		"(a batch) and ~scan~.\nIn a cluster, they are ~read~, ~write~, ~change~ (a linearizable update), ~batch~ " +
 		"and ~page~ (one page of a scan).\nThe ~result~ label is ~ok~ or ~error~.",
 		`request_|requests_(total|malformed|refused)`},
+	{"Authentication", "", `auth_`},
 	{"Client connections", "", `quic_`},
 	{"Write-ahead log and block cache", "", `engine_(wal|cache|pinned)_`},
 	{"Corruption and scrubbing", "", `engine_(scrub|corruptions|damaged)_`},
@@ -71,7 +72,7 @@ func TestMetricsReference(t *testing.T) {
 	for name := range rows {
 		t.Errorf("%s matches no entry of metricSections", name)
 	}
-	for _, source := range []string{"admin.go", "metrics.go", "metricscluster.go"} {
+	for _, source := range []string{"admin.go", "metrics.go", "metricsauth.go", "metricscluster.go"} {
 		code, err := os.ReadFile(source)
 		if err != nil {
 			t.Fatal(err)

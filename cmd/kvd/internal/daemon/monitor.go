@@ -2,6 +2,7 @@ package daemon
 
 import (
 	"context"
+	"log/slog"
 	"sync/atomic"
 	"time"
 
@@ -21,6 +22,7 @@ type monitor struct {
 	node    atomic.Pointer[servedNode]
 	history page.History
 	synced  syncGate
+	notices atomic.Pointer[[]status.Notice] // as of the last call of logNotices
 	// members is the client of pageStatus, which is never called concurrently.
 	members *client.ClusterClient
 }
@@ -63,9 +65,11 @@ func (m *monitor) pageStatus(ctx context.Context) status.Node {
 	return s
 }
 
-// sample adds the request counts of the open node to the history until ctx is canceled.
-func (m *monitor) sample(ctx context.Context) {
+// sample adds the request counts of the open node to the history, and logs new notices, until ctx
+// is canceled.
+func (m *monitor) sample(ctx context.Context, log *slog.Logger) {
 	for ok := true; ok; ok = cli.Sleep(ctx, page.Tick) {
+		m.logNotices(log)
 		m.history.Add(time.Now(), countsOf(m.node.Load().node))
 	}
 }

@@ -10,18 +10,24 @@ import (
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/page"
 	"kvd/replication"
+	"kvd/replication/access"
 	"kvd/replication/client"
 	"kvd/replication/wire"
 )
 
-// key looks up a key for the page. It includes the values only if the HTTP front end would serve
-// them without authentication.
+// key looks up a key for the page. It requires the viewer's right to read the key. Without users,
+// it includes the values only if the HTTP front end would serve them without authentication.
 func (m *monitor) key(ctx context.Context, typed string) page.Key {
 	key := parsePrinted(typed)
 	k := page.Key{Name: display.Printable(key)}
 	n := m.node.Load()
 	if n == nil {
 		k.Error = "the node is still opening its database"
+		return k
+	}
+	isOpen := n.guard.Enabled() || n.http != nil && n.http.IsOpen()
+	if err := access.FromContext(ctx).Allow(access.Read, key); err != nil {
+		k.Error = err.Error()
 		return k
 	}
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
@@ -32,7 +38,6 @@ func (m *monitor) key(ctx context.Context, typed string) page.Key {
 	if err != nil {
 		k.Error = err.Error()
 	}
-	isOpen := n.http != nil && n.http.IsOpen()
 	for i, data := range v.All {
 		x := page.Value{Bytes: len(data)}
 		if isOpen {

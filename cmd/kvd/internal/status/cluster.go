@@ -25,6 +25,8 @@ type Cluster struct {
 	Clocks     map[replication.NodeID]ClockReading
 	Probes     map[replication.NodeID]error // the result of a quorum read through each node
 	Now        time.Time
+
+	isProbeDenied bool // the caller may not read ProbeKey, so Probes is empty
 }
 
 // Health returns the health that a node reports. It is nil if the node did not respond or runs a
@@ -36,8 +38,8 @@ func (v *Cluster) Health(id replication.NodeID) *replication.NodeHealth {
 	return nil
 }
 
-// probeKey is read, and never written, to see whether a node can coordinate a request.
-const probeKey = "kvd-health-probe"
+// ProbeKey is read, and never written, to see whether a node can coordinate a request.
+const ProbeKey = "kvd-health-probe"
 
 // viewCluster queries all nodes of a cluster concurrently. It waits for unresponsive nodes for at
 // most half of the remaining time.
@@ -66,6 +68,11 @@ func viewCluster(ctx context.Context, env *cli.Env, n *cli.Connection,
 		probeCtx, cancel := cli.HalfDeadline(ctx)
 		defer cancel()
 		v.Probes = probeNodes(probeCtx, conns)
+		for _, err := range v.Probes {
+			if errors.Is(err, client.ErrDenied) { // the node's health is not the cause
+				v.Probes, v.isProbeDenied = nil, true
+			}
+		}
 	}
 	return v, nil
 }
@@ -152,7 +159,7 @@ func probeNodes(ctx context.Context,
 	var all sync.WaitGroup
 	for id, conn := range conns {
 		all.Go(func() {
-			_, err := replication.NewClient(conn, nil).Get(ctx, []byte(probeKey), nil)
+			_, err := replication.NewClient(conn, nil).Get(ctx, []byte(ProbeKey), nil)
 			if errors.Is(err, lsm.ErrNotFound) {
 				err = nil
 			}

@@ -13,10 +13,11 @@ import (
 )
 
 // Node is the status of one node: a replication.Status with the concrete types that kvd uses for
-// Transport and Backup.
+// Transport, Exposure and Backup.
 type Node struct {
 	replication.Status
 	Transport netquic.Metrics `json:"transport"`
+	Exposure  *Exposure       `json:"exposure"`
 	Backup    *Backup         `json:"backup"`
 	Local     Local           `json:"-"`
 }

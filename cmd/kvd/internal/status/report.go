@@ -17,6 +17,10 @@ type Report struct {
 	Issues    []Issue  `json:"troubles"` // the most severe first
 	// Verified says that there is evidence that all keys can be read and written.
 	Verified bool `json:"verified"`
+	// Notices do not affect Health.
+	Notices []Notice `json:"notices,omitempty"`
+	// IsProbeDenied says that reads were not tested, because the caller may not read ProbeKey.
+	IsProbeDenied bool `json:"probe_denied,omitempty"`
 }
 
 // Healthy is the Health of a Report without issues.
@@ -69,7 +73,7 @@ func (s *Node) Report(now time.Time) *Report {
 		return clusterFromGossip(s, now).Report()
 	}
 	h := NewReport(1, 1, s.localIssues(now))
-	h.Verified = h.Health != Critical
+	h.Verified, h.Notices = h.Health != Critical, s.Exposure.Notices()
 	return h
 }
 
@@ -77,6 +81,7 @@ func (s *Node) Report(now time.Time) *Report {
 func (v *Cluster) Report() *Report {
 	h := NewReport(len(v.Ring.Members), len(v.Nodes), v.Issues())
 	h.Verified = h.Health != Critical && v.isServingVerified()
+	h.Notices, h.IsProbeDenied = v.exposures().Notices(), v.isProbeDenied
 	return h
 }
 

@@ -1,0 +1,139 @@
+package daemon
+
+import (
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/page"
+	"kvd/netquic"
+	"kvd/replication/access"
+)
+
+// adminProtocol names the admin port in the audit log and in metrics.
+const adminProtocol = "admin"
+
+var (
+	errRemoteAdmin = errors.New("without users, other machines may use only /livez, /readyz and " +
+		"/metrics; forward the port, for example with ssh -L, or run kvd auth enable")
+	errAdminNeedsTLS = errors.New("this path needs credentials; use https:// on the same port")
+	errStillOpening  = errors.New("the node is still opening its database, which contains the " +
+		"users; retry later")
+)
+
+// guarded serves a route to the callers that its rule admits.
+func (a *admin) guarded(route adminRoute) http.HandlerFunc {
+	if route.rule == forEveryone {
+		return route.serve
+	}
+	// The origin is checked first, so that another website cannot cause a login prompt.
+	return page.Guard(func(w http.ResponseWriter, r *http.Request) {
+		session, err := a.login(r)
+		r = r.WithContext(access.NewContext(r.Context(), session))
+		if err == nil {
+			err = a.authorize(route.rule, r)
+		}
+		isRefused := errors.Is(err, access.ErrDenied) || errors.Is(err, access.ErrUnauthenticated)
+		if route.rule == forAdministrators && (err == nil || isRefused) {
+			session.Audit("profile", err, "path", fmt.Sprintf("%.80s", r.URL.Path))
+		}
+		if err != nil {
+			if isRefused { // only an open node refuses a session
+				a.monitor.node.Load().guard.CountDenied(adminProtocol, err)
+			}
+			refuse(w, r, err)
+			return
+		}
+		route.serve(w, r)
+	})
+}
+
+// login returns the session of a request, which is nil until the node is open.
+func (a *admin) login(r *http.Request) (*access.Session, error) {
+	n := a.monitor.node.Load()
+	if n == nil {
+		return nil, nil
+	}
+	if n.guard.Enabled() && r.TLS == nil && !page.IsFromLoopback(r) && n.adminTLS() != nil {
+		return nil, errAdminNeedsTLS // a login prompt would make browsers send a token unencrypted
+	}
+	var c access.Credentials
+	if r.TLS != nil {
+		role, name := netquic.HolderOf(*r.TLS)
+		c.Certificate, c.Node = name, role == netquic.RoleNode
+	}
+	scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " ")
+	if strings.EqualFold(scheme, "Bearer") {
+		c.Token = strings.TrimSpace(token)
+	} else if user, password, ok := r.BasicAuth(); ok {
+		c.User, c.Token = user, password
+	}
+	return n.guard.Login(adminProtocol, r.RemoteAddr, c)
+}
+
+// authorize applies a rule other than forEveryone to the session in the context of r.
+func (a *admin) authorize(rule adminRule, r *http.Request) (err error) {
+	n, session := a.monitor.node.Load(), access.FromContext(r.Context())
+	// A session allows everything while authentication is disabled, so its decision is sufficient
+	// only if authentication was enabled both before and after it.
+	wasEnabled := n != nil && n.guard.Enabled()
+	switch {
+	case n == nil && rule == forUsers: // the page shows only the version
+	case n == nil, session == nil && wasEnabled:
+		err = errStillOpening
+	case rule == forUsers:
+		err = session.AllowUser()
+	default:
+		err = session.AllowAdmin()
+	}
+	if isEnabled := wasEnabled && n.guard.Enabled(); !isEnabled && !a.isOpenToNetwork &&
+		!page.IsFromLoopback(r) {
+		return errRemoteAdmin
+	}
+	return err
+}
+
+// viewer implements page.Options.Viewer.
+func (a *admin) viewer(r *http.Request) (v page.Viewer, ok bool) {
+	if a.authorize(forUsers, r) != nil {
+		return v, false
+	}
+	n, session := a.monitor.node.Load(), access.FromContext(r.Context())
+	if n == nil || session == nil { // the request arrived before the users were known
+		return page.Viewer{IsRedacted: true}, n == nil
+	}
+	v.IsRedacted = session.AllowAdmin() != nil
+	if n.guard.Enabled() || page.IsFromLoopback(r) {
+		v.MayRead = func(key []byte) bool { return session.Allow(access.Read, key) == nil }
+	}
+	return v, true
+}
+
+// refuse responds to a request that login or authorize has rejected.
+func refuse(w http.ResponseWriter, r *http.Request, err error) {
+	if e, ok := errors.AsType[*access.LoginError](err); ok {
+		cli.Sleep(r.Context(), e.Delay)
+	}
+	code := http.StatusForbidden
+	switch {
+	case errors.Is(err, access.ErrStale), errors.Is(err, errStillOpening):
+		code = http.StatusServiceUnavailable
+	case errors.Is(err, access.ErrUnauthenticated):
+		code = http.StatusUnauthorized
+		w.Header().Set("WWW-Authenticate", `Basic realm="kvd", charset="UTF-8"`)
+		w.Header().Add("WWW-Authenticate", `Bearer realm="kvd"`)
+	}
+	http.Error(w, err.Error(), code)
+}
+
+// adminTLS returns the TLS configuration of the admin port. It returns nil if n is nil or has no
+// certificate.
+func (n *servedNode) adminTLS() *tls.Config {
+	if n == nil || n.identity == nil {
+		return nil
+	}
+	return n.identity.TLSConfig(adminProtocol, n.guard, false)
+}

@@ -1,0 +1,79 @@
+package daemon
+
+import (
+	"log/slog"
+	"slices"
+	"strings"
+
+	"kvd/cmd/kvd/internal/status"
+	"kvd/netquic"
+)
+
+// describeListeners describes the open ports of n.
+func (d *nodeDaemon) describeListeners(n *servedNode) []status.Listener {
+	s := d.s
+	native := status.Listener{Flag: "listen", Addr: n.addr, Network: !netquic.IsLoopback(n.addr),
+		Encrypted: true, Admits: status.AnyClient}
+	if native.Network && !s.InsecureAnyClient {
+		native.Admits = status.OnlyOperator
+		if n.cluster != nil {
+			native.Admits = status.AnyCertificate
+		}
+	}
+	all := []status.Listener{native}
+	addFrontEnd := func(flag, addr, secretFlag, secret string) {
+		if addr == "off" {
+			return
+		}
+		l := status.Listener{Flag: flag, Addr: addr, Network: !netquic.IsLoopback(addr)}
+		l.Encrypted = l.Network && n.identity != nil
+		switch {
+		case secret != "":
+			l.Admits, l.SecretFlag = status.SharedSecret, secretFlag
+		case !l.Network:
+			l.Admits = status.AnyClient
+		case n.cluster != nil:
+			l.Admits = status.AnyCertificate
+		default:
+			l.Admits = status.OnlyOperator
+		}
+		all = append(all, l)
+	}
+	if _, addr, ok := strings.Cut(n.httpURL(), "://"); ok {
+		addFrontEnd("http", addr, "http-token", s.http.token)
+	}
+	addFrontEnd("redis", addrOf(n.redis), "redis-password", s.redis.password)
+	addFrontEnd("memcached", addrOf(n.memcached), "memcached-password", s.memcached.password)
+	if addr := d.admin.addr(); addr != "off" {
+		l := status.Listener{Flag: status.AdminFlag, Addr: addr, Network: !netquic.IsLoopback(addr),
+			Admits: status.LocalClients}
+		l.Encrypted = l.Network && n.adminTLS() != nil
+		if s.anyAdmin {
+			l.Admits = status.AnyClient
+		}
+		all = append(all, l)
+	}
+	return all
+}
+
+// exposure describes how the ports of the open node are protected at present.
+func (m *monitor) exposure() *status.Exposure {
+	n := m.node.Load()
+	if n == nil {
+		return nil
+	}
+	return &status.Exposure{AuthEnabled: n.guard.Enabled(), Listeners: n.listeners}
+}
+
+// logNotices logs the notices that did not apply at the previous call. They change when
+// authentication is enabled or disabled, and when the node is converted.
+func (m *monitor) logNotices(log *slog.Logger) {
+	notices := m.exposure().Notices()
+	before := m.notices.Swap(&notices)
+	for _, n := range notices {
+		isSame := func(o status.Notice) bool { return o.What == n.What }
+		if before == nil || !slices.ContainsFunc(*before, isSame) {
+			log.Warn(n.What, "to_change_it", n.Do)
+		}
+	}
+}
