@@ -20,7 +20,7 @@ func completeValues(cmd *cobra.Command) {
 			switch {
 			case cli.NamesDirectory(cmd, f.Name):
 				_ = cobra.MarkFlagDirname(flags, f.Name)
-			case cli.NamesFile(f.Name):
+			case cli.NamesFile(f.Name), cli.IsPath(f):
 				_ = cobra.MarkFlagFilename(flags, f.Name)
 			default:
 				_ = cmd.RegisterFlagCompletionFunc(f.Name,
@@ -42,6 +42,9 @@ func completeValues(cmd *cobra.Command) {
 
 // valuesOf returns the values to offer for a flag, if it has a small set of them.
 func valuesOf(f *pflag.Flag) []string {
+	if f.Value.Type() == "bool" {
+		return []string{"true", "false"}
+	}
 	switch f.Name {
 	case "output":
 		return []string{cli.OutputTable, cli.OutputJSON, cli.OutputRaw}
@@ -59,9 +62,6 @@ func valuesOf(f *pflag.Flag) []string {
 		return []string{cli.DefaultAdmin, "off"}
 	case "http":
 		return []string{daemon.DefaultHTTP, "off"}
-	}
-	if f.Value.Type() == "bool" {
-		return []string{"true", "false"}
 	}
 	return nil
 }

@@ -17,7 +17,8 @@ func healthCommand(env *cli.Env) *cobra.Command {
 		Short: "Check the health of a node or cluster and suggest fixes",
 		Long: `Check the node at --addr and, in a cluster, every other member. The command
 prints one line for each health issue, with the recommended action. It does not
-write any data.
+write any data. Administrators also get a notice for each listener that is not
+protected. Notices do not affect the exit code.
 
 Exit codes:
   0  Healthy. Every node has all of its data, and no partition is moving. With a
@@ -52,11 +53,19 @@ func printHealth(env *cli.Env, h *status.Report) (err error) {
 				return err
 			}
 		}
+		for _, n := range h.Notices {
+			if _, err = fmt.Fprintln(env.Stdout, "notice:", display.Escape(n.String())); err != nil {
+				return err
+			}
+		}
 		switch {
 		case h.Health != status.Healthy:
 		case h.Verified:
 			_, err = fmt.Fprintf(env.Stdout, "all is well with %s\n",
 				display.Plural(h.Nodes, "node"))
+		case h.IsProbeDenied:
+			_, err = fmt.Fprintln(env.Stdout, "no problem was found, but reads were not tested, "+
+				"because your user may not read the key", status.ProbeKey)
 		case h.Responded == h.Nodes:
 			_, err = fmt.Fprintln(env.Stdout, "no problem was found, but the nodes run an older "+
 				"version of kvd, which does not report whether their data is complete")

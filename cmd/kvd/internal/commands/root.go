@@ -76,7 +76,8 @@ func RootCommand(env *cli.Env) *cobra.Command {
 	cli.AddCommandGroup(root, "Monitoring", statusCommand(env), healthCommand(env),
 		ringCommand(env), explainCommand(env))
 	cli.AddCommandGroup(root, "Cluster management", nodeCommand(env), bucketCommand(env))
-	cli.AddCommandGroup(root, "Security", certCommand(env), trustCommand(env))
+	cli.AddCommandGroup(root, "Security", userCommand(env), authCommand(env), certCommand(env),
+		trustCommand(env))
 	cli.AddCommandGroup(root, "Backup", backupCommand(env), restoreCommand(env),
 		checkpointCommand(env))
 	cli.AddCommandGroup(root, "Storage maintenance", compactCommand(env), scrubCommand(env),
