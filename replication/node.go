@@ -24,6 +24,9 @@ type NodeOptions struct {
 	// Transport returns the statistics of the transport for Status, as a value that can be encoded
 	// as JSON. It may be nil.
 	Transport func() any
+	// Exposure describes how the program's listeners are protected, for Status, as a value that can
+	// be encoded as JSON. It may be nil.
+	Exposure func() any
 	// Backups saves the database to object stores. It is nil if backups are not supported.
 	Backups Backups
 	// AllowDestination checks a checkpoint directory or a cluster-wide backup location that a
@@ -407,6 +410,7 @@ type Status struct {
 	Engine        lsm.Metrics       `json:"engine"`
 	DiskFreeBytes *int64            `json:"disk_free_bytes,omitempty"` // nil if unknown
 	Transport     any               `json:"transport,omitempty"`
+	Exposure      any               `json:"exposure,omitempty"`
 	Backup        any               `json:"backup,omitempty"`
 	Cluster       *wire.Ring        `json:"cluster,omitempty"` // members only; no Owners
 	Health        *NodeHealth       `json:"health,omitempty"`  // members only
@@ -436,6 +440,9 @@ func (n *Node) Status() Status {
 	}
 	if n.options.Transport != nil {
 		s.Transport = n.options.Transport()
+	}
+	if n.options.Exposure != nil {
+		s.Exposure = n.options.Exposure()
 	}
 	if n.options.Backups != nil {
 		s.Backup = n.options.Backups.Status()

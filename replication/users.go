@@ -43,9 +43,12 @@ func (n *Node) serveUsers(ctx context.Context, req, dst []byte) []byte {
 	case r.NeedsAdmin():
 		resp, err = n.listUsers(&r)
 	default:
-		p := n.Guard().Policy()
+		p, caller := n.Guard().Policy(), access.FromContext(ctx)
 		resp = wire.UsersResponse{Enabled: p.Enabled(), Version: p.Version(),
-			Caller: new(access.FromContext(ctx).Identity())}
+			Caller: new(caller.Identity())}
+		if caller.AllowAdmin() == nil {
+			resp.Count, resp.Admins = p.Len(), p.Admins()
+		}
 	}
 	n.ops[wire.KindUsers].Record(time.Since(start), err == nil)
 	if err != nil {

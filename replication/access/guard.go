@@ -36,6 +36,7 @@ type Guard struct {
 	now    func() time.Time
 
 	failures failures
+	denials  denials
 }
 
 // stalePolicy replaces a Policy that is known to be outdated.

@@ -41,6 +41,8 @@ type Hooks struct {
 
 	// Backups handles the backup requests of clients. If it is nil, they are rejected.
 	Backups replication.Backups
+	// Exposure describes the program's listeners; see replication.NodeOptions.Exposure.
+	Exposure func() any
 	// AllowDestination restricts the destinations that clients name; see replication.NodeOptions.
 	AllowDestination func(where string) error
 }

@@ -66,6 +66,7 @@ func (s *settings) nodeOptions(n *servedNode) replication.NodeOptions {
 		Free:      func() (int64, error) { return freeBytes(s.Dir) },
 		Transport: func() any { return n.server.Metrics() },
 
+		Exposure:         s.Hooks.Exposure,
 		AllowDestination: s.Hooks.AllowDestination}
 }
 

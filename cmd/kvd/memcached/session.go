@@ -99,6 +99,7 @@ func (s *session) ExecuteOne(q *request) {
 	} else if err = s.authorize(q); err == nil {
 		reply, err = q.do(s, q)
 	}
+	s.caller.CountDenied(err)
 	s.audit(q, err)
 	switch {
 	case q.isQuiet: // with noreply, a failure can only be reported by disconnecting
@@ -120,6 +121,7 @@ func (s *session) ExecuteBatch(reqs []request) (done int, err error) {
 		b.reqs = reqs[:n]
 		s.Run(b)
 	} else {
+		s.caller.CountDenied(denied)
 		b.Fail(denied)
 	}
 	d.stats.gets.Add(uint64(b.lookups))

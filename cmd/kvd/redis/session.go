@@ -110,6 +110,7 @@ func (s *session) ExecuteBatch(reqs []request) (done int, err error) {
 	n, denied := s.countAuthorized(reqs)
 	if n == 0 {
 		s.server.commands.Add(1)
+		s.caller.CountDenied(denied)
 		s.Error(formatError(denied))
 		return 1, nil
 	}
@@ -146,6 +147,7 @@ func (s *session) ExecuteOne(r *request) {
 	err := s.authorize(r)
 	switch {
 	case err != nil:
+		s.caller.CountDenied(err)
 		s.audit(r, err)
 		err = s.multi.deny(r, err)
 	case s.multi.isOpen && r.flags&unqueued == 0:

@@ -147,6 +147,7 @@ func (d *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h.Set("Cross-Origin-Resource-Policy", "same-origin")
 	h.Set("Cache-Control", "no-store")
 	if err := d.serve(w, r); err != nil {
+		d.o.Auth.Guard.CountDenied("http", err)
 		fail(w, d.challenge(w, err))
 	}
 }

@@ -239,7 +239,7 @@ If you have only lost a token, use kvd user rotate or kvd user add, which keep t
 	}
 	var tokens newTokens
 	tokens.addFlag(cmd)
-	isConfirmed := cmd.Flags().BoolP("yes", "y", false, "do not ask for confirmation")
+	isConfirmed := cmd.Flags().Bool("yes", false, "do not ask for confirmation")
 	env.AddClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := access.CheckName(args[0]); err != nil {

@@ -98,6 +98,7 @@ func (d *nodeDaemon) hooks(ctx context.Context) server.Hooks {
 		Backups: d,
 
 		AllowDestination: d.s.backupAllow.Allow,
+		Exposure:         func() any { return d.monitor.exposure() },
 	}
 }
 
@@ -160,10 +161,12 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	if err := s.openFrontEnds(ctx, n, d.log); err != nil {
 		return err
 	}
+	n.listeners = d.describeListeners(n)
 	d.monitor.node.Store(n)
+	d.monitor.logNotices(d.log)
 	if !n.isConverted {
 		s.recordKey(n.addr, n.pin, d.log)
-		go d.monitor.sample(ctx)
+		go d.monitor.sample(ctx, d.log)
 	}
 	return nil
 }

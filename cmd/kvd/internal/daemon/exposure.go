@@ -62,7 +62,8 @@ func (m *monitor) exposure() *status.Exposure {
 	if n == nil {
 		return nil
 	}
-	return &status.Exposure{AuthEnabled: n.guard.Enabled(), Listeners: n.listeners}
+	return &status.Exposure{AuthEnabled: n.guard.Enabled(), Listeners: n.listeners,
+		LacksUsers: n.guard.Stale()}
 }
 
 // logNotices logs the notices that did not apply at the previous call. They change when

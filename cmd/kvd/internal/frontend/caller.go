@@ -258,3 +258,6 @@ func (c *Caller) Name() string { return c.session.Name() }
 func (c *Caller) Audit(command string, result error) {
 	c.session.Audit(command, result, "prefix", string(c.prefix))
 }
+
+// CountDenied counts a command whose result is err, if err is a refusal of the caller.
+func (c *Caller) CountDenied(err error) { c.auth.Guard.CountDenied(c.protocol, err) }

@@ -15,6 +15,8 @@ import (
 type Exposure struct {
 	AuthEnabled bool       `json:"auth_enabled"`
 	Listeners   []Listener `json:"listeners"`
+	// LacksUsers says that the node refuses all users, because it does not have the current ones.
+	LacksUsers bool `json:"lacks_users,omitempty"`
 }
 
 // Listener is one port of a node.

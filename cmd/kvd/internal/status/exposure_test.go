@@ -39,6 +39,15 @@ func TestExposureNotices(t *testing.T) {
 	}
 }
 
+func TestNodeWithoutItsUsersIsNotHealthy(t *testing.T) {
+	s := status.Node{Exposure: &status.Exposure{AuthEnabled: true, LacksUsers: true}}
+	s.Engine.State = "healthy"
+	isReady := !slices.ContainsFunc(s.Readiness(), func(c status.Check) bool { return !c.OK })
+	if h := s.Report(time.Now()); h.Health != status.Critical || isReady {
+		t.Errorf("ready: %v, %+v", isReady, h)
+	}
+}
+
 // Scripts depend on the exit code of kvd health, so a notice must not change the health.
 func TestNoticesDoNotAffectHealth(t *testing.T) {
 	exposure := &status.Exposure{Listeners: []status.Listener{{Flag: "listen", Network: true, Admits: status.AnyClient}}}

@@ -62,6 +62,10 @@ func (s *Node) localIssues(now time.Time) (all []Issue) {
 	if state := s.EngineState(); state != Writable {
 		add(worst, state.advice(), "%s takes no writes (%s)", name, s.EngineText())
 	}
+	if s.lacksUsers() {
+		add(worst, "check its log; if no node has a readable copy of the users, replace them "+
+			"with kvd auth reset", "%s refuses all users, because it lacks the current list", name)
+	}
 	if m.Damaged > 0 && s.Cluster == nil {
 		all = append(all, s.corruptionIssue(Critical, useBackup))
 	}

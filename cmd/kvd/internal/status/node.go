@@ -66,6 +66,8 @@ func (s *Node) name() string {
 	return string(s.Cluster.Self)
 }
 
+func (s *Node) lacksUsers() bool { return s.Exposure != nil && s.Exposure.LacksUsers }
+
 // Uptime returns the time since the node started.
 func (s *Node) Uptime() time.Duration {
 	return time.Duration(s.UptimeSeconds * float64(time.Second))
@@ -113,6 +115,9 @@ func (s *Node) Readiness() (all []Check) {
 	if phase != Opening {
 		state := s.EngineState()
 		add("takes-writes", state == Writable, state.String())
+	}
+	if s.Health == nil && s.lacksUsers() { // a member reports this in NotReady
+		add("has-users", false, "the stored users cannot be read")
 	}
 	if h := s.Health; h != nil {
 		why := h.NotReady

@@ -217,6 +217,15 @@ groups:
           action: "Find the client or peer in the node's log, and renew or replace its certificate."
           runbook: docs/security.md#certificates
 
+      - alert: KvdLoginFailures
+        expr: increase(kvd_auth_login_failures_total[5m]) > 10
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} rejects many logins over {{ $labels.protocol }}"
+          action: "Find the client's address in the log lines 'login failed'. Update its token, or block the address."
+          runbook: docs/security.md#failed-logins
+
       - alert: KvdBackupFailed
         expr: increase(kvd_backups_total{result="error"}[1h]) > 0
         labels: {severity: warning}

@@ -57,7 +57,7 @@ func (c *conn) administer(ctx context.Context, cmd command, req, dst []byte) ([]
 	}
 	if err != nil {
 		c.session.Audit(cmd.name, err, cmd.args...)
-		return refuse(dst, err), nil
+		return c.deny(dst, err), nil
 	}
 	resp, err := c.node.Call(ctx, req, dst)
 	if cmd.isQuery {
@@ -98,7 +98,7 @@ func (c *conn) refuseUndecoded(req, dst []byte) []byte {
 		return nil
 	}
 	c.session.Audit(wire.Kind(req[0]).String(), err)
-	return refuse(dst, err)
+	return c.deny(dst, err)
 }
 
 func (c *conn) serveMembers(ctx context.Context, req, dst []byte) ([]byte, error) {
@@ -161,7 +161,7 @@ func (c *conn) serveUsers(ctx context.Context, req, dst []byte) ([]byte, error) 
 	case err != nil:
 	case !r.NeedsAdmin():
 		if err := c.allow(anyUser, req); err != nil {
-			return refuse(dst, err), nil
+			return c.deny(dst, err), nil
 		}
 		return c.node.Call(ctx, req, dst)
 	case r.Change == nil:

@@ -107,7 +107,7 @@ func (c *conn) TryCall(req, dst []byte) ([]byte, bool) {
 		return dst, false
 	}
 	if err := c.allow(r.check, req); err != nil {
-		return refuse(dst, err), true
+		return c.deny(dst, err), true
 	}
 	return c.node.TryCall(req, dst)
 }
@@ -143,7 +143,7 @@ func (c *conn) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 			access.ErrDenied, wire.Kind(req[0]))), nil
 	}
 	if err := c.allow(r.check, req); err != nil {
-		return refuse(dst, err), nil
+		return c.deny(dst, err), nil
 	}
 	return c.node.Call(ctx, req, dst)
 }
@@ -151,11 +151,17 @@ func (c *conn) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 // refuse appends the response to a request that was not executed.
 func refuse(dst []byte, err error) []byte { return wire.AppendOpError(dst, err, false) }
 
+// deny counts and refuses a request that has failed its check.
+func (c *conn) deny(dst []byte, err error) []byte {
+	c.guard.CountDenied(Protocol, err)
+	return refuse(dst, err)
+}
+
 // serveUnknown rejects a request of a kind that this version does not have. Clients recognize an
 // older node by that error.
 func (c *conn) serveUnknown(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if err := c.allow(anyUser, req); err != nil {
-		return refuse(dst, err), nil
+		return c.deny(dst, err), nil
 	}
 	if !c.guard.Enabled() {
 		return c.node.Call(ctx, req, dst) // which also counts it as malformed

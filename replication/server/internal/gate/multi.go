@@ -13,7 +13,7 @@ func (c *conn) serveMulti(ctx context.Context, req, dst []byte) ([]byte, error) 
 		return c.node.Call(ctx, req, dst)
 	}
 	if err := c.allow(anyUser, req); err != nil {
-		return refuse(dst, err), nil
+		return c.deny(dst, err), nil
 	}
 	elements, err := wire.DecodeMulti(req)
 	if err != nil {
@@ -23,7 +23,7 @@ func (c *conn) serveMulti(ctx context.Context, req, dst []byte) ([]byte, error) 
 	allowed, indexes := []byte{byte(kind)}, []int(nil)
 	for i, element := range elements {
 		if err := c.allow(checkElement, element); err != nil {
-			responses[i] = refuse(nil, err)
+			responses[i] = c.deny(nil, err)
 			continue
 		}
 		allowed, indexes = fields.AppendField(allowed, element), append(indexes, i)

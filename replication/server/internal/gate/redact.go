@@ -28,7 +28,7 @@ func (c *conn) serveRedacted(ctx context.Context, req, dst []byte,
 		return c.node.Call(ctx, req, dst)
 	}
 	if err := c.allow(anyUser, req); err != nil {
-		return refuse(dst, err), nil
+		return c.deny(dst, err), nil
 	}
 	resp, err := c.node.Call(ctx, req, nil)
 	if err != nil {

@@ -92,4 +92,5 @@ var userCommands = map[access.Action]string{
 	access.RotateToken:  "user rotate",
 	access.Enable:       "auth enable",
 	access.Disable:      "auth disable",
+	access.Reset:        "auth reset",
 }
