@@ -161,7 +161,7 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	if err := s.openFrontEnds(ctx, n, d.log); err != nil {
 		return err
 	}
-	n.listeners = d.describeListeners(n)
+	n.listeners, n.exposesKeys = d.describeListeners(n), s.backupAllow.ExposesCredentials()
 	d.monitor.node.Store(n)
 	d.monitor.logNotices(d.log)
 	if !n.isConverted {

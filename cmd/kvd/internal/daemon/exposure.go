@@ -63,7 +63,8 @@ func (m *monitor) exposure() *status.Exposure {
 		return nil
 	}
 	return &status.Exposure{AuthEnabled: n.guard.Enabled(), Listeners: n.listeners,
-		LacksUsers: n.guard.Stale()}
+		ExposesCredentials: n.exposesKeys,
+		LacksUsers:         n.guard.Stale()}
 }
 
 // logNotices logs the notices that did not apply at the previous call. They change when

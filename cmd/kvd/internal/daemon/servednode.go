@@ -37,6 +37,7 @@ type servedNode struct {
 	redis, memcached tcpFrontEnd // nil if disabled
 	backups          backupRunner
 	listeners        []status.Listener
+	exposesKeys      bool // see status.Exposure.ExposesCredentials
 
 	phase       atomic.Int32 // a status.Phase
 	notice      string       // advice that is printed at startup

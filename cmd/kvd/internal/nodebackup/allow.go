@@ -107,12 +107,6 @@ func (r refusal) Error() string { return string(r) }
 
 func (r refusal) Unwrap() error { return replication.ErrBadRequest }
 
-// CredentialsWarning returns a warning if the process has object store credentials and the list
-// allows every destination, and otherwise "". It applies only while users are not enabled.
-func (a *AllowList) CredentialsWarning() string {
-	if a.flag != "" || !s3.HasKeys() {
-		return ""
-	}
-	return "this node has object store credentials, and any client can make it send signed " +
-		"requests and its data to any endpoint; set --backup-allow, or run kvd auth enable"
-}
+// ExposesCredentials reports whether the process has object store credentials although the list
+// allows every destination. It reads files, but sends no request.
+func (a *AllowList) ExposesCredentials() bool { return a.flag == "" && s3.HasKeys() }

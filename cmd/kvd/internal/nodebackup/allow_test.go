@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/status"
 	"kvd/replication"
 	"kvd/replication/server"
 )
@@ -92,8 +93,12 @@ func TestCredentialsWarning(t *testing.T) {
 		warns     bool
 	}{{"key", "", true}, {"key", "none", false}, {"", "", false}} {
 		setKeys(t, c.key)
-		if w := allowList(t, c.flag, "", "data").CredentialsWarning(); (w != "") != c.warns {
-			t.Errorf("%+v: %q", c, w)
+		exposes := allowList(t, c.flag, "", "data").ExposesCredentials()
+		for _, hasUsers := range []bool{false, true} {
+			notices := (&status.Exposure{AuthEnabled: hasUsers, ExposesCredentials: exposes}).Notices()
+			if (len(notices) > 0) != (c.warns && !hasUsers) {
+				t.Errorf("%+v, users %v: %v", c, hasUsers, notices)
+			}
 		}
 	}
 }

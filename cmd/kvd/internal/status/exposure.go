@@ -17,6 +17,8 @@ type Exposure struct {
 	Listeners   []Listener `json:"listeners"`
 	// LacksUsers says that the node refuses all users, because it does not have the current ones.
 	LacksUsers bool `json:"lacks_users,omitempty"`
+	// ExposesCredentials says that the node has object store credentials but no --backup-allow.
+	ExposesCredentials bool `json:"exposes_credentials,omitempty"`
 }
 
 // Listener is one port of a node.
@@ -115,6 +117,10 @@ func (e *Exposure) Notices() (all []Notice) {
 	if !e.AuthEnabled && len(network) > 0 {
 		add(enableAuth, "authentication is disabled, although other machines can reach %s",
 			list(network))
+	}
+	if !e.AuthEnabled && e.ExposesCredentials {
+		add("set --backup-allow, or "+enableAuth, "any client can make the node use its object "+
+			"store credentials to send its data to any endpoint")
 	}
 	if e.AuthEnabled && len(secrets) > 0 {
 		add("give each client the token of a user, and remove the shared secrets from the "+
