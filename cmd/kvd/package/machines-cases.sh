@@ -96,7 +96,12 @@ expect 0 hello db1 'sudo kvd setup join n1.invite; until sudo kvd get greeting; 
 
 step "a standalone node with data and users becomes a first member"
 root app 'ip addr add 10.0.1.9/24 dev eth0'
-expect 0 '' app 'sudo kvd put mine kept; sudo kvd user add ops --admin; sudo kvd auth enable'
+expect 0 '' app 'sudo kvd user add ops --admin; sudo kvd auth enable'
+expect 0 '' db3 'sudo kvd setup invite n9=10.0.0.9; scp n9.invite 10.0.0.9:'
+unchanged 2 'has authentication enabled' app 'sudo kvd setup join n9.invite'
+root app 'systemctl stop kvd'
+unchanged 2 'the data of a standalone node' app 'sudo kvd setup join n9.invite'
+expect 0 '' app 'sudo systemctl start kvd; sudo kvd put mine kept'
 expect 0 kept app 'sudo kvd health; sudo -u kvd kvd get mine'
 expect 6 'run the command with sudo' app 'HOME=/tmp/other kvd get mine'
 expect 6 '' app 'sudo kvd get mine --addr 127.0.0.1:7400'

@@ -46,7 +46,7 @@ func convertLocalSeed(ctx context.Context, env *cli.Env, s *serveSettings) error
 	return s.takeCertificates(tls, env.Client.Addrs())
 }
 
-// CheckJoiner rejects a data directory that holds the pairs of a standalone node.
+// CheckJoiner rejects a data directory that holds the pairs or the users of a standalone node.
 func CheckJoiner(data string) error {
 	if err := server.CheckDataDir(data); err != nil {
 		return err
@@ -59,7 +59,10 @@ func CheckJoiner(data string) error {
 		return err
 	}
 	last, err := replication.PairsOf(db).Last()
-	if err = errors.Join(err, db.Close()); err == nil && last != nil {
+	// On a read-only database, the claim fails either way, but only a refusal has this type.
+	_, claimErr := replication.ClaimJoiner(db, cli.FirstNode)
+	_, isRefused := errors.AsType[*replication.IdentityError](claimErr)
+	if err = errors.Join(err, db.Close()); err == nil && (last != nil || isRefused) {
 		err = &cli.UsageError{
 			Err: fmt.Errorf("cannot join a cluster: %s contains the data of a standalone node",
 				data),

@@ -145,6 +145,15 @@ func (m *machine) checkUnused(ctx context.Context, node service.Node) error {
 		return refusef(dataHint, "cannot join a cluster: the standalone node on this machine has "+
 			"data in %s", node.Data)
 	}
+	if err != nil {
+		return err
+	}
+	isGuarded, err := hasUsers(ctx, client)
+	if isGuarded {
+		return refusef("a member has the users of its cluster; to discard those of this node, "+
+			"stop the service and move "+node.Data+" away", "cannot join a cluster: the "+
+			"standalone node on this machine has authentication enabled")
+	}
 	return err
 }
 

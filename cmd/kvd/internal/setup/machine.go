@@ -203,6 +203,16 @@ func hasKeys(ctx context.Context, env *cli.Env) (found bool, err error) {
 	return found, err
 }
 
+// hasUsers reports whether the standalone node that env connects to has authentication enabled.
+func hasUsers(ctx context.Context, env *cli.Env) (enabled bool, err error) {
+	err = env.WithClient(ctx, func(c *replication.Client) error {
+		r, err := c.Users().WhoAmI(ctx)
+		enabled = err == nil && r.Enabled
+		return err
+	})
+	return enabled, err
+}
+
 // unreachable explains a failure to connect to a cluster before anything was changed.
 func unreachable(err error, addrs string) error {
 	hint := "check that the node is running on that machine with: sudo kvd health"
