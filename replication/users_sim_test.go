@@ -208,11 +208,11 @@ func (s *usersSim) run() {
 	s.ending = true
 	s.heal()
 	s.net.Run(s.net.Now() + 7*time.Second) // all changes end
+	s.runAtMost(2*topology.MaxBootstrapPause, func() bool { return s.anyUp().core.env.Known.Turn > 1 })
 	if _, err := s.anyUp().changeUsers(addUser("last")); err != nil {
-		s.counters["last changes refused"]++ // for example while a node without a report is down
-	} else {
-		s.exists["last"] = true
+		s.failf("a change after all faults have ended: %v", err)
 	}
+	s.exists["last"] = true
 	s.net.Run(s.net.Now() + 5*time.Second)
 	for _, n := range s.nodes {
 		if !n.up {
@@ -235,7 +235,8 @@ func (s *usersSim) run() {
 func TestUsersSimulation(t *testing.T) {
 	oneGoroutine(t)
 	total := map[string]int64{}
-	for seed := uint64(1); seed <= *usersSeeds; seed++ {
+	first := max(*simSeed, 1)
+	for seed := first; seed < first+*usersSeeds; seed++ {
 		s := &usersSim{exists: map[string]bool{}, chosen: map[uint64][32]byte{}, promised: map[*simDisk]uint64{},
 			behind: map[*simNode]time.Duration{}}
 		s.simulation = newSimulation(seed, func(c *simSetup) {
