@@ -352,12 +352,15 @@ func TestMemberWithoutCurrentUsersFailsClosed(t *testing.T) {
 	s.expectLogin(t, time.Second, "root", nil)
 }
 
-// The proposer is lost for good as soon as the change is chosen. No other node knows of it yet.
+// The other voter fails to store the policy at first. The proposer is lost for good as soon as the
+// change is chosen, before any other node knows of that.
 func TestUsersSurviveLossOfProposer(t *testing.T) {
 	oneGoroutine(t)
 	s := protectedCluster(t, 3)
 	n := s.nodes[1]
 	s.nodes[2].crash()
+	s.nodes[0].disk.full = true
+	s.net.After(20*time.Millisecond, func() { s.nodes[0].disk.full = false })
 	n.startUsersChange(removeUser("app"), func(wire.UsersResponse, error) {})
 	s.runAtMost(time.Second, func() bool { return n.login("app") != nil })
 	n.crash()
