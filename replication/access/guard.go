@@ -14,15 +14,15 @@ var (
 	// ErrDenied means that the caller lacks a right.
 	ErrDenied = errors.New("permission denied")
 	// ErrStale means that the node cannot check a request, because it has not yet received the
-	// cluster's current users. The condition is temporary, and another node may accept the request.
-	// It also matches ErrDenied.
+	// cluster's current users, or cannot read those that it has stored. Another node may accept the
+	// request. It also matches ErrDenied.
 	ErrStale error = staleError{}
 )
 
 type staleError struct{}
 
 func (staleError) Error() string {
-	return "the node has not yet received the current users from the cluster; retry, or use " +
+	return "the node has not yet received the current users, or cannot read them; retry, or use " +
 		"another node"
 }
 
