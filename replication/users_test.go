@@ -53,7 +53,8 @@ func protect(t *testing.T, users client.Users) string {
 
 func expectProtected(t *testing.T, when string, g *access.Guard, token string) {
 	t.Helper()
-	if user, other := loginWith(g, token), loginWith(g, ""); user != nil || !errors.Is(other, access.ErrUnauthenticated) {
+	user, other := loginWith(g, token), loginWith(g, "")
+	if user != nil || !errors.Is(other, access.ErrUnauthenticated) {
 		t.Errorf("%s: the user: %v; an anonymous caller: %v", when, user, other)
 	}
 }
@@ -174,7 +175,8 @@ func TestTenThousandUsers(t *testing.T) {
 		tokens = append(tokens, access.NewToken())
 		change.Users = append(change.Users, access.NewUser{Name: name, Token: access.HashToken(tokens[i]),
 			Grants: []access.Grant{{Prefix: []byte(name + "/"), Rights: access.Read | access.Write},
-				{Prefix: []byte("config/"), Rights: access.Read}, {Prefix: []byte("log/" + name), Rights: access.Write}}})
+				{Prefix: []byte("config/"), Rights: access.Read},
+				{Prefix: []byte("log/" + name), Rights: access.Write}}})
 	}
 	// Until the members have exchanged reports, the first change is refused.
 	retry := func(change access.Change) {

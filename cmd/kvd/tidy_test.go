@@ -106,6 +106,7 @@ var imports = map[string][]string{
 		"kvd/lsm/internal/datadir", "kvd/lsm/kv", "kvd/lsm/vfs", "kvd/sstable", "kvd/wal",
 	},
 	"replication": {
+		"kvd/replication/access",
 		"kvd/lsm", "kvd/lsm/procs", "kvd/replication/cas", "kvd/replication/client",
 		"kvd/replication/internal/background",
 		"kvd/replication/internal/env", "kvd/replication/internal/gossip",
@@ -139,6 +140,7 @@ var imports = map[string][]string{
 		"kvd/replication/ring",
 	},
 	"replication/internal/topology": {
+		"kvd/replication/access",
 		"kvd/lsm", "kvd/replication/fields", "kvd/replication/internal/env",
 		"kvd/replication/internal/gossip", "kvd/replication/internal/replica",
 		"kvd/replication/register", "kvd/replication/ring", "kvd/replication/version",
@@ -148,11 +150,13 @@ var imports = map[string][]string{
 		"kvd/replication/fields", "kvd/replication/ring",
 	},
 	"replication/internal/replica": {
+		"kvd/replication/access",
 		"github.com/cespare/xxhash/v2", "kvd/lsm", "kvd/lsm/kv", "kvd/replication/cas",
 		"kvd/replication/register", "kvd/replication/ring", "kvd/replication/version",
 		"kvd/replication/wire",
 	},
 	"replication/internal/standalone": {
+		"kvd/replication/access",
 		"kvd/lsm/ingest", "kvd/replication/internal/background",
 		"kvd/lsm", "kvd/lsm/kv", "kvd/replication/cas", "kvd/replication/client",
 		"kvd/replication/fields", "kvd/replication/internal/replica",
@@ -167,11 +171,13 @@ var imports = map[string][]string{
 		"kvd/replication/wire",
 	},
 	"replication/client": {
+		"kvd/replication/access",
 		"golang.org/x/sync/semaphore", "kvd/lsm/kv", "kvd/replication/fields", "kvd/replication/ring",
 		"kvd/replication/version", "kvd/replication/wire",
 	},
 	"replication/connect": {"kvd/netquic", "kvd/replication/client", "kvd/replication/wire"},
 	"replication/wire": {
+		"kvd/replication/access",
 		"github.com/cespare/xxhash/v2", "kvd/lsm/kv", "kvd/replication/fields", "kvd/replication/ring",
 		"kvd/replication/version",
 	},
@@ -186,6 +192,7 @@ var imports = map[string][]string{
 		"kvd/replication/internal/topology",
 		"kvd/replication/ring", "kvd/replication/wire",
 	},
+	"replication/access": {"kvd/replication/fields"},
 	"replication/fields": {},
 	"replication/ring": {
 		"github.com/cespare/xxhash/v2", "kvd/replication/fields", "kvd/replication/version",
@@ -197,7 +204,7 @@ var imports = map[string][]string{
 		"golang.org/x/sys/unix", "kvd/lsm/procs", "kvd/netquic/internal/pki",
 	},
 	"netquic/internal/pki": {},
-	"bench": {"github.com/HdrHistogram/hdrhistogram-go", "kvd/lsm/procs"},
+	"bench":                {"github.com/HdrHistogram/hdrhistogram-go", "kvd/lsm/procs"},
 }
 
 // pure lists the files of decisions: functions of values, without clock or chance.
@@ -262,7 +269,8 @@ var pure = []string{
 	"replication/internal/topology/rebalance_forward.go", "replication/internal/topology/rebalance_report.go",
 	"replication/internal/topology/recovery.go", "replication/internal/topology/recovery_generation.go",
 	"replication/internal/topology/recovery_message.go", "replication/internal/topology/topology.go",
-	"replication/internal/topology/voter.go",
+	"replication/internal/topology/voter.go", "replication/internal/topology/users.go",
+	"replication/internal/topology/users_change.go", "replication/internal/topology/users_message.go",
 }
 
 type source struct {

@@ -155,7 +155,7 @@ func TestPolicyAgainstModel(t *testing.T) {
 }
 
 func TestInvalidChangesAreRefused(t *testing.T) {
-	token, other := HashToken(NewToken()), HashToken(NewToken())
+	token, other, secret := HashToken(NewToken()), HashToken(NewToken()), NewToken()
 	p := apply(t, nil, add(NewUser{Name: "root", Admin: true, Token: token}, NewUser{Name: "app"}), Change{Do: Enable})
 	var many []Grant
 	for i := range MaxGrants + 1 {
@@ -174,7 +174,7 @@ func TestInvalidChangesAreRefused(t *testing.T) {
 		"does not apply":         {Do: RemoveUser, Name: "app", Admin: true},
 		"invalid user name":      add(NewUser{Name: "a b"}),
 		"1 to 64":                add(NewUser{Name: strings.Repeat("a", MaxNameBytes+1)}),
-		"marks a token":          add(NewUser{Name: NewToken()}),
+		"marks a token":          add(NewUser{Name: secret}),
 		"already exists":         add(NewUser{Name: "new"}, NewUser{Name: "app", Token: other}),
 		"listed twice":           add(NewUser{Name: "new"}, NewUser{Name: "new"}),
 		"already in use":         {Do: RotateToken, Name: "app", Token: token},
@@ -192,7 +192,7 @@ func TestInvalidChangesAreRefused(t *testing.T) {
 		_, err := p.Apply(c)
 		if _, ok := errors.AsType[*ChangeError](err); !ok || !strings.Contains(err.Error(), want) {
 			t.Errorf("want %q, got %v", want, err)
-		} else if text := err.Error() + c.String(); len(text) > 8<<10 || CheckToken(text[max(0, len(text)-52):]) == nil {
+		} else if text := err.Error() + c.String(); len(text) > 8<<10 || strings.Contains(text, secret) {
 			t.Errorf("%s: the description is too long or has a token: %.200s", want, text)
 		}
 	}
