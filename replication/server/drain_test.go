@@ -51,6 +51,7 @@ func TestDrainTimeoutEndsWrites(t *testing.T) {
 		"n0": n.server.Addr().String()}}, silent{}); err != nil {
 		t.Fatal(err)
 	}
+	n.gate = s.newGate(n, "")
 	go other.Serve(t.Context(), n.node)
 	requests, abort := context.WithCancel(t.Context())
 	defer abort()
