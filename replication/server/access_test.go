@@ -106,6 +106,7 @@ func adminSamples(dir string) []sample {
 		{needs: needsUser, req: (&wire.Op{Kind: wire.KindMembers}).Encode()},
 		{needs: needsUser, req: users(wire.UsersRequest{})},
 		{needs: needsUser, req: []byte{wire.Kinds}},
+		{needs: needsUser, req: basic(wire.Request{Kind: wire.KindApply})}, // a barrier, for kvd import
 		{needs: admin, req: basic(wire.Request{Kind: wire.KindFlush})},
 		{needs: admin, req: basic(wire.Request{Kind: wire.KindCompact})},
 		{needs: admin, req: basic(wire.Request{Kind: wire.KindScrub})},

@@ -17,6 +17,7 @@ import (
 	"kvd/cmd/kvd/internal/display"
 	"kvd/lsm"
 	"kvd/replication"
+	"kvd/replication/client"
 	"kvd/replication/server"
 )
 
@@ -96,7 +97,11 @@ func (r Remote) Flush(ctx context.Context) error {
 	if r.Standalone == nil {
 		return nil // PutPairs has synced every write
 	}
-	return r.Standalone.Flush(ctx)
+	err := r.Standalone.Flush(ctx)
+	if errors.Is(err, client.ErrDenied) { // any user can sync the WAL with an empty batch
+		err = r.Standalone.Apply(ctx, new(lsm.Batch), lsm.Sync)
+	}
+	return err
 }
 
 // OpenOffline opens the database of a stopped standalone node. Unless readOnly is set, it creates a

@@ -144,7 +144,7 @@ func (env *Env) DialOne(ctx context.Context, addr string) (*netquic.Client, erro
 			}
 		}
 		if isUnauthenticated(err) {
-			return nil, errors.Join(fmt.Errorf("node at %s: %w", addr, err), c.Close())
+			return nil, errors.Join(err, c.Close())
 		}
 		if over {
 			err = fmt.Errorf("cannot reach the node at %s: %w", addr, last)

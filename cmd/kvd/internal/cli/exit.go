@@ -254,6 +254,10 @@ func unavailableHint(e *replication.UnavailableError) string {
 
 // certificateHint returns the hint for a node that rejects this client's certificate.
 func (env *Env) certificateHint() string {
+	if env.Client.Name == "" && env.Client.HasToken() {
+		return "the node accepts a token instead of a client certificate only after kvd auth " +
+			"enable; until then, pass --cert NAME"
+	}
 	if env.Client.Name == "" {
 		return "the node requires a client certificate; create one with kvd cert client NAME and " +
 			"pass --cert NAME"
