@@ -31,7 +31,9 @@ type admin struct {
 	page     *page.Page
 	log      *slog.Logger
 
-	isOpenToNetwork bool // --insecure-any-admin; must be set before listen
+	// These settings apply while authentication is disabled. They must be set before listen.
+	isOpenToNetwork bool // --insecure-any-admin
+	isUsersOnly     bool // --secure
 }
 
 // newAdmin creates the server without binding a port.

@@ -19,6 +19,8 @@ const adminProtocol = "admin"
 var (
 	errRemoteAdmin = errors.New("without users, other machines may use only /livez, /readyz and " +
 		"/metrics; forward the port, for example with ssh -L, or run kvd auth enable")
+	errUsersOnly = errors.New("a node with --secure serves this path only to users; run kvd " +
+		"auth enable")
 	errAdminNeedsTLS = errors.New("this path needs credentials; use https:// on the same port")
 	errStillOpening  = errors.New("the node is still opening its database, which contains the " +
 		"users; retry later")
@@ -89,8 +91,13 @@ func (a *admin) authorize(rule adminRule, r *http.Request) (err error) {
 	default:
 		err = session.AllowAdmin()
 	}
-	if isEnabled := wasEnabled && n.guard.Enabled(); !isEnabled && !a.isOpenToNetwork &&
-		!page.IsFromLoopback(r) {
+	switch {
+	case wasEnabled && n.guard.Enabled():
+	case n == nil && (a.isUsersOnly || !a.isOpenToNetwork && !page.IsFromLoopback(r)):
+		return errStillOpening
+	case a.isUsersOnly:
+		return errUsersOnly
+	case !a.isOpenToNetwork && !page.IsFromLoopback(r):
 		return errRemoteAdmin
 	}
 	return err

@@ -42,7 +42,8 @@ func newDualListener(inner net.Listener, config func() *tls.Config) *dualListene
 				continue
 			}
 			go func() { // a silent client must not delay the others
-				if ready, err := l.negotiate(conn); err != nil || !l.deliver(accepted{conn: ready}) {
+				ready, err := l.negotiate(conn)
+				if err != nil || !l.deliver(accepted{conn: ready}) {
 					_ = conn.Close() // no request has been read
 				}
 			}()

@@ -122,7 +122,8 @@ func TestAdminPortMatrix(t *testing.T) {
 		mux.HandleFunc(route.pattern, f.guarded(route))
 	}
 	f.server.Handler = mux
-	for _, mode := range []string{"disabled", "disabled insecure", "enabled", "enabled insecure"} {
+	for _, mode := range []string{"disabled", "disabled insecure", "disabled secure", "enabled", "enabled insecure"} {
+		f.isUsersOnly = strings.HasSuffix(mode, " secure")
 		isEnabled := strings.HasPrefix(mode, "enabled")
 		if f.isOpenToNetwork = strings.HasSuffix(mode, "insecure"); isEnabled {
 			f.change(access.Change{Do: access.Enable})
@@ -137,7 +138,7 @@ func TestAdminPortMatrix(t *testing.T) {
 				for _, peer := range []string{localPeer, remotePeer} {
 					want := http.StatusOK
 					switch {
-					case rule == forEveryone, !isEnabled && (peer == localPeer || f.isOpenToNetwork):
+					case rule == forEveryone, !isEnabled && !f.isUsersOnly && (peer == localPeer || f.isOpenToNetwork):
 					case isEnabled && (caller == "anonymous" || caller == "revoked"):
 						want = http.StatusUnauthorized
 					case !isEnabled, rule == forAdministrators && caller != "administrator":
@@ -155,7 +156,8 @@ func TestAdminPortMatrix(t *testing.T) {
 		}
 	}
 	logged := f.logged.String()
-	for _, line := range []string{"user=administrator address=" + remotePeer + " protocol=admin command=profile result=ok",
+	for _, line := range []string{
+		"user=administrator address=" + remotePeer + " protocol=admin command=profile result=ok",
 		"user=read-only address=" + localPeer + " protocol=admin command=profile result=denied"} {
 		if !strings.Contains(logged, line) || strings.Contains(logged, f.tokens["revoked"]) {
 			t.Errorf("the log lacks %q, or contains a token", line)

@@ -9,16 +9,13 @@ import (
 	"kvd/netquic"
 )
 
-// describeListeners describes the open ports of n.
-func (d *nodeDaemon) describeListeners(n *servedNode) []status.Listener {
+// describeExposure returns the part of the exposure that is fixed while n is open.
+func (d *nodeDaemon) describeExposure(n *servedNode) status.Exposure {
 	s := d.s
 	native := status.Listener{Flag: "listen", Addr: n.addr, Network: !netquic.IsLoopback(n.addr),
 		Encrypted: true, Admits: status.AnyClient}
-	if native.Network && !s.InsecureAnyClient {
-		native.Admits = status.OnlyOperator
-		if n.cluster != nil {
-			native.Admits = status.AnyCertificate
-		}
+	if s.requiresClientCert() {
+		native.Admits = status.AnyCertificate
 	}
 	all := []status.Listener{native}
 	addFrontEnd := func(flag, addr, secretFlag, secret string) {
@@ -26,16 +23,14 @@ func (d *nodeDaemon) describeListeners(n *servedNode) []status.Listener {
 			return
 		}
 		l := status.Listener{Flag: flag, Addr: addr, Network: !netquic.IsLoopback(addr)}
-		l.Encrypted = l.Network && n.identity != nil
+		l.Encrypted = s.encrypts(addr)
 		switch {
 		case secret != "":
 			l.Admits, l.SecretFlag = status.SharedSecret, secretFlag
-		case !l.Network:
-			l.Admits = status.AnyClient
-		case n.cluster != nil:
+		case l.Network:
 			l.Admits = status.AnyCertificate
 		default:
-			l.Admits = status.OnlyOperator
+			l.Admits = status.AnyClient
 		}
 		all = append(all, l)
 	}
@@ -53,7 +48,13 @@ func (d *nodeDaemon) describeListeners(n *servedNode) []status.Listener {
 		}
 		all = append(all, l)
 	}
-	return all
+	if s.Secure {
+		for i := range all {
+			all[i].Admits = status.OnlyOperator
+		}
+	}
+	return status.Exposure{Listeners: all,
+		ExposesCredentials: s.backupAllow.ExposesCredentials()}
 }
 
 // exposure describes how the ports of the open node are protected at present.
@@ -62,9 +63,9 @@ func (m *monitor) exposure() *status.Exposure {
 	if n == nil {
 		return nil
 	}
-	return &status.Exposure{AuthEnabled: n.guard.Enabled(), Listeners: n.listeners,
-		ExposesCredentials: n.exposesKeys,
-		LacksUsers:         n.guard.Stale()}
+	e := n.exposure
+	e.AuthEnabled, e.LacksUsers = n.guard.Enabled(), n.guard.Stale()
+	return &e
 }
 
 // logNotices logs the notices that did not apply at the previous call. They change when

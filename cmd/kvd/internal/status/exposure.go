@@ -55,7 +55,7 @@ func (l Listener) Clients() string {
 	case l.Admits == AnyCertificate:
 		return "any client with a certificate"
 	case l.Admits == OnlyOperator:
-		return "only the operator"
+		return "no clients until authentication is enabled"
 	case l.Admits == LocalClients && l.Network:
 		return "any local client; other machines get only probes and metrics"
 	case l.Network:

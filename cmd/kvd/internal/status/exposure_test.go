@@ -22,9 +22,11 @@ func TestExposureNotices(t *testing.T) {
 		listeners         []status.Listener
 		disabled, enabled []string
 	}{
-		"defaults":          {[]status.Listener{native, admin}, nil, nil},
-		"a token":           {[]status.Listener{native, token, admin}, []string{mixed + " --listen"}, []string{ignored}},
-		"a remote token":    {[]status.Listener{native, remoteToken}, []string{mixed, network, plain}, []string{ignored, plain}},
+		"defaults": {[]status.Listener{native, admin}, nil, nil},
+		"a token": {[]status.Listener{native, token, admin},
+			[]string{mixed + " --listen"}, []string{ignored}},
+		"a remote token": {[]status.Listener{native, remoteToken},
+			[]string{mixed, network, plain}, []string{ignored, plain}},
 		"certificates":      {[]status.Listener{certificates, admin}, []string{network + " --listen"}, nil},
 		"remote admin port": {[]status.Listener{native, remoteAdmin}, []string{"only probes"}, []string{plain}},
 		"certificates and open Redis": {[]status.Listener{certificates, {Flag: "redis", Admits: status.AnyClient}},
@@ -32,7 +34,8 @@ func TestExposureNotices(t *testing.T) {
 	} {
 		for isEnabled, want := range map[bool][]string{false: x.disabled, true: x.enabled} {
 			got := (&status.Exposure{AuthEnabled: isEnabled, Listeners: x.listeners}).Notices()
-			if !slices.EqualFunc(got, want, func(n status.Notice, s string) bool { return strings.Contains(n.What, s) }) {
+			says := func(n status.Notice, text string) bool { return strings.Contains(n.What, text) }
+			if !slices.EqualFunc(got, want, says) {
 				t.Errorf("%s, enabled=%v: got %q, want %q", name, isEnabled, got, want)
 			}
 		}
@@ -50,7 +53,7 @@ func TestNodeWithoutItsUsersIsNotHealthy(t *testing.T) {
 
 // Scripts depend on the exit code of kvd health, so a notice must not change the health.
 func TestNoticesDoNotAffectHealth(t *testing.T) {
-	exposure := &status.Exposure{Listeners: []status.Listener{{Flag: "listen", Network: true, Admits: status.AnyClient}}}
+	exposure := &status.Exposure{Listeners: []status.Listener{{Flag: "listen", Network: true}}}
 	v := statustest.ReportingCluster()
 	v.Nodes["n1"].Exposure, v.Nodes["n3"].Exposure = exposure, exposure
 	h := v.Report()
