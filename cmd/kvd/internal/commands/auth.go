@@ -133,13 +133,13 @@ func authSwitchCommand(env *cli.Env, cmd *cobra.Command, action access.Action) *
 // checkNoLockout verifies that the caller will be an administrator once authentication is enabled.
 func (s *authState) checkNoLockout() error {
 	const nothing = "; authentication was not enabled"
-	const useToken = "run this command with --token-file FILE, where FILE has the token of an " +
+	const useToken = "add --token-file FILE to this command, where FILE has the token of an " +
 		"administrator; kvd user ls lists the users"
 	switch {
 	case s.Admins == 0:
 		return &cli.UsageError{Err: errors.New("no user is an administrator" + nothing),
-			Hint: "run: kvd user add root --admin --token-out root.token && " +
-				"kvd auth enable --token-file root.token"}
+			Hint: "run kvd user add root --admin --token-out root.token, then add --token-file " +
+				"root.token to this command"}
 	case !s.Caller.Authenticated:
 		return &cli.UsageError{Hint: useToken, Err: errors.New("you have not presented the " +
 			"token or certificate of a user, and would be locked out" + nothing)}
@@ -178,6 +178,8 @@ func switchEffects(exposures status.Exposures, enable bool) (lines []string) {
 
 func switchEffect(l status.Listener, enable bool) string {
 	switch {
+	case !enable && l.Admits == status.OnlyOperator:
+		return "refuses all clients"
 	case !enable:
 		return "open to " + l.Clients()
 	case l.Flag == status.AdminFlag:

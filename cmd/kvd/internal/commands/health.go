@@ -54,7 +54,8 @@ func printHealth(env *cli.Env, h *status.Report) (err error) {
 			}
 		}
 		for _, n := range h.Notices {
-			if _, err = fmt.Fprintln(env.Stdout, "notice:", display.Escape(n.String())); err != nil {
+			_, err = fmt.Fprintln(env.Stdout, "notice:", display.Escape(n.String()))
+			if err != nil {
 				return err
 			}
 		}

@@ -1,0 +1,99 @@
+package commands
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"reflect"
+	"strings"
+	"testing"
+
+	"kvd/replication/access"
+)
+
+func TestUserCommands(t *testing.T) {
+	n := startTestNode(t)
+	n.must(`user add a b --read-write app/ --read "\xff\x00" --token-out tokens`, "")
+	info, err := os.Stat("tokens")
+	if err != nil || info.Mode().Perm() != 0o600 {
+		t.Fatal(info, err)
+	}
+	tokens, _ := os.ReadFile("tokens")
+	t.Setenv("KVD_TOKEN", strings.Fields(string(tokens))[3])
+	if got := n.must("auth status -o json", ""); !strings.Contains(got, `"name":"b","authenticated":true`) {
+		t.Errorf("the second token belongs to %s", got)
+	}
+	t.Setenv("KVD_TOKEN", "")
+
+	before := n.must("user ls -o json", "")
+	for _, x := range []struct{ line, stdin, want string }{
+		{"user add", "", "at least one user"},
+		{"user add c a --token-out refused", "", `"a" already exists`},
+		{"user add c c --token-out refused", "", "listed twice"},
+		{"user add c/d", "", "invalid user name"},
+		{"user add c --token-out tokens", "", "already exists"},
+		{"user add c --cert-only --token-out refused", "", "no token is generated"},
+		{"user add c --read app/*", "", "not a pattern"},
+		{"user add c --read --admin", "", "the prefix is missing"},
+		{"user add c --read " + strings.Repeat("p", access.MaxPrefixBytes+1), "", "exceeds the limit"},
+		{"user add c --from -", "", "cannot be combined"},
+		{"user add --from -", `{"name":"c","grants":[{"rights":"read"}]}`, "entry 1: a grant needs"},
+		{"user add --from -", `{"name":"c"} {"name":"d","admins":true}`, "entry 2: json: unknown field"},
+		{"user grant a", "", "name the rights"},
+		{"user revoke a --read app", "", "exactly the prefix"},
+		{"user rotate c --token-out refused", "", "does not exist"},
+		{"user rotate a --overlap -1s", "", "overlap must be"},
+		{"user ls c", "", "does not exist"},
+		{"auth reset c", "", "add --yes"},
+	} {
+		code, stdout, stderr := n.run(x.line, x.stdin)
+		if _, err := os.Stat("refused"); code != 2 || stdout != "" || !strings.Contains(stderr, x.want) || err == nil {
+			t.Errorf("kvd %.60s: exit code %d, stdout %q, stderr %q, token file: %v", x.line, code, stdout, stderr, err)
+		}
+	}
+	if after, _ := os.ReadFile("tokens"); string(after) != string(tokens) || n.must("user ls -o json", "") != before {
+		t.Error("a refused command has changed the users or a token file")
+	}
+
+	n.must("user rm a", "")
+	n.must("user rm b", "")
+	n.must("user add --from -", before)
+	if got := n.must("user ls -o json", ""); got != before {
+		t.Errorf("the users are %s, want %s", got, before)
+	}
+}
+
+func TestAddMoreUsersThanFitInAPage(t *testing.T) {
+	const count = 1100
+	n := startTestNode(t)
+	var users strings.Builder
+	for i := range count {
+		fmt.Fprintf(&users, `{"name":"u%d","grants":[{"prefix":"u%[1]d/","rights":"read-write"}]}`+"\n", i)
+	}
+	tokens := strings.Fields(n.must("user add --from - -o raw", users.String()))
+	if listed := strings.Count(n.must("user ls -o raw", ""), "\n"); len(tokens) != count || listed != count {
+		t.Fatalf("%d tokens and %d users", len(tokens), listed)
+	}
+	n.must("user grant u0 --admin", "")
+	n.must("auth enable --token-file data/tls/operator.token", "")
+	t.Setenv("KVD_TOKEN", tokens[count-1])
+	n.must("put u1099/k v", "")
+	if code, _, stderr := n.run("put u1098/k v", ""); code != 6 {
+		t.Errorf("exit code %d: %s", code, stderr)
+	}
+}
+
+// FuzzReadUsers checks that the users of accepted input survive the output format of kvd user ls.
+func FuzzReadUsers(f *testing.F) {
+	f.Add(`{"name":"a","admin":true,"grants":[{"prefix":"","rights":"read"},{"prefix_b64":"/w==","rights":"write"}]}`)
+	f.Add(`{"name":"a","has_token":false} {"name":"b","grants":[{"prefix":null}]}`)
+	f.Fuzz(func(t *testing.T, input string) {
+		users, _ := readUsers(strings.NewReader(input))
+		for _, u := range users {
+			line, _ := json.Marshal(makeUserJSON(&u))
+			if again, err := readUsers(strings.NewReader(string(line))); !reflect.DeepEqual(again, []access.User{u}) {
+				t.Errorf("%+v became %+v: %v", u, again, err)
+			}
+		}
+	})
+}
