@@ -38,7 +38,7 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings) (err error) {
 	}
 	d := &nodeDaemon{env: env, s: &s, log: log}
 	d.admin = newAdmin(&d.monitor, log)
-	d.admin.isOpenToNetwork = s.anyAdmin
+	d.admin.isOpenToNetwork, d.admin.isUsersOnly = s.anyAdmin, s.Secure
 	defer func() { err = logStopped(errors.Join(err, d.admin.close(), withdraw()), log) }()
 	if s.admin != "" { // first, so that liveness probes succeed during a long recovery
 		if err := d.admin.listen(ctx, s.admin); err != nil {
@@ -161,7 +161,7 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	if err := s.openFrontEnds(ctx, n, d.log); err != nil {
 		return err
 	}
-	n.listeners, n.exposesKeys = d.describeListeners(n), s.backupAllow.ExposesCredentials()
+	n.exposure = d.describeExposure(n)
 	d.monitor.node.Store(n)
 	d.monitor.logNotices(d.log)
 	if !n.isConverted {

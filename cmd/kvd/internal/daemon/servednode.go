@@ -36,8 +36,7 @@ type servedNode struct {
 	http             *web.Server // nil if disabled
 	redis, memcached tcpFrontEnd // nil if disabled
 	backups          backupRunner
-	listeners        []status.Listener
-	exposesKeys      bool // see status.Exposure.ExposesCredentials
+	exposure         status.Exposure
 
 	phase       atomic.Int32 // a status.Phase
 	notice      string       // advice that is printed at startup

@@ -80,7 +80,7 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           action: "Renew the certificate and copy it to the node, which loads it without a restart."
-          runbook: docs/security.md#certificates
+          runbook: docs/tls.md#certificates
 
       - alert: KvdBackupMissing
         expr: >-
@@ -215,7 +215,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} rejects certificates of clients or peers"
           action: "Find the client or peer in the node's log, and renew or replace its certificate."
-          runbook: docs/security.md#certificates
+          runbook: docs/tls.md#certificates
 
       - alert: KvdLoginFailures
         expr: increase(kvd_auth_login_failures_total[5m]) > 10
