@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"net/url"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -288,7 +287,7 @@ func (id *ClusterIdentity) CoverHosts(hosts []string) (missing []string, err err
 	missing = pki.Missing(leaf, hosts)
 	from := cmp.Or(id.issuer, id.dir)
 	if len(missing) == 0 || !hasAutomaticHosts(leaf) || !canSign(from) ||
-		!exists(filepath.Join(id.dir, id.name+".pem")) {
+		IsProvided(id.dir) {
 		return missing, nil
 	}
 	r := request{name: id.name, role: RoleNode, hosts: hosts, isAutomatic: true,

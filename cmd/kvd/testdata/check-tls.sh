@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs the procedures of docs/tls.md against real nodes on loopback addresses, with curl, redis-cli
-# and openssl as clients. It takes about six minutes, because nodes reload certificates once a minute.
+# and openssl as clients. It takes about four minutes, because nodes reload once a minute.
 #
 # usage: check-tls.sh [standalone|provided|ca]...    kvd must be in PATH; Linux only
 set -eu
@@ -48,14 +48,19 @@ standalone() {
 			grep -q '^VALUE k'
 		"${curl[@]}" "${cert[@]}" -o /dev/null https://127.0.0.2:24701/
 		refused "${curl[@]}" https://127.0.0.2:24701/
-		refused kvd auth disable "${own[@]}"
+		kvd auth disable "${own[@]}"
+		refused "${curl[@]}" "${cert[@]}" $url
+		refused "${curl[@]}" -H "Authorization: Bearer $token" $url
+		refused kvd get greeting --tls data/tls --cert app --addr 127.0.0.2:24700
+		"${redis[@]}" "${cert[@]}" get k | grep -q NOAUTH
+		kvd auth enable "${own[@]}"
 	}
 	clients
 	kvd node invite n2 --tls data/tls --addr 127.0.0.2:24700 --yes
 	start second --join n2.invite --listen 127.0.0.3:24700 --admin off --http off
 	clients
 	stop data; start data "${flags[@]}" --tls-hosts db.example
-	await kvd health "${own[@]}"
+	await kvd get greeting "${own[@]}"
 	expect hello "${curl[@]}" "${cert[@]}" --resolve db.example:24780:127.0.0.2 https://db.example:24780/v1/kv/greeting
 	stop data second
 }

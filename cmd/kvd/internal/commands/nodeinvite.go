@@ -31,10 +31,10 @@ there:
   kvd --join NAME.invite --data DIR
 
 If the node at --addr is a standalone node, run the command on its machine and
-omit --tls. After confirmation, the command makes that node the first member of
-a new cluster and names it n1. If the node listens on a loopback address, other
-machines cannot use the invitation file. See docs/scaling.md. For nodes that are
-installed from a package, see kvd setup.`,
+omit --tls, unless the node runs with --secure. After confirmation, the command
+makes that node the first member of a new cluster and names it n1. If the node
+listens on a loopback address, other machines cannot use the invitation file.
+See docs/scaling.md. For nodes that are installed from a package, see kvd setup.`,
 		Example: "  kvd node invite n4 --host 10.0.0.4 --tls tls --addr 10.0.0.1:7400",
 		Args:    cli.ExactArgs(1, "a name"),
 	}
@@ -68,7 +68,7 @@ installed from a package, see kvd setup.`,
 		if err := checkTLS(env.Client.TLS); err != nil {
 			return err
 		}
-		return invite(cmd.Context(), env, args[0], hosts)
+		return invite(cmd.Context(), env, args[0], hosts, agreed)
 	}
 	return cmd
 }
@@ -107,7 +107,25 @@ func writeInvitation(file, dir, name string, addrs, hosts []string) error {
 	return os.Lchown(file, uid, gid)
 }
 
-func invite(ctx context.Context, env *cli.Env, name string, hosts []string) (err error) {
+// convertSecure converts the node at --addr if it is a standalone node that has a CA already.
+func convertSecure(ctx context.Context, env *cli.Env, name string, agreed bool) error {
+	n, err := env.Connect(ctx)
+	if err != nil {
+		return err
+	}
+	if err := n.Conn.Close(); err != nil || n.InCluster {
+		return err
+	}
+	if name == cli.FirstNode {
+		return cli.Usagef("the name %s is reserved for the existing node; choose another name",
+			name)
+	}
+	_, err = env.ConvertToCluster(ctx, agreed)
+	return err
+}
+
+func invite(ctx context.Context, env *cli.Env, name string, hosts []string,
+	agreed bool) (err error) {
 	issue := func() error { // the command may need the certificate to connect
 		_, err := netquic.LoadCluster(env.Client.TLS, name)
 		return err
@@ -124,6 +142,9 @@ func invite(ctx context.Context, env *cli.Env, name string, hosts []string) (err
 		return err
 	}
 	env.Client.Name = cmp.Or(env.Client.Name, name)
+	if err := convertSecure(ctx, env, name, agreed); err != nil {
+		return err
+	}
 	var addrs []string
 	err = env.WithCluster(ctx, func(c *replication.ClusterClient) error {
 		m, err := c.Members(ctx, nil, false)
