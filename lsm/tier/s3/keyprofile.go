@@ -24,11 +24,23 @@ type profile struct {
 	section *ini.Section
 }
 
-func (p profile) get(key string) string {
+// get returns a setting without the quotes around it.
+func (p profile) get(key string) string { return strings.Trim(p.verbatim(key), `"'`) }
+
+// verbatim returns a setting as it is written. It avoids Section.Key, with which the profile "a.b"
+// would inherit the settings of "a", including its role and its credential_source.
+func (p profile) verbatim(key string) string {
 	if p.section == nil {
 		return ""
 	}
-	return p.section.Key(key).String()
+	return p.section.KeysHash()[key]
+}
+
+// suitsKeyFile reports whether [keyFile] finds credentials in this profile of the credentials file.
+// For compatibility, that includes keys that minio-go lets the profile "a.b" inherit from "a".
+func (p profile) suitsKeyFile() bool {
+	return p.hasCredentials() ||
+		p.section != nil && p.section.Key("aws_access_key_id").String() != ""
 }
 
 func (p profile) hasKeys() bool {
@@ -62,7 +74,8 @@ func readProfile(path, name string) (profile, error) {
 	if err != nil {
 		return profile{}, err
 	}
-	file, err := ini.LoadSources(ini.LoadOptions{SpaceBeforeInlineComment: true}, text)
+	file, err := ini.LoadSources(
+		ini.LoadOptions{SpaceBeforeInlineComment: true, PreserveSurroundedQuote: true}, text)
 	if err != nil { // omit err, because it quotes a line of the file
 		return profile{}, safef("cannot parse %s as an INI file", path)
 	}
@@ -82,7 +95,7 @@ func (e environment) findProfile(name string) (p profile, isInCredentialsFile bo
 			return p, false, err
 		}
 	}
-	if p, err = readProfile(path, name); err != nil || p.hasCredentials() ||
+	if p, err = readProfile(path, name); err != nil || p.suitsKeyFile() ||
 		p.get("role_arn") != "" {
 		return p, true, err
 	}
@@ -99,7 +112,7 @@ func (e environment) profileSource() (*source, error) {
 	switch {
 	case err != nil:
 		return nil, err
-	case isInCredentialsFile && p.hasCredentials():
+	case isInCredentialsFile && p.suitsKeyFile():
 		return &source{local: &keyFile{path: p.path, profile: name}}, nil
 	case p.hasCredentials() || p.get("role_arn") != "":
 		if _, err := e.resolveProfile(name, nil); err != nil {
@@ -150,7 +163,7 @@ func (e environment) resolveProfile(name string, users []string) (*source, error
 			}}, nil
 	}
 	return &source{name: "credential_process", hint: "run the command yourself to see its output",
-		fetch: processFetch(p.get("credential_process"))}, nil
+		fetch: processFetch(p.verbatim("credential_process"))}, nil
 }
 
 // roleSource returns the source for a profile with role_arn. The profile's name is last in chain.

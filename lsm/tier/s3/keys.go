@@ -20,7 +20,8 @@ import (
 //
 // A source that is configured but fails is an error; the next one is not tried. The environment
 // variable KVD_AWS_CREDENTIALS selects one source by its name. It also accepts "instance" for the
-// role of an EC2 instance, which is never used unless it is selected.
+// role of an EC2 instance. That role is used only if this variable or the credential_source of the
+// profile selects it.
 //
 // A file with keys must be readable only by its owner. Mounted secrets are exempt: a group-readable
 // file owned by root, or a file on a read-only file system.

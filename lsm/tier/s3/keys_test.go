@@ -131,6 +131,39 @@ func TestMisconfiguredCredentials(t *testing.T) {
 	}
 }
 
+// checkSigner checks the access key that signs a request, and that instance metadata is not requested.
+func checkSigner(t *testing.T, m *mockCloud, want string) {
+	t.Helper()
+	err := m.open(t).Delete(t.Context(), "x")
+	if asked, signedBy := m.requests(); err != nil || signedBy != want || strings.Contains(asked, "/latest/") {
+		t.Errorf("asked %q, signed by %q, want %q: %v", asked, signedBy, want, err)
+	}
+}
+
+func TestDottedProfileDoesNotInheritTheInstanceRole(t *testing.T) {
+	const role = "role_arn = a\ncredential_source = Ec2InstanceMetadata\n"
+	dotted := settings{"AWS_PROFILE": "p.q"}
+	checkSigner(t, newMockCloud(t, merged(dotted, config("[profile p]\n"+role+"[profile p.q]\n"+keyLines("own")))),
+		"own")
+	checkSigner(t, newMockCloud(t, merged(dotted, withWeb, settings{".aws/credentials": "[p]\n" + role + "[p.q]\n"})),
+		"web+irsa")
+}
+
+// Released versions use these keys.
+func TestDottedProfileStillInheritsKeysInTheCredentialsFile(t *testing.T) {
+	checkSigner(t, newMockCloud(t, settings{"AWS_PROFILE": "p.q",
+		".aws/credentials": "[p]\n" + keyLines("parent") + "[p.q]\n"}), "parent")
+}
+
+func TestQuotedCredentialProcessWithoutArguments(t *testing.T) {
+	m := newMockCloud(t, merged(config("[default]\ncredential_process = \"$DIR/a b/run\"\n"), settings{
+		"a b/run": "#!/bin/sh\n" + `echo '{"Version":1,"AccessKeyId":"process","SecretAccessKey":"hush"}'`}))
+	if err := os.Chmod(filepath.Join(m.dir, "a b/run"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	checkSigner(t, m, "process")
+}
+
 func TestConfigFileWithKeysMustBePrivate(t *testing.T) {
 	m := newMockCloud(t, config("[default]\n"+keyLines("config")))
 	if err := os.Chmod(filepath.Join(m.dir, ".aws/config"), 0o666); err != nil {
