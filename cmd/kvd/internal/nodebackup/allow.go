@@ -2,6 +2,7 @@ package nodebackup
 
 import (
 	"fmt"
+	"net/url"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -26,6 +27,10 @@ type AllowList struct {
 
 // allowNone is the value of --backup-allow that allows only the node's own --backup location.
 const allowNone = "none"
+
+// maxDestination bounds the work of checking a path, which is quadratic in its length. It is
+// PATH_MAX on Linux.
+const maxDestination = 4096
 
 // AddFlag defines --backup-allow.
 func (a *AllowList) AddFlag(f *pflag.FlagSet) {
@@ -76,17 +81,21 @@ func (a *AllowList) Allow(destination string) error {
 	if a.flag == "" {
 		return nil
 	}
+	if len(destination) > maxDestination {
+		return refusal(fmt.Sprintf("the destination is longer than %d bytes; nothing was done",
+			maxDestination))
+	}
 	if err := tierurl.Check(destination); err != nil { // before quoting it: it may contain a secret
 		return refusal(err.Error() + "; nothing was done")
 	}
 	// A copy in the data directory could take the name of a file that the database needs later.
-	isInData := tierurl.Contains(a.data, destination)
+	isInData := a.isInData(destination)
 	reason := "is not allowed"
 	for _, root := range a.roots {
 		if !tierurl.Contains(root, destination) {
 			continue
 		}
-		if !isInData || tierurl.Contains(a.data, root) {
+		if !isInData || a.isInData(root) {
 			return nil
 		}
 		reason = "is inside the data directory"
@@ -98,6 +107,24 @@ func (a *AllowList) Allow(destination string) error {
 	}
 	return refusal(fmt.Sprintf("the destination %q %s, and nothing was done; --backup-allow on "+
 		"the node permits %s", destination, reason, allowed))
+}
+
+// isInData reports whether a valid location is in the data directory, by whatever path. It resolves
+// symbolic links first, because tierurl.Contains is false for a link that leads in from outside.
+func (a *AllowList) isInData(location string) bool {
+	if u, err := url.Parse(location); err == nil && u.Scheme == "file" {
+		location = u.Path
+	}
+	if !filepath.IsAbs(location) {
+		return false
+	}
+	location = filepath.Clean(location)
+	for dir := location; dir != "/"; dir = filepath.Dir(dir) {
+		if target, err := filepath.EvalSymlinks(dir); err == nil {
+			return tierurl.Contains(a.data, target+location[len(dir):])
+		}
+	}
+	return tierurl.Contains(a.data, location)
 }
 
 // refusal is the error for a destination that is not allowed.

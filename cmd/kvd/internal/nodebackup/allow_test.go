@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -37,6 +38,7 @@ func TestAllowList(t *testing.T) {
 		{"$", "", "$/data/000009.sst", "inside the data directory"},
 		{"$,$/data/copies", "", "$/data/copies/1", ""},
 		{"$", "$/data/own", "$/data/own", ""},
+		{"$", "", strings.Repeat("/a", maxDestination), "longer than 4096 bytes"},
 	} {
 		in := strings.NewReplacer("$", dir).Replace
 		err := allowList(t, in(c.flag), in(c.own), dir+"/data").Allow(in(c.destination))
@@ -50,6 +52,31 @@ func TestAllowList(t *testing.T) {
 		err := (&AllowList{flag: flag}).Check(Schedule{}, dir)
 		if err == nil || strings.Contains(err.Error(), "hush") {
 			t.Errorf("--backup-allow %s: %v", flag, err)
+		}
+	}
+}
+
+func TestDataDirectoryIsRefusedThroughSymbolicLinks(t *testing.T) {
+	dir := t.TempDir()
+	if err := errors.Join(os.MkdirAll(dir+"/disk/data/sub", 0o700), os.Symlink("disk", dir+"/alias"),
+		os.Symlink("data/sub", dir+"/disk/link")); err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range []struct {
+		flag, data, destination string
+		isAllowed               bool
+	}{
+		{"$/alias", "$/disk/data", "$/alias/data/000009.sst", false},
+		{"$/alias", "$/disk/data", "file://$/alias/d%61ta/000009.sst", false},
+		{"$/disk", "$/alias/data", "$/disk/data/000009.sst", false},
+		{"$/disk", "$/disk/data", "$/disk/link/a/b", false},
+		{"$/alias", "$/disk/data", "$/alias/data2", true},
+		{"$/alias/data/copies", "$/disk/data", "$/alias/data/copies/1", true},
+	} {
+		in := strings.NewReplacer("$", dir).Replace
+		err := allowList(t, in(c.flag), "", in(c.data)).Allow(in(c.destination))
+		if (err == nil) != c.isAllowed || err != nil && !strings.Contains(err.Error(), "inside the data directory") {
+			t.Errorf("%+v: %v", c, err)
 		}
 	}
 }
