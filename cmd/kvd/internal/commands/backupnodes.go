@@ -78,7 +78,7 @@ func backupNodes(ctx context.Context, env *cli.Env, url string) error {
 	}
 	switch {
 	case len(done) == 0:
-		return errors.Join(append(errs, unreachableAdvice(targets, errs))...)
+		return noPartSaved(targets, errs)
 	case len(done) < len(targets):
 		errs = append(errs, errors.New("the backup is incomplete"),
 			unreachableAdvice(targets, errs))
@@ -90,6 +90,17 @@ func backupNodes(ctx context.Context, env *cli.Env, url string) error {
 		return &cli.PartialError{Err: err}
 	}
 	return nil
+}
+
+// noPartSaved returns the error of a backup for which every node failed. One node's refusal means
+// that nothing was done only if all nodes refused: a node that timed out may still save its part.
+func noPartSaved(targets []backupTarget, errs []error) error {
+	all := errors.Join(append(errs, unreachableAdvice(targets, errs))...)
+	isOther := func(err error) bool { return !errors.Is(err, replication.ErrBadRequest) }
+	if errors.Is(all, replication.ErrBadRequest) && slices.ContainsFunc(errs, isOther) {
+		return &cli.PartialError{Err: all}
+	}
+	return all
 }
 
 // backupTargets returns the nodes that may hold data, and the moment of the backup by the clock of
