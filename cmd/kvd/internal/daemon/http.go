@@ -61,8 +61,8 @@ func (h *httpSettings) check(hasCA bool) error {
 	h.token = token
 	if h.token == "" && !hasCA && !netquic.IsLoopback(h.addr) {
 		return cli.Usagef("--http %s would give other machines unauthenticated access to all "+
-			"data; listen on 127.0.0.1, add --secure for TLS and users, or require a token with "+
-			"--http-token FILE", h.addr)
+			"data; listen on 127.0.0.1, or require a token with --http-token FILE; for TLS and "+
+			"users, add --secure", h.addr)
 	}
 	return nil
 }

@@ -59,8 +59,8 @@ func (s *tcpSettings) check(hasCA bool) error {
 	}
 	if s.password = password; password == "" && !hasCA && !netquic.IsLoopback(s.addr) {
 		return cli.Usagef("--%s %s would give other machines unauthenticated access to the data; "+
-			"listen on 127.0.0.1, add --secure for TLS and users, or require a password with "+
-			"--%[1]s-password FILE", s.name, s.addr)
+			"listen on 127.0.0.1, or require a password with --%[1]s-password FILE; for TLS and "+
+			"users, add --secure", s.name, s.addr)
 	}
 	return nil
 }
