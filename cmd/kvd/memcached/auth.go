@@ -41,7 +41,7 @@ func (s *session) isLogin(q *request) bool {
 
 // need returns what the caller needs for the request.
 func (q *request) need() frontend.Need {
-	if q.command == commands["stats"] && len(q.words) > 0 && string(q.words[0]) == "reset" {
+	if q.name == "stats" && len(q.words) > 0 && string(q.words[0]) == "reset" {
 		return frontend.Admin
 	}
 	return q.needs
@@ -57,10 +57,23 @@ func (s *session) authorize(q *request) error {
 	return err
 }
 
-// countAuthorized returns how many of the first requests the caller may execute, and the error for
-// the next one.
-func (s *session) countAuthorized(reqs []request) (n int, err error) {
+// isWithin reports whether the request has keys, and scope allows all of them.
+func (q *request) isWithin(scope *access.Scope) bool {
+	for _, key := range q.keys {
+		if !scope.Allows(q.needs.Rights(), key) {
+			return false
+		}
+	}
+	return len(q.keys) > 0
+}
+
+// CountAuthorized runs for every pipeline, so it calls authorize only for the requests that scope
+// does not clearly allow.
+func (s *session) CountAuthorized(reqs []request, scope access.Scope) (n int, refusal error) {
 	for i := range reqs {
+		if q := &reqs[i]; scope.AllowsAll() && q.needs != 0 || q.isWithin(&scope) {
+			continue
+		}
 		if err := s.authorize(&reqs[i]); err != nil {
 			return i, err
 		}

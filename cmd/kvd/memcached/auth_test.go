@@ -214,7 +214,7 @@ func TestAuthorizationDoesNotAllocate(t *testing.T) {
 	keys := arguments{keys: [][]byte{[]byte("a/k")}}
 	reqs := []request{{command: commands["get"], arguments: keys}, {command: commands["set"], arguments: keys}}
 	if n := testing.AllocsPerRun(10, func() {
-		if _, err := s.countAuthorized(reqs); err != nil || !s.IsAuthenticated() {
+		if _, err := s.CountAuthorized(reqs, s.caller.Scope()); err != nil || !s.IsAuthenticated() {
 			t.Fatal(err)
 		}
 	}); n > 0 {

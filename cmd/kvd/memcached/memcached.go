@@ -46,7 +46,7 @@ func New(o Options) *Server {
 	d.Server = tcp.New(tcp.Options{Protocol: "memcached", TLS: o.TLS, Logger: o.Logger,
 		TooMany: string(errTooMany) + "\r\n", Open: func(c *tcp.Conn) tcp.Session {
 			s := &session{server: d, in: newReader(c), caller: d.o.NewCaller("memcached", c)}
-			s.Pipeline = frontend.NewPipeline(c, &d.o, s, &s.batch.out, errNoReplyMemory)
+			s.Pipeline = frontend.NewPipeline(c, &d.o, s, &s.caller, &s.batch.out, errNoReplyMemory)
 			s.in.Reserve = c.ReserveInput
 			return s
 		}})

@@ -112,17 +112,22 @@ func (s *session) ExecuteOne(q *request) {
 }
 
 // ExecuteBatch removes the keys that it has processed from a command that is not complete. It
-// returns the error of a failed noreply command. It authorizes the requests anew for each batch,
-// because a client that reads its replies slowly can postpone the rest of its pipeline.
-func (s *session) ExecuteBatch(reqs []request) (done int, err error) {
+// returns the error of a failed noreply command.
+func (s *session) ExecuteBatch(reqs []request) (done int, err error) { return s.execute(reqs, nil) }
+
+func (s *session) Deny(reqs []request, refusal error) error {
+	_, err := s.execute(reqs, refusal)
+	return err
+}
+
+// execute runs a batch, or fails its first command if there is a refusal.
+func (s *session) execute(reqs []request, refusal error) (done int, err error) {
 	b, d := &s.batch, s.server
 	b.server, b.prefix, b.reqs, b.start = d, d.prefix, reqs, len(b.out)
-	if n, denied := s.countAuthorized(reqs); n > 0 {
-		b.reqs = reqs[:n]
+	if refusal == nil {
 		s.Run(b)
 	} else {
-		s.caller.CountDenied(denied)
-		b.Fail(denied)
+		b.Fail(refusal)
 	}
 	d.stats.gets.Add(uint64(b.lookups))
 	d.stats.hits.Add(uint64(b.hits))

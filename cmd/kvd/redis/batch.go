@@ -111,7 +111,7 @@ func (b *batch) work(t frontend.Txn) error {
 // and returns the error.
 func (b *batch) step(t frontend.Txn, r *request) error {
 	start := len(b.w.Out)
-	b.call.begin(r)
+	b.call.request, b.call.authorized, b.call.nextKey = *r, r, 0
 	reserve := b.w.Reserve
 	if r.flags&writes != 0 {
 		b.w.Reserve = nil // a write must get its reply even if reply memory is exhausted

@@ -104,6 +104,7 @@ func exec(s *session, _ request) error {
 		return errAborted
 	}
 	if err := s.authorizeTransaction(&m); err != nil {
+		s.caller.CountDenied(err)
 		return abortedBy(err)
 	}
 	if m.hasFailedWatch {

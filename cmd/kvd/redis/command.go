@@ -17,24 +17,26 @@ type call struct {
 	prefix []byte // the bucket prefix
 	keyBuf []byte // backing memory for key
 
-	authorized [][]byte // the request's arguments from its first key to its last
-	nextKey    int      // the index in authorized at which isAuthorized begins to search
+	authorized *request // the request as it was checked; a lock script replaces args
+	nextKey    int      // the offset from the first key at which isAuthorized begins to search
 }
 
-// begin prepares the call for a request that session.authorize has accepted.
-func (c *call) begin(r *request) {
-	first, last := r.keys.span(r.args)
-	c.request, c.authorized, c.nextKey = *r, r.args[first:last+1], 0
+// isSingleKey reports whether k is the same slice as the only key of the request. With it, most
+// commands avoid the search in isAuthorized.
+func (r *request) isSingleKey(k []byte) bool {
+	return r.keys.isSingle() && len(k) > 0 && len(k) == len(r.args[1]) && &k[0] == &r.args[1][0]
 }
 
 // isAuthorized reports whether the command table declares k as a key of the request. Commands visit
 // their keys in order, so the search continues at the previous match.
 func (c *call) isAuthorized(k []byte) bool {
-	for n := 0; n < len(c.authorized); n += c.keys.step {
-		if bytes.Equal(c.authorized[c.nextKey], k) {
+	r := c.authorized
+	first, last := r.keys.span(r.args)
+	for i := first; i <= last; i += r.keys.step {
+		if bytes.Equal(r.args[first+c.nextKey], k) {
 			return true
 		}
-		if c.nextKey += c.keys.step; c.nextKey >= len(c.authorized) {
+		if c.nextKey += r.keys.step; first+c.nextKey > last {
 			c.nextKey = 0
 		}
 	}
@@ -44,7 +46,7 @@ func (c *call) isAuthorized(k []byte) bool {
 // key returns k with the bucket prefix. The result is valid until the transaction ends. If k has
 // not been authorized, the command fails, which discards its writes and its reply.
 func (c *call) key(k []byte) []byte {
-	if !c.isAuthorized(k) {
+	if !c.authorized.isSingleKey(k) && !c.isAuthorized(k) {
 		c.Fail(errUndeclaredKey)
 	}
 	at := len(c.keyBuf)
@@ -93,6 +95,9 @@ var (
 	counted = keys{first: 2, last: -1, step: 2, isCounted: true}
 	listed  = keys{first: 3, last: -1, step: 1, isCounted: true}
 )
+
+// isSingle reports whether the first argument is the only key.
+func (k *keys) isSingle() bool { return k.last == 1 }
 
 // span returns the range of args in which every step-th argument is a key. If there are no keys,
 // last is first-1.

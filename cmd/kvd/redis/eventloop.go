@@ -36,7 +36,7 @@ func (s *session) TryServe() tcp.Next {
 	if s.ReadErr != nil || s.in.Pending() || s.multi.isOpen || kind == tcp.Dedicated {
 		return tcp.Dedicated
 	}
-	if _, err := s.countAuthorized(s.Requests); err != nil {
+	if _, err := s.CountAuthorized(s.Requests, s.caller.Scope()); err != nil {
 		return tcp.Dedicated
 	}
 	s.batch = s.newBatch(s.Requests)

@@ -59,7 +59,7 @@ func New(o Options) *Server {
 
 func (d *Server) open(c *tcp.Conn) tcp.Session {
 	s := &session{server: d, in: resp.NewReader(c), caller: d.o.NewCaller("redis", c)}
-	s.Pipeline = frontend.NewPipeline(c, &d.o, s, &s.Out, errNoMemory)
+	s.Pipeline = frontend.NewPipeline(c, &d.o, s, &s.caller, &s.Out, errNoMemory)
 	s.in.Reserve, s.Reserve = c.ReserveInput, c.ReserveReplyBytes
 	return s
 }

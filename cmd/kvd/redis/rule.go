@@ -100,11 +100,12 @@ func (r *request) needs() (first, rest frontend.Need) {
 }
 
 // authorize returns the error reply for a request that the caller may not execute now. It checks
-// all keys, so a command is denied as a whole. Every request passes it before it is executed, and
-// call.key confines a command to the keys that it has checked.
+// all keys, so a command is denied as a whole. Every request passes it or CountAuthorized before it
+// is executed, and call.key confines a command to the keys that they have checked.
 func (s *session) authorize(r *request) error {
 	need, rest := r.needs()
-	if err := s.caller.Allow(need); err != nil && !(r.rule.ignoresStale && s.IsAuthenticated()) {
+	err := s.caller.Allow(need)
+	if err != nil && !(r.rule.ignoresStale && errors.Is(err, access.ErrStale)) {
 		return denial(err, replyError("NOPERM User "+s.userName()+
 			" has no permissions to run the '"+r.name+"' command"))
 	}
@@ -129,19 +130,35 @@ func (s *session) authorizeListing(pattern []byte) error {
 	return denial(s.caller.AllowListing(literal(pattern)), errNoListPermission)
 }
 
-// countAuthorized returns how many of the first requests the caller may execute, and the error
-// reply for the next one.
-func (s *session) countAuthorized(reqs []request) (n int, err error) {
-	isUnrestricted := s.caller.IsUnrestricted()
+// CountAuthorized runs for every pipeline, so it calls authorize only for the requests that scope
+// does not clearly allow.
+func (s *session) CountAuthorized(reqs []request, scope access.Scope) (n int, refusal error) {
 	for i := range reqs {
-		if isUnrestricted && reqs[i].rule.isDeclared() {
-			continue
-		}
-		if err := s.authorize(&reqs[i]); err != nil {
-			return i, err
+		switch r := &reqs[i]; {
+		case scope.AllowsAll() && r.rule.isDeclared():
+		case r.keys.isSingle() && r.rule.byArgs == nil &&
+			scope.Allows(r.rule.need.Rights(), r.args[1]): // isWithin for the most common case
+		case r.isWithin(&scope):
+		default:
+			if err := s.authorize(r); err != nil {
+				return i, err
+			}
 		}
 	}
 	return len(reqs), nil
+}
+
+// isWithin reports whether the request has keys, and scope allows all of them.
+func (r *request) isWithin(scope *access.Scope) bool {
+	need, rest := r.needs()
+	first, last := r.keys.span(r.args)
+	for i := first; i <= last; i += r.keys.step {
+		if !scope.Allows(need.Rights(), r.args[i]) {
+			return false
+		}
+		need = rest
+	}
+	return first <= last
 }
 
 // authorizeTransaction checks a transaction again at EXEC, because the caller or its rights may
@@ -152,7 +169,7 @@ func (s *session) authorizeTransaction(m *multi) error {
 			return denial(err, errNoKeyPermission)
 		}
 	}
-	n, err := s.countAuthorized(m.reqs)
+	n, err := s.CountAuthorized(m.reqs, s.caller.Scope())
 	if err != nil {
 		s.audit(&m.reqs[n], err)
 	}

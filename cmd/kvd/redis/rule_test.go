@@ -251,6 +251,9 @@ func TestExecChecksRightsAgain(t *testing.T) {
 		users.Remove("updater")
 		story(t, c, "EXEC => "+aborted+noAuth[1:])
 		story(t, dialAs(t, d, "root"), "EXISTS a/1 b/1 => :0")
+		if n := users.Denied()["redis"]; n != 5 {
+			t.Errorf("%d denials were counted, want those of one WATCH and four EXEC commands", n)
+		}
 	})
 }
 
@@ -345,6 +348,53 @@ func TestStaleUsersFailClosedAndCanBeRetried(t *testing.T) {
 	story(t, c, "SET a/k v => +QUEUED\nEXEC => -"+string(errAborted)+"\nGET a/k => nil")
 }
 
+func TestTransactionOfANewConnectionIsNotSplitByStaleUsers(t *testing.T) {
+	users := storetest.NewUsers(t).Enable()
+	server, named := users.Certificates()
+	d, policy := serve(t, Options{Auth: users.Auth(), TLS: server}), users.Policy()
+	users.SetStale()
+	c := &terminal{storetest.Talk(t, tls.Client(dial(t, d).Conn, named("updater")))}
+	story(t, c, "MULTI => +OK\nSET a/1 v => -TRYAGAIN "+access.ErrStale.Error())
+	users.SetPolicy(policy)
+	story(t, c, "SET a/2 v => +QUEUED\nEXEC => -"+string(errAborted)+"\nEXISTS a/1 a/2 => :0")
+}
+
+// countingSession counts the requests that its pipeline checks, and executes one for each batch.
+type countingSession struct {
+	*session
+	checked    int
+	afterBatch func()
+}
+
+func (s *countingSession) CountAuthorized(reqs []request, scope access.Scope) (int, error) {
+	s.checked += len(reqs)
+	return s.session.CountAuthorized(reqs, scope)
+}
+
+func (s *countingSession) ExecuteBatch(reqs []request) (int, error) {
+	defer s.afterBatch()
+	return s.session.ExecuteBatch(reqs[:1])
+}
+
+func TestPipelineIsCheckedAgainOnlyAfterAChange(t *testing.T) {
+	users := storetest.NewUsers(t).Enable()
+	d := serve(t, Options{Auth: users.Auth()})
+	s := &countingSession{session: d.open(connOf(t, d)).(*session), afterBatch: func() {}}
+	if err := s.logIn("", storetest.Token("reader")); err != nil {
+		t.Fatal(err)
+	}
+	p := frontend.NewPipeline(s.Conn, &d.o, s, &s.caller, &s.Out, errNoMemory)
+	reqs := slices.Repeat([]request{{commands["get"], [][]byte{nil, []byte("a/k")}}}, 3)
+	if err := p.ExecuteBatches(reqs); err != nil || s.checked != len(reqs) {
+		t.Errorf("%d checks of %d requests: %v", s.checked, len(reqs), err)
+	}
+	s.Out, s.afterBatch = nil, func() { users.Remove("reader") }
+	want := "$-1\r\n" + strings.Repeat(noAuth+"\r\n", 2)
+	if err := p.ExecuteBatches(reqs); err != nil || string(s.Out) != want {
+		t.Errorf("after a revocation: %q, %v", s.Out, err)
+	}
+}
+
 func TestFailedLoginsAreCountedAndDelayed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		users := storetest.NewUsers(t)
@@ -415,7 +465,7 @@ func TestAuthorizationDoesNotAllocate(t *testing.T) {
 	reqs := []request{{commands["get"], [][]byte{nil, key}},
 		{commands["set"], [][]byte{nil, key, value, []byte("EX"), []byte("9")}}}
 	if n := testing.AllocsPerRun(10, func() {
-		if _, err := s.countAuthorized(reqs); err != nil || !s.IsAuthenticated() {
+		if _, err := s.CountAuthorized(reqs, s.caller.Scope()); err != nil || !s.IsAuthenticated() {
 			t.Fatal(err)
 		}
 	}); n > 0 {
@@ -423,7 +473,7 @@ func TestAuthorizationDoesNotAllocate(t *testing.T) {
 	}
 }
 
-// BenchmarkAuthorize measures the check of a pipeline of 16 GET commands.
+// BenchmarkAuthorize measures the check of a full pipeline of GET commands.
 func BenchmarkAuthorize(b *testing.B) {
 	for _, name := range []string{"disabled", "root", "reader"} {
 		b.Run(name, func(b *testing.B) {
@@ -434,9 +484,10 @@ func BenchmarkAuthorize(b *testing.B) {
 				users.Enable()
 				_ = s.logIn(name, storetest.Token(name))
 			}
-			reqs := slices.Repeat([]request{{commands["get"], [][]byte{nil, []byte("a/0123456789")}}}, 16)
+			reqs := slices.Repeat([]request{{commands["get"], [][]byte{nil, []byte("a/0123456789")}}},
+				frontend.MaxPipeline)
 			for b.Loop() {
-				if _, err := s.countAuthorized(reqs); err != nil {
+				if _, err := s.CountAuthorized(reqs, s.caller.Scope()); err != nil {
 					b.Fatal(err)
 				}
 			}

@@ -104,17 +104,14 @@ func (s *session) ReportReadError(err error) {
 
 func (s *session) IsBatched(r *request) bool { return r.on != nil && !s.multi.isOpen }
 
-// ExecuteBatch authorizes the requests anew for each batch, because a client that reads its replies
-// slowly can postpone the rest of its pipeline.
+func (s *session) Deny(_ []request, refusal error) error {
+	s.server.commands.Add(1)
+	s.Error(formatError(refusal))
+	return nil
+}
+
 func (s *session) ExecuteBatch(reqs []request) (done int, err error) {
-	n, denied := s.countAuthorized(reqs)
-	if n == 0 {
-		s.server.commands.Add(1)
-		s.caller.CountDenied(denied)
-		s.Error(formatError(denied))
-		return 1, nil
-	}
-	s.batch = s.newBatch(reqs[:n])
+	s.batch = s.newBatch(reqs)
 	s.run(&s.batch)
 	done, s.batch = s.batch.done, batch{} // do not retain values while the client is idle
 	return done, nil

@@ -39,6 +39,9 @@ const (
 var rights = [...]access.Right{Read: access.Read, Write: access.Write,
 	ReadWrite: access.Read | access.Write}
 
+// Rights returns the rights that are needed on each key. It is 0 unless the need concerns keys.
+func (n Need) Rights() access.Right { return rights[n] }
+
 // DefaultUser is the user name that goes with a shared secret. Many clients send it if they are
 // configured with only a password, so it is also accepted with the token of any user.
 const DefaultUser = "default"
@@ -172,12 +175,26 @@ func (c *Caller) ensureOpen() {
 	}
 }
 
-func (c *Caller) allowUser() error {
-	c.ensureOpen()
-	if !c.isTrusted() && !c.auth.Guard.Enabled() {
-		return access.ErrUnauthenticated
+// check returns the result of ask, which consults the session. A session allows everything while
+// users are disabled, so its answer for an untrusted caller counts only if users were enabled
+// throughout.
+func (c *Caller) check(ask func() error) error {
+	if c.ensureOpen(); c.isTrusted() {
+		return ask()
 	}
-	return c.session.AllowUser()
+	for guard := c.auth.Guard; ; {
+		policy := guard.Policy()
+		if !policy.Enabled() {
+			return access.ErrUnauthenticated
+		}
+		if err := ask(); guard.Policy() == policy {
+			return err
+		}
+	}
+}
+
+func (c *Caller) allowUser() error {
+	return c.check(func() error { return c.session.AllowUser() })
 }
 
 // IsAuthenticated reports whether the connection gets the input limits and timeouts of a known
@@ -192,11 +209,13 @@ func (c *Caller) IsAuthenticated() bool {
 	return c.wasAuthenticated
 }
 
-// IsUnrestricted reports whether the caller meets every need because users are disabled. A pipeline
-// then needs no check for each command.
-func (c *Caller) IsUnrestricted() bool {
-	c.ensureOpen()
-	return c.isTrusted() && !c.auth.Guard.Enabled()
+// Scope returns the caller's current rights on the front end's bucket, to check a whole pipeline.
+// For a command that the Scope does not allow, the Allow methods decide and give the reason.
+func (c *Caller) Scope() (scope access.Scope) {
+	if c.check(func() error { scope = c.session.Scope(c.prefix); return nil }) != nil {
+		return access.Scope{}
+	}
+	return scope
 }
 
 // Allow checks the part of a need that does not depend on keys.
@@ -212,7 +231,7 @@ func (c *Caller) Allow(need Need) error {
 	case err != nil:
 		return err
 	case need == Admin:
-		return c.session.AllowAdmin()
+		return c.check(func() error { return c.session.AllowAdmin() })
 	case need == 0:
 		return access.ErrDenied
 	}
@@ -221,22 +240,17 @@ func (c *Caller) Allow(need Need) error {
 
 // AllowKey checks a need for a key, which is given without the bucket prefix.
 func (c *Caller) AllowKey(need Need, key []byte) error {
-	if rights[need] == 0 {
+	if need.Rights() == 0 {
 		return access.ErrDenied
 	}
-	if c.ensureOpen(); !c.auth.Guard.Enabled() {
-		return c.allowUser()
-	}
-	return c.session.Allow(rights[need], c.storedKey(key))
+	return c.check(func() error { return c.session.Allow(need.Rights(), c.storedKey(key)) })
 }
 
 // AllowListing checks that the caller may read all keys that begin with prefix.
 func (c *Caller) AllowListing(prefix []byte) error {
-	if err := c.allowUser(); err != nil {
-		return err
-	}
 	lower := c.storedKey(prefix)
-	return c.session.AllowRange(access.Read, lower, PrefixEnd(lower))
+	upper := PrefixEnd(lower)
+	return c.check(func() error { return c.session.AllowRange(access.Read, lower, upper) })
 }
 
 // storedKey returns key with the bucket prefix. The result is valid until the next call.

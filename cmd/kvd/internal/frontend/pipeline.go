@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend/tcp"
+	"kvd/replication/access"
 )
 
 const (
@@ -29,14 +30,18 @@ type Protocol[R any] interface {
 	Gather() error
 	// ReportReadError replies with the error that ends the session, if the client can act on it.
 	ReportReadError(err error)
-	IsAuthenticated() bool
+	// CountAuthorized returns how many of the first commands the caller may execute, and the
+	// refusal of the next one. scope is the result of Caller.Scope.
+	CountAuthorized(reqs []R, scope access.Scope) (n int, refusal error)
 	// IsBatched reports whether r is a key command that may run in a batch now.
 	IsBatched(r *R) bool
 	// ExecuteOne executes any other command.
 	ExecuteOne(r *R)
-	// ExecuteBatch passes key commands to Pipeline.Run, and returns how many of them are complete.
-	// An error is a failure that has no reply, and can be reported only by disconnecting.
+	// ExecuteBatch passes authorized key commands to Pipeline.Run, and returns how many of them are
+	// complete. An error is a failure that has no reply, and can be reported only by disconnecting.
 	ExecuteBatch(reqs []R) (done int, err error)
+	// Deny replies to the first of reqs with a refusal. Its error is like that of ExecuteBatch.
+	Deny(reqs []R, refusal error) error
 }
 
 // Batch is a sequence of pipelined key commands. Each of its methods that executes or fails
@@ -64,6 +69,7 @@ type Pipeline[R any] struct {
 	IsClosing bool  // close the connection after sending the replies
 
 	protocol    Protocol[R]
+	caller      *Caller
 	out         *[]byte // the protocol's buffer of replies that have not been sent
 	errNoMemory error   // the reply to a read when the memory for replies is exhausted
 	isNative    bool    // see Options.HasNativeTxns
@@ -72,10 +78,10 @@ type Pipeline[R any] struct {
 }
 
 // NewPipeline returns the command loop for a protocol that appends its replies to *out.
-func NewPipeline[R any](c *tcp.Conn, o *Options, protocol Protocol[R], out *[]byte,
+func NewPipeline[R any](c *tcp.Conn, o *Options, protocol Protocol[R], caller *Caller, out *[]byte,
 	errNoMemory error) Pipeline[R] {
-	return Pipeline[R]{Conn: c, protocol: protocol, out: out, errNoMemory: errNoMemory,
-		isNative: o.HasNativeTxns(), width: MaxConcurrent}
+	return Pipeline[R]{Conn: c, protocol: protocol, caller: caller, out: out,
+		errNoMemory: errNoMemory, isNative: o.HasNativeTxns(), width: MaxConcurrent}
 }
 
 // Serve implements tcp.Session. It first executes any commands that an event loop has left.
@@ -110,11 +116,27 @@ func (p *Pipeline[R]) executeAll() {
 	p.hasStalled, p.width = false, MaxConcurrent
 }
 
-// ExecuteBatches executes key commands, and sends their replies whenever those are large. It stops
-// at an error of Protocol.ExecuteBatch or of the connection.
+// ExecuteBatches authorizes and executes key commands, and sends their replies whenever those are
+// large. It stops at an error of Protocol.ExecuteBatch or of the connection.
+//
+// A client that reads its replies slowly can postpone the rest of its pipeline, so the remaining
+// commands are authorized again if the caller's rights may have changed since the last batch.
 func (p *Pipeline[R]) ExecuteBatches(reqs []R) error {
-	for len(reqs) > 0 {
-		done, err := p.protocol.ExecuteBatch(reqs)
+	var checked access.Scope
+	for authorized := 0; len(reqs) > 0; {
+		var refusal, err error
+		if scope := p.caller.Scope(); authorized == 0 || !scope.Confirms(checked) {
+			authorized, refusal = p.protocol.CountAuthorized(reqs, scope)
+			checked = scope
+		}
+		done := 1
+		if authorized > 0 {
+			done, err = p.protocol.ExecuteBatch(reqs[:authorized])
+			authorized -= done
+		} else {
+			p.caller.CountDenied(refusal)
+			err = p.protocol.Deny(reqs, refusal)
+		}
 		if err == nil {
 			err = p.sendIfLarge()
 		}
@@ -156,7 +178,7 @@ func (p *Pipeline[R]) Finish(b Batch, err error) {
 
 // SendReplies sends the buffered replies.
 func (p *Pipeline[R]) SendReplies() (err error) {
-	p.AllowQueue(p.protocol.IsAuthenticated())
+	p.AllowQueue(p.caller.IsAuthenticated())
 	*p.out, err = p.Send(*p.out)
 	return err
 }
