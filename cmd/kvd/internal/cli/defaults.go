@@ -89,16 +89,35 @@ func (env *Env) applyConnectionDefaults(cmd *cobra.Command, from defaultSources)
 			"service on this machine; run the command with sudo, or install your own " +
 			"credentials with: kvd setup client FILE"
 		env.loginHint = env.connectHint
-		return nil
+	} else if err != nil { // the command may need no node, or no credentials
+		fmt.Fprintf(env.Stderr, "kvd: warning: %v; the default address is %s\n", err, DefaultListen)
 	}
-	return err
+	return nil
+}
+
+// HasDefaultNode reports whether a profile or the packaged service may direct commands without
+// --addr to another address than DefaultListen.
+func HasDefaultNode() bool {
+	from := machineDefaults()
+	_, profileErr := os.Stat(from.profile)
+	_, serviceErr := service.ReadNode(from.runtimeDir)
+	return profileErr == nil || serviceErr == nil
+}
+
+// ReadProfile returns the settings in the profile at path.
+func ReadProfile(path string) (map[string]string, error) {
+	values, err := readConfig(path, profileSettings)
+	if err != nil {
+		return nil, &UsageError{Err: err, Hint: "correct or delete the file"}
+	}
+	return values, nil
 }
 
 // useProfile applies the profile at path to the settings that the user has not given.
 func (env *Env) useProfile(cmd *cobra.Command, path string) error {
-	values, err := readConfig(path, profileSettings)
+	values, err := ReadProfile(path)
 	if err != nil {
-		return &UsageError{Err: err, Hint: "correct or delete the file"}
+		return err
 	}
 	if env.hasCredentials() {
 		delete(values, "cert")

@@ -67,3 +67,19 @@ func TestDefaultCredentialsGoOnlyToTheDefaultNode(t *testing.T) {
 		}
 	}
 }
+
+// Commands on a data directory need no node, and a node on loopback may need no certificate.
+func TestUnusableServiceCredentialsDoNotFailCommands(t *testing.T) {
+	t.Setenv("KVD_TOKEN", "")
+	dir := t.TempDir()
+	if err := (service.Node{Addr: "m:1", ID: "n1", TLS: dir}).Publish(dir); err != nil {
+		t.Fatal(err)
+	}
+	var stderr strings.Builder
+	env, cmd := NewEnv(io.Discard, &stderr), &cobra.Command{}
+	env.AddClientFlags(cmd)
+	err := env.applyConnectionDefaults(cmd, defaultSources{runtimeDir: dir})
+	if err != nil || env.Client.Addr != DefaultListen || !strings.Contains(stderr.String(), "warning") {
+		t.Fatalf("got %+v, %v, %q", env.Client, err, &stderr)
+	}
+}

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 
 	"github.com/spf13/cobra"
 
@@ -80,10 +81,16 @@ type invitationJSON struct {
 	Addrs []string `json:"addrs"`
 }
 
-// belongsToService reports whether dir is a directory of the packaged service.
+// belongsToService reports whether the packaged service issues the certificates in dir. It does not
+// if the operator has reserved the private key of the CA for root.
 func belongsToService(dir string) bool {
 	abs, err := filepath.Abs(dir)
-	return err == nil && strings.HasPrefix(abs, service.StateDir+"/")
+	node, _ := service.ReadNode(service.RuntimeDir) // the service may be stopped
+	if err != nil || abs != node.TLS && !strings.HasPrefix(abs, service.StateDir+"/") {
+		return false
+	}
+	key, err := os.Lstat(filepath.Join(abs, "ca.key"))
+	return err != nil || key.Sys().(*syscall.Stat_t).Uid != 0
 }
 
 // writeInvitation is like netquic.WriteInvitationFor. For the packaged service, the service user

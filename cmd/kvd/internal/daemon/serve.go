@@ -279,7 +279,7 @@ func (n *servedNode) printReady() error {
 		return n.printSecureReady()
 	}
 	addr := ""
-	if listen != cli.DefaultListen {
+	if listen != cli.DefaultListen || cli.HasDefaultNode() {
 		addr = " --addr " + listen
 	}
 	if s.isMember {
