@@ -50,6 +50,9 @@ func installClient(ctx context.Context, env *cli.Env, arg string, timeout time.D
 		return refusef("to replace them, move that directory away and run the command again",
 			"%s has the credentials of another cluster", dir)
 	}
+	if err := checkProfile(profile, staging); err != nil {
+		return err
+	}
 	cluster := newClientEnv(env, timeout)
 	cluster.Client.Addr = strings.Join(c.Addrs, ",")
 	cluster.Client.TLS, cluster.Client.Name = staging, c.Name
@@ -75,6 +78,23 @@ func installClient(ctx context.Context, env *cli.Env, arg string, timeout time.D
 	}
 	return report(env, installedJSON{profile, c.Name, addrs}, fmt.Sprintf(
 		"kvd commands now connect to %s as %s; see %s\n", settings["addr"], c.Name, profile))
+}
+
+// checkProfile rejects a profile whose token would be sent to a cluster that it is not meant for.
+// dir has the certificates of the new default cluster.
+func checkProfile(profile, dir string) error {
+	if _, err := os.Stat(profile); errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	old, err := cli.ReadProfile(profile)
+	if err != nil || old["token-file"] == "" {
+		return err
+	}
+	if tls, err := cli.ExpandHome(old["tls"]); err == nil && tls != "" && sameAuthority(dir, tls) {
+		return nil
+	}
+	return refusef("delete token-file from that file and run the command again",
+		"%s has a token that may belong to another cluster", profile)
 }
 
 const profileHeader = "# The cluster that kvd commands use unless --addr, --tls or --pin is set.\n"

@@ -31,6 +31,9 @@ func (m *machine) initialize(ctx context.Context, o initOptions) error {
 	if err != nil {
 		return err
 	}
+	if err := checkOutputs(o.invitees, node.TLS); err != nil {
+		return err
+	}
 	client, err := m.connect(node)
 	if err != nil {
 		return err
@@ -47,6 +50,13 @@ func (m *machine) initialize(ctx context.Context, o initOptions) error {
 	addr, settings, err := m.firstSettings(o, node, list)
 	if err != nil {
 		return err
+	}
+	if m.acceptsAnyClient() {
+		if netquic.IsLoopback(cmp.Or(m.setting("listen"), node.Addr)) {
+			return errAnyClient
+		}
+		fmt.Fprintln(m.env.Stderr, "warning: insecure-any-client is set, so clients need no "+
+			"certificate; to require one, delete the setting afterwards and restart the service")
 	}
 	if !node.IsMember() {
 		if node, err = m.convert(ctx, client, o.agreed); err != nil {
@@ -81,7 +91,7 @@ func (m *machine) checkInit(o initOptions) error {
 		return refusef("to add nodes or clients, run kvd setup invite on the first machine",
 			"this machine is configured to join the cluster at %s", m.setting("join"))
 	}
-	return cmp.Or(m.check(nil), checkOutputs(o.invitees))
+	return m.check(nil)
 }
 
 // firstSettings returns the address of the first member and the settings that must change for it.

@@ -58,24 +58,45 @@ func (x invitee) file() string {
 	return x.name + ".credentials"
 }
 
-// checkOutputs rejects an existing file that is not an earlier version of an invitee's file.
-func checkOutputs(invitees []invitee) error {
+// checkOutputs rejects an existing file that is not an earlier version of an invitee's file. dir
+// has the certificates of the cluster, or is "" if there is no cluster yet.
+func checkOutputs(invitees []invitee, dir string) error {
 	for _, x := range invitees {
 		_, err := os.Lstat(x.file())
 		if errors.Is(err, fs.ErrNotExist) {
 			continue
 		}
-		if x.role == netquic.RoleNode {
-			_, err = netquic.ReadInvitation(x.file())
-		} else {
-			_, err = readCredentials(x.file())
-		}
-		if err != nil {
+		if err := x.checkEarlierFile(dir); err != nil {
 			return refusef("move the file away, or run the command in another directory",
 				"refusing to overwrite %s: %w", x.file(), err)
 		}
 	}
 	return nil
+}
+
+// checkEarlierFile returns an error unless the CA in dir has issued the existing file of x. Any
+// other file may have the only copy of a private key.
+func (x invitee) checkEarlierFile(dir string) error {
+	staging, err := os.MkdirTemp("", "kvd-setup")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(staging)
+	if x.role == netquic.RoleNode {
+		var old *netquic.Invitation
+		if old, err = netquic.ReadInvitation(x.file()); err == nil {
+			err = old.Unpack(staging)
+		}
+	} else {
+		var old *credentials
+		if old, err = readCredentials(x.file()); err == nil {
+			err = old.unpack(staging)
+		}
+	}
+	if err == nil && (dir == "" || !sameAuthority(staging, dir)) {
+		return errors.New("it belongs to another cluster")
+	}
+	return err
 }
 
 // checkIssuer returns an error unless node is a member that can issue certificates.
@@ -107,7 +128,7 @@ func (m *machine) invite(ctx context.Context, invitees []invitee) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return refusef("see: systemctl status kvd", "the kvd service is stopped or still starting")
 	}
-	if err = cmp.Or(err, checkIssuer(node), checkOutputs(invitees)); err != nil {
+	if err = cmp.Or(err, checkIssuer(node), checkOutputs(invitees, node.TLS)); err != nil {
 		return err
 	}
 	client, err := m.connect(node)
@@ -183,8 +204,12 @@ func (x invitee) issue(dir string, addrs []string) ([]byte, error) {
 		}
 		return packCredentials(dir, x.name, addrs)
 	}
-	file := filepath.Join(dir, x.file())
-	defer os.Remove(file)
+	drafts, err := os.MkdirTemp(dir, ".invite")
+	if err != nil {
+		return nil, err
+	}
+	defer os.RemoveAll(drafts)
+	file := filepath.Join(drafts, x.file())
 	if err := netquic.WriteInvitationFor(file, dir, x.name, addrs, x.hosts); err != nil {
 		return nil, err
 	}

@@ -21,6 +21,7 @@ import (
 	"kvd/cmd/kvd/internal/service"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/netquic"
+	"kvd/replication"
 	"kvd/replication/wire"
 )
 
@@ -120,18 +121,26 @@ const dataHint = "to keep the data, make this machine the first member with kvd 
 	"copy the data with kvd export and kvd import; to join without it, stop the service and move " +
 	"its data directory away"
 
+const memberHint = "see \"Starting over\" in docs/deployment.md"
+
 // checkUnused rejects a service that has data or belongs to a cluster, without stopping it. node is
 // the zero value if the service is not running.
 func (m *machine) checkUnused(ctx context.Context, node service.Node) error {
-	const hint = "see \"Starting over\" in docs/deployment.md"
 	if node.IsMember() {
-		return refusef(hint, "this machine is already the cluster member %s", node.ID)
+		return refusef(memberHint, "this machine is already the cluster member %s", node.ID)
 	}
 	for _, name := range []string{"id", "join", "cluster"} {
 		if value := m.setting(name); value != "" {
-			return refusef(hint, "this machine is already configured as a cluster member (%s = %q)",
-				name, value)
+			return refusef(memberHint,
+				"this machine is already configured as a cluster member (%s = %q)", name, value)
 		}
+	}
+	if m.acceptsAnyClient() {
+		return errAnyClient
+	}
+	if !filepath.IsAbs(m.setting("data")) { // the service has another working directory
+		return refusef("set data to an absolute path in "+service.ConfigFile,
+			"cannot locate the data directory of the service")
 	}
 	if node.Addr == "" {
 		return nil
@@ -230,7 +239,11 @@ func (m *machine) configure(ctx context.Context, node service.Node, invitation *
 	_, statErr := os.Lstat(service.TLSDir)
 	err = service.AsOwner(service.StateDir, func() error {
 		if !isRepeated { // only now is it certain that no client writes to the node
-			if err := daemon.CheckJoiner(m.setting("data")); err != nil {
+			err := daemon.CheckJoiner(m.setting("data"))
+			if _, isMember := errors.AsType[*replication.OwnedError](err); isMember {
+				return refusef(memberHint, "%w", err)
+			}
+			if err != nil {
 				return refusef(dataHint, "%w", err)
 			}
 		}

@@ -76,6 +76,17 @@ func (m *machine) setting(name string) string {
 	return m.config[name]
 }
 
+// acceptsAnyClient reports whether the service is configured to require no client certificate.
+func (m *machine) acceptsAnyClient() bool {
+	isSet, _ := strconv.ParseBool(m.setting("insecure-any-client")) // check rejects other values
+	return isSet
+}
+
+var errAnyClient = refusef("delete the setting from "+service.ConfigFile+" or "+
+	service.EnvironmentFile+", and run the command again",
+	"insecure-any-client is set, so this node would open the cluster to clients without a "+
+		"certificate")
+
 // port returns the configured port of the node.
 func (m *machine) port() uint16 {
 	_, text, _ := net.SplitHostPort(m.setting("listen"))

@@ -1,11 +1,14 @@
 package setup
 
 import (
+	"errors"
 	"net/netip"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 
+	"kvd/cmd/kvd/internal/service"
 	"kvd/netquic"
 )
 
@@ -83,6 +86,66 @@ func TestClientCannotHaveTheNameOfANode(t *testing.T) {
 	}
 	if _, err := (invitee{name: "n2", role: netquic.RoleClient}).issue(dir, []string{"a:1"}); err == nil {
 		t.Fatal("the key of a node was exported")
+	}
+}
+
+func TestTokenOfAnotherClusterIsNotKeptInTheProfile(t *testing.T) {
+	own, _ := clientFile(t)
+	other, _ := clientFile(t)
+	profile := filepath.Join(t.TempDir(), "client.toml")
+	for text, isAccepted := range map[string]bool{
+		"tls = '" + other + "'":                   true,
+		"token-file = 't'\ntls = '" + own + "'":   true,
+		"token-file = 't'\ntls = '" + other + "'": false,
+		"token-file = 't'\npin = 'p'":             false,
+	} {
+		if err := os.WriteFile(profile, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if err := checkProfile(profile, own); (err == nil) != isAccepted {
+			t.Errorf("%q: got %v", text, err)
+		}
+	}
+}
+
+func TestFilesOfAnotherClusterAreNotOverwritten(t *testing.T) {
+	own, _ := clientFile(t)
+	other, _ := clientFile(t)
+	t.Chdir(t.TempDir())
+	for _, x := range []invitee{{name: "app", role: netquic.RoleClient}, {name: "n2", role: netquic.RoleNode}} {
+		content, err := x.issue(own, []string{"10.0.0.1:7400"})
+		if err = errors.Join(err, os.WriteFile(x.file(), content, 0o600)); err != nil {
+			t.Fatal(err)
+		}
+		for _, dir := range []string{own, other, ""} {
+			if err := checkOutputs([]invitee{x}, dir); (err == nil) != (dir == own) {
+				t.Errorf("%s in %q: got %v", x.file(), dir, err)
+			}
+		}
+	}
+}
+
+func TestInvitationInTheCertificateDirectoryIsNotDeleted(t *testing.T) {
+	dir, _ := clientFile(t)
+	file, addrs := filepath.Join(dir, "n2.invite"), []string{"10.0.0.1:7400"}
+	if err := netquic.WriteInvitation(file, dir, "n2", addrs); err != nil {
+		t.Fatal(err)
+	}
+	_, err := invitee{name: "n2", role: netquic.RoleNode}.issue(dir, addrs)
+	if _, statErr := os.Stat(file); err != nil || statErr != nil {
+		t.Fatal(err, statErr)
+	}
+}
+
+func TestJoinRefusesUnsafeSettings(t *testing.T) {
+	for want, config := range map[string]map[string]string{
+		"would open the cluster":           {"data": "/data", "insecure-any-client": "true"},
+		"cannot locate the data directory": {"data": "data"},
+	} {
+		err := (&machine{config: config}).checkUnused(t.Context(), service.Node{})
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%v: got %v", config, err)
+		}
 	}
 }
 
