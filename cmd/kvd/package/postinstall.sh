@@ -22,7 +22,8 @@ case "$1:$2" in
 [2-9]: | abort-*) ;;
 *:)
 	if [ "$(cat $config)" = "$(cat $template)" ]; then
-		[ -e /var/lib/kvd/backups ] || install -d -o kvd -g kvd -m 750 /var/lib/kvd/backups
+		# The service user controls the parent directory, so root must not follow a symbolic link.
+		! mkdir -m 750 /var/lib/kvd/backups 2>/dev/null || chown -h kvd:kvd /var/lib/kvd/backups
 		cat >>$config <<-END
 
 			# Clients can request backups and checkpoints only to these comma-separated locations
