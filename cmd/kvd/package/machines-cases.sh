@@ -27,25 +27,31 @@ unchanged 2 'private key of the certificate authority' db2 'sudo kvd setup invit
 unchanged 2 'already the cluster member n1' db1 'sudo kvd setup join n2.invite'
 unchanged 2 'n2 is the name of a node' db1 'sudo kvd setup invite --client n2'
 unchanged 2 'with sudo' db1 'kvd setup invite --client reports'
+expect 0 '' db1 'sudo kvd setup invite n7=10.0.0.1; sudo systemctl stop kvd'
+unchanged 2 'Starting over' db1 'sed -i "s/10.0.0.1:7400, //" n7.invite; sudo kvd setup join n7.invite'
+root db1 'systemctl start kvd'
 
 step "files have the right owners"
 expect 0 'created n4.invite' db1 'sudo kvd setup invite n4=10.0.0.4,db4.example.com'
 expect 0 'created n5.invite' db1 'sudo kvd node invite n5 --host 10.0.0.5'
 expect 0 'ops 600 ops 600 ops 600' db1 'echo $(stat -c "%U %a" n4.invite n5.invite app.credentials)'
+expect 0 'created n6.invite' db1 'sudo chown root /var/lib/kvd/data/tls/ca.key; sudo kvd node invite n6
+	sudo sh -c "cd /var/lib/kvd/data/tls; rm n6.*; chown kvd ca.key"'
 for m in db1 db2; do expect 0 '' $m '[ -z "$(sudo find /var/lib/kvd ! -user kvd)" ]'; done
 
 step "kvd config validates a file beside the running node"
 invalid() {
 	root db3 "grep -v '^${2%% *} ' $config >/etc/kvd/new.toml; echo '$2' >>/etc/kvd/new.toml"
-	unchanged 2 "$1" db3 'sudo kvd config --config /etc/kvd/new.toml'
+	unchanged 2 "$1" db3 'sudo kvd config --check --config /etc/kvd/new.toml'
 }
 invalid 'no such address' 'listen = "10.0.0.2:7400"'
 invalid 'belongs to the node n3' 'id = "n7"'
 invalid 'cannot write to /srv' 'data = "/srv/kvd"'
 root db3 'echo KVD_MEMTABLE=1KiB >/etc/kvd/kvd.env'
-unchanged 2 'must be 64KiB' db3 "sudo kvd config --config $config"
+unchanged 2 'must be 64KiB' db3 "sudo kvd config --check --config $config"
 root db3 'rm /etc/kvd/kvd.env'
 unchanged 0 'not fully validated' db3 "kvd config --config $config"
+unchanged 2 'not fully validated' db3 "kvd config --check --config $config"
 
 step "a new installation restricts checkpoints"
 expect 0 '' db3 'sudo kvd checkpoint /var/lib/kvd/backups/c1'
@@ -66,6 +72,10 @@ root db4 'ip addr add 10.0.1.4/24 dev eth0'
 expect 0 '' db4 'scp 10.0.0.1:n[24].invite .; kvd put mine 1'
 unchanged 2 'has data' db4 'sudo kvd setup join n4.invite'
 expect 0 '' db4 'kvd get mine; kvd del mine'
+root db4 'echo KVD_INSECURE_ANY_CLIENT=true >/etc/kvd/kvd.env'
+unchanged 2 'would open the cluster' db4 'sudo kvd setup join n4.invite'
+unchanged 2 'would open the cluster' db4 'sudo kvd setup init --address 10.0.0.4'
+root db4 'rm /etc/kvd/kvd.env'
 unchanged 2 'the invitation is for 10.0.0.2' db4 'sudo kvd setup join n2.invite'
 unchanged 2 'n2 is already running' db4 'sudo kvd setup join n2.invite --address 10.0.0.4'
 unchanged 2 'corrupt or truncated' db4 'head -c 900 n4.invite | sudo kvd setup join -'

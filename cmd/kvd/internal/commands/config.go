@@ -27,14 +27,46 @@ contact a running node.
 A setting is taken from the first of these sources that has it: the command-line flag (--listen),
 the environment variable (KVD_LISTEN), the TOML file named by --config or KVD_CONFIG, the default.
 
-If the file configures a node, the command also validates it as "kvd serve" would, and exits with
-code 2 if the node would not start. It changes nothing, so the node can be running. A file in
-/etc/kvd is validated with the user and the environment file of the packaged service.`,
+If the file configures a node, the command also validates it as "kvd serve" would. An invalid file
+causes only a warning, because flags may complete it. With --check, the command exits with code 2
+instead. Validation changes nothing, so the node can be running. A file in /etc/kvd is validated
+with the user and the environment file of the packaged service.`,
 		Example: "  kvd config\n" +
-			"  sudo kvd config --config /etc/kvd/kvd.toml",
+			"  sudo kvd config --check --config /etc/kvd/kvd.toml",
 		Args: cli.NoArgs,
 	}
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return showConfig(env, cmd) }
+	var isStrict bool
+	cmd.Flags().BoolVar(&isStrict, "check", false,
+		"exit with code 2 unless a node would start with the file and no flags")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		path, values, err := env.ReadConfig(cmd)
+		if err != nil {
+			return err
+		}
+		if isStrict && path == "" {
+			return cli.Usagef("--check requires a file; set --config or KVD_CONFIG")
+		}
+		if err := showConfig(env, cmd, path, values); err != nil {
+			return err
+		}
+		if !isStrict && !daemon.ConfiguresNode(values) {
+			return nil
+		}
+		err = checkNodeFile(env, path, values, cli.SettingNames(cmd.Root()))
+		switch {
+		case err == nil:
+			return nil
+		case errors.Is(err, fs.ErrPermission) && os.Geteuid() != 0:
+			err = cli.Usagef("%s was not fully validated: %v; run the command with sudo", path, err)
+		default:
+			err = cli.InvalidConfig(path, err)
+		}
+		if isStrict {
+			return err
+		}
+		fmt.Fprintf(env.Stderr, "warning: %v\n", err)
+		return nil
+	}
 	return cmd
 }
 
@@ -58,12 +90,10 @@ func explainDefault(env *cli.Env, name, value string) string {
 	return value
 }
 
-func showConfig(env *cli.Env, cmd *cobra.Command) error {
+// showConfig prints all settings. values are those of the configuration file at path.
+func showConfig(env *cli.Env, cmd *cobra.Command, path string,
+	values map[string]string) (err error) {
 	// Configure resolved only this command's flags, so resolve those of all others here.
-	path, values, err := env.ReadConfig(cmd)
-	if err != nil {
-		return err
-	}
 	rows := map[string]configRow{}
 	var visit func(c *cobra.Command)
 	visit = func(c *cobra.Command) {
@@ -103,19 +133,7 @@ func showConfig(env *cli.Env, cmd *cobra.Command) error {
 			fmt.Fprintf(env.Stderr, "client commands take their defaults from %s\n", profile)
 		}
 	}
-	if err := table.Flush(); err != nil || !daemon.ConfiguresNode(values) {
-		return err
-	}
-	err = checkNodeFile(env, path, values, cli.SettingNames(cmd.Root()))
-	if errors.Is(err, fs.ErrPermission) && os.Geteuid() != 0 {
-		fmt.Fprintf(env.Stderr, "warning: %s was not fully validated: %v; run the command with "+
-			"sudo\n", path, err)
-		return nil
-	}
-	if err != nil {
-		return cli.InvalidConfig(path, err)
-	}
-	return nil
+	return table.Flush()
 }
 
 // checkNodeFile validates the values of the configuration file at path. names are all settings.
