@@ -12,7 +12,7 @@ const (
 	// The delay of a failed login doubles from firstDelay to maxDelay. The maximum is below the
 	// usual timeouts of clients, so that they still receive the reason.
 	firstDelay = 25 * time.Millisecond
-	maxDelay   = 2 * time.Second
+	maxDelay   = time.Second
 	// forgetAfter is the time without failures after which a source starts again at firstDelay.
 	forgetAfter = time.Minute
 	// sourceSlots bounds the memory. Sources that share a slot share their delay, which affects
