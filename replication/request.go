@@ -24,7 +24,11 @@ func (s *shard) request(r *clientRequest) {
 		s.env.Reject(from, wire.ErrOverloaded)
 		return
 	}
-	s.serve(from, &r.op, r.err, r.raw, min(r.deadline, s.env.Now.Since+maxRequestTime))
+	deadline := min(r.deadline, s.env.Now.Since+maxRequestTime)
+	if r.op.Kind != wire.KindRing { // which involves no peer
+		s.env.NoteDeadline(deadline)
+	}
+	s.serve(from, &r.op, r.err, r.raw, deadline)
 }
 
 // serve dispatches a request. op and err are the result of decoding raw, of which serve takes

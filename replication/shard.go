@@ -140,7 +140,7 @@ func (s *shard) dispatch(inputs []input) {
 }
 
 // message validates and dispatches a peer message. It drops messages from other clusters, from
-// non-members and for other partition epochs.
+// non-members, for other partition epochs, and from members that do not enforce authentication yet.
 func (s *shard) message(from ring.NodeID, m *env.Message) {
 	e, handle := s.env, s.router.messages[m.Kind]
 	if m.Kind >= env.FirstModeKind && handle == nil {
@@ -152,6 +152,10 @@ func (s *shard) message(from ring.NodeID, m *env.Message) {
 	}
 	if int(m.Kind) < len(e.Counts.Received) {
 		e.Counts.Received[m.Kind]++
+	}
+	if e.MayBeAnonymous(m) {
+		e.SendTopology(from)
+		return
 	}
 	// MsgStale, which an older release sends if it has another member list, has no handler.
 	if e.CheckEpoch(from, m) && handle != nil {

@@ -104,7 +104,8 @@ type memberUsers struct{ c *Cluster }
 func (m memberUsers) policy() (*access.Policy, error) {
 	m.c.mu.Lock()
 	defer m.c.mu.Unlock()
-	if !m.c.core.topology.Users.IsCurrent() { // clients retry this status on another node
+	if u := &m.c.core.topology.Users; !u.IsCurrent() || u.Guard().Stale() {
+		// Clients retry this status on another node.
 		return nil, fmt.Errorf("%w: %v", wire.ErrOverloaded, access.ErrStale)
 	}
 	return m.c.node.Guard().Policy(), nil

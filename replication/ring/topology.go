@@ -23,6 +23,10 @@ type Topology struct {
 	Users    UsersRef
 	Members  []Member
 	Parts    [Partitions]Ownership
+
+	// AuthSince is when authentication was last enabled, in Unix milliseconds. It is 0 if that has
+	// not happened since the cluster was created.
+	AuthSince int64
 }
 
 // MemberState is the lifecycle state of a member, which determines whether it receives data.

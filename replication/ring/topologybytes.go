@@ -19,6 +19,7 @@ import (
 //	birth u64 | epoch | level | replicas | buckets field
 //	from level 4 on: n, n × setting in the order of their names: name field | value field
 //	from level 6 on: version of the users | they are enabled u8 | their SHA-256 hash
+//	    when they were enabled u64
 //	n, n × member: id field | addr field | client addr field | zone field | weight
 //	    state u8 | disk u64
 //	1024 × partition: since | phase u8 | from | to | left
@@ -76,7 +77,7 @@ func (t *Topology) AppendTo(dst []byte) []byte {
 		dst = t.Settings.appendTo(dst)
 	}
 	if t.Level >= Users {
-		dst = t.Users.AppendTo(dst)
+		dst = binary.LittleEndian.AppendUint64(t.Users.AppendTo(dst), uint64(t.AuthSince))
 	}
 	dst = binary.AppendUvarint(dst, uint64(len(t.Members)))
 	places := make(map[NodeID]uint64, len(t.Members))
@@ -145,6 +146,7 @@ func DecodeTopology(b []byte) (*Topology, error) {
 	}
 	if t.Level >= Users {
 		t.Users.Decode(&d.Decoder)
+		t.AuthSince = int64(d.Fixed64())
 	}
 	d.members = make([]Member, 0, min(MaxMembers, len(d.Rest)))
 	for n := d.boundedInt(MaxMembers); n > 0 && d.Reason == ""; n-- {

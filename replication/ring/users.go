@@ -39,8 +39,11 @@ func (r *UsersRef) Decode(d *fields.Decoder) {
 // WithUsers returns the topology that names another user policy. The first one raises the feature
 // level; the caller must have checked that all members support it. Later ones keep the epoch, so
 // that they affect neither repair nor which backups can be restored together.
-func (t *Topology) WithUsers(r UsersRef) *Topology {
+func (t *Topology) WithUsers(r UsersRef, nowMillis int64) *Topology {
 	next := t.next()
+	if r.Enabled && !t.Users.Enabled {
+		next.AuthSince = nowMillis
+	}
 	if t.Level >= Users {
 		next.Epoch = t.Epoch
 	}

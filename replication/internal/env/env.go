@@ -117,7 +117,7 @@ func (e *Env) Send(to ring.NodeID, class Class, m *Message) {
 		// The peer may otherwise reject the message. In epoch 1 all nodes have the same topology.
 		e.SendTopology(to)
 	}
-	m.Cluster, m.Epoch = e.Mark, epoch
+	m.Cluster, m.Epoch, m.EnforcesAuth = e.Mark, epoch, e.enforcesAuth(m.Kind)
 	if m.Kind == MsgRecovery {
 		m.Cluster = e.Config.Cluster
 	}

@@ -118,6 +118,9 @@ type Message struct {
 	Epoch   uint64
 	ID      uint64 // of the request; the response repeats it
 
+	// EnforcesAuth is explained in auth.go. It is encoded as enforcesAuthBit in the epoch.
+	EnforcesAuth bool
+
 	Flags      uint8
 	Ack        Ack
 	Durability lsm.Durability
@@ -134,6 +137,9 @@ type Message struct {
 	// batch.
 	Entries []replica.Entry
 }
+
+// enforcesAuthBit is greater than any epoch. It is set only from the feature level ring.Users on.
+const enforcesAuthBit = 1 << 48
 
 // about returns the partition of a message that requires both nodes to agree on the partition's
 // owners.
@@ -172,7 +178,11 @@ func EntriesBytes(entries []replica.Entry) (n int) {
 func (m *Message) AppendTo(dst []byte) []byte {
 	dst = append(dst, byte(m.Kind))
 	dst = binary.LittleEndian.AppendUint64(dst, m.Cluster)
-	dst = binary.AppendUvarint(dst, m.Epoch)
+	epoch := m.Epoch
+	if m.EnforcesAuth {
+		epoch |= enforcesAuthBit
+	}
+	dst = binary.AppendUvarint(dst, epoch)
 	dst = binary.AppendUvarint(dst, m.ID)
 	switch m.Kind {
 	case MsgWrite:
@@ -306,7 +316,8 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 	d := decode(msg)
 	m.Kind = Kind(d.Byte())
 	m.Cluster = d.Fixed64()
-	m.Epoch = d.Uvarint()
+	epoch := d.Uvarint()
+	m.Epoch, m.EnforcesAuth = epoch&^enforcesAuthBit, epoch&enforcesAuthBit != 0
 	m.ID = d.Uvarint()
 	switch m.Kind {
 	case MsgWrite:

@@ -43,8 +43,12 @@ type shared struct {
 	control *Env // only for use in a Task of the control shard
 	view    atomic.Pointer[View]
 	askNext atomicDuration // earliest time of the next topology request
-	_       [64]byte       // every request writes pending, and every step reads view
-	pending atomic.Int64   // client requests in flight
+
+	openDeadline  atomicDuration // latest deadline of a request admitted without authentication
+	quarantineEnd atomicDuration // see Env.Quarantine
+
+	_       [64]byte     // every request writes pending, and every step reads view
+	pending atomic.Int64 // client requests in flight
 }
 
 // NewShard returns the environment of another shard of the same node. It reads only what is fixed

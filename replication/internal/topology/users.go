@@ -36,6 +36,7 @@ type Users struct {
 	durable   ring.UsersRef // the latest policy that a restart would find
 	next      time.Duration // of the next attempt to obtain or store the policy, or env.Never
 	graceEnds time.Duration // until then the guard may keep the previous policy, or env.Never
+	resumeAt  time.Duration // the end of the quarantine (see env.Env.Quarantine), or env.Never
 	fetches   int           // since wanted has changed
 	source    ring.NodeID   // a peer that is known to have wanted, or ""
 
@@ -64,7 +65,7 @@ func pauseAfter(attempts, bytes int) time.Duration {
 
 // Start loads the stored policy into guard, before the node serves its first request.
 func (u *Users) Start(guard *access.Guard) {
-	u.guard, u.next, u.graceEnds = guard, env.Never, env.Never
+	u.guard, u.next, u.graceEnds, u.resumeAt = guard, env.Never, env.Never, env.Never
 	if u.env.Topology != nil {
 		u.wanted = u.env.Topology.Users
 	}
@@ -104,6 +105,11 @@ func (u *Users) topologyChanged() {
 	if u.env.Topology == nil || u.env.Topology.Users == u.wanted {
 		return
 	}
+	if u.env.Topology.Users.Enabled && !u.wanted.Enabled {
+		if until := u.env.Quarantine(); until > u.env.Now.Since {
+			u.resumeAt = until
+		}
+	}
 	u.wanted, u.fetches, u.source = u.env.Topology.Users, 0, ""
 	if u.adopt(u.staged) {
 		return
@@ -126,14 +132,29 @@ func (u *Users) adopt(r replica.UsersRecord) bool {
 	}
 	u.held, u.policy, u.isStored = r, p, false
 	u.next, u.graceEnds = u.env.Now.Since, env.Never
-	u.guard.SetPolicy(p)
+	u.enforce()
 	u.wakeChanges()
 	return true
 }
 
-func (u *Users) nextWake() time.Duration { return min(u.next, u.graceEnds) }
+// enforce gives the current policy to the guard. During a quarantine the node could not complete
+// requests, so it sends clients to other nodes.
+func (u *Users) enforce() {
+	if u.resumeAt != env.Never && u.wanted.Enabled {
+		u.guard.SetStale()
+	} else {
+		u.guard.SetPolicy(u.policy)
+	}
+}
+
+func (u *Users) nextWake() time.Duration { return min(u.next, u.graceEnds, u.resumeAt) }
 
 func (u *Users) tick() {
+	if u.env.Now.Since >= u.resumeAt {
+		if u.resumeAt = env.Never; u.IsCurrent() {
+			u.enforce()
+		}
+	}
 	if u.env.Now.Since >= u.graceEnds {
 		u.withdraw()
 	}

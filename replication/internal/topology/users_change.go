@@ -24,6 +24,7 @@ type usersOp struct {
 	change   access.Change
 	deadline time.Duration
 	done     func(wire.UsersResponse, error)
+	wasOpen  bool // it was admitted while this node did not require authentication
 
 	phase    usersPhase
 	next     time.Duration // when the messages of the phase are repeated
@@ -31,6 +32,7 @@ type usersOp struct {
 
 	base    ring.UsersRef       // the policy to which the change was applied
 	epoch   uint64              // in which all members were found to support users
+	millis  int64               // wall clock at the start of the proposal
 	result  *access.Policy      //
 	record  replica.UsersRecord // of result; its Ref is base if the change has no effect
 	refusal error               // of access.Policy.Apply
@@ -55,6 +57,9 @@ var errUsersMissing = errors.New("nothing was changed: this node has not receive
 	"users from the cluster; start the members that are down, or try another node. If no member " +
 	"has the users any more, replace them with `kvd auth reset`")
 
+var errNowProtected = &access.ChangeError{Reason: "nothing was changed: this node received the " +
+	"change before it knew that authentication is enabled; repeat it as an administrator"}
+
 // Change changes the users. done is called by the deadline. An error other than wire.ErrInDoubt
 // means that the change was not made, and never will be.
 func (u *Users) Change(change access.Change, deadline time.Duration,
@@ -65,7 +70,8 @@ func (u *Users) Change(change access.Change, deadline time.Duration,
 		return
 	}
 	change.Now = time.UnixMilli(u.env.Now.WallMillis)
-	o := &usersOp{users: u, id: u.env.NewID(), change: change, deadline: deadline, done: done}
+	o := &usersOp{users: u, id: u.env.NewID(), change: change, deadline: deadline, done: done,
+		wasOpen: !u.wanted.Enabled}
 	u.env.Begin(o.id, o)
 	u.changes = append(u.changes, o)
 	o.Wake(u.env)
@@ -103,6 +109,8 @@ func (o *usersOp) Wake(e *env.Env) {
 			return
 		}
 		o.askToConfirm(e)
+	case o.wasOpen && u.wanted.Enabled && o.change.Do != access.Enable:
+		o.end(errNowProtected)
 	case isOver && o.phase == usersQueued && !u.IsCurrent():
 		o.end(errUsersMissing)
 	case isOver:
@@ -191,7 +199,7 @@ func (u *Users) stagedOn(node ring.NodeID, disk uint64, ref ring.UsersRef) {
 
 func (o *usersOp) propose(e *env.Env) {
 	o.enter(usersProposing)
-	o.users.staged = o.record
+	o.users.staged, o.millis = o.record, e.Now.WallMillis
 	o.users.manager.Propose(o.deadline, o.replace, o.proposed)
 }
 
@@ -206,7 +214,7 @@ func (o *usersOp) replace(v register.Value) (register.Value, error) {
 	case t.Users != o.base, !v.CanChange(o.holders), t.Level < ring.Users && t.Epoch != o.epoch:
 		return v, errMoved
 	}
-	v.Data = t.WithUsers(o.record.Ref).AppendTo(nil)
+	v.Data = t.WithUsers(o.record.Ref, o.millis).AppendTo(nil)
 	return v, nil
 }
 
