@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/json"
@@ -108,9 +109,15 @@ func serveLive(w http.ResponseWriter, r *http.Request) {
 	writeChecks(w, r, []status.Check{{Name: "process", OK: true}})
 }
 
-func (m *monitor) serveReady(w http.ResponseWriter, r *http.Request) {
-	s := m.node.Load().status()
-	writeChecks(w, r, m.synced.checks(r, &s))
+func (a *admin) serveReady(w http.ResponseWriter, r *http.Request) {
+	s := a.monitor.node.Load().status()
+	checks := a.monitor.synced.checks(r, &s)
+	if a.needsNoCredentials(r) {
+		for i, c := range checks {
+			checks[i].Why = cmp.Or(c.Detail, c.Why)
+		}
+	}
+	writeChecks(w, r, checks)
 }
 
 // writeChecks responds with 200 if all checks pass and 503 otherwise. With ?verbose it lists every

@@ -27,7 +27,8 @@ func TestReadyzFailsOnEmptyNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	w := httptest.NewRecorder()
-	monitorOf(cluster.Node()).serveReady(w, httptest.NewRequest(http.MethodGet, "/readyz", nil))
+	a := &admin{monitor: monitorOf(cluster.Node())}
+	a.serveReady(w, httptest.NewRequest(http.MethodGet, "/readyz", nil))
 	if w.Code != http.StatusServiceUnavailable || !strings.Contains(w.Body.String(), "0 of 1024 partitions") {
 		t.Errorf("%d: %s", w.Code, w.Body)
 	}

@@ -1,11 +1,13 @@
 package daemon
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
 	"net/http"
 	"strings"
+	"time"
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/page"
@@ -40,7 +42,7 @@ func (a *admin) guarded(route adminRoute) http.HandlerFunc {
 		}
 		isRefused := errors.Is(err, access.ErrDenied) || errors.Is(err, access.ErrUnauthenticated)
 		if route.rule == forAdministrators && (err == nil || isRefused) {
-			session.Audit("profile", err, "path", fmt.Sprintf("%.80s", r.URL.Path))
+			a.auditProfile(session, r, err)
 		}
 		if err != nil {
 			if isRefused { // only an open node refuses a session
@@ -49,8 +51,43 @@ func (a *admin) guarded(route adminRoute) http.HandlerFunc {
 			refuse(w, r, err)
 			return
 		}
+		if session == nil && route.rule == forAdministrators {
+			ctx, cancel := a.untilAuthEnabled(r.Context())
+			defer cancel()
+			r = r.WithContext(ctx)
+		}
 		route.serve(w, r)
 	})
+}
+
+// untilAuthEnabled returns a context that is canceled soon after the node has opened with
+// authentication enabled. It ends a long profile that began before the users were known.
+func (a *admin) untilAuthEnabled(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	go func() {
+		defer cancel()
+		for cli.Sleep(ctx, 20*time.Millisecond) {
+			if n := a.monitor.node.Load(); n != nil && n.guard.Enabled() {
+				return
+			}
+		}
+	}()
+	return ctx, cancel
+}
+
+func (a *admin) auditProfile(session *access.Session, r *http.Request, result error) {
+	if session == nil { // the node has no guard yet; an empty one accepts every login
+		session, _ = access.NewGuard(a.log).Login(adminProtocol, r.RemoteAddr, access.Credentials{})
+	}
+	session.Audit("profile", result, "path", fmt.Sprintf("%.80s", r.URL.Path))
+}
+
+// needsNoCredentials reports whether the node is open and gives the sender of r full access to this
+// port, because authentication is disabled.
+func (a *admin) needsNoCredentials(r *http.Request) bool {
+	n := a.monitor.node.Load()
+	return n != nil && !n.guard.Enabled() && !a.isUsersOnly &&
+		(a.isOpenToNetwork || page.IsFromLoopback(r))
 }
 
 // login returns the session of a request, which is nil until the node is open.
@@ -84,6 +121,9 @@ func (a *admin) authorize(rule adminRule, r *http.Request) (err error) {
 	wasEnabled := n != nil && n.guard.Enabled()
 	switch {
 	case n == nil && rule == forUsers: // the page shows only the version
+	case n == nil && page.IsFromLoopback(r) && r.URL.Path != commandLinePath:
+		// The users are unknown, but only a profile can explain why a recovery is slow. It shows
+		// stack traces and statistics of a process that has not served any client yet.
 	case n == nil, session == nil && wasEnabled:
 		err = errStillOpening
 	case rule == forUsers:

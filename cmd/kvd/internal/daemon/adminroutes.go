@@ -14,9 +14,12 @@ type adminRule int
 const (
 	forAdministrators adminRule = iota // the zero value is the strictest rule
 	forUsers
-	// forEveryone routes must reveal no keys, paths or secrets.
+	// forEveryone routes must reveal no keys or secrets, and paths only if needsNoCredentials.
 	forEveryone
 )
+
+// commandLinePath is the only profile that contains the node's paths and URLs.
+const commandLinePath = "/debug/pprof/cmdline"
 
 // adminRoute is one route of the admin port.
 type adminRoute struct {
@@ -32,10 +35,10 @@ func (a *admin) routes() []adminRoute {
 		{"GET /livez", forEveryone, serveLive},
 		{"GET /healthz", forEveryone, serveLive},
 		{"GET /health", forEveryone, serveLive},
-		{"GET /readyz", forEveryone, a.monitor.serveReady},
+		{"GET /readyz", forEveryone, a.serveReady},
 		{"GET /metrics", forEveryone, metrics.ServeHTTP},
 		{"/debug/pprof/", forAdministrators, pprof.Index},
-		{"/debug/pprof/cmdline", forAdministrators, pprof.Cmdline},
+		{commandLinePath, forAdministrators, pprof.Cmdline},
 		{"/debug/pprof/profile", forAdministrators, pprof.Profile},
 		{"/debug/pprof/symbol", forAdministrators, pprof.Symbol},
 		{"/debug/pprof/trace", forAdministrators, pprof.Trace},

@@ -28,6 +28,7 @@ import (
 type adminFixture struct {
 	*admin
 	t      *testing.T
+	db     *lsm.DB
 	guard  *access.Guard
 	tokens map[string]string
 	logged bytes.Buffer
@@ -42,7 +43,7 @@ func newAdminFixture(t *testing.T) *adminFixture {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { db.Close() })
-	f := &adminFixture{t: t, tokens: map[string]string{"anonymous": ""}}
+	f := &adminFixture{t: t, db: db, tokens: map[string]string{"anonymous": ""}}
 	f.guard = access.NewGuard(slog.New(slog.NewTextHandler(&f.logged, nil)))
 	f.admin = newAdmin(monitorOf(replication.NewNode(db, replication.NodeOptions{})), slog.New(slog.DiscardHandler))
 	n := f.monitor.node.Load()
@@ -217,14 +218,74 @@ func TestOpenPageLosesAccess(t *testing.T) {
 	}
 	n := f.monitor.node.Swap(nil)
 	early := open(localPeer, "anonymous")
-	if w := f.get("/debug/pprof/cmdline", localPeer, "anonymous", false); w.Code != http.StatusServiceUnavailable {
-		t.Errorf("a profile before the users are known: status %d", w.Code)
-	}
 	f.monitor.node.Store(n)
 	lose(open(localPeer, "anonymous"), access.Change{Do: access.Enable})
 	lose(early, access.Change{Do: access.Enable})
 	lose(open(localPeer, "read-only"), access.Change{Do: access.RemoveUser, Name: "read-only"})
 	lose(open(remotePeer, "read-write"), access.Change{Do: access.Disable})
+}
+
+func TestLocalProfilesWorkWhileTheDatabaseOpens(t *testing.T) {
+	f := &adminFixture{t: t}
+	f.admin = newAdmin(new(monitor), slog.New(slog.NewTextHandler(&f.logged, nil)))
+	for _, x := range []struct {
+		name, peer, flag string
+		want             int
+	}{
+		{"goroutine", localPeer, "", 200}, {"cmdline", localPeer, "", 503}, {"%63mdline", localPeer, "", 503},
+		{"goroutine", localPeer, "secure", 503}, {"goroutine", remotePeer, "", 503},
+		{"goroutine", remotePeer, "insecure-any-admin", 503},
+	} {
+		f.isUsersOnly, f.isOpenToNetwork = x.flag == "secure", x.flag == "insecure-any-admin"
+		if w := f.get("/debug/pprof/"+x.name, x.peer, "anonymous", false); w.Code != x.want {
+			t.Errorf("%+v: status %d", x, w.Code)
+		}
+	}
+	if logged := f.logged.String(); strings.Count(logged, "command=profile result=ok") != 1 {
+		t.Errorf("audit log: %s", logged)
+	}
+}
+
+func TestEarlyProfileEndsWhenTheNodeOpensWithUsers(t *testing.T) {
+	f := newAdminFixture(t)
+	f.change(access.Change{Do: access.Enable})
+	n := f.monitor.node.Swap(nil)
+	profile := func(w http.ResponseWriter, r *http.Request) {
+		f.monitor.node.Store(n)
+		<-r.Context().Done()
+		w.WriteHeader(http.StatusNoContent)
+	}
+	w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, "http://127.0.0.1/debug/pprof/profile", nil)
+	r.RemoteAddr = localPeer
+	if f.guarded(adminRoute{rule: forAdministrators, serve: profile})(w, r); w.Code != http.StatusNoContent {
+		t.Errorf("status %d: %s", w.Code, w.Body)
+	}
+}
+
+func TestReadyzQuotesErrorsOnlyToCallersWithFullAccess(t *testing.T) {
+	f := newAdminFixture(t)
+	if err := f.db.Close(); err != nil {
+		t.Fatal(err)
+	}
+	s := f.monitor.node.Load().status()
+	check := func(peer string, want bool) {
+		t.Helper()
+		for _, path := range []string{"/readyz", "/readyz?verbose"} {
+			w := f.get(path, peer, "anonymous", false)
+			if w.Code != http.StatusServiceUnavailable || strings.Contains(w.Body.String(), s.EngineText()) != want {
+				t.Errorf("%s at %s: status %d: %s", path, peer, w.Code, w.Body)
+			}
+		}
+	}
+	check(localPeer, true)
+	check(remotePeer, false)
+	f.isUsersOnly = true
+	check(localPeer, false)
+	f.isUsersOnly, f.isOpenToNetwork = false, true
+	check(remotePeer, true)
+	f.change(access.Change{Do: access.Enable})
+	check(localPeer, false)
+	check(remotePeer, false)
 }
 
 func TestAdminPortServesTLSAndPlainHTTP(t *testing.T) {

@@ -96,16 +96,17 @@ type Check struct {
 	Name string `json:"name"`
 	OK   bool   `json:"ok"`
 	Why  string `json:"why,omitempty"` // empty if OK
+	// Detail may replace Why for trusted callers. It quotes an error, which can contain paths.
+	Detail string `json:"-"`
 }
 
-// Readiness evaluates the conditions of /readyz. Anonymous callers read the result, so it omits
-// the errors of the storage engine, which contain paths.
+// Readiness evaluates the conditions of /readyz.
 func (s *Node) Readiness() (all []Check) {
 	add := func(name string, ok bool, why string) {
 		if ok {
 			why = ""
 		}
-		all = append(all, Check{name, ok, why})
+		all = append(all, Check{Name: name, OK: ok, Why: why})
 	}
 	phase := s.Local.Phase
 	add("database-open", phase != Opening, "the database is still being opened")
@@ -115,6 +116,9 @@ func (s *Node) Readiness() (all []Check) {
 	if phase != Opening {
 		state := s.EngineState()
 		add("takes-writes", state == Writable, state.String())
+		if state != Writable {
+			all[len(all)-1].Detail = s.EngineText()
+		}
 	}
 	if s.Health == nil && s.lacksUsers() { // a member reports this in NotReady
 		add("has-users", false, "the stored users cannot be read")
