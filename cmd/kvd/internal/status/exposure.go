@@ -91,6 +91,7 @@ func (e *Exposure) Notices() (all []Notice) {
 		all = append(all, Notice{What: fmt.Sprintf(format, args...), Do: do})
 	}
 	var open, protected, network, plain, secrets []string
+	withoutSecrets := "remove the shared secrets from the configuration"
 	for _, l := range e.Listeners {
 		flag := "--" + l.Flag
 		switch {
@@ -108,6 +109,9 @@ func (e *Exposure) Notices() (all []Notice) {
 		}
 		if l.SecretFlag != "" {
 			secrets = append(secrets, "--"+l.SecretFlag)
+			if l.Network && !l.Encrypted { // the node would not start with neither of them
+				withoutSecrets = "replace the shared secrets with --secure"
+			}
 		}
 	}
 	if !e.AuthEnabled && len(open) > 0 && len(protected) > 0 {
@@ -123,9 +127,8 @@ func (e *Exposure) Notices() (all []Notice) {
 			"store credentials to send its data to any endpoint")
 	}
 	if e.AuthEnabled && len(secrets) > 0 {
-		add("give each client the token of a user, and remove the shared secrets from the "+
-			"configuration", "the node ignores %s, because authentication is enabled",
-			list(secrets))
+		add("give each client the token of a user, and "+withoutSecrets,
+			"the node ignores %s, because authentication is enabled", list(secrets))
 	}
 	if len(plain) > 0 {
 		add("start the node with --secure, or listen on a loopback address behind a TLS proxy",

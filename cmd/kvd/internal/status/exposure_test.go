@@ -42,6 +42,17 @@ func TestExposureNotices(t *testing.T) {
 	}
 }
 
+// A standalone node does not start if a front end on the network has neither a secret nor --secure.
+func TestNoticeDoesNotAdviseRemovingRequiredSecret(t *testing.T) {
+	for isEncrypted, want := range map[bool]string{false: "with --secure", true: "remove the shared secrets"} {
+		e := status.Exposure{AuthEnabled: true, Listeners: []status.Listener{{Flag: "http", Network: true,
+			Encrypted: isEncrypted, Admits: status.SharedSecret, SecretFlag: "http-token"}}}
+		if got := e.Notices()[0].Do; !strings.Contains(got, want) {
+			t.Errorf("encrypted=%v: got %q, want %q", isEncrypted, got, want)
+		}
+	}
+}
+
 func TestNodeWithoutItsUsersIsNotHealthy(t *testing.T) {
 	s := status.Node{Exposure: &status.Exposure{AuthEnabled: true, LacksUsers: true}}
 	s.Engine.State = "healthy"
