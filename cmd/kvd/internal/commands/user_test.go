@@ -2,13 +2,18 @@ package commands
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"reflect"
 	"strings"
 	"testing"
+	"time"
 
+	"kvd/cmd/kvd/internal/cli"
 	"kvd/replication/access"
+	"kvd/replication/wire"
 )
 
 func TestUserCommands(t *testing.T) {
@@ -60,6 +65,26 @@ func TestUserCommands(t *testing.T) {
 	n.must("user add --from -", before)
 	if got := n.must("user ls -o json", ""); got != before {
 		t.Errorf("the users are %s, want %s", got, before)
+	}
+}
+
+func TestTokenIsKeptIfTheOutcomeIsUnknown(t *testing.T) {
+	for _, file := range []string{"", filepath.Join(t.TempDir(), "token")} {
+		var stdout, stderr strings.Builder
+		env, tokens := cli.NewEnv(&stdout, &stderr), newTokens{file: file}
+		env.Output = cli.OutputRaw
+		change := access.Change{Do: access.RotateToken, Name: "app", Token: tokens.generate("app"), Overlap: time.Hour}
+		if err := tokens.writeFile(); err != nil {
+			t.Fatal(err)
+		}
+		err := tokens.deliver(env, &change, fmt.Errorf("%w: timeout", wire.ErrInDoubt))
+		stored, _ := os.ReadFile(file)
+		if access.HashToken(strings.TrimSpace(stdout.String()+string(stored))) != change.Token {
+			t.Errorf("the token is lost: stdout %q, file %q", stdout.String(), stored)
+		}
+		if !errors.Is(err, wire.ErrInDoubt) || !strings.Contains(stderr.String(), "Do not repeat") {
+			t.Errorf("error %v, stderr %q", err, stderr.String())
+		}
 	}
 }
 

@@ -170,36 +170,50 @@ func (t *newTokens) generate(user string) access.TokenHash {
 }
 
 // commit applies the change that makes the tokens valid. The file is written first, so that a valid
-// token is never lost, and it is removed only if the change was certainly not applied.
+// token is never lost.
 func (t *newTokens) commit(ctx context.Context, env *cli.Env,
 	change access.Change) (resp wire.UsersResponse, err error) {
 	if err := t.writeFile(); err != nil {
 		return resp, err
 	}
-	mayBeApplied := false
+	isApplied := false
 	err = withUsers(ctx, env, func(ctx context.Context, users client.Users) (err error) {
 		resp, err = users.Change(ctx, change)
-		mayBeApplied = err == nil || errors.Is(err, wire.ErrInDoubt)
+		isApplied = err == nil
 		return err
 	})
-	if !mayBeApplied {
+	if isApplied { // an error from closing the connection must not make a script discard the token
+		err = nil
+	}
+	return resp, t.deliver(env, &change, err)
+}
+
+// deliver prints the tokens after a change that has ended with err. It discards them only if the
+// change was certainly not applied.
+func (t *newTokens) deliver(env *cli.Env, change *access.Change, err error) error {
+	if err != nil && !errors.Is(err, wire.ErrInDoubt) {
 		if t.file != "" {
 			err = errors.Join(err, os.Remove(t.file))
 		}
-		return resp, err
+		return err
 	}
 	if printErr := t.print(env); printErr != nil {
-		return resp, errors.Join(err, fmt.Errorf("cannot print the result (%w); replace a lost "+
-			"token with kvd user rotate", printErr))
+		return errors.Join(err, fmt.Errorf("cannot print the result (%w); replace a lost token "+
+			"with kvd user rotate", printErr))
 	}
-	if errors.Is(err, wire.ErrInDoubt) {
+	switch {
+	case err != nil && change.Overlap > 0:
+		advise(env, "The token may have been replaced, so keep the new one. When the nodes "+
+			"respond again, test it with kvd auth status. Do not repeat the command before that: "+
+			"a second rotation would immediately invalidate the token that clients use now.")
+	case err != nil:
 		advise(env, "The change may have been applied, so keep any new token. Check with kvd "+
 			"user ls, or test the token with kvd auth status.")
-	} else if t.file == "" && t.generated > 0 && env.Output == cli.OutputTable {
+	case t.file == "" && t.generated > 0 && env.Output == cli.OutputTable:
 		advise(env, "Store each token now; it cannot be shown again. Clients pass it with "+
 			"--token-file or KVD_TOKEN.")
 	}
-	return resp, err
+	return err
 }
 
 func (t *newTokens) writeFile() error {
