@@ -7,6 +7,7 @@ import (
 	"kvd/replication/internal/env"
 	"kvd/replication/register"
 	"kvd/replication/ring"
+	"kvd/replication/version"
 )
 
 // NodeHealth is what a node of a cluster knows about its own ability to serve as a replica and as a
@@ -157,6 +158,9 @@ func (c *Core) reachesPeer() bool {
 // catchUp measures what this node lacks. canProgress reports whether some of it can be received
 // from the nodes that are running.
 func (c *Core) catchUp() (p CatchUp, canProgress bool) {
+	// The first user or cluster setting also raises the feature level to where replicas acquire
+	// votes. No request needs those votes unless a bucket is linearizable.
+	needsVotes := c.hasLinearizableBucket()
 	for part := range ring.Partition(ring.Partitions) {
 		isOwner := c.env.Place.Owns(c.env.Self, part)
 		if !isOwner && !c.restoresReplica(part) {
@@ -185,7 +189,7 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 		case slices.ContainsFunc(c.repair.CatchUp.Unverified(part), c.env.Reachable):
 			p.Unverified++
 		}
-		if abstains || isOwner && !c.repair.CatchUp.ReadsCount(part) {
+		if abstains && needsVotes || isOwner && !c.repair.CatchUp.ReadsCount(part) {
 			p.NoQuorum = append(p.NoQuorum, part)
 		}
 	}
@@ -204,6 +208,17 @@ func (c *Core) restoresReplica(part ring.Partition) bool {
 func (c *Core) abstainsFrom(part ring.Partition) bool {
 	return c.env.Level() >= ring.Linearizable && c.env.Config.Disk != 0 &&
 		len(c.env.Place.Owners(part)) > 1 && !c.env.Replica.CanVote(part)
+}
+
+func (c *Core) hasLinearizableBucket() bool {
+	if c.env.Topology == nil {
+		return false
+	}
+	rules := c.env.Topology.Rules()
+	return slices.ContainsFunc(rules.Buckets(), func(name string) bool {
+		r := rules.Rule(name)
+		return r.Policy == version.Linearizable || r.Next == version.Linearizable
+	})
 }
 
 // isUnavailable reports whether there is no point in waiting for a peer. Shortly after a start, a
