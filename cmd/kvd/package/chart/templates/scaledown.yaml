@@ -1,0 +1,38 @@
+{{- $name := include "kvd.name" . }}
+{{- with include "kvd.removedPods" . }}
+# The upgrade continues, and deletes these pods, only after their data has moved to the others.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-scale-down
+  namespace: {{ $.Release.Namespace }}
+  labels: {{- include "kvd.labels" $ | nindent 4 }}
+  annotations:
+    helm.sh/hook: pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  backoffLimit: 3
+  template:
+    metadata:
+      labels:
+        {{- include "kvd.labels" $ | nindent 8 }}
+        app.kubernetes.io/component: scale-down
+    spec:
+      {{- include "kvd.pod" $ | nindent 6 }}
+      restartPolicy: Never
+      containers:
+        - name: decommission
+          {{- include "kvd.container" $ | nindent 10 }}
+          args: {{ concat (list "node" "decommission" "--yes") (splitList " " .) | toJson }}
+          env:
+            - {name: KVD_ADDR, value: "{{ range until 3 }}{{ if . }},{{ end }}{{ $name }}-{{ . }}.{{ include "kvd.peers" $ }}:7400{{ end }}"}
+            - {name: KVD_TLS, value: /tls}
+            - {name: KVD_CERT, value: {{ $name }}-scale-down}
+            - {name: KVD_TIMEOUT, value: 1m}
+          resources:
+            requests: {cpu: 50m, memory: 64Mi}
+          volumeMounts:
+            - {name: tls, mountPath: /tls, readOnly: true}
+      volumes:
+        {{- include "kvd.tlsVolume" $ | nindent 8 }}
+{{- end }}

@@ -1,0 +1,97 @@
+# docs/kubernetes.md explains these values.
+
+image:
+  # Build the image with cmd/kvd/package/build and push it to your registry.
+  repository: kvd
+  tag: "" # default: the chart's appVersion
+  pullPolicy: IfNotPresent
+  pullSecrets: [] # names of Secrets
+
+# Number of pods, at least 3. When "helm upgrade" lowers it, a hook first moves the data off the
+# pods that are removed. Do not lower it with "kubectl scale".
+replicas: 3
+
+# For tools that render the chart without access to the cluster: the number of pods before a
+# scale-down. With 0, Helm reads that number from the StatefulSet.
+scaleDownFrom: 0
+
+# Whether the pods create a new cluster when all of them have an empty volume.
+bootstrap: true
+
+tls:
+  # By default the chart generates a CA at the first installation and keeps it. Alternatively, set
+  # one of the next two values.
+  existingSecret: ""
+  certManager:
+    issuerRef: {} # for example {name: my-ca, kind: ClusterIssuer}; it must provide ca.crt
+  extraHosts: [] # additional DNS names for the node certificates
+
+# Front ends besides the native protocol. All of them use TLS.
+http:
+  enabled: true
+redis:
+  enabled: false
+memcached:
+  enabled: false
+
+# Destinations to which clients may direct backups and checkpoints (--backup-allow).
+backupAllow:
+  - /data/backups
+
+# Further server settings by flag name, for example {cache: 1GiB, backup: "s3://bucket/kvd"}.
+settings: {}
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+
+persistence:
+  size: 10Gi
+  storageClass: "" # default: the cluster's default class
+
+resources:
+  requests:
+    cpu: 500m
+    memory: 1Gi
+
+serviceAccount:
+  create: true
+  name: "" # default: the name of the StatefulSet
+  annotations: {} # for web identity, for example eks.amazonaws.com/role-arn
+
+service:
+  annotations: {}
+
+zone:
+  # The pod label that gives kvd's --zone; "" disables zones. Kubernetes 1.35 and later copy this
+  # label from the node to the pod. A pod without the label has no zone.
+  podLabel: topology.kubernetes.io/zone
+
+# Spreading of the pods: ScheduleAnyway (preferred) or DoNotSchedule (required).
+spread:
+  zones: ScheduleAnyway
+  nodes: ScheduleAnyway
+
+# How long a terminating pod keeps serving while the Service stops sending it new connections.
+shutdownDelaySeconds: 5
+terminationGracePeriodSeconds: 90
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+
+podAnnotations:
+  prometheus.io/scrape: "true"
+  prometheus.io/port: "7401"
+podLabels: {}
+nodeSelector: {}
+tolerations: []
+affinity: {}
+priorityClassName: ""
+clusterDomain: cluster.local
+fullnameOverride: ""
