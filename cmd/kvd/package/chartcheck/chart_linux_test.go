@@ -132,6 +132,7 @@ func (c *cluster) install() {
 func (c *cluster) connect() {
 	token := regexp.MustCompile(`kvd_[\w-]{20,}`).FindString(
 		c.kvd(0, "user", "add", "app", "--read-write", "app/", "--read-write", "atomic/"))
+	c.kvd(0, "user", "add", "root", "--admin")
 	c.kvd(0, "auth", "enable")
 	dir, ca := c.t.TempDir(), []byte(c.api.get("ConfigMap", "kvd-ca").Data["ca.pem"])
 	must(c.t, os.WriteFile(filepath.Join(dir, "ca.pem"), ca, 0o644))
@@ -445,7 +446,7 @@ func (c *cluster) printLogsOfFailure() {
 	}
 	for _, p := range c.all[max(0, len(c.all)-6):] {
 		log, _ := os.ReadFile(p.logPath())
-		lines := strings.Split(string(log), "\n")
+		lines := regexp.MustCompile(`(?m)^(\{|kvd\b.*: ).*`).FindAllString(string(log), -1)
 		c.t.Logf("%s at %s:\n%s", p.name, p.ip, strings.Join(lines[max(0, len(lines)-15):], "\n"))
 	}
 }
