@@ -20,15 +20,16 @@ import (
 
 func init() { callerWait = 0 }
 
-// podSet runs the nodes n0 to n3 from one template, whose member list has the first three.
+// podSet runs the nodes n0 to n3 from one template, whose member list has the first few.
 type podSet struct {
 	t        *testing.T
 	template Config
 	addrs    []string
 	dir      string
+	listed   int
 }
 
-func newPodSet(t *testing.T) *podSet {
+func newPodSet(t *testing.T, listed int) *podSet {
 	p := &podSet{t: t, dir: t.TempDir(), template: Config{TLSDir: t.TempDir(), DrainTimeout: -1}}
 	_, err := netquic.CreateAuthority(p.template.TLSDir)
 	check(t, err)
@@ -38,8 +39,12 @@ func newPodSet(t *testing.T) *podSet {
 		defer conn.Close()
 		p.addrs = append(p.addrs, conn.LocalAddr().String())
 	}
-	p.template.Cluster = fmt.Sprintf("n0=%s,n1=%s,n2=%s", p.addrs[0], p.addrs[1], p.addrs[2])
-	p.template.Join = strings.Join(p.addrs[:3], ",")
+	var members []string
+	for i, addr := range p.addrs[:listed] {
+		members = append(members, fmt.Sprintf("n%d=%s", i, addr))
+	}
+	p.template.Cluster, p.template.Join = strings.Join(members, ","), strings.Join(p.addrs[:listed], ",")
+	p.template.Engine.MemtableBytes, p.listed = 1<<20, listed
 	return p
 }
 
@@ -111,9 +116,12 @@ func (p *podSet) await(what string, isDone func() bool) {
 	}
 }
 
-// bootstrap starts the three initial members at once and waits until they have agreed on the voters.
+// bootstrap starts the initial members at once and waits until they have agreed on the voters.
 func (p *podSet) bootstrap() []*testPod {
-	pods := []*testPod{p.start(0), p.start(1), p.start(2)}
+	var pods []*testPod
+	for i := range p.listed {
+		pods = append(pods, p.start(i))
+	}
 	for _, pod := range pods {
 		s := p.opened(pod)
 		p.await("bootstrap", func() bool { h := s.Status().Health; return h.NotReady == "" && !h.VotersChanging })
@@ -129,7 +137,7 @@ func (p *podSet) observer() *memberStartup {
 
 func TestOneTemplateBootstrapsAndReadmitsTheFirstNode(t *testing.T) {
 	t.Parallel()
-	p := newPodSet(t)
+	p := newPodSet(t, 3)
 	pods := p.bootstrap()
 	want := pods[0].server.Status().Cluster
 	for i, pod := range pods {
@@ -153,16 +161,16 @@ func TestOneTemplateBootstrapsAndReadmitsTheFirstNode(t *testing.T) {
 // All listed nodes lose their disks, and the only node with data is in neither setting.
 func TestEmptyInitialMembersJoinALaterMember(t *testing.T) {
 	t.Parallel()
-	p := newPodSet(t)
+	p := newPodSet(t, 2)
+	p.template.Replicas = 1
 	later := p.start(3) // before its cluster exists
 	pods := p.bootstrap()
 	p.opened(later)
 	for _, pod := range append(pods, later) {
 		pod.stop()
 	}
-	for i := range 3 {
-		p.wipe(i)
-	}
+	p.wipe(0)
+	p.wipe(1)
 	first := p.start(0)
 	p.start(3)
 	p.await("the first node finds n3", func() bool { return first.hasLogged("found a running cluster") })
@@ -170,23 +178,22 @@ func TestEmptyInitialMembersJoinALaterMember(t *testing.T) {
 
 func TestNoBootstrapWhileANodeIsSilent(t *testing.T) {
 	t.Parallel()
-	p := newPodSet(t)
+	p := newPodSet(t, 1)
 	p.template.Join += "," + p.addrs[3]
-	pods := []*testPod{p.start(0), p.start(1), p.start(2)}
+	first := p.start(0)
 	listed, _ := parseMembers(p.template.Cluster)
 	c := p.observer()
-	var sessions map[ring.NodeID]emptyNode
-	p.await("three empty nodes", func() bool {
+	p.await("the first node confirms that it is empty", func() bool {
 		_, results := c.poll(t.Context(), listed, nil)
-		sessions, _ = confirmEmpty(results)
-		return len(sessions) == 3
+		_, err := confirmEmpty(results)
+		return err == nil
 	})
 	time.Sleep(5 * firstPollPause) // a wrong bootstrap would need two polls
-	if pods[0].hasLogged("bootstrapping") {
+	if first.hasLogged("bootstrapping") {
 		t.Fatal("the first node bootstrapped although n3 may have data")
 	}
 	p.start(3)
-	p.opened(pods[0])
+	p.opened(first)
 }
 
 func TestConfirmEmpty(t *testing.T) {
