@@ -3,6 +3,7 @@ package netquic
 import (
 	"bytes"
 	"crypto/ecdsa"
+	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -192,15 +193,47 @@ func issueOwn(issuer, own, name string, current *Authority) error {
 
 // LoadClient reads the identity of the named client from a certificate directory. The name may also
 // be that of a node, because node certificates are accepted wherever client certificates are.
+//
+// If dir [IsProvided] and has the CA's key but no such certificate, LoadClient signs a node
+// certificate in memory. Commands in a pod can thus use the same directory as its node.
 func LoadClient(dir, name string) (*ClientIdentity, error) {
 	if err := CheckName(name); err != nil {
 		return nil, err
+	}
+	if needsCertificate(dir, name) && IsProvided(dir) {
+		return signInMemory(dir, name)
 	}
 	m, err := loadMember(dir, name, RoleClient)
 	if err != nil {
 		return nil, err
 	}
 	return &ClientIdentity{cert: m.cert, authority: m.authority}, nil
+}
+
+// signInMemory returns a node identity whose key is never stored.
+func signInMemory(dir, name string) (*ClientIdentity, error) {
+	s, err := loadSigner(dir)
+	if err != nil {
+		return nil, err
+	}
+	key, _, err := generateKey()
+	if err != nil {
+		return nil, err
+	}
+	leaf, err := request{name: name, role: RoleNode, notAfter: certificateExpiry(time.Now())}.
+		template()
+	if err != nil {
+		return nil, err
+	}
+	der, err := x509.CreateCertificate(rand.Reader, leaf, s.chain[0], key.Public(), s.key)
+	if err == nil {
+		leaf, err = x509.ParseCertificate(der)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("sign certificate: %w", err)
+	}
+	chain := append([]*x509.Certificate{leaf}, s.intermediates()...)
+	return &ClientIdentity{cert: keyPair(chain, key), authority: s.authority}, nil
 }
 
 // loadedMember is the verified content of a certificate directory for one node or client.

@@ -1,6 +1,6 @@
 // Package chartcheck runs real nodes from the rendered Helm chart, without Kubernetes. It emulates
 // the parts of the API server, the StatefulSet controller, the kubelet and the cluster DNS that the
-// chart depends on. It needs root, helm, ip and unshare, and takes about two minutes:
+// chart depends on. It needs root, helm, ip and unshare, and takes under three minutes:
 //
 //	go test ./cmd/kvd/package/chartcheck -v -chart
 package chartcheck
@@ -231,7 +231,8 @@ func (c *cluster) loseInitialMembers() {
 	c.wantWaiting(0)
 	c.start(3, 4)
 	c.await(func() string {
-		if out, err := c.exec(3, "node", "recover", "--dead", "kvd-0,kvd-1,kvd-2", "--accept-loss", "--yes"); err != nil {
+		out, err := c.exec(3, "node", "recover", "--dead", "kvd-0,kvd-1,kvd-2", "--accept-loss", "--yes")
+		if err != nil {
 			return out
 		}
 		return ""
@@ -269,7 +270,8 @@ func (c *cluster) apply(values ...string) {
 		}
 	}
 	for _, o := range objects {
-		if old := c.api.get(o.Kind, o.Metadata.Name); o.Kind == "Secret" && old != nil && !maps.Equal(old.Data, o.Data) {
+		old := c.api.get(o.Kind, o.Metadata.Name)
+		if o.Kind == "Secret" && old != nil && !maps.Equal(old.Data, o.Data) {
 			c.t.Fatal("the upgrade changes the CA")
 		}
 		c.api.apply(o)
