@@ -25,12 +25,14 @@ const (
 	ReasonReplaced     Reason = 9  // the peer has opened a newer connection
 	ReasonRemoved      Reason = 10 // the remote side is no longer a member
 	ReasonLoginFailed  Reason = 11 // the client's credentials were rejected; nothing was executed
-	reasonCount               = 12
+	ReasonEvicted      Reason = 12 // the client is anonymous, and too many others are
+	reasonCount               = 13
 )
 
 var reasonNames = [reasonCount]string{
 	"done", "shutdown", "frame too long", "unknown kind", "malformed frame", "truncated frame",
 	"slow frame", "slow reader", "unstarted", "replaced", "no longer a member", "login failed",
+	"too many anonymous clients",
 }
 
 func (r Reason) String() string {

@@ -2,8 +2,10 @@ package netquic
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 )
@@ -42,6 +44,22 @@ type Authenticator interface {
 	// error's text as a [*LoginError]. Login is called concurrently, and must not block.
 	Login(c Credentials) (Handler, error)
 }
+
+// Anonymous is an optional interface of the Handler of a connection, and of an [Authenticator],
+// which stands for the connections that have not logged in. The server limits what anonymous
+// clients can hold, so that they cannot exhaust its connections or its memory.
+type Anonymous interface {
+	// IsAnonymous reports whether the client lacks credentials that it needs. The result may change
+	// at any time. IsAnonymous is called concurrently, and must not block.
+	IsAnonymous() bool
+}
+
+// The limits of anonymous clients.
+const (
+	anonymousShare           = 4 // together they keep at most MaxConnections/anonymousShare
+	maxAnonymousCalls        = 16
+	maxAnonymousPartialBytes = 64 << 10 // of an incomplete frame
+)
 
 // LoginError means that the server rejected the credentials of a connection. No request was
 // executed on that connection.
@@ -108,15 +126,17 @@ func tokenOf(f frame) (token string, ok bool) {
 
 // handlers is a Handler with its optional interfaces, which are nil unless it implements them.
 type handlers struct {
-	handler  Handler
-	deferrer Deferrer
-	starter  Starter
+	handler   Handler
+	deferrer  Deferrer
+	starter   Starter
+	anonymous Anonymous
 }
 
 func handlersOf(h Handler) handlers {
 	deferrer, _ := h.(Deferrer)
 	starter, _ := h.(Starter)
-	return handlers{h, deferrer, starter}
+	anonymous, _ := h.(Anonymous)
+	return handlers{h, deferrer, starter, anonymous}
 }
 
 // login calls serverConn.login with the first frame of the stream, and ignores all later frames.
@@ -143,8 +163,44 @@ func (c *serverConn) login(first frame) error {
 		who.Role, who.Name = HolderOf(c.qc.ConnectionState().TLS) // verified in the handshake
 		h, err := a.Login(who)
 		c.handlers, c.loginErr = handlersOf(h), err
+		c.hasLogin.Store(err == nil)
 	})
 	return c.loginErr
+}
+
+func (c *serverConn) isAnonymous() bool {
+	a := c.s.anonymous
+	if c.hasLogin.Load() {
+		a = c.anonymous
+	}
+	return a != nil && a.IsAnonymous()
+}
+
+// checkPartial returns an error if an anonymous client is sending a large frame.
+func (l *serverStream) checkPartial() error {
+	if l.in.partial() <= maxAnonymousPartialBytes {
+		return nil
+	}
+	// If this is the first frame, it is too large to be a greeting, so the client has no token.
+	if err := l.login(frame{}); err != nil || !l.c.isAnonymous() {
+		return err
+	}
+	return &FrameError{ReasonFrameTooLong, "a request of this size requires authentication"}
+}
+
+// evictAnonymous closes the oldest anonymous connections that exceed their share. Refusing the
+// newest instead would lock out users, because every connection is anonymous until its login.
+func (s *Server) evictAnonymous() {
+	limit := max(s.o.MaxConnections/anonymousShare, 1)
+	if s.anonymous == nil || s.counters.connections.Load() <= int64(limit) {
+		return
+	}
+	conns := slices.DeleteFunc(s.connections(),
+		func(c *serverConn) bool { return c.ctx.Err() != nil || !c.isAnonymous() })
+	slices.SortFunc(conns, func(a, b *serverConn) int { return cmp.Compare(a.number, b.number) })
+	for _, c := range conns[:max(len(conns)-limit, 0)] {
+		c.close(ReasonEvicted, "")
+	}
 }
 
 // refuse closes a connection whose login has failed, after the delay that err asks for.

@@ -212,6 +212,7 @@ func (s *Server) accept() error {
 		s.wg.Add(1)
 		s.mu.Unlock()
 		go c.run()
+		s.evictAnonymous()
 	}
 }
 

@@ -14,14 +14,16 @@ import (
 // serverConn is the server side of one client connection.
 type serverConn struct {
 	// Immutable after newServerConn.
-	s   *Server
-	qc  *quic.Conn
-	ctx context.Context // canceled when the connection closes
+	s      *Server
+	qc     *quic.Conn
+	ctx    context.Context // canceled when the connection closes
+	number uint64          // increases in the order in which connections are accepted
 
 	// Set once, by login, which each stream calls before it serves its first request.
 	loginOnce sync.Once
 	loginErr  error
 	handlers
+	hasLogin atomic.Bool // an Authenticator has returned the handlers
 
 	// Safe for concurrent use.
 	calls atomic.Int64 // admitted calls that are queued for or in Call, Settle or Start
@@ -35,7 +37,7 @@ type serverConn struct {
 }
 
 func newServerConn(s *Server, qc *quic.Conn) *serverConn {
-	c := &serverConn{s: s, qc: qc, ctx: qc.Context()}
+	c := &serverConn{s: s, qc: qc, ctx: qc.Context(), number: s.counters.accepted.Load()}
 	c.gate.init(s.o.MaxInFlightBytes / responseShare)
 	return c
 }
@@ -87,11 +89,13 @@ func (c *serverConn) endStreams() bool {
 }
 
 // admit counts a call as in flight. It returns false if the call would exceed MaxInFlight or
-// MaxInFlightBytes, unless it is the only call of the connection.
+// MaxInFlightBytes, unless it is the only call of the connection. Anonymous clients have a lower
+// limit.
 func (c *serverConn) admit(bytes int) bool {
 	calls, held := c.calls.Add(1), c.bytes.Add(int64(bytes))
 	held += c.gate.held.Load()
-	if calls == 1 || calls <= int64(c.s.o.MaxInFlight) && held <= c.s.o.MaxInFlightBytes {
+	if calls == 1 || calls <= int64(c.s.o.MaxInFlight) && held <= c.s.o.MaxInFlightBytes &&
+		(calls <= maxAnonymousCalls || !c.isAnonymous()) {
 		c.s.enter()
 		c.s.counters.inFlight.Add(1)
 		return true
@@ -267,7 +271,7 @@ func (l *serverStream) batch(now time.Time) error {
 	if inline > 0 {
 		s.counters.inline.Add(inline)
 	}
-	return nil
+	return l.checkPartial()
 }
 
 // expire responds to a request whose timeout is zero. It does not count a greeting as expired.

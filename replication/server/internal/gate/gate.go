@@ -70,6 +70,9 @@ func (*Gate) Call(_ context.Context, _, dst []byte) ([]byte, error) {
 	return refuse(dst, access.ErrUnauthenticated), nil
 }
 
+// IsAnonymous implements netquic.Anonymous for the connections that have not logged in.
+func (g *Gate) IsAnonymous() bool { return g.Guard.Enabled() || g.Unprotected == OperatorOnly }
+
 // conn is the handler of one connection. It is immutable.
 type conn struct {
 	guard   *access.Guard
@@ -97,6 +100,12 @@ func (c *conn) allow(check check, req []byte) error {
 			return err
 		}
 	}
+}
+
+// IsAnonymous implements netquic.Anonymous. While the node lacks the current users it returns
+// false, so that users keep their connections.
+func (c *conn) IsAnonymous() bool {
+	return errors.Is(c.allow(anyUser, nil), access.ErrUnauthenticated)
 }
 
 // TryCall checks a data request. The transport offers every request to TryCall first, so TryDefer

@@ -301,3 +301,23 @@ func TestOnlyAdministratorsSeeKeysPathsAndURLs(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyCallersWithoutValidCredentialsAreAnonymous(t *testing.T) {
+	f := newFixture(t)
+	nobody, app := f.login(t, netquic.Credentials{}), f.login(t, netquic.Credentials{Token: f.app})
+	want := func(when string, states ...bool) {
+		t.Helper()
+		for i, a := range []netquic.Anonymous{f.Gate, nobody, app} {
+			if a.IsAnonymous() != states[i] {
+				t.Errorf("%s: caller %d is anonymous: %v", when, i, !states[i])
+			}
+		}
+	}
+	want("enabled", true, true, false)
+	f.change(t, access.Change{Do: access.RemoveUser, Name: "app"})
+	want("revoked", true, true, true)
+	f.change(t, access.Change{Do: access.Disable})
+	want("disabled", false, false, false)
+	f.Guard.SetStale()
+	want("stale", true, false, false)
+}
