@@ -21,7 +21,8 @@
 //
 // If the nodes have authentication enabled, the client needs the token of a user (token-file=FILE,
 // or [Config].Token) or a certificate with the name of a user (cert=NAME). It sends the token only
-// to a node that it has authenticated.
+// to a node that it has verified as described above. Use tls or pin on a machine with untrusted
+// users, because an unknown node on a loopback address is trusted on first use.
 //
 // Programs that need other transport options can pass their own dial function to
 // [client.NewClusterClient] instead.

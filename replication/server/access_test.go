@@ -271,10 +271,26 @@ func TestAccess(t *testing.T) {
 			t.Run("matrix", d.testMatrix)
 			t.Run("restricted client", d.testRestrictedClient)
 			t.Run("refused client", d.testRefusedClient)
+			t.Run("inverted range", d.testInvertedRange)
 			if members == 0 {
 				t.Run("conversion", d.testConversion)
 			}
 		})
+	}
+}
+
+// A range whose bounds are not in order needs no rights, so the node must treat it as empty.
+func (d *deployment) testInvertedRange(t *testing.T) {
+	c, key := d.connect(t, d.tokens["other"]), []byte(sampleKeys[0])
+	for _, bounds := range [][2][]byte{{key, key}, {key, []byte("a")}, {[]byte("z"), []byte("a")}} {
+		op := wire.Op{Kind: wire.KindPage, Part: wire.AllKeys, Lower: bounds[0], Upper: bounds[1]}
+		if d.tls != "" {
+			op.Part = ring.PartitionOf(key)
+		}
+		resp, err := c.Call(t.Context(), op.Encode(), nil)
+		if want := wire.AppendPageEnd([]byte{byte(wire.StatusOK)}, nil); err != nil || !slices.Equal(resp, want) {
+			t.Errorf("%q: got %q, %v", bounds, resp, err)
+		}
 	}
 }
 
