@@ -13,6 +13,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/formats"
 	"kvd/lsm"
+	"kvd/replication/client"
 )
 
 // ImportOptions are the flags of import.
@@ -125,6 +126,11 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 		file: source.file}
 	err = im.Run(ctx, source.walk)
 	show.Stop()
+	// Batches are written concurrently, so a refusal does not mean that nothing has changed.
+	if im.hasSent.Load() &&
+		(errors.Is(err, client.ErrDenied) || errors.Is(err, client.ErrUnauthenticated)) {
+		err = &cli.PartialError{Err: err}
+	}
 	closed := s.Close()
 	did, what := "imported", "files"
 	if err = errors.Join(err, closed); err != nil {

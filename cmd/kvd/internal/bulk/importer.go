@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
@@ -18,6 +19,7 @@ import (
 	"kvd/cmd/kvd/internal/formats"
 	"kvd/lsm"
 	"kvd/replication"
+	"kvd/replication/wire"
 )
 
 const (
@@ -46,6 +48,7 @@ type Importer struct {
 	Load     func(it formats.Pair) ([]byte, error)
 	file     string              // see source.file
 	window   *semaphore.Weighted // see importWindowBytes
+	hasSent  atomic.Bool         // a batch has been sent, so the store may have changed
 }
 
 // walkFunc calls emit for each pair of the input. The importer retains the value.
@@ -186,6 +189,7 @@ func (im *Importer) write(ctx context.Context, b *importBatch) error {
 	if b.pairs() == 0 {
 		return nil
 	}
+	im.hasSent.Store(true)
 	if err := im.apply(ctx, b); err != nil {
 		return fmt.Errorf("write batch: %w (continue with --resume)", err)
 	}
@@ -198,6 +202,9 @@ func (im *Importer) confirm(ctx context.Context, b *importBatch) error {
 		unconfirmed, err := im.unconfirmed(ctx, b)
 		if err == nil {
 			err = im.readBack(ctx, unconfirmed)
+		}
+		if e, ok := errors.AsType[*wire.RemoteError](err); ok && errors.Is(e, wire.ErrDenied) {
+			return fmt.Errorf("verify batch: %w (without read access, use --verify=false)", e)
 		}
 		if err != nil {
 			return err
