@@ -133,7 +133,7 @@ func runSeeds(t *testing.T, word string, seeds, twice uint64, change func(*simSe
 	}
 	began, first := time.Now(), uint64(1)
 	if *simBudget > 0 {
-		first, seeds, twice = uint64(began.UnixNano()), 1<<62, 16
+		first, seeds, twice = uint64(began.UnixNano()), 1<<62, 64
 	}
 	var mu sync.Mutex
 	var started atomic.Uint64

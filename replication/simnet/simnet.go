@@ -1,11 +1,11 @@
 package simnet
 
 import (
-	"container/heap"
-	"hash"
-	"hash/fnv"
+	"encoding/binary"
 	"math/rand/v2"
 	"time"
+
+	"github.com/cespare/xxhash/v2"
 )
 
 // Faults configures the faults that a Net injects into message delivery.
@@ -25,7 +25,7 @@ type Net struct {
 	queue events
 	seq   uint64 // last event number; orders events that have the same time
 	cut   map[[2]string]bool
-	trace hash.Hash64
+	trace *xxhash.Digest
 
 	Delivered, Lost uint64
 }
@@ -35,7 +35,7 @@ func New(seed uint64) *Net {
 	return &Net{
 		Rand:  rand.New(rand.NewPCG(seed, 0x6b7664)),
 		cut:   make(map[[2]string]bool),
-		trace: fnv.New64a(),
+		trace: xxhash.New(),
 	}
 }
 
@@ -46,14 +46,14 @@ func (n *Net) Now() time.Duration { return n.now }
 // which they were scheduled.
 func (n *Net) After(d time.Duration, fn func()) {
 	n.seq++
-	heap.Push(&n.queue, event{n.now + max(d, 0), n.seq, fn})
+	n.queue.push(event{n.now + max(d, 0), n.seq, fn})
 }
 
 // Run executes all events up to and including the virtual time until, and advances the clock to
 // that time.
 func (n *Net) Run(until time.Duration) {
 	for len(n.queue) > 0 && n.queue[0].at <= until {
-		e := heap.Pop(&n.queue).(event)
+		e := n.queue.pop()
 		n.now = e.at
 		e.fn()
 	}
@@ -93,7 +93,8 @@ func (n *Net) Send(from, to string, msg []byte, deliver func([]byte)) {
 				return
 			}
 			n.Delivered++
-			n.Trace(from, to, string(msg))
+			n.Trace(from, to)
+			n.trace.Write(msg)
 			deliver(msg)
 		})
 	}
@@ -102,13 +103,11 @@ func (n *Net) Send(from, to string, msg []byte, deliver func([]byte)) {
 // Trace adds the current time and a description of an event to the trace hash.
 func (n *Net) Trace(what ...string) {
 	var b [8]byte
-	for i := range b {
-		b[i] = byte(n.now >> (8 * i))
-	}
+	binary.LittleEndian.PutUint64(b[:], uint64(n.now))
 	n.trace.Write(b[:])
 	for _, s := range what {
-		n.trace.Write([]byte(s))
-		n.trace.Write([]byte{0})
+		n.trace.WriteString(s)
+		n.trace.WriteString("\x00")
 	}
 }
 
@@ -121,19 +120,36 @@ type event struct {
 	fn  func()
 }
 
-// events is a min-heap, ordered by time and then by seq.
+func (e *event) before(o *event) bool { return e.at < o.at || e.at == o.at && e.seq < o.seq }
+
+// events is a min-heap, ordered by time and then by seq. Package container/heap would allocate for
+// every event.
 type events []event
 
-func (q events) Len() int { return len(q) }
-func (q events) Less(i, j int) bool {
-	return q[i].at < q[j].at || q[i].at == q[j].at && q[i].seq < q[j].seq
+func (q *events) push(e event) {
+	h := append(*q, e)
+	i := len(h) - 1
+	for ; i > 0 && e.before(&h[(i-1)/2]); i = (i - 1) / 2 {
+		h[i] = h[(i-1)/2]
+	}
+	h[i], *q = e, h
 }
-func (q events) Swap(i, j int) { q[i], q[j] = q[j], q[i] }
-func (q *events) Push(x any)   { *q = append(*q, x.(event)) }
-func (q *events) Pop() any {
-	old := *q
-	x := old[len(old)-1]
-	old[len(old)-1] = event{}
-	*q = old[:len(old)-1]
-	return x
+
+func (q *events) pop() event {
+	h := *q
+	n := len(h) - 1
+	first, last := h[0], h[n]
+	i := 0
+	for child := 1; child < n; i, child = child, 2*child+1 {
+		if child+1 < n && h[child+1].before(&h[child]) {
+			child++
+		}
+		if !h[child].before(&last) {
+			break
+		}
+		h[i] = h[child]
+	}
+	h[i] = last
+	h[n], *q = event{}, h[:n]
+	return first
 }
