@@ -198,6 +198,7 @@ var imports = map[string][]string{
 		"github.com/cespare/xxhash/v2", "kvd/replication/fields", "kvd/replication/version",
 	},
 	"replication/register": {"kvd/replication/fields", "kvd/replication/ring"},
+	"replication/simnet":   {"github.com/cespare/xxhash/v2"},
 	"replication/version":  {"github.com/cespare/xxhash/v2", "kvd/replication/fields"},
 	"netquic": {
 		"github.com/quic-go/quic-go", "golang.org/x/net/ipv4", "golang.org/x/sync/semaphore",
