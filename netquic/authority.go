@@ -101,9 +101,13 @@ func LoadAuthority(path string) (*Authority, error) {
 	if err != nil {
 		return nil, err
 	}
-	if filepath.Base(path) == secretCertFile && !certs[0].IsCA {
-		return nil, &IdentityError{path, "not a CA certificate, and " + secretAuthorityFile +
-			" is missing or empty; put the CA certificate into that file"}
+	if filepath.Base(path) == secretCertFile {
+		if !certs[0].IsCA {
+			return nil, &IdentityError{path, "not a CA certificate, and " + secretAuthorityFile +
+				" is missing or empty; put the CA certificate into that file"}
+		}
+		// The others are its issuers. Trusting them would admit the certificates of all their CAs.
+		certs = certs[:1]
 	}
 	return newAuthority(path, certs)
 }

@@ -296,7 +296,7 @@ func readMemberFiles(dir, name string, want Role) (*loadedMember, error) {
 			"the certificate was issued to %s %s, not to %s %s", role, holder, want, name)}
 	}
 	m := &loadedMember{authority: a, cert: keyPair(chain, key), holder: holder}
-	if m.issuersExpire, err = a.bundle.Load().Verify(chain, now); err != nil {
+	if m.issuersExpire, err = a.bundle.Load().Verify(chain, now, role == RoleNode); err != nil {
 		m.issuersExpire = noExpiry // check has accepted it, so it hasWrongExpiry
 	}
 	return m, nil

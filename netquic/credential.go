@@ -84,19 +84,20 @@ func (a *Authority) check(chain []*x509.Certificate, now time.Time) (Role, strin
 	if hasWrongExpiry(leaf) {
 		now = leaf.NotAfter
 	}
-	_, err := a.bundle.Load().Verify(chain, now)
+	// A CA or a profile that is limited to client certificates must not be able to issue a node's.
+	role, name, ok := memberOf(leaf)
+	_, err := a.bundle.Load().Verify(chain, now, role == RoleNode)
 	if expired, ok := errors.AsType[*pki.ExpiredError](err); ok {
 		return "", "", &CertError{CertExpired, expired.Error()}
 	}
 	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok &&
 		invalid.Reason == x509.IncompatibleUsage {
-		return "", "", &CertError{CertMalformed, "its extended key usage must allow client " +
-			"authentication, also for a node"}
+		return "", "", &CertError{CertMalformed, "its extended key usage and that of its issuers " +
+			"must allow client authentication, and for a node also server authentication"}
 	}
 	if err != nil {
 		return "", "", &CertError{CertOtherAuthority, err.Error()}
 	}
-	role, name, ok := memberOf(leaf)
 	if !ok {
 		return "", "", &CertError{CertMalformed, "it must not be a CA, and needs exactly one " +
 			"URI SAN of the form kvd://node/NAME or kvd://client/NAME"}

@@ -322,3 +322,33 @@ func TestUsersMakeCertificateOptional(t *testing.T) {
 		}
 	}
 }
+
+func TestClientOnlyUsageCannotPassAsNode(t *testing.T) {
+	root := external(nil, nil, 90)
+	limit := func(c, issuer *externalCert) *externalCert {
+		leaf := *c.chain[0]
+		leaf.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+		der := must(x509.CreateCertificate(rand.Reader, &leaf, issuer.chain[0], c.key.Public(), issuer.key))
+		return &externalCert{append([]*x509.Certificate{must(x509.ParseCertificate(der))}, issuer.chain...), c.key}
+	}
+	a, clientCA := must(newAuthority("", root.chain)), limit(external(root, nil, 90), root)
+	for uri, isValid := range map[string]bool{"kvd://client/app": true, "kvd://node/n1": false, "kvd://node/*": false} {
+		for limited, c := range map[string]*externalCert{"leaf": limit(external(root, nil, 90, uri), root),
+			"issuer": external(clientCA, nil, 90, uri)} {
+			if _, _, err := a.check(c.chain, time.Now()); (err == nil) != isValid {
+				t.Errorf("%s with a client-only %s: %v", uri, limited, err)
+			}
+		}
+	}
+}
+
+func TestIssuersOfProvidedAuthorityAreNotTrusted(t *testing.T) {
+	root := external(nil, nil, 90)
+	ca := external(root, nil, 90)
+	a := must(LoadNode(mount(t, t.TempDir(), ca), t.TempDir(), "n1")).Authority()
+	for issuer, isValid := range map[*externalCert]bool{ca: true, root: false, external(root, nil, 90): false} {
+		if _, _, err := a.check(external(issuer, nil, 90, "kvd://node/n2").chain, time.Now()); (err == nil) != isValid {
+			t.Errorf("valid = %t, but the check returned %v", isValid, err)
+		}
+	}
+}

@@ -67,8 +67,10 @@ func (e *ExpiredError) Error() string {
 }
 
 // Verify checks that chain, a leaf and its intermediates, leads to a CA of the bundle and allows
-// client authentication. It returns the time at which the leaf's issuers stop being valid.
-func (b *Bundle) Verify(chain []*x509.Certificate, now time.Time) (until time.Time, err error) {
+// client authentication, and also server authentication if isServer is set. It returns the time at
+// which the leaf's issuers stop being valid.
+func (b *Bundle) Verify(chain []*x509.Certificate, now time.Time,
+	isServer bool) (until time.Time, err error) {
 	o := x509.VerifyOptions{Roots: b.pool, Intermediates: x509.NewCertPool(), CurrentTime: now,
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}}
 	for _, c := range chain[1:] {
@@ -83,6 +85,15 @@ func (b *Bundle) Verify(chain []*x509.Certificate, now time.Time) (until time.Ti
 		}
 		return until, err
 	}
+	if isServer { // VerifyOptions.KeyUsages is satisfied by any one of its entries
+		paths = slices.DeleteFunc(paths, func(path []*x509.Certificate) bool {
+			return slices.ContainsFunc(path, excludesServers)
+		})
+		if len(paths) == 0 {
+			return until, x509.CertificateInvalidError{Cert: chain[0],
+				Reason: x509.IncompatibleUsage}
+		}
+	}
 	for _, path := range paths {
 		end := path[len(path)-1].NotAfter
 		for _, c := range path[1:] {
@@ -95,6 +106,13 @@ func (b *Bundle) Verify(chain []*x509.Certificate, now time.Time) (until time.Ti
 		}
 	}
 	return until, nil
+}
+
+// excludesServers reports whether the extended key usage of c rules out server authentication.
+func excludesServers(c *x509.Certificate) bool {
+	return len(c.ExtKeyUsage)+len(c.UnknownExtKeyUsage) > 0 &&
+		!slices.Contains(c.ExtKeyUsage, x509.ExtKeyUsageServerAuth) &&
+		!slices.Contains(c.ExtKeyUsage, x509.ExtKeyUsageAny)
 }
 
 // signedPath returns the certificates from the leaf of chain to a CA of the bundle, or nil if the
