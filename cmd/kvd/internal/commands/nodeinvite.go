@@ -81,22 +81,43 @@ type invitationJSON struct {
 	Addrs []string `json:"addrs"`
 }
 
-// belongsToService reports whether the packaged service issues the certificates in dir. It does not
-// if the operator has reserved the private key of the CA for root.
-func belongsToService(dir string) bool {
+// belongsToService reports whether root must issue the certificate of the named node in dir as the
+// user of the packaged service.
+func belongsToService(dir, name string) bool {
 	abs, err := filepath.Abs(dir)
 	node, _ := service.ReadNode(service.RuntimeDir) // the service may be stopped
 	if err != nil || abs != node.TLS && !strings.HasPrefix(abs, service.StateDir+"/") {
 		return false
 	}
-	key, err := os.Lstat(filepath.Join(abs, "ca.key"))
-	return err != nil || key.Sys().(*syscall.Stat_t).Uid != 0
+	uid, ok := ownerOf(service.StateDir + "/.") // the directory may be a symbolic link
+	return ok && os.Geteuid() == 0 && ownsKeys(uid, abs, name)
+}
+
+// ownsKeys reports whether a user owns dir, and the keys of the CA and of the named node if they
+// exist. The operator may have reserved any of them for root, and the invitations of earlier
+// versions left keys that only root can read.
+func ownsKeys(uid uint32, dir, name string) bool {
+	for _, file := range []string{"", "ca.key", name + ".key"} {
+		if owner, ok := ownerOf(filepath.Join(dir, file)); ok && owner != uid {
+			return false
+		}
+	}
+	return true
+}
+
+// ownerOf returns the owner of a file or of a symbolic link.
+func ownerOf(path string) (uid uint32, ok bool) {
+	info, err := os.Lstat(path)
+	if err != nil {
+		return 0, false
+	}
+	return info.Sys().(*syscall.Stat_t).Uid, true
 }
 
 // writeInvitation is like netquic.WriteInvitationFor. For the packaged service, the service user
 // issues the certificate, and the invitation belongs to the user who ran sudo.
 func writeInvitation(file, dir, name string, addrs, hosts []string) error {
-	if !belongsToService(dir) {
+	if !belongsToService(dir, name) {
 		return netquic.WriteInvitationFor(file, dir, name, addrs, hosts)
 	}
 	err := service.AsOwner(service.StateDir, func() error {
@@ -137,7 +158,7 @@ func invite(ctx context.Context, env *cli.Env, name string, hosts []string,
 		_, err := netquic.LoadCluster(env.Client.TLS, name)
 		return err
 	}
-	if belongsToService(env.Client.TLS) {
+	if belongsToService(env.Client.TLS, name) {
 		err = service.AsOwner(service.StateDir, issue)
 	} else {
 		err = issue()
