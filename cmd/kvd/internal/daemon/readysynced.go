@@ -10,7 +10,7 @@ import (
 )
 
 // peerWait is how long after its start a node expects connections to its peers. A peer that is
-// still not connected then counts as down, and readiness never waits for a node that is down.
+// still not connected then counts as down, and readiness does not wait for it.
 const peerWait = 10 * time.Second
 
 // syncGate is the additional check of /readyz?synced, which paces rolling updates: a restarted
@@ -34,10 +34,19 @@ func (g *syncGate) checks(r *http.Request, s *status.Node) []status.Check {
 
 // whyNotSynced returns "" if a member has compared all its partitions with the running replicas.
 func whyNotSynced(s *status.Node) string {
+	reachesPeer := false
 	for _, m := range s.Cluster.Members {
-		if m.ID != s.Cluster.Self && !m.Connected && s.Uptime() < peerWait {
+		switch {
+		case m.ID == s.Cluster.Self:
+		case m.Connected:
+			reachesPeer = true
+		case s.Uptime() < peerWait:
 			return fmt.Sprintf("connecting to %s", m.ID)
 		}
+	}
+	// An update that isolates the node, for example with another CA, must stop at that node.
+	if !reachesPeer && len(s.Cluster.Members) > 1 {
+		return "no other member is reachable"
 	}
 	// After a crash, the comparison has to wait until the node has read all its data. If all nodes
 	// crash together, none would be ready for that long, although all of them can serve.

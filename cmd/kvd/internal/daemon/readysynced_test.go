@@ -10,11 +10,25 @@ import (
 	"kvd/replication/wire"
 )
 
+func TestIsolatedMemberIsNotSynced(t *testing.T) {
+	s := new(status.Node)
+	s.UptimeSeconds, s.Health = 99, new(replication.NodeHealth)
+	s.Cluster = &wire.Ring{Self: "a", Members: []wire.RingMember{{ID: "a", Connected: true}, {ID: "b"}, {ID: "c"}}}
+	if whyNotSynced(s) == "" {
+		t.Error("a member that reaches no peer lets a rolling update continue")
+	}
+	s.Cluster.Members = s.Cluster.Members[:1]
+	if why := whyNotSynced(s); why != "" {
+		t.Errorf("the only member of a cluster is not synced: %s", why)
+	}
+}
+
 func TestSyncedReadiness(t *testing.T) {
 	member := func(uptime float64, isConnected bool, h replication.NodeHealth) *status.Node {
 		s := new(status.Node)
 		s.UptimeSeconds, s.Health = uptime, &h
-		s.Cluster = &wire.Ring{Self: "a", Members: []wire.RingMember{{ID: "a"}, {ID: "b", Connected: isConnected}}}
+		s.Cluster = &wire.Ring{Self: "a", Members: []wire.RingMember{{ID: "a"}, {ID: "b", Connected: isConnected},
+			{ID: "c", Connected: true}}}
 		return s
 	}
 	isSynced := func(g *syncGate, url string, s *status.Node) bool {
