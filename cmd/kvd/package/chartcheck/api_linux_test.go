@@ -142,11 +142,17 @@ func (a *apiServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	_ = json.NewEncoder(w).Encode(body)
 }
 
-// render returns the objects that "helm upgrade --install" would apply.
-func (a *apiServer) render(values ...string) (all []*object) {
+// template returns the command that renders the chart with access to this server.
+func (a *apiServer) template(values ...string) *exec.Cmd {
 	cmd := exec.Command("helm", "template", "kvd", "../chart", "--namespace", namespace, "--dry-run=server",
 		"--is-upgrade", "--disable-openapi-validation", "--set", strings.Join(values, ","))
 	cmd.Env = []string{"KUBECONFIG=" + a.kubeconfig, "HOME=" + filepath.Dir(a.kubeconfig)}
+	return cmd
+}
+
+// render returns the objects that "helm upgrade --install" would apply.
+func (a *apiServer) render(values ...string) (all []*object) {
+	cmd := a.template(values...)
 	cmd.Stderr = os.Stderr
 	out, err := cmd.Output()
 	must(a.t, err)

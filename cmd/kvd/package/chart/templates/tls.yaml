@@ -26,6 +26,16 @@ spec:
     encoding: PKCS8
 {{- else if not .Values.tls.existingSecret }}
 {{- $data := (lookup "v1" "Secret" .Release.Namespace $secret).data }}
+{{- /* An upgrade that omits the tls values, or follows the Secret's deletion, would change the CA. */}}
+{{- range lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "template" "spec" "volumes" list }}
+{{- if eq .name "tls" }}
+{{- if ne .secret.secretName $secret }}
+{{- fail (printf "this upgrade would replace the CA, because the pods use the Secret %s; pass the tls values of the installation again, or use --reuse-values" .secret.secretName) }}
+{{- else if not $data }}
+{{- fail (printf "this upgrade would replace the CA, because the Secret %s is missing; restore it, or set tls.existingSecret" $secret) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- if not $data }}
 {{- $ca := genCAWithKey (printf "%s authority" $name) 36500 (genPrivateKey "ecdsa") }}
 {{- $data = dict "tls.crt" (b64enc $ca.Cert) "tls.key" (b64enc $ca.Key) }}
