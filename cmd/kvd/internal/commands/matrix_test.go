@@ -227,6 +227,8 @@ func checkMatrix(t *testing.T, n *testNode, skip *regexp.Regexp) {
 			want, isServed := 6, slices.Contains(c.served, caller)
 			if isServed {
 				want = c.code
+			} else if strings.Contains(stderr, "import incomplete") {
+				want = 1 // other batches may have been written
 			}
 			if code != want || isDenial.MatchString(stderr) == isServed {
 				t.Errorf("kvd %s as %s: exit code %d, want %d: %s%s", c.line, caller, code, want, stdout, stderr)
