@@ -119,7 +119,7 @@ func (cfg Config) validate() (seeds []string, err error) {
 		// netquic would use one of them and ignore the other.
 		return nil, errors.New("tls, pin and known-nodes are mutually exclusive")
 	case cfg.Token != "" && cfg.TokenFile != "":
-		return nil, errors.New("Token and TokenFile are mutually exclusive")
+		return nil, errors.New("set either Token or TokenFile, not both")
 	case cfg.Pin != "" && len(seeds) > 1:
 		return nil, errors.New("pin identifies a single node; use tls with a list of addresses")
 	}

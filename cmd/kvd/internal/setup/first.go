@@ -63,7 +63,7 @@ func (m *machine) initialize(ctx context.Context, o initOptions) error {
 			return err
 		}
 	}
-	err = m.expose(ctx, node, addr, settings)
+	err = m.expose(ctx, addr, settings)
 	if err == nil {
 		fmt.Fprintf(m.env.Stderr, "%s is a cluster member at %s.\n", node.ID, addr)
 		err = m.invite(ctx, o.invitees)
@@ -160,8 +160,7 @@ func (m *machine) convert(ctx context.Context, client *cli.Env, agreed bool) (se
 }
 
 // expose applies settings to the member, and waits until the cluster has recorded addr for it.
-func (m *machine) expose(ctx context.Context, node service.Node, addr string,
-	settings map[string]string) error {
+func (m *machine) expose(ctx context.Context, addr string, settings map[string]string) error {
 	if err := m.manager.Enable(ctx); err != nil || len(settings) == 0 {
 		return err
 	}
