@@ -145,7 +145,8 @@ func (t *Topology) basis() uint64 {
 
 func (t *Topology) checkBasis(basis uint64) error {
 	if basis != 0 && basis != t.basis() {
-		return refusef("the cluster has changed since the plan was made; review the new plan")
+		return refusef("the cluster has changed since the plan was made; " + // wire value
+			"review the new plan")
 	}
 	return nil
 }

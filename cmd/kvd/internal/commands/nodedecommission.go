@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -46,15 +47,7 @@ repeated. The nodes must be running. For a node that is permanently lost, use
 func decommission(ctx context.Context, env *cli.Env, c *replication.ClusterClient, nodes []string,
 	agreed bool) error {
 	for _, node := range nodes {
-		m, err := c.Members(ctx, nil, false)
-		switch {
-		case err != nil:
-		case hasMember(&m, node):
-			err = applyChange(ctx, env, c, ring.Change{Do: ring.Remove, Node: ring.NodeID(node)},
-				agreed, false)
-		default:
-			_, err = fmt.Fprintf(env.Stderr, "%s is not a member; skipping it\n", node)
-		}
+		err := withCurrentPlan(func() error { return removeMember(ctx, env, c, node, agreed) })
 		if err != nil {
 			return err
 		}
@@ -73,6 +66,33 @@ func decommission(ctx context.Context, env *cli.Env, c *replication.ClusterClien
 		}
 	}
 	return nil
+}
+
+func removeMember(ctx context.Context, env *cli.Env, c *replication.ClusterClient, node string,
+	agreed bool) error {
+	m, err := c.Members(ctx, nil, false)
+	if err != nil {
+		return err
+	}
+	if !hasMember(&m, node) {
+		_, err = fmt.Fprintf(env.Stderr, "%s is not a member; skipping it\n", node)
+		return err
+	}
+	return applyChange(ctx, env, c, ring.Change{Do: ring.Remove, Node: ring.NodeID(node)}, agreed,
+		false)
+}
+
+// withCurrentPlan repeats change while it is rejected because its plan is outdated. That happens
+// when a node that was removed before it leaves the cluster between the plan and the change.
+func withCurrentPlan(change func() error) (err error) {
+	const attempts = 10
+	for range attempts {
+		err = change()
+		if err == nil || !strings.Contains(err.Error(), "has changed since the plan") {
+			break
+		}
+	}
+	return err
 }
 
 func hasMember(m *wire.ClusterMembers, node string) bool {
