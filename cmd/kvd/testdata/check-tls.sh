@@ -7,7 +7,7 @@ set -eu
 work=$(mktemp -d); cd "$work"
 export XDG_CONFIG_HOME=$work/config
 declare -A pids
-trap 'status=$?; kill ${pids[@]} 2>/dev/null; wait; [ $status = 0 ] && rm -rf "$work" || echo "FAILED; see $work"' EXIT
+trap 'status=$?; kill ${pids[@]} 2>/dev/null || true; wait; [ $status = 0 ] && rm -rf "$work" || echo "FAILED; see $work"' EXIT
 
 await() { local end=$((SECONDS + 90)); until "$@" >/dev/null 2>&1; do [ $SECONDS -lt $end ] || "$@"; sleep 1; done; }
 refused() { if "$@" >/dev/null 2>&1; then echo "not refused: $*"; return 1; fi; }
