@@ -25,7 +25,7 @@ const (
 	ReasonReplaced     Reason = 9  // the peer has opened a newer connection
 	ReasonRemoved      Reason = 10 // the remote side is no longer a member
 	ReasonLoginFailed  Reason = 11 // the client's credentials were rejected; nothing was executed
-	ReasonEvicted      Reason = 12 // the client is anonymous, and too many others are
+	ReasonEvicted      Reason = 12 // the server has too many anonymous connections
 	reasonCount               = 13
 )
 

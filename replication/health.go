@@ -134,7 +134,7 @@ func (c *Core) whyNotReady(isReceiving bool) string {
 	case c.env.IsRejected():
 		return "the other members reject this node"
 	case c.topology.Users.Guard().Stale() && c.reachesPeer():
-		return "waiting for the current users"
+		return "refusing clients until it can enforce the current users"
 	case c.health.wasComplete:
 		return ""
 	case !c.env.Ready:

@@ -86,6 +86,7 @@ func (s *shard) forwardedHere(from ring.NodeID, m *env.Message) {
 		return // a duplicate message must not be executed twice
 	}
 	s.served[o] = true
+	s.env.NoteDeadline(s.env.Now.Since + left)
 	id := s.env.NewID()
 	s.env.Begin(id, &servedOp{shard: s, id: id, origin: o,
 		until: s.env.Now.Since + left + servedFor})

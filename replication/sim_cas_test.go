@@ -241,8 +241,8 @@ type atomicHistory struct {
 }
 
 // withBoundedDoubt returns a stricter history, which is much faster to check: a request without a
-// response either never takes effect, or does so before the next successful write that is sent
-// after its timeout. If that history is linearizable, then so is h.
+// response either never takes effect, or does so before the response to the first successful write
+// that is sent after its timeout. If that history is linearizable, then so is h.
 func withBoundedDoubt(h []porcupine.Operation) []porcupine.Operation {
 	bounded := slices.Clone(h)
 	for i, x := range h {

@@ -161,3 +161,68 @@ func changeWithFault(t *testing.T, change access.Change, cause error, writes int
 	}
 	return isComplete
 }
+
+// writeDuring sends writes at ALL through every node while change runs, and checks that all succeed.
+func writeDuring(t *testing.T, s *simulation, change access.Change) {
+	t.Helper()
+	const writes = 300
+	succeeded := 0
+	for i := range writes {
+		s.net.After(time.Duration(i)*100*time.Microsecond, func() {
+			op := &wire.Op{Kind: wire.KindWrite, Key: fmt.Append(nil, i), Value: []byte("v"), Level: ring.All}
+			s.request(s.nodes[i%3], op, time.Second, func(resp []byte) {
+				if wire.Status(resp[0]) == wire.StatusOK {
+					succeeded++
+				}
+			})
+		})
+	}
+	if _, err := s.nodes[0].changeUsers(change); err != nil {
+		t.Fatal(err)
+	}
+	if s.net.Run(s.net.Now() + 2*time.Second); succeeded != writes {
+		t.Errorf("%v: %d of %d writes succeeded", change, succeeded, writes)
+	}
+}
+
+func TestWrongClockDoesNotStallTheClusterWhenAuthenticationChanges(t *testing.T) {
+	oneGoroutine(t)
+	s := changingCluster(3, 3)
+	s.nodes[0].clock = time.Minute
+	if _, err := s.nodes[0].changeUsers(addUser("root")); err != nil {
+		t.Fatal(err)
+	}
+	for _, change := range []access.Change{enableUsers, {Do: access.Disable}} {
+		s.net.Run(s.net.Now() + 2*env.AuthGrace)
+		writeDuring(t, s, change)
+	}
+}
+
+func TestQuarantinedMemberDoesNotLeadLinearizableKeys(t *testing.T) {
+	oneGoroutine(t)
+	s := atomicCluster(3, 3)
+	n, peer := s.nodes[2], s.nodes[0]
+	if _, err := peer.changeUsers(addUser("root")); err != nil {
+		t.Fatal(err)
+	}
+	for _, other := range []string{"n1", "n2"} {
+		s.net.Cut(other, "n3")
+		s.net.Cut("n3", other)
+	}
+	if _, err := peer.changeUsers(enableUsers); err != nil {
+		t.Fatal(err)
+	}
+	s.net.Run(s.net.Now() + env.AuthGrace)
+	s.request(n, &wire.Op{Kind: wire.KindRead, Key: []byte("k"), Level: ring.One}, time.Minute, func([]byte) {})
+	s.net.Run(s.net.Now() + time.Second)
+	s.healNetwork()
+	s.net.Run(s.net.Now() + 10*time.Second)
+	for i := range 12 {
+		if _, err := s.change(peer, fmt.Sprint("atomic/", i), wire.Change{Do: wire.DoAdd, By: 1}); err != nil {
+			t.Errorf("key %d: %v", i, err)
+		}
+	}
+	if !n.core.env.IsQuarantined() {
+		t.Error("the member is not in quarantine")
+	}
+}

@@ -24,8 +24,8 @@ type Topology struct {
 	Members  []Member
 	Parts    [Partitions]Ownership
 
-	// AuthSince is when authentication was last enabled, in Unix milliseconds. It is 0 if that has
-	// not happened since the cluster was created.
+	// AuthSince is when authentication was last enabled or disabled, in Unix milliseconds. It is 0
+	// if that has not happened since the cluster was created.
 	AuthSince int64
 }
 

@@ -41,7 +41,7 @@ func (r *UsersRef) Decode(d *fields.Decoder) {
 // that they affect neither repair nor which backups can be restored together.
 func (t *Topology) WithUsers(r UsersRef, nowMillis int64) *Topology {
 	next := t.next()
-	if r.Enabled && !t.Users.Enabled {
+	if r.Enabled != t.Users.Enabled {
 		next.AuthSince = nowMillis
 	}
 	if t.Level >= Users {

@@ -29,17 +29,17 @@ func (k Kind) mayActForClient() bool {
 
 func (e *Env) isAuthEnabled() bool { return e.Topology != nil && e.Topology.Users.Enabled }
 
-// isInAuthGrace reports whether authentication has just been enabled. A clock that is wrong in
-// either direction ends the grace period.
+// isInAuthGrace reports whether authentication has just been enabled or disabled. It uses the time
+// on which a majority agrees, so that one wrong clock does not end the grace period.
 func (e *Env) isInAuthGrace() bool {
-	age := e.Now.WallMillis - e.Topology.AuthSince
+	age := e.Clocks.ExpiryTime() - e.Topology.AuthSince
 	return max(age, -age) < AuthGrace.Milliseconds()
 }
 
 // NoteDeadline records the deadline of a client request for Quarantine.
 func (e *Env) NoteDeadline(deadline time.Duration) {
 	if !e.isAuthEnabled() {
-		e.shared.openDeadline.raise(deadline.Truncate(deadlineStep) + deadlineStep)
+		e.shared.anonymousDeadline.raise(deadline.Truncate(deadlineStep) + deadlineStep)
 	}
 }
 
@@ -48,14 +48,26 @@ func (e *Env) NoteDeadline(deadline time.Duration) {
 // instead of responses, because a front end repeats a failed request without checking it again.
 func (e *Env) Quarantine() (until time.Duration) {
 	if !e.isInAuthGrace() {
-		e.shared.quarantineEnd.raise(e.shared.openDeadline.get())
+		e.shared.quarantineEnd.raise(e.shared.anonymousDeadline.get())
 	}
 	return e.shared.quarantineEnd.get()
 }
 
-// enforcesAuth returns Message.EnforcesAuth for a message that this node sends.
+// IsQuarantined reports whether the peers drop this node's requests; see Quarantine.
+func (e *Env) IsQuarantined() bool {
+	return e.isAuthEnabled() && e.Now.Since < e.shared.quarantineEnd.get()
+}
+
+// enforcesAuth returns Message.EnforcesAuth for a message that this node sends. Just after
+// authentication is disabled the flag stays set, because some members still require it.
 func (e *Env) enforcesAuth(k Kind) bool {
-	return e.isAuthEnabled() && k.mayActForClient() && e.Now.Since >= e.shared.quarantineEnd.get()
+	switch {
+	case e.Topology == nil || !k.mayActForClient():
+		return false
+	case e.isAuthEnabled():
+		return !e.IsQuarantined()
+	}
+	return e.Topology.AuthSince != 0 && e.isInAuthGrace()
 }
 
 // MayBeAnonymous reports whether a message must be dropped, because it may act for a client that

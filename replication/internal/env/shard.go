@@ -44,8 +44,8 @@ type shared struct {
 	view    atomic.Pointer[View]
 	askNext atomicDuration // earliest time of the next topology request
 
-	openDeadline  atomicDuration // latest deadline of a request admitted without authentication
-	quarantineEnd atomicDuration // see Env.Quarantine
+	anonymousDeadline atomicDuration // latest deadline of a request admitted without authentication
+	quarantineEnd     atomicDuration // see Env.Quarantine
 
 	_       [64]byte     // every request writes pending, and every step reads view
 	pending atomic.Int64 // client requests in flight

@@ -98,7 +98,7 @@ func ChangeOf(op *wire.Op, cluster uint64) (m wire.Change, err error) {
 // mayLead reports whether this node can be the leader of a partition.
 func (lm *Mode) mayLead(part ring.Partition) bool {
 	return lm.env.Ready && lm.env.Config.Disk != 0 && lm.env.Place.Writes(lm.env.Self, part) &&
-		lm.env.Replica.CanVote(part)
+		lm.env.Replica.CanVote(part) && !lm.env.IsQuarantined()
 }
 
 // leaderOf returns the node that should lead a partition: the last known leader if it is

@@ -19,12 +19,12 @@ import (
 // another change wins, it starts again. Finally it waits briefly for the members to apply the
 // change, so that a new token works on every node when the client receives the response.
 type usersOp struct {
-	users    *Users
-	id       uint64
-	change   access.Change
-	deadline time.Duration
-	done     func(wire.UsersResponse, error)
-	wasOpen  bool // it was admitted while this node did not require authentication
+	users       *Users
+	id          uint64
+	change      access.Change
+	deadline    time.Duration
+	done        func(wire.UsersResponse, error)
+	isAnonymous bool // it was admitted while this node did not require authentication
 
 	phase    usersPhase
 	next     time.Duration // when the messages of the phase are repeated
@@ -32,7 +32,6 @@ type usersOp struct {
 
 	base    ring.UsersRef       // the policy to which the change was applied
 	epoch   uint64              // in which all members were found to support users
-	millis  int64               // wall clock at the start of the proposal
 	result  *access.Policy      //
 	record  replica.UsersRecord // of result; its Ref is base if the change has no effect
 	refusal error               // of access.Policy.Apply
@@ -71,7 +70,7 @@ func (u *Users) Change(change access.Change, deadline time.Duration,
 	}
 	change.Now = time.UnixMilli(u.env.Now.WallMillis)
 	o := &usersOp{users: u, id: u.env.NewID(), change: change, deadline: deadline, done: done,
-		wasOpen: !u.wanted.Enabled}
+		isAnonymous: !u.wanted.Enabled}
 	u.env.Begin(o.id, o)
 	u.changes = append(u.changes, o)
 	o.Wake(u.env)
@@ -109,7 +108,7 @@ func (o *usersOp) Wake(e *env.Env) {
 			return
 		}
 		o.askToConfirm(e)
-	case o.wasOpen && u.wanted.Enabled && o.change.Do != access.Enable:
+	case o.isAnonymous && u.wanted.Enabled && o.change.Do != access.Enable:
 		o.end(errNowProtected)
 	case isOver && o.phase == usersQueued && !u.IsCurrent():
 		o.end(errUsersMissing)
@@ -139,7 +138,7 @@ func (o *usersOp) prepare(e *env.Env) {
 	o.result, o.refusal = before.Apply(o.change)
 	if o.refusal != nil || o.result == before {
 		o.record = replica.UsersRecord{Ref: o.base}
-		o.propose(e) // only the voters know whether base is still current
+		o.propose() // only the voters know whether base is still current
 		return
 	}
 	if e.Level() < ring.Users {
@@ -158,7 +157,7 @@ func (o *usersOp) prepare(e *env.Env) {
 // has.
 func (o *usersOp) stage(e *env.Env) {
 	if e.Known.CanChange(o.holders) {
-		o.propose(e)
+		o.propose()
 		return
 	}
 	if e.Now.Since < o.next {
@@ -197,9 +196,9 @@ func (u *Users) stagedOn(node ring.NodeID, disk uint64, ref ring.UsersRef) {
 	}
 }
 
-func (o *usersOp) propose(e *env.Env) {
+func (o *usersOp) propose() {
 	o.enter(usersProposing)
-	o.users.staged, o.millis = o.record, e.Now.WallMillis
+	o.users.staged = o.record
 	o.users.manager.Propose(o.deadline, o.replace, o.proposed)
 }
 
@@ -214,7 +213,7 @@ func (o *usersOp) replace(v register.Value) (register.Value, error) {
 	case t.Users != o.base, !v.CanChange(o.holders), t.Level < ring.Users && t.Epoch != o.epoch:
 		return v, errMoved
 	}
-	v.Data = t.WithUsers(o.record.Ref, o.millis).AppendTo(nil)
+	v.Data = t.WithUsers(o.record.Ref, o.users.env.Clocks.ExpiryTime()).AppendTo(nil)
 	return v, nil
 }
 
