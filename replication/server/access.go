@@ -13,7 +13,7 @@ import (
 
 // OperatorTokenPath returns the path of the operator token in the data directory dir. A standalone
 // node creates the file when it starts. A client of the native protocol that presents this token is
-// an administrator of that node, so whoever can read the data directory cannot be locked out. The
+// an administrator of that node, so a reader of the data directory cannot be locked out. The
 // token stays valid after a conversion to a cluster. To replace it, delete the file and restart the
 // node.
 func OperatorTokenPath(dir string) string { return filepath.Join(dir, "tls", "operator.token") }
