@@ -9,7 +9,7 @@ import "time"
 // A member therefore sets Message.EnforcesAuth only if its topology enables authentication and the
 // requests that it has admitted without authentication have expired. A member that enforces
 // authentication drops the messages that lack the flag and may act for a client. Neither rule
-// applies within AuthGrace of the change, so that enabling does not interrupt a running cluster.
+// applies within AuthGrace of enabling or disabling, so that a running cluster is not interrupted.
 
 // AuthGrace is the time within which all connected members learn that authentication is enabled. It
 // includes the difference between their clocks.
