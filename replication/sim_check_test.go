@@ -38,6 +38,7 @@ type issuedWrite struct {
 	value        string
 	expires      uint64
 	acked        bool
+	purgedEarly  bool                     // purged while no member that stores data had a correct clock
 	fromDeadNode bool                     // made by a node declared dead: peers reject it, and the disk is wiped
 	supersedes   []*issuedWrite           // the writes that it supersedes
 	hintTargets  map[ring.NodeID][]uint32 // the hint targets, by the node that stored the hint
@@ -232,7 +233,7 @@ func (x *issuedWrite) older(y *issuedWrite) bool {
 func (k *checker) accounted(key string, left []*issuedWrite) map[*issuedWrite]bool {
 	queue, all := slices.Clone(left), make(map[*issuedWrite]bool)
 	for _, x := range k.writes[key] {
-		if (x.tombstone || k.sim.hasPassed(x.expires)) && !slices.Contains(left, x) {
+		if (x.tombstone || x.purgedEarly || k.sim.hasPassed(x.expires)) && !slices.Contains(left, x) {
 			queue = append(queue, x)
 		}
 	}

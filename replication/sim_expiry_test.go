@@ -66,7 +66,11 @@ func (n *simNode) clockLag() (lag int64) {
 	if !n.up {
 		return 0
 	}
-	if v, _ := n.core.env.Clocks.Assess(); v != env.ClockOK {
+	// A data shard notices a jump in the step that serves the read, which may be before the next step
+	// of the control shard.
+	clocks := n.core.env.Clocks
+	clocks.Observe(n.instant())
+	if v, _ := clocks.Assess(); v != env.ClockOK {
 		for _, theirs := range env.PeerClocks(n.core.env) {
 			lag = max(lag, n.instant().WallMillis-n.instant().Since.Milliseconds()-theirs+env.ClockJump.Milliseconds())
 		}
@@ -122,6 +126,9 @@ func (k *checker) checkPurged(n *simNode, w *Work) {
 				if o := k.sim.byID[m.ID]; o.hasCorrectClock() && n.core.env.Clocks.KeepsTime(&m) {
 					k.sim.failf("S14: %s purges %q, which has not expired at %s", n.id, e.Key, m.ID)
 				}
+			}
+			if x := k.byDot[fmt.Sprint(string(e.Key), sib.Dot)]; x != nil {
+				x.purgedEarly = true
 			}
 		}
 	}

@@ -223,6 +223,9 @@ func (s *simulation) toleratesDiskLoss() bool {
 	if !s.setup.moves {
 		return true
 	}
+	if s.checker.hasSingleCopyHint() {
+		return false
+	}
 	for _, n := range s.nodes {
 		if !n.up {
 			continue
@@ -248,6 +251,29 @@ func (s *simulation) toleratesDiskLoss() bool {
 		}
 	}
 	return true
+}
+
+// hasSingleCopyHint reports whether a write that was acknowledged at a replication factor of 1 still
+// exists only on its fallback replica. Raising the factor copies the data of the owners, not hints.
+func (k *checker) hasSingleCopyHint() bool {
+	for key, writes := range k.writes {
+		part := ring.PartitionOf([]byte(key))
+		for _, x := range writes {
+			if !x.acked || len(x.hintTargets) == 0 || len(x.place.Owners(part)) > 1 {
+				continue
+			}
+			copies := 0
+			for _, n := range k.sim.nodes {
+				if n.disk.durable.object(part, []byte(key)).Clock.Covers(x.dot) {
+					copies++
+				}
+			}
+			if copies == 1 {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // retryChange proposes change until it is committed or rejected.

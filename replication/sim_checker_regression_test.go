@@ -1,0 +1,29 @@
+package replication
+
+import (
+	"testing"
+
+	"kvd/replication/ring"
+)
+
+// The simulator once reported these seeds as failures, although the nodes kept their guarantees.
+func TestSimulatorReportsNoFalseFailure(t *testing.T) {
+	if ring.Partitions == 1024 {
+		t.Skip("the seeds need the build tag fewpartitions")
+	}
+	oneGoroutine(t)
+	t.Parallel()
+	for _, c := range []struct {
+		name string
+		seed uint64
+		draw func(*simSetup)
+	}{
+		{"a data shard notices a clock jump before the control shard", 1798322243278445562, drawExpiring},
+		{"the only node with data purges by its wrong clock", 1798325819557150012, drawExpiring},
+		{"a hint is the only copy of a write", 1798321723004890092, drawBatches},
+	} {
+		if s := simulate(c.seed, c.draw); s.failure != "" {
+			t.Errorf("%s: %s", c.name, s.failure)
+		}
+	}
+}
