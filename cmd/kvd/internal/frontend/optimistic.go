@@ -250,6 +250,14 @@ func (t *optimisticTxn) Get(key []byte) replication.Held {
 	return k.was
 }
 
+func (t *optimisticTxn) Peek(keys ...[]byte) []replication.Held {
+	states := make([]replication.Held, len(keys))
+	for i, key := range keys {
+		states[i] = t.Get(key)
+	}
+	return states
+}
+
 func (t *optimisticTxn) Has(key []byte) replication.Held {
 	h := t.Get(key)
 	h.Value = nil

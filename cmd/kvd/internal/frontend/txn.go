@@ -16,6 +16,11 @@ type Txn interface {
 	Now() int64
 	Get(key []byte) replication.Held
 	Has(key []byte) replication.Held // like Get, but omits the value
+	// Peek reads keys in one request, without making the transaction conditional on them. It is for
+	// keys that another key guards: every write of them also writes that key, which the transaction
+	// has read with Get before. The result may be newer than the guard. If a step then fails, it is
+	// repeated because the guard has changed, so the caller must only tolerate the mismatch.
+	Peek(keys ...[]byte) []replication.Held
 	// TTL returns the ms until the value of a key expires, 0 if it never does.
 	TTL(key []byte) (ttl int64, exists bool)
 	// Revision returns a number that changes with every write of a key, even if the key is absent
