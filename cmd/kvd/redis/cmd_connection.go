@@ -15,7 +15,7 @@ var connectionCommands = []command{
 	{name: "hello", arity: -1, flags: unqueued, rule: anyone, do: hello},
 	{name: "quit", arity: -1, flags: unqueued, rule: anyone, do: quit},
 	{name: "reset", arity: 1, flags: unqueued, rule: anyone, do: reset},
-	{name: "select", arity: 2, rule: anyUser, on: selectDatabase},
+	{name: "select", arity: 2, rule: anyUser, do: selectDatabase},
 	{name: "ping", arity: -1, rule: anyUser, on: ping},
 	{name: "echo", arity: 2, rule: anyUser, on: echo},
 	{name: "time", arity: 1, rule: anyUser, on: timeCommand},
@@ -93,21 +93,9 @@ func quit(s *session, _ request) error {
 }
 
 func reset(s *session, _ request) error {
-	s.multi, s.name, s.V3 = multi{}, nil, false
+	s.multi, s.name, s.V3, s.db = multi{}, nil, false, 0
 	s.caller.LogOut()
 	s.Status("RESET")
-	return nil
-}
-
-func selectDatabase(c *call) error {
-	n, err := parseInt(c.args[1])
-	switch {
-	case err != nil:
-		return replyError("ERR invalid DB index")
-	case n != 0:
-		return replyError("ERR DB index is out of range")
-	}
-	c.Status("OK")
 	return nil
 }
 
@@ -167,8 +155,8 @@ func clientCommand(s *session, r request) error {
 		return nil
 	case "info":
 		s.Text("id=" + strconv.FormatInt(s.ID, 10) + " addr=" + s.RemoteAddr().String() +
-			" laddr=" + s.LocalAddr().String() + " name=" + string(s.name) + " db=0 user=" +
-			s.userName() + "\n")
+			" laddr=" + s.LocalAddr().String() + " name=" + string(s.name) +
+			" db=" + strconv.Itoa(int(s.db)) + " user=" + s.userName() + "\n")
 		return nil
 	case "setname":
 		if !isName(r.args[2]) {

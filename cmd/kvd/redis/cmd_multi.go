@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/replication/access"
 	"kvd/replication/client"
@@ -19,6 +20,9 @@ type multi struct {
 	// hasFailedWatch aborts EXEC, because a client that pipelines WATCH does not see its error in
 	// time and would write without the condition.
 	hasFailedWatch bool
+
+	hasSelect bool // a SELECT is queued, and db is the database of the commands after it
+	db        frontend.Database
 }
 
 var multiCommands = []command{

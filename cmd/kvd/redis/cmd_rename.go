@@ -46,7 +46,7 @@ func (c *call) move(h replication.Held) {
 	}
 }
 
-// copyValue is COPY from to [DB 0] [REPLACE].
+// copyValue is COPY from to [DB n] [REPLACE].
 func copyValue(c *call) error {
 	replaces := false
 	for i := 3; i < len(c.args); i++ {
@@ -55,12 +55,8 @@ func copyValue(c *call) error {
 			replaces = true
 		case is(c.args[i], "db") && i+1 < len(c.args):
 			i++
-			n, err := parseInt(c.args[i])
-			if err != nil {
+			if _, err := parseDatabase(c.args[i]); err != nil { // qualify has applied it
 				return err
-			}
-			if n != 0 {
-				return replyError("ERR DB index is out of range")
 			}
 		default:
 			return errSyntax

@@ -18,6 +18,8 @@ type scanOptions struct {
 	count    int
 	kind     string // "": any type
 	noValues bool
+
+	allDatabases bool // visit the keys of all databases, under their stored names
 }
 
 func (o *scanOptions) matches(b []byte) bool { return o.pattern == nil || matches(o.pattern, b) }
@@ -107,7 +109,7 @@ func (s *session) resume(ctx context.Context, o *scanOptions) (*scanPosition, er
 	if at != nil && s.caller.AllowKey(frontend.Read, at.after[len(d.prefix):]) == nil {
 		return at, nil
 	}
-	at, searched, err := d.scanner.locate(ctx, cursor(o.cursor), d.prefixOf(o))
+	at, searched, err := d.scanner.locate(ctx, cursor(o.cursor), s.prefixOf(o))
 	if searched > 10*o.count {
 		o.count = min(searched, maxScanCount)
 	}
@@ -115,8 +117,11 @@ func (s *session) resume(ctx context.Context, o *scanOptions) (*scanPosition, er
 }
 
 // prefixOf returns the prefix that all matching keys have in the store.
-func (d *Server) prefixOf(o *scanOptions) []byte {
-	return append(bytes.Clone(d.prefix), literal(o.pattern)...)
+func (s *session) prefixOf(o *scanOptions) []byte {
+	if o.allDatabases {
+		return s.server.prefix
+	}
+	return append(bytes.Clone(s.server.prefix), s.db.StoredKey(literal(o.pattern))...)
 }
 
 // scan visits up to limit keys (0 for all) after from, and calls fn for those that match o.
@@ -125,8 +130,13 @@ func (s *session) scan(from *scanPosition, o *scanOptions, limit int,
 	ctx, cancel := context.WithTimeout(s.server.Context, scanTimeout)
 	defer cancel()
 	d, bytesRead := s.server, 0
-	next, err := d.scanner.scan(ctx, from, d.prefixOf(o), limit, func(key, value []byte) {
-		key = key[len(d.prefix):]
+	next, err := d.scanner.scan(ctx, from, s.prefixOf(o), limit, func(key, value []byte) {
+		if key = key[len(d.prefix):]; !o.allDatabases {
+			if !s.db.Contains(key) {
+				return
+			}
+			key = s.db.ClientKey(key)
+		}
 		isWanted := o.matches(key) &&
 			(o.kind == "" || o.kind == nameOfType(replication.Held{Value: value, Version: 1}))
 		if isWanted && bytesRead <= maxListBytes {
@@ -164,8 +174,12 @@ func countKeys(s *session, _ request) error {
 	ctx, cancel := context.WithTimeout(s.server.Context, scanTimeout)
 	defer cancel()
 	n := int64(0)
-	_, err := s.server.scanner.scan(ctx, &scanPosition{}, s.server.prefix, 0,
-		func(_, _ []byte) { n++ })
+	_, err := s.server.scanner.scan(ctx, &scanPosition{}, s.prefixOf(&scanOptions{}), 0,
+		func(key, _ []byte) {
+			if s.db.Contains(key[len(s.server.prefix):]) {
+				n++
+			}
+		})
 	if err = cmp.Or(s.authorizeListing(nil), err); err == nil {
 		s.Int(n)
 	}
@@ -186,8 +200,13 @@ func flushKeys(s *session, r request) error {
 	hasBegun := false
 	for at := (&scanPosition{}); at != nil; {
 		args := [][]byte{[]byte("del")}
-		o, err := scanOptions{}, error(nil)
-		at, err = s.scan(at, &o, part, func(key []byte) { args = append(args, key) })
+		o, err := scanOptions{allDatabases: r.name == "flushall"}, error(nil)
+		at, err = s.scan(at, &o, part, func(key []byte) {
+			if !o.allDatabases {
+				key = s.db.StoredKey(key)
+			}
+			args = append(args, key)
+		})
 		if err == nil {
 			err = s.authorize(&r)
 		}

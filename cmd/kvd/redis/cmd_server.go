@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/tcp"
 )
 
@@ -69,7 +70,8 @@ func info(s *session, r request) error {
 
 // settings are the Redis parameters that CONFIG GET reports, with values that describe kvd.
 var settings = [][2]string{
-	{"appendfsync", "always"}, {"appendonly", "yes"}, {"databases", "1"},
+	{"appendfsync", "always"}, {"appendonly", "yes"},
+	{"databases", strconv.Itoa(frontend.Databases)},
 	{"maxclients", strconv.Itoa(tcp.Connections)}, {"maxmemory", "0"},
 	{"maxmemory-policy", "noeviction"}, {"proto-max-bulk-len", strconv.Itoa(limits.ArgBytes)},
 	{"save", ""}, {"timeout", "0"},

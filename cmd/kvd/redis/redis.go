@@ -3,6 +3,7 @@
 //	redis.go                   the server, and state shared by all connections
 //	session.go                 one connection: parses and dispatches commands
 //	command.go                 the command table
+//	database.go                SELECT, and the key prefixes of the databases
 //	rule.go                    the permissions that commands need, and their check
 //	cmd_*.go                   the commands by group; for example, SET is in cmd_set.go
 //	lockscripts.go             built-in equivalents of well-known lock scripts

@@ -127,7 +127,8 @@ func (s *session) authorize(r *request) error {
 }
 
 func (s *session) authorizeListing(pattern []byte) error {
-	return denial(s.caller.AllowListing(literal(pattern)), errNoListPermission)
+	prefix := s.database().StoredKey(literal(pattern))
+	return denial(s.caller.AllowListing(prefix), errNoListPermission)
 }
 
 // CountAuthorized runs for every pipeline, so it calls authorize only for the requests that scope

@@ -16,6 +16,7 @@ type session struct {
 	in     *resp.Reader
 	name   []byte // set by CLIENT SETNAME
 	caller frontend.Caller
+	db     frontend.Database // set by SELECT
 
 	dedicatedRuns int    // number of times that TryServe will still defer to Serve
 	batch         batch  // the current batch, kept here to avoid an allocation
@@ -66,11 +67,15 @@ func (s *session) take() error {
 		}
 		r := request{args: args}
 		s.Arrived()
-		if r.command, err = find(args); err != nil {
+		if r.command, err = find(args); err == nil {
+			err = r.qualify(s.database())
+		}
+		if err != nil {
 			r.command = refused(err)
 		}
 		s.Requests = append(s.Requests, r)
-		if !isAuthenticated { // this command may authenticate, which changes the limits
+		// This command may change how the next one is parsed: its limits, or its database.
+		if !isAuthenticated || s.mayChangeDatabase(&r) {
 			return nil
 		}
 	}
@@ -149,6 +154,7 @@ func (s *session) ExecuteOne(r *request) {
 		err = s.multi.deny(r, err)
 	case s.multi.isOpen && r.flags&unqueued == 0:
 		err = s.queue(*r)
+		s.multi.noteSelect(r)
 	default:
 		err = r.do(s, *r)
 		s.audit(r, err)

@@ -1,0 +1,86 @@
+package redis
+
+import "kvd/cmd/kvd/internal/frontend"
+
+// A database is a key prefix; see frontend.Database. The prefix is added to the key arguments of a
+// command when it is parsed, so authorization and execution see the keys as they are stored.
+
+const (
+	errNoDatabase  replyError = "ERR DB index is out of range"
+	errReservedKey replyError = "ERR keys that begin with " + frontend.ReservedPrefix +
+		" are reserved for databases 1 to 15: use SELECT, or another key"
+)
+
+func parseDatabase(arg []byte) (frontend.Database, error) {
+	n, err := parseInt(arg)
+	switch {
+	case err != nil:
+		return 0, err
+	case n < 0 || n >= frontend.Databases:
+		return 0, errNoDatabase
+	}
+	return frontend.Database(n), nil
+}
+
+func selectDatabase(s *session, r request) error {
+	db, err := parseDatabase(r.args[1])
+	if err == nil {
+		s.db = db
+		s.Status("OK")
+	}
+	return err
+}
+
+// qualify replaces the key arguments with their stored names in db. It must be called exactly once
+// for each command of a client.
+func (r *request) qualify(db frontend.Database) error {
+	first, last := r.keys.span(r.args)
+	for i := first; i <= last; i += r.keys.step {
+		if i == 2 && r.name == "copy" {
+			db = destinationOf(r.args[3:], db)
+		}
+		if db != 0 {
+			r.args[i] = db.StoredKey(r.args[i])
+		} else if frontend.IsReserved(r.args[i]) {
+			return errReservedKey
+		}
+	}
+	return nil
+}
+
+// destinationOf returns the database that the options of COPY name, or else db. The command itself
+// reports invalid options.
+func destinationOf(options [][]byte, db frontend.Database) frontend.Database {
+	for i := 0; i+1 < len(options); i++ {
+		if named, err := parseDatabase(options[i+1]); err == nil && is(options[i], "db") {
+			db = named
+		}
+	}
+	return db
+}
+
+// database returns the database of the next command. In a transaction that is the database which
+// the queued commands will have selected.
+func (s *session) database() frontend.Database {
+	if s.multi.hasSelect {
+		return s.multi.db
+	}
+	return s.db
+}
+
+// mayChangeDatabase reports whether r has to be executed before the next command is parsed.
+func (s *session) mayChangeDatabase(r *request) bool {
+	return r.on == nil &&
+		(r.name == "select" || r.name == "reset" || s.multi.hasSelect && r.flags&unqueued != 0)
+}
+
+// noteSelect records the effect that a queued SELECT will have. The session's own database changes
+// only when EXEC executes it.
+func (m *multi) noteSelect(r *request) {
+	if r.name != "select" {
+		return
+	}
+	if db, err := parseDatabase(r.args[1]); err == nil {
+		m.db, m.hasSelect = db, true
+	}
+}

@@ -1,0 +1,113 @@
+package redis
+
+import (
+	"context"
+	"strings"
+	"testing"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
+	"kvd/replication/access"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+)
+
+func TestDatabasesAreSeparate(t *testing.T) {
+	storetest.EachStore(t, func(t *testing.T, o Options) {
+		d := start(t, o, storetest.NewUsers(t))
+		reserved := "-" + string(errReservedKey)
+		story(t, dial(t, d), `
+			SET k zero => +OK
+			SELECT 1 => +OK
+			GET k => nil
+			MSET k one @kvd/db2/k nested => +OK
+			SELECT 16 => -ERR DB index is out of range
+			SELECT -1 => -ERR DB index is out of range
+			SELECT x => -ERR value is not an integer or out of range
+			KEYS k* => *["k"]
+			SCAN 0 MATCH @* => *["0" *["@kvd/db2/k"]]
+			DBSIZE => :2
+			COPY k k DB 10 => :1
+			COPY k k DB 1 => -ERR source and destination objects are the same
+			COPY k k DB 16 => -ERR DB index is out of range
+			COPY k @kvd/db3/k DB 0 => `+reserved+`
+			SELECT 10 => +OK
+			GET k => "one"
+			RESET => +RESET
+			GET k => "zero"
+			KEYS * => *["k"]
+			KEYS @kvd/db1/* => *[]
+			DBSIZE => :1
+			GET @kvd/db1/k => `+reserved+`
+			DEL k @kvd/db1/k => `+reserved+`
+			FLUSHDB => +OK
+			SET k zero => +OK
+			SELECT 10 => +OK
+			FLUSHDB => +OK
+			GET k => nil`)
+		v, err := o.Store.Get(context.Background(), []byte("atomic/@kvd/db1/k"), client.ReadOptions{})
+		if err != nil || string(v.All[0]) != "one" {
+			t.Errorf("the stored key: %q, %v", v.All, err)
+		}
+		story(t, dial(t, d), `
+			SELECT 5 => +OK
+			FLUSHALL => +OK
+			SELECT 1 => +OK
+			GET k => nil
+			SELECT 0 => +OK
+			GET k => nil`)
+	})
+}
+
+func TestSelectAppliesToTheRestOfAPipeline(t *testing.T) {
+	eachWay(t, func(t *testing.T, d *Server) {
+		c := dial(t, d)
+		for _, tc := range [][2]string{
+			{"SET k 0;SELECT 1;SET k 1;SELECT 99;GET k;RESET;GET k",
+				`+OK +OK +OK -ERR DB index is out of range "1" +RESET "0"`},
+			{"MULTI;SELECT 1;GET k;DISCARD;GET k", `+OK +QUEUED +QUEUED +OK "0"`},
+			{"MULTI;SELECT 1;GET;EXEC;GET k", `+OK +QUEUED -ERR wrong number of arguments for 'get' command -` +
+				string(errAborted) + ` "0"`},
+			{"MULTI;GET k;SELECT 2;DBSIZE;SELECT 1;GET k;EXEC;GET k",
+				`+OK +QUEUED +QUEUED +QUEUED +QUEUED +QUEUED *["0" +OK :0 +OK "1"] "1"`},
+			{"WATCH k;SET k 2;MULTI;SELECT 0;EXEC;GET k", `+OK +OK +OK +QUEUED nil array "2"`},
+		} {
+			c.Send(strings.ReplaceAll(tc[0], ";", "\r\n") + "\r\n")
+			var got []string
+			for range strings.SplitSeq(tc[0], ";") {
+				got = append(got, c.answer())
+			}
+			if all := strings.Join(got, " "); all != tc[1] {
+				t.Errorf("%s\n  is %s\nwant %s", tc[0], all, tc[1])
+			}
+		}
+	})
+}
+
+func TestGrantOnOneDatabase(t *testing.T) {
+	storetest.EachStore(t, func(t *testing.T, o Options) {
+		users := storetest.NewUsers(t).Enable()
+		users.Change(access.Change{Do: access.GrantRights, Name: "stranger",
+			Grants: []access.Grant{{Prefix: []byte("atomic/@kvd/db1/"), Rights: access.Read | access.Write}}})
+		story(t, dialAs(t, start(t, o, users), "stranger"), `
+			SET k v => `+noKey+`
+			DBSIZE => -`+string(errNoListPermission)+`
+			SELECT 1 => +OK
+			SET k v => +OK
+			KEYS * => *["k"]
+			DBSIZE => :1
+			COPY k k DB 2 => `+noKey+`
+			SELECT 10 => +OK
+			GET k => `+noKey+`
+			KEYS * => -`+string(errNoListPermission))
+	})
+}
+
+func TestDatabaseKeepsHashTags(t *testing.T) {
+	for db := range frontend.Database(frontend.Databases) {
+		key := db.StoredKey([]byte("a{tag}b"))
+		if got, ok := frontend.DatabaseOf(key); string(ring.Tag(key)) != "tag" || got != db || !ok {
+			t.Errorf("database %d: %q is in database %d", db, key, got)
+		}
+	}
+}
