@@ -41,6 +41,7 @@ var (
 	ErrBadRequest      = wire.ErrBadRequest
 	ErrClock           = wire.ErrClock
 	ErrCondition       = wire.ErrCondition
+	ErrCrossTag        = wire.ErrCrossTag
 	ErrDenied          = wire.ErrDenied
 	ErrDraining        = wire.ErrDraining
 	ErrFuture          = wire.ErrFuture
@@ -50,6 +51,8 @@ var (
 	ErrOverflow        = wire.ErrOverflow
 	ErrOverloaded      = wire.ErrOverloaded
 	ErrTooManySiblings = wire.ErrTooManySiblings
+	ErrTxnTooLarge     = wire.ErrTxnTooLarge
+	ErrTxnUnsupported  = wire.ErrTxnUnsupported
 	ErrUnauthenticated = wire.ErrUnauthenticated
 
 	ErrClosed    = kv.ErrClosed

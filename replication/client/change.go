@@ -222,7 +222,7 @@ func (c *ClusterClient) firstReplica(r *wire.Ring, op *wire.Op, part ring.Partit
 	if !isKnown {
 		return 0
 	}
-	if op.Kind != wire.KindChange {
+	if op.Kind != wire.KindChange && op.Kind != wire.KindTransact {
 		if p, _ := c.table().rules.Of(op.Key); p.String() != "linearizable" {
 			return 0
 		}

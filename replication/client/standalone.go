@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -20,11 +21,14 @@ var errConverted = errors.New(
 // checkFor returns an error if the cluster or standalone node that r describes cannot execute op.
 func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 	switch {
+	case !r.Alone && op.Kind == wire.KindTransact:
+		return cmp.Or(op.Txn.CheckTag(), op.Check())
 	case !r.Alone:
 		return op.Check()
 	case op.Kind == wire.KindRead, op.Kind == wire.KindWrite, op.Kind == wire.KindBatch,
 		op.Kind == wire.KindPage, op.Kind == wire.KindChange, op.Kind == wire.KindExplain,
-		op.Kind == wire.KindMembers && op.Part == wire.AllKeys, op.Kind == wire.KindUsers:
+		op.Kind == wire.KindMembers && op.Part == wire.AllKeys, op.Kind == wire.KindUsers,
+		op.Kind == wire.KindTransact:
 		return nil
 	}
 	c.forgetStandalone()

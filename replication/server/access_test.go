@@ -75,6 +75,15 @@ func dataSamples() (all []sample) {
 	for when := wire.IfAbsent; when <= wire.IfRevision; when++ {
 		op(read|write, &wire.Op{Kind: wire.KindChange, Key: n, Make: wire.Change{If: when, Value: []byte("9")}})
 	}
+	keys, put := [][]byte{n}, []wire.TxnWrite{{Key: n, Value: []byte("8")}}
+	op(read, wire.NewTransact(&wire.Txn{Reads: keys}))
+	op(write, wire.NewTransact(&wire.Txn{Writes: put}))
+	op(read|write, wire.NewTransact(&wire.Txn{Reads: keys, Hold: true}))
+	op(read|write, wire.NewTransact(&wire.Txn{Checks: []wire.Check{{Key: n, If: wire.IfPresent}}, Writes: put}))
+	op(read|needsAdmin, wire.NewTransact(&wire.Txn{Reads: [][]byte{n, private}}))
+	op(read|needsAdmin, wire.NewTransact(&wire.Txn{Checks: []wire.Check{{Key: n}, {Key: private}}}))
+	op(write|needsAdmin, wire.NewTransact(&wire.Txn{Writes: append(put, wire.TxnWrite{Key: private})}))
+	op(needsUser, &wire.Op{Kind: wire.KindInvoke, Key: n}) // any user learns that it is not for clients
 	op(read, envelope(wire.KindMultiRead, &wire.Op{Kind: wire.KindRead, Key: a}))
 	op(write, envelope(wire.KindMultiWrite, &wire.Op{Kind: wire.KindWrite, Key: b, Value: v}))
 	for extra, last := range map[needs][]byte{0: b, needsAdmin: private} {

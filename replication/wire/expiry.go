@@ -24,8 +24,8 @@ func (e *ExpiryError) Unwrap() error { return ErrBadRequest }
 // other nodes' clocks. Nothing was written.
 var ErrClock = errors.New("the node's clock is not synchronized with the cluster")
 
-// Ends reports whether the write has a TTL or an expiry time.
-func (o *Op) Ends() bool { return o.TTL > 0 || o.Expires > 0 }
+// Ends reports whether the write, or a write of the transaction, has a TTL or an expiry time.
+func (o *Op) Ends() bool { return o.TTL > 0 || o.Expires > 0 || o.Txn != nil && o.Txn.Ends() }
 
 func (o *Op) checkExpiry() error {
 	if max(o.TTL, o.Expires) > MaxExpires {
@@ -37,7 +37,7 @@ func (o *Op) checkExpiry() error {
 // EndsAt returns the expiry time of a write made at the wall clock time now, or 0 if the value does
 // not expire. Both times are in Unix milliseconds.
 func (o *Op) EndsAt(now int64) (uint64, error) {
-	if !o.Ends() {
+	if o.TTL == 0 && o.Expires == 0 {
 		return 0, nil
 	}
 	at := o.Expires

@@ -21,8 +21,8 @@ type Op struct {
 	Tombstone  bool // write: delete
 	HasContext bool // write: Context is set; otherwise replace the coordinator's values
 	Context    []byte
-	Key        []byte         // batch: of its first write
-	Value      []byte         // multi-key request: all that follows the kind
+	Key        []byte         // batch: of its first write; transact: its first key
+	Value      []byte         // multi-key request: all that follows the kind; invoke: the payload
 	Others     []Write        // batch: its other writes
 	TTL        uint64         // write, change: in milliseconds; if 0, Expires applies
 	Expires    uint64         // write, change: in Unix milliseconds; 0 means never
@@ -32,9 +32,10 @@ type Op struct {
 	Lower      []byte
 	Upper      []byte
 	Limit      uint64
-	OnlyPlan   bool   // members: the change is not made
+	OnlyPlan   bool   // members: the change is not made; invoke: the payload only reads
 	Change     []byte // members: a ring.Change as JSON, or nothing
 	Make       Change // change
+	Txn        *Txn   // transact; see NewTransact
 
 	// AwaitReplicas makes a write that has reached its consistency level wait, for a limited time,
 	// for the other responsive replicas. It does not affect the outcome.
@@ -66,6 +67,9 @@ const (
 func (o *Op) Encode() []byte {
 	size := len(o.Context) + len(o.Key) + len(o.Value) + len(o.Lower) + len(o.Upper) +
 		len(o.Change) + len(o.Make.Have) + len(o.Make.Value)
+	if o.Txn != nil {
+		size += int(o.Txn.Size()) + 16*(len(o.Txn.Checks)+len(o.Txn.Reads)+len(o.Txn.Writes))
+	}
 	return o.AppendTo(make([]byte, 0, size+64))
 }
 
@@ -79,22 +83,9 @@ func (o *Op) AppendTo(dst []byte) []byte {
 		return append(dst, o.Change...)
 	}
 	dst = binary.AppendUvarint(dst, o.Epoch)
-	flags := byte(0)
-	if o.Strict {
-		flags |= opStrict
-	}
-	if o.Tombstone {
-		flags |= opTombstone
-	}
-	if o.HasContext {
-		flags |= opContext
-	}
-	if o.TellExpiry || o.Expires > 0 {
-		flags |= opExpires
-	}
-	if o.TTL > 0 {
-		flags |= opTTL
-	}
+	flags := flagIf(o.Strict, opStrict) | flagIf(o.Tombstone, opTombstone) |
+		flagIf(o.HasContext, opContext) | flagIf(o.TellExpiry || o.Expires > 0, opExpires) |
+		flagIf(o.TTL > 0, opTTL)
 	switch o.Kind {
 	case KindRead:
 		if o.TellDetail {
@@ -131,6 +122,11 @@ func (o *Op) AppendTo(dst []byte) []byte {
 		dst = o.appendMembers(dst)
 	case KindChange:
 		dst = o.appendChange(dst, flags)
+	case KindTransact:
+		dst = o.Txn.appendTo(dst)
+	case KindInvoke:
+		dst = fields.AppendField(append(dst, flagIf(o.OnlyPlan, invokeOnlyRead)), o.Key)
+		dst = fields.AppendField(dst, o.Value)
 	}
 	return dst
 }
@@ -177,6 +173,11 @@ func DecodeOp(msg []byte) (o Op, err error) {
 		d.members(&o)
 	case KindChange:
 		d.change(&o)
+	case KindTransact:
+		o.Txn = d.txn()
+		o.Key = o.Txn.firstKey()
+	case KindInvoke:
+		o.OnlyPlan, o.Key, o.Value = d.flag(invokeOnlyRead), d.Field(), d.Field()
 	case KindRing:
 	default:
 		d.Fail("unknown kind")
@@ -228,7 +229,15 @@ func (d *Decoder) opFlags(o *Op, allowed byte) byte {
 }
 
 // Check validates the request against the limits of a cluster.
-func (o *Op) Check() error { return o.check(MaxObjectKeyBytes, MaxObjectValueBytes) }
+func (o *Op) Check() error {
+	if o.Kind != KindTransact {
+		return o.check(MaxObjectKeyBytes, MaxObjectValueBytes)
+	}
+	if err := o.Txn.check(MaxObjectKeyBytes, MaxObjectValueBytes, MaxTxnBytes); err != nil {
+		return err
+	}
+	return o.Txn.checkPartition()
+}
 
 // CheckAlone validates the request against the larger limits of a standalone node.
 func (o *Op) CheckAlone() error { return o.check(kv.MaxKeyBytes, kv.MaxValueBytes) }
@@ -239,6 +248,11 @@ func (o *Op) check(maxKey, maxValue int) error {
 		if err := o.checkBatch(); err != nil {
 			return err
 		}
+	case KindTransact:
+		return o.Txn.check(maxKey, maxValue, MaxMessageBytes)
+	case KindInvoke:
+		maxValue = MaxInvokeBytes
+		fallthrough
 	case KindRead, KindWrite, KindExplain, KindChange:
 		if len(o.Key) == 0 || len(o.Key) > maxKey {
 			return &kv.KeySizeError{Bytes: len(o.Key), Max: maxKey}

@@ -44,14 +44,18 @@ const (
 
 	KindUsers Kind = 24 // a UsersRequest as JSON; returns a UsersResponse as JSON
 
+	KindTransact Kind = 25 // a Txn; returns a TxnResult
+	// KindInvoke carries an opaque payload to the leader of a key's partition. Only nodes send it.
+	KindInvoke Kind = 26
+
 	// Kinds is one more than the largest Kind.
-	Kinds = 25
+	Kinds = 27
 )
 
 var kindNames = [Kinds]string{
 	"invalid", "ping", "get", "put", "delete", "apply", "scan", "status", "flush", "compact",
 	"checkpoint", "scrub", "read", "write", "page", "explain", "ring", "members",
-	"change", "batch", "backup", "multiread", "multiwrite", "digest", "users",
+	"change", "batch", "backup", "multiread", "multiwrite", "digest", "users", "transact", "invoke",
 }
 
 func (k Kind) String() string {

@@ -45,6 +45,11 @@ const (
 	StatusNoNumber        Status = 24 // text
 	StatusOverflow        Status = 25 // text
 	StatusFuture          Status = 26 // text
+
+	StatusCheck          Status = 27 // uvarint: index, TxnResult
+	StatusCrossTag       Status = 28 // text
+	StatusTxnTooLarge    Status = 29 // text
+	StatusTxnUnsupported Status = 30 // text
 )
 
 var (
@@ -73,7 +78,8 @@ var (
 // sentinel error for the response status, if there is one: kv.ErrDiskFull, kv.ErrReadOnly,
 // kv.ErrSuspended, kv.ErrClosed, ErrDraining, ErrInDoubt, ErrOverloaded, ErrTooManySiblings,
 // ErrBadRequest, ErrClock, ErrNotLinearizable, ErrNoNumber, ErrOverflow, ErrFuture,
-// ErrUnauthenticated, ErrDenied or context.DeadlineExceeded.
+// ErrCrossTag, ErrTxnTooLarge, ErrTxnUnsupported, ErrUnauthenticated, ErrDenied or
+// context.DeadlineExceeded.
 type RemoteError struct {
 	Text     string
 	Sentinel error
@@ -107,6 +113,9 @@ var textStatuses = []struct {
 	{StatusInDoubt, ErrInDoubt},
 	{StatusOverloaded, ErrOverloaded},
 	{StatusSiblings, ErrTooManySiblings},
+	{StatusCrossTag, ErrCrossTag},
+	{StatusTxnTooLarge, ErrTxnTooLarge},
+	{StatusTxnUnsupported, ErrTxnUnsupported},
 	{StatusBadRequest, ErrBadRequest},
 	{StatusClock, ErrClock},
 	{StatusNotLinearizable, ErrNotLinearizable},
@@ -207,6 +216,8 @@ func (d *Decoder) failure(s Status) error {
 		return &EpochError{Have: d.Uvarint(), Want: d.Uvarint()}
 	case StatusCondition:
 		return &ConditionError{d.outcome()}
+	case StatusCheck:
+		return &CheckError{Index: d.size(), TxnResult: d.txnResult()}
 	case StatusHolder:
 		return &HolderError{d.Fixed32()}
 	case StatusFailed:

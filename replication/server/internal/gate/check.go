@@ -6,8 +6,9 @@ import (
 )
 
 // The checks in this file use the decoders of the node, so both find the same keys in a request. A
-// request that they cannot decode is refused with the decoder's error. They do not allocate when
-// they allow a request, and do not decode the requests of callers who may do everything.
+// request that they cannot decode is refused with the decoder's error. Except for checkTxn, they
+// do not allocate when they allow a request. They do not decode the requests of callers who may do
+// everything.
 
 func anyUser(s *access.Session, _ []byte) error       { return s.AllowUser() }
 func administrator(s *access.Session, _ []byte) error { return s.AllowAdmin() }
@@ -65,6 +66,33 @@ func rightsOf(op *wire.Op) access.Right {
 		return access.Read | access.Write
 	}
 	return access.Write
+}
+
+// checkTxn checks every key of a transaction. Hold delays other writers, so it needs Write.
+func checkTxn(s *access.Session, req []byte) error {
+	if yes, err := needsKeys(s); !yes {
+		return err
+	}
+	op, err := wire.DecodeOp(req)
+	if err != nil {
+		return err
+	}
+	read := access.Read
+	if op.Txn.Hold {
+		read |= access.Write
+	}
+	i, firstWrite := 0, len(op.Txn.Checks)+len(op.Txn.Reads)
+	for key := range op.Txn.Keys() {
+		rights := read
+		if i >= firstWrite {
+			rights = access.Write
+		}
+		if err := s.Allow(rights, key); err != nil {
+			return err
+		}
+		i++
+	}
+	return nil
 }
 
 // checkWrites checks every key of an apply or a batch.

@@ -182,6 +182,16 @@ func (c *conn) serveUnknown(ctx context.Context, req, dst []byte) ([]byte, error
 	return refuse(dst, unknown), nil
 }
 
+// serveInvoke refuses every client, also while authentication is disabled. The partition leader
+// trusts the payload of a KindInvoke to have been authorized by the node that sent it.
+func (c *conn) serveInvoke(_ context.Context, req, dst []byte) ([]byte, error) {
+	if err := c.allow(anyUser, req); err != nil {
+		return c.deny(dst, err), nil
+	}
+	return refuse(dst, &wire.MessageError{Kind: wire.KindInvoke,
+		Reason: "only nodes may send this request"}), nil
+}
+
 // servePing serves any caller.
 func (c *conn) servePing(ctx context.Context, req, dst []byte) ([]byte, error) {
 	return c.node.Call(ctx, req, dst)

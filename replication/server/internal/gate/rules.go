@@ -34,6 +34,7 @@ var rules = [wire.Kinds]rule{
 	wire.KindWrite:      {check: checkOp, isData: true},
 	wire.KindChange:     {check: checkOp, isData: true},
 	wire.KindBatch:      {check: checkWrites, isData: true},
+	wire.KindTransact:   {check: checkTxn, isData: true},
 	wire.KindPage:       {check: checkOp},
 	wire.KindExplain:    {check: checkOp},
 	wire.KindDigest:     {check: checkDigest},
@@ -50,6 +51,8 @@ var rules = [wire.Kinds]rule{
 	wire.KindBackup:     {serve: (*conn).serveMaintenance},
 	wire.KindMembers:    {serve: (*conn).serveMembers},
 	wire.KindUsers:      {serve: (*conn).serveUsers},
+
+	wire.KindInvoke: {serve: (*conn).serveInvoke},
 }
 
 var unknownKind = rule{serve: (*conn).serveUnknown}

@@ -1,0 +1,153 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"kvd/replication/wire"
+)
+
+// Txn is a transaction: if all checks are met, all writes are applied; otherwise none is. The reads
+// see the state before the writes. Transactions are strictly serializable, also with respect to
+// other requests.
+//
+// All keys must be in linearizable buckets. In a cluster they must also have the same {hash tag}.
+type Txn struct {
+	Checks []Check
+	Reads  [][]byte
+	Writes []TxnWrite // each key at most once
+	// Hold asks the partition leader to defer other writes to the transaction's keys until the next
+	// transaction on them, or for 100 ms at most. Set it on the read of a read-modify-write cycle
+	// that keeps conflicting. It does not replace checks, and it needs write permission.
+	Hold bool
+}
+
+// Check is a condition on one key of a transaction.
+type Check struct {
+	Key []byte
+	If  Condition
+}
+
+// TxnWrite is a put or a delete in a transaction. TTL and Expires are as in [WriteOptions].
+type TxnWrite struct {
+	Key, Value []byte
+	Delete     bool
+	TTL        time.Duration
+	Expires    time.Time
+}
+
+// KeyState is the state of one key in a [TxnResult].
+type KeyState struct {
+	Value    []byte    // nil if the key has no value
+	Version  uint64    // see IfVersion; 0 if the key has no value
+	Revision uint64    // see IfRevision
+	Expires  time.Time // zero if the value does not expire
+}
+
+// TxnResult is the result of a transaction.
+type TxnResult struct {
+	Reads  []KeyState // one for each of Txn.Reads: the state before the writes
+	Writes []KeyState // one for each of Txn.Writes: the state afterwards, without the value
+	Time   time.Time  // when the transaction ran, by the cluster's clock
+}
+
+// CheckError reports the first check of a transaction that was not met. Nothing was written. It
+// matches ErrCondition.
+type CheckError struct {
+	Index     int    // in Txn.Checks
+	Key       []byte // of that check
+	TxnResult        // has the reads, so that a retry needs no further request
+}
+
+func (e *CheckError) Error() string {
+	return fmt.Sprintf("condition not met for key %.100q; nothing was written", e.Key)
+}
+
+func (e *CheckError) Unwrap() error { return ErrCondition }
+
+// Transact executes a transaction. If a check is not met, it returns a [*CheckError]. Other errors
+// include ErrCrossTag, ErrTxnTooLarge, ErrNotLinearizable and ErrTxnUnsupported.
+//
+// After ErrInDoubt, either all writes were applied or none was. After any other error, none was. A
+// transaction without writes is retried like a read, and never returns ErrInDoubt.
+func (c *ClusterClient) Transact(ctx context.Context, t Txn) (TxnResult, error) {
+	txn, err := t.toWire()
+	if err != nil {
+		return TxnResult{}, err
+	}
+	op := wire.NewTransact(txn)
+	body, err := c.call(ctx, op)
+	if failed, ok := errors.AsType[*wire.CheckError](err); ok {
+		if failed.Index >= len(t.Checks) || len(failed.Reads) != len(t.Reads) {
+			return TxnResult{}, errTxnMismatch
+		}
+		c.noteLeader(op.Key, failed.Node)
+		return TxnResult{}, &CheckError{Index: failed.Index, Key: t.Checks[failed.Index].Key,
+			TxnResult: resultOf(&failed.TxnResult)}
+	}
+	if isUnsupported(err) {
+		return TxnResult{}, wire.ErrTxnUnsupported
+	}
+	if err != nil {
+		return TxnResult{}, err
+	}
+	r, err := wire.DecodeTxnResult(body)
+	if err == nil && (len(r.Reads) != len(t.Reads) || len(r.Writes) != len(t.Writes)) {
+		err = errTxnMismatch
+	}
+	if err != nil && op.Changes() {
+		err = fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
+	}
+	if err != nil {
+		return TxnResult{}, err
+	}
+	c.noteLeader(op.Key, r.Node)
+	c.noteExpiry(op)
+	return resultOf(&r), nil
+}
+
+var errTxnMismatch = &wire.MessageError{Kind: wire.KindTransact,
+	Reason: "the response does not match the transaction"}
+
+func (t *Txn) toWire() (*wire.Txn, error) {
+	txn := &wire.Txn{Checks: make([]wire.Check, len(t.Checks)), Reads: t.Reads,
+		Writes: make([]wire.TxnWrite, len(t.Writes)), Hold: t.Hold}
+	for i, c := range t.Checks {
+		when := c.If.change
+		txn.Checks[i] = wire.Check{Key: c.Key, If: when.If, Have: when.Have, At: when.At}
+	}
+	for i, w := range t.Writes {
+		var end wire.Op
+		if err := (&WriteOptions{TTL: w.TTL, Expires: w.Expires}).expiry(&end); err != nil {
+			return nil, err
+		}
+		txn.Writes[i] = wire.TxnWrite{Key: w.Key, Value: w.Value, Delete: w.Delete, TTL: end.TTL,
+			Expires: end.Expires}
+	}
+	return txn, nil
+}
+
+func resultOf(r *wire.TxnResult) TxnResult {
+	result := TxnResult{Reads: statesOf(r.Reads), Writes: statesOf(r.Writes),
+		Time: time.UnixMilli(r.Now).UTC()}
+	for i := range result.Writes {
+		result.Writes[i].Value = nil
+	}
+	return result
+}
+
+func statesOf(states []wire.KeyState) []KeyState {
+	if len(states) == 0 {
+		return nil
+	}
+	out := make([]KeyState, len(states))
+	for i, s := range states {
+		out[i] = KeyState{Value: s.Value, Version: s.Version, Revision: s.Revision}
+		if s.Expires > 0 {
+			out[i].Expires = time.UnixMilli(int64(min(s.Expires, wire.MaxExpires))).UTC()
+		}
+	}
+	return out
+}

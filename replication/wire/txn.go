@@ -1,0 +1,260 @@
+package wire
+
+import (
+	"bytes"
+	"fmt"
+	"iter"
+	"slices"
+
+	"kvd/lsm/kv"
+	"kvd/replication/ring"
+)
+
+// Txn is the transaction of a KindTransact request. If all checks are met, its writes are applied
+// atomically. Its keys must be in linearizable buckets and, in a cluster, in one partition. A
+// transaction without writes is a read, so it may be repeated after any failure.
+type Txn struct {
+	Checks []Check
+	Reads  [][]byte
+	Writes []TxnWrite // each key at most once
+	// Hold asks the partition leader to defer other writes to the transaction's keys until the next
+	// transaction on them, or for 100 ms at most. It reduces conflicts and guarantees nothing.
+	Hold bool
+}
+
+// Check is a condition on one key. If, Have and At are as in a [Change].
+type Check struct {
+	Key  []byte
+	If   If
+	Have []byte
+	At   uint64
+}
+
+// TxnWrite is a put or a delete. A delete changes the key's revision even if the key is absent.
+type TxnWrite struct {
+	Key, Value []byte
+	Delete     bool
+	TTL        uint64 // in milliseconds; if 0, Expires applies
+	Expires    uint64 // in Unix milliseconds; 0 means never
+}
+
+// Ends reports whether the write has a TTL or an expiry time.
+func (w *TxnWrite) Ends() bool { return w.TTL > 0 || w.Expires > 0 }
+
+// EndsAt is like [Op.EndsAt].
+func (w *TxnWrite) EndsAt(now int64) (uint64, error) {
+	return (&Op{TTL: w.TTL, Expires: w.Expires}).EndsAt(now)
+}
+
+// KeyState is the state of one key in a [TxnResult].
+type KeyState struct {
+	Value    []byte
+	Version  uint64 // 0 if the key has no value
+	Revision uint64 // as in a Detail
+	Expires  uint64 // in Unix milliseconds; 0 means never
+}
+
+// TxnResult is the response to a transaction.
+type TxnResult struct {
+	Node   uint32     // the number of the partition leader
+	Now    int64      // the time by which expiry was judged, in Unix milliseconds
+	Reads  []KeyState // one for each of Txn.Reads: the state before the writes
+	Writes []KeyState // one for each of Txn.Writes: the state afterwards, without the value
+}
+
+// CheckError reports the first check of a transaction that was not met. Nothing was written. Reads
+// is filled in and Writes is empty. It matches ErrCondition.
+type CheckError struct {
+	Index int // in Txn.Checks
+	TxnResult
+}
+
+func (e *CheckError) Error() string {
+	return fmt.Sprintf("condition not met: the check at index %d of the transaction failed",
+		e.Index)
+}
+
+func (e *CheckError) Unwrap() error { return ErrCondition }
+
+const (
+	// MaxTxnKeys limits the checks, the reads and the writes of a transaction, each separately.
+	MaxTxnKeys = 4096
+	// MaxTxnBytes limits [Txn.Size] in a cluster, where the writes must fit in one commit record.
+	MaxTxnBytes = 3 << 20
+	// MaxInvokeBytes limits the payload of a KindInvoke request.
+	MaxInvokeBytes = MaxTxnBytes + 1<<20
+
+	// maxEntryOverhead bounds the encoding of a check, a write or a KeyState, apart from the bytes
+	// of its key and value.
+	maxEntryOverhead = 36
+)
+
+// These errors refuse a transaction. Nothing was written. They also match ErrBadRequest.
+var (
+	// ErrCrossTag means that the keys do not have the same hash tag.
+	ErrCrossTag error = txnError("all keys of a transaction must have the same {hash tag}")
+	// ErrTxnTooLarge means that the transaction or its result exceeds a limit.
+	ErrTxnTooLarge error = txnError("the transaction is too large")
+	// ErrTxnUnsupported means that a node runs a version without transactions.
+	ErrTxnUnsupported error = txnError("transactions are not available until all nodes have " +
+		"been upgraded")
+)
+
+type txnError string
+
+func (e txnError) Error() string { return string(e) }
+
+func (e txnError) Unwrap() error { return ErrBadRequest }
+
+// NewTransact returns the request that executes t.
+func NewTransact(t *Txn) *Op { return &Op{Kind: KindTransact, Key: t.firstKey(), Txn: t} }
+
+func (t *Txn) firstKey() []byte {
+	for key := range t.Keys() {
+		return key
+	}
+	return nil
+}
+
+// Keys returns the keys of the checks, the reads and the writes, in this order, with repetitions.
+func (t *Txn) Keys() iter.Seq[[]byte] {
+	return func(yield func([]byte) bool) {
+		for i := range t.Checks {
+			if !yield(t.Checks[i].Key) {
+				return
+			}
+		}
+		for _, key := range t.Reads {
+			if !yield(key) {
+				return
+			}
+		}
+		for i := range t.Writes {
+			if !yield(t.Writes[i].Key) {
+				return
+			}
+		}
+	}
+}
+
+// Size returns the total size of the keys and values in the checks, the reads and the writes.
+func (t *Txn) Size() (size int64) {
+	for key := range t.Keys() {
+		size += int64(len(key))
+	}
+	for i := range t.Checks {
+		size += int64(len(t.Checks[i].Have))
+	}
+	for i := range t.Writes {
+		size += int64(len(t.Writes[i].Value))
+	}
+	return size
+}
+
+// Ends reports whether a write has a TTL or an expiry time.
+func (t *Txn) Ends() bool {
+	return slices.ContainsFunc(t.Writes, func(w TxnWrite) bool { return w.Ends() })
+}
+
+// CheckTag returns ErrCrossTag unless all keys have the same hash tag. A [ring.Companion] key
+// counts as having the tag of every key in its partition. Nodes require only one partition; clients
+// apply this stricter rule so that a transaction never works by a coincidence of hashes.
+func (t *Txn) CheckTag() error {
+	var first []byte
+	for key := range t.Keys() {
+		switch {
+		case ring.IsCompanion(key):
+		case first == nil:
+			first = key
+		case !bytes.Equal(ring.Tag(key), ring.Tag(first)):
+			return crossTag(first, key)
+		}
+	}
+	return t.checkPartition()
+}
+
+func (t *Txn) checkPartition() error {
+	first := t.firstKey()
+	part := ring.PartitionOf(first)
+	for key := range t.Keys() {
+		if ring.PartitionOf(key) != part {
+			return crossTag(first, key)
+		}
+	}
+	return nil
+}
+
+func crossTag(a, b []byte) error {
+	return fmt.Errorf("%w, but %s and %s do not; use keys such as %s/{x}a and %[4]s/{x}b",
+		ErrCrossTag, quote(a), quote(b), ring.Atomic)
+}
+
+// CheckReadSize returns ErrTxnTooLarge if values of the given total size do not fit in a response.
+// A node must call it before it writes anything.
+func (t *Txn) CheckReadSize(size int64) error {
+	if size > t.messageSpace() {
+		return fmt.Errorf("%w: the values that it reads exceed %d bytes; read fewer keys",
+			ErrTxnTooLarge, t.messageSpace())
+	}
+	return nil
+}
+
+// messageSpace returns how many bytes of keys and values fit in the request or in its response.
+func (t *Txn) messageSpace() int64 {
+	return MaxMessageBytes - 64 - maxEntryOverhead*int64(len(t.Checks)+len(t.Reads)+len(t.Writes))
+}
+
+// check enforces the rules that apply both in a cluster and on a standalone node.
+func (t *Txn) check(maxKey, maxValue int, maxSize int64) error {
+	if t == nil || len(t.Checks)+len(t.Reads)+len(t.Writes) == 0 {
+		return txnError("the transaction is empty; add a check, a read or a write")
+	}
+	if max(len(t.Checks), len(t.Reads), len(t.Writes)) > MaxTxnKeys {
+		return fmt.Errorf("%w: it has %d checks, %d reads and %d writes, and the limit for each "+
+			"is %d", ErrTxnTooLarge, len(t.Checks), len(t.Reads), len(t.Writes), MaxTxnKeys)
+	}
+	for key := range t.Keys() {
+		if len(key) == 0 || len(key) > maxKey {
+			return &kv.KeySizeError{Bytes: len(key), Max: maxKey}
+		}
+	}
+	for i := range t.Checks {
+		if n := len(t.Checks[i].Have); n > maxValue {
+			return &kv.ValueSizeError{Bytes: n, Max: maxValue}
+		}
+	}
+	if err := t.checkWrites(maxValue); err != nil {
+		return err
+	}
+	maxSize = min(maxSize, t.messageSpace())
+	if size := t.Size(); size > maxSize {
+		return fmt.Errorf("%w: it has %d bytes of keys and values, and the limit is %d",
+			ErrTxnTooLarge, size, maxSize)
+	}
+	return nil
+}
+
+func (t *Txn) checkWrites(maxValue int) error {
+	keys := make([][]byte, 0, 8)
+	for i := range t.Writes {
+		w := &t.Writes[i]
+		switch {
+		case len(w.Value) > maxValue:
+			return &kv.ValueSizeError{Bytes: len(w.Value), Max: maxValue}
+		case w.Delete && len(w.Value) > 0:
+			return txnError("the delete of " + quote(w.Key) + " cannot have a value")
+		case w.Delete && w.Ends():
+			return &ExpiryError{"a delete cannot have a TTL or an expiry time"}
+		case max(w.TTL, w.Expires) > MaxExpires:
+			return &ExpiryError{"the expiry time must not be later than the year 9999"}
+		}
+		keys = append(keys, w.Key)
+	}
+	slices.SortFunc(keys, bytes.Compare)
+	for i := 1; i < len(keys); i++ {
+		if bytes.Equal(keys[i-1], keys[i]) {
+			return txnError("the transaction writes " + quote(keys[i]) + " twice; keep one write")
+		}
+	}
+	return nil
+}

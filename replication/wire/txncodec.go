@@ -1,0 +1,198 @@
+package wire
+
+import (
+	"encoding/binary"
+	"slices"
+
+	"kvd/replication/fields"
+)
+
+// A KindTransact request has this encoding after the epoch:
+//
+//	flags u8 | n uvarint | n checks | n uvarint | n key fields | n uvarint | n writes
+//	check: if u8 | key field | IfValue: value field; IfVersion, IfRevision: uvarint
+//	write: flags u8, as in a KindWrite | key field | unless a delete: value field | expiry uvarint
+//
+// Its result follows StatusOK, or StatusCheck and the index of the check as a uvarint:
+//
+//	node u32 | now uvarint | n uvarint | n states of reads | n uvarint | n states of writes
+//	state: version uvarint | revision uvarint | expires uvarint | value field
+//
+// A KindInvoke request has this encoding after the epoch, and its response body is opaque:
+//
+//	flags u8 | key field | payload field
+
+const (
+	txnHold        = 1 << 0
+	invokeOnlyRead = 1 << 0
+)
+
+func flagIf(isSet bool, flag byte) byte {
+	if isSet {
+		return flag
+	}
+	return 0
+}
+
+func (t *Txn) appendTo(dst []byte) []byte {
+	dst = append(dst, flagIf(t.Hold, txnHold))
+	dst = binary.AppendUvarint(dst, uint64(len(t.Checks)))
+	for i := range t.Checks {
+		c := &t.Checks[i]
+		dst = fields.AppendField(append(dst, byte(c.If)), c.Key)
+		switch c.If {
+		case IfValue:
+			dst = fields.AppendField(dst, c.Have)
+		case IfVersion, IfRevision:
+			dst = binary.AppendUvarint(dst, c.At)
+		}
+	}
+	dst = binary.AppendUvarint(dst, uint64(len(t.Reads)))
+	for _, key := range t.Reads {
+		dst = fields.AppendField(dst, key)
+	}
+	dst = binary.AppendUvarint(dst, uint64(len(t.Writes)))
+	for i := range t.Writes {
+		dst = t.Writes[i].appendTo(dst)
+	}
+	return dst
+}
+
+func (w *TxnWrite) appendTo(dst []byte) []byte {
+	flags, end := flagIf(w.Expires > 0, opExpires), w.Expires
+	if w.TTL > 0 {
+		flags, end = opTTL, w.TTL
+	}
+	dst = fields.AppendField(append(dst, flags|flagIf(w.Delete, opTombstone)), w.Key)
+	if !w.Delete {
+		dst = fields.AppendField(dst, w.Value)
+	}
+	if end > 0 {
+		dst = binary.AppendUvarint(dst, end)
+	}
+	return dst
+}
+
+// flag reads a flags byte in which only the given bit may be set.
+func (d *Decoder) flag(bit byte) bool {
+	flags := d.Byte()
+	if flags&^bit != 0 {
+		d.Fail("unknown flags")
+	}
+	return flags != 0
+}
+
+// txnList reads the length of a list in a transaction or its result, and allocates the list.
+func txnList[T any](d *Decoder) []T {
+	n := d.Uvarint()
+	if n > min(uint64(len(d.Rest)), MaxTxnKeys) {
+		d.Fail("too many keys")
+		return nil
+	}
+	if n == 0 {
+		return nil
+	}
+	return make([]T, n)
+}
+
+func (d *Decoder) txn() *Txn {
+	t := &Txn{Hold: d.flag(txnHold)}
+	t.Checks = txnList[Check](d)
+	for i := range t.Checks {
+		t.Checks[i] = d.txnCheck()
+	}
+	t.Reads = txnList[[]byte](d)
+	for i := range t.Reads {
+		t.Reads[i] = d.Field()
+	}
+	t.Writes = txnList[TxnWrite](d)
+	for i := range t.Writes {
+		t.Writes[i] = d.txnWrite()
+	}
+	return t
+}
+
+func (d *Decoder) txnCheck() Check {
+	c := Check{If: If(d.Byte()), Key: d.Field()}
+	switch c.If {
+	case Always, IfAbsent, IfPresent:
+	case IfValue:
+		c.Have = d.Field()
+	case IfVersion, IfRevision:
+		c.At = d.Uvarint()
+	default:
+		d.Fail("unknown condition")
+	}
+	return c
+}
+
+func (d *Decoder) txnWrite() TxnWrite {
+	var o Op
+	flags := d.opFlags(&o, opTombstone|opExpires|opTTL)
+	w := TxnWrite{Key: d.Field(), Delete: o.Tombstone}
+	if !w.Delete {
+		w.Value = d.Field()
+	}
+	d.expiry(&o, flags)
+	w.TTL, w.Expires = o.TTL, o.Expires
+	return w
+}
+
+// AppendTxnResult appends the response to a successful transaction. [AppendOpError] encodes a
+// [CheckError].
+func AppendTxnResult(dst []byte, r *TxnResult) []byte {
+	return r.appendTo(append(dst, byte(StatusOK)))
+}
+
+func (r *TxnResult) appendTo(dst []byte) []byte {
+	size := 32 + maxEntryOverhead*(len(r.Reads)+len(r.Writes))
+	for i := range r.Reads {
+		size += len(r.Reads[i].Value)
+	}
+	dst = binary.LittleEndian.AppendUint32(slices.Grow(dst, size), r.Node)
+	dst = binary.AppendUvarint(dst, uint64(max(r.Now, 0)))
+	return appendKeyStates(appendKeyStates(dst, r.Reads), r.Writes)
+}
+
+func appendKeyStates(dst []byte, states []KeyState) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(states)))
+	for i := range states {
+		s := &states[i]
+		dst = binary.AppendUvarint(binary.AppendUvarint(dst, s.Version), s.Revision)
+		dst = fields.AppendField(binary.AppendUvarint(dst, s.Expires), s.Value)
+	}
+	return dst
+}
+
+// DecodeTxnResult decodes the response body of a successful transaction. The values alias body.
+func DecodeTxnResult(body []byte) (TxnResult, error) {
+	d := Decode(body)
+	r := d.txnResult()
+	if d.Reason == "" && len(d.Rest) > 0 {
+		d.Fail("trailing bytes")
+	}
+	if d.Reason != "" {
+		return TxnResult{}, d.errorOf(KindTransact)
+	}
+	return r, nil
+}
+
+func (d *Decoder) txnResult() TxnResult {
+	node, now := d.Fixed32(), d.Uvarint()
+	if now > MaxExpires {
+		d.Fail("time out of range")
+	}
+	return TxnResult{Node: node, Now: int64(now), Reads: d.keyStates(), Writes: d.keyStates()}
+}
+
+func (d *Decoder) keyStates() []KeyState {
+	states := txnList[KeyState](d)
+	for i := range states {
+		s := &states[i]
+		s.Version, s.Revision, s.Expires, s.Value = d.Uvarint(), d.Uvarint(), d.Uvarint(), d.Field()
+		if s.Version == 0 && len(s.Value) == 0 {
+			s.Value = nil
+		}
+	}
+	return states
+}
