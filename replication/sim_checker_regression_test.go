@@ -20,6 +20,7 @@ func TestSimulatorReportsNoFalseFailure(t *testing.T) {
 	}{
 		{"a data shard notices a clock jump before the control shard", 1798322243278445562, drawExpiring},
 		{"the only node with data purges by its wrong clock", 1798325819557150012, drawExpiring},
+		{"a replica leaves after it has acknowledged a write", 1798328500027094527, drawExpiring},
 		{"a hint is the only copy of a write", 1798321723004890092, drawBatches},
 	} {
 		if s := simulate(c.seed, c.draw); s.failure != "" {

@@ -56,7 +56,7 @@ func (n *simNode) isSpare() bool { return n.spare }
 func (n *simNode) leave() {
 	n.sim.counters["nodes left"]++
 	n.crash()
-	n.disk, n.spare, n.lost = n.sim.newDisk(), true, false
+	n.formerDisk, n.disk, n.spare, n.lost = n.disk, n.sim.newDisk(), true, false
 }
 
 func (s *simulation) anyMember() *simNode {
@@ -419,7 +419,8 @@ func (k *checker) checkDurableQuorum(key string, op *wire.Op, x *issuedWrite) {
 	var holds []ring.Held
 	for _, n := range k.sim.nodes {
 		mayHaveHad := n.lost && k.sim.setup.recovers || n.wiped && n.wipedAt > x.made
-		if !mayHaveHad && !n.disk.durable.object(part, []byte(key)).Clock.Covers(x.dot) {
+		has := func(d *simDisk) bool { return d != nil && d.durable.object(part, []byte(key)).Clock.Covers(x.dot) }
+		if !mayHaveHad && !has(n.disk) && !has(n.formerDisk) {
 			continue
 		}
 		holds = append(holds, ring.Held{Node: n.id, Owner: n.id})

@@ -142,6 +142,7 @@ type simNode struct {
 	tokens       map[uint64]func([]byte)
 	wiped        bool // its disk was lost in this simulation
 	wipedAt      time.Duration
+	formerDisk   *simDisk       // the disk with which it last left the cluster
 	spare        bool           // it is not a member
 	isJoining    bool           // it is asking to join
 	lost         bool           // it was declared dead
