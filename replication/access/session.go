@@ -115,8 +115,11 @@ func (s *Session) Allow(r Right, key []byte) error {
 	if id.allowAll || id.err != nil || id.user.grants.allow(r, key) {
 		return id.err
 	}
-	return fmt.Errorf("%w: user %q has no %s access to the key %s", ErrDenied, id.name, r,
-		quote(key))
+	return deniedKey(id.name, r, key)
+}
+
+func deniedKey(name string, r Right, key []byte) error {
+	return fmt.Errorf("%w: user %q has no %s access to the key %s", ErrDenied, name, r, quote(key))
 }
 
 // AllowRange checks that the caller has all rights in r on every possible key in [lower, upper). An

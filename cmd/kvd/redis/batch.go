@@ -50,6 +50,7 @@ func (b *batch) needs() frontend.TxnOptions {
 		IsReadOnly:       union&(writes|linearizable) == 0 && !needsSnapshot,
 		AllowsBlindWrite: union&loose != 0 && len(b.reqs) == 1 && !b.isTransaction,
 		IsAtomic:         union&atomicWrite != 0,
+		IsScript:         union&scripted != 0,
 		IsLinearizable:   union&linearizable != 0,
 	}
 }
@@ -82,8 +83,8 @@ func (b *batch) discardReplies() { b.w.Out, b.w.Full = b.w.Out[:b.start], false 
 // (replication.ErrWouldBlock) or when the batch is full. It starts over on each call, because the
 // transaction may be retried.
 func (b *batch) work(t frontend.Txn) error {
-	b.call.Txn, b.call.Writer, b.call.prefix = t, b.w, b.server.prefix
-	b.call.keyBuf = b.call.keyBuf[:0]
+	b.call.Txn, b.call.Writer = t, b.w
+	b.call.keyBuf, b.call.hits, b.call.misses = b.call.keyBuf[:0], 0, 0
 	for b.done = 0; b.done < len(b.reqs); {
 		before := len(b.w.Out)
 		err := b.step(t, &b.reqs[b.done])

@@ -21,7 +21,8 @@ func (b *batch) TransactEach(width int) (bytesRead int, err error) {
 		return b.reqs[i].keys.of(b.reqs[i].args)
 	}))
 	if b.done = 1; len(parts) == 1 {
-		parts[0] = batch{server: b.server, reqs: b.reqs[:1], w: b.w, start: b.start}
+		parts[0] = b.part(0)
+		parts[0].w, parts[0].start = b.w, b.start
 		return 0, parts[0].executeCommand()
 	}
 	errs, bytesRead := b.server.o.TransactEach(b.server.Context, frontend.Independent{
@@ -47,7 +48,8 @@ func (b *batch) TransactEach(width int) (bytesRead int, err error) {
 
 // part returns a batch of only the command at index i, with a buffer of its own for the reply.
 func (b *batch) part(i int) batch {
-	return batch{server: b.server, reqs: b.reqs[i : i+1], w: &resp.Writer{V3: b.w.V3}}
+	return batch{server: b.server, reqs: b.reqs[i : i+1], w: &resp.Writer{V3: b.w.V3},
+		call: call{prefix: b.call.prefix, user: b.call.user}}
 }
 
 // asCommand returns a batch of one command as a transaction, if it is one and has one key.

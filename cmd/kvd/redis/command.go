@@ -14,8 +14,11 @@ type call struct {
 	frontend.Txn
 	*resp.Writer
 	request
-	prefix []byte // the bucket prefix
-	keyBuf []byte // backing memory for key
+	prefix []byte             // the bucket prefix
+	keyBuf []byte             // backing memory for key
+	user   frontend.Principal // set only for a script
+
+	hits, misses int // lookups of keys by the batch, for INFO
 
 	authorized *request // the request as it was checked; a lock script replaces args
 	nextKey    int      // the offset from the first key at which isAuthorized begins to search
@@ -64,6 +67,9 @@ type command struct {
 	on    func(c *call) error                // executes a command inside a transaction
 	add   func(args [][]byte) (int64, error) // parses the delta of a pure increment; else nil
 	do    func(s *session, r request) error  // executes a command that has no on function
+	// prepare may replace a request by an equivalent one that does not depend on the state of this
+	// node, because on may run on another node. It may be called more than once.
+	prepare func(r *request)
 }
 
 type flags uint8
@@ -79,6 +85,8 @@ const (
 	linearizable
 	// unqueued commands are executed immediately, even after MULTI.
 	unqueued
+	// scripted commands run a script, which may be slow and may access keys that are not declared.
+	scripted
 )
 
 // keys locates the key arguments of a command: every step-th argument from first to last. A

@@ -124,8 +124,17 @@ func (s *session) ExecuteBatch(reqs []request) (done int, err error) {
 
 // newBatch returns a batch whose replies follow those in Out.
 func (s *session) newBatch(reqs []request) batch {
+	var user frontend.Principal
+	for i := range reqs {
+		if reqs[i].prepare != nil {
+			reqs[i].prepare(&reqs[i])
+		}
+		if reqs[i].flags&scripted != 0 {
+			user = s.caller.Principal()
+		}
+	}
 	return batch{server: s.server, reqs: reqs, w: &s.Writer, start: len(s.Out),
-		call: call{keyBuf: s.keyBuf}}
+		call: call{keyBuf: s.keyBuf, prefix: s.server.prefix, user: user}}
 }
 
 // run executes at least one request of b.

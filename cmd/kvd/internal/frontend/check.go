@@ -8,13 +8,6 @@ import (
 	"kvd/replication/ring"
 )
 
-// Command holds the arguments of one call of Transact.
-type Command struct {
-	Options TxnOptions
-	Keys    [][]byte // every key that Do may access, regardless of the stored data
-	Do      func(t Txn) error
-}
-
 // Check simulates a sequence of commands on the current data and writes nothing. It returns the
 // first error that Transact would return for one of them, and fails if a partition that they write
 // cannot be read. A caller that applies the commands one by one can thus refuse them all instead

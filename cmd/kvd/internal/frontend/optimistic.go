@@ -258,6 +258,8 @@ func (t *optimisticTxn) Peek(keys ...[]byte) []replication.Held {
 	return states
 }
 
+func (t *optimisticTxn) IsAtomic() bool { return false }
+
 func (t *optimisticTxn) Has(key []byte) replication.Held {
 	h := t.Get(key)
 	h.Value = nil

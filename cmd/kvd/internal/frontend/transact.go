@@ -21,6 +21,12 @@ type TxnOptions struct {
 	AllowsBlindWrite bool
 	// IsAtomic means that writes to several keys that depend on a read must be atomic.
 	IsAtomic bool
+	// IsScript means that the transaction may run for a long time, and must be atomic across all
+	// keys that it accesses.
+	IsScript bool
+	// UsesVersions means that the transaction returns or compares Held.Version, and so must not see
+	// the uncommitted write of another command.
+	UsesVersions bool
 	// IsLinearizable means that all keys that are read must be linearizable.
 	IsLinearizable bool
 	// NoWait is for an event loop. A step that would wait for a disk fails with
