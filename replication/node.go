@@ -93,7 +93,7 @@ func newNode(db *lsm.DB, o NodeOptions) *Node {
 	n := &Node{db: db, options: o, started: time.Now(), conversionWake: make(chan struct{}, 1)}
 	requests := func() RequestTimes {
 		return n.RequestTimes(wire.KindGet, wire.KindPut, wire.KindDelete, wire.KindApply,
-			wire.KindChange)
+			wire.KindChange, wire.KindTransact)
 	}
 	n.store = standalone.Open(db,
 		standalone.Options{Free: o.Free, Requests: requests, Watch: &n.watch})
@@ -225,7 +225,8 @@ func (n *Node) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		switch wire.Kind(req[0]) {
 		case wire.KindMembers, wire.KindExplain:
 			return n.serveAdmin(ctx, req, dst), nil
-		case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindPage, wire.KindChange:
+		case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindPage, wire.KindChange,
+			wire.KindTransact:
 			return n.serveOp(ctx, req, dst), nil
 		case wire.KindMultiRead, wire.KindMultiWrite:
 			return n.serveMulti(ctx, req, dst, n.serveOps, n.serveWrites), nil

@@ -37,7 +37,8 @@ func checkLevel(l ring.Level) error {
 
 // countedAs maps each cluster request to the basic request under which the metrics count it.
 var countedAs = map[wire.Kind]wire.Kind{wire.KindRead: wire.KindGet, wire.KindWrite: wire.KindPut,
-	wire.KindBatch: wire.KindApply, wire.KindPage: wire.KindScan, wire.KindChange: wire.KindChange}
+	wire.KindBatch: wire.KindApply, wire.KindPage: wire.KindScan, wire.KindChange: wire.KindChange,
+	wire.KindTransact: wire.KindTransact}
 
 // serveOp serves a request in the cluster protocol.
 func (n *Node) serveOp(ctx context.Context, msg, dst []byte) []byte {
@@ -70,6 +71,9 @@ func (n *Node) admitOp(op *wire.Op) error {
 // runOp executes op and appends its response to dst. If that reports an error, runOp returns the
 // error too.
 func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, error) {
+	if op.Kind == wire.KindTransact {
+		return n.runTxn(ctx, op, dst)
+	}
 	out, err := n.executeOp(ctx, op, dst, time.Now().UnixMilli())
 	for err == standalone.ErrRuleChanged {
 		out, err = n.executeOp(ctx, op, dst, time.Now().UnixMilli())
@@ -79,6 +83,21 @@ func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, erro
 		return wire.AppendOpError(dst, err, op.Changes()), err
 	}
 	return out, nil
+}
+
+// runTxn is runOp for a transaction. Hold has no effect, because a retry costs little here.
+func (n *Node) runTxn(ctx context.Context, op *wire.Op, dst []byte) ([]byte, error) {
+	result, err := n.store.Transact(ctx, op.Txn)
+	if err != nil {
+		return wire.AppendOpError(dst, tooLate(err), op.Changes()), err
+	}
+	for i, key := range op.Txn.Reads {
+		n.watch.Note(key, len(result.Reads[i].Value))
+	}
+	for _, w := range op.Txn.Writes {
+		n.watch.Note(w.Key, len(w.Value))
+	}
+	return wire.AppendTxnResult(dst, &result), nil
 }
 
 // countOp records a request that has ended with err in the metrics.

@@ -162,7 +162,11 @@ func errorRank(err error) int {
 // canRetry reports whether op may be sent again after it failed with err. It never allows retrying
 // a write that may have been started.
 func (c *ClusterClient) canRetry(op *wire.Op, err error) bool {
-	if errors.Is(err, wire.ErrInDoubt) || isAccessError(err) {
+	if errors.Is(err, wire.ErrInDoubt) {
+		// A node that is shutting down judges a request only by its kind.
+		return op.Kind == wire.KindTransact && !op.Changes()
+	}
+	if isAccessError(err) {
 		return false
 	}
 	if _, broken := errors.AsType[*connError](err); broken {

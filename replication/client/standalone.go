@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -22,7 +21,10 @@ var errConverted = errors.New(
 func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 	switch {
 	case !r.Alone && op.Kind == wire.KindTransact:
-		return cmp.Or(op.Txn.CheckTag(), op.Check())
+		if err := op.Txn.CheckTag(); err != nil {
+			return err
+		}
+		return op.Check()
 	case !r.Alone:
 		return op.Check()
 	case op.Kind == wire.KindRead, op.Kind == wire.KindWrite, op.Kind == wire.KindBatch,

@@ -71,7 +71,7 @@ func (e *CheckError) Unwrap() error { return ErrCondition }
 // include ErrCrossTag, ErrTxnTooLarge, ErrNotLinearizable and ErrTxnUnsupported.
 //
 // After ErrInDoubt, either all writes were applied or none was. After any other error, none was. A
-// transaction without writes is retried like a read, and never returns ErrInDoubt.
+// transaction without writes is retried like a read.
 func (c *ClusterClient) Transact(ctx context.Context, t Txn) (TxnResult, error) {
 	txn, err := t.toWire()
 	if err != nil {

@@ -2,11 +2,13 @@ package server_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"time"
 
 	"kvd/replication/client"
@@ -27,6 +29,54 @@ func Example_standalone() {
 	values := must(node.Client().Get(ctx, []byte("greeting"), client.ReadOptions{}))
 	fmt.Printf("%s\n", values.All[0])
 	// Output: hello
+}
+
+// A transaction moves money between two accounts. The checks make it fail if another client has
+// changed either account since the read; the error then has the current balances.
+func Example_transaction() {
+	ctx := context.Background()
+	dir := must(os.MkdirTemp("", "kvd"))
+	defer os.RemoveAll(dir)
+	node := must(server.Open(ctx, server.Config{Dir: dir, Listen: "127.0.0.1:0"}))
+	defer node.Close()
+	go node.Run(ctx)
+	c := node.Client()
+
+	// In a cluster, the keys of a transaction must have the same hash tag, here {bank}.
+	from, to := []byte("atomic/{bank}alice"), []byte("atomic/{bank}bob")
+	must(c.Add(ctx, from, 100, client.WriteOptions{}))
+	plus := func(account client.KeyState, amount int) []byte {
+		balance, _ := strconv.Atoi(string(account.Value)) // 0 if the key has no value
+		return []byte(strconv.Itoa(balance + amount))
+	}
+
+	both := [][]byte{from, to}
+	accounts := must(c.Transact(ctx, client.Txn{Reads: both})).Reads
+	for {
+		_, err := c.Transact(ctx, client.Txn{
+			Checks: []client.Check{
+				{Key: from, If: client.IfVersion(accounts[0].Version)},
+				{Key: to, If: client.IfVersion(accounts[1].Version)},
+			},
+			Reads: both,
+			Writes: []client.TxnWrite{
+				{Key: from, Value: plus(accounts[0], -30)},
+				{Key: to, Value: plus(accounts[1], +30)},
+			},
+		})
+		if err == nil {
+			break
+		}
+		conflict, ok := errors.AsType[*client.CheckError](err)
+		if !ok {
+			log.Panic(err)
+		}
+		accounts = conflict.Reads
+	}
+
+	accounts = must(c.Transact(ctx, client.Txn{Reads: both})).Reads
+	fmt.Printf("alice %s, bob %s\n", accounts[0].Value, accounts[1].Value)
+	// Output: alice 70, bob 30
 }
 
 // Three embedded nodes form a cluster and serve a counter. The first node bootstraps the cluster

@@ -21,7 +21,7 @@
 //
 // A message is at most [MaxMessageBytes] long. Decoders check every length against the bytes that
 // are present, and limit the number of elements. Decoding a message therefore takes at most a few
-// times its size in memory, plus 2 MiB.
+// times its size in memory, plus 2 MiB (12 MiB for a transaction).
 //
 // # Concurrency and errors
 //

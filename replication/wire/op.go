@@ -233,7 +233,8 @@ func (o *Op) Check() error {
 	if o.Kind != KindTransact {
 		return o.check(MaxObjectKeyBytes, MaxObjectValueBytes)
 	}
-	if err := o.Txn.check(MaxObjectKeyBytes, MaxObjectValueBytes, MaxTxnBytes); err != nil {
+	err := o.Txn.check(MaxObjectKeyBytes, MaxObjectValueBytes, MaxTxnKeys, MaxTxnBytes)
+	if err != nil {
 		return err
 	}
 	return o.Txn.checkPartition()
@@ -249,7 +250,7 @@ func (o *Op) check(maxKey, maxValue int) error {
 			return err
 		}
 	case KindTransact:
-		return o.Txn.check(maxKey, maxValue, MaxMessageBytes)
+		return o.Txn.check(maxKey, maxValue, maxTxnKeysAlone, MaxMessageBytes)
 	case KindInvoke:
 		maxValue = MaxInvokeBytes
 		fallthrough

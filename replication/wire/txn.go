@@ -77,8 +77,10 @@ func (e *CheckError) Error() string {
 func (e *CheckError) Unwrap() error { return ErrCondition }
 
 const (
-	// MaxTxnKeys limits the checks, the reads and the writes of a transaction, each separately.
-	MaxTxnKeys = 4096
+	// MaxTxnKeys limits the checks, the reads and the writes of a transaction in a cluster, each
+	// separately. maxTxnKeysAlone takes its place on a standalone node, and bounds the decoders.
+	MaxTxnKeys      = 4096
+	maxTxnKeysAlone = 1 << 16
 	// MaxTxnBytes limits [Txn.Size] in a cluster, where the writes must fit in one commit record.
 	MaxTxnBytes = 3 << 20
 	// MaxInvokeBytes limits the payload of a KindInvoke request.
@@ -205,13 +207,13 @@ func (t *Txn) messageSpace() int64 {
 }
 
 // check enforces the rules that apply both in a cluster and on a standalone node.
-func (t *Txn) check(maxKey, maxValue int, maxSize int64) error {
+func (t *Txn) check(maxKey, maxValue, maxKeys int, maxSize int64) error {
 	if t == nil || len(t.Checks)+len(t.Reads)+len(t.Writes) == 0 {
 		return txnError("the transaction is empty; add a check, a read or a write")
 	}
-	if max(len(t.Checks), len(t.Reads), len(t.Writes)) > MaxTxnKeys {
+	if max(len(t.Checks), len(t.Reads), len(t.Writes)) > maxKeys {
 		return fmt.Errorf("%w: it has %d checks, %d reads and %d writes, and the limit for each "+
-			"is %d", ErrTxnTooLarge, len(t.Checks), len(t.Reads), len(t.Writes), MaxTxnKeys)
+			"is %d", ErrTxnTooLarge, len(t.Checks), len(t.Reads), len(t.Writes), maxKeys)
 	}
 	for key := range t.Keys() {
 		if len(key) == 0 || len(key) > maxKey {

@@ -81,12 +81,13 @@ func countsOf(n *replication.Node) (c page.Counts) {
 	for _, op := range n.Metrics().Ops {
 		switch op.Kind {
 		case wire.KindScan, wire.KindPage, wire.KindGet, wire.KindPut, wire.KindDelete,
-			wire.KindApply, wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange:
+			wire.KindApply, wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange,
+			wire.KindTransact:
 			c.Requests += op.OK + op.Failed
 			c.Failed += op.Failed
 		}
 	}
 	c.Times = n.RequestTimes(wire.KindGet, wire.KindPut, wire.KindDelete, wire.KindApply,
-		wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange)
+		wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindTransact)
 	return c
 }

@@ -30,6 +30,7 @@ type Store interface {
 		o client.WriteOptions) (client.Written, error)
 	DeleteIf(ctx context.Context, key []byte, when client.Condition) error
 	Add(ctx context.Context, key []byte, by int64, o client.WriteOptions) (sum int64, err error)
+	Transact(ctx context.Context, t client.Txn) (client.TxnResult, error)
 	GetAll(ctx context.Context, keys [][]byte, o client.ReadOptions) ([]client.Values, error)
 	GetEach(ctx context.Context, keys [][]byte, o client.ReadOptions,
 		result func(i int, v client.Values, err error))

@@ -130,6 +130,8 @@ func (u *usage) add(req []byte) (isValid bool) {
 		u.read = append(u.read, op.Key)
 	case wire.KindPage:
 		u.ranges = append(u.ranges, [2][]byte{op.Lower, op.Upper})
+	case wire.KindTransact:
+		u.addTxn(op.Txn)
 	case wire.KindWrite, wire.KindChange, wire.KindBatch:
 		if op.Kind == wire.KindBatch && op.Check() != nil {
 			return false
@@ -143,6 +145,19 @@ func (u *usage) add(req []byte) (isValid bool) {
 		}
 	}
 	return err == nil
+}
+
+func (u *usage) addTxn(txn *wire.Txn) {
+	u.read = append(u.read, txn.Reads...)
+	for _, c := range txn.Checks {
+		u.read = append(u.read, c.Key)
+	}
+	if txn.Hold {
+		u.written = append(u.written, u.read...)
+	}
+	for _, w := range txn.Writes {
+		u.written = append(u.written, w.Key)
+	}
 }
 
 // isAllowed reports whether the user "app" of the fixture may do all of u.
@@ -184,6 +199,12 @@ func FuzzCheckAgreesWithDecoders(f *testing.F) {
 		for _, last := range []string{"app/", "ro/", "wo/"} {
 			for _, req := range dataRequests(first+"{t}", last+"{t}") {
 				f.Add(req)
+			}
+			a, b := []byte(first+"a"), []byte(last+"b")
+			for _, txn := range []wire.Txn{{Reads: [][]byte{b, a}}, {Reads: [][]byte{a}, Hold: true},
+				{Checks: []wire.Check{{Key: a}}, Writes: []wire.TxnWrite{{Key: b}}},
+				{Writes: []wire.TxnWrite{{Key: b}, {Key: a, Delete: true}}}} {
+				f.Add(wire.NewTransact(&txn).Encode())
 			}
 		}
 	}

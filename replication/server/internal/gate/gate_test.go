@@ -198,6 +198,12 @@ func TestDisablingAuthenticationDoesNotOpenAProtectedNode(t *testing.T) {
 			for kind := wire.KindPing + 1; kind <= wire.Kinds; kind++ {
 				before := f.node.calls
 				_, err := send(c, []byte{byte(kind)})
+				if kind == wire.KindInvoke && strings.Contains(want, name) {
+					if f.node.calls > before || !errors.Is(err, wire.ErrBadRequest) {
+						t.Errorf("audience %d, %s: an invocation was not refused: %v", audience, name, err)
+					}
+					continue
+				}
 				if isServed := f.node.calls > before; isServed != strings.Contains(want, name) ||
 					!isServed && !errors.Is(err, wire.ErrUnauthenticated) {
 					t.Errorf("audience %d, %s, %s: served %v, %v", audience, name, kind, isServed, err)

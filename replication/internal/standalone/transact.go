@@ -1,0 +1,150 @@
+package standalone
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// Transact executes a transaction on any versioned keys. It returns when its writes and the data
+// that it has read are durable. A check that is not met yields a *wire.CheckError.
+func (s *Store) Transact(ctx context.Context, txn *wire.Txn) (wire.TxnResult, error) {
+	if err := s.checkVersioned(txn); err != nil {
+		return wire.TxnResult{}, err
+	}
+	for key := range txn.Keys() { // warms the cache before the lock is taken
+		if _, err := s.Object(key); err != nil {
+			return wire.TxnResult{}, err
+		}
+		if err := ctx.Err(); err != nil { // a wrapped timeout would be reported as in doubt
+			return wire.TxnResult{}, fmt.Errorf("%w: %s", wire.ErrOverloaded, err.Error())
+		}
+	}
+	x := transaction{s: s, txn: txn, unmet: -1}
+	if err := s.apply(ctx, ordered, x.run); err != nil {
+		return wire.TxnResult{}, err
+	}
+	if err := s.syncVersioned(); err != nil {
+		if len(x.result.Writes) == 0 {
+			err = causeOf(err)
+		}
+		return wire.TxnResult{}, err
+	}
+	if x.unmet >= 0 {
+		return wire.TxnResult{}, &wire.CheckError{Index: x.unmet, TxnResult: x.result}
+	}
+	return x.result, nil
+}
+
+func (s *Store) checkVersioned(txn *wire.Txn) error {
+	for key := range txn.Keys() {
+		if !s.IsVersioned(key) {
+			return fmt.Errorf("key %.100q: %w", key, s.NotLinearizable())
+		}
+	}
+	return nil
+}
+
+// transaction is the execution of a wire.Txn. Its methods run under the locks of an ordered commit.
+type transaction struct {
+	s      *Store
+	txn    *wire.Txn
+	result wire.TxnResult
+	unmet  int // index of the first check that is not met, or -1
+}
+
+func (x *transaction) run(to *writeBatch) error {
+	if err := x.s.checkVersioned(x.txn); err != nil { // a rule can change until the locks are held
+		return err
+	}
+	x.result.Now = time.Now().UnixMilli()
+	for i := range x.txn.Writes { // before the first write, which changes a revision
+		if _, err := x.txn.Writes[i].EndsAt(x.result.Now); err != nil {
+			return err
+		}
+	}
+	if err := x.read(to); err != nil {
+		return err
+	}
+	if err := x.check(to); err != nil || x.unmet >= 0 {
+		return err
+	}
+	return x.write(to)
+}
+
+func (x *transaction) record(key []byte) (cas.Record, error) {
+	o, err := x.s.Object(key)
+	return recordAt(&o, x.result.Now), err
+}
+
+func (x *transaction) read(to *writeBatch) error {
+	x.result.Reads = make([]wire.KeyState, len(x.txn.Reads))
+	size := int64(0)
+	for i, key := range x.txn.Reads {
+		rec, err := x.record(key)
+		if err != nil {
+			return err
+		}
+		size += int64(len(rec.Value))
+		if err := x.txn.CheckReadSize(size); err != nil {
+			return err
+		}
+		x.result.Reads[i] = stateOf(&rec, key, to.absences)
+	}
+	return nil
+}
+
+// check evaluates each check as the condition of a change, and discards that change.
+func (x *transaction) check(to *writeBatch) error {
+	for i, c := range x.txn.Checks {
+		rec, err := x.record(c.Key)
+		if err != nil {
+			return err
+		}
+		r := cas.Request{Make: wire.Change{If: c.If, Have: c.Have, At: c.At}}
+		if c.If == wire.IfRevision && !rec.Exists() {
+			r.Generation = to.absences.of(c.Key)
+		}
+		if r.Change(rec, to.last+1); errors.Is(r.Err, wire.ErrCondition) {
+			x.unmet = i
+			return nil
+		} else if r.Err != nil {
+			return r.Err
+		}
+	}
+	return nil
+}
+
+func (x *transaction) write(to *writeBatch) error {
+	x.result.Writes = make([]wire.KeyState, len(x.txn.Writes))
+	for i := range x.txn.Writes {
+		w := &x.txn.Writes[i]
+		old, err := x.s.Object(w.Key) // for the expiry index
+		if err != nil {
+			return err
+		}
+		var next version.Object
+		if !w.Delete {
+			end, _ := w.EndsAt(x.result.Now) // run has checked it
+			next.Siblings = []version.Sibling{{Value: w.Value, Expires: end}}
+		}
+		to.write(w.Key, &old, &next) // sets the version in next
+		rec := recordAt(&next, x.result.Now)
+		rec.Value = nil
+		x.result.Writes[i] = stateOf(&rec, w.Key, to.absences)
+	}
+	return nil
+}
+
+func stateOf(rec *cas.Record, key []byte, a *absences) wire.KeyState {
+	if !rec.Exists() {
+		return wire.KeyState{Revision: rec.Revision(a.of(key))}
+	}
+	return wire.KeyState{Value: rec.Value, Version: uint64(rec.Version), Revision: rec.Revision(0),
+		Expires: rec.Expires}
+}

@@ -1,0 +1,140 @@
+package wire
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"math"
+	"reflect"
+	"testing"
+
+	"kvd/lsm/kv"
+	"kvd/replication/ring"
+)
+
+var (
+	txnA, txnB = []byte("a"), []byte("b")
+
+	sampleTxn = &Txn{Hold: true,
+		Checks: []Check{{Key: txnA, If: IfValue, Have: txnB}, {Key: txnB, If: IfRevision, At: 5}},
+		Reads:  [][]byte{txnB},
+		Writes: []TxnWrite{{Key: txnA, Value: txnB, TTL: 9}, {Key: txnB, Delete: true}}}
+	sampleResult = TxnResult{Node: 1, Now: 2,
+		Reads:  []KeyState{{Value: txnA, Version: 3, Revision: 3, Expires: 4}, {Revision: 5}},
+		Writes: []KeyState{{Revision: 6}}}
+)
+
+func TestTxnEncoding(t *testing.T) {
+	for want, op := range map[string]*Op{
+		"19 00 01 02 03 01 61 01 62 05 01 62 05 01 01 62 02 10 01 61 01 62 09 02 01 62": NewTransact(sampleTxn),
+		"1a 00 01 01 61 01 62": {Kind: KindInvoke, Key: txnA, Value: txnB, OnlyPlan: true},
+	} {
+		got, err := DecodeOp(op.Encode())
+		if text := fmt.Sprintf("% x", op.Encode()); text != want || err != nil || !reflect.DeepEqual(&got, op) {
+			t.Errorf("%s decodes to %+v, %v", text, got, err)
+		}
+	}
+	resp := AppendTxnResult(nil, &sampleResult)
+	got, err := DecodeTxnResult(resp[1:])
+	if text := fmt.Sprintf("% x", resp); err != nil || !reflect.DeepEqual(got, sampleResult) ||
+		text != "00 01 00 00 00 02 02 03 03 04 01 61 00 05 00 00 01 00 06 00 00" {
+		t.Errorf("%s decodes to %+v, %v", text, got, err)
+	}
+}
+
+func TestTxnErrorsKeepTheirMeaningInAResponse(t *testing.T) {
+	unmet := &CheckError{Index: 7, TxnResult: sampleResult}
+	if _, got := DecodeAnswer(AppendOpError(nil, unmet, true)); !reflect.DeepEqual(got, unmet) {
+		t.Errorf("got %+v", got)
+	}
+	for _, want := range []error{ErrCrossTag, ErrTxnTooLarge, ErrTxnUnsupported} {
+		_, got := DecodeAnswer(AppendOpError(nil, fmt.Errorf("%w: reason", want), true))
+		if !errors.Is(got, want) || !errors.Is(got, ErrBadRequest) {
+			t.Errorf("got %v, want %v", got, want)
+		}
+	}
+}
+
+func TestTxnLimits(t *testing.T) {
+	reads := func(n int) *Txn { return &Txn{Reads: bytes.Split(bytes.Repeat(txnA, n), nil)} }
+	large := make([]byte, MaxObjectValueBytes)
+	for name, c := range map[string]struct {
+		txn            *Txn
+		cluster, alone error
+	}{
+		"empty":          {&Txn{}, ErrBadRequest, ErrBadRequest},
+		"two partitions": {&Txn{Reads: [][]byte{txnA, txnB}}, ErrCrossTag, nil},
+		"most keys":      {reads(MaxTxnKeys), nil, nil},
+		"many keys":      {reads(MaxTxnKeys + 1), ErrTxnTooLarge, nil},
+		"too many keys":  {reads(maxTxnKeysAlone + 1), ErrTxnTooLarge, ErrTxnTooLarge},
+		"many bytes": {&Txn{Checks: []Check{{Key: txnA, If: IfValue, Have: large}},
+			Writes: []TxnWrite{{Key: txnA, Value: large}}}, ErrTxnTooLarge, nil},
+		"written twice":   {&Txn{Writes: []TxnWrite{{Key: txnA}, {Key: txnA}}}, ErrBadRequest, ErrBadRequest},
+		"expiring delete": {&Txn{Writes: []TxnWrite{{Key: txnA, Delete: true, TTL: 1}}}, ErrBadRequest, ErrBadRequest},
+	} {
+		op := NewTransact(c.txn)
+		if !errors.Is(op.Check(), c.cluster) || !errors.Is(op.CheckAlone(), c.alone) {
+			t.Errorf("%s: %v; standalone: %v", name, op.Check(), op.CheckAlone())
+		}
+	}
+}
+
+func TestLargestTxnResultFitsInAMessage(t *testing.T) {
+	txn := &Txn{Reads: make([][]byte, 1000), Writes: make([]TxnWrite, 1000)}
+	r := TxnResult{Now: MaxExpires}
+	for range 1000 {
+		r.Writes = append(r.Writes, KeyState{nil, math.MaxUint64, math.MaxUint64, MaxExpires})
+	}
+	r.Reads = append(r.Reads, r.Writes...)
+	r.Reads[0].Value = make([]byte, txn.messageSpace())
+	if n := len(AppendTxnResult(nil, &r)); n > MaxMessageBytes || n < kv.MaxValueBytes {
+		t.Errorf("the response has %d bytes", n)
+	}
+	if txn.CheckReadSize(txn.messageSpace()) != nil || txn.CheckReadSize(txn.messageSpace()+1) == nil {
+		t.Error("CheckReadSize has another limit")
+	}
+}
+
+func TestOnlyCompanionsMayHaveAnotherTag(t *testing.T) {
+	n := 0
+	for ring.PartitionOf(fmt.Append(nil, n)) != ring.PartitionOf(txnA) {
+		n++
+	}
+	neighbor, page := fmt.Append(nil, n), ring.Companion(nil, txnA, txnA)
+	for _, c := range []struct {
+		keys [][]byte
+		want error
+	}{
+		{[][]byte{txnA, []byte("{a}x")}, nil},
+		{[][]byte{page, txnA, page}, nil},
+		{[][]byte{page, txnA, neighbor}, ErrCrossTag},
+		{[][]byte{txnB, page}, ErrCrossTag},
+	} {
+		if err := (&Txn{Reads: c.keys}).CheckTag(); !errors.Is(err, c.want) {
+			t.Errorf("%q: %v", c.keys, err)
+		}
+	}
+}
+
+// FuzzDecodeTxn checks that each decoder of this file accepts only the canonical encoding.
+func FuzzDecodeTxn(f *testing.F) {
+	f.Add(NewTransact(sampleTxn).Encode())
+	f.Add(NewTransact(&Txn{}).Encode())
+	f.Add((&Op{Kind: KindInvoke, Key: txnA, Value: txnB}).Encode())
+	f.Add(AppendTxnResult(nil, &sampleResult)[1:])
+	f.Add(AppendOpError(nil, &CheckError{TxnResult: sampleResult}, true))
+	f.Fuzz(func(t *testing.T, msg []byte) {
+		again := msg
+		if op, err := DecodeOp(msg); err == nil && op.Kind >= KindTransact {
+			_, _, again = op.Check(), op.CheckAlone(), op.Encode()
+		} else if r, err := DecodeTxnResult(msg); err == nil {
+			again = AppendTxnResult(nil, &r)[1:]
+		} else if _, err := DecodeAnswer(msg); errors.Is(err, ErrCondition) && Status(msg[0]) == StatusCheck &&
+			err.(*CheckError).Index < math.MaxInt32 {
+			again = AppendOpError(nil, err, true)
+		}
+		if !bytes.Equal(again, msg) {
+			t.Fatalf("%x is encoded as %x", msg, again)
+		}
+	})
+}
