@@ -10,29 +10,64 @@ import (
 )
 
 // logIn is memcached's text protocol authentication: a storage command whose value is "USER
-// SECRET". It executes every command of a client that is not authenticated.
-func logIn(s *session, q *request) (string, error) {
-	if q.on == nil || !q.hasValue {
+// SECRET". It executes every command of a client that is not authenticated, except those of SASL.
+func logIn(s *session, q *request) (*reply, error) {
+	if !q.isTextStorage() {
 		err := s.caller.Allow(frontend.User)
 		if err == nil { // the command was parsed with the limits of an unauthenticated client
 			err = access.ErrUnauthenticated
 		}
-		return "", err
+		return nil, err
 	}
 	user, secret, _ := strings.Cut(string(q.value), " ")
+	return &reply{word: "STORED"}, s.checkSecret(user, secret)
+}
+
+func (q *request) isTextStorage() bool {
+	return q.server == nil && q.protocol == textProtocol && q.isStorage()
+}
+
+// checkSecret logs the client in. It delays a failure.
+func (s *session) checkSecret(user, secret string) error {
 	delay, err := s.caller.LogIn(user, secret)
 	if errors.Is(err, access.ErrUnauthenticated) {
 		s.Pause(delay)
-		err = errWrongPass
+		return errWrongPass
 	}
-	return "STORED", err
+	return err
+}
+
+const saslMechanism = "PLAIN"
+
+var (
+	saslListCommand = constantCommand(frontend.Nothing, reply{data: saslMechanism})
+	saslAuthCommand = &serverCommand{needs: frontend.Nothing, do: saslLogIn}
+)
+
+// saslLogIn is the authentication of the binary protocol. The key names the mechanism, and the
+// value is "identity NUL user NUL secret" (RFC 4616).
+func saslLogIn(s *session, q *request) (*reply, error) {
+	if len(q.words) == 0 || string(q.words[0]) != saslMechanism {
+		return nil, errMechanism
+	}
+	identity, rest, _ := strings.Cut(string(q.value[:min(len(q.value), maxPasswordBytes)]), "\x00")
+	user, secret, _ := strings.Cut(rest, "\x00")
+	if identity != "" && identity != user { // a user cannot act as another one
+		secret = ""
+	}
+	success := &reply{data: "Authenticated"}
+	// A client with credentials can use a memcached server that requires none.
+	if s.caller.IsAuthenticated() && !s.caller.Expects(user, secret) {
+		return success, nil
+	}
+	return success, s.checkSecret(user, secret)
 }
 
 // isLogin reports whether the first command of a client that already has access is a login. Such a
 // client has a token although it has a certificate, or although users are not enabled yet. Its
 // token must not be stored as a value.
 func (s *session) isLogin(q *request) bool {
-	if q.command != commands["set"] || len(q.value) > maxPasswordBytes {
+	if !q.isTextStorage() || !q.isPlainSet() || len(q.value) > maxPasswordBytes {
 		return false
 	}
 	user, token, _ := bytes.Cut(q.value, []byte(" "))
@@ -41,10 +76,13 @@ func (s *session) isLogin(q *request) bool {
 
 // need returns what the caller needs for the request.
 func (q *request) need() frontend.Need {
-	if q.name == "stats" && len(q.words) > 0 && string(q.words[0]) == "reset" {
+	switch {
+	case q.server == nil:
+		return q.rights()
+	case q.server.name == "stats" && len(q.words) > 0 && string(q.words[0]) == "reset":
 		return frontend.Admin
 	}
-	return q.needs
+	return q.server.needs
 }
 
 // authorize checks a request and all of its keys, so a command is denied as a whole.
@@ -59,8 +97,9 @@ func (s *session) authorize(q *request) error {
 
 // isWithin reports whether the request has keys, and scope allows all of them.
 func (q *request) isWithin(scope *access.Scope) bool {
+	rights := q.need().Rights()
 	for _, key := range q.keys {
-		if !scope.Allows(q.needs.Rights(), key) {
+		if !scope.Allows(rights, key) {
 			return false
 		}
 	}
@@ -71,7 +110,7 @@ func (q *request) isWithin(scope *access.Scope) bool {
 // does not clearly allow.
 func (s *session) CountAuthorized(reqs []request, scope access.Scope) (n int, refusal error) {
 	for i := range reqs {
-		if q := &reqs[i]; scope.AllowsAll() && q.needs != 0 || q.isWithin(&scope) {
+		if q := &reqs[i]; scope.AllowsAll() && q.server == nil || q.isWithin(&scope) {
 			continue
 		}
 		if err := s.authorize(&reqs[i]); err != nil {
@@ -86,8 +125,8 @@ func (s *session) audit(q *request, result error) {
 	if q.need() != frontend.Admin {
 		return
 	}
-	name := q.name
-	if q.needs != frontend.Admin { // the subcommand has selected the rule
+	name := q.server.name
+	if q.server.needs != frontend.Admin { // the subcommand has selected the rule
 		name += " " + string(q.words[0])
 	}
 	s.caller.Audit(name, result)

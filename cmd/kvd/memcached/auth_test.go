@@ -24,12 +24,13 @@ const (
 // command table fails the matrix.
 var samples = map[string][]string{
 	"nothing": {"quit"},
-	"user": {"version", "verbosity 1", "stats", "stats settings", "unknown", "mg a/k v", "ms a/k 1|v", "md a/k",
-		"ma a/k", "me a/k", "mn"},
-	"read":  {"get a/k", "get a/k a/new", "gets a/new a/k"},
-	"write": {"set a/k 0 0 1|v", "delete a/k"},
+	"user":    {"version", "verbosity 1", "stats", "stats settings", "unknown", "mn"},
+	"read":    {"get a/k", "get a/k a/new", "gets a/new a/k", "mg a/k v", "mg YS9r b v", "me a/k"},
+	"write":   {"set a/k 0 0 1|v", "delete a/k", "ms a/k 1 c s v|v", "md a/k v", "md a/k x"},
 	"both": {"add a/new 0 0 1|v", "replace a/k 0 0 1|v", "append a/k 0 0 1|v", "prepend a/k 0 0 1|v",
-		"cas a/k 0 0 1 1|v", "incr a/k 1", "decr a/k 1", "touch a/k 9", "gat 9 a/k a/new", "gats 9 a/k a/new"},
+		"cas a/k 0 0 1 1|v", "incr a/k 1", "decr a/k 1", "touch a/k 9", "gat 9 a/k a/new", "gats 9 a/k a/new",
+		"mg a/k T9", "ms a/k 1 C1|v", "ms a/new 1 ME|v", "ms a/k 1 MR|v", "ms a/k 1 MA|v", "ms a/k 1 MP|v",
+		"md a/k C1", "ma a/new N0"},
 	"admin": {"flush_all", "stats reset"},
 }
 
@@ -40,11 +41,9 @@ func TestEveryCommandHasARuleAndASample(t *testing.T) {
 			hasSample[strings.Fields(line)[0]] = true
 		}
 	}
-	for _, table := range []map[string]*command{commands, metaCommands} {
-		for name, c := range table {
-			if c.needs == 0 || !hasSample[name] {
-				t.Errorf("%s needs a rule in the command table, and an entry in samples", name)
-			}
+	for name, c := range lineCommands {
+		if c.server != nil && c.server.needs == 0 || !hasSample[name] {
+			t.Errorf("%s needs a rule in the command table, and an entry in samples", name)
 		}
 	}
 }
@@ -110,7 +109,7 @@ func checkSample(t *testing.T, d *Server, users *storetest.Users, line, need str
 		if got := do(caller, line); got != want {
 			t.Errorf("%s as %s: %s, want %s", line, caller.Name, got, want)
 		}
-		if c := commands[name]; c != nil && c.canBeQuiet {
+		if c := lineCommands[name]; c != nil && c.acceptsNoreply {
 			quiet := strings.TrimSuffix(first+" noreply|"+data, "|")
 			if got := do(caller, quiet); got != "EOF" {
 				t.Errorf("%s as %s: %s, want a closed connection", quiet, caller.Name, got)
@@ -211,10 +210,11 @@ func TestAuthorizationDoesNotAllocate(t *testing.T) {
 	if _, err := s.caller.LogIn("updater", storetest.Token("updater")); err != nil {
 		t.Fatal(err)
 	}
-	keys := arguments{keys: [][]byte{[]byte("a/k")}}
-	reqs := []request{{command: commands["get"], arguments: keys}, {command: commands["set"], arguments: keys}}
+	keys := [][]byte{[]byte("a/k")}
+	reqs := []request{{operation: operation{verb: verbGet}, keys: keys},
+		{operation: operation{verb: verbSet}, keys: keys}}
 	if n := testing.AllocsPerRun(10, func() {
-		if _, err := s.CountAuthorized(reqs, s.caller.Scope()); err != nil || !s.IsAuthenticated() {
+		if _, err := s.CountAuthorized(reqs, s.caller.Scope()); err != nil || !s.caller.IsAuthenticated() {
 			t.Fatal(err)
 		}
 	}); n > 0 {

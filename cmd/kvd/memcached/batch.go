@@ -1,82 +1,234 @@
 package memcached
 
 import (
+	"bytes"
 	"errors"
 	"slices"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/tcp"
+	"kvd/replication"
 )
+
+// maxResults is the maximum number of keys that one batch processes.
+const maxResults = 1024
 
 // batch is a sequence of pipelined key commands and their replies. It implements frontend.Batch.
 type batch struct {
-	call
 	server *Server
 	reqs   []request
-	start  int   // offset of the batch's replies in out
-	done   int   // number of completed commands
-	part   int   // number of completed keys of the next command
-	err    error // of the last command
-	// lost is the error of a noreply command that failed; see isLoss.
+	// results has an element for each key that has been processed, in the order of reqs.
+	results   []result
+	awaitsCAS bool   // some of the results are complete only after the commit
+	keyBuf    []byte // backing memory for storedKey
+	out       []byte
+	start     int // offset of the batch's replies in out
+	progress
+}
+
+// progress is what the replies of a batch cover.
+type progress struct {
+	done int // number of completed commands
+	part int // number of completed keys of the next command
+	// lost is an error that only closing the connection can report; see finish.
 	lost           error
 	hasStoreFailed bool // for any of the commands
+	lookups, hits  int  // for stats
+}
+
+func (b *batch) begin(reqs []request) { b.reqs, b.start = reqs, len(b.out) }
+
+// end drops all references to values, which must not be retained while the connection is idle.
+func (b *batch) end() {
+	if clear(b.results); cap(b.results) > frontend.MaxPipeline {
+		b.results = nil
+	}
+	if cap(b.keyBuf) > tcp.MaxReusedBytes {
+		b.keyBuf = nil
+	}
+	*b = batch{server: b.server, results: b.results[:0], keyBuf: b.keyBuf, out: b.out}
 }
 
 func (b *batch) Writes() bool {
-	return slices.ContainsFunc(b.reqs, func(q request) bool { return q.traits&writes != 0 })
+	for i := range b.reqs {
+		if b.reqs[i].writes() {
+			return true
+		}
+	}
+	return false
 }
 
 func (b *batch) HasStoreFailed() bool { return b.hasStoreFailed }
 
-// work executes commands in the transaction t until the batch is full, and processes at least one
-// key. It starts over on each call, because the transaction may be retried.
-func (b *batch) work(t frontend.Txn) {
-	b.Txn, b.out, b.keyBuf = t, b.out[:b.start], b.keyBuf[:0]
-	b.done, b.part, b.lost, b.lookups, b.hits = 0, 0, nil, 0, 0
-	hasWritten := false
-	for ; b.done < len(b.reqs); b.done++ {
-		b.request = &b.reqs[b.done]
-		if hasWritten && b.traits&versioned != 0 {
-			return // the writes of this transaction have no CAS values yet
-		}
-		hasWritten = hasWritten || b.traits&writes != 0
-		start, err := len(b.out), error(nil)
-		for i, key := range b.keys {
-			isFirst := b.done == 0 && i == 0
-			if !isFirst && max(t.Bytes(), len(b.out)-b.start) > frontend.MaxBatchBytes {
-				if b.part = i; b.isQuiet {
-					b.out = b.out[:start]
-				}
-				return
-			}
-			t.Fail(b.on(&b.call, key))
-			if err = t.Step(); err != nil {
-				break
-			}
-		}
-		b.finish(start, err)
+// storedKey returns key with the bucket prefix. The result is valid until the transaction ends.
+func (b *batch) storedKey(key []byte) []byte {
+	at := len(b.keyBuf)
+	b.keyBuf = append(append(b.keyBuf, b.server.prefix...), key...)
+	return b.keyBuf[at:len(b.keyBuf):len(b.keyBuf)]
+}
+
+// Transact executes a prefix of the batch and records its length in b.done and b.part.
+func (b *batch) Transact() error {
+	needs := frontend.TxnOptions{IsReadOnly: !b.Writes()}
+	err := b.server.o.Transact(b.server.Context, needs, b.attempt)
+	b.committed()
+	return err
+}
+
+// attempt is the function of a transaction, which may be retried. committed must follow it.
+func (b *batch) attempt(t frontend.Txn) error {
+	if b.work(t); !b.awaitsCAS {
+		b.format()
+		return nil
+	}
+	for i := range b.results {
+		b.results[i].value = bytes.Clone(b.results[i].value)
+	}
+	return nil
+}
+
+// committed formats the replies that had to wait for the end of the transaction.
+func (b *batch) committed() {
+	if b.awaitsCAS {
+		b.format()
 	}
 }
 
-// finish completes the reply of the current command, which begins at out[start].
-func (b *batch) finish(start int, err error) {
-	// A refusal of one key, such as a Redis hash, does not undo the touch of the others.
-	isFailed := isLoss(err) || err != nil && (b.traits&writes != 0 || len(b.keys) > 1)
-	if b.traits&continues != 0 && isFailed && !frontend.IsInDoubt(err) {
+// work executes operations until the batch is full. It processes at least one key, unless that
+// would block an event loop.
+func (b *batch) work(t frontend.Txn) {
+	keys := 0
+	for i := range b.reqs {
+		keys += len(b.reqs[i].keys)
+	}
+	clear(b.results)
+	// The store keeps pointers into results, so they are allocated in advance.
+	b.results = slices.Grow(b.results[:0], min(keys, maxResults))
+	b.keyBuf, b.awaitsCAS = b.keyBuf[:0], false
+	valueBytes, before := 0, t.Bytes()
+	for i := range b.reqs {
+		q := &b.reqs[i]
+		for j, key := range q.keys {
+			n := len(b.results)
+			if n == maxResults || max(t.Bytes()-before, valueBytes) > frontend.MaxBatchBytes {
+				return
+			}
+			r := &b.results[:n+1][n]
+			if q.apply(t, b.storedKey(key), r); r.err == replication.ErrWouldBlock {
+				return
+			}
+			b.results, b.awaitsCAS = b.results[:n+1], b.awaitsCAS || r.awaitsCAS
+			if valueBytes += len(r.value); j < len(q.keys)-1 && r.failure() != nil {
+				return // the other keys of the command get no results
+			}
+		}
+	}
+}
+
+// TransactEach is like Transact, but each key of each command is a separate transaction. Commands
+// on different hash tags run concurrently, and so do the keys of one command.
+func (b *batch) TransactEach(width int) (bytesRead int, err error) {
+	parts := b.independentParts(width)
+	d := b.server
+	errs, bytesRead := d.o.TransactEach(d.Context, frontend.Independent{
+		Len:     len(parts),
+		Command: func(i int) (frontend.Command, bool) { return parts[i].command(), true },
+		Alone:   func(i int) error { return d.o.Execute(d.Context, parts[i].command()) }})
+	b.results = slices.Delete(b.results, len(errs), len(b.results))
+	for i, err := range errs {
+		b.results[i].err = err
+	}
+	b.format()
+	return bytesRead, nil
+}
+
+// independentParts returns up to width keys of the first command if it has several, and otherwise
+// the first commands with one key that may run concurrently.
+func (b *batch) independentParts(width int) []part {
+	n, isMultiKey := min(len(b.reqs[0].keys), width), len(b.reqs[0].keys) > 1
+	if !isMultiKey {
+		for n < min(len(b.reqs), width) && len(b.reqs[n].keys) == 1 {
+			n++
+		}
+		n = frontend.CountIndependent(n, func(i int) [][]byte { return b.reqs[i].keys })
+	}
+	b.results = slices.Grow(b.results[:0], n)[:n]
+	parts := make([]part, n)
+	for i := range parts {
+		q, key := &b.reqs[0], i
+		if !isMultiKey {
+			q, key = &b.reqs[i], 0
+		}
+		parts[i] = part{&q.operation, slices.Concat(b.server.prefix, q.keys[key]), &b.results[i]}
+	}
+	return parts
+}
+
+// format replaces the replies of the batch with those of its results.
+func (b *batch) format() {
+	b.out, b.progress = b.out[:b.start], progress{}
+	for rest := b.results; len(rest) > 0; {
+		q := &b.reqs[b.done]
+		results := rest[:min(len(rest), len(q.keys))]
+		rest = rest[len(results):]
+		start := len(b.out)
+		var err error
+		hasSucceeded := false
+		for i := range results {
+			r := &results[i]
+			if failure := r.failure(); failure != nil {
+				if err == nil || frontend.IsInDoubt(failure) {
+					err = failure
+				}
+				continue
+			}
+			b.out, hasSucceeded = q.appendResult(b.out, q.keys[i], r), true
+			if q.verb == verbGet {
+				if b.lookups++; r.status == statusOK {
+					b.hits++
+				}
+			}
+		}
+		if err == nil && len(results) < len(q.keys) {
+			b.part = len(results)
+			return
+		}
+		if err != nil {
+			b.out = b.out[:start]
+		}
+		if !b.finish(q, err, hasSucceeded) {
+			return
+		}
+	}
+}
+
+// finish completes the reply of the next command, and reports whether other replies may follow.
+// hasSucceeded tells whether the batch has processed one of the command's keys without an error.
+func (b *batch) finish(q *request, err error, hasSucceeded bool) (canContinue bool) {
+	b.done++
+	if err == nil {
+		if q.verb == verbGet && q.protocol == textProtocol {
+			b.out = appendLine(b.out, "END")
+		}
+		return true
+	}
+	if q.writes() && (q.hasWritten || hasSucceeded) && !frontend.IsInDoubt(err) {
 		err = frontend.PartlyApplied(err)
 	}
 	b.hasStoreFailed = b.hasStoreFailed || isLoss(err)
-	if b.err = err; b.isQuiet || err != nil {
-		b.out = b.out[:start]
-	}
 	switch {
-	case b.isQuiet && isLoss(err):
+	case (q.isNoreply || q.returnsLoss) && isLoss(err):
 		b.lost = err
-	case b.isQuiet:
-	case err != nil:
-		_ = b.reply(formatError(err))
+	case q.isNoreply:
+	case q.isQuiet && q.verb == verbGet:
+		// Clients build a multi-key read from quiet gets, and some take any reply without a key for
+		// its end. They would match the remaining replies with their next commands.
+		b.out, b.lost = q.appendError(b.out, err), err
+		return false
 	default:
-		b.out = append(b.out, b.end...)
+		b.out = q.appendError(b.out, err)
 	}
+	return true
 }
 
 // isLoss reports whether err means that a valid command was not applied. A client that sent
@@ -88,109 +240,11 @@ func isLoss(err error) bool {
 
 // Fail replaces the replies of the batch with err, after its transaction has failed.
 func (b *batch) Fail(err error) {
-	b.out = b.out[:b.start]
-	if b.part > 0 || b.done == 0 {
-		b.done++
+	n := b.done
+	if b.part > 0 || n == 0 {
+		n++
 	}
-	b.part = 0
-	for i := range b.done {
-		b.request = &b.reqs[i]
-		b.finish(len(b.out), err)
+	b.out, b.progress = b.out[:b.start], progress{}
+	for b.done < n && b.finish(&b.reqs[b.done], err, false) {
 	}
-}
-
-// Transact executes a prefix of the batch and records its length in b.done and b.part.
-func (b *batch) Transact() error {
-	return b.server.o.Transact(b.server.Context, b.needs(), b.attempt)
-}
-
-func (b *batch) needs() frontend.TxnOptions {
-	return frontend.TxnOptions{IsReadOnly: !b.Writes(),
-		AllowsBlindWrite: len(b.reqs) == 1 && b.reqs[0].traits&loose != 0}
-}
-
-// attempt is the function of the transaction.
-func (b *batch) attempt(t frontend.Txn) error {
-	b.work(t)
-	return nil
-}
-
-// TransactEach is like Transact, but each key of each command is a separate transaction. Commands
-// on different hash tags run concurrently.
-func (b *batch) TransactEach(width int) (bytesRead int, err error) {
-	if len(b.reqs[0].keys) > 1 {
-		return b.split(width), nil
-	}
-	n := frontend.CountIndependent(min(len(b.reqs), width),
-		func(i int) [][]byte { return b.reqs[i].keys })
-	if i := slices.IndexFunc(b.reqs[:n], func(q request) bool { return len(q.keys) > 1 }); i > 0 {
-		n = i
-	}
-	parts, bytesRead := b.each(b.reqs[:n])
-	for _, p := range parts {
-		b.out = append(b.out, p.out...)
-		if b.done++; p.lost != nil {
-			b.lost = p.lost
-		}
-	}
-	return bytesRead, nil
-}
-
-// split executes a multi-key command for up to width of its keys concurrently.
-func (b *batch) split(width int) (bytesRead int) {
-	b.request = &b.reqs[0]
-	quiet := *b.command
-	quiet.end = ""
-	reqs := make([]request, min(len(b.keys), width))
-	for i := range reqs {
-		reqs[i] = *b.request
-		reqs[i].command, reqs[i].keys = &quiet, b.keys[i:i+1]
-	}
-	var err error
-	parts, bytesRead := b.each(reqs)
-	for _, p := range parts {
-		if b.out = append(b.out, p.out...); err == nil {
-			err = p.err
-		}
-	}
-	if b.part = len(parts); b.part == len(b.keys) || err != nil {
-		b.done, b.part = 1, 0
-		start := len(b.out)
-		if err != nil {
-			start = b.start
-		}
-		b.finish(start, err)
-	}
-	return bytesRead
-}
-
-// each concurrently executes a non-empty prefix of single-key commands, and returns one batch for
-// each of them.
-func (b *batch) each(reqs []request) (parts []batch, bytesRead int) {
-	parts = make([]batch, len(reqs))
-	fresh := func(i int) *batch {
-		p := &parts[i]
-		*p = batch{server: b.server, reqs: reqs[i : i+1], call: call{prefix: b.prefix}}
-		return p
-	}
-	errs, bytesRead := b.server.o.TransactEach(b.server.Context, frontend.Independent{
-		Len: len(reqs),
-		Command: func(i int) (frontend.Command, bool) {
-			p := fresh(i)
-			if len(reqs[i].keys) != 1 {
-				return frontend.Command{}, false
-			}
-			return frontend.Command{Options: p.needs(), Do: p.attempt,
-				Keys: [][]byte{slices.Concat(b.prefix, reqs[i].keys[0])}}, true
-		},
-		Alone: func(i int) error { return fresh(i).Transact() }})
-	parts = parts[:len(errs)]
-	for i, err := range errs {
-		if err != nil {
-			parts[i].Fail(err)
-		}
-		b.lookups, b.hits = b.lookups+parts[i].lookups, b.hits+parts[i].hits
-		b.hasStoreFailed = b.hasStoreFailed || parts[i].hasStoreFailed
-	}
-	return parts, bytesRead
 }

@@ -40,6 +40,16 @@ const (
 	errNoMemory      replyError = "SERVER_ERROR out of memory storing object"
 	errNoReplyMemory replyError = "SERVER_ERROR out of memory writing get response"
 	errTooMany       replyError = "ERROR Too many open connections"
+
+	errReservedKey   replyError = "CLIENT_ERROR the key is reserved for the pages of Redis hashes"
+	errInvalidFlag   replyError = "CLIENT_ERROR invalid flag"
+	errDuplicateFlag replyError = "CLIENT_ERROR duplicate flag"
+	errBadToken      replyError = "CLIENT_ERROR bad token in command line format"
+	errBadMode       replyError = "CLIENT_ERROR invalid mode for the M flag"
+	errLongOpaque    replyError = "CLIENT_ERROR opaque token too long"
+	errKeyEncoding   replyError = "CLIENT_ERROR error decoding key"
+	errBadPacket     replyError = "CLIENT_ERROR the lengths in the header do not fit the opcode"
+	errMechanism     replyError = "CLIENT_ERROR unsupported SASL mechanism: use PLAIN"
 )
 
 var (

@@ -61,7 +61,8 @@ func TestErrorAfterFailedReadIsTrue(t *testing.T) {
 		{"add k 0 0 1\r\ny", 0, 0, overloaded},
 		{"gat 2000 k", 0, 0, overloaded},
 		{"gats -1 k", 0, 0, overloaded},
-		{"gats 2000 k", 1, 1, "SERVER_ERROR outcome unknown"},
+		{"mg k T2000 v", 0, 0, overloaded},
+		{"ma k N0", 0, 0, overloaded},
 	} {
 		store.reads.Store(test.reads)
 		c.Send(test.command + "\r\n")

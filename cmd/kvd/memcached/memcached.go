@@ -1,14 +1,20 @@
-// Package memcached is the front end for the classic memcached text protocol.
+// Package memcached is the front end for memcached's text, meta and binary protocols. Each protocol
+// is parsed into a request, whose operation is executed by the same code, and formats the result.
 //
 //	memcached.go       the server, and state shared by all connections
-//	reader.go          parsing of commands
-//	arguments.go       parsing of their arguments
+//	reader.go          splits the input into commands
+//	request.go         a parsed command of any protocol
+//	text.go            arguments and replies of the text protocol
+//	meta.go            flags and replies of the meta commands
+//	binary.go          packets of the binary protocol
+//	errors.go          error replies
 //	session.go         one connection: gathers and dispatches commands
+//	eventloop.go       execution on the event loop of a standalone node
 //	auth.go            authentication, and the check of each command's permissions
-//	command.go         commands on keys
+//	operation.go       what commands do to a key
 //	batch.go           execution of a batch of commands, on a standalone node or in a cluster
+//	remote.go          the encoding of an operation for its partition leader
 //	largeset.go        set with a value that may exceed the size limit
-//	unsupported.go     rejection of the binary protocol and the meta commands
 //	servercommands.go  all other commands
 //
 // The front end serves the keys of one bucket. Its values are strings to Redis clients. The flags
@@ -29,28 +35,36 @@ import (
 // Options configure the front end.
 type Options = frontend.Options
 
-// Server is a server for the memcached text protocol. Listen, Start, Shutdown and Close must be
+// Server is a server for the memcached protocols. Listen, Start, Shutdown and Close must be
 // called in this order.
 type Server struct {
 	*tcp.Server
 	o       Options
 	prefix  []byte
 	started time.Time
-	foreign foreignLog
-	stats   struct{ commands, gets, hits atomic.Uint64 }
+	// foreignLogged is when logForeign last logged, in minutes since 1970.
+	foreignLogged atomic.Int64
+	stats         struct{ commands, gets, hits atomic.Uint64 }
 }
 
 // New returns a server that is not listening yet.
 func New(o Options) *Server {
 	d := &Server{o: o, prefix: o.Prefix(), started: time.Now()}
-	d.Server = tcp.New(tcp.Options{Protocol: "memcached", TLS: o.TLS, Logger: o.Logger,
-		TooMany: string(errTooMany) + "\r\n", Open: func(c *tcp.Conn) tcp.Session {
-			s := &session{server: d, in: newReader(c), caller: d.o.NewCaller("memcached", c)}
-			s.Pipeline = frontend.NewPipeline(c, &d.o, s, &s.caller, &s.batch.out, errNoReplyMemory)
-			s.in.Reserve = c.ReserveInput
-			return s
-		}})
+	options := tcp.Options{Protocol: "memcached", TLS: o.TLS, Logger: o.Logger,
+		TooMany: string(errTooMany) + newline, Open: d.open}
+	if o.HasNativeTxns() {
+		options.ExecuteGroup = d.executeShared
+	}
+	d.Server = tcp.New(options)
 	return d
+}
+
+func (d *Server) open(c *tcp.Conn) tcp.Session {
+	s := &session{server: d, in: newReader(c), caller: d.o.NewCaller("memcached", c),
+		batch: batch{server: d}}
+	s.Pipeline = frontend.NewPipeline(c, &d.o, s, &s.caller, &s.batch.out, errNoReplyMemory)
+	s.in.Reserve = c.ReserveInput
+	return s
 }
 
 // Addr returns the listening address.

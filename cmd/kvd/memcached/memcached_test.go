@@ -88,6 +88,14 @@ func (c *terminal) answer() string {
 		}
 		all = append(all, strings.TrimSuffix(line, "\r\n"))
 		words := strings.Fields(line)
+		if len(words) > 1 && words[0] == "VA" {
+			n, _ := strconv.Atoi(words[1])
+			b := make([]byte, n+2)
+			if _, err := io.ReadFull(c.In, b); err != nil {
+				return err.Error()
+			}
+			return all[0] + " | " + string(b[:n])
+		}
 		if len(words) == 0 || words[0] != "VALUE" && words[0] != "STAT" {
 			return strings.Join(all, " | ")
 		}
@@ -162,12 +170,11 @@ func testCommands(t *testing.T, d *Server) {
 		verbosity noreply
 		delete noreply => NOT_FOUND
 		quit now => ERROR
-		version => VERSION 1.5.22
+		version => VERSION 1.6.18
 		nonsense => ERROR
 		GET q => ERROR
 		get => ERROR
 		incr q => ERROR
-		mg q v => ERROR
 		flush_all => CLIENT_ERROR flush_all not allowed
 		stats items => END
 		stats nothing => ERROR`)
@@ -476,7 +483,7 @@ func TestStalledClientDoesNotBlockOthers(t *testing.T) {
 	slow.Send(strings.Repeat("get large\r\n", 100)) // 400 MB of replies that are never read
 	story(t, c, `
 		get k => END
-		version => VERSION 1.5.22
+		version => VERSION 1.6.18
 		get`+strings.Repeat(" k", maxWords)+` => CLIENT_ERROR too many keys in one command: request fewer keys`)
 }
 

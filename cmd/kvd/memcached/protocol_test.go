@@ -4,9 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"io"
 	"log/slog"
-	"net"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -26,8 +24,8 @@ func TestDataBlockIsNeverExecuted(t *testing.T) {
 	story(t, dial(t, d), `set account 0 0 1|1 => STORED`)
 	const data = "ab\r\ndelete account\r\ncd" // 22 bytes
 	for line, staysOpen := range map[string]bool{
-		"ms k 22 T0": true, "ms k 22": true, "set k x 0 22": true, "cas k 0 0 22 x": true,
-		"ms k S22 T0": false, "ms k": false, "ms k -22": false, "ms k 1": false, "ms my key 22": false,
+		"ms k 22 Tx": true, "ms k 22 I": true, "set k x 0 22": true, "cas k 0 0 22 x": true,
+		"ms k S22 T0": false, "ms k": false, "ms k -22": false, "ms k 1 I": false, "ms my key 22": false,
 		"SET k 0 0 22": false, "Set k": false, "MS k": false, "set\tk\t0\t0\t22": false, "lset k 7 0 0 22": false,
 		"set k x 0 1": false, "set k 0 0 22 noreply x": false, "cas k 0 0 22": false, "set k 0 0 4294967318": false,
 		"getset" + strings.Repeat(" 22", maxWords): false,
@@ -51,46 +49,17 @@ func TestDataBlockIsNeverExecuted(t *testing.T) {
 	}
 }
 
-func TestUnsupportedProtocolIsRefusedAndLogged(t *testing.T) {
+func TestOtherProtocolIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var log bytes.Buffer
 		d := New(Options{Logger: slog.New(slog.NewTextHandler(&log, nil))})
-		connect := func() *terminal {
-			here, there := net.Pipe()
-			d.Admit(there)
-			return &terminal{storetest.Talk(t, here)}
-		}
-		zeros := strings.Repeat("\x00", 8)
-		get := "\x80\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x01abcd" + zeros + "k"
-		noop := "\x80\x0a\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00efgh" + zeros
-		want := "\x81\x00\x00\x00\x00\x00\x00\x83\x00\x00\x00\x2dabcd" + zeros + binaryRefusal +
-			"\x81\x0a\x00\x00\x00\x00\x00\x83\x00\x00\x00\x2defgh" + zeros + binaryRefusal
 		for range 2 {
-			c := connect()
-			c.Send(get[:5])
-			c.Send(get[5:] + noop)
-			if got, err := io.ReadAll(c.In); string(got) != want || err != nil {
-				t.Errorf("%q, %v, want %q", got, err, want)
-			}
+			story(t, connect(t, d), `GET / HTTP/1.1 => EOF`)
 		}
-		story(t, connect(), `ms k 1 T30|x => ERROR`)
-		story(t, connect(), `
-			mg k v T30 => ERROR
-			mn => ERROR`)
 		d.Server.Close()
-		if strings.Count(log.String(), "binary protocol") != 1 || strings.Count(log.String(), "meta commands") != 1 {
-			t.Errorf("want one line for each protocol:\n%s", &log)
-		}
-	})
-}
-
-func FuzzRefuseBinary(f *testing.F) {
-	f.Add([]byte("\x80\x01\x00\x01\x08\x00\x00\x00\xff\xff\xff\xffabcd\x00\x00\x00\x00\x00\x00\x00\x00"))
-	f.Fuzz(func(t *testing.T, in []byte) {
-		out, each := refuseBinary(nil, in), binaryHeaderBytes+len(binaryRefusal)
-		if len(out)%each != 0 || len(out)/each > len(in)/binaryHeaderBytes {
-			t.Errorf("%d bytes of responses to %d bytes", len(out), len(in))
+		if strings.Count(log.String(), "unsupported protocol") != 1 {
+			t.Errorf("want one line:\n%s", &log)
 		}
 	})
 }

@@ -2,6 +2,7 @@ package memcached
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"io"
 
@@ -9,21 +10,15 @@ import (
 	"kvd/lsm/kv"
 )
 
-// request is a parsed command. Its slices are valid until reader.forget.
-type request struct {
-	*command
-	arguments
-	value   []byte
-	isQuiet bool // noreply
-}
-
 // reader parses commands from the input buffer without copying them.
 type reader struct {
 	tcp.Buffer
 	isAuthenticated bool // if false, tighter size limits apply
+	hasProtocol     bool // the first byte has arrived
+	isBinary        bool // as in memcached, that byte selects the protocol of the connection
 	need            int  // total size of the incomplete command, if known
 	words           [][]byte
-	// skip is the number of remaining bytes of a discarded data block, including CRLF. It can
+	// skip is the number of remaining bytes of a discarded value, including any CRLF. It can
 	// exceed a 32-bit int.
 	skip int64
 }
@@ -41,8 +36,6 @@ var (
 	errMore = errors.New("incomplete command")
 	// errOther means that the client speaks another protocol.
 	errOther = errors.New("the client does not use the memcached protocol")
-	// errBinary says that the buffer begins with the header of a request of the binary protocol.
-	errBinary = errors.New("the client uses the memcached binary protocol")
 )
 
 func newReader(r io.Reader) *reader { return &reader{Buffer: tcp.NewBuffer(r)} }
@@ -66,60 +59,114 @@ func (r *reader) forget() {
 // isFull reports whether the parsed commands should be executed before more are parsed.
 func (r *reader) isFull() bool { return len(r.words) > maxWords }
 
-// next returns the next command, or errMore if it is incomplete. A replyError rejects only this
-// command. Any other error closes the connection.
-func (r *reader) next() (q request, err error) {
+// next parses the next command into q, which must be zero. It returns errMore if the command is
+// incomplete. A replyError rejects only this command. Any other error closes the connection.
+func (r *reader) next(q *request) error {
 	if err := r.discard(); err != nil {
-		return q, err
+		return err
 	}
 	held := r.Buf[r.From:]
 	if len(held) < max(r.need, 1) {
-		return q, errMore
+		return errMore
+	}
+	if !r.hasProtocol {
+		r.hasProtocol, r.isBinary = true, held[0] == requestMagic
 	}
 	switch {
-	case held[0] == binaryRequest && len(held) < binaryHeaderBytes:
-		return q, errMore
-	case held[0] == binaryRequest:
-		return q, errBinary
-	case isOther(held[0]):
-		return q, errOther
+	case r.isBinary && held[0] == requestMagic:
+		return r.nextPacket(q, held)
+	case r.isBinary, isOther(held[0]):
+		return errOther
 	}
+	return r.nextLine(q, held)
+}
+
+// unfinished returns a request whose reply tells the client why its input cannot be read. A binary
+// response needs the header of the request.
+func (r *reader) unfinished() (q request, ok bool) {
+	if held := r.Buf[r.From:]; r.isBinary {
+		if r.skip > 0 || len(held) < headerBytes {
+			return q, false
+		}
+		q.readHeader(held)
+	}
+	return q, true
+}
+
+// nextPacket parses a command of the binary protocol.
+func (r *reader) nextPacket(q *request, held []byte) error {
+	if len(held) < headerBytes {
+		return errMore
+	}
+	sizes := q.readHeader(held)
+	if sizes.value < 0 {
+		return fatalError{errBadPacket}
+	}
+	keyAt := headerBytes + sizes.extras
+	valueAt := keyAt + sizes.key
+	if err := q.readCommand(sizes); err != nil {
+		r.skip = int64(valueAt-headerBytes) + sizes.value
+		r.take(headerBytes)
+		return err
+	}
+	isTooLarge := q.size > r.valueLimit()
+	if r.need = valueAt; !isTooLarge {
+		r.need += q.size
+	}
+	if len(held) < r.need {
+		return errMore
+	}
+	first := len(r.words)
+	if sizes.key > 0 {
+		r.words = append(r.words, held[keyAt:valueAt])
+	}
+	err := q.readArguments(held[headerBytes:keyAt], r.words[first:len(r.words):len(r.words)])
+	q.value = held[valueAt:r.need]
+	if r.take(r.need); isTooLarge {
+		r.skip = sizes.value
+		return cmp.Or(err, error(errTooLarge))
+	}
+	return err
+}
+
+// nextLine parses a command of the text or the meta protocol.
+func (r *reader) nextLine(q *request, held []byte) error {
 	end := bytes.IndexByte(r.Buf[r.At:], '\n')
 	isWhole := end >= 0
 	if end += r.At - r.From; !isWhole {
 		end, r.At = len(held), len(r.Buf)
 	}
 	if end > r.lineLimit(held) {
-		return q, errLongLine
+		return errLongLine
 	}
 	if !isWhole {
-		return q, errMore
+		return errMore
 	}
 	line := bytes.TrimSuffix(held[:end], []byte("\r"))
 	if tcp.IsHTTP(line) {
-		return q, errOther
+		return errOther
 	}
-	size, err := r.parse(line, &q)
+	size, err := r.parse(line, q)
 	if size < 0 {
 		r.take(end + 1)
-		return q, err
+		return err
 	}
-	if err != nil || q.isDiscarded {
+	if err != nil {
 		r.skip = int64(size) + int64(len(newline))
 		r.take(end + 1)
-		return q, err
+		return err
 	}
 	whole := end + 1 + size + len(newline)
 	if r.need = whole; len(held) < whole {
-		return q, errMore
+		return errMore
 	}
 	value, isEnded := bytes.CutSuffix(held[end+1:whole], []byte(newline))
 	if !isEnded {
-		return q, errBadChunk
+		return errBadChunk
 	}
 	q.value = value
 	r.take(whole)
-	return q, nil
+	return nil
 }
 
 // discard consumes a value that is not needed. If it does not end where its command line said, the
@@ -128,15 +175,19 @@ func (r *reader) discard() error {
 	if r.skip == 0 {
 		return nil
 	}
-	n := min(int(r.skip-int64(len(newline))), len(r.Buf)-r.From)
-	r.take(n)
-	if r.skip -= int64(n); int64(len(r.Buf)-r.From) < r.skip {
+	end := newline
+	if r.isBinary {
+		end = ""
+	}
+	n := min(r.skip-int64(len(end)), int64(len(r.Buf)-r.From))
+	r.take(int(n))
+	if r.skip -= n; int64(len(r.Buf)-r.From) < r.skip {
 		return errMore
 	}
-	if !bytes.HasPrefix(r.Buf[r.From:], []byte(newline)) {
+	if !bytes.HasPrefix(r.Buf[r.From:], []byte(end)) {
 		return errBadChunk
 	}
-	r.take(len(newline))
+	r.take(len(end))
 	r.skip = 0
 	return nil
 }
@@ -172,7 +223,7 @@ func (r *reader) parse(line []byte, q *request) (size int, err error) {
 	if len(words) == 0 {
 		return -1, errUnknown
 	}
-	c := commandNamed(words[0])
+	c := lineCommands[string(words[0])]
 	switch {
 	case c == nil && mayHaveValue(words[0], line):
 		return -1, fatalError{errUnknown}
@@ -181,42 +232,19 @@ func (r *reader) parse(line []byte, q *request) (size int, err error) {
 	case len(words) > maxWords:
 		return -1, errManyKeys
 	}
-	words = words[1:]
-	last := len(words) - 1
-	isKey := c.on != nil && last == 0
-	if c.canBeQuiet && last >= 0 && !isKey && string(words[last]) == "noreply" {
-		words, q.isQuiet = words[:last], true
-	}
-	q.command, q.size = c, -1
-	err = c.read(&q.arguments, words)
-	most := kv.MaxValueBytes
-	if !r.isAuthenticated {
-		most = maxPasswordBytes
-	}
-	switch {
+	q.size = -1
+	switch err = c.parse(q, words[1:]); {
 	case c.hasValue && q.size < 0: // the data block cannot be told apart from commands
 		err = fatalError{err}
-	case err == nil && q.size > most:
+	case err == nil && q.size > r.valueLimit():
 		err = errTooLarge
 	}
 	return q.size, err
 }
 
-func commandNamed(name []byte) *command {
-	if c := commands[string(name)]; c != nil {
-		return c
+func (r *reader) valueLimit() int {
+	if r.isAuthenticated {
+		return kv.MaxValueBytes
 	}
-	return metaCommands[string(name)]
-}
-
-// mayHaveValue reports whether a data block may follow the line of an unknown command. A command
-// announces the size of its block, so a line without a digit has none, unless it is a storage
-// command in the wrong case. The administrative commands of memcached have none either.
-func mayHaveValue(name, line []byte) bool {
-	switch string(name) {
-	case "cache_memlimit", "lru", "lru_crawler", "slabs":
-		return false
-	}
-	c := commandNamed(bytes.ToLower(name))
-	return c != nil && c.hasValue || bytes.ContainsAny(line, "0123456789")
+	return maxPasswordBytes
 }

@@ -17,7 +17,8 @@ func readAll(r io.Reader) (all []string, err error) {
 	in := newReader(r)
 	in.isAuthenticated = true
 	for {
-		q, err := in.next()
+		var q request
+		err := in.next(&q)
 		if err == errMore {
 			if err = in.fill(); err == nil {
 				continue
@@ -30,8 +31,12 @@ func readAll(r io.Reader) (all []string, err error) {
 		if err != nil {
 			return all, err
 		}
-		all = append(all, fmt.Sprintf("%q %q %q %v %v %v %v", q.keys, q.words, q.value, q.flags, q.exptime,
-			q.number, q.isQuiet))
+		all = append(all, fmt.Sprintf("%+v", q))
+		for s := range statusNotText { // whatever can be parsed can be replied to
+			for _, key := range q.keys {
+				q.appendResult(nil, key, &result{status: s})
+			}
+		}
 	}
 }
 
@@ -44,17 +49,18 @@ func FuzzReader(f *testing.F) {
 		"ms k 3 T0\r\nabc\r\nmg k v\r\nms k 1\r\nabc\r\n", "SET k 0 0 1\r\na\r\n"} {
 		f.Add([]byte(s), uint64(1))
 	}
-	f.Fuzz(func(t *testing.T, in []byte, seed uint64) {
-		want, why := readAll(bytes.NewReader(in))
-		got, err := readAll(&shreds{in, rand.New(rand.NewPCG(seed, 0))})
-		if fmt.Sprint(got) != fmt.Sprint(want) || why.Error() != err.Error() {
-			t.Errorf("%q, %v in parts, %q, %v as a whole", got, err, want, why)
-		}
-		if _, hasReply := errors.AsType[fatalError](err); !hasReply && err != errOther && err != errBinary &&
-			err != io.EOF {
-			t.Errorf("ended by %v", err)
-		}
-	})
+	f.Fuzz(checkSplitting)
+}
+
+func checkSplitting(t *testing.T, in []byte, seed uint64) {
+	want, why := readAll(bytes.NewReader(in))
+	got, err := readAll(&shreds{in, rand.New(rand.NewPCG(seed, 0))})
+	if fmt.Sprint(got) != fmt.Sprint(want) || why.Error() != err.Error() {
+		t.Errorf("%q, %v in parts, %q, %v as a whole", got, err, want, why)
+	}
+	if _, hasReply := errors.AsType[fatalError](err); !hasReply && err != errOther && err != io.EOF {
+		t.Errorf("ended by %v", err)
+	}
 }
 
 // shreds is a reader that returns a few bytes at a time.
@@ -78,7 +84,7 @@ func TestAnnouncedLengthAllocatesNothing(t *testing.T) {
 	r := newReader(strings.NewReader("set k 0 0 8000000\r\n" + strings.Repeat("v", 1000)))
 	r.isAuthenticated = true
 	for err := error(nil); err == nil; err = r.fill() {
-		if _, err := r.next(); err != errMore {
+		if err := r.next(new(request)); err != errMore {
 			t.Fatal(err)
 		}
 	}

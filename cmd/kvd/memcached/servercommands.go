@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"strconv"
-	"strings"
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
@@ -15,23 +14,29 @@ import (
 	"kvd/replication/client"
 )
 
-// serverVersion is the memcached version that the server reports: the last one without the meta
-// commands.
-const serverVersion = "1.5.22"
+// serverVersion is the memcached version that the server reports, and that it is compared with.
+const serverVersion = "1.6.18"
 
-func versionCommand(*session, *request) (string, error) {
-	return "VERSION " + serverVersion, nil
+var (
+	versionCommand   = constantCommand(frontend.User, reply{word: "VERSION", data: serverVersion})
+	verbosityCommand = constantCommand(frontend.User, reply{word: "OK"}) // it has no effect
+	noopCommand      = constantCommand(frontend.User, reply{word: "MN"})
+	quitCommand      = &serverCommand{needs: frontend.Nothing, do: quit}
+	statsCommand     = &serverCommand{name: "stats", needs: frontend.User, do: serverStats}
+	flushCommand     = &serverCommand{name: "flush_all", needs: frontend.Admin, do: flushAll}
+)
+
+func constantCommand(needs frontend.Need, r reply) *serverCommand {
+	return &serverCommand{needs: needs,
+		do: func(*session, *request) (*reply, error) { return &r, nil }}
 }
 
-func quit(s *session, _ *request) (string, error) {
+func quit(s *session, _ *request) (*reply, error) {
 	s.IsClosing = true
-	return "", nil
+	return &reply{}, nil
 }
 
-// verbosity is accepted for compatibility and has no effect.
-func verbosity(*session, *request) (string, error) { return "OK", nil }
-
-func statsCommand(s *session, q *request) (string, error) {
+func serverStats(s *session, q *request) (*reply, error) {
 	d := s.server
 	number := func(n uint64) string { return strconv.FormatUint(n, 10) }
 	connections := strconv.Itoa(tcp.Connections)
@@ -61,56 +66,24 @@ func statsCommand(s *session, q *request) (string, error) {
 			d.stats.commands.Store(0)
 			d.stats.gets.Store(0)
 			d.stats.hits.Store(0)
-			return "RESET", nil
+			return &reply{word: "RESET"}, nil
 		default:
-			return "", errUnknown
+			return nil, errUnknown
 		}
 	}
-	var reply strings.Builder
-	for _, stat := range stats {
-		reply.WriteString("STAT " + stat[0] + " " + stat[1] + "\r\n")
-	}
-	return reply.String() + "END", nil
-}
-
-// touchAndGet implements gat and gats. A touch assigns a new CAS value, which gats must return. A
-// value that the touch expires is still returned.
-func touchAndGet(s *session, q *request) (string, error) {
-	read := *commands["get"]
-	read.traits |= q.traits & versioned
-	if len(q.keys) > 1 {
-		read.traits |= continues
-	}
-	lookup := request{command: &read, arguments: q.arguments}
-	// Only gats takes two steps: it returns the version that the touch assigns, if the value stays.
-	// The local clock only chooses between the two forms. The store decides what has expired.
-	e := expiryOf(q.exptime)
-	if q.traits&versioned == 0 || e.TTL < 0 || e.At > 0 && e.At <= time.Now().UnixMilli() {
-		read.traits, read.needs, read.on = read.traits|writes|loose, q.needs, getAndTouch
-		return "", s.ExecuteBatches([]request{lookup})
-	}
-	write := command{traits: writes | loose | read.traits&continues, needs: q.needs, on: touchText}
-	touched := request{command: &write, arguments: q.arguments, isQuiet: true}
-	read.traits |= continues
-	if err := s.ExecuteBatches([]request{touched}); err != nil {
-		return "", err
-	}
-	return "", s.ExecuteBatches([]request{lookup})
+	return &reply{stats: stats, word: "END"}, nil
 }
 
 // flushAll implements flush_all. Keys that are written concurrently may survive.
-func flushAll(s *session, q *request) (string, error) {
+func flushAll(s *session, q *request) (*reply, error) {
 	if !s.server.o.Flush {
-		return "", errNoFlush
+		return nil, errNoFlush
 	}
-	if len(q.words) > 0 {
-		delay, err := strconv.ParseInt(string(q.words[0]), 10, 64)
-		if err != nil || len(q.words) > 1 {
-			return "", errExptime
-		}
-		if delay > 0 {
-			return "", errFlushDelay
-		}
+	if len(q.words) > 1 || len(q.words) == 1 && q.readExptime(q.words[0]) != nil {
+		return nil, errExptime
+	}
+	if q.exptime > 0 {
+		return nil, errFlushDelay
 	}
 	const scanTime, part = 10 * time.Minute, 1000
 	d := s.server
@@ -123,9 +96,9 @@ func flushAll(s *session, q *request) (string, error) {
 			return err
 		}
 		hasBegun = true
-		r := request{command: commands["delete"], isQuiet: true}
-		r.keys, keys = keys, nil
-		return s.ExecuteBatches([]request{r})
+		reqs := quietDelete(keys)
+		keys = nil
+		return s.ExecuteBatches(reqs)
 	}
 	err := d.o.Store.ScanValues(ctx, d.prefix, frontend.PrefixEnd(d.prefix), 0,
 		client.ReadOptions{},
@@ -142,5 +115,5 @@ func flushAll(s *session, q *request) (string, error) {
 		err = fmt.Errorf("%w: flush_all may have deleted only some keys, repeat it: %v",
 			client.ErrInDoubt, err)
 	}
-	return "OK", err
+	return &reply{word: "OK"}, err
 }

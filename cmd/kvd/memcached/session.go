@@ -2,6 +2,7 @@ package memcached
 
 import (
 	"errors"
+	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/tcp"
@@ -10,52 +11,66 @@ import (
 // session is the state of one connection. It implements frontend.Protocol.
 type session struct {
 	frontend.Pipeline[request]
-	server   *Server
-	in       *reader
-	caller   frontend.Caller
-	hasBegun bool // a command has been parsed
-	// batch is the current batch. Between batches it keeps only keyBuf, and the unsent replies in
-	// out.
+	server        *Server
+	in            *reader
+	caller        frontend.Caller
+	hasBegun      bool // a command has been parsed
+	dedicatedRuns int  // see maxDedicatedRuns
+	// batch is the current batch. Between batches it keeps only its buffers, and the unsent replies
+	// in out.
 	batch batch
 }
 
 func (s *session) End() { s.in.Release() }
 
-func (s *session) IsAuthenticated() bool { return s.caller.IsAuthenticated() }
-
-func (s *session) Gather() error {
-	clear(s.Requests) // drop references to the input buffer
+// forget drops the commands that have been executed, which refer to the input buffer.
+func (s *session) forget() {
+	clear(s.Requests)
 	s.Requests = s.Requests[:0]
 	s.in.forget()
-	s.in.isAuthenticated = s.IsAuthenticated()
-	for len(s.Requests) < frontend.MaxPipeline && !s.in.isFull() {
-		q, err := s.in.next()
-		_, isRefused := errors.AsType[replyError](err)
-		switch {
-		case err == errMore && len(s.Requests) > 0:
-			return nil
-		case err == errMore:
-			if err = s.Await(s.in.isPartial(), s.in.isAuthenticated); err == nil {
-				err = s.in.fill()
-			}
-			if err != nil {
-				return err
-			}
-			s.in.isAuthenticated = s.IsAuthenticated()
-			continue
-		case isLargeSet(&q, err):
-			q.command = &command{needs: frontend.Write, do: setLarge}
-		case isRefused:
-			q.command, q.keys = refused(err), nil
-		case err != nil:
+}
+
+func (s *session) Gather() error {
+	for s.forget(); ; {
+		err := s.take()
+		if err != errMore {
 			return err
 		}
-		if !s.hasBegun && s.isLogin(&q) {
+		if len(s.Requests) > 0 {
+			return nil
+		}
+		if err = s.Await(s.in.isPartial(), s.in.isAuthenticated); err == nil {
+			err = s.in.fill()
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
+// take appends the commands that have arrived to Requests. It returns errMore when it has taken all
+// complete commands.
+func (s *session) take() error {
+	s.in.isAuthenticated = s.caller.IsAuthenticated()
+	for len(s.Requests) < frontend.MaxPipeline && !s.in.isFull() {
+		s.Requests = append(s.Requests, request{})
+		q := &s.Requests[len(s.Requests)-1]
+		err := s.in.next(q)
+		_, isRefused := err.(replyError)
+		switch {
+		case isLargeSet(q, err):
+			q.server = largeSetCommand
+		case isRefused:
+			q.server, q.keys = refused(err), nil
+		case err != nil:
+			*q, s.Requests = request{}, s.Requests[:len(s.Requests)-1]
+			return err
+		}
+		if !s.hasBegun && s.isLogin(q) {
 			s.in.isAuthenticated = false
 		}
 		s.hasBegun = true
 		s.Arrived()
-		s.Requests = append(s.Requests, q)
 		if !s.in.isAuthenticated { // this command may authenticate, which changes the limits
 			return nil
 		}
@@ -64,80 +79,83 @@ func (s *session) Gather() error {
 }
 
 // refused returns a command that only replies with an error.
-func refused(err error) *command {
-	return &command{needs: frontend.User,
-		do: func(*session, *request) (string, error) { return "", err }}
+func refused(err error) *serverCommand {
+	return &serverCommand{needs: frontend.User,
+		do: func(*session, *request) (*reply, error) { return nil, err }}
 }
 
 func (s *session) ReportReadError(err error) {
 	cause, hasReply := errors.AsType[fatalError](err)
 	switch {
-	case err == errBinary:
-		s.batch.out = refuseBinary(s.batch.out, s.in.Buf[s.in.From:])
-		s.logForeign(binaryProtocol)
 	case err == errOther:
-		s.logForeign(otherProtocol)
+		s.logForeign()
 	case s.IsTimeout(err):
 		cause, hasReply = errTimeout, true
 	case err == tcp.ErrNoMemory:
 		cause, hasReply = fatalError{errNoMemory}, true
 	}
-	if hasReply {
-		s.reply(cause.Error())
+	if q, ok := s.in.unfinished(); hasReply && ok {
+		s.batch.out = q.appendError(s.batch.out, cause.error)
 	}
 }
 
-func (s *session) reply(line string) { _ = s.batch.reply(line) }
-
-func (s *session) IsBatched(q *request) bool { return q.on != nil && s.in.isAuthenticated }
+func (s *session) IsBatched(q *request) bool { return q.server == nil && s.in.isAuthenticated }
 
 func (s *session) ExecuteOne(q *request) {
-	var reply string
+	var r *reply
 	var err error
-	if !s.in.isAuthenticated && q.needs != frontend.Nothing {
-		reply, err = logIn(s, q)
+	if !s.in.isAuthenticated && q.need() != frontend.Nothing {
+		r, err = logIn(s, q)
 	} else if err = s.authorize(q); err == nil {
-		reply, err = q.do(s, q)
+		r, err = q.server.do(s, q)
 	}
 	s.caller.CountDenied(err)
 	s.audit(q, err)
 	switch {
-	case q.isQuiet: // with noreply, a failure can only be reported by disconnecting
-		s.IsClosing = s.IsClosing || isLoss(err) || err != nil && q.command == commands["flush_all"]
+	case q.isNoreply: // a failure can only be reported by disconnecting
+		s.IsClosing = s.IsClosing || isLoss(err) || err != nil && q.server == flushCommand
 	case err != nil:
-		s.reply(formatError(err))
-	case reply != "":
-		s.reply(reply)
+		s.batch.out = q.appendError(s.batch.out, err)
+	default:
+		s.batch.out = q.appendReply(s.batch.out, r)
 	}
 }
 
 // ExecuteBatch removes the keys that it has processed from a command that is not complete. It
-// returns the error of a failed noreply command.
-func (s *session) ExecuteBatch(reqs []request) (done int, err error) { return s.execute(reqs, nil) }
+// returns an error that only closing the connection can report.
+func (s *session) ExecuteBatch(reqs []request) (done int, err error) {
+	s.batch.begin(reqs)
+	s.Run(&s.batch)
+	return s.endBatch()
+}
 
 func (s *session) Deny(reqs []request, refusal error) error {
-	_, err := s.execute(reqs, refusal)
+	s.batch.begin(reqs)
+	s.batch.Fail(refusal)
+	_, err := s.endBatch()
 	return err
 }
 
-// execute runs a batch, or fails its first command if there is a refusal.
-func (s *session) execute(reqs []request, refusal error) (done int, err error) {
+// endBatch returns the results of ExecuteBatch.
+func (s *session) endBatch() (done int, err error) {
 	b, d := &s.batch, s.server
-	b.server, b.prefix, b.reqs, b.start = d, d.prefix, reqs, len(b.out)
-	if refusal == nil {
-		s.Run(b)
-	} else {
-		b.Fail(refusal)
-	}
 	d.stats.gets.Add(uint64(b.lookups))
 	d.stats.hits.Add(uint64(b.hits))
 	d.stats.commands.Add(uint64(b.done))
 	if done, err = b.done, b.lost; b.part > 0 {
-		reqs[done].keys = reqs[done].keys[b.part:]
+		q := &b.reqs[done]
+		q.keys, q.hasWritten = q.keys[b.part:], q.writes()
 	}
-	if cap(b.keyBuf) > tcp.MaxReusedBytes {
-		b.keyBuf = nil
-	}
-	*b = batch{call: call{out: b.out, keyBuf: b.keyBuf}} // do not retain values while idle
+	b.end()
 	return done, err
+}
+
+// logForeign names the cause of a disconnection that a client library reports only as "server
+// down". Clients reconnect in a loop, so it logs at most once a minute.
+func (s *session) logForeign() {
+	if minute := time.Now().Unix() / 60; s.server.foreignLogged.Swap(minute) != minute {
+		s.server.o.Logger.Warn(
+			"a client sent HTTP, TLS or another unsupported protocol to the memcached port",
+			"client", s.RemoteAddr().String())
+	}
 }

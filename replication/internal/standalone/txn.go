@@ -69,7 +69,8 @@ type Held struct {
 type txnWrite struct {
 	key []byte
 	Held
-	oldExpires int64 // expiry time of the replaced value, for the index
+	oldExpires int64     // expiry time of the replaced value, for the index
+	reports    []*uint64 // see ReportVersion
 }
 
 var txnPool = sync.Pool{New: func() any { return new(Txn) }}
@@ -242,6 +243,20 @@ func (t *Txn) PutFor(key, value []byte, ttl int64) {
 // Delete deletes a key.
 func (t *Txn) Delete(key []byte) { t.write(txnWrite{key: key, oldExpires: t.expiryOf(key)}) }
 
+// ReportVersion makes the commit store in *dst the version of the value that the transaction has
+// last put for key. It does nothing if there is no such value.
+func (t *Txn) ReportVersion(key []byte, dst *uint64) {
+	if w := t.written(key); w != nil && w.Version > 0 {
+		w.reports = append(w.reports, dst)
+	}
+}
+
+func (w *txnWrite) report(at cas.At) {
+	for _, dst := range w.reports {
+		*dst = uint64(at)
+	}
+}
+
 func (t *Txn) write(w txnWrite) {
 	switch {
 	case t.err != nil:
@@ -391,6 +406,7 @@ func (t *Txn) fill(to *writeBatch) {
 		w := &t.writes[i]
 		if w.Version > 0 && w.Expires == 0 && w.oldExpires == 0 &&
 			to.putWithoutExpiry(w.key, w.Value) {
+			w.report(to.last)
 			continue
 		}
 		var old, next version.Object
@@ -401,6 +417,7 @@ func (t *Txn) fill(to *writeBatch) {
 			next.Siblings = []version.Sibling{{Value: w.Value, Expires: uint64(w.Expires)}}
 		}
 		to.write(w.key, &old, &next)
+		w.report(to.last)
 	}
 }
 

@@ -120,11 +120,13 @@ func (t *optimisticTxn) send(k *txnKey) (err error) {
 	}
 	if k.next.Version > 0 {
 		o := k.options()
+		var w client.Written
 		if o.Context = seen; isBlind {
-			_, err = t.store.Put(t.ctx, k.key, k.next.Value, o)
+			w, err = t.store.Put(t.ctx, k.key, k.next.Value, o)
 		} else {
-			_, err = t.store.PutIf(t.ctx, k.key, k.next.Value, when, o)
+			w, err = t.store.PutIf(t.ctx, k.key, k.next.Value, when, o)
 		}
+		k.reportVersion(w)
 		if !isPast(err) || k.keepsExpiry() {
 			return err
 		}

@@ -90,6 +90,7 @@ type pending struct {
 	isWritten bool
 	next      replication.Held // Version 0 means a delete
 	ttl       int64            // if not 0, it is sent in place of next.Expires
+	report    *uint64          // see ReportVersion
 }
 
 // undo is the buffered state of a key before a write.
@@ -309,5 +310,13 @@ func (t *optimisticTxn) write(k *txnKey, next replication.Held, ttl int64) {
 		t.order = append(t.order, k)
 	}
 	t.undo = append(t.undo, undo{k, k.pending})
-	k.pending = pending{true, next, ttl}
+	k.pending = pending{true, next, ttl, nil}
+}
+
+func (t *optimisticTxn) ReportVersion(key []byte, dst *uint64) { t.at(key).report = dst }
+
+func (p *pending) reportVersion(w client.Written) {
+	if p.report != nil && w.Version > 0 {
+		*p.report = w.Version
+	}
 }

@@ -165,7 +165,10 @@ func putTogether(ctx context.Context, s Store, all []txnWrite) []error {
 	for i, w := range all {
 		writes[i] = client.Write{Key: w.key.key, Value: w.key.next.Value, Options: w.key.options()}
 	}
-	s.PutEach(ctx, writes, func(i int, _ client.Written, err error) { errs[i] = err })
+	s.PutEach(ctx, writes, func(i int, w client.Written, err error) {
+		errs[i] = err
+		all[i].key.reportVersion(w)
+	})
 	var past []int // their expiry time has passed, which makes them deletes
 	for i, err := range errs {
 		if errs[i] = writeError(err); isPast(err) {

@@ -32,6 +32,9 @@ type Txn interface {
 	Put(key, value []byte, expires int64)
 	PutFor(key, value []byte, ttl int64) // the value expires after ttl ms
 	Delete(key []byte)
+	// ReportVersion makes the commit store in *dst the version of the write of key that is buffered
+	// now. *dst may remain unchanged if that write is a delete, or if a later step replaces it.
+	ReportVersion(key []byte, dst *uint64)
 	// Fail makes the current step fail, unless a read or a write has already done so.
 	Fail(err error)
 	// Step ends a step, which is one command. If the step failed, Step discards its writes and

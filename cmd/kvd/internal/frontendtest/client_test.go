@@ -94,6 +94,9 @@ func (c command) encode() string {
 func (c command) isQuiet() bool { return strings.HasSuffix(c.line, " noreply") }
 
 func (c command) encodeMemcached(words []string) string {
+	if isMeta(words[0]) {
+		return encodeMeta(words)
+	}
 	out := strings.Join(words, " ") + "\r\n"
 	if slices.Contains([]string{"set", "add", "replace", "append", "prepend", "cas"}, words[0]) {
 		value, lifetime, rest := words[2], "0", words[3:]

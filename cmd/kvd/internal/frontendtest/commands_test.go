@@ -44,6 +44,7 @@ var writeCommands = map[protocol][]string{
 	viaMemcached: {
 		"set a 7", "set a 7 2h:s", "add a 7", "replace a 7", "append a 7", "prepend a 7", "cas a 7 $version",
 		"incr a 3", "decr a 3", "touch a 2h:s", "gat 2h:s a", "gats 2h:s a b", "delete a", "flush_all",
+		"ms a 7", "md a", "ma a 3", "mg a 2h:s",
 	},
 	viaHTTP: {
 		"PUT a 7", "PUT a 7 2h:s", "PUT a 7 If-None-Match:*", "PUT a 7 If-Match:*", "PUT a 7 If-Match:$version",
@@ -85,7 +86,7 @@ func forms(c command) []request {
 		all = append(all, request{commands: []command{before, c, after}, isMulti: true},
 			request{commands: []command{c, after}, isMulti: true},
 			request{commands: []command{after, c}, isMulti: true, hasWatch: true})
-	case c.protocol == viaMemcached && !strings.HasPrefix(c.line, "gat"):
+	case c.protocol == viaMemcached && !strings.HasPrefix(c.line, "gat") && !isMeta(c.name()):
 		c.line += " noreply"
 		all = append(all, request{commands: []command{c}})
 	}

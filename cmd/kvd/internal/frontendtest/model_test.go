@@ -435,6 +435,8 @@ func (s *state) memcached(name string, args []string, seen string) string {
 	case "flush_all":
 		*s = state{}
 		return "OK"
+	case "ms", "md", "ma", "mg":
+		return s.meta(name, args)
 	case "get", "gets":
 		return s.at(args[0]).value()
 	case "gat", "gats":

@@ -1,0 +1,269 @@
+package memcached
+
+import (
+	"bytes"
+	"encoding/base64"
+	"strconv"
+)
+
+// A meta command is "NAME key flag ...". A flag is a letter that may be followed by a token. As in
+// memcached, a command ignores the flags that only other commands use. The reply repeats the flags
+// that return something, in the order of the request.
+
+const maxOpaqueBytes = 32
+
+// metaFlags are the flags whose meaning depends on the command.
+type metaFlags struct {
+	seen uint64 // see bitOf
+	mode byte   // the token of M
+}
+
+// bitOf returns the bit of a letter in metaFlags.seen, and 0 for most other characters.
+func bitOf(flag byte) uint64 { return 1 << (flag - 'A') }
+
+func (f metaFlags) has(flag byte) bool { return f.seen&bitOf(flag) != 0 }
+
+// option returns o if the flag is present.
+func (f metaFlags) option(flag byte, o options) options {
+	if f.has(flag) {
+		return o
+	}
+	return 0
+}
+
+// readMeta parses the key, which is words[0], and the flags.
+func (q *request) readMeta(words [][]byte) (f metaFlags, err error) {
+	if len(words) == 0 {
+		return f, errUnknown
+	}
+	q.protocol, q.words = metaProtocol, words
+	for _, word := range words[1:] {
+		if f.has(word[0]) {
+			return f, errDuplicateFlag
+		}
+		if err := q.readFlag(&f, word[0], word[1:]); err != nil {
+			return f, err
+		}
+		f.seen |= bitOf(word[0])
+	}
+	q.isQuiet = f.has('q')
+	if !f.has('b') || len(words[0]) > maxKeyBytes {
+		return f, q.setKeys(words[:1])
+	}
+	key, err := base64.StdEncoding.AppendDecode(nil, words[0])
+	if err != nil {
+		return f, errKeyEncoding
+	}
+	return f, q.setKeys([][]byte{key})
+}
+
+func (q *request) readFlag(f *metaFlags, flag byte, token []byte) (err error) {
+	switch flag {
+	case 'b', 'c', 'f', 'k', 'q', 's', 't', 'v', 'x':
+	case 'u', 'L', 'P': // kvd has no LRU list, and the other two are hints for proxies
+	case 'O':
+		if len(token) > maxOpaqueBytes {
+			return errLongOpaque
+		}
+	case 'M':
+		if len(token) != 1 {
+			return errBadMode
+		}
+		f.mode = token[0]
+	case 'T':
+		q.exptime, err = strconv.ParseInt(string(token), 10, 64)
+		q.options |= f.option('t', returnsOldTTL) // flags take effect in order
+	case 'N':
+		q.createExptime, err = strconv.ParseInt(string(token), 10, 64)
+	case 'C':
+		q.cas, err = strconv.ParseUint(string(token), 10, 64)
+	case 'D':
+		q.delta, err = strconv.ParseUint(string(token), 10, 64)
+	case 'J':
+		q.initial, err = strconv.ParseUint(string(token), 10, 64)
+	case 'F':
+		var flags uint64
+		flags, err = strconv.ParseUint(string(token), 10, 32)
+		q.flags = uint32(flags)
+	case 'h', 'l':
+		return unsupportedFlag(flag, "does not record when an item is read")
+	case 'I', 'R':
+		return unsupportedFlag(flag, noRecaching)
+	case 'E':
+		return unsupportedFlag(flag, "assigns all CAS values")
+	default:
+		return errInvalidFlag
+	}
+	if err != nil {
+		return errBadToken
+	}
+	return nil
+}
+
+const noRecaching = "does not mark items as stale or as being recached"
+
+func unsupportedFlag(flag byte, reason string) error {
+	return replyError("CLIENT_ERROR flag " + string(flag) + " is not supported: kvd " + reason)
+}
+
+func (q *request) readMetaGet(words [][]byte) error {
+	f, err := q.readMeta(words)
+	if err == nil && f.has('N') {
+		return unsupportedFlag('N', noRecaching)
+	}
+	q.options |= f.option('v', returnsValue) | f.option('c', returnsCAS) |
+		f.option('t', returnsTTL) | f.option('T', setsExpiry)
+	return err
+}
+
+// readMetaSet parses "key size flag ...". Like readStore, it sets size first.
+func (q *request) readMetaSet(words [][]byte) error {
+	if len(words) < 2 {
+		return errBadLine
+	}
+	if err := q.readSize(words[1]); err != nil {
+		return err
+	}
+	words[1] = words[0]
+	f, err := q.readMeta(words[1:])
+	if err != nil {
+		return err
+	}
+	q.options = f.option('c', returnsCAS)
+	switch f.mode {
+	case 0, 'S':
+		q.options |= f.option('C', comparesCAS)
+	case 'E':
+		q.verb = verbAdd
+	case 'R':
+		if q.options |= f.option('C', comparesCAS); !f.has('C') {
+			q.verb = verbReplace
+		}
+	case 'A':
+		q.verb, q.options = verbAppend, q.options|f.option('N', creates)|comparesUnlessZero(q.cas)
+	case 'P':
+		q.verb, q.options = verbPrepend, q.options|f.option('N', creates)|comparesUnlessZero(q.cas)
+	default:
+		return errBadMode
+	}
+	return nil
+}
+
+func comparesUnlessZero(cas uint64) options {
+	if cas == 0 {
+		return 0
+	}
+	return comparesCAS
+}
+
+func (q *request) readMetaDelete(words [][]byte) error {
+	f, err := q.readMeta(words)
+	if q.options = f.option('C', comparesCAS); f.has('x') {
+		q.verb = verbClear
+	}
+	return err
+}
+
+func (q *request) readMetaArithmetic(words [][]byte) error {
+	q.delta = 1
+	f, err := q.readMeta(words)
+	if err != nil {
+		return err
+	}
+	switch f.mode {
+	case 0, 'I', '+':
+	case 'D', '-':
+		q.verb = verbDecr
+	default:
+		return errBadMode
+	}
+	q.flags = 0
+	q.options |= f.option('v', returnsValue) | f.option('c', returnsCAS) |
+		f.option('t', returnsTTL) | f.option('T', setsExpiry) | f.option('N', creates) |
+		comparesUnlessZero(q.cas)
+	if f.has('T') && q.flagAt('T') > q.flagAt('N') { // the later flag applies to a new item
+		q.createExptime = q.exptime
+	}
+	return nil
+}
+
+func (q *request) readMetaDebug(words [][]byte) error {
+	_, err := q.readMeta(words)
+	q.isDebug, q.isQuiet = true, false
+	return err
+}
+
+// flagAt returns the position of a flag among the flags of the request, or -1.
+func (q *request) flagAt(flag byte) int {
+	for i, word := range q.words[1:] {
+		if word[0] == flag {
+			return i
+		}
+	}
+	return -1
+}
+
+func (q *request) appendMetaResult(out []byte, r *result) []byte {
+	if q.isDebug {
+		return q.appendMetaDebug(out, r)
+	}
+	// The flag C of mg omits a value that the client already has. In a bucket that is not
+	// linearizable, every value has the CAS value 1.
+	isCached := q.verb == verbGet && q.cas == r.cas && q.cas > 1 && q.cas < obsoleteCAS
+	hasValue := r.status == statusOK && q.has(returnsValue) && !isCached
+	switch {
+	case hasValue:
+		out = strconv.AppendInt(append(out, "VA "...), int64(r.size), 10)
+	case r.status == statusOK:
+		out = append(out, "HD"...)
+	case q.verb == verbGet:
+		out = append(out, "EN"...)
+	case q.isNotStored(r.status):
+		out = append(out, "NS"...)
+	case r.status == statusMissing:
+		out = append(out, "NF"...)
+	default:
+		out = append(out, "EX"...)
+	}
+	for _, word := range q.words[1:] {
+		out = q.appendFlag(out, word, r)
+	}
+	if hasValue {
+		return appendBlock(out, r.value)
+	}
+	return append(out, newline...)
+}
+
+// appendFlag appends what a flag of the request returns, if anything.
+func (q *request) appendFlag(out, word []byte, r *result) []byte {
+	isStorage := q.isStorage()
+	switch flag := word[0]; {
+	case flag == 'O':
+		return append(append(out, ' '), word...)
+	case flag == 'k':
+		if out = append(append(out, " k"...), q.words[0]...); !bytes.Equal(q.words[0], q.keys[0]) {
+			return append(out, " b"...)
+		}
+	case flag == 'c' && q.has(returnsCAS) && (r.status == statusOK || isStorage):
+		return strconv.AppendUint(append(out, " c"...), r.cas, 10)
+	case r.status != statusOK:
+	case flag == 't' && q.has(returnsTTL):
+		return strconv.AppendInt(append(out, " t"...), r.ttl, 10)
+	case flag == 's' && (q.verb == verbGet || isStorage):
+		return strconv.AppendInt(append(out, " s"...), int64(r.size), 10)
+	case flag == 'f' && q.verb == verbGet:
+		return strconv.AppendUint(append(out, " f"...), uint64(r.flags), 10)
+	}
+	return out
+}
+
+func (q *request) appendMetaDebug(out []byte, r *result) []byte {
+	if r.status != statusOK {
+		return appendLine(out, "EN")
+	}
+	out = append(append(out, "ME "...), q.words[0]...)
+	out = strconv.AppendInt(append(out, " exp="...), r.ttl, 10)
+	out = strconv.AppendUint(append(out, " cas="...), r.cas, 10)
+	out = strconv.AppendInt(append(out, " size="...), int64(r.size), 10)
+	return append(out, newline...)
+}
