@@ -2,93 +2,48 @@ package redis
 
 import (
 	"bytes"
-	"math/rand/v2"
-	"slices"
 	"strconv"
+
+	"kvd/cmd/kvd/internal/hashpages"
 )
 
-// Commands on hashes. A hash is stored as a single value, so each command is atomic.
+// Commands on hashes. Package hashpages stores them, and each command is atomic.
 var hashCommands = []command{
-	{name: "hset", arity: -4, keys: one, flags: writes, rule: canUpdate, on: hset},
-	{name: "hmset", arity: -4, keys: one, flags: writes, rule: canUpdate, on: hset},
-	{name: "hsetnx", arity: 4, keys: one, flags: writes, rule: canUpdate, on: hsetNX},
-	{name: "hget", arity: 3, keys: one, rule: canRead, on: hget},
-	{name: "hmget", arity: -3, keys: one, rule: canRead, on: hmget},
-	{name: "hgetall", arity: 2, keys: one, rule: canRead, on: hgetAll},
-	{name: "hkeys", arity: 2, keys: one, rule: canRead,
-		on: hlist(func(f field) []byte { return f.name })},
-	{name: "hvals", arity: 2, keys: one, rule: canRead,
-		on: hlist(func(f field) []byte { return f.value })},
-	{name: "hdel", arity: -3, keys: one, flags: writes, rule: canUpdate, on: hdel},
-	{name: "hexists", arity: 3, keys: one, rule: canRead, on: hexists},
-	{name: "hlen", arity: 2, keys: one, rule: canRead, on: hlen},
-	{name: "hstrlen", arity: 3, keys: one, rule: canRead, on: hstrlen},
-	{name: "hincrby", arity: 4, keys: one, flags: writes, rule: canUpdate, on: hincrBy},
-	{name: "hincrbyfloat", arity: 4, keys: one, flags: writes, rule: canUpdate, on: hincrByFloat},
-	{name: "hrandfield", arity: -2, keys: one, rule: canRead, on: hrandField},
-	{name: "hscan", arity: -3, keys: one, rule: canRead, on: hscan},
+	{name: "hset", arity: -4, keys: one, flags: writes, rule: canUpdate, on: onHash(hset)},
+	{name: "hmset", arity: -4, keys: one, flags: writes, rule: canUpdate, on: onHash(hset)},
+	{name: "hsetnx", arity: 4, keys: one, flags: writes, rule: canUpdate, on: onHash(hsetNX)},
+	{name: "hget", arity: 3, keys: one, rule: canRead, on: onHash(hget)},
+	{name: "hmget", arity: -3, keys: one, rule: canRead, on: onHash(hmget)},
+	{name: "hgetall", arity: 2, keys: one, rule: canRead, on: onHash(hgetAll)},
+	{name: "hkeys", arity: 2, keys: one, rule: canRead, on: onHash(hkeys)},
+	{name: "hvals", arity: 2, keys: one, rule: canRead, on: onHash(hvals)},
+	{name: "hdel", arity: -3, keys: one, flags: writes, rule: canUpdate, on: onHash(hdel)},
+	{name: "hexists", arity: 3, keys: one, rule: canRead, on: onHash(hexists)},
+	{name: "hlen", arity: 2, keys: one, rule: canRead, on: onHash(hlen)},
+	{name: "hstrlen", arity: 3, keys: one, rule: canRead, on: onHash(hstrlen)},
+	{name: "hincrby", arity: 4, keys: one, flags: writes, rule: canUpdate, on: onHash(hincrBy)},
+	{name: "hincrbyfloat", arity: 4, keys: one, flags: writes, rule: canUpdate,
+		on: onHash(hincrByFloat)},
+	{name: "hrandfield", arity: -2, keys: one, rule: canRead, on: onHash(hrandField)},
+	{name: "hscan", arity: -3, keys: one, rule: canRead, on: onHash(hscan)},
 }
 
-// hash is a decoded hash that a command may modify.
-type hash struct {
-	key     []byte
-	expires int64
-	fields  []field
-	index   map[string]int // field positions by name; built by findMany
+// onHash converts the errors of package hashpages that a command returns.
+func onHash(on func(c *call) error) func(c *call) error {
+	return func(c *call) error { return hashError(on(c)) }
 }
 
-func (c *call) hash() (h hash, err error) {
-	h.key = c.key(c.args[1])
-	held := c.Get(h.key)
-	h.expires = held.Expires
-	h.fields, err = hashOf(held)
-	return h, err
-}
-
-func (h *hash) find(name []byte) int {
-	return slices.IndexFunc(h.fields, func(f field) bool { return bytes.Equal(f.name, name) })
-}
-
-// findMany is like find, but builds an index for repeated lookups.
-func (h *hash) findMany(name []byte) int {
-	if h.index == nil {
-		h.index = make(map[string]int, len(h.fields))
-		for i, f := range h.fields {
-			h.index[string(f.name)] = i
-		}
+func hashError(err error) error {
+	switch err {
+	case hashpages.ErrType:
+		return errType
+	case hashpages.ErrCorrupt, hashpages.ErrTooLarge, hashpages.ErrNoPages:
+		return replyError("ERR " + err.Error())
 	}
-	if i, ok := h.index[string(name)]; ok {
-		return i
-	}
-	return -1
+	return err
 }
 
-// value returns the value of field i, or nil if i is negative.
-func (h *hash) value(i int) []byte {
-	if i < 0 {
-		return nil
-	}
-	return h.fields[i].value
-}
-
-func (h *hash) set(i int, name, value []byte) {
-	if i >= 0 {
-		h.fields[i].value = value
-		return
-	}
-	if h.fields = append(h.fields, field{name, value}); h.index != nil {
-		h.index[string(name)] = len(h.fields) - 1
-	}
-}
-
-// store writes the hash to its key. An empty hash deletes the key.
-func (h *hash) store(c *call) {
-	if len(h.fields) == 0 {
-		c.Delete(h.key)
-		return
-	}
-	c.Put(h.key, storedHash(h.fields), h.expires)
-}
+func (c *call) hash() (hashpages.Hash, error) { return hashpages.Open(c.Txn, c.key(c.args[1])) }
 
 func hset(c *call) error {
 	if len(c.args)%2 != 0 {
@@ -98,21 +53,19 @@ func hset(c *call) error {
 	if err != nil {
 		return err
 	}
-	had := len(h.fields)
-	find := h.find
-	if len(c.args) > 4 {
-		find = h.findMany
+	fields := make([]hashpages.Field, len(c.args)/2-1)
+	for i := range fields {
+		fields[i] = hashpages.Field{Name: c.args[2+2*i], Value: c.args[3+2*i]}
 	}
-	for i := 2; i < len(c.args); i += 2 {
-		h.set(find(c.args[i]), c.args[i], c.args[i+1])
-	}
-	h.store(c)
-	if is(c.args[0], "hmset") {
+	added, err := h.Set(fields...)
+	switch {
+	case err != nil:
+	case is(c.args[0], "hmset"):
 		c.Status("OK")
-		return nil
+	default:
+		c.Int(added)
 	}
-	c.Int(int64(len(h.fields) - had))
-	return nil
+	return err
 }
 
 func hsetNX(c *call) error {
@@ -120,19 +73,24 @@ func hsetNX(c *call) error {
 	if err != nil {
 		return err
 	}
-	isAbsent := h.find(c.args[2]) < 0
-	if isAbsent {
-		h.set(-1, c.args[2], c.args[3])
-		h.store(c)
+	_, exists, err := h.ValueLen(c.args[2])
+	if err == nil && !exists {
+		_, err = h.Set(hashpages.Field{Name: c.args[2], Value: c.args[3]})
 	}
-	c.count(isAbsent)
-	return nil
+	if err == nil {
+		c.count(!exists)
+	}
+	return err
 }
 
 func hget(c *call) error {
 	h, err := c.hash()
+	if err != nil {
+		return err
+	}
+	value, err := h.Value(c.args[2])
 	if err == nil {
-		c.bulkOrNull(h.value(h.find(c.args[2])))
+		c.bulkOrNull(value)
 	}
 	return err
 }
@@ -142,38 +100,71 @@ func hmget(c *call) error {
 	if err != nil {
 		return err
 	}
-	c.Array(len(c.args) - 2)
-	for _, name := range c.args[2:] {
-		c.bulkOrNull(h.value(h.findMany(name)))
-	}
-	return nil
-}
-
-func hgetAll(c *call) error {
-	h, err := c.hash()
+	values, err := h.Values(c.args[2:])
 	if err != nil {
 		return err
 	}
-	c.Map(len(h.fields))
-	for _, f := range h.fields {
-		c.Bulk(f.name)
-		c.Bulk(f.value)
+	c.Array(len(values))
+	for _, value := range values {
+		c.bulkOrNull(value)
 	}
 	return nil
 }
 
-func hlist(part func(f field) []byte) func(c *call) error {
-	return func(c *call) error {
-		h, err := c.hash()
-		if err != nil {
-			return err
-		}
-		c.Array(len(h.fields))
-		for _, f := range h.fields {
-			c.Bulk(part(f))
-		}
-		return nil
+func (c *call) allFields(withValues bool) ([]hashpages.Field, error) {
+	h, err := c.hash()
+	if err != nil {
+		return nil, err
 	}
+	return h.All(withValues)
+}
+
+// fields writes names, each followed by its value if withValues is set.
+func (c *call) fields(fields []hashpages.Field, withValues bool) {
+	for _, f := range fields {
+		if c.Bulk(f.Name); withValues {
+			c.Bulk(f.Value)
+		}
+	}
+}
+
+// fieldArray writes the same as fields, as an array.
+func (c *call) fieldArray(fields []hashpages.Field, withValues bool) {
+	if withValues {
+		c.Array(2 * len(fields))
+	} else {
+		c.Array(len(fields))
+	}
+	c.fields(fields, withValues)
+}
+
+func hgetAll(c *call) error {
+	fields, err := c.allFields(true)
+	if err == nil {
+		c.Map(len(fields))
+		c.fields(fields, true)
+	}
+	return err
+}
+
+func hkeys(c *call) error {
+	fields, err := c.allFields(false)
+	if err == nil {
+		c.fieldArray(fields, false)
+	}
+	return err
+}
+
+func hvals(c *call) error {
+	fields, err := c.allFields(true)
+	if err != nil {
+		return err
+	}
+	c.Array(len(fields))
+	for _, f := range fields {
+		c.Bulk(f.Value)
+	}
+	return nil
 }
 
 func hdel(c *call) error {
@@ -181,23 +172,21 @@ func hdel(c *call) error {
 	if err != nil {
 		return err
 	}
-	gone := make(map[string]bool, len(c.args)-2)
-	for _, name := range c.args[2:] {
-		gone[string(name)] = true
+	removed, err := h.Delete(c.args[2:])
+	if err == nil {
+		c.Int(removed)
 	}
-	had := len(h.fields)
-	h.fields = slices.DeleteFunc(h.fields, func(f field) bool { return gone[string(f.name)] })
-	if len(h.fields) < had {
-		h.store(c)
-	}
-	c.Int(int64(had - len(h.fields)))
-	return nil
+	return err
 }
 
 func hexists(c *call) error {
 	h, err := c.hash()
+	if err != nil {
+		return err
+	}
+	_, exists, err := h.ValueLen(c.args[2])
 	if err == nil {
-		c.count(h.find(c.args[2]) >= 0)
+		c.count(exists)
 	}
 	return err
 }
@@ -205,15 +194,36 @@ func hexists(c *call) error {
 func hlen(c *call) error {
 	h, err := c.hash()
 	if err == nil {
-		c.Int(int64(len(h.fields)))
+		c.Int(h.Len())
 	}
 	return err
 }
 
 func hstrlen(c *call) error {
 	h, err := c.hash()
+	if err != nil {
+		return err
+	}
+	size, _, err := h.ValueLen(c.args[2])
 	if err == nil {
-		c.Int(int64(len(h.value(h.find(c.args[2])))))
+		c.Int(int64(size))
+	}
+	return err
+}
+
+// updateField replaces the value of the command's field, nil if it is absent, with the result of
+// update.
+func (c *call) updateField(update func(old []byte) ([]byte, error)) error {
+	h, err := c.hash()
+	if err != nil {
+		return err
+	}
+	value, err := h.Value(c.args[2])
+	if err == nil {
+		value, err = update(value)
+	}
+	if err == nil {
+		_, err = h.Set(hashpages.Field{Name: c.args[2], Value: value})
 	}
 	return err
 }
@@ -223,23 +233,18 @@ func hincrBy(c *call) error {
 	if err != nil {
 		return err
 	}
-	h, err := c.hash()
-	if err != nil {
-		return err
-	}
-	i := h.find(c.args[2])
-	sum, err := sumOf(h.value(i), by)
+	var sum int64
+	err = c.updateField(func(old []byte) (_ []byte, err error) {
+		sum, err = sumOf(old, by)
+		return strconv.AppendInt(nil, sum, 10), err
+	})
 	switch err {
 	case nil:
+		c.Int(sum)
 	case errNoInt:
 		return replyError("ERR hash value is not an integer")
-	default:
-		return err
 	}
-	h.set(i, c.args[2], strconv.AppendInt(nil, sum, 10))
-	h.store(c)
-	c.Int(sum)
-	return nil
+	return err
 }
 
 func hincrByFloat(c *call) error {
@@ -250,27 +255,20 @@ func hincrByFloat(c *call) error {
 	case by.IsInf():
 		return replyError("ERR value is NaN or Infinity")
 	}
-	h, err := c.hash()
-	if err != nil {
-		return err
-	}
-	i := h.find(c.args[2])
-	sum, err := floatSumOf(h.value(i), by)
+	var sum string
+	err = c.updateField(func(old []byte) (_ []byte, err error) {
+		sum, err = floatSumOf(old, by)
+		return []byte(sum), err
+	})
 	switch err {
 	case nil:
+		c.Text(sum)
 	case errNoFloat:
 		return replyError("ERR hash value is not a float")
-	default:
-		return err
 	}
-	h.set(i, c.args[2], []byte(sum))
-	h.store(c)
-	c.Text(sum)
-	return nil
+	return err
 }
 
-// hscan returns all matching fields in one reply, as Redis does for small hashes, because the whole
-// hash has been read anyway.
 func hscan(c *call) error {
 	o, err := parseScan(c.args[2], c.args[3:], true)
 	if err != nil {
@@ -280,24 +278,19 @@ func hscan(c *call) error {
 	if err != nil {
 		return err
 	}
-	found := h.fields[:0]
-	for _, f := range h.fields {
-		if o.matches(f.name) {
+	fields, next, err := h.Scan(o.cursor, o.count, !o.noValues)
+	if err != nil {
+		return err
+	}
+	found := fields[:0]
+	for _, f := range fields {
+		if o.matches(f.Name) {
 			found = append(found, f)
 		}
 	}
 	c.Array(2)
-	c.Text("0")
-	each := 2
-	if o.noValues {
-		each = 1
-	}
-	c.Array(each * len(found))
-	for _, f := range found {
-		if c.Bulk(f.name); !o.noValues {
-			c.Bulk(f.value)
-		}
-	}
+	c.Text(strconv.FormatUint(next, 10))
+	c.fieldArray(found, !o.noValues)
 	return nil
 }
 
@@ -312,46 +305,30 @@ func hrandField(c *call) error {
 	if err != nil {
 		return err
 	}
-	if len(c.args) == 2 {
-		if len(h.fields) == 0 {
-			c.Null()
-			return nil
+	n := int64(1)
+	if len(c.args) > 2 {
+		if n, err = parseInt(c.args[2]); err != nil {
+			return err
 		}
-		c.Bulk(h.fields[rand.IntN(len(h.fields))].name)
-		return nil
 	}
-	n, err := parseInt(c.args[2])
-	if err != nil {
-		return err
-	}
-	const most = 1 << 20
-	var picks []int
-	switch size := len(h.fields); {
-	case n < -most:
+	const maxRepeated = 1 << 20
+	if n < -maxRepeated {
 		return replyError("ERR value is out of range")
-	case n >= 0:
-		if picks = rand.Perm(size); n < int64(size) {
-			picks = picks[:n]
-		} else {
-			slices.Sort(picks) // all fields, in the order of HGETALL
-		}
-	case size > 0:
-		for range -n {
-			picks = append(picks, rand.IntN(size))
-		}
 	}
-	if c.V3 || !withValues {
-		c.Array(len(picks))
-	} else {
-		c.Array(2 * len(picks))
-	}
-	for _, i := range picks {
-		if withValues && c.V3 {
-			c.Array(2)
+	fields, err := h.Random(max(n, -n), n >= 0, withValues)
+	switch {
+	case err != nil:
+	case len(c.args) == 2 && len(fields) == 0:
+		c.Null()
+	case len(c.args) == 2:
+		c.Bulk(fields[0].Name)
+	case c.V3 && withValues:
+		c.Array(len(fields))
+		for i := range fields {
+			c.fieldArray(fields[i:i+1], true)
 		}
-		if c.Bulk(h.fields[i].name); withValues {
-			c.Bulk(h.fields[i].value)
-		}
+	default:
+		c.fieldArray(fields, withValues)
 	}
-	return nil
+	return err
 }

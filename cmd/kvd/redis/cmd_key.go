@@ -5,6 +5,7 @@ import (
 	"math"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/replication"
 	"kvd/replication/wire"
 )
@@ -188,7 +189,7 @@ func memoryCommand(c *call) error {
 		c.Null()
 		return nil
 	}
-	c.Int(int64(len(c.args[2]) + len(h.Value)))
+	c.Int(int64(len(c.args[2])) + hashpages.StoredBytes(h.Value))
 	return nil
 }
 

@@ -3,6 +3,7 @@ package redis
 import (
 	"bytes"
 
+	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/replication"
 )
 
@@ -21,7 +22,9 @@ func rename(c *call) error {
 	if h.Version == 0 {
 		return errNoSuchKey
 	}
-	c.move(h)
+	if err := c.move(h); err != nil {
+		return err
+	}
 	c.Status("OK")
 	return nil
 }
@@ -33,17 +36,19 @@ func renameNX(c *call) error {
 	}
 	isFree := c.Has(c.key(c.args[2])).Version == 0
 	if isFree {
-		c.move(h)
+		if err := c.move(h); err != nil {
+			return err
+		}
 	}
 	c.count(isFree)
 	return nil
 }
 
-func (c *call) move(h replication.Held) {
-	if !bytes.Equal(c.args[1], c.args[2]) {
-		c.Put(c.key(c.args[2]), h.Value, h.Expires)
-		c.Delete(c.key(c.args[1]))
+func (c *call) move(h replication.Held) error {
+	if bytes.Equal(c.args[1], c.args[2]) {
+		return nil
 	}
+	return hashError(hashpages.Move(c.Txn, c.key(c.args[1]), c.key(c.args[2]), h))
 }
 
 // copyValue is COPY from to [DB n] [REPLACE].
@@ -68,7 +73,9 @@ func copyValue(c *call) error {
 	h := c.Get(c.key(c.args[1]))
 	does := h.Version > 0 && (replaces || c.Has(c.key(c.args[2])).Version == 0)
 	if does {
-		c.Put(c.key(c.args[2]), h.Value, h.Expires)
+		if err := hashpages.Copy(c.Txn, c.key(c.args[1]), c.key(c.args[2]), h); err != nil {
+			return hashError(err)
+		}
 	}
 	c.count(does)
 	return nil

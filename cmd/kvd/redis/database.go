@@ -1,6 +1,9 @@
 package redis
 
-import "kvd/cmd/kvd/internal/frontend"
+import (
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/ring"
+)
 
 // A database is a key prefix; see frontend.Database. The prefix is added to the key arguments of a
 // command when it is parsed, so authorization and execution see the keys as they are stored.
@@ -9,6 +12,8 @@ const (
 	errNoDatabase  replyError = "ERR DB index is out of range"
 	errReservedKey replyError = "ERR keys that begin with " + frontend.ReservedPrefix +
 		" are reserved for databases 1 to 15: use SELECT, or another key"
+	errCompanionKey replyError = `ERR keys that contain "\x00kvd\x00{" are reserved for the ` +
+		"pages of large hashes: use another key"
 )
 
 func parseDatabase(arg []byte) (frontend.Database, error) {
@@ -38,6 +43,9 @@ func (r *request) qualify(db frontend.Database) error {
 	for i := first; i <= last; i += r.keys.step {
 		if i == 2 && r.name == "copy" {
 			db = destinationOf(r.args[3:], db)
+		}
+		if ring.IsCompanion(r.args[i]) {
+			return errCompanionKey
 		}
 		if db != 0 {
 			r.args[i] = db.StoredKey(r.args[i])

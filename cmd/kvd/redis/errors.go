@@ -30,7 +30,6 @@ const (
 	errOverflow    replyError = "ERR increment or decrement would overflow"
 	errNoAuth      replyError = "NOAUTH Authentication required."
 	errWrongPass   replyError = "WRONGPASS invalid username-password pair or user is disabled."
-	errCorruptHash replyError = "ERR the hash stored at this key cannot be decoded"
 	errTooLarge    replyError = "ERR request or reply too large: request less data, or retry later"
 	errManyClients replyError = "ERR max number of clients reached"
 	errNoMemory    replyError = "TRYAGAIN too many large commands at the same time"

@@ -40,7 +40,7 @@ func (s *scanner) isPartitioned(ctx context.Context) (bool, error) {
 }
 
 // scan calls fn with up to limit keys (0: all) that have the prefix and follow from. It returns the
-// position to continue at, or nil after the last key.
+// position to continue at, or nil after the last key. It omits companion keys.
 func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, limit int,
 	fn func(key, value []byte)) (next *scanPosition, err error) {
 	isCluster, err := s.isPartitioned(ctx)
@@ -49,30 +49,60 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 	}
 	count := 0
 	visit := func(key []byte, v client.Values) error {
+		if ring.IsCompanion(key) {
+			from = positionAfter(bytes.Clone(key), isCluster)
+			from.after = lastCompanion(from.after)
+			return errCompanions
+		}
 		if count++; count == limit {
 			next = positionAfter(bytes.Clone(key), isCluster)
 		}
 		fn(key, v.All[0])
 		return nil
 	}
+	remaining := func() int { return max(limit-count, 0) }
+	for err = errCompanions; errors.Is(err, errCompanions); {
+		err = s.scanFrom(ctx, *from, prefix, isCluster, remaining, visit)
+	}
+	return next, err
+}
+
+// errCompanions interrupts a scan so that it can continue after a run of companion keys. The pages
+// of a hash may be far more than the keys that a client has asked for.
+var errCompanions = errors.New("companion keys follow")
+
+// lastCompanion returns a key, not less than the given companion, up to which all keys are
+// companions.
+func lastCompanion(key []byte) []byte {
+	const mark = "\x00kvd\x00{"
+	end := bytes.Index(key, []byte(mark)) + len(mark)
+	if last := append(key[:end:end], 0xff); bytes.Compare(last, key) > 0 {
+		return last
+	}
+	return key
+}
+
+// scanFrom visits the keys after from until remaining, which is always 0 without a limit, falls
+// to 0.
+func (s *scanner) scanFrom(ctx context.Context, from scanPosition, prefix []byte, isCluster bool,
+	remaining func() int, visit func(key []byte, v client.Values) error) error {
+	limit := remaining()
 	lower, upper, o := prefix, frontend.PrefixEnd(prefix), client.ReadOptions{}
 	if bytes.Compare(from.after, prefix) >= 0 {
 		lower = append(bytes.Clone(from.after), 0)
 	}
 	if !isCluster || from.after == nil && from.part == 0 {
-		err = s.store.ScanValues(ctx, lower, upper, limit, o, visit)
-		return next, err
+		return s.store.ScanValues(ctx, lower, upper, limit, o, visit)
 	}
-	err = s.store.ScanPartitions(ctx, []ring.Partition{from.part}, lower, upper, limit, o, visit)
-	if err != nil || next != nil {
-		return next, err
+	err := s.store.ScanPartitions(ctx, []ring.Partition{from.part}, lower, upper, limit, o, visit)
+	if err != nil || limit > 0 && remaining() == 0 {
+		return err
 	}
 	var rest []ring.Partition
 	for part := int(from.part) + 1; part < ring.Partitions; part++ {
 		rest = append(rest, ring.Partition(part))
 	}
-	err = s.store.ScanPartitions(ctx, rest, prefix, upper, max(limit-count, 0), o, visit)
-	return next, err
+	return s.store.ScanPartitions(ctx, rest, prefix, upper, remaining(), o, visit)
 }
 
 func positionAfter(key []byte, isCluster bool) *scanPosition {

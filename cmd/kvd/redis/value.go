@@ -2,7 +2,6 @@ package redis
 
 import (
 	"bytes"
-	"encoding/binary"
 	"math/big"
 	"strconv"
 
@@ -63,56 +62,4 @@ func parseFloat(b []byte) (*big.Float, error) {
 		return nil, errNoFloat
 	}
 	return f, nil
-}
-
-// field is one field of a hash. A hash is stored as its fields in insertion order:
-//
-//	( length uvarint | name | length uvarint | value )*
-type field struct{ name, value []byte }
-
-// hashOf decodes the fields in h. It returns none if the key does not exist.
-func hashOf(h replication.Held) ([]field, error) {
-	if h.Version == 0 {
-		return nil, nil
-	}
-	kind, _, b := frontend.TypeOf(h.Value)
-	if kind != frontend.HashType {
-		return nil, errType
-	}
-	var fields []field
-	for len(b) > 0 {
-		var f field
-		var ok bool
-		if f.name, b, ok = cutField(b); !ok {
-			return nil, errCorruptHash
-		}
-		if f.value, b, ok = cutField(b); !ok {
-			return nil, errCorruptHash
-		}
-		fields = append(fields, f)
-	}
-	return fields, nil
-}
-
-func cutField(b []byte) (field, rest []byte, ok bool) {
-	size, n := binary.Uvarint(b)
-	if n <= 0 || size > uint64(len(b)-n) {
-		return nil, nil, false
-	}
-	end := n + int(size)
-	return b[n:end:end], b[end:], true
-}
-
-func storedHash(fields []field) []byte {
-	head := frontend.HeadOf(frontend.HashType)
-	size := len(head)
-	for _, f := range fields {
-		size += 2*binary.MaxVarintLen32 + len(f.name) + len(f.value)
-	}
-	b := append(make([]byte, 0, size), head...)
-	for _, f := range fields {
-		b = append(binary.AppendUvarint(b, uint64(len(f.name))), f.name...)
-		b = append(binary.AppendUvarint(b, uint64(len(f.value))), f.value...)
-	}
-	return b
 }

@@ -1,11 +1,37 @@
 package standalone
 
-// Peek returns the states of several keys. It is equivalent to Get for each of them, because a
-// transaction on a standalone node is isolated and has no conditions.
+import "errors"
+
+// maxNoWaitPeekKeys is the largest number of keys that a non-blocking step peeks at once.
+const maxNoWaitPeekKeys = 64
+
+// errTorn fails a step of a read-only transaction whose keys changed between two of its reads.
+var errTorn = errors.New("the keys must be read from a snapshot")
+
+// IsAtomic reports that the writes to several keys are atomic.
+func (t *Txn) IsAtomic() bool { return true }
+
+// Peek returns the states of keys that are guarded by the key which Get has read last: every write
+// of them also writes that key. The states are consistent with that of the guard.
+//
+// A read-only transaction takes no lock, so Peek reads the guard again. If it has changed, the step
+// fails, and View repeats the transaction on a snapshot.
 func (t *Txn) Peek(keys ...[]byte) []Held {
-	states := make([]Held, len(keys))
+	states, guard := make([]Held, len(keys)), t.lastRead
+	if t.noWait && len(keys) > maxNoWaitPeekKeys {
+		t.Fail(ErrWouldBlock)
+		return states
+	}
 	for i, key := range keys {
 		states[i] = t.Get(key)
 	}
+	if !t.ordered && t.snapshot == nil && guard.key != nil &&
+		t.Has(guard.key).Version != guard.version {
+		if t.isTorn = true; t.noWait {
+			t.Fail(ErrWouldBlock)
+		}
+		t.Fail(errTorn)
+	}
+	t.lastRead = guard
 	return states
 }

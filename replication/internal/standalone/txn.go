@@ -42,6 +42,9 @@ type Txn struct {
 	lastRead     lastRead
 	readUnsynced bool // a read returned data that is not yet durable
 
+	isTorn   bool          // see Peek
+	snapshot *lsm.Snapshot // what a repeated View reads; otherwise nil
+
 	keys stats.KeySet // for the hot key statistics
 }
 
@@ -50,6 +53,7 @@ type Txn struct {
 type lastRead struct {
 	key     []byte
 	expires int64
+	version uint64 // for Peek
 }
 
 // MaxTxnBytes limits the bytes that a Txn reads, and separately those that it writes. A step that
@@ -136,7 +140,11 @@ func (t *Txn) Get(key []byte) Held {
 	withKey := append(append(t.buf, objectPrefix), key...)
 	storageKey := withKey[at:]
 	tierErr, err := t.unreachable[string(key)], error(nil)
-	if t.buf = withKey; t.mayBlock && tierErr == nil {
+	if t.buf = withKey; t.snapshot != nil {
+		var object []byte
+		object, err = t.snapshot.Get(storageKey)
+		t.buf = append(withKey, object...)
+	} else if t.mayBlock && tierErr == nil {
 		t.buf, err = t.s.db.GetTo(withKey, storageKey)
 	} else {
 		var done bool
@@ -167,7 +175,7 @@ func (t *Txn) Get(key []byte) Held {
 	if err != nil && t.err == nil {
 		t.err = err
 	}
-	t.lastRead = lastRead{key, h.Expires}
+	t.lastRead = lastRead{key, h.Expires, h.Version}
 	t.keys.Add(key, len(h.Value))
 	return h
 }
@@ -336,12 +344,17 @@ func (s *Store) TryView(now time.Time, do func(t *Txn)) bool {
 }
 
 // View runs do as a read-only transaction that judges expiry by now. It returns when all the data
-// that do has read is durable.
+// that do has read is durable. If do calls Peek, it may be called twice.
 func (s *Store) View(now time.Time, do func(t *Txn)) error {
 	t := txnPool.Get().(*Txn)
 	defer s.release(t)
 	t.begin(s, now, true)
-	do(t)
+	if do(t); t.isTorn {
+		t.begin(s, now, true)
+		t.snapshot = s.db.NewSnapshot()
+		defer t.snapshot.Close()
+		do(t)
+	}
 	if t.readUnsynced {
 		return s.syncVersioned()
 	}

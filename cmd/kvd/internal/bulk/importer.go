@@ -54,8 +54,8 @@ type Importer struct {
 // walkFunc calls emit for each pair of the input. The importer retains the value.
 type walkFunc = func(ctx context.Context, emit func(formats.Pair) error, report *Report) error
 
-// Run imports all pairs that walk emits. If it returns nil, all of them are durable.
-func (im *Importer) Run(ctx context.Context, walk walkFunc) error {
+// run is Run for an input without large hashes; see hashLoader.
+func (im *Importer) run(ctx context.Context, walk walkFunc) error {
 	im.window = semaphore.NewWeighted(importWindowBytes)
 	if isCluster(im.Store) && im.Options.Dir == "" {
 		return im.runGrouped(ctx, walk) // a cluster has synced every write

@@ -88,7 +88,7 @@ func (d *nodeDaemon) hooks(ctx context.Context) server.Hooks {
 		BeforeJoin: d.checkPorts,
 		Opened:     func(_ context.Context, c server.Components) error { return d.attach(ctx, c) },
 		Serving:    func() { node().start() },
-		Background: func(ctx context.Context) { node().backups.Run(ctx, d.s.backups) },
+		Background: func(ctx context.Context) { node().runBackground(ctx) },
 		KeyChanged: func(pin netquic.Pin) { d.s.recordKey(node().addr, pin, d.log) },
 		Draining: func(ctx context.Context) {
 			node().setPhase(status.Stopping) // first, so that load balancers stop sending requests

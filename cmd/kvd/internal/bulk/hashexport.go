@@ -1,0 +1,94 @@
+package bulk
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/hashpages"
+	"kvd/lsm"
+	"kvd/replication"
+	"kvd/replication/client"
+)
+
+// hashSink exports each large Redis hash as a whole when its root arrives, and drops the stored
+// parts. Those may lie outside the exported range, belong to deleted hashes, or change during the
+// export.
+type hashSink struct {
+	sink
+	fetch       hashpages.Fetch
+	report      *Report
+	isDirectory bool // a file name cannot be the key of a part
+}
+
+func (s hashSink) write(key, value []byte, end time.Time) error {
+	switch {
+	case hashpages.IsPart(key):
+		return nil
+	case !hashpages.IsRoot(value):
+		return s.sink.write(key, value, end)
+	}
+	fields, held, err := hashpages.Read(s.fetch, key)
+	end = TimeOf(uint64(held.Expires))
+	switch {
+	case errors.Is(err, hashpages.ErrCorrupt), errors.Is(err, client.ErrDenied):
+		s.report.skip(string(key), "cannot read the pages of the hash: "+err.Error(), true)
+		return nil
+	case err != nil:
+		return err
+	case held.Version > 0 && !hashpages.IsRoot(held.Value): // replaced during the export
+		return s.sink.write(key, held.Value, end)
+	case len(fields) == 0: // deleted during the export
+		return nil
+	}
+	// Every version of kvd can import a single value.
+	if single, ok := hashpages.Single(fields, lsm.MaxValueBytes); ok {
+		return s.sink.write(key, single, end)
+	}
+	if s.isDirectory {
+		s.report.skip(string(key), "the hash is too large for a file; use --jsonl", true)
+		return nil
+	}
+	return hashpages.Pairs(key, fields, func(key, value []byte) error {
+		if hashpages.IsPart(key) {
+			return s.sink.write(key, value, time.Time{})
+		}
+		return s.sink.write(key, value, end)
+	})
+}
+
+// fetchFrom returns a function that reads keys of a store.
+func fetchFrom(ctx context.Context, s Store) hashpages.Fetch {
+	return func(keys [][]byte) ([]replication.Held, error) {
+		states := make([]replication.Held, len(keys))
+		set := func(i int, v replication.Values) {
+			if len(v.All) == 0 {
+				return
+			}
+			states[i] = replication.Held{Value: v.All[0], Version: 1}
+			if end := cli.ExpiryOf(v, 0); !end.IsZero() {
+				states[i].Expires = end.UnixMilli()
+			}
+		}
+		if r, ok := s.(Remote); ok {
+			all, err := r.GetAll(ctx, keys, replication.ReadOptions{})
+			for i, v := range all {
+				set(i, v)
+			}
+			return states, err
+		}
+		for i, key := range keys {
+			upper := append(key[:len(key):len(key)], 0)
+			err := s.ScanValues(ctx, key, upper, 1, func(_ []byte, v replication.Values) error {
+				v.All[0] = append([]byte{}, v.All[0]...)
+				set(i, v)
+				return nil
+			})
+			if err != nil {
+				return nil, err
+			}
+		}
+		return states, nil
+	}
+}

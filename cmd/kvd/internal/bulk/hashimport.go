@@ -1,0 +1,307 @@
+package bulk
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/hashpages"
+	"kvd/lsm"
+	"kvd/replication"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// maxSingleHashBytes is the size above which a hash that the input has as a single value is stored
+// in pages, so that reading a field is fast even if the hash is never written.
+const maxSingleHashBytes = 256 << 10
+
+// hashLoader takes the pairs of large Redis hashes out of the input of an import, in whatever order
+// they come, and stores each hash through a hashpages.Claim. It writes the roots after all other
+// pairs, so a hash appears either complete or not at all.
+type hashLoader struct {
+	im     *Importer
+	hashes map[hashpages.ID]*importedHash  // by their ID in the input
+	early  map[hashpages.ID][]formats.Pair // parts that precede their owner record
+	roots  map[string]formats.Pair         // by key; only while no later pair has that key
+
+	refusals       map[string]error // by bucket: why it cannot store pages, or nil
+	records, parts []replication.Pair
+	bytes          int // of records and parts
+}
+
+type importedHash struct {
+	*hashpages.Claim
+	err         error // why it is not imported
+	input       Report
+	isCommitted bool
+}
+
+// Run imports all pairs that walk emits. If it returns nil, all of them are durable.
+func (im *Importer) Run(ctx context.Context, walk walkFunc) error {
+	l := hashLoader{im: im, hashes: map[hashpages.ID]*importedHash{},
+		early: map[hashpages.ID][]formats.Pair{}, roots: map[string]formats.Pair{},
+		refusals: map[string]error{}}
+	err := im.run(ctx, func(ctx context.Context, emit func(formats.Pair) error, r *Report) error {
+		return walk(ctx, func(it formats.Pair) error {
+			if taken, err := l.offer(ctx, it); taken || err != nil {
+				return err
+			}
+			return emit(it)
+		}, r)
+	})
+	if err != nil || len(l.hashes)+len(l.roots) == 0 {
+		return err
+	}
+	if err := l.finish(ctx); err != nil {
+		return fmt.Errorf("write a large hash: %w (continue with --resume)", err)
+	}
+	return im.syncStore(ctx)
+}
+
+func (l *hashLoader) storedKey(key []byte) []byte {
+	return append([]byte(l.im.Options.Prefix), key...)
+}
+
+// offer reports whether the loader has taken the pair. If not, the caller must write it.
+func (l *hashLoader) offer(ctx context.Context, it formats.Pair) (taken bool, err error) {
+	if hashpages.IsPart(it.Key) {
+		return true, l.addPart(ctx, it)
+	}
+	if hashpages.IsRoot(it.Value) {
+		it.Key = bytes.Clone(it.Key)
+		l.roots[string(it.Key)] = it
+		return true, nil
+	}
+	delete(l.roots, string(it.Key))
+	if len(it.Value) <= maxSingleHashBytes || hasExpired(it.Expires) {
+		return false, nil
+	}
+	return l.offerSingle(ctx, it)
+}
+
+// offerSingle divides a value into pages, if it is a hash and the store supports that.
+func (l *hashLoader) offerSingle(ctx context.Context, it formats.Pair) (taken bool, err error) {
+	fields, ok := hashpages.FieldsOf(it.Value)
+	if !ok {
+		return false, nil
+	}
+	var h *importedHash
+	err = hashpages.Pairs(it.Key, fields, func(key, value []byte) error {
+		part := it
+		part.Key, part.Value = key, value
+		if _, err := l.offer(ctx, part); err != nil {
+			return err
+		}
+		if h == nil { // the first pair is the owner record
+			id, _, _ := hashpages.ParsePart(key)
+			h = l.hashes[id]
+		}
+		return h.err
+	})
+	if err != nil {
+		if h != nil && err == h.err {
+			err = nil
+		}
+		return false, err
+	}
+	// The report counts the pair of the input in place of the parts and the root.
+	root := l.roots[string(it.Key)]
+	key := l.storedKey(it.Key)
+	h.input = Report{Bytes: int64(len(it.Value) - len(root.Value)),
+		Sum: pairSum(key, it.Value) - pairSum(key, root.Value)}
+	return true, nil
+}
+
+func (l *hashLoader) addPart(ctx context.Context, it formats.Pair) error {
+	id, suffix, _ := hashpages.ParsePart(it.Key)
+	if len(suffix) == 0 {
+		return l.addOwner(ctx, id, it)
+	}
+	h := l.hashes[id]
+	if h == nil {
+		it.Key = bytes.Clone(it.Key)
+		l.early[id] = append(l.early[id], it)
+		return nil
+	}
+	if _, limit := limits(l.im.Store); len(it.Value) > limit {
+		h.err = &lsm.ValueSizeError{Bytes: len(it.Value), Max: limit}
+	}
+	if h.err != nil {
+		return nil
+	}
+	h.input.Wrote(l.storedKey(it.Key), it.Value)
+	l.im.Progress.Add(len(it.Value))
+	l.parts = append(l.parts, replication.Pair{Key: h.PartKey(suffix), Value: it.Value})
+	if l.bytes += len(it.Value); l.bytes < importBatchBytes && len(l.parts) < importBatchPairs {
+		return nil
+	}
+	return l.flush(ctx)
+}
+
+func (l *hashLoader) addOwner(ctx context.Context, id hashpages.ID, it formats.Pair) error {
+	h := new(importedHash)
+	l.hashes[id] = h
+	if h.Claim, h.err = hashpages.NewClaim(l.im.Options.Prefix, it.Value, time.Now()); h.err != nil {
+		return nil
+	}
+	if limit, _ := limits(l.im.Store); len(h.Key) > limit {
+		h.err = &lsm.KeySizeError{Bytes: len(h.Key), Max: limit}
+		return nil
+	}
+	bucket := string(ring.BucketOf(h.Key))
+	if _, isKnown := l.refusals[bucket]; !isKnown {
+		refusal, err := l.probe(ctx, h.Claim)
+		if err != nil {
+			return err
+		}
+		l.refusals[bucket] = refusal
+	}
+	if h.err = l.refusals[bucket]; h.err != nil {
+		return nil
+	}
+	h.input.Wrote(l.storedKey(it.Key), it.Value)
+	l.records = append(l.records, replication.Pair{Key: h.OwnerKey, Value: h.Pending})
+	early := l.early[id]
+	delete(l.early, id)
+	for _, part := range early {
+		if err := l.addPart(ctx, part); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// probe returns the reason why the bucket of a claim cannot store pages, or nil.
+func (l *hashLoader) probe(ctx context.Context, c *hashpages.Claim) (refusal, err error) {
+	switch s := l.im.Store.(type) {
+	case Offline:
+		rules, err := s.Pairs.Buckets()
+		if policy, _ := rules.Of(c.Key); policy == version.Linearizable || err != nil {
+			return nil, err
+		}
+	case Remote:
+		_, err := s.Transact(ctx, client.Txn{Reads: [][]byte{c.Key},
+			Writes: []client.TxnWrite{{Key: c.OwnerKey, Value: c.Pending}}})
+		if errors.Is(err, client.ErrDenied) {
+			return fmt.Errorf("a large hash requires access to the whole bucket: %w", err), nil
+		}
+		if !errors.Is(err, client.ErrNotLinearizable) && !errors.Is(err, client.ErrTxnUnsupported) &&
+			!errors.Is(err, client.ErrNoCluster) {
+			return nil, err
+		}
+	}
+	return hashpages.ErrNoPages, nil
+}
+
+// flush writes the owner records before their parts, because the sweeper finds parts through them.
+func (l *hashLoader) flush(ctx context.Context) error {
+	for _, pairs := range [][]replication.Pair{l.records, l.parts} {
+		for batch := range slices.Chunk(pairs, importBatchPairs) {
+			l.im.hasSent.Store(true)
+			err := l.im.Store.PutPairs(ctx, batch, lsm.Durability(l.im.Options.Durability))
+			if err != nil {
+				return err
+			}
+		}
+	}
+	l.records, l.parts, l.bytes = nil, nil, 0
+	return nil
+}
+
+// finish writes the roots, and abandons the parts that got none to the sweeper.
+func (l *hashLoader) finish(ctx context.Context) error {
+	if err := l.flush(ctx); err != nil {
+		return err
+	}
+	group, running := errgroup.WithContext(ctx)
+	group.SetLimit(importWorkers)
+	for _, root := range l.roots {
+		group.Go(func() error { return l.commit(running, root) })
+	}
+	if err := group.Wait(); err != nil {
+		return err
+	}
+	for _, h := range l.hashes {
+		if h.input.Pairs > 0 && !h.isCommitted {
+			l.records = append(l.records, replication.Pair{Key: h.OwnerKey, Value: h.Settled()})
+		}
+	}
+	return l.flush(ctx)
+}
+
+var errIncompleteHash = errors.New("the input lacks a part of this hash, or it is corrupt")
+
+// commit writes the root of one hash, or reports why the hash is skipped.
+func (l *hashLoader) commit(ctx context.Context, it formats.Pair) error {
+	skip := func(reason error) error {
+		l.im.Report.skip(display.Abbreviate(it.Key), reason.Error(), reason != errExpired)
+		return nil
+	}
+	id, err := hashpages.IDOf(it.Value)
+	h := l.hashes[id]
+	switch {
+	case hasExpired(it.Expires):
+		return skip(errExpired)
+	case err != nil || h == nil || h.Claim == nil || !bytes.Equal(h.Key, l.storedKey(it.Key)):
+		return skip(errIncompleteHash)
+	case h.err != nil:
+		return skip(h.err)
+	}
+	root, err := h.Root(it.Value)
+	if err == nil {
+		err = h.Check(fetchFrom(ctx, l.im.Store), root)
+	}
+	if err == nil {
+		err = l.writeRoot(ctx, h.Claim, root, it.Expires)
+	}
+	switch {
+	case errors.Is(err, hashpages.ErrCorrupt):
+		return skip(errIncompleteHash)
+	case errors.Is(err, client.ErrBadRequest) && hasExpired(it.Expires):
+		return skip(errExpired)
+	case err != nil:
+		return fmt.Errorf("%s: %w", display.Abbreviate(it.Key), err)
+	}
+	h.isCommitted = true
+	h.input.Wrote(h.Key, it.Value)
+	l.im.Report.add(&h.input)
+	if l.im.Options.Verify {
+		l.im.Report.Verify(int(h.input.Pairs))
+	}
+	return nil
+}
+
+func (l *hashLoader) writeRoot(ctx context.Context, c *hashpages.Claim, root []byte,
+	end time.Time) error {
+	remote, ok := l.im.Store.(Remote)
+	if !ok { // no sweeper runs on a data directory, and the write is atomic
+		return l.im.Store.PutPairs(ctx, []replication.Pair{{Key: c.Key, Value: root, Expires: end},
+			{Key: c.OwnerKey, Value: c.Settled()}}, lsm.NoSync)
+	}
+	_, err := remote.Transact(ctx, client.Txn{
+		Checks: []client.Check{{Key: c.OwnerKey, If: client.IfValue(c.Pending)}},
+		Writes: []client.TxnWrite{{Key: c.Key, Value: root, Expires: end},
+			{Key: c.OwnerKey, Value: c.Settled()}}})
+	if errors.Is(err, client.ErrCondition) {
+		return errors.New("the import has taken so long that the pages were removed as unused")
+	}
+	return err
+}
+
+// add counts the pairs that another report has counted as written.
+func (r *Report) add(other *Report) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.Pairs += other.Pairs
+	r.Bytes += other.Bytes
+	r.Sum += other.Sum
+}

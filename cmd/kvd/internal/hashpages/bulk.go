@@ -1,0 +1,203 @@
+package hashpages
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"slices"
+	"time"
+
+	"kvd/replication"
+)
+
+// Pairs calls emit with the stored pairs of a hash of any size, which must have a field. A small
+// hash is one pair. A large hash is its owner record, its pages and blobs, and last its root. Only
+// the pair that has the given key may get an expiry.
+//
+// The result depends only on the arguments, so the ID is not unique to one write of the hash. An
+// import therefore stores the pairs through a [Claim].
+func Pairs(key []byte, fields []Field, emit func(key, value []byte) error) error {
+	if !isLarge(fields) {
+		return emit(key, encodeSingle(fields))
+	}
+	content := sha256.New()
+	var buf []byte
+	add := func(b []byte) {
+		buf = append(binary.AppendUvarint(buf[:0], uint64(len(b))), b...)
+		_, _ = content.Write(buf) // never fails
+	}
+	add(key)
+	for _, f := range fields {
+		add(f.Name)
+		add(f.Value)
+	}
+	sum := content.Sum(nil)
+	t := buildTable(key, ID(sum), [16]byte(sum[16:]), fields)
+	err := emit(t.ownerKey, owner{key: key}.encode())
+	t.flush(func(key, value []byte) {
+		if err == nil {
+			err = emit(key, value)
+		}
+	})
+	if err != nil {
+		return err
+	}
+	return emit(key, t.root.encode())
+}
+
+// Single returns a hash as a single value, unless that would be larger than maxBytes.
+func Single(fields []Field, maxBytes int) (value []byte, ok bool) {
+	if int64(len(header))+singleBytes(fields) > int64(maxBytes) {
+		return nil, false
+	}
+	return encodeSingle(fields), true
+}
+
+// FieldsOf returns the fields of a stored value, if it is a hash in a single value.
+func FieldsOf(value []byte) (fields []Field, ok bool) {
+	content, ok := bytes.CutPrefix(value, header)
+	if !ok {
+		return nil, false
+	}
+	fields, err := decodeSingle(content)
+	return fields, err == nil
+}
+
+// Fetch reads keys outside a transaction.
+type Fetch func(keys [][]byte) ([]replication.Held, error)
+
+// fetcher is the Reader of a Fetch.
+type fetcher struct {
+	fetch Fetch
+	err   error
+}
+
+func (f *fetcher) Peek(keys ...[]byte) (states []replication.Held) {
+	if f.err == nil {
+		states, f.err = f.fetch(keys)
+	}
+	if f.err != nil {
+		return make([]replication.Held, len(keys))
+	}
+	return states
+}
+
+// scan is one step of Hash.Scan on a root that has been read.
+func (f *fetcher) scan(key []byte, held replication.Held, cursor uint64, count int) (
+	fields []Field, next uint64, err error) {
+	h, err := decode(f, key, held)
+	if err == nil {
+		fields, next, err = h.Scan(cursor, count, true)
+	}
+	if f.err != nil {
+		err = f.err
+	}
+	return fields, next, err
+}
+
+// bulkCount is the number of fields for which a step of Read or Check asks.
+const bulkCount = 10_000
+
+// Read reads a large hash while clients may write it. The result has every field that exists
+// throughout, once, with a value that it had meanwhile. held is the last state of the key; if that
+// is no longer a root, there are no fields.
+func Read(fetch Fetch, key []byte) (fields []Field, held replication.Held, err error) {
+	const maxAttempts = 50 // of one step, whose pages may be split or whose blobs may be replaced
+	f := fetcher{fetch: fetch}
+	var current root
+	for cursor, attempt := uint64(0), 0; ; {
+		if held = f.Peek(key)[0]; f.err != nil || !IsRoot(held.Value) {
+			return nil, held, f.err
+		}
+		r, err := decodeRoot(held.Value)
+		if err != nil {
+			return nil, held, err
+		}
+		if r.id != current.id {
+			current, fields, cursor = r, nil, 0
+		}
+		found, next, err := f.scan(key, held, cursor, bulkCount>>attempt)
+		if attempt++; errors.Is(err, ErrCorrupt) && attempt < maxAttempts {
+			continue
+		}
+		if fields = append(fields, found...); err != nil || next == 0 {
+			return fields, held, err
+		}
+		cursor, attempt = next, 0
+	}
+}
+
+// claimPeriod is how long the parts of an unfinished import are kept.
+const claimPeriod = 24 * time.Hour
+
+// Claim is the destination of a large hash that an import writes in several requests. It has a new
+// ID, so the import neither mixes with a live hash nor with one that is being swept. The steps are:
+//
+//  1. Write Pending at OwnerKey. The sweeper leaves the parts alone for claimPeriod.
+//  2. Write the pages and blobs at PartKey, and verify them with Check.
+//  3. In one transaction, on the condition that OwnerKey still holds Pending, write Root at Key and
+//     Settled at OwnerKey.
+//
+// The sweeper changes the owner record before it deletes a part, so step 3 never commits an
+// incomplete hash, however long the import takes.
+type Claim struct {
+	Key, OwnerKey, Pending []byte
+	id                     ID
+}
+
+// NewClaim returns a claim for the hash with the given owner record. prefix is added to its key.
+func NewClaim(prefix string, record []byte, now time.Time) (*Claim, error) {
+	o, err := decodeOwner(record)
+	if err != nil {
+		return nil, err
+	}
+	c := &Claim{Key: append([]byte(prefix), o.key...), id: NewID()}
+	c.OwnerKey = ownerKey(c.Key, c.id)
+	c.Pending = owner{c.Key, now.Add(claimPeriod).UnixMilli()}.encode()
+	return c, nil
+}
+
+// PartKey returns the key for the page or blob with a suffix that ParsePart has returned.
+func (c *Claim) PartKey(suffix []byte) []byte { return slices.Concat(c.OwnerKey, suffix) }
+
+// Settled returns the owner record for the end of the import. Without the root, it abandons the
+// parts to the sweeper.
+func (c *Claim) Settled() []byte { return owner{key: c.Key}.encode() }
+
+// IDOf returns the ID in a root.
+func IDOf(rootValue []byte) (ID, error) {
+	r, err := decodeRoot(rootValue)
+	return r.id, err
+}
+
+// Root returns a root of the input with the ID of the claim.
+func (c *Claim) Root(original []byte) ([]byte, error) {
+	r, err := decodeRoot(original)
+	r.id = c.id
+	return r.encode(), err
+}
+
+// Check reads all parts of the result of Root, and returns ErrCorrupt unless the hash is complete.
+func (c *Claim) Check(fetch Fetch, rootValue []byte) error {
+	r, err := decodeRoot(rootValue)
+	if err != nil {
+		return err
+	}
+	f, held := fetcher{fetch: fetch}, replication.Held{Value: rootValue, Version: 1}
+	for cursor := uint64(0); ; {
+		found, next, err := f.scan(c.Key, held, cursor, bulkCount)
+		if err != nil {
+			return err
+		}
+		r.fields -= int64(len(found))
+		r.totalBytes -= singleBytes(found)
+		if cursor = next; cursor == 0 {
+			break
+		}
+	}
+	if r.fields != 0 || r.totalBytes != 0 {
+		return ErrCorrupt
+	}
+	return nil
+}

@@ -1,0 +1,30 @@
+// Package hashpages stores Redis hashes. A small hash is a single value. A large hash is divided
+// into pages, so that the cost of reading or writing a field does not depend on the number of
+// fields. A large hash consists of these keys:
+//
+//   - The root is the user's key. It has a constant size, and it alone carries the expiry.
+//   - The owner record names the key of the root.
+//   - A page holds about 2 KiB of fields. Linear hashing assigns the fields to the pages.
+//   - A blob holds one name or value that is too long for a page.
+//
+// The owner record, the pages and the blobs are the parts of the hash. They are companions of the
+// root (see ring.Companion), and their keys contain the unique ID of the hash.
+//
+// These invariants hold:
+//
+//   - A transaction that changes a page or a blob also writes the root. A condition on the root
+//     therefore covers the whole hash.
+//   - Parts are valid only for the root that their owner record names, so a root that a client has
+//     copied to another key gives no access to them.
+//   - Deleting, overwriting or expiring the root deletes the hash. The [Sweeper] removes the parts
+//     later, and the owner record last.
+//
+// The files are:
+//
+//	format.go   the stored formats
+//	hash.go     the operations on a hash of either format
+//	table.go    the pages of one hash in one transaction: lookups, splits and merges
+//	scan.go     iteration and random sampling
+//	bulk.go     whole hashes outside transactions, for export and import
+//	sweeper.go  removal of the parts of deleted hashes
+package hashpages

@@ -1,0 +1,325 @@
+package hashpages
+
+import (
+	"bytes"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/binary"
+	"encoding/hex"
+	"math"
+	"math/bits"
+	"slices"
+	"strconv"
+
+	"github.com/cespare/xxhash/v2"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/ring"
+)
+
+// Field is one field of a hash.
+type Field struct{ Name, Value []byte }
+
+func itemBytes(size int) int64 { return int64(size + (bits.Len(uint(size)|1)+6)/7) }
+
+// singleBytes returns the size of fields in a single value, without the header.
+func singleBytes(fields []Field) (size int64) {
+	for _, f := range fields {
+		size += itemBytes(len(f.Name)) + itemBytes(len(f.Value))
+	}
+	return size
+}
+
+// encodeSingle encodes a hash as a single value, with the fields in insertion order:
+//
+//	header of frontend.HashType | ( length uvarint | name | length uvarint | value )*
+func encodeSingle(fields []Field) []byte {
+	b := append(make([]byte, 0, int64(len(header))+singleBytes(fields)), header...)
+	for _, f := range fields {
+		b = append(binary.AppendUvarint(b, uint64(len(f.Name))), f.Name...)
+		b = append(binary.AppendUvarint(b, uint64(len(f.Value))), f.Value...)
+	}
+	return b
+}
+
+// decodeSingle decodes what follows the header.
+func decodeSingle(b []byte) (fields []Field, err error) {
+	for len(b) > 0 {
+		var f Field
+		var ok bool
+		if f.Name, b, ok = cutField(b); !ok {
+			return nil, ErrCorrupt
+		}
+		if f.Value, b, ok = cutField(b); !ok {
+			return nil, ErrCorrupt
+		}
+		fields = append(fields, f)
+	}
+	return fields, nil
+}
+
+func cutField(b []byte) (field, rest []byte, ok bool) {
+	size, n := binary.Uvarint(b)
+	if n <= 0 || size > uint64(len(b)-n) {
+		return nil, nil, false
+	}
+	end := n + int(size)
+	return b[n:end:end], b[end:], true
+}
+
+// ID identifies a large hash in the keys of its parts.
+type ID [16]byte
+
+// NewID returns a random ID.
+func NewID() (id ID) {
+	_, _ = rand.Read(id[:]) // never fails
+	return id
+}
+
+// root is the value of the user's key. All numbers are big-endian:
+//
+//	header of frontend.HashType | ff × 10 | format 01 | ID | seed |
+//	pages u32 | fields u64 | pageBytes u64 | totalBytes u64 | lastBlob u64
+//
+// The ten bytes ff are not a valid length. A version of kvd that has no pages therefore recognizes
+// a hash, and refuses to read or change its fields.
+type root struct {
+	id         ID
+	seed       [16]byte // keeps clients from choosing names that fall into one page
+	pages      uint32
+	fields     int64
+	pageBytes  int64 // of all entries in pages
+	totalBytes int64 // of the fields if they were stored as a single value
+	lastBlob   int64 // the number of the latest blob
+}
+
+const (
+	formatVersion = 1
+	rootBodyBytes = 1 + 16 + 16 + 4 + 4*8
+)
+
+var (
+	header     = frontend.HeadOf(frontend.HashType)
+	rootPrefix = slices.Concat(header, bytes.Repeat([]byte{0xff}, binary.MaxVarintLen64))
+)
+
+// IsRoot reports whether a stored value is the root of a large hash.
+func IsRoot(value []byte) bool { return bytes.HasPrefix(value, rootPrefix) }
+
+func (r *root) encode() []byte {
+	b := append(make([]byte, 0, len(rootPrefix)+rootBodyBytes), rootPrefix...)
+	b = append(append(append(b, formatVersion), r.id[:]...), r.seed[:]...)
+	b = binary.BigEndian.AppendUint32(b, r.pages)
+	for _, n := range [...]int64{r.fields, r.pageBytes, r.totalBytes, r.lastBlob} {
+		b = binary.BigEndian.AppendUint64(b, uint64(n))
+	}
+	return b
+}
+
+func decodeRoot(value []byte) (r root, err error) {
+	b, ok := bytes.CutPrefix(value, rootPrefix)
+	if !ok || len(b) != rootBodyBytes || b[0] != formatVersion {
+		return root{}, ErrCorrupt
+	}
+	r.id, r.seed, r.pages = ID(b[1:]), [16]byte(b[17:]), binary.BigEndian.Uint32(b[33:])
+	for i, n := range [...]*int64{&r.fields, &r.pageBytes, &r.totalBytes, &r.lastBlob} {
+		if *n = int64(binary.BigEndian.Uint64(b[37+8*i:])); *n < 0 || *n > math.MaxInt64/4 {
+			return root{}, ErrCorrupt
+		}
+	}
+	// Every write leaves the number of pages in this range. Checking it bounds the number of splits
+	// and merges that the next write makes.
+	if r.fields == 0 || r.fields > r.pageBytes || r.pages > maxPagesFor(r.pageBytes) ||
+		r.pages < minPagesFor(r.pageBytes) {
+		return root{}, ErrCorrupt
+	}
+	return r, nil
+}
+
+// digest identifies a name or a value. Its first bits select the page of a name.
+type digest [16]byte
+
+func (r *root) digestOf(data []byte) digest {
+	var buf [128]byte
+	sum := sha256.Sum256(append(append(buf[:0], r.seed[:]...), data...))
+	return digest(sum[:])
+}
+
+// owner is the owner record of a large hash:
+//
+//	format 01 | keepUntil u64 big-endian | key of the root
+type owner struct {
+	key []byte
+	// keepUntil is the time, in ms since 1970, until which the sweeper leaves the parts alone even
+	// though they have no root. It is 0 until the sweeper first misses the root.
+	keepUntil int64
+}
+
+// sweeping is the keepUntil of a hash whose parts the sweeper has begun to delete.
+const sweeping = 1
+
+func (o owner) encode() []byte {
+	b := append(make([]byte, 0, 9+len(o.key)), formatVersion)
+	return append(binary.BigEndian.AppendUint64(b, uint64(o.keepUntil)), o.key...)
+}
+
+func decodeOwner(b []byte) (owner, error) {
+	if len(b) <= 9 || b[0] != formatVersion || b[1] >= 0x80 {
+		return owner{}, ErrCorrupt
+	}
+	return owner{key: b[9:], keepUntil: int64(binary.BigEndian.Uint64(b[1:]))}, nil
+}
+
+// maxInlineBytes is the size of the longest name or value that a page holds itself. It is large
+// enough that the largest single value of a cluster converts within wire.MaxTxnKeys.
+const maxInlineBytes = 1024
+
+// item is a name or a value in a page:
+//
+//	length uvarint | data                           up to maxInlineBytes
+//	length uvarint | blob number uvarint | digest   otherwise
+type item struct {
+	data []byte // the digest if blob is not 0
+	size int
+	blob int64
+}
+
+type entry struct{ name, value item }
+
+func (it *item) storedBytes() int64 {
+	if it.blob == 0 {
+		return itemBytes(it.size)
+	}
+	return itemBytes(it.size) - int64(it.size) + int64((bits.Len64(uint64(it.blob))+6)/7+len(it.data))
+}
+
+func (it *item) appendTo(b []byte) []byte {
+	if b = binary.AppendUvarint(b, uint64(it.size)); it.blob != 0 {
+		b = binary.AppendUvarint(b, uint64(it.blob))
+	}
+	return append(b, it.data...)
+}
+
+func cutItem(b []byte) (it item, rest []byte, ok bool) {
+	size, n := binary.Uvarint(b)
+	if n <= 0 || size > math.MaxInt32 {
+		return item{}, nil, false
+	}
+	it.size, b = int(size), b[n:]
+	end := it.size
+	if it.size > maxInlineBytes {
+		blob, n := binary.Uvarint(b)
+		if n <= 0 || blob == 0 || blob > math.MaxInt64 {
+			return item{}, nil, false
+		}
+		it.blob, b, end = int64(blob), b[n:], len(digest{})
+	}
+	if end > len(b) {
+		return item{}, nil, false
+	}
+	it.data = b[:end:end]
+	return it, b[end:], true
+}
+
+const checksumBytes = 8
+
+// checksumOf covers the number and the depth of a page. A page that belongs to another hash, or to
+// the time before or after a split, thus cannot make a field appear absent.
+func (r *root) checksumOf(number uint32, entries []byte) uint64 {
+	var b [16 + 4 + 1 + 8]byte
+	copy(b[:], r.seed[:])
+	binary.BigEndian.PutUint32(b[16:], number)
+	b[20] = byte(r.depthOf(number))
+	binary.BigEndian.PutUint64(b[21:], xxhash.Sum64(entries))
+	return xxhash.Sum64(b[:])
+}
+
+// encodePage encodes a page:
+//
+//	checksum u64 big-endian | ( name item | value item )*
+func (r *root) encodePage(number uint32, entries []entry) []byte {
+	size := int64(checksumBytes)
+	for i := range entries {
+		size += entries[i].name.storedBytes() + entries[i].value.storedBytes()
+	}
+	b := make([]byte, checksumBytes, size)
+	for i := range entries {
+		b = entries[i].value.appendTo(entries[i].name.appendTo(b))
+	}
+	binary.BigEndian.PutUint64(b, r.checksumOf(number, b[checksumBytes:]))
+	return b
+}
+
+// checkPage verifies the checksum of a page and returns its encoded entries.
+func (r *root) checkPage(number uint32, b []byte) ([]byte, error) {
+	if len(b) < checksumBytes ||
+		binary.BigEndian.Uint64(b) != r.checksumOf(number, b[checksumBytes:]) {
+		return nil, ErrCorrupt
+	}
+	return b[checksumBytes:], nil
+}
+
+// decodeEntries appends the entries of a page to dst.
+func decodeEntries(dst []entry, b []byte) ([]entry, error) {
+	for len(b) > 0 {
+		var e entry
+		var ok bool
+		if e.name, b, ok = cutItem(b); !ok {
+			return nil, ErrCorrupt
+		}
+		if e.value, b, ok = cutItem(b); !ok {
+			return nil, ErrCorrupt
+		}
+		dst = append(dst, e)
+	}
+	return dst, nil
+}
+
+// The key of an owner record is the companion of the root with the suffix "h" and the ID in
+// hexadecimal. The key of a page or a blob adds a letter and a decimal number, so that the owner
+// record sorts directly before the other parts.
+const (
+	companionMark = "\x00kvd\x00{"
+	hashLetter    = 'h'
+	pageLetter    = 'p'
+	blobLetter    = 'v'
+)
+
+// bucketOf returns the bucket prefix of a stored key, including the slash.
+func bucketOf(key []byte) []byte {
+	end := bytes.IndexByte(key, '/') + 1
+	return key[:end:end]
+}
+
+func ownerKey(rootKey []byte, id ID) []byte {
+	var suffix [1 + 2*len(id)]byte
+	suffix[0] = hashLetter
+	hex.Encode(suffix[1:], id[:])
+	return slices.Clip(ring.Companion(bucketOf(rootKey), rootKey, suffix[:]))
+}
+
+func partKey(ownerKey []byte, letter byte, number int64) []byte {
+	key := append(append(make([]byte, 0, len(ownerKey)+12), ownerKey...), letter)
+	return strconv.AppendInt(key, number, 10)
+}
+
+// ParsePart decodes the key of a part. The suffix follows the key of the owner record, and is empty
+// for that record.
+func ParsePart(key []byte) (id ID, suffix []byte, ok bool) {
+	rest, ok := bytes.CutPrefix(key[len(bucketOf(key)):], []byte(companionMark))
+	if !ok {
+		return id, nil, false
+	}
+	_, rest, ok = bytes.Cut(rest, []byte{'}', hashLetter})
+	if !ok || len(rest) < 2*len(id) {
+		return id, nil, false
+	}
+	_, err := hex.Decode(id[:], rest[:2*len(id)])
+	return id, rest[2*len(id):], err == nil
+}
+
+// IsPart reports whether key is the key of an owner record, a page or a blob.
+func IsPart(key []byte) bool {
+	_, _, ok := ParsePart(key)
+	return ok
+}

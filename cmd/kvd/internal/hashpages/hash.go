@@ -1,0 +1,303 @@
+package hashpages
+
+import (
+	"bytes"
+	"errors"
+	"slices"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// Errors of the operations on a hash. After each of them, nothing has been written.
+var (
+	ErrType    = errors.New("the value is not a hash")
+	ErrCorrupt = errors.New("the hash stored at this key cannot be decoded, or a part of it is " +
+		"missing: restore the key from a backup, or delete it")
+	ErrTooLarge = errors.New("the hash is too large for this command: read it with HSCAN and " +
+		"write it with HSET")
+	ErrNoPages = errors.New("a large hash can be written only in a linearizable bucket, and in " +
+		"a cluster only after all members have been upgraded")
+)
+
+// Reader reads the parts of a hash; see frontend.Txn. A read that fails returns an absent key, and
+// the Reader reports its own error in place of the resulting ErrCorrupt.
+type Reader interface {
+	Peek(keys ...[]byte) []replication.Held
+}
+
+// A hash is a single value up to maxSingleBytes. With few fields it may be larger, because pages
+// would save little, and Redis keeps such a hash in insertion order. A large hash becomes a single
+// value again at minPagedBytes.
+const (
+	maxSingleBytes    = 16 << 10
+	fewFields         = 128
+	maxFewFieldsBytes = 64 << 10
+	minPagedBytes     = 4 << 10
+)
+
+func isLarge(fields []Field) bool {
+	size := singleBytes(fields)
+	return size > maxFewFieldsBytes || size > maxSingleBytes && len(fields) > fewFields
+}
+
+// Hash is a hash of either format during one command. A key that does not exist is an empty hash.
+type Hash struct {
+	txn     frontend.Txn
+	key     []byte
+	expires int64
+	fields  []Field // of a single value
+	table   *table  // nil for a single value
+}
+
+// Open reads the hash at a key, which includes the bucket prefix.
+func Open(t frontend.Txn, key []byte) (Hash, error) {
+	h, err := decode(t, key, t.Get(key))
+	h.txn = t
+	return h, err
+}
+
+func decode(from Reader, key []byte, held replication.Held) (h Hash, err error) {
+	h.key, h.expires = key, held.Expires
+	switch kind, _, content := frontend.TypeOf(held.Value); {
+	case held.Version == 0:
+	case kind != frontend.HashType:
+		err = ErrType
+	case !IsRoot(held.Value):
+		h.fields, err = decodeSingle(content)
+	default:
+		var r root
+		if r, err = decodeRoot(held.Value); err == nil {
+			h.table = openTable(from, key, r)
+		}
+	}
+	return h, err
+}
+
+// StoredBytes returns the size of a stored value of any type, including the fields of a large hash.
+func StoredBytes(value []byte) int64 {
+	r, _ := decodeRoot(value) // any other value has no more data
+	return int64(len(value)) + r.totalBytes
+}
+
+// Len returns the number of fields.
+func (h *Hash) Len() int64 {
+	if h.table != nil {
+		return h.table.fields
+	}
+	return int64(len(h.fields))
+}
+
+// finder returns a function that finds a name among the fields of a single value, or returns -1.
+// It builds an index if there will be several lookups; the caller must add new fields to it.
+func (h *Hash) finder(lookups int) (find func(name []byte) int, index map[string]int) {
+	if lookups < 4 {
+		return func(name []byte) int {
+			return slices.IndexFunc(h.fields, func(f Field) bool { return bytes.Equal(f.Name, name) })
+		}, nil
+	}
+	index = make(map[string]int, len(h.fields))
+	for i, f := range h.fields {
+		index[string(f.Name)] = i
+	}
+	return func(name []byte) int {
+		if i, ok := index[string(name)]; ok {
+			return i
+		}
+		return -1
+	}, index
+}
+
+// Values returns the values of fields, with nil for those that do not exist.
+func (h *Hash) Values(names [][]byte) ([][]byte, error) {
+	values, t := make([][]byte, len(names)), h.table
+	if t == nil {
+		find, _ := h.finder(len(names))
+		for i, name := range names {
+			if at := find(name); at >= 0 {
+				values[i] = h.fields[at].Value
+			}
+		}
+		return values, nil
+	}
+	loaded, err := t.loadNames(names, nil)
+	if err != nil {
+		return nil, err
+	}
+	var items []*item
+	var places []int
+	for i, n := range loaded {
+		if p, at := t.find(n); at >= 0 {
+			items, places = append(items, &p.entries[at].value), append(places, i)
+		}
+	}
+	if err := t.loadBlobs(slices.Clone(items)); err != nil {
+		return nil, err
+	}
+	for i, it := range items {
+		values[places[i]] = t.dataOf(it)
+	}
+	return values, nil
+}
+
+// Value returns the value of a field, or nil if it does not exist.
+func (h *Hash) Value(name []byte) ([]byte, error) {
+	values, err := h.Values([][]byte{name})
+	if err != nil {
+		return nil, err
+	}
+	return values[0], nil
+}
+
+// ValueLen returns the length of the value of a field, without reading a long value.
+func (h *Hash) ValueLen(name []byte) (size int, exists bool, err error) {
+	if h.table == nil {
+		value, err := h.Value(name)
+		return len(value), value != nil, err
+	}
+	loaded, err := h.table.loadNames([][]byte{name}, nil)
+	if err != nil {
+		return 0, false, err
+	}
+	if p, at := h.table.find(loaded[0]); at >= 0 {
+		return p.entries[at].value.size, true, nil
+	}
+	return 0, false, nil
+}
+
+// Set writes fields, and returns how many of them are new. It must be the last call on h.
+func (h *Hash) Set(fields ...Field) (added int64, err error) {
+	had := h.Len()
+	if h.table != nil {
+		if err := h.table.set(fields); err != nil {
+			return 0, err
+		}
+		return h.Len() - had, h.saveTable()
+	}
+	find, index := h.finder(len(fields))
+	for _, f := range fields {
+		if at := find(f.Name); at >= 0 {
+			h.fields[at].Value = f.Value
+		} else if h.fields = append(h.fields, f); index != nil {
+			index[string(f.Name)] = len(h.fields) - 1
+		}
+	}
+	create(h.txn, h.key, h.fields, h.expires)
+	return h.Len() - had, nil
+}
+
+// Delete deletes fields, and returns how many of them existed. Deleting the last field deletes the
+// key. It must be the last call on h.
+func (h *Hash) Delete(names [][]byte) (removed int64, err error) {
+	had := h.Len()
+	if h.table == nil {
+		gone := make(map[string]bool, len(names))
+		for _, name := range names {
+			gone[string(name)] = true
+		}
+		h.fields = slices.DeleteFunc(h.fields, func(f Field) bool { return gone[string(f.Name)] })
+		if h.Len() < had {
+			create(h.txn, h.key, h.fields, h.expires)
+		}
+		return had - h.Len(), nil
+	}
+	loaded, err := h.table.loadNames(names, nil)
+	if err != nil {
+		return 0, err
+	}
+	for _, n := range loaded {
+		h.table.remove(n)
+	}
+	if removed = had - h.Len(); removed == 0 {
+		return 0, nil
+	}
+	if err := h.table.shrink(); err != nil {
+		return 0, err
+	}
+	return removed, h.saveTable()
+}
+
+// create writes fields as a new hash in the format that suits their size.
+func create(t frontend.Txn, key []byte, fields []Field, expires int64) {
+	switch {
+	case len(fields) == 0:
+		t.Delete(key)
+	case !isLarge(fields) || !frontend.IsAtomic(t):
+		t.Put(key, encodeSingle(fields), expires)
+	default:
+		built := buildTable(key, NewID(), NewID(), fields)
+		t.Put(key, built.root.encode(), expires)
+		t.Put(built.ownerKey, owner{key: key}.encode(), 0)
+		built.flush(func(key, value []byte) { t.Put(key, value, 0) })
+	}
+}
+
+// saveTable writes the changes of a large hash.
+func (h *Hash) saveTable() error {
+	t := h.table
+	if !frontend.IsAtomic(h.txn) {
+		return ErrNoPages
+	}
+	if t.fields > 0 && t.totalBytes > minPagedBytes {
+		h.txn.Put(h.key, t.root.encode(), h.expires)
+	} else {
+		fields, err := t.dissolve()
+		if err != nil {
+			return err
+		}
+		create(h.txn, h.key, fields, h.expires)
+		h.txn.Delete(t.ownerKey)
+	}
+	t.flush(func(key, value []byte) {
+		if value == nil {
+			h.txn.Delete(key)
+		} else {
+			h.txn.Put(key, value, 0)
+		}
+	})
+	return nil
+}
+
+// Copy writes the value of any type that the transaction has just read from one key to another key,
+// with its expiry. A large hash gets parts of its own.
+func Copy(t frontend.Txn, from, to []byte, held replication.Held) error {
+	if !IsRoot(held.Value) {
+		t.Put(to, held.Value, held.Expires)
+		return nil
+	}
+	h, err := Open(t, from)
+	if err != nil {
+		return err
+	}
+	if !frontend.IsAtomic(t) && int64(len(header))+h.table.totalBytes > wire.MaxObjectValueBytes {
+		return ErrTooLarge
+	}
+	fields, err := h.All(true)
+	if err == nil {
+		create(t, to, fields, held.Expires)
+	}
+	return err
+}
+
+// Move is like Copy, but also deletes the first key. Within a partition, the parts of a large hash
+// stay where they are. Otherwise they are copied even on a standalone node, because the node may be
+// converted to a cluster.
+func Move(t frontend.Txn, from, to []byte, held replication.Held) error {
+	if IsRoot(held.Value) && ring.PartitionOf(from) == ring.PartitionOf(to) && frontend.IsAtomic(t) {
+		h, err := Open(t, from)
+		if err == nil {
+			err = h.table.load([]uint32{0}) // checks the owner record
+		}
+		if err != nil {
+			return err
+		}
+		t.Put(h.table.ownerKey, owner{key: to}.encode(), 0)
+		t.Put(to, held.Value, held.Expires)
+	} else if err := Copy(t, from, to, held); err != nil {
+		return err
+	}
+	t.Delete(from)
+	return nil
+}

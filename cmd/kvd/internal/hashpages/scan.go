@@ -1,0 +1,230 @@
+package hashpages
+
+import (
+	"cmp"
+	"encoding/binary"
+	"math/rand/v2"
+	"slices"
+)
+
+const (
+	// maxAllBytes limits what All reads. A transaction could not read much more, and the check
+	// spares the attempt.
+	maxAllBytes = 48 << 20
+	// maxScanBytes is the amount of data after which a step of a scan ends.
+	maxScanBytes = 1 << 20
+)
+
+// All returns all fields. Those of a single value are in insertion order. Without withValues, the
+// values may be missing.
+func (h *Hash) All(withValues bool) ([]Field, error) {
+	if h.table == nil {
+		return h.fields, nil
+	}
+	return h.table.all(withValues)
+}
+
+func (t *table) all(withValues bool) ([]Field, error) {
+	if withValues && t.totalBytes > maxAllBytes {
+		return nil, ErrTooLarge
+	}
+	entries, err := t.allEntries()
+	if err != nil {
+		return nil, err
+	}
+	return t.fieldsOf(entries, withValues)
+}
+
+func (t *table) allEntries() ([]*entry, error) {
+	if t.pageBytes > maxAllBytes {
+		return nil, ErrTooLarge
+	}
+	numbers := make([]uint32, t.pages)
+	for i := range numbers {
+		numbers[i] = uint32(i)
+	}
+	if err := t.load(numbers); err != nil {
+		return nil, err
+	}
+	entries := make([]*entry, 0, t.fields)
+	for number := range t.pages {
+		entries = t.cache[number].appendTo(entries)
+	}
+	if int64(len(entries)) != t.fields {
+		return nil, ErrCorrupt
+	}
+	return entries, nil
+}
+
+func (p *page) appendTo(entries []*entry) []*entry {
+	for i := range p.entries {
+		entries = append(entries, &p.entries[i])
+	}
+	return entries
+}
+
+// fieldsOf reads the blobs of entries, and returns their fields.
+func (t *table) fieldsOf(entries []*entry, withValues bool) ([]Field, error) {
+	var long []*item
+	for _, e := range entries {
+		if e.name.blob != 0 {
+			long = append(long, &e.name)
+		}
+		if e.value.blob != 0 && withValues {
+			long = append(long, &e.value)
+		}
+	}
+	if err := t.loadBlobs(long); err != nil {
+		return nil, err
+	}
+	fields := make([]Field, len(entries))
+	for i, e := range entries {
+		fields[i] = Field{t.dataOf(&e.name), t.dataOf(&e.value)}
+	}
+	return fields, nil
+}
+
+// cursorTag is the part of a cursor above the position. It is derived from the seed, because
+// positions mean nothing in a hash that has been rebuilt with another seed. A cursor is below 2^53
+// because some clients keep it in a floating-point number.
+func (r *root) cursorTag() uint64 {
+	return binary.BigEndian.Uint64(r.seed[:]) >> (64 - 53 + maxDepth) << maxDepth
+}
+
+// Scan returns about count fields and the cursor at which to continue, which is 0 at the end. A
+// scan begins with cursor 0, and returns every field that exists throughout. It returns a field
+// twice only if the hash changes its format meanwhile. A single value is returned at once.
+func (h *Hash) Scan(cursor uint64, count int, withValues bool) (fields []Field, next uint64,
+	err error) {
+	t := h.table
+	if t == nil {
+		return h.fields, 0, nil
+	}
+	from := position(cursor % (1 << maxDepth))
+	if cursor-uint64(from) != t.cursorTag() {
+		from = 0
+	}
+	entries, end, err := t.scan(from, count, withValues)
+	if err != nil {
+		return nil, 0, err
+	}
+	if end < 1<<maxDepth {
+		next = t.cursorTag() | uint64(end)
+	}
+	fields, err = t.fieldsOf(entries, withValues)
+	return fields, next, err
+}
+
+// scan returns the entries from a position to before the returned one, which is greater.
+func (t *table) scan(from position, count int, withValues bool) ([]*entry, position, error) {
+	wanted := min(int64(count)*int64(t.pages)/t.fields+1, maxPeekKeys)
+	var numbers []uint32
+	for at := from; at < 1<<maxDepth && int64(len(numbers)) < wanted; {
+		numbers = append(numbers, t.pageAt(at))
+		_, at = t.rangeOf(t.pageAt(at))
+	}
+	if err := t.load(slices.Clone(numbers)); err != nil {
+		return nil, 0, err
+	}
+	sizeOf := func(e *entry) int64 {
+		if withValues {
+			return int64(e.name.size) + int64(e.value.size)
+		}
+		return int64(e.name.size)
+	}
+	var entries []*entry
+	size, end := int64(0), from
+	for _, number := range numbers {
+		found := t.cache[number].appendTo(nil)
+		start, pageEnd := t.rangeOf(number)
+		if start < from { // after a merge, or after a step that ended within the page
+			found = slices.DeleteFunc(found, func(e *entry) bool { return t.positionOf(e) < from })
+		}
+		pageSize := int64(0)
+		for _, e := range found {
+			pageSize += sizeOf(e)
+		}
+		if size+pageSize <= maxScanBytes {
+			entries, size, end = append(entries, found...), size+pageSize, pageEnd
+			continue
+		}
+		slices.SortFunc(found, func(a, b *entry) int {
+			return cmp.Compare(t.positionOf(a), t.positionOf(b))
+		})
+		for _, e := range found {
+			at := t.positionOf(e)
+			if size > maxScanBytes && at >= end {
+				break
+			}
+			entries, size, end = append(entries, e), size+sizeOf(e), at+1
+		}
+		break
+	}
+	return entries, end, nil
+}
+
+// Random returns n random fields. If they must be distinct, it returns at most all fields, and then
+// in the order of All.
+func (h *Hash) Random(n int64, isDistinct, withValues bool) ([]Field, error) {
+	t := h.table
+	switch {
+	case n == 0 || h.Len() == 0:
+		return nil, nil
+	case isDistinct && n >= h.Len():
+		return h.All(withValues)
+	case t == nil:
+		return pick(h.fields, int(n), isDistinct), nil
+	case n > maxAllBytes:
+		return nil, ErrTooLarge
+	}
+	entries, err := t.sample(int(n), isDistinct)
+	if err != nil {
+		return nil, err
+	}
+	return t.fieldsOf(entries, withValues)
+}
+
+func pick[T any](from []T, n int, isDistinct bool) []T {
+	picked := make([]T, n)
+	if isDistinct {
+		for i, at := range rand.Perm(len(from))[:n] {
+			picked[i] = from[at]
+		}
+		return picked
+	}
+	for i := range picked {
+		picked[i] = from[rand.IntN(len(from))]
+	}
+	return picked
+}
+
+// sample picks each entry from the page at a random position. That slightly favors entries with few
+// neighbors, as Redis does. If it would read most pages anyway, it picks from all entries.
+func (t *table) sample(n int, isDistinct bool) (picked []*entry, err error) {
+	const maxRounds = 32 // a pick fails if its page is empty or its entry has been picked
+	isPicked := map[*entry]bool{}
+	for round := 0; round < maxRounds && int64(n) < min(t.fields/2, int64(t.pages)); round++ {
+		numbers := make([]uint32, n-len(picked))
+		for i := range numbers {
+			numbers[i] = t.pageAt(rand.N[position](1 << maxDepth))
+		}
+		if err := t.load(slices.Clone(numbers)); err != nil {
+			return nil, err
+		}
+		for _, number := range numbers {
+			if entries := t.cache[number].entries; len(entries) > 0 {
+				if e := &entries[rand.IntN(len(entries))]; !isPicked[e] {
+					picked, isPicked[e] = append(picked, e), isDistinct
+				}
+			}
+		}
+		if len(picked) == n {
+			return picked, nil
+		}
+	}
+	all, err := t.allEntries()
+	if err != nil {
+		return nil, err
+	}
+	return pick(all, n, isDistinct), nil
+}

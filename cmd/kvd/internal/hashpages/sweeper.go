@@ -1,0 +1,230 @@
+package hashpages
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"time"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+const (
+	// sweepInterval is the pause between two passes of the sweeper.
+	sweepInterval = 5 * time.Minute
+	// gracePeriod is how long the parts of a hash are kept after the sweeper has missed the root.
+	// It is for programs that copy raw keys in any order. Imports do not rely on it; see Claim.
+	gracePeriod = 10 * time.Minute
+	// sweepBatch is the number of parts that one transaction deletes.
+	sweepBatch = 256
+	// pauseFactor is how many times as long as it has worked the sweeper pauses after each step.
+	pauseFactor = 4
+)
+
+// Sweeper deletes the parts of large hashes whose root has been deleted, overwritten or has
+// expired. Each member of a cluster sweeps the partitions of which it is the first replica.
+//
+// The sweeper reads an owner record, then the key that it names, and deletes parts only on the
+// condition that the record is unchanged. That is safe because whatever gives existing parts a root
+// also writes their owner record. It does nothing after a read that fails or that it cannot decode.
+type Sweeper struct {
+	Store  frontend.Store
+	Node   *replication.Node // set on a standalone node; nil in a cluster
+	Logger *slog.Logger
+}
+
+// Run sweeps periodically until ctx is canceled.
+func (s *Sweeper) Run(ctx context.Context) {
+	for sleep(ctx, sweepInterval) == nil {
+		deleted, err := s.Pass(ctx, time.Now())
+		if deleted > 0 {
+			s.Logger.Info("removed the pages of deleted hashes", "keys", deleted)
+		}
+		if err != nil && ctx.Err() == nil {
+			s.Logger.Warn("cannot check all large hashes for unused pages; the next pass retries",
+				"error", err)
+		}
+	}
+}
+
+func sleep(ctx context.Context, d time.Duration) error {
+	select {
+	case <-time.After(d):
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// Pass visits each large hash once, and returns the number of keys that it has deleted. After an
+// error it continues with the next hash or partition, and returns the first error at the end.
+func (s *Sweeper) Pass(ctx context.Context, now time.Time) (deleted int, err error) {
+	buckets, partitions, err := s.scope(ctx)
+	if err != nil {
+		return 0, err
+	}
+	p := pass{store: s.Store, began: time.Now(), start: now}
+	for _, bucket := range buckets {
+		for _, part := range partitions {
+			if err := p.sweepPartition(ctx, bucket, part); ctx.Err() != nil {
+				return p.deleted, ctx.Err()
+			} else if err != nil {
+				p.err = cmp.Or(p.err, err)
+			}
+		}
+	}
+	return p.deleted, p.err
+}
+
+// scope returns what this node sweeps.
+func (s *Sweeper) scope(ctx context.Context) (buckets []string, parts []ring.Partition, err error) {
+	if s.Node != nil {
+		rules, err := s.Node.Buckets()
+		return linearizable(rules), []ring.Partition{0}, err // any partition stands for all keys
+	}
+	r, err := s.Store.Ring(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	for part, owners := range r.Owners {
+		if len(owners) > 0 && r.Members[owners[0]].ID == r.Self {
+			parts = append(parts, ring.Partition(part))
+		}
+	}
+	rules, err := ring.ParseRules(r.Buckets)
+	return linearizable(rules), parts, err
+}
+
+func linearizable(rules ring.Rules) []string {
+	return slices.DeleteFunc(rules.Buckets(), func(bucket string) bool {
+		return rules.Rule(bucket).Policy != version.Linearizable
+	})
+}
+
+// pass is the state of one call of Sweeper.Pass.
+type pass struct {
+	store   frontend.Store
+	start   time.Time // of the pass, by the caller's clock
+	began   time.Time // the same moment, for measuring durations
+	deleted int
+	err     error // the first failure
+}
+
+func (p *pass) now() time.Time { return p.start.Add(time.Since(p.began)) }
+
+// step runs a few requests and then pauses.
+func (p *pass) step(ctx context.Context, do func(ctx context.Context) error) error {
+	start := time.Now()
+	limited, cancel := context.WithTimeout(ctx, time.Minute)
+	err := do(limited)
+	cancel()
+	return cmp.Or(err, sleep(ctx, pauseFactor*time.Since(start)))
+}
+
+// list returns up to limit keys of a partition.
+func (p *pass) list(ctx context.Context, part ring.Partition, lower, upper []byte,
+	limit int) (keys [][]byte, err error) {
+	err = p.store.ScanPartitions(ctx, []ring.Partition{part}, lower, upper, limit,
+		client.ReadOptions{}, func(key []byte, _ client.Values) error {
+			keys = append(keys, bytes.Clone(key))
+			return nil
+		})
+	return keys, err
+}
+
+// sweepPartition finds the owner records of a partition, and skips the parts that follow each.
+func (p *pass) sweepPartition(ctx context.Context, bucket string, part ring.Partition) error {
+	lower := []byte(bucket + "/" + companionMark)
+	for upper := frontend.PrefixEnd(lower); ; {
+		var keys [][]byte
+		err := p.step(ctx, func(ctx context.Context) (err error) {
+			keys, err = p.list(ctx, part, lower, upper, 1)
+			return err
+		})
+		if err != nil || len(keys) == 0 {
+			return err
+		}
+		key := keys[0]
+		id, suffix, ok := ParsePart(key)
+		if !ok {
+			lower = append(key, 0)
+			continue
+		}
+		lower = frontend.PrefixEnd(key[:len(key)-len(suffix)])
+		for hasMore := len(suffix) == 0; hasMore && err == nil; {
+			err = p.step(ctx, func(ctx context.Context) (err error) {
+				hasMore, err = p.sweepHash(ctx, key, id)
+				return err
+			})
+		}
+		if err != nil && !errors.Is(err, client.ErrCondition) {
+			p.err = cmp.Or(p.err, fmt.Errorf("%q: %w", key, err))
+		}
+	}
+}
+
+// sweepHash makes the next change for one owner record. It reports whether parts remain to delete.
+func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, err error) {
+	record, err := p.store.Get(ctx, key, client.ReadOptions{})
+	if err != nil || len(record.All) == 0 || record.Version == 0 { // 0: not linearizable
+		return false, err
+	}
+	o, err := decodeOwner(record.All[0])
+	if err != nil || !bytes.Equal(ownerKey(o.key, id), key) {
+		return false, errors.New("the owner record of a hash is invalid")
+	}
+	hasRoot, err := p.hasRoot(ctx, o.key, id)
+	if err != nil {
+		return false, err
+	}
+	txn := client.Txn{Checks: []client.Check{{Key: key, If: client.IfVersion(record.Version)}}}
+	var parts [][]byte
+	switch {
+	case hasRoot && o.keepUntil == 0, !hasRoot && p.now().UnixMilli() < o.keepUntil:
+		return false, nil
+	case hasRoot:
+		o.keepUntil = 0
+	case o.keepUntil == 0:
+		o.keepUntil = p.now().Add(gracePeriod).UnixMilli()
+	default:
+		parts, err = p.list(ctx, ring.PartitionOf(key), key, frontend.PrefixEnd(key), sweepBatch)
+		if err != nil {
+			return false, err
+		}
+		o.keepUntil, hasMore = sweeping, len(parts) == sweepBatch
+	}
+	isLast := o.keepUntil == sweeping && !hasMore
+	if txn.Writes = []client.TxnWrite{{Key: key, Delete: isLast}}; !isLast {
+		txn.Writes[0].Value = o.encode()
+	}
+	for _, part := range parts {
+		if !bytes.Equal(part, key) {
+			txn.Writes = append(txn.Writes, client.TxnWrite{Key: part, Delete: true})
+		}
+	}
+	if _, err := p.store.Transact(ctx, txn); err != nil {
+		return false, err
+	}
+	if p.deleted += len(txn.Writes) - 1; isLast {
+		p.deleted++
+	}
+	return hasMore, nil
+}
+
+// hasRoot reports whether key holds the root of the hash with the ID.
+func (p *pass) hasRoot(ctx context.Context, key []byte, id ID) (bool, error) {
+	v, err := p.store.Get(ctx, key, client.ReadOptions{})
+	if err != nil || len(v.All) == 0 || !IsRoot(v.All[0]) {
+		return false, err
+	}
+	r, err := decodeRoot(v.All[0])
+	return r.id == id, err
+}
