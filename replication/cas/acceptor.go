@@ -45,7 +45,8 @@ const (
 )
 
 // Answer processes a leader's request as an acceptor, and updates p. stored is the acceptor's
-// record of m.Key, and next is the record that it must store afterwards.
+// record of m.Key, and next is the record that it must store afterwards. For a Promise, stored is
+// the partition's commit record.
 //
 // If needsSync is true, p, next and all earlier changes must be durable before resp is sent.
 // Otherwise a crash could revoke a promise or a vote that the leader has counted. The response to a
@@ -57,6 +58,8 @@ func (p *Pledge) Answer(m *Message, stored Record) (resp Message, next Record, n
 	case Promise:
 		resp.Verdict = p.promise(m.Round, m.Holder)
 		resp.IsVote, needsSync = p.Whole, true
+		// The leader needs to know only that there is a commit record.
+		resp.Record = Record{At: stored.At, Version: stored.Version, Deleted: stored.At != 0}
 	case Learn:
 		if resp.Verdict = p.checkRound(m.Round); resp.Verdict == Done {
 			p.Gen = max(p.Gen, m.Gen) // the leader counts only responses of the same generation

@@ -7,12 +7,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// Request is a read or a conditional write of one key. It also receives the result. The caller must
-// not modify Make.Value or Make.Have while the request is in progress.
+// Request is a read or a conditional write of one key, or a transaction. It also receives the
+// result. The caller must not modify its keys and values while the request is in progress.
 type Request struct {
 	IsRead bool
 	Make   wire.Change // the write, unless IsRead is set
 	Ends   uint64      // expiry time in Unix milliseconds; 0 means never
+	Txn    *Txn        // replaces Make and Ends; IsRead must be set if it has no writes
 	Of     any         // opaque to this package; lets the caller identify the request
 
 	// Generation replaces the tombstone in the revision of a key that has no record. It must differ
@@ -32,6 +33,15 @@ type Request struct {
 	// responses to that Learn then confirm the round, and the request needs no Confirm.
 	precedesLearn bool
 	sentEarlier   bool // IsSent was set in an earlier round
+	spansKeys     bool // Txn has several keys, so the committer executes it
+}
+
+// prepare records the state of the leader with which the request is evaluated.
+func (r *Request) prepare(l *Lead, now int64) {
+	r.Generation = l.gen
+	if r.Txn != nil {
+		r.Txn.Result.Now = now
+	}
 }
 
 // Change applies the request to old without running Paxos, for a node that decides alone. old must
@@ -45,6 +55,9 @@ func (r *Request) Change(old Record, at At) (next Record, isChanged bool) {
 // of r. It returns the new record, with the position at, or old if nothing changes. round is the
 // leader's round: a condition on a version from a later round fails with wire.ErrFuture.
 func (r *Request) apply(old Record, at At, round uint64) Record {
+	if r.Txn != nil {
+		return r.applyTxn(old, at, round)
+	}
 	r.Err, r.Outcome, r.Revision = nil, wire.Outcome{}, old.Revision(r.Generation)
 	if old.Exists() {
 		r.Outcome.Version = uint64(old.Version)

@@ -7,6 +7,7 @@ import (
 
 	"kvd/replication/ring"
 	"kvd/replication/version"
+	"kvd/replication/wire"
 )
 
 // Lead is the Paxos proposer of one partition: the state of a node that is the partition leader or
@@ -18,7 +19,8 @@ import (
 // round therefore remains current for as long as a majority has promised no later round. One
 // Confirm establishes this for all waiting reads.
 type Lead struct {
-	Holder version.Actor // this node in its current incarnation
+	Partition ring.Partition // selects the key of the commit record
+	Holder    version.Actor  // this node in its current incarnation
 	// Enough reports whether nodes are a quorum: a majority of the owners and, while the partition
 	// moves, also a majority of the new owners.
 	Enough func(nodes []ring.NodeID) bool
@@ -44,6 +46,7 @@ type Lead struct {
 	cache        map[string]cachedKey  // records of idle keys; valid for this round only
 	cacheBytes   int                   // size of the keys and values added to cache
 	confirms     confirmBatch
+	commits      committer
 	off          ruleSwitches
 }
 
@@ -56,6 +59,10 @@ type cachedKey struct {
 // ruleSwitches disable individual protocol rules, so that tests can show that each is necessary.
 type ruleSwitches struct {
 	readAlone, refuseAlone, noWriteBack, staleKnown, tryAgain, tryForgotten, gensMix bool
+
+	// The rules for transactions.
+	commitIgnored, noFence, firstHasWrites, readsUnlocked, notCarried, commitAgain bool
+	freeWhenApplied, freeWhenFailed, snapshotAlone, dirtyFailure                   bool
 }
 
 // Send is an outgoing message. It is addressed to To or, if To is empty, to all owners except those
@@ -102,6 +109,7 @@ func (l *Lead) Begin(promised uint64) {
 // queued again. A proposal that was not seen chosen is retried in the next round, provided that its
 // key has not changed by then.
 func (l *Lead) End() {
+	hadRound := l.Round != 0
 	l.Round, l.IsLeading, l.promised, l.count = 0, false, nil, 0
 	if !l.off.staleKnown {
 		l.cache, l.cacheBytes = nil, 0
@@ -112,19 +120,27 @@ func (l *Lead) End() {
 		k.endRound(l)
 		l.releaseIfIdle(k)
 	}
+	l.commits.endRound(l, hadRound)
 	all := slices.Concat(c.sent, c.next)
 	for i, name := range slices.Concat(c.sentKeys, c.nextKeys) {
+		if all[i].spansKeys {
+			l.commits.arrivals = append(l.commits.arrivals, all[i])
+			continue
+		}
 		k := l.activate([]byte(name))
 		k.queue = append(k.queue, all[i])
 	}
 }
 
-// Add queues a request for the key name. The request runs as soon as this node is the leader. now
-// is the wall clock in Unix milliseconds.
+// Add queues a request for the key name, or a transaction with that first key. The request runs as
+// soon as this node is the leader. now is the wall clock in Unix milliseconds.
 func (l *Lead) Add(name []byte, r *Request, now int64) {
-	k := l.activate(name)
-	k.queue = append(k.queue, r)
-	l.advance(k, now)
+	if !l.commits.add(name, r) {
+		k := l.activate(name)
+		k.queue = append(k.queue, r)
+		l.advance(k, now)
+	}
+	l.commits.advance(l, now)
 }
 
 // Unsent removes and returns the queued requests, which are not part of an outstanding or
@@ -136,12 +152,15 @@ func (l *Lead) Unsent() (requests []*Request) {
 		k.queue = nil
 		l.releaseIfIdle(k)
 	}
+	requests, l.commits.arrivals = append(requests, l.commits.arrivals...), nil
 	return requests
 }
 
 // GiveUp fails the writes that earlier rounds left unresolved with an unknown outcome. The caller
 // uses it when this node can no longer become the leader, and so cannot resolve them.
 func (l *Lead) GiveUp() {
+	l.commits.isDue = false
+	l.commits.abandon(l)
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		k := l.keys[name]
 		if k.unresolved != nil {
@@ -154,6 +173,7 @@ func (l *Lead) GiveUp() {
 // Drop fails the pending requests, and discards the cached records, of the keys for which isDropped
 // returns true. The caller uses it for keys whose bucket is no longer linearizable.
 func (l *Lead) Drop(isDropped func(key string) bool, why error) {
+	l.commits.drop(l, isDropped, why)
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		if k := l.keys[name]; isDropped(name) {
 			if k.unresolved != nil {
@@ -167,10 +187,14 @@ func (l *Lead) Drop(isDropped func(key string) bool, why error) {
 }
 
 // IsAsked reports whether a key has pending work.
-func (l *Lead) IsAsked(key []byte) bool { return l.keys[string(key)] != nil }
+func (l *Lead) IsAsked(key []byte) bool {
+	k := l.commits.locks[string(key)]
+	return l.keys[string(key)] != nil || k != nil && len(k.line) > 0
+}
 
-// IsBusy reports whether any key has pending work or any request waits for a Confirm.
-func (l *Lead) IsBusy() bool { return len(l.keys)+len(l.confirms.sent) > 0 }
+// IsBusy reports whether any key or the commit record has pending work, or any request waits for a
+// Confirm.
+func (l *Lead) IsBusy() bool { return len(l.keys)+len(l.confirms.sent) > 0 || l.commits.isBusy() }
 
 // Again resends each message that has been outstanding since the previous call to the acceptors
 // that have not responded. It also discards cancelled requests, and fails the keys for which no
@@ -180,6 +204,8 @@ func (l *Lead) Again() {
 		k.queue = slices.DeleteFunc(k.queue, func(r *Request) bool { return r.IsGone })
 		l.releaseIfIdle(k)
 	}
+	l.commits.arrivals = slices.DeleteFunc(l.commits.arrivals,
+		func(r *Request) bool { return r.IsGone })
 	if l.Round != 0 && !l.IsLeading {
 		l.send(Send{Message: Message{Kind: Promise, Holder: l.Holder}, But: l.promised})
 		return
@@ -200,6 +226,7 @@ func (l *Lead) Again() {
 	} else if c.id != 0 {
 		l.send(Send{Message: Message{Kind: Confirm, ID: c.id}, But: c.responded})
 	}
+	l.commits.again(l)
 }
 
 // Take processes a response from an acceptor, and retains no part of it. Responses for other rounds
@@ -227,17 +254,22 @@ func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 	default:
 		if k := l.keys[string(m.Key)]; k != nil && k.id == m.ID {
 			k.handleResponse(l, from, m, now)
+		} else {
+			l.commits.take(l, from, m)
 		}
 	}
+	l.commits.advance(l, now)
 }
 
 func (l *Lead) handlePromised(from ring.NodeID, m *Message, now int64) {
 	l.promised = appendUnique(l.promised, from)
 	l.gen = max(l.gen, m.Gen)
+	l.commits.isReported = l.commits.isReported || m.Record.At != 0
 	if l.IsLeading || !l.Enough(l.promised) {
 		return
 	}
 	l.IsLeading = true
+	l.commits.beginRound(l)
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		l.advance(l.keys[name], now)
 	}
@@ -273,6 +305,14 @@ func (l *Lead) handleConfirmed(from ring.NodeID, m *Message) {
 	l.Done = append(l.Done, c.sent...)
 	c.id, c.justSent, c.sent, c.sentKeys = 0, false, emptied(c.sent), emptied(c.sentKeys)
 	l.sendConfirm()
+}
+
+// fail fails a request with why, or with an unknown outcome if its writes have been proposed.
+func (l *Lead) fail(r *Request, why error) {
+	if r.Err = why; r.IsSent {
+		r.Err = &wire.InDoubtError{Need: 1}
+	}
+	l.Done = append(l.Done, r)
 }
 
 func (l *Lead) send(s Send) {
@@ -322,7 +362,7 @@ func (l *Lead) activate(name []byte) *activeKey {
 // releaseIfIdle discards the state of a key without pending work and caches its record. It does
 // nothing if k has been released already. The next call of activate may reuse k for another key.
 func (l *Lead) releaseIfIdle(k *activeKey) {
-	isBusy := k.state == learning || k.state == accepting
+	isBusy := k.state == learning || k.state == accepting || k.isWanted
 	if isBusy || len(k.queue) > 0 || k.unresolved != nil || l.keys[k.name] != k {
 		return
 	}

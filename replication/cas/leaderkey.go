@@ -31,6 +31,8 @@ type activeKey struct {
 	// borrowsValue is set if rec.Value may be part of a request. Caching it would then retain more
 	// memory than the cache accounts for.
 	borrowsValue bool
+	// isWanted is set while a transaction waits for the record; see committer.fetched.
+	isWanted bool
 }
 
 type keyState uint8
@@ -60,27 +62,30 @@ func (k *activeKey) endRound(l *Lead) {
 	} else {
 		k.queue = append(k.inFlight, k.queue...)
 	}
-	k.inFlight = nil
+	k.inFlight, k.isWanted = nil, false
 	if k.state != known || !l.off.staleKnown {
 		k.state = unknown
 	}
 }
 
-// advance starts the next step for a key that has queued requests or an unresolved proposal, unless
-// a message for the key is outstanding.
+// advance calls start, or ends the round if it has too few positions left.
 func (l *Lead) advance(k *activeKey, now int64) {
-	if !l.IsLeading || len(k.queue) == 0 && k.unresolved == nil {
+	if l.count >= maxRecordsPerRound && k.hasWork() {
+		l.End() // a new round restarts the sequence numbers
 		return
 	}
-	if l.count >= maxRecordsPerRound {
-		l.End() // a new round restarts the sequence numbers
+	l.start(k, now)
+}
+
+func (k *activeKey) hasWork() bool { return len(k.queue) > 0 || k.unresolved != nil || k.isWanted }
+
+// start starts the next step for a key that has work, unless a message for the key is outstanding.
+func (l *Lead) start(k *activeKey, now int64) {
+	if !l.IsLeading || l.commits.isRecovering || !k.hasWork() {
 		return
 	}
 	switch k.state {
 	case unknown:
-		l.lastID++
-		k.state, k.id, k.gen, k.rec = learning, l.lastID, l.gen, Record{}
-		k.responded, k.votes, k.failed, k.justSent = k.responded[:0], k.votes[:0], nil, true
 		for _, r := range k.queue {
 			r.precedesLearn = true
 		}
@@ -89,10 +94,18 @@ func (l *Lead) advance(k *activeKey, now int64) {
 				r.precedesLearn = true
 			}
 		}
-		k.sendRequest(l)
+		k.learn(l)
 	case known:
 		k.decide(l, true, now)
 	}
+}
+
+// learn sends a Learn.
+func (k *activeKey) learn(l *Lead) {
+	l.lastID++
+	k.state, k.id, k.gen, k.rec = learning, l.lastID, l.gen, Record{}
+	k.responded, k.votes, k.failed, k.justSent = k.responded[:0], k.votes[:0], nil, true
+	k.sendRequest(l)
 }
 
 // sendRequest sends the outstanding Learn or Accept to the acceptors that have not responded.
@@ -112,17 +125,10 @@ func (k *activeKey) sendRequest(l *Lead) {
 // handleResponse processes an acceptor's response to the outstanding Learn or Accept.
 func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now int64) {
 	switch {
-	case m.Verdict == Forgotten && k.state == accepting:
-		l.gen = max(l.gen, m.Gen)
-		accept := Message{Kind: Accept, ID: k.id, Key: []byte(k.name), Record: k.next}
-		l.send(Send{Message: accept, To: from})
-	case m.Verdict == Failed:
-		k.failed = appendUnique(k.failed, from)
-		// If some acceptors have not responded yet, Lead.Again fails the key instead.
-		if k.quorumImpossible(l) && len(k.responded)+len(k.failed) >= len(l.Owners()) {
+	case m.Verdict != Done:
+		if k.handleRejection(l, from, m) {
 			k.fail(l)
 		}
-	case m.Verdict != Done:
 	case m.Kind == Learned && k.state == learning:
 		k.handleLearned(l, from, m)
 		if l.Enough(k.responded) {
@@ -140,6 +146,21 @@ func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now in
 			l.releaseIfIdle(k)
 		}
 	}
+}
+
+// handleRejection processes an unsuccessful response. It reports whether all acceptors have
+// responded and no quorum is possible. If some have not responded yet, Lead.Again notices instead.
+func (k *activeKey) handleRejection(l *Lead, from ring.NodeID, m *Message) (hasFailed bool) {
+	switch {
+	case m.Verdict == Forgotten && k.state == accepting:
+		l.gen = max(l.gen, m.Gen)
+		accept := Message{Kind: Accept, ID: k.id, Key: []byte(k.name), Record: k.next}
+		l.send(Send{Message: accept, To: from})
+	case m.Verdict == Failed:
+		k.failed = appendUnique(k.failed, from)
+		return k.quorumImpossible(l) && len(k.responded)+len(k.failed) >= len(l.Owners())
+	}
+	return false
 }
 
 // handleLearned counts a response to a Learn. All counted responses must have the same purge
@@ -190,7 +211,7 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 	queue := slices.DeleteFunc(k.queue, func(r *Request) bool { return r.IsGone })
 	k.queue = nil
 	for _, r := range queue {
-		r.Generation = l.gen
+		r.prepare(l, now)
 		made := r.apply(next, l.nextAt(), l.Round)
 		if made.At != next.At {
 			l.count++
@@ -210,6 +231,9 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 		}
 	}
 	k.queue = emptied(queue)
+	if k.isWanted {
+		l.commits.fetched(k, nil)
+	}
 	l.releaseIfIdle(k)
 }
 
@@ -275,14 +299,25 @@ func (k *activeKey) quorumImpossible(l *Lead) bool {
 	return len(k.failed) > 0 && !l.Enough(slices.DeleteFunc(slices.Clone(l.Owners()), failed))
 }
 
-// fail fails all requests for the key when a quorum is impossible.
-func (k *activeKey) fail(l *Lead) {
+// failure returns the reason why a quorum is impossible.
+func (k *activeKey) failure(l *Lead) error {
 	owners, why := l.Owners(), l.Failure
 	if l.Failure = nil; why == nil {
 		why = &wire.UnavailableError{Need: len(owners)/2 + 1, Got: len(owners) - len(k.failed)}
 	}
-	// If every acceptor has rejected the only copy of the Accept, the record can never be chosen.
-	if k.state == accepting && len(k.failed) == len(owners) && !k.resent {
+	return why
+}
+
+// isRefusedByAll reports whether every acceptor has rejected the only copy of the Accept. The
+// record can then never be chosen.
+func (k *activeKey) isRefusedByAll(l *Lead) bool {
+	return len(k.failed) == len(l.Owners()) && !k.resent
+}
+
+// fail fails all requests for the key when a quorum is impossible.
+func (k *activeKey) fail(l *Lead) {
+	why := k.failure(l)
+	if k.state == accepting && k.isRefusedByAll(l) {
 		for _, r := range k.inFlight {
 			r.IsSent = r.sentEarlier
 		}
@@ -298,10 +333,10 @@ func (k *activeKey) fail(l *Lead) {
 // proposed, and invalidates the state of the key.
 func (k *activeKey) reject(l *Lead, why error) {
 	for _, r := range k.queue {
-		if r.Err = why; r.IsSent {
-			r.Err = &wire.InDoubtError{Need: 1}
-		}
-		l.Done = append(l.Done, r)
+		l.fail(r, why)
+	}
+	if k.isWanted {
+		l.commits.fetched(k, why)
 	}
 	k.queue, k.state = nil, unknown
 	l.releaseIfIdle(k)

@@ -38,7 +38,7 @@ type Message struct {
 	Gen     uint64        // the purge generation that the sender knows; see Pledge.Gen
 	Last    uint64        // responses: the round that the acceptor has promised
 	Key     []byte        // Learn, Accept, and their responses
-	Record  Record        // Accept, Learned
+	Record  Record        // Accept, Learned; Promised: the commit record, without its value
 }
 
 // Encoding of a message. Numbers are minimal uvarints, holder is 8 bytes little-endian, and a field

@@ -1,0 +1,68 @@
+package cas
+
+import "kvd/replication/ring"
+
+// ballot is a Learn or an Accept that the committer has sent. It counts responses like an
+// activeKey, but has no requests and is not in Lead.keys.
+type ballot struct{ activeKey }
+
+type ballotResult uint8
+
+const (
+	undecided ballotResult = iota
+	learned                // a quorum has responded to the Learn; rec is the latest record
+	chosen                 // a quorum has accepted next
+	failed                 // no quorum is possible
+)
+
+func (b *ballot) isOutstanding() bool { return b.state == learning || b.state == accepting }
+
+// proposeNew proposes rec at a new position, in place of any outstanding proposal. A record without
+// a version gets that position as its version.
+func (b *ballot) proposeNew(l *Lead, rec Record) {
+	rec.At = l.nextAt()
+	l.count++
+	if rec.Version == 0 {
+		rec.Version = rec.At
+	}
+	b.propose(l, rec, nil)
+}
+
+// take counts a response.
+func (b *ballot) take(l *Lead, from ring.NodeID, m *Message) ballotResult {
+	switch {
+	case m.ID != b.id || !b.isOutstanding():
+	case m.Verdict != Done:
+		if b.handleRejection(l, from, m) {
+			b.state = unknown
+			return failed
+		}
+	case m.Kind == Learned && b.state == learning:
+		if b.handleLearned(l, from, m); l.Enough(b.responded) {
+			b.state = known
+			return learned
+		}
+	case m.Kind == Accepted && b.state == accepting:
+		if b.responded = appendUnique(b.responded, from); l.Enough(b.responded) {
+			b.state = known
+			return chosen
+		}
+	}
+	return undecided
+}
+
+// again is the part of [Lead.Again] for one ballot.
+func (b *ballot) again(l *Lead) ballotResult {
+	switch {
+	case !b.isOutstanding():
+	case b.quorumImpossible(l):
+		b.state = unknown
+		return failed
+	case b.justSent:
+		b.justSent = false
+	default:
+		b.resent = true
+		b.sendRequest(l)
+	}
+	return undecided
+}

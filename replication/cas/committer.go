@@ -1,0 +1,423 @@
+package cas
+
+import (
+	"maps"
+	"slices"
+
+	"kvd/replication/ring"
+)
+
+// committer executes the transactions on several keys for a [Lead]. The package documentation
+// describes the protocol.
+//
+// Responses and new requests only record what has happened and set isDirty. advance then takes all
+// steps that have become possible, so that no method of the committer is entered twice.
+type committer struct {
+	// These fields outlive a round.
+	arrivals   []*Request // transactions that are not in the lines of their keys yet
+	unresolved []*Request // the batch of a round that ended before it was seen chosen
+	proposed   At         // version of the commit record of unresolved
+	now        int64      // wall clock of the latest event, in Unix milliseconds
+
+	isReported   bool // an acceptor has reported a commit record in its promise
+	isRecovering bool // nothing may be served until the commit record has been chosen again
+	isChosen     bool // a commit record has been chosen in this round
+	isDue        bool // a commit record must be proposed even if no request needs one
+	isDirty      bool // advance has work to do
+	ticks        int  // calls of again
+
+	record  ballot     // of the commit record
+	batch   []*Request // the transactions that are done when record is chosen
+	entries []*keyLock // the keys that record names
+
+	locks          map[string]*keyLock
+	waiting        []*Request // transactions in the lines, in order of arrival
+	touched        []*keyLock // locks that need advanceLock
+	held           []*keyLock // locks with isHeld
+	named          []*keyLock // locks with isNamed
+	unappliedBytes int        // size of the entries of named that are not applied
+}
+
+const (
+	// maxCarriedBytes limits the unapplied entries that a commit record repeats. Beyond it, the next
+	// record waits for them to be applied.
+	maxCarriedBytes = 256 << 10
+	// maxBatchBytes limits the size of the transactions that share a commit record. A larger
+	// transaction has one to itself.
+	maxBatchBytes = 1 << 20
+	// applyRetryTicks is the number of calls of Lead.Again between attempts to apply an entry that
+	// the acceptors have failed to store.
+	applyRetryTicks = 5
+)
+
+// CompleteCommit makes this node propose the commit record again, apply its writes and clear it,
+// even without requests. The caller uses it when a replica stores a commit record with writes that
+// no leader seems to complete. Like a request, it needs a round.
+func (l *Lead) CompleteCommit(now int64) {
+	l.commits.isDue, l.commits.isDirty = true, true
+	l.commits.advance(l, now)
+}
+
+func (c *committer) isBusy() bool {
+	return len(c.locks)+len(c.arrivals)+len(c.unresolved) > 0 || c.isDue || c.record.isOutstanding()
+}
+
+// add queues a request and returns true, unless it is for the register of a key without a lock.
+func (c *committer) add(name []byte, r *Request) bool {
+	if r.spansKeys = r.Txn != nil && SpansKeys(r.Txn.Txn); r.spansKeys {
+		c.arrivals, c.isDirty = append(c.arrivals, r), true
+		return true
+	}
+	if k := c.locks[string(name)]; k != nil {
+		k.line = append(k.line, r)
+		c.touch(k)
+		return true
+	}
+	c.isDirty = c.isDirty || c.isRecovering // a failed recovery is repeated on demand
+	return false
+}
+
+// beginRound is called when a quorum has promised the round. If none of its members stores a commit
+// record, none was ever chosen, and therefore none with writes was ever proposed.
+func (c *committer) beginRound(l *Lead) {
+	c.isRecovering = c.isReported && !l.off.commitIgnored
+	c.isDue = c.isDue || c.isRecovering
+	c.isDirty = c.isBusy()
+	if !c.isRecovering {
+		c.abandon(l)
+	}
+}
+
+// endRound dissolves the locks, because another leader may now change their keys.
+func (c *committer) endRound(l *Lead, hadRound bool) {
+	if len(c.batch) > 0 {
+		c.unresolved, c.proposed = c.batch, c.record.next.Version
+	}
+	for _, k := range c.sortedLocks() {
+		for _, r := range k.line {
+			if !r.spansKeys {
+				active := l.activate([]byte(k.name))
+				active.queue = append(active.queue, r)
+			}
+		}
+	}
+	*c = committer{arrivals: append(c.waiting, c.arrivals...), unresolved: c.unresolved,
+		proposed: c.proposed, now: c.now, isDue: c.isDue && !hadRound}
+}
+
+// advance takes all steps that are possible.
+func (c *committer) advance(l *Lead, now int64) {
+	for c.now = now; c.isDirty && l.IsLeading; {
+		c.isDirty = false
+		switch {
+		case l.count >= maxRecordsPerRound:
+			l.End()
+		case !c.isRecovering:
+			c.step(l)
+		case !c.record.isOutstanding() && l.IsBusy():
+			c.isDue, c.record.name = false, string(CommitKey(l.Partition))
+			c.record.learn(l)
+		}
+	}
+}
+
+func (c *committer) step(l *Lead) {
+	for _, r := range c.arrivals {
+		c.admit(r)
+	}
+	c.arrivals = emptied(c.arrivals)
+	for i := 0; i < len(c.touched); i++ { // advanceLock may append to it
+		k := c.touched[i]
+		if k.isTouched = false; c.locks[k.name] == k {
+			c.advanceLock(l, k)
+		}
+	}
+	c.touched = emptied(c.touched)
+
+	mayPropose := len(c.batch) == 0 && c.unappliedBytes <= maxCarriedBytes
+	// The first commit record of a partition has no writes. Once it is chosen, every later leader
+	// finds a commit record in the promises, whether or not it knows the cluster's feature level.
+	mayWrite := mayPropose && (c.isChosen || l.off.firstHasWrites)
+	hasWriters, size := false, 0
+	c.waiting = slices.DeleteFunc(c.waiting, func(r *Request) bool {
+		hasWriters = hasWriters || !r.IsRead && !r.IsGone
+		if !r.IsGone && (!r.IsRead && !mayWrite || !c.isReady(r)) {
+			return false
+		}
+		if !r.IsGone && !r.IsRead {
+			size += int(r.Txn.Size()) + len(r.Txn.Writes)*entryOverhead
+			if mayWrite = len(c.batch) == 0 || size <= maxBatchBytes; !mayWrite {
+				return false
+			}
+		}
+		if c.leaveLines(r); !r.IsGone {
+			c.evaluate(l, r)
+		}
+		return true
+	})
+	// A record with transactions replaces an outstanding one that only omits entries.
+	if mayPropose && (len(c.batch) > 0 ||
+		!c.record.isOutstanding() && (c.isDue || hasWriters && !c.isChosen || c.isAwaited())) {
+		c.propose(l)
+	}
+}
+
+// evaluate executes a transaction that is ready. It joins the batch if it writes, or if it has seen
+// a write of the batch. Otherwise it has seen only committed state, and needs only a Confirm.
+func (c *committer) evaluate(l *Lead, r *Request) {
+	t := r.Txn
+	r.prepare(l, c.now)
+	writes := r.checkTxn(func(key []byte) Record {
+		if r.IsRead {
+			return c.locks[string(key)].rec
+		}
+		return *c.locks[string(key)].latest()
+	}, l.Round) && !r.IsRead
+	isWritten := func(k *keyLock) bool { return k.isWritten }
+	if r.IsRead || !writes && (!slices.ContainsFunc(t.locks, isWritten) || l.off.dirtyFailure) {
+		if l.off.snapshotAlone {
+			l.Done = append(l.Done, r)
+			return
+		}
+		l.confirm("", r)
+		return
+	}
+	for i := 0; writes && i < len(t.Writes); i++ {
+		k := c.locks[string(t.Writes[i].Key)]
+		k.next, k.isWritten = t.write(i, l.nextAt()), true
+		l.count++
+	}
+	for _, k := range t.locks {
+		if !k.isHeld && (k.isWritten || !l.off.readsUnlocked) {
+			k.isHeld, c.held = true, append(c.held, k)
+		}
+	}
+	r.IsSent, c.batch = writes, append(c.batch, r)
+}
+
+// isAwaited reports whether a request waits for a key that the next commit record would free.
+func (c *committer) isAwaited() bool {
+	isAwaited := func(k *keyLock) bool { return (k.isApplied || !k.isNamed) && k.isAwaited(c.now) }
+	return slices.ContainsFunc(c.named, isAwaited) || slices.ContainsFunc(c.held, isAwaited)
+}
+
+// propose proposes a commit record with the writes of the batch, and with the entries of the
+// previous record that are neither applied nor replaced.
+func (c *committer) propose(l *Lead) {
+	var value []byte
+	c.entries, c.isDue = emptied(c.entries), false
+	for _, k := range c.named {
+		if !k.isApplied && !k.isWritten && !l.off.notCarried {
+			value, c.entries = appendCommitEntry(value, k.name, &k.rec), append(c.entries, k)
+		}
+	}
+	for _, k := range c.held {
+		if k.isWritten {
+			value, c.entries = appendCommitEntry(value, k.name, &k.next), append(c.entries, k)
+		}
+	}
+	if c.record.name == "" {
+		c.record.name = string(CommitKey(l.Partition))
+	}
+	c.record.proposeNew(l, Record{Deleted: value == nil, Value: value})
+}
+
+// take processes a response to one of the committer's ballots.
+func (c *committer) take(l *Lead, from ring.NodeID, m *Message) {
+	if IsCommitKey(m.Key) {
+		c.finishRecord(l, c.record.take(l, from, m))
+	} else if k := c.locks[string(m.Key)]; k != nil {
+		c.finishApply(l, k, k.apply.take(l, from, m))
+	}
+}
+
+// finishRecord handles the end of a ballot of the commit record.
+func (c *committer) finishRecord(l *Lead, result ballotResult) {
+	c.isDirty = c.isDirty || result != undecided
+	switch {
+	case result == learned && l.off.noFence:
+		c.record.next = c.record.rec
+		c.recovered(l)
+	// A later commit record may be on a minority. Proposing this one again ensures that the other
+	// can never be chosen, when the keys that its transactions have read may have changed.
+	case result == learned:
+		c.record.propose(l, c.record.rec, nil)
+	case result == chosen && c.isRecovering:
+		c.recovered(l)
+	case result == chosen:
+		c.committed(l)
+	case result == failed && c.isRecovering:
+		c.failRecovery(l, c.record.failure(l))
+	case result == failed:
+		c.failRecord(l)
+	}
+}
+
+// committed completes the batch, starts to apply its writes, and releases the keys that the chosen
+// record does not name. No earlier commit record can be chosen any more.
+func (c *committer) committed(l *Lead) {
+	for _, k := range c.named {
+		k.isNamed = false
+		c.touch(k)
+	}
+	for _, k := range c.held {
+		if k.isWritten {
+			k.rec, k.isWritten, k.isApplied = k.next, false, false
+			c.startApply(l, k)
+		}
+		k.isHeld = false
+		c.touch(k)
+	}
+	c.named, c.entries, c.unappliedBytes = c.entries, emptied(c.named), 0
+	for _, k := range c.named {
+		if k.isNamed = true; !k.isApplied {
+			c.unappliedBytes += k.entryBytes()
+		}
+	}
+	l.Done = append(l.Done, c.batch...)
+	c.isChosen, c.batch, c.held = true, emptied(c.batch), emptied(c.held)
+}
+
+// failRecord fails the batch when no quorum is possible. Its keys stay held until a later record is
+// chosen, because an acceptor may have stored this one. They can still be read.
+func (c *committer) failRecord(l *Lead) {
+	why, isRefused := c.record.failure(l), c.record.isRefusedByAll(l)
+	for _, r := range c.batch {
+		r.IsSent = r.IsSent && !isRefused
+		l.fail(r, why)
+	}
+	c.batch = nil
+	for _, k := range c.held {
+		k.isWritten, k.next = false, Record{}
+	}
+	for _, k := range slices.Concat(c.held, c.named) {
+		c.failLine(l, k, why)
+	}
+	if !c.isChosen {
+		c.failTxns(l, why, func(r *Request) bool { return !r.IsRead })
+	}
+	if l.off.freeWhenFailed {
+		for _, k := range c.held {
+			k.isHeld = false
+			c.touch(k)
+		}
+		c.held = nil
+	}
+}
+
+// recovered starts to serve the partition, once the commit record that earlier leaders have left
+// has been chosen in this round.
+func (c *committer) recovered(l *Lead) {
+	rec := c.record.next
+	entries, err := DecodeCommit(rec.Value)
+	if err != nil {
+		c.failRecovery(l, err)
+		return
+	}
+	c.isRecovering, c.isChosen = false, true
+	c.resolve(l, rec.Version)
+	for _, e := range entries {
+		k := c.lockOf(e.Key)
+		k.rec, k.isKnown, k.isNamed = e.Record, true, true
+		c.named, c.unappliedBytes = append(c.named, k), c.unappliedBytes+k.entryBytes()
+		if active := l.keys[k.name]; active != nil {
+			if active.unresolved != nil { // a transaction has overwritten the key since
+				active.failInDoubt(l)
+			}
+			k.line, active.queue = active.queue, nil
+			l.releaseIfIdle(active)
+		}
+		c.startApply(l, k)
+		c.touch(k)
+	}
+	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
+		l.start(l.keys[name], c.now)
+	}
+}
+
+// resolve determines the outcome of the unresolved batch from the version of the commit record that
+// has been chosen in this round. Every successor of a chosen record has a higher version, so a
+// lower one proves that the batch was never chosen.
+func (c *committer) resolve(l *Lead, version At) {
+	switch {
+	case version == c.proposed:
+		l.Done = append(l.Done, c.unresolved...)
+	case version < c.proposed || l.off.commitAgain:
+		for _, r := range c.unresolved {
+			r.IsSent = false
+		}
+		c.arrivals = append(c.unresolved, c.arrivals...)
+	default:
+		c.abandon(l)
+	}
+	c.unresolved = nil
+}
+
+// abandon fails the transactions of the unresolved batch with an unknown outcome. Those that wrote
+// nothing are queued again.
+func (c *committer) abandon(l *Lead) {
+	for _, r := range c.unresolved {
+		if r.IsSent {
+			l.fail(r, nil)
+		} else {
+			c.arrivals = append(c.arrivals, r)
+		}
+	}
+	c.unresolved = nil
+}
+
+// failRecovery fails all requests, because none can be served without the commit record.
+func (c *committer) failRecovery(l *Lead, why error) {
+	c.isDue = false
+	c.abandon(l)
+	c.failTxns(l, why, func(*Request) bool { return true })
+	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
+		k := l.keys[name]
+		if k.unresolved != nil {
+			k.failInDoubt(l)
+		}
+		k.reject(l, why)
+	}
+}
+
+// again is the committer's part of [Lead.Again]. It also clears the commit record. Doing so only
+// now saves a write per transaction, because a busy partition replaces the record anyway.
+func (c *committer) again(l *Lead) {
+	if !c.isBusy() {
+		return
+	}
+	c.ticks++
+	c.finishRecord(l, c.record.again(l))
+	for _, k := range c.named {
+		if !k.isApplied && !k.apply.isOutstanding() && c.ticks%applyRetryTicks == 0 {
+			c.startApply(l, k)
+		} else {
+			c.finishApply(l, k, k.apply.again(l))
+		}
+	}
+	if !c.record.isOutstanding() && (len(c.held) > 0 || len(c.named) > 0 && c.unappliedBytes == 0) {
+		c.isDue = true
+	}
+	for _, k := range c.sortedLocks() {
+		c.touch(k)
+	}
+	c.advance(l, c.now)
+}
+
+// drop is the committer's part of [Lead.Drop].
+func (c *committer) drop(l *Lead, isDropped func(key string) bool, why error) {
+	c.failTxns(l, why, func(r *Request) bool {
+		for key := range r.Txn.Keys() {
+			if isDropped(string(key)) {
+				return true
+			}
+		}
+		return false
+	})
+	for _, k := range c.sortedLocks() {
+		if isDropped(k.name) {
+			c.failSingles(l, k, why)
+		}
+	}
+	c.advance(l, c.now)
+}

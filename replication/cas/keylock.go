@@ -1,0 +1,247 @@
+package cas
+
+import (
+	"maps"
+	"slices"
+)
+
+// keyLock is the state of a key that transactions use. While it exists, all new requests for the
+// key wait in its line. A transaction joins the lines of all its keys at once, so the lines agree
+// on the order of transactions, and no deadlock is possible.
+type keyLock struct {
+	name string
+	line []*Request // waiting transactions and single-key requests, in order of arrival
+	// isKnown is set while rec is the committed state of the key. The key then has no activeKey
+	// with pending work.
+	isKnown bool
+	rec     Record
+	err     error // why the record could not be learned
+
+	isHeld    bool   // a transaction in a commit record that may still be chosen uses the key
+	isWritten bool   // the outstanding commit record changes the key to next
+	next      Record // valid if isWritten
+	isNamed   bool   // the last chosen commit record has an entry for the key
+	isApplied bool   // that entry has been chosen in the key's own register
+	apply     ballot // writes that entry to the key's own register
+
+	isTouched bool // the lock is in committer.touched
+}
+
+// entryOverhead bounds the size of an entry in a commit record, apart from its key and value.
+const entryOverhead = 64
+
+func (k *keyLock) entryBytes() int { return len(k.name) + len(k.rec.Value) + entryOverhead }
+
+// isFree reports whether the key's own register may be changed directly.
+func (k *keyLock) isFree() bool { return !k.isHeld && !k.isNamed }
+
+// latest returns the state of the key after the transactions that have been evaluated.
+func (k *keyLock) latest() *Record {
+	if k.isWritten {
+		return &k.next
+	}
+	return &k.rec
+}
+
+// isAwaited reports whether a request cannot continue until the key is free.
+func (k *keyLock) isAwaited(now int64) bool {
+	return len(k.line) > 0 && (!k.line[0].spansKeys || k.rec.hasExpired(now))
+}
+
+// lockOf returns the lock of a key, and creates it if necessary.
+func (c *committer) lockOf(name []byte) *keyLock {
+	k := c.locks[string(name)]
+	if k == nil {
+		if c.locks == nil {
+			c.locks = make(map[string]*keyLock)
+		}
+		k = &keyLock{name: string(name)}
+		c.locks[k.name] = k
+	}
+	return k
+}
+
+// sortedLocks returns all locks in a deterministic order.
+func (c *committer) sortedLocks() (locks []*keyLock) {
+	if len(c.locks) == 0 {
+		return nil
+	}
+	for _, name := range slices.Sorted(maps.Keys(c.locks)) {
+		locks = append(locks, c.locks[name])
+	}
+	return locks
+}
+
+// touch schedules a call of advanceLock.
+func (c *committer) touch(k *keyLock) {
+	if c.isDirty = true; !k.isTouched {
+		k.isTouched = true
+		c.touched = append(c.touched, k)
+	}
+}
+
+// admit puts a transaction in the lines of its keys.
+func (c *committer) admit(r *Request) {
+	t := r.Txn
+	t.locks, t.blocker = nil, 0
+	for key := range t.Keys() {
+		if k := c.lockOf(key); len(k.line) == 0 || k.line[len(k.line)-1] != r {
+			k.line, t.locks = append(k.line, r), append(t.locks, k)
+			c.touch(k)
+		}
+	}
+	c.waiting = append(c.waiting, r)
+}
+
+// leaveLines removes a transaction from the lines of its keys.
+func (c *committer) leaveLines(r *Request) {
+	for _, k := range r.Txn.locks {
+		i := slices.Index(k.line, r)
+		k.line = slices.Delete(k.line, i, i+1)
+		c.touch(k)
+	}
+}
+
+// isReady reports whether a transaction can be evaluated. One that only reads need not be first in
+// line, because it uses the committed state.
+func (c *committer) isReady(r *Request) bool {
+	t := r.Txn
+	for range t.locks {
+		k := t.locks[t.blocker]
+		rec := k.latest()
+		if r.IsRead {
+			rec = &k.rec
+		}
+		if !k.isKnown || !r.IsRead && k.line[0] != r {
+			return false
+		}
+		if rec.hasExpired(c.now) { // the deletion must be chosen first
+			if k.isFree() {
+				c.touch(k)
+			}
+			return false
+		}
+		t.blocker = (t.blocker + 1) % len(t.locks)
+	}
+	return true
+}
+
+// advanceLock serves the reads in a line, passes the single-key requests at its head to the key's
+// own register, and fetches the record for the first transaction.
+func (c *committer) advanceLock(l *Lead, k *keyLock) {
+	if err := k.err; err != nil {
+		k.err = nil
+		c.failTxns(l, err, func(r *Request) bool { return slices.Contains(k.line, r) })
+	}
+	isCurrent := k.isKnown && !k.rec.hasExpired(c.now)
+	k.line = slices.DeleteFunc(k.line, func(r *Request) bool {
+		if r.spansKeys || !r.IsGone && !(r.IsRead && isCurrent) {
+			return false
+		}
+		if !r.IsGone {
+			r.prepare(l, c.now)
+			r.apply(k.rec, 0, l.Round)
+			l.confirm(k.name, r)
+		}
+		return true
+	})
+	n := 0
+	for n < len(k.line) && !k.line[n].spansKeys {
+		n++
+	}
+	if !k.isFree() || isCurrent && n == 0 && len(k.line) > 0 {
+		return
+	}
+	active := l.activate([]byte(k.name))
+	if k.isKnown {
+		active.state, active.rec, active.borrowsValue, k.isKnown = known, k.rec, true, false
+	}
+	active.queue = append(active.queue, k.line[:n]...)
+	k.line = slices.Delete(k.line, 0, n)
+	if active.isWanted = len(k.line) > 0; !active.isWanted {
+		delete(c.locks, k.name)
+	}
+	l.start(active, c.now)
+	l.releaseIfIdle(active)
+}
+
+// fetched passes the record of a key to its lock. The record is chosen and has not expired, and the
+// key has no pending work. If err is set, the record could not be learned.
+func (c *committer) fetched(active *activeKey, err error) {
+	active.isWanted = false
+	if k := c.locks[active.name]; k != nil {
+		k.rec, k.isKnown, k.err = active.rec, err == nil, err
+		c.touch(k)
+	}
+}
+
+// startApply writes the committed state of a named key to its own register. No Learn is needed,
+// because the register has nothing newer for as long as the commit record names the key.
+func (c *committer) startApply(l *Lead, k *keyLock) {
+	k.apply.name = k.name
+	k.apply.proposeNew(l, k.rec)
+}
+
+// finishApply handles the end of the ballot that startApply has started.
+func (c *committer) finishApply(l *Lead, k *keyLock, result ballotResult) {
+	switch result {
+	case chosen:
+		wasOver := c.unappliedBytes > maxCarriedBytes
+		k.isApplied = true
+		c.unappliedBytes -= k.entryBytes()
+		if len(k.line) > 0 || wasOver && c.unappliedBytes <= maxCarriedBytes {
+			c.isDirty = true
+		}
+		if l.off.freeWhenApplied {
+			k.isNamed, c.named = false, slices.DeleteFunc(c.named, func(o *keyLock) bool { return o == k })
+			c.touch(k)
+		}
+	case failed: // committer.again repeats it
+		why := k.apply.failure(l)
+		c.failLine(l, k, why)
+		if c.unappliedBytes > maxCarriedBytes {
+			c.failTxns(l, why, func(r *Request) bool { return !r.IsRead })
+		}
+	}
+}
+
+// failLine fails the requests that wait for a key to become free.
+func (c *committer) failLine(l *Lead, k *keyLock, why error) {
+	if !k.isAwaited(c.now) {
+		return
+	}
+	if k.rec.hasExpired(c.now) {
+		c.failTxns(l, why, func(r *Request) bool { return slices.Contains(k.line, r) })
+	}
+	c.failSingles(l, k, why)
+}
+
+// failSingles fails the single-key requests in a line.
+func (c *committer) failSingles(l *Lead, k *keyLock, why error) {
+	k.line = slices.DeleteFunc(k.line, func(r *Request) bool {
+		if !r.spansKeys {
+			l.fail(r, why)
+		}
+		return !r.spansKeys
+	})
+	c.touch(k)
+}
+
+// failTxns fails the transactions that have not been evaluated and for which matches returns true.
+func (c *committer) failTxns(l *Lead, why error, matches func(*Request) bool) {
+	c.waiting = slices.DeleteFunc(c.waiting, func(r *Request) bool {
+		if !matches(r) {
+			return false
+		}
+		c.leaveLines(r)
+		l.fail(r, why)
+		return true
+	})
+	c.arrivals = slices.DeleteFunc(c.arrivals, func(r *Request) bool {
+		if !matches(r) {
+			return false
+		}
+		l.fail(r, why)
+		return true
+	})
+}

@@ -1,0 +1,91 @@
+package cas
+
+import (
+	"bytes"
+
+	"kvd/replication/wire"
+)
+
+// Txn is the transaction of a [Request]. It also receives the result.
+type Txn struct {
+	*wire.Txn
+	Expiries []uint64       // expiry time of each write in Unix milliseconds; nil if none has one
+	Result   wire.TxnResult // valid once the request is done without an error; Node is not set
+
+	locks   []*keyLock // the distinct keys, from admission until the transaction is done
+	blocker int        // index of the lock that was last found not to be ready
+}
+
+// SpansKeys reports whether a transaction has more than one key. Only such a transaction needs the
+// commit record, and only if it writes.
+func SpansKeys(t *wire.Txn) bool {
+	var first []byte
+	for key := range t.Keys() {
+		if first == nil {
+			first = key
+		} else if !bytes.Equal(key, first) {
+			return true
+		}
+	}
+	return false
+}
+
+// applyTxn is [Request.apply] for a transaction on one key.
+func (r *Request) applyTxn(old Record, at At, round uint64) Record {
+	if !r.checkTxn(func([]byte) Record { return old }, round) || len(r.Txn.Writes) == 0 {
+		return old
+	}
+	return r.Txn.write(0, at)
+}
+
+// checkTxn evaluates the reads and the checks of a transaction, and reports whether its writes may
+// be applied. Otherwise it sets r.Err. recordOf must not return an expired value.
+func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool {
+	t, size := r.Txn, int64(0)
+	t.Result.Reads, t.Result.Writes = nil, nil
+	for _, key := range t.Reads {
+		rec := recordOf(key)
+		t.Result.Reads = append(t.Result.Reads, rec.state(r.Generation))
+		size += int64(len(rec.Value))
+	}
+	if r.Err = t.CheckReadSize(size); r.Err != nil {
+		return false
+	}
+	for i, c := range t.Checks {
+		if c.If == wire.IfVersion && At(c.At).Round() > round {
+			r.Err = wire.ErrFuture
+			return false
+		}
+		rec := recordOf(c.Key)
+		state := rec.state(r.Generation)
+		probe := Request{Make: wire.Change{If: c.If, Have: c.Have, At: c.At},
+			Outcome: wire.Outcome{Version: state.Version}, Revision: state.Revision}
+		if !probe.conditionHolds(&rec) {
+			r.Err = &wire.CheckError{Index: i, TxnResult: t.Result}
+			return false
+		}
+	}
+	return true
+}
+
+// write returns the record of the i-th write, with the version at, and adds it to the result.
+func (t *Txn) write(i int, at At) Record {
+	w := &t.Writes[i]
+	rec := Record{At: at, Version: at, Deleted: w.Delete, Value: w.Value}
+	if t.Expiries != nil {
+		rec.Expires = t.Expiries[i]
+	}
+	state := rec.state(0)
+	state.Value = nil
+	t.Result.Writes = append(t.Result.Writes, state)
+	return rec
+}
+
+// state returns the record as a transaction reports it.
+func (r *Record) state(generation uint64) wire.KeyState {
+	s := wire.KeyState{Revision: r.Revision(generation)}
+	if r.Exists() {
+		s.Value, s.Version, s.Expires = r.Value, uint64(r.Version), r.Expires
+	}
+	return s
+}
