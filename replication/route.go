@@ -143,7 +143,8 @@ func (in *inbox) keep(req []byte) []byte {
 // shardOfOp returns the shard that serves a request. The control shard rejects malformed ones.
 func shardOfOp(op *wire.Op) uint8 {
 	switch op.Kind {
-	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindExplain:
+	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindExplain,
+		wire.KindTransact:
 		return env.ShardOf(ring.PartitionOf(op.Key))
 	case wire.KindPage:
 		return env.ShardOf(op.Part)

@@ -17,6 +17,9 @@ func (w *world) crash(i int8) {
 }
 
 func (w *world) faults() {
+	if w.r.transacts && w.txnFault() {
+		return
+	}
 	i := int8(w.rng.IntN(nodes))
 	n := &w.ns[i]
 	sum := 0
@@ -91,6 +94,9 @@ func (w *world) startPurge(i int8) {
 		if w.exact {
 			n.checkKey = 0
 		}
+		if w.r.purgesCommit {
+			n.checkKey = keys
+		}
 		w.toSome(i, msg{kind: mCheck, key: n.checkKey, id: n.checkID}, c.from)
 	}
 }
@@ -99,7 +105,11 @@ func (w *world) repair(i int8) {
 	n := &w.ns[i]
 	j := int8(w.rng.IntN(nodes))
 	if j != i && w.all(n.live.epoch)&(1<<j) != 0 {
-		w.send(msg{kind: mWant, from: i, to: j, epoch: n.live.epoch, key: int8(w.rng.IntN(keys)), gen: n.live.Gen})
+		key := int8(w.rng.IntN(keys))
+		if w.r.transacts && w.rng.IntN(3) == 0 {
+			key = keys
+		}
+		w.send(msg{kind: mWant, from: i, to: j, epoch: n.live.epoch, key: key, gen: n.live.Gen})
 	}
 }
 
@@ -215,6 +225,9 @@ func (w *world) issue(kind opKind, key int8) *op {
 			o.x = 0
 		}
 	}
+	if w.r.transacts {
+		w.drawTxn(o)
+	}
 	o.incarnation = w.ns[o.node].incarnation
 	o.r = w.request(o)
 	w.ops = append(w.ops, o)
@@ -228,7 +241,8 @@ func (w *world) settle(limit int) {
 		for k := 0; k < len(w.pool) && limit > 0; k++ {
 			m := w.pool[k]
 			if w.side>>m.from&1 != w.side>>m.to&1 || !w.exact && w.rng.IntN(16) == 0 ||
-				m.kind == w.late && m.about.Kind == w.lateAbout && w.lateTo>>m.to&1 != 0 {
+				m.kind == w.late && m.about.Kind == w.lateAbout && w.lateTo>>m.to&1 != 0 &&
+					(w.lateKey == nil || string(m.about.Key) == string(w.lateKey)) {
 				continue // the message is delayed
 			}
 			w.pool = append(w.pool[:k], w.pool[k+1:]...)
@@ -272,6 +286,9 @@ func story(seed uint64, r rules, st *stats) string {
 			}
 			w.lateTo = set(w.rng.IntN(1<<nodes)) & set(w.rng.IntN(1<<nodes)|w.rng.IntN(1<<nodes))
 		}
+		if w.r.transacts {
+			w.lateKey = [][]byte{nil, keyNames[0], keyNames[1], CommitKey(0)}[w.rng.IntN(4)]
+		}
 		i := int8(w.rng.IntN(nodes))
 		for w.side>>i&1 != 0 && w.side != 1<<nodes-1 {
 			i = int8(w.rng.IntN(nodes))
@@ -288,7 +305,7 @@ func story(seed uint64, r rules, st *stats) string {
 		}
 		w.settle(limits[w.rng.IntN(len(limits))])
 	}
-	w.calm, w.lateTo = true, 0
+	w.calm, w.lateTo, w.full = true, 0, 0
 	for range 3 {
 		w.side = 0
 		w.settle(300)
@@ -344,7 +361,7 @@ func run(seed uint64, r rules, st *stats) string {
 	const length = 900
 	for w.now = 1; w.now < length+900; w.now++ {
 		if w.now == length {
-			w.calm, w.side = true, 0
+			w.calm, w.side, w.full = true, 0, 0
 		}
 		if w.now%90 == 0 && !w.calm {
 			w.side = 0

@@ -11,6 +11,9 @@ var budget = flag.Duration("budget", 0, "go on with fresh schedules for so long"
 // checkHistory checks that the history of each key is linearizable and that its versions increase. It
 // returns the kind of violation, or "".
 func (w *world) checkHistory() string {
+	if w.r.transacts {
+		return w.checkSerializable()
+	}
 	for k := range int8(keys) {
 		var h []*op
 		for _, o := range w.ops {

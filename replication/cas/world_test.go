@@ -14,7 +14,8 @@ import (
 // and any node may try to lead. Schedules include competing leaders, lost, delayed and duplicated
 // messages, network partitions, crashes that lose unsynced state, disks that are lost or restored
 // from a copy, moves between any two sets of owners, repair, tombstone purges and retries. The
-// history of each key must be linearizable, and its versions must increase.
+// history of each key must be linearizable, and its versions must increase. txnworld_test.go adds
+// transactions.
 
 const (
 	nodes = 5
@@ -39,8 +40,8 @@ func setOf(ids []ring.NodeID) (s set) {
 type part struct {
 	Pledge
 	epoch   uint8
-	covered set // during a move: the nodes whose records were streamed
-	recs    [keys]Record
+	covered set              // during a move: the nodes whose records were streamed
+	recs    [keys + 1]Record // the last is the commit record
 }
 
 func (p *part) last() (at At) {
@@ -101,6 +102,7 @@ const (
 	oCas
 	oAdd
 	oDel
+	oTxn
 )
 
 type op struct {
@@ -116,6 +118,7 @@ type op struct {
 	res         int
 	ver         uint64
 	r           *Request
+	txn         *txnOp // if kind is oTxn
 }
 
 // rules holds the switches that disable protocol rules. Tests set one at a time.
@@ -134,6 +137,9 @@ type rules struct {
 	forgetAtMajority, acceptNoGen, pushNoGen       bool
 	mergeRefused                                   bool
 	lead                                           ruleSwitches
+
+	transacts    bool // not a rule: the schedules have transactions, expiry and full disks
+	purgesCommit bool
 }
 
 type conf struct{ from, to set }
@@ -161,6 +167,8 @@ type world struct {
 	lateAbout       Kind    // this Paxos kind,
 	lateTo          set     // and one of these recipients
 	exact           bool    // a scene: no random decisions
+	full, ahead     set     // disks that refuse records; nodes by whose clocks values have expired
+	lateKey         []byte  // if set, only messages for this key are delayed
 	lazy, frozen    set     // disks that do not sync; nodes whose operations are paused
 }
 
@@ -240,7 +248,7 @@ func (w *world) newLead(i int8) {
 	}
 	n.lead = Lead{Holder: actor, off: w.r.lead, Enough: func(ids []ring.NodeID) bool {
 		return w.enough(setOf(ids), n.live.epoch)
-	}}
+	}, Owners: func() []ring.NodeID { return list(w.all(n.live.epoch)) }}
 }
 
 // flush sends the outgoing messages of a node's Lead and records its completed requests.
@@ -274,6 +282,10 @@ func (w *world) finish(r *Request) {
 	o := r.Of.(*op)
 	if o.r != r || o.over {
 		return // the request was forwarded
+	}
+	if o.txn != nil {
+		w.finishTxn(o)
+		return
 	}
 	_, unmet := r.Err.(*wire.ConditionError)
 	o.over = true
@@ -329,7 +341,7 @@ func (w *world) deliver(m msg) {
 	case w.all(l.epoch)&(1<<m.to) == 0:
 	case isAnswer:
 		wasLeading := n.lead.IsLeading
-		n.lead.Take(names[m.from], &m.about, 0)
+		n.lead.Take(names[m.from], &m.about, w.clock(m.to))
 		if n.lead.IsLeading && !wasLeading {
 			w.stats.takeovers++
 		}
@@ -363,9 +375,14 @@ func (w *world) deliver(m msg) {
 
 // handleRequest makes an acceptor respond to a leader's request.
 func (w *world) handleRequest(n *node, m *msg, reply msg) {
-	l, k := &n.live, 0
-	if len(m.about.Key) > 0 {
+	l, k := &n.live, keys
+	if len(m.about.Key) == 1 {
 		k = int(m.about.Key[0] - 'a')
+	}
+	if a := &m.about; a.Kind == Accept && w.full>>m.to&1 != 0 {
+		reply.about = Message{Kind: Accepted, Verdict: Failed, Round: a.Round, ID: a.ID, Key: a.Key}
+		w.send(reply)
+		return
 	}
 	promised := l.Promised
 	if m.about.Kind == Accept && w.r.acceptNoGen {
@@ -457,7 +474,7 @@ func (w *world) closedBy(i int8, m *msg) {
 		return
 	}
 	if !keepsOwn && !w.r.restoredKeeps {
-		l.recs = [keys]Record{}
+		l.recs = [keys + 1]Record{}
 	}
 	copied := l.Copied
 	for _, id := range sources {
@@ -532,7 +549,7 @@ func (w *world) advance(o *op) {
 	}
 	if !o.given {
 		o.given = true
-		l.Add(keyNames[o.key], o.r, 0)
+		l.Add(keyNames[o.key], o.r, w.clock(o.node))
 	} else if w.exact || w.rng.IntN(3) == 0 {
 		l.Again()
 	}
@@ -544,7 +561,10 @@ func (w *world) advance(o *op) {
 
 // request returns the Request for an operation.
 func (w *world) request(o *op) *Request {
-	r := &Request{IsRead: o.kind == oRead, Of: o}
+	if o.txn != nil {
+		return o.txnRequest()
+	}
+	r := &Request{IsRead: o.kind == oRead, Of: o, Ends: expiryOf(o.y)}
 	r.Make.Value = strconv.AppendInt(nil, int64(o.y), 10)
 	switch o.kind {
 	case oCas:

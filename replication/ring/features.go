@@ -19,8 +19,10 @@ const (
 	Ingestion = 5
 	// Users is the first level at which the topology has a [UsersRef].
 	Users = 6
+	// Transactions is the first level at which a partition may have a commit record.
+	Transactions = 7
 	// Features is the highest level that this version supports.
-	Features = Users
+	Features = Transactions
 )
 
 // raiseLevel raises the feature level to c.Level. The caller must have checked that all members

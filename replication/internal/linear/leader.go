@@ -20,6 +20,7 @@ type leadOp struct {
 	id    uint64
 	part  ring.Partition
 	lead  cas.Lead
+	holds holdTable
 	isOp  bool
 	alarm env.Alarm
 	next  time.Duration // earliest start of the next round
@@ -34,6 +35,7 @@ func (lm *Mode) leadOf(part ring.Partition) *leadOp {
 	l := lm.leads.get(part)
 	if l == nil {
 		l = &leadOp{mode: lm, id: lm.env.NewID(), part: part}
+		l.lead.Partition = part
 		l.lead.Enough = func(nodes []ring.NodeID) bool {
 			holds := make([]ring.Held, 0, 4) // on the stack
 			for _, id := range nodes {

@@ -18,6 +18,7 @@ type Mode struct {
 	leads     leadTable
 	leaders   map[ring.Partition]ring.NodeID // last reported leader of each partition
 	acceptors acceptorRecovery
+	commits   commitWatch
 	body      []byte // see encode
 }
 
@@ -67,7 +68,7 @@ func (lm *Mode) Routes() env.Routes {
 // Tick implements env.Mode.
 func (lm *Mode) Tick() time.Duration {
 	if lm.env.Shard != env.Control {
-		return env.Never
+		return lm.watchCommits()
 	}
 	lm.tickAcceptorRecovery()
 	return lm.nextAcceptorRecovery()

@@ -12,7 +12,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// casOp is a read or a change of a key in a linearizable bucket. The partition leader
+// casOp is a read, a change or a transaction in linearizable buckets. The partition leader
 // (leader.go) executes all such requests of a partition, and other nodes forward them to it.
 type casOp struct {
 	mode     *Mode
@@ -30,6 +30,8 @@ type casOp struct {
 	sent     time.Duration
 	hops     int         // redirects so far
 	local    cas.Request // the memory of request
+
+	wasDeferred bool // see holdTable.defers
 }
 
 // casOps recycles the operations that a local leader has completed. Other operations are left to
@@ -58,6 +60,10 @@ var ErrNotAsRead = fmt.Errorf("%w: the key has changed since it was read; read i
 // consistency level and durability. A client that does not know such buckets writes with the causal
 // context of a read; that write succeeds only if the key is unchanged.
 func (lm *Mode) Start(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) {
+	if err := checkKeys(lm.env, &op); err != nil {
+		lm.env.Reject(from, err)
+		return
+	}
 	if !lm.gate.MayBegin(from, op, raw, deadline) {
 		return
 	}
@@ -152,15 +158,25 @@ func (r *casOp) isFor(e *env.Env, to ring.NodeID) bool {
 
 // begin queues the request at this node's partition leader.
 func (r *casOp) begin(e *env.Env) {
-	ends, err := e.Clocks.ExpiryOf(&r.op)
+	l := r.mode.leadOf(r.part)
+	r.local = cas.Request{IsRead: !r.op.Changes(), Make: r.op.Make, Of: r}
+	var err error
+	switch txn := r.op.Txn; {
+	case txn != nil:
+		if r.local.Txn, err = newTxn(e, txn); err == nil && txn.Hold {
+			l.holds.place(e, txn)
+		}
+	case l.holds.defers(e, r):
+		return
+	default:
+		r.local.Ends, err = e.Clocks.ExpiryOf(&r.op)
+	}
 	if err != nil {
 		r.respond(e, wire.AppendOpError(nil, err, true))
 		return
 	}
-	r.local = cas.Request{IsRead: r.op.Kind == wire.KindRead, Make: r.op.Make, Ends: ends, Of: r}
 	r.request = &r.local
 	r.wakeIn(e, env.ProbeInterval)
-	l := r.mode.leadOf(r.part)
 	l.lead.Add(r.op.Key, r.request, e.Clocks.ExpiryTime())
 	if !l.isBackingOff(e) { // advancing would reroute all queued requests for each new one
 		l.advance(e)
@@ -251,7 +267,7 @@ func (r *casOp) checkLeader(e *env.Env) {
 	to, since := r.to, e.Link(r.to).Since
 	isLost := e.IsResponseLost(to, r.sent)
 	isBroken := since > r.sent && e.Now.Since >= since+leaderCheckInterval
-	switch isRead := r.op.Kind == wire.KindRead; {
+	switch isRead := !r.op.Changes(); {
 	case isRead && (isBroken || !e.IsResponsive(to)):
 		r.route(e) // before RequestDone, so that the silent leader is not chosen again
 		e.RequestDone(to, -1)
@@ -265,7 +281,7 @@ func (r *casOp) checkLeader(e *env.Env) {
 // fail fails the request: as in doubt if it may have been applied, and otherwise as unavailable.
 func (r *casOp) fail(e *env.Env) {
 	need := len(e.Place.Owners(r.part))/2 + 1
-	mayBeApplied := r.to != "" && r.op.Kind != wire.KindRead
+	mayBeApplied := r.to != "" && r.op.Changes()
 	if r.to != "" {
 		e.RequestDone(r.to, -1)
 	}
@@ -289,6 +305,11 @@ const outcomeHeadBytes = 48
 func (r *casOp) done(e *env.Env) {
 	q := r.request
 	if q == nil || q.IsGone {
+		return
+	}
+	if q.Txn != nil {
+		r.mode.leadOf(r.part).holds.txnDone(e, r.op.Txn, q.Err == nil && !q.IsRead)
+		r.respond(e, txnResponse(e, q))
 		return
 	}
 	q.Outcome.Node = e.Self.Number()

@@ -46,6 +46,7 @@ type promiseState struct {
 	synced   atomic.Uint64 // the last round whose promise is known to be durable
 	gen      atomic.Uint64 // promise.Gen
 	canVote  atomic.Bool
+	commit   atomic.Uint64 // state of the stored commit record; see noteCommit
 }
 
 func (s *promiseState) set(p cas.Pledge) {
@@ -149,6 +150,12 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 		}
 	}
 	state := &a.parts[w.Part]
+	if cas.IsCommitKey(w.Key) {
+		state.noteCommit(&have)
+		if err := a.objects.checkCommit(w.Key, &m.Record); err != nil {
+			return false, err
+		}
+	}
 	promise := state.promise
 	response, next, isBinding := promise.Answer(m, have)
 	if next.At != have.At {
@@ -204,6 +211,12 @@ func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, promise cas.Pl
 		a.parts[w.Part].update(promise)
 		a.objects.written.Add(uint64(len(changes)))
 		a.trees.commit(w.Part, changes, w.WallMillis)
+		for i := range changes {
+			if cas.IsCommitKey(changes[i].key) {
+				rec, _ := cas.RecordOf(changes[i].next)
+				a.parts[w.Part].noteCommit(&rec)
+			}
+		}
 	}
 	return err
 }

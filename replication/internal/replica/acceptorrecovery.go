@@ -42,10 +42,20 @@ func (a *acceptor) recordPage(w *Work) error {
 	})
 }
 
-// eachRecord calls fn for the objects of all linearizable buckets in a partition, starting at the
-// key from, until fn returns false.
+// eachRecord calls fn for the commit record of a partition and then for the objects of all its
+// linearizable buckets, starting at the key from, until fn returns false. fn must accept the first
+// object that it is given, because from cannot name the commit record.
 func (st *objectStore) eachRecord(part ring.Partition, from []byte,
 	fn func(key, object []byte) (more bool, err error)) error {
+	if len(from) == 0 {
+		_, object, err := st.read(part, cas.CommitKey(part))
+		if err == nil && object != nil {
+			_, err = fn(cas.CommitKey(part), object)
+		}
+		if err != nil {
+			return err
+		}
+	}
 	rules, resume := st.rules.Load(), true
 	first := string(ring.BucketOf(from))
 	for _, name := range rules.Buckets() {
@@ -151,6 +161,11 @@ func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 		have, err := RecordOf(old, e.Key)
 		if err != nil {
 			return nil, err
+		}
+		if rec.At > have.At {
+			if err := a.objects.checkCommit(e.Key, &rec); err != nil {
+				return nil, err
+			}
 		}
 		if !replaces(&rec, have.At) {
 			continue

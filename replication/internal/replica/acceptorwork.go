@@ -27,6 +27,9 @@ func NewPaxosWork(part ring.Partition, m *cas.Message) *Work {
 	q := paxosRequests.Get().(*PaxosRequest)
 	w := &q.work
 	q.Request, w.Kind, w.Part, w.Key, w.Question = *m, WorkAnswer, part, m.Key, q
+	if m.Kind == cas.Promise && m.Holder != cas.Closed {
+		w.Key = cas.CommitKey(part) // the response reports whether this record exists
+	}
 	return w
 }
 
@@ -34,7 +37,9 @@ func NewPaxosWork(part ring.Partition, m *cas.Message) *Work {
 func (q *PaxosRequest) CopyRequest() {
 	m := &q.Request
 	m.Key, m.Record.Value = q.keep(m.Key), q.keep(m.Record.Value)
-	q.work.Key = m.Key
+	if len(m.Key) > 0 {
+		q.work.Key = m.Key
+	}
 }
 
 // keep returns a copy of b that is valid until q is recycled.

@@ -12,7 +12,14 @@ import (
 
 // policy returns the conflict resolution policy of the key's bucket.
 func (st *objectStore) policy(key []byte) version.Policy {
-	if p, ok := st.rules.Load().Of(key); ok {
+	return st.policyUnder(st.rules.Load(), key)
+}
+
+func (st *objectStore) policyUnder(rules *ring.Rules, key []byte) version.Policy {
+	if cas.IsCommitKey(key) {
+		return version.Linearizable
+	}
+	if p, ok := rules.Of(key); ok {
 		return p
 	}
 	return st.defaultPolicy(key)
@@ -29,7 +36,13 @@ func (st *objectStore) countBucket(w *Work) error {
 	st.waitForWriters() // they may have begun before the bucket was closed
 	h := &w.Result.Holding
 	for part := range ring.Partition(ring.Partitions) {
-		err := st.eachInBucket(string(w.Key), part, nil,
+		// The commit record is read first, because its writes move from there to their keys.
+		committed, err := st.committedKeys(string(w.Key), part)
+		if err != nil {
+			return err
+		}
+		before := *h
+		err = st.eachInBucket(string(w.Key), part, nil,
 			func(key, object []byte) (more bool, err error) {
 				switch o, _, err := decodeStored(object, nil, part, key); {
 				case err != nil:
@@ -44,6 +57,10 @@ func (st *objectStore) countBucket(w *Work) error {
 				}
 				return h.Keys+h.Deletions+h.Others < wire.HoldingMost, nil
 			})
+		if len(committed) > 0 && *h == before {
+			h.Keys++
+			h.Such = string(committed[0][:min(len(committed[0]), maxExampleKeyBytes)])
+		}
 		if err != nil || h.Keys+h.Deletions+h.Others >= wire.HoldingMost {
 			return err
 		}
@@ -75,6 +92,9 @@ func (st *objectStore) eachInBucket(bucket string, part ring.Partition, from []b
 			if name := ring.BucketOf(key); string(name) != bucket {
 				lower = PrefixEnd(AppendDataKey(nil, part, key[:len(name)+1]))
 				break
+			}
+			if cas.IsCommitKey(key) {
+				continue
 			}
 			if more, err := fn(key, it.Value()); !more || err != nil {
 				return errors.Join(err, it.Close())

@@ -19,6 +19,7 @@ const (
 // pending hints. w.Lower is the storage key at which the page starts, and w.After is set to the
 // start of the next page.
 func (r *Replica) dropPartitionPage(w *Work) error {
+	defer r.acceptor.parts[w.Part].commit.Store(commitUnread)
 	if isDone, err := r.dropWholePartition(w); isDone || err != nil {
 		return err
 	}

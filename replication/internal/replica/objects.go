@@ -119,7 +119,7 @@ func decodeStoredIn(a *version.Arena, data []byte, err error, part ring.Partitio
 func (st *objectStore) updateIndexes(b *lsm.Batch, part ring.Partition, key []byte, old,
 	next *version.Object) {
 	indexExpiry(b, part, key, old, next)
-	switch was, is := old.Deleted(), next.Deleted(); {
+	switch was, is := isPurgeable(key, old), isPurgeable(key, next); {
 	case was == is || !st.collectsTombstones(part):
 	case is:
 		b.Put(TombstoneKey(part, key), nil)

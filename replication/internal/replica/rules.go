@@ -7,8 +7,5 @@ import (
 
 // PolicyUnder is like Policy, but applies the given bucket rules instead of the current ones.
 func (r *Replica) PolicyUnder(rules *ring.Rules, key []byte) version.Policy {
-	if p, ok := rules.Of(key); ok {
-		return p
-	}
-	return r.objects.defaultPolicy(key)
+	return r.objects.policyUnder(rules, key)
 }

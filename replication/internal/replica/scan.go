@@ -94,6 +94,9 @@ func (st *objectStore) scan(w *Work) error {
 	size, count, mem, sum := 0, 0, Arena{}, NewPageDigest()
 	for it.Next() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
+		if cas.IsCommitKey(key) {
+			continue
+		}
 		n := len(it.Key()) + len(object)
 		if count > 0 && (size+n > PageBytes || count >= w.Limit) {
 			w.Result.More = true

@@ -75,7 +75,7 @@ func (ti *tombstoneIndex) reindexKeys(part ring.Partition, keys ...[]byte) error
 		if err != nil {
 			return err
 		}
-		if deleted := o.Deleted(); deleted && !indexed {
+		if deleted := isPurgeable(key, &o); deleted && !indexed {
 			b.Put(TombstoneKey(part, key), nil)
 		} else if indexed && !deleted {
 			b.Delete(TombstoneKey(part, key))
@@ -155,7 +155,7 @@ func (ti *tombstoneIndex) page(w *Work) error {
 		if err != nil {
 			continue // a corrupt object must not block other tombstones
 		}
-		if !o.Deleted() {
+		if !isPurgeable(key, &o) {
 			if err := ti.reindexKeys(part, key); err != nil {
 				return errors.Join(err, it.Close())
 			}
@@ -250,7 +250,7 @@ func (ti *tombstoneIndex) purge(w *Work) error {
 			if err != nil {
 				return err
 			}
-			if len(old.Clock) == 0 || old.Digest() != e.Digest || !old.Deleted() {
+			if len(old.Clock) == 0 || old.Digest() != e.Digest || !isPurgeable(e.Key, &old) {
 				continue
 			}
 			b.Delete(DataKey(w.Part, e.Key))

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/replication/cas"
 	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -31,6 +32,8 @@ func levelOf(op *wire.Op) uint64 {
 	switch {
 	case op.Kind == wire.KindBatch && !op.Independent: // see quorum.Mode.peersReadBatches
 		return ring.Batches
+	case op.Txn != nil && op.Changes() && cas.SpansKeys(op.Txn):
+		return ring.Transactions
 	case op.Ends():
 		return ring.Expiry
 	}
@@ -53,7 +56,10 @@ const (
 // awaitLevel rejects a write that the Gate has not let begin, or serves it again later.
 func (tm *Manager) awaitLevel(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) {
 	if tm.env.Topology == nil {
-		if op.Ends() {
+		if levelOf(&op) == ring.Transactions {
+			tm.env.Reject(from, fmt.Errorf("%w: a cluster with a fixed member list does not "+
+				"support them", wire.ErrTxnUnsupported))
+		} else if op.Ends() {
 			tm.env.Reject(from, &wire.ExpiryError{Reason: "expiry is not supported in a " +
 				"cluster with a fixed member list"})
 		} else {
@@ -87,12 +93,8 @@ func (o *levelOp) Wake(e *env.Env) {
 		return
 	// Failures are retried until then, because newly connected members lack each other's reports.
 	case isOver && !isRaised && r.failed != nil && r.level == need && r.at >= o.began:
-		what := "expiry is not available yet"
-		if need == ring.Batches {
-			what = "batches are not available yet"
-		}
 		e.End(o.id)
-		e.Reject(o.from, fmt.Errorf("%s: %w", what, r.failed))
+		e.Reject(o.from, levelError(need, r.failed))
 		return
 	case isOver:
 		e.End(o.id)
@@ -107,6 +109,17 @@ func (o *levelOp) Wake(e *env.Env) {
 		o.manager.raise(need, o.until)
 	}
 	e.WakeAt(o.id, e.Now.Since+levelPoll)
+}
+
+// levelError rejects a write because the feature level could not be raised.
+func levelError(level uint64, cause error) error {
+	switch level {
+	case ring.Transactions:
+		return fmt.Errorf("%w: %v", wire.ErrTxnUnsupported, cause)
+	case ring.Batches:
+		return fmt.Errorf("batches are not available yet: %w", cause)
+	}
+	return fmt.Errorf("expiry is not available yet: %w", cause)
 }
 
 // raise proposes a higher feature level.

@@ -1,0 +1,82 @@
+package linear
+
+import (
+	"slices"
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/env"
+	"kvd/replication/ring"
+)
+
+// commitWatch finds the commit records that their leader has not completed, because it has died or
+// lost its round. A request would complete such a record, but scans read the replicas directly and
+// would miss its writes until then. Each data shard watches its own partitions.
+type commitWatch struct {
+	next    time.Duration
+	pending map[ring.Partition]pendingCommit
+}
+
+// pendingCommit is a commit record with writes that the local replica stores.
+type pendingCommit struct {
+	version cas.At
+	since   time.Duration // when it was first seen, or last acted on
+	tries   int           // attempts to complete it
+}
+
+const (
+	commitWatchInterval = 500 * time.Millisecond
+	// commitPatience is how long a replica leaves a commit record to a responsive leader, which may
+	// not know of it. Each further owner waits a second longer, so that they do not compete.
+	commitPatience = 4 * time.Second
+	// maxCommitBackoff limits the doublings of the wait, for a record that cannot be completed.
+	maxCommitBackoff = 4
+)
+
+// watchCommits returns when it must be called again.
+func (lm *Mode) watchCommits() time.Duration {
+	e, w := lm.env, &lm.commits
+	if e.Level() < ring.Transactions {
+		return env.Never
+	}
+	if e.Now.Since >= w.next {
+		w.next = e.Now.Since + commitWatchInterval
+		for part := range ring.Partition(ring.Partitions) {
+			if env.ShardOf(part) == e.Shard {
+				lm.watchCommit(part)
+			}
+		}
+	}
+	return w.next
+}
+
+func (lm *Mode) watchCommit(part ring.Partition) {
+	e, w := lm.env, &lm.commits
+	version, isKnown := e.Replica.PendingCommit(part)
+	switch p := w.pending[part]; {
+	case isKnown && version == 0 || !lm.mayLead(part):
+		delete(w.pending, part)
+	case !isKnown:
+		// The acceptor reads the record, and rejects round 0. Nothing waits for the response.
+		lm.AskAcceptor(e.Self, part, cas.Message{Kind: cas.Learn, Key: cas.CommitKey(part)})
+	case p.version != version:
+		if w.pending == nil {
+			w.pending = make(map[ring.Partition]pendingCommit)
+		}
+		w.pending[part] = pendingCommit{version: version, since: e.Now.Since}
+	case e.Now.Since >= p.since+lm.commitWait(part)<<min(p.tries, maxCommitBackoff):
+		w.pending[part] = pendingCommit{version, e.Now.Since, p.tries + 1}
+		l := lm.leadOf(part)
+		l.lead.CompleteCommit(e.Clocks.ExpiryTime())
+		l.advance(e)
+	}
+}
+
+// commitWait returns how long a commit record may remain unchanged before this node completes it.
+func (lm *Mode) commitWait(part ring.Partition) time.Duration {
+	if lm.leaderOf(part) == lm.env.Self {
+		return commitWatchInterval
+	}
+	rank := slices.Index(lm.env.Place.Writers(part), lm.env.Self)
+	return commitPatience + time.Duration(rank)*time.Second
+}

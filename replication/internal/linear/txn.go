@@ -1,0 +1,62 @@
+package linear
+
+import (
+	"fmt"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+var errReservedKey = fmt.Errorf(`%w: keys that begin with "\x00kvd\x01{" are reserved for `+
+	"commit records; use another key", wire.ErrBadRequest)
+
+// checkKeys returns an error if a client may not use all keys of a request in this mode.
+func checkKeys(e *env.Env, op *wire.Op) error {
+	if op.Txn == nil {
+		if cas.IsCommitKey(op.Key) {
+			return errReservedKey
+		}
+		return nil
+	}
+	for key := range op.Txn.Keys() {
+		switch policy := e.Config.Policy(key); {
+		case cas.IsCommitKey(key):
+			return errReservedKey
+		case policy == version.Closed:
+			return replica.ErrBucketClosed
+		case policy != version.Linearizable:
+			return e.NotLinearizable()
+		}
+	}
+	return nil
+}
+
+// newTxn prepares a transaction for the local leader, whose clock determines the expiry times.
+func newTxn(e *env.Env, t *wire.Txn) (txn *cas.Txn, err error) {
+	txn = &cas.Txn{Txn: t}
+	if !t.Ends() {
+		return txn, nil
+	}
+	txn.Expiries = make([]uint64, len(t.Writes))
+	for i := range t.Writes {
+		if txn.Expiries[i], err = t.Writes[i].EndsAt(e.Clocks.ExpiryTime()); err != nil {
+			return nil, err
+		}
+	}
+	return txn, e.Clocks.Fault()
+}
+
+// txnResponse encodes the outcome of a transaction that the local leader has completed.
+func txnResponse(e *env.Env, q *cas.Request) []byte {
+	if failed, ok := q.Err.(*wire.CheckError); ok {
+		failed.Node = e.Self.Number()
+	}
+	if q.Err != nil {
+		return wire.AppendOpError(nil, q.Err, true)
+	}
+	q.Txn.Result.Node = e.Self.Number()
+	return wire.AppendTxnResult(nil, &q.Txn.Result)
+}

@@ -1,0 +1,76 @@
+package replica
+
+import (
+	"kvd/replication/cas"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// The commit record of a partition is stored like the record of any linearizable key, under
+// cas.CommitKey, and repair and recovery copy it in the same way. It belongs to no bucket, is hidden
+// from scans and counts, and its tombstone is never purged.
+
+// Values of promiseState.commit. Any other value is the version of a commit record with writes.
+const (
+	commitUnread  = 0
+	commitAbsent  = 1
+	commitCleared = 2
+)
+
+// noteCommit records the stored commit record. The caller holds the partition's lock.
+func (s *promiseState) noteCommit(r *cas.Record) {
+	switch {
+	case r.At == 0:
+		s.commit.Store(commitAbsent)
+	case r.Deleted:
+		s.commit.Store(commitCleared)
+	default:
+		s.commit.Store(uint64(r.Version))
+	}
+}
+
+// PendingCommit returns the version of a partition's commit record if it has writes, and otherwise
+// 0. isKnown is false until the acceptor has read or written the record in this incarnation.
+func (r *Replica) PendingCommit(part ring.Partition) (version cas.At, isKnown bool) {
+	state := r.acceptor.parts[part].commit.Load()
+	if state <= commitCleared {
+		return 0, state != commitUnread
+	}
+	return cas.At(state), true
+}
+
+// isPurgeable reports whether o is a tombstone that garbage collection may remove.
+func isPurgeable(key []byte, o *version.Object) bool {
+	return o.Deleted() && !cas.IsCommitKey(key)
+}
+
+// checkCommit refuses a commit record that writes to a bucket that is not linearizable. Such a
+// write could never be applied, and would escape the check that a closed bucket is empty.
+func (st *objectStore) checkCommit(key []byte, r *cas.Record) error {
+	if !cas.IsCommitKey(key) {
+		return nil
+	}
+	entries, err := cas.DecodeCommit(r.Value)
+	for i := range entries {
+		if !st.isPaxos(entries[i].Key) {
+			return ErrBucketClosed
+		}
+	}
+	return err
+}
+
+// committedKeys returns the keys of a bucket that the stored commit record of a partition writes.
+func (st *objectStore) committedKeys(bucket string, part ring.Partition) (keys [][]byte, _ error) {
+	o, _, err := st.read(part, cas.CommitKey(part))
+	if err != nil {
+		return nil, err
+	}
+	rec, _ := cas.RecordOf(o)
+	entries, err := cas.DecodeCommit(rec.Value)
+	for _, e := range entries {
+		if string(ring.BucketOf(e.Key)) == bucket {
+			keys = append(keys, e.Key)
+		}
+	}
+	return keys, err
+}
