@@ -244,7 +244,7 @@ func (c *Cluster) failPending() {
 	for _, p := range c.calls.close() {
 		err := wire.ErrDraining
 		mayBeApplied := p.kind == wire.KindWrite || p.kind == wire.KindBatch ||
-			p.kind == wire.KindChange
+			p.kind == wire.KindChange || p.kind == wire.KindTransact
 		if mayBeApplied { // some replicas may have stored it
 			err = fmt.Errorf("%w: the node stopped during the write", wire.ErrInDoubt)
 		}
@@ -450,7 +450,7 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		return wire.AppendError(dst, &wire.MessageError{Kind: kind,
 			Reason: "a cluster must be scanned partition by partition"}, false), nil
 	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindPage, wire.KindExplain,
-		wire.KindRing, wire.KindMembers, wire.KindChange:
+		wire.KindRing, wire.KindMembers, wire.KindChange, wire.KindTransact:
 	default:
 		return c.node.Call(ctx, req, dst)
 	}
@@ -479,7 +479,7 @@ func (c *Cluster) Starts(req []byte) bool {
 		return false
 	}
 	switch wire.Kind(req[0]) {
-	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange:
+	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindTransact:
 		return true
 	}
 	return false

@@ -13,7 +13,7 @@ func (c *Cluster) newScheduler() *background.Scheduler {
 		Transfers: c.core.env.Throttle.Transfers,
 		Requests: func() RequestTimes {
 			return c.node.RequestTimes(wire.KindRead, wire.KindWrite, wire.KindBatch,
-				wire.KindChange)
+				wire.KindChange, wire.KindTransact)
 		},
 	})
 }

@@ -51,6 +51,8 @@ func (s *shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 	switch op.Kind {
 	case wire.KindRead, wire.KindWrite, wire.KindChange:
 		s.router.modeOf(op.Key).Start(from, *op, raw, deadline)
+	case wire.KindTransact:
+		s.linear.Start(from, *op, raw, deadline)
 	case wire.KindBatch, wire.KindPage: // these may span buckets
 		s.router.fallback.Start(from, *op, raw, deadline)
 	case wire.KindExplain:
@@ -67,7 +69,7 @@ func (s *shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 func (s *shard) isMisled(op *wire.Op) bool {
 	part := op.Part
 	switch op.Kind {
-	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange:
+	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindTransact:
 		part = ring.PartitionOf(op.Key)
 	case wire.KindPage:
 	default:
