@@ -44,15 +44,21 @@ func (c *ClusterClient) ScanValues(ctx context.Context, lower, upper []byte, lim
 // node has a single partition that holds all keys.
 func (c *ClusterClient) ScanPartitions(ctx context.Context, parts []ring.Partition, lower,
 	upper []byte, limit int, o ReadOptions, fn func(key []byte, v Values) error) error {
-	if limit < 0 {
-		return errNegativeLimit
-	}
 	r, err := c.currentRing(ctx, wire.DeadlineOf(ctx, c.Timeout))
 	if err != nil {
 		return err
 	}
 	if r.Alone {
 		parts = []ring.Partition{wire.AllKeys}
+	}
+	return c.scanParts(ctx, r, parts, lower, upper, limit, o, fn)
+}
+
+// scanParts scans partitions of the cluster or standalone node that r describes.
+func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []ring.Partition, lower,
+	upper []byte, limit int, o ReadOptions, fn func(key []byte, v Values) error) error {
+	if limit < 0 {
+		return errNegativeLimit
 	}
 	var wg sync.WaitGroup
 	defer wg.Wait()
