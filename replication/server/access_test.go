@@ -152,7 +152,7 @@ type deployment struct {
 	tokens map[string]string // by user
 }
 
-func freeAddr(t *testing.T) string {
+func freeAddr(t testing.TB) string {
 	conn, err := net.ListenPacket("udp", anyPort)
 	check(t, err)
 	defer conn.Close()

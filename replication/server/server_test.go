@@ -24,7 +24,7 @@ func isConfigError(err error) bool {
 	return ok
 }
 
-func check(t *testing.T, err error) {
+func check(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
@@ -32,7 +32,7 @@ func check(t *testing.T, err error) {
 }
 
 // open opens a node that is closed at the end of the test.
-func open(t *testing.T, c Config) *Server {
+func open(t testing.TB, c Config) *Server {
 	t.Helper()
 	s, err := Open(t.Context(), c)
 	check(t, err)
@@ -42,7 +42,7 @@ func open(t *testing.T, c Config) *Server {
 }
 
 // start runs a node and returns the channel that receives the result of Run.
-func start(t *testing.T, s *Server) <-chan error {
+func start(t testing.TB, s *Server) <-chan error {
 	ran := make(chan error, 1)
 	go func() { ran <- s.Run(t.Context()) }()
 	return ran
