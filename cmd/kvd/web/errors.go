@@ -3,7 +3,6 @@ package web
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
@@ -41,6 +40,10 @@ var statuses = []struct {
 	{access.ErrDenied, http.StatusForbidden},
 	{client.ErrCondition, http.StatusPreconditionFailed},
 	{client.ErrNotLinearizable, http.StatusNotImplemented},
+	{client.ErrTxnUnsupported, http.StatusNotImplemented},
+	{client.ErrTxnTooLarge, http.StatusRequestEntityTooLarge},
+	{client.ErrNoNumber, http.StatusConflict},
+	{client.ErrOverflow, http.StatusConflict},
 	{client.ErrFuture, http.StatusBadRequest},
 	{client.ErrBadRequest, http.StatusBadRequest},
 	{client.ErrTooManySiblings, http.StatusConflict},
@@ -100,9 +103,7 @@ func fail(w http.ResponseWriter, err error) {
 // respondJSON writes v as one line of JSON.
 func respondJSON(w http.ResponseWriter, status int, v any) {
 	var body bytes.Buffer
-	e := json.NewEncoder(&body)
-	e.SetEscapeHTML(false)
-	_ = e.Encode(v) // the types of this package always encode
+	_ = lineEncoder(&body).Encode(v) // the types of this package always encode
 	respond(w, status, "application/json", body.Bytes())
 }
 

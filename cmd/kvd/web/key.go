@@ -12,7 +12,7 @@ import (
 
 // get responds with the value of a key, or with all its siblings.
 func (h handler) get(w http.ResponseWriter, r *http.Request) error {
-	q, err := parameters(r, "r")
+	q, err := h.parameters(r)
 	if err != nil {
 		return err
 	}
@@ -44,7 +44,7 @@ func (h handler) get(w http.ResponseWriter, r *http.Request) error {
 }
 
 func (h handler) put(w http.ResponseWriter, r *http.Request) error {
-	o, err := writeOptions(r)
+	o, err := h.writeOptions(r)
 	if err != nil {
 		return err
 	}
@@ -73,7 +73,7 @@ func (h handler) put(w http.ResponseWriter, r *http.Request) error {
 }
 
 func (h handler) delete(w http.ResponseWriter, r *http.Request) error {
-	o, err := writeOptions(r)
+	o, err := h.writeOptions(r)
 	if err != nil {
 		return err
 	}

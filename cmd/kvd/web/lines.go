@@ -1,105 +1,20 @@
 package web
 
 import (
-	"bufio"
 	"bytes"
 	"context"
-	"encoding/json"
 	"fmt"
 	"mime"
 	"net/http"
-	"net/url"
 	"slices"
-	"strconv"
-	"strings"
 	"time"
 	"unicode/utf8"
 
 	"kvd/lsm/kv"
 	"kvd/replication/client"
-	"kvd/replication/ring"
 )
 
 const linesType = "application/x-ndjson"
-
-// list streams the pairs whose keys have a prefix, one per line.
-func (h handler) list(w http.ResponseWriter, r *http.Request) error {
-	q, err := parameters(r, "prefix", "limit", "r")
-	if err != nil {
-		return err
-	}
-	limit := 0
-	if q.Has("limit") {
-		if limit, err = strconv.Atoi(q.Get("limit")); err != nil || limit < 1 {
-			return badRequest("limit=%s: must be a positive integer", q.Get("limit"))
-		}
-	}
-	level, err := levelOf(q, "r")
-	if err != nil {
-		return err
-	}
-	w.Header().Set("Content-Type", linesType)
-	to := &listWriter{w: w, control: http.NewResponseController(w)}
-	out := bufio.NewWriterSize(to, 64<<10)
-	encoder := json.NewEncoder(out)
-	encoder.SetEscapeHTML(false)
-	lower, isEmpty := []byte(q.Get("prefix")), true
-	err = h.store.scan(r.Context(), lower, limit, client.ReadOptions{Level: level},
-		func(key []byte, v client.Values) error {
-			isEmpty = false
-			return encoder.Encode(h.lines.Pair(key, v))
-		})
-	if err == nil && isEmpty {
-		err = h.checkPlusSign(r, lower, level)
-	}
-	if err != nil && !to.begun {
-		return err
-	}
-	if err != nil {
-		// Status 200 has been sent. Abort the response, so that the client cannot mistake the
-		// partial list for a complete one.
-		_ = encoder.Encode(failureOf(err))
-		_ = out.Flush()
-		panic(http.ErrAbortHandler)
-	}
-	_ = out.Flush() // a client that has disconnected needs no response
-	return nil
-}
-
-// checkPlusSign explains an empty list that is probably a mistake. In a path + is a plus sign, but
-// in a query it is a space, because that is how client libraries encode one.
-func (h handler) checkPlusSign(r *http.Request, prefix []byte, level ring.Level) error {
-	q, _ := url.ParseQuery(strings.NewReplacer("+", "%2B", ";", "%3B").Replace(r.URL.RawQuery))
-	literal := []byte(q.Get("prefix"))
-	if bytes.Equal(literal, prefix) {
-		return nil
-	}
-	err := h.store.scan(r.Context(), literal, 1, client.ReadOptions{Level: level},
-		func([]byte, client.Values) error {
-			return badRequest(
-				"no key begins with %q, but some begin with %q: + in a query means a "+
-					"space, so write %%2B for a plus sign or %%20 for a space", prefix, literal)
-		})
-	if isDenial(err) { // the caller must not learn whether such keys exist
-		return nil
-	}
-	return err
-}
-
-// listWriter renews the write deadline for each part of a list.
-type listWriter struct {
-	w       http.ResponseWriter
-	control *http.ResponseController
-	begun   bool
-}
-
-func (l *listWriter) Write(p []byte) (int, error) {
-	l.begun = true
-	if err := l.control.SetWriteDeadline(time.Now().Add(listTimeout)); err != nil {
-		return 0, err
-	}
-	return l.w.Write(p)
-}
 
 // putLines writes the pairs in the request body. It writes nothing if any line is invalid.
 func (h handler) putLines(w http.ResponseWriter, r *http.Request) error {
@@ -107,7 +22,7 @@ func (h handler) putLines(w http.ResponseWriter, r *http.Request) error {
 		return refuse(http.StatusUnsupportedMediaType, "the body must be JSON Lines with a JSON "+
 			"content type (with curl, use -H 'Content-Type: %s' --data-binary @FILE)", linesType)
 	}
-	o, err := writeOptions(r)
+	o, err := h.writeOptions(r)
 	if err != nil {
 		return err
 	}

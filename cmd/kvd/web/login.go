@@ -29,7 +29,8 @@ func withLastLogin(ctx context.Context, _ net.Conn) context.Context {
 	return context.WithValue(ctx, lastLoginKey{}, new(atomic.Pointer[login]))
 }
 
-// authenticate returns the caller of a request. Only the usage page admits an unauthenticated one.
+// authenticate returns the caller of a request. Only the usage page and the OpenAPI description
+// admit an unauthenticated one.
 func (d *Server) authenticate(w http.ResponseWriter, r *http.Request) (*frontend.Caller, error) {
 	header := r.Header.Get("Authorization")
 	last, _ := r.Context().Value(lastLoginKey{}).(*atomic.Pointer[login])
@@ -41,7 +42,7 @@ func (d *Server) authenticate(w http.ResponseWriter, r *http.Request) (*frontend
 		}
 	}
 	l := &login{header, d.o.Auth.NewCaller("http", d.o.Token, r.RemoteAddr, r.TLS)}
-	if r.URL.Path == pathOfPage {
+	if r.URL.Path == pathOfPage || r.URL.Path == pathOfOpenAPI {
 		return &l.caller, nil
 	}
 	if user, secret, ok := credentialsOf(r); ok && l.caller.Expects(user, secret) {

@@ -12,6 +12,14 @@ import (
 //go:embed page.txt
 var page string
 
+//go:embed openapi.json
+var openAPI []byte
+
+func (handler) serveOpenAPI(w http.ResponseWriter, _ *http.Request) error {
+	respond(w, http.StatusOK, "application/json", openAPI)
+	return nil
+}
+
 var asPage = template.Must(template.New("").Parse(`<!DOCTYPE html>
 <html lang="en">
 <meta charset="utf-8">

@@ -1,6 +1,7 @@
 package web
 
 import (
+	"cmp"
 	"errors"
 	"io"
 	"net/http"
@@ -14,16 +15,16 @@ import (
 )
 
 // parameters parses the query string, and rejects unknown and repeated parameters.
-func parameters(r *http.Request, allowed ...string) (url.Values, error) {
+func (h handler) parameters(r *http.Request) (url.Values, error) {
 	// A semicolon separates nothing here, and may be part of a prefix as it may be of a key.
 	q, err := url.ParseQuery(strings.ReplaceAll(r.URL.RawQuery, ";", "%3B"))
 	if err != nil {
 		return nil, badRequest("%v", err)
 	}
 	for name, values := range q {
-		if !slices.Contains(allowed, name) {
+		if !slices.Contains(h.allowed, name) {
 			return nil, badRequest("unknown parameter %q; valid parameters: %s", name,
-				strings.Join(allowed, ", "))
+				cmp.Or(strings.Join(h.allowed, ", "), "none"))
 		}
 		if len(values) > 1 {
 			return nil, badRequest("parameter %s is given more than once", name)
@@ -54,8 +55,8 @@ func levelOf(q url.Values, name string) (level ring.Level, err error) {
 }
 
 // writeOptions parses the parameters of a write.
-func writeOptions(r *http.Request) (o client.WriteOptions, err error) {
-	q, err := parameters(r, "w", "ttl")
+func (h handler) writeOptions(r *http.Request) (o client.WriteOptions, err error) {
+	q, err := h.parameters(r)
 	if err != nil {
 		return o, err
 	}

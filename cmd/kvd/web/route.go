@@ -9,9 +9,12 @@ import (
 )
 
 const (
-	pathOfPage = "/"
-	pathOfAll  = "/v1/kv"
-	pathOfKey  = "/v1/kv/" // followed by the key
+	pathOfPage    = "/"
+	pathOfAll     = "/v1/kv"
+	pathOfKey     = "/v1/kv/"      // followed by the key
+	pathOfCounter = "/v1/counter/" // likewise
+	pathOfTxn     = "/v1/txn"
+	pathOfOpenAPI = "/v1/openapi.json"
 )
 
 // route is an entry of the route table.
@@ -22,26 +25,37 @@ type route struct {
 	// without a need is denied. The keys in a query or a body are checked by checkedStore.
 	need  frontend.Need
 	serve func(h handler, w http.ResponseWriter, r *http.Request) error
+	// parameters are the names that the query may have. openapi.json must list the same ones.
+	parameters []string
 }
 
-var readMethods = []string{http.MethodGet, http.MethodHead}
+var (
+	readMethods     = []string{http.MethodGet, http.MethodHead}
+	post            = []string{http.MethodPost}
+	writeParameters = []string{"w", "ttl"}
+)
 
 // routes replaces http.ServeMux, which would rewrite keys such as a//b and a/../b.
 var routes = []route{
-	{pathOfPage, readMethods, frontend.Nothing, handler.servePage},
-	{pathOfAll, readMethods, frontend.Read, handler.list},
-	{pathOfAll, []string{http.MethodPost}, frontend.Write, handler.putLines},
-	{pathOfKey, readMethods, frontend.Read, handler.get},
-	{pathOfKey, []string{http.MethodPut}, frontend.Write, handler.put},
-	{pathOfKey, []string{http.MethodDelete}, frontend.Write, handler.delete},
+	{pathOfPage, readMethods, frontend.Nothing, handler.servePage, nil},
+	{pathOfOpenAPI, readMethods, frontend.Nothing, handler.serveOpenAPI, nil},
+	{pathOfAll, readMethods, frontend.Read, handler.list,
+		[]string{"prefix", "limit", "r", "cursor", "keys_only"}},
+	{pathOfAll, post, frontend.Write, handler.putLines, writeParameters},
+	{pathOfKey, readMethods, frontend.Read, handler.get, []string{"r"}},
+	{pathOfKey, []string{http.MethodPut}, frontend.Write, handler.put, writeParameters},
+	{pathOfKey, []string{http.MethodDelete}, frontend.Write, handler.delete, writeParameters},
+	{pathOfCounter, post, frontend.ReadWrite, handler.add, []string{"ttl"}},
+	{pathOfTxn, post, frontend.User, handler.transact, nil},
 }
 
 // handler serves one request. It can reach the data only through a checkedStore.
 type handler struct {
-	store checkedStore
-	lines *Lines
-	page  interface{ usage(r *http.Request) string }
-	key   []byte // the key in the path
+	store   checkedStore
+	lines   *Lines
+	page    interface{ usage(r *http.Request) string }
+	key     []byte   // the key in the path
+	allowed []string // the parameters of the route
 }
 
 // route dispatches a request.
@@ -53,6 +67,11 @@ func (d *Server) route(w http.ResponseWriter, r *http.Request, caller *frontend.
 			return badRequest("the path has no key: use /v1/kv/KEY, or /v1/kv to list all keys")
 		}
 		path, h.key = pathOfKey, []byte(key)
+	} else if key, isKey := strings.CutPrefix(path, pathOfCounter); isKey {
+		if key == "" {
+			return badRequest("the path has no key: use /v1/counter/KEY")
+		}
+		path, h.key = pathOfCounter, []byte(key)
 	}
 	for _, route := range routes {
 		if route.path != path || !slices.Contains(route.methods, r.Method) {
@@ -65,6 +84,7 @@ func (d *Server) route(w http.ResponseWriter, r *http.Request, caller *frontend.
 		if err != nil {
 			return err
 		}
+		h.allowed = route.parameters
 		return route.serve(h, w, r)
 	}
 	return noRoute(w, path)

@@ -44,6 +44,19 @@ var samples = []sample{
 	{"both", "PUT", "/v1/kv/atomic/a/new", "If-None-Match: *", "v"},
 	{"both", "PUT", "/v1/kv/atomic/a/k", `If-Match: "1"`, "v"},
 	{"both", "DELETE", "/v1/kv/atomic/a/k", "If-Match: *", ""},
+	{"nothing", "GET", "/v1/openapi.json", "", ""},
+	{"nothing", "HEAD", "/v1/openapi.json", "", ""},
+	{"read", "GET", "/v1/kv?prefix=atomic/a/{t}&cursor=&keys_only", "", ""},
+	{"admin", "GET", "/v1/kv?prefix=atomic/c/{t}&cursor=", "", ""},
+	{"both", "POST", "/v1/counter/atomic/a/new", asJSON, "1"},
+	{"read", "POST", "/v1/txn", asJSON, `{"reads":[{"key":"atomic/a/k"}]}`},
+	{"read", "POST", "/v1/txn", asJSON, `{"checks":[{"key":"atomic/a/k","exists":false}]}`},
+	{"write", "POST", "/v1/txn", asJSON, `{"writes":[{"key":"atomic/a/k","value":"v"}]}`},
+	{"both", "POST", "/v1/txn", asJSON,
+		`{"checks":[{"key":"atomic/a/k","exists":true}],"writes":[{"key":"atomic/a/k","delete":true}]}`},
+	{"admin", "POST", "/v1/txn", asJSON, `{"reads":[{"key":"atomic/a/k"},{"key":"atomic/b/k"}]}`},
+	{"admin", "POST", "/v1/txn", asJSON,
+		`{"writes":[{"key":"atomic/a/k","value":"v"},{"key":"atomic/b/k","value":"v"}]}`},
 }
 
 func (s sample) request(ctx context.Context, authorization string) *http.Request {
@@ -95,7 +108,7 @@ func TestEveryRouteHasARuleAndASample(t *testing.T) {
 			hasSample := slices.ContainsFunc(samples, func(s sample) bool {
 				path, _, _ := strings.Cut(s.target, "?")
 				return s.method == method &&
-					(path == route.path || route.path == pathOfKey && strings.HasPrefix(path, pathOfKey))
+					(path == route.path || hasKey(route.path) && strings.HasPrefix(path, route.path))
 			})
 			if route.need == 0 || !hasSample {
 				t.Errorf("%s %s needs a rule in routes, and an entry in samples", method, route.path)

@@ -7,6 +7,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/access"
 	"kvd/replication/client"
+	"kvd/replication/ring"
 )
 
 // checkedStore is the store as one caller may use it. It does not embed the store, so it has no
@@ -16,9 +17,20 @@ type checkedStore struct {
 	caller    *frontend.Caller
 }
 
+// allow checks the caller's rights for a key that a request names.
+func (s checkedStore) allow(need frontend.Need, key []byte) error {
+	if err := s.caller.AllowKey(need, key); err != nil {
+		return err
+	}
+	if ring.IsCompanion(key) {
+		return badRequest("the key %.100q is reserved for internal use; choose another key", key)
+	}
+	return nil
+}
+
 func (s checkedStore) get(ctx context.Context, key []byte,
 	o client.ReadOptions) (client.Values, error) {
-	if err := s.caller.AllowKey(frontend.Read, key); err != nil {
+	if err := s.allow(frontend.Read, key); err != nil {
 		return client.Values{}, err
 	}
 	return s.unchecked.Get(ctx, key, o)
@@ -26,7 +38,7 @@ func (s checkedStore) get(ctx context.Context, key []byte,
 
 func (s checkedStore) put(ctx context.Context, key, value []byte,
 	o client.WriteOptions) (client.Written, error) {
-	if err := s.caller.AllowKey(frontend.Write, key); err != nil {
+	if err := s.allow(frontend.Write, key); err != nil {
 		return client.Written{}, err
 	}
 	return s.unchecked.Put(ctx, key, value, o)
@@ -34,7 +46,7 @@ func (s checkedStore) put(ctx context.Context, key, value []byte,
 
 func (s checkedStore) delete(ctx context.Context, key []byte,
 	o client.WriteOptions) (client.Written, error) {
-	if err := s.caller.AllowKey(frontend.Write, key); err != nil {
+	if err := s.allow(frontend.Write, key); err != nil {
 		return client.Written{}, err
 	}
 	return s.unchecked.Delete(ctx, key, o)
@@ -42,14 +54,14 @@ func (s checkedStore) delete(ctx context.Context, key []byte,
 
 func (s checkedStore) putIf(ctx context.Context, key, value []byte, when client.Condition,
 	o client.WriteOptions) (client.Written, error) {
-	if err := s.caller.AllowKey(frontend.ReadWrite, key); err != nil {
+	if err := s.allow(frontend.ReadWrite, key); err != nil {
 		return client.Written{}, err
 	}
 	return s.unchecked.PutIf(ctx, key, value, when, o)
 }
 
 func (s checkedStore) deleteIf(ctx context.Context, key []byte, when client.Condition) error {
-	if err := s.caller.AllowKey(frontend.ReadWrite, key); err != nil {
+	if err := s.allow(frontend.ReadWrite, key); err != nil {
 		return err
 	}
 	return s.unchecked.DeleteIf(ctx, key, when)
@@ -59,26 +71,68 @@ func (s checkedStore) deleteIf(ctx context.Context, key []byte, when client.Cond
 func (s checkedStore) putAll(ctx context.Context, pairs []client.Pair,
 	o client.WriteOptions) error {
 	for _, p := range pairs {
-		if err := s.caller.AllowKey(frontend.Write, p.Key); err != nil {
+		if err := s.allow(frontend.Write, p.Key); err != nil {
 			return err
 		}
 	}
 	return s.unchecked.PutAll(ctx, pairs, o, nil)
 }
 
-// scan lists the keys with a prefix. It checks again for each key, so that a revocation ends a
-// listing that is in progress.
-func (s checkedStore) scan(ctx context.Context, prefix []byte, limit int, o client.ReadOptions,
-	fn func(key []byte, v client.Values) error) error {
-	if err := s.caller.AllowListing(prefix); err != nil {
-		return err
+func (s checkedStore) add(ctx context.Context, key []byte, by int64,
+	o client.WriteOptions) (int64, error) {
+	if err := s.allow(frontend.ReadWrite, key); err != nil {
+		return 0, err
 	}
-	return s.unchecked.ScanValues(ctx, prefix, frontend.PrefixEnd(prefix), limit, o,
-		func(key []byte, v client.Values) error {
-			if s.caller.AllowKey(frontend.Read, key) != nil {
-				// The error for the key would name it.
-				return cmp.Or(s.caller.AllowListing(prefix), access.ErrDenied)
-			}
-			return fn(key, v)
-		})
+	return s.unchecked.Add(ctx, key, by, o)
+}
+
+// transact executes nothing unless the caller may use all keys.
+func (s checkedStore) transact(ctx context.Context, t client.Txn) (client.TxnResult, error) {
+	var err error
+	for _, c := range t.Checks {
+		err = cmp.Or(err, s.allow(frontend.Read, c.Key))
+	}
+	for _, key := range t.Reads {
+		err = cmp.Or(err, s.allow(frontend.Read, key))
+	}
+	for _, w := range t.Writes {
+		err = cmp.Or(err, s.allow(frontend.Write, w.Key))
+	}
+	if err != nil {
+		return client.TxnResult{}, err
+	}
+	return s.unchecked.Transact(ctx, t)
+}
+
+// scan calls fn for the keys of a listing, except for companion keys, until fn returns errPageFull.
+// It returns the cursor for the remaining keys. It checks the rights again for each key, so that a
+// revocation ends a listing that is in progress.
+func (s checkedStore) scan(ctx context.Context, l listing,
+	fn func(key []byte, v client.Values) error) (next []byte, err error) {
+	if err := s.caller.AllowListing(l.prefix); err != nil {
+		return nil, err
+	}
+	count := 0
+	visit := func(key []byte, v client.Values) error {
+		switch {
+		case s.caller.AllowKey(frontend.Read, key) != nil:
+			// The error for the key would name it.
+			return cmp.Or(s.caller.AllowListing(l.prefix), access.ErrDenied)
+		case l.limit > 0 && count == l.limit:
+			return errPageFull
+		case ring.IsCompanion(key):
+			return nil
+		}
+		count++
+		return fn(key, v)
+	}
+	upper := frontend.PrefixEnd(l.prefix)
+	next, err = s.unchecked.ScanPage(ctx, l.prefix, upper, l.cursor, l.limit, l.options, visit)
+	if err == nil && next != nil && count < l.limit { // companion keys have used up the limit
+		next, err = s.unchecked.ScanPage(ctx, l.prefix, upper, next, 0, l.options, visit)
+	}
+	if err == errPageFull {
+		err = nil
+	}
+	return next, err
 }

@@ -1,8 +1,11 @@
 // Package web is the HTTP front end, for curl and for programs in any language.
 //
-//	GET|PUT|DELETE /v1/kv/KEY    one value, as raw bytes (key.go)
-//	GET|POST       /v1/kv        many pairs, as JSON Lines (lines.go)
-//	GET            /             usage, with example commands (page.go)
+//	GET|PUT|DELETE /v1/kv/KEY         one value, as raw bytes (key.go)
+//	GET|POST       /v1/kv             many pairs, as JSON Lines (listing.go, lines.go)
+//	POST           /v1/txn            a transaction, as JSON (txn.go)
+//	POST           /v1/counter/KEY    an atomic addition (txn.go)
+//	GET            /v1/openapi.json   the OpenAPI description (page.go)
+//	GET            /                  usage, with example commands (page.go)
 //
 // Depending on the [Options], clients authenticate with a certificate, with a token or not at all
 // (login.go). Each route declares the right that it needs (route.go), and every access to the store

@@ -79,13 +79,23 @@ func (m *memory) PutAll(_ context.Context, pairs []client.Pair, _ client.WriteOp
 	return nil
 }
 
-func (m *memory) ScanValues(_ context.Context, _, _ []byte, _ int, _ client.ReadOptions,
-	fn func(key []byte, v client.Values) error) error {
+func (m *memory) ScanPage(_ context.Context, _, _, _ []byte, _ int, _ client.ReadOptions,
+	fn func(key []byte, v client.Values) error) ([]byte, error) {
 	m.asked++
 	if m.scan != nil {
-		return m.scan(fn)
+		return nil, m.scan(fn)
 	}
-	return nil
+	return nil, nil
+}
+
+func (m *memory) Add(_ context.Context, _ []byte, by int64, _ client.WriteOptions) (int64, error) {
+	m.asked++
+	return by, nil
+}
+
+func (m *memory) Transact(context.Context, client.Txn) (client.TxnResult, error) {
+	m.asked++
+	return client.TxnResult{}, nil
 }
 
 func (m *memory) Close() error { return nil }
@@ -130,6 +140,10 @@ func FuzzRequests(f *testing.F) {
 	f.Add("GET", "/v1/kv?prefix=a&limit=3", "localhost", "", "same-origin", "", "", "")
 	f.Add("POST", "/v1/kv", "[::1]:7480", "http://[::1]:7480", "", "", "application/json", "a=1\r\n\nb=2")
 	f.Add("POST", "/v1/kv", "evil.example", "http://evil.example", "same-origin", "", "text/plain", "a=1")
+	f.Add("GET", "/v1/kv?cursor=AWs&keys_only", "localhost", "", "", "", "", "")
+	f.Add("POST", "/v1/txn", "localhost", "", "", "", "application/json", `{"reads":[{"key":"k"}]}`)
+	f.Add("POST", "/v1/txn", "localhost", "", "", "", "text/plain", `{"reads":[{"key":"k"}]}`)
+	f.Add("POST", "/v1/counter/k", "localhost", "", "", "", "text/plain", "1")
 	f.Add("DELETE", "/v1/kv/k", "127.0.0.1", "null", "cross-site", `W/"YWI"`, "", "")
 	f.Fuzz(func(t *testing.T, method, target, host, origin, site, tag, kind, body string) {
 		r, err := http.NewRequest(method, "http://node"+target, strings.NewReader(body))

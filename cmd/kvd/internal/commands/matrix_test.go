@@ -44,6 +44,8 @@ var nodeCommands = []struct {
 	{"put atomic/k 1", writers, 0},
 	{"get atomic/k", readers, 0},
 	{"incr atomic/k", writers, 0},
+	{"txn --get atomic/k", readers, 0},
+	{"txn --if-present atomic/k --put atomic/k=2", writers, 0},
 	{"expire atomic/k --ttl 1h", writers, 0},
 	{"scan --prefix atomic/", readers, 0},
 	{"scan", administrators, 0},

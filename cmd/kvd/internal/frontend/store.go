@@ -42,6 +42,8 @@ type Store interface {
 		fn func(key []byte, v client.Values) error) error
 	ScanPartitions(ctx context.Context, parts []ring.Partition, lower, upper []byte, limit int,
 		o client.ReadOptions, fn func(key []byte, v client.Values) error) error
+	ScanPage(ctx context.Context, lower, upper, cursor []byte, limit int, o client.ReadOptions,
+		fn func(key []byte, v client.Values) error) (next []byte, err error)
 	Ring(ctx context.Context) (wire.Ring, error)
 	Close() error
 }
