@@ -91,6 +91,7 @@ type Cluster struct {
 	mu   *sync.Mutex // the lock of the core's control shard
 
 	calls           callTable
+	invocations     invocations
 	steppings       sync.Pool
 	statelessCounts lockedCounts
 	processors      atomic.Int32 // for tests; 0 means as many as the process uses
@@ -164,6 +165,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 		Policy: o.Policy}, r, coreOptions{copied: copied, off: o.off, isConcurrent: true,
 		guard: c.node.Guard()})
 	c.mu = &c.core.mu
+	c.invocations.init()
 	c.background = c.newScheduler()
 	c.node.cluster, c.node.health, c.node.users = c.Ring, c.health, memberUsers{c}
 	for d := range c.synced {
@@ -241,10 +243,11 @@ func (c *Cluster) failPending() {
 	if !c.stopped.Swap(true) {
 		close(c.ended)
 	}
+	c.invocations.stop()
 	for _, p := range c.calls.close() {
 		err := wire.ErrDraining
 		mayBeApplied := p.kind == wire.KindWrite || p.kind == wire.KindBatch ||
-			p.kind == wire.KindChange || p.kind == wire.KindTransact
+			p.kind == wire.KindChange || p.kind == wire.KindTransact || p.kind == wire.KindInvoke
 		if mayBeApplied { // some replicas may have stored it
 			err = fmt.Errorf("%w: the node stopped during the write", wire.ErrInDoubt)
 		}
@@ -454,7 +457,7 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	default:
 		return c.node.Call(ctx, req, dst)
 	}
-	if err := c.closed(); err != nil && (err != wire.ErrDraining || kind != wire.KindRing) {
+	if err := c.closedFor(ctx); err != nil && (err != wire.ErrDraining || kind != wire.KindRing) {
 		c.node.refused.Add(1)
 		return wire.AppendError(dst, err, false), nil
 	}

@@ -165,6 +165,9 @@ func (c *Cluster) execute(s *stepping, effects []Effect) {
 	for i := range effects {
 		w := effects[i].Work
 		if w == nil {
+			if effects[i].Kind == env.EffectInvoke {
+				c.invoke(s, &effects[i])
+			}
 			continue
 		}
 		if sync, done := c.replica.TryDo(w); done {

@@ -51,7 +51,7 @@ func (s *shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 	switch op.Kind {
 	case wire.KindRead, wire.KindWrite, wire.KindChange:
 		s.router.modeOf(op.Key).Start(from, *op, raw, deadline)
-	case wire.KindTransact:
+	case wire.KindTransact, wire.KindInvoke:
 		s.linear.Start(from, *op, raw, deadline)
 	case wire.KindBatch, wire.KindPage: // these may span buckets
 		s.router.fallback.Start(from, *op, raw, deadline)

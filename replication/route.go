@@ -144,7 +144,7 @@ func (in *inbox) keep(req []byte) []byte {
 func shardOfOp(op *wire.Op) uint8 {
 	switch op.Kind {
 	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindExplain,
-		wire.KindTransact:
+		wire.KindTransact, wire.KindInvoke:
 		return env.ShardOf(ring.PartitionOf(op.Key))
 	case wire.KindPage:
 		return env.ShardOf(op.Part)

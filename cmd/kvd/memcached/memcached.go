@@ -28,6 +28,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/cmd/kvd/internal/executor"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/tcp"
 )
@@ -49,6 +50,7 @@ type Server struct {
 
 // New returns a server that is not listening yet.
 func New(o Options) *Server {
+	o.Executor = executor.New(&o)
 	d := &Server{o: o, prefix: o.Prefix(), started: time.Now()}
 	options := tcp.Options{Protocol: "memcached", TLS: o.TLS, Logger: o.Logger,
 		TooMany: string(errTooMany) + newline, Open: d.open}

@@ -55,14 +55,10 @@ func (b *batch) needs() frontend.TxnOptions {
 	}
 }
 
-func (b *batch) Transact() error { return b.transact(nil) }
-
-// transact runs the requests in one transaction, unless a watched key has changed or cannot be
+// Transact runs the requests in one transaction, unless a watched key has changed or cannot be
 // read.
-func (b *batch) transact(prefetch [][]byte) error {
-	needs := b.needs()
-	needs.Prefetch = prefetch
-	return b.server.o.Transact(b.server.Context, needs, b.attempt)
+func (b *batch) Transact() error {
+	return b.server.o.Transact(b.server.Context, b.needs(), b.attempt)
 }
 
 // attempt is the function of the transaction.

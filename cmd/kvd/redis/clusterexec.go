@@ -1,18 +1,20 @@
 package redis
 
 import (
+	"bytes"
 	"errors"
 	"slices"
+
+	"kvd/cmd/kvd/internal/executor"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/replication/client"
 )
 
-// TransactEach executes commands in a cluster, and in any non-linearizable bucket. A command reads
-// its keys and writes on the condition that they are unchanged, and is retried otherwise. A
-// single-key command is therefore atomic. A multi-key command is atomic for each key, but other
-// clients may see one key changed before the next.
+// TransactEach executes commands in a cluster, and in any non-linearizable bucket. Each command is
+// atomic if its keys have one hash tag. Otherwise it is atomic for each key, but other clients may
+// see one key changed before the next.
 func (b *batch) TransactEach(width int) (bytesRead int, err error) {
 	if b.isTransaction {
 		return 0, b.executeMulti()
@@ -23,7 +25,9 @@ func (b *batch) TransactEach(width int) (bytesRead int, err error) {
 	if b.done = 1; len(parts) == 1 {
 		parts[0] = b.part(0)
 		parts[0].w, parts[0].start = b.w, b.start
-		return 0, parts[0].executeCommand()
+		err = parts[0].executeCommand()
+		b.call.hits, b.call.misses = parts[0].call.hits, parts[0].call.misses
+		return 0, err
 	}
 	errs, bytesRead := b.server.o.TransactEach(b.server.Context, frontend.Independent{
 		Len: len(parts),
@@ -42,6 +46,8 @@ func (b *batch) TransactEach(width int) (bytesRead int, err error) {
 		}
 		b.w.Out = append(b.w.Out, parts[i].w.Out...)
 		b.hasStoreFailed = b.hasStoreFailed || parts[i].hasStoreFailed
+		b.call.hits += parts[i].call.hits
+		b.call.misses += parts[i].call.misses
 	}
 	return bytesRead, nil
 }
@@ -57,7 +63,18 @@ func (b *batch) asCommand() (frontend.Command, bool) {
 	if r := &b.reqs[0]; r.add != nil || len(r.keys.of(r.args)) != 1 {
 		return frontend.Command{}, false
 	}
-	return frontend.Command{Options: b.needs(), Keys: b.storeKeys(), Do: b.attempt}, true
+	return b.command(), true
+}
+
+// command returns the batch as one unit of execution.
+func (b *batch) command() frontend.Command {
+	c := frontend.Command{Options: b.needs(), Keys: b.storeKeys(), Do: b.attempt}
+	if c.Options.IsLinearizable {
+		return c // WATCH, which records its result in the session
+	}
+	// The executor gives a snapshot to a command that only reads, too.
+	c.Options.IsReadOnly, c.Remote = !b.Writes() && len(b.watched) == 0, b
+	return c
 }
 
 // executeCommand executes a batch of one command.
@@ -68,21 +85,33 @@ func (b *batch) executeCommand() error {
 			return err
 		}
 	}
-	if len(r.keys.of(r.args)) < 2 || r.flags&writes != 0 && r.flags&loose == 0 {
-		return b.Transact()
+	c := b.command()
+	if len(c.Keys) > 1 && (r.flags&writes == 0 || r.flags&loose != 0) {
+		c.Options.Prefetch = c.Keys // the command reads all of them
 	}
-	return b.transact(b.storeKeys()) // the command reads several keys
+	return b.server.o.Execute(b.server.Context, c)
 }
 
-// storeKeys returns the keys of the first command as the store names them.
+// storeKeys returns the watched keys and the keys of the commands, as the store names them. It
+// omits a key that repeats the one before.
 func (b *batch) storeKeys() (keys [][]byte) {
-	for _, k := range b.reqs[0].keys.of(b.reqs[0].args) {
-		keys = append(keys, slices.Concat(b.server.prefix, k))
+	for _, w := range b.watched {
+		keys = append(keys, w.key)
+	}
+	prefix := b.call.prefix
+	for i := range b.reqs {
+		r := &b.reqs[i]
+		first, last := r.keys.span(r.args)
+		for j := first; j <= last; j += r.keys.step {
+			if n := len(keys); n == 0 || !bytes.Equal(keys[n-1][len(prefix):], r.args[j]) {
+				keys = append(keys, slices.Concat(prefix, r.args[j]))
+			}
+		}
 	}
 	return keys
 }
 
-// add increments a counter on its replicas, which avoids conflicts between concurrent clients. It
+// add increments a counter with a single request, which the leader handles without a queue. It
 // returns false, so that the caller falls back to a transaction, if the value is not a plain number
 // or the leader is too old to check the number's form.
 func (b *batch) add(r *request) (isDone bool, err error) {
@@ -91,7 +120,7 @@ func (b *batch) add(r *request) (isDone bool, err error) {
 		return false, err
 	}
 	d := b.server
-	sum, err := frontend.Add(d.Context, d.o.Store, slices.Concat(d.prefix, r.args[1]), n)
+	sum, err := executor.Add(d.Context, d.o.Store, slices.Concat(d.prefix, r.args[1]), n)
 	if errors.Is(err, client.ErrNoNumber) || errors.Is(err, client.ErrOverflow) ||
 		errors.Is(err, client.ErrNotLinearizable) {
 		return false, nil

@@ -11,7 +11,7 @@ import (
 	"kvd/replication/ring"
 )
 
-// Limits of a transaction on several keys in a cluster.
+// Limits of a transaction that is not atomic.
 const (
 	// maxSequential commands run strictly in order. A longer transaction is a bulk load, which
 	// keeps the order only within each hash tag so that its writes can share syncs.
@@ -22,20 +22,26 @@ const (
 	maxTransactionCommands = 50_000
 )
 
-// executeMulti executes the commands between MULTI and EXEC. On one key they are one atomic write.
-// On several keys they are first checked as a whole, and then applied one by one.
+// executeMulti executes the commands between MULTI and EXEC. They are atomic if their keys have one
+// hash tag. If that is not so or not possible, they are first checked as a whole, and then applied
+// one by one.
 func (b *batch) executeMulti() error {
-	if b.hasOneKey() {
-		err := b.Transact()
-		if !errors.Is(err, client.ErrNotLinearizable) || len(b.watched) > 0 {
+	c, isWatched := b.command(), len(b.watched) > 0
+	hasOneKey := frontend.HaveOneKey(c.Keys)
+	if frontend.HaveOneTag(c.Keys) {
+		c.Options.IsIsolated, c.Options.HasFallback = isWatched, !isWatched && !hasOneKey
+		err := b.server.o.Execute(b.server.Context, c)
+		hasFallback := errors.Is(err, client.ErrNotLinearizable) ||
+			c.Options.HasFallback && errors.Is(err, client.ErrTxnUnsupported)
+		if isWatched || !hasFallback {
 			return err
 		}
 		b.discardReplies() // nothing was applied
 	}
-	if len(b.watched) > 0 {
+	if isWatched {
 		return errWatchKeys
 	}
-	t := transaction{batch: b, results: make([]result, len(b.reqs))}
+	t := transaction{batch: b, hasOneKey: hasOneKey, results: make([]result, len(b.reqs))}
 	if err := t.check(); err != nil {
 		return err
 	}
@@ -44,22 +50,10 @@ func (b *batch) executeMulti() error {
 	return t.reply()
 }
 
-func (b *batch) hasOneKey() bool {
-	keys := map[string]bool{}
-	for _, w := range b.watched {
-		keys[string(w.key)] = true
-	}
-	for i := 0; i < len(b.reqs) && len(keys) <= 1; i++ {
-		for _, k := range b.reqs[i].keys.of(b.reqs[i].args) {
-			keys[string(b.server.prefix)+string(k)] = true
-		}
-	}
-	return len(keys) <= 1
-}
-
-// transaction is the execution of a MULTI on several keys in a cluster.
+// transaction is the execution of a MULTI that is not atomic.
 type transaction struct {
 	batch      *batch
+	hasOneKey  bool
 	results    []result
 	failure    atomic.Pointer[error] // the first failure of the store; no command starts after it
 	hasWritten atomic.Bool           // a command has, or may have, changed a key
@@ -75,7 +69,7 @@ type result struct {
 func (t *transaction) check() error {
 	reqs := t.batch.reqs
 	if len(reqs) > maxTransactionCommands {
-		return refuse("ERR in a cluster a transaction on several keys is limited to %d "+
+		return refuse("ERR in a cluster a transaction on several hash tags is limited to %d "+
 			"commands: split it, or use a pipeline without MULTI", maxTransactionCommands)
 	}
 	var commands []frontend.Command
@@ -97,10 +91,10 @@ func (t *transaction) check() error {
 				return err
 			}})
 	}
-	if len(commands) < 2 && t.batch.hasOneKey() {
+	if len(commands) < 2 && t.hasOneKey {
 		return nil // a single write checks itself
 	}
-	return frontend.Check(t.batch.server.Context, t.batch.server.o.Store, commands)
+	return t.batch.server.o.Executor.Check(t.batch.server.Context, commands)
 }
 
 // apply runs the commands. Those on one hash tag go to the same worker, which keeps their order. A

@@ -141,13 +141,18 @@ func keyed(reqs []request) (on []request, at []int) {
 	on, at = slices.Clone(reqs), make([]int, len(reqs))
 	for i, r := range reqs {
 		if r.on == nil {
-			on[i].command = &command{on: func(c *call) error {
-				at[i] = len(c.Out)
-				return nil
-			}}
+			on[i].command = placeholder(func(offset int) { at[i] = offset })
 		}
 	}
 	return on, at
+}
+
+// placeholder returns a command that only reports the offset at which its reply would begin.
+func placeholder(report func(offset int)) *command {
+	return &command{on: func(c *call) error {
+		report(len(c.Out))
+		return nil
+	}}
 }
 
 // isPlaceholder reports whether keyed has put the request in the place of one without keys.

@@ -169,11 +169,14 @@ func find(args [][]byte) (*command, error) {
 	switch {
 	case c == nil:
 		return nil, unknown(string(name), args)
-	case c.arity > 0 && len(args) != c.arity || len(args) < -c.arity:
+	case !c.accepts(len(args)):
 		return nil, wrongNumber(c.name)
 	}
 	return c, nil
 }
+
+// accepts reports whether the command takes n arguments, including its name.
+func (c *command) accepts(n int) bool { return n == c.arity || c.arity <= 0 && n >= -c.arity }
 
 func wrongNumber(name string) error {
 	return refuse("ERR wrong number of arguments for '%s' command", name)

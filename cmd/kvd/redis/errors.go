@@ -46,8 +46,8 @@ const (
 		"with a pattern that begins with a prefix that you may read"
 	errUndeclaredKey replyError = "ERR internal error: the command has used an undeclared key"
 
-	errWatchKeys replyError = "ERR in a cluster WATCH supports one key, which must be the only " +
-		"key of the transaction"
+	errWatchKeys replyError = "CROSSSLOT in a cluster the watched keys and the keys of the " +
+		"transaction must have the same {hash tag}"
 )
 
 // The error codes after which clients retry a command. They are sent only if nothing was executed.

@@ -11,6 +11,7 @@
 //	eventloop.go               batches that combine the commands of several connections
 //	clusterexec.go             execution in a cluster, with one transaction per command
 //	clustermulti.go            MULTI in a cluster
+//	remote.go                  the encoding of a batch for the leader of its partition
 //	scanner.go cursor.go       iteration over all keys, for SCAN, KEYS, DBSIZE and FLUSHDB
 //
 // The front end serves the keys of one bucket, by default the linearizable bucket "atomic". It
@@ -25,6 +26,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/cmd/kvd/internal/executor"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/cmd/kvd/redis/resp"
@@ -48,6 +50,7 @@ type Server struct {
 
 // New returns a server that is not listening yet.
 func New(o Options) *Server {
+	o.Executor = executor.New(&o)
 	d := &Server{o: o, prefix: o.Prefix(), started: time.Now(), scanner: scanner{store: o.Store}}
 	options := tcp.Options{Protocol: "Redis", TLS: o.TLS, Logger: o.Logger,
 		TooMany: "-" + string(errManyClients) + "\r\n", Open: d.open}

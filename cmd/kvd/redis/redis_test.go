@@ -390,7 +390,7 @@ func testMoves(t *testing.T, d *Server) {
 		RENAME x y => -ERR no such key
 		RENAME a a => +OK`)
 	if d.o.Node == nil {
-		story(t, c, `RENAME a b => -CROSSSLOT in a cluster this command cannot operate on more than one key`)
+		story(t, c, `RENAME a b => -CROSSSLOT `+frontend.ErrSeveralKeys.Error())
 		return
 	}
 	story(t, c, `
@@ -665,7 +665,7 @@ func TestReplyMemoryExhausted(t *testing.T) {
 			t.Fatal(err)
 		}
 		w := resp.Writer{Reserve: func(int) bool { return false }}
-		b := batch{reqs: []request{{command, args}}, w: &w, server: d}
+		b := batch{reqs: []request{{command, args}}, w: &w, server: d, call: call{prefix: d.prefix}}
 		if err := b.Transact(); err != nil || string(w.Out) != c.want {
 			t.Errorf("%s: %q, %v, want %q", c.line, w.Out, err, c.want)
 		}

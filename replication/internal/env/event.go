@@ -55,17 +55,19 @@ const (
 	EffectWork                          // execute Work, then report an EventWork
 	EffectAnswer                        // respond to the request Token
 	EffectMembers                       // the other members are now Members
+	EffectInvoke                        // pass the payload Message to the handler of invocations
 )
 
 // Effect is an action that a Core asks its caller to perform. The caller may retain Message, Answer
 // and Work.
 type Effect struct {
-	Kind    EffectKind
-	To      ring.NodeID
-	Class   Class
-	Message []byte
-	Work    *replica.Work
-	Token   uint64
-	Answer  []byte
-	Members []ring.Member
+	Kind     EffectKind
+	To       ring.NodeID
+	Class    Class
+	Message  []byte
+	Work     *replica.Work
+	Token    uint64
+	Answer   []byte
+	Members  []ring.Member
+	Deadline time.Duration // of an invocation
 }

@@ -158,6 +158,10 @@ func (r *casOp) isFor(e *env.Env, to ring.NodeID) bool {
 
 // begin queues the request at this node's partition leader.
 func (r *casOp) begin(e *env.Env) {
+	if r.op.Kind == wire.KindInvoke {
+		r.invoke(e)
+		return
+	}
 	l := r.mode.leadOf(r.part)
 	r.local = cas.Request{IsRead: !r.op.Changes(), Make: r.op.Make, Of: r}
 	var err error
@@ -185,6 +189,9 @@ func (r *casOp) begin(e *env.Env) {
 
 // forward forwards the request.
 func (r *casOp) forward(e *env.Env, to ring.NodeID) {
+	if r.refusesInvoke(e, to) {
+		return
+	}
 	r.to, r.sent, r.sending = to, e.Now.Since, e.NewID()
 	e.Begin(r.sending, r)
 	e.RequestSent(to)

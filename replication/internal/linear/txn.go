@@ -19,6 +19,9 @@ func checkKeys(e *env.Env, op *wire.Op) error {
 		if cas.IsCommitKey(op.Key) {
 			return errReservedKey
 		}
+		if op.Kind == wire.KindInvoke && !e.IsLinearizable(op.Key) {
+			return e.NotLinearizable()
+		}
 		return nil
 	}
 	for key := range op.Txn.Keys() {

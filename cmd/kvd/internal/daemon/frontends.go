@@ -10,7 +10,10 @@ import (
 	"sync"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/executor"
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/memcached"
+	"kvd/cmd/kvd/redis"
 	"kvd/netquic"
 )
 
@@ -18,6 +21,7 @@ import (
 
 // openFrontEnds binds the ports of the front ends. They do not serve until startFrontEnds.
 func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *slog.Logger) error {
+	n.executeCommands(log)
 	if err := s.openHTTP(ctx, n, log); err != nil {
 		return err
 	}
@@ -29,6 +33,16 @@ func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *s
 		err = errors.Join(err, n.closeFrontEnds())
 	}
 	return err
+}
+
+// executeCommands makes a member execute the commands for the partitions that it leads. It does so
+// even if it has no listener for their protocol.
+func (n *servedNode) executeCommands(log *slog.Logger) {
+	if n.cluster != nil {
+		executor.Serve(n.cluster, n.store(), map[byte]frontend.Decoder{
+			frontend.Redis: redis.Decode, frontend.Memcached: memcached.Decode,
+		}, log)
+	}
 }
 
 // certificateHosts returns --tls-hosts with the hosts of the node's TCP listeners added.

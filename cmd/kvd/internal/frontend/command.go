@@ -1,9 +1,12 @@
 package frontend
 
 import (
+	"bytes"
 	"context"
+	"slices"
 
 	"kvd/replication/access"
+	"kvd/replication/ring"
 )
 
 // Command is a unit of atomic execution: one command of a client, or the commands of a MULTI.
@@ -46,10 +49,61 @@ type Job struct {
 // Decoder decodes what Remote.AppendRequest has appended. The Job may retain request.
 type Decoder func(request []byte, g *access.Guard) (Job, error)
 
-// Execute runs a command and returns when its writes are durable. The command is atomic if all its
-// keys have the same hash tag; see Transact for the other cases and for the errors.
+// Executor runs the commands for which there are no native transactions; see package executor.
+type Executor interface {
+	// Execute is Options.Execute.
+	Execute(ctx context.Context, c Command) error
+	// ExecuteEach is Options.TransactEach.
+	ExecuteEach(ctx context.Context, commands Independent) (errs []error, bytesRead int)
+	// Check simulates a sequence of commands on the current data and writes nothing. It returns the
+	// first error that Execute would return for one of them, and fails if a partition that they
+	// write cannot be read. A caller that applies the commands one by one can thus refuse them all
+	// instead of stopping halfway.
+	Check(ctx context.Context, commands []Command) error
+}
+
+// Execute runs a command and returns when its writes are durable. It may call c.Do several times;
+// only the last call takes effect. An error means that nothing was written unless IsInDoubt reports
+// true for it.
+//
+// The command is atomic in the linearizable bucket of a standalone node. In a cluster it is atomic
+// if its bucket is linearizable, its keys have one hash tag, and all members support transactions.
+// Otherwise it is atomic for each key.
 func (o *Options) Execute(ctx context.Context, c Command) error {
-	return o.Transact(ctx, c.Options, c.Do)
+	if o.HasNativeTxns() && !c.Options.IsUnlocked {
+		return o.Transact(ctx, c.Options, c.Do)
+	}
+	return o.Executor.Execute(ctx, c)
+}
+
+// Independent is a sequence of commands that may run concurrently; see CountIndependent.
+type Independent struct {
+	Len int
+	// Command returns command i, with its one key. It returns false for any other command, and for
+	// one that is not a transaction. Do may be called for a command that is then not executed, so
+	// it must write its reply to a buffer of the command.
+	Command func(i int) (Command, bool)
+	// Alone executes command i by itself.
+	Alone func(i int) error
+}
+
+// TransactEach executes a non-empty prefix of commands concurrently, each as by Execute, and
+// returns their errors. bytesRead is the size of the values that shared requests have returned.
+func (o *Options) TransactEach(ctx context.Context, commands Independent) (errs []error,
+	bytesRead int) {
+	return o.Executor.ExecuteEach(ctx, commands)
+}
+
+// HaveOneTag reports whether all keys have the same hash tag.
+func HaveOneTag(keys [][]byte) bool {
+	return len(keys) < 2 || !slices.ContainsFunc(keys[1:], func(key []byte) bool {
+		return !bytes.Equal(ring.Tag(key), ring.Tag(keys[0]))
+	})
+}
+
+// HaveOneKey reports whether all keys are equal.
+func HaveOneKey(keys [][]byte) bool {
+	return !slices.ContainsFunc(keys, func(key []byte) bool { return !bytes.Equal(key, keys[0]) })
 }
 
 // IsAtomic reports whether t commits its writes to several keys of one partition atomically.

@@ -11,8 +11,10 @@ import (
 // Options configure the Redis or memcached front end.
 type Options struct {
 	Store    Store
-	Node     *replication.Node // set on a standalone node; nil in a cluster
-	Bucket   string            // the bucket to serve; "" selects "atomic"
+	Node     *replication.Node    // set on a standalone node; nil in a cluster
+	Cluster  *replication.Cluster // set in a cluster
+	Executor Executor             // set by the front end
+	Bucket   string               // the bucket to serve; "" selects "atomic"
 	Auth     Auth
 	Password string      // required from clients while users are disabled, unless empty
 	TLS      *tls.Config // nil disables TLS; may require client certificates

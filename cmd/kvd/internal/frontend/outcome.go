@@ -8,35 +8,12 @@ import (
 
 	"kvd/lsm/kv"
 	"kvd/replication/client"
-	"kvd/replication/wire"
 )
 
 // IsInDoubt reports whether a command that failed with err may have taken effect, wholly or in
-// part. After every other error of Transact or Add, nothing was written.
+// part. After every other error of Execute or Transact, nothing was written.
 func IsInDoubt(err error) bool {
 	return errors.Is(err, client.ErrInDoubt) || errors.Is(err, kv.ErrInDoubt)
-}
-
-// rejectionErrors are the errors with which a store rejects a write before starting it.
-var rejectionErrors = []error{
-	client.ErrBadRequest, client.ErrClock, client.ErrCondition, client.ErrDraining,
-	client.ErrFuture, client.ErrNoNumber, client.ErrNotLinearizable, client.ErrOverflow,
-	client.ErrOverloaded, client.ErrTooManySiblings, client.ErrClosed, client.ErrDiskFull,
-	client.ErrReadOnly, client.ErrSuspended,
-}
-
-// writeError classifies the result of a write request. An error that does not prove that the write
-// was rejected, such as a bare timeout, is reported as in doubt.
-func writeError(err error) error {
-	switch {
-	case err == nil, IsInDoubt(err),
-		slices.ContainsFunc(rejectionErrors, func(e error) bool { return errors.Is(err, e) }),
-		has[*client.RemoteError](err), has[*client.UnavailableError](err),
-		has[*client.EpochError](err), has[*wire.HolderError](err), has[*kv.CorruptError](err),
-		has[*kv.KeySizeError](err), has[*kv.ValueSizeError](err):
-		return err
-	}
-	return fmt.Errorf("%w: %w", client.ErrInDoubt, err)
 }
 
 // PartlyApplied is the error of a command that failed after it had written some of its keys. It
@@ -53,9 +30,4 @@ func ErrorText(err error) string {
 		return part == "replication" || part == "lsm" || part == "node"
 	})
 	return strings.Join(parts, ": ")
-}
-
-func has[E error](err error) bool {
-	_, ok := errors.AsType[E](err)
-	return ok
 }

@@ -74,7 +74,7 @@ type Pipeline[R any] struct {
 	errNoMemory error   // the reply to a read when the memory for replies is exhausted
 	isNative    bool    // see Options.HasNativeTxns
 	hasStalled  bool    // see ErrStalled
-	width       int     // for the next Batch.TransactEach; see widthAfter
+	width       int     // for the next Batch.TransactEach; see WidthAfter
 }
 
 // NewPipeline returns the command loop for a protocol that appends its replies to *out.
@@ -159,7 +159,7 @@ func (p *Pipeline[R]) Run(b Batch) {
 	default:
 		before := len(*p.out)
 		bytesRead, err := b.TransactEach(p.width)
-		p.width = widthAfter(max(bytesRead, len(*p.out)-before))
+		p.width = WidthAfter(max(bytesRead, len(*p.out)-before))
 		p.Finish(b, err)
 	}
 	p.hasStalled = p.hasStalled || b.HasStoreFailed() && time.Since(began) >= stallTime

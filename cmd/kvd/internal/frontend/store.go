@@ -53,13 +53,13 @@ type Store interface {
 func InCluster(c *replication.Cluster) Store {
 	here := func(string) (client.Caller, error) { return replication.LocalCaller{Cluster: c}, nil }
 	local := client.NewClusterClient([]string{"here"}, here, nil)
-	local.UnavailableTimeout = unavailableTimeout
+	local.UnavailableTimeout = UnavailableTimeout
 	return clusterStore{local}
 }
 
-// unavailableTimeout is how long a command waits for a quorum to return. Its error has to arrive
+// UnavailableTimeout is how long a command waits for a quorum to return. Its error has to arrive
 // before the client gives up and repeats the command, or both might be executed later.
-const unavailableTimeout = time.Second
+const UnavailableTimeout = time.Second
 
 type clusterStore struct{ *client.ClusterClient }
 

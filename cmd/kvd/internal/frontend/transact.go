@@ -8,8 +8,8 @@ import (
 	"kvd/replication"
 )
 
-// StoreTimeout bounds a transaction. An optimistic transaction with many keys gets it anew whenever
-// it makes progress, so that its size alone cannot leave it half applied.
+// StoreTimeout bounds a transaction. One that is atomic only for each key gets it anew whenever it
+// makes progress, so that its size alone cannot leave it half applied.
 const StoreTimeout = 10 * time.Second
 
 // TxnOptions state what a transaction needs, independently of the kind of node that runs it.
@@ -24,6 +24,14 @@ type TxnOptions struct {
 	// IsScript means that the transaction may run for a long time, and must be atomic across all
 	// keys that it accesses.
 	IsScript bool
+	// IsIsolated means that the transaction must be atomic across all keys that it accesses.
+	IsIsolated bool
+	// HasFallback means that the caller has its own way to execute the transaction if it cannot be
+	// atomic. It then fails with client.ErrTxnUnsupported or client.ErrNotLinearizable.
+	HasFallback bool
+	// IsUnlocked makes Options.Execute run a slow transaction of a standalone node without blocking
+	// other writes. Its commit is conditional on its reads.
+	IsUnlocked bool
 	// UsesVersions means that the transaction returns or compares Held.Version, and so must not see
 	// the uncommitted write of another command.
 	UsesVersions bool
@@ -45,14 +53,13 @@ type TxnOptions struct {
 // means that nothing was written unless IsInDoubt reports true for it.
 //
 // The linearizable bucket of a standalone node has native transactions, which are atomic. In a
-// cluster and in other buckets, the transaction is optimistic and atomic for each key; see
-// runOptimistic.
+// cluster and in other buckets, the transaction is atomic only for each key; see Execute.
 func (o *Options) Transact(ctx context.Context, needs TxnOptions, fn func(t Txn) error) error {
 	switch isNative := o.HasNativeTxns(); {
 	case !isNative && needs.NoWait:
 		return replication.ErrWouldBlock
 	case !isNative:
-		return runOptimistic(ctx, o.Store, needs, fn)
+		return o.Executor.Execute(ctx, Command{Options: needs, Do: fn})
 	case needs.IsReadOnly:
 		var err error
 		view := func(t *replication.Txn) { err = fn(t) }
@@ -65,7 +72,7 @@ func (o *Options) Transact(ctx context.Context, needs TxnOptions, fn func(t Txn)
 		}
 		return err
 	}
-	ctx = deadline{ctx, time.Now().Add(StoreTimeout)}
+	ctx = WithStoreTimeout(ctx)
 	if !needs.NoWait {
 		return o.Node.Update(ctx, func(t *replication.Txn) error { return fn(t) })
 	}
@@ -77,8 +84,12 @@ func (o *Options) Transact(ctx context.Context, needs TxnOptions, fn func(t Txn)
 	})
 }
 
-// deadline is a context that reports a deadline, but has no timer and is not canceled at that
-// deadline. This suffices for a standalone node, which checks the deadline itself.
+// WithStoreTimeout returns a context that reports a deadline, but has no timer and is not canceled
+// at that deadline. This suffices for a call into a node, which checks the deadline itself.
+func WithStoreTimeout(ctx context.Context) context.Context {
+	return deadline{ctx, time.Now().Add(StoreTimeout)}
+}
+
 type deadline struct {
 	context.Context
 	at time.Time

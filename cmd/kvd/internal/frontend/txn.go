@@ -42,15 +42,29 @@ type Txn interface {
 	Step() error
 }
 
-// Errors of optimistic transactions.
+// Errors of an Executor.
 var (
 	ErrTooLarge    = errors.New("the request reads or writes too much data: split it up")
-	ErrSeveralKeys = errors.New("in a cluster this command cannot operate on more than one key")
+	ErrSeveralKeys = errors.New("the keys of this request must have the same {hash tag}, and be " +
+		"in a linearizable bucket")
 )
 
 // MaxConcurrent is the maximum number of one client's commands that run concurrently in a cluster,
 // apart from those that share multi-key requests; see Options.TransactEach.
 const MaxConcurrent = 16
+
+// MaxTogether is the maximum number of one client's keys that share multi-key requests.
+const MaxTogether = 64
+
+// WidthAfter returns how many keys to process at once, after the previous ones have read the
+// given amount of data. The first step of a command or pipeline has MaxConcurrent keys. Wider steps
+// follow only small values, which bounds the memory that one client's reads take.
+func WidthAfter(bytes int) int {
+	if bytes > MaxBatchBytes/4 {
+		return MaxConcurrent
+	}
+	return MaxTogether
+}
 
 // CountIndependent returns how many of the first n commands can run concurrently, because their
 // keys have different hash tags. Commands on one hash tag must take effect in the order sent.

@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/executor"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/memcached"
 	"kvd/cmd/kvd/redis"
@@ -220,7 +221,9 @@ func (c *cluster) start(i int) {
 	var running sync.WaitGroup
 	running.Go(func() { _ = p.node.Run(ctx) })
 	p.store = &faultyStore{frontend.InCluster(p.node), func(call storeCall) *fault { return c.inject(i, call) }}
-	p.frontEnds = startFrontEnds(c.t, frontend.Options{Store: p.store})
+	executor.Serve(p.node, sharedStore{p.store},
+		map[byte]frontend.Decoder{frontend.Redis: redis.Decode, frontend.Memcached: memcached.Decode}, discard)
+	p.frontEnds = startFrontEnds(c.t, frontend.Options{Store: p.store, Cluster: p.node})
 	p.stop = func() error {
 		cancel()
 		running.Wait()

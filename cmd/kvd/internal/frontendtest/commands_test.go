@@ -161,14 +161,15 @@ type bench struct {
 
 func newBench(t *testing.T, bucket string, isCluster bool) *bench {
 	b := &bench{t: t, bucket: bucket}
-	var store frontend.Store
+	o := frontend.Options{Bucket: bucket}
 	if isCluster {
-		store = startCluster(t, 1, 1, b.inject).process(0).store
-	} else { // without Options.Node the front ends use this store as they use that of a cluster
-		store = &faultyStore{frontend.Alone(storetest.Node(t)), func(c storeCall) *fault { return b.inject(0, c) }}
-		t.Cleanup(func() { _ = store.Close() })
+		p := startCluster(t, 1, 1, b.inject).process(0)
+		o.Store, o.Cluster = p.store, p.node
+	} else { // without Options.Node the front ends use this store as they use a cluster without transactions
+		o.Store = &faultyStore{frontend.Alone(storetest.Node(t)), func(c storeCall) *fault { return b.inject(0, c) }}
+		t.Cleanup(func() { _ = o.Store.Close() })
 	}
-	b.attach(startFrontEnds(t, frontend.Options{Store: store, Bucket: bucket}))
+	b.attach(startFrontEnds(t, o))
 	t.Cleanup(func() {
 		if err := b.close(); err != nil {
 			t.Error(err)

@@ -161,6 +161,20 @@ func (s *faultyStore) Add(ctx context.Context, key []byte, by int64, o client.Wr
 	})
 }
 
+// Transact counts as a call on the key of its first write, or else of its first read or check.
+func (s *faultyStore) Transact(ctx context.Context, txn client.Txn) (client.TxnResult, error) {
+	c := storeCall{method: "Transact", isWrite: len(txn.Writes) > 0}
+	switch {
+	case c.isWrite:
+		c.key = string(txn.Writes[0].Key)
+	case len(txn.Reads) > 0:
+		c.key = string(txn.Reads[0])
+	case len(txn.Checks) > 0:
+		c.key = string(txn.Checks[0].Key)
+	}
+	return run(ctx, s, c, func(*fault) (client.TxnResult, error) { return s.Store.Transact(ctx, txn) })
+}
+
 func (s *faultyStore) Ring(ctx context.Context) (wire.Ring, error) {
 	return run(ctx, s, storeCall{method: "Ring"}, func(*fault) (wire.Ring, error) { return s.Store.Ring(ctx) })
 }

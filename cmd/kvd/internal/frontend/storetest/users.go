@@ -199,7 +199,8 @@ var stores = map[string]func(t testing.TB) frontend.Options{
 		return frontend.Options{Store: frontend.Alone(node), Node: node, Logger: discard}
 	},
 	"cluster": func(t testing.TB) frontend.Options {
-		return frontend.Options{Store: frontend.InCluster(member(t)), Logger: discard}
+		c := member(t)
+		return frontend.Options{Store: frontend.InCluster(c), Cluster: c, Logger: discard}
 	},
 }
 

@@ -1,39 +1,39 @@
-package frontend
+package executor
 
 import (
 	"context"
 	"slices"
 
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 )
 
-// Check simulates a sequence of commands on the current data and writes nothing. It returns the
-// first error that Transact would return for one of them, and fails if a partition that they write
-// cannot be read. A caller that applies the commands one by one can thus refuse them all instead
-// of stopping halfway.
-func Check(ctx context.Context, s Store, commands []Command) error {
+// Check implements frontend.Executor.
+func (x *Executor) Check(ctx context.Context, commands []frontend.Command) error {
 	// The first pass only finds out which keys are needed, so that they can be read concurrently.
-	plan := newOptimisticTxn(ctx, s)
-	defer plan.close()
+	plan := newEachKey(ctx, x.store, frontend.TxnOptions{})
 	plan.dry = &dryRun{isPlanning: true}
 	for _, c := range commands {
-		_ = plan.run(c.Do) // the second pass reports errors, from real data
+		_ = plan.attempt(c.Do) // the second pass reports errors, from real data
 		for _, key := range c.Keys {
-			plan.at(key)
+			plan.entryOf(key)
 		}
 	}
 
-	t := newOptimisticTxn(ctx, s)
+	t := newEachKey(ctx, x.store, frontend.TxnOptions{}).connect()
 	defer t.close()
 	t.dry = &dryRun{}
 	if err := t.probe(plan.dry.unreadPartitions(plan.keys)); err != nil {
 		return err
 	}
+	isSupported := x.cluster != nil && x.cluster.SupportsTransactions()
 	t.fetch(plan.dry.reads, maxReadBytes)
 	for _, c := range commands {
-		t.needs = c.Options
-		if err := t.run(c.Do); err != nil {
+		t.needs, t.first = c.Options, nil
+		t.isAtomic = isSupported && frontend.HaveOneTag(c.Keys)
+		t.isOneKey = c.Options.IsScript && !t.isAtomic
+		if err := t.attempt(c.Do); err != nil {
 			return err
 		}
 		if err := t.simulateCommit(); err != nil {
@@ -62,7 +62,7 @@ func (d *dryRun) defers(key []byte) bool {
 }
 
 // unreadPartitions returns one key for each partition that is written but not read.
-func (d *dryRun) unreadPartitions(keys map[string]*txnKey) (samples [][]byte) {
+func (d *dryRun) unreadPartitions(keys map[string]*entry) (samples [][]byte) {
 	var isCovered [ring.Partitions]bool
 	for _, key := range d.reads {
 		isCovered[ring.PartitionOf(key)] = true
@@ -76,13 +76,13 @@ func (d *dryRun) unreadPartitions(keys map[string]*txnKey) (samples [][]byte) {
 }
 
 // probe reads keys only to see that their partitions are available.
-func (t *optimisticTxn) probe(keys [][]byte) error {
-	for part := range slices.Chunk(keys, MaxConcurrent) {
+func (t *eachKey) probe(keys [][]byte) error {
+	for part := range slices.Chunk(keys, frontend.MaxConcurrent) {
 		if _, err := t.store.GetAll(t.ctx, part, client.ReadOptions{}); err != nil {
 			return err
 		}
 		for _, key := range part {
-			t.at(key)
+			t.entryOf(key)
 		}
 		t.progressed()
 	}
@@ -90,16 +90,19 @@ func (t *optimisticTxn) probe(keys [][]byte) error {
 }
 
 // simulateCommit makes the buffered writes visible to the next command of a dry run.
-func (t *optimisticTxn) simulateCommit() error {
-	for _, k := range t.order {
-		if k.usedIn == t.runs && !k.isLinearizable && !t.needs.AllowsBlindWrite {
+func (t *eachKey) simulateCommit() error {
+	if t.isAtomic && !t.fits() {
+		return frontend.ErrTooLarge
+	}
+	for _, k := range t.writes {
+		if k.isChecked && !k.isLinearizable && !t.needs.AllowsBlindWrite {
 			return client.ErrNotLinearizable
 		}
 		t.bytes += len(k.next.Value) - len(k.was.Value)
 		k.was = t.written(k)
 	}
 	if t.bytes > maxReadBytes {
-		return ErrTooLarge
+		return frontend.ErrTooLarge
 	}
 	return nil
 }

@@ -1,0 +1,263 @@
+package executor
+
+import (
+	"context"
+	"log/slog"
+	"runtime/debug"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/client"
+)
+
+const (
+	// maxBatchJobs, maxBatchTime and maxBatchResults end a batch, so that the commands that have
+	// run do not wait long for their commit, and their results take bounded memory.
+	maxBatchJobs    = 512
+	maxBatchTime    = 20 * time.Millisecond
+	maxBatchResults = 8 << 20
+	// slowTime is the run time from which a command can outlast a client.Txn.Hold.
+	slowTime = 50 * time.Millisecond
+	// maxSlowConflicts is how often a slow command may meet a conflict before it fails.
+	maxSlowConflicts = 3
+)
+
+// job is a command that awaits its result.
+type job struct {
+	do   func(t frontend.Txn) error
+	keys [][]byte // the declared keys that the command may read
+	mode jobMode
+	// admitResult is called after do, and returns the size of the result or refuses it. It may be
+	// nil.
+	admitResult func() (int, error)
+
+	state atomic.Int32
+	done  chan struct{} // closed when err is set
+	err   error
+
+	// Only the runner uses these.
+	outcome       error // of the last run
+	hasWritten    bool  // in the last run
+	isSlow        bool  // in the last run
+	runsAlone     bool  // it does not share a batch, because it may make that batch fail
+	slowConflicts int
+}
+
+// jobMode is what the partition leader has to know of frontend.TxnOptions.
+type jobMode uint8
+
+const (
+	isScript     jobMode = 1 << iota // wire value
+	usesVersions                     // wire value
+	// insists makes a command attempt a transaction although the cluster does not seem to support
+	// it. The attempt waits for the reports of the members, or names those that are missing.
+	insists
+)
+
+// The states of a job. An abandoned job is never committed, unless it was committing before.
+const (
+	pendingJob = iota
+	committingJob
+	abandonedJob
+)
+
+// wait returns the outcome of a job, or abandons it at the deadline.
+func (j *job) wait(ctx context.Context, deadline time.Time) error {
+	timer := time.NewTimer(time.Until(deadline))
+	defer timer.Stop()
+	err := context.DeadlineExceeded
+	select {
+	case <-j.done:
+		return j.err
+	case <-timer.C:
+	case <-ctx.Done():
+		err = client.ErrDraining
+	}
+	if j.state.Swap(abandonedJob) == committingJob {
+		return inDoubt(err)
+	}
+	return err
+}
+
+func (j *job) finish(err error) {
+	j.err = err
+	close(j.done)
+}
+
+// runner executes the jobs of one hash tag in batches.
+type runner struct {
+	*snapshot
+	isSupported func() bool // transactions on several keys are available
+	log         *slog.Logger
+	wasSlow     bool // the last batch had a slow job
+}
+
+// runBatch executes some of the jobs, and returns those that remain or have to run again.
+func (r *runner) runBatch(ctx context.Context, jobs []*job) (rest []*job) {
+	jobs = slices.DeleteFunc(jobs, func(j *job) bool { return j.state.Load() == abandonedJob })
+	if len(jobs) == 0 {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, frontend.StoreTimeout)
+	defer cancel()
+	candidates := r.choose(jobs)
+	var upcoming [][]byte
+	for _, j := range candidates {
+		upcoming = append(upcoming, j.keys...)
+	}
+	r.beginBatch(ctx, r.isSupported(), upcoming)
+	n, err := r.runJobs(candidates)
+	batch, rest := jobs[:n], jobs[n:]
+	if err == nil && !claim(batch) {
+		return jobs
+	}
+	if err == nil {
+		err = r.commit()
+		for _, j := range batch {
+			if err != nil && !frontend.IsInDoubt(err) {
+				j.state.CompareAndSwap(committingJob, pendingJob)
+			}
+		}
+	}
+	return r.settle(batch, rest, err)
+}
+
+// choose returns the prefix of jobs that may form the next batch. After a slow batch it first moves
+// the scripts behind the other commands, which thus never wait for a series of slow scripts.
+func (r *runner) choose(jobs []*job) []*job {
+	limit := min(len(jobs), maxBatchJobs)
+	if r.wasSlow {
+		slices.SortStableFunc(jobs, func(a, b *job) int {
+			return int(a.mode&isScript) - int(b.mode&isScript)
+		})
+		if i := slices.IndexFunc(jobs, func(j *job) bool { return j.mode&isScript != 0 }); i > 0 {
+			limit = min(limit, i)
+		}
+	}
+	r.wasSlow = false
+	if i := slices.IndexFunc(jobs[:limit], func(j *job) bool { return j.runsAlone }); i >= 0 {
+		limit = max(i, 1)
+	}
+	return jobs[:limit]
+}
+
+// runJobs runs at least one job, and returns how many are part of the batch. An error concerns all
+// of those.
+func (r *runner) runJobs(jobs []*job) (n int, err error) {
+	began, results := time.Now(), 0
+	for i, j := range jobs {
+		if i > 0 && j.mode&usesVersions != 0 && r.writesAny(j.keys) {
+			return i, nil
+		}
+		checked, before := len(r.checked), time.Now()
+		size := r.runJob(j)
+		j.isSlow = time.Since(before) > slowTime
+		r.wasSlow = r.wasSlow || j.isSlow
+		switch {
+		case r.readErr == errConflict:
+			return i + 1, errConflict
+		case isOutage(r.readErr): // the remaining jobs would wait for the same failure, one by one
+			return len(jobs), r.readErr
+		case i > 0 && (!r.fits() || r.readErr == errTooManyKeys ||
+			r.readErr == client.ErrTxnUnsupported):
+			r.rollBack(commandStart) // it may succeed as the first job of a batch
+			r.uncheck(checked)
+			return i, nil
+		case r.readErr != nil && !r.fits():
+			r.uncheck(checked) // so many conditions cannot be confirmed
+		}
+		if results += size; results > maxBatchResults || time.Since(began) > maxBatchTime {
+			return i + 1, nil
+		}
+	}
+	return len(jobs), nil
+}
+
+func (r *runner) writesAny(keys [][]byte) bool {
+	return slices.ContainsFunc(keys, func(key []byte) bool {
+		k := r.keys[string(key)]
+		return k != nil && k.isWritten
+	})
+}
+
+// runJob runs a job on the snapshot, and returns the size of its result.
+func (r *runner) runJob(j *job) (size int) {
+	r.bytes, r.last, r.maySpanKeys = 0, nil, r.isAtomic || j.mode&insists != 0
+	if r.home == nil && len(j.keys) > 0 {
+		r.home = r.entryOf(j.keys[0])
+	}
+	j.outcome = r.run(func(t frontend.Txn) (err error) {
+		defer func() {
+			if fault := recover(); fault != nil {
+				err = errFault
+				r.log.Error("panic while executing a command", "panic", fault,
+					"stack", string(debug.Stack()))
+			}
+		}()
+		if err = j.do(t); err == nil && j.admitResult != nil {
+			size, err = j.admitResult()
+		}
+		return err
+	})
+	j.hasWritten = j.outcome == nil && r.hasCommandWritten()
+	return size
+}
+
+// claim marks the jobs that have written as committing. It fails if one has been abandoned.
+func claim(batch []*job) bool {
+	for i, j := range batch {
+		if j.hasWritten && !j.state.CompareAndSwap(pendingJob, committingJob) {
+			for _, j := range batch[:i] {
+				j.state.CompareAndSwap(committingJob, pendingJob)
+			}
+			return false
+		}
+	}
+	return true
+}
+
+// settle finishes the jobs of a batch that has ended with err, and returns the jobs to run next.
+func (r *runner) settle(batch, rest []*job, err error) []*job {
+	if err == nil {
+		for _, j := range batch {
+			j.finish(j.outcome)
+		}
+		return rest
+	}
+	if r.forgetAll(); err == errConflict {
+		r.isContended = true
+	}
+	var again, last []*job
+	for _, j := range batch {
+		switch isInDoubt := frontend.IsInDoubt(err); {
+		case err == errConflict && j.isSlow:
+			if j.slowConflicts++; j.slowConflicts == maxSlowConflicts {
+				j.finish(errContended)
+				continue
+			}
+			j.runsAlone, last = true, append(last, j) // or the others would conflict again
+		case err == errConflict, isInDoubt && !j.hasWritten:
+			again = append(again, j)
+		case isInDoubt, isOutage(err), len(batch) == 1:
+			j.finish(err)
+		default: // the store has refused the write of one of the jobs
+			j.runsAlone, again = true, append(again, j)
+		}
+	}
+	return slices.Concat(again, rest, last)
+}
+
+// runAlone executes a job on the calling goroutine.
+func (r *runner) runAlone(ctx context.Context, j *job) error {
+	ctx, cancel := context.WithTimeout(ctx, frontend.StoreTimeout)
+	defer cancel()
+	j.done = make(chan struct{})
+	for len(r.runBatch(ctx, []*job{j})) > 0 {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+	}
+	return j.err
+}

@@ -1,0 +1,381 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"math"
+	"slices"
+	"time"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// fetchBytes is the amount of data after which prefetching stops.
+const fetchBytes = 1 << 20
+
+// eachKey runs one command on this node with a request for each key, so it is atomic only for each
+// key. It serves the commands that need no transaction, and those that cannot have one: their keys
+// span hash tags, their bucket is not linearizable, or a member runs an older version.
+type eachKey struct {
+	txn
+	parent, ctx context.Context // ctx adds frontend.StoreTimeout
+	cancel      context.CancelFunc
+	store       frontend.Store
+	needs       frontend.TxnOptions
+	dry         *dryRun // nil except in Check
+
+	isOffline  bool   // a read fails with errNeedsRead
+	isOneKey   bool   // an access to a second key fails with frontend.ErrSeveralKeys
+	first      *entry // the first key that was accessed
+	hasWritten bool   // the store has accepted a write
+	hasPeeked  bool
+}
+
+// errNeedsRead ends an offline run of a command that needs a read.
+var errNeedsRead = errors.New("the command needs a read")
+
+// newEachKey returns an offline transaction. It needs no cleanup unless connect is called.
+func newEachKey(ctx context.Context, s frontend.Store, needs frontend.TxnOptions) *eachKey {
+	t := &eachKey{parent: ctx, ctx: ctx, store: s, needs: needs, isOffline: true,
+		isOneKey: needs.IsScript || needs.IsIsolated}
+	t.source = t
+	return t
+}
+
+// connect allows reads, and starts the timeout. The caller must call close.
+func (t *eachKey) connect() *eachKey {
+	t.isOffline = false
+	t.ctx, t.cancel = context.WithTimeout(t.parent, frontend.StoreTimeout)
+	return t
+}
+
+func (t *eachKey) close() { t.cancel() }
+
+// progressed restarts the timeout of a command with many keys. No request may be in flight.
+func (t *eachKey) progressed() {
+	if len(t.keys) > frontend.MaxConcurrent {
+		t.cancel()
+		t.connect()
+	}
+}
+
+// execute runs a command to its end. Each write is conditional on the version that was read; after
+// a conflict, do is called again from the beginning.
+func (t *eachKey) execute(do func(t frontend.Txn) error) error {
+	t.fetch(t.needs.Prefetch, fetchBytes) // after a failure the keys are read again, one by one
+	for {
+		err := t.attempt(do)
+		if err == nil {
+			err = t.commit()
+		}
+		if err == errConflict {
+			if err = t.ctx.Err(); err == nil {
+				continue
+			}
+		}
+		if err != nil && t.hasWritten && !frontend.IsInDoubt(err) {
+			return frontend.PartlyApplied(err)
+		}
+		return err
+	}
+}
+
+// attempt calls do once and checks the writes that it has buffered.
+func (t *eachKey) attempt(do func(t frontend.Txn) error) error {
+	t.begin()
+	if err := t.run(do); err != nil {
+		return err
+	}
+	isLinearizable := !slices.ContainsFunc(t.checked, func(k *entry) bool {
+		return !k.isLinearizable
+	})
+	switch {
+	case t.needs.IsLinearizable && !isLinearizable:
+		return client.ErrNotLinearizable
+	case t.needs.IsAtomic && !(t.isAtomic && isLinearizable) && len(t.writes) > 1 &&
+		slices.ContainsFunc(t.writes, func(k *entry) bool { return k.isChecked }):
+		return frontend.ErrSeveralKeys
+	}
+	return t.checkSizes()
+}
+
+// checkSizes rejects writes that the store would accept only in part.
+func (t *eachKey) checkSizes() error {
+	for _, k := range t.writes {
+		op := wire.Op{Kind: wire.KindWrite, Key: k.key, Value: k.next.Value}
+		err := op.Check()
+		if err != nil && t.isStandalone() { // a standalone node accepts larger keys and values
+			err = op.CheckAlone()
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (t *eachKey) isStandalone() bool {
+	_, err := t.store.Ring(t.ctx)
+	return errors.Is(err, client.ErrNoCluster)
+}
+
+func (t *eachKey) admit(k *entry) {
+	if t.first == nil {
+		t.first = k
+	}
+	if t.isOneKey && k != t.first {
+		t.failRead(frontend.ErrSeveralKeys)
+	}
+}
+
+// fetch reads keys concurrently until it has read maxBytes or a read fails.
+func (t *eachKey) fetch(keys [][]byte, maxBytes int) {
+	for width := frontend.MaxConcurrent; len(keys) > 0 && t.bytes < maxBytes; {
+		part, before := keys[:min(len(keys), width)], t.bytes
+		all, err := t.store.GetAll(t.ctx, part, client.ReadOptions{})
+		if err != nil {
+			return
+		}
+		for i := range all {
+			t.rememberValues(t.entryOf(part[i]), &all[i])
+		}
+		keys, width = keys[len(part):], frontend.WidthAfter(t.bytes-before)
+		t.progressed()
+	}
+}
+
+// mayRead reports false if a read has failed, or may not be sent.
+func (t *eachKey) mayRead() bool {
+	if t.bytes > maxReadBytes {
+		t.failRead(frontend.ErrTooLarge)
+	}
+	if t.isOffline {
+		t.failRead(errNeedsRead)
+	}
+	return t.readErr == nil
+}
+
+// read sends one read. It reports false if this read or an earlier one has failed.
+func (t *eachKey) read(key []byte, o client.ReadOptions) (v client.Values, ok bool) {
+	if t.mayRead() {
+		v, t.readErr = t.store.Get(t.ctx, key, o)
+	}
+	if t.readErr == nil && t.now == 0 {
+		t.now = clockOf(&v)
+	}
+	return v, t.readErr == nil
+}
+
+// load adds only the revision if it reads a key a second time: the command has already acted on the
+// first read, so the write must remain conditional on it.
+func (t *eachKey) load(k *entry, withDetail bool) {
+	if t.dry != nil && t.dry.defers(k.key) {
+		return
+	}
+	withDetail = withDetail && t.dry == nil
+	if k.isRead && (k.hasRevision || !withDetail) {
+		return
+	}
+	v, ok := t.read(k.key, client.ReadOptions{Detail: withDetail})
+	if !ok {
+		return
+	}
+	if !k.isRead {
+		if k.context == nil {
+			t.progressed() // a repeated read after a conflict is no progress
+		}
+		t.rememberValues(k, &v)
+	}
+	if withDetail && (len(v.All) == 0) == (k.was.Version == 0) {
+		k.hasRevision, k.revision = true, v.Revision
+	}
+}
+
+// peek reads keys on the condition that their guards, the keys of their partition that the command
+// has read, are unchanged.
+func (t *eachKey) peek(keys []*entry) {
+	if len(keys) == 0 || t.dry != nil && t.dry.isPlanning {
+		return
+	}
+	part := ring.PartitionOf(keys[0].key)
+	var guards []*entry
+	for _, k := range t.checked {
+		// A dry run changes the states of keys without writing them.
+		if t.dry == nil && !k.isDone && ring.PartitionOf(k.key) == part {
+			guards = append(guards, k)
+		}
+	}
+	// Keys with different hash tags cannot share a request, and the guard has been accessed last.
+	if slices.Contains(guards, t.last) {
+		guards = []*entry{t.last}
+	}
+	for width := maxReadWidth; len(keys) > 0 && t.mayRead(); {
+		n := min(len(keys), width)
+		r, err := t.store.Transact(t.ctx, client.Txn{Checks: checksOf(guards),
+			Reads: keysOf(keys[:n])})
+		switch {
+		case errors.Is(err, client.ErrTxnTooLarge) && n > 1:
+			width = n / 2
+		case errors.Is(err, client.ErrCondition):
+			t.forgetAll()
+			t.failRead(errConflict)
+		case err != nil:
+			t.failRead(err)
+		default:
+			for i, k := range keys[:n] {
+				t.remember(k, &r.Reads[i])
+			}
+			keys, t.hasPeeked = keys[n:], true
+		}
+	}
+}
+
+// forgetAll forgets all reads, except those on which a completed write was based.
+func (t *eachKey) forgetAll() {
+	for _, k := range t.keys {
+		if !k.isDone {
+			t.forget(k)
+		}
+	}
+}
+
+func (t *eachKey) readClock() {
+	if t.last != nil && t.dry == nil {
+		t.read(t.last.key, client.ReadOptions{Detail: true})
+	}
+}
+
+// clockOf returns the store's clock at a read, 0 if it was not reported. For a value that expires
+// it is derived from the remaining TTL, so that the two always agree.
+func clockOf(v *client.Values) int64 {
+	switch {
+	case v.TTL > 0 && v.TTL < math.MaxInt64: // a Duration saturates at 292 years
+		return v.Expires[0].Add(-v.TTL).UnixMilli()
+	case v.ReadAt.IsZero():
+		return 0
+	}
+	return v.ReadAt.UnixMilli()
+}
+
+func (t *eachKey) rememberValues(k *entry, v *client.Values) {
+	t.bytes -= len(k.was.Value)
+	k.isRead, k.context, k.was = true, v.Context, replication.Held{}
+	_, k.isLinearizable = wire.VersionOf(v.Context)
+	if len(v.All) == 0 {
+		return
+	}
+	k.was = replication.Held{Value: v.All[0], Version: max(v.Version, 1)}
+	if v.Expires != nil && !v.Expires[0].IsZero() {
+		k.was.Expires = v.Expires[0].UnixMilli()
+	}
+	t.bytes += len(k.was.Value)
+}
+
+// commit sends the writes, several at a time, and stops after the first failure. It returns
+// errConflict if a key has changed or expired after it was read.
+func (t *eachKey) commit() (err error) {
+	var conflict error
+	for rest := t.writes; len(rest) > 0; {
+		part, errs := t.sendNext(rest)
+		rest = rest[len(part):]
+		for i, k := range part {
+			switch {
+			case k.isDone:
+			case errs[i] == nil:
+				k.isDone, t.hasWritten = true, true
+				t.progressed()
+			case t.isConflict(k, errs[i]):
+				conflict = errConflict
+			case !frontend.IsInDoubt(err): // a rejection must not hide an unknown outcome
+				err = errs[i]
+			}
+		}
+		if err != nil {
+			return err
+		}
+	}
+	if conflict != nil && t.hasPeeked {
+		t.forgetAll()
+	}
+	return conflict
+}
+
+// sendNext concurrently sends a prefix of the given writes, and returns it with their errors.
+func (t *eachKey) sendNext(writes []*entry) (part []*entry, errs []error) {
+	part = writes[:min(len(writes), frontend.MaxTogether)]
+	needsOwnRequest := func(k *entry) bool { return k.isDone || !k.isBlindPut() }
+	if len(part) > 1 && !slices.ContainsFunc(part, needsOwnRequest) {
+		puts := make([]blindPut, len(part))
+		for i, k := range part {
+			puts[i] = blindPut{t, k}
+		}
+		return part, putTogether(t.ctx, t.store, puts)
+	}
+	part = writes[:min(len(writes), frontend.MaxConcurrent)]
+	errs = make([]error, len(part))
+	frontend.Concurrently(len(part), func(i int) {
+		if !part[i].isDone {
+			errs[i] = writeError(t.send(part[i]))
+		}
+	})
+	return part, errs
+}
+
+// expiryPause limits the rate of retries while this node considers a value expired and the leader
+// of its partition, whose clock is slightly behind, does not yet.
+const expiryPause = 2 * time.Millisecond
+
+// isConflict reports whether a write was refused because the key is no longer as it was read, and
+// prepares the key for the next attempt.
+func (t *eachKey) isConflict(k *entry, err error) bool {
+	other, isOther := errors.AsType[*client.ConditionError](err)
+	switch {
+	case frontend.IsInDoubt(err):
+		return false
+	case isOther && !k.hasRevision:
+		t.bytes += len(other.Value) - len(k.was.Value)
+		k.was = replication.Held{Value: other.Value, Expires: int64(other.Expires),
+			Version: other.Version}
+		return true
+	case isPast(err):
+		time.Sleep(expiryPause)
+	case !isOther:
+		return false
+	}
+	t.forget(k)
+	return true
+}
+
+// send writes one key. An expiry that the store finds to be in the past makes the write a delete,
+// unless it is the expiry that was read: then the value has expired under the command.
+func (t *eachKey) send(k *entry) (err error) {
+	isBlind := !k.isRead || t.needs.AllowsBlindWrite && !k.isLinearizable
+	var seen []byte
+	if isBlind && k.isRead {
+		seen = k.context
+	}
+	if k.next.Version > 0 {
+		var w client.Written
+		o := k.options()
+		if o.Context = seen; isBlind {
+			w, err = t.store.Put(t.ctx, k.key, k.next.Value, o)
+		} else {
+			w, err = t.store.PutIf(t.ctx, k.key, k.next.Value, k.condition(), o)
+		}
+		if err == nil {
+			k.report(w.Version)
+		}
+		if !isPast(err) || k.keepsExpiry() {
+			return err
+		}
+	}
+	if isBlind {
+		_, err = t.store.Delete(t.ctx, k.key, client.WriteOptions{Context: seen})
+		return err
+	}
+	return t.store.DeleteIf(t.ctx, k.key, k.condition())
+}

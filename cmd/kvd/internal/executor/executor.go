@@ -1,0 +1,204 @@
+// Package executor runs the commands of the Redis and memcached front ends in a cluster, and in the
+// buckets of a standalone node that have no native transactions. It is the only place that repeats
+// a command after a conflict.
+//
+//	executor.go             the choice of how and where a command runs
+//	txn.go                  the frontend.Txn of all commands: buffered writes, steps
+//	leader.go               the queues of a partition leader, one for each hash tag
+//	batch.go                group commit: which commands share a transaction, and their outcomes
+//	snapshot.go             the reads and the conditional commit of a batch
+//	message.go results.go   requests to the leader, and results that take several responses
+//	eachkey.go              commands that need no transaction, or cannot have one
+//	together.go             pipelined reads and blind writes that share a request
+//	check.go                the simulation of a MULTI that spans hash tags
+//
+// Safety rests on the conditions of client.Txn alone. Two nodes may execute the commands of one
+// hash tag at the same time, for example during a change of the leader; they then only conflict.
+package executor
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"time"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication"
+	"kvd/replication/client"
+	"kvd/replication/wire"
+)
+
+// Executor implements frontend.Executor for the connections of one front end.
+type Executor struct {
+	store   frontend.Store
+	cluster *replication.Cluster // nil on a standalone node
+	log     *slog.Logger
+}
+
+// New returns the executor for a front end with the given options.
+func New(o *frontend.Options) *Executor {
+	return &Executor{store: o.Store, cluster: o.Cluster,
+		log: cmp.Or(o.Logger, slog.New(slog.DiscardHandler))}
+}
+
+// Execute implements frontend.Executor.
+func (x *Executor) Execute(ctx context.Context, c frontend.Command) error {
+	if c.Options.IsUnlocked && x.cluster == nil {
+		return x.runHere(ctx, jobOf(&c, true), true)
+	}
+	if x.cluster == nil || c.Remote == nil || !frontend.HaveOneTag(c.Keys) {
+		return x.runEachKey(ctx, &c, client.ErrNotLinearizable)
+	}
+	isDone, mayRead, err := x.runPlain(ctx, &c)
+	if isDone {
+		return err
+	}
+	j := jobOf(&c, mayRead)
+	err = x.runAtomic(ctx, &c, j)
+	isUnsupported := errors.Is(err, client.ErrTxnUnsupported)
+	if !isUnsupported && !errors.Is(err, client.ErrNotLinearizable) {
+		return err
+	}
+	if err = x.runEachKey(ctx, &c, err); isUnsupported && err == frontend.ErrSeveralKeys {
+		j = jobOf(&c, mayRead)
+		j.mode |= insists
+		return x.runAtomic(ctx, &c, j)
+	}
+	return err
+}
+
+// runEachKey runs a command that cannot have a transaction for the given reason.
+func (x *Executor) runEachKey(ctx context.Context, c *frontend.Command, reason error) error {
+	if c.Options.HasFallback {
+		return reason
+	}
+	t := newEachKey(ctx, x.store, c.Options).connect()
+	defer t.close()
+	return t.execute(c.Do)
+}
+
+// runPlain executes the commands that need a single plain request, which is cheaper than a queue: a
+// read of one key, and a write of one key that depends on no read. For other commands it reports
+// whether they may read.
+func (x *Executor) runPlain(ctx context.Context, c *frontend.Command) (isDone, mayRead bool,
+	err error) {
+	if c.Options.IsScript {
+		return false, true, nil
+	}
+	t := newEachKey(ctx, x.store, c.Options)
+	if c.Options.IsReadOnly && len(c.Keys) == 1 {
+		defer t.connect().close()
+		t.isOneKey = true
+		err = t.attempt(c.Do)
+		return err != errConflict && err != frontend.ErrSeveralKeys, true, err
+	}
+	t.isOneKey = false
+	if err = t.attempt(c.Do); err != nil {
+		return err != errNeedsRead, true, err
+	}
+	if len(t.writes) > 1 {
+		return false, false, nil
+	}
+	defer t.connect().close()
+	return true, false, t.commit()
+}
+
+func jobOf(c *frontend.Command, mayRead bool) *job {
+	j := &job{do: c.Do}
+	if mayRead {
+		j.keys = c.Keys
+	}
+	if c.Options.IsScript {
+		j.mode |= isScript
+	}
+	if c.Options.UsesVersions {
+		j.mode |= usesVersions
+	}
+	return j
+}
+
+// runAtomic executes a command in a transaction, if possible at the partition leader.
+func (x *Executor) runAtomic(ctx context.Context, c *frontend.Command, j *job) error {
+	switch {
+	case len(c.Keys) == 0: // a script, whose first access selects the partition
+		return x.runHere(ctx, j, false)
+	case j.mode&insists != 0: // the leader may not be known to support invocations either
+		return x.runHere(ctx, j, false)
+	case !frontend.HaveOneKey(c.Keys) && !x.cluster.SupportsTransactions():
+		return client.ErrTxnUnsupported
+	}
+	r := request{mode: j.mode, keys: c.Keys[:max(len(j.keys), 1)], reads: len(j.keys)}
+	payload := c.Remote.AppendRequest(r.appendHead(make([]byte, 0, 256)))
+	if len(payload) > wire.MaxInvokeBytes {
+		return x.runHere(ctx, j, false)
+	}
+	err := x.runAtLeader(ctx, c, payload)
+	if err == replication.ErrNoInvokeHandler || err == errNotUnderstood {
+		return x.runHere(ctx, j, false)
+	}
+	return err
+}
+
+// runHere executes a command on this node, in a transaction of its own.
+func (x *Executor) runHere(ctx context.Context, j *job, isStandalone bool) error {
+	r := runner{snapshot: newSnapshot(x.store, isStandalone), log: x.log,
+		isSupported: func() bool { return isStandalone || x.cluster.SupportsTransactions() }}
+	return r.runAlone(ctx, j)
+}
+
+// runAtLeader sends a command to the partition leader, and passes its result to the front end.
+func (x *Executor) runAtLeader(ctx context.Context, c *frontend.Command, payload []byte) error {
+	ctx = frontend.WithStoreTimeout(ctx)
+	mayWrite := !c.Options.IsReadOnly
+	response, err := x.invoke(ctx, c.Keys[0], payload, mayWrite)
+	if err != nil {
+		return err
+	}
+	id, result, err := decodeResponse(response)
+	if err != nil && !errors.Is(err, errMalformed) {
+		return err
+	}
+	// The command has been executed, so from here on a failure leaves its outcome unknown.
+	for err == nil && id != 0 {
+		var chunk []byte
+		response, err = x.invoke(ctx, c.Keys[0], appendFetch(nil, id, len(result)), false)
+		if err == nil {
+			id, chunk, err = decodeResponse(response)
+		}
+		result = append(result, chunk...)
+	}
+	if err == nil {
+		err = c.Remote.SetResult(result)
+	}
+	switch {
+	case err == nil:
+		return nil
+	case mayWrite: // the cause is not wrapped, because on its own it would mean "not executed"
+		return inDoubt(errors.New(err.Error()))
+	}
+	return &client.RemoteError{Text: err.Error(), Sentinel: client.ErrOverloaded}
+}
+
+// retryPause is the time between attempts to reach a leader.
+const retryPause = 20 * time.Millisecond
+
+// invoke repeats a refused invocation for as long as a plain request waits for a quorum.
+func (x *Executor) invoke(ctx context.Context, key, payload []byte, mayWrite bool) ([]byte, error) {
+	for began := time.Now(); ; time.Sleep(retryPause) {
+		response, err := x.cluster.Invoke(ctx, key, payload, mayWrite)
+		isRefused := has[*client.UnavailableError](err) || errors.Is(err, client.ErrOverloaded)
+		if !isRefused || time.Since(began) >= frontend.UnavailableTimeout || ctx.Err() != nil {
+			return response, err
+		}
+	}
+}
+
+// Add increments a counter in canonical decimal form, inside the store. That is cheaper than a
+// command, and does not conflict with concurrent increments.
+func Add(ctx context.Context, s frontend.Store, key []byte, by int64) (sum int64, err error) {
+	ctx, cancel := context.WithTimeout(ctx, frontend.StoreTimeout)
+	defer cancel()
+	sum, err = s.Add(ctx, key, by, client.WriteOptions{Canonical: true})
+	return sum, writeError(err)
+}

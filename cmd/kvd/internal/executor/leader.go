@@ -1,0 +1,134 @@
+package executor
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"log/slog"
+	"runtime/debug"
+	"sync"
+	"time"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication"
+	"kvd/replication/access"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+)
+
+// maxQueued limits the jobs of one queue, so that a hash tag with slow scripts cannot use up the
+// invocations of its node.
+const maxQueued = 4096
+
+// leader executes the commands that the members of a cluster send to this node as the leader of
+// their partition.
+type leader struct {
+	cluster  *replication.Cluster
+	store    frontend.Store
+	guard    *access.Guard
+	decoders map[byte]frontend.Decoder
+	log      *slog.Logger
+	results  largeResults
+
+	mu     sync.Mutex
+	queues map[queueName]*queue // those that have jobs, and therefore a goroutine
+}
+
+// queueName includes the bucket, because a hash tag can occur in buckets of different kinds.
+type queueName struct{ bucket, tag string }
+
+// queue holds the jobs of a hash tag. leader.mu guards it.
+type queue struct {
+	arrived []*job
+	taken   int // the number of jobs that the goroutine has
+}
+
+// Serve makes a member execute commands, which it reads and writes through store. The decoders are
+// indexed by the first byte of a command. Serve closes store when the member stops.
+func Serve(c *replication.Cluster, store frontend.Store, decoders map[byte]frontend.Decoder,
+	log *slog.Logger) {
+	l := &leader{cluster: c, store: store, guard: c.Node().Guard(), decoders: decoders, log: log,
+		queues: map[queueName]*queue{}}
+	context.AfterFunc(c.HandleInvocations(l.handle), func() { _ = store.Close() })
+}
+
+// handle implements replication.InvokeHandler.
+func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte) (response []byte) {
+	var j *job // set once the command may have been executed
+	defer func() {
+		if fault := recover(); fault != nil {
+			l.log.Error("panic while encoding or decoding a command", "panic", fault,
+				"stack", string(debug.Stack()))
+			if response = appendFailure(nil, errFault); j != nil {
+				response = appendFailure(nil, inDoubt(errFault))
+			}
+		}
+	}()
+	r, err := decodeRequest(payload)
+	if err == nil && r.isFetch {
+		return l.results.fetch(r.resultID, r.offset)
+	}
+	var command frontend.Job
+	if err == nil {
+		command, err = l.decode(r.command)
+	}
+	if err != nil {
+		return appendFailure(nil, fmt.Errorf("%w: %w", errNotUnderstood, err))
+	}
+	j = &job{do: command.Do, keys: r.keys[:r.reads], mode: r.mode, done: make(chan struct{}),
+		admitResult: func() (int, error) { return l.results.admit(len(command.Result())) }}
+	if err = l.enqueue(ctx, r.keys[0], j); err == nil {
+		err = j.wait(ctx, deadline)
+	}
+	if err != nil {
+		return appendFailure(nil, err)
+	}
+	return l.results.respond(command.Result())
+}
+
+func (l *leader) decode(command []byte) (frontend.Job, error) {
+	decode := l.decoders[command[0]]
+	if decode == nil {
+		return frontend.Job{}, fmt.Errorf("unknown protocol %q", command[0])
+	}
+	return decode(command, l.guard)
+}
+
+func (l *leader) enqueue(ctx context.Context, key []byte, j *job) error {
+	bucket, _, _ := bytes.Cut(key, []byte("/"))
+	name := queueName{string(bucket), string(ring.Tag(key))}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	q := l.queues[name]
+	switch {
+	case q == nil:
+		q = &queue{}
+		l.queues[name] = q
+		go l.drain(ctx, name, q)
+	case len(q.arrived)+q.taken >= maxQueued:
+		return client.ErrOverloaded
+	}
+	q.arrived = append(q.arrived, j)
+	return nil
+}
+
+// drain runs batches until the queue is empty. The jobs that arrive during one commit share the
+// next.
+func (l *leader) drain(ctx context.Context, name queueName, q *queue) {
+	r := runner{snapshot: newSnapshot(l.store, false), isSupported: l.cluster.SupportsTransactions,
+		log: l.log}
+	for jobs := l.take(name, q, nil); len(jobs) > 0; {
+		jobs = l.take(name, q, r.runBatch(ctx, jobs))
+	}
+}
+
+// take appends the jobs that have arrived. It removes the queue if the result is empty.
+func (l *leader) take(name queueName, q *queue, jobs []*job) []*job {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	jobs = append(jobs, q.arrived...)
+	if q.arrived, q.taken = nil, len(jobs); len(jobs) == 0 {
+		delete(l.queues, name)
+	}
+	return jobs
+}

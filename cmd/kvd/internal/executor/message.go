@@ -1,0 +1,133 @@
+package executor
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"slices"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/lsm/kv"
+	"kvd/replication/fields"
+	"kvd/replication/wire"
+)
+
+// The payloads of replication.Cluster.Invoke. A field is a uvarint length and that many bytes.
+//
+//	request:   'x' | mode u8 | reads uvarint | count uvarint | key field... | command
+//	           'f' | result ID uvarint | offset uvarint
+//	response:  'r' | result ID uvarint, 0 in the last chunk | chunk of the result
+//	           's' | index in sentinels u8
+//	           'e' | error response of package wire
+const (
+	executeRequest   = 'x' // wire value
+	fetchRequest     = 'f' // wire value
+	chunkResponse    = 'r' // wire value
+	sentinelResponse = 's' // wire value
+	errorResponse    = 'e' // wire value
+)
+
+// errNotUnderstood means that the leader has not executed a command, because it cannot decode it.
+// The command may have been added in a later version.
+var errNotUnderstood = errors.New("the partition leader cannot decode the command")
+
+// sentinels are the errors that have no status in package wire. Their indexes are wire values.
+var sentinels = []error{errNotUnderstood, frontend.ErrSeveralKeys, frontend.ErrTooLarge}
+
+type request struct {
+	mode    jobMode
+	keys    [][]byte // at least one; the first selects the queue
+	reads   int      // how many of the first keys the command may read
+	command []byte   // not empty
+
+	isFetch          bool
+	resultID, offset uint64
+}
+
+// appendHead appends a request for execution, except for its command.
+func (r *request) appendHead(dst []byte) []byte {
+	dst = binary.AppendUvarint(append(dst, executeRequest, byte(r.mode)), uint64(r.reads))
+	dst = binary.AppendUvarint(dst, uint64(len(r.keys)))
+	for _, key := range r.keys {
+		dst = fields.AppendField(dst, key)
+	}
+	return dst
+}
+
+func appendFetch(dst []byte, id uint64, offset int) []byte {
+	return binary.AppendUvarint(binary.AppendUvarint(append(dst, fetchRequest), id), uint64(offset))
+}
+
+func decodeRequest(payload []byte) (r request, err error) {
+	d := fields.Decoder{Rest: payload}
+	switch d.Byte() {
+	case fetchRequest:
+		r = request{isFetch: true, resultID: d.Uvarint(), offset: d.Uvarint()}
+	case executeRequest:
+		r.mode = jobMode(d.Byte())
+		reads, count := d.Uvarint(), d.Uvarint()
+		for uint64(len(r.keys)) < count && d.Reason == "" {
+			r.keys = append(r.keys, d.Field())
+		}
+		if r.reads, r.command = int(reads), d.Rest; count == 0 || reads > count ||
+			len(r.command) == 0 {
+			d.Fail("no key or no command")
+		}
+	default:
+		d.Fail("unknown kind of request")
+	}
+	if d.Reason != "" {
+		return request{}, errors.New(d.Reason)
+	}
+	return r, nil
+}
+
+func appendChunk(dst []byte, id uint64, chunk []byte) []byte {
+	dst = append(slices.Grow(dst, 1+binary.MaxVarintLen64+len(chunk)), chunkResponse)
+	return append(binary.AppendUvarint(dst, id), chunk...)
+}
+
+func appendFailure(dst []byte, err error) []byte {
+	if frontend.IsInDoubt(err) {
+		return wire.AppendText(append(dst, errorResponse), wire.StatusInDoubt, err)
+	}
+	if i := slices.IndexFunc(sentinels, func(e error) bool { return errors.Is(err, e) }); i >= 0 {
+		return append(dst, sentinelResponse, byte(i))
+	}
+	return wire.AppendOpError(append(dst, errorResponse), err, false)
+}
+
+// withLimit restores the limit of a cluster in a size error, whose encoding has only the size.
+func withLimit(err error) error {
+	if e, ok := errors.AsType[*kv.ValueSizeError](err); ok {
+		e.Max = wire.MaxObjectValueBytes
+	}
+	if e, ok := errors.AsType[*kv.KeySizeError](err); ok {
+		e.Max = wire.MaxObjectKeyBytes
+	}
+	return err
+}
+
+// errMalformed is the error of a response that says nothing about the outcome of its command.
+var errMalformed = errors.New("malformed response from the partition leader")
+
+// decodeResponse returns a chunk of a result, or the error of the command. id is 0 if no chunk
+// follows.
+func decodeResponse(response []byte) (id uint64, chunk []byte, err error) {
+	d := fields.Decoder{Rest: response}
+	switch d.Byte() {
+	case chunkResponse:
+		if id = d.Uvarint(); d.Reason == "" && (id == 0 || len(d.Rest) > 0) {
+			return id, d.Rest, nil
+		}
+	case sentinelResponse:
+		if i := int(d.Byte()); d.Reason == "" && i < len(sentinels) {
+			return 0, nil, sentinels[i]
+		}
+	case errorResponse:
+		if _, err = wire.DecodeAnswer(d.Rest); err != nil && !has[*wire.MessageError](err) {
+			return 0, nil, withLimit(err)
+		}
+	}
+	return 0, nil, fmt.Errorf("%w (%d bytes)", errMalformed, len(response))
+}

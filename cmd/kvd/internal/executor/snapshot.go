@@ -1,0 +1,263 @@
+package executor
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+const (
+	// maxReadWidth is the number of keys in one read request.
+	maxReadWidth = 1024
+	// maxGuards is the largest number of conditions that a Peek carries.
+	maxGuards = 16
+	// A snapshot that exceeds one of these limits is not kept for the next batch.
+	maxKeptBytes = 4 << 20
+	maxKeptKeys  = 4096
+)
+
+// snapshot runs commands on the keys of one hash tag and commits them as one transaction, which is
+// conditional on every key that they have read.
+//
+// It keeps the states of keys from one batch to the next. They may be outdated at any time, so no
+// result, not even an error, may be delivered before commit has confirmed them. Keys that were read
+// with Peek are not conditions. They are valid as long as their guards are, so the snapshot only
+// ever forgets all keys at once.
+type snapshot struct {
+	txn
+	store frontend.Store
+	ctx   context.Context // of the current batch
+
+	isStandalone bool     // the keys need not have one hash tag
+	maySpanKeys  bool     // the current command may access more than one key
+	home         *entry   // the first key of the batch, which selects the hash tag
+	upcoming     [][]byte // declared keys that the batch may read, and has not requested yet
+	width        int      // how many of them one request reads
+
+	requests     int      // numbers the read requests, and the batches between them
+	firstRequest int      // of the current batch
+	isContended  bool     // the last attempt has met a conflict, so reads hold their keys
+	held         []*entry // the keys that the leader holds until the commit
+	keptBytes    int
+
+	clock     int64 // the store's clock at clockTime; 0 if unknown
+	clockTime time.Time
+}
+
+func newSnapshot(s frontend.Store, isStandalone bool) *snapshot {
+	t := &snapshot{store: s, isStandalone: isStandalone}
+	t.source = t
+	return t
+}
+
+// beginBatch starts an attempt.
+func (t *snapshot) beginBatch(ctx context.Context, isAtomic bool, upcoming [][]byte) {
+	t.begin()
+	t.ctx, t.isAtomic, t.upcoming, t.width, t.home = ctx, isAtomic, upcoming, maxReadWidth, nil
+	t.requests++ // nothing has been confirmed since the commands arrived
+	t.firstRequest = t.requests
+	if t.clock != 0 {
+		t.now = t.clock + time.Since(t.clockTime).Milliseconds()
+	}
+	if t.keptBytes > maxKeptBytes || len(t.keys) > maxKeptKeys {
+		t.forgetAll()
+	}
+}
+
+func (t *snapshot) forgetAll() { t.keys, t.held, t.keptBytes = nil, nil, 0 }
+
+func (t *snapshot) admit(k *entry) {
+	switch {
+	case t.home == nil:
+		t.home = k
+	case k == t.home || t.isStandalone:
+	case !isSameTag(k.key, t.home.key):
+		t.failRead(frontend.ErrSeveralKeys)
+	case !t.maySpanKeys:
+		t.failRead(client.ErrTxnUnsupported)
+	}
+	if !t.isStandalone && max(len(t.checked), len(t.writes)) > 2*wire.MaxTxnKeys {
+		t.failRead(errTooManyKeys) // it cannot commit, even without the other commands
+	}
+}
+
+// isSameTag applies the rule of wire.Txn.CheckTag.
+func isSameTag(a, b []byte) bool {
+	return bytes.Equal(ring.Tag(a), ring.Tag(b)) ||
+		(ring.IsCompanion(a) || ring.IsCompanion(b)) && ring.PartitionOf(a) == ring.PartitionOf(b)
+}
+
+func (t *snapshot) load(k *entry, _ bool) {
+	if k.seenAt < t.firstRequest && k.was.Expires > 0 && k.was.Expires <= t.now {
+		t.failRead(errConflict) // it has expired since an earlier batch
+	}
+	for !k.isRead && t.readErr == nil {
+		keys := t.withUpcoming(k)
+		err := t.read(keys, nil, t.isContended)
+		switch {
+		case err == nil || len(keys) == 1 || isOutage(err):
+			t.failRead(err)
+		case errors.Is(err, client.ErrTxnTooLarge):
+			t.width = len(keys) / 4
+		default: // the key of another command may be the cause
+			t.width = 1
+		}
+	}
+}
+
+// withUpcoming returns k and other keys that are worth reading in the same request.
+func (t *snapshot) withUpcoming(k *entry) []*entry {
+	keys := []*entry{k}
+	if !t.isAtomic {
+		return keys
+	}
+	for len(t.upcoming) > 0 && t.entryOf(t.upcoming[0]).isRead {
+		t.upcoming = t.upcoming[1:]
+	}
+	seen := map[*entry]bool{k: true}
+	for _, key := range t.upcoming[:min(len(t.upcoming), t.width)] {
+		if next := t.entryOf(key); len(keys) < t.width && !next.isRead && !seen[next] {
+			keys, seen[next] = append(keys, next), true
+		}
+	}
+	return keys
+}
+
+// peek lets its request confirm the conditions, which saves a read-only batch the commit.
+func (t *snapshot) peek(keys []*entry) {
+	var guards []*entry
+	if len(t.checked) <= maxGuards && len(t.held) == 0 { // a request would release held keys
+		guards = t.checked
+	}
+	for width := maxReadWidth; len(keys) > 0 && t.readErr == nil; {
+		n := min(len(keys), width)
+		if err := t.read(keys[:n], guards, false); errors.Is(err, client.ErrTxnTooLarge) && n > 1 {
+			width = n / 2
+		} else {
+			t.failRead(err)
+			keys = keys[n:]
+		}
+	}
+}
+
+func (t *snapshot) readClock() {
+	switch {
+	case t.readErr != nil:
+	case t.last != nil:
+		t.failRead(t.read([]*entry{{key: t.last.key}}, nil, false))
+	case len(t.upcoming) > 0:
+		t.load(t.entryOf(t.upcoming[0]), true)
+	}
+}
+
+// read sends one read request, on the condition that the guards are unchanged.
+func (t *snapshot) read(keys, guards []*entry, hold bool) error {
+	if t.bytes > maxReadBytes {
+		return frontend.ErrTooLarge
+	}
+	r, err := t.store.Transact(t.ctx, client.Txn{Checks: checksOf(guards), Reads: keysOf(keys),
+		Hold: hold})
+	if errors.Is(err, client.ErrCondition) {
+		return errConflict
+	}
+	if err != nil {
+		return err
+	}
+	t.requests++
+	t.setClock(r.Time)
+	for _, k := range guards {
+		k.seenAt = t.requests
+	}
+	for i, k := range keys {
+		t.remember(k, &r.Reads[i])
+		t.keptBytes += len(k.was.Value)
+		k.seenAt = t.requests
+	}
+	if hold {
+		t.held = append(t.held, keys...)
+	}
+	return nil
+}
+
+func (t *snapshot) setClock(now time.Time) {
+	if t.clock, t.clockTime = now.UnixMilli(), time.Now(); t.now == 0 {
+		t.now = t.clock
+	}
+}
+
+// isConfirmed reports whether a single request of this batch has seen all keys as they were read.
+func (t *snapshot) isConfirmed() bool {
+	return !slices.ContainsFunc(t.checked, func(k *entry) bool { return k.seenAt != t.requests })
+}
+
+// commit confirms the reads and applies the writes. It returns errConflict if a key has changed or
+// expired since it was read.
+func (t *snapshot) commit() error {
+	if len(t.writes) == 0 && len(t.held) == 0 && t.isConfirmed() {
+		t.isContended = false
+		return nil
+	}
+	request := client.Txn{Writes: t.requestWrites()}
+	if t.readErr != nil { // the clock was needed
+		return t.readErr
+	}
+	request.Checks = checksOf(t.conditions())
+	r, err := t.store.Transact(t.ctx, request)
+	switch {
+	case errors.Is(err, client.ErrCondition):
+		return errConflict
+	case isPast(err):
+		time.Sleep(expiryPause)
+		t.clock = 0 // the next attempt reads it again
+		return errConflict
+	case err != nil && len(t.writes) > 0:
+		return writeError(err)
+	case err != nil:
+		return err
+	}
+	t.setClock(r.Time)
+	for i, k := range t.writes {
+		state := r.Writes[i]
+		if state.Version > 0 {
+			state.Value = bytes.Clone(k.next.Value) // the command may reuse its memory
+			k.report(state.Version)
+		}
+		t.keptBytes += len(state.Value) - len(k.was.Value)
+		t.remember(k, &state)
+	}
+	t.held, t.isContended = nil, false
+	return nil
+}
+
+// conditions returns the keys that were read. It adds those that are held without having been used,
+// so that the commit releases them.
+func (t *snapshot) conditions() []*entry {
+	keys := slices.Clip(t.checked)
+	for _, k := range t.held {
+		if !k.isChecked && !k.isWritten && len(keys) < wire.MaxTxnKeys {
+			keys = append(keys, k)
+		}
+	}
+	return keys
+}
+
+func (t *snapshot) requestWrites() []client.TxnWrite {
+	t.readErr = nil
+	writes := make([]client.TxnWrite, len(t.writes))
+	for i, k := range t.writes {
+		if t.last = k; k.next.Version == 0 || k.ttl == 0 && t.written(k).Version == 0 {
+			writes[i] = client.TxnWrite{Key: k.key, Delete: true}
+			continue
+		}
+		o := k.options()
+		writes[i] = client.TxnWrite{Key: k.key, Value: k.next.Value, TTL: o.TTL, Expires: o.Expires}
+	}
+	return writes
+}

@@ -1,0 +1,394 @@
+package executor
+
+import (
+	"bytes"
+	"cmp"
+	"math"
+	"slices"
+	"time"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication"
+	"kvd/replication/client"
+	"kvd/replication/wire"
+)
+
+// maxReadBytes limits the data that one command reads.
+const maxReadBytes = 64 << 20
+
+// uncommitted is the version of a buffered write. No stored value has it.
+const uncommitted = math.MaxUint64
+
+// txn implements frontend.Txn. It reads through a source and buffers writes; its owner commits
+// them. It never judges expiry by the local clock: a value that the store returns has not expired.
+type txn struct {
+	source  source
+	keys    map[string]*entry
+	writes  []*entry // in the order first written
+	checked []*entry // the keys on whose state the result depends
+	last    *entry   // the most recently accessed key
+	now     int64    // the store's clock in this attempt; 0: not requested yet
+	bytes   int      // total size of the values read
+
+	isAtomic bool // see frontend.IsAtomic
+
+	readErr error // the first failed read; it fails the whole command
+	stepErr error // fails only the current step
+	marks   [2]savepoint
+}
+
+// source is how a txn reads. Its methods report a failure in txn.readErr.
+type source interface {
+	// admit is called for each access to a key other than by Peek.
+	admit(k *entry)
+	// load makes sure that k has been read, with its revision and the clock if withDetail is set.
+	load(k *entry, withDetail bool)
+	// peek reads guarded keys; see frontend.Txn.Peek.
+	peek(keys []*entry)
+	// readClock sets txn.now, if the store reports its clock.
+	readClock()
+}
+
+// entry holds what a transaction has read from a key, and its buffered write.
+type entry struct {
+	key            []byte
+	isRead         bool
+	isChecked      bool // it is in txn.checked
+	isLinearizable bool // the key's bucket supports conditional writes
+	was            replication.Held
+	hasRevision    bool
+	revision       uint64
+
+	pending
+	savedAt [2]int // the savepoints that have the previous pending
+
+	// Only for eachKey.
+	context []byte
+	isDone  bool // the write has been applied, so a retry skips it
+
+	// Only for a snapshot.
+	seenAt int // the last request that has confirmed was
+}
+
+// pending is the buffered write of a key.
+type pending struct {
+	isWritten bool
+	next      replication.Held // Version 0 means a delete
+	ttl       int64            // if not 0, it is sent in place of next.Expires
+	version   *uint64          // see ReportVersion
+}
+
+// The indexes of txn.marks.
+const (
+	stepStart = iota
+	commandStart
+)
+
+// savepoint is a state of the buffered writes to which a txn can return.
+type savepoint struct {
+	id     int
+	writes int    // the length of txn.writes
+	undo   []undo // at most one for each key
+}
+
+// undo is the buffered state of a key at a savepoint.
+type undo struct {
+	k *entry
+	pending
+}
+
+// begin discards the writes and conditions of an earlier attempt, but keeps what it has read.
+func (t *txn) begin() {
+	for _, k := range t.writes {
+		k.pending = pending{}
+	}
+	t.uncheck(0)
+	t.now, t.writes, t.last = 0, t.writes[:0], nil
+}
+
+// uncheck removes all conditions but the first n.
+func (t *txn) uncheck(n int) {
+	for _, k := range t.checked[n:] {
+		k.isChecked = false
+	}
+	t.checked = t.checked[:n]
+}
+
+// run executes one command. If the command fails, its writes are discarded. A failed read is the
+// error, whatever do has made of the missing value.
+func (t *txn) run(do func(t frontend.Txn) error) error {
+	t.readErr, t.stepErr = nil, nil
+	t.mark(stepStart)
+	t.mark(commandStart)
+	err := do(t)
+	if err = cmp.Or(t.readErr, err, t.stepErr); err != nil {
+		t.rollBack(commandStart)
+	}
+	return err
+}
+
+func (t *txn) mark(level int) {
+	m := &t.marks[level]
+	clear(m.undo)
+	*m = savepoint{id: m.id + 1, writes: len(t.writes), undo: m.undo[:0]}
+}
+
+func (t *txn) rollBack(level int) {
+	m := &t.marks[level]
+	for _, u := range m.undo {
+		u.k.pending = u.pending
+	}
+	t.writes = t.writes[:m.writes]
+}
+
+// hasCommandWritten reports whether the current command has attempted a write.
+func (t *txn) hasCommandWritten() bool { return len(t.marks[commandStart].undo) > 0 }
+
+func (t *txn) Fail(err error) { t.stepErr = cmp.Or(t.stepErr, err) }
+
+func (t *txn) Step() error {
+	err := cmp.Or(t.readErr, t.stepErr)
+	if err != nil {
+		t.rollBack(stepStart)
+	}
+	t.stepErr = nil
+	t.mark(stepStart)
+	return err
+}
+
+func (t *txn) failRead(err error) { t.readErr = cmp.Or(t.readErr, err) }
+
+func (t *txn) IsAtomic() bool { return t.isAtomic }
+
+func (t *txn) Bytes() int { return t.bytes }
+
+func (t *txn) entryOf(key []byte) *entry {
+	k := t.keys[string(key)]
+	if k == nil {
+		if t.keys == nil {
+			t.keys = map[string]*entry{}
+		}
+		k = &entry{key: bytes.Clone(key)}
+		t.keys[string(key)] = k
+	}
+	return k
+}
+
+func (t *txn) at(key []byte) *entry {
+	t.last = t.entryOf(key)
+	t.source.admit(t.last)
+	return t.last
+}
+
+// load reads a key, and makes the transaction conditional on it.
+func (t *txn) load(k *entry, withDetail bool) {
+	if t.source.load(k, withDetail); k.isRead && !k.isChecked && t.readErr == nil {
+		k.isChecked, t.checked = true, append(t.checked, k)
+	}
+}
+
+// remember stores the state of a key from the result of a transaction.
+func (t *txn) remember(k *entry, s *client.KeyState) {
+	t.bytes += len(s.Value) - len(k.was.Value)
+	k.was = replication.Held{Value: s.Value, Version: s.Version}
+	if !s.Expires.IsZero() {
+		k.was.Expires = s.Expires.UnixMilli()
+	}
+	k.isRead, k.isLinearizable, k.hasRevision, k.revision = true, true, true, s.Revision
+}
+
+// forget makes the next access read the key again.
+func (t *txn) forget(k *entry) {
+	t.bytes -= len(k.was.Value)
+	k.isRead, k.hasRevision, k.was = false, false, replication.Held{}
+}
+
+func (t *txn) Get(key []byte) replication.Held {
+	k := t.at(key)
+	if k.isWritten {
+		return t.written(k)
+	}
+	t.load(k, false)
+	return k.was
+}
+
+func (t *txn) Has(key []byte) replication.Held {
+	h := t.Get(key)
+	h.Value = nil
+	return h
+}
+
+func (t *txn) Peek(keys ...[]byte) []replication.Held {
+	all := make([]*entry, len(keys))
+	for i, key := range keys {
+		all[i] = t.entryOf(key)
+	}
+	t.source.peek(slices.DeleteFunc(slices.Clone(all), func(k *entry) bool {
+		return k.isWritten || k.isRead
+	}))
+	states := make([]replication.Held, len(keys))
+	for i, k := range all {
+		if states[i] = k.was; k.isWritten {
+			states[i] = t.written(k)
+		}
+	}
+	return states
+}
+
+func (t *txn) Revision(key []byte) uint64 {
+	k := t.at(key)
+	if k.isWritten { // by an earlier command of the batch
+		return uncommitted
+	}
+	if t.load(k, true); k.was.Version > 0 {
+		return k.was.Version
+	}
+	return k.revision
+}
+
+// Now asks the store for its clock. The local clock is the fallback for a command without keys, and
+// for a store of an older version, which does not report its own.
+func (t *txn) Now() int64 {
+	if t.now == 0 {
+		t.source.readClock()
+	}
+	if t.now == 0 {
+		t.now = time.Now().UnixMilli()
+	}
+	return t.now
+}
+
+func (t *txn) TTL(key []byte) (ttl int64, exists bool) {
+	if k := t.at(key); !k.isWritten {
+		t.load(k, true) // one read for the value and the clock
+	}
+	h := t.Get(key)
+	if h.Expires == 0 {
+		return 0, h.Version > 0
+	}
+	return max(h.Expires-t.Now(), 1), true
+}
+
+// written returns a buffered write as a later read of the transaction sees it.
+func (t *txn) written(k *entry) replication.Held {
+	switch {
+	case k.ttl > 0:
+		k.next.Expires = min(t.Now()+k.ttl, wire.MaxExpires)
+	case k.next.Expires > 0 && !k.keepsExpiry() && k.next.Expires <= t.Now():
+		return replication.Held{}
+	}
+	return k.next
+}
+
+func (t *txn) Put(key, value []byte, expires int64) {
+	k := t.at(key)
+	next := replication.Held{Value: value, Expires: expires, Version: uncommitted}
+	switch {
+	case k.ttl > 0 && expires > 0 && expires == k.next.Expires: // it keeps the TTL of a PutFor
+		t.write(k, next, k.ttl)
+	case k.next.Version > 0 && k.was.Version == 0 && expires > 0 && expires <= t.Now():
+		t.Delete(key) // which records for WATCH that the key has existed
+	default:
+		t.write(k, next, 0)
+	}
+}
+
+func (t *txn) PutFor(key, value []byte, ttl int64) {
+	t.write(t.at(key), replication.Held{Value: value, Version: uncommitted},
+		min(ttl, wire.MaxExpires))
+}
+
+func (t *txn) Delete(key []byte) {
+	k := t.at(key)
+	if k.next.Version > 0 && k.was.Version == 0 {
+		// A key that is created and deleted in one transaction has changed for WATCH. Of the
+		// deletes of a single key, only one that is conditional on the revision records that.
+		t.load(k, true)
+	}
+	t.write(k, replication.Held{}, 0)
+}
+
+func (t *txn) write(k *entry, next replication.Held, ttl int64) {
+	for level := range t.marks {
+		if m := &t.marks[level]; k.savedAt[level] != m.id {
+			k.savedAt[level], m.undo = m.id, append(m.undo, undo{k, k.pending})
+		}
+	}
+	if !k.isWritten {
+		t.writes = append(t.writes, k)
+	}
+	k.pending = pending{isWritten: true, next: next, ttl: ttl}
+}
+
+// ReportVersion makes the commit store the version of the buffered write of key in dst, unless a
+// later write replaces it.
+func (t *txn) ReportVersion(key []byte, dst *uint64) {
+	if k := t.keys[string(key)]; k != nil && k.next.Version > 0 {
+		k.version = dst
+	}
+}
+
+func (p *pending) report(version uint64) {
+	if p.version != nil {
+		*p.version = version
+	}
+}
+
+// size returns the size of the conditions and writes, as wire.Txn.Size counts it.
+func (t *txn) size() (size int) {
+	for _, k := range t.checked {
+		size += len(k.key)
+	}
+	for _, k := range t.writes {
+		size += len(k.key) + len(k.next.Value)
+	}
+	return size
+}
+
+// fits reports whether a cluster can commit the transaction atomically.
+func (t *txn) fits() bool {
+	return max(len(t.checked), len(t.writes)) <= wire.MaxTxnKeys && t.size() <= wire.MaxTxnBytes
+}
+
+// condition returns the condition that the key is still as it was read.
+func (k *entry) condition() client.Condition {
+	if k.hasRevision && k.was.Version == 0 {
+		return client.IfRevision(k.revision)
+	}
+	return client.IfVersion(k.was.Version)
+}
+
+// keepsExpiry reports whether the buffered write has the expiry that the store returned.
+func (k *entry) keepsExpiry() bool {
+	return k.isRead && k.ttl == 0 && k.next.Expires > 0 && k.next.Expires == k.was.Expires
+}
+
+// options returns the expiry of a buffered write as the store takes it.
+func (p *pending) options() (o client.WriteOptions) {
+	switch {
+	case p.ttl > math.MaxInt64/int64(time.Millisecond):
+		// A Duration cannot hold it. Clock skew does not matter over three centuries.
+		o.Expires = time.UnixMilli(min(time.Now().UnixMilli()+p.ttl, wire.MaxExpires))
+	case p.ttl > 0:
+		o.TTL = time.Duration(p.ttl) * time.Millisecond
+	case p.next.Expires > 0:
+		o.Expires = time.UnixMilli(p.next.Expires)
+	}
+	return o
+}
+
+func checksOf(keys []*entry) []client.Check {
+	checks := make([]client.Check, len(keys))
+	for i, k := range keys {
+		checks[i] = client.Check{Key: k.key, If: k.condition()}
+	}
+	return checks
+}
+
+func keysOf(entries []*entry) [][]byte {
+	keys := make([][]byte, len(entries))
+	for i, k := range entries {
+		keys[i] = k.key
+	}
+	return keys
+}

@@ -1,0 +1,167 @@
+package redis
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/redis/resp"
+	"kvd/replication/access"
+	"kvd/replication/fields"
+)
+
+// In a cluster a batch runs at the leader of its partition, so it is encoded together with all that
+// its commands may depend on. Numbers are uvarints, and a field is a length and that many bytes.
+//
+//	request:  'r' | options | prefix field | user | count | ( key field | revision )...
+//	          | count | ( name field | count | argument field... )...
+//	result:   is stale | done | hits | misses | offset of each placeholder... | replies
+//
+// A placeholder has an empty name and no arguments.
+
+// The options of a request.
+const (
+	remoteV3          = 1 << iota // wire value
+	remoteTransaction             // wire value
+)
+
+// AppendRequest implements frontend.Remote.
+func (b *batch) AppendRequest(dst []byte) []byte {
+	options := byte(0)
+	if b.w.V3 {
+		options |= remoteV3
+	}
+	if b.isTransaction {
+		options |= remoteTransaction
+	}
+	dst = fields.AppendField(append(dst, frontend.Redis, options), b.call.prefix)
+	dst = appendCount(b.call.user.AppendTo(dst), len(b.watched))
+	for _, w := range b.watched {
+		dst = binary.AppendUvarint(fields.AppendField(dst, w.key), w.revision)
+	}
+	dst = appendCount(dst, len(b.reqs))
+	for _, r := range b.reqs {
+		if dst = fields.AppendField(dst, []byte(r.name)); r.isPlaceholder() {
+			continue
+		}
+		dst = appendCount(dst, len(r.args))
+		for _, arg := range r.args {
+			dst = fields.AppendField(dst, arg)
+		}
+	}
+	return dst
+}
+
+func appendCount(dst []byte, n int) []byte { return binary.AppendUvarint(dst, uint64(n)) }
+
+// remoteBatch is a batch at the partition leader.
+type remoteBatch struct {
+	batch
+	writer  resp.Writer
+	offsets []int // for each placeholder, where its reply belongs
+	result  []byte
+}
+
+// Decode implements frontend.Decoder.
+func Decode(encoded []byte, g *access.Guard) (frontend.Job, error) {
+	d, b := fields.Decoder{Rest: encoded}, new(remoteBatch)
+	d.Byte()
+	options := d.Byte()
+	b.w, b.writer.V3, b.isTransaction = &b.writer, options&remoteV3 != 0,
+		options&remoteTransaction != 0
+	b.call.prefix = d.Field()
+	b.call.user = frontend.DecodePrincipal(&d, g)
+	for n := d.Uvarint(); n > 0 && d.Reason == ""; n-- {
+		b.watched = append(b.watched, watched{key: d.Field(), revision: d.Uvarint()})
+	}
+	for n := d.Uvarint(); n > 0 && d.Reason == ""; n-- {
+		b.reqs = append(b.reqs, b.decodeCommand(&d))
+	}
+	if d.Reason == "" && (len(d.Rest) > 0 || options > remoteV3|remoteTransaction) {
+		d.Fail("unknown options")
+	}
+	if d.Reason != "" {
+		return frontend.Job{}, fmt.Errorf("malformed Redis command: %s", d.Reason)
+	}
+	return frontend.Job{Do: b.do, Result: b.encodeResult}, nil
+}
+
+func (b *remoteBatch) decodeCommand(d *fields.Decoder) (r request) {
+	name := d.Field()
+	if len(name) == 0 {
+		i := len(b.offsets)
+		b.offsets = append(b.offsets, 0)
+		return request{command: placeholder(func(offset int) { b.offsets[i] = offset })}
+	}
+	n := d.Uvarint()
+	for r.args = make([][]byte, 0, min(n, 16)); n > 0 && d.Reason == ""; n-- {
+		arg := d.Field()
+		if arg == nil {
+			arg = []byte{} // commands take nil for an option that is not given
+		}
+		r.args = append(r.args, arg[:len(arg):len(arg)])
+	}
+	if r.command = commands[string(name)]; r.command == nil || r.on == nil ||
+		!r.accepts(len(r.args)) {
+		d.Fail(fmt.Sprintf("unknown command %.32q, or wrong number of arguments", name))
+	}
+	return r
+}
+
+func (b *remoteBatch) do(t frontend.Txn) error {
+	b.result = nil
+	clear(b.offsets)
+	err := b.attempt(t)
+	if err == errTooLarge {
+		return frontend.ErrTooLarge // which keeps its meaning on another node
+	}
+	return err
+}
+
+func (b *remoteBatch) encodeResult() []byte {
+	if b.result != nil {
+		return b.result
+	}
+	dst := make([]byte, 1, 16+len(b.w.Out))
+	if b.isStale {
+		dst[0] = 1
+	}
+	dst = appendCount(appendCount(appendCount(dst, b.done), b.call.hits), b.call.misses)
+	for _, offset := range b.offsets {
+		dst = appendCount(dst, offset)
+	}
+	b.result, b.w.Out = append(dst, b.w.Out...), nil
+	return b.result
+}
+
+var errMalformedResult = errors.New("malformed result from the partition leader")
+
+// SetResult implements frontend.Remote.
+func (b *batch) SetResult(result []byte) error {
+	b.discardReplies()
+	d := fields.Decoder{Rest: result}
+	b.isStale = d.Byte() == 1
+	b.done = int(min(d.Uvarint(), uint64(len(b.reqs))))
+	b.call.hits, b.call.misses = int(d.Uvarint()), int(d.Uvarint())
+	var placeholders []*request
+	var offsets []uint64
+	for i := range b.reqs {
+		if b.reqs[i].isPlaceholder() {
+			placeholders, offsets = append(placeholders, &b.reqs[i]), append(offsets, d.Uvarint())
+		}
+	}
+	if d.Reason != "" {
+		return errMalformedResult
+	}
+	from := uint64(0)
+	for i, offset := range offsets {
+		if offset < from || offset > uint64(len(d.Rest)) {
+			return errMalformedResult
+		}
+		b.w.Out, from = append(b.w.Out, d.Rest[from:offset]...), offset
+		_ = placeholders[i].on(&call{Writer: b.w}) // it only records the position
+	}
+	b.w.Out = append(b.w.Out, d.Rest[from:]...)
+	return nil
+}

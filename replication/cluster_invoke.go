@@ -1,0 +1,131 @@
+package replication
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/linear"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// InvokeHandler executes the payload of [Cluster.Invoke] at the partition leader, on a goroutine of
+// its own. It should return by the deadline, with a result of at most wire.MaxInvokeBytes. It may
+// retain the payload. ctx is canceled when the node stops. Requests that the handler sends to its
+// own node with ctx are served even while the node is draining, like those of peers.
+type InvokeHandler func(ctx context.Context, deadline time.Time, payload []byte) []byte
+
+// ErrNoInvokeHandler means that the partition leader has no InvokeHandler. Nothing was executed.
+var ErrNoInvokeHandler = errors.New("the partition leader does not execute invocations")
+
+// Limits of the invocations that a node executes at one time.
+const (
+	maxInvocations     = 16 << 10
+	maxInvocationBytes = 256 << 20
+)
+
+// invocations is the state of the handler's goroutines.
+type invocations struct {
+	handler atomic.Pointer[InvokeHandler]
+	count   atomic.Int64
+	bytes   atomic.Int64
+	ctx     context.Context
+	stop    context.CancelFunc
+}
+
+// invocationKey marks the context of an InvokeHandler.
+type invocationKey struct{}
+
+func (v *invocations) init() {
+	v.ctx, v.stop = context.WithCancel(context.WithValue(context.Background(), invocationKey{}, v))
+}
+
+// The first byte of a successful response to an invocation.
+const (
+	invokeHandled   = 0 // wire value
+	invokeNoHandler = 1 // wire value
+)
+
+// HandleInvocations sets the handler of this node, and returns the context of its calls.
+func (c *Cluster) HandleInvocations(h InvokeHandler) context.Context {
+	c.invocations.handler.Store(&h)
+	return c.invocations.ctx
+}
+
+// SupportsTransactions reports whether transactions on several keys are available now: the cluster
+// has used them before, or all members are connected and run a version that has them.
+func (c *Cluster) SupportsTransactions() bool { return c.core.env.MayUse(ring.Transactions) }
+
+// Invoke passes a payload to the InvokeHandler of the node that leads the partition of key, and
+// returns its result. The key must be in a linearizable bucket. Leadership may change at any time,
+// so the handler must make its writes conditional on its reads.
+//
+// If mayWrite is set, the handler is called at most once: not at all after an error, unless the
+// error matches wire.ErrInDoubt. Otherwise it may be called on several nodes. Invoke returns
+// wire.ErrTxnUnsupported if the leader may run an older version.
+func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool) ([]byte, error) {
+	if err := c.closed(); err != nil {
+		return nil, err
+	}
+	op := wire.Op{Kind: wire.KindInvoke, Key: key, Value: payload, OnlyPlan: !mayWrite}
+	body, err := wire.DecodeAnswer(c.ask(ctx, op.AppendTo(nil)))
+	_, isMalformed := errors.AsType[*wire.MessageError](err)
+	switch {
+	case isMalformed && mayWrite:
+		return nil, fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
+	case !mayWrite && errors.Is(err, wire.ErrInDoubt):
+		return nil, wire.ErrDraining // see failPending
+	case err != nil:
+		return nil, err
+	case len(body) == 0 || body[0] != invokeHandled:
+		return nil, ErrNoInvokeHandler
+	}
+	return body[1:], nil
+}
+
+// closedFor is like closed, for a request with the given context.
+func (c *Cluster) closedFor(ctx context.Context) error {
+	err := c.closed()
+	if err == wire.ErrDraining && ctx.Value(invocationKey{}) == &c.invocations {
+		return nil
+	}
+	return err
+}
+
+// invoke performs an EffectInvoke.
+func (c *Cluster) invoke(s *stepping, e *Effect) {
+	v, token, payload := &c.invocations, e.Token, e.Message
+	handler, size := v.handler.Load(), int64(len(payload))
+	if handler == nil {
+		c.invoked(s, token, []byte{byte(wire.StatusOK), invokeNoHandler})
+		return
+	}
+	release := func() { v.count.Add(-1); v.bytes.Add(-size) }
+	if count, bytes := v.count.Add(1), v.bytes.Add(size); count > maxInvocations ||
+		bytes > maxInvocationBytes {
+		release()
+		c.invoked(s, token, wire.AppendError(nil, wire.ErrOverloaded, false))
+		return
+	}
+	deadline := c.born.Add(e.Deadline)
+	go func() {
+		result := (*handler)(v.ctx, deadline, payload)
+		release()
+		response := append(make([]byte, 0, 2+len(result)), byte(wire.StatusOK), invokeHandled)
+		s := c.newStepping()
+		c.invoked(s, token, append(response, result...))
+		c.drive(s)
+	}()
+}
+
+// invoked queues the response to an invocation for its shard.
+func (c *Cluster) invoked(s *stepping, token uint64, response []byte) {
+	number := env.ShardOfID(token)
+	s.put(number, input{task: func() {
+		linear.Invoked(c.core.shards[number].env, token, response)
+	}})
+}

@@ -1,0 +1,61 @@
+package linear
+
+import (
+	"fmt"
+	"time"
+
+	"kvd/replication/internal/env"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// invokeOp is an invocation that this node executes as the partition leader. The handler runs
+// outside the core, and changes keys only through ordinary requests. The routing of an invocation
+// therefore affects only performance, and not safety.
+type invokeOp struct {
+	id       uint64
+	from     env.Origin
+	deadline time.Duration
+	mayWrite bool
+}
+
+// invoke ends the routing of a KindInvoke request, and passes it to the handler.
+func (r *casOp) invoke(e *env.Env) {
+	e.End(r.id)
+	o := &invokeOp{id: e.NewID(), from: r.from, deadline: r.deadline, mayWrite: r.op.Changes()}
+	e.Begin(o.id, o)
+	e.WakeAt(o.id, o.deadline)
+	// The handler gives up first, because it knows whether it has written.
+	early := min(max(o.deadline-e.Now.Since, 0)/4, casEarly)
+	e.Effects = append(e.Effects, env.Effect{Kind: env.EffectInvoke, Token: o.id,
+		Message: r.op.Value, Deadline: o.deadline - early})
+}
+
+// refusesInvoke rejects a KindInvoke request unless its leader is known to support it.
+func (r *casOp) refusesInvoke(e *env.Env, leader ring.NodeID) bool {
+	if r.op.Kind != wire.KindInvoke || e.PeerSupports(leader, ring.Transactions) {
+		return false
+	}
+	r.respond(e, wire.AppendOpError(nil,
+		fmt.Errorf("%w: node %s may run an older version", wire.ErrTxnUnsupported, leader), false))
+	return true
+}
+
+// Wake fails an invocation whose handler has not returned by the deadline.
+func (o *invokeOp) Wake(e *env.Env) {
+	e.End(o.id)
+	if !o.mayWrite {
+		e.Reject(o.from, &wire.UnavailableError{Need: 1})
+		return
+	}
+	e.Counts.InDoubt++
+	e.Respond(o.from, wire.AppendOpError(nil, &wire.InDoubtError{Need: 1}, true))
+}
+
+// Invoked delivers the response to the EffectInvoke with the given token, unless it is too late.
+func Invoked(e *env.Env, token uint64, response []byte) {
+	if o, ok := e.Ops[token].(*invokeOp); ok {
+		e.End(o.id)
+		e.Respond(o.from, response)
+	}
+}
