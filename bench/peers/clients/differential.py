@@ -167,6 +167,8 @@ def normalized(command, reply):
     name, (kind, content) = command[0], reply
     if kind == "-" and name.startswith("EVAL"):  # the text names a position in the script
         return kind, content.split()[0]
+    if kind == "-" and name == "DELIFEQ":  # DELEX words it differently
+        return kind
     if not isinstance(content, list):
         return (kind, None) if name == "HRANDFIELD" and kind != "-" else reply
     if name in ("KEYS", "HKEYS", "HVALS"):
@@ -236,6 +238,7 @@ class Run:
         self.compare(*(self.generator.data_command() for _ in range(self.random.randint(2, 6))))
 
     def other(self):
+        self.reference.send(["SCAN", "0", "COUNT", "1000"])  # removes expired keys, which DBSIZE would count
         self.compare(self.generator.command(self.generator.others))
 
     def atomic_command(self):

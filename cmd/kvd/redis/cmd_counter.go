@@ -67,12 +67,12 @@ func sumOf(s []byte, by int64) (int64, error) {
 
 func incrByFloat(c *call) error {
 	key := c.key(c.args[1])
-	by, err := parseFloat(c.args[2])
+	h := c.Get(key)
+	s, err := textOf(h)
 	if err != nil {
 		return err
 	}
-	h := c.Get(key)
-	s, err := textOf(h)
+	by, err := parseFloat(c.args[2])
 	if err != nil {
 		return err
 	}

@@ -132,7 +132,11 @@ func delEx(c *call) error {
 	if len(c.args) != 4 || !isEqual && !is(c.args[2], "ifne") {
 		return errSyntax
 	}
-	return delWhere(c, func(s []byte) bool { return bytes.Equal(s, c.args[3]) == isEqual })
+	err := delWhere(c, func(s []byte) bool { return bytes.Equal(s, c.args[3]) == isEqual })
+	if err == errType {
+		return replyError("ERR Key should be of string type if conditions are specified")
+	}
+	return err
 }
 
 func delIfEqual(c *call) error {

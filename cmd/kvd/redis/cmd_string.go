@@ -70,13 +70,11 @@ func getDel(c *call) error {
 func getEx(c *call) error {
 	isKept := len(c.args) == 2
 	var o setOptions
+	var invalidTime error // as in Redis, it is reported only for a string that exists
 	if !isKept && !(len(c.args) == 3 && is(c.args[2], "persist")) {
-		var err error
-		if o, err = parseSet(c, 2); err != nil {
-			return err
-		}
-		if o.expiry == (frontend.Expiry{}) || o.isGet || o.ifAbsent || o.ifPresent ||
-			o.ifEqual != nil {
+		o, invalidTime = parseSet(c, 2)
+		if invalidTime == errSyntax || invalidTime == nil && o.expiry == (frontend.Expiry{}) ||
+			o.isGet || o.ifAbsent || o.ifPresent || o.ifEqual != nil {
 			return errSyntax
 		}
 	}
@@ -85,6 +83,9 @@ func getEx(c *call) error {
 	s, err := textOf(h)
 	if err != nil {
 		return err
+	}
+	if s != nil && invalidTime != nil {
+		return invalidTime
 	}
 	if s != nil && !isKept && (o.expiry != frontend.Expiry{} || h.Expires > 0) {
 		o.expiry.Put(c, key, h.Value)

@@ -36,6 +36,8 @@ The input may be compressed with gzip. Its format is detected automatically unle
   json   {"k":"v",...}, [["k","v"],...] or [{"key":"k","value":"v"},...]
   jsonl  one {"key":"k","value":"v"} per line; binary data is base64 in key_b64 and value_b64
   redis  one SET KEY VALUE [EX SECONDS] per line, quoted as for redis-cli
+  rdb    a snapshot of Redis or Valkey; its strings and hashes go to the bucket atomic, or to the
+         bucket that --prefix NAME/ selects
 
 With --dir, import loads every regular file under DIR. The key is the path of the file relative to
 DIR, and the value is its content.
@@ -45,6 +47,7 @@ success, all data is on disk, regardless of --durability. To continue an interru
 the same command with --resume.`
 
 const importExample = `  kvd import users.csv --columns id,name
+  kvd import dump.rdb
   kvd import --dir /etc --prefix etc/
   kvd export --jsonl - --addr old:7400 | kvd import --jsonl -`
 
@@ -54,7 +57,7 @@ func ImportCommand(env *cli.Env) *cobra.Command {
 	var jsonl string
 	cmd := &cobra.Command{
 		Use:     "import FILE | --dir DIR",
-		Short:   "Load keys from CSV, JSON, Redis commands or a directory of files",
+		Short:   "Load keys from CSV, JSON, a Redis dump or a directory of files",
 		Long:    importHelp,
 		Example: importExample,
 	}
@@ -172,10 +175,8 @@ func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, t
 		}
 		name = o.file
 	}
-	open := sync.OnceValues(func() (pairs formats.Reader, err error) {
-		pairs, o.read.Format, err = formats.Open(name, in, o.read)
-		return pairs, err
-	})
+	file := &inputFile{name: name, in: in, options: o, notices: env.Stderr}
+	open := sync.OnceValues(func() (walkFunc, error) { return file.open(reading) })
 	if o.file != "-" { // fail before a data directory is created
 		if _, err := open(); err != nil {
 			stopReading()
@@ -185,16 +186,16 @@ func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, t
 	s.file = name
 	s.close = func() {
 		stopReading()
-		_ = in.Close() // opened read-only
+		file.close()
 	}
 	s.load = func(it formats.Pair) ([]byte, error) { return it.Value, nil }
 	s.walk = func(ctx context.Context, emit func(formats.Pair) error, report *Report) error {
 		defer context.AfterFunc(ctx, stopReading)() // a failed write must not wait for a pipe
-		pairs, err := open()
+		walk, err := open()
 		if err != nil {
 			return err
 		}
-		return formats.Read(ctx, name, o.read.Format, pairs, emit, report.skip)
+		return walk(ctx, emit, report)
 	}
 	return s, -1, nil
 }

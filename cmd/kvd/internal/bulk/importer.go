@@ -174,6 +174,8 @@ func (im *Importer) skip(it formats.Pair, err error, failure bool) {
 	if it.Line > 0 {
 		name, reason = formats.Position(im.file, it.Line, it.Column),
 			display.Abbreviate(it.Key)+": "+reason
+	} else if name == "" && im.file != "" { // an RDB file has no lines
+		name, reason = im.file, display.Abbreviate(it.Key)+": "+reason
 	}
 	im.Report.skip(name, reason, failure)
 }

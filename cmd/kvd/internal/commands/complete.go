@@ -49,7 +49,8 @@ func valuesOf(f *pflag.Flag) []string {
 	case "output":
 		return []string{cli.OutputTable, cli.OutputJSON, cli.OutputRaw}
 	case "form":
-		return []string{formats.CSV, formats.TSV, formats.JSON, formats.JSONL, formats.Redis}
+		return []string{formats.CSV, formats.TSV, formats.JSON, formats.JSONL, formats.Redis,
+			formats.RDB}
 	case "encoding":
 		return slices.Sorted(maps.Keys(formats.Encodings))
 	case "durability":

@@ -17,6 +17,7 @@ const (
 	JSON  = "json"
 	JSONL = "jsonl"
 	Redis = "redis"
+	RDB   = "rdb"
 )
 
 // wanted describes each format, as a hint for a file that does not match it.
@@ -27,6 +28,7 @@ var wanted = map[string]string{
 	JSONL: `expected one {"key":"k","value":"v"} per line; use jq -c . to put each object on ` +
 		`one line, or --form json to import each field of an object as a key`,
 	Redis: "expected one SET KEY VALUE [EX SECONDS] per line, quoted as for redis-cli",
+	RDB:   "expected a snapshot file of Redis or Valkey",
 }
 
 // Options override the detection of a file's format and encoding.
@@ -37,7 +39,7 @@ type Options struct {
 
 func (o *Options) AddFlags(f *pflag.FlagSet) {
 	f.StringVar(&o.Format, "form", "",
-		"input format: csv, tsv, json, jsonl or redis (default: detected from the input)")
+		"input format: csv, tsv, json, jsonl, redis or rdb (default: detected from the input)")
 	f.StringVar(&o.encoding, "encoding", "",
 		"input encoding: utf-8, utf-16le, utf-16be or windows-1252 (default: UTF-8, or UTF-16 if "+
 			"detected)")
@@ -75,7 +77,7 @@ func (o *Options) Check(noFile bool) error {
 		return cli.Usagef("--dir cannot be used with --form, --encoding, --columns, --separator " +
 			"or --escapes")
 	case !form && o.Format != "":
-		return cli.Usagef("form %q: must be csv, tsv, json, jsonl or redis", o.Format)
+		return cli.Usagef("form %q: must be csv, tsv, json, jsonl, redis or rdb", o.Format)
 	case !encoding && o.encoding != "":
 		return cli.Usagef("encoding %q: must be utf-8, utf-16le, utf-16be or windows-1252",
 			o.encoding)

@@ -40,18 +40,11 @@ var Encodings = map[string]encoding.Encoding{
 // rejects known binary formats. An invalid character becomes a byte that is invalid in UTF-8, so
 // that the format's reader can report its position.
 func openText(name string, in io.Reader, encoding string) (*bufio.Reader, error) {
-	r := bufio.NewReaderSize(in, windowBytes)
-	start, err := startOf(r)
-	if err == nil && bytes.HasPrefix(start, []byte("\x1f\x8b")) {
-		var unpacked *gzip.Reader
-		if unpacked, err = gzip.NewReader(r); err == nil {
-			r = bufio.NewReaderSize(unzipped{unpacked}, windowBytes)
-			start, err = startOf(r)
-		}
-	}
+	r, err := Decompress(name, in)
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", name, err)
+		return nil, err
 	}
+	start, _ := startOf(r) // Decompress has read it
 	if err := refuseBinary(name, start); err != nil {
 		return nil, err
 	}
@@ -69,6 +62,23 @@ func openText(name string, in io.Reader, encoding string) (*bufio.Reader, error)
 		_, err = r.Discard(len(byteOrderMark))
 	}
 	return r, err
+}
+
+// Decompress returns the content of in, which may be compressed with gzip.
+func Decompress(name string, in io.Reader) (*bufio.Reader, error) {
+	r := bufio.NewReaderSize(in, windowBytes)
+	start, err := startOf(r)
+	if err == nil && bytes.HasPrefix(start, []byte("\x1f\x8b")) {
+		var unpacked *gzip.Reader
+		if unpacked, err = gzip.NewReader(r); err == nil {
+			r = bufio.NewReaderSize(unzipped{unpacked}, windowBytes)
+			_, err = startOf(r)
+		}
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", name, err)
+	}
+	return r, nil
 }
 
 // unzipped reads a gzip stream and reports truncation with a clear error.
@@ -130,8 +140,8 @@ func refuseBinary(name string, start []byte) error {
 		}
 	}
 	if bytes.HasPrefix(start, []byte("REDIS0")) {
-		return &fileError{name + " is a Redis RDB dump, which kvd cannot read",
-			"load it into a Redis server and import from there; see docs/import-export.md"}
+		return &fileError{name + " is a Redis RDB dump",
+			"pass it as FILE, without options for text formats"}
 	}
 	return nil
 }

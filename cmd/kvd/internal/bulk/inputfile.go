@@ -1,0 +1,68 @@
+package bulk
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"strings"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/formats"
+	"kvd/replication/ring"
+)
+
+// inputFile is the file that an import reads.
+type inputFile struct {
+	name    string
+	in      io.ReadCloser
+	options ImportOptions
+	notices io.Writer
+	dump    *formats.Dump // set if the file is an RDB file
+}
+
+// open detects the format of the file, and returns the function that reads its pairs.
+func (f *inputFile) open(ctx context.Context) (walkFunc, error) {
+	content, err := formats.Decompress(f.name, f.in)
+	if err != nil {
+		return nil, err
+	}
+	if !f.options.read.IsRDB(content) {
+		pairs, form, err := formats.Open(f.name, content, f.options.read)
+		return func(ctx context.Context, emit func(formats.Pair) error, report *Report) error {
+			return formats.Read(ctx, f.name, form, pairs, emit, report.skip)
+		}, err
+	}
+	prefix, err := defaultBucket(f.options.Prefix)
+	if err != nil {
+		return nil, err
+	}
+	if f.dump, err = formats.OpenDump(ctx, f.name, f.in, content); err != nil {
+		return nil, err
+	}
+	if omitted := f.dump.Omitted(); omitted != "" {
+		fmt.Fprintf(f.notices, "kvd import: types that are not imported: %s\n", omitted)
+	}
+	return func(ctx context.Context, emit func(formats.Pair) error, report *Report) error {
+		return f.dump.Read(ctx, prefix, emit, report.skip)
+	}, nil
+}
+
+// defaultBucket returns the prefix that the keys of an RDB file need in addition to --prefix, so
+// that the Redis front end finds them.
+func defaultBucket(prefix string) (string, error) {
+	switch {
+	case prefix == "":
+		return ring.Atomic + "/", nil
+	case strings.IndexByte(prefix, '/') == len(prefix)-1:
+		return "", nil
+	}
+	return "", cli.Usagef("--prefix %q: for an RDB file, the prefix must be the name of a bucket "+
+		"and a slash, such as atomic/", prefix)
+}
+
+func (f *inputFile) close() {
+	if f.dump != nil {
+		f.dump.Close()
+	}
+	_ = f.in.Close() // opened read-only
+}

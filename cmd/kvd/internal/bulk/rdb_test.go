@@ -1,0 +1,38 @@
+package bulk
+
+import (
+	"os"
+	"strings"
+	"testing"
+
+	"kvd/cmd/kvd/internal/cli"
+)
+
+func TestImportOfDump(t *testing.T) {
+	const file = "../formats/testdata/redis-7.0.rdb"
+	dump, err := os.ReadFile(file)
+	if err != nil {
+		t.Fatal(err)
+	}
+	n := startProtected(t, false)
+	check := func(stdin string, args string, wantCode int, want string) {
+		t.Helper()
+		command, words := ImportCommand, strings.Fields(args)
+		if words[0] == "export" {
+			command = ExportCommand
+		}
+		code, stdout, stderr := n.run(t, "root", command, stdin, words[1:]...)
+		if code != wantCode || !strings.Contains(stdout+stderr, want) {
+			t.Errorf("%s: exit code %d, %s%s", args, code, stdout, stderr)
+		}
+	}
+	check(string(dump[:len(dump)-1]), "import -", cli.ExitFailed, "stdin is truncated or corrupt")
+	check("", "import --prefix atomic/app: "+file, 2, "the name of a bucket")
+	if _, stdout, _ := n.run(t, "root", ExportCommand, "", "--jsonl", "-", "--prefix", "atomic/"); stdout != "" {
+		t.Errorf("a refused import has written %s", stdout)
+	}
+	check("", "import "+file, cli.ExitFailed, "not imported: list: 2, set: 2")
+	check(string(dump), "import - --prefix cache/", cli.ExitFailed, "imported 9 pairs")
+	check("", "export --jsonl -", 0, `{"key":"atomic/lasting","value":"v","expires":"2100-01-01T00:00:00Z"}`)
+	check("", "export --jsonl -", 0, `{"key":"cache/@kvd/db3/plain","value":"three"}`)
+}

@@ -1,0 +1,164 @@
+package formats
+
+import (
+	"bytes"
+	"compress/gzip"
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"runtime"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// realDump returns a file that Redis 7.0 has written, with every type, a consumer group and a function.
+func realDump(t testing.TB) []byte {
+	dump, err := os.ReadFile("testdata/redis-7.0.rdb")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return dump
+}
+
+// dumpOf returns a file of records that has no checksum.
+func dumpOf(records string) []byte {
+	return []byte("REDIS0012" + records + "\xff\x00\x00\x00\x00\x00\x00\x00\x00")
+}
+
+// readDump returns a sorted line for each pair and each skipped key, and the omitted types.
+func readDump(source io.Reader) (lines []string, omitted string, err error) {
+	in, err := Decompress("f", source)
+	if err != nil {
+		return nil, "", err
+	}
+	d, err := OpenDump(context.Background(), "f", source, in)
+	if err != nil {
+		return nil, "", err
+	}
+	defer d.Close()
+	err = d.Read(context.Background(), "b/", func(it Pair) error {
+		line := fmt.Sprintf("%q=%.100q", it.Key, it.Value)
+		if !it.Expires.IsZero() {
+			line += fmt.Sprint(" until ", it.Expires.UTC().Year())
+		}
+		lines = append(lines, line)
+		return nil
+	}, func(_, reason string, failed bool) { lines = append(lines, fmt.Sprint(reason, " ", failed)) })
+	if err != nil {
+		panic(fmt.Sprint("a verified dump cannot be read: ", err))
+	}
+	slices.Sort(lines)
+	return lines, d.Omitted(), nil
+}
+
+func TestDumpOfRedis(t *testing.T) {
+	want := `"b/@kvd/db3/plain"="three"
+"b/bin\xff"="\x00kvd\x00s\x00kvd\x00h"
+"b/compressed"="` + strings.Repeat("ab", 50) + `"
+"b/empty"=""
+"b/lasting"="v" until 2100
+"b/number"="-12345"
+"b/plain"="hello"
+"b/small"="\x00kvd\x00h\x01a\x03one\x01b\x012" until 2100
+"b/table"="\x00kvd\x00h\x02f0\x010\x02f1\x011\x02f2\x012\x02f3\x013\x02f4\x014` +
+		`\x02f5\x015\x02f6\x016\x02f7\x017\x02f8\x018\x02f9\x019"
+@kvd/db1/x: kvd reserves this key for its own use true
+ints: kvd does not support the type set true
+list2: kvd does not support the type list true
+list: kvd does not support the type list true
+set: kvd does not support the type set true
+stream: kvd does not support the type stream true
+zset2: kvd does not support the type sorted set true
+zset: kvd does not support the type sorted set true`
+	var zipped bytes.Buffer
+	w := gzip.NewWriter(&zipped)
+	_, _ = w.Write(realDump(t))
+	_ = w.Close()
+	for name, source := range map[string]io.Reader{
+		"a file":               bytes.NewReader(realDump(t)),
+		"a compressed file":    bytes.NewReader(zipped.Bytes()),
+		"a compressed pipe":    &zipped,
+		"a pipe with a marker": bytes.NewBuffer(append(realDump(t), strings.Repeat("a1", 20)...)),
+	} {
+		lines, omitted, err := readDump(source)
+		if got := strings.Join(lines, "\n"); err != nil || got != want ||
+			omitted != "list: 2, set: 2, sorted set: 2, stream: 1, function library: 1" {
+			t.Errorf("%s: %v, omitted %s\n%s", name, err, omitted, got)
+		}
+	}
+}
+
+func TestDumpRecords(t *testing.T) {
+	const kv = "\x00\x01k\x01v"
+	for _, c := range [][2]string{
+		{"\xfc\x00\x00\x00\x00\x00\x00\x00\x00" + kv, "k: the value has already expired false"},
+		{"\xfd\x01\x00\x00\x00" + kv + "\x00\x01l\x01w", `"b/l"="w"; k: the value has already expired false`},
+		{"\xfc\xff\xff\xff\xff\xff\xff\xff\x7f" + kv, `"b/k"="v" until 9999`},
+		{"\xfe\x10" + kv, "k: kvd has only the databases 0 to 15 (database 16) true"},
+		{"\xf4\x01\x01\x00\xf8\x05\xf9\x05" + kv, `"b/k"="v"`}, // slot, idle time, frequency
+		{"\xf7\x01\x02\x01\x05\x01x\x00\x07\x01m\x01\x01\x07\x00", "m: kvd does not support the type module value true"},
+		{"\x18\x01h12345678\x01\x00\x01f\x01v", "h: kvd does not support the type hash with field TTLs true"},
+		{"\x00\x01k\x80\x00\x80\x00\x01" + strings.Repeat("v", 8<<20+1), "k: the string is too large true"},
+	} {
+		records, want := c[0], c[1]
+		lines, _, err := readDump(bytes.NewReader(dumpOf(records)))
+		if got := strings.Join(lines, "; "); err != nil || got != want {
+			t.Errorf("%.40q: %v, %s, want %s", records, err, got, want)
+		}
+	}
+}
+
+func TestEveryTruncationAndBitFlipIsDetected(t *testing.T) {
+	dump := realDump(t)
+	step := 1
+	if testing.Short() {
+		step = 16
+	}
+	for i := 0; i < len(dump); i += step {
+		flipped := bytes.Clone(dump)
+		flipped[i] ^= 1 << (i % 8)
+		for _, bad := range [][]byte{dump[:i], flipped} {
+			if _, _, err := readDump(bytes.NewReader(bad)); err == nil {
+				t.Fatalf("a change at byte %d of %d was accepted", i, len(bad))
+			}
+		}
+	}
+}
+
+var corruptRecords = map[string]string{
+	"\x00\x01k\x80\xff\xff\xff\xff":                 "ends before",
+	"\x00\x81\x7f\xff\xff\xff\xff\xff\xff\xff":      "ends before",
+	"\x04\x01k\x81\xff\xff\xff\xff\xff\xff\xff\xff": "unknown encoding",
+	"\x00\x01k\xc3\x01\x80\xff\xff\xff\xffx":        "claims to expand",
+	"\x00\x01k\xc3\x02\x05\x20\x09":                 "cannot be decoded",
+	"\x10\x01k\x02ab":                               "cannot be decoded",
+	"\x0f\x01k\x00\x00\x00\x00\x80\xff\xff\xff\xff": "unknown encoding",
+	"\x63": "unknown type 99",
+	"\xff\x00\x00\x00\x00\x00\x00\x00\x00*1\r\n": "more data follows",
+}
+
+func TestCorruptLengthsAllocateLittle(t *testing.T) {
+	for records, want := range corruptRecords {
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		_, _, err := readDump(bytes.NewReader(dumpOf("\x00\x01a\x01b" + records)))
+		runtime.ReadMemStats(&after)
+		if n := after.TotalAlloc - before.TotalAlloc; !strings.Contains(fmt.Sprint(err), want) || n > 8<<20 {
+			t.Errorf("%q: %v after allocating %d bytes, want %s", records, err, n, want)
+		}
+	}
+}
+
+// FuzzDump checks that a dump which OpenDump accepts can be read. The seeds have no checksum, which
+// would reject every mutation.
+func FuzzDump(f *testing.F) {
+	dump := realDump(f)
+	clear(dump[len(dump)-8:])
+	f.Add(dump)
+	for records := range corruptRecords {
+		f.Add(dumpOf(records))
+	}
+	f.Fuzz(func(_ *testing.T, dump []byte) { _, _, _ = readDump(bytes.NewReader(dump)) })
+}
