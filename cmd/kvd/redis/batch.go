@@ -82,10 +82,10 @@ func (b *batch) work(t frontend.Txn) error {
 	b.call.Txn, b.call.Writer = t, b.w
 	b.call.keyBuf, b.call.hits, b.call.misses = b.call.keyBuf[:0], 0, 0
 	for b.done = 0; b.done < len(b.reqs); {
-		before := len(b.w.Out)
+		before, hits, misses := len(b.w.Out), b.call.hits, b.call.misses
 		err := b.step(t, &b.reqs[b.done])
 		if err == replication.ErrWouldBlock {
-			b.w.Out = b.w.Out[:before]
+			b.w.Out, b.call.hits, b.call.misses = b.w.Out[:before], hits, misses
 			return nil
 		}
 		b.done++
@@ -131,7 +131,7 @@ func (b *batch) step(t frontend.Txn, r *request) error {
 // which becomes the reply to EXEC.
 func (b *batch) Fail(err error) {
 	b.discardReplies()
-	b.done = max(b.done, 1)
+	b.done, b.call.hits, b.call.misses = max(b.done, 1), 0, 0 // a failed read is not a miss
 	b.hasStoreFailed = b.hasStoreFailed || isStoreFailure(err)
 	if b.err = err; b.isTransaction {
 		return

@@ -63,6 +63,8 @@ type transaction struct {
 type result struct {
 	reply []byte
 	err   error
+
+	hits, misses int
 }
 
 // check refuses a transaction that would fail after its first write.
@@ -142,7 +144,7 @@ func (t *transaction) execute(i int) {
 	}
 	b := t.batch.part(i)
 	err := b.executeCommand()
-	t.results[i] = result{b.w.Out, err}
+	t.results[i] = result{b.w.Out, err, b.call.hits, b.call.misses}
 	if b.Writes() && (err == nil || frontend.IsInDoubt(err)) {
 		t.hasWritten.Store(true)
 	}
@@ -170,6 +172,7 @@ func (t *transaction) reply() error {
 			b.w.Error(string(errSkipped))
 		default:
 			b.w.Out = append(b.w.Out, r.reply...)
+			b.call.hits, b.call.misses = b.call.hits+r.hits, b.call.misses+r.misses
 		}
 	}
 	b.done = len(b.reqs)

@@ -43,7 +43,11 @@ func hashError(err error) error {
 	return err
 }
 
-func (c *call) hash() (hashpages.Hash, error) { return hashpages.Open(c.Txn, c.key(c.args[1])) }
+func (c *call) hash() (hashpages.Hash, error) {
+	h, err := hashpages.Open(c.Txn, c.key(c.args[1]))
+	c.countLookup(err != nil || h.Len() > 0)
+	return h, err
+}
 
 func hset(c *call) error {
 	if len(c.args)%2 != 0 {

@@ -273,7 +273,7 @@ func ttlCommand(u unit) func(c *call) error {
 		case ttl == 0:
 			c.Int(never)
 		case u.isTime:
-			c.Int((c.Has(key).Expires + u.size/2) / u.size)
+			c.Int((c.Txn.Has(key).Expires + u.size/2) / u.size)
 		default:
 			c.Int((ttl + u.size/2) / u.size)
 		}

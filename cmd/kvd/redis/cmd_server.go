@@ -2,13 +2,9 @@ package redis
 
 import (
 	"bytes"
-	"fmt"
 	"maps"
-	"os"
 	"slices"
 	"strconv"
-	"strings"
-	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/tcp"
@@ -32,40 +28,6 @@ func (d *Server) mode() string {
 		return "cluster"
 	}
 	return "standalone"
-}
-
-func info(s *session, r request) error {
-	d := s.server
-	mode, inCluster := d.mode(), 0
-	if mode == "cluster" {
-		inCluster = 1
-	}
-	up := int64(time.Since(d.started) / time.Second)
-	var b strings.Builder
-	for _, section := range []struct{ name, text string }{
-		{"Server", fmt.Sprintf("redis_version:%s\r\nkvd_version:%s\r\nredis_mode:%s\r\n"+
-			"process_id:%d\r\nuptime_in_seconds:%d\r\nuptime_in_days:%d\r\n", serverVersion,
-			d.o.Version, mode, os.Getpid(), up, up/86400)},
-		{"Clients", fmt.Sprintf("connected_clients:%d\r\nmaxclients:%d\r\n", d.Count(),
-			tcp.Connections)},
-		{"Persistence", "loading:0\r\naof_enabled:1\r\n"},
-		{"Stats", fmt.Sprintf("total_commands_processed:%d\r\n", d.commands.Load())},
-		{"Replication", "role:master\r\nconnected_slaves:0\r\n"},
-		{"Cluster", fmt.Sprintf("cluster_enabled:%d\r\n", inCluster)},
-	} {
-		isWanted := len(r.args) == 1 || slices.ContainsFunc(r.args[1:], func(a []byte) bool {
-			return is(a, section.name) || is(a, "all") || is(a, "default") || is(a, "everything")
-		})
-		if !isWanted {
-			continue
-		}
-		if b.Len() > 0 {
-			b.WriteString("\r\n")
-		}
-		b.WriteString("# " + section.name + "\r\n" + section.text)
-	}
-	s.Text(b.String())
-	return nil
 }
 
 // settings are the Redis parameters that CONFIG GET reports, with values that describe kvd.

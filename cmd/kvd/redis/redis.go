@@ -12,6 +12,8 @@
 //	clusterexec.go             execution in a cluster, with one transaction per command
 //	clustermulti.go            MULTI in a cluster
 //	remote.go                  the encoding of a batch for the leader of its partition
+//	info.go keycounter.go      INFO, and its cached key counts
+//	lookups.go                 the hit and miss counters of INFO
 //	scanner.go cursor.go       iteration over all keys, for SCAN, KEYS, DBSIZE and FLUSHDB
 //
 // The front end serves the keys of one bucket, by default the linearizable bucket "atomic". It
@@ -46,12 +48,16 @@ type Server struct {
 	cursors  cursorCache
 	started  time.Time
 	commands atomic.Uint64 // number of commands processed
+
+	hits, misses atomic.Uint64 // lookups of keys by commands that only read
+	keyCounter   keyCounter
 }
 
 // New returns a server that is not listening yet.
 func New(o Options) *Server {
 	o.Executor = executor.New(&o)
 	d := &Server{o: o, prefix: o.Prefix(), started: time.Now(), scanner: scanner{store: o.Store}}
+	d.keyCounter.store, d.keyCounter.prefix = o.Store, d.prefix
 	options := tcp.Options{Protocol: "Redis", TLS: o.TLS, Logger: o.Logger,
 		TooMany: "-" + string(errManyClients) + "\r\n", Open: d.open}
 	if o.HasNativeTxns() {
@@ -83,5 +89,6 @@ func (d *Server) Addr() string { return d.addr.String() }
 // Close aborts running commands, waits for them to end, and closes the store.
 func (d *Server) Close() error {
 	d.Server.Close()
+	d.keyCounter.wait()
 	return d.o.Store.Close()
 }

@@ -149,6 +149,7 @@ func (s *session) release(b *batch) {
 		s.keyBuf = nil
 	}
 	s.server.commands.Add(uint64(b.done))
+	s.server.addLookups(&b.call)
 }
 
 // ExecuteOne executes a command that does not run in a batch, or queues a command after MULTI.

@@ -98,7 +98,8 @@ func TestDumpRecords(t *testing.T) {
 		{"\xfc\xff\xff\xff\xff\xff\xff\xff\x7f" + kv, `"b/k"="v" until 9999`},
 		{"\xfe\x10" + kv, "k: kvd has only the databases 0 to 15 (database 16) true"},
 		{"\xf4\x01\x01\x00\xf8\x05\xf9\x05" + kv, `"b/k"="v"`}, // slot, idle time, frequency
-		{"\xf7\x01\x02\x01\x05\x01x\x00\x07\x01m\x01\x01\x07\x00", "m: kvd does not support the type module value true"},
+		{"\xf7\x01\x02\x01\x05\x01x\x00\x07\x01m\x01\x01\x07\x00",
+			"m: kvd does not support the type module value true"},
 		{"\x18\x01h12345678\x01\x00\x01f\x01v", "h: kvd does not support the type hash with field TTLs true"},
 		{"\x00\x01k\x80\x00\x80\x00\x01" + strings.Repeat("v", 8<<20+1), "k: the string is too large true"},
 	} {
