@@ -1,0 +1,175 @@
+package script
+
+import (
+	"container/list"
+	"crypto/sha1"
+	"encoding/hex"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	lua "github.com/yuin/gopher-lua"
+)
+
+// Script is the text of a script. It is compiled at its first use, which in a cluster may be on
+// another node.
+type Script struct {
+	Hash string // the SHA-1 hash by which clients identify the script
+	Text []byte // must not be modified
+	Flags
+
+	compiled atomic.Pointer[lua.FunctionProto]
+	element  *list.Element // nil if the script is not cached; guarded by Cache.mu, like size
+	size     int64
+}
+
+// Flags are the declarations in the first line of a script, such as "#!lua flags=no-writes".
+type Flags struct {
+	HasShebang, NoWrites bool
+}
+
+const (
+	maxTextBytes  = 256 << 10
+	maxCacheBytes = 64 << 20
+)
+
+// Cache holds scripts up to a total size, and evicts the least recently used.
+type Cache struct {
+	mu             sync.Mutex
+	byHash, byText map[string]*Script
+	order          list.List // the most recently used script is first
+	size           int64
+}
+
+// Hash returns the SHA-1 hash of a text in hexadecimal.
+func Hash(text []byte) string {
+	sum := sha1.Sum(text)
+	return hex.EncodeToString(sum[:])
+}
+
+// Find returns the script with a lower-case hash, or nil.
+func (c *Cache) Find(hash []byte) *Script {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.touch(c.byHash[string(hash)])
+}
+
+func (c *Cache) touch(s *Script) *Script {
+	if s != nil {
+		c.order.MoveToFront(s.element)
+	}
+	return s
+}
+
+// Add returns the script with the given text, and caches it without compiling it.
+func (c *Cache) Add(text []byte) (*Script, error) {
+	if len(text) > maxTextBytes {
+		return nil, Error("ERR the script is longer than 256 KiB: pass its data as arguments")
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if s := c.touch(c.byText[string(text)]); s != nil {
+		return s, nil
+	}
+	source := string(text)
+	flags, err := parseShebang(source)
+	if err != nil {
+		return nil, err
+	}
+	if c.byHash == nil {
+		c.byHash, c.byText = map[string]*Script{}, map[string]*Script{}
+	}
+	s := &Script{Hash: Hash(text), Text: []byte(source), Flags: flags}
+	if collision := c.byHash[s.Hash]; collision != nil {
+		c.remove(collision)
+	}
+	c.byHash[s.Hash], c.byText[source], s.element = s, s, c.order.PushFront(s)
+	const overhead = 512
+	c.grow(s, int64(2*len(text)+overhead))
+	return s, nil
+}
+
+func (c *Cache) grow(s *Script, bytes int64) {
+	s.size += bytes
+	for c.size += bytes; c.size > maxCacheBytes; {
+		c.remove(c.order.Back().Value.(*Script))
+	}
+}
+
+func (c *Cache) remove(s *Script) {
+	delete(c.byHash, s.Hash)
+	delete(c.byText, string(s.Text))
+	c.order.Remove(s.element)
+	c.size, s.element = c.size-s.size, nil
+}
+
+// compile compiles a script, and removes it from the cache if it is invalid.
+func (c *Cache) compile(s *Script) (*lua.FunctionProto, error) {
+	source := string(s.Text)
+	if s.HasShebang {
+		source = source[strings.IndexByte(source, '\n'):]
+	}
+	proto, size, err := compile(source, sourceName)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err != nil {
+		if s.element != nil {
+			c.remove(s)
+		}
+		return nil, Error("ERR Error compiling script (new function): " + err.Error())
+	}
+	if s.compiled.CompareAndSwap(nil, proto) && s.element != nil {
+		c.grow(s, size)
+	}
+	return proto, nil
+}
+
+// Flush empties the cache.
+func (c *Cache) Flush() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for c.order.Len() > 0 {
+		c.remove(c.order.Back().Value.(*Script))
+	}
+}
+
+// Len returns the number of cached scripts.
+func (c *Cache) Len() int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.order.Len()
+}
+
+func parseShebang(text string) (Flags, error) {
+	if !strings.HasPrefix(text, "#!") {
+		return Flags{}, nil
+	}
+	line, _, hasEnd := strings.Cut(text, "\n")
+	words := strings.Fields(line)
+	switch {
+	case !hasEnd:
+		return Flags{}, Error("ERR Invalid script shebang")
+	case words[0] != "#!lua":
+		return Flags{}, Error("ERR Unexpected engine in script shebang: " + abridge(words[0]))
+	}
+	flags := Flags{HasShebang: true}
+	for _, option := range words[1:] {
+		names, ok := strings.CutPrefix(option, "flags=")
+		if !ok {
+			return Flags{}, Error("ERR Unknown lua shebang option: " + abridge(option))
+		}
+		for name := range strings.SplitSeq(names, ",") {
+			switch name {
+			case "no-writes":
+				flags.NoWrites = true
+			case "", "no-cluster", "allow-oom", "allow-stale", "allow-cross-slot-keys":
+			default:
+				return Flags{}, Error("ERR Unexpected flag in script shebang: " + abridge(name))
+			}
+		}
+	}
+	return flags, nil
+}
+
+// abridge shortens input for use in an error message.
+func abridge(s string) string { return s[:min(len(s), 128)] }

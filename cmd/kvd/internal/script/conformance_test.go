@@ -1,0 +1,39 @@
+package script
+
+import (
+	"os"
+	"strconv"
+	"strings"
+	"testing"
+
+	"kvd/cmd/kvd/redis/resp"
+)
+
+type conformanceCase struct{ text, want string }
+
+// conformanceCases returns scripts, and the quoted replies of Redis 7.0 to them.
+func conformanceCases(t testing.TB) (all []conformanceCase) {
+	data, err := os.ReadFile("testdata/conformance.txt")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, line := range lines(string(data)) {
+		text, quoted, _ := strings.Cut(line, " => ")
+		want, err := strconv.Unquote(quoted)
+		if err != nil {
+			t.Fatal(line, err)
+		}
+		all = append(all, conformanceCase{text, want})
+	}
+	return all
+}
+
+func TestRepliesEqualThoseOfRedis(t *testing.T) {
+	e := NewEngine(testLimits)
+	for _, c := range conformanceCases(t) {
+		w := &resp.Writer{V3: strings.HasPrefix(c.text, "--[[RESP3]]")}
+		if got, err := run(e, Invocation{Reply: w}, c.text); got != c.want || err != nil {
+			t.Errorf("%s\n  is %q, %v\nwant %q", c.text, got, err, c.want)
+		}
+	}
+}

@@ -1,0 +1,15 @@
+// Package script runs the Lua scripts of Redis clients in a sandbox. It uses the parser and the
+// virtual machine of gopher-lua, which bound neither time nor memory, so it supplies its own
+// standard library and rewrites each script to route every allocation through its accounting.
+//
+//	engine.go cache.go        the entry points, admission control and the script cache
+//	compile.go instrument.go  compilation, and the rewriting of the syntax tree
+//	machine.go                one interpreter: its globals, errors and protected calls
+//	limits.go internals.go    accounting of time and memory
+//	operators.go number.go    the operations that replace Lua's operators; number conversions
+//	values.go reply.go        arguments of library functions; conversions to and from RESP
+//	lib_*.go pattern.go       the libraries
+//
+// A script affects the outside only through its [Host]. All tables that outlive a script are
+// read-only, so an interpreter can be reused for another user.
+package script

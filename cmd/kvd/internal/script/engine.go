@@ -1,0 +1,165 @@
+package script
+
+import (
+	"errors"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"kvd/cmd/kvd/redis/resp"
+)
+
+// Host connects a script to the store.
+type Host interface {
+	// Call executes a command and returns its reply in RESP2 or RESP3. The reply may be an error
+	// reply, and is valid until the next call. args stay unchanged. An error aborts the script.
+	Call(args [][]byte, isResp3 bool) (reply []byte, err error)
+	// Allows reports whether the user may execute a command, and whether the command is valid.
+	Allows(args [][]byte) (isAllowed, isValid bool)
+	// Seed returns the initial seed of math.random.
+	Seed() uint32
+}
+
+// Invocation is one execution of a script.
+type Invocation struct {
+	Script     *Script
+	Keys, Args [][]byte
+	Host       Host
+	Reply      *resp.Writer
+	// Locked is set if the caller holds a lock or runs on an event loop. It accumulates the usage
+	// of the scripts that run there, which share one small budget.
+	Locked *Usage
+}
+
+// Usage is the work that scripts have done. A step is about one instruction.
+type Usage struct {
+	steps int64
+	time  time.Duration
+}
+
+// MayBeDelayed reports whether the scripts have used up their time with few steps, which may be no
+// fault of theirs.
+func (u *Usage) MayBeDelayed() bool { return u.steps <= quickSteps && u.time > quickTime }
+
+// Error is an error reply. A script that ends with an Error must have no effect.
+type Error string
+
+func (e Error) Error() string { return string(e) }
+
+const (
+	errTime   Error = "ERR the script has exceeded its time limit; nothing was written"
+	errMemory Error = "ERR the script has exceeded its memory limit; nothing was written"
+	errStack  Error = "ERR the script has exceeded its stack limit; nothing was written"
+	errTable  Error = "ERR the script has exceeded the limit on the length of a table; " +
+		"nothing was written"
+	errKilled Error = "ERR Script killed by user with SCRIPT KILL; nothing was written"
+	errBusy   Error = "TRYAGAIN too many slow scripts are running"
+)
+
+// ErrSlow aborts an invocation that has used up the budget of Invocation.Locked. The caller should
+// discard its effects and repeat it without the lock.
+var ErrSlow = errors.New("the script is too slow to run under a lock")
+
+// Limits bound each script.
+type Limits struct {
+	Time  time.Duration // also the longest wait for admission
+	Bytes int64
+}
+
+// DefaultLimits are the limits of a node.
+var DefaultLimits = Limits{Time: 2 * time.Second, Bytes: 64 << 20}
+
+// A script is quick until it exceeds the quick budget, and slow from then on. Slow scripts are
+// admitted separately, so that they never keep quick ones waiting.
+const (
+	quickSteps = 50_000
+	quickTime  = 10 * time.Millisecond
+	quickBytes = 512 << 10
+	quickText  = 4 << 10 // the longest text that is compiled within the quick budget
+
+	maxRunning = 512
+	maxSlow    = 4
+	maxWaiting = 64 // scripts that wait to become slow
+)
+
+// Engine compiles, caches and runs scripts. It is safe for concurrent use.
+type Engine struct {
+	Cache
+	limits        Limits
+	machines      sync.Pool
+	running, slow chan struct{} // semaphores
+	waiting       atomic.Int32
+	kills         atomic.Uint32 // the number of calls of Kill
+}
+
+// NewEngine returns an engine with an empty cache.
+func NewEngine(limits Limits) *Engine {
+	e := &Engine{limits: limits, running: make(chan struct{}, maxRunning),
+		slow: make(chan struct{}, maxSlow)}
+	e.machines.New = func() any { return newMachine(e) }
+	return e
+}
+
+// Run executes a script and writes its reply. If the script raises an error of its own, that is the
+// reply, and Run returns nil. If Run returns an error, the caller must discard the reply and the
+// effects of the script's commands.
+func (e *Engine) Run(in Invocation) error {
+	if in.Locked == nil {
+		if !e.acquire(e.running) {
+			return errBusy
+		}
+		defer func() { <-e.running }()
+	}
+	m := e.machines.Get().(*machine)
+	err := m.run(in)
+	if m.reset() {
+		e.machines.Put(m)
+	}
+	return err
+}
+
+// Load compiles a script and caches it.
+func (e *Engine) Load(text []byte) (*Script, error) {
+	s, err := e.Add(text)
+	if err != nil || s.compiled.Load() != nil {
+		return s, err
+	}
+	semaphore, isAdmitted := e.running, false
+	if len(text) > quickText {
+		semaphore, isAdmitted = e.slow, e.admitSlow()
+	} else {
+		isAdmitted = e.acquire(semaphore)
+	}
+	if !isAdmitted {
+		return nil, errBusy
+	}
+	defer func() { <-semaphore }()
+	_, err = e.compile(s)
+	return s, err
+}
+
+// Kill aborts the slow scripts, and reports whether there were any.
+func (e *Engine) Kill() bool {
+	isBusy := len(e.slow) > 0
+	e.kills.Add(1)
+	return isBusy
+}
+
+func (e *Engine) admitSlow() bool {
+	defer e.waiting.Add(-1)
+	return e.waiting.Add(1) <= maxWaiting && e.acquire(e.slow)
+}
+
+func (e *Engine) acquire(semaphore chan struct{}) bool {
+	select {
+	case semaphore <- struct{}{}:
+		return true
+	default:
+	}
+	select {
+	case semaphore <- struct{}{}:
+		return true
+	case <-time.After(e.limits.Time):
+		return false
+	}
+}

@@ -1,0 +1,262 @@
+package script
+
+import (
+	"errors"
+	"iter"
+	"strconv"
+	"strings"
+
+	lua "github.com/yuin/gopher-lua"
+)
+
+var baseLibrary = library{
+	"assert": baseAssert, "error": baseError, "pcall": basePcall, "xpcall": baseXpcall,
+	"getmetatable": baseGetMetatable, "setmetatable": baseSetMetatable, "select": baseSelect,
+	"tonumber": baseToNumber, "tostring": baseToString, "unpack": baseUnpack,
+	"load": baseLoad, "collectgarbage": baseCollectGarbage,
+	"loadstring": func(m *machine) int { return m.load(m.stringArg(1)) },
+	"gcinfo":     func(m *machine) int { return m.push(lua.LNumber(m.bytes >> 10)) },
+	"ipairs":     func(m *machine) int { return m.push(m.nextItem, m.tableArg(1), lua.LNumber(0)) },
+	"pairs":      func(m *machine) int { return m.push(m.next, m.tableArg(1), lua.LNil) },
+	"rawequal":   func(m *machine) int { return m.push(lua.LBool(m.anyArg(1) == m.anyArg(2))) },
+	"rawget":     func(m *machine) int { return m.push(m.tableArg(1).RawGet(m.anyArg(2))) },
+	"type":       func(m *machine) int { return m.push(lua.LString(m.anyArg(1).Type().String())) },
+	"rawset": func(m *machine) int {
+		m.store(m.writableArg(1), m.anyArg(2), m.anyArg(3))
+		return m.push(m.l.Get(1))
+	},
+}
+
+func baseAssert(m *machine) int {
+	if lua.LVIsFalse(m.anyArg(1)) {
+		m.raise("%s", m.optionalString(2, "assertion failed!"))
+	}
+	return m.l.GetTop()
+}
+
+func baseError(m *machine) int {
+	failure := m.l.Get(1)
+	if s, ok := asString(failure); ok && m.optionalInt(2, 1) > 0 {
+		m.charge(int64(len(s)))
+		failure = lua.LString(m.position(m.optionalInt(2, 1)) + s)
+	}
+	throw(failure)
+	return 0
+}
+
+// basePcall returns the message of a failed redis.call as a string, as in Redis.
+func basePcall(m *machine) int {
+	m.anyArg(1)
+	failure := m.protect(m.l.GetTop()-1, lua.LNil)
+	if t, ok := failure.(*lua.LTable); ok && lua.LVCanConvToString(t.RawGetString("err")) {
+		failure = t.RawGetString("err")
+	}
+	return m.protectedResults(failure)
+}
+
+func baseXpcall(m *machine) int {
+	handler := m.anyArg(2)
+	m.l.SetTop(2)
+	m.l.Push(m.l.Get(1))
+	failure := m.protect(0, handler)
+	m.l.Remove(1)
+	m.l.Remove(1)
+	return m.protectedResults(failure)
+}
+
+func (m *machine) protectedResults(failure lua.LValue) int {
+	if m.fatal != nil {
+		m.abort(m.fatal)
+	}
+	if failure == nil {
+		m.l.Insert(lua.LTrue, 1)
+		return m.l.GetTop()
+	}
+	m.step(stepsPerCall)
+	if s, ok := failure.(lua.LString); ok {
+		m.charge(stringBytes + int64(len(s))) // messages are built without accounting
+	}
+	return m.push(lua.LFalse, failure)
+}
+
+func baseGetMetatable(m *machine) int {
+	v := m.anyArg(1)
+	if meta := m.l.GetMetatable(v); meta != m.noMeta && v != lua.LNil && v.Type() != lua.LTBool {
+		return m.push(meta)
+	}
+	return m.push(lua.LNil)
+}
+
+func baseSetMetatable(m *machine) int {
+	t, meta := m.writableArg(1), m.anyArg(2)
+	if meta != lua.LNil && meta.Type() != lua.LTTable {
+		m.badArgument(2, "nil or table expected")
+	}
+	if m.l.GetMetaField(t, "__metatable") != lua.LNil {
+		m.raise("cannot change a protected metatable")
+	}
+	t.Metatable = meta
+	return m.push(t)
+}
+
+func baseNext(m *machine) int {
+	key, value := m.tableArg(1).Next(m.l.Get(2))
+	if key == lua.LNil {
+		return m.push(key)
+	}
+	return m.push(key, value)
+}
+
+func baseNextItem(m *machine) int {
+	key := lua.LNumber(m.numberArg(2) + 1)
+	if value := m.tableArg(1).RawGet(key); value != lua.LNil {
+		return m.push(key, value)
+	}
+	return 0
+}
+
+// pairs iterates over a table in a deterministic order: the array, then by first insertion.
+func (m *machine) pairs(t *lua.LTable) iter.Seq2[lua.LValue, lua.LValue] {
+	return func(yield func(key, value lua.LValue) bool) {
+		for i, v := range *tableArray.of(t) {
+			if m.step(1); v != lua.LNil && !yield(lua.LNumber(i+1), v) {
+				return
+			}
+		}
+		for _, key := range *tableKeys.of(t) {
+			m.step(1)
+			if v := t.RawGetH(key); v != lua.LNil && !yield(key, v) {
+				return
+			}
+		}
+	}
+}
+
+// count returns the number of entries in a table.
+func (m *machine) count(t *lua.LTable) (n int) {
+	for range m.pairs(t) {
+		n++
+	}
+	return n
+}
+
+func baseSelect(m *machine) int {
+	count := m.l.GetTop() - 1
+	if m.l.Get(1) == lua.LString("#") {
+		return m.push(lua.LNumber(count))
+	}
+	i := m.intArg(1)
+	if i < 0 {
+		i += count + 1
+	}
+	if i < 1 {
+		m.badArgument(1, "index out of range")
+	}
+	return max(count-i+1, 0)
+}
+
+func baseToNumber(m *machine) int {
+	base := m.optionalInt(2, 10)
+	if base == 10 {
+		if n, ok := m.asNumber(m.anyArg(1)); ok {
+			return m.push(lua.LNumber(n))
+		}
+		return m.push(lua.LNil)
+	}
+	if base < 2 || base > 36 {
+		m.badArgument(2, "base out of range")
+	}
+	m.scan(m.stringArg(1))
+	s, isNegative := strings.CutPrefix(strings.Trim(m.stringArg(1), spaces), "-")
+	if base == 16 && len(s) > 2 && strings.EqualFold(s[:2], "0x") {
+		s = s[2:]
+	}
+	n, err := strconv.ParseUint(s, base, 64)
+	switch {
+	case err != nil && !errors.Is(err, strconv.ErrRange):
+		return m.push(lua.LNil)
+	case isNegative:
+		n = -n
+	}
+	return m.push(lua.LNumber(n))
+}
+
+func baseToString(m *machine) int {
+	v := m.anyArg(1)
+	if fn := m.l.GetMetaField(v, "__tostring"); fn != lua.LNil {
+		return m.push(m.call(fn, v))
+	}
+	switch v.Type() {
+	case lua.LTString:
+		return m.push(v)
+	case lua.LTTable, lua.LTFunction:
+		return m.push(m.newString(v.Type().String() + ": 0x" + m.identify(v)))
+	}
+	return m.push(m.newString(plainString(v)))
+}
+
+// identify numbers the objects that tostring is applied to. Scripts use the result as a key.
+func (m *machine) identify(v lua.LValue) string {
+	if m.identities == nil {
+		m.identities = m.newTable(0)
+	}
+	if m.identities.RawGetH(v) == lua.LNil {
+		m.store(m.identities, v, lua.LNumber(len(*tableKeys.of(m.identities))+1))
+	}
+	return strconv.FormatInt(int64(m.identities.RawGetH(v).(lua.LNumber)), 16)
+}
+
+// maxResults is the number of values that a library function can return, as in Redis.
+const maxResults = 8000
+
+func baseUnpack(m *machine) int {
+	t := m.tableArg(1)
+	first, last := m.optionalInt(2, 1), m.optionalInt(3, t.Len())
+	if last-first >= maxResults {
+		m.raise("too many results to unpack")
+	}
+	for i := first; i <= last; i++ {
+		m.step(1)
+		m.l.Push(t.RawGet(lua.LNumber(i)))
+	}
+	return max(last-first+1, 0)
+}
+
+func baseLoad(m *machine) int {
+	source := buffer{m: m}
+	for {
+		var piece lua.LValue
+		source.whilePinned(func() { piece = m.call(m.anyArg(1)) })
+		s, ok := asString(piece)
+		switch {
+		case !ok && piece != lua.LNil:
+			return m.push(lua.LNil, lua.LString("reader function must return a string"))
+		case s == "":
+			return m.load(string(source.data))
+		}
+		source.write(s)
+	}
+}
+
+// load compiles a chunk like any script. Its code stays charged until the script ends.
+func (m *machine) load(source string) int {
+	if len(source) > maxTextBytes {
+		return m.push(lua.LNil, lua.LString("the chunk is longer than 256 KiB"))
+	}
+	m.becomeSlow()
+	proto, size, err := compile(source, abridge(m.optionalString(2, "[string]")))
+	if m.check(); err != nil {
+		return m.push(lua.LNil, m.newString(err.Error()))
+	}
+	m.charge(size)
+	m.pinned += size
+	return m.push(m.l.NewFunctionFromProto(proto))
+}
+
+// baseCollectGarbage never runs the garbage collector, which belongs to the whole process.
+func baseCollectGarbage(m *machine) int {
+	if m.optionalString(1, "collect") == "count" {
+		return m.push(lua.LNumber(m.bytes) / 1024)
+	}
+	return m.push(lua.LNumber(0))
+}

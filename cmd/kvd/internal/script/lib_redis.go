@@ -1,0 +1,160 @@
+package script
+
+import (
+	"strings"
+	"time"
+
+	lua "github.com/yuin/gopher-lua"
+)
+
+var redisConstants = map[string]lua.LValue{
+	"LOG_DEBUG": lua.LNumber(0), "LOG_VERBOSE": lua.LNumber(1), "LOG_NOTICE": lua.LNumber(2),
+	"LOG_WARNING": lua.LNumber(3),
+	"REPL_NONE":   lua.LNumber(0), "REPL_AOF": lua.LNumber(1), "REPL_SLAVE": lua.LNumber(2),
+	"REPL_REPLICA": lua.LNumber(2), "REPL_ALL": lua.LNumber(3),
+	"REDIS_VERSION": lua.LString("7.2.0"), "REDIS_VERSION_NUM": lua.LNumber(0x070200),
+}
+
+var redisLibrary = library{
+	"call": redisCall, "error_reply": redisErrorReply, "status_reply": redisStatusReply,
+	"sha1hex": redisSHA1, "log": redisLog, "setresp": redisSetResp, "set_repl": redisSetRepl,
+	"acl_check_cmd":      redisCheckCommand,
+	"pcall":              func(m *machine) int { return m.push(m.command()) },
+	"replicate_commands": func(m *machine) int { return m.push(lua.LTrue) },
+	"breakpoint":         func(m *machine) int { return m.push(lua.LFalse) },
+	"debug":              func(*machine) int { return 0 },
+}
+
+func (m *machine) errorReply(text string) lua.LValue { return m.record("err", m.newString(text)) }
+
+// commandArgs returns the arguments of a command, or an error reply.
+func (m *machine) commandArgs() (args [][]byte, refusal lua.LValue) {
+	if m.l.GetTop() == 0 {
+		return nil, m.errorReply("ERR Please specify at least one argument for this redis lib call")
+	}
+	args = make([][]byte, m.l.GetTop())
+	for i := range args {
+		switch v := m.l.Get(i + 1).(type) {
+		case lua.LString:
+			m.charge(stringBytes + int64(len(v)))
+			args[i] = []byte(v)
+		case lua.LNumber:
+			args[i] = []byte(formatNumber(float64(v), commandDigits))
+		default:
+			return nil, m.errorReply(
+				"ERR Lua redis lib command arguments must be strings or integers")
+		}
+	}
+	return args, nil
+}
+
+// command executes the command on the stack and returns its reply.
+func (m *machine) command() lua.LValue {
+	args, refusal := m.commandArgs()
+	if refusal != nil {
+		return refusal
+	}
+	m.step(stepsPerCall + len(args))
+	// The latency of the store does not make a script slow, unless the script holds a lock.
+	isExempt := m.Locked == nil && !m.isSlow
+	var began time.Time
+	if isExempt {
+		began = time.Now()
+	}
+	reply, err := m.Host.Call(args, m.isResp3)
+	if err != nil {
+		m.abort(err)
+	}
+	if isExempt {
+		m.inHost += time.Since(began)
+	}
+	value, _ := m.readReply(reply, 0)
+	return value
+}
+
+func redisCall(m *machine) int {
+	reply := m.command()
+	if t, ok := reply.(*lua.LTable); ok && t.RawGetString("err") != lua.LNil {
+		throw(reply)
+	}
+	return m.push(reply)
+}
+
+func redisCheckCommand(m *machine) int {
+	args, refusal := m.commandArgs()
+	if refusal != nil {
+		throw(refusal)
+	}
+	m.step(stepsPerCall + len(args))
+	isAllowed, isValid := m.Host.Allows(args)
+	if !isValid {
+		throw(m.errorReply("ERR Invalid command passed to redis.acl_check_cmd()"))
+	}
+	return m.push(lua.LBool(isAllowed))
+}
+
+const wrongArguments = "ERR wrong number or type of arguments"
+
+func redisErrorReply(m *machine) int {
+	s, ok := m.l.Get(1).(lua.LString)
+	if !ok || m.l.GetTop() != 1 {
+		return m.push(m.errorReply(wrongArguments))
+	}
+	text := strings.Trim(strings.TrimPrefix(string(s), "-"), "\r\n")
+	if !strings.Contains(text, " ") { // it has no error code
+		text = "ERR " + text
+	}
+	return m.push(m.errorReply(text))
+}
+
+func redisStatusReply(m *machine) int {
+	if m.l.Get(1).Type() != lua.LTString || m.l.GetTop() != 1 {
+		return m.push(m.errorReply(wrongArguments))
+	}
+	return m.push(m.record("ok", m.l.Get(1)))
+}
+
+func redisSHA1(m *machine) int {
+	if m.l.GetTop() != 1 {
+		throw(m.errorReply("ERR wrong number of arguments"))
+	}
+	s, _ := asString(m.l.Get(1))
+	m.scan(s)
+	return m.push(m.newString(Hash([]byte(s))))
+}
+
+// redisLog only checks its arguments. A script may run more than once, so it must have no effect
+// besides its writes and its reply.
+func redisLog(m *machine) int {
+	level, ok := m.asNumber(m.l.Get(1))
+	switch {
+	case m.l.GetTop() < 2:
+		throw(m.errorReply("ERR redis.log() requires two arguments or more."))
+	case !ok:
+		throw(m.errorReply("ERR First argument must be a number (log level)."))
+	case level < 0 || level > 3:
+		throw(m.errorReply("ERR Invalid debug level."))
+	}
+	return 0
+}
+
+func redisSetResp(m *machine) int {
+	version, _ := m.asNumber(m.l.Get(1))
+	switch {
+	case m.l.GetTop() != 1:
+		throw(m.errorReply("ERR redis.setresp() requires one argument."))
+	case version != 2 && version != 3:
+		throw(m.errorReply("ERR RESP version must be 2 or 3."))
+	}
+	m.isResp3 = version == 3
+	return 0
+}
+
+// redisSetRepl only checks its argument: all writes are durable and replicated.
+func redisSetRepl(m *machine) int {
+	if flags, ok := m.asNumber(m.l.Get(1)); !ok || flags < 0 || flags > 3 {
+		throw(m.errorReply("ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL " +
+			"or REPL_NONE."))
+	}
+	return 0
+}

@@ -1,0 +1,239 @@
+package script
+
+import (
+	"context"
+	"time"
+
+	lua "github.com/yuin/gopher-lua"
+)
+
+// Estimates of the memory that values occupy.
+const (
+	stringBytes   = 32  // besides the contents
+	slotBytes     = 24  // an element of an array, with a boxed number
+	tableBytes    = 112 // an empty table
+	hashBytes     = 512 // the empty hash part of a table
+	entryBytes    = 112 // an entry of the hash part
+	functionBytes = 64
+	upvalueBytes  = 320 // a number in an upvalue keeps a block of 32 numbers alive
+)
+
+const (
+	// checkInterval is the number of steps between two readings of the clock. It is small because
+	// one instruction may compare or hash a large string.
+	checkInterval = 32
+	bytesPerStep  = 32
+	stepsPerCall  = 50
+)
+
+// meter accounts for the time and memory of one invocation.
+//
+// Every allocation is charged before it is made, and garbage stays charged until a measurement of
+// the reachable values replaces the total. That happens only between instructions, when no Go
+// function holds values that are not on the stack.
+type meter struct {
+	fuel   int64 // steps until the next check
+	steps  int64
+	began  time.Time
+	inHost time.Duration // spent in the commands of a quick script without a lock
+	isSlow bool
+	kills  uint32 // Engine.kills when the script became slow
+
+	bytes     int64
+	pinned    int64 // the part of bytes that a measurement cannot find
+	measureAt int64
+}
+
+// instructionHook is a context whose Done method the interpreter calls before each instruction.
+type instructionHook struct {
+	context.Context
+	m *machine
+}
+
+func (h *instructionHook) Done() <-chan struct{} {
+	m := h.m
+	if m.step(1); m.bytes > m.measureAt {
+		m.measure()
+	}
+	return nil
+}
+
+// step accounts for work, and aborts the script if it has run for too long.
+func (m *machine) step(n int) {
+	if m.fuel -= int64(n); m.fuel < 0 {
+		m.check()
+	}
+}
+
+func (m *machine) check() {
+	m.steps += checkInterval - m.fuel
+	m.fuel = checkInterval
+	used := Usage{m.steps, time.Since(m.began) - m.inHost}
+	if m.Locked != nil {
+		used = Usage{used.steps + m.Locked.steps, used.time + m.Locked.time}
+	}
+	switch {
+	case !m.isSlow && (used.steps > quickSteps || used.time > quickTime):
+		m.becomeSlow()
+	case m.isSlow && used.time > m.engine.limits.Time:
+		m.abort(errTime)
+	case m.isSlow && m.kills != m.engine.kills.Load():
+		m.abort(errKilled)
+	}
+}
+
+func (m *machine) becomeSlow() {
+	switch {
+	case m.isSlow:
+		return
+	case m.Locked != nil:
+		m.abort(ErrSlow)
+	}
+	kills := m.engine.kills.Load()
+	if !m.engine.admitSlow() {
+		m.abort(errBusy)
+	}
+	m.isSlow, m.kills, m.began, m.inHost = true, kills, time.Now(), 0
+}
+
+// charge accounts for an allocation that is about to be made.
+func (m *machine) charge(bytes int64) {
+	if m.bytes += bytes; m.bytes > m.engine.limits.Bytes {
+		m.abort(errMemory)
+	}
+	if m.bytes > quickBytes {
+		m.becomeSlow()
+	}
+	m.step(int(bytes / bytesPerStep))
+}
+
+// scan accounts for one pass over a string.
+func (m *machine) scan(s string) { m.step(len(s) / bytesPerStep) }
+
+// measure replaces the charged memory with the size of the reachable values.
+func (m *machine) measure() {
+	c := census{m: m, seen: map[any]bool{}}
+	c.add(m.env.RawGetString("KEYS"))
+	c.add(m.env.RawGetString("ARGV"))
+	if m.identities != nil {
+		c.add(m.identities)
+	}
+	for _, v := range *m.stack {
+		c.add(v)
+	}
+	for len(c.pending) > 0 {
+		last := len(c.pending) - 1
+		v := c.pending[last]
+		c.pending = c.pending[:last]
+		c.visit(v)
+	}
+	limit := m.engine.limits.Bytes
+	m.bytes = c.bytes + m.pinned
+	m.measureAt = m.bytes + max((limit-m.bytes)/4, limit/16)
+	m.charge(0)
+}
+
+// census adds up the sizes of values. It is not recursive, because tables nest to any depth.
+type census struct {
+	m       *machine
+	seen    map[any]bool
+	pending []lua.LValue
+	bytes   int64
+}
+
+func (c *census) isNew(address any) bool {
+	wasSeen := c.seen[address]
+	c.seen[address] = true
+	return !wasSeen
+}
+
+func (c *census) add(value lua.LValue) {
+	c.m.step(1)
+	switch v := value.(type) {
+	case lua.LString:
+		// Substrings are always copied, so equal addresses mean the same string.
+		const small = 64
+		if c.bytes += stringBytes; len(v) <= small || c.isNew(addressOf(v)) {
+			c.bytes += int64(len(v))
+		}
+	case *lua.LTable, *lua.LFunction:
+		if c.isNew(v) {
+			c.pending = append(c.pending, v)
+		}
+	}
+}
+
+func (c *census) visit(value lua.LValue) {
+	switch v := value.(type) {
+	case *lua.LTable:
+		if c.m.isReadOnly(v) {
+			return
+		}
+		c.bytes += sizeOfTable(v)
+		c.add(v.Metatable)
+		for _, element := range *tableArray.of(v) {
+			c.add(element)
+		}
+		for _, key := range *tableKeys.of(v) {
+			c.add(key)
+			c.add(v.RawGetH(key))
+		}
+	case *lua.LFunction:
+		c.bytes += functionBytes
+		for _, u := range v.Upvalues {
+			if c.bytes += slotBytes; u != nil && c.isNew(u) {
+				c.bytes += upvalueBytes
+				c.add(u.Value())
+				if u.IsClosed() {
+					*staleUpvalue(u) = nil
+				}
+			}
+		}
+	}
+}
+
+// sizeOfTable returns the size of a table without the strings and objects that it refers to.
+func sizeOfTable(t *lua.LTable) int64 {
+	size := tableBytes + slotBytes*int64(cap(*tableArray.of(t)))
+	if n := len(*tableKeys.of(t)); n > 0 {
+		size += hashBytes + entryBytes*int64(n)
+	}
+	return size
+}
+
+// buffer builds a string and charges for its memory.
+type buffer struct {
+	m    *machine
+	data []byte
+}
+
+func (b *buffer) reserve(n int) {
+	if need := len(b.data) + n; need > cap(b.data) {
+		size := max(need, cap(b.data)+cap(b.data)/2, 64)
+		b.m.charge(int64(size - cap(b.data)))
+		b.data = append(make([]byte, 0, size), b.data...)
+	}
+}
+
+func (b *buffer) write(s string) {
+	b.reserve(len(s))
+	b.data = append(b.data, s...)
+}
+
+func (b *buffer) writeByte(c byte) {
+	b.reserve(1)
+	b.data = append(b.data, c)
+}
+
+func (b *buffer) value() lua.LValue {
+	b.m.charge(stringBytes + int64(len(b.data)))
+	return lua.LString(b.data)
+}
+
+// whilePinned calls fn, which runs Lua code, and keeps the buffer charged meanwhile.
+func (b *buffer) whilePinned(fn func()) {
+	size := int64(cap(b.data))
+	b.m.pinned += size
+	defer func() { b.m.pinned -= size }()
+	fn()
+}

@@ -1,0 +1,306 @@
+package script
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	lua "github.com/yuin/gopher-lua"
+)
+
+const (
+	maxCallDepth      = 1000
+	initialStackSlots = 512
+	maxStackSlots     = 64 << 10
+)
+
+// builtin is a library function. It takes its arguments from the stack, pushes its results, and
+// returns their number.
+type builtin func(m *machine) int
+
+type library map[string]builtin
+
+// machine is an interpreter. It runs one script at a time.
+type machine struct {
+	engine   *Engine
+	l        *lua.LState
+	stack    *[]lua.LValue
+	top      *int
+	env      *lua.LTable // the globals of scripts, and the operator functions
+	globals  *lua.LTable // _G, a copy of env without the operator functions
+	readOnly map[*lua.LTable]bool
+	noMeta   *lua.LTable    // the metatable of libraries, which scripts see as nil
+	guard    *lua.LFunction // see protect
+	main     *lua.LFunction
+	next     *lua.LFunction
+	nextItem *lua.LFunction // the iterator of ipairs
+	null     *lua.LUserData // cjson.null
+
+	execution
+}
+
+// execution is the state of a machine that belongs to one invocation.
+type execution struct {
+	Invocation
+	meter
+	fatal     error // set once the script has been aborted
+	errorLine int   // where the last error was raised
+	isResp3   bool
+	random    rand48
+	json      jsonOptions
+
+	identities *lua.LTable // see identify
+}
+
+func newMachine(e *Engine) *machine {
+	l := lua.NewState(lua.Options{SkipOpenLibs: true, CallStackSize: maxCallDepth,
+		RegistrySize: initialStackSlots, RegistryMaxSize: maxStackSlots, RegistryGrowStep: 4096})
+	m := &machine{engine: e, l: l, env: l.Env, globals: l.NewTable(), noMeta: l.CreateTable(0, 0),
+		readOnly: map[*lua.LTable]bool{}, null: l.NewUserData()}
+	m.stack, m.top = stackOf(l)
+	l.SetContext(&instructionHook{context.Background(), m})
+	m.guard, m.main = m.wrap((*machine).guardedCall), m.wrap((*machine).runScript)
+	m.next, m.nextItem = m.wrap(baseNext), m.wrap(baseNextItem)
+
+	text, redis := m.open(stringLibrary, nil), m.open(redisLibrary, redisConstants)
+	m.fill(m.globals, baseLibrary, map[string]lua.LValue{
+		"_G": m.globals, "_VERSION": lua.LString("Lua 5.1"), "next": m.next,
+		"string": text, "redis": redis, "server": redis,
+		"table": m.open(tableLibrary, nil), "math": m.open(mathLibrary, mathConstants),
+		"cjson": m.open(jsonLibrary, map[string]lua.LValue{"null": m.null}),
+		"bit":   m.open(bitLibrary, nil), "struct": m.open(structLibrary, nil),
+		"cmsgpack": m.open(msgpackLibrary, nil),
+	})
+	for k, v := m.globals.Next(lua.LNil); k != lua.LNil; k, v = m.globals.Next(k) {
+		m.env.RawSet(k, v)
+	}
+	m.fill(m.env, operators, nil)
+	m.env.Metatable = m.open(library{"__index": missingGlobal}, nil)
+	m.globals.Metatable, m.noMeta.Metatable = m.env.Metatable, m.noMeta
+	m.readOnly[m.globals], m.readOnly[m.noMeta] = true, true
+	// Scripts reach the globals through an empty table, so that every assignment is to a new field.
+	l.Env = l.CreateTable(0, 0)
+	l.Env.Metatable = m.open(library{"__newindex": modifyReadOnly},
+		map[string]lua.LValue{"__index": m.env})
+
+	l.SetMetatable(lua.LString(""), m.open(coercions(), map[string]lua.LValue{"__index": text}))
+	for _, v := range []lua.LValue{lua.LNil, lua.LFalse} {
+		l.SetMetatable(v, m.open(typeErrors(), nil))
+	}
+	return m
+}
+
+func (m *machine) wrap(fn builtin) *lua.LFunction {
+	return m.l.NewFunction(func(*lua.LState) int { return fn(m) })
+}
+
+// open returns a read-only table.
+func (m *machine) open(functions library, constants map[string]lua.LValue) *lua.LTable {
+	t := m.l.CreateTable(0, len(functions)+len(constants))
+	m.fill(t, functions, constants)
+	t.Metatable, m.readOnly[t] = m.noMeta, true
+	return t
+}
+
+func (m *machine) fill(t *lua.LTable, functions library, constants map[string]lua.LValue) {
+	for _, name := range sortedKeys(functions) { // the order of pairs must not vary
+		t.RawSetString(name, m.wrap(functions[name]))
+	}
+	for _, name := range sortedKeys(constants) {
+		t.RawSetString(name, constants[name])
+	}
+}
+
+func (m *machine) isReadOnly(t *lua.LTable) bool { return t.Metatable != lua.LNil && m.readOnly[t] }
+
+func (m *machine) setGlobal(name string, v lua.LValue) {
+	m.env.RawSetString(name, v)
+	m.globals.RawSetString(name, v)
+}
+
+func (m *machine) run(in Invocation) error {
+	m.execution = execution{Invocation: in, json: defaultJSONOptions, meter: meter{
+		fuel: checkInterval, began: time.Now(), measureAt: m.engine.limits.Bytes / 4}}
+	m.l.Push(m.main)
+	if failure := m.protect(0, lua.LNil); failure != nil && m.fatal == nil {
+		in.Reply.Error(m.describe(failure))
+	}
+	if m.isSlow {
+		<-m.engine.slow
+	}
+	if in.Locked != nil {
+		in.Locked.steps += m.steps + checkInterval - m.fuel
+		in.Locked.time += time.Since(m.began)
+	}
+	return m.fatal
+}
+
+func (m *machine) runScript() int {
+	m.check()
+	proto := m.Script.compiled.Load()
+	if proto == nil {
+		if len(m.Script.Text) > quickText {
+			m.becomeSlow()
+		}
+		var err error
+		if proto, err = m.engine.compile(m.Script); err != nil {
+			m.abort(err)
+		}
+	}
+	m.setGlobal("KEYS", m.stringList(m.Keys))
+	m.setGlobal("ARGV", m.stringList(m.Args))
+	m.writeReply(m.call(m.l.NewFunctionFromProto(proto)), 0)
+	return 0
+}
+
+// reset drops all references to the last invocation, and reports whether the machine can be reused.
+func (m *machine) reset() bool {
+	// The dead call frames of a slow script may refer to much memory.
+	isReusable := len(*m.stack) == initialStackSlots && !m.isSlow &&
+		(m.fatal == nil || m.fatal == ErrSlow)
+	m.setGlobal("KEYS", lua.LNil)
+	m.setGlobal("ARGV", lua.LNil)
+	m.execution = execution{}
+	clear(*m.stack)
+	*m.top = 0
+	return isReusable
+}
+
+// describe returns the error reply for a value that a script has raised.
+func (m *machine) describe(failure lua.LValue) string {
+	text := "ERR unknown error"
+	if t, ok := failure.(*lua.LTable); !ok {
+		text = "ERR " + plainString(failure)
+	} else if s, ok := asString(t.RawGetString("err")); ok {
+		text = s
+	}
+	const maxErrorBytes = 64 << 10
+	return fmt.Sprintf("%s script: %s, on @%s:%d.", text[:min(len(text), maxErrorBytes)],
+		m.Script.Hash, sourceName, m.errorLine)
+}
+
+// abort ends the script with an error that it cannot catch.
+func (m *machine) abort(err error) {
+	m.fatal = cmp.Or(m.fatal, err)
+	throw(lua.LNil)
+}
+
+// throw raises a Lua error. The stack trace is preset because gopher-lua would otherwise build one,
+// with a line for each tail call that was ever made.
+func throw(v lua.LValue) {
+	panic(&lua.ApiError{Type: lua.ApiErrorError, Object: v, StackTrace: "-"})
+}
+
+// raise raises a Lua error that begins with the current position.
+func (m *machine) raise(format string, args ...any) {
+	throw(lua.LString(m.position(1) + fmt.Sprintf(format, args...)))
+}
+
+// frame returns the source and the line of the Lua function at a level of the call stack, where 1
+// is the innermost.
+func (m *machine) frame(level int) (source string, line int) {
+	for i := range maxCallDepth {
+		d, ok := m.l.GetStack(i)
+		if !ok {
+			break
+		}
+		if _, err := m.l.GetInfo("Sl", d, nil); err == nil && d.CurrentLine > 0 {
+			if level--; level == 0 {
+				return d.Source, d.CurrentLine
+			}
+		}
+	}
+	return "", 0
+}
+
+// position returns the prefix of an error message. As in Lua, it is empty if pcall has called the
+// failing library function directly.
+func (m *machine) position(level int) string {
+	if caller, ok := m.l.GetStack(1); ok && level == 1 {
+		if fn, _ := m.l.GetInfo("f", caller, nil); fn == m.guard {
+			return ""
+		}
+	}
+	if source, line := m.frame(level); line > 0 {
+		return fmt.Sprintf("%s:%d: ", source, line)
+	}
+	return ""
+}
+
+// call calls a function and returns its first result.
+func (m *machine) call(fn lua.LValue, args ...lua.LValue) lua.LValue {
+	m.step(1)
+	m.l.Push(fn)
+	for _, a := range args {
+		m.l.Push(a)
+	}
+	m.l.Call(len(args), 1)
+	result := m.l.Get(-1)
+	m.l.Pop(1)
+	return result
+}
+
+// protect calls the function on the stack below its arguments, and replaces them with its results.
+// If the function fails, protect returns the error value, which handler has transformed unless it
+// is LNil. The caller must then check m.fatal.
+func (m *machine) protect(args int, handler lua.LValue) (failure lua.LValue) {
+	m.l.Insert(m.guard, m.l.GetTop()-args)
+	err := m.l.PCall(args+1, lua.MultRet, nil)
+	*keepsUpvalues.of(m.l) = true
+	if err == nil {
+		return nil
+	}
+	e := err.(*lua.ApiError)
+	if e.Type != lua.ApiErrorError { // guardedCall did not start
+		m.fatal = cmp.Or(m.fatal, error(errStack))
+	}
+	if handler == lua.LNil || m.fatal != nil {
+		return e.Object
+	}
+	top := m.l.GetTop()
+	m.push(handler, e.Object)
+	if m.protect(1, lua.LNil) != nil {
+		return lua.LString("error in error handling")
+	}
+	m.l.SetTop(top + 1)
+	return m.l.Get(-1)
+}
+
+// guardedCall is the outermost frame of a protected call. It handles an error while the frames that
+// the error unwinds still exist.
+func (m *machine) guardedCall() int {
+	base := *m.top - m.l.GetTop()
+	*keepsUpvalues.of(m.l) = true
+	defer func() {
+		fault := recover()
+		if fault == nil {
+			return
+		}
+		e, ok := fault.(*lua.ApiError)
+		switch {
+		case m.fatal != nil:
+		case !ok:
+			m.fatal = Error(fmt.Sprintf("ERR internal error in the script; nothing was written: %v",
+				fault))
+		case e.Type == lua.ApiErrorRun && isOverflow(e.Object):
+			m.fatal = errStack
+		default:
+			closeUpvalues(m.l, base)
+			_, m.errorLine = m.frame(1)
+			throw(e.Object)
+		}
+		*openUpvalues.of(m.l) = nil
+		throw(lua.LNil)
+	}()
+	m.l.Call(m.l.GetTop()-1, lua.MultRet)
+	return m.l.GetTop()
+}
+
+// isOverflow reports whether an error of the virtual machine means that a stack is full.
+func isOverflow(message lua.LValue) bool {
+	s, _ := message.(lua.LString)
+	return strings.HasSuffix(string(s), " stack overflow") ||
+		strings.HasSuffix(string(s), " registry overflow")
+}

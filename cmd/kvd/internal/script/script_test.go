@@ -1,0 +1,317 @@
+package script
+
+import (
+	"errors"
+	"fmt"
+	"runtime"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"kvd/cmd/kvd/redis/resp"
+)
+
+// echoHost replies to a command with its second argument, taken as RESP. The command "fail" aborts the script.
+type echoHost struct{ onCall func() }
+
+var errStore = errors.New("the store has failed")
+
+func (h echoHost) Call(args [][]byte, _ bool) ([]byte, error) {
+	if h.onCall != nil {
+		h.onCall()
+	}
+	w := resp.Writer{}
+	switch string(args[0]) {
+	case "fail":
+		return nil, errStore
+	case "raw":
+		return args[len(args)-1], nil
+	}
+	w.Bulk(args[len(args)-1])
+	return w.Out, nil
+}
+
+func (echoHost) Allows([][]byte) (bool, bool) { return true, true }
+func (echoHost) Seed() uint32                 { return 7 }
+
+var testLimits = Limits{Time: time.Minute, Bytes: 1 << 20}
+
+// run returns the reply of a script with spaces between its lines.
+func run(e *Engine, in Invocation, text string, args ...string) (string, error) {
+	s, err := e.Add([]byte(text))
+	if err != nil {
+		return "", err
+	}
+	for _, a := range args {
+		in.Args = append(in.Args, []byte(a))
+	}
+	if in.Script = s; in.Reply == nil {
+		in.Reply = &resp.Writer{}
+	}
+	if in.Host == nil {
+		in.Host = echoHost{}
+	}
+	err = e.Run(in)
+	return strings.TrimSpace(strings.ReplaceAll(string(in.Reply.Out), "\r\n", " ")), err
+}
+
+// lines splits a table of cases.
+func lines(s string) (all []string) {
+	for line := range strings.SplitSeq(strings.TrimSpace(s), "\n") {
+		all = append(all, strings.TrimSpace(line))
+	}
+	return all
+}
+
+func TestErrorsAndSandbox(t *testing.T) {
+	e := NewEngine(testLimits)
+	for _, line := range lines(`
+		error('boom') => -ERR user_script:1: boom script: 
+		error({err='MY code'}) => -MY code script: 
+		error() => -ERR nil script: 
+		redis.call('raw', '-WRONGTYPE no\r\n') => -WRONGTYPE no script: 
+		return redis.call() => at least one argument
+		return redis.call('x', {}) => must be strings or integers
+		return nil + 1 => attempt to perform arithmetic on a nil value
+		return {} .. 'x' => attempt to concatenate a table value
+		local t t.x = 1 => attempt to index a nil value
+		return unpack({}, 1, 1e9) => too many results
+		return cjson.decode(string.rep('[', 5000)) => too many nested
+		local t = {} t[1] = t return cjson.encode(t) => excessive nesting
+		return string.format('%999d', 1) => invalid format
+		x = 1 => readonly table
+		redis = 1 => readonly table
+		KEYS = 1 => readonly table
+		function f() end => readonly table
+		local a a, redis = 1, 2 => readonly table
+		_G.x = 1 => readonly table
+		redis.call = 1 => readonly table
+		function string.rep() end => readonly table
+		function string:rep() end => readonly table
+		rawset(_G, 'x', 1) => readonly table
+		setmetatable(cjson, {}) => readonly table
+		table.insert(math, 1) => readonly table
+		getmetatable('').__index = {} => readonly table
+		getmetatable(_G).__index = {} => readonly table
+		setmetatable({}, {__newindex = redis}).x = 1 => readonly table
+		loadstring('redis = 1')() => readonly table
+		setmetatable(cjson.null, {}) => table expected
+		return _G['(set)'] => nonexistent global`) {
+		text, want, _ := strings.Cut(line, " => ")
+		if got, err := run(e, Invocation{}, text); err != nil || got[0] != '-' || !strings.Contains(got, want) {
+			t.Errorf("%s: %s, %v; want %s", text, got, err, want)
+		}
+	}
+	for name := range strings.FieldsSeq("os io debug package require module dofile loadfile print coroutine setfenv getfenv") {
+		if got, _ := run(e, Invocation{}, "return "+name); !strings.Contains(got, "nonexistent global variable") {
+			t.Errorf("%s is available: %s", name, got)
+		}
+	}
+}
+
+func TestNothingOutlivesAnInvocation(t *testing.T) {
+	e := NewEngine(testLimits)
+	m := newMachine(e)
+	e.machines.New = func() any { return m }
+	const observe = "return {#ARGV, KEYS.x or 0, cjson.encode({{}}), math.random(1000), true, tostring({})}"
+	before, _ := run(e, Invocation{}, observe)
+	_, _ = run(e, Invocation{}, `KEYS.x = 1 cjson.encode_max_depth(1) math.randomseed(1) redis.setresp(3)
+		tostring({}) local up = 1 local function f() return up end error('stop')`, "secret")
+	if after, err := run(e, Invocation{}, observe); err != nil || after != before || before[0] != '*' {
+		t.Errorf("%s became %s, %v", before, after, err)
+	}
+}
+
+// withPcall returns a script that tries to survive the failure of body.
+func withPcall(body string) string {
+	return "for i = 1, 3 do xpcall(function() pcall(function() " + body + " end) end, function() end) end return 1"
+}
+
+func skipIfShort(t *testing.T) {
+	if testing.Short() {
+		t.Skip("the test has no concurrency")
+	}
+}
+
+func TestMemoryIsBounded(t *testing.T) {
+	skipIfShort(t)
+	e := NewEngine(testLimits)
+	for _, body := range lines(`
+		local s = 'x' while true do s = s .. s end
+		string.rep('x', 2^40)
+		string.rep('x', 1000):gsub('.', string.rep('y', 10000))
+		local s = 'x' while true do s = string.format('%s%s', s, s) end
+		local s = 'x' while true do s = table.concat({s, s}) end
+		local s = '"' while true do s = cjson.encode(s) end
+		local t = {} while true do t[#t + 1] = true end
+		local t = {} while true do table.insert(t, {}) end
+		local t = {} for i = 1, 1e9 do t[-i] = 1 t[-i] = nil end
+		local t = {} for i = 1, 1e9 do rawset(t, i + 0.5, i) end
+		local t = {} t[2^20 - 1] = 1
+		local t = {[2^20 - 1] = 1}
+		local t while true do t = {t} end
+		local f while true do local g = f f = function() return g end end
+		local function f(s) return f(s .. 'x'), 1 end f(string.rep('x', 10000))
+		local t = {} for i = 1, 1e9 do t[i] = string.rep('x', 1e4):gmatch('.') end
+		local t = {} for i = 1, 1e9 do t[i] = redis.call('echo', string.rep('x', 1e4)) end
+		local s = string.rep('x', 1e5) local function f(c) return c == 'a' and s or ('ab'):gsub('.', f) end f()
+		load(function() return string.rep(' ', 1e4) end)
+		while true do loadstring('return 1') end
+		local t = {'leaf'} for i = 1, 15 do t = {t, t, t, t} end cmsgpack.pack(t)
+		cjson.decode('[' .. string.rep('{},', 5e4) .. '1]')`) {
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		got, err := run(e, Invocation{}, withPcall(body))
+		runtime.ReadMemStats(&after)
+		if allocated := after.TotalAlloc - before.TotalAlloc; err != errMemory || allocated > 32<<20 {
+			t.Errorf("%s: %.40s, %v, after allocating %d bytes", body, got, err, allocated)
+		}
+	}
+	if _, err := run(e, Invocation{}, "local t = {1} for i = 1, 99 do t = {t, t} end return t"); err != errMemory {
+		t.Errorf("an exponential reply: %v", err)
+	}
+}
+
+func TestGarbageAndSparseKeysDoNotExhaustMemory(t *testing.T) {
+	const text = `local s, t = '', {} for i = 1, 1000 do s = s .. '0123456789' end
+		for i = 1, 1000 do t[i] = s end t[2^26] = 1 t[5e6] = 1 return #s`
+	if got, err := run(NewEngine(testLimits), Invocation{}, text); got != ":10000" || err != nil {
+		t.Error(got, err)
+	}
+}
+
+var endless = lines(`
+	while true do end
+	local function f() return f() end f()
+	while true do pcall(error) end
+	while true do redis.call('echo') end
+	string.rep('a', 40):find(string.rep('a*', 40) .. 'b')
+	table.sort({1, 2}, function() while true do end end)`)
+
+func TestTimeIsBounded(t *testing.T) {
+	skipIfShort(t)
+	e := NewEngine(Limits{Time: time.Millisecond, Bytes: DefaultLimits.Bytes})
+	for _, body := range endless {
+		if got, err := run(e, Invocation{}, withPcall(body)); err != errTime {
+			t.Errorf("%s: %s, %v", body, got, err)
+		}
+		if got, err := run(e, Invocation{Locked: &Usage{}}, withPcall(body)); err != ErrSlow {
+			t.Errorf("%s under a lock: %s, %v", body, got, err)
+		}
+	}
+}
+
+func TestScriptsUnderALockShareTheirBudget(t *testing.T) {
+	e, usage := NewEngine(testLimits), &Usage{}
+	for range quickSteps / 1000 {
+		if _, err := run(e, Invocation{Locked: usage}, "for i = 1, 2000 do end"); err == ErrSlow {
+			return
+		}
+	}
+	t.Error("the budget was never used up")
+}
+
+func TestPcallCannotCatchAnAbort(t *testing.T) {
+	skipIfShort(t)
+	e := NewEngine(DefaultLimits)
+	for body, want := range map[string]error{
+		"redis.pcall('fail')":                           errStore,
+		"local function f() f() end f()":                errStack,
+		"local function f() pcall(f) end f()":           errStack,
+		"local function f() xpcall(error, f) end f()":   errStack,
+		"local function f(...) f(1, 2, 3, ...) end f()": errStack,
+		"cmsgpack.unpack(string.rep('\\145', 5000))":    errStack,
+		"string.find('', string.rep('a?', 5000))":       errStack,
+	} {
+		if got, err := run(e, Invocation{}, withPcall(body)); err != want {
+			t.Errorf("%s: %s, %v; want %v", body, got, err, want)
+		}
+	}
+}
+
+func TestSlowScriptsDoNotDelayQuickOnes(t *testing.T) {
+	e := NewEngine(testLimits)
+	started, release, done := make(chan bool), make(chan bool), make(chan error)
+	host := echoHost{onCall: func() { started <- true; <-release }}
+	for range maxSlow {
+		go func() {
+			_, err := run(e, Invocation{Host: host}, "for i = 1, 6e4 do end redis.call('x') while true do end")
+			done <- err
+		}()
+		<-started
+	}
+	e.waiting.Store(maxWaiting)
+	if _, err := run(e, Invocation{}, "while true do end"); err != errBusy {
+		t.Errorf("another slow script: %v", err)
+	}
+	// A delay of this goroutine makes even a short script slow.
+	for got, _ := run(e, Invocation{}, "return 1"); got != ":1"; got, _ = run(e, Invocation{}, "return 1") {
+	}
+	if !e.Kill() {
+		t.Error("no script was running")
+	}
+	close(release)
+	for range maxSlow {
+		if err := <-done; err != errKilled {
+			t.Error(err)
+		}
+	}
+	if e.Kill() {
+		t.Error("a slot was not released")
+	}
+}
+
+func TestInvalidScriptsAreRejectedAndNotCached(t *testing.T) {
+	skipIfShort(t)
+	e := NewEngine(testLimits)
+	var constants strings.Builder
+	for i := range 15_000 {
+		fmt.Fprintf(&constants, "%d,", i)
+	}
+	for text, want := range map[string]string{
+		"return (":                          "user_script:1: syntax error near '<eof>'",
+		"\n\nbreak":                         "user_script:3: no loop to break",
+		"::a:: goto a":                      "no goto",
+		"#!python\n":                        "Unexpected engine",
+		"#!lua flags=x\n":                   "Unexpected flag",
+		"#!lua":                             "Invalid script shebang",
+		strings.Repeat(" ", maxTextBytes+1): "longer than",
+		"return " + strings.Repeat("{", 5000) + strings.Repeat("}", 5000): "too many syntax levels",
+		"return 1" + strings.Repeat("+1", 5000):                           "too many syntax levels",
+		strings.Repeat("do ", 5000) + strings.Repeat("end ", 5000):        "too many syntax levels",
+		"return {" + constants.String() + "}":                             "too complex",
+	} {
+		if _, err := e.Load([]byte(text)); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%.40q: %v, want %s", text, err, want)
+		}
+	}
+	if e.Len() != 0 {
+		t.Errorf("%d scripts are cached", e.Len())
+	}
+}
+
+func TestCacheEvictsTheLeastRecentlyUsed(t *testing.T) {
+	var c Cache
+	var all []*Script
+	for i := range 3 {
+		s, _ := c.Add([]byte(strconv.Itoa(i)))
+		all = append(all, s)
+	}
+	c.Find([]byte(all[0].Hash))
+	c.grow(all[2], maxCacheBytes-c.size+1)
+	if c.Find([]byte(all[0].Hash)) == nil || c.Find([]byte(all[1].Hash)) != nil || c.Len() != 2 {
+		t.Errorf("the wrong script was evicted; %d remain", c.Len())
+	}
+	if c.Flush(); c.size != 0 || len(c.byHash)+len(c.byText) != 0 {
+		t.Errorf("%d bytes remain after a flush", c.size)
+	}
+}
+
+func BenchmarkRateLimiter(b *testing.B) {
+	e := NewEngine(DefaultLimits)
+	for b.Loop() {
+		_, _ = run(e, Invocation{}, `local n = redis.call('raw', ':1\r\n')
+			if n == 1 then redis.call('pexpire', 'k', ARGV[1]) end return {n, redis.call('pttl', 'k')}`, "1000")
+	}
+}
