@@ -2,87 +2,62 @@ package redis
 
 import (
 	"bytes"
-	"sync"
+	"errors"
+	"fmt"
+	"slices"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/script"
+	"kvd/replication"
+	"kvd/replication/client"
 )
 
-// kvd has no Lua interpreter. However, clients use a few well-known scripts to release and extend
-// locks, because Redis had no commands for that. lockscripts.go implements those scripts,
-// and they run like any other command.
-
 var scriptCommands = []command{
-	{name: "eval", arity: -3, keys: listed, flags: writes | atomicWrite, rule: canUpdate, on: eval},
-	{name: "evalsha", arity: -3, keys: listed, flags: writes | atomicWrite, rule: canUpdate,
-		on: evalHash},
+	{name: "eval", arity: -3, keys: listed, flags: writes | atomicWrite | scripted,
+		rule: canUpdate, prepare: cacheScript, on: eval},
+	{name: "eval_ro", arity: -3, keys: listed, flags: scripted,
+		rule: canRead, prepare: cacheScript, on: eval},
+	{name: "evalsha", arity: -3, keys: listed, flags: writes | atomicWrite | scripted,
+		rule: canUpdate, prepare: resolveHash("eval"), on: unknownHash},
+	{name: "evalsha_ro", arity: -3, keys: listed, flags: scripted,
+		rule: canRead, prepare: resolveHash("eval_ro"), on: unknownHash},
 	{name: "script", arity: -2, rule: scriptRule, do: scriptCommand},
 	{name: "function", arity: -2, rule: anyUser, do: functionCommand},
 }
 
-// loaded caches the scripts that clients have sent, by hash. All connections share it, because a
-// hash means the same to all. It is cleared when full, and clients then send their scripts again.
-var loaded scripts
+// scripts belongs to the process, because a member also runs the scripts that other members send,
+// even if it has no Redis front end itself.
+var scripts = script.NewEngine(script.DefaultLimits)
 
-type scripts struct {
-	mu     sync.Mutex
-	byHash map[string]script
+// cacheScript makes a script available to EVALSHA on the node of the connection.
+func cacheScript(r *request) { _, _ = scripts.Add(r.args[1]) } // eval reports the error
+
+// resolveHash returns a function that replaces a request by the named command with the text of the
+// script, if that is cached.
+func resolveHash(name string) func(r *request) {
+	return func(r *request) {
+		if s := scripts.Find(bytes.ToLower(r.args[1])); s != nil {
+			args := slices.Clone(r.args)
+			args[0], args[1] = []byte(name), s.Text
+			*r = request{commands[name], args}
+		}
+	}
 }
 
-func (l *scripts) find(hash string) (script, bool) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	s, ok := l.byHash[hash]
-	return s, ok
+// appendDatabase adds the selected database to the request of a script, as a last argument of one
+// byte. It thus stays with the request in a transaction and on the way to the leader.
+func (r *request) appendDatabase(db frontend.Database) {
+	r.args = append(slices.Clip(r.args), []byte{byte(db)})
 }
 
-// add recognizes and caches a script. It returns the script and its hash, for use with find.
-func (l *scripts) add(text []byte) (s script, hash string, err error) {
-	const longest = 2 << 10
-	if len(text) > longest {
-		return s, "", errNoScripts
-	}
-	hash = scriptHash(text)
-	s, ok := l.find(hash)
-	if ok {
-		return s, hash, nil
-	}
-	if s, ok = locks[plainHash(string(text))]; !ok {
-		return s, "", errNoScripts
-	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	const most = 1000
-	if l.byHash == nil || len(l.byHash) == most {
-		l.byHash = make(map[string]script)
-	}
-	l.byHash[hash] = s
-	return s, hash, nil
-}
+func unknownHash(*call) error { return errNoSuchScript }
 
-func (l *scripts) forget() {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.byHash = nil
-}
-
+// eval runs a script as one step. The script's own error is a reply, not a failure of the step, so
+// the writes before it remain, as in Redis.
 func eval(c *call) error {
-	s, _, err := loaded.add(c.args[1])
-	if err != nil {
-		return err
-	}
-	return s.run(c)
-}
-
-func evalHash(c *call) error {
-	s, ok := loaded.find(string(bytes.ToLower(c.args[1])))
-	if !ok {
-		return errNoSuchScript
-	}
-	return s.run(c)
-}
-
-// run executes a script with the arguments of EVAL script numkeys key ... arg ...
-func (s script) run(c *call) error {
 	n, err := parseInt(c.args[2])
-	rest := c.args[3:]
+	last := len(c.args) - 1
+	rest, db := c.args[3:last], frontend.Database(c.args[last][0]) // see appendDatabase
 	switch {
 	case err != nil:
 		return err
@@ -90,35 +65,110 @@ func (s script) run(c *call) error {
 		return replyError("ERR Number of keys can't be negative")
 	case n > int64(len(rest)):
 		return replyError("ERR Number of keys can't be greater than number of args")
-	case n == 0 || len(rest)-int(n) < s.args:
-		return refuse("ERR the script requires a key and %d argument(s)", s.args)
 	}
-	return s.do(c, rest[:n], rest[n:])
+	s, err := scripts.Add(c.args[1])
+	switch {
+	case err != nil:
+		return scriptError(err)
+	case s.HasShebang && !s.NoWrites && c.flags&writes == 0:
+		return replyError("ERR Can not execute a script with write flag using *_ro command.")
+	}
+	host := newScriptHost(c, db, c.flags&writes != 0 && !s.NoWrites)
+	in := script.Invocation{Script: s, Keys: clientKeys(db, rest[:n]), Args: rest[n:],
+		Host: host, Reply: c.Writer}
+	if _, isLocked := c.Txn.(*replication.Txn); isLocked {
+		in.Locked = &c.scriptUsage
+	}
+	err = scripts.Run(in)
+	c.hits, c.misses = c.hits+host.inner.hits, c.misses+host.inner.misses
+	return scriptError(err)
+}
+
+func clientKeys(db frontend.Database, stored [][]byte) [][]byte {
+	keys := make([][]byte, len(stored))
+	for i, key := range stored {
+		keys[i] = db.ClientKey(key)
+	}
+	return keys
+}
+
+// scriptError converts an error of package script.
+func scriptError(err error) error {
+	if e, ok := errors.AsType[script.Error](err); ok {
+		return replyError(e)
+	}
+	if err == script.ErrBusy {
+		return fmt.Errorf("%w: %w", client.ErrOverloaded, err)
+	}
+	return err
+}
+
+// finishSlowScript continues a batch of a standalone node that has failed with script.ErrSlow. It
+// runs the first command, or the whole transaction, without the store's lock. The commit then
+// depends on the keys that were read being unchanged.
+func (b *batch) finishSlowScript() error {
+	// A short script that the operating system has delayed deserves the lock: without it, the
+	// script would conflict again and again on a hot key.
+	const maxRetries = 2
+	for try := 0; try < maxRetries && b.call.scriptUsage.MayBeDelayed(); try++ {
+		err := b.server.o.Transact(b.server.Context, b.needs(), b.attempt)
+		if err != script.ErrSlow {
+			return err
+		}
+	}
+	if !b.isTransaction {
+		b.reqs = b.reqs[:1]
+	}
+	needs := b.needs()
+	needs.IsUnlocked = true
+	return b.server.o.Execute(b.server.Context, frontend.Command{Options: needs, Do: b.attempt})
+}
+
+var scriptHelp = []string{
+	"SCRIPT <subcommand> [<arg> ...]. Subcommands are:",
+	"EXISTS <sha1> [<sha1> ...]: report which scripts this node has cached.",
+	"FLUSH [ASYNC|SYNC]: empty the script cache of this node.",
+	"KILL: abort the slow scripts that run on this node.",
+	"LOAD <script>: cache a script without running it.",
 }
 
 func scriptCommand(s *session, r request) error {
-	switch {
-	case is(r.args[1], "load") && len(r.args) == 3:
-		_, hash, err := loaded.add(r.args[2])
+	switch what, args := r.args[1], r.args[2:]; {
+	case is(what, "load") && len(args) == 1:
+		loaded, err := scripts.Load(args[0])
 		if err != nil {
-			return err
+			return scriptError(err)
 		}
-		s.Text(hash)
-	case is(r.args[1], "exists") && len(r.args) > 2:
-		s.Array(len(r.args) - 2)
-		for _, hash := range r.args[2:] {
-			_, ok := loaded.find(string(bytes.ToLower(hash)))
-			s.Int(map[bool]int64{true: 1}[ok])
+		s.Text(loaded.Hash)
+	case is(what, "exists") && len(args) > 0:
+		s.Array(len(args))
+		for _, hash := range args {
+			s.Int(map[bool]int64{true: 1}[scripts.Find(bytes.ToLower(hash)) != nil])
 		}
-	case is(r.args[1], "flush") && len(r.args) < 4:
-		loaded.forget()
+	case is(what, "flush"):
+		if len(args) > 1 || len(args) == 1 && !is(args[0], "sync") && !is(args[0], "async") {
+			return replyError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+		}
+		scripts.Flush()
 		s.Status("OK")
+	case is(what, "kill") && len(args) == 0:
+		if !scripts.Kill() {
+			return replyError("NOTBUSY No scripts in execution right now.")
+		}
+		s.Status("OK")
+	case is(what, "help") && len(args) == 0:
+		s.Array(len(scriptHelp))
+		for _, line := range scriptHelp {
+			s.Status(line)
+		}
 	default:
 		return refuse("ERR unknown subcommand or wrong number of arguments for '%.128s'. "+
-			"Try SCRIPT HELP.", r.args[1])
+			"Try SCRIPT HELP.", what)
 	}
 	return nil
 }
+
+const errNoFunctions replyError = "ERR Redis functions are not supported: use EVAL"
 
 // functionCommand implements FUNCTION for a server that has no functions.
 func functionCommand(s *session, r request) error {
@@ -128,7 +178,7 @@ func functionCommand(s *session, r request) error {
 	case is(r.args[1], "list"):
 		s.Array(0)
 	default:
-		return errNoScripts
+		return errNoFunctions
 	}
 	return nil
 }

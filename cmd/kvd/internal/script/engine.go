@@ -53,12 +53,14 @@ const (
 	errTable  Error = "ERR the script has exceeded the limit on the length of a table; " +
 		"nothing was written"
 	errKilled Error = "ERR Script killed by user with SCRIPT KILL; nothing was written"
-	errBusy   Error = "TRYAGAIN too many slow scripts are running"
 )
 
 // ErrSlow aborts an invocation that has used up the budget of Invocation.Locked. The caller should
 // discard its effects and repeat it without the lock.
 var ErrSlow = errors.New("the script is too slow to run under a lock")
+
+// ErrBusy aborts a script that was not admitted in time.
+var ErrBusy = errors.New("too many slow scripts are running")
 
 // Limits bound each script.
 type Limits struct {
@@ -106,7 +108,7 @@ func NewEngine(limits Limits) *Engine {
 func (e *Engine) Run(in Invocation) error {
 	if in.Locked == nil {
 		if !e.acquire(e.running) {
-			return errBusy
+			return ErrBusy
 		}
 		defer func() { <-e.running }()
 	}
@@ -131,7 +133,7 @@ func (e *Engine) Load(text []byte) (*Script, error) {
 		isAdmitted = e.acquire(semaphore)
 	}
 	if !isAdmitted {
-		return nil, errBusy
+		return nil, ErrBusy
 	}
 	defer func() { <-semaphore }()
 	_, err = e.compile(s)

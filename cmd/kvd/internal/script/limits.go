@@ -91,7 +91,7 @@ func (m *machine) becomeSlow() {
 	}
 	kills := m.engine.kills.Load()
 	if !m.engine.admitSlow() {
-		m.abort(errBusy)
+		m.abort(ErrBusy)
 	}
 	m.isSlow, m.kills, m.began, m.inHost = true, kills, time.Now(), 0
 }

@@ -242,7 +242,7 @@ func TestSlowScriptsDoNotDelayQuickOnes(t *testing.T) {
 		<-started
 	}
 	e.waiting.Store(maxWaiting)
-	if _, err := run(e, Invocation{}, "while true do end"); err != errBusy {
+	if _, err := run(e, Invocation{}, "while true do end"); err != ErrBusy {
 		t.Errorf("another slow script: %v", err)
 	}
 	// A delay of this goroutine makes even a short script slow.

@@ -1,0 +1,169 @@
+package redis
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+
+	"kvd/cmd/kvd/internal/frontend/storetest"
+	"kvd/cmd/kvd/internal/script"
+)
+
+func hashOf(text string) string { return script.Hash([]byte(text)) }
+
+// failed returns the reply to a script of one line that raises an error.
+func failed(text, message string) string {
+	return fmt.Sprintf("-%s script: %s, on @user_script:1.", message, hashOf(text))
+}
+
+// eachStore runs test on a standalone node and on a cluster.
+func eachStore(t *testing.T, test func(t *testing.T, d *Server)) {
+	storetest.EachStore(t, func(t *testing.T, o Options) { test(t, start(t, o, storetest.NewUsers(t))) })
+}
+
+func TestLocks(t *testing.T) {
+	// It adds to the time that a lock has left, if the caller holds the lock.
+	const extend = `if redis.call('get', KEYS[1]) ~= ARGV[1] then return 0 end ` +
+		`return redis.call('pexpire', KEYS[1], ARGV[2] + redis.call('pttl', KEYS[1]))`
+	eachStore(t, func(t *testing.T, d *Server) {
+		hash := hashOf(unlock)
+		story(t, dial(t, d), `
+			SCRIPT FLUSH => +OK
+			SCRIPT LOAD "`+unlock+`" => "`+hash+`"
+			SET l me EX 100 => +OK
+			EVAL "`+unlock+`" 1 l you => :0
+			EVAL "`+extend+`" 1 l me 100000 => :1
+			EVALSHA `+hashOf(extend)+` 1 l you 100000 => :0
+			TTL l => :200
+			EVALSHA `+hash+` 1 l me => :1
+			EVALSHA `+strings.ToUpper(hash)+` 1 l me => :0
+			SCRIPT EXISTS `+hash+` 00 => *[:1 :0]
+			COMMAND INFO EVAL => *[*["eval" :-3 *[+movablekeys +write] :0 :0 :0]]
+			EVAL "return 1" 1 => -ERR Number of keys can't be greater than number of args
+			FUNCTION FLUSH => +OK
+			SCRIPT KILL => -NOTBUSY No scripts in execution right now.
+			SCRIPT FLUSH => +OK
+			EVALSHA `+hash+` 1 l me => -`+string(errNoSuchScript))
+	})
+}
+
+func TestScriptCommands(t *testing.T) {
+	const write = "return redis.call('set', KEYS[1], 'v')"
+	eachStore(t, func(t *testing.T, d *Server) {
+		story(t, dial(t, d), `
+			EVAL "redis.call('hset', KEYS[1], 'f', 1.5) return redis.call('hgetall', KEYS[1])" 1 h => *["f" "1.5"]
+			EVAL "redis.setresp(3) return redis.call('hgetall', KEYS[1]).map.f" 1 h => "1.5"
+			EVAL "return redis.pcall('incr', KEYS[1]).err" 1 h => "`+string(errType)+`"
+			EVAL "return redis.call('mset', KEYS[1], 1, '{a}undeclared', 2)" 1 a => +OK
+			EVAL_RO "return redis.call('mget', 'a', '{a}undeclared', '{a}none')" 0 => *["1" "2" nil]
+			EVAL_RO "`+write+`" 1 a => `+failed(write, string(errScriptWrites))+`
+			EVAL "#!lua flags=no-writes\nreturn redis.pcall('del', 'a')" 1 a => -`+string(errScriptWrites)+`
+			EVAL "return redis.pcall('flushall')" 0 => -`+string(errScriptCommand)+`
+			EVAL "return redis.pcall('eval', 'return 1', 0)" 0 => -`+string(errScriptCommand)+`
+			EVAL "return redis.pcall('GET')" 0 => -`+string(errScriptArity)+`
+			EVAL "return redis.pcall('lpush')" 0 => -`+string(errScriptUnknown)+`
+			EVAL "return redis.pcall('get', '@kvd/db1/a')" 0 => -`+string(errReservedKey)+`
+			MULTI => +OK
+			SELECT 2 => +QUEUED
+			EVAL "redis.call('set', KEYS[1], 'two') return {KEYS[1], #ARGV}" 1 a => +QUEUED
+			EXEC => *[+OK *["a" :0]]
+			EVAL "redis.call('select', 0) return redis.call('get', KEYS[1])" 1 a => "1"
+			GET a => "two"`)
+	})
+}
+
+func TestTimeInAScriptIsTheClockOfExpiry(t *testing.T) {
+	const text = "local t = redis.call('time') redis.call('set', KEYS[1], 1, 'pxat', t[1] * 1000 + t[2] / 1000 + 50000) " +
+		"return redis.call('pttl', KEYS[1])"
+	eachStore(t, func(t *testing.T, d *Server) { story(t, dial(t, d), `EVAL "`+text+`" 1 k => :50000`) })
+}
+
+func TestOnlyAScriptsOwnErrorKeepsItsWrites(t *testing.T) {
+	const (
+		write    = "redis.call('set', KEYS[1], ARGV[1]) "
+		ownError = write + "error('stop')"
+		tooLarge = write + "pcall(string.rep, 'x', 1e9) return 1"
+		exceeded = "-ERR the script has exceeded its memory limit; nothing was written"
+	)
+	eachStore(t, func(t *testing.T, d *Server) {
+		story(t, dial(t, d), `
+			EVAL "`+ownError+`" 1 k kept => `+failed(ownError, "ERR user_script:1: stop")+`
+			EVAL "`+tooLarge+`" 1 k lost => `+exceeded+`
+			MULTI => +OK
+			EVAL "`+tooLarge+`" 1 k lost => +QUEUED
+			APPEND k ! => +QUEUED
+			EXEC => *[`+exceeded+` :5]
+			GET k => "kept!"`)
+	})
+}
+
+func TestScriptWithKeysOfTwoPartitionsWritesNothing(t *testing.T) {
+	eachStore(t, func(t *testing.T, d *Server) {
+		c := dial(t, d)
+		reply := c.do(`EVAL "redis.call('set', KEYS[1], 1) pcall(redis.call, 'set', 'b', 1) return 1" 1 a`)
+		if d.o.Node != nil {
+			story(t, c, "EXISTS a b => :2")
+		} else if story(t, c, "EXISTS a b => :0"); !strings.HasPrefix(reply, "-CROSSSLOT ") {
+			t.Error(reply)
+		}
+	})
+}
+
+// Slow scripts run outside the lock of a standalone node, among quick ones that hold it.
+func TestSlowAndQuickScriptsLoseNoUpdate(t *testing.T) {
+	const increment = `EVAL "local n = redis.call('get', KEYS[1]) or 0 for i = 1, ARGV[1] do end ` +
+		`return redis.call('set', KEYS[1], n + 1)" 1 n `
+	const clients = 3
+	eachStore(t, func(t *testing.T, d *Server) {
+		var wg sync.WaitGroup
+		for range clients {
+			c := dial(t, d)
+			wg.Go(func() {
+				c.Send(increment + "1\r\n" + increment + "60000\r\n" + increment + "1\r\n" +
+					"MULTI\r\nINCR n\r\n" + increment + "60000\r\nEXEC\r\n")
+				for range 7 {
+					if reply := c.answer(); strings.Contains(reply, "-") {
+						t.Error(reply)
+					}
+				}
+			})
+		}
+		wg.Wait()
+		story(t, dial(t, d), `GET n => "`+strconv.Itoa(5*clients)+`"`)
+	})
+}
+
+func TestEndlessScriptDelaysNoOtherKeyAndCanBeKilled(t *testing.T) {
+	eachStore(t, func(t *testing.T, d *Server) {
+		endless, other := dial(t, d), dial(t, d)
+		endless.Send(`EVAL "redis.call('set', KEYS[1], 1) while true do end" 1 a` + "\r\n")
+		reply := make(chan string, 1)
+		go func() { reply <- endless.answer() }()
+		for isKilled := false; !isKilled && len(reply) == 0; isKilled = other.do("SCRIPT KILL") == "+OK" {
+			story(t, other, "SET b 1 => +OK")
+		}
+		if got := <-reply; !strings.HasSuffix(got, "; nothing was written") {
+			t.Error(got)
+		}
+		story(t, other, "EXISTS a => :0")
+	})
+}
+
+func TestEveryCommandOfAScriptIsAuthorized(t *testing.T) {
+	storetest.EachStore(t, func(t *testing.T, o Options) {
+		d := start(t, o, storetest.NewUsers(t).Enable())
+		story(t, dialAs(t, d, "root"), "MSET a/{k} 1 b/{k} 2 => +OK")
+		story(t, dialAs(t, d, "updater"), `
+			EVAL "return redis.pcall('get', 'b/{k}')" 1 a/{k} => `+noKey+`
+			EVAL "return redis.pcall('mset', KEYS[1], 3, 'b/{k}', 3)" 1 a/{k} => `+noKey+`
+			EVAL "redis.call('select', 1) return redis.pcall('get', KEYS[1])" 1 a/{k} => `+noKey+`
+			EVAL "return {redis.acl_check_cmd('del', 'a/x'), redis.acl_check_cmd('del', 'b/x')}" 0 => *[:1 nil]`)
+		story(t, dialAs(t, d, "reader"), `
+			EVAL "return redis.pcall('del', 'a/{k}')" 0 => `+noKey+`
+			EVAL_RO "return redis.call('get', KEYS[1])" 1 a/{k} => "1"`)
+		story(t, dialAs(t, d, "writer"), `EVAL "return redis.pcall('set', 'a/{k}', 4, 'get')" 0 => `+noKey)
+		story(t, dialAs(t, d, "root"), `MGET a/{k} b/{k} => *["1" "2"]`)
+	})
+}

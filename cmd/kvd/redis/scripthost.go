@@ -1,0 +1,157 @@
+package redis
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"hash/crc32"
+	"slices"
+	"strconv"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/redis/resp"
+)
+
+const (
+	errScriptUnknown replyError = "ERR Unknown Redis command called from script"
+	errScriptArity   replyError = "ERR Wrong number of args calling Redis command from script"
+	errScriptCommand replyError = "ERR This Redis command is not allowed from script"
+	errScriptWrites  replyError = "ERR Write commands are not allowed from read-only scripts."
+)
+
+// scriptHost executes the commands of one script in the step of its EVAL. It implements
+// script.Host.
+type scriptHost struct {
+	outer    *call // the EVAL
+	inner    call  // the current command
+	txn      scriptTxn
+	reply    resp.Writer
+	db       frontend.Database
+	mayWrite bool
+}
+
+func newScriptHost(c *call, db frontend.Database, mayWrite bool) *scriptHost {
+	h := &scriptHost{outer: c, txn: scriptTxn{Txn: c.Txn}, db: db, mayWrite: mayWrite}
+	h.inner = call{Txn: &h.txn, Writer: &h.reply, prefix: c.prefix}
+	return h
+}
+
+// scriptTxn observes one command of a script. Steps do not nest, so a command that fails after it
+// has written cannot be undone alone, and has to abort the script.
+type scriptTxn struct {
+	frontend.Txn
+	hasWritten bool
+	failure    error
+}
+
+func (t *scriptTxn) IsAtomic() bool { return frontend.IsAtomic(t.Txn) }
+
+func (t *scriptTxn) Fail(err error) { t.failure = cmp.Or(t.failure, err) }
+
+func (t *scriptTxn) Put(key, value []byte, expires int64) {
+	t.hasWritten = true
+	t.Txn.Put(key, value, expires)
+}
+
+func (t *scriptTxn) PutFor(key, value []byte, ttl int64) {
+	t.hasWritten = true
+	t.Txn.PutFor(key, value, ttl)
+}
+
+func (t *scriptTxn) Delete(key []byte) {
+	t.hasWritten = true
+	t.Txn.Delete(key)
+}
+
+// Call lets the script see only the errors that are a command's own fault. A failed read is not
+// among the errors here: it fails the step, whatever the script makes of the missing value.
+func (h *scriptHost) Call(args [][]byte, isResp3 bool) ([]byte, error) {
+	h.reply = resp.Writer{Out: h.reply.Out[:0], V3: isResp3}
+	h.txn.hasWritten, h.txn.failure = false, nil
+	err := h.execute(args)
+	err = cmp.Or(h.txn.failure, err)
+	switch _, isRefusal := errors.AsType[replyError](err); {
+	case h.reply.Full:
+		return nil, errTooLarge
+	case err != nil && (!isRefusal || h.txn.hasWritten || err == errTooLarge):
+		return nil, err
+	case err != nil:
+		h.reply.Out = h.reply.Out[:0]
+		h.reply.Error(formatError(err))
+	}
+	return h.reply.Out, nil
+}
+
+func (h *scriptHost) execute(args [][]byte) error {
+	r, err := h.parse(args)
+	switch {
+	case err != nil:
+		return err
+	case r.name == "select": // it lasts until the script ends
+		db, err := parseDatabase(args[1])
+		if err == nil {
+			h.db = db
+			h.reply.Status("OK")
+		}
+		return err
+	case r.name == "time": // by the clock that judges expiry, which stands still during the script
+		now := h.txn.Now()
+		h.reply.Array(2)
+		h.reply.Text(strconv.FormatInt(now/1000, 10))
+		h.reply.Text(strconv.FormatInt(now%1000*1000, 10))
+		return nil
+	case r.on == nil || r.flags&scripted != 0:
+		return errScriptCommand
+	case r.flags&writes != 0 && !h.mayWrite:
+		return errScriptWrites
+	}
+	if err := h.authorize(&r); err != nil {
+		return err
+	}
+	h.inner.request, h.inner.authorized, h.inner.nextKey = r, &r, 0
+	return r.on(&h.inner)
+}
+
+func (h *scriptHost) parse(args [][]byte) (request, error) {
+	c, err := find(args)
+	switch {
+	case err == nil:
+		r := request{c, args}
+		return r, r.qualify(h.db)
+	case len(args[0]) <= longestName && commands[string(bytes.ToLower(args[0]))] != nil:
+		return request{}, errScriptArity
+	}
+	return request{}, errScriptUnknown
+}
+
+// authorize checks the keys of a command. A command without keys needs only an authenticated user,
+// which the script has.
+func (h *scriptHost) authorize(r *request) error {
+	need, rest := r.needs()
+	first, last := r.keys.span(r.args)
+	if first > last && (need == 0 || need == frontend.Admin || r.rule.pattern != nil) {
+		return errScriptCommand
+	}
+	for i := first; i <= last; i += r.keys.step {
+		if err := h.outer.user.AllowKey(need, slices.Concat(h.outer.prefix, r.args[i])); err != nil {
+			return denial(err, errNoKeyPermission)
+		}
+		need = rest
+	}
+	return nil
+}
+
+func (h *scriptHost) Allows(args [][]byte) (isAllowed, isValid bool) {
+	r, err := h.parse(args)
+	return err == nil && h.authorize(&r) == nil, r.command != nil
+}
+
+// Seed depends only on the transaction and the request. The amount of data that the transaction has
+// accessed distinguishes the scripts that share it.
+func (h *scriptHost) Seed() uint32 {
+	seed := uint32(h.txn.Now()) ^ uint32(h.txn.Bytes())<<16
+	for _, arg := range h.outer.args[2:] {
+		seed = crc32.Update(seed, crc32.IEEETable, arg)
+	}
+	return seed
+}
