@@ -8,11 +8,16 @@ cd "$dir"
 # CONFIG SET is how they choose encodings, which kvd does not have.
 sed -i 's/^proc r {args} {/&\n    if {[string match -nocase "config set*" $args]} { return OK }/' \
 	tests/test_helper.tcl
+# Each script test runs through EVAL and through FCALL, and with two names of the same library.
+sed -i 's/^foreach is_eval {0 1}/foreach is_eval {1}/; s/^\(foreach script_compatibility_api\) {server redis}/\1 {redis}/' \
+	tests/unit/scripting.tcl
+# These tests expect a slow script to block the server, and cannot clean up if it does not.
+busy=(--skiptest '/^Timedout (read-only|script does not)' --skiptest '/script timeout$')
 failed=0
-for unit in type/string type/incr type/hash expire scan keyspace protocol; do
+for unit in ${UNITS:-type/string type/incr type/hash expire scan keyspace protocol scripting multi}; do
 	./runtest --host "${ONE%:*}" --port "${ONE#*:}" --baseport "$((${ONE#*:} + 50))" --singledb \
 		--ignore-encoding --ignore-digest --durable --tags "-slow -needs:debug -needs:repl" \
-		--single "unit/$unit" 2>&1 | sed 's/\x1b\[[0-9;]*m//g' >log || true
+		"${busy[@]}" --single "unit/$unit" 2>&1 | sed 's/\x1b\[[0-9;]*m//g' >log || true
 	# What is wrong is told again at the end, by "***". The first letters of an answer are cut off.
 	awk -v unit="$unit" '
 		/^\[ok\]/ { good++ }

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/script"
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/replication"
 )
@@ -58,7 +59,11 @@ func (b *batch) needs() frontend.TxnOptions {
 // Transact runs the requests in one transaction, unless a watched key has changed or cannot be
 // read.
 func (b *batch) Transact() error {
-	return b.server.o.Transact(b.server.Context, b.needs(), b.attempt)
+	err := b.server.o.Transact(b.server.Context, b.needs(), b.attempt)
+	if err == script.ErrSlow {
+		return b.finishSlowScript()
+	}
+	return err
 }
 
 // attempt is the function of the transaction.
@@ -81,11 +86,15 @@ func (b *batch) discardReplies() { b.w.Out, b.w.Full = b.w.Out[:b.start], false 
 func (b *batch) work(t frontend.Txn) error {
 	b.call.Txn, b.call.Writer = t, b.w
 	b.call.keyBuf, b.call.hits, b.call.misses = b.call.keyBuf[:0], 0, 0
+	b.call.scriptUsage = script.Usage{}
 	for b.done = 0; b.done < len(b.reqs); {
 		before, hits, misses := len(b.w.Out), b.call.hits, b.call.misses
 		err := b.step(t, &b.reqs[b.done])
-		if err == replication.ErrWouldBlock {
+		if err == replication.ErrWouldBlock || err == script.ErrSlow {
 			b.w.Out, b.call.hits, b.call.misses = b.w.Out[:before], hits, misses
+			if err == script.ErrSlow && (b.done == 0 || b.isTransaction) {
+				return err
+			}
 			return nil
 		}
 		b.done++

@@ -55,16 +55,9 @@ func unknownHash(*call) error { return errNoSuchScript }
 // eval runs a script as one step. The script's own error is a reply, not a failure of the step, so
 // the writes before it remain, as in Redis.
 func eval(c *call) error {
-	n, err := parseInt(c.args[2])
-	last := len(c.args) - 1
-	rest, db := c.args[3:last], frontend.Database(c.args[last][0]) // see appendDatabase
-	switch {
-	case err != nil:
+	db, keys, args, err := parseEval(c.args)
+	if err != nil {
 		return err
-	case n < 0:
-		return replyError("ERR Number of keys can't be negative")
-	case n > int64(len(rest)):
-		return replyError("ERR Number of keys can't be greater than number of args")
 	}
 	s, err := scripts.Add(c.args[1])
 	switch {
@@ -74,8 +67,7 @@ func eval(c *call) error {
 		return replyError("ERR Can not execute a script with write flag using *_ro command.")
 	}
 	host := newScriptHost(c, db, c.flags&writes != 0 && !s.NoWrites)
-	in := script.Invocation{Script: s, Keys: clientKeys(db, rest[:n]), Args: rest[n:],
-		Host: host, Reply: c.Writer}
+	in := script.Invocation{Script: s, Keys: keys, Args: args, Host: host, Reply: c.Writer}
 	if _, isLocked := c.Txn.(*replication.Txn); isLocked {
 		in.Locked = &c.scriptUsage
 	}
@@ -84,12 +76,31 @@ func eval(c *call) error {
 	return scriptError(err)
 }
 
-func clientKeys(db frontend.Database, stored [][]byte) [][]byte {
-	keys := make([][]byte, len(stored))
-	for i, key := range stored {
-		keys[i] = db.ClientKey(key)
+// parseEval returns the database that appendDatabase has added, and KEYS and ARGV as the client has
+// sent them.
+func parseEval(all [][]byte) (db frontend.Database, keys, args [][]byte, err error) {
+	last := all[len(all)-1]
+	if len(all) < 4 || len(last) != 1 || last[0] >= frontend.Databases {
+		return 0, nil, nil, errNoDatabase
 	}
-	return keys
+	db, args = frontend.Database(last[0]), all[3:len(all)-1]
+	n, err := parseInt(all[2])
+	switch {
+	case err != nil:
+		return 0, nil, nil, err
+	case n < 0:
+		return 0, nil, nil, replyError("ERR Number of keys can't be negative")
+	case n > int64(len(args)):
+		return 0, nil, nil, replyError("ERR Number of keys can't be greater than number of args")
+	}
+	keys = make([][]byte, n)
+	for i := range keys {
+		if !db.Contains(args[i]) {
+			return 0, nil, nil, errReservedKey
+		}
+		keys[i] = db.ClientKey(args[i])
+	}
+	return db, keys, args[n:], nil
 }
 
 // scriptError converts an error of package script.

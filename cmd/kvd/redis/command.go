@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/script"
 	"kvd/cmd/kvd/redis/resp"
 )
 
@@ -18,9 +19,10 @@ type call struct {
 	keyBuf []byte             // backing memory for key
 	user   frontend.Principal // set only for a script
 
-	hits, misses int // lookups of keys by the batch, for INFO
+	hits, misses int          // lookups of keys by the batch, for INFO
+	scriptUsage  script.Usage // of the batch's scripts under the lock of a standalone node
 
-	authorized *request // the request as it was checked; a lock script replaces args
+	authorized *request // the request as it was checked
 	nextKey    int      // the offset from the first key at which isAuthorized begins to search
 }
 
@@ -184,8 +186,8 @@ func wrongNumber(name string) error {
 
 func unknown(name string, args [][]byte) error {
 	switch name {
-	case "eval_ro", "evalsha_ro", "fcall", "fcall_ro":
-		return errNoScripts
+	case "fcall", "fcall_ro":
+		return errNoFunctions
 	}
 	const most = 128
 	var b strings.Builder

@@ -53,6 +53,9 @@ func (r *request) qualify(db frontend.Database) error {
 			return errReservedKey
 		}
 	}
+	if r.flags&scripted != 0 {
+		r.appendDatabase(db)
+	}
 	return nil
 }
 

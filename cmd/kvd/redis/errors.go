@@ -33,8 +33,7 @@ const (
 	errTooLarge    replyError = "ERR request or reply too large: request less data, or retry later"
 	errManyClients replyError = "ERR max number of clients reached"
 	errNoMemory    replyError = "TRYAGAIN too many large commands at the same time"
-	errNoScripts   replyError = "ERR Lua is not supported, except for the lock scripts of common " +
-		"clients; to release a lock, use DELEX key IFEQ value"
+
 	errNoSuchScript replyError = "NOSCRIPT No matching script. Please use EVAL."
 	errAborted      replyError = "EXECABORT Transaction discarded because of previous errors."
 	errNoSuchKey    replyError = "ERR no such key"

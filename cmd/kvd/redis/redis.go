@@ -6,7 +6,7 @@
 //	database.go                SELECT, and the key prefixes of the databases
 //	rule.go                    the permissions that commands need, and their check
 //	cmd_*.go                   the commands by group; for example, SET is in cmd_set.go
-//	lockscripts.go             built-in equivalents of well-known lock scripts
+//	scripthost.go              the commands that a Lua script calls
 //	batch.go                   execution of a batch of commands in one transaction
 //	eventloop.go               batches that combine the commands of several connections
 //	clusterexec.go             execution in a cluster, with one transaction per command

@@ -401,65 +401,6 @@ func testMoves(t *testing.T, d *Server) {
 		MGET a b c => *[nil nil "1"]`)
 }
 
-// TestLocks checks that the lock scripts of clients behave like their Lua source, however that is
-// formatted.
-func TestLocks(t *testing.T) { eachWay(t, testLocks) }
-
-func testLocks(t *testing.T, d *Server) {
-	const release = `"if redis.call('get', KEYS[1]) == ARGV[1] then ` +
-		`return redis.call('del', KEYS[1]) else return 0 end"`
-	const extend = `"\n  -- only one's own\n  if redis.call(\"GET\",KEYS[1]) ~= ARGV[1] then\n return 0 end;\n` +
-		`  return redis.call(\"PEXPIRE\",KEYS[1],ARGV[2])\n"`
-	loaded.forget()
-	c := dial(t, d)
-	hash := strings.Trim(c.do("SCRIPT LOAD "+release), `"`)
-	story(t, c, `
-		SET l me => +OK
-		EVAL `+release+` 1 l you => :0
-		EVAL `+extend+` 1 l me 100000 => :1
-		TTL l => :100
-		EVALSHA `+hash+` 1 l me => :1
-		EVALSHA `+strings.ToUpper(hash)+` 1 l me => :0
-		SCRIPT EXISTS `+hash+` 00 => *[:1 :0]
-		EVALSHA 00 0 => -NOSCRIPT No matching script. Please use EVAL.
-		EVAL "return 1" 0 => -`+string(errNoScripts)+`
-		EVAL "`+strings.Repeat(" ", 3000)+release[1:]+` 1 l me => -`+string(errNoScripts)+`
-		COMMAND INFO EVAL => *[*["eval" :-3 *[+movablekeys +write] :0 :0 :0]]
-		EVAL "--[[\n`+release[1:len(release)-1]+`\n--]]" 1 l me => -`+string(errNoScripts)+`
-		EVAL `+release+` 0 => -ERR the script requires a key and 1 argument(s)
-		EVAL `+release+` 3 l me => -ERR Number of keys can't be greater than number of args
-		FUNCTION FLUSH => +OK
-		SCRIPT FLUSH => +OK
-		EVALSHA `+hash+` 1 l me => -NOSCRIPT No matching script. Please use EVAL.`)
-	loaded.mu.Lock()
-	loaded.byHash = map[string]script{} // as if each had been sent
-	for name, does := range locks {
-		loaded.byHash[name[:8]] = does
-	}
-	loaded.mu.Unlock()
-	story(t, c, `
-		EVALSHA 29a1d40f 1 l me 100000 => :1
-		EVALSHA 29a1d40f 1 l you 100000 => :0
-		EVALSHA b8610e20 1 l you 500000 => :0
-		EVALSHA b8610e20 1 l me 200000 => :1
-		TTL l => :200
-		EVALSHA 14214848 1 l me 100000 0 => :1
-		TTL l => :300
-		EVALSHA 14214848 1 l you 100000 1 => :0
-		EVALSHA 14214848 1 l me 50000 1 => :1
-		TTL l => :50
-		EVALSHA 9580e0bd 1 l you => :0
-		EVALSHA 9580e0bd 1 l me => :1
-		EVALSHA 79932d05 1 l me => :-1
-		EVALSHA 8a72da01 1 l me 60000 => :1
-		EVALSHA 8a72da01 1 l you 60000 => :0
-		EVALSHA 8a72da01 1 l me 70000 => :1
-		TTL l => :70
-		EVALSHA 79932d05 1 l you => :0
-		EVALSHA 79932d05 1 l me => :1
-		EXISTS l => :0`)
-}
-
 // TestCountersAreExact checks that each increment of many concurrent clients counts exactly once.
 func TestCountersAreExact(t *testing.T) { eachWay(t, testCounters) }
 

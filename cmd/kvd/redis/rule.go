@@ -49,7 +49,7 @@ var (
 		return frontend.Read, frontend.ReadWrite
 	}}
 	scriptRule = rule{byArgs: func(args [][]byte) (need, _ frontend.Need) {
-		if is(args[1], "flush") { // all clients share the script cache
+		if is(args[1], "flush") || is(args[1], "kill") { // they affect all clients
 			return frontend.Admin, frontend.Admin
 		}
 		return frontend.User, frontend.User

@@ -37,7 +37,7 @@ var samples = map[string]string{
 		EXISTS a/k a/new; TOUCH a/k a/new; TYPE a/k; MEMORY USAGE a/k; TTL a/k; PTTL a/k; EXPIRETIME a/k;
 		PEXPIRETIME a/k; HGET a/k f; HMGET a/k f; HGETALL a/k; HKEYS a/k; HVALS a/k; HEXISTS a/k f; HLEN a/k;
 		HSTRLEN a/k f; HRANDFIELD a/k; HSCAN a/k 0; WATCH a/k a/new; KEYS a/*; SCAN 0 MATCH a/s?c*;
-		SCAN 0 MATCH * MATCH a/*`,
+		SCAN 0 MATCH * MATCH a/*; EVAL_RO "return redis.call('get',KEYS[1])" 1 a/k; EVALSHA_RO 00 1 a/k`,
 	"write": `SET a/k v; SET a/k v EX 9; SET a/k v KEEPTTL; SETEX a/k 9 v; PSETEX a/k 9 v; MSET a/k v a/new v;
 		MSETEX 2 a/k v a/new v EX 9; DEL a/k a/new; UNLINK a/new a/k; DELEX a/k`,
 	"both": `SET a/k v GET; SET a/k v EX 9 GET; SET a/new v NX; SET a/k v XX; SET a/k v IFEQ secret; SETNX a/new v;
@@ -46,7 +46,7 @@ var samples = map[string]string{
 		INCRBYFLOAT a/new 1; DELEX a/k IFEQ secret; DELIFEQ a/k secret; EXPIRE a/k 9; PEXPIRE a/k 9; EXPIREAT a/k 9;
 		PEXPIREAT a/k 9; PERSIST a/k; RENAME a/k a/new; RENAMENX a/k a/new; COPY a/k a/new; COPY a/k a/new REPLACE;
 		HSET a/new f v; HMSET a/new f v; HSETNX a/new f v; HDEL a/k f; HINCRBY a/new f 1; HINCRBYFLOAT a/new f 1;
-		EVAL "` + unlock + `" 2 a/k a/new secret; EVALSHA ` + scriptHash([]byte(unlock)) + ` 1 a/k secret`,
+		EVAL "` + unlock + `" 2 a/k a/new secret; EVALSHA ` + hashOf(unlock) + ` 1 a/k secret`,
 	"admin": `FLUSHDB; FLUSHALL; SCRIPT FLUSH; DBSIZE; KEYS *; KEYS a*; KEYS [a]/*; SCAN 0; SCAN 0 MATCH a/* MATCH *`,
 }
 

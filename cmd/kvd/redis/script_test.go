@@ -56,8 +56,8 @@ func TestScriptCommands(t *testing.T) {
 			EVAL "redis.call('hset', KEYS[1], 'f', 1.5) return redis.call('hgetall', KEYS[1])" 1 h => *["f" "1.5"]
 			EVAL "redis.setresp(3) return redis.call('hgetall', KEYS[1]).map.f" 1 h => "1.5"
 			EVAL "return redis.pcall('incr', KEYS[1]).err" 1 h => "`+string(errType)+`"
-			EVAL "return redis.call('mset', KEYS[1], 1, '{a}undeclared', 2)" 1 a => +OK
-			EVAL_RO "return redis.call('mget', 'a', '{a}undeclared', '{a}none')" 0 => *["1" "2" nil]
+			EVAL "return redis.call('mset', KEYS[1], 1, '{a}undeclared', 2)" 1 {a} => +OK
+			EVAL_RO "return redis.call('mget', '{a}', '{a}undeclared', '{a}none')" 0 => *["1" "2" nil]
 			EVAL_RO "`+write+`" 1 a => `+failed(write, string(errScriptWrites))+`
 			EVAL "#!lua flags=no-writes\nreturn redis.pcall('del', 'a')" 1 a => -`+string(errScriptWrites)+`
 			EVAL "return redis.pcall('flushall')" 0 => -`+string(errScriptCommand)+`
@@ -67,16 +67,16 @@ func TestScriptCommands(t *testing.T) {
 			EVAL "return redis.pcall('get', '@kvd/db1/a')" 0 => -`+string(errReservedKey)+`
 			MULTI => +OK
 			SELECT 2 => +QUEUED
-			EVAL "redis.call('set', KEYS[1], 'two') return {KEYS[1], #ARGV}" 1 a => +QUEUED
-			EXEC => *[+OK *["a" :0]]
-			EVAL "redis.call('select', 0) return redis.call('get', KEYS[1])" 1 a => "1"
-			GET a => "two"`)
+			EVAL "redis.call('set', KEYS[1], 'two') return {KEYS[1], #ARGV}" 1 {a} => +QUEUED
+			EXEC => *[+OK *["{a}" :0]]
+			EVAL "redis.call('select', 0) return redis.call('get', KEYS[1])" 1 {a} => "1"
+			GET {a} => "two"`)
 	})
 }
 
 func TestTimeInAScriptIsTheClockOfExpiry(t *testing.T) {
-	const text = "local t = redis.call('time') redis.call('set', KEYS[1], 1, 'pxat', t[1] * 1000 + t[2] / 1000 + 50000) " +
-		"return redis.call('pttl', KEYS[1])"
+	const text = "local t = redis.call('time') " +
+		"redis.call('set', KEYS[1], 1, 'pxat', t[1] * 1000 + t[2] / 1000 + 50000) return redis.call('pttl', KEYS[1])"
 	eachStore(t, func(t *testing.T, d *Server) { story(t, dial(t, d), `EVAL "`+text+`" 1 k => :50000`) })
 }
 
@@ -161,6 +161,7 @@ func TestEveryCommandOfAScriptIsAuthorized(t *testing.T) {
 			EVAL "redis.call('select', 1) return redis.pcall('get', KEYS[1])" 1 a/{k} => `+noKey+`
 			EVAL "return {redis.acl_check_cmd('del', 'a/x'), redis.acl_check_cmd('del', 'b/x')}" 0 => *[:1 nil]`)
 		story(t, dialAs(t, d, "reader"), `
+			SCRIPT KILL => -NOPERM User reader has no permissions to run the 'script' command
 			EVAL "return redis.pcall('del', 'a/{k}')" 0 => `+noKey+`
 			EVAL_RO "return redis.call('get', KEYS[1])" 1 a/{k} => "1"`)
 		story(t, dialAs(t, d, "writer"), `EVAL "return redis.pcall('set', 'a/{k}', 4, 'get')" 0 => `+noKey)

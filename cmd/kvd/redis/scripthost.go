@@ -133,7 +133,8 @@ func (h *scriptHost) authorize(r *request) error {
 		return errScriptCommand
 	}
 	for i := first; i <= last; i += r.keys.step {
-		if err := h.outer.user.AllowKey(need, slices.Concat(h.outer.prefix, r.args[i])); err != nil {
+		key := slices.Concat(h.outer.prefix, r.args[i])
+		if err := h.outer.user.AllowKey(need, key); err != nil {
 			return denial(err, errNoKeyPermission)
 		}
 		need = rest

@@ -12,10 +12,12 @@ const (
 )
 
 var msgpackLibrary = library{
-	"pack":         msgpackPack,
-	"unpack":       func(m *machine) int { return m.unpackValues(0, math.MaxInt32) - 1 },
-	"unpack_one":   func(m *machine) int { return m.unpackValues(m.optionalInt(2, 0), 1) },
-	"unpack_limit": func(m *machine) int { return m.unpackValues(m.optionalInt(3, 0), m.intArg(2)) },
+	"pack":       msgpackPack,
+	"unpack":     func(m *machine) int { return m.unpackValues(0, math.MaxInt32) - 1 },
+	"unpack_one": func(m *machine) int { return m.unpackValues(m.optionalInt(2, 0), 1) },
+	"unpack_limit": func(m *machine) int {
+		return m.unpackValues(m.optionalInt(3, 0), m.intArg(2))
+	},
 }
 
 type packer struct{ buffer }

@@ -103,7 +103,8 @@ func TestErrorsAndSandbox(t *testing.T) {
 			t.Errorf("%s: %s, %v; want %s", text, got, err, want)
 		}
 	}
-	for name := range strings.FieldsSeq("os io debug package require module dofile loadfile print coroutine setfenv getfenv") {
+	const absent = "os io debug package require module dofile loadfile print coroutine setfenv getfenv"
+	for name := range strings.FieldsSeq(absent) {
 		if got, _ := run(e, Invocation{}, "return "+name); !strings.Contains(got, "nonexistent global variable") {
 			t.Errorf("%s is available: %s", name, got)
 		}
