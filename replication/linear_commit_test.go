@@ -16,6 +16,14 @@ import (
 
 const commitA, commitB = "atomic/{t}a", "atomic/{t}b"
 
+// commitCluster returns a cluster of three nodes, and the owners of commitA and commitB.
+func commitCluster(t *testing.T) (*simulation, []*simNode) {
+	oneGoroutine(t)
+	s := atomicCluster(3, 3)
+	owners, _ := s.owners(commitA)
+	return s, owners
+}
+
 // commitWrites returns a transaction that writes value to all keys.
 func commitWrites(value string, keys ...string) *wire.Op {
 	txn := new(wire.Txn)
@@ -81,9 +89,7 @@ func (s *simulation) commitOnly(t *testing.T, owners []*simNode, op *wire.Op) {
 // Only a transaction that writes and has several keys raises the feature level and creates a commit
 // record. Clients can neither see nor write that record, and its tombstone is never purged.
 func TestCommitRecordIsHidden(t *testing.T) {
-	oneGoroutine(t)
-	s := atomicCluster(3, 3)
-	owners, _ := s.owners(commitA)
+	s, owners := commitCluster(t)
 	n := owners[1]
 	s.mustCommit(t, n, commitWrites("0", commitA))
 	s.mustCommit(t, n, commitWrites("0", commitB))
@@ -99,7 +105,7 @@ func TestCommitRecordIsHidden(t *testing.T) {
 	}
 	reserved := string(cas.CommitKey(ring.PartitionOf([]byte(commitA))))
 	for _, op := range []*wire.Op{commitWrites("x", commitA, reserved), {Kind: wire.KindWrite, Key: []byte(reserved)},
-		{Kind: wire.KindRead, Key: []byte(reserved)}} {
+		{Kind: wire.KindRead, Key: []byte(reserved)}, {Kind: wire.KindExplain, Key: []byte(reserved)}} {
 		if _, err := s.body(n, op); !errors.Is(err, wire.ErrBadRequest) {
 			t.Errorf("request of kind %v for the reserved key: %v", op.Kind, err)
 		}
@@ -122,9 +128,7 @@ func TestCommitRecordIsHidden(t *testing.T) {
 
 // Scans do not involve the leader, so the replicas must notice that it has died.
 func TestCommitRecordIsCompletedWithoutRequests(t *testing.T) {
-	oneGoroutine(t)
-	s := atomicCluster(3, 3)
-	owners, _ := s.owners(commitA)
+	s, owners := commitCluster(t)
 	s.mustCommit(t, owners[0], commitWrites("1", commitA, commitB))
 	s.commitOnly(t, owners, commitWrites("2", commitA, commitB))
 	owners[0].crash()
@@ -153,9 +157,7 @@ func TestCommitRecordIsCompletedWithoutRequests(t *testing.T) {
 
 // A bucket whose only keys are in a commit record is not empty.
 func TestCommitRecordKeepsBucketLinearizable(t *testing.T) {
-	oneGoroutine(t)
-	s := atomicCluster(3, 3)
-	owners, _ := s.owners(commitA)
+	s, owners := commitCluster(t)
 	if err := s.setBucket(owners[1], version.Linearizable); err != nil {
 		t.Fatal(err)
 	}
@@ -177,9 +179,7 @@ func TestCommitRecordKeepsBucketLinearizable(t *testing.T) {
 // While disks are full, transactions fail promptly and all committed writes remain readable, even
 // those that are only in the commit record.
 func TestCommitOnFullDisks(t *testing.T) {
-	oneGoroutine(t)
-	s := atomicCluster(3, 3)
-	owners, _ := s.owners(commitA)
+	s, owners := commitCluster(t)
 	n := owners[0]
 	s.mustCommit(t, n, commitWrites("1", commitA, commitB))
 	s.commitOnly(t, owners, commitWrites("2", commitA, commitB))
@@ -206,9 +206,7 @@ func TestCommitOnFullDisks(t *testing.T) {
 
 // Hold defers a write until the next transaction on its key, or for 100 ms.
 func TestHoldDefersWrites(t *testing.T) {
-	oneGoroutine(t)
-	s := atomicCluster(3, 3)
-	owners, _ := s.owners(commitA)
+	s, owners := commitCluster(t)
 	n := owners[0]
 	s.mustCommit(t, n, commitWrites("0", commitA))
 	for _, hasNext := range []bool{true, false} {

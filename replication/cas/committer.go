@@ -39,8 +39,8 @@ type committer struct {
 }
 
 const (
-	// maxCarriedBytes limits the unapplied entries that a commit record repeats. Beyond it, the next
-	// record waits for them to be applied.
+	// maxCarriedBytes limits the unapplied entries that a commit record repeats. Beyond it, the
+	// next record waits for them to be applied.
 	maxCarriedBytes = 256 << 10
 	// maxBatchBytes limits the size of the transactions that share a commit record. A larger
 	// transaction has one to itself.

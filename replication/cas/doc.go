@@ -17,6 +17,27 @@
 // chosen. A replica that has lost its disk does not vote until it has copied all records from
 // enough replicas that every majority includes one of them.
 //
+// # Transactions
+//
+// Records of different keys are not chosen atomically. A transaction that has several keys and
+// writes therefore uses the partition's commit record, a register under [CommitKey] whose value
+// lists writes with their versions. The transaction is committed once that record is chosen, which
+// takes one round trip and is shared by concurrent transactions. The leader then applies each write
+// to its key's own register, and replaces the commit record with a tombstone. The rules are:
+//
+//   - A transaction is evaluated on records that are chosen and have not expired. All its keys stay
+//     locked until its commit record, or a later one, is chosen.
+//   - The next commit record carries over every write that is neither applied nor replaced.
+//   - While the chosen commit record names a key, that entry is the state of the key, and only
+//     another commit record may change it. Applying an entry again is therefore always safe.
+//   - A new leader proposes the commit record again before it serves any request. This completes a
+//     transaction that a minority has stored, or ensures that it never takes effect.
+//   - The first commit record of a partition is a tombstone, and the record is never purged.
+//     Acceptors report it with their promises. A leader thus knows whether the previous rule
+//     applies, and partitions without transactions do not pay for it.
+//
+// A transaction on one key is an ordinary change. One that writes nothing needs only a Confirm.
+//
 // # Requirements on the caller
 //
 // The package is deterministic. It performs no I/O, uses no clock and no randomness, and its types
@@ -26,7 +47,8 @@
 //     requires it;
 //   - use a different [Lead.Holder] for each incarnation of a node, even after the loss of a disk;
 //   - end the round when the replicas change, and require majorities of both the old and the new
-//     replicas while a partition moves.
+//     replicas while a partition moves;
+//   - replicate the commit record like any other record, and never purge its tombstone.
 //
-// TestRules shows the failure that results from breaking each rule.
+// TestRules and TestTransactionRules show the failure that results from breaking each rule.
 package cas

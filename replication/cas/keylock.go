@@ -1,8 +1,11 @@
 package cas
 
 import (
+	"fmt"
 	"maps"
 	"slices"
+
+	"kvd/replication/wire"
 )
 
 // keyLock is the state of a key that transactions use. While it exists, all new requests for the
@@ -29,6 +32,13 @@ type keyLock struct {
 
 // entryOverhead bounds the size of an entry in a commit record, apart from its key and value.
 const entryOverhead = 64
+
+// maxFetchedBytes limits the current values of a transaction's keys, which the leader keeps in
+// memory even if the transaction only overwrites them.
+const maxFetchedBytes = 256 << 20
+
+var errValuesTooLarge = fmt.Errorf("%w: the current values of its keys exceed %d MiB; use fewer "+
+	"keys", wire.ErrTxnTooLarge, maxFetchedBytes>>20)
 
 func (k *keyLock) entryBytes() int { return len(k.name) + len(k.rec.Value) + entryOverhead }
 
@@ -83,7 +93,7 @@ func (c *committer) touch(k *keyLock) {
 // admit puts a transaction in the lines of its keys.
 func (c *committer) admit(r *Request) {
 	t := r.Txn
-	t.locks, t.blocker = nil, 0
+	t.locks, t.blocker, t.fetchedBytes = nil, 0, 0
 	for key := range t.Keys() {
 		if k := c.lockOf(key); len(k.line) == 0 || k.line[len(k.line)-1] != r {
 			k.line, t.locks = append(k.line, r), append(t.locks, k)
@@ -133,6 +143,10 @@ func (c *committer) advanceLock(l *Lead, k *keyLock) {
 		k.err = nil
 		c.failTxns(l, err, func(r *Request) bool { return slices.Contains(k.line, r) })
 	}
+	if len(k.line) > 0 && k.line[0].spansKeys && k.line[0].Txn.fetchedBytes > maxFetchedBytes {
+		first := k.line[0]
+		c.failTxns(l, errValuesTooLarge, func(r *Request) bool { return r == first })
+	}
 	isCurrent := k.isKnown && !k.rec.hasExpired(c.now)
 	k.line = slices.DeleteFunc(k.line, func(r *Request) bool {
 		if r.spansKeys || !r.IsGone && !(r.IsRead && isCurrent) {
@@ -171,6 +185,9 @@ func (c *committer) fetched(active *activeKey, err error) {
 	active.isWanted = false
 	if k := c.locks[active.name]; k != nil {
 		k.rec, k.isKnown, k.err = active.rec, err == nil, err
+		if len(k.line) > 0 && k.line[0].spansKeys {
+			k.line[0].Txn.fetchedBytes += len(k.rec.Value)
+		}
 		c.touch(k)
 	}
 }
@@ -193,7 +210,8 @@ func (c *committer) finishApply(l *Lead, k *keyLock, result ballotResult) {
 			c.isDirty = true
 		}
 		if l.off.freeWhenApplied {
-			k.isNamed, c.named = false, slices.DeleteFunc(c.named, func(o *keyLock) bool { return o == k })
+			c.named = slices.DeleteFunc(c.named, func(o *keyLock) bool { return o == k })
+			k.isNamed = false
 			c.touch(k)
 		}
 	case failed: // committer.again repeats it

@@ -14,6 +14,8 @@ type Txn struct {
 
 	locks   []*keyLock // the distinct keys, from admission until the transaction is done
 	blocker int        // index of the lock that was last found not to be ready
+
+	fetchedBytes int // size of the stored values that were learned for the transaction
 }
 
 // SpansKeys reports whether a transaction has more than one key. Only such a transaction needs the

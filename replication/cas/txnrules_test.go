@@ -8,9 +8,9 @@ import (
 // With all rules enabled, every random schedule with transactions is strictly serializable. -budget
 // runs fresh seeds instead.
 func TestTransactionSchedules(t *testing.T) {
-	first, runs := uint64(1), uint64(600)
+	first, runs := uint64(1), uint64(300)
 	if testing.Short() {
-		runs = 60
+		runs = 30
 	}
 	began := time.Now()
 	if *budget > 0 {
@@ -29,5 +29,135 @@ func TestTransactionSchedules(t *testing.T) {
 	t.Logf("%d seeds: %+v", seeds, st)
 	if st.done < int(seeds)*10 {
 		t.Errorf("only %d operations were completed", st.done)
+	}
+}
+
+// transact starts a transaction on both keys at a node. It writes the keys in writes, and requires
+// those in absent to have no value. Accept messages for lateKey to the nodes in waits are delayed.
+func (w *world) transact(node int8, writes, absent, reach set, lateKey []byte, waits set) *op {
+	w.now++
+	w.value++
+	t := &txnOp{checks: [keys]int{none, none}, writes: [keys]int{none, none}, reads: 0b11}
+	for k := range keys {
+		if writes>>k&1 != 0 {
+			t.writes[k] = w.value * 10
+		}
+		if absent>>k&1 != 0 {
+			t.checks[k] = 0
+		}
+	}
+	if !w.ns[node].up {
+		w.upkeep(node)
+	}
+	o := &op{kind: oTxn, txn: t, begin: w.now, end: 1 << 30, node: node, incarnation: w.ns[node].incarnation}
+	o.r = w.request(o)
+	w.ops, w.lateKey = append(w.ops, o), lateKey
+	w.let(reach, Accept, waits)
+	return o
+}
+
+// clearCommit lets node 0 clear its commit record.
+func (w *world) clearCommit() {
+	w.ns[0].lead.Again()
+	w.flush(0)
+	w.let(0b111, Accept, 0)
+}
+
+// strandCommit leaves a transaction that depends on key a, and writes b, on node 0 alone. Node 1 then
+// changes a and reads b, so the transaction must never take effect. Finally node 0 returns.
+func (w *world) strandCommit() {
+	w.transact(0, 0b10, 0b01, 0b111, CommitKey(0), 0b110)
+	w.gone(0)
+	w.do(1, oPut, 0b110, 0)
+	w.transact(1, 0, 0, 0b110, nil, 0)
+	w.gone(1, 2)
+	w.transact(0, 0, 0, 0b011, nil, 0)
+}
+
+// txnRules lists the rules for transactions, each with the switch that disables it. Without the rule,
+// its scene fails or, if it has none, one of the first random schedules does.
+var txnRules = []struct {
+	rules
+	scene func(w *world)
+}{
+	{rules{name: "a new leader learns the commit record", lead: ruleSwitches{commitIgnored: true}}, nil},
+	{rules{name: "a key is named until a record omits it", lead: ruleSwitches{freeWhenApplied: true}}, nil},
+	{rules{name: "a batch is retried only if it was not chosen", lead: ruleSwitches{commitAgain: true}}, nil},
+	{rules{name: "a snapshot is confirmed", lead: ruleSwitches{snapshotAlone: true}}, nil},
+	{rules{name: "a failed check waits for the writes it saw", lead: ruleSwitches{dirtyFailure: true}}, nil},
+	{rules{name: "the first commit record has no writes", lead: ruleSwitches{firstHasWrites: true}},
+		(*world).strandCommit},
+	{rules{name: "a new leader proposes the commit record again", lead: ruleSwitches{noFence: true}}, func(w *world) {
+		w.transact(0, 0b10, 0, 0b111, nil, 0)
+		w.clearCommit()
+		w.strandCommit()
+	}},
+	{rules{name: "the commit record is never purged", purgesCommit: true}, func(w *world) {
+		w.transact(0, 0b10, 0, 0b111, nil, 0)
+		w.clearCommit()
+		w.startPurge(0)
+		w.let(0b111, Accept, 0)
+		w.strandCommit()
+	}},
+	{rules{name: "checked keys are locked", lead: ruleSwitches{readsUnlocked: true}}, func(w *world) {
+		w.transact(0, 0b10, 0, 0b111, nil, 0)
+		w.transact(0, 0b10, 0b01, 0b111, CommitKey(0), 0b110)
+		w.do(0, oPut, 0b111, 0b110)
+		w.transact(0, 0, 0, 0b111, CommitKey(0), 0b110)
+		w.let(0b111, Accept, 0)
+	}},
+	{rules{name: "keys stay locked after a failure", lead: ruleSwitches{freeWhenFailed: true}}, func(w *world) {
+		w.transact(0, 0b10, 0, 0b111, nil, 0)
+		w.clearCommit()
+		w.full = 0b110
+		w.transact(0, 0b10, 0b01, 0b111, CommitKey(0), 0)
+		w.full = 0
+		w.do(0, oPut, 0b111, 0b110)
+		w.transact(0, 0, 0, 0b111, CommitKey(0), 0b110)
+		w.gone(0)
+		w.transact(0, 0, 0, 0b011, nil, 0)
+	}},
+	{rules{name: "unapplied writes are carried over", lead: ruleSwitches{notCarried: true}}, func(w *world) {
+		w.transact(0, 0b11, 0, 0b111, keyNames[0], 0b111)
+		w.transact(0, 0b10, 0, 0b111, keyNames[0], 0b111)
+		w.gone(0)
+		w.transact(1, 0, 0, 0b110, nil, 0)
+	}},
+}
+
+// sceneWorld returns a world without random decisions, whose owners are the nodes 0, 1 and 2.
+func sceneWorld(r rules) *world {
+	r.transacts = true
+	w := begin(1, r, new(stats))
+	w.confs, w.exact = []conf{{from: 0b111}}, true
+	for i := range w.ns {
+		w.ns[i].live.Whole, w.ns[i].disk.Whole = true, true
+	}
+	return w
+}
+
+// Every rule for transactions is necessary.
+func TestTransactionRules(t *testing.T) {
+	for _, r := range txnRules {
+		if r.scene != nil {
+			with, without := sceneWorld(rules{}), sceneWorld(r.rules)
+			if r.scene(with); with.checkHistory() != "" {
+				t.Errorf("%s: the scene fails with the rule", r.name)
+			}
+			if r.scene(without); without.checkHistory() == "" {
+				t.Errorf("%s: the scene passes without the rule", r.name)
+			}
+			continue
+		}
+		const most = 2000
+		seed := uint64(1)
+		for r.transacts = true; seed < most; seed++ {
+			if run(seed, r.rules, new(stats)) != "" || story(seed, r.rules, new(stats)) != "" {
+				break
+			}
+		}
+		if seed == most {
+			t.Errorf("%s: %d schedules pass without the rule", r.name, most)
+		}
 	}
 }

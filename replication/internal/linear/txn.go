@@ -10,14 +10,15 @@ import (
 	"kvd/replication/wire"
 )
 
-var errReservedKey = fmt.Errorf(`%w: keys that begin with "\x00kvd\x01{" are reserved for `+
+// ErrReservedKey rejects a request for the key of a commit record.
+var ErrReservedKey = fmt.Errorf(`%w: keys that begin with "\x00kvd\x01{" are reserved for `+
 	"commit records; use another key", wire.ErrBadRequest)
 
 // checkKeys returns an error if a client may not use all keys of a request in this mode.
 func checkKeys(e *env.Env, op *wire.Op) error {
 	if op.Txn == nil {
 		if cas.IsCommitKey(op.Key) {
-			return errReservedKey
+			return ErrReservedKey
 		}
 		if op.Kind == wire.KindInvoke && !e.IsLinearizable(op.Key) {
 			return e.NotLinearizable()
@@ -27,7 +28,7 @@ func checkKeys(e *env.Env, op *wire.Op) error {
 	for key := range op.Txn.Keys() {
 		switch policy := e.Config.Policy(key); {
 		case cas.IsCommitKey(key):
-			return errReservedKey
+			return ErrReservedKey
 		case policy == version.Closed:
 			return replica.ErrBucketClosed
 		case policy != version.Linearizable:

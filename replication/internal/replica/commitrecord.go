@@ -7,8 +7,8 @@ import (
 )
 
 // The commit record of a partition is stored like the record of any linearizable key, under
-// cas.CommitKey, and repair and recovery copy it in the same way. It belongs to no bucket, is hidden
-// from scans and counts, and its tombstone is never purged.
+// cas.CommitKey, and repair and recovery copy it in the same way. It belongs to no bucket, is
+// hidden from scans and counts, and its tombstone is never purged.
 
 // Values of promiseState.commit. Any other value is the version of a commit record with writes.
 const (

@@ -1,0 +1,179 @@
+package cas
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"reflect"
+	"testing"
+
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// lockstep is a leader with one acceptor. Each round trip delivers all messages that have been sent.
+type lockstep struct {
+	Lead
+	pledge  Pledge
+	records map[string]Record
+	commits int // Accepts of the commit record
+	now     int64
+}
+
+func newLockstep() *lockstep {
+	s := &lockstep{pledge: Pledge{Whole: true}, records: map[string]Record{}}
+	s.Lead = Lead{Holder: 7, Enough: func(ids []ring.NodeID) bool { return len(ids) > 0 }}
+	s.Begin(0)
+	return s
+}
+
+func (s *lockstep) roundTrip() {
+	sends := s.Sends
+	s.Sends = nil
+	for _, m := range sends {
+		key := m.Key
+		if m.Kind == Promise {
+			key = CommitKey(0)
+		}
+		if m.Kind == Accept && IsCommitKey(key) {
+			s.commits++
+		}
+		resp, next, _ := s.pledge.Answer(&m.Message, s.records[string(key)])
+		s.records[string(key)] = next
+		s.Take(names[0], &resp, s.now)
+	}
+}
+
+// execute runs transactions concurrently, and returns their requests and the number of round trips.
+func (s *lockstep) execute(t *testing.T, txns ...*wire.Txn) (requests []*Request, trips int) {
+	t.Helper()
+	s.Done = nil
+	for _, txn := range txns {
+		r := &Request{IsRead: len(txn.Writes) == 0, Txn: &Txn{Txn: txn}}
+		for _, w := range txn.Writes {
+			r.Txn.Expiries = append(r.Txn.Expiries, w.Expires)
+		}
+		requests = append(requests, r)
+		s.Add(wire.NewTransact(txn).Key, r, s.now)
+	}
+	for ; len(s.Done) < len(txns); trips++ {
+		if len(s.Sends) == 0 {
+			t.Fatalf("only %d of %d transactions are done", len(s.Done), len(txns))
+		}
+		s.roundTrip()
+	}
+	return requests, trips
+}
+
+func writesOf(value []byte, keys ...string) *wire.Txn {
+	txn := new(wire.Txn)
+	for _, key := range keys {
+		txn.Writes = append(txn.Writes, wire.TxnWrite{Key: []byte(key), Value: value})
+	}
+	return txn
+}
+
+func TestRoundTripsOfTransactions(t *testing.T) {
+	s := newLockstep()
+	both, one := writesOf([]byte("v"), "a", "b"), writesOf([]byte("v"), "a")
+	one.Checks = []wire.Check{{Key: []byte("a"), If: wire.IfPresent}}
+	failing := writesOf([]byte("v"), "a", "b")
+	failing.Checks = []wire.Check{{Key: []byte("a"), If: wire.IfAbsent}}
+	s.execute(t, both)
+	for _, c := range []struct {
+		name           string
+		txns           []*wire.Txn
+		trips, commits int
+	}{
+		{"two keys, before the previous writes are applied", []*wire.Txn{both}, 1, 1},
+		{"a snapshot", []*wire.Txn{{Reads: [][]byte{[]byte("a"), []byte("b")}}}, 1, 0},
+		{"a failed check", []*wire.Txn{failing}, 1, 0},
+		{"concurrent transactions share a record", []*wire.Txn{both, both, both, both}, 2, 2},
+		{"one key that the record still names", []*wire.Txn{one}, 3, 1},
+		{"one key", []*wire.Txn{one}, 1, 0},
+	} {
+		s.commits = 0
+		if _, trips := s.execute(t, c.txns...); trips != c.trips || s.commits != c.commits {
+			t.Errorf("%s: %d round trips and %d commit records, want %d and %d", c.name, trips, s.commits, c.trips,
+				c.commits)
+		}
+	}
+	s.Again()
+	if s.roundTrip(); s.IsBusy() || !s.records[string(CommitKey(0))].Deleted {
+		t.Error("the leader has not cleared the commit record and released its state")
+	}
+}
+
+// The deletion of an expired value must be chosen before a transaction reports the key as absent,
+// even while the commit record names it. A later leader with a slower clock would return the value.
+func TestTransactionDeletesExpiredValue(t *testing.T) {
+	s := newLockstep()
+	txn := writesOf([]byte("v"), "a", "b")
+	txn.Writes[0].Expires = 10
+	s.execute(t, txn)
+	s.now = 10
+	r, _ := s.execute(t, &wire.Txn{Reads: [][]byte{[]byte("a"), []byte("b")}})
+	if reads := r[0].Txn.Result.Reads; reads[0].Version != 0 || reads[1].Version == 0 {
+		t.Errorf("reads %+v", reads)
+	}
+	if !s.records["a"].Deleted {
+		t.Errorf("the stored record is %+v", s.records["a"])
+	}
+}
+
+// Large transactions neither share a commit record nor repeat their writes in the next one, so a record
+// always fits in a message.
+func TestCommitRecordsAreBounded(t *testing.T) {
+	s := newLockstep()
+	value := make([]byte, maxBatchBytes/3)
+	var txns []*wire.Txn
+	for i := range 4 {
+		txns = append(txns, writesOf(value, fmt.Sprint("a", i), fmt.Sprint("b", i)))
+	}
+	s.execute(t, txns...)
+	if entries, err := DecodeCommit(s.records[string(CommitKey(0))].Value); len(entries) != 2 || err != nil {
+		t.Errorf("the last commit record has %d entries, %v", len(entries), err)
+	}
+}
+
+// A transaction on very large values fails before the leader has all of them in memory.
+func TestTransactionOnLargeValuesIsRefused(t *testing.T) {
+	s := newLockstep()
+	txn := writesOf(nil, "a", "b")
+	r := &Request{Txn: &Txn{Txn: txn}}
+	s.records["a"] = Record{At: makeAt(1, 1), Version: 1, Value: []byte("v")}
+	s.roundTrip()
+	s.Add([]byte("a"), r, 0)
+	r.Txn.fetchedBytes = maxFetchedBytes
+	s.roundTrip()
+	if !errors.Is(r.Err, wire.ErrTxnTooLarge) || r.IsSent || s.IsBusy() {
+		t.Errorf("error %v, sent %v, busy %v", r.Err, r.IsSent, s.IsBusy())
+	}
+}
+
+func TestCommitKeySelectsItsPartition(t *testing.T) {
+	for part := range ring.Partition(ring.Partitions) {
+		if key := CommitKey(part); ring.PartitionOf(key) != part || !IsCommitKey(key) || ring.IsCompanion(key) {
+			t.Fatalf("partition %d has the key %q", part, key)
+		}
+	}
+}
+
+func FuzzDecodeCommit(f *testing.F) {
+	seed := appendCommitEntry(nil, "a", &Record{Version: 1 << 24, Value: []byte("v"), Expires: 5})
+	f.Add(appendCommitEntry(seed, "b", &Record{Version: 1<<24 + 1, Deleted: true}))
+	f.Fuzz(func(t *testing.T, value []byte) {
+		entries, err := DecodeCommit(value)
+		if err != nil || len(entries) == 0 {
+			return
+		}
+		var encoded []byte
+		for _, e := range entries {
+			encoded = appendCommitEntry(encoded, string(e.Key), &e.Record)
+		}
+		if again, err := DecodeCommit(encoded); err != nil || !reflect.DeepEqual(again, entries) ||
+			!bytes.Equal(encoded, value) {
+			t.Errorf("%x decodes to %+v, which encodes to %x", value, entries, encoded)
+		}
+	})
+}
