@@ -188,7 +188,8 @@ func TestCommitOnFullDisks(t *testing.T) {
 	for full, want := range []error{wire.ErrInDoubt, lsm.ErrDiskFull} {
 		owners[0].disk.full, owners[1].disk.full, owners[2].disk.full = full == 1, true, true
 		began := s.net.Now()
-		if _, err := s.body(n, commitWrites("3", commitA, commitB)); !errors.Is(err, want) || s.net.Now()-began > time.Second {
+		_, err := s.body(n, commitWrites("3", commitA, commitB))
+		if !errors.Is(err, want) || s.net.Now()-began > time.Second {
 			t.Errorf("transaction: %v after %v, want %v", err, s.net.Now()-began, want)
 		}
 		s.wantBoth(t, n, "2")
