@@ -8,6 +8,7 @@ import (
 
 	"kvd/replication/cas"
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/linear"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -31,6 +32,10 @@ type explainOp struct {
 const explainTimeout = 500 * time.Millisecond
 
 func (s *shard) startExplain(from env.Origin, op wire.Op, deadline time.Duration) {
+	if cas.IsCommitKey(op.Key) { // its value holds the writes of other keys
+		s.env.Reject(from, linear.ErrReservedKey)
+		return
+	}
 	ex := &explainOp{shard: s, id: s.env.NewID(), from: from, op: op,
 		part: ring.PartitionOf(op.Key), deadline: min(deadline, s.env.Now.Since+explainTimeout)}
 	s.env.Begin(ex.id, ex)

@@ -140,7 +140,7 @@ var imports = map[string][]string{
 		"kvd/replication/ring",
 	},
 	"replication/internal/topology": {
-		"kvd/replication/access",
+		"kvd/replication/access", "kvd/replication/cas",
 		"kvd/lsm", "kvd/replication/fields", "kvd/replication/internal/env",
 		"kvd/replication/internal/gossip", "kvd/replication/internal/replica",
 		"kvd/replication/register", "kvd/replication/ring", "kvd/replication/version",

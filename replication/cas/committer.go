@@ -36,6 +36,8 @@ type committer struct {
 	held           []*keyLock // locks with isHeld
 	named          []*keyLock // locks with isNamed
 	unappliedBytes int        // size of the entries of named that are not applied
+
+	fetches, applies window
 }
 
 const (
@@ -133,6 +135,11 @@ func (c *committer) step(l *Lead) {
 		}
 	}
 	c.touched = emptied(c.touched)
+	for k := c.fetches.next(); k != nil; k = c.fetches.next() {
+		if k.fetchSlot.isWaiting = false; c.locks[k.name] == k {
+			c.advanceLock(l, k)
+		}
+	}
 
 	mayPropose := len(c.batch) == 0 && c.unappliedBytes <= maxCarriedBytes
 	// The first commit record of a partition has no writes. Once it is chosen, every later leader

@@ -18,6 +18,8 @@ type lockstep struct {
 	records map[string]Record
 	commits int // Accepts of the commit record
 	now     int64
+
+	mostSends int // messages in one round trip
 }
 
 func newLockstep() *lockstep {
@@ -29,7 +31,7 @@ func newLockstep() *lockstep {
 
 func (s *lockstep) roundTrip() {
 	sends := s.Sends
-	s.Sends = nil
+	s.Sends, s.mostSends = nil, max(s.mostSends, len(sends))
 	for _, m := range sends {
 		key := m.Key
 		if m.Kind == Promise {
@@ -133,6 +135,49 @@ func TestCommitRecordsAreBounded(t *testing.T) {
 	s.execute(t, txns...)
 	if entries, err := DecodeCommit(s.records[string(CommitKey(0))].Value); len(entries) != 2 || err != nil {
 		t.Errorf("the last commit record has %d entries, %v", len(entries), err)
+	}
+}
+
+// The messages for a transaction with many keys are paced, and all its writes are applied.
+func TestLargeTransactionDoesNotFloodAcceptors(t *testing.T) {
+	s := newLockstep()
+	var keys []string
+	for i := range 3*maxWindow + 1 {
+		keys = append(keys, fmt.Sprint("k", i))
+	}
+	s.execute(t, writesOf([]byte("old"), keys...), writesOf([]byte("new"), keys...))
+	for len(s.Sends) > 0 {
+		s.roundTrip()
+	}
+	if s.mostSends > maxWindow+1 {
+		t.Errorf("%d messages were outstanding", s.mostSends)
+	}
+	for _, key := range keys {
+		if got := s.records[key].Value; string(got) != "new" {
+			t.Fatalf("%s has the value %q", key, got)
+		}
+	}
+}
+
+// An expired key that waits for a place in the window must not keep the leader in a loop.
+func TestTransactionOnManyExpiredKeys(t *testing.T) {
+	s := newLockstep()
+	write, read := new(wire.Txn), new(wire.Txn)
+	for i := range 2 * maxWindow {
+		key := fmt.Append(nil, "k", i)
+		write.Writes = append(write.Writes, wire.TxnWrite{Key: key, Expires: 10})
+		read.Reads = append([][]byte{key}, read.Reads...)
+	}
+	s.execute(t, write)
+	for len(s.Sends) > 0 {
+		s.roundTrip()
+	}
+	s.now = 10
+	r, _ := s.execute(t, read)
+	for i, state := range r[0].Txn.Result.Reads {
+		if state.Version != 0 {
+			t.Fatalf("%s has not expired", read.Reads[i])
+		}
 	}
 }
 

@@ -27,7 +27,8 @@ type keyLock struct {
 	isApplied bool   // that entry has been chosen in the key's own register
 	apply     ballot // writes that entry to the key's own register
 
-	isTouched bool // the lock is in committer.touched
+	isTouched            bool // the lock is in committer.touched
+	fetchSlot, applySlot windowSlot
 }
 
 // entryOverhead bounds the size of an entry in a commit record, apart from its key and value.
@@ -126,7 +127,7 @@ func (c *committer) isReady(r *Request) bool {
 			return false
 		}
 		if rec.hasExpired(c.now) { // the deletion must be chosen first
-			if k.isFree() {
+			if k.isFree() && !k.fetchSlot.isWaiting {
 				c.touch(k)
 			}
 			return false
@@ -166,6 +167,11 @@ func (c *committer) advanceLock(l *Lead, k *keyLock) {
 	if !k.isFree() || isCurrent && n == 0 && len(k.line) > 0 {
 		return
 	}
+	if n == len(k.line) {
+		c.fetches.leave(&k.fetchSlot)
+	} else if !c.fetches.enter(k, &k.fetchSlot) && n == 0 {
+		return
+	}
 	active := l.activate([]byte(k.name))
 	if k.isKnown {
 		active.state, active.rec, active.borrowsValue, k.isKnown = known, k.rec, true, false
@@ -185,6 +191,7 @@ func (c *committer) fetched(active *activeKey, err error) {
 	active.isWanted = false
 	if k := c.locks[active.name]; k != nil {
 		k.rec, k.isKnown, k.err = active.rec, err == nil, err
+		c.fetches.leave(&k.fetchSlot)
 		if len(k.line) > 0 && k.line[0].spansKeys {
 			k.line[0].Txn.fetchedBytes += len(k.rec.Value)
 		}
@@ -195,12 +202,19 @@ func (c *committer) fetched(active *activeKey, err error) {
 // startApply writes the committed state of a named key to its own register. No Learn is needed,
 // because the register has nothing newer for as long as the commit record names the key.
 func (c *committer) startApply(l *Lead, k *keyLock) {
-	k.apply.name = k.name
-	k.apply.proposeNew(l, k.rec)
+	// An outstanding Accept has a place in the window, so it is always replaced and never resent.
+	if c.applies.enter(k, &k.applySlot) {
+		k.apply.name = k.name
+		k.apply.proposeNew(l, k.rec)
+	}
 }
 
 // finishApply handles the end of the ballot that startApply has started.
 func (c *committer) finishApply(l *Lead, k *keyLock, result ballotResult) {
+	if result == undecided {
+		return
+	}
+	c.applies.leave(&k.applySlot)
 	switch result {
 	case chosen:
 		wasOver := c.unappliedBytes > maxCarriedBytes
@@ -219,6 +233,11 @@ func (c *committer) finishApply(l *Lead, k *keyLock, result ballotResult) {
 		c.failLine(l, k, why)
 		if c.unappliedBytes > maxCarriedBytes {
 			c.failTxns(l, why, func(r *Request) bool { return !r.IsRead })
+		}
+	}
+	for next := c.applies.next(); next != nil; next = c.applies.next() {
+		if next.applySlot.isWaiting = false; !next.isApplied && !next.applySlot.isOpen {
+			c.startApply(l, next)
 		}
 	}
 }
