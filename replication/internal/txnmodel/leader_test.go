@@ -18,6 +18,10 @@ type leader struct {
 
 	isAccepting [numKeys + 1]bool // an Accept is outstanding
 
+	// outstanding are the transactions in that record, and proposed is its version.
+	outstanding []*request
+	proposed    int32
+
 	current [numKeys]*record // the committed state of each key; nil if it is not known
 	locked  [numKeys]bool
 	named   writes         // the writes of the chosen commit record
@@ -67,32 +71,41 @@ func (l *leader) learn(t *task, key int) (r record, isChosen bool) {
 	return later(x, y), x.at == y.at && !x.isCopy && !y.isCopy
 }
 
-// takeOver learns the commit record, and makes sure that it is chosen before it takes effect.
-func (l *leader) takeOver(t *task) {
-	l.quorum(t)
-	r, _ := l.learn(t, commitKey)
-	if len(r.writes) > 0 && l.w.obeys(recoverRecord) {
-		if l.w.obeys(chooseRecovered) {
+// takeOver proposes the commit record of earlier rounds anew, so that no other can be chosen any
+// more. If no acceptor of the quorum has one, no leader has ever proposed a record with writes.
+// before is the same node's state from a round that it has lost, or nil.
+func (l *leader) takeOver(t *task, before *leader) {
+	var r record
+	if a, b := l.quorum(t); a.records[commitKey].at != 0 || b.records[commitKey].at != 0 {
+		r, _ = l.learn(t, commitKey)
+		if len(r.writes) > 0 && l.w.obeys(chooseRecovered) || len(r.writes) == 0 && l.w.obeys(fenceCleared) {
 			l.propose(t, commitKey, r)
 			l.isFenced = true
 		}
+	}
+	if len(r.writes) > 0 && l.w.obeys(recoverRecord) {
 		l.w.counts["records recovered"]++
 		l.adopt(r.writes)
 	}
 	l.isRecovered = true
-}
-
-// fence ensures that no commit record of an earlier round can be chosen any more.
-func (l *leader) fence(t *task, because rule) {
-	t.await(func() bool { return !l.isProposing || l.isFenced })
-	if !l.isFenced && l.w.obeys(because) {
-		l.commit(t, nil)
+	switch {
+	case before == nil || before.outstanding == nil:
+	case r.version == before.proposed:
+		for _, r := range before.outstanding {
+			r.end = l.w.now
+		}
+	case r.version < before.proposed || !l.w.obeys(retryOnlyIfLost):
+		l.w.counts["transactions retried"]++
+		l.serve(t, before.outstanding)
 	}
 }
 
 // commit proposes a commit record with the new writes and those that have not been applied yet.
 // A record without writes is a tombstone.
-func (l *leader) commit(t *task, added writes) {
+func (l *leader) commit(t *task, added writes, requests []*request) {
+	if len(added) > 0 && !l.isFenced && l.w.obeys(markFirst) {
+		l.commit(t, nil, nil)
+	}
 	t.await(func() bool { return !l.isProposing })
 	next := writes{}
 	for key, r := range l.named {
@@ -105,9 +118,9 @@ func (l *leader) commit(t *task, added writes) {
 		l.named = maps.Clone(l.named)
 		maps.DeleteFunc(l.named, func(key int, r record) bool { return l.applied[key] == r.version })
 	}
-	l.isProposing = true
-	l.propose(t, commitKey, record{writes: next})
-	l.isProposing, l.isFenced = false, true
+	l.isProposing, l.outstanding, l.proposed = true, requests, l.nextAt()
+	l.propose(t, commitKey, record{version: l.proposed, writes: next})
+	l.isProposing, l.outstanding, l.isFenced = false, nil, true
 	l.adopt(next)
 }
 
@@ -125,19 +138,14 @@ func (l *leader) adopt(chosen writes) {
 
 // apply writes a committed value to its key, and clears the commit record after the last one.
 func (l *leader) apply(t *task, key int, r record) {
-	// A key that is ahead of the record keeps its value. This alone is not enough to let a named
-	// key change directly, because a purged tombstone has no version.
-	found, _ := l.learn(t, key)
 	t.await(func() bool { return !l.isAccepting[key] || !l.w.obeys(oneAcceptPerKey) })
-	if found.version > r.version && l.named[key].version == r.version {
-		l.propose(t, key, found)
-		l.current[key] = nil
-	} else if l.named[key].version == r.version {
-		if !l.w.obeys(applyBeforeClear) {
-			l.w.spawn(l, func(t *task) { l.markApplied(t, key, r) })
-		}
-		l.propose(t, key, r)
+	if l.named[key].version != r.version {
+		return // a later record has replaced the write
 	}
+	if !l.w.obeys(applyBeforeClear) {
+		l.w.spawn(l, func(t *task) { l.markApplied(t, key, r) })
+	}
+	l.propose(t, key, r)
 	l.markApplied(t, key, r)
 }
 
@@ -154,21 +162,53 @@ func (l *leader) markApplied(t *task, key int, r record) {
 		}
 	}
 	if len(l.named) > 0 {
-		l.commit(t, nil)
+		l.commit(t, nil, nil)
 	}
 }
 
-// load returns the committed state of a key that the caller has locked.
-func (l *leader) load(t *task, key int) record {
+// load returns the committed value of a key that the caller has locked, after its expiry.
+func (l *leader) load(t *task, key int, isTransaction bool) value {
 	if l.current[key] == nil {
 		r, isChosen := l.learn(t, key)
 		if !isChosen && l.w.obeys(writeBack) {
-			l.fence(t, fenceWriteBack)
 			l.propose(t, key, r)
 		}
 		l.current[key] = &r
 	}
-	return *l.current[key]
+	if v := l.current[key].value; !v.mayExpire() || l.w.rng.IntN(3) > 0 {
+		return v
+	}
+	if l.w.counts["values expired"]++; !isTransaction || l.w.obeys(chooseExpiry) {
+		l.writeKey(t, key, record{version: l.nextAt()})
+	}
+	return absent
+}
+
+// writeKey is a plain write.
+func (l *leader) writeKey(t *task, key int, r record) {
+	t.await(func() bool {
+		named, isNamed := l.named[key]
+		return !isNamed || l.applied[key] == named.version && !l.w.obeys(waitWhileNamed)
+	})
+	l.propose(t, key, r)
+	l.current[key] = &r
+}
+
+// readCommitted serves a request without writes from the committed state of its keys, even if they
+// are locked. It returns false if it cannot.
+func (l *leader) readCommitted(t *task, keys []int, requests []*request) bool {
+	r := requests[0]
+	isUnknown := func(key int) bool { return l.current[key] == nil || l.current[key].value.mayExpire() }
+	if len(requests) > 1 || r.writes != (state{unchanged, unchanged, unchanged}) || slices.ContainsFunc(keys, isUnknown) {
+		return false
+	}
+	for _, key := range keys {
+		r.saw[key] = l.current[key].value
+	}
+	r.isEvaluated = true
+	l.write(t, keys, nil, nil)
+	r.end = l.w.now
+	return true
 }
 
 // serve executes requests in order, and commits their writes together.
@@ -178,6 +218,9 @@ func (l *leader) serve(t *task, requests []*request) {
 		if slices.ContainsFunc(requests, func(r *request) bool { return r.uses[key] }) {
 			keys = append(keys, key)
 		}
+	}
+	if l.readCommitted(t, keys, requests) {
+		return
 	}
 	isLocked := func(key int) bool { return l.locked[key] }
 	t.await(func() bool {
@@ -189,12 +232,7 @@ func (l *leader) serve(t *task, requests []*request) {
 	var values state
 	changes := writes{}
 	for _, key := range keys {
-		if values[key] = l.load(t, key).value; values[key].mayExpire() && l.w.rng.IntN(3) == 0 {
-			l.w.counts["values expired"]++
-			if values[key] = absent; len(keys) == 1 || l.w.obeys(commitExpiry) {
-				changes[key] = record{version: l.nextAt()}
-			}
-		}
+		values[key] = l.load(t, key, len(keys) > 1)
 	}
 	for _, r := range requests {
 		r.saw, r.isEvaluated = values, true
@@ -210,7 +248,7 @@ func (l *leader) serve(t *task, requests []*request) {
 		}
 	}
 	held := slices.DeleteFunc(slices.Clone(keys), func(key int) bool { return !l.locked[key] })
-	l.write(t, keys, changes)
+	l.write(t, keys, changes, requests)
 	for _, key := range held {
 		l.locked[key] = false
 	}
@@ -221,27 +259,20 @@ func (l *leader) serve(t *task, requests []*request) {
 
 // write makes the changes durable, or confirms the round if there are none. keys are all keys on
 // which the changes depend.
-func (l *leader) write(t *task, keys []int, changes writes) {
+func (l *leader) write(t *task, keys []int, changes writes, requests []*request) {
 	if len(changes) == 0 {
 		if len(keys) == 1 || l.w.obeys(confirmReads) {
 			l.quorum(t)
 		}
 		return
 	}
-	needsRecord := len(keys) > 1 && (len(changes) > 1 || l.w.obeys(recordForOneWrite))
-	for key := range changes {
-		r, isNamed := l.named[key]
-		if isNamed && (l.applied[key] != r.version || l.w.obeys(namedThroughRecord)) ||
-			needsRecord && l.w.obeys(useRecord) {
-			l.commit(t, changes)
-			return
-		}
+	if len(keys) > 1 && l.w.obeys(useRecord) && (len(changes) > 1 || l.w.obeys(recordForOneWrite)) {
+		l.commit(t, changes, requests)
+		return
 	}
-	l.fence(t, fenceWrite)
 	for _, key := range keys {
 		if r, ok := changes[key]; ok {
-			l.propose(t, key, r)
-			l.current[key] = &r
+			l.writeKey(t, key, r)
 		}
 	}
 }

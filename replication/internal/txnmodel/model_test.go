@@ -16,17 +16,19 @@ const (
 	lockReads            rule = "checked and read keys are locked until the record is chosen"
 	writeBack            rule = "a value found on a minority is chosen before it is used"
 	confirmReads         rule = "a transaction without writes confirms the round"
-	commitExpiry         rule = "a transaction commits the deletion of an expired key that it reads"
+	chooseExpiry         rule = "the deletion of an expired key is chosen before a transaction uses the key"
 	carryUnapplied       rule = "a record repeats the unapplied writes of the previous record"
 	oneAcceptPerKey      rule = "the writes of successive records to one key are applied in order"
 	applyBeforeClear     rule = "the record is cleared only after its writes are chosen"
-	namedThroughRecord   rule = "a key that the chosen record names changes only through a record"
+	waitWhileNamed       rule = "a plain write waits while the chosen record names its key"
 	namedUntilChosen     rule = "a key stays named until a record without it is chosen"
 	recoverRecord        rule = "a new leader completes the record that it finds"
 	recoverBeforeServing rule = "a new leader learns the record before it serves requests"
 	chooseRecovered      rule = "a recovered record is chosen again before it takes effect"
-	fenceWrite           rule = "a new leader proposes a record before its first write"
-	fenceWriteBack       rule = "a new leader proposes a record before its first write-back"
+	markFirst            rule = "an empty record is chosen before the first record with writes"
+	keepCleared          rule = "the tombstone of the record is never purged"
+	fenceCleared         rule = "a new leader proposes even a cleared record anew"
+	retryOnlyIfLost      rule = "a transaction is retried only if the chosen record is older than its own"
 	moveRecord           rule = "the record moves with its partition"
 	pauseCommits         rule = "acceptors accept no record during a backup"
 	pauseClears          rule = "acceptors do not clear the record during a backup"
@@ -43,27 +45,28 @@ var counterexamples = []struct {
 	without rule
 	seed    uint64
 }{
-	{useRecord, 17},
-	{recordForOneWrite, 4125},
-	{writeBack, 994},
-	{confirmReads, 1681},
-	{commitExpiry, 1},
-	{carryUnapplied, 13},
-	{oneAcceptPerKey, 1156},
-	{applyBeforeClear, 15},
-	{namedThroughRecord, 47},
-	{namedUntilChosen, 635},
-	{recoverRecord, 3},
-	{recoverBeforeServing, 3},
-	{chooseRecovered, 79},
-	{fenceWrite, 511},
-	{moveRecord, 12},
-	{pauseCommits, 56},
-	{pauseClears, 1489},
-	{pausePurges, 6413},
-	{pauseAll, 1489},
-	{pauseUntilLast, 703},
-	{restoreRecord, 13},
+	{useRecord, 32},
+	{recordForOneWrite, 1289},
+	{writeBack, 61},
+	{confirmReads, 917},
+	{chooseExpiry, 35},
+	{carryUnapplied, 44},
+	{oneAcceptPerKey, 1094},
+	{applyBeforeClear, 1},
+	{waitWhileNamed, 13},
+	{namedUntilChosen, 28},
+	{recoverRecord, 0},
+	{recoverBeforeServing, 15},
+	{chooseRecovered, 109},
+	{markFirst, 1300},
+	{keepCleared, 88},
+	{fenceCleared, 111},
+	{retryOnlyIfLost, 88},
+	{moveRecord, 20},
+	{pauseCommits, 480},
+	{pausePurges, 3725},
+	{pauseUntilLast, 72},
+	{restoreRecord, 45},
 }
 
 func TestTransactionsAreStrictlySerializable(t *testing.T) {
@@ -78,7 +81,8 @@ func TestTransactionsAreStrictlySerializable(t *testing.T) {
 			t.Fatalf("seed %d: %s", seed, violation)
 		}
 	}
-	for _, event := range []string{"records recovered", "values expired", "tombstones purged", "moves", "restores"} {
+	for _, event := range []string{"records recovered", "transactions retried", "values expired",
+		"tombstones purged", "moves", "restores"} {
 		if t.Logf("%s: %d", event, counts[event]); counts[event] == 0 {
 			t.Errorf("no schedule had any %s", event)
 		}

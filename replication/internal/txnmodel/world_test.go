@@ -101,6 +101,7 @@ type world struct {
 	loses     func(acceptor, key int) bool // in a scenario, which Accepts are lost
 	rounds    int
 	leaders   []*leader // oldest first
+	deposed   *leader   // a stopped leader with outstanding transactions
 	tasks     []*task
 	history   []*request
 	lastValue value
@@ -158,7 +159,11 @@ func (w *world) runTask() bool {
 
 // crashLeaders stops all but the latest keep leaders.
 func (w *world) crashLeaders(keep int) {
-	w.leaders = w.leaders[max(len(w.leaders)-keep, 0):]
+	for ; len(w.leaders) > keep; w.leaders = w.leaders[1:] {
+		if w.leaders[0].outstanding != nil {
+			w.deposed = w.leaders[0]
+		}
+	}
 	w.tasks = slices.DeleteFunc(w.tasks, func(t *task) bool {
 		isOver := !slices.Contains(w.leaders, t.leader)
 		if isOver {
@@ -168,14 +173,18 @@ func (w *world) crashLeaders(keep int) {
 	})
 }
 
-// elect starts a new leader. The previous leader may keep running without noticing.
+// elect starts a new leader. The previous leader may keep running without noticing. The new one may
+// be a node that has led before, and then resolves the transactions that it had proposed.
 func (w *world) elect() *leader {
-	w.crashLeaders(w.rng.IntN(3) / 2)
+	var before *leader
+	if w.crashLeaders(w.rng.IntN(3) / 2); w.reachable == nil && w.rng.IntN(3) == 0 {
+		before, w.deposed = w.deposed, nil
+	}
 	w.rounds++
 	w.lagging = w.rng.IntN(numAcceptors + 1)
 	l := &leader{w: w, round: w.rounds}
 	w.leaders = append(w.leaders, l)
-	w.spawn(l, l.takeOver)
+	w.spawn(l, func(t *task) { l.takeOver(t, before) })
 	return l
 }
 
@@ -213,8 +222,8 @@ func (w *world) repair() {
 	}
 }
 
-// purge deletes the tombstones that all acceptors have, including that of the commit record. Half
-// of the time, repair has just spread them.
+// purge deletes the tombstones that all acceptors have, except that of the commit record. Half of
+// the time, repair has just spread them.
 func (w *world) purge() {
 	spreads := w.rng.IntN(2) == 0
 	for key, r := range w.acceptors[w.rng.IntN(numAcceptors)].records {
@@ -222,7 +231,7 @@ func (w *world) purge() {
 		for _, a := range w.acceptors {
 			isEverywhere = isEverywhere && (a.records[key].at == r.at || spreads && a.records[key].at < r.at)
 		}
-		if !isEverywhere {
+		if !isEverywhere || key == commitKey && w.obeys(keepCleared) {
 			continue
 		}
 		w.counts["tombstones purged"]++
@@ -260,6 +269,7 @@ func (w *world) move() {
 // readAll crashes the leaders, and reads all keys through a new one.
 func (w *world) readAll() *request {
 	w.crashLeaders(0)
+	w.deposed = nil
 	w.now++
 	r := &request{begin: w.now, uses: [numKeys]bool{true, true, true}, writes: state{unchanged, unchanged, unchanged}}
 	l := w.elect()
@@ -317,7 +327,7 @@ type backup struct {
 func (b *backup) isComplete() bool { return b.steps > 2*numAcceptors }
 
 func (b *backup) step(w *world) {
-	if b.steps == 0 {
+	if b.order == nil {
 		b.order = w.rng.Perm(numAcceptors)
 	}
 	switch i := b.order[b.steps%numAcceptors]; {
