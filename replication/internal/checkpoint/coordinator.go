@@ -1,0 +1,232 @@
+package checkpoint
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"kvd/replication/ring"
+)
+
+// ErrTooLate means that the other members have taken their checkpoints without this one.
+var ErrTooLate = errors.New("the other members have already taken their checkpoints for this " +
+	"backup; start a new backup")
+
+// pauseLeases has the longest pause of each attempt. A disk that is too slow for the first one must
+// not prevent backups for ever.
+var pauseLeases = []time.Duration{2 * time.Second, 2 * time.Second, 5 * time.Second,
+	5 * time.Second, 20 * time.Second}
+
+const (
+	// stepTimeout is the time for a step that does not use the disk.
+	stepTimeout = 3 * time.Second
+	// flushTimeout is shorter than reservationLease, which the faster members are waiting in.
+	flushTimeout = 20 * time.Second
+	// pollInterval is the mean interval at which a member checks on another member's attempt.
+	pollInterval = 20 * time.Millisecond
+)
+
+// stepError is a member's refusal of a step.
+type stepError struct {
+	member ring.NodeID
+	message
+}
+
+func (e *stepError) Error() string {
+	return fmt.Sprintf("cannot take the checkpoints of all members together: %s: %s", e.member,
+		e.reason)
+}
+
+// Use calls upload with this member's checkpoint for the backup at moment, and the ID of its set.
+// If the members have no checkpoints for that backup yet, Use has them taken first. The checkpoint
+// is deleted if upload succeeds, and otherwise kept for a retry.
+func (s *Service) Use(ctx context.Context, moment time.Time,
+	upload func(dir string, set uint64) error) error {
+	a, err := s.obtain(ctx, moment.Unix())
+	if err != nil {
+		return err
+	}
+	isSpent := false
+	select {
+	case <-a.written:
+		if err = a.err; err == nil {
+			err = upload(a.dir, a.set)
+		}
+		isSpent = err == nil || a.err != nil
+	case <-ctx.Done():
+		err = ctx.Err()
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if isSpent {
+		s.discard(a)
+	}
+	s.leave(a)
+	return err
+}
+
+// obtain returns the kept attempt for a backup, and registers the caller as its user.
+func (s *Service) obtain(ctx context.Context, moment int64) (*attempt, error) {
+	var last error // ends the search, unless another coordinator's attempt succeeds meanwhile
+	for tries := 0; ; {
+		s.mu.Lock()
+		a, isReserved, reserve := s.kept, s.reserved != nil, stepReserve
+		if slices.Contains(s.moments, moment) {
+			reserve = stepReserveAgain
+		}
+		if a != nil && a.moment == moment {
+			a.users++
+			s.mu.Unlock()
+			return a, nil
+		}
+		s.mu.Unlock()
+		if !isReserved {
+			if last != nil {
+				return nil, last
+			}
+			first := message{step: reserve, set: max(rand.Uint64(), 1), moment: moment,
+				lease: pauseLeases[tries]}
+			switch err := s.coordinate(ctx, first); {
+			case err == nil:
+				continue
+			case err.verdict == busy:
+			case err.verdict == tooLate:
+				last = ErrTooLate
+			case err.verdict == failed || tries == len(pauseLeases)-1:
+				last = err
+			default:
+				tries++
+			}
+		}
+		select {
+		case <-time.After(pollInterval/2 + rand.N(pollInterval)):
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+}
+
+// coordinate makes one attempt, which begins with the request m.
+func (s *Service) coordinate(ctx context.Context, m message) *stepError {
+	_, members := s.node.Topology()
+	if !slices.Contains(members, s.self) {
+		members = append(members, s.self)
+	}
+	slices.Sort(members)
+	present, err := s.reserveAll(ctx, members, m)
+	s.mu.Lock()
+	if s.kept != nil && s.kept.moment == m.moment { // another coordinator has succeeded meanwhile
+		err = &stepError{s.self, message{verdict: busy}}
+	}
+	s.mu.Unlock()
+	for m.step = stepFlush; err == nil && m.step <= stepKeep; m.step++ {
+		timeout := stepTimeout
+		switch m.step {
+		case stepFlush:
+			timeout = flushTimeout
+		case stepPause:
+			var now []ring.NodeID
+			m.epoch, now = s.node.Topology()
+			isNew := func(id ring.NodeID) bool { return !slices.Contains(members, id) }
+			if slices.ContainsFunc(now, isNew) {
+				m.epoch = 0 // no topology has this epoch, so the attempt is repeated
+			}
+		case stepTake:
+			timeout = m.lease
+		}
+		for _, r := range s.askAll(ctx, present, m, timeout) {
+			// The checkpoints are valid by stepKeep, even if a member does not learn of it.
+			if r.verdict != done && m.step != stepKeep && (err == nil || r.verdict == failed) {
+				err = &r
+			}
+		}
+	}
+	if err != nil {
+		m.step = stepRelease
+		s.serve(m)
+		for _, id := range members {
+			if id != s.self {
+				s.node.Send(id, m.encode())
+			}
+		}
+	}
+	return err
+}
+
+// reserveAll returns the members that have granted a reservation. It asks one member before all
+// others, so that exactly one of several coordinators proceeds.
+func (s *Service) reserveAll(ctx context.Context, members []ring.NodeID, m message) (
+	present []ring.NodeID, err *stepError) {
+	for len(members) > 0 && err == nil {
+		n := len(members)
+		if len(present) == 0 {
+			n = 1
+		}
+		for _, r := range s.askAll(ctx, members[:n], m, stepTimeout) {
+			if r.verdict == done {
+				present = append(present, r.member)
+			} else if r.verdict != noResponse {
+				err = &r
+			}
+		}
+		members = members[n:]
+	}
+	return present, err
+}
+
+// askAll sends a request to several members at once, and returns their responses.
+func (s *Service) askAll(ctx context.Context, members []ring.NodeID, m message,
+	timeout time.Duration) []stepError {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	responses := make([]stepError, len(members))
+	var all sync.WaitGroup
+	for i, id := range members {
+		all.Go(func() { responses[i] = stepError{id, s.ask(ctx, id, m)} })
+	}
+	all.Wait()
+	return responses
+}
+
+// call identifies an outstanding request.
+type call struct {
+	to   ring.NodeID
+	set  uint64
+	step step
+}
+
+func (s *Service) ask(ctx context.Context, to ring.NodeID, m message) message {
+	if to == s.self {
+		return s.serve(m)
+	}
+	c, response := call{to, m.set, m.step}, make(chan message, 1)
+	s.mu.Lock()
+	s.calls[c] = response
+	s.mu.Unlock()
+	defer func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		delete(s.calls, c)
+	}()
+	if s.node.Send(to, m.encode()) {
+		select {
+		case r := <-response:
+			return r
+		case <-ctx.Done():
+		}
+	}
+	return message{verdict: noResponse, reason: "the node does not respond"}
+}
+
+func (s *Service) deliver(from ring.NodeID, m message) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	select {
+	case s.calls[call{from, m.set, m.step}] <- m:
+	default: // the request has timed out
+	}
+}

@@ -1,0 +1,23 @@
+// Package checkpoint takes the checkpoints of all members for a backup of a cluster that uses
+// transactions.
+//
+// A restore keeps the latest record of each key from all checkpoints. That yields whole
+// transactions only if no commit record changes between the first checkpoint and the last, and no
+// tombstone is purged. Members therefore take their checkpoints as a set, within one pause of all
+// their acceptors. The first member that needs its checkpoint coordinates these steps, and starts
+// each one only when all members have completed the previous one:
+//
+//  1. reserve: the member takes part in no other attempt.
+//  2. flush: the member flushes its memtables, which keeps the pause short.
+//  3. pause: the member's acceptor stops accepting commit records.
+//  4. take: the member fixes the contents of its checkpoint.
+//  5. resume: the member ends the pause, and confirms that it was not interrupted.
+//  6. keep: the member keeps the checkpoint until its part of the backup is uploaded.
+//
+// The reservation and the pause are leases, so a coordinator that fails cannot block transactions
+// for long. Safety does not depend on clocks: a member whose lease has expired, that has restarted,
+// or whose topology has changed fails step 5, and the attempt is repeated.
+//
+// Members that cannot be reached are left out. Each part of a backup records the ID of its set, so
+// that parts of different sets never count as one complete backup.
+package checkpoint

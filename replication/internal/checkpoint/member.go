@@ -1,0 +1,238 @@
+package checkpoint
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"kvd/replication/ring"
+)
+
+// Node is the local member of the cluster. Its methods must be safe for concurrent use.
+type Node interface {
+	// Topology returns the epoch of the current topology, and the members that may hold data.
+	Topology() (epoch uint64, members []ring.NodeID)
+	// Send passes a message to another member's [Service.Handle]. It returns false if the member
+	// is not connected.
+	Send(to ring.NodeID, message []byte) bool
+	// PauseCommits starts or ends the pause of the local acceptor.
+	PauseCommits(isPaused bool)
+	Flush() error
+	// Checkpoint writes a checkpoint to dir. It calls fixed once later writes cannot be in it.
+	Checkpoint(ctx context.Context, dir string, fixed func()) error
+}
+
+// Service is a member's side of the protocol. It is safe for concurrent use.
+type Service struct {
+	self ring.NodeID
+	node Node
+	dir  string // has a subdirectory for each checkpoint
+
+	mu       sync.Mutex
+	reserved *attempt // nil if there is none
+	kept     *attempt // the latest attempt that succeeded, until its checkpoint is deleted
+	moments  []int64  // of the latest attempts that succeeded
+	calls    map[call]chan message
+}
+
+// attempt is a member's state of one attempt. Service.mu guards the fields that change.
+type attempt struct {
+	set    uint64
+	moment int64
+	dir    string
+	ctx    context.Context // ends when the attempt is discarded
+	cancel context.CancelFunc
+
+	step    step        // the last one that was completed
+	lease   *time.Timer // discards the attempt
+	users   int         // its writer and its uploaders; the last one deletes dir
+	written chan struct{}
+	err     error // of the checkpoint; valid once written is closed
+}
+
+const (
+	// reservationLease is how long a member waits for the next step while it is not paused.
+	reservationLease = 30 * time.Second
+	// keepFor is how long a checkpoint waits for its upload. The schedulers of all members notice a
+	// new backup in less time.
+	keepFor = 10 * time.Minute
+	// maxMoments limits Service.moments.
+	maxMoments = 16
+)
+
+// New returns the Service of the member self, and deletes what earlier processes have left in dir.
+func New(self ring.NodeID, node Node, dir string) (*Service, error) {
+	return &Service{self: self, node: node, dir: dir, calls: map[call]chan message{}},
+		os.RemoveAll(dir)
+}
+
+// Handle processes a message from another member. It does not block or retain b.
+func (s *Service) Handle(from ring.NodeID, b []byte) error {
+	m, err := decodeMessage(b)
+	switch {
+	case err != nil:
+	case m.verdict == isRequest:
+		go func() {
+			response := s.serve(m)
+			s.node.Send(from, response.encode())
+		}()
+	default:
+		s.deliver(from, m)
+	}
+	return err
+}
+
+// serve executes a step, and returns the response.
+func (s *Service) serve(m message) message {
+	var err error
+	switch m.verdict, err = s.execute(&m); {
+	case err != nil:
+		m.reason = err.Error()
+	case m.verdict == busy:
+		m.reason = "another backup is taking its checkpoints"
+	}
+	return m
+}
+
+var (
+	errLeaseEnded = errors.New("the node has restarted, or the checkpoints took too long")
+	errMoved      = errors.New("the topology has changed; if partitions are moving, run " +
+		"kvd node pause before the backup")
+)
+
+func (s *Service) execute(m *message) (verdict, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	a := s.reserved
+	switch {
+	case m.step == stepReserve || m.step == stepReserveAgain:
+		return s.reserve(m), nil
+	case a == nil || a.set != m.set:
+		return interrupt, errLeaseEnded
+	case m.step != a.step+1: // stepRelease, or the coordinator has given up on a step
+		s.discard(a)
+		return interrupt, errLeaseEnded
+	}
+	epoch, _ := s.node.Topology()
+	if epoch != m.epoch && m.step != stepFlush && m.step != stepKeep {
+		return interrupt, errMoved
+	}
+	var err error
+	switch m.step {
+	case stepFlush:
+		a.lease.Reset(reservationLease)
+		s.mu.Unlock()
+		err = s.node.Flush()
+		s.mu.Lock()
+	case stepPause:
+		a.lease.Reset(m.lease)
+		s.node.PauseCommits(true)
+	case stepTake:
+		err = s.take(a)
+	case stepResume:
+		a.lease.Reset(reservationLease)
+		s.node.PauseCommits(false)
+	case stepKeep:
+		s.keep(a)
+	}
+	switch a.step = m.step; {
+	case a.ctx.Err() != nil:
+		return interrupt, errLeaseEnded
+	case err != nil:
+		s.discard(a)
+		return failed, err
+	}
+	return done, nil
+}
+
+func (s *Service) reserve(m *message) verdict {
+	switch {
+	case m.step == stepReserve && slices.Contains(s.moments, m.moment):
+		return tooLate
+	case s.reserved != nil:
+		return busy
+	}
+	a := &attempt{set: m.set, moment: m.moment, step: stepReserve, written: make(chan struct{}),
+		dir: filepath.Join(s.dir, strconv.FormatUint(m.set, 16))}
+	a.ctx, a.cancel = context.WithCancel(context.Background())
+	a.lease = time.AfterFunc(reservationLease, func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.discard(a)
+	})
+	s.reserved = a
+	return done
+}
+
+// take starts the checkpoint, and releases s.mu until its contents are fixed. Without hard links,
+// copying the files takes much longer than that.
+func (s *Service) take(a *attempt) error {
+	a.users++
+	s.mu.Unlock()
+	defer s.mu.Lock()
+	fixed := make(chan struct{})
+	go func() {
+		a.err = s.node.Checkpoint(a.ctx, a.dir, func() { close(fixed) })
+		close(a.written)
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.leave(a)
+	}()
+	select {
+	case <-fixed:
+		return nil
+	case <-a.written:
+		return a.err
+	}
+}
+
+func (s *Service) keep(a *attempt) {
+	if old := s.kept; old != nil {
+		s.discard(old)
+	}
+	a.lease.Reset(keepFor)
+	s.reserved, s.kept = nil, a
+	s.moments = append(s.moments[max(len(s.moments)-maxMoments+1, 0):], a.moment)
+}
+
+// discard ends the pause of an attempt, and deletes its checkpoint once nothing uses it. An upload
+// that is waiting for the checkpoint or reading it is not disturbed.
+func (s *Service) discard(a *attempt) {
+	a.lease.Stop()
+	switch a {
+	case s.reserved:
+		s.reserved = nil
+		s.node.PauseCommits(false)
+		a.cancel()
+	case s.kept:
+		s.kept = nil
+	default:
+		return
+	}
+	a.users++
+	s.leave(a)
+}
+
+// leave ends one use of an attempt's directory.
+func (s *Service) leave(a *attempt) {
+	if a.users--; a.users == 0 && a != s.reserved && a != s.kept {
+		a.cancel()
+		go os.RemoveAll(a.dir) // after a failure, the next start deletes it
+	}
+}
+
+// Close ends any pause, and discards all checkpoints that are not in use.
+func (s *Service) Close() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, a := range []*attempt{s.reserved, s.kept} {
+		if a != nil {
+			s.discard(a)
+		}
+	}
+}
