@@ -43,6 +43,9 @@ func (db *DB) CheckpointContext(ctx context.Context, dir string) error {
 	defer db.endCall()
 	s := db.acquireState()
 	defer db.releaseState(s)
+	if fixed, ok := ctx.Value(checkpointFixedKey{}).(func()); ok {
+		fixed()
+	}
 	err := s.checkRestored()
 	if err == nil {
 		err = db.checkpoint(ctx, dir, s)
@@ -51,6 +54,14 @@ func (db *DB) CheckpointContext(ctx context.Context, dir string) error {
 		return fmt.Errorf("create checkpoint in %s: %w", dir, err)
 	}
 	return nil
+}
+
+type checkpointFixedKey struct{}
+
+// OnCheckpointFixed returns a context with which [DB.CheckpointContext] calls fixed as soon as no
+// later write can be in the checkpoint. That is before it links or copies any SSTable.
+func OnCheckpointFixed(ctx context.Context, fixed func()) context.Context {
+	return context.WithValue(ctx, checkpointFixedKey{}, fixed)
 }
 
 func (db *DB) checkpoint(ctx context.Context, dir string, s *readState) (err error) {

@@ -13,6 +13,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/internal/background"
+	"kvd/replication/internal/checkpoint"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/gossip"
 	"kvd/replication/internal/replica"
@@ -74,7 +75,8 @@ type Cluster struct {
 	bulk    chan *Work // see Work.IsBulk
 	synced  [3]*syncer // by durability
 
-	background *background.Scheduler
+	background  *background.Scheduler
+	checkpoints atomic.Pointer[checkpoint.Service] // see BackupCheckpoints
 
 	peerBatches atomic.Uint32 // calls of HandlePeer; see syncAll
 
@@ -351,6 +353,9 @@ func (c *Cluster) HandlePeer(from string, msgs [][]byte) {
 	s := c.newStepping()
 	c.peerBatches.Add(1)
 	for _, msg := range msgs {
+		if (checkpointNode{c}).receive(ring.NodeID(from), msg) {
+			continue
+		}
 		// The control shard runs first, so a topology would overtake the earlier messages of the
 		// batch, and they would be rejected for their epoch.
 		for len(msg) > 0 && env.Kind(msg[0]) == env.MsgTopology && s.pending != 0 {

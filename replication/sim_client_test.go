@@ -40,6 +40,10 @@ func (c *simClient) next() {
 	if node.isSpare() {
 		node = c.sim.anyMember()
 	}
+	if c.sim.bank != nil {
+		c.bankRequest(node)
+		return
+	}
 	if c.sim.setup.cas {
 		c.atomic(node)
 		return
@@ -66,7 +70,7 @@ func (c *simClient) call(node *simNode, op *wire.Op, done func(token uint64, res
 			s.failf("a request to %s took %v", node.id, took)
 		}
 		done(token, response)
-		s.net.After(time.Duration(c.rng.IntN(200))*time.Millisecond, c.next)
+		s.net.After(s.setup.scaled(time.Duration(c.rng.IntN(200))*time.Millisecond), c.next)
 	})
 }
 

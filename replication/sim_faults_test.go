@@ -15,9 +15,9 @@ func (s *simulation) injectFaults(until time.Duration) {
 			return
 		}
 		s.injectFault(until)
-		s.net.After(time.Duration(100+s.rng.IntN(3000))*time.Millisecond, next)
+		s.net.After(s.setup.scaled(time.Duration(100+s.rng.IntN(3000))*time.Millisecond), next)
 	}
-	s.net.After(time.Duration(500+s.rng.IntN(2000))*time.Millisecond, next)
+	s.net.After(s.setup.scaled(time.Duration(500+s.rng.IntN(2000))*time.Millisecond), next)
 }
 
 func (s *simulation) injectFault(until time.Duration) {
@@ -26,7 +26,7 @@ func (s *simulation) injectFault(until time.Duration) {
 	if s.rng.IntN(6) == 0 {
 		length += 10 * time.Second // long enough to be marked down
 	}
-	end := min(s.net.Now()+length, until) - s.net.Now()
+	end := min(s.net.Now()+s.setup.scaled(length), until) - s.net.Now()
 	c := &s.setup
 	var can []func()
 	add := func(allowed bool, fn func()) {
@@ -39,7 +39,7 @@ func (s *simulation) injectFault(until time.Duration) {
 	add(c.pauses && n.up && !n.paused, func() { s.doPause(n, end) })
 	add(c.cuts, func() { s.doCut(end, false) })
 	add(c.oneWay, func() { s.doCut(end, true) })
-	add(c.moves && !c.recovers, s.drawChange)
+	add(c.moves && !c.recovers && (!c.transactions || s.seed%3 != 0), s.drawChange) // moves cost the most time
 	add(c.recovers, func() { s.loseMajority() })
 	add(c.clocks && (!c.expires || n.mayHaveBadClock()), func() {
 		s.counters["clock jumps"]++

@@ -17,6 +17,7 @@ import (
 
 var (
 	simSeed   = flag.Uint64("sim.seed", 0, "simulate only this seed, and log its setup and counters")
+	simCount  = flag.Uint64("sim.seeds", 0, "simulate this many seeds instead of the test's default number")
 	simTrace  = flag.Bool("sim.trace", false, "print the events of each node, except gossip")
 	simBudget = flag.Duration("budget", 0, "run new random seeds for this duration")
 )
@@ -29,7 +30,7 @@ func (s *simulation) run() {
 	s.net.Run(s.setup.length)
 	s.ending = true
 	s.heal()
-	s.net.Run(s.setup.length + simTimeout + 2*time.Second + s.setup.late)
+	s.net.Run(s.setup.length + s.setup.scaled(simTimeout+2*time.Second) + s.setup.late)
 	const timeout = 120 * time.Second
 	healed := s.net.Now()
 	for s.failure == "" {
@@ -46,6 +47,10 @@ func (s *simulation) run() {
 	s.counters["seconds to converge"] += int64((s.net.Now() - healed).Seconds())
 	s.checker.final()
 	s.atomics.check(s)
+	if s.bank != nil {
+		s.bank.finish()
+		return
+	}
 	if s.seed%4 == 0 && s.setup.deletes && !s.setup.off.Collect {
 		s.collect()
 	}
@@ -132,6 +137,9 @@ func runSeeds(t *testing.T, word string, seeds, twice uint64, change func(*simSe
 		return
 	}
 	began, first := time.Now(), uint64(1)
+	if *simCount > 0 {
+		seeds = *simCount
+	}
 	if *simBudget > 0 {
 		first, seeds, twice = uint64(began.UnixNano()), 1<<62, 64
 	}
@@ -159,7 +167,7 @@ func runSeeds(t *testing.T, word string, seeds, twice uint64, change func(*simSe
 		t.FailNow()
 	}
 	// Only quorum writes read stubs.
-	lacksStubs := total["stubs read"] == 0 && total["atomic requests"] == 0
+	lacksStubs := total["stubs read"] == 0 && total["atomic requests"]+total["transfers"] == 0
 	if total["seeds"] >= simSeeds && (lacksStubs || total["object stores away"] == 0) {
 		t.Error("no cluster had an object store")
 	}

@@ -36,7 +36,8 @@ type simulation struct {
 	checker  *checker
 	clients  []*simClient
 	atomics  atomicHistory
-	ending   bool // clients send no more requests
+	bank     *simBank // nil unless clients send transactions
+	ending   bool     // clients send no more requests
 	calls    uint64
 	sent     int64 // bytes sent between nodes
 	counters map[string]int64
@@ -65,6 +66,8 @@ type simSetup struct {
 	bulk                   bool          // their batches are independent; see TestBulkSimulation
 	expires                bool          // some values have a TTL; a minority of the clocks is wrong
 	cas                    bool          // clients use only a linearizable bucket
+	transactions           bool          // they send transactions too; see TestTransactionSimulation
+	denser                 int           // if not 0, faults are this many times as short and as frequent
 	late                   time.Duration // maximum extra delay of one in fifty messages
 	spread                 time.Duration // interval between the starts of the nodes
 	length                 time.Duration
@@ -80,6 +83,9 @@ func (c *simSetup) grace() time.Duration {
 	}
 	return 20 * time.Second
 }
+
+// scaled shortens the duration of a fault, or the time until the next one, for a dense simulation.
+func (c *simSetup) scaled(d time.Duration) time.Duration { return d / time.Duration(max(c.denser, 1)) }
 
 const simCluster = 0x51
 
@@ -165,6 +171,12 @@ func newSimulation(seed uint64, change func(*simSetup)) *simulation {
 		t := ring.Found(s.place, simCluster, "")
 		if s.setup.cas {
 			t.Buckets, t.Level = "atomic=linearizable", ring.Linearizable
+		}
+		if s.setup.transactions {
+			s.bank = newSimBank(s)
+			if seed%8 != 0 { // the first transaction of the other seeds raises the level
+				t.Level = ring.Transactions
+			}
 		}
 		s.known = topology.BootstrapValue(t)
 		if !s.setup.moves {
@@ -476,7 +488,9 @@ func (n *simNode) schedule(at time.Duration) {
 
 func (n *simNode) send(f Effect) {
 	s, m, from := n.sim, n.sim.byID[f.To], n.id
-	s.sent += int64(len(f.Message))
+	if s.sent += int64(len(f.Message)); s.bank.loses(m, f.Message) {
+		return
+	}
 	s.net.Send(n.name, m.name, f.Message, func(msg []byte) {
 		arrive := func() {
 			m.arrives(func() {

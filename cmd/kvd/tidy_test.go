@@ -108,7 +108,7 @@ var imports = map[string][]string{
 	"replication": {
 		"kvd/replication/access",
 		"kvd/lsm", "kvd/lsm/procs", "kvd/replication/cas", "kvd/replication/client",
-		"kvd/replication/internal/background",
+		"kvd/replication/internal/background", "kvd/replication/internal/checkpoint",
 		"kvd/replication/internal/env", "kvd/replication/internal/gossip",
 		"kvd/replication/internal/linear", "kvd/replication/internal/quorum",
 		"kvd/replication/internal/repair", "kvd/replication/internal/replica",
@@ -117,6 +117,7 @@ var imports = map[string][]string{
 		"kvd/replication/version", "kvd/replication/wire",
 	},
 	"replication/internal/background": {"kvd/lsm/procs", "kvd/replication/internal/stats"},
+	"replication/internal/checkpoint": {"kvd/replication/fields", "kvd/replication/ring"},
 	"replication/internal/env": {
 		"kvd/lsm", "kvd/replication/fields", "kvd/replication/internal/gossip",
 		"kvd/replication/internal/replica", "kvd/replication/internal/stats",

@@ -116,7 +116,8 @@ func (x *seededBug) buildAndTest(ctx context.Context, temp string) (bugResult, e
 		return c, err
 	}
 	binary := filepath.Join(dir, "with.test")
-	out, err := goCommand(ctx, "test", "-overlay", overlayFile, "-c", "-o", binary, x.pkg)
+	out, err := goCommand(ctx, "test", "-overlay", overlayFile, "-tags", x.tags, "-c", "-o", binary,
+		x.pkg)
 	if err != nil {
 		return c, fmt.Errorf("does not compile: %w\n%s", err, out)
 	}

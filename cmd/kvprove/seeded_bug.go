@@ -21,6 +21,7 @@ import (
 //	tests: ./lsm ^TestCrash(AtEveryOperation|DuringRecovery)$
 //	budget: 2m0s
 //	hangs: yes
+//	tags: fewpartitions
 //
 //	--- a/lsm/commit.go
 //	+++ b/lsm/commit.go
@@ -28,7 +29,8 @@ import (
 //
 // "tests" gives the package and a regular expression for the tests that must catch the bug. With
 // "budget", they continue with new seeds for that long; otherwise they run their fixed workload.
-// "hangs" means that a test that never finishes counts as catching the bug.
+// "hangs" means that a test that never finishes counts as catching the bug. "tags" gives build
+// tags.
 const seededBugDir = "cmd/kvprove/museum"
 
 // seededBug is a parsed patch from seededBugDir.
@@ -39,6 +41,7 @@ type seededBug struct {
 	run         string
 	budget      time.Duration
 	hangs       bool
+	tags        string
 	patch       []byte   // the whole file
 	files       []string // the files that the patch changes
 }
@@ -80,6 +83,8 @@ func parseSeededBug(name string, text []byte) (seededBug, error) {
 			_, err = regexp.Compile(x.run)
 		case "budget":
 			x.budget, err = time.ParseDuration(value)
+		case "tags":
+			x.tags = value
 		case "hangs":
 			x.hangs = value == "yes"
 		default:

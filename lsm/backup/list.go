@@ -22,11 +22,19 @@ type Backup struct {
 	objects []tier.Object // objects[i] stores Parts[i]
 }
 
-// Missing returns the cluster members whose part is missing or corrupt.
+// Missing returns the cluster members whose part is missing or corrupt, or does not belong to the
+// set that has the most parts; see Part.Set.
 func (b *Backup) Missing() (nodes []string) {
-	has := map[string]bool{}
+	has, sizes, largest := map[string]bool{}, map[uint64]int{}, uint64(0)
 	for _, p := range b.Parts {
-		if has[p.Node] = true; p.Damaged {
+		if !p.Damaged {
+			if sizes[p.Set]++; sizes[p.Set] > sizes[largest] {
+				largest = p.Set
+			}
+		}
+	}
+	for _, p := range b.Parts {
+		if has[p.Node] = true; p.Damaged || p.Set != largest {
 			nodes = append(nodes, p.Node)
 		}
 	}

@@ -37,6 +37,10 @@ type Part struct {
 	// older versions.
 	Started time.Time `json:"started,omitzero"`
 
+	// Set identifies the checkpoints that the members of a cluster have taken together. It is 0 if
+	// the node has taken its checkpoint independently. A complete backup has only one set.
+	Set uint64 `json:"set,omitzero,string"`
+
 	Damaged bool `json:"-"` // the part is unreadable; only Moment and Node are set
 }
 

@@ -36,6 +36,7 @@ type Source struct {
 	Node    string   // the default is "node"
 	Members []string // members of the node's cluster
 	Version string   // version of kvd
+	Set     uint64   // see Part.Set
 	// Again marks a retry of a failed attempt with the same Moment. If that attempt wrote its part
 	// and only the response was lost, Save returns the existing part.
 	Again bool
@@ -63,7 +64,7 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 		from.Moment = start
 	}
 	p := &Part{Moment: from.Moment.UTC().Truncate(time.Second), Members: from.Members,
-		Node: cmp.Or(from.Node, defaultNode), Kvd: from.Version}
+		Node: cmp.Or(from.Node, defaultNode), Kvd: from.Version, Set: from.Set}
 	switch {
 	case from.Dir == "":
 		return nil, errors.New("invalid backup source: Source.Dir is empty")

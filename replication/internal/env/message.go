@@ -56,16 +56,20 @@ const (
 	// MsgUsers replicates the user policy (package topology). It is sent only after all members
 	// have reported the feature level ring.Users.
 	MsgUsers Kind = 32
+
+	// MsgCheckpoint coordinates the checkpoints of a backup (package checkpoint), outside the core.
+	// It is sent only from the feature level ring.Transactions on.
+	MsgCheckpoint Kind = 33
 )
 
 // Kinds is the number of built-in kinds, including the invalid kind 0.
-const Kinds = 33
+const Kinds = 34
 
 var kindNames = [Kinds]string{"invalid", "write", "write-ack", "read", "read-ack",
 	"forward", "forwarded", "gossip", "stale", "summary", "roots", "leaves", "digests", "want",
 	"collect", "collected", "forget", "scan", "page", "scan-digest", "page-digest",
 	"topology", "register", "report", "pull", "pulled", "line", "clock", "cas", "records", "copies",
-	"pulled-cold", "users"}
+	"pulled-cold", "users", "checkpoint"}
 
 func (k Kind) String() string {
 	if k < Kinds {
@@ -205,7 +209,7 @@ func (m *Message) AppendTo(dst []byte) []byte {
 		dst = binary.AppendUvarint(dst, m.Millis)
 		dst = fields.AppendField(dst, m.Body)
 	case MsgForwarded, MsgGossip, MsgStale, MsgTopology, MsgRegister, MsgReport,
-		MsgRecovery, MsgUsers:
+		MsgRecovery, MsgUsers, MsgCheckpoint:
 		dst = fields.AppendField(dst, m.Body)
 	case MsgPaxos, MsgRecords, MsgCopies:
 		dst = m.appendCas(dst)
@@ -336,7 +340,7 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 	case MsgForward:
 		m.Millis, m.Body = d.Uvarint(), d.Field()
 	case MsgForwarded, MsgGossip, MsgStale, MsgTopology, MsgRegister, MsgReport,
-		MsgRecovery, MsgUsers:
+		MsgRecovery, MsgUsers, MsgCheckpoint:
 		m.Body = d.Field()
 		if (m.Kind == MsgForwarded || m.Kind == MsgRegister) && len(m.Body) == 0 {
 			d.Fail("empty body")

@@ -34,6 +34,8 @@ type acceptor struct {
 	trees   *treeStore
 	disk    uint64 // disk ID; fixed after Replica.SetDisk
 	parts   [ring.Partitions]promiseState
+
+	isPaused atomic.Bool // see Replica.PauseCommits
 }
 
 // promiseState is the in-memory Paxos state of a partition. promise is guarded by partition.mu. The
@@ -136,6 +138,9 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 	UseScratch(w)
 	defer ReleaseScratch(w)
 	q, m := w.Question, &w.Question.Request
+	if a.defers(m) {
+		return false, ErrStale // the leader resends the request
+	}
 	c := change{key: w.Key}
 	var have cas.Record
 	if len(w.Key) > 0 {

@@ -240,6 +240,9 @@ func (ti *tombstoneIndex) check(w *Work) error {
 // purge deletes those tombstones of w.Entries that are unchanged.
 func (ti *tombstoneIndex) purge(w *Work) error {
 	return ti.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
+		if ti.acceptor.isPaused.Load() {
+			return nil // like a lost request, which a later collection repeats
+		}
 		var deleted []Entry
 		var changes []change
 		state := &ti.acceptor.parts[w.Part]

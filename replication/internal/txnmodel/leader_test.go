@@ -199,7 +199,8 @@ func (l *leader) writeKey(t *task, key int, r record) {
 func (l *leader) readCommitted(t *task, keys []int, requests []*request) bool {
 	r := requests[0]
 	isUnknown := func(key int) bool { return l.current[key] == nil || l.current[key].value.mayExpire() }
-	if len(requests) > 1 || r.writes != (state{unchanged, unchanged, unchanged}) || slices.ContainsFunc(keys, isUnknown) {
+	isRead := r.writes == state{unchanged, unchanged, unchanged}
+	if len(requests) > 1 || !isRead || slices.ContainsFunc(keys, isUnknown) {
 		return false
 	}
 	for _, key := range keys {

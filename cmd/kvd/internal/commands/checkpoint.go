@@ -30,7 +30,9 @@ A checkpoint is a data directory: you can start a node on it, or pass it to a
 command with --data. However, "kvd import" and "kvd export" cannot open the
 checkpoint of a cluster member. A checkpoint does not contain the node's private
 key (the tls directory). To roll a cluster back to checkpoints, you must roll
-back all members together. See docs/backup.md.
+back all members together. Transactions that run while the members take their
+checkpoints may be restored in part; "kvd backup" prevents that. See
+docs/backup.md.
 
 To protect against a disk failure, create the checkpoint on another disk. A node
 that has SSTables in an object store refuses to copy, because only hard links

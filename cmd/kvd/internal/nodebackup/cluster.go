@@ -36,6 +36,7 @@ func (b *Manager) Run(ctx context.Context, flags Schedule) {
 			return
 		}
 	} else {
+		defer b.checkpoints.Close()
 		b.suspendCopy(flags)
 		background.Go(func() { b.awaitParts(ctx) })
 		if flags.url != "" {

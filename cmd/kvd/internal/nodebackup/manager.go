@@ -35,6 +35,8 @@ type Manager struct {
 	allowed *AllowList
 	log     *slog.Logger
 
+	checkpoints *replication.BackupCheckpoints // nil for a standalone node
+
 	saving sync.Mutex // held during a backup, so that only one runs at a time
 
 	mu        sync.Mutex
@@ -55,8 +57,16 @@ type Manager struct {
 
 // NewManager returns the Manager of an open node.
 func NewManager(c server.Components, allowed *AllowList, log *slog.Logger) *Manager {
-	return &Manager{id: c.DatabaseID, node: c.Node, cluster: c.Cluster, data: c.Config.Dir,
+	b := &Manager{id: c.DatabaseID, node: c.Node, cluster: c.Cluster, data: c.Config.Dir,
 		tier: c.Config.Engine.Tier.Store, allowed: allowed, log: log}
+	if c.Cluster != nil {
+		var err error
+		b.checkpoints, err = c.Cluster.BackupCheckpoints(filepath.Join(b.data, "backup-sets"))
+		if err != nil {
+			log.Warn("cannot delete the checkpoint of an interrupted backup", "error", err)
+		}
+	}
+	return b
 }
 
 // open opens a backup location if it is allowed. The Manager opens stores in no other way, because
@@ -177,6 +187,9 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time) (
 		return r, fmt.Errorf("list the backup after saving it: %w", err)
 	}
 	at := slices.IndexFunc(seen, func(x backupState) bool { return x.moment.Equal(part.Moment) })
+	if at >= 0 && part.Set != 0 && slices.Contains(seen[at].missing, part.Node) {
+		return r, replication.ErrBackupTooLate // the other parts belong to another set
+	}
 	if at < 0 || !seen[at].hasOwn {
 		return r, errors.New("the backup was uploaded, but the backup location does not list it")
 	}
@@ -188,23 +201,42 @@ func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.
 	progress *backup.Progress) (part *backup.Part, err error) {
 	from := backup.Source{Moment: moment, Version: cli.Version(), Tier: b.tier}
 	from.Node, from.Members = b.names()
-	if from.Dir, err = filepath.Abs(b.checkpointDir()); err != nil {
-		return nil, err
+	err = b.withCheckpoint(ctx, moment, func(dir string, set uint64) (err error) {
+		if from.Dir, err = filepath.Abs(dir); err != nil {
+			return err
+		}
+		layout, err := lsm.InspectLayout(vfs.OS, from.Dir)
+		if err != nil {
+			return err
+		}
+		b.setDatabase(layout.DatabaseID)
+		from.Set = set
+		part, err = backup.Save(ctx, s, from, progress)
+		return err
+	})
+	return part, err
+}
+
+// withCheckpoint calls upload with a temporary checkpoint. Members take theirs independently until
+// the cluster uses transactions.
+func (b *Manager) withCheckpoint(ctx context.Context, moment time.Time,
+	upload func(dir string, set uint64) error) (err error) {
+	isAlone := func() bool { return b.checkpoints == nil || !b.checkpoints.AreRequired() }
+	if isAlone() {
+		dir := b.checkpointDir()
+		// the previous backup may have failed to remove it
+		if err := os.RemoveAll(dir); err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+		if err := b.node.CheckpointContext(ctx, dir); err != nil {
+			return err
+		}
+		if isAlone() { // otherwise the first transaction has arrived meanwhile
+			return upload(dir, 0)
+		}
 	}
-	// the previous backup may have failed to remove it
-	if err := os.RemoveAll(from.Dir); err != nil {
-		return nil, err
-	}
-	defer func() { err = errors.Join(err, os.RemoveAll(from.Dir)) }()
-	if err := b.node.CheckpointContext(ctx, from.Dir); err != nil {
-		return nil, err
-	}
-	layout, err := lsm.InspectLayout(vfs.OS, from.Dir)
-	if err != nil {
-		return nil, err
-	}
-	b.setDatabase(layout.DatabaseID)
-	return backup.Save(ctx, s, from, progress)
+	return b.checkpoints.Use(ctx, moment, upload)
 }
 
 func (b *Manager) setDatabase(id uint64) {
@@ -244,8 +276,8 @@ func (b *Manager) list(ctx context.Context, s tier.Store, since time.Time) (
 func stateOf(b *backup.Backup, self, database string, isEarlier bool) backupState {
 	s := backupState{moment: b.Moment, missing: b.Missing()}
 	s.hasOwn = slices.ContainsFunc(b.Parts, func(p backup.Part) bool {
-		return p.Node == self && !p.Damaged && (isEarlier || p.Database == database)
-	})
+		return p.Node == self && (isEarlier || p.Database == database)
+	}) && !slices.Contains(s.missing, self)
 	if !s.hasOwn && !isEarlier && !slices.Contains(s.missing, self) {
 		s.missing = append(s.missing, self)
 	}

@@ -40,6 +40,8 @@ type backupFacts struct {
 	// movedAt is when partitions were last seen to move. A write may then be missing from the early
 	// checkpoints of its new owners and from the late ones of its previous owners.
 	movedAt time.Time
+	// missed is the moment of a backup whose checkpoints were taken without this node.
+	missed time.Time
 }
 
 type backupAction int
@@ -74,7 +76,7 @@ func planBackup(now time.Time, every time.Duration, seen []backupState, facts *b
 	switch {
 	case latest.hasOwn && slices.ContainsFunc(latest.missing, isMember):
 		return backupWait, time.Time{}
-	case !latest.hasOwn && now.Sub(latest.moment) <= window:
+	case !latest.hasOwn && now.Sub(latest.moment) <= window && !latest.moment.Equal(facts.missed):
 		return backupAddPart, latest.moment
 	case latest.isSaving: // that member would be too late for a new backup
 		return backupWait, time.Time{}

@@ -2,12 +2,14 @@ package nodebackup
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/spf13/pflag"
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/status"
+	"kvd/replication"
 )
 
 // Schedule is a backup schedule, either as given by a node's flags or as in force.
@@ -65,6 +67,7 @@ type backupScheduler struct {
 	since     time.Time // earlier backups need not be listed again
 	waiting   time.Time // when the node last saved a part, or began to fail; zero if neither
 	beganLast time.Time // when it last began a new backup
+	missed    time.Time // see backupFacts.missed
 }
 
 const (
@@ -132,6 +135,7 @@ func (s *backupScheduler) attempt(ctx context.Context, facts *backupFacts) (back
 			s.since = b.moment
 		}
 	}
+	facts.missed = s.missed
 	action, moment := planBackup(now, s.current.every, seen, facts)
 	switch {
 	case action == backupDone, action == backupWait:
@@ -142,6 +146,9 @@ func (s *backupScheduler) attempt(ctx context.Context, facts *backupFacts) (back
 	}
 	if err = s.node.saveAndPrune(ctx, s.current, moment); err == nil && action == backupBeginNew {
 		s.beganLast = now
+	}
+	if errors.Is(err, replication.ErrBackupTooLate) {
+		s.missed = moment
 	}
 	return action, err
 }

@@ -140,6 +140,28 @@ func TestBackupIsRepeatedWithoutRemovedMember(t *testing.T) {
 	}
 }
 
+func TestMemberThatMissedTheCheckpointsBeginsANewBackup(t *testing.T) {
+	period := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
+	seen := []backupState{{moment: period, missing: []string{"c"}}}
+	facts := backupFacts{members: []string{"a", "b", "c"}, missed: period}
+	action, moment := planBackup(period.Add(10*time.Second), time.Hour, seen, &facts)
+	if action != backupBeginNew || !moment.After(period) {
+		t.Errorf("action %d for %v, want a new backup", action, moment)
+	}
+}
+
+func TestPartsOfDifferentSetsAreNotOneBackup(t *testing.T) {
+	for sets, want := range map[[3]uint64]string{{0, 0, 0}: "", {7, 7, 7}: "", {7, 8, 8}: "a", {7, 7, 0}: "c"} {
+		var b backup.Backup
+		for i, node := range []string{"a", "b", "c"} {
+			b.Parts = append(b.Parts, backup.Part{Node: node, Members: []string{"a", "b", "c"}, Set: sets[i]})
+		}
+		if s := stateOf(&b, "a", "", false); strings.Join(s.missing, ",") != want || s.hasOwn == (want == "a") {
+			t.Errorf("sets %v: %+v, want %q to be missing", sets, s, want)
+		}
+	}
+}
+
 func TestScheduleOfMember(t *testing.T) {
 	own, none := Schedule{"/own", time.Hour, 3}, Schedule{every: DefaultPeriod}
 	published := Schedule{"/other", time.Minute, 5}

@@ -1,0 +1,393 @@
+package replication
+
+import (
+	"errors"
+	"fmt"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/env"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// A tag has bankAccounts accounts and one note. The balances start at 0, and must always add up to
+// 0. A value is "BALANCE SERIAL", so no value is written twice, and it ends in " ttl" if it has a
+// TTL. An account with the balance 0 may be absent, so only such accounts are deleted or expire.
+const (
+	bankAccounts = 4
+	bankNote     = bankAccounts
+	bankKeys     = bankAccounts + 1
+)
+
+// bankState holds the values of a tag's keys. "" means that the key is absent.
+type bankState [bankKeys]string
+
+func balanceOf(value string) int {
+	text, _, _ := strings.Cut(value, " ")
+	n, _ := strconv.Atoi(text)
+	return n
+}
+
+func (s *bankState) total() (sum int) {
+	for _, value := range s[:bankAccounts] {
+		sum += balanceOf(value)
+	}
+	return sum
+}
+
+// bankTag is the history of the keys of one hash tag.
+type bankTag struct {
+	keys    [bankKeys][]byte
+	last    [bankKeys]wire.KeyState // what a client has last seen; conditions are based on it
+	history []*bankOp
+	values  map[[2]uint64]string // by key and version
+}
+
+// simBank is the workload of TestTransactionSimulation.
+type simBank struct {
+	sim     *simulation
+	tags    []*bankTag
+	serial  int
+	pending int // requests without a response
+	backup  *simBackup
+	lagging *simNode // loses half of its Paxos messages; nil if there is none
+}
+
+func newSimBank(s *simulation) *simBank {
+	b := &simBank{sim: s}
+	for i := range s.setup.keys {
+		tag := &bankTag{values: map[[2]uint64]string{}}
+		for k := range tag.keys {
+			tag.keys[k] = fmt.Appendf(nil, "atomic/{%d}%d", s.seed%100+uint64(i), k)
+			s.atomics.byKey[string(tag.keys[k])] = nil // for the checks of convergence and of tombstones
+		}
+		s.atomics.byKey[string(cas.CommitKey(ring.PartitionOf(tag.keys[0])))] = nil
+		b.tags = append(b.tags, tag)
+	}
+	if s.seed%3 != 2 {
+		s.net.After(0, b.chooseLagging)
+	}
+	if s.seed%2 == 1 {
+		b.backup = newSimBackup(s)
+	}
+	return b
+}
+
+// chooseLagging keeps changing the lagging node. Such a node has only some writes of a transaction,
+// and a lagging leader leaves its records on a minority.
+func (b *simBank) chooseLagging() {
+	if b.lagging = nil; b.sim.ending {
+		return
+	}
+	if b.sim.rng.IntN(3) > 0 {
+		b.lagging = b.sim.anyMember()
+	}
+	b.sim.net.After(time.Duration(100+b.sim.rng.IntN(500))*time.Millisecond, b.chooseLagging)
+}
+
+// loses reports whether a message to n is lost. b may be nil.
+func (b *simBank) loses(n *simNode, message []byte) bool {
+	return b != nil && n == b.lagging && env.Kind(message[0]) == env.MsgPaxos && b.sim.net.Rand.IntN(2) == 0
+}
+
+// bankRequest builds a request, and what it does if it succeeds.
+type bankRequest struct {
+	client *simClient
+	tag    *bankTag
+	txn    wire.Txn
+	keys   []int // of txn.Reads
+	writes []int // of txn.Writes
+	intent bankEffect
+}
+
+func (r *bankRequest) read(key int) {
+	r.txn.Reads, r.keys = append(r.txn.Reads, r.tag.keys[key]), append(r.keys, key)
+}
+
+// check makes the request conditional on the last known state of a key.
+func (r *bankRequest) check(key int) {
+	last := r.tag.last[key]
+	c := wire.Check{Key: r.tag.keys[key], If: wire.IfVersion, At: last.Version}
+	switch k := r.client.rng.IntN(4); {
+	case k == 0 && last.Revision != 0:
+		c.If, c.At = wire.IfRevision, last.Revision
+	case k == 1 && last.Version == 0:
+		c.If, c.At = wire.IfAbsent, 0
+	case k == 1:
+		c.If, c.At, c.Have = wire.IfValue, 0, last.Value
+	}
+	r.txn.Checks = append(r.txn.Checks, c)
+	r.intent.reads[key], r.intent.saw[key] = true, string(last.Value)
+	r.read(key)
+}
+
+// write sets the balance of a key. If that is 0, it may delete the key or give it a TTL.
+func (r *bankRequest) write(key, balance int) {
+	b, w := r.client.sim.bank, wire.TxnWrite{Key: r.tag.keys[key]}
+	b.serial++
+	w.Value = fmt.Appendf(nil, "%d %d", balance, b.serial)
+	switch k := r.client.rng.IntN(4); {
+	case balance != 0 || !r.intent.reads[key]:
+	case k < 2:
+		w.Delete, w.Value = true, nil
+	case k == 2 && b.sim.setup.expires:
+		w.Value, w.TTL = append(w.Value, " ttl"...), uint64(1+r.client.rng.IntN(300))
+	}
+	r.txn.Writes, r.writes = append(r.txn.Writes, w), append(r.writes, key)
+	r.intent.writes[key], r.intent.wrote[key] = true, string(w.Value)
+}
+
+// draw fills in a random request, and returns its name. The name of a request that must not be sent
+// as a transaction begins with "plain".
+func (r *bankRequest) draw() string {
+	rng := r.client.rng
+	accounts, anyKey := rng.Perm(bankAccounts), rng.IntN(bankKeys)
+	balance := func(key int) int { return balanceOf(string(r.tag.last[key].Value)) }
+	switch k := rng.IntN(20); {
+	case k < 8:
+		from, to, amount := accounts[0], accounts[1], 1+rng.IntN(3)
+		if rng.IntN(2) == 0 {
+			amount = balance(from) // empties the account
+		}
+		r.check(from)
+		r.check(to)
+		r.write(from, balance(from)-amount)
+		r.write(to, balance(to)+amount)
+		if k == 0 {
+			r.check(bankNote)
+		} else if k == 1 {
+			r.write(bankNote, 0)
+		}
+		r.txn.Hold = rng.IntN(20) == 0
+		return "transfers"
+	case k < 10: // write skew is possible if the checked key is not locked
+		keys := rng.Perm(bankKeys)
+		r.check(keys[0])
+		r.check(keys[1])
+		r.write(keys[1], balance(keys[1]))
+		return "writes that depend on another key"
+	case k < 13:
+		for key := range bankKeys {
+			r.read(key)
+		}
+		return "audits"
+	case k < 15:
+		r.read(anyKey)
+		return "plain reads"
+	case k < 16:
+		r.write(bankNote, 0)
+		return "plain writes"
+	}
+	r.check(anyKey)
+	r.write(anyKey, balance(anyKey))
+	if rng.IntN(4) == 0 {
+		return "transactions on one key"
+	}
+	return "plain writes"
+}
+
+// plain returns the equivalent of a transaction on one key.
+func (r *bankRequest) plain() *wire.Op {
+	if len(r.writes) == 0 {
+		return &wire.Op{Kind: wire.KindRead, Key: r.txn.Reads[0]}
+	}
+	w := r.txn.Writes[0]
+	op := &wire.Op{Kind: wire.KindChange, Key: w.Key, TTL: w.TTL, Make: wire.Change{Value: w.Value}}
+	if w.Delete {
+		op.Make.Do = wire.DoDelete
+	}
+	for _, c := range r.txn.Checks {
+		op.Make.If, op.Make.At, op.Make.Have = c.If, c.At, c.Have
+	}
+	return op
+}
+
+// decode converts a response to the result of a transaction. failed is the index of the check that
+// was not met, or -1.
+func (r *bankRequest) decode(kind wire.Kind, response []byte) (result wire.TxnResult, failed int, err error) {
+	if response == nil {
+		return result, -1, wire.ErrInDoubt
+	}
+	body, err := wire.DecodeAnswer(response)
+	if e, ok := errors.AsType[*wire.CheckError](err); ok {
+		return e.TxnResult, e.Index, nil
+	}
+	if e, ok := errors.AsType[*wire.ConditionError](err); ok {
+		return wire.TxnResult{Reads: []wire.KeyState{{Value: e.Value, Version: e.Version}}}, 0, nil
+	}
+	if err != nil {
+		return result, -1, err
+	}
+	switch kind {
+	case wire.KindTransact:
+		result, err = wire.DecodeTxnResult(body)
+	case wire.KindChange:
+		var o wire.Outcome
+		o, err = wire.DecodeOutcome(body)
+		result.Writes = []wire.KeyState{{Version: o.Version}}
+	default:
+		out, _ := r.client.sim.decodeAtomicResponse(&casInput{isRead: true}, response)
+		result.Reads = []wire.KeyState{{Value: out.Value, Version: out.Version}}
+	}
+	if err != nil {
+		r.client.sim.failf("decoding a response: %v", err)
+	}
+	return result, -1, err
+}
+
+// observe checks that each version of a key has one value.
+func (t *bankTag) observe(s *simulation, key int, state wire.KeyState) {
+	at, value := [2]uint64{uint64(key), state.Version}, string(state.Value)
+	if other, isKnown := t.values[at]; isKnown && other != value || (state.Version == 0) != (value == "") {
+		s.failf("T1: version %d of %s has the values %q and %q", state.Version, t.keys[key], other, value)
+	}
+	t.values[at], t.last[key] = value, state
+}
+
+// record fills in the outcome of o from a response.
+func (r *bankRequest) record(o *bankOp, kind wire.Kind, response []byte) {
+	s := r.client.sim
+	result, failed, err := r.decode(kind, response)
+	switch {
+	case errors.Is(err, wire.ErrInDoubt):
+		s.counters["requests in doubt"]++
+		return
+	case errors.Is(err, wire.ErrBadRequest) && !errors.Is(err, wire.ErrTxnUnsupported) && !r.txn.Ends():
+		s.failf("a valid request was refused: %v", err)
+	}
+	if o.end = s.net.Now(); err != nil {
+		s.counters["requests that failed"]++
+		return
+	}
+	if failed < 0 {
+		o.effect = r.intent
+		s.counters[o.name]++
+	} else {
+		s.counters["conditions not met"]++
+		key := r.keys[failed]
+		if r.txn.Checks[failed].If != wire.IfRevision && string(result.Reads[failed].Value) == r.intent.saw[key] {
+			s.failf("T1: the check of %s failed, although the key is unchanged", r.tag.keys[key])
+		}
+	}
+	for i, state := range result.Reads {
+		key := r.keys[i]
+		if o.effect.reads[key] && o.effect.saw[key] != string(state.Value) {
+			s.failf("T1: the check of %s passed, although the key has changed", r.tag.keys[key])
+		}
+		o.effect.reads[key], o.effect.saw[key] = true, string(state.Value)
+		r.tag.observe(s, key, state)
+	}
+	for i, state := range result.Writes {
+		state.Value = r.txn.Writes[i].Value
+		r.tag.observe(s, r.writes[i], state)
+	}
+	if len(result.Reads) == bankKeys && o.effect.saw.total() != 0 {
+		s.failf("T2: a transaction read half of a transfer: %q", o.effect.saw)
+	}
+}
+
+// bankRequest sends a random request for the keys of a random tag.
+func (c *simClient) bankRequest(node *simNode) {
+	s, b := c.sim, c.sim.bank
+	if !node.up { // the connection is refused
+		s.net.After(20*time.Millisecond, c.next)
+		return
+	}
+	r := &bankRequest{client: c, tag: b.tags[c.rng.IntN(len(b.tags))]}
+	o := &bankOp{name: r.draw(), begin: s.net.Now()}
+	o.intent, r.tag.history = r.intent, append(r.tag.history, o)
+	op := wire.NewTransact(&r.txn)
+	if strings.HasPrefix(o.name, "plain") {
+		op = r.plain()
+	}
+	b.pending++
+	c.call(node, op, func(_ uint64, response []byte) {
+		b.pending--
+		r.record(o, op.Kind, response)
+	})
+}
+
+// audit reads all keys of a tag in one transaction, which it retries until the cluster of s responds.
+func (t *bankTag) audit(s *simulation) *bankOp {
+	var err error
+	for end := s.net.Now() + 2*time.Minute; s.net.Now() < end; s.net.Run(s.net.Now() + 100*time.Millisecond) {
+		n := s.anyMember()
+		if !n.up || n.lost {
+			continue
+		}
+		var body []byte
+		if body, err = s.body(n, wire.NewTransact(&wire.Txn{Reads: t.keys[:]})); err != nil {
+			for _, n := range s.nodes {
+				if s.bank != nil { // a leader with a wrong clock refuses to read an expired key
+					n.clock, n.drift = 0, 0
+				}
+			}
+			continue
+		}
+		result, _ := wire.DecodeTxnResult(body)
+		var state bankState
+		for key, read := range result.Reads {
+			state[key] = string(read.Value)
+		}
+		return finalRead(state)
+	}
+	s.failf("T3: %s cannot be read after the faults have ended: %v", t.keys[0], err)
+	return finalRead(bankState{})
+}
+
+// finish checks the histories after the replicas have converged, and then the backup.
+func (b *simBank) finish() {
+	s := b.sim
+	for b.pending > 0 && s.failure == "" { // simClient.call bounds the time
+		s.net.Run(s.net.Now() + 100*time.Millisecond)
+	}
+	for _, t := range b.tags {
+		t.check(s, "the history", t.history, t.audit(s))
+	}
+	if b.backup != nil && s.failure == "" {
+		b.backup.check()
+	}
+	if s.seed%16 != 0 { // the remaining checks take many virtual seconds
+		return
+	}
+	s.net.Run(s.net.Now() + servedFor + simTimeout)
+	s.checker.idle()
+	for _, t := range b.tags {
+		part := ring.PartitionOf(t.keys[0])
+		for _, id := range s.place.Owners(part) {
+			if rec, _ := cas.RecordOf(s.byID[id].disk.live.object(part, cas.CommitKey(part))); rec.Exists() {
+				s.failf("T3: %s still has a commit record with writes", id)
+			}
+		}
+	}
+}
+
+// drawTransactions makes the runs short and dense, so that many seeds fit in a budget.
+func drawTransactions(s *simSetup) {
+	drawAtomic(s)
+	s.transactions, s.denser, s.keys = true, 8, 1+s.keys/3
+	s.length = time.Second + s.length/20
+	s.faults.Jitter /= 2
+	s.expires = s.zones%2 == 0
+	if s.lww = false; s.strict {
+		s.late = 500 * time.Millisecond
+	}
+}
+
+// TestTransactionSimulation runs the simulator with transfers between the accounts of a hash tag,
+// and with plain requests for the same keys. The history of each tag must be strictly serializable
+// (T1), so its total never changes (T2), and its keys must be available after the faults (T3). Half
+// of the seeds take a backup, which must hold the state of a serial history too (T4).
+func TestTransactionSimulation(t *testing.T) {
+	oneGoroutine(t)
+	t.Parallel()
+	seeds := byForm[uint64](1, 3, 10)
+	if ring.Partitions < 1024 && !testing.Short() {
+		seeds = 300
+	}
+	runSeeds(t, "transactions", seeds, 50, drawTransactions)
+}
