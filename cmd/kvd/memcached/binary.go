@@ -2,11 +2,13 @@ package memcached
 
 import (
 	"encoding/binary"
+	"errors"
 	"math"
 	"strconv"
 	"strings"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/client"
 )
 
 // A packet of the binary protocol is a header and a body. Numbers are big-endian.
@@ -31,6 +33,7 @@ const (
 	binaryAuthError      = 0x20
 	binaryUnknownCommand = 0x81
 	binaryNoMemory       = 0x82
+	binaryNotSupported   = 0x83
 	binaryInternalError  = 0x84
 	binaryTemporary      = 0x86
 )
@@ -219,10 +222,13 @@ func (q *request) appendBinaryError(out []byte, err error) []byte {
 	case errNoAuth, errWrongPass, errMechanism, errDenied, errNoFlush:
 		status = binaryAuthError
 	default:
-		if class == "CLIENT_ERROR" {
+		switch {
+		case class == "CLIENT_ERROR":
 			status = binaryInvalid
-		} else if frontend.IsInDoubt(err) {
+		case frontend.IsInDoubt(err):
 			status = binaryInternalError
+		case errors.Is(err, client.ErrNotLinearizable):
+			status = binaryNotSupported
 		}
 	}
 	return q.appendPacket(out, status, "", message)

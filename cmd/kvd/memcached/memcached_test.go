@@ -171,6 +171,7 @@ func testCommands(t *testing.T, d *Server) {
 		delete noreply => NOT_FOUND
 		quit now => ERROR
 		version => VERSION 1.6.18
+		version ignored => VERSION 1.6.18
 		nonsense => ERROR
 		GET q => ERROR
 		get => ERROR

@@ -36,7 +36,7 @@ var lineCommands = map[string]*lineCommand{
 
 	"flush_all": {server: flushCommand, read: (*request).readWords, acceptsNoreply: true},
 	"verbosity": {server: verbosityCommand, read: (*request).readLevel, acceptsNoreply: true},
-	"version":   {server: versionCommand, read: (*request).readNothing},
+	"version":   {server: versionCommand, read: (*request).readWords},
 	"stats":     {server: statsCommand, read: (*request).readWords},
 	"quit":      {server: quitCommand, read: (*request).readNothing},
 
