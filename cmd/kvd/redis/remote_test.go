@@ -2,8 +2,10 @@ package redis
 
 import (
 	"bytes"
+	"errors"
 	"testing"
 
+	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/cmd/kvd/redis/resp"
 )
 
@@ -31,6 +33,42 @@ func TestTruncatedBatchIsNotExecuted(t *testing.T) {
 	for n := range len(encoded) + 1 {
 		if _, err := Decode(encoded[:n], nil); (err == nil) != (n == len(encoded)) {
 			t.Errorf("%d of %d bytes: %v", n, len(encoded), err)
+		}
+	}
+}
+
+func TestLeaderAuthorizesAScriptByItsOwnUsers(t *testing.T) {
+	auth := storetest.NewUsers(t).Enable().Auth()
+	caller := auth.NewCaller("redis", "", "127.0.0.1:1", nil)
+	if _, err := caller.LogIn("", storetest.Token("updater")); err != nil {
+		t.Fatal(err)
+	}
+	removed := storetest.NewUsers(t).Enable()
+	removed.Remove("updater")
+	leader := Options{Node: storetest.Node(t)}
+	for _, c := range []struct {
+		name, key string
+		users     *storetest.Users
+		isAllowed bool
+	}{
+		{"a granted key", "a/k", storetest.NewUsers(t).Enable(), true},
+		{"another key", "b/k", storetest.NewUsers(t).Enable(), false},
+		{"a removed user", "a/k", removed, false},
+		{"users that are not enabled here yet", "b/k", storetest.NewUsers(t), false},
+	} {
+		args := [][]byte{[]byte("eval"), []byte("return redis.call('incr', ARGV[1])"), []byte("0"), []byte(c.key)}
+		b := batch{w: new(resp.Writer), reqs: []request{{commands["eval"], args}},
+			call: call{prefix: leader.Prefix(), user: caller.Principal()}}
+		if err := b.reqs[0].qualify(0); err != nil {
+			t.Fatal(err)
+		}
+		job, err := Decode(b.AppendRequest(nil), c.users.Guard)
+		if err != nil {
+			t.Fatal(err)
+		}
+		err = errors.Join(leader.Transact(t.Context(), b.needs(), job.Do), b.SetResult(job.Result()))
+		if isAllowed := err == nil && b.w.Out[0] == ':'; isAllowed != c.isAllowed {
+			t.Errorf("%s: %q, %v", c.name, b.w.Out, err)
 		}
 	}
 }

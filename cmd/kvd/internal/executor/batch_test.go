@@ -315,3 +315,19 @@ func TestWithoutTransactionsABatchHasOneKey(t *testing.T) {
 		f.want("b", "1")
 	})
 }
+
+func TestTTLIsNeverLongerThanItWasSet(t *testing.T) {
+	withFixture(t, func(t *testing.T, f *fixture) {
+		f.run([]*job{increment("a")}) // the snapshot now knows the clock
+		f.before = func(client.Txn) error {
+			time.Sleep(5 * time.Millisecond)
+			_, err := f.Put(t.Context(), key("b"), []byte("x"), client.WriteOptions{TTL: time.Second})
+			return err
+		}
+		var ttl int64
+		f.run([]*job{newJob("b", func(t frontend.Txn) error { ttl, _ = t.TTL(key("b")); return nil })})
+		if ttl != 1000 {
+			t.Errorf("the TTL is %d ms", ttl)
+		}
+	})
+}

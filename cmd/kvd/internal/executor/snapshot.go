@@ -186,10 +186,11 @@ func (t *snapshot) read(keys, guards []*entry, hold bool) error {
 	return nil
 }
 
+// setClock also advances the clock of the batch. A value that was written after the batch began
+// would otherwise seem to have a longer TTL than it was given.
 func (t *snapshot) setClock(now time.Time) {
-	if t.clock, t.clockTime = now.UnixMilli(), time.Now(); t.now == 0 {
-		t.now = t.clock
-	}
+	t.clock, t.clockTime = now.UnixMilli(), time.Now()
+	t.now = max(t.now, t.clock)
 }
 
 // isConfirmed reports whether a single request of this batch has seen all keys as they were read.

@@ -2,6 +2,7 @@ package frontendtest
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -88,7 +89,7 @@ func TestHotKeySharesCommits(t *testing.T) {
 			}
 		})
 		admin.expect(t, "GET n => 180")
-		if n := writes.Load(); n > 3*clients*rounds/3 {
+		if n := writes.Load(); n > clients*rounds {
 			t.Errorf("%d commands took %d writes", 3*clients*rounds, n)
 		}
 
@@ -103,10 +104,13 @@ func TestHotKeySharesCommits(t *testing.T) {
 }
 
 func TestCommandsOnOneHashTag(t *testing.T) {
+	if testing.Short() {
+		t.Skip("starts three nodes")
+	}
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := startCluster(t, 1, 3, noFaults)
-		conn, other := c.process(0).dial(viaRedis), c.process(1).dial(viaRedis)
+		conn, other := c.process((c.leaderOfTag()+1)%3).dial(viaRedis), c.process(c.leaderOfTag()).dial(viaRedis)
 		tooMany := "MSET"
 		for i := range wire.MaxTxnKeys + 1 {
 			tooMany += fmt.Sprintf(" {t}%d v", i)
@@ -124,37 +128,36 @@ func TestCommandsOnOneHashTag(t *testing.T) {
 			"WATCH {t}a {t}absent => OK")
 		other.expect(t, "SET {t}absent 1; DEL {t}absent; GET {t}a => OK 1 3")
 		conn.expect(t, "INCR {t}a; INCR {t}c => the watched key has changed", "GET {t}a => 3")
+		checkLargeReply(t, conn)
 	})
 }
 
-func TestReplyLargerThanAMessage(t *testing.T) {
-	if testing.Short() {
-		t.Skip("copies several megabytes")
+// checkLargeReply checks a reply that the leader sends in several messages.
+func checkLargeReply(t *testing.T, conn *connection) {
+	const size = 1 << 20
+	conn.expect(t, fmt.Sprintf("SETRANGE {t}large %d x => %d", size-1, size))
+	want := strings.Repeat(strings.Repeat("\x00", size-1)+"x ", 5) + "1"
+	if got := conn.exec(append(slices.Repeat([]string{"GET {t}large"}, 5), "INCR {t}n")...).texts(); got != want {
+		t.Errorf("got %d bytes: %.100q", len(got), got)
 	}
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		c := startCluster(t, 1, 3, noFaults)
-		const size = 1 << 20
-		c.process(0).dial(viaRedis).expect(t, fmt.Sprintf("SETRANGE {t}a %d x => %d", size-1, size))
-		want := strings.Repeat("\x00", size-1) + "x"
-		for i := range 2 { // at least one of them is not the leader
-			r := c.process(i).dial(viaRedis).exec("GET {t}a", "GET {t}a", "GET {t}a", "GET {t}a", "GET {t}a",
-				"INCR {t}n")
-			if r.texts() != strings.Repeat(want+" ", 5)+fmt.Sprint(i+1) {
-				t.Errorf("node %d: %.100q", i, r.texts())
-			}
-		}
-	})
+}
+
+// leaderOfTag returns the index of the node that leads the partition of the hash tag t at first.
+func (c *cluster) leaderOfTag() int {
+	return number(string(c.place.Owners(ring.PartitionOf([]byte("t")))[0][1:])) - 1
 }
 
 // Transfers move money between two keys and count themselves in a third, while the leader of their
 // partition crashes.
 func TestTransfersSurviveTheLeader(t *testing.T) {
+	if testing.Short() {
+		t.Skip("starts three nodes")
+	}
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := startCluster(t, 1, 3, noFaults)
 		c.process(0).dial(viaRedis).expect(t, "MSET {t}a 0 {t}b 0 {t}n 0 => OK")
-		leader := number(string(c.place.Owners(ring.PartitionOf([]byte("t")))[0][1:])) - 1
+		leader := c.leaderOfTag()
 		var done, inDoubt atomic.Int64
 		var crash sync.Once
 		c.eachClient(6, viaRedis, func(i int, conn *connection) {
@@ -189,6 +192,9 @@ func TestTransfersSurviveTheLeader(t *testing.T) {
 
 // The feature level cannot be raised while a member is down, as while one runs an older version.
 func TestHashTagsWithoutTheFeatureLevel(t *testing.T) {
+	if testing.Short() {
+		t.Skip("starts three nodes")
+	}
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := startCluster(t, 1, 3, noFaults)
