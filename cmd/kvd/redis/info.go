@@ -96,6 +96,7 @@ func memoryInfo(_ *session, w *infoWriter, _ bool) {
 	if peak, ok := statusBytes(string(status), "VmHWM"); ok {
 		w.field("used_memory_peak", peak)
 	}
+	w.field("number_of_cached_scripts", scripts.Len())
 	w.field("maxmemory", 0)
 	w.field("maxmemory_policy", "noeviction")
 }

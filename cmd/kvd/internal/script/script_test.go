@@ -247,7 +247,12 @@ func TestSlowScriptsDoNotDelayQuickOnes(t *testing.T) {
 		t.Errorf("another slow script: %v", err)
 	}
 	// A delay of this goroutine makes even a short script slow.
-	for got, _ := run(e, Invocation{}, "return 1"); got != ":1"; got, _ = run(e, Invocation{}, "return 1") {
+	got := ""
+	for try := 0; try < 100 && got != ":1"; try++ {
+		got, _ = run(e, Invocation{}, "return 1")
+	}
+	if got != ":1" {
+		t.Error("a quick script was not admitted")
 	}
 	if !e.Kill() {
 		t.Error("no script was running")
