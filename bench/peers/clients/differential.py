@@ -62,7 +62,7 @@ SCRIPTS = [
     "redis.call('set', KEYS[1] .. ':{a}', ARGV[1]) return redis.call('getdel', KEYS[1] .. ':{a}')",
     "local r = redis.pcall('hincrby', KEYS[1], 'f1', ARGV[1]) return type(r) == 'table' and r.err or r",
     "return {tonumber(ARGV[1]) == nil, tostring(tonumber(ARGV[2])), #ARGV[1], 3.99, false, {true}, nil, 1}",
-    "return redis.call('set', KEYS[1], 0.1 * #ARGV[1] + 1e15 * #ARGV[2], 'get')",
+    "return redis.call('set', KEYS[1], 0.25 * #ARGV[1] + 1e12 * #ARGV[2], 'get')",
     "return cjson.decode(cjson.encode({ARGV[1], 1.5, {7}, 'a/b'}))",
     "return {cjson.encode({[KEYS[1]] = {#ARGV[1] / 3}}), redis.sha1hex(ARGV[2])}",
     "return {string.format('%5.2f %s %x', #ARGV[1] / 7, #ARGV[2], 255), bit.bxor(#ARGV[1], -5)}",

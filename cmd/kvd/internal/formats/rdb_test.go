@@ -90,6 +90,19 @@ zset: kvd does not support the type sorted set true`
 	}
 }
 
+// TestDumpOfRedis8 reads a format that is newer than the library.
+func TestDumpOfRedis8(t *testing.T) {
+	file, err := os.Open("testdata/redis-8.8.rdb")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	lines, omitted, err := readDump(file)
+	if err != nil || len(lines) != 4 || lines[1] != `"b/k"="v"` || omitted != "hash with field TTLs: 1, stream: 1" {
+		t.Errorf("%v, %q, omitted %s", err, lines, omitted)
+	}
+}
+
 func TestDumpRecords(t *testing.T) {
 	const kv = "\x00\x01k\x01v"
 	for _, c := range [][2]string{
@@ -136,7 +149,7 @@ var corruptRecords = map[string]string{
 	"\x00\x01k\xc3\x02\x05\x20\x09":                 "cannot be decoded",
 	"\x10\x01k\x02ab":                               "cannot be decoded",
 	"\x0f\x01k\x00\x00\x00\x00\x80\xff\xff\xff\xff": "unknown encoding",
-	"\x63": "unknown type 99",
+	"\x63": "type 99",
 	"\xff\x00\x00\x00\x00\x00\x00\x00\x00*1\r\n": "more data follows",
 }
 

@@ -52,7 +52,7 @@ const (
 	rdbString = "string"
 	rdbHash   = "hash"
 
-	maxRDBVersion    = 12 // since Redis 7.4
+	maxRDBVersion    = 14 // Redis 8.8
 	valkeyRDBVersion = 80 // Valkey 9
 	rdbHeaderBytes   = 9
 	// maxRDBRecordBytes limits the memory for one hash, which is decoded as a whole.
@@ -92,6 +92,9 @@ var rdbTypes = map[byte]struct{ kind, layout string }{
 	15: {"stream", "*ss nnn *snnPC"},
 	19: {"stream", "*ss nnnnnnnn *snnnPC"},
 	21: {"stream", "*ss nnnnnnnn *snnnPD"},
+	// The same, with the producers of idempotent entries, and then with rejected entries.
+	26: {"stream", "*ss nnnnnnnn *snnnPD nn *s*snn nn"},
+	27: {"stream", "*ss nnnnnnnn *snnnPD*88 nn *s*snn nn"},
 	22: {rdbExpiringFields, "*nss"}, 23: {rdbExpiringFields, "s"},
 	24: {rdbExpiringFields, "8*nss"}, 25: {rdbExpiringFields, "8s"},
 }
@@ -195,7 +198,7 @@ func (s *rdbScanner) readTrailer() {
 func (s *rdbScanner) readRecord(r *rdbRecord, code byte, keep bool) {
 	t, ok := rdbTypes[code]
 	if !ok {
-		s.fail("a record has the unknown type %d", code)
+		s.fail("a record has the type %d, which is invalid or newer than kvd", code)
 		return
 	}
 	if s.isValkey && code == 22 { // Valkey and Redis define this type differently
