@@ -17,7 +17,6 @@ import (
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
-	"kvd/replication/version"
 )
 
 // maxSingleHashBytes is the size above which a hash that the input has as a single value is stored
@@ -42,7 +41,11 @@ type importedHash struct {
 	*hashpages.Claim
 	err         error // why it is not imported
 	input       Report
-	isCommitted bool
+	isUnsettled bool // its owner record is pending
+
+	// If the bucket cannot store pages, the parts are collected here for hashpages.Join.
+	parts map[string][]byte
+	bytes int
 }
 
 // Run imports all pairs that walk emits. If it returns nil, all of them are durable.
@@ -52,6 +55,7 @@ func (im *Importer) Run(ctx context.Context, walk walkFunc) error {
 		refusals: map[string]error{}}
 	err := im.run(ctx, func(ctx context.Context, emit func(formats.Pair) error, r *Report) error {
 		return walk(ctx, func(it formats.Pair) error {
+			it = l.joined(it)
 			if taken, err := l.offer(ctx, it); taken || err != nil {
 				return err
 			}
@@ -69,6 +73,20 @@ func (im *Importer) Run(ctx context.Context, walk walkFunc) error {
 
 func (l *hashLoader) storedKey(key []byte) []byte {
 	return append([]byte(l.im.Options.Prefix), key...)
+}
+
+// joined replaces a root whose bucket cannot store pages with a single value, if that fits. It
+// returns any other pair unchanged.
+func (l *hashLoader) joined(it formats.Pair) formats.Pair {
+	id, err := hashpages.IDOf(it.Value)
+	if h := l.hashes[id]; err == nil && h != nil && h.parts != nil {
+		_, limit := limits(l.im.Store)
+		if value, ok := hashpages.Join(it.Key, it.Value, h.parts, limit); ok {
+			it.Value, it.Size = value, int64(len(value))
+		}
+		h.parts = nil
+	}
+	return it
 }
 
 // offer reports whether the loader has taken the pair. If not, the caller must write it.
@@ -90,6 +108,9 @@ func (l *hashLoader) offer(ctx context.Context, it formats.Pair) (taken bool, er
 
 // offerSingle divides a value into pages, if it is a hash and the store supports that.
 func (l *hashLoader) offerSingle(ctx context.Context, it formats.Pair) (taken bool, err error) {
+	if l.refusals[string(ring.BucketOf(l.storedKey(it.Key)))] != nil {
+		return false, nil
+	}
 	fields, ok := hashpages.FieldsOf(it.Value)
 	if !ok {
 		return false, nil
@@ -132,7 +153,14 @@ func (l *hashLoader) addPart(ctx context.Context, it formats.Pair) error {
 		l.early[id] = append(l.early[id], it)
 		return nil
 	}
-	if _, limit := limits(l.im.Store); len(it.Value) > limit {
+	_, limit := limits(l.im.Store)
+	if h.parts != nil {
+		h.parts[string(suffix)] = it.Value
+		if h.bytes += len(it.Value); h.bytes > 2*limit { // it cannot fit into a single value
+			h.parts = nil
+		}
+	}
+	if len(it.Value) > limit {
 		h.err = &lsm.ValueSizeError{Bytes: len(it.Value), Max: limit}
 	}
 	if h.err != nil {
@@ -166,10 +194,12 @@ func (l *hashLoader) addOwner(ctx context.Context, id hashpages.ID, it formats.P
 		l.refusals[bucket] = refusal
 	}
 	if h.err = l.refusals[bucket]; h.err != nil {
-		return nil
+		h.parts = map[string][]byte{}
+	} else {
+		h.isUnsettled = true
+		h.input.Wrote(l.storedKey(it.Key), it.Value)
+		l.records = append(l.records, replication.Pair{Key: h.OwnerKey, Value: h.Pending})
 	}
-	h.input.Wrote(l.storedKey(it.Key), it.Value)
-	l.records = append(l.records, replication.Pair{Key: h.OwnerKey, Value: h.Pending})
 	early := l.early[id]
 	delete(l.early, id)
 	for _, part := range early {
@@ -182,11 +212,13 @@ func (l *hashLoader) addOwner(ctx context.Context, id hashpages.ID, it formats.P
 
 // probe returns the reason why the bucket of a claim cannot store pages, or nil.
 func (l *hashLoader) probe(ctx context.Context, c *hashpages.Claim) (refusal, err error) {
+	if !isCluster(l.im.Store) && string(ring.BucketOf(c.Key)) != ring.Atomic {
+		return hashpages.ErrNoPages, nil // the front end has no transactions there
+	}
 	switch s := l.im.Store.(type) {
 	case Offline:
-		rules, err := s.Pairs.Buckets()
-		if policy, _ := rules.Of(c.Key); policy == version.Linearizable || err != nil {
-			return nil, err
+		if s.Pairs.CanGrow() { // the legacy layout has no linearizable bucket
+			return nil, nil
 		}
 	case Remote:
 		_, err := s.Transact(ctx, client.Txn{Reads: [][]byte{c.Key},
@@ -231,7 +263,7 @@ func (l *hashLoader) finish(ctx context.Context) error {
 		return err
 	}
 	for _, h := range l.hashes {
-		if h.input.Pairs > 0 && !h.isCommitted {
+		if h.isUnsettled {
 			l.records = append(l.records, replication.Pair{Key: h.OwnerKey, Value: h.Settled()})
 		}
 	}
@@ -271,7 +303,7 @@ func (l *hashLoader) commit(ctx context.Context, it formats.Pair) error {
 	case err != nil:
 		return fmt.Errorf("%s: %w", display.Abbreviate(it.Key), err)
 	}
-	h.isCommitted = true
+	h.isUnsettled = false
 	h.input.Wrote(h.Key, it.Value)
 	l.im.Report.add(&h.input)
 	if l.im.Options.Verify {

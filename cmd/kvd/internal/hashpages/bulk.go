@@ -128,6 +128,29 @@ func Read(fetch Fetch, key []byte) (fields []Field, held replication.Held, err e
 	}
 }
 
+// Join returns a large hash as a single value of at most maxBytes, for a store that cannot have
+// pages. parts holds the pages and blobs by the suffix that ParsePart returns.
+func Join(key, rootValue []byte, parts map[string][]byte, maxBytes int) (value []byte, ok bool) {
+	fields, _, err := Read(func(keys [][]byte) ([]replication.Held, error) {
+		states := make([]replication.Held, len(keys))
+		for i, k := range keys {
+			switch _, suffix, isPart := ParsePart(k); {
+			case !isPart:
+				states[i] = replication.Held{Value: rootValue, Version: 1}
+			case len(suffix) == 0:
+				states[i].Value = owner{key: key}.encode()
+			default:
+				states[i].Value = parts[string(suffix)]
+			}
+		}
+		return states, nil
+	}, key)
+	if err != nil {
+		return nil, false
+	}
+	return Single(fields, maxBytes)
+}
+
 // claimPeriod is how long the parts of an unfinished import are kept.
 const claimPeriod = 24 * time.Hour
 

@@ -18,8 +18,8 @@ var (
 		"missing: restore the key from a backup, or delete it")
 	ErrTooLarge = errors.New("the hash is too large for this command: read it with HSCAN and " +
 		"write it with HSET")
-	ErrNoPages = errors.New("a large hash can be written only in a linearizable bucket, and in " +
-		"a cluster only after all members have been upgraded")
+	ErrNoPages = errors.New("a large hash requires the bucket atomic on a standalone node, and " +
+		"in a cluster a linearizable bucket and the current version of kvd on all members")
 )
 
 // Reader reads the parts of a hash; see frontend.Txn. A read that fails returns an absent key, and

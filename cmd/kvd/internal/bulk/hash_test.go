@@ -1,0 +1,173 @@
+package bulk
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/hashpages"
+	"kvd/netquic"
+	"kvd/replication/server"
+)
+
+// hashStore runs import and export on a node or a data directory.
+type hashStore struct {
+	t     *testing.T
+	flags []string
+}
+
+func eachHashStore(t *testing.T, test func(t *testing.T, s hashStore)) {
+	for _, kind := range []string{"directory", "standalone", "cluster"} {
+		t.Run(kind, func(t *testing.T) {
+			if kind == "directory" {
+				test(t, hashStore{t, []string{"--data", t.TempDir()}})
+				return
+			}
+			if testing.Short() {
+				t.Skip("starts a node")
+			}
+			c := server.Config{Dir: t.TempDir(), Listen: "127.0.0.1:0", Logger: slog.New(slog.DiscardHandler)}
+			flags := []string{"--known-nodes", filepath.Join(t.TempDir(), "known"), "--timeout", "1m"}
+			if kind == "cluster" {
+				c.ID, c.TLSDir = "n1", t.TempDir()
+				if _, err := netquic.CreateAuthority(c.TLSDir); err != nil {
+					t.Fatal(err)
+				}
+			}
+			s, err := server.Open(t.Context(), c)
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer s.Close()
+			go func() { _ = s.Run(t.Context()) }() // the commands fail if it does
+			test(t, hashStore{t, append(flags, "--addr", s.Addr())})
+		})
+	}
+}
+
+func (s hashStore) run(wantCode int, command func(*cli.Env) *cobra.Command, stdin string, args ...string) (
+	stdout, stderr string) {
+	s.t.Helper()
+	var out, errOut strings.Builder
+	env := cli.NewEnv(&out, &errOut)
+	env.Stdin = strings.NewReader(stdin)
+	cmd := command(env)
+	cmd.SetOut(io.Discard)
+	cmd.SetErr(io.Discard)
+	cmd.SetArgs(append(args, s.flags...))
+	if code := env.ReportError(cmd, cmd.ExecuteContext(s.t.Context())); code != wantCode {
+		s.t.Fatalf("%v: exit code %d, want %d\n%s", args, code, wantCode, errOut.String())
+	}
+	return out.String(), errOut.String()
+}
+
+// exported returns the hashes of an export that has only single values.
+func (s hashStore) exported() (hashes map[string]map[string]string, ends map[string]time.Time) {
+	hashes, ends = map[string]map[string]string{}, map[string]time.Time{}
+	out, _ := s.run(0, ExportCommand, "", "--jsonl", "-")
+	for line := range strings.Lines(out) {
+		key, value, end, err := formats.ParsePair([]byte(strings.TrimSpace(line)))
+		if err != nil {
+			s.t.Fatal(err)
+		}
+		fields, _ := hashpages.FieldsOf(value)
+		hashes[string(key)], ends[string(key)] = fieldMap(fields), end
+	}
+	return hashes, ends
+}
+
+func fieldMap(fields []hashpages.Field) map[string]string {
+	m := map[string]string{}
+	for _, f := range fields {
+		m[string(f.Name)] = string(f.Value)
+	}
+	return m
+}
+
+func testFields(n, valueBytes int) (fields []hashpages.Field) {
+	for i := range n {
+		fields = append(fields, hashpages.Field{Name: fmt.Append(nil, i), Value: bytes.Repeat([]byte{'v'}, valueBytes)})
+	}
+	return fields
+}
+
+func lineOf(t *testing.T, key, value []byte, end time.Time) string {
+	var out strings.Builder
+	s := newLineSink(&out, new(Report))
+	if s.write(key, value, end) != nil || s.finish(true) != nil {
+		t.Fatal("cannot encode the pair")
+	}
+	return out.String()
+}
+
+func hashLines(t *testing.T, key string, fields []hashpages.Field, end time.Time) (lines []string) {
+	_ = hashpages.Pairs([]byte(key), fields, func(k, value []byte) error {
+		if string(k) == key {
+			lines = append(lines, lineOf(t, k, value, end))
+		} else {
+			lines = append(lines, lineOf(t, k, value, time.Time{}))
+		}
+		return nil
+	})
+	return lines
+}
+
+func TestImportAndExportKeepLargeHashesWhole(t *testing.T) {
+	eachHashStore(t, func(t *testing.T, s hashStore) {
+		fields, long, end := testFields(200, 100), testFields(3, 100<<10), time.UnixMilli(4e12)
+		reversed := hashLines(t, "reversed", fields, time.Time{})
+		slices.Reverse(reversed)
+		single, _ := hashpages.Single(long, 1<<20)
+		input := slices.Concat(hashLines(t, "expiring", fields, end), reversed,
+			slices.Delete(hashLines(t, "incomplete", fields, time.Time{}), 2, 3),
+			hashLines(t, "rootless", fields, time.Time{})[:3],
+			hashLines(t, "replaced", fields, time.Time{}), hashLines(t, "replaced", fields[:1], time.Time{}),
+			[]string{lineOf(t, []byte("single"), single, time.Time{})})
+		_, notes := s.run(cli.ExitFailed, ImportCommand, strings.Join(input, ""), "--jsonl", "-", "--prefix", "atomic/")
+		if !strings.Contains(notes, "incomplete: "+errIncompleteHash.Error()) {
+			t.Errorf("the import reports %q", notes)
+		}
+		// This bucket is not linearizable, so the hash becomes a single value.
+		s.run(0, ImportCommand, strings.Join(hashLines(t, "other/h", fields, time.Time{}), ""), "--jsonl", "-")
+
+		want := map[string]map[string]string{"atomic/expiring": fieldMap(fields), "atomic/reversed": fieldMap(fields),
+			"atomic/replaced": fieldMap(fields[:1]), "atomic/single": fieldMap(long), "other/h": fieldMap(fields)}
+		got, ends := s.exported()
+		if !maps.EqualFunc(got, want, maps.Equal) || !ends["atomic/expiring"].Equal(end) {
+			t.Errorf("the export has %q, with expiry times %v", slices.Sorted(maps.Keys(got)), ends)
+		}
+		dir := t.TempDir()
+		s.run(0, ExportCommand, "", "--dir", dir, "--prefix", "atomic/rev")
+		file, err := os.ReadFile(filepath.Join(dir, "atomic", "reversed"))
+		if inFile, _ := hashpages.FieldsOf(file); !maps.Equal(fieldMap(inFile), fieldMap(fields)) {
+			t.Errorf("the file has %d fields, %v", len(inFile), err)
+		}
+	})
+}
+
+func TestExportOfHashAboveTheValueLimit(t *testing.T) {
+	if testing.Short() {
+		t.Skip("copies 9 MiB")
+	}
+	s := hashStore{t, []string{"--data", t.TempDir()}}
+	input := hashLines(t, "atomic/h", testFields(9, 1<<20), time.UnixMilli(4e12))
+	s.run(0, ImportCommand, strings.Join(input, ""), "--jsonl", "-")
+	out, _ := s.run(0, ExportCommand, "", "--jsonl", "-", "--prefix", "atomic/h")
+	lines := slices.Collect(strings.Lines(out))
+	_, root, end, err := formats.ParsePair([]byte(strings.TrimSpace(lines[len(lines)-1])))
+	if len(lines) != len(input) || hashpages.StoredBytes(root) < 9<<20 || end.UnixMilli() != 4e12 {
+		t.Errorf("%d lines, want %d; the last is %q, expires %v; %v", len(lines), len(input), root, end, err)
+	}
+}
