@@ -265,7 +265,7 @@ func TestStoredFormatIsStable(t *testing.T) {
 	all := built.root.encode()
 	all = append(append(all, built.ownerKey...), owner{testKey, 5}.encode()...)
 	built.flush(func(key, value []byte) { all = append(append(all, key...), value...) })
-	if got := fmt.Sprintf("%x", built.digestOf(all)); got != "GOLDEN" {
+	if got := fmt.Sprintf("%x", built.digestOf(all)); got != "7a50b4c03e3b6fc4b578ced7f573c179" {
 		t.Errorf("the digest of the stored keys and values has changed to %s", got)
 	}
 }
@@ -313,14 +313,15 @@ func TestPagesRequireAtomicWrites(t *testing.T) {
 func TestDamagedPartIsAnError(t *testing.T) {
 	txn, fields := newMemoryTxn(), append(numbered(0, 150, 60), numbered(150, 152, 5000)...)
 	must(txn.open(testKey).Set(fields...))
-	for _, key := range slices.Sorted(maps.Keys(txn.data)) {
-		good := txn.data[key]
+	intact := txn.data
+	for key, good := range intact {
+		if !IsPart([]byte(key)) {
+			continue
+		}
 		flipped := bytes.Clone(good.Value)
 		flipped[len(flipped)-1] ^= 1
 		for _, bad := range []replication.Held{{}, {Value: flipped, Version: 1}} {
-			if !IsPart([]byte(key)) {
-				continue
-			}
+			txn.data = maps.Clone(intact)
 			txn.data[key], txn.wrote = bad, traffic{}
 			_, valuesErr := txn.open(testKey).Values(namesOf(fields))
 			_, allErr := txn.open(testKey).All(true)
@@ -330,9 +331,6 @@ func TestDamagedPartIsAnError(t *testing.T) {
 			if valuesErr != ErrCorrupt || allErr != ErrCorrupt || scanErr != ErrCorrupt ||
 				!isBlob && (deleteErr != ErrCorrupt || txn.wrote.keys > 0) {
 				t.Fatalf("%q: %v; wrote %+v", key, errors.Join(valuesErr, allErr, scanErr, deleteErr), txn.wrote)
-			}
-			if txn.data[key] = good; isBlob {
-				must(txn.open(testKey).Set(fields...))
 			}
 		}
 	}
