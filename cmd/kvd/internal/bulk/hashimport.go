@@ -178,7 +178,8 @@ func (l *hashLoader) addPart(ctx context.Context, it formats.Pair) error {
 func (l *hashLoader) addOwner(ctx context.Context, id hashpages.ID, it formats.Pair) error {
 	h := new(importedHash)
 	l.hashes[id] = h
-	if h.Claim, h.err = hashpages.NewClaim(l.im.Options.Prefix, it.Value, time.Now()); h.err != nil {
+	h.Claim, h.err = hashpages.NewClaim(l.im.Options.Prefix, it.Value, time.Now())
+	if h.err != nil {
 		return nil
 	}
 	if limit, _ := limits(l.im.Store); len(h.Key) > limit {
@@ -226,8 +227,8 @@ func (l *hashLoader) probe(ctx context.Context, c *hashpages.Claim) (refusal, er
 		if errors.Is(err, client.ErrDenied) {
 			return fmt.Errorf("a large hash requires access to the whole bucket: %w", err), nil
 		}
-		if !errors.Is(err, client.ErrNotLinearizable) && !errors.Is(err, client.ErrTxnUnsupported) &&
-			!errors.Is(err, client.ErrNoCluster) {
+		if !errors.Is(err, client.ErrNotLinearizable) && !errors.Is(err, client.ErrNoCluster) &&
+			!errors.Is(err, client.ErrTxnUnsupported) {
 			return nil, err
 		}
 	}

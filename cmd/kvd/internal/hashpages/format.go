@@ -20,7 +20,10 @@ import (
 // Field is one field of a hash.
 type Field struct{ Name, Value []byte }
 
-func itemBytes(size int) int64 { return int64(size + (bits.Len(uint(size)|1)+6)/7) }
+func uvarintBytes(n uint64) int64 { return int64(bits.Len64(n|1)+6) / 7 }
+
+// itemBytes returns the size of a name or a value together with its length.
+func itemBytes(size int) int64 { return uvarintBytes(uint64(size)) + int64(size) }
 
 // singleBytes returns the size of fields in a single value, without the header.
 func singleBytes(fields []Field) (size int64) {
@@ -190,7 +193,7 @@ func (it *item) storedBytes() int64 {
 	if it.blob == 0 {
 		return itemBytes(it.size)
 	}
-	return itemBytes(it.size) - int64(it.size) + int64((bits.Len64(uint64(it.blob))+6)/7+len(it.data))
+	return uvarintBytes(uint64(it.size)) + uvarintBytes(uint64(it.blob)) + int64(len(it.data))
 }
 
 func (it *item) appendTo(b []byte) []byte {

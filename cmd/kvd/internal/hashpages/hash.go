@@ -95,7 +95,8 @@ func (h *Hash) Len() int64 {
 func (h *Hash) finder(lookups int) (find func(name []byte) int, index map[string]int) {
 	if lookups < 4 {
 		return func(name []byte) int {
-			return slices.IndexFunc(h.fields, func(f Field) bool { return bytes.Equal(f.Name, name) })
+			isNamed := func(f Field) bool { return bytes.Equal(f.Name, name) }
+			return slices.IndexFunc(h.fields, isNamed)
 		}, nil
 	}
 	index = make(map[string]int, len(h.fields))
@@ -285,7 +286,8 @@ func Copy(t frontend.Txn, from, to []byte, held replication.Held) error {
 // stay where they are. Otherwise they are copied even on a standalone node, because the node may be
 // converted to a cluster.
 func Move(t frontend.Txn, from, to []byte, held replication.Held) error {
-	if IsRoot(held.Value) && ring.PartitionOf(from) == ring.PartitionOf(to) && frontend.IsAtomic(t) {
+	if IsRoot(held.Value) && frontend.IsAtomic(t) &&
+		ring.PartitionOf(from) == ring.PartitionOf(to) {
 		h, err := Open(t, from)
 		if err == nil {
 			err = h.table.load([]uint32{0}) // checks the owner record

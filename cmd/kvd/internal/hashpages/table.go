@@ -167,7 +167,8 @@ func (t *table) loadBlobs(items []*item) error {
 				break
 			}
 			size += it.size
-			wanted, keys = append(wanted, it), append(keys, partKey(t.ownerKey, blobLetter, it.blob))
+			wanted = append(wanted, it)
+			keys = append(keys, partKey(t.ownerKey, blobLetter, it.blob))
 		}
 		if len(keys) == 0 {
 			break
