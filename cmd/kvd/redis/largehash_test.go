@@ -5,9 +5,11 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
@@ -163,25 +165,40 @@ func TestMissingPageIsNotAMissingField(t *testing.T) {
 
 var redisAddr = flag.String("redis-addr", "", "run BenchmarkHashField against this Redis front end")
 
-// BenchmarkHashField measures the latency of one client on random fields with values of 16 bytes.
-// It uses a standalone node in memory, unless -redis-addr names a running node.
+// BenchmarkHashField reports the median latency of one client on random fields with values of 16
+// bytes. It alternates between the sizes, so that other load affects them alike. It uses a
+// standalone node in memory, unless -redis-addr names a running node; the hashes remain there for
+// the next run.
 func BenchmarkHashField(b *testing.B) {
-	sizes, addr := []int{100, 100_000, 1_000_000}, *redisAddr
+	sizes, addr := []int{100, 10_000}, *redisAddr
 	if addr == "" {
-		sizes, addr = sizes[:2], serve(b, Options{}).Addr()
+		addr = serve(b, Options{}).Addr()
+	} else {
+		sizes = []int{100, 100_000, 1_000_000}
 	}
+	c := &terminal{storetest.Dial(b, addr)}
+	_ = c.SetDeadline(time.Time{}) // filling the largest hash takes minutes
+	keyOf := func(size int) string { return fmt.Sprint("{benchmark}", size) } // one partition leader for all
 	for _, size := range sizes {
-		for _, command := range []string{"HSET %s f%d 0123456789abcdef", "HGET %s f%d"} {
-			b.Run(fmt.Sprintf("fields=%d/%s", size, command[:4]), func(b *testing.B) {
-				c, key := &terminal{storetest.Dial(b, addr)}, fmt.Sprint("benchmark:hash:", size)
-				has, _ := strconv.Atoi(c.do("HLEN " + key)[1:])
-				c.fill(key, has, size, 16)
-				for b.Loop() {
-					if reply := c.do(fmt.Sprintf(command, key, rand.IntN(size))); reply != ":0" && len(reply) != 18 {
+		has, _ := strconv.Atoi(c.do("HLEN " + keyOf(size))[1:])
+		c.fill(keyOf(size), has, size, 16)
+	}
+	for _, command := range []string{"HSET %s f%d 0123456789abcdef", "HGET %s f%d"} {
+		b.Run(command[:4], func(b *testing.B) {
+			times := map[int][]time.Duration{}
+			for b.Loop() {
+				for _, size := range sizes {
+					line, start := fmt.Sprintf(command, keyOf(size), rand.IntN(size)), time.Now()
+					if reply := c.do(line); reply != ":0" && len(reply) != len(`"0123456789abcdef"`) {
 						b.Fatal(reply)
 					}
+					times[size] = append(times[size], time.Since(start))
 				}
-			})
-		}
+			}
+			for size, all := range times {
+				slices.Sort(all)
+				b.ReportMetric(float64(all[len(all)/2].Microseconds()), fmt.Sprintf("µs/%d-fields", size))
+			}
+		})
 	}
 }

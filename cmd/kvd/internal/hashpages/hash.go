@@ -286,8 +286,10 @@ func Copy(t frontend.Txn, from, to []byte, held replication.Held) error {
 // stay where they are. Otherwise they are copied even on a standalone node, because the node may be
 // converted to a cluster.
 func Move(t frontend.Txn, from, to []byte, held replication.Held) error {
-	if IsRoot(held.Value) && frontend.IsAtomic(t) &&
-		ring.PartitionOf(from) == ring.PartitionOf(to) {
+	if IsRoot(held.Value) && !frontend.IsAtomic(t) {
+		return frontend.ErrSeveralKeys
+	}
+	if IsRoot(held.Value) && ring.PartitionOf(from) == ring.PartitionOf(to) {
 		h, err := Open(t, from)
 		if err == nil {
 			err = h.table.load([]uint32{0}) // checks the owner record
