@@ -109,6 +109,15 @@ func (n *Node) GrowsInto() ring.NodeID { return n.store.MemberID() }
 // The node must have stopped serving requests.
 func (n *Node) BecomeMember(o ClusterOptions) error { return becomeMember(n.store, o) }
 
+// hasCompanions reports whether the bucket "atomic" has companion keys, which only a node that
+// supports transactions can read and write together with their owners.
+func hasCompanions(p *standalone.Store) (bool, error) {
+	const prefix = ring.Atomic + "/\x00kvd\x00"
+	it := p.Iter([]byte(prefix+"{"), []byte(prefix+"|"))
+	found := it.Next()
+	return found, it.Close()
+}
+
 // becomeMember completes the conversion of a standalone store to the first member of the cluster
 // that o describes. The rules of the store override those in o, because its data was copied in the
 // form that they require.
@@ -121,9 +130,15 @@ func becomeMember(p *standalone.Store, o ClusterOptions) error {
 	if err != nil {
 		return err
 	}
+	hasCompanions, err := hasCompanions(p)
+	if err != nil {
+		return err
+	}
 	return p.FinishConversion(o.Self, o.Placement, func(db *lsm.DB, expiry bool,
 		users ring.UsersRef) ([]byte, error) {
-		if o.users = users; users.Version > 0 {
+		if o.users = users; hasCompanions {
+			o.level = ring.Transactions
+		} else if users.Version > 0 {
 			o.level = ring.Users
 		} else if expiry {
 			o.level = ring.Expiry

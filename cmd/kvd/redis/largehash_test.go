@@ -37,6 +37,9 @@ func (c *terminal) fill(key string, from, to, width int) {
 // eachLargeHash runs a test with the hash {t}h of 400 fields in pages.
 func eachLargeHash(t *testing.T, test func(t *testing.T, c *terminal, s frontend.Store)) {
 	storetest.EachStore(t, func(t *testing.T, o frontend.Options) {
+		if testing.Short() && o.Node == nil {
+			t.Skip("the commands that list keys scan every partition")
+		}
 		c := dial(t, start(t, o, storetest.NewUsers(t)))
 		c.fill("{t}h", 0, 400, 40)
 		v, err := o.Store.Get(t.Context(), []byte("atomic/{t}h"), client.ReadOptions{})
@@ -177,7 +180,7 @@ func BenchmarkHashField(b *testing.B) {
 		sizes = []int{100, 100_000, 1_000_000}
 	}
 	c := &terminal{storetest.Dial(b, addr)}
-	_ = c.SetDeadline(time.Time{}) // filling the largest hash takes minutes
+	_ = c.SetDeadline(time.Time{})                                            // filling the largest hash takes minutes
 	keyOf := func(size int) string { return fmt.Sprint("{benchmark}", size) } // one partition leader for all
 	for _, size := range sizes {
 		has, _ := strconv.Atoi(c.do("HLEN " + keyOf(size))[1:])

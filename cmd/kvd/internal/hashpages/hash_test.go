@@ -29,7 +29,9 @@ type traffic struct{ keys, bytes int }
 
 func (c *traffic) add(key, value []byte) { c.keys, c.bytes = c.keys+1, c.bytes+len(key)+len(value) }
 
-func newMemoryTxn() *memoryTxn { return &memoryTxn{data: map[string]replication.Held{}, isAtomic: true} }
+func newMemoryTxn() *memoryTxn {
+	return &memoryTxn{data: map[string]replication.Held{}, isAtomic: true}
+}
 
 func (m *memoryTxn) IsAtomic() bool { return m.isAtomic }
 
@@ -279,6 +281,9 @@ func TestReleasedVersionsRefuseARoot(t *testing.T) {
 }
 
 func TestLargestSingleValueConvertsInOneTransaction(t *testing.T) {
+	if testing.Short() {
+		t.Skip("converts 6 MiB")
+	}
 	for _, valueBytes := range []int{100, maxInlineBytes, maxInlineBytes + 1} {
 		txn := newMemoryTxn()
 		fields := numbered(0, wire.MaxObjectValueBytes/(valueBytes+12), valueBytes)

@@ -25,6 +25,9 @@ type sweptStore struct {
 
 func eachSweptStore(t *testing.T, test func(t *testing.T, s *sweptStore)) {
 	storetest.EachStore(t, func(t *testing.T, o frontend.Options) {
+		if testing.Short() && o.Node == nil {
+			t.Skip("the sweeper takes the same steps on a standalone node")
+		}
 		test(t, &sweptStore{Store: o.Store, t: t, node: o.Node, now: time.Now()})
 	})
 }
