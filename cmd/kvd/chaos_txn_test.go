@@ -221,7 +221,7 @@ func (c *chaosCluster) restoreCluster(url string) {
 	for i := range c.nodes {
 		c.start(i)
 	}
-	c.retry(func() error { return c.command("node", "recover") })
+	c.retry(func() error { return c.command("node", "recover", "--yes") })
 }
 
 // TestClusterTransfers transfers money between the accounts of hash tags while nodes are killed, and
