@@ -24,6 +24,7 @@ type simBackup struct {
 	place       *ring.Placement
 	checkpoints []sorted
 	first, last time.Duration // when the first and the last checkpoint were taken
+	lagging     *simNode      // during an attempt; see simBank.lagging
 	isComplete  bool
 }
 
@@ -39,8 +40,14 @@ func (b *simBackup) begin() {
 	if n := s.nodes[b.rng.IntN(len(s.nodes))]; n.up {
 		b.place = n.replica.Placement()
 		b.members = b.membersIn(s)
+		b.rng.Shuffle(len(b.members), func(i, j int) { b.members[i], b.members[j] = b.members[j], b.members[i] })
+		// A transaction is most easily torn if an owner that lags takes its checkpoint last.
+		owners := b.place.Owners(ring.PartitionOf(s.bank.tags[0].keys[0]))
+		if i := slices.Index(b.members, s.byID[owners[len(owners)-1]]); i >= 0 {
+			b.lagging = b.members[i]
+			b.members = append(slices.Delete(b.members, i, i+1), b.lagging)
+		}
 	}
-	b.rng.Shuffle(len(b.members), func(i, j int) { b.members[i], b.members[j] = b.members[j], b.members[i] })
 	b.step(0)
 }
 
@@ -58,6 +65,7 @@ func (b *simBackup) membersIn(s *simulation) (members []*simNode) {
 func (b *simBackup) step(i int) {
 	s, count := b.sim, len(b.members)
 	if b.isComplete = count > 0 && i == 3*count; b.isComplete {
+		b.lagging = nil
 		return
 	}
 	var n *simNode
@@ -69,7 +77,7 @@ func (b *simBackup) step(i int) {
 		for _, r := range b.replicas {
 			r.PauseCommits(false)
 		}
-		if !s.ending {
+		if b.lagging = nil; !s.ending {
 			s.net.After(100*time.Millisecond, b.begin)
 		}
 		return
@@ -83,7 +91,9 @@ func (b *simBackup) step(i int) {
 		if b.last = s.net.Now(); i == count {
 			b.first = b.last
 		}
-		b.checkpoints, delay = append(b.checkpoints, slices.Clone(n.disk.live)), 100*time.Millisecond
+		if b.checkpoints = append(b.checkpoints, slices.Clone(n.disk.live)); i == 2*count-2 {
+			delay = 500 * time.Millisecond
+		}
 	default:
 		n.replica.PauseCommits(false)
 	}

@@ -91,7 +91,8 @@ func (b *simBank) chooseLagging() {
 
 // loses reports whether a message to n is lost. b may be nil.
 func (b *simBank) loses(n *simNode, message []byte) bool {
-	return b != nil && n == b.lagging && env.Kind(message[0]) == env.MsgPaxos && b.sim.net.Rand.IntN(2) == 0
+	isLagging := b != nil && (n == b.lagging || b.backup != nil && n == b.backup.lagging)
+	return isLagging && env.Kind(message[0]) == env.MsgPaxos && b.sim.net.Rand.IntN(2) == 0
 }
 
 // bankRequest builds a request, and what it does if it succeeds.

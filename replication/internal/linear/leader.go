@@ -209,8 +209,8 @@ func (lm *Mode) Promised(from ring.NodeID, m *env.Message) {
 func (lm *Mode) acceptorResponded(w *replica.Work) {
 	q := w.Question
 	switch err := w.Result.Err; {
-	case err == replica.ErrStale || errors.Is(err, lsm.ErrInDoubt): // the leader will resend
-		return
+	case q.IsDeferred || err == replica.ErrStale || errors.Is(err, lsm.ErrInDoubt):
+		return // the leader will resend
 	case err != nil:
 		if l := lm.leads.get(w.Part); l != nil && w.From == lm.env.Self {
 			l.lead.Failure = err

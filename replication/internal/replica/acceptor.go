@@ -138,8 +138,8 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 	UseScratch(w)
 	defer ReleaseScratch(w)
 	q, m := w.Question, &w.Question.Request
-	if a.defers(m) {
-		return false, ErrStale // the leader resends the request
+	if q.IsDeferred = a.defers(m); q.IsDeferred {
+		return false, nil
 	}
 	c := change{key: w.Key}
 	var have cas.Record

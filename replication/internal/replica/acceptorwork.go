@@ -11,6 +11,7 @@ import (
 type PaxosRequest struct {
 	Request, Response cas.Message
 	NeedsSync         bool // the response must wait for a sync of the store
+	IsDeferred        bool // there is no response; see Replica.PauseCommits
 
 	work Work   // its Question is this request
 	kept []byte // the bytes that keep has copied

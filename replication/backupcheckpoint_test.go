@@ -1,0 +1,80 @@
+package replication
+
+import (
+	"errors"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/wire"
+)
+
+// The pause of a backup delays transactions and the purging of tombstones, but no plain request.
+func TestBackupPauseDelaysOnlyTransactionsAndPurges(t *testing.T) {
+	oneGoroutine(t)
+	s := atomicCluster(3, 3)
+	owners, _ := s.owners(commitA)
+	n, other := owners[0], "atomic/{t}other" // another node would soon suspect the leader, and take over
+	pause := func(isPaused bool) {
+		for _, n := range s.nodes {
+			n.replica.PauseCommits(isPaused)
+		}
+	}
+	s.mustCommit(t, n, commitWrites("0", commitA, commitB))
+	s.net.Run(s.net.Now() + time.Second)
+	pause(true)
+	for _, change := range []wire.Change{{Value: []byte("v")}, {Do: wire.DoDelete}} {
+		if _, err := s.change(n, other, change); err != nil {
+			t.Fatalf("a plain write during the pause: %v", err)
+		}
+	}
+	if s.net.Run(s.net.Now() + 2*time.Second); !n.has(other) {
+		t.Error("a tombstone was purged during the pause")
+	}
+	var response []byte
+	s.request(n, commitWrites("1", commitA, commitB), simTimeout, func(b []byte) { response = b })
+	s.net.Run(s.net.Now() + 500*time.Millisecond)
+	s.wantBoth(t, n, "0")
+	if rec := n.commitRecord(); response != nil || rec.Exists() {
+		t.Fatalf("a transaction during the pause has the response %q and the record %+v", response, rec)
+	}
+	if failed := n.core.Counts.StoreErrors; failed > 0 {
+		t.Errorf("the pause counts as %d storage errors, which raises an alert", failed)
+	}
+	pause(false)
+	s.net.Run(s.net.Now() + 500*time.Millisecond)
+	if _, err := wire.DecodeAnswer(response); err != nil {
+		t.Fatalf("the transaction after the pause: %v", err)
+	}
+	s.wantBoth(t, n, "1")
+	if s.net.Run(s.net.Now() + 2*time.Second); n.has(other) {
+		t.Error("the tombstone was not purged after the pause")
+	}
+}
+
+// The pause of a backup ends as soon as the checkpoints are fixed, so they must have no later write.
+func TestFixedCheckpointHasNoLaterWrite(t *testing.T) {
+	db, err := lsm.Open(t.TempDir(), lsm.Options{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+	dir, key, late := filepath.Join(t.TempDir(), "checkpoint"), []byte("late"), errors.New("not called")
+	ctx := lsm.OnCheckpointFixed(t.Context(), func() {
+		var b lsm.Batch
+		b.Put(key, nil)
+		late = errors.Join(db.Apply(&b, lsm.NoSync), db.Flush())
+	})
+	if err := db.CheckpointContext(ctx, dir); err != nil || late != nil {
+		t.Fatal(err, late)
+	}
+	copied, err := lsm.Open(dir, lsm.Options{ReadOnly: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer copied.Close()
+	if _, err := copied.Get(key); !errors.Is(err, lsm.ErrNotFound) {
+		t.Errorf("the later write is in the checkpoint: %v", err)
+	}
+}
