@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/cas"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -228,4 +229,47 @@ func TestHoldDefersWrites(t *testing.T) {
 			t.Errorf("next transaction %v: done %v, %q, %v", hasNext, isDone, a.Values, err)
 		}
 	}
+}
+
+// A replica that cannot store the tombstone must leave the commit record to the leader. A new round
+// cannot be promised on full disks, and attempting one would end the reads of the current round.
+func TestReplicaDoesNotDeposeLeaderOnFullDisks(t *testing.T) {
+	s, owners := commitCluster(t)
+	s.mustCommit(t, owners[0], commitWrites("1", commitA, commitB))
+	s.net.Run(s.net.Now() + 10*time.Millisecond)
+	owners[1].disk.full, owners[2].disk.full = true, true
+	s.net.Run(s.net.Now() + 7*time.Second)
+	if rec := owners[1].commitRecord(); !rec.Exists() {
+		t.Fatalf("the commit record was cleared: %+v", rec)
+	}
+	for _, n := range owners {
+		s.wantBoth(t, n, "1")
+	}
+}
+
+// Every change of leader reads the commit record, whose tombstone is tiered like any other cold data.
+// The local keys of the partition must remain available while the object store is not.
+func TestTakeoverDoesNotNeedObjectStore(t *testing.T) {
+	s, _ := commitCluster(t)
+	var key string
+	var part ring.Partition
+	for i := 0; key == "" || !new(simTier).has(replica.DataKey(part, cas.CommitKey(part))); i++ {
+		key = fmt.Sprintf("atomic/{%d}", i)
+		part = ring.PartitionOf([]byte(key))
+	}
+	owners, _ := s.owners(key)
+	s.mustCommit(t, owners[0], commitWrites("1", key+"a", key+"b"))
+	s.net.Run(s.net.Now() + time.Second)
+	for _, n := range owners {
+		n.disk.cold = &simTier{unavailable: true, counters: s.counters, local: map[string]bool{}}
+		n.disk.cold.written(replica.DataKey(part, []byte(key+"a")))
+		n.disk.cold.written(replica.DataKey(part, []byte(key+"b")))
+		replica.Inspect(n.replica).SetStore(n.disk, true)
+	}
+	owners[0].crash()
+	s.net.Run(s.net.Now() + time.Second)
+	if a, err := s.get(owners[1], key+"a", 0); err != nil || string(a.Values[0]) != "1" {
+		t.Fatalf("read: %q, %v", a.Values, err)
+	}
+	s.mustCommit(t, owners[1], commitWrites("2", key+"a", key+"b"))
 }

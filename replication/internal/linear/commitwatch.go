@@ -20,7 +20,8 @@ type commitWatch struct {
 // pendingCommit is a commit record with writes that the local replica stores.
 type pendingCommit struct {
 	version cas.At
-	since   time.Duration // when it was first seen, or last acted on
+	accepts uint32        // Replica.AcceptCount at the last check
+	since   time.Duration // when it was first seen, or a leader was last active
 	tries   int           // attempts to complete it
 }
 
@@ -53,7 +54,7 @@ func (lm *Mode) watchCommits() time.Duration {
 func (lm *Mode) watchCommit(part ring.Partition) {
 	e, w := lm.env, &lm.commits
 	version, isKnown := e.Replica.PendingCommit(part)
-	switch p := w.pending[part]; {
+	switch p, accepts := w.pending[part], e.Replica.AcceptCount(part); {
 	case isKnown && version == 0 || !lm.mayLead(part):
 		delete(w.pending, part)
 	case !isKnown:
@@ -63,16 +64,21 @@ func (lm *Mode) watchCommit(part ring.Partition) {
 		if w.pending == nil {
 			w.pending = make(map[ring.Partition]pendingCommit)
 		}
-		w.pending[part] = pendingCommit{version: version, since: e.Now.Since}
+		w.pending[part] = pendingCommit{version: version, accepts: accepts, since: e.Now.Since}
+	// A leader that sends Accepts knows the record, and completes it as soon as it can. A takeover
+	// would only restart that work. On full disks it would also end the reads, because no new round
+	// can be promised.
+	case p.accepts != accepts:
+		w.pending[part] = pendingCommit{version, accepts, e.Now.Since, p.tries}
 	case e.Now.Since >= p.since+lm.commitWait(part)<<min(p.tries, maxCommitBackoff):
-		w.pending[part] = pendingCommit{version, e.Now.Since, p.tries + 1}
+		w.pending[part] = pendingCommit{version, accepts, e.Now.Since, p.tries + 1}
 		l := lm.leadOf(part)
 		l.lead.CompleteCommit(e.Clocks.ExpiryTime())
 		l.advance(e)
 	}
 }
 
-// commitWait returns how long a commit record may remain unchanged before this node completes it.
+// commitWait returns how long no leader may be active before this node completes a commit record.
 func (lm *Mode) commitWait(part ring.Partition) time.Duration {
 	if lm.leaderOf(part) == lm.env.Self {
 		return commitWatchInterval

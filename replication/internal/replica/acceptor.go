@@ -49,6 +49,7 @@ type promiseState struct {
 	gen      atomic.Uint64 // promise.Gen
 	canVote  atomic.Bool
 	commit   atomic.Uint64 // state of the stored commit record; see noteCommit
+	accepts  atomic.Uint32 // see Replica.AcceptCount
 }
 
 func (s *promiseState) set(p cas.Pledge) {
@@ -138,6 +139,10 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 	UseScratch(w)
 	defer ReleaseScratch(w)
 	q, m := w.Question, &w.Question.Request
+	state := &a.parts[w.Part]
+	if m.Kind == cas.Accept && m.Round >= state.promise.Promised {
+		state.accepts.Add(1)
+	}
 	if q.IsDeferred = a.defers(m); q.IsDeferred {
 		return false, nil
 	}
@@ -147,14 +152,13 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 		if !a.objects.isPaxos(w.Key) {
 			return false, ErrBucketClosed // the request predates a change of the bucket's rule
 		}
-		if c.old, c.stored, err = a.objects.readFor(w, w.Key); err == nil {
+		if err = a.readRecord(w, &c); err == nil {
 			have, err = RecordOf(c.old, w.Key)
 		}
 		if err != nil {
 			return false, err
 		}
 	}
-	state := &a.parts[w.Part]
 	if cas.IsCommitKey(w.Key) {
 		state.noteCommit(&have)
 		if err := a.objects.checkCommit(w.Key, &m.Record); err != nil {

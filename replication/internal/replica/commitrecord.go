@@ -39,6 +39,37 @@ func (r *Replica) PendingCommit(part ring.Partition) (version cas.At, isKnown bo
 	return cas.At(state), true
 }
 
+// AcceptCount returns a number that changes whenever the partition's current leader sends an
+// Accept, even one that the acceptor cannot store.
+func (r *Replica) AcceptCount(part ring.Partition) uint32 {
+	return r.acceptor.parts[part].accepts.Load()
+}
+
+// respondWithStubs is respond, except that a cleared commit record is read from its stub if it is
+// in the object store. Every change of leader reads that record, and must not depend on the store.
+func (a *acceptor) respondWithStubs(w *Work) (sync bool, err error) {
+	if cas.IsCommitKey(w.Key) && a.objects.mayUseStubs(w) {
+		w.useStubs = true
+		sync, err = a.respond(w)
+		if w.useStubs = false; err != errNeedsValues {
+			return sync, err
+		}
+	}
+	return a.respond(w)
+}
+
+// readRecord sets c.old to the stored object of w.Key. Only the stub of a tombstone is sufficient.
+func (a *acceptor) readRecord(w *Work, c *change) (err error) {
+	if !w.useStubs {
+		c.old, c.stored, err = a.objects.readFor(w, w.Key)
+		return err
+	}
+	if err = a.objects.readStub(w.Part, c); err == nil && c.stub != nil && !c.old.Deleted() {
+		return errNeedsValues
+	}
+	return err
+}
+
 // isPurgeable reports whether o is a tombstone that garbage collection may remove.
 func isPurgeable(key []byte, o *version.Object) bool {
 	return o.Deleted() && !cas.IsCommitKey(key)

@@ -97,7 +97,7 @@ func (r *Replica) do(w *Work) (sync bool, err error) {
 	case WorkStoreUsers:
 		err = storeUsers(r.objects.store, w.Users)
 	case WorkAnswer:
-		return r.acceptor.respond(w)
+		return r.acceptor.respondWithStubs(w)
 	case WorkTakeRecords:
 		err = r.acceptor.receiveRecords(w)
 	case WorkComplete:

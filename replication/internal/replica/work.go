@@ -117,7 +117,7 @@ type Work struct {
 
 	OnlyDigest bool // read: the Result needs no object
 	noWait     bool // see Replica.TryDo
-	useStubs   bool // see writer.withStubs
+	useStubs   bool // see writer.withStubs and acceptor.respondWithStubs
 	unsynced   bool // its keys are in writer.unsynced
 	awaitsSync bool // see AwaitsSync
 	needsPeer  bool // see SetNeedsPeer
