@@ -14,6 +14,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
+	"kvd/replication/ring"
 )
 
 // Each data block has a line that reads like a command. Where its end is certain, it is skipped;
@@ -146,6 +147,25 @@ func TestFailedFlushIsReportedTruthfully(t *testing.T) {
 	// Clients send noreply by default, and would take the cache for empty.
 	story(t, dial(t, serve(t, Options{}, false)), `flush_all noreply => EOF`)
 	story(t, c, `flush_all 10 noreply => EOF`)
+}
+
+// A hash survives a flush that is interrupted, and is corrupt if the flush has deleted its pages.
+func TestFlushLeavesThePagesOfHashesToTheSweeper(t *testing.T) {
+	t.Parallel()
+	d := serveLimited(t, 1)
+	root := []byte("atomic/hash")
+	page := ring.Companion(d.prefix, root, []byte("page"))
+	for _, key := range [][]byte{root, page} {
+		if _, err := d.o.Store.Put(t.Context(), key, []byte("v"), client.WriteOptions{}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	story(t, dial(t, d), `
+		flush_all => OK
+		get hash => END`)
+	if v, err := d.o.Store.Get(t.Context(), page, client.ReadOptions{}); err != nil || len(v.All) != 1 {
+		t.Errorf("the page was not left to the sweeper: %q, %v", v.All, err)
+	}
 }
 
 // CLIENT_ERROR means that nothing was written, but the first key has been touched.

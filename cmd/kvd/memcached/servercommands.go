@@ -12,6 +12,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
+	"kvd/replication/ring"
 )
 
 // serverVersion is the memcached version that the server reports, and that it is compared with.
@@ -74,7 +75,8 @@ func serverStats(s *session, q *request) (*reply, error) {
 	return &reply{stats: stats, word: "END"}, nil
 }
 
-// flushAll implements flush_all. Keys that are written concurrently may survive.
+// flushAll implements flush_all. Keys that are written concurrently may survive. It leaves the
+// pages of large Redis hashes to the sweeper, because a hash that survives must keep its pages.
 func flushAll(s *session, q *request) (*reply, error) {
 	if !s.server.o.Flush {
 		return nil, errNoFlush
@@ -103,6 +105,9 @@ func flushAll(s *session, q *request) (*reply, error) {
 	err := d.o.Store.ScanValues(ctx, d.prefix, frontend.PrefixEnd(d.prefix), 0,
 		client.ReadOptions{},
 		func(key []byte, _ client.Values) error {
+			if ring.IsCompanion(key) {
+				return nil
+			}
 			if keys = append(keys, bytes.Clone(key[len(d.prefix):])); len(keys) < part {
 				return nil
 			}
