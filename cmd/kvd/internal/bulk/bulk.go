@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"slices"
 	"sync"
 	"time"
 
@@ -233,7 +234,7 @@ type Report struct {
 	equal    int64 // pairs that were already present
 	Sum      uint64
 	verified int64
-	Notes    []note // at most maxNotes
+	Notes    []note // at most maxNotes, failures first
 	passed   int64  // skipped items that are not failures
 	Failed   int64  // skipped items that make the command fail
 }
@@ -276,17 +277,21 @@ func (r *Report) Verify(n int) {
 	r.verified += int64(n)
 }
 
-// skip records something that was not imported or exported.
+// skip records something that was not imported or exported. Only the first notes are shown, so
+// failures precede harmless items such as expired keys.
 func (r *Report) skip(name, reason string, failure bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	at := int64(len(r.Notes))
 	if failure {
+		at = r.Failed
 		r.Failed++
 	} else {
 		r.passed++
 	}
-	if len(r.Notes) < maxNotes {
-		r.Notes = append(r.Notes, note{name, reason})
+	if at < maxNotes {
+		kept := r.Notes[:min(len(r.Notes), maxNotes-1)]
+		r.Notes = slices.Insert(kept, int(at), note{name, reason})
 	}
 }
 

@@ -8,6 +8,26 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 )
 
+// A snapshot of a cache can have any number of keys that have expired since it was created.
+func TestExpiredKeysDoNotHideLostKeys(t *testing.T) {
+	var r Report
+	for _, lost := range []string{"first", "second"} {
+		for range maxNotes {
+			r.skip("old", errExpired.Error(), false)
+		}
+		r.skip(lost, "too large", true)
+	}
+	if len(r.Notes) != maxNotes || r.Notes[0].name != "first" || r.Notes[1].name != "second" {
+		t.Errorf("%d notes, beginning with %v", len(r.Notes), r.Notes[:3])
+	}
+	for range maxNotes {
+		r.skip("later", "too large", true)
+	}
+	if len(r.Notes) != maxNotes || r.Notes[0].name != "first" || r.Notes[maxNotes-1].name != "later" {
+		t.Errorf("%d notes, from %v to %v", len(r.Notes), r.Notes[0], r.Notes[len(r.Notes)-1])
+	}
+}
+
 func TestImportOfDump(t *testing.T) {
 	const file = "../formats/testdata/redis-7.0.rdb"
 	dump, err := os.ReadFile(file)
