@@ -10,6 +10,7 @@ import (
 	"maps"
 	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -171,8 +172,26 @@ func whyOmitted(r *rdbRecord, object model.RedisObject, now time.Time) (
 	case isHash && h.Encoding != model.HashEncoding && len(h.Hash) > maxCompactFields:
 		return "the hash has too many fields for its compact encoding; restart Redis with a " +
 			"lower hash-max-listpack-entries and create a new dump", true
+	case isHash && strconv.IntSize == 32 && h.Encoding == model.ListPackEncoding && mayBeMisread(h):
+		return "a 32-bit build of kvd cannot decode the numbers in this hash; import the file " +
+			"with a 64-bit build", true
 	}
 	return "", false
+}
+
+// mayBeMisread reports whether a hash has a number that may have lost its sign. On a 32-bit
+// platform, the library decodes -4096 to -1 in a listpack as unsigned 32-bit integers.
+func mayBeMisread(h *model.HashObject) bool {
+	isSuspect := func(s string) bool {
+		n, err := strconv.ParseUint(s, 10, 32)
+		return err == nil && n >= 1<<32-4096
+	}
+	for name, value := range h.Hash {
+		if isSuspect(name) || isSuspect(string(value)) {
+			return true
+		}
+	}
+	return false
 }
 
 // fieldsOf returns the fields in order of their names, so that each import stores the same value.

@@ -105,7 +105,7 @@ const rdbExpiringFields = "hash with field TTLs"
 var rdbMetadata = map[byte]string{rdbSlotInfo: "nnn", rdbModuleAux: "nm", rdbIdle: "n",
 	rdbFrequency: "1", rdbAux: "ss", rdbResize: "nn"}
 
-var rdbHeader = regexp.MustCompile(`^(?:REDIS(\d{4})|VALKEY(\d{3}))`)
+var rdbHeader = regexp.MustCompile(`^(?:REDIS(0\d{3})|VALKEY(0\d{2}))`)
 
 // scanRDB calls fn for each key, and returns the number of function libraries. If fn is nil, it
 // only verifies the file, in constant memory.
