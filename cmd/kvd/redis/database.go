@@ -10,8 +10,8 @@ import (
 
 const (
 	errNoDatabase  replyError = "ERR DB index is out of range"
-	errReservedKey replyError = "ERR keys that begin with " + frontend.ReservedPrefix +
-		" are reserved for databases 1 to 15: use SELECT, or another key"
+	errReservedKey replyError = "ERR the key prefixes @kvd/db1/ to @kvd/db15/ are reserved for " +
+		"databases 1 to 15: SELECT the database and omit the prefix, or use another key"
 	errCompanionKey replyError = `ERR keys that contain "\x00kvd\x00{" are reserved for the ` +
 		"pages of large hashes: use another key"
 )

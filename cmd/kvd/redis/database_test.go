@@ -59,6 +59,28 @@ func TestDatabasesAreSeparate(t *testing.T) {
 	})
 }
 
+// Versions without SELECT accepted every key in database 0.
+func TestKeysWrittenBeforeDatabasesRemainAccessible(t *testing.T) {
+	storetest.EachStore(t, func(t *testing.T, o Options) {
+		for _, key := range []string{"client", "db0/k", "db01/k", "db16/k", "db1", "db1/k"} {
+			_, err := o.Store.Put(t.Context(), []byte("atomic/@kvd/"+key), []byte("v"), client.WriteOptions{})
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+		story(t, dial(t, start(t, o, storetest.NewUsers(t))), `
+			EXISTS @kvd/client @kvd/db0/k @kvd/db01/k @kvd/db16/k @kvd/db1 => :5
+			DBSIZE => :5
+			KEYS @kvd/c* => *["@kvd/client"]
+			SET @kvd/client w => +OK
+			SELECT 1 => +OK
+			KEYS * => *["k"]
+			COPY k renamed DB 0 => :1
+			SELECT 0 => +OK
+			GET renamed => "v"`)
+	})
+}
+
 func TestSelectAppliesToTheRestOfAPipeline(t *testing.T) {
 	eachWay(t, func(t *testing.T, d *Server) {
 		c := dial(t, d)
@@ -106,7 +128,7 @@ func TestGrantOnOneDatabase(t *testing.T) {
 func TestDatabaseKeepsHashTags(t *testing.T) {
 	for db := range frontend.Database(frontend.Databases) {
 		key := db.StoredKey([]byte("a{tag}b"))
-		if got, ok := frontend.DatabaseOf(key); string(ring.Tag(key)) != "tag" || got != db || !ok {
+		if got := frontend.DatabaseOf(key); string(ring.Tag(key)) != "tag" || got != db {
 			t.Errorf("database %d: %q is in database %d", db, key, got)
 		}
 	}

@@ -106,11 +106,10 @@ func (c *keyCounter) scan(ctx context.Context, count *keyCount, isFull bool) err
 			if !isFull && bytesRead > limitedCountBytes {
 				return errCountLimit
 			}
-			db, ok := frontend.DatabaseOf(key[len(c.prefix):])
-			if !ok || ring.IsCompanion(key) {
+			if ring.IsCompanion(key) {
 				return nil
 			}
-			n := &count.databases[db]
+			n := &count.databases[frontend.DatabaseOf(key[len(c.prefix):])]
 			n.keys++
 			if len(v.Expires) > 0 && !v.Expires[0].IsZero() {
 				n.expiring++

@@ -8,7 +8,8 @@ import (
 
 // Database is the number of a Redis database. All databases share one bucket. Database 0 stores a
 // key under its own name, and database N under "@kvd/dbN/" and its name. That prefix is printable,
-// so that it can be typed in a grant, and has no braces, so that a key keeps its hash tag.
+// so that it can be typed in a grant, and has no braces, so that a key keeps its hash tag. Only
+// those 15 prefixes are reserved, because older versions accepted every key in database 0.
 //
 // The keys that the methods of Database accept and return do not include the bucket prefix.
 type Database uint8
@@ -16,13 +17,13 @@ type Database uint8
 const (
 	// Databases is the number of Redis databases.
 	Databases = 16
-	// ReservedPrefix begins the keys of all databases other than 0.
-	ReservedPrefix = "@kvd/"
+	// commonPrefix begins the keys of all databases other than 0.
+	commonPrefix = "@kvd/db"
 )
 
 var databasePrefixes = func() (all [Databases][]byte) {
 	for db := 1; db < Databases; db++ {
-		all[db] = []byte(ReservedPrefix + "db" + strconv.Itoa(db) + "/")
+		all[db] = []byte(commonPrefix + strconv.Itoa(db) + "/")
 	}
 	return all
 }()
@@ -48,18 +49,17 @@ func (db Database) Contains(stored []byte) bool {
 }
 
 // IsReserved reports whether a stored key is outside database 0.
-func IsReserved(stored []byte) bool {
-	return len(stored) >= len(ReservedPrefix) &&
-		string(stored[:len(ReservedPrefix)]) == ReservedPrefix
-}
+func IsReserved(stored []byte) bool { return DatabaseOf(stored) != 0 }
 
-// DatabaseOf returns the database of a stored key. ok is false for a reserved key that belongs to
-// none, which a client of another protocol can have written.
-func DatabaseOf(stored []byte) (db Database, ok bool) {
-	for db = range Databases {
-		if db.Contains(stored) {
-			return db, true
+// DatabaseOf returns the database of a stored key.
+func DatabaseOf(stored []byte) Database {
+	if len(stored) < len(commonPrefix) || string(stored[:len(commonPrefix)]) != commonPrefix {
+		return 0
+	}
+	for db := Database(1); db < Databases; db++ {
+		if bytes.HasPrefix(stored, databasePrefixes[db]) {
+			return db
 		}
 	}
-	return 0, false
+	return 0
 }
