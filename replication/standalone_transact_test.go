@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"reflect"
+	"slices"
 	"strconv"
 	"sync"
 	"testing"
@@ -125,6 +126,18 @@ func TestRefusedStandaloneTransactionChangesNothing(t *testing.T) {
 		if _, err := x.c.Transact(t.Context(), txn); !errors.Is(err, want) || !reflect.DeepEqual(x.both(), before) {
 			t.Errorf("got %v, want %v", err, want)
 		}
+	}
+}
+
+func TestChecksOfLargeValuesDoNotStallAStandaloneNode(t *testing.T) {
+	if testing.Short() {
+		t.Skip("reads 256 MiB")
+	}
+	x := newTransactor(t)
+	x.do(client.Txn{Writes: []client.TxnWrite{{Key: x.a, Value: make([]byte, 1<<20)}}})
+	checks := slices.Repeat([]client.Check{{Key: x.a, If: client.IfPresent}}, 257)
+	if _, err := x.c.Transact(t.Context(), client.Txn{Checks: checks}); !errors.Is(err, wire.ErrTxnTooLarge) {
+		t.Errorf("got %v, want %v", err, wire.ErrTxnTooLarge)
 	}
 }
 

@@ -17,13 +17,8 @@ func (s *Store) Transact(ctx context.Context, txn *wire.Txn) (wire.TxnResult, er
 	if err := s.checkVersioned(txn); err != nil {
 		return wire.TxnResult{}, err
 	}
-	for key := range txn.Keys() { // warms the cache before the lock is taken
-		if _, err := s.Object(key); err != nil {
-			return wire.TxnResult{}, err
-		}
-		if err := ctx.Err(); err != nil { // a wrapped timeout would be reported as in doubt
-			return wire.TxnResult{}, fmt.Errorf("%w: %s", wire.ErrOverloaded, err.Error())
-		}
+	if err := s.prefetch(ctx, txn); err != nil {
+		return wire.TxnResult{}, err
 	}
 	x := transaction{s: s, txn: txn, unmet: -1}
 	if err := s.apply(ctx, ordered, x.run); err != nil {
@@ -39,6 +34,32 @@ func (s *Store) Transact(ctx context.Context, txn *wire.Txn) (wire.TxnResult, er
 		return wire.TxnResult{}, &wire.CheckError{Index: x.unmet, TxnResult: x.result}
 	}
 	return x.result, nil
+}
+
+// maxFetchedBytes limits the current values of a transaction's keys, because it reads them under
+// the lock that all writes of versioned keys need. A key counts once for each use.
+const maxFetchedBytes = 256 << 20
+
+// prefetch reads the keys of a transaction into the cache before the lock is taken.
+func (s *Store) prefetch(ctx context.Context, txn *wire.Txn) error {
+	size := 0
+	for key := range txn.Keys() {
+		o, err := s.Object(key)
+		if err != nil {
+			return err
+		}
+		for i := range o.Siblings {
+			size += len(o.Siblings[i].Value)
+		}
+		if size > maxFetchedBytes {
+			return fmt.Errorf("%w: the current values of its keys exceed %d MiB; use fewer keys",
+				wire.ErrTxnTooLarge, maxFetchedBytes>>20)
+		}
+		if err := ctx.Err(); err != nil { // a wrapped timeout would be reported as in doubt
+			return fmt.Errorf("%w: %s", wire.ErrOverloaded, err.Error())
+		}
+	}
+	return nil
 }
 
 func (s *Store) checkVersioned(txn *wire.Txn) error {
