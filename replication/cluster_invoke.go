@@ -28,9 +28,10 @@ const (
 	maxInvocationBytes = 256 << 20
 )
 
-// invocations is the state of the handler's goroutines.
+// invocations is the state of the callers of Invoke and of the handler's goroutines.
 type invocations struct {
 	handler atomic.Pointer[InvokeHandler]
+	callers atomic.Int64 // calls of Invoke on this node
 	count   atomic.Int64
 	bytes   atomic.Int64
 	ctx     context.Context
@@ -60,6 +61,12 @@ func (c *Cluster) HandleInvocations(h InvokeHandler) context.Context {
 // has used them before, or all members are connected and run a version that has them.
 func (c *Cluster) SupportsTransactions() bool { return c.core.env.MayUse(ring.Transactions) }
 
+// HasMemberWithoutTransactions reports whether a member is known to prevent transactions on several
+// keys, because it ran an older version when it was last connected, or the member list is fixed.
+func (c *Cluster) HasMemberWithoutTransactions() bool {
+	return c.core.env.IsKnownToLack(ring.Transactions)
+}
+
 // Invoke passes a payload to the InvokeHandler of the node that leads the partition of key, and
 // returns its result. The key must be in a linearizable bucket. Leadership may change at any time,
 // so the handler must make its writes conditional on its reads.
@@ -70,6 +77,12 @@ func (c *Cluster) SupportsTransactions() bool { return c.core.env.MayUse(ring.Tr
 func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool) ([]byte, error) {
 	if err := c.closed(); err != nil {
 		return nil, err
+	}
+	// Handlers send requests to their own node. They could make no progress if the invocations that
+	// wait for them took all of its requests in flight.
+	defer c.invocations.callers.Add(-1)
+	if c.invocations.callers.Add(1) > int64(c.core.env.Config.MaxPending+1)/2 {
+		return nil, wire.ErrOverloaded
 	}
 	op := wire.Op{Kind: wire.KindInvoke, Key: key, Value: payload, OnlyPlan: !mayWrite}
 	body, err := wire.DecodeAnswer(c.ask(ctx, op.AppendTo(nil)))

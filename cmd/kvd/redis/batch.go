@@ -19,6 +19,7 @@ type batch struct {
 	start         int  // offset of the batch's replies in w.Out
 	done          int  // number of requests that have a reply
 	isTransaction bool // reqs are the commands between MULTI and EXEC
+	isPartOfMulti bool // reqs is one command of a MULTI that is not atomic
 	watched       []watched
 	isStale       bool  // a watched key has changed, so nothing was executed
 	err           error // why the batch as a whole failed
@@ -53,6 +54,8 @@ func (b *batch) needs() frontend.TxnOptions {
 		IsAtomic:         union&atomicWrite != 0,
 		IsScript:         union&scripted != 0,
 		IsLinearizable:   union&linearizable != 0,
+		IsDivisible:      union&divisible != 0 && len(b.reqs) == 1 && !b.isTransaction,
+		IsBestEffort:     b.isPartOfMulti,
 	}
 }
 

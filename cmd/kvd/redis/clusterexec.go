@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"kvd/cmd/kvd/internal/executor"
-
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/replication/client"

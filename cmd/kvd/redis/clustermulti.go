@@ -143,6 +143,7 @@ func (t *transaction) execute(i int) {
 		return
 	}
 	b := t.batch.part(i)
+	b.isPartOfMulti = true
 	err := b.executeCommand()
 	t.results[i] = result{b.w.Out, err, b.call.hits, b.call.misses}
 	if b.Writes() && (err == nil || frontend.IsInDoubt(err)) {

@@ -22,12 +22,12 @@ var stringCommands = []command{
 	{name: "getrange", arity: 4, keys: one, rule: canRead, on: getRange},
 	{name: "substr", arity: 4, keys: one, rule: canRead, on: getRange},
 	{name: "setrange", arity: 4, keys: one, flags: writes, rule: canUpdate, on: setRange},
-	{name: "mget", arity: -2, keys: all, rule: canRead, on: mget},
-	{name: "mset", arity: -3, keys: both, flags: writes, rule: canWrite, on: mset},
+	{name: "mget", arity: -2, keys: all, flags: divisible, rule: canRead, on: mget},
+	{name: "mset", arity: -3, keys: both, flags: writes | divisible, rule: canWrite, on: mset},
 	{name: "msetnx", arity: -3, keys: both, flags: writes | atomicWrite, rule: canUpdate,
 		on: msetNX},
-	{name: "msetex", arity: -4, keys: counted, flags: writes | atomicWrite, rule: msetExRule,
-		on: msetEx},
+	{name: "msetex", arity: -4, keys: counted, flags: writes | atomicWrite | divisible,
+		rule: msetExRule, on: msetEx},
 }
 
 func get(c *call) error {

@@ -83,6 +83,8 @@ const (
 	loose
 	// atomicWrite commands must be atomic across all their keys.
 	atomicWrite
+	// divisible commands run key by key if they are too large for one transaction of a cluster.
+	divisible
 	// linearizable commands require a linearizable bucket.
 	linearizable
 	// unqueued commands are executed immediately, even after MULTI.

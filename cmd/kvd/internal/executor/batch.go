@@ -49,8 +49,7 @@ type job struct {
 type jobMode uint8
 
 const (
-	isScript     jobMode = 1 << iota // wire value
-	usesVersions                     // wire value
+	isScript jobMode = 1 << iota // wire value
 	// insists makes a command attempt a transaction although the cluster does not seem to support
 	// it. The attempt waits for the reports of the members, or names those that are missing.
 	insists
@@ -148,9 +147,6 @@ func (r *runner) choose(jobs []*job) []*job {
 func (r *runner) runJobs(jobs []*job) (n int, err error) {
 	began, results := time.Now(), 0
 	for i, j := range jobs {
-		if i > 0 && j.mode&usesVersions != 0 && r.writesAny(j.keys) {
-			return i, nil
-		}
 		checked, before := len(r.checked), time.Now()
 		size := r.runJob(j)
 		j.isSlow = time.Since(before) > slowTime
@@ -173,13 +169,6 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 		}
 	}
 	return len(jobs), nil
-}
-
-func (r *runner) writesAny(keys [][]byte) bool {
-	return slices.ContainsFunc(keys, func(key []byte) bool {
-		k := r.keys[string(key)]
-		return k != nil && k.isWritten
-	})
 }
 
 // runJob runs a job on the snapshot, and returns the size of its result.

@@ -288,14 +288,38 @@ func TestSlowScriptsDoNotStarveOtherCommands(t *testing.T) {
 	})
 }
 
-func TestVersionsAreNeverThoseOfUncommittedWrites(t *testing.T) {
+func TestWriterLearnsItsVersion(t *testing.T) {
 	withFixture(t, func(t *testing.T, f *fixture) {
-		var written, read uint64
-		writer := then(increment("a"), func(t frontend.Txn) error { t.ReportVersion(key("a"), &written); return nil })
-		gets := newJob("a", func(t frontend.Txn) error { read = t.Get(key("a")).Version; return nil })
-		gets.mode = usesVersions
-		if f.run([]*job{writer, gets}); written == 0 || read != written {
-			t.Errorf("wrote version %d and read %d", written, read)
+		var written uint64
+		report := func(t frontend.Txn) error { t.ReportVersion(key("a"), &written); return nil }
+		f.run([]*job{then(increment("a"), report)})
+		if v, err := f.Get(t.Context(), key("a"), client.ReadOptions{}); err != nil || written != v.Version {
+			t.Errorf("reported version %d, stored %d, %v", written, v.Version, err)
+		}
+	})
+}
+
+// Another node renames a large hash and changes a page, which the snapshot has kept.
+func TestKeptPageIsNeverOlderThanItsGuard(t *testing.T) {
+	withFixture(t, func(t *testing.T, f *fixture) {
+		read := func(root string) (got string) {
+			f.run([]*job{newJob(root, func(t frontend.Txn) error {
+				got = string(t.Get(key(root)).Value) + string(t.Peek(key("page"))[0].Value)
+				return nil
+			})})
+			return got
+		}
+		f.put("root", "1")
+		f.put("page", "1")
+		read("root")
+		if before := f.reads; read("root") != "11" || f.reads != before {
+			t.Error("the page of an unchanged guard was not kept")
+		}
+		f.put("root", "")
+		f.put("renamed", "2")
+		f.put("page", "2")
+		if got := read("renamed"); got != "22" {
+			t.Errorf("read %s", got)
 		}
 	})
 }

@@ -91,7 +91,8 @@ func (t *eachKey) probe(keys [][]byte) error {
 
 // simulateCommit makes the buffered writes visible to the next command of a dry run.
 func (t *eachKey) simulateCommit() error {
-	if t.isAtomic && !t.fits() {
+	isConditional := t.needs.IsAtomic && len(t.checked) > 0
+	if t.isAtomic && !t.fits() && (!t.needs.IsDivisible || isConditional) {
 		return frontend.ErrTooLarge
 	}
 	for _, k := range t.writes {

@@ -54,16 +54,47 @@ func (x *Executor) Execute(ctx context.Context, c frontend.Command) error {
 	if isDone {
 		return err
 	}
-	j := jobOf(&c, mayRead)
-	err = x.runAtomic(ctx, &c, j)
-	isUnsupported := errors.Is(err, client.ErrTxnUnsupported)
-	if !isUnsupported && !errors.Is(err, client.ErrNotLinearizable) {
+	err = x.runAtomic(ctx, &c, jobOf(&c, mayRead))
+	if errors.Is(err, client.ErrTxnUnsupported) {
+		err = x.runBelowLevel(ctx, &c, mayRead, err)
+	}
+	isTooLarge := c.Options.IsDivisible && errors.Is(err, client.ErrTxnTooLarge)
+	if !isTooLarge && !errors.Is(err, client.ErrNotLinearizable) {
 		return err
 	}
-	if err = x.runEachKey(ctx, &c, err); isUnsupported && err == frontend.ErrSeveralKeys {
-		j = jobOf(&c, mayRead)
-		j.mode |= insists
-		return x.runAtomic(ctx, &c, j)
+	if next := x.runEachKey(ctx, &c, err); !isTooLarge || next != frontend.ErrSeveralKeys {
+		return next
+	}
+	return err // the command has a condition
+}
+
+// runBelowLevel runs a command for which the cluster's feature level could not be raised. A command
+// on several keys loses its atomicity only if a member is known to run an older version.
+func (x *Executor) runBelowLevel(ctx context.Context, c *frontend.Command, mayRead bool,
+	reason error) error {
+	mustTry := !frontend.HaveOneKey(c.Keys) && !c.Options.IsBestEffort &&
+		!x.cluster.HasMemberWithoutTransactions()
+	if mustTry {
+		if reason = x.insist(ctx, jobOf(c, mayRead)); !errors.Is(reason, client.ErrTxnUnsupported) {
+			return reason
+		}
+	}
+	switch err := x.runEachKey(ctx, c, reason); {
+	case err != frontend.ErrSeveralKeys:
+		return err
+	case mustTry:
+		return reason
+	}
+	return x.insist(ctx, jobOf(c, mayRead))
+}
+
+// insist attempts a transaction although the cluster does not seem to support it. It runs on this
+// node, because the leader may not be known to support invocations either.
+func (x *Executor) insist(ctx context.Context, j *job) error {
+	j.mode |= insists
+	err := x.runHere(ctx, j, false)
+	if errors.Is(err, client.ErrTxnUnsupported) && !x.cluster.HasMemberWithoutTransactions() {
+		return errMemberAway
 	}
 	return err
 }
@@ -112,9 +143,6 @@ func jobOf(c *frontend.Command, mayRead bool) *job {
 	if c.Options.IsScript {
 		j.mode |= isScript
 	}
-	if c.Options.UsesVersions {
-		j.mode |= usesVersions
-	}
 	return j
 }
 
@@ -123,8 +151,8 @@ func (x *Executor) runAtomic(ctx context.Context, c *frontend.Command, j *job) e
 	switch {
 	case len(c.Keys) == 0: // a script, whose first access selects the partition
 		return x.runHere(ctx, j, false)
-	case j.mode&insists != 0: // the leader may not be known to support invocations either
-		return x.runHere(ctx, j, false)
+	case c.Options.IsDivisible && len(c.Keys) > wire.MaxTxnKeys:
+		return errTooManyKeys // without delaying the queue of the hash tag
 	case !frontend.HaveOneKey(c.Keys) && !x.cluster.SupportsTransactions():
 		return client.ErrTxnUnsupported
 	}

@@ -29,7 +29,8 @@ const (
 // It keeps the states of keys from one batch to the next. They may be outdated at any time, so no
 // result, not even an error, may be delivered before commit has confirmed them. Keys that were read
 // with Peek are not conditions. They are valid as long as their guards are, so the snapshot only
-// ever forgets all keys at once.
+// ever forgets all keys at once. A guard says nothing about the time before it was read, so Peek
+// reads older keys again.
 type snapshot struct {
 	txn
 	store frontend.Store
@@ -115,7 +116,7 @@ func (t *snapshot) load(k *entry, _ bool) {
 // withUpcoming returns k and other keys that are worth reading in the same request.
 func (t *snapshot) withUpcoming(k *entry) []*entry {
 	keys := []*entry{k}
-	if !t.isAtomic {
+	if !t.maySpanKeys {
 		return keys
 	}
 	for len(t.upcoming) > 0 && t.entryOf(t.upcoming[0]).isRead {
@@ -178,7 +179,7 @@ func (t *snapshot) read(keys, guards []*entry, hold bool) error {
 	for i, k := range keys {
 		t.remember(k, &r.Reads[i])
 		t.keptBytes += len(k.was.Value)
-		k.seenAt = t.requests
+		k.readAt, k.seenAt = t.requests, t.requests
 	}
 	if hold {
 		t.held = append(t.held, keys...)
@@ -231,7 +232,9 @@ func (t *snapshot) commit() error {
 			k.report(state.Version)
 		}
 		t.keptBytes += len(state.Value) - len(k.was.Value)
-		t.remember(k, &state)
+		if t.remember(k, &state); !k.isChecked {
+			k.readAt = t.requests
+		}
 	}
 	t.held, t.isContended = nil, false
 	return nil

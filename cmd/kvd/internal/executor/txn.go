@@ -31,6 +31,7 @@ type txn struct {
 	bytes   int      // total size of the values read
 
 	isAtomic bool // see frontend.IsAtomic
+	guardsAt int  // the highest entry.readAt of the keys that have been conditions
 
 	readErr error // the first failed read; it fails the whole command
 	stepErr error // fails only the current step
@@ -67,6 +68,7 @@ type entry struct {
 	isDone  bool // the write has been applied, so a retry skips it
 
 	// Only for a snapshot.
+	readAt int // the request since which the snapshot knows of every change, if was is current
 	seenAt int // the last request that has confirmed was
 }
 
@@ -184,6 +186,7 @@ func (t *txn) at(key []byte) *entry {
 func (t *txn) load(k *entry, withDetail bool) {
 	if t.source.load(k, withDetail); k.isRead && !k.isChecked && t.readErr == nil {
 		k.isChecked, t.checked = true, append(t.checked, k)
+		t.guardsAt = max(t.guardsAt, k.readAt)
 	}
 }
 
@@ -224,7 +227,7 @@ func (t *txn) Peek(keys ...[]byte) []replication.Held {
 		all[i] = t.entryOf(key)
 	}
 	t.source.peek(slices.DeleteFunc(slices.Clone(all), func(k *entry) bool {
-		return k.isWritten || k.isRead
+		return k.isWritten || k.isChecked || k.isRead && k.readAt >= t.guardsAt
 	}))
 	states := make([]replication.Held, len(keys))
 	for i, k := range all {

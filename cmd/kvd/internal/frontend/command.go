@@ -67,8 +67,9 @@ type Executor interface {
 // true for it.
 //
 // The command is atomic in the linearizable bucket of a standalone node. In a cluster it is atomic
-// if its bucket is linearizable, its keys have one hash tag, and all members support transactions.
-// Otherwise it is atomic for each key.
+// if its bucket is linearizable, its keys have one hash tag, and no member is known to run a
+// version without transactions. Otherwise it is atomic for each key. TxnOptions.IsDivisible and
+// TxnOptions.IsBestEffort are the only exceptions.
 func (o *Options) Execute(ctx context.Context, c Command) error {
 	if o.HasNativeTxns() && !c.Options.IsUnlocked {
 		return o.Transact(ctx, c.Options, c.Do)

@@ -32,9 +32,12 @@ type TxnOptions struct {
 	// IsUnlocked makes Options.Execute run a slow transaction of a standalone node without blocking
 	// other writes. Its commit is conditional on its reads.
 	IsUnlocked bool
-	// UsesVersions means that the transaction returns or compares Held.Version, and so must not see
-	// the uncommitted write of another command.
-	UsesVersions bool
+	// IsDivisible means that the transaction runs key by key if it exceeds the limits of a cluster
+	// for one atomic commit.
+	IsDivisible bool
+	// IsBestEffort means that the transaction runs key by key, instead of failing, while an
+	// unreachable member prevents the cluster from raising its feature level.
+	IsBestEffort bool
 	// IsLinearizable means that all keys that are read must be linearizable.
 	IsLinearizable bool
 	// NoWait is for an event loop. A step that would wait for a disk fails with

@@ -153,6 +153,7 @@ type process struct {
 	// Under cluster.mu:
 	isDead    bool
 	isStalled bool // its messages wait in both directions
+	isOlder   bool // it reports the feature level of the release before transactions
 	peers     map[int]*peerConnection
 }
 
@@ -265,7 +266,11 @@ func (c *cluster) send(from *process, to ring.NodeID, bytes []byte) bool {
 	if from.isDead || conn == nil {
 		return false
 	}
-	c.net.Send(from.name, conn.to.name, slices.Clone(bytes), func(bytes []byte) {
+	const report = 23 // the kind of message whose last byte has the level, while nothing moves
+	if bytes = slices.Clone(bytes); from.isOlder && bytes[0] == report {
+		bytes[len(bytes)-1] -= (ring.Features - ring.Linearizable) << 4
+	}
+	c.net.Send(from.name, conn.to.name, bytes, func(bytes []byte) {
 		c.arrived = append(c.arrived, message{from, conn.to, bytes})
 	})
 	return true

@@ -10,9 +10,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm/vfs"
 	"kvd/replication/ring"
-	"kvd/replication/wire"
 )
 
 func noFaults(int, storeCall) *fault { return nil }
@@ -111,10 +111,6 @@ func TestCommandsOnOneHashTag(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := startCluster(t, 1, 3, noFaults)
 		conn, other := c.process((c.leaderOfTag()+1)%3).dial(viaRedis), c.process(c.leaderOfTag()).dial(viaRedis)
-		tooMany := "MSET"
-		for i := range wire.MaxTxnKeys + 1 {
-			tooMany += fmt.Sprintf(" {t}%d v", i)
-		}
 		conn.expect(t,
 			"MSET {t}a 1 {t}b 2 => OK", "MSETNX {t}b 9 {t}c 9 => 0", "MSETNX {t}c 3 {t}d 4 => 1",
 			"MSETEX 2 {t}c 5 {t}d 6 XX EX 2h:s => 1", "RENAME {t}c {t}e => OK", "COPY {t}e {t}f => 1",
@@ -122,7 +118,6 @@ func TestCommandsOnOneHashTag(t *testing.T) {
 			"INCR {t}a; PING; HSET {t}a f v; ECHO x; GET {t}b => 2 PONG WRONGTYPE x 2",
 			"RENAME {t}a b => CROSSSLOT", "MSETNX a 1 b 2 => CROSSSLOT", "MSET a 1 b 2 => OK",
 			"INCR a; RENAME {t}a {t}c; RENAME {t}c {t}a => 2 OK OK",
-			tooMany+" => ERR the transaction is too large", "EXISTS {t}0 {t}1 => 0",
 			"WATCH {t}a {t}b => OK", "INCR {t}a; INCR {t}c => 3 1",
 			"WATCH {t}a b => OK", "INCR {t}a; INCR {t}c => CROSSSLOT",
 			"WATCH {t}a {t}absent => OK")
@@ -190,8 +185,8 @@ func TestTransfersSurviveTheLeader(t *testing.T) {
 	})
 }
 
-// The feature level cannot be raised while a member is down, as while one runs an older version.
-func TestHashTagsWithoutTheFeatureLevel(t *testing.T) {
+// Until the feature level is raised, a member that is down may return with an older version.
+func TestMemberThatIsDownNeverCostsAtomicity(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts three nodes")
 	}
@@ -200,10 +195,43 @@ func TestHashTagsWithoutTheFeatureLevel(t *testing.T) {
 		c := startCluster(t, 1, 3, noFaults)
 		c.kill(2, nil, vfs.KeepAll)
 		time.Sleep(idleTimeout + time.Second)
-		c.process(0).dial(viaRedis).expect(t,
+		p := c.process(0)
+		conn := p.dial(viaRedis)
+		conn.expect(t, "SET {t}a 1 => OK", "HINCRBY {t}h f 1 => 1", "INCR {t}a; GET {t}a => 2 2",
+			"MSET {t}a 0 {t}b 0 => TRYAGAIN the first transaction", "INCR {t}a; INCR {t}b => TRYAGAIN",
+			"MGET {t}a {t}b => [2 nil]", "MSET {u}a 1 {u}b 2; INCR other => OK 1")
+		lww := startFrontEnds(t, frontend.Options{Store: p.store, Cluster: p.node, Bucket: lwwBucket})
+		defer lww.close()
+		lww.dial(viaRedis).expect(t, "MSET {t}a 1 {t}b 2 => OK", "SET {t}a 3; GET {t}b => OK 2")
+
+		c.start(2)
+		time.Sleep(time.Second)
+		conn.expect(t, "MSET {t}a 0 {t}b 0 => OK")
+		c.kill(2, nil, vfs.KeepAll)
+		time.Sleep(idleTimeout + time.Second)
+		conn.expect(t, "INCR {t}a; RENAME {t}a {t}b => 1 OK")
+	})
+}
+
+func TestHashTagsBesideAnOlderMember(t *testing.T) {
+	if testing.Short() {
+		t.Skip("starts three nodes")
+	}
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := startCluster(t, 1, 3, noFaults)
+		c.kill(2, nil, vfs.KeepAll)
+		c.start(2)
+		c.change(func() { c.processes[2].isOlder = true })
+		time.Sleep(time.Second)
+		conn := c.process(0).dial(viaRedis)
+		conn.expect(t,
 			"MSET {t}a 1 {t}b 2 => OK", "INCR {t}a; HINCRBY {t}h f 1 => 2 1", "MGET {t}a {t}b => [2 2]",
 			"COPY {t}a {t}c => 1", "DEL {t}b {t}c => 2", "WATCH {t}a => OK", "INCR {t}a; GET {t}a => 3 3",
 			"RENAME {t}a {t}b => ERR transactions are not available", "MGET {t}a {t}b => [3 nil]")
+		c.kill(2, nil, vfs.KeepAll) // for its upgrade
+		time.Sleep(idleTimeout + time.Second)
+		conn.expect(t, "MSET {t}a 1 {t}b 2 => OK")
 		if level := c.process(0).node.Ring().Level; level >= ring.Transactions {
 			t.Errorf("the feature level is %d", level)
 		}

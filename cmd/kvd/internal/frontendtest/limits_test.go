@@ -1,0 +1,95 @@
+package frontendtest
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/replication/client"
+	"kvd/replication/wire"
+)
+
+func TestLargeCommandsOnOneHashTagRunKeyByKey(t *testing.T) {
+	if testing.Short() {
+		t.Skip("writes thousands of keys")
+	}
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		conn := startCluster(t, 1, 1, noFaults).process(0).dial(viaRedis)
+		const n, refused = wire.MaxTxnKeys + 2, " => ERR the transaction is too large"
+		var keys, pairs strings.Builder
+		for i := range n {
+			fmt.Fprintf(&keys, " {t}%d", i)
+			fmt.Fprintf(&pairs, " {t}%d v", i)
+		}
+		all, count := keys.String(), fmt.Sprint(" => ", n)
+		conn.expect(t, "MSET"+pairs.String()+"; GET {t}0"+refused, "MSETNX"+pairs.String()+refused,
+			"EXISTS {t}0 {t}1 => 0", "MSET"+pairs.String()+" => OK", "EXISTS"+all+count,
+			"MGET"+all+" => ["+strings.Repeat("v ", n-1)+"v]", "DEL"+all+count, "EXISTS {t}0 {t}4096 => 0")
+
+		twice := strings.Repeat(" {t}0 {t}1", n/2)
+		conn.expect(t, "MSET {t}0 v {t}1 v => OK", "TOUCH"+twice+count, "UNLINK"+twice+" => 2")
+
+		value := strings.Repeat("v", wire.MaxTxnBytes/2)
+		large := " {t}a " + value + " {t}b " + value
+		conn.expect(t, "MSETEX 2"+large+" NX"+refused, "EXISTS {t}a {t}b => 0", "MSET"+large+" => OK",
+			"DEL {t}a {t}b => 2", "MSET"+large+"; INCR other => OK 1", "EXISTS {t}a {t}b => 2")
+	})
+}
+
+// A handler sends requests to its own node, so the invocations that wait for it must not take all of
+// the node's 4,096 requests in flight. The handlers are limited too, even if they outlive their callers.
+func TestInvocationsLeaveRoomForTheirOwnRequests(t *testing.T) {
+	if testing.Short() {
+		t.Skip("starts thousands of goroutines")
+	}
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		p := startCluster(t, 1, 1, noFaults).process(0)
+		const maxCallers, maxHandlers = 2048, 16 << 10
+		key := []byte(atomicBucket + "/k")
+		var running atomic.Int64
+		release := make(chan struct{})
+		p.node.HandleInvocations(func(context.Context, time.Time, []byte) []byte {
+			running.Add(1)
+			<-release
+			return nil
+		})
+		invoke := func() error {
+			ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+			defer cancel()
+			_, err := p.node.Invoke(ctx, key, []byte("x"), true)
+			return err
+		}
+		var callers sync.WaitGroup
+		for range 2 * maxCallers {
+			callers.Go(func() { _ = invoke() })
+		}
+		synctest.Wait()
+		_, err := p.store.Get(t.Context(), key, client.ReadOptions{})
+		if err != nil || running.Load() != maxCallers {
+			t.Errorf("a read beside %d invocations: %v", running.Load(), err)
+		}
+		for range maxHandlers/maxCallers - 1 {
+			callers.Wait()
+			for range maxCallers {
+				callers.Go(func() { _ = invoke() })
+			}
+		}
+		callers.Wait()
+		if err := invoke(); !errors.Is(err, wire.ErrOverloaded) || running.Load() != maxHandlers {
+			t.Errorf("%d handlers are running, and the next invocation gets %v", running.Load(), err)
+		}
+		close(release)
+		synctest.Wait()
+		if err := invoke(); err != nil {
+			t.Errorf("after the overload: %v", err)
+		}
+	})
+}
