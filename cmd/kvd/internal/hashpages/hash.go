@@ -241,6 +241,15 @@ func (h *Hash) saveTable() error {
 	if !frontend.IsAtomic(h.txn) {
 		return ErrNoPages
 	}
+	if t.totalBytes <= wire.MaxObjectValueBytes && t.maxWrites() > wire.MaxTxnKeys {
+		// A cluster must accept every command whose result would fit in a single value. A new hash
+		// of that size fits in one transaction, and the sweeper deletes the old parts.
+		fields, err := t.all(true)
+		if err == nil {
+			create(h.txn, h.key, fields, h.expires)
+		}
+		return err
+	}
 	if t.fields > 0 && t.totalBytes > minPagedBytes {
 		h.txn.Put(h.key, t.root.encode(), h.expires)
 	} else {

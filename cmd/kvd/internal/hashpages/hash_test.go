@@ -301,6 +301,48 @@ func TestLargestSingleValueConvertsInOneTransaction(t *testing.T) {
 	}
 }
 
+// Before there were pages, a cluster accepted every command whose result fitted in a single value.
+func TestCommandWithASmallResultFitsInOneTransaction(t *testing.T) {
+	if testing.Short() {
+		t.Skip("writes 12 MiB")
+	}
+	const blobs = wire.MaxObjectValueBytes / (maxInlineBytes + 10)
+	shortNames := func(from, to, valueBytes int) []Field {
+		fields := numbered(from, to, valueBytes)
+		for i := range fields {
+			fields[i].Name = []byte{byte((from + i) >> 8), byte(from + i)}
+		}
+		return fields
+	}
+	short, long := numbered(0, 6000, 330), shortNames(0, blobs, maxInlineBytes+1)
+	for name, c := range map[string]struct{ before, set, remove []Field }{
+		"overwrite all fields": {before: short, set: numbered(0, len(short), 331)},
+		"delete half":          {before: short, remove: short[:len(short)/2]},
+		"replace all blobs": {before: long,
+			set: append(shortNames(0, blobs, 0), shortNames(blobs, 2*blobs, maxInlineBytes+1)...)},
+	} {
+		txn, want := newMemoryTxn(), mapOf(slices.Concat(c.before, c.set))
+		create(txn, testKey, c.before, 7)
+		if txn.wrote = (traffic{}); c.set != nil {
+			must(txn.open(testKey).Set(c.set...))
+		}
+		must(txn.open(testKey).Delete(namesOf(c.remove)))
+		for _, f := range c.remove {
+			delete(want, string(f.Name))
+		}
+		got := must(txn.open(testKey).All(true))
+		if singleBytes(got) > wire.MaxObjectValueBytes {
+			t.Fatalf("%s: the result does not fit in a single value", name)
+		}
+		if txn.wrote.keys > wire.MaxTxnKeys || txn.wrote.bytes > wire.MaxTxnBytes {
+			t.Errorf("%s: wrote %+v", name, txn.wrote)
+		}
+		if !maps.Equal(mapOf(got), want) || txn.Get(testKey).Expires != 7 {
+			t.Errorf("%s: the fields or the expiry are wrong", name)
+		}
+	}
+}
+
 func TestPagesRequireAtomicWrites(t *testing.T) {
 	txn := newMemoryTxn()
 	txn.isAtomic = false

@@ -360,6 +360,13 @@ func (t *table) resize(pages uint32) {
 	}
 }
 
+// maxWrites returns an upper bound of the keys that the command changes, including the root and the
+// owner record.
+func (t *table) maxWrites() int {
+	const maxDissolvedBlobs = minPagedBytes / maxInlineBytes
+	return 2 + int(max(t.pages, t.storedPages)) + len(t.dirtyBlobs) + maxDissolvedBlobs
+}
+
 // flush calls write for the pages and blobs that have changed. A nil value means a delete.
 func (t *table) flush(write func(key, value []byte)) {
 	for _, number := range slices.Sorted(maps.Keys(t.cache)) {
