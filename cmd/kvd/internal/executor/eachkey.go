@@ -229,7 +229,9 @@ func (t *eachKey) peek(keys []*entry) {
 			for i, k := range keys[:n] {
 				t.remember(k, &r.Reads[i])
 			}
-			keys, t.hasPeeked = keys[n:], true
+			if keys, t.hasPeeked = keys[n:], true; t.dry != nil {
+				t.progressed() // a dry run has no conflicts, so it reads each key once
+			}
 		}
 	}
 }
