@@ -222,3 +222,14 @@ func FuzzDecodeCommit(f *testing.F) {
 		}
 	})
 }
+
+// A result of nearly 8 MiB did not fit in the queue to the forwarding node, and was dropped.
+func TestResultThatCannotBeForwardedIsRefused(t *testing.T) {
+	large := Record{At: 1, Version: 1, Value: make([]byte, wire.MaxObjectValueBytes)}
+	for reads, want := range map[int]error{2: nil, 3: wire.ErrTxnTooLarge} {
+		r := &Request{Txn: &Txn{Txn: &wire.Txn{Reads: make([][]byte, reads)}}}
+		if r.checkTxn(func([]byte) Record { return large }, 1); !errors.Is(r.Err, want) {
+			t.Errorf("%d reads: got %v, want %v", reads, r.Err, want)
+		}
+	}
+}

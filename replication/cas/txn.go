@@ -2,6 +2,7 @@ package cas
 
 import (
 	"bytes"
+	"fmt"
 
 	"kvd/replication/wire"
 )
@@ -40,6 +41,13 @@ func (r *Request) applyTxn(old Record, at At, round uint64) Record {
 	return r.Txn.write(0, at)
 }
 
+// maxReadBytes limits the values that a transaction reads. The leader may have to send them to the
+// node that forwarded the request, through a queue of 8 MiB that other messages share.
+const maxReadBytes = 4 << 20
+
+var errReadsTooLarge = fmt.Errorf("%w: the values that it reads exceed %d bytes; read fewer keys",
+	wire.ErrTxnTooLarge, maxReadBytes)
+
 // checkTxn evaluates the reads and the checks of a transaction, and reports whether its writes may
 // be applied. Otherwise it sets r.Err. recordOf must not return an expired value.
 func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool {
@@ -50,7 +58,8 @@ func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool 
 		t.Result.Reads = append(t.Result.Reads, rec.state(r.Generation))
 		size += int64(len(rec.Value))
 	}
-	if r.Err = t.CheckReadSize(size); r.Err != nil {
+	if size > maxReadBytes {
+		r.Err = errReadsTooLarge
 		return false
 	}
 	for i, c := range t.Checks {
