@@ -230,6 +230,14 @@ func watch(s *session, r request) error {
 	return nil
 }
 
+// refusedWatch is like refused, but also aborts the next EXEC; see multi.hasFailedWatch.
+func refusedWatch(err error) *command {
+	return &command{rule: anyUser, do: func(s *session, _ request) error {
+		s.multi.hasFailedWatch = true
+		return err
+	}}
+}
+
 func unwatch(s *session, _ request) error {
 	s.multi.watched, s.multi.hasFailedWatch = nil, false
 	s.Status("OK")

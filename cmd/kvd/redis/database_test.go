@@ -40,6 +40,10 @@ func TestDatabasesAreSeparate(t *testing.T) {
 			DBSIZE => :1
 			GET @kvd/db1/k => `+reserved+`
 			DEL k @kvd/db1/k => `+reserved+`
+			WATCH @kvd/db1/k => `+reserved+`
+			MULTI => +OK
+			DEL k => +QUEUED
+			EXEC => nil array
 			FLUSHDB => +OK
 			SET k zero => +OK
 			SELECT 10 => +OK
@@ -114,7 +118,10 @@ func TestGrantOnOneDatabase(t *testing.T) {
 		story(t, dialAs(t, start(t, o, users), "stranger"), `
 			SET k v => `+noKey+`
 			DBSIZE => -`+string(errNoListPermission)+`
-			SELECT 1 => +OK
+			MULTI => +OK
+			SELECT 1 => +QUEUED
+			KEYS * => +QUEUED
+			EXEC => *[+OK *[]]
 			SET k v => +OK
 			KEYS * => *["k"]
 			DBSIZE => :1

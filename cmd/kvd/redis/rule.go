@@ -170,11 +170,17 @@ func (s *session) authorizeTransaction(m *multi) error {
 			return denial(err, errNoKeyPermission)
 		}
 	}
-	n, err := s.CountAuthorized(m.reqs, s.caller.Scope())
-	if err != nil {
-		s.audit(&m.reqs[n], err)
+	// A listing is checked against the database that the commands before it will have selected.
+	defer func() { s.multi.hasSelect = false }()
+	scope := s.caller.Scope()
+	for i := range m.reqs {
+		if _, err := s.CountAuthorized(m.reqs[i:i+1], scope); err != nil {
+			s.audit(&m.reqs[i], err)
+			return err
+		}
+		s.multi.noteSelect(&m.reqs[i])
 	}
-	return err
+	return nil
 }
 
 // deniedError is the reply to a failed check. It keeps the cause for the audit log.

@@ -70,7 +70,10 @@ func (s *session) take() error {
 		if r.command, err = find(args); err == nil {
 			err = r.qualify(s.database())
 		}
-		if err != nil {
+		switch {
+		case err != nil && r.command != nil && r.name == "watch":
+			r.command = refusedWatch(err)
+		case err != nil:
 			r.command = refused(err)
 		}
 		s.Requests = append(s.Requests, r)
