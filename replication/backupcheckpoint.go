@@ -7,6 +7,7 @@ import (
 	"kvd/lsm"
 	"kvd/replication/internal/checkpoint"
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -31,8 +32,8 @@ func (c *Cluster) BackupCheckpoints(dir string) (*BackupCheckpoints, error) {
 	return &BackupCheckpoints{c, s}, err
 }
 
-// AreRequired reports whether the cluster has several members and has used transactions. If that is
-// still false after an ordinary checkpoint has been taken, that checkpoint suffices.
+// AreRequired reports whether the cluster has several members and this node knows that it has used
+// transactions. If not, take an ordinary checkpoint and call [BackupCheckpoints.WereRequired].
 func (b *BackupCheckpoints) AreRequired() bool {
 	c := b.cluster
 	c.mu.Lock()
@@ -40,12 +41,18 @@ func (b *BackupCheckpoints) AreRequired() bool {
 	return c.core.env.Level() >= ring.Transactions && len(c.core.env.Place.Members) > 1
 }
 
+// WereRequired reports whether an ordinary checkpoint that was taken before the call may contain
+// part of a transaction. It asks the other members, and reports true if too few of them respond.
+func (b *BackupCheckpoints) WereRequired(ctx context.Context) bool {
+	return len(b.cluster.placement().Members) > 1 && b.service.MayHaveTransactions(ctx)
+}
+
 // Use calls upload with this node's checkpoint for the backup at moment. Checkpoints belong
-// together only if they have the same set. If upload fails, a later call for the same moment gets
-// the same checkpoint.
-func (b *BackupCheckpoints) Use(ctx context.Context, moment time.Time,
+// together only if they have the same set. If upload fails and willRetry is set, a later call for
+// the same moment gets the same checkpoint.
+func (b *BackupCheckpoints) Use(ctx context.Context, moment time.Time, willRetry bool,
 	upload func(dir string, set uint64) error) error {
-	return b.service.Use(ctx, moment, upload)
+	return b.service.Use(ctx, moment, willRetry, upload)
 }
 
 // Close deletes the checkpoints that are not being uploaded.
@@ -62,6 +69,42 @@ func (n checkpointNode) Topology() (epoch uint64, members []ring.NodeID) {
 		}
 	}
 	return place.Epoch, members
+}
+
+func (n checkpointNode) Peers() checkpoint.Peers {
+	n.c.mu.Lock()
+	defer n.c.mu.Unlock()
+	e := n.c.core.env
+	p := checkpoint.Peers{Supporting: []ring.NodeID{e.Self},
+		IsLevelFixed: e.Topology == nil || e.IsRestored()}
+	for _, v := range e.Known.Voters {
+		p.Voters = append(p.Voters, v.Node)
+	}
+	for _, m := range e.Place.Members {
+		switch l := e.Links[m.ID]; {
+		case l == nil || !l.Up || m.ID == e.Self || m.State == ring.Lost:
+		case e.PeerSupports(m.ID, ring.Transactions):
+			p.Supporting = append(p.Supporting, m.ID)
+		case !l.ReleaseStale && (l.Older || l.Level > 0):
+			p.IsLevelFixed = true
+		}
+	}
+	return p
+}
+
+func (n checkpointNode) IsLevelRaised() (bool, error) {
+	n.c.mu.Lock()
+	level, disk := n.c.core.env.Level(), n.c.core.env.Config.Disk
+	n.c.mu.Unlock()
+	if level >= ring.Transactions {
+		return true, nil
+	}
+	votes, err := replica.LoadVotes(EngineStore{DB: n.c.node.db}, disk)
+	if err != nil || len(votes.Value.Data) == 0 {
+		return false, err
+	}
+	accepted, err := replica.DecodeTopology(votes.Value)
+	return err == nil && accepted.Level >= ring.Transactions, err
 }
 
 func (n checkpointNode) Send(to ring.NodeID, body []byte) bool {

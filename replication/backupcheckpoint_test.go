@@ -3,10 +3,15 @@ package replication
 import (
 	"errors"
 	"path/filepath"
+	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/lsm"
+	"kvd/lsm/vfs"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -51,6 +56,36 @@ func TestBackupPauseDelaysOnlyTransactionsAndPurges(t *testing.T) {
 	if s.net.Run(s.net.Now() + 2*time.Second); n.has(other) {
 		t.Error("the tombstone was not purged after the pause")
 	}
+}
+
+// A replica can store part of the first transaction before it learns of the new feature level.
+func TestCheckpointIsNotIndependentOnceVotersHaveRaisedTheLevel(t *testing.T) {
+	dir := t.TempDir()
+	synctest.Test(t, func(t *testing.T) {
+		l := newLocalClusterOn(t, 3, func(int) lsm.Options { return lsm.Options{FS: vfs.NewMem()} })
+		var first *BackupCheckpoints
+		for _, c := range slices.Backward(l.nodes) {
+			first, _ = c.BackupCheckpoints(filepath.Join(dir, string(c.options.Self)))
+		}
+		time.Sleep(time.Second)
+		if l.down[2].Store(true); first.WereRequired(t.Context()) {
+			t.Fatal("a cluster without transactions needs a pause while one member is down")
+		}
+		voter := l.nodes[1]
+		voter.mu.Lock()
+		raised, disk := *voter.core.env.Topology, voter.core.env.Config.Disk
+		voter.mu.Unlock()
+		store := EngineStore{DB: voter.node.db}
+		votes, err := replica.LoadVotes(store, disk)
+		raised.Level = ring.Transactions
+		votes.Value.Data = raised.AppendTo(nil)
+		if err := errors.Join(err, replica.SaveVotes(store, disk, &votes)); err != nil {
+			t.Fatal(err)
+		}
+		if l.down[2].Store(false); first.AreRequired() || !first.WereRequired(t.Context()) {
+			t.Error("the vote of another member for the feature level was not found")
+		}
+	})
 }
 
 // The pause of a backup ends as soon as the checkpoints are fixed, so they must have no later write.

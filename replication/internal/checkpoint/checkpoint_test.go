@@ -33,6 +33,8 @@ type member struct {
 	epoch      uint64
 	isPaused   bool
 	isCut      bool
+	isRaised   bool
+	seesOlder  bool
 	beforeTake func() error // is called once
 	copyTime   time.Duration
 }
@@ -77,6 +79,10 @@ func (m *member) Topology() (epoch uint64, members []ring.NodeID) {
 	return epoch, slices.Clone(ids)
 }
 
+func (m *member) Peers() Peers { return Peers{Voters: ids, Supporting: ids, IsLevelFixed: m.seesOlder} }
+
+func (m *member) IsLevelRaised() (bool, error) { return m.isRaised, nil }
+
 func (m *member) Send(to ring.NodeID, b []byte) bool {
 	isLost := false
 	if m.set(func() { isLost = m.isCut || m.members[to].isCut }); !isLost {
@@ -119,7 +125,7 @@ func (m *member) Checkpoint(_ context.Context, dir string, fixed func()) error {
 
 // upload returns the state in the checkpoint of a member, followed by its set.
 func (c *cluster) upload(id ring.NodeID) (part string, err error) {
-	err = c.members[id].service.Use(c.t.Context(), moment, func(dir string, set uint64) error {
+	err = c.members[id].service.Use(c.t.Context(), moment, true, func(dir string, set uint64) error {
 		b, err := os.ReadFile(dir + "/state")
 		part = fmt.Sprint(string(b), " ", set)
 		return err
@@ -157,11 +163,43 @@ func TestLateUploadAndRetryUseTheSameSet(t *testing.T) {
 		first, _ := c.upload("n2")
 		time.Sleep(5 * time.Minute)
 		away := errors.New("the store is unreachable")
-		err := c.members["n1"].service.Use(c.t.Context(), moment, func(string, uint64) error { return away })
+		err := c.members["n1"].service.Use(c.t.Context(), moment, true, func(string, uint64) error { return away })
 		if second, again := c.upload("n1"); err != away || again != nil || second != first {
 			t.Errorf("%q after %q: %v, %v", second, first, err, again)
 		}
 	})
+}
+
+func TestBackupAfterAFailedOneInTheSameSecondTakesNewCheckpoints(t *testing.T) {
+	withCluster(t, func(c *cluster) {
+		denied := errors.New("permission denied")
+		for _, m := range c.members {
+			err := m.service.Use(c.t.Context(), moment, false, func(string, uint64) error { return denied })
+			if err != denied {
+				t.Error(err)
+			}
+		}
+		c.expectSet("[n1 n2 n3] 9", ids...)
+	})
+}
+
+func TestTransactionsAreRuledOutOnlyByEvidence(t *testing.T) {
+	for name, test := range map[string]struct {
+		change func(n1, n2, n3 *member)
+		want   bool
+	}{
+		"one voter is down":          {func(_, _, n3 *member) { n3.isCut = true }, false},
+		"another member has voted":   {func(_, _, n3 *member) { n3.isRaised = true }, true},
+		"a majority is down":         {func(_, n2, n3 *member) { n2.isCut, n3.isCut = true, true }, true},
+		"the others run old version": {func(n1, _, _ *member) { n1.isCut, n1.seesOlder = true, true }, false},
+	} {
+		withCluster(t, func(c *cluster) {
+			test.change(c.members["n1"], c.members["n2"], c.members["n3"])
+			if got := c.members["n1"].service.MayHaveTransactions(c.t.Context()); got != test.want {
+				t.Errorf("%s: got %v, want %v", name, got, test.want)
+			}
+		})
+	}
 }
 
 func TestSlowCopyDoesNotExtendThePause(t *testing.T) {

@@ -43,8 +43,9 @@ func (e *stepError) Error() string {
 
 // Use calls upload with this member's checkpoint for the backup at moment, and the ID of its set.
 // If the members have no checkpoints for that backup yet, Use has them taken first. The checkpoint
-// is deleted if upload succeeds, and otherwise kept for a retry.
-func (s *Service) Use(ctx context.Context, moment time.Time,
+// is then deleted, unless upload fails and willRetry is set. Without a retry it must not be kept:
+// another backup within the same second would get it, and lack the writes since.
+func (s *Service) Use(ctx context.Context, moment time.Time, willRetry bool,
 	upload func(dir string, set uint64) error) error {
 	a, err := s.obtain(ctx, moment.Unix())
 	if err != nil {
@@ -62,7 +63,7 @@ func (s *Service) Use(ctx context.Context, moment time.Time,
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if isSpent {
+	if isSpent || !willRetry {
 		s.discard(a)
 	}
 	s.leave(a)

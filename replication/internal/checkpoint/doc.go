@@ -20,4 +20,7 @@
 //
 // Members that cannot be reached are left out. Each part of a backup records the ID of its set, so
 // that parts of different sets never count as one complete backup.
+//
+// A cluster that has not used transactions needs no pause. Its members take their checkpoints
+// independently, and then confirm with [Service.MayHaveTransactions] that this was safe.
 package checkpoint

@@ -17,6 +17,10 @@ import (
 type Node interface {
 	// Topology returns the epoch of the current topology, and the members that may hold data.
 	Topology() (epoch uint64, members []ring.NodeID)
+	Peers() Peers
+	// IsLevelRaised reports whether the member knows a topology that allows transactions, or has
+	// voted for one.
+	IsLevelRaised() (bool, error)
 	// Send passes a message to another member's [Service.Handle]. It returns false if the member
 	// is not connected.
 	Send(to ring.NodeID, message []byte) bool
@@ -106,6 +110,9 @@ var (
 )
 
 func (s *Service) execute(m *message) (verdict, error) {
+	if m.step == stepInquire {
+		return s.inquire()
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	a := s.reserved

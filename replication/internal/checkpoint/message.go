@@ -22,19 +22,22 @@ const (
 	// stepReserveAgain is stepReserve from a member that has used its checkpoint for the same
 	// moment. Two backups to different locations can begin within one second.
 	stepReserveAgain step = 8
+	// stepInquire asks for the result of Node.IsLevelRaised. It is not part of an attempt.
+	stepInquire step = 9
 )
 
 // verdict is the status of a response. These are wire values.
 type verdict uint8
 
 const (
-	isRequest  verdict = 0 // the message is not a response
-	done       verdict = 1
-	busy       verdict = 2 // the member is reserved for another attempt
-	tooLate    verdict = 3 // the member already has a checkpoint for this backup
-	interrupt  verdict = 4 // the attempt must be repeated
-	failed     verdict = 5 // repeating the attempt would not help
-	noResponse verdict = 6 // never sent
+	isRequest   verdict = 0 // the message is not a response
+	done        verdict = 1
+	busy        verdict = 2 // the member is reserved for another attempt
+	tooLate     verdict = 3 // the member already has a checkpoint for this backup
+	interrupt   verdict = 4 // the attempt must be repeated
+	failed      verdict = 5 // repeating the attempt would not help
+	levelRaised verdict = 6 // to stepInquire: the cluster may have used transactions
+	noResponse  verdict = 7 // never sent
 )
 
 // message is a request or its response. Numbers are uvarints, and reason is a length followed by
@@ -68,7 +71,7 @@ func decodeMessage(b []byte) (m message, err error) {
 		moment: int64(d.Uvarint()), epoch: d.Uvarint()}
 	millis := d.Uvarint()
 	m.lease, m.reason = time.Duration(millis)*time.Millisecond, string(d.Field())
-	if m.step < stepReserve || m.step > stepReserveAgain || m.verdict >= noResponse ||
+	if m.step < stepReserve || m.step > stepInquire || m.verdict >= noResponse ||
 		m.set == 0 || millis > uint64(maxLease.Milliseconds()) || len(d.Rest) > 0 {
 		d.Fail("invalid field")
 	}

@@ -58,7 +58,7 @@ const (
 	MsgUsers Kind = 32
 
 	// MsgCheckpoint coordinates the checkpoints of a backup (package checkpoint), outside the core.
-	// It is sent only from the feature level ring.Transactions on.
+	// It is meant only for members that support the feature level ring.Transactions.
 	MsgCheckpoint Kind = 33
 )
 

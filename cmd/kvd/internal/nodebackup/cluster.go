@@ -199,7 +199,7 @@ func (b *Manager) saveAndPrune(ctx context.Context, s Schedule, moment time.Time
 		_ = a.write(ctx, to) // optional; save reports a failing store
 		defer a.withdraw(ctx, to)
 	}
-	if _, err := b.save(ctx, s.url, moment); err != nil || s.keep == 0 {
+	if _, err := b.save(ctx, s.url, moment, true); err != nil || s.keep == 0 {
 		return err
 	}
 	_, err = backup.Prune(ctx, to, s.keep)

@@ -118,7 +118,7 @@ func (b *Manager) Save(ctx context.Context, url string, moment time.Time) (any, 
 	if err := b.checkMoment(ctx, url, moment); err != nil {
 		return nil, err
 	}
-	r, err := b.save(ctx, url, moment)
+	r, err := b.save(ctx, url, moment, false)
 	if err != nil || len(r.Missing) == 0 {
 		return r, err
 	}
@@ -160,7 +160,7 @@ func (b *Manager) checkMoment(ctx context.Context, url string, moment time.Time)
 }
 
 // save writes the part of this node, and then lists the backup that it belongs to.
-func (b *Manager) save(ctx context.Context, url string, moment time.Time) (
+func (b *Manager) save(ctx context.Context, url string, moment time.Time, isScheduled bool) (
 	r SavedPart, err error) {
 	if err := tierurl.Check(url); err != nil { // before logging it, since it may contain a secret
 		return r, err
@@ -177,7 +177,7 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time) (
 		return r, err
 	}
 	defer s.Close()
-	part, err := b.saveCheckpoint(ctx, s, moment, progress)
+	part, err := b.saveCheckpoint(ctx, s, moment, isScheduled, progress)
 	if err != nil {
 		return r, err
 	}
@@ -187,8 +187,8 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time) (
 		return r, fmt.Errorf("list the backup after saving it: %w", err)
 	}
 	at := slices.IndexFunc(seen, func(x backupState) bool { return x.moment.Equal(part.Moment) })
-	if at >= 0 && part.Set != 0 && slices.Contains(seen[at].missing, part.Node) {
-		return r, replication.ErrBackupTooLate // the other parts belong to another set
+	if at >= 0 && seen[at].isInOtherSet {
+		return r, replication.ErrBackupTooLate
 	}
 	if at < 0 || !seen[at].hasOwn {
 		return r, errors.New("the backup was uploaded, but the backup location does not list it")
@@ -198,10 +198,10 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time) (
 }
 
 func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.Time,
-	progress *backup.Progress) (part *backup.Part, err error) {
+	isScheduled bool, progress *backup.Progress) (part *backup.Part, err error) {
 	from := backup.Source{Moment: moment, Version: cli.Version(), Tier: b.tier}
 	from.Node, from.Members = b.names()
-	err = b.withCheckpoint(ctx, moment, func(dir string, set uint64) (err error) {
+	err = b.withCheckpoint(ctx, moment, isScheduled, func(dir string, set uint64) (err error) {
 		if from.Dir, err = filepath.Abs(dir); err != nil {
 			return err
 		}
@@ -219,10 +219,9 @@ func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.
 
 // withCheckpoint calls upload with a temporary checkpoint. Members take theirs independently until
 // the cluster uses transactions.
-func (b *Manager) withCheckpoint(ctx context.Context, moment time.Time,
+func (b *Manager) withCheckpoint(ctx context.Context, moment time.Time, willRetry bool,
 	upload func(dir string, set uint64) error) (err error) {
-	isAlone := func() bool { return b.checkpoints == nil || !b.checkpoints.AreRequired() }
-	if isAlone() {
+	if b.checkpoints == nil || !b.checkpoints.AreRequired() {
 		dir := b.checkpointDir()
 		// the previous backup may have failed to remove it
 		if err := os.RemoveAll(dir); err != nil {
@@ -232,11 +231,15 @@ func (b *Manager) withCheckpoint(ctx context.Context, moment time.Time,
 		if err := b.node.CheckpointContext(ctx, dir); err != nil {
 			return err
 		}
-		if isAlone() { // otherwise the first transaction has arrived meanwhile
+		if b.checkpoints == nil || !b.checkpoints.WereRequired(ctx) {
 			return upload(dir, 0)
 		}
+		// Without hard links, there may be no space for two checkpoints.
+		if err := os.RemoveAll(dir); err != nil {
+			return err
+		}
 	}
-	return b.checkpoints.Use(ctx, moment, upload)
+	return b.checkpoints.Use(ctx, moment, willRetry, upload)
 }
 
 func (b *Manager) setDatabase(id uint64) {
@@ -275,9 +278,11 @@ func (b *Manager) list(ctx context.Context, s tier.Store, since time.Time) (
 // database: otherwise those of another node or cluster in the same location would pass for its own.
 func stateOf(b *backup.Backup, self, database string, isEarlier bool) backupState {
 	s := backupState{moment: b.Moment, missing: b.Missing()}
-	s.hasOwn = slices.ContainsFunc(b.Parts, func(p backup.Part) bool {
-		return p.Node == self && (isEarlier || p.Database == database)
-	}) && !slices.Contains(s.missing, self)
+	isSaved := slices.ContainsFunc(b.Parts, func(p backup.Part) bool {
+		return p.Node == self && !p.Damaged && (isEarlier || p.Database == database)
+	})
+	s.isInOtherSet = isSaved && slices.Contains(s.missing, self)
+	s.hasOwn = isSaved && !s.isInOtherSet
 	if !s.hasOwn && !isEarlier && !slices.Contains(s.missing, self) {
 		s.missing = append(s.missing, self)
 	}

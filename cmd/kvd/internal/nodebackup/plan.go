@@ -31,6 +31,9 @@ type backupState struct {
 	missing  []string // nodes without a readable part
 	hasOwn   bool     // the part of this node is there
 	isSaving bool     // another member is uploading its part
+	// isInOtherSet means that this node has saved a part, but from a checkpoint that was not taken
+	// together with those of the other parts. A part cannot be replaced.
+	isInOtherSet bool
 }
 
 // backupFacts are what a node needs to know of its cluster to plan a backup.
@@ -73,10 +76,12 @@ func planBackup(now time.Time, every time.Duration, seen []backupState, facts *b
 		window = backupOnTime
 	}
 	isMember := func(node string) bool { return slices.Contains(facts.members, node) }
+	isTooLate := now.Sub(latest.moment) > window || latest.moment.Equal(facts.missed) ||
+		latest.isInOtherSet
 	switch {
 	case latest.hasOwn && slices.ContainsFunc(latest.missing, isMember):
 		return backupWait, time.Time{}
-	case !latest.hasOwn && now.Sub(latest.moment) <= window && !latest.moment.Equal(facts.missed):
+	case !latest.hasOwn && !isTooLate:
 		return backupAddPart, latest.moment
 	case latest.isSaving: // that member would be too late for a new backup
 		return backupWait, time.Time{}

@@ -150,6 +150,16 @@ func TestMemberThatMissedTheCheckpointsBeginsANewBackup(t *testing.T) {
 	}
 }
 
+func TestMemberWhosePartIsInAnotherSetBeginsANewBackup(t *testing.T) {
+	period, members := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC), []string{"a", "b", "c"}
+	b := backup.Backup{Moment: period, Parts: []backup.Part{{Node: "a"}, {Node: "b", Set: 7}, {Node: "c", Set: 7}}}
+	seen := []backupState{stateOf(&b, "a", "", false)}
+	action, moment := planBackup(period.Add(10*time.Second), time.Hour, seen, &backupFacts{members: members})
+	if action != backupBeginNew || !moment.After(period) {
+		t.Errorf("action %d for %v, want a new backup", action, moment)
+	}
+}
+
 func TestPartsOfDifferentSetsAreNotOneBackup(t *testing.T) {
 	for sets, want := range map[[3]uint64]string{{0, 0, 0}: "", {7, 7, 7}: "", {7, 8, 8}: "a", {7, 7, 0}: "c"} {
 		var b backup.Backup
