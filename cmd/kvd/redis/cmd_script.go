@@ -67,11 +67,9 @@ func eval(c *call) error {
 		return replyError("ERR Can not execute a script with write flag using *_ro command.")
 	}
 	host := newScriptHost(c, db, c.flags&writes != 0 && !s.NoWrites)
-	in := script.Invocation{Script: s, Keys: keys, Args: args, Host: host, Reply: c.Writer}
-	if _, isLocked := c.Txn.(*replication.Txn); isLocked {
-		in.Locked = &c.scriptUsage
-	}
-	err = scripts.Run(in)
+	_, isLocked := c.Txn.(*replication.Txn)
+	err = scripts.Run(script.Invocation{Script: s, Keys: keys, Args: args, Host: host,
+		Reply: c.Writer, Usage: &c.scriptUsage, IsLocked: isLocked})
 	c.hits, c.misses = c.hits+host.inner.hits, c.misses+host.inner.misses
 	return scriptError(err)
 }

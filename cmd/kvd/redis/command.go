@@ -20,7 +20,7 @@ type call struct {
 	user   frontend.Principal // set only for a script
 
 	hits, misses int          // lookups of keys by the batch, for INFO
-	scriptUsage  script.Usage // of the batch's scripts under the lock of a standalone node
+	scriptUsage  script.Usage // of the batch's scripts
 
 	authorized *request // the request as it was checked
 	nextKey    int      // the offset from the first key at which isAuthorized begins to search

@@ -9,6 +9,7 @@ import (
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/replication/access"
 	"kvd/replication/fields"
+	"kvd/replication/wire"
 )
 
 // In a cluster a batch runs at the leader of its partition, so it is encoded together with all that
@@ -42,6 +43,9 @@ func (b *batch) AppendRequest(dst []byte) []byte {
 	}
 	dst = appendCount(dst, len(b.reqs))
 	for _, r := range b.reqs {
+		if len(dst) > wire.MaxInvokeBytes {
+			break // it will not be sent, and each EVALSHA would add the text of its script
+		}
 		if dst = fields.AppendField(dst, []byte(r.name)); r.isPlaceholder() {
 			continue
 		}

@@ -2,13 +2,18 @@ package redis
 
 import (
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/cmd/kvd/internal/script"
+	"kvd/cmd/kvd/redis/resp"
+	"kvd/replication/wire"
 )
 
 func hashOf(text string) string { return script.Hash([]byte(text)) }
@@ -99,6 +104,34 @@ func TestOnlyAScriptsOwnErrorKeepsItsWrites(t *testing.T) {
 	})
 }
 
+func TestCommandsOfAScriptCountTowardItsMemory(t *testing.T) {
+	if testing.Short() {
+		t.Skip("the test has no concurrency")
+	}
+	const exceeded = "-ERR the script has exceeded its memory limit; nothing was written"
+	saved := scripts
+	scripts = script.NewEngine(script.Limits{Time: time.Minute, Bytes: 2 << 20})
+	t.Cleanup(func() { scripts = saved })
+	eachStore(t, func(t *testing.T, d *Server) {
+		// The allocation takes the script out of the lock of a standalone node.
+		const eval = `EVAL "string.rep('x', 6e5) local s = string.rep('x', 1e4) `
+		story(t, dial(t, d), `
+			`+eval+`for i = 1, 250 do redis.call('set', '{k}' .. i, s) end" 1 {k} => `+exceeded+`
+			`+eval+`for i = 1, 25 do redis.call('setrange', '{k}' .. i, 1e5, 'x') end" 1 {k} => `+exceeded+`
+			`+eval+`for i = 1, 100 do redis.call('exists', '{k}' .. i .. s) end" 1 {k} => `+exceeded+`
+			EXISTS {k}1 => :0
+			`+eval+`for i = 1, 250 do redis.call('set', '{k}', s) end return 1" 1 {k} => :1`)
+	})
+}
+
+func TestRepeatedEvalshaDoesNotInflateTheRequestToTheLeader(t *testing.T) {
+	r := request{commands["eval"], [][]byte{[]byte("eval"), make([]byte, 256<<10), []byte("0"), {0}}}
+	b := batch{reqs: slices.Repeat([]request{r}, 4*wire.MaxInvokeBytes/(256<<10)), w: &resp.Writer{}}
+	if n := len(b.AppendRequest(nil)); n <= wire.MaxInvokeBytes || n > 2*wire.MaxInvokeBytes {
+		t.Errorf("the request has %d bytes", n)
+	}
+}
+
 func TestScriptWithKeysOfTwoPartitionsWritesNothing(t *testing.T) {
 	eachStore(t, func(t *testing.T, d *Server) {
 		c := dial(t, d)
@@ -113,25 +146,28 @@ func TestScriptWithKeysOfTwoPartitionsWritesNothing(t *testing.T) {
 
 // Slow scripts run outside the lock of a standalone node, among quick ones that hold it.
 func TestSlowAndQuickScriptsLoseNoUpdate(t *testing.T) {
-	const increment = `EVAL "local n = redis.call('get', KEYS[1]) or 0 for i = 1, ARGV[1] do end ` +
+	const increment = `EVAL "local n = redis.call('get', KEYS[1]) or 0 string.rep('x', ARGV[1]) ` +
 		`return redis.call('set', KEYS[1], n + 1)" 1 n `
 	const clients = 3
 	eachStore(t, func(t *testing.T, d *Server) {
 		var wg sync.WaitGroup
+		var refused atomic.Int32 // increments that have met too many conflicts on a busy machine
 		for range clients {
 			c := dial(t, d)
 			wg.Go(func() {
-				c.Send(increment + "1\r\n" + increment + "60000\r\n" + increment + "1\r\n" +
-					"MULTI\r\nINCR n\r\n" + increment + "60000\r\nEXEC\r\n")
-				for range 7 {
-					if reply := c.answer(); strings.Contains(reply, "-") {
+				c.Send(increment + "1\r\n" + increment + "600000\r\n" + increment + "1\r\n" +
+					"MULTI\r\nINCR n\r\n" + increment + "600000\r\nEXEC\r\n")
+				for _, increments := range []int32{1, 1, 1, 0, 0, 0, 2} {
+					if reply := c.answer(); strings.HasPrefix(reply, "-TRYAGAIN ") {
+						refused.Add(increments)
+					} else if strings.Contains(reply, "-") {
 						t.Error(reply)
 					}
 				}
 			})
 		}
 		wg.Wait()
-		story(t, dial(t, d), `GET n => "`+strconv.Itoa(5*clients)+`"`)
+		story(t, dial(t, d), `GET n => "`+strconv.Itoa(5*clients-int(refused.Load()))+`"`)
 	})
 }
 

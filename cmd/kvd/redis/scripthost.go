@@ -9,6 +9,7 @@ import (
 	"strconv"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/script"
 	"kvd/cmd/kvd/redis/resp"
 )
 
@@ -26,6 +27,7 @@ type scriptHost struct {
 	inner    call  // the current command
 	txn      scriptTxn
 	reply    resp.Writer
+	reserved int // the memory that is charged for reply
 	db       frontend.Database
 	mayWrite bool
 }
@@ -42,6 +44,32 @@ type scriptTxn struct {
 	frontend.Txn
 	hasWritten bool
 	failure    error
+
+	memory script.Memory  // nil if there is no accounting
+	sizes  map[string]int // for each key that the script has used, the size of its buffered write
+}
+
+// noteKey charges the script for the transaction's record of a key.
+func (t *scriptTxn) noteKey(key []byte) {
+	if _, isKnown := t.sizes[string(key)]; isKnown || t.memory == nil {
+		return
+	}
+	if t.sizes == nil {
+		t.sizes = map[string]int{}
+	}
+	const overhead = 320
+	t.sizes[string(key)] = 0
+	t.memory.Hold(2*len(key) + overhead) // the transaction and sizes each have a copy
+}
+
+// noteWrite charges the script for a buffered write, which replaces an earlier one of the key.
+func (t *scriptTxn) noteWrite(key, value []byte) {
+	if t.hasWritten = true; t.memory == nil {
+		return
+	}
+	t.noteKey(key)
+	t.memory.Hold(len(value) - t.sizes[string(key)])
+	t.sizes[string(key)] = len(value)
 }
 
 func (t *scriptTxn) IsAtomic() bool { return frontend.IsAtomic(t.Txn) }
@@ -49,26 +77,33 @@ func (t *scriptTxn) IsAtomic() bool { return frontend.IsAtomic(t.Txn) }
 func (t *scriptTxn) Fail(err error) { t.failure = cmp.Or(t.failure, err) }
 
 func (t *scriptTxn) Put(key, value []byte, expires int64) {
-	t.hasWritten = true
+	t.noteWrite(key, value)
 	t.Txn.Put(key, value, expires)
 }
 
 func (t *scriptTxn) PutFor(key, value []byte, ttl int64) {
-	t.hasWritten = true
+	t.noteWrite(key, value)
 	t.Txn.PutFor(key, value, ttl)
 }
 
 func (t *scriptTxn) Delete(key []byte) {
-	t.hasWritten = true
+	t.noteWrite(key, nil)
 	t.Txn.Delete(key)
 }
 
 // Call lets the script see only the errors that are a command's own fault. A failed read is not
 // among the errors here: it fails the step, whatever the script makes of the missing value.
-func (h *scriptHost) Call(args [][]byte, isResp3 bool) ([]byte, error) {
+func (h *scriptHost) Call(args [][]byte, isResp3 bool, memory script.Memory) ([]byte, error) {
 	h.reply = resp.Writer{Out: h.reply.Out[:0], V3: isResp3}
-	h.txn.hasWritten, h.txn.failure = false, nil
+	h.txn.hasWritten, h.txn.failure, h.txn.memory = false, nil, memory
+	if memory != nil {
+		h.reply.Reserve = h.reserveReply
+	}
+	before := h.txn.Bytes() + len(h.inner.keyBuf)
 	err := h.execute(args)
+	if memory != nil { // the transaction keeps the values that it has read
+		memory.Hold(h.txn.Bytes() + len(h.inner.keyBuf) - before)
+	}
 	err = cmp.Or(h.txn.failure, err)
 	switch _, isRefusal := errors.AsType[replyError](err); {
 	case h.reply.Full:
@@ -80,6 +115,14 @@ func (h *scriptHost) Call(args [][]byte, isResp3 bool) ([]byte, error) {
 		h.reply.Error(formatError(err))
 	}
 	return h.reply.Out, nil
+}
+
+// reserveReply charges for the reply to a command while it grows. One MGET can repeat a large value
+// thousands of times.
+func (h *scriptHost) reserveReply(size int) bool {
+	more := max(size-h.reserved, 0)
+	h.reserved += more
+	return h.txn.memory.Hold(more)
 }
 
 func (h *scriptHost) execute(args [][]byte) error {
@@ -137,6 +180,7 @@ func (h *scriptHost) authorize(r *request) error {
 		if err := h.outer.user.AllowKey(need, key); err != nil {
 			return denial(err, errNoKeyPermission)
 		}
+		h.txn.noteKey(key)
 		need = rest
 	}
 	return nil

@@ -13,11 +13,20 @@ import (
 type Host interface {
 	// Call executes a command and returns its reply in RESP2 or RESP3. The reply may be an error
 	// reply, and is valid until the next call. args stay unchanged. An error aborts the script.
-	Call(args [][]byte, isResp3 bool) (reply []byte, err error)
+	// memory is nil under a lock, where the short time bounds what the commands can allocate.
+	Call(args [][]byte, isResp3 bool, memory Memory) (reply []byte, err error)
 	// Allows reports whether the user may execute a command, and whether the command is valid.
 	Allows(args [][]byte) (isAllowed, isValid bool)
 	// Seed returns the initial seed of math.random.
 	Seed() uint32
+}
+
+// Memory is the memory account of a script.
+type Memory interface {
+	// Hold charges for memory that the host keeps until the script ends, such as buffered writes,
+	// or refunds it if bytes is negative. It may wait for admission. After it has returned false,
+	// the script is aborted when the current call returns.
+	Hold(bytes int) bool
 }
 
 // Invocation is one execution of a script.
@@ -26,9 +35,11 @@ type Invocation struct {
 	Keys, Args [][]byte
 	Host       Host
 	Reply      *resp.Writer
-	// Locked is set if the caller holds a lock or runs on an event loop. It accumulates the usage
-	// of the scripts that run there, which share one small budget.
-	Locked *Usage
+	// Usage accumulates the usage of the scripts of one transaction, which share the time limit.
+	Usage *Usage
+	// IsLocked is set if the caller holds a lock or runs on an event loop. The scripts then share
+	// the quick budget.
+	IsLocked bool
 }
 
 // Usage is the work that scripts have done. A step is about one instruction.
@@ -55,7 +66,7 @@ const (
 	errKilled Error = "ERR Script killed by user with SCRIPT KILL; nothing was written"
 )
 
-// ErrSlow aborts an invocation that has used up the budget of Invocation.Locked. The caller should
+// ErrSlow aborts an invocation that has used up the quick budget under a lock. The caller should
 // discard its effects and repeat it without the lock.
 var ErrSlow = errors.New("the script is too slow to run under a lock")
 
@@ -106,7 +117,7 @@ func NewEngine(limits Limits) *Engine {
 // reply, and Run returns nil. If Run returns an error, the caller must discard the reply and the
 // effects of the script's commands.
 func (e *Engine) Run(in Invocation) error {
-	if in.Locked == nil {
+	if !in.IsLocked {
 		if !e.acquire(e.running) {
 			return ErrBusy
 		}

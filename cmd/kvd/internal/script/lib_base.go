@@ -72,10 +72,7 @@ func (m *machine) protectedResults(failure lua.LValue) int {
 		m.l.Insert(lua.LTrue, 1)
 		return m.l.GetTop()
 	}
-	m.step(stepsPerCall)
-	if s, ok := failure.(lua.LString); ok {
-		m.charge(stringBytes + int64(len(s))) // messages are built without accounting
-	}
+	m.chargeFailure(failure)
 	return m.push(lua.LFalse, failure)
 }
 

@@ -55,18 +55,19 @@ func (m *machine) command() lua.LValue {
 		return refusal
 	}
 	m.step(stepsPerCall + len(args))
-	// The latency of the store does not make a script slow, unless the script holds a lock.
-	isExempt := m.Locked == nil && !m.isSlow
+	var memory Memory
 	var began time.Time
-	if isExempt {
-		began = time.Now()
+	if !m.IsLocked {
+		memory, began = m, time.Now()
 	}
-	reply, err := m.Host.Call(args, m.isResp3)
-	if err != nil {
+	reply, err := m.Host.Call(args, m.isResp3, memory)
+	if err != nil || m.fatal != nil {
 		m.abort(err)
 	}
-	if isExempt {
-		m.inHost += time.Since(began)
+	// The latency of the store does not make a script slow, unless the script holds a lock. The
+	// exemption is limited, because the commands may also be expensive.
+	if !m.IsLocked && !m.isSlow {
+		m.inHost = min(m.inHost+time.Since(began), m.engine.limits.Time)
 	}
 	value, _ := m.readReply(reply, 0)
 	return value

@@ -59,9 +59,7 @@ func tableRemove(m *machine) int {
 	removed := (*array)[position-1]
 	copy((*array)[position-1:], (*array)[position:n])
 	(*array)[n-1] = lua.LNil
-	if len(*tableKeys.of(t)) == 0 { // with a hash part, shrinking would disturb a traversal
-		*array = (*array)[:n-1]
-	}
+	trim(t)
 	return m.push(removed)
 }
 

@@ -69,42 +69,66 @@ func (m *machine) check() {
 	m.steps += checkInterval - m.fuel
 	m.fuel = checkInterval
 	used := Usage{m.steps, time.Since(m.began) - m.inHost}
-	if m.Locked != nil {
-		used = Usage{used.steps + m.Locked.steps, used.time + m.Locked.time}
+	earlier, limit := *m.Usage, m.engine.limits.Time
+	if m.IsLocked {
+		used = Usage{used.steps + earlier.steps, used.time + earlier.time}
 	}
 	switch {
+	case !m.IsLocked && earlier.time > limit, m.isSlow && earlier.time+used.time > limit:
+		m.abort(errTime)
 	case !m.isSlow && (used.steps > quickSteps || used.time > quickTime):
 		m.becomeSlow()
-	case m.isSlow && used.time > m.engine.limits.Time:
-		m.abort(errTime)
 	case m.isSlow && m.kills != m.engine.kills.Load():
 		m.abort(errKilled)
 	}
 }
 
 func (m *machine) becomeSlow() {
+	if err := m.tryBecomeSlow(); err != nil {
+		m.abort(err)
+	}
+}
+
+func (m *machine) tryBecomeSlow() error {
 	switch {
 	case m.isSlow:
-		return
-	case m.Locked != nil:
-		m.abort(ErrSlow)
+		return nil
+	case m.IsLocked:
+		return ErrSlow
 	}
 	kills := m.engine.kills.Load()
 	if !m.engine.admitSlow() {
-		m.abort(ErrBusy)
+		return ErrBusy
 	}
 	m.isSlow, m.kills, m.began, m.inHost = true, kills, time.Now(), 0
+	return nil
 }
 
 // charge accounts for an allocation that is about to be made.
 func (m *machine) charge(bytes int64) {
-	if m.bytes += bytes; m.bytes > m.engine.limits.Bytes {
-		m.abort(errMemory)
-	}
-	if m.bytes > quickBytes {
-		m.becomeSlow()
+	if err := m.tryCharge(bytes); err != nil {
+		m.abort(err)
 	}
 	m.step(int(bytes / bytesPerStep))
+}
+
+func (m *machine) tryCharge(bytes int64) error {
+	switch m.bytes += bytes; {
+	case m.bytes > m.engine.limits.Bytes:
+		return errMemory
+	case m.bytes > quickBytes:
+		return m.tryBecomeSlow()
+	}
+	return nil
+}
+
+// Hold implements Memory. It does not panic, because the host is in the middle of a command.
+func (m *machine) Hold(bytes int) bool {
+	if m.fatal == nil {
+		m.pinned += int64(bytes)
+		m.fatal = m.tryCharge(int64(bytes))
+	}
+	return m.fatal == nil
 }
 
 // scan accounts for one pass over a string.

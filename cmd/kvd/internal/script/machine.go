@@ -33,6 +33,7 @@ type machine struct {
 	readOnly map[*lua.LTable]bool
 	noMeta   *lua.LTable    // the metatable of libraries, which scripts see as nil
 	guard    *lua.LFunction // see protect
+	probe    *lua.LFunction // does nothing; see protect
 	main     *lua.LFunction
 	next     *lua.LFunction
 	nextItem *lua.LFunction // the iterator of ipairs
@@ -62,6 +63,7 @@ func newMachine(e *Engine) *machine {
 	m.stack, m.top = stackOf(l)
 	l.SetContext(&instructionHook{context.Background(), m})
 	m.guard, m.main = m.wrap((*machine).guardedCall), m.wrap((*machine).runScript)
+	m.probe = m.wrap(func(*machine) int { return 0 })
 	m.next, m.nextItem = m.wrap(baseNext), m.wrap(baseNextItem)
 
 	text, redis := m.open(stringLibrary, nil), m.open(redisLibrary, redisConstants)
@@ -130,10 +132,8 @@ func (m *machine) run(in Invocation) error {
 	if m.isSlow {
 		<-m.engine.slow
 	}
-	if in.Locked != nil {
-		in.Locked.steps += m.steps + checkInterval - m.fuel
-		in.Locked.time += time.Since(m.began)
-	}
+	in.Usage.steps += m.steps + checkInterval - m.fuel
+	in.Usage.time += time.Since(m.began) - m.inHost
 	return m.fatal
 }
 
@@ -246,6 +246,10 @@ func (m *machine) call(fn lua.LValue, args ...lua.LValue) lua.LValue {
 // If the function fails, protect returns the error value, which handler has transformed unless it
 // is LNil. The caller must then check m.fatal.
 func (m *machine) protect(args int, handler lua.LValue) (failure lua.LValue) {
+	// If the call stack has no room for the guard, it must overflow here, inside the enclosing
+	// guard. PCall would build a stack trace; see throw.
+	m.l.Push(m.probe)
+	m.l.Call(0, 0)
 	m.l.Insert(m.guard, m.l.GetTop()-args)
 	err := m.l.PCall(args+1, lua.MultRet, nil)
 	*keepsUpvalues.of(m.l) = true
@@ -259,6 +263,7 @@ func (m *machine) protect(args int, handler lua.LValue) (failure lua.LValue) {
 	if handler == lua.LNil || m.fatal != nil {
 		return e.Object
 	}
+	m.chargeFailure(e.Object) // the handler may keep it
 	top := m.l.GetTop()
 	m.push(handler, e.Object)
 	if m.protect(1, lua.LNil) != nil {
@@ -266,6 +271,15 @@ func (m *machine) protect(args int, handler lua.LValue) (failure lua.LValue) {
 	}
 	m.l.SetTop(top + 1)
 	return m.l.Get(-1)
+}
+
+// chargeFailure accounts for an error that a script has caught. Messages are built without
+// accounting, and may contain a string of the script.
+func (m *machine) chargeFailure(failure lua.LValue) {
+	m.step(stepsPerCall)
+	if s, ok := failure.(lua.LString); ok {
+		m.charge(stringBytes + int64(len(s)))
+	}
 }
 
 // guardedCall is the outermost frame of a protected call. It handles an error while the frames that

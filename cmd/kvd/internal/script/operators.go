@@ -103,6 +103,9 @@ func (m *machine) store(t *lua.LTable, key, value lua.LValue) {
 		}
 		m.reserve(t, i)
 		t.RawSetInt(i, value)
+		if value == lua.LNil {
+			trim(t)
+		}
 		return
 	}
 	switch n, isNumber := key.(lua.LNumber); {
@@ -125,6 +128,14 @@ func (m *machine) store(t *lua.LTable, key, value lua.LValue) {
 		*named = map[string]lua.LValue{} // gopher-lua would allocate room for 32 entries
 	}
 	t.RawSetH(rebox(key), value)
+}
+
+// trim removes the nils at the end of the array part, which the length operator would scan each
+// time. In a table with a hash part that would disturb a traversal.
+func trim(t *lua.LTable) {
+	if array := tableArray.of(t); len(*tableKeys.of(t)) == 0 {
+		*array = (*array)[:t.Len()]
+	}
 }
 
 // reserve makes room for n elements in the array part of a table.

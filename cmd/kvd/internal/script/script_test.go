@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	lua "github.com/yuin/gopher-lua"
+
 	"kvd/cmd/kvd/redis/resp"
 )
 
@@ -17,7 +19,7 @@ type echoHost struct{ onCall func() }
 
 var errStore = errors.New("the store has failed")
 
-func (h echoHost) Call(args [][]byte, _ bool) ([]byte, error) {
+func (h echoHost) Call(args [][]byte, _ bool, _ Memory) ([]byte, error) {
 	if h.onCall != nil {
 		h.onCall()
 	}
@@ -51,6 +53,9 @@ func run(e *Engine, in Invocation, text string, args ...string) (string, error) 
 	}
 	if in.Host == nil {
 		in.Host = echoHost{}
+	}
+	if in.Usage == nil {
+		in.Usage = &Usage{}
 	}
 	err = e.Run(in)
 	return strings.TrimSpace(strings.ReplaceAll(string(in.Reply.Out), "\r\n", " ")), err
@@ -157,6 +162,7 @@ func TestMemoryIsBounded(t *testing.T) {
 		local t = {} for i = 1, 1e9 do t[i] = string.rep('x', 1e4):gmatch('.') end
 		local t = {} for i = 1, 1e9 do t[i] = redis.call('echo', string.rep('x', 1e4)) end
 		local s = string.rep('x', 1e5) local function f(c) return c == 'a' and s or ('ab'):gsub('.', f) end f()
+		local s, t = ('x'):rep(1e5), {} for i=1,99 do xpcall(function() assert(nil,s) end, function(e) t[i]=e end) end
 		load(function() return string.rep(' ', 1e4) end)
 		while true do loadstring('return 1') end
 		local t = {'leaf'} for i = 1, 15 do t = {t, t, t, t} end cmsgpack.pack(t)
@@ -197,7 +203,7 @@ func TestTimeIsBounded(t *testing.T) {
 		if got, err := run(e, Invocation{}, withPcall(body)); err != errTime {
 			t.Errorf("%s: %s, %v", body, got, err)
 		}
-		if got, err := run(e, Invocation{Locked: &Usage{}}, withPcall(body)); err != ErrSlow {
+		if got, err := run(e, Invocation{IsLocked: true}, withPcall(body)); err != ErrSlow {
 			t.Errorf("%s under a lock: %s, %v", body, got, err)
 		}
 	}
@@ -206,16 +212,68 @@ func TestTimeIsBounded(t *testing.T) {
 func TestScriptsUnderALockShareTheirBudget(t *testing.T) {
 	e, usage := NewEngine(testLimits), &Usage{}
 	for range quickSteps / 1000 {
-		if _, err := run(e, Invocation{Locked: usage}, "for i = 1, 2000 do end"); err == ErrSlow {
+		if _, err := run(e, Invocation{Usage: usage, IsLocked: true}, "for i = 1, 2000 do end"); err == ErrSlow {
 			return
 		}
 	}
 	t.Error("the budget was never used up")
 }
 
+func TestScriptsOfATransactionShareTheTimeLimit(t *testing.T) {
+	e, usage := NewEngine(Limits{Time: time.Millisecond, Bytes: testLimits.Bytes}), &Usage{}
+	for _, text := range []string{"while true do end", "return 1"} {
+		if got, err := run(e, Invocation{Usage: usage}, text); err != errTime {
+			t.Errorf("%s: %s, %v", text, got, err)
+		}
+	}
+}
+
+func TestTimeInCommandsIsBounded(t *testing.T) {
+	skipIfShort(t)
+	e, calls := NewEngine(Limits{Time: time.Millisecond, Bytes: testLimits.Bytes}), 0
+	host := echoHost{onCall: func() { calls++; time.Sleep(quickTime / 2) }}
+	if _, err := run(e, Invocation{Host: host}, "while true do redis.call('x') end"); err != errTime || calls > 5 {
+		t.Errorf("%v after %d calls", err, calls)
+	}
+}
+
+// gopher-lua builds a stack trace with a line for each tail call. One of the offsets makes the call stack overflow
+// exactly where a protected call begins.
+func TestStackOverflowAfterTailCallsBuildsNoTrace(t *testing.T) {
+	skipIfShort(t)
+	const text = `local function deep() pcall(deep) end
+		local function pad(n) if n > 0 then pad(n - 1) else deep() end end
+		local function tail(n) if n > 0 then return tail(n - 1) end pad(ARGV[1] + 0) end tail(1e5)`
+	e := NewEngine(testLimits)
+	for _, offset := range []string{"0", "1", "2"} {
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		_, err := run(e, Invocation{}, text, offset)
+		runtime.ReadMemStats(&after)
+		if allocated := after.TotalAlloc - before.TotalAlloc; err != errStack || allocated > 4<<20 {
+			t.Errorf("offset %s: %v, after allocating %d bytes", offset, err, allocated)
+		}
+	}
+}
+
+func TestRemovingTheLastElementShrinksTheArray(t *testing.T) {
+	m := newMachine(NewEngine(testLimits))
+	m.Usage, m.fuel = &Usage{}, quickSteps
+	list := m.stringList([][]byte{{1}, {2}, {3}}).(*lua.LTable)
+	m.store(list, lua.LNumber(2), lua.LNil)
+	m.store(list, lua.LNumber(3), lua.LNil)
+	if n := len(*tableArray.of(list)); n != 1 {
+		t.Errorf("the length operator has to scan %d elements", n)
+	}
+	const clear = "local t, n = {1, 2, 3}, 0 for k, v in pairs(t) do t[k], n = nil, n + v end return {n, #t}"
+	if got, err := run(m.engine, Invocation{}, clear); got != "*2 :6 :0" {
+		t.Error(got, err)
+	}
+}
+
 func TestPcallCannotCatchAnAbort(t *testing.T) {
 	skipIfShort(t)
-	e := NewEngine(DefaultLimits)
+	e := NewEngine(Limits{Time: testLimits.Time, Bytes: DefaultLimits.Bytes})
 	for body, want := range map[string]error{
 		"redis.pcall('fail')":                           errStore,
 		"local function f() f() end f()":                errStack,
