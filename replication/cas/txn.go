@@ -52,7 +52,7 @@ var errReadsTooLarge = fmt.Errorf("%w: the values that it reads exceed %d bytes;
 // be applied. Otherwise it sets r.Err. recordOf must not return an expired value.
 func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool {
 	t, size := r.Txn, int64(0)
-	t.Result.Reads, t.Result.Writes = nil, nil
+	r.Err, t.Result.Reads, t.Result.Writes = nil, nil, nil // of an evaluation in an earlier round
 	for _, key := range t.Reads {
 		rec := recordOf(key)
 		t.Result.Reads = append(t.Result.Reads, rec.state(r.Generation))
