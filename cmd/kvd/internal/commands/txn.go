@@ -34,7 +34,7 @@ FILE, or on stdin if FILE is "-". The format is that of POST /v1/txn in the HTTP
 const txnExample = `  kvd txn --put 'atomic/{bank}a=100' --put 'atomic/{bank}b=0'
   kvd txn --get 'atomic/{bank}a' --get 'atomic/{bank}b'    # read both at the same moment
   kvd txn --if-value 'atomic/{bank}a=100' --if-value 'atomic/{bank}b=0' \
-      --put 'atomic/{bank}a=70' --put 'atomic/{bank}b=30'
+    --put 'atomic/{bank}a=70' --put 'atomic/{bank}b=30'
   echo '{"writes":[{"key":"atomic/a=b","value":"v","ttl":"1h"}]}' | kvd txn -`
 
 func txnCommand(env *cli.Env) *cobra.Command {
