@@ -197,6 +197,13 @@ func (s *faultyStore) ScanValues(ctx context.Context, lower, upper []byte, limit
 	return err
 }
 
+func (s *faultyStore) ScanPage(ctx context.Context, lower, upper, cursor []byte, limit int, o client.ReadOptions,
+	visit visitor) ([]byte, error) {
+	return run(ctx, s, storeCall{method: "ScanPage"}, func(f *fault) ([]byte, error) {
+		return s.Store.ScanPage(ctx, lower, upper, cursor, limit, o, brokenOff(f, visit))
+	})
+}
+
 func (s *faultyStore) ScanPartitions(ctx context.Context, parts []ring.Partition, lower, upper []byte, limit int,
 	o client.ReadOptions, visit visitor) error {
 	_, err := run(ctx, s, storeCall{method: "ScanPartitions"}, func(f *fault) (any, error) {
