@@ -19,10 +19,10 @@ import (
 var missedWrites = flag.Int("missed", 3000, "writes that a node misses in TestMissedWritesAreRepairedAfterOutage")
 
 // A node that was down receives the writes that it missed, through hints alone or anti-entropy
-// alone. The test measures the time and the network traffic.
+// alone. The test measures the time and the network traffic. It does not run in parallel with the
+// simulations: when it lacks processor time, anti-entropy rounds overlap and repeat each other's work.
 func TestMissedWritesAreRepairedAfterOutage(t *testing.T) {
 	oneGoroutine(t)
-	t.Parallel()
 	for _, way := range []struct {
 		name string
 		off  switches
