@@ -168,7 +168,9 @@ func (b *simBackup) checkRestoredCluster() {
 		n.start()
 	}
 	r.net.Run(time.Second)
-	if _, err := r.recover(members[0], ring.Change{}); err != nil {
+	// A member that was being removed may finish leaving, and stop, before it has responded.
+	staying := slices.IndexFunc(b.place.Members, func(m ring.Member) bool { return m.State == ring.Full })
+	if _, err := r.recover(r.byID[b.place.Members[staying].ID], ring.Change{}); err != nil {
 		s.failf("T4: recovering the restored cluster: %v", err)
 		return
 	}
