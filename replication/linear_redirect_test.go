@@ -7,6 +7,7 @@ import (
 
 	"kvd/replication/internal/env"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // Owners that cannot vote yet redirect a request to each other. It must pause between its attempts,
@@ -37,4 +38,27 @@ func TestRedirectsPauseWhileNoOwnerCanVote(t *testing.T) {
 	if err != nil || forwards < 2 || forwards > 5+int(took/(10*time.Millisecond)) {
 		t.Errorf("%d forwarded messages in %v: %v", forwards, took, err)
 	}
+}
+
+// A leader that has promised a later round to another node must not propose from its cache. The key
+// may have changed, and the leader could then not tell whether its own write was applied.
+func TestDeposedLeaderDoesNotReportUnknownOutcome(t *testing.T) {
+	oneGoroutine(t)
+	const key = "atomic/k"
+	s := atomicCluster(3, 3)
+	owners, _ := s.owners(key)
+	first, second := owners[0], owners[1]
+	write := func(n *simNode) {
+		t.Helper()
+		if _, err := s.change(n, key, wire.Change{Do: wire.DoAdd, By: 1}); err != nil {
+			t.Fatalf("at %s: %v", n.id, err)
+		}
+	}
+	write(first)
+	first.paused = true
+	s.net.Run(s.net.Now() + 15*time.Second)
+	write(second)
+	first.resume()
+	s.net.Run(s.net.Now() + 15*time.Second)
+	write(first)
 }

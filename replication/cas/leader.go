@@ -132,6 +132,15 @@ func (l *Lead) End() {
 	}
 }
 
+// NotePromise discards the cached records if the local acceptor has promised a later round. A write
+// that is proposed from an outdated record would end with an unknown outcome, whereas one that
+// begins with a Learn finds the new leader before it has been proposed.
+func (l *Lead) NotePromise(promised uint64) {
+	if promised > l.Round && !l.off.staleKnown {
+		l.cache, l.cacheBytes = nil, 0
+	}
+}
+
 // Add queues a request for the key name, or a transaction with that first key. The request runs as
 // soon as this node is the leader. now is the wall clock in Unix milliseconds.
 func (l *Lead) Add(name []byte, r *Request, now int64) {

@@ -181,6 +181,7 @@ func (r *casOp) begin(e *env.Env) {
 	}
 	r.request = &r.local
 	r.wakeIn(e, env.ProbeInterval)
+	l.lead.NotePromise(e.Replica.PromisedRound(r.part))
 	l.lead.Add(r.op.Key, r.request, e.Clocks.ExpiryTime())
 	if !l.isBackingOff(e) { // advancing would reroute all queued requests for each new one
 		l.advance(e)
