@@ -343,8 +343,11 @@ func (t *bankTag) audit(s *simulation) *bankOp {
 // finish checks the histories after the replicas have converged, and then the backup.
 func (b *simBank) finish() {
 	s := b.sim
-	for b.pending > 0 && s.failure == "" { // simClient.call bounds the time
+	for end := s.net.Now() + time.Minute; b.pending > 0 && s.net.Now() < end; {
 		s.net.Run(s.net.Now() + 100*time.Millisecond)
+	}
+	if b.pending > 0 {
+		s.failf("T3: %d requests have received no response", b.pending)
 	}
 	for _, t := range b.tags {
 		t.check(s, "the history", t.history, t.audit(s))
