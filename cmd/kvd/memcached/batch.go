@@ -7,7 +7,6 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/tcp"
-	"kvd/replication"
 )
 
 // maxResults is the maximum number of keys that one batch processes.
@@ -71,11 +70,13 @@ func (b *batch) storedKey(key []byte) []byte {
 func (b *batch) Transact() error {
 	needs := frontend.TxnOptions{IsReadOnly: !b.Writes()}
 	err := b.server.o.Transact(b.server.Context, needs, b.attempt)
-	b.committed()
+	if b.awaitsCAS { // these replies had to wait for the commit
+		b.format()
+	}
 	return err
 }
 
-// attempt is the function of a transaction, which may be retried. committed must follow it.
+// attempt is the function of a transaction, which may be retried.
 func (b *batch) attempt(t frontend.Txn) error {
 	if b.work(t); !b.awaitsCAS {
 		b.format()
@@ -87,15 +88,7 @@ func (b *batch) attempt(t frontend.Txn) error {
 	return nil
 }
 
-// committed formats the replies that had to wait for the end of the transaction.
-func (b *batch) committed() {
-	if b.awaitsCAS {
-		b.format()
-	}
-}
-
-// work executes operations until the batch is full. It processes at least one key, unless that
-// would block an event loop.
+// work executes operations until the batch is full. It processes at least one key.
 func (b *batch) work(t frontend.Txn) {
 	keys := 0
 	for i := range b.reqs {
@@ -114,9 +107,7 @@ func (b *batch) work(t frontend.Txn) {
 				return
 			}
 			r := &b.results[:n+1][n]
-			if q.apply(t, b.storedKey(key), r); r.err == replication.ErrWouldBlock {
-				return
-			}
+			q.apply(t, b.storedKey(key), r)
 			b.results, b.awaitsCAS = b.results[:n+1], b.awaitsCAS || r.awaitsCAS
 			if valueBytes += len(r.value); j < len(q.keys)-1 && r.failure() != nil {
 				return // the other keys of the command get no results

@@ -148,7 +148,7 @@ func TestBinaryWritesReturnTheirCASValue(t *testing.T) {
 func TestQuietCommandsOmitTheUsualResponse(t *testing.T) {
 	eachStore(t, func(t *testing.T, d *Server) {
 		c := dial(t, d)
-		for range 3 { // after the first round, the event loop has the connection
+		for range 3 {
 			got := []packet{c.exchange(storing(opSetQ, "k", "v"), packet{opcode: opGetQ, key: "none"},
 				storing(opAddQ, "k", "x"), packet{opcode: opGetKQ, key: "k"}, packet{opcode: opNoop}),
 				c.receive(), c.receive()}

@@ -9,7 +9,6 @@
 //	binary.go          packets of the binary protocol
 //	errors.go          error replies
 //	session.go         one connection: gathers and dispatches commands
-//	eventloop.go       execution on the event loop of a standalone node
 //	auth.go            authentication, and the check of each command's permissions
 //	operation.go       what commands do to a key
 //	batch.go           execution of a batch of commands, on a standalone node or in a cluster
@@ -52,12 +51,10 @@ type Server struct {
 func New(o Options) *Server {
 	o.Executor = executor.New(&o)
 	d := &Server{o: o, prefix: o.Prefix(), started: time.Now()}
-	options := tcp.Options{Protocol: "memcached", TLS: o.TLS, Logger: o.Logger,
-		TooMany: string(errTooMany) + newline, Open: d.open}
-	if o.HasNativeTxns() {
-		options.ExecuteGroup = d.executeShared
-	}
-	d.Server = tcp.New(options)
+	// Each connection has its own goroutine. The event loop that the Redis front end uses was up to
+	// a third slower here, with 50 or more clients of memcslap.
+	d.Server = tcp.New(tcp.Options{Protocol: "memcached", TLS: o.TLS, Logger: o.Logger,
+		TooMany: string(errTooMany) + newline, Open: d.open})
 	return d
 }
 

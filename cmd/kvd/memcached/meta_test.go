@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 
 	"kvd/cmd/kvd/internal/frontend/storetest"
@@ -164,4 +165,30 @@ func FuzzMeta(f *testing.F) {
 		f.Add(s, uint64(1))
 	}
 	f.Fuzz(func(t *testing.T, line string, seed uint64) { checkSplitting(t, []byte("m"+line+newline), seed) })
+}
+
+// A client may read a write that has not been synced yet, and must still get the CAS value of that write.
+func TestConcurrentClientsSeeOneValuePerVersion(t *testing.T) {
+	d := serve(t, Options{}, false)
+	var values sync.Map // by CAS value
+	var clients sync.WaitGroup
+	for range 8 {
+		c := dial(t, d)
+		clients.Go(func() {
+			for range 20 {
+				c.Send("mg n v c\r\nma n N0 v c\r\nmn\r\n")
+				for _, reply := range []string{c.answer(), c.answer()} {
+					_, value, isHit := strings.Cut(reply, " | ")
+					if other, _ := values.LoadOrStore(casOf(reply), value); isHit && other != value {
+						t.Errorf("%s, but %s has the same CAS value", reply, other)
+					}
+				}
+				if got := c.answer(); got != "MN" {
+					t.Error(got)
+				}
+			}
+		})
+	}
+	clients.Wait()
+	story(t, dial(t, d), `mg n v => VA 3 | 159`)
 }

@@ -11,11 +11,10 @@ import (
 // session is the state of one connection. It implements frontend.Protocol.
 type session struct {
 	frontend.Pipeline[request]
-	server        *Server
-	in            *reader
-	caller        frontend.Caller
-	hasBegun      bool // a command has been parsed
-	dedicatedRuns int  // see maxDedicatedRuns
+	server   *Server
+	in       *reader
+	caller   frontend.Caller
+	hasBegun bool // a command has been parsed
 	// batch is the current batch. Between batches it keeps only its buffers, and the unsent replies
 	// in out.
 	batch batch
