@@ -10,11 +10,9 @@ import (
 	"maps"
 	"os"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
-	"github.com/hdt3213/rdb/core"
 	"github.com/hdt3213/rdb/model"
 
 	"kvd/cmd/kvd/internal/display"
@@ -23,6 +21,8 @@ import (
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
+
+var errUndecodable = errors.New("a record cannot be decoded")
 
 // IsRDB reports whether the input is to be read as an RDB file, the snapshot format of Redis.
 func (o *Options) IsRDB(in *bufio.Reader) bool {
@@ -43,6 +43,10 @@ type Dump struct {
 
 // OpenDump verifies an RDB file. in is the result of Decompress for source.
 func OpenDump(ctx context.Context, name string, source io.Reader, in *bufio.Reader) (*Dump, error) {
+	if !canDecodeRDB {
+		return nil, &fileError{name + " is an RDB file, which a 32-bit build of kvd cannot read",
+			"run kvd import on a 64-bit machine; the nodes may be on any platform"}
+	}
 	d := &Dump{name: name, omitted: map[string]int64{}}
 	var err error
 	if file, ok := source.(io.ReadSeeker); ok {
@@ -172,26 +176,8 @@ func whyOmitted(r *rdbRecord, object model.RedisObject, now time.Time) (
 	case isHash && h.Encoding != model.HashEncoding && len(h.Hash) > maxCompactFields:
 		return "the hash has too many fields for its compact encoding; restart Redis with a " +
 			"lower hash-max-listpack-entries and create a new dump", true
-	case isHash && strconv.IntSize == 32 && h.Encoding == model.ListPackEncoding && mayBeMisread(h):
-		return "a 32-bit build of kvd cannot decode the numbers in this hash; import the file " +
-			"with a 64-bit build", true
 	}
 	return "", false
-}
-
-// mayBeMisread reports whether a hash has a number that may have lost its sign. On a 32-bit
-// platform, the library decodes -4096 to -1 in a listpack as unsigned 32-bit integers.
-func mayBeMisread(h *model.HashObject) bool {
-	isSuspect := func(s string) bool {
-		n, err := strconv.ParseUint(s, 10, 32)
-		return err == nil && n >= 1<<32-4096
-	}
-	for name, value := range h.Hash {
-		if isSuspect(name) || isSuspect(string(value)) {
-			return true
-		}
-	}
-	return false
 }
 
 // fieldsOf returns the fields in order of their names, so that each import stores the same value.
@@ -201,38 +187,4 @@ func fieldsOf(h *model.HashObject) []hashpages.Field {
 		fields = append(fields, hashpages.Field{Name: []byte(name), Value: h.Hash[name]})
 	}
 	return fields
-}
-
-// rdbDecoder decodes a record by presenting it to the library as a file with one key.
-type rdbDecoder struct {
-	file []byte
-	in   *bufio.Reader
-}
-
-var errUndecodable = errors.New("a record cannot be decoded")
-
-// decode returns a string or a hash. A key or value that the scanner has not kept becomes "".
-func (d *rdbDecoder) decode(r *rdbRecord) (object model.RedisObject, err error) {
-	const stringCode, emptyString = 0, "\x00"
-	code, key, value := r.code, r.key, r.value
-	if value == nil {
-		code, value = stringCode, []byte(emptyString)
-	}
-	if key == nil {
-		key = []byte(emptyString)
-	}
-	d.file = append(append(d.file[:0], "REDIS0009"...), code)
-	d.file = append(append(append(d.file, key...), value...), rdbEnd)
-	if d.in == nil {
-		d.in = bufio.NewReader(nil)
-	}
-	d.in.Reset(bytes.NewReader(d.file))
-	err = core.NewDecoder(d.in).Parse(func(o model.RedisObject) bool {
-		object = o
-		return false
-	})
-	if err != nil || object == nil {
-		return nil, fmt.Errorf("%w: an invalid %s in database %d", errUndecodable, r.kind, r.db)
-	}
-	return object, nil
 }

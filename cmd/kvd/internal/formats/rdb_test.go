@@ -1,3 +1,5 @@
+//go:build !(386 || arm || mips || mipsle)
+
 package formats
 
 import (
@@ -10,11 +12,8 @@ import (
 	"os"
 	"runtime"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
-
-	"github.com/hdt3213/rdb/model"
 )
 
 // realDump returns a file that Redis 7.0 has written, with every type, a consumer group and a function.
@@ -131,17 +130,9 @@ func TestDumpRecords(t *testing.T) {
 func TestNegativeHashValueKeepsItsSign(t *testing.T) {
 	const listpack = "\x0d\x00\x00\x00\x02\x00" + "\x81f\x02" + "\xdf\xfb\x02" + "\xff" // f = -5
 	want := `"b/h"="\x00kvd\x00h\x01f\x02-5"`
-	if strconv.IntSize == 32 {
-		want = "h: a 32-bit build of kvd cannot decode"
-	}
 	lines, _, err := readDump(bytes.NewReader(dumpOf("\x10\x01h\x0d" + listpack)))
 	if err != nil || len(lines) != 1 || !strings.HasPrefix(lines[0], want) {
 		t.Errorf("%q, %v, want %s", lines, err, want)
-	}
-	for value, want := range map[string]bool{"4294967291": true, "4294963199": false, "4294967296": false} {
-		if got := mayBeMisread(&model.HashObject{Hash: map[string][]byte{"f": []byte(value)}}); got != want {
-			t.Errorf("%s may be misread: %v", value, got)
-		}
 	}
 }
 
