@@ -70,7 +70,7 @@ func (b *batch) storedKey(key []byte) []byte {
 func (b *batch) Transact() error {
 	needs := frontend.TxnOptions{IsReadOnly: !b.Writes()}
 	err := b.server.o.Transact(b.server.Context, needs, b.attempt)
-	if b.awaitsCAS { // these replies had to wait for the commit
+	if b.awaitsCAS { // CAS values are known only after the commit
 		b.format()
 	}
 	return err
@@ -98,12 +98,12 @@ func (b *batch) work(t frontend.Txn) {
 	// The store keeps pointers into results, so they are allocated in advance.
 	b.results = slices.Grow(b.results[:0], min(keys, maxResults))
 	b.keyBuf, b.awaitsCAS = b.keyBuf[:0], false
-	valueBytes, before := 0, t.Bytes()
+	valueBytes := 0
 	for i := range b.reqs {
 		q := &b.reqs[i]
 		for j, key := range q.keys {
 			n := len(b.results)
-			if n == maxResults || max(t.Bytes()-before, valueBytes) > frontend.MaxBatchBytes {
+			if n == maxResults || max(t.Bytes(), valueBytes) > frontend.MaxBatchBytes {
 				return
 			}
 			r := &b.results[:n+1][n]

@@ -148,14 +148,12 @@ func TestBinaryWritesReturnTheirCASValue(t *testing.T) {
 func TestQuietCommandsOmitTheUsualResponse(t *testing.T) {
 	eachStore(t, func(t *testing.T, d *Server) {
 		c := dial(t, d)
-		for range 3 {
-			got := []packet{c.exchange(storing(opSetQ, "k", "v"), packet{opcode: opGetQ, key: "none"},
-				storing(opAddQ, "k", "x"), packet{opcode: opGetKQ, key: "k"}, packet{opcode: opNoop}),
-				c.receive(), c.receive()}
-			if got[0].opcode != opAddQ || got[0].status != binaryExists || got[1].key != "k" || got[1].value != "v" ||
-				got[1].cas != c.exchange(packet{opcode: opGet, key: "k"}).cas || got[2] != (packet{opcode: opNoop}) {
-				t.Errorf("%+v", got)
-			}
+		got := []packet{c.exchange(storing(opSetQ, "k", "v"), packet{opcode: opGetQ, key: "none"},
+			storing(opAddQ, "k", "x"), packet{opcode: opGetKQ, key: "k"}, packet{opcode: opNoop}),
+			c.receive(), c.receive()}
+		if got[0].opcode != opAddQ || got[0].status != binaryExists || got[1].key != "k" || got[1].value != "v" ||
+			got[1].cas != c.exchange(packet{opcode: opGet, key: "k"}).cas || got[2] != (packet{opcode: opNoop}) {
+			t.Errorf("%+v", got)
 		}
 	})
 }

@@ -51,8 +51,8 @@ type Server struct {
 func New(o Options) *Server {
 	o.Executor = executor.New(&o)
 	d := &Server{o: o, prefix: o.Prefix(), started: time.Now()}
-	// Each connection has its own goroutine. The event loop that the Redis front end uses was up to
-	// a third slower here, with 50 or more clients of memcslap.
+	// Each connection has its own goroutine, because the event loop of the Redis front end is
+	// slower for this protocol with 50 or more clients.
 	d.Server = tcp.New(tcp.Options{Protocol: "memcached", TLS: o.TLS, Logger: o.Logger,
 		TooMany: string(errTooMany) + newline, Open: d.open})
 	return d
