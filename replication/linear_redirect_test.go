@@ -60,5 +60,12 @@ func TestDeposedLeaderDoesNotReportUnknownOutcome(t *testing.T) {
 	write(second)
 	first.resume()
 	s.net.Run(s.net.Now() + 15*time.Second)
+	write(first) // may take over, because the node has missed who won the later round
+	part := ring.PartitionOf([]byte(key))
+	round := first.replica.PromisedRound(part)
+	write(second)
 	write(first)
+	if first.replica.PromisedRound(part) != round {
+		t.Error("the nodes keep deposing each other")
+	}
 }

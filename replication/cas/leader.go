@@ -134,9 +134,10 @@ func (l *Lead) End() {
 
 // NotePromise discards the cached records if the local acceptor has promised a later round. A write
 // that is proposed from an outdated record would end with an unknown outcome, whereas one that
-// begins with a Learn finds the new leader before it has been proposed.
+// begins with a Learn finds the new leader first, and can be forwarded. Keys that a transaction
+// has locked keep their records, but only until the commit record is cleared.
 func (l *Lead) NotePromise(promised uint64) {
-	if promised > l.Round && !l.off.staleKnown {
+	if promised > l.Round {
 		l.cache, l.cacheBytes = nil, 0
 	}
 }

@@ -52,7 +52,8 @@ var errReadsTooLarge = fmt.Errorf("%w: the values that it reads exceed %d bytes;
 // be applied. Otherwise it sets r.Err. recordOf must not return an expired value.
 func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool {
 	t, size := r.Txn, int64(0)
-	r.Err, t.Result.Reads, t.Result.Writes = nil, nil, nil // of an evaluation in an earlier round
+	// Discard the result of an evaluation in an earlier round.
+	r.Err, t.Result.Reads, t.Result.Writes = nil, nil, nil
 	for _, key := range t.Reads {
 		rec := recordOf(key)
 		t.Result.Reads = append(t.Result.Reads, rec.state(r.Generation))
