@@ -20,7 +20,8 @@ var missedWrites = flag.Int("missed", 3000, "writes that a node misses in TestMi
 
 // A node that was down receives the writes that it missed, through hints alone or anti-entropy
 // alone. The test measures the time and the network traffic. It does not run in parallel with the
-// simulations: when it lacks processor time, anti-entropy rounds overlap and repeat each other's work.
+// simulations, because the anti-entropy rounds of nodes that lack processor time overlap and repeat
+// each other's work.
 func TestMissedWritesAreRepairedAfterOutage(t *testing.T) {
 	oneGoroutine(t)
 	for _, way := range []struct {

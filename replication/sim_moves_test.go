@@ -84,7 +84,7 @@ func (n *simNode) joining() ring.Change {
 }
 
 func (n *simNode) joined(v register.Value) {
-	if n.up { // it was proposed both as a new member and as a replacement
+	if n.up { // the node was proposed both as a new member and as a replacement
 		return
 	}
 	n.spare = false

@@ -169,7 +169,9 @@ func (b *simBackup) checkRestoredCluster() {
 	}
 	r.net.Run(time.Second)
 	// A member that was being removed may finish leaving, and stop, before it has responded.
-	staying := slices.IndexFunc(b.place.Members, func(m ring.Member) bool { return m.State == ring.Full })
+	staying := slices.IndexFunc(b.place.Members, func(m ring.Member) bool {
+		return m.State != ring.Leaving && m.State != ring.Lost
+	})
 	if _, err := r.recover(r.byID[b.place.Members[staying].ID], ring.Change{}); err != nil {
 		s.failf("T4: recovering the restored cluster: %v", err)
 		return
