@@ -19,7 +19,11 @@ func TestInstallAsGoTool(t *testing.T) {
 	skipUnlessLong(t, "builds kvd again")
 	t.Parallel()
 	dir := t.TempDir()
-	env := append(demo.WithoutSettings(os.Environ()), "GOPRIVATE=example.test", "GOFLAGS=-modcacherw",
+	flags := "GOFLAGS=-modcacherw"
+	if strings.Contains(os.Getenv("GOFLAGS"), "-trimpath") { // to find the dependencies in the build cache
+		flags += " -trimpath"
+	}
+	env := append(demo.WithoutSettings(os.Environ()), "GOPRIVATE=example.test", flags,
 		"GIT_CONFIG_COUNT=1", "GIT_CONFIG_KEY_0=url."+dir+"/kvd.git.insteadOf",
 		"GIT_CONFIG_VALUE_0=https://example.test/kvd")
 	run := func(in string, command ...string) string {
