@@ -388,8 +388,20 @@ func treesOf(s Store) (all map[ring.Partition]*ring.Tree, corrupt map[ring.Parti
 	return all, corrupt
 }
 
+// isStreaming reports whether any node is receiving a partition.
+func (k *checker) isStreaming() bool {
+	isStream := func(op env.Operation) bool { return fmt.Sprintf("%T", op) == "*repair.pullOp" }
+	return slices.ContainsFunc(k.sim.nodes, func(n *simNode) bool {
+		return n.up && slices.ContainsFunc(n.operations(), isStream)
+	})
+}
+
 // idle checks S12 and S13: no request or operation remains in flight.
 func (k *checker) idle() {
+	// A repair write that was lost times out long after the faults, and can start catch-up streams.
+	for end := k.sim.net.Now() + 10*time.Second; k.isStreaming() && k.sim.net.Now() < end; {
+		k.sim.net.Run(k.sim.net.Now() + time.Second)
+	}
 	for _, n := range k.sim.nodes {
 		if !n.up {
 			continue

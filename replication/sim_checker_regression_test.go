@@ -22,6 +22,7 @@ func TestSimulatorReportsNoFalseFailure(t *testing.T) {
 		{"the only node with data purges by its wrong clock", 1798325819557150012, drawExpiring},
 		{"a replica leaves after it has acknowledged a write", 1798328500027094527, drawExpiring},
 		{"a hint is the only copy of a write", 1798321723004890092, drawBatches},
+		{"catch-up streams begin just before the end", 1798350919451916028, drawAtomic},
 		{"the member that recovers a restored cluster is leaving", 1798345481967115837, drawTransactions},
 		{"a node joins and replaces another at once", 1798346451601489792, drawTransactions},
 	} {
