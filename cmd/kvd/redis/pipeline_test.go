@@ -2,6 +2,7 @@ package redis
 
 import (
 	"fmt"
+	"io"
 	"strings"
 	"testing"
 
@@ -36,6 +37,17 @@ func TestQueuedRepliesArriveAfterQuit(t *testing.T) {
 		"QUIT\r\n"+strings.Repeat(request, 600))}
 	if got := c.answer(); got != "+OK" {
 		t.Error(got)
+	}
+}
+
+// Closing a socket with unread input resets the connection, and discards the replies that the kernel
+// has not delivered yet.
+func TestUnreadInputDoesNotResetTheConnection(t *testing.T) {
+	t.Parallel()
+	c := dial(t, serve(t, Options{}))
+	c.Send("PING\r\nQUIT\r\n" + strings.Repeat("PING\r\n", 2_000_000))
+	if got, err := io.ReadAll(c.In); err != nil || string(got) != "+PONG\r\n+OK\r\n" {
+		t.Errorf("%.50q, %v", got, err)
 	}
 }
 

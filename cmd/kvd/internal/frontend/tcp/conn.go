@@ -6,7 +6,6 @@ import (
 	"io"
 	"net"
 	"os"
-	"sync"
 	"time"
 )
 
@@ -147,17 +146,38 @@ func (c *Conn) endReading() {
 
 func (c *Conn) release() {
 	c.server.replyMemory.Release(c.held)
-	var discarding sync.WaitGroup
-	if c.outbox.isSending() {
-		// The client may not read the last replies before it has sent the rest of its pipeline.
-		_ = c.SetReadDeadline(time.Time{})
-		discarding.Go(func() { _, _ = io.Copy(io.Discard, c.outbox.Conn) })
-		c.outbox.wait()
+	// The client may not read the last replies before it has sent the rest of its pipeline.
+	for c.outbox.isSending() && errors.Is(c.discardInput(maxStall), os.ErrDeadlineExceeded) {
+	}
+	c.outbox.wait()
+	// Closing a socket with unread input resets the connection, which loses the replies that are
+	// still in transit. The client therefore gets time to close its side first.
+	if !c.server.isClosing.Load() && c.closeWrite() {
+		_ = c.discardInput(lingerTime)
 	}
 	_ = c.Conn.Close()
 	c.outbox.wait() // TLS may have queued its closing alert
-	discarding.Wait()
 	if c.loop != nil {
 		c.loop.forget(c)
 	}
+}
+
+// lingerTime is how long a connection that the server has ended waits for the client to close it.
+const lingerTime = 2 * time.Second
+
+// discardInput reads for the time d. It returns nil if the client has ended its input by then.
+func (c *Conn) discardInput(d time.Duration) error {
+	_ = c.outbox.SetReadDeadline(time.Now().Add(d))
+	_, err := io.Copy(io.Discard, c.outbox.Conn)
+	return err
+}
+
+// closeWrite tells the client that no more replies follow, and reports whether that was possible.
+func (c *Conn) closeWrite() bool {
+	if t, ok := c.Conn.(*tls.Conn); ok {
+		_ = t.CloseWrite() // fails if the handshake has failed
+		c.outbox.wait()
+	}
+	half, ok := c.outbox.Conn.(interface{ CloseWrite() error })
+	return ok && half.CloseWrite() == nil
 }

@@ -149,6 +149,8 @@ func (s *socket) await(event uint32, by int64) error {
 // until loop.forget, so that its number is not reused while the socket is still in use.
 func (s *socket) Close() error { return s.shutdown(unix.SHUT_RDWR) }
 
+func (s *socket) CloseWrite() error { return s.shutdown(unix.SHUT_WR) }
+
 func (s *socket) shutdown(how int) error {
 	s.loop.mu.Lock()
 	defer s.loop.mu.Unlock()
