@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/compaction"
@@ -40,10 +41,12 @@ func TestTakingFromAQueueIsLinear(t *testing.T) {
 		{name: "head, small memtables", options: small, beside: true},
 	} {
 		t.Run(q.name, func(t *testing.T) {
-			some, more := q.consume(t, 1500), q.consume(t, 6000)
-			if more > 5*some {
-				t.Errorf("1500 pairs cost %d moves, 6000 cost %d", some, more)
-			}
+			synctest.Test(t, func(t *testing.T) {
+				some, more := q.consume(t, 1500), q.consume(t, 6000)
+				if more > 5*some {
+					t.Errorf("1500 pairs cost %d moves, 6000 cost %d", some, more)
+				}
+			})
 		})
 	}
 }
@@ -101,9 +104,7 @@ func (q *queue) consume(t *testing.T, n int) (moves int) {
 		if q.flush > 0 && taken%q.flush == q.flush-1 {
 			check(db.Flush())
 		}
-		if q.options.MemtableBytes > 0 && taken%50 == 0 { // else it counts how late merges come
-			awaitMerges(db)
-		}
+		synctest.Wait() // or the count would depend on how late background work runs
 	}
 	return moves
 }
