@@ -116,7 +116,11 @@ func TestSweeperDeletesOnlyPartsWithoutRoot(t *testing.T) {
 
 		s.wantSwept(0, 0)
 		s.wantSwept(gracePeriod/2, 0)
-		s.wantSwept(afterGrace, unused)
+		// A scan can still list the parts that the previous batch has deleted, so they may count twice.
+		// The keys that are left are counted exactly below.
+		if got, err := s.sweepAfter(afterGrace); got < unused || err != nil {
+			t.Fatalf("the sweeper has deleted %d keys, %v; want at least %d", got, err, unused)
+		}
 		s.wantSwept(afterGrace, 0)
 		s.wantFields(tagged("live"), 200)
 		s.wantFields(tagged("replaced"), 200)
