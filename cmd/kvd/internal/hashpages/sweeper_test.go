@@ -21,6 +21,7 @@ type sweptStore struct {
 	node     *replication.Node
 	now      time.Time
 	afterGet func(key []byte) error
+	deleted  map[string]bool // the keys that transactions have deleted
 }
 
 func eachSweptStore(t *testing.T, test func(t *testing.T, s *sweptStore)) {
@@ -28,7 +29,7 @@ func eachSweptStore(t *testing.T, test func(t *testing.T, s *sweptStore)) {
 		if testing.Short() && o.Node == nil {
 			t.Skip("the sweeper takes the same steps on a standalone node")
 		}
-		test(t, &sweptStore{Store: o.Store, t: t, node: o.Node, now: time.Now()})
+		test(t, &sweptStore{Store: o.Store, t: t, node: o.Node, now: time.Now(), deleted: map[string]bool{}})
 	})
 }
 
@@ -40,6 +41,16 @@ func (s *sweptStore) Get(ctx context.Context, key []byte, o client.ReadOptions) 
 		}
 	}
 	return v, err
+}
+
+func (s *sweptStore) Transact(ctx context.Context, txn client.Txn) (client.TxnResult, error) {
+	result, err := s.Store.Transact(ctx, txn)
+	for _, w := range txn.Writes {
+		if w.Delete && err == nil {
+			s.deleted[string(w.Key)] = true
+		}
+	}
+	return result, err
 }
 
 // Ring leaves the node only the partition of the tests, which keeps a pass short.
@@ -116,10 +127,9 @@ func TestSweeperDeletesOnlyPartsWithoutRoot(t *testing.T) {
 
 		s.wantSwept(0, 0)
 		s.wantSwept(gracePeriod/2, 0)
-		// A scan can still list the parts that the previous batch has deleted, so they may count twice.
-		// The keys that are left are counted exactly below.
-		if got, err := s.sweepAfter(afterGrace); got < unused || err != nil {
-			t.Fatalf("the sweeper has deleted %d keys, %v; want at least %d", got, err, unused)
+		// A scan can still list the parts that the previous batch has deleted, so Pass may count them twice.
+		if got, err := s.sweepAfter(afterGrace); len(s.deleted) != unused || got < unused || err != nil {
+			t.Fatalf("the sweeper has deleted %d keys and counted %d, %v; want %d", len(s.deleted), got, err, unused)
 		}
 		s.wantSwept(afterGrace, 0)
 		s.wantFields(tagged("live"), 200)
