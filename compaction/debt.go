@@ -94,6 +94,9 @@ func Pressure(l *Levels, c Config, running []Progress, remoteUnavailable bool) f
 		zero -= float64(n)
 	}
 	for _, p := range running {
+		if p.Job.Level == ValueLevel {
+			continue
+		}
 		share := min(float64(p.Read)/float64(max(p.Job.inputEntries(), 1)), 1)
 		moved := min(uint64(share*float64(tablesBytes(p.Job.Inputs[0]))), s[p.Job.Level])
 		s[p.Job.Level] -= moved

@@ -77,7 +77,9 @@ type Env struct {
 
 func (e *Env) filterFor(j *Job) versionFilter {
 	f := makeVersionFilter(e.Snapshots, j.Below)
-	f.intraL0, f.deleted, f.obsolete = j.Target == 0, e.Deleted, e.Obsolete
+	f.unordered = !isSortedRun(j.Target)
+	f.deleted = e.Deleted
+	f.obsolete = e.Obsolete
 	return f
 }
 
@@ -216,7 +218,7 @@ func (r *subcompaction) newMerge() *sstable.Merge {
 		}
 	}
 	upper := r.job.Inputs[0]
-	if r.job.Level > 0 {
+	if isSortedRun(r.job.Level) {
 		add(r.part.overlapping(upper))
 	} else {
 		for _, run := range sortedRuns(upper) {

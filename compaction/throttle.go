@@ -86,7 +86,9 @@ func (d *Drain) Observe(j *Job, took time.Duration) {
 	d.absorbed *= fade
 	d.busy = d.busy*fade + seconds
 	if j.Level == 0 {
-		d.absorbed += float64(tablesBytes(j.Inputs[0]))
+		for _, m := range j.Inputs[0] {
+			d.absorbed += float64(m.Bytes + m.ReferencedBytes)
+		}
 	}
 }
 

@@ -40,7 +40,7 @@ type versionFilter struct {
 	snapshots []sstable.Seq // ascending
 	below     []runCursor
 	deleted   RangeTombstones // those that end after the current key
-	intraL0   bool            // the target is L0, so any key may have older versions elsewhere
+	unordered bool            // the target is not a sorted run, so any key may have older versions
 
 	obsolete func(sstable.Key) bool // see Env.Obsolete
 
@@ -105,6 +105,9 @@ func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey 
 	if k.Kind() == sstable.KindDelete {
 		return 0, dropped, newKey, nil
 	}
+	if k.Kind() == sstable.KindReference {
+		return k.Trailer, keep, newKey, nil // the sequence number identifies its value
+	}
 	if over > 0 {
 		return k.Trailer, keep, newKey, nil // zeroing would expose it to a range tombstone
 	}
@@ -131,5 +134,5 @@ func (r *versionFilter) mayBeBelow(user []byte) bool {
 			return true
 		}
 	}
-	return r.intraL0
+	return r.unordered
 }

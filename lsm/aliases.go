@@ -83,6 +83,9 @@ const (
 
 	// KindExpiring is a put with an expiry time. [kv.SplitExpiry] decodes its value.
 	KindExpiring = kv.KindExpiring
+
+	// KindReference is a put whose value is in a value file; see Options.SeparateValues.
+	KindReference = kv.KindReference
 )
 
 // Durability selects when a write is acknowledged. The zero value, [Sync], is the safest. Writes

@@ -43,6 +43,7 @@ type compactor struct {
 
 	lacksRoom bool // a job is waiting for disk space
 	sweep     sweep
+	idleSeq   sstable.Seq // the last write before the latest idle period
 }
 
 // compactionRun is a running compaction.
@@ -102,7 +103,13 @@ func (cp *compactor) awaitJob() *compactionRun {
 func (cp *compactor) pickLocked(workers int) *compactionRun {
 	levels, limits := &cp.db.state.Load().version.levels, cp.limitsLocked()
 	space := cp.db.disk.State()
+	cp.db.surveyor.startLocked()
 	job, ok := cp.picker.PickDrop(levels, limits)
+	// One compaction of value files precedes those of the tree. If it cannot keep up, the tree falls
+	// behind, which adds workers and then throttles writes.
+	if !ok && !cp.isCompactingValuesLocked() {
+		job, ok = cp.pickValuesLocked(space, limits)
+	}
 	if !ok && space.Full != nil {
 		job, ok = cp.picker.PickReclaim(levels, limits)
 	}
@@ -121,7 +128,11 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 		job, ok = cp.pickRequestedLocked(limits)
 	}
 	if !ok && cp.db.writeIdle.consumeLocked(cp.db.published.Seq()) {
+		cp.idleSeq = cp.db.writeIdle.seen
 		job, ok = cp.pickIdleLocked(levels, limits)
+	}
+	if !ok {
+		job, ok = cp.pickValuesLocked(space, limits)
 	}
 	cp.lacksRoom = cp.lacksRoom || limits.LacksRoom
 	if !ok {
@@ -363,9 +374,12 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	snapshots := cp.db.snapshots.Separating(job.Seqs())
 	stable := cp.db.ranges.stableLocked(cp.db.state.Load().flushed())
 	expired := cp.db.expiry.horizonLocked()
-	var purge *purgeFilter
-	if m.purgeShare != 0 {
-		purge = cp.db.newPurgeFilterLocked(s.version, &job, cp.db.published.Seq())
+	var obsolete func(sstable.Key) bool
+	switch {
+	case job.Level == ValueLevel:
+		obsolete = cp.db.newValueFilterLocked(s).isObsolete
+	case m.purgeShare != 0:
+		obsolete = cp.db.newPurgeFilterLocked(s.version, &job, cp.db.published.Seq()).isObsolete
 	}
 	cp.db.mu.Unlock()
 	deleted := stable.Lists().Overlapping(job.Range())
@@ -394,9 +408,9 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 		Snapshots: snapshots,
 		Deleted:   deleted,
 		Expired:   expired,
+		Obsolete:  obsolete,
 	}
-	if purge != nil {
-		env.Obsolete = purge.isObsolete
+	if m.purgeShare != 0 {
 		if isWorth, err := cp.isWorthPurging(ctx, m, env); !isWorth {
 			return err
 		}
@@ -463,7 +477,8 @@ func (cp *compactor) countJob(m *compactionRun, r *compaction.Result, took time.
 // for concurrent writes to be compacted.
 //
 // If the disk has no room to merge the levels, Compact instead rewrites their SSTables one at a
-// time, which also reclaims the space of deleted and overwritten data.
+// time, which also reclaims the space of deleted and overwritten data. It does the same for
+// each value file that has at least an eighth of its data in the range.
 func (db *DB) Compact(ctx context.Context, lo, hi []byte) error {
 	if err := ctx.Err(); err != nil {
 		return err

@@ -32,6 +32,9 @@ type cursor struct {
 	tables   []namedIter
 	levels   []levelIter
 
+	separated levelIter   // over the value files; see readSeparated
+	valueSeq  sstable.Seq // sequence number of the pair, while moving backward
+
 	// The current pair. Moving forward, merge is on the pair, and key is the slice that merge
 	// returned, which stays valid for one more move. Moving backward, merge has passed the pair, so
 	// key and value are copies.
@@ -115,6 +118,7 @@ func (c *cursor) open(noFill bool) {
 		c.children = append(c.children, sstable.MergeInput{Iterator: l, Table: &l.it})
 	}
 	c.merge.Init(c.children)
+	c.separated.init(s.version.tables[ValueLevel], c.seq, sstable.IterOptions{NoFill: noFill})
 }
 
 // needsLevelIter reports whether a level 0 SSTable must be read by a levelIter, which alone can
@@ -214,9 +218,10 @@ func (c *cursor) keep(key []byte) {
 }
 
 // keepValue makes c.value a copy of the value of merge, if it is needed.
-func (c *cursor) keepValue(kind sstable.Kind) {
-	c.kind = kind
-	if !c.keysOnly || kind == sstable.KindExpiring {
+func (c *cursor) keepValue(k sstable.Key) {
+	c.kind = k.Kind()
+	c.valueSeq = k.Seq()
+	if !c.keysOnly || c.kind == sstable.KindExpiring {
 		c.value = append(c.value[:0], c.merge.Value()...)
 	}
 }
@@ -384,7 +389,7 @@ func (c *cursor) backward(ok bool) bool {
 			if k.Seq() <= c.seq {
 				put = k.Kind().IsPut() && (c.ranges == nil || !c.ranges.Deletes(k))
 				if put {
-					c.keepValue(k.Kind())
+					c.keepValue(k)
 				}
 			}
 			if ok = c.merge.Prev(); ok {
@@ -417,7 +422,7 @@ func (c *cursor) newest() bool {
 			break
 		}
 		if k.Seq() <= c.seq {
-			c.keepValue(k.Kind())
+			c.keepValue(k)
 			return k.Kind().IsPut() && (c.ranges == nil || !c.ranges.Deletes(k))
 		}
 	}

@@ -129,11 +129,11 @@ func (d *diskManager) observe(u *disk.Usage) {
 		u.Unflushed += bytes
 		u.LargestMemtable = max(u.LargestMemtable, bytes)
 	}
-	for _, level := range s.version.levels {
+	for _, level := range s.version.tables {
 		for _, t := range level {
-			if !t.Away() {
-				u.Tables += int64(t.Bytes)
-				u.LargestTable = max(u.LargestTable, int64(t.Bytes))
+			if !t.meta.Away() {
+				u.Tables += int64(t.meta.Bytes)
+				u.LargestTable = max(u.LargestTable, int64(t.meta.Bytes))
 			}
 		}
 	}

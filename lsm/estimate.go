@@ -93,11 +93,12 @@ func (db *DB) EstimateSize(lower, upper []byte) (Size, error) {
 	defer db.releaseState(s)
 	var sum Size
 	for level, tables := range s.version.tables {
-		if level > 0 {
+		isSorted := level > 0 && level != ValueLevel
+		if isSorted {
 			tables = tables[find(tables, lower):]
 		}
 		for _, t := range tables {
-			if level > 0 && !rangedel.Before(t.meta.Smallest.User, upper) {
+			if isSorted && !rangedel.Before(t.meta.Smallest.User, upper) {
 				break
 			}
 			part, err := t.sizeBetween(lower, upper)

@@ -107,27 +107,27 @@ func (db *DB) flushOldest() error {
 	large := 2*m.used > int64(len(m.arena.Bytes))
 	e := &manifest.Edit{LogSegment: m.next.segment, LogStart: m.next.start, LastSeq: m.lastSeq}
 	s := db.acquireState() // this goroutine has installed all older memtables
-	meta, err := db.writeMemtable(m, s.version)
+	added, err := db.writeMemtable(m, s.version)
 	db.releaseState(s)
 	if err != nil {
 		return err
 	}
-	if meta != nil {
-		e.Added = []LevelTable{{Level: 0, Meta: meta}}
-	}
+	e.Added = added
 	e.Deleted = db.state.Load().ranges.Within(m.base, m.lastSeq)
 	if err := db.install(e, m); err != nil {
 		return err
 	}
 	event := Event{Kind: EventFlush, Duration: time.Since(began)}
 	db.mu.Lock()
-	if meta != nil {
-		event.BytesWritten = meta.Bytes
-		db.counters.flushed.Add(meta.Bytes)
-		if large { // the time of a small flush is mostly syncs, which would distort the rate
-			db.pace.flushedLocked(meta.RawBytes, time.Since(began))
-			db.bulk.flushedLocked(meta)
-		}
+	for _, a := range added {
+		event.BytesWritten += a.Meta.Bytes
+	}
+	db.counters.flushed.Add(event.BytesWritten)
+	// The time of a small flush is mostly syncs, which would distort the rate.
+	if large && len(added) > 0 {
+		keys := added[0].Meta
+		db.pace.flushedLocked(keys.RawBytes+keys.ReferencedBytes, time.Since(began))
+		db.bulk.flushedLocked(keys)
 	}
 	db.pace.updateLocked()
 	db.mu.Unlock()
@@ -168,7 +168,7 @@ func (db *DB) retireSegments(number uint64) {
 // errEntriesLost means that the memory of a memtable is corrupt.
 var errEntriesLost = errors.New("memtable entries were lost")
 
-// writeMemtable writes m to a durable SSTable and returns its metadata, or nil if there is nothing
+// writeMemtable writes m to durable files (see flushOutput) and returns them, if there is anything
 // to write. It drops versions that no reader can see, and tombstones for keys that no SSTable in
 // older contains: in a queue workload, such tombstones would make compactions rewrite neighboring
 // SSTables for no gain. older must list all SSTables older than m. If it is nil, tombstones are
@@ -176,7 +176,7 @@ var errEntriesLost = errors.New("memtable entries were lost")
 //
 // Like a compaction, the flush checks that it read as many entries as were committed, because an
 // entry that is lost here is lost permanently.
-func (db *DB) writeMemtable(m *memtable, older *version) (*sstable.Meta, error) {
+func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	db.mu.Lock()
 	snapshots := db.snapshots.Separating(m.base+1, m.lastSeq)
 	deleted := db.ranges.stableLocked(m.lastSeq).View()
@@ -194,26 +194,25 @@ func (db *DB) writeMemtable(m *memtable, older *version) (*sstable.Meta, error) 
 	}
 	w.shadow.older = older
 	w.Clear(deleted.Newest())
-	read, written, err := copyNewest(w, it, snapshots, expired, deleted, older, &yielder)
+	// Recovery separates nothing, or each run of a short-lived program would leave a value file.
+	out := &flushOutput{keys: w, separates: db.opts.SeparateValues && older != nil}
+	read, written, err := copyNewest(out, it, snapshots, expired, deleted, older, &yielder)
 	if err == nil && read != m.entries {
 		err = fmt.Errorf("%w: found %d of %d", errEntriesLost, read, m.entries)
 	}
 	if err != nil || written == 0 {
-		w.Abort()
+		out.abort()
 		return nil, err
 	}
-	meta, err := w.Finish()
-	if err == nil {
-		err = w.Sync()
-	}
+	added, err := out.finish()
 	if err == nil {
 		err = db.dirSync.Sync(mark)
 	}
 	if err != nil {
-		w.Abort()
+		out.abort()
 		return nil, err
 	}
-	return &meta, nil
+	return added, nil
 }
 
 // expectedLevel predicts the level in which an SSTable with the entries of it will stay, which
@@ -246,7 +245,7 @@ const filterLookBytes = 256
 // entry that has expired by horizon counts as a tombstone. copyNewest returns the numbers
 // of entries read and written.
 func copyNewest(
-	w *tableWriter, it sstable.Iterator, snapshots []sstable.Seq, horizon int64,
+	w *flushOutput, it sstable.Iterator, snapshots []sstable.Seq, horizon int64,
 	deleted rangedel.View, older *version, yielder *procs.Yielder,
 ) (read, written uint64, err error) {
 	var user []byte
@@ -279,7 +278,7 @@ func copyNewest(
 				}
 			}
 		}
-		if err := w.Add(k, value); err != nil {
+		if err := w.add(k, value); err != nil {
 			return read, written, err
 		}
 		written++

@@ -55,7 +55,8 @@ func (d *idleDetector) armLocked() (looks bool) {
 		return false
 	}
 	s := d.db.state.Load()
-	if !d.written.Load() && len(s.ranges) == 0 && d.db.compactor.picker.Clean(&s.version.levels) {
+	if !d.written.Load() && len(s.ranges) == 0 && !s.version.hasValueFiles() &&
+		d.db.compactor.picker.Clean(&s.version.levels) {
 		return false
 	}
 	d.seen = d.db.published.Seq()
@@ -146,11 +147,12 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 	total, all := uint64(0), uint64(0)
 	for _, level := range s.version.levels {
 		for _, t := range level {
-			total, all = total+t.Bytes, all+t.Entries
+			total += t.Bytes + t.ReferencedBytes
+			all += t.Entries
 		}
 	}
 	least := max(minIdleFlushBytes, uint64(used), total/of)
-	if s.deletedBytes(s.flushed()) >= least {
+	if s.deletedBytes(s.flushed())+s.deletedValueBytes(s.flushed()) >= least {
 		return true
 	}
 	if entries*(total/max(all, 1)) < least { // too few, even if every entry shadows one

@@ -77,6 +77,9 @@ func (db *DB) installOpened(
 	}
 	for _, a := range e.Added {
 		delete(db.pendingTables, a.Meta.Num)
+		if a.Level == ValueLevel {
+			db.surveyor.hasNewFile = true
+		}
 	}
 	db.ranges.live = db.ranges.live.Without(e.Ended)
 	for _, d := range drops {

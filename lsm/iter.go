@@ -18,8 +18,8 @@ type IterOptions struct {
 	Prefix []byte
 
 	// KeysOnly makes [Iter.Value] return nil, and saves the copy of each value that backward
-	// iteration otherwise makes. It does not reduce disk reads, because SSTables store keys and
-	// values in the same blocks.
+	// iteration otherwise makes. It saves disk reads only for separated values, because SSTables
+	// store other values in the same blocks as their keys; see Options.SeparateValues.
 	KeysOnly bool
 
 	// NoFill is for a scan of data that will not be read again soon. The iterator does not add
@@ -185,7 +185,12 @@ func (it *Iter) setPair(ok bool) bool {
 	if c.kind == sstable.KindExpiring {
 		pair.Value, _ = kv.SplitExpiry(pair.Value)
 	}
-	return true
+	if c.kind == sstable.KindReference && !c.keysOnly {
+		if pair.Value, ok = c.readSeparated(); !ok {
+			it.n = 0
+		}
+	}
+	return ok
 }
 
 // Valid reports whether the iterator is at a pair, that is, whether the last positioning method
@@ -263,6 +268,8 @@ func (c *cursor) close() error {
 	if closeErr := c.merge.Close(); err == nil {
 		err = closeErr
 	}
+	c.separated.leave() // readSeparated has recorded any error
+	c.separated.tables = nil
 	db, s := c.db, c.state
 	c.state, c.key, c.ranges = nil, nil, nil
 	c.spans, c.ownSpans = nil, nil

@@ -17,6 +17,8 @@ import (
 // Metrics is a point-in-time view of a DB's statistics. Counters start at zero at Open.
 type Metrics struct {
 	Levels [compaction.NumLevels]LevelMetrics
+	// ValueFiles describes the files of Options.SeparateValues, which Levels does not include.
+	ValueFiles LevelMetrics
 
 	MemtableBytes   int64 // size of the active memtable
 	MemtablesFrozen int   // immutable memtables waiting to be flushed
@@ -137,7 +139,12 @@ func (db *DB) Metrics() Metrics {
 			l.Entries += t.Entries
 		}
 	}
-	m.GarbageBytes = s.version.levels.Garbage() + s.deletedBytes(0)
+	for _, t := range s.version.tables[ValueLevel] {
+		m.ValueFiles.Tables++
+		m.ValueFiles.Bytes += t.meta.Bytes
+		m.ValueFiles.Entries += t.meta.Entries
+	}
+	m.GarbageBytes = s.version.garbage() + s.deletedBytes(0)
 	m.Sequence = uint64(db.published.Seq())
 	if w := db.wal.Load(); w != nil {
 		m.Log = w.Metrics()
@@ -216,6 +223,9 @@ func (m Metrics) String() string {
 			fmt.Fprintf(&b, "%5d  %6d  %9s  %10d\n",
 				level, l.Tables, sizeText(l.Bytes), l.Entries)
 		}
+	}
+	if l := m.ValueFiles; l.Tables > 0 {
+		fmt.Fprintf(&b, "values %6d  %9s  %10d\n", l.Tables, sizeText(l.Bytes), l.Entries)
 	}
 	fmt.Fprintf(&b,
 		"memtable %s, %d immutable; write amplification %.1f, compaction debt %s, garbage %s\n",

@@ -35,6 +35,10 @@ func Open(dir string, o Options) (*DB, error) {
 	if o.Compression > ZstdBottom {
 		return nil, fmt.Errorf("open database: unknown compression %d", o.Compression)
 	}
+	if o.SeparateValues && o.Tier.Store != nil {
+		return nil, errors.New("open database: separated values cannot be tiered; " +
+			"unset either SeparateValues or Tier.Store")
+	}
 	o = o.withDefaults()
 	db := &DB{
 		dir:           dir,
@@ -50,6 +54,7 @@ func Open(dir string, o Options) (*DB, error) {
 		quarantined: make(map[uint64]string),
 	}
 	db.bulk.db = db
+	db.surveyor.db = db
 	db.compactor = compactor{db: db, picker: compaction.NewPicker(o.Compaction),
 		running: make(map[*compactionRun]struct{})}
 	db.tiering.db, db.restore.db, db.scrub.db, db.pace.db, db.writeIdle.db = db, db, db, db, db

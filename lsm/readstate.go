@@ -72,6 +72,9 @@ func (s *readState) get(dst, user []byte, at sstable.Seq, when readTime, wait re
 		}
 		return value[:len(value)-kv.ExpiryBytes], nil // keeps the capacity of dst
 	}
+	if kind == sstable.KindReference {
+		return s.version.getSeparated(dst, user, seq, wait, limit)
+	}
 	if kind == kindStub {
 		return value, errStub
 	}

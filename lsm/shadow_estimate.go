@@ -22,6 +22,7 @@ type shadowEstimator struct {
 	seen        uint64   // entries accounted for, including toSkip
 	toSkip      uint64   // entries to skip before the next sample
 	reclaimable int64    // the estimate so far; may be negative
+	withValues  bool     // separated values count too, although no compaction of the tree frees them
 }
 
 const shadowSamples = 100
@@ -41,9 +42,13 @@ func (b *shadowEstimator) add(k sstable.Key, value int) {
 	if t == nil || k.Kind().IsPut() && !t.hasFilter() {
 		return
 	}
-	raw := float64(max(t.meta.RawBytes, 1))
+	raw, stored := float64(max(t.meta.RawBytes, 1)), float64(t.meta.Bytes)
+	if b.withValues {
+		raw += float64(t.meta.ReferencedBytes)
+		stored += float64(t.meta.ReferencedBytes)
+	}
 	less := raw/float64(t.meta.Entries) - float64(len(k.User)+value)
-	b.reclaimable += int64(float64(stands) * less * float64(t.meta.Bytes) / raw)
+	b.reclaimable += int64(float64(stands) * less * stored / raw)
 }
 
 func (b *shadowEstimator) bytes() uint64 { return uint64(max(b.reclaimable, 0)) }
@@ -53,6 +58,7 @@ func (b *shadowEstimator) bytes() uint64 { return uint64(max(b.reclaimable, 0)) 
 // others shadow that one. Each call continues where the previous one stopped.
 func (m *memtable) shadowedBytes(older *version, used int64) uint64 {
 	m.shadow.older = older
+	m.shadow.withValues = true
 	for ; m.shadowOffset < uint32(used/8); m.shadowOffset = m.arena.NextNode(m.shadowOffset) {
 		if atomic.LoadUint64(&m.arena.Words[m.shadowOffset+memindex.OlderWord]) == 0 {
 			m.shadow.add(m.arena.Key(m.shadowOffset), len(m.arena.Value(m.shadowOffset)))

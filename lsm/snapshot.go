@@ -138,7 +138,7 @@ func (c changeSearch) inEntries(s *readState, after, upTo sstable.Seq) (bool, er
 		}
 	}
 	// An ingested SSTable can be in any level, and can be newer than the memtables.
-	for _, tables := range s.version.tables {
+	for _, tables := range s.version.tree() {
 		for _, t := range tables {
 			if t.meta.MaxSeq <= after {
 				continue

@@ -85,7 +85,7 @@ func (cp *compactor) hasNewGarbageLocked(space *disk.State) bool {
 	if !space.IsLow && !cp.lacksRoom {
 		return false
 	}
-	garbage := cp.db.state.Load().version.levels.Garbage()
+	garbage := cp.db.state.Load().version.garbage()
 	cp.sweep.garbage = min(cp.sweep.garbage, garbage)
 	return garbage-cp.sweep.garbage > uint64(space.Tables)/newGarbageShare
 }
@@ -109,7 +109,7 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 		for len(w.queue) > 0 {
 			t := w.queue[0]
 			w.queue = w.queue[1:]
-			job, step := cp.picker.InPlace(&s.version.levels, t, limits)
+			job, step := cp.purgeJobLocked(t, limits)
 			if step == compaction.Ready {
 				return &compactionRun{Job: job, maxWorkers: 1, purgeShare: purgeShare(space)}
 			}
@@ -127,8 +127,9 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 		if cause == w.cause || !isUrgent && (!space.IsLow || time.Now().Before(w.resumes)) {
 			return nil
 		}
-		w.garbage, w.isUrgent = s.version.levels.Garbage(), isUrgent
-		w.queue = s.purgeCandidates(nil, nil, limits.Expired)
+		w.garbage, w.isUrgent = s.version.garbage(), isUrgent
+		w.queue = slices.Concat(s.version.valueFilesIn(nil, nil),
+			s.purgeCandidates(nil, nil, limits.Expired))
 		w.cause, w.began, w.freed = cause, time.Now(), false
 	}
 }
@@ -177,11 +178,18 @@ func (s *readState) purgeCandidates(lo, hi []byte, horizon int64) (all []*sstabl
 
 // purgeRange purges the SSTables with keys from lo to hi, on the caller's goroutine.
 func (cp *compactor) purgeRange(ctx context.Context, lo, hi []byte) error {
+	return cp.purge(ctx, func(s *readState) []*sstable.Meta {
+		return s.purgeCandidates(lo, hi, cp.db.expiry.horizonLocked())
+	})
+}
+
+// purge purges the SSTables that choose returns, which is called with DB.mu held.
+func (cp *compactor) purge(ctx context.Context, choose func(*readState) []*sstable.Meta) error {
 	db := cp.db
 	defer context.AfterFunc(ctx, db.wake)()
 	db.mu.Lock()
 	defer db.mu.Unlock()
-	queue := db.state.Load().purgeCandidates(lo, hi, db.expiry.horizonLocked())
+	queue := choose(db.state.Load())
 	for len(queue) > 0 {
 		if db.closing {
 			return ErrClosed
@@ -189,8 +197,11 @@ func (cp *compactor) purgeRange(ctx context.Context, lo, hi []byte) error {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
-		job, step := cp.picker.InPlace(&db.state.Load().version.levels, queue[0], cp.limitsLocked())
-		if db.jobs > 0 && (step == compaction.Blocked || len(cp.running) > 0) {
+		job, step := cp.purgeJobLocked(queue[0], cp.limitsLocked())
+		// A purge may take the last free space, and must then be the only compaction.
+		needsAllRoom := int64(job.InputBytes()) > cp.roomLocked(db.disk.State()) ||
+			job.Level != ValueLevel
+		if db.jobs > 0 && (step == compaction.Blocked || needsAllRoom && len(cp.running) > 0) {
 			db.work.Wait()
 			continue
 		}
@@ -260,7 +271,10 @@ func (cp *compactor) isWorthPurging(ctx context.Context, m *compactionRun, e com
 	bool, error,
 ) {
 	garbage, err := compaction.MeasureGarbage(ctx, m.Job, e)
-	if err != nil || garbage == 0 || garbage < m.InputBytes()/m.purgeShare {
+	// Only a purge applies a change of Options.Compression to a value file without garbage.
+	converts := m.Level == ValueLevel && !m.background &&
+		m.Inputs[0][0].Zstd != cp.db.opts.Compaction.UsesZstd(ValueLevel)
+	if err != nil || garbage < max(m.InputBytes()/m.purgeShare, 1) && !converts {
 		return false, err
 	}
 	output := int64(m.InputBytes() - garbage)
@@ -301,6 +315,9 @@ func (cp *compactor) compactOrPurge(ctx context.Context, lo, hi []byte) error {
 	err := cp.compactTables(ctx, lo, hi, compaction.NewManual)
 	if errors.Is(err, errNoRoom) {
 		err = cp.purgeRange(ctx, lo, hi)
+	}
+	if err == nil {
+		err = cp.compactValueFiles(ctx, lo, hi)
 	}
 	if cp.db.disk.State().IsLow {
 		cp.db.disk.settle() // so that the caller can write at once

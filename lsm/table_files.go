@@ -77,7 +77,7 @@ func (db *DB) createTable(level int) (*tableWriter, error) {
 
 func (db *DB) tableOptions(num uint64, level int) sstable.WriterOptions {
 	sizes := db.state.Load().version.levels.Sizes()
-	return sstable.WriterOptions{
+	o := sstable.WriterOptions{
 		Num:              num,
 		UID:              datadir.RandomID(),
 		BlockBytes:       db.opts.BlockBytes,
@@ -85,6 +85,11 @@ func (db *DB) tableOptions(num uint64, level int) sstable.WriterOptions {
 		Compress:         db.disk.State().Compaction.Compress(&sizes, level),
 		Zstd:             db.opts.Compaction.UsesZstd(level),
 	}
+	if level == ValueLevel {
+		o.IsValueFile = true
+		o.FilterBitsPerKey = -1 // it is searched only for keys that it has
+	}
+	return o
 }
 
 // Add adds an entry and updates the estimate of shadowed bytes.

@@ -298,10 +298,12 @@ func (tm *tierManager) coldTables(age int64) []*table {
 	return dueTables(tables, age-seconds(tm.db.opts.Tier.After), excess)
 }
 
-// mustStayLocal reports whether t has keys at or above Tier.Upper.
+// mustStayLocal reports whether t has keys at or above Tier.Upper, or references, which garbage
+// collection of value files keeps looking up.
 func (tm *tierManager) mustStayLocal(t *table) bool {
 	upper := tm.db.opts.Tier.Upper
-	return len(upper) > 0 && bytes.Compare(t.meta.Largest.User, upper) >= 0
+	return t.meta.ReferencedBytes > 0 ||
+		len(upper) > 0 && bytes.Compare(t.meta.Largest.User, upper) >= 0
 }
 
 // dueTables returns those of tables, which is sorted by last use, that were last used no later than

@@ -28,7 +28,8 @@ type table struct {
 	db            *DB
 	sawCorruption atomic.Bool // a read has found corruption since Open
 
-	usage *remote.Usage
+	usage  *remote.Usage
+	sample valueSample // only for a value file
 }
 
 // readTier limits the storage that a lookup may read. Lookups up to readLocalFirst run inside an
@@ -82,10 +83,11 @@ func (t *table) covers(user []byte) bool {
 }
 
 // version is an immutable set of SSTables. levels is the view of the compaction picker, and tables
-// is that of readers. The same indexes refer to the same SSTable in both.
+// is that of readers. The same indexes refer to the same SSTable in both. tables also has the
+// value files, as ValueLevel.
 type version struct {
 	levels compaction.Levels
-	tables [compaction.NumLevels][]*table
+	tables [ValueLevel + 1][]*table
 	states atomic.Int32 // read states that hold it
 }
 
@@ -99,13 +101,17 @@ func (v *version) with(e *manifest.Edit, tables map[uint64]*table) (*version, er
 		if t == nil {
 			return nil, fmt.Errorf("%w: removes unknown SSTable %d", manifest.ErrMalformed, r.Num)
 		}
-		change.Removed[r.Level] = append(change.Removed[r.Level], t.meta)
+		if r.Level != ValueLevel {
+			change.Removed[r.Level] = append(change.Removed[r.Level], t.meta)
+		}
 	}
 	for _, a := range e.Added {
 		if tables[a.Meta.Num] == nil {
 			return nil, fmt.Errorf("%w: SSTable %d is not open", manifest.ErrMalformed, a.Meta.Num)
 		}
-		change.Added[a.Level] = append(change.Added[a.Level], a.Meta)
+		if a.Level != ValueLevel {
+			change.Added[a.Level] = append(change.Added[a.Level], a.Meta)
+		}
 	}
 	for level := 1; level < compaction.NumLevels; level++ {
 		sortByKey(change.Removed[level])
@@ -116,6 +122,10 @@ func (v *version) with(e *manifest.Edit, tables map[uint64]*table) (*version, er
 		return nil, err
 	}
 	next := &version{levels: levels, tables: v.tables}
+	next.tables[ValueLevel], err = applyToValueFiles(v.tables[ValueLevel], e, tables)
+	if err != nil {
+		return nil, err
+	}
 	for level, metas := range levels {
 		if len(change.Removed[level])+len(change.Added[level]) > 0 {
 			next.tables[level] = make([]*table, len(metas))
@@ -123,7 +133,9 @@ func (v *version) with(e *manifest.Edit, tables map[uint64]*table) (*version, er
 				next.tables[level][i] = tables[m.Num]
 			}
 		}
-		for _, t := range next.tables[level] {
+	}
+	for _, level := range next.tables {
+		for _, t := range level {
 			t.refs.Add(1)
 		}
 	}
@@ -237,6 +249,9 @@ func (v *version) all() []LevelTable {
 		for _, m := range metas {
 			added = append(added, LevelTable{Level: level, Meta: m})
 		}
+	}
+	for _, t := range v.tables[ValueLevel] {
+		added = append(added, LevelTable{Level: ValueLevel, Meta: t.meta})
 	}
 	return added
 }

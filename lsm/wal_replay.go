@@ -202,14 +202,12 @@ func (r *replayer) finish() error {
 		return nil
 	}
 	// Keep tombstones: the version lacks the SSTables of this replay.
-	meta, err := r.db.writeMemtable(m, nil)
+	added, err := r.db.writeMemtable(m, nil)
 	if err != nil {
 		m.arena.Free()
 		return err
 	}
-	if meta != nil {
-		r.added = append(r.added, LevelTable{Level: 0, Meta: meta})
-	}
+	r.added = append(r.added, added...)
 	r.db.arenas.Put(m.arena)
 	return nil
 }

@@ -44,6 +44,7 @@
 //	             counted from the start of the payload
 //	entry      = uvarint length of suffix | uvarint (seq - base)<<3|kind | suffix | value
 //	             | u64 expiry time, if kind is 3
+//	value      = the bytes of the value, or only its length as a uvarint if kind is 4
 //	filter     = 64-byte lines of eight u64
 //	index      = u32 blocks | u32 length of common prefix | common prefix
 //	             | u32 length of each block | u32 end of each suffix | suffixes

@@ -86,5 +86,11 @@ func decodeExpiry(value []byte) (e Expiry, ok bool) {
 
 // isValidEntry reports whether a table may contain an entry with this kind and value.
 func isValidEntry(kind Kind, value []byte) bool {
-	return kind <= KindPut || kind == KindExpiring && kv.HasValidExpiry(value)
+	return kind <= KindPut || hasValidPayload(kind, value)
+}
+
+// hasValidPayload is separate from isValidEntry, so that the common case is inlined.
+func hasValidPayload(kind Kind, value []byte) bool {
+	return kind == KindExpiring && kv.HasValidExpiry(value) ||
+		kind == KindReference && ReferencedBytes(value) > 0
 }

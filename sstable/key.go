@@ -20,9 +20,10 @@ const SeqMax Seq = 1<<56 - 1
 type Kind = kv.Kind
 
 const (
-	KindDelete   = kv.KindDelete
-	KindPut      = kv.KindPut
-	KindExpiring = kv.KindExpiring
+	KindDelete    = kv.KindDelete
+	KindPut       = kv.KindPut
+	KindExpiring  = kv.KindExpiring
+	KindReference = kv.KindReference
 )
 
 // Key is an internal key: a user key and a trailer of seq<<8 | kind. A function that returns a Key

@@ -23,6 +23,10 @@ type Meta struct {
 	Zstd bool
 	// Expiry is zero unless the table has expiring entries.
 	Expiry Expiry
+	// ReferencedBytes is the total length of the values to which KindReference entries refer.
+	ReferencedBytes uint64
+	// IsValueFile marks a table that holds such values and is not part of the LSM tree.
+	IsValueFile bool
 
 	// Object identifies the remote object that holds the data blocks. It is zero for a local table.
 	Object ObjectID

@@ -43,6 +43,10 @@ const (
 	propZstd = propEnd + 3
 	// propExpiry is Meta.Expiry as four u64, if that is not zero. It is marked as required.
 	propExpiry = propEnd + 4
+	// propReferenced is Meta.ReferencedBytes, if that is not 0. It is marked as required.
+	propReferenced = propEnd + 5
+	// propValueFile is empty, and present if Meta.IsValueFile is set. It is marked as required.
+	propValueFile = propEnd + 6
 )
 
 // keyField and numberField return the field for property i, or nil if it has another type.
@@ -101,20 +105,25 @@ func appendProperties(b []byte, p *Properties) []byte {
 	if !p.Raw {
 		b = append(binary.AppendUvarint(b, propCompress<<1), 0)
 	}
-	b = appendOptional(b, propBuried, p.Buried)
-	b = appendOptional(b, propCleared, uint64(p.Cleared))
+	b = appendNonzero(b, propBuried<<1, p.Buried)
+	b = appendNonzero(b, propCleared<<1, uint64(p.Cleared))
 	if p.Zstd {
 		b = append(binary.AppendUvarint(b, propZstd<<1|1), 0)
 	}
-	return appendExpiry(b, p.Expiry)
+	b = appendExpiry(b, p.Expiry)
+	b = appendNonzero(b, propReferenced<<1|1, p.ReferencedBytes)
+	if p.IsValueFile {
+		b = append(binary.AppendUvarint(b, propValueFile<<1|1), 0)
+	}
+	return b
 }
 
-// appendOptional appends an optional number unless it is 0.
-func appendOptional(b []byte, i, v uint64) []byte {
+// appendNonzero appends a numeric property unless it is 0.
+func appendNonzero(b []byte, tag, v uint64) []byte {
 	if v == 0 {
 		return b
 	}
-	b = binary.AppendUvarint(b, i<<1)
+	b = binary.AppendUvarint(b, tag)
 	b = binary.AppendUvarint(b, uint64(uvarintLen(v)))
 	return binary.AppendUvarint(b, v)
 }
@@ -188,6 +197,10 @@ func (p *Properties) setExtension(i uint64, value []byte) bool {
 		p.Cleared = Seq(v)
 	case propZstd:
 		p.Zstd = true
+	case propReferenced:
+		p.ReferencedBytes = v
+	case propValueFile:
+		p.IsValueFile = true
 	case propExpiry:
 		expiry, ok := decodeExpiry(value)
 		p.Expiry = expiry

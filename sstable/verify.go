@@ -121,6 +121,8 @@ func (v *verifier) add(prefix, suffix []byte, trailer uint64, value []byte) (rea
 		p.Tombstones++
 	case KindExpiring:
 		v.expiry.add(value, len(key.User)+len(value))
+	case KindReference:
+		p.ReferencedBytes += uint64(ReferencedBytes(value))
 	}
 	return ""
 }
@@ -141,6 +143,9 @@ func (v *verifier) compareProperties() error {
 		} else if *want.numberField(i) != *got.numberField(i) {
 			return v.r.corrupt(0, fmt.Sprintf("property %d does not match the data blocks", i))
 		}
+	}
+	if want.ReferencedBytes != got.ReferencedBytes {
+		return v.r.corrupt(0, "the size of the separated values does not match the data blocks")
 	}
 	if v.expiry.summarize(want.RawBytes) != got.Expiry {
 		return v.r.corrupt(0, "the expiry times do not match the data blocks")

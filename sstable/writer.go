@@ -31,6 +31,7 @@ type WriterOptions struct {
 	FilterBitsPerKey int  // default 10 (1% false positives); negative for no filter
 	Compress         bool // compress the blocks that shrink by at least an eighth
 	Zstd             bool // with Compress: use zstd instead of Snappy
+	IsValueFile      bool // see Meta.IsValueFile
 }
 
 // Writer builds a table from entries in ascending order. It writes sequentially, in chunks of 256
@@ -95,6 +96,7 @@ func (w *Writer) Reset(to io.Writer, o WriterOptions) {
 	w.largeLength = 0
 	w.expiry = w.expiry[:0]
 	w.props = Properties{Meta: Meta{Num: o.Num, UID: o.UID, Raw: !o.Compress}}
+	w.props.IsValueFile = o.IsValueFile
 	w.packer.kind = blockSnappy
 	if o.Compress && o.Zstd {
 		w.packer.kind = blockZstd
@@ -157,6 +159,8 @@ func (w *Writer) Add(k Key, value []byte) error {
 		p.Tombstones++
 	case KindExpiring:
 		w.expiry.add(value, full)
+	case KindReference:
+		p.ReferencedBytes += uint64(ReferencedBytes(value))
 	}
 	return w.err
 }

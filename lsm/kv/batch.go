@@ -34,10 +34,13 @@ const (
 
 	// KindExpiring is a put whose stored value ends with an expiry time; see [SplitExpiry].
 	KindExpiring Kind = 3
+
+	// KindReference is a put whose value is in a value file. It appears only in SSTables.
+	KindReference Kind = 4
 )
 
 // IsPut reports whether k gives its key a value.
-func (k Kind) IsPut() bool { return k == KindPut || k == KindExpiring }
+func (k Kind) IsPut() bool { return k == KindPut || k == KindExpiring || k == KindReference }
 
 func (k Kind) String() string {
 	switch k {
@@ -47,6 +50,8 @@ func (k Kind) String() string {
 		return "PUT"
 	case KindDeleteRange:
 		return "DELRANGE"
+	case KindReference:
+		return "REF"
 	case KindExpiring:
 		return "PUTEXP"
 	}

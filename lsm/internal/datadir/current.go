@@ -17,8 +17,8 @@ import (
 
 // The first word of CURRENT names the format. Each format locks out older versions that would
 // misread the database: kvd-2 those without application IDs, kvd-3 those without range tombstones,
-// kvd-4 those without tiering, kvd-5 those without ingestion, kvd-6 those without zstd, and kvd-7
-// those without expiry.
+// kvd-4 those without tiering, kvd-5 those without ingestion, kvd-6 those without zstd, kvd-7 those
+// without expiry, and kvd-8 those without value files.
 const (
 	FormatFamily      = "kvd-"
 	FormatName        = FormatFamily + "1"
@@ -28,10 +28,11 @@ const (
 	FormatIngested    = FormatFamily + "5"
 	FormatZstd        = FormatFamily + "6"
 	FormatExpiry      = FormatFamily + "7"
+	FormatValues      = FormatFamily + "8"
 )
 
 var formats = []string{FormatName, FormatApplication, FormatRanges, FormatObjects, FormatIngested,
-	FormatZstd, FormatExpiry}
+	FormatZstd, FormatExpiry, FormatValues}
 
 // CRCTable is the CRC-32C table for the checksums of small files.
 var CRCTable = crc32.MakeTable(crc32.Castagnoli)

@@ -39,9 +39,10 @@ import (
 //	17 the preceding added SSTable was ingested; no value
 //	18 the preceding added SSTable uses zstd; no value
 //	19 Meta.Expiry of the preceding added SSTable: first, last, tenth, quarter
+//	20 Meta.ReferencedBytes of the preceding added SSTable
 //
-// Tags 10 to 16 need the format kvd-4, and tags 17, 18 and 19 need kvd-5, kvd-6 and kvd-7. An
-// unknown tag is an error.
+// Tags 10 to 16 need the format kvd-4, and tags 17, 18 and 19 need kvd-5, kvd-6 and kvd-7. Tag 20
+// and level 7, which holds the value files, need kvd-8. An unknown tag is an error.
 //
 // For example, an edit that only sets the next file number to 9 is 04 09. A tombstone for the keys
 // in ["a", "c") at sequence number 300 is 08 01 61 01 63 ac 02.
@@ -85,6 +86,7 @@ const (
 	tagIngested   = 17
 	tagZstd       = 18
 	tagExpiry     = 19
+	tagReferenced = 20
 )
 
 // ErrMalformed means that an edit cannot be decoded or contradicts the edits before it.
@@ -119,6 +121,9 @@ func (e *Edit) encode(dst []byte) []byte {
 		if x := m.Expiry; x != (sstable.Expiry{}) {
 			dst = u(u(u(dst, tagExpiry), uint64(x.First)), uint64(x.Last))
 			dst = u(u(dst, uint64(x.Tenth)), uint64(x.Quarter))
+		}
+		if m.ReferencedBytes > 0 {
+			dst = u(u(dst, tagReferenced), m.ReferencedBytes)
 		}
 		if datadir.InTier(m) {
 			dst = u(u(u(dst, tagObject), m.Object.Owner), m.Object.Number)
@@ -171,6 +176,13 @@ func (e *Edit) hasZstd() bool {
 // HasExpiry reports whether e adds an SSTable with expiring entries, which requires kvd-7.
 func (e *Edit) HasExpiry() bool {
 	return slices.ContainsFunc(e.Added, func(a LevelTable) bool { return a.Meta.Expiry.First != 0 })
+}
+
+// hasValues reports whether e adds a value file or references to one, which requires kvd-8.
+func (e *Edit) hasValues() bool {
+	return e != nil && slices.ContainsFunc(e.Added, func(a LevelTable) bool {
+		return a.Meta.IsValueFile || a.Meta.ReferencedBytes > 0
+	})
 }
 
 // lastAdded returns the SSTable that the current field describes. If there is none, r fails.
@@ -241,6 +253,8 @@ func DecodeEdit(data []byte) (*Edit, error) {
 		case tagExpiry:
 			r.lastAdded(e).Expiry = sstable.Expiry{First: int64(r.uint()), Last: int64(r.uint()),
 				Tenth: int64(r.uint()), Quarter: int64(r.uint())}
+		case tagReferenced:
+			r.lastAdded(e).ReferencedBytes = r.uint()
 		case tagOwner:
 			e.Owner, e.Inode = r.uint(), r.uint()
 			if e.Owner == 0 {
@@ -286,7 +300,7 @@ func (r *editReader) fail(reason string) {
 
 func (r *editReader) level() int {
 	v := r.uint()
-	if v >= compaction.NumLevels {
+	if v > compaction.ValueLevel {
 		r.fail("level out of range")
 		return 0
 	}
@@ -326,6 +340,7 @@ func (r *editReader) rangeAfter(list compaction.RangeTombstones) compaction.Rang
 func (r *editReader) table() LevelTable {
 	t := LevelTable{Level: r.level(), Meta: new(sstable.Meta)}
 	m := t.Meta
+	m.IsValueFile = t.Level == compaction.ValueLevel
 	m.Num, m.UID, m.Bytes = r.uint(), r.uint(), r.uint()
 	m.Smallest, m.Largest = r.key(), r.key()
 	m.MinSeq, m.MaxSeq = sstable.Seq(r.uint()), sstable.Seq(r.uint())
@@ -336,7 +351,7 @@ func (r *editReader) table() LevelTable {
 	return t
 }
 
-// LevelTable is an SSTable and its level in the LSM tree.
+// LevelTable is an SSTable and its level in the LSM tree, or compaction.ValueLevel.
 type LevelTable struct {
 	Level int
 	Meta  *sstable.Meta

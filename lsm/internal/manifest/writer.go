@@ -27,6 +27,7 @@ type Writer struct {
 	HasIngested bool          // the current manifest uses the format kvd-5
 	HasZstd     bool          // the current manifest uses the format kvd-6
 	HasExpiry   bool          // the SSTables or the WAL may contain expiring entries
+	HasValues   bool          // the current manifest uses the format kvd-8
 	Restoring   bool          // CURRENT is named datadir.RestoringName
 
 	Num          uint64
@@ -46,7 +47,8 @@ const minRotateBytes = 1 << 20
 // Append resolves that by writing a snapshot to a new manifest.
 func (m *Writer) Append(e *Edit, all func() *Edit, draw func() uint64) error {
 	if m.Log == nil || m.bytes > m.Limit || e.hasObjects() && !m.HasObjects ||
-		e.hasIngested() && !m.HasIngested || e.hasZstd() && !m.HasZstd {
+		e.hasIngested() && !m.HasIngested || e.hasZstd() && !m.HasZstd ||
+		e.hasValues() && !m.HasValues {
 		num := draw()
 		return m.rotate(all(), num)
 	}
@@ -65,6 +67,8 @@ func (m *Writer) Append(e *Edit, all func() *Edit, draw func() uint64) error {
 func (m *Writer) CurrentText(num uint64) string {
 	format := datadir.FormatName
 	switch {
+	case m.HasValues:
+		format = datadir.FormatValues
 	case m.HasExpiry:
 		format = datadir.FormatExpiry
 	case m.HasZstd:
@@ -129,6 +133,7 @@ func (m *Writer) rotate(all *Edit, num uint64) error {
 	m.HasRanges, m.HasObjects = m.HasRanges || len(all.Deleted) > 0, all.hasObjects()
 	m.HasIngested = all.hasIngested()
 	m.HasZstd = all.hasZstd()
+	m.HasValues = all.hasValues()
 	m.HasExpiry = m.HasExpiry || all.HasExpiry()
 	data := all.encode(nil)
 	if err = w.Sync(w.Append(data)); err == nil {

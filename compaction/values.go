@@ -1,0 +1,151 @@
+package compaction
+
+import (
+	"slices"
+
+	"kvd/sstable"
+)
+
+// ValueLevel stands for the value files wherever a level is expected. It is not part of Levels.
+const ValueLevel = NumLevels
+
+// isSortedRun reports whether the tables of a level have disjoint keys.
+func isSortedRun(level int) bool { return level != 0 && level != ValueLevel }
+
+// ValueFiles describes the value files of a database to the picker.
+type ValueFiles struct {
+	// Files are ordered by sequence number. Their ranges of sequence numbers are disjoint.
+	Files []*sstable.Meta
+	// Garbage estimates, for each file, the bytes that no reader needs. It must be 0 for a file
+	// without garbage, or that file would be rewritten forever.
+	Garbage []uint64
+	// FileBytes is the size up to which adjacent files are joined.
+	FileBytes uint64
+	// SpareBytes is the disk space that garbage may take in order to save writes.
+	SpareBytes uint64
+}
+
+// The longer garbage accumulates, the fewer live values its collection copies. With uniform
+// overwrites, a value is written 2.7 times if a fifth of the files is garbage, and 1.3 times if
+// half of them is.
+const (
+	minValueGarbage = 0.2 // this fraction is always tolerated
+	maxValueGarbage = 0.5 // up to this fraction is tolerated if it fits in SpareBytes
+	// A file with this fraction of garbage is cheap enough to rewrite in any case.
+	cheapValueGarbage = 0.9
+)
+
+// ValueJob returns a job that merges adjacent value files into one, so that the ranges of sequence
+// numbers stay disjoint. Env.Obsolete must identify the values to drop.
+func ValueJob(files ...*sstable.Meta) Job {
+	return Job{Level: ValueLevel, Target: ValueLevel, Inputs: [2][]*sstable.Meta{files},
+		TableBytes: maxConfigBytes, Reason: "value files"}
+}
+
+// Pick returns a job that reclaims garbage or joins small files. l is the tree that refers to them.
+func (v *ValueFiles) Pick(l *Levels, o *Limits) (Job, bool) {
+	if files := v.unreferenced(l, o); len(files) > 0 {
+		j := ValueJob(files...)
+		j.Drop = true
+		return j, true
+	}
+	files := v.mostGarbage(o)
+	if len(files) == 0 {
+		files = v.small(o)
+	}
+	j := ValueJob(files...)
+	return j, len(files) > 0 && o.fits(&j)
+}
+
+// unreferenced returns files that can be deleted without reading them, because no table in their
+// key range has references. It examines only those that are corrupt or appear to be all garbage.
+func (v *ValueFiles) unreferenced(l *Levels, o *Limits) (files []*sstable.Meta) {
+	for i, m := range v.Files {
+		isCandidate := v.Garbage[i] >= m.Bytes || o.Corrupt != nil && o.Corrupt(m.Num)
+		if isCandidate && !o.inUse(m) && !l.mayReferTo(m) {
+			files = append(files, m)
+		}
+	}
+	return files
+}
+
+func (l *Levels) mayReferTo(file *sstable.Meta) bool {
+	mayRefer := func(m *sstable.Meta) bool {
+		return m.ReferencedBytes > 0 && m.MinSeq <= file.MaxSeq && file.MinSeq <= m.MaxSeq
+	}
+	for level := range l {
+		if slices.ContainsFunc(l.Overlaps(level, file.Smallest.User, file.Largest.User), mayRefer) {
+			return true
+		}
+	}
+	return false
+}
+
+// mostGarbage returns the file with the highest fraction of garbage and its similar neighbors, or
+// nil if the garbage is tolerable.
+func (v *ValueFiles) mostGarbage(o *Limits) []*sstable.Meta {
+	best := -1
+	var total, garbage float64
+	for i, m := range v.Files {
+		if o.anyBusy(m) {
+			continue
+		}
+		total += float64(m.Bytes)
+		garbage += float64(v.Garbage[i])
+		if best < 0 || v.fraction(i) > v.fraction(best) {
+			best = i
+		}
+	}
+	tolerated := min(max(float64(v.SpareBytes), minValueGarbage*total), maxValueGarbage*total)
+	if best < 0 || garbage <= tolerated && v.fraction(best) < cheapValueGarbage {
+		return nil
+	}
+	return v.withNeighbors(best, o)
+}
+
+func (v *ValueFiles) fraction(i int) float64 {
+	return float64(v.Garbage[i]) / float64(v.Files[i].Bytes)
+}
+
+const (
+	// similarGarbage is the fraction of garbage with which a neighbor joins a job, relative to that
+	// of the chosen file. It would soon be rewritten anyway.
+	similarGarbage = 0.8
+	// maxValueJobFiles bounds the read buffers of a job.
+	maxValueJobFiles = 8
+)
+
+// withNeighbors returns file at, and the adjacent files with a similar fraction of garbage whose
+// live values fit in the same output.
+func (v *ValueFiles) withNeighbors(at int, o *Limits) []*sstable.Meta {
+	from, to := at, at+1
+	input, garbage := v.Files[at].Bytes, v.Garbage[at]
+	take := func(i int) bool {
+		m := v.Files[i]
+		if to-from == maxValueJobFiles || v.fraction(i) < similarGarbage*v.fraction(at) ||
+			input+m.Bytes > min(o.room(), v.FileBytes+garbage+v.Garbage[i]) || o.anyBusy(m) {
+			return false
+		}
+		input += m.Bytes
+		garbage += v.Garbage[i]
+		return true
+	}
+	for to < len(v.Files) && take(to) {
+		to++
+	}
+	for from > 0 && take(from-1) {
+		from--
+	}
+	return v.Files[from:to:to]
+}
+
+// small returns adjacent files to join if there are too many for their size. Only half of FileBytes
+// is used, so that the files of ordinary flushes are left alone.
+func (v *ValueFiles) small(o *Limits) []*sstable.Meta {
+	r := joinLimits{maxBytes: max(v.FileBytes/2, 1), jobOverhead: v.FileBytes / 512}
+	if uint64(len(v.Files)) <= 4*tablesBytes(v.Files)/r.maxBytes+smallTableSlack {
+		return nil
+	}
+	files := r.cheapest(&Levels{v.Files}, 0, o)
+	return files[:min(len(files), maxValueJobFiles)]
+}

@@ -1,0 +1,138 @@
+package lsm
+
+import (
+	"cmp"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"sort"
+
+	"kvd/compaction"
+	"kvd/lsm/internal/manifest"
+	"kvd/sstable"
+)
+
+// With Options.SeparateValues, a flush writes large values to a value file, and only references to
+// the tree. A value file is an SSTable in which each value has its key and its sequence number.
+// Versions and the manifest list the value files as an extra level, so they are opened, scrubbed,
+// backed up, restored and deleted like any other SSTable.
+//
+// These invariants hold in every version:
+//
+//   - The value files have disjoint ranges of sequence numbers, and a reference keeps its sequence
+//     number. That number therefore selects the file, and the key selects the value in it.
+//   - Each reference that a reader can see has its value. Other references may have lost theirs,
+//     and are never followed.
+
+// ValueLevel is the [LevelTable].Level of a value file; see Options.SeparateValues.
+const ValueLevel = compaction.ValueLevel
+
+// tree returns the SSTables of each level, without the value files.
+func (v *version) tree() [][]*table { return v.tables[:ValueLevel] }
+
+// hasValueFiles reports whether v has separated values.
+func (v *version) hasValueFiles() bool { return len(v.tables[ValueLevel]) > 0 }
+
+// applyToValueFiles returns the value files after e, in the order of their sequence numbers. See
+// version.with for tables.
+func applyToValueFiles(files []*table, e *manifest.Edit, tables map[uint64]*table) (
+	[]*table, error,
+) {
+	files = slices.DeleteFunc(slices.Clone(files), func(t *table) bool {
+		return slices.Contains(e.Removed, RemovedTable{Level: ValueLevel, Num: t.meta.Num})
+	})
+	for _, a := range e.Added {
+		if a.Level == ValueLevel {
+			files = append(files, tables[a.Meta.Num])
+		}
+	}
+	slices.SortFunc(files, func(a, b *table) int {
+		return cmp.Compare(a.meta.MinSeq, b.meta.MinSeq)
+	})
+	for i := 1; i < len(files); i++ {
+		if a, b := files[i-1].meta, files[i].meta; a.MaxSeq >= b.MinSeq {
+			return nil, fmt.Errorf("%w: the sequence numbers of value files %d and %d overlap",
+				manifest.ErrMalformed, a.Num, b.Num)
+		}
+	}
+	return files, nil
+}
+
+// findValueFile returns the index of the first value file that ends at or after seq.
+func findValueFile(files []*table, seq sstable.Seq) int {
+	return sort.Search(len(files), func(i int) bool { return files[i].meta.MaxSeq >= seq })
+}
+
+// getSeparated appends the value of the reference with the given key and sequence number to dst.
+func (v *version) getSeparated(dst, user []byte, seq sstable.Seq, wait readTier, limit int) (
+	[]byte, error,
+) {
+	files := v.tables[ValueLevel]
+	if i := findValueFile(files, seq); i < len(files) {
+		value, _, found, ok, err := files[i].get(dst, user, sstable.Hash(user), seq, wait, limit)
+		if err != nil {
+			return dst, err
+		}
+		if ok && found == seq {
+			return value, nil
+		}
+	}
+	return dst, v.missingValue(user, seq)
+}
+
+// missingValue returns the error for a reference without a value. Checksums and the manifest reveal
+// corrupt and missing files before that, so it indicates a bug or faulty memory.
+func (v *version) missingValue(user []byte, seq sstable.Seq) error {
+	e := &CorruptError{File: filepath.Dir(v.newestCandidate(user, 0).name), Offset: -1,
+		Reason: fmt.Sprintf("the separated value with sequence number %d is missing", seq)}
+	files := v.tables[ValueLevel]
+	if i := findValueFile(files, seq); i < len(files) && files[i].meta.MinSeq <= seq {
+		e.File = files[i].name
+	}
+	return e
+}
+
+// readSeparated returns the value of the reference that c is on, which is valid until the next
+// call. On failure, it ends the iteration with an error.
+func (c *cursor) readSeparated() (value []byte, ok bool) {
+	seq := c.valueSeq
+	if c.place == placeForward {
+		seq = c.merge.Key().Seq()
+	}
+	l := &c.separated
+	ok = l.enter(findValueFile(l.tables, seq)) && l.it.SeekGE(c.key)
+	for ; ok && same(l.it.Key().User, c.key); ok = l.it.Next() {
+		if l.it.Key().Seq() == seq {
+			return l.it.Value(), true
+		}
+	}
+	c.place = placeNone
+	c.err = l.Err()
+	c.state.version.reportError(c.err)
+	if c.err == nil {
+		c.err = c.state.version.missingValue(c.key, seq)
+	}
+	return nil, false
+}
+
+// deletedValueBytes estimates the size of the separated values that range tombstones newer than
+// after cover.
+func (s *readState) deletedValueBytes(after sstable.Seq) (bytes uint64) {
+	if !s.version.hasValueFiles() {
+		return 0
+	}
+	for _, r := range s.ranges.Within(after, sstable.SeqMax) {
+		for level, tables := range s.version.tree() {
+			i := 0
+			if level > 0 {
+				i = find(tables, r.Lower)
+			}
+			for ; i < len(tables) && (level == 0 || tables[i].within(r.Lower, r.Upper)); i++ {
+				m := tables[i].meta
+				share := float64(s.version.between(level, i, r.Lower, r.Upper)) / float64(m.Bytes)
+				bytes += uint64(share * float64(m.ReferencedBytes))
+			}
+		}
+	}
+	return bytes
+}

@@ -1,0 +1,154 @@
+package lsm
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"slices"
+
+	"kvd/compaction"
+	"kvd/lsm/internal/disk"
+	"kvd/lsm/internal/rangedel"
+	"kvd/sstable"
+)
+
+// Garbage collection of value files is a compaction of adjacent files that drops the values to
+// which no visible reference remains. It changes no reference, so it needs no write path of its
+// own. A lookup in the tree decides whether a value is needed. That one test covers overwrites,
+// deletes, range deletions and ingestion, and does not wait for the tree to be compacted.
+
+// valueFilter finds the separated values that no reader needs. It considers only flushed writes,
+// which a crash cannot undo. A value that is obsolete once stays obsolete.
+type valueFilter struct {
+	db        *DB
+	tree      version
+	ranges    rangedel.Layers
+	flushed   sstable.Seq
+	snapshots []sstable.Seq // ascending; the last is the newest visible sequence number
+	value     []byte
+}
+
+// newValueFilterLocked returns a filter for the value files of s, to which the caller holds a
+// reference. The caller holds DB.mu.
+func (db *DB) newValueFilterLocked(s *readState) *valueFilter {
+	visible := db.published.Seq() // an ingestion is installed before it is visible
+	f := &valueFilter{db: db, ranges: s.ranges, flushed: s.flushed(),
+		snapshots: append(db.snapshots.Separating(0, visible), visible)}
+	for level, tables := range s.version.tree() {
+		if db.opts.Tier.Store != nil { // tiered SSTables have no references
+			tables = slices.DeleteFunc(slices.Clone(tables), (*table).inStore)
+		}
+		f.tree.tables[level] = tables
+	}
+	return f
+}
+
+// isObsolete implements compaction.Env.Obsolete. If the oldest reader that is not older than a
+// value does not see it, no reader does. After a failed lookup, the value is kept.
+func (f *valueFilter) isObsolete(k sstable.Key) bool {
+	stripe, _ := slices.BinarySearch(f.snapshots, k.Seq())
+	at := f.snapshots[stripe]
+	if k.Seq() < f.ranges.Over(k.User, min(at, f.flushed)) {
+		return true
+	}
+	defer f.db.readers.Enter().Exit()
+	value, _, seq, found, err := f.tree.get(f.value[:0], k.User, sstable.Hash(k.User), at, 0,
+		readLocal, sstable.NoLimit)
+	f.value = value
+	return err == nil && (!found || seq != k.Seq())
+}
+
+// pickValuesLocked returns a compaction of value files. While there are writes, garbage may take a
+// part of the free space.
+func (cp *compactor) pickValuesLocked(space *disk.State, limits *compaction.Limits) (
+	compaction.Job, bool,
+) {
+	db, v := cp.db, cp.db.state.Load().version
+	if !v.hasValueFiles() {
+		return compaction.Job{}, false
+	}
+	files := compaction.ValueFiles{
+		FileBytes: uint64(min(db.opts.MemtableBytes, space.MemtableBytes)),
+	}
+	if cp.idleSeq != db.published.Seq() {
+		files.SpareBytes = uint64(space.Bulk)
+	}
+	for _, t := range v.tables[ValueLevel] {
+		files.Files = append(files.Files, t.meta)
+		files.Garbage = append(files.Garbage, t.sample.garbage.Load())
+	}
+	return files.Pick(&v.levels, limits)
+}
+
+// isCompactingValuesLocked reports whether a compaction of value files is running.
+func (cp *compactor) isCompactingValuesLocked() bool {
+	for m := range cp.running {
+		if m.Level == ValueLevel {
+			return true
+		}
+	}
+	return false
+}
+
+// garbage estimates the bytes that compactions can reclaim, except for range deletions in the tree.
+func (v *version) garbage() uint64 {
+	sum := v.levels.Garbage()
+	for _, t := range v.tables[ValueLevel] {
+		sum += t.sample.garbage.Load()
+	}
+	return sum
+}
+
+// valueFilesIn returns the local value files that have at least an eighth of their data in [lo,
+// hi], those with the most garbage first. A value file usually spans the whole key space, and the
+// compaction of a narrow range must not rewrite all of them.
+func (v *version) valueFilesIn(lo, hi []byte) (files []*sstable.Meta) {
+	if hi != nil {
+		if bytes.Compare(lo, hi) > 0 {
+			return nil
+		}
+		hi = append(slices.Clip(hi), 0)
+	}
+	garbage := make(map[*sstable.Meta]uint64)
+	for _, t := range v.tables[ValueLevel] {
+		if t.remote != nil {
+			continue
+		}
+		part, _ := t.sizeBetween(lo, hi) // fails only for a remote SSTable
+		if 8*part.Local >= t.meta.Bytes {
+			files = append(files, t.meta)
+			garbage[t.meta] = t.sample.garbage.Load()
+		}
+	}
+	slices.SortStableFunc(files, func(a, b *sstable.Meta) int {
+		return cmp.Compare(garbage[b], garbage[a])
+	})
+	return files
+}
+
+// purgeJobLocked is compaction.Picker.InPlace for an SSTable or a value file. If a value file has
+// been replaced, the job is for its successor.
+func (cp *compactor) purgeJobLocked(m *sstable.Meta, limits *compaction.Limits) (
+	compaction.Job, compaction.Step,
+) {
+	v := cp.db.state.Load().version
+	if !m.IsValueFile {
+		return cp.picker.InPlace(&v.levels, m, limits)
+	}
+	files := v.tables[ValueLevel]
+	i := findValueFile(files, m.MinSeq)
+	if i == len(files) || files[i].meta.MinSeq > m.MaxSeq {
+		return compaction.Job{}, compaction.Done
+	}
+	if num := files[i].meta.Num; limits.Busy(num) || limits.Corrupt(num) {
+		return compaction.Job{}, compaction.Blocked
+	}
+	return compaction.ValueJob(files[i].meta), compaction.Ready
+}
+
+// compactValueFiles removes all garbage from the value files that valueFilesIn selects.
+func (cp *compactor) compactValueFiles(ctx context.Context, lo, hi []byte) error {
+	return cp.purge(ctx, func(s *readState) []*sstable.Meta {
+		return s.version.valueFilesIn(lo, hi)
+	})
+}

@@ -1,0 +1,42 @@
+package sstable
+
+import (
+	"encoding/binary"
+	"slices"
+)
+
+// AppendReference appends the stored value of a KindReference entry to dst. It is only the length
+// of the separated value. The key and the sequence number of the entry identify that value, so it
+// can move to another value file without a change to the reference.
+func AppendReference(dst []byte, valueBytes int) []byte {
+	return binary.AppendUvarint(dst, uint64(valueBytes))
+}
+
+// ReferencedBytes returns the length of the value to which a KindReference entry refers, or 0 if
+// its stored value is malformed.
+func ReferencedBytes(stored []byte) int {
+	length, n := uvarint(stored)
+	if n != len(stored) || length > MaxEntryBytes {
+		return 0
+	}
+	return int(length)
+}
+
+// Sample returns the key of the entry that is stored at the given offset, which must be below
+// Properties.DataBytes. With random offsets, each entry is drawn in proportion to its size. Sample
+// leaves the iterator unpositioned.
+func (it *TableIter) Sample(offset uint64) (Key, error) {
+	offsets := it.r.index.offsets
+	next, _ := slices.BinarySearch(offsets, offset+1)
+	if !it.load(next-1, false) {
+		return Key{}, it.err
+	}
+	b := it.block
+	position := (offset - offsets[next-1]) * uint64(len(b.data)) / (offsets[next] - offsets[next-1])
+	entry := 0
+	for uint32(b.searchWord(entry+1)) <= uint32(position) {
+		entry++
+	}
+	suffix, trailer, _ := b.entry(entry)
+	return Key{User: slices.Concat(b.commonPrefix(), suffix), Trailer: trailer}, nil
+}
