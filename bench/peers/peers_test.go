@@ -38,7 +38,7 @@ func TestEngines(t *testing.T) {
 		t.Run(e.name, func(t *testing.T) {
 			c := tiny(t, e.name)
 			if e.separatesValues {
-				c.ValueBytes = 1000
+				c.ValueBytes = 3000
 			}
 			runRows(t, e, c)
 			c.Large, c.Cap = true, time.Minute
@@ -59,7 +59,7 @@ func TestEngines(t *testing.T) {
 // An engine may silently ignore options, and two columns would then measure the same thing.
 func TestPeersSeparateValues(t *testing.T) {
 	for _, e := range engines() {
-		if !e.separatesValues {
+		if !e.separatesValues || strings.HasPrefix(e.name, ours) {
 			continue
 		}
 		c := tiny(t, e.name)

@@ -75,7 +75,7 @@ func (r *report) ratiosOf(line row) ratios {
 	}
 	for _, e := range r.Engines {
 		peer, ok := r.spreadOf(e, line.name)
-		if !ok || e == ours || peer.median == 0 {
+		if !ok || strings.HasPrefix(e, ours) || peer.median == 0 {
 			continue
 		}
 		ratio := own.median / peer.median

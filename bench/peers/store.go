@@ -31,7 +31,7 @@ type settings struct {
 	Writers        int    // concurrent writers, for engines that batch by count
 	Transactions   bool   // detect conflicts, for engines that can switch that off
 	ValueBytes     int    // size of every value
-	SeparateValues bool   // store values of at least minBlobBytes in blob files
+	SeparateValues bool   // separate large values; in peers, those of at least minBlobBytes
 	RocksDBOptions string // overrides the tuning of RocksDB
 }
 
@@ -102,6 +102,7 @@ func engines() []*engine {
 	pebble := withoutTransactions(pebbleEngine(), "no transactions")
 	return append([]*engine{
 		kvdEngine(),
+		withValueSeparation(kvdEngine()),
 		pebble,
 		withValueSeparation(pebble),
 		badgerEngine(),

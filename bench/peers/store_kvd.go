@@ -36,6 +36,7 @@ func openKVD(dir string, o settings) (store, error) {
 		CacheBytes:       o.CacheBytes,
 		BlockBytes:       4096,
 		FilterBitsPerKey: 10,
+		SeparateValues:   o.SeparateValues,
 	})
 	if err != nil {
 		return nil, err
