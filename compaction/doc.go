@@ -104,6 +104,12 @@
 // only deleted keys are dropped first, without being read. An SSTable is rewritten when a quarter
 // of it is deleted, or a tenth when there are no writes.
 //
+// # Value files
+//
+// Separated values are in SSTables outside the tree, which are ordered by sequence number instead
+// of by key. [ValueFiles.Pick] chooses adjacent ones to merge, for their garbage or their small
+// size, and [Run] drops the values that Env.Obsolete reports.
+//
 // # Small SSTables
 //
 // Each SSTable needs a file descriptor, so their number must follow the data size rather than the

@@ -1,6 +1,7 @@
 package compaction
 
 import (
+	"math"
 	"slices"
 
 	"kvd/sstable"
@@ -51,25 +52,27 @@ func (v *ValueFiles) Pick(l *Levels, o *Limits) (Job, bool) {
 	}
 	files := v.mostGarbage(o)
 	if len(files) == 0 {
-		files = v.small(o)
+		files = v.pickSmallFiles(o)
 	}
 	j := ValueJob(files...)
 	return j, len(files) > 0 && o.fits(&j)
 }
 
-// unreferenced returns files that can be deleted without reading them, because no table in their
-// key range has references. It examines only those that are corrupt or appear to be all garbage.
+// unreferenced returns files that can be deleted without reading them, because no table can refer
+// to them. It examines only those that are corrupt or appear to be all garbage.
 func (v *ValueFiles) unreferenced(l *Levels, o *Limits) (files []*sstable.Meta) {
 	for i, m := range v.Files {
 		isCandidate := v.Garbage[i] >= m.Bytes || o.Corrupt != nil && o.Corrupt(m.Num)
-		if isCandidate && !o.inUse(m) && !l.mayReferTo(m) {
+		if isCandidate && !o.inUse(m) && !l.MayReferTo(m) {
 			files = append(files, m)
 		}
 	}
 	return files
 }
 
-func (l *Levels) mayReferTo(file *sstable.Meta) bool {
+// MayReferTo reports whether a table with references overlaps the value file in both keys and
+// sequence numbers.
+func (l *Levels) MayReferTo(file *sstable.Meta) bool {
 	mayRefer := func(m *sstable.Meta) bool {
 		return m.ReferencedBytes > 0 && m.MinSeq <= file.MaxSeq && file.MinSeq <= m.MaxSeq
 	}
@@ -88,6 +91,10 @@ func (v *ValueFiles) mostGarbage(o *Limits) []*sstable.Meta {
 	var total, garbage float64
 	for i, m := range v.Files {
 		if o.anyBusy(m) {
+			continue
+		}
+		if m.Bytes > o.room() { // a purge may still fit
+			o.LacksRoom = o.LacksRoom || v.Garbage[i] > 0
 			continue
 		}
 		total += float64(m.Bytes)
@@ -113,6 +120,8 @@ const (
 	similarGarbage = 0.8
 	// maxValueJobFiles bounds the read buffers of a job.
 	maxValueJobFiles = 8
+	// smallValueFiles is the number of files that is tolerated beyond those expected for their size.
+	smallValueFiles = 12
 )
 
 // withNeighbors returns file at, and the adjacent files with a similar fraction of garbage whose
@@ -139,13 +148,36 @@ func (v *ValueFiles) withNeighbors(at int, o *Limits) []*sstable.Meta {
 	return v.Files[from:to:to]
 }
 
-// small returns adjacent files to join if there are too many for their size. Only half of FileBytes
-// is used, so that the files of ordinary flushes are left alone.
-func (v *ValueFiles) small(o *Limits) []*sstable.Meta {
-	r := joinLimits{maxBytes: max(v.FileBytes/2, 1), jobOverhead: v.FileBytes / 512}
-	if uint64(len(v.Files)) <= 4*tablesBytes(v.Files)/r.maxBytes+smallTableSlack {
+// pickSmallFiles returns adjacent files to join if there are too many for their size: those whose
+// join rewrites the fewest bytes per file eliminated. Only half of FileBytes is used, so that the
+// files of ordinary flushes are left alone.
+func (v *ValueFiles) pickSmallFiles(o *Limits) (best []*sstable.Meta) {
+	maxBytes := max(v.FileBytes/2, 1)
+	if uint64(len(v.Files)) <= 4*tablesBytes(v.Files)/maxBytes+smallValueFiles {
 		return nil
 	}
-	files := r.cheapest(&Levels{v.Files}, 0, o)
-	return files[:min(len(files), maxValueJobFiles)]
+	bestCost := uint64(math.MaxUint64)
+	for from := range v.Files {
+		bytes := uint64(0)
+		for n, m := range v.Files[from:min(from+maxValueJobFiles, len(v.Files))] {
+			bytes += m.Bytes
+			if bytes > maxBytes || o.anyBusy(m) {
+				break
+			}
+			if n == 0 || !isBalanced(v.Files[from:from+n+1]) {
+				continue
+			}
+			if cost := bytes / uint64(n); cost < bestCost {
+				best, bestCost = slices.Clip(v.Files[from:from+n+1]), cost
+			}
+		}
+	}
+	return best
+}
+
+// isBalanced reports whether no file has more than two thirds of the total size. Each join then
+// enlarges a value's file by at least half, so the value is rewritten O(log n) times.
+func isBalanced(files []*sstable.Meta) bool {
+	total := tablesBytes(files)
+	return !slices.ContainsFunc(files, func(m *sstable.Meta) bool { return 3*m.Bytes > 2*total })
 }

@@ -33,7 +33,8 @@ var errOrder = errors.New("compaction input keys out of order")
 //   - A put that meets the same conditions gets sequence number 0. Every reader of the output reads
 //     at or after the put: all open snapshots do, as do readers that start later, and earlier
 //     readers have pinned the inputs. No older version of the key remains that could be ordered
-//     before it. This rule is optional, and is not applied to blocks that can be copied.
+//     before it. This rule is optional, and is not applied to blocks that can be copied. It must
+//     not be applied to a reference, whose sequence number identifies its value.
 //   - Entries deleted by a range tombstone are dropped. No snapshot is older than these tombstones,
 //     so the deleted entries and their older versions are all in stripe 0.
 type versionFilter struct {
@@ -106,7 +107,7 @@ func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey 
 		return 0, dropped, newKey, nil
 	}
 	if k.Kind() == sstable.KindReference {
-		return k.Trailer, keep, newKey, nil // the sequence number identifies its value
+		return k.Trailer, keep, newKey, nil
 	}
 	if over > 0 {
 		return k.Trailer, keep, newKey, nil // zeroing would expose it to a range tombstone

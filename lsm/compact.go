@@ -41,9 +41,10 @@ type compactor struct {
 	retryAfter time.Time     // after a failure, no background compaction starts before this time
 	retryPause time.Duration // backoff after the last compaction; 0 if it succeeded
 
-	lacksRoom bool // a job is waiting for disk space
-	sweep     sweep
-	idleSeq   sstable.Seq // the last write before the latest idle period
+	lacksRoom  bool // a job is waiting for disk space
+	sweep      sweep
+	idleSeq    sstable.Seq // the last write before the latest idle period
+	noValueJob valueSearch // the last search that found no compaction of value files
 }
 
 // compactionRun is a running compaction.
@@ -103,11 +104,11 @@ func (cp *compactor) awaitJob() *compactionRun {
 func (cp *compactor) pickLocked(workers int) *compactionRun {
 	levels, limits := &cp.db.state.Load().version.levels, cp.limitsLocked()
 	space := cp.db.disk.State()
-	cp.db.surveyor.startLocked()
+	cp.db.valueGarbage.startLocked()
 	job, ok := cp.picker.PickDrop(levels, limits)
-	// One compaction of value files precedes those of the tree. If it cannot keep up, the tree falls
-	// behind, which adds workers and then throttles writes.
-	if !ok && !cp.isCompactingValuesLocked() {
+	// Value files have priority for one worker. If that cannot keep up, the tree falls behind, which
+	// adds workers and then throttles writes.
+	if !ok && !cp.isCompactingValuesLocked() && len(levels[0]) < urgentSweepMaxL0 {
 		job, ok = cp.pickValuesLocked(space, limits)
 	}
 	if !ok && space.Full != nil {
@@ -477,8 +478,10 @@ func (cp *compactor) countJob(m *compactionRun, r *compaction.Result, took time.
 // for concurrent writes to be compacted.
 //
 // If the disk has no room to merge the levels, Compact instead rewrites their SSTables one at a
-// time, which also reclaims the space of deleted and overwritten data. It does the same for
-// each value file that has at least an eighth of its data in the range.
+// time, which also reclaims the space of deleted and overwritten data.
+//
+// Compact also removes the garbage from each value file that has at least an eighth of its data in
+// the range.
 func (db *DB) Compact(ctx context.Context, lo, hi []byte) error {
 	if err := ctx.Err(); err != nil {
 		return err

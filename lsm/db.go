@@ -117,10 +117,10 @@ type DB struct {
 	snapshots     snapshots.Set
 	writeIdle     idleDetector
 	bulk          bulkDetector
-	surveyor      valueSurveyor
+	valueGarbage  garbageEstimator
 	busy          map[uint64]bool   // SSTables that a compaction or a move is using
 	quarantined   map[uint64]string // corrupt SSTables, excluded from compaction: number to file
-	jobs          int               // running compactions, surveys and claims on SSTables
+	jobs          int               // running compactions and claims on SSTables
 	activeCalls   int               // calls that Close waits for; see beginCall
 	closing       bool
 

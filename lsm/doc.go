@@ -28,7 +28,7 @@
 //   - Load sorted data: package [kvd/lsm/ingest] and [DB.Ingest].
 //   - Copy: [DB.Checkpoint], and package [kvd/lsm/backup] for incremental backups.
 //   - Monitor: [DB.Metrics], [DB.Disk], [DB.Size], [DB.EstimateSize] and [Event].
-//   - Limit memory and open files, or choose the [Compression]: [Options].
+//   - Limit memory and open files, choose the [Compression], or separate large values: [Options].
 //   - Move cold data to an object store: [Tier] and package [kvd/lsm/tier].
 //   - Test with an in-memory file system and simulated crashes: package [kvd/lsm/vfs].
 //

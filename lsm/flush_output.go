@@ -12,12 +12,11 @@ type flushOutput struct {
 	reference []byte // buffer
 }
 
-// isSeparable reports whether separating a value pays. Above half a block, it has a block of its
-// own anyway, so reading it from a value file costs no more I/O or decompression. Its key is stored
-// twice and must therefore be much smaller. An expiring value stays in the tree, whose SSTables
-// record when their space can be reclaimed.
+// isSeparable reports whether separating a value is worthwhile. A scan may read one block for each
+// separated value, and the key is stored twice, so the value must be large relative to both. An
+// expiring value stays in the tree, whose SSTables record when their space can be reclaimed.
 func isSeparable(k sstable.Key, value []byte, blockBytes int) bool {
-	return k.Kind() == sstable.KindPut && len(value) > max(blockBytes/2, 8*len(k.User))
+	return k.Kind() == sstable.KindPut && len(value) > max(blockBytes/8, 8*len(k.User))
 }
 
 func (o *flushOutput) add(k sstable.Key, value []byte) (err error) {
@@ -39,11 +38,8 @@ func (o *flushOutput) add(k sstable.Key, value []byte) (err error) {
 
 // finish completes and syncs the files. The SSTable for level 0 is the first result.
 func (o *flushOutput) finish() ([]LevelTable, error) {
-	keys, err := o.keys.Finish()
-	if err != nil {
-		return nil, err
-	}
-	added := []LevelTable{{Level: 0, Meta: &keys}}
+	added := make([]LevelTable, 1, 2)
+	// The values come first, because salvage takes a complete SSTable as proof of its flush.
 	if o.values != nil {
 		values, err := o.values.Finish()
 		if err == nil {
@@ -54,6 +50,11 @@ func (o *flushOutput) finish() ([]LevelTable, error) {
 		}
 		added = append(added, LevelTable{Level: ValueLevel, Meta: &values})
 	}
+	keys, err := o.keys.Finish()
+	if err != nil {
+		return nil, err
+	}
+	added[0] = LevelTable{Level: 0, Meta: &keys}
 	return added, o.keys.Sync()
 }
 

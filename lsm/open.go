@@ -54,7 +54,7 @@ func Open(dir string, o Options) (*DB, error) {
 		quarantined: make(map[uint64]string),
 	}
 	db.bulk.db = db
-	db.surveyor.db = db
+	db.valueGarbage.db = db
 	db.compactor = compactor{db: db, picker: compaction.NewPicker(o.Compaction),
 		running: make(map[*compactionRun]struct{})}
 	db.tiering.db, db.restore.db, db.scrub.db, db.pace.db, db.writeIdle.db = db, db, db, db, db
@@ -275,6 +275,10 @@ func (db *DB) openVersion(all *manifest.Edit, manifestPath string) error {
 	if err != nil {
 		db.closeUnlisted(&version{}, opened)
 		return err
+	}
+	if v.hasValueFiles() && db.opts.Tier.Store != nil {
+		db.log.Warn("separated values, and the SSTables that refer to them, cannot be tiered; " +
+			"write those values again to move them into the LSM tree")
 	}
 	db.setVersion(v)
 	return nil

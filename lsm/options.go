@@ -59,10 +59,13 @@ type Options struct {
 	// converts existing SSTables to and from zstd. While the database contains SSTables that use
 	// zstd, releases without zstd refuse to open it.
 	Compression Compression
-	// SeparateValues stores new values of more than half of BlockBytes in value files, so that
-	// compactions of the LSM tree do not rewrite them. That saves most writes to the disk, but takes
-	// more space and slows down scans of data that is not in memory. It cannot be combined with
-	// Tier. While the database contains value files, releases without them refuse to open it.
+	// SeparateValues stores large values in value files, so that compactions of the LSM tree do not
+	// rewrite them. That saves writes to the disk, but takes more space and slows down reads. A
+	// value is large if it exceeds an eighth of BlockBytes and eight times its key. Existing,
+	// expiring and ingested values stay in the tree, as do those that Open recovers from the WAL.
+	//
+	// The option cannot be combined with Tier. Turning it off affects only new writes. While the
+	// database has separated values, releases that do not support them refuse to open it.
 	SeparateValues bool
 	// Compaction configures the shape of the LSM tree. See [compaction.Config] for the defaults.
 	Compaction compaction.Config

@@ -46,6 +46,7 @@ type sweepCause struct {
 	share             uint64
 	spaceBits         int    // magnitude of the free space
 	expiries          uint64 // see expirer.sweeps
+	estimates         uint64 // see garbageEstimator.passes
 }
 
 // An SSTable is purged if that frees 1/share of it. With purgeAll, any gain suffices.
@@ -122,14 +123,13 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 		}
 		cause := sweepCause{s.flushed(), min(s.flushed(), db.snapshots.Oldest()),
 			db.snapshots.Len() - db.txns.open, purgeShare(space), bits.Len64(uint64(space.Last)),
-			db.expiry.sweeps}
+			db.expiry.sweeps, db.valueGarbage.passes}
 		isUrgent := cp.hasNewGarbageLocked(space)
 		if cause == w.cause || !isUrgent && (!space.IsLow || time.Now().Before(w.resumes)) {
 			return nil
 		}
 		w.garbage, w.isUrgent = s.version.garbage(), isUrgent
-		w.queue = slices.Concat(s.version.valueFilesIn(nil, nil),
-			s.purgeCandidates(nil, nil, limits.Expired))
+		w.queue = s.version.withValueFiles(s.purgeCandidates(nil, nil, limits.Expired), cause.share)
 		w.cause, w.began, w.freed = cause, time.Now(), false
 	}
 }

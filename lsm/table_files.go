@@ -87,7 +87,7 @@ func (db *DB) tableOptions(num uint64, level int) sstable.WriterOptions {
 	}
 	if level == ValueLevel {
 		o.IsValueFile = true
-		o.FilterBitsPerKey = -1 // it is searched only for keys that it has
+		o.FilterBitsPerKey = -1 // lookups search only for keys that the file contains
 	}
 	return o
 }

@@ -3,7 +3,6 @@ package lsm
 import (
 	"cmp"
 	"fmt"
-	"path/filepath"
 	"slices"
 	"sort"
 
@@ -38,14 +37,23 @@ func (v *version) hasValueFiles() bool { return len(v.tables[ValueLevel]) > 0 }
 func applyToValueFiles(files []*table, e *manifest.Edit, tables map[uint64]*table) (
 	[]*table, error,
 ) {
-	files = slices.DeleteFunc(slices.Clone(files), func(t *table) bool {
-		return slices.Contains(e.Removed, RemovedTable{Level: ValueLevel, Num: t.meta.Num})
-	})
+	var added []*table
 	for _, a := range e.Added {
 		if a.Level == ValueLevel {
-			files = append(files, tables[a.Meta.Num])
+			added = append(added, tables[a.Meta.Num])
 		}
 	}
+	removed := make(map[uint64]bool)
+	for _, r := range e.Removed {
+		if r.Level == ValueLevel {
+			removed[r.Num] = true
+		}
+	}
+	if len(added)+len(removed) == 0 {
+		return files, nil
+	}
+	isRemoved := func(t *table) bool { return removed[t.meta.Num] }
+	files = append(slices.DeleteFunc(slices.Clone(files), isRemoved), added...)
 	slices.SortFunc(files, func(a, b *table) int {
 		return cmp.Compare(a.meta.MinSeq, b.meta.MinSeq)
 	})
@@ -77,13 +85,14 @@ func (v *version) getSeparated(dst, user []byte, seq sstable.Seq, wait readTier,
 			return value, nil
 		}
 	}
-	return dst, v.missingValue(user, seq)
+	return dst, v.missingValue(seq)
 }
 
 // missingValue returns the error for a reference without a value. Checksums and the manifest reveal
 // corrupt and missing files before that, so it indicates a bug or faulty memory.
-func (v *version) missingValue(user []byte, seq sstable.Seq) error {
-	e := &CorruptError{File: filepath.Dir(v.newestCandidate(user, 0).name), Offset: -1,
+func (v *version) missingValue(seq sstable.Seq) error {
+	dir := slices.Concat(v.tree()...)[0].db.dir // the tree has at least the reference
+	e := &CorruptError{File: dir, Offset: -1,
 		Reason: fmt.Sprintf("the separated value with sequence number %d is missing", seq)}
 	files := v.tables[ValueLevel]
 	if i := findValueFile(files, seq); i < len(files) && files[i].meta.MinSeq <= seq {
@@ -110,7 +119,7 @@ func (c *cursor) readSeparated() (value []byte, ok bool) {
 	c.err = l.Err()
 	c.state.version.reportError(c.err)
 	if c.err == nil {
-		c.err = c.state.version.missingValue(c.key, seq)
+		c.err = c.state.version.missingValue(seq)
 	}
 	return nil, false
 }

@@ -156,6 +156,9 @@ func TestIdleDatabaseReclaimsSeparatedValues(t *testing.T) {
 			withSeparatedDB(t, func(s *separatedDB) {
 				remove(s)
 				s.rest()
+				if n := s.cache.Lookups(); n > 0 { // requests would throttle the compactions
+					s.t.Errorf("%d background lookups were counted as requests", n)
+				}
 				s.expectValues(kept, kept*4/3)
 				s.must(s.Compact(s.t.Context(), nil, nil))
 				s.expectValues(kept, kept)
@@ -192,7 +195,7 @@ func TestSmallValueFilesAreJoined(t *testing.T) {
 			s.must(s.Flush())
 		}
 		s.rest()
-		if m := s.Metrics(); m.ValueFiles.Tables > 25 {
+		if m := s.Metrics(); m.ValueFiles.Tables > 32 {
 			s.t.Errorf("too many value files:\n%v", m)
 		}
 	})

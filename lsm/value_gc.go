@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 
 	"kvd/compaction"
@@ -18,7 +19,7 @@ import (
 // deletes, range deletions and ingestion, and does not wait for the tree to be compacted.
 
 // valueFilter finds the separated values that no reader needs. It considers only flushed writes,
-// which a crash cannot undo. A value that is obsolete once stays obsolete.
+// which a crash cannot undo. Once a value is obsolete, it stays obsolete.
 type valueFilter struct {
 	db        *DB
 	tree      version
@@ -43,8 +44,8 @@ func (db *DB) newValueFilterLocked(s *readState) *valueFilter {
 	return f
 }
 
-// isObsolete implements compaction.Env.Obsolete. If the oldest reader that is not older than a
-// value does not see it, no reader does. After a failed lookup, the value is kept.
+// isObsolete implements compaction.Env.Obsolete. A value is needed only if the oldest snapshot at
+// or after its sequence number sees it. After a failed lookup, the value is kept.
 func (f *valueFilter) isObsolete(k sstable.Key) bool {
 	stripe, _ := slices.BinarySearch(f.snapshots, k.Seq())
 	at := f.snapshots[stripe]
@@ -53,9 +54,19 @@ func (f *valueFilter) isObsolete(k sstable.Key) bool {
 	}
 	defer f.db.readers.Enter().Exit()
 	value, _, seq, found, err := f.tree.get(f.value[:0], k.User, sstable.Hash(k.User), at, 0,
-		readLocal, sstable.NoLimit)
+		readBackground, sstable.NoLimit)
 	f.value = value
 	return err == nil && (!found || seq != k.Seq())
+}
+
+// valueSearch is what the result of pickValuesLocked depends on. A search examines all value files,
+// and the compactor wakes up much more often than the result can change.
+type valueSearch struct {
+	version           *version
+	space             *disk.State
+	estimates         uint64
+	jobs, quarantined int
+	isIdle, isPlacing bool
 }
 
 // pickValuesLocked returns a compaction of value files. While there are writes, garbage may take a
@@ -67,17 +78,31 @@ func (cp *compactor) pickValuesLocked(space *disk.State, limits *compaction.Limi
 	if !v.hasValueFiles() {
 		return compaction.Job{}, false
 	}
+	search := valueSearch{version: v, space: space, estimates: db.valueGarbage.updates,
+		jobs: db.jobs, quarantined: len(db.quarantined),
+		isIdle: cp.idleSeq == db.published.Seq(), isPlacing: db.ingester.placing}
+	if search == cp.noValueJob {
+		return compaction.Job{}, false
+	}
 	files := compaction.ValueFiles{
+		Files:     make([]*sstable.Meta, len(v.tables[ValueLevel])),
+		Garbage:   make([]uint64, len(v.tables[ValueLevel])),
 		FileBytes: uint64(min(db.opts.MemtableBytes, space.MemtableBytes)),
 	}
-	if cp.idleSeq != db.published.Seq() {
+	if !search.isIdle {
 		files.SpareBytes = uint64(space.Bulk)
 	}
-	for _, t := range v.tables[ValueLevel] {
-		files.Files = append(files.Files, t.meta)
-		files.Garbage = append(files.Garbage, t.sample.garbage.Load())
+	for i, t := range v.tables[ValueLevel] {
+		files.Files[i] = t.meta
+		files.Garbage[i] = t.sample.garbage.Load()
 	}
-	return files.Pick(&v.levels, limits)
+	job, ok := files.Pick(&v.levels, limits)
+	job.Idle = search.isIdle
+	cp.noValueJob = valueSearch{}
+	if !ok {
+		cp.noValueJob = search
+	}
+	return job, ok
 }
 
 // isCompactingValuesLocked reports whether a compaction of value files is running.
@@ -100,8 +125,8 @@ func (v *version) garbage() uint64 {
 }
 
 // valueFilesIn returns the local value files that have at least an eighth of their data in [lo,
-// hi], those with the most garbage first. A value file usually spans the whole key space, and the
-// compaction of a narrow range must not rewrite all of them.
+// hi]. A value file usually spans the whole key space, and the compaction of a narrow range must
+// not rewrite all of them.
 func (v *version) valueFilesIn(lo, hi []byte) (files []*sstable.Meta) {
 	if hi != nil {
 		if bytes.Compare(lo, hi) > 0 {
@@ -109,7 +134,6 @@ func (v *version) valueFilesIn(lo, hi []byte) (files []*sstable.Meta) {
 		}
 		hi = append(slices.Clip(hi), 0)
 	}
-	garbage := make(map[*sstable.Meta]uint64)
 	for _, t := range v.tables[ValueLevel] {
 		if t.remote != nil {
 			continue
@@ -117,17 +141,34 @@ func (v *version) valueFilesIn(lo, hi []byte) (files []*sstable.Meta) {
 		part, _ := t.sizeBetween(lo, hi) // fails only for a remote SSTable
 		if 8*part.Local >= t.meta.Bytes {
 			files = append(files, t.meta)
-			garbage[t.meta] = t.sample.garbage.Load()
 		}
 	}
-	slices.SortStableFunc(files, func(a, b *sstable.Meta) int {
-		return cmp.Compare(garbage[b], garbage[a])
-	})
 	return files
 }
 
+// withValueFiles adds value files to the queue of a sweep for the given purgeShare. Those whose
+// estimated garbage comes near that share go first, the best at the front. The others are worth
+// reading only if any gain suffices.
+func (v *version) withValueFiles(queue []*sstable.Meta, share uint64) []*sstable.Meta {
+	var first []*sstable.Meta
+	garbage := make(map[*sstable.Meta]uint64)
+	for _, t := range v.tables[ValueLevel] {
+		garbage[t.meta] = t.sample.garbage.Load()
+		switch {
+		case garbage[t.meta] > t.meta.Bytes/share/2:
+			first = append(first, t.meta)
+		case share == purgeAll && !t.inBackup():
+			queue = append(queue, t.meta)
+		}
+	}
+	slices.SortFunc(first, func(a, b *sstable.Meta) int {
+		return cmp.Compare(garbage[b], garbage[a])
+	})
+	return append(first, queue...)
+}
+
 // purgeJobLocked is compaction.Picker.InPlace for an SSTable or a value file. If a value file has
-// been replaced, the job is for its successor.
+// been replaced, the job is for its successor. A corrupt one is skipped.
 func (cp *compactor) purgeJobLocked(m *sstable.Meta, limits *compaction.Limits) (
 	compaction.Job, compaction.Step,
 ) {
@@ -137,10 +178,10 @@ func (cp *compactor) purgeJobLocked(m *sstable.Meta, limits *compaction.Limits) 
 	}
 	files := v.tables[ValueLevel]
 	i := findValueFile(files, m.MinSeq)
-	if i == len(files) || files[i].meta.MinSeq > m.MaxSeq {
+	if i == len(files) || files[i].meta.MinSeq > m.MaxSeq || limits.Corrupt(files[i].meta.Num) {
 		return compaction.Job{}, compaction.Done
 	}
-	if num := files[i].meta.Num; limits.Busy(num) || limits.Corrupt(num) {
+	if limits.Busy(files[i].meta.Num) {
 		return compaction.Job{}, compaction.Blocked
 	}
 	return compaction.ValueJob(files[i].meta), compaction.Ready
@@ -148,7 +189,16 @@ func (cp *compactor) purgeJobLocked(m *sstable.Meta, limits *compaction.Limits) 
 
 // compactValueFiles removes all garbage from the value files that valueFilesIn selects.
 func (cp *compactor) compactValueFiles(ctx context.Context, lo, hi []byte) error {
-	return cp.purge(ctx, func(s *readState) []*sstable.Meta {
-		return s.version.valueFilesIn(lo, hi)
+	hasCorrupt := false
+	err := cp.purge(ctx, func(s *readState) []*sstable.Meta {
+		files := s.version.valueFilesIn(lo, hi)
+		hasCorrupt = slices.ContainsFunc(files, func(m *sstable.Meta) bool {
+			return cp.db.quarantined[m.Num] != "" && s.version.levels.MayReferTo(m)
+		})
+		return files
 	})
+	if err == nil && hasCorrupt {
+		return fmt.Errorf("compact range: %w", errQuarantined)
+	}
+	return err
 }

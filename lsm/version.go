@@ -39,6 +39,7 @@ type readTier uint8
 const (
 	readCached       readTier = iota // memory only; otherwise sstable.ErrNotCached
 	readStart                        // like readLocal, but only starts disk reads; see MultiGet
+	readBackground                   // like readLocal, but does not count as a request
 	readLocal                        // memory and the local disk; otherwise errRemote
 	readLocalFirst                   // like readLocal, but DB.get then retries with readRemote
 	readRemote                       // also the object store; outside an RCU section
@@ -57,6 +58,8 @@ func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier
 		return dst, 0, 0, false, sstable.ErrNotCached
 	case wait == readStart && t.remote == nil:
 		value, kind, seq, ok, err = t.reader.StartGet(dst, user, hash, at)
+	case wait == readBackground && t.remote == nil:
+		value, kind, seq, ok, err = t.reader.BackgroundGet(dst, user, hash, at)
 	case wait < readRemote && t.remote == nil:
 		value, kind, seq, ok, err = t.reader.GetAtMost(dst, user, hash, at, limit, true)
 	case wait < readRemote:

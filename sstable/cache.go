@@ -269,3 +269,19 @@ func resize(p []byte, n int) []byte {
 	}
 	return p[:n]
 }
+
+func (c *Cache) countHit(mode readMode) {
+	if mode == readBackground {
+		c.scanHits.Add(1)
+		return
+	}
+	c.hits.Add(1)
+}
+
+func (c *Cache) countMiss(mode readMode) {
+	if mode == readBackground {
+		c.scanMisses.Add(1)
+		return
+	}
+	c.misses.Add(1)
+}

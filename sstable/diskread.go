@@ -18,9 +18,10 @@ type tryReaderAt interface {
 type readMode uint8
 
 const (
-	readNever readMode = iota // fail with ErrNotCached
-	readStart                 // read from the page cache, or start a disk read and fail
-	readWait                  // read from the disk
+	readNever      readMode = iota // fail with ErrNotCached
+	readStart                      // read from the page cache, or start a disk read and fail
+	readWait                       // read from the disk
+	readBackground                 // like readWait, but not counted in Cache.Lookups
 )
 
 // readBlock reads the stored bytes of a block at a random position.

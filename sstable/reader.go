@@ -241,6 +241,13 @@ func (r *Reader) StartGet(dst, user []byte, hash uint64, at Seq) (
 	return r.get(dst, user, hash, at, readStart, NoLimit)
 }
 
+// BackgroundGet is like Get, but Cache.Lookups does not count it as a request.
+func (r *Reader) BackgroundGet(dst, user []byte, hash uint64, at Seq) (
+	val []byte, kind Kind, seq Seq, ok bool, err error,
+) {
+	return r.get(dst, user, hash, at, readBackground, NoLimit)
+}
+
 // NoLimit is the limit of a lookup that may return a value of any size.
 const NoLimit = MaxBlockBytes
 
@@ -277,7 +284,7 @@ func (r *Reader) get(dst, user []byte, hash uint64, at Seq, mode readMode, limit
 		b := r.cache.block(&r.slots[i])
 		if b != nil {
 			b.markReferenced()
-			r.cache.hits.Add(1)
+			r.cache.countHit(mode)
 		} else if mode == readNever {
 			return dst, 0, 0, false, ErrNotCached
 		} else {
@@ -316,7 +323,7 @@ func (r *Reader) load(i int, mode readMode, limit int) (s *scratch, err error) {
 	s = r.cache.scratch.Get().(*scratch)
 	s.stored = resize(s.stored, int(end-start))
 	if err = r.readBlock(s.stored, int64(start), mode); err != ErrNotCached {
-		r.cache.misses.Add(1)
+		r.cache.countMiss(mode)
 	}
 	if size := unpackedBytes(s.stored); err == nil && size > limit {
 		err = &LimitError{size}

@@ -1,0 +1,152 @@
+package lsm
+
+import (
+	"math/rand/v2"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"kvd/lsm/internal/datadir"
+	"kvd/lsm/procs"
+	"kvd/sstable"
+)
+
+// garbageEstimator estimates the garbage in the value files, by looking up a sample of the keys of
+// each. The estimates only guide compactions, and are not stored. DB.mu guards the fields.
+type garbageEstimator struct {
+	db *DB
+
+	isRunning bool
+	updates   uint64 // changes whenever the estimates may have changed
+	passes    uint64 // completed passes over all files
+
+	// What the outcome of the last pass depended on.
+	flushed    sstable.Seq
+	snapshots  []sstable.Seq
+	hasNewFile bool // a value file was installed after the pass began
+}
+
+// valueSample is the sample of one value file. It takes much less memory than the file's index.
+type valueSample struct {
+	garbage atomic.Uint64 // estimated bytes
+
+	// Used only by the running pass.
+	size int           // number of keys drawn; 0 until the first pass
+	live []sstable.Key // those that are not known to be obsolete
+}
+
+const (
+	// maxSampleKeys gives a standard error of at most 4.4% of a file. Drawing a key reads its value,
+	// so files with very large values get smaller samples.
+	minSampleKeys, maxSampleKeys = 4, 128
+	sampleReadBytes              = 4 << 20
+
+	// After working for estimateSlice, a pass pauses for estimatePauseFactor times as long.
+	estimateSlice       = 10 * time.Millisecond
+	estimatePauseFactor = 16
+	maxEstimatePause    = 5 * time.Second
+)
+
+// startLocked starts a pass if there may be new garbage.
+func (g *garbageEstimator) startLocked() {
+	db, s := g.db, g.db.state.Load()
+	if g.isRunning || !s.version.hasValueFiles() {
+		return
+	}
+	flushed := min(s.flushed(), db.published.Seq()) // an ingestion advances both
+	isClosed := func(seq sstable.Seq) bool { return !db.snapshots.AnyIn(seq, seq+1) }
+	if flushed == g.flushed && !g.hasNewFile && !slices.ContainsFunc(g.snapshots, isClosed) {
+		return
+	}
+	g.flushed = flushed
+	g.hasNewFile = false
+	g.snapshots = db.snapshots.Separating(0, flushed)
+	g.isRunning = true
+	db.loops.Go(func() { g.pass(flushed) })
+}
+
+// pass updates the estimates of the value files up to the sequence number last, oldest first.
+func (g *garbageEstimator) pass(last sstable.Seq) {
+	db := g.db
+	var yielder procs.Yielder
+	var worked time.Duration
+	for seq := sstable.Seq(0); seq <= last && db.ctx.Err() == nil; {
+		began := time.Now()
+		seq = g.estimateFile(seq) + 1
+		worked += time.Since(began)
+		yielder.Yield()
+		if worked >= estimateSlice || seq > last {
+			g.publishAndPause(worked)
+			worked = 0
+		}
+	}
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	g.isRunning = false
+	g.passes++
+	db.writeIdle.armLocked()
+	db.work.Broadcast()
+}
+
+// publishAndPause wakes the compactor, and then pauses unless disk space is low.
+func (g *garbageEstimator) publishAndPause(worked time.Duration) {
+	db := g.db
+	db.mu.Lock()
+	g.updates++
+	db.work.Broadcast()
+	db.mu.Unlock()
+	if worked == 0 || db.disk.State().IsLow {
+		return
+	}
+	select {
+	case <-db.done:
+	case <-time.After(min(estimatePauseFactor*worked, maxEstimatePause)):
+	}
+}
+
+// estimateFile updates the estimate of the first value file that ends at or after seq. It returns
+// the file's last sequence number, or SeqMax if there is none. Each file takes a new read state, so
+// that a long pass does not keep obsolete files on the disk.
+func (g *garbageEstimator) estimateFile(seq sstable.Seq) sstable.Seq {
+	db := g.db
+	s := db.acquireState() // not nil, because Close waits for DB.loops
+	defer db.releaseState(s)
+	files := s.version.tables[ValueLevel]
+	i := findValueFile(files, seq)
+	if i == len(files) {
+		return sstable.SeqMax
+	}
+	t := files[i]
+	if t.sample.size == 0 && !t.inBackup() {
+		t.reportError(t.drawSample()) // after an error, the next pass tries again
+	}
+	if len(t.sample.live) > 0 {
+		db.mu.Lock()
+		filter := db.newValueFilterLocked(s)
+		db.mu.Unlock()
+		t.sample.live = slices.DeleteFunc(t.sample.live, filter.isObsolete)
+		obsolete := t.sample.size - len(t.sample.live)
+		t.sample.garbage.Store(t.meta.Bytes * uint64(obsolete) / uint64(t.sample.size))
+	}
+	return t.meta.MaxSeq
+}
+
+// drawSample draws one key from each of several equal parts of a local value file. The offsets are
+// random, because evenly spaced ones could miss a regular pattern of deletes.
+func (t *table) drawSample() error {
+	it := t.reader.NewIter(sstable.IterOptions{NoFill: true})
+	defer it.Close() // Sample returns its error
+	bytes := t.reader.Properties().DataBytes
+	affordable := max(sampleReadBytes*t.meta.Entries/bytes, minSampleKeys)
+	keys := make([]sstable.Key, min(maxSampleKeys, affordable, 2*t.meta.Entries))
+	for i := range keys {
+		offset := (uint64(i)*bytes + rand.Uint64N(bytes)) / uint64(len(keys))
+		var err error
+		if keys[i], err = it.Sample(offset); err != nil {
+			return datadir.WithFile(err, t.name)
+		}
+	}
+	t.sample.size = len(keys)
+	t.sample.live = keys
+	return nil
+}
