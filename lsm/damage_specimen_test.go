@@ -76,6 +76,7 @@ type specimenMaker struct {
 
 	compression Compression
 	hasExpiry   bool
+	separates   bool
 }
 
 func (m *specimenMaker) put(n int, d Durability) {
@@ -227,6 +228,9 @@ func (m *specimenMaker) die(mode vfs.CrashMode) *vfs.Mem {
 
 func (m *specimenMaker) open() {
 	o := tinyOptions(m.fsys)
+	if m.separates {
+		o = separatingOptions(m.fsys)
+	}
 	o.Compression = m.compression
 	m.db = mustOpen(m.t, m.s.dir, o)
 }
@@ -246,6 +250,7 @@ func makeSpecimen(t testing.TB, shape int, seed uint64, salt string) *specimen {
 	variant := seed + uint64(shape) + 1 // the shapes of one seed cover all formats
 	m.compression = Compression(variant % 4)
 	m.hasExpiry = variant%3 != 1
+	m.separates = variant%5 < 2
 	m.fsys = vfs.NewFault(m.mem, func(o vfs.Op) error {
 		if o.Kind == vfs.OpCreate && strings.HasSuffix(o.Name, datadir.TableSuffix) {
 			if gate := m.block.Load(); gate != nil {

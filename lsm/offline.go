@@ -24,7 +24,7 @@ func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
 	return manifest.Localize(fsys, dir)
 }
 
-// LevelTable is an SSTable (Meta) and its Level in the LSM tree.
+// LevelTable is an SSTable (Meta) and its Level in the LSM tree, or [ValueLevel].
 type LevelTable = manifest.LevelTable
 
 // RemovedTable identifies an SSTable that an edit removes from the tree, by Level and Num.
@@ -86,7 +86,7 @@ func InspectLog(fsys vfs.FS, name string, fn func(LogWrite) error) (info LogInfo
 //
 //   - CURRENT and the manifest;
 //   - every SSTable block, against its checksum, the key order, the bloom filter and the manifest;
-//   - every level, for overlapping SSTables;
+//   - every level, for overlapping SSTables, and the value files, for overlapping sequence numbers;
 //   - every WAL frame and batch that recovery needs.
 //
 // Verify continues after finding corruption and lists its findings in Damages. If the manifest is
@@ -121,6 +121,9 @@ type SalvageOptions struct {
 // recovered entirely or not at all. Unreadable data is listed in Losses. In those key ranges,
 // values may be stale and deleted keys may reappear. Without a readable manifest this applies to
 // all keys, because obsolete SSTables cannot be distinguished from live ones.
+//
+// A separated value is recovered only if its reference in the tree is intact too. If only the value
+// is lost, its key is omitted and listed in Losses.
 //
 // A read from dir that fails with EIO is treated as corruption. Other errors stop the salvage and
 // leave the destination unchanged. They include:

@@ -47,7 +47,11 @@ func newSalvageImage(t *testing.T, seed uint64) *salvageImage {
 	r := rand.New(rand.NewPCG(seed, 5))
 	m := &salvageImage{seed: seed, values: map[string]map[string]bool{}, truth: map[string]string{}}
 	disk := vfs.NewMem()
-	db := mustOpen(t, salvageDir, tinyOptions(disk))
+	o := tinyOptions(disk)
+	if seed%3 == 2 {
+		o = separatingOptions(disk)
+	}
+	db := mustOpen(t, salvageDir, o)
 	must := func(err error) {
 		if err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
@@ -71,7 +75,7 @@ func newSalvageImage(t *testing.T, seed uint64) *salvageImage {
 				snap = nil
 			}
 			must(db.Close())
-			db = mustOpen(t, salvageDir, tinyOptions(disk))
+			db = mustOpen(t, salvageDir, o)
 		default:
 			var b Batch
 			for range 1 + r.IntN(3)*r.IntN(3) {

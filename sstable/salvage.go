@@ -56,6 +56,7 @@ type Salvager struct {
 	order         [2][]byte
 	gaps          int  // number of gaps reported
 	footerTrusted bool // the footer is valid, or it led to a valid index
+	hasFilter     bool
 	err           error
 }
 
@@ -228,7 +229,8 @@ func (s *Salvager) readSections(foot footer, end int64) error {
 		s.dataEnd = int64(foot.filter.offset)
 	}
 	if s.footerTrusted {
-		_, err = s.readSection(foot.filter, "filter") // only to report corruption
+		p, err = s.readSection(foot.filter, "filter")
+		s.hasFilter = p != nil
 	}
 	return err
 }
@@ -265,6 +267,25 @@ func (s *Salvager) Next() bool {
 	}
 	return false
 }
+
+// SkipTo moves forward to the first readable entry at or after k, which may be the current one.
+// Blocks that the index allows it to skip are neither counted by Found nor checked for corruption.
+func (s *Salvager) SkipTo(k Key) bool {
+	if x := s.index; x != nil && bytes.HasPrefix(k.User, x.prefix) {
+		for s.next < x.blocks()-1 && bytes.Compare(x.suffix(s.next), k.User[len(x.prefix):]) < 0 {
+			s.next++
+		}
+	}
+	for s.block == nil || Compare(s.Key(), k) < 0 {
+		if !s.Next() {
+			return false
+		}
+	}
+	return true
+}
+
+// HasFilter reports whether the table has an intact bloom filter.
+func (s *Salvager) HasFilter() bool { return s.hasFilter }
 
 // Key returns the key of the entry, valid until the next move.
 func (s *Salvager) Key() Key { return Key{User: s.key, Trailer: s.trailer} }

@@ -262,7 +262,7 @@ func (l *Layout) InspectTable(
 // key, Value is the exclusive end of the range.
 type Place struct {
 	File   string
-	Level  int   // level of the SSTable; -1 for the WAL and the manifest
+	Level  int   // level of the SSTable, or compaction.ValueLevel; -1 for the WAL and the manifest
 	Offset int64 // file offset of the WAL frame; -1 for other files
 	Seq    sstable.Seq
 	Kind   kv.Kind

@@ -24,8 +24,9 @@ type catalog struct {
 	state manifest.State  // use Ranges only if sound: a lost edit may have ended a tombstone
 	dead  map[uint64]bool // SSTables that are known to be obsolete
 
-	tables []*salvageTable
-	logs   []uint64
+	tables     []*salvageTable // the tree
+	valueFiles []*salvageTable
+	logs       []uint64
 }
 
 // salvageTable is an SSTable to salvage.
@@ -40,7 +41,8 @@ type salvageTable struct {
 	losses int
 	found  uint64
 
-	ingested bool // set only if level is unknown
+	isValueFile bool // also set if that cannot be ruled out
+	ingested    bool // set only if level is unknown
 }
 
 // provesFlush reports whether all writes up to the sequence numbers in t are in SSTables. An
@@ -143,6 +145,7 @@ func (s *salvage) readCatalog() error {
 	if err := s.findTables(files); err != nil {
 		return err
 	}
+	c.separateValueFiles()
 	s.newest = c.state.LastSeq
 	for _, t := range c.tables {
 		if t.meta != nil && t.gone == "" && t.provesFlush() {
@@ -151,6 +154,17 @@ func (s *salvage) readCatalog() error {
 	}
 	c.logs = files.logs
 	return nil
+}
+
+// separateValueFiles removes the value files from the tree. Their values may be dead, and they do
+// not prove that the other writes of their flush are in an SSTable.
+func (c *catalog) separateValueFiles() {
+	for _, t := range c.tables {
+		if t.isValueFile {
+			c.valueFiles = append(c.valueFiles, t)
+		}
+	}
+	c.tables = slices.DeleteFunc(c.tables, func(t *salvageTable) bool { return t.isValueFile })
 }
 
 // readApplicationID takes the ID from the newest manifest that has one.
@@ -338,7 +352,8 @@ func (s *salvage) findTables(files dirFiles) error {
 	used, known := make(map[uint64]bool), make(map[uint64]bool)
 	for _, a := range c.state.Tables {
 		t := &salvageTable{id: sstable.ID{Num: a.Meta.Num, UID: a.Meta.UID}, meta: a.Meta,
-			level: a.Level, from: a.Meta.Smallest.User, to: a.Meta.Largest.User}
+			level: a.Level, from: a.Meta.Smallest.User, to: a.Meta.Largest.User,
+			isValueFile: a.Meta.IsValueFile}
 		c.tables = append(c.tables, t)
 		if a.Meta.Away() {
 			t.name = datadir.TailName(s.dir, a.Meta.Num)
@@ -438,5 +453,12 @@ func (s *salvage) addUnlisted(num uint64, id sstable.ID) error {
 			Reason: "no readable manifest lists this ingested SSTable; salvage used it, but its " +
 				"ingestion may have failed or been interrupted"})
 	}
-	return nil
+	t.isValueFile = m.IsValueFile
+	if !ok && !t.ingested && mayBeValueFile(r) {
+		t.isValueFile = true
+		s.lose(Loss{File: t.name, Offset: -1, MayBeOld: allKeys,
+			Reason: "the metadata of this SSTable is lost, and it may be a value file; salvage " +
+				"used only the values to which other SSTables refer"})
+	}
+	return r.Err()
 }

@@ -18,6 +18,8 @@ import (
 // use is one open SSTable, with one block, per run.
 func (s *salvage) writeTables() error {
 	m := &salvageMerge{s: s}
+	m.values = salvageValues{s: s, lastLoss: make(map[*salvageTable]int),
+		losses: make(map[*salvageTable]int)}
 	if s.catalog.sound {
 		m.deleted = s.catalog.state.Ranges.Within(0, math.MaxUint64)
 	}
@@ -35,6 +37,9 @@ func (s *salvage) writeTables() error {
 	heap.Init(m)
 	err := m.run()
 	m.close()
+	if err == nil {
+		err = m.values.resolve()
+	}
 	if err == nil {
 		err = s.flush()
 	}
@@ -134,6 +139,11 @@ func (s *salvage) endTable(t *salvageTable, r *sstable.Salvager, f *source) {
 		s.report.Tables++
 		s.report.Entries += t.found
 	}
+	s.noteHarmless(t, r, f)
+}
+
+// noteHarmless reports the corruption in t that is not itself a loss.
+func (s *salvage) noteHarmless(t *salvageTable, r *sstable.Salvager, f *source) {
 	for _, e := range r.Harmless() {
 		s.note(t.name, e.Offset, e.Reason)
 	}
@@ -161,6 +171,7 @@ type salvageMerge struct {
 	all    []*tableLoss
 	active []*tableLoss // losses whose ranges the merge has not passed yet
 	user   []byte
+	values salvageValues
 
 	deleted compaction.RangeTombstones // consumed as the merge advances
 }
@@ -196,7 +207,7 @@ func (m *salvageMerge) run() error {
 			m.user, started = append(m.user[:0], k.User...), true
 			if k.Kind().IsPut() && k.Seq() >= m.deleted.Over(k.User) {
 				m.weigh(k, r.tables[0])
-				if err := m.s.put(k.Kind(), k.User, r.r.Value()); err != nil {
+				if err := m.put(k, r); err != nil {
 					return err
 				}
 			}
@@ -212,6 +223,14 @@ func (m *salvageMerge) run() error {
 		}
 	}
 	return nil
+}
+
+// put writes the current entry of r, whose key is k.
+func (m *salvageMerge) put(k sstable.Key, r *salvageRun) error {
+	if k.Kind() == sstable.KindReference {
+		return m.values.add(k, r.tables[0])
+	}
+	return m.s.put(k.Kind(), k.User, r.r.Value())
 }
 
 func (m *salvageMerge) close() {

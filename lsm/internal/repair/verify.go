@@ -1,6 +1,7 @@
 package repair
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -65,16 +66,44 @@ func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, erro
 	}
 	c.leftovers(l)
 	var levels compaction.Levels
+	var valueFiles []*sstable.Meta
 	for _, t := range l.Tables {
 		c.table(t.Meta.Num, t.Meta)
-		levels[t.Level] = append(levels[t.Level], t.Meta)
+		if t.Level == compaction.ValueLevel {
+			valueFiles = append(valueFiles, t.Meta)
+		} else {
+			levels[t.Level] = append(levels[t.Level], t.Meta)
+		}
 	}
 	levels.Sort()
-	if err := levels.Check(); err != nil {
+	if err := cmp.Or(levels.Check(), checkValueFiles(valueFiles)); err != nil {
 		c.damage(l.Manifest, datadir.CorruptAt(l.Manifest, -1, err.Error()))
 	}
 	c.log(l)
 	return c.v, nil
+}
+
+// checkValueFiles checks that each sequence number selects at most one value file.
+func checkValueFiles(files []*sstable.Meta) error {
+	slices.SortFunc(files, func(a, b *sstable.Meta) int { return cmp.Compare(a.MinSeq, b.MinSeq) })
+	for i := 1; i < len(files); i++ {
+		if a, b := files[i-1], files[i]; a.MaxSeq >= b.MinSeq {
+			return fmt.Errorf("the sequence numbers of value files %d and %d overlap", a.Num, b.Num)
+		}
+	}
+	return nil
+}
+
+// checkSeparation compares the properties that describe value separation with the manifest.
+func checkSeparation(m *sstable.Meta, p sstable.Properties) error {
+	if p.IsValueFile != m.IsValueFile {
+		return errors.New("the SSTable and the manifest disagree on whether it is a value file")
+	}
+	if p.ReferencedBytes != m.ReferencedBytes {
+		return fmt.Errorf("the SSTable refers to %d bytes of values, but the manifest records %d",
+			p.ReferencedBytes, m.ReferencedBytes)
+	}
+	return nil
 }
 
 // checker is the state of one call of Verify.
@@ -232,7 +261,7 @@ func (c *checker) table(num uint64, m *sstable.Meta) {
 	failed := r.Failures(damagesMax)
 	if len(failed) == 0 && m != nil {
 		it := r.NewIter(sstable.IterOptions{NoFill: true, ReadaheadBytes: 256 << 10})
-		err := compaction.CheckTable(m, it)
+		err := cmp.Or(compaction.CheckTable(m, it), checkSeparation(m, r.Properties()))
 		if err != nil && it.Err() == nil {
 			err = datadir.CorruptAt(name, -1, err.Error())
 		}
