@@ -296,7 +296,7 @@ func (c *Cluster) trustTrees() {
 // dataBytes estimates the size of the database.
 func (c *Cluster) dataBytes() int64 {
 	m := c.node.db.Metrics()
-	n := m.MemtableBytes
+	n := m.MemtableBytes + int64(m.ValueFiles.Bytes)
 	for _, level := range m.Levels {
 		n += int64(level.Bytes)
 	}

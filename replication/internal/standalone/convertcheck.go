@@ -95,7 +95,7 @@ func (s *Store) checkDiskSpace(bytes int64) error {
 // diskBytes estimates the size of the database.
 func (s *Store) diskBytes() int64 {
 	m := s.db.Metrics()
-	all := m.MemtableBytes
+	all := m.MemtableBytes + int64(m.ValueFiles.Bytes)
 	for _, level := range m.Levels {
 		all += int64(level.Bytes)
 	}
