@@ -63,6 +63,9 @@ func shape(m lsm.Metrics) string {
 			parts = append(parts, fmt.Sprintf("L%d %s in %d", level, mebibytes(l.Bytes), l.Tables))
 		}
 	}
+	if l := m.ValueFiles; l.Tables > 0 {
+		parts = append(parts, fmt.Sprintf("values %s in %d", mebibytes(l.Bytes), l.Tables))
+	}
 	return strings.Join(parts, ", ")
 }
 

@@ -155,7 +155,7 @@ type levelView struct {
 
 func makeEngine(m *lsm.Metrics) engineView {
 	var v engineView
-	largest := uint64(m.MemtableBytes)
+	largest := max(uint64(m.MemtableBytes), m.ValueFiles.Bytes)
 	for _, l := range m.Levels {
 		largest = max(largest, l.Bytes)
 	}
@@ -168,6 +168,9 @@ func makeEngine(m *lsm.Metrics) engineView {
 		if l.Tables > 0 {
 			add(fmt.Sprintf("Level %d", i), l.Bytes)
 		}
+	}
+	if m.ValueFiles.Tables > 0 {
+		add("Value files", m.ValueFiles.Bytes)
 	}
 	v.Debt = "none"
 	if m.CompactionDebtBytes > 0 {

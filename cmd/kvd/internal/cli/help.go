@@ -36,7 +36,8 @@ var ServerFlagGroups = []flagGroup{
 	{"Redis front end", []string{"redis", "redis-password", "redis-bucket", "redis-flush"}},
 	{"Memcached front end", []string{"memcached", "memcached-password", "memcached-bucket",
 		"memcached-flush", "memcached-plaintext"}},
-	{"Storage engine", []string{"memtable", "cache", "compression", "scrub-period"}},
+	{"Storage engine", []string{"memtable", "cache", "compression", "separate-values",
+		"scrub-period"}},
 	{"Tiering", []string{"tier", "tier-after", "tier-disk", "tier-cache"}},
 	{"Scheduled backup", []string{"backup", "backup-every", "backup-keep", "backup-allow"}},
 }

@@ -77,12 +77,22 @@ func makeEntryJSON(file string, seq sstable.Seq, kind sstable.Kind, key, value [
 		e.ExpiresAt = time.Unix(0, at).UTC()
 	}
 	e.Bytes = len(value)
-	if kind == sstable.KindDelete {
+	if kind == lsm.KindReference {
+		e.Bytes = sstable.ReferencedBytes(value)
+	}
+	if kind == sstable.KindDelete || kind == lsm.KindReference {
 		e.PairJSON = formats.KeyJSON(key)
 	} else {
 		e.PairJSON = formats.MakePairJSON(key, value) // for a range deletion, its bounds
 	}
 	return e
+}
+
+func levelName(level int) string {
+	if level == lsm.ValueLevel {
+		return "value files"
+	}
+	return fmt.Sprintf("level %d", level)
 }
 
 // valueColumn formats a value, truncated to fit on a line.
@@ -91,6 +101,8 @@ func valueColumn(kind sstable.Kind, value []byte) string {
 	switch {
 	case kind == sstable.KindDelete:
 		return ""
+	case kind == lsm.KindReference:
+		return fmt.Sprintf("(%d bytes in a value file)", sstable.ReferencedBytes(value))
 	case kind == lsm.KindExpiring:
 		value, at := kv.SplitExpiry(value)
 		return valueColumn(lsm.KindPut, value) + " until " +
@@ -196,15 +208,19 @@ func printTable(env *cli.Env, name string, level int, m sstable.Properties) erro
 		t.Add(map[string]any{"file": name, "level": level, "bytes": m.Bytes, "entries": m.Entries,
 			"tombstones": m.Tombstones, "blocks": m.Blocks, "raw_bytes": m.RawBytes,
 			"smallest": m.Smallest.String(), "largest": m.Largest.String(),
-			"min_seq": m.MinSeq, "max_seq": m.MaxSeq, "filter_keys": m.FilterKeys})
+			"min_seq": m.MinSeq, "max_seq": m.MaxSeq, "filter_keys": m.FilterKeys,
+			"value_file": m.IsValueFile, "referenced_bytes": m.ReferencedBytes})
 		return t.Flush()
 	}
 	row := func(name, format string, args ...any) { t.Add(nil, name, fmt.Sprintf(format, args...)) }
-	row("number", "%d, UID %016x, level %d", m.Num, m.UID, level)
+	row("number", "%d, UID %016x, %s", m.Num, m.UID, levelName(level))
 	row("size", "%d bytes in %d data blocks, %d bytes uncompressed, %d bytes of keys and values",
 		m.Bytes, m.Blocks, m.BlockBytes, m.RawBytes)
 	row("entries", "%d, including %d tombstones; %d keys in the bloom filter", m.Entries,
 		m.Tombstones, m.FilterKeys)
+	if m.ReferencedBytes > 0 {
+		row("references", "%d bytes in value files", m.ReferencedBytes)
+	}
 	row("keys", "%v to %v", m.Smallest, m.Largest)
 	row("sequence", "%d to %d", m.MinSeq, m.MaxSeq)
 	return t.Flush()
@@ -216,6 +232,9 @@ func printEntries(env *cli.Env, name string, whose lsm.ApplicationID, r *sstable
 	for ok := it.First(); ok; ok = it.Next() {
 		k := it.Key()
 		key, value := replication.UserPair(whose, k.User, it.Value())
+		if k.Kind() == lsm.KindReference {
+			value = it.Value() // a length, which must not be decoded as an object
+		}
 		t.Add(makeEntryJSON(name, k.Seq(), k.Kind(), key, value), fmt.Sprint(k.Seq()),
 			k.Kind().String(), display.Printable(key), valueColumn(k.Kind(), value))
 	}
@@ -254,11 +273,11 @@ func debugManifest(env *cli.Env, name string) error {
 			add("next file %d", e.NextFile)
 		}
 		for _, r := range e.Removed {
-			add("remove table %06d from level %d", r.Num, r.Level)
+			add("remove table %06d from %s", r.Num, levelName(r.Level))
 		}
 		for _, a := range e.Added {
-			add("add table %06d to level %d: %d entries, %d bytes, %v to %v", a.Meta.Num, a.Level,
-				a.Meta.Entries, a.Meta.Bytes, a.Meta.Smallest, a.Meta.Largest)
+			add("add table %06d to %s: %d entries, %d bytes, %v to %v", a.Meta.Num,
+				levelName(a.Level), a.Meta.Entries, a.Meta.Bytes, a.Meta.Smallest, a.Meta.Largest)
 		}
 		for _, t := range e.Deleted {
 			add("delete %v", t)

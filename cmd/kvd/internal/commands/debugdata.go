@@ -42,10 +42,12 @@ func debugFind(env *cli.Env, dir string, key []byte) error {
 	stored := replication.EngineKey(layout.Whose, key)
 	err = layout.Find(vfs.OS, stored, func(at lsm.Place) error {
 		found++
-		_, at.Value = replication.UserPair(layout.Whose, stored, at.Value)
+		if at.Kind != lsm.KindReference {
+			_, at.Value = replication.UserPair(layout.Whose, stored, at.Value)
+		}
 		e := makeEntryJSON(at.File, at.Seq, at.Kind, key, at.Value)
 		e.Old = at.Old
-		where := fmt.Sprintf("level %d", at.Level)
+		where := levelName(at.Level)
 		switch {
 		case at.Level >= 0:
 			e.Level = &at.Level

@@ -135,6 +135,11 @@ func addEngineRows(m *lsm.Metrics, add func(name, format string, args ...any)) {
 				display.Noun(l.Entries, "entry"))
 		}
 	}
+	if l := m.ValueFiles; l.Tables > 0 {
+		add("values", "%s, %s, %s %s", display.Plural(l.Tables, "value file"),
+			display.Bytes(int64(l.Bytes)), display.Count(int64(l.Entries)),
+			display.Noun(l.Entries, "value"))
+	}
 	hits := "no lookups yet"
 	if lookups := m.Cache.Hits + m.Cache.Misses; lookups > 0 {
 		hits = fmt.Sprintf("%.1f%% hit rate", 100*float64(m.Cache.Hits)/float64(lookups))

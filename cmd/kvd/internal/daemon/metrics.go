@@ -109,6 +109,10 @@ func (e emitter) engine(s *status.Node) {
 			"Entries in the SSTables of each level, including tombstones and old versions.",
 			float64(l.Entries), "level", label)
 	}
+	e.gauge("kvd_engine_value_files", "Value files, which hold separated values.",
+		float64(m.ValueFiles.Tables))
+	e.gauge("kvd_engine_value_file_bytes", "Total size of the value files, including garbage.",
+		float64(m.ValueFiles.Bytes))
 	e.gauge("kvd_engine_local_bytes", "Size of all SSTables on the local disk. Excludes data in "+
 		"an object store and data that a restore has not downloaded yet.",
 		float64(s.LocalBytes()))

@@ -106,6 +106,8 @@ func newCommand(env *cli.Env) (*cobra.Command, *serveSettings) {
 		"default is reduced to 1/16 of --memory if that is less")
 	f.StringVar(&s.compression, "compression", "snappy", "compression of new SSTables: snappy, "+
 		"none, zstd, or zstd-bottom for zstd in only the bottom level and the tier")
+	f.BoolVar(&s.Engine.SeparateValues, "separate-values", false, "store new large values in "+
+		"value files, which saves disk writes but takes more space; cannot be combined with --tier")
 	f.DurationVar(&s.drain, "drain-timeout", 10*time.Second,
 		"how long to wait for requests in progress when the node shuts down")
 	f.DurationVar(&s.scrub, "scrub-period", 7*24*time.Hour,
@@ -123,7 +125,8 @@ func newCommand(env *cli.Env) (*cobra.Command, *serveSettings) {
 		"for local clients")
 	cli.GroupFlags(f, cli.ServerFlagGroups...)
 	cli.MarkSettings(f, "data", "listen", "admin", "memory", "memtable", "cache", "compression",
-		"drain-timeout", "scrub-period", "log-level", "insecure-any-client", "insecure-any-admin")
+		"separate-values", "drain-timeout", "scrub-period", "log-level", "insecure-any-client",
+		"insecure-any-admin")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if err := platform.CheckServer(); err != nil {
 			return err
@@ -240,6 +243,10 @@ func (s *serveSettings) checkValues() error {
 	}
 	if err := s.Engine.Compression.UnmarshalText([]byte(s.compression)); err != nil {
 		return cli.Usagef("%v", err)
+	}
+	if s.Engine.SeparateValues && s.tier.URL != "off" {
+		return cli.Usagef("--separate-values cannot be combined with --tier, because value files " +
+			"cannot be moved to an object store")
 	}
 	if s.drain < 0 {
 		return cli.Usagef("drain-timeout %v: must not be negative", s.drain)

@@ -81,7 +81,7 @@ func (e EngineState) advice() string {
 // LocalBytes returns the size of the node's SSTables on its local disk. It excludes data in an
 // object store and data that a restore has not downloaded yet.
 func (s *Node) LocalBytes() int64 {
-	n := -int64(s.Engine.Tier.Bytes + s.Engine.Restore.Bytes)
+	n := int64(s.Engine.ValueFiles.Bytes) - int64(s.Engine.Tier.Bytes+s.Engine.Restore.Bytes)
 	for _, l := range s.Engine.Levels {
 		n += int64(l.Bytes)
 	}
