@@ -32,7 +32,7 @@ type Cache struct {
 
 	hits, misses         rcu.Counter // sharded, because every block lookup updates one
 	pinned               atomic.Int64
-	scanHits, scanMisses atomic.Int64 // of NoFill iterators; not part of hits and misses
+	scanHits, scanMisses atomic.Int64 // of NoFill iterators and BackgroundGet; not in the above
 	waiting              atomic.Int32 // lookups that are waiting for the disk
 	yielder              missYielder
 

@@ -41,8 +41,9 @@ type salvageTable struct {
 	losses int
 	found  uint64
 
-	isValueFile bool // also set if that cannot be ruled out
-	ingested    bool // set only if level is unknown
+	isValueFile        bool
+	resemblesValueFile bool // its metadata is lost; see mayBeValueFile
+	ingested           bool // set only if level is unknown
 }
 
 // provesFlush reports whether all writes up to the sequence numbers in t are in SSTables. An
@@ -145,7 +146,7 @@ func (s *salvage) readCatalog() error {
 	if err := s.findTables(files); err != nil {
 		return err
 	}
-	c.separateValueFiles()
+	s.separateValueFiles()
 	s.newest = c.state.LastSeq
 	for _, t := range c.tables {
 		if t.meta != nil && t.gone == "" && t.provesFlush() {
@@ -158,8 +159,18 @@ func (s *salvage) readCatalog() error {
 
 // separateValueFiles removes the value files from the tree. Their values may be dead, and they do
 // not prove that the other writes of their flush are in an SSTable.
-func (c *catalog) separateValueFiles() {
+func (s *salvage) separateValueFiles() {
+	c := &s.catalog
+	separates := slices.ContainsFunc(c.tables, func(t *salvageTable) bool {
+		return t.isValueFile || t.meta != nil && t.meta.ReferencedBytes > 0
+	})
 	for _, t := range c.tables {
+		if separates && t.resemblesValueFile {
+			t.isValueFile = true
+			s.lose(Loss{File: t.name, Offset: -1, MayBeOld: allKeys,
+				Reason: "the metadata of this SSTable is lost, and it may be a value file; " +
+					"salvage used only the values to which other SSTables refer"})
+		}
 		if t.isValueFile {
 			c.valueFiles = append(c.valueFiles, t)
 		}
@@ -454,11 +465,6 @@ func (s *salvage) addUnlisted(num uint64, id sstable.ID) error {
 				"ingestion may have failed or been interrupted"})
 	}
 	t.isValueFile = m.IsValueFile
-	if !ok && !t.ingested && mayBeValueFile(r) {
-		t.isValueFile = true
-		s.lose(Loss{File: t.name, Offset: -1, MayBeOld: allKeys,
-			Reason: "the metadata of this SSTable is lost, and it may be a value file; salvage " +
-				"used only the values to which other SSTables refer"})
-	}
+	t.resemblesValueFile = !ok && !t.ingested && mayBeValueFile(r)
 	return r.Err()
 }
