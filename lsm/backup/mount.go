@@ -32,6 +32,7 @@ func mount(ctx context.Context, s tier.Store, p *Part) *partFS {
 	m := &partFS{ctx: ctx, store: s, files: map[string]*File{}, chunks: map[chunkKey]*chunk{},
 		requests: make(chan struct{}, maxMountRequests)}
 	m.maxChunks, m.readAhead = chunkBudget(maxOverlap(p.Files))
+	m.chunkBytes = min(max(mountCacheBytes/int64(m.maxChunks), minChunkBytes), mountChunkBytes)
 	for i := range p.Files {
 		m.files[filepath.Join(mountDir, p.Files[i].Name)] = &p.Files[i]
 	}
@@ -41,7 +42,11 @@ func mount(ctx context.Context, s tier.Store, p *Part) *partFS {
 const (
 	mountDir = "backup"
 
+	// Chunks shrink to keep the cache within mountCacheBytes, because thousands of value files may
+	// be read at once.
 	mountChunkBytes = 1 << 20
+	minChunkBytes   = 16 << 10
+	mountCacheBytes = 256 << 20
 
 	// maxReadAhead is the maximum number of chunks that are prefetched for a sequential reader. The
 	// latency of a remote store exceeds the time that it takes to transfer one chunk.
@@ -92,6 +97,7 @@ type partFS struct {
 	files map[string]*File
 
 	maxChunks, readAhead int // in chunks; see chunkBudget
+	chunkBytes           int64
 
 	requests chan struct{} // semaphore for the requests in flight
 
@@ -106,7 +112,7 @@ type chunkKey struct {
 	at   int64 // chunk index
 }
 
-// chunk holds up to mountChunkBytes of a file. data and err may be read only after done is closed.
+// chunk holds up to chunkBytes of a file. data and err may be read only after done is closed.
 type chunk struct {
 	done chan struct{}
 	data []byte
@@ -152,7 +158,7 @@ func (m *partFS) chunk(f *File, at int64) ([]byte, error) {
 	m.mu.Lock()
 	c := m.fetchLocked(f, at)
 	if at == 0 || m.chunks[chunkKey{f, at - 1}] != nil { // sequential access
-		last := min(at+int64(m.readAhead), (f.Bytes-1)/mountChunkBytes)
+		last := min(at+int64(m.readAhead), (f.Bytes-1)/m.chunkBytes)
 		for next := at + 1; next <= last && m.pending < maxMountRequests/2; next++ {
 			m.fetchLocked(f, next)
 		}
@@ -185,8 +191,8 @@ func (m *partFS) fetch(key chunkKey, c *chunk) {
 	select {
 	case m.requests <- struct{}{}:
 		defer func() { <-m.requests }()
-		off := key.at * mountChunkBytes
-		c.data = make([]byte, min(key.file.Bytes-off, mountChunkBytes))
+		off := key.at * m.chunkBytes
+		c.data = make([]byte, min(key.file.Bytes-off, m.chunkBytes))
 		c.err = readAt(m.ctx, m.store, key.file.Object, c.data, off)
 	case <-m.ctx.Done():
 		c.err = m.ctx.Err()
@@ -217,11 +223,11 @@ func (f *partFile) ReadAt(p []byte, off int64) (n int, err error) {
 		if off >= f.f.Bytes {
 			return n, io.EOF
 		}
-		data, err := f.m.chunk(f.f, off/mountChunkBytes)
+		data, err := f.m.chunk(f.f, off/f.m.chunkBytes)
 		if err != nil {
 			return n, err
 		}
-		done := copy(p[n:], data[off%mountChunkBytes:])
+		done := copy(p[n:], data[off%f.m.chunkBytes:])
 		n, off = n+done, off+int64(done)
 	}
 	return n, nil
