@@ -42,6 +42,7 @@ func FuzzBlock(f *testing.F) {
 		short = append(short, entry{MakeKey(key, Seq(1)<<(2*i), KindPut), key[i/4:]})
 	}
 	f.Add(encodeBlock(short))
+	f.Add(encodeBlock(referenceEntries))
 	f.Fuzz(checkBlock)
 }
 
@@ -166,6 +167,9 @@ func FuzzProperties(f *testing.F) {
 	m := build(f, WriterOptions{Compress: true, Zstd: true}, randomEntries(seeded(f, 2), 30))
 	p := open(f, m, nil).Properties()
 	f.Add(appendProperties(nil, &p))
+	p.ReferencedBytes = 3000
+	p.IsValueFile = true
+	f.Add(appendProperties(nil, &p))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		p, reason := decodeProperties(b)
 		if reason != "" {
@@ -191,6 +195,8 @@ func FuzzReader(f *testing.F) {
 	long := encodeBlock([]entry{{MakeKey([]byte("apple"), 1, KindExpiring), bytes.Repeat([]byte{1}, 200)}})
 	f.Add(zstdPayload(long, len(long)), []byte{}, []byte{}, []byte("apple"), blockZstd)
 	f.Add(p, []byte{}, []byte{}, []byte("apple"), blockZstd+1)
+	referring := open(f, build(f, WriterOptions{}, referenceEntries), nil).Properties()
+	f.Add(encodeBlock(referenceEntries), []byte{}, appendProperties(nil, &referring), []byte("apple"), blockRaw)
 	f.Fuzz(func(t *testing.T, payload, index, properties, user []byte, kind byte) {
 		data := append(slices.Clone(payload), kind)
 		data = binary.LittleEndian.AppendUint32(data, uint32(checksum(data, testUID, 0)))
@@ -252,6 +258,10 @@ func readAnything(t *testing.T, data, user []byte) {
 		}
 		it.SeekGE(user)
 		it.SeekLT(user)
+		if size := rd.Properties().DataBytes; size > 0 {
+			_, err := it.Sample(Hash(user) % size)
+			isCorruption(t, err)
+		}
 		isCorruption(t, it.Close())
 	}
 }
