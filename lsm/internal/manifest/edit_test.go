@@ -32,6 +32,15 @@ func sampleEditWithZstdAndExpiry() *Edit {
 	return e
 }
 
+func sampleEditWithValueFiles() *Edit {
+	keys, values := sampleEdit().Added[0], sampleEdit().Added[0]
+	keys.Meta.ReferencedBytes = 300
+	values.Level = compaction.ValueLevel
+	values.Meta.Num = 9
+	values.Meta.IsValueFile = true
+	return &Edit{Added: []LevelTable{keys, values}, Removed: []RemovedTable{{Level: compaction.ValueLevel, Num: 3}}}
+}
+
 // The first is the example of the comment in edit.go.
 func TestEditGolden(t *testing.T) {
 	for _, c := range []struct {
@@ -52,6 +61,8 @@ func TestEditGolden(t *testing.T) {
 			"06 00 03"},
 		{sampleEditWithZstdAndExpiry(), "05 02 08 ff01 8020  01 61 8102  01 62 00  01 03  04 01 32" +
 			"12  13 01 ac02 02 03"},
+		{sampleEditWithValueFiles(), "05 02 08 ff01 8020  01 61 8102  01 62 00  01 03  04 01 32  14 ac02" +
+			"05 07 09 ff01 8020  01 61 8102  01 62 00  01 03  04 01 32  06 07 03"},
 	} {
 		if got := c.e.encode(nil); !bytes.Equal(got, fromHex(t, c.want)) {
 			t.Errorf("got % x, want %s", got, c.want)
@@ -72,26 +83,27 @@ func TestEditRefusesMalformed(t *testing.T) {
 		}
 	}
 	for name, s := range map[string]string{
-		"unknown tag":         "0a 01",
-		"range backwards":     "08 01 63 01 61 05",
-		"range without keys":  "08 01 61 01 61 05",
-		"range before all":    "08 00 01 61 05",
-		"range at sequence 0": "08 01 61 01 63 00",
-		"ranges overlap":      "08 01 61 01 63 05 08 01 62 01 64 05",
-		"ranges out of order": "09 01 63 00 05 09 01 61 01 62 05",
-		"tag 0":               "00",
-		"owner 0":             "0b 00 30",
-		"cleared, not away":   "05 02 08 ff01 8020  01 61 8102  01 62 00  01 03  04 01 32  10 05",
-		"zstd, no table":      "12",
-		"expiry, no table":    "13 01 01 01 01",
-		"expiry cut short":    "05 02 08 ff01 8020  01 61 8102  01 62 00  01 03  04 01 32  13 01 01 01",
-		"level 7":             "06 07 03",
-		"level of a table":    "05 07 08 ff01 8020  01 61 8102  01 62 00  01 03  04 01 32",
-		"key past the end":    "05 02 08 ff01 8020  20 61",
-		"key over the limit":  "05 02 08 ff01 8020  818004 61",
-		"bounds out of order": "05 02 08 ff01 8020  01 62 8102  01 61 00  01 03  04 01 32",
-		"number over 64 bits": "04 ffffffffffffffffff02",
-		"number cut short":    "04 80",
+		"unknown tag":          "0a 01",
+		"range backwards":      "08 01 63 01 61 05",
+		"range without keys":   "08 01 61 01 61 05",
+		"range before all":     "08 00 01 61 05",
+		"range at sequence 0":  "08 01 61 01 63 00",
+		"ranges overlap":       "08 01 61 01 63 05 08 01 62 01 64 05",
+		"ranges out of order":  "09 01 63 00 05 09 01 61 01 62 05",
+		"tag 0":                "00",
+		"owner 0":              "0b 00 30",
+		"cleared, not away":    "05 02 08 ff01 8020  01 61 8102  01 62 00  01 03  04 01 32  10 05",
+		"zstd, no table":       "12",
+		"expiry, no table":     "13 01 01 01 01",
+		"expiry cut short":     "05 02 08 ff01 8020  01 61 8102  01 62 00  01 03  04 01 32  13 01 01 01",
+		"references, no table": "14 01",
+		"level 8":              "06 08 03",
+		"level of a table":     "05 08 08 ff01 8020  01 61 8102  01 62 00  01 03  04 01 32",
+		"key past the end":     "05 02 08 ff01 8020  20 61",
+		"key over the limit":   "05 02 08 ff01 8020  818004 61",
+		"bounds out of order":  "05 02 08 ff01 8020  01 62 8102  01 61 00  01 03  04 01 32",
+		"number over 64 bits":  "04 ffffffffffffffffff02",
+		"number cut short":     "04 80",
 	} {
 		if _, err := DecodeEdit(fromHex(t, s)); !errors.Is(err, ErrMalformed) {
 			t.Errorf("%s: %v", name, err)
@@ -102,6 +114,7 @@ func TestEditRefusesMalformed(t *testing.T) {
 func FuzzEdit(f *testing.F) {
 	f.Add(sampleEdit().encode(nil))
 	f.Add(sampleEditWithZstdAndExpiry().encode(nil))
+	f.Add(sampleEditWithValueFiles().encode(nil))
 	f.Add([]byte{tagNextFile, 9})
 	f.Add([]byte{tagDeleted, 1, 'a', 1, 'c', 5, tagDeleted, 1, 'd', 0, 6, tagEnded, 1, 'a', 1, 'b', 9})
 	f.Add([]byte{tagRemove, 1, 2, tagRemove, 1, 3})
