@@ -10,8 +10,8 @@
 //
 // Each list is replayed under about ten plans. A plan gives the options for each Open. Plans vary
 // the block size from one byte to 64 KiB, the memtable from three pairs to all data, and the tree
-// from one level to seven. They also vary filters, caching, syncing, the limit on open files and
-// tiering, and some change the options at every Open.
+// from one level to seven. They also vary filters, caching, syncing, the limit on open files,
+// tiering and value separation, and some change the options at every Open.
 //
 // The result of each operation is one line of a history. Options affect only performance, so all
 // histories must be identical. A reference model, a sorted list of pairs that is copied for each

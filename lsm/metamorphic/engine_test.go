@@ -68,30 +68,6 @@ type openIter struct {
 	txn *openTxn // nil unless it reads a transaction or an indexed batch
 }
 
-// stats counts the work done by replays.
-type stats struct {
-	operations, recoveries, crashes, lost int64
-
-	remote, reopens int64 // checks that found remote SSTables, and files reopened because of MaxOpenFiles
-
-	levels map[string]int // by plan: a bit for each level that had tables
-}
-
-func (f *stats) add(g *stats) {
-	f.operations += g.operations
-	f.recoveries += g.recoveries
-	f.crashes += g.crashes
-	f.lost += g.lost
-	f.remote += g.remote
-	f.reopens += g.reopens
-	if f.levels == nil {
-		f.levels = map[string]int{}
-	}
-	for name, mask := range g.levels {
-		f.levels[name] |= mask
-	}
-}
-
 // engine replays a list against a database under one plan.
 type engine struct {
 	plan  plan
@@ -114,6 +90,7 @@ type engine struct {
 	durable, written int
 
 	interrupter interrupter
+	rewrites    atomic.Int64 // becomes stats.valueRewrites
 
 	stats
 }
@@ -142,7 +119,10 @@ func replay(ops []op, t *trace, p plan, wrap func(*lsm.DB) database, f *stats) *
 	if slices.ContainsFunc(p.sets, func(s settings) bool { return s.tier > 0 }) {
 		e.store = new(memoryStore)
 	}
-	defer func() { f.add(&e.stats) }()
+	defer func() {
+		e.valueRewrites = e.rewrites.Load()
+		f.add(&e.stats)
+	}()
 	end := op{"the end"}
 	if err := e.open("db", "data", false); err != nil {
 		return &mismatch{p, -1, op{"open"}, err.Error(), "ok"}
@@ -228,12 +208,16 @@ func (e *engine) open(name, dir string, readOnly bool) error {
 		o.FS = e.interrupter.watch(e.mem)
 	}
 	o.ReadOnly = readOnly
+	o.OnEvent = e.observe
 	e.opens++
 	db, err := lsm.Open(dir, o)
 	if err != nil {
 		return fmt.Errorf("open %s: %w", dir, err)
 	}
 	e.recoveries++
+	if !o.SeparateValues && db.Metrics().ValueFiles.Tables > 0 {
+		e.inherited++
+	}
 	t := &opened{database: db, dir: dir, readOnly: readOnly}
 	if e.wrap != nil {
 		t.database = e.wrap(db)
@@ -802,7 +786,7 @@ func (e *engine) metrics() string {
 			wrong = "write amplification"
 		}
 		t.sequence = m.Sequence
-		for _, l := range m.Levels {
+		for _, l := range append(m.Levels[:], m.ValueFiles) {
 			if (l.Tables == 0) != (l.Bytes == 0) || l.Entries < uint64(l.Tables) {
 				wrong = "levels"
 			}

@@ -70,6 +70,7 @@ func TestMetamorphic(t *testing.T) {
 	t.Logf("%d seeds; %d losses of power, after %d of them there was less than before", seeds,
 		all.crashes, all.lost)
 	t.Logf("%d checks found remote SSTables; %d files were reopened", all.remote, all.reopens)
+	t.Logf("%d value files were rewritten; %d opens without separation found some", all.valueRewrites, all.inherited)
 	if *seedFlag == 0 {
 		checkCoverage(t, &all)
 	}
@@ -86,6 +87,9 @@ func checkCoverage(t *testing.T, f *stats) {
 	}
 	if f.reopens == 0 {
 		t.Error("MaxOpenFiles never caused a file to be reopened")
+	}
+	if f.valueRewrites == 0 || f.inherited == 0 {
+		t.Error("value files were never rewritten, or never opened without SeparateValues")
 	}
 	if f.lost == 0 && allSeeds() {
 		t.Error("no loss of power lost anything")

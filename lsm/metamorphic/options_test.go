@@ -24,19 +24,21 @@ type settings struct {
 	tier              int // Tier.After in milliseconds; with 0, no SSTable becomes cold
 	compression       lsm.Compression
 	expiry            bool // see engine.isExpiring
+	separate          bool // SeparateValues; ignored in a plan that uses tiering
 }
 
 const settingsFormat = "memtable=%d,cache=%d,block=%d,filter=%d,base=%d,table=%d," +
-	"multiplier=%d,level0=%d,scrub=%d,durability=%d,files=%d,tier=%d,compression=%d,expiry=%t"
+	"multiplier=%d,level0=%d,scrub=%d,durability=%d,files=%d,tier=%d,compression=%d,expiry=%t,separate=%t"
 
 func (s settings) String() string {
 	return fmt.Sprintf(settingsFormat, s.memtable, s.cache, s.block, s.filter, s.base, s.table,
-		s.multiplier, s.level, s.scrub, s.durability, s.files, s.tier, s.compression, s.expiry)
+		s.multiplier, s.level, s.scrub, s.durability, s.files, s.tier, s.compression, s.expiry, s.separate)
 }
 
 func parseSettings(text string) (s settings, err error) {
 	_, err = fmt.Sscanf(text, settingsFormat, &s.memtable, &s.cache, &s.block, &s.filter, &s.base,
-		&s.table, &s.multiplier, &s.level, &s.scrub, &s.durability, &s.files, &s.tier, &s.compression, &s.expiry)
+		&s.table, &s.multiplier, &s.level, &s.scrub, &s.durability, &s.files, &s.tier, &s.compression, &s.expiry,
+		&s.separate)
 	if err == nil && (s.durability < -1 || s.durability > int(lsm.NoSync)) {
 		err = fmt.Errorf("no durability: %d", s.durability)
 	}
@@ -56,6 +58,7 @@ func (s settings) options(fsys vfs.FS, store tier.Store) lsm.Options {
 		BlockBytes:       s.block,
 		FilterBitsPerKey: s.filter,
 		Compression:      s.compression,
+		SeparateValues:   s.separate && store == nil,
 		ScrubPeriod:      time.Duration(s.scrub) * time.Millisecond,
 		Compaction: compaction.Config{
 			BaseBytes: s.base, TableBytes: s.table, Multiplier: s.multiplier, LevelZeroTrigger: s.level,
@@ -105,13 +108,15 @@ func parsePlans(text string) ([]plan, error) {
 
 // fixedPlans returns the plans that every seed runs under.
 func fixedPlans() []plan {
-	usual := settings{64 << 20, 64 << 20, 4096, 10, 256 << 20, 8 << 20, 10, 4, 0, -1, 0, 0, lsm.Snappy, false}
-	tiny := settings{1 << 10, -1, 1, -1, 256, 1, 2, 1, -1, int(lsm.NoSync), 8, 0, lsm.NoCompression, false}
-	deep := settings{1 << 10, 1, 64, 1, 256, 512, 2, 2, 0, int(lsm.Sync), -1, 0, lsm.Snappy, true}
-	flat := settings{4 << 10, 1 << 20, 64 << 10, 20, 1 << 40, 1 << 40, 10, 4, 20, int(lsm.Async), 1, 0, lsm.Zstd, false}
-	middle := settings{32 << 10, 16 << 10, 512, 10, 16 << 10, 4 << 10, 4, 2, 1, -1, 2, 0, lsm.Snappy, false}
+	usual := settings{64 << 20, 64 << 20, 4096, 10, 256 << 20, 8 << 20, 10, 4, 0, -1, 0, 0, lsm.Snappy, false, false}
+	tiny := settings{1 << 10, -1, 1, -1, 256, 1, 2, 1, -1, int(lsm.NoSync), 8, 0, lsm.NoCompression, false, false}
+	deep := settings{1 << 10, 1, 64, 1, 256, 512, 2, 2, 0, int(lsm.Sync), -1, 0, lsm.Snappy, true, false}
+	flat := settings{4 << 10, 1 << 20, 64 << 10, 20, 1 << 40, 1 << 40, 10, 4, 20, int(lsm.Async), 1, 0,
+		lsm.Zstd, false, false}
+	middle := settings{32 << 10, 16 << 10, 512, 10, 16 << 10, 4 << 10, 4, 2, 1, -1, 2, 0, lsm.Snappy, false, false}
 	heaped := settings{2 << 10, 64 << 10, 1 << 10, 10, 4 << 10, 16 << 10, 3, 30, -1, int(lsm.NoSync), 3, 1,
-		lsm.ZstdBottom, true}
+		lsm.ZstdBottom, true, false}
+	separated := settings{8 << 10, 16 << 10, 16, 10, 4 << 10, 2 << 10, 4, 2, 20, -1, 4, 0, lsm.Snappy, false, true}
 	return []plan{
 		{"usual", []settings{usual}},
 		{"tiny", []settings{tiny}},
@@ -120,6 +125,8 @@ func fixedPlans() []plan {
 		{"middle", []settings{middle}},
 		{"heaped", []settings{heaped}},
 		{"changing", []settings{usual, deep, flat, tiny, heaped, middle}},
+		{"separated", []settings{separated}},
+		{"toggling", []settings{separated, middle, separated, separated, flat}},
 	}
 }
 
@@ -142,6 +149,7 @@ func randomPlan(r *rand.Rand, name string) plan {
 			tier:        pick(r, 0, 0, 0, 0, 1, 10),
 			compression: pick(r, lsm.Snappy, lsm.Snappy, lsm.NoCompression, lsm.Zstd, lsm.ZstdBottom),
 			expiry:      pick(r, false, true),
+			separate:    pick(r, false, true),
 		})
 	}
 	return p
