@@ -25,7 +25,9 @@ type crashOptions struct {
 	BlockBytes, FilterBitsPerKey int
 	Compaction                   compaction.Config
 	Compression                  Compression
-	WindowsRules                 bool
+	WindowsRules, SeparateValues bool
+
+	onEvent func(Event)
 }
 
 // open opens a database and listens to what it would tell an operator.
@@ -40,6 +42,8 @@ func (o crashOptions) open(dir string, fsys vfs.FS, readOnly bool) (*DB, *crashL
 		FilterBitsPerKey: o.FilterBitsPerKey,
 		Compaction:       o.Compaction,
 		Compression:      o.Compression,
+		SeparateValues:   o.SeparateValues,
+		OnEvent:          o.onEvent,
 		ReadOnly:         readOnly,
 	})
 	return db, log, err

@@ -43,7 +43,7 @@ const (
 // not begun. A checkpoint must be complete or absent. Verify and Check must find nothing, no file
 // may leak, a new write must win, and reopening must give the same contents.
 //
-// Even seeds run with the file system rules of Windows.
+// Even seeds run with the file system rules of Windows, and multiples of crashValueSeed separate values.
 //
 // Background work makes runs with the same seed differ, so a failing image is saved.
 func TestCrashAtEveryOperation(t *testing.T) {
@@ -83,6 +83,7 @@ func TestCrashDuringRecovery(t *testing.T) {
 type crashShort struct {
 	seeds, lives, steps int
 	paths               []commitPath // that every run must use
+	separates           bool         // run only seeds that separate values
 }
 
 var crashPaths = []commitPath{viaTxn, viaIngest, viaOverlay}
@@ -106,6 +107,9 @@ func crashSearch(t *testing.T, name string, short crashShort, compound func(uint
 			seed = *crashSeedFlag
 		case *budget != 0:
 			seed = rand.Uint64N(1<<32) + 1
+		}
+		if short.separates && *crashSeedFlag == 0 {
+			seed *= crashValueSeed
 		}
 		r := newCrashRun(seed, compound)
 		r.exam.over = func() bool { return *budget != 0 && time.Since(began) > *budget }
@@ -158,6 +162,7 @@ type crashRun struct {
 	snaps   []*Snapshot
 	last    []*crashPoint // examined last
 	copies  int
+	values  valueCoverage
 
 	due       []commitPath // that the run must still use
 	stepsLeft int          // in all lives
@@ -187,6 +192,7 @@ func newCrashRun(seed uint64, compound func(uint64, int) int) *crashRun {
 		},
 	}
 	o.WindowsRules = seed%2 == 0
+	o.SeparateValues = seed%crashValueSeed == 0
 	o.Compression = []Compression{NoCompression, Snappy, ZstdBottom, Snappy, Zstd}[seed%5]
 	return &crashRun{
 		seed: seed, r: r, mem: newCrashDisk(o.WindowsRules),
@@ -227,7 +233,7 @@ func (r *crashRun) run(lives, steps int) error {
 			return err
 		}
 	}
-	return nil
+	return r.values.check(r.exam.opts.SeparateValues)
 }
 
 // life is what is done between two crashes.
@@ -235,6 +241,11 @@ func (r *crashRun) life(steps int, closes bool) error {
 	r.did("open")
 	if err := r.open(); err != nil {
 		return err
+	}
+	if r.exam.opts.SeparateValues {
+		if err := r.collectValues(); err != nil {
+			return err
+		}
 	}
 	for range steps {
 		if r.exam.over() {
@@ -262,7 +273,9 @@ func (r *crashRun) life(steps int, closes bool) error {
 func (r *crashRun) did(what string) { r.exam.trace = append(r.exam.trace, what) }
 
 func (r *crashRun) open() (err error) {
-	r.db, r.log, err = r.exam.opts.open(crashDir, r.capture.fs, false)
+	o := r.exam.opts
+	o.onEvent = r.values.observe
+	r.db, r.log, err = o.open(crashDir, r.capture.fs, false)
 	if err != nil {
 		return err
 	}

@@ -55,10 +55,12 @@ func (w *faultWrite) String() string {
 	return fmt.Sprintf("%v %d of writer %d (%s, held by %s)", w.path, w.n, w.writer, fate, hold)
 }
 
+func (w *faultWrite) isExpiring() bool { return w.path == viaApply && w.n%3 == 2 && w.upTo == "" }
+
 func (w *faultWrite) batch() *Batch {
 	var b Batch
 	b.Put([]byte(w.one), []byte(w.value))
-	switch isExpiring := w.path == viaApply && w.n%3 == 2; {
+	switch isExpiring := w.isExpiring(); {
 	case w.upTo != "":
 		b.DeleteRange([]byte(w.key), []byte(w.upTo))
 	case w.remove && isExpiring:

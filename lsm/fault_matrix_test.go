@@ -45,7 +45,8 @@ var (
 // On top of that come disks that fill up at each of the writes, and a sample of double faults.
 //
 // The long form runs the whole matrix of one workload; the other forms and the race detector run a
-// sample of it. With a budget the matrices of other seeds follow.
+// sample of it. Smaller samples of three more workloads cover the other kinds of compression and
+// value separation. With a budget the whole matrices of other seeds follow.
 func TestEveryOperationFails(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	defer debug.SetGCPercent(debug.SetGCPercent(400)) // the live heap is small, and garbage is plentiful
@@ -61,16 +62,24 @@ func TestEveryOperationFails(t *testing.T) {
 	}
 	var sum faultSum
 	began := time.Now()
-	for seed := *faultSeed; !t.Failed() && (seed == *faultSeed || time.Since(began) < *budget); seed++ {
+	last := *faultSeed
+	if *budget == 0 {
+		last += 3
+	}
+	for seed := *faultSeed; !t.Failed() && (seed <= last || time.Since(began) < *budget); seed++ {
 		cells, required := faultMatrixOf(t, seed, &sum)
 		cells = faultSampleOf(cells, required, seed)
 		deadline := began.Add(*budget)
-		if seed == *faultSeed {
+		if seed <= last {
 			deadline = time.Time{} // the whole of it
 		}
 		runFaultCells(t, cells, deadline, &sum)
 	}
 	sum.coverage.require(t, true)
+	if sum.expiring == 0 && *budget == 0 && !t.Failed() {
+		t.Error("no workload has an expiring write")
+	}
+	t.Logf("%d compactions of value files failed", sum.valueFailures.Load())
 	count(t, "fault points", sum.points)
 	count(t, "fault cases", sum.cases.Load())
 	count(t, "recoveries", sum.recoveries.Load())
@@ -86,6 +95,8 @@ type faultSum struct {
 	recoveries          atomic.Int64
 	missed              atomic.Int64 // whose operation did not come in any attempt
 	coverage            faultCoverage
+	expiring            int // writes in the workloads
+	valueFailures       atomic.Int64
 }
 
 // faultMatrixOf returns every cell of the matrix of a workload, then the disks that fill up at each
@@ -110,6 +121,12 @@ func faultMatrixOf(t *testing.T, seed uint64, sum *faultSum) (cells, required []
 			}
 		}
 	})
+	check(t, clean.values.check(clean.opts.SeparateValues))
+	for _, w := range clean.ledger.writes {
+		if w.isExpiring() {
+			sum.expiring++
+		}
+	}
 	for op := range vfs.OpKind(opKindCount) {
 		for class := range faultClasses {
 			for nth := 1; nth <= int(clean.seen[op][class].Load()); nth++ {
@@ -154,6 +171,9 @@ func faultCellsOf(seed uint64, p faultPoint) (cells []faultCase) {
 // faultSampleOf returns a share of the cells that includes the required ones.
 func faultSampleOf(cells, required []faultCase, seed uint64) []faultCase {
 	share := min(faultShare, testform.Size(0.01, 0.03, 1))
+	if seed != *faultSeed {
+		share = min(share/8, 0.04)
+	}
 	if share == 1 || *budget > 0 {
 		return cells
 	}
@@ -193,6 +213,7 @@ func runFaultCell(t *testing.T, c faultCase, sum *faultSum) {
 			continue
 		}
 		sum.cases.Add(1)
+		sum.valueFailures.Add(r.values.failures.Load())
 		sum.coverage.addWrites(&r.ledger)
 		sum.coverage.hit[r.hit.Load()].Add(1)
 		switch {

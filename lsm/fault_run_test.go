@@ -20,54 +20,6 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// faultStep is one step of the workload.
-type faultStep uint8
-
-const (
-	stepWrite faultStep = iota
-	stepLarge           // more than fits in a memtable beside others
-	stepGet
-	stepScan
-	stepFlush
-	stepCompact
-	stepManifest // a new one at the next edit
-	stepCheckpoint
-	stepPin   // an iterator that holds on to the tables of this moment
-	stepUnpin // and what it sees
-	stepReopen
-	stepTxn
-	stepIngest
-	stepOverlay
-	stepBegin  // a transaction that stays open
-	stepCommit // and its end
-)
-
-// faultProgram is the workload of a seed: the same steps in another order, with other options.
-func faultProgram(r *rand.Rand) []faultStep {
-	var steps []faultStep
-	add := func(n int, s faultStep) { steps = append(steps, slices.Repeat([]faultStep{s}, n)...) }
-	add(6, stepWrite)
-	add(2, stepTxn)
-	add(1, stepIngest)
-	add(1, stepOverlay)
-	add(1, stepLarge)
-	add(2, stepGet)
-	add(1, stepScan)
-
-	add(1, stepCompact)
-	add(1, stepManifest)
-	add(1, stepCheckpoint)
-	add(1, stepPin)
-	add(1, stepUnpin)
-	r.Shuffle(len(steps), func(i, j int) { steps[i], steps[j] = steps[j], steps[i] })
-	// The open transaction spans at least one ingestion, unless the reopening ends it earlier.
-	at := slices.Index(steps, stepIngest+faultStep(r.IntN(2)))
-	steps = slices.Insert(steps, min(at+1+r.IntN(4), len(steps)), stepCommit)
-	steps = slices.Insert(steps, max(at-r.IntN(4), 0), stepBegin)
-	steps = slices.Insert(steps, len(steps)/2+r.IntN(5), stepReopen)
-	return append(steps, stepFlush)
-}
-
 // faultRun is one case.
 type faultRun struct {
 	t     *testing.T
@@ -101,6 +53,7 @@ type faultRun struct {
 	copies map[string]map[string]string // checkpoints that were acknowledged: their contents
 	step   int
 	cuts   int64
+	values valueCoverage
 }
 
 func newFaultRun(t *testing.T, c faultCase) *faultRun {
@@ -115,6 +68,10 @@ func newFaultRun(t *testing.T, c faultCase) *faultRun {
 	r.fs = vfs.NewFault(r.mem, r.inject)
 	r.opts = tinyOptions(r.fs)
 	r.opts.Compression = Compression((c.seed - 1) % 4)
+	if c.seed%3 != 1 {
+		r.opts.SeparateValues = true
+		r.opts.OnEvent = r.values.observe
+	}
 	if r.rand.IntN(2) == 0 {
 		r.opts.CacheBytes = -1
 	}
@@ -214,6 +171,9 @@ func runFaultCase(t *testing.T, c faultCase, observe func(*faultRun, vfs.Op)) *f
 // the fault goes away.
 func (r *faultRun) run() {
 	program := faultProgram(r.rand)
+	if r.opts.SeparateValues {
+		program = slices.Insert(program, 0, stepCollect)
+	}
 	cutAt := r.chaos.IntN(len(program))
 	ok := r.reopen()
 	// If Open ran out of space, the recovery finishes in the background. Wait for it, so that the
@@ -277,6 +237,8 @@ func (r *faultRun) do(step faultStep) bool {
 		r.begin()
 	case stepCommit:
 		r.commitTxn()
+	case stepCollect:
+		r.collectValues()
 	case stepGet:
 		for range 3 {
 			r.get(r.ledger.key(r.rand.IntN(faultKeys)))
@@ -363,9 +325,12 @@ func (c faultCase) promised(doing string, err error, active bool) error {
 }
 
 func (r *faultRun) write(path commitPath, size int, d Durability) *faultWrite {
-	w := r.ledger.next(path, size, r.rand.IntN(faultKeys), r.rand.IntN(8) == 0)
+	return r.commit(r.ledger.next(path, size, r.rand.IntN(faultKeys), r.rand.IntN(8) == 0), d)
+}
+
+func (r *faultRun) commit(w *faultWrite, d Durability) *faultWrite {
 	before, began := r.db.Metrics().State, time.Now()
-	r.running.Store(uint32(path))
+	r.running.Store(uint32(w.path))
 	err := r.ledger.commit(r.db, r.mem, w, d)
 	r.running.Store(uint32(viaApply))
 	r.ledger.outcome(w, d, r.check(w.doing(r.readsFail()), err))
