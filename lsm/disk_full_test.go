@@ -196,12 +196,13 @@ func TestDeletingHalfMakesAFullDatabaseWritable(t *testing.T) {
 	}
 	for seed := first; seed <= last; seed++ {
 		t.Run(fmt.Sprint("seed", seed), func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { runFillStory(t, seed) })
+			synctest.Test(t, func(t *testing.T) { runFillStory(t, seed, nil) })
 		})
 	}
 }
 
-func runFillStory(t *testing.T, seed uint64) {
+// runFillStory separates values if values is not nil.
+func runFillStory(t *testing.T, seed uint64, values *valueCoverage) {
 	r := rand.New(rand.NewPCG(seed, 0))
 	o := Options{MemtableBytes: []int64{0, 32 << 10, 1 << 20}[r.IntN(3)], CacheBytes: 1 << 20}
 	if r.IntN(4) == 0 {
@@ -211,6 +212,11 @@ func runFillStory(t *testing.T, seed uint64) {
 	valueBytes, way := []int{24, 200, 4000, 100_000}[r.IntN(4)], int(seed%3)
 	if way == byMarkers {
 		valueBytes = max(valueBytes, 200) // a marker must be smaller than the value
+	}
+	if values != nil {
+		o.SeparateValues = true
+		o.OnEvent = values.observe
+		valueBytes = max(valueBytes, 4000)
 	}
 	s := newFillStory(t, seed, min(int64(valueBytes)<<15+1<<20, int64(4+r.IntN(12))<<20), o)
 	s.valueBytes, s.isOrdered = valueBytes, r.IntN(2) == 0
