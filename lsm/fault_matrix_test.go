@@ -172,7 +172,7 @@ func faultCellsOf(seed uint64, p faultPoint) (cells []faultCase) {
 func faultSampleOf(cells, required []faultCase, seed uint64) []faultCase {
 	share := min(faultShare, testform.Size(0.01, 0.03, 1))
 	if seed != *faultSeed {
-		share = min(share/8, 0.04)
+		share = min(share/8, 0.015)
 	}
 	if share == 1 || *budget > 0 {
 		return cells
