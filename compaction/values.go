@@ -20,6 +20,8 @@ type ValueFiles struct {
 	// Garbage estimates, for each file, the bytes that no reader needs. It must be 0 for a file
 	// without garbage, or that file would be rewritten forever.
 	Garbage []uint64
+	// Obsolete lists the files that are known to be all garbage. They are deleted unread.
+	Obsolete []*sstable.Meta
 	// FileBytes is the size up to which adjacent files are joined.
 	FileBytes uint64
 	// SpareBytes is the disk space that garbage may take in order to save writes.
@@ -43,9 +45,9 @@ func ValueJob(files ...*sstable.Meta) Job {
 		TableBytes: maxConfigBytes, Reason: "value files"}
 }
 
-// Pick returns a job that reclaims garbage or joins small files. l is the tree that refers to them.
-func (v *ValueFiles) Pick(l *Levels, o *Limits) (Job, bool) {
-	if files := v.unreferenced(l, o); len(files) > 0 {
+// Pick returns a job that reclaims garbage or joins small files.
+func (v *ValueFiles) Pick(o *Limits) (Job, bool) {
+	if files := slices.DeleteFunc(slices.Clone(v.Obsolete), o.inUse); len(files) > 0 {
 		j := ValueJob(files...)
 		j.Drop = true
 		return j, true
@@ -56,32 +58,6 @@ func (v *ValueFiles) Pick(l *Levels, o *Limits) (Job, bool) {
 	}
 	j := ValueJob(files...)
 	return j, len(files) > 0 && o.fits(&j)
-}
-
-// unreferenced returns files that can be deleted without reading them, because no table can refer
-// to them. It examines only those that are corrupt or appear to be all garbage.
-func (v *ValueFiles) unreferenced(l *Levels, o *Limits) (files []*sstable.Meta) {
-	for i, m := range v.Files {
-		isCandidate := v.Garbage[i] >= m.Bytes || o.Corrupt != nil && o.Corrupt(m.Num)
-		if isCandidate && !o.inUse(m) && !l.MayReferTo(m) {
-			files = append(files, m)
-		}
-	}
-	return files
-}
-
-// MayReferTo reports whether a table with references overlaps the value file in both keys and
-// sequence numbers.
-func (l *Levels) MayReferTo(file *sstable.Meta) bool {
-	mayRefer := func(m *sstable.Meta) bool {
-		return m.ReferencedBytes > 0 && m.MinSeq <= file.MaxSeq && file.MinSeq <= m.MaxSeq
-	}
-	for level := range l {
-		if slices.ContainsFunc(l.Overlaps(level, file.Smallest.User, file.Largest.User), mayRefer) {
-			return true
-		}
-	}
-	return false
 }
 
 // mostGarbage returns the file with the highest fraction of garbage and its similar neighbors, or
@@ -120,7 +96,7 @@ const (
 	similarGarbage = 0.8
 	// maxValueJobFiles bounds the read buffers of a job.
 	maxValueJobFiles = 8
-	// smallValueFiles is the number of files that is tolerated beyond those expected for their size.
+	// smallValueFiles is how many files are tolerated beyond those expected for their size.
 	smallValueFiles = 12
 )
 

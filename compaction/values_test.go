@@ -35,23 +35,22 @@ func TestPickValueFiles(t *testing.T) {
 		"only an estimate":     {garbage: list{100, 0}, want: list{0}},
 		"unreferenced":         {garbage: list{100, 0, 100}, unreferenced: true, want: list{0, 2}, drop: true},
 		"unreferenced, busy":   {garbage: list{100}, unreferenced: true, limits: Limits{Busy: first}},
-		"unreferenced, corrupt": {garbage: list{0}, unreferenced: true, limits: Limits{Corrupt: first},
+		"unreferenced, corrupt": {garbage: list{100}, unreferenced: true, limits: Limits{Corrupt: first},
 			want: list{0}, drop: true},
-		"few small files":  {garbage: make(list, 6), fileBytes: 1 << 20},
-		"many small files": {garbage: make(list, 7), fileBytes: 1 << 20, want: list{0, 1, 2, 3, 4, 5, 6}},
+		"few small files":  {garbage: make(list, 12), fileBytes: 1 << 20},
+		"many small files": {garbage: make(list, 13), fileBytes: 1 << 20, want: list{0, 1, 2, 3, 4, 5, 6, 7}},
 	} {
 		key := sstable.MakeKey([]byte("k"), 1, sstable.KindPut)
-		var levels Levels
-		if !c.unreferenced {
-			levels[1] = []*sstable.Meta{{Smallest: key, Largest: key, MaxSeq: 100, ReferencedBytes: 1}}
-		}
 		v := ValueFiles{Garbage: c.garbage, SpareBytes: c.spare, FileBytes: cmp.Or(c.fileBytes, 100)}
 		for i := range c.garbage {
 			v.Files = append(v.Files, &sstable.Meta{Num: uint64(i), Bytes: 100, RawBytes: 100, Entries: 1,
 				Smallest: key, Largest: key, MinSeq: sstable.Seq(i), MaxSeq: sstable.Seq(i), IsValueFile: true})
+			if c.unreferenced && c.garbage[i] == 100 {
+				v.Obsolete = append(v.Obsolete, v.Files[i])
+			}
 		}
 		var got list
-		job, ok := v.Pick(&levels, &c.limits)
+		job, ok := v.Pick(&c.limits)
 		if ok {
 			for _, m := range job.Inputs[0] {
 				got = append(got, m.Num)
@@ -60,5 +59,22 @@ func TestPickValueFiles(t *testing.T) {
 		if ok != (c.want != nil) || !slices.Equal(got, c.want) || job.Drop != c.drop {
 			t.Errorf("%s: files %v, drop %t; want %v, %t", name, got, job.Drop, c.want, c.drop)
 		}
+	}
+}
+
+func TestJoinsOfSmallValueFilesAreNotQuadratic(t *testing.T) {
+	const flushes, size = 3000, 8 << 10
+	v := ValueFiles{FileBytes: 64 << 20, Garbage: make([]uint64, flushes)}
+	rewritten := uint64(0)
+	for range flushes {
+		v.Files = append(v.Files, &sstable.Meta{Bytes: size})
+		for job, ok := v.Pick(new(Limits)); ok; job, ok = v.Pick(new(Limits)) {
+			rewritten += job.InputBytes()
+			at := slices.Index(v.Files, job.Inputs[0][0])
+			v.Files = slices.Replace(v.Files, at, at+len(job.Inputs[0]), &sstable.Meta{Bytes: job.InputBytes()})
+		}
+	}
+	if times := rewritten / (flushes * size); times > 12 || len(v.Files) > 20 {
+		t.Errorf("each byte was rewritten %d times, and %d files remain", times, len(v.Files))
 	}
 }

@@ -106,8 +106,8 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 	space := cp.db.disk.State()
 	cp.db.valueGarbage.startLocked()
 	job, ok := cp.picker.PickDrop(levels, limits)
-	// Value files have priority for one worker. If that cannot keep up, the tree falls behind, which
-	// adds workers and then throttles writes.
+	// Value files have priority for one worker. If that cannot keep up, the tree falls behind,
+	// which adds workers and then throttles writes.
 	if !ok && !cp.isCompactingValuesLocked() && len(levels[0]) < urgentSweepMaxL0 {
 		job, ok = cp.pickValuesLocked(space, limits)
 	}
@@ -378,7 +378,7 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	var obsolete func(sstable.Key) bool
 	switch {
 	case job.Level == ValueLevel:
-		obsolete = cp.db.newValueFilterLocked(s).isObsolete
+		obsolete = cp.db.newValueFilterLocked(s, cp.db.published.Seq()).isObsolete
 	case m.purgeShare != 0:
 		obsolete = cp.db.newPurgeFilterLocked(s.version, &job, cp.db.published.Seq()).isObsolete
 	}
@@ -481,7 +481,7 @@ func (cp *compactor) countJob(m *compactionRun, r *compaction.Result, took time.
 // time, which also reclaims the space of deleted and overwritten data.
 //
 // Compact also removes the garbage from each value file that has at least an eighth of its data in
-// the range.
+// the range, unless the file is known to be corrupt.
 func (db *DB) Compact(ctx context.Context, lo, hi []byte) error {
 	if err := ctx.Err(); err != nil {
 		return err

@@ -194,8 +194,8 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	}
 	w.shadow.older = older
 	w.Clear(deleted.Newest())
-	// WAL replay does not separate values, because otherwise each run of a short-lived program would
-	// leave a value file.
+	// WAL replay does not separate values, because otherwise each run of a short-lived program
+	// would leave a value file.
 	out := &flushOutput{keys: w, separates: db.opts.SeparateValues && older != nil}
 	read, written, err := copyNewest(out, it, snapshots, expired, deleted, older, &yielder)
 	if err == nil && read != m.entries {

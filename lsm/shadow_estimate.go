@@ -22,7 +22,7 @@ type shadowEstimator struct {
 	seen        uint64   // entries accounted for, including toSkip
 	toSkip      uint64   // entries to skip before the next sample
 	reclaimable int64    // the estimate so far; may be negative
-	withValues  bool     // separated values count too, although no compaction of the tree frees them
+	withValues  bool     // separated values count too; compacting the tree does not free them
 }
 
 const shadowSamples = 100

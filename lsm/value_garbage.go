@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"math"
 	"math/rand/v2"
 	"slices"
 	"sync/atomic"
@@ -21,14 +22,16 @@ type garbageEstimator struct {
 	passes    uint64 // completed passes over all files
 
 	// What the outcome of the last pass depended on.
-	flushed    sstable.Seq
-	snapshots  []sstable.Seq
-	hasNewFile bool // a value file was installed after the pass began
+	flushed     sstable.Seq
+	snapshots   []sstable.Seq
+	quarantined int
+	hasNewFile  bool // a value file was installed after the pass began
 }
 
 // valueSample is the sample of one value file. It takes much less memory than the file's index.
 type valueSample struct {
-	garbage atomic.Uint64 // estimated bytes
+	garbage    atomic.Uint64 // estimated bytes
+	isObsolete atomic.Bool   // the file is known to be all garbage
 
 	// Used only by the running pass.
 	size int           // number of keys drawn; 0 until the first pass
@@ -36,8 +39,8 @@ type valueSample struct {
 }
 
 const (
-	// maxSampleKeys gives a standard error of at most 4.4% of a file. Drawing a key reads its value,
-	// so files with very large values get smaller samples.
+	// maxSampleKeys gives a standard error of at most 4.4% of a file. Drawing a key reads its
+	// value, so files with very large values get smaller samples.
 	minSampleKeys, maxSampleKeys = 4, 128
 	sampleReadBytes              = 4 << 20
 
@@ -55,11 +58,13 @@ func (g *garbageEstimator) startLocked() {
 	}
 	flushed := min(s.flushed(), db.published.Seq()) // an ingestion advances both
 	isClosed := func(seq sstable.Seq) bool { return !db.snapshots.AnyIn(seq, seq+1) }
-	if flushed == g.flushed && !g.hasNewFile && !slices.ContainsFunc(g.snapshots, isClosed) {
+	if flushed == g.flushed && !g.hasNewFile && len(db.quarantined) == g.quarantined &&
+		!slices.ContainsFunc(g.snapshots, isClosed) {
 		return
 	}
 	g.flushed = flushed
 	g.hasNewFile = false
+	g.quarantined = len(db.quarantined)
 	g.snapshots = db.snapshots.Separating(0, flushed)
 	g.isRunning = true
 	db.loops.Go(func() { g.pass(flushed) })
@@ -117,18 +122,34 @@ func (g *garbageEstimator) estimateFile(seq sstable.Seq) sstable.Seq {
 		return sstable.SeqMax
 	}
 	t := files[i]
-	if t.sample.size == 0 && !t.inBackup() {
-		t.reportError(t.drawSample()) // after an error, the next pass tries again
-	}
-	if len(t.sample.live) > 0 {
-		db.mu.Lock()
-		filter := db.newValueFilterLocked(s)
-		db.mu.Unlock()
-		t.sample.live = slices.DeleteFunc(t.sample.live, filter.isObsolete)
-		obsolete := t.sample.size - len(t.sample.live)
-		t.sample.garbage.Store(t.meta.Bytes * uint64(obsolete) / uint64(t.sample.size))
+	db.mu.Lock()
+	filter := db.newValueFilterLocked(s, db.published.Seq())
+	isCorrupt := db.quarantined[t.meta.Num] != ""
+	db.mu.Unlock()
+	switch {
+	case t.sample.isObsolete.Load():
+	case isCorrupt: // it cannot be rewritten, only dropped
+		t.sample.isObsolete.Store(filter.isFileObsolete(t.meta, math.MaxUint64))
+	case !t.inBackup():
+		t.reportError(t.updateSample(filter)) // after an error, the next pass tries again
 	}
 	return t.meta.MaxSeq
+}
+
+// updateSample estimates the garbage of a local value file.
+func (t *table) updateSample(filter *valueFilter) error {
+	s := &t.sample
+	if s.size == 0 {
+		if err := t.drawSample(); err != nil {
+			return err
+		}
+	}
+	s.live = slices.DeleteFunc(s.live, filter.isObsolete)
+	if len(s.live) == 0 { // as in a log or a queue, where reading the keys is much cheaper
+		s.isObsolete.Store(filter.isFileObsolete(t.meta, t.meta.Bytes/16))
+	}
+	s.garbage.Store(t.meta.Bytes * uint64(s.size-len(s.live)) / uint64(s.size))
+	return nil
 }
 
 // drawSample draws one key from each of several equal parts of a local value file. The offsets are

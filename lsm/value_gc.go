@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"fmt"
 	"slices"
 
 	"kvd/compaction"
@@ -30,9 +29,9 @@ type valueFilter struct {
 }
 
 // newValueFilterLocked returns a filter for the value files of s, to which the caller holds a
-// reference. The caller holds DB.mu.
-func (db *DB) newValueFilterLocked(s *readState) *valueFilter {
-	visible := db.published.Seq() // an ingestion is installed before it is visible
+// reference. The caller holds DB.mu, and has loaded visible after s. Newer entries are ignored,
+// because an ingestion is installed before it is visible.
+func (db *DB) newValueFilterLocked(s *readState, visible sstable.Seq) *valueFilter {
 	f := &valueFilter{db: db, ranges: s.ranges, flushed: s.flushed(),
 		snapshots: append(db.snapshots.Separating(0, visible), visible)}
 	for level, tables := range s.version.tree() {
@@ -57,6 +56,40 @@ func (f *valueFilter) isObsolete(k sstable.Key) bool {
 		readBackground, sstable.NoLimit)
 	f.value = value
 	return err == nil && (!found || seq != k.Seq())
+}
+
+// isFileObsolete reports whether no reader needs any value of a file. It reads only the tree, so
+// the file may be corrupt. It returns false if it would have to read more than maxBytes.
+func (f *valueFilter) isFileObsolete(file *sstable.Meta, maxBytes uint64) bool {
+	var referrers []*table
+	total := uint64(0)
+	for _, t := range slices.Concat(f.tree.tree()...) {
+		if m := t.meta; m.ReferencedBytes > 0 && m.MaxSeq >= file.MinSeq &&
+			m.Overlaps(file.Smallest.User, file.Largest.User) {
+			referrers = append(referrers, t)
+			total += m.Bytes
+		}
+	}
+	return total <= maxBytes &&
+		!slices.ContainsFunc(referrers, func(t *table) bool { return f.mayNeed(t, file) })
+}
+
+// mayNeed reports whether t has a visible reference to the value file, or cannot be read.
+func (f *valueFilter) mayNeed(t *table, file *sstable.Meta) bool {
+	if t.inBackup() || f.db.ctx.Err() != nil {
+		return true
+	}
+	it := t.reader.NewIter(sstable.IterOptions{NoFill: true,
+		Lower: file.Smallest.User, Upper: keyAfter(file)})
+	defer it.Close() // its error is checked below
+	for ok := it.First(); ok; ok = it.Next() {
+		k := it.Key()
+		isInFile := file.MinSeq <= k.Seq() && k.Seq() <= file.MaxSeq
+		if k.Kind() == sstable.KindReference && isInFile && !f.isObsolete(k) {
+			return true
+		}
+	}
+	return it.Err() != nil
 }
 
 // valueSearch is what the result of pickValuesLocked depends on. A search examines all value files,
@@ -95,8 +128,11 @@ func (cp *compactor) pickValuesLocked(space *disk.State, limits *compaction.Limi
 	for i, t := range v.tables[ValueLevel] {
 		files.Files[i] = t.meta
 		files.Garbage[i] = t.sample.garbage.Load()
+		if t.sample.isObsolete.Load() {
+			files.Obsolete = append(files.Obsolete, t.meta)
+		}
 	}
-	job, ok := files.Pick(&v.levels, limits)
+	job, ok := files.Pick(limits)
 	job.Idle = search.isIdle
 	cp.noValueJob = valueSearch{}
 	if !ok {
@@ -189,16 +225,7 @@ func (cp *compactor) purgeJobLocked(m *sstable.Meta, limits *compaction.Limits) 
 
 // compactValueFiles removes all garbage from the value files that valueFilesIn selects.
 func (cp *compactor) compactValueFiles(ctx context.Context, lo, hi []byte) error {
-	hasCorrupt := false
-	err := cp.purge(ctx, func(s *readState) []*sstable.Meta {
-		files := s.version.valueFilesIn(lo, hi)
-		hasCorrupt = slices.ContainsFunc(files, func(m *sstable.Meta) bool {
-			return cp.db.quarantined[m.Num] != "" && s.version.levels.MayReferTo(m)
-		})
-		return files
+	return cp.purge(ctx, func(s *readState) []*sstable.Meta {
+		return s.version.valueFilesIn(lo, hi)
 	})
-	if err == nil && hasCorrupt {
-		return fmt.Errorf("compact range: %w", errQuarantined)
-	}
-	return err
 }
