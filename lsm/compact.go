@@ -108,7 +108,8 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 	job, ok := cp.picker.PickDrop(levels, limits)
 	// Value files have priority for one worker. If that cannot keep up, the tree falls behind,
 	// which adds workers and then throttles writes.
-	if !ok && !cp.isCompactingValuesLocked() && len(levels[0]) < urgentSweepMaxL0 {
+	if !ok && !cp.isCompactingValuesLocked() && len(levels[0]) < urgentSweepMaxL0 &&
+		cp.retryPause == 0 {
 		job, ok = cp.pickValuesLocked(space, limits)
 	}
 	if !ok && space.Full != nil {
@@ -310,6 +311,7 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 	}
 	if err != nil {
 		cp.requested = nil
+		cp.idleSeq = 0
 		cp.db.bulk.endLocked()    // idle detection, which ends bulk writes, is now suspended
 		cp.sweep.cause.share = 0  // so that a failed purge is repeated
 		cp.db.pace.updateLocked() // its progress no longer reduces the pressure

@@ -78,7 +78,7 @@ func (db *DB) installOpened(
 	for _, a := range e.Added {
 		delete(db.pendingTables, a.Meta.Num)
 		if a.Level == ValueLevel {
-			db.valueGarbage.hasNewFile = true
+			db.valueGarbage.isStale = true
 		}
 	}
 	db.ranges.live = db.ranges.live.Without(e.Ended)

@@ -22,6 +22,7 @@ func separatingOptions(fsys vfs.FS) Options {
 func TestSalvageSeparatedValues(t *testing.T) {
 	disk, truth := vfs.NewMem(), map[string]string{}
 	db := mustOpen(t, salvageDir, separatingOptions(disk))
+	pauseCompactions(db) // so that the layout does not change while it is read
 	var b Batch
 	for i := range 12 {
 		key := specimenKey(i)

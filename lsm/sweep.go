@@ -124,6 +124,9 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 		cause := sweepCause{s.flushed(), min(s.flushed(), db.snapshots.Oldest()),
 			db.snapshots.Len() - db.txns.open, purgeShare(space), bits.Len64(uint64(space.Last)),
 			db.expiry.sweeps, db.valueGarbage.passes}
+		if cause.share == purgeAll {
+			cause.estimates = 0 // all value files are examined anyway
+		}
 		isUrgent := cp.hasNewGarbageLocked(space)
 		if cause == w.cause || !isUrgent && (!space.IsLow || time.Now().Before(w.resumes)) {
 			return nil
@@ -199,8 +202,8 @@ func (cp *compactor) purge(ctx context.Context, choose func(*readState) []*sstab
 		}
 		job, step := cp.purgeJobLocked(queue[0], cp.limitsLocked())
 		// A purge may take the last free space, and must then be the only compaction.
-		needsAllRoom := int64(job.InputBytes()) > cp.roomLocked(db.disk.State()) ||
-			job.Level != ValueLevel
+		needsAllRoom := step == compaction.Ready &&
+			(job.Level != ValueLevel || int64(job.InputBytes()) > cp.roomLocked(db.disk.State()))
 		if db.jobs > 0 && (step == compaction.Blocked || needsAllRoom && len(cp.running) > 0) {
 			db.work.Wait()
 			continue

@@ -53,6 +53,7 @@ func TestValueFilesWithFewDescriptors(t *testing.T) {
 		}
 		exhausted.Store(false)
 		s.rest()
+		s.expectValues(separatedKeys/2, separatedKeys*3/4)
 		s.must(s.Compact(s.t.Context(), nil, nil))
 		s.rest()
 		s.expectValues(separatedKeys/2, separatedKeys/2)

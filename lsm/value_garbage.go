@@ -1,6 +1,8 @@
 package lsm
 
 import (
+	"cmp"
+	"errors"
 	"math"
 	"math/rand/v2"
 	"slices"
@@ -25,10 +27,10 @@ type garbageEstimator struct {
 	flushed     sstable.Seq
 	snapshots   []sstable.Seq
 	quarantined int
-	hasNewFile  bool // a value file was installed after the pass began
+	isStale     bool // since it began, a value file was installed or a read failed
 }
 
-// valueSample is the sample of one value file. It takes much less memory than the file's index.
+// valueSample is the sample of one value file.
 type valueSample struct {
 	garbage    atomic.Uint64 // estimated bytes
 	isObsolete atomic.Bool   // the file is known to be all garbage
@@ -58,12 +60,12 @@ func (g *garbageEstimator) startLocked() {
 	}
 	flushed := min(s.flushed(), db.published.Seq()) // an ingestion advances both
 	isClosed := func(seq sstable.Seq) bool { return !db.snapshots.AnyIn(seq, seq+1) }
-	if flushed == g.flushed && !g.hasNewFile && len(db.quarantined) == g.quarantined &&
+	if flushed == g.flushed && !g.isStale && len(db.quarantined) == g.quarantined &&
 		!slices.ContainsFunc(g.snapshots, isClosed) {
 		return
 	}
 	g.flushed = flushed
-	g.hasNewFile = false
+	g.isStale = false
 	g.quarantined = len(db.quarantined)
 	g.snapshots = db.snapshots.Separating(0, flushed)
 	g.isRunning = true
@@ -75,9 +77,14 @@ func (g *garbageEstimator) pass(last sstable.Seq) {
 	db := g.db
 	var yielder procs.Yielder
 	var worked time.Duration
+	mustRetry := false
 	for seq := sstable.Seq(0); seq <= last && db.ctx.Err() == nil; {
 		began := time.Now()
-		seq = g.estimateFile(seq) + 1
+		end, err := g.estimateFile(seq)
+		if _, isCorrupt := errors.AsType[*CorruptError](err); err != nil && !isCorrupt {
+			mustRetry = true
+		}
+		seq = end + 1
 		worked += time.Since(began)
 		yielder.Yield()
 		if worked >= estimateSlice || seq > last {
@@ -85,8 +92,12 @@ func (g *garbageEstimator) pass(last sstable.Seq) {
 			worked = 0
 		}
 	}
+	if mustRetry {
+		g.pause(maxEstimatePause)
+	}
 	db.mu.Lock()
 	defer db.mu.Unlock()
+	g.isStale = g.isStale || mustRetry
 	g.isRunning = false
 	g.passes++
 	db.writeIdle.armLocked()
@@ -100,26 +111,29 @@ func (g *garbageEstimator) publishAndPause(worked time.Duration) {
 	g.updates++
 	db.work.Broadcast()
 	db.mu.Unlock()
-	if worked == 0 || db.disk.State().IsLow {
-		return
+	if worked > 0 && !db.disk.State().IsLow {
+		g.pause(min(estimatePauseFactor*worked, maxEstimatePause))
 	}
+}
+
+func (g *garbageEstimator) pause(d time.Duration) {
 	select {
-	case <-db.done:
-	case <-time.After(min(estimatePauseFactor*worked, maxEstimatePause)):
+	case <-g.db.done:
+	case <-time.After(d):
 	}
 }
 
 // estimateFile updates the estimate of the first value file that ends at or after seq. It returns
 // the file's last sequence number, or SeqMax if there is none. Each file takes a new read state, so
 // that a long pass does not keep obsolete files on the disk.
-func (g *garbageEstimator) estimateFile(seq sstable.Seq) sstable.Seq {
+func (g *garbageEstimator) estimateFile(seq sstable.Seq) (end sstable.Seq, err error) {
 	db := g.db
 	s := db.acquireState() // not nil, because Close waits for DB.loops
 	defer db.releaseState(s)
 	files := s.version.tables[ValueLevel]
 	i := findValueFile(files, seq)
 	if i == len(files) {
-		return sstable.SeqMax
+		return sstable.SeqMax, nil
 	}
 	t := files[i]
 	db.mu.Lock()
@@ -131,9 +145,10 @@ func (g *garbageEstimator) estimateFile(seq sstable.Seq) sstable.Seq {
 	case isCorrupt: // it cannot be rewritten, only dropped
 		t.sample.isObsolete.Store(filter.isFileObsolete(t.meta, math.MaxUint64))
 	case !t.inBackup():
-		t.reportError(t.updateSample(filter)) // after an error, the next pass tries again
+		err = t.updateSample(filter)
+		t.reportError(err)
 	}
-	return t.meta.MaxSeq
+	return t.meta.MaxSeq, cmp.Or(err, filter.err)
 }
 
 // updateSample estimates the garbage of a local value file.
@@ -145,7 +160,9 @@ func (t *table) updateSample(filter *valueFilter) error {
 		}
 	}
 	s.live = slices.DeleteFunc(s.live, filter.isObsolete)
-	if len(s.live) == 0 { // as in a log or a queue, where reading the keys is much cheaper
+	if len(s.live) == 0 {
+		// The whole file may be garbage. Confirm that from the tree, if this is much cheaper than
+		// reading the file.
 		s.isObsolete.Store(filter.isFileObsolete(t.meta, t.meta.Bytes/16))
 	}
 	s.garbage.Store(t.meta.Bytes * uint64(s.size-len(s.live)) / uint64(s.size))

@@ -26,6 +26,7 @@ type valueFilter struct {
 	flushed   sstable.Seq
 	snapshots []sstable.Seq // ascending; the last is the newest visible sequence number
 	value     []byte
+	err       error // of the first failed lookup
 }
 
 // newValueFilterLocked returns a filter for the value files of s, to which the caller holds a
@@ -55,6 +56,7 @@ func (f *valueFilter) isObsolete(k sstable.Key) bool {
 	value, _, seq, found, err := f.tree.get(f.value[:0], k.User, sstable.Hash(k.User), at, 0,
 		readBackground, sstable.NoLimit)
 	f.value = value
+	f.err = cmp.Or(f.err, err)
 	return err == nil && (!found || seq != k.Seq())
 }
 
@@ -109,6 +111,7 @@ func (cp *compactor) pickValuesLocked(space *disk.State, limits *compaction.Limi
 ) {
 	db, v := cp.db, cp.db.state.Load().version
 	if !v.hasValueFiles() {
+		cp.noValueJob = valueSearch{} // releases its version
 		return compaction.Job{}, false
 	}
 	search := valueSearch{version: v, space: space, estimates: db.valueGarbage.updates,
@@ -183,8 +186,8 @@ func (v *version) valueFilesIn(lo, hi []byte) (files []*sstable.Meta) {
 }
 
 // withValueFiles adds value files to the queue of a sweep for the given purgeShare. Those whose
-// estimated garbage comes near that share go first, the best at the front. The others are worth
-// reading only if any gain suffices.
+// estimated garbage exceeds half of that threshold go first, the best at the front. The others are
+// worth reading only with purgeAll.
 func (v *version) withValueFiles(queue []*sstable.Meta, share uint64) []*sstable.Meta {
 	var first []*sstable.Meta
 	garbage := make(map[*sstable.Meta]uint64)
@@ -223,7 +226,7 @@ func (cp *compactor) purgeJobLocked(m *sstable.Meta, limits *compaction.Limits) 
 	return compaction.ValueJob(files[i].meta), compaction.Ready
 }
 
-// compactValueFiles removes all garbage from the value files that valueFilesIn selects.
+// compactValueFiles purges the value files that valueFilesIn selects.
 func (cp *compactor) compactValueFiles(ctx context.Context, lo, hi []byte) error {
 	return cp.purge(ctx, func(s *readState) []*sstable.Meta {
 		return s.version.valueFilesIn(lo, hi)

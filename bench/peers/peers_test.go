@@ -38,7 +38,7 @@ func TestEngines(t *testing.T) {
 		t.Run(e.name, func(t *testing.T) {
 			c := tiny(t, e.name)
 			if e.separatesValues {
-				c.ValueBytes = 3000
+				c.ValueBytes = 1000
 			}
 			runRows(t, e, c)
 			c.Large, c.Cap = true, time.Minute

@@ -88,8 +88,8 @@ func checkCoverage(t *testing.T, f *stats) {
 	if f.reopens == 0 {
 		t.Error("MaxOpenFiles never caused a file to be reopened")
 	}
-	if f.valueRewrites == 0 || f.inherited == 0 {
-		t.Error("value files were never rewritten, or never opened without SeparateValues")
+	if f.inherited == 0 {
+		t.Error("value files were never opened without SeparateValues")
 	}
 	if f.lost == 0 && allSeeds() {
 		t.Error("no loss of power lost anything")

@@ -146,7 +146,7 @@ func (s *salvage) readCatalog() error {
 	if err := s.findTables(files); err != nil {
 		return err
 	}
-	s.separateValueFiles()
+	s.extractValueFiles()
 	s.newest = c.state.LastSeq
 	for _, t := range c.tables {
 		if t.meta != nil && t.gone == "" && t.provesFlush() {
@@ -157,9 +157,9 @@ func (s *salvage) readCatalog() error {
 	return nil
 }
 
-// separateValueFiles removes the value files from the tree. Their values may be dead, and they do
+// extractValueFiles removes the value files from the tree. Their values may be dead, and they do
 // not prove that the other writes of their flush are in an SSTable.
-func (s *salvage) separateValueFiles() {
+func (s *salvage) extractValueFiles() {
 	c := &s.catalog
 	separates := slices.ContainsFunc(c.tables, func(t *salvageTable) bool {
 		return t.isValueFile || t.meta != nil && t.meta.ReferencedBytes > 0
