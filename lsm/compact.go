@@ -85,10 +85,8 @@ func (cp *compactor) awaitJob() *compactionRun {
 			return nil
 		}
 		f := cp.db.failure.Load()
-		free := cp.maxWorkers - cp.workers
-		may := (f == nil || f.transient) && free > 0
-		if may && !time.Now().Before(cp.retryAfter) {
-			if m := cp.pickLocked(free); m != nil {
+		if (f == nil || f.transient) && !time.Now().Before(cp.retryAfter) {
+			if m := cp.pickLocked(cp.maxWorkers - cp.workers); m != nil {
 				m.background = true
 				m.workers = m.Workers(m.maxWorkers)
 				cp.workers += m.workers
@@ -102,6 +100,9 @@ func (cp *compactor) awaitJob() *compactionRun {
 
 // pickLocked returns the most urgent job for at most the given workers, or nil.
 func (cp *compactor) pickLocked(workers int) *compactionRun {
+	if workers <= 0 {
+		return cp.pickExtraLocked()
+	}
 	levels, limits := &cp.db.state.Load().version.levels, cp.limitsLocked()
 	space := cp.db.disk.State()
 	cp.db.valueGarbage.startLocked()

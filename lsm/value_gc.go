@@ -9,6 +9,7 @@ import (
 	"kvd/compaction"
 	"kvd/lsm/internal/disk"
 	"kvd/lsm/internal/rangedel"
+	"kvd/lsm/procs"
 	"kvd/sstable"
 )
 
@@ -142,6 +143,22 @@ func (cp *compactor) pickValuesLocked(space *disk.State, limits *compaction.Limi
 		cp.noValueJob = search
 	}
 	return job, ok
+}
+
+// pickExtraLocked returns a compaction of value files beyond compactor.maxWorkers, or nil. Without
+// writes, these may use all processors, because they pause for reads; see throttleFor.
+func (cp *compactor) pickExtraLocked() *compactionRun {
+	db := cp.db
+	if !db.state.Load().version.hasValueFiles() || cp.idleSeq != db.published.Seq() ||
+		db.disk.State().IsLow ||
+		cp.workers >= db.opts.compactionWorkers(compaction.WorkersMax(procs.All())) {
+		return nil
+	}
+	job, ok := cp.pickValuesLocked(db.disk.State(), cp.limitsLocked())
+	if !ok {
+		return nil
+	}
+	return &compactionRun{Job: job, maxWorkers: 1}
 }
 
 // isCompactingValuesLocked reports whether a compaction of value files is running.
