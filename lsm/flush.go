@@ -196,7 +196,8 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	w.Clear(deleted.Newest())
 	// WAL replay does not separate values, because otherwise each run of a short-lived program
 	// would leave a value file.
-	out := &flushOutput{keys: w, separates: db.opts.SeparateValues && older != nil}
+	out := &flushOutput{keys: w, separates: db.opts.SeparateValues && older != nil,
+		isBehind: m.wasQueued}
 	read, written, err := copyNewest(out, it, snapshots, expired, deleted, older, &yielder)
 	if err == nil && read != m.entries {
 		err = fmt.Errorf("%w: found %d of %d", errEntriesLost, read, m.entries)

@@ -1,15 +1,23 @@
 package lsm
 
-import "kvd/sstable"
+import (
+	"golang.org/x/sync/errgroup"
 
-// flushOutput writes the files of one flush: an SSTable for level 0, and a value file if there are
+	"kvd/lsm/procs"
+	"kvd/sstable"
+)
+
+// flushOutput writes the files of one flush: an SSTable for level 0, and value files if there are
 // values to separate.
 type flushOutput struct {
-	keys   *tableWriter
-	values *tableWriter // nil until the first value is separated
+	keys       *tableWriter
+	valueFiles []*tableWriter
 
 	separates bool
-	reference []byte // buffer
+	isBehind  bool            // the memtable had to wait for an earlier flush
+	values    []sstable.Entry // point into the memtable
+	bytes     int             // of values
+	reference []byte          // buffer
 }
 
 // isSeparable reports whether separating a value is worthwhile. A scan may read one block for each
@@ -19,36 +27,39 @@ func isSeparable(k sstable.Key, value []byte, blockBytes int) bool {
 	return k.Kind() == sstable.KindPut && len(value) > max(blockBytes/8, 8*len(k.User))
 }
 
-func (o *flushOutput) add(k sstable.Key, value []byte) (err error) {
-	db := o.keys.db
-	if !o.separates || !isSeparable(k, value, db.opts.BlockBytes) {
+// add adds an entry, which must stay valid until finish returns.
+func (o *flushOutput) add(k sstable.Key, value []byte) error {
+	if !o.separates || !isSeparable(k, value, o.keys.db.opts.BlockBytes) {
 		return o.keys.Add(k, value)
 	}
-	if o.values == nil {
-		if o.values, err = db.createTable(ValueLevel); err != nil {
-			return err
-		}
-	}
-	if err := o.values.Add(k, value); err != nil {
-		return err
-	}
+	o.values = append(o.values, sstable.Entry{Key: k, Value: value})
+	o.bytes += len(value)
 	o.reference = sstable.AppendReference(o.reference[:0], len(value))
 	return o.keys.Add(sstable.MakeKey(k.User, k.Seq(), sstable.KindReference), o.reference)
 }
 
 // finish completes and syncs the files. The SSTable for level 0 is the first result.
 func (o *flushOutput) finish() ([]LevelTable, error) {
-	added := make([]LevelTable, 1, 2)
-	// The values come first, because salvage takes a complete SSTable as proof of its flush.
-	if o.values != nil {
-		values, err := o.values.Finish()
-		if err == nil {
-			err = o.values.Sync()
-		}
+	ranges := o.valueRanges()
+	for range ranges {
+		w, err := o.keys.db.createTable(ValueLevel)
 		if err != nil {
 			return nil, err
 		}
-		added = append(added, LevelTable{Level: ValueLevel, Meta: &values})
+		o.valueFiles = append(o.valueFiles, w)
+	}
+	added := make([]LevelTable, 1+len(ranges))
+	var group errgroup.Group
+	for i, w := range o.valueFiles {
+		group.Go(func() error {
+			meta, err := o.writeValues(w, ranges[i])
+			added[1+i] = LevelTable{Level: ValueLevel, Meta: &meta}
+			return err
+		})
+	}
+	// The values come first, because salvage takes a complete SSTable as proof of its flush.
+	if err := group.Wait(); err != nil {
+		return nil, err
 	}
 	keys, err := o.keys.Finish()
 	if err != nil {
@@ -58,9 +69,57 @@ func (o *flushOutput) finish() ([]LevelTable, error) {
 	return added, o.keys.Sync()
 }
 
+// seqRange is an inclusive range of sequence numbers.
+type seqRange struct{ first, last sstable.Seq }
+
+// minSplitBytes is the least data that justifies a second value file.
+const minSplitBytes = 4 << 20
+
+// valueRanges returns the sequence numbers of each value file. Compression on one processor limits
+// the write rate, so a flush that has fallen behind writes two files at once.
+func (o *flushOutput) valueRanges() []seqRange {
+	if len(o.values) == 0 {
+		return nil
+	}
+	first, last := sstable.SeqMax, sstable.Seq(0)
+	for _, e := range o.values {
+		first = min(first, e.Key.Seq())
+		last = max(last, e.Key.Seq())
+	}
+	if !o.isBehind || first == last || o.bytes < minSplitBytes {
+		return []seqRange{{first, last}}
+	}
+	middle := (first + last) / 2
+	return []seqRange{{first, middle}, {middle + 1, last}}
+}
+
+// writeValues writes the values in r to w, and syncs it.
+func (o *flushOutput) writeValues(w *tableWriter, r seqRange) (sstable.Meta, error) {
+	var yielder procs.Yielder
+	credit := flushYieldBytes
+	for _, e := range o.values {
+		if e.Key.Seq() < r.first || e.Key.Seq() > r.last {
+			continue
+		}
+		if err := w.Add(e.Key, e.Value); err != nil {
+			return sstable.Meta{}, err
+		}
+		credit -= len(e.Value)
+		if credit < 0 {
+			credit = flushYieldBytes
+			yielder.Yield()
+		}
+	}
+	meta, err := w.Finish()
+	if err != nil {
+		return sstable.Meta{}, err
+	}
+	return meta, w.Sync()
+}
+
 func (o *flushOutput) abort() {
 	o.keys.Abort()
-	if o.values != nil {
-		o.values.Abort()
+	for _, w := range o.valueFiles {
+		w.Abort()
 	}
 }

@@ -59,8 +59,9 @@ type memtable struct {
 	next    *memtable // its successor; set by freeze and cleared by drop
 
 	// Guarded by DB.mu.
-	ended bool    // the memtable has been frozen
-	end   wal.Pos // WAL position after its last record; valid if ended
+	ended     bool    // the memtable has been frozen
+	wasQueued bool    // an earlier memtable was still unflushed when this one was frozen
+	end       wal.Pos // WAL position after its last record; valid if ended
 
 	// Shadow covers the entries before shadowOffset. Both are guarded by idleDetector.estimating.
 	shadow       shadowEstimator

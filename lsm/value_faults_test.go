@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -181,6 +182,42 @@ func TestTieringOfDatabaseWithValueFiles(t *testing.T) {
 			s.reopen()
 			s.rest()
 			s.verify()
+		}
+	})
+}
+
+func TestQueuedFlushWritesTwoValueFiles(t *testing.T) {
+	withSeparatedDB(t, func(s *separatedDB) {
+		var isHeld atomic.Bool
+		var syncs atomic.Int64
+		release := make(chan struct{})
+		s.o.MemtableBytes = 8 << 20
+		s.o.FS = vfs.NewFault(s.o.FS, func(o vfs.Op) error {
+			if !isHeld.Load() || o.Kind != vfs.OpSync || !strings.HasSuffix(o.Name, ".sst") {
+				return nil
+			}
+			<-release
+			if syncs.Add(1) == 2 { // one of the two value files; the flush must remove both
+				return syscall.ENOSPC
+			}
+			return nil
+		})
+		s.reopen()
+		s.rest() // the larger memtables make it join the existing files
+		pauseCompactions(s.DB)
+		before := s.Metrics().ValueFiles.Tables
+		isHeld.Store(true)
+		for _, size := range []int{1, separatedBytes} {
+			s.writeAll(size)
+			s.commit.Lock()
+			_, err := s.freezeForFlush(false)
+			s.commit.Unlock()
+			s.must(err)
+		}
+		close(release)
+		s.rest()
+		if added := s.Metrics().ValueFiles.Tables - before; added != 2 || syncs.Load() != 1+2+3 {
+			s.t.Errorf("%d new value files after %d syncs", added, syncs.Load())
 		}
 	})
 }
