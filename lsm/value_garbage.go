@@ -46,7 +46,8 @@ const (
 	minSampleKeys, maxSampleKeys = 4, 128
 	sampleReadBytes              = 4 << 20
 
-	// After working for estimateSlice, a pass pauses for estimatePauseFactor times as long.
+	// After working for estimateSlice, a pass pauses for as long, or for estimatePauseFactor times
+	// as long if there are requests.
 	estimateSlice       = 10 * time.Millisecond
 	estimatePauseFactor = 16
 	maxEstimatePause    = 5 * time.Second
@@ -78,6 +79,7 @@ func (g *garbageEstimator) pass(last sstable.Seq) {
 	var yielder procs.Yielder
 	var worked time.Duration
 	mustRetry := false
+	requests := newActivity(db)
 	for seq := sstable.Seq(0); seq <= last && db.ctx.Err() == nil; {
 		began := time.Now()
 		end, err := g.estimateFile(seq)
@@ -88,7 +90,11 @@ func (g *garbageEstimator) pass(last sstable.Seq) {
 		worked += time.Since(began)
 		yielder.Yield()
 		if worked >= estimateSlice || seq > last {
-			g.publishAndPause(worked)
+			pause := worked
+			if requests.isRecent() {
+				pause *= estimatePauseFactor
+			}
+			g.publishAndPause(pause)
 			worked = 0
 		}
 	}
@@ -105,14 +111,14 @@ func (g *garbageEstimator) pass(last sstable.Seq) {
 }
 
 // publishAndPause wakes the compactor, and then pauses unless disk space is low.
-func (g *garbageEstimator) publishAndPause(worked time.Duration) {
+func (g *garbageEstimator) publishAndPause(d time.Duration) {
 	db := g.db
 	db.mu.Lock()
 	g.updates++
 	db.work.Broadcast()
 	db.mu.Unlock()
-	if worked > 0 && !db.disk.State().IsLow {
-		g.pause(min(estimatePauseFactor*worked, maxEstimatePause))
+	if d > 0 && !db.disk.State().IsLow {
+		g.pause(min(d, maxEstimatePause))
 	}
 }
 
