@@ -31,8 +31,7 @@ var panels = []struct{ row, title string }{
 }
 
 var notes = []string{
-	"Thousands of operations per second; each panel has its own scale. " +
-		"The RocksDB build has assertions enabled.",
+	"Thousands of operations per second; each panel has its own scale.",
 	"* Unsynced writes of these engines survive a process crash; those of the others may not.",
 }
 
