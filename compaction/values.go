@@ -24,16 +24,16 @@ type ValueFiles struct {
 	Obsolete []*sstable.Meta
 	// FileBytes is the size up to which adjacent files are joined.
 	FileBytes uint64
-	// SpareBytes is the disk space that garbage may take in order to save writes.
-	SpareBytes uint64
+	// GarbageBudget is the disk space that garbage may take in order to save writes.
+	GarbageBudget uint64
 }
 
-// The longer garbage accumulates, the fewer live values its collection copies. With uniform
-// overwrites, a value is written 2.7 times if a fifth of the files is garbage, and 1.3 times if
-// half of them is.
+// The longer garbage accumulates, the fewer live values its collection copies. In theory, with
+// uniform overwrites, a value is written 2.7 times if a fifth of the files is garbage, and 1.3
+// times if half of them is.
 const (
 	minValueGarbage = 0.2 // this fraction is always tolerated
-	maxValueGarbage = 0.5 // up to this fraction is tolerated if it fits in SpareBytes
+	maxValueGarbage = 0.5 // up to this fraction is tolerated if it fits in GarbageBudget
 	// A file with this fraction of garbage is cheap enough to rewrite in any case.
 	cheapValueGarbage = 0.9
 )
@@ -79,7 +79,7 @@ func (v *ValueFiles) mostGarbage(o *Limits) []*sstable.Meta {
 			best = i
 		}
 	}
-	tolerated := min(max(float64(v.SpareBytes), minValueGarbage*total), maxValueGarbage*total)
+	tolerated := min(max(float64(v.GarbageBudget), minValueGarbage*total), maxValueGarbage*total)
 	if best < 0 || garbage <= tolerated && v.fraction(best) < cheapValueGarbage {
 		return nil
 	}

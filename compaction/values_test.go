@@ -41,7 +41,7 @@ func TestPickValueFiles(t *testing.T) {
 		"many small files": {garbage: make(list, 13), fileBytes: 1 << 20, want: list{0, 1, 2, 3, 4, 5, 6, 7}},
 	} {
 		key := sstable.MakeKey([]byte("k"), 1, sstable.KindPut)
-		v := ValueFiles{Garbage: c.garbage, SpareBytes: c.spare, FileBytes: cmp.Or(c.fileBytes, 100)}
+		v := ValueFiles{Garbage: c.garbage, GarbageBudget: c.spare, FileBytes: cmp.Or(c.fileBytes, 100)}
 		for i := range c.garbage {
 			v.Files = append(v.Files, &sstable.Meta{Num: uint64(i), Bytes: 100, RawBytes: 100, Entries: 1,
 				Smallest: key, Largest: key, MinSeq: sstable.Seq(i), MaxSeq: sstable.Seq(i), IsValueFile: true})

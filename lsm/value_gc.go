@@ -127,7 +127,7 @@ func (cp *compactor) pickValuesLocked(space *disk.State, limits *compaction.Limi
 		FileBytes: uint64(min(db.opts.MemtableBytes, space.MemtableBytes)),
 	}
 	if !search.isIdle {
-		files.SpareBytes = uint64(space.Bulk)
+		files.GarbageBudget = uint64(space.Bulk)
 	}
 	for i, t := range v.tables[ValueLevel] {
 		files.Files[i] = t.meta
