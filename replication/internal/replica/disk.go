@@ -115,7 +115,7 @@ func addsData(w *Work, changes []change) bool {
 		return !w.OnlyDeletions && !HasDeletion(&w.Object)
 	}
 	for i := range changes {
-		if changes[i].addsData() {
+		if changes[i].addsData(w.Kind == WorkTake) {
 			return true
 		}
 	}
@@ -123,8 +123,9 @@ func addsData(w *Work, changes []change) bool {
 }
 
 // addsData is false for a deletion, even if it rewrites the siblings that it does not cover. It may
-// also bring a sibling that this replica has missed, provided that the object does not grow.
-func (c *change) addsData() bool {
+// also bring a sibling that this replica has missed, provided that the object does not grow. A
+// stream gets no such exception, because hints and anti-entropy deliver these deletions.
+func (c *change) addsData(isStreamed bool) bool {
 	if cas.IsCommitKey(c.key) {
 		rec, _ := cas.RecordOf(c.next)
 		entries, _ := cas.DecodeCommit(rec.Value)
@@ -132,7 +133,8 @@ func (c *change) addsData() bool {
 	}
 	for i := range c.next.Siblings {
 		if s := &c.next.Siblings[i]; !isDeletion(s) && !c.old.Clock.Covers(s.Dot) {
-			return !HasDeletion(&c.next) || c.next.SiblingsBytes() > c.old.SiblingsBytes()
+			return isStreamed || !HasDeletion(&c.next) ||
+				c.next.SiblingsBytes() > c.old.SiblingsBytes()
 		}
 	}
 	return false
