@@ -85,3 +85,15 @@ func TestMoves(t *testing.T) {
 	}
 	sim.RunSeeds(t, "moved", seeds, twice, sim.DrawMoves)
 }
+
+// In these seeds, a streamed deletion once brought a new value to a disk that had no room for streams.
+func TestMovesAddNoValueToLowDisk(t *testing.T) {
+	if ring.Partitions == 1024 {
+		t.Skip("the seeds need the build tag fewpartitions")
+	}
+	for _, seed := range []uint64{1798533349589801749, 1798533411049549273} {
+		if s := sim.Simulate(t, seed, sim.DrawMoves); s.Failure != "" {
+			t.Errorf("seed %d: %s", seed, s.Failure)
+		}
+	}
+}
