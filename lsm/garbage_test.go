@@ -152,6 +152,19 @@ func TestDeletedDataLeaveTheDisk(t *testing.T) {
 	}
 }
 
+// Writes stop only once, so the check that follows must not be lost to a caller that holds the commit
+// lock at that moment, as Metrics does.
+func TestIdleFlushSurvivesBusyCommitLock(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newGarbageStory(t, Options{})
+		s.remove(0, garbagePairs)
+		s.db.commit.Lock()
+		time.Sleep(5 * writeIdleAfter)
+		s.db.commit.Unlock()
+		s.shrinks(0)
+	})
+}
+
 // The tombstones of short-lived pairs, as in a queue, do not make compactions rewrite the
 // neighboring data repeatedly.
 func TestShortLivedPairsCostNothingLater(t *testing.T) {

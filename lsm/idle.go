@@ -123,7 +123,8 @@ func (d *idleDetector) poll() (of uint64) {
 		d.lastEstimate = time.Now()
 		return busyFlushShare
 	}
-	if d.idle = d.db.compactor.retryPause == 0 && d.db.failure.Load() == nil; !d.idle {
+	d.idle = d.db.compactor.retryPause == 0 && d.db.failure.Load() == nil
+	if !d.idle {
 		return 0
 	}
 	d.db.work.Broadcast()
@@ -136,6 +137,8 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 	s := d.db.acquireState() // not nil, because the caller is between beginCall and endCall
 	defer d.db.releaseState(s)
 	if !d.db.commit.TryAcquire() {
+		// The holder need not be a writer, and then nothing else would cause another check.
+		d.noticeWrite()
 		return false
 	}
 	m, last := d.db.commit.mem, d.db.commit.lastSeq
@@ -170,7 +173,8 @@ func (d *idleDetector) consumeLocked(now sstable.Seq) bool {
 	if !d.idle {
 		return false
 	}
-	if d.idle = false; d.seen == now {
+	d.idle = false
+	if d.seen == now {
 		return true
 	}
 	d.armLocked() // writes resumed; wait for the next idle period
