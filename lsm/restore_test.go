@@ -15,6 +15,7 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"testing/synctest"
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm/internal/datadir"
@@ -228,81 +229,88 @@ func TestRestoreCrashAnywhere(t *testing.T) {
 func TestRestoreHistories(t *testing.T) {
 	for seed := range uint64(8) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			r, disk := rand.New(rand.NewPCG(seed, 17)), vfs.NewMem()
-			model := savedPairs(t, disk, 300)
-			saved := restoringDir(t, disk, "saved")
-			var mu sync.Mutex
-			luck, fails := rand.New(rand.NewPCG(seed, 19)), 50
-			saved.before = func(string, string) error {
-				mu.Lock()
-				defer mu.Unlock()
-				if luck.IntN(100) < fails {
-					return fmt.Errorf("%w: by chance", tier.ErrAway)
-				}
-				return nil
-			}
-			setFails := func(n int) {
-				mu.Lock()
-				defer mu.Unlock()
-				fails = n
-			}
-			db := mustOpen(t, "d", restoreOptions(disk, saved))
-			for range 300 {
-				i := r.IntN(300)
-				switch r.IntN(20) {
-				case 0:
-					if err := db.DeleteRange(coldKey(i), coldKey(i+9), NoSync); err != nil {
-						t.Fatal(err)
-					}
-					for j := range 9 {
-						delete(model, string(coldKey(i+j)))
-					}
-				case 1:
-					err := db.Compact(t.Context(), coldKey(i), coldKey(i+50))
-					if err != nil && !errors.Is(err, ErrTierAway) {
-						t.Fatal(err)
-					}
-				case 2:
-					setFails(r.IntN(3) * 40)
-				case 3:
-					if r.IntN(4) == 0 {
-						mustClose(t, db)
-						db = mustOpen(t, "d", restoreOptions(disk, saved))
-					}
-				case 4, 5, 6, 7, 8, 9:
-					got, err := db.Get(coldKey(i))
-					want, ok := model[string(coldKey(i))]
-					if errors.Is(err, ErrTierAway) {
-						continue
-					}
-					if ok && string(got) != want || !ok && !errors.Is(err, ErrNotFound) {
-						t.Fatalf("key %d: %d bytes, %v; in the model %v", i, len(got), err, ok)
-					}
-				default:
-					value := coldValue(r.IntN(1 << 30))[:r.IntN(300)]
-					if err := db.Put(coldKey(i), value, NoSync); err != nil {
-						t.Fatal(err)
-					}
-					model[string(coldKey(i))] = string(value)
-				}
-			}
-			setFails(0)
-			checkPairs(t, db, model)
-			mustClose(t, db)
-			db = mustOpen(t, "d", restoreOptions(disk, saved)) // which does not wait to try again
-			<-saved.done
-			if m := db.Metrics(); m.Damaged > 0 || m.Restore != (RestoreMetrics{}) {
-				t.Error(m.DamagedFiles, m.Restore)
-			}
-			if err := db.Check(); err != nil {
-				t.Error(err)
-			}
-			mustClose(t, db)
-			db = mustOpen(t, "d", restoreOptions(disk, nil))
-			checkPairs(t, db, model)
-			mustClose(t, db)
+			synctest.Test(t, func(t *testing.T) { testRestoreHistory(t, seed) })
 		})
 	}
+}
+
+func testRestoreHistory(t *testing.T, seed uint64) {
+	r, disk := rand.New(rand.NewPCG(seed, 17)), vfs.NewMem()
+	model := savedPairs(t, disk, 300)
+	saved := restoringDir(t, disk, "saved")
+	var mu sync.Mutex
+	luck, fails := rand.New(rand.NewPCG(seed, 19)), 50
+	saved.before = func(string, string) error {
+		mu.Lock()
+		defer mu.Unlock()
+		if luck.IntN(100) < fails {
+			return fmt.Errorf("%w: by chance", tier.ErrAway)
+		}
+		return nil
+	}
+	setFails := func(n int) {
+		mu.Lock()
+		defer mu.Unlock()
+		fails = n
+	}
+	db := mustOpen(t, "d", restoreOptions(disk, saved))
+	for range 300 {
+		i := r.IntN(300)
+		switch r.IntN(20) {
+		case 0:
+			if err := db.DeleteRange(coldKey(i), coldKey(i+9), NoSync); err != nil {
+				t.Fatal(err)
+			}
+			for j := range 9 {
+				delete(model, string(coldKey(i+j)))
+			}
+		case 1:
+			err := db.Compact(t.Context(), coldKey(i), coldKey(i+50))
+			if err != nil && !errors.Is(err, ErrTierAway) {
+				t.Fatal(err)
+			}
+		case 2:
+			setFails(r.IntN(3) * 40)
+		case 3:
+			if r.IntN(4) == 0 {
+				mustClose(t, db)
+				db = mustOpen(t, "d", restoreOptions(disk, saved))
+			}
+		case 4, 5, 6, 7, 8, 9:
+			got, err := db.Get(coldKey(i))
+			want, ok := model[string(coldKey(i))]
+			if errors.Is(err, ErrTierAway) {
+				continue
+			}
+			if ok && string(got) != want || !ok && !errors.Is(err, ErrNotFound) {
+				t.Fatalf("key %d: %d bytes, %v; in the model %v", i, len(got), err, ok)
+			}
+		default:
+			value := coldValue(r.IntN(1 << 30))[:r.IntN(300)]
+			if err := db.Put(coldKey(i), value, NoSync); err != nil {
+				t.Fatal(err)
+			}
+			model[string(coldKey(i))] = string(value)
+		}
+	}
+	setFails(0)
+	// Readers of one chunk share a request and its error. A compaction may have a request in flight
+	// that has already failed.
+	synctest.Wait()
+	checkPairs(t, db, model)
+	mustClose(t, db)
+	db = mustOpen(t, "d", restoreOptions(disk, saved)) // which does not wait to try again
+	<-saved.done
+	if m := db.Metrics(); m.Damaged > 0 || m.Restore != (RestoreMetrics{}) {
+		t.Error(m.DamagedFiles, m.Restore)
+	}
+	if err := db.Check(); err != nil {
+		t.Error(err)
+	}
+	mustClose(t, db)
+	db = mustOpen(t, "d", restoreOptions(disk, nil))
+	checkPairs(t, db, model)
+	mustClose(t, db)
 }
 
 // Each disk write fails once in turn, also with an unknown outcome. The restore still finishes, at
