@@ -11,7 +11,7 @@ func TestDeleteOfARange(t *testing.T) {
 	n := startTestNode(t)
 	part := "a/\x00kvd\x00{7}h" + strings.Repeat("0f", 16) + "p3"
 	if !hashpages.IsPart([]byte(part)) {
-		t.Fatal("the keys of large hashes have changed; update client.DeleteRange too")
+		t.Fatal("the keys of large hashes have changed")
 	}
 	for _, key := range []string{"a/1", "a/2", "a/3", "b/1", part} {
 		n.must("put "+key+" v", "")

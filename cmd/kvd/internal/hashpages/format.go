@@ -308,23 +308,7 @@ func partKey(ownerKey []byte, letter byte, number int64) []byte {
 
 // ParsePart decodes the key of a part. The suffix follows the key of the owner record, and is empty
 // for that record.
-func ParsePart(key []byte) (id ID, suffix []byte, ok bool) {
-	rest, ok := bytes.CutPrefix(key[len(bucketOf(key)):], []byte(companionMark))
-	if !ok {
-		return id, nil, false
-	}
-	tag, rest, ok := bytes.Cut(rest, []byte{'}', hashLetter})
-	if !ok || !isDecimal(tag) || len(rest) < 2*len(id) {
-		return id, nil, false
-	}
-	_, err := hex.Decode(id[:], rest[:2*len(id)])
-	suffix = rest[2*len(id):]
-	isSuffix := len(suffix) == 0 ||
-		(suffix[0] == pageLetter || suffix[0] == blobLetter) && isDecimal(suffix[1:])
-	return id, suffix, err == nil && isSuffix
-}
-
-func isDecimal(b []byte) bool { return len(b) > 0 && len(bytes.Trim(b, "0123456789")) == 0 }
+func ParsePart(key []byte) (id ID, suffix []byte, ok bool) { return ring.ParseHashPart(key) }
 
 // IsOwner reports whether a pair is the owner record of a hash.
 func IsOwner(key, value []byte) bool {
