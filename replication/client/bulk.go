@@ -105,11 +105,12 @@ type multiWrites struct {
 
 func (*multiWrites) kind() wire.Kind { return wire.KindMultiWrite }
 
-// request sets op to the request for w. It returns false if w is invalid or conditional.
+// request sets op to the request for w. It returns false if w is invalid or conditional, or has
+// an idempotency key.
 func (w Write) request(op *wire.Op) bool {
 	*op = wire.Op{Kind: wire.KindWrite, Key: w.Key, Value: w.Value}
 	_, isConditional := wire.VersionOf(w.Options.Context)
-	return !isConditional && w.Options.fill(op) == nil
+	return !isConditional && w.Options.IdempotencyKey == "" && w.Options.fill(op) == nil
 }
 
 func (m *multiWrites) request(i int, op *wire.Op) bool {

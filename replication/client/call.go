@@ -102,6 +102,9 @@ func isMisrouted(op *wire.Op, err error) bool {
 	return isStale && op.Epoch != 0 && op.Kind != wire.KindMembers
 }
 
+// maxBackOff exceeds every pause of backOff.
+const maxBackOff = 800 * time.Millisecond
+
 // backOff waits before the next round of attempts. It returns false if there is no time for one.
 func backOff(ctx context.Context, deadline time.Time, round int) bool {
 	pause := time.Duration(5+rand.IntN(20)) * time.Millisecond << min(round, 5)

@@ -12,7 +12,7 @@ import (
 
 // This file implements conditional writes and counters. They require a linearizable bucket, in
 // which all clients observe the writes to a key in the same order. In other buckets they fail with
-// ErrNotLinearizable. Only TTL, Expires and Canonical of the WriteOptions apply.
+// ErrNotLinearizable. Only TTL, Expires, Canonical and IdempotencyKey of the WriteOptions apply.
 
 // Condition is the precondition of a conditional write. The zero Condition is always met.
 type Condition struct{ change wire.Change }
@@ -62,9 +62,13 @@ func (c *ClusterClient) PutIf(ctx context.Context, key, value []byte, when Condi
 // DeleteIf deletes a key in a linearizable bucket if the condition is met. Otherwise it returns a
 // [*ConditionError].
 func (c *ClusterClient) DeleteIf(ctx context.Context, key []byte, when Condition) error {
-	op := wire.Op{Key: key, Make: when.change}
-	op.Make.Do = wire.DoDelete
-	_, err := c.change(ctx, &op, WriteOptions{})
+	return c.DeleteIfWith(ctx, key, when, WriteOptions{})
+}
+
+// DeleteIfWith is like DeleteIf, but takes options, such as an idempotency key.
+func (c *ClusterClient) DeleteIfWith(ctx context.Context, key []byte, when Condition,
+	o WriteOptions) error {
+	_, err := c.writeIf(ctx, &wire.Op{Key: key, Tombstone: true}, when, o)
 	return err
 }
 
@@ -138,11 +142,11 @@ func (c *ClusterClient) outcome(ctx context.Context, key []byte) (o wire.Outcome
 	return o, nil
 }
 
-// replace executes a write whose context came from a linearizable bucket. Such a context is a
-// version, so the write becomes conditional on that version.
-func (c *ClusterClient) replace(ctx context.Context, op *wire.Op, version uint64,
+// writeIf executes the put or delete op as a conditional write.
+func (c *ClusterClient) writeIf(ctx context.Context, op *wire.Op, when Condition,
 	o WriteOptions) (Written, error) {
-	m := wire.Change{If: wire.IfVersion, At: version, Value: op.Value}
+	m := when.change
+	m.Value = op.Value
 	if op.Tombstone {
 		m.Do = wire.DoDelete
 	}
@@ -155,6 +159,9 @@ func (c *ClusterClient) replace(ctx context.Context, op *wire.Op, version uint64
 
 func (c *ClusterClient) change(ctx context.Context, op *wire.Op, o WriteOptions) (wire.Outcome,
 	error) {
+	if o.IdempotencyKey != "" {
+		return c.changeOnce(ctx, op.Key, op.Make, o)
+	}
 	op.Kind = wire.KindChange
 	if err := o.expiry(op); err != nil {
 		return wire.Outcome{}, err

@@ -24,7 +24,8 @@ import (
 // those in the ring.
 //
 // A failed read is retried on the next node until its deadline. A failed write is retried only if
-// it is known not to have started; otherwise it returns ErrInDoubt.
+// it is known not to have started; otherwise it returns ErrInDoubt. WriteOptions.IdempotencyKey
+// lifts that restriction.
 type ClusterClient struct {
 	// Timeout applies to requests whose context has no deadline. Set it before the first request.
 	Timeout time.Duration
@@ -125,6 +126,12 @@ type WriteOptions struct {
 	// Canonical makes Add return ErrNoNumber unless the stored value is formatted exactly as by
 	// strconv.FormatInt. Nodes of older versions reject such a request with ErrNotLinearizable.
 	Canonical bool
+	// IdempotencyKey, unless empty, makes a write in a linearizable bucket safe to repeat for 24
+	// hours: a repetition returns the first result, even a failed condition, and changes nothing.
+	// The client then also retries unknown outcomes until the deadline. Use a new random string for
+	// each write; a different request on the same key returns ErrIdempotencyKeyReused. The user
+	// needs read and write access. Apply, DeleteRange and Expire refuse this option.
+	IdempotencyKey string
 }
 
 // Values is the result of a read. All is empty if the key was never written or was deleted. It has
@@ -226,6 +233,9 @@ func (c *ClusterClient) Apply(ctx context.Context, b *kv.Batch, o WriteOptions) 
 	if err := wire.CheckBatch(b); err != nil {
 		return Written{}, err
 	}
+	if o.IdempotencyKey != "" {
+		return Written{}, refuseIdempotencyKey("a batch")
+	}
 	if o.Context != nil {
 		return Written{}, &wire.BatchError{Reason: "a causal context applies to a single key and " +
 			"cannot be used with a batch"}
@@ -235,7 +245,14 @@ func (c *ClusterClient) Apply(ctx context.Context, b *kv.Batch, o WriteOptions) 
 
 func (c *ClusterClient) write(ctx context.Context, op *wire.Op, o WriteOptions) (Written, error) {
 	if version, ok := wire.VersionOf(o.Context); ok {
-		return c.replace(ctx, op, version, o)
+		return c.writeIf(ctx, op, IfVersion(version), o) // such a context is a condition
+	}
+	if o.IdempotencyKey != "" && o.Context != nil {
+		return Written{}, fmt.Errorf("cannot use an idempotency key with the causal context of "+
+			"another type of bucket: %w", c.notLinearizable())
+	}
+	if o.IdempotencyKey != "" {
+		return c.writeIf(ctx, op, Condition{}, o)
 	}
 	if err := o.fill(op); err != nil {
 		return Written{}, err

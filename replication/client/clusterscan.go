@@ -97,6 +97,9 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 			}
 			p := wire.ReadClusterPage(page.resp, page.hasExpiry)
 			for p.Next() {
+				if ring.IsIdempotencyRecord(p.Key) {
+					continue
+				}
 				count++
 				if err := fn(p.Key, distinct(p.Values, p.Expires)); err != nil {
 					return err
@@ -172,12 +175,20 @@ func (s *partitionScan) run(ctx context.Context, pages chan<- fetched) {
 		if err == nil {
 			count, hasMore, err = wire.AdvancePage(&op, body)
 		}
+		if hasMore && s.limit > 0 {
+			count -= countRecords(body, op.TellExpiry)
+		}
+		if hasMore && op.Reverse {
+			op.Upper = skipRecords(op.Upper, true)
+		} else if hasMore {
+			op.Lower = skipRecords(op.Lower, false)
+		}
 		if !deliver(ctx, pages, fetched{resp: body, err: err, hasExpiry: op.TellExpiry}) {
 			return
 		}
 		got += count
 		switch {
-		case !hasMore || s.limit > 0 && got >= s.limit:
+		case !hasMore || s.limit > 0 && got >= s.limit || isEmptyRange(op.Lower, op.Upper):
 			return
 		case count == 0:
 			// Tombstones count toward the limit on a replica, and a range delete leaves many.
@@ -186,6 +197,16 @@ func (s *partitionScan) run(ctx context.Context, pages chan<- fetched) {
 			op.Limit = uint64(s.limit - got)
 		}
 	}
+}
+
+// countRecords returns the number of idempotency records in a page. Scans omit them.
+func countRecords(body []byte, hasExpiry bool) (count int) {
+	for p := wire.ReadClusterPage(body, hasExpiry); p.Next(); {
+		if ring.IsIdempotencyRecord(p.Key) {
+			count++
+		}
+	}
+	return count
 }
 
 // callPage is call for a page, and explains the error of a node that does not know its flags.

@@ -5,10 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"regexp"
 	"sync/atomic"
 
 	"kvd/lsm/budget"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -35,6 +35,8 @@ func (c *ClusterClient) DeleteRangeFunc(ctx context.Context, lower, upper []byte
 	case o.Context != nil || o.TTL != 0 || !o.Expires.IsZero():
 		return 0, fmt.Errorf("%w: a range delete takes neither a causal context nor an expiry time",
 			wire.ErrBadRequest)
+	case o.IdempotencyKey != "":
+		return 0, refuseIdempotencyKey("a range delete")
 	case isEmptyRange(lower, upper):
 		return 0, nil
 	}
@@ -85,7 +87,9 @@ func (d *rangeDelete) run(ctx context.Context, lower, upper []byte) error {
 	var group [][]byte
 	size := 0
 	err := d.c.Scan(ctx, lower, upper, 0, d.read, func(key []byte, values [][]byte) error {
-		if hashPartKey.Match(key) {
+		// The key of a large Redis hash may lie outside the range. If it is deleted, the Redis
+		// front end removes the parts.
+		if _, _, isPart := ring.ParseHashPart(key); isPart {
 			return nil
 		}
 		group = append(group, bytes.Clone(key))
@@ -106,10 +110,6 @@ func (d *rangeDelete) run(ctx context.Context, lower, upper []byte) error {
 	}
 	return d.deleteGroup(ctx, group)
 }
-
-// hashPartKey matches the stored parts of large Redis hashes. The key of the hash itself may lie
-// outside the range. If it is deleted, the Redis front end removes the parts.
-var hashPartKey = regexp.MustCompile(`^([^/]*/)?\x00kvd\x00\{\d+\}h[[:xdigit:]]{32}([pv]\d+)?$`)
 
 // checkAccess fails unless the user may read and write the whole range.
 func (d *rangeDelete) checkAccess(ctx context.Context, lower, upper []byte) error {

@@ -128,6 +128,7 @@
 //     any hold on the level.
 //   - [ErrNoNumber], [ErrOverflow]: the value is not an integer, or the sum does not fit in 64
 //     bits.
+//   - [ErrIdempotencyKeyReused]: a different request has used the idempotency key.
 //   - [ErrFuture]: IfVersion names a version that has not been issued yet.
 //   - [ExpiryError], [SeveralError]: the expiry time is invalid, or Expire found siblings.
 //   - [KeySizeError], [ValueSizeError], [BatchSizeError], [ApplySizeError]: the key is empty, or

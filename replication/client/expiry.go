@@ -23,6 +23,9 @@ func (c *ClusterClient) Expire(ctx context.Context, key []byte, o WriteOptions) 
 	if err := o.expiry(new(wire.Op)); err != nil {
 		return Written{}, err
 	}
+	if o.IdempotencyKey != "" {
+		return Written{}, refuseIdempotencyKey("a change of the expiry time")
+	}
 	v, err := c.Get(ctx, key, ReadOptions{Level: o.Level, Strict: o.Strict})
 	switch {
 	case err != nil:

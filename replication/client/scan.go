@@ -6,6 +6,7 @@ import (
 	"errors"
 
 	"kvd/lsm/kv"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -68,6 +69,9 @@ func (c *Client) scan(ctx context.Context, r wire.Request, limit int,
 		}
 		p := wire.ReadPage(page.resp[1:], r.KeysOnly)
 		for p.Next() {
+			if ring.IsIdempotencyRecord(p.Key) {
+				continue
+			}
 			if err := fn(p.Key, p.Value); err != nil {
 				return err
 			}
@@ -98,6 +102,13 @@ func (c *Client) fetchPages(ctx context.Context, r wire.Request, limit int,
 		if err == nil {
 			count, following, err = wire.MeasurePage(resp[1:], r.KeysOnly, r.Lower)
 		}
+		if limit > 0 && len(following) > 0 {
+			for p := wire.ReadPage(resp[1:], r.KeysOnly); p.Next(); {
+				if ring.IsIdempotencyRecord(p.Key) {
+					count--
+				}
+			}
+		}
 		select {
 		case pages <- fetched{resp: resp, err: err}:
 		case <-ctx.Done():
@@ -111,6 +122,8 @@ func (c *Client) fetchPages(ctx context.Context, r wire.Request, limit int,
 				return
 			}
 		}
-		r.Lower = following
+		if r.Lower = skipRecords(following, false); isEmptyRange(r.Lower, r.Upper) {
+			return
+		}
 	}
 }

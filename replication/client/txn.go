@@ -23,6 +23,9 @@ type Txn struct {
 	// keeps conflicting. A transaction with Hold that has only checks renews the hold, up to 500 ms
 	// in total. Hold does not replace checks, and it needs write permission.
 	Hold bool
+	// IdempotencyKey is as in [WriteOptions], and applies to the first written key in sort order. A
+	// transaction without writes ignores it.
+	IdempotencyKey string
 }
 
 // Check is a condition on one key of a transaction.
@@ -74,6 +77,9 @@ func (e *CheckError) Unwrap() error { return ErrCondition }
 // After ErrInDoubt, either all writes were applied or none was. After any other error, none was. A
 // transaction without writes is retried like a read.
 func (c *ClusterClient) Transact(ctx context.Context, t Txn) (TxnResult, error) {
+	if t.IdempotencyKey != "" && len(t.Writes) > 0 {
+		return c.transactOnce(ctx, t)
+	}
 	txn, err := t.toWire()
 	if err != nil {
 		return TxnResult{}, err

@@ -11,6 +11,7 @@ const rangeDeleteBytes = 2 << 20
 
 // deleteRange deletes the keys that the query selects.
 func (h handler) deleteRange(w http.ResponseWriter, r *http.Request) error {
+	ignoreIdempotencyKey(w, r, "the request is not a single write or a transaction")
 	q, err := h.parameters(r)
 	if err != nil {
 		return err

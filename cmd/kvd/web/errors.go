@@ -45,6 +45,7 @@ var statuses = []struct {
 	{client.ErrTxnTooLarge, http.StatusRequestEntityTooLarge},
 	{client.ErrNoNumber, http.StatusConflict},
 	{client.ErrOverflow, http.StatusConflict},
+	{client.ErrIdempotencyKeyReused, http.StatusUnprocessableEntity},
 	{client.ErrFuture, http.StatusBadRequest},
 	{client.ErrBadRequest, http.StatusBadRequest},
 	{client.ErrTooManySiblings, http.StatusConflict},

@@ -47,13 +47,19 @@ type match struct {
 
 // apply makes a conditional write. The store checks one version at a time, so if it reports another
 // version that is listed, the write is made on that one. Each version is tried at most once.
-func (m match) apply(write func(client.Condition) (client.Written, error)) (client.Written, error) {
-	done, err := write(m.when)
+// These are different requests, so each gets an idempotency key of its own.
+func (m match) apply(idempotencyKey string,
+	write func(client.Condition, string) (client.Written, error)) (client.Written, error) {
+	done, err := write(m.when, idempotencyKey)
 	for i := 1; i < len(m.versions); i++ {
 		current, ok := errors.AsType[*client.ConditionError](err)
-		if ok && current.Version == m.versions[i] {
-			done, err = write(client.IfVersion(current.Version))
+		if !ok || current.Version != m.versions[i] {
+			continue
 		}
+		if idempotencyKey != "" {
+			idempotencyKey += "\n" // no header contains this character
+		}
+		done, err = write(client.IfVersion(current.Version), idempotencyKey)
 	}
 	return done, err
 }

@@ -65,13 +65,17 @@ func (h handler) put(w http.ResponseWriter, r *http.Request) error {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
 	defer cancel()
-	if m.isCondition {
-		return written(w)(m.apply(func(when client.Condition) (client.Written, error) {
-			return h.store.putIf(ctx, h.key, value, when, o)
-		}))
-	}
-	o.Context = m.context
-	return written(w)(h.store.put(ctx, h.key, value, o))
+	return withIdempotencyKey(w, r, func(idempotencyKey string) error {
+		if m.isCondition {
+			putIf := func(when client.Condition, idempotencyKey string) (client.Written, error) {
+				o.IdempotencyKey = idempotencyKey
+				return h.store.putIf(ctx, h.key, value, when, o)
+			}
+			return written(w)(m.apply(idempotencyKey, putIf))
+		}
+		o.Context, o.IdempotencyKey = m.context, idempotencyKey
+		return written(w)(h.store.put(ctx, h.key, value, o))
+	})
 }
 
 func (h handler) delete(w http.ResponseWriter, r *http.Request) error {
@@ -85,13 +89,16 @@ func (h handler) delete(w http.ResponseWriter, r *http.Request) error {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
 	defer cancel()
-	if m.isCondition {
-		return written(w)(m.apply(func(when client.Condition) (client.Written, error) {
-			return client.Written{}, h.store.deleteIf(ctx, h.key, when)
-		}))
-	}
-	o.Context = m.context
-	return written(w)(h.store.delete(ctx, h.key, o))
+	return withIdempotencyKey(w, r, func(idempotencyKey string) error {
+		if m.isCondition {
+			deleteIf := func(when client.Condition, idempotencyKey string) (client.Written, error) {
+				return client.Written{}, h.store.deleteIf(ctx, h.key, when, idempotencyKey)
+			}
+			return written(w)(m.apply(idempotencyKey, deleteIf))
+		}
+		o.Context, o.IdempotencyKey = m.context, idempotencyKey
+		return written(w)(h.store.delete(ctx, h.key, o))
+	})
 }
 
 func written(w http.ResponseWriter) func(client.Written, error) error {

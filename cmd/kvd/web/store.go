@@ -65,11 +65,13 @@ func (s checkedStore) putIf(ctx context.Context, key, value []byte, when client.
 	return s.unchecked.PutIf(ctx, key, value, when, o)
 }
 
-func (s checkedStore) deleteIf(ctx context.Context, key []byte, when client.Condition) error {
+func (s checkedStore) deleteIf(ctx context.Context, key []byte, when client.Condition,
+	idempotencyKey string) error {
 	if err := s.allow(frontend.ReadWrite, key); err != nil {
 		return err
 	}
-	return s.unchecked.DeleteIf(ctx, key, when)
+	return s.unchecked.DeleteIfWith(ctx, key, when,
+		client.WriteOptions{IdempotencyKey: idempotencyKey})
 }
 
 // errTimeIsUp ends a range delete between two groups of keys.

@@ -27,7 +27,12 @@ func (h handler) transact(w http.ResponseWriter, r *http.Request) error {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
 	defer cancel()
-	result, err := h.store.transact(ctx, txn)
+	var result client.TxnResult
+	err = withIdempotencyKey(w, r, func(idempotencyKey string) (err error) {
+		txn.IdempotencyKey = idempotencyKey
+		result, err = h.store.transact(ctx, txn)
+		return err
+	})
 	status := http.StatusOK
 	if _, isUnmet := errors.AsType[*client.CheckError](err); isUnmet {
 		status = http.StatusPreconditionFailed
@@ -52,11 +57,14 @@ func (h handler) add(w http.ResponseWriter, r *http.Request) error {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
 	defer cancel()
-	sum, err := h.store.add(ctx, h.key, by, o)
-	if err == nil {
-		respondJSON(w, http.StatusOK, sum)
-	}
-	return err
+	return withIdempotencyKey(w, r, func(idempotencyKey string) error {
+		o.IdempotencyKey = idempotencyKey
+		sum, err := h.store.add(ctx, h.key, by, o)
+		if err == nil {
+			respondJSON(w, http.StatusOK, sum)
+		}
+		return err
+	})
 }
 
 // readJSON returns the options and the body of a POST that takes no conditional headers.

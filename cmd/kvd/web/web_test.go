@@ -65,7 +65,7 @@ func (m *memory) PutIf(ctx context.Context, key, value []byte, when client.Condi
 	return w, err
 }
 
-func (m *memory) DeleteIf(ctx context.Context, key []byte, _ client.Condition) error {
+func (m *memory) DeleteIfWith(ctx context.Context, key []byte, _ client.Condition, _ client.WriteOptions) error {
 	_, err := m.Delete(ctx, key, client.WriteOptions{})
 	return err
 }

@@ -10,6 +10,7 @@ import (
 	"kvd/lsm"
 	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/ring"
 )
 
 // hashSink exports each large Redis hash as a whole when its root arrives, and drops the stored
@@ -50,6 +51,8 @@ func (s hashSink) writePart(key, value []byte, end time.Time) error {
 
 func (s hashSink) write(key, value []byte, end time.Time) error {
 	switch {
+	case ring.IsIdempotencyRecord(key): // it refers to versions, which an import does not keep
+		return nil
 	case hashpages.IsPart(key):
 		return s.writePart(key, value, end)
 	case !hashpages.IsRoot(value):

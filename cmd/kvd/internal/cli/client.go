@@ -112,8 +112,9 @@ func (c Client) Get(ctx context.Context, key []byte,
 // never reads the old value, so it also replaces one that is corrupt.
 func (c Client) Write(ctx context.Context, key, value []byte, isDelete bool,
 	o client.WriteOptions) (w client.Written, err error) {
-	isBasic := c.Standalone != nil && o.Context == nil && o.TTL == 0 && o.Expires.IsZero()
-	if c.Standalone == nil && o.Context == nil {
+	isPlain := o.Context == nil && o.IdempotencyKey == ""
+	isBasic := c.Standalone != nil && isPlain && o.TTL == 0 && o.Expires.IsZero()
+	if c.Standalone == nil && isPlain {
 		o.Context = c.readContext(ctx, key, o)
 	}
 	switch {

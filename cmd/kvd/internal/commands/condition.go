@@ -61,8 +61,12 @@ type notMetError struct {
 }
 
 func (e *notMetError) Error() string {
-	if !e.HasValue {
+	if e.Version == 0 {
 		return fmt.Sprintf("condition not met: %s has no value", display.Printable(e.key))
+	}
+	if !e.HasValue { // an idempotency record omits a large value
+		return fmt.Sprintf("condition not met: %s has version %d", display.Printable(e.key),
+			e.Version)
 	}
 	return fmt.Sprintf("condition not met: %s has the value %s, version %d",
 		display.Printable(e.key), display.Abbreviate(e.Value), e.Version)
@@ -101,8 +105,8 @@ func notMet(env *cli.Env, key []byte, err error) error {
 
 // deleteIf deletes a key under a condition.
 func deleteIf(ctx context.Context, env *cli.Env, c cli.Client, key []byte,
-	when client.Condition) error {
-	err := c.DeleteIf(ctx, key, when)
+	when client.Condition, o client.WriteOptions) error {
+	err := c.DeleteIfWith(ctx, key, when, o)
 	if err != nil || env.Output != cli.OutputJSON {
 		return notMet(env, key, err)
 	}
@@ -121,6 +125,7 @@ func putIf(ctx context.Context, env *cli.Env, c cli.Client, key, value []byte,
 
 func incrCommand(env *cli.Env) *cobra.Command {
 	var e expiry
+	var once idempotencyKey
 	cmd := &cobra.Command{
 		Use:   "incr KEY [N]",
 		Short: "Atomically increment a counter and print the result",
@@ -143,6 +148,7 @@ Concurrent increments are never lost.`,
 	}
 	env.AddClientFlags(cmd)
 	e.addFlags(cmd)
+	once.addFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		key, by := []byte(args[0]), int64(1)
 		if len(args) == 2 {
@@ -154,9 +160,9 @@ Concurrent increments are never lost.`,
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
-			sum, err := c.Add(ctx, key, by, e.apply(client.WriteOptions{}))
+			sum, err := c.Add(ctx, key, by, once.apply(e.apply(client.WriteOptions{})))
 			if err != nil {
-				return err
+				return once.explain(err)
 			}
 			if env.Output == cli.OutputJSON {
 				return env.PrintJSON(formats.MakePairJSON(key, strconv.AppendInt(nil, sum, 10)))

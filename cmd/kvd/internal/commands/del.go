@@ -5,12 +5,14 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/formats"
+	"kvd/replication/client"
 )
 
 func delCommand(env *cli.Env) *cobra.Command {
 	var durability cli.DurabilityFlag
 	var o cli.Consistency
 	var only condition
+	var once idempotencyKey
 	var many rangeDelete
 	cmd := &cobra.Command{
 		Use:   "del [KEY]",
@@ -33,6 +35,7 @@ that is written meanwhile may or may not be deleted. If the command fails, run i
 	cli.AddDurabilityFlag(cmd, &durability)
 	cli.AddConsistencyFlags(cmd, &o, false, true)
 	only.addFlags(cmd)
+	once.addFlag(cmd)
 	many.addFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		when, isConditional, err := only.when()
@@ -43,20 +46,23 @@ that is written meanwhile may or may not be deleted. If the command fails, run i
 			if isConditional || cmd.Flags().Changed("context") {
 				return cli.Usagef("--context and the --if-* flags apply to a single key")
 			}
+			if once != "" {
+				return cli.Usagef("--idempotency-key applies to a single key")
+			}
 			return many.run(cmd, env, &o, durability)
 		}
 		key := []byte(args[0])
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
-		return env.WithAnyNode(ctx, &o, func(c cli.Client) error {
+		return once.explain(env.WithAnyNode(ctx, &o, func(c cli.Client) error {
 			if isConditional {
-				return deleteIf(ctx, env, c, key, when)
+				return deleteIf(ctx, env, c, key, when, once.apply(client.WriteOptions{}))
 			}
 			options, err := o.Write(durability)
 			if err != nil {
 				return err
 			}
-			w, err := c.Write(ctx, key, nil, true, options)
+			w, err := c.Write(ctx, key, nil, true, once.apply(options))
 			switch {
 			case err != nil || env.Output != cli.OutputJSON:
 				return err
@@ -64,7 +70,7 @@ that is written meanwhile may or may not be deleted. If the command fails, run i
 				return env.PrintJSON(formats.KeyJSON(key))
 			}
 			return env.PrintJSON(makeWrittenJSON(key, w))
-		})
+		}))
 	}
 	return cmd
 }

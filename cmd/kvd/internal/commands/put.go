@@ -40,6 +40,7 @@ func putCommand(env *cli.Env) *cobra.Command {
 	var o cli.Consistency
 	var e expiry
 	var only condition
+	var once idempotencyKey
 	cmd := &cobra.Command{
 		Use:     "put KEY VALUE",
 		Short:   "Set the value of a key",
@@ -52,6 +53,7 @@ func putCommand(env *cli.Env) *cobra.Command {
 	cli.AddConsistencyFlags(cmd, &o, false, true)
 	e.addFlags(cmd)
 	only.addFlags(cmd)
+	once.addFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		value := []byte(args[1])
 		if dash := cmd.ArgsLenAtDash(); args[1] == "-" && (dash < 0 || dash > 1) {
@@ -66,16 +68,17 @@ func putCommand(env *cli.Env) *cobra.Command {
 		}
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
-		return env.WithAnyNode(ctx, &o, func(c cli.Client) error {
+		return once.explain(env.WithAnyNode(ctx, &o, func(c cli.Client) error {
 			key := []byte(args[0])
 			if isConditional {
-				return putIf(ctx, env, c, key, value, when, e.apply(client.WriteOptions{}))
+				return putIf(ctx, env, c, key, value, when,
+					once.apply(e.apply(client.WriteOptions{})))
 			}
 			options, err := o.Write(durability)
 			if err != nil {
 				return err
 			}
-			w, err := c.Write(ctx, key, value, false, e.apply(options))
+			w, err := c.Write(ctx, key, value, false, once.apply(e.apply(options)))
 			switch {
 			case err != nil || env.Output != cli.OutputJSON:
 				return err
@@ -84,7 +87,7 @@ func putCommand(env *cli.Env) *cobra.Command {
 					durability.String()})
 			}
 			return env.PrintJSON(makeWrittenJSON(key, w))
-		})
+		}))
 	}
 	return cmd
 }

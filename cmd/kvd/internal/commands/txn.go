@@ -39,6 +39,7 @@ const txnExample = `  kvd txn --put 'atomic/{bank}a=100' --put 'atomic/{bank}b=0
 
 func txnCommand(env *cli.Env) *cobra.Command {
 	var flags txnFlags
+	var once idempotencyKey
 	cmd := &cobra.Command{
 		Use:     "txn [FILE]",
 		Short:   "Check, read and write several keys in one transaction",
@@ -54,17 +55,19 @@ func txnCommand(env *cli.Env) *cobra.Command {
 	}
 	env.AddClientFlags(cmd)
 	flags.add(cmd)
+	once.addFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		txn, err := flags.transaction(env, args)
 		if err != nil {
 			return err
 		}
+		txn.IdempotencyKey = string(once)
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
 			result, err := c.Transact(ctx, txn)
 			if errors.Is(err, client.ErrInDoubt) {
-				return txnInDoubtError{err}
+				return once.explain(txnInDoubtError{err})
 			}
 			return errors.Join(err, printTxn(env, txn, result, err))
 		})

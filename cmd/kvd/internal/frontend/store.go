@@ -33,6 +33,8 @@ type Store interface {
 	PutIf(ctx context.Context, key, value []byte, when client.Condition,
 		o client.WriteOptions) (client.Written, error)
 	DeleteIf(ctx context.Context, key []byte, when client.Condition) error
+	DeleteIfWith(ctx context.Context, key []byte, when client.Condition,
+		o client.WriteOptions) error
 	DeleteRangeFunc(ctx context.Context, lower, upper []byte, o client.WriteOptions,
 		before func(keys [][]byte) error) (deleted int, err error)
 	Add(ctx context.Context, key []byte, by int64, o client.WriteOptions) (sum int64, err error)

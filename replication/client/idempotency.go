@@ -1,0 +1,254 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// A write with an idempotency key is a transaction that also creates an idempotency record, on the
+// condition that the record is absent. At most one attempt can therefore commit, however long the
+// others are delayed, and all others read its outcome. A failed condition is recorded too, because
+// a delayed attempt could otherwise succeed after the caller was told that nothing was written.
+
+// idempotentRequest is a write with an idempotency key, in the form of a transaction.
+type idempotentRequest struct {
+	kind byte // distinguishes the methods, whose outcomes differ for the same transaction
+	txn  Txn
+	// failureReads are the keys whose states are reported if a check of txn fails.
+	failureReads [][]byte
+	// compute, if not nil, returns the writes that replace those of txn, given its reads.
+	compute func(reads []KeyState) []TxnWrite
+}
+
+// transactOnce is Transact with an idempotency key.
+func (c *ClusterClient) transactOnce(ctx context.Context, t Txn) (TxnResult, error) {
+	o, err := c.executeOnce(ctx, idempotentRequest{kind: 't', txn: t, failureReads: t.Reads})
+	if err != nil || o.failedCheck < 0 {
+		return o.TxnResult, err
+	}
+	return TxnResult{}, &CheckError{Index: o.failedCheck, Key: t.Checks[o.failedCheck].Key,
+		TxnResult: o.TxnResult}
+}
+
+// changeOnce is change with an idempotency key.
+func (c *ClusterClient) changeOnce(ctx context.Context, key []byte, m wire.Change,
+	options WriteOptions) (wire.Outcome, error) {
+	write := TxnWrite{Key: key, Value: m.Value, Delete: m.Do == wire.DoDelete, TTL: options.TTL,
+		Expires: options.Expires}
+	r := idempotentRequest{kind: 'c',
+		txn: Txn{Writes: []TxnWrite{write}, IdempotencyKey: options.IdempotencyKey}}
+	if m.Do == wire.DoAdd {
+		return c.addOnce(ctx, r.txn, m)
+	}
+	if m.If != wire.Always {
+		r.txn.Checks = []Check{{key, Condition{m}}}
+		r.failureReads = [][]byte{key}
+	}
+	o, err := c.executeOnce(ctx, r)
+	if err != nil {
+		return wire.Outcome{}, err
+	}
+	leader, _ := c.leaders.get(ring.PartitionOf(key))
+	if o.failedCheck < 0 {
+		return wire.Outcome{Version: o.Writes[0].Version, Node: leader}, nil
+	}
+	found := o.Reads[0]
+	return wire.Outcome{}, &ConditionError{Outcome: wire.Outcome{Version: found.Version,
+		Node: leader, HasValue: found.Value != nil, Value: found.Value,
+		Expires: millisecondsOf(found.Expires)}}
+}
+
+// addOnce adds to the counter that t writes. A transaction cannot add, so the client computes the
+// sum. The recorded state of the counter determines the result, whether it is a sum or an error.
+func (c *ClusterClient) addOnce(ctx context.Context, t Txn, m wire.Change) (wire.Outcome, error) {
+	write := t.Writes[0]
+	t.Reads = [][]byte{write.Key}
+	t.Writes[0].Value = fmt.Append(nil, m.By, m.Canonical) // only identifies the request
+	compute := func(reads []KeyState) []TxnWrite {
+		next := write
+		var err error
+		if next.Value, err = sumOf(reads[0], m); err != nil {
+			return nil
+		}
+		if next.TTL == 0 && next.Expires.IsZero() {
+			next.Expires = reads[0].Expires
+		}
+		return []TxnWrite{next}
+	}
+	o, err := c.executeOnce(ctx, idempotentRequest{kind: 'a', txn: t, compute: compute})
+	if err != nil {
+		return wire.Outcome{}, err
+	}
+	sum, err := sumOf(o.Reads[0], m)
+	return wire.Outcome{HasValue: true, Value: sum}, err
+}
+
+// sumOf returns the value that a node would store for the addition m.
+func sumOf(counter KeyState, m wire.Change) ([]byte, error) {
+	have := int64(0)
+	if counter.Version > 0 {
+		var err error
+		have, err = strconv.ParseInt(string(counter.Value), 10, 64)
+		if err != nil || m.Canonical && strconv.FormatInt(have, 10) != string(counter.Value) {
+			return nil, ErrNoNumber
+		}
+	}
+	sum := have + m.By
+	if (sum > have) != (m.By > 0) {
+		return nil, ErrOverflow
+	}
+	return strconv.AppendInt(nil, sum, 10), nil
+}
+
+// errConflict ends an attempt that has written nothing because its reads are out of date.
+var errConflict = fmt.Errorf("%w: other clients keep changing the keys that the request reads",
+	ErrOverloaded)
+
+// firstAttemptLimit is how long the first attempt may take. It doubles after each unknown outcome.
+// A node that has crashed sends no error, so without a limit no time would remain for a retry.
+const firstAttemptLimit = 2 * time.Second
+
+// executeOnce repeats attempts of r until its outcome is known, or the deadline passes.
+func (c *ClusterClient) executeOnce(ctx context.Context, r idempotentRequest) (outcome, error) {
+	deadline := wire.DeadlineOf(ctx, c.Timeout)
+	op, err := c.checkIdempotent(ctx, deadline, r.txn)
+	if err != nil {
+		return outcome{}, err
+	}
+	w := idempotentWrite{c: c, idempotentRequest: r, record: newRecord(&r, op)}
+	var doubt error // of the last attempt that may still commit
+	for round, limit := 0, firstAttemptLimit; ; round++ {
+		end := time.Now().Add(min(limit, time.Until(deadline)))
+		o, err := w.attempt(ctx, end)
+		isCutShort := time.Until(end) < maxBackOff && c.canRetry(op, err)
+		switch {
+		case err == nil, errors.Is(err, ErrIdempotencyKeyReused):
+			return o, err
+		case errors.Is(err, ErrInDoubt):
+			doubt = err
+			limit = min(2*limit, time.Until(deadline))
+		case errors.Is(err, ErrNotLinearizable) && doubt == nil:
+			return o, fmt.Errorf("cannot use an idempotency key: %w", c.notLinearizable())
+		case err == errConflict:
+			w.hasConflicts = true
+		case !isCutShort:
+			return o, afterDoubt(doubt, err)
+		}
+		if !backOff(ctx, deadline, round) {
+			return o, afterDoubt(doubt, err)
+		}
+	}
+}
+
+// afterDoubt returns the error of a write whose last attempt has failed with err. It must not say
+// that nothing was written while an earlier attempt may have committed.
+func afterDoubt(doubt, err error) error {
+	if doubt == nil || doubt == err {
+		return err
+	}
+	return fmt.Errorf("%w; the last retry failed too: %s", doubt, err.Error())
+}
+
+// checkIdempotent validates t before the record is added, so that errors name only the caller's
+// keys. It returns the request that would execute t without an idempotency key.
+func (c *ClusterClient) checkIdempotent(ctx context.Context, deadline time.Time,
+	t Txn) (*wire.Op, error) {
+	t.Hold = false // does not affect the outcome, so a repetition may differ in it
+	txn, err := t.toWire()
+	if err != nil {
+		return nil, err
+	}
+	op := wire.NewTransact(txn)
+	if err := op.CheckAlone(); err != nil {
+		return nil, err
+	}
+	r, err := c.currentRing(ctx, deadline)
+	if err != nil {
+		return nil, err
+	}
+	return op, c.checkFor(r, op)
+}
+
+// idempotentWrite is an idempotentRequest in progress.
+type idempotentWrite struct {
+	c *ClusterClient
+	idempotentRequest
+	record       record
+	hasConflicts bool
+}
+
+// attempt returns the recorded outcome, or else executes the request. The reads come first, because
+// the record must contain them; the commit is conditional on their versions.
+func (w *idempotentWrite) attempt(ctx context.Context, end time.Time) (outcome, error) {
+	ctx, cancel := context.WithDeadline(ctx, end)
+	defer cancel()
+	n := len(w.txn.Reads)
+	// A hold needs write permission on the reads, which only the caller of Add is sure to have.
+	seen, err := w.c.Transact(ctx, Txn{Reads: append(w.txn.Reads[:n:n], w.record.key),
+		Hold: w.hasConflicts && w.compute != nil})
+	if err != nil {
+		return outcome{}, err
+	}
+	if stored := seen.Reads[n]; stored.Version > 0 {
+		return w.record.open(stored, &w.idempotentRequest)
+	}
+	o := outcome{failedCheck: -1}
+	t := Txn{Checks: slices.Clone(w.txn.Checks), Reads: w.failureReads, Writes: w.txn.Writes,
+		Hold: w.txn.Hold}
+	for i, key := range w.txn.Reads {
+		o.Reads = append(o.Reads, seen.Reads[i])
+		t.Checks = append(t.Checks, Check{key, IfVersion(seen.Reads[i].Version)})
+	}
+	if w.compute != nil {
+		t.Writes = w.compute(o.Reads)
+	}
+	o, err = w.commit(ctx, t, o)
+	if failed, ok := errors.AsType[*CheckError](err); ok && failed.Index < len(w.txn.Checks) {
+		o, err = w.commit(ctx, Txn{}, outcome{failed.Index, failed.TxnResult})
+	}
+	if errors.Is(err, ErrCondition) || w.hasCounterExpired(err) {
+		return outcome{}, errConflict
+	}
+	return o, err
+}
+
+// hasCounterExpired reports whether a commit has failed because the expiry time that a counter was
+// to keep has passed since the read.
+func (w *idempotentWrite) hasCounterExpired(err error) bool {
+	return w.compute != nil && w.txn.Writes[0].Expires.IsZero() && errors.Is(err, ErrBadRequest) &&
+		strings.Contains(err.Error(), "which is past")
+}
+
+// commit executes t together with the creation of a record of o, and returns the complete outcome.
+func (w *idempotentWrite) commit(ctx context.Context, t Txn, o outcome) (outcome, error) {
+	n := len(t.Writes)
+	value, err := w.record.seal(o, n > 0)
+	if err != nil {
+		return outcome{}, err
+	}
+	t.Checks = append(t.Checks, Check{w.record.key, IfAbsent})
+	t.Writes = append(t.Writes[:n:n], TxnWrite{Key: w.record.key, Value: value, TTL: recordTTL})
+	result, err := w.c.Transact(ctx, t)
+	if err != nil {
+		return outcome{}, err
+	}
+	o.Time = commitTimeOf(result.Writes[n])
+	if n > 0 {
+		o.Writes = result.Writes[:n]
+	}
+	return o, nil
+}
+
+// refuseIdempotencyKey returns the error for a request that cannot have an idempotency key.
+func refuseIdempotencyKey(request string) error {
+	return fmt.Errorf("%w: %s cannot have an idempotency key; use a transaction", ErrBadRequest,
+		request)
+}

@@ -1,0 +1,172 @@
+package client
+
+import (
+	"bytes"
+	"crypto/aes"
+	"crypto/cipher"
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
+	"slices"
+	"time"
+
+	"kvd/replication/access"
+	"kvd/replication/fields"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// ErrIdempotencyKeyReused means that a different request has used the same idempotency key on the
+// same key. Nothing was written. It also matches ErrBadRequest.
+var ErrIdempotencyKeyReused = fmt.Errorf("%w: the idempotency key was already used for a "+
+	"different request; repeat that request unchanged, or use a new idempotency key", ErrBadRequest)
+
+const (
+	// recordTTL is how long a request can be repeated. A repetition computes times from it, so it
+	// is part of the stored format.
+	recordTTL = 24 * time.Hour
+	// maxRecordedBytes limits the values that a record holds.
+	maxRecordedBytes = 1 << 20
+)
+
+// outcome is the final result of a write with an idempotency key.
+type outcome struct {
+	failedCheck int // index of the check that was not met, or -1
+	TxnResult
+}
+
+// record is the idempotency record of one request. Its value is encrypted with a hash of the
+// idempotency key and the request, because it can hold the values of other keys, which a user who
+// may read the record need not be allowed to read. A different request fails to decrypt it.
+//
+//	failedCheck+1 uvarint | for each read: version, revision, expires uvarint | value field
+//
+// The value field is empty if there is no value, and otherwise has the byte 1 and the value.
+type record struct {
+	key    []byte
+	cipher cipher.AEAD
+}
+
+// newRecord returns the record for r, whose encoding is op. The record belongs to the first written
+// key in sort order, and is in its bucket and partition. It begins with as much of that key as a
+// grant can, so the same permissions apply to both.
+func newRecord(r *idempotentRequest, op *wire.Op) record {
+	byKey := func(a, b TxnWrite) int { return bytes.Compare(a.Key, b.Key) }
+	owner := slices.MinFunc(r.txn.Writes, byKey).Key
+	name := fields.AppendField(fields.AppendField(nil, owner), []byte(r.txn.IdempotencyKey))
+	id := sha256.Sum256(name)
+	secret := sha256.Sum256(op.AppendTo(append(name, r.kind)))
+	block, _ := aes.NewCipher(secret[:]) // neither call can fail with this key size
+	aead, _ := cipher.NewGCMWithRandomNonce(block)
+	prefix := owner[:min(len(owner), access.MaxPrefixBytes)]
+	return record{ring.IdempotencyRecord(prefix, owner, [16]byte(id[:])), aead}
+}
+
+// seal returns the value that records o. If the reads are too large, a request that would write is
+// refused, and one that has failed is recorded without their values.
+func (r record) seal(o outcome, hasWrites bool) ([]byte, error) {
+	size := 0
+	for _, s := range o.Reads {
+		size += len(s.Value)
+	}
+	if size > maxRecordedBytes && hasWrites {
+		return nil, fmt.Errorf("%w: with an idempotency key, it can read at most %d bytes; read "+
+			"fewer keys", ErrTxnTooLarge, maxRecordedBytes)
+	}
+	plain := binary.AppendUvarint(nil, uint64(o.failedCheck+1))
+	for _, s := range o.Reads {
+		plain = binary.AppendUvarint(plain, s.Version)
+		plain = binary.AppendUvarint(plain, s.Revision)
+		plain = binary.AppendUvarint(plain, millisecondsOf(s.Expires))
+		var value []byte
+		if s.Version > 0 && size <= maxRecordedBytes {
+			value = append([]byte{1}, s.Value...)
+		}
+		plain = fields.AppendField(plain, value)
+	}
+	return r.cipher.Seal(nil, nil, plain, nil), nil
+}
+
+// open returns the outcome of a request, given the state of its record.
+func (r record) open(stored KeyState, request *idempotentRequest) (outcome, error) {
+	plain, err := r.cipher.Open(nil, nil, stored.Value, nil)
+	if err != nil {
+		return outcome{}, ErrIdempotencyKeyReused
+	}
+	o, ok := decodeOutcome(plain, request)
+	if !ok {
+		return outcome{}, fmt.Errorf("%w: its record is malformed", ErrIdempotencyKeyReused)
+	}
+	o.Time = commitTimeOf(stored)
+	if o.failedCheck < 0 {
+		o.Writes = statesBefore(stored, request.txn.Writes)
+	}
+	return o, nil
+}
+
+// decodeOutcome decodes a decrypted record, and reports whether it fits the request.
+func decodeOutcome(plain []byte, request *idempotentRequest) (o outcome, ok bool) {
+	d := fields.Decoder{Rest: plain}
+	check := d.Uvarint()
+	keys := request.txn.Reads
+	if check > 0 {
+		keys = request.failureReads
+	}
+	reads := make([]wire.KeyState, len(keys))
+	for i := range reads {
+		reads[i] = wire.KeyState{Version: d.Uvarint(), Revision: d.Uvarint(), Expires: d.Uvarint()}
+		if value := d.Field(); len(value) > 0 {
+			reads[i].Value = value[1:]
+		}
+	}
+	ok = d.Reason == "" && len(d.Rest) == 0 && check <= uint64(len(request.txn.Checks))
+	return outcome{int(check) - 1, TxnResult{Reads: statesOf(reads)}}, ok
+}
+
+// statesBefore returns the results of the writes that were committed with a record. The record
+// cannot contain them, but it is the last write, and a transaction assigns consecutive versions.
+func statesBefore(stored KeyState, writes []TxnWrite) []KeyState {
+	// A cluster gives a tombstone this revision. A standalone node never does, so a condition on it
+	// fails there, which IfRevision permits for an absent key.
+	const tombstone = 1 << 63
+	states := make([]wire.KeyState, len(writes))
+	for i, w := range writes {
+		version := stored.Version - uint64(len(writes)-i)
+		switch {
+		case w.Delete:
+			states[i].Revision = tombstone | version
+		case w.TTL > 0:
+			w.Expires = commitTimeOf(stored).Add(w.TTL).Add(time.Millisecond - 1) // rounds up
+			fallthrough
+		default:
+			states[i] = wire.KeyState{Version: version, Revision: version,
+				Expires: millisecondsOf(w.Expires)}
+		}
+	}
+	return statesOf(states)
+}
+
+// commitTimeOf returns when a record was written, by the cluster's clock.
+func commitTimeOf(stored KeyState) time.Time { return stored.Expires.Add(-recordTTL) }
+
+// millisecondsOf returns an expiry time in Unix milliseconds, or 0 for the zero time.
+func millisecondsOf(t time.Time) uint64 {
+	if t.IsZero() {
+		return 0
+	}
+	return uint64(t.UnixMilli())
+}
+
+// skipRecords returns the bound at which a scan continues instead of bound. If that lies among the
+// idempotency records of a key, of which a counter can have millions, it is moved past them.
+func skipRecords(bound []byte, isReverse bool) []byte {
+	key := bytes.TrimSuffix(bound, []byte{0}) // a lower bound may be the successor of a key
+	if !ring.IsIdempotencyRecord(key) {
+		return bound
+	}
+	common := key[:len(key)-ring.IdempotencyIDBytes]
+	if isReverse {
+		return slices.Concat(common, bytes.Repeat([]byte{'0'}, ring.IdempotencyIDBytes))
+	}
+	return slices.Concat(common, bytes.Repeat([]byte{'f'}, ring.IdempotencyIDBytes), []byte{0})
+}
