@@ -300,8 +300,7 @@ func (s *scanOp) check(e *env.Env) {
 	case enough && s.fetchOthers(e):
 		// check runs again when the pages arrive.
 	case enough:
-		e.End(s.id)
-		e.Respond(s.from, s.merge(e))
+		s.finish(e)
 	case waiting == 0, responses+waiting+len(s.left) < s.need:
 		s.fail(e)
 	}

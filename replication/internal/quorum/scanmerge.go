@@ -18,11 +18,32 @@ func compareInScan(op *wire.Op, a, b []byte) int {
 	return bytes.Compare(a, b)
 }
 
-// merge merges the pages into the response.
-func (s *scanOp) merge(e *env.Env) []byte {
+// finish responds with the merged pages. A replica that has sent an object that cannot be decoded
+// counts as failed, because without that object its page would deny that the key exists.
+func (s *scanOp) finish(e *env.Env) {
+	merging := *s // a merge consumes its pages
+	merging.pages = append(make([]page, 0, len(s.pages)+1), s.pages...)
+	response, corrupt := merging.merge(e)
+	if corrupt == nil {
+		e.End(s.id)
+		e.Respond(s.from, response)
+		return
+	}
+	e.Counts.Malformed++
+	p := s.pageOf(corrupt.node)
+	if p == nil { // the page of the commit record
+		s.fail(e)
+		return
+	}
+	p.entries = nil
+	s.admit(e, p, env.AckCorrupt, 0)
+}
+
+// merge merges the pages into the response, or returns a page that is corrupt.
+func (s *scanOp) merge(e *env.Env) (response []byte, corrupt *page) {
 	committed, err := s.commit.page(&s.op)
 	if err != nil && e.Level() >= ring.Transactions { // below that level, the key is a client's
-		return wire.AppendOpError(nil, err, false)
+		return wire.AppendOpError(nil, err, false), nil
 	}
 	s.pages = append(s.pages, committed)
 	end := s.lastCoveredKey()
@@ -32,16 +53,19 @@ func (s *scanOp) merge(e *env.Env) []byte {
 		key := s.nextKey()
 		switch {
 		case key == nil || end != nil && compareInScan(&s.op, key, end) > 0:
-			return wire.AppendPageEnd(out, s.boundAfter(end))
+			return wire.AppendPageEnd(out, s.boundAfter(end)), nil
 		case count == s.op.Limit && s.op.Reverse:
-			return wire.AppendPageEnd(out, previous)
+			return wire.AppendPageEnd(out, previous), nil
 		case count == s.op.Limit:
-			return wire.AppendPageEnd(out, key)
+			return wire.AppendPageEnd(out, key), nil
 		}
-		o := s.takeObject(e, key)
+		o, corrupt := s.takeObject(e, key)
+		if corrupt != nil {
+			return nil, corrupt
+		}
 		if !o.Fits() {
 			return wire.AppendOpError(nil, fmt.Errorf("%w: %q", wire.ErrTooManySiblings, key),
-				false)
+				false), nil
 		}
 		if values := o.ValuesAt(e.Clocks.ExpiryTime()); len(values) > 0 {
 			count++
@@ -86,7 +110,7 @@ func (s *scanOp) nextKey() (key []byte) {
 }
 
 // takeObject removes the result of nextKey from all pages, and returns the merge of its objects.
-func (s *scanOp) takeObject(e *env.Env, key []byte) (o version.Object) {
+func (s *scanOp) takeObject(e *env.Env, key []byte) (o version.Object, corrupt *page) {
 	for i := range s.pages {
 		p := &s.pages[i]
 		if len(p.entries) == 0 || !bytes.Equal(p.entries[0].Key, key) {
@@ -95,12 +119,11 @@ func (s *scanOp) takeObject(e *env.Env, key []byte) (o version.Object) {
 		theirs, err := version.DecodeObject(p.entries[0].Object)
 		p.entries = p.entries[1:]
 		if err != nil {
-			e.Counts.Malformed++
-			continue
+			return o, p
 		}
 		o = version.Merge(o, theirs, e.Config.Policy(key))
 	}
-	return o
+	return o, nil
 }
 
 // responseBytes estimates the size of the response from the largest page.
