@@ -404,6 +404,7 @@ func (l *serverStream) dispatch(f frame, now time.Time) {
 		j.req = append(j.req[:0], f.body...)
 	}
 	j.ctx.parent = l.c.ctx
+	j.ctx.job = j
 	j.ctx.deadline = l.handOver(j, f, now)
 	j.ctx.lease.Reset(l.c.account)
 	l.c.s.workers.start(j)

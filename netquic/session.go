@@ -210,6 +210,7 @@ func (l *clientStream) end(k *call) {
 func (l *clientStream) call(ctx context.Context, deadline time.Time, timed bool, req, dst []byte) (
 	resp []byte, retry bool, err error) {
 	window := &l.s.window
+	_, isIdle := ctx.(idleContext)
 	if err := window.await(ctx, deadline, &l.s.waiting); err != nil {
 		return dst, false, &CallError{Addr: l.s.c.addr, Err: err}
 	}
@@ -224,7 +225,9 @@ func (l *clientStream) call(ctx context.Context, deadline time.Time, timed bool,
 		return dst, false, &CallError{Addr: l.s.c.addr, Err: err}
 	}
 	defer l.end(k)
-	if inFlight := l.s.waiting.Load(); window.isSampled(k.id, inFlight) {
+	if isIdle {
+		defer l.s.setAside()()
+	} else if inFlight := l.s.waiting.Load(); window.isSampled(k.id, inFlight) {
 		began := time.Now()
 		defer func() {
 			window.observe(callSample{inFlight, began, time.Since(began), deadline.Sub(began)})

@@ -177,6 +177,7 @@ type callContext struct {
 	parent   context.Context
 	deadline time.Time
 	lease    budget.Lease // for the handler's response
+	job      *job
 
 	mu     sync.Mutex
 	inner  context.Context // made by the first Done
