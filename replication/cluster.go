@@ -60,10 +60,11 @@ type ClusterOptions struct {
 	// value, so that a downgrade stays possible. See [ring.Features].
 	MaxFeatureLevel *uint64
 
-	level uint64        // feature level that the data of a converted standalone node needs
-	users ring.UsersRef // the users of that node
-	off   env.Switches  // for tests
-	modes modeList      // for tests; they precede the registered modes
+	level    uint64        // feature level that the data of a converted standalone node needs
+	users    ring.UsersRef // the users of that node
+	settings ring.Settings // its change feeds
+	off      env.Switches  // for tests
+	modes    modeList      // for tests; they precede the registered modes
 }
 
 // Cluster is one member of a cluster. It combines a [Core], its storage engine and the goroutines

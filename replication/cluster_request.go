@@ -23,7 +23,7 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 		return dst, false
 	}
 	op, err := wire.DecodeOp(req)
-	if err != nil || op.Level != ring.One || op.Check() != nil {
+	if err != nil || op.Level != ring.One || op.Synced || op.Check() != nil {
 		return dst, false
 	}
 	part, place := ring.PartitionOf(op.Key), c.placement()
@@ -62,7 +62,8 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		return wire.AppendError(dst, &wire.MessageError{Kind: kind,
 			Reason: "a cluster must be scanned partition by partition"}, false), nil
 	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindPage, wire.KindExplain,
-		wire.KindRing, wire.KindMembers, wire.KindChange, wire.KindTransact:
+		wire.KindRing, wire.KindMembers, wire.KindChange, wire.KindTransact,
+		wire.KindJournal, wire.KindAwait:
 	default:
 		return c.node.Call(ctx, req, dst)
 	}
@@ -72,6 +73,9 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	}
 	if err := c.node.allowBackupSetting(req); err != nil {
 		return wire.AppendError(dst, err, false), nil
+	}
+	if kind == wire.KindAwait {
+		return append(dst, c.await(ctx, req)...), nil
 	}
 	return append(dst, c.ask(ctx, req)...), nil
 }

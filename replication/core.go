@@ -6,6 +6,7 @@ import (
 
 	"kvd/replication/access"
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/feedserver"
 	"kvd/replication/internal/linear"
 	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
@@ -26,6 +27,7 @@ type Core struct {
 	shard
 	topology   topology.Services
 	repair     repair.Services
+	feed       feedserver.Service
 	duplicates map[ring.NodeID]duplicateID // duplicate node IDs
 	health     healthState
 
@@ -67,11 +69,13 @@ func newCore(cfg Config, r *replica.Replica, o coreOptions) *Core {
 	}
 	c.topology.Users.Start(o.guard)
 	c.repair.Init(e, &c.topology.Reports, linearShards{c.linear, c})
+	c.feed.Init(e, catchUp)
 	c.health.isCopy = e.IsRestored()
 
 	c.router.add(env.Routes{Messages: env.MessageHandlers{env.MsgClock: e.Clocks.Message}})
 	c.router.add(c.topology.Routes())
 	c.router.add(c.repair.Routes())
+	c.router.add(c.feed.Routes())
 
 	e.Publish(&c.repair)
 	c.shards[env.Control] = &c.shard
@@ -188,13 +192,14 @@ func (c *Core) runControl(now Instant, inputs []input, out *env.Output) {
 	c.dispatch(inputs)
 	c.env.WakeDue()
 	c.topology.Tick()
+	feedNext := c.feed.Tick()
 	c.repair.Tick()
 	c.env.Clocks.Tick()
 	c.repair.Expiry.Tick()
 	modesNext := c.tickModes()
 	c.tickHealth()
 	c.wakeAt.set(min(c.env.NextTimer(), c.env.Clocks.NextWake(), c.topology.NextWake(),
-		c.repair.NextWake(), modesNext))
+		c.repair.NextWake(), modesNext, feedNext))
 	c.end(inputs, out)
 }
 

@@ -80,6 +80,8 @@ type Node struct {
 
 	// Own synchronisation.
 	draining      atomic.Bool
+	drained       context.Context // done once draining is set
+	endWaits      context.CancelFunc
 	conversionErr atomic.Pointer[error] // why the conversion is stalled
 	malformed     atomic.Uint64
 	refused       atomic.Uint64
@@ -101,6 +103,7 @@ func newNode(db *lsm.DB, o NodeOptions) *Node {
 	}
 	n := &Node{db: db, options: o, started: time.Now(), conversionWake: make(chan struct{}, 1),
 		pageSlots: newPageSlots(o.Memory)}
+	n.drained, n.endWaits = context.WithCancel(context.Background())
 	requests := func() RequestTimes {
 		return n.RequestTimes(wire.KindGet, wire.KindPut, wire.KindDelete, wire.KindApply,
 			wire.KindChange, wire.KindTransact)
@@ -111,8 +114,11 @@ func newNode(db *lsm.DB, o NodeOptions) *Node {
 }
 
 // Drain makes the node reject all new requests except Ping and Status with ErrDraining. Requests in
-// flight continue.
-func (n *Node) Drain() { n.draining.Store(true) }
+// flight continue, except that watchers stop waiting for changes.
+func (n *Node) Drain() {
+	n.draining.Store(true)
+	n.endWaits()
+}
 
 // Call serves any request. All failures, including malformed requests, are encoded in the response,
 // so the error is always nil.
@@ -124,7 +130,8 @@ func (n *Node) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		switch wire.Kind(req[0]) {
 		case wire.KindMembers, wire.KindExplain:
 			return n.serveAdmin(ctx, req, dst), nil
-		case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindTransact:
+		case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindTransact,
+			wire.KindJournal, wire.KindAwait:
 			out := n.serveOp(ctx, req, dst)
 			return n.keep(budget.LeaseOf(ctx), wire.Kind(req[0]), dst, out,
 				replica.MaxInlineBytes), nil

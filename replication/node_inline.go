@@ -59,7 +59,7 @@ func (n *Node) tryGet(req, dst []byte) ([]byte, bool) {
 // tryRead is tryGet for a request in the cluster protocol.
 func (n *Node) tryRead(req, dst []byte) ([]byte, bool) {
 	op, err := wire.DecodeOp(req)
-	if err != nil || n.cluster != nil || n.checkOp(&op) != nil {
+	if err != nil || n.cluster != nil || n.checkOp(&op) != nil || op.Synced {
 		return dst, false
 	}
 	start := time.Now()

@@ -40,7 +40,7 @@ func (s *shard) request(r *clientRequest) {
 		return
 	}
 	deadline := min(r.deadline, s.env.Now.Since+maxRequestTime)
-	if r.op.Kind != wire.KindRing { // which involves no peer
+	if r.op.Kind != wire.KindRing && r.op.Kind != wire.KindAwait { // they get no data from peers
 		s.env.NoteDeadline(deadline)
 	}
 	s.serve(from, &r.op, r.err, r.raw, deadline)
@@ -90,6 +90,8 @@ func (s *shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		s.startExplain(from, *op, deadline)
 	case wire.KindMembers:
 		s.core.topology.Manager.StartMembers(from, *op, raw, deadline)
+	case wire.KindJournal, wire.KindAwait:
+		s.core.feed.Start(from, op, deadline)
 	case wire.KindRing:
 		s.env.RespondJSON(from, s.core.Ring())
 	}

@@ -200,6 +200,9 @@ func (s *shard) acceptsSender(from ring.NodeID, m *env.Message) bool {
 // is durable. The first is withheld while the Work awaits the sync of a batch, for the reason given
 // in internal/quorum/batch.go.
 func (s *shard) workDone(w *Work) {
+	if s.core.feed.ClaimWoken() {
+		s.env.Post(env.Control, s.core.feed.RespondToWoken)
+	}
 	isLast := w.Result.Durable || w.Result.Err != nil
 	if isLast {
 		s.env.Replica.Finish(w)

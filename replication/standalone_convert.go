@@ -144,7 +144,12 @@ func becomeMember(p *standalone.Store, o ClusterOptions) error {
 		} else if expiry {
 			o.level = ring.Expiry
 		}
-		o.level = max(o.level, env.LevelWithin(o.MaxFeatureLevel)) // the cluster is new
+		o.settings = p.Feeds()
+		if len(o.settings) > 0 {
+			o.level = ring.ChangeFeeds
+		}
+		initial := min(env.LevelWithin(o.MaxFeatureLevel), env.InitialLevel)
+		o.level = max(o.level, initial) // the cluster is new
 		o.Buckets = ring.WithAtomic(o.Buckets)
 		known, _, err := o.firstTopology(db)
 		if err != nil {

@@ -2,6 +2,7 @@ package replication
 
 import (
 	"context"
+	"sync"
 	"time"
 
 	"kvd/replication/internal/env"
@@ -9,11 +10,15 @@ import (
 	"kvd/replication/internal/replica"
 )
 
-// EmptyExpired purges expired values to reclaim their disk space, until ctx is done.
+// EmptyExpired purges expired values and old entries of the change feed to reclaim their disk
+// space, until ctx is done.
 func (n *Node) EmptyExpired(ctx context.Context) {
 	if !n.store.HasObjectLayout() {
 		return
 	}
+	var trimming sync.WaitGroup
+	defer trimming.Wait()
+	trimming.Go(func() { n.trimJournal(ctx) })
 	var clock env.Clocks
 	passed := func() int64 {
 		now := Instant{Since: time.Since(n.started), WallMillis: time.Now().UnixMilli()}

@@ -39,7 +39,8 @@ func checkLevel(l ring.Level) error {
 // countedAs maps each cluster request to the basic request under which the metrics count it.
 var countedAs = map[wire.Kind]wire.Kind{wire.KindRead: wire.KindGet, wire.KindWrite: wire.KindPut,
 	wire.KindBatch: wire.KindApply, wire.KindPage: wire.KindScan, wire.KindChange: wire.KindChange,
-	wire.KindTransact: wire.KindTransact}
+	wire.KindTransact: wire.KindTransact, wire.KindJournal: wire.KindJournal,
+	wire.KindAwait: wire.KindAwait}
 
 // serveOp serves a request in the cluster protocol.
 func (n *Node) serveOp(ctx context.Context, msg, dst []byte) []byte {
@@ -80,12 +81,22 @@ func (n *Node) checkOp(op *wire.Op) error {
 // runOp executes op and appends its response to dst. If that reports an error, runOp returns the
 // error too.
 func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, error) {
-	if op.Kind == wire.KindTransact {
+	switch op.Kind {
+	case wire.KindTransact:
 		return n.runTxn(ctx, op, dst)
+	case wire.KindJournal, wire.KindAwait:
+		out, err := n.serveFeed(ctx, op, dst)
+		if err != nil {
+			return wire.AppendOpError(dst, err, false), err
+		}
+		return out, nil
 	}
 	out, err := n.executeOp(ctx, op, dst, time.Now().UnixMilli())
 	for err == standalone.ErrRuleChanged {
 		out, err = n.executeOp(ctx, op, dst, time.Now().UnixMilli())
+	}
+	if err == nil && op.Synced {
+		err = n.store.SyncReads()
 	}
 	n.watch.NoteOp(op, len(out)-len(dst))
 	if err != nil {
@@ -211,9 +222,10 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 		err = json.Unmarshal(op.Change, &change)
 	}
 	isConversion := change.Do == ring.Grow || change.Do == ring.Abort
+	isSetting := change.Do == ring.Bucket || change.ChangesOnlyFeeds()
 	var result any
 	switch {
-	case err != nil || len(op.Change) > 0 && !isConversion && change.Do != ring.Bucket:
+	case err != nil || len(op.Change) > 0 && !isConversion && !isSetting:
 		return n.serveRequest(ctx, req, dst) // rejects it as malformed
 	case n.draining.Load():
 		err = wire.ErrDraining
@@ -223,8 +235,12 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 		}
 	case isConversion:
 		result, err = n.changeConversion(ctx, change, op.OnlyPlan)
-	case change.Do == ring.Bucket:
-		if err = n.store.SetRule(ctx, change, op.OnlyPlan); err != nil {
+	case isSetting:
+		set := n.store.SetFeeds
+		if change.Do == ring.Bucket {
+			set = n.store.SetRule
+		}
+		if err = set(ctx, change, op.OnlyPlan); err != nil {
 			return wire.AppendOpError(dst, tooLate(err), op.Changes())
 		}
 		fallthrough

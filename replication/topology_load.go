@@ -72,6 +72,7 @@ func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topolo
 	default:
 		first := ring.Found(o.Placement, clusterID(o.Authority, o.Placement, o.Policies), o.Buckets)
 		first.Level, first.Users = max(first.Level, o.level), o.users
+		first.Settings = o.settings
 		first.Replicas = max(first.Replicas, o.Replicas)
 		if err := replica.CheckLinearizableBuckets(EngineStore{DB: db}, first.Rules()); err != nil {
 			return known, nil, err

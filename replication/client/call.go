@@ -287,6 +287,19 @@ func callBy(ctx context.Context, deadline time.Time, conn Caller, req []byte) ([
 	return conn.Call(ctx, req, nil)
 }
 
+// idleCaller is a Caller that must not take a request that waits for an event for a sign of
+// overload.
+type idleCaller interface {
+	CallIdle(ctx context.Context, deadline time.Time, req, dst []byte) ([]byte, error)
+}
+
+func callIdle(ctx context.Context, deadline time.Time, conn Caller, req []byte) ([]byte, error) {
+	if idler, ok := conn.(idleCaller); ok {
+		return idler.CallIdle(ctx, deadline, req, nil)
+	}
+	return callBy(ctx, deadline, conn, req)
+}
+
 const (
 	// connectTimeout is how long a request waits for a connection before it tries the next node.
 	// spareTimeout replaces it if another node is known to respond (see hasSpare). The connection
@@ -321,9 +334,9 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 	a.request = op.AppendTo(a.request[:0])
 	// If the node is slow, later requests try other nodes first. This request keeps waiting,
 	// because the node may already be executing it. A write that awaits all replicas is exempt: it
-	// is slow if any one of them is.
+	// is slow if any one of them is. So is a watcher that waits for changes.
 	var now time.Time
-	if op.AwaitReplicas {
+	if op.AwaitReplicas || op.Kind == wire.KindAwait {
 		now = time.Now()
 	} else {
 		now = conn.inFlight.begin(a, op.Key)
@@ -331,7 +344,12 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 	if limit > 0 && now.Add(limit).Before(deadline) {
 		deadline = now.Add(limit)
 	}
-	resp, err := callBy(ctx, deadline, conn.Caller, a.request)
+	var resp []byte
+	if op.Kind == wire.KindAwait {
+		resp, err = callIdle(ctx, deadline, conn.Caller, a.request)
+	} else {
+		resp, err = callBy(ctx, deadline, conn.Caller, a.request)
+	}
 	conn.inFlight.end(a)
 	a.recycle()
 	if err != nil {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/lsm/kv"
+	"kvd/replication/internal/feed"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -56,6 +57,8 @@ type ClusterClient struct {
 
 	routing atomic.Pointer[routingTable] // replaced under mu
 	leaders leaderTable
+
+	feedLayout atomic.Pointer[feed.Layout] // the last one that a watcher has received
 
 	mu       sync.Mutex
 	refresh  *time.Timer     // triggers the periodic fetch of the ring
@@ -104,6 +107,9 @@ type ReadOptions struct {
 	// Reverse makes a scan return the keys in descending order. In a cluster, the range must lie
 	// within one {hash tag}.
 	Reverse bool
+	// Synced makes the replicas of a Get sync before they respond, so that a power failure cannot
+	// undo the result. It implies Detail. A cluster supports it once it has had a change feed.
+	Synced bool
 }
 
 // WriteOptions are the options of a write. The zero value writes at QUORUM with Sync durability,
@@ -147,6 +153,8 @@ type Values struct {
 	Revision uint64        // like Version, but an absent key has one too: see IfRevision
 	ReadAt   time.Time     // the time of the read, by the cluster's clock
 	TTL      time.Duration // from ReadAt until the first value expires; 0 if it never does
+
+	isAtRest bool // see wire.Answer
 }
 
 // Written is the result of a successful write.
@@ -179,7 +187,7 @@ func (c *ClusterClient) Get(ctx context.Context, key []byte, o ReadOptions) (Val
 // request returns the request that reads key.
 func (o ReadOptions) request(key []byte) wire.Op {
 	return wire.Op{Kind: wire.KindRead, Key: key, Level: o.Level, Strict: o.Strict,
-		TellDetail: o.Detail}
+		TellDetail: o.Detail, Synced: o.Synced}
 }
 
 // decodeValues decodes the response body of a successful read.
@@ -194,7 +202,8 @@ func (c *ClusterClient) decodeValues(key, body []byte, o ReadOptions) (Values, e
 	}
 	v.Context, v.Nodes = a.Context, c.names(a.Nodes)
 	v.Version = c.versionOf(key, &a)
-	if o.Detail {
+	v.isAtRest = a.IsAtRest
+	if o.Detail || o.Synced {
 		v.setDetail(a.Detail)
 	}
 	return v, nil

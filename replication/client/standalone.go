@@ -30,7 +30,7 @@ func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 	case op.Kind == wire.KindRead, op.Kind == wire.KindWrite, op.Kind == wire.KindBatch,
 		op.Kind == wire.KindPage, op.Kind == wire.KindChange, op.Kind == wire.KindExplain,
 		op.Kind == wire.KindMembers && op.Part == wire.AllKeys, op.Kind == wire.KindUsers,
-		op.Kind == wire.KindTransact:
+		op.Kind == wire.KindTransact, op.Kind == wire.KindJournal, op.Kind == wire.KindAwait:
 		return nil
 	}
 	c.forgetStandalone()

@@ -1,10 +1,10 @@
 package ring
 
 // Feature levels. Topology.Level determines which features the stored data and the messages between
-// nodes may use. A new cluster starts at the highest level that all members support. In an upgraded
-// cluster, the level rises when a feature is first requested and all members have reported that
-// they support it. It never decreases. A version that does not support the level cannot join the
-// cluster or open a member's data directory.
+// nodes may use. A new cluster starts at Transactions, if all members support that. Beyond it, and
+// in an upgraded cluster, the level rises when a feature is first requested and all members have
+// reported that they support it. It never decreases. A version that does not support the level
+// cannot join the cluster or open a member's data directory.
 const (
 	// Expiry is the first level at which values may expire.
 	Expiry = 1
@@ -22,8 +22,10 @@ const (
 	Users = 6
 	// Transactions is the first level at which a partition may have a commit record.
 	Transactions = 7
+	// ChangeFeeds is the first level at which members keep a journal; see [FeedSetting].
+	ChangeFeeds = 8
 	// Features is the highest level that this version supports.
-	Features = Transactions
+	Features = ChangeFeeds
 )
 
 // raiseLevel raises the feature level to c.Level. The caller must have checked that all members

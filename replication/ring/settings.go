@@ -133,6 +133,9 @@ func (t *Topology) configure(c Change) error {
 	next := t.Settings.with(c.Settings)
 	for _, name := range slices.Sorted(maps.Keys(c.Settings)) {
 		check, value := settingChecks[name], c.Settings[name]
+		if bucket, isFeed := strings.CutPrefix(name, feedPrefix); isFeed {
+			check = func(value string) error { return checkFeed(bucket, value) }
+		}
 		switch {
 		case check == nil:
 			return refusef("unknown setting %q", name)
@@ -140,7 +143,7 @@ func (t *Topology) configure(c Change) error {
 			return refusef("%s has %d bytes; the limit is %d", name, len(value), maxSettingBytes)
 		case value != "":
 			if err := check(value); err != nil {
-				return refusef("%s %q: %v", name, value, err)
+				return refusef("%.300s %q: %v", name, value, err)
 			}
 		}
 		if name == BackupURL {
@@ -151,11 +154,17 @@ func (t *Topology) configure(c Change) error {
 	case high > 0 && low > high:
 		return refusef("%s (%d bytes per second) would exceed %s (%d): change both in one command",
 			MoveRateMin, low, MoveRateMax, high)
+	case len(next.Feeds()) > maxFeeds:
+		return refusef("at most %d buckets can have a change feed", maxFeeds)
 	case len(next) > maxSettings:
 		return refusef("a cluster has at most %d settings", maxSettings)
 	}
-	if t.Settings = next; len(next) > 0 {
+	t.Settings = next
+	if len(next) > 0 {
 		t.Level = max(t.Level, ClusterSettings)
+	}
+	if len(next.Feeds()) > 0 {
+		t.Level = max(t.Level, ChangeFeeds)
 	}
 	return nil
 }

@@ -100,6 +100,10 @@ func dataSamples() (all []sample) {
 		basic(read|extra, wire.Request{Kind: wire.KindScan, Lower: []byte(r[0]), Upper: []byte(r[1])})
 		op(read|extra, &wire.Op{Kind: wire.KindPage, Lower: []byte(r[0]), Upper: []byte(r[1])})
 	}
+	for prefix, extra := range map[string]needs{"app/": 0, "app": needsAdmin, "private/": needsAdmin} {
+		op(read|extra, &wire.Op{Kind: wire.KindJournal, Key: []byte(prefix)})
+		op(read|extra, &wire.Op{Kind: wire.KindAwait, Key: []byte(prefix)})
+	}
 	return all
 }
 

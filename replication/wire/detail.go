@@ -23,6 +23,11 @@ func (t Detail) AppendTo(dst []byte, op *Op) []byte {
 	return binary.AppendUvarint(binary.AppendUvarint(dst, t.Revision), uint64(max(t.Now, 0)))
 }
 
+const atRestByte = 1
+
+// AppendAtRest sets Answer.IsAtRest in the response to a synced read.
+func AppendAtRest(response []byte) []byte { return append(response, atRestByte) }
+
 func (d *Decoder) detail() Detail {
 	revision, now := d.Uvarint(), d.Uvarint()
 	if now > MaxExpires {

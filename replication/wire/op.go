@@ -49,6 +49,9 @@ type Op struct {
 	// NeedsWrite makes a page fail unless the user may also write the whole range.
 	NeedsWrite bool
 
+	// Synced makes the replicas of a read sync before they respond. It implies TellDetail.
+	Synced bool
+
 	// Patient is used only by the client. It means that the node must wait for other nodes before
 	// it responds, so the client must not send the request elsewhere in the meantime.
 	Patient bool
@@ -68,6 +71,7 @@ const (
 	opIndependent = 1 << 6 // batch
 	opReverse     = 1 << 5 // page
 	opNeedsWrite  = 1 << 6 // page
+	opSynced      = 1 << 5 // read
 )
 
 // Encode returns the encoded request.
@@ -95,8 +99,8 @@ func (o *Op) AppendTo(dst []byte) []byte {
 		flagIf(o.TTL > 0, opTTL)
 	switch o.Kind {
 	case KindRead:
-		if o.TellDetail {
-			flags |= opWithExpiry | opDetail
+		if o.TellDetail || o.Synced {
+			flags |= opWithExpiry | opDetail | flagIf(o.Synced, opSynced)
 		}
 		dst = append(dst, flags, byte(o.Level))
 		dst = fields.AppendField(dst, o.Key)
@@ -135,6 +139,9 @@ func (o *Op) AppendTo(dst []byte) []byte {
 	case KindInvoke:
 		dst = fields.AppendField(append(dst, flagIf(o.OnlyPlan, invokeOnlyRead)), o.Key)
 		dst = fields.AppendField(dst, o.Value)
+	case KindJournal, KindAwait:
+		dst = fields.AppendField(dst, o.Key)
+		dst = fields.AppendField(dst, o.Value)
 	}
 	return dst
 }
@@ -147,9 +154,10 @@ func DecodeOp(msg []byte) (o Op, err error) {
 	o.Epoch = d.Uvarint()
 	switch o.Kind {
 	case KindRead:
-		flags := d.opFlags(&o, opStrict|opWithExpiry|opDetail)
+		flags := d.opFlags(&o, opStrict|opWithExpiry|opDetail|opSynced)
 		o.TellExpiry, o.TellDetail = flags&opWithExpiry != 0, flags&opDetail != 0
-		if o.TellDetail && !o.TellExpiry {
+		o.Synced = flags&opSynced != 0
+		if o.TellDetail && !o.TellExpiry || o.Synced && !o.TellDetail {
 			d.Fail("unknown flags")
 		}
 		o.Level = ring.Level(d.Byte())
@@ -189,6 +197,8 @@ func DecodeOp(msg []byte) (o Op, err error) {
 		o.Key = o.Txn.firstKey()
 	case KindInvoke:
 		o.OnlyPlan, o.Key, o.Value = d.flag(invokeOnlyRead), d.Field(), d.Field()
+	case KindJournal, KindAwait:
+		o.Key, o.Value = d.Field(), d.Field()
 	case KindRing:
 	default:
 		d.Fail("unknown kind")
@@ -265,7 +275,7 @@ func (o *Op) check(maxKey, maxValue int) error {
 	case KindInvoke:
 		maxValue = MaxInvokeBytes
 		fallthrough
-	case KindRead, KindWrite, KindExplain, KindChange:
+	case KindRead, KindWrite, KindExplain, KindChange, KindJournal, KindAwait:
 		if len(o.Key) == 0 || len(o.Key) > maxKey {
 			return &kv.KeySizeError{Bytes: len(o.Key), Max: maxKey}
 		}
@@ -363,6 +373,8 @@ type Answer struct {
 	Context []byte
 	Nodes   []uint32
 	Detail  Detail // if requested
+	// IsAtRest means that a synced read has included all owners of a partition that is not moving.
+	IsAtRest bool
 }
 
 const nodeBytes = 4 // size of an encoded node number
@@ -400,6 +412,7 @@ func DecodeOpAnswer(body []byte, read bool) (a Answer, err error) {
 	}
 	if len(d.Rest) > 0 && read {
 		a.Detail = d.detail()
+		d.Rest, a.IsAtRest = bytes.CutPrefix(d.Rest, []byte{atRestByte})
 	}
 	if d.Reason == "" && len(d.Rest) > 0 {
 		d.Fail("trailing bytes")

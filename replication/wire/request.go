@@ -48,14 +48,19 @@ const (
 	// KindInvoke carries an opaque payload to the leader of a key's partition. Only nodes send it.
 	KindInvoke Kind = 26
 
+	// Requests of a watcher of the change feed. Op.Key is the prefix, and Op.Value the rest.
+	KindJournal Kind = 27 // returns a page of each member's journal
+	KindAwait   Kind = 28 // waits until a journal may have a new entry
+
 	// Kinds is one more than the largest Kind.
-	Kinds = 27
+	Kinds = 29
 )
 
 var kindNames = [Kinds]string{
 	"invalid", "ping", "get", "put", "delete", "apply", "scan", "status", "flush", "compact",
 	"checkpoint", "scrub", "read", "write", "page", "explain", "ring", "members",
 	"change", "batch", "backup", "multiread", "multiwrite", "digest", "users", "transact", "invoke",
+	"journal", "await",
 }
 
 func (k Kind) String() string {

@@ -21,7 +21,8 @@ const deadlineStep = 250 * time.Millisecond
 // mayActForClient reports whether a client request can cause messages of kind k.
 func (k Kind) mayActForClient() bool {
 	switch k {
-	case MsgWrite, MsgRead, MsgForward, MsgScan, MsgScanDigest, MsgPaxos, MsgConfirm, MsgRegister:
+	case MsgWrite, MsgRead, MsgForward, MsgScan, MsgScanDigest, MsgPaxos, MsgConfirm, MsgRegister,
+		MsgJournal:
 		return true
 	}
 	return false

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/replication/internal/feed"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -21,6 +22,14 @@ func (e *Env) IsRestored() bool {
 func (e *Env) OnRecordedDisk() bool {
 	m, _ := e.Place.Member(e.Self)
 	return m.Disk != 0 && m.Disk == e.Config.Disk
+}
+
+// SourceOf returns a member and the disk that the topology records for it, for a marker in the
+// journal. A stream must call it when it begins: a disk that is outdated makes watchers scan,
+// whereas a later one would hide that entries were lost.
+func (e *Env) SourceOf(id ring.NodeID) feed.Source {
+	m, _ := e.Place.Member(id)
+	return feed.Source{Node: id.Number(), Disk: m.Disk}
 }
 
 // JoinIDs formats node IDs as a comma-separated list.

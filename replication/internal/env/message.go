@@ -65,16 +65,20 @@ const (
 	// MsgConfirm is a list of Confirms, or the response to it. It is sent only to a node that has
 	// reported the protocol version SharedConfirms.
 	MsgConfirm Kind = 34
+
+	// These serve the change feed (package feedserver), at the feature level ring.ChangeFeeds.
+	MsgJournal Kind = 35 // a page of the journal, or a request for one
+	MsgAwait   Kind = 36 // waits for a new entry in the journal, or reports one
 )
 
 // Kinds is the number of built-in kinds, including the invalid kind 0.
-const Kinds = 35
+const Kinds = 37
 
 var kindNames = [Kinds]string{"invalid", "write", "write-ack", "read", "read-ack",
 	"forward", "forwarded", "gossip", "stale", "summary", "roots", "leaves", "digests", "want",
 	"collect", "collected", "forget", "scan", "page", "scan-digest", "page-digest",
 	"topology", "register", "report", "pull", "pulled", "line", "clock", "cas", "records", "copies",
-	"pulled-cold", "users", "checkpoint", "confirm"}
+	"pulled-cold", "users", "checkpoint", "confirm", "journal", "await"}
 
 func (k Kind) String() string {
 	if k < Kinds {
@@ -102,12 +106,15 @@ const (
 	FlagMore    = 1 << 3 // page, digests: there is more
 	FlagHandoff = 1 << 4 // write: hinted handoff
 	FlagAny     = 1 << 5 // collected: the partition has pending hints
-	FlagReply   = 1 << 6 // summary, roots, clock, confirm: a response, not a request
+	FlagReply   = 1 << 6 // in a kind that is used in both directions: a response
 	flagsKnown  = 1<<7 - 1
 
 	// FlagLazy lets the receiver of a write delay its sync and its acknowledgment. Releases without
 	// lazy writes ignore this bit in a write, whereas they reject unknown ones.
 	FlagLazy = FlagDigest
+	// FlagSynced makes the receiver of a read sync before it responds. It needs the feature level
+	// ring.ChangeFeeds, because older releases ignore the bit.
+	FlagSynced = FlagRepair
 )
 
 // LazyAck is the Digest of a MsgWriteAck for a write with FlagLazy. Only the transport reads it.
@@ -234,6 +241,10 @@ func (m *Message) AppendTo(dst []byte) []byte {
 		dst = binary.AppendUvarint(append(dst, m.Flags), m.Millis)
 	case MsgRoots, MsgConfirm:
 		dst = append(dst, m.Flags)
+		dst = fields.AppendField(dst, m.Body)
+	case MsgJournal, MsgAwait:
+		dst = append(dst, m.Flags, byte(m.Ack))
+		dst = fields.AppendField(dst, m.Key)
 		dst = fields.AppendField(dst, m.Body)
 	case MsgLeaves:
 		dst = binary.LittleEndian.AppendUint16(dst, uint16(m.Part))
@@ -374,6 +385,9 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 	case MsgConfirm:
 		m.Flags = d.flags()
 		m.Body = d.confirms()
+	case MsgJournal, MsgAwait:
+		m.Flags, m.Ack = d.flags(), d.ack()
+		m.Key, m.Body = d.Field(), d.Field()
 	case MsgLeaves:
 		m.Part = d.Partition()
 		m.Key, m.Body = d.Field(), d.Field()

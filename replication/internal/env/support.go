@@ -31,6 +31,10 @@ func (e *Env) PeerSupports(id ring.NodeID, level uint64) bool {
 
 func (l *Link) supports(level uint64) bool { return l.Level >= level && !l.Older }
 
+// InitialLevel is the highest feature level at which a cluster starts. The features above it have
+// to be turned on, and until then the cluster can still be downgraded to the last release.
+const InitialLevel = ring.Transactions
+
 // OwnLevel returns the highest feature level to which this node lets the cluster rise.
 func (e *Env) OwnLevel() uint64 { return LevelWithin(e.Config.MaxFeatureLevel) }
 

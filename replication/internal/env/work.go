@@ -69,6 +69,7 @@ const (
 	ForExplain
 	ForUsers       // the policy that the topology names
 	ForStagedUsers // a proposed policy
+	ForJournal
 )
 
 // PersistTree persists the Merkle tree of a partition after a stream has ended, and again after any

@@ -8,6 +8,7 @@ import (
 	"kvd/lsm"
 	"kvd/replication/cas"
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/feed"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
@@ -231,13 +232,14 @@ func (o *acceptorRecoveryOp) Wake(e *env.Env) {
 
 // recordsOp fetches all Paxos records of a partition from another owner.
 type recordsOp struct {
-	id    uint64
-	peer  ring.NodeID
-	part  ring.Partition
-	epoch uint64
-	next  []byte // first key of the next page
-	gen   uint64 // purge generation; must be the same in all pages
-	known uint64 // purge generation sent to the peer
+	id     uint64
+	peer   ring.NodeID
+	source feed.Source // see replica.SetSource
+	part   ring.Partition
+	epoch  uint64
+	next   []byte // first key of the next page
+	gen    uint64 // purge generation; must be the same in all pages
+	known  uint64 // purge generation sent to the peer
 	// onlyWhole makes the transfer fail unless the peer can vote.
 	onlyWhole bool
 	pages     int
@@ -257,7 +259,7 @@ const (
 func (lm *Mode) pullRecords(peer ring.NodeID, part ring.Partition, gen uint64,
 	ended func(*recordsOp, bool)) *recordsOp {
 	p := &recordsOp{id: lm.env.NewID(), peer: peer, part: part, epoch: lm.env.Place.Stamp(part),
-		known: gen, ended: ended}
+		source: lm.env.SourceOf(peer), known: gen, ended: ended}
 	lm.env.Begin(p.id, p)
 	p.ask(lm.env)
 	return p
@@ -323,9 +325,11 @@ func (lm *Mode) recordsMessage(from ring.NodeID, m *env.Message) {
 	lm.env.NotePage(m.Entries)
 	lm.env.Throttle.ChargeTransfer(lm.env.Now.Since, env.EntriesBytes(m.Entries))
 	p.next, p.last = bytes.Clone(m.Upper), m.Flags&env.FlagMore == 0
-	lm.env.Do(&replica.Work{Kind: replica.WorkTakeRecords, For: env.ForAcceptorRecovery, ID: p.id,
+	w := &replica.Work{Kind: replica.WorkTakeRecords, For: env.ForAcceptorRecovery, ID: p.id,
 		Part: p.part, Entries: keepObjects(m.Entries),
-		Copies: &replica.RecordTransfer{Promise: promise}, Durability: lsm.Sync})
+		Copies: &replica.RecordTransfer{Promise: promise}, Durability: lsm.Sync}
+	replica.SetSource(w, p.source)
+	lm.env.Do(w)
 }
 
 // keepObjects copies entries out of a message.

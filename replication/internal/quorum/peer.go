@@ -81,6 +81,9 @@ func (qm *Mode) peerRead(from ring.NodeID, m *env.Message) {
 	*w = replica.Work{Kind: replica.WorkRead, For: env.ForPeerRead, From: from, ID: m.ID,
 		Part: part, OnlyDigest: m.Flags&env.FlagDigest != 0}
 	replica.SetKey(w, m.Key)
+	if m.Flags&env.FlagSynced != 0 {
+		replica.SetSynced(w)
+	}
 	qm.env.Do(w)
 }
 

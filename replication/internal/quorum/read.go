@@ -2,6 +2,7 @@ package quorum
 
 import (
 	"bytes"
+	"fmt"
 	"slices"
 	"time"
 
@@ -10,6 +11,7 @@ import (
 	"kvd/lsm/budget"
 	"kvd/replication/cas"
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/feed"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -59,12 +61,18 @@ type waiter struct {
 type flight uint64
 
 func flightOf(op *wire.Op) flight {
-	f := flight(op.Level) << 2
+	f := flight(op.Level) << 4
 	if op.Strict {
 		f |= 1
 	}
 	if op.TellExpiry {
 		f |= 2
+	}
+	if op.TellDetail {
+		f |= 4
+	}
+	if op.Synced {
+		f |= 8
 	}
 	return f ^ flight(xxhash.Sum64(op.Key))
 }
@@ -72,7 +80,7 @@ func flightOf(op *wire.Op) flight {
 // isSameRead reports whether two reads may share one result.
 func isSameRead(a, b *wire.Op) bool {
 	return bytes.Equal(a.Key, b.Key) && a.Level == b.Level && a.Strict == b.Strict &&
-		a.TellExpiry == b.TellExpiry
+		a.TellExpiry == b.TellExpiry && a.TellDetail == b.TellDetail && a.Synced == b.Synced
 }
 
 // asked is the state of the query to one replica.
@@ -102,6 +110,10 @@ const (
 // follows it. It must not share responses that were requested before it arrived, because it could
 // miss a write that was acknowledged in between.
 func (qm *Mode) startGet(from env.Origin, op wire.Op, deadline time.Duration) {
+	if op.Synced && qm.env.Level() < ring.ChangeFeeds {
+		qm.env.Reject(from, errSyncedRead)
+		return
+	}
 	f := flightOf(&op)
 	if g := qm.flights[f]; g != nil && isSameRead(&g.op, &op) {
 		qm.env.Counts.Shared++
@@ -111,6 +123,9 @@ func (qm *Mode) startGet(from env.Origin, op wire.Op, deadline time.Duration) {
 	}
 	qm.startSharedRead(f, &op, waiter{from, deadline})
 }
+
+var errSyncedRead = fmt.Errorf("%w: synced reads need a cluster that has had a change feed; turn "+
+	"one on with: kvd bucket feed BUCKET", wire.ErrBadRequest)
 
 // startSharedRead queries the replicas once for all waiters.
 func (qm *Mode) startSharedRead(f flight, op *wire.Op, waiters ...waiter) {
@@ -212,6 +227,9 @@ func (g *getOp) query(e *env.Env, a *asked, full bool) {
 		*w = replica.Work{Kind: replica.WorkRead, For: env.ForGet, ID: g.id, Part: g.part,
 			Key: g.op.Key}
 		replica.UseScratch(w)
+		if g.op.Synced {
+			replica.SetSynced(w)
+		}
 		if len(g.waiters) == 1 {
 			replica.SetDeadline(w, g.waiters[0].deadline)
 		}
@@ -221,6 +239,9 @@ func (g *getOp) query(e *env.Env, a *asked, full bool) {
 	m := env.Message{Kind: env.MsgRead, ID: g.id, Key: g.op.Key}
 	if !full {
 		m.Flags = env.FlagDigest
+	}
+	if g.op.Synced {
+		m.Flags |= env.FlagSynced
 	}
 	e.Send(a.node, env.ClassRequest, &m)
 	e.RequestSent(a.node)
@@ -462,7 +483,18 @@ func (g *getOp) success(e *env.Env) []byte {
 	if len(g.merged.Siblings) > 1 && len(g.merged.ValuesAt(now)) > 1 {
 		e.Counts.Siblings++
 	}
-	return wire.AppendReadAnswer(nil, &g.op, &g.merged, now, e.Config.Cluster, nodes)
+	response := wire.AppendReadAnswer(nil, &g.op, &g.merged, now, e.Config.Cluster, nodes)
+	if g.op.Synced && g.hasAllData(e, nodes) {
+		response = wire.AppendAtRest(response)
+	}
+	return response
+}
+
+// hasAllData reports whether nodes are all that have data of the partition.
+func (g *getOp) hasAllData(e *env.Env, nodes []ring.NodeID) bool {
+	isMissing := func(id ring.NodeID) bool { return !slices.Contains(nodes, id) }
+	return g.epoch == e.Place.Stamp(g.part) && feed.IsAtRest(e.Place.Move(g.part)) &&
+		!slices.ContainsFunc(e.Place.Owners(g.part), isMissing)
 }
 
 // end responds to all waiters, and starts the round for the reads that arrived later.

@@ -190,7 +190,7 @@ func (in *Incoming) fastest(part ring.Partition, nodes []ring.NodeID) (best ring
 // records. From a previous owner it takes only ordinary objects, because that node may have records
 // that have been purged since.
 func (in *Incoming) pullMoving(from ring.NodeID, part ring.Partition, ended func(bool)) *pullOp {
-	return in.streams.pull(from, part, in.isNew(part), func(hasAll bool) {
+	p := in.streams.pull(from, part, in.isNew(part), func(hasAll bool) {
 		move := in.env.Place.Move(part)
 		if !hasAll || in.env.Level() < ring.Linearizable || move == nil || !move.Moving() {
 			ended(hasAll)
@@ -198,4 +198,6 @@ func (in *Incoming) pullMoving(from ring.NodeID, part ring.Partition, ended func
 		}
 		in.linear.TransferRecords(from, part, ended)
 	})
+	p.source = in.env.SourceOf(from)
+	return p
 }

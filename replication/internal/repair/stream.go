@@ -7,6 +7,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/feed"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
 	"kvd/replication/ring"
@@ -43,6 +44,7 @@ type pullOp struct {
 	peer     ring.NodeID
 	part     ring.Partition
 	epoch    uint64
+	source   feed.Source   // set only for a move; see replica.SetSource
 	progress time.Duration // when a request was last sent, or a page arrived or was merged
 	silent   int           // consecutive timeouts
 	alarm    env.Alarm
@@ -351,6 +353,7 @@ func (st *Streams) store(p *pullOp, m *env.Message) {
 	page := &replica.Work{Kind: replica.WorkTake, For: env.ForPull, ID: p.id, Part: p.part,
 		Lower: bytes.Clone(m.Key), Upper: bytes.Clone(m.Upper), Cold: p.runs.page(m),
 		Durability: lsm.Sync}
+	replica.SetSource(page, p.source)
 	page.KeepPage(m.Entries, data)
 	if p.merging++; p.ingests && size > 0 {
 		st.enqueue(p, page)

@@ -192,7 +192,7 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 	needsSync := isBinding || isUnsynced && m.Kind.ReportsVotes() && response.Verdict == cas.Done
 	storesPromise := needsSync && (isGenUnsynced || promise != state.promise)
 	if storesPromise || c.object != nil {
-		if err = a.store(w, &c, promise, storesPromise); !isVisible(err) {
+		if err = a.store(w, &c, promise, storesPromise); !IsVisible(err) {
 			return false, err
 		}
 	}
@@ -240,8 +240,8 @@ func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, promise cas.Pl
 		return err
 	}
 	a.trees.stage(b, w.Part, changes)
-	err := a.objects.applyFor(w, b)
-	if isVisible(err) {
+	err := a.objects.applyChanges(w, b, changes)
+	if IsVisible(err) {
 		a.parts[w.Part].update(promise)
 		a.objects.written.Add(uint64(len(changes)))
 		a.trees.commit(w.Part, changes, w.WallMillis)

@@ -80,6 +80,9 @@ func (st *objectStore) eachRecord(part ring.Partition, from []byte,
 // receiveRecords applies a page of another owner's records, and its promise, to a recovering
 // acceptor.
 func (a *acceptor) receiveRecords(w *Work) error {
+	if err := a.objects.markStreamed(w.WallMillis, w); err != nil {
+		return err
+	}
 	return a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		state := &a.parts[w.Part]
 		if a.objects.isStale(w) {

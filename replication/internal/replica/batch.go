@@ -55,23 +55,31 @@ func (u *unsyncedKeys) has(key []byte) bool {
 	return u.keys[string(key)] > 0
 }
 
-// deferIfUnsynced reports whether the result of w goes to other nodes and may contain an object of
-// a batch that is not yet durable. If so, it marks w as awaiting a sync.
+// deferIfUnsynced reports whether the result of w must not be used until it is durable. If so, it
+// marks w as awaiting a sync.
 func (wr *writer) deferIfUnsynced(w *Work) bool {
-	key := w.Key
-	switch w.Kind {
-	case WorkRead:
-	case WorkUpdate:
-		if w.Blind { // the result contains no earlier value
-			return false
-		}
-	case WorkHintScan, WorkObjects, WorkLacking:
-		key = nil
-	default:
-		return false
-	}
-	if w.awaitsSync = w.Result.Err == nil && wr.unsynced.has(key); w.awaitsSync {
+	w.awaitsSync = w.Result.Err == nil && wr.needsDurableResult(w)
+	if w.awaitsSync {
 		w.Durability = lsm.Sync
 	}
 	return w.awaitsSync
+}
+
+// needsDurableResult is true for a result that goes to other nodes and may contain an object of a
+// batch that is not yet durable. It is also true for the page of a stream while there is a journal:
+// the receiver's marker relies on the entries here, which a crash must therefore not lose.
+func (wr *writer) needsDurableResult(w *Work) bool {
+	switch w.Kind {
+	case WorkRead:
+		return w.isSynced || wr.unsynced.has(w.Key)
+	case WorkUpdate:
+		return !w.Blind && wr.unsynced.has(w.Key) // a blind result contains no earlier value
+	case WorkHintScan, WorkObjects:
+		return wr.unsynced.has(nil)
+	case WorkLacking:
+		return wr.unsynced.has(nil) || wr.objects.journal.IsOn()
+	case WorkRecords:
+		return wr.objects.journal.IsOn()
+	}
+	return false
 }

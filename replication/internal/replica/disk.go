@@ -61,8 +61,10 @@ func diskStateOf(d lsm.DiskMetrics) DiskState {
 func MayRewrite(d lsm.DiskMetrics) bool { return d.FreeBytes >= d.ReserveBytes/4 }
 
 // disk returns the state of the store's disk. It does not block.
-func (st *objectStore) disk() lsm.DiskMetrics {
-	switch s := st.store.(type) {
+func (st *objectStore) disk() lsm.DiskMetrics { return diskOf(st.store) }
+
+func diskOf(store Store) lsm.DiskMetrics {
+	switch s := store.(type) {
 	case EngineStore:
 		return s.DB.Disk()
 	case interface{ Disk() lsm.DiskMetrics }: // a simulated disk

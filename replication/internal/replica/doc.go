@@ -14,6 +14,7 @@
 //	tombstoneIndex   tombstone garbage collection                             tombstone.go
 //	acceptor         Paxos for linearizable buckets                           acceptor.go
 //	voter            the topology register                                    voter.go
+//	Journal          the keys that change, for the change feed                journal.go
 //	incarnation      the node's incarnation number                            incarnation.go
 //
 // partition.mu is acquired before any other lock, and for only one partition at a time. policy.go
@@ -21,8 +22,8 @@
 // a full or stalled disk refuses.
 //
 // An object is written in one batch with everything derived from it: its Merkle leaf, its hints,
-// and its entries in the tombstone and expiry indexes. A crash therefore never leaves them
-// inconsistent. keys.go specifies the key layout.
+// and its entries in the journal and in the tombstone and expiry indexes. A crash therefore never
+// leaves them inconsistent. keys.go specifies the key layout.
 //
 // A replica accepts siblings that total at most (8 MiB - 64 KiB) / max(N, 3), where the 64 KiB are
 // reserved for the vector clock. The values that N disconnected replicas have accepted therefore

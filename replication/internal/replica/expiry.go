@@ -226,7 +226,7 @@ func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) ([][]byte, e
 	if b.Len() == 0 {
 		return entries, nil
 	}
-	err := applyMetadata(st.store, &b)
+	err := st.applyTouched(&b, w.WallMillis, purged)
 	if err == nil {
 		w.Result.Entries = append(w.Result.Entries, purged...)
 	}

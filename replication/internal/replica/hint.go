@@ -230,7 +230,7 @@ func (hs *hintStore) removeDelivered(w *Work) error {
 		}
 	}
 	err = applyMetadata(hs.objects.store, &b)
-	if isVisible(err) {
+	if IsVisible(err) {
 		hs.trees.commit(w.Part, dropped, w.WallMillis)
 		hs.counts.Add([]uint32{w.Target}, -1)
 		w.Result.Changed = true

@@ -15,7 +15,7 @@ func (hs *hintStore) retarget(w *Work) (err error) {
 	for _, e := range w.Entries {
 		for _, node := range hs.counts.Targets() {
 			for next := AppendHintKey(nil, node, e.Part, nil); next != nil; w.yield() {
-				if next, err = hs.retargetChunk(node, e.Part, next); err != nil {
+				if next, err = hs.retargetChunk(w, node, e.Part, next); err != nil {
 					return err
 				}
 			}
@@ -26,8 +26,8 @@ func (hs *hintStore) retarget(w *Work) (err error) {
 
 // retargetChunk retargets up to lockedObjects hints for node, starting at the storage key from. It
 // returns the key of the next hint, or nil if there is none.
-func (hs *hintStore) retargetChunk(node uint32, part ring.Partition, from []byte) (next []byte,
-	err error) {
+func (hs *hintStore) retargetChunk(w *Work, node uint32, part ring.Partition, from []byte) (
+	next []byte, err error) {
 	p := hs.objects.lock(part)
 	defer p.mu.Unlock()
 	targets := hs.targetsFor(part, node)
@@ -37,6 +37,7 @@ func (hs *hintStore) retargetChunk(node uint32, part ring.Partition, from []byte
 	it := hs.objects.store.Iter(from, PrefixEnd(AppendHintKey(nil, node, part, nil)))
 	var b lsm.Batch
 	var added []uint32
+	var adopted []Entry // keys that this node may have stored as a fallback replica, and now owns
 	deleted := 0
 	for it.Next() {
 		if deleted == lockedObjects {
@@ -55,14 +56,17 @@ func (hs *hintStore) retargetChunk(node uint32, part ring.Partition, from []byte
 				added = append(added, target)
 			}
 		}
+		if hs.objects.retains(part) {
+			adopted = append(adopted, Entry{Key: bytes.Clone(key)})
+		}
 		b.Delete(it.Key())
 		deleted++
 	}
 	if err := it.Close(); err != nil || deleted == 0 {
 		return nil, err
 	}
-	err = applyMetadata(hs.objects.store, &b)
-	if isVisible(err) {
+	err = hs.objects.applyTouched(&b, w.WallMillis, adopted)
+	if IsVisible(err) {
 		hs.counts.Add(added, 1)
 		hs.counts.Add([]uint32{node}, -deleted)
 	}

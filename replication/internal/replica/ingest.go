@@ -84,6 +84,9 @@ func (wr *writer) ingestPages(w *Work) error {
 	if len(in.pages) == 0 {
 		return nil
 	}
+	if err := wr.objects.markStreamed(w.WallMillis, pages...); err != nil {
+		return err
+	}
 	defer in.unlock()
 	switch err := wr.objects.ingester().Ingest(in.writeTables, in.writeOverlay); {
 	case errors.Is(err, errOutdated):

@@ -18,11 +18,13 @@ import (
 //	't' partition u16, key               the tombstone index: tombstone.go
 //	's' partition u16, leaf u8           a Merkle leaf: merklestore.go
 //	'x' minute u32, partition u16, key   the expiry index: expiry.go
+//	'j' position u64                     the journal of the change feed: journal.go
 //	'a' key                              an object of a standalone node: package standalone
 //	'm' name                             metadata:
 //	    'i' 'd'             the node ID
 //	    'a'                 the last round of key versions of a standalone node
 //	    'c'                 the progress of a conversion to a cluster: package standalone
+//	    'j'                 the state of the journal: journal.go
 //	    'n'                 the incarnation
 //	    'p'                 the placement, while it is that of a member list: claim.go
 //	    'f', 'b'            markers of a store that started empty: incarnation.go

@@ -251,7 +251,7 @@ func (ts *treeStore) persist(part ring.Partition) {
 	}
 	b.Put(TreeKey(part), header)
 	err := ts.objects.store.Apply(&b)
-	s.persisted = isVisible(err)
+	s.persisted = IsVisible(err)
 }
 
 // unpersist stops persisting the tree of a partition before a bulk write. One later persist
@@ -317,7 +317,7 @@ func (ts *treeStore) unpersistUnindexed() error {
 // partition's Merkle tree.
 func (ts *treeStore) applyAndDiscard(part ring.Partition, b *lsm.Batch) error {
 	err := applyMetadata(ts.objects.store, b)
-	if isVisible(err) {
+	if IsVisible(err) {
 		ts.parts[part].discard()
 	}
 	return err

@@ -13,7 +13,7 @@ import (
 )
 
 // objectStore reads the objects in a Store, and holds what all components of a Replica share: the
-// placement, the bucket rules and the locks of the partitions.
+// placement, the bucket rules, the locks of the partitions and the journal.
 type objectStore struct {
 	// Fixed after Open.
 	self          ring.NodeID
@@ -26,6 +26,7 @@ type objectStore struct {
 	written   atomic.Uint64                  // object writes since Open, except streamed ones
 	streamed  atomic.Uint64                  // streamed objects written since Open
 	parts     [ring.Partitions]partition
+	journal   Journal
 }
 
 // partition is the in-memory state of one partition. mu guards the fields that are not atomic, and

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"sync/atomic"
 
+	"kvd/lsm"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -54,7 +55,8 @@ func Open(self ring.NodeID, store Store, p *ring.Placement, number uint32,
 	objects.rules.Store(new(ring.Rules))
 	in.current.Store(number)
 	if err := errors.Join(r.writer.peers.load(store), r.voter.load(), objects.loadDropped(),
-		r.acceptor.load(), r.peerLevels.load(store)); err != nil {
+		r.acceptor.load(), r.peerLevels.load(store),
+		objects.journal.Open(store, number, objects.waitForWriters)); err != nil {
 		return nil, err
 	}
 	return r, r.hints.counts.load(store)
@@ -98,6 +100,7 @@ func (r *Replica) do(w *Work) (sync bool, err error) {
 		err = r.voter.storeRecoveryFence(w)
 	case WorkOperation:
 		err = w.operation.Run(r.objects.store)
+		return err == nil && w.Durability != lsm.NoSync, err
 	case WorkStoreUsers:
 		err = storeUsers(r.objects.store, w.Users)
 	case WorkAnswer:

@@ -90,7 +90,11 @@ func (st *objectStore) pageIter(w *Work) (StoreIter, error) {
 	if !w.IsReverse {
 		return st.store.Iter(lower, upper), nil
 	}
-	switch s := st.store.(type) {
+	return reverseIterOf(st.store, lower, upper)
+}
+
+func reverseIterOf(store Store, lower, upper []byte) (StoreIter, error) {
+	switch s := store.(type) {
 	case EngineStore:
 		it := s.DB.NewIter(lsm.IterOptions{Lower: lower, Upper: upper})
 		return &reverseIter{engineIter{it: it}}, nil
@@ -228,9 +232,9 @@ func hasPrefix(s Store, prefix []byte) (bool, error) {
 	return it.Next(), it.Close()
 }
 
-// isVisible reports whether the batch for which Store.Apply returned err is visible to reads. State
+// IsVisible reports whether the batch for which Store.Apply returned err is visible to reads. State
 // in memory must follow what is visible, even if ErrInDoubt says that it may not be durable.
-func isVisible(err error) bool { return err == nil || errors.Is(err, lsm.ErrInDoubt) }
+func IsVisible(err error) bool { return err == nil || errors.Is(err, lsm.ErrInDoubt) }
 
 // put applies a batch that writes one pair of metadata. It does not sync.
 func put(s Store, key, value []byte) error {

@@ -116,6 +116,10 @@ func (st *objectStore) missingPage(w *Work) error {
 // receivePage merges a page of streamed objects, a few per acquisition of the partition's lock. If
 // it writes any, the partition's Merkle tree is not persisted until the next WorkKeepTree.
 func (wr *writer) receivePage(w *Work) error {
+	// An empty page has a marker too, because it may stand for deletions that have been purged.
+	if err := wr.objects.markStreamed(w.WallMillis, w); err != nil {
+		return err
+	}
 	var b lsm.Batch
 	for rest := w.Entries; len(rest) > 0; w.yield() {
 		taken, err := wr.receiveChunk(w, &b, rest)

@@ -271,7 +271,7 @@ func (ti *tombstoneIndex) purge(w *Work) error {
 		}
 		ti.trees.stage(b, w.Part, changes)
 		err := applyMetadata(ti.objects.store, b)
-		if isVisible(err) {
+		if IsVisible(err) {
 			ti.trees.commit(w.Part, changes, w.WallMillis)
 			state.set(promise)
 		}

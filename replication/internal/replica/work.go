@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/feed"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -127,6 +128,7 @@ type Work struct {
 	useStubs   bool // see writer.withStubs and acceptor.respondWithStubs
 	unsynced   bool // its keys are in writer.unsynced
 	awaitsSync bool // see AwaitsSync
+	isSynced   bool // see SetSynced
 	isLazy     bool // see SetLazy
 	isRepair   bool // see SetRepair
 
@@ -138,6 +140,7 @@ type Work struct {
 
 	yieldFunc func() // see SetYield
 	operation Operation
+	source    feed.Source // see SetSource
 
 	Result Result
 }
@@ -153,6 +156,15 @@ type Operation interface {
 func NewOperationWork(op Operation, purpose Purpose) *Work {
 	return &Work{Kind: WorkOperation, For: purpose, operation: op}
 }
+
+// NewUnsyncedWork is NewOperationWork for an operation after which the store is not synced. Its
+// result is delivered once.
+func NewUnsyncedWork(op Operation, purpose Purpose) *Work {
+	return &Work{Kind: WorkOperation, For: purpose, operation: op, Durability: lsm.NoSync}
+}
+
+// OperationOf returns the operation of a WorkOperation.
+func OperationOf(w *Work) Operation { return w.operation }
 
 // IsBulk reports whether the work reads or writes many objects.
 func (w *Work) IsBulk() bool {
@@ -251,8 +263,11 @@ func (a *Arena) Copy(b []byte) []byte {
 type Purpose uint8
 
 // AwaitsSync reports whether the result of w must not be used until the store has been synced,
-// because it may contain objects of a multi-key batch that is not yet durable.
+// because it may contain objects that are not yet durable, such as those of a multi-key batch.
 func (w *Work) AwaitsSync() bool { return w.awaitsSync }
+
+// SetSynced makes a WorkRead await a sync, so that a power failure cannot undo its result.
+func SetSynced(w *Work) { w.isSynced = true }
 
 // SetLazy records that no client is expected to wait for the sync of w, which may therefore be
 // delayed. It is not a method, because Work is part of the public API.

@@ -276,12 +276,12 @@ func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 		wr.unsynced.add(w, 1)
 		w.unsynced = true
 	}
-	err = wr.objects.applyFor(w, b)
+	err = wr.objects.applyChanges(w, b, changes)
 	if err != nil && w.unsynced {
 		wr.unsynced.add(w, -1)
 		w.unsynced = false
 	}
-	if !isVisible(err) {
+	if !IsVisible(err) {
 		return err
 	}
 	// A write that fails with ErrInDoubt is visible, and the Merkle tree and the counts must match

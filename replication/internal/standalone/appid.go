@@ -40,7 +40,8 @@ func FoundAlone(db *lsm.DB) error {
 // CheckRecords returns an error while the internal records of a standalone node are in a backup
 // that is unreachable. Open would treat such records as corrupt.
 func CheckRecords(db *lsm.DB) error {
-	for _, key := range [][]byte{ConversionKey, replica.RoundKey, replica.UsersKey} {
+	for _, key := range [][]byte{ConversionKey, replica.RoundKey, replica.UsersKey,
+		replica.JournalKey} {
 		if _, err := db.Get(key); errors.Is(err, lsm.ErrTierAway) {
 			return err
 		}
@@ -66,6 +67,7 @@ func RecognizeObjects(db *lsm.DB) error {
 		_, err := decodeValues(v, nil)
 		isPair := k[0] == objectPrefix && err == nil
 		isRecord := replica.IsExpiryEntry(k, v) || bytes.Equal(k, replica.RoundKey) ||
+			replica.IsJournalEntry(k, v) || bytes.Equal(k, replica.JournalKey) ||
 			bytes.Equal(k, replica.UsersKey) && isPolicy(v) ||
 			isGrowing && (replica.IsObject(k, v) || replica.IsMetadata(k, v))
 		if !isPair && !isRecord {
@@ -207,10 +209,13 @@ func onlyClusterRecordsFrom(db *lsm.DB, from []byte) bool {
 		is     func(key, value []byte) bool
 		most   int
 	}{
-		{replica.DataPrefix, replica.IsObject, 1}, {replica.HintPrefix, replica.IsHint,
-			1}, {replica.MetaPrefix, replica.IsMetadata, math.MaxInt},
-		{replica.TreePrefix, replica.IsTreeRecord, 1}, {replica.TombstonePrefix,
-			replica.IsTombstoneEntry, 1}, {replica.ExpiryPrefix, replica.IsExpiryEntry, 1},
+		{replica.DataPrefix, replica.IsObject, 1},
+		{replica.HintPrefix, replica.IsHint, 1},
+		{replica.JournalPrefix, replica.IsJournalEntry, 1},
+		{replica.MetaPrefix, replica.IsMetadata, math.MaxInt},
+		{replica.TreePrefix, replica.IsTreeRecord, 1},
+		{replica.TombstonePrefix, replica.IsTombstoneEntry, 1},
+		{replica.ExpiryPrefix, replica.IsExpiryEntry, 1},
 	} {
 		lower, upper := []byte{kind.prefix}, []byte{kind.prefix + 1}
 		if hasKeys(db, from, lower) || !samplesMatch(db, lower, upper, kind.most, kind.is) {

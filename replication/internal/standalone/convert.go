@@ -47,8 +47,9 @@ type conversion struct {
 	rules atomic.Pointer[ring.Rules]
 
 	// Under mu.
-	enforceLimits bool  // pairs that exceed a cluster's size limits are rejected
-	err           error // if set, all writes fail with it
+	enforceLimits bool          // pairs that exceed a cluster's size limits are rejected
+	err           error         // if set, all writes fail with it
+	feeds         ring.Settings // immutable
 	self          ring.NodeID
 	phase         phase
 	cursor        []byte       // the last key copied
@@ -93,6 +94,7 @@ func (g *conversion) read(db *lsm.DB) (r stateRecord) {
 	}
 	g.enforceLimits = g.enforceLimits || g.err != nil // the write path then checks err
 	g.rules.Store(r.rules)
+	g.feeds = r.feeds
 	return r
 }
 
@@ -106,7 +108,7 @@ func (g *conversion) begin(self ring.NodeID) {
 }
 
 func (g *conversion) record() stateRecord {
-	return stateRecord{g.self, g.phase, g.cursor, g.rules.Load()}
+	return stateRecord{g.self, g.phase, g.cursor, g.rules.Load(), g.feeds}
 }
 
 // has reports whether key must have a copy. Every write of an object calls it, so it also records

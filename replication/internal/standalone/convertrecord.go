@@ -2,7 +2,10 @@ package standalone
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
+	"maps"
+	"slices"
 
 	"kvd/lsm"
 	"kvd/replication/fields"
@@ -15,34 +18,43 @@ import (
 var ConversionKey = []byte{replica.MetaPrefix, 'c'}
 
 // stateRecord is the stored state that every write must respect: the progress of a conversion, and
-// the bucket rules. It is absent if there is no conversion and the rules are DefaultRules.
+// the bucket rules and the change feeds. It is absent if there is no conversion and no feed, and
+// the rules are DefaultRules.
 //
-//	'm' 'c'   node ID as a field | phase | cursor as a field [| rules as a field, in text form]
+//	'm' 'c'   node ID | phase | cursor [| rules, in text form [| setting of a feed | its value]*]
 //
-// The rules share this record because every release with the object layout rejects writes and
-// conversions if it cannot decode the record, but still reads the data correctly. A release without
-// rules would ignore a separate record, write the keys of a linearizable bucket without versions,
-// and convert them in the wrong form. A new application ID would not stop "kvd restore --running"
-// of release ac710e0, which takes an unknown layout for the plain one.
+// All but the phase are fields. The rules and the feeds share this record because every release
+// with the object layout rejects writes and conversions if it cannot decode the record, but still
+// reads the data correctly. An older release would ignore a separate record. It would write the
+// keys of a linearizable bucket without versions, convert them in the wrong form, and write no
+// journal entries. A new application ID would not stop "kvd restore --running" of release ac710e0,
+// which takes an unknown layout for the plain one.
 type stateRecord struct {
 	self   ring.NodeID // "" if there is no conversion
 	phase  phase
 	cursor []byte      // the last key copied
 	rules  *ring.Rules // nil for DefaultRules
+	feeds  ring.Settings
 }
 
 func (r stateRecord) encode() []byte {
 	b := append(fields.AppendField(nil, []byte(r.self)), byte(r.phase))
 	b = fields.AppendField(b, r.cursor)
-	if r.rules != nil {
-		b = fields.AppendField(b, []byte(r.rules.String()))
+	if r.rules != nil || len(r.feeds) > 0 {
+		b = fields.AppendField(b, []byte(cmp.Or(r.rules, &DefaultRules).String()))
+	}
+	for _, name := range slices.Sorted(maps.Keys(r.feeds)) {
+		b = fields.AppendField(b, []byte(name))
+		b = fields.AppendField(b, []byte(r.feeds[name]))
 	}
 	return b
 }
 
+func (r stateRecord) isEmpty() bool { return r.self == "" && r.rules == nil && len(r.feeds) == 0 }
+
 // saveTo adds the write that stores r to b.
 func (r stateRecord) saveTo(b *lsm.Batch) {
-	if r.self == "" && r.rules == nil {
+	if r.isEmpty() {
 		b.Delete(ConversionKey)
 	} else {
 		b.Put(ConversionKey, r.encode())
@@ -63,9 +75,28 @@ func decodeStateRecord(b []byte) (r stateRecord, err error) {
 			d.Fail("invalid rules")
 		}
 	}
-	if d.Reason != "" || len(d.Rest) > 0 || r.self == "" && r.rules == nil || r.phase >= numPhases {
+	if len(d.Rest) > 0 && d.Reason == "" {
+		r.feeds = decodeFeeds(&d)
+		if r.rules.String() == DefaultRules.String() {
+			r.rules = nil
+		}
+	}
+	if d.Reason != "" || r.isEmpty() || r.phase >= numPhases {
 		err = fmt.Errorf("cannot decode the record of the bucket rules and of the conversion to a "+
 			"cluster: %x", b)
 	}
 	return r, err
+}
+
+// decodeFeeds decodes the rest of a stateRecord. Anything but a feed is from a later version.
+func decodeFeeds(d *fields.Decoder) ring.Settings {
+	feeds := ring.Settings{}
+	for len(d.Rest) > 0 && d.Reason == "" {
+		name := string(d.Field())
+		feeds[name] = string(d.Field())
+	}
+	if len(feeds.Feeds()) != len(feeds) {
+		d.Fail("invalid change feeds")
+	}
+	return feeds
 }

@@ -26,7 +26,8 @@ func (s *Store) Members() (wire.ClusterMembers, error) {
 	}
 	rules, err := s.Rules()
 	return wire.ClusterMembers{Replicas: 1, Members: []wire.MemberState{self},
-		Buckets: rules.String(), Standalone: true, LegacyLayout: !s.isObjects}, err
+		Buckets: rules.String(), Settings: s.Feeds(), Standalone: true,
+		LegacyLayout: !s.isObjects}, err
 }
 
 // Explain describes the stored values of a key, and what a read at now, in Unix milliseconds,

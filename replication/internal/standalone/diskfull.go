@@ -17,12 +17,14 @@ import (
 // applyBatch applies b without a sync. If the disk is full and b adds no data, it uses the reserve.
 // The caller holds the locks of the commit.
 func (s *Store) applyBatch(ctx context.Context, b *writeBatch) error {
+	staged := s.stageJournal(b.b)
 	err := s.db.ApplyContext(ctx, b.b, lsm.NoSync)
-	if !errors.Is(err, lsm.ErrDiskFull) || errors.Is(err, lsm.ErrInDoubt) || s.addsData(b) {
-		return err
+	if errors.Is(err, lsm.ErrDiskFull) && !errors.Is(err, lsm.ErrInDoubt) && !s.addsData(b) {
+		b.b.AllowWhenFull()
+		err = s.db.ApplyContext(ctx, b.b, lsm.NoSync)
 	}
-	b.b.AllowWhenFull()
-	return s.db.ApplyContext(ctx, b.b, lsm.NoSync)
+	s.feed.journal.Finish(staged, replica.IsVisible(err))
+	return err
 }
 
 // addsData reports whether b puts an object that may not use the reserve.

@@ -28,7 +28,8 @@ func (s *Store) Ingest(ctx context.Context, scratch string, keys, values [][]byt
 		if len(key) == 0 {
 			return &lsm.KeySizeError{}
 		}
-		if s.IsVersioned(key) || len(s.keyPrefix)+len(key) > lsm.MaxKeyBytes ||
+		if s.IsVersioned(key) || s.feed.journal.Covers(key) ||
+			len(s.keyPrefix)+len(key) > lsm.MaxKeyBytes ||
 			len(s.blindHead)+len(values[i]) > lsm.MaxValueBytes {
 			return errors.ErrUnsupported
 		}

@@ -145,6 +145,12 @@ func (s *Store) saveRules(ctx context.Context, rules ring.Rules, w *bucketWatch,
 	if r.rules = &rules; rules.String() == DefaultRules.String() {
 		r.rules = nil // older releases can write to the database again
 	}
+	return s.saveRecord(ctx, r, caller)
+}
+
+// saveRecord replaces the rules and the feeds without a sync. The caller holds conversion.mu.
+func (s *Store) saveRecord(ctx context.Context, r stateRecord, caller *access.Caller) error {
+	g := &s.conversion
 	var b lsm.Batch
 	r.saveTo(&b)
 	b.AllowWhenFull()
@@ -152,6 +158,7 @@ func (s *Store) saveRules(ctx context.Context, rules ring.Rules, w *bucketWatch,
 	switch {
 	case err == nil:
 		g.rules.Store(r.rules)
+		g.feeds = r.feeds
 	case errors.Is(err, lsm.ErrInDoubt): // later writes must follow the rules that the database has
 		g.read(s.db)
 	}
@@ -182,25 +189,33 @@ func (s *Store) recoverRules(buckets map[string]bool) error {
 	return s.saveRules(context.Background(), rules, new(bucketWatch), nil)
 }
 
-// nextRules returns the rules after a change. It applies the change to the topology of a cluster
-// with one member, so that the checks are those of a cluster.
-func (s *Store) nextRules(rules ring.Rules, change ring.Change) (ring.Rules, error) {
+// asTopology returns the topology of a cluster with one member and the given rules. Applying a
+// change to it gives the checks of a cluster. It fails if the node cannot change a feature now.
+func (s *Store) asTopology(rules ring.Rules, feature string) (*ring.Topology, error) {
 	if !s.isObjects {
-		return rules, &ring.ChangeError{Reason: "the data directory has the legacy layout, which " +
-			"does not support bucket rules; migrate it with kvd adopt"}
+		return nil, &ring.ChangeError{Reason: "the data directory has the legacy layout, which " +
+			"does not support " + feature + "; migrate it with kvd adopt"}
 	}
 	switch topology, err := replica.LoadTopology(replica.EngineStore{DB: s.db}); {
 	case err != nil:
-		return rules, err
+		return nil, err
 	case topology != nil: // FinishConversion was interrupted, and will reuse this topology
-		return rules, &ring.ChangeError{Reason: "the node is becoming the first member of its " +
+		return nil, &ring.ChangeError{Reason: "the node is becoming the first member of its " +
 			"cluster; retry when the conversion has finished"}
 	}
 	place, err := ring.NewPlacement(1, []ring.Member{{ID: Name, Addr: "localhost:1"}}, 1)
 	if err != nil {
-		return rules, err
+		return nil, err
 	}
-	t, err := ring.Found(place, 0, rules.String()).With(change)
+	return ring.Found(place, 0, rules.String()), nil
+}
+
+// nextRules returns the rules after a change.
+func (s *Store) nextRules(rules ring.Rules, change ring.Change) (ring.Rules, error) {
+	t, err := s.asTopology(rules, "bucket rules")
+	if err == nil {
+		t, err = t.With(change)
+	}
 	switch {
 	case err != nil:
 		return rules, err

@@ -27,6 +27,7 @@ type Store struct {
 	throttle   stats.Throttle        // counts the bytes of a conversion
 	conversion conversion
 	versions   versionState
+	feed       changeFeed
 	users      *Users          // see OpenUsers
 	expired    atomic.Uint64   // see ExpiredCount
 	watch      *stats.KeyWatch // see Options
@@ -57,6 +58,7 @@ func Open(db *lsm.DB, o Options) *Store {
 	if s.isObjects {
 		s.conversion.load(db)
 		s.versions.load(db)
+		s.openFeed()
 	}
 	return s
 }
@@ -192,7 +194,10 @@ func (s *Store) TryWrite(r *wire.Request) (done bool, err error) {
 	if r.Fill(&b.convertingBatch); s.conversion.err != nil || b.err != nil {
 		return false, nil
 	}
-	return s.db.TryApply(b.b)
+	staged := s.stageJournal(b.b)
+	done, err = s.db.TryApply(b.b)
+	s.feed.journal.Finish(staged, done && replica.IsVisible(err))
+	return done, err
 }
 
 // Write applies the writes of r atomically, with the durability that r requests.

@@ -111,7 +111,7 @@ func (f *bootstrapOp) initialLevel(e *env.Env) uint64 {
 	if !f.isNew || !f.manager.reports.AllSupport(0) {
 		return 0
 	}
-	level := uint64(ring.Features)
+	level := uint64(env.InitialLevel)
 	for _, m := range e.Place.Members {
 		level = min(level, e.RecordedLevel(m.ID))
 	}

@@ -77,6 +77,11 @@ func (tm *Manager) MayChange(change ring.Change) error {
 			return &ring.ChangeError{Reason: "linearizable buckets: " + err.Error()}
 		}
 	}
+	if len(change.Settings.Feeds()) > 0 && tm.env.Level() < ring.ChangeFeeds {
+		if err := tm.canRaise(ring.ChangeFeeds); err != nil {
+			return &ring.ChangeError{Reason: "change feeds: " + err.Error()}
+		}
+	}
 	if change.Do == ring.Configure && tm.env.Level() < ring.ClusterSettings {
 		if err := tm.canRaise(ring.ClusterSettings); err != nil {
 			return &ring.ChangeError{Reason: "cluster-wide settings: " + err.Error()}

@@ -237,6 +237,7 @@ var riseCauses = map[uint64]string{
 	ring.ClusterSettings: "a cluster-wide setting, or the --backup flags of a member",
 	ring.Users:           "the first user",
 	ring.Transactions:    "a transaction that writes and has several keys",
+	ring.ChangeFeeds:     "a change feed",
 }
 
 // causeOfRise returns why the feature level has risen to that of t. Only the rise that completes a

@@ -34,7 +34,7 @@ func TestNewClusterStartsAtHighestCommonLevel(t *testing.T) {
 			*c = sim.Setup{Nodes: 1 + int(seed%4), Replicas: 1, Bootstraps: true, Moves: true, IsNew: true,
 				Spread: time.Second, Faults: simnet.Faults{Delay: time.Millisecond, Jitter: 5 * time.Millisecond}}
 		})
-		want := uint64(ring.Features)
+		want := uint64(env.InitialLevel)
 		if seed >= 4 {
 			want = ring.Linearizable
 			s.Nodes[len(s.Nodes)-1].MaxLevel = &want
@@ -66,7 +66,7 @@ func TestLevelRisesWhenAnotherProposalCompletesBootstrap(t *testing.T) {
 		return delay
 	}
 	s.RunFor(time.Minute)
-	wantLevel(t, s, ring.Features)
+	wantLevel(t, s, env.InitialLevel)
 }
 
 // A member with an empty disk starts like a member of a new cluster.

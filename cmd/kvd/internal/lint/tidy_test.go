@@ -38,6 +38,7 @@ var forbiddenImports = []struct{ from, to string }{
 	{"replication$|replication/(internal|access|cas|client|fields|register|ring|version|wire)", "netquic"},
 	{"replication/(access|cas|client|fields|register|ring|version|wire)", "replication$|replication/internal"},
 	{"replication/internal/(quorum|linear|repair|topology)", "replication/internal/(quorum|linear|repair|topology)"},
+	{"replication/internal/feed$", "lsm$|replication$|replication/internal"},
 	{"bench$", "lsm$|replication|netquic|cmd"},
 }
 
@@ -46,7 +47,7 @@ var forbiddenImports = []struct{ from, to string }{
 var (
 	deterministic = regexp.MustCompile(`^(compaction|lsm/kv|lsm/internal/(manifest|walfile)|` +
 		`replication(/(ring|version|cas|register|wire|fields))?|` +
-		`replication/internal/(gossip|env|linear|quorum|repair|topology|sim|sim/\w+))/\w+\.go$|` +
+		`replication/internal/(gossip|env|feed|feedserver|linear|quorum|repair|topology|sim|sim/\w+))/\w+\.go$|` +
 		`^(lsm/batch|lsm/procs/controller|replication/internal/stats/throttle)\.go$`)
 	shells = regexp.MustCompile(`^(compaction/run|replication/wire/deadline|replication/internal/sim/run|` +
 		`replication/((cluster|node|standalone|admission_)\w*|digest|multi|offlinemerge|stall|users))\.go$`)
@@ -118,7 +119,9 @@ func TestTidyImports(t *testing.T) {
 			for _, spec := range s.file.Imports {
 				path := strings.Trim(spec.Path.Value, `"`)
 				isTestSupport := s.dir() == "replication/internal/sim" && path == "kvd/cmd/kvprove/testform"
-				if to.MatchString(path) && !isTestSupport {
+				// The logic of a watcher is shared with the simulator, and a rule keeps it as light as the client.
+				isWatcher := s.dir() == "replication/client" && path == "kvd/replication/internal/feed"
+				if to.MatchString(path) && !isTestSupport && !isWatcher {
 					t.Errorf("%s must not import %s", s.path, path)
 				}
 			}

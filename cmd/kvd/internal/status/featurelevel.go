@@ -12,7 +12,7 @@ type FeatureLevel struct {
 	Level uint64 `json:"level"`
 	// MaxLevel is the level above which --max-feature-level keeps it from rising, or nil.
 	MaxLevel *uint64 `json:"max_level,omitempty"`
-	// OldestVersion is the oldest release that can be a member.
+	// OldestVersion is the oldest release that can be a member, or empty if there is none.
 	OldestVersion string `json:"oldest_version"`
 }
 
@@ -23,6 +23,8 @@ func featureLevelOf(r *wire.Ring) *FeatureLevel {
 		f.OldestVersion = "b97497d"
 	case r.Level <= ring.Linearizable:
 		f.OldestVersion = "ac710e0"
+	case r.Level > ring.Transactions:
+		f.OldestVersion = ""
 	}
 	return f
 }
@@ -30,6 +32,10 @@ func featureLevelOf(r *wire.Ring) *FeatureLevel {
 func (f *FeatureLevel) String() string {
 	text := fmt.Sprintf("feature level %d: a downgrade is possible to version %s, but not to an "+
 		"older one", f.Level, f.OldestVersion)
+	if f.OldestVersion == "" {
+		text = fmt.Sprintf("feature level %d: a downgrade is not possible to any released version",
+			f.Level)
+	}
 	if f.Level <= ring.Linearizable { // those versions cannot read ingested SSTables
 		text += "; nodes may first need the steps in docs/upgrades.md#downgrading"
 	}

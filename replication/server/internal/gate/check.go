@@ -1,6 +1,7 @@
 package gate
 
 import (
+	"kvd/lsm/kv"
 	"kvd/replication/access"
 	"kvd/replication/wire"
 )
@@ -52,6 +53,8 @@ func checkOp(s *access.Session, req []byte) error {
 		return s.AllowRange(access.Read|access.Write, op.Lower, op.Upper)
 	case op.Kind == wire.KindPage:
 		return s.AllowRange(access.Read, op.Lower, op.Upper)
+	case op.Kind == wire.KindJournal || op.Kind == wire.KindAwait:
+		return s.AllowRange(access.Read, op.Key, kv.AppendPrefixEnd(nil, op.Key))
 	default:
 		return s.Allow(rightsOf(&op), op.Key)
 	}

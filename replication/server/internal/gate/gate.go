@@ -198,6 +198,16 @@ func (c *conn) serveInvoke(_ context.Context, req, dst []byte) ([]byte, error) {
 		Reason: "only nodes may send this request"}), nil
 }
 
+// serveAwait serves a watcher that waits for changes. The response has no data, so a user whose
+// rights are revoked meanwhile learns nothing, and the next request is denied.
+func (c *conn) serveAwait(ctx context.Context, req, dst []byte) ([]byte, error) {
+	if err := c.allow(checkOp, req); err != nil {
+		return c.deny(dst, err), nil
+	}
+	netquic.MarkIdle(ctx)
+	return c.node.Call(ctx, req, dst)
+}
+
 // servePing serves any caller.
 func (c *conn) servePing(ctx context.Context, req, dst []byte) ([]byte, error) {
 	return c.node.Call(ctx, req, dst)

@@ -38,6 +38,8 @@ var rules = [wire.Kinds]rule{
 	wire.KindPage:       {check: checkOp},
 	wire.KindExplain:    {check: checkOp},
 	wire.KindDigest:     {check: checkDigest},
+	wire.KindJournal:    {check: checkOp},
+	wire.KindAwait:      {serve: (*conn).serveAwait},
 	wire.KindMultiRead:  {serve: (*conn).serveMulti},
 	wire.KindMultiWrite: {serve: (*conn).serveMulti},
 

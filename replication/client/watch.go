@@ -1,0 +1,222 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"kvd/replication/internal/feed"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// Changes is one batch of a change feed.
+type Changes struct {
+	// Reset lists partitions whose history the watcher may have missed. Forget their keys before
+	// you apply Keys; those that still exist are sent again. The first batch resets all partitions.
+	Reset []ring.Partition
+	// Keys has the new states of keys, in no particular order. It may be empty.
+	Keys []Change
+	// Cursor resumes the feed after this batch, at any node. Save it once you have applied the
+	// batch. You may skip saves, but must save the previous cursor before you apply a batch with a
+	// reset.
+	Cursor []byte
+	// IsCurrent means that the batches so far reflect every write that was acknowledged, at a
+	// strict quorum or in a linearizable bucket, before this batch was requested.
+	IsCurrent bool
+	// Source identifies the data that is watched. It changes when the cluster or the node is
+	// restored, forcibly recovered or converted. It is empty if no node has responded.
+	Source string
+	// Obstacle, if it is not nil, says why the watcher cannot become current at the moment.
+	Obstacle error
+}
+
+// Change is the state of a key in a change feed.
+type Change struct {
+	Key       []byte
+	Partition ring.Partition // ring.PartitionOf(Key), also on a standalone node
+	// Values is the result of a read with ReadOptions.Detail. If the key has been deleted or has
+	// expired, All is empty.
+	Values Values
+}
+
+const (
+	// watchPatience is how long a watcher retries before it falls back on a reset.
+	watchPatience = time.Minute
+	// A watcher that finds no work, but cannot wait at the nodes either, pauses between its rounds.
+	// The pause doubles from firstWatchPause to lastWatchPause.
+	firstWatchPause = 10 * time.Millisecond
+	lastWatchPause  = 250 * time.Millisecond
+	// watchRetryPause follows a request that has failed.
+	watchRetryPause = time.Second
+)
+
+// Watch calls fn with the keys that have a prefix, and then with the new state of each key that
+// changes, until ctx is done or fn returns an error. The prefix must lie within a bucket that has a
+// change feed. An empty cursor begins with all existing keys; otherwise Watch resumes after the
+// batch that had this cursor.
+//
+// The feed carries states, so several quick writes of a key can become one event. An event is never
+// older than an earlier one for its key, but may repeat it. Different keys have no order, and the
+// writes of a transaction can span batches.
+//
+// Watch fails if its first request does, and later only if a node rejects the prefix, the cursor or
+// the user. It reports other failures in Changes.Obstacle, and keeps trying.
+func (c *ClusterClient) Watch(ctx context.Context, prefix, cursor []byte,
+	fn func(Changes) error) error {
+	var recent recentEvents
+	for wait := time.Duration(0); ; wait = feed.MaxWait {
+		batch, err := c.NextChanges(ctx, prefix, cursor, wait)
+		switch {
+		case ctx.Err() != nil:
+			return ctx.Err()
+		case err != nil && (wait == 0 || c.endsWatch(err)):
+			return err
+		case err != nil:
+			batch = Changes{Cursor: cursor, Obstacle: err}
+		}
+		recent.dropRepeats(&batch)
+		cursor = slices.Clone(batch.Cursor)
+		if err := fn(batch); err != nil {
+			return err
+		}
+		if err != nil {
+			sleep(ctx, watchRetryPause)
+			// The next round must report that the watcher is current again.
+			cursor = feed.NotCurrent(prefix, cursor)
+		}
+	}
+}
+
+// endsWatch reports whether repeating a request cannot help.
+func (c *ClusterClient) endsWatch(err error) bool {
+	return errors.Is(err, wire.ErrBadRequest) && !errors.Is(err, errFeedUnsupported) ||
+		isAccessError(err) || c.closing.Err() != nil
+}
+
+// NextChanges returns the batch that follows cursor; see [ClusterClient.Watch]. It waits for at
+// most wait until there is something to report. The returned cursor can have advanced even if the
+// batch is empty.
+func (c *ClusterClient) NextChanges(ctx context.Context, prefix, cursor []byte,
+	wait time.Duration) (Changes, error) {
+	at, err := feed.DecodeCursor(prefix, cursor)
+	if err != nil {
+		return Changes{}, err
+	}
+	until, isNew := time.Now().Add(wait), at.IsNew()
+	for pause := time.Duration(0); ; {
+		var waitErr error
+		if left := time.Until(until); left > 0 && at.MayWait() {
+			waitErr = c.awaitJournals(ctx, prefix, &at, min(left, feed.MaxWait))
+		}
+		batch, values, err := c.watchRound(ctx, prefix, &at)
+		if err != nil {
+			return Changes{}, err
+		}
+		// The empty cursor repeats a reset as well as a saved one does.
+		mustBeSaved := !isNew && !batch.Cursor.NextReset().IsEmpty()
+		hasNews := len(batch.Keys) > 0 || !batch.Reset.IsEmpty() || mustBeSaved ||
+			batch.Cursor.IsCurrent && !at.IsCurrent
+		isOver := !time.Now().Before(until) && !(at.IsNew() && batch.HasMore)
+		at = batch.Cursor
+		switch {
+		case hasNews || isOver || batch.Obstacle != nil && pause == lastWatchPause:
+			return changesOf(prefix, &batch, values), nil
+		case waitErr != nil:
+			return Changes{}, waitErr
+		case batch.HasMore:
+			pause = 0
+		default:
+			sleep(ctx, min(pause, time.Until(until)))
+			pause = min(max(2*pause, firstWatchPause), lastWatchPause)
+		}
+	}
+}
+
+func sleep(ctx context.Context, d time.Duration) {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+}
+
+func changesOf(prefix []byte, b *feed.Batch, values map[string]Values) Changes {
+	at := &b.Cursor
+	changes := Changes{Reset: slices.Collect(b.Reset.All()), Cursor: at.Encode(prefix),
+		IsCurrent: at.IsCurrent, Source: fmt.Sprintf("%016x-%x", at.Cluster, at.Generation)}
+	if !at.IsCurrent {
+		changes.Obstacle = b.Obstacle
+	}
+	for _, key := range b.Keys {
+		changes.Keys = append(changes.Keys,
+			Change{Key: key, Partition: ring.PartitionOf(key), Values: values[string(key)]})
+	}
+	return changes
+}
+
+// awaitJournals returns when a journal may have news, and after wait at the latest.
+func (c *ClusterClient) awaitJournals(ctx context.Context, prefix []byte, at *feed.Cursor,
+	wait time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, wait+c.Timeout)
+	defer cancel()
+	request := at.Request(nil)
+	request.Wait = wait
+	_, err := c.callFeed(ctx, wire.KindAwait, prefix, &request)
+	return err
+}
+
+// watchRound runs one round, and returns the values of its keys too.
+func (c *ClusterClient) watchRound(ctx context.Context, prefix []byte, at *feed.Cursor) (
+	feed.Batch, map[string]Values, error) {
+	known := c.feedLayout.Load()
+	request := at.Request(known)
+	limited, cancel := context.WithTimeout(ctx, c.Timeout)
+	body, err := c.callFeed(limited, wire.KindJournal, prefix, &request)
+	cancel()
+	if err != nil {
+		return feed.Batch{}, nil, err
+	}
+	response, err := feed.DecodeResponse(body, known)
+	if err != nil {
+		return feed.Batch{}, nil, err
+	}
+	c.feedLayout.Store(response.Layout)
+	round, err := feed.NewRound(at, response,
+		feed.Options{Patience: watchPatience, IsHidden: isOmittedFromFeed})
+	if err != nil {
+		return feed.Batch{}, nil, err
+	}
+	reads := roundReads{c: c, round: round, values: make(map[string]Values)}
+	for keys, level := round.NextReads(); len(keys) > 0; keys, level = round.NextReads() {
+		reads.run(ctx, keys, level)
+	}
+	if err := errors.Join(ctx.Err(), reads.fatal); err != nil {
+		return feed.Batch{}, nil, err
+	}
+	return round.End(), reads.values, nil
+}
+
+var errFeedUnsupported = fmt.Errorf("%w: the node runs an older version without change feeds; "+
+	"upgrade all nodes", wire.ErrBadRequest)
+
+func (c *ClusterClient) callFeed(ctx context.Context, kind wire.Kind, prefix []byte,
+	request *feed.Request) ([]byte, error) {
+	if err := feed.CheckPrefix(prefix); err != nil {
+		return nil, err
+	}
+	body, err := c.call(ctx, &wire.Op{Kind: kind, Key: prefix, Value: request.Encode(),
+		Patient: true})
+	if isUnsupported(err) {
+		return nil, errFeedUnsupported
+	}
+	return body, err
+}
+
+// isOmittedFromFeed reports whether a key is a part of a large Redis hash, whose root changes with
+// it, or the record of an idempotency key.
+func isOmittedFromFeed(key []byte) bool {
+	_, _, isPart := ring.ParseHashPart(key)
+	return isPart || ring.IsIdempotencyRecord(key)
+}

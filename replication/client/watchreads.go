@@ -1,0 +1,107 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+
+	"github.com/cespare/xxhash/v2"
+
+	"kvd/replication/fields"
+	"kvd/replication/internal/feed"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+const (
+	// maxBatchBytes limits the values of a batch of changes, apart from those of its first key.
+	maxBatchBytes = 4 << 20
+	// The size of a value is unknown until it has been read, so a round reads in waves. Each is
+	// expected to fit, judging by the values so far.
+	firstWaveKeys = 32
+	waveGrowth    = 32
+)
+
+// roundReads performs the reads of one round of a watcher.
+type roundReads struct {
+	c *ClusterClient
+
+	mu     sync.Mutex
+	round  *feed.Round
+	values map[string]Values
+	bytes  int
+	fatal  error // it ends the watch
+}
+
+// run reads keys until the batch is full. The next round reads the others.
+func (r *roundReads) run(ctx context.Context, keys [][]byte, level ring.Level) {
+	first := keys[0]
+	for n := firstWaveKeys; len(keys) > 0; {
+		wave := keys[:min(n, len(keys))]
+		keys = keys[len(wave):]
+		limited, cancel := context.WithTimeout(ctx, r.c.Timeout)
+		o := ReadOptions{Level: level, Strict: true, Synced: true}
+		r.c.GetEach(limited, wave, o, func(i int, v Values, err error) {
+			r.record(wave[i], v, err, slices.Equal(wave[i], first))
+		})
+		cancel()
+		if r.bytes >= maxBatchBytes || r.fatal != nil {
+			return
+		}
+		mean := max(r.bytes/max(len(r.values), 1), 1)
+		n = min(waveGrowth*n, 1+(maxBatchBytes-r.bytes)/mean)
+	}
+}
+
+func (r *roundReads) record(key []byte, v Values, err error, isFirst bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch {
+	case isAccessError(err):
+		r.fatal = err
+	case errors.Is(err, wire.ErrOverloaded): // a reset would only add load
+	case err != nil:
+		r.round.Failed(key, err)
+	case isFirst || r.bytes < maxBatchBytes:
+		for _, value := range v.All {
+			r.bytes += len(value)
+		}
+		r.values[string(key)] = v
+		r.round.Succeeded(key, v.Context, v.isAtRest)
+	}
+}
+
+// recentEvents remembers the latest events of a watcher. Each replica records a write in its own
+// journal, so one write can appear in several consecutive rounds.
+type recentEvents struct {
+	current, previous map[uint64]uint64 // hashes of states, by the hash of their key
+}
+
+// dropRepeats removes the events of a batch that equal the last one for their key.
+func (r *recentEvents) dropRepeats(batch *Changes) {
+	if len(batch.Reset) > 0 {
+		*r = recentEvents{}
+	}
+	if r.current == nil || len(r.current) >= feed.MaxKeys {
+		r.previous = r.current
+		r.current = make(map[uint64]uint64)
+	}
+	batch.Keys = slices.DeleteFunc(batch.Keys, func(c Change) bool {
+		key, state := xxhash.Sum64(c.Key), c.hash()
+		last, isKnown := r.current[key]
+		if !isKnown {
+			last, isKnown = r.previous[key]
+		}
+		r.current[key] = state
+		return isKnown && last == state
+	})
+}
+
+// hash returns a hash of the key and its state. The causal context identifies the values, but does
+// not change when one of them expires.
+func (c *Change) hash() uint64 {
+	b := fields.AppendField(nil, c.Key)
+	b = fields.AppendField(b, c.Values.Context)
+	return xxhash.Sum64(append(b, make([]byte, len(c.Values.All))...))
+}

@@ -1,0 +1,159 @@
+package feed
+
+import (
+	"bytes"
+	"encoding/binary"
+	"fmt"
+	"slices"
+
+	"github.com/cespare/xxhash/v2"
+
+	"kvd/replication/fields"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// Cursor is everything that a watcher needs to resume. The zero Cursor begins with all keys.
+type Cursor struct {
+	History
+	IsCurrent bool // the round that has produced the cursor was current
+
+	epoch    uint64 // of the latest layout
+	journals []journal
+
+	unread      Set
+	unconfirmed Set
+	scanning    Set
+	scanFrom    ScanKey
+	scanStuck   stuckSince
+}
+
+// journal is the state of a watcher for one member.
+type journal struct {
+	Position     // its disk is 0 until the member has responded or a marker has named it
+	streamed Set // partitions for which it is a pending source
+	missed   Set // unconfirmed partitions of which it may have keys that the scan has not seen
+	stuck    stuckSince
+}
+
+// stuckSince is the time in Unix milliseconds since which a part of the cursor has been unable to
+// advance, or 0. A wrong clock only makes the watcher give up earlier or later.
+type stuckSince int64
+
+// IsNew reports whether c is the zero Cursor.
+func (c *Cursor) IsNew() bool { return c.History == History{} }
+
+// MayWait reports whether the next round has nothing to do until a journal grows.
+func (c *Cursor) MayWait() bool {
+	isSource := func(j journal) bool { return !j.streamed.IsEmpty() }
+	return c.IsCurrent && c.scanning.IsEmpty() && !slices.ContainsFunc(c.journals, isSource)
+}
+
+// NextReset returns the partitions for which the next round will announce a reset. Unless the set
+// is empty, the cursor must reach the program first.
+func (c *Cursor) NextReset() Set {
+	if len(c.scanFrom) > 0 {
+		return Set{}
+	}
+	return c.unread.intersect(c.scanning)
+}
+
+// Request returns the request of the next round. known is a layout that the watcher has, or nil.
+func (c *Cursor) Request(known *Layout) Request {
+	r := Request{Scanning: c.scanning, ScanFrom: c.scanFrom}
+	if known != nil {
+		r.Layout = known.ID
+	}
+	for i := range c.journals {
+		r.Positions = append(r.Positions, c.journals[i].Position)
+	}
+	return r
+}
+
+// find returns the state for a member, or nil.
+func (c *Cursor) find(node uint32) *journal {
+	for i := range c.journals {
+		if c.journals[i].Node == node {
+			return &c.journals[i]
+		}
+	}
+	return nil
+}
+
+const (
+	cursorFormat  = 1
+	checksumBytes = 8
+)
+
+var (
+	errBadCursor = fmt.Errorf("%w: the cursor is corrupt, or belongs to another prefix; omit it "+
+		"to start again with all keys", wire.ErrBadRequest)
+	errOtherCluster = fmt.Errorf("%w: the cursor belongs to another cluster or node; omit it to "+
+		"start again with all keys", wire.ErrBadRequest)
+)
+
+// Encode returns the cursor of a watcher of prefix in the form that programs save.
+func (c *Cursor) Encode(prefix []byte) []byte {
+	b := c.History.appendTo([]byte{cursorFormat})
+	b = appendBool(b, c.IsCurrent)
+	b = binary.AppendUvarint(b, c.epoch)
+	b = binary.AppendUvarint(b, uint64(len(c.journals)))
+	for _, j := range c.journals {
+		b = appendPosition(b, j.Position)
+		b = appendSet(b, j.streamed)
+		b = appendSet(b, j.missed)
+		b = binary.AppendUvarint(b, uint64(j.stuck))
+	}
+	for _, s := range []Set{c.unread, c.unconfirmed, c.scanning} {
+		b = appendSet(b, s)
+	}
+	b = fields.AppendField(b, c.scanFrom)
+	b = binary.AppendUvarint(b, uint64(c.scanStuck))
+	return withChecksum(prefix, b)
+}
+
+func withChecksum(prefix, body []byte) []byte {
+	return binary.LittleEndian.AppendUint64(body, checksum(prefix, body))
+}
+
+// NotCurrent returns a valid encoded cursor with IsCurrent cleared.
+func NotCurrent(prefix, cursor []byte) []byte {
+	c, err := DecodeCursor(prefix, cursor)
+	if err != nil || c.IsNew() {
+		return cursor
+	}
+	c.IsCurrent = false
+	return c.Encode(prefix)
+}
+
+func checksum(prefix, body []byte) uint64 {
+	return xxhash.Sum64(append(fields.AppendField(nil, prefix), body...))
+}
+
+// DecodeCursor decodes the result of Encode. An empty b is the zero Cursor.
+func DecodeCursor(prefix, b []byte) (c Cursor, err error) {
+	if len(b) == 0 {
+		return c, nil
+	}
+	body := b[:max(len(b)-checksumBytes, 0)]
+	if len(body) == 0 || binary.LittleEndian.Uint64(b[len(body):]) != checksum(prefix, body) {
+		return c, errBadCursor
+	}
+	d := decode(body)
+	if d.Byte() != cursorFormat {
+		d.Fail("it was written by a later version")
+	}
+	c.History = d.history()
+	c.IsCurrent = d.bool()
+	c.epoch = d.Uvarint()
+	for range d.count(ring.MaxMembers) {
+		c.journals = append(c.journals, journal{Position: d.position(), streamed: d.set(),
+			missed: d.set(), stuck: stuckSince(d.Uvarint())})
+	}
+	c.unread = d.set()
+	c.unconfirmed = d.set()
+	c.scanning = d.set()
+	c.scanFrom = bytes.Clone(d.scanKey())
+	c.scanStuck = stuckSince(d.Uvarint())
+	return c, d.end("cursor")
+}

@@ -1,0 +1,49 @@
+// Package feed is the logic of a watcher of the change feed, and the messages that it exchanges
+// with the nodes. It does no I/O and reads no clock, so the Go client and the simulator drive the
+// same code.
+//
+// Each node keeps a journal of the keys that change on its disk; see replica.Journal. A journal has
+// no values. The watcher works in rounds. It requests a page of every journal through one node
+// (package feedserver), reads the keys in those pages, and returns their states with a new
+// [Cursor]. The nodes keep nothing for a watcher, and no rule depends on a clock.
+//
+// # Settling an entry
+//
+// The cursor passes an entry once it is settled. All reads are strict, and the replicas sync before
+// they respond; a power failure could otherwise undo a value that the watcher keeps forever. Read
+// repair makes these reads monotonic.
+//
+// A change names the dots of the siblings that it has added. A read settles it if the read's vector
+// clock covers those dots. Otherwise the write is on a minority, has been lost in a crash, or was a
+// deletion that has been purged. A read of all owners of a partition at rest then settles it. An
+// entry of a linearizable bucket has no dots, because a read queues behind the key's proposal.
+//
+// # Moves
+//
+// A node that streams a partition writes a marker instead of an entry for each key. The marker says
+// that the node has taken data from a source disk, whose journal has the entries. The source is
+// then pending for that partition, until the watcher has read the source's journal to its end, in a
+// page that it requested after it saw the marker. That page may have markers of its own, so chains
+// of moves need no further rule, and journals never wait for each other. A source that is silent
+// must not be trusted, however far its journal has been read: it may have accepted writes while its
+// feed was off.
+//
+// # Scans
+//
+// A partition is unread if the watcher may have missed its history: a journal has been trimmed, a
+// pending source is gone, or an entry could not be settled for a minute. The
+// watcher then announces a reset and scans the partition. Marking a partition as unread is always
+// safe. The reset is announced only if the previous cursor has the partition as unread, so that a
+// program that crashes after applying the reset receives it again.
+//
+// In a scan, each owner lists its keys, including tombstones, as if they were journal entries, and
+// the watcher settles them in the same way. Unless all owners of a partition at rest have taken
+// part, the partition is unconfirmed. It is scanned again, without a reset, once it is at rest.
+//
+// # Being current
+//
+// A round is current if it has read all pages to their ends, nothing is unread or being scanned,
+// every pending source has responded, and the responding members form a quorum of
+// every partition. A member counts only if it has the coordinator's topology and is not catching
+// up. In an unconfirmed partition, it does not count if the scan has missed it.
+package feed

@@ -1,0 +1,309 @@
+package feed
+
+import (
+	"bytes"
+	"encoding/binary"
+	"fmt"
+	"time"
+
+	"kvd/replication/fields"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// docs/reference/protocol.md specifies the encodings in this file.
+
+const (
+	// MaxKeys limits the keys of a batch, and the entries in each part of a page.
+	MaxKeys = 1024
+	// MaxWait limits how long a node holds a request of the kind wire.KindAwait.
+	MaxWait = 30 * time.Second
+	// MaxWaiting limits the number of such requests that a node holds.
+	MaxWaiting = 4096
+)
+
+// ErrTooManyWatchers refuses a request of the kind wire.KindAwait.
+var ErrTooManyWatchers = fmt.Errorf("%w: too many watchers are waiting for changes",
+	wire.ErrOverloaded)
+
+// CheckPrefix returns an error unless all keys with a prefix are in one named bucket.
+func CheckPrefix(prefix []byte) error {
+	if len(ring.BucketOf(prefix)) == 0 {
+		return fmt.Errorf("%w: a watched prefix must begin with a bucket name and a slash, "+
+			"as in config/", wire.ErrBadRequest)
+	}
+	return nil
+}
+
+// CheckFeed returns an error unless the bucket of a prefix is among the given feeds.
+func CheckFeed(prefix []byte, feeds map[string]time.Duration) error {
+	if err := CheckPrefix(prefix); err != nil {
+		return err
+	}
+	if bucket := ring.BucketOf(prefix); feeds[string(bucket)] == 0 {
+		return fmt.Errorf("%w: bucket %.256q has no change feed; turn it on with: "+
+			"kvd bucket feed %.256s", wire.ErrBadRequest, bucket, bucket)
+	}
+	return nil
+}
+
+// Position is a place in the journal of one member.
+type Position struct {
+	Source
+	After uint64 // the last position that has been settled
+}
+
+// Request asks for a page of each journal, or waits until there is an entry after the positions.
+type Request struct {
+	Wait      time.Duration // only for wire.KindAwait
+	Layout    uint64        // the ID of the Layout that the watcher has
+	Positions []Position
+	Scanning  Set
+	ScanFrom  ScanKey
+}
+
+// For returns the part of the request that concerns one member.
+func (r Request) For(node uint32) Request {
+	all := r.Positions
+	r.Positions = nil
+	for i := range all {
+		if all[i].Node == node {
+			r.Positions = all[i : i+1]
+		}
+	}
+	return r
+}
+
+// After returns the watcher's position in the journal on a disk, which is 0 for an unknown disk.
+func (r *Request) After(disk uint64) (position uint64, isKnown bool) {
+	for _, p := range r.Positions {
+		if p.Disk == disk {
+			return p.After, true
+		}
+	}
+	return 0, false
+}
+
+// Encode returns the encoded request.
+func (r *Request) Encode() []byte {
+	b := binary.AppendUvarint(nil, uint64(r.Wait.Milliseconds()))
+	b = binary.LittleEndian.AppendUint64(b, r.Layout)
+	b = binary.AppendUvarint(b, uint64(len(r.Positions)))
+	for _, p := range r.Positions {
+		b = appendPosition(b, p)
+	}
+	b = appendSet(b, r.Scanning)
+	return fields.AppendField(b, r.ScanFrom)
+}
+
+// DecodeRequest decodes a request, which does not alias b. It shortens a wait to MaxWait.
+func DecodeRequest(b []byte) (r Request, err error) {
+	d := decode(b)
+	r.Wait = time.Duration(min(d.Uvarint(), uint64(MaxWait.Milliseconds()))) * time.Millisecond
+	r.Layout = d.Fixed64()
+	for range d.count(ring.MaxMembers) {
+		r.Positions = append(r.Positions, d.position())
+	}
+	r.Scanning = d.set()
+	r.ScanFrom = bytes.Clone(d.scanKey())
+	return r, d.end("journal request")
+}
+
+// ScanKey is a place in a scan: a big-endian partition number, and a key of that partition. A
+// standalone node keeps all keys in order, and uses partition 0 for them. An empty ScanKey is the
+// beginning or the end of a scan.
+type ScanKey []byte
+
+// NewScanKey returns the place of a key.
+func NewScanKey(part ring.Partition, key []byte) ScanKey {
+	return append(binary.BigEndian.AppendUint16(nil, uint16(part)), key...)
+}
+
+// Split returns the partition and the key, which are zero at the beginning.
+func (k ScanKey) Split() (ring.Partition, []byte) {
+	if len(k) == 0 {
+		return 0, nil
+	}
+	return ring.Partition(binary.BigEndian.Uint16(k)), k[2:]
+}
+
+// Page is the response of one member.
+type Page struct {
+	Source
+	Layout uint64 // the ID of the member's Layout; 0 if it changed while the page was read
+	// Incomplete has the partitions of which the member may lack data, or that it could not list.
+	Incomplete Set
+
+	IsGap   bool    // entries after the requested position are gone
+	Entries []Entry // those with the prefix, and all markers, up to End
+	End     uint64
+	Head    uint64 // the last position of the journal
+
+	Listed   []Entry // the keys of the scan, in its order
+	ListNext ScanKey // the first key that the page omits; empty if there is none
+}
+
+// Encode returns the encoded page.
+func (p *Page) Encode() []byte {
+	b := appendPosition(nil, Position{p.Source, p.End})
+	b = binary.AppendUvarint(b, p.Head-p.End)
+	b = binary.LittleEndian.AppendUint64(b, p.Layout)
+	b = appendSet(b, p.Incomplete)
+	b = appendBool(b, p.IsGap)
+	b = binary.AppendUvarint(b, uint64(len(p.Entries)))
+	for i := range p.Entries {
+		b = binary.AppendUvarint(b, p.End-p.Entries[i].Position)
+		b = p.Entries[i].AppendTo(b)
+	}
+	b = binary.AppendUvarint(b, uint64(len(p.Listed)))
+	for i := range p.Listed {
+		b = p.Listed[i].AppendTo(b)
+	}
+	return fields.AppendField(b, p.ListNext)
+}
+
+func (d *decoder) page() (p Page) {
+	at := d.position()
+	p.Source = at.Source
+	p.End = at.After
+	p.Head = p.End + d.Uvarint()
+	p.Layout = d.Fixed64()
+	p.Incomplete = d.set()
+	p.IsGap = d.bool()
+	for range d.count(MaxKeys) {
+		position := p.End - d.Uvarint()
+		e := d.entry()
+		e.Position = position
+		p.Entries = append(p.Entries, e)
+	}
+	for range d.count(MaxKeys) {
+		e := d.entry()
+		if e.IsMarker() {
+			d.Fail("a scan lists a marker")
+		}
+		p.Listed = append(p.Listed, e)
+	}
+	p.ListNext = d.scanKey()
+	return p
+}
+
+// History identifies the data that a cursor refers to.
+type History struct {
+	Cluster      uint64 // the cluster ID, or the database ID of a standalone node
+	IsStandalone bool
+	// Generation changes when the data is restored or forcibly recovered.
+	Generation uint64
+	// Policy is that of the bucket. A new one changes what reads return, without any write.
+	Policy version.Policy
+}
+
+func (h History) appendTo(b []byte) []byte {
+	b = binary.LittleEndian.AppendUint64(b, h.Cluster)
+	b = appendBool(b, h.IsStandalone)
+	b = binary.AppendUvarint(b, h.Generation)
+	return append(b, byte(h.Policy))
+}
+
+func (d *decoder) history() History {
+	return History{Cluster: d.Fixed64(), IsStandalone: d.bool(), Generation: d.Uvarint(),
+		Policy: version.Policy(d.Byte())}
+}
+
+// Response has the pages of the members that have responded.
+type Response struct {
+	History
+	Millis int64 // the coordinator's wall clock
+	Layout *Layout
+	Pages  []Page
+}
+
+// AppendResponse appends a response, up to its pages, to dst. It omits the layout if the watcher
+// has it. Each encoded page follows as it is.
+func AppendResponse(dst []byte, r *Response, request *Request) []byte {
+	dst = r.History.appendTo(append(dst, byte(wire.StatusOK)))
+	dst = binary.AppendUvarint(dst, uint64(max(r.Millis, 0)))
+	hasLayout := r.Layout.ID != request.Layout
+	dst = appendBool(dst, hasLayout)
+	if hasLayout {
+		dst = r.Layout.appendTo(dst)
+	}
+	return dst
+}
+
+// DecodeResponse decodes a response body, which the result aliases. known is the layout that the
+// request has named, or nil.
+func DecodeResponse(body []byte, known *Layout) (*Response, error) {
+	d := decode(body)
+	r := &Response{History: d.history(), Millis: int64(d.Uvarint()), Layout: known}
+	if d.bool() {
+		r.Layout = d.layout()
+	}
+	if r.Layout == nil {
+		d.Fail("no layout")
+	}
+	for len(d.Rest) > 0 && d.Reason == "" && len(r.Pages) < ring.MaxMembers {
+		r.Pages = append(r.Pages, d.page())
+	}
+	return r, d.end("journal response")
+}
+
+func appendPosition(b []byte, p Position) []byte {
+	b = binary.LittleEndian.AppendUint32(b, p.Node)
+	b = binary.LittleEndian.AppendUint64(b, p.Disk)
+	return binary.LittleEndian.AppendUint64(b, p.After)
+}
+
+func appendBool(b []byte, is bool) []byte {
+	if is {
+		return append(b, 1)
+	}
+	return append(b, 0)
+}
+
+// decoder adds the field types of this package to fields.Decoder.
+type decoder struct{ fields.Decoder }
+
+func decode(b []byte) decoder { return decoder{fields.Decoder{Rest: b}} }
+
+func (d *decoder) position() Position {
+	return Position{Source{Node: d.Fixed32(), Disk: d.Fixed64()}, d.Fixed64()}
+}
+
+func (d *decoder) bool() bool {
+	b := d.Byte()
+	if b > 1 {
+		d.Fail("invalid flag")
+	}
+	return b == 1
+}
+
+// count reads the length of a list, each of whose elements takes at least one byte.
+func (d *decoder) count(limit int) int {
+	n := d.Uvarint()
+	if n > uint64(min(limit, len(d.Rest))) {
+		d.Fail("list is too long")
+		return 0
+	}
+	return int(n)
+}
+
+func (d *decoder) scanKey() ScanKey {
+	k := d.Field()
+	if len(k) == 1 || len(k) > 1 && binary.BigEndian.Uint16(k) >= ring.Partitions {
+		d.Fail("invalid scan position")
+		return nil
+	}
+	return k
+}
+
+// end returns the error of the decoder, which must have consumed its input.
+func (d *decoder) end(what string) error {
+	if d.Reason == "" && len(d.Rest) > 0 {
+		d.Fail("trailing bytes")
+	}
+	if d.Reason != "" {
+		return fmt.Errorf("%w: invalid %s: %s", wire.ErrBadRequest, what, d.Reason)
+	}
+	return nil
+}

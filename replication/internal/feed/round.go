@@ -1,0 +1,321 @@
+package feed
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"kvd/replication/ring"
+)
+
+// Options adapt a watcher to its caller.
+type Options struct {
+	// Patience is how long an entry is retried before its partition is marked as unread.
+	Patience time.Duration
+	// IsHidden reports whether the changes of a key are omitted. It may be nil.
+	IsHidden func(key []byte) bool
+}
+
+// Round turns a cursor and the response to its request into a batch. The caller reads the keys that
+// NextReads returns, until it returns none, and then calls End.
+type Round struct {
+	options  Options
+	response *Response
+	layout   *Layout
+	cursor   Cursor
+	pages    map[uint32]*Page // by node
+
+	queues []*queue // one for each page, and then that of the scan, if there is one
+	scan   *scanStep
+	reads  reads
+	batch  Batch
+}
+
+// Batch is the result of a round.
+type Batch struct {
+	Reset  Set      // it applies before the keys
+	Keys   [][]byte // the latest successful read of each is an event
+	Cursor Cursor
+	// HasMore means that the next round will advance without waiting for anything.
+	HasMore bool
+	// Obstacle says why the watcher cannot become current, if it cannot.
+	Obstacle error
+}
+
+// NewRound begins a round. It fails if the cursor belongs to another cluster.
+func NewRound(c *Cursor, response *Response, o Options) (*Round, error) {
+	isConverted := c.IsStandalone && !response.IsStandalone
+	if !c.IsNew() && c.Cluster != response.Cluster && !isConverted {
+		return nil, errOtherCluster
+	}
+	r := &Round{options: o, response: response, layout: response.Layout, cursor: *c,
+		pages: make(map[uint32]*Page, len(response.Pages))}
+	r.cursor.journals = slices.Clone(c.journals)
+	hasGap := false
+	for i := range response.Pages {
+		p := &response.Pages[i]
+		r.pages[p.Node] = p
+		hasGap = hasGap || p.IsGap
+	}
+	if hasGap || c.History != response.History {
+		r.startOver()
+		return r, nil
+	}
+	r.beginScan()
+	r.followMembers()
+	r.queueJournals()
+	r.queueScan()
+	r.reads = r.planReads()
+	return r, nil
+}
+
+// startOver marks all partitions as unread. The scan that follows makes it unnecessary to read the
+// entries that the journals have now.
+func (r *Round) startOver() {
+	next := Cursor{History: r.response.History, unread: allPartitions()}
+	if next.History == r.cursor.History {
+		next.epoch = r.cursor.epoch
+		for _, j := range r.cursor.journals {
+			next.journals = append(next.journals, journal{Position: j.Position})
+		}
+	}
+	r.cursor = next
+	r.followMembers()
+	for _, p := range r.response.Pages {
+		r.cursor.find(p.Node).After = p.Head
+	}
+}
+
+// followMembers gives the cursor a journal for each member and each page, with the current disk. If
+// a disk is gone, so are the entries of the partitions that were streamed from it.
+func (r *Round) followMembers() {
+	c := &r.cursor
+	// A coordinator with an outdated topology does not know the latest members.
+	isLatest := r.layout.epoch >= c.epoch
+	c.epoch = max(c.epoch, r.layout.epoch)
+	c.journals = slices.DeleteFunc(c.journals, func(j journal) bool {
+		isGone := isLatest && !r.layout.isMember(j.Node)
+		if isGone {
+			c.unread = c.unread.union(j.streamed)
+		}
+		return isGone
+	})
+	add := func(node uint32) *journal {
+		if c.find(node) == nil {
+			c.journals = append(c.journals, journal{Position: Position{Source: Source{Node: node}}})
+		}
+		return c.find(node)
+	}
+	for _, node := range r.layout.members {
+		add(node)
+	}
+	for _, p := range r.response.Pages {
+		j := add(p.Node)
+		if j.Disk == p.Disk {
+			continue
+		}
+		if j.Disk != 0 {
+			c.unread = c.unread.union(j.streamed).union(r.ownedOnlyBy(j.Node))
+		}
+		*j = journal{Position: Position{Source: p.Source}, missed: j.missed}
+	}
+}
+
+// ownedOnlyBy returns the partitions that have no other replica than node.
+func (r *Round) ownedOnlyBy(node uint32) (s Set) {
+	for part := range ring.Partition(ring.Partitions) {
+		if slices.Equal(r.layout.parts[part].owners, []uint32{node}) {
+			s.Add(part)
+		}
+	}
+	return s
+}
+
+// queueJournals queues the entries of the pages. If a page ends before its journal does, the others
+// end at the same time. The entries of one write then usually fall into one round, which reads the
+// key once.
+func (r *Round) queueJournals() {
+	until := int64(math.MaxInt64)
+	for _, p := range r.response.Pages {
+		if p.End == p.Head || len(p.Entries) == 0 || r.cursor.find(p.Node).stuck != 0 {
+			continue
+		}
+		latest := int64(0)
+		for i := range p.Entries {
+			latest = max(latest, p.Entries[i].Millis)
+		}
+		until = min(until, latest)
+	}
+	for _, p := range r.response.Pages {
+		entries := p.Entries
+		if n := slices.IndexFunc(entries, func(e Entry) bool { return e.Millis > until }); n >= 0 {
+			entries = entries[:n]
+		}
+		r.queues = append(r.queues, r.newQueue(entries, r.cursor.find(p.Node).stuck))
+	}
+}
+
+// End returns the result of the round.
+func (r *Round) End() Batch {
+	c := &r.cursor
+	wasScanning := !c.scanning.IsEmpty()
+	isAtEnd := r.endJournals()
+	if r.scan != nil {
+		r.endScan()
+	}
+	// The journals must be read after a scan, which can miss the writes of a transaction that are
+	// being applied.
+	c.IsCurrent = r.hasAllQuorums() && isAtEnd && !wasScanning && c.unread.IsEmpty()
+	r.scheduleScan()
+	r.batch.Cursor = *c
+	return r.batch
+}
+
+// endJournals advances the positions. It reports whether the watcher has reached the end of each
+// journal that has responded or is a pending source.
+func (r *Round) endJournals() (isAtEnd bool) {
+	if len(r.queues) == 0 {
+		return false
+	}
+	isAtEnd = true
+	passed := make([][]Entry, len(r.response.Pages))
+	for i, p := range r.response.Pages {
+		j, q := r.cursor.find(p.Node), r.queues[i]
+		n := r.pass(q)
+		passed[i] = p.Entries[:n]
+		j.stuck = q.stuckAfter(n, r.response.Millis)
+		j.After = p.End
+		if n < len(p.Entries) {
+			j.After = p.Entries[n].Position - 1
+		}
+		if j.After == p.Head {
+			j.streamed = Set{}
+			continue
+		}
+		isAtEnd = false
+		r.batch.HasMore = r.batch.HasMore || !q.isStuck && (n > 0 || len(p.Entries) == 0)
+	}
+	// The markers are noted only now, because the pages of their sources must be requested later.
+	for i, p := range r.response.Pages {
+		for _, e := range passed[i] {
+			if e.IsMarker() {
+				r.noteMarker(r.cursor.find(p.Node), &e)
+			}
+		}
+	}
+	for i := range r.cursor.journals {
+		if j := &r.cursor.journals[i]; r.pages[j.Node] == nil && !j.streamed.IsEmpty() {
+			r.awaitSource(j)
+			isAtEnd = false
+		}
+	}
+	return isAtEnd
+}
+
+// noteMarker records a marker in the journal of the member receiver.
+func (r *Round) noteMarker(receiver *journal, e *Entry) {
+	c, parts := &r.cursor, e.partitions()
+	receiver.missed = receiver.missed.union(parts.intersect(c.unconfirmed.union(c.scanning)))
+	source := c.find(e.Source.Node)
+	if source != nil && source.Disk == 0 {
+		source.Disk = e.Source.Disk
+	}
+	if source == nil || source.Disk != e.Source.Disk || source.Disk == 0 {
+		c.unread = c.unread.union(parts)
+		return
+	}
+	source.streamed = source.streamed.union(parts.without(c.unread))
+}
+
+var errSilentSource = errors.New("a member from which partitions were copied does not respond")
+
+// awaitSource waits for a pending source that has not responded, or gives up on it.
+func (r *Round) awaitSource(j *journal) {
+	r.noteObstacle(errSilentSource)
+	if !r.isImpatient(j.stuck) {
+		j.stuck = j.stuck.continued(r.response.Millis)
+		return
+	}
+	r.cursor.unread = r.cursor.unread.union(j.streamed)
+	j.streamed = Set{}
+	j.stuck = 0
+}
+
+func (r *Round) isImpatient(since stuckSince) bool {
+	return since != 0 && r.response.Millis-int64(since) >= r.options.Patience.Milliseconds()
+}
+
+// continued returns the time since which something is stuck, given that it is stuck now.
+func (s stuckSince) continued(now int64) stuckSince {
+	if s == 0 || int64(s) > now {
+		return stuckSince(now)
+	}
+	return s
+}
+
+func (r *Round) noteObstacle(err error) {
+	if r.batch.Obstacle == nil {
+		r.batch.Obstacle = err
+	}
+}
+
+// isComplete reports whether a member has responded, and has all its data of a partition.
+func (r *Round) isComplete(node uint32, part ring.Partition) bool {
+	p := r.pages[node]
+	return p != nil && !p.Incomplete.Has(part)
+}
+
+// isReadable reports whether a quorum of the owners of a partition has responded.
+func (r *Round) isReadable(part ring.Partition) bool {
+	return hasMajority(r.layout.parts[part].owners, func(node uint32) bool {
+		return r.isComplete(node, part)
+	})
+}
+
+// hasAllOwners reports whether all owners of a partition have responded.
+func (r *Round) hasAllOwners(part ring.Partition) bool {
+	return !slices.ContainsFunc(r.layout.parts[part].owners, func(node uint32) bool {
+		return !r.isComplete(node, part)
+	})
+}
+
+func errNoQuorum(part ring.Partition) error {
+	return fmt.Errorf("too few replicas of partition %d are available", part)
+}
+
+// hasAllQuorums reports whether every write quorum of every partition includes a member that counts
+// in this round.
+func (r *Round) hasAllQuorums() bool {
+	// The partitions in which each member does not count. A list is faster than a map here.
+	type voter struct {
+		node   uint32
+		except Set
+	}
+	var voters []voter
+	for _, p := range r.response.Pages {
+		if p.Layout == r.layout.ID {
+			voters = append(voters, voter{p.Node, p.Incomplete.union(r.cursor.find(p.Node).missed)})
+		}
+	}
+	for part := range ring.Partition(ring.Partitions) {
+		counts := func(node uint32) bool {
+			for i := range voters {
+				if voters[i].node == node {
+					return !voters[i].except.Has(part)
+				}
+			}
+			return false
+		}
+		lists := &r.layout.parts[part]
+		if hasMajority(lists.owners, counts) && hasMajority(lists.others, counts) {
+			continue
+		}
+		if !r.isReadable(part) {
+			r.noteObstacle(errNoQuorum(part))
+		}
+		return false
+	}
+	return true
+}

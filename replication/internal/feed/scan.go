@@ -1,0 +1,173 @@
+package feed
+
+import (
+	"bytes"
+	"slices"
+
+	"kvd/replication/ring"
+)
+
+// scanStep is the part of a scan that falls into one round.
+type scanStep struct {
+	*queue
+	places []ScanKey // of the entries
+	end    ScanKey   // the keys before it are listed; empty at the end of the scan
+	// isBlocked means that the partition at end has no quorum.
+	isBlocked bool
+}
+
+// beginScan announces the reset if the cursor is at the beginning of a scan. It must precede every
+// change of the cursor, because a reset needs a saved cursor that repeats it.
+func (r *Round) beginScan() {
+	c := &r.cursor
+	if len(c.scanFrom) > 0 {
+		return
+	}
+	r.batch.Reset = c.NextReset()
+	c.unread = c.unread.without(c.scanning)
+	c.unconfirmed = c.unconfirmed.without(c.scanning)
+	for i := range c.journals {
+		c.journals[i].missed = c.journals[i].missed.without(c.scanning)
+	}
+}
+
+// queueScan queues the listed keys, as far as all pages reach. The scan pauses for a round if the
+// members disagree on the owners.
+func (r *Round) queueScan() {
+	disagrees := func(p Page) bool { return p.Layout != r.layout.ID }
+	if r.cursor.scanning.IsEmpty() || slices.ContainsFunc(r.response.Pages, disagrees) {
+		return
+	}
+	s := &scanStep{queue: r.newQueue(nil, r.cursor.scanStuck)}
+	for _, p := range r.response.Pages {
+		if len(p.ListNext) > 0 && s.isBeforeEnd(p.ListNext) {
+			s.end = p.ListNext
+		}
+	}
+	r.endAtMissingQuorum(s)
+
+	type listed struct {
+		place ScanKey
+		entry Entry
+	}
+	var all []listed
+	for _, p := range r.response.Pages {
+		for _, e := range p.Listed {
+			if place := r.placeOf(e.Key); s.isBeforeEnd(place) {
+				all = append(all, listed{place, e})
+			}
+		}
+	}
+	slices.SortStableFunc(all, func(a, b listed) int { return bytes.Compare(a.place, b.place) })
+	for _, l := range all {
+		s.places = append(s.places, l.place)
+		s.entries = append(s.entries, l.entry)
+	}
+	r.scan = s
+	r.queues = append(r.queues, s.queue)
+}
+
+func (s *scanStep) isBeforeEnd(place ScanKey) bool {
+	return len(s.end) == 0 || bytes.Compare(place, s.end) < 0
+}
+
+func (r *Round) placeOf(key []byte) ScanKey {
+	if r.response.IsStandalone {
+		return NewScanKey(0, key)
+	}
+	return NewScanKey(ring.PartitionOf(key), key)
+}
+
+// scannedUpTo returns the partitions of the scan that may have keys between its position and end.
+func (r *Round) scannedUpTo(end ScanKey) (parts []ring.Partition) {
+	first, _ := r.cursor.scanFrom.Split()
+	last, key := end.Split()
+	entersLast := len(key) > 0 && !bytes.Equal(end, r.cursor.scanFrom)
+	for part := range r.cursor.scanning.All() {
+		if part >= first && (len(end) == 0 || part < last || part == last && entersLast) {
+			parts = append(parts, part)
+		}
+	}
+	return parts
+}
+
+// endAtMissingQuorum ends the step at the first partition that too few owners have listed. Once the
+// scan has waited long enough, it leaves such partitions to a later one.
+func (r *Round) endAtMissingQuorum(s *scanStep) {
+	for _, part := range r.scannedUpTo(s.end) {
+		if r.isReadable(part) {
+			continue
+		}
+		r.noteObstacle(errNoQuorum(part))
+		if s.isImpatient {
+			s.hasGivenUp = true
+			r.cursor.unread.Add(part)
+			continue
+		}
+		s.isBlocked = true
+		s.end = NewScanKey(part, nil)
+		if bytes.Compare(s.end, r.cursor.scanFrom) < 0 {
+			s.end = r.cursor.scanFrom
+		}
+		return
+	}
+}
+
+// endScan advances the scan past the settled keys.
+func (r *Round) endScan() {
+	c, s := &r.cursor, r.scan
+	n := r.pass(s.queue)
+	next := s.end
+	if n < len(s.entries) {
+		next = s.places[n]
+	} else if s.isBlocked {
+		s.isStuck = true
+	}
+	c.scanStuck = s.stuckAfter(n, r.response.Millis)
+	r.batch.HasMore = r.batch.HasMore || !s.isStuck && (n > 0 || len(s.entries) == 0)
+	for _, part := range r.scannedUpTo(next) {
+		r.noteMissed(part)
+	}
+	c.scanFrom = bytes.Clone(next)
+	if len(next) > 0 {
+		return
+	}
+	c.scanning = Set{}
+	c.scanStuck = 0
+	for i := range c.journals {
+		c.journals[i].missed = c.journals[i].missed.intersect(c.unconfirmed)
+	}
+}
+
+func (r *Round) isConfirmable(part ring.Partition) bool {
+	return r.layout.parts[part].isAtRest && r.hasAllOwners(part)
+}
+
+// noteMissed records the present and future owners of a partition that this round has not listed.
+func (r *Round) noteMissed(part ring.Partition) {
+	if r.isConfirmable(part) {
+		return
+	}
+	r.cursor.unconfirmed.Add(part)
+	lists := &r.layout.parts[part]
+	for _, node := range slices.Concat(lists.owners, lists.others) {
+		isListed := slices.Contains(lists.owners, node) && r.isComplete(node, part)
+		if j := r.cursor.find(node); j != nil && !isListed {
+			j.missed.Add(part)
+		}
+	}
+}
+
+// scheduleScan chooses the partitions of the next scan, unless one is in progress.
+func (r *Round) scheduleScan() {
+	c := &r.cursor
+	if !c.scanning.IsEmpty() {
+		return
+	}
+	for part := range c.unread.union(c.unconfirmed).All() {
+		if c.unread.Has(part) && r.isReadable(part) || r.isConfirmable(part) {
+			c.scanning.Add(part)
+			r.batch.HasMore = true
+		}
+	}
+}

@@ -1,0 +1,201 @@
+package replica
+
+import (
+	"bytes"
+	"errors"
+	"slices"
+
+	"kvd/lsm"
+	"kvd/replication/cas"
+	"kvd/replication/internal/feed"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// This file connects the writes of a cluster member to its Journal, and lists its keys for the scan
+// of a watcher. Purging a tombstone and dropping a partition change no value, and have no entry.
+
+// JournalOf returns the journal of a replica.
+func JournalOf(r *Replica) *Journal { return &r.objects.journal }
+
+// SetSource records the disk from which w stores streamed data. The journal then gets one marker
+// instead of an entry for each key, so that a move does not repeat every key to the watchers.
+func SetSource(w *Work, s feed.Source) { w.source = s }
+
+// isMarked reports whether markers stand for the changes of w. An acceptor that drops its records
+// is about to stream them.
+func (w *Work) isMarked() bool { return w.source != (feed.Source{}) || w.Kind == WorkDropRecords }
+
+// markStreamed writes the markers for the given work.
+func (st *objectStore) markStreamed(wallMillis int64, all ...*Work) error {
+	var markers []feed.Entry
+	for _, w := range all {
+		if w.source != (feed.Source{}) {
+			var parts feed.Set
+			parts.Add(w.Part)
+			markers = append(markers, feed.NewMarker(wallMillis, w.source, parts))
+		}
+	}
+	return st.journal.Mark(markers...)
+}
+
+// applyChanges applies b, which holds the changes of w, together with their journal entries. The
+// caller holds the partition's lock.
+func (st *objectStore) applyChanges(w *Work, b *lsm.Batch, changes []change) error {
+	// A fallback replica passes its writes on to the owners, which record them.
+	if len(changes) == 0 || !st.journal.IsRecording() || w.isMarked() || !st.retains(w.Part) {
+		return st.applyFor(w, b)
+	}
+	entries := make([]feed.Entry, 0, 1)
+	for i := range changes {
+		entries = st.appendEntries(entries, w.WallMillis, &changes[i])
+	}
+	staged := st.journal.Stage(b, entries)
+	err := st.applyFor(w, b)
+	st.journal.Finish(staged, IsVisible(err))
+	return err
+}
+
+// appendEntries appends the journal entries of a change. A transaction is acknowledged before its
+// keys are written, so its commit record has an entry for each of them.
+func (st *objectStore) appendEntries(dst []feed.Entry, wallMillis int64, c *change) []feed.Entry {
+	if !cas.IsCommitKey(c.key) {
+		if st.journal.Covers(c.key) {
+			dst = append(dst, st.entryOf(wallMillis, c.key, c.old.Clock, &c.next))
+		}
+		return dst
+	}
+	rec, _ := cas.RecordOf(c.next)
+	writes, _ := cas.DecodeCommit(rec.Value) // checkCommit has decoded it
+	for _, w := range writes {
+		if st.journal.Covers(w.Key) {
+			dst = append(dst, feed.NewChange(wallMillis, w.Key, nil, nil))
+		}
+	}
+	return dst
+}
+
+func (st *objectStore) entryOf(wallMillis int64, key []byte, old version.Clock,
+	next *version.Object) feed.Entry {
+	if st.isPaxos(key) {
+		return feed.NewChange(wallMillis, key, nil, nil)
+	}
+	return feed.NewChange(wallMillis, key, old, next.Siblings)
+}
+
+// applyTouched applies b, which adds no values, with an entry for each of the keys. Any read
+// settles such an entry. The caller holds the partition's lock.
+func (st *objectStore) applyTouched(b *lsm.Batch, wallMillis int64, keys []Entry) error {
+	var entries []feed.Entry
+	for i := 0; i < len(keys) && st.journal.IsRecording(); i++ {
+		if st.journal.Covers(keys[i].Key) {
+			entries = append(entries, feed.NewChange(wallMillis, keys[i].Key, nil, nil))
+		}
+	}
+	staged := st.journal.Stage(b, entries)
+	err := applyMetadata(st.store, b)
+	st.journal.Finish(staged, IsVisible(err))
+	return err
+}
+
+// These limit the work of one page of a scan.
+const (
+	maxListedPartitions       = 256
+	maxListedRemotePartitions = 16
+	MaxListedReadBytes        = 8 << 20
+)
+
+// ListKeys adds the keys of a watcher's scan to p, from the partitions that the replica owns.
+func ListKeys(replica *Replica, r *PageRequest, p *feed.Page) {
+	st := &replica.objects
+	l := keyLister{objects: st, request: r}
+	left := maxListedPartitions
+	if st.hasRemote {
+		left = maxListedRemotePartitions
+	}
+	first, from := r.ScanFrom.Split()
+	for part := range r.Scanning.All() {
+		if part < first || !st.placement.Load().Owns(st.self, part) || p.Incomplete.Has(part) {
+			continue
+		}
+		if part > first {
+			from = nil
+		}
+		if left == 0 {
+			p.ListNext = feed.NewScanKey(part, nil)
+			break
+		}
+		left--
+		next, err := l.listPartition(part, from)
+		if err != nil {
+			p.Incomplete.Add(part)
+		} else if next != nil {
+			p.ListNext = feed.NewScanKey(part, next)
+			break
+		}
+	}
+	p.Listed = l.list.Entries
+}
+
+// keyLister lists the keys of one page.
+type keyLister struct {
+	objects *objectStore
+	request *PageRequest
+	list    PageList
+	read    int // bytes of objects
+}
+
+// listPartition lists keys from the key from on. If the page is full, it returns the next key.
+func (l *keyLister) listPartition(part ring.Partition, from []byte) (next []byte, err error) {
+	prefix := l.request.Prefix
+	lower := []byte(max(string(prefix), string(from)))
+	committed, err := l.committedKeys(part, lower)
+	if err != nil {
+		return nil, err
+	}
+	it := l.objects.store.Iter(dataSpan(part, lower, PrefixEnd(prefix)))
+	for hasObject := it.Next(); hasObject || len(committed) > 0; {
+		var e feed.Entry
+		if !hasObject || len(committed) > 0 &&
+			bytes.Compare(committed[0], it.Key()[DataHeadBytes:]) < 0 {
+			e = feed.NewChange(0, committed[0], nil, nil)
+			committed = committed[1:]
+		} else {
+			key := bytes.Clone(it.Key()[DataHeadBytes:])
+			o, _, err := decodeStored(it.Value(), nil, part, key)
+			if err != nil {
+				return nil, errors.Join(err, it.Close())
+			}
+			e = l.objects.entryOf(0, key, nil, &o)
+			l.read += len(it.Value())
+			committed = withoutFirst(committed, key)
+			hasObject = it.Next()
+		}
+		if l.read > MaxListedReadBytes && len(l.list.Entries) > 0 || !l.list.Add(l.request, &e) {
+			return e.Key, it.Close()
+		}
+	}
+	return nil, it.Close()
+}
+
+func withoutFirst(keys [][]byte, key []byte) [][]byte {
+	if len(keys) > 0 && bytes.Equal(keys[0], key) {
+		return keys[1:]
+	}
+	return keys
+}
+
+// committedKeys returns, in order, the keys of the scan from lower on that the partition's commit
+// record writes. They may have no object yet.
+func (l *keyLister) committedKeys(part ring.Partition, lower []byte) ([][]byte, error) {
+	prefix := l.request.Prefix
+	if !l.objects.isPaxos(prefix) {
+		return nil, nil
+	}
+	keys, err := l.objects.committedKeys(string(ring.BucketOf(prefix)), part)
+	keys = slices.DeleteFunc(keys, func(key []byte) bool {
+		return !bytes.HasPrefix(key, prefix) || bytes.Compare(key, lower) < 0
+	})
+	slices.SortFunc(keys, bytes.Compare)
+	return keys, err
+}

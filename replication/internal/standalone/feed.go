@@ -1,0 +1,219 @@
+package standalone
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/internal/feed"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+)
+
+// changeFeed is the change feed of a standalone node; see package feed. The node has one journal,
+// whose entries need no dots, and no markers. Its settings are in the stateRecord, so that releases
+// without a journal refuse to write.
+type changeFeed struct {
+	journal replica.Journal
+	waiting atomic.Int64
+
+	mu           sync.Mutex // held while the journal is configured; acquired before conversion.mu
+	isConfigured bool       // the journal follows the settings, and is ready to serve
+	disk         uint64
+}
+
+// openFeed resumes the journal. Programs that only write need nothing else: watchers find a gap for
+// whatever an unconfigured journal has omitted.
+func (s *Store) openFeed() {
+	g := &s.conversion
+	barrier := func() {
+		g.mu.Lock()
+		defer g.mu.Unlock()
+	}
+	err := s.feed.journal.Open(replica.EngineStore{DB: s.db}, uint32(time.Now().Unix()), barrier)
+	if len(g.feeds) > 0 {
+		g.err = cmp.Or(g.err, err)
+	}
+}
+
+// stageJournal adds an entry to b for each object that b changes in a bucket with a feed. The
+// caller holds conversion.mu, and passes the result to Journal.Finish.
+func (s *Store) stageJournal(b *lsm.Batch) replica.Staged {
+	j := &s.feed.journal
+	if !j.IsOn() {
+		return replica.Staged{}
+	}
+	entries, now := make([]feed.Entry, 0, 1), time.Now().UnixMilli()
+	b.Each(func(_ lsm.Kind, key, _ []byte) bool {
+		if key[0] == objectPrefix && j.Covers(key[1:]) {
+			entries = append(entries, feed.NewChange(now, key[1:], nil, nil))
+		}
+		return true
+	})
+	return j.Stage(b, entries)
+}
+
+// Feeds returns the settings of the node's change feeds. The caller must not modify them.
+func (s *Store) Feeds() ring.Settings {
+	s.conversion.mu.RLock()
+	defer s.conversion.mu.RUnlock()
+	return s.conversion.feeds
+}
+
+// SetFeeds durably applies a change that only concerns feeds, or refuses it with a
+// *ring.ChangeError. With onlyPlan it only checks the change.
+func (s *Store) SetFeeds(ctx context.Context, change ring.Change, onlyPlan bool) error {
+	s.feed.mu.Lock()
+	defer s.feed.mu.Unlock()
+	t, err := s.asTopology(ring.Rules{}, "change feeds")
+	if err != nil {
+		return err
+	}
+	t.Settings = s.Feeds()
+	if t, err = t.With(change); err != nil || onlyPlan {
+		return err
+	}
+	s.feed.isConfigured = false
+	if err := s.saveFeeds(ctx, t.Settings, &change); err != nil {
+		return err
+	}
+	if err := s.configureJournal(); err != nil { // it also syncs the settings
+		return errors.Join(lsm.ErrInDoubt, err)
+	}
+	return nil
+}
+
+func (s *Store) saveFeeds(ctx context.Context, feeds ring.Settings, change *ring.Change) error {
+	g := &s.conversion
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.err != nil {
+		return g.err
+	}
+	r := g.record()
+	r.feeds = feeds
+	return s.saveRecord(ctx, r, change.Caller)
+}
+
+// configureJournal makes the journal follow the settings, unless it does. The caller holds feed.mu.
+func (s *Store) configureJournal() (err error) {
+	f := &s.feed
+	if f.isConfigured {
+		return nil
+	}
+	if f.disk, err = s.db.DiskNumber(); err != nil {
+		return err
+	}
+	buckets := slices.Sorted(maps.Keys(s.Feeds().Feeds()))
+	err = f.journal.Configure(replica.JournalConfig{Buckets: buckets, Disk: f.disk})
+	f.isConfigured = err == nil
+	return err
+}
+
+// readyJournal configures the journal if necessary, and returns the disk ID.
+func (s *Store) readyJournal() (disk uint64, err error) {
+	s.feed.mu.Lock()
+	defer s.feed.mu.Unlock()
+	err = s.configureJournal()
+	return s.feed.disk, err
+}
+
+// TrimJournal deletes the journal entries that no feed needs any more.
+func (s *Store) TrimJournal() error {
+	feeds := s.Feeds().Feeds()
+	if len(feeds) == 0 && !s.feed.journal.IsOn() {
+		return nil
+	}
+	if _, err := s.readyJournal(); err != nil {
+		return err
+	}
+	return s.feed.journal.Trim(time.Now().UnixMilli(), replica.Retention(feeds))
+}
+
+// decodeFeedRequest decodes the request of a watcher, and readies the journal for it.
+func (s *Store) decodeFeedRequest(prefix, body []byte) (*replica.PageRequest, uint64, error) {
+	request, err := feed.DecodeRequest(body)
+	if err != nil {
+		return nil, 0, err
+	}
+	if err := feed.CheckFeed(prefix, s.Feeds().Feeds()); err != nil {
+		return nil, 0, err
+	}
+	disk, err := s.readyJournal()
+	return &replica.PageRequest{Request: request, Prefix: prefix, MaxEntries: feed.MaxKeys,
+		MaxBytes: replica.PageBytes}, disk, err
+}
+
+// AppendJournalResponse appends the response to a wire.KindJournal to dst.
+func (s *Store) AppendJournalResponse(dst, prefix, body []byte) ([]byte, error) {
+	r, disk, err := s.decodeFeedRequest(prefix, body)
+	if err != nil {
+		return dst, err
+	}
+	page, err := s.feed.journal.Page(r)
+	if err == nil && !r.Scanning.IsEmpty() {
+		err = s.listKeys(r, &page)
+	}
+	if err != nil {
+		return dst, err
+	}
+	page.Layout = feed.StandaloneLayout.ID
+	history := feed.History{Cluster: s.db.ID(), IsStandalone: true, Generation: disk,
+		Policy: s.Policy(prefix)}
+	head := feed.Response{History: history, Millis: time.Now().UnixMilli(),
+		Layout: feed.StandaloneLayout}
+	return append(feed.AppendResponse(dst, &head, &r.Request), page.Encode()...), nil
+}
+
+// listKeys adds the keys of a watcher's scan to p.
+func (s *Store) listKeys(r *replica.PageRequest, p *feed.Page) error {
+	_, from := r.ScanFrom.Split()
+	lower := []byte(max(string(r.Prefix), string(from)))
+	it := s.db.NewIter(lsm.IterOptions{Lower: s.lower(lower),
+		Upper: s.upper(replica.PrefixEnd(r.Prefix))})
+	var list replica.PageList
+	for ok, read := it.First(), 0; ok; ok = it.Next() {
+		e := feed.NewChange(0, bytes.Clone(it.Key()[len(objectKeyPrefix):]), nil, nil)
+		isScanned := r.Scanning.Has(ring.PartitionOf(e.Key))
+		if read > replica.MaxListedReadBytes || isScanned && !list.Add(r, &e) {
+			p.ListNext = feed.NewScanKey(0, e.Key)
+			break
+		}
+		read += len(e.Key) + len(it.Value())
+	}
+	p.Listed = list.Entries
+	if err := it.Close(); err != nil {
+		return err
+	}
+	// A deletion leaves no tombstone to list, and a power failure must not bring the key back.
+	return s.SyncReads()
+}
+
+// SyncReads returns when everything that earlier reads have seen is durable.
+func (s *Store) SyncReads() error { return causeOf(Sync(s.db, lsm.Sync)) }
+
+// AwaitJournal serves a wire.KindAwait. It returns when the journal has news, the time of the
+// request is up, or ctx is done.
+func (s *Store) AwaitJournal(ctx context.Context, prefix, body []byte) error {
+	r, _, err := s.decodeFeedRequest(prefix, body)
+	if err != nil {
+		return err
+	}
+	defer s.feed.waiting.Add(-1)
+	if s.feed.waiting.Add(1) > feed.MaxWaiting {
+		return feed.ErrTooManyWatchers
+	}
+	ctx, wake := context.WithTimeout(ctx, r.Wait)
+	defer wake()
+	cancel := s.feed.journal.Await(r, wake)
+	defer cancel()
+	<-ctx.Done()
+	return nil
+}

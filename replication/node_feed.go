@@ -1,0 +1,50 @@
+package replication
+
+import (
+	"bytes"
+	"context"
+	"time"
+
+	"kvd/replication/internal/replica"
+	"kvd/replication/wire"
+)
+
+// This file passes the requests of watchers to the store of a standalone node, or to the core of a
+// cluster member. A waiting request must not delay a shutdown, so it ends when the node drains.
+
+// serveFeed serves a KindJournal or a KindAwait on a standalone node.
+func (n *Node) serveFeed(ctx context.Context, op *wire.Op, dst []byte) ([]byte, error) {
+	if op.Kind == wire.KindJournal {
+		return n.store.AppendJournalResponse(dst, op.Key, op.Value)
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(n.drained, cancel)()
+	return append(dst, byte(wire.StatusOK)), n.store.AwaitJournal(ctx, op.Key, op.Value)
+}
+
+// trimJournal trims the journal of a standalone node until ctx is done.
+func (n *Node) trimJournal(ctx context.Context) {
+	for pause := replica.FirstTrimAfter; ; pause = replica.TrimInterval {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(pause):
+			_ = n.store.TrimJournal() // the next call repeats what has failed
+		}
+	}
+}
+
+// await serves a KindAwait on a cluster member.
+func (c *Cluster) await(ctx context.Context, req []byte) []byte {
+	answer := make(chan []byte, 1)
+	c.Start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
+		[]func([]byte){func(resp []byte) { answer <- bytes.Clone(resp) }})
+	select {
+	case resp := <-answer:
+		return resp
+	case <-ctx.Done():
+	case <-c.node.drained.Done():
+	}
+	return []byte{byte(wire.StatusOK)}
+}
