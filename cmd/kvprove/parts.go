@@ -37,6 +37,8 @@ var suites = []suite{
 		"batches in simulated clusters are applied completely or not at all"},
 	{"bulk", "./replication", "^TestBulkSimulation$", 6, 1, "fewpartitions",
 		"bulk loads in simulated clusters give each key the guarantees of a single write"},
+	{"feed", "./replication", "^TestFeedSimulation$", 12, 1, "fewpartitions",
+		"watchers of simulated clusters miss no change, and range queries stay exact"},
 	{"atomic", "./replication/internal/linear", "^TestAtomicKeys$", 12, 1, "fewpartitions",
 		"conditional writes in simulated clusters are linearizable"},
 	{"transactions", "./replication/internal/linear", "^TestTransactionSimulation$", 12, 1,

@@ -37,6 +37,8 @@ func (c *client) next() {
 	key := fmt.Sprintf("k%d", c.rng.IntN(c.sim.Setup.Keys))
 	if c.sim.Setup.Batches {
 		key = c.sim.Setup.tagged(key)
+	} else {
+		key = c.sim.Setup.inBucket(key)
 	}
 	node := c.sim.Nodes[c.rng.IntN(len(c.sim.Nodes))]
 	if node.IsSpare() {

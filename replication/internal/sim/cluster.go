@@ -36,8 +36,10 @@ type Cluster struct {
 	Checker  *Checker
 	clients  []*client
 	atomics  atomicHistory
-	bank     *bank // nil unless clients send transactions
-	Ending   bool  // clients send no more requests
+	bank     *bank     // nil unless clients send transactions
+	watcher  *Watcher  // nil unless Setup.Watches
+	snapshot *snapshot // for the restore under that watcher; may be nil
+	Ending   bool      // clients send no more requests
 	Calls    uint64
 	Sent     int64 // bytes sent between nodes
 	Counters map[string]int64
@@ -85,6 +87,11 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 				t.Level = ring.Transactions
 			}
 		}
+		if s.Setup.Watches {
+			retention := []string{"1h", "1h", "2s"}[seed%3]
+			t.Settings = ring.Settings{ring.FeedSetting(s.Setup.watchBucket()): retention}
+			t.Level = ring.ChangeFeeds
+		}
 		s.Known = topology.BootstrapValue(t)
 		if !s.Setup.Moves {
 			s.Known.Data = nil
@@ -113,6 +120,9 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 	}
 	for i := range s.Setup.Clients {
 		s.clients = append(s.clients, newClient(s, i))
+	}
+	if s.Setup.Watches {
+		s.startWatcher()
 	}
 	return s
 }

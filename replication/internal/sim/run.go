@@ -46,6 +46,30 @@ func (s *Cluster) Run() {
 	s.Ending = true
 	s.Heal()
 	s.Net.Run(s.Setup.Length + s.Setup.scaled(Timeout+2*time.Second) + s.Setup.Late)
+	s.converge()
+	if s.Failure != "" {
+		return
+	}
+	s.Checker.Final()
+	s.atomics.check(s)
+	if s.bank != nil {
+		s.finishWatching()
+		s.bank.finish()
+		return
+	}
+	if s.seed%4 == 0 && s.Setup.Deletes && !s.Setup.Off.Collect {
+		s.collect()
+	}
+	if s.Setup.Expires && s.Failure == "" {
+		s.expire()
+	}
+	s.finishWatching()
+	s.RunFor(corehook.ServedFor + Timeout)
+	s.Checker.Idle()
+}
+
+// converge runs the simulation until the replicas have converged.
+func (s *Cluster) converge() {
 	const timeout = 120 * time.Second
 	healed := s.Net.Now()
 	for s.Failure == "" {
@@ -60,20 +84,6 @@ func (s *Cluster) Run() {
 		s.RunFor(time.Second)
 	}
 	s.Counters["seconds to converge"] += int64((s.Net.Now() - healed).Seconds())
-	s.Checker.Final()
-	s.atomics.check(s)
-	if s.bank != nil {
-		s.bank.finish()
-		return
-	}
-	if s.seed%4 == 0 && s.Setup.Deletes && !s.Setup.Off.Collect {
-		s.collect()
-	}
-	if s.Setup.Expires && s.Failure == "" {
-		s.expire()
-	}
-	s.RunFor(corehook.ServedFor + Timeout)
-	s.Checker.Idle()
 }
 
 // collect waits until all tombstones are purged, and checks that no deleted value is resurrected.
@@ -128,6 +138,10 @@ func Simulate(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 		c.interleaves = seed%5 != 0 // the other seeds test Core.Step
 	})
 	s.Run()
+	if s.Setup.Watches {
+		s.checkRestoredWatcher()
+		s.CheckRanges()
+	}
 	return s
 }
 

@@ -35,6 +35,7 @@ type Setup struct {
 	Expires      bool // some values have a TTL; a minority of the clocks is wrong
 	CAS          bool // clients use only a linearizable bucket
 	Transactions bool // they send transactions too; see TestTransactionSimulation
+	Watches      bool // a watcher follows the change feed of their bucket; see TestFeedSimulation
 
 	Denser      int           // if not 0, divides the duration of faults and the time between them
 	Late        time.Duration // maximum extra delay of one in fifty messages
@@ -102,9 +103,38 @@ func DrawBatches(s *Setup) {
 // tagged adds a hash tag to a key that begins with k and a digit, so that batches can write it.
 func (s *Setup) tagged(key string) string {
 	if s.Bulk {
-		return BulkTags()[key[1]-'0'] + key
+		return s.inBucket(BulkTags()[key[1]-'0'] + key)
 	}
-	return "{t}" + key
+	return s.inBucket("{t}" + key)
+}
+
+// inBucket returns the full name of a key of the simulated clients.
+func (s *Setup) inBucket(key string) string {
+	if s.Watches {
+		return s.watchBucket() + "/" + key
+	}
+	return key
+}
+
+// DrawWatching adds a watcher to one of the setups with a topology, chosen by the drawn values.
+func DrawWatching(s *Setup) {
+	switch s.Faults.Delay.Microseconds() % 20 {
+	case 0, 1:
+		DrawExpiring(s)
+		s.Length -= time.Minute
+	case 2, 3, 4:
+		DrawBatches(s)
+	case 5, 6, 7:
+		DrawAtomic(s)
+	case 8, 9, 10, 11:
+		DrawTransactions(s)
+	default:
+		DrawMoves(s)
+	}
+	s.Watches = true
+	if !s.Transactions { // the same faults in less time
+		s.Denser, s.Length = 3, s.Length/3
+	}
 }
 
 // DrawAtomic adapts a random setup to clients of a linearizable bucket.

@@ -11,7 +11,6 @@ import (
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
-	"kvd/replication/simnet"
 	"kvd/replication/version"
 )
 
@@ -156,35 +155,11 @@ func (b *backup) check() {
 	}
 }
 
-// checkRestoredCluster starts a new simulation, without faults, on the checkpoints.
+// checkRestoredCluster checks a cluster that starts on the checkpoints.
 func (b *backup) checkRestoredCluster() {
 	s := b.sim
-	r := &Cluster{seed: s.seed, Setup: s.Setup, Rand: b.rng, stops: b.rng, Net: simnet.New(s.seed),
-		Place: b.place, Known: s.Known, Disks: s.Disks, ByID: map[ring.NodeID]*Node{},
-		Counters: s.Counters}
-	r.Setup.Late, r.Setup.Cold, r.Checker = 0, false, newChecker(r)
-	r.Net.Faults = simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}
-	for _, old := range s.Nodes {
-		n := &Node{Cluster: r, ID: old.ID, Name: old.Name, Disk: r.NewDisk(), Clock: 24 * time.Hour,
-			spare: true}
-		if i := slices.Index(b.members, old); i >= 0 {
-			n.Disk.Live, n.Disk.Durable = slices.Clone(b.checkpoints[i]),
-				slices.Clone(b.checkpoints[i])
-			n.spare, n.joinTopology = false, old.joinTopology
-		}
-		r.Nodes, r.ByID[n.ID] = append(r.Nodes, n), n
-	}
-	members := b.membersIn(r)
-	for _, n := range members {
-		n.Start()
-	}
-	r.Net.Run(time.Second)
-	// A member that was being removed may finish leaving, and stop, before it has responded.
-	staying := slices.IndexFunc(b.place.Members, func(m ring.Member) bool {
-		return m.State != ring.Leaving && m.State != ring.Lost
-	})
-	if _, err := r.Recover(r.ByID[b.place.Members[staying].ID], ring.Change{}); err != nil {
-		s.Failf("T4: recovering the restored cluster: %v", err)
+	r := s.restore(&snapshot{b.place, b.members, b.checkpoints}, b.rng)
+	if r == nil {
 		return
 	}
 	for _, t := range s.bank.tags {

@@ -1,0 +1,144 @@
+package replication_test
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"kvd/cmd/kvprove/testform"
+	"kvd/replication/internal/replica"
+	"kvd/replication/internal/sim"
+	"kvd/replication/ring"
+)
+
+// TestFeedSimulation adds a watcher to the simulations of all bucket types, and checks range
+// queries at their end. With the build tag fewpartitions it runs many more seeds.
+func TestFeedSimulation(t *testing.T) {
+	testform.Slow(t)
+	testform.SkipRace(t, "each seed has one goroutine, and TestSimulation covers the workers")
+	seeds := testform.Size[uint64](1, 2, 4)
+	if ring.Partitions < 1024 && !testing.Short() {
+		seeds = 150
+	}
+	sim.RunSeeds(t, "watched", seeds, 8, sim.DrawWatching)
+}
+
+// watchedCluster returns three nodes with keys in a bucket, and a watcher that has a copy of them.
+func watchedCluster(t *testing.T, bucket string) (*sim.Cluster, *sim.Watcher) {
+	s := sim.AtomicCluster(t, 3, 3)
+	settings := ring.Settings{ring.FeedSetting(bucket): "1h"}
+	if err := s.ChangeMembers(s.Nodes[0], ring.Change{Do: ring.Configure, Settings: settings}); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(time.Second)
+	w := s.Watch(bucket)
+	for i := range 40 {
+		if _, err := s.Put(s.Nodes[0], fmt.Sprint(bucket, "/", i), fmt.Sprint(i), ring.All, true); err != nil {
+			t.Fatal(err)
+		}
+	}
+	wantCopy(t, s, w, 40)
+	return s, w
+}
+
+func wantCopy(t *testing.T, s *sim.Cluster, w *sim.Watcher, keys int) {
+	t.Helper()
+	w.CheckCopy()
+	if s.Failure != "" || w.Keys() != keys {
+		t.Fatalf("the copy has %d keys, want %d: %s", w.Keys(), keys, s.Failure)
+	}
+}
+
+func mustSettle(t *testing.T, s *sim.Cluster, err error) {
+	t.Helper()
+	if err == nil {
+		_, err = s.Settle(5 * time.Minute)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// replaceAllNodes moves all data to three new nodes, one after the other.
+func replaceAllNodes(t *testing.T, s *sim.Cluster) {
+	for i, old := range s.Nodes[:3] {
+		spare := s.AddSpare(fmt.Sprint("new", i))
+		mustSettle(t, s, s.Join(spare, old))
+		mustSettle(t, s, s.ChangeMembers(spare, ring.Change{Do: ring.Remove, Node: old.ID}))
+	}
+}
+
+func TestWatcherThatKeepsUpGetsNoResetFromMoves(t *testing.T) {
+	testform.Slow(t)
+	for _, bucket := range []string{"b", "atomic"} {
+		t.Run(bucket, func(t *testing.T) {
+			s, w := watchedCluster(t, bucket)
+			events := s.Counters["watcher events"]
+			spare := s.AddSpare("new")
+			mustSettle(t, s, s.Join(spare, s.Nodes[0]))
+			mustSettle(t, s, s.ChangeMembers(spare, ring.Change{Do: ring.Remove, Node: s.Nodes[0].ID}))
+			wantCopy(t, s, w, 40)
+			if repeated := s.Counters["watcher events"] - events; repeated > 0 {
+				t.Errorf("the moves have repeated %d events", repeated)
+			}
+			s.ReplaceDisk(s.Nodes[1])
+			s.RunFor(30 * time.Second)
+			wantCopy(t, s, w, 40)
+			if w.Resets != 0 {
+				t.Errorf("%d partitions were reset", w.Resets)
+			}
+		})
+	}
+}
+
+// Only the journals of disks that are gone by now have the deletion.
+func TestWatcherNoticesDeletionPurgedWhileItSlept(t *testing.T) {
+	testform.Slow(t)
+	if ring.Partitions == 1024 {
+		t.Skip("it needs the build tag fewpartitions to run in reasonable time")
+	}
+	replaceAllDisks := func(_ *testing.T, s *sim.Cluster) {
+		for _, n := range s.Nodes {
+			s.ReplaceDisk(n)
+			s.RunFor(30 * time.Second)
+		}
+	}
+	for name, replace := range map[string]func(*testing.T, *sim.Cluster){
+		"nodes": replaceAllNodes, "disks": replaceAllDisks} {
+		for _, bucket := range []string{"b", "atomic"} {
+			t.Run(name+" "+bucket, func(t *testing.T) {
+				s, w := watchedCluster(t, bucket)
+				w.IsAsleep = true
+				s.RunFor(5 * time.Second)
+				if err := s.Delete(s.Nodes[0], bucket+"/7"); err != nil {
+					t.Fatal(err)
+				}
+				for _, n := range s.Nodes {
+					s.Until(t, "the purge", func() bool {
+						s.RunFor(100 * time.Millisecond)
+						return !n.Has(bucket + "/7")
+					})
+				}
+				replace(t, s)
+				wantCopy(t, s, w, 39)
+			})
+		}
+	}
+}
+
+// The receiver of a stream records only a marker. If the source could lose a streamed write in a
+// crash, no journal would have its key.
+func TestStreamSendsOnlyDurableWrites(t *testing.T) {
+	testform.Slow(t)
+	for _, bucket := range []string{"b", "atomic"} {
+		s, _ := watchedCluster(t, bucket)
+		n := s.Nodes[0]
+		kind := map[string]replica.WorkKind{"b": replica.WorkLacking, "atomic": replica.WorkRecords}[bucket]
+		part := ring.PartitionOf([]byte(bucket + "/1"))
+		w := &replica.Work{Kind: kind, Part: part, Stamp: n.Core.Env.Place.Stamp(part), Limit: 1 << 20,
+			Copies: new(replica.RecordTransfer)}
+		if needsSync := n.Replica.Do(w); !needsSync || !w.AwaitsSync() || len(w.Result.Entries) == 0 {
+			t.Errorf("a page of %d objects of %s does not await a sync", len(w.Result.Entries), bucket)
+		}
+	}
+}

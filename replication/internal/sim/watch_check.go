@@ -1,0 +1,245 @@
+package sim
+
+import (
+	"bytes"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/sim/simdisk"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// The guarantees of the change feed:
+//
+//   - F1: once the replicas have converged and the watcher has caught up, its copy equals the data.
+//   - F2: after a current round, the copy reflects what was acknowledged before that round.
+//   - F3: an event is never older than an earlier event for its key.
+//   - F4: in a healthy cluster, the watcher becomes current.
+
+// keys returns the keys that the simulated clients have used, and those of the copy.
+func (w *Watcher) keys() []string {
+	all := slices.Concat(slices.Collect(maps.Keys(w.sim.Checker.writes)),
+		slices.Collect(maps.Keys(w.sim.atomics.byKey)), slices.Collect(maps.Keys(w.copy)))
+	all = slices.DeleteFunc(all, func(key string) bool {
+		return !bytes.HasPrefix([]byte(key), w.prefix)
+	})
+	slices.Sort(all)
+	return slices.Compact(all)
+}
+
+// objectIn returns the object of a key on a disk, including a write of the commit record.
+func (w *Watcher) objectIn(pairs simdisk.Pairs, key string) version.Object {
+	part := ring.PartitionOf([]byte(key))
+	o := pairs.Object(part, []byte(key))
+	if !w.sim.Setup.Transactions {
+		return o
+	}
+	commit, _ := cas.RecordOf(pairs.Object(part, cas.CommitKey(part)))
+	writes, _ := cas.DecodeCommit(commit.Value)
+	have, _ := cas.RecordOf(o)
+	for _, x := range writes {
+		if string(x.Key) == key && x.At > have.At {
+			return x.Object()
+		}
+	}
+	return o
+}
+
+// sampleAcknowledged returns some keys whose latest state is durable on a strict quorum, with that
+// state. Such a state may have been acknowledged, whichever way it has reached the replicas.
+func (w *Watcher) sampleAcknowledged() map[string]version.Object {
+	var place *ring.Placement
+	for _, n := range w.sim.Nodes {
+		if n.Up && (place == nil || n.Core.Env.Place.Epoch > place.Epoch) {
+			place = n.Core.Env.Place
+		}
+	}
+	states := map[string]version.Object{}
+	keys := w.keys()
+	for i := 0; place != nil && i < min(len(keys), 4); i++ {
+		key := keys[w.rng.IntN(len(keys))]
+		part := ring.PartitionOf([]byte(key))
+		o := w.objectIn(w.sim.ByID[place.Owners(part)[0]].Disk.Durable, key)
+		var holds []ring.Held
+		for _, id := range place.Writers(part) {
+			theirs := w.objectIn(w.sim.ByID[id].Disk.Durable, key)
+			if theirs.Digest() == o.Digest() {
+				holds = append(holds, ring.Held{Node: id, Owner: id})
+			}
+		}
+		if _, isQuorum := place.Enough(part, ring.Quorum, holds); isQuorum && w.isLatest(key, o) {
+			states[key] = o
+		}
+	}
+	return states
+}
+
+// isLatest reports whether some node has the object o of a key, and none has a later write.
+func (w *Watcher) isLatest(key string, o version.Object) (isHeld bool) {
+	rec, _ := cas.RecordOf(o)
+	isLater := func(d version.Dot) bool { return !o.Clock.Covers(d) }
+	for _, n := range w.sim.Nodes {
+		theirs := w.objectIn(n.Disk.Live, key)
+		isHeld = isHeld || len(o.Clock) > 0 && theirs.Digest() == o.Digest()
+		if w.sim.Setup.CAS {
+			if other, _ := cas.RecordOf(theirs); other.At > rec.At {
+				return false
+			}
+		} else if slices.ContainsFunc(theirs.Clock, isLater) {
+			return false
+		}
+	}
+	return isHeld
+}
+
+// checkCurrent checks F2 for the states that were acknowledged before the round, and still are the
+// latest. It ignores values with a TTL, for which the clocks of the nodes decide.
+func (w *Watcher) checkCurrent(acknowledged map[string]version.Object) {
+	for _, key := range slices.Sorted(maps.Keys(acknowledged)) {
+		o := acknowledged[key]
+		if !w.isLatest(key, o) {
+			continue
+		}
+		w.sim.Counters["keys compared by a current watcher"]++
+		if got := lasting(w.copy[key]); !slices.Equal(got, lastingIn(o)) {
+			w.sim.Failf("F2: the watcher is current with %q for %s, but a quorum had %s", got, key,
+				DescribeObject(o))
+		}
+	}
+}
+
+// lasting returns the sorted values of an event that have no TTL.
+func lasting(a wire.Answer) (values []string) {
+	for i, v := range a.Values {
+		if a.Expires[i] == 0 {
+			values = append(values, string(v))
+		}
+	}
+	slices.Sort(values)
+	return values
+}
+
+func lastingIn(o version.Object) (values []string) {
+	for _, s := range o.Siblings {
+		if !s.Tombstone && s.Expires == 0 {
+			values = append(values, string(s.Value))
+		}
+	}
+	slices.Sort(values)
+	return values
+}
+
+// keyHistory is what the events for a key have shown, also across resets.
+type keyHistory struct {
+	version uint64        // the latest, in a linearizable bucket
+	isGone  bool          // a later event has shown that the key was deleted
+	clock   version.Clock // of all events
+	values  []string      // of the last event
+}
+
+// checkOrder checks F3.
+func (w *Watcher) checkOrder(key string, a wire.Answer) {
+	if w.history[key] == nil {
+		w.history[key] = new(keyHistory)
+	}
+	h, values := w.history[key], lasting(a)
+	if at, isLinearizable := wire.VersionOf(a.Context); isLinearizable {
+		if at != 0 && (at < h.version || at == h.version && h.isGone && len(values) > 0) {
+			w.sim.Failf("F3: %s has version %d after %d", key, at, h.version)
+		}
+		h.version = max(h.version, at)
+		h.isGone = at == 0
+		return
+	}
+	clock, _, _ := version.DecodeContext(a.Context, ClusterID, []byte(key))
+	for _, v := range values {
+		x := w.sim.Checker.values[v]
+		if x != nil && h.clock.Covers(x.dot) && !slices.Contains(h.values, v) {
+			w.sim.Failf("F3: the replaced value %q of %s is back", v, key)
+		}
+	}
+	for _, v := range h.values {
+		if x := w.sim.Checker.values[v]; x != nil && !clock.Covers(x.dot) && w.isStored(key, v) {
+			w.sim.Failf("F3: an event for %s precedes the value %q of an earlier one", key, v)
+		}
+	}
+	h.clock = h.clock.Merge(clock)
+	h.values = values
+}
+
+// isStored reports whether a running member has a value of a key in a partition that it owns.
+func (w *Watcher) isStored(key, value string) bool {
+	return slices.ContainsFunc(w.sim.Nodes, func(n *Node) bool {
+		return n.Up && !n.Lost && n.Core.Env.Place.Owns(n.ID, ring.PartitionOf([]byte(key))) &&
+			slices.Contains(lastingIn(w.objectIn(n.Disk.Live, key)), value)
+	})
+}
+
+// CheckCopy lets the watcher catch up with replicas that have converged, and checks F4 and F1.
+func (w *Watcher) CheckCopy() {
+	s := w.sim
+	w.IsAsleep = false
+	w.isErratic = false
+	began := s.Net.Now()
+	for s.Failure == "" && w.currentSince < began {
+		if s.Net.Now() > began+w.options.Patience+30*time.Second {
+			s.Failf("F4: the watcher does not become current")
+		}
+		s.RunFor(50 * time.Millisecond)
+	}
+	s.Unsettled() // updates Place
+	for _, key := range w.keys() {
+		owner := s.ByID[s.Place.Owners(ring.PartitionOf([]byte(key)))[0]]
+		o, got := w.objectIn(owner.Disk.Live, key), w.copy[key]
+		s.Counters["keys compared in the watcher's copy"]++
+		hasTTL := slices.ContainsFunc(o.Siblings, func(x version.Sibling) bool {
+			return x.Expires != 0 && !x.Emptied
+		})
+		hasPurgedValue := !hasTTL && len(got.Values) > len(lasting(got))
+		if hasPurgedValue || !slices.Equal(lasting(got), lastingIn(o)) {
+			s.Failf("F1: the watcher has %q for %s, but the replicas have %s", got.Values, key,
+				DescribeObject(o))
+		}
+	}
+}
+
+// finishWatching checks the watcher of a randomized simulation, if it has one, and stops it.
+func (s *Cluster) finishWatching() {
+	w := s.watcher
+	if w == nil || s.Failure != "" {
+		return
+	}
+	for try := 0; len(s.AnyUp().Core.Env.Topology.Settings.Feeds()) == 0 && try < 20; try++ {
+		w.setFeed("1h")
+		s.RunFor(time.Second)
+	}
+	w.CheckCopy()
+	w.Stop()
+}
+
+// checkRestoredWatcher lets the watcher continue, with its cursor and its copy, on a cluster that
+// is restored from an earlier snapshot.
+func (s *Cluster) checkRestoredWatcher() {
+	if s.watcher == nil || s.snapshot == nil || s.Failure != "" {
+		return
+	}
+	rng := rand.New(rand.NewPCG(s.seed, 7))
+	r := s.restore(s.snapshot, rng)
+	if r == nil {
+		return
+	}
+	r.Checker.writes, r.atomics = s.Checker.writes, s.atomics
+	w := r.Watch(s.Setup.watchBucket())
+	w.cursor, w.copy = s.watcher.cursor, s.watcher.copy
+	r.converge()
+	w.CheckCopy()
+	s.Counters["watchers of a restored cluster"]++
+	if r.Failure != "" {
+		s.Failf("in the restored cluster at %s", r.Failure)
+	}
+}
