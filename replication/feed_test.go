@@ -82,8 +82,9 @@ func (f *feedCopy) want(c *ClusterClient) {
 func setFeed(t *testing.T, c *ClusterClient, bucket, retention string) {
 	t.Helper()
 	change := ring.Change{Do: ring.Configure, Settings: ring.Settings{ring.FeedSetting(bucket): retention}}
-	if _, err := c.MembersOrSelf(t.Context(), &change, false); err != nil {
-		t.Fatal(err)
+	m, err := c.MembersOrSelf(t.Context(), &change, false)
+	if got := m.Settings[ring.FeedSetting(bucket)]; err != nil || got != retention {
+		t.Fatalf("the feed of %s has the retention %q, want %q: %v", bucket, got, retention, err)
 	}
 }
 
@@ -148,6 +149,9 @@ func TestWatch(t *testing.T) {
 		other.want(c)
 		if other.resets != 1 {
 			t.Error("the feed of another bucket has caused a reset")
+		}
+		for _, bucket := range []string{"app", "other", "third"} { // the last one too
+			setFeed(t, c, bucket, "")
 		}
 	})
 }

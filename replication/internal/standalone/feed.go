@@ -77,6 +77,7 @@ func (s *Store) SetFeeds(ctx context.Context, change ring.Change, onlyPlan bool)
 		return err
 	}
 	t.Settings = s.Feeds()
+	t.Level = ring.ChangeFeeds // With compares encodings, and that of a low level has no settings
 	if t, err = t.With(change); err != nil || onlyPlan {
 		return err
 	}
