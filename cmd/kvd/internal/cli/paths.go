@@ -77,7 +77,7 @@ func NamesDirectory(cmd *cobra.Command, flag string) bool {
 func NamesFile(flag string) bool {
 	switch flag {
 	case "config", "jsonl", "known-nodes", "join", "http-token", "redis-password",
-		"memcached-password", "token-file":
+		"memcached-password", "token-file", "cursor-file":
 		return true
 	}
 	return false

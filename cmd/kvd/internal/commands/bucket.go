@@ -3,7 +3,10 @@ package commands
 import (
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -15,7 +18,7 @@ import (
 func bucketCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bucket",
-		Short: "Show or change how buckets (key prefixes) handle concurrent writes",
+		Short: "Show or change the rules and change feeds of buckets (key prefixes)",
 		Long: `A bucket is the set of keys that have the same prefix before the first slash. For
 example, cart/7 and cart/8 are in the bucket "cart". Each bucket has a rule that determines how
 concurrent writes to a key are handled: siblings (the default), lww or linearizable.
@@ -24,7 +27,7 @@ A standalone node keeps its rules when it is converted to a cluster. While a nod
 its bucket "atomic" is always linearizable.`,
 	}
 	cli.RequireSubcommand(cmd)
-	cmd.AddCommand(bucketListCommand(env), bucketSetCommand(env))
+	cmd.AddCommand(bucketListCommand(env), bucketSetCommand(env), bucketFeedCommand(env))
 	return cmd
 }
 
@@ -40,12 +43,14 @@ type bucketJSON struct {
 	Bucket string `json:"bucket"`
 	Rule   string `json:"rule"`
 	Next   string `json:"next,omitempty"` // while it changes
+	// FeedSeconds is the retention of the bucket's change feed, if it has one.
+	FeedSeconds float64 `json:"feed_seconds,omitempty"`
 }
 
 func bucketListCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "ls",
-		Short: "List the bucket rules",
+		Short: "List the bucket rules and, for an administrator, the change feeds",
 		Args:  cli.NoArgs,
 	}
 	env.AddClientFlags(cmd)
@@ -62,21 +67,28 @@ func bucketListCommand(env *cli.Env) *cobra.Command {
 				return fmt.Errorf("cannot list the bucket rules: the cluster uses custom rules "+
 					"defined by an application: %s", m.Buckets)
 			}
-			return listBuckets(env, rules, m.LegacyLayout)
+			return listBuckets(env, rules, m.Settings.Feeds(), m.LegacyLayout)
 		})
 	}
 	return cmd
 }
 
-func listBuckets(env *cli.Env, rules ring.Rules, isLegacy bool) error {
+func listBuckets(env *cli.Env, rules ring.Rules, feeds map[string]time.Duration,
+	isLegacy bool) error {
+	names := slices.AppendSeq(slices.Clone(rules.Buckets()), maps.Keys(feeds))
+	slices.Sort(names)
 	t := env.NewTable("BUCKET", "RULE", "DESCRIPTION")
-	for _, name := range rules.Buckets() {
+	for _, name := range slices.Compact(names) {
 		rule := rules.Rule(name)
 		j := bucketJSON{Bucket: name, Rule: rule.Policy.String()}
 		meaning := meanings[j.Rule]
 		if rule.Changes() {
 			j.Next = rule.Next.String()
 			meaning = fmt.Sprintf("changing to %s; unavailable until the change completes", j.Next)
+		}
+		if retention, hasFeed := feeds[name]; hasFeed {
+			j.FeedSeconds = retention.Seconds()
+			meaning += "; " + describeFeed(retention)
 		}
 		t.Add(j, bucketName(name), j.Rule, meaning)
 	}

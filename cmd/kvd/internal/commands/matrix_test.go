@@ -65,6 +65,8 @@ var nodeCommands = []struct {
 	{"auth status", allUsers, 0},
 
 	{"bucket set logs lww", administrators, 0},
+	{"bucket feed atomic", administrators, 0},
+	{"watch atomic/ --until-current", readers, 0},
 	{"node buckets atomic=linearizable,logs=lww,more=lww --yes", administrators, 0},
 	{"node settings backup=off", administrators, 0},
 	{"node set n1 --weight 2 --yes", administrators, 0},

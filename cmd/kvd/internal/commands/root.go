@@ -72,7 +72,8 @@ func RootCommand(env *cli.Env) *cobra.Command {
 	cli.AddCommandGroup(root, "Server", daemon.Command(env), setup.Command(env), demo.Command(env))
 	cli.AddCommandGroup(root, "Data", putCommand(env), getCommand(env), delCommand(env),
 		incrCommand(env), txnCommand(env),
-		expireCommand(env), scanCommand(env), bulk.ImportCommand(env), bulk.ExportCommand(env))
+		expireCommand(env), scanCommand(env), watchCommand(env),
+		bulk.ImportCommand(env), bulk.ExportCommand(env))
 	cli.AddCommandGroup(root, "Monitoring", statusCommand(env), healthCommand(env),
 		ringCommand(env), explainCommand(env))
 	cli.AddCommandGroup(root, "Cluster management", nodeCommand(env), bucketCommand(env))

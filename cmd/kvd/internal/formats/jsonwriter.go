@@ -45,6 +45,13 @@ func (w *JSONWriter) Key(key []byte) error {
 
 // Values writes the line of MakeValuesJSON.
 func (w *JSONWriter) Values(key []byte, v client.Values) error {
+	w.values(key, v)
+	w.text("}\n")
+	return w.err
+}
+
+// values writes a ValuesJSON without its closing brace.
+func (w *JSONWriter) values(key []byte, v client.Values) {
 	w.pair(key, v.All[0], cli.ExpiryOf(v, 0))
 	for i := 1; i < len(v.All); i++ {
 		if i == 1 {
@@ -58,8 +65,6 @@ func (w *JSONWriter) Values(key []byte, v client.Values) error {
 	if len(v.All) > 1 {
 		w.text("]")
 	}
-	w.text("}\n")
-	return w.err
 }
 
 // TxnResult writes the line of MakeTxnResultJSON. failure must be nil or a *client.CheckError.

@@ -1,0 +1,112 @@
+package commands
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+const bucketFeedHelp = `Turn on the change feed of the bucket NAME, so that clients can follow its
+keys with "kvd watch", HTTP or the Go client. A watcher that is away for longer than --keep receives
+all keys again.
+
+The first feed raises a cluster to feature level 8, which all members must support. You cannot
+downgrade the cluster afterwards. While a standalone node has a feed, older versions refuse to write
+to its data directory.`
+
+// feedJSON is the output of kvd bucket feed.
+type feedJSON struct {
+	Bucket      string  `json:"bucket"`
+	FeedSeconds float64 `json:"feed_seconds"` // 0 if the feed is off
+}
+
+func bucketFeedCommand(env *cli.Env) *cobra.Command {
+	keep, isOff := cli.Lifetime(24*time.Hour), false
+	cmd := &cobra.Command{
+		Use:     "feed NAME",
+		Short:   "Turn the change feed of a bucket on or off",
+		Long:    bucketFeedHelp,
+		Example: "  kvd bucket feed cfg --keep 7d\n  kvd bucket feed cfg --off",
+		Args:    cli.ExactArgs(1, "a bucket name"),
+	}
+	env.AddClientFlags(cmd)
+	cmd.Flags().Var(&keep, "keep", "how long the nodes retain changes, from 1m to 30d")
+	cmd.Flags().BoolVar(&isOff, "off", false, "turn the feed off, which ends its watchers")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		name := strings.TrimSuffix(args[0], "/") // as keys have it
+		if err := ring.CheckBucket(name); err != nil {
+			return &cli.UsageError{Err: err}
+		}
+		if isOff && cmd.Flags().Changed("keep") {
+			return cli.Usagef("--keep and --off cannot be used together")
+		}
+		value := keep.String()
+		if isOff {
+			value = ""
+		}
+		change := ring.Change{Do: ring.Configure,
+			Settings: ring.Settings{ring.FeedSetting(name): value}}
+		ctx, cancel := env.WithTimeout(cmd.Context())
+		defer cancel()
+		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
+			m, err := c.Members(ctx, &change, false)
+			if isFeedUnknown(err) {
+				return errors.New("a node runs an older version without change feeds; " +
+					"upgrade all nodes")
+			}
+			if err != nil {
+				return err
+			}
+			return printFeed(env, name, &m)
+		})
+	}
+	return cmd
+}
+
+// isFeedUnknown reports whether an older version has refused the setting of a feed.
+func isFeedUnknown(err error) bool {
+	refused, ok := errors.AsType[*ring.ChangeError](err)
+	return ok && (strings.Contains(refused.Reason, `no change "configure"`) ||
+		strings.Contains(refused.Reason, "unknown setting"))
+}
+
+func printFeed(env *cli.Env, name string, m *wire.ClusterMembers) error {
+	feeds := m.Settings.Feeds()
+	if env.Output == cli.OutputJSON {
+		return env.PrintJSON(feedJSON{name, feeds[name].Seconds()})
+	}
+	text := describeFeed(feeds[name])
+	switch isOnlyFeed := feeds[name] > 0 && len(feeds) == 1; {
+	case isOnlyFeed && m.Standalone:
+		text += "\nolder versions cannot write to this node's data directory while it has a feed"
+	case isOnlyFeed:
+		text += fmt.Sprintf("\nthe cluster now requires feature level %d, and cannot be "+
+			"downgraded to a version without change feeds", ring.ChangeFeeds)
+	}
+	_, err := fmt.Fprintf(env.Stdout, "%s: %s\n", bucketName(name), text)
+	return err
+}
+
+// describeFeed describes a feed with the given retention, which is 0 if the feed is off.
+func describeFeed(retention time.Duration) string {
+	const day = 24 * time.Hour
+	text := retention.String()
+	switch {
+	case retention == 0:
+		return "change feed off"
+	case retention > day && retention%day == 0:
+		text = fmt.Sprintf("%dd", retention/day)
+	case retention%time.Hour == 0:
+		text = strings.TrimSuffix(text, "0m0s")
+	case retention%time.Minute == 0:
+		text = strings.TrimSuffix(text, "0s")
+	}
+	return "change feed on, retained for " + text
+}
