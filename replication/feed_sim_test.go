@@ -59,6 +59,18 @@ func mustSettle(t *testing.T, s *sim.Cluster, err error) {
 	}
 }
 
+// The other members respond from memory long before this one has read its page.
+func TestWatcherHearsMemberWithSlowDisk(t *testing.T) {
+	s, w := watchedCluster(t, "b")
+	w.Stop()
+	s.Nodes[2].Slow = 700 * time.Millisecond
+	w = s.Watch("b")
+	s.RunFor(30 * time.Second)
+	if w.Keys() != 40 || w.MissedPages > 0 {
+		t.Fatalf("the copy has %d keys, and %d pages were missed", w.Keys(), w.MissedPages)
+	}
+}
+
 // replaceAllNodes moves all data to three new nodes, one after the other.
 func replaceAllNodes(t *testing.T, s *sim.Cluster) {
 	for i, old := range s.Nodes[:3] {

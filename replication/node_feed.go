@@ -5,6 +5,7 @@ import (
 	"context"
 	"time"
 
+	"kvd/replication/internal/feed"
 	"kvd/replication/internal/replica"
 	"kvd/replication/wire"
 )
@@ -15,7 +16,11 @@ import (
 // serveFeed serves a KindJournal or a KindAwait on a standalone node.
 func (n *Node) serveFeed(ctx context.Context, op *wire.Op, dst []byte) ([]byte, error) {
 	if op.Kind == wire.KindJournal {
-		return n.store.AppendJournalResponse(dst, op.Key, op.Value)
+		read := func() ([]byte, error) { return n.store.AppendJournalResponse(dst, op.Key, op.Value) }
+		if r, err := feed.DecodeRequest(op.Value); err == nil && !r.Scanning.IsEmpty() {
+			return n.inPageSlot(ctx, dst, read)
+		}
+		return read()
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -65,8 +65,14 @@ func newPageSlots(m *budget.Memory) *semaphore.Weighted {
 
 // page is readPage within the budget.
 func (n *Node) page(ctx context.Context, r *wire.Request, dst []byte, op *wire.Op) ([]byte, error) {
+	return n.inPageSlot(ctx, dst, func() ([]byte, error) { return n.readPage(ctx, r, dst, op) })
+}
+
+// inPageSlot calls read, which iterates over the store and appends to dst, within the budget.
+func (n *Node) inPageSlot(ctx context.Context, dst []byte, read func() ([]byte, error)) ([]byte,
+	error) {
 	if n.pageSlots == nil {
-		return n.readPage(ctx, r, dst, op)
+		return read()
 	}
 	if !n.pageSlots.TryAcquire(1) {
 		brief, cancel := context.WithTimeout(ctx, budget.MaxWait)
@@ -77,7 +83,7 @@ func (n *Node) page(ctx context.Context, r *wire.Request, dst []byte, op *wire.O
 		}
 	}
 	defer n.pageSlots.Release(1)
-	out, err := n.readPage(ctx, r, dst, op)
+	out, err := read()
 	if err == nil && !budget.LeaseOf(ctx).TryAdd(len(out)) {
 		n.options.Memory.CountRefusal()
 		return dst, budget.ErrExhausted

@@ -18,7 +18,8 @@ import (
 //     with this layout can be converted to a cluster.
 type Pairs standalone.Store
 
-// PairsOf returns the user data in the database of a standalone node. See [ClaimAlone].
+// PairsOf returns the user data in the database of a standalone node. See [ClaimAlone]. While
+// a [Node] has the database, write through that Node, whose change feeds would miss other writes.
 func PairsOf(db *lsm.DB) *Pairs { return (*Pairs)(standalone.Open(db, standalone.Options{})) }
 
 func (p *Pairs) store() *standalone.Store { return (*standalone.Store)(p) }

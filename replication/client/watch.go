@@ -58,9 +58,9 @@ const (
 // change feed. An empty cursor begins with all existing keys; otherwise Watch resumes after the
 // batch that had this cursor.
 //
-// The feed carries states, so several quick writes of a key can become one event. An event is never
-// older than an earlier one for its key, but may repeat it. Different keys have no order, and the
-// writes of a transaction can span batches.
+// The feed carries states, so several quick writes of a key can become one event. An event may
+// repeat an earlier one for its key, but is older only after the data has been restored. Different
+// keys have no order, and the writes of a transaction can span batches.
 //
 // Watch fails if its first request does, and later only if a node rejects the prefix, the cursor or
 // the user. It reports other failures in Changes.Obstacle, and keeps trying.

@@ -60,7 +60,8 @@ func (r *roundReads) record(key []byte, v Values, err error, isFirst bool) {
 	switch {
 	case isAccessError(err):
 		r.fatal = err
-	case errors.Is(err, wire.ErrOverloaded): // a reset would only add load
+	case errors.Is(err, wire.ErrOverloaded):
+		r.round.Postponed(key, err)
 	case err != nil:
 		r.round.Failed(key, err)
 	case isFirst || r.bytes < maxBatchBytes:

@@ -26,6 +26,9 @@ type Cursor struct {
 	scanning    Set
 	scanFrom    ScanKey
 	scanStuck   stuckSince
+	// rescanned is when a scan without a reset last began, or ended and left partitions
+	// unconfirmed.
+	rescanned stuckSince
 }
 
 // journal is the state of a watcher for one member.
@@ -109,6 +112,7 @@ func (c *Cursor) Encode(prefix []byte) []byte {
 	}
 	b = fields.AppendField(b, c.scanFrom)
 	b = binary.AppendUvarint(b, uint64(c.scanStuck))
+	b = binary.AppendUvarint(b, uint64(c.rescanned))
 	return withChecksum(prefix, b)
 }
 
@@ -155,5 +159,6 @@ func DecodeCursor(prefix, b []byte) (c Cursor, err error) {
 	c.scanning = d.set()
 	c.scanFrom = bytes.Clone(d.scanKey())
 	c.scanStuck = stuckSince(d.Uvarint())
+	c.rescanned = stuckSince(d.Uvarint())
 	return c, d.end("cursor")
 }

@@ -38,7 +38,8 @@
 //
 // In a scan, each owner lists its keys, including tombstones, as if they were journal entries, and
 // the watcher settles them in the same way. Unless all owners of a partition at rest have taken
-// part, the partition is unconfirmed. It is scanned again, without a reset, once it is at rest.
+// part, the partition is unconfirmed. It is scanned again, without a reset, once it is at rest or
+// needs an owner that the scan has missed. Such scans are a minute apart until they succeed.
 //
 // # Being current
 //

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"kvd/lsm/kv"
 	"kvd/replication/fields"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -290,7 +291,8 @@ func (d *decoder) count(limit int) int {
 
 func (d *decoder) scanKey() ScanKey {
 	k := d.Field()
-	if len(k) == 1 || len(k) > 1 && binary.BigEndian.Uint16(k) >= ring.Partitions {
+	isBadSize := len(k) == 1 || len(k) > 2+kv.MaxKeyBytes
+	if isBadSize || len(k) > 1 && binary.BigEndian.Uint16(k) >= ring.Partitions {
 		d.Fail("invalid scan position")
 		return nil
 	}

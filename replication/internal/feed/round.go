@@ -167,8 +167,10 @@ func (r *Round) End() Batch {
 	}
 	// The journals must be read after a scan, which can miss the writes of a transaction that are
 	// being applied.
-	c.IsCurrent = r.hasAllQuorums() && isAtEnd && !wasScanning && c.unread.IsEmpty()
-	r.scheduleScan()
+	lacking := r.withoutQuorum()
+	c.IsCurrent = lacking.IsEmpty() && isAtEnd && !wasScanning && c.unread.IsEmpty()
+	r.noteLacking(lacking)
+	r.scheduleScan(lacking)
 	r.batch.Cursor = *c
 	return r.batch
 }
@@ -285,9 +287,22 @@ func errNoQuorum(part ring.Partition) error {
 	return fmt.Errorf("too few replicas of partition %d are available", part)
 }
 
-// hasAllQuorums reports whether every write quorum of every partition includes a member that counts
-// in this round.
-func (r *Round) hasAllQuorums() bool {
+// noteLacking explains why the first of some partitions has no quorum.
+func (r *Round) noteLacking(lacking Set) {
+	for part := range lacking.All() {
+		if r.isReadable(part) {
+			r.noteObstacle(fmt.Errorf("too few replicas of partition %d have been scanned and "+
+				"agree on the topology", part))
+		} else {
+			r.noteObstacle(errNoQuorum(part))
+		}
+		return
+	}
+}
+
+// withoutQuorum returns the partitions that have a write quorum in which no member counts in this
+// round.
+func (r *Round) withoutQuorum() (lacking Set) {
 	// The partitions in which each member does not count. A list is faster than a map here.
 	type voter struct {
 		node   uint32
@@ -309,13 +324,9 @@ func (r *Round) hasAllQuorums() bool {
 			return false
 		}
 		lists := &r.layout.parts[part]
-		if hasMajority(lists.owners, counts) && hasMajority(lists.others, counts) {
-			continue
+		if !hasMajority(lists.owners, counts) || !hasMajority(lists.others, counts) {
+			lacking.Add(part)
 		}
-		if !r.isReadable(part) {
-			r.noteObstacle(errNoQuorum(part))
-		}
-		return false
 	}
-	return true
+	return lacking
 }

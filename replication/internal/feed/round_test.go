@@ -134,9 +134,15 @@ func TestMemberThatScanMissedDoesNotCount(t *testing.T) {
 	s.cursor = Cursor{}
 	for !s.round(s.pages(1, 2)).Cursor.IsCurrent {
 	}
-	if s.round(s.pages(1, 3)).Cursor.IsCurrent {
+	unconfirmed := s.cursor
+	if b := s.round(s.pages(1, 3)); b.Cursor.IsCurrent || b.Obstacle == nil {
 		t.Fatal("the member counts although its keys were never listed")
 	}
+	s.round(s.pages(1, 3))
+	if !s.round(s.pages(1, 3)).Cursor.IsCurrent {
+		t.Fatal("the watcher has not scanned the members that remain")
+	}
+	s.cursor = unconfirmed
 	for range 3 {
 		if b := s.round(s.pages(1, 2, 3)); !b.Reset.IsEmpty() {
 			t.Fatal("confirming a scan has caused a reset")
@@ -144,6 +150,30 @@ func TestMemberThatScanMissedDoesNotCount(t *testing.T) {
 	}
 	if !s.round(s.pages(1, 3)).Cursor.IsCurrent {
 		t.Fatal("the member does not count after the second scan")
+	}
+}
+
+// An owner with a corrupt object cannot list its partition, but responds in all other rounds.
+func TestFailedScanIsNotRepeatedAtOnce(t *testing.T) {
+	s := newStory(t)
+	s.cursor = Cursor{}
+	countScans := func() (n int) {
+		for range 20 {
+			pages := s.pages(1, 2, 3)
+			if !s.cursor.scanning.IsEmpty() {
+				pages[2].Incomplete = setOf(5)
+				n++
+			}
+			s.round(pages)
+		}
+		return n
+	}
+	if n := countScans(); n != 2 || !s.cursor.MayWait() {
+		t.Fatalf("the watcher has scanned %d times", n)
+	}
+	s.now += time.Minute.Milliseconds()
+	if n := countScans(); n != 1 {
+		t.Fatalf("after a minute, the watcher has scanned %d times", n)
 	}
 }
 

@@ -134,6 +134,11 @@ func (r *Round) endScan() {
 	}
 	c.scanning = Set{}
 	c.scanStuck = 0
+	if c.unconfirmed.IsEmpty() {
+		c.rescanned = 0
+	} else if c.rescanned != 0 {
+		c.rescanned = stuckSince(r.response.Millis)
+	}
 	for i := range c.journals {
 		c.journals[i].missed = c.journals[i].missed.intersect(c.unconfirmed)
 	}
@@ -158,16 +163,37 @@ func (r *Round) noteMissed(part ring.Partition) {
 	}
 }
 
-// scheduleScan chooses the partitions of the next scan, unless one is in progress.
-func (r *Round) scheduleScan() {
+// scheduleScan chooses the partitions of the next scan, unless one is in progress. lacking has
+// those without a quorum of members that count.
+func (r *Round) scheduleScan(lacking Set) {
 	c := &r.cursor
 	if !c.scanning.IsEmpty() {
 		return
 	}
-	for part := range c.unread.union(c.unconfirmed).All() {
-		if c.unread.Has(part) && r.isReadable(part) || r.isConfirmable(part) {
+	for part := range c.unread.All() {
+		if r.isReadable(part) {
 			c.scanning.Add(part)
-			r.batch.HasMore = true
 		}
 	}
+	// A scan that has failed to confirm a partition is likely to fail again.
+	if c.rescanned != 0 {
+		c.rescanned = c.rescanned.continued(r.response.Millis)
+	}
+	if c.rescanned == 0 || r.isImpatient(c.rescanned) {
+		for part := range c.unconfirmed.without(c.unread).All() {
+			if r.isConfirmable(part) || lacking.Has(part) && r.canListMissedOwner(part) {
+				c.scanning.Add(part)
+				c.rescanned = stuckSince(r.response.Millis)
+			}
+		}
+	}
+	r.batch.HasMore = r.batch.HasMore || !c.scanning.IsEmpty()
+}
+
+// canListMissedOwner reports whether a new scan would include an owner that the last one missed.
+func (r *Round) canListMissedOwner(part ring.Partition) bool {
+	isMissed := func(node uint32) bool {
+		return r.isComplete(node, part) && r.cursor.find(node).missed.Has(part)
+	}
+	return r.isReadable(part) && slices.ContainsFunc(r.layout.parts[part].owners, isMissed)
 }

@@ -132,7 +132,7 @@ func (k *keyState) settlesAll() bool {
 	return true
 }
 
-// Succeeded records a read that has returned a causal context. isAtRest is that of its wire.Detail.
+// Succeeded records a read that has returned a causal context. isAtRest is that of its wire.Answer.
 func (r *Round) Succeeded(key, context []byte, isAtRest bool) {
 	k := r.reads.byKey[string(key)]
 	// The context of a linearizable key or of a standalone node has no clock, and its entries have
@@ -149,6 +149,12 @@ func (r *Round) Failed(key []byte, err error) {
 	k := r.reads.byKey[string(key)]
 	k.err = fmt.Errorf("cannot read %.100q: %w", key, err)
 	k.isPending = false
+}
+
+// Postponed records a read that an overloaded node has refused. The key stays pending however long
+// that lasts, because a reset would only add load.
+func (r *Round) Postponed(key []byte, err error) {
+	r.noteObstacle(fmt.Errorf("cannot read %.100q: %w", key, err))
 }
 
 var errOnMinority = errors.New("a change has yet to reach enough replicas")

@@ -19,11 +19,18 @@ type gatherOp struct {
 	id       uint64
 	from     env.Origin
 	began    time.Duration
-	until    time.Duration
+	deadline time.Duration
+	until    time.Duration // for the members that are not reading
 	awaited  []ring.NodeID
-	majority int // pages that are missing for a majority of the members that were asked
+	reading  []ring.NodeID // those of awaited that have sent readingNotice
 	response []byte
+
+	pagesToMajority int // of the members that were asked
 }
+
+// readingNotice is the body with which a member announces that it reads its page from the store. It
+// then has until the deadline, because a later request would need the same slow read.
+const readingNotice = "\x00"
 
 // minPatience is how long a request waits at least for the remaining pages once it has a majority.
 const minPatience = 200 * time.Millisecond
@@ -41,9 +48,10 @@ func (s *Service) startGather(from env.Origin, prefix []byte, r feed.Request,
 	}
 	head := feed.Response{History: history, Millis: e.Now.WallMillis, Layout: s.layout}
 	g := &gatherOp{id: e.NewID(), from: from, began: e.Now.Since,
-		until: e.InnerDeadline(deadline), response: feed.AppendResponse(nil, &head, &r)}
+		deadline: e.InnerDeadline(deadline), response: feed.AppendResponse(nil, &head, &r)}
+	g.until = g.deadline
 	g.awaited = s.ask(env.MsgJournal, g.id, prefix, r)
-	g.majority = len(g.awaited)/2 + 1
+	g.pagesToMajority = len(g.awaited)/2 + 1
 	e.Begin(g.id, g)
 	e.WakeAt(g.id, g.until)
 }
@@ -51,6 +59,11 @@ func (s *Service) startGather(from env.Origin, prefix []byte, r feed.Request,
 // received handles the response of a member. page is empty if the member has none.
 func (g *gatherOp) received(e *env.Env, from ring.NodeID, page []byte) {
 	if !slices.Contains(g.awaited, from) {
+		return
+	}
+	g.reading = env.Without(g.reading, from)
+	if string(page) == readingNotice {
+		g.reading = append(g.reading, from)
 		return
 	}
 	g.awaited = env.Without(g.awaited, from)
@@ -61,12 +74,12 @@ func (g *gatherOp) received(e *env.Env, from ring.NodeID, page []byte) {
 	}
 	if len(page) > 0 && len(g.response)+len(page) < wire.MaxMessageBytes {
 		g.response = append(g.response, page...)
-		g.majority--
-		if g.majority == 0 {
+		g.pagesToMajority--
+		if g.pagesToMajority == 0 {
 			g.limitWait(e)
 		}
 	}
-	if len(g.awaited) == 0 {
+	if g.isOver(e.Now.Since) {
 		g.end(e)
 	}
 }
@@ -83,9 +96,13 @@ func (g *gatherOp) limitWait(e *env.Env) {
 
 // Wake implements env.Operation.
 func (g *gatherOp) Wake(e *env.Env) {
-	if e.Now.Since >= g.until {
+	if g.isOver(e.Now.Since) {
 		g.end(e)
 	}
+}
+
+func (g *gatherOp) isOver(now time.Duration) bool {
+	return len(g.awaited) == 0 || now >= g.deadline || now >= g.until && len(g.reading) == 0
 }
 
 func (g *gatherOp) end(e *env.Env) {
@@ -129,6 +146,10 @@ func (s *Service) readPage(to requestID, r *replica.PageRequest) {
 			s.sendPage(to, &page, err)
 			return
 		}
+	}
+	if !r.Scanning.IsEmpty() || s.journal.IsBehind(r) {
+		s.send(to.from, &env.Message{Kind: env.MsgJournal, ID: to.id, Flags: env.FlagReply,
+			Body: []byte(readingNotice)})
 	}
 	var page feed.Page
 	journal, store := s.journal, s.env.Replica

@@ -34,7 +34,7 @@ func (s *Service) Init(e *env.Env, catchUp env.CatchUp) {
 	s.env = e
 	s.catchUp = catchUp
 	s.journal = replica.JournalOf(e.Replica)
-	s.upkeep = upkeep{env: e, journal: s.journal, mayBeEmpty: e.Config.Empty,
+	s.upkeep = upkeep{env: e, journal: s.journal, mayBeComplete: e.Config.Empty,
 		isDue: s.journal.IsOn()}
 	s.waits.held = make(map[requestID]*heldWait)
 }

@@ -19,12 +19,12 @@ type upkeep struct {
 	topology *ring.Topology // the last one that followTopology has seen
 	feeds    map[string]time.Duration
 
-	// mayBeEmpty means that all data of the store has arrived in ways that the journal notices.
+	// mayBeComplete means that all data of the store has arrived in ways that the journal notices.
 	// That ends when a node that started empty has caught up: equal Merkle trees may stand for
 	// deletions that were purged.
-	mayBeEmpty bool
-	marked     feed.Set     // partitions for which markers of a lost disk have been made
-	markers    []feed.Entry // those that have yet to be written
+	mayBeComplete bool
+	marked        feed.Set     // partitions for which markers of a lost disk have been made
+	markers       []feed.Entry // those that have yet to be written
 
 	isDue         bool // the journal must be configured
 	isConfiguring bool
@@ -48,7 +48,7 @@ func (u *upkeep) followTopology() {
 		return
 	}
 	if u.topology != nil && !u.env.StartedEmpty && !u.journal.IsOn() && !u.isDue {
-		u.mayBeEmpty = false
+		u.mayBeComplete = false
 	}
 	feeds := t.Settings.Feeds()
 	if !slices.Equal(slices.Sorted(maps.Keys(feeds)), slices.Sorted(maps.Keys(u.feeds))) {
@@ -118,7 +118,7 @@ func (u *upkeep) tick() time.Duration {
 
 func (u *upkeep) configure() {
 	config := replica.JournalConfig{Buckets: slices.Sorted(maps.Keys(u.feeds)),
-		Disk: u.env.Config.Disk, IsEmpty: u.mayBeEmpty, Markers: u.markers}
+		Disk: u.env.Config.Disk, IsEmpty: u.mayBeComplete, Markers: u.markers}
 	u.markers = nil
 	u.isDue = false
 	u.isConfiguring = true

@@ -106,8 +106,7 @@ func decodeJournalState(b []byte) (s journalState, err error) {
 		s.since[bucket] = number()
 	}
 	if d.Reason != "" {
-		return journalState{}, fmt.Errorf("cannot decode the state of the change journal: %s",
-			d.Reason)
+		return journalState{}, fmt.Errorf("%w: its state: %s", errBadJournal, d.Reason)
 	}
 	return s, nil
 }
@@ -123,8 +122,10 @@ func (j *Journal) Open(store Store, run uint32, barrier func()) error {
 	if err == nil {
 		j.state, err = decodeJournalState(b)
 	}
+	// The zero state makes the watchers start over, which is better than a node that cannot write.
+	isLost := isJournalCorrupt(err)
 	last := max(j.state.base, j.state.floor)
-	if j.state.disk != 0 {
+	if j.state.disk != 0 || isLost {
 		position, err := lastPosition(store)
 		last = max(last, position)
 		if err != nil {
@@ -134,7 +135,7 @@ func (j *Journal) Open(store Store, run uint32, barrier func()) error {
 	j.state.base = max(last+runStep, uint64(run)*runStep)
 	j.tail = journalTail{start: j.state.base, head: j.state.base}
 	j.record(j.state.since)
-	if errors.Is(err, lsm.ErrNotFound) {
+	if isLost || errors.Is(err, lsm.ErrNotFound) {
 		return nil
 	}
 	return err
@@ -163,7 +164,8 @@ func (j *Journal) record(buckets map[string]uint64) {
 // IsOn reports whether the journal records any bucket.
 func (j *Journal) IsOn() bool { return j.buckets.Load() != nil }
 
-// IsRecording is IsOn for a write that is about to change objects.
+// IsRecording is IsOn for a write that is about to change objects. If it returns false, it notes
+// that the journal has omitted a change.
 func (j *Journal) IsRecording() bool {
 	if j.IsOn() {
 		return true
@@ -322,16 +324,16 @@ func (j *Journal) firstAfter(position uint64) (e feed.Entry, found bool, err err
 func decodeJournalEntry(k, value []byte) (feed.Entry, error) {
 	e, err := feed.DecodeEntry(value)
 	if err != nil || len(k) != journalKeyBytes {
-		return e, fmt.Errorf("%w: key %x", errBadJournalEntry, k)
+		return e, fmt.Errorf("%w: key %x", errBadJournal, k)
 	}
 	e.Position = binary.BigEndian.Uint64(k[1:])
 	return e, nil
 }
 
-var errBadJournalEntry = errors.New("an entry of the change journal is corrupt")
+var errBadJournal = errors.New("the change journal is corrupt")
 
 // isJournalCorrupt reports whether err means that entries are lost.
 func isJournalCorrupt(err error) bool {
 	_, isCorrupt := errors.AsType[*lsm.CorruptError](err)
-	return isCorrupt || errors.Is(err, errBadJournalEntry)
+	return isCorrupt || errors.Is(err, errBadJournal)
 }

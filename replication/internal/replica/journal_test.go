@@ -145,14 +145,20 @@ func TestJournalPagesAndTrimming(t *testing.T) {
 	}
 }
 
-func TestCorruptJournalEntryIsAGap(t *testing.T) {
-	j := newJournalTest(t)
-	start := j.page(0).Head
-	j.begin(1, "b/k")()
-	j.check(j.db.Put(entryKey(nil, start+1), []byte("x"), lsm.Sync))
-	j.restart(1)
-	if !j.page(start).IsGap {
-		t.Error("the entry is skipped silently")
+func TestCorruptJournalIsAGap(t *testing.T) {
+	for _, isState := range []bool{false, true} {
+		j := newJournalTest(t)
+		start := j.page(0).Head
+		j.begin(1, "b/k")()
+		key := entryKey(nil, start+1)
+		if isState {
+			key = JournalKey
+		}
+		j.check(j.db.Put(key, []byte("x"), lsm.Sync))
+		j.restart(1)
+		if !j.page(start).IsGap {
+			t.Errorf("the corruption of %q is skipped silently", key)
+		}
 	}
 }
 

@@ -72,6 +72,14 @@ func (j *Journal) TryPage(r *PageRequest) (p feed.Page, done bool, err error) {
 	return p, true, nil
 }
 
+// IsBehind reports whether the page for a request is no longer in memory.
+func (j *Journal) IsBehind(r *PageRequest) bool {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	after, _ := r.After(j.state.disk)
+	return after < j.tail.start
+}
+
 // Page returns the entries that follow the watcher's position. The head of the page includes every
 // write that has finished before the call.
 func (j *Journal) Page(r *PageRequest) (feed.Page, error) {

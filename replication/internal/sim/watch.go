@@ -32,6 +32,7 @@ type Watcher struct {
 	history       map[string]*keyHistory
 
 	Resets       int           // partitions, after the first scan
+	MissedPages  int           // of any node, in all rounds
 	currentSince time.Duration // start of the last round that left nothing to do, or -1
 }
 
@@ -179,6 +180,7 @@ func (w *Watcher) beginRound(at *feed.Cursor) {
 			return
 		}
 		w.layout = response.Layout
+		w.MissedPages += len(w.sim.Nodes) - len(response.Pages)
 		events := map[string]wire.Answer{}
 		w.read(round, events, func() {
 			batch := round.End()
