@@ -16,7 +16,9 @@ import (
 // serveFeed serves a KindJournal or a KindAwait on a standalone node.
 func (n *Node) serveFeed(ctx context.Context, op *wire.Op, dst []byte) ([]byte, error) {
 	if op.Kind == wire.KindJournal {
-		read := func() ([]byte, error) { return n.store.AppendJournalResponse(dst, op.Key, op.Value) }
+		read := func() ([]byte, error) {
+			return n.store.AppendJournalResponse(dst, op.Key, op.Value)
+		}
 		if r, err := feed.DecodeRequest(op.Value); err == nil && !r.Scanning.IsEmpty() {
 			return n.inPageSlot(ctx, dst, read)
 		}
