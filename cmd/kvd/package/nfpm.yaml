@@ -12,6 +12,7 @@ depends: [ca-certificates] # for object stores over HTTPS
 contents:
   - {src: "${OUT}/kvd", dst: /usr/bin/kvd, expand: true}
   - {src: "${OUT}/kvd.service", expand: true, dst: /usr/lib/systemd/system/kvd.service}
+  - {src: "${OUT}/kvd-mirror@.service", expand: true, dst: /usr/lib/systemd/system/kvd-mirror@.service}
   # postinstall.sh and "kvd setup" edit /etc/kvd/kvd.toml. dpkg would interrupt upgrades with a
   # question about an edited conffile, so on Debian postinstall.sh creates it from this template.
   - {src: "${OUT}/kvd.toml", dst: /usr/share/kvd/kvd.toml, expand: true}

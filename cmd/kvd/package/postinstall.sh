@@ -43,6 +43,7 @@ if [ -d /run/systemd/system ]; then
 	# A node may wait indefinitely for its cluster. After the timeout, it keeps starting in the
 	# background.
 	timeout 120 systemctl try-restart kvd || true # systemctl status shows the cause
+	systemctl --no-block try-restart 'kvd-mirror@*' || true
 elif [ -d /run/openrc ]; then
 	rc-service --ifstarted kvd restart || true
 fi

@@ -8,6 +8,7 @@ remove) off=stop ;;
 *) off="disable --now" ;;
 esac
 if [ -d /run/systemd/system ]; then
+	systemctl stop 'kvd-mirror@*' || true
 	systemctl $off kvd || true
 elif [ -d /run/openrc ]; then
 	rc-service --ifstarted kvd stop || true

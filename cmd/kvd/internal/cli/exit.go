@@ -358,6 +358,10 @@ func listenHint(err error) string {
 
 // hint suggests a fix for err. It returns "" if the error needs none.
 func (env *Env) hint(err error, command string) string {
+	if strings.HasPrefix(command, "kvd mirror ") && exitCode(err) != exitUsage &&
+		!errors.Is(err, client.ErrDenied) {
+		return "" // the other hints name connection flags, which these commands do not have
+	}
 	h := cmp.Or(env.defaultsHint(err), typedHint(err, command), listenHint(err),
 		env.accessHint(err))
 	if h != "" {

@@ -102,7 +102,8 @@ var localCommands = []string{"serve", "demo", "config", "version", "trust", "ado
 	"backup ls", "backup verify", "backup prune", "cert init", "cert node", "cert client", "cert ls",
 	"debug wal", "debug sst", "debug manifest", "debug find", "debug verify", "debug salvage",
 	"completion bash", "completion zsh", "completion fish", "completion powershell",
-	"node invite", "setup init", "setup invite", "setup join", "setup client"}
+	"node invite", "setup init", "setup invite", "setup join", "setup client",
+	"mirror run", "mirror status", "mirror wait", "mirror promote"} // these take their users from URLs
 
 func TestEveryCommandIsClassified(t *testing.T) {
 	root := RootCommand(cli.NewEnv(nil, nil))

@@ -12,6 +12,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/daemon"
 	"kvd/cmd/kvd/internal/demo"
+	"kvd/cmd/kvd/internal/mirror"
 	"kvd/cmd/kvd/internal/setup"
 )
 
@@ -76,7 +77,8 @@ func RootCommand(env *cli.Env) *cobra.Command {
 		bulk.ImportCommand(env), bulk.ExportCommand(env))
 	cli.AddCommandGroup(root, "Monitoring", statusCommand(env), healthCommand(env),
 		ringCommand(env), explainCommand(env))
-	cli.AddCommandGroup(root, "Cluster management", nodeCommand(env), bucketCommand(env))
+	cli.AddCommandGroup(root, "Cluster management", nodeCommand(env), bucketCommand(env),
+		mirror.Command(env))
 	cli.AddCommandGroup(root, "Security", userCommand(env), authCommand(env), certCommand(env),
 		trustCommand(env))
 	cli.AddCommandGroup(root, "Backup", backupCommand(env), restoreCommand(env),

@@ -11,6 +11,8 @@ import (
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"kvd/cmd/kvd/internal/mirror"
 )
 
 const metricsPage = "../../../../docs/reference/metrics.md"
@@ -47,6 +49,7 @@ var metricSections = []struct{ title, intro, pattern string }{
 	{"Cluster reads and writes", clusterOnly, `reads_|requests_|sloppy_|objects_|store_|tombstones_`},
 	{"Hinted handoff and repair", clusterOnly, `hints_|read_repairs_|antientropy_|catchup_`},
 	{"Connections between nodes", clusterOnly, `peers?_`},
+	{"Mirrors", "A [mirror](../mirrors.md) reports these metrics, at the address of its ~--metrics~ flag.", `mirror_`},
 }
 
 const clusterOnly = "Only cluster members report these metrics."
@@ -100,7 +103,7 @@ func metricRows(t *testing.T) map[string]string {
 	t.Helper()
 	rows := map[string]string{}
 	process := newAdmin(new(monitor), slog.New(slog.DiscardHandler)).registry
-	for _, g := range []prometheus.Gatherer{standaloneMetrics(t), memberMetrics(), process} {
+	for _, g := range []prometheus.Gatherer{standaloneMetrics(t), memberMetrics(), process, mirror.NewMetrics("dr")} {
 		families, err := g.Gather()
 		if err != nil {
 			t.Fatal(err)

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.yaml.in/yaml/v3"
 
+	"kvd/cmd/kvd/internal/mirror"
 	"kvd/cmd/kvd/internal/status"
 )
 
@@ -140,7 +141,7 @@ func exportedMetrics(t *testing.T) metricLabels {
 	t.Helper()
 	m := metricLabels{"up": {}}
 	process := newAdmin(new(monitor), slog.New(slog.NewTextHandler(io.Discard, nil))).registry
-	for _, g := range []prometheus.Gatherer{standaloneMetrics(t), memberMetrics(), process} {
+	for _, g := range []prometheus.Gatherer{standaloneMetrics(t), memberMetrics(), process, mirror.NewMetrics("dr")} {
 		families, err := g.Gather()
 		if err != nil {
 			t.Fatal(err)

@@ -67,6 +67,15 @@ restore:
   url: ""
   at: "" # the time of the backup, from "kvd backup ls"
 
+# Mirrors into this cluster, by name; see docs/kubernetes.md#mirrors. Each runs in a Deployment.
+#   dr:
+#     prefix: app/
+#     from: [east1.example.com, east2.example.com]
+#     secret: mirror-dr # has source-ca.pem, source.token, target-ca.pem and target.token
+#     overwrite: false  # set it for one start only
+#     resources: {}     # default: requests of 250m and 256Mi
+mirrors: {}
+
 # Further server settings by flag name, for example {cache: 1GiB, backup: "s3://bucket/kvd"}.
 # The schema does not check these names. The log of each pod and "kvd config --check" report a
 # misspelled one.
@@ -124,9 +133,9 @@ podSecurityContext:
   seccompProfile:
     type: RuntimeDefault
 
-# The next five values apply to the nodes and to the scale-down pod, which omits podAntiAffinity and
-# the Prometheus annotations. In an anti-affinity rule, select "app.kubernetes.io/component: node",
-# so that the rule does not exclude that pod.
+# The next five values apply to all pods. Only the nodes get podAntiAffinity, and the scale-down pod
+# omits the Prometheus annotations. In an anti-affinity rule, select
+# "app.kubernetes.io/component: node", so that the rule does not exclude the other pods.
 podAnnotations:
   prometheus.io/scrape: "true"
   prometheus.io/port: "7401"

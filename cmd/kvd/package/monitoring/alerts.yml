@@ -313,3 +313,23 @@ groups:
           summary: "Rebalancing has made no progress for an hour, with {{ $value }} partitions left"
           action: "Run kvd health to see whether rebalancing is paused or blocked."
           runbook: docs/operations.md#if-rebalancing-does-not-progress
+
+      # These two need kvd mirror run --metrics. The lag is also high during a long first copy.
+      - alert: KvdMirrorLagging
+        expr: kvd_mirror_lag_seconds > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The mirror {{ $labels.mirror }} is {{ $value | humanizeDuration }} behind its source"
+          action: "Run kvd mirror status to find the cause. A failover would lose the writes of that time."
+          runbook: docs/mirrors.md#if-a-mirror-lags
+
+      # A mirror that has exited reports no lag. Remove its scrape target after a promotion.
+      - alert: KvdMirrorDown
+        expr: last_over_time(kvd_mirror_lag_seconds[1d]) and on (job, instance) up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The mirror {{ $labels.mirror }} on {{ $labels.instance }} is not running"
+          action: "Read its log or run kvd mirror status, and start it again."
+          runbook: docs/mirrors.md#if-a-mirror-lags

@@ -1,0 +1,117 @@
+package mirror
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"kvd/cmd/kvd/internal/display"
+)
+
+const (
+	// maxBacklogBytes is the size of the backlog at which the mirror stops taking new changes.
+	maxBacklogBytes = 16 << 20
+	// backlogEntryBytes is about the memory that an entry takes besides its key.
+	backlogEntryBytes = 256
+	// The pause before the retry of a failed key doubles from firstRetryPause to lastRetryPause.
+	firstRetryPause = 100 * time.Millisecond
+	lastRetryPause  = 10 * time.Second
+)
+
+// position is how far the two feeds have been applied.
+type position struct {
+	batches        uint64 // orders the positions of one process
+	source, target feedPosition
+}
+
+type feedPosition struct {
+	cursor    []byte
+	currentAt time.Time // the start of the last current round; zero if there was none
+}
+
+// completeAt returns the time before which the target has all writes, or the zero time. It needs
+// both feeds, because only the target's lists the keys that the source has deleted during a gap.
+func (p *position) completeAt() time.Time {
+	if p.target.currentAt.Before(p.source.currentAt) {
+		return p.target.currentAt
+	}
+	return p.source.currentAt
+}
+
+// backlog holds the keys that must be compared again. Other keys pass them, but the saved position
+// does not.
+type backlog struct {
+	entries map[string]*backlogEntry
+	bytes   int
+}
+
+type backlogEntry struct {
+	since   *position // before the batch that first named the key
+	retryAt time.Time
+	pause   time.Duration
+	err     error // nil if the key is only postponed
+}
+
+// update records the result of a task that has run at the given position.
+func (b *backlog) update(t *task, at *position, now time.Time) {
+	e := b.entries[string(t.key)]
+	if t.err == nil {
+		if e != nil {
+			delete(b.entries, string(t.key))
+			b.bytes -= len(t.key) + backlogEntryBytes
+		}
+		return
+	}
+	if e == nil {
+		e = &backlogEntry{since: at}
+		b.entries[string(t.key)] = e
+		b.bytes += len(t.key) + backlogEntryBytes
+	}
+	if p, ok := errors.AsType[postponed](t.err); ok {
+		e.retryAt, e.err = p.until, nil
+		return
+	}
+	e.pause = min(max(2*e.pause, firstRetryPause), lastRetryPause)
+	e.retryAt, e.err = now.Add(e.pause), t.err
+}
+
+func (b *backlog) isFull() bool { return b.bytes >= maxBacklogBytes }
+
+// due returns tasks for up to scanKeys keys whose pause has ended.
+func (b *backlog) due(now time.Time) (tasks []*task) {
+	for key, e := range b.entries {
+		if !e.retryAt.After(now) && len(tasks) < scanKeys {
+			tasks = append(tasks, &task{key: []byte(key)})
+		}
+	}
+	return tasks
+}
+
+// limit returns the latest position that no key in the backlog precedes.
+func (b *backlog) limit(applied *position) *position {
+	for _, e := range b.entries {
+		if e.since.batches < applied.batches {
+			applied = e.since
+		}
+	}
+	return applied
+}
+
+// problem describes the failures, with the error of the first key in sort order, or returns nil.
+func (b *backlog) problem() error {
+	first, failed := "", 0
+	for key, e := range b.entries {
+		if e.err == nil {
+			continue
+		}
+		if failed == 0 || key < first {
+			first = key
+		}
+		failed++
+	}
+	if failed == 0 {
+		return nil
+	}
+	return fmt.Errorf("cannot copy %s, such as %s: %w", display.Plural(failed, "key"),
+		display.Abbreviate([]byte(first)), b.entries[first].err)
+}

@@ -1,0 +1,133 @@
+package mirror
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/replication/access"
+)
+
+// inspect returns the record of a mirror, without a time that no longer holds.
+func inspect(ctx context.Context, target side, name string) (*record, error) {
+	r, err := loadRecord(ctx, target, name)
+	if err != nil || r.isPromoted() {
+		return r, err
+	}
+	return r, r.validate(ctx, target)
+}
+
+// validate clears CompleteAt unless the target is known to be the one that it describes. A mirror
+// can save its record in a restored target before it notices the restore.
+func (r *record) validate(ctx context.Context, target side) error {
+	identity, err := target.identify(ctx, r.Prefix)
+	if identity != r.Target {
+		r.CompleteAt, r.IsCopying = time.Time{}, true
+	}
+	return err
+}
+
+// await returns when the target has every write that was acknowledged before the call. It calls
+// progress with each record that is not sufficient.
+//
+// The clock of the mirror may be ahead of this one, so the time to reach is also read from the
+// records. The first new record may have been in flight, but the second was saved after the call.
+func await(ctx context.Context, target side, name string, progress func(*record)) (*record, error) {
+	goal := time.Now()
+	var lastSave time.Time
+	for seen := 0; ; {
+		r, err := loadRecord(ctx, target, name)
+		if err != nil {
+			return nil, err
+		}
+		if r.isPromoted() {
+			return nil, fmt.Errorf("%w, so it receives no more writes", errPromoted)
+		}
+		if seen < 3 && !r.SavedAt.Equal(lastSave) {
+			seen++
+			lastSave = r.SavedAt
+		}
+		if seen == 3 && r.CompleteAt.After(lastSave) && r.CompleteAt.After(goal) {
+			if err := r.validate(ctx, target); err != nil || !r.CompleteAt.IsZero() {
+				return r, err
+			}
+		}
+		progress(r)
+		if !cli.Sleep(ctx, tickInterval) {
+			return nil, ctx.Err()
+		}
+	}
+}
+
+// promote revokes the mirror's right to write the prefix, and then writes the final record. It can
+// be repeated after a failure. With force, it accepts that the revocation is not in effect on all
+// members.
+func promote(ctx context.Context, target side, name string, force bool) (*record, error) {
+	r, err := loadRecord(ctx, target, name)
+	if err != nil || r.isPromoted() {
+		return r, err
+	}
+	pending, err := revoke(ctx, target, r)
+	if _, isRefusal := errors.AsType[*cli.UsageError](err); isRefusal && force {
+		err = nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	if len(pending) > 0 && !force {
+		return nil, fmt.Errorf("the rights of %s are revoked, but these members have not "+
+			"confirmed it and may still accept its writes: %s; repeat the command when they are "+
+			"connected, or add --force if they are down", r.User, strings.Join(pending, ", "))
+	}
+	// The mirror may have advanced until the revocation.
+	if r, err = loadRecord(ctx, target, name); err != nil {
+		return nil, err
+	}
+	_ = r.validate(ctx, target) // a failure leaves the time unknown, and must not stop a failover
+	r.PromotedAt, r.Problem = time.Now(), ""
+	return r, r.save(ctx, target)
+}
+
+// revoke removes each right of the mirror's user to write keys of the prefix. It returns the
+// members that have not confirmed the change. The user can still read, and so learns of the
+// promotion.
+func revoke(ctx context.Context, target side, r *record) (pending []string, err error) {
+	users, err := target.Users().List(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("read the users of the target: %w", err)
+	}
+	const hint = "or stop the mirror and add --force"
+	if !users.Enabled {
+		return nil, refuse("run kvd auth enable, "+hint,
+			"authentication is disabled in the target, so the mirror cannot be locked out")
+	}
+	change := access.Change{Do: access.RevokeRights, Name: r.User}
+	for _, u := range users.Users {
+		if u.Name != r.User {
+			continue
+		}
+		if u.Admin {
+			return nil, refuse("run kvd user revoke "+u.Name+" --admin, "+hint,
+				"the mirror's user %s is an administrator", u.Name)
+		}
+		for _, g := range u.Grants {
+			if g.Rights&access.Write != 0 && overlaps(g.Prefix, r.Prefix) {
+				change.Grants = append(change.Grants,
+					access.Grant{Prefix: g.Prefix, Rights: access.Write})
+			}
+		}
+	}
+	if len(change.Grants) == 0 {
+		// An earlier attempt has revoked them. A change without an effect still reports the members
+		// that lack the current users.
+		change = access.Change{Do: access.Enable}
+	}
+	response, err := target.Users().Change(ctx, change)
+	if err != nil {
+		return nil, fmt.Errorf("revoke the rights of %s: %w", r.User, err)
+	}
+	return response.Pending, nil
+}

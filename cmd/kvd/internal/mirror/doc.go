@@ -1,0 +1,39 @@
+// Package mirror keeps a key prefix of one cluster or standalone node, the target, equal to that of
+// another, the source. It is a client of both, and implements kvd mirror.
+//
+// A mirror does not replay writes. It follows the change feeds of both sides, and compares a key
+// whenever either side changes. If the two differ, it writes the target with the causal context or
+// the revision of its read. Every difference begins with a change, and every change is followed by
+// a comparison. Late writes, accidental writes and a second process therefore need no lease.
+//
+// These invariants hold:
+//
+//   - Each key is equal on both sides, or follows one of the two saved cursors. Any pair of cursors
+//     that was ever saved is valid, so a lost update of the record only repeats work.
+//   - The target has received every write that the source acknowledged, at a strict quorum or in a
+//     linearizable bucket, before the time in the record, or a later state of its key.
+//   - A key is deleted only after a successful read of the source has returned no value.
+//   - Nothing is copied from a source that has been restored or recreated since the process began.
+//
+// After a reset, a feed sends the keys that exist on its own side, so only the keys of the other
+// side remain to be compared. For a reset of some partitions, the mirror scans them there, and
+// passes the reset only afterwards. For a reset of all partitions, it begins both feeds anew, as
+// for the first copy, because their scans can be resumed and do not delay new changes.
+//
+// The files are:
+//
+//	command.go   the commands
+//	output.go    what they print
+//	checks.go    the conditions under which a mirror may run
+//	run.go       the loop that applies batches and saves the record
+//	feed.go      the goroutine that fetches the batches of one side
+//	backlog.go   keys to retry, and the cursors that they hold back
+//	copier.go    comparing and writing a set of keys
+//	state.go     the comparison of two states, and the cache of the source's states
+//	hash.go      large Redis hashes
+//	dryrun.go    listing the keys that differ
+//	side.go      requests that both sides serve
+//	record.go    the record in the target
+//	control.go   status, wait and promote
+//	metrics.go   the Prometheus metrics
+package mirror

@@ -1,0 +1,118 @@
+package mirror
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"kvd/lsm/kv"
+	"kvd/replication/client"
+)
+
+const (
+	// recordPrefix is followed by the name of a mirror in the key of its record. The bucket may
+	// have any rule, because the newest sibling is as valid as any other.
+	recordPrefix = "kvd-mirror/"
+	// promotedSuffix ends the key of the final record, which promote writes. It has a key of its
+	// own so that a late write of the mirror cannot replace it.
+	promotedSuffix = "/promoted"
+	recordFormat   = 1
+)
+
+// record is the state of a mirror. It is stored in the target, as JSON.
+type record struct {
+	Format int    `json:"format"`
+	Name   string `json:"name"`
+	Prefix []byte `json:"prefix"`
+	User   string `json:"user"`   // of the mirror in the target
+	Source string `json:"source"` // see side.identify
+	Target string `json:"target"` // CompleteAt is valid only while the target has this identity
+
+	SourceCursor []byte `json:"source_cursor,omitempty"`
+	TargetCursor []byte `json:"target_cursor,omitempty"`
+	IsCopying    bool   `json:"copying,omitempty"`  // all keys are being compared
+	Compared     int64  `json:"compared,omitempty"` // by the present process, while copying
+	Problem      string `json:"problem,omitempty"`
+	IsStopped    bool   `json:"stopped,omitempty"` // because of the problem
+
+	// CompleteAt is the time before which the target has all writes, or zero. Like SavedAt, it is
+	// by the clock of the mirror.
+	CompleteAt time.Time `json:"complete_at,omitzero"`
+	SavedAt    time.Time `json:"saved_at"`
+	PromotedAt time.Time `json:"promoted_at,omitzero"`
+}
+
+var errNoRecord = errors.New("the target has no mirror with this name")
+
+func (r *record) isPromoted() bool { return !r.PromotedAt.IsZero() }
+
+func decodeRecord(key, data []byte) (*record, error) {
+	r := new(record)
+	if err := json.Unmarshal(data, r); err != nil || r.Format != recordFormat ||
+		len(r.Prefix) == 0 || string(r.key()) != string(key) {
+		return nil, fmt.Errorf("the key %q is not the record of a mirror, or a later version has "+
+			"written it; delete the key or upgrade kvd", key)
+	}
+	return r, nil
+}
+
+func (r *record) key() []byte {
+	if r.isPromoted() {
+		return []byte(recordPrefix + r.Name + promotedSuffix)
+	}
+	return []byte(recordPrefix + r.Name)
+}
+
+// loadRecord returns the record of a mirror, or errNoRecord.
+func loadRecord(ctx context.Context, target side, name string) (*record, error) {
+	keys := [][]byte{[]byte(recordPrefix + name + promotedSuffix), []byte(recordPrefix + name)}
+	all, err := target.GetAll(ctx, keys, client.ReadOptions{Strict: true})
+	if err != nil {
+		return nil, fmt.Errorf("read the record of the mirror: %w", err)
+	}
+	for i, v := range all {
+		if len(v.All) > 0 {
+			return decodeRecord(keys[i], v.All[0])
+		}
+	}
+	return nil, errNoRecord
+}
+
+// activeRecords returns the mirrors of which s is the target, except for the promoted ones.
+func activeRecords(ctx context.Context, s side) (map[string]*record, error) {
+	records := map[string]*record{}
+	var promoted []string
+	prefix := []byte(recordPrefix)
+	err := s.Scan(ctx, prefix, kv.AppendPrefixEnd(nil, prefix), 0, client.ReadOptions{Strict: true},
+		func(key []byte, values [][]byte) (err error) {
+			name, isPromoted := strings.CutSuffix(string(key[len(prefix):]), promotedSuffix)
+			if isPromoted {
+				promoted = append(promoted, name)
+				return nil
+			}
+			records[name], err = decodeRecord(key, values[0])
+			return err
+		})
+	if err != nil {
+		return nil, fmt.Errorf("list the mirrors under %s in the %s: %w", prefix, s.name, err)
+	}
+	for _, name := range promoted {
+		delete(records, name)
+	}
+	return records, nil
+}
+
+func (r *record) save(ctx context.Context, target side) error {
+	r.SavedAt = time.Now()
+	data, err := json.Marshal(r)
+	if err == nil {
+		_, err = target.Put(ctx, r.key(), data, client.WriteOptions{Strict: true})
+	}
+	if err != nil {
+		return fmt.Errorf("write the record of the mirror: %w", err)
+	}
+	return nil
+}

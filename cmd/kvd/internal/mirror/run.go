@@ -1,0 +1,307 @@
+package mirror
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+)
+
+const (
+	// tickInterval is how often the mirror looks for keys to retry.
+	tickInterval = 100 * time.Millisecond
+	// saveInterval is how often it saves the record, even if nothing has changed; see await.
+	saveInterval = 500 * time.Millisecond
+)
+
+// mirror is the configuration of kvd mirror run.
+type mirror struct {
+	name           string
+	source, target side
+	prefix         []byte
+	overwrites     bool // it applies only to the state at the start of the process
+	log            *slog.Logger
+	metrics        *Metrics
+}
+
+var (
+	errFullReset = errors.New("a change feed has lost its history")
+	errPromoted  = errors.New("the target has been promoted")
+)
+
+// run mirrors the prefix until ctx is done or the target is promoted. Once it has begun, it fails
+// only for a reason that needs an operator.
+func (m *mirror) run(ctx context.Context) error {
+	r, err := m.open(ctx)
+	if err != nil {
+		return err
+	}
+	m.log.Info("the mirror is running", "name", m.name, "prefix", string(m.prefix))
+	for {
+		s := m.newSession(r)
+		err := s.follow(ctx)
+		switch {
+		case ctx.Err() != nil:
+			return nil
+		case errors.Is(err, errPromoted):
+			m.log.Info("the mirror ends, because the target has been promoted")
+			return nil
+		case errors.Is(err, errFullReset):
+			m.log.Warn("comparing all keys", "reason", err)
+			r.SourceCursor, r.TargetCursor = nil, nil
+			continue
+		}
+		r.Problem, r.IsStopped = err.Error(), true
+		return &cli.PartialError{Err: errors.Join(err, r.save(ctx, m.target))}
+	}
+}
+
+// isPermanent reports whether repeating a request to a feed cannot help.
+func isPermanent(err error) bool {
+	return errors.Is(err, errSourceReplaced) || errors.Is(err, client.ErrBadRequest) ||
+		errors.Is(err, client.ErrOtherCluster)
+}
+
+// session applies the batches of both feeds, from one pair of cursors until a full reset. A single
+// goroutine compares all keys, so the process never races with itself.
+type session struct {
+	*mirror
+	record  *record
+	copier  copier
+	backlog backlog
+	applied *position
+
+	obstacles           map[string]error // by the name of a side
+	compared            int64            // keys, while all are being compared
+	savedAt, reportedAt time.Time
+}
+
+func (m *mirror) newSession(r *record) *session {
+	s := &session{mirror: m, record: r, applied: &position{}, obstacles: map[string]error{},
+		backlog: backlog{entries: map[string]*backlogEntry{}}, reportedAt: time.Now(),
+		copier: copier{source: m.source, target: m.target, prefix: m.prefix, sourceID: r.Source}}
+	if len(r.SourceCursor) == 0 || len(r.TargetCursor) == 0 {
+		r.IsCopying = true
+		return s
+	}
+	s.applied.source.cursor = r.SourceCursor
+	s.applied.target.cursor = r.TargetCursor
+	return s
+}
+
+// follow returns only with an error.
+func (s *session) follow(ctx context.Context) error {
+	var running sync.WaitGroup
+	defer running.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	// A change of a rule resets the feed, so each session checks the rules.
+	err := s.retry(ctx, "bucket rules", func() (err error) {
+		s.copier.isLinearizable, err = s.checkRules(ctx)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	source := make(chan batch, prefetchedBatches)
+	target := make(chan batch, prefetchedBatches)
+	start, sourceFeed := s.applied, feed{s.source, s.prefix, s.record.Source}
+	running.Go(func() { sourceFeed.run(ctx, start.source.cursor, source) })
+	running.Go(func() { feed{s.target, s.prefix, ""}.run(ctx, start.target.cursor, target) })
+	ticker := time.NewTicker(tickInterval)
+	defer ticker.Stop()
+
+	// No key is compared until both feeds have begun. A key that is deleted between its comparison
+	// and the beginning of a feed would have no event.
+	var firsts []batch
+	for _, batches := range []chan batch{target, source} {
+		b, err := s.receive(ctx, ticker, batches, nil)
+		if err != nil {
+			return err
+		}
+		firsts = append(firsts, b)
+	}
+	for _, b := range firsts {
+		if err := s.apply(ctx, b); err != nil {
+			return err
+		}
+	}
+	for {
+		b, err := s.receive(ctx, ticker, source, target)
+		if err != nil {
+			return err
+		}
+		if err := s.apply(ctx, b); err != nil {
+			return err
+		}
+	}
+}
+
+// receive returns the next batch of either channel, and does the periodic work while it waits.
+func (s *session) receive(ctx context.Context, ticker *time.Ticker, one, other <-chan batch) (
+	batch, error) {
+	for {
+		var b batch
+		select {
+		case <-ctx.Done():
+			return b, ctx.Err()
+		case <-ticker.C:
+			if err := s.tick(ctx); err != nil {
+				return b, err
+			}
+			continue
+		case b = <-one:
+		case b = <-other:
+		}
+		if b.err == nil || isPermanent(b.err) {
+			return b, b.err
+		}
+		s.obstacles[b.from.name] = b.err
+	}
+}
+
+// apply compares the keys of a batch, and then advances the position.
+func (s *session) apply(ctx context.Context, b batch) error {
+	next := *s.applied
+	next.batches++
+	at, other := &next.source, s.target
+	if b.from == s.target {
+		at, other = &next.target, s.source
+	}
+	if b.from == s.target && b.Source != s.record.Target {
+		s.record.Target, s.record.CompleteAt = b.Source, time.Time{}
+		return fmt.Errorf("%w: the target has been restored or recovered", errFullReset)
+	}
+	if len(b.Reset) == ring.Partitions && !b.isFirst {
+		return fmt.Errorf("%w in the %s", errFullReset, b.from.name)
+	}
+	if len(b.Reset) > 0 && !b.isFirst {
+		s.copier.cache = sourceCache{} // it may have states whose successors had no event
+		err := s.retry(ctx, "reset", func() error {
+			return other.scan(ctx, s.prefix, b.Reset, func(tasks []*task) error {
+				return errors.Join(s.execute(ctx, tasks), s.tick(ctx))
+			})
+		})
+		if err != nil {
+			return err
+		}
+	}
+	if err := s.execute(ctx, s.copier.tasksFor(&b)); err != nil {
+		return err
+	}
+	at.cursor = b.Cursor
+	if b.IsCurrent {
+		at.currentAt = b.requestedAt
+	}
+	s.applied = &next
+	s.obstacles[b.from.name] = nil
+	if b.Obstacle != nil {
+		s.obstacles[b.from.name] = fmt.Errorf("the %s: %w", b.from.name, b.Obstacle)
+	}
+	return nil
+}
+
+// retry calls step until it succeeds or fails permanently.
+func (s *session) retry(ctx context.Context, name string, step func() error) error {
+	for {
+		err := step()
+		s.obstacles[name] = err
+		if _, isRefusal := errors.AsType[*cli.UsageError](err); err == nil || isRefusal ||
+			isPermanent(err) {
+			return err
+		}
+		if !cli.Sleep(ctx, failurePause) {
+			return ctx.Err()
+		}
+		if err := s.tick(ctx); err != nil {
+			return err
+		}
+	}
+}
+
+// execute runs new tasks, and then waits until the backlog has room for more.
+func (s *session) execute(ctx context.Context, tasks []*task) error {
+	s.compare(ctx, tasks)
+	for s.backlog.isFull() && cli.Sleep(ctx, tickInterval) {
+		if err := s.tick(ctx); err != nil {
+			return err
+		}
+	}
+	return ctx.Err()
+}
+
+func (s *session) compare(ctx context.Context, tasks []*task) {
+	s.copier.run(ctx, tasks)
+	now := time.Now()
+	for _, t := range tasks {
+		s.backlog.update(t, s.applied, now)
+		s.metrics.count(t)
+	}
+	s.compared += int64(len(tasks))
+}
+
+// tick retries keys, and saves the record if that is due.
+func (s *session) tick(ctx context.Context) error {
+	s.compare(ctx, s.backlog.due(time.Now()))
+	if time.Since(s.savedAt) < saveInterval {
+		return nil
+	}
+	s.savedAt = time.Now()
+	s.updateRecord()
+	stored, err := loadRecord(ctx, s.target, s.name)
+	if err == nil && stored.isPromoted() {
+		return errPromoted
+	}
+	if err == nil || errors.Is(err, errNoRecord) { // a restore of the target can remove it
+		err = s.record.save(ctx, s.target)
+	}
+	if err == nil {
+		s.metrics.setRecord(s.record)
+	}
+	s.report(err)
+	return nil
+}
+
+func (s *session) updateRecord() {
+	r, at := s.record, s.backlog.limit(s.applied)
+	r.SourceCursor, r.TargetCursor = at.source.cursor, at.target.cursor
+	if completeAt := at.completeAt(); !completeAt.IsZero() {
+		if r.IsCopying {
+			s.log.Info("all keys have been compared, and the target is current")
+		}
+		r.CompleteAt, r.IsCopying = completeAt, false
+	}
+	r.Compared = 0
+	if r.IsCopying {
+		r.Compared = s.compared
+	}
+	r.Problem = ""
+	if err := cmp.Or(s.obstacles["source"], s.obstacles["target"], s.obstacles["bucket rules"],
+		s.obstacles["reset"], s.backlog.problem()); err != nil {
+		r.Problem = err.Error()
+	}
+}
+
+// report logs problems and the progress of a copy, every few seconds.
+func (s *session) report(saveErr error) {
+	if time.Since(s.reportedAt) < cli.ProgressInterval {
+		return
+	}
+	s.reportedAt = time.Now()
+	if s.record.IsCopying {
+		s.log.Info("copying", "keys_compared", s.compared)
+	}
+	if s.record.Problem != "" {
+		s.log.Warn("the mirror is delayed", "error", s.record.Problem)
+	}
+	if saveErr != nil {
+		s.log.Warn("cannot save the progress", "error", saveErr)
+	}
+}

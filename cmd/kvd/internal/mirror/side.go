@@ -1,0 +1,117 @@
+package mirror
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"kvd/lsm/kv"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+)
+
+// side is the source or the target of a mirror.
+type side struct {
+	*client.ClusterClient
+	name string // "source" or "target"
+}
+
+// settledRead returns only states that no failure of a minority can undo. The mirror would
+// otherwise pass a key that seemed equal, and get no event when the write is lost.
+var settledRead = client.ReadOptions{Strict: true, Synced: true}
+
+// scanKeys is the number of keys that a scan collects before it compares them.
+const scanKeys = 1024
+
+// identify returns a string that changes when the data of the side is restored or recreated. It
+// fails unless the prefix has a change feed. It watches a part of the prefix that has no keys.
+func (s side) identify(ctx context.Context, prefix []byte) (string, error) {
+	batch, err := s.NextChanges(ctx, slices.Concat(prefix, []byte("\x00kvd-mirror")), nil, 0)
+	if err != nil {
+		return "", fmt.Errorf("read the change feed of the %s: %w", s.name, err)
+	}
+	return batch.Source, nil
+}
+
+// readEach reads the keys of tasks, and calls found for each success, from several goroutines.
+func (s side) readEach(ctx context.Context, tasks []*task, found func(*task, client.Values)) {
+	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
+	defer cancel()
+	keys := make([][]byte, len(tasks))
+	for i, t := range tasks {
+		keys[i] = t.key
+	}
+	s.GetEach(ctx, keys, settledRead, func(i int, v client.Values, err error) {
+		if err != nil {
+			tasks[i].err = fmt.Errorf("read the %s: %w", s.name, err)
+			return
+		}
+		found(tasks[i], v)
+	})
+}
+
+// scan calls visit with tasks for the keys that have a prefix and lie in the given partitions. Like
+// a feed, it omits the parts of large hashes.
+func (s side) scan(ctx context.Context, prefix []byte, parts []ring.Partition,
+	visit func([]*task) error) error {
+	var isListed [ring.Partitions]bool // a standalone node returns the keys of all partitions
+	for _, part := range parts {
+		isListed[part] = true
+	}
+	var tasks []*task
+	err := s.ScanPartitions(ctx, parts, prefix, kv.AppendPrefixEnd(nil, prefix), 0,
+		client.ReadOptions{Strict: true}, func(key []byte, _ client.Values) error {
+			if _, _, isPart := ring.ParseHashPart(key); isPart || !isListed[ring.PartitionOf(key)] {
+				return nil
+			}
+			tasks = append(tasks, &task{key: bytes.Clone(key)})
+			if len(tasks) < scanKeys {
+				return nil
+			}
+			full := tasks
+			tasks = nil
+			return visit(full)
+		})
+	if err != nil {
+		return fmt.Errorf("scan the %s: %w", s.name, err)
+	}
+	return visit(tasks)
+}
+
+func allPartitions() []ring.Partition {
+	parts := make([]ring.Partition, ring.Partitions)
+	for i := range parts {
+		parts[i] = ring.Partition(i)
+	}
+	return parts
+}
+
+// rule returns the rule of the bucket of a prefix.
+func (s side) rule(ctx context.Context, prefix []byte) (ring.Rule, error) {
+	members, err := s.MembersOrSelf(ctx, nil, false)
+	if err != nil {
+		return ring.Rule{}, fmt.Errorf("read the bucket rules of the %s: %w", s.name, err)
+	}
+	rules, err := ring.ParseRules(members.Buckets)
+	if err != nil {
+		return ring.Rule{}, fmt.Errorf("the %s has custom bucket rules: %w", s.name, err)
+	}
+	return rules.Rule(string(ring.BucketOf(prefix))), nil
+}
+
+// errSourceReplaced stops a mirror whose target may have the newest copy of the data.
+var errSourceReplaced = errors.New("the source has been restored, recovered, converted or " +
+	"recreated, so the target may have newer data; list the differences with --dry-run, and then " +
+	"either promote the target or run the mirror once with --overwrite")
+
+// confirmSource returns nil if the source still has the given identity. The results of earlier
+// reads then come from the data that the mirror follows.
+func (s side) confirmSource(ctx context.Context, prefix []byte, identity string) error {
+	now, err := s.identify(ctx, prefix)
+	if err == nil && now != identity {
+		return errSourceReplaced
+	}
+	return err
+}

@@ -1,0 +1,104 @@
+package mirror
+
+import (
+	"bytes"
+	"hash/maphash"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/replication/client"
+)
+
+// value is one sibling of a key.
+type value struct {
+	data    []byte
+	expires time.Time // zero if it does not expire
+}
+
+// valuesOf returns the siblings of a read, oldest first, without those that expire by the time now.
+// The zero time keeps all.
+func valuesOf(v client.Values, now time.Time) (values []value) {
+	for i := len(v.All) - 1; i >= 0; i-- {
+		if expires := cli.ExpiryOf(v, i); expires.IsZero() || expires.After(now) {
+			values = append(values, value{v.All[i], expires})
+		}
+	}
+	return values
+}
+
+// digest identifies a set of siblings with their expiry times. It ignores their order, which
+// depends on the clocks of the coordinators. The empty set has the digest 0.
+type digest uint64
+
+// digestSeed is random, so that no client can construct values with equal digests.
+var digestSeed = maphash.MakeSeed()
+
+func digestOf(values []value) (d digest) {
+	for _, v := range values {
+		content := maphash.Bytes(digestSeed, v.data)
+		d += digest(maphash.Comparable(digestSeed, [2]uint64{content,
+			uint64(v.expires.UnixMilli())}))
+	}
+	return d
+}
+
+func digestOfRead(v client.Values) digest { return digestOf(valuesOf(v, time.Time{})) }
+
+// targetState is what a comparison and a write need of a read of the target. It omits the values,
+// whose size has no relation to that of the batch.
+type targetState struct {
+	digest   digest
+	context  []byte
+	revision uint64
+	readAt   time.Time // by the target's clock
+}
+
+func targetStateOf(v client.Values) targetState {
+	return targetState{digestOfRead(v), bytes.Clone(v.Context), v.Revision, v.ReadAt}
+}
+
+// compare returns the values that the target must have, and whether it has them. The target's
+// clock decides what has expired, because the target would refuse such a value.
+func compare(source client.Values, target targetState) (want []value, isEqual bool) {
+	want = valuesOf(source, target.readAt)
+	return want, digestOf(want) == target.digest
+}
+
+const (
+	// cacheBytes limits each of the two generations of a sourceCache.
+	cacheBytes = 16 << 20
+	// entryBytes is about the memory that an entry of a map takes besides its key.
+	entryBytes = 64
+)
+
+// sourceCache has the digests of the latest states that the mirror has read from the source. Each
+// own write returns as an event of the target, which the cache confirms without a request to the
+// other site. It is never the basis of a write.
+type sourceCache struct {
+	current, previous map[string]digest
+	bytes             int // of current
+}
+
+func (c *sourceCache) matches(key []byte, d digest) bool {
+	known, ok := c.current[string(key)]
+	if !ok {
+		known, ok = c.previous[string(key)]
+	}
+	return ok && known == d
+}
+
+func (c *sourceCache) set(key []byte, d digest) {
+	if c.current == nil || c.bytes >= cacheBytes {
+		*c = sourceCache{current: map[string]digest{}, previous: c.current}
+	}
+	before := len(c.current)
+	c.current[string(key)] = d
+	if len(c.current) > before {
+		c.bytes += len(key) + entryBytes
+	}
+}
+
+func (c *sourceCache) forget(key []byte) {
+	delete(c.current, string(key))
+	delete(c.previous, string(key))
+}
