@@ -191,7 +191,10 @@ func (cu *CatchUp) busy(part ring.Partition) bool {
 func (cu *CatchUp) foundEqual(id ring.NodeID, parts ...ring.Partition) {
 	for _, part := range parts {
 		delete(cu.antiEntropy.differs, peerPartition{id, part})
-		if !cu.IsInSyncWith(id, part) && cu.env.Replica.Root(part) != replica.UnknownRoot {
+		// A peer that has lost a partition and regained it is awaited, although it was in sync.
+		isNews := !cu.IsInSyncWith(id, part) || slices.Contains(cu.unverified[part], id) ||
+			slices.Contains(cu.awaited[part], id)
+		if isNews && cu.env.Replica.Root(part) != replica.UnknownRoot {
 			cu.markInSync(id, part)
 		}
 	}

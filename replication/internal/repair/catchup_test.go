@@ -112,3 +112,19 @@ func TestNewClusterServes(t *testing.T) {
 		}
 	}
 }
+
+// A node that starts empty from an outdated member list can be in sync with an owner that later
+// replaces an awaited one. It waited for that owner forever, and its reads never counted.
+func TestOwnerThatIsInSyncCanBeAwaitedAgain(t *testing.T) {
+	s := sim.QuietCluster(t, 3, env.Switches{})
+	s.RunFor(time.Minute)
+	catchUp, peer := &s.Nodes[0].Core.Repair.CatchUp, s.Nodes[1].ID
+	if !catchUp.IsInSyncWith(peer, 5) {
+		t.Fatal("the nodes are not in sync")
+	}
+	repair.Inspect(s.Nodes[0].Core.Repair).Awaited[5] = []ring.NodeID{peer}
+	s.RunFor(time.Minute)
+	if !catchUp.ReadsCount(5) {
+		t.Fatal("equal trees do not end the wait")
+	}
+}
