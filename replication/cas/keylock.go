@@ -150,7 +150,8 @@ func (c *committer) advanceLock(l *Lead, k *keyLock) {
 	}
 	isCurrent := k.isKnown && !k.rec.hasExpired(c.now)
 	k.line = slices.DeleteFunc(k.line, func(r *Request) bool {
-		if r.spansKeys || !r.IsGone && !(r.IsRead && isCurrent) {
+		isReadable := r.IsRead && isCurrent && !(r.AwaitsCommit && k.isWritten)
+		if r.spansKeys || !r.IsGone && !isReadable {
 			return false
 		}
 		if !r.IsGone {

@@ -16,7 +16,8 @@
 // A change names the dots of the siblings that it has added. A read settles it if the read's vector
 // clock covers those dots. Otherwise the write is on a minority, has been lost in a crash, or was a
 // deletion that has been purged. A read of all owners of a partition at rest then settles it. An
-// entry of a linearizable bucket has no dots, because a read queues behind the key's proposal.
+// entry of a linearizable bucket has no dots, because a synced read queues behind the proposals
+// that write the key.
 //
 // # Moves
 //

@@ -1,6 +1,7 @@
 package linear_test
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"strings"
@@ -266,4 +267,29 @@ func TestTakeoverDoesNotNeedObjectStore(t *testing.T) {
 		t.Fatalf("read: %q, %v", a.Values, err)
 	}
 	s.MustCommit(t, owners[1], fixture.CommitWrites("2", key+"a", key+"b"))
+}
+
+// An ordinary read would return the old value, and the next entry for the key is written only after
+// the transaction has been acknowledged.
+func TestSyncedReadAwaitsCommitRecord(t *testing.T) {
+	s, owners := sim.CommitCluster(t)
+	s.MustCommit(t, owners[0], fixture.CommitWrites("old", sim.CommitA, sim.CommitB))
+	s.RunFor(time.Second)
+	for _, n := range owners {
+		n.Slow = 20 * time.Millisecond
+	}
+	s.Send(owners[0], fixture.CommitWrites("new", sim.CommitA, sim.CommitB), time.Second, func([]byte) {})
+	for rec := commitRecord(owners[0]); !rec.Exists(); rec = commitRecord(owners[0]) {
+		s.RunFor(time.Millisecond)
+	}
+	var got wire.Answer
+	read := &wire.Op{Kind: wire.KindRead, Key: []byte(sim.CommitA), Strict: true, Synced: true}
+	s.Send(owners[0], read, time.Second, func(response []byte) {
+		body, _ := wire.DecodeAnswer(bytes.Clone(response))
+		got, _ = wire.DecodeOpAnswer(body, true)
+	})
+	s.RunFor(time.Second)
+	if len(got.Values) != 1 || string(got.Values[0]) != "new" {
+		t.Fatalf("the read returned %q", got.Values)
+	}
 }

@@ -137,7 +137,8 @@ func (r *casOp) begin(e *env.Env) {
 		return
 	}
 	l := r.mode.leadOf(r.part)
-	r.local = cas.Request{IsRead: !r.op.Changes(), Make: r.op.Make, Of: r}
+	r.local = cas.Request{IsRead: !r.op.Changes(), Make: r.op.Make, Of: r,
+		AwaitsCommit: r.op.Synced}
 	var err error
 	switch txn := r.op.Txn; {
 	case txn != nil:
