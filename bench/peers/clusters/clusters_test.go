@@ -27,9 +27,10 @@ func TestSmoke(t *testing.T) {
 	for command, want := range map[string]string{
 		"requests -requests=put,cas,ycsb-f":       `YCSB F, nodes: 3, callers: 4 \| µs of CPU per request`,
 		"latency -conditions=slow-disk -loads=50": `one disk 10ms slower, peak with 4 callers \| kops/s`,
-		"frontend":   `SET, callers: 4, pipeline: 16 \| peer messages per command`,
-		"standalone": `GET, cached, callers: 4 \| kops/s`,
-		"join -mb=1": `join at rest, 1 MB \| MB streamed`,
+		"frontend":                       `SET, callers: 4, pipeline: 16 \| peer messages per command`,
+		"standalone":                     `GET, cached, callers: 4 \| kops/s`,
+		"watch -pause=100ms -watchers=2": `one watcher, 1000 writes/s \| kops/s`,
+		"join -mb=1":                     `join at rest, 1 MB \| MB streamed`,
 	} {
 		args := slices.Concat(strings.Fields(command), common)
 		t.Run(args[0], func(t *testing.T) {

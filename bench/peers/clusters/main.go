@@ -44,6 +44,8 @@ var measurements = []measurement{
 	{"overload", "successful requests in an open loop at multiples of the peak throughput",
 		[]string{"-nodes=1,3", "-callers=64,256,1024", "-loads=200,1000", "-for=10s"},
 		measureOverload},
+	{"watch", "delay and cost of the change feed on three nodes",
+		[]string{"-rounds=3", "-for=5s", "-pause=30s"}, measureWatch},
 	{"import", "kvd import of 100-byte values into three nodes",
 		[]string{"-pairs=200000"}, measureImport},
 	{"join", "a fourth node joins three idle ones", nil, measureJoin},
@@ -57,6 +59,9 @@ var measurements = []measurement{
 		nil, measureGrowth},
 	{"build", "only build, so that a later measurement starts at once", nil, nil},
 }
+
+// onlyPeer has the measurements that support a single peer.
+var onlyPeer = map[string]string{"standalone": "redis", "frontend": "redis", "watch": "etcd"}
 
 func main() {
 	netquic.NoBufferWarning()
@@ -92,12 +97,12 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 	if s.control && len(s.against) == 0 {
 		return errors.New("-control requires -against")
 	}
-	isRedisOnly := m.name == "standalone" || m.name == "frontend"
-	if len(s.peers) > 0 && m.name != "requests" && m.name != "ycsb" && !isRedisOnly {
-		return errors.New("-peers applies only to requests, ycsb, standalone and frontend")
+	only := onlyPeer[m.name]
+	if len(s.peers) > 0 && m.name != "requests" && m.name != "ycsb" && only == "" {
+		return errors.New("-peers applies only to requests, ycsb, standalone, frontend and watch")
 	}
-	if isRedisOnly && slices.ContainsFunc(s.peers, func(p string) bool { return p != "redis" }) {
-		return fmt.Errorf("%s compares kvd only with redis", m.name)
+	if only != "" && slices.ContainsFunc(s.peers, func(p string) bool { return p != only }) {
+		return fmt.Errorf("%s compares kvd only with %s", m.name, only)
 	}
 	if err := s.prepare(ctx); err != nil || m.run == nil {
 		return err

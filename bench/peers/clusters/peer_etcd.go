@@ -89,3 +89,17 @@ func (e *etcd) Swap(key, value []byte) error {
 		return uint64(r.Header.Revision), nil
 	})
 }
+
+func (e *etcd) watch(ctx context.Context, prefix string, ready func(),
+	changed func(key []byte)) error {
+	for r := range e.conn().Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCreatedNotify()) {
+		if err := r.Err(); err != nil {
+			return err
+		}
+		ready()
+		for _, event := range r.Events {
+			changed(event.Kv.Key)
+		}
+	}
+	return ctx.Err()
+}

@@ -33,6 +33,7 @@ type settings struct {
 	rate, megabytes, pairs int
 	limit, pause           time.Duration
 	standalone             bool
+	watchers               int
 }
 
 func (s *settings) flags() *flag.FlagSet {
@@ -51,13 +52,13 @@ func (s *settings) flags() *flag.FlagSet {
 	valueFlag(f, &s.keys, "keys", "20000",
 		"`number` of keys that requests use (16 bytes; values have 100)", positive)
 
-	choiceFlag(f, &s.peers, "peers", "", "requests, ycsb, standalone, frontend: other `stores`",
-		peers)
+	choiceFlag(f, &s.peers, "peers", "",
+		"requests, ycsb, standalone, frontend, watch: other `stores`", peers)
 	choiceFlag(f, &s.requests, "requests", "put,cas,get", "requests, ycsb: `types`", requestTypes)
 	listFlag(f, &s.nodes, "nodes", "3", "requests, ycsb, overload: `numbers` of nodes", positive)
 	listFlag(f, &s.callers, "callers", "64",
 		"requests, ycsb, standalone, frontend: `numbers` of callers; "+
-			"latency, overload: callers that find the peak", positive)
+			"latency, overload, watch: callers that find the peak", positive)
 
 	choiceFlag(f, &s.conditions, "conditions", "plain,distant,slow-disk", "latency: `list` of",
 		conditions)
@@ -78,7 +79,9 @@ func (s *settings) flags() *flag.FlagSet {
 	valueFlag(f, &s.pairs, "pairs", "", "import, expiry: `number` of pairs", positive)
 	valueFlag(f, &s.limit, "limit", "1m",
 		"join, busyjoin, expiry: `time` after which an incomplete measurement ends", duration)
-	valueFlag(f, &s.pause, "pause", "20s", "afterload: `time` after the export", duration)
+	valueFlag(f, &s.pause, "pause", "20s",
+		"afterload: `time` after the export; watch: time with idle watchers", duration)
+	valueFlag(f, &s.watchers, "watchers", "1000", "watch: `number` of idle watchers", positive)
 	f.BoolVar(&s.standalone, "standalone", false,
 		"grow: start from a standalone node, not from a cluster of one (not with ac710e0)")
 	return f
