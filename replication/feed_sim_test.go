@@ -62,12 +62,14 @@ func mustSettle(t *testing.T, s *sim.Cluster, err error) {
 // The other members respond from memory long before this one has read its page.
 func TestWatcherHearsMemberWithSlowDisk(t *testing.T) {
 	s, w := watchedCluster(t, "b")
-	w.Stop()
-	s.Nodes[2].Slow = 700 * time.Millisecond
-	w = s.Watch("b")
-	s.RunFor(30 * time.Second)
-	if w.Keys() != 40 || w.MissedPages > 0 {
-		t.Fatalf("the copy has %d keys, and %d pages were missed", w.Keys(), w.MissedPages)
+	s.Nodes[2].Slow = 1200 * time.Millisecond
+	for range 5 { // each request has a random coordinator
+		w.Stop()
+		w = s.Watch("b")
+		s.RunFor(time.Minute)
+		if w.Keys() != 40 || w.MissedPages > 0 {
+			t.Fatalf("the copy has %d keys, and %d pages were missed", w.Keys(), w.MissedPages)
+		}
 	}
 }
 

@@ -92,7 +92,8 @@ func (e *etcd) Swap(key, value []byte) error {
 
 func (e *etcd) watch(ctx context.Context, prefix string, ready func(),
 	changed func(key []byte)) error {
-	for r := range e.conn().Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCreatedNotify()) {
+	responses := e.conn().Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCreatedNotify())
+	for r := range responses {
 		if err := r.Err(); err != nil {
 			return err
 		}

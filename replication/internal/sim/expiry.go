@@ -164,8 +164,8 @@ func (s *Cluster) checkUnexpiredReadable() {
 	}
 }
 
-// expire corrects all clocks and waits until every value with a TTL is purged.
-func (s *Cluster) expire() {
+// correctClocks corrects all clocks, and waits until the nodes can have noticed.
+func (s *Cluster) correctClocks() {
 	wasReferenceWrong := slices.ContainsFunc(s.Nodes, func(n *Node) bool {
 		return n.Up && !n.hasCorrectReference()
 	})
@@ -175,6 +175,11 @@ func (s *Cluster) expire() {
 	if wasReferenceWrong { // the nodes follow the wrong reference until they query it again
 		s.RunFor(env.ClockEvery + env.ClockDelay)
 	}
+}
+
+// expire corrects all clocks and waits until every value with a TTL is purged.
+func (s *Cluster) expire() {
+	s.correctClocks()
 	s.checkUnexpiredReadable()
 	end := s.Net.Now() + 10*time.Minute
 	for s.Failure == "" {

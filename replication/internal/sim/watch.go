@@ -23,8 +23,10 @@ type Watcher struct {
 	IsAsleep bool
 	// isErratic makes it pause, skip saves, and crash so that it resumes from an older cursor.
 	isErratic bool
-	isStopped bool
-	isBusy    bool // a round, or the wait before it, is in progress
+	// avoidsDownNodes is set once the faults are over. The Go client always fails over.
+	avoidsDownNodes bool
+	isStopped       bool
+	isBusy          bool // a round, or the wait before it, is in progress
 
 	cursor, saved []byte
 	layout        *feed.Layout
@@ -104,7 +106,8 @@ func (w *Watcher) setFeed(retention string) {
 
 func (w *Watcher) anyMember() *Node {
 	for {
-		if n := w.sim.Nodes[w.rng.IntN(len(w.sim.Nodes))]; !n.IsSpare() {
+		n := w.sim.Nodes[w.rng.IntN(len(w.sim.Nodes))]
+		if !n.IsSpare() && (n.Up || !w.avoidsDownNodes) {
 			return n
 		}
 	}

@@ -185,6 +185,7 @@ func (w *Watcher) CheckCopy() {
 	s := w.sim
 	w.IsAsleep = false
 	w.isErratic = false
+	w.avoidsDownNodes = true
 	began := s.Net.Now()
 	for s.Failure == "" && w.currentSince < began {
 		if s.Net.Now() > began+w.options.Patience+30*time.Second {
@@ -217,6 +218,9 @@ func (s *Cluster) finishWatching() {
 	for try := 0; len(s.AnyUp().Core.Env.Topology.Settings.Feeds()) == 0 && try < 20; try++ {
 		w.setFeed("1h")
 		s.RunFor(time.Second)
+	}
+	if s.bank != nil && s.Setup.Expires { // a leader with a wrong clock refuses expired keys
+		s.correctClocks()
 	}
 	w.CheckCopy()
 	w.Stop()
