@@ -15,9 +15,10 @@ type Request struct {
 	Ends   uint64      // expiry time in Unix milliseconds; 0 means never
 	Txn    *Txn        // replaces Make and Ends; IsRead must be set if it has no writes
 	Of     any         // opaque to this package; lets the caller identify the request
-	// AwaitsCommit makes a read of one key wait for an outstanding commit record that writes the
-	// key. The read then reflects every proposal of this leader that an acceptor has stored.
-	AwaitsCommit bool
+	// IsFresh makes a read of one key settle the proposals that acceptors have stored. It waits for
+	// an outstanding commit record that writes the key. It also ignores the cache, because repair
+	// may have spread a proposal that had failed.
+	IsFresh bool
 
 	// Generation replaces the tombstone in the revision of a key that has no record. It must differ
 	// from all its earlier values once a record of the key has been purged. A Lead sets it.

@@ -150,7 +150,7 @@ func (c *committer) advanceLock(l *Lead, k *keyLock) {
 	}
 	isCurrent := k.isKnown && !k.rec.hasExpired(c.now)
 	k.line = slices.DeleteFunc(k.line, func(r *Request) bool {
-		isReadable := r.IsRead && isCurrent && !(r.AwaitsCommit && k.isWritten)
+		isReadable := r.IsRead && isCurrent && !(r.IsFresh && k.isWritten)
 		if r.spansKeys || !r.IsGone && !isReadable {
 			return false
 		}

@@ -171,6 +171,9 @@ func (l *Lead) NotePromise(promised uint64) {
 // soon as this node is the leader. now is the wall clock in Unix milliseconds.
 func (l *Lead) Add(name []byte, r *Request, now int64) {
 	if !l.commits.add(name, r) {
+		if r.IsFresh {
+			l.uncache(name)
+		}
 		k := l.activate(name)
 		k.queue = append(k.queue, r)
 		l.advance(k, now)
@@ -412,10 +415,8 @@ func (l *Lead) activate(name []byte) *activeKey {
 	} else {
 		k = new(activeKey)
 	}
-	if c, ok := l.cache[string(name)]; ok {
+	if c, ok := l.uncache(name); ok {
 		k.name, k.state, k.rec = c.name, known, c.rec
-		delete(l.cache, c.name)
-		l.cacheBytes -= len(name) + len(c.rec.Value)
 	} else {
 		k.name = string(name)
 	}
@@ -424,6 +425,15 @@ func (l *Lead) activate(name []byte) *activeKey {
 	}
 	l.keys[k.name] = k
 	return k
+}
+
+// uncache removes a key from the cache, and returns its entry.
+func (l *Lead) uncache(name []byte) (c cachedKey, ok bool) {
+	if c, ok = l.cache[string(name)]; ok {
+		delete(l.cache, c.name)
+		l.cacheBytes -= len(name) + len(c.rec.Value)
+	}
+	return c, ok
 }
 
 // releaseIfIdle discards the state of a key without pending work and caches its record. It does

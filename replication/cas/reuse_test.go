@@ -53,6 +53,19 @@ func TestCacheDoesNotRetainRequests(t *testing.T) {
 	}
 }
 
+// Repair may have spread a proposal that had failed, and a later leader would then choose it.
+func TestFreshReadIgnoresTheCache(t *testing.T) {
+	for isFresh, want := range map[bool]Kind{false: Confirm, true: Learn} {
+		p := newPairOfAcceptors()
+		p.lead.Add(keyNames[0], &Request{Make: wire.Change{Value: []byte("value")}}, 0)
+		p.settle()
+		p.lead.Add(keyNames[0], &Request{IsRead: true, IsFresh: isFresh}, 0)
+		if got := p.lead.Sends[0].Kind; got != want {
+			t.Errorf("fresh: %v: the leader sends kind %d, want %d", isFresh, got, want)
+		}
+	}
+}
+
 // The acceptors that a resent message skips must not change when the key's state is reused.
 func TestSendOutlivesTheStateOfItsKey(t *testing.T) {
 	p := newPairOfAcceptors()
