@@ -2,6 +2,7 @@ package replication_test
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -9,6 +10,7 @@ import (
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // TestFeedSimulation adds a watcher to the simulations of all bucket types, and checks range
@@ -56,6 +58,40 @@ func mustSettle(t *testing.T, s *sim.Cluster, err error) {
 	}
 	if err != nil {
 		t.Fatal(err)
+	}
+}
+
+// A hint or a repair can give the only owner a value that its successor has not streamed. A watcher
+// that reads it would find it missing after the move.
+func TestSyncedReadOfOnlyOwnerNeedsItsSuccessor(t *testing.T) {
+	s := sim.ChangingCluster(t, 1, 1)
+	old, spare := s.Nodes[0], s.AddSpare("new")
+	settings := ring.Settings{ring.FeedSetting("b"): "1h"}
+	mustSettle(t, s, s.ChangeMembers(old, ring.Change{Do: ring.Configure, Settings: settings}))
+	var keys []string
+	for i := range 200 {
+		keys = append(keys, fmt.Sprint("b/", i))
+		if _, err := s.Put(old, keys[i], "v", ring.All, true); err != nil {
+			t.Fatal(err)
+		}
+	}
+	spare.Slow = time.Second
+	if err := s.Join(spare, old); err != nil {
+		t.Fatal(err)
+	}
+	isCopying := func(key string) bool {
+		move := old.Core.Env.Place.Move(ring.PartitionOf([]byte(key)))
+		return move != nil && move.Phase == ring.Copying
+	}
+	s.Until(t, "a key moves", func() bool { return slices.ContainsFunc(keys, isCopying) })
+	s.Net.Cut(old.Name, spare.Name)
+	read := wire.Op{Kind: wire.KindRead, Key: []byte(keys[slices.IndexFunc(keys, isCopying)]), Strict: true}
+	if _, err := s.Call(old, &read); err != nil {
+		t.Fatal(err)
+	}
+	read.Synced = true
+	if _, err := s.Call(old, &read); err == nil {
+		t.Fatal("the read has succeeded without the successor")
 	}
 }
 

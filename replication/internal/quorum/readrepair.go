@@ -17,7 +17,7 @@ import (
 // replicas. A read with R = 1 gives no such guarantee, so the result is then always true.
 func (g *getOp) isHeld(e *env.Env, states ...askedState) bool {
 	move := e.Place.Move(g.part)
-	if move == nil || !move.Moving() || g.need == 1 || len(g.merged.Clock) == 0 {
+	if move == nil || !move.Moving() || !g.awaitsRepair() || len(g.merged.Clock) == 0 {
 		return true
 	}
 	var holds []ring.Held
@@ -29,6 +29,10 @@ func (g *getOp) isHeld(e *env.Env, states ...askedState) bool {
 	_, enough := e.Place.Enough(g.part, g.op.Level, holds)
 	return enough
 }
+
+// awaitsRepair reports whether later reads must not return an older value. A read with R = 1
+// promises that only to a watcher, for which the only owner of a partition is a quorum.
+func (g *getOp) awaitsRepair() bool { return g.need > 1 || g.op.Synced }
 
 // repair sends the merged object to the stale replicas. While the partition moves, it also sends it
 // to as many further replicas as isHeld requires.
@@ -52,8 +56,8 @@ func (g *getOp) repair(e *env.Env, digest uint64) {
 			g.sendRepair(e, a, encoded)
 		}
 	}
-	if g.need == 1 {
-		g.end(e, g.success(e)) // with R = 1 the response need not wait for the repair
+	if !g.awaitsRepair() {
+		g.end(e, g.success(e))
 		return
 	}
 	for _, id := range e.Place.Writers(g.part) {
