@@ -177,6 +177,25 @@ func TestFailedScanIsNotRepeatedAtOnce(t *testing.T) {
 	}
 }
 
+// A second scan misses one owner, and another then receives a stream. That happens during a join.
+func TestScanThatRestoresAQuorumIsNotDelayed(t *testing.T) {
+	s := newStory(t)
+	s.cursor = Cursor{}
+	for !s.round(s.pages(1, 2)).Cursor.IsCurrent {
+	}
+	for !s.round(s.pages(1, 3)).Cursor.IsCurrent {
+	}
+	s.round(withEntry(s.pages(3, 1), NewMarker(1, Source{1, 1}, setOf(5))))
+	for range 3 {
+		pages := s.pages(3, 1, 2)
+		pages[0].End, pages[0].Head = 101, 101
+		s.round(pages)
+	}
+	if !s.cursor.IsCurrent {
+		t.Fatal("the watcher is not current, although all owners respond")
+	}
+}
+
 func TestUncoveredChangeNeedsAllOwners(t *testing.T) {
 	key := []byte("b/k")
 	change := NewChange(1, key, nil, []version.Sibling{{Dot: version.Dot{Actor: 9, Seq: 1}}})

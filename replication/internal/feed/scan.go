@@ -179,12 +179,14 @@ func (r *Round) scheduleScan(lacking Set) {
 	if c.rescanned != 0 {
 		c.rescanned = c.rescanned.continued(r.response.Millis)
 	}
-	if c.rescanned == 0 || r.isImpatient(c.rescanned) {
-		for part := range c.unconfirmed.without(c.unread).All() {
-			if r.isConfirmable(part) || lacking.Has(part) && r.canListMissedOwner(part) {
-				c.scanning.Add(part)
-				c.rescanned = stuckSince(r.response.Millis)
-			}
+	isDue := c.rescanned == 0 || r.isImpatient(c.rescanned)
+	for part := range c.unconfirmed.without(c.unread).All() {
+		isConfirmable, isLacking := r.isConfirmable(part), lacking.Has(part)
+		// This scan cannot repeat at once, because it ends only when a quorum has been listed.
+		restoresQuorum := isConfirmable && isLacking
+		if restoresQuorum || isDue && (isConfirmable || isLacking && r.canListMissedOwner(part)) {
+			c.scanning.Add(part)
+			c.rescanned = stuckSince(r.response.Millis)
 		}
 	}
 	r.batch.HasMore = r.batch.HasMore || !c.scanning.IsEmpty()
