@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/lsm/budget"
 	"kvd/replication/internal/feed"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -98,7 +99,7 @@ func (c *ClusterClient) endsWatch(err error) bool {
 
 // NextChanges returns the batch that follows cursor; see [ClusterClient.Watch]. It waits for at
 // most wait until there is something to report. The returned cursor can have advanced even if the
-// batch is empty.
+// batch is empty. A [budget.Lease] in ctx must hold nothing else, because each wait releases it.
 func (c *ClusterClient) NextChanges(ctx context.Context, prefix, cursor []byte,
 	wait time.Duration) (Changes, error) {
 	at, err := feed.DecodeCursor(prefix, cursor)
@@ -107,6 +108,7 @@ func (c *ClusterClient) NextChanges(ctx context.Context, prefix, cursor []byte,
 	}
 	until, isNew := time.Now().Add(wait), at.IsNew()
 	for pause := time.Duration(0); ; {
+		budget.LeaseOf(ctx).Release() // the responses of earlier rounds have been discarded
 		var waitErr error
 		if left := time.Until(until); left > 0 && at.MayWait() {
 			waitErr = c.awaitJournals(ctx, prefix, &at, min(left, feed.MaxWait))

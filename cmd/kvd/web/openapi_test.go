@@ -96,7 +96,8 @@ func TestOpenAPIReferencesResolve(t *testing.T) {
 func TestOpenAPISchemasHaveTheFieldsOfTheCode(t *testing.T) {
 	want := map[string][]string{}
 	for name, v := range map[string]any{"Error": failure{}, "Pair": formats.ValuesJSON{},
-		"TxnResult": formats.TxnResultJSON{}, "KeyState": formats.KeyStateJSON{}} {
+		"TxnResult": formats.TxnResultJSON{}, "KeyState": formats.KeyStateJSON{},
+		"Change": changeLine{}, "BatchEnd": formats.BatchEndJSON{}} {
 		for _, f := range reflect.VisibleFields(reflect.TypeOf(v)) {
 			if tag, _, _ := strings.Cut(f.Tag.Get("json"), ","); tag != "" {
 				want[name] = append(want[name], tag)

@@ -15,6 +15,7 @@ const (
 	pathOfKey     = "/v1/kv/"      // followed by the key
 	pathOfCounter = "/v1/counter/" // likewise
 	pathOfTxn     = "/v1/txn"
+	pathOfChanges = "/v1/changes"
 	pathOfOpenAPI = "/v1/openapi.json"
 )
 
@@ -50,23 +51,26 @@ var routes = []route{
 	{pathOfKey, []string{http.MethodDelete}, frontend.Write, handler.delete, writeParameters},
 	{pathOfCounter, post, frontend.ReadWrite, handler.add, []string{"ttl"}},
 	{pathOfTxn, post, frontend.User, handler.transact, nil},
+	{pathOfChanges, []string{http.MethodGet}, frontend.Read, handler.changes,
+		[]string{"prefix", "cursor", "wait", "stream"}},
 }
 
 // handler serves one request. It can reach the data only through a checkedStore.
 type handler struct {
-	store   checkedStore
-	lines   *Lines
-	account *budget.Account // the memory that the request holds
-	page    interface{ usage(r *http.Request) string }
-	key     []byte   // the key in the path
-	allowed []string // the parameters of the route
+	store    checkedStore
+	lines    *Lines
+	account  *budget.Account // the memory that the request holds
+	watchers *watchers
+	page     interface{ usage(r *http.Request) string }
+	key      []byte   // the key in the path
+	allowed  []string // the parameters of the route
 }
 
 // route dispatches a request.
 func (d *Server) route(w http.ResponseWriter, r *http.Request, caller *frontend.Caller,
 	account *budget.Account) error {
 	h := handler{store: checkedStore{d.o.Store, caller}, lines: &d.o.Lines, account: account,
-		page: d}
+		watchers: d.watchers, page: d}
 	path := r.URL.Path
 	if key, isKey := strings.CutPrefix(path, pathOfKey); isKey {
 		if key == "" {

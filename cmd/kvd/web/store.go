@@ -167,3 +167,28 @@ func (s checkedStore) scan(ctx context.Context, l listing,
 	}
 	return next, err
 }
+
+// nextChanges checks the rights again after the wait, during which they may have been revoked.
+func (s checkedStore) nextChanges(ctx context.Context, f feedQuery) (client.Changes, error) {
+	if err := s.caller.AllowListing(f.prefix); err != nil {
+		return client.Changes{}, err
+	}
+	batch, err := s.unchecked.NextChanges(ctx, f.prefix, f.cursor, f.wait)
+	if denial := s.caller.AllowListing(f.prefix); denial != nil {
+		return client.Changes{}, denial
+	}
+	return batch, err
+}
+
+// watch checks the rights again for each batch, so that a revocation ends it.
+func (s checkedStore) watch(ctx context.Context, f feedQuery, fn func(client.Changes) error) error {
+	if err := s.caller.AllowListing(f.prefix); err != nil {
+		return err
+	}
+	return s.unchecked.Watch(ctx, f.prefix, f.cursor, func(batch client.Changes) error {
+		if err := s.caller.AllowListing(f.prefix); err != nil {
+			return err
+		}
+		return fn(batch)
+	})
+}

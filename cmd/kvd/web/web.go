@@ -4,6 +4,7 @@
 //	GET|POST       /v1/kv             many pairs, as JSON Lines (listing.go, lines.go)
 //	POST           /v1/txn            a transaction, as JSON (txn.go)
 //	POST           /v1/counter/KEY    an atomic addition (txn.go)
+//	GET            /v1/changes        a change feed, as JSON Lines or events (changes.go)
 //	GET            /v1/openapi.json   the OpenAPI description (page.go)
 //	GET            /                  usage, with example commands (page.go)
 //
@@ -91,13 +92,14 @@ type Server struct {
 	listener net.Listener
 	running  sync.RWMutex // held for reading by each request, and for writing once Close is called
 	delayed  atomic.Int32 // see maxDelayed
+	watchers *watchers
 	ctx      context.Context
 	cancel   context.CancelFunc
 }
 
 // New returns a server that is not listening yet.
 func New(o Options) *Server {
-	d := &Server{o: o}
+	d := &Server{o: o, watchers: newWatchers(o.Connections)}
 	d.ctx, d.cancel = context.WithCancel(context.Background())
 	d.server = &http.Server{
 		Handler:           d,
@@ -144,8 +146,12 @@ func (d *Server) URL() string {
 	return "http://" + d.listener.Addr().String()
 }
 
-// Shutdown stops accepting requests, and waits for running ones until ctx is done.
-func (d *Server) Shutdown(ctx context.Context) error { return d.server.Shutdown(ctx) }
+// Shutdown stops accepting requests, ends those that wait for changes, and waits for the others
+// until ctx is done.
+func (d *Server) Shutdown(ctx context.Context) error {
+	d.watchers.drain()
+	return d.server.Shutdown(ctx)
+}
 
 // Close aborts running requests, waits for them to end, and closes the store.
 func (d *Server) Close() error {

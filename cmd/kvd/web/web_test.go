@@ -103,6 +103,16 @@ func (m *memory) Transact(context.Context, client.Txn) (client.TxnResult, error)
 	return client.TxnResult{}, nil
 }
 
+func (m *memory) NextChanges(context.Context, []byte, []byte, time.Duration) (client.Changes, error) {
+	m.asked++
+	return client.Changes{}, nil
+}
+
+func (m *memory) Watch(_ context.Context, _, _ []byte, fn func(client.Changes) error) error {
+	m.asked++
+	return errors.Join(fn(client.Changes{}), client.ErrClosed)
+}
+
 func (m *memory) Close() error { return nil }
 
 // testServer returns a front end that parses lines of the form KEY=VALUE.
@@ -147,6 +157,8 @@ func FuzzRequests(f *testing.F) {
 	f.Add("GET", "/v1/kv?cursor=AWs&keys_only", "localhost", "", "", "", "", "")
 	f.Add("POST", "/v1/txn", "localhost", "", "", "", "application/json", `{"reads":[{"key":"k"}]}`)
 	f.Add("POST", "/v1/txn", "localhost", "", "", "", "text/plain", `{"reads":[{"key":"k"}]}`)
+	f.Add("GET", "/v1/changes?prefix=a/&cursor=AWs&wait=1s", "localhost", "", "", "", "", "")
+	f.Add("GET", "/v1/changes?prefix=a/&stream", "localhost", "", "", "", "", "")
 	f.Add("POST", "/v1/counter/k", "localhost", "", "", "", "text/plain", "1")
 	f.Add("DELETE", "/v1/kv/k", "127.0.0.1", "null", "cross-site", `W/"YWI"`, "", "")
 	f.Fuzz(func(t *testing.T, method, target, host, origin, site, tag, kind, body string) {

@@ -3,7 +3,6 @@ package commands
 import (
 	"bufio"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -117,14 +116,14 @@ func (w *watcher) apply(batch client.Changes) error {
 }
 
 func printBatchJSON(out io.Writer, batch *client.Changes) {
-	encoder, lines := json.NewEncoder(out), formats.NewJSONWriter(out)
+	lines := formats.NewJSONWriter(out)
 	if len(batch.Reset) > 0 {
-		_ = encoder.Encode(formats.ResetJSON{Reset: batch.Reset})
+		_ = lines.Object(formats.ResetJSON{Reset: batch.Reset})
 	}
 	for i := range batch.Keys {
 		_ = lines.Change(&batch.Keys[i])
 	}
-	_ = encoder.Encode(formats.MakeBatchEndJSON(batch))
+	_ = lines.Object(formats.MakeBatchEndJSON(batch))
 }
 
 // printBatch prints a batch for a person, who has nothing to forget at the first reset.

@@ -18,6 +18,9 @@ type BatchEndJSON struct {
 	Cursor   string `json:"cursor"`
 	Current  bool   `json:"current"`
 	Obstacle string `json:"obstacle,omitempty"`
+	// The reset is here only if the batch is a whole HTTP response. In a stream, it is a line of
+	// its own before the keys.
+	ResetJSON
 }
 
 // MakeBatchEndJSON returns the last line of a batch.

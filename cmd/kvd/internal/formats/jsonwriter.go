@@ -67,6 +67,16 @@ func (w *JSONWriter) values(key []byte, v client.Values) {
 	}
 }
 
+// Object writes the line of a small value.
+func (w *JSONWriter) Object(v any) error {
+	w.chunk.Reset()
+	if w.err == nil {
+		w.err = w.encoder.Encode(v)
+	}
+	w.text(w.chunk.String())
+	return w.err
+}
+
 // TxnResult writes the line of MakeTxnResultJSON. failure must be nil or a *client.CheckError.
 func (w *JSONWriter) TxnResult(t client.Txn, r client.TxnResult, failure error) error {
 	w.text("{")

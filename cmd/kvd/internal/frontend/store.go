@@ -52,6 +52,9 @@ type Store interface {
 		o client.ReadOptions, fn func(key []byte, v client.Values) error) error
 	ScanPage(ctx context.Context, lower, upper, cursor []byte, limit int, o client.ReadOptions,
 		fn func(key []byte, v client.Values) error) (next []byte, err error)
+	Watch(ctx context.Context, prefix, cursor []byte, fn func(client.Changes) error) error
+	NextChanges(ctx context.Context, prefix, cursor []byte,
+		wait time.Duration) (client.Changes, error)
 	Ring(ctx context.Context) (wire.Ring, error)
 	Close() error
 }
