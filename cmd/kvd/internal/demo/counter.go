@@ -28,13 +28,7 @@ const (
 
 // makeCounter makes the counter's bucket linearizable, so that no increment is lost.
 func (d *demo) makeCounter(ctx context.Context) error {
-	change := ring.Change{Do: ring.Bucket, Bucket: ring.Atomic, Rule: "linearizable"}
-	for began := time.Now(); ; time.Sleep(50 * time.Millisecond) {
-		_, err := d.client.Members(ctx, &change, false)
-		if err == nil || ctx.Err() != nil || time.Since(began) > 30*time.Second {
-			return err // retried, since the nodes may not all be connected yet
-		}
-	}
+	return d.change(ctx, ring.Change{Do: ring.Bucket, Bucket: ring.Atomic, Rule: "linearizable"})
 }
 
 // countLoop increments the counter until ctx is canceled.

@@ -37,11 +37,11 @@ func Command(env *cli.Env) *cobra.Command {
 
   1. Import every file under DIR at W=QUORUM and read it back. By default, the demo
      imports the small source files of the Go installation.
-  2. Kill two nodes while clients read and write.
+  2. Kill two nodes while clients read and write, and a watcher follows their writes.
   3. Restart both nodes, one of them with an empty disk, and wait for repair.
   4. Add a sixth node, then kill another node permanently and replace it.
-  5. Stop the cluster and verify on disk that all replicas are identical and that every
-     acknowledged write is present.
+  5. Stop the cluster and verify on disk that all replicas are identical, that every
+     acknowledged write is present, and that the watcher has an exact copy.
 
 The demo deletes its files when it ends. With --keep, the cluster keeps running until you
 press Ctrl-C, so that you can experiment with it.`,
@@ -97,6 +97,7 @@ type demo struct {
 	bytes   int64
 	written []writtenPair
 	counter demoCounter
+	watcher demoWatcher
 	start   time.Time
 }
 

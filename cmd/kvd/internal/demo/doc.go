@@ -1,4 +1,5 @@
 // Package demo implements "kvd demo". The demo starts a temporary cluster of kvd child processes,
 // imports a directory of files, keeps writing while it kills a node and destroys its disk, and adds
-// nodes. At the end it verifies that no acknowledged write was lost.
+// nodes. At the end it verifies that no acknowledged write was lost, and that a watcher of the
+// change feed has an exact copy.
 package demo

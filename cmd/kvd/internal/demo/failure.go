@@ -43,6 +43,7 @@ func (d *demo) writeThroughFailure(ctx context.Context) error {
 	if _, err := d.awaitKeys(ctx, "replicas", d.nodes...); err != nil {
 		return err
 	}
+	d.watcher.start(ctx, d.env.ClusterClient(nil))
 	victims := []*demoNode{d.nodes[1], d.nodes[3]}
 	before, during, err := d.runLoad(ctx, d.options.writing, 0, func() {
 		for _, n := range victims {
@@ -52,7 +53,8 @@ func (d *demo) writeThroughFailure(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	d.say("\nEight clients read and write at QUORUM.\n%s", before)
+	d.say("\nEight clients read and write at QUORUM, and a watcher copies their writes from the "+
+		"change feed.\n%s", before)
 	d.say("\nKilled n2 and n4 with SIGKILL while the clients continued.\n%s\n"+
 		"  Sloppy quorum: %s writes were stored on a fallback replica.", during,
 		display.Count(int64(during.fallbackWrites)))

@@ -16,6 +16,7 @@ import (
 
 	"kvd/netquic"
 	"kvd/replication/client"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -59,12 +60,23 @@ func (d *demo) startNodes(ctx context.Context) (err error) {
 	for _, n := range d.nodes {
 		addrs = append(addrs, n.addr)
 	}
-	if err := errors.Join(d.makeCounter(ctx), d.learnOwners(ctx)); err != nil {
+	err = errors.Join(d.makeCounter(ctx), d.change(ctx, feedChange), d.learnOwners(ctx))
+	if err != nil {
 		return err
 	}
 	d.say("Started five nodes at %s. Each key has three replicas.", strings.Join(addrs, ", "))
 	return d.figure("start", map[string]any{"nodes": addrs, "replicas": demoReplicas,
 		"seconds": time.Since(start).Seconds()})
+}
+
+// change makes a topology change in the new cluster.
+func (d *demo) change(ctx context.Context, change ring.Change) error {
+	for began := time.Now(); ; time.Sleep(50 * time.Millisecond) {
+		_, err := d.client.Members(ctx, &change, false)
+		if err == nil || ctx.Err() != nil || time.Since(began) > 30*time.Second {
+			return err // retried, since the nodes may not all be connected yet
+		}
+	}
 }
 
 func (d *demo) startNodesOnce() error {
@@ -213,6 +225,7 @@ func (d *demo) await(ctx context.Context, ok func(r *wire.Ring, at time.Time) bo
 
 // clean kills the nodes and deletes their files.
 func (d *demo) clean() error {
+	d.watcher.close()
 	if d.client != nil {
 		_ = d.client.Close() // the nodes are about to be killed
 	}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strings"
 	"time"
 
 	"kvd/cmd/kvd/internal/display"
@@ -23,6 +24,9 @@ func (d *demo) prove(ctx context.Context) error {
 	if err := d.awaitEqual(ctx); err != nil {
 		return err
 	}
+	if err := d.watcher.finish(ctx); err != nil {
+		return err
+	}
 	if err := d.stopNodes(ctx); err != nil {
 		return err
 	}
@@ -34,15 +38,18 @@ func (d *demo) prove(ctx context.Context) error {
 	d.say("\nStopped all six nodes and compared their disks in %s.\n"+
 		"  Each of the %s keys is stored on exactly three nodes, byte for byte identical.\n"+
 		"  All %s files and all %s acknowledged writes are present, with the correct values.\n"+
-		"  Writes that were not acknowledged: %d (%d applied anyway).\n  %s",
+		"  Writes that were not acknowledged: %d (%d applied anyway).\n  %s\n"+
+		"  The watcher followed the change feed through all failures: its copy of %s keys is "+
+		"exact.",
 		display.Duration(time.Since(start)), display.Count(c.keys),
 		display.Count(int64(c.files)), display.Count(int64(c.acknowledged)), c.doubtful, c.came,
-		&d.counter)
+		&d.counter, display.Count(c.watched))
 	return d.figure("proof", map[string]any{"keys": c.keys, "objects": c.keys * int64(demoReplicas),
 		"files": c.files, "acknowledged": c.acknowledged, "lost": 0, "different": 0,
 		"in_doubt": c.doubtful, "in_doubt_came": c.came, "counter": d.counter.sum,
 		"counter_confirmed": d.counter.confirmed.Load(),
-		"counter_in_doubt":  d.counter.inDoubt.Load()})
+		"counter_in_doubt":  d.counter.inDoubt.Load(),
+		"watched":           c.watched, "watch_events": d.watcher.events})
 }
 
 // diskComparison is what was found on the disks of all nodes.
@@ -53,7 +60,7 @@ type diskComparison struct {
 	pending  map[string]*writtenPair // writes that have not been found yet
 	expected map[string]bool         // files that have not been found yet
 
-	keys                int64
+	keys, watched       int64
 	files, acknowledged int
 	doubtful, came      int // writes in doubt, and how many of them were applied
 }
@@ -189,7 +196,11 @@ func (c *diskComparison) check(key string, data []byte) error {
 		return fmt.Errorf("%s does not have the value that was written",
 			display.Printable([]byte(key)))
 	}
-	return nil
+	if !strings.HasPrefix(key, demoKeys) {
+		return nil
+	}
+	c.watched++
+	return c.d.watcher.check(key, want)
 }
 
 // missing checks the files and writes that were found on no disk.
@@ -202,6 +213,9 @@ func (c *diskComparison) missing() error {
 			return fmt.Errorf("data loss: %s was acknowledged but is on no node", w.key)
 		}
 		c.doubtful++
+	}
+	if extra := c.d.watcher.keys() - c.watched; extra != 0 {
+		return fmt.Errorf("the watcher's copy has %d keys that are on no node", extra)
 	}
 	return nil
 }
