@@ -2,6 +2,7 @@ package sim
 
 import (
 	"bytes"
+	"fmt"
 	"maps"
 	"math/rand/v2"
 	"slices"
@@ -182,17 +183,35 @@ func (w *Watcher) isStored(key, value string) bool {
 
 // CheckCopy lets the watcher catch up with replicas that have converged, and checks F4 and F1.
 func (w *Watcher) CheckCopy() {
-	s := w.sim
 	w.IsAsleep = false
 	w.isErratic = false
 	w.avoidsDownNodes = true
-	began := s.Net.Now()
-	for s.Failure == "" && w.currentSince < began {
-		if s.Net.Now() > began+w.options.Patience+30*time.Second {
+	w.awaitCurrent()
+	text := w.difference()
+	if text != "" { // a read of the watcher can complete a write that was in doubt
+		w.awaitCurrent()
+		text = w.difference()
+	}
+	if text != "" {
+		w.sim.Failf("F1: %s", text)
+	}
+}
+
+// awaitCurrent runs until a new round leaves nothing to do. Repair needs a minute to retry a
+// partition that it could not read.
+func (w *Watcher) awaitCurrent() {
+	s := w.sim
+	for began := s.Net.Now(); s.Failure == "" && w.currentSince < began; {
+		if s.Net.Now() > began+w.options.Patience+90*time.Second {
 			s.Failf("F4: the watcher does not become current")
 		}
 		s.RunFor(50 * time.Millisecond)
 	}
+}
+
+// difference describes the first key in which the copy differs from the replicas, if there is one.
+func (w *Watcher) difference() string {
+	s := w.sim
 	s.Unsettled() // updates Place
 	for _, key := range w.keys() {
 		owner := s.ByID[s.Place.Owners(ring.PartitionOf([]byte(key)))[0]]
@@ -203,10 +222,11 @@ func (w *Watcher) CheckCopy() {
 		})
 		hasPurgedValue := !hasTTL && len(got.Values) > len(lasting(got))
 		if hasPurgedValue || !slices.Equal(lasting(got), lastingIn(o)) {
-			s.Failf("F1: the watcher has %q for %s, but the replicas have %s", got.Values, key,
-				DescribeObject(o))
+			return fmt.Sprintf("the watcher has %q for %s, but the replicas have %s", got.Values,
+				key, DescribeObject(o))
 		}
 	}
+	return ""
 }
 
 // finishWatching checks the watcher of a randomized simulation, if it has one, and stops it.
