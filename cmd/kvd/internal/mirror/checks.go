@@ -126,7 +126,7 @@ func (m *mirror) checkUser(ctx context.Context) (string, error) {
 		return "", fmt.Errorf("identify the user in the target: %w", err)
 	}
 	hint := fmt.Sprintf("on the target, run: kvd user add mirror-%s --read-write %q --read-write "+
-		"%s --token-out FILE; then add token-file=FILE to --to", m.name, m.prefix, recordPrefix)
+		"%s --token-out FILE; then add token-file=FILE to --to", m.name, m.prefix, recordBucket)
 	mayWrite := slices.ContainsFunc(who.Caller.Grants, func(g access.Grant) bool {
 		return g.Rights&access.Write != 0 && bytes.HasPrefix(m.prefix, g.Prefix)
 	})

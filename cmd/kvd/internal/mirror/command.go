@@ -98,9 +98,9 @@ func checkPrefix(prefix string) error {
 	if len(ring.BucketOf([]byte(prefix))) == 0 {
 		return cli.Usagef("--prefix must begin with a bucket name and a slash, as in app/")
 	}
-	if strings.HasPrefix(prefix, recordPrefix) {
+	if strings.HasPrefix(prefix, recordBucket) {
 		return cli.Usagef("the keys under %s are the records of mirrors, and cannot be mirrored",
-			recordPrefix)
+			recordBucket)
 	}
 	return nil
 }

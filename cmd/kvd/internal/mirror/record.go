@@ -13,9 +13,11 @@ import (
 )
 
 const (
-	// recordPrefix is followed by the name of a mirror in the key of its record. The bucket may
-	// have any rule, because the newest sibling is as valid as any other.
-	recordPrefix = "kvd-mirror/"
+	// recordBucket may have any rule, because the newest sibling of a record is as valid as any.
+	recordBucket = "kvd-mirror/"
+	// recordPrefix is followed by the name of a mirror in the key of its record. With the hash tag,
+	// listing the records of the other site takes one request, not one for each partition.
+	recordPrefix = recordBucket + "{all}/"
 	// promotedSuffix ends the key of the final record, which promote writes. It has a key of its
 	// own so that a late write of the mirror cannot replace it.
 	promotedSuffix = "/promoted"
@@ -97,7 +99,8 @@ func activeRecords(ctx context.Context, s side) (map[string]*record, error) {
 			return err
 		})
 	if err != nil {
-		return nil, fmt.Errorf("list the mirrors under %s in the %s: %w", prefix, s.name, err)
+		return nil, fmt.Errorf("list the mirrors under %s in the %s: %w", recordBucket, s.name,
+			err)
 	}
 	for _, name := range promoted {
 		delete(records, name)

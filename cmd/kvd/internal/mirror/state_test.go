@@ -91,7 +91,7 @@ func FuzzDecodeRecord(f *testing.F) {
 	f.Add([]byte(`{"format":1,"name":"dr","prefix":"YS8=","complete_at":"2026-01-01T00:00:00Z"}`))
 	f.Add([]byte(`null`))
 	f.Fuzz(func(t *testing.T, data []byte) {
-		r, err := decodeRecord([]byte("kvd-mirror/dr"), data)
+		r, err := decodeRecord([]byte(recordPrefix+"dr"), data)
 		if err != nil {
 			return
 		}

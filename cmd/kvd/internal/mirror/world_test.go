@@ -98,7 +98,7 @@ func (w *world) addUsers() {
 		{Name: "root", Admin: true, Token: access.HashToken(access.NewToken())},
 		{Name: "mirror", Token: access.HashToken(w.token), Grants: []access.Grant{
 			{Prefix: []byte(w.prefix), Rights: access.Read | access.Write},
-			{Prefix: []byte(recordPrefix), Rights: access.Read | access.Write}}}}})
+			{Prefix: []byte(recordBucket), Rights: access.Read | access.Write}}}}})
 	w.target.changeUsers(access.Change{Do: access.Enable})
 }
 
