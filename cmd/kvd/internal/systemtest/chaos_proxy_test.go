@@ -11,13 +11,16 @@ import (
 
 // udpProxy forwards packets to one node. On request it drops, duplicates, delays and reorders the
 // packets between nodes. It recognizes nodes by their source address, because they send from their
-// listen port. Packets of clients are forwarded unchanged.
+// listen port. Packets of clients have faults of their own, as on a link between two sites.
 type udpProxy struct {
 	socket *net.UDPConn
 	to     *net.UDPAddr
 
 	lossPercent, duplicatePercent atomic.Int64 // apply to both directions
 	delay                         atomic.Int64 // nanoseconds
+	clientDelay                   atomic.Int64 // nanoseconds, in each direction
+	areClientsCut                 atomic.Bool
+	delayed                       chan func()
 
 	mu     sync.Mutex
 	routes map[string]*udpRoute // by the address of the sender
@@ -40,7 +43,7 @@ func newUDPProxy(to string) (*udpProxy, error) {
 	if err != nil {
 		return nil, err
 	}
-	p := &udpProxy{socket: socket, to: addr, routes: map[string]*udpRoute{}}
+	p := &udpProxy{socket: socket, to: addr, routes: map[string]*udpRoute{}, delayed: make(chan func(), 8192)}
 	go p.run()
 	return p, nil
 }
@@ -62,7 +65,7 @@ func (p *udpProxy) route(from string) *udpRoute {
 // forward calls send zero, one or two times, according to the configured faults.
 func (p *udpProxy) forward(w *udpRoute, cut *atomic.Bool, packet []byte, send func([]byte)) {
 	if !w.isNode {
-		send(packet)
+		p.forwardForClient(packet, send)
 		return
 	}
 	if cut.Load() || rand.Int64N(100) < p.lossPercent.Load()+w.lossPercent.Load() {
@@ -86,7 +89,36 @@ func (p *udpProxy) forward(w *udpRoute, cut *atomic.Bool, packet []byte, send fu
 	}
 }
 
+func (p *udpProxy) forwardForClient(packet []byte, send func([]byte)) {
+	switch delay := time.Duration(p.clientDelay.Load()); {
+	case p.areClientsCut.Load():
+	case delay == 0:
+		send(packet)
+	default:
+		kept, due := append([]byte(nil), packet...), time.Now().Add(delay)
+		select {
+		case p.delayed <- func() { time.Sleep(time.Until(due)); send(kept) }:
+		default: // a full queue drops the packet
+		}
+	}
+}
+
+// sendDelayed keeps the order of the delayed packets of clients, until done is closed.
+func (p *udpProxy) sendDelayed(done <-chan struct{}) {
+	for {
+		select {
+		case send := <-p.delayed:
+			send()
+		case <-done:
+			return
+		}
+	}
+}
+
 func (p *udpProxy) run() {
+	done := make(chan struct{})
+	defer close(done)
+	go p.sendDelayed(done)
 	buf := make([]byte, 64<<10)
 	for {
 		n, from, err := p.socket.ReadFromUDP(buf)
