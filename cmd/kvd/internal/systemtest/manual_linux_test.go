@@ -205,8 +205,10 @@ func (p *manualPage) run(t *testing.T, dir string, env []string) {
 	if strings.TrimSpace(p.script) == "" {
 		return
 	}
-	if _, err := exec.LookPath("curl"); err != nil && strings.Contains(p.script, "curl ") {
-		t.Skip(err)
+	for _, tool := range []string{"curl", "jq"} {
+		if _, err := exec.LookPath(tool); err != nil && strings.Contains(p.script, tool+" ") {
+			t.Skip(err)
+		}
 	}
 	linkSource(t, dir)
 	home := t.TempDir()
