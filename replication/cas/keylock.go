@@ -150,7 +150,8 @@ func (c *committer) advanceLock(l *Lead, k *keyLock) {
 	}
 	isCurrent := k.isKnown && !k.rec.hasExpired(c.now)
 	k.line = slices.DeleteFunc(k.line, func(r *Request) bool {
-		isReadable := r.IsRead && isCurrent && !(r.IsFresh && k.isWritten)
+		// Unless a commit record has written it, the record may come from the cache.
+		isReadable := r.IsRead && isCurrent && (!r.IsFresh || k.isNamed && !k.isWritten)
 		if r.spansKeys || !r.IsGone && !isReadable {
 			return false
 		}
@@ -172,6 +173,10 @@ func (c *committer) advanceLock(l *Lead, k *keyLock) {
 		c.fetches.leave(&k.fetchSlot)
 	} else if !c.fetches.enter(k, &k.fetchSlot) && n == 0 {
 		return
+	}
+	if slices.ContainsFunc(k.line[:n], func(r *Request) bool { return r.IsFresh }) {
+		l.uncache([]byte(k.name))
+		k.isKnown = false
 	}
 	active := l.activate([]byte(k.name))
 	if k.isKnown {

@@ -66,6 +66,23 @@ func TestFreshReadIgnoresTheCache(t *testing.T) {
 	}
 }
 
+// A transaction takes the cached record into the lock of its key.
+func TestFreshReadIgnoresTheRecordOfALock(t *testing.T) {
+	p := newPairOfAcceptors()
+	p.lead.Add(keyNames[0], &Request{Make: wire.Change{Value: []byte("value")}}, 0)
+	p.settle()
+	txn := &Txn{Txn: &wire.Txn{Reads: keyNames[:2]}}
+	p.lead.Add(keyNames[0], &Request{IsRead: true, Txn: txn}, 0)
+	p.lead.Add(keyNames[0], &Request{IsRead: true, IsFresh: true}, 0)
+	other := p.lead.Sends[0].Message
+	p.respond(0, &other)
+	p.respond(1, &other)
+	learns := func(s Send) bool { return s.Kind == Learn && bytes.Equal(s.Key, keyNames[0]) }
+	if !slices.ContainsFunc(p.lead.Sends, learns) {
+		t.Errorf("the leader sends %+v", p.lead.Sends)
+	}
+}
+
 // The acceptors that a resent message skips must not change when the key's state is reused.
 func TestSendOutlivesTheStateOfItsKey(t *testing.T) {
 	p := newPairOfAcceptors()
