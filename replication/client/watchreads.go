@@ -20,7 +20,7 @@ const (
 	// The size of a value is unknown until it has been read, so a round reads in waves. Each is
 	// expected to fit, judging by the values so far.
 	firstWaveKeys = 32
-	waveGrowth    = 32
+	waveGrowth    = 8
 )
 
 // roundReads performs the reads of one round of a watcher.
@@ -81,7 +81,7 @@ type recentEvents struct {
 
 // dropRepeats removes the events of a batch that equal the last one for their key.
 func (r *recentEvents) dropRepeats(batch *Changes) {
-	if len(batch.Reset) > 0 {
+	if len(batch.Reset) > 0 || len(batch.Keys) == 0 { // an idle watcher must hold no memory
 		*r = recentEvents{}
 	}
 	if r.current == nil || len(r.current) >= feed.MaxKeys {
