@@ -136,7 +136,8 @@ type WriteOptions struct {
 	// hours: a repetition returns the first result, even a failed condition, and changes nothing.
 	// The client then also retries unknown outcomes until the deadline. Use a new random string for
 	// each write; a different request on the same key returns ErrIdempotencyKeyReused. The user
-	// needs read and write access. Apply, DeleteRange and Expire refuse this option.
+	// needs read and write access. Apply, DeleteRange and Expire refuse this option. An error
+	// describes only its own call: after ErrInDoubt, repeat the write until it has a result.
 	IdempotencyKey string
 }
 

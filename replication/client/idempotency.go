@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/lsm/budget"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -124,8 +125,12 @@ func (c *ClusterClient) executeOnce(ctx context.Context, r idempotentRequest) (o
 		return outcome{}, err
 	}
 	w := idempotentWrite{c: c, idempotentRequest: r, record: newRecord(&r, op)}
+	lease := budget.LeaseOf(ctx).Fork()
+	defer lease.Release()
+	ctx = budget.WithLease(ctx, lease)
 	var doubt error // of the last attempt that may still commit
 	for round, limit := 0, firstAttemptLimit; ; round++ {
+		lease.Release() // the responses of earlier attempts have been discarded
 		end := time.Now().Add(min(limit, time.Until(deadline)))
 		o, err := w.attempt(ctx, end)
 		isCutShort := time.Until(end) < maxBackOff && c.canRetry(op, err)
@@ -194,6 +199,9 @@ func (w *idempotentWrite) attempt(ctx context.Context, end time.Time) (outcome, 
 	// A hold needs write permission on the reads, which only the caller of Add is sure to have.
 	seen, err := w.c.Transact(ctx, Txn{Reads: append(w.txn.Reads[:n:n], w.record.key),
 		Hold: w.hasConflicts && w.compute != nil})
+	if n > 0 && errors.Is(err, ErrTxnTooLarge) {
+		return w.recordedOr(ctx, err) // the values may have grown since the first attempt
+	}
 	if err != nil {
 		return outcome{}, err
 	}
@@ -218,6 +226,18 @@ func (w *idempotentWrite) attempt(ctx context.Context, end time.Time) (outcome, 
 		return outcome{}, errConflict
 	}
 	return o, err
+}
+
+// recordedOr returns the recorded outcome, or failure if there is none.
+func (w *idempotentWrite) recordedOr(ctx context.Context, failure error) (outcome, error) {
+	seen, err := w.c.Transact(ctx, Txn{Reads: [][]byte{w.record.key}})
+	if err != nil {
+		return outcome{}, err
+	}
+	if seen.Reads[0].Version == 0 {
+		return outcome{}, failure
+	}
+	return w.record.open(seen.Reads[0], &w.idempotentRequest)
 }
 
 // hasCounterExpired reports whether a commit has failed because the expiry time that a counter was

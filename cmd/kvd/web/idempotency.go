@@ -7,6 +7,7 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
+	"kvd/replication/register"
 )
 
 // idempotencyKeyOf returns the Idempotency-Key of a request, with or without its quotes, or "".
@@ -37,6 +38,9 @@ func refusalOfKey(r *http.Request, err error) string {
 	case errors.Is(err, client.ErrNotLinearizable):
 		return "the bucket is not linearizable"
 	case errors.Is(err, client.ErrTxnUnsupported):
+		if strings.HasSuffix(err.Error(), register.ErrNoMajority.Error()) {
+			return "" // the feature level is still being raised, so a retry can use the key
+		}
 		return "not all nodes support transactions"
 	case errors.Is(err, client.ErrTxnTooLarge):
 		return "the request or its result is too large"
