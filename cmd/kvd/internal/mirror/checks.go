@@ -102,8 +102,9 @@ func (m *mirror) checkRecord(r, fresh *record) error {
 	case !bytes.Equal(r.Prefix, m.prefix):
 		return refuse("choose another name for another prefix",
 			"the mirror %s copies the prefix %q", m.name, r.Prefix)
-	case r.Source != fresh.Source && !m.overwrites:
-		return &cli.UsageError{Err: errSourceReplaced, Hint: "also check the address in --from"}
+	case r.Source != fresh.Source && m.acceptedSource != fresh.Source:
+		return &cli.UsageError{Err: errSourceReplaced, Hint: "check the address in --from; to " +
+			"make the target equal to this source, add --accept-source " + fresh.Source}
 	}
 	return nil
 }

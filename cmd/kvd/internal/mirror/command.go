@@ -122,8 +122,10 @@ source must be able to read both.`,
 	f := cmd.Flags()
 	from := f.String("from", "", "`URL` of the source")
 	prefix := f.String("prefix", "", "copy the keys with this prefix, which includes the bucket")
-	overwrites := f.Bool("overwrite", false, "start although the target has keys under the "+
-		"prefix, or although the source has been restored; the target's data is replaced")
+	overwrites := f.Bool("overwrite", false, "start a new mirror although the target has keys "+
+		"under the prefix; they are replaced")
+	accepted := f.String("accept-source", "", "continue with the restored or recreated source "+
+		"that has this `ID`; the target's data is replaced")
 	isDryRun := f.Bool("dry-run", false, "list the keys that differ, and write nothing")
 	metricsAddr := f.String("metrics", "", "serve Prometheus metrics at this `host:port`")
 	check := func() error { return errors.Join(checkURL("--from", *from), checkPrefix(*prefix)) }
@@ -134,7 +136,7 @@ source must be able to read both.`,
 		}
 		defer source.Close()
 		m := &mirror{name: name, source: source, target: target, prefix: []byte(*prefix),
-			overwrites: *overwrites, metrics: NewMetrics(name),
+			overwrites: *overwrites, acceptedSource: *accepted, metrics: NewMetrics(name),
 			log: slog.New(slog.NewTextHandler(env.Stderr, nil))}
 		if *isDryRun {
 			return printDifferences(ctx, env, m)
@@ -200,8 +202,8 @@ needs only the target, and an administrator. Afterwards, grant the applications 
 In an lww bucket, a request of the mirror that is in flight can still replace a value. Wait for the
 mirror's request timeout, 10s by default, before the applications write.`,
 	}
-	force := cmd.Flags().Bool("force", false, "promote although not all members of the target "+
-		"enforce the revocation")
+	force := cmd.Flags().Bool("force", false, "promote although the target may be incomplete, "+
+		"or the revocation is impossible or unconfirmed")
 	return withTarget(cmd, nil, func(ctx context.Context, target side, name string) error {
 		r, err := promote(ctx, target, name, *force)
 		if err != nil {

@@ -35,6 +35,7 @@ func (r *record) validate(ctx context.Context, target side) error {
 //
 // The clock of the mirror may be ahead of this one, so the time to reach is also read from the
 // records. The first new record may have been in flight, but the second was saved after the call.
+// That time must be passed by maxEventAge, so that no second process still holds an older event.
 func await(ctx context.Context, target side, name string, progress func(*record)) (*record, error) {
 	goal := time.Now()
 	var lastSave time.Time
@@ -50,7 +51,8 @@ func await(ctx context.Context, target side, name string, progress func(*record)
 			seen++
 			lastSave = r.SavedAt
 		}
-		if seen == 3 && r.CompleteAt.After(lastSave) && r.CompleteAt.After(goal) {
+		settledAt := r.CompleteAt.Add(-maxEventAge)
+		if seen == 3 && settledAt.After(lastSave) && settledAt.After(goal) {
 			if err := r.validate(ctx, target); err != nil || !r.CompleteAt.IsZero() {
 				return r, err
 			}
@@ -63,12 +65,20 @@ func await(ctx context.Context, target side, name string, progress func(*record)
 }
 
 // promote revokes the mirror's right to write the prefix, and then writes the final record. It can
-// be repeated after a failure. With force, it accepts that the revocation is not in effect on all
-// members.
+// be repeated after a failure. With force, it accepts a target that may be incomplete, and a
+// revocation that is not in effect on all members.
 func promote(ctx context.Context, target side, name string, force bool) (*record, error) {
 	r, err := loadRecord(ctx, target, name)
 	if err != nil || r.isPromoted() {
 		return r, err
+	}
+	if err := r.validate(ctx, target); err != nil && !force {
+		return nil, fmt.Errorf("%w; repeat the command, or add --force to promote without knowing "+
+			"which writes the target has", err)
+	}
+	if r.CompleteAt.IsZero() && !force {
+		return nil, refuse("run kvd mirror wait first, or add --force if the source is lost",
+			"the target may lack keys, because the mirror has not finished comparing them")
 	}
 	pending, err := revoke(ctx, target, r)
 	if _, isRefusal := errors.AsType[*cli.UsageError](err); isRefusal && force {
@@ -83,10 +93,14 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 			"connected, or add --force if they are down", r.User, strings.Join(pending, ", "))
 	}
 	// The mirror may have advanced until the revocation.
-	if r, err = loadRecord(ctx, target, name); err != nil {
+	last, err := loadRecord(ctx, target, name)
+	if err != nil {
 		return nil, err
 	}
-	_ = r.validate(ctx, target) // a failure leaves the time unknown, and must not stop a failover
+	if last.Target != r.Target || r.CompleteAt.IsZero() {
+		_ = last.validate(ctx, target) // a failure leaves the time unknown
+	}
+	r = last
 	r.PromotedAt, r.Problem = time.Now(), ""
 	return r, r.save(ctx, target)
 }

@@ -17,6 +17,7 @@ import (
 const (
 	// maxSourceBytes limits the values that one comparison keeps from its own reads of the source.
 	maxSourceBytes = 32 << 20
+	firstWaveKeys  = 32
 	// concurrentWrites limits conditional writes and deletes, which have no multi-key request.
 	concurrentWrites = 256
 	// maxEventAge is the age at which the state in an event is read again before it is written. The
@@ -89,7 +90,8 @@ func (c *copier) isHash(t *task) bool {
 // run executes tasks. Afterwards, the key of each task without an error has been equal.
 func (c *copier) run(ctx context.Context, tasks []*task) {
 	// The target is read first. A write then replaces only values that were there before the source
-	// was read, even if another process is copying a later state.
+	// was read, even if another process is copying a later state. An event precedes that read, so
+	// its age is limited.
 	c.target.readEach(ctx, tasks, func(t *task, v client.Values) {
 		t.target = targetStateOf(v)
 	})
@@ -130,7 +132,7 @@ func filter(tasks []*task, keep func(*task) bool) []*task {
 func (c *copier) readSource(ctx context.Context, tasks []*task) {
 	var kept atomic.Int64
 	var anyDiffers atomic.Bool
-	c.source.readEach(ctx, tasks, func(t *task, v client.Values) {
+	keep := func(t *task, v client.Values) {
 		if kept.Load() >= maxSourceBytes {
 			t.err = postponed{}
 			return
@@ -142,7 +144,19 @@ func (c *copier) readSource(ctx context.Context, tasks []*task) {
 		if _, isEqual := compare(v, t.target); !isEqual {
 			anyDiffers.Store(true)
 		}
-	})
+	}
+	// Judging by the values so far, each wave fits, so that few values cross the link in vain.
+	read := 0
+	for n := firstWaveKeys; read < len(tasks) && n > 0; {
+		wave := tasks[read:min(read+n, len(tasks))]
+		c.source.readEach(ctx, wave, keep)
+		read += len(wave)
+		mean := max(kept.Load()/int64(read), 1)
+		n = int((maxSourceBytes - kept.Load()) / mean)
+	}
+	for _, t := range tasks[read:] {
+		t.err = postponed{}
+	}
 	var err error
 	if anyDiffers.Load() && !c.isDryRun {
 		err = c.source.confirmSource(ctx, c.prefix, c.sourceID)

@@ -57,8 +57,11 @@ func (c *copier) copyHashes(ctx context.Context, tasks []*task) {
 	}
 	_ = copies.Wait() // the tasks have the errors
 	for _, t := range due {
-		if t.err == nil {
+		switch {
+		case t.err == nil:
 			c.hashes[string(t.key)] = hashCopy{time.Now(), t.source.Revision, t.target.revision}
+		case t.differs: // the failed copy may have written all pages
+			c.hashes[string(t.key)] = hashCopy{at: time.Now()}
 		}
 	}
 }

@@ -42,11 +42,13 @@ func TestRefusals(t *testing.T) {
 		"copies the prefix": func(w *world, _ *mirror) {
 			addRecord(w.target, record{Name: "dr", Prefix: []byte("app/a")})
 		},
-		"restored": func(w *world, _ *mirror) {
+		"restored": func(w *world, m *mirror) {
+			m.overwrites = true // left over from the first start
+			m.acceptedSource = "other"
 			addRecord(w.target, record{Name: "dr", Prefix: []byte("app/"), Source: "other"})
 		},
 		"belongs to the user": func(w *world, m *mirror) {
-			m.overwrites = true
+			m.acceptedSource, _ = m.source.identify(w.t.Context(), m.prefix)
 			addRecord(w.target, record{Name: "dr", Prefix: []byte("app/"), User: "other"})
 		},
 		"into the target": func(w *world, _ *mirror) {
@@ -175,7 +177,7 @@ func TestReplacedSourceStopsTheMirror(t *testing.T) {
 				w.record())
 		}
 		m = w.newMirror()
-		m.overwrites = true
+		m.acceptedSource, _ = m.source.identify(w.t.Context(), m.prefix)
 		w.start(m)
 		w.await()
 		w.wantEqual()
@@ -298,6 +300,40 @@ func TestOldEventIsReadAgain(t *testing.T) {
 			w.t.Errorf("the batch has %d keys", len(b.Keys))
 		}
 		w.wantEqual()
+	})
+}
+
+// A second process holds an old event while the operator waits for the first and promotes.
+func TestWaitOutlastsTheEventsOfAnotherProcess(t *testing.T) {
+	inWorld(t, "atomic", func(w *world) {
+		w.start(w.newMirror())
+		w.await()
+		m := w.newMirror()
+		r, err := m.open(w.t.Context())
+		w.target.must(nil, err)
+		s := m.newSession(r)
+		s.copier.isLinearizable = true
+		w.source.put("atomic/k", "old")
+		b := feed{m.source, m.prefix, r.Source}.next(w.t.Context(), nil)
+		w.source.put("atomic/k", "new")
+		w.await()
+		w.target.must(nil, s.apply(w.t.Context(), b))
+		w.target.must(promote(w.t.Context(), w.target.side, "dr", false))
+		w.wantEqual()
+	})
+}
+
+func TestIncompleteTargetIsPromotedOnlyByForce(t *testing.T) {
+	inWorld(t, "app", func(w *world) {
+		w.source.put("app/k", "v")
+		w.target.must(w.newMirror().open(w.t.Context()))
+		if _, err := promote(w.t.Context(), w.target.side, "dr", false); err == nil {
+			w.t.Fatal("an empty target has been promoted")
+		}
+		w.target.must(w.newMirror().open(w.t.Context())) // it still has its rights
+		if r, err := promote(w.t.Context(), w.target.side, "dr", true); err != nil || !r.CompleteAt.IsZero() {
+			w.t.Fatal(r, err)
+		}
 	})
 }
 

@@ -53,7 +53,7 @@ func (s status) columns() (state, completeAt, lag string) {
 		state += " (" + display.Plural(s.Compared, "key") + " compared)"
 	}
 	if s.LagSeconds == nil {
-		return state, "never", "unknown"
+		return state, "unknown", "unknown"
 	}
 	return state, s.CompleteAt.Format(time.RFC3339),
 		display.Duration(time.Duration(*s.LagSeconds * float64(time.Second)))

@@ -26,7 +26,10 @@ type mirror struct {
 	name           string
 	source, target side
 	prefix         []byte
-	overwrites     bool // it applies only to the state at the start of the process
+	overwrites     bool // a new mirror may replace keys that the target has
+	// acceptedSource is the identity of a source that may replace the one in the record. It is not
+	// a boolean, because a flag that stays in a service's configuration would accept every loss.
+	acceptedSource string
 	log            *slog.Logger
 	metrics        *Metrics
 }

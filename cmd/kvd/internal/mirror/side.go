@@ -104,7 +104,7 @@ func (s side) rule(ctx context.Context, prefix []byte) (ring.Rule, error) {
 // errSourceReplaced stops a mirror whose target may have the newest copy of the data.
 var errSourceReplaced = errors.New("the source has been restored, recovered, converted or " +
 	"recreated, so the target may have newer data; list the differences with --dry-run, and then " +
-	"either promote the target or run the mirror once with --overwrite")
+	"either promote the target or run the mirror with --accept-source")
 
 // confirmSource returns nil if the source still has the given identity. The results of earlier
 // reads then come from the data that the mirror follows.

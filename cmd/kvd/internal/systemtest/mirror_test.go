@@ -361,14 +361,15 @@ func (m *mirrorStory) restoreSource() {
 	m.restore(m.source)
 	restarted, dryRun := m.run("app"), m.run("app", "--dry-run")
 	for _, p := range m.processes {
-		p.wantExit(m.t, 1, "--overwrite")
+		p.wantExit(m.t, 1, "--accept-source")
 	}
-	restarted.wantExit(m.t, 2, "--overwrite")
+	restarted.wantExit(m.t, 2, "--accept-source ")
 	dryRun.wantExit(m.t, 0, "app/counter")
 	if !slices.Equal(newest, m.contents(m.to)) {
 		m.t.Fatal("the mirror has copied from a restored source")
 	}
-	m.startMirrors("--overwrite")
+	_, hint, _ := strings.Cut(restarted.output(), "add --accept-source ")
+	m.startMirrors("--accept-source", strings.Fields(hint)[0])
 	m.wantEqual()
 }
 

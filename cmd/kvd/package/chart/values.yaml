@@ -72,7 +72,8 @@ restore:
 #     prefix: app/
 #     from: [east1.example.com, east2.example.com]
 #     secret: mirror-dr # has source-ca.pem, source.token, target-ca.pem and target.token
-#     overwrite: false  # set it for one start only
+#     overwrite: false  # a new mirror may replace existing keys
+#     acceptSource: ""  # the ID of a restored source, from the mirror's log
 #     resources: {}     # default: requests of 250m and 256Mi
 mirrors: {}
 

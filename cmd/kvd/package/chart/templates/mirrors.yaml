@@ -42,6 +42,9 @@ spec:
             {{- if $mirror.overwrite }}
             - --overwrite
             {{- end }}
+            {{- with $mirror.acceptSource }}
+            - {{ printf "--accept-source=%s" . | quote }}
+            {{- end }}
           ports:
             - {name: metrics, containerPort: 7401}
           resources:
