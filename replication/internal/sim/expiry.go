@@ -180,6 +180,9 @@ func (s *Cluster) correctClocks() {
 // expire corrects all clocks and waits until every value with a TTL is purged.
 func (s *Cluster) expire() {
 	s.correctClocks()
+	// After a short run, the members of a new cluster may not serve reads yet.
+	isCatchingUp := func(n *Node) bool { return n.Up && !n.Lost && n.Replica.IsCatchingUp() }
+	s.RunAtMost(2*time.Minute, func() bool { return !slices.ContainsFunc(s.Nodes, isCatchingUp) })
 	s.checkUnexpiredReadable()
 	end := s.Net.Now() + 10*time.Minute
 	for s.Failure == "" {
