@@ -1,6 +1,7 @@
 package commands
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
@@ -56,6 +57,14 @@ func bucketFeedCommand(env *cli.Env) *cobra.Command {
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
+			if !isOff && !cmd.Flags().Changed("keep") { // an existing feed keeps its retention
+				m, err := c.Members(ctx, nil, false)
+				if err != nil {
+					return err
+				}
+				setting := ring.FeedSetting(name)
+				change.Settings[setting] = cmp.Or(m.Settings[setting], value)
+			}
 			m, err := c.Members(ctx, &change, false)
 			if isFeedUnknown(err) {
 				return errors.New("a node runs an older version without change feeds; " +

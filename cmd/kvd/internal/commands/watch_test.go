@@ -80,6 +80,14 @@ func TestOnlyLastingObstaclesAreReported(t *testing.T) {
 	}
 }
 
+func TestFeedKeepsItsRetentionWithoutTheFlag(t *testing.T) {
+	n := startTestNode(t)
+	n.must("bucket feed cfg --keep 7d", "")
+	if out := n.must("bucket feed cfg", ""); !strings.Contains(out, "7d") {
+		t.Errorf("the output is %q", out)
+	}
+}
+
 func TestRevocationEndsTheWatchCommand(t *testing.T) {
 	testform.Slow(t)
 	n := startTestNode(t, "--id=n1", "--tls=tls", "--replicas=1")
