@@ -99,7 +99,7 @@ func (r record) open(stored KeyState, request *idempotentRequest) (outcome, erro
 	}
 	o.Time = commitTimeOf(stored)
 	if o.failedCheck < 0 {
-		o.Writes = statesBefore(stored, request.txn.Writes)
+		o.Writes = writeResultsOf(stored, request.txn.Writes)
 	}
 	return o, nil
 }
@@ -123,9 +123,9 @@ func decodeOutcome(plain []byte, request *idempotentRequest) (o outcome, ok bool
 	return outcome{int(check) - 1, TxnResult{Reads: statesOf(reads)}}, ok
 }
 
-// statesBefore returns the results of the writes that were committed with a record. The record
+// writeResultsOf returns the results of the writes that were committed with a record. The record
 // cannot contain them, but it is the last write, and a transaction assigns consecutive versions.
-func statesBefore(stored KeyState, writes []TxnWrite) []KeyState {
+func writeResultsOf(stored KeyState, writes []TxnWrite) []KeyState {
 	// A cluster gives a tombstone this revision. A standalone node never does, so a condition on it
 	// fails there, which IfRevision permits for an absent key.
 	const tombstone = 1 << 63

@@ -34,6 +34,10 @@ type Changes struct {
 	Obstacle error
 }
 
+// ErrBadCursor means that a cursor is corrupt, or belongs to another prefix or cluster. It matches
+// [ErrBadRequest].
+var ErrBadCursor = feed.ErrBadCursor
+
 // Change is the state of a key in a change feed.
 type Change struct {
 	Key       []byte

@@ -202,7 +202,8 @@ func (s *eventStream) event(writeLine func() error) {
 	_ = s.out.WriteByte('\n')
 }
 
-// fail writes the last event of a stream. A client that does not read it at once goes without.
+// fail writes the last event of a stream. A client that does not read it at once does not receive
+// it.
 func (s *eventStream) fail(err error) {
 	s.event(func() error { return lineEncoder(s.out).Encode(failureOf(err)) })
 	_ = s.out.Flush()

@@ -88,12 +88,12 @@ const (
 	checksumBytes = 8
 )
 
-var (
-	errBadCursor = fmt.Errorf("%w: the cursor is corrupt, or belongs to another prefix; omit it "+
-		"to start again with all keys", wire.ErrBadRequest)
-	errOtherCluster = fmt.Errorf("%w: the cursor belongs to another cluster or node; omit it to "+
-		"start again with all keys", wire.ErrBadRequest)
-)
+// ErrBadCursor is the cause of all errors about a cursor.
+var ErrBadCursor = fmt.Errorf("%w: invalid cursor", wire.ErrBadRequest)
+
+func badCursor(reason string) error {
+	return fmt.Errorf("%w: %s; omit it to start again with all keys", ErrBadCursor, reason)
+}
 
 // Encode returns the cursor of a watcher of prefix in the form that programs save.
 func (c *Cursor) Encode(prefix []byte) []byte {
@@ -141,7 +141,7 @@ func DecodeCursor(prefix, b []byte) (c Cursor, err error) {
 	}
 	body := b[:max(len(b)-checksumBytes, 0)]
 	if len(body) == 0 || binary.LittleEndian.Uint64(b[len(body):]) != checksum(prefix, body) {
-		return c, errBadCursor
+		return c, badCursor("it is corrupt, or belongs to another prefix")
 	}
 	d := decode(body)
 	if d.Byte() != cursorFormat {
@@ -160,5 +160,8 @@ func DecodeCursor(prefix, b []byte) (c Cursor, err error) {
 	c.scanFrom = bytes.Clone(d.scanKey())
 	c.scanStuck = stuckSince(d.Uvarint())
 	c.rescanned = stuckSince(d.Uvarint())
-	return c, d.end("cursor")
+	if d.end("cursor") != nil {
+		return Cursor{}, badCursor(d.Reason)
+	}
+	return c, nil
 }

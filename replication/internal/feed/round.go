@@ -48,7 +48,7 @@ type Batch struct {
 func NewRound(c *Cursor, response *Response, o Options) (*Round, error) {
 	isConverted := c.IsStandalone && !response.IsStandalone
 	if !c.IsNew() && c.Cluster != response.Cluster && !isConverted {
-		return nil, errOtherCluster
+		return nil, badCursor("it belongs to another cluster or node")
 	}
 	r := &Round{options: o, response: response, layout: response.Layout, cursor: *c,
 		pages: make(map[uint32]*Page, len(response.Pages))}

@@ -77,7 +77,7 @@ func (w *watcher) run(ctx context.Context, c cli.Client, prefix []byte) error {
 	w.out = bufio.NewWriterSize(w.env.Stdout, 64<<10)
 	w.cursor.output = w.env.Stdout
 	err := c.Watch(ctx, prefix, w.cursor.latest, w.apply)
-	// A signal is the normal way to end a watch that has no other end.
+	// A signal is the normal way to end a watch without --until-current.
 	if err == errCurrent || err == ctx.Err() && !w.untilCurrent {
 		err = nil
 	}

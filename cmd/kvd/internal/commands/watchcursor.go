@@ -7,7 +7,6 @@ import (
 	"io"
 	"io/fs"
 	"os"
-	"strings"
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
@@ -52,8 +51,7 @@ func (f *cursorFile) invalid(err error) error {
 
 // explain adds a hint to the error of a watch whose cursor was rejected.
 func (f *cursorFile) explain(err error) error {
-	if errors.Is(err, client.ErrBadRequest) && f.name != "" &&
-		strings.Contains(err.Error(), "cursor") {
+	if errors.Is(err, client.ErrBadCursor) && f.name != "" {
 		return f.invalid(err)
 	}
 	return err
