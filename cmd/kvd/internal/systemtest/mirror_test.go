@@ -297,6 +297,12 @@ func (m *mirrorStory) setLinkCut(isCut bool) {
 	}
 }
 
+func (m *mirrorStory) setLatency(roundTrip time.Duration) {
+	for _, n := range m.source.nodes {
+		n.proxy.clientDelay.Store(int64(roundTrip / 2))
+	}
+}
+
 func (m *mirrorStory) cutLink() {
 	const outage = 2 * time.Second
 	m.setLinkCut(true)
@@ -359,6 +365,7 @@ func (m *mirrorStory) restoreTarget() {
 func (m *mirrorStory) restoreSource() {
 	newest := m.contents(m.to)
 	m.restore(m.source)
+	m.setLatency(time.Millisecond) // a dry run takes a round trip for every few partitions
 	restarted, dryRun := m.run("app"), m.run("app", "--dry-run")
 	for _, p := range m.processes {
 		p.wantExit(m.t, 1, "--accept-source")
@@ -368,6 +375,7 @@ func (m *mirrorStory) restoreSource() {
 	if !slices.Equal(newest, m.contents(m.to)) {
 		m.t.Fatal("the mirror has copied from a restored source")
 	}
+	m.setLatency(siteLatency)
 	_, hint, _ := strings.Cut(restarted.output(), "add --accept-source ")
 	m.startMirrors("--accept-source", strings.Fields(hint)[0])
 	m.wantEqual()
