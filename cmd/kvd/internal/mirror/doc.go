@@ -8,8 +8,8 @@
 //
 // These invariants hold:
 //
-//   - Each key is equal on both sides, or has a change after one of the saved cursors. Any pair of cursors
-//     that was ever saved is valid, so a lost update of the record only repeats work.
+//   - Each key is equal on both sides, or has a change after one of the saved cursors. Any pair of
+//     cursors that was ever saved is valid, so a lost update of the record only repeats work.
 //   - The target has received every write that the source acknowledged, at a strict quorum or in a
 //     linearizable bucket, before the time in the record, or a later state of its key.
 //   - A key is deleted only after a successful read of the source has returned no value.
