@@ -205,6 +205,11 @@ func (w *Watcher) awaitCurrent() {
 		if s.Net.Now() > began+w.options.Patience+90*time.Second {
 			s.Failf("F4: the watcher does not become current")
 		}
+		// A request that turns the feed off can take effect long after it was sent.
+		if len(s.AnyUp().Core.Env.Topology.Settings.Feeds()) == 0 {
+			w.setFeed("1h")
+			s.RunFor(time.Second)
+		}
 		s.RunFor(50 * time.Millisecond)
 	}
 }
@@ -234,10 +239,6 @@ func (s *Cluster) finishWatching() {
 	w := s.watcher
 	if w == nil || s.Failure != "" {
 		return
-	}
-	for try := 0; len(s.AnyUp().Core.Env.Topology.Settings.Feeds()) == 0 && try < 20; try++ {
-		w.setFeed("1h")
-		s.RunFor(time.Second)
 	}
 	if s.bank != nil && s.Setup.Expires { // a leader with a wrong clock refuses expired keys
 		s.correctClocks()
