@@ -8,6 +8,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"kvd/lsm/budget"
 	"kvd/replication/fields"
 	"kvd/replication/internal/feed"
 	"kvd/replication/ring"
@@ -20,7 +21,9 @@ const (
 	// The size of a value is unknown until it has been read, so a round reads in waves. Each is
 	// expected to fit, judging by the values so far.
 	firstWaveKeys = 32
-	waveGrowth    = 8
+	waveGrowth    = 32
+	// Within a node, a wave costs no round trip, and discarded values stay in the memory budget.
+	waveGrowthInNode = 4
 )
 
 // roundReads performs the reads of one round of a watcher.
@@ -36,7 +39,10 @@ type roundReads struct {
 
 // run reads keys until the batch is full. The next round reads the others.
 func (r *roundReads) run(ctx context.Context, keys [][]byte, level ring.Level) {
-	first := keys[0]
+	first, growth := keys[0], waveGrowth
+	if budget.LeaseOf(ctx) != nil {
+		growth = waveGrowthInNode
+	}
 	for n := firstWaveKeys; len(keys) > 0; {
 		wave := keys[:min(n, len(keys))]
 		keys = keys[len(wave):]
@@ -50,7 +56,7 @@ func (r *roundReads) run(ctx context.Context, keys [][]byte, level ring.Level) {
 			return
 		}
 		mean := max(r.bytes/max(len(r.values), 1), 1)
-		n = min(waveGrowth*n, 1+(maxBatchBytes-r.bytes)/mean)
+		n = min(growth*n, 1+(maxBatchBytes-r.bytes)/mean)
 	}
 }
 
