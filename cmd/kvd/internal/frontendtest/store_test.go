@@ -155,6 +155,28 @@ func (s *faultyStore) DeleteIf(ctx context.Context, key []byte, when client.Cond
 	return err
 }
 
+func (s *faultyStore) DeleteIfWith(ctx context.Context, key []byte, when client.Condition,
+	o client.WriteOptions) error {
+	_, err := run(ctx, s, storeCall{"DeleteIfWith", string(key), true}, func(*fault) (any, error) {
+		return nil, s.Store.DeleteIfWith(ctx, key, when, o)
+	})
+	return err
+}
+
+func (s *faultyStore) Watch(ctx context.Context, prefix, cursor []byte, fn func(client.Changes) error) error {
+	_, err := run(ctx, s, storeCall{method: "Watch"}, func(*fault) (any, error) {
+		return nil, s.Store.Watch(ctx, prefix, cursor, fn)
+	})
+	return err
+}
+
+func (s *faultyStore) NextChanges(ctx context.Context, prefix, cursor []byte, wait time.Duration) (
+	client.Changes, error) {
+	return run(ctx, s, storeCall{method: "NextChanges"}, func(*fault) (client.Changes, error) {
+		return s.Store.NextChanges(ctx, prefix, cursor, wait)
+	})
+}
+
 // DeleteRangeFunc counts as a call on the first key of the range.
 func (s *faultyStore) DeleteRangeFunc(ctx context.Context, lower, upper []byte, o client.WriteOptions,
 	before func([][]byte) error) (int, error) {
