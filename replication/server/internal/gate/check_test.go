@@ -128,8 +128,15 @@ func (u *usage) add(req []byte) (isValid bool) {
 	switch op.Kind {
 	case wire.KindRead, wire.KindExplain:
 		u.read = append(u.read, op.Key)
+	case wire.KindJournal, wire.KindAwait:
+		// Grants are prefixes, so a user who may read the prefix itself may read every key with it.
+		u.read = append(u.read, op.Key)
 	case wire.KindPage:
 		u.ranges = append(u.ranges, [2][]byte{op.Lower, op.Upper})
+		if op.NeedsWrite && bytes.Compare(op.Lower, op.Upper) < 0 {
+			// A readable range lies within one grant, so its first key decides about writing it.
+			u.written = append(u.written, op.Lower)
+		}
 	case wire.KindTransact:
 		u.addTxn(op.Txn)
 	case wire.KindWrite, wire.KindChange, wire.KindBatch:
@@ -206,6 +213,11 @@ func FuzzCheckAgreesWithDecoders(f *testing.F) {
 				{Writes: []wire.TxnWrite{{Key: b}, {Key: a, Delete: true}}}} {
 				f.Add(wire.NewTransact(&txn).Encode())
 			}
+			for _, op := range []wire.Op{{Kind: wire.KindJournal, Key: a}, {Kind: wire.KindAwait, Key: a},
+				{Kind: wire.KindPage, Lower: a, Upper: b, NeedsWrite: true}} {
+				f.Add(op.Encode())
+			}
+			f.Add((&wire.Op{Kind: wire.KindJournal}).Encode())
 		}
 	}
 	fix := newFixture(f)
