@@ -24,8 +24,11 @@ const (
 	Transactions = 7
 	// ChangeFeeds is the first level at which members keep a journal; see [FeedSetting].
 	ChangeFeeds = 8
+	// Caches is the first level at which a bucket may be a cache, and at which the Redis front end
+	// stores sets, sorted sets and lists.
+	Caches = 9
 	// Features is the highest level that this version supports.
-	Features = ChangeFeeds
+	Features = Caches
 )
 
 // raiseLevel raises the feature level to c.Level. The caller must have checked that all members
