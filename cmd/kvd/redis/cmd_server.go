@@ -4,9 +4,6 @@ import (
 	"bytes"
 	"maps"
 	"slices"
-	"strconv"
-
-	"kvd/cmd/kvd/internal/frontend"
 )
 
 // Commands about the server.
@@ -27,17 +24,6 @@ func (d *Server) mode() string {
 		return "cluster"
 	}
 	return "standalone"
-}
-
-// settings returns the Redis parameters that CONFIG GET reports, with values that describe kvd.
-func (d *Server) settings() [][2]string {
-	return [][2]string{
-		{"appendfsync", "always"}, {"appendonly", "yes"},
-		{"databases", strconv.Itoa(frontend.Databases)},
-		{"maxclients", strconv.Itoa(d.Limit())}, {"maxmemory", "0"},
-		{"maxmemory-policy", "noeviction"}, {"proto-max-bulk-len", strconv.Itoa(limits.ArgBytes)},
-		{"save", ""}, {"timeout", "0"},
-	}
 }
 
 func config(s *session, r request) error {

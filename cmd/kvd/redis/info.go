@@ -50,6 +50,17 @@ func info(s *session, r request) error {
 	return nil
 }
 
+// settings returns the Redis parameters that CONFIG GET reports, with values that describe kvd.
+func (d *Server) settings() [][2]string {
+	return [][2]string{
+		{"appendfsync", "always"}, {"appendonly", "yes"},
+		{"databases", strconv.Itoa(frontend.Databases)},
+		{"maxclients", strconv.Itoa(d.Limit())}, {"maxmemory", "0"},
+		{"maxmemory-policy", "noeviction"}, {"proto-max-bulk-len", strconv.Itoa(limits.ArgBytes)},
+		{"save", ""}, {"timeout", "0"},
+	}
+}
+
 func fixedInfo(text string) func(*session, *infoWriter, bool) {
 	return func(_ *session, w *infoWriter, _ bool) { w.WriteString(text) }
 }
