@@ -32,6 +32,8 @@ type levelOp struct {
 // levelOf returns the feature level that a write needs.
 func levelOf(op *wire.Op) uint64 {
 	switch {
+	case writesCollection(op):
+		return ring.Caches
 	case op.Kind == wire.KindBatch && !op.Independent: // see quorum.Mode.peersReadBatches
 		return ring.Batches
 	case op.Txn != nil && op.Changes() && cas.SpansKeys(op.Txn):
@@ -58,16 +60,7 @@ const (
 // awaitLevel rejects a write that the Gate has not let begin, or serves it again later.
 func (tm *Manager) awaitLevel(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) {
 	if tm.env.Topology == nil {
-		if levelOf(&op) == ring.Transactions {
-			tm.env.Reject(from, fmt.Errorf("%w: a cluster with a fixed member list does not "+
-				"support them", wire.ErrTxnUnsupported))
-		} else if op.Ends() {
-			tm.env.Reject(from, &wire.ExpiryError{Reason: "expiry is not supported in a " +
-				"cluster with a fixed member list"})
-		} else {
-			tm.env.Reject(from, &wire.BatchError{Reason: "batches are not supported in a " +
-				"cluster with a fixed member list"})
-		}
+		tm.env.Reject(from, fixedListError(&op))
 		return
 	}
 	o := &levelOp{manager: tm, id: tm.env.NewID(), from: from, op: op, raw: raw, deadline: deadline,
@@ -75,6 +68,20 @@ func (tm *Manager) awaitLevel(from env.Origin, op wire.Op, raw []byte, deadline 
 			tm.env.InnerDeadline(deadline)-tm.env.Now.Since)}
 	tm.env.Begin(o.id, o)
 	o.Wake(tm.env)
+}
+
+// fixedListError rejects a write that needs a feature level in a cluster that has no topology.
+func fixedListError(op *wire.Op) error {
+	const where = "a cluster with a fixed member list"
+	switch {
+	case levelOf(op) == ring.Caches:
+		return levelError(ring.Caches, errFixed)
+	case levelOf(op) == ring.Transactions:
+		return fmt.Errorf("%w: "+where+" does not support them", wire.ErrTxnUnsupported)
+	case op.Ends():
+		return &wire.ExpiryError{Reason: "expiry is not supported in " + where}
+	}
+	return &wire.BatchError{Reason: "batches are not supported in " + where}
 }
 
 func knowsClocks(e *env.Env, op *wire.Op) bool {
@@ -95,7 +102,7 @@ func (o *levelOp) Wake(e *env.Env) {
 		return
 	// Failures are retried until then, because newly connected members lack each other's reports.
 	case !isRaised && r.failed != nil && r.level == need && r.at >= o.began &&
-		(isOver || need == ring.Transactions && e.IsKnownToLack(need)):
+		(isOver || need >= ring.Transactions && e.IsKnownToLack(need)):
 		e.End(o.id)
 		e.Reject(o.from, levelError(need, r.failed))
 		return
@@ -123,6 +130,8 @@ func levelError(level uint64, cause error) error {
 	switch level {
 	case ring.Transactions:
 		return fmt.Errorf("%w: %v", wire.ErrTxnUnsupported, cause)
+	case ring.Caches:
+		return fmt.Errorf("sets, sorted sets and lists are not available yet: %w", cause)
 	case ring.Batches:
 		return fmt.Errorf("batches are not available yet: %w", cause)
 	}
