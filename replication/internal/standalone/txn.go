@@ -80,6 +80,10 @@ type txnWrite struct {
 	Held
 	oldExpires int64     // expiry time of the replaced value, for the index
 	reports    []*uint64 // see ReportVersion
+
+	// See txnreplace.go.
+	replaces   int // one more than the index of a write of an earlier step, or 0
+	isReplaced bool
 }
 
 var txnPool = sync.Pool{New: func() any { return new(Txn) }}
@@ -129,6 +133,7 @@ func (t *Txn) Step() error {
 			t.writes, t.last = t.writes[:t.step], nil
 		}
 	}
+	t.dropReplaced()
 	t.step = len(t.writes)
 	t.hasRead = false
 	return err
@@ -301,6 +306,9 @@ func (t *Txn) write(w txnWrite) {
 		t.err = &kv.BatchSizeError{Bytes: t.size + w.size()}
 		return
 	}
+	if t.replace(&w) {
+		return
+	}
 	t.writes = append(t.writes, w)
 	if t.last != nil {
 		t.last[string(w.key)] = len(t.writes) - 1
@@ -323,14 +331,22 @@ func (t *Txn) expiryOf(key []byte) int64 {
 
 // written returns the last write of a key, nil if there is none.
 func (t *Txn) written(key []byte) *txnWrite {
+	if i := t.indexOf(key); i >= 0 {
+		return &t.writes[i]
+	}
+	return nil
+}
+
+// indexOf returns the index of the last write of a key, or -1.
+func (t *Txn) indexOf(key []byte) int {
 	const few = 16
 	if len(t.writes) <= few {
 		for i := len(t.writes) - 1; i >= 0; i-- {
 			if string(t.writes[i].key) == string(key) {
-				return &t.writes[i]
+				return i
 			}
 		}
-		return nil
+		return -1
 	}
 	if t.last == nil {
 		t.last = make(map[string]int)
@@ -339,9 +355,9 @@ func (t *Txn) written(key []byte) *txnWrite {
 		}
 	}
 	if i, ok := t.last[string(key)]; ok {
-		return &t.writes[i]
+		return i
 	}
-	return nil
+	return -1
 }
 
 // ErrWouldBlock is the error of a step that would delay other requests, because it needs disk I/O
@@ -443,6 +459,9 @@ const maxPrefetchTries = 2
 func (t *Txn) fill(to *writeBatch) {
 	for i := range t.writes {
 		w := &t.writes[i]
+		if w.isReplaced {
+			continue
+		}
 		if w.Version > 0 && w.Expires == 0 && w.oldExpires == 0 &&
 			to.putWithoutExpiry(w.key, w.Value) {
 			w.report(to.last)

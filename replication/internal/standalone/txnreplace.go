@@ -1,0 +1,42 @@
+package standalone
+
+// A script, or a batch of commands on a hot key, may read and rewrite one value many times. The
+// transaction keeps and commits only the last of those values.
+
+// minReplacedBytes is the size from which dropping a value is worth the search for it.
+const minReplacedBytes = 128
+
+// replace reports whether w has taken the place of a put of the current step. A put of an earlier
+// step must remain until this step has succeeded, so replace only records it in w.
+func (t *Txn) replace(w *txnWrite) bool {
+	if !t.hasRead || len(w.Value) < minReplacedBytes {
+		return false
+	}
+	i := t.indexOf(w.key)
+	if i < 0 || t.writes[i].Version == 0 || len(t.writes[i].reports) > 0 {
+		return false
+	}
+	if i < t.step {
+		w.replaces = i + 1
+		return false
+	}
+	old := &t.writes[i]
+	t.size -= old.size()
+	old.Held = w.Held
+	return true
+}
+
+// dropReplaced discards the puts that those of the current step have replaced.
+func (t *Txn) dropReplaced() {
+	for i := t.step; i < len(t.writes); i++ {
+		w := &t.writes[i]
+		if w.replaces == 0 {
+			continue
+		}
+		old := &t.writes[w.replaces-1]
+		w.oldExpires = old.oldExpires
+		t.size -= len(old.Value)
+		old.Value = nil
+		old.isReplaced = true
+	}
+}
