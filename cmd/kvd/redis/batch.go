@@ -68,7 +68,7 @@ func (b *batch) needs() frontend.TxnOptions {
 	isReadOnly := union&(writes|linearizable) == 0 && len(b.watched) == 0
 	atomicity := frontend.AtomicityEachKey
 	switch {
-	case union&scripted != 0 || len(b.watched) > 0:
+	case union&(scripted|isolated) != 0 || len(b.watched) > 0:
 		atomicity = frontend.AtomicityRequired
 	case union&atomicWrite != 0:
 		atomicity = frontend.AtomicityPreferred

@@ -59,7 +59,8 @@ func (b *batch) command() frontend.Command {
 // executeCommand executes a batch of one command.
 func (b *batch) executeCommand() error {
 	r := &b.reqs[0]
-	if r.add != nil {
+	// An increment inside the store would not write the guard of a database on one partition.
+	if r.add != nil && !frontend.DatabaseOf(r.args[1]).IsOnePartition() {
 		if isDone, err := b.add(r); isDone || err != nil {
 			return err
 		}

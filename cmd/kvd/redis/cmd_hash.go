@@ -2,6 +2,7 @@ package redis
 
 import (
 	"bytes"
+	"slices"
 	"strconv"
 
 	"kvd/cmd/kvd/internal/hashpages"
@@ -9,43 +10,30 @@ import (
 )
 
 // Commands on hashes. Package hashpages stores them, and each command is atomic.
-var hashCommands = []command{
-	{name: "hset", arity: -4, keys: one, flags: writes, rule: canUpdate, on: onHash(hset)},
-	{name: "hmset", arity: -4, keys: one, flags: writes, rule: canUpdate, on: onHash(hset)},
-	{name: "hsetnx", arity: 4, keys: one, flags: writes, rule: canUpdate, on: onHash(hsetNX)},
-	{name: "hget", arity: 3, keys: one, rule: canRead, on: onHash(hget)},
-	{name: "hmget", arity: -3, keys: one, rule: canRead, on: onHash(hmget)},
-	{name: "hgetall", arity: 2, keys: one, rule: canRead, on: onHash(hgetAll)},
-	{name: "hkeys", arity: 2, keys: one, rule: canRead, on: onHash(hkeys)},
-	{name: "hvals", arity: 2, keys: one, rule: canRead, on: onHash(hvals)},
-	{name: "hdel", arity: -3, keys: one, flags: writes, rule: canUpdate, on: onHash(hdel)},
-	{name: "hexists", arity: 3, keys: one, rule: canRead, on: onHash(hexists)},
-	{name: "hlen", arity: 2, keys: one, rule: canRead, on: onHash(hlen)},
-	{name: "hstrlen", arity: 3, keys: one, rule: canRead, on: onHash(hstrlen)},
-	{name: "hincrby", arity: 4, keys: one, flags: writes, rule: canUpdate, on: onHash(hincrBy)},
-	{name: "hincrbyfloat", arity: 4, keys: one, flags: writes, rule: canUpdate,
-		on: onHash(hincrByFloat)},
-	{name: "hrandfield", arity: -2, keys: one, rule: canRead, on: onHash(hrandField)},
-	{name: "hscan", arity: -3, keys: one, rule: canRead, on: onHash(hscan)},
-}
+var hashCommands = collectionCommands([]command{
+	{name: "hset", arity: -4, keys: one, flags: writes, rule: canUpdate, on: hset},
+	{name: "hmset", arity: -4, keys: one, flags: writes, rule: canUpdate, on: hset},
+	{name: "hsetnx", arity: 4, keys: one, flags: writes, rule: canUpdate, on: hsetNX},
+	{name: "hget", arity: 3, keys: one, rule: canRead, on: hget},
+	{name: "hmget", arity: -3, keys: one, rule: canRead, on: hmget},
+	{name: "hgetall", arity: 2, keys: one, rule: canRead, on: hgetAll},
+	{name: "hkeys", arity: 2, keys: one, rule: canRead, on: hkeys},
+	{name: "hvals", arity: 2, keys: one, rule: canRead, on: hvals},
+	{name: "hdel", arity: -3, keys: one, flags: writes, rule: canUpdate, on: hdel},
+	{name: "hexists", arity: 3, keys: one, rule: canRead, on: hexists},
+	{name: "hlen", arity: 2, keys: one, rule: canRead, on: hlen},
+	{name: "hstrlen", arity: 3, keys: one, rule: canRead, on: hstrlen},
+	{name: "hincrby", arity: 4, keys: one, flags: writes, rule: canUpdate, on: hincrBy},
+	{name: "hincrbyfloat", arity: 4, keys: one, flags: writes, rule: canUpdate, on: hincrByFloat},
+	{name: "hrandfield", arity: -2, keys: one, rule: canRead, on: hrandField},
+	{name: "hscan", arity: -3, keys: one, rule: canRead, on: scanFields(hashpages.HashKind)},
+})
 
-// onHash converts the errors of package hashpages that a command returns.
-func onHash(on func(c *call) error) func(c *call) error {
-	return func(c *call) error { return hashError(on(c)) }
-}
+func (c *call) hash() (hashpages.Hash, error) { return c.open(hashpages.HashKind, c.args[1]) }
 
-func hashError(err error) error {
-	switch err {
-	case hashpages.ErrType:
-		return errType
-	case hashpages.ErrCorrupt, hashpages.ErrTooLarge, hashpages.ErrNoPages:
-		return replyError("ERR " + err.Error())
-	}
-	return err
-}
-
-func (c *call) hash() (hashpages.Hash, error) {
-	h, err := hashpages.Open(&c.Metered, c.key(c.args[1]))
+// open reads a hash or a set.
+func (c *call) open(kind hashpages.Kind, arg []byte) (hashpages.Hash, error) {
+	h, err := hashpages.Open(&c.Metered, kind, c.key(arg))
 	c.countLookup(err != nil || h.Len() > 0)
 	return h, err
 }
@@ -270,33 +258,29 @@ func hincrByFloat(c *call) error {
 	return err
 }
 
-func hscan(c *call) error {
-	o, err := parseScan(c.args[2], c.args[3:], true)
-	if err != nil {
-		return err
-	}
-	h, err := c.hash()
-	if err != nil {
-		return err
-	}
-	fields, next, err := h.Scan(o.cursor, o.count, !o.noValues)
-	if err != nil {
-		return err
-	}
-	found := fields[:0]
-	for _, f := range fields {
-		if o.matches(f.Name) {
-			found = append(found, f)
+// scanFields returns HSCAN or SSCAN.
+func scanFields(kind hashpages.Kind) func(c *call) error {
+	return func(c *call) error {
+		o, err := parseScan(c.name, c.args[2], c.args[3:])
+		if err != nil {
+			return err
 		}
+		h, err := c.open(kind, c.args[1])
+		if err != nil {
+			return err
+		}
+		withValues := kind == hashpages.HashKind && !o.noValues
+		fields, next, err := h.Scan(o.cursor, o.count, withValues)
+		fields = slices.DeleteFunc(fields,
+			func(f hashpages.Field) bool { return !o.matches(f.Name) })
+		c.Array(2)
+		c.Text(strconv.FormatUint(next, 10))
+		c.fieldArray(fields, withValues)
+		return err
 	}
-	c.Array(2)
-	c.Text(strconv.FormatUint(next, 10))
-	c.fieldArray(found, !o.noValues)
-	return nil
 }
 
-// hrandField implements HRANDFIELD key [count [WITHVALUES]]. A positive count returns distinct
-// fields, and a negative count allows repeats.
+// hrandField implements HRANDFIELD key [count [WITHVALUES]].
 func hrandField(c *call) error {
 	withValues := len(c.args) == 4 && is(c.args[3], "withvalues")
 	if len(c.args) > 3 && !withValues {
@@ -306,17 +290,11 @@ func hrandField(c *call) error {
 	if err != nil {
 		return err
 	}
-	n := int64(1)
-	if len(c.args) > 2 {
-		if n, err = parseInt(c.args[2]); err != nil {
-			return err
-		}
+	n, isDistinct, err := c.randomCount()
+	if err != nil {
+		return err
 	}
-	const maxRepeated = 1 << 20
-	if n < -maxRepeated {
-		return replyError("ERR value is out of range")
-	}
-	fields, err := h.Random(max(n, -n), n >= 0, withValues)
+	fields, err := h.Random(n, isDistinct, withValues)
 	switch {
 	case err != nil:
 	case len(c.args) == 2 && len(fields) == 0:

@@ -180,8 +180,15 @@ func nameOfType(h replication.Held) string {
 	if h.Version == 0 {
 		return "none"
 	}
-	if kind, _, _ := frontend.TypeOf(h.Value); kind == frontend.HashType {
+	switch kind, _, _ := frontend.TypeOf(h.Value); kind {
+	case frontend.HashType:
 		return "hash"
+	case frontend.SetType:
+		return "set"
+	case frontend.SortedSetType:
+		return "zset"
+	case frontend.ListType:
+		return "list"
 	}
 	return "string"
 }

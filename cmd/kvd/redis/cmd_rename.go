@@ -13,8 +13,7 @@ var moveCommands = []command{
 		on: rename},
 	{name: "renamenx", arity: 3, keys: all, flags: writes | atomicWrite, rule: canUpdate,
 		on: renameNX},
-	{name: "copy", arity: -3, keys: keys{first: 1, last: 2, step: 1}, flags: writes, rule: copyRule,
-		on: copyValue},
+	{name: "copy", arity: -3, keys: two, flags: writes, rule: copyRule, on: copyValue},
 }
 
 func rename(c *call) error {
@@ -48,7 +47,7 @@ func (c *call) move(h replication.Held) error {
 	if bytes.Equal(c.args[1], c.args[2]) {
 		return nil
 	}
-	return hashError(hashpages.Move(&c.Metered, c.key(c.args[1]), c.key(c.args[2]), h))
+	return collectionError(hashpages.Move(&c.Metered, c.key(c.args[1]), c.key(c.args[2]), h))
 }
 
 // copyValue is COPY from to [DB n] [REPLACE].
@@ -74,7 +73,7 @@ func copyValue(c *call) error {
 	does := h.Version > 0 && (replaces || c.Has(c.key(c.args[2])).Version == 0)
 	if does {
 		if err := hashpages.Copy(&c.Metered, c.key(c.args[1]), c.key(c.args[2]), h); err != nil {
-			return hashError(err)
+			return collectionError(err)
 		}
 	}
 	c.count(does)

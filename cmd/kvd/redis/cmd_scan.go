@@ -15,7 +15,7 @@ import (
 	"kvd/replication"
 )
 
-// scanOptions are those of SCAN and HSCAN.
+// scanOptions are those of SCAN, HSCAN, SSCAN and ZSCAN.
 type scanOptions struct {
 	cursor   uint64
 	pattern  []byte // nil: everything
@@ -28,7 +28,8 @@ type scanOptions struct {
 
 func (o *scanOptions) matches(b []byte) bool { return o.pattern == nil || matches(o.pattern, b) }
 
-func parseScan(cursor []byte, options [][]byte, ofHash bool) (o scanOptions, err error) {
+// parseScan parses the arguments of the command with the given name.
+func parseScan(name string, cursor []byte, options [][]byte) (o scanOptions, err error) {
 	if o.cursor, err = strconv.ParseUint(string(cursor), 10, 64); err != nil {
 		return o, replyError("ERR invalid cursor")
 	}
@@ -49,10 +50,10 @@ func parseScan(cursor []byte, options [][]byte, ofHash bool) (o scanOptions, err
 				return o, errSyntax
 			}
 			o.count = int(min(n, maxScanCount))
-		case is(options[i], "type") && hasNext && !ofHash:
+		case is(options[i], "type") && hasNext && name == "scan":
 			i++
 			o.kind = string(bytes.ToLower(options[i]))
-		case is(options[i], "novalues") && ofHash:
+		case is(options[i], "novalues") && name == "hscan":
 			o.noValues = true
 		default:
 			return o, errSyntax
@@ -67,7 +68,7 @@ const maxScanCount = 100_000
 const scanTimeout = time.Minute
 
 func scan(s *session, r request) error {
-	o, err := parseScan(r.args[1], r.args[2:], false)
+	o, err := parseScan(r.name, r.args[1], r.args[2:])
 	if err != nil {
 		return err
 	}

@@ -79,6 +79,7 @@ func describeCommands(s *session, r request) error {
 		if err != nil {
 			return err
 		}
+		c.keys.arrange(r.args[2:])
 		keys := c.keys.of(r.args[2:])
 		if len(keys) == 0 {
 			return replyError("ERR The command has no key arguments")

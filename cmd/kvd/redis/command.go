@@ -96,6 +96,8 @@ const (
 	valueless
 	// plain commands have frontend.TxnOptions.IsPlain.
 	plain
+	// isolated commands must read and write all their keys in one transaction.
+	isolated
 )
 
 // keys locates the key arguments of a command: every step-th argument from first to last. A
@@ -103,15 +105,30 @@ const (
 type keys struct {
 	first, last, step int
 	isCounted         bool // the argument before first gives the number of keys; last is ignored
+	// hasTarget means that the client sends one more key before the number of keys, as in
+	// ZUNIONSTORE. See arrange.
+	hasTarget bool
 }
 
 var (
 	one     = keys{first: 1, last: 1, step: 1}
+	two     = keys{first: 1, last: 2, step: 1}
 	all     = keys{first: 1, last: -1, step: 1}
 	both    = keys{first: 1, last: -1, step: 2}
 	counted = keys{first: 2, last: -1, step: 2, isCounted: true}
 	listed  = keys{first: 3, last: -1, step: 1, isCounted: true}
+
+	inputs          = keys{first: 2, last: -1, step: 1, isCounted: true}
+	targetAndInputs = keys{first: 2, last: -1, step: 1, isCounted: true, hasTarget: true}
 )
+
+// arrange moves the target behind the number of keys, so that all keys are adjacent. It must be
+// called once, before span.
+func (k *keys) arrange(args [][]byte) {
+	if k.hasTarget {
+		args[1], args[2] = args[2], args[1]
+	}
+}
 
 // isSingle reports whether the first argument is the only key.
 func (k *keys) isSingle() bool { return k.last == 1 }
@@ -129,6 +146,9 @@ func (k keys) span(args [][]byte) (first, last int) {
 	if k.isCounted {
 		n, _ := parseInt(args[k.first-1]) // the command itself reports an invalid count
 		last = k.first + int(min(max(n, 0), int64(len(args))))*k.step - 1
+		if k.hasTarget {
+			last++
+		}
 	}
 	return k.first, min(last, len(args)-1)
 }
@@ -155,7 +175,8 @@ var commands = map[string]*command{}
 
 func init() {
 	for _, list := range [][]command{stringCommands, bitCommands, numberCommands, keyCommands,
-		moveCommands, hashCommands, connectionCommands, serverCommands, multiCommands,
+		moveCommands, hashCommands, setCommands, sortedSetCommands, rangeCommands, combineCommands,
+		listCommands, dumpCommands, connectionCommands, serverCommands, multiCommands,
 		scriptCommands, slotCommands, authCommands} {
 		for i := range list {
 			commands[list[i].name] = &list[i]

@@ -30,6 +30,7 @@ func selectDatabase(s *session, r request) error {
 // qualify replaces the key arguments with their stored names in db. It must be called exactly once
 // for each command of a client.
 func (r *request) qualify(db frontend.Database) {
+	r.keys.arrange(r.args)
 	first, last := r.keys.span(r.args)
 	for i := first; i <= last; i += r.keys.step {
 		if i == 2 && r.name == "copy" {

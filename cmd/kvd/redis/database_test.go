@@ -2,6 +2,7 @@ package redis
 
 import (
 	"context"
+	"fmt"
 	"strings"
 	"testing"
 
@@ -20,7 +21,7 @@ func TestDatabasesAreSeparate(t *testing.T) {
 			SELECT 1 => +OK
 			GET k => nil
 			MSET k one @kvd/db2/k nested => +OK
-			SELECT 16 => -ERR DB index is out of range
+			SELECT 32 => -ERR DB index is out of range
 			SELECT -1 => -ERR DB index is out of range
 			SELECT x => -ERR value is not an integer or out of range
 			KEYS k* => *["k"]
@@ -28,7 +29,7 @@ func TestDatabasesAreSeparate(t *testing.T) {
 			DBSIZE => :2
 			COPY k k DB 10 => :1
 			COPY k k DB 1 => -ERR source and destination objects are the same
-			COPY k k DB 16 => -ERR DB index is out of range
+			COPY k k DB 32 => -ERR DB index is out of range
 			SELECT 10 => +OK
 			GET k => "one"
 			RESET => +RESET
@@ -130,7 +131,11 @@ func TestGrantOnOneDatabase(t *testing.T) {
 func TestDatabaseKeepsHashTags(t *testing.T) {
 	for db := range frontend.Database(frontend.Databases) {
 		key := db.StoredKey([]byte("a{tag}b"))
-		if got := frontend.DatabaseOf(key); string(ring.Tag(key)) != "tag" || got != db {
+		want := "tag"
+		if db.IsOnePartition() {
+			want = fmt.Sprint(db)
+		}
+		if got := frontend.DatabaseOf(key); string(ring.Tag(key)) != want || got != db {
 			t.Errorf("database %d: %q is in database %d", db, key, got)
 		}
 	}

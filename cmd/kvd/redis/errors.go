@@ -46,7 +46,9 @@ const (
 	errUndeclaredKey replyError = "ERR internal error: the command has used an undeclared key"
 
 	errWatchKeys replyError = "CROSSSLOT in a cluster the watched keys and the keys of the " +
-		"transaction must have the same {hash tag}"
+		"transaction must have the same {hash tag}; alternatively, " + onePartitionAdvice
+
+	onePartitionAdvice = "select one of the databases 16 to 31, each of which is on one partition"
 )
 
 // The error codes after which clients retry a command. They are sent only if nothing was executed.
@@ -74,7 +76,6 @@ var codes = []struct {
 	{context.DeadlineExceeded, codeTryAgain},
 	{frontend.ErrStalled, codeTryAgain},
 	{access.ErrStale, codeTryAgain},
-	{frontend.ErrSeveralKeys, "CROSSSLOT"},
 }
 
 // isStoreFailure reports whether an error is not the fault of the command.
@@ -124,6 +125,10 @@ func formatError(err error) string {
 	}
 	if _, ok := errors.AsType[*kv.BatchSizeError](err); ok {
 		return string(errTooLarge)
+	}
+	if errors.Is(err, frontend.ErrSeveralKeys) {
+		return "CROSSSLOT " + messageOf(err) + "; instead of using hash tags, you can " +
+			onePartitionAdvice
 	}
 	return codeOf(err) + " " + messageOf(err)
 }

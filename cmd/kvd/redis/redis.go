@@ -6,7 +6,9 @@
 //	database.go                SELECT, and the key prefixes of the databases
 //	rule.go                    the permissions that commands need, and their check
 //	cmd_*.go                   the commands by group; for example, SET is in cmd_set.go
+//	collections.go score.go    what the commands on lists, sets and sorted sets share
 //	scripthost.go              the commands that a Lua script calls
+//	scriptkeys.go              KEYS and SCAN in a script
 //	batch.go                   execution of a batch of commands in one transaction
 //	eventloop.go               batches that combine the commands of several connections
 //	clusterexec.go             execution in a cluster, with one transaction per command
@@ -26,7 +28,7 @@
 // # Keys and scans
 //
 // In database 0, the key @kvd/db1/k is another name for the key k of database 1, and likewise up to
-// database 15. Listings of database 0 read these keys in order to skip them, unless the pattern has
+// database 31. Listings of database 0 read these keys in order to skip them, unless the pattern has
 // a literal prefix.
 //
 // A standalone node scans in key order. A node that has not cached a cursor searches the partition

@@ -384,13 +384,13 @@ func testMoves(t *testing.T, d *Server) {
 		TTL b => :-1
 		COPY x b REPLACE => :0
 		COPY a a => -ERR source and destination objects are the same
-		COPY a c DB 16 => -ERR DB index is out of range
+		COPY a c DB 32 => -ERR DB index is out of range
 		MEMORY USAGE a => :2
 		MEMORY USAGE x => nil
 		RENAME x y => -ERR no such key
 		RENAME a a => +OK`)
 	if d.o.Node == nil {
-		story(t, c, `RENAME a b => -CROSSSLOT `+frontend.ErrSeveralKeys.Error())
+		story(t, c, `RENAME a b => -`+formatError(frontend.ErrSeveralKeys))
 		return
 	}
 	story(t, c, `

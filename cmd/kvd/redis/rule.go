@@ -40,6 +40,9 @@ var (
 	renameRule = rule{byArgs: func([][]byte) (from, to frontend.Need) {
 		return frontend.ReadWrite, frontend.Write
 	}}
+	storeRule = rule{byArgs: func([][]byte) (target, inputs frontend.Need) {
+		return frontend.Write, frontend.Read
+	}}
 	copyRule = rule{byArgs: func(args [][]byte) (from, to frontend.Need) {
 		for _, option := range args[3:] {
 			if is(option, "replace") {
@@ -58,7 +61,7 @@ var (
 	dbsizeRule = listing(func([][]byte) ([]byte, error) { return nil, nil })
 	keysRule   = listing(func(args [][]byte) ([]byte, error) { return args[1], nil })
 	scanRule   = listing(func(args [][]byte) ([]byte, error) {
-		o, err := parseScan(args[1], args[2:], false)
+		o, err := parseScan("scan", args[1], args[2:])
 		return o.pattern, err
 	})
 )

@@ -37,6 +37,12 @@ var samples = map[string]string{
 		EXISTS a/k a/new; TOUCH a/k a/new; TYPE a/k; MEMORY USAGE a/k; TTL a/k; PTTL a/k; EXPIRETIME a/k;
 		PEXPIRETIME a/k; HGET a/k f; HMGET a/k f; HGETALL a/k; HKEYS a/k; HVALS a/k; HEXISTS a/k f; HLEN a/k;
 		HSTRLEN a/k f; HRANDFIELD a/k; HSCAN a/k 0; WATCH a/k a/new; KEYS a/*; SCAN 0 MATCH a/s?c*;
+		SCARD a/k; SISMEMBER a/k m; SMISMEMBER a/k m; SMEMBERS a/k; SRANDMEMBER a/k; SSCAN a/k 0; SUNION a/k a/new;
+		SINTER a/k a/new; SDIFF a/k a/new; SINTERCARD 2 a/k a/new; ZUNION 2 a/k a/new; ZINTER 2 a/k a/new;
+		ZDIFF 2 a/k a/new; ZCARD a/k; ZSCORE a/k m; ZMSCORE a/k m; ZRANK a/k m; ZREVRANK a/k m; ZRANDMEMBER a/k;
+		ZSCAN a/k 0; ZRANGE a/k 0 1; ZREVRANGE a/k 0 1; ZRANGEBYSCORE a/k 0 1; ZREVRANGEBYSCORE a/k 1 0;
+		ZRANGEBYLEX a/k - +; ZREVRANGEBYLEX a/k + -; ZCOUNT a/k 0 1; ZLEXCOUNT a/k - +; LLEN a/k; LINDEX a/k 0;
+		LRANGE a/k 0 1; LPOS a/k e; DUMP a/k;
 		SCAN 0 MATCH * MATCH a/*; EVAL_RO "return redis.call('get',KEYS[1])" 1 a/k; EVALSHA_RO 00 1 a/k`,
 	"write": `SET a/k v; SET a/k v EX 9; SET a/k v KEEPTTL; SETEX a/k 9 v; PSETEX a/k 9 v; MSET a/k v a/new v;
 		MSETEX 2 a/k v a/new v EX 9; DEL a/k a/new; UNLINK a/new a/k; DELEX a/k`,
@@ -46,6 +52,12 @@ var samples = map[string]string{
 		INCRBYFLOAT a/new 1; DELEX a/k IFEQ secret; DELIFEQ a/k secret; EXPIRE a/k 9; PEXPIRE a/k 9; EXPIREAT a/k 9;
 		PEXPIREAT a/k 9; PERSIST a/k; RENAME a/k a/new; RENAMENX a/k a/new; COPY a/k a/new; COPY a/k a/new REPLACE;
 		HSET a/new f v; HMSET a/new f v; HSETNX a/new f v; HDEL a/k f; HINCRBY a/new f 1; HINCRBYFLOAT a/new f 1;
+		SADD a/new m; SREM a/k m; SPOP a/k; SMOVE a/k a/new m; SUNIONSTORE a/new a/k a/k; SINTERSTORE a/new a/k;
+		SDIFFSTORE a/new a/k; ZUNIONSTORE a/new 2 a/k a/k; ZINTERSTORE a/new 1 a/k; ZDIFFSTORE a/new 1 a/k;
+		ZADD a/new 1 m; ZINCRBY a/new 1 m; ZREM a/k m; ZPOPMIN a/k; ZPOPMAX a/k; ZRANGESTORE a/new a/k 0 1;
+		ZREMRANGEBYRANK a/k 0 1; ZREMRANGEBYSCORE a/k 0 1; ZREMRANGEBYLEX a/k - +; LPUSH a/new e; RPUSH a/new e;
+		LPUSHX a/k e; RPUSHX a/k e; LPOP a/k; RPOP a/k; LSET a/k 0 e; LINSERT a/k BEFORE e f; LREM a/k 0 e;
+		LTRIM a/k 0 1; LMOVE a/k a/new LEFT LEFT; RPOPLPUSH a/k a/new; RESTORE a/new 0 x;
 		EVAL "` + unlock + `" 2 a/k a/new secret; EVALSHA ` + hashOf(unlock) + ` 1 a/k secret`,
 	"admin": `FLUSHDB; FLUSHALL; SCRIPT FLUSH; DBSIZE; KEYS *; KEYS a*; KEYS [a]/*; SCAN 0; SCAN 0 MATCH a/* MATCH *`,
 }

@@ -72,7 +72,7 @@ func TestScriptCommands(t *testing.T) {
 			EVAL "return redis.pcall('flushall')" 0 => -`+string(errScriptCommand)+`
 			EVAL "return redis.pcall('eval', 'return 1', 0)" 0 => -`+string(errScriptCommand)+`
 			EVAL "return redis.pcall('GET')" 0 => -`+string(errScriptArity)+`
-			EVAL "return redis.pcall('lpush')" 0 => -`+string(errScriptUnknown)+`
+			EVAL "return redis.pcall('xadd')" 0 => -`+string(errScriptUnknown)+`
 			EVAL "return redis.call('exists', KEYS[1])" 1 @kvd/db9/a => :0
 			MULTI => +OK
 			SELECT 2 => +QUEUED

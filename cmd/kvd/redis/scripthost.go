@@ -147,6 +147,8 @@ func (h *scriptHost) execute(args [][]byte) error {
 		h.reply.Text(strconv.FormatInt(now/1000, 10))
 		h.reply.Text(strconv.FormatInt(now%1000*1000, 10))
 		return nil
+	case r.name == "keys" || r.name == "scan":
+		return h.listKeys(&r)
 	case r.on == nil || r.flags&scripted != 0:
 		return errScriptCommand
 	case r.flags&writes != 0 && !h.mayWrite:

@@ -115,7 +115,7 @@ func lineOf(t *testing.T, key, value []byte, end time.Time) string {
 }
 
 func hashLines(t *testing.T, key string, fields []hashpages.Field, end time.Time) (lines []string) {
-	_ = hashpages.Pairs([]byte(key), fields, func(k, value []byte) error {
+	_ = hashpages.Pairs(hashpages.HashKind, []byte(key), fields, func(k, value []byte) error {
 		if string(k) == key {
 			lines = append(lines, lineOf(t, k, value, end))
 		} else {
@@ -132,7 +132,7 @@ func TestImportAndExportKeepLargeHashesWhole(t *testing.T) {
 		fields, long, end := testFields(200, 100), testFields(3, 100<<10), time.UnixMilli(4e12)
 		reversed := hashLines(t, "reversed", fields, time.Time{})
 		slices.Reverse(reversed)
-		single, _ := hashpages.Single(long, 1<<20)
+		single, _ := hashpages.Single(hashpages.HashKind, long, 1<<20)
 		input := slices.Concat(hashLines(t, "expiring", fields, end), reversed,
 			slices.Delete(hashLines(t, "incomplete", fields, time.Time{}), 2, 3),
 			hashLines(t, "rootless", fields, time.Time{})[:3],
@@ -160,6 +160,21 @@ func TestImportAndExportKeepLargeHashesWhole(t *testing.T) {
 	})
 }
 
+func TestImportAndExportKeepTheTypeOfALargeSet(t *testing.T) {
+	testform.Slow(t)
+	eachHashStore(t, func(t *testing.T, s hashStore) {
+		members := testFields(20_000, 0)
+		single, _ := hashpages.Single(hashpages.SetKind, members, 1<<20)
+		s.run(0, ImportCommand, lineOf(t, []byte("atomic/s"), single, time.Time{}), "--jsonl", "-")
+		out, _ := s.run(0, ExportCommand, "", "--jsonl", "-")
+		_, value, _, err := formats.ParsePair([]byte(strings.TrimSpace(out)))
+		got, _ := hashpages.FieldsOf(value)
+		if err != nil || hashpages.KindOf(value) != hashpages.SetKind || !maps.Equal(fieldMap(got), fieldMap(members)) {
+			t.Errorf("the export is %.100s, %v", out, err)
+		}
+	})
+}
+
 func TestExportOfHashAboveTheValueLimit(t *testing.T) {
 	testform.Slow(t)
 	if testing.Short() {
@@ -179,7 +194,7 @@ func TestExportOfHashAboveTheValueLimit(t *testing.T) {
 // Only the parts of real hashes may be left out, even if the exported range omits their owner record.
 func TestExportKeepsKeysThatResembleParts(t *testing.T) {
 	stored, parts := map[string][]byte{}, []string(nil)
-	_ = hashpages.Pairs([]byte("atomic/h"), testFields(100, 500), func(key, value []byte) error {
+	_ = hashpages.Pairs(hashpages.HashKind, []byte("atomic/h"), testFields(100, 500), func(key, value []byte) error {
 		if _, suffix, _ := hashpages.ParsePart(key); len(suffix) > 0 {
 			parts = append(parts, string(key))
 		}

@@ -13,9 +13,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// hashSink exports each large Redis hash as a whole when its root arrives, and drops the stored
-// parts. Those may lie outside the exported range, belong to deleted hashes, or change during the
-// export.
+// hashSink exports each large Redis hash or set as a whole when its root arrives, and drops the
+// stored parts. Those may lie outside the exported range, belong to deleted hashes, or change
+// during the export.
 type hashSink struct {
 	sink
 	fetch       hashpages.Fetch
@@ -72,14 +72,15 @@ func (s hashSink) write(key, value []byte, end time.Time) error {
 		return nil
 	}
 	// Every version of kvd can import a single value.
-	if single, ok := hashpages.Single(fields, lsm.MaxValueBytes); ok {
+	kind := hashpages.KindOf(held.Value)
+	if single, ok := hashpages.Single(kind, fields, lsm.MaxValueBytes); ok {
 		return s.sink.write(key, single, end)
 	}
 	if s.isDirectory {
 		s.report.skip(string(key), "the hash is too large for a file; use --jsonl", true)
 		return nil
 	}
-	return hashpages.Pairs(key, fields, func(key, value []byte) error {
+	return hashpages.Pairs(kind, key, fields, func(key, value []byte) error {
 		if hashpages.IsPart(key) {
 			return s.sink.write(key, value, time.Time{})
 		}

@@ -115,7 +115,8 @@ func (l *hashLoader) offerSingle(ctx context.Context, it formats.Pair) (taken bo
 		return false, nil
 	}
 	var h *importedHash
-	err = hashpages.Pairs(it.Key, fields, func(key, value []byte) error {
+	kind := hashpages.KindOf(it.Value)
+	err = hashpages.Pairs(kind, it.Key, fields, func(key, value []byte) error {
 		part := it
 		part.Key, part.Value = key, value
 		if _, err := l.offer(ctx, part); err != nil {

@@ -51,8 +51,8 @@ func TestImportOfDump(t *testing.T) {
 	if _, stdout, _ := n.run(t, "root", ExportCommand, "", "--jsonl", "-", "--prefix", "atomic/"); stdout != "" {
 		t.Errorf("a refused import has written %s", stdout)
 	}
-	check("", "import "+file, cli.ExitFailed, "not imported: list: 2, set: 2")
-	check(string(dump), "import - --prefix cache/", cli.ExitFailed, "imported 9 pairs")
+	check("", "import "+file, cli.ExitFailed, "not imported: stream: 1")
+	check(string(dump), "import - --prefix cache/", cli.ExitFailed, "imported 15 pairs")
 	check("REDIS0011\xfa\x08aof-base\xc0\x01\xff"+strings.Repeat("\x00", 8), "import -", 0,
 		"warning: stdin is only part of a data set")
 	check("", "export --jsonl -", 0, `{"key":"atomic/lasting","value":"v","expires":"2100-01-01T00:00:00Z"}`)

@@ -284,6 +284,13 @@ func (t *eachKey) forgetAll() {
 	}
 }
 
+// scan fails, because only a transaction can list keys. A dry run sees none of the stored keys.
+func (t *eachKey) scan([]byte, func(key []byte) bool) {
+	if t.dry == nil {
+		t.failRead(frontend.ErrSeveralKeys)
+	}
+}
+
 func (t *eachKey) readClock() {
 	if t.last != nil && t.dry == nil {
 		t.read(t.last.key, client.ReadOptions{Detail: true})

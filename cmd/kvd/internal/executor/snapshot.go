@@ -154,6 +154,29 @@ func (t *snapshot) peek(keys []*entry) {
 	}
 }
 
+var errScanEnded = errors.New("the caller needs no more keys")
+
+func (t *snapshot) scan(prefix []byte, visit func(key []byte) bool) {
+	if t.readErr != nil {
+		return
+	}
+	t.requests++ // the conditions must be confirmed after the scan
+	size := 0
+	err := t.store.ScanValues(t.ctx, prefix, frontend.PrefixEnd(prefix), 0, client.ReadOptions{},
+		func(key []byte, v client.Values) error {
+			if size += len(key) + len(v.All[0]); size > maxReadBytes {
+				return frontend.ErrTooLarge
+			}
+			if !visit(key) {
+				return errScanEnded
+			}
+			return nil
+		})
+	if !errors.Is(err, errScanEnded) {
+		t.failRead(err)
+	}
+}
+
 func (t *snapshot) readClock() {
 	switch {
 	case t.readErr != nil:

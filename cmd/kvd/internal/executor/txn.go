@@ -49,6 +49,8 @@ type source interface {
 	load(k *entry, withDetail bool)
 	// peek reads guarded keys; see frontend.Txn.Peek.
 	peek(keys []*entry)
+	// scan visits the stored keys that have a prefix, until visit returns false.
+	scan(prefix []byte, visit func(key []byte) bool)
 	// readClock sets txn.now, if the store reports its clock.
 	readClock()
 }
@@ -255,6 +257,20 @@ func (t *txn) Peek(keys ...[]byte) []replication.Held {
 		}
 	}
 	return states
+}
+
+func (t *txn) Keys(prefix []byte, visit func(key []byte) bool) {
+	// The guard is read before the keys, and even if the transaction has written it.
+	t.load(t.at(frontend.GuardOf(prefix)), true)
+	for _, k := range t.writes {
+		if bytes.HasPrefix(k.key, prefix) && t.written(k).Version > 0 && !visit(k.key) {
+			return
+		}
+	}
+	t.source.scan(prefix, func(key []byte) bool {
+		k := t.find(key)
+		return k != nil && k.isWritten || visit(key)
+	})
 }
 
 func (t *txn) Revision(key []byte) uint64 {

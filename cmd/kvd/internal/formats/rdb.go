@@ -17,6 +17,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/cmd/kvd/internal/platform"
+	"kvd/cmd/kvd/internal/rdb"
 	"kvd/cmd/kvd/redis"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -25,7 +26,7 @@ import (
 // IsRDB reports whether the input is to be read as an RDB file, the snapshot format of Redis.
 func (o *Options) IsRDB(in *bufio.Reader) bool {
 	start, _ := startOf(in) // the next read repeats any error
-	return o.Format == RDB || *o == Options{} && rdbHeader.Match(start)
+	return o.Format == RDB || *o == Options{} && rdb.HasHeader(start)
 }
 
 // Dump is an RDB file that has been verified completely, so that a corrupt file causes no partial
@@ -35,7 +36,7 @@ type Dump struct {
 	file    io.ReadSeeker
 	spool   *os.File // the temporary copy of an input that cannot be read twice
 	slots   slotSet
-	summary rdbSummary
+	summary rdb.Summary
 	omitted map[string]int64 // the number of keys of each type that kvd does not have
 }
 
@@ -49,12 +50,12 @@ func OpenDump(ctx context.Context, name string, source io.Reader, in *bufio.Read
 		return nil, err
 	}
 	// The checksum comes first, because a corrupt length can make a record of the whole file.
-	if d.summary, err = scanRDB(ctx, in, nil); err == nil {
-		err = d.scan(ctx, func(r *rdbRecord) error {
-			if r.kind != rdbString && r.kind != rdbHash {
-				d.omitted[r.kind]++
+	if d.summary, err = rdb.Scan(ctx, in, nil); err == nil {
+		err = d.scan(ctx, func(r *rdb.Record) error {
+			if !r.IsSupported() {
+				d.omitted[r.Type]++
 			}
-			d.slots[redis.SlotOf(r.key)] = true
+			d.slots[redis.SlotOf(r.Key)] = true
 			return nil
 		})
 	}
@@ -62,7 +63,7 @@ func OpenDump(ctx context.Context, name string, source io.Reader, in *bufio.Read
 		return d, nil
 	}
 	d.Close()
-	if _, ok := errors.AsType[*rdbError](err); ok {
+	if _, ok := errors.AsType[*rdb.CorruptError](err); ok {
 		return nil, &fileError{fmt.Sprintf("%s is truncated or corrupt: %v", name, err),
 			"nothing was imported; create a new dump with: redis-cli --rdb dump.rdb"}
 	}
@@ -86,7 +87,7 @@ func (d *Dump) Close() {
 }
 
 // scan reads the file from the start, and calls fn with each record.
-func (d *Dump) scan(ctx context.Context, fn func(*rdbRecord) error) error {
+func (d *Dump) scan(ctx context.Context, fn func(*rdb.Record) error) error {
 	if _, err := d.file.Seek(0, io.SeekStart); err != nil {
 		return err
 	}
@@ -94,7 +95,7 @@ func (d *Dump) scan(ctx context.Context, fn func(*rdbRecord) error) error {
 	if err != nil {
 		return err
 	}
-	_, err = scanRDB(ctx, in, fn)
+	_, err = rdb.Scan(ctx, in, fn)
 	return err
 }
 
@@ -104,8 +105,8 @@ func (d *Dump) Omitted() string {
 	for _, kind := range slices.Sorted(maps.Keys(d.omitted)) {
 		all = append(all, fmt.Sprintf("%s: %d", kind, d.omitted[kind]))
 	}
-	if d.summary.functions > 0 {
-		all = append(all, fmt.Sprintf("function library: %d", d.summary.functions))
+	if d.summary.Functions > 0 {
+		all = append(all, fmt.Sprintf("function library: %d", d.summary.Functions))
 	}
 	return strings.Join(all, ", ")
 }
@@ -114,10 +115,10 @@ func (d *Dump) Omitted() string {
 // no sign of that.
 func (d *Dump) Partial() string {
 	switch {
-	case d.summary.isAOFBase:
+	case d.summary.IsAOFBase:
 		return "it is the base of an append-only file and lacks all later writes; load the whole " +
 			"directory into Redis and create a dump with: redis-cli --rdb dump.rdb"
-	case d.summary.hasSlots:
+	case d.summary.HasSlots:
 		return "it has the keys of one shard of a Redis Cluster; import a dump of every primary"
 	case d.slots.suggestsShard():
 		return "its keys avoid half of the hash slots, so it probably has the keys of one shard " +
@@ -153,50 +154,50 @@ func (s *slotSet) suggestsShard() bool {
 	return false
 }
 
-// Read calls emit with the strings and hashes of the dump as the Redis front end stores them, with
-// prefix before each key. It calls skip for every other key, as the function Read does.
+// Read calls emit with the values of the dump as the Redis front end stores them, with prefix
+// before each key. It calls skip for the keys that it omits, as the function Read does.
 func (d *Dump) Read(ctx context.Context, prefix string, emit func(Pair) error,
 	skip func(place, reason string, failed bool)) error {
-	return d.scan(ctx, func(r *rdbRecord) error {
+	return d.scan(ctx, func(r *rdb.Record) error {
 		if reason, failed := whyOmitted(r, time.Now()); reason != "" {
-			place := display.Abbreviate(r.key)
-			if r.db != 0 {
-				reason += fmt.Sprintf(" (database %d)", r.db)
+			place := display.Abbreviate(r.Key)
+			if r.DB != 0 {
+				reason += fmt.Sprintf(" (database %d)", r.DB)
 			}
 			skip(d.name, place+": "+reason, failed)
 			return nil
 		}
-		stored := frontend.Database(r.db).StoredKey(r.key)
+		stored := frontend.Database(r.DB).StoredKey(r.Key)
 		root := append([]byte(prefix), stored...)
 		put := func(key, value []byte) error {
 			it := Pair{Key: key, Value: value, Size: int64(len(value))}
-			if r.hasExpiry && bytes.Equal(key, root) {
-				it.Expires = time.UnixMilli(min(r.expires, wire.MaxExpires))
+			if r.HasExpiry && bytes.Equal(key, root) {
+				it.Expires = time.UnixMilli(min(r.Expires, wire.MaxExpires))
 			}
 			return emit(it)
 		}
-		if r.kind == rdbString {
-			return put(root, frontend.Text(r.value, 0))
+		if r.Type == rdb.Hash || r.Type == rdb.Set {
+			return hashpages.Pairs(r.Kind(), root, r.Fields, put)
 		}
-		return hashpages.Pairs(root, r.fields, put)
+		return put(root, r.Stored)
 	})
 }
 
 // whyOmitted returns the reason why a key is not imported, or "". failed is set if data is lost.
-func whyOmitted(r *rdbRecord, now time.Time) (reason string, failed bool) {
+func whyOmitted(r *rdb.Record, now time.Time) (reason string, failed bool) {
 	switch {
-	case r.hasExpiry && r.expires <= now.UnixMilli():
+	case r.HasExpiry && r.Expires <= now.UnixMilli():
 		return "the value has already expired", false
-	case r.kind != rdbString && r.kind != rdbHash:
-		return "kvd does not support the type " + r.kind, true
-	case r.isTooLarge:
-		return "the " + r.kind + " is too large", true
-	case r.db >= frontend.Databases:
-		return "kvd has only the databases 0 to 15", true
-	case r.db == 0 && frontend.IsReserved(r.key) || ring.IsCompanion(r.key):
+	case !r.IsSupported():
+		return "kvd does not support the type " + r.Type, true
+	case r.IsTooLarge:
+		return "the " + r.Type + " is too large", true
+	case r.DB >= frontend.Databases:
+		return "kvd has only the databases 0 to 31", true
+	case r.DB == 0 && frontend.IsReserved(r.Key) || ring.IsCompanion(r.Key):
 		return "kvd reserves this key for its own use", true
-	case r.kind == rdbHash && len(r.fields) == 0:
-		return "the hash is empty", false
+	case r.IsEmpty():
+		return "the " + r.Type + " is empty", false
 	}
 	return "", false
 }

@@ -61,20 +61,20 @@ func TestDumpOfRedis(t *testing.T) {
 "b/bin\xff"="\x00kvd\x00s\x00kvd\x00h"
 "b/compressed"="` + strings.Repeat("ab", 50) + `"
 "b/empty"=""
+"b/ints"="\x00kvd\x00u\x011\x00\x012\x00"
 "b/lasting"="v" until 2100
+"b/list"="\x00kvd\x00l\x02\x01a\x01b"
+"b/list2"="\x00kvd\x00l\x01\x011"
 "b/number"="-12345"
 "b/plain"="hello"
+"b/set"="\x00kvd\x00u\x01a\x00\x01b\x00"
 "b/small"="\x00kvd\x00h\x01a\x03one\x01b\x012" until 2100
 "b/table"="\x00kvd\x00h\x02f0\x010\x02f1\x011\x02f2\x012\x02f3\x013\x02f4\x014` +
 		`\x02f5\x015\x02f6\x016\x02f7\x017\x02f8\x018\x02f9\x019"
+"b/zset"="\x00kvd\x00z\x01\x00\x00\x00\x00\x00\x00\xf0?\x01a"
+"b/zset2"="\x00kvd\x00z\x01\x00\x00\x00\x00\x00\x00\xf0?F` + strings.Repeat("z", 70) + `"
 @kvd/db1/x: kvd reserves this key for its own use true
-ints: kvd does not support the type set true
-list2: kvd does not support the type list true
-list: kvd does not support the type list true
-set: kvd does not support the type set true
-stream: kvd does not support the type stream true
-zset2: kvd does not support the type sorted set true
-zset: kvd does not support the type sorted set true`
+stream: kvd does not support the type stream true`
 	var zipped bytes.Buffer
 	w := gzip.NewWriter(&zipped)
 	_, _ = w.Write(realDump(t))
@@ -87,7 +87,7 @@ zset: kvd does not support the type sorted set true`
 	} {
 		lines, omitted, err := readDump(source)
 		if got := strings.Join(lines, "\n"); err != nil || got != want ||
-			omitted != "list: 2, set: 2, sorted set: 2, stream: 1, function library: 1" {
+			omitted != "stream: 1, function library: 1" {
 			t.Errorf("%s: %v, omitted %s\n%s", name, err, omitted, got)
 		}
 	}
@@ -111,7 +111,10 @@ func TestDumpRecords(t *testing.T) {
 		{"\xfc\x00\x00\x00\x00\x00\x00\x00\x00" + kv, "k: the value has already expired false"},
 		{"\xfd\x01\x00\x00\x00" + kv + "\x00\x01l\x01w", `"b/l"="w"; k: the value has already expired false`},
 		{"\xfc\xff\xff\xff\xff\xff\xff\xff\x7f" + kv, `"b/k"="v" until 9999`},
-		{"\xfe\x10" + kv, "k: kvd has only the databases 0 to 15 (database 16) true"},
+		{"\xfe\x10" + kv, `"b/@kvd/db{16}/k"="v"`},
+		{"\xfe\x20" + kv, "k: kvd has only the databases 0 to 31 (database 32) true"},
+		{"\x01\x01l\x00", "l: the list is empty false"},
+		{"\x01\x01l\x01\x80\x00\x10\x00\x00" + strings.Repeat("v", 1<<20), "l: the list is too large true"},
 		{"\xf4\x01\x01\x00\xf8\x05\xf9\x05" + kv, `"b/k"="v"`}, // slot, idle time, frequency
 		{"\xf7\x01\x02\x01\x05\x01x\x00\x07\x01m\x01\x01\x07\x00",
 			"m: kvd does not support the type module value true"},
@@ -201,7 +204,7 @@ var corruptRecords = map[string]string{
 	"\x00\x01k\xc3\x02\x05\x20\x09":                 "cannot be decoded",
 	"\x00\x01k\xc3\x02\x05\x00x":                    "cannot be decoded", // shorter than it claims
 	"\x04\x01k\x02\x01f\x01v\x01f\x01w":             "same name",
-	"\x10\x01k\x02ab":                               "cannot be decoded",
+	"\x10\x01k\x02ab":                               "the hash k cannot be decoded",
 	"\x0f\x01k\x00\x00\x00\x00\x80\xff\xff\xff\xff": "unknown encoding",
 	"\x63": "type 99",
 	"\xff\x00\x00\x00\x00\x00\x00\x00\x00*1\r\n": "more data follows",
@@ -225,7 +228,6 @@ func FuzzDump(f *testing.F) {
 	dump := realDump(f)
 	clear(dump[len(dump)-8:])
 	f.Add(dump)
-	f.Add(hashDump(rdbZiplistHash, smallZiplist))
 	for records := range corruptRecords {
 		f.Add(dumpOf(records))
 	}

@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"fmt"
 	"maps"
+	"math"
 	"math/big"
 	"math/rand/v2"
 	"net"
@@ -17,8 +18,10 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/collection"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/hashpages"
+	"kvd/cmd/kvd/internal/rdb"
 	"kvd/cmd/kvprove/testform"
 )
 
@@ -154,17 +157,70 @@ func (d *storedData) setHash(key, encoding string, hash map[string]string, order
 	for _, name := range order {
 		command = append(command, name, hash[name])
 	}
-	d.server.do(command...)
-	if got := d.server.do("OBJECT", "ENCODING", key); !strings.Contains(encoding, got) {
-		d.server.t.Fatalf("%s has the encoding %s, want %s", key, got, encoding)
-	}
+	d.create(encoding, command)
 	var fields []hashpages.Field
 	for _, name := range slices.Sorted(maps.Keys(hash)) {
 		fields = append(fields, hashpages.Field{Name: []byte(name), Value: []byte(hash[name])})
 	}
-	_ = hashpages.Pairs([]byte("b/"+key), fields, func(key, value []byte) error {
+	_ = hashpages.Pairs(hashpages.HashKind, []byte("b/"+key), fields, func(key, value []byte) error {
 		d.want[string(key)] = string(value)
 		return nil
+	})
+}
+
+// create sends a command that creates a key, and checks the encoding that the server has chosen.
+func (d *storedData) create(encoding string, command []string) {
+	d.server.do(command...)
+	if got := d.server.do("OBJECT", "ENCODING", command[1]); !strings.Contains(encoding, got) {
+		d.server.t.Fatalf("%s has the encoding %s, want %s", command[1], got, encoding)
+	}
+}
+
+// setCollections stores names, which are distinct, as a set, a list and a sorted set. Each is also
+// created from a payload of kvd, which the server must load as the same value.
+func (d *storedData) setCollections(key, setEncoding, sortedEncoding string, names []string) {
+	scores := []float64{0, 1, -1.5, 1e300, 1 << 40, 0.1, math.Inf(1), math.Inf(-1)}
+	var fields []hashpages.Field
+	var list [][]byte
+	var members []collection.Member
+	add := []string{"ZADD", key + " zset"}
+	for i, name := range names {
+		score := scores[i%len(scores)]
+		fields, list = append(fields, hashpages.Field{Name: []byte(name)}), append(list, []byte(name))
+		members = append(members, collection.Member{Score: score, Name: []byte(name)})
+		add = append(add, fmt.Sprint(score), name)
+	}
+	slices.SortFunc(fields, func(a, b hashpages.Field) int { return bytes.Compare(a.Name, b.Name) })
+	d.create(setEncoding, append([]string{"SADD", key + " set"}, names...))
+	d.create("listpack quicklist", append([]string{"RPUSH", key + " list"}, names...))
+	d.create(sortedEncoding, add)
+	d.server.do("RESTORE", key+" restored set", "0", string(rdb.DumpFields(hashpages.SetKind, fields)))
+	d.server.do("RESTORE", key+" restored list", "0", string(rdb.DumpList(list)))
+	d.server.do("RESTORE", key+" restored zset", "0", string(rdb.DumpSortedSet(members)))
+	for _, prefix := range []string{"b/" + key, "b/" + key + " restored"} {
+		_ = hashpages.Pairs(hashpages.SetKind, []byte(prefix+" set"), fields, func(key, value []byte) error {
+			d.want[string(key)] = string(value)
+			return nil
+		})
+		storedList, _ := collection.EncodeList(list)
+		storedMembers, _ := collection.EncodeSortedSet(members)
+		d.want[prefix+" list"], d.want[prefix+" zset"] = string(storedList), string(storedMembers)
+	}
+}
+
+func TestRealServerWithEveryEncodingOfCollections(t *testing.T) {
+	testform.Slow(t)
+	testform.SkipRace(t, "one goroutine")
+	forEachServer(t, func(t *testing.T, program string) {
+		d := storedData{startServer(t, program, "--list-compress-depth", "1"), map[string]string{}}
+		for _, integers := range [][]string{{"1", "-32768"}, {"1", "-32769"}, {"-1", "9223372036854775807"}} {
+			d.setCollections(integers[1], "intset", compactEncodings, integers)
+		}
+		d.setCollections("short", "listpack hashtable", compactEncodings, strings.Split("a,,-7,c,d,e,f,007", ","))
+		values := slices.DeleteFunc(boundaryValues(), func(v string) bool { return len(v) > 1<<15 })
+		slices.Sort(values)
+		d.setCollections("boundaries", "hashtable", "skiplist", slices.Compact(values))
+		d.check()
 	})
 }
 

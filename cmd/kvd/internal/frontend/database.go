@@ -12,22 +12,50 @@ import (
 // Database 0 does not list the keys of the others, but accepts their stored names, because older
 // versions accepted every key there.
 //
+// The databases from 16 on are on one partition each. Their prefix is "@kvd/db{N}/", whose braces
+// give all keys the same hash tag.
+//
 // The keys that the methods of Database accept and return do not include the bucket prefix.
 type Database uint8
 
 const (
 	// Databases is the number of Redis databases.
-	Databases = 16
+	Databases = 32
+	// firstOnePartition is the first database that is on one partition.
+	firstOnePartition = 16
 	// commonPrefix begins the keys of all databases other than 0.
 	commonPrefix = "@kvd/db"
 )
 
 var databasePrefixes = func() (all [Databases][]byte) {
-	for db := 1; db < Databases; db++ {
-		all[db] = []byte(commonPrefix + strconv.Itoa(db) + "/")
+	for db := Database(1); db < Databases; db++ {
+		name := strconv.Itoa(int(db))
+		if db.IsOnePartition() {
+			name = "{" + name + "}"
+		}
+		all[db] = []byte(commonPrefix + name + "/")
 	}
 	return all
 }()
+
+// IsOnePartition reports whether all keys of the database have the same hash tag.
+func (db Database) IsOnePartition() bool { return db >= firstOnePartition }
+
+// GuardOf returns the guard of the database of a key, or nil unless that is on one partition. Both
+// keys include the bucket prefix.
+//
+// A guard never has a value. Every transaction that writes a key of the database also deletes the
+// guard, which changes its revision. A transaction that lists keys is conditional on that revision,
+// and thus conflicts with the creation of a key that it has not seen.
+func GuardOf(key []byte) []byte {
+	start := bytes.IndexByte(key, '/') + 1
+	db := DatabaseOf(key[start:])
+	if !db.IsOnePartition() {
+		return nil
+	}
+	end := start + len(databasePrefixes[db]) - len("/")
+	return key[:end:end]
+}
 
 // StoredKey returns the name under which the database stores a client's key. In database 0 it
 // returns key itself.

@@ -6,7 +6,8 @@ import (
 )
 
 // Metered is a Txn that reserves memory for the values that a command reads. Once memory is short,
-// the step has failed and nothing more is read.
+// the step has failed and nothing more is read. It also adds the guards of the keys that a command
+// writes; see GuardOf.
 type Metered struct {
 	Txn
 	Meter *memory.Meter
@@ -41,6 +42,30 @@ func (t *Metered) Peek(keys ...[]byte) []replication.Held {
 		clear(states)
 	}
 	return states
+}
+
+// Put implements Txn.
+func (t *Metered) Put(key, value []byte, expires int64) {
+	t.touchGuard(key)
+	t.Txn.Put(key, value, expires)
+}
+
+// PutFor implements Txn.
+func (t *Metered) PutFor(key, value []byte, ttl int64) {
+	t.touchGuard(key)
+	t.Txn.PutFor(key, value, ttl)
+}
+
+// Delete implements Txn.
+func (t *Metered) Delete(key []byte) {
+	t.touchGuard(key)
+	t.Txn.Delete(key)
+}
+
+func (t *Metered) touchGuard(key []byte) {
+	if guard := GuardOf(key); guard != nil {
+		t.Txn.Delete(guard)
+	}
 }
 
 // hasGrown reports whether the transaction has grown since the previous read. The first few reads

@@ -23,6 +23,9 @@ type Txn interface {
 	// has read with Get before. The result may be newer than the guard. If a step then fails, it is
 	// repeated because the guard has changed, so the caller must only tolerate the mismatch.
 	Peek(keys ...[]byte) []replication.Held
+	// Keys calls visit with the keys that have a prefix, in no particular order, until it returns
+	// false. The prefix must lie in a database that is on one partition; see GuardOf.
+	Keys(prefix []byte, visit func(key []byte) bool)
 	// TTL returns the ms until the value of a key expires, 0 if it never does.
 	TTL(key []byte) (ttl int64, exists bool)
 	// Revision returns a number that changes with every write of a key, even if the key is absent

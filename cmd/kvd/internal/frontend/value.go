@@ -17,12 +17,16 @@ import (
 // A plain string that begins with typeMagic also gets a header, to avoid ambiguity.
 var typeMagic = []byte("\x00kvd\x00")
 
-// Types of values.
+// Types of values. A cluster recognizes sets, sorted sets and lists by their header, and stores
+// them only at the feature level ring.Caches.
 const (
-	TextType    = 's'
-	HashType    = 'h'
-	flaggedType = 'f'
-	flagsBytes  = 4
+	TextType      = 's'
+	HashType      = 'h'
+	SetType       = 'u'
+	SortedSetType = 'z'
+	ListType      = 'l'
+	flaggedType   = 'f'
+	flagsBytes    = 4
 )
 
 // TypeOf decodes a stored value into its type, its memcached flags and its content.

@@ -12,6 +12,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"kvd/cmd/kvd/internal/rdb"
 )
 
 // replyTimeout is far beyond every timeout of the front ends. It passes on simulated time.
@@ -66,6 +68,8 @@ func (c command) expand() []string {
 		switch _, unit, _ := strings.Cut(word, "h:"); {
 		case word == "$script":
 			words[i] = releaseLock
+		case word == "$payload":
+			words[i] = string(rdb.DumpString([]byte("7")))
 		case word == "$sha":
 			words[i] = fmt.Sprintf("%x", sha1.Sum([]byte(releaseLock)))
 		case d > 0:
@@ -196,14 +200,26 @@ func (c *connection) readRedis() redisValue {
 		for range size {
 			v.items = append(v.items, c.readRedis())
 		}
-		var fields []string // only HGETALL is compared by the text of an array, and it has no order
-		for pair := range slices.Chunk(v.items, 2) {
-			fields = append(fields, pair[0].text+" "+pair[len(pair)-1].text)
-		}
-		slices.Sort(fields)
-		v.text = fmt.Sprint(fields)
+		v.text = arrayText(v.texts())
 	}
 	return v
+}
+
+func (v redisValue) texts() (all []string) {
+	for _, item := range v.items {
+		all = append(all, item.text)
+	}
+	return all
+}
+
+// arrayText formats an array as sorted pairs, because the reply to HGETALL has no order.
+func arrayText(items []string) string {
+	var pairs []string
+	for pair := range slices.Chunk(items, 2) {
+		pairs = append(pairs, pair[0]+" "+pair[len(pair)-1])
+	}
+	slices.Sort(pairs)
+	return fmt.Sprint(pairs)
 }
 
 func (v redisValue) reply() reply {

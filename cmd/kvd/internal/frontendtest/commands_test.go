@@ -36,6 +36,13 @@ var writeCommands = map[protocol][]string{
 		"INCR a", "DECR a", "INCRBY a 3", "DECRBY a 3", "INCRBYFLOAT a 3",
 		"HSET a g 7", "HMSET a g 7", "HSETNX a g 7", "HSETNX a f 7", "HDEL a f", "HDEL a e f", "HINCRBY a f 3",
 		"HINCRBYFLOAT a f 3",
+		"SADD a g", "SREM a e", "SPOP a 9", "SMOVE a b e", "SUNIONSTORE a a b", "SINTERSTORE a a", "SDIFFSTORE a a a",
+		"ZADD a 7 g", "ZINCRBY a 3 f", "ZREM a e", "ZPOPMIN a", "ZPOPMAX a", "ZREMRANGEBYRANK a 0 0",
+		"ZREMRANGEBYSCORE a -inf 5", "ZREMRANGEBYLEX a - +", "ZRANGESTORE a a 0 -1", "ZUNIONSTORE a 2 a a",
+		"ZINTERSTORE a 2 a b", "ZDIFFSTORE a 2 a a",
+		"LPUSH a g", "RPUSH a g", "LPUSHX a g", "RPUSHX a g", "LPOP a", "RPOP a", "LSET a 0 g", "LTRIM a 1 -1",
+		"LINSERT a BEFORE f g", "LREM a 0 e", "LMOVE a b RIGHT LEFT", "RPOPLPUSH a a",
+		"RESTORE a 2h:ms $payload REPLACE",
 		"DEL a", "DEL a b", "UNLINK a", "DELEX a IFEQ 10", "DELEX a IFNE 7", "DELIFEQ a 10",
 		"EXPIRE a 2h:s", "EXPIRE a -1", "PEXPIRE a 2h:ms", "EXPIREAT a 2h:at", "PEXPIREAT a 2h:msat", "PERSIST a",
 		"RENAME a b", "RENAMENX b a", "COPY b a", "COPY a b REPLACE",
@@ -64,6 +71,12 @@ func startStates(c command) []state {
 	case c.line[0] == 'H':
 		return []state{withHash, without, withText}
 	}
+	if k := collectionKind(c.name()); k != absent {
+		with := state{{k, collections[k].a, 5}, {k, collections[k].b, 0}, withText[2]}
+		without = with
+		without[0] = entry{}
+		return []state{with, without, withText}
+	}
 	return []state{withText, without, withHash}
 }
 
@@ -79,6 +92,9 @@ func forms(c command) []request {
 	after := command{protocol: c.protocol, line: neighbors[1]}
 	if c.protocol == viaRedis && c.line[0] == 'H' {
 		after.line = "HINCRBY a f 1"
+	}
+	if k := collectionKind(c.name()); c.protocol == viaRedis && k != absent {
+		after.line = collections[k].dependent
 	}
 	all := []request{{commands: []command{c}}, {commands: []command{before, c, after}}}
 	switch {
@@ -217,6 +233,12 @@ func (b *bench) restore(s state) {
 			b.must("DEL " + key)
 			b.must("HSET " + key + " " + strings.NewReplacer("=", " ", "&", " ").Replace(e.data))
 			b.must(fmt.Sprintf("EXPIRE %s %dh:s", key, e.hours))
+		case e.kind > hash:
+			b.must("DEL " + key)
+			b.must(e.creation(key))
+			if e.hours > 0 {
+				b.must(fmt.Sprintf("EXPIRE %s %dh:s", key, e.hours))
+			}
 		default:
 			b.must("DEL " + key)
 		}
@@ -236,6 +258,10 @@ func (b *bench) observe(mayHaveChanged func(key string) bool) state {
 			b.now[i] = entry{}
 			continue
 		case wrongType:
+			if typeName := b.must("TYPE " + key); typeName != "hash" {
+				e = b.readCollection(key, typeName)
+				break
+			}
 			e = entry{}
 			for pair := range slices.Chunk(strings.Fields(strings.Trim(b.must("HGETALL "+key), "[]")), 2) {
 				e.redisHash("HSET", pair)
@@ -364,8 +390,10 @@ func (b *bench) check(c command, in scope) {
 			if i == 0 && j >= in.states || i > 0 && j >= in.formStates {
 				break
 			}
-			if b.bucket != atomicBucket && start[0].kind == hash {
-				start[0] = entry{} // such a bucket has no hashes
+			for k := range start {
+				if b.bucket != atomicBucket && start[k].kind >= hash {
+					start[k] = entry{} // such a bucket has only strings
+				}
 			}
 			r, sites := b.try(start, q, plan{})
 			// A cluster refuses RENAME. TestWritesUnderDiskFaults has a node that executes it.

@@ -2,6 +2,7 @@
 // uses only their wire protocols and checks every reply against one sequential model.
 //
 //	model_test.go          what each command does, and what each kind of reply promises
+//	modelcollections_test.go   the part of the model for sets, sorted sets and lists
 //	client_test.go         clients of the three protocols
 //	store_test.go          a frontend.Store whose calls can fail
 //	cluster_test.go        real nodes on a simulated network, disks and clock
@@ -25,6 +26,9 @@ const (
 	absent kind = iota
 	text
 	hash
+	set
+	sortedSet
+	list
 )
 
 // entry is the content of one key.
@@ -273,6 +277,12 @@ func (s *state) redis(name string, args []string) string {
 		return "OK"
 	case "RENAME", "RENAMENX", "COPY":
 		return s.move(name, s.at(args[0]), s.at(args[1]), slices.Contains(args, "REPLACE"))
+	case "RESTORE": // the string 7, with REPLACE
+		*s.at(args[0]) = entry{text, "7", hoursOf(args)}
+		return "OK"
+	}
+	if k := collectionKind(name); k != absent {
+		return s.redisCollection(k, name, args)
 	}
 	return s.at(args[0]).redis(name, args[1:])
 }
@@ -316,7 +326,8 @@ func (e *entry) redis(name string, args []string) string {
 	case "SET":
 		return e.set(args)
 	}
-	if isForHash := name[0] == 'H'; old.kind != absent && isForHash != (old.kind == hash) {
+	if isForHash := name[0] == 'H'; old.kind != absent && isForHash != (old.kind == hash) ||
+		old.kind > hash {
 		return wrongType
 	} else if isForHash {
 		return e.redisHash(name, args)

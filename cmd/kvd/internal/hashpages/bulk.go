@@ -1,7 +1,6 @@
 package hashpages
 
 import (
-	"bytes"
 	"crypto/sha256"
 	"encoding/binary"
 	"errors"
@@ -17,9 +16,9 @@ import (
 //
 // The result depends only on the arguments, so the ID is not unique to one write of the hash. An
 // import therefore stores the pairs through a [Claim].
-func Pairs(key []byte, fields []Field, emit func(key, value []byte) error) error {
+func Pairs(kind Kind, key []byte, fields []Field, emit func(key, value []byte) error) error {
 	if !isLarge(fields) {
-		return emit(key, encodeSingle(fields))
+		return emit(key, encodeSingle(kind, fields))
 	}
 	content := sha256.New()
 	var buf []byte
@@ -33,8 +32,8 @@ func Pairs(key []byte, fields []Field, emit func(key, value []byte) error) error
 		add(f.Value)
 	}
 	sum := content.Sum(nil)
-	t := buildTable(key, ID(sum), [16]byte(sum[16:]), fields)
-	err := emit(t.ownerKey, owner{key: key}.encode())
+	t := buildTable(kind, key, ID(sum), [16]byte(sum[16:]), fields)
+	err := emit(t.ownerKey, t.ownerRecord(key))
 	t.flush(func(key, value []byte) {
 		if err == nil {
 			err = emit(key, value)
@@ -47,16 +46,16 @@ func Pairs(key []byte, fields []Field, emit func(key, value []byte) error) error
 }
 
 // Single returns a hash as a single value, unless that would be larger than maxBytes.
-func Single(fields []Field, maxBytes int) (value []byte, ok bool) {
-	if int64(len(header))+singleBytes(fields) > int64(maxBytes) {
+func Single(kind Kind, fields []Field, maxBytes int) (value []byte, ok bool) {
+	if headerBytes+singleBytes(fields) > int64(maxBytes) {
 		return nil, false
 	}
-	return encodeSingle(fields), true
+	return encodeSingle(kind, fields), true
 }
 
-// FieldsOf returns the fields of a stored value, if it is a hash in a single value.
+// FieldsOf returns the fields of a stored value, if it is a hash or a set in a single value.
 func FieldsOf(value []byte) (fields []Field, ok bool) {
-	content, ok := bytes.CutPrefix(value, header)
+	content, ok := cutHeader(value)
 	if !ok {
 		return nil, false
 	}
@@ -86,7 +85,7 @@ func (f *fetcher) Peek(keys ...[]byte) (states []replication.Held) {
 // scan is one step of Hash.Scan on a root that has been read.
 func (f *fetcher) scan(key []byte, held replication.Held, cursor uint64, count int) (
 	fields []Field, next uint64, err error) {
-	h, err := decode(f, key, held)
+	h, err := decode(f, KindOf(held.Value), key, held)
 	if err == nil {
 		fields, next, err = h.Scan(cursor, count, true)
 	}
@@ -148,7 +147,7 @@ func Join(key, rootValue []byte, parts map[string][]byte, maxBytes int) (value [
 	if err != nil {
 		return nil, false
 	}
-	return Single(fields, maxBytes)
+	return Single(KindOf(rootValue), fields, maxBytes)
 }
 
 // claimPeriod is how long the parts of an unfinished import are kept.
@@ -167,6 +166,7 @@ const claimPeriod = 24 * time.Hour
 type Claim struct {
 	Key, OwnerKey, Pending []byte
 	id                     ID
+	kind                   Kind
 }
 
 // NewClaim returns a claim for the hash with the given owner record. prefix is added to its key.
@@ -175,9 +175,9 @@ func NewClaim(prefix string, record []byte, now time.Time) (*Claim, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Claim{Key: append([]byte(prefix), o.key...), id: NewID()}
+	c := &Claim{Key: append([]byte(prefix), o.key...), id: NewID(), kind: o.kind}
 	c.OwnerKey = ownerKey(c.Key, c.id)
-	c.Pending = owner{c.Key, now.Add(claimPeriod).UnixMilli()}.encode()
+	c.Pending = owner{c.Key, now.Add(claimPeriod).UnixMilli(), c.kind}.encode()
 	return c, nil
 }
 
@@ -186,7 +186,7 @@ func (c *Claim) PartKey(suffix []byte) []byte { return slices.Concat(c.OwnerKey,
 
 // Settled returns the owner record for the end of the import. Without the root, it abandons the
 // parts to the sweeper.
-func (c *Claim) Settled() []byte { return owner{key: c.Key}.encode() }
+func (c *Claim) Settled() []byte { return owner{key: c.Key, kind: c.kind}.encode() }
 
 // IDOf returns the ID in a root.
 func IDOf(rootValue []byte) (ID, error) {

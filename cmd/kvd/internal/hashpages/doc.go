@@ -1,6 +1,8 @@
-// Package hashpages stores Redis hashes. A small hash is a single value. A large hash is divided
-// into pages, so that the cost of reading or writing a field does not depend on the number of
-// fields. A large hash consists of these keys:
+// Package hashpages stores Redis hashes and sets. A set is a hash of another [Kind], whose values
+// are empty, so everything here that concerns hashes also applies to sets.
+//
+// A small hash is a single value. A large hash is divided into pages, so that the cost of reading
+// or writing a field does not depend on the number of fields. A large hash consists of these keys:
 //
 //   - The root is the user's key. It has a constant size, and it alone carries the expiry.
 //   - The owner record names the key of the root.

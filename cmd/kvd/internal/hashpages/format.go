@@ -20,6 +20,33 @@ import (
 // Field is one field of a hash.
 type Field struct{ Name, Value []byte }
 
+// Kind distinguishes hashes from sets. A set is stored as a hash whose values are empty.
+type Kind uint8
+
+// The kinds. The values are part of the format of an owner record.
+const (
+	HashKind Kind = iota
+	SetKind
+)
+
+var headers = [...][]byte{HashKind: frontend.HeadOf(frontend.HashType),
+	SetKind: frontend.HeadOf(frontend.SetType)}
+
+const headerBytes = 6
+
+// KindOf returns the kind of a stored value that is a hash or a set.
+func KindOf(value []byte) Kind {
+	if bytes.HasPrefix(value, headers[SetKind]) {
+		return SetKind
+	}
+	return HashKind
+}
+
+// cutHeader returns what follows the header of a stored value, if that is a hash or a set.
+func cutHeader(value []byte) (content []byte, ok bool) {
+	return bytes.CutPrefix(value, headers[KindOf(value)])
+}
+
 func uvarintBytes(n uint64) int64 { return int64(bits.Len64(n|1)+6) / 7 }
 
 // itemBytes returns the size of a name or a value together with its length.
@@ -35,9 +62,9 @@ func singleBytes(fields []Field) (size int64) {
 
 // encodeSingle encodes a hash as a single value, with the fields in insertion order:
 //
-//	header of frontend.HashType | ( length uvarint | name | length uvarint | value )*
-func encodeSingle(fields []Field) []byte {
-	b := append(make([]byte, 0, int64(len(header))+singleBytes(fields)), header...)
+//	header of the kind | ( length uvarint | name | length uvarint | value )*
+func encodeSingle(kind Kind, fields []Field) []byte {
+	b := append(make([]byte, 0, headerBytes+singleBytes(fields)), headers[kind]...)
 	for _, f := range fields {
 		b = append(binary.AppendUvarint(b, uint64(len(f.Name))), f.Name...)
 		b = append(binary.AppendUvarint(b, uint64(len(f.Value))), f.Value...)
@@ -81,12 +108,13 @@ func NewID() (id ID) {
 
 // root is the value of the user's key. All numbers are big-endian:
 //
-//	header of frontend.HashType | ff × 10 | format 01 | ID | seed |
+//	header of the kind | ff × 10 | format 01 | ID | seed |
 //	pages u32 | fields u64 | pageBytes u64 | totalBytes u64 | lastBlob u64
 //
 // The ten bytes ff are not a valid length. A version of kvd that has no pages therefore recognizes
 // a hash, and refuses to read or change its fields.
 type root struct {
+	kind       Kind
 	id         ID
 	seed       [16]byte // keeps clients from choosing names that fall into one page
 	pages      uint32
@@ -101,16 +129,17 @@ const (
 	rootBodyBytes = 1 + 16 + 16 + 4 + 4*8
 )
 
-var (
-	header     = frontend.HeadOf(frontend.HashType)
-	rootPrefix = slices.Concat(header, bytes.Repeat([]byte{0xff}, binary.MaxVarintLen64))
-)
+var rootMark = bytes.Repeat([]byte{0xff}, binary.MaxVarintLen64)
 
-// IsRoot reports whether a stored value is the root of a large hash.
-func IsRoot(value []byte) bool { return bytes.HasPrefix(value, rootPrefix) }
+// IsRoot reports whether a stored value is the root of a large hash or set.
+func IsRoot(value []byte) bool {
+	content, ok := cutHeader(value)
+	return ok && bytes.HasPrefix(content, rootMark)
+}
 
 func (r *root) encode() []byte {
-	b := append(make([]byte, 0, len(rootPrefix)+rootBodyBytes), rootPrefix...)
+	b := make([]byte, 0, headerBytes+len(rootMark)+rootBodyBytes)
+	b = append(append(b, headers[r.kind]...), rootMark...)
 	b = append(append(append(b, formatVersion), r.id[:]...), r.seed[:]...)
 	b = binary.BigEndian.AppendUint32(b, r.pages)
 	for _, n := range [...]int64{r.fields, r.pageBytes, r.totalBytes, r.lastBlob} {
@@ -120,10 +149,14 @@ func (r *root) encode() []byte {
 }
 
 func decodeRoot(value []byte) (r root, err error) {
-	b, ok := bytes.CutPrefix(value, rootPrefix)
-	if !ok || len(b) != rootBodyBytes || b[0] != formatVersion {
+	if !IsRoot(value) {
 		return root{}, ErrCorrupt
 	}
+	b := value[headerBytes+len(rootMark):]
+	if len(b) != rootBodyBytes || b[0] != formatVersion {
+		return root{}, ErrCorrupt
+	}
+	r.kind = KindOf(value)
 	r.id, r.seed, r.pages = ID(b[1:]), [16]byte(b[17:]), binary.BigEndian.Uint32(b[33:])
 	for i, n := range [...]*int64{&r.fields, &r.pageBytes, &r.totalBytes, &r.lastBlob} {
 		if *n = int64(binary.BigEndian.Uint64(b[37+8*i:])); *n < 0 || *n > math.MaxInt64/4 {
@@ -150,27 +183,32 @@ func (r *root) digestOf(data []byte) digest {
 
 // owner is the owner record of a large hash:
 //
-//	format 01 | keepUntil u64 big-endian | key of the root
+//	01 for a hash, 02 for a set | keepUntil u64 big-endian | key of the root
+//
+// A version of kvd that has no sets does not recognize their roots. It cannot decode their owner
+// records either, so its sweeper leaves their parts alone.
 type owner struct {
 	key []byte
 	// keepUntil is the time, in ms since 1970, until which the sweeper leaves the parts alone even
 	// though they have no root. It is 0 until the sweeper first misses the root.
 	keepUntil int64
+	kind      Kind
 }
 
 // sweeping is the keepUntil of a hash whose parts the sweeper has begun to delete.
 const sweeping = 1
 
 func (o owner) encode() []byte {
-	b := append(make([]byte, 0, 9+len(o.key)), formatVersion)
+	b := append(make([]byte, 0, 9+len(o.key)), 1+byte(o.kind))
 	return append(binary.BigEndian.AppendUint64(b, uint64(o.keepUntil)), o.key...)
 }
 
 func decodeOwner(b []byte) (owner, error) {
-	if len(b) <= 9 || b[0] != formatVersion || b[1] >= 0x80 {
+	if len(b) <= 9 || b[0] == 0 || int(b[0]) > len(headers) || b[1] >= 0x80 {
 		return owner{}, ErrCorrupt
 	}
-	return owner{key: b[9:], keepUntil: int64(binary.BigEndian.Uint64(b[1:]))}, nil
+	return owner{key: b[9:], keepUntil: int64(binary.BigEndian.Uint64(b[1:])),
+		kind: Kind(b[0] - 1)}, nil
 }
 
 // maxInlineBytes is the size of the longest name or value that a page holds itself. It is large

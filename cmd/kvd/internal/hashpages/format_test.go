@@ -9,10 +9,10 @@ import (
 )
 
 func FuzzDecodeSingle(f *testing.F) {
-	f.Add(encodeSingle(numbered(0, 3, 200))[len(header):])
+	f.Add(encodeSingle(HashKind, numbered(0, 3, 200))[headerBytes:])
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if fields, err := decodeSingle(b); err == nil {
-			again, ok := FieldsOf(encodeSingle(fields))
+			again, ok := FieldsOf(encodeSingle(HashKind, fields))
 			if !ok || !reflect.DeepEqual(again, fields) {
 				t.Errorf("%q becomes %q", fields, again)
 			}
@@ -23,7 +23,7 @@ func FuzzDecodeSingle(f *testing.F) {
 // No root makes a command panic, whatever pages it meets.
 func FuzzDecodeRoot(f *testing.F) {
 	txn := newMemoryTxn()
-	built := buildTable(testKey, ID{}, ID{}, numbered(0, 60, 60))
+	built := buildTable(HashKind, testKey, ID{}, ID{}, numbered(0, 60, 60))
 	txn.Put(built.ownerKey, owner{key: testKey}.encode(), 0)
 	built.flush(func(key, value []byte) { txn.Put(key, value, 0) })
 	f.Add(built.root.encode())
@@ -45,7 +45,7 @@ func FuzzDecodeRoot(f *testing.F) {
 }
 
 func FuzzDecodePage(f *testing.F) {
-	built := buildTable(testKey, ID{}, ID{}, append(numbered(0, 2, 200), numbered(2, 3, 2000)...))
+	built := buildTable(HashKind, testKey, ID{}, ID{}, append(numbered(0, 2, 200), numbered(2, 3, 2000)...))
 	f.Add(built.encodePage(0, built.cache[0].entries)[checksumBytes:])
 	f.Fuzz(func(t *testing.T, b []byte) {
 		_, _ = built.checkPage(0, b)
@@ -65,7 +65,7 @@ func FuzzDecodePage(f *testing.F) {
 }
 
 func FuzzDecodeOwner(f *testing.F) {
-	f.Add(ownerKey(testKey, ID{1}), owner{testKey, 7}.encode())
+	f.Add(ownerKey(testKey, ID{1}), owner{testKey, 7, HashKind}.encode())
 	f.Fuzz(func(t *testing.T, key, value []byte) {
 		if o, err := decodeOwner(value); err == nil && !bytes.Equal(o.encode(), value) {
 			t.Errorf("%x becomes %x", value, o.encode())

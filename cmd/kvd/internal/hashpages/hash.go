@@ -14,13 +14,14 @@ import (
 
 // Errors of the operations on a hash. After each of them, nothing has been written.
 var (
-	ErrType    = errors.New("the value is not a hash")
-	ErrCorrupt = errors.New("the hash stored at this key cannot be decoded, or a part of it is " +
-		"missing: restore the key from a backup, or delete it")
-	ErrTooLarge = errors.New("the hash is too large for this command: read it with HSCAN and " +
-		"write it with HSET")
-	ErrNoPages = errors.New("a large hash requires the bucket atomic on a standalone node, and " +
-		"in a cluster a linearizable bucket and the current version of kvd on all members")
+	ErrType    = errors.New("the value has another type")
+	ErrCorrupt = errors.New("the hash or set stored at this key cannot be decoded, or a part of " +
+		"it is missing: restore the key from a backup, or delete it")
+	ErrTooLarge = errors.New("the hash or set is too large for this command: read it with HSCAN " +
+		"or SSCAN, and write it with HSET or SADD")
+	ErrNoPages = errors.New("a large hash or set requires the bucket atomic on a standalone " +
+		"node, and in a cluster a linearizable bucket and the current version of kvd on all " +
+		"members")
 )
 
 // Reader reads the parts of a hash; see frontend.Txn. A read that fails returns an absent key, and
@@ -58,27 +59,29 @@ func isLarge(fields []Field) bool {
 	return size > maxFewFieldsBytes || size > maxSingleBytes && len(fields) > fewFields
 }
 
-// Hash is a hash of either format during one command. A key that does not exist is an empty hash.
+// Hash is a hash or a set of either format during one command. A key that does not exist is an
+// empty one.
 type Hash struct {
-	txn     frontend.Txn
-	key     []byte
-	expires int64
-	fields  []Field // of a single value
-	table   *table  // nil for a single value
+	txn    frontend.Txn
+	kind   Kind
+	key    []byte
+	expiry frontend.Expiry
+	fields []Field // of a single value
+	table  *table  // nil for a single value
 }
 
-// Open reads the hash at a key, which includes the bucket prefix.
-func Open(t frontend.Txn, key []byte) (Hash, error) {
-	h, err := decode(t, key, t.Get(key))
+// Open reads the hash or the set at a key, which includes the bucket prefix.
+func Open(t frontend.Txn, kind Kind, key []byte) (Hash, error) {
+	h, err := decode(t, kind, key, t.Get(key))
 	h.txn = t
 	return h, err
 }
 
-func decode(from Reader, key []byte, held replication.Held) (h Hash, err error) {
-	h.key, h.expires = key, held.Expires
-	switch kind, _, content := frontend.TypeOf(held.Value); {
+func decode(from Reader, kind Kind, key []byte, held replication.Held) (h Hash, err error) {
+	h.kind, h.key, h.expiry.At = kind, key, held.Expires
+	switch content, hasKind := bytes.CutPrefix(held.Value, headers[kind]); {
 	case held.Version == 0:
-	case kind != frontend.HashType:
+	case !hasKind:
 		err = ErrType
 	case !IsRoot(held.Value):
 		if h.fields, err = decodeSingle(content); err == nil {
@@ -210,7 +213,7 @@ func (h *Hash) Set(fields ...Field) (added int64, err error) {
 			index[string(f.Name)] = len(h.fields) - 1
 		}
 	}
-	create(h.txn, h.key, h.fields, h.expires)
+	Create(h.txn, h.kind, h.key, h.fields, h.expiry)
 	return h.Len() - had, nil
 }
 
@@ -225,7 +228,7 @@ func (h *Hash) Delete(names [][]byte) (removed int64, err error) {
 		}
 		h.fields = slices.DeleteFunc(h.fields, func(f Field) bool { return gone[string(f.Name)] })
 		if h.Len() < had {
-			create(h.txn, h.key, h.fields, h.expires)
+			Create(h.txn, h.kind, h.key, h.fields, h.expiry)
 		}
 		return had - h.Len(), nil
 	}
@@ -245,17 +248,18 @@ func (h *Hash) Delete(names [][]byte) (removed int64, err error) {
 	return removed, h.saveTable()
 }
 
-// create writes fields as a new hash in the format that suits their size.
-func create(t frontend.Txn, key []byte, fields []Field, expires int64) {
+// Create replaces the value of a key with fields, which have distinct names, in the format that
+// suits their size. Without fields it deletes the key.
+func Create(t frontend.Txn, kind Kind, key []byte, fields []Field, expiry frontend.Expiry) {
 	switch {
 	case len(fields) == 0:
 		t.Delete(key)
 	case !isLarge(fields) || !frontend.IsAtomic(t):
-		t.Put(key, encodeSingle(fields), expires)
+		expiry.Put(t, key, encodeSingle(kind, fields))
 	default:
-		built := buildTable(key, NewID(), NewID(), fields)
-		t.Put(key, built.root.encode(), expires)
-		t.Put(built.ownerKey, owner{key: key}.encode(), 0)
+		built := buildTable(kind, key, NewID(), NewID(), fields)
+		expiry.Put(t, key, built.root.encode())
+		t.Put(built.ownerKey, built.ownerRecord(key), 0)
 		built.flush(func(key, value []byte) { t.Put(key, value, 0) })
 	}
 }
@@ -274,18 +278,18 @@ func (h *Hash) saveTable() error {
 		// of that size fits in one transaction, and the sweeper deletes the old parts.
 		fields, err := t.all(true)
 		if err == nil {
-			create(h.txn, h.key, fields, h.expires)
+			Create(h.txn, h.kind, h.key, fields, h.expiry)
 		}
 		return err
 	}
 	if t.fields > 0 && t.totalBytes > minPagedBytes {
-		h.txn.Put(h.key, t.root.encode(), h.expires)
+		h.expiry.Put(h.txn, h.key, t.root.encode())
 	} else {
 		fields, err := t.dissolve()
 		if err != nil {
 			return err
 		}
-		create(h.txn, h.key, fields, h.expires)
+		Create(h.txn, h.kind, h.key, fields, h.expiry)
 		h.txn.Delete(t.ownerKey)
 	}
 	t.flush(func(key, value []byte) {
@@ -305,16 +309,16 @@ func Copy(t frontend.Txn, from, to []byte, held replication.Held) error {
 		t.Put(to, held.Value, held.Expires)
 		return nil
 	}
-	h, err := Open(t, from)
+	h, err := Open(t, KindOf(held.Value), from)
 	if err != nil {
 		return err
 	}
-	if !frontend.IsAtomic(t) && int64(len(header))+h.table.totalBytes > wire.MaxObjectValueBytes {
+	if !frontend.IsAtomic(t) && headerBytes+h.table.totalBytes > wire.MaxObjectValueBytes {
 		return ErrTooLarge
 	}
 	fields, err := h.All(true)
 	if err == nil {
-		create(t, to, fields, held.Expires)
+		Create(t, h.kind, to, fields, h.expiry)
 	}
 	return err
 }
@@ -327,14 +331,14 @@ func Move(t frontend.Txn, from, to []byte, held replication.Held) error {
 		return frontend.ErrSeveralKeys
 	}
 	if IsRoot(held.Value) && ring.PartitionOf(from) == ring.PartitionOf(to) {
-		h, err := Open(t, from)
+		h, err := Open(t, KindOf(held.Value), from)
 		if err == nil {
 			err = h.table.load([]uint32{0}) // checks the owner record
 		}
 		if err != nil {
 			return err
 		}
-		t.Put(h.table.ownerKey, owner{key: to}.encode(), 0)
+		t.Put(h.table.ownerKey, h.table.ownerRecord(to), 0)
 		t.Put(to, held.Value, held.Expires)
 	} else if err := Copy(t, from, to, held); err != nil {
 		return err

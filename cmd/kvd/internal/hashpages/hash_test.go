@@ -60,7 +60,7 @@ func (m *memoryTxn) Delete(key []byte) {
 
 func (m *memoryTxn) fetch(keys [][]byte) ([]replication.Held, error) { return m.Peek(keys...), nil }
 
-func (m *memoryTxn) open(key []byte) *Hash { return new(must(Open(m, key))) }
+func (m *memoryTxn) open(key []byte) *Hash { return new(must(Open(m, HashKind, key))) }
 
 func (m *memoryTxn) isPaged(key []byte) bool { return IsRoot(m.data[string(key)].Value) }
 
@@ -265,9 +265,10 @@ func TestSmallHashKeepsFormatAndOrder(t *testing.T) {
 }
 
 func TestStoredFormatIsStable(t *testing.T) {
-	built := buildTable(testKey, ID{0xab}, [16]byte{1}, append(numbered(0, 300, 8), numbered(300, 301, 2000)...))
+	built := buildTable(HashKind, testKey, ID{0xab}, [16]byte{1},
+		append(numbered(0, 300, 8), numbered(300, 301, 2000)...))
 	all := built.root.encode()
-	all = append(append(all, built.ownerKey...), owner{testKey, 5}.encode()...)
+	all = append(append(all, built.ownerKey...), owner{testKey, 5, HashKind}.encode()...)
 	built.flush(func(key, value []byte) { all = append(append(all, key...), value...) })
 	if got := fmt.Sprintf("%x", built.digestOf(all)); got != "7a50b4c03e3b6fc4b578ced7f573c179" {
 		t.Errorf("the digest of the stored keys and values has changed to %s", got)
@@ -276,9 +277,27 @@ func TestStoredFormatIsStable(t *testing.T) {
 
 // Released versions decode every hash with the rules of decodeSingle.
 func TestReleasedVersionsRefuseARoot(t *testing.T) {
-	kind, _, content := frontend.TypeOf(buildTable(testKey, NewID(), NewID(), numbered(0, 1, 1)).root.encode())
+	built := buildTable(HashKind, testKey, NewID(), NewID(), numbered(0, 1, 1))
+	kind, _, content := frontend.TypeOf(built.root.encode())
 	if _, err := decodeSingle(content); kind != frontend.HashType || err == nil {
 		t.Errorf("type %q, error %v", kind, err)
+	}
+}
+
+// The sweeper of a released version would take the root of a set for another value, and delete the
+// parts, if it could decode their owner record.
+func TestReleasedSweeperCannotDecodeTheOwnerOfASet(t *testing.T) {
+	txn, other := newMemoryTxn(), []byte("atomic/{h}")
+	Create(txn, SetKind, []byte("atomic/{h}old"), numbered(0, 5000, 0), frontend.Expiry{})
+	if err := Move(txn, []byte("atomic/{h}old"), other, txn.data["atomic/{h}old"]); err != nil {
+		t.Fatal(err)
+	}
+	s := must(Open(txn, SetKind, other))
+	if record := txn.data[string(s.table.ownerKey)].Value; record[0] != 2 || len(must(s.All(false))) != 5000 {
+		t.Errorf("the owner record is %q", record)
+	}
+	if _, err := Open(txn, HashKind, other); err != ErrType {
+		t.Errorf("opening a set as a hash: %v", err)
 	}
 }
 
@@ -289,7 +308,7 @@ func TestLargestSingleValueConvertsInOneTransaction(t *testing.T) {
 	for _, valueBytes := range []int{100, maxInlineBytes, maxInlineBytes + 1} {
 		txn := newMemoryTxn()
 		fields := numbered(0, wire.MaxObjectValueBytes/(valueBytes+12), valueBytes)
-		txn.data[string(testKey)] = replication.Held{Value: encodeSingle(fields), Expires: 7, Version: 1}
+		txn.data[string(testKey)] = replication.Held{Value: encodeSingle(HashKind, fields), Expires: 7, Version: 1}
 		must(txn.open(testKey).Set(fields[0]))
 		if !txn.isPaged(testKey) || txn.wrote.keys > maxTxnWrites || txn.wrote.bytes > wire.MaxTxnBytes {
 			t.Errorf("values of %d bytes: wrote %+v", valueBytes, txn.wrote)
@@ -324,7 +343,7 @@ func TestCommandWithASmallResultFitsInOneTransaction(t *testing.T) {
 			set: append(shortNames(0, blobs, 0), shortNames(blobs, 2*blobs, maxInlineBytes+1)...)},
 	} {
 		txn, want := newMemoryTxn(), mapOf(slices.Concat(c.before, c.set))
-		create(txn, testKey, c.before, 7)
+		Create(txn, HashKind, testKey, c.before, frontend.Expiry{At: 7})
 		if txn.wrote = (traffic{}); c.set != nil {
 			must(txn.open(testKey).Set(c.set...))
 		}

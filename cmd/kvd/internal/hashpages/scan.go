@@ -5,6 +5,8 @@ import (
 	"encoding/binary"
 	"math/rand/v2"
 	"slices"
+
+	"kvd/cmd/kvd/internal/collection"
 )
 
 const (
@@ -222,27 +224,13 @@ func (h *Hash) Random(n int64, isDistinct, withValues bool) ([]Field, error) {
 		return nil, err
 	}
 	if t == nil {
-		return pick(h.fields, int(n), isDistinct), nil
+		return collection.Pick(h.fields, int(n), isDistinct), nil
 	}
 	entries, err := t.sample(int(n), isDistinct)
 	if err != nil {
 		return nil, err
 	}
 	return t.fieldsOf(entries, withValues)
-}
-
-func pick[T any](from []T, n int, isDistinct bool) []T {
-	picked := make([]T, n)
-	if isDistinct {
-		for i, at := range rand.Perm(len(from))[:n] {
-			picked[i] = from[at]
-		}
-		return picked
-	}
-	for i := range picked {
-		picked[i] = from[rand.IntN(len(from))]
-	}
-	return picked
 }
 
 // sample picks each entry from the page at a random position. That slightly favors entries with few
@@ -273,5 +261,5 @@ func (t *table) sample(n int, isDistinct bool) (picked []*entry, err error) {
 	if err != nil {
 		return nil, err
 	}
-	return pick(all, n, isDistinct), nil
+	return collection.Pick(all, n, isDistinct), nil
 }

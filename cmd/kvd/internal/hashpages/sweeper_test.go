@@ -183,7 +183,7 @@ func TestSweeperAndImportExcludeEachOther(t *testing.T) {
 	eachSweptStore(t, func(t *testing.T, s *sweptStore) {
 		var claim *Claim
 		txn := newMemoryTxn()
-		err := Pairs(tagged("h"), numbered(0, 200, 100), func(key, value []byte) (err error) {
+		err := Pairs(HashKind, tagged("h"), numbered(0, 200, 100), func(key, value []byte) (err error) {
 			if _, suffix, isPart := ParsePart(key); claim == nil {
 				claim, err = NewClaim("", value, s.now)
 				txn.Put(claim.OwnerKey, claim.Pending, 0)
@@ -210,7 +210,7 @@ func TestViewSeesOneStateOfAHash(t *testing.T) {
 	node, runs := storetest.Node(t), 0
 	write := func(fields []Field) {
 		must(0, node.Update(t.Context(), func(txn *replication.Txn) error {
-			_, err := new(must(Open(txn, testKey))).Set(fields...)
+			_, err := new(must(Open(txn, HashKind, testKey))).Set(fields...)
 			return err
 		}))
 	}
@@ -218,7 +218,7 @@ func TestViewSeesOneStateOfAHash(t *testing.T) {
 	var fields []Field
 	var err error
 	view := func(txn *replication.Txn) {
-		h := must(Open(txn, testKey))
+		h := must(Open(txn, HashKind, testKey))
 		runs++
 		write(numbered(0, 200, 100+runs))
 		fields, err = h.All(true)

@@ -84,8 +84,8 @@ func openTable(from Reader, key []byte, r root) *table {
 }
 
 // buildTable returns a new table with the fields.
-func buildTable(key []byte, id ID, seed [16]byte, fields []Field) *table {
-	t := openTable(nil, key, root{id: id, seed: seed})
+func buildTable(kind Kind, key []byte, id ID, seed [16]byte, fields []Field) *table {
+	t := openTable(nil, key, root{kind: kind, id: id, seed: seed})
 	t.pages = minPagesFor(estimatePageBytes(fields))
 	for number := range t.pages {
 		t.cache[number] = &page{isDirty: true}
@@ -96,6 +96,9 @@ func buildTable(key []byte, id ID, seed [16]byte, fields []Field) *table {
 	t.resize(min(t.pages, maxPagesFor(t.pageBytes)))
 	return t
 }
+
+// ownerRecord returns the owner record that gives the parts to the root at key.
+func (r *root) ownerRecord(key []byte) []byte { return owner{key: key, kind: r.kind}.encode() }
 
 // estimatePageBytes returns an upper bound of what fields add to the pages.
 func estimatePageBytes(fields []Field) (size int64) {

@@ -82,7 +82,8 @@ func (c *copier) copyHash(ctx context.Context, t *task) {
 		t.err = fmt.Errorf("read the hash in the target: %w", err)
 		return
 	}
-	t.differs = err != nil || root.Expires != old.Expires ||
+	kind := hashpages.KindOf(root.Value)
+	t.differs = err != nil || root.Expires != old.Expires || kind != hashpages.KindOf(old.Value) ||
 		!slices.EqualFunc(want, have, func(a, b hashpages.Field) bool {
 			return bytes.Equal(a.Name, b.Name) && bytes.Equal(a.Value, b.Value)
 		})
@@ -96,7 +97,7 @@ func (c *copier) copyHash(ctx context.Context, t *task) {
 	if root.Expires != 0 {
 		t.want[0].expires = time.UnixMilli(root.Expires)
 	}
-	t.noteWrite(c.writeHash(ctx, t, want))
+	t.noteWrite(c.writeHash(ctx, t, kind, want))
 }
 
 // readHash returns the fields of a hash of either format, sorted by name, and the state of its key.
@@ -125,9 +126,11 @@ func readHash(ctx context.Context, from side, key []byte) ([]hashpages.Field, re
 
 // writeHash stores a hash through a hashpages.Claim, so that the target never has a part of it. The
 // target's sweeper removes the pages of the previous copy.
-func (c *copier) writeHash(ctx context.Context, t *task, fields []hashpages.Field) error {
+func (c *copier) writeHash(ctx context.Context, t *task, kind hashpages.Kind,
+	fields []hashpages.Field) error {
 	var pairs []client.Pair
-	_ = hashpages.Pairs(t.key, fields, func(key, value []byte) error { // fails only if this does
+	// Pairs fails only if its callback does.
+	_ = hashpages.Pairs(kind, t.key, fields, func(key, value []byte) error {
 		pairs = append(pairs, client.Pair{Key: bytes.Clone(key), Value: bytes.Clone(value)})
 		return nil
 	})

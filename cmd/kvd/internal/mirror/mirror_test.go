@@ -233,12 +233,13 @@ func TestDryRun(t *testing.T) {
 func TestLargeHash(t *testing.T) {
 	inWorld(t, "atomic", func(w *world) {
 		key, ctx := []byte("atomic/hash"), w.t.Context()
+		kind := hashpages.HashKind
 		store := func(at *site, fields int, value string) {
 			var all []hashpages.Field
 			for i := range fields {
 				all = append(all, hashpages.Field{Name: fmt.Append(nil, i), Value: bytes.Repeat([]byte(value), 50+i)})
 			}
-			at.must(nil, hashpages.Pairs(key, all, func(k, v []byte) error {
+			at.must(nil, hashpages.Pairs(kind, key, all, func(k, v []byte) error {
 				var o client.WriteOptions
 				if !hashpages.IsPart(k) {
 					o.TTL = time.Hour
@@ -253,6 +254,7 @@ func TestLargeHash(t *testing.T) {
 			want, wantRoot, err := readHash(ctx, w.source.side, key)
 			have, root, err2 := readHash(ctx, w.target.side, key)
 			if err != nil || err2 != nil || len(want) == 0 || fmt.Sprint(want) != fmt.Sprint(have) ||
+				hashpages.KindOf(root.Value) != kind ||
 				root.Expires != wantRoot.Expires || root.Expires == 0 || len(w.differences()) > 0 {
 				w.t.Fatalf("%d fields, want %d; errors: %v, %v", len(have), len(want), err, err2)
 			}
@@ -280,6 +282,9 @@ func TestLargeHash(t *testing.T) {
 		}
 		wantCopy()
 		store(w.source, 2, "d")
+		wantCopy()
+		kind = hashpages.SetKind
+		store(w.source, 3200, "")
 		wantCopy()
 	})
 }

@@ -97,7 +97,7 @@ func (m *mirrorStory) firstCopy() {
 	for i := range 300 {
 		fields = append(fields, hashpages.Field{Name: fmt.Append(nil, i), Value: make([]byte, 100)})
 	}
-	m.must(nil, hashpages.Pairs([]byte("atomic/hash"), fields, func(key, value []byte) error {
+	m.must(nil, hashpages.Pairs(hashpages.HashKind, []byte("atomic/hash"), fields, func(key, value []byte) error {
 		_, err := m.from.Put(m.t.Context(), key, value, client.WriteOptions{})
 		return err
 	}))

@@ -81,6 +81,16 @@ func (w *Writer) Text(s string) {
 	w.Out = append(append(w.Out, s...), '\r', '\n')
 }
 
+// Double writes the text of a floating-point number, which is a bulk string in RESP2.
+func (w *Writer) Double(text []byte) {
+	switch {
+	case !w.V3:
+		w.Bulk(text)
+	case w.Grow(len(text) + BulkFraming):
+		w.Out = append(append(append(w.Out, ','), text...), '\r', '\n')
+	}
+}
+
 // Null writes a null value.
 func (w *Writer) Null() {
 	if w.V3 {

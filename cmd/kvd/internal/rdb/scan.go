@@ -1,7 +1,15 @@
-package formats
+// Package rdb reads the snapshot files of Redis, and reads and writes the payloads of DUMP and
+// RESTORE, which encode one value in the same way.
+//
+//	scan.go     files, their records, and the encodings of lengths and strings
+//	value.go    the value of a record
+//	compact.go  listpacks, ziplists and integer sets
+//	payload.go  DUMP and RESTORE
+package rdb
 
 import (
 	"bufio"
+	"bytes"
 	"context"
 	"encoding/binary"
 	"encoding/hex"
@@ -9,6 +17,7 @@ import (
 	"fmt"
 	"hash"
 	"io"
+	"math"
 	"regexp"
 	"strconv"
 
@@ -16,142 +25,116 @@ import (
 	"github.com/hdt3213/rdb/lzf"
 
 	"kvd/cmd/kvd/internal/display"
-	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/lsm"
 )
 
-// rdbScanner splits an RDB file into records, and verifies its structure and its checksum.
+// scanner splits an RDB file into records, and verifies its structure and its checksum.
 //
 // The first error is kept in err, and makes all later reads return zeros.
-type rdbScanner struct {
+type scanner struct {
 	in       *bufio.Reader
 	crc      hash.Hash64
 	offset   int64
 	err      error
 	version  int
 	isValkey bool
-	summary  rdbSummary
+	summary  Summary
 
 	isKeeping bool     // decode the strings that are read, and append them to kept
 	kept      [][]byte // the strings of the current record
 	size      uint64   // the memory that the current record needs
+	maxSize   uint64
+	reserve   func(bytes int) bool // is asked before each allocation; it may be nil
 }
 
-// rdbSummary is what an RDB file contains besides its keys.
-type rdbSummary struct {
-	functions int64 // the number of function libraries
-	isAOFBase bool  // the file is the base of an append-only file
-	hasSlots  bool  // the file lists hash slots, so a node of a cluster has written it
+// Summary is what an RDB file contains besides its keys.
+type Summary struct {
+	Functions int64 // the number of function libraries
+	IsAOFBase bool  // the file is the base of an append-only file
+	HasSlots  bool  // the file lists hash slots, so a node of a cluster has written it
 }
 
-// rdbRecord is one key of an RDB file.
-type rdbRecord struct {
-	db         uint64
-	hasExpiry  bool
-	expires    int64  // in ms since 1970
-	kind       string // the type of the value, as shown to the user
-	key        []byte
-	isTooLarge bool              // a string or a hash was not decoded, and key may be empty
-	value      []byte            // of a string
-	fields     []hashpages.Field // of a hash
+// Record is one key of an RDB file.
+type Record struct {
+	DB        uint64
+	HasExpiry bool
+	Expires   int64 // in ms since 1970
+	Key       []byte
+	Value
 }
 
 const (
-	rdbString = "string"
-	rdbHash   = "hash"
-
-	maxRDBVersion    = 14 // Redis 8.8
-	valkeyRDBVersion = 80 // Valkey 9
-	rdbHeaderBytes   = 9
-	// maxRDBRecordBytes limits the memory for one hash, which is decoded as a whole.
-	maxRDBRecordBytes = 1 << 30
-	rdbStringOverhead = 64
+	maxVersion    = 14 // Redis 8.8
+	valkeyVersion = 80 // Valkey 9
+	headerBytes   = 9
+	// maxRecordBytes limits the memory for one value, which is decoded as a whole.
+	maxRecordBytes = 1 << 30
+	stringOverhead = 64
 	// maxLZFRatio follows from the longest back reference, which encodes 264 bytes in 3.
 	maxLZFRatio = 88
 )
 
 // The opcodes, which share the first byte of a record with the type codes.
 const (
-	rdbSlotImport = 243 // only in Valkey
-	rdbSlotInfo   = 244
-	rdbFunction   = 245
-	rdbModuleAux  = 247
-	rdbIdle       = 248
-	rdbFrequency  = 249
-	rdbAux        = 250
-	rdbResize     = 251
-	rdbExpiresMs  = 252
-	rdbExpires    = 253
-	rdbSelect     = 254
-	rdbEnd        = 255
+	opSlotImport = 243 // only in Valkey
+	opSlotInfo   = 244
+	opFunction   = 245
+	opModuleAux  = 247
+	opIdle       = 248
+	opFrequency  = 249
+	opAux        = 250
+	opResize     = 251
+	opExpiresMs  = 252
+	opExpires    = 253
+	opSelect     = 254
+	opEnd        = 255
 )
 
-// rdbTypes describes the value of each type code; see rdbScanner.skip for the layouts.
-var rdbTypes = map[byte]struct{ kind, layout string }{
-	0: {rdbString, "s"},
-	4: {rdbHash, "*ss"}, rdbZiplistHash: {rdbHash, "s"}, rdbListpackHash: {rdbHash, "s"},
-	9: {"hash of Redis 2.4", "s"},
-	1: {"list", "*s"}, 10: {"list", "s"}, 14: {"list", "*s"}, 18: {"list", "*ns"},
-	2: {"set", "*s"}, 11: {"set", "s"}, 20: {"set", "s"},
-	3: {"sorted set", "*sf"}, 5: {"sorted set", "*s8"}, 12: {"sorted set", "s"},
-	17: {"sorted set", "s"},
-	7:  {"module value", "nm"},
-	// Entries; counters and IDs; consumer groups, with pending entries and consumers.
-	15: {"stream", "*ss nnn *snnPC"},
-	19: {"stream", "*ss nnnnnnnn *snnnPC"},
-	21: {"stream", "*ss nnnnnnnn *snnnPD"},
-	// The same, with the producers of idempotent entries, and then with rejected entries.
-	26: {"stream", "*ss nnnnnnnn *snnnPD nn *s*snn nn"},
-	27: {"stream", "*ss nnnnnnnn *snnnPD*88 nn *s*snn nn"},
-	22: {rdbExpiringFields, "*nss"}, 23: {rdbExpiringFields, "s"},
-	24: {rdbExpiringFields, "8*nss"}, 25: {rdbExpiringFields, "8s"},
-}
+// metadata has the layouts of the opcodes that an import ignores.
+var metadata = map[byte]string{opModuleAux: "nm", opIdle: "n", opFrequency: "1",
+	opResize: "nn"}
 
-const rdbExpiringFields = "hash with field TTLs"
+var header = regexp.MustCompile(`^(?:REDIS(0\d{3})|VALKEY(0\d{2}))`)
 
-// rdbMetadata has the layouts of the opcodes that an import ignores.
-var rdbMetadata = map[byte]string{rdbModuleAux: "nm", rdbIdle: "n", rdbFrequency: "1",
-	rdbResize: "nn"}
+// HasHeader reports whether start is the beginning of an RDB file.
+func HasHeader(start []byte) bool { return header.Match(start) }
 
-var rdbHeader = regexp.MustCompile(`^(?:REDIS(0\d{3})|VALKEY(0\d{2}))`)
-
-// scanRDB calls fn for each key. If fn is nil, it only verifies the structure and the checksum of
+// Scan calls fn for each key. If fn is nil, it only verifies the structure and the checksum of
 // the file, and decodes no key.
-func scanRDB(ctx context.Context, in *bufio.Reader, fn func(r *rdbRecord) error) (
-	rdbSummary, error) {
-	s := rdbScanner{in: in, crc: crc64jones.New()}
+func Scan(ctx context.Context, in *bufio.Reader, fn func(r *Record) error) (Summary, error) {
+	s := scanner{in: in, crc: crc64jones.New(), maxSize: maxRecordBytes}
 	s.readHeader()
-	var r rdbRecord
+	var r Record
 	for s.err == nil {
 		switch code := s.fixed(1)[0]; {
 		case s.err != nil:
-		case code == rdbEnd:
+		case code == opEnd:
 			s.readTrailer()
 			return s.summary, s.err
-		case code == rdbSelect:
-			r.db = s.length()
-		case code == rdbExpiresMs:
-			r.hasExpiry, r.expires = true, int64(binary.LittleEndian.Uint64(s.fixed(8)))
-		case code == rdbExpires:
-			r.hasExpiry, r.expires = true, int64(binary.LittleEndian.Uint32(s.fixed(4)))*1000
-		case code == rdbFunction:
+		case code == opSelect:
+			r.DB = s.length()
+		case code == opExpiresMs:
+			r.HasExpiry, r.Expires = true, int64(binary.LittleEndian.Uint64(s.fixed(8)))
+		case code == opExpires:
+			r.HasExpiry, r.Expires = true, int64(binary.LittleEndian.Uint32(s.fixed(4)))*1000
+		case code == opFunction:
 			s.skip("s")
-			s.summary.functions++
-		case code == rdbAux:
+			s.summary.Functions++
+		case code == opAux:
 			s.readAuxiliary()
-		case code == rdbSlotInfo:
+		case code == opSlotInfo:
 			s.skip("nnn")
-			s.summary.hasSlots = true
-		case code == rdbSlotImport && s.isValkey:
+			s.summary.HasSlots = true
+		case code == opSlotImport && s.isValkey:
 			s.skip("s*nn")
-		case rdbMetadata[code] != "":
-			s.skip(rdbMetadata[code])
+		case metadata[code] != "":
+			s.skip(metadata[code])
 		default:
 			s.readRecord(&r, code, fn != nil)
 			if s.err == nil && fn != nil {
 				s.err = fn(&r)
 			}
-			r = rdbRecord{db: r.db}
+			r = Record{DB: r.DB}
 		}
 		if s.err == nil {
 			s.err = ctx.Err()
@@ -160,35 +143,35 @@ func scanRDB(ctx context.Context, in *bufio.Reader, fn func(r *rdbRecord) error)
 	return s.summary, s.err
 }
 
-func (s *rdbScanner) fail(format string, args ...any) {
+func (s *scanner) fail(format string, args ...any) {
 	if s.err == nil {
-		s.err = &rdbError{fmt.Sprintf(format, args...), s.offset}
+		s.err = &CorruptError{fmt.Sprintf(format, args...), s.offset}
 	}
 }
 
-// rdbError reports a corrupt or truncated file.
-type rdbError struct {
+// CorruptError reports a corrupt or truncated file.
+type CorruptError struct {
 	reason string
 	offset int64
 }
 
-func (e *rdbError) Error() string { return fmt.Sprintf("%s (at byte %d)", e.reason, e.offset) }
+func (e *CorruptError) Error() string { return fmt.Sprintf("%s (at byte %d)", e.reason, e.offset) }
 
-func (s *rdbScanner) readHeader() {
-	m := rdbHeader.FindSubmatch(s.fixed(rdbHeaderBytes))
+func (s *scanner) readHeader() {
+	m := header.FindSubmatch(s.fixed(headerBytes))
 	if m == nil {
 		s.fail("it does not begin with an RDB header")
 		return
 	}
 	s.isValkey = m[2] != nil
 	s.version, _ = strconv.Atoi(string(m[1]) + string(m[2])) // they are digits
-	if s.isValkey && s.version != valkeyRDBVersion || !s.isValkey && s.version > maxRDBVersion {
+	if s.isValkey && s.version != valkeyVersion || !s.isValkey && s.version > maxVersion {
 		s.err = fmt.Errorf("RDB version %d is not supported; kvd reads versions up to %d, and "+
-			"version %d of Valkey", s.version, maxRDBVersion, valkeyRDBVersion)
+			"version %d of Valkey", s.version, maxVersion, valkeyVersion)
 	}
 }
 
-func (s *rdbScanner) readTrailer() {
+func (s *scanner) readTrailer() {
 	if s.version >= 5 {
 		want := s.crc.Sum64()
 		// A server with "rdbchecksum no" writes 0.
@@ -209,38 +192,24 @@ func (s *rdbScanner) readTrailer() {
 	}
 }
 
-func (s *rdbScanner) readRecord(r *rdbRecord, code byte, keep bool) {
-	t, ok := rdbTypes[code]
-	if !ok {
+func (s *scanner) readRecord(r *Record, code byte, keep bool) {
+	if _, ok := types[code]; !ok {
 		s.fail("a record has the type %d, which is invalid or newer than kvd", code)
 		return
 	}
-	if s.isValkey && code == 22 { // Valkey and Redis define this type differently
-		t.layout = "*ss8"
-	}
-	r.kind = t.kind
 	s.size = 0
 	key, hasKey := s.read("s", keep)
 	if hasKey {
-		r.key = key[0]
+		r.Key = key[0]
 	}
-	isImported := r.kind == rdbString || r.kind == rdbHash
-	elements, hasValue := s.read(t.layout, hasKey && isImported)
-	switch {
-	case !hasValue:
-		r.isTooLarge = isImported
-	case r.kind == rdbString:
-		r.value = elements[0]
-	default:
-		var err error
-		if r.fields, err = decodeHash(code, elements); err != nil {
-			s.fail("the hash %s cannot be decoded: %v", display.Abbreviate(r.key), err)
-		}
+	var err error
+	if r.Value, err = s.readValue(code, hasKey); err != nil {
+		s.fail("the %s %s cannot be decoded: %v", r.Type, display.Abbreviate(r.Key), err)
 	}
 }
 
 // readAuxiliary reads a named property of the file.
-func (s *rdbScanner) readAuxiliary() {
+func (s *scanner) readAuxiliary() {
 	s.size = 0
 	property, ok := s.read("ss", true)
 	if !ok {
@@ -248,15 +217,15 @@ func (s *rdbScanner) readAuxiliary() {
 	}
 	switch string(property[0]) {
 	case "aof-base", "aof-preamble":
-		s.summary.isAOFBase = string(property[1]) == "1"
+		s.summary.IsAOFBase = string(property[1]) == "1"
 	case "slot-info": // Valkey has a property where Redis has an opcode
-		s.summary.hasSlots = true
+		s.summary.HasSlots = true
 	}
 }
 
 // read is like skip, but with keep it returns the decoded strings, unless they are too large. The
 // next call reuses the outer slice.
-func (s *rdbScanner) read(layout string, keep bool) (elements [][]byte, ok bool) {
+func (s *scanner) read(layout string, keep bool) (elements [][]byte, ok bool) {
 	clear(s.kept)
 	s.kept = s.kept[:0]
 	s.isKeeping = keep
@@ -271,12 +240,13 @@ func (s *rdbScanner) read(layout string, keep bool) (elements [][]byte, ok bool)
 //	1, 8   that many bytes
 //	n      a length
 //	s      a string
-//	f      a floating-point number as text
+//	c      the container of a node of a list, which is kept as one byte
+//	d, f   a score in binary form and as text, which is kept in binary form
 //	m      the fields of a module value
 //	P      the pending entries of a consumer group
 //	C, D   the consumers of a group, without and with the time of their last activity
 //	*      a count, and that many repetitions of the layout up to the next space
-func (s *rdbScanner) skip(layout string) {
+func (s *scanner) skip(layout string) {
 	for i := 0; i < len(layout) && s.err == nil; i++ {
 		switch c := layout[i]; c {
 		case '1', '8':
@@ -285,10 +255,12 @@ func (s *rdbScanner) skip(layout string) {
 			s.length()
 		case 's':
 			s.readString()
+		case 'c':
+			s.keep(byte(min(s.length(), math.MaxUint8)))
+		case 'd':
+			s.keep(s.fixed(8)...)
 		case 'f':
-			if n := s.fixed(1)[0]; n < 253 { // the others are NaN and the infinities
-				s.discard(uint64(n))
-			}
+			s.keep(binary.LittleEndian.AppendUint64(nil, math.Float64bits(s.textScore()))...)
 		case 'm':
 			s.skipModuleFields()
 		case 'P':
@@ -309,7 +281,37 @@ func (s *rdbScanner) skip(layout string) {
 	}
 }
 
-func (s *rdbScanner) skipModuleFields() {
+// textScore reads a score of the oldest encoding of sorted sets. An invalid one is NaN.
+func (s *scanner) textScore() float64 {
+	switch n := s.fixed(1)[0]; n {
+	case 253:
+		return math.NaN()
+	case 254:
+		return math.Inf(1)
+	case 255:
+		return math.Inf(-1)
+	default:
+		return parseScore(s.fixed(int(n)))
+	}
+}
+
+// keep appends a copy of b to kept if isKeeping is set.
+func (s *scanner) keep(b ...byte) {
+	if s.isKeeping {
+		s.kept = append(s.kept, bytes.Clone(b))
+	}
+}
+
+// admit accounts for a string of the current record. It reports false if that is then too large.
+func (s *scanner) admit(size uint64) bool {
+	if size > lsm.MaxValueBytes {
+		return false
+	}
+	s.size += size + stringOverhead
+	return s.size <= s.maxSize && (s.reserve == nil || s.reserve(int(size)+stringOverhead))
+}
+
+func (s *scanner) skipModuleFields() {
 	layouts := [...]string{1: "n", 2: "n", 3: "1111", 4: "8", 5: "s"}
 	for code := s.length(); code != 0; code = s.length() {
 		if code >= uint64(len(layouts)) {
@@ -321,7 +323,7 @@ func (s *rdbScanner) skipModuleFields() {
 }
 
 // readString reads a string, and appends it to kept if isKeeping is set.
-func (s *rdbScanner) readString() {
+func (s *scanner) readString() {
 	const compressed = 3 // the smaller encodings are integers of 1, 2 and 4 bytes
 	n, isEncoded := s.lengthOrEncoding()
 	isInteger := isEncoded && n < compressed
@@ -339,10 +341,7 @@ func (s *rdbScanner) readString() {
 	default:
 		s.fail("a string has the unknown encoding %d", n)
 	}
-	s.size += max(n, size) + rdbStringOverhead
-	if max(n, size) > lsm.MaxValueBytes || s.size > maxRDBRecordBytes || s.err != nil {
-		s.isKeeping = false
-	}
+	s.isKeeping = s.isKeeping && s.err == nil && s.admit(max(n, size))
 	if !s.isKeeping {
 		s.discard(n)
 		return
@@ -360,7 +359,7 @@ func (s *rdbScanner) readString() {
 	s.kept = append(s.kept, b)
 }
 
-func (s *rdbScanner) length() uint64 {
+func (s *scanner) length() uint64 {
 	n, isEncoded := s.lengthOrEncoding()
 	if isEncoded {
 		s.fail("a length is invalid")
@@ -369,7 +368,7 @@ func (s *rdbScanner) length() uint64 {
 	return n
 }
 
-func (s *rdbScanner) lengthOrEncoding() (n uint64, isEncoded bool) {
+func (s *scanner) lengthOrEncoding() (n uint64, isEncoded bool) {
 	switch first := s.fixed(1)[0]; {
 	case first < 0x40:
 		return uint64(first), false
@@ -386,7 +385,7 @@ func (s *rdbScanner) lengthOrEncoding() (n uint64, isEncoded bool) {
 	return 0, false
 }
 
-func (s *rdbScanner) discard(n uint64) {
+func (s *scanner) discard(n uint64) {
 	for n > 0 && s.err == nil {
 		part := min(n, uint64(s.in.Size()))
 		s.fixed(int(part))
@@ -394,7 +393,7 @@ func (s *rdbScanner) discard(n uint64) {
 	}
 }
 
-func (s *rdbScanner) copy(n int) []byte {
+func (s *scanner) copy(n int) []byte {
 	b := make([]byte, 0, n)
 	for len(b) < n && s.err == nil {
 		b = append(b, s.fixed(min(n-len(b), s.in.Size()))...)
@@ -403,7 +402,7 @@ func (s *rdbScanner) copy(n int) []byte {
 }
 
 // fixed reads n bytes, which must fit in the reader's buffer. They are valid until the next read.
-func (s *rdbScanner) fixed(n int) []byte {
+func (s *scanner) fixed(n int) []byte {
 	if s.err != nil {
 		return make([]byte, n)
 	}

@@ -1,54 +1,38 @@
-package formats
+package rdb
 
 import (
-	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"math"
 	"math/bits"
-	"slices"
 	"strconv"
-
-	"kvd/cmd/kvd/internal/hashpages"
 )
 
-// The type codes of the two compact encodings of a hash.
-const (
-	rdbZiplistHash  = 13
-	rdbListpackHash = 16
-)
+// A compactDecoder appends the entries of a compact encoding to entries. It calls admit before each
+// entry, and fails with errNotAdmitted if that reports false.
+type compactDecoder func(entries [][]byte, b []byte, admit func() bool) ([][]byte, error)
 
-// decodeHash returns the fields in order of their names, so that each import stores the same value.
-// elements are the strings of a record with the given type code.
-func decodeHash(code byte, elements [][]byte) (fields []hashpages.Field, err error) {
-	switch code {
-	case rdbZiplistHash:
-		elements, err = decodeZiplist(elements[0])
-	case rdbListpackHash:
-		elements, err = decodeListpack(elements[0])
+var errNotAdmitted = errors.New("the value is too large")
+
+// decodeIntegerSet decodes a sorted array of integers that have the same width.
+func decodeIntegerSet(entries [][]byte, b []byte, admit func() bool) ([][]byte, error) {
+	c := compactReader{data: b, admit: admit}
+	width := c.unsigned(4)
+	if width != 2 && width != 4 && width != 8 {
+		c.fail("the integers have the width %d", width)
 	}
-	if err != nil {
-		return nil, err
+	for n := c.unsigned(4); n > 0 && c.isAdmitted(); n-- {
+		entries = append(entries, c.integer(width))
 	}
-	if len(elements)%2 != 0 {
-		return nil, errors.New("a field has no value")
-	}
-	for pair := range slices.Chunk(elements, 2) {
-		fields = append(fields, hashpages.Field{Name: pair[0], Value: pair[1]})
-	}
-	slices.SortFunc(fields, func(a, b hashpages.Field) int { return bytes.Compare(a.Name, b.Name) })
-	for i := 1; i < len(fields); i++ {
-		if bytes.Equal(fields[i-1].Name, fields[i].Name) {
-			return nil, errors.New("two fields have the same name")
-		}
-	}
-	return fields, nil
+	c.expect("total size", uint64(len(b)), c.offset)
+	return entries, c.err
 }
 
-// decodeListpack returns the entries of a listpack, the compact encoding since Redis 7.
-func decodeListpack(b []byte) (entries [][]byte, err error) {
-	c := compactReader{data: b}
+// decodeListpack decodes a listpack, the compact encoding since Redis 7.
+func decodeListpack(entries [][]byte, b []byte, admit func() bool) ([][]byte, error) {
+	c := compactReader{data: b, admit: admit}
+	before := len(entries)
 	c.expect("total size", c.unsigned(4), len(b))
 	count := c.unsigned(2)
 	for c.hasEntry() {
@@ -56,13 +40,14 @@ func decodeListpack(b []byte) (entries [][]byte, err error) {
 		entries = append(entries, c.listpackEntry())
 		c.listpackTrailer(c.offset - start)
 	}
-	return entries, c.finish(count, len(entries))
+	return entries, c.finish(count, len(entries)-before)
 }
 
-// decodeZiplist returns the entries of a ziplist, the compact encoding before Redis 7.
-func decodeZiplist(b []byte) (entries [][]byte, err error) {
+// decodeZiplist decodes a ziplist, the compact encoding before Redis 7.
+func decodeZiplist(entries [][]byte, b []byte, admit func() bool) ([][]byte, error) {
 	const longSize = 0xfe // followed by the size in four bytes
-	c := compactReader{data: b}
+	c := compactReader{data: b, admit: admit}
+	before := len(entries)
 	c.expect("total size", c.unsigned(4), len(b))
 	tail := c.unsigned(4)
 	count := c.unsigned(2)
@@ -78,7 +63,7 @@ func decodeZiplist(b []byte) (entries [][]byte, err error) {
 		last = start
 	}
 	c.expect("offset of the last entry", tail, last)
-	return entries, c.finish(count, len(entries))
+	return entries, c.finish(count, len(entries)-before)
 }
 
 // compactReader reads a listpack or a ziplist. Both record their sizes redundantly, and every size
@@ -87,12 +72,21 @@ func decodeZiplist(b []byte) (entries [][]byte, err error) {
 type compactReader struct {
 	data   []byte
 	offset int
+	admit  func() bool
 	err    error
 }
 
 func (c *compactReader) hasEntry() bool {
 	const end = 0xff
-	return c.err == nil && c.offset < len(c.data) && c.data[c.offset] != end
+	return c.offset < len(c.data) && c.data[c.offset] != end && c.isAdmitted()
+}
+
+// isAdmitted reports whether another entry may be read.
+func (c *compactReader) isAdmitted() bool {
+	if c.err == nil && !c.admit() {
+		c.err = errNotAdmitted
+	}
+	return c.err == nil
 }
 
 // finish checks the end marker and the number of entries that the header records.

@@ -1,11 +1,12 @@
-package formats
+package rdb
 
 import (
-	"bytes"
 	"encoding/binary"
 	"fmt"
 	"strings"
 	"testing"
+
+	"kvd/cmd/kvd/internal/hashpages"
 )
 
 // Both hold the fields a = 5 and b = "xy".
@@ -15,10 +16,16 @@ const (
 		"\xff"
 )
 
-// hashDump returns a file with the hash "h" in a compact encoding.
-func hashDump(code byte, encoded string) []byte {
-	record := binary.BigEndian.AppendUint32([]byte{code, 1, 'h', 0x80}, uint32(len(encoded)))
-	return dumpOf(string(record) + encoded)
+const ziplistHash, listpackHash = 13, 16
+
+// payloadOf returns the payload of a value that consists of one string.
+func payloadOf(code byte, encoded string) []byte {
+	return appendFooter(appendString([]byte{code}, []byte(encoded)))
+}
+
+func decodeHash(code byte, encoded []byte) ([]hashpages.Field, error) {
+	v, err := DecodePayload(payloadOf(code, string(encoded)), nil)
+	return v.Fields, err
 }
 
 func listpackOf(count uint16, entries string) string {
@@ -33,7 +40,7 @@ func TestListpackEntryOfBoundarySizeDoesNotShiftLaterFields(t *testing.T) {
 		value := strings.Repeat("x", size-5)
 		entry := string(binary.LittleEndian.AppendUint32([]byte{0xf0}, uint32(len(value)))) + value + trailer
 		listpack := listpackOf(4, "\x81a\x02"+entry+"\x81b\x02\x81c\x02")
-		fields, err := decodeHash(rdbListpackHash, [][]byte{[]byte(listpack)})
+		fields, err := decodeHash(listpackHash, []byte(listpack))
 		if got := fmt.Sprintf("%s", fields); err != nil || got != "[{a "+value+"} {b c}]" {
 			t.Errorf("trailer %q: %v, fields end with %q", trailer, err, got[max(0, len(got)-20):])
 		}
@@ -47,10 +54,10 @@ func TestEveryWrongLengthInCompactHashIsDetected(t *testing.T) {
 		encoded string
 		lengths []int // offsets of the bytes that hold a size, an offset, a count or the end marker
 	}{
-		{rdbListpackHash, smallListpack, []int{0, 1, 2, 3, 4, 5, 8, 10, 13, 17, 18}},
-		{rdbZiplistHash, smallZiplist, []int{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 13, 15, 18, 22}},
+		{listpackHash, smallListpack, []int{0, 1, 2, 3, 4, 5, 8, 10, 13, 17, 18}},
+		{ziplistHash, smallZiplist, []int{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 13, 15, 18, 22}},
 	} {
-		fields, err := decodeHash(c.code, [][]byte{[]byte(c.encoded)})
+		fields, err := decodeHash(c.code, []byte(c.encoded))
 		if got := fmt.Sprintf("%s", fields); err != nil || got != "[{a 5} {b xy}]" {
 			t.Fatalf("type %d: %s, %v", c.code, got, err)
 		}
@@ -58,7 +65,7 @@ func TestEveryWrongLengthInCompactHashIsDetected(t *testing.T) {
 			for change := 1; change < 256; change++ {
 				bad := []byte(c.encoded)
 				bad[offset] += byte(change)
-				if fields, err := decodeHash(c.code, [][]byte{bad}); err == nil {
+				if fields, err := decodeHash(c.code, bad); err == nil {
 					t.Fatalf("%q is decoded as %s", bad, fields)
 				}
 			}
@@ -73,8 +80,7 @@ func TestEveryWrongLengthInCompactHashIsDetected(t *testing.T) {
 		"fields have the same name":  listpackOf(4, "\x811\x02\x05\x01\x01\x01\x05\x01"),
 		"size of an entry is trunca": listpackOf(2, "\x81a\x00\x02\x05\x01"),
 	} {
-		_, _, err := readDump(bytes.NewReader(hashDump(rdbListpackHash, encoded)))
-		if text := fmt.Sprint(err); !strings.Contains(text, want) || !strings.Contains(text, "the hash h cannot") {
+		if _, err := decodeHash(listpackHash, []byte(encoded)); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%q: %v, want %s", encoded, err, want)
 		}
 	}
@@ -85,8 +91,8 @@ func FuzzCompactHash(f *testing.F) {
 	f.Add([]byte(smallListpack))
 	f.Add([]byte(smallZiplist))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		for _, code := range []byte{rdbListpackHash, rdbZiplistHash} {
-			if fields, err := decodeHash(code, [][]byte{b}); err == nil && 4*len(fields) >= len(b) {
+		for _, code := range []byte{listpackHash, ziplistHash} {
+			if fields, err := decodeHash(code, b); err == nil && 4*len(fields) >= len(b) {
 				t.Errorf("%d fields in %d bytes", len(fields), len(b))
 			}
 		}

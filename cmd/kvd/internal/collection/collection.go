@@ -1,0 +1,117 @@
+// Package collection encodes Redis lists and sorted sets. Each is stored as one value of at most
+// [MaxBytes], so every command decodes all of it, and every write replaces all of it. That suits
+// the short collections of locks and rate limiters.
+//
+// The formats are:
+//
+//	header of frontend.ListType      | count uvarint | ( length uvarint | element )*
+//	header of frontend.SortedSetType | count uvarint | ( score | length uvarint | name )*
+//
+// A score is a float64 in little-endian order. Members are sorted by score, and then by name. An
+// empty collection is never stored.
+package collection
+
+import (
+	"encoding/binary"
+	"errors"
+	"math/bits"
+	"math/rand/v2"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/fields"
+)
+
+// MaxBytes limits an encoded collection. Two such values fit into one transaction of a cluster.
+const MaxBytes = 1 << 20
+
+// Errors of encoding and decoding.
+var (
+	ErrCorrupt = errors.New("the list or sorted set stored at this key cannot be decoded: " +
+		"restore the key from a backup, or delete it")
+	ErrTooLarge = errors.New("a list or sorted set can hold at most 1 MiB: remove elements, or " +
+		"divide them among several keys")
+)
+
+// Len returns the number of elements in content, which is what follows the header of a value. The
+// number never exceeds the length of content.
+func Len(content []byte) (int, error) {
+	d := fields.Decoder{Rest: content}
+	n := count(&d)
+	if d.Reason != "" {
+		return 0, ErrCorrupt
+	}
+	return n, nil
+}
+
+func count(d *fields.Decoder) int {
+	n := d.Uvarint()
+	if n == 0 || n > uint64(len(d.Rest)) {
+		d.Fail("invalid count")
+		return 0
+	}
+	return int(n)
+}
+
+// finish returns the error of a decoder that should have reached the end.
+func finish(d *fields.Decoder) error {
+	if d.Reason != "" || len(d.Rest) > 0 {
+		return ErrCorrupt
+	}
+	return nil
+}
+
+// begin returns the start of a value with n elements that take size bytes, and has room for them.
+func begin(kind byte, n, size int) ([]byte, error) {
+	head := binary.AppendUvarint(frontend.HeadOf(kind), uint64(n))
+	if len(head)+size > MaxBytes {
+		return nil, ErrTooLarge
+	}
+	return append(make([]byte, 0, len(head)+size), head...), nil
+}
+
+// fieldBytes returns the size of b together with its length.
+func fieldBytes(b []byte) int { return (bits.Len(uint(len(b))|1)+6)/7 + len(b) }
+
+// DecodeList decodes what follows the header of a list. The elements share the memory of content.
+func DecodeList(content []byte) ([][]byte, error) {
+	d := fields.Decoder{Rest: content}
+	list := make([][]byte, count(&d))
+	for i := range list {
+		list[i] = d.Field()
+	}
+	return list, finish(&d)
+}
+
+// EncodeList returns the stored value of a list, or nil if it is empty.
+func EncodeList(list [][]byte) ([]byte, error) {
+	if len(list) == 0 {
+		return nil, nil
+	}
+	size := 0
+	for _, element := range list {
+		size += fieldBytes(element)
+	}
+	b, err := begin(frontend.ListType, len(list), size)
+	if err != nil {
+		return nil, err
+	}
+	for _, element := range list {
+		b = fields.AppendField(b, element)
+	}
+	return b, nil
+}
+
+// Pick returns n random elements. If they must be distinct, n must not exceed len(from).
+func Pick[T any](from []T, n int, isDistinct bool) []T {
+	picked := make([]T, n)
+	if isDistinct {
+		for i, at := range rand.Perm(len(from))[:n] {
+			picked[i] = from[at]
+		}
+		return picked
+	}
+	for i := range picked {
+		picked[i] = from[rand.IntN(len(from))]
+	}
+	return picked
+}

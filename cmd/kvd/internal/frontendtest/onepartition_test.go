@@ -1,0 +1,96 @@
+package frontendtest
+
+import (
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+
+	"kvd/cmd/kvprove/testform"
+	"kvd/replication/ring"
+)
+
+func TestDatabaseOnOnePartitionNeedsNoHashTags(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := startCluster(t, 1, 1, noFaults)
+		conn := c.process(0).dial(viaRedis)
+		conn.expect(t, "SADD a x => 1", "SADD b y => 1")
+		got := conn.call("SUNION a b").text
+		if !strings.HasPrefix(got, "CROSSSLOT") || !strings.Contains(got, "16 to 31") {
+			t.Errorf("in database 0: %s", got)
+		}
+		conn.expect(t, "SELECT 16 => OK", "SADD a x => 1", "SADD {other}b y => 1", "SUNIONSTORE c a {other}b => 2",
+			"RENAME c d => OK", "WATCH a => OK", "INCR n; SCARD d => 1 2", "DBSIZE => 4")
+	})
+}
+
+// A write of any kind that comes between the listing and the commit of a script must make the script
+// run again.
+func TestScriptThatListsKeysMissesNoConcurrentWrite(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var intruder atomic.Pointer[func()]
+		c := startCluster(t, 1, 1, func(_ int, call storeCall) *fault {
+			if call.method == "Transact" && call.isWrite {
+				if intrude := intruder.Swap(nil); intrude != nil {
+					(*intrude)()
+				}
+			}
+			return nil
+		})
+		conn, other := c.process(0).dial(viaRedis), c.process(0).dial(viaRedis)
+		conn.expect(t, "SELECT 16 => OK", "SET k0 1 => OK")
+		other.expect(t, "SELECT 16 => OK")
+		// A script that declares no keys bypasses the queue of the leader, like one on a deposed leader.
+		const script = "EVAL return(redis.call('incrby','total',#redis.call('keys','k*'))) 0"
+		for _, step := range [][2]string{{"SET k1 1 => OK", "2"}, {"INCR k2 => 1", "3"}, {"LPUSH k3 e => 1", "4"},
+			{"DEL k0 => 1", "3"}} {
+			conn.call("DEL total")
+			intruder.Store(new(func() { other.expect(t, step[0]) }))
+			conn.expect(t, script+" => "+step[1])
+		}
+	})
+}
+
+// Each script creates the key whose number is the count of the keys, so two that see the same
+// keys create only one.
+func TestScriptsThatListKeysAreSerializable(t *testing.T) {
+	testform.Slow(t)
+	if testing.Short() {
+		t.Skip("starts three nodes")
+	}
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := startCluster(t, 1, 3, noFaults)
+		c.eachClient(6, viaRedis, func(i int, conn *connection) {
+			conn.expect(t, "SELECT 31 => OK")
+			keys := []string{"0", "1 k"}[i/3]
+			for range 10 {
+				conn.expect(t, "EVAL return(redis.call('set',#redis.call('keys','*'),1)) "+keys+" => OK")
+			}
+		})
+		c.process(0).dial(viaRedis).expect(t, "SELECT 31 => OK", "DBSIZE => 60")
+	})
+}
+
+func TestCollectionsWaitForTheFeatureLevel(t *testing.T) {
+	testform.Slow(t)
+	if testing.Short() {
+		t.Skip("starts three nodes")
+	}
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := startHeldCluster(t)
+		conn := c.process(0).dial(viaRedis)
+		const refused = " => ERR sets, sorted sets and lists are not available yet"
+		conn.expect(t, "SADD a x"+refused, "ZADD a 1 x"+refused, "LPUSH a x"+refused,
+			"EVAL redis.call('sadd','a',1) 1 a"+refused, "EXISTS a => 0", "HSET h f v => 1")
+		c.releaseLevel()
+		c.process(0).dial(viaRedis).expect(t, "SADD a x => 1")
+		if level := c.process(0).node.Ring().Level; level != ring.Caches {
+			t.Errorf("the feature level is %d", level)
+		}
+	})
+}

@@ -1,0 +1,125 @@
+package rdb
+
+import (
+	"bufio"
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math"
+
+	"github.com/hdt3213/rdb/crc64jones"
+
+	"kvd/cmd/kvd/internal/collection"
+	"kvd/cmd/kvd/internal/hashpages"
+)
+
+// A payload of DUMP and RESTORE has this format, with numbers in little-endian order:
+//
+//	type code | value | RDB version u16 | checksum of all that precedes it, u64
+const (
+	footerBytes = 2 + 8
+	// payloadVersion is that of Redis 5, so that all later versions accept the payloads of kvd.
+	payloadVersion = 9
+	// maxPayloadMemory limits a decoded payload, which compression can make 88 times as large.
+	maxPayloadMemory = 64 << 20
+)
+
+// Errors of DecodePayload, whose texts begin like those of Redis.
+var (
+	ErrFooter = errors.New("DUMP payload version or checksum are wrong")
+	ErrFormat = errors.New("Bad data format") //lint:ignore ST1005 clients match the text
+)
+
+func checksum(b []byte) uint64 {
+	crc := crc64jones.New()
+	_, _ = crc.Write(b) // never fails
+	return crc.Sum64()
+}
+
+// DecodePayload decodes the payload of RESTORE. It calls reserve before it allocates memory for a
+// string. If that reports false, the value is too large.
+func DecodePayload(payload []byte, reserve func(bytes int) bool) (Value, error) {
+	if len(payload) <= footerBytes {
+		return Value{}, ErrFooter
+	}
+	end := len(payload) - footerBytes
+	version := binary.LittleEndian.Uint16(payload[end:])
+	if version > maxVersion && version != valkeyVersion ||
+		binary.LittleEndian.Uint64(payload[end+2:]) != checksum(payload[:end+2]) {
+		return Value{}, ErrFooter
+	}
+	v := Value{Type: types[payload[0]].name}
+	switch {
+	case v.Type == "":
+		return Value{}, ErrFormat
+	case !v.IsSupported():
+		return v, nil
+	}
+	s := scanner{in: bufio.NewReader(bytes.NewReader(payload[1:end])), crc: crc64jones.New(),
+		maxSize: maxPayloadMemory, reserve: reserve}
+	v, err := s.readValue(payload[0], true)
+	switch {
+	case s.err != nil || s.offset != int64(end-1):
+		return Value{}, ErrFormat
+	case err != nil:
+		return Value{}, fmt.Errorf("%w: %w", ErrFormat, err)
+	case v.IsEmpty() && !v.IsTooLarge:
+		return Value{}, ErrFormat
+	}
+	return v, nil
+}
+
+// DumpString returns the payload of a string.
+func DumpString(s []byte) []byte { return appendFooter(appendString([]byte{stringCode}, s)) }
+
+// DumpList returns the payload of a list.
+func DumpList(list [][]byte) []byte {
+	b := appendLength([]byte{listCode}, len(list))
+	for _, element := range list {
+		b = appendString(b, element)
+	}
+	return appendFooter(b)
+}
+
+// DumpFields returns the payload of a hash or a set.
+func DumpFields(kind hashpages.Kind, fields []hashpages.Field) []byte {
+	code := byte(hashCode)
+	if kind == hashpages.SetKind {
+		code = setCode
+	}
+	b := appendLength([]byte{code}, len(fields))
+	for _, f := range fields {
+		if b = appendString(b, f.Name); code == hashCode {
+			b = appendString(b, f.Value)
+		}
+	}
+	return appendFooter(b)
+}
+
+// DumpSortedSet returns the payload of a sorted set.
+func DumpSortedSet(members []collection.Member) []byte {
+	b := appendLength([]byte{sortedSetCode}, len(members))
+	for _, m := range members {
+		b = binary.LittleEndian.AppendUint64(appendString(b, m.Name), math.Float64bits(m.Score))
+	}
+	return appendFooter(b)
+}
+
+// appendLength is the inverse of scanner.length for numbers below 2^32.
+func appendLength(b []byte, n int) []byte {
+	switch {
+	case n < 1<<6:
+		return append(b, byte(n))
+	case n < 1<<14:
+		return binary.BigEndian.AppendUint16(b, 0x4000|uint16(n))
+	}
+	return binary.BigEndian.AppendUint32(append(b, 0x80), uint32(n))
+}
+
+func appendString(b, s []byte) []byte { return append(appendLength(b, len(s)), s...) }
+
+func appendFooter(b []byte) []byte {
+	b = binary.LittleEndian.AppendUint16(b, payloadVersion)
+	return binary.LittleEndian.AppendUint64(b, checksum(b))
+}

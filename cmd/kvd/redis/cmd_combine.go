@@ -1,0 +1,351 @@
+package redis
+
+import (
+	"bytes"
+	"cmp"
+	"math"
+	"slices"
+
+	"kvd/cmd/kvd/internal/collection"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/memory"
+	"kvd/cmd/kvd/internal/hashpages"
+)
+
+// Unions, intersections and differences of sets and of sorted sets.
+var combineCommands = collectionCommands([]command{
+	{name: "sunion", arity: -2, keys: all, flags: isolated, rule: canRead, on: union.sets},
+	{name: "sinter", arity: -2, keys: all, flags: isolated, rule: canRead, on: intersection.sets},
+	{name: "sdiff", arity: -2, keys: all, flags: isolated, rule: canRead, on: difference.sets},
+	{name: "sunionstore", arity: -3, keys: all, flags: writes | isolated, rule: storeRule,
+		on: union.storeSets},
+	{name: "sinterstore", arity: -3, keys: all, flags: writes | isolated, rule: storeRule,
+		on: intersection.storeSets},
+	{name: "sdiffstore", arity: -3, keys: all, flags: writes | isolated, rule: storeRule,
+		on: difference.storeSets},
+	{name: "sintercard", arity: -3, keys: inputs, flags: isolated, rule: canRead, on: sinterCard},
+	{name: "zunion", arity: -3, keys: inputs, flags: isolated, rule: canRead, on: union.sortedSets},
+	{name: "zinter", arity: -3, keys: inputs, flags: isolated, rule: canRead,
+		on: intersection.sortedSets},
+	{name: "zdiff", arity: -3, keys: inputs, flags: isolated, rule: canRead,
+		on: difference.sortedSets},
+	{name: "zunionstore", arity: -4, keys: targetAndInputs, flags: writes | isolated,
+		rule: storeRule, on: union.sortedSets},
+	{name: "zinterstore", arity: -4, keys: targetAndInputs, flags: writes | isolated,
+		rule: storeRule, on: intersection.sortedSets},
+	{name: "zdiffstore", arity: -4, keys: targetAndInputs, flags: writes | isolated,
+		rule: storeRule, on: difference.sortedSets},
+})
+
+// operation is a way to combine sets.
+type operation uint8
+
+const (
+	union operation = iota
+	intersection
+	difference
+)
+
+// An operation has this limit because other writes wait for it.
+const (
+	maxCombinedMembers = 250_000
+	maxCombinedBytes   = 16 << 20
+
+	errTooManyMembers replyError = "ERR the sets are too large to be combined: one command can " +
+		"process 250,000 members and 16 MiB; read them with SSCAN instead"
+)
+
+// workload is what an operation reads or looks up.
+type workload struct{ members, bytes int64 }
+
+// admit checks the limits and reserves memory, before the command reads any page.
+func (w workload) admit(c *call) error {
+	if w.members > maxCombinedMembers || w.bytes > maxCombinedBytes {
+		return errTooManyMembers
+	}
+	return c.reserveFor(w.members*computedBytes+w.bytes, 1)
+}
+
+// combineSets returns the result of the operation on the sets at keys.
+func (op operation) combineSets(c *call, keys [][]byte) ([]hashpages.Field, error) {
+	sets := make([]hashpages.Hash, len(keys))
+	for i, key := range keys {
+		var err error
+		if sets[i], err = c.set(key); err != nil {
+			return nil, err
+		}
+	}
+	if op == intersection {
+		bySize := func(a, b hashpages.Hash) int { return cmp.Compare(a.Len(), b.Len()) }
+		slices.SortFunc(sets, bySize)
+	}
+	if err := op.workloadOf(sets).admit(c); err != nil {
+		return nil, err
+	}
+	if op == union {
+		return unite(sets)
+	}
+	return filter(sets[0], sets[1:], op == intersection)
+}
+
+// workloadOf counts all members for a union. The other operations look up the members of the first
+// set in each of the others, so they are cheap if it is small, however large those are.
+func (op operation) workloadOf(sets []hashpages.Hash) (w workload) {
+	for i := range sets {
+		s := &sets[i]
+		if op != union && s.Len() > 0 {
+			s = &sets[0]
+		}
+		w.members += s.Len()
+		w.bytes += s.Bytes()
+	}
+	return w
+}
+
+func unite(sets []hashpages.Hash) (result []hashpages.Field, err error) {
+	isSeen := map[string]bool{}
+	for i := range sets {
+		members, err := sets[i].All(false)
+		if err != nil {
+			return nil, err
+		}
+		for _, m := range members {
+			if !isSeen[string(m.Name)] {
+				isSeen[string(m.Name)] = true
+				result = append(result, m)
+			}
+		}
+	}
+	return result, nil
+}
+
+// filter returns the members of first that are in all of the others, or else in none of them.
+func filter(first hashpages.Hash, others []hashpages.Hash, isInAll bool) ([]hashpages.Field,
+	error) {
+	members, err := first.All(false)
+	for i := 0; i < len(others) && len(members) > 0 && err == nil; i++ {
+		if others[i].Len() == 0 && !isInAll {
+			continue
+		}
+		var found [][]byte
+		found, err = others[i].Values(namesOf(members))
+		kept := members[:0]
+		for j, value := range found {
+			if (value != nil) == isInAll {
+				kept = append(kept, members[j])
+			}
+		}
+		members = kept
+	}
+	return members, err
+}
+
+func (op operation) sets(c *call) error {
+	members, err := op.combineSets(c, c.args[1:])
+	c.Set(len(members))
+	c.fields(members, false)
+	return err
+}
+
+func (op operation) storeSets(c *call) error {
+	members, err := op.combineSets(c, c.args[2:])
+	if err != nil {
+		return err
+	}
+	size := 0
+	for _, m := range members {
+		size += len(m.Name)
+	}
+	if !c.Reserve(memory.WriteCopies * size) {
+		return memory.ErrShort
+	}
+	if key := c.key(c.args[1]); len(members) > 0 || c.Has(key).Version > 0 {
+		hashpages.Create(&c.Metered, hashpages.SetKind, key, members, frontend.Expiry{})
+	}
+	c.Int(int64(len(members)))
+	return nil
+}
+
+// sinterCard implements SINTERCARD numkeys key ... [LIMIT limit].
+func sinterCard(c *call) error {
+	n, err := parseAtLeast(c.args[1], 1, "ERR numkeys should be greater than 0")
+	switch {
+	case err != nil:
+		return err
+	case n > int64(len(c.args)-2):
+		return replyError("ERR Number of keys can't be greater than number of args")
+	}
+	limit := int64(0)
+	for option := range slices.Chunk(c.args[2+n:], 2) {
+		if len(option) < 2 || !is(option[0], "limit") {
+			return errSyntax
+		}
+		if limit, err = parseAtLeast(option[1], 0, "ERR LIMIT can't be negative"); err != nil {
+			return err
+		}
+	}
+	members, err := intersection.combineSets(c, c.args[2:2+n])
+	c.Int(min(int64(len(members)), cmp.Or(limit, math.MaxInt64)))
+	return err
+}
+
+// input is an operand of an operation on sorted sets. The members of a set have the score 1.
+type input struct {
+	members []collection.Member
+	weight  float64
+}
+
+// sortedSets implements commands such as ZUNION numkeys key ... [options], and those that store
+// their result; see keys.hasTarget for their arguments.
+func (op operation) sortedSets(c *call) error {
+	first, isStored := 2, c.keys.hasTarget
+	if isStored {
+		first++
+	}
+	n, err := parseInt(c.args[1])
+	switch {
+	case err != nil:
+		return err
+	case n < 1:
+		return refuse("ERR at least 1 input key is needed for '%s' command", c.name)
+	case n > int64(len(c.args)-first):
+		return errSyntax
+	}
+	inputs, err := c.readInputs(c.args[first:][:n])
+	if err != nil {
+		return err
+	}
+	aggregate, withScores, err := op.parseOptions(c.args[first:][n:], inputs, isStored)
+	if err != nil {
+		return err
+	}
+	members := op.combine(inputs, aggregate)
+	if isStored {
+		return c.storeMembers(c.args[2], members)
+	}
+	collection.Sort(members)
+	c.memberArray(members, withScores)
+	return nil
+}
+
+func (c *call) readInputs(keys [][]byte) ([]input, error) {
+	sets, sorted := make([]hashpages.Hash, len(keys)), make([]container, len(keys))
+	var w workload
+	for i, key := range keys {
+		var err error
+		if sorted[i], err = c.openContainer(key, frontend.SortedSetType); err == errType {
+			sets[i], err = c.set(key)
+		}
+		if err != nil {
+			return nil, err
+		}
+		w.members += int64(sorted[i].len) + sets[i].Len()
+		w.bytes += int64(len(sorted[i].content)) + sets[i].Bytes()
+	}
+	if err := w.admit(c); err != nil {
+		return nil, err
+	}
+	inputs := make([]input, len(keys))
+	for i := range inputs {
+		members, err := elementsOf(&sorted[i], collection.DecodeSortedSet)
+		if err != nil {
+			return nil, err
+		}
+		fields, err := sets[i].All(false)
+		if err != nil {
+			return nil, err
+		}
+		for _, f := range fields {
+			members = append(members, collection.Member{Score: 1, Name: f.Name})
+		}
+		inputs[i] = input{members, 1}
+	}
+	return inputs, nil
+}
+
+// aggregator combines the score of a member so far with its score in another input. That is NaN if
+// an infinite score has the weight 0.
+type aggregator func(sum, score float64) float64
+
+func zeroIfNaN(score float64) float64 {
+	if math.IsNaN(score) {
+		return 0
+	}
+	return score
+}
+
+var aggregators = map[string]aggregator{
+	"sum": func(sum, score float64) float64 { return zeroIfNaN(sum + score) },
+	"min": func(least, score float64) float64 {
+		if score < least {
+			return score
+		}
+		return least
+	},
+	"max": func(most, score float64) float64 {
+		if score > most {
+			return score
+		}
+		return most
+	},
+}
+
+// parseOptions parses WEIGHTS, which it stores in inputs, AGGREGATE and WITHSCORES.
+func (op operation) parseOptions(options [][]byte, inputs []input, isStored bool) (
+	aggregate aggregator, withScores bool, err error) {
+	aggregate = aggregators["sum"]
+	for len(options) > 0 {
+		name, rest := options[0], options[1:]
+		switch {
+		case is(name, "withscores") && !isStored:
+			withScores, options = true, rest
+		case op != difference && is(name, "weights") && len(rest) >= len(inputs):
+			for i := range inputs {
+				if inputs[i].weight, err = parseScore(rest[i]); err != nil {
+					return nil, false, replyError("ERR weight value is not a float")
+				}
+			}
+			options = rest[len(inputs):]
+		case op != difference && is(name, "aggregate") && len(rest) > 0:
+			if aggregate = aggregators[string(bytes.ToLower(rest[0]))]; aggregate == nil {
+				return nil, false, errSyntax
+			}
+			options = rest[1:]
+		default:
+			return nil, false, errSyntax
+		}
+	}
+	return aggregate, withScores, nil
+}
+
+// combine returns the result of the operation, in no particular order.
+func (op operation) combine(inputs []input, aggregate aggregator) []collection.Member {
+	if op != difference { // Redis adds in this order, which determines how the sums are rounded
+		bySize := func(a, b input) int { return len(a.members) - len(b.members) }
+		slices.SortStableFunc(inputs, bySize)
+	}
+	var result collection.Index
+	var occurrences []int // for each member of result
+	for i, in := range inputs {
+		for _, m := range in.members {
+			score := float64(m.Score * in.weight) // the conversion prevents a fused multiply-add
+			if op == union {
+				score = zeroIfNaN(score)
+			}
+			if at := result.Find(m.Name); at >= 0 {
+				result.Members[at].Score = aggregate(result.Members[at].Score, score)
+				occurrences[at]++
+			} else if i == 0 || op == union {
+				result.Add(collection.Member{Score: zeroIfNaN(score), Name: m.Name})
+				occurrences = append(occurrences, 1)
+			}
+		}
+	}
+	kept := result.Members[:0]
+	for at, n := range occurrences {
+		if op == union || op == intersection && n == len(inputs) || op == difference && n == 1 {
+			kept = append(kept, result.Members[at])
+		}
+	}
+	return kept
+}

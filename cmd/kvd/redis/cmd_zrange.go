@@ -1,0 +1,208 @@
+package redis
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+	"sort"
+
+	"kvd/cmd/kvd/internal/collection"
+)
+
+// Commands on a range of a sorted set.
+var rangeCommands = collectionCommands([]command{
+	{name: "zrange", arity: -4, keys: one, rule: canRead, on: zrange},
+	{name: "zrevrange", arity: -4, keys: one, rule: canRead, on: byRank.list(right)},
+	{name: "zrangebyscore", arity: -4, keys: one, rule: canRead, on: byScore.list(left)},
+	{name: "zrevrangebyscore", arity: -4, keys: one, rule: canRead, on: byScore.list(right)},
+	{name: "zrangebylex", arity: -4, keys: one, rule: canRead, on: byName.list(left)},
+	{name: "zrevrangebylex", arity: -4, keys: one, rule: canRead, on: byName.list(right)},
+	{name: "zrangestore", arity: -5, keys: two, flags: writes | isolated, rule: storeRule,
+		on: zrangeStore},
+	{name: "zcount", arity: 4, keys: one, rule: canRead, on: byScore.count},
+	{name: "zlexcount", arity: 4, keys: one, rule: canRead, on: byName.count},
+	{name: "zremrangebyrank", arity: 4, keys: one, flags: writes, rule: canUpdate,
+		on: byRank.remove},
+	{name: "zremrangebyscore", arity: 4, keys: one, flags: writes, rule: canUpdate,
+		on: byScore.remove},
+	{name: "zremrangebylex", arity: 4, keys: one, flags: writes, rule: canUpdate,
+		on: byName.remove},
+})
+
+// rangeKind is what the limits of a range refer to.
+type rangeKind uint8
+
+const (
+	byRank rangeKind = iota
+	byScore
+	byName
+)
+
+// limit is one end of a range of scores or names.
+type limit struct {
+	score       float64
+	name        []byte
+	infinity    int // -1 or +1 if the limit is below or above all names
+	isExclusive bool
+}
+
+func (kind rangeKind) parseLimit(arg []byte) (l limit, err error) {
+	rest, isExclusive := bytes.CutPrefix(arg, []byte("("))
+	l.isExclusive = isExclusive
+	switch {
+	case kind == byScore:
+		var ok bool
+		if l.score, ok = parseScoreLimit(rest); !ok {
+			err = replyError("ERR min or max is not a float")
+		}
+	case string(arg) == "-":
+		l.infinity = -1
+	case string(arg) == "+":
+		l.infinity = +1
+	case isExclusive || bytes.HasPrefix(arg, []byte("[")):
+		l.name = arg[1:]
+	default:
+		err = replyError("ERR min or max not valid string range item")
+	}
+	return l, err
+}
+
+// countBelow returns the number of members below a limit, including those that equal it if
+// withEqual is set.
+func (kind rangeKind) countBelow(members []collection.Member, l *limit, withEqual bool) int {
+	return sort.Search(len(members), func(i int) bool {
+		order := cmp.Compare(members[i].Score, l.score)
+		if kind == byName {
+			order = cmp.Or(-l.infinity, bytes.Compare(members[i].Name, l.name))
+		}
+		return order > 0 || order == 0 && !withEqual
+	})
+}
+
+// find returns the sorted set at key, and the positions from and to of the range between the limits
+// first and last. Those are given in the order of a traversal from one side.
+func (kind rangeKind) find(c *call, key, first, last []byte, start side) (z sortedSet,
+	from, to int, err error) {
+	if kind == byRank {
+		firstRank, lastRank, err := parseInts(first, last)
+		if err == nil {
+			z, err = c.sortedSet(key)
+		}
+		if from, to = indexRange(firstRank, lastRank, len(z.Members)); start == right {
+			from, to = len(z.Members)-to, len(z.Members)-from
+		}
+		return z, from, to, err
+	}
+	if start == right {
+		first, last = last, first
+	}
+	low, lowErr := kind.parseLimit(first)
+	high, highErr := kind.parseLimit(last)
+	if err = cmp.Or(lowErr, highErr); err == nil {
+		z, err = c.sortedSet(key)
+	}
+	from = kind.countBelow(z.Members, &low, low.isExclusive)
+	return z, from, max(from, kind.countBelow(z.Members, &high, !high.isExclusive)), err
+}
+
+func (kind rangeKind) count(c *call) error {
+	_, from, to, err := kind.find(c, c.args[1], c.args[2], c.args[3], left)
+	c.Int(int64(to - from))
+	return err
+}
+
+func (kind rangeKind) remove(c *call) error {
+	z, from, to, err := kind.find(c, c.args[1], c.args[2], c.args[3], left)
+	if err != nil {
+		return err
+	}
+	c.Int(int64(to - from))
+	return z.remove(from, to)
+}
+
+// rangeQuery is a command that returns or stores a range.
+type rangeQuery struct {
+	kind  rangeKind
+	start side
+	// isGeneric means that options select kind and start, instead of the name of the command.
+	isGeneric, isStored bool
+
+	withScores    bool
+	offset, count int64 // a negative count means no limit
+}
+
+func (q *rangeQuery) parse(options [][]byte) (err error) {
+	q.count = -1
+	for i := 0; i < len(options) && err == nil; i++ {
+		switch option := options[i]; {
+		case is(option, "withscores") && !q.isStored:
+			q.withScores = true
+		case is(option, "limit") && i+2 < len(options):
+			q.offset, q.count, err = parseInts(options[i+1], options[i+2])
+			i += 2
+		case is(option, "rev") && q.isGeneric && q.start == left:
+			q.start = right
+		case is(option, "byscore") && q.isGeneric && q.kind == byRank:
+			q.kind = byScore
+		case is(option, "bylex") && q.isGeneric && q.kind == byRank:
+			q.kind = byName
+		default:
+			err = errSyntax
+		}
+	}
+	switch {
+	case err != nil:
+	case q.kind == byRank && q.count != -1:
+		err = errSyntax + ", LIMIT is only supported in combination with either BYSCORE or BYLEX"
+	case q.kind == byName && q.withScores:
+		err = errSyntax + ", WITHSCORES not supported in combination with BYLEX"
+	}
+	return err
+}
+
+// members returns the result of the query whose key, limits and options are args.
+func (q *rangeQuery) members(c *call, args [][]byte) ([]collection.Member, error) {
+	if err := q.parse(args[3:]); err != nil {
+		return nil, err
+	}
+	z, from, to, err := q.kind.find(c, args[0], args[1], args[2], q.start)
+	if err != nil {
+		return nil, err
+	}
+	members := z.Members[from:to]
+	if q.start == right {
+		slices.Reverse(members)
+	}
+	switch {
+	case q.kind == byRank:
+		return members, nil
+	case q.offset < 0 || q.offset > int64(len(members)):
+		return nil, nil
+	}
+	if members = members[q.offset:]; q.count >= 0 {
+		members = members[:min(q.count, int64(len(members)))]
+	}
+	return members, nil
+}
+
+func (q rangeQuery) reply(c *call) error {
+	members, err := q.members(c, c.args[1:])
+	c.memberArray(members, q.withScores)
+	return err
+}
+
+// list returns a command such as ZRANGEBYSCORE.
+func (kind rangeKind) list(start side) func(c *call) error {
+	return rangeQuery{kind: kind, start: start}.reply
+}
+
+func zrange(c *call) error { return rangeQuery{isGeneric: true}.reply(c) }
+
+func zrangeStore(c *call) error {
+	q := rangeQuery{isGeneric: true, isStored: true}
+	members, err := q.members(c, c.args[2:])
+	if err != nil {
+		return err
+	}
+	return c.storeMembers(c.args[1], members)
+}

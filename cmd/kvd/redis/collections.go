@@ -1,0 +1,159 @@
+package redis
+
+import (
+	"kvd/cmd/kvd/internal/collection"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/memory"
+	"kvd/cmd/kvd/internal/hashpages"
+)
+
+// collectionCommands makes commands convert the errors of the packages hashpages and collection.
+// Like all commands, they may write a part of their reply before they fail, which discards it.
+func collectionCommands(all []command) []command {
+	for i, c := range all {
+		all[i].on = func(current *call) error { return collectionError(c.on(current)) }
+	}
+	return all
+}
+
+func collectionError(err error) error {
+	switch err {
+	case hashpages.ErrType:
+		return errType
+	case hashpages.ErrCorrupt, hashpages.ErrTooLarge, hashpages.ErrNoPages,
+		collection.ErrCorrupt, collection.ErrTooLarge:
+		return replyError("ERR " + err.Error())
+	}
+	return err
+}
+
+// The memory for one element of a collection, besides its bytes.
+const (
+	// decodedBytes is that of a decoded element of a list or a sorted set, with room to grow.
+	decodedBytes = 64
+	// computedBytes is that of a member that a command indexes, or puts into pages.
+	computedBytes = 256
+)
+
+// reserveFor reserves memory for n elements until the command ends.
+func (c *call) reserveFor(n int64, bytesEach int) error {
+	if !c.ReserveScratch(int(n) * bytesEach) {
+		return memory.ErrShort
+	}
+	return nil
+}
+
+// container is the key of a list or a sorted set during one command.
+type container struct {
+	c       *call
+	key     []byte
+	expires int64
+	content []byte // what follows the header; nil if the key does not exist
+	len     int
+}
+
+// openContainer reads a key and checks its type. It decodes only the length.
+func (c *call) openContainer(arg []byte, kind byte) (s container, err error) {
+	s = container{c: c, key: c.key(arg)}
+	h := c.Get(s.key)
+	actual, _, content := frontend.TypeOf(h.Value)
+	switch {
+	case h.Version == 0:
+		return s, nil
+	case actual != kind:
+		return s, errType
+	}
+	s.expires, s.content = h.Expires, content
+	s.len, err = collection.Len(content)
+	return s, err
+}
+
+// elementsOf returns the elements of a collection.
+func elementsOf[T any](s *container, decode func(content []byte) ([]T, error)) ([]T, error) {
+	if s.len == 0 {
+		return nil, nil
+	}
+	if err := s.c.reserveFor(int64(s.len), decodedBytes); err != nil {
+		return nil, err
+	}
+	return decode(s.content)
+}
+
+// store takes the result of an encoder. It keeps the expiry, and deletes an empty collection.
+func (s *container) store(value []byte, err error) error {
+	switch {
+	case err != nil:
+		return err
+	case value == nil:
+		s.c.Delete(s.key)
+	case !s.c.Reserve(memory.WriteCopies * max(len(value)-len(s.content), 0)):
+		return memory.ErrShort
+	default:
+		s.c.Put(s.key, value, s.expires)
+	}
+	return nil
+}
+
+// replyLength returns a command that replies with the length of a list or a sorted set.
+func replyLength(kind byte) func(c *call) error {
+	return func(c *call) error {
+		s, err := c.openContainer(c.args[1], kind)
+		if err == nil {
+			c.Int(int64(s.len))
+		}
+		return err
+	}
+}
+
+// indexRange converts inclusive indexes, which count from the end if they are negative, to the
+// bounds of a slice of a collection with n elements.
+func indexRange(start, stop int64, n int) (from, to int) {
+	if start < 0 {
+		start = max(start+int64(n), 0)
+	}
+	if stop < 0 {
+		stop += int64(n)
+	}
+	if start > stop || start >= int64(n) {
+		return 0, 0
+	}
+	return int(start), int(min(stop, int64(n)-1)) + 1
+}
+
+func parseInts(a, b []byte) (x, y int64, err error) {
+	if x, err = parseInt(a); err == nil {
+		y, err = parseInt(b)
+	}
+	return x, y, err
+}
+
+// parseAtLeast parses an integer, and fails with refusal if that is invalid or below least.
+func parseAtLeast(arg []byte, least int64, refusal replyError) (int64, error) {
+	n, err := parseInt(arg)
+	if err != nil || n < least {
+		return 0, refusal
+	}
+	return n, nil
+}
+
+// popCount returns the optional count of a command such as LPOP key [count].
+func (c *call) popCount() (n int64, isGiven bool, err error) {
+	if len(c.args) == 2 {
+		return 1, false, nil
+	}
+	n, err = parseAtLeast(c.args[2], 0, "ERR value is out of range, must be positive")
+	return n, true, err
+}
+
+// randomCount returns the optional count of a command such as SRANDMEMBER key [count]. A positive
+// count asks for distinct elements, and a negative one allows repeats.
+func (c *call) randomCount() (n int64, isDistinct bool, err error) {
+	const maxRepeated = 1 << 20
+	if len(c.args) == 2 {
+		return 1, true, nil
+	}
+	if n, err = parseInt(c.args[2]); n < -maxRepeated {
+		err = replyError("ERR value is out of range")
+	}
+	return max(n, -n), n >= 0, err
+}

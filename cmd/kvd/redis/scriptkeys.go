@@ -1,0 +1,100 @@
+package redis
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+	"strconv"
+
+	"github.com/cespare/xxhash/v2"
+
+	"kvd/cmd/kvd/internal/frontend"
+)
+
+// KEYS and SCAN in a script see one state of the database, with the script's own writes. That is
+// possible only if the database is on one partition.
+
+const (
+	// maxScriptKeys limits the keys that one command of a script examines.
+	maxScriptKeys = 100_000
+	// minScriptScan is the smallest number of keys that a step of SCAN returns, because each step
+	// examines all of them. A script can still pass that many to unpack.
+	minScriptScan = 1000
+
+	errScriptListing replyError = "ERR KEYS and SCAN are not allowed from a script in this " +
+		"database: " + onePartitionAdvice
+	errScriptKeys replyError = "ERR a script can list at most 100,000 keys: use a pattern with a " +
+		"longer literal prefix, or use SCAN outside of a script"
+)
+
+// listKeys executes KEYS or SCAN.
+func (h *scriptHost) listKeys(r *request) error {
+	if !h.db.IsOnePartition() {
+		return errScriptListing
+	}
+	if r.name == "keys" {
+		keys, err := h.matchingKeys(&scanOptions{pattern: shortened(r.args[1])})
+		h.inner.bulkArray(keys)
+		return err
+	}
+	o, err := parseScan(r.name, r.args[1], r.args[2:])
+	if err != nil {
+		return err
+	}
+	keys, err := h.matchingKeys(&o)
+	if err != nil {
+		return err
+	}
+	keys, next := scanStep(keys, cursor(o.cursor), max(o.count, minScriptScan))
+	keys = slices.DeleteFunc(keys, func(key []byte) bool {
+		return o.kind != "" && o.kind != nameOfType(h.inner.Metered.Get(h.storedKey(key)))
+	})
+	h.reply.Array(2)
+	h.reply.Text(strconv.FormatUint(uint64(next), 10))
+	h.inner.bulkArray(keys)
+	return nil
+}
+
+func (h *scriptHost) storedKey(key []byte) []byte {
+	return slices.Concat(h.outer.prefix, h.db.StoredKey(key))
+}
+
+// matchingKeys returns the keys that match the pattern of o, as the client names them.
+func (h *scriptHost) matchingKeys(o *scanOptions) (keys [][]byte, err error) {
+	prefix := h.storedKey(literal(o.pattern))
+	// Grants are prefixes, so a user who may read the prefix itself may read every key with it.
+	if err := h.outer.user.AllowKey(frontend.Read, prefix); err != nil {
+		return nil, denial(err, errNoListPermission)
+	}
+	examined := 0
+	h.txn.Keys(prefix, func(key []byte) bool {
+		if examined++; examined > maxScriptKeys {
+			err = errScriptKeys
+		} else if key = h.db.ClientKey(key[len(h.outer.prefix):]); o.matches(key) {
+			err = h.inner.reserveFor(1, len(key)+keyOverhead)
+			keys = append(keys, bytes.Clone(key))
+		}
+		return err == nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	return keys, nil
+}
+
+// scanStep returns about count keys that follow a cursor, and the next cursor. The cursors of
+// scripts are positions in the order of the hashes of the keys, so they need no state, and a scan
+// can continue in a later script. Any other cursor restarts the scan.
+func scanStep(keys [][]byte, from cursor, count int) (step [][]byte, next cursor) {
+	position := func(key []byte) cursor { return cursor(xxhash.Sum64(key)) % standaloneCursors }
+	if from < standaloneCursors {
+		keys = slices.DeleteFunc(keys, func(key []byte) bool { return position(key) < from })
+	}
+	slices.SortFunc(keys, func(a, b []byte) int { return cmp.Compare(position(a), position(b)) })
+	for ; count < len(keys); count++ {
+		if next = position(keys[count]); next != position(keys[count-1]) {
+			return keys[:count], next
+		}
+	}
+	return keys, 0
+}
