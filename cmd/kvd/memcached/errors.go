@@ -36,7 +36,7 @@ const (
 	errNoAuth        replyError = "CLIENT_ERROR unauthenticated"
 	errWrongPass     replyError = "CLIENT_ERROR authentication failure"
 	errDenied        replyError = "CLIENT_ERROR permission denied"
-	errNoText        replyError = "CLIENT_ERROR the key holds a Redis hash"
+	errNoText        replyError = "CLIENT_ERROR the key holds a Redis hash, set, sorted set or list"
 	errTooLarge      replyError = "SERVER_ERROR object too large for cache"
 	errNoMemory      replyError = "SERVER_ERROR out of memory storing object"
 	errNoReplyMemory replyError = "SERVER_ERROR out of memory writing get response"

@@ -351,8 +351,8 @@ func TestOtherClients(t *testing.T) {
 		t.Fatal(err)
 	}
 	story(t, c, `
-		get plain hash plain => CLIENT_ERROR the key holds a Redis hash
-		append hash 0 0 1|x => CLIENT_ERROR the key holds a Redis hash
+		get plain hash plain => CLIENT_ERROR the key holds a Redis hash, set, sorted set or list
+		append hash 0 0 1|x => CLIENT_ERROR the key holds a Redis hash, set, sorted set or list
 		add hash 0 0 1|x => NOT_STORED
 		set hash 0 0 1|x => STORED
 		get hash => VALUE hash 0 1 | x | END`)

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"kvd/cmd/kvd/internal/collection"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/rdb"
 	"kvd/cmd/kvprove/testform"
 )
@@ -18,10 +19,10 @@ func TestSets(t *testing.T) {
 	story(t, dial(t, serve(t, Options{})), `
 		SADD s a b c a => :3
 		SADD t b c d => :3
-		EXPIRE s 100 => :1
+		EXPIREAT s 4000000000 => :1
 		SADD s e => :1
 		SREM s e x => :1
-		TTL s => :100
+		EXPIRETIME s => :4000000000
 		TYPE s => +set
 		SMISMEMBER s a x => *[:1 :0]
 		SUNION s t none => *["a" "b" "c" "d"]
@@ -143,10 +144,10 @@ func TestDumpAndRestore(t *testing.T) {
 		if got := c.send("RESTORE", "k", "0", payload); !strings.HasPrefix(got, "-BUSYKEY") {
 			t.Errorf("%s: without REPLACE: %s", create, got)
 		}
-		if got := c.send("RESTORE", "copy", "100000", payload, "REPLACE", "IDLETIME", "5"); got != "+OK" {
+		if got := c.send("RESTORE", "copy", "100000000", payload, "REPLACE", "IDLETIME", "5"); got != "+OK" {
 			t.Fatalf("%s: %s", create, got)
 		}
-		story(t, c, "TTL copy => :100\nTYPE copy => "+c.do("TYPE k"))
+		story(t, c, "EXPIRE copy 99000 GT => :0\nEXPIRE copy 100001 GT => :1\nTYPE copy => "+c.do("TYPE k"))
 		if create == "COPY large k" {
 			story(t, c, "SINTERCARD 2 copy large => :5000")
 		} else {
@@ -205,7 +206,7 @@ func TestCombiningHugeSets(t *testing.T) {
 func TestTransactionRewritesAListManyTimes(t *testing.T) {
 	c := dial(t, serve(t, Options{}))
 	c.send("RPUSH", "l", strings.Repeat("x", 50<<10))
-	c.Send("MULTI\r\nEXPIRE l 100\r\n" + strings.Repeat("RPUSH l e\r\n", 1500) + "LSET l 9999 e\r\nEXEC\r\n")
+	c.Send("MULTI\r\nEXPIREAT l 4000000000\r\n" + strings.Repeat("RPUSH l e\r\n", 1500) + "LSET l 9999 e\r\nEXEC\r\n")
 	for range 1503 {
 		c.answer()
 	}
@@ -214,7 +215,7 @@ func TestTransactionRewritesAListManyTimes(t *testing.T) {
 	}
 	story(t, c, `
 		LLEN l => :1501
-		TTL l => :100`)
+		EXPIRETIME l => :4000000000`)
 }
 
 func TestKeysAndScanInScripts(t *testing.T) {
@@ -246,5 +247,25 @@ func TestKeysAndScanInScripts(t *testing.T) {
 	}
 	if left := c.do("DBSIZE"); steps != 3 || left != ":0" {
 		t.Errorf("%d steps have left %s keys", steps, left)
+	}
+}
+
+// A slow script of a standalone node runs without the lock, so another client can write meanwhile.
+func TestSlowScriptThatListsKeysMissesNoConcurrentWrite(t *testing.T) {
+	d := serve(t, Options{})
+	c := dial(t, d)
+	story(t, c, "SELECT 16 => +OK\nSET k1 1 => +OK")
+	var seen []int
+	err := d.executor.Execute(t.Context(), frontend.Command{Options: frontend.TxnOptions{IsSlow: true},
+		Do: func(txn frontend.Txn) error {
+			n := 0
+			txn.Keys([]byte("atomic/@kvd/db{16}/k"), func([]byte) bool { n++; return true })
+			if seen = append(seen, n); len(seen) == 1 {
+				story(t, c, "SET k2 1 => +OK")
+			}
+			return nil
+		}})
+	if err != nil || fmt.Sprint(seen) != "[1 2]" {
+		t.Errorf("the attempts have seen %v keys, %v", seen, err)
 	}
 }

@@ -169,42 +169,70 @@ func TestMissingPageIsNotAMissingField(t *testing.T) {
 	})
 }
 
-var redisAddr = flag.String("redis-addr", "", "run BenchmarkHashField against this Redis front end")
+var redisAddr = flag.String("redis-addr", "", "run the benchmarks of hashes and sets against this front end")
 
 // BenchmarkHashField reports the median latency of one client on random fields with values of 16
 // bytes. It alternates between the sizes, so that other load affects them alike. It uses a
 // standalone node in memory, unless -redis-addr names a running node; the hashes remain there for
 // the next run.
 func BenchmarkHashField(b *testing.B) {
+	c, sizes := benchmarkNode(b)
+	for _, size := range sizes {
+		key := fmt.Sprint("{benchmark}", size) // one partition leader for all
+		has, _ := strconv.Atoi(c.do("HLEN " + key)[1:])
+		c.fill(key, has, size, 16)
+	}
+	c.compareSizes(b, sizes, "HSET {benchmark}%d f%d 0123456789abcdef", "")
+	c.compareSizes(b, sizes, "HGET {benchmark}%d f%d", "")
+}
+
+// BenchmarkSetMember is like BenchmarkHashField for sets. Each SADD adds a new member.
+func BenchmarkSetMember(b *testing.B) {
+	c, sizes := benchmarkNode(b)
+	for _, size := range sizes {
+		key := fmt.Sprint("{benchmark}set", size)
+		has, _ := strconv.Atoi(c.do("SCARD " + key)[1:])
+		for ; has < size; has += 500 {
+			c.send(numberedArgs(has, min(has+500, size), "SADD", key)...)
+		}
+	}
+	c.compareSizes(b, sizes, "SADD {benchmark}set%d new%d", "SREM {benchmark}set%d new%d")
+	c.compareSizes(b, sizes, "SISMEMBER {benchmark}set%d %d", "")
+}
+
+func benchmarkNode(b *testing.B) (c *terminal, sizes []int) {
 	sizes, addr := []int{100, 10_000}, *redisAddr
 	if addr == "" {
 		addr = serve(b, Options{}).Addr()
 	} else {
 		sizes = []int{100, 100_000, 1_000_000}
 	}
-	c := &terminal{storetest.Dial(b, addr)}
-	_ = c.SetDeadline(time.Time{})                                            // filling the largest hash takes minutes
-	keyOf := func(size int) string { return fmt.Sprint("{benchmark}", size) } // one partition leader for all
-	for _, size := range sizes {
-		has, _ := strconv.Atoi(c.do("HLEN " + keyOf(size))[1:])
-		c.fill(keyOf(size), has, size, 16)
-	}
-	for _, command := range []string{"HSET %s f%d 0123456789abcdef", "HGET %s f%d"} {
-		b.Run(command[:4], func(b *testing.B) {
-			times := map[int][]time.Duration{}
-			for b.Loop() {
-				for _, size := range sizes {
-					line, start := fmt.Sprintf(command, keyOf(size), rand.IntN(size)), time.Now()
-					if reply := c.do(line); reply != ":0" && len(reply) != len(`"0123456789abcdef"`) {
-						b.Fatal(reply)
-					}
-					times[size] = append(times[size], time.Since(start))
+	c = &terminal{storetest.Dial(b, addr)}
+	_ = c.SetDeadline(time.Time{}) // filling the largest key takes minutes
+	return c, sizes
+}
+
+// compareSizes times a command, which is a format for a size and a random number below it. The
+// command undo, unless empty, follows each of them and is not timed.
+func (c *terminal) compareSizes(b *testing.B, sizes []int, command, undo string) {
+	b.Run(strings.Fields(command)[0], func(b *testing.B) {
+		times := map[int][]time.Duration{}
+		for b.Loop() {
+			for _, size := range sizes {
+				n, start := rand.IntN(size), time.Now()
+				reply := c.do(fmt.Sprintf(command, size, n))
+				times[size] = append(times[size], time.Since(start))
+				if reply[0] == '-' || reply == "nil" || command[0] == 'S' && reply != ":1" {
+					b.Fatal(reply)
+				}
+				if undo != "" {
+					c.do(fmt.Sprintf(undo, size, n))
 				}
 			}
-			for size, all := range times {
-				slices.Sort(all)
-				b.ReportMetric(float64(all[len(all)/2].Microseconds()), fmt.Sprintf("µs/%d-fields", size))
-			}
-		})
-	}
+		}
+		for size, all := range times {
+			slices.Sort(all)
+			b.ReportMetric(float64(all[len(all)/2].Microseconds()), fmt.Sprintf("µs/%d-elements", size))
+		}
+	})
 }

@@ -36,7 +36,7 @@ The input may be compressed with gzip. Its format is detected automatically unle
   json   {"k":"v",...}, [["k","v"],...] or [{"key":"k","value":"v"},...]
   jsonl  one {"key":"k","value":"v"} per line; binary data is base64 in key_b64 and value_b64
   redis  one SET KEY VALUE [EX SECONDS] per line, quoted as for redis-cli
-  rdb    a snapshot of Redis or Valkey; its strings and hashes go to the bucket atomic, or to the
+  rdb    a snapshot of Redis or Valkey; its keys go to the bucket atomic, or to the
          bucket that --prefix NAME/ selects
 
 With --dir, import loads every regular file under DIR. The key is the path of the file relative to

@@ -2,12 +2,15 @@ package limits
 
 import (
 	"bufio"
+	"cmp"
 	"crypto/sha1"
 	"fmt"
 	"slices"
 	"strconv"
 	"strings"
 
+	"kvd/cmd/kvd/internal/hashpages"
+	"kvd/cmd/kvd/internal/rdb"
 	"kvd/replication/wire"
 )
 
@@ -15,15 +18,15 @@ var redisProtocol = &protocol{
 	name:     "redis",
 	dial:     func(n *node) (stream, error) { return dialTCP(n.Redis) },
 	hello:    pipeline("reset", []any{"RESET"}), // it also undoes MULTI, SELECT and HELLO
-	prepare:  writeFixtureHash,
+	prepare:  writeFixtures,
 	generate: generateRedis,
 	set:      func(key string, value []byte) *request { return pipeline("set", []any{"SET", key, value}) },
 	get:      func(key string) *request { return pipeline("get", []any{"GET", key}) },
 }
 
 const (
-	fixtureHash, scratchHash = "{fixture}hash", "{scratch}hash"
-	maxArguments             = 131072
+	fixtureHash, fixtureSet, fixtureSortedSet = "{fixture}hash", "{fixture}set", "{fixture}zset"
+	maxArguments                              = 131072
 )
 
 // pipeline encodes commands, whose arguments are strings, numbers or byte slices.
@@ -89,7 +92,8 @@ func redisError(text string) reply {
 	case code == "TRYAGAIN", code == "CLUSTERDOWN", code == "MISCONF", code == "EXECABORT",
 		strings.HasPrefix(text, "ERR not executed"), text == "ERR max number of clients reached":
 		return reply{outcome: refused, text: text}
-	case text == "ERR no such key", strings.Contains(text, "exceeds maximum allowed size"):
+	case text == "ERR no such key", text == "ERR index out of range",
+		strings.Contains(text, "exceeds maximum allowed size"), strings.Contains(text, "can hold at most"):
 		return reply{} // it depends on what other clients have done to the scratch keys
 	}
 	return reply{outcome: invalid, text: text}
@@ -144,13 +148,14 @@ func (c redisCommand) args(count int, keys []string, filler any) []any {
 func (c redisCommand) candidates(g *generator) (all [][]any) {
 	fewest := max(c.arity, -c.arity)
 	onString := pipeline("", []any{"SET", counterKey, 1}, c.args(fewest, []string{counterKey}, 1))
-	isHash := c.first > 0 && strings.HasPrefix(g.try(onString).text, "WRONGTYPE")
+	isCollection := c.first > 0 && strings.HasPrefix(g.try(onString).text, "WRONGTYPE")
+	typeName := cmp.Or(map[byte]string{'h': "hash", 's': "set", 'z': "zset"}[c.name[0]], "list")
 	keys := fixtureKeys
 	switch {
-	case isHash && c.writes:
-		keys = []string{scratchHash}
-	case isHash:
-		keys = []string{fixtureHash}
+	case isCollection && c.writes:
+		keys = []string{"{scratch}" + typeName}
+	case isCollection:
+		keys = []string{"{fixture}" + typeName}
 	case c.writes:
 		keys = scratchKeys
 	}
@@ -172,13 +177,13 @@ func (c redisCommand) candidates(g *generator) (all [][]any) {
 	if c.writes && c.first > 0 {
 		all = append(all, c.args(fewest, []string{counterKey}, 1))
 	}
-	if c.arity < 0 && (c.last < 0 || isHash) {
+	if c.arity < 0 && (c.last < 0 || isCollection) {
 		count := maxArguments
 		if !g.isStandalone() {
 			count = wire.MaxTxnKeys
 		}
-		keys := []string{"{scratch}fields"}
-		if !isHash {
+		keys := []string{"{scratch}long " + typeName}
+		if !isCollection {
 			keys = manyKeys("", count)
 		}
 		all = append(all, c.args(count-fewest%2, keys, 1))
@@ -196,8 +201,12 @@ func (c redisCommand) candidates(g *generator) (all [][]any) {
 
 func scriptHash(script string) string { return fmt.Sprintf("%x", sha1.Sum([]byte(script))) }
 
-// writeFixtureHash writes two fields of the largest size, and 3 MiB of small ones.
-func writeFixtureHash(g *generator) {
+// fixtureMembers is the number of short members of the other collections.
+const fixtureMembers = 30_000
+
+// writeFixtures writes a collection of each type. The hash has two fields of the largest size, and
+// 3 MiB of small ones.
+func writeFixtures(g *generator) {
 	fill := [][]any{{"HSET", fixtureHash, 0, g.value}, {"HSET", fixtureHash, 1, g.value}}
 	for batch := range 12 {
 		args := []any{"HSET", fixtureHash}
@@ -206,8 +215,13 @@ func writeFixtureHash(g *generator) {
 		}
 		fill = append(fill, args)
 	}
-	for _, args := range fill {
-		must(g.t, retry(hangTimeout, func() error { return g.try(pipeline("hset", args)).err() }))
+	set, sortedSet := []any{"SADD", fixtureSet}, []any{"ZADD", fixtureSortedSet}
+	for i := range fixtureMembers {
+		set, sortedSet = append(set, i), append(sortedSet, i, i)
+	}
+	list := append([]any{"RPUSH", "{fixture}list"}, set[2:]...)
+	for _, args := range append(fill, set, sortedSet, []any{"DEL", "{fixture}list"}, list) {
+		must(g.t, retry(hangTimeout, func() error { return g.try(pipeline("fixture", args)).err() }))
 	}
 }
 
@@ -220,7 +234,18 @@ func generateRedis(g *generator) (all []*request) {
 	// These sequences and options need much memory, and no table describes them.
 	multi, exec := []any{"MULTI"}, []any{"EXEC"}
 	get, set := []any{"GET", fixtureKeys[0]}, []any{"SET", scratchKeys[0], g.value}
+	members := make([]hashpages.Field, fixtureMembers)
+	for i := range members {
+		members[i].Name = fmt.Append(nil, i)
+	}
+	payload := rdb.DumpFields(hashpages.SetKind, members)
 	return append(all,
+		pipeline("restore of a set", []any{"RESTORE", "{scratch}restored", 0, payload, "REPLACE"}),
+		pipeline("dump of a hash", []any{"DUMP", fixtureHash}),
+		pipeline("stored union", []any{"SUNIONSTORE", "{fixture}union", fixtureSet, fixtureSet}),
+		pipeline("union with scores", []any{"ZUNION", 2, fixtureSet, fixtureSortedSet, "WITHSCORES"}),
+		pipeline("union beyond the limit", append([]any{"SUNION"}, slices.Repeat([]any{fixtureSet}, 100)...)),
+		pipeline("whole sorted set", []any{"ZRANGE", fixtureSortedSet, 0, -1, "WITHSCORES"}),
 		pipeline("pipeline of reads", get, get, get, get),
 		pipeline("transaction of reads", multi, get, get, get, exec),
 		pipeline("transaction of writes", multi, set, exec),
