@@ -26,7 +26,7 @@
 //
 // # Items
 //
-// Items are in Redis database 0, except for keys that begin with @kvd/db1/ to @kvd/db15/. The Redis
+// Items are in Redis database 0, except for keys with the prefix of another database. The Redis
 // commands INCR and APPEND preserve the flags. If a partition leader replaces a value before it has
 // committed it, the write of that value returns the CAS value 2^63-1, which matches no item.
 //

@@ -129,7 +129,7 @@ func (b *batch) work(t frontend.Txn) error {
 	b.call.Metered = frontend.Metered{Txn: t, Meter: b.meter}
 	b.call.Writer = b.w
 	b.call.keyBuf, b.call.hits, b.call.misses = b.call.keyBuf[:0], 0, 0
-	b.call.scriptUsage = script.Usage{}
+	b.call.scriptUsage, b.call.workBytes = script.Usage{}, 0
 	for b.done = 0; b.done < len(b.reqs); {
 		before, hits, misses := len(b.w.Out), b.call.hits, b.call.misses
 		err := b.step(t, &b.reqs[b.done])
@@ -142,8 +142,9 @@ func (b *batch) work(t frontend.Txn) error {
 		}
 		b.done++
 		_, isRefusal := errors.AsType[replyError](err)
-		switch isEnough := max(t.Bytes(), len(b.w.Out)-b.start) > frontend.MaxBatchBytes; {
-		case b.isTransaction && b.w.Full:
+		size := max(t.Bytes(), len(b.w.Out)-b.start, int(b.call.workBytes))
+		switch isEnough := size > frontend.MaxBatchBytes; {
+		case b.isTransaction && (b.w.Full || b.call.workBytes > maxWorkBytes):
 			return errTooLarge
 		case b.isTransaction && err != nil && !isRefusal:
 			// A failure of the store aborts the transaction. A command's own error, such as

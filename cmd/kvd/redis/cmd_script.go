@@ -79,6 +79,7 @@ func eval(c *call) error {
 		Reply: c.Writer, Usage: &c.scriptUsage, IsLocked: isLocked,
 		MayBlock: c.scriptMayBlock, Meter: c.Meter})
 	c.hits, c.misses = c.hits+host.inner.hits, c.misses+host.inner.misses
+	c.workBytes = host.inner.workBytes
 	return scriptError(err)
 }
 

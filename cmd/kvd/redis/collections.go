@@ -29,11 +29,21 @@ func collectionError(err error) error {
 
 // The memory for one element of a collection, besides its bytes.
 const (
-	// decodedBytes is that of a decoded element of a list or a sorted set, with room to grow.
-	decodedBytes = 64
-	// computedBytes is that of a member that a command indexes, or puts into pages.
-	computedBytes = 256
+	decodedBytes  = 64  // a decoded element of a list or a sorted set, with room to grow
+	computedBytes = 256 // a member that a command indexes, or puts into pages
 )
+
+// maxWorkBytes limits the collections that one transaction or script decodes, counting each time.
+// Other writes wait for it, and the limits on the data that it reads count each key only once.
+const maxWorkBytes = 128 << 20
+
+// addWork accounts for collections that the command is about to decode.
+func (c *call) addWork(bytes int64) error {
+	if c.workBytes += bytes; c.workBytes > maxWorkBytes {
+		return errTooLarge
+	}
+	return nil
+}
 
 // reserveFor reserves memory for n elements until the command ends.
 func (c *call) reserveFor(n int64, bytesEach int) error {
@@ -73,13 +83,17 @@ func elementsOf[T any](s *container, decode func(content []byte) ([]T, error)) (
 	if s.len == 0 {
 		return nil, nil
 	}
+	if err := s.c.addWork(int64(len(s.content))); err != nil {
+		return nil, err
+	}
 	if err := s.c.reserveFor(int64(s.len), decodedBytes); err != nil {
 		return nil, err
 	}
 	return decode(s.content)
 }
 
-// store takes the result of an encoder. It keeps the expiry, and deletes an empty collection.
+// store writes an encoded collection and keeps the expiry, unless the encoder has returned err. A
+// nil value deletes the key.
 func (s *container) store(value []byte, err error) error {
 	switch {
 	case err != nil:

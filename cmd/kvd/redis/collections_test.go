@@ -269,3 +269,21 @@ func TestSlowScriptThatListsKeysMissesNoConcurrentWrite(t *testing.T) {
 		t.Errorf("the attempts have seen %v keys, %v", seen, err)
 	}
 }
+
+// Only the last value of a key counts toward the size of a transaction, so that does not limit the
+// time for which it blocks other writes.
+func TestTransactionCannotDecodeWithoutLimit(t *testing.T) {
+	c := dial(t, serve(t, Options{}))
+	c.send("RPUSH", "l", strings.Repeat("x", 1<<19))
+	c.Send("MULTI\r\nRPUSH l e\r\n" + strings.Repeat("LINDEX l 1\r\n", 300) + "EXEC\r\n")
+	for range 302 {
+		c.answer()
+	}
+	if got := c.answer(); got != "-"+string(errTooLarge) {
+		t.Errorf("EXEC: %.100s", got)
+	}
+	story(t, c, `
+		EVAL "redis.call('rpush', 'l', 'e') for i = 1, 300 do redis.pcall('lindex', 'l', 1) end" 0 => -`+
+		string(errTooLarge)+`
+		LLEN l => :1`)
+}

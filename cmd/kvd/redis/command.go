@@ -20,6 +20,7 @@ type call struct {
 	user   frontend.Principal // set only for a script
 
 	hits, misses   int          // lookups of keys by the batch, for INFO
+	workBytes      int64        // of the batch; see maxWorkBytes
 	scriptUsage    script.Usage // of the batch's scripts
 	scriptMayBlock bool         // see script.Invocation.MayBlock
 

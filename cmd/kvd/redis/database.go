@@ -43,6 +43,21 @@ func (r *request) qualify(db frontend.Database) {
 	}
 }
 
+// usesOnePartition reports whether a qualified request has a key in a database that is on one
+// partition, or is a script in such a database.
+func (r request) usesOnePartition() bool {
+	if r.flags&scripted != 0 && frontend.Database(r.args[len(r.args)-1][0]).IsOnePartition() {
+		return true
+	}
+	first, last := r.keys.span(r.args)
+	for i := first; i <= last; i += r.keys.step {
+		if frontend.DatabaseOf(r.args[i]).IsOnePartition() {
+			return true
+		}
+	}
+	return false
+}
+
 // destinationOf returns the database that the options of COPY name, or else db. The command itself
 // reports invalid options.
 func destinationOf(options [][]byte, db frontend.Database) frontend.Database {

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
@@ -26,6 +27,11 @@ import (
 const (
 	remoteV3          = 1 << iota // wire value
 	remoteTransaction             // wire value
+	// remoteOnePartition makes a leader refuse the request if it is too old to write the guard of a
+	// database on one partition. The command then runs on the node of its connection.
+	remoteOnePartition // wire value
+
+	remoteOptions = 1<<iota - 1
 )
 
 // AppendRequest implements frontend.Remote.
@@ -36,6 +42,9 @@ func (b *batch) AppendRequest(dst []byte) []byte {
 	}
 	if b.isTransaction {
 		options |= remoteTransaction
+	}
+	if slices.ContainsFunc(b.reqs, request.usesOnePartition) {
+		options |= remoteOnePartition
 	}
 	dst = fields.AppendField(append(dst, frontend.Redis, options), b.call.prefix)
 	dst = appendCount(b.call.user.AppendTo(dst), len(b.watched))
@@ -86,7 +95,7 @@ func Decode(encoded []byte, g *access.Guard) (frontend.Job, error) {
 	for n := d.Uvarint(); n > 0 && d.Reason == ""; n-- {
 		b.reqs = append(b.reqs, b.decodeCommand(&d))
 	}
-	if d.Reason == "" && (len(d.Rest) > 0 || options > remoteV3|remoteTransaction) {
+	if d.Reason == "" && (len(d.Rest) > 0 || options > remoteOptions) {
 		d.Fail("unknown options")
 	}
 	if d.Reason != "" {

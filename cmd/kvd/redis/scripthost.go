@@ -34,7 +34,7 @@ type scriptHost struct {
 func newScriptHost(c *call, db frontend.Database, mayWrite bool) *scriptHost {
 	h := &scriptHost{outer: c, txn: scriptTxn{Txn: c.Txn}, db: db, mayWrite: mayWrite}
 	h.inner = call{Metered: frontend.Metered{Txn: &h.txn, Meter: c.Meter}, Writer: &h.reply,
-		prefix: c.prefix}
+		prefix: c.prefix, workBytes: c.workBytes}
 	return h
 }
 

@@ -30,9 +30,9 @@ type levelOp struct {
 }
 
 // levelOf returns the feature level that a write needs.
-func levelOf(op *wire.Op) uint64 {
+func levelOf(e *env.Env, op *wire.Op) uint64 {
 	switch {
-	case writesCollection(op):
+	case writesCollection(e, op):
 		return ring.Caches
 	case op.Kind == wire.KindBatch && !op.Independent: // see quorum.Mode.peersReadBatches
 		return ring.Batches
@@ -60,7 +60,7 @@ const (
 // awaitLevel rejects a write that the Gate has not let begin, or serves it again later.
 func (tm *Manager) awaitLevel(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) {
 	if tm.env.Topology == nil {
-		tm.env.Reject(from, fixedListError(&op))
+		tm.env.Reject(from, fixedListError(levelOf(tm.env, &op), &op))
 		return
 	}
 	o := &levelOp{manager: tm, id: tm.env.NewID(), from: from, op: op, raw: raw, deadline: deadline,
@@ -71,12 +71,12 @@ func (tm *Manager) awaitLevel(from env.Origin, op wire.Op, raw []byte, deadline 
 }
 
 // fixedListError rejects a write that needs a feature level in a cluster that has no topology.
-func fixedListError(op *wire.Op) error {
+func fixedListError(level uint64, op *wire.Op) error {
 	const where = "a cluster with a fixed member list"
 	switch {
-	case levelOf(op) == ring.Caches:
+	case level == ring.Caches:
 		return levelError(ring.Caches, errFixed)
-	case levelOf(op) == ring.Transactions:
+	case level == ring.Transactions:
 		return fmt.Errorf("%w: "+where+" does not support them", wire.ErrTxnUnsupported)
 	case op.Ends():
 		return &wire.ExpiryError{Reason: "expiry is not supported in " + where}
@@ -93,7 +93,7 @@ func knowsClocks(e *env.Env, op *wire.Op) bool {
 }
 
 func (o *levelOp) Wake(e *env.Env) {
-	need, r := levelOf(&o.op), &o.manager.leveling
+	need, r := levelOf(e, &o.op), &o.manager.leveling
 	isRaised, isOver := e.Level() >= need, e.Now.Since >= o.until
 	switch {
 	case isRaised && knowsClocks(e, &o.op):

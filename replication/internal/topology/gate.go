@@ -19,7 +19,7 @@ func (tm *Manager) Gate(e *env.Env) *Gate { return &Gate{e, tm} }
 
 // MayBegin implements env.Gate.
 func (g *Gate) MayBegin(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) bool {
-	need := levelOf(&op)
+	need := levelOf(g.env, &op)
 	if need == 0 {
 		return true
 	}

@@ -53,8 +53,9 @@ func GuardOf(key []byte) []byte {
 	if !db.IsOnePartition() {
 		return nil
 	}
+	// The guard lies outside the database, and its end keeps clients from naming it by accident.
 	end := start + len(databasePrefixes[db]) - len("/")
-	return key[:end:end]
+	return append(key[:end:end], "\x00kvd\x00guard"...)
 }
 
 // StoredKey returns the name under which the database stores a client's key. In database 0 it

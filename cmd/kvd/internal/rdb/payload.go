@@ -21,8 +21,9 @@ const (
 	footerBytes = 2 + 8
 	// payloadVersion is that of Redis 5, so that all later versions accept the payloads of kvd.
 	payloadVersion = 9
-	// maxPayloadMemory limits a decoded payload, which compression can make 88 times as large.
-	maxPayloadMemory = 64 << 20
+	// maxPayloadMemory limits a decoded payload, which compression can make 88 times as large. It
+	// allows about 250,000 short strings, because other writes wait while they are stored.
+	maxPayloadMemory = 16 << 20
 )
 
 // Errors of DecodePayload, whose texts begin like those of Redis.
