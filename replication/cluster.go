@@ -62,7 +62,7 @@ type ClusterOptions struct {
 
 	level    uint64        // feature level that the data of a converted standalone node needs
 	users    ring.UsersRef // the users of that node
-	settings ring.Settings // its change feeds
+	settings ring.Settings // its change feeds and caches
 	off      env.Switches  // for tests
 	modes    modeList      // for tests; they precede the registered modes
 }
@@ -88,6 +88,7 @@ type Cluster struct {
 
 	gone     chan error // see Gone
 	followed followed
+	full     fullCaches
 
 	outside   atomic.Pointer[rejectedError] // if set, client requests are rejected with it
 	exclusion exclusion                     // under mu
@@ -181,6 +182,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	c.invocations.init()
 	c.background = c.newScheduler()
 	c.node.cluster, c.node.health, c.node.users = c.Ring, c.health, memberUsers{c}
+	c.node.caches = c.caches
 	for d := range c.synced {
 		c.synced[d] = newSyncer(c, lsm.Durability(d))
 	}
@@ -340,6 +342,7 @@ func (c *Cluster) tickLoop(ctx context.Context) {
 		warn := c.core.Counts.WrongCluster > 0 && c.core.env.Standings[env.Rejecting] > 0 && !warned
 		c.mu.Unlock()
 		c.updateRejection()
+		c.announceFullCache()
 		isStale = c.logStaleUsers(isStale)
 		for _, o := range changes {
 			c.logLiveness(o)
@@ -363,9 +366,11 @@ func (c *Cluster) logLiveness(o gossip.Change) {
 
 // HandlePeer processes messages from a peer. It does not retain them.
 func (c *Cluster) HandlePeer(from string, msgs [][]byte) {
+	c.announceFullCache()
 	s := c.newStepping()
 	for _, msg := range msgs {
-		if (checkpointNode{c}).receive(ring.NodeID(from), msg) {
+		if (checkpointNode{c}).receive(ring.NodeID(from), msg) ||
+			c.receiveFullCache(ring.NodeID(from), msg) {
 			continue
 		}
 		followsControl := s.pending&(1<<env.Control) != 0 // for example, a topology

@@ -82,6 +82,7 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 
 // ask passes a request to the core and waits for the response, which arrives by the deadline.
 func (c *Cluster) ask(ctx context.Context, req []byte) []byte {
+	c.awaitEviction(ctx, req)
 	answer, lease := make(chan []byte, 1), budget.LeaseOf(ctx)
 	deliver := func(resp []byte) {
 		answer <- c.node.keep(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
@@ -92,14 +93,14 @@ func (c *Cluster) ask(ctx context.Context, req []byte) []byte {
 }
 
 // Starts reports whether Start accepts req. It accepts reads and writes, unless the work queue is
-// so long that Start might block. The transport then uses Call.
+// so long that Start might block, or a write must wait for eviction. The transport then uses Call.
 func (c *Cluster) Starts(req []byte) bool {
 	if len(req) == 0 || c.closed() != nil || len(c.work) > workQueue/2 {
 		return false
 	}
 	switch wire.Kind(req[0]) {
 	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindTransact:
-		return true
+		return !c.mustAwaitEviction(req)
 	}
 	return false
 }

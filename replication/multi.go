@@ -94,7 +94,8 @@ func (c *Cluster) serveMulti(ctx context.Context, msg, dst []byte) []byte {
 		return wire.AppendError(dst, err, false)
 	}
 	deadline := wire.DeadlineOf(ctx, wire.DefaultTimeout)
-	execute := func(_ context.Context, reqs, resps [][]byte, room *responseRoom) {
+	execute := func(ctx context.Context, reqs, resps [][]byte, room *responseRoom) {
+		c.awaitEviction(ctx, reqs...)
 		c.askAll(deadline, reqs, resps, room)
 	}
 	return c.node.serveMulti(ctx, msg, dst, execute, execute)

@@ -18,6 +18,7 @@ import (
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/internal/stats"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -77,12 +78,14 @@ type Node struct {
 	users   usersStore
 	cluster func() wire.Ring  // nil on a standalone node
 	health  func() NodeHealth // likewise
+	caches  func() ring.CacheBuckets
 
 	// Own synchronisation.
 	draining      atomic.Bool
 	drained       context.Context // done once draining is set
 	endWaits      context.CancelFunc
-	conversionErr atomic.Pointer[error] // why the conversion is stalled
+	conversionErr atomic.Pointer[error]       // why the conversion is stalled
+	cacheFull     atomic.Pointer[func() bool] // see DelayCacheWrites
 	malformed     atomic.Uint64
 	refused       atomic.Uint64
 	ops           [wire.Kinds]stats.Counters
@@ -108,8 +111,9 @@ func newNode(db *lsm.DB, o NodeOptions) *Node {
 		return n.RequestTimes(wire.KindGet, wire.KindPut, wire.KindDelete, wire.KindApply,
 			wire.KindChange, wire.KindTransact)
 	}
-	n.store = standalone.Open(db,
-		standalone.Options{Free: o.Free, Requests: requests, Watch: &n.watch, Memory: o.Memory})
+	n.store = standalone.Open(db, standalone.Options{Free: o.Free, Requests: requests,
+		Watch: &n.watch, Memory: o.Memory, IsCacheFull: n.isCacheFull})
+	n.caches = n.store.Caches
 	return n
 }
 

@@ -66,6 +66,7 @@ func (s *shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		s.env.Reject(from, err)
 		return
 	}
+	applyDefaultTTL(s.caches.of(s.env.Topology), op)
 	if mayAccessLegacyObject(op) {
 		// Every owner must see the deletion: one that kept the value would reject commit records.
 		if op.Tombstone {

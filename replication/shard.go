@@ -24,6 +24,7 @@ type shard struct {
 	router    router
 	modesNext time.Duration // when the modes of a data shard need their next tick
 	served    servedRequests
+	caches    parsedCaches
 }
 
 // newShard returns a data shard or a stateless shard. It may be called concurrently.

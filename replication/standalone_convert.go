@@ -144,10 +144,8 @@ func becomeMember(p *standalone.Store, o ClusterOptions) error {
 		} else if expiry {
 			o.level = ring.Expiry
 		}
-		o.settings = p.Feeds()
-		if len(o.settings) > 0 {
-			o.level = ring.ChangeFeeds
-		}
+		o.settings = p.Settings()
+		o.level = max(o.level, o.settings.Level())
 		initial := min(env.LevelWithin(o.MaxFeatureLevel), env.InitialLevel)
 		o.level = max(o.level, initial) // the cluster is new
 		o.Buckets = ring.WithAtomic(o.Buckets)

@@ -222,7 +222,7 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 		err = json.Unmarshal(op.Change, &change)
 	}
 	isConversion := change.Do == ring.Grow || change.Do == ring.Abort
-	isSetting := change.Do == ring.Bucket || change.ChangesOnlyFeeds()
+	isSetting := change.Do == ring.Bucket || change.ChangesOnlyBucketSettings()
 	var result any
 	switch {
 	case err != nil || len(op.Change) > 0 && !isConversion && !isSetting:
@@ -236,7 +236,7 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 	case isConversion:
 		result, err = n.changeConversion(ctx, change, op.OnlyPlan)
 	case isSetting:
-		set := n.store.SetFeeds
+		set := n.store.Configure
 		if change.Do == ring.Bucket {
 			set = n.store.SetRule
 		}

@@ -19,6 +19,8 @@ type Request struct {
 	// an outstanding commit record that writes the key. It also ignores the cache, because repair
 	// may have spread a proposal that had failed.
 	IsFresh bool
+	// KeepsExpiry makes an increment use Ends only if the counter has no expiry yet.
+	KeepsExpiry bool
 
 	// Generation replaces the tombstone in the revision of a key that has no record. It must differ
 	// from all its earlier values once a record of the key has been purged. A Lead sets it.
@@ -100,7 +102,7 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 			return old
 		}
 		next.Value = strconv.AppendInt(nil, sum, 10)
-		if r.Ends == 0 && old.Exists() {
+		if old.Exists() && (r.Ends == 0 || r.KeepsExpiry && old.Expires != 0) {
 			next.Expires = old.Expires
 		}
 		r.reportValue(next)

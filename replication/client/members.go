@@ -20,13 +20,13 @@ func (c *ClusterClient) Members(ctx context.Context, change *ring.Change,
 }
 
 // MembersOrSelf is like Members, but a standalone node lists itself, with Standalone set in the
-// result. That node accepts only a change of the kind [ring.Bucket] or of change feeds, for which
-// it returns no plan. Other changes return ErrNoCluster, as does every call if the node runs an
-// older version.
+// result. That node accepts only a change of the kind [ring.Bucket], of change feeds or of caches,
+// for which it returns no plan. Other changes return ErrNoCluster, as does every call if the node
+// runs an older version.
 func (c *ClusterClient) MembersOrSelf(ctx context.Context, change *ring.Change,
 	onlyPlan bool) (wire.ClusterMembers, error) {
 	op := wire.Op{Kind: wire.KindMembers, OnlyPlan: onlyPlan}
-	if change == nil || change.Do == ring.Bucket || change.ChangesOnlyFeeds() {
+	if change == nil || change.Do == ring.Bucket || change.ChangesOnlyBucketSettings() {
 		op.Part = wire.AllKeys // tells checkFor to allow a standalone node; it is not sent
 	}
 	return c.callMembers(ctx, op, change)

@@ -107,6 +107,10 @@ func (t *Topology) setRule(c Change) error {
 	if !ok {
 		return refusef("invalid bucket rule %q: must be siblings, lww or linearizable", c.Rule)
 	}
+	if t.Settings[CacheSetting(c.Bucket)] != "" && next != version.Linearizable {
+		return refusef("a cache bucket must be linearizable; first run: kvd bucket cache %s --off",
+			c.Bucket)
+	}
 	b, err := ParseRules(t.Buckets)
 	r := b.Rule(c.Bucket)
 	switch {

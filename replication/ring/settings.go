@@ -136,6 +136,9 @@ func (t *Topology) configure(c Change) error {
 		if bucket, isFeed := strings.CutPrefix(name, feedPrefix); isFeed {
 			check = func(value string) error { return checkFeed(bucket, value) }
 		}
+		if bucket, isCache := strings.CutPrefix(name, cachePrefix); isCache {
+			check = func(value string) error { return t.checkCache(bucket, value) }
+		}
 		switch {
 		case check == nil:
 			return refusef("unknown setting %q", name)
@@ -156,15 +159,25 @@ func (t *Topology) configure(c Change) error {
 			MoveRateMin, low, MoveRateMax, high)
 	case len(next.Feeds()) > maxFeeds:
 		return refusef("at most %d buckets can have a change feed", maxFeeds)
+	case len(next.Caches()) > maxCaches:
+		return refusef("at most %d buckets can be caches", maxCaches)
 	case len(next) > maxSettings:
 		return refusef("a cluster has at most %d settings", maxSettings)
 	}
 	t.Settings = next
-	if len(next) > 0 {
-		t.Level = max(t.Level, ClusterSettings)
-	}
-	if len(next.Feeds()) > 0 {
-		t.Level = max(t.Level, ChangeFeeds)
-	}
+	t.Level = max(t.Level, next.Level())
 	return nil
+}
+
+// Level returns the feature level that a cluster with these settings needs.
+func (s Settings) Level() uint64 {
+	switch {
+	case len(s.Caches()) > 0:
+		return Caches
+	case len(s.Feeds()) > 0:
+		return ChangeFeeds
+	case len(s) > 0:
+		return ClusterSettings
+	}
+	return 0
 }

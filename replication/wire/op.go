@@ -40,6 +40,9 @@ type Op struct {
 	// AwaitReplicas makes a write that has reached its consistency level wait, for a limited time,
 	// for the other responsive replicas. It does not affect the outcome.
 	AwaitReplicas bool
+	// HasDefaultTTL means that TTL is that of a cache bucket, which does not replace the expiry of
+	// an existing counter. The node that executes the request sets it; it is not encoded.
+	HasDefaultTTL bool
 	// Independent marks a batch that only groups writes for efficiency. Its keys need the same
 	// partition instead of the same hash tag, and it is not atomic.
 	Independent bool

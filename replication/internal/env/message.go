@@ -69,16 +69,20 @@ const (
 	// These serve the change feed (package feedserver), at the feature level ring.ChangeFeeds.
 	MsgJournal Kind = 35 // a page of the journal, or a request for one
 	MsgAwait   Kind = 36 // waits for a new entry in the journal, or reports one
+
+	// MsgCacheFull asks the receiver to delay the writes of cache buckets for a moment. It is
+	// handled outside the core, and sent only at the feature level ring.Caches.
+	MsgCacheFull Kind = 37
 )
 
 // Kinds is the number of built-in kinds, including the invalid kind 0.
-const Kinds = 37
+const Kinds = 38
 
 var kindNames = [Kinds]string{"invalid", "write", "write-ack", "read", "read-ack",
 	"forward", "forwarded", "gossip", "stale", "summary", "roots", "leaves", "digests", "want",
 	"collect", "collected", "forget", "scan", "page", "scan-digest", "page-digest",
 	"topology", "register", "report", "pull", "pulled", "line", "clock", "cas", "records", "copies",
-	"pulled-cold", "users", "checkpoint", "confirm", "journal", "await"}
+	"pulled-cold", "users", "checkpoint", "confirm", "journal", "await", "cache-full"}
 
 func (k Kind) String() string {
 	if k < Kinds {
@@ -230,7 +234,7 @@ func (m *Message) AppendTo(dst []byte) []byte {
 		dst = binary.AppendUvarint(dst, m.Millis)
 		dst = fields.AppendField(dst, m.Body)
 	case MsgForwarded, MsgGossip, MsgStale, MsgTopology, MsgRegister, MsgReport,
-		MsgRecovery, MsgUsers, MsgCheckpoint:
+		MsgRecovery, MsgUsers, MsgCheckpoint, MsgCacheFull:
 		dst = fields.AppendField(dst, m.Body)
 	case MsgPaxos, MsgRecords, MsgCopies:
 		dst = m.appendCas(dst)
@@ -367,7 +371,7 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 	case MsgForward:
 		m.Millis, m.Body = d.Uvarint(), d.Field()
 	case MsgForwarded, MsgGossip, MsgStale, MsgTopology, MsgRegister, MsgReport,
-		MsgRecovery, MsgUsers, MsgCheckpoint:
+		MsgRecovery, MsgUsers, MsgCheckpoint, MsgCacheFull:
 		m.Body = d.Field()
 		if (m.Kind == MsgForwarded || m.Kind == MsgRegister) && len(m.Body) == 0 {
 			d.Fail("empty body")

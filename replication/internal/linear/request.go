@@ -138,7 +138,7 @@ func (r *casOp) begin(e *env.Env) {
 	}
 	l := r.mode.leadOf(r.part)
 	r.local = cas.Request{IsRead: !r.op.Changes(), Make: r.op.Make, Of: r,
-		IsFresh: r.op.Synced}
+		IsFresh: r.op.Synced, KeepsExpiry: r.op.HasDefaultTTL}
 	var err error
 	switch txn := r.op.Txn; {
 	case txn != nil:

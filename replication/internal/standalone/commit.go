@@ -42,10 +42,21 @@ func (s *Store) commit(ctx context.Context, level isolation, d lsm.Durability,
 
 // apply calls fill under the locks of the isolation level, and applies the batch without a sync
 // unless fill fails. In the object layout, the expiry sweep and all user writes except TryWrite
-// take this path.
+// take this path. A write of a cache bucket may have to wait, and fill is then called again.
 func (s *Store) apply(ctx context.Context, level isolation, fill func(*writeBatch) error) error {
+	err := s.attempt(ctx, level, fill, true)
+	if err == errCacheFull {
+		replica.AwaitEviction(ctx, s.isCacheFull)
+		err = s.attempt(ctx, level, fill, false)
+	}
+	return err
+}
+
+func (s *Store) attempt(ctx context.Context, level isolation, fill func(*writeBatch) error,
+	mayDelay bool) error {
 	b := s.newBatch()
 	defer b.release()
+	b.mayDelay = mayDelay
 	if level == ordered {
 		s.versions.mu.Lock()
 		defer s.versions.mu.Unlock()
@@ -75,6 +86,8 @@ func (s *Store) applyLocked(ctx context.Context, level isolation, b *writeBatch,
 		return err
 	case b.err != nil:
 		return b.err
+	case b.addsToCache && b.mayDelay && s.isCacheFull():
+		return errCacheFull
 	case level != blind && b.b.Len() == 0: // fill has only read, or its first write is invalid
 		return b.b.Err()
 	case level != ordered:
@@ -115,7 +128,7 @@ var batchPool = sync.Pool{New: func() any {
 
 func (s *Store) newBatch() *writeBatch {
 	b := batchPool.Get().(*writeBatch)
-	b.g = &s.conversion
+	b.store, b.g = s, &s.conversion
 	return b
 }
 
@@ -123,8 +136,8 @@ func (s *Store) newBatch() *writeBatch {
 func (b *writeBatch) release() {
 	if b.b.Bytes() <= 2*replica.MaxInlineBytes {
 		b.b.Reset()
-		b.g, b.err, b.absences = nil, nil, nil
-		b.isConditional, b.isDeletion = false, false
+		b.store, b.g, b.err, b.absences = nil, nil, nil, nil
+		b.isConditional, b.isDeletion, b.addsToCache = false, false, false
 		batchPool.Put(b)
 	}
 }

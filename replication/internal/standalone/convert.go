@@ -36,7 +36,7 @@ import (
 // and so assigns other dots. Expiring values keep their expiry times and their index entries.
 type conversion struct {
 	starting sync.Mutex // held while checking whether the node can be converted
-	changing sync.Mutex // held by SetRule
+	changing sync.Mutex // held by SetRule and Configure
 
 	mu     sync.RWMutex // read-locked by user writes, locked for each page of the pass
 	copied atomic.Int64 // pairs copied since Open
@@ -45,11 +45,13 @@ type conversion struct {
 	// rules are the stored bucket rules, or nil for DefaultRules. They determine the form of an
 	// object and of its copy, and are therefore replaced only under mu.
 	rules atomic.Pointer[ring.Rules]
+	// caches are the parsed settings of the cache buckets.
+	caches atomic.Pointer[ring.CacheBuckets]
 
 	// Under mu.
 	enforceLimits bool          // pairs that exceed a cluster's size limits are rejected
 	err           error         // if set, all writes fail with it
-	feeds         ring.Settings // immutable
+	settings      ring.Settings // immutable
 	self          ring.NodeID
 	phase         phase
 	cursor        []byte       // the last key copied
@@ -94,7 +96,7 @@ func (g *conversion) read(db *lsm.DB) (r stateRecord) {
 	}
 	g.enforceLimits = g.enforceLimits || g.err != nil // the write path then checks err
 	g.rules.Store(r.rules)
-	g.feeds = r.feeds
+	g.adoptSettings(r.settings)
 	return r
 }
 
@@ -108,7 +110,7 @@ func (g *conversion) begin(self ring.NodeID) {
 }
 
 func (g *conversion) record() stateRecord {
-	return stateRecord{g.self, g.phase, g.cursor, g.rules.Load(), g.feeds}
+	return stateRecord{g.self, g.phase, g.cursor, g.rules.Load(), g.settings}
 }
 
 // has reports whether key must have a copy. Every write of an object calls it, so it also records

@@ -18,39 +18,41 @@ import (
 var ConversionKey = []byte{replica.MetaPrefix, 'c'}
 
 // stateRecord is the stored state that every write must respect: the progress of a conversion, and
-// the bucket rules and the change feeds. It is absent if there is no conversion and no feed, and
+// the rules and the settings of buckets. It is absent if there is no conversion and no setting, and
 // the rules are DefaultRules.
 //
-//	'm' 'c'   node ID | phase | cursor [| rules, in text form [| setting of a feed | its value]*]
+//	'm' 'c'   node ID | phase | cursor [| rules, in text form [| name of a setting | its value]*]
 //
-// All but the phase are fields. The rules and the feeds share this record because every release
+// All but the phase are fields. Rules and settings share this record because every release
 // with the object layout rejects writes and conversions if it cannot decode the record, but still
 // reads the data correctly. An older release would ignore a separate record. It would write the
 // keys of a linearizable bucket without versions, convert them in the wrong form, and write no
 // journal entries. A new application ID would not stop "kvd restore --running" of release ac710e0,
 // which takes an unknown layout for the plain one.
 type stateRecord struct {
-	self   ring.NodeID // "" if there is no conversion
-	phase  phase
-	cursor []byte      // the last key copied
-	rules  *ring.Rules // nil for DefaultRules
-	feeds  ring.Settings
+	self     ring.NodeID // "" if there is no conversion
+	phase    phase
+	cursor   []byte      // the last key copied
+	rules    *ring.Rules // nil for DefaultRules
+	settings ring.Settings
 }
 
 func (r stateRecord) encode() []byte {
 	b := append(fields.AppendField(nil, []byte(r.self)), byte(r.phase))
 	b = fields.AppendField(b, r.cursor)
-	if r.rules != nil || len(r.feeds) > 0 {
+	if r.rules != nil || len(r.settings) > 0 {
 		b = fields.AppendField(b, []byte(cmp.Or(r.rules, &DefaultRules).String()))
 	}
-	for _, name := range slices.Sorted(maps.Keys(r.feeds)) {
+	for _, name := range slices.Sorted(maps.Keys(r.settings)) {
 		b = fields.AppendField(b, []byte(name))
-		b = fields.AppendField(b, []byte(r.feeds[name]))
+		b = fields.AppendField(b, []byte(r.settings[name]))
 	}
 	return b
 }
 
-func (r stateRecord) isEmpty() bool { return r.self == "" && r.rules == nil && len(r.feeds) == 0 }
+func (r stateRecord) isEmpty() bool {
+	return r.self == "" && r.rules == nil && len(r.settings) == 0
+}
 
 // saveTo adds the write that stores r to b.
 func (r stateRecord) saveTo(b *lsm.Batch) {
@@ -76,7 +78,7 @@ func decodeStateRecord(b []byte) (r stateRecord, err error) {
 		}
 	}
 	if len(d.Rest) > 0 && d.Reason == "" {
-		r.feeds = decodeFeeds(&d)
+		r.settings = decodeSettings(&d)
 		if r.rules.String() == DefaultRules.String() {
 			r.rules = nil
 		}
@@ -88,15 +90,16 @@ func decodeStateRecord(b []byte) (r stateRecord, err error) {
 	return r, err
 }
 
-// decodeFeeds decodes the rest of a stateRecord. Anything but a feed is from a later version.
-func decodeFeeds(d *fields.Decoder) ring.Settings {
-	feeds := ring.Settings{}
+// decodeSettings decodes the rest of a stateRecord. Anything but a feed or a cache is from a later
+// version.
+func decodeSettings(d *fields.Decoder) ring.Settings {
+	settings := ring.Settings{}
 	for len(d.Rest) > 0 && d.Reason == "" {
 		name := string(d.Field())
-		feeds[name] = string(d.Field())
+		settings[name] = string(d.Field())
 	}
-	if len(feeds.Feeds()) != len(feeds) {
-		d.Fail("invalid change feeds")
+	if len(settings.Feeds())+len(settings.Caches()) != len(settings) {
+		d.Fail("invalid settings")
 	}
-	return feeds
+	return settings
 }

@@ -26,7 +26,7 @@ func (s *Store) Members() (wire.ClusterMembers, error) {
 	}
 	rules, err := s.Rules()
 	return wire.ClusterMembers{Replicas: 1, Members: []wire.MemberState{self},
-		Buckets: rules.String(), Settings: s.Feeds(), Standalone: true,
+		Buckets: rules.String(), Settings: s.Settings(), Standalone: true,
 		LegacyLayout: !s.isObjects}, err
 }
 

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"errors"
 	"maps"
 	"slices"
 	"sync"
@@ -38,7 +37,7 @@ func (s *Store) openFeed() {
 		defer g.mu.Unlock()
 	}
 	err := s.feed.journal.Open(replica.EngineStore{DB: s.db}, uint32(time.Now().Unix()), barrier)
-	if len(g.feeds) > 0 {
+	if len(g.settings.Feeds()) > 0 {
 		g.err = cmp.Or(g.err, err)
 	}
 }
@@ -60,49 +59,6 @@ func (s *Store) stageJournal(b *lsm.Batch) replica.Staged {
 	return j.Stage(b, entries)
 }
 
-// Feeds returns the settings of the node's change feeds. The caller must not modify them.
-func (s *Store) Feeds() ring.Settings {
-	s.conversion.mu.RLock()
-	defer s.conversion.mu.RUnlock()
-	return s.conversion.feeds
-}
-
-// SetFeeds durably applies a change that only concerns feeds, or refuses it with a
-// *ring.ChangeError. With onlyPlan it only checks the change.
-func (s *Store) SetFeeds(ctx context.Context, change ring.Change, onlyPlan bool) error {
-	s.feed.mu.Lock()
-	defer s.feed.mu.Unlock()
-	t, err := s.asTopology(ring.Rules{}, "change feeds")
-	if err != nil {
-		return err
-	}
-	t.Settings = s.Feeds()
-	t.Level = ring.ChangeFeeds // With compares encodings, and that of a low level has no settings
-	if t, err = t.With(change); err != nil || onlyPlan {
-		return err
-	}
-	s.feed.isConfigured = false
-	if err := s.saveFeeds(ctx, t.Settings, &change); err != nil {
-		return err
-	}
-	if err := s.configureJournal(); err != nil { // it also syncs the settings
-		return errors.Join(lsm.ErrInDoubt, err)
-	}
-	return nil
-}
-
-func (s *Store) saveFeeds(ctx context.Context, feeds ring.Settings, change *ring.Change) error {
-	g := &s.conversion
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.err != nil {
-		return g.err
-	}
-	r := g.record()
-	r.feeds = feeds
-	return s.saveRecord(ctx, r, change.Caller)
-}
-
 // configureJournal makes the journal follow the settings, unless it does. The caller holds feed.mu.
 func (s *Store) configureJournal() (err error) {
 	f := &s.feed
@@ -112,7 +68,7 @@ func (s *Store) configureJournal() (err error) {
 	if f.disk, err = s.db.DiskNumber(); err != nil {
 		return err
 	}
-	buckets := slices.Sorted(maps.Keys(s.Feeds().Feeds()))
+	buckets := slices.Sorted(maps.Keys(s.Settings().Feeds()))
 	err = f.journal.Configure(replica.JournalConfig{Buckets: buckets, Disk: f.disk})
 	f.isConfigured = err == nil
 	return err
@@ -128,7 +84,7 @@ func (s *Store) readyJournal() (disk uint64, err error) {
 
 // TrimJournal deletes the journal entries that no feed needs any more.
 func (s *Store) TrimJournal() error {
-	feeds := s.Feeds().Feeds()
+	feeds := s.Settings().Feeds()
 	if len(feeds) == 0 && !s.feed.journal.IsOn() {
 		return nil
 	}
@@ -144,7 +100,7 @@ func (s *Store) decodeFeedRequest(prefix, body []byte) (*replica.PageRequest, ui
 	if err != nil {
 		return nil, 0, err
 	}
-	if err := feed.CheckFeed(prefix, s.Feeds().Feeds()); err != nil {
+	if err := feed.CheckFeed(prefix, s.Settings().Feeds()); err != nil {
 		return nil, 0, err
 	}
 	disk, err := s.readyJournal()

@@ -148,7 +148,7 @@ func (s *Store) saveRules(ctx context.Context, rules ring.Rules, w *bucketWatch,
 	return s.saveRecord(ctx, r, caller)
 }
 
-// saveRecord replaces the rules and the feeds without a sync. The caller holds conversion.mu.
+// saveRecord replaces the rules and the settings without a sync. The caller holds conversion.mu.
 func (s *Store) saveRecord(ctx context.Context, r stateRecord, caller *access.Caller) error {
 	g := &s.conversion
 	var b lsm.Batch
@@ -158,7 +158,7 @@ func (s *Store) saveRecord(ctx context.Context, r stateRecord, caller *access.Ca
 	switch {
 	case err == nil:
 		g.rules.Store(r.rules)
-		g.feeds = r.feeds
+		g.adoptSettings(r.settings)
 	case errors.Is(err, lsm.ErrInDoubt): // later writes must follow the rules that the database has
 		g.read(s.db)
 	}
@@ -207,7 +207,10 @@ func (s *Store) asTopology(rules ring.Rules, feature string) (*ring.Topology, er
 	if err != nil {
 		return nil, err
 	}
-	return ring.Found(place, 0, rules.String()), nil
+	t := ring.Found(place, 0, rules.String())
+	t.Settings = s.Settings()
+	t.Level = ring.Features // With compares encodings, and that of a low level has no settings
+	return t, nil
 }
 
 // nextRules returns the rules after a change.

@@ -32,6 +32,8 @@ type Store struct {
 	expired    atomic.Uint64   // see ExpiredCount
 	watch      *stats.KeyWatch // see Options
 	memory     *budget.Memory  // see Options
+
+	isCacheFull func() bool // see Options
 }
 
 // Options connect a store to the node that serves it.
@@ -46,13 +48,18 @@ type Options struct {
 	Watch *stats.KeyWatch
 	// Memory is the budget for reads of large values. If it is nil, there is no limit.
 	Memory *budget.Memory
+	// IsCacheFull reports whether writes of cache buckets must wait for eviction. It may be nil.
+	IsCacheFull func() bool
 }
 
 // Open returns the store of the user data in db. If an internal record cannot be read, the writes
 // that depend on it fail.
 func Open(db *lsm.DB, o Options) *Store {
 	s := &Store{db: db, layout: layoutOf(db.ApplicationID()), free: o.Free, watch: o.Watch,
-		memory: o.Memory}
+		memory: o.Memory, isCacheFull: o.IsCacheFull}
+	if s.isCacheFull == nil {
+		s.isCacheFull = func() bool { return false }
+	}
 	s.background = background.New(
 		background.Sources{Requests: o.Requests, Transfers: s.throttle.Transfers})
 	if s.isObjects {

@@ -256,6 +256,7 @@ func (t *Txn) Put(key, value []byte, expires int64) {
 		t.Delete(key)
 		return
 	}
+	expires = t.admitToCache(key, expires)
 	if t.isDiskFull {
 		t.checkRoom(key, value)
 	}

@@ -144,12 +144,16 @@ func (f *versionedKeyFinder) Delete(key []byte) {
 // keys. Its convertingBatch takes the writes of unversioned keys directly, without allocating.
 type writeBatch struct {
 	convertingBatch
+	store    *Store
 	last     cas.At    // the last version assigned; only in an ordered transaction
 	absences *absences // likewise
 
 	// These allow a full disk to store objects that do not grow; see Store.addsData.
 	isConditional bool // the writes depend on the values that they replace
 	isDeletion    bool // the writes only remove values
+
+	addsToCache bool // a put is in a cache bucket
+	mayDelay    bool // the commit has not waited for eviction yet
 }
 
 func (b *writeBatch) next() cas.At {
@@ -177,6 +181,7 @@ func (b *writeBatch) write(key []byte, old, next *version.Object) {
 		at := b.next()
 		for i := range next.Siblings {
 			next.Siblings[i].Stamp = version.Stamp(at)
+			old = b.applyDefaultTTL(key, old, &next.Siblings[i])
 		}
 	}
 	b.putValues(key, old, next)

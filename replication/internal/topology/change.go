@@ -82,6 +82,11 @@ func (tm *Manager) MayChange(change ring.Change) error {
 			return &ring.ChangeError{Reason: "change feeds: " + err.Error()}
 		}
 	}
+	if len(change.Settings.Caches()) > 0 && tm.env.Level() < ring.Caches {
+		if err := tm.canRaise(ring.Caches); err != nil {
+			return &ring.ChangeError{Reason: "cache buckets: " + err.Error()}
+		}
+	}
 	if change.Do == ring.Configure && tm.env.Level() < ring.ClusterSettings {
 		if err := tm.canRaise(ring.ClusterSettings); err != nil {
 			return &ring.ChangeError{Reason: "cluster-wide settings: " + err.Error()}

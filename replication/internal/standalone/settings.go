@@ -1,0 +1,64 @@
+package standalone
+
+import (
+	"context"
+	"errors"
+
+	"kvd/lsm"
+	"kvd/replication/ring"
+)
+
+// Settings returns the settings of the node's change feeds and caches. The caller must not modify
+// them.
+func (s *Store) Settings() ring.Settings {
+	s.conversion.mu.RLock()
+	defer s.conversion.mu.RUnlock()
+	return s.conversion.settings
+}
+
+// adoptSettings makes stored settings take effect. The caller holds g.mu.
+func (g *conversion) adoptSettings(settings ring.Settings) {
+	g.settings = settings
+	g.caches.Store(new(settings.Caches()))
+}
+
+// Configure durably applies a change that only concerns the settings of buckets, or refuses it with
+// a *ring.ChangeError. With onlyPlan it only checks the change.
+func (s *Store) Configure(ctx context.Context, change ring.Change, onlyPlan bool) error {
+	s.conversion.changing.Lock() // the bucket of a cache must stay linearizable
+	defer s.conversion.changing.Unlock()
+	s.feed.mu.Lock()
+	defer s.feed.mu.Unlock()
+	rules, err := s.Rules()
+	if err != nil {
+		return err
+	}
+	t, err := s.asTopology(rules, "change feeds and caches")
+	if err != nil {
+		return err
+	}
+	if t, err = t.With(change); err != nil || onlyPlan {
+		return err
+	}
+	s.feed.isConfigured = false
+	if err := s.saveSettings(ctx, t.Settings, &change); err != nil {
+		return err
+	}
+	if err := s.configureJournal(); err != nil {
+		return errors.Join(lsm.ErrInDoubt, err)
+	}
+	return Sync(s.db, lsm.Sync)
+}
+
+func (s *Store) saveSettings(ctx context.Context, settings ring.Settings,
+	change *ring.Change) error {
+	g := &s.conversion
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.err != nil {
+		return g.err
+	}
+	r := g.record()
+	r.settings = settings
+	return s.saveRecord(ctx, r, change.Caller)
+}

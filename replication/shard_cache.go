@@ -1,0 +1,50 @@
+package replication
+
+import (
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// A cluster member gives a write of a cache bucket its default TTL before a replication mode sees
+// it. A forwarded request is decoded again, and gets the TTL at its partition leader.
+
+// parsedCaches are the cache buckets of a topology.
+type parsedCaches struct {
+	topology *ring.Topology
+	buckets  ring.CacheBuckets
+}
+
+func (p *parsedCaches) of(t *ring.Topology) ring.CacheBuckets {
+	if t != p.topology {
+		*p = parsedCaches{topology: t, buckets: t.Settings.Caches()}
+	}
+	return p.buckets
+}
+
+// applyDefaultTTL gives the puts of op that have no expiry the TTL of their bucket. It reports
+// whether op puts a key of a cache bucket.
+func applyDefaultTTL(caches ring.CacheBuckets, op *wire.Op) (addsToCache bool) {
+	switch {
+	case len(caches) == 0:
+	case op.Kind == wire.KindTransact:
+		for i := range op.Txn.Writes {
+			w := &op.Txn.Writes[i]
+			c, isCached := caches.Of(w.Key)
+			if !isCached || w.Delete {
+				continue
+			}
+			addsToCache = true
+			if !w.Ends() {
+				w.TTL = uint64(c.TTL.Milliseconds())
+			}
+		}
+	case op.Kind == wire.KindWrite && !op.Tombstone,
+		op.Kind == wire.KindChange && op.Make.Do != wire.DoDelete:
+		var c ring.Cache
+		if c, addsToCache = caches.Of(op.Key); addsToCache && !op.Ends() {
+			op.TTL = uint64(c.TTL.Milliseconds())
+			op.HasDefaultTTL = true
+		}
+	}
+	return addsToCache
+}
