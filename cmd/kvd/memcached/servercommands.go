@@ -41,6 +41,7 @@ func serverStats(s *session, q *request) (*reply, error) {
 	number := func(n uint64) string { return strconv.FormatUint(n, 10) }
 	connections := strconv.Itoa(d.Limit())
 	gets, hits := d.stats.gets.Load(), d.stats.hits.Load()
+	cache := d.o.Cache()
 	stats := [][2]string{
 		{"pid", strconv.Itoa(os.Getpid())},
 		{"uptime", strconv.FormatInt(int64(time.Since(d.started)/time.Second), 10)},
@@ -55,12 +56,18 @@ func serverStats(s *session, q *request) (*reply, error) {
 		{"cmd_get", number(gets)},
 		{"get_hits", number(hits)},
 		{"get_misses", number(gets - min(gets, hits))},
+		{"evictions", number(cache.Evicted)},
+		{"limit_maxbytes", number(uint64(cache.Bytes))},
 	}
 	if len(q.words) > 0 {
 		switch string(q.words[0]) {
 		case "settings":
+			evictions := "off"
+			if cache.IsOn {
+				evictions = "on"
+			}
 			stats = [][2]string{{"maxconns", connections},
-				{"item_size_max", strconv.Itoa(kv.MaxValueBytes)}, {"evictions", "off"}}
+				{"item_size_max", strconv.Itoa(kv.MaxValueBytes)}, {"evictions", evictions}}
 		case "items", "slabs", "sizes", "conns": // memcached internals that kvd does not have
 			stats = nil
 		case "reset":

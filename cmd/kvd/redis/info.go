@@ -52,13 +52,27 @@ func info(s *session, r request) error {
 
 // settings returns the Redis parameters that CONFIG GET reports, with values that describe kvd.
 func (d *Server) settings() [][2]string {
+	cache := d.o.Cache()
 	return [][2]string{
 		{"appendfsync", "always"}, {"appendonly", "yes"},
 		{"databases", strconv.Itoa(frontend.Databases)},
-		{"maxclients", strconv.Itoa(d.Limit())}, {"maxmemory", "0"},
-		{"maxmemory-policy", "noeviction"}, {"proto-max-bulk-len", strconv.Itoa(limits.ArgBytes)},
+		{"maxclients", strconv.Itoa(d.Limit())}, {"maxmemory", strconv.FormatInt(cache.Bytes, 10)},
+		{"maxmemory-policy", evictionPolicy(cache)},
+		{"proto-max-bulk-len", strconv.Itoa(limits.ArgBytes)},
 		{"save", ""}, {"timeout", "0"},
 	}
+}
+
+// evictionPolicy names the order of eviction as Redis would. With a default TTL, every key that is
+// written can be evicted.
+func evictionPolicy(c frontend.Cache) string {
+	switch {
+	case !c.IsOn:
+		return "noeviction"
+	case c.TTL == 0:
+		return "volatile-ttl"
+	}
+	return "allkeys-ttl"
 }
 
 func fixedInfo(text string) func(*session, *infoWriter, bool) {
@@ -90,7 +104,7 @@ func clusterInfo(s *session, w *infoWriter, _ bool) {
 
 // memoryInfo reports the resident memory of the process as used_memory, because the block cache is
 // outside the Go heap. Without /proc, it reports only the memory of the Go runtime.
-func memoryInfo(_ *session, w *infoWriter, _ bool) {
+func memoryInfo(s *session, w *infoWriter, _ bool) {
 	status, _ := os.ReadFile("/proc/self/status")
 	used, isKnown := statusBytes(string(status), "VmRSS")
 	if isKnown {
@@ -107,8 +121,9 @@ func memoryInfo(_ *session, w *infoWriter, _ bool) {
 		w.field("used_memory_peak", peak)
 	}
 	w.field("number_of_cached_scripts", scripts.Len())
-	w.field("maxmemory", 0)
-	w.field("maxmemory_policy", "noeviction")
+	cache := s.server.o.Cache()
+	w.field("maxmemory", cache.Bytes)
+	w.field("maxmemory_policy", evictionPolicy(cache))
 }
 
 // statusBytes returns a field of /proc/self/status, which has lines such as "VmRSS: 1234 kB".
@@ -123,7 +138,7 @@ func statsInfo(s *session, w *infoWriter, _ bool) {
 	d := s.server
 	w.field("total_commands_processed", d.commands.Load())
 	w.field("rejected_connections", d.Rejected())
-	w.field("evicted_keys", 0)
+	w.field("evicted_keys", d.o.Cache().Evicted)
 	w.field("evicted_clients", d.o.Memory.Metrics().Evicted)
 	if s.mayList(0) { // the counters show whether the keys of other users exist
 		w.field("keyspace_hits", d.hits.Load())

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -36,4 +37,25 @@ func (l *Lifetime) Set(s string) error {
 	d, err := frontend.ParseLifetime(s)
 	*l = Lifetime(d)
 	return err
+}
+
+// DefaultTTL is a flag for the default TTL of a cache bucket: a Lifetime, or "never" for 0.
+type DefaultTTL time.Duration
+
+// String implements pflag.Value.
+func (t *DefaultTTL) String() string { return (*Lifetime)(t).String() }
+
+// Type implements pflag.Value.
+func (t *DefaultTTL) Type() string { return "duration" }
+
+// Set implements pflag.Value.
+func (t *DefaultTTL) Set(s string) error {
+	if s == "never" {
+		*t = 0
+		return nil
+	}
+	if err := (*Lifetime)(t).Set(s); err != nil {
+		return fmt.Errorf("%w, or never", err)
+	}
+	return nil
 }

@@ -6,7 +6,6 @@ import (
 	"maps"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -18,7 +17,7 @@ import (
 func bucketCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bucket",
-		Short: "Show or change the rules and change feeds of buckets (key prefixes)",
+		Short: "Show or change the rules and settings of buckets (key prefixes)",
 		Long: `A bucket is the set of keys that have the same prefix before the first slash. For
 example, cart/7 and cart/8 are in the bucket "cart". Each bucket has a rule that determines how
 concurrent writes to a key are handled: siblings (the default), lww or linearizable.
@@ -27,7 +26,8 @@ A standalone node keeps its rules when it is converted to a cluster. While a nod
 its bucket "atomic" is always linearizable.`,
 	}
 	cli.RequireSubcommand(cmd)
-	cmd.AddCommand(bucketListCommand(env), bucketSetCommand(env), bucketFeedCommand(env))
+	cmd.AddCommand(bucketListCommand(env), bucketSetCommand(env), bucketFeedCommand(env),
+		bucketCacheCommand(env))
 	return cmd
 }
 
@@ -44,13 +44,14 @@ type bucketJSON struct {
 	Rule   string `json:"rule"`
 	Next   string `json:"next,omitempty"` // while it changes
 	// FeedSeconds is the retention of the bucket's change feed, if it has one.
-	FeedSeconds float64 `json:"feed_seconds,omitempty"`
+	FeedSeconds float64    `json:"feed_seconds,omitempty"`
+	Cache       *cacheJSON `json:"cache,omitempty"`
 }
 
 func bucketListCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "ls",
-		Short: "List the bucket rules and, for an administrator, the change feeds",
+		Short: "List the bucket rules and, for an administrator, the change feeds and caches",
 		Args:  cli.NoArgs,
 	}
 	env.AddClientFlags(cmd)
@@ -67,14 +68,14 @@ func bucketListCommand(env *cli.Env) *cobra.Command {
 				return fmt.Errorf("cannot list the bucket rules: the cluster uses custom rules "+
 					"defined by an application: %s", m.Buckets)
 			}
-			return listBuckets(env, rules, m.Settings.Feeds(), m.LegacyLayout)
+			return listBuckets(env, rules, m.Settings, m.LegacyLayout)
 		})
 	}
 	return cmd
 }
 
-func listBuckets(env *cli.Env, rules ring.Rules, feeds map[string]time.Duration,
-	isLegacy bool) error {
+func listBuckets(env *cli.Env, rules ring.Rules, settings ring.Settings, isLegacy bool) error {
+	feeds, caches := settings.Feeds(), settings.Caches() // a cache always has a rule
 	names := slices.AppendSeq(slices.Clone(rules.Buckets()), maps.Keys(feeds))
 	slices.Sort(names)
 	t := env.NewTable("BUCKET", "RULE", "DESCRIPTION")
@@ -89,6 +90,10 @@ func listBuckets(env *cli.Env, rules ring.Rules, feeds map[string]time.Duration,
 		if retention, hasFeed := feeds[name]; hasFeed {
 			j.FeedSeconds = retention.Seconds()
 			meaning += "; " + describeFeed(retention)
+		}
+		if c, isCache := caches[name]; isCache {
+			j.Cache = cacheJSONOf(c)
+			meaning += "; " + describeCache(c)
 		}
 		t.Add(j, bucketName(name), j.Rule, meaning)
 	}

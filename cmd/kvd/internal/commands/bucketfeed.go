@@ -66,7 +66,7 @@ func bucketFeedCommand(env *cli.Env) *cobra.Command {
 				change.Settings[setting] = cmp.Or(m.Settings[setting], value)
 			}
 			m, err := c.Members(ctx, &change, false)
-			if isFeedUnknown(err) {
+			if isSettingUnknown(err) {
 				return errors.New("a node runs an older version without change feeds; " +
 					"upgrade all nodes")
 			}
@@ -79,8 +79,8 @@ func bucketFeedCommand(env *cli.Env) *cobra.Command {
 	return cmd
 }
 
-// isFeedUnknown reports whether an older version has refused the setting of a feed.
-func isFeedUnknown(err error) bool {
+// isSettingUnknown reports whether an older version has refused the setting of a bucket.
+func isSettingUnknown(err error) bool {
 	refused, ok := errors.AsType[*ring.ChangeError](err)
 	return ok && (strings.Contains(refused.Reason, `no change "configure"`) ||
 		strings.Contains(refused.Reason, "unknown setting"))
@@ -105,17 +105,22 @@ func printFeed(env *cli.Env, name string, m *wire.ClusterMembers) error {
 
 // describeFeed describes a feed with the given retention, which is 0 if the feed is off.
 func describeFeed(retention time.Duration) string {
-	const day = 24 * time.Hour
-	text := retention.String()
-	switch {
-	case retention == 0:
+	if retention == 0 {
 		return "change feed off"
-	case retention > day && retention%day == 0:
-		text = fmt.Sprintf("%dd", retention/day)
-	case retention%time.Hour == 0:
-		text = strings.TrimSuffix(text, "0m0s")
-	case retention%time.Minute == 0:
-		text = strings.TrimSuffix(text, "0s")
 	}
-	return "change feed on, retained for " + text
+	return "change feed on, retained for " + shortDuration(retention)
+}
+
+// shortDuration formats a positive duration as an operator would type it.
+func shortDuration(d time.Duration) string {
+	const day = 24 * time.Hour
+	switch {
+	case d > day && d%day == 0:
+		return fmt.Sprintf("%dd", d/day)
+	case d%time.Hour == 0:
+		return strings.TrimSuffix(d.String(), "0m0s")
+	case d%time.Minute == 0:
+		return strings.TrimSuffix(d.String(), "0s")
+	}
+	return d.String()
 }

@@ -66,6 +66,7 @@ var nodeCommands = []struct {
 
 	{"bucket set logs lww", administrators, 0},
 	{"bucket feed atomic", administrators, 0},
+	{"bucket cache atomic --off", administrators, 0},
 	{"watch atomic/ --until-current", readers, 0},
 	{"node buckets atomic=linearizable,logs=lww,more=lww --yes", administrators, 0},
 	{"node settings backup=off", administrators, 0},

@@ -7,8 +7,9 @@ import (
 	"kvd/cmd/kvd/internal/hashpages"
 )
 
-// runBackground runs the scheduled backups and the sweeper of large hashes until ctx is canceled.
-// The sweeper runs even without the Redis front end, because another member may have one.
+// runBackground runs the scheduled backups, the evictor and the sweeper of large hashes until ctx
+// is canceled. The sweeper runs even without the Redis front end, because another member may have
+// one.
 func (n *servedNode) runBackground(ctx context.Context) {
 	d := n.daemon
 	sweeper := hashpages.Sweeper{Store: n.store(), Logger: d.log}
@@ -19,5 +20,7 @@ func (n *servedNode) runBackground(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
 	running.Go(func() { sweeper.Run(ctx) })
+	running.Go(func() { n.evictor.Run(ctx, sweeper.Store) })
+	running.Go(func() { n.awaitCaches(ctx) })
 	n.backups.Run(ctx, d.s.backups)
 }

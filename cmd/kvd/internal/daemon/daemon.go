@@ -161,6 +161,9 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	if err := d.listenDefaultAdmin(ctx, n.addr); err != nil {
 		return err
 	}
+	if err := n.openCaches(ctx); err != nil {
+		return err
+	}
 	if err := s.openFrontEnds(ctx, n, d.log); err != nil {
 		return err
 	}

@@ -93,9 +93,18 @@ func (n *servedNode) startFrontEnds() {
 	if n.http != nil {
 		n.http.Start()
 	}
-	for _, d := range n.tcpFrontEnds() {
-		d.Start()
+	if !n.awaitsCaches {
+		n.startTCPFrontEnds()
 	}
+}
+
+// startTCPFrontEnds may be called more than once.
+func (n *servedNode) startTCPFrontEnds() {
+	n.tcpStarted.Do(func() {
+		for _, d := range n.tcpFrontEnds() {
+			d.Start()
+		}
+	})
 }
 
 // drainFrontEnds waits for the requests of the front ends, but for at most half of the remaining
@@ -103,6 +112,7 @@ func (n *servedNode) startFrontEnds() {
 func (n *servedNode) drainFrontEnds(ctx context.Context, log *slog.Logger) {
 	ctx, cancel := cli.HalfDeadline(ctx)
 	defer cancel()
+	n.tcpStarted.Do(func() {}) // those that still wait for their caches must not start now
 	var all sync.WaitGroup
 	drain := func(protocol string, shutdown func(ctx context.Context) error) {
 		all.Go(func() {

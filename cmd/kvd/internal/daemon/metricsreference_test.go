@@ -33,6 +33,7 @@ node starts. [Concepts](../concepts.md) defines terms such as partition, voter a
 var metricSections = []struct{ title, intro, pattern string }{
 	{"Node", "", `build_|values_|certificate_`},
 	{"Disk, memory and connections", "", `disk_|memory_|tcp_|refusals_`},
+	{"Cache buckets", "", `cache_`},
 	{"Requests", "On a standalone node, the main values of the ~op~ label are ~get~, ~put~, ~delete~, ~apply~ " +
 		"(a batch) and ~scan~.\nIn a cluster, they are ~read~, ~write~, ~change~ (a linearizable update), ~batch~ " +
 		"and ~page~ (one page of a scan).\nThe ~result~ label is ~ok~ or ~error~.",

@@ -30,6 +30,10 @@ func (e emitter) resources(s *status.Node) {
 	if r == nil {
 		return
 	}
+	e.counter("kvd_cache_evicted_keys_total", "Keys that this node has evicted from cache buckets.",
+		r.Eviction.Keys)
+	e.gauge("kvd_cache_disk_bytes", "Disk space that cache buckets take on this node.",
+		float64(r.Eviction.DiskBytes))
 	e.gauge("kvd_memory_limit_bytes", "Memory of the node: `--memory`, or the detected limit.",
 		float64(r.MemoryLimitBytes))
 	e.gauge("kvd_memory_requests_bytes", "Memory that requests and responses have reserved.",

@@ -101,13 +101,20 @@ func describeWrite(x *wire.ExplainedItem) string {
 	return what + ", " + at.Format("2006-01-02 15:04:05 UTC")
 }
 
-// client returns an in-process client of the cluster member.
+// client returns an in-process client of the node.
 func (n *servedNode) client() *client.ClusterClient {
 	here := func(string) (client.Caller, error) {
+		if n.cluster == nil {
+			return standaloneCaller{n.node}, nil
+		}
 		return replication.LocalCaller{Cluster: n.cluster}, nil
 	}
 	return client.NewClusterClient([]string{"here"}, here, nil)
 }
+
+type standaloneCaller struct{ *replication.Node }
+
+func (standaloneCaller) Close() error { return nil }
 
 // parsePrinted parses a key that is either literal or quoted as by display.Printable.
 func parsePrinted(text string) []byte {

@@ -30,6 +30,7 @@ type serveSettings struct {
 	withStdin        bool
 	http             httpSettings
 	redis, memcached tcpSettings
+	asCache          cacheFlag
 	backups          nodebackup.Schedule
 	backupAllow      nodebackup.AllowList
 	tier             TierSettings
@@ -53,6 +54,7 @@ named by --config.`
 
 const serveExample = `  kvd serve --data /var/lib/kvd/data           # a standalone node
   kvd serve --redis 127.0.0.1:6379             # also accept Redis clients
+  kvd serve --redis 127.0.0.1:6379 --as-cache 24h    # evict keys when the disk fills up
   kvd serve --secure --listen 0.0.0.0:7400     # serve other machines, with TLS and users
   kvd serve --id n1 --tls tls --data n1        # bootstrap a new cluster
   kvd serve --join 127.0.0.1:7400 --tls tls --data n2    # add a node on the same machine
@@ -94,7 +96,10 @@ func newCommand(env *cli.Env) (*cobra.Command, *serveSettings) {
 	s.memcached.addFlags(f, "memcached", "memcached", "flush_all")
 	f.BoolVar(&s.memcached.isPlaintext, "memcached-plaintext", false,
 		"serve memcached without TLS, for clients that lack it; use only on a trusted network")
-	cli.MarkSettings(f, "memcached-plaintext")
+	f.Var(&s.asCache, "as-cache", "make the bucket of --redis and --memcached a cache with this "+
+		"default TTL (or never) and an optional size, such as 24h or 24h,10GB; the bucket must be "+
+		"empty, or a cache already")
+	cli.MarkSettings(f, "memcached-plaintext", "as-cache")
 	s.backups.AddFlags(f)
 	s.backupAllow.AddFlag(f)
 	s.tier.addFlags(f)
@@ -247,6 +252,10 @@ func (s *serveSettings) checkValues() error {
 	if s.Engine.SeparateValues && s.tier.URL != "off" {
 		return cli.Usagef("--separate-values cannot be combined with --tier, because value files " +
 			"cannot be moved to an object store")
+	}
+	if s.asCache.isSet && len(s.frontEndBuckets()) == 0 {
+		return cli.Usagef(`--as-cache needs --redis or --memcached; for other clients, use ` +
+			`"kvd bucket cache"`)
 	}
 	if s.drain < 0 {
 		return cli.Usagef("drain-timeout %v: must not be negative", s.drain)

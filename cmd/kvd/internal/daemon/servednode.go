@@ -5,12 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/eviction"
 	"kvd/cmd/kvd/internal/nodebackup"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/cmd/kvd/web"
@@ -40,7 +42,12 @@ type servedNode struct {
 	http             *web.Server // nil if disabled
 	redis, memcached tcpFrontEnd // nil if disabled
 	backups          backupRunner
+	evictor          *eviction.Evictor
 	exposure         status.Exposure
+
+	// awaitsCaches means that the Redis and memcached front ends start after awaitCaches.
+	awaitsCaches bool
+	tcpStarted   sync.Once
 
 	phase       atomic.Int32 // a status.Phase
 	notice      string       // advice that is printed at startup

@@ -28,6 +28,27 @@ type Options struct {
 	// Memory and Connections are shared by all front ends of a node. nil means no limit.
 	Memory      *budget.Memory
 	Connections *connlimit.Pool
+
+	// Evictor is nil if the node evicts nothing.
+	Evictor interface {
+		// Describe returns the state of the cache bucket with the given prefix.
+		Describe(prefix []byte) Cache
+	}
+}
+
+// Cache describes the eviction of a bucket's keys.
+type Cache struct {
+	IsOn bool // the bucket is a cache
+	ring.Cache
+	Evicted uint64 // keys of any bucket that this node has evicted since it started
+}
+
+// Cache describes the eviction of the front end's keys.
+func (o *Options) Cache() Cache {
+	if o.Evictor == nil {
+		return Cache{}
+	}
+	return o.Evictor.Describe(o.Prefix())
 }
 
 // Prefix returns the bucket prefix that is added to each client key.

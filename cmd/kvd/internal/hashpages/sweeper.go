@@ -84,6 +84,21 @@ func (s *Sweeper) Pass(ctx context.Context, now time.Time) (deleted int, err err
 	return p.deleted, p.err
 }
 
+// PartsPrefix returns the prefix of all parts in a bucket.
+func PartsPrefix(bucket string) []byte { return []byte(bucket + "/" + companionMark) }
+
+// Reclaim deletes the parts of a hash that has no root, without the grace period and without
+// pauses, because a cache needs their space now. key is that of the owner record. Reclaim leaves
+// the parts of an import alone.
+func Reclaim(ctx context.Context, store frontend.Store, key []byte) (err error) {
+	id, _, _ := ParsePart(key)
+	p := pass{store: store, began: time.Now(), start: time.Now(), hasNoGrace: true}
+	for hasMore := true; hasMore && err == nil; {
+		hasMore, err = p.sweepHash(ctx, key, id)
+	}
+	return err
+}
+
 // scope returns what this node sweeps.
 func (s *Sweeper) scope(ctx context.Context) (buckets []string, parts []ring.Partition, err error) {
 	if s.Node != nil {
@@ -116,6 +131,8 @@ type pass struct {
 	began   time.Time // the same moment, for measuring durations
 	deleted int
 	err     error // the first failure
+
+	hasNoGrace bool // see Reclaim
 }
 
 func (p *pass) now() time.Time { return p.start.Add(time.Since(p.began)) }
@@ -142,7 +159,7 @@ func (p *pass) list(ctx context.Context, part ring.Partition, lower, upper []byt
 
 // sweepPartition finds the owner records of a partition, and skips the parts that follow each.
 func (p *pass) sweepPartition(ctx context.Context, bucket string, part ring.Partition) error {
-	lower := []byte(bucket + "/" + companionMark)
+	lower := PartsPrefix(bucket)
 	for upper := frontend.PrefixEnd(lower); ; {
 		var keys [][]byte
 		err := p.step(ctx, func(ctx context.Context) (err error) {
@@ -192,7 +209,7 @@ func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, 
 		return false, nil
 	case hasRoot:
 		o.keepUntil = 0
-	case o.keepUntil == 0:
+	case o.keepUntil == 0 && !p.hasNoGrace:
 		o.keepUntil = p.now().Add(gracePeriod).UnixMilli()
 	default:
 		parts, err = p.list(ctx, ring.PartitionOf(key), key, frontend.PrefixEnd(key), sweepBatch)

@@ -23,6 +23,14 @@ type Resources struct {
 	OpenFiles        int               `json:"open_files"` // 0 if unknown
 	Connections      connlimit.Metrics `json:"tcp_connections"`
 	Recent           Refusals          `json:"recent_refusals"` // within RefusalWindow
+	Eviction         Eviction          `json:"eviction,omitzero"`
+}
+
+// Eviction describes the cache buckets of a node.
+type Eviction struct {
+	Keys      uint64 `json:"evicted_keys"`
+	DiskBytes int64  `json:"disk_bytes"`        // that the cache buckets take
+	Problem   string `json:"problem,omitempty"` // why eviction cannot keep a limit
 }
 
 // Refusals counts the requests and connections that a node has refused, by cause.
@@ -146,6 +154,9 @@ func (s *Node) lowDisk() (available int64, isLow bool) {
 		return *s.DiskFreeBytes, *s.DiskFreeBytes < max(used/5, lowDiskBytes)
 	}
 	available = disk.AvailableBytes
+	if r := s.Resources; r != nil && r.Eviction.Problem == "" && r.Eviction.DiskBytes > used/5 {
+		return available, false // caches are meant to fill the disk, and they yield to other data
+	}
 	remaining, isGrowing := s.fullIn()
 	isSoon := isGrowing && remaining < fullDiskNotice && available < used
 	isSmall := available < max(used/5, min(lowDiskBytes, disk.CapacityBytes/5))
@@ -167,6 +178,10 @@ func (s *Node) resourceIssues() (all []Issue) {
 	r := s.Resources
 	if r == nil {
 		return all
+	}
+	if problem := r.Eviction.Problem; problem != "" {
+		add("give the keys of the cache a TTL, delete keys, or raise the size of the cache or "+
+			"of the disk", "%s cannot evict enough keys: %s", name, problem)
 	}
 	if pinned := s.Engine.Cache.PinnedBytes; pinned > r.MemoryLimitBytes/5 {
 		add("raise --memory or add nodes, because they grow with the data",

@@ -52,7 +52,7 @@ type cluster struct {
 	value  []byte // the largest value of a load
 }
 
-func startCluster(t *testing.T, size int, l limits) *cluster {
+func startCluster(t *testing.T, size int, l limits, flags ...string) *cluster {
 	if out, err := build(); err != nil {
 		t.Fatalf("go build: %v\n%s", err, out)
 	}
@@ -67,15 +67,15 @@ func startCluster(t *testing.T, size int, l limits) *cluster {
 	config := connect.Config{Addrs: addrs}
 	if c.isStandalone() {
 		config.KnownNodes = filepath.Join(c.dir, "known_nodes")
-		must(t, c.nodes[0].start())
+		must(t, c.nodes[0].start(flags...))
 	} else {
 		c.value = c.value[:wire.MaxObjectValueBytes]
 		config.TLSDir = c.tlsDir()
 		_, err := netquic.CreateAuthority(c.tlsDir())
 		must(t, err)
 		for _, n := range c.nodes {
-			must(t, n.start("--id", n.id, "--tls", c.tlsDir(), "--cluster", strings.Join(members, ","),
-				"--buckets", "atomic=linearizable,lww=lww"))
+			must(t, n.start(append([]string{"--id", n.id, "--tls", c.tlsDir(), "--cluster",
+				strings.Join(members, ","), "--buckets", "atomic=linearizable,lww=lww"}, flags...)...))
 		}
 	}
 	must(t, retry(hangTimeout, func() (err error) {

@@ -18,6 +18,10 @@
 // clients with values of 2 MiB. TestSoak checks that memory, descriptors, goroutines and disk use
 // level off at 100 requests per second, while one node joins and another is removed.
 //
+// TestCacheOnASmallVolume writes more to a cache bucket than its volume holds. No write may fail,
+// and the other buckets must keep their keys. TestCacheHitRate compares the hit rate with that of
+// Redis.
+//
 // In this directory:
 //
 //	export KVD_TEST_SYSTEM=1
@@ -25,4 +29,6 @@
 //	go test -v -run Exhaustion/cluster/redis -kinds 'hgetall|mget' -load 1m
 //	go test -v -run Exhaustion/standalone/http -profiles DIR   # heap profiles at the peak
 //	go test -v -run Soak -soak 30m -timeout 1h
+//	go test -v -run CacheOnASmallVolume -cache-writes 10GB -timeout 1h
+//	go test -v -run CacheHitRate -redis-server $(which redis-server)
 package limits

@@ -28,6 +28,7 @@ const mib = 1 << 20
 type limits struct {
 	memoryBytes, volumeBytes int64
 	descriptors              int
+	isTmpfs                  bool // the volume is in memory, which is much faster
 }
 
 // node is a kvd process under limits.
@@ -46,6 +47,7 @@ type node struct {
 // of a tmpfs would count as the node's memory. It is mounted in a namespace that ends with the node.
 const launcher = `set -e
 [ -z "$IMAGE" ] || mount -o loop "$IMAGE" volume
+[ -z "$TMPFS_BYTES" ] || mount -t tmpfs -o "size=$TMPFS_BYTES" tmpfs volume
 [ -z "$CGROUP" ] || echo $$ >"$CGROUP/cgroup.procs"
 ulimit -n "$DESCRIPTORS"
 exec "$@"`
@@ -106,6 +108,9 @@ func (n *node) createCgroup(t *testing.T) error {
 func (n *node) createVolume() error {
 	cmd := exec.Command("sh", "-c", fmt.Sprintf("mkdir volume && truncate -s %d image && "+
 		"mkfs.ext4 -q -m 0 image && unshare -m mount -o loop image volume", n.volumeBytes))
+	if n.isTmpfs {
+		cmd = exec.Command("sh", "-c", "mkdir volume && unshare -m mount -t tmpfs tmpfs volume")
+	}
 	cmd.Dir = n.dir
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%w: %s", err, out)
@@ -122,15 +127,19 @@ func (n *node) start(flags ...string) error {
 	if n.cgroup == "" {
 		args = append(args, "--memory", fmt.Sprint(n.memoryBytes/mib, "MiB"))
 	}
-	image := ""
+	volume := []string{"IMAGE=", "TMPFS_BYTES="}
 	if n.hasVolume {
-		image = "image"
+		if n.isTmpfs {
+			volume[1] += fmt.Sprint(n.volumeBytes)
+		} else {
+			volume[0] += "image"
+		}
 		args = append([]string{"unshare", "-m"}, args...)
 	}
 	cmd := exec.Command(args[0], args[1:]...)
 	cmd.Dir = n.dir
 	cmd.Env = append(demo.WithoutSettings(os.Environ()), "XDG_CONFIG_HOME="+n.dir,
-		"IMAGE="+image, "CGROUP="+n.cgroup, fmt.Sprint("DESCRIPTORS=", n.descriptors))
+		volume[0], volume[1], "CGROUP="+n.cgroup, fmt.Sprint("DESCRIPTORS=", n.descriptors))
 	log, err := os.Create(filepath.Join(n.dir, "log"))
 	if err != nil {
 		return err

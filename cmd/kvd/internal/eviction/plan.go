@@ -1,0 +1,80 @@
+package eviction
+
+import (
+	"math"
+
+	"kvd/lsm"
+)
+
+// A pass costs about as much as reading or rewriting the whole bucket, so it must free a fixed
+// fraction of it. The smaller the fraction, the fuller the cache, and the more work each write
+// causes.
+const (
+	// A bucket that is found above sizeHigh of its size is reduced to sizeLow.
+	sizeHigh, sizeLow = 0.9, 0.8
+	// sizeSlack is how much of its size may be written during a pass before writers are delayed.
+	sizeSlack = 0.1
+	// The same thresholds for the disk are fractions of the space that the caches have or could
+	// get. They leave room for the compaction, and for the writes that arrive during the pass.
+	diskHigh, diskLow = 0.8, 0.55
+)
+
+// shareForSize returns the share of its evictable keys that a bucket must lose. pinned is the part
+// of its bytes that is in keys without a TTL.
+func shareForSize(bytes, pinned, size int64) float64 {
+	if float64(bytes) <= sizeHigh*float64(size) {
+		return 0
+	}
+	return min((float64(bytes)-sizeLow*float64(size))/float64(max(bytes-pinned, 1)), 1)
+}
+
+// isDiskLow reports whether the caches, which take cacheBytes of the disk, need a pass.
+func isDiskLow(d lsm.DiskMetrics, cacheBytes int64) bool {
+	room := float64(cacheBytes + d.AvailableBytes)
+	return d.CapacityBytes > 0 &&
+		(d.AvailableBytes < d.ReserveBytes || float64(cacheBytes) > diskHigh*room)
+}
+
+// isDiskCritical reports whether writers must wait for a pass. What is left then covers the writes
+// in flight, and those of other buckets. The reserve is the measure because it scales with the
+// memtables, and the engine measures the disk once for each of those.
+func isDiskCritical(d lsm.DiskMetrics) bool {
+	return d.CapacityBytes > 0 && d.AvailableBytes < d.ReserveBytes*3/4
+}
+
+// shareForDisk returns the share of their evictable keys that the caches must lose. liveBytes is
+// the part of cacheBytes that a compaction would keep.
+func shareForDisk(d lsm.DiskMetrics, cacheBytes, liveBytes int64) float64 {
+	room := cacheBytes + d.AvailableBytes
+	keep := max(min(int64(diskLow*float64(room)), room-2*d.ReserveBytes), 0)
+	if liveBytes <= keep {
+		return 0
+	}
+	return 1 - float64(keep)/float64(liveBytes)
+}
+
+// minuteCount is the number of keys that expire in one minute.
+type minuteCount struct {
+	minute uint32
+	keys   int
+}
+
+// histogram counts the keys of a bucket in the expiry index, by ascending minute.
+type histogram []minuteCount
+
+func (h histogram) keys() (sum int) {
+	for _, m := range h {
+		sum += m.keys
+	}
+	return sum
+}
+
+// cutoff selects a positive share of the keys, and at least one: all keys before minute, and the
+// given fraction of those in it. h must not be empty.
+func (h histogram) cutoff(share float64) (minute uint32, fraction float64) {
+	left := int(math.Ceil(share * float64(h.keys())))
+	for ; len(h) > 1 && left > h[0].keys; h = h[1:] {
+		left -= h[0].keys
+	}
+	return h[0].minute, float64(left) / float64(h[0].keys)
+}

@@ -1,0 +1,399 @@
+package frontendtest
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/cmd/kvd/internal/eviction"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/hashpages"
+	"kvd/cmd/kvprove/testform"
+	"kvd/lsm"
+	"kvd/lsm/vfs"
+	"kvd/replication"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// cacheRig is a standalone node or a cluster in which every node runs an evictor.
+type cacheRig struct {
+	t       *testing.T
+	cluster *cluster // nil for a standalone node
+	disk    *vfs.Mem // of a standalone node
+	nodes   []*cacheNode
+	// beforeEviction, if set, is called before an evictor deletes a key.
+	beforeEviction func(key string)
+}
+
+type cacheNode struct {
+	*frontEnds
+	node    *replication.Node
+	store   frontend.Store
+	evictor *eviction.Evictor
+	stop    func()
+}
+
+// onCaches runs test on a standalone node and on a cluster, whose bucket atomic is the given cache.
+func onCaches(t *testing.T, members int, cache ring.Cache, test func(r *cacheRig)) {
+	t.Parallel()
+	for name, members := range map[string]int{"standalone": 0, "cluster": members} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { runCache(t, members, cache, test) })
+		})
+	}
+}
+
+func runCache(t *testing.T, members int, cache ring.Cache, test func(r *cacheRig)) {
+	r := &cacheRig{t: t, disk: vfs.NewMem(), nodes: make([]*cacheNode, max(members, 1))}
+	if members > 0 {
+		r.cluster = startCluster(t, 1, members, noFaults)
+	}
+	for i := range r.nodes {
+		r.attach(i)
+		defer func() { r.nodes[i].stop() }()
+	}
+	r.configure(cache.String())
+	test(r)
+}
+
+func (r *cacheRig) must(err error) {
+	r.t.Helper()
+	if err != nil {
+		r.t.Fatal(err)
+	}
+}
+
+// attach starts the evictor of a node, and the node itself if it is standalone.
+func (r *cacheRig) attach(i int) {
+	n, closeNode := &cacheNode{}, func() error { return nil }
+	if r.cluster != nil {
+		p := r.cluster.process(i)
+		n.frontEnds, n.node, n.store = p.frontEnds, p.node.Node(), frontend.InCluster(p.node)
+	} else {
+		db, err := lsm.Open("/db", lsm.Options{FS: r.disk, MemtableBytes: 1 << 20, CacheBytes: 1 << 20})
+		r.must(errors.Join(err, replication.FoundAlone(db)))
+		n.node = replication.NewNode(db, replication.NodeOptions{})
+		n.store = frontend.Alone(n.node)
+		n.frontEnds = startFrontEnds(r.t, frontend.Options{Store: n.store, Node: n.node})
+		closeNode = func() error { return errors.Join(n.close(), db.Close()) }
+	}
+	n.evictor = eviction.New(n.node, discard)
+	ctx, cancel := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	running.Go(func() { n.evictor.Run(ctx, evictingStore{n.store, r}) })
+	n.stop = sync.OnceFunc(func() {
+		cancel()
+		running.Wait()
+		r.must(errors.Join(n.store.Close(), closeNode()))
+	})
+	r.nodes[i] = n
+}
+
+type evictingStore struct {
+	frontend.Store
+	rig *cacheRig
+}
+
+func (s evictingStore) Transact(ctx context.Context, txn client.Txn) (client.TxnResult, error) {
+	if s.rig.beforeEviction != nil {
+		s.rig.beforeEviction(string(txn.Writes[0].Key))
+	}
+	return s.Store.Transact(ctx, txn)
+}
+
+// crash cuts the power of a node, and returns a function that starts it again.
+func (r *cacheRig) crash(i int) (restart func()) {
+	random := rand.New(rand.NewPCG(1, 1))
+	if r.cluster == nil {
+		disk := r.disk.Crash(random, vfs.KeepNone)
+		r.nodes[i].stop()
+		return func() {
+			r.disk = disk
+			r.attach(i)
+		}
+	}
+	r.nodes[i].stop()
+	r.cluster.kill(i, random, vfs.KeepNone)
+	time.Sleep(idleTimeout + time.Second)
+	return func() {
+		r.cluster.start(i)
+		r.attach(i)
+		time.Sleep(3 * time.Second)
+	}
+}
+
+func (r *cacheRig) configure(value string) {
+	admin := r.nodes[0].store.(interface {
+		MembersOrSelf(context.Context, *ring.Change, bool) (wire.ClusterMembers, error)
+	})
+	_, err := admin.MembersOrSelf(r.t.Context(), &ring.Change{Do: ring.Configure,
+		Settings: ring.Settings{ring.CacheSetting(atomicBucket): value}}, false)
+	r.must(err)
+	time.Sleep(time.Second)
+}
+
+func (r *cacheRig) put(key, value string, ttl time.Duration) {
+	r.t.Helper()
+	_, err := r.nodes[0].store.Put(r.t.Context(), []byte(key), []byte(value), client.WriteOptions{TTL: ttl})
+	r.must(err)
+}
+
+// get returns "" for a key without a value.
+func (r *cacheRig) get(node int, key string) (value string, ttl time.Duration) {
+	r.t.Helper()
+	v, err := r.nodes[node].store.Get(r.t.Context(), []byte(key), client.ReadOptions{Detail: true})
+	if r.must(err); len(v.All) == 0 {
+		return "", 0
+	}
+	if v.Expires != nil {
+		ttl = time.Until(v.Expires[0])
+	}
+	return string(v.All[0]), ttl
+}
+
+// stored returns the number and the size of the keys with a prefix on the first node.
+func (r *cacheRig) stored(prefix string) (keys int, bytes int64) {
+	r.must(r.nodes[0].node.Storage().Scan(r.t.Context(), []byte(prefix), func(k replication.StoredKey) {
+		keys, bytes = keys+1, bytes+k.Bytes
+	}))
+	return keys, bytes
+}
+
+func randomText(random *rand.Rand, size int) string {
+	b := make([]byte, size)
+	for i := range b {
+		b[i] = byte(random.Uint32())
+	}
+	return string(b)
+}
+
+func TestCacheGivesWritesTheDefaultTTL(t *testing.T) {
+	testform.Slow(t)
+	onCaches(t, 3, ring.Cache{TTL: 24 * time.Hour}, func(r *cacheRig) {
+		n := r.nodes[0]
+		wantTTL := func(key string, hours time.Duration, after string) {
+			if value, ttl := r.get(0, key); value == "" || ttl.Round(time.Hour) != hours*time.Hour {
+				r.t.Errorf("after %.40s, %s has %.20q with the TTL %v; want %d h", after, key, value, ttl, hours)
+			}
+		}
+		redis, memcached := n.dial(viaRedis), n.dial(viaMemcached)
+		// Different keys have different leaders.
+		for _, step := range []struct {
+			via       *connection
+			line, key string
+			hours     time.Duration
+		}{
+			{redis, "SET a 1", "a", 24}, {redis, "SET b 1 EX 2h:s", "b", 2}, {redis, "INCR b", "b", 2},
+			{redis, "APPEND b 0", "b", 2}, {redis, "INCR c", "c", 24}, {redis, "SETNX d 1", "d", 24},
+			{redis, "HSET e f 1", "e", 24}, {redis, "MSET {t}f 1 {t}g 1", "{t}g", 24},
+			{redis, "SET h 1 EX 48h:s", "h", 48}, {redis, "PERSIST h", "h", 24},
+			{redis, "EVAL redis.call('set',KEYS[1],1) 1 i", "i", 24},
+			{redis, strings.TrimSuffix(hsetLarge("large"), " => 130"), "large", 24},
+			{memcached, "set j 1", "j", 24}, {memcached, "set k 1 3h:s", "k", 3}, {memcached, "incr k 1", "k", 3},
+			{memcached, "add l 1", "l", 24},
+		} {
+			if reply := step.via.call(step.line); reply.outcome != executed {
+				r.t.Errorf("%.40s: %v", step.line, reply)
+			}
+			wantTTL("atomic/"+step.key, step.hours, step.line)
+		}
+		for key, hours := range map[string]time.Duration{"atomic/b": 2, "atomic/counter": 24} {
+			_, err := n.store.Add(r.t.Context(), []byte(key), 1, client.WriteOptions{})
+			r.must(err)
+			wantTTL(key, hours, "Add")
+		}
+		r.must(n.store.PutAll(r.t.Context(), []client.Pair{{Key: []byte("atomic/m"), Value: []byte("1")},
+			{Key: []byte("lww/m"), Value: []byte("1")}}, client.WriteOptions{}, nil))
+		wantTTL("atomic/m", 24, "PutAll")
+		wantTTL("lww/m", 0, "PutAll")
+
+		parts := 0
+		r.must(n.node.Storage().Scan(r.t.Context(), hashpages.PartsPrefix(atomicBucket), func(k replication.StoredKey) {
+			if parts++; k.Expires != 0 {
+				r.t.Errorf("the part %q expires", k.Key)
+			}
+		}))
+		if parts < 2 {
+			r.t.Errorf("the large hash has %d parts", parts)
+		}
+		r.configure("")
+		r.put("atomic/a", "2", 0)
+		wantTTL("atomic/a", 0, "the end of the cache")
+	})
+}
+
+// In a cluster, one node misses a third of the writes and evictions.
+func TestEvictedAndOverwrittenValuesNeverReturn(t *testing.T) {
+	testform.Slow(t)
+	const size, valueBytes, keys = 1e6, 20_000, 150
+	onCaches(t, 3, ring.Cache{TTL: 24 * time.Hour, Bytes: size}, func(r *cacheRig) {
+		random, last := rand.New(rand.NewPCG(2, 2)), len(r.nodes)-1
+		model := map[string]string{} // the only value that a key may have
+		check := func(node int) {
+			for key, want := range model {
+				value, _ := r.get(node, key)
+				if value != "" && value != want {
+					r.t.Fatalf("%s has a value that was evicted or overwritten", key)
+				}
+				model[key] = value
+			}
+		}
+		write := func() {
+			var recent []string
+			for range 100 {
+				key := fmt.Sprint("atomic/", random.IntN(keys))
+				model[key], recent = randomText(random, valueBytes), append(recent, key)
+				r.put(key, model[key], 0)
+				time.Sleep(10 * time.Millisecond)
+			}
+			time.Sleep(2 * time.Second)
+			check(0)
+			for _, key := range recent[len(recent)-25:] {
+				if model[key] == "" {
+					r.t.Errorf("%s was evicted before keys that expire earlier", key)
+				}
+			}
+			if _, bytes := r.stored("atomic/"); bytes > size || bytes < size/2 {
+				r.t.Errorf("the cache holds %d bytes", bytes)
+			}
+		}
+		others := []string{"lww/k", "atomic", "atomic2/k", "a/k"}
+		for _, key := range others {
+			r.put(key, "kept", time.Hour) // the first in the expiry index
+		}
+		write()
+		restart := r.crash(last)
+		if r.cluster == nil {
+			restart()
+			write()
+		} else {
+			write()
+			restart()
+			restart = r.crash(1) // the node with the outdated values is now in every quorum
+			check(last)
+			restart()
+		}
+		write()
+		r.crash(0)()
+		check(last)
+		for _, key := range others {
+			if value, _ := r.get(0, key); value != "kept" {
+				r.t.Errorf("%s has %q", key, value)
+			}
+		}
+	})
+}
+
+func TestCacheKeepsKeysWithoutTTL(t *testing.T) {
+	onCaches(t, 1, ring.Cache{Bytes: 1e6}, func(r *cacheRig) {
+		value, evictor := strings.Repeat("v", 100_000), r.nodes[0].evictor
+		r.beforeEviction = func(key string) {
+			if key == "atomic/rewritten" {
+				r.put(key, "new", 0)
+			}
+		}
+		r.put("atomic/rewritten", value, time.Hour)
+		r.put("atomic/volatile", value, 2*time.Hour)
+		for i := range 12 {
+			r.put(fmt.Sprint("atomic/pinned", i), value, 0)
+		}
+		time.Sleep(5 * time.Second)
+		rewritten, _ := r.get(0, "atomic/rewritten")
+		volatile, _ := r.get(0, "atomic/volatile")
+		pinned, _ := r.stored("atomic/pinned")
+		s := evictor.Status()
+		if rewritten != "new" || volatile != "" || pinned != 12 || s.Keys != 1 ||
+			!strings.Contains(s.Problem, "no TTL") {
+			r.t.Errorf("%.9q, %.9q and %d keys without a TTL remain; %+v", rewritten, volatile, pinned, s)
+		}
+		r.configure(ring.Cache{Bytes: 2e6}.String())
+		if s := evictor.Status(); s.Problem != "" {
+			r.t.Errorf("with a larger size: %+v", s)
+		}
+	})
+}
+
+func TestEvictionRemovesThePagesOfLargeHashes(t *testing.T) {
+	onCaches(t, 1, ring.Cache{TTL: time.Hour, Bytes: 1e6}, func(r *cacheRig) {
+		c, value := r.nodes[0].dial(viaRedis), strings.Repeat("v", 1000)
+		for hash := range 12 {
+			command := []string{"hset", fmt.Sprint("h", hash)}
+			for field := range 200 {
+				command = append(command, fmt.Sprint(field), value)
+			}
+			if reply := c.redis(command...); reply.text != "200" {
+				r.t.Fatal(reply)
+			}
+			time.Sleep(time.Second)
+		}
+		_, bytes := r.stored("atomic/")
+		first, last := c.redis("exists", "h0"), c.redis("hgetall", "h11")
+		if bytes > 1e6 || first.text != "0" || len(last.items) != 400 {
+			r.t.Errorf("%d bytes remain; the first hash: %s; the last: %.40s", bytes, first.text, last.text)
+		}
+	})
+}
+
+// This test takes real time. The engine throttles a write while it holds a mutex, and simulated time
+// stands still while the other deletes wait for that. Package limits has the test for clusters.
+func TestCacheTakesMoreThanItsDisk(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	runCache(t, 0, ring.Cache{TTL: time.Hour}, func(r *cacheRig) {
+		const capacity, valueBytes = 16 << 20, 30_000
+		r.disk.SetCapacity(capacity)
+		r.put("lww/k", "kept", 30*time.Minute)
+		n, random := r.nodes[0], rand.New(rand.NewPCG(3, 3))
+		c := n.dial(viaRedis)
+		for i := range 3 * capacity / valueBytes {
+			if reply := c.redis("set", fmt.Sprint(i), randomText(random, valueBytes)); reply.text != "OK" {
+				t.Fatalf("write %d: %s", i, reply.text)
+			}
+			for i == capacity/4/valueBytes && n.evictor.Status().DiskBytes == 0 {
+				time.Sleep(10 * time.Millisecond) // until the evictor has noticed the cache
+			}
+		}
+		kept, _ := r.get(0, "lww/k")
+		if _, bytes := r.stored("atomic/"); kept != "kept" || bytes < capacity/5 {
+			t.Errorf("the other bucket has %q, and the cache %d bytes", kept, bytes)
+		}
+	})
+}
+
+func TestFullCacheDelaysOnlyItsWriters(t *testing.T) {
+	onCaches(t, 3, ring.Cache{TTL: time.Hour}, func(r *cacheRig) {
+		last, c := r.nodes[len(r.nodes)-1].node, r.nodes[0].dial(viaRedis)
+		isDelayed := func(do func()) bool {
+			began := time.Now()
+			do()
+			return time.Since(began) >= time.Second
+		}
+		call := func(line, want string) func() {
+			return func() {
+				if reply := c.call(line); reply.text != want {
+					r.t.Errorf("%s: %v", line, reply)
+				}
+			}
+		}
+		last.DelayCacheWrites(func() bool { return true })
+		time.Sleep(time.Second)
+		if !isDelayed(call("SET k 1", "OK")) || !isDelayed(call("APPEND k 2", "2")) {
+			r.t.Error("a write of the cache was not delayed")
+		}
+		if isDelayed(call("GET k", "12")) || isDelayed(func() { r.put("lww/k", "1", 0) }) {
+			r.t.Error("a read or a write of another bucket was delayed")
+		}
+		last.DelayCacheWrites(func() bool { return false })
+		if isDelayed(call("SET k 3", "OK")) {
+			r.t.Error("a write was delayed after eviction had caught up")
+		}
+	})
+}
