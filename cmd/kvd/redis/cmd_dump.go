@@ -1,6 +1,8 @@
 package redis
 
 import (
+	"bytes"
+
 	"kvd/cmd/kvd/internal/collection"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
@@ -61,15 +63,16 @@ func (c *call) payloadOf(key []byte, h replication.Held) ([]byte, error) {
 // parseRestore parses the options of RESTORE. IDLETIME and FREQ have no effect, because eviction
 // does not depend on accesses.
 func parseRestore(options [][]byte) (replaces, isAbsolute bool, err error) {
-	hasUsage := false
+	var usage []byte // the one of IDLETIME and FREQ that is given; it may be repeated
 	for i := 0; i < len(options) && err == nil; i++ {
 		switch option := options[i]; {
 		case is(option, "replace"):
 			replaces = true
 		case is(option, "absttl"):
 			isAbsolute = true
-		case (is(option, "idletime") || is(option, "freq")) && i+1 < len(options) && !hasUsage:
-			hasUsage = true
+		case (is(option, "idletime") || is(option, "freq")) && i+1 < len(options) &&
+			(usage == nil || bytes.EqualFold(usage, option)):
+			usage = option
 			i++
 			err = checkUsage(option, options[i])
 		default:
@@ -130,7 +133,7 @@ func restore(c *call) error {
 
 func (c *call) decodePayload(payload []byte) (rdb.Value, error) {
 	const copies = 2 + memory.WriteCopies // decoded, encoded and written
-	v, err := rdb.DecodePayload(payload, func(bytes int) bool { return c.Reserve(copies * bytes) })
+	v, err := rdb.DecodePayload(payload, func(size int) bool { return c.Reserve(copies * size) })
 	switch {
 	case err != nil:
 		return v, refuse("ERR %v", err)

@@ -47,7 +47,18 @@ func (c *call) sortedSetFor(n int) (sortedSet, error) {
 	return z, err
 }
 
-func (z *sortedSet) save() error { return z.store(collection.EncodeSortedSet(z.Members)) }
+func (z *sortedSet) save() error { return z.store(encodeMembers(z.Members)) }
+
+// encodeMembers stores the score -0 as 0, as Redis does in a small sorted set. A score that a
+// command only computes and returns keeps its sign.
+func encodeMembers(members []collection.Member) ([]byte, error) {
+	for i := range members {
+		if members[i].Score == 0 {
+			members[i].Score = 0
+		}
+	}
+	return collection.EncodeSortedSet(members)
+}
 
 // remove deletes the members from one position to before another.
 func (z *sortedSet) remove(from, to int) error {
@@ -65,7 +76,7 @@ func (c *call) storeMembers(arg []byte, members []collection.Member) error {
 	if len(members) == 0 && c.Has(target.key).Version == 0 {
 		return nil
 	}
-	return target.store(collection.EncodeSortedSet(members))
+	return target.store(encodeMembers(members))
 }
 
 // memberArray replies with members. RESP3 has an array for each name and its score.

@@ -10,10 +10,22 @@ import (
 // parseScore parses the score of a member of a sorted set, which may be infinite.
 func parseScore(arg []byte) (float64, error) {
 	score, err := parseDouble(arg)
-	if err != nil {
+	if err != nil || score == 0 && !hasZeroMantissa(arg) { // Redis also refuses an underflow
 		return 0, errNoFloat
 	}
 	return score, nil
+}
+
+// hasZeroMantissa reports whether all digits of a valid number before its exponent are 0.
+func hasZeroMantissa(number []byte) bool {
+	exponentMarks := "eE"
+	if bytes.ContainsAny(number, "xX") {
+		exponentMarks = "pP"
+	}
+	if at := bytes.IndexAny(number, exponentMarks); at >= 0 {
+		number = number[:at]
+	}
+	return len(bytes.Trim(number, "+-0.xX")) == 0
 }
 
 // parseDouble parses a number other than NaN. One that is too large is infinite, and has an error
@@ -34,9 +46,10 @@ func parseDouble(arg []byte) (float64, error) {
 	return n, err
 }
 
-// parseScoreLimit parses an end of a range of scores. Unlike a score, it may be empty or too large.
+// parseScoreLimit parses an end of a range of scores. Unlike a score, it may be empty, be out of
+// range, or begin with white space.
 func parseScoreLimit(arg []byte) (float64, bool) {
-	score, err := parseDouble(arg)
+	score, err := parseDouble(bytes.TrimLeft(arg, " \t\n\v\f\r"))
 	return score, len(arg) == 0 || err == nil || errors.Is(err, strconv.ErrRange)
 }
 
@@ -48,6 +61,8 @@ func appendScore(dst []byte, score float64) []byte {
 		return append(dst, "inf"...)
 	case math.IsInf(score, -1):
 		return append(dst, "-inf"...)
+	case score == 0 && math.Signbit(score):
+		return append(dst, "-0"...)
 	case score == math.Trunc(score) && math.Abs(score) <= 1<<62:
 		return strconv.AppendInt(dst, int64(score), 10)
 	}
