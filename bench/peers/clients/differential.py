@@ -1,17 +1,18 @@
 """Sends the same random commands to kvd and to a real redis-server, and compares the replies: see run.
 
-SEEDS (default "1 2 3") and STEPS (default 2000, for each seed) select the commands. REDIS_SERVER
-names the program to compare with. The test fails if kvd lists a command that has neither had a
-successful reply compared nor is in EXCUSED.
+SEEDS (default "1 2 3") and STEPS (default 4000, for each seed) select the commands. REDIS_SERVER
+names the program to compare with, which must be Redis 8. The test fails if kvd lists a command that
+has neither had a successful reply compared nor is in EXCUSED.
 """
 
 import os
 import random
-import socket
 import subprocess
 import sys
 import tempfile
 import time
+
+from resp import Connection, pairs, strings
 
 EXCUSED = {
     "acl": "kvd has its own users",
@@ -22,9 +23,11 @@ EXCUSED = {
     "info": "it describes the server",
     "memory": "it describes the storage format",
 }
-# The commands and options that are newer than Redis 7.0, each with a probe for the reference.
+# The commands and options that are newer than Redis 8.0, each with a probe for the reference.
 RECENT = {"msetex": "MSETEX 1 probe v", "delex": "DELEX probe", "delifeq": "DELEX probe",
-          "IFEQ": "SET probe v IFEQ v", "NOVALUES": "HSCAN hash 0 NOVALUES"}
+          "IFEQ": "SET probe v IFEQ v"}
+FIRST_ONE_PARTITION_DATABASE = 16
+DATABASES = ["0", "1", "15", "16", "31"]
 
 # Each template is a command whose lowercase words are replaced; see Generator.word.
 READS = """GET key; STRLEN key; GETRANGE key index index; SUBSTR key index index; MGET anykeys
@@ -48,11 +51,47 @@ LARGE_HASHES = """HSET big manypairs; HSET big manypairs; HDEL big manyfields; H
 HGET big field; HMGET big manyfields; HLEN big; HGETALL big; HKEYS big; HINCRBY big field integer
 HSTRLEN big field; HSETNX big field value; HDEL big field; EXPIRE big seconds; TTL big; TYPE big
 RENAME big big; COPY big big REPLACE; DEL big; SET big value; GET big"""
+SETS = """SADD set members; SADD set members; SADD set members; SREM set members; SMOVE set set member
+SCARD set; SISMEMBER set member; SMISMEMBER set members; SMEMBERS set; SUNION|SINTER|SDIFF set
+SUNION|SINTER|SDIFF set set; SUNION|SINTER|SDIFF set set set; SUNIONSTORE|SINTERSTORE|SDIFFSTORE set set set
+SINTERCARD 2 set set; SINTERCARD 2 set set LIMIT index"""
+LARGE_SETS = """SADD bigset manymembers; SADD bigset manymembers; SREM bigset manymembers; SADD bigset long
+SMISMEMBER bigset manymembers; SCARD|SMEMBERS|DEL|TYPE|TTL bigset; SMOVE bigset bigset|set bigmember
+SADD|SREM|SISMEMBER bigset bigmember; SUNION|SINTER|SDIFF bigset bigset|set; SINTERCARD 2 bigset bigset
+SUNIONSTORE|SINTERSTORE|SDIFFSTORE bigset bigset bigset|set; EXPIRE bigset seconds; RENAME bigset bigset
+COPY bigset bigset REPLACE; ZINTER|ZDIFF 2 bigset bigset|zset"""
+SORTED_SETS = """ZADD zset score member; ZADD zset score member score member score member
+ZADD zset 1 a 2 b 2 c 3 1; ZADD zset NX|XX|GT|LT|CH score member score member; ZINCRBY zset score member
+ZADD zset NX|XX|GT|LT|CH NX|XX|GT|LT|CH|INCR score member; ZREM zset members; ZPOPMIN|ZPOPMAX zset
+ZPOPMIN|ZPOPMAX zset index; ZCARD zset; ZSCORE zset member; ZMSCORE zset members; ZRANK|ZREVRANK zset member
+ZRANK|ZREVRANK zset member WITHSCORE; ZRANGE|ZREVRANGE zset index index; ZRANGE zset index index REV
+ZRANGE|ZREVRANGE zset 0 index WITHSCORES; ZRANGEBYSCORE|ZREVRANGEBYSCORE|ZCOUNT zset bound bound
+ZRANGEBYSCORE|ZREVRANGEBYSCORE zset bound bound WITHSCORES LIMIT index index
+ZRANGE zset bound bound BYSCORE REV|WITHSCORES; ZRANGE zset -inf bound BYSCORE LIMIT index index
+ZRANGESTORE zset zset index index; ZRANGESTORE zset zset bound bound BYSCORE REV LIMIT 0|1 index
+ZREMRANGEBYRANK zset index index; ZREMRANGEBYSCORE zset bound bound; ZUNION|ZINTER|ZDIFF 1 zset|set
+ZUNION|ZINTER|ZDIFF 2 zset zset|set WITHSCORES; ZUNIONSTORE|ZINTERSTORE|ZDIFFSTORE zset 2 zset|set zset
+ZUNION|ZINTER 2 zset|set zset WEIGHTS score score AGGREGATE SUM|MIN|MAX WITHSCORES
+ZUNIONSTORE|ZINTERSTORE zset 3 zset zset set WEIGHTS 1|2 -1|0.5 3 AGGREGATE SUM|MIN|MAX"""
+# Redis specifies ranges of names only if all scores are equal, so these have their own key.
+NAME_RANGES = """ZADD lexset 0 member 0 member 0 member; ZADD lexset 0 member 0 member 0 member
+ZRANGEBYLEX|ZREVRANGEBYLEX|ZLEXCOUNT|ZREMRANGEBYLEX lexset name name; ZRANGE lexset name name BYLEX REV
+ZRANGEBYLEX|ZREVRANGEBYLEX lexset name name LIMIT index index; ZRANGESTORE zset lexset name name BYLEX"""
+LISTS = """LPUSH|RPUSH list members; LPUSH|RPUSH list members; LPUSH|RPUSH list a b a value; LLEN list
+LPUSHX|RPUSHX list members; LPOP|RPOP list; LPOP|RPOP list index; LSET list index member; LINDEX list index
+LINSERT list BEFORE|AFTER member member; LREM list index member; LTRIM|LRANGE list index index
+LRANGE list 0 -1; LMOVE list list LEFT|RIGHT LEFT|RIGHT; RPOPLPUSH list list; LPOS list member
+LPOS list member RANK|COUNT|MAXLEN index; LPOS list a RANK index COUNT index MAXLEN index"""
+RANDOM_CHOICES = """SPOP|SRANDMEMBER set|bigset; SPOP|SRANDMEMBER set|bigset index|index|700|x; ZRANDMEMBER zset
+ZRANDMEMBER zset index|x; ZRANDMEMBER zset index WITHSCORES|WITHSCORES|x; SRANDMEMBER bigset -700|5000
+SPOP|SRANDMEMBER set 1 1; HRANDFIELD key|big; HRANDFIELD key|big index; HRANDFIELD key|big index WITHVALUES"""
+BAD_ARGUMENTS = ["", "x", "0", "-1", "2", "1.5", "(", "nan", "1e999", "1e-999", " 1", "NX", "LIMIT", "WITHSCORES",
+                 "WEIGHTS", "REV", str(2**63 - 1), str(-2**63), str(2**63)]
 # Commands that a script may not call, or that a transaction of kvd runs after all others.
-OTHERS = """KEYS pattern; DBSIZE; COPY key key DB 0|1|15|16; CLIENT SETNAME a|b; TIME; UNWATCH
+OTHERS = """KEYS pattern; DBSIZE; COPY key key DB 0|1|15|32; CLIENT SETNAME a|b; TIME; UNWATCH
 CONFIG GET maxmemory-policy|databases; COMMAND GETKEYS MSET a 1 b 2; FUNCTION LIST; EXEC; DISCARD
-SCRIPT EXISTS 0000000000000000000000000000000000000000; HRANDFIELD key|big; GET; NOSUCH key
-HRANDFIELD key|big index; HRANDFIELD key|big index WITHVALUES; SET key value NX XX; HSET key field"""
+SCRIPT EXISTS 0000000000000000000000000000000000000000; GET; NOSUCH key; SET key value NX XX
+HSET key field"""
 
 SCRIPTS = [
     "local n = redis.call('incrby', KEYS[1], 2) if redis.call('pttl', KEYS[1]) < 0 then "
@@ -70,6 +109,19 @@ SCRIPTS = [
     "redis.call('select', 15) return redis.call('append', KEYS[1], 'x')",
     "redis.setresp(3) return {redis.call('get', KEYS[1]) == nil, {double = 1.5}, {map = {a = 1}}}",
     "return undefined",
+    "redis.call('zremrangebyscore', KEYS[1], '-inf', #ARGV[1] - 3) redis.call('zadd', KEYS[1], #ARGV[2] / 3, ARGV[1]) "
+    "return redis.call('zrange', KEYS[1], 0, -1, 'withscores')",
+    "redis.call('lpush', KEYS[1], ARGV[1], 1.5) redis.call('ltrim', KEYS[1], 0, 4) "
+    "return {redis.call('lindex', KEYS[1], 3), redis.call('sadd', KEYS[2], ARGV[2])}",
+    "redis.setresp(3) redis.call('zadd', KEYS[1], 2.5, 'a') redis.call('sadd', KEYS[2], 'a') "
+    "return {redis.call('zscore', KEYS[1], 'a').double * 2, redis.call('smembers', KEYS[2]).set.a}",
+]
+# Scripts that list keys, including one that they have written. They need a database on one partition.
+LISTING_SCRIPTS = [
+    "redis.call('del', KEYS[1]) redis.call('set', KEYS[2], 1) return redis.call('keys', ARGV[1])",
+    "redis.call('del', KEYS[1]) redis.call('set', KEYS[2], 1) local cursor, keys = '0', {} repeat "
+    "local page = redis.call('scan', cursor, 'match', ARGV[1], unpack(ARGV, 2)) cursor = page[1] "
+    "for _, key in ipairs(page[2]) do keys[#keys + 1] = key end until cursor == '0' return keys",
 ]
 RELAY = "return redis.pcall(unpack(ARGV))"
 
@@ -78,46 +130,33 @@ def templates(text):
     return [t.split() for t in text.replace("\n", ";").split(";")]
 
 
-class Connection:
-    """A client that keeps the type of each reply: a pair of its first byte and its content."""
-
-    def __init__(self, address):
-        is_tcp = ":" in address
-        self.socket = socket.socket(socket.AF_INET if is_tcp else socket.AF_UNIX)
-        self.socket.settimeout(60)
-        self.socket.connect((address.split(":")[0], int(address.split(":")[1])) if is_tcp else address)
-        self.input = self.socket.makefile("rb")
-
-    def send(self, *commands):
-        text = "".join(f"*{len(c)}\r\n" + "".join(f"${len(a)}\r\n{a}\r\n" for a in c) for c in commands)
-        self.socket.sendall(text.encode("latin-1"))
-        return [self.read() for _ in commands]
-
-    def read(self):
-        line = self.input.readline().decode("latin-1")
-        kind, text = line[0], line[1:-2]
-        if kind in "$=" and text != "-1":
-            return "$", self.input.read(int(text) + 2)[:-2].decode("latin-1")
-        if kind in "*~%" and text != "-1":
-            return kind, [self.read() for _ in range(int(text) * (2 if kind == "%" else 1))]
-        return (kind + text, None) if kind in "$*_" else (kind, text)
-
-
 class Generator:
-    """Fills in templates. Keys that must be atomic share a hash tag in a cluster."""
+    """Fills in templates. Keys that must be atomic share a hash tag where kvd requires one."""
 
     def __init__(self, seed, is_cluster, missing):
-        self.random, self.is_cluster = random.Random(seed), is_cluster
-        self.reads, self.writes, self.large, self.others = (
-            [t for t in templates(text) if t[0].lower() not in missing and not missing & set(t)]
-            for text in (READS, WRITES, LARGE_HASHES, OTHERS))
-        self.tag = "{a}"
+        self.random, self.is_cluster, self.missing = random.Random(seed), is_cluster, missing
+        self.tag, self.db = "{a}", "0"
 
-    def command(self, choices):
+    def is_one_partition(self):
+        return int(self.db) >= FIRST_ONE_PARTITION_DATABASE
+
+    def needs_tags(self):
+        return self.is_cluster and not self.is_one_partition()
+
+    def can_span_databases(self):
+        return not (self.is_cluster and self.is_one_partition())
+
+    def command(self, text):
+        choices = [t for t in templates(text) if t[0].lower() not in self.missing and not self.missing & set(t)]
         return [a for word in self.random.choice(choices) for a in self.word(word)]
 
     def data_command(self):
-        return self.command(self.random.choices([self.reads, self.writes, self.large], [4, 6, 1])[0])
+        kinds = {READS: 4, WRITES: 6, LARGE_HASHES: 1, SETS: 3, LARGE_SETS: 1, SORTED_SETS: 6, NAME_RANGES: 1.5,
+                 LISTS: 4}
+        return self.command(self.random.choices(list(kinds), list(kinds.values()))[0])
+
+    def key(self, name):
+        return [(self.tag if self.needs_tags() else self.random.choice(["{a}", "{b}", "", ""])) + name]
 
     def word(self, word):
         pick, between = self.random.choice, self.random.randint
@@ -125,20 +164,41 @@ class Generator:
         seconds = pick([-1, 0] + [between(1, 9999) * 100_000] * 8)
         at = pick([1] + [4_000_000_000 + between(1, 99) * 100_000] * 8)
         match word := pick(word.split("|")):
-            case "key" if self.is_cluster:
-                return [f"{self.tag}k{between(1, 5)}"]
-            case "key" | "anykey":
+            case "key":
+                return self.key(pick([f"k{between(1, 5)}"] * 20 + ["set1", "zset1", "list1"]))
+            case "set" | "zset" | "list":  # sometimes a key of another type
+                return self.word("key") if between(1, 12) == 1 else self.key(f"{word}{between(1, 2)}")
+            case "lexset":
+                return self.key(word)
+            case "anykey":
                 return [f"{pick(['{a}', '{b}', ''])}k{between(1, 5)}"]
             case "anykeys":
                 return [k for _ in range(between(1, 3)) for k in self.word("anykey")]
-            case "big":
-                return [f"{self.tag}big{between(1, 2)}"]
+            case "big" | "bigset":
+                return [f"{self.tag if self.needs_tags() else ''}{word}{between(1, 2)}"]
+            case "member":
+                return [pick(["", "a", "a", "b", "c", "ab", "1", "-7", "007", "\0\xff"])]
+            case "members":
+                return [m for _ in range(between(1, 4)) for m in self.word("member")]
+            case "bigmember":
+                return [f"m{between(1, 3000)}" * 8]
+            case "manymembers":
+                return [f"m{between(1, 3000)}" * 8 for _ in range(pick([20, 1500]))]
+            case "score":
+                return [pick([str(between(-2, 4))] * 12 + ["0.1", "-1.25", "inf", "-inf", "+inf", "1e17", "1.5e300", "0x10",
+                             "3e-7", "-0", "1798761600123", repr(self.random.uniform(-9, 9) * 10.0 ** between(-12, 24))])]
+            case "bound":
+                return [pick(["", "", "("]) + pick(["-inf", "+inf", *self.word("score"), *self.word("score")])]
+            case "name":
+                return [pick(["-", "-", "+", "+", "a"] + [c + self.word("member")[0] for c in "[(" * 4])]
             case "field":
                 return [pick(["", "f1", "f1", "f2", "f3", f"f{between(1, 3000)}"])]
             case "manyfields":
                 return [f"f{between(1, 3000)}" for _ in range(pick([20, 1500]))]
             case "manypairs":
                 return [a for f in self.word("manyfields") for a in (f, f * between(0, 20))]
+            case "type":
+                return [pick(["string", "hash", "set", "zset", "list"])]
             case "long":
                 return ["x" * between(1000, 20_000)]
             case "value":
@@ -170,14 +230,23 @@ def normalized(command, reply):
     if kind == "-" and name == "DELIFEQ":  # DELEX words it differently
         return kind
     if not isinstance(content, list):
-        return (kind, None) if name == "HRANDFIELD" and kind != "-" else reply
-    if name in ("KEYS", "HKEYS", "HVALS"):
+        return reply
+    is_listing = name == "EVAL" and command[1] in LISTING_SCRIPTS
+    if is_listing or name in ("KEYS", "HKEYS", "HVALS", "SMEMBERS", "SUNION", "SINTER", "SDIFF"):
         return kind, sorted(content)
     if name == "HGETALL":
         return kind, sorted(zip(content[::2], content[1::2]))
-    if name in ("HRANDFIELD", "TIME", "HELLO"):
+    if name in ("TIME", "HELLO"):
         return kind, [element[0] for element in content]
     return reply
+
+
+def is_same_score(got, want):
+    """Accepts another notation of a number only where that of Redis is not the shortest and closest."""
+    try:
+        return float(got) == float(want) and sum(c.isdigit() for c in want) >= 16
+    except ValueError:
+        return False
 
 
 def is_same(command, got, want):
@@ -186,7 +255,24 @@ def is_same(command, got, want):
     unit = {"TTL": 1, "EXPIRETIME": 1, "PTTL": 1000, "PEXPIRETIME": 1000}.get(command[0])
     if unit and got[0] == want[0] == ":" and min(int(got[1]), int(want[1])) > 0:
         return abs(int(got[1]) - int(want[1])) <= 30 * unit
+    if command[0].startswith(("Z", "EVAL")) and shape(got) == shape(want) and got[0] != "-" and got != want:
+        if all(a == b or is_same_score(a, b) for a, b in zip(strings(got), strings(want))):
+            return True
     return normalized(command, got) == normalized(command, want)
+
+
+def shape(reply):
+    """Returns the types and lengths in a reply, and the text of an error."""
+    kind, content = reply
+    if isinstance(content, list):
+        return kind, [shape(element) for element in content]
+    return reply if kind == "-" else kind
+
+
+def reads_of(key):
+    """Returns commands that together show the value of a key of any type."""
+    return [["TYPE", key], ["GET", key], ["HGETALL", key], ["SMEMBERS", key], ["LRANGE", key, "0", "-1"],
+            ["ZRANGE", key, "0", "-1", "WITHSCORES"], ["PEXPIRETIME", key]]
 
 
 class Difference(Exception):
@@ -200,7 +286,7 @@ class Run:
         self.generator = Generator(seed, len(nodes) > 1, missing)
         self.random, self.missing, self.covered = self.generator.random, missing, covered
         self.nodes, self.reference = [Connection(n) for n in nodes], Connection(reference)
-        self.node, self.db, self.position = self.nodes[0], "0", 0
+        self.node, self.position = self.nodes[0], 0
         self.intruders = Connection(nodes[-1]), Connection(reference)
 
     def compare(self, *commands, pair=None):
@@ -228,7 +314,8 @@ class Run:
         g = self.generator
         g.tag, self.node = self.random.choice(["{a}", "{b}"]), self.random.choice(self.nodes)
         kinds = {self.single: 50, self.pipeline: 10, self.other: 10, self.transaction: 10, self.watch: 4,
-                 self.script: 8, self.relay: 8, self.scan: 2, self.session: 1, self.flush: 0.2}
+                 self.script: 8, self.relay: 8, self.scan: 3, self.session: 0.6, self.flush: 0.1,
+                 self.bad_argument: 15, self.random_choice: 5, self.dump: 3, self.listing_script: 2}
         self.random.choices(list(kinds), list(kinds.values()))[0]()
 
     def single(self):
@@ -239,7 +326,68 @@ class Run:
 
     def other(self):
         self.reference.send(["SCAN", "0", "COUNT", "1000"])  # removes expired keys, which DBSIZE would count
-        self.compare(self.generator.command(self.generator.others))
+        command = self.generator.command(OTHERS)
+        if command[0] != "COPY" or self.generator.can_span_databases():
+            self.compare(command)
+
+    def bad_argument(self):
+        """Replaces, inserts or removes an argument after the first key."""
+        if self.generator.needs_tags():  # the argument might become a key
+            return
+        command = self.generator.command(self.random.choice([SETS, SORTED_SETS, SORTED_SETS, LISTS]))
+        at = self.random.randint(2, len(command))
+        bad = [self.random.choice(BAD_ARGUMENTS)]
+        inserted, removed = self.random.choice([(bad, 1), (bad, 1), (bad, 0), ([], 1)])
+        command[at:at + removed] = inserted
+        # With this index, Redis overwrites the last element of a small list. kvd refuses it.
+        if command[0] != "LSET" or str(2**63 - 1) not in command:
+            self.compare(command)
+
+    def random_choice(self):
+        """Checks that kvd chooses as many elements as Redis, that they exist, and that they are distinct."""
+        name, key, *options = command = self.generator.command(RANDOM_CHOICES)
+        read = {"S": ["SMEMBERS", key], "H": ["HGETALL", key], "Z": ["ZRANGE", key, "0", "-1", "WITHSCORES"]}[name[0]]
+        existing, _, want, _ = self.reference.send(read, ["COPY", key, "scratch"], [name, "scratch", *options],
+                                                   ["DEL", "scratch"])
+        got = self.node.send(command)[0]
+        chosen, existing = strings(got), strings(existing)
+        if len(options) == 2:
+            chosen, existing = pairs(chosen), pairs(existing)
+        elif name[0] != "S":
+            existing = existing[::2]
+        may_repeat = options and options[0].startswith("-")
+        if shape(got) != shape(want) or set(chosen) - set(existing) or len(set(chosen)) < len(chosen) and not may_repeat:
+            raise Difference(f"{command}\n  kvd   {got!r:.300}\n  Redis {want!r:.300}")
+        if chosen:
+            self.covered.add(name.lower())
+        if chosen and name == "SPOP":
+            self.reference.send(["SREM", key, *chosen])
+            self.compare(read)
+
+    def dump(self):
+        """Restores the payload of each server in the other one. The payloads themselves may differ."""
+        g = self.generator
+        command = g.command("DUMP key|set|zset|list|big|bigset")
+        ours, theirs = self.node.send(command)[0], self.reference.send(command)[0]
+        if shape(ours) != shape(theirs):
+            raise Difference(f"{command}\n  kvd   {ours!r:.300}\n  Redis {theirs!r:.300}")
+        if ours[0] != "$":
+            return
+        key, ttl, *options = g.command("key 0|millis; key 0|millis REPLACE; key 0|timems ABSTTL REPLACE; "
+                                       "key 0 REPLACE IDLETIME|FREQ index|300; key 0|x IDLETIME 1 FREQ|IDLETIME|x 1")
+        damage = self.random.choice([lambda p: p] * 8 + [lambda p: p[:-1] + chr(ord(p[-1]) ^ 1), lambda p: p[:5]])
+        got = self.node.send(["RESTORE", key, ttl, damage(theirs[1]), *options])[0]
+        want = self.reference.send(["RESTORE", key, ttl, damage(ours[1]), *options])[0]
+        if got != want:
+            raise Difference(f"RESTORE {key} {ttl} {options} after {command}\n  kvd   {got}\n  Redis {want}")
+        self.compare(*reads_of(key))
+        if got[0] == "+":
+            self.covered.update(["dump", "restore"])
+
+    def listing_script(self):
+        if self.generator.is_one_partition():
+            args = self.generator.command("2 key key pattern; 2 key key * TYPE type")
+            self.compare(["EVAL", self.random.choice(LISTING_SCRIPTS), *args])
 
     def atomic_command(self):
         """Returns a command that a cluster can execute atomically with others of this step."""
@@ -248,27 +396,30 @@ class Run:
             command = g.data_command()
             keys = self.node.send(["COMMAND", "GETKEYS", *command])[0]
             keys = [key for _, key in keys[1]] if keys[0] == "*" else []
-            if command[0] != "DELIFEQ" and (not g.is_cluster or all(k.startswith(g.tag) for k in keys)):
+            if command[0] != "DELIFEQ" and (not g.needs_tags() or all(k.startswith(g.tag) for k in keys)):
                 return command, keys
 
     def transaction(self):
         body = [self.atomic_command()[0] for _ in range(self.random.randint(0, 5))]
         extra = self.random.choice([[]] * 9 + [[["GET"]], [["EVAL", RELAY, "0", "PING"]]])
-        if self.random.random() < 0.1:
-            body = [["SELECT", "1"], *body, ["SELECT", self.db]]
+        if self.random.random() < 0.1 and self.generator.can_span_databases():
+            body = [["SELECT", "1"], *body, ["SELECT", self.generator.db]]
         self.compare(["MULTI"], *body, *extra, [self.random.choice(["EXEC"] * 9 + ["DISCARD"])])
 
     def watch(self):
         g = self.generator
-        self.compare(g.command([["WATCH", "key", "key", "big"]]))
-        change = g.command(templates("SET key value; DEL key|big; HSET key|big field value; GET key; "
-                                     "INCR key; EXPIRE key 777777"))
-        self.compare(["SELECT", self.db], change, pair=self.intruders)
+        self.compare(g.command("WATCH key key big bigset set set zset zset list list"))
+        change = g.command(self.random.choice([
+            "SET key value; DEL key|big; HSET key|big field value; GET key; INCR key; EXPIRE key 777777",
+            SETS, LARGE_SETS, SORTED_SETS, LISTS]))
+        self.compare(["SELECT", g.db], change, pair=self.intruders)
         self.compare(["MULTI"], self.atomic_command()[0], ["EXEC"])
 
     def script(self):
         g, script = self.generator, self.random.choice(SCRIPTS)
-        args = g.command([["2", "key", "key", "value", "value"]])
+        if "'select'" in script and not g.can_span_databases():
+            return
+        args = g.command("2 key key value value")
         suffix = self.random.choice(["", "", "_RO"])
         if self.random.random() < 0.5:
             self.compare(["EVAL" + suffix, script, *args])
@@ -283,14 +434,10 @@ class Run:
         self.compare(["EVAL", RELAY, str(len(keys)), *keys, *command])
 
     def scan(self):
-        head = self.generator.command([["SCAN"], ["HSCAN", "key|big"]])
-        choices = ["COUNT 1000", "MATCH *1* COUNT 100"]
-        if head == ["SCAN"]:
-            choices += ["COUNT 3", "TYPE hash|string"]
-        elif "NOVALUES" not in self.missing:
-            choices += ["COUNT 500 NOVALUES"]
-        options = self.generator.command([c.split() for c in choices])
-        width = 2 if head[0] == "HSCAN" and "NOVALUES" not in options else 1
+        head = self.generator.command("SCAN; HSCAN key|big; SSCAN set|bigset; ZSCAN zset")
+        more = {"SCAN": "; COUNT 3; TYPE type", "HSCAN": "; COUNT 500 NOVALUES"}.get(head[0], "")
+        options = self.generator.command("COUNT 1000; MATCH *1* COUNT 100" + more)
+        width = 2 if head[0] in ("HSCAN", "ZSCAN") and "NOVALUES" not in options else 1
 
         def collect(connection):
             cursor, found = "0", set()
@@ -298,7 +445,9 @@ class Run:
                 kind, reply = connection.send([*head, cursor, *options])[0]
                 if kind == "-":
                     return {reply}
-                cursor, page = reply[0][1], reply[1][1]
+                cursor, page = reply[0][1], strings(reply[1])
+                if head[0] == "ZSCAN":  # the notation of Redis depends on its encoding of the key
+                    page[1::2] = map(float, page[1::2])
                 found.update(tuple(page[i:i + width]) for i in range(0, len(page), width))
                 if cursor == "0":
                     return found
@@ -308,8 +457,8 @@ class Run:
         self.covered.add(head[0].lower())
 
     def session(self):
-        self.db = self.random.choice(["0", "0", "1", "15"])
-        self.on_all_nodes(["RESET"], ["HELLO", self.random.choice("23")], ["SELECT", self.db], ["SELECT", "16"])
+        db = self.generator.db = self.random.choice(DATABASES + ["0", "16"])
+        self.on_all_nodes(["RESET"], ["HELLO", self.random.choice("23")], ["SELECT", db], ["SELECT", "32"])
 
     def flush(self):
         self.compare([self.random.choice(["FLUSHDB", "FLUSHALL"])])
@@ -318,9 +467,9 @@ class Run:
         self.compare(["FLUSHALL"])
         for self.position in range(steps):
             self.step()
-        for db in "0", "1", "15":
+        for db in DATABASES:
             for _, key in self.compare(["SELECT", db], ["KEYS", "*"])[1][1]:
-                self.compare(["GET", key], ["HGETALL", key], ["PEXPIRETIME", key])
+                self.compare(*reads_of(key))
             self.compare(["FLUSHDB"], ["DBSIZE"])
         self.compare(["QUIT"])
 
@@ -328,11 +477,12 @@ class Run:
 def compare_with(reference):
     probe, failed = Connection(reference), False
     version = probe.send(["HELLO"])[0][1][3][1]
-    probe.send(["HSET", "hash", "f", "v"])
+    if int(version.split(".")[0]) < 8:  # older ones lack options, and format scores differently
+        sys.exit(f"FAIL the reference is Redis {version}: set REDIS_SERVER to Redis 8 or later")
     missing = {name for name, command in RECENT.items() if probe.send(command.split())[0][0] == "-"}
     if missing:
         print(f"skip Redis {version} lacks {' '.join(sorted(missing))}")
-    steps = int(os.environ.get("STEPS", 2000))
+    steps = int(os.environ.get("STEPS", 4000))
     for name, nodes in ("one node", [os.environ["ONE"]]), ("three nodes", os.environ["CLUSTER"].split(",")):
         covered = set()
         for seed in os.environ.get("SEEDS", "1 2 3").split():
@@ -355,7 +505,7 @@ def compare_with(reference):
 with tempfile.TemporaryDirectory() as directory:
     path = os.path.join(directory, "socket")
     server = subprocess.Popen([os.environ.get("REDIS_SERVER", "redis-server"), "--port", "0", "--unixsocket", path,
-                               "--save", ""], cwd=directory, stdout=subprocess.DEVNULL)
+                               "--save", "", "--databases", "32"], cwd=directory, stdout=subprocess.DEVNULL)
     try:
         while not os.path.exists(path) and server.poll() is None:
             time.sleep(0.05)

@@ -1,4 +1,4 @@
-// Checks of session stores, caches and rate limiters for Node.js on the cluster: see run.
+// Checks of session stores, caches, rate limiters and locks for Node.js: see run.
 // Each library has one address. A second instance uses another node, and must see the same data.
 const express = require('express');
 const session = require('express-session');
@@ -84,10 +84,50 @@ async function expressLimiter() {
   check('rate-limit-redis', count(200) === 20 && count(429) === 40, codes);
 }
 
+async function semaphores(where, addresses) {
+  const { Mutex, Semaphore, MultiSemaphore } = require('redis-semaphore');
+  const clients = addresses.map((url) => new Redis(url));
+  const options = { acquireAttemptsLimit: 1, lockTimeout: 60000 };
+  const kinds = [
+    ['Mutex', 1, (client) => new Mutex(client, 'mutex', options)],
+    ['Semaphore', 5, (client) => new Semaphore(client, 'single', 5, options)],
+    ['MultiSemaphore', 3, (client) => new MultiSemaphore(client, 'multi', 7, 2, options)],
+  ];
+  for (const [name, limit, create] of kinds) {
+    const holders = [];
+    for (let round = 0; round < 2; round++) { // the second one shows that the first has released all
+      const all = Array.from({ length: 12 }, (_, i) => create(clients[i % 3]));
+      holders.push((await Promise.all(all.map((s) => s.tryAcquire()))).filter(Boolean).length);
+      await Promise.all(all.map((s) => s.release()));
+    }
+    check(`redis-semaphore, ${name}, ${where}`, holders.every((n) => n === limit), holders);
+  }
+}
+
+async function redlock(where, addresses) {
+  const library = require('redlock');
+  const Redlock = library.default ?? library; // version 5, or 4
+  // Its scripts use one key for each resource, without a hash tag. In a cluster, that needs one partition.
+  const db = new Set(addresses).size > 1 ? 16 : 0;
+  const [a, b, c] = addresses.map((url) => new Redlock([new Redis(`${url}/${db}`)], { retryCount: 0 }));
+  const isFree = (resources) => b.acquire(resources, 60000).then((lock) => b.release(lock).then(() => true), () => false);
+  const lock = await (await a.acquire(['account:1', 'account:2'], 30000)).extend(60000);
+  const seen = [await isFree(['account:3', 'account:2']), await isFree(['account:3', 'account:4'])];
+  await c.release(lock);
+  seen.push(await isFree(['account:1', 'account:2']));
+  check(`redlock, two resources in database ${db}, ${where}`, seen.join() === 'false,true,true', seen);
+}
+
 async function main() {
   await (await connect(urls[0])).flushAll();
   for (const run of [sessions, caches, flexibleLimiter, expressLimiter]) {
     await run().catch((error) => check(run.name, false, error));
+  }
+  const deployments = { 'one node': Array(3).fill(`redis://${process.env.ONE}`), 'three nodes': urls };
+  for (const [where, addresses] of Object.entries(deployments)) {
+    for (const run of [semaphores, redlock]) {
+      await run(where, addresses).catch((error) => check(`${run.name}, ${where}`, false, error));
+    }
   }
 }
 

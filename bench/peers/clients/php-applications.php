@@ -1,9 +1,16 @@
 <?php
-// Checks of phpredis sessions and Symfony Cache on the cluster: see run.
+// Checks of phpredis sessions, Symfony and Laravel: see run.
 // Each has one address. A second instance uses another node, and must see the same data.
+require 'Illuminate/Cache/autoload.php';
+require 'Illuminate/Container/autoload.php';
+require 'Illuminate/Redis/autoload.php';
 require 'Symfony/Component/Cache/autoload.php';
+require 'Symfony/Component/Lock/autoload.php';
+require 'Symfony/Component/Semaphore/autoload.php';
 
-use Symfony\Component\Cache\Adapter\RedisAdapter;
+use Illuminate\Redis\RedisManager;
+use Symfony\Component\{Lock, Semaphore};
+use Symfony\Component\Cache\Adapter\{RedisAdapter, RedisTagAwareAdapter};
 
 $nodes = explode(',', getenv('CLUSTER'));
 $failed = false;
@@ -13,7 +20,7 @@ function check($name, $got, $want) {
     $GLOBALS['failed'] = $GLOBALS['failed'] || $got !== $want;
     echo $got === $want ? "ok   $name\n" : "FAIL $name: " . json_encode($got) . "\n";
 }
-// Both libraries report a failed command only as a warning.
+// phpredis and Symfony Cache report a failed command only as a warning.
 set_error_handler(fn ($level, $message) => check('no warning', $message, ''), E_ALL & ~E_DEPRECATED);
 
 $redis = RedisAdapter::createConnection("redis://$nodes[2]");
@@ -47,4 +54,95 @@ foreach ($a->getItems($names) as $item) {
 }
 check('Symfony Cache, many keys', [$a->commit(), $hits($b)], [true, 60]);
 check('Symfony Cache, clear', [$b->clear(), $hits($a)], [true, 0]);
+
+// In a cluster, a script on keys without a common hash tag needs a database on one partition.
+function databaseForScripts($nodes) {
+    return count(array_unique($nodes)) > 1 ? 16 : 0;
+}
+
+function laravelRedis($node, $database) {
+    [$host, $port] = explode(':', $node);
+    return new RedisManager(new Illuminate\Container\Container(), 'phpredis',
+        ['default' => compact('host', 'port', 'database')]);
+}
+
+function laravelTags($where, $nodes) {
+    [$a, $b] = array_map(fn ($node) => new Illuminate\Cache\Repository(
+        new Illuminate\Cache\RedisStore(laravelRedis($node, 0), 'laravel')), $nodes);
+    $redis = laravelRedis($nodes[2], 0);
+    foreach (range(1, 60) as $i) {
+        $a->tags(['people', 'artists'])->put("artist$i", $i, 600);
+    }
+    $a->tags(['people', 'authors'])->forever('author', 'Anne');
+    // A flush also renames the tag, so only the keys show whether it has deleted the entries.
+    $state = fn () => [$b->tags(['people', 'artists'])->get('artist7'), count($redis->keys('*:artist[0-9]*')),
+        $b->tags(['people', 'authors'])->get('author'), count($redis->keys('*:author'))];
+    $seen = [$state()];
+    foreach (['artists', 'people'] as $tag) {
+        $a->tags($tag)->flush();
+        $seen[] = $state();
+    }
+    check("Laravel, cache tags, $where", $seen, [['7', 60, 'Anne', 1], [null, 0, 'Anne', 1], [null, 0, null, 0]]);
+}
+
+function laravelFunnel($where, $nodes) {
+    $database = databaseForScripts($nodes); // its script uses one key for each slot
+    $enter = function ($depth) use (&$enter, $nodes, $database) {
+        return laravelRedis($nodes[$depth % 3], $database)->funnel('report')->limit(2)->block(0)
+            ->then(fn () => $depth < 5 ? $enter($depth + 1) : 'not limited', fn () => $depth);
+    };
+    check("Laravel, funnel in database $database, $where", [$enter(0), $enter(0)], [2, 2]);
+}
+
+function symfonyTags($where, $nodes) {
+    $database = databaseForScripts($nodes); // one script deletes all the items of a tag
+    $connect = fn ($node) => RedisAdapter::createConnection("redis://$node/$database");
+    [$a, $b] = array_map(fn ($node) => new RedisTagAwareAdapter($connect($node), 'tagged'), $nodes);
+    $redis = $connect($nodes[2]);
+    $names = array_map(fn ($i) => "k$i", range(1, 60));
+    foreach ($names as $i => $name) {
+        $a->saveDeferred($a->getItem($name)->set($i)->tag(['all', $i % 3 ? 'common' : 'rare']));
+    }
+    $hits = fn () => count(array_filter([...$b->getItems($names)], fn ($item) => $item->isHit()));
+    $seen = [$a->commit(), $hits(), $b->deleteItem('k1'), $hits(), $a->invalidateTags(['rare']), $hits(),
+        $a->invalidateTags(['all', 'common']), $hits(), $redis->keys('*tagged*')];
+    check("Symfony Cache, tags in database $database, $where", $seen, [true, 60, true, 59, true, 40, true, 0, []]);
+}
+
+function symfonyLock($where, $nodes) {
+    [$a, $b, $c] = array_map(fn ($node) => (new Lock\LockFactory(
+        new Lock\Store\RedisStore(RedisAdapter::createConnection("redis://$node"))))->createLock('invoice', 60),
+        $nodes);
+    $seen = [$a->acquire(), $b->acquire(), $b->acquireRead(), $a->isAcquired()];
+    $a->release();
+    array_push($seen, $b->acquireRead(), $c->acquireRead(), $a->acquire());
+    $c->release();
+    $seen[] = $b->acquire();
+    check("Symfony Lock, exclusive and shared, $where", $seen, [true, false, false, true, true, true, false, true]);
+    $b->refresh(1);
+    usleep(1_200_000);
+    check("Symfony Lock, expiry, $where", [$a->acquire(), $b->isAcquired()], [true, false]);
+}
+
+function symfonySemaphore($where, $nodes) {
+    [$a, $b, $c] = array_map(fn ($node) => (new Semaphore\SemaphoreFactory(
+        new Semaphore\Store\RedisStore(RedisAdapter::createConnection("redis://$node"))))
+        ->createSemaphore('printers', 5, 2), $nodes);
+    $seen = [$a->acquire(), $b->acquire(), $c->acquire()];
+    $b->refresh();
+    $a->release();
+    array_push($seen, $c->acquire(), $a->acquire());
+    check("Symfony Semaphore, $where", $seen, [true, true, false, true, false]);
+}
+
+foreach (['one node' => array_fill(0, 3, getenv('ONE')), 'three nodes' => $nodes] as $where => $addresses) {
+    RedisAdapter::createConnection("redis://$addresses[0]")->flushAll();
+    foreach (['laravelTags', 'laravelFunnel', 'symfonyTags', 'symfonyLock', 'symfonySemaphore'] as $run) {
+        try {
+            $run($where, $addresses);
+        } catch (Exception $e) {
+            check("$run, $where", [$e->getMessage(), $e->getPrevious()?->getMessage()], 'no error');
+        }
+    }
+}
 exit((int) $failed);

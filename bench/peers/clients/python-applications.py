@@ -1,4 +1,4 @@
-"""Checks of caches for Python on the cluster: see run.
+"""Checks of caches and a rate limiter for Python: see run.
 
 Each library has one address. A second instance uses another node, and must see the same data.
 """
@@ -13,6 +13,8 @@ import redis
 from django.conf import settings
 from django.core.cache import caches
 from dogpile.cache import make_region
+from flask import Flask
+from flask_limiter import Limiter
 
 NODES = os.environ["CLUSTER"].split(",")
 VALUES = {f"k{i}": {"n": i} for i in range(60)}
@@ -78,8 +80,34 @@ def flask():
     check("cachelib, clear", a.get_many(*VALUES), [None] * 60)
 
 
-redis.from_url(f"redis://{NODES[0]}").flushall()
-for run in dogpile, django, flask:
+def limited_site(url):
+    app = Flask(__name__)
+    limiter = Limiter(lambda: "visitor", app=app, storage_uri=url, strategy="moving-window",
+                      default_limits=["20 per minute"])
+    app.add_url_rule("/", "index", lambda: "")
+    return app, limiter
+
+
+def flask_limiter():
+    for where, nodes in ("one node", [os.environ["ONE"]] * 3), ("three nodes", NODES):
+        # reset() calls KEYS in a script, which needs a database on one partition.
+        for db in 0, 16:
+            apps, limiters = zip(*(limited_site(f"redis://{node}/{db}") for node in nodes))
+
+            def requests():
+                with ThreadPoolExecutor(6) as pool:
+                    codes = list(pool.map(lambda app: app.test_client().get("/").status_code, apps * 20))
+                return codes.count(200), codes.count(429)
+
+            check(f"Flask-Limiter, moving window in database {db}, {where}", requests(), (20, 40))
+            if db == 16:
+                limiters[1].reset()
+                check(f"Flask-Limiter, reset in database {db}, {where}", requests(), (20, 40))
+
+
+for address in os.environ["ONE"], NODES[0]:
+    redis.from_url(f"redis://{address}").flushall()
+for run in dogpile, django, flask, flask_limiter:
     try:
         run()
     except redis.RedisError as error:
