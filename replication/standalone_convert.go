@@ -135,9 +135,15 @@ func becomeMember(p *standalone.Store, o ClusterOptions) error {
 	if err != nil {
 		return err
 	}
+	hasCollections, err := p.HasCollections()
+	if err != nil {
+		return err
+	}
 	return p.FinishConversion(o.Self, o.Placement, func(db *lsm.DB, expiry bool,
 		users ring.UsersRef) ([]byte, error) {
-		if o.users = users; hasCompanions {
+		if o.users = users; hasCollections {
+			o.level = ring.Caches
+		} else if hasCompanions {
 			o.level = ring.Transactions
 		} else if users.Version > 0 {
 			o.level = ring.Users

@@ -42,6 +42,10 @@ type conversion struct {
 	copied atomic.Int64 // pairs copied since Open
 	moved  atomic.Int64 // bytes written and not yet charged to the throttle
 
+	// For HasCollections.
+	copiedCollection atomic.Bool
+	isResumed        bool // the pass began before Open
+
 	// rules are the stored bucket rules, or nil for DefaultRules. They determine the form of an
 	// object and of its copy, and are therefore replaced only under mu.
 	rules atomic.Pointer[ring.Rules]
@@ -81,6 +85,7 @@ const (
 func (g *conversion) load(db *lsm.DB) {
 	if r := g.read(db); r.self != "" {
 		g.begin(r.self)
+		g.isResumed = true
 		g.phase, g.cursor, g.enforceLimits = r.phase, r.cursor, r.phase != rollingBack
 	}
 }
@@ -145,7 +150,7 @@ func (g *conversion) copyCurrent(b *lsm.Batch, it *PairIter) {
 // copyTo adds the copy of an object in the blind format to b.
 func (g *conversion) copyTo(b *lsm.Batch, key, value []byte) {
 	if g.isVersioned(key) {
-		copyVersioned(b, key, []version.Sibling{{Value: value}})
+		g.copyValues(b, key, []version.Sibling{{Value: value}})
 		return
 	}
 	var under [replica.DataHeadBytes]byte
@@ -157,6 +162,9 @@ func (g *conversion) copyTo(b *lsm.Batch, key, value []byte) {
 // copyValues adds the copy of an object in any other format to b.
 func (g *conversion) copyValues(b *lsm.Batch, key []byte, values []version.Sibling) {
 	if g.isVersioned(key) {
+		if replica.IsCollection(values[0].Value) {
+			g.copiedCollection.Store(true)
+		}
 		copyVersioned(b, key, values)
 		return
 	}
@@ -339,6 +347,29 @@ func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
 
 // CopiedCount returns the number of pairs that Convert has copied, less those it has deleted again.
 func (s *Store) CopiedCount() int64 { return s.conversion.copied.Load() }
+
+// HasCollections reports whether the conversion has copied a Redis set, sorted set or list in a
+// linearizable bucket. After a restart during the conversion, it has to read those buckets.
+func (s *Store) HasCollections() (bool, error) {
+	g := &s.conversion
+	if g.copiedCollection.Load() || !g.isResumed {
+		return g.copiedCollection.Load(), nil
+	}
+	for _, name := range cmp.Or(g.rules.Load(), &DefaultRules).Buckets() {
+		prefix := []byte(name + "/")
+		if !g.isVersioned(prefix) {
+			continue
+		}
+		it, found := s.Iter(prefix, replica.PrefixEnd(prefix)), false
+		for !found && it.Next() {
+			found = replica.IsCollection(it.Value())
+		}
+		if err := it.Close(); err != nil || found {
+			return found, err
+		}
+	}
+	return false, nil
+}
 
 // HasCopy reports whether the conversion maintains a copy of key in the cluster layout.
 func (s *Store) HasCopy(key []byte) bool {

@@ -1,0 +1,42 @@
+package standalone
+
+import (
+	"maps"
+	"testing"
+
+	"kvd/lsm"
+	"kvd/lsm/vfs"
+	"kvd/replication/ring"
+)
+
+func TestAbortedConversionKeepsSettings(t *testing.T) {
+	db, s := openChunkStore(t, vfs.NewMem())
+	defer db.Close()
+	want := ring.Settings{ring.FeedSetting("b"): "1h"}
+	must(t, s.Configure(t.Context(), ring.Change{Do: ring.Configure, Settings: want}, false))
+	must(t, s.StartConversion(t.Context(), "n1", nil))
+	must(t, s.AbortConversion(nil))
+	_, err := s.Convert(t.Context())
+	if got := Open(db, Options{}).Settings(); err != nil || !maps.Equal(got, want) {
+		t.Errorf("the stored settings are %v, %v", got, err)
+	}
+}
+
+func TestConversionFindsCollections(t *testing.T) {
+	for key, want := range map[string]bool{"atomic/list": true, "other/list": false} {
+		db, s := openChunkStore(t, vfs.NewMem())
+		var b lsm.Batch
+		b.Put([]byte("atomic/hash"), []byte("\x00kvd\x00h\x01f\x01v"))
+		b.Put([]byte(key), []byte("\x00kvd\x00l\x01\x01e"))
+		must(t, s.Apply(&b, lsm.NoSync))
+		must(t, s.StartConversion(t.Context(), "n1", nil))
+		_, err := s.Convert(t.Context())
+		must(t, err)
+		for name, s := range map[string]*Store{"without a restart": s, "after a restart": Open(db, Options{})} {
+			if got, err := s.HasCollections(); got != want || err != nil {
+				t.Errorf("%s, %s: %v, %v", key, name, got, err)
+			}
+		}
+		must(t, db.Close())
+	}
+}
