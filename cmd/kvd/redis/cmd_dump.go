@@ -125,6 +125,7 @@ func restore(c *call) error {
 	if v.Fields == nil {
 		expiry.Put(c, key, v.Stored)
 	} else {
+		c.Has(key) // a cluster gives a command that reads nothing no transaction, and thus no pages
 		hashpages.Create(&c.Metered, v.Kind(), key, v.Fields, expiry)
 	}
 	c.Status("OK")

@@ -239,7 +239,7 @@ func TestKeysAndScanInScripts(t *testing.T) {
 		SELECT 32 => -`+string(errNoDatabase)+`
 		SELECT 18 => +OK`)
 
-	c.send(numberedArgs(0, 5000, "MSET")...)
+	c.send(numberedArgs(0, 22_000, "MSET")...)
 	const step = `EVAL "local r = redis.call('scan', ARGV[1]) redis.call('del', unpack(r[2])) return r[1]" 0 `
 	steps := 1
 	for cursor := c.do(step + "0"); cursor != `"0"` && steps < 10; cursor = c.do(step + cursor) {

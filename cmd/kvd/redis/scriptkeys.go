@@ -9,6 +9,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/script"
+	"kvd/replication"
 )
 
 // KEYS and SCAN in a script see one state of the database, with the script's own writes. That is
@@ -19,18 +21,23 @@ const (
 	maxScriptKeys = 100_000
 	// minScriptScan is the smallest number of keys that a step of SCAN returns, because each step
 	// examines all of them. A script can still pass that many to unpack.
-	minScriptScan = 1000
+	minScriptScan = 5000
 
 	errScriptListing replyError = "ERR KEYS and SCAN are not allowed from a script in this " +
 		"database: " + onePartitionAdvice
-	errScriptKeys replyError = "ERR a script can list at most 100,000 keys: use a pattern with a " +
-		"longer literal prefix, or use SCAN outside of a script"
+	// errScriptKeys aborts the script, like its other limits.
+	errScriptKeys script.Error = "ERR a script can list at most 100,000 keys: use a pattern with " +
+		"a longer literal prefix, or use SCAN outside of a script; nothing was written"
 )
 
 // listKeys executes KEYS or SCAN.
 func (h *scriptHost) listKeys(r *request) error {
 	if !h.db.IsOnePartition() {
 		return errScriptListing
+	}
+	// A listing may read from disk, so a standalone node first tries it without the lock.
+	if _, isLocked := h.outer.Txn.(*replication.Txn); isLocked && !h.outer.scriptMayBlock {
+		return script.ErrSlow
 	}
 	if r.name == "keys" {
 		keys, err := h.matchingKeys(&scanOptions{pattern: shortened(r.args[1])})
@@ -71,7 +78,7 @@ func (h *scriptHost) matchingKeys(o *scanOptions) (keys [][]byte, err error) {
 		if examined++; examined > maxScriptKeys {
 			err = errScriptKeys
 		} else if key = h.db.ClientKey(key[len(h.outer.prefix):]); o.matches(key) {
-			err = h.inner.reserveFor(1, len(key)+keyOverhead)
+			err = h.inner.reserveFor(1, len(key)+2*keyOverhead) // scanStep needs as much
 			keys = append(keys, bytes.Clone(key))
 		}
 		return err == nil
@@ -86,15 +93,23 @@ func (h *scriptHost) matchingKeys(o *scanOptions) (keys [][]byte, err error) {
 // scripts are positions in the order of the hashes of the keys, so they need no state, and a scan
 // can continue in a later script. Any other cursor restarts the scan.
 func scanStep(keys [][]byte, from cursor, count int) (step [][]byte, next cursor) {
-	position := func(key []byte) cursor { return cursor(xxhash.Sum64(key)) % standaloneCursors }
-	if from < standaloneCursors {
-		keys = slices.DeleteFunc(keys, func(key []byte) bool { return position(key) < from })
+	type placed struct {
+		position cursor
+		key      []byte
 	}
-	slices.SortFunc(keys, func(a, b []byte) int { return cmp.Compare(position(a), position(b)) })
-	for ; count < len(keys); count++ {
-		if next = position(keys[count]); next != position(keys[count-1]) {
-			return keys[:count], next
+	var rest []placed
+	for _, key := range keys {
+		position := cursor(xxhash.Sum64(key)) % standaloneCursors
+		if position >= from || from >= standaloneCursors {
+			rest = append(rest, placed{position, key})
 		}
 	}
-	return keys, 0
+	slices.SortFunc(rest, func(a, b placed) int { return cmp.Compare(a.position, b.position) })
+	for i, p := range rest {
+		if i >= count && p.position != rest[i-1].position {
+			return step, p.position
+		}
+		step = append(step, p.key)
+	}
+	return step, 0
 }

@@ -1,11 +1,14 @@
 package frontendtest
 
 import (
+	"fmt"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 
+	"kvd/cmd/kvd/internal/hashpages"
+	"kvd/cmd/kvd/internal/rdb"
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/ring"
 )
@@ -72,6 +75,24 @@ func TestScriptsThatListKeysAreSerializable(t *testing.T) {
 			}
 		})
 		c.process(0).dial(viaRedis).expect(t, "SELECT 31 => OK", "DBSIZE => 60")
+	})
+}
+
+func TestRestoreWithReplaceCreatesPages(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := startCluster(t, 1, 1, noFaults)
+		members := make([]hashpages.Field, 5000)
+		for i := range members {
+			members[i].Name = fmt.Append(nil, i)
+		}
+		payload := rdb.DumpFields(hashpages.SetKind, members)
+		conn := c.process(0).dial(viaRedis)
+		conn.send(fmt.Sprintf("*5\r\n$7\r\nRESTORE\r\n$4\r\n{t}s\r\n$1\r\n0\r\n$%d\r\n%s\r\n$7\r\nREPLACE\r\n",
+			len(payload), payload))
+		if got := conn.readRedis().text; got != "OK" || c.storedHashes() != 1 {
+			t.Errorf("RESTORE: %s; %d sets have pages", got, c.storedHashes())
+		}
 	})
 }
 
