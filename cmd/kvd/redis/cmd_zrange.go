@@ -7,6 +7,7 @@ import (
 	"sort"
 
 	"kvd/cmd/kvd/internal/collection"
+	"kvd/cmd/kvd/internal/frontend"
 )
 
 // Commands on a range of a sorted set.
@@ -24,7 +25,7 @@ var rangeCommands = collectionCommands([]command{
 	{name: "zremrangebyrank", arity: 4, keys: one, flags: writes, rule: canUpdate,
 		on: byRank.remove},
 	{name: "zremrangebyscore", arity: 4, keys: one, flags: writes, rule: canUpdate,
-		on: byScore.remove},
+		on: removeScores},
 	{name: "zremrangebylex", arity: 4, keys: one, flags: writes, rule: canUpdate,
 		on: byName.remove},
 })
@@ -118,6 +119,33 @@ func (kind rangeKind) remove(c *call) error {
 	}
 	c.Int(int64(to - from))
 	return z.remove(from, to)
+}
+
+// removeScores is byScore.remove without decoding the whole sorted set.
+func removeScores(c *call) error {
+	low, lowErr := byScore.parseLimit(c.args[2])
+	high, highErr := byScore.parseLimit(c.args[3])
+	if err := cmp.Or(lowErr, highErr); err != nil {
+		return err
+	}
+	s, err := c.openContainer(c.args[1], frontend.SortedSetType)
+	if err = cmp.Or(err, c.addWork(int64(len(s.content)))); err != nil || s.len == 0 {
+		c.Int(0)
+		return err
+	}
+	value, removed, err := collection.RemoveScores(s.content, func(score float64) int {
+		switch {
+		case score < low.score || score == low.score && low.isExclusive:
+			return -1
+		case score > high.score || score == high.score && high.isExclusive:
+			return +1
+		}
+		return 0
+	})
+	if c.Int(int64(removed)); removed == 0 {
+		return err
+	}
+	return s.store(value, err)
 }
 
 // rangeQuery is a command that returns or stores a range.

@@ -1,6 +1,7 @@
 package redis
 
 import (
+	"cmp"
 	"math"
 	"slices"
 
@@ -47,18 +48,7 @@ func (c *call) sortedSetFor(n int) (sortedSet, error) {
 	return z, err
 }
 
-func (z *sortedSet) save() error { return z.store(encodeMembers(z.Members)) }
-
-// encodeMembers stores the score -0 as 0, as Redis does in a small sorted set. A score that a
-// command only computes and returns keeps its sign.
-func encodeMembers(members []collection.Member) ([]byte, error) {
-	for i := range members {
-		if members[i].Score == 0 {
-			members[i].Score = 0
-		}
-	}
-	return collection.EncodeSortedSet(members)
-}
+func (z *sortedSet) save() error { return z.store(collection.EncodeSortedSet(z.Members)) }
 
 // remove deletes the members from one position to before another.
 func (z *sortedSet) remove(from, to int) error {
@@ -76,7 +66,7 @@ func (c *call) storeMembers(arg []byte, members []collection.Member) error {
 	if len(members) == 0 && c.Has(target.key).Version == 0 {
 		return nil
 	}
-	return target.store(encodeMembers(members))
+	return target.store(collection.EncodeSortedSet(members))
 }
 
 // memberArray replies with members. RESP3 has an array for each name and its score.
@@ -151,6 +141,11 @@ func zadd(c *call) error {
 	if err != nil {
 		return err
 	}
+	if len(members) == 1 && !o.ifPresent && !o.isIncrement {
+		if isDone, err := c.insertMember(members[0]); isDone || err != nil {
+			return err
+		}
+	}
 	z, err := c.sortedSetFor(len(members))
 	if err != nil {
 		return err
@@ -198,6 +193,21 @@ func zadd(c *call) error {
 		return nil
 	}
 	return z.save()
+}
+
+// insertMember is the short path of ZADD. It reports false, and does nothing, unless the sorted set
+// exists and the member is new.
+func (c *call) insertMember(m collection.Member) (isDone bool, err error) {
+	s, err := c.openContainer(c.args[1], frontend.SortedSetType)
+	if err = cmp.Or(err, c.addWork(int64(len(s.content)))); err != nil || s.len == 0 {
+		return false, err
+	}
+	value, err := collection.Insert(s.content, m)
+	if value == nil {
+		return false, err
+	}
+	c.Int(1)
+	return true, s.store(value, nil)
 }
 
 func zrem(c *call) error {

@@ -3,7 +3,6 @@ package collection
 import (
 	"bytes"
 	"cmp"
-	"encoding/binary"
 	"math"
 	"slices"
 
@@ -34,12 +33,10 @@ func Sort(members []Member) { slices.SortFunc(members, compare) }
 func DecodeSortedSet(content []byte) ([]Member, error) {
 	d := fields.Decoder{Rest: content}
 	n := count(&d)
-	members := make([]Member, n, n+1) // most writes add one member
+	members := make([]Member, n)
 	for i := range members {
-		m := &members[i]
-		m.Score = math.Float64frombits(d.Fixed64())
-		m.Name = d.Field()
-		if math.IsNaN(m.Score) || i > 0 && compare(members[i-1], *m) >= 0 {
+		members[i] = readMember(&d)
+		if math.IsNaN(members[i].Score) || i > 0 && compare(members[i-1], members[i]) >= 0 {
 			return nil, ErrCorrupt
 		}
 	}
@@ -62,8 +59,7 @@ func EncodeSortedSet(members []Member) ([]byte, error) {
 	}
 	Sort(members)
 	for _, m := range members {
-		b = binary.LittleEndian.AppendUint64(b, math.Float64bits(m.Score))
-		b = fields.AppendField(b, m.Name)
+		b = appendMember(b, m)
 	}
 	return b, nil
 }
