@@ -390,3 +390,21 @@ func TestDrainEndsWaitingWatchers(t *testing.T) {
 		}
 	})
 }
+
+func TestCacheContinuesAfterConversion(t *testing.T) {
+	r := newRuleTest(t, 1)
+	want := ring.Cache{TTL: time.Hour, Bytes: 5e6}
+	r.must(r.c.MembersOrSelf(t.Context(), &ring.Change{Do: ring.Configure,
+		Settings: ring.Settings{ring.CacheSetting(ring.Atomic): want.String()}}, false))
+	r.put("atomic/k")
+	r.must(nil, r.node.store.StartConversion(t.Context(), "n1", nil))
+	r.becomeMember()
+	member, err := NewCluster(r.db, ClusterOptions{Self: "n1",
+		Send: func(ring.NodeID, Class, []byte) bool { return false }})
+	r.must(nil, err)
+	k, err := member.Node().Storage().Get([]byte("atomic/k"))
+	got, level := member.Node().Caches()[ring.Atomic], member.Ring().Level
+	if got != want || level != ring.Caches || k.Expires == 0 || err != nil {
+		t.Errorf("the member has %v at level %d, and the key %+v: %v", got, level, k, err)
+	}
+}
