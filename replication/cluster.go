@@ -88,7 +88,9 @@ type Cluster struct {
 
 	gone     chan error // see Gone
 	followed followed
-	full     fullCaches
+
+	full         fullCaches
+	parsedCaches atomic.Pointer[parsedCaches]
 
 	outside   atomic.Pointer[rejectedError] // if set, client requests are rejected with it
 	exclusion exclusion                     // under mu

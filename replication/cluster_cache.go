@@ -29,13 +29,18 @@ type fullCaches struct {
 	until     sync.Map     // time.Duration by ring.NodeID
 }
 
+// caches takes no lock, because it may precede every write.
 func (c *Cluster) caches() ring.CacheBuckets {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.core.env.Topology == nil {
+	t := c.core.env.PublishedTopology()
+	if t == nil {
 		return nil
 	}
-	return c.core.env.Topology.Settings.Caches()
+	parsed := c.parsedCaches.Load()
+	if parsed == nil || parsed.topology != t {
+		parsed = &parsedCaches{t, t.Settings.Caches()}
+		c.parsedCaches.Store(parsed)
+	}
+	return parsed.buckets
 }
 
 // announceFullCache is called for every tick and every batch of peer messages, so that the writes

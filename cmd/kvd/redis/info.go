@@ -63,8 +63,8 @@ func (d *Server) settings() [][2]string {
 	}
 }
 
-// evictionPolicy names the order of eviction as Redis would. With a default TTL, every key that is
-// written can be evicted.
+// evictionPolicy names the order of eviction. With a default TTL, every key that is written can be
+// evicted. Redis has no such policy, and "volatile-ttl" would promise that some keys remain.
 func evictionPolicy(c frontend.Cache) string {
 	switch {
 	case !c.IsOn:

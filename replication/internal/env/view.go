@@ -41,6 +41,9 @@ type viewKey struct {
 	catchingUp ring.PartitionSet
 }
 
+// PublishedTopology returns the topology of the latest View, or nil. It is safe for concurrent use.
+func (e *Env) PublishedTopology() *ring.Topology { return e.shared.view.Load().topology }
+
 // IsConnected reports whether the link to a peer is up in the latest View. It is safe for
 // concurrent use.
 func (e *Env) IsConnected(id ring.NodeID) bool {

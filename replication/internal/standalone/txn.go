@@ -411,6 +411,7 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) 
 	var unreachable map[string]error
 	for try := 0; ; try++ {
 		err := s.apply(ctx, ordered, func(to *writeBatch) error {
+			to.mayDelay = to.mayDelay && !noWait // its puts fail with ErrWouldBlock instead
 			t.begin(s, time.Now(), try > maxPrefetchTries)
 			t.unreachable, t.noWait, t.ordered = unreachable, noWait, true
 			t.isDiskFull = s.db.Disk().IsFull

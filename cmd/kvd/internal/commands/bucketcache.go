@@ -19,7 +19,7 @@ size or a disk is nearly full, the nodes evict the keys of the bucket that expir
 includes the keys with a TTL that it already has. Keys without a TTL are never evicted, and neither
 are the keys of other buckets.
 
-A write without a TTL gets the one of --ttl. For a bucket that is a cache already, a flag that you
+A write without a TTL gets the default TTL. For a bucket that is a cache already, a flag that you
 omit keeps its value.
 
 The first cache raises a cluster to feature level 9, which all members must support. You cannot

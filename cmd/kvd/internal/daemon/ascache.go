@@ -36,7 +36,7 @@ func (f *cacheFlag) Set(text string) error {
 	}
 	if hasSize {
 		if err := (*cli.ByteSize)(&f.Bytes).Set(size); err != nil {
-			return fmt.Errorf("what follows the comma %w", err)
+			return fmt.Errorf("the size %w", err)
 		}
 	}
 	return f.Check()
@@ -79,7 +79,7 @@ func (n *servedNode) awaitCaches(ctx context.Context) {
 	}
 	for logged := time.Now(); ; {
 		err := n.makeCaches(ctx)
-		if errors.Is(err, errUnsuitable) { // the member has other duties, so it keeps running
+		if needsOperator(err) { // the member has other duties, so it keeps running
 			n.daemon.log.Error("serving without a cache", "error", err)
 			err = nil
 		}
@@ -95,6 +95,14 @@ func (n *servedNode) awaitCaches(ctx context.Context) {
 			return
 		}
 	}
+}
+
+// needsOperator reports whether applying --as-cache again cannot succeed. Most refusals of the
+// change end when the other members have started.
+func needsOperator(err error) bool {
+	refused, ok := errors.AsType[*ring.ChangeError](err)
+	return errors.Is(err, errUnsuitable) || ok && (strings.Contains(refused.Reason, "at most") ||
+		strings.Contains(refused.Reason, "--max-feature-level"))
 }
 
 // errUnsuitable means that --as-cache needs a decision of the operator.

@@ -29,6 +29,9 @@ func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
 	began := time.Now()
 	var bytes, pinned, freed int64
 	err := e.storage.Scan(ctx, b.prefix, func(k replication.StoredKey) {
+		if ring.IsIdempotencyRecord(k.Key) { // it cannot be evicted, and must not displace keys
+			return
+		}
 		bytes += k.Bytes
 		if k.Expires == 0 && !ring.IsCompanion(k.Key) {
 			pinned += k.Bytes
@@ -91,16 +94,19 @@ func (e *Evictor) keepDisk(ctx context.Context) {
 	if !e.disk.isDue() {
 		return
 	}
-	began := time.Now()
+	began, written := time.Now(), e.storage.WrittenBytes()
+	err = cmp.Or(e.measureDisk(), err)
+	before := e.cacheBytes.Load()
 	isExhausted, passErr := e.freeDisk(ctx)
 	err = cmp.Or(passErr, e.measureDisk(), err)
+	isFutile := isPassFutile(before, e.cacheBytes.Load(), e.storage.WrittenBytes()-written)
 	switch e.disk = (outcome{}); {
 	case !isDiskLow(e.storage.Disk(), e.cacheBytes.Load()):
 		return
 	case err != nil:
 		e.disk.problem = "the disk is nearly full: " + err.Error()
-	case isExhausted:
-		e.disk.problem = "the disk is nearly full, and the caches have no more keys with a TTL"
+	case isExhausted || isFutile:
+		e.disk.problem = "the disk is nearly full, and the caches have too few keys with a TTL"
 	default:
 		return
 	}
@@ -125,12 +131,9 @@ func (e *Evictor) measureDisk() (err error) {
 func (e *Evictor) freeDisk(ctx context.Context) (isExhausted bool, err error) {
 	procs.Begin()
 	defer procs.End()
-	if err := e.measureDisk(); err != nil {
-		return false, err
-	}
 	disk, keys, liveBytes := e.storage.Disk(), 0, int64(0)
 	for _, b := range e.buckets {
-		h, err := e.countKeys(ctx, b)
+		h, err := e.countKeys(ctx, b, false)
 		if err != nil {
 			return false, err
 		}
@@ -168,7 +171,7 @@ func (e *Evictor) compact(ctx context.Context, b *bucket) error {
 	if err := e.storage.Compact(ctx, b.prefix); err != nil {
 		return err
 	}
-	h, err := e.countKeys(ctx, b)
+	h, err := e.countKeys(ctx, b, false)
 	if err == nil {
 		b.diskBytes, err = e.storage.DiskBytes(b.prefix)
 	}

@@ -53,6 +53,10 @@ func shareForDisk(d lsm.DiskMetrics, cacheBytes, liveBytes int64) float64 {
 	return 1 - float64(keep)/float64(liveBytes)
 }
 
+// isPassFutile reports whether a pass has hardly changed the disk space of the caches, and the
+// bytes that were written meanwhile do not explain that.
+func isPassFutile(before, after, written int64) bool { return before-after+written < before/100 }
+
 // minuteCount is the number of keys that expire in one minute.
 type minuteCount struct {
 	minute uint32

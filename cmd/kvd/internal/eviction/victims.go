@@ -29,11 +29,18 @@ const (
 	batchBytes, keyOverhead = 1 << 20, 64
 )
 
-// countKeys counts the keys of a bucket that have a TTL.
-func (e *Evictor) countKeys(ctx context.Context, b *bucket) (h histogram, err error) {
+// countKeys counts the keys of a bucket that have a TTL. Unless isExact is set, it reads no value,
+// and so also counts the index entries of values that have been replaced.
+func (e *Evictor) countKeys(ctx context.Context, b *bucket, isExact bool) (h histogram, err error) {
 	err = e.storage.ScanExpiring(ctx, b.prefix, func(minute uint32, key []byte) bool {
 		if ring.IsCompanion(key) { // such as an idempotency record, which has a TTL of its own
 			return true
+		}
+		if isExact {
+			k, _ := e.storage.Get(key) // evictUpTo reports an error
+			if !expiresBy(k, minute) {
+				return true
+			}
 		}
 		if len(h) == 0 || h[len(h)-1].minute != minute {
 			h = append(h, minuteCount{minute: minute})
@@ -44,15 +51,30 @@ func (e *Evictor) countKeys(ctx context.Context, b *bucket) (h histogram, err er
 	return h, err
 }
 
+func expiresBy(k replication.StoredKey, minute uint32) bool {
+	return k.Expires > 0 && k.Expires <= int64(minute)*time.Minute.Milliseconds()
+}
+
 // evict evicts a share of the keys of a bucket, and the parts of the large hashes among them. It
 // returns the bytes of the keys and values that are gone, not counting those parts.
 func (e *Evictor) evict(ctx context.Context, b *bucket, share float64) (freed int64, err error) {
-	h, err := e.countKeys(ctx, b)
-	if err == nil && len(h) > 0 && share > 0 {
-		minute, fraction := h.cutoff(share)
-		freed, err = e.evictUpTo(ctx, b, minute, fraction)
+	if share > 0 {
+		freed, err = e.evictShare(ctx, b, share, false)
+	}
+	if share > 0 && freed == 0 && err == nil { // all the chosen index entries were outdated
+		freed, err = e.evictShare(ctx, b, share, true)
 	}
 	return freed, cmp.Or(err, e.reclaimParts(ctx, b))
+}
+
+func (e *Evictor) evictShare(ctx context.Context, b *bucket, share float64,
+	isExact bool) (freed int64, err error) {
+	h, err := e.countKeys(ctx, b, isExact)
+	if err != nil || len(h) == 0 {
+		return 0, err
+	}
+	minute, fraction := h.cutoff(share)
+	return e.evictUpTo(ctx, b, minute, fraction)
 }
 
 // evictUpTo evicts the keys that expire before a minute, and a fraction of those that expire in it.
@@ -84,8 +106,7 @@ func (e *Evictor) evictUpTo(ctx context.Context, b *bucket, last uint32,
 		k, readErr := e.storage.Get(key)
 		err = cmp.Or(err, readErr) // a corrupt value must not block the others
 		// The entry may be that of a value that has been replaced.
-		isDue := k.Expires > 0 && k.Expires <= int64(last)*time.Minute.Milliseconds()
-		if isDue && !ring.IsCompanion(key) {
+		if expiresBy(k, last) && !ring.IsCompanion(key) {
 			batch, size = append(batch, k), size+len(key)+keyOverhead
 		}
 		return size < batchBytes || flush()

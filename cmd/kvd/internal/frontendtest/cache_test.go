@@ -321,6 +321,49 @@ func TestCacheKeepsKeysWithoutTTL(t *testing.T) {
 	})
 }
 
+// A blind write of a standalone node leaves the entry of the old value in the expiry index.
+func TestOutdatedIndexEntriesDoNotStopEviction(t *testing.T) {
+	onCaches(t, 1, ring.Cache{Bytes: 1e6}, func(r *cacheRig) {
+		for i := range 100 {
+			r.put(fmt.Sprint("atomic/old", i), "1", time.Hour)
+			r.put(fmt.Sprint("atomic/old", i), "2", 0)
+		}
+		for i := range 15 {
+			r.put(fmt.Sprint("atomic/new", i), strings.Repeat("v", 100_000), 2*time.Hour)
+		}
+		time.Sleep(5 * time.Second)
+		if _, bytes := r.stored("atomic/"); bytes > 1e6 || bytes < 5e5 {
+			r.t.Errorf("the cache holds %d bytes; %+v", bytes, r.nodes[0].evictor.Status())
+		}
+	})
+}
+
+// withoutRoots reads like a store in which the roots of all hashes have just expired.
+type withoutRoots struct{ frontend.Store }
+
+func (s withoutRoots) Get(ctx context.Context, key []byte, o client.ReadOptions) (client.Values, error) {
+	if !hashpages.IsPart(key) {
+		return client.Values{}, nil
+	}
+	return s.Store.Get(ctx, key, o)
+}
+
+// A transaction that began before a root expired may commit its new TTL after the root was missed.
+func TestReclaimKeepsThePagesOfAHashWhoseTTLIsExtended(t *testing.T) {
+	onCaches(t, 1, ring.Cache{TTL: time.Hour}, func(r *cacheRig) {
+		n := r.nodes[0]
+		c := n.dial(viaRedis)
+		c.expect(r.t, hsetLarge("h"))
+		var keys []string
+		r.must(n.node.Storage().Scan(r.t.Context(), hashpages.PartsPrefix(atomicBucket),
+			func(k replication.StoredKey) { keys = append(keys, string(k.Key)) }))
+		err := hashpages.Reclaim(r.t.Context(), withoutRoots{n.store}, []byte(keys[0]))
+		if got := c.call("HGET h f1").text; !errors.Is(err, client.ErrCondition) || len(got) != 140 {
+			r.t.Errorf("after %v, a field is %q", err, got)
+		}
+	})
+}
+
 func TestEvictionRemovesThePagesOfLargeHashes(t *testing.T) {
 	onCaches(t, 1, ring.Cache{TTL: time.Hour, Bytes: 1e6}, func(r *cacheRig) {
 		c, value := r.nodes[0].dial(viaRedis), strings.Repeat("v", 1000)
@@ -346,6 +389,7 @@ func TestEvictionRemovesThePagesOfLargeHashes(t *testing.T) {
 // stands still while the other deletes wait for that. Package limits has the test for clusters.
 func TestCacheTakesMoreThanItsDisk(t *testing.T) {
 	testform.Slow(t)
+	testform.SkipRace(t, "a pass must be faster than the longest delay of a write")
 	t.Parallel()
 	runCache(t, 0, ring.Cache{TTL: time.Hour}, func(r *cacheRig) {
 		const capacity, valueBytes = 16 << 20, 30_000

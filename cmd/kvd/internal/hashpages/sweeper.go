@@ -198,7 +198,7 @@ func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, 
 	if err != nil || !bytes.Equal(ownerKey(o.key, id), key) {
 		return false, errors.New("the owner record of a hash is invalid")
 	}
-	hasRoot, err := p.hasRoot(ctx, o.key, id)
+	hasRoot, rootVersion, err := p.hasRoot(ctx, o.key, id)
 	if err != nil {
 		return false, err
 	}
@@ -212,6 +212,12 @@ func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, 
 	case o.keepUntil == 0 && !p.hasNoGrace:
 		o.keepUntil = p.now().Add(gracePeriod).UnixMilli()
 	default:
+		if o.keepUntil == 0 {
+			// Without the grace period, a transaction that began before the root expired may still
+			// be extending its TTL, which does not write the owner record.
+			isUnchanged := client.Check{Key: o.key, If: client.IfVersion(rootVersion)}
+			txn.Checks = append(txn.Checks, isUnchanged)
+		}
 		parts, err = p.list(ctx, ring.PartitionOf(key), key, frontend.PrefixEnd(key), sweepBatch)
 		if err != nil {
 			return false, err
@@ -236,12 +242,13 @@ func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, 
 	return hasMore, nil
 }
 
-// hasRoot reports whether key holds the root of the hash with the ID.
-func (p *pass) hasRoot(ctx context.Context, key []byte, id ID) (bool, error) {
+// hasRoot reports whether key holds the root of the hash with the ID, and returns the
+// version of the key.
+func (p *pass) hasRoot(ctx context.Context, key []byte, id ID) (bool, uint64, error) {
 	v, err := p.store.Get(ctx, key, client.ReadOptions{})
 	if err != nil || len(v.All) == 0 || !IsRoot(v.All[0]) {
-		return false, err
+		return false, v.Version, err
 	}
 	r, err := decodeRoot(v.All[0])
-	return r.id == id, err
+	return r.id == id, v.Version, err
 }
