@@ -40,6 +40,7 @@ type Txn struct {
 	err          error
 	buf          []byte // backs the values that were read
 	size         int    // bytes written, including per-write overhead
+	dropped      int    // bytes of the values that later writes have replaced
 	lastRead     lastRead
 	readUnsynced bool // a read returned data that is not yet durable
 	isDiskFull   bool // when the transaction began

@@ -3,13 +3,17 @@ package standalone
 // A script, or a batch of commands on a hot key, may read and rewrite one value many times. The
 // transaction keeps and commits only the last of those values.
 
-// minReplacedBytes is the size from which dropping a value is worth the search for it.
-const minReplacedBytes = 128
+const (
+	// minReplacedBytes is the size from which dropping a value is worth the search for it.
+	minReplacedBytes = 128
+	// maxDroppedBytes keeps MaxTxnBytes a limit on the time for which a transaction holds the lock.
+	maxDroppedBytes = MaxTxnBytes
+)
 
 // replace reports whether w has taken the place of a put of the current step. A put of an earlier
 // step must remain until this step has succeeded, so replace only records it in w.
 func (t *Txn) replace(w *txnWrite) bool {
-	if !t.hasRead || len(w.Value) < minReplacedBytes {
+	if !t.hasRead || len(w.Value) < minReplacedBytes || t.dropped > maxDroppedBytes {
 		return false
 	}
 	i := t.indexOf(w.key)
@@ -21,6 +25,7 @@ func (t *Txn) replace(w *txnWrite) bool {
 		return false
 	}
 	old := &t.writes[i]
+	t.dropped += len(old.Value)
 	t.size -= old.size()
 	old.Held = w.Held
 	return true
@@ -35,6 +40,7 @@ func (t *Txn) dropReplaced() {
 		}
 		old := &t.writes[w.replaces-1]
 		w.oldExpires = old.oldExpires
+		t.dropped += len(old.Value)
 		t.size -= len(old.Value)
 		old.Value = nil
 		old.isReplaced = true
