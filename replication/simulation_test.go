@@ -48,6 +48,8 @@ func TestSimulatorReportsNoFalseFailure(t *testing.T) {
 		seed uint64
 		draw func(*sim.Setup)
 	}{
+		{"a write is repeated under a later placement than the one it began with", 1798601902001028076,
+			sim.DrawExpiring},
 		{"a data shard notices a clock jump before the control shard", 1798322243278445562, sim.DrawExpiring},
 		{"the only node with data purges by its wrong clock", 1798325819557150012, sim.DrawExpiring},
 		{"a replica leaves after it has acknowledged a write", 1798328500027094527, sim.DrawExpiring},

@@ -41,6 +41,9 @@ type issuedWrite struct {
 	expires   uint64
 	Acked     bool
 
+	// replier is the shard that responds to the client, or nil if the request was forwarded.
+	replier *env.Env
+
 	purgedEarly  bool // purged while no member that stores data had a correct clock
 	fromDeadNode bool // made by a node declared dead: peers reject it, and the disk is wiped
 
@@ -108,6 +111,11 @@ func (k *Checker) afterWork(n *Node, w *replica.Work, old []version.Object) {
 	}
 	if token, ok := k.requestOf(n, w.ID); ok && len(all) > 0 {
 		k.Tokens[token] = all
+	}
+	if origin, isWrite := quorum.WriteOrigin(n.operation(w.ID)); isWrite && origin.Node == "" {
+		for _, x := range all {
+			x.replier = n.Core.Shards[w.Shard].Env
+		}
 	}
 	if len(all) > 1 && !k.sim.Setup.Bulk {
 		k.batches = append(k.batches, all)

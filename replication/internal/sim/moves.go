@@ -410,8 +410,12 @@ func (k *Checker) checkDurableQuorum(key string, op *wire.Op, x *issuedWrite) {
 	if !op.Strict && len(holds) > 0 {
 		return // a sloppy quorum may consist of fallback replicas
 	}
-	// The placement may have changed while the response was in flight.
+	// The placement may have changed while the response was in flight. A shard that responds
+	// directly still has the one that it has used, which may be neither its first nor the latest.
 	places := []*ring.Placement{x.place}
+	if x.replier != nil {
+		places[0] = x.replier.Place
+	}
 	for _, n := range k.sim.Nodes {
 		if n.Up {
 			places = append(places, n.Core.Env.Place)
