@@ -35,29 +35,18 @@ var (
 // Len returns the number of elements in content, which is what follows the header of a value. The
 // number never exceeds the length of content.
 func Len(content []byte) (int, error) {
+	n, _, err := cutCount(content)
+	return n, err
+}
+
+// cutCount returns the number of elements in content, and their encoding.
+func cutCount(content []byte) (n int, elements []byte, err error) {
 	d := fields.Decoder{Rest: content}
-	n := count(&d)
-	if d.Reason != "" {
-		return 0, ErrCorrupt
+	count := d.Uvarint() // 0 if it is invalid
+	if count == 0 || count > uint64(len(d.Rest)) {
+		return 0, nil, ErrCorrupt
 	}
-	return n, nil
-}
-
-func count(d *fields.Decoder) int {
-	n := d.Uvarint()
-	if n == 0 || n > uint64(len(d.Rest)) {
-		d.Fail("invalid count")
-		return 0
-	}
-	return int(n)
-}
-
-// finish returns the error of a decoder that should have reached the end.
-func finish(d *fields.Decoder) error {
-	if d.Reason != "" || len(d.Rest) > 0 {
-		return ErrCorrupt
-	}
-	return nil
+	return int(count), d.Rest, nil
 }
 
 // begin returns the start of a value with n elements that take size bytes, and has room for them.
@@ -74,12 +63,19 @@ func fieldBytes(b []byte) int { return (bits.Len(uint(len(b))|1)+6)/7 + len(b) }
 
 // DecodeList decodes what follows the header of a list. The elements share the memory of content.
 func DecodeList(content []byte) ([][]byte, error) {
-	d := fields.Decoder{Rest: content}
-	list := make([][]byte, count(&d))
+	n, elements, err := cutCount(content)
+	if err != nil {
+		return nil, err
+	}
+	d := fields.Decoder{Rest: elements}
+	list := make([][]byte, n)
 	for i := range list {
 		list[i] = d.Field()
 	}
-	return list, finish(&d)
+	if d.Reason != "" || len(d.Rest) > 0 {
+		return nil, ErrCorrupt
+	}
+	return list, nil
 }
 
 // EncodeList returns the stored value of a list, or nil if it is empty.

@@ -3,6 +3,7 @@ package collection
 import (
 	"bytes"
 	"cmp"
+	"encoding/binary"
 	"math"
 	"slices"
 
@@ -31,16 +32,46 @@ func Sort(members []Member) { slices.SortFunc(members, compare) }
 // DecodeSortedSet decodes what follows the header of a sorted set. The names share the memory of
 // content.
 func DecodeSortedSet(content []byte) ([]Member, error) {
-	d := fields.Decoder{Rest: content}
-	n := count(&d)
+	n, rest, err := cutCount(content)
+	if err != nil {
+		return nil, err
+	}
 	members := make([]Member, n)
 	for i := range members {
-		members[i] = readMember(&d)
-		if math.IsNaN(members[i].Score) || i > 0 && compare(members[i-1], members[i]) >= 0 {
+		m, size := firstMember(rest)
+		if size == 0 || math.IsNaN(m.Score) || i > 0 && compare(members[i-1], m) >= 0 {
 			return nil, ErrCorrupt
 		}
+		members[i], rest = m, rest[size:]
 	}
-	return members, finish(&d)
+	if len(rest) > 0 {
+		return nil, ErrCorrupt
+	}
+	return members, nil
+}
+
+// firstMember decodes the member at the start of b. Its size is 0 if it is corrupt. Commands call
+// this for every member, which takes several times as long through a fields.Decoder.
+func firstMember(b []byte) (m Member, size int) {
+	if len(b) <= scoreBytes {
+		return Member{}, 0
+	}
+	length, n := binary.Uvarint(b[scoreBytes:])
+	if n <= 0 || length > uint64(len(b)-scoreBytes-n) {
+		return Member{}, 0
+	}
+	size = scoreBytes + n + int(length)
+	score := math.Float64frombits(binary.LittleEndian.Uint64(b))
+	return Member{Score: score, Name: b[scoreBytes+n : size : size]}, size
+}
+
+// appendMember stores the score -0 as 0, as Redis does in a small sorted set.
+func appendMember(b []byte, m Member) []byte {
+	if m.Score == 0 {
+		m.Score = 0
+	}
+	b = binary.LittleEndian.AppendUint64(b, math.Float64bits(m.Score))
+	return fields.AppendField(b, m.Name)
 }
 
 // EncodeSortedSet sorts members, which have distinct names, and returns their stored value. That is

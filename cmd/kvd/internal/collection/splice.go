@@ -3,10 +3,8 @@ package collection
 import (
 	"bytes"
 	"encoding/binary"
-	"math"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication/fields"
 )
 
 // A sliding-window limiter removes the oldest members of a sorted set and adds one with every
@@ -17,66 +15,67 @@ import (
 // score is below (-1), in (0) or above (+1) the range.
 func RemoveScores(content []byte, place func(score float64) int) (value []byte, removed int,
 	err error) {
-	d := fields.Decoder{Rest: content}
-	n := count(&d)
-	all := d.Rest
-	before, after := 0, 0 // the offsets in all between which members are removed
+	n, encoded, err := cutCount(content)
+	if err != nil {
+		return nil, 0, err
+	}
+	before, after := 0, 0 // the offsets between which members are removed
 	for range n {
-		at := place(readMember(&d).Score)
+		m, size := firstMember(encoded[after:])
+		if size == 0 {
+			return nil, 0, ErrCorrupt
+		}
+		at := place(m.Score)
 		if at > 0 {
 			break
 		}
-		if after = len(all) - len(d.Rest); at < 0 {
+		if after += size; at < 0 {
 			before = after
 		} else {
 			removed++
 		}
 	}
-	switch {
-	case d.Reason != "":
-		return nil, 0, ErrCorrupt
-	case removed == 0 || removed == n:
+	if removed == 0 || removed == n {
 		return nil, removed, nil
 	}
-	value, err = begin(frontend.SortedSetType, n-removed, len(all)-(after-before))
-	return append(append(value, all[:before]...), all[after:]...), removed, err
+	value, err = splice(n-removed, encoded[:before], nil, encoded[after:])
+	return value, removed, err
 }
 
 // Insert returns the stored value of an encoded sorted set with one more member, or nil if that
 // has a member of the same name.
 func Insert(content []byte, m Member) ([]byte, error) {
-	d := fields.Decoder{Rest: content}
-	n := count(&d)
-	all := d.Rest
-	at := 0 // the offset in all after the last member that precedes m
-	for range n {
-		other := readMember(&d)
-		if bytes.Equal(other.Name, m.Name) {
-			return nil, nil
-		}
-		if compare(other, m) < 0 {
-			at = len(all) - len(d.Rest)
-		}
-	}
-	if err := finish(&d); err != nil {
-		return nil, err
-	}
-	value, err := begin(frontend.SortedSetType, n+1, len(all)+scoreBytes+fieldBytes(m.Name))
+	n, encoded, err := cutCount(content)
 	if err != nil {
 		return nil, err
 	}
-	return append(appendMember(append(value, all[:at]...), m), all[at:]...), nil
-}
-
-func readMember(d *fields.Decoder) Member {
-	return Member{Score: math.Float64frombits(d.Fixed64()), Name: d.Field()}
-}
-
-// appendMember stores the score -0 as 0, as Redis does in a small sorted set.
-func appendMember(b []byte, m Member) []byte {
-	if m.Score == 0 {
-		m.Score = 0
+	at := 0   // the end of the last member that precedes m
+	read := 0 // the end of the last member that has been read
+	for range n {
+		other, size := firstMember(encoded[read:])
+		switch {
+		case size == 0:
+			return nil, ErrCorrupt
+		case bytes.Equal(other.Name, m.Name):
+			return nil, nil
+		}
+		// The comparison of the scores saves a call for nearly all members.
+		if read += size; other.Score < m.Score || compare(other, m) < 0 {
+			at = read
+		}
 	}
-	b = binary.LittleEndian.AppendUint64(b, math.Float64bits(m.Score))
-	return fields.AppendField(b, m.Name)
+	if read < len(encoded) {
+		return nil, ErrCorrupt
+	}
+	return splice(n+1, encoded[:at], appendMember(nil, m), encoded[at:])
+}
+
+// splice returns the stored value of a sorted set whose n members are encoded in three parts.
+func splice(n int, first, middle, last []byte) ([]byte, error) {
+	head := binary.AppendUvarint(frontend.HeadOf(frontend.SortedSetType), uint64(n))
+	value := bytes.Join([][]byte{head, first, middle, last}, nil) // unlike make, it clears nothing
+	if len(value) > MaxBytes {
+		return nil, ErrTooLarge
+	}
+	return value, nil
 }
