@@ -3,6 +3,7 @@ package limits
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"flag"
@@ -34,8 +35,8 @@ var (
 )
 
 func init() {
-	flag.Var(&cacheWrites, "cache-writes", "data that TestCacheOnASmallVolume writes to volumes of 500 MB "+
-		"(default: 100MB, to volumes of 50 MB)")
+	flag.Var(&cacheWrites, "cache-writes", "data that TestCacheOnASmallVolume writes, to volumes "+
+		"of a twentieth of that size, and at least 50 MB (default 100MB)")
 }
 
 // cacheClient is a Redis or memcached connection. The value of a key is derived from its number.
@@ -146,11 +147,8 @@ func TestCacheOnASmallVolume(t *testing.T) {
 
 func fillCache(t *testing.T, nodes int, isRedis bool) {
 	const writers, durableKeys = 16, 200
-	l := limits{memoryBytes: 1536 * mib, volumeBytes: 500e6, descriptors: 1024, isTmpfs: !*cacheExt4}
-	total := int64(cacheWrites)
-	if total == 0 {
-		l.volumeBytes, total = 50e6, 100e6
-	}
+	total := cmp.Or(int64(cacheWrites), 100e6)
+	l := limits{memoryBytes: 1536 * mib, volumeBytes: max(total/20, 50e6), descriptors: 1024, isTmpfs: !*cacheExt4}
 	c := startCluster(t, nodes, l, append(strings.Fields(*cacheFlags), "--as-cache", "24h")...)
 	if !c.nodes[0].hasVolume {
 		t.Skip("needs a small volume")
