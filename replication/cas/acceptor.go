@@ -133,12 +133,12 @@ func (p *Pledge) raise(round uint64) {
 // position is stored, and updates p if so. gen is the sender's purge generation.
 //
 // The record counts as a vote only if the acceptor could have accepted it, that is, if its round is
-// at least Promised. Otherwise Copy raises Copied. A value from an earlier generation is rejected
-// if there is no local record, because it may have been deleted. A tombstone is stored even then:
-// the sender has missed the purge, which is repeated once all owners have the tombstone again.
+// at least Promised. Otherwise Copy raises Copied. A record from an earlier generation is rejected
+// if there is no local record, because it may precede a deletion that has been purged. That
+// includes a tombstone, which would exempt its key from the check of the generation.
 func (p *Pledge) Copy(r *Record, gen uint64, stored At) bool {
 	at := r.At
-	if !p.Whole || at <= stored || stored == 0 && gen < p.Gen && !r.Deleted {
+	if !p.Whole || at <= stored || stored == 0 && gen < p.Gen {
 		return false
 	}
 	if at.Round() >= p.Promised {
