@@ -56,6 +56,17 @@ func TestAtomicKeys(t *testing.T) {
 	sim.RunSeeds(t, "atomic", seeds, 5, sim.DrawAtomic)
 }
 
+// The tombstones of a cache are purged while messages with the deleted values are still in flight.
+func TestCacheSimulation(t *testing.T) {
+	testform.SkipRace(t, "each seed has one goroutine, and TestSimulation covers the workers")
+	t.Parallel()
+	seeds := testform.Size[uint64](1, 2, 10)
+	if ring.Partitions < 1024 && !testing.Short() {
+		seeds = 300
+	}
+	sim.RunSeeds(t, "caches", seeds, 50, sim.DrawCaches)
+}
+
 // In the absence of faults, membership changes fail almost no requests: a request in flight when
 // the owners change is completed by the previous owners. Only the clients of a node that leaves
 // lose their connection.

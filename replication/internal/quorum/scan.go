@@ -247,6 +247,8 @@ func (s *scanOp) pageOf(node ring.NodeID) *page {
 // that response, or ends the scan.
 func (s *scanOp) admit(e *env.Env, p *page, a env.Ack, size int) bool {
 	switch {
+	case e.Now.Since >= s.deadline: // a later page may lack tombstones that have been purged
+		s.fail(e)
 	case s.epoch != e.Place.Stamp(s.op.Part): // the owners have changed
 		e.End(s.id)
 		s.begin(e)

@@ -27,7 +27,7 @@
 //
 // A tombstone is purged when two checks, ten minutes apart, find that all nodes have been up for
 // ten minutes, every replica has the tombstone, the partition is not moving, and no node has a hint
-// for the partition.
+// for the partition. For a cache bucket, both periods are 75 seconds.
 package repair
 
 import (

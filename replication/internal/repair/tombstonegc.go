@@ -17,6 +17,11 @@ import (
 // value just before the first check; by the second, that message has arrived or is lost. The first
 // owner of a partition runs the checks. They do not depend on wall clocks.
 //
+// A cache has a shorter grace period, because it evicts a key for each new one and would fill its
+// disk with tombstones. A cache is linearizable, so its purge generation rejects late messages; see
+// package cas. The period only has to outlast a scan, which would return a deleted value if it
+// merged a page from before the first check with one from after the purge.
+//
 // The collector walks the tombstone index (see package replica) page by page. Each page is one
 // round of requests to all nodes, which is the first check for some of its tombstones and the
 // second for others. The scheduler of background work limits the load that the rounds cause.
@@ -52,6 +57,9 @@ const (
 	// collectPause separates rounds. Each round costs a message to every member and a sync on every
 	// owner, for which the scheduler of background work does not account.
 	collectPause = 5 * time.Millisecond
+	// cacheSpeedup divides CollectGrace for a cache, and CollectInterval while there is one. The
+	// default grace period is then 75 seconds, and a request ends within a minute.
+	cacheSpeedup = 8
 )
 
 func (gc *TombstoneGC) start() {
@@ -82,9 +90,14 @@ func (gc *TombstoneGC) tick() {
 	if gc.env.Now.Since < gc.next {
 		return
 	}
-	gc.next = gc.env.Now.Since + gc.env.Jitter(gc.env.Config.CollectInterval)
-	if gc.busy || gc.round != nil || gc.allUp < 0 ||
-		gc.env.Now.Since < gc.allUp+gc.env.Config.CollectGrace {
+	caches := gc.caches()
+	interval, shortestGrace := gc.env.Config.CollectInterval, gc.env.Config.CollectGrace
+	if len(caches) > 0 {
+		interval /= cacheSpeedup
+		shortestGrace /= cacheSpeedup
+	}
+	gc.next = gc.env.Now.Since + gc.env.Jitter(interval)
+	if gc.busy || gc.round != nil || gc.allUp < 0 || gc.env.Now.Since < gc.allUp+shortestGrace {
 		return
 	}
 	gc.busy = true
@@ -92,8 +105,19 @@ func (gc *TombstoneGC) tick() {
 		gc.walk = gc.next
 	}
 	gc.env.Do(&replica.Work{Kind: replica.WorkDeleted, For: env.ForCollect, Lower: gc.from,
-		Limit: gc.page, Earliest: gc.allUp,
-		Latest: gc.env.Now.Since - gc.env.Config.CollectGrace})
+		Limit: gc.page, Earliest: gc.allUp, Latest: gc.env.Now.Since - gc.env.Config.CollectGrace,
+		Caches: caches, CacheLatest: gc.env.Now.Since - shortestGrace})
+}
+
+// caches returns the buckets that have the shorter grace period. There are none while rebalancing
+// is paused, because an operator may then be taking checkpoints of one member after another, and
+// relies on the full period. A backup does not: at the feature level of caches, the members take
+// their checkpoints together.
+func (gc *TombstoneGC) caches() ring.CacheBuckets {
+	if t := gc.env.Topology; t != nil && !t.Paused {
+		return t.Settings.Caches()
+	}
+	return nil
 }
 
 // endCollectRound ends the current round, and schedules the next page or the next walk.

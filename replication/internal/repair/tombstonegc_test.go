@@ -39,6 +39,110 @@ func TestTombstonesAreCollected(t *testing.T) {
 	})
 }
 
+// With the full grace period, the tombstones of evicted keys filled the disk of a busy cache.
+func TestTombstonesOfACacheHaveAShortGracePeriod(t *testing.T) {
+	s := sim.CacheCluster(t)
+	grace := s.Nodes[0].Core.Env.Config.CollectGrace
+	isKept := func(key string, d time.Duration) bool {
+		mustPut(t, s, key)
+		mustDelete(t, s, key)
+		s.RunFor(d)
+		return isStored(s, key)
+	}
+	if !isKept("atomic/a", grace/10) {
+		t.Error("a tombstone is purged before every scan that has missed it has ended")
+	}
+	if isKept("atomic/b", grace/2) {
+		t.Error("the tombstone of a cache is kept")
+	}
+	if !isKept("other/k", grace/2) {
+		t.Error("the tombstone of another bucket is purged within the grace period")
+	}
+	if err := s.ChangeMembers(s.Nodes[0], ring.Change{Do: ring.Pause}); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(5 * time.Second) // until all members know
+	if !isKept("atomic/c", grace/2) {
+		t.Error("a tombstone is purged early while checkpoints may be taken")
+	}
+}
+
+// A late copy of an earlier tombstone was stored after a purge. The late Accept that followed it then
+// met a record, so its purge generation was not checked, and the deleted value returned.
+func TestLateTombstoneDoesNotAdmitALateValue(t *testing.T) {
+	s, key := sim.AtomicCluster(t, 3, 3), "atomic/k"
+	owners, _ := s.Owners(key)
+	leader, late, part := owners[0], owners[2], ring.PartitionOf([]byte(key))
+	put := func() { mustPut(t, s, key) }
+	put()
+	mustDelete(t, s, key)
+	tombstone := leader.Disk.Live.Object(part, []byte(key))
+	deliverCopy := withhold(s, late, func() {
+		leader.Do(func(c *sim.Core) {
+			c.Env.Send(late.ID, env.ClassBulk, &env.Message{Kind: env.MsgCopies, Part: part,
+				Entries: []replica.Entry{{Part: part, Key: []byte(key), Object: tombstone.AppendTo(nil)}}})
+		})
+	})
+	deliverAccept := withhold(s, late, put)
+	mustDelete(t, s, key)
+	s.Until(t, "the purge", func() bool { return !isStored(s, key) })
+	deliverCopy()
+	s.RunFor(5 * time.Millisecond)
+	deliverAccept()
+	s.RunFor(10 * time.Second)
+	if got, err := s.Scan(owners[1], key, ring.All, 0, true); len(got) > 0 || err != nil {
+		t.Errorf("a scan returns %q, %v", got, err)
+	}
+}
+
+// An owner that has missed a purge has an earlier generation, with which the others reject its tombstone.
+func TestTombstoneIsCollectedAfterALostPurge(t *testing.T) {
+	s, key := sim.AtomicCluster(t, 3, 3), "atomic/k"
+	owners, _ := s.Owners(key)
+	mustPut(t, s, key)
+	mustDelete(t, s, key)
+	s.Until(t, "the first purge", func() bool { return !owners[0].Has(key) })
+	if withhold(s, owners[2], func() {}); !owners[2].Has(key) {
+		t.Fatal("the purge was not lost")
+	}
+	s.Until(t, "the second purge", func() bool { return !isStored(s, key) })
+}
+
+// withhold keeps from n the events that arrive during do and shortly after it.
+func withhold(s *sim.Cluster, n *sim.Node, do func()) (deliver func()) {
+	n.Paused = true
+	do()
+	s.RunFor(2 * time.Millisecond)
+	held := n.Held
+	n.Held = nil
+	n.Resume()
+	return func() {
+		for _, event := range held {
+			event()
+		}
+	}
+}
+
+func mustPut(t *testing.T, s *sim.Cluster, key string) {
+	t.Helper()
+	owners, _ := s.Owners(key)
+	if _, err := s.Put(owners[0], key, "v", ring.Quorum, false); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func mustDelete(t *testing.T, s *sim.Cluster, key string) {
+	t.Helper()
+	owners, _ := s.Owners(key)
+	if err := s.Delete(owners[0], key); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func isStored(s *sim.Cluster, key string) bool {
+	return slices.ContainsFunc(s.Nodes, func(n *sim.Node) bool { return n.Has(key) })
+}
+
 // A tombstone is kept while a node that may store the deleted value is down.
 func TestTombstonesAreKeptWhileANodeIsDown(t *testing.T) {
 	s := sim.QuietCluster(t, 3, env.Switches{})

@@ -128,7 +128,8 @@ func (ti *tombstoneIndex) reindexFrom(w *Work, part ring.Partition, it StoreIter
 // page reads a page of the tombstone index, starting at w.Lower. The page holds the
 // tombstones of one partition that are due for a check. Those with an agreement between w.Earliest
 // and w.Latest are marked Agreed and are due for their second check. Those with a later agreement
-// are skipped. On return w.Lower is the start of the next page, or nil at the end of the index.
+// are skipped. For the keys of w.Caches, w.CacheLatest takes the place of w.Latest. On return
+// w.Lower is the start of the next page, or nil at the end of the index.
 func (ti *tombstoneIndex) page(w *Work) error {
 	lower := w.Lower
 	if lower == nil {
@@ -147,7 +148,11 @@ func (ti *tombstoneIndex) page(w *Work) error {
 			w.Lower = append([]byte(nil), k...)
 			break
 		}
-		agreed, tooEarly := ti.agreement(it.Value(), w)
+		latest := w.Latest
+		if _, isCache := w.Caches[string(ring.BucketOf(key))]; isCache && ti.objects.isPaxos(key) {
+			latest = w.CacheLatest
+		}
+		agreed, tooEarly := ti.agreement(it.Value(), w.Earliest, latest)
 		if tooEarly {
 			continue
 		}
@@ -171,16 +176,20 @@ func (ti *tombstoneIndex) page(w *Work) error {
 }
 
 // agreement decodes an index value. It returns the agreed digest, or 0 if there is no valid
-// agreement, and whether it is too early for the second check.
-func (ti *tombstoneIndex) agreement(b []byte, w *Work) (digest uint64, tooEarly bool) {
+// agreement, and whether it is too early for the next check.
+func (ti *tombstoneIndex) agreement(b []byte, earliest, latest time.Duration) (digest uint64,
+	tooEarly bool) {
+	if latest < earliest { // the nodes have been up for less than the grace period
+		return 0, true
+	}
 	if len(b) != agreementBytes || binary.BigEndian.Uint32(b) != ti.incarnation.first {
 		return 0, false
 	}
 	at := time.Duration(binary.BigEndian.Uint64(b[4:]))
-	if at < w.Earliest {
+	if at < earliest {
 		return 0, false
 	}
-	return binary.BigEndian.Uint64(b[12:]), at > w.Latest
+	return binary.BigEndian.Uint64(b[12:]), at > latest
 }
 
 // recordAgreement records that all owners had the tombstones w.Entries at time w.Latest.

@@ -116,6 +116,9 @@ type Work struct {
 	// Earliest and Latest are times in this incarnation at which all replicas agreed on tombstones.
 	// See tombstoneIndex.page.
 	Earliest, Latest time.Duration
+	// CacheLatest takes the place of Latest for the tombstones of Caches.
+	CacheLatest time.Duration
+	Caches      ring.CacheBuckets
 
 	// OnlyDeletions means that a WorkObjects skips the objects without a deletion, and that the
 	// keys of a WorkHint were deleted.

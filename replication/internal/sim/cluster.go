@@ -2,6 +2,7 @@ package sim
 
 import (
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"testing"
 	"time"
@@ -91,6 +92,11 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 			retention := []string{"1h", "1h", "2s"}[seed%3]
 			t.Settings = ring.Settings{ring.FeedSetting(s.Setup.watchBucket()): retention}
 			t.Level = ring.ChangeFeeds
+		}
+		if s.Setup.Caches {
+			settings := ring.Settings{ring.CacheSetting(ring.Atomic): ring.Cache{}.String()}
+			maps.Copy(settings, t.Settings)
+			t.Settings, t.Level = settings, ring.Caches
 		}
 		s.Known = topology.BootstrapValue(t)
 		if !s.Setup.Moves {

@@ -32,6 +32,12 @@ func AtomicCluster(t testing.TB, nodes, replicas int) *Cluster {
 	return startQuiet(t, setup)
 }
 
+// CacheCluster returns a fault-free cluster of three nodes whose bucket "atomic" is a cache.
+func CacheCluster(t testing.TB) *Cluster {
+	setup := Setup{Nodes: 3, Replicas: 3, Bootstraps: true, Moves: true, CAS: true, Caches: true}
+	return startQuiet(t, setup)
+}
+
 // ChangingCluster returns a fault-free cluster whose membership can change.
 func ChangingCluster(t testing.TB, nodes, replicas int) *Cluster {
 	setup := Setup{Nodes: nodes, Replicas: replicas, Bootstraps: true, Moves: true}

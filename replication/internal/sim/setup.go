@@ -35,6 +35,7 @@ type Setup struct {
 	Expires      bool // some values have a TTL; a minority of the clocks is wrong
 	CAS          bool // clients use only a linearizable bucket
 	Transactions bool // they send transactions too; see TestTransactionSimulation
+	Caches       bool // their bucket is a cache without a TTL or a size; see TestCacheSimulation
 	Watches      bool // a watcher follows the change feed of their bucket; see TestFeedSimulation
 
 	Denser      int           // if not 0, divides the duration of faults and the time between them
@@ -48,7 +49,10 @@ type Setup struct {
 
 // grace returns the tombstone grace period. Linearizable buckets do not need one.
 func (c *Setup) grace() time.Duration {
-	if c.CAS {
+	switch {
+	case c.Caches:
+		return 1600 * time.Millisecond // of which a cache has an eighth
+	case c.CAS:
 		return 200 * time.Millisecond
 	}
 	return 20 * time.Second
@@ -145,6 +149,19 @@ func DrawAtomic(s *Setup) {
 	s.Clients, s.Keys = 2+s.Clients, 1+s.Keys%3
 	s.WriteLevel, s.Spares, s.Deletes = ring.Quorum, s.Clients%3, true
 	s.Wipes = s.Replicas >= 3
+}
+
+// DrawCaches makes the bucket of a linearizable setup a cache, and delays some messages until long
+// after the purge of a tombstone.
+func DrawCaches(s *Setup) {
+	choice := s.Faults.Delay.Microseconds()
+	if choice%3 == 0 {
+		DrawTransactions(s)
+	} else {
+		DrawAtomic(s)
+		s.Denser, s.Length = 3, s.Length/3
+	}
+	s.Caches, s.Watches, s.Late = true, choice%4 == 0, 500*time.Millisecond
 }
 
 // DrawExpiring adapts a random setup to values with a TTL.
