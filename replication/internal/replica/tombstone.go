@@ -31,7 +31,7 @@ const (
 	TombstonePrefix = 't'
 	agreementBytes  = 20
 	// maxIndexEntriesPerPage limits the index entries that are examined for one page.
-	maxIndexEntriesPerPage = 16 << 10
+	maxIndexEntriesPerPage = 4 << 10
 )
 
 // tombstoneIndex rebuilds and reads the tombstone index, and purges tombstones. Its state is in the
@@ -131,48 +131,58 @@ func (ti *tombstoneIndex) reindexFrom(w *Work, part ring.Partition, it StoreIter
 // are skipped. For the keys of w.Caches, w.CacheLatest takes the place of w.Latest. On return
 // w.Lower is the start of the next page, or nil at the end of the index.
 func (ti *tombstoneIndex) page(w *Work) error {
+	due, err := ti.dueEntries(w)
+	if err != nil {
+		return err
+	}
+	for _, e := range due {
+		w.yield()
+		o, _, err := ti.objects.read(e.Part, e.Key)
+		if err != nil {
+			continue // a corrupt object must not block other tombstones
+		}
+		if !isPurgeable(e.Key, &o) {
+			if err := ti.reindexKeys(e.Part, e.Key); err != nil {
+				return err
+			}
+			continue
+		}
+		w.Part = e.Part
+		w.Result.Entries = append(w.Result.Entries, Entry{Part: e.Part, Key: e.Key,
+			Digest: o.Digest(), Agreed: e.Digest != 0 && e.Digest == o.Digest()})
+	}
+	return nil
+}
+
+// dueEntries returns the index entries for a page, each with its agreed digest, and advances
+// w.Lower. It does not yield, because an open iterator keeps the SSTables that compactions have
+// replaced on the disk, and the disk of a cache has no room for them.
+func (ti *tombstoneIndex) dueEntries(w *Work) (due []Entry, err error) {
 	lower := w.Lower
 	if lower == nil {
 		lower = []byte{TombstonePrefix}
 	}
 	w.Lower = nil
 	it := ti.objects.store.Iter(lower, []byte{TombstonePrefix + 1})
-	all, size := w.Result.Entries, 0
-	for read := 0; it.Next(); read++ {
-		w.yield()
+	for read, size := 0, 0; it.Next(); read++ {
 		k := it.Key()
 		part, key := DecodePartition(k[1:]), k[DataHeadBytes:]
 		if read == maxIndexEntriesPerPage ||
-			len(all) > 0 && (part != w.Part || len(all) == w.Limit ||
+			len(due) > 0 && (part != due[0].Part || len(due) == w.Limit ||
 				size+len(key)+MaxEntryOverhead > PageBytes) {
-			w.Lower = append([]byte(nil), k...)
+			w.Lower = bytes.Clone(k)
 			break
 		}
 		latest := w.Latest
 		if _, isCache := w.Caches[string(ring.BucketOf(key))]; isCache && ti.objects.isPaxos(key) {
 			latest = w.CacheLatest
 		}
-		agreed, tooEarly := ti.agreement(it.Value(), w.Earliest, latest)
-		if tooEarly {
-			continue
+		if agreed, tooEarly := ti.agreement(it.Value(), w.Earliest, latest); !tooEarly {
+			size += len(key) + MaxEntryOverhead
+			due = append(due, Entry{Part: part, Key: bytes.Clone(key), Digest: agreed})
 		}
-		o, _, err := ti.objects.read(part, key)
-		if err != nil {
-			continue // a corrupt object must not block other tombstones
-		}
-		if !isPurgeable(key, &o) {
-			if err := ti.reindexKeys(part, key); err != nil {
-				return errors.Join(err, it.Close())
-			}
-			continue
-		}
-		w.Part = part
-		size += len(key) + MaxEntryOverhead
-		all = append(all, Entry{Part: part, Key: append([]byte(nil), key...), Digest: o.Digest(),
-			Agreed: agreed != 0 && agreed == o.Digest()})
 	}
-	w.Result.Entries = all
-	return it.Close()
+	return due, it.Close()
 }
 
 // agreement decodes an index value. It returns the agreed digest, or 0 if there is no valid
