@@ -57,7 +57,8 @@ func firstMember(b []byte) (m Member, size int) {
 		return Member{}, 0
 	}
 	length, n := binary.Uvarint(b[scoreBytes:])
-	if n <= 0 || length > uint64(len(b)-scoreBytes-n) {
+	isPadded := n > 1 && b[scoreBytes+n-1] == 0
+	if n <= 0 || isPadded || length > uint64(len(b)-scoreBytes-n) {
 		return Member{}, 0
 	}
 	size = scoreBytes + n + int(length)
