@@ -17,6 +17,7 @@ import (
 
 // maxRequestTime caps the deadline of a request. Timers and the record that detects a duplicate
 // stay in memory until the deadline, even after the response.
+// It must be shorter than the tombstone grace period of a cache; see repair.TombstoneGC.
 const maxRequestTime = time.Minute
 
 // adminPending is the number of administrative requests that may exceed Config.MaxPending.

@@ -135,7 +135,7 @@ func (p *Pledge) raise(round uint64) {
 // The record counts as a vote only if the acceptor could have accepted it, that is, if its round is
 // at least Promised. Otherwise Copy raises Copied. A record from an earlier generation is rejected
 // if there is no local record, because it may precede a deletion that has been purged. That
-// includes a tombstone, which would exempt its key from the check of the generation.
+// includes a tombstone: once the key has a record, the generation of a late Accept is not checked.
 func (p *Pledge) Copy(r *Record, gen uint64, stored At) bool {
 	at := r.At
 	if !p.Whole || at <= stored || stored == 0 && gen < p.Gen {

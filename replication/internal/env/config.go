@@ -54,7 +54,9 @@ type Config struct {
 	SettleTime time.Duration
 	// CollectInterval is the time between scans for tombstones to purge. CollectGrace is how long
 	// all nodes must have been up and a tombstone unchanged before it is purged; it must exceed the
-	// lifetime of any message. Defaults 1 min and 10 min. A cache bucket has an eighth of both.
+	// lifetime of any message. Defaults 1 min and 10 min. While a cache bucket exists, scans run
+	// eight times as often. Its tombstones have an eighth of CollectGrace, which must exceed the
+	// minute that a request can take.
 	CollectInterval, CollectGrace time.Duration
 	// ClockGrace is how long after a start or a clock jump the node refrains from purging expired
 	// values. Default 10 min.

@@ -111,8 +111,8 @@ func (gc *TombstoneGC) tick() {
 
 // caches returns the buckets that have the shorter grace period. There are none while rebalancing
 // is paused, because an operator may then be taking checkpoints of one member after another, and
-// relies on the full period. A backup does not: at the feature level of caches, the members take
-// their checkpoints together.
+// relies on the full period. A backup does not rely on it, because at the feature level of caches
+// the members take their checkpoints together.
 func (gc *TombstoneGC) caches() ring.CacheBuckets {
 	if t := gc.env.Topology; t != nil && !t.Paused {
 		return t.Settings.Caches()

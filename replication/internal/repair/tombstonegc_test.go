@@ -108,6 +108,31 @@ func TestTombstoneIsCollectedAfterALostPurge(t *testing.T) {
 	s.Until(t, "the second purge", func() bool { return !isStored(s, key) })
 }
 
+// The grace period of a cache outlasts a scan only if that uses no page after its deadline.
+func TestStoppedCoordinatorUsesNoPageAfterTheDeadline(t *testing.T) {
+	s := sim.QuietCluster(t, 3, env.Switches{})
+	n, last := s.Nodes[0], s.Nodes[2]
+	var response []byte
+	deliverRequest := withhold(s, last, func() {
+		op := &wire.Op{Kind: wire.KindPage, Level: ring.All}
+		s.Send(n, op, time.Second, func(b []byte) { response = bytes.Clone(b) })
+		s.RunFor(10 * time.Millisecond)
+	})
+	deliverPage := withhold(s, n, func() {
+		deliverRequest()
+		s.RunFor(10 * time.Millisecond)
+	})
+	n.Paused = true
+	s.RunFor(2 * time.Second)
+	n.Paused = false
+	deliverPage() // before the overdue timer
+	n.Resume()
+	s.Until(t, "the response", func() bool { return response != nil })
+	if _, err := wire.DecodeAnswer(response); err == nil {
+		t.Error("the scan has succeeded")
+	}
+}
+
 // withhold keeps from n the events that arrive during do and shortly after it.
 func withhold(s *sim.Cluster, n *sim.Node, do func()) (deliver func()) {
 	n.Paused = true

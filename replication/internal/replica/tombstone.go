@@ -30,7 +30,8 @@ import (
 const (
 	TombstonePrefix = 't'
 	agreementBytes  = 20
-	// maxIndexEntriesPerPage limits the index entries that are examined for one page.
+	// maxIndexEntriesPerPage limits the index entries that are examined for one page, and thus the
+	// time for which dueEntries does not yield.
 	maxIndexEntriesPerPage = 4 << 10
 )
 
@@ -189,7 +190,7 @@ func (ti *tombstoneIndex) dueEntries(w *Work) (due []Entry, err error) {
 // agreement, and whether it is too early for the next check.
 func (ti *tombstoneIndex) agreement(b []byte, earliest, latest time.Duration) (digest uint64,
 	tooEarly bool) {
-	if latest < earliest { // the nodes have been up for less than the grace period
+	if latest < earliest { // the nodes have been up for less than the grace period of this key
 		return 0, true
 	}
 	if len(b) != agreementBytes || binary.BigEndian.Uint32(b) != ti.incarnation.first {
