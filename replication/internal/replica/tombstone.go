@@ -30,9 +30,9 @@ import (
 const (
 	TombstonePrefix = 't'
 	agreementBytes  = 20
-	// maxIndexEntriesPerPage limits the index entries that are examined for one page, and thus the
-	// time for which dueEntries does not yield.
-	maxIndexEntriesPerPage = 4 << 10
+	// maxIndexEntriesPerPage limits the index entries that are examined for one page.
+	maxIndexEntriesPerPage = 16 << 10
+	indexEntriesPerStep    = 3 * lockedObjects
 )
 
 // tombstoneIndex rebuilds and reads the tombstone index, and purges tombstones. Its state is in the
@@ -156,34 +156,56 @@ func (ti *tombstoneIndex) page(w *Work) error {
 }
 
 // dueEntries returns the index entries for a page, each with its agreed digest, and advances
-// w.Lower. It does not yield, because an open iterator keeps the SSTables that compactions have
-// replaced on the disk, and the disk of a cache has no room for them.
+// w.Lower.
 func (ti *tombstoneIndex) dueEntries(w *Work) (due []Entry, err error) {
-	lower := w.Lower
-	if lower == nil {
-		lower = []byte{TombstonePrefix}
-	}
-	w.Lower = nil
-	it := ti.objects.store.Iter(lower, []byte{TombstonePrefix + 1})
-	for read, size := 0, 0; it.Next(); read++ {
-		k := it.Key()
-		part, key := DecodePartition(k[1:]), k[DataHeadBytes:]
+	read, size := 0, 0
+	w.Lower, err = ti.scan(w, func(part ring.Partition, key, value []byte) bool {
 		if read == maxIndexEntriesPerPage ||
 			len(due) > 0 && (part != due[0].Part || len(due) == w.Limit ||
 				size+len(key)+MaxEntryOverhead > PageBytes) {
-			w.Lower = bytes.Clone(k)
-			break
+			return false
 		}
+		read++
 		latest := w.Latest
 		if _, isCache := w.Caches[string(ring.BucketOf(key))]; isCache && ti.objects.isPaxos(key) {
 			latest = w.CacheLatest
 		}
-		if agreed, tooEarly := ti.agreement(it.Value(), w.Earliest, latest); !tooEarly {
+		if agreed, tooEarly := ti.agreement(value, w.Earliest, latest); !tooEarly {
 			size += len(key) + MaxEntryOverhead
 			due = append(due, Entry{Part: part, Key: bytes.Clone(key), Digest: agreed})
 		}
+		return true
+	})
+	return due, err
+}
+
+// scan visits the index from w.Lower on. It returns the storage key of the first entry that visit
+// does not accept, or nil at the end of the index.
+//
+// It closes its iterator before it yields. An open one keeps the SSTables that compactions have
+// replaced on the disk, and the disk of a cache has no room for them.
+func (ti *tombstoneIndex) scan(w *Work,
+	visit func(part ring.Partition, key, value []byte) bool) (next []byte, err error) {
+	if next = w.Lower; next == nil {
+		next = []byte{TombstonePrefix}
 	}
-	return due, it.Close()
+	for wantsMore := true; wantsMore && next != nil; w.yield() {
+		it := ti.objects.store.Iter(next, []byte{TombstonePrefix + 1})
+		next = nil
+		for read := 1; next == nil && it.Next(); read++ {
+			k, isLast := it.Key(), read == indexEntriesPerStep
+			if !isLast {
+				wantsMore = visit(DecodePartition(k[1:]), k[DataHeadBytes:], it.Value())
+			}
+			if isLast || !wantsMore {
+				next = bytes.Clone(k)
+			}
+		}
+		if err := it.Close(); err != nil {
+			return nil, err
+		}
+	}
+	return next, nil
 }
 
 // agreement decodes an index value. It returns the agreed digest, or 0 if there is no valid
