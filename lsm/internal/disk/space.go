@@ -184,7 +184,7 @@ func (s *Space) measureLocked() *State {
 	}
 	u := Usage{Capacity: capacity, Free: max(capacity-used, 0), Ballast: s.ballast.bytes}
 	if capacity > 0 {
-		s.observe(&u)
+		u = s.observeConsistently(u)
 		s.adjustBallast(&u)
 	}
 	p := s.config.Plan(u)
@@ -218,6 +218,26 @@ func (s *Space) measureLocked() *State {
 		*st = State{Usage: u, Plan: p, Full: full, Stall: st.Stall, IsLow: isLow && capacity > 0,
 			WriteLimit: limit, Growth: growth}
 	})
+}
+
+// observeConsistently completes a reading of the file system. An SSTable that is deleted between
+// the reading and the observation counts as neither free nor obsolete, and the end of a large
+// compaction would then look like a full disk. A result that rejects new data is therefore
+// measured again if the free space has grown meanwhile.
+func (s *Space) observeConsistently(reading Usage) Usage {
+	const maxAttempts = 4
+	for attempt := 1; ; attempt++ {
+		u := reading
+		s.observe(&u)
+		if attempt == maxAttempts || s.config.Plan(u).Available >= s.wanted {
+			return u
+		}
+		used, capacity, err := vfs.Usage(s.fs, s.dir)
+		if err != nil || capacity != u.Capacity || capacity-used <= u.Free {
+			return u
+		}
+		reading.Free = capacity - used
+	}
 }
 
 // adjustBallast grows the ballast until it can replace the free space for one flush and for the
