@@ -87,10 +87,12 @@ func (c Config) Plan(u Usage) Plan {
 	p.Reserve = flush + rewrite
 
 	// Space that compactions use temporarily does not count against new data, as long as flushes
-	// still fit. Compactions give up first.
-	free := u.Free - u.Buffered
-	p.Available = min(free+u.Obsolete+u.Outputs-p.Reserve, free-flush+memtables/3)
-	p.Room = free + u.Outputs - flush
+	// still fit. Compactions give up first. They leave new data the space of two memtables, because
+	// one may be written and flushed between their last check and the deletion of their inputs.
+	free, oneMemtable := u.Free-u.Buffered, memtables/3
+	unreserved := free + u.Obsolete + u.Outputs - p.Reserve
+	p.Available = min(unreserved, free-flush+oneMemtable)
+	p.Room = free + u.Outputs - flush - min(max(unreserved, 0), oneMemtable)
 	p.Bulk = max(p.Room, 0) / bulkShare
 	p.Last = free + u.Ballast - min(p.Margin, span/16)/2
 	p.Spare = p.Last + u.Outputs - u.LargestMemtable - min(u.LargestTable, 2*span/memtableShare)

@@ -25,7 +25,8 @@ func TestCompactionsDoNotRejectWritesUntilFlushesAreAtRisk(t *testing.T) {
 	u := Usage{Capacity: 400 << 20, Free: 150 << 20, Tables: 250 << 20}
 	idle := config.Plan(u)
 	u.Free, u.Outputs = u.Free-idle.Room, idle.Room
-	if p := config.Plan(u); p.Available <= 0 || p.Available > 2*p.MemtableBytes {
+	// A memtable takes its space twice, in the WAL and in an SSTable, until its flush has ended.
+	if p := config.Plan(u); p.Available <= 2*p.MemtableBytes || p.Available > 3*p.MemtableBytes {
 		t.Errorf("%d bytes are available beside the largest compaction", p.Available)
 	}
 }
