@@ -49,6 +49,8 @@ func (c *Cluster) announceFullCache() {
 	if !c.node.isCacheFull() {
 		return
 	}
+	// While all writers wait, there may be no other tick or message before the announcement lapses.
+	c.tickBy(time.Since(c.born) + cacheFullInterval)
 	now, last := int64(time.Since(c.born)), c.full.announced.Load()
 	if now < last+int64(cacheFullInterval) || !c.full.announced.CompareAndSwap(last, now) ||
 		len(c.caches()) == 0 {

@@ -115,7 +115,12 @@ func (c *Cluster) react(s *stepping, shards uint32) {
 	if hasStateless && s.counts != (CoreCounts{}) {
 		c.statelessCounts.take(&s.counts)
 	}
-	if c.sleeping.lower(wakeAt) {
+	c.tickBy(wakeAt)
+}
+
+// tickBy makes tickLoop wake at the given time or earlier.
+func (c *Cluster) tickBy(at time.Duration) {
+	if c.sleeping.lower(at) {
 		select {
 		case c.wake <- struct{}{}:
 		default:
