@@ -66,7 +66,7 @@ type diskManager struct {
 	fs *disk.FS // also DB.opts.FS
 
 	wake       chan struct{}
-	tableBytes atomic.Int64 // size of the open local SSTables, including obsolete ones
+	tableBytes atomic.Int64 // size of the local SSTables, including obsolete ones
 }
 
 const (

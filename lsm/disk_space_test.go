@@ -294,3 +294,40 @@ func TestScrubOfSegmentThatIsTrimmed(t *testing.T) {
 		}
 	})
 }
+
+// removeHookFS calls a function before it deletes an SSTable.
+type removeHookFS struct {
+	*vfs.Mem
+	before func()
+}
+
+func (f removeHookFS) Remove(name string) error {
+	if strings.HasSuffix(name, ".sst") {
+		f.before()
+	}
+	return f.Mem.Remove(name)
+}
+
+func TestSSTableCountsAsObsoleteUntilItIsDeleted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var db *DB
+		var deleted atomic.Int32
+		fsys := removeHookFS{vfs.NewMem(), func() {
+			deleted.Add(1)
+			if db.disk.Measure().Obsolete == 0 {
+				t.Error("an SSTable is neither obsolete nor deleted")
+			}
+		}}
+		fsys.SetCapacity(50 << 20)
+		db = mustOpen(t, "data", spaceOptions(fsys))
+		defer mustClose(t, db)
+		for i := range 2 {
+			check(t, db.Put(coldKey(0), []byte(spaceValue(i)), NoSync), db.Flush())
+		}
+		check(t, db.Compact(t.Context(), nil, nil))
+		synctest.Wait()
+		if obsolete := db.disk.Measure().Obsolete; deleted.Load() < 2 || obsolete != 0 {
+			t.Errorf("%d SSTables were deleted, and %d bytes are obsolete", deleted.Load(), obsolete)
+		}
+	})
+}

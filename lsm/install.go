@@ -116,6 +116,7 @@ func (db *DB) closeUnlisted(base *version, opened map[uint64]*table) {
 		if err := t.close(); err != nil {
 			db.log.Warn("cannot close an SSTable", "file", t.name, "error", err)
 		}
+		t.uncount()
 	}
 }
 

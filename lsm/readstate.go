@@ -246,23 +246,28 @@ func (db *DB) free(dead []*readState) {
 func (db *DB) freeTables(v *version) {
 	for _, tables := range v.tables {
 		for _, t := range tables {
-			if t.refs.Add(-1) != 0 {
-				continue
-			}
-			db.clearQuarantine(t)
-			err := t.close()
-			if datadir.InTier(t.meta) {
-				db.tiering.removeStubs(t.meta.Num)
-			}
-			if t.inBackup() || t.remote != nil && db.tiering.keepsTail(t) {
-				continue
-			}
-			if removeErr := db.remover.Remove(t.name); err == nil {
-				err = removeErr
-			}
-			if err != nil {
-				db.log.Warn("cannot remove an obsolete SSTable", "file", t.name, "error", err)
+			if t.refs.Add(-1) == 0 {
+				db.freeTable(t)
 			}
 		}
+	}
+}
+
+func (db *DB) freeTable(t *table) {
+	// Until its file is deleted, the SSTable must count as obsolete, or the disk could seem full.
+	defer t.uncount()
+	db.clearQuarantine(t)
+	err := t.close()
+	if datadir.InTier(t.meta) {
+		db.tiering.removeStubs(t.meta.Num)
+	}
+	if t.inBackup() || t.remote != nil && db.tiering.keepsTail(t) {
+		return
+	}
+	if removeErr := db.remover.Remove(t.name); err == nil {
+		err = removeErr
+	}
+	if err != nil {
+		db.log.Warn("cannot remove an obsolete SSTable", "file", t.name, "error", err)
 	}
 }

@@ -16,7 +16,7 @@ import (
 	"kvd/sstable"
 )
 
-// errNoRoom means that a compaction would take the space that flushes need.
+// errNoRoom means that a compaction would take the space that flushes and new data need.
 var errNoRoom = fmt.Errorf("%w: no room for the output of a compaction: %w", ErrDiskFull,
 	syscall.ENOSPC)
 

@@ -284,11 +284,17 @@ func (t *table) closeFile() error {
 	return t.file.Close()
 }
 
+// uncount subtracts a closed SSTable from the disk space that the database holds.
+func (t *table) uncount() {
+	if t.remote == nil {
+		t.db.disk.tableBytes.Add(-int64(t.meta.Bytes))
+	}
+}
+
 func (t *table) close() error {
 	if t.remote != nil {
 		return t.closeRemote()
 	}
-	t.db.disk.tableBytes.Add(-int64(t.meta.Bytes))
 	err := t.reader.Close()
 	if closeErr := t.file.Close(); err == nil {
 		err = closeErr

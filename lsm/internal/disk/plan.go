@@ -87,8 +87,9 @@ func (c Config) Plan(u Usage) Plan {
 	p.Reserve = flush + rewrite
 
 	// Space that compactions use temporarily does not count against new data, as long as flushes
-	// still fit. Compactions give up first. They leave new data the space of two memtables, because
-	// one may be written and flushed between their last check and the deletion of their inputs.
+	// still fit. Compactions give up first, while up to two memtables of unreserved space remain.
+	// A memtable may be written and flushed between their last check and the deletion of their
+	// inputs, and it then occupies both the WAL and an SSTable.
 	free, oneMemtable := u.Free-u.Buffered, memtables/3
 	unreserved := free + u.Obsolete + u.Outputs - p.Reserve
 	p.Available = min(unreserved, free-flush+oneMemtable)

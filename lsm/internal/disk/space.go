@@ -220,10 +220,10 @@ func (s *Space) measureLocked() *State {
 	})
 }
 
-// observeConsistently completes a reading of the file system. An SSTable that is deleted between
-// the reading and the observation counts as neither free nor obsolete, and the end of a large
-// compaction would then look like a full disk. A result that rejects new data is therefore
-// measured again if the free space has grown meanwhile.
+// observeConsistently adds the usage of the database to a reading of the file system. An SSTable
+// that is deleted between the reading and the observation counts as neither free nor obsolete, and
+// the end of a large compaction would then look like a full disk. A result with less space than is
+// wanted is therefore measured again if the free space has grown meanwhile.
 func (s *Space) observeConsistently(reading Usage) Usage {
 	const maxAttempts = 4
 	for attempt := 1; ; attempt++ {
