@@ -317,7 +317,8 @@ func (c *Cluster) instant() Instant {
 	return Instant{Since: now.Sub(c.born), WallMillis: now.UnixMilli()}
 }
 
-// tickLoop ticks the core at the times that it requests, and logs changes of the members' liveness.
+// tickLoop ticks the core at the times that it or tickBy requests, and logs changes of the members'
+// liveness.
 func (c *Cluster) tickLoop(ctx context.Context) {
 	timer := time.NewTimer(0)
 	defer timer.Stop()

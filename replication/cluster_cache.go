@@ -44,7 +44,7 @@ func (c *Cluster) caches() ring.CacheBuckets {
 }
 
 // announceFullCache is called for every tick and every batch of peer messages, so that the writes
-// that fill a cache also cause the announcement.
+// that fill a cache also cause the announcement. While the cache is full, it schedules a tick.
 func (c *Cluster) announceFullCache() {
 	if !c.node.isCacheFull() {
 		return

@@ -430,11 +430,8 @@ func TestFullCacheDelaysOnlyItsWriters(t *testing.T) {
 		last.DelayCacheWrites(func() bool { return true })
 		r.put("lww/k", "0", 0) // any message from a peer causes the first announcement
 		time.Sleep(time.Second)
-		// The cluster is idle while its writers wait, and the announcement must not lapse then.
-		for range 10 {
-			if !isDelayed(call("SET k 1", "OK")) || !isDelayed(call("APPEND k 2", "2")) {
-				r.t.Fatal("a write of the cache was not delayed")
-			}
+		if !isDelayed(call("SET k 1", "OK")) || !isDelayed(call("APPEND k 2", "2")) {
+			r.t.Fatal("a write of the cache was not delayed")
 		}
 		if isDelayed(call("GET k", "12")) || isDelayed(func() { r.put("lww/k", "1", 0) }) {
 			r.t.Error("a read or a write of another bucket was delayed")

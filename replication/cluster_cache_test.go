@@ -1,0 +1,36 @@
+package replication
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/lsm"
+	"kvd/lsm/vfs"
+	"kvd/replication/ring"
+)
+
+// A cluster is idle while all its writers wait for eviction.
+func TestIdleMemberRenewsTheAnnouncementOfItsFullCache(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := newLocalClusterWith(t, 3, func(int) lsm.Options { return lsm.Options{FS: vfs.NewMem()} },
+			func(o *ClusterOptions) { o.Buckets = ring.Atomic + "=linearizable" })
+		full, peer := l.nodes[0], l.nodes[1]
+		l.awaitBootstrap()
+		change := ring.Change{Do: ring.Configure,
+			Settings: ring.Settings{ring.CacheSetting(ring.Atomic): ring.Cache{TTL: time.Hour}.String()}}
+		if _, err := l.client().MembersOrSelf(t.Context(), &change, false); err != nil {
+			t.Fatal(err)
+		}
+		full.Node().DelayCacheWrites(func() bool { return true })
+		time.Sleep(2 * time.Second)
+		for range 1000 {
+			time.Sleep(10 * time.Millisecond)
+			age := time.Since(full.born) - time.Duration(full.full.announced.Load())
+			if isKnown := peer.isCacheFullAt(full.options.Self); !isKnown || age > 2*cacheFullInterval {
+				t.Fatalf("the last announcement is %v old; the peer delays writes: %v", age, isKnown)
+			}
+		}
+	})
+}
