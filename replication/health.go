@@ -61,7 +61,8 @@ type CatchUp struct {
 	// whose linearizable keys it cannot vote yet.
 	Missing int `json:"missing"`
 	// Unverified counts further partitions that anti-entropy has not compared with every running
-	// replica since the node started. They may lack writes made while the node was down.
+	// replica since the node's last outage, such as a restart, a network partition or a full disk.
+	// They may lack writes of any bucket type that were made meanwhile.
 	Unverified int `json:"unverified"`
 	// Keys is the number of keys on the node, including tombstones, and ExpectedKeys is an estimate
 	// of the final number. Anti-entropy fills all partitions at once, so these show progress long
@@ -178,7 +179,7 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 		// linearizable vote may need all replicas at once.
 		each, all := c.repair.CatchUp.Awaited(part), []ring.NodeID(nil)
 		if c.health.isCopy {
-			each = c.repair.CatchUp.Unverified(part)
+			each = c.repair.CatchUp.Unreceived(part)
 		}
 		abstains := isOwner && c.abstainsFrom(part)
 		if abstains || !isOwner {
@@ -193,7 +194,7 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 		case len(each) > 0 || abstains || !isOwner:
 			p.Missing++
 			p.WaitsFor = union(union(p.WaitsFor, each), all)
-		case slices.ContainsFunc(c.repair.CatchUp.Unverified(part), c.env.Reachable):
+		case c.repair.Verification.IsPending(part):
 			p.Unverified++
 		}
 		if abstains && needsVotes || isOwner && !c.repair.CatchUp.ReadsCount(part) {

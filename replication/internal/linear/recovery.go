@@ -238,16 +238,18 @@ type recordsOp struct {
 	part   ring.Partition
 	epoch  uint64
 	next   []byte // first key of the next page
-	gen    uint64 // purge generation; must be the same in all pages
+	gen    uint64 // purge generation; must be the same in all pages, unless isRepair
 	known  uint64 // purge generation sent to the peer
 	// onlyWhole makes the transfer fail unless the peer can vote.
 	onlyWhole bool
-	pages     int
-	busy      bool // a page is being written
-	tries     int
-	due       time.Duration // of the next request; earlier wake-ups belong to earlier pages
-	last      bool
-	ended     func(p *recordsOp, hasAll bool)
+	// isRepair is set if the local acceptor votes already; see RepairRecords.
+	isRepair bool
+	pages    int
+	busy     bool // a page is being written
+	tries    int
+	due      time.Duration // of the next request; earlier wake-ups belong to earlier pages
+	last     bool
+	ended    func(p *recordsOp, hasAll bool)
 }
 
 const (
@@ -316,9 +318,13 @@ func (lm *Mode) recordsMessage(from ring.NodeID, m *env.Message) {
 		return
 	}
 	promise, err := cas.DecodePledge(m.Body)
-	if err != nil || p.isStale(lm.env) || p.pages > 0 && promise.Gen != p.gen ||
-		p.onlyWhole && !promise.Whole {
+	mixesGenerations := !p.isRepair && p.pages > 0 && promise.Gen != p.gen
+	if err != nil || p.isStale(lm.env) || mixesGenerations || p.onlyWhole && !promise.Whole {
 		p.end(lm.env, false)
+		return
+	}
+	if p.isRepair && !promise.Whole { // the peer has no valid records to offer
+		p.end(lm.env, true)
 		return
 	}
 	p.gen, p.pages, p.tries, p.busy = promise.Gen, p.pages+1, 0, true
@@ -328,7 +334,12 @@ func (lm *Mode) recordsMessage(from ring.NodeID, m *env.Message) {
 	w := &replica.Work{Kind: replica.WorkTakeRecords, For: env.ForAcceptorRecovery, ID: p.id,
 		Part: p.part, Entries: keepObjects(m.Entries),
 		Copies: &replica.RecordTransfer{Promise: promise}, Durability: lsm.Sync}
-	replica.SetSource(w, p.source)
+	if p.isRepair {
+		w.Kind = replica.WorkTakeCopies
+		w.Lower = bytes.Clone(m.Key)
+	} else {
+		replica.SetSource(w, p.source)
+	}
 	lm.env.Do(w)
 }
 
@@ -341,16 +352,22 @@ func keepObjects(entries []replica.Entry) []replica.Entry {
 	return all
 }
 
-// taken continues the transfer once a page is durable.
+// taken continues the transfer once a page is durable. Like anti-entropy, a repair does not wait
+// for a sync.
 func (p *recordsOp) taken(e *env.Env, w *replica.Work) {
 	switch {
 	case w.Result.Err != nil || p.isStale(e):
 		p.end(e, false)
-	case !w.Result.Durable:
+	case !w.Result.Durable && !p.isRepair:
+	case w.Result.Gen > 0: // the peer must read the page again in the local purge generation
+		p.known = w.Result.Gen
+		p.next = w.Lower
+		p.busy = false
+		p.ask(e)
 	case p.last:
 		p.end(e, true)
-	// Rebalancing is throttled; recovering an acceptor is not.
-	case p.onlyWhole && e.Throttle.Delay(e.Now.Since) > 0:
+	// Rebalancing and repair are throttled; recovering an acceptor is not.
+	case (p.onlyWhole || p.isRepair) && e.Throttle.Delay(e.Now.Since) > 0:
 		p.busy = false
 		p.askIn(e, e.Throttle.Delay(e.Now.Since))
 	default:
@@ -402,6 +419,13 @@ func (lm *Mode) TransferRecords(from ring.NodeID, part ring.Partition, ended fun
 		ended(hasAll && lm.env.Replica.CanVote(part))
 	})
 	p.onlyWhole = true
+}
+
+// RepairRecords fetches the Paxos records of a partition in which this node votes. They are applied
+// like those that anti-entropy sends; see cas.Pledge.Copy. ended is called once.
+func (lm *Mode) RepairRecords(from ring.NodeID, part ring.Partition, ended func(hasAll bool)) {
+	p := lm.pullRecords(from, part, 0, func(_ *recordsOp, hasAll bool) { ended(hasAll) })
+	p.isRepair = true
 }
 
 // GainedPartitions returns the partitions that were assigned to this node in this incarnation.

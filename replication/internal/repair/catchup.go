@@ -22,16 +22,18 @@ import (
 
 // CatchUp tracks the partitions in which this node has all the data of the other replicas.
 type CatchUp struct {
-	env         *env.Env
-	antiEntropy *AntiEntropy
-	reports     Reports
-	backoff     *Backoff
-	streams     *Streams
+	env          *env.Env
+	antiEntropy  *AntiEntropy
+	reports      Reports
+	backoff      *Backoff
+	streams      *Streams
+	verification *Verification
 
 	// awaited lists the replicas to catch up with before local reads of a partition count.
 	awaited awaitedReplicas
-	// unverified is like awaited, but is filled at every start and affects no request.
-	unverified awaitedReplicas
+	// unreceived is like awaited, but is filled at every start and affects no request. Both cover
+	// only ordinary objects, because an acceptor recovers its Paxos records before it votes.
+	unreceived awaitedReplicas
 	// peerKeys is the number of keys that another replica has of a partition in awaited.
 	peerKeys map[ring.Partition]int
 	// announcedDisk is the disk that peers know to be complete; 0 while a new disk catches up.
@@ -91,7 +93,7 @@ func (a awaitedReplicas) follow(self ring.NodeID, part ring.Partition, was, is [
 
 // start determines the replicas that this node must catch up with.
 func (cu *CatchUp) start() {
-	cu.awaited, cu.unverified = awaitedReplicas{}, cu.allSharedReplicas()
+	cu.awaited, cu.unreceived = awaitedReplicas{}, cu.allSharedReplicas()
 	cu.peerKeys = map[ring.Partition]int{}
 	if cu.env.StartedEmpty {
 		cu.awaited = cu.allSharedReplicas()
@@ -104,14 +106,16 @@ func (cu *CatchUp) start() {
 // followOwners updates the awaited replicas of a partition after its owners have changed.
 func (cu *CatchUp) followOwners(part ring.Partition, was, is []ring.NodeID) {
 	cu.awaited.follow(cu.env.Self, part, was, is)
-	cu.unverified.follow(cu.env.Self, part, was, is)
+	cu.unreceived.follow(cu.env.Self, part, was, is)
+	cu.verification.unverified.follow(cu.env.Self, part, was, is)
 	// A node that starts empty from an outdated member list learns only now of partitions that
 	// were moved to its previous disk. It has copied nothing of them.
 	isGained := slices.Contains(is, cu.env.Self) && !slices.Contains(was, cu.env.Self)
 	if isGained && cu.env.StartedEmpty && !cu.env.Off.Trees && !cu.reports.HasProgress(part) {
 		others := env.Pick(is, func(id ring.NodeID) bool { return id != cu.env.Self })
 		cu.awaited.set(part, others)
-		cu.unverified.set(part, slices.Clone(others))
+		cu.unreceived.set(part, slices.Clone(others))
+		cu.verification.unverified.set(part, slices.Clone(others))
 	}
 }
 
@@ -153,12 +157,13 @@ func (cu *CatchUp) tickBusy() {
 		isFull := refusal != nil && refusal.pause > 0 || lacksRoom(m)
 		for _, part := range cu.antiEntropy.shared[m.ID] {
 			at := peerPartition{m.ID, part}
+			isUnverified := cu.verification.wantsStream(at)
 			since, differs := time.Duration(0), false
-			if cut || !l.InSync.Has(int(part)) {
+			if isUnverified || cut || !l.InSync.Has(int(part)) {
 				since, differs = cu.antiEntropy.differs[at]
 			}
 			if differs && cu.env.Now.Since >= since+busyAfterDiffering && cu.busy(part) ||
-				isFull && slices.Contains(cu.unverified[part], m.ID) {
+				isFull && (isUnverified || slices.Contains(cu.unreceived[part], m.ID)) {
 				busy = append(busy, at)
 			}
 		}
@@ -167,17 +172,30 @@ func (cu *CatchUp) tickBusy() {
 		return
 	}
 	// Choose at random, so that a failing stream cannot starve the others.
-	next := busy[cu.env.Config.Rand.IntN(len(busy))]
+	cu.stream(busy[cu.env.Config.Rand.IntN(len(busy))])
+}
+
+// stream fetches what this node lacks of a peer's replica of a partition.
+func (cu *CatchUp) stream(at peerPartition) {
 	began := cu.env.Now.Since
 	cu.pulling = true
-	cu.streams.Pull(next.peer, next.part, func(hasAll bool) {
-		cu.pulling = false
-		l := cu.env.Link(next.peer)
-		if hasAll && l.Up && l.Since <= began { // else writes may have been missed meanwhile
-			cu.markInSync(next.peer, next.part)
-			cu.nextPull = 0
+	cu.streams.Pull(at.peer, at.part, func(hasAll bool) {
+		l := cu.env.Link(at.peer)
+		if !hasAll || !l.Up || l.Since > began { // writes may have been missed meanwhile
+			cu.streamEnded(false)
+			return
 		}
+		cu.markInSync(at.peer, at.part)
+		cu.verification.completeStream(at, began, cu.streamEnded)
 	})
+}
+
+// streamEnded lets the next stream start, without a pause if this one has succeeded.
+func (cu *CatchUp) streamEnded(ok bool) {
+	cu.pulling = false
+	if ok {
+		cu.nextPull = 0
+	}
 }
 
 // busy reports whether a partition has just changed.
@@ -191,8 +209,9 @@ func (cu *CatchUp) busy(part ring.Partition) bool {
 func (cu *CatchUp) foundEqual(id ring.NodeID, parts ...ring.Partition) {
 	for _, part := range parts {
 		delete(cu.antiEntropy.differs, peerPartition{id, part})
+		cu.verification.foundEqual(id, part)
 		// A peer that has lost a partition and regained it is awaited, although it was in sync.
-		isNews := !cu.IsInSyncWith(id, part) || slices.Contains(cu.unverified[part], id) ||
+		isNews := !cu.IsInSyncWith(id, part) || slices.Contains(cu.unreceived[part], id) ||
 			slices.Contains(cu.awaited[part], id)
 		if isNews && cu.env.Replica.Root(part) != replica.UnknownRoot {
 			cu.markInSync(id, part)
@@ -212,7 +231,7 @@ func (cu *CatchUp) markInSync(id ring.NodeID, parts ...ring.Partition) {
 			l.InSync.Flip(int(part))
 		}
 	}
-	cu.unverified.received(id, parts)
+	cu.unreceived.received(id, parts)
 	if len(cu.awaited) == 0 {
 		return
 	}
@@ -326,10 +345,14 @@ func (cu *CatchUp) KeyProgress() (keys, expected int) {
 }
 
 // MarkAllInSync is markInSync for all partitions that are shared with a peer.
-func (cu *CatchUp) MarkAllInSync(id ring.NodeID) { cu.markInSync(id, cu.antiEntropy.shared[id]...) }
+func (cu *CatchUp) MarkAllInSync(id ring.NodeID) {
+	cu.markInSync(id, cu.antiEntropy.shared[id]...)
+	cu.verification.unverified.received(id, cu.antiEntropy.shared[id])
+}
 
 // Awaited returns the replicas whose data this node needs before its reads of a partition count.
 func (cu *CatchUp) Awaited(part ring.Partition) []ring.NodeID { return cu.awaited[part] }
 
-// Unverified returns the replicas with which a partition has not been compared since the start.
-func (cu *CatchUp) Unverified(part ring.Partition) []ring.NodeID { return cu.unverified[part] }
+// Unreceived returns the replicas whose ordinary objects this node has not received since its
+// start.
+func (cu *CatchUp) Unreceived(part ring.Partition) []ring.NodeID { return cu.unreceived[part] }

@@ -19,9 +19,9 @@
 // because the difference is probably a write in flight. A continuously written partition is still
 // compared, but less often.
 //
-// After a restart, matching trees confirm that the node's copy of a partition is complete. The
-// trees of a continuously written partition may never match, so the node instead streams the
-// objects that it lacks.
+// After an outage, matching trees confirm that the node's copy of a partition is complete; see
+// [Verification]. The trees of a continuously written partition may never match, so the node
+// instead streams the objects that it lacks, and then the Paxos records.
 //
 // # Tombstones
 //
@@ -50,9 +50,10 @@ type Reports interface {
 	Send(to ring.NodeID)
 }
 
-// Linear moves and expires the keys of linearizable buckets. See linear.Mode.
+// Linear moves, repairs and expires the keys of linearizable buckets. See linear.Mode.
 type Linear interface {
 	TransferRecords(from ring.NodeID, part ring.Partition, ended func(hasAll bool))
+	RepairRecords(from ring.NodeID, part ring.Partition, ended func(hasAll bool))
 	ExpireKey(part ring.Partition, key []byte)
 	IsExpiring(part ring.Partition, key []byte) bool
 }
@@ -61,15 +62,16 @@ type Linear interface {
 type Services struct {
 	env *env.Env
 
-	Handoff     Handoff
-	AntiEntropy AntiEntropy
-	Backoff     Backoff
-	CatchUp     CatchUp
-	Streams     Streams
-	Incoming    Incoming
-	Cleanup     Cleanup
-	TombstoneGC TombstoneGC
-	Expiry      Expiry
+	Handoff      Handoff
+	AntiEntropy  AntiEntropy
+	Backoff      Backoff
+	CatchUp      CatchUp
+	Verification Verification
+	Streams      Streams
+	Incoming     Incoming
+	Cleanup      Cleanup
+	TombstoneGC  TombstoneGC
+	Expiry       Expiry
 
 	nextRateCheck time.Duration
 }
@@ -82,7 +84,9 @@ func (s *Services) Init(e *env.Env, r Reports, l Linear) {
 		catchUp: &s.CatchUp}
 	s.Backoff = Backoff{env: e, of: make(map[ring.NodeID]*repairBackoff)}
 	s.CatchUp = CatchUp{env: e, antiEntropy: &s.AntiEntropy, reports: r, backoff: &s.Backoff,
-		streams: &s.Streams}
+		streams: &s.Streams, verification: &s.Verification}
+	s.Verification = Verification{env: e, antiEntropy: &s.AntiEntropy, linear: l,
+		unverified: awaitedReplicas{}, lostContact: make(map[ring.NodeID]uint32)}
 	s.Streams = Streams{env: e, incoming: &s.Incoming, reports: r}
 	s.Incoming = Incoming{env: e, streams: &s.Streams, linear: l, reports: r}
 	s.Cleanup = Cleanup{env: e, reports: r}
@@ -90,6 +94,7 @@ func (s *Services) Init(e *env.Env, r Reports, l Linear) {
 	s.Expiry = Expiry{env: e, linear: l, next: sweepPhase(e.Self)}
 	s.AntiEntropy.start()
 	s.CatchUp.start()
+	s.Verification.resetAll()
 	s.Handoff.initRetarget()
 }
 
@@ -118,6 +123,7 @@ func (s *Services) Tick() {
 	s.Handoff.tick()
 	s.AntiEntropy.tick()
 	s.followRateSettings()
+	s.Verification.tick()
 	s.CatchUp.tickBusy()
 	s.Incoming.tick()
 	s.Cleanup.tick()
@@ -133,6 +139,7 @@ func (s *Services) NextWake() time.Duration {
 // LinkDown records that the connection to a peer has ended.
 func (s *Services) LinkDown(id ring.NodeID) {
 	s.CatchUp.connectionBroke(id)
+	s.Verification.noteLostContact(id)
 	s.TombstoneGC.resetAllUp()
 }
 
@@ -142,6 +149,7 @@ func (s *Services) MembersChanged(removed []ring.NodeID, anyAdded bool) {
 		delete(s.AntiEntropy.shared, id)
 		delete(s.AntiEntropy.nextLowSpaceRound, id)
 		delete(s.Backoff.of, id)
+		delete(s.Verification.lostContact, id)
 	}
 	if anyAdded {
 		s.TombstoneGC.resetAllUp()

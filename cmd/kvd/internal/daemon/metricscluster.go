@@ -118,7 +118,7 @@ func (e emitter) health(h *replication.NodeHealth) {
 		"Estimated keys that this node must still receive after starting with a new disk.",
 		float64(h.CatchUp.ExpectedKeys-h.CatchUp.Keys))
 	e.gauge("kvd_catchup_unverified_partitions", "Partitions that anti-entropy has not compared "+
-		"with all running replicas since this node started.", float64(h.CatchUp.Unverified))
+		"with all running replicas since this node's last outage.", float64(h.CatchUp.Unverified))
 	e.gauge("kvd_topology_vote_lost", "1 if this node is a voter that cannot vote yet because "+
 		"its disk was replaced or restored, otherwise 0.", voteLost)
 	e.gauge("kvd_clock_skew_seconds", "How far this node's clock is ahead of its peers' clocks "+

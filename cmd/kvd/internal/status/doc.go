@@ -15,7 +15,7 @@
 //
 // The command waits at most half of --timeout for a node that does not respond. Three conditions
 // usually clear quickly: pending hints, a change of voters, and the first anti-entropy round after
-// a restart. The command waits up to two seconds for them to clear before it reports them.
+// an outage. The command waits up to two seconds for them to clear before it reports them.
 //
 // An incomplete backup is not reported while all missing members are still uploading. The loss of a
 // partition's only replica is reported if a node starts with an empty disk and a running peer knows

@@ -54,7 +54,7 @@ func TestHealthNeedsEvidence(t *testing.T) {
 			v.Nodes["n2"].Health, v.Health("n1").PeersCatchingUp = nil, []ring.NodeID{"n2"}
 		}, status.Warning, true, []string{"n2 is catching up, according to n1"}},
 		{"a node has restarted", func(v *status.Cluster) { v.Health("n2").CatchUp.Unverified = 2 }, status.Warning,
-			true, []string{"n2 is catching up after a restart, with 1 of 3 partitions checked"}},
+			true, []string{"n2 is catching up after an outage, with 1 of 3 partitions checked"}},
 		{"a node has missed writes", func(v *status.Cluster) { v.Nodes["n1"].Cluster.Members[1].Hints = 7 },
 			status.Warning, true, []string{"n2 is catching up on missed writes, with 7 hints pending"}},
 		{"a voter has a new disk", func(v *status.Cluster) { v.Health("n2").VoteLost = true }, status.Warning, true,

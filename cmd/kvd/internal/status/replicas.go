@@ -111,10 +111,11 @@ func (v *Cluster) MissedWriteIssues() (all []Issue) {
 	}
 	for _, m := range v.Ring.Members {
 		h, what := v.Health(m.ID), ""
+		isUnverified := h != nil && h.CatchUp.Unverified > 0
 		switch {
 		case v.Nodes[m.ID] == nil || !v.takesWrites(m.ID) || h != nil && h.CatchUp.Missing > 0:
 			continue // reported with its cause
-		case hints[m.ID] > 0 && v.lacksRoom(m.ID):
+		case (hints[m.ID] > 0 || isUnverified) && v.lacksRoom(m.ID):
 			all = append(all, Issue{Warning, string(m.ID), fmt.Sprintf("%s has too little disk "+
 				"space to receive the writes that it has missed", m.ID),
 				"delete data, enlarge its disk, or add a node"})
@@ -122,8 +123,8 @@ func (v *Cluster) MissedWriteIssues() (all []Issue) {
 		case hints[m.ID] > 0:
 			what = fmt.Sprintf("%s is catching up on missed writes, with %s pending", m.ID,
 				display.Plural(hints[m.ID], "hint"))
-		case h != nil && h.CatchUp.Unverified > 0:
-			what = fmt.Sprintf("%s is catching up after a restart, with %d of %s checked by "+
+		case isUnverified:
+			what = fmt.Sprintf("%s is catching up after an outage, with %d of %s checked by "+
 				"anti-entropy", m.ID, h.CatchUp.Partitions-h.CatchUp.Unverified,
 				display.Plural(h.CatchUp.Partitions, "partition"))
 		default:

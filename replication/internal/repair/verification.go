@@ -1,0 +1,146 @@
+package repair
+
+import (
+	"slices"
+	"time"
+
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/gossip"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+)
+
+// Verification tracks the partitions in which this node may have missed writes of any bucket type.
+// Health checks depend on it, and no request does. Pending hints are not enough evidence, because
+// linearizable writes leave none, and other writes leave none after a long outage.
+//
+// Every outage makes partitions unverified: a restart, a pause of the process, a disk that refused
+// writes, or the loss of contact with a running peer. A partition is verified against a peer when
+// their Merkle trees are equal, or when this node has streamed the peer's objects and Paxos
+// records.
+type Verification struct {
+	env         *env.Env
+	antiEntropy *AntiEntropy
+	linear      Linear
+
+	unverified awaitedReplicas
+	// lostContact has the incarnation that a peer had when contact was lost. A peer that returns
+	// with another one was down, and has accepted no writes meanwhile.
+	lostContact map[ring.NodeID]uint32
+	outageEnd   time.Duration // of the latest outage
+
+	lastTick      time.Duration
+	nextPeerCheck time.Duration
+	wasRefusing   bool // the disk refused writes at lastTick
+}
+
+const (
+	// minPause is the time between two ticks from which the process counts as paused. Its peers
+	// drop the messages that their send queues cannot hold.
+	minPause          = 3 * time.Second
+	peerCheckInterval = 250 * time.Millisecond
+	// incarnationRounds is the number of gossip intervals after which the incarnation of a
+	// reconnected peer is taken as current. If it is not, the verification is merely needless.
+	incarnationRounds = 3
+)
+
+// IsPending reports whether a running replica may have writes to a partition that this node lacks.
+func (v *Verification) IsPending(part ring.Partition) bool {
+	return slices.ContainsFunc(v.env.Place.Owners(part), func(id ring.NodeID) bool {
+		return v.env.Reachable(id) && (slices.Contains(v.unverified[part], id) || v.ranApart(id))
+	})
+}
+
+// ranApart reports whether contact with a peer was lost, and it is not known to have restarted.
+func (v *Verification) ranApart(id ring.NodeID) bool {
+	incarnation, isLost := v.lostContact[id]
+	return isLost && incarnation == v.env.Members.Incarnation(id)
+}
+
+func (v *Verification) noteLostContact(id ring.NodeID) {
+	v.lostContact[id] = v.env.Members.Incarnation(id)
+}
+
+// tick detects the end of an outage.
+func (v *Verification) tick() {
+	now, disk := v.env.Now.Since, v.env.Replica.DiskState()
+	isRefusing := disk == replica.DiskFull || disk == replica.DiskStalled
+	if now-v.lastTick >= minPause || v.wasRefusing && !isRefusing {
+		v.resetAll()
+	}
+	v.lastTick = now
+	v.wasRefusing = isRefusing
+	if now >= v.nextPeerCheck {
+		v.nextPeerCheck = now + peerCheckInterval
+		v.checkPeers()
+	}
+}
+
+// checkPeers notes the peers that are down, and resets those that have returned without a restart.
+func (v *Verification) checkPeers() {
+	for _, m := range v.env.Place.Members {
+		switch l := v.env.Links[m.ID]; {
+		case l == nil:
+		case v.env.Liveness(m.ID) == gossip.Down:
+			v.noteLostContact(m.ID)
+		case l.Up && v.env.Now.Since >= l.Since+incarnationRounds*v.env.Config.GossipInterval:
+			if v.ranApart(m.ID) {
+				v.reset(m.ID)
+			}
+			delete(v.lostContact, m.ID)
+		}
+	}
+}
+
+func (v *Verification) resetAll() {
+	for _, m := range v.env.Place.Members {
+		v.reset(m.ID)
+	}
+}
+
+// reset makes all partitions that are shared with a peer unverified.
+func (v *Verification) reset(id ring.NodeID) {
+	if v.env.Off.Trees {
+		return
+	}
+	v.outageEnd = v.env.Now.Since
+	for _, part := range v.antiEntropy.shared[id] {
+		if !slices.Contains(v.unverified[part], id) {
+			v.unverified[part] = append(v.unverified[part], id)
+		}
+	}
+}
+
+// foundEqual records that a peer has the same Merkle root. That of an unreadable partition proves
+// nothing.
+func (v *Verification) foundEqual(id ring.NodeID, part ring.Partition) {
+	if len(v.unverified[part]) > 0 && v.env.Replica.Root(part) != replica.UnknownRoot {
+		v.unverified.received(id, []ring.Partition{part})
+	}
+}
+
+// wantsStream reports whether a stream would verify a partition. An acceptor that cannot vote takes
+// no repairs, and misses writes until it has recovered.
+func (v *Verification) wantsStream(at peerPartition) bool {
+	return slices.Contains(v.unverified[at.part], at.peer) &&
+		(v.env.Level() < ring.Linearizable || v.env.Replica.CanVote(at.part))
+}
+
+// completeStream fetches the Paxos records, which a partition stream omits, after a stream that
+// began at the given time has delivered all other objects. ended is called once.
+func (v *Verification) completeStream(at peerPartition, began time.Duration, ended func(ok bool)) {
+	finish := func(hasAll bool) {
+		if hasAll && v.outageEnd <= began {
+			v.unverified.received(at.peer, []ring.Partition{at.part})
+		}
+		ended(hasAll)
+	}
+	switch {
+	case !v.wantsStream(at):
+		ended(true)
+	case v.env.Level() < ring.Linearizable:
+		finish(true)
+	default:
+		v.linear.RepairRecords(at.peer, at.part, finish)
+	}
+}
