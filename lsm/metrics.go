@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/sstable"
 	"kvd/sstable/offheap"
 	"kvd/wal"
@@ -19,6 +20,10 @@ type Metrics struct {
 	Levels [compaction.NumLevels]LevelMetrics
 	// ValueFiles describes the files of Options.SeparateValues, which Levels does not include.
 	ValueFiles LevelMetrics
+	// Format is the N of the newest storage format kvd-N that the database has, or that its options
+	// can write at any time. A version without that format may refuse to open it. Format is 0 if
+	// the database has not been writable since Open.
+	Format int
 
 	MemtableBytes   int64 // size of the active memtable
 	MemtablesFrozen int   // immutable memtables waiting to be flushed
@@ -144,6 +149,7 @@ func (db *DB) Metrics() Metrics {
 		m.ValueFiles.Bytes += t.meta.Bytes
 		m.ValueFiles.Entries += t.meta.Entries
 	}
+	m.Format = requiredFormat(db.manifest.WrittenFormat(), &db.opts)
 	m.GarbageBytes = s.version.garbage() + s.deletedBytes(0)
 	m.Sequence = uint64(db.published.Seq())
 	if w := db.wal.Load(); w != nil {
@@ -181,6 +187,23 @@ func (db *DB) Metrics() Metrics {
 	}
 	m.Restore = db.restore.metrics(s.version)
 	return m
+}
+
+// requiredFormat returns Metrics.Format. The options count, because a flush or a compaction can
+// raise the format until Close returns.
+func requiredFormat(written int, o *Options) int {
+	byOptions := datadir.FormatName
+	switch {
+	case written == 0:
+		return 0
+	case o.SeparateValues:
+		byOptions = datadir.FormatValues
+	case o.Compression == Zstd || o.Compression == ZstdBottom:
+		byOptions = datadir.FormatZstd
+	case o.Tier.Store != nil:
+		byOptions = datadir.FormatObjects
+	}
+	return max(written, datadir.FormatNumber(byOptions))
 }
 
 func (sc *scrubber) metrics() ScrubMetrics {

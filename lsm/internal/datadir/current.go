@@ -34,6 +34,9 @@ const (
 var formats = []string{FormatName, FormatApplication, FormatRanges, FormatObjects, FormatIngested,
 	FormatZstd, FormatExpiry, FormatValues}
 
+// FormatNumber returns N for the format kvd-N.
+func FormatNumber(format string) int { return slices.Index(formats, format) + 1 }
+
 // CRCTable is the CRC-32C table for the checksums of small files.
 var CRCTable = crc32.MakeTable(crc32.Castagnoli)
 

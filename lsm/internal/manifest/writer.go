@@ -1,6 +1,8 @@
 package manifest
 
 import (
+	"sync/atomic"
+
 	"errors"
 	"fmt"
 	"io/fs"
@@ -36,6 +38,8 @@ type Writer struct {
 	Limit        int64       // size at which a new manifest is started
 	MayBeCurrent bool        // after a failed Append: the edit may have taken effect
 	stale        []uint64    // obsolete or failed manifests that CURRENT may still name
+
+	written atomic.Int32 // see WrittenFormat
 }
 
 // minRotateBytes is the size below which a manifest is never rewritten.
@@ -62,9 +66,15 @@ func (m *Writer) Append(e *Edit, all func() *Edit, draw func() uint64) error {
 	return nil
 }
 
-// CurrentText returns the contents of CURRENT for manifest num, with the oldest format that can
-// describe the database.
-func (m *Writer) CurrentText(num uint64) string {
+// CurrentText returns the contents of CURRENT for manifest num.
+func (m *Writer) CurrentText(num uint64) string { return datadir.CurrentText(num, m.format()) }
+
+// WrittenFormat returns the number of the format that m last wrote to CURRENT, or 0 if it has
+// written none. Unlike the other methods, it may be called concurrently.
+func (m *Writer) WrittenFormat() int { return int(m.written.Load()) }
+
+// format returns the oldest format that can describe the database.
+func (m *Writer) format() string {
 	format := datadir.FormatName
 	switch {
 	case m.HasValues:
@@ -82,7 +92,7 @@ func (m *Writer) CurrentText(num uint64) string {
 	case m.Application&ApplicationOnly != 0:
 		format = datadir.FormatApplication
 	}
-	return datadir.CurrentText(num, format)
+	return format
 }
 
 // CurrentName returns the base name of the CURRENT file, which differs during a restore.
@@ -152,6 +162,7 @@ func (m *Writer) rotate(all *Edit, num uint64) error {
 		return err
 	}
 	m.Num, m.Log = num, w
+	m.written.Store(int32(datadir.FormatNumber(m.format())))
 	m.bytes, m.Limit = 0, max(minRotateBytes, 2*int64(len(data)))
 	if old != 0 {
 		m.stale = append(m.stale, old)

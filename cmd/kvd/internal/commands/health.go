@@ -19,7 +19,7 @@ func healthCommand(env *cli.Env) *cobra.Command {
 prints one line for each health issue, with the recommended action. It does not
 write any data. Administrators also get a notice for each listener that is not
 protected. Notices do not affect the exit code. For a cluster, one line says to
-which versions its feature level allows a downgrade.
+which versions its feature level and storage formats allow a downgrade.
 
 Exit codes:
   0  Healthy. Every node has all of its data, and no partition is moving. With a

@@ -2,42 +2,89 @@ package status
 
 import (
 	"fmt"
+	"slices"
 
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
-// FeatureLevel says to which released versions the feature level of a cluster allows a downgrade.
+// release describes what a released version can open.
+type release struct {
+	version         string
+	level           uint64 // the highest feature level
+	format          int    // the highest lsm.Metrics.Format
+	hasFixedMembers bool   // it supports no membership changes
+}
+
+// releases lists the released versions, oldest first.
+var releases = []release{
+	{version: "b97497d", format: 1, hasFixedMembers: true},
+	{version: "ac710e0", level: ring.Linearizable, format: 4},
+	{version: "9e9e5509", level: ring.Transactions, format: 5},
+	{version: "06f193e9", level: ring.Caches, format: 8},
+}
+
+// oldestRelease returns the oldest release that supports a topology and a storage format, or the
+// zero value if there is none.
+func oldestRelease(r *wire.Ring, format int) release {
+	i := slices.IndexFunc(releases, func(x release) bool {
+		return r.Level <= x.level && format <= x.format && (r.Epoch == 1 || !x.hasFixedMembers)
+	})
+	if i < 0 {
+		return release{}
+	}
+	return releases[i]
+}
+
+// FeatureLevel says to which released versions the feature level of a cluster and the storage
+// formats of its members allow a downgrade.
 type FeatureLevel struct {
 	Level uint64 `json:"level"`
 	// MaxLevel is the level above which --max-feature-level keeps it from rising, or nil.
 	MaxLevel *uint64 `json:"max_level,omitempty"`
-	// OldestVersion is the oldest release that can be a member, or empty if there is none.
+	// OldestVersion is the oldest release that supports the level and all reported formats, or
+	// empty if there is none.
 	OldestVersion string `json:"oldest_version"`
+	// NewerFormat lists the members whose format excludes a release that the level allows.
+	NewerFormat []ring.NodeID `json:"newer_format,omitempty"`
+	// UnknownFormat lists the members that did not respond, or whose version reports no format.
+	UnknownFormat []ring.NodeID `json:"unknown_format,omitempty"`
+
+	oldestByLevel string // OldestVersion once the members in NewerFormat are converted
 }
 
-func featureLevelOf(r *wire.Ring) *FeatureLevel {
-	f := &FeatureLevel{Level: r.Level, MaxLevel: r.MaxLevel, OldestVersion: "9e9e5509"}
-	switch {
-	case r.Level == 0 && r.Epoch == 1: // that release supports no membership changes
-		f.OldestVersion = "b97497d"
-	case r.Level <= ring.Linearizable:
-		f.OldestVersion = "ac710e0"
-	case r.Level > ring.Transactions:
-		f.OldestVersion = ""
+func (v *Cluster) featureLevel() *FeatureLevel {
+	byLevel := oldestRelease(v.Ring, 0)
+	f := &FeatureLevel{Level: v.Ring.Level, MaxLevel: v.Ring.MaxLevel,
+		oldestByLevel: byLevel.version}
+	if byLevel.version == "" {
+		return f
 	}
+	newest := 0
+	for _, m := range v.Ring.Members {
+		switch s := v.Nodes[m.ID]; {
+		case v.isDeclaredDead(m.ID):
+		case s == nil || s.Engine.Format == 0:
+			f.UnknownFormat = append(f.UnknownFormat, m.ID)
+		case s.Engine.Format > byLevel.format:
+			f.NewerFormat = append(f.NewerFormat, m.ID)
+			newest = max(newest, s.Engine.Format)
+		}
+	}
+	f.OldestVersion = oldestRelease(v.Ring, newest).version
 	return f
 }
 
 func (f *FeatureLevel) String() string {
-	text := fmt.Sprintf("feature level %d: a downgrade is possible to version %s, but not to an "+
-		"older one", f.Level, f.OldestVersion)
-	if f.OldestVersion == "" {
-		text = fmt.Sprintf("feature level %d: a downgrade is not possible to any released version",
-			f.Level)
-	}
-	if f.Level <= ring.Linearizable { // those versions cannot read ingested SSTables
-		text += "; nodes may first need the steps in docs/upgrades.md#downgrading"
+	const steps = "the steps in docs/upgrades.md#downgrading"
+	text := fmt.Sprintf("feature level %d: %s", f.Level, f.verdict())
+	switch {
+	case len(f.NewerFormat) > 0:
+		text += fmt.Sprintf("; for version %s, first convert the storage format of %s with %s",
+			f.oldestByLevel, joinNodes(f.NewerFormat), steps)
+	// The versions up to that level also reject some settings.
+	case len(f.UnknownFormat) > 0 || f.Level <= ring.Linearizable:
+		text += "; nodes may first need " + steps
 	}
 	switch {
 	case f.MaxLevel != nil:
@@ -46,4 +93,17 @@ func (f *FeatureLevel) String() string {
 		return text + "; the level may rise unless you set --max-feature-level"
 	}
 	return text
+}
+
+// verdict promises a downgrade only if every member has reported its format.
+func (f *FeatureLevel) verdict() string {
+	switch {
+	case f.OldestVersion == "":
+		return "a downgrade is not possible to any released version"
+	case len(f.UnknownFormat) > 0:
+		return fmt.Sprintf("a downgrade to version %s depends on the unknown storage format of %s",
+			f.OldestVersion, joinNodes(f.UnknownFormat))
+	}
+	return fmt.Sprintf("a downgrade is possible to version %s, but not to an older one",
+		f.OldestVersion)
 }

@@ -6,6 +6,7 @@ import (
 
 	"kvd/replication"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 func TestFeatureLevelNamesOldestVersion(t *testing.T) {
@@ -18,10 +19,41 @@ func TestFeatureLevelNamesOldestVersion(t *testing.T) {
 		{replication.Ring{Epoch: 1, Level: 3, MaxLevel: new(uint64(3))}, "ac710e0", "held at 3"},
 		{replication.Ring{Epoch: 5, Level: 4, MaxLevel: new(uint64(3))}, "9e9e5509", "held at 4"},
 		{replication.Ring{Epoch: 1, Level: 7}, "9e9e5509", "unless you set --max-feature-level"},
-		{replication.Ring{Epoch: 2, Level: ring.Features}, "", "to any released version"},
+		{replication.Ring{Epoch: 2, Level: 9, MaxLevel: new(uint64(9))}, "06f193e9", "held at 9"},
+		{replication.Ring{Epoch: 2, Level: ring.Features + 1}, "", "to any released version"},
 	} {
-		if f := featureLevelOf(&c.ring); f.OldestVersion != c.oldest || !strings.HasSuffix(f.String(), c.outlook) {
+		v := &Cluster{Ring: &c.ring}
+		if f := v.featureLevel(); f.OldestVersion != c.oldest || !strings.HasSuffix(f.String(), c.outlook) {
 			t.Errorf("level %d in epoch %d: %s", c.ring.Level, c.ring.Epoch, f)
+		}
+	}
+}
+
+func TestDowngradeDependsOnStorageFormats(t *testing.T) {
+	for _, c := range []struct {
+		level        uint64
+		format       int
+		oldest, text string
+	}{
+		{0, 3, "ac710e0", "for version b97497d, first convert the storage format of n2 "},
+		{3, 4, "ac710e0", "is possible to version ac710e0"},
+		{3, 5, "9e9e5509", "for version ac710e0, first convert"},
+		{7, 5, "9e9e5509", "is possible to version 9e9e5509"},
+		{7, 6, "06f193e9", "for version 9e9e5509, first convert"},
+		{7, 8, "06f193e9", "for version 9e9e5509, first convert"},
+		{9, 9, "", "not possible"},
+		{7, 0, "9e9e5509", "depends on the unknown storage format of n2;"},
+	} {
+		v := &Cluster{Nodes: map[ring.NodeID]*Node{"n1": {}, "n2": {}},
+			Ring: &wire.Ring{Epoch: 1, Level: c.level, Members: []wire.RingMember{{ID: "n1"}, {ID: "n2"}}}}
+		v.Nodes["n1"].Engine.Format = 1
+		v.Nodes["n2"].Engine.Format = c.format
+		if f := v.featureLevel(); f.OldestVersion != c.oldest || !strings.Contains(f.String(), c.text) {
+			t.Errorf("level %d, format %d: %s", c.level, c.format, f)
+		}
+		delete(v.Nodes, "n1")
+		if f := v.featureLevel(); strings.Contains(f.String(), "is possible") {
+			t.Errorf("while a member is down: %s", f)
 		}
 	}
 }

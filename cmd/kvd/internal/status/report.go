@@ -84,7 +84,7 @@ func (v *Cluster) Report() *Report {
 	h := NewReport(len(v.Ring.Members), len(v.Nodes), v.Issues())
 	h.Verified = h.Health != Critical && v.isServingVerified()
 	h.Notices, h.IsProbeDenied = v.exposures().Notices(), v.isProbeDenied
-	h.FeatureLevel = featureLevelOf(v.Ring)
+	h.FeatureLevel = v.featureLevel()
 	return h
 }
 
