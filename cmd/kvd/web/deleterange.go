@@ -4,12 +4,26 @@ import (
 	"net/http"
 	"strings"
 	"time"
+
+	"kvd/cmd/kvd/internal/frontend"
 )
 
 // rangeDeleteBytes is the memory for one group of keys and its requests.
 const rangeDeleteBytes = 2 << 20
 
-// deleteRange deletes the keys that the query selects.
+// rangeDeleted is the response to a range delete. More says that its time was up.
+type rangeDeleted struct {
+	Deleted int  `json:"deleted"`
+	More    bool `json:"more"`
+}
+
+// rangeSelected is the response to the dry run of a range delete.
+type rangeSelected struct {
+	rangeDeleted
+	frontend.Selection
+}
+
+// deleteRange deletes the keys that the query selects, or only counts them in a dry run.
 func (h handler) deleteRange(w http.ResponseWriter, r *http.Request) error {
 	ignoreIdempotencyKey(w, r, "the request is not a single write or a transaction")
 	q, err := h.parameters(r)
@@ -34,6 +48,10 @@ func (h handler) deleteRange(w http.ResponseWriter, r *http.Request) error {
 	if r.Header.Get("If-Match")+r.Header.Get("If-None-Match") != "" {
 		return badRequest("If-Match and If-None-Match apply to a single key: use DELETE /v1/kv/KEY")
 	}
+	isDryRun, err := switchOf(q, "dry_run")
+	if err != nil {
+		return err
+	}
 	o, err := h.writeOptions(r)
 	if err != nil {
 		return err
@@ -45,11 +63,12 @@ func (h handler) deleteRange(w http.ResponseWriter, r *http.Request) error {
 	// The scan of earlier tombstones has no time limit, and must not cost the client its response.
 	control := http.NewResponseController(w)
 	_ = control.SetWriteDeadline(time.Time{})
-	var result struct {
-		Deleted int  `json:"deleted"`
-		More    bool `json:"more"`
+	var result any
+	if isDryRun {
+		result, err = h.store.selectRange(r.Context(), lower, upper, o)
+	} else {
+		result, err = h.store.deleteRange(r.Context(), lower, upper, o)
 	}
-	result.Deleted, result.More, err = h.store.deleteRange(r.Context(), lower, upper, o)
 	_ = control.SetWriteDeadline(time.Now().Add(listTimeout))
 	if err == nil {
 		respondJSON(w, http.StatusOK, result)

@@ -50,9 +50,15 @@ func TestRanges(t *testing.T) {
 				expect("GET", "prefix=chat/&reverse", "", "400")
 			}
 			for _, query := range []string{"", "prefix=", "prefix=P&to=", "prefix=P&limit=1",
-				"from=P+", "prefix=P&from=2"} {
+				"from=P+", "prefix=P&from=2", "dry_run", "prefix=P&dry_run=maybe"} {
 				expect("DELETE", query, "", "400")
 			}
+			bucket, _, _ := strings.Cut(prefix, "/")
+			for _, query := range []string{"dry_run", "dry_run=", "dry_run=true"} {
+				expect("DELETE", "prefix=P&from=P2&"+query, "",
+					`{"deleted":0,"more":false,"selected":4,"buckets":["`+bucket+`"]}`)
+			}
+			expect("DELETE", "from=P4&to=P1&dry_run", "", `{"deleted":0,"more":false,"selected":0}`)
 			expect("DELETE", "from=P4&to=P1", "", `{"deleted":0,"more":false}`)
 			expect("DELETE", "prefix=P&from=P2", "", `{"deleted":4,"more":false}`)
 			expect("GET", "prefix=P&reverse&limit=1", "", "1")

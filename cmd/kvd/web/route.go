@@ -44,7 +44,7 @@ var routes = []route{
 	{pathOfAll, readMethods, frontend.Read, handler.list,
 		[]string{"prefix", "from", "to", "reverse", "limit", "r", "cursor", "keys_only"}},
 	{pathOfAll, []string{http.MethodDelete}, frontend.ReadWrite, handler.deleteRange,
-		[]string{"prefix", "from", "to", "w"}},
+		[]string{"prefix", "from", "to", "w", "dry_run"}},
 	{pathOfAll, post, frontend.Write, handler.putLines, writeParameters},
 	{pathOfKey, readMethods, frontend.Read, handler.get, []string{"r"}},
 	{pathOfKey, []string{http.MethodPut}, frontend.Write, handler.put, writeParameters},

@@ -80,12 +80,12 @@ var errTimeIsUp = errors.New("the time for the request is up")
 // deleteRange deletes keys for up to bulkTimeout, and reports whether more remain. It checks the
 // rights again for each group of keys, so that a revocation ends it.
 func (s checkedStore) deleteRange(ctx context.Context, lower, upper []byte,
-	o client.WriteOptions) (deleted int, hasMore bool, err error) {
+	o client.WriteOptions) (rangeDeleted, error) {
 	if err := s.caller.AllowRange(frontend.ReadWrite, lower, upper); err != nil {
-		return 0, false, err
+		return rangeDeleted{}, err
 	}
 	var end time.Time
-	deleted, err = s.unchecked.DeleteRangeFunc(ctx, lower, upper, o, func([][]byte) error {
+	deleted, err := s.unchecked.DeleteRangeFunc(ctx, lower, upper, o, func([][]byte) error {
 		if end.IsZero() { // after the tombstones of earlier requests, so that each makes progress
 			end = time.Now().Add(bulkTimeout)
 		} else if time.Now().After(end) {
@@ -94,9 +94,31 @@ func (s checkedStore) deleteRange(ctx context.Context, lower, upper []byte,
 		return s.caller.AllowRange(frontend.ReadWrite, lower, upper)
 	})
 	if errors.Is(err, errTimeIsUp) {
-		return deleted, true, nil
+		return rangeDeleted{Deleted: deleted, More: true}, nil
 	}
-	return deleted, false, err
+	return rangeDeleted{Deleted: deleted}, err
+}
+
+// selectRange is the dry run of deleteRange, with the same rights and the same time limit.
+func (s checkedStore) selectRange(ctx context.Context, lower, upper []byte,
+	o client.WriteOptions) (result rangeSelected, err error) {
+	if err := s.caller.AllowRange(frontend.ReadWrite, lower, upper); err != nil {
+		return result, err
+	}
+	keys := listing{lower: lower, upper: upper,
+		options: client.ReadOptions{Level: o.Level, Strict: o.Strict}}
+	var end time.Time
+	_, err = s.scan(ctx, keys, func(key []byte, _ client.Values) error {
+		if end.IsZero() {
+			end = time.Now().Add(bulkTimeout)
+		} else if time.Now().After(end) {
+			result.More = true
+			return errPageFull
+		}
+		result.Add(key)
+		return nil
+	})
+	return result, err
 }
 
 // putAll writes nothing unless the caller may write all keys.

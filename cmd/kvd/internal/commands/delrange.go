@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/replication/client"
 )
@@ -24,7 +26,8 @@ func (r *rangeDelete) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.Lookup("sloppy").Usage += "; the default shown applies only to a single key"
 	f.Bool("all", false, "select all keys")
-	f.BoolVar(&r.isDryRun, "dry-run", false, "only count the keys of the range")
+	f.BoolVar(&r.isDryRun, "dry-run", false,
+		"only count the keys of the range and name their buckets")
 	f.BoolVar(&r.isConfirmed, "yes", false, "do not ask for confirmation")
 }
 
@@ -66,20 +69,23 @@ func (r *rangeDelete) run(cmd *cobra.Command, env *cli.Env, flags *cli.Consisten
 	o.Strict = o.Strict || !cmd.Flags().Changed("sloppy") // a fallback replica lacks most keys
 	ctx := cmd.Context()
 	return env.WithAnyNode(ctx, flags, func(c cli.Client) error {
-		count, err := countRange(ctx, env, c, lower, upper, o)
+		selected, err := selectRange(ctx, env, c, lower, upper, o)
 		if err != nil {
 			return err
 		}
-		if r.isDryRun || count == 0 {
-			return r.report(env, count)
+		if r.isDryRun {
+			return reportSelected(env, selected)
+		}
+		if selected.Keys == 0 {
+			return reportDeleted(env, 0)
 		}
 		if !r.isConfirmed {
-			fmt.Fprintf(env.Stderr, "This will delete %s.\n", display.Plural(count, "key"))
+			fmt.Fprintf(env.Stderr, "This will delete %s.\n", describeSelection(selected))
 			if err := env.Confirm(); err != nil {
 				return err
 			}
 		}
-		progress := env.StartCounting("deleting", int64(count))
+		progress := env.StartCounting("deleting", int64(selected.Keys))
 		deleted, err := c.DeleteRangeFunc(ctx, lower, upper, o, func(keys [][]byte) error {
 			progress.AddKeys(int64(len(keys)))
 			return nil
@@ -91,34 +97,58 @@ func (r *rangeDelete) run(cmd *cobra.Command, env *cli.Env, flags *cli.Consisten
 		if err != nil {
 			return err
 		}
-		return r.report(env, deleted)
+		return reportDeleted(env, deleted)
 	})
 }
 
-// countRange returns the number of keys that a range delete would find.
-func countRange(ctx context.Context, env *cli.Env, c cli.Client, lower, upper []byte,
-	o client.WriteOptions) (count int, err error) {
+// selectRange summarizes the keys that a range delete would find.
+func selectRange(ctx context.Context, env *cli.Env, c cli.Client, lower, upper []byte,
+	o client.WriteOptions) (selected frontend.Selection, err error) {
 	progress := env.StartProgress("counting", -1)
 	defer progress.Stop()
 	read := client.ReadOptions{Level: o.Level, Strict: o.Strict}
 	err = c.ScanValues(ctx, lower, upper, 0, read, func(key []byte, v client.Values) error {
 		progress.Add(len(key) + len(v.All[0]))
 		if !hashpages.IsPart(key) {
-			count++
+			selected.Add(key)
 		}
 		return nil
 	})
-	return count, err
+	return selected, err
 }
 
-func (r *rangeDelete) report(env *cli.Env, count int) error {
-	field, text := "deleted", "deleted"
-	if r.isDryRun {
-		field, text = "selected", "would delete"
+// describeSelection names the buckets too, because an open range extends beyond that of its bound.
+func describeSelection(s frontend.Selection) string {
+	var names []string
+	for _, bucket := range s.Buckets {
+		name := "the unnamed bucket"
+		if bucket != "" {
+			name = display.Abbreviate([]byte(bucket + "/"))
+		}
+		names = append(names, name)
 	}
+	text := display.Plural(s.Keys, "key")
+	if len(names) > 0 {
+		text += " in " + strings.Join(names, ", ")
+	}
+	if s.HasMoreBuckets {
+		text += " and further buckets"
+	}
+	return text
+}
+
+func reportSelected(env *cli.Env, s frontend.Selection) error {
 	if env.Output == cli.OutputJSON {
-		return env.PrintJSON(map[string]int{field: count})
+		return env.PrintJSON(s)
 	}
-	_, err := fmt.Fprintln(env.Stdout, text, display.Plural(count, "key"))
+	_, err := fmt.Fprintln(env.Stdout, "would delete", describeSelection(s))
+	return err
+}
+
+func reportDeleted(env *cli.Env, count int) error {
+	if env.Output == cli.OutputJSON {
+		return env.PrintJSON(map[string]int{"deleted": count})
+	}
+	_, err := fmt.Fprintln(env.Stdout, "deleted", display.Plural(count, "key"))
 	return err
 }

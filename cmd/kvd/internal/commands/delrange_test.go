@@ -24,7 +24,7 @@ func TestDeleteOfARange(t *testing.T) {
 		}
 	}
 	for _, step := range [][2]string{
-		{"del --all --dry-run", "would delete 4 keys"},
+		{"del --all --dry-run", "would delete 4 keys in a/, b/"},
 		{"scan --prefix a/ --reverse --limit 2 --keys-only", "a/3\na/2"},
 		{"del --prefix a/ --to a/3 --yes -o json", `{"deleted":2}`},
 		{"del --all --yes", "deleted 2 keys"},
@@ -46,4 +46,51 @@ func TestRangeDeleteNeedsWriteAccessToTheWholeRange(t *testing.T) {
 		t.Errorf("exit code %d: %s", code, stderr)
 	}
 	n.must("get a/1 --token-file app", "")
+}
+
+// Each line is what a shell makes of a command with an unset variable.
+func TestFlagIsNotTakenForAValue(t *testing.T) {
+	n := startTestNode(t)
+	n.must("put a/1 v", "")
+	for _, line := range []string{
+		"del --yes --from --to",
+		"del --yes --from --to=a",
+		"del --yes --from --dry-run",
+		"del --yes --from -ojson",
+		"del --yes --from -h",
+		"del --yes --from --output=json",
+		"del atomic/k --idempotency-key --if-value=v",
+		"node set n1 --yes --zone --dry-run",
+		"mirror run dr --accept-source --dry-run",
+		"restore backup --data --running",
+		"backup prune backup --config --help",
+	} {
+		if code, _, stderr := n.run(line, ""); code != 2 || !strings.Contains(stderr, "needs a value") {
+			t.Errorf("kvd %s: exit code %d: %s", line, code, stderr)
+		}
+	}
+	for _, bound := range []string{"--from=--to", "--from -1", "--from -old", "--from --other", "--to b"} {
+		if out := n.must("del --dry-run "+bound, ""); !strings.HasPrefix(out, "would delete 1 key") {
+			t.Errorf("%s: %s", bound, out)
+		}
+	}
+	n.must("scan --prefix --to", "")
+}
+
+func TestRangeDeleteNamesItsBuckets(t *testing.T) {
+	n := startTestNode(t)
+	expect := func(want string) {
+		t.Helper()
+		if _, _, stderr := n.run("del --from logs/", ""); !strings.Contains(stderr, want) {
+			t.Errorf("the confirmation lacks %q: %s", want, stderr)
+		}
+	}
+	for _, key := range []string{"accounts/1", "logs/1", "logs/2", "plain", "users/1"} {
+		n.must("put "+key+" v", "")
+	}
+	expect("This will delete 4 keys in the unnamed bucket, logs/, users/.")
+	for c := 'a'; c <= 'r'; c++ {
+		n.must("put x"+string(c)+"/1 v", "")
+	}
+	expect("xq/ and further buckets.")
 }

@@ -27,6 +27,11 @@ func Run(args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	root.SetIn(stdin)
 	root.SetOut(stdout)
 	root.SetErr(stderr)
+	if cmd, rest, err := root.Find(args); err == nil {
+		if err := cli.CheckFlagValues(cmd, rest); err != nil {
+			return env.ReportError(cmd, err)
+		}
+	}
 	cmd, err := root.ExecuteContextC(ctx)
 	code := env.ReportError(cmd, err)
 	if err != nil && errors.Is(context.Cause(ctx), cli.ErrInterrupted) {
@@ -95,6 +100,9 @@ func RootCommand(env *cli.Env) *cobra.Command {
 		c.Long = completionHelp
 		cli.RequireSubcommand(c)
 	}
+	// These commands can delete keys, files, members or users, or overwrite many keys.
+	cli.MarkDestructive(root, "del", "expire", "txn", "import", "node", "bucket", "mirror", "user",
+		"auth", "backup", "restore", "debug")
 	completeValues(root)
 	return root
 }
