@@ -23,13 +23,14 @@ import (
 func TestReleasedScripts(t *testing.T) {
 	systemTest(t)
 	testform.SkipRace(t, "the older scripts expect nodes that run at full speed")
-	for _, commit := range []string{"b97497d", "ac710e0", "9e9e5509"} {
+	for _, commit := range []string{"b97497d", "ac710e0", "9e9e5509", "06f193e9"} {
 		t.Run(commit, func(t *testing.T) {
 			dir := released(t, commit+"-scripts")
 			names, err := filepath.Glob(filepath.Join(dir, "*.txtar"))
 			if err != nil {
 				t.Fatal(err)
 			}
+			changed := 0
 			for _, name := range names {
 				text, err := os.ReadFile(name)
 				if err != nil {
@@ -41,6 +42,7 @@ func TestReleasedScripts(t *testing.T) {
 					}
 					continue
 				}
+				changed++
 				script := withoutWording(string(text))
 				for _, a := range scriptAmendments[commit+"/"+strings.TrimSuffix(filepath.Base(name), ".txtar")] {
 					if !strings.Contains(script, a.old) {
@@ -52,7 +54,9 @@ func TestReleasedScripts(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			kvdtest.RunScripts(t, dir)
+			if changed > 0 {
+				kvdtest.RunScripts(t, dir)
+			}
 		})
 	}
 }

@@ -31,7 +31,7 @@ func TestReleasedNamesCompile(t *testing.T) {
 	systemTest(t)
 	testform.SkipRace(t, "it only compiles")
 	out, err := exec.Command("go", "build", "./testdata/released/b97497d",
-		"./testdata/released/ac710e0", "./testdata/released/9e9e5509").CombinedOutput()
+		"./testdata/released/ac710e0", "./testdata/released/9e9e5509", "./testdata/released/06f193e9").CombinedOutput()
 	if err != nil {
 		t.Errorf("programs written for an earlier version no longer compile: %v\n%s", err, out)
 	}

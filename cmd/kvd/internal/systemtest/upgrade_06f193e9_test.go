@@ -1,0 +1,81 @@
+package systemtest
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"kvd/cmd/kvd/internal/demo"
+	"kvd/cmd/kvprove/testform"
+)
+
+// TestUpgradeFrom06F193E9 upgrades a cluster at the highest feature level of that release, one node
+// at a time and under load. One node returns to the release while the versions are still mixed, so
+// the level cannot have risen. After each restart, the commands of both versions must continue from
+// a watch cursor and an idempotency record that the release has written.
+func TestUpgradeFrom06F193E9(t *testing.T) {
+	systemTest(t)
+	testform.SkipRace(t, "the released binary is not instrumented")
+	skipUnlessLong(t, "builds kvd again")
+	old := releasedBinaries(t, "06f193e9", "kvd")[0]
+	t.Parallel()
+	g := newElasticClusterOf(t, old, 3)
+	g.retry(g.makeAtomic)
+	g.outputOf(old, "bucket", "feed", "cfg")
+	g.outputOf(old, "bucket", "cache", "atomic", "--ttl", "never")
+	g.outputOf(old, "health")
+	increment := []string{"incr", "atomic/once", "--idempotency-key", "before-the-upgrade"}
+	g.outputOf(old, increment...)
+	watch := func(binary, cursor string) string {
+		return g.outputOf(binary, "watch", "cfg/", "--until-current", "--cursor-file", filepath.Join(g.dir, cursor))
+	}
+	watchers := map[string]string{"old.cursor": old, "new.cursor": "kvd"}
+	for cursor := range watchers {
+		watch(old, cursor)
+	}
+	checkNewClients := g.startNewClients()
+
+	for i, step := range []struct {
+		node   int
+		binary string
+	}{{0, "kvd"}, {1, "kvd"}, {0, old}, {2, "kvd"}, {0, "kvd"}} {
+		g.restartAs(step.node, step.binary)
+		g.outputOf("kvd", "health")
+		key := fmt.Sprint("cfg/step", i)
+		g.outputOf(old, "put", key, "v", "--sloppy=false")
+		for cursor, binary := range watchers {
+			if out := watch(binary, cursor); !strings.Contains(out, key) || strings.Contains(out, "reset") {
+				t.Errorf("the watcher with %s did not resume at %s: %s", cursor, key, out)
+			}
+			if out := g.outputOf(binary, increment...); out != "1\n" {
+				t.Errorf("step %d: the repeated increment of %s returned %q", i, binary, out)
+			}
+		}
+	}
+	checkNewClients()
+	if !slices.Equal(g.export(old), g.export("kvd")) {
+		t.Error("the exports of the old and the new client differ")
+	}
+	t.Logf("%s; %d objects equal on disk", g.stats, g.compareDisks())
+}
+
+// outputOf repeats a command of a kvd binary until it succeeds. It returns the standard output of
+// all attempts, because a watcher that fails may have advanced its cursor.
+func (g *elasticCluster) outputOf(binary string, args ...string) string {
+	g.t.Helper()
+	var stdout strings.Builder
+	g.retry(func() error {
+		var stderr strings.Builder
+		cmd := exec.Command(binary, append(args, "--tls", g.tls(), "--addr", g.nodes[0].proxy.addr())...)
+		cmd.Env, cmd.Stdout, cmd.Stderr = demo.WithoutSettings(os.Environ()), &stdout, &stderr
+		if err := cmd.Run(); err != nil {
+			return fmt.Errorf("%v: %w: %s%s", cmd, err, &stdout, &stderr)
+		}
+		return nil
+	})
+	return stdout.String()
+}
