@@ -21,8 +21,10 @@ type call struct {
 	timer *time.Timer   // stopped between uses
 
 	id     uint64
-	batch  uint64 // groupWriter.taken when the request was queued
-	offset int    // position of the request's frame in that batch
+	batch  uint64        // groupWriter.taken when the request was queued
+	offset int           // position of the request's frame in that batch
+	bytes  int           // size of the request
+	margin time.Duration // of a timed request, else 0
 
 	dst     []byte // the response is appended here
 	status  uint8
@@ -76,12 +78,17 @@ func (k *call) wait(ctx context.Context, deadline time.Time, timed bool) error {
 	return nil
 }
 
+// awaitDeadline returns the error of a call that gets no response, when wait would return it. The
+// server's deadline is slightly earlier than the caller's, but a call must not time out early.
+func awaitDeadline(ctx context.Context, deadline time.Time, timed bool) error {
+	return new(call).wait(ctx, deadline, timed)
+}
+
 // millisLeft returns the timeout field of a request. It is at least 1 for any non-zero deadline,
 // because 0 tells the server not to execute the request. The zero deadline yields 0.
 func millisLeft(deadline time.Time) uint32 {
 	if deadline.IsZero() {
 		return 0
 	}
-	left := (time.Until(deadline) + time.Millisecond - 1) / time.Millisecond
-	return uint32(min(max(left, 1), math.MaxUint32))
+	return ceilMillis(time.Until(deadline))
 }

@@ -271,6 +271,9 @@ func TestCallsAllocateNothing(t *testing.T) {
 			out: newGroupWriter(&sink{}, &conn.calls)}
 		sl.slow.timer = stoppedTimer(func() {})
 		sess := &session{c: &Client{}}
+		conn.isTimed, conn.epoch = true, time.Now()
+		sess.clock.epoch = conn.epoch
+		sess.clock.observe(clockReport{}, conn.epoch)
 		responses := &chunks{}
 		cl := &clientStream{s: sess, in: newFrameReader(responses, clientSide, 9<<20),
 			out: newGroupWriter(&sink{}, &sess.waiting)}
@@ -286,7 +289,7 @@ func TestCallsAllocateNothing(t *testing.T) {
 			return b
 		}
 		one := func() {
-			k, err := cl.begin(ctx, deadline, req, dst)
+			k, err := cl.begin(ctx, deadline, time.Hour, req, dst)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -301,6 +304,9 @@ func TestCallsAllocateNothing(t *testing.T) {
 			responses.next = take(sl.out)
 			cl.in.fill()
 			f, ok, err := cl.in.next()
+			if f.status == statusClock {
+				f, ok, err = cl.in.next()
+			}
 			if !ok || err != nil {
 				t.Fatal(ok, err)
 			}

@@ -18,10 +18,9 @@ const (
 
 // callWindow limits the calls in flight on a connection whose server is overloaded.
 //
-// A server cannot tell how long a request has waited in the buffers of its stream, and refusing a
-// small request costs it nearly as much as serving it. The excess must therefore stay in the
-// client. There is no limit until calls queue for a noticeable part of their timeout. Further calls
-// then wait, the newest first, so that those that are sent still have time to succeed.
+// Refusing a small request costs a server nearly as much as serving it. The excess must therefore
+// stay in the client. There is no limit until calls queue for a noticeable part of their timeout.
+// Further calls then wait, the newest first, so that those that are sent have time to succeed.
 type callWindow struct {
 	limit atomic.Int64 // 0 means none; written under mu
 

@@ -34,6 +34,20 @@
 // Invalid input closes the connection with a [Reason], which is counted in [Metrics]. Memory use is
 // bounded by the bytes that have arrived, not by the length that a frame declares.
 //
+// # Deadlines
+//
+// The server reports its monotonic clock, and the client states the times of a request on a lower
+// bound of that clock. The handler's deadline is therefore never later than the caller's, however
+// long the request was in transit, and an expired request is not executed. The clocks need not be
+// synchronized, but the server's must not be slower than the client's by more than 0.1%.
+//
+// A caller can also give up before its deadline, so each attempt must arrive within a margin: 200
+// ms, plus twice the recent transit time, plus an allowance for its size and for the requests ahead
+// of it. The server refuses a later arrival, and a client that is still waiting repeats the request
+// with at least twice the margin. A request that has arrived in time may run until its deadline.
+//
+// If either side supports only [Protocol], the timeout starts when the server reads the request.
+//
 // # Memory and overload
 //
 // A server with [Options].Memory reserves its connections, requests and unsent responses from that
@@ -133,7 +147,8 @@
 //	01000000 04
 //	03000000 05 0000
 //
-// See docs/reference/protocol.md for the client protocol and the close codes.
+// See docs/reference/protocol.md for the client protocol, including timed requests (kind 6), their
+// statuses 6 and 7, and the close codes.
 //
 // # Peer protocol
 //

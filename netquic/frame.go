@@ -3,6 +3,7 @@ package netquic
 import (
 	"encoding/binary"
 	"fmt"
+	"time"
 )
 
 // Frame kinds. The values are part of the wire format and are never renumbered.
@@ -12,6 +13,7 @@ const (
 	kindMessage  = 3 // peer to peer; has no response
 	kindWelcome  = 4 // to the peer that dialed: its connection was admitted
 	kindProbe    = 5 // peer to peer; ignored unless it is an offer or a redirect
+	kindTimed    = 6 // client to server: a request with a timing
 )
 
 // Response statuses. The values are part of the wire format and are never renumbered.
@@ -20,9 +22,11 @@ const (
 	statusError      = 1 // body: u32 code, then the message
 	statusOverloaded = 2 // no body; not executed
 	statusDraining   = 3 // no body; not executed
-	statusExpired    = 4 // no body; the deadline had passed on arrival, not executed
+	statusExpired    = 4 // no body; the deadline or the margin had passed, not executed
 	statusTooLarge   = 5 // no body; executed, but the response exceeds the frame limit
-	statusCount      = 6
+	statusTimedOut   = 6 // no body; the handler failed after the deadline; outcome unknown
+	statusClock      = 7 // body: a clockReport, which belongs to no request
+	statusCount      = 8
 )
 
 const (
@@ -32,6 +36,10 @@ const (
 	requestBytes  = prefixBytes + 4  // ... and the milliseconds left
 	responseBytes = prefixBytes + 1  // ... and the status
 	errorBytes    = 4                // u32 code before the message of statusError
+	reportBytes   = 8 + 8            // a clockReport
+
+	// A timing does not count toward the frame limit, so both kinds of request hold the same data.
+	timingBytes = 8 + 4
 )
 
 // side identifies a receiver by the kind of frame that it accepts.
@@ -46,7 +54,8 @@ const (
 
 // accepts reports whether the side accepts frames of this kind.
 func (s side) accepts(kind byte) bool {
-	return kind == byte(s) || s == peerSide && kind == kindProbe
+	return kind == byte(s) || s == peerSide && kind == kindProbe ||
+		s == serverSide && kind == kindTimed
 }
 
 // headerBytes returns the size of the smallest frame that the side accepts.
@@ -67,6 +76,21 @@ type frame struct {
 	status uint8  // responses only
 	probe  bool   // the frame is a probe, not a message
 	body   []byte
+
+	isTimed bool // the frame is a request with a timing
+	timing
+}
+
+// timing places a request on the server's clock.
+type timing struct {
+	sent   time.Duration // no later than when the request was sent; the timeout starts here
+	margin uint32        // the request must arrive within this many milliseconds of sent
+}
+
+// clockReport tells a client what it needs to choose a timing.
+type clockReport struct {
+	reading time.Duration // the server's monotonic clock, which starts with the connection
+	transit time.Duration // from timing.sent to the arrival of a recent request
 }
 
 // FrameError reports invalid framing on a stream. The connection is closed with Reason.
@@ -81,14 +105,20 @@ func (e *FrameError) Error() string {
 
 // parseFrame parses the frame at the start of b for the receiver s, and returns its size n. If the
 // frame is incomplete, it returns n == 0 and need, the size of the whole frame as far as b reveals
-// it. need never exceeds maxBytes. The length and the kind are validated as soon as they have
-// arrived, without waiting for the body.
+// it. need never exceeds maxBytes plus a timing. The length and the kind are validated as soon as
+// they have arrived, without waiting for the body.
 func parseFrame(b []byte, s side, maxBytes int) (f frame, n, need int, err error) {
 	head := s.headerBytes()
 	if len(b) < lengthBytes {
 		return f, 0, min(head, prefixBytes), nil
 	}
 	length := int64(binary.LittleEndian.Uint32(b))
+	if s == serverSide && (len(b) == lengthBytes || b[lengthBytes] == kindTimed) {
+		maxBytes = max(maxBytes, maxBytes+timingBytes) // unless that overflows
+	}
+	if len(b) > lengthBytes && b[lengthBytes] == kindTimed {
+		head += timingBytes
+	}
 	if length > int64(maxBytes-lengthBytes) {
 		return f, 0, 0, &FrameError{ReasonFrameTooLong,
 			fmt.Sprintf("%d bytes declared, limit %d", length+lengthBytes, maxBytes)}
@@ -105,6 +135,8 @@ func parseFrame(b []byte, s side, maxBytes int) (f frame, n, need int, err error
 	}
 	f.body = b[head:need:need]
 	switch s {
+	case serverSide:
+		return parseRequest(b[:need:need]), need, need, nil
 	case peerSide:
 		f.probe = b[lengthBytes] == kindProbe
 		return f, need, need, nil
@@ -116,15 +148,29 @@ func parseFrame(b []byte, s side, maxBytes int) (f frame, n, need int, err error
 		return f, need, need, nil
 	}
 	f.id = binary.LittleEndian.Uint64(b[messageBytes:])
-	if s == serverSide {
-		f.millis = binary.LittleEndian.Uint32(b[prefixBytes:])
-		return f, need, need, nil
-	}
 	f.status = b[prefixBytes]
 	if reason := checkStatus(f.status, len(f.body)); reason != "" {
 		return frame{}, 0, 0, &FrameError{ReasonMalformed, reason}
 	}
 	return f, need, need, nil
+}
+
+// parseRequest parses a request of which b holds at least the header.
+func parseRequest(b []byte) frame {
+	f := frame{id: binary.LittleEndian.Uint64(b[messageBytes:]),
+		millis: binary.LittleEndian.Uint32(b[prefixBytes:]), body: b[requestBytes:],
+		isTimed: b[lengthBytes] == kindTimed}
+	if f.isTimed {
+		f.sent = time.Duration(binary.LittleEndian.Uint64(f.body))
+		f.margin = binary.LittleEndian.Uint32(f.body[8:])
+		f.body = f.body[timingBytes:]
+	}
+	return f
+}
+
+func parseClockReport(body []byte) clockReport {
+	return clockReport{reading: time.Duration(binary.LittleEndian.Uint64(body)),
+		transit: time.Duration(binary.LittleEndian.Uint64(body[8:]))}
 }
 
 // checkStatus describes why a response with this status and body length is malformed. It returns ""
@@ -135,7 +181,8 @@ func checkStatus(status uint8, bodyBytes int) string {
 		return fmt.Sprintf("status %d", status)
 	case status == statusError && bodyBytes < errorBytes:
 		return fmt.Sprintf("error response with a body of %d bytes", bodyBytes)
-	case status > statusError && bodyBytes > 0:
+	case status == statusClock && bodyBytes != reportBytes,
+		status != statusClock && status > statusError && bodyBytes > 0:
 		return fmt.Sprintf("status %d followed by %d bytes", status, bodyBytes)
 	}
 	return ""
@@ -148,6 +195,28 @@ func appendRequest(dst []byte, id uint64, millis uint32, body []byte) []byte {
 	dst = binary.LittleEndian.AppendUint64(dst, id)
 	dst = binary.LittleEndian.AppendUint32(dst, millis)
 	return append(dst, body...)
+}
+
+// appendTimedRequest appends a whole request frame with a timing.
+func appendTimedRequest(dst []byte, id uint64, millis uint32, t timing, body []byte) []byte {
+	length := requestBytes + timingBytes - lengthBytes + len(body)
+	dst = binary.LittleEndian.AppendUint32(dst, uint32(length))
+	dst = append(dst, kindTimed)
+	dst = binary.LittleEndian.AppendUint64(dst, id)
+	dst = binary.LittleEndian.AppendUint32(dst, millis)
+	dst = binary.LittleEndian.AppendUint64(dst, uint64(t.sent))
+	dst = binary.LittleEndian.AppendUint32(dst, t.margin)
+	return append(dst, body...)
+}
+
+// appendClockReport appends a whole frame with statusClock.
+func appendClockReport(dst []byte, r clockReport) []byte {
+	start := len(dst)
+	dst = openResponse(dst, 0, statusClock)
+	dst = binary.LittleEndian.AppendUint64(dst, uint64(r.reading))
+	dst = binary.LittleEndian.AppendUint64(dst, uint64(r.transit))
+	closeResponse(dst, start)
+	return dst
 }
 
 // appendMessage appends a complete peer frame.

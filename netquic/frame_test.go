@@ -39,6 +39,11 @@ var golden = []goldenFrame{
 		frame{id: 0x100003, status: statusExpired, body: []byte{}}},
 	{"too large", clientSide, "0a000000 02 0300100000000000 05",
 		frame{id: 0x100003, status: statusTooLarge, body: []byte{}}},
+	{"timed request", serverSide, "1b000000 06 0300100000000000 88130000 00ca9a3b00000000 c8000000 6869",
+		frame{id: 0x100003, millis: 5000, body: []byte("hi"), isTimed: true, timing: timing{1e9, 200}}},
+	{"timed out", clientSide, "0a000000 02 0300100000000000 06", frame{id: 0x100003, status: statusTimedOut}},
+	{"clock report", clientSide, "1a000000 02 0000000000000000 07 00ca9a3b00000000 40420f0000000000",
+		frame{status: statusClock, body: appendClockReport(nil, clockReport{1e9, 1e6})[responseBytes:]}},
 	{"message", peerSide, "03000000 03 6869", frame{body: []byte("hi")}},
 	{"welcome", dialerSide, "01000000 04", frame{body: []byte{}}},
 	{"probe", peerSide, "03000000 05 0000", frame{probe: true, body: []byte{0, 0}}},
@@ -56,6 +61,12 @@ func unhex(t testing.TB, s string) []byte {
 // encode is the one canonical form of a parsed frame.
 func encode(s side, f frame) []byte {
 	switch {
+	case f.isTimed:
+		return appendTimedRequest(nil, f.id, f.millis, f.timing, f.body)
+	case f.status == statusClock:
+		b := appendClockReport(nil, parseClockReport(f.body))
+		binary.LittleEndian.PutUint64(b[messageBytes:], f.id)
+		return b
 	case s == serverSide:
 		return appendRequest(nil, f.id, f.millis, f.body)
 	case f.probe:
@@ -81,7 +92,7 @@ func TestGoldenFrames(t *testing.T) {
 		}
 		f, n, _, err := parseFrame(append(want, 0xff), g.side, testMaxFrame)
 		if err != nil || n != len(want) || f.id != g.f.id || f.millis != g.f.millis ||
-			f.status != g.f.status || !bytes.Equal(f.body, g.f.body) {
+			f.timing != g.f.timing || f.status != g.f.status || !bytes.Equal(f.body, g.f.body) {
 			t.Errorf("%s: parsed %+v, %d bytes, %v", g.name, f, n, err)
 		}
 		for i := range want {
@@ -102,7 +113,11 @@ func TestBadFrames(t *testing.T) {
 	}{
 		{"4 GiB", serverSide, "ffffffff", ReasonFrameTooLong},
 		{"2 GiB", serverSide, "ffffff7f", ReasonFrameTooLong},
-		{"one over the limit", serverSide, "fd0f0000", ReasonFrameTooLong},
+		{"one over the limit", serverSide, "fd0f0000 01", ReasonFrameTooLong},
+		{"one over the limit with a timing", serverSide, "09100000 06", ReasonFrameTooLong},
+		{"short timing", serverSide, "18000000 06", ReasonMalformed},
+		{"timed request to a client", clientSide, "1b000000 06", ReasonUnknownKind},
+		{"short clock report", clientSide, "0b000000 02 0000000000000000 07 00", ReasonMalformed},
 		{"too long for an answer", clientSide, "fd0f0000", ReasonFrameTooLong},
 		{"kind 0", serverSide, "0f000000 00", ReasonUnknownKind},
 		{"kind 3", serverSide, "0f000000 03", ReasonUnknownKind},
@@ -120,7 +135,7 @@ func TestBadFrames(t *testing.T) {
 		{"empty", serverSide, "00000000", ReasonMalformed},
 		{"request without deadline", serverSide, "0c000000 01", ReasonMalformed},
 		{"answer without status", clientSide, "09000000 02", ReasonMalformed},
-		{"status 6", clientSide, "0a000000 02 0300100000000000 06", ReasonMalformed},
+		{"status 8", clientSide, "0a000000 02 0300100000000000 08", ReasonMalformed},
 		{"short error", clientSide, "0d000000 02 0300100000000000 01 070000",
 			ReasonMalformed},
 		{"bytes behind a status", clientSide, "0b000000 02 0300100000000000 02 00",
@@ -195,7 +210,7 @@ func readFrames(t *testing.T, data []byte, s side, seed uint64) {
 				break
 			}
 			b := encode(s, f)
-			if len(b) > testMaxFrame {
+			if s.headerBytes()+len(f.body) > testMaxFrame {
 				t.Fatalf("frame of %d bytes", len(b))
 			}
 			accepted = append(accepted, b...)

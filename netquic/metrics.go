@@ -31,7 +31,7 @@ type Metrics struct {
 	Inline     uint64 // of these, by TryCall or TryDefer
 	Overloaded uint64 // requests rejected by a limit, except those that Options.Memory counts
 	Drained    uint64 // requests rejected during Shutdown
-	Expired    uint64 // requests whose deadline had passed before they were started
+	Expired    uint64 // requests that arrived late, or whose deadline passed before they started
 
 	BytesIn, BytesOut uint64 // frame bytes
 

@@ -14,6 +14,9 @@ import (
 const (
 	Protocol     = "kvd-client/1"
 	PeerProtocol = "kvd-peer/1"
+
+	// timedProtocol extends Protocol with clock reports and timed requests. Both sides prefer it.
+	timedProtocol = "kvd-client/2"
 )
 
 // Options configure a Server or a Client. A zero field selects the default.

@@ -1,7 +1,6 @@
 package netquic
 
 import (
-	"encoding/binary"
 	"io"
 	"time"
 )
@@ -71,11 +70,7 @@ func (r *frameReader) resize(n int) {
 func (r *frameReader) isBufferSpent() bool { return r.r == r.w && len(r.buf) > r.retainBytes }
 
 // header returns the incomplete request, of which at least the header must have arrived.
-func (r *frameReader) header() frame {
-	b := r.buf[r.r:r.w]
-	return frame{id: binary.LittleEndian.Uint64(b[messageBytes:]),
-		millis: binary.LittleEndian.Uint32(b[prefixBytes:]), body: b[requestBytes:]}
-}
+func (r *frameReader) header() frame { return parseRequest(r.buf[r.r:r.w]) }
 
 // skipFrame discards the next frame, including the bytes that have not arrived yet.
 func (r *frameReader) skipFrame() {

@@ -64,7 +64,7 @@ func (c *Client) tlsConfig(credentials *clientCredentials) *tls.Config {
 	conf := &tls.Config{
 		MinVersion:         tls.VersionTLS13,
 		ServerName:         "kvd",
-		NextProtos:         []string{Protocol},
+		NextProtos:         []string{timedProtocol, Protocol},
 		InsecureSkipVerify: true, // VerifyConnection checks the pin or the CA instead
 		VerifyConnection:   verifier.verify,
 	}

@@ -66,6 +66,7 @@ func (id *ClusterIdentity) clientVerifier(isRequired bool, users Users, protocol
 // a CA always requests a certificate, because the certificate can identify a user.
 func (s *Server) clientConfig(hello *tls.ClientHelloInfo) *tls.Config {
 	conf := s.o.Identity.baseConfig(Protocol)
+	conf.NextProtos = []string{timedProtocol, Protocol}
 	if s.o.Cluster == nil {
 		return conf
 	}
@@ -104,7 +105,8 @@ func (s *Server) tlsConfig() *tls.Config {
 				return nil, errors.New("the caller has dialed another node")
 			}
 			return peers, nil
-		case !slices.Contains(hello.SupportedProtos, Protocol):
+		case !slices.Contains(hello.SupportedProtos, Protocol) &&
+			!slices.Contains(hello.SupportedProtos, timedProtocol):
 			s.counters.wrongProtocol.Add(1)
 		case s.counters.connections.Load() > int64(s.o.MaxConnections):
 			s.counters.refused.Add(1)

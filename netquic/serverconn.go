@@ -23,6 +23,9 @@ type serverConn struct {
 	admission *admission
 	account   *budget.Account
 	memory    *budget.Lease // of account; holds requests in flight and unsent responses
+	isTimed   bool          // the protocol is timedProtocol
+	epoch     time.Time     // the zero of the clock that the client sees
+	reports   *time.Timer   // calls reportClock
 
 	// Set once, by login, which each stream calls before it serves its first request.
 	loginOnce sync.Once
@@ -46,6 +49,9 @@ type serverConn struct {
 func newServerConn(s *Server, qc *quic.Conn) *serverConn {
 	c := &serverConn{s: s, qc: qc, ctx: qc.Context(), number: s.counters.accepted.Load()}
 	c.admission = admissionOf(qc)
+	c.isTimed = qc.ConnectionState().TLS.NegotiatedProtocol == timedProtocol
+	c.epoch = time.Now()
+	c.reports = stoppedTimer(c.reportClock)
 	c.account = c.newAccount()
 	c.memory = c.account.NewLease()
 	c.lastActive.Store(time.Now().UnixNano())
@@ -56,6 +62,10 @@ func newServerConn(s *Server, qc *quic.Conn) *serverConn {
 // run accepts the client's streams until the connection closes.
 func (c *serverConn) run() {
 	defer c.s.wg.Done()
+	if c.isTimed {
+		c.reports.Reset(reportInterval)
+		defer c.reports.Stop()
+	}
 	for n := 0; ; n++ {
 		stream, err := c.qc.AcceptStream(context.Background())
 		if err != nil {
@@ -142,6 +152,8 @@ type serverStream struct {
 	qs  *quic.Stream
 	in  *frameReader
 	out *groupWriter
+
+	transit atomic.Int64 // of the last clock report, and never negative
 
 	// Owned by the reader goroutine.
 	responses []byte   // responses of the current read batch that are not queued yet
@@ -267,11 +279,12 @@ func (l *serverStream) batch(now time.Time) error {
 			return err
 		}
 		l.count++
+		began, isTimely := l.arrive(f, now)
 		switch {
 		case draining:
 			s.counters.drained.Add(1)
 			l.responses = appendStatus(l.responses, f.id, statusDraining)
-		case f.millis == 0:
+		case !isTimely:
 			l.expire(f)
 		default:
 			calls++
@@ -285,10 +298,10 @@ func (l *serverStream) batch(now time.Time) error {
 			case l.tryDefer(f, now):
 				inline++
 				l.count--
-			case l.tryStart(f, now):
+			case l.tryStart(f, began):
 				l.count--
 			default:
-				l.dispatch(f, now)
+				l.dispatch(f, began)
 				l.count--
 			}
 		}
@@ -325,7 +338,7 @@ func (l *serverStream) admit(f frame) bool {
 	return l.c.admit(len(f.body), l.weight)
 }
 
-// expire responds to a request whose timeout is zero. It does not count a greeting as expired.
+// expire responds to a request that arrive has refused. It does not count a greeting as expired.
 func (l *serverStream) expire(f frame) {
 	if _, hasToken := tokenOf(f); len(f.body) > 0 && !hasToken {
 		l.c.s.counters.expired.Add(1)
@@ -396,7 +409,7 @@ func finish(resp []byte, start int, id uint64, maxBytes int) []byte {
 }
 
 // dispatch passes an admitted request to a worker.
-func (l *serverStream) dispatch(f frame, now time.Time) {
+func (l *serverStream) dispatch(f frame, began time.Time) {
 	j := newJob(l, f)
 	if l.large.account != nil && l.in.isBufferSpent() {
 		j.req = f.body
@@ -405,24 +418,25 @@ func (l *serverStream) dispatch(f frame, now time.Time) {
 	}
 	j.ctx.parent = l.c.ctx
 	j.ctx.job = j
-	j.ctx.deadline = l.handOver(j, f, now)
+	j.ctx.deadline = l.handOver(j, f, began)
 	j.ctx.lease.Reset(l.c.account)
 	l.c.s.workers.start(j)
 }
 
 // handOver passes the reservation of a large request to its job, and returns the request's
 // deadline. The time that such a request has waited for memory counts toward its timeout.
-func (l *serverStream) handOver(j *job, f frame, now time.Time) time.Time {
+func (l *serverStream) handOver(j *job, f frame, began time.Time) time.Time {
 	if l.large.account != nil {
-		j.large, l.large, now = l.large, largeFrame{}, l.large.began
+		j.large, l.large = l.large, largeFrame{}
+		if j.large.began.Before(began) {
+			began = j.large.began
+		}
 	}
-	return deadlineOf(f, now)
+	return deadlineOf(f, began)
 }
 
-// deadlineOf returns the deadline of a request that arrived at now.
-func deadlineOf(f frame, now time.Time) time.Time {
-	return now.Add(time.Duration(f.millis) * time.Millisecond)
-}
+// deadlineOf returns the deadline of a request whose timeout starts at began.
+func deadlineOf(f frame, began time.Time) time.Time { return began.Add(fromMillis(f.millis)) }
 
 func (l *serverStream) flush() {
 	if len(l.responses) == 0 {

@@ -25,6 +25,7 @@ type session struct {
 	draining atomic.Bool   // the server has announced that it executes no new requests
 	waiting  atomic.Int64  // calls in flight
 	window   callWindow
+	clock    serverClock
 
 	verified  atomic.Bool   // it has passed the check of Client.CheckServer
 	verifying chan struct{} // holds a token while that check runs
@@ -33,6 +34,7 @@ type session struct {
 // newSession opens the streams of a connection and starts their goroutines.
 func newSession(c *Client, qc *quic.Conn, token string) (*session, error) {
 	s := &session{c: c, qc: qc, token: token, verifying: make(chan struct{}, 1)}
+	s.clock.epoch = time.Now()
 	for range c.o.Lanes {
 		stream, err := qc.OpenStream()
 		if err != nil {
@@ -117,16 +119,18 @@ type clientStream struct {
 	in  *frameReader
 	out *groupWriter
 
-	slots atomic.Pointer[[]*call] // by index; grows, never shrinks; replaced under out.mu
+	slots   atomic.Pointer[[]*call] // by index; grows, never shrinks; replaced under out.mu
+	transit atomic.Int64            // of the last clock report, and at least one round trip
 
 	// Guarded by out.mu.
-	free []*call
+	free         []*call
+	pendingBytes int64 // size of the requests of all calls in flight
 }
 
 // begin queues a request and returns its call. It waits for send quota until ctx is done or the
 // deadline passes. It returns errDraining if the stream accepts no more calls.
-func (l *clientStream) begin(ctx context.Context, deadline time.Time, req, dst []byte) (
-	*call, error) {
+func (l *clientStream) begin(ctx context.Context, deadline time.Time, minMargin time.Duration,
+	req, dst []byte) (*call, error) {
 	w := l.out
 	bytes := requestBytes + len(req)
 	quota := w.quotaFor(bytes)
@@ -151,8 +155,19 @@ func (l *clientStream) begin(ctx context.Context, deadline time.Time, req, dst [
 	k.batch, k.offset = w.taken, len(w.out)
 	k.state.Store(k.id)
 	l.s.waiting.Add(1)
-	millis := millisLeft(deadline)
-	w.out = appendRequest(w.out, k.id, millis, req)
+	k.bytes, k.margin = bytes, 0
+	var millis uint32
+	if l.s.clock.isKnown.Load() && !deadline.IsZero() {
+		transit, now := time.Duration(l.transit.Load()), time.Now()
+		k.margin = min(max(arrivalMargin(transit, bytes, l.pendingBytes), minMargin), maxMillis)
+		var t timing
+		millis, t = timeRequest(l.s.clock.at(now), deadline.Sub(now), k.margin)
+		w.out = appendTimedRequest(w.out, k.id, millis, t, req)
+	} else {
+		millis = millisLeft(deadline)
+		w.out = appendRequest(w.out, k.id, millis, req)
+	}
+	l.pendingBytes += int64(bytes)
 	w.queuedLocked(requestType(millis), k.id)
 	return k, nil
 }
@@ -160,7 +175,7 @@ func (l *clientStream) begin(ctx context.Context, deadline time.Time, req, dst [
 // requestType returns the type of a request with a timeout in milliseconds. A request is sent
 // immediately if a hold could use up a significant part of its timeout.
 func requestType(millis uint32) MessageType {
-	if time.Duration(millis)*time.Millisecond < 10*maxHold {
+	if fromMillis(millis) < 10*maxHold {
 		return OneWayMessage
 	}
 	return RequestMessage
@@ -196,6 +211,7 @@ func (l *clientStream) end(k *call) {
 	k.dst, k.err = nil, nil
 	k.state.Store(callFree)
 	l.out.mu.Lock()
+	l.pendingBytes -= int64(k.bytes)
 	l.free = append(l.free, k)
 	l.out.mu.Unlock()
 	inFlight := l.s.waiting.Add(-1)
@@ -209,12 +225,35 @@ func (l *clientStream) end(k *call) {
 // had no effect and may be resent on another connection.
 func (l *clientStream) call(ctx context.Context, deadline time.Time, timed bool, req, dst []byte) (
 	resp []byte, retry bool, err error) {
-	window := &l.s.window
-	_, isIdle := ctx.(idleContext)
-	if err := window.await(ctx, deadline, &l.s.waiting); err != nil {
+	if err := l.s.window.await(ctx, deadline, &l.s.waiting); err != nil {
 		return dst, false, &CallError{Addr: l.s.c.addr, Err: err}
 	}
-	k, err := l.begin(ctx, deadline, req, dst)
+	for minMargin := time.Duration(0); ; {
+		resp, retry, err = l.attempt(ctx, deadline, timed, minMargin, req, dst)
+		late, isLate := err.(lateError)
+		if !isLate {
+			return resp, retry, err
+		}
+		if ctx.Err() != nil || !time.Now().Before(deadline) {
+			err := awaitDeadline(ctx, deadline, timed)
+			return dst, false, &CallError{Addr: l.s.c.addr, Err: err}
+		}
+		minMargin = 2 * late.margin
+		l.s.c.counters.retries.Add(1)
+	}
+}
+
+// lateError means that the server has refused a timed request with this margin as expired.
+type lateError struct{ margin time.Duration }
+
+func (lateError) Error() string { return errExpired.Error() }
+
+// attempt is like call, but returns a lateError instead of repeating a request that arrived late.
+func (l *clientStream) attempt(ctx context.Context, deadline time.Time, timed bool,
+	minMargin time.Duration, req, dst []byte) (resp []byte, retry bool, err error) {
+	window := &l.s.window
+	_, isIdle := ctx.(idleContext)
+	k, err := l.begin(ctx, deadline, minMargin, req, dst)
 	if err != nil {
 		window.leave(l.s.waiting.Load()) // pass on the turn
 	}
@@ -254,7 +293,13 @@ func (l *clientStream) call(ctx context.Context, deadline time.Time, timed bool,
 	case statusDraining:
 		l.s.drain()
 		return dst, true, errDraining
+	case statusTimedOut:
+		err := awaitDeadline(ctx, deadline, timed)
+		return dst, false, &CallError{Addr: l.s.c.addr, InDoubt: true, Err: err}
 	case statusExpired:
+		if k.margin > 0 {
+			return dst, false, lateError{k.margin}
+		}
 		return dst, false, &CallError{Addr: l.s.c.addr, Err: errExpired}
 	default:
 		return dst, false, &CallError{Addr: l.s.c.addr, InDoubt: true, Err: ErrAnswerTooLarge}
@@ -293,6 +338,10 @@ func (l *clientStream) read() {
 			if f, ok, err = l.in.next(); !ok {
 				break
 			}
+			if f.status == statusClock {
+				l.observe(parseClockReport(f.body))
+				continue
+			}
 			l.deliver(f)
 			isAnswered = isAnswered || f.id == marker
 		}
@@ -304,6 +353,12 @@ func (l *clientStream) read() {
 			return
 		}
 	}
+}
+
+// observe applies a clock report to the timing of later requests.
+func (l *clientStream) observe(r clockReport) {
+	l.s.clock.observe(r, time.Now())
+	l.transit.Store(int64(max(r.transit, l.s.qc.ConnectionStats().MinRTT)))
 }
 
 // deliver passes a response to its call. If no call is waiting, it counts the response as late.

@@ -33,7 +33,7 @@ type starting struct {
 
 // tryStart adds an admitted request to l.starting. It returns false if the Starter declines the
 // request or the responseGate is full. The request must then go to a worker, which can wait.
-func (l *serverStream) tryStart(f frame, now time.Time) bool {
+func (l *serverStream) tryStart(f frame, began time.Time) bool {
 	s := l.c.starter
 	if s == nil || !s.Starts(f.body) {
 		return false
@@ -46,7 +46,7 @@ func (l *serverStream) tryStart(f frame, now time.Time) bool {
 	l.c.s.wg.Add(1)
 	w := &l.starting
 	w.reqs = append(w.reqs, f.body)
-	w.deadlines = append(w.deadlines, l.handOver(j, f, now))
+	w.deadlines = append(w.deadlines, l.handOver(j, f, began))
 	w.responders = append(w.responders, j.respond)
 	if len(w.reqs) >= maxStartBatch {
 		l.start()

@@ -159,6 +159,9 @@ func (j *job) callHandler() []byte {
 	if err == nil {
 		return finish(resp, 0, j.id, s.o.MaxFrameBytes)
 	}
+	if j.stream.c.isTimed && j.ctx.Err() == context.DeadlineExceeded {
+		return appendStatus(head[:0], j.id, statusTimedOut)
+	}
 	var remote *RemoteError
 	if !errors.As(err, &remote) {
 		remote = &RemoteError{Message: err.Error()}
