@@ -9,6 +9,7 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sim"
+	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -189,6 +190,57 @@ func TestStreamSendsOnlyDurableWrites(t *testing.T) {
 			Copies: new(replica.RecordTransfer)}
 		if needsSync := n.Replica.Do(w); !needsSync || !w.AwaitsSync() || len(w.Result.Entries) == 0 {
 			t.Errorf("a page of %d objects of %s does not await a sync", len(w.Result.Entries), bucket)
+		}
+	}
+}
+
+func TestWatcherIsResetByRevertedCluster(t *testing.T) {
+	testform.Slow(t)
+	s, w := watchedCluster(t, "b")
+	w.ExpectsReverts = true
+	var images []simdisk.Pairs
+	for _, n := range s.Nodes {
+		images = append(images, slices.Clone(n.Disk.Durable))
+	}
+	if _, err := s.Put(s.Nodes[0], "b/new", "v", ring.All, true); err != nil {
+		t.Fatal(err)
+	}
+	wantCopy(t, s, w, 41)
+	w.IsAsleep = true
+	s.RunFor(5 * time.Second)
+	for i, n := range s.Nodes {
+		n.Crash()
+		n.Disk.Durable = images[i]
+		n.Disk.Live = slices.Clone(images[i])
+	}
+	for _, n := range s.Nodes {
+		n.Start()
+	}
+	wantCopy(t, s, w, 40)
+}
+
+// Once the node has been removed, only the topology knows that it has not handed over its data.
+func TestWatcherIsResetByLossWhileItSlept(t *testing.T) {
+	testform.Slow(t)
+	for _, isDead := range []bool{true, false} {
+		s := sim.ChangingCluster(t, 3, 1)
+		first, lost := s.Nodes[0], s.Nodes[2]
+		settings := ring.Settings{ring.FeedSetting("b"): "1h"}
+		mustSettle(t, s, s.ChangeMembers(first, ring.Change{Do: ring.Configure, Settings: settings}))
+		w := s.Watch("b")
+		wantCopy(t, s, w, 0)
+		w.IsAsleep = true
+		if isDead {
+			lost.Crash()
+		} else {
+			s.ReplaceDisk(lost)
+		}
+		s.RunFor(30 * time.Second)
+		mustSettle(t, s, s.ChangeMembers(first,
+			ring.Change{Do: ring.Remove, Node: lost.ID, Dead: isDead, AcceptLoss: isDead}))
+		wantCopy(t, s, w, 0)
+		if w.Resets < ring.Partitions {
+			t.Errorf("dead %v: %d partitions were reset", isDead, w.Resets)
 		}
 	}
 }

@@ -28,7 +28,8 @@ type Changes struct {
 	// strict quorum or in a linearizable bucket, before this batch was requested.
 	IsCurrent bool
 	// Source identifies the data that is watched. It changes when the cluster or the node is
-	// restored, forcibly recovered or converted. It is empty if no node has responded.
+	// restored, forcibly recovered or converted, and when the cluster records the loss of a
+	// partition. It is empty if no node has responded. See also [ClusterClient.CheckLoss].
 	Source string
 	// Obstacle, if it is not nil, says why the watcher cannot become current at the moment.
 	Obstacle error
@@ -151,7 +152,7 @@ func sleep(ctx context.Context, d time.Duration) {
 func changesOf(prefix []byte, b *feed.Batch, values map[string]Values) Changes {
 	at := &b.Cursor
 	changes := Changes{Reset: slices.Collect(b.Reset.All()), Cursor: at.Encode(prefix),
-		IsCurrent: at.IsCurrent, Source: fmt.Sprintf("%016x-%x", at.Cluster, at.Generation)}
+		IsCurrent: at.IsCurrent, Source: at.Identity()}
 	if !at.IsCurrent {
 		changes.Obstacle = b.Obstacle
 	}
@@ -176,19 +177,10 @@ func (c *ClusterClient) awaitJournals(ctx context.Context, prefix []byte, at *fe
 // watchRound runs one round, and returns the values of its keys too.
 func (c *ClusterClient) watchRound(ctx context.Context, prefix []byte, at *feed.Cursor) (
 	feed.Batch, map[string]Values, error) {
-	known := c.feedLayout.Load()
-	request := at.Request(known)
-	limited, cancel := context.WithTimeout(ctx, c.Timeout)
-	body, err := c.callFeed(limited, wire.KindJournal, prefix, &request)
-	cancel()
+	response, err := c.readJournals(ctx, prefix, at)
 	if err != nil {
 		return feed.Batch{}, nil, err
 	}
-	response, err := feed.DecodeResponse(body, known)
-	if err != nil {
-		return feed.Batch{}, nil, err
-	}
-	c.feedLayout.Store(response.Layout)
 	round, err := feed.NewRound(at, response,
 		feed.Options{Patience: watchPatience, IsHidden: isOmittedFromFeed})
 	if err != nil {
@@ -202,6 +194,25 @@ func (c *ClusterClient) watchRound(ctx context.Context, prefix []byte, at *feed.
 		return feed.Batch{}, nil, err
 	}
 	return round.End(), reads.values, nil
+}
+
+// readJournals requests the pages that follow a cursor.
+func (c *ClusterClient) readJournals(ctx context.Context, prefix []byte, at *feed.Cursor) (
+	*feed.Response, error) {
+	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
+	defer cancel()
+	known := c.feedLayout.Load()
+	request := at.Request(known)
+	body, err := c.callFeed(ctx, wire.KindJournal, prefix, &request)
+	if err != nil {
+		return nil, err
+	}
+	response, err := feed.DecodeResponse(body, known)
+	if err != nil {
+		return nil, err
+	}
+	c.feedLayout.Store(response.Layout)
+	return response, nil
 }
 
 var errFeedUnsupported = fmt.Errorf("%w: the node runs an older version without change feeds; "+

@@ -97,6 +97,8 @@ func (t *Topology) decommission(m *Member, state MemberState, acceptLoss bool, b
 		return refusef("without %s a majority of the replicas of %d partitions is lost, "+
 			"including writes that no other node has. Bring one of the lost nodes back, or "+
 			"accept the loss", m.ID, t.countMajorityLost())
+	case t.countMajorityLost() > lost:
+		t.noteLoss()
 	}
 	t.cancelInvalidMoves()
 	return t.replan(m.ID, by)

@@ -2,6 +2,8 @@ package ring
 
 import (
 	"errors"
+	"slices"
+	"strconv"
 	"time"
 )
 
@@ -33,4 +35,23 @@ func checkFeed(bucket, value string) error {
 		return errors.New("the retention must be a duration between 1m and 720h (30 days)")
 	}
 	return nil
+}
+
+// LastLoss is a setting that only the cluster changes: the Turn at which a partition last lost a
+// majority of its replicas. It informs the watchers that were stopped at that time.
+const LastLoss = "last-loss"
+
+// noteLoss sets LastLoss, unless the cluster has never had a change feed.
+func (t *Topology) noteLoss() {
+	next := t.Settings.with(Settings{LastLoss: strconv.FormatUint(t.Turn, 10)})
+	if t.Level >= ChangeFeeds && len(next) <= maxSettings {
+		t.Settings = next
+	}
+}
+
+// hasOnlyReplica reports whether a node has the only replica of some partition.
+func (t *Topology) hasOnlyReplica(id NodeID) bool {
+	return slices.ContainsFunc(t.Parts[:], func(o Ownership) bool {
+		return slices.Equal(o.Readers(), []NodeID{id})
+	})
 }

@@ -48,4 +48,11 @@
 // every pending source has responded, and the responding members form a quorum of
 // every partition. A member counts only if it has the coordinator's topology and is not catching
 // up. In an unconfirmed partition, it does not count if the scan has missed it.
+//
+// # Losses
+//
+// A reset makes a copy equal to the data, even if the data has been lost. [CheckLoss] tells the two
+// cases apart. A write may be lost once a majority of the owners of its partition has other disks
+// than a cursor records, or journals that do not know the cursor's positions. A cursor cannot tell
+// whether a former owner has handed over its data, so the topology records that; see ring.LastLoss.
 package feed

@@ -145,6 +145,16 @@ type Page struct {
 	ListNext ScanKey // the first key that the page omits; empty if there is none
 }
 
+// SetReverted reports that the disk has been reverted to a state before the requested position.
+// Other gaps end at the head. Older watchers ignore the end of a gap, and reset as for any other.
+func (p *Page) SetReverted() {
+	p.IsGap = true
+	p.End = 0
+}
+
+// IsReverted reports whether the member has called SetReverted.
+func (p *Page) IsReverted() bool { return p.IsGap && p.End == 0 }
+
 // Encode returns the encoded page.
 func (p *Page) Encode() []byte {
 	b := appendPosition(nil, Position{p.Source, p.End})
@@ -193,11 +203,14 @@ func (d *decoder) page() (p Page) {
 type History struct {
 	Cluster      uint64 // the cluster ID, or the database ID of a standalone node
 	IsStandalone bool
-	// Generation changes when the data is restored or forcibly recovered.
+	// Generation changes when the data is restored or forcibly recovered, and with ring.LastLoss.
 	Generation uint64
 	// Policy is that of the bucket. A new one changes what reads return, without any write.
 	Policy version.Policy
 }
+
+// Identity returns a string that changes with the cluster or the generation.
+func (h History) Identity() string { return fmt.Sprintf("%016x-%x", h.Cluster, h.Generation) }
 
 func (h History) appendTo(b []byte) []byte {
 	b = binary.LittleEndian.AppendUint64(b, h.Cluster)

@@ -92,6 +92,7 @@ func (r *Round) startOver() {
 // a disk is gone, so are the entries of the partitions that were streamed from it.
 func (r *Round) followMembers() {
 	c := &r.cursor
+	disks := compareDisks(c, r.response)
 	// A coordinator with an outdated topology does not know the latest members.
 	isLatest := r.layout.epoch >= c.epoch
 	c.epoch = max(c.epoch, r.layout.epoch)
@@ -117,20 +118,10 @@ func (r *Round) followMembers() {
 			continue
 		}
 		if j.Disk != 0 {
-			c.unread = c.unread.union(j.streamed).union(r.ownedOnlyBy(j.Node))
+			c.unread = c.unread.union(j.streamed).union(disks.withMajority(r.layout, diskLost))
 		}
 		*j = journal{Position: Position{Source: p.Source}, missed: j.missed}
 	}
-}
-
-// ownedOnlyBy returns the partitions that have no other replica than node.
-func (r *Round) ownedOnlyBy(node uint32) (s Set) {
-	for part := range ring.Partition(ring.Partitions) {
-		if slices.Equal(r.layout.parts[part].owners, []uint32{node}) {
-			s.Add(part)
-		}
-	}
-	return s
 }
 
 // queueJournals queues the entries of the pages. If a page ends before its journal does, the others

@@ -4,6 +4,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
+
 	"kvd/lsm/budget"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/feed"
@@ -45,6 +47,9 @@ func (s *Service) startGather(from env.Origin, prefix []byte, r feed.Request,
 		Policy: e.Config.Policy(prefix)}
 	if e.IsRestored() { // a recovery will give the copy a generation of its own
 		history.Generation = e.Config.Disk
+	}
+	if loss := e.Topology.Settings[ring.LastLoss]; loss != "" {
+		history.Generation ^= xxhash.Sum64String(loss)
 	}
 	head := feed.Response{History: history, Millis: e.Now.WallMillis, Layout: s.layout}
 	g := &gatherOp{id: e.NewID(), from: from, began: e.Now.Since,
@@ -214,7 +219,18 @@ func (s *Service) incomplete(prefix []byte) (parts feed.Set) {
 	return parts
 }
 
+// sendPage sends a page once its head is durable. A position that a power failure has undone would
+// look like a revert of the disk.
 func (s *Service) sendPage(to requestID, page *feed.Page, err error) {
+	if err == nil && page.Head > s.durable {
+		afterSync(s.env, func(err error) {
+			if err == nil {
+				s.durable = max(s.durable, page.Head)
+			}
+			s.sendPage(to, page, err)
+		})
+		return
+	}
 	m := &env.Message{Kind: env.MsgJournal, ID: to.id, Flags: env.FlagReply}
 	if err == nil {
 		page.Node = s.env.Self.Number()

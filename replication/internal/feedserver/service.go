@@ -10,6 +10,7 @@ import (
 	"bytes"
 	"time"
 
+	"kvd/lsm"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/feed"
 	"kvd/replication/internal/replica"
@@ -27,6 +28,8 @@ type Service struct {
 	upkeep upkeep
 	reads  pageReads
 	waits  waits
+
+	durable uint64 // the journal is synced up to this position
 }
 
 // Init connects the service to a node.
@@ -146,4 +149,14 @@ func do(e *env.Env, run func() error, done func(err error)) {
 	e.Do(replica.NewUnsyncedWork(&job{run, done}, env.ForJournal))
 }
 
-func (s *Service) workDone(w *replica.Work) { replica.OperationOf(w).(*job).done(w.Result.Err) }
+// afterSync calls done in the control shard after the next group commit.
+func afterSync(e *env.Env, done func(err error)) {
+	e.Do(replica.NewOperationWork(&job{func() error { return nil }, done}, env.ForJournal))
+}
+
+// workDone ends a job. Work that is synced has an earlier result too, when it has been applied.
+func (s *Service) workDone(w *replica.Work) {
+	if w.Durability == lsm.NoSync || w.Result.Durable || w.Result.Err != nil {
+		replica.OperationOf(w).(*job).done(w.Result.Err)
+	}
+}

@@ -62,7 +62,8 @@ type Journal struct {
 
 	mu        sync.Mutex
 	state     journalState
-	isServing bool // state is durable, and belongs to this disk and this run
+	isServing bool  // state is durable, and belongs to this disk and this run
+	jumps     jumps // the last one is that of this run
 	tail      journalTail
 	finished  sync.Cond // signaled when tail.head advances
 	waiters   journalWaiters
@@ -118,6 +119,7 @@ func (j *Journal) Open(store Store, run uint32, barrier func()) error {
 	j.store = store
 	j.barrier = barrier
 	j.finished.L = &j.mu
+	earlier, jumpsErr := loadJumps(store)
 	b, err := store.Get(nil, JournalKey)
 	if err == nil {
 		j.state, err = decodeJournalState(b)
@@ -135,10 +137,11 @@ func (j *Journal) Open(store Store, run uint32, barrier func()) error {
 	j.state.base = max(last+runStep, uint64(run)*runStep)
 	j.tail = journalTail{start: j.state.base, head: j.state.base}
 	j.record(j.state.since)
+	j.jumps = earlier.with(jump{last, j.state.base})
 	if isLost || errors.Is(err, lsm.ErrNotFound) {
-		return nil
+		return jumpsErr
 	}
-	return err
+	return errors.Join(err, jumpsErr)
 }
 
 func lastPosition(store Store) (position uint64, err error) {
@@ -200,6 +203,9 @@ func (j *Journal) Stage(b *lsm.Batch, entries []feed.Entry) Staged {
 	var name [journalKeyBytes]byte
 	j.mu.Lock()
 	defer j.mu.Unlock()
+	if j.tail.stored == 0 { // the next run could not find a jump that is followed by entries
+		b.Put(JournalJumpsKey, j.jumps.encode())
+	}
 	s := Staged{first: j.tail.last() + 1, count: len(entries)}
 	for i := range entries {
 		value := j.tail.add(&entries[i])
@@ -276,6 +282,7 @@ func (j *Journal) Configure(c JournalConfig) error {
 	j.mu.Unlock()
 	var b lsm.Batch
 	b.Put(JournalKey, next.encode())
+	b.Put(JournalJumpsKey, j.jumps.encode())
 	if len(c.Buckets) == 0 {
 		b.DeleteRange([]byte{JournalPrefix}, []byte{JournalPrefix + 1})
 	}
@@ -286,6 +293,7 @@ func (j *Journal) Configure(c JournalConfig) error {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	j.isServing = true
+	j.tail.stored = max(j.tail.stored, next.base)
 	j.record(next.since)
 	j.waiters.wakeAll()
 	return nil

@@ -88,15 +88,23 @@ func TestJournalPageWaitsForEarlierWrites(t *testing.T) {
 	})
 }
 
+// Servers sync before they send a page, so only a revert can lose a position that a watcher has.
 func TestJournalNeverReusesPositions(t *testing.T) {
 	j := newJournalTest(t)
 	for range 3 {
+		j.begin(1, "b/kept")()
+		j.Finish(j.Stage(new(lsm.Batch), []feed.Entry{{Key: []byte("b/failed")}}), false)
+		durable := j.page(0).Head
+		j.check(j.store.Sync(lsm.Sync))
 		j.begin(1, "b/lost")()
-		seen := j.page(0).Head
+		lost := j.page(0).Head
 		j.restart(1)
 		j.begin(1, "b/new")()
-		if p := j.page(seen); p.IsGap || len(p.Entries) != 1 || string(p.Entries[0].Key) != "b/new" {
+		if p := j.page(durable); p.IsGap || len(p.Entries) != 1 || string(p.Entries[0].Key) != "b/new" {
 			t.Fatalf("after a crash: %+v", p)
+		}
+		if p := j.page(lost); !p.IsReverted() {
+			t.Fatalf("after a revert: %+v", p)
 		}
 	}
 	j.restart(2)
@@ -210,4 +218,14 @@ func FuzzDecodeJournalState(f *testing.F) {
 			t.Errorf("%+v becomes %+v, %v", s, again, err)
 		}
 	})
+}
+
+func TestOldestJumpsAreMerged(t *testing.T) {
+	var all jumps
+	for i := range uint64(maxJumps + 1) {
+		all = all.with(jump{10 * i, 10*i + 5})
+	}
+	if len(all) != maxJumps || !all.contain(1) || !all.contain(15) || all.contain(16) {
+		t.Errorf("%d jumps begin with %v", len(all), all[:2])
+	}
 }

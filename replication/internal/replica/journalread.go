@@ -49,9 +49,12 @@ func (j *Journal) beginPageLocked(r *PageRequest) (p feed.Page, after uint64, er
 	}
 	after, _ = r.After(j.state.disk)
 	p.Disk = j.state.disk
-	p.Head = j.tail.head
+	p.Head = min(j.tail.stored, j.tail.head)
 	p.End = p.Head
-	p.IsGap = after < max(since, j.state.floor) || after > p.Head
+	p.IsGap = after < max(since, j.state.floor)
+	if after > p.Head || j.jumps.contain(after) {
+		p.SetReverted()
+	}
 	return p, after, nil
 }
 
@@ -63,7 +66,7 @@ func (j *Journal) TryPage(r *PageRequest) (p feed.Page, done bool, err error) {
 	if err != nil {
 		return p, true, err
 	}
-	if j.tail.head < j.tail.last() || !p.IsGap && after < j.tail.start {
+	if j.tail.head < j.tail.last() || !p.IsGap && j.tail.lacks(after) {
 		return p, false, nil
 	}
 	if !p.IsGap {
@@ -77,18 +80,18 @@ func (j *Journal) IsBehind(r *PageRequest) bool {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	after, _ := r.After(j.state.disk)
-	return after < j.tail.start
+	return j.tail.lacks(after)
 }
 
 // Page returns the entries that follow the watcher's position. The head of the page includes every
-// write that has finished before the call.
+// write that has finished before the call. The store must be synced before the page is sent.
 func (j *Journal) Page(r *PageRequest) (feed.Page, error) {
 	j.mu.Lock()
 	for last := j.tail.last(); j.tail.head < last; {
 		j.finished.Wait()
 	}
 	p, after, err := j.beginPageLocked(r)
-	isInTail := after >= j.tail.start
+	isInTail := !j.tail.lacks(after)
 	if err == nil && !p.IsGap && isInTail {
 		j.fillFromTailLocked(&p, r, after)
 	}
@@ -147,7 +150,7 @@ func (j *Journal) Await(r *PageRequest, wake func()) (cancel func()) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	p, after, err := j.beginPageLocked(r)
-	hasNews := err == nil && (p.IsGap || after < j.tail.start)
+	hasNews := err == nil && (p.IsGap || j.tail.lacks(after))
 	if err == nil && !hasNews {
 		j.tail.each(after, func(e *feed.Entry) bool {
 			hasNews = concerns(e, r.Prefix)

@@ -14,8 +14,11 @@ const maxTailBytes = 1 << 20
 // journalTail holds the latest entries of a journal. Writes finish in any order, and a watcher must
 // not pass the position of one that may yet become visible.
 type journalTail struct {
-	start   uint64 // the position before the first entry
-	head    uint64 // the writes of all entries up to this position have finished
+	start uint64 // the position before the first entry
+	head  uint64 // the writes of all entries up to this position have finished
+	// stored is the last position of this run that Open would find after a sync, or 0. Pages end
+	// there, and not at the position of a failed write; see jumps.
+	stored  uint64
 	entries []tailEntry
 	bytes   int // of the entries up to head
 	memory  Arena
@@ -62,6 +65,7 @@ func (t *journalTail) finish(s Staged, isVisible bool, notify func(value []byte)
 		value := t.at(t.head).value
 		t.bytes += tailEntryBytes + len(value)
 		if value != nil {
+			t.stored = max(t.stored, t.head)
 			notify(value)
 		}
 	}
@@ -73,11 +77,14 @@ func (t *journalTail) finish(s Staged, isVisible bool, notify func(value []byte)
 	}
 }
 
+// lacks reports whether some entries after a position are only in the store.
+func (t *journalTail) lacks(after uint64) bool { return after < min(t.start, t.stored) }
+
 // each calls fn with the entries after a position in the tail, up to head, until fn returns false.
 // The entries remain valid.
 func (t *journalTail) each(after uint64, fn func(*feed.Entry) bool) {
 	var e feed.Entry
-	for position := after + 1; position <= t.head; position++ {
+	for position := max(after, t.start) + 1; position <= t.head; position++ {
 		if value := t.at(position).value; value != nil {
 			e, _ = feed.DecodeEntry(value) // add has encoded it
 			e.Position = position

@@ -25,6 +25,7 @@ import (
 //	    'a'                 the last round of key versions of a standalone node
 //	    'c'                 the progress of a conversion to a cluster: package standalone
 //	    'j'                 the state of the journal: journal.go
+//	    'k'                 the positions that the journal has jumped over: journaljumps.go
 //	    'n'                 the incarnation
 //	    'p'                 the placement, while it is that of a member list: claim.go
 //	    'f', 'b'            markers of a store that started empty: incarnation.go

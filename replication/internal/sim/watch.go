@@ -21,6 +21,8 @@ type Watcher struct {
 
 	// IsAsleep keeps the watcher from beginning a round.
 	IsAsleep bool
+	// ExpectsReverts means that the test reverts disks to snapshots.
+	ExpectsReverts bool
 	// isErratic makes it pause, skip saves, and crash so that it resumes from an older cursor.
 	isErratic bool
 	// avoidsDownNodes is set once the faults are over. The Go client always fails over.
@@ -183,6 +185,7 @@ func (w *Watcher) beginRound(at *feed.Cursor) {
 			return
 		}
 		w.layout = response.Layout
+		w.checkReverts(response)
 		w.MissedPages += len(w.sim.Nodes) - len(response.Pages)
 		events := map[string]wire.Answer{}
 		w.read(round, events, func() {

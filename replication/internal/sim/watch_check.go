@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/replication/cas"
+	"kvd/replication/internal/feed"
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -133,6 +134,15 @@ func lastingIn(o version.Object) (values []string) {
 	}
 	slices.Sort(values)
 	return values
+}
+
+// checkReverts checks that no other fault looks like a revert, which would stop a mirror.
+func (w *Watcher) checkReverts(response *feed.Response) {
+	for _, p := range response.Pages {
+		if p.IsReverted() && !w.ExpectsReverts {
+			w.sim.Failf("node %d reports that its disk has been reverted", p.Node)
+		}
+	}
 }
 
 // keyHistory is what the events for a key have shown, also across resets.

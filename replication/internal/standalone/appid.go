@@ -41,7 +41,7 @@ func FoundAlone(db *lsm.DB) error {
 // that is unreachable. Open would treat such records as corrupt.
 func CheckRecords(db *lsm.DB) error {
 	for _, key := range [][]byte{ConversionKey, replica.RoundKey, replica.UsersKey,
-		replica.JournalKey} {
+		replica.JournalKey, replica.JournalJumpsKey} {
 		if _, err := db.Get(key); errors.Is(err, lsm.ErrTierAway) {
 			return err
 		}
@@ -68,6 +68,7 @@ func RecognizeObjects(db *lsm.DB) error {
 		isPair := k[0] == objectPrefix && err == nil
 		isRecord := replica.IsExpiryEntry(k, v) || bytes.Equal(k, replica.RoundKey) ||
 			replica.IsJournalEntry(k, v) || bytes.Equal(k, replica.JournalKey) ||
+			bytes.Equal(k, replica.JournalJumpsKey) ||
 			bytes.Equal(k, replica.UsersKey) && isPolicy(v) ||
 			isGrowing && (replica.IsObject(k, v) || replica.IsMetadata(k, v))
 		if !isPair && !isRecord {

@@ -121,6 +121,11 @@ func (s *Store) AppendJournalResponse(dst, prefix, body []byte) ([]byte, error) 
 	if err != nil {
 		return dst, err
 	}
+	// A power failure must neither undo the position of the page, which would look like a revert,
+	// nor bring back a deleted key that the scan has not listed.
+	if err := s.SyncReads(); err != nil {
+		return dst, err
+	}
 	page.Layout = feed.StandaloneLayout.ID
 	history := feed.History{Cluster: s.db.ID(), IsStandalone: true, Generation: disk,
 		Policy: s.Policy(prefix)}
@@ -146,11 +151,7 @@ func (s *Store) listKeys(r *replica.PageRequest, p *feed.Page) error {
 		read += len(e.Key) + len(it.Value())
 	}
 	p.Listed = list.Entries
-	if err := it.Close(); err != nil {
-		return err
-	}
-	// A deletion leaves no tombstone to list, and a power failure must not bring the key back.
-	return s.SyncReads()
+	return it.Close()
 }
 
 // SyncReads returns when everything that earlier reads have seen is durable.

@@ -1,0 +1,64 @@
+package replica
+
+import (
+	"encoding/binary"
+	"errors"
+	"slices"
+
+	"kvd/lsm"
+)
+
+// Each run of a node begins with a jump over positions. A page names only durable positions, so no
+// crash leaves a watcher within a jump. A watcher that is there has seen writes that the store no
+// longer has: the disk has been reverted to a snapshot. The jumps outlast the entries, so that
+// trimming does not hide a revert.
+//
+//	'm' 'k'   ( from u64 | to u64 )*
+
+// JournalJumpsKey is the storage key of the jumps of the journal.
+var JournalJumpsKey = []byte{MetaPrefix, 'k'}
+
+const (
+	maxJumps  = 1024
+	jumpBytes = 16
+)
+
+// jump stands for the positions after from, up to and including to.
+type jump struct{ from, to uint64 }
+
+// jumps are in ascending order.
+type jumps []jump
+
+func loadJumps(store Store) (all jumps, err error) {
+	b, err := store.Get(nil, JournalJumpsKey)
+	if errors.Is(err, lsm.ErrNotFound) || isJournalCorrupt(err) {
+		return nil, nil
+	}
+	for ; len(b) >= jumpBytes; b = b[jumpBytes:] {
+		all = append(all, jump{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:])})
+	}
+	return all, err
+}
+
+func (js jumps) encode() (b []byte) {
+	for _, j := range js {
+		b = binary.BigEndian.AppendUint64(b, j.from)
+		b = binary.BigEndian.AppendUint64(b, j.to)
+	}
+	return b
+}
+
+// with adds a jump. At the limit it merges the two oldest, because a false report of a revert is
+// safer than a missing one.
+func (js jumps) with(next jump) jumps {
+	if len(js) < maxJumps {
+		return slices.Concat(js, jumps{next})
+	}
+	return slices.Concat(jumps{{js[0].from, js[1].to}}, js[2:], jumps{next})
+}
+
+func (js jumps) contain(position uint64) bool {
+	return slices.ContainsFunc(js, func(j jump) bool {
+		return j.from < position && position <= j.to
+	})
+}
