@@ -2,6 +2,7 @@ package mirror
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -35,7 +36,10 @@ func (m *mirror) open(ctx context.Context) (*record, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := m.checkRecord(r, fresh); err != nil {
+	if err := m.checkRecord(r); err != nil {
+		return nil, err
+	}
+	if err := m.checkSource(ctx, r, fresh.Source); err != nil {
 		return nil, err
 	}
 	user, err := m.checkUser(ctx)
@@ -94,7 +98,7 @@ func (m *mirror) checkRules(ctx context.Context) (isLinearizable bool, err error
 	return source.Policy == version.Linearizable, nil
 }
 
-func (m *mirror) checkRecord(r, fresh *record) error {
+func (m *mirror) checkRecord(r *record) error {
 	switch {
 	case r.isPromoted():
 		return refuse("to mirror into this target again, choose another name",
@@ -102,11 +106,35 @@ func (m *mirror) checkRecord(r, fresh *record) error {
 	case !bytes.Equal(r.Prefix, m.prefix):
 		return refuse("choose another name for another prefix",
 			"the mirror %s copies the prefix %q", m.name, r.Prefix)
-	case r.Source != fresh.Source && m.acceptedSource != fresh.Source:
-		return &cli.UsageError{Err: errSourceReplaced, Hint: "check the address in --from; to " +
-			"make the target equal to this source, add --accept-source " + fresh.Source}
 	}
 	return nil
+}
+
+// checkSource starts the guard. It refuses a source that has been replaced or has lost data since
+// the record was saved, unless the operator has accepted that. present is the source's identity.
+func (m *mirror) checkSource(ctx context.Context, r *record, present string) error {
+	id := idToAccept(r.Source, present)
+	switch {
+	case r.Source != present && m.acceptedSource != id:
+		return refuseSource(errSourceReplaced, id)
+	case r.Source != present:
+		r.Baseline = nil
+	case len(r.Baseline) == 0: // an older version has saved the record
+		r.Baseline = r.SourceCursor
+	}
+	m.guard = &guard{source: m.source, prefix: m.prefix, baseline: r.Baseline}
+	_, err := m.guard.check(ctx)
+	if errors.Is(err, client.ErrDataLost) {
+		r.stop(err)
+		return cmp.Or(r.save(ctx, m.target), refuseSource(err, r.Source))
+	}
+	r.Baseline, _ = m.guard.state()
+	return err
+}
+
+func refuseSource(cause error, id string) error {
+	return &cli.UsageError{Err: cause, Hint: "check the address in --from; to make the target " +
+		"equal to this source, add --accept-source " + id}
 }
 
 func (m *mirror) checkTargetIsEmpty(ctx context.Context) error {

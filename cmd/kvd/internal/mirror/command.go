@@ -124,8 +124,8 @@ source must be able to read both.`,
 	prefix := f.String("prefix", "", "copy the keys with this prefix, which includes the bucket")
 	overwrites := f.Bool("overwrite", false, "start a new mirror although the target has keys "+
 		"under the prefix; they are replaced")
-	accepted := f.String("accept-source", "", "continue with the restored or recreated source "+
-		"that has this `ID`; the target's data is replaced")
+	accepted := f.String("accept-source", "", "continue after a restore or a loss of data in the "+
+		"source, with the `ID` from the mirror's error; the target's data is replaced")
 	isDryRun := f.Bool("dry-run", false, "list the keys that differ, and write nothing")
 	metricsAddr := f.String("metrics", "", "serve Prometheus metrics at this `host:port`")
 	check := func() error { return errors.Join(checkURL("--from", *from), checkPrefix(*prefix)) }

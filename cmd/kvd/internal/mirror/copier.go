@@ -1,6 +1,7 @@
 package mirror
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -46,8 +47,7 @@ func (postponed) Error() string { return "the comparison is postponed" }
 // copier makes keys of the target equal to those of the source. It is not safe for concurrent use.
 type copier struct {
 	source, target side
-	prefix         []byte
-	sourceID       string // see side.identify
+	guard          *guard // nil in a dry run
 	isLinearizable bool
 	isDryRun       bool // tasks only report whether they differ
 
@@ -65,7 +65,10 @@ func (c *copier) tasksFor(b *batch) (tasks []*task) {
 			continue
 		}
 		t := &task{key: e.Key}
-		if b.from == c.source {
+		switch {
+		case b.unknown.errorFor(e.Key) != nil: // the task must read the key again
+			c.cache.forget(e.Key)
+		case b.from == c.source:
 			t.source, t.eventAt = &e.Values, b.requestedAt
 			c.remember(t)
 		}
@@ -157,13 +160,14 @@ func (c *copier) readSource(ctx context.Context, tasks []*task) {
 	for _, t := range tasks[read:] {
 		t.err = postponed{}
 	}
+	var unknown unknownPartitions
 	var err error
 	if anyDiffers.Load() && !c.isDryRun {
-		err = c.source.confirmSource(ctx, c.prefix, c.sourceID)
+		unknown, err = c.guard.check(ctx)
 	}
 	for _, t := range filter(tasks, func(*task) bool { return true }) {
-		t.err = err
-		if err == nil {
+		t.err = cmp.Or(err, unknown.errorFor(t.key))
+		if t.err == nil {
 			c.remember(t)
 		}
 	}

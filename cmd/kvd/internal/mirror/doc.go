@@ -13,7 +13,8 @@
 //   - The target has received every write that the source acknowledged, at a strict quorum or in a
 //     linearizable bucket, before the time in the record, or a later state of its key.
 //   - A key is deleted only after a successful read of the source has returned no value.
-//   - Nothing is copied from a source that has been restored or recreated since the process began.
+//   - Nothing is copied from a source that has been restored or recreated, or that may have lost
+//     data, until the operator accepts it.
 //
 // After a reset, a feed sends the keys that exist on its own side, so only the keys of the other
 // side remain to be compared. For a reset of some partitions, the mirror scans them there, and
@@ -25,6 +26,7 @@
 //	command.go   the commands
 //	output.go    what they print
 //	checks.go    the conditions under which a mirror may run
+//	guard.go     detecting that the source has lost data
 //	run.go       the loop that applies batches and saves the record
 //	feed.go      the goroutine that fetches the batches of one side
 //	backlog.go   keys to retry, and the cursors that they hold back

@@ -1,7 +1,6 @@
 package mirror
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"time"
@@ -26,16 +25,15 @@ type batch struct {
 	client.Changes
 	from        side
 	requestedAt time.Time
-	isFirst     bool  // the cursor was empty
-	err         error // the request has failed
+	isFirst     bool              // the cursor was empty
+	err         error             // the request has failed
+	unknown     unknownPartitions // of the check that follows a batch of the source
 }
 
 // feed fetches the batches of one side while the mirror applies earlier ones.
 type feed struct {
 	side
 	prefix []byte
-	// sourceID is the identity of the source. It is empty in the feed of the target.
-	sourceID string
 }
 
 // run sends the batches that follow cursor to out, until ctx is done. It repeats failed requests.
@@ -61,14 +59,8 @@ func (f feed) run(ctx context.Context, cursor []byte, out chan<- batch) {
 func (f feed) next(ctx context.Context, cursor []byte) batch {
 	b := batch{from: f.side, requestedAt: time.Now(), isFirst: len(cursor) == 0}
 	b.Changes, b.err = f.NextChanges(ctx, f.prefix, cursor, pollWait)
-	switch {
-	case f.sourceID != "" && isPermanent(b.err):
-		// A recreated source refuses the cursor, with advice that does not apply to a mirror.
-		b.err = cmp.Or(f.confirmSource(ctx, f.prefix, f.sourceID), b.err)
-	case b.err != nil:
+	if b.err != nil {
 		b.err = fmt.Errorf("read the change feed of the %s: %w", f.name, b.err)
-	case f.sourceID != "" && b.Source != f.sourceID:
-		b.err = errSourceReplaced
 	}
 	return b
 }

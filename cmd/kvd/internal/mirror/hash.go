@@ -2,6 +2,7 @@ package mirror
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -90,7 +91,9 @@ func (c *copier) copyHash(ctx context.Context, t *task) {
 	if !t.differs || c.isDryRun {
 		return
 	}
-	if t.err = c.source.confirmSource(ctx, c.prefix, c.sourceID); t.err != nil {
+	unknown, err := c.guard.check(ctx)
+	t.err = cmp.Or(err, unknown.errorFor(t.key))
+	if t.err != nil {
 		return
 	}
 	t.want = []value{{data: root.Value}}

@@ -150,7 +150,7 @@ func TestResetOfSomePartitions(t *testing.T) {
 		w.source.isCut.Store(true)
 		time.AfterFunc(15*time.Second, func() { w.source.isCut.Store(false) })
 		for _, b := range []batch{{from: m.target, Changes: client.Changes{Reset: reset, Source: r.Target}},
-			{from: m.source, Changes: client.Changes{Reset: reset}}} {
+			{from: m.source, Changes: client.Changes{Reset: reset, Source: r.Source}}} {
 			w.target.must(nil, s.apply(w.t.Context(), b))
 		}
 		if keys := slices.Collect(maps.Keys(w.target.contents("app/"))); !slices.Equal(keys, []string{"app/missing"}) {
@@ -168,7 +168,7 @@ func TestReplacedSourceStopsTheMirror(t *testing.T) {
 		w.await()
 		w.source.recreate(w.prefix)
 		retry := &task{key: []byte("app/k")}
-		c := copier{source: m.source, target: m.target, prefix: m.prefix, sourceID: w.record().Source}
+		c := copier{source: m.source, target: m.target, guard: m.guard}
 		c.run(w.t.Context(), []*task{retry})
 		<-p.done
 		if !errors.Is(retry.err, errSourceReplaced) || !errors.Is(p.err, errSourceReplaced) ||
@@ -296,7 +296,7 @@ func TestOldEventIsReadAgain(t *testing.T) {
 		r, err := m.open(w.t.Context())
 		w.target.must(nil, err)
 		w.source.put("app/k", "old")
-		b := feed{m.source, m.prefix, r.Source}.next(w.t.Context(), nil)
+		b := feed{m.source, m.prefix}.next(w.t.Context(), nil)
 		w.source.put("app/k", "new")
 		w.target.put("app/k", "new")
 		time.Sleep(maxEventAge)
@@ -319,7 +319,7 @@ func TestWaitOutlastsTheEventsOfAnotherProcess(t *testing.T) {
 		s := m.newSession(r)
 		s.copier.isLinearizable = true
 		w.source.put("atomic/k", "old")
-		b := feed{m.source, m.prefix, r.Source}.next(w.t.Context(), nil)
+		b := feed{m.source, m.prefix}.next(w.t.Context(), nil)
 		w.source.put("atomic/k", "new")
 		w.await()
 		w.target.must(nil, s.apply(w.t.Context(), b))

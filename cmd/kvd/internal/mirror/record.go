@@ -30,9 +30,10 @@ type record struct {
 	Name   string `json:"name"`
 	Prefix []byte `json:"prefix"`
 	User   string `json:"user"`   // of the mirror in the target
-	Source string `json:"source"` // see side.identify
+	Source string `json:"source"` // see side.identify and lossID
 	Target string `json:"target"` // CompleteAt is valid only while the target has this identity
 
+	Baseline     []byte `json:"baseline,omitempty"` // see guard
 	SourceCursor []byte `json:"source_cursor,omitempty"`
 	TargetCursor []byte `json:"target_cursor,omitempty"`
 	IsCopying    bool   `json:"copying,omitempty"`  // all keys are being compared
@@ -50,6 +51,15 @@ type record struct {
 var errNoRecord = errors.New("the target has no mirror with this name")
 
 func (r *record) isPromoted() bool { return !r.PromotedAt.IsZero() }
+
+// stop records the error that ends the mirror.
+func (r *record) stop(err error) {
+	r.Problem = err.Error()
+	r.IsStopped = true
+	if errors.Is(err, client.ErrDataLost) {
+		r.Source = lossID(r.Source, r.Baseline)
+	}
+}
 
 func decodeRecord(key, data []byte) (*record, error) {
 	r := new(record)

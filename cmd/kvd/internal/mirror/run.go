@@ -32,6 +32,7 @@ type mirror struct {
 	acceptedSource string
 	log            *slog.Logger
 	metrics        *Metrics
+	guard          *guard // set by open
 }
 
 var (
@@ -61,7 +62,7 @@ func (m *mirror) run(ctx context.Context) error {
 			r.SourceCursor, r.TargetCursor = nil, nil
 			continue
 		}
-		r.Problem, r.IsStopped = err.Error(), true
+		r.stop(err)
 		return &cli.PartialError{Err: errors.Join(err, r.save(ctx, m.target))}
 	}
 }
@@ -89,7 +90,7 @@ type session struct {
 func (m *mirror) newSession(r *record) *session {
 	s := &session{mirror: m, record: r, applied: &position{}, obstacles: map[string]error{},
 		backlog: backlog{entries: map[string]*backlogEntry{}}, reportedAt: time.Now(),
-		copier: copier{source: m.source, target: m.target, prefix: m.prefix, sourceID: r.Source}}
+		copier: copier{source: m.source, target: m.target, guard: m.guard}}
 	if len(r.SourceCursor) == 0 || len(r.TargetCursor) == 0 {
 		r.IsCopying = true
 		return s
@@ -115,9 +116,9 @@ func (s *session) follow(ctx context.Context) error {
 	}
 	source := make(chan batch, prefetchedBatches)
 	target := make(chan batch, prefetchedBatches)
-	start, sourceFeed := s.applied, feed{s.source, s.prefix, s.record.Source}
-	running.Go(func() { sourceFeed.run(ctx, start.source.cursor, source) })
-	running.Go(func() { feed{s.target, s.prefix, ""}.run(ctx, start.target.cursor, target) })
+	start := s.applied
+	running.Go(func() { feed{s.source, s.prefix}.run(ctx, start.source.cursor, source) })
+	running.Go(func() { feed{s.target, s.prefix}.run(ctx, start.target.cursor, target) })
 	ticker := time.NewTicker(tickInterval)
 	defer ticker.Stop()
 
@@ -163,6 +164,11 @@ func (s *session) receive(ctx context.Context, ticker *time.Ticker, one, other <
 		case b = <-one:
 		case b = <-other:
 		}
+		if b.from == s.source && isPermanent(b.err) {
+			// A recreated source refuses the cursor, with advice that does not apply to a mirror.
+			_, err := s.guard.check(ctx)
+			return b, cmp.Or(err, b.err)
+		}
 		if b.err == nil || isPermanent(b.err) {
 			return b, b.err
 		}
@@ -172,6 +178,11 @@ func (s *session) receive(ctx context.Context, ticker *time.Ticker, one, other <
 
 // apply compares the keys of a batch, and then advances the position.
 func (s *session) apply(ctx context.Context, b batch) error {
+	if b.from == s.source {
+		if err := s.checkBatch(ctx, &b); err != nil {
+			return err
+		}
+	}
 	next := *s.applied
 	next.batches++
 	at, other := &next.source, s.target
@@ -209,6 +220,22 @@ func (s *session) apply(ctx context.Context, b batch) error {
 		s.obstacles[b.from.name] = fmt.Errorf("the %s: %w", b.from.name, b.Obstacle)
 	}
 	return nil
+}
+
+// checkBatch rules out that a batch of the source reflects a loss.
+func (s *session) checkBatch(ctx context.Context, b *batch) error {
+	if b.Source != s.record.Source {
+		return errSourceReplaced
+	}
+	err := s.retry(ctx, s.source.name, func() (err error) {
+		b.unknown, err = s.guard.check(ctx)
+		return err
+	})
+	if len(b.unknown) > 0 {
+		b.IsCurrent = false
+		b.Obstacle = cmp.Or(b.Obstacle, errLossUnknown)
+	}
+	return err
 }
 
 // retry calls step until it succeeds or fails permanently.
@@ -253,6 +280,11 @@ func (s *session) compare(ctx context.Context, tasks []*task) {
 // tick retries keys, and saves the record if that is due.
 func (s *session) tick(ctx context.Context) error {
 	s.compare(ctx, s.backlog.due(time.Now()))
+	baseline, loss := s.guard.state()
+	if loss != nil {
+		return loss
+	}
+	s.record.Baseline = baseline
 	if time.Since(s.savedAt) < saveInterval {
 		return nil
 	}

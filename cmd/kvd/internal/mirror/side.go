@@ -3,7 +3,6 @@ package mirror
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 
@@ -99,19 +98,4 @@ func (s side) rule(ctx context.Context, prefix []byte) (ring.Rule, error) {
 		return ring.Rule{}, fmt.Errorf("the %s has custom bucket rules: %w", s.name, err)
 	}
 	return rules.Rule(string(ring.BucketOf(prefix))), nil
-}
-
-// errSourceReplaced stops a mirror whose target may have the newest copy of the data.
-var errSourceReplaced = errors.New("the source has been restored, recovered, converted or " +
-	"recreated, so the target may have newer data; list the differences with --dry-run, and then " +
-	"either promote the target or run the mirror with --accept-source")
-
-// confirmSource returns nil if the source still has the given identity. The results of earlier
-// reads then come from the data that the mirror follows.
-func (s side) confirmSource(ctx context.Context, prefix []byte, identity string) error {
-	now, err := s.identify(ctx, prefix)
-	if err == nil && now != identity {
-		return errSourceReplaced
-	}
-	return err
 }

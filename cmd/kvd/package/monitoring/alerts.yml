@@ -326,10 +326,10 @@ groups:
 
       # A mirror that has exited reports no lag. Remove its scrape target after a promotion.
       - alert: KvdMirrorDown
-        expr: last_over_time(kvd_mirror_lag_seconds[1d]) and on (job, instance) up == 0
+        expr: last_over_time(kvd_mirror_lag_seconds[30d]) and on (job, instance) up == 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The mirror {{ $labels.mirror }} on {{ $labels.instance }} is not running"
-          action: "Read its log or run kvd mirror status, and start it again."
+          action: "Read its log or run kvd mirror status. If the source has lost data, promote the target or accept the loss; otherwise start the mirror again."
           runbook: docs/mirrors.md#if-a-mirror-lags
