@@ -14,11 +14,20 @@ func (t *Topology) WithDisks(number func(NodeID) uint64) *Topology {
 	for i := range next.Members {
 		m := &next.Members[i]
 		if disk := number(m.ID); disk != 0 && disk != m.Disk && m.State != Lost {
-			m.Disk, isNew = disk, true
+			next.setDisk(m, disk)
+			isNew = true
 		}
 	}
 	if !isNew {
 		return t
 	}
 	return next
+}
+
+// setDisk records the disk of a member. Partitions that only its previous disk had are lost.
+func (t *Topology) setDisk(m *Member, disk uint64) {
+	if m.Disk != 0 && m.Disk != disk && t.hasOnlyReplica(m.ID) {
+		t.noteLoss()
+	}
+	m.Disk = disk
 }

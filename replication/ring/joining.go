@@ -51,10 +51,8 @@ func (t *Topology) join(c Change) error {
 		return refusef("%s is already a member, at %s; give this node another ID. To have it "+
 			"continue as %[1]s with an empty disk, first run: kvd node set %[1]s --advertise %[3]s",
 			c.Node, m.Addr, c.Addr)
-	case isOther && t.hasOnlyReplica(c.Node):
-		t.noteLoss()
 	}
-	m.Disk = c.Disk
+	t.setDisk(m, c.Disk)
 	if err := m.setAddresses(c); err != nil {
 		return err
 	}
