@@ -2,7 +2,6 @@ package mirror
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -113,10 +112,9 @@ func (m *mirror) checkRecord(r *record) error {
 // checkSource starts the guard. It refuses a source that has been replaced or has lost data since
 // the record was saved, unless the operator has accepted that. present is the source's identity.
 func (m *mirror) checkSource(ctx context.Context, r *record, present string) error {
-	id := idToAccept(r.Source, present)
 	switch {
-	case r.Source != present && m.acceptedSource != id:
-		return refuseSource(errSourceReplaced, id)
+	case r.Source != present && m.acceptedSource != idToAccept(r.Source, present):
+		return m.refuseSource(ctx, r, present, errSourceReplaced)
 	case r.Source != present:
 		r.Baseline = nil
 	case len(r.Baseline) == 0: // an older version has saved the record
@@ -125,16 +123,21 @@ func (m *mirror) checkSource(ctx context.Context, r *record, present string) err
 	m.guard = &guard{source: m.source, prefix: m.prefix, baseline: r.Baseline}
 	_, err := m.guard.check(ctx)
 	if errors.Is(err, client.ErrDataLost) {
-		r.stop(err)
-		return cmp.Or(r.save(ctx, m.target), refuseSource(err, r.Source))
+		return m.refuseSource(ctx, r, present, err)
 	}
 	r.Baseline, _ = m.guard.state()
 	return err
 }
 
-func refuseSource(cause error, id string) error {
+// refuseSource returns the refusal of a source, and records its cause for kvd mirror status. It
+// records nothing about another cluster, which is more likely a wrong address than a loss.
+func (m *mirror) refuseSource(ctx context.Context, r *record, present string, cause error) error {
+	if clusterOf(r.Source) == clusterOf(present) {
+		r.stop(cause)
+		cause = errors.Join(cause, r.save(ctx, m.target))
+	}
 	return &cli.UsageError{Err: cause, Hint: "check the address in --from; to make the target " +
-		"equal to this source, add --accept-source " + id}
+		"equal to this source, add --accept-source " + idToAccept(r.Source, present)}
 }
 
 func (m *mirror) checkTargetIsEmpty(ctx context.Context) error {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	"kvd/lsm/kv"
 	"kvd/replication/client"
@@ -32,6 +33,12 @@ func (s side) identify(ctx context.Context, prefix []byte) (string, error) {
 		return "", fmt.Errorf("read the change feed of the %s: %w", s.name, err)
 	}
 	return batch.Source, nil
+}
+
+// clusterOf returns the part of an identity that a restore or a loss does not change.
+func clusterOf(identity string) string {
+	cluster, _, _ := strings.Cut(identity, "-")
+	return cluster
 }
 
 // readEach reads the keys of tasks, and calls found for each success, from several goroutines.
