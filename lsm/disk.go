@@ -88,7 +88,7 @@ func (d *diskManager) init(db *DB) (prewriteBytes int64) {
 	o := &db.opts
 	_, capacity, _ := vfs.Usage(o.FS, db.dir) // 0 if it is unknown
 	c := disk.Config{MemtableBytes: o.MemtableBytes, PrewriteBytes: o.prewriteBytes(capacity),
-		Compaction: o.Compaction}
+		ReserveBytes: o.ReserveBytes, HasBallast: o.Ballast, Compaction: o.Compaction}
 	watchdog := disk.NewWatchdog(db.log, func(s disk.Stall) {
 		d.SetStall(s)
 		db.events.observe(EventDiskStall, func() error { return s.Err })

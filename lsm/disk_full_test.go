@@ -218,12 +218,17 @@ func runFillStory(t *testing.T, seed uint64, values *valueCoverage) {
 		o.OnEvent = values.observe
 		valueBytes = max(valueBytes, 4000)
 	}
-	s := newFillStory(t, seed, min(int64(valueBytes)<<15+1<<20, int64(4+r.IntN(12))<<20), o)
-	s.valueBytes, s.isOrdered = valueBytes, r.IntN(2) == 0
+	capacity := min(int64(valueBytes)<<15+1<<20, int64(4+r.IntN(12))<<20)
+	isOrdered, isShared, crashes := r.IntN(2) == 0, r.IntN(2) == 0, r.IntN(2) == 0
+	o.Ballast = isShared || seed%4 == 0
+	if seed%7 == 3 {
+		o.ReserveBytes = 1 // the least that deletes need
+	}
+	s := newFillStory(t, seed, capacity, o)
+	s.valueBytes, s.isOrdered = valueBytes, isOrdered
 	if seed%5 == 1 {
 		s.expires = distantExpiry
 	}
-	isShared, crashes := r.IntN(2) == 0, r.IntN(2) == 0
 	t.Logf("capacity %d, memtable %d, values %d, ordered %v, way %d, shared %v, crashes %v",
 		s.capacity, o.MemtableBytes, valueBytes, s.isOrdered, way, isShared, crashes)
 	if isShared && r.IntN(2) == 0 {
@@ -268,7 +273,7 @@ func TestFullDiskRecoversByExpiryAlone(t *testing.T) {
 	testform.Slow(t)
 	for _, isShared := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			s := newFillStory(t, 1, 4<<20, Options{})
+			s := newFillStory(t, 1, 4<<20, Options{Ballast: isShared})
 			s.isOrdered = isShared
 			s.expires = time.Now().Add(2 * time.Minute)
 			s.fill()
@@ -401,7 +406,7 @@ func TestOverwritesOnCrowdedDisk(t *testing.T) {
 // Another program has taken the space of the ballast too, and the WAL has records.
 func TestOpenWithoutFreeSpace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newFillStory(t, 1, 16<<20, Options{})
+		s := newFillStory(t, 1, 16<<20, Options{Ballast: true})
 		for range 1000 {
 			s.awaitWritable()
 		}

@@ -82,9 +82,9 @@
 // On Linux, new data is rejected with [ErrDiskFull] while there is still room to flush and compact.
 // Deletes and range deletions continue from that reserve, compactions free their space, and puts
 // then resume. A small put that serves to free space can use the reserve too; see
-// [kv.Batch.AllowWhenFull]. A ballast file keeps this possible after another program has filled the
-// disk. Even without any free space, a database can be opened, read and checkpointed to another
-// disk. If it has less than 4 GiB to grow into, it uses smaller memtables and SSTables.
+// [kv.Batch.AllowWhenFull]. Options.ReserveBytes sets the size of the reserve. Even without any
+// free space, a database can be opened, read and checkpointed to another disk. If it has less than
+// 4 GiB to grow into, it uses smaller memtables and SSTables.
 //
 // The sizes follow the space that the database has or could get, which on a shared volume is its
 // own size plus the free space. With the default options they are:
@@ -99,11 +99,13 @@
 // Puts resume about a second after enough space is free. Snapshots, iterators and checkpoints on
 // the same volume keep deleted data on the disk. Outside Linux there is no reserve.
 //
-// The ballast file, reserve-ballast, grows with the data from about 2 MiB to the size of one
-// memtable plus the largest SSTable. The first write that lacks space releases it. It needs a file
-// system with fallocate, and is not part of checkpoints, backups or [DB.Size]. If another program
-// takes that space too, deletes also fail until some space is free. backup.SaveDB then copies the
-// database to TMPDIR first, so point that at a disk.
+// The reserve is free space, which another program or database can take. Deletes then also fail
+// until some space is free, and backup.SaveDB copies the database to TMPDIR first, so point that at
+// a disk. Options.Ballast guards against this, and against a quota that the file system does not
+// report, by holding further space back in the file reserve-ballast. The file follows the size
+// of the data, from about 2 MiB to one memtable plus the largest SSTable. The first write that
+// lacks space releases it. It needs a file system with fallocate, and is not part of checkpoints,
+// backups or [DB.Size].
 //
 // A disk operation that is pending for 5 seconds is logged. Writes keep waiting for the disk unless
 // Options.RejectWhenStalled is set. [DB.Disk] reports both the space and any stall.

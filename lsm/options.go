@@ -83,6 +83,15 @@ type Options struct {
 	// Restore lets the database serve requests while it completes an unfinished restore. It is
 	// ignored if the directory has no unfinished restore.
 	Restore RestoreSource
+	// ReserveBytes is the free disk space that new data must leave for deletes, flushes and
+	// compactions. 0 or less means about a ninth of a small volume and 0.5% of a terabyte; see the
+	// package comment. Memtables are flushed at an eighth of ReserveBytes, or at 1 MiB if that is
+	// more. The reserve is never less than deletes need: three memtables and the largest SSTable.
+	ReserveBytes int64
+	// Ballast holds further space back in a file, so that deletes still work after another
+	// program or database has filled the volume. The file takes up to one memtable plus the largest
+	// SSTable. Without this option, Open deletes the ballast file of an earlier run.
+	Ballast bool
 	// RejectWhenStalled makes new writes fail immediately with [ErrDiskStalled] while a disk
 	// operation has been pending for 5 seconds. Set it if callers can go to another replica.
 	// Without it, writes wait for the disk. [DB.Disk] reports the stall in both cases.

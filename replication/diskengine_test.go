@@ -25,7 +25,7 @@ import (
 func smallDisk() lsm.Options {
 	disk := vfs.NewMem()
 	disk.SetCapacity(24 << 20)
-	return lsm.Options{FS: disk, MemtableBytes: 1 << 20, RejectWhenStalled: true}
+	return lsm.Options{FS: disk, MemtableBytes: 1 << 20, RejectWhenStalled: true, Ballast: true}
 }
 
 // untilAccepted repeats a request while it fails.

@@ -89,8 +89,9 @@ type Config struct {
 	// [Config.MemoryPlan]. Zero means the limit of the process's cgroup, or else the machine's
 	// memory. Go's memory limit (debug.SetMemoryLimit) is left to the program.
 	Memory int64
-	// Engine configures the storage engine. Engine.Logger defaults to Logger. On a member,
-	// Engine.Tier.Upper and Engine.Tier.Stub are set by the server.
+	// Engine configures the storage engine. Engine.Logger defaults to Logger. The server sets
+	// Engine.Ballast and Engine.RejectWhenStalled, and on a member also Engine.Tier.Upper and
+	// Engine.Tier.Stub.
 	Engine lsm.Options
 
 	// Version is the program version that Status reports.

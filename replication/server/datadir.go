@@ -81,6 +81,7 @@ func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 	o := s.Engine
 	o.Logger = cmp.Or(o.Logger, s.Logger)
 	o.RejectWhenStalled = true // clients go to another node
+	o.Ballast = true
 	wasMember := s.inCluster()
 	if wasMember {
 		// Only objects move to the object store. Their stubs and the node's other records stay on

@@ -226,3 +226,13 @@ func TestConversionRepeatsHooks(t *testing.T) {
 	check(t, errors.Join(s.Close(), <-ran))
 	expect("drain member", "close member")
 }
+
+func TestNodeKeepsABallast(t *testing.T) {
+	dir := t.TempDir()
+	s := open(t, Config{Dir: dir, Listen: anyPort})
+	if s.db.Disk().CapacityBytes == 0 {
+		t.Skip("the file system does not report its size")
+	}
+	_, err := os.Stat(filepath.Join(dir, "reserve-ballast"))
+	check(t, err)
+}

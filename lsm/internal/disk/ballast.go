@@ -26,14 +26,22 @@ func (b *ballast) adopt() {
 	}
 }
 
+// create creates the empty file, unless it is open already.
+func (b *ballast) create() error {
+	if b.file != nil {
+		return nil
+	}
+	f, err := b.fs.Create(b.name)
+	if err == nil {
+		b.file = f
+	}
+	return err
+}
+
 // grow extends the file to the given size. After a failure it keeps its previous size.
 func (b *ballast) grow(bytes int64) error {
-	if b.file == nil {
-		f, err := b.fs.Create(b.name)
-		if err != nil {
-			return err
-		}
-		b.file = f
+	if err := b.create(); err != nil {
+		return err
 	}
 	if err := vfs.Allocate(b.file, bytes); err != nil {
 		b.unsupported = errors.Is(err, errors.ErrUnsupported)
@@ -41,6 +49,13 @@ func (b *ballast) grow(bytes int64) error {
 	}
 	b.bytes = bytes
 	return nil
+}
+
+// shrink reduces the file to the given size. After a failure it keeps its previous size.
+func (b *ballast) shrink(bytes int64) {
+	if b.file.Truncate(bytes) == nil {
+		b.bytes = bytes
+	}
 }
 
 // release frees the space, and reports whether there was any.
@@ -61,5 +76,5 @@ func (b *ballast) close(keep bool) {
 	if !keep {
 		_ = vfs.RemoveFile(b.fs, b.name)
 	}
-	b.file, b.bytes = nil, 0
+	b.file, b.bytes, b.owed = nil, 0, 0
 }

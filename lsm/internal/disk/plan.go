@@ -10,6 +10,8 @@ import (
 type Config struct {
 	MemtableBytes int64
 	PrewriteBytes int64 // step in which the WAL and the manifest are extended
+	ReserveBytes  int64 // if positive, it replaces the reserve that follows from the span
+	HasBallast    bool
 	Compaction    compaction.Config
 }
 
@@ -62,6 +64,9 @@ const (
 	// The reserve for compactions levels off at the size of the largest jobs.
 	largeRewriteBytes, largeRewriteShare, maxRewriteBytes = 1 << 30, 256, 16 << 30
 
+	// Memtables shrink to fit in Config.ReserveBytes, down to a size that is still efficient.
+	reserveMemtables, minReserveMemtableBytes = 8, 1 << 20
+
 	unlimited = math.MaxInt64 / 4
 )
 
@@ -75,7 +80,7 @@ func (c Config) Plan(u Usage) Plan {
 	p := Plan{
 		Margin:        2*c.PrewriteBytes + min(span/32, 128<<10),
 		MaxBallast:    span / ballastShare,
-		MemtableBytes: min(c.MemtableBytes, max(span/memtableShare, minUnitBytes)),
+		MemtableBytes: c.memtableBytes(span),
 		Compaction:    scale(c.Compaction.WithDefaults(), span),
 	}
 	// Space is checked once per memtable. One more may therefore reach the WAL, and be flushed
@@ -83,6 +88,9 @@ func (c Config) Plan(u Usage) Plan {
 	memtables := min(3*p.MemtableBytes+p.Margin, span/4)
 	flush := memtables + max(u.LargestMemtable-p.MemtableBytes, 0)
 	rewrite := min(span/rewriteShare, largeRewriteBytes+span/largeRewriteShare, maxRewriteBytes)
+	if c.ReserveBytes > 0 {
+		rewrite = min(c.ReserveBytes, unlimited) - flush
+	}
 	rewrite = max(rewrite, min(u.LargestTable, span/4))
 	p.Reserve = flush + rewrite
 
@@ -98,6 +106,15 @@ func (c Config) Plan(u Usage) Plan {
 	p.Last = free + u.Ballast - min(p.Margin, span/16)/2
 	p.Spare = p.Last + u.Outputs - u.LargestMemtable - min(u.LargestTable, 2*span/memtableShare)
 	return p
+}
+
+// memtableBytes returns the size at which a memtable is flushed.
+func (c Config) memtableBytes(span int64) int64 {
+	bytes := min(c.MemtableBytes, max(span/memtableShare, minUnitBytes))
+	if c.ReserveBytes > 0 {
+		return min(bytes, max(c.ReserveBytes/reserveMemtables, minReserveMemtableBytes))
+	}
+	return bytes
 }
 
 // scale reduces the sizes of c so that a compaction needs only a small part of span.

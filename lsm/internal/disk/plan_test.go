@@ -30,3 +30,17 @@ func TestCompactionsDoNotRejectWritesUntilFlushesAreAtRisk(t *testing.T) {
 		t.Errorf("%d bytes are available beside the largest compaction", p.Available)
 	}
 }
+
+func TestConfiguredReserveCoversDeletes(t *testing.T) {
+	u := Usage{Capacity: 100 << 30, Free: 1 << 30, Tables: 99 << 30, LargestTable: 64 << 20}
+	for _, c := range []struct{ configured, memtable, reserve int64 }{
+		{1, 1 << 20, 69 << 20},
+		{128 << 20, 16 << 20, 128 << 20},
+		{10 << 30, 64 << 20, 10 << 30},
+	} {
+		p := Config{MemtableBytes: 64 << 20, PrewriteBytes: 1 << 20, ReserveBytes: c.configured}.Plan(u)
+		if p.MemtableBytes != c.memtable || p.Reserve>>20 != c.reserve>>20 {
+			t.Errorf("%d bytes: memtables of %d bytes and a reserve of %d", c.configured, p.MemtableBytes, p.Reserve)
+		}
+	}
+}

@@ -102,11 +102,15 @@ func (s *Space) Adopt() {
 	}
 }
 
-// Activate lets s create and grow the ballast, and measures the space.
+// Activate lets s create and grow the ballast, and measures the space. Without Config.HasBallast,
+// it deletes the ballast of an earlier run instead.
 func (s *Space) Activate() {
 	s.lock()
 	defer s.unlock()
 	s.isActive = true
+	if !s.config.HasBallast {
+		s.ballast.close(false)
+	}
 	s.measureLocked()
 }
 
@@ -114,7 +118,20 @@ func (s *Space) Activate() {
 func (s *Space) Measure() *State {
 	s.lock()
 	defer s.unlock()
+	st := s.measureLocked()
+	if !s.isActive || !isBallastOversized(st) {
+		return st
+	}
+	s.granted = firstGrantBytes
+	s.ballast.shrink(s.ballastTarget(st.Usage, st.Plan))
 	return s.measureLocked()
+}
+
+// isBallastOversized reports whether the ballast dates from a time with much more data. The free
+// space plays no part, because the ballast must stay when another program fills the volume.
+func isBallastOversized(st *State) bool {
+	const dataFactor = 16 // a memtable of tiny entries is several times as large as its WAL records
+	return st.Ballast > dataFactor*(st.Tables+st.Unflushed)+2*(firstGrantBytes+st.Margin)
 }
 
 // Grant is Measure for a commit that would take the memtable to the given size. It raises
@@ -191,7 +208,7 @@ func (s *Space) measureLocked() *State {
 	if s.ballast.owed > 0 { // under a quota, the free space says nothing
 		p.Room = min(p.Room, s.ballast.owed)
 	}
-	needed := s.wanted
+	needed := max(s.wanted, 1)
 	if old.Full != nil { // hysteresis
 		needed = max(needed, p.MemtableBytes)
 	}
@@ -240,19 +257,26 @@ func (s *Space) observeConsistently(reading Usage) Usage {
 	}
 }
 
-// adjustBallast grows the ballast until it can replace the free space for one flush and for the
-// rewrite of one SSTable, and updates u. A released ballast must regain its size: under a quota,
-// that is the only sign that there is space again.
+// ballastTarget returns the space for one flush and for the rewrite of one SSTable.
+func (s *Space) ballastTarget(u Usage, p Plan) int64 {
+	return min(p.MemtableBytes, s.granted) + u.LargestTable + p.Margin
+}
+
+// adjustBallast grows the ballast to its target, and updates u. A released ballast must regain its
+// size: under a quota, that is the only sign that there is space again.
 func (s *Space) adjustBallast(u *Usage) {
 	b, p := &s.ballast, s.config.Plan(*u)
-	target := min(p.MemtableBytes, s.granted) + u.LargestTable + p.Margin
-	target = max(min(target, p.MaxBallast), min(b.owed, u.Capacity/ballastShare))
+	target := min(s.ballastTarget(*u, p), p.MaxBallast)
+	target = max(target, min(b.owed, u.Capacity/ballastShare))
 	room := p.Room - u.Outputs
 	if u.Unflushed+u.Outputs == 0 { // nothing needs the space now, so keep it from other programs
 		room = u.Free - min(p.Margin, u.Free/8)
 	}
+	if b.owed == 0 && p.Available > 0 { // its growth must not be what fills the disk
+		room = min(room, (p.Available-b.bytes)/2)
+	}
 	growth := min(target-b.bytes, room)
-	if s.isActive && !b.unsupported && growth > b.bytes/8 {
+	if s.isActive && s.config.HasBallast && !b.unsupported && growth > b.bytes/8 {
 		if err := b.grow(b.bytes + growth); err != nil {
 			s.log.Debug("cannot allocate the ballast", "error", err)
 			return
@@ -277,10 +301,14 @@ func (s *Space) growth(old *State, now Usage) float64 {
 	return old.Growth*fade + float64(used(now)-used(old.Usage))/window
 }
 
-// Probe writes and syncs a byte of the ballast, so that the Watchdog notices a hung disk although
-// the database is idle. Only its duration matters.
+// Probe writes and syncs a byte of the ballast file, so that the Watchdog notices a hung disk
+// although the database is idle. Only its duration matters. Without Config.HasBallast, the file
+// holds only that byte.
 func (s *Space) Probe() {
 	s.lock()
+	if s.State().Capacity > 0 {
+		_ = s.ballast.create() // the next probe tries again
+	}
 	f := s.ballast.file
 	s.unlock()
 	if f == nil {
@@ -297,6 +325,6 @@ func (s *Space) Close() {
 	defer s.unlock()
 	st := s.State()
 	isUseful := st.Free < keepBallastBelow || st.Tables >= keepBallastFactor*s.ballast.bytes
-	s.ballast.close(isUseful || !s.isActive) // a failed Open changes nothing
+	s.ballast.close(isUseful && s.config.HasBallast || !s.isActive) // a failed Open changes nothing
 	s.isActive = false
 }
