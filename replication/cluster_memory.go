@@ -10,6 +10,7 @@ import (
 	"kvd/lsm/budget"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
+	"kvd/replication/wire"
 )
 
 const (
@@ -92,7 +93,7 @@ func (c *Cluster) doWithinBudget(w *Work) {
 	}
 	if w.For == env.ForPut && len(w.Others) > 0 && int64(size) > m.memory.Limit()/2 {
 		c.refuse(w, fmt.Errorf("%w: the batch replaces %d MiB of values, but at most %d MiB are "+
-			"available for one; write fewer keys at once, or raise --memory", budget.ErrExhausted,
+			"available for one; write fewer keys at once, or raise --memory", wire.ErrTxnTooLarge,
 			size>>20, m.memory.Limit()/2>>20))
 		return
 	}

@@ -190,3 +190,17 @@ func TestResponsesOfFinishedReadsCannotExceedTheBudget(t *testing.T) {
 		t.Errorf("responses of %d bytes were kept", held)
 	}
 }
+
+func TestBatchThatCanNeverFitIsNotRetried(t *testing.T) {
+	testform.Slow(t)
+	onLimitedNodes(t, func(t *testing.T, n limitedNode) {
+		var b lsm.Batch
+		for _, key := range n.fill(t, "{tag}") {
+			b.Put(key, nil)
+		}
+		_, err := n.client.Apply(t.Context(), &b, client.WriteOptions{})
+		if err != nil && !errors.Is(err, wire.ErrTxnTooLarge) {
+			t.Error(err)
+		}
+	})
+}

@@ -9,8 +9,12 @@ import (
 )
 
 // ErrExhausted means that the memory for a request was not available. Each protocol reports it as
-// its retryable error.
+// its retryable error, unless it is ErrTooLarge.
 var ErrExhausted = errors.New("the node is short of memory")
+
+// ErrTooLarge means that a request would not fit even if the node were idle, so its client must not
+// be told to retry. It also matches ErrExhausted.
+var ErrTooLarge = fmt.Errorf("%w", ErrExhausted)
 
 // Account is the memory that one connection, or one request, holds.
 type Account struct {
@@ -116,8 +120,20 @@ func (a *Account) Reserve(ctx context.Context, n int64) error {
 	}
 	m.waiters.Remove(position)
 	m.refused++
-	m.grantLocked()                                     // w may have blocked those behind it
-	if level := m.levelLocked(a, n); a.held+n > level { // the account itself has released nothing
+	m.grantLocked() // w may have blocked those behind it
+	return m.refusalLocked(a, n)
+}
+
+// refusalLocked returns the error for n more bytes that a did not get. Even an idle node uses some
+// memory for its connections, so a request that grows in small steps fails before it reaches its
+// level. Waiting would not give it that memory.
+func (m *Memory) refusalLocked(a *Account, n int64) error {
+	const idleShare = 8
+	level := m.levelLocked(a, n)
+	if others := m.used - a.held; others <= m.limit/idleShare {
+		level -= others
+	}
+	if a.held+n > level {
 		return tooLarge(a.held+n, level)
 	}
 	return ErrExhausted
@@ -126,7 +142,7 @@ func (a *Account) Reserve(ctx context.Context, n int64) error {
 // tooLarge returns the error for a request that would not fit even if the node were idle.
 func tooLarge(needed, level int64) error {
 	return fmt.Errorf("%w: the request needs %d MiB, but at most %d MiB are available for one "+
-		"request; send less at once, or raise --memory", ErrExhausted, needed>>20+1, level>>20)
+		"request; send less at once, or raise --memory", ErrTooLarge, needed>>20+1, level>>20)
 }
 
 // await reports whether w is granted in time. Meanwhile, it evicts the clients that become overdue.

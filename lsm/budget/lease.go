@@ -63,6 +63,16 @@ func (l *Lease) TryAdd(n int) bool {
 	return true
 }
 
+// Refusal returns the error for a call of TryAdd(n) that has just failed. It matches ErrExhausted,
+// and also ErrTooLarge if the call would have failed on an idle node.
+func (l *Lease) Refusal(n int) error {
+	missing := reservationFor(l.used.Load()+int64(n)) - l.reserved.Load()
+	m := l.account.memory
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.refusalLocked(l.account, missing)
+}
+
 // Add adds n bytes that cannot be refused; see [Account.Charge].
 func (l *Lease) Add(n int) {
 	if l == nil || l.used.Add(int64(n)) <= FreeBytes+l.reserved.Load() {

@@ -1,6 +1,7 @@
 package budget
 
 import (
+	"errors"
 	"math/rand/v2"
 	"sync"
 	"testing"
@@ -35,5 +36,31 @@ func TestLeaseCoversWhatItHoldsAndReturnsIt(t *testing.T) {
 	}
 	if wg.Wait(); m.Metrics().UsedBytes != 0 {
 		t.Errorf("%d bytes remain", m.Metrics().UsedBytes)
+	}
+}
+
+func TestRefusalTellsWhetherARetryCanSucceed(t *testing.T) {
+	m := NewMemory(8 << 20)
+	l := m.NewAccount(nil).NewLease()
+	l.Add(2 << 20)
+	m.NewAccount(nil).Charge(3 << 20)
+	for n, isTooLarge := range map[int]bool{2 << 20: false, 4 << 20: true} {
+		if l.TryAdd(n) {
+			t.Fatalf("%d bytes fit", n)
+		}
+		if err := l.Refusal(n); !errors.Is(err, ErrExhausted) || errors.Is(err, ErrTooLarge) != isTooLarge {
+			t.Errorf("%d bytes: %v", n, err)
+		}
+	}
+}
+
+func TestGrowingRequestIsTooLargeBesideIdleConnections(t *testing.T) {
+	m := NewMemory(8 << 20)
+	m.NewPriorityAccount().Charge(512 << 10)
+	l := m.NewAccount(nil).NewLease()
+	for l.TryAdd(1000) {
+	}
+	if err := l.Refusal(1000); !errors.Is(err, ErrTooLarge) {
+		t.Error(err)
 	}
 }

@@ -28,6 +28,15 @@ func (s *session) forget() {
 	s.in.forget()
 }
 
+// Shrink implements tcp.Session.
+func (s *session) Shrink() {
+	s.Pipeline.Shrink()
+	s.in.Shrink()
+	s.in.words = tcp.KeepSmall(s.in.words)
+	s.batch.results = tcp.KeepSmall(s.batch.results)
+	s.batch.keyBuf = tcp.KeepSmall(s.batch.keyBuf)
+}
+
 func (s *session) Gather() error {
 	for s.forget(); ; {
 		err := s.take()

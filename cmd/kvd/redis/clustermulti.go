@@ -1,6 +1,7 @@
 package redis
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 	"sync/atomic"
@@ -89,10 +90,11 @@ func (t *transaction) check() error {
 				if total > resp.MaxBytes {
 					err = errTooLarge
 				}
+				refusal := b.meter.Refusal()
 				b.meter.Keep(0)
 				meter.Reply = total
 				if !meter.Cover() || err == memory.ErrShort {
-					return budget.ErrExhausted
+					return cmp.Or(refusal, meter.Refusal(), budget.ErrExhausted)
 				}
 				return err
 			}})

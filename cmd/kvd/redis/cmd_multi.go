@@ -17,7 +17,8 @@ import (
 type multi struct {
 	isOpen, isBroken bool
 	reqs             []request
-	bytes            int
+	bytes            int // of reqs, as counted against limits.Bytes
+	cost             int // the memory of reqs until EXEC ends
 	watched          []watched
 	watchedBytes     int
 	// hasFailedWatch aborts EXEC, because a client that pipelines WATCH does not see its error in
@@ -29,10 +30,21 @@ type multi struct {
 }
 
 // size returns the memory to reserve for the queued commands and the watched keys.
-func (m *multi) size(moreBytes, moreWatchedBytes int) int {
+func (m *multi) size(more int) int {
 	const free = 8 << 10
-	queued := (1 + memory.WriteCopies) * (m.bytes + moreBytes)
-	return max(queued+m.watchedBytes+moreWatchedBytes-free, 0)
+	return max(m.cost+m.watchedBytes+more-free, 0)
+}
+
+// queuedSize returns the memory of a queued command, and its cost including the execution. EXEC
+// copies only the contents of the arguments, and keeps a record of each key.
+func queuedSize(r request) (size, cost int) {
+	const argOverhead, keyOverhead = 64, 128
+	contents := 0
+	for _, a := range r.args {
+		contents += len(a)
+	}
+	size = contents + argOverhead*len(r.args)
+	return size, size + memory.WriteCopies*contents + keyOverhead*len(r.keys.of(r.args))
 }
 
 var multiCommands = []command{
@@ -104,19 +116,16 @@ func (s *session) checkQueued(r request) error {
 	if s.multi.isBroken {
 		return nil
 	}
-	const each = 64 // memory overhead per argument
-	size := 0
-	for _, a := range r.args {
-		size += len(a) + each
-	}
+	size, cost := queuedSize(r)
 	if s.multi.bytes+size > limits.Bytes {
 		return refuse("ERR the queued commands of the transaction exceed the limit of %d bytes",
 			limits.Bytes)
 	}
-	if err := s.keep(s.multi.size(size, 0)); err != nil {
+	if err := s.keep(s.multi.size(cost)); err != nil {
 		return err
 	}
 	s.multi.bytes += size
+	s.multi.cost += cost
 	return nil
 }
 
@@ -138,7 +147,7 @@ const keptStep = 16 << 10
 
 // releaseKept releases the memory that s.multi no longer needs.
 func (s *session) releaseKept() {
-	if size := s.multi.size(0, 0); size == 0 || s.kept > size+keptStep {
+	if size := s.multi.size(0); size == 0 || s.kept > size+keptStep {
 		s.Account.Release(int64(s.kept - size))
 		s.kept = size
 	}
@@ -266,7 +275,7 @@ func watch(s *session, r request) error {
 		const overhead = 64
 		size += 2*(len(s.server.prefix)+len(k)) + overhead
 	}
-	if err := s.keep(s.multi.size(0, size)); err != nil {
+	if err := s.keep(s.multi.size(size)); err != nil {
 		s.multi.hasFailedWatch = true
 		return err
 	}

@@ -31,7 +31,7 @@ const (
 	errOverflow    replyError = "ERR increment or decrement would overflow"
 	errNoAuth      replyError = "NOAUTH Authentication required."
 	errWrongPass   replyError = "WRONGPASS invalid username-password pair or user is disabled."
-	errTooLarge    replyError = "ERR request or reply too large: request less data, or retry later"
+	errTooLarge    replyError = "ERR request or reply too large: send or request less data"
 	errManyClients replyError = "ERR max number of clients reached"
 
 	errNoSuchScript replyError = "NOSCRIPT No matching script. Please use EVAL."
@@ -66,6 +66,7 @@ var codes = []struct {
 	{client.ErrDraining, codeLoading},
 	{client.ErrClosed, codeLoading},
 	{context.Canceled, codeLoading}, // the front end is closing
+	{budget.ErrTooLarge, "ERR"},
 	{budget.ErrExhausted, codeTryAgain},
 	{client.ErrDiskFull, "MISCONF"},
 	{client.ErrReadOnly, "MISCONF"},

@@ -7,6 +7,7 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
+	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/cmd/kvd/redis/resp"
 )
 
@@ -94,7 +95,7 @@ func (s *session) take() error {
 // overLimit returns the command that takes the place of one that the parser has discarded.
 func overLimit(e *resp.LimitError) *command {
 	err := refuse("ERR %v", e)
-	if e.IsNoMemory {
+	if e.IsTemporary {
 		err = refuse("%s %v", codeTryAgain, e)
 	}
 	if strings.EqualFold(e.Name, "watch") {
@@ -106,6 +107,13 @@ func overLimit(e *resp.LimitError) *command {
 // refused returns a command that only replies with an error.
 func refused(err error) *command {
 	return &command{rule: anyUser, do: func(*session, request) error { return err }}
+}
+
+// Shrink implements tcp.Session.
+func (s *session) Shrink() {
+	s.Pipeline.Shrink()
+	s.in.Shrink()
+	s.keyBuf = tcp.KeepSmall(s.keyBuf)
 }
 
 // fill reads more input. A client may be idle indefinitely between commands, but not within one.
@@ -210,7 +218,7 @@ func (s *session) executeOne(r *request) {
 		if s.meter.Err() != nil {
 			s.server.o.Memory.CountRefusal()
 		}
-		err = cmp.Or(s.meter.Err(), error(errTooLarge))
+		err = cmp.Or(s.meter.Refusal(), error(errTooLarge))
 	}
 	if err != nil {
 		s.Out = s.Out[:start]

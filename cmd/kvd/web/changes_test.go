@@ -85,7 +85,7 @@ func eachFeedServer(t *testing.T, test func(t *testing.T, f *feedServer)) {
 			listener: &pipeListener{conns: make(chan net.Conn)}}
 		f.listener.closed, f.listener.close = context.WithCancel(t.Context())
 		f.Server = New(Options{Store: o.Store, Logger: o.Logger, Auth: f.users.Auth(),
-			Memory: budget.NewMemory(16 << 20), Connections: connlimit.NewPool(2 * feedWatchers)})
+			Memory: budget.NewMemory(16 << 20), Connections: connlimit.NewPool(2*feedWatchers, 1<<30)})
 		f.Server.listener = &connlimit.HTTPListener{Listener: f.listener, Pool: f.o.Connections, Memory: f.o.Memory}
 		f.Start()
 		defer f.Close()

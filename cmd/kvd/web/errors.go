@@ -52,6 +52,7 @@ var statuses = []struct {
 	{client.ErrDiskFull, http.StatusInsufficientStorage},
 	{client.ErrClock, http.StatusServiceUnavailable},
 	{client.ErrOverloaded, http.StatusServiceUnavailable},
+	{budget.ErrTooLarge, http.StatusRequestEntityTooLarge},
 	{budget.ErrExhausted, http.StatusServiceUnavailable},
 	{client.ErrDraining, http.StatusServiceUnavailable},
 	{client.ErrClosed, http.StatusServiceUnavailable},

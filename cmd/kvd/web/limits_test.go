@@ -63,7 +63,7 @@ func await(t *testing.T, what string, isTrue func() bool) {
 
 func TestIdleConnectionsDoNotBlockClients(t *testing.T) {
 	testform.Slow(t)
-	pool := connlimit.NewPool(2)
+	pool := connlimit.NewPool(2, 1<<30)
 	d, _ := open(t, Options{Connections: pool})
 	var uploads []rawClient
 	for range 2 {
@@ -97,7 +97,8 @@ func TestUploadsBeyondTheBudgetAreRefused(t *testing.T) {
 	memory := budget.NewMemory(8 << 20)
 	d, store := open(t, Options{Memory: memory})
 	c := dialRaw(t, d)
-	if status := c.send(t, "PUT", "/v1/kv/large", strings.Repeat("v", 8<<20)); status != http.StatusServiceUnavailable {
+	status := c.send(t, "PUT", "/v1/kv/large", strings.Repeat("v", 8<<20))
+	if status != http.StatusRequestEntityTooLarge { // a retry could not succeed
 		t.Errorf("status %d", status)
 	}
 	longKey := "/v1/kv/" + strings.Repeat("k", 60<<10)
@@ -107,6 +108,13 @@ func TestUploadsBeyondTheBudgetAreRefused(t *testing.T) {
 	await(t, "all memory is released", func() bool { return memory.Metrics().UsedBytes == 0 })
 	if err := d.Shutdown(t.Context()); err != nil || len(store.pairs) != 1 {
 		t.Errorf("%v; %d pairs are stored", err, len(store.pairs))
+	}
+}
+
+func TestBracesInValuesAreNotChargedAsLines(t *testing.T) {
+	line := `{"key":"k","value":"` + strings.Repeat("{}", 1000) + `"}`
+	if n := maxLines([]byte(line + "\n" + line)); n != 2 {
+		t.Errorf("%d lines", n)
 	}
 }
 

@@ -37,7 +37,7 @@ func (h handler) putLines(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	if err := h.reserveParsed(r, body); err != nil {
+	if err := h.reserveParsed(r, body, maxLines(body), parsedLineBytes); err != nil {
 		return err
 	}
 	pairs, err := parseLines(body, h.lines.Parse)
@@ -68,8 +68,8 @@ func isJSON(contentType string) bool {
 
 // parseLines parses one pair per line. If a key is repeated, its last line wins.
 func parseLines(body []byte, parse func([]byte) (client.Pair, error)) ([]client.Pair, error) {
-	var pairs []client.Pair
-	places := map[string]int{}
+	pairs := make([]client.Pair, 0, maxLines(body))
+	places := make(map[string]int, cap(pairs))
 	body = bytes.TrimPrefix(body, []byte("\ufeff")) // some editors add a byte order mark
 	number := 0
 	for line := range bytes.Lines(body) {

@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// objectBytes is the memory that each parsed line or transaction entry takes besides its text.
-	objectBytes = 256
+	// The memory that a parsed line and a parsed transaction entry take besides their text.
+	parsedLineBytes, parsedEntryBytes = 160, 256
 	// minObjectText is the length of the shortest such object, {"key":"k"}.
 	minObjectText = 11
 	// streamBytes is the size of the buffer through which a large response is sent.
@@ -157,10 +157,17 @@ func (h handler) readAll(r *http.Request, from io.Reader, limit int) ([]byte, er
 }
 
 // reserveParsed reserves the memory for parsing a body of JSON objects.
-func (h handler) reserveParsed(r *http.Request, body []byte) error {
-	objects := min(bytes.Count(body, []byte("{")), len(body)/minObjectText)
-	return h.account.Reserve(r.Context(), int64(len(body))+int64(objects)*objectBytes)
+func (h handler) reserveParsed(r *http.Request, body []byte, objects, objectBytes int) error {
+	return h.account.Reserve(r.Context(), int64(len(body)+objects*objectBytes))
 }
+
+// maxObjects returns an upper bound of the number of valid objects in a body.
+func maxObjects(body []byte) int {
+	return min(bytes.Count(body, []byte("{")), len(body)/minObjectText)
+}
+
+// maxLines is maxObjects for JSON Lines. It does not count the braces within values.
+func maxLines(body []byte) int { return min(maxObjects(body), bytes.Count(body, []byte("\n"))+1) }
 
 // headBuffer counts the bytes that are written to it, and keeps them if they fit streamBytes.
 type headBuffer struct {

@@ -18,7 +18,7 @@ func (h handler) transact(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	if err := h.reserveParsed(r, body); err != nil {
+	if err := h.reserveParsed(r, body, maxObjects(body), parsedEntryBytes); err != nil {
 		return err
 	}
 	txn, err := formats.ParseTxn(body)

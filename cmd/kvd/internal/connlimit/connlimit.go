@@ -3,8 +3,11 @@
 // engine. At the limit, a new connection replaces an idle one that is cheap to lose. If there is
 // none, the client gets its protocol's error at once. The admin port has a reserve.
 //
+// The pool also bounds the memory of connections. Each is charged ActiveBytes, except while it is
+// suspended: it is then idle, has freed its buffers, and is charged for what remains.
+//
 // A nil *Pool has no limit, and its slots are nil. All methods accept a nil receiver and are safe
-// for concurrent use.
+// for concurrent use, but only the goroutine that serves a connection may suspend and activate it.
 package connlimit
 
 import (
@@ -47,10 +50,13 @@ const (
 // Pool is the connections of one node.
 type Pool struct {
 	limit    int
+	memory   int64
+	permits  chan struct{} // semaphore; see permitShare
 	refusing chan struct{} // semaphore
 	reserve  *Pool         // for admin connections that do not fit
 
 	refused atomic.Uint64
+	used    atomic.Int64 // the bytes of all slots; written under mu
 
 	mu      sync.Mutex
 	open    int
@@ -63,22 +69,28 @@ type Slot struct {
 	pool  *Pool
 	evict func()
 
+	// These fields belong to the goroutine that serves the connection.
+	isSuspended bool
+	hasPermit   bool
+
 	// The remaining fields are guarded by pool.mu.
+	bytes      int64
 	state      State
 	since      time.Time     // when the state was entered, unless it is InUse
 	position   *list.Element // in pool.idle, or nil
 	isReleased bool
 }
 
-// NewPool returns a pool for limit connections.
-func NewPool(limit int) *Pool {
-	return &Pool{limit: limit, refusing: make(chan struct{}, maxRefusing),
-		reserve: &Pool{limit: adminReserve}}
+// NewPool returns a pool for at most limit connections, which share the given bytes of memory.
+func NewPool(limit int, memory int64) *Pool {
+	return &Pool{limit: limit, memory: memory, refusing: make(chan struct{}, maxRefusing),
+		permits: make(chan struct{}, max(memory/permitShare/ActiveBytes, 1)),
+		reserve: &Pool{limit: adminReserve, memory: adminReserve * ActiveBytes}}
 }
 
 // Metrics describes a Pool.
 type Metrics struct {
-	Limit   int    `json:"limit"`
+	Limit   int    `json:"limit"` // rises as connections are suspended
 	Open    int    `json:"open"`
 	Refused uint64 `json:"refused"`
 	Evicted uint64 `json:"evicted"` // idle connections that were closed to admit others
@@ -91,7 +103,8 @@ func (p *Pool) Metrics() Metrics {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return Metrics{Limit: p.limit, Open: p.open, Refused: p.refused.Load(), Evicted: p.evicted}
+	return Metrics{Limit: p.open + p.roomLocked(), Open: p.open, Refused: p.refused.Load(),
+		Evicted: p.evicted}
 }
 
 // Admit takes a slot for a new client connection, in the state Anonymous. evict must close the
@@ -102,24 +115,32 @@ func (p *Pool) Admit(evict func()) (s *Slot, ok bool) {
 		return nil, true
 	}
 	p.mu.Lock()
-	var victim *Slot
-	if p.open >= p.limit {
-		victim = p.victimLocked()
+	victims := p.makeRoomLocked()
+	if p.roomLocked() > 0 {
+		s = &Slot{pool: p, evict: evict}
+		p.open++
+		s.chargeLocked(ActiveBytes)
+		s.enterLocked(Anonymous)
+	}
+	p.mu.Unlock()
+	for _, victim := range victims {
+		victim.evict()
+	}
+	return s, s != nil
+}
+
+// makeRoomLocked releases idle slots until a connection fits or none is left, and returns them.
+func (p *Pool) makeRoomLocked() (victims []*Slot) {
+	for p.roomLocked() == 0 {
+		victim := p.victimLocked()
 		if victim == nil {
-			p.mu.Unlock()
-			return nil, false
+			break
 		}
 		victim.releaseLocked()
 		p.evicted++
+		victims = append(victims, victim)
 	}
-	s = &Slot{pool: p, evict: evict}
-	p.open++
-	s.enterLocked(Anonymous)
-	p.mu.Unlock()
-	if victim != nil {
-		victim.evict()
-	}
-	return s, true
+	return victims
 }
 
 // AdmitAdmin is Admit for the admin port.
@@ -221,12 +242,14 @@ func (s *Slot) Release() {
 	}
 	s.pool.mu.Lock()
 	defer s.pool.mu.Unlock()
+	s.returnPermit()
 	s.releaseLocked()
 }
 
 func (s *Slot) releaseLocked() {
 	if !s.isReleased {
 		s.enterLocked(InUse)
+		s.chargeLocked(0)
 		s.isReleased = true
 		s.pool.open--
 	}

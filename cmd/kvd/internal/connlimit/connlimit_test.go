@@ -13,7 +13,7 @@ import (
 
 func TestIdleAnonymousConnectionsAreClosedFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := NewPool(4)
+		p := NewPool(4, 1<<30)
 		var closed []string
 		admit := func(name string, state State) bool {
 			s, ok := p.Admit(func() { closed = append(closed, name) })
@@ -44,7 +44,7 @@ func TestIdleAnonymousConnectionsAreClosedFirst(t *testing.T) {
 
 func TestClientsCannotTakeTheReserveOfTheAdminPort(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := NewPool(1)
+		p := NewPool(1, 1<<30)
 		s, _ := p.Admit(nil)
 		s.Set(InUse)
 		for round := range 2 {

@@ -48,9 +48,9 @@
 //   - SSTables get a quarter. A large database has about 16,000 SSTables per TB.
 //   - The WAL, files that are being written, the native protocol and object stores get a sixteenth,
 //     and at least 40.
-//   - TCP connections, including TLS handshakes, get the rest, but at most one for each 64 KiB of
-//     memory beyond 96 MiB. Eight more are reserved for the admin port, so that probes keep
-//     working.
+//   - TCP connections, including TLS handshakes, get the rest, as long as they fit in half of the
+//     memory beyond 96 MiB; see package connlimit. Eight more are reserved for the admin port, so
+//     that probes keep working.
 //
 // At the connection limit, a new client replaces a connection that has been idle for a second,
 // preferably one that has not sent an authorized request. If the process still runs out of

@@ -38,29 +38,28 @@ func newResources(c server.Config, log *slog.Logger) (*resources, error) {
 			"memory_bytes", c.Memory, "available_bytes", available)
 	}
 	r := &resources{memory: c.MemoryPlan(), files: platform.MaxOpenFiles()}
-	connections := connectionLimit(r.files, r.memory.Total)
-	r.connections = connlimit.NewPool(connections)
+	r.connections = connlimit.NewPool(connectionLimit(r.files), connectionMemory(r.memory.Total))
 	r.limitHeap(0)
 	log.Info("resource limits", "memory_bytes", r.memory.Total, "memtable_bytes",
 		r.memory.Memtable, "cache_bytes", r.memory.Cache, "request_memory_bytes",
-		r.memory.Requests, "open_files", r.files, "tcp_connections", connections)
+		r.memory.Requests, "open_files", r.files, "tcp_connections", r.connections.Metrics().Limit)
 	return r, nil
 }
 
 // connectionLimit returns how many TCP connections a node accepts on all ports together. The
 // engine's SSTables get a quarter of the descriptors first (see lsm.Options.MaxOpenFiles), and the
 // rest of the engine, the peers and object stores get a further share.
-func connectionLimit(files int, memory int64) int {
-	const (
-		minConnections = 8
-		// A connection uses up to half of this without a reservation, and the garbage collector
-		// needs headroom.
-		connectionBytes = 64 << 10
-		baseBytes       = 96 << 20
-	)
-	byFiles := files - files/4 - max(files/16, 40) - connlimit.Overhead
-	byMemory := (memory - baseBytes) / connectionBytes
-	return int(max(min(int64(byFiles), byMemory), minConnections))
+func connectionLimit(files int) int {
+	return max(files-files/4-max(files/16, 40)-connlimit.Overhead, minConnections)
+}
+
+const minConnections = 8
+
+// connectionMemory returns the part of a node's memory that its TCP connections may use without a
+// reservation. As much again remains as headroom for the garbage collector.
+func connectionMemory(total int64) int64 {
+	const baseBytes = 96 << 20
+	return max((total-baseBytes)/2, minConnections*connlimit.ActiveBytes)
 }
 
 // limitHeap makes the garbage collector keep the process within its memory, unless the operator

@@ -18,14 +18,14 @@ import (
 
 func TestConnectionsLeaveDescriptorsAndMemory(t *testing.T) {
 	for files := 256; files <= 1<<20; files *= 2 {
-		n := connectionLimit(files, 1<<40)
+		n := connectionLimit(files)
 		// Released versions accept half of the limit on one port.
 		if left := files - n - connlimit.Overhead; n < files/2 || left < files/4+40 {
 			t.Errorf("%d connections with %d descriptors", n, files)
 		}
 	}
-	if n := connectionLimit(1<<20, server.MinMemory); n != 512 {
-		t.Errorf("%d connections in the least memory", n)
+	if n := connectionMemory(server.MinMemory) / connlimit.ActiveBytes; n != 512 {
+		t.Errorf("%d active connections in the least memory", n)
 	}
 }
 

@@ -2,6 +2,7 @@ package executor
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"runtime/debug"
 	"slices"
@@ -11,6 +12,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/replication/client"
+	"kvd/replication/wire"
 )
 
 const (
@@ -187,6 +189,9 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 			return i, nil
 		case r.readErr != nil && !r.fits():
 			r.uncheck(checked) // so many conditions cannot be confirmed
+		case errors.Is(j.outcome, memory.ErrShort):
+			// The refusal reveals nothing of the keys, and confirming them would need more memory.
+			r.uncheck(checked)
 		}
 		if results += size; results > maxBatchResults || time.Since(began) > maxBatchTime {
 			return i + 1, nil
@@ -230,8 +235,12 @@ func (r *runner) reserve(j *job) (size int, err error) {
 	if j.meter == nil {
 		return size, nil
 	}
+	written := 0
 	for _, u := range r.marks[commandStart].undo {
-		j.meter.Commit += memory.ReplicationCopies * len(u.k.next.Value)
+		written += len(u.k.next.Value)
+	}
+	if r.isStandalone || written <= wire.MaxTxnBytes { // a larger commit is never replicated
+		j.meter.Commit += memory.ReplicationCopies * written
 	}
 	j.meter.Use(size)
 	return size, j.meter.Err()

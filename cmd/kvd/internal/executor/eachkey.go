@@ -19,6 +19,9 @@ import (
 // fetchBytes is the amount of data after which prefetching stops.
 const fetchBytes = 1 << 20
 
+// sendBytes limits the values that are replicated at the same time.
+const sendBytes = wire.MaxObjectValueBytes
+
 // eachKey runs one command on this node with a request for each key, so it is atomic only for each
 // key. It serves the commands that need no transaction, and those that cannot have one: their keys
 // span hash tags, their bucket is not linearizable, or a member runs an older version.
@@ -119,21 +122,20 @@ func (t *eachKey) needsAtomicWrites() bool {
 }
 
 // reserveCommit reserves memory for replicating the writes. The reservation for the client's input
-// covers one value that the client has sent.
+// covers sendBytes of the values that the client has sent.
 func (t *eachKey) reserveCommit() error {
 	meter := t.needs.Meter
 	if meter == nil || t.dry != nil {
 		return nil
 	}
-	sent, computed := 0, 0
+	computed, largest := 0, 0
 	for _, k := range t.writes {
 		if k.isRead {
 			computed += len(k.next.Value)
-		} else {
-			sent += len(k.next.Value)
+			largest = max(largest, len(k.next.Value)) // above sendBytes only on a standalone node
 		}
 	}
-	meter.Commit = memory.ReplicationCopies * (computed + max(sent-wire.MaxObjectValueBytes, 0))
+	meter.Commit = memory.ReplicationCopies * min(computed, max(largest, sendBytes))
 	meter.Cover()
 	return meter.Err()
 }
@@ -358,7 +360,7 @@ func (t *eachKey) commit() (err error) {
 
 // sendNext concurrently sends a prefix of the given writes, and returns it with their errors.
 func (t *eachKey) sendNext(writes []*entry) (part []*entry, errs []error) {
-	part = writes[:min(len(writes), frontend.MaxTogether)]
+	part = withinSendBytes(writes[:min(len(writes), frontend.MaxTogether)])
 	needsOwnRequest := func(k *entry) bool { return k.isDone || !k.isBlindPut() }
 	if len(part) > 1 && !slices.ContainsFunc(part, needsOwnRequest) {
 		puts := make([]blindPut, len(part))
@@ -367,7 +369,7 @@ func (t *eachKey) sendNext(writes []*entry) (part []*entry, errs []error) {
 		}
 		return part, putTogether(t.ctx, t.store, puts)
 	}
-	part = writes[:min(len(writes), frontend.MaxConcurrent)]
+	part = withinSendBytes(writes[:min(len(writes), frontend.MaxConcurrent)])
 	errs = make([]error, len(part))
 	frontend.Concurrently(len(part), func(i int) {
 		if !part[i].isDone {
@@ -375,6 +377,18 @@ func (t *eachKey) sendNext(writes []*entry) (part []*entry, errs []error) {
 		}
 	})
 	return part, errs
+}
+
+// withinSendBytes returns the first write, and as many of the next ones as fit in sendBytes.
+func withinSendBytes(writes []*entry) []*entry {
+	size := 0
+	for i, k := range writes {
+		size += len(k.next.Value)
+		if i > 0 && size > sendBytes {
+			return writes[:i]
+		}
+	}
+	return writes
 }
 
 // expiryPause limits the rate of retries while this node considers a value expired and the leader

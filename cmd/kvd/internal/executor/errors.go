@@ -21,6 +21,11 @@ var (
 		"partition leader")
 	errTooManyKeys = fmt.Errorf("%w: it accesses more than %d keys", client.ErrTxnTooLarge,
 		wire.MaxTxnKeys)
+	// errRunAtCoordinator moves a very large command to the node of its client, where one account
+	// holds all its memory. Otherwise its reads, its result and its reply would wait for each
+	// other's memory in vain. Coordinators of all versions react to errNotUnderstood in that way.
+	errRunAtCoordinator = errNotUnderstood
+
 	errContended = fmt.Errorf("%w: other clients keep changing the keys of this slow command",
 		client.ErrOverloaded)
 )

@@ -232,6 +232,8 @@ func (x *Executor) runWithinMemory(ctx context.Context, c *frontend.Command, pay
 		return x.runAtLeader(ctx, c, payload)
 	}
 	const copies = 2 // the result, and the reply
+	// A leader on this node holds four more copies, and all must fit in 3/4 of the budget.
+	const maxResultShare = 10
 	unreserved := int(min(max(x.memory.Limit()/2048, budget.FreeBytes), chunkBytes))
 	for {
 		limitResult(payload, bits.Len(uint(max(unreserved, meter.Covered()/copies))))
@@ -239,6 +241,9 @@ func (x *Executor) runWithinMemory(ctx context.Context, c *frontend.Command, pay
 		size, isTooLarge := err.(resultSizeError)
 		if !isTooLarge {
 			return err
+		}
+		if int64(size) > x.memory.Limit()/maxResultShare {
+			return errRunAtCoordinator
 		}
 		meter.Begin()
 		if !meter.Use(copies * int(size)) {

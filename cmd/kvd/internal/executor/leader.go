@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"runtime/debug"
@@ -99,7 +100,11 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 		if err := l.enqueue(ctx, r.keys[0], j); err != nil {
 			return err
 		}
-		return j.wait(ctx, deadline)
+		err := j.wait(ctx, deadline)
+		if errors.Is(err, memory.ErrShort) && int64(meter.Total()) > l.memory.Limit()/4 {
+			return errRunAtCoordinator
+		}
+		return err
 	})
 	if err != nil {
 		return appendFailure(nil, err)

@@ -155,6 +155,12 @@ func (p *Pipeline[R]) reset() {
 	p.Memory.Resume()
 }
 
+// Shrink is the part of tcp.Session.Shrink that all protocols share.
+func (p *Pipeline[R]) Shrink() {
+	p.Requests = tcp.KeepSmall(p.Requests)
+	*p.out = tcp.KeepSmall(*p.out)
+}
+
 // Admit is called when commands have arrived. It returns false if they must not be executed,
 // because the connection has been closed for another.
 func (p *Pipeline[R]) Admit() bool {

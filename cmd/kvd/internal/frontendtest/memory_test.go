@@ -445,7 +445,7 @@ func TestConcurrentLargeCommandsAllFinish(t *testing.T) {
 func TestAnonymousClientsReserveNothingAndAreReplaced(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		pool := connlimit.NewPool(2)
+		pool := connlimit.NewPool(2, 1<<30)
 		n := startLimited(t, vfs.NewMem(), frontend.Options{Password: "secret", Connections: pool,
 			Memory: budget.NewMemory(1 << 20)})
 		user, anonymous := n.dial(viaRedis), n.dial(viaRedis)

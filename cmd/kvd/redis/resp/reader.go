@@ -14,6 +14,7 @@ import (
 	"strconv"
 
 	"kvd/cmd/kvd/internal/frontend/tcp"
+	"kvd/lsm/budget"
 )
 
 // Limits bound one command.
@@ -38,9 +39,9 @@ func (e *ProtocolError) Error() string { return "Protocol error: " + e.Reason }
 // LimitError refuses a well-formed command that exceeds the Limits or the available memory. The
 // Reader discards the rest of that command as it arrives, and continues with the next one.
 type LimitError struct {
-	Reason     string
-	Name       string // of the command, as far as it is known
-	IsNoMemory bool   // the command is within the Limits, and may be repeated
+	Reason      string
+	Name        string // of the command, as far as it is known
+	IsTemporary bool   // memory is short at the moment, and the command may be repeated
 }
 
 func (e *LimitError) Error() string { return e.Reason }
@@ -94,6 +95,13 @@ func (r *Reader) Trim() {
 	r.Buffer.Trim()
 }
 
+// Shrink drops the buffers that have grown. No command may be pending.
+func (r *Reader) Shrink() {
+	r.out = tcp.KeepSmall(r.out)
+	r.args = tcp.KeepSmall(r.args)
+	r.Buffer.Shrink()
+}
+
 // HasManyArgs reports whether the commands that Next has returned should be executed, and Trim
 // called, before more are parsed.
 func (r *Reader) HasManyArgs() bool { return len(r.out) > 2*r.FreeArgs() }
@@ -106,7 +114,9 @@ func (r *Reader) Pending() bool { return r.isRefused || r.Buffer.Pending() }
 func (r *Reader) Next() ([][]byte, error) {
 	if r.Refusal != nil {
 		r.skipsLine = r.Buf[r.From] != '*'
-		return nil, r.drop(&LimitError{Reason: r.Refuse().Error(), IsNoMemory: true})
+		err := r.Refuse()
+		return nil, r.drop(&LimitError{Reason: err.Error(),
+			IsTemporary: !errors.Is(err, budget.ErrTooLarge)})
 	}
 	if r.isRefused {
 		if err := r.discard(); err != nil {

@@ -9,6 +9,7 @@
 package memory
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -95,8 +96,9 @@ type Meter struct {
 	// Owner is told to drop what a failed attempt has allocated, before the Meter releases it.
 	Owner interface{ DropAttempt() }
 
-	covered int // bytes taken from Reservation
-	wanted  int // the total that Cover has failed to reserve in this attempt, or 0
+	covered int   // bytes taken from Reservation
+	wanted  int   // the total that Cover has failed to reserve in this attempt, or 0
+	refusal error // why it has failed
 }
 
 // Usage is what an attempt has allocated, in bytes. The parts grow independently of each other.
@@ -108,10 +110,14 @@ type Usage struct {
 	Commit  int // the copies of written values in a cluster
 }
 
+// Total returns the sum of the parts.
+func (u *Usage) Total() int { return u.Data + u.Scratch + u.Reply + u.Script + u.Commit }
+
 // Begin starts an attempt.
 func (m *Meter) Begin() {
 	m.Usage = Usage{}
 	m.wanted = 0
+	m.refusal = nil
 }
 
 // Use adds n bytes to Data, and calls Cover.
@@ -138,7 +144,7 @@ func (m *Meter) CoverRead(n int) error {
 }
 
 func (m *Meter) cover(temporary int) bool {
-	total := m.Data + m.Scratch + m.Reply + m.Script + m.Commit + temporary
+	total := m.Total() + temporary
 	if m.wanted == 0 {
 		if total <= m.covered {
 			return true
@@ -149,6 +155,7 @@ func (m *Meter) cover(temporary int) bool {
 			m.covered += more
 			return true
 		}
+		m.refusal = m.Reservation.lease.Refusal(more)
 	}
 	m.wanted = max(m.wanted, total)
 	return false
@@ -165,6 +172,10 @@ func (m *Meter) Err() error {
 	return nil
 }
 
+// Refusal is Err for an attempt that is not repeated. Its error tells whether the command can ever
+// fit; see budget.ErrTooLarge.
+func (m *Meter) Refusal() error { return m.refusal }
+
 // Retry calls attempt until it does not fail with ErrShort, and waits for the missing memory in
 // between. After budget.MaxWait it fails with an error that matches budget.ErrExhausted.
 func (m *Meter) Retry(ctx context.Context, attempt func() error) error {
@@ -172,6 +183,9 @@ func (m *Meter) Retry(ctx context.Context, attempt func() error) error {
 	if err == nil || m == nil || !errors.Is(err, ErrShort) {
 		return err
 	}
+	// Only the first attempt tells whether the command can ever fit, because the responses of the
+	// store add up over the attempts.
+	refusal := cmp.Or(m.refusal, err)
 	patience := budget.MaxWait
 	if m.Reservation.HasTimedOut() {
 		patience = 0
@@ -179,13 +193,13 @@ func (m *Meter) Retry(ctx context.Context, attempt func() error) error {
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
 	for errors.Is(err, ErrShort) && m.wanted > 0 {
-		if err := m.await(ctx); err != nil {
+		if m.await(ctx) != nil {
 			m.Reservation.hasTimedOut.Store(true)
-			return err
+			return refusal
 		}
 		err = attempt()
-		if ctx.Err() != nil {
-			break
+		if ctx.Err() != nil && errors.Is(err, ErrShort) {
+			return refusal
 		}
 	}
 	return err

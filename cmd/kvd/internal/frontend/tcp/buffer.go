@@ -131,12 +131,15 @@ func (b *Buffer) reserve(wanted inputSize) error {
 	return nil
 }
 
-// cost includes the copies of a value on its way to the engine.
+// cost includes the copies of a value on its way to the engine. A cluster writes only a part of a
+// large command at a time, and keeps one copy of the rest.
 func (b *Buffer) cost(s inputSize) int64 {
 	bytes := s.bytes - b.free
-	replicated := min(bytes, b.conn.server.o.MaxReplicatedBytes)
-	return int64((1+memory.WriteCopies)*bytes + memory.ReplicationCopies*replicated +
-		argBytes*(s.args-b.FreeArgs()))
+	copies := memory.WriteCopies * bytes
+	if part := min(bytes, b.conn.server.o.MaxReplicatedBytes); part > 0 {
+		copies = (memory.WriteCopies+memory.ReplicationCopies)*part + bytes - part
+	}
+	return int64(bytes + copies + argBytes*(s.args-b.FreeArgs()))
 }
 
 // Trim releases the memory of the commands that have been executed or refused. It invalidates all
@@ -152,6 +155,12 @@ func (b *Buffer) Trim() {
 	if b.conn != nil {
 		b.conn.Account.Release(b.cost(previous) - b.cost(b.granted))
 	}
+}
+
+// Shrink returns to the initial size. No command may be pending.
+func (b *Buffer) Shrink() {
+	b.Trim()
+	b.resize(SmallBytes)
 }
 
 // resize moves the unparsed bytes to the front of a buffer of the given size.

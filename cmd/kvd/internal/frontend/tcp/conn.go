@@ -42,6 +42,7 @@ type Conn struct {
 	isNonBlocking bool          // Read and Write return ErrIdle instead of blocking
 	replaced      chan struct{} // closed when another connection has taken the slot
 	received      progress
+	largestRead   int
 	hasDeadline   bool // the CommandTimeout read deadline is set
 	hasNewCommand bool // a command has been completed since the deadline was set
 }
@@ -76,9 +77,14 @@ func (c *Conn) Resume() { c.loop.enqueue(c) }
 type input struct{ *Conn }
 
 func (c input) Read(p []byte) (int, error) {
-	defer c.Account.AwaitClient().Resume()
+	wait := c.Account.AwaitClient()
 	n, err := c.Conn.Read(p)
+	wait.Resume()
 	c.received.add(n, c.Account)
+	c.largestRead = max(c.largestRead, n)
+	if n > 0 {
+		c.slot.Activate() // an event loop has done so already, and does not wait here
+	}
 	return n, err
 }
 
@@ -113,6 +119,8 @@ func (c *Conn) Await(isPartial, isAuthenticated bool) error {
 	case c.loop != nil && !isPartial && isAuthenticated && !c.IsHolding &&
 		!c.outbox.isSending(): // the loop bypasses the outbox
 		return ErrIdle
+	case !isPartial && isAuthenticated:
+		c.suspend()
 	}
 	return nil
 }

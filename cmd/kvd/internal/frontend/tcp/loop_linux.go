@@ -107,6 +107,10 @@ func (l *loop) run() {
 	for l.raw.Read(hasEvents) == nil { // fails once the loop is closed
 		ready, replied, group = l.take(ready[:0], n), replied[:0], group[:0]
 		for _, c := range ready {
+			if !c.slot.TryActivate() {
+				l.server.running.Go(func() { l.activate(c) })
+				continue
+			}
 			switch l.tryServe(c) {
 			case Replied:
 				replied = append(replied, c)
@@ -206,8 +210,22 @@ func (l *loop) watch(s *socket, event uint32) error {
 	return err
 }
 
-// giveBack returns a connection to the loop, which waits for its next command.
+// activate waits until c has the memory for its next command, which the loop then reads.
+func (l *loop) activate(c *Conn) {
+	c.slot.Activate()
+	if l.watchInput(c) != nil {
+		l.server.start(c)
+	}
+}
+
+// giveBack returns an idle connection to the loop, which waits for its next command.
 func (l *loop) giveBack(c *Conn) error {
+	c.suspend()
+	return l.watchInput(c)
+}
+
+// watchInput makes the loop the owner of c.
+func (l *loop) watchInput(c *Conn) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	s := c.Conn.(*socket)

@@ -7,6 +7,9 @@ type Session interface {
 	// Serve executes commands until the connection ends or Conn.Await returns ErrIdle. In the
 	// latter case it returns true, and is called again when more input has arrived.
 	Serve() (isIdle bool)
+	// Shrink drops the buffers that have grown. It is called only when all commands that have
+	// arrived are executed, and their replies sent.
+	Shrink()
 }
 
 // Shared is a Session that can run non-blocking commands on an event loop, without a goroutine of

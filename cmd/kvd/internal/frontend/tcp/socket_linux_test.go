@@ -19,6 +19,8 @@ type talker struct {
 	ended chan error
 }
 
+func (*talker) Shrink() {}
+
 func (k *talker) Serve() bool {
 	_ = k.SetReadDeadline(time.Now().Add(10 * time.Millisecond))
 	_, err := k.Read(make([]byte, 1))
@@ -76,6 +78,8 @@ func TestSocketDeadlines(t *testing.T) {
 type busy struct {
 	done atomic.Int64
 }
+
+func (*busy) Shrink() {}
 
 func (b *busy) Serve() bool { return b.done.Load() == 0 } // after that only in the end
 func (b *busy) End()        {}

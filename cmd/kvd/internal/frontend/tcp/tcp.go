@@ -5,6 +5,7 @@
 //	tcp.go            the listener, and state shared by all connections
 //	conn.go           one connection
 //	buffer.go         the input buffer of a connection
+//	idle.go           the memory of a connection between commands
 //	outbox.go         replies that the client has not read yet
 //	session.go        the interface that a front end implements
 //	loop_linux.go     an event loop that serves many connections on one goroutine

@@ -12,6 +12,9 @@ import (
 	"kvd/lsm/budget"
 )
 
+// tooLargeForTheNode ends the error of a request that can never fit in the memory of its node.
+const tooLargeForTheNode = "at once, or raise --memory"
+
 const (
 	// hangTimeout is above the longest timeout of a node, which is the minute of a scan.
 	hangTimeout = 75 * time.Second

@@ -10,13 +10,16 @@
 // TestExhaustion derives the largest legal requests from the command and route tables of every
 // protocol. 200 fast and 200 slow clients send each of them once and then repeat the large ones in
 // random order, so a longer load covers more. No node may die, and kvd status and /livez must
-// respond throughout. Each request must get a result, a retryable error or a timeout, and only slow
-// and idle clients may be disconnected. Every protocol must work again within 10 s after the load,
-// and no acknowledged write may be lost.
+// respond throughout. Each request must get a result, a timeout or an error that names a shortage,
+// and only slow and idle clients may be disconnected. Every protocol must work again within 10 s
+// after the load, and no acknowledged write may be lost.
 //
 // TestSmallestNode checks the same on a node with 128 MiB, with single values of 8 MiB and then 16
 // clients with values of 2 MiB. TestSoak checks that memory, descriptors, goroutines and disk use
 // level off at 100 requests per second, while one node joins and another is removed.
+//
+// TestIdlePools fills a node with idle connections, which must all be served when they become
+// active at once.
 //
 // TestCacheOnASmallVolume writes more to a cache bucket than its volume holds. No write may fail,
 // and the other buckets must keep their keys. TestCacheHitRate compares the hit rate with that of

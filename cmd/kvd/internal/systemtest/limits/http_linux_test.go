@@ -84,6 +84,7 @@ func readHTTP(r *bufio.Reader, method string) (reply, error) {
 	case status < 400, status == http.StatusNotFound, status == http.StatusConflict:
 		result = reply{}
 	case status == http.StatusServiceUnavailable, status == http.StatusInsufficientStorage,
+		status == http.StatusRequestEntityTooLarge && bytes.Contains(end, []byte(tooLargeForTheNode)),
 		bytes.Contains(end, []byte("already")): // only one CPU profile or trace runs at a time
 		result.outcome = refused
 	case status == http.StatusGatewayTimeout:

@@ -7,6 +7,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"io"
+	"strings"
 	"time"
 
 	"github.com/quic-go/quic-go"
@@ -112,6 +113,9 @@ func nativeReply(transportStatus byte, body []byte) reply {
 		o = failed
 	}
 	_, err := wire.DecodeAnswer(body)
+	if strings.Contains(err.Error(), tooLargeForTheNode) {
+		o = refused
+	}
 	return reply{outcome: o, text: err.Error()}
 }
 

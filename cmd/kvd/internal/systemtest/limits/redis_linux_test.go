@@ -90,7 +90,8 @@ func redisError(text string) reply {
 	case strings.Contains(text, "outcome unknown"):
 		return reply{outcome: inDoubt, text: text}
 	case code == "TRYAGAIN", code == "CLUSTERDOWN", code == "MISCONF", code == "EXECABORT",
-		strings.HasPrefix(text, "ERR not executed"), text == "ERR max number of clients reached":
+		strings.HasPrefix(text, "ERR not executed"), text == "ERR max number of clients reached",
+		strings.Contains(text, tooLargeForTheNode):
 		return reply{outcome: refused, text: text}
 	case text == "ERR no such key", text == "ERR index out of range",
 		strings.Contains(text, "exceeds maximum allowed size"), strings.Contains(text, "can hold at most"):

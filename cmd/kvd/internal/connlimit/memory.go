@@ -1,0 +1,78 @@
+package connlimit
+
+const (
+	// ActiveBytes is the memory that a connection uses without a reservation from the request
+	// budget, unless it is suspended.
+	ActiveBytes = 32 << 10
+	// Idle connections keep their buffers while at most 1/keepShare of the memory is in use.
+	keepShare = 8
+	// Connections can exceed the memory by 1/permitShare while they execute commands, so that
+	// those which have been admitted make progress however full the pool is.
+	permitShare = 8
+)
+
+// roomLocked returns how many more connections fit, even if all of them are active.
+func (p *Pool) roomLocked() int {
+	byMemory := max(p.memory-p.used.Load(), 0) / ActiveBytes
+	return int(min(int64(p.limit-p.open), byMemory))
+}
+
+// ShouldSuspend reports whether the connection must free its buffers and call Suspend when it
+// becomes idle. It takes no lock.
+func (s *Slot) ShouldSuspend() bool {
+	return s != nil && (s.hasPermit || s.pool.used.Load() > s.pool.memory/keepShare)
+}
+
+// Suspend lowers the charge of an idle connection to the given bytes, until it is activated.
+func (s *Slot) Suspend(bytes int64) {
+	if s == nil {
+		return
+	}
+	s.isSuspended = true
+	s.returnPermit()
+	s.pool.mu.Lock()
+	defer s.pool.mu.Unlock()
+	s.chargeLocked(bytes)
+}
+
+// TryActivate is Activate if that does not have to wait. It reports whether the slot is active.
+func (s *Slot) TryActivate() bool {
+	if s == nil || !s.isSuspended {
+		return true
+	}
+	p := s.pool
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.used.Load()-s.bytes+ActiveBytes > p.memory {
+		return false
+	}
+	s.chargeLocked(ActiveBytes)
+	s.isSuspended = false
+	return true
+}
+
+// Activate lets the connection use ActiveBytes again. If the pool is full, it waits in line for a
+// permit, which another connection returns when it has sent its replies or has timed out.
+func (s *Slot) Activate() {
+	if s.TryActivate() {
+		return
+	}
+	s.pool.permits <- struct{}{}
+	s.hasPermit = true
+	s.isSuspended = false
+}
+
+func (s *Slot) returnPermit() {
+	if s.hasPermit {
+		s.hasPermit = false
+		<-s.pool.permits
+	}
+}
+
+// chargeLocked sets the memory of the slot, unless it has been released.
+func (s *Slot) chargeLocked(bytes int64) {
+	if !s.isReleased {
+		s.pool.used.Add(bytes - s.bytes)
+		s.bytes = bytes
+	}
+}
