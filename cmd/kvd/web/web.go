@@ -44,6 +44,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/connlimit"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm/budget"
@@ -58,6 +59,7 @@ type Options struct {
 	Token  string      // shared secret required from clients while users are disabled, unless empty
 	TLS    *tls.Config // nil for plain HTTP; may require client certificates
 	Logger *slog.Logger
+	Pauses *abandon.Detector // nil on a standalone node
 
 	// The node shares these among all its ports. Nil means no limit.
 	Memory      *budget.Memory
@@ -108,8 +110,10 @@ func New(o Options) *Server {
 		WriteTimeout:      responseTimeout,
 		IdleTimeout:       idleTimeout,
 		MaxHeaderBytes:    headerBytes,
-		ConnContext:       withLastLogin,
 		BaseContext:       func(net.Listener) context.Context { return d.ctx },
+		ConnContext: func(ctx context.Context, conn net.Conn) context.Context {
+			return o.Pauses.Watch(withLastLogin(ctx, conn), conn)
+		},
 	}
 	connlimit.ConfigureHTTP(d.server, o.Logger)
 	return d

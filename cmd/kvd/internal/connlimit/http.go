@@ -108,6 +108,9 @@ func (c *httpConn) reserveHeaders(n int64) error {
 	return nil
 }
 
+// NetConn returns the underlying connection.
+func (c *httpConn) NetConn() net.Conn { return c.Conn }
+
 // CloseWrite lets the server end a response to a client that is still sending.
 func (c *httpConn) CloseWrite() error {
 	if half, ok := c.Conn.(interface{ CloseWrite() error }); ok {

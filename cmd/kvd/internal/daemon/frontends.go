@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/executor"
 	"kvd/cmd/kvd/internal/frontend"
@@ -23,7 +24,11 @@ import (
 func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *slog.Logger) error {
 	redis.LimitScripts(n.requests) // a member runs scripts even without a Redis port
 	n.executeCommands(log)
+	if n.cluster != nil { // only there can other nodes accept writes during a pause
+		n.pauses = abandon.StartDetector()
+	}
 	if err := s.openHTTP(ctx, n, log); err != nil {
+		n.pauses.Stop()
 		return err
 	}
 	var err error
@@ -139,5 +144,6 @@ func (n *servedNode) closeFrontEnds() error {
 	for _, d := range n.tcpFrontEnds() {
 		errs = append(errs, d.Close())
 	}
+	n.pauses.Stop()
 	return errors.Join(errs...)
 }

@@ -93,7 +93,7 @@ func (s *serveSettings) openHTTP(ctx context.Context, n *servedNode, log *slog.L
 		return nil
 	}
 	o := web.Options{Token: s.http.token, Logger: log, Lines: web.Lines{Parse: parseLine},
-		Memory: n.requests, Connections: n.daemon.resources.connections}
+		Memory: n.requests, Connections: n.daemon.resources.connections, Pauses: n.pauses}
 	if encrypted {
 		o.TLS = n.frontEndTLS("http", o.Token)
 	}

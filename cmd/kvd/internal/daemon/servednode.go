@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/eviction"
 	"kvd/cmd/kvd/internal/nodebackup"
@@ -39,8 +40,9 @@ type servedNode struct {
 	identity    *netquic.ClusterIdentity
 	peerMetrics func() netquic.PeerMetrics
 
-	http             *web.Server // nil if disabled
-	redis, memcached tcpFrontEnd // nil if disabled
+	http             *web.Server       // nil if disabled
+	redis, memcached tcpFrontEnd       // nil if disabled
+	pauses           *abandon.Detector // nil for a standalone node
 	backups          backupRunner
 	evictor          *eviction.Evictor
 	exposure         status.Exposure

@@ -28,6 +28,7 @@ import (
 	"math/bits"
 	"time"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/lsm/budget"
@@ -295,6 +296,9 @@ const retryPause = 20 * time.Millisecond
 // invoke repeats a refused invocation for as long as a plain request waits for a quorum.
 func (x *Executor) invoke(ctx context.Context, key, payload []byte, mayWrite bool) ([]byte, error) {
 	for began := time.Now(); ; time.Sleep(retryPause) {
+		if mayWrite && abandon.ConnOf(ctx).IsAbandoned() {
+			return nil, abandon.ErrAbandoned
+		}
 		response, err := x.cluster.Invoke(ctx, key, payload, mayWrite)
 		isRefused := has[*client.UnavailableError](err) || errors.Is(err, client.ErrOverloaded)
 		if !isRefused || time.Since(began) >= frontend.UnavailableTimeout || ctx.Err() != nil {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/lsm/budget"
@@ -46,6 +47,7 @@ func (p *plainCommand) reset() {
 	p.key = entry{}
 	p.request.Op = wire.Op{}
 	p.request.Lease = nil
+	p.request.Writer = nil
 	p.err = nil
 	p.isFinished = false
 }
@@ -73,6 +75,7 @@ func (p *plainCommand) prepare(c *frontend.Command) bool {
 		r.Op.Expires = uint64(o.Expires.UnixMilli())
 	}
 	r.Deadline = g.began.Add(frontend.StoreTimeout)
+	r.Writer = abandon.ConnOf(g.ctx)
 	return len(r.Op.Value) <= maxPlainBytes && r.Op.Check() == nil
 }
 

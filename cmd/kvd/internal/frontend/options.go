@@ -4,6 +4,7 @@ import (
 	"crypto/tls"
 	"log/slog"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/connlimit"
 	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/lsm/budget"
@@ -24,6 +25,7 @@ type Options struct {
 	Flush    bool        // allows the commands that delete all keys
 	Version  string      // the version of kvd
 	Logger   *slog.Logger
+	Pauses   *abandon.Detector // nil on a standalone node
 
 	// Memory and Connections are shared by all front ends of a node. nil means no limit.
 	Memory      *budget.Memory
@@ -71,7 +73,7 @@ func (o *Options) HasNativeTxns() bool {
 func (o *Options) TCP(protocol string, executeGroup func([]tcp.Session) int,
 	submit func()) tcp.Options {
 	options := tcp.Options{Protocol: protocol, TLS: o.TLS, Logger: o.Logger, Memory: o.Memory,
-		Connections: o.Connections}
+		Connections: o.Connections, Pauses: o.Pauses}
 	if o.HasNativeTxns() {
 		options.ExecuteGroup = executeGroup
 	}

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/lsm/budget"
 	"kvd/replication"
 	"kvd/replication/client"
@@ -17,6 +18,7 @@ type Request struct {
 	Op       wire.Op
 	Deadline time.Time
 	Lease    *budget.Lease // receives the size of a value that is read
+	Writer   *abandon.Conn // the connection that has sent a write; nil for a read
 	// Done receives the value and the version of a read, or the version of a write. It is called
 	// once, by the deadline, on any goroutine, and must not block.
 	Done func(h replication.Held, err error)
@@ -37,6 +39,10 @@ var startArgsPool = sync.Pool{New: func() any { return new(startArgs) }}
 func (c *clusterStore) Start(requests []*Request) {
 	a := startArgsPool.Get().(*startArgs)
 	for _, r := range requests {
+		if r.Writer.IsAbandoned() {
+			r.Done(replication.Held{}, abandon.ErrAbandoned)
+			continue
+		}
 		at := len(a.encoded)
 		a.encoded = r.Op.AppendTo(a.encoded)
 		req := a.encoded[at:]

@@ -14,6 +14,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/lsm/kv"
 	"kvd/replication"
 	"kvd/replication/client"
@@ -62,11 +63,27 @@ type Store interface {
 // InCluster returns the Store of a cluster member. That node receives each request and contacts the
 // replicas of the key.
 func InCluster(c *replication.Cluster) Store {
-	here := func(string) (client.Caller, error) { return replication.LocalCaller{Cluster: c}, nil }
+	caller := localCaller{replication.LocalCaller{Cluster: c}}
+	here := func(string) (client.Caller, error) { return caller, nil }
 	local := client.NewClusterClient([]string{"here"}, here, nil)
 	local.UnavailableTimeout = UnavailableTimeout
 	local.IsLocal = true
 	return &clusterStore{ClusterClient: local, cluster: c}
+}
+
+// localCaller refuses each attempt of a write whose client has given up.
+type localCaller struct{ replication.LocalCaller }
+
+func (l localCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
+	if abandon.ConnOf(ctx).IsAbandoned() && isWrite(req) {
+		return wire.AppendError(dst, abandon.ErrAbandoned, false), nil
+	}
+	return l.LocalCaller.Call(ctx, req, dst)
+}
+
+func isWrite(req []byte) bool {
+	op, err := wire.DecodeOp(req)
+	return err == nil && op.Changes() || wire.Kind(req[0]) == wire.KindMultiWrite
 }
 
 // UnavailableTimeout is how long a command waits for a quorum to return. Its error has to arrive

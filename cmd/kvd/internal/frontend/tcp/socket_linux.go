@@ -160,6 +160,9 @@ func (s *socket) shutdown(how int) error {
 	return unix.Shutdown(s.fd, how)
 }
 
+// Fd returns the descriptor, which is valid until the session has ended.
+func (s *socket) Fd() uintptr { return uintptr(s.fd) }
+
 func (s *socket) LocalAddr() net.Addr  { return s.local }
 func (s *socket) RemoteAddr() net.Addr { return s.remote }
 func (s *socket) SetDeadline(t time.Time) error {

@@ -25,6 +25,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/connlimit"
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/lsm/budget"
@@ -35,6 +36,7 @@ type Options struct {
 	Protocol string      // the name used in logs and errors
 	TLS      *tls.Config // nil disables TLS; may require client certificates
 	Logger   *slog.Logger
+	Pauses   *abandon.Detector // may be nil
 	// Open creates the session of a new connection.
 	Open func(c *Conn) Session
 	// ExecuteGroup executes the pending commands of a prefix of all as one batch, and returns the
@@ -172,8 +174,8 @@ func (s *Server) admit(conn net.Conn, config *tls.Config) {
 		s.disconnect(c)
 	})
 	c.Memory = memory.NewReservation(c.Account)
-	c.Context = c.Memory.Context(s.Context)
 	s.share(c)
+	c.Context = c.Memory.Context(s.o.Pauses.Watch(s.Context, c.Conn))
 	c.outbox = newOutbox(c.Conn, c.Account, func() {
 		s.Warn("disconnected a client that does not read its replies",
 			"client", conn.RemoteAddr(), "waited", ReplyTimeout.String())

@@ -1,0 +1,115 @@
+// Package abandon recognizes requests whose clients have given up while this process was paused.
+//
+// HTTP, Redis and memcached requests carry no deadline. A client that times out closes its
+// connection, retries at another node, and goes on to write newer values. Its first attempt waits
+// in the socket of the paused node, and would replace those values when the node resumes.
+//
+// A closed connection alone proves nothing, because some clients close theirs right after they have
+// sent a request. A connection is abandoned only if it is closed and has received no data since the
+// last pause ended. The kernel is queried only between a pause and the next data of a connection.
+package abandon
+
+import (
+	"context"
+	"net"
+	"sync/atomic"
+	"time"
+
+	"kvd/replication/client"
+)
+
+// ErrAbandoned refuses a write. It matches client.ErrClosed, which the node does not retry, and
+// which tells a client that is still reading that it may retry.
+var ErrAbandoned error = &client.RemoteError{Sentinel: client.ErrClosed,
+	Text: "not executed: the node was paused, and the client has closed its connection"}
+
+const (
+	heartbeatInterval = 50 * time.Millisecond
+	// minPause is the shortest time without a heartbeat that counts as a pause.
+	minPause = 250 * time.Millisecond
+)
+
+// Detector notices the pauses of this process. A nil *Detector notices none.
+type Detector struct {
+	started time.Time
+	// These are durations since started. resumed is the end of the last pause, or 0. It is stored
+	// before the heartbeat that ends the pause, so one of the two always reveals that pause.
+	heartbeat, resumed atomic.Int64
+	isStopped          atomic.Bool
+}
+
+// StartDetector returns a Detector that runs until Stop.
+func StartDetector() *Detector {
+	d := &Detector{started: time.Now()}
+	d.beat()
+	return d
+}
+
+// Stop ends the heartbeats. The connections must not be used afterwards.
+func (d *Detector) Stop() {
+	if d != nil {
+		d.isStopped.Store(true)
+	}
+}
+
+func (d *Detector) beat() {
+	now := time.Since(d.started)
+	d.resumed.Store(int64(d.pauseEnd(now)))
+	d.heartbeat.Store(int64(now))
+	if !d.isStopped.Load() {
+		time.AfterFunc(heartbeatInterval, d.beat)
+	}
+}
+
+// pauseEnd returns when the last pause ended, or 0 if there was none.
+func (d *Detector) pauseEnd(now time.Duration) time.Duration {
+	if now-time.Duration(d.heartbeat.Load()) >= minPause {
+		return now // after a pause, requests can run before the next heartbeat
+	}
+	return time.Duration(d.resumed.Load())
+}
+
+// Conn is a watched connection. It is safe for concurrent use. A nil *Conn is never abandoned.
+type Conn struct {
+	detector *Detector
+	socket   net.Conn
+	survived atomic.Int64 // the end of a pause after which the client has sent data, or 0
+}
+
+type connKey struct{}
+
+// Watch returns the context for the requests of conn.
+func (d *Detector) Watch(ctx context.Context, conn net.Conn) context.Context {
+	if d == nil {
+		return ctx
+	}
+	if layer, ok := conn.(interface{ NetConn() net.Conn }); ok {
+		return d.Watch(ctx, layer.NetConn())
+	}
+	return context.WithValue(ctx, connKey{}, &Conn{detector: d, socket: conn})
+}
+
+// ConnOf returns the connection of a request, or nil if it is not watched.
+func ConnOf(ctx context.Context) *Conn {
+	c, _ := ctx.Value(connKey{}).(*Conn)
+	return c
+}
+
+// IsAbandoned reports whether the node must refuse writes for c. It does not block. Every attempt
+// of a write must call it, as late as possible, because a pause can begin at any time.
+func (c *Conn) IsAbandoned() bool {
+	if c == nil {
+		return false
+	}
+	now := time.Since(c.detector.started)
+	resumed := c.detector.pauseEnd(now)
+	if int64(resumed) == c.survived.Load() {
+		return false
+	}
+	isClosed, silence := inspect(c.socket)
+	if now-silence > resumed {
+		c.survived.Store(int64(resumed))
+		return false
+	}
+	return isClosed
+}
