@@ -13,16 +13,15 @@ const (
 	RequestMessage
 	// ResponseMessage is sent immediately. Its arrival may release held requests.
 	ResponseMessage
-	// LazyResponseMessage is a response that waits up to 5 ms to share the packet of another
-	// message.
+	// LazyResponseMessage has the same effect as ResponseMessage.
+	//
+	// Deprecated: Use ResponseMessage.
 	LazyResponseMessage
 )
 
 const (
 	// maxHold bounds the time for which a request is held.
 	maxHold = 10 * time.Millisecond
-	// maxLazyHold bounds the time for which a LazyResponseMessage waits for other messages.
-	maxLazyHold = 5 * time.Millisecond
 	// holdFactor limits a hold to a multiple of the connection's queueing delay.
 	holdFactor = 12
 	// minQueueing is the queueing delay below which both ends are assumed to have spare CPU time.
@@ -55,7 +54,6 @@ type batchClock struct {
 	requests int
 	lastID   uint64 // of the last request
 	isUrgent bool   // one of them must not be held
-	hasLazy  bool   // one of them is a LazyResponseMessage
 
 	// The current round trip, which began when the marker was written.
 	isAwaiting bool
@@ -81,16 +79,11 @@ func (c *batchClock) add(t MessageType, id uint64, queuedBytes int) {
 	case RequestMessage:
 		c.requests++
 		c.lastID = id
-	case LazyResponseMessage:
-		c.hasLazy = true
 	default:
 		c.isUrgent = true
 	}
 	c.isUrgent = c.isUrgent || queuedBytes >= fullBatchBytes
 }
-
-// isOnlyLazy reports whether all queued frames are lazy responses.
-func (c *batchClock) isOnlyLazy() bool { return c.hasLazy && c.requests == 0 && !c.isUrgent }
 
 // mayHold reports whether the queued frames are to be held until c.deadline.
 func (c *batchClock) mayHold() bool {
@@ -114,7 +107,6 @@ func (c *batchClock) take(now time.Time, limit time.Duration) {
 	c.sent += c.requests
 	c.requests = 0
 	c.isUrgent = false
-	c.hasLazy = false
 }
 
 // answer records that the response to a request arrived at now.

@@ -107,25 +107,3 @@ func TestBlockedWriterReportsWhyTheSharedConnectionClosed(t *testing.T) {
 		}
 	})
 }
-
-func TestLazyResponseWaitsForAnotherMessage(t *testing.T) {
-	inSimulatedTime(t, func(t *testing.T) {
-		nodes := cluster(t, 2, Options{}, PeerOptions{Classify: classifyTyped})
-		time.Sleep(time.Second)
-		w := nodes[0].linkTo("n1").streams[Request]
-		send := func(kind MessageType, wait time.Duration, isHeld bool) {
-			t.Helper()
-			nodes[0].peers.Send("n1", Request, typedMessage(kind, 1))
-			time.Sleep(wait)
-			if n := w.queued(); n > 0 != isHeld {
-				t.Errorf("%d bytes are queued", n)
-			}
-		}
-		send(LazyResponseMessage, maxLazyHold*3/4, true)
-		send(LazyResponseMessage, maxLazyHold/2, false) // the first one's deadline applies
-		for _, other := range []MessageType{OneWayMessage, RequestMessage, ResponseMessage} {
-			send(LazyResponseMessage, maxLazyHold/4, true)
-			send(other, maxLazyHold/4, false)
-		}
-	})
-}

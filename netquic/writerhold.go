@@ -11,10 +11,8 @@ import (
 type holdState struct {
 	clock    batchClock
 	queueing func() time.Duration // nil if the writer never holds frames
-	timer    *time.Timer          // wakes the writer goroutine at waitsUntil
-
-	waitsUntil   time.Time // zero unless the writer goroutine is waiting in holdLocked
-	lazyDeadline time.Time // of the first queued LazyResponseMessage
+	timer    *time.Timer          // wakes the writer goroutine at the clock's deadline
+	isActive bool                 // the writer goroutine is waiting in holdLocked
 
 	marker atomic.Uint64 // a copy of clock.marker that may be read without the lock
 }
@@ -41,43 +39,25 @@ func (w *groupWriter) enableHolding(queueing func() time.Duration) {
 // frame joins a held batch.
 func (w *groupWriter) queuedLocked(t MessageType, id uint64) {
 	w.sends++
-	h := &w.hold
-	if t == LazyResponseMessage && !h.clock.hasLazy {
-		h.lazyDeadline = time.Now().Add(maxLazyHold)
-	}
-	h.clock.add(t, id, len(w.out))
-	if h.waitsUntil.IsZero() || h.deadline().Before(h.waitsUntil) {
+	w.hold.clock.add(t, id, len(w.out))
+	if !w.hold.isActive || !w.hold.clock.mayHold() {
 		w.work.Signal()
-	}
-}
-
-// deadline returns until when the queued frames are to be held, or the zero time.
-func (h *holdState) deadline() time.Time {
-	switch c := &h.clock; {
-	case c.isOnlyLazy():
-		return h.lazyDeadline
-	case !c.mayHold():
-		return time.Time{}
-	case c.hasLazy && h.lazyDeadline.Before(c.deadline):
-		return h.lazyDeadline
-	default:
-		return c.deadline
 	}
 }
 
 // holdLocked waits for as long as the queued frames are to be held. It releases mu while it waits.
 func (w *groupWriter) holdLocked() {
 	h := &w.hold
-	for w.state == writerOpen && !h.deadline().IsZero() {
-		left := time.Until(h.deadline())
+	for w.state == writerOpen && h.clock.mayHold() {
+		left := time.Until(h.clock.deadline)
 		if left <= 0 {
 			return
 		}
-		h.waitsUntil = h.deadline()
+		h.isActive = true
 		h.timer.Reset(left)
 		w.work.Wait()
 		h.timer.Stop()
-		h.waitsUntil = time.Time{}
+		h.isActive = false
 	}
 }
 
@@ -98,7 +78,7 @@ func (w *groupWriter) answered(id uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.hold.clock.answer(time.Now(), id)
-	if !w.hold.waitsUntil.IsZero() {
+	if w.hold.isActive {
 		w.work.Signal()
 	}
 }

@@ -2,32 +2,26 @@ package replication
 
 import (
 	"context"
-	"slices"
 	"sync"
-	"time"
 
 	"kvd/lsm"
 	"kvd/lsm/procs"
 	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
 )
 
 // syncer implements group commit: one sync covers all Work that has arrived during the previous
-// one. A group of only lazy writes waits up to env.MaxLazySync for other Work.
+// one.
 type syncer struct {
 	c          *Cluster
 	durability lsm.Durability
-	wake       chan struct{} // signaled when gathered has Work that must not wait
-	lazyTimer  *time.Timer   // started when a lazy write begins a group
+	wake       chan struct{} // signaled when gathered has Work
 
 	mu       sync.Mutex
 	gathered []*Work
 }
 
 func newSyncer(c *Cluster, d lsm.Durability) *syncer {
-	timer := time.NewTimer(env.MaxLazySync)
-	timer.Stop()
-	return &syncer{c: c, durability: d, wake: make(chan struct{}, 1), lazyTimer: timer}
+	return &syncer{c: c, durability: d, wake: make(chan struct{}, 1)}
 }
 
 // syncAll passes Work that has become visible to the syncers.
@@ -44,25 +38,19 @@ func (c *Cluster) syncAll(all []*Work) {
 
 // add queues Work of the syncer's durability.
 func (s *syncer) add(all []*Work) {
-	isUrgent := slices.ContainsFunc(all, func(w *Work) bool { return !replica.IsLazy(w) })
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if isUrgent {
-		select {
-		case s.wake <- struct{}{}:
-		default:
-		}
-	} else if len(s.gathered) == 0 {
-		s.lazyTimer.Reset(env.MaxLazySync)
+	select {
+	case s.wake <- struct{}{}:
+	default:
 	}
 	s.gathered = append(s.gathered, all...)
 }
 
-// take returns the queued Work, and cancels the signals for it. The next group reuses buffer.
+// take returns the queued Work, and cancels the signal for it. The next group reuses buffer.
 func (s *syncer) take(buffer []*Work) []*Work {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.lazyTimer.Stop()
 	select {
 	case <-s.wake:
 	default:
@@ -79,7 +67,6 @@ func (s *syncer) loop(ctx context.Context) {
 	for {
 		select {
 		case <-s.wake:
-		case <-s.lazyTimer.C:
 		case <-ctx.Done():
 			return
 		}

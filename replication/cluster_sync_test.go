@@ -4,9 +4,6 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
-
-	"kvd/replication/internal/env"
-	"kvd/replication/ring"
 )
 
 // Every node finishes all it can after each batch of requests or messages, and no time passes unless the test sleeps.
@@ -42,19 +39,7 @@ func TestSyncsOfQuorumWrites(t *testing.T) {
 				t.Error("a write has failed")
 			}
 		}
-		expect("64 writes, on each coordinator and its preferred peer", 6, func() { round(puts...) })
-		for i := range 6 {
-			expect("a lone caller", 2, func() {
-				s.start(i%3, puts[i%3][:1])
-				round()
-			})
-		}
-		expect("the lazy replica of the last write", 1, func() { time.Sleep(env.MaxLazySync) })
-
-		all := steppedPut
-		all.Level = ring.All
-		expect("a write with W=3", 3, func() { round(s.requests(all, 0)[0][:1]) })
-		time.Sleep(50 * time.Millisecond)
-		expect("the first write after a pause", 3, func() { round(puts[0][:1]) })
+		expect("64 writes, on each node for each coordinator", 9, func() { round(puts...) })
+		expect("a single write", 3, func() { round(puts[0][:1]) })
 	})
 }

@@ -72,9 +72,7 @@
 // large batch among several goroutines. [Core.Step] runs the shards in a fixed order. The simulator
 // also runs them in random order, and while the control shard is in the middle of a step.
 //
-// Writes that arrive during a WAL sync are made durable together by the next sync. A replica that
-// a write does not need for its quorum may wait up to 5 ms for such a sync, and as long again for
-// a packet that carries its acknowledgment. A client waits for that only if another replica stalls.
+// Writes that arrive during a WAL sync are made durable together by the next sync.
 //
 // Merkle trees are stored in the database. A member rebuilds them if an older binary has run on the
 // directory, if the directory was salvaged, or if it contains corrupt files. Meanwhile it serves

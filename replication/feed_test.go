@@ -156,8 +156,8 @@ func TestWatch(t *testing.T) {
 	})
 }
 
-// testWatchWakes checks that each write is one event, which arrives without any simulated delay
-// other than that of the lazy replica.
+// testWatchWakes checks that each write is one event, which arrives without any simulated
+// delay.
 func testWatchWakes(t *testing.T, c *ClusterClient, f *feedCopy) {
 	ctx, stop := context.WithCancel(t.Context())
 	done := make(chan error)
@@ -178,7 +178,7 @@ func testWatchWakes(t *testing.T, c *ClusterClient, f *feedCopy) {
 		if _, err := write(); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(20 * time.Millisecond)
+		synctest.Wait()
 		for len(batches) > 0 {
 			f.apply(<-batches)
 		}

@@ -17,20 +17,9 @@ func classify(msg []byte) (netquic.MessageType, uint64) {
 	d.Uvarint() // epoch
 	id := d.Uvarint()
 	switch kind {
-	case env.MsgWrite:
-		if d.Byte()&env.FlagLazy != 0 { // no request may be held for its response
-			return netquic.OneWayMessage, 0
-		}
+	case env.MsgWrite, env.MsgRead, env.MsgForward:
 		return netquic.RequestMessage, id
-	case env.MsgRead, env.MsgForward:
-		return netquic.RequestMessage, id
-	case env.MsgWriteAck:
-		d.Byte() // outcome
-		if d.Fixed64() == env.LazyAck {
-			return netquic.LazyResponseMessage, id
-		}
-		return netquic.ResponseMessage, id
-	case env.MsgReadAck, env.MsgForwarded:
+	case env.MsgWriteAck, env.MsgReadAck, env.MsgForwarded:
 		return netquic.ResponseMessage, id
 	case env.MsgConfirm:
 		if d.Byte()&env.FlagReply != 0 {

@@ -113,16 +113,10 @@ const (
 	FlagReply   = 1 << 6 // in a kind that is used in both directions: a response
 	flagsKnown  = 1<<7 - 1
 
-	// FlagLazy lets the receiver of a write delay its sync and its acknowledgment. Releases without
-	// lazy writes ignore this bit in a write, whereas they reject unknown ones.
-	FlagLazy = FlagDigest
 	// FlagSynced makes the receiver of a read sync before it responds. It needs the feature level
 	// ring.ChangeFeeds, because older releases ignore the bit.
 	FlagSynced = FlagRepair
 )
-
-// LazyAck is the Digest of a MsgWriteAck for a write with FlagLazy. Only the transport reads it.
-const LazyAck = 1
 
 // MessageError reports a peer message that cannot be decoded.
 type MessageError struct {
@@ -156,7 +150,7 @@ type Message struct {
 	Part       ring.Partition
 	Target     uint32 // write: the owner, if the receiver is a fallback replica
 	Millis     uint64 // forward: time left; pulled: throttling delay; clock: wall clock
-	Digest     uint64 // write ack: 0 or LazyAck
+	Digest     uint64
 	Limit      uint64
 	Key        []byte
 	Upper      []byte

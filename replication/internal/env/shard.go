@@ -52,7 +52,6 @@ type shared struct {
 	quarantineEnd     atomicDuration // see Env.Quarantine
 
 	retention retention
-	lazy      lazyState
 
 	_       [64]byte     // every request writes pending, and every step reads view
 	pending atomic.Int64 // client requests in flight

@@ -16,7 +16,6 @@ type traffic struct {
 	latency // of requests that need the peer's store
 	// Confirms is separate, because a Confirm says nothing about the peer's disk.
 	Confirms latency
-	syncs    latency // see Env.SyncLatency
 
 	outstanding atomic.Int32   // requests without a response
 	burst       atomic.Int32   // requests that were sent at burstAt

@@ -25,9 +25,6 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 	if m.Flags&env.FlagHandoff != 0 || m.Flags&env.FlagRepair != 0 && m.ID == 0 {
 		replica.SetRepair(w)
 	}
-	if m.Flags&env.FlagLazy != 0 {
-		replica.SetLazy(w)
-	}
 	if m.Flags&env.FlagRepair != 0 {
 		qm.env.Counts.RepairsReceived++
 	}
@@ -63,9 +60,6 @@ func (qm *Mode) peerWritten(w *replica.Work) {
 		qm.env.Counts.Merged++
 	}
 	m := env.Message{Kind: env.MsgWriteAck, ID: w.ID, Ack: env.AckOf(w.Result.Err)}
-	if replica.IsLazy(w) && m.Ack == env.AckOK {
-		m.Digest = env.LazyAck
-	}
 	qm.env.Send(w.From, env.ClassRequest, &m)
 }
 

@@ -70,7 +70,6 @@ type target struct {
 	state       targetState
 	sent        time.Duration
 	replaced    bool // a fallback replica has been added for it
-	isLazy      bool // see chooseLazyTargets
 	refused     int  // rejections because of a stale partition epoch
 }
 
@@ -250,7 +249,6 @@ func (p *putOp) stored(e *env.Env, w *replica.Work) {
 			p.others[i].Value, p.others[i].object = nil, w.Others[i].Result.Encoded
 		}
 		if !p.followTopology(e) {
-			p.chooseLazyTargets(e)
 			p.sendFrom(e, 0)
 		}
 	default:
@@ -305,9 +303,6 @@ func (p *putOp) sendTo(e *env.Env, t *target) {
 	for _, o := range p.others {
 		m.Entries = append(m.Entries, replica.Entry{Key: o.Key, Object: o.object})
 	}
-	if t.isLazy {
-		m.Flags = env.FlagLazy
-	}
 	if t.owner != t.node {
 		m.Target = t.owner.Number()
 		e.Counts.StoodIn++
@@ -318,7 +313,7 @@ func (p *putOp) sendTo(e *env.Env, t *target) {
 	e.RequestSent(t.node)
 	// else there is no fallback to hedge with
 	if p.isSloppy(e) && len(e.Place.Fallbacks(p.part)) > 0 {
-		e.WakeAt(p.id, p.hedgeTime(e, t))
+		e.WakeAt(p.id, t.sent+e.HedgeDelay(t.node))
 	}
 }
 
@@ -412,8 +407,8 @@ func (p *putOp) mark(e *env.Env, node ring.NodeID, s targetState) {
 		if t.node != node || t.state == targetHolds {
 			continue
 		}
-		if t.state == targetWaiting {
-			p.noteResponse(e, t, s)
+		if t.state == targetWaiting && node != e.Self {
+			e.RequestDone(node, e.Now.Since-t.sent)
 		}
 		t.state = s
 		if s == targetFailed {
@@ -554,7 +549,7 @@ func (p *putOp) Wake(e *env.Env) {
 		for i := range len(p.targets) {
 			t := &p.targets[i]
 			isSlow := t.state == targetWaiting && t.node != e.Self && !t.replaced &&
-				!p.onlyAwaits(e, t) && e.Now.Since >= p.hedgeTime(e, t)
+				!p.onlyAwaits(e, t) && e.Now.Since >= t.sent+e.HedgeDelay(t.node)
 			if isSlow && p.isSloppy(e) {
 				p.hedge(e, t)
 			}

@@ -132,7 +132,6 @@ type Work struct {
 	unsynced   bool // its keys are in writer.unsynced
 	awaitsSync bool // see AwaitsSync
 	isSynced   bool // see SetSynced
-	isLazy     bool // see SetLazy
 	isRepair   bool // see SetRepair
 
 	deadline time.Duration // see SetDeadline
@@ -271,13 +270,6 @@ func (w *Work) AwaitsSync() bool { return w.awaitsSync }
 
 // SetSynced makes a WorkRead await a sync, so that a power failure cannot undo its result.
 func SetSynced(w *Work) { w.isSynced = true }
-
-// SetLazy records that no client is expected to wait for the sync of w, which may therefore be
-// delayed. It is not a method, because Work is part of the public API.
-func SetLazy(w *Work) { w.isLazy = true }
-
-// IsLazy reports whether SetLazy has been called.
-func IsLazy(w *Work) bool { return w.isLazy }
 
 // SetDeadline sets the time on the core's clock after which no request needs w.
 func SetDeadline(w *Work, deadline time.Duration) { w.deadline = deadline }
