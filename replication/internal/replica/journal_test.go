@@ -220,12 +220,31 @@ func FuzzDecodeJournalState(f *testing.F) {
 	})
 }
 
+// A node records writes before it has configured its journal, so an entry can directly follow the
+// jump. A watcher that has yet to pass an entry asks for the position before it.
+func TestPositionBeforeFirstEntryOfRunIsNoRevert(t *testing.T) {
+	j := newJournalTest(t)
+	j.begin(1, "b/old")()
+	j.Journal = new(Journal)
+	j.check(j.Open(EngineStore{j.db}, 1, func() {}))
+	j.begin(1, "b/first")()
+	j.check(j.Configure(JournalConfig{Buckets: []string{"b"}, Disk: 1}))
+
+	r := j.request(j.state.since["b"])
+	r.MaxEntries = 1
+	full, err := j.Page(r)
+	j.check(err)
+	if p := j.page(full.End); p.IsGap || len(p.Entries) != 1 || string(p.Entries[0].Key) != "b/first" {
+		t.Errorf("after position %#x: %+v", full.End, p)
+	}
+}
+
 func TestOldestJumpsAreMerged(t *testing.T) {
 	var all jumps
 	for i := range uint64(maxJumps + 1) {
 		all = all.with(jump{10 * i, 10*i + 5})
 	}
-	if len(all) != maxJumps || !all.contain(1) || !all.contain(15) || all.contain(16) {
+	if len(all) != maxJumps || !all.contain(1) || !all.contain(14) || all.contain(15) {
 		t.Errorf("%d jumps begin with %v", len(all), all[:2])
 	}
 }

@@ -23,7 +23,8 @@ const (
 	jumpBytes = 16
 )
 
-// jump stands for the positions after from, up to and including to.
+// jump stands for the positions between from and to, and excludes both. The first entry of a run
+// can directly follow to, and a watcher that has yet to pass an entry is at the position before it.
 type jump struct{ from, to uint64 }
 
 // jumps are in ascending order.
@@ -59,6 +60,6 @@ func (js jumps) with(next jump) jumps {
 
 func (js jumps) contain(position uint64) bool {
 	return slices.ContainsFunc(js, func(j jump) bool {
-		return j.from < position && position <= j.to
+		return j.from < position && position < j.to
 	})
 }
