@@ -41,7 +41,7 @@ func TestUserCommands(t *testing.T) {
 		{"user add c --token-out tokens", "", "already exists"},
 		{"user add c --cert-only --token-out refused", "", "no token is generated"},
 		{"user add c --read app/*", "", "not a pattern"},
-		{"user add c --read --admin", "", "the prefix is missing"},
+		{"user add c --read --admin", "", "--read needs a value"},
 		{"user add c --read " + strings.Repeat("p", access.MaxPrefixBytes+1), "", "exceeds the limit"},
 		{"user add c --from -", "", "cannot be combined"},
 		{"user add --from -", `{"name":"c","grants":[{"rights":"read"}]}`, "entry 1: a grant needs"},

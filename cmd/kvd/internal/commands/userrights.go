@@ -56,9 +56,6 @@ func (f grantFlag) Set(prefix string) error {
 	} else if strings.HasSuffix(prefix, "*") {
 		return fmt.Errorf("a prefix is not a pattern; use '%s', or '%q' for a literal *",
 			strings.TrimRight(prefix, "*"), prefix)
-	} else if strings.HasPrefix(prefix, "--") { // the flag has consumed the next one
-		return fmt.Errorf("the prefix is missing; use '' for all keys, or '%q' if that is the "+
-			"prefix", prefix)
 	}
 	*f.grants = append(*f.grants, access.Grant{Prefix: []byte(prefix), Rights: f.right})
 	return nil
