@@ -38,13 +38,16 @@ func CheckFlagValues(cmd *cobra.Command, args []string) error {
 		if flag == nil || flag.NoOptDefVal != "" { // it does not consume the next argument
 			continue
 		}
-		if value := args[i+1]; isFlag(cmd.Flags(), value) {
+		// "--" is an ordinary value, except as an open bound, where it selects almost all keys.
+		value := args[i+1]
+		if isFlag(cmd.Flags(), value) || value == "--" && flag.Name == "from" {
 			return &UsageError{
 				Err: fmt.Errorf("%s needs a value, but is followed by %s; nothing was changed",
 					args[i], value),
 				Hint: fmt.Sprintf("check for an unset variable; to pass this value, write --%s=%s",
 					flag.Name, value)}
 		}
+		i++ // a value of "--" does not end the flags
 	}
 	return nil
 }
@@ -60,10 +63,24 @@ func lookupFlag(flags *pflag.FlagSet, arg string) *pflag.Flag {
 	return nil
 }
 
-// isFlag reports whether arg is a flag, with or without a value, or ends the flags. Other arguments
-// that begin with a dash, such as "-1" and "-old", are ordinary values.
+// isFlag reports whether arg is a flag, with or without a value. Other arguments that begin with a
+// dash, such as "-1" and "-old", are ordinary values.
 func isFlag(flags *pflag.FlagSet, arg string) bool {
 	name, _, _ := strings.Cut(arg, "=")
-	return lookupFlag(flags, name) != nil || arg == "--" ||
-		slices.Contains([]string{"-o" + OutputTable, "-o" + OutputJSON, "-o" + OutputRaw}, arg)
+	if lookupFlag(flags, name) != nil {
+		return true
+	}
+	// A short flag can be joined to its value, as in "-ojson" and "-w2".
+	if len(arg) <= 2 {
+		return false
+	}
+	short, value := lookupFlag(flags, arg[:2]), arg[2:]
+	if short == nil {
+		return false
+	}
+	if _, isLevel := short.Value.(*levelFlag); isLevel {
+		return new(levelFlag).Set(value) == nil
+	}
+	return short.Name == "output" &&
+		slices.Contains([]string{OutputTable, OutputJSON, OutputRaw}, value)
 }

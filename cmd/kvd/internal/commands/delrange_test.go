@@ -57,7 +57,11 @@ func TestFlagIsNotTakenForAValue(t *testing.T) {
 		"del --yes --from --to=a",
 		"del --yes --from --dry-run",
 		"del --yes --from -ojson",
+		"del --yes --from -w1",
+		"del --yes --from -wALL",
+		"del --yes --from --",
 		"del --yes --from -h",
+		"del --yes --prefix -- --to --dry-run",
 		"del --yes --from --output=json",
 		"del atomic/k --idempotency-key --if-value=v",
 		"node set n1 --yes --zone --dry-run",
@@ -69,12 +73,22 @@ func TestFlagIsNotTakenForAValue(t *testing.T) {
 			t.Errorf("kvd %s: exit code %d: %s", line, code, stderr)
 		}
 	}
-	for _, bound := range []string{"--from=--to", "--from -1", "--from -old", "--from --other", "--to b"} {
+	for _, bound := range []string{"--from=--to", "--from -1", "--from -old", "--from -west",
+		"--from --other", "--to b"} {
 		if out := n.must("del --dry-run "+bound, ""); !strings.HasPrefix(out, "would delete 1 key") {
 			t.Errorf("%s: %s", bound, out)
 		}
 	}
 	n.must("scan --prefix --to", "")
+	n.must("del --dry-run --prefix --", "")
+	n.must("txn --put atomic/k=--", "")
+	n.must("del atomic/k --if-value --", "")
+	// The arguments after "--" are not flags.
+	var out strings.Builder
+	if Run([]string{"del", "--addr", n.addr, "--", "--from"}, nil, &out, &out) != 0 {
+		t.Errorf("deleting the key --from: %s", &out)
+	}
+	n.must("user add dashes --read=--admin", "")
 }
 
 func TestRangeDeleteNamesItsBuckets(t *testing.T) {
