@@ -1,11 +1,10 @@
 package manifest
 
 import (
-	"sync/atomic"
-
 	"errors"
 	"fmt"
 	"io/fs"
+	"sync/atomic"
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/kv"
