@@ -13,6 +13,16 @@ func TestSimulation(t *testing.T) {
 	sim.RunSeeds(t, "simulated", testform.Size[uint64](8, 12, sim.LongSeeds), 4, nil)
 }
 
+// TestApplicationSimulation checks S17, which is what an application observes of its own keys.
+func TestApplicationSimulation(t *testing.T) {
+	testform.SkipRace(t, "each seed has one goroutine, and TestSimulation covers the workers")
+	seeds := testform.Size[uint64](1, 2, 8)
+	if ring.Partitions < 1024 && !testing.Short() {
+		seeds = 300
+	}
+	sim.RunSeeds(t, "applications", seeds, 8, sim.DrawApplications)
+}
+
 // TestBatchSimulation runs the simulator with clients that write batches.
 func TestBatchSimulation(t *testing.T) {
 	testform.Slow(t)

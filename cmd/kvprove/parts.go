@@ -29,6 +29,8 @@ var suites = []suite{
 		"a real node under load is killed, terminated, stopped, and its disk fills up"},
 	{"cluster", "./replication", "^Test(Simulation|Register)$", 20, 1, "",
 		"simulated clusters with crashes, network partitions, lost disks and clock skew"},
+	{"applications", "./replication", "^TestApplicationSimulation$", 8, 1, "fewpartitions",
+		"clients without causal contexts change nodes and retry, and read what they last wrote"},
 	{"moves", "./replication", "^TestMoves$", 12, 1, "fewpartitions",
 		"simulated clusters whose nodes join, leave and are replaced under the same faults"},
 	{"expiry", "./replication", "^TestExpirySimulation$", 6, 1, "fewpartitions",

@@ -19,6 +19,9 @@ const Deleted = ""
 type Key struct {
 	// HasSiblings is true for a key in a siblings bucket.
 	HasSiblings bool
+	// HasWrongClocks is true for a key in an lww bucket whose nodes disagree on the time. A write
+	// with an unknown outcome can then have a later timestamp than the writes that follow it.
+	HasWrongClocks bool
 
 	acknowledged string
 	// The attempts with an unknown outcome, before and after the acknowledged write.
@@ -28,6 +31,9 @@ type Key struct {
 // Acknowledged records an attempt to write value that has succeeded.
 func (k *Key) Acknowledged(value string) {
 	k.acknowledged = value
+	if k.HasWrongClocks {
+		return
+	}
 	k.earlier = append(k.earlier, k.later...)
 	k.later = nil
 }

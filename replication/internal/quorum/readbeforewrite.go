@@ -1,21 +1,18 @@
 package quorum
 
 import (
-	"slices"
 	"time"
 
 	"kvd/replication/internal/env"
-	"kvd/replication/internal/gossip"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
-// A write without a causal context replaces the values that its coordinator has. A node that has
-// restarted or reconnected may lack values that other replicas have, and those would remain as
-// siblings indefinitely. Until the node is in sync for the partition (see
-// repair.CatchUp.IsInSyncWith), such a write therefore first reads the key from the other replicas.
+// A write without a causal context replaces the values that its coordinator has. The coordinator
+// may be a replica that an earlier write did not wait for, and that write's value would then remain
+// as a sibling indefinitely. Such a write therefore first reads the key from the other replicas.
 // That costs one round trip for digests, and a second one if they differ.
 
 // prereadOp reads one key of a putOp from other nodes, and adds what it finds to the write's
@@ -55,7 +52,7 @@ func (qm *Mode) preread(p *putOp) bool {
 
 func (p *putOp) startPreread(e *env.Env, nodes []ring.NodeID, key []byte, seen *causalContext) {
 	l := &prereadOp{mode: p.mode, id: e.NewID(), put: p, key: key, past: seen,
-		until: min(e.Now.Since+maxPrereadTime, p.deadline)}
+		until: min(e.Now.Since+maxPrereadTime, (e.Now.Since+p.deadline)/2)}
 	e.Begin(l.id, l)
 	e.Do(&replica.Work{Kind: replica.WorkRead, For: env.ForGet, ID: l.id, Part: p.part, Key: key,
 		OnlyDigest: true})
@@ -73,11 +70,10 @@ func (p *putOp) startPreread(e *env.Env, nodes []ring.NodeID, key []byte, seen *
 // replica for each unresponsive owner.
 func (qm *Mode) mayHaveMore(part ring.Partition, strict bool) (nodes []ring.NodeID) {
 	owners := qm.env.Place.Owners(part)
-	passedBy := qm.mayBeBypassed(owners)
 	known, unavailable := 0, 0
 	for _, id := range owners {
 		switch {
-		case id == qm.env.Self, !passedBy && qm.catchUp.IsInSyncWith(id, part):
+		case id == qm.env.Self:
 			known++
 		case qm.env.IsResponsive(id):
 			nodes = append(nodes, id)
@@ -95,14 +91,6 @@ func (qm *Mode) mayHaveMore(part ring.Partition, strict bool) (nodes []ring.Node
 		}
 	}
 	return nodes
-}
-
-// mayBeBypassed reports whether an owner is unresponsive but not Down. The writes that such an
-// owner coordinates may reach only the other replicas.
-func (qm *Mode) mayBeBypassed(owners []ring.NodeID) bool {
-	return slices.ContainsFunc(owners, func(id ring.NodeID) bool {
-		return !qm.env.IsResponsive(id) && qm.env.Liveness(id) != gossip.Down
-	})
 }
 
 func (l *prereadOp) ask(e *env.Env, a *asked, full bool) {

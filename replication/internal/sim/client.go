@@ -23,11 +23,10 @@ type client struct {
 // Timeout is the timeout of a client request.
 const Timeout = 2 * time.Second
 
-func newClient(s *Cluster, number int) *client {
+func startClient(s *Cluster, number int) {
 	c := &client{sim: s, number: number, contexts: map[string][]byte{},
 		rng: rand.New(rand.NewPCG(s.seed, uint64(number)+1000))}
 	s.Net.After(time.Duration(c.rng.IntN(300))*time.Millisecond, c.next)
-	return c
 }
 
 func (c *client) next() {

@@ -35,7 +35,7 @@ type Cluster struct {
 	Disks    uint64         // the last disk ID that was assigned
 	Known    register.Value // the initial topology register; zero if the cluster has none
 	Checker  *Checker
-	clients  []*client
+	apps     []*application
 	atomics  atomicHistory
 	bank     *bank     // nil unless clients send transactions
 	watcher  *Watcher  // nil unless Setup.Watches
@@ -125,7 +125,11 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 		s.AddSpare(fmt.Sprintf("s%d", i+1))
 	}
 	for i := range s.Setup.Clients {
-		s.clients = append(s.clients, newClient(s, i))
+		if s.Setup.Applications {
+			s.apps = append(s.apps, startApplication(s, i))
+		} else {
+			startClient(s, i)
+		}
 	}
 	if s.Setup.Watches {
 		s.startWatcher()
@@ -153,8 +157,15 @@ func (s *Cluster) policy([]byte) version.Policy {
 	return version.KeepSiblings
 }
 
-// Send sends a client request to n. done receives nil if the connection breaks.
+// Send sends a client request to n. Its timeout begins when n reads it, as for a released client.
+// done receives nil if the connection breaks.
 func (s *Cluster) Send(n *Node, op *wire.Op, timeout time.Duration, done func([]byte)) uint64 {
+	return s.sendUntil(n, op, func() time.Duration { return s.Net.Now() + timeout }, done)
+}
+
+// sendUntil is Send with a deadline in simulated time, which is evaluated when n reads the request.
+func (s *Cluster) sendUntil(n *Node, op *wire.Op, deadline func() time.Duration,
+	done func([]byte)) uint64 {
 	s.Calls++
 	token := s.Calls
 	msg := op.AppendTo(nil)
@@ -169,7 +180,7 @@ func (s *Cluster) Send(n *Node, op *wire.Op, timeout time.Duration, done func([]
 				return
 			}
 			n.Deliver(env.Event{Kind: env.EventRequest, Token: token, Request: msg,
-				Deadline: n.Instant().Since + timeout})
+				Deadline: deadline() - n.startedAt})
 		})
 	})
 	return token

@@ -51,6 +51,9 @@ func (s *Cluster) Run() {
 		return
 	}
 	s.Checker.Final()
+	for _, a := range s.apps {
+		a.finish()
+	}
 	s.atomics.check(s)
 	if s.bank != nil {
 		s.finishWatching()

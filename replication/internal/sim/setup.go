@@ -36,6 +36,7 @@ type Setup struct {
 	CAS          bool // clients use only a linearizable bucket
 	Transactions bool // they send transactions too; see TestTransactionSimulation
 	Caches       bool // their bucket is a cache without a TTL or a size; see TestCacheSimulation
+	Applications bool // clients check only their own calls; see TestApplicationSimulation
 	Watches      bool // a watcher follows the change feed of their bucket; see TestFeedSimulation
 
 	Denser      int           // if not 0, divides the duration of faults and the time between them

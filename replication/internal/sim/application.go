@@ -1,0 +1,178 @@
+package sim
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"time"
+
+	"kvd/cmd/kvprove/observed"
+	"kvd/lsm"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// applicationTimeout is shorter than most pauses, and than the time after which a node gives up on
+// a silent peer.
+const applicationTimeout = time.Second
+
+// application is a client behind a load balancer. It uses no causal context, sends each request to
+// any node, and repeats a write until it is acknowledged. It is the only writer of its keys, so
+// package observed can check its reads from calls and results alone.
+type application struct {
+	sim    *Cluster
+	name   string
+	rng    *rand.Rand
+	keys   []string
+	known  map[string]*observed.Key
+	writes int
+}
+
+// DrawApplications adapts a random setup to applications. It keeps the faults that the guarantee
+// covers: all but lost disks for strict quorums, and only delays and wrong clocks for sloppy ones.
+func DrawApplications(s *Setup) {
+	choice := s.Faults.Delay.Microseconds()
+	s.Applications, s.Bootstraps, s.Moves, s.IsNew = true, true, true, true
+	s.WriteLevel, s.ReadLevel, s.Wipes = ring.Quorum, ring.Quorum, false
+	s.Nodes = max(s.Replicas, 3+s.Nodes%3)
+	s.Denser, s.Length = 2, s.Length/2
+	s.CAS, s.LWW = choice%5 == 0, choice%5 > 2
+	s.Strict, s.Pauses = true, true
+	if !s.CAS && choice%4 == 0 {
+		s.Strict, s.Pauses, s.Crashes, s.Cuts, s.OneWay = false, false, false, false, false
+		s.Slow, s.FullDisks, s.Exhausts, s.Cold, s.Faults.Loss = false, false, false, false, 0
+	}
+}
+
+func startApplication(s *Cluster, number int) *application {
+	a := &application{sim: s, name: fmt.Sprint("a", number), known: map[string]*observed.Key{},
+		rng: rand.New(rand.NewPCG(s.seed, uint64(number)+2000))}
+	for i := range 2 {
+		key := fmt.Sprintf("{%s}%d", a.name, i)
+		if s.Setup.CAS {
+			key = ring.Atomic + "/" + key
+		}
+		a.keys = append(a.keys, key)
+		a.known[key] = &observed.Key{HasSiblings: !s.Setup.CAS && !s.Setup.LWW,
+			HasWrongClocks: s.Setup.LWW && s.Setup.Clocks}
+	}
+	s.Net.After(time.Duration(a.rng.IntN(300))*time.Millisecond, a.next)
+	return a
+}
+
+func (a *application) next() {
+	if a.sim.Ending {
+		return
+	}
+	if a.rng.IntN(20) == 0 { // a replica that the quorums do not wait for
+		a.sim.AnyMember().Stalled = time.Duration(a.rng.IntN(2)*a.rng.IntN(100)) * time.Millisecond
+	}
+	key := a.keys[a.rng.IntN(len(a.keys))]
+	if a.rng.IntN(3) == 0 {
+		a.read(key, a.proceed)
+		return
+	}
+	first := a.drawWrite(key)
+	op := &wire.Op{Kind: wire.KindWrite, Key: first.Key, Value: first.Value,
+		Tombstone: first.Tombstone, Level: ring.Quorum, Strict: a.sim.Setup.Strict,
+		Durability: lsm.Sync}
+	if !a.sim.Setup.CAS && key == a.keys[0] && a.rng.IntN(2) == 0 {
+		op.Kind, op.Others = wire.KindBatch, []wire.Write{a.drawWrite(a.keys[1])}
+	}
+	a.write(op)
+}
+
+// proceed usually sends the next request at once, while a replica may still lack the last write.
+func (a *application) proceed() {
+	a.sim.Net.After(time.Duration(a.rng.IntN(4)/3*a.rng.IntN(400))*time.Millisecond, a.next)
+}
+
+func (a *application) drawWrite(key string) wire.Write {
+	if a.writes++; a.rng.IntN(4) == 0 {
+		return wire.Write{Key: []byte(key), Tombstone: true}
+	}
+	return wire.Write{Key: []byte(key), Value: fmt.Appendf(nil, "%s-%d", a.name, a.writes)}
+}
+
+// call sends a request to any node. It calls done once, with ErrNoResponse after the timeout.
+func (a *application) call(op *wire.Op, done func(body []byte, err error)) {
+	s, isOver := a.sim, false
+	end := func(response []byte) {
+		if isOver {
+			return
+		}
+		if isOver = true; response == nil {
+			done(nil, ErrNoResponse)
+			return
+		}
+		done(wire.DecodeAnswer(response))
+	}
+	deadline := s.Net.Now() + applicationTimeout
+	s.sendUntil(s.AnyMember(), op, func() time.Duration { return deadline }, end)
+	s.Net.After(applicationTimeout, func() { end(nil) })
+}
+
+func (a *application) write(op *wire.Op) {
+	a.call(op, func(_ []byte, err error) {
+		all := append([]wire.Write{{Key: op.Key, Value: op.Value}}, op.Others...)
+		isUnknown := errors.Is(err, wire.ErrInDoubt) || err == ErrNoResponse
+		for _, w := range all {
+			if k := a.known[string(w.Key)]; err == nil {
+				k.Acknowledged(string(w.Value))
+			} else if isUnknown {
+				k.Unknown(string(w.Value))
+			}
+		}
+		if isUnknown {
+			a.sim.Counters["unknown outcomes"]++
+		}
+		if err == nil {
+			a.sim.Counters["writes acknowledged"]++
+			a.proceed()
+		} else if !a.sim.Ending {
+			a.sim.Net.After(time.Duration(a.rng.IntN(100))*time.Millisecond, func() { a.write(op) })
+		}
+	})
+}
+
+func (a *application) read(key string, done func()) {
+	op := &wire.Op{Kind: wire.KindRead, Key: []byte(key), Level: ring.Quorum,
+		Strict: a.sim.Setup.Strict}
+	a.call(op, func(body []byte, err error) {
+		if err == nil {
+			a.check(key, body)
+		}
+		done()
+	})
+}
+
+func (a *application) check(key string, body []byte) {
+	answer, err := wire.DecodeOpAnswer(body, true)
+	if err == nil {
+		var values []string
+		for _, v := range answer.Values {
+			values = append(values, string(v))
+		}
+		err = a.known[key].CheckRead(values)
+	}
+	if a.sim.Counters["reads"]++; err != nil {
+		a.sim.Failf("S17: %s: %v", key, err)
+	}
+}
+
+// finish reads all keys after the replicas have converged.
+func (a *application) finish() {
+	for _, key := range a.keys {
+		op := &wire.Op{Kind: wire.KindRead, Key: []byte(key), Level: ring.All}
+		body, err := a.sim.CallRaw(a.sim.AnyMember(), op)
+		for tries := 1; err != nil && tries < 30; tries++ { // gossip may still report a node as down
+			a.sim.RunFor(time.Second)
+			body, err = a.sim.CallRaw(a.sim.AnyMember(), op)
+		}
+		if err != nil {
+			a.sim.Failf("the last read of %s: %v", key, err)
+			return
+		}
+		a.check(key, body)
+	}
+}
