@@ -19,7 +19,7 @@ const (
 	marginPerByte        = time.Second / 16_000
 	marginPerPendingByte = marginPerByte / 8
 
-	maxMillis = math.MaxUint32 * time.Millisecond
+	maxTimeout = math.MaxUint32 * time.Millisecond
 )
 
 // serverClock is a client's lower bound on the server's clock for one connection. A reading was
@@ -62,14 +62,14 @@ func arrivalMargin(transit time.Duration, bytes int, pendingBytes int64) time.Du
 // when the server's clock shows at least bound. The timeout is rounded up and the send time moves
 // back by as much, so their sum is never later than the caller's deadline.
 func timeRequest(bound, left, margin time.Duration) (millis uint32, t timing) {
-	left = min(lessDrift(left), maxMillis)
+	left = min(lessDrift(left), maxTimeout)
 	millis = ceilMillis(left)
 	return millis, timing{sent: bound + left - fromMillis(millis), margin: ceilMillis(margin)}
 }
 
 // ceilMillis rounds d up to a positive number of milliseconds.
 func ceilMillis(d time.Duration) uint32 {
-	return uint32((min(max(d, 1), maxMillis) + time.Millisecond - 1) / time.Millisecond)
+	return uint32((min(max(d, 1), maxTimeout) + time.Millisecond - 1) / time.Millisecond)
 }
 
 func fromMillis(n uint32) time.Duration { return time.Duration(n) * time.Millisecond }

@@ -159,7 +159,7 @@ func (l *clientStream) begin(ctx context.Context, deadline time.Time, minMargin 
 	var millis uint32
 	if l.s.clock.isKnown.Load() && !deadline.IsZero() {
 		transit, now := time.Duration(l.transit.Load()), time.Now()
-		k.margin = min(max(arrivalMargin(transit, bytes, l.pendingBytes), minMargin), maxMillis)
+		k.margin = min(max(arrivalMargin(transit, bytes, l.pendingBytes), minMargin), maxTimeout)
 		var t timing
 		millis, t = timeRequest(l.s.clock.at(now), deadline.Sub(now), k.margin)
 		w.out = appendTimedRequest(w.out, k.id, millis, t, req)
