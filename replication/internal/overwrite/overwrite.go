@@ -1,0 +1,98 @@
+// Package overwrite decides how a write without a causal context replaces the values that its
+// coordinator lacked. It performs no I/O. Change a rule only together with the model in its tests.
+//
+// Such a write first covers only what its coordinator has. Each replica compares it with the object
+// that it had stored. A write that a quorum has acknowledged is on at least one replica of every
+// majority, so the write is complete if a majority has found nothing. Otherwise a second round
+// follows, in one of two forms:
+//
+//   - The write keeps its dot, and its clock is extended over the values with earlier timestamps.
+//     Timestamps are totally ordered, so two writes never erase each other. A write that has seen
+//     this one has a later timestamp, and is not affected.
+//   - A value with a later timestamp is either concurrent or comes from a clock that is ahead, and
+//     no node can tell which. The write is then repeated with a new dot, which no other write can
+//     have covered yet. That needs a replica that had not seen the write replaced, because the
+//     later value might otherwise be the one that has replaced it.
+package overwrite
+
+import (
+	"cmp"
+	"slices"
+
+	"kvd/replication/version"
+)
+
+// Finding is what a replica had stored beyond a write. The zero value means nothing.
+type Finding struct {
+	// Earlier covers the values that the write can replace with its present dot.
+	Earlier version.Clock
+	// All is set if the replica had a value with a later timestamp that has not seen the write. It
+	// covers all values of the replica, and Newest is their latest timestamp.
+	All    version.Clock
+	Newest version.Stamp
+}
+
+// IsEmpty reports whether the write needs no second round on account of f.
+func (f Finding) IsEmpty() bool { return len(f.Earlier) == 0 && !f.NeedsNewDot() }
+
+// NeedsNewDot reports whether only a repeated write can replace all that f describes.
+func (f Finding) NeedsNewDot() bool { return len(f.All) > 0 }
+
+// Merge returns the union of two findings.
+func (f Finding) Merge(o Finding) Finding {
+	return Finding{f.Earlier.Merge(o.Earlier), f.All.Merge(o.All), max(f.Newest, o.Newest)}
+}
+
+// Compare returns what a replica's object has beyond write, which is the object that the
+// coordinator has sent. It does not use the bytes of the values.
+func Compare(write, stored version.Object, policy version.Policy) (f Finding) {
+	order := stored.Clock.Compare(write.Clock)
+	if order == version.Before || order == version.Equal || len(write.Siblings) == 0 {
+		return f
+	}
+	own, hasLater := Value(write), false
+	for _, s := range stored.Siblings {
+		switch {
+		case write.Clock.Covers(s.Dot):
+		case compare(s, own) < 0:
+			f.Earlier = f.Earlier.With(s.Dot)
+		default:
+			hasLater = true
+		}
+	}
+	if !hasLater { // what an earlier value has replaced is earlier still
+		f.Earlier = stored.Clock
+	}
+	if policy == version.LastWriterWins { // every merge discards the earlier values
+		f.Earlier = nil
+	}
+	if hasLater && !isReplaced(own.Dot, stored) {
+		f.All, f.Newest = stored.Clock, stored.MaxStamp()
+	}
+	return f
+}
+
+// Value returns the sibling that a write has added to the object that it produced.
+func Value(write version.Object) version.Sibling { return slices.MaxFunc(write.Siblings, compare) }
+
+// Extend returns the object of a second round that keeps the dot.
+func Extend(write version.Object, f Finding) version.Object {
+	return version.Object{Clock: write.Clock.Merge(f.Earlier), Siblings: write.Siblings}
+}
+
+// Repeat returns the causal context and the timestamp of a second round with a new dot. The
+// timestamp is the lowest possible, so that the write outranks nothing beyond what it has found.
+func Repeat(write version.Object, f Finding) (version.Clock, version.Stamp) {
+	return write.Clock.Merge(f.Earlier).Merge(f.All), max(write.MaxStamp(), f.Newest) + 1
+}
+
+func isReplaced(d version.Dot, o version.Object) bool {
+	return o.Clock.Covers(d) &&
+		!slices.ContainsFunc(o.Siblings, func(s version.Sibling) bool { return s.Dot == d })
+}
+
+// compare is the order in which last-write-wins ranks values.
+func compare(a, b version.Sibling) int {
+	return cmp.Or(cmp.Compare(a.Stamp, b.Stamp), cmp.Compare(a.Dot.Actor, b.Dot.Actor),
+		cmp.Compare(a.Dot.Seq, b.Dot.Seq))
+}
