@@ -86,3 +86,34 @@ func TestLostForwardDoesNotMarkOwnersUnresponsive(t *testing.T) {
 		t.Errorf("20 s after all links are restored: %v", err)
 	}
 }
+
+// A forwarded write waits in the socket of a paused node, or in the queue of a paused leader, until
+// its sender has given up and the client has written a newer value.
+func TestPausedNodeDropsAbandonedForwardedWrite(t *testing.T) {
+	for _, key := range []string{"k", "atomic/k"} {
+		for pauseAfter := time.Duration(0); pauseAfter < time.Millisecond; pauseAfter += 250 * time.Microsecond {
+			s := sim.AtomicCluster(t, 4, 3)
+			owners, others := s.Owners(key)
+			via := others[0]
+			if _, err := s.Put(via, key, "first", ring.Quorum, true); err != nil {
+				t.Fatal(err)
+			}
+			s.RunFor(time.Second)
+			s.OnSend = func(to *sim.Node, msg []byte) {
+				if env.Kind(msg[0]) == env.MsgForward {
+					s.OnSend = nil
+					s.Net.After(pauseAfter, func() { s.PauseFor(to, 4*time.Second) })
+				}
+			}
+			isOver := false
+			op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Tombstone: true, Strict: true}
+			s.Send(via, op, time.Minute, func([]byte) { isOver = true })
+			s.Until(t, "the sender gives up", func() bool { return isOver })
+			if _, err := s.Put(via, key, "later", ring.Quorum, true); err != nil {
+				t.Fatal(err)
+			}
+			s.RunFor(10 * time.Second)
+			s.WantValue(t, owners[0], key, "later")
+		}
+	}
+}

@@ -168,14 +168,19 @@ func (s *shard) forwardedHere(from ring.NodeID, m *env.Message) {
 	if !s.served.add(s.env, from, m.ID, s.env.Now.Since+left) {
 		return
 	}
-	s.env.NoteDeadline(s.env.Now.Since + left)
+	deadline, isTimely := s.env.ForwardedDeadline(from, m, left)
+	if !isTimely {
+		return
+	}
+	s.env.NoteDeadline(deadline)
 	raw := append([]byte(nil), m.Body...)
 	op, err := wire.DecodeOp(raw)
 	o := originOf(from, m.ID, &op)
+	o.IsTimed = m.Timing.IsPresent
 	if !s.env.Retain(o, forwardCopies*len(raw)) {
 		err = budget.ErrExhausted
 	}
-	s.serve(o, &op, err, raw, s.env.Now.Since+left)
+	s.serve(o, &op, err, raw, deadline)
 }
 
 // Ring describes the cluster as this node sees it.

@@ -142,7 +142,11 @@ func (e *Env) Respond(o Origin, response []byte) {
 		e.Effects = append(e.Effects, Effect{Kind: EffectAnswer, Token: o.Token, Answer: response})
 		return
 	}
-	e.Send(o.Node, ClassRequest, &Message{Kind: MsgForwarded, ID: o.Token, Body: response})
+	m := Message{Kind: MsgForwarded, ID: o.Token, Body: response}
+	if o.IsTimed {
+		m.Timing = e.clockReading()
+	}
+	e.Send(o.Node, ClassRequest, &m)
 }
 
 // RespondJSON responds with success and the JSON encoding of v, which must be encodable.
@@ -161,6 +165,8 @@ type Origin struct {
 	// IsWrite and IsAdmin are set for a request that changes data, and for one that describes or
 	// changes the cluster.
 	IsWrite, IsAdmin bool
+	// IsTimed is set for a forwarded request with a Timing, whose response has one too.
+	IsTimed bool
 }
 
 // WakeDue wakes the operations whose timers have expired.

@@ -13,7 +13,8 @@ type forwardOp struct {
 	id       uint64
 	from     Origin
 	to       ring.NodeID
-	sent     time.Duration
+	raw      []byte
+	transit  Transit
 	deadline time.Duration
 	doubt    error // error to report if the response is lost; nil if a retry is safe
 }
@@ -42,21 +43,22 @@ func (e *Env) Forward(from Origin, part ring.Partition, raw []byte, deadline tim
 // nil if a retry is safe.
 func (e *Env) ForwardTo(best ring.NodeID, from Origin, raw []byte, deadline time.Duration,
 	doubt error) {
-	f := &forwardOp{id: e.NewID(), from: from, to: best, sent: e.Now.Since, deadline: deadline,
-		doubt: doubt}
-	e.RequestSent(best)
+	f := &forwardOp{from: from, to: best, raw: raw, deadline: deadline, doubt: doubt}
+	f.send(e)
+}
+
+func (f *forwardOp) send(e *Env) {
+	f.id = e.NewID()
 	e.Begin(f.id, f)
-	e.WakeAt(f.id, min(deadline, e.Now.Since+ProbeInterval))
-	e.Counts.Forwarded++
-	left := max(deadline-e.Now.Since, 0)
-	e.Send(best, ClassRequest, &Message{Kind: MsgForward, ID: f.id,
-		Millis: uint64(left / time.Millisecond), Body: raw})
+	e.WakeAt(f.id, min(f.deadline, e.Now.Since+ProbeInterval))
+	f.transit = e.SendForward(f.to, f.id, f.raw, max(f.deadline-e.Now.Since, 0), f.doubt != nil)
 }
 
 // Wake fails the request at its deadline, or when the response is lost. The other node may have
 // executed it.
 func (f *forwardOp) Wake(e *Env) {
-	if e.Now.Since < f.deadline && !e.IsResponseLost(f.to, f.sent) {
+	isLost := e.IsResponseLost(f.to, f.transit.Sent) && f.transit.IsOver(e.Now.Since)
+	if e.Now.Since < f.deadline && !isLost {
 		e.WakeAt(f.id, min(f.deadline, e.Now.Since+ProbeInterval))
 		return
 	}
@@ -73,6 +75,9 @@ func (f *forwardOp) Wake(e *Env) {
 
 // ForwardResponse passes a MsgForwarded to the operation that has forwarded the request.
 func (e *Env) ForwardResponse(from ring.NodeID, m *Message) {
+	if m.Timing.IsPresent {
+		e.Link(from).clock.observe(m.Timing, e.Now.Since)
+	}
 	if op, ok := e.Ops[m.ID].(Forwarder); ok {
 		op.Forwarded(e, from, m)
 	}
@@ -87,6 +92,10 @@ type Forwarder interface {
 // Forwarded relays the response to the client.
 func (f *forwardOp) Forwarded(e *Env, _ ring.NodeID, m *Message) {
 	e.End(f.id)
-	e.RequestDone(f.to, e.Now.Since-f.sent)
+	e.RequestDone(f.to, e.Now.Since-f.transit.Sent)
+	if m.Timing.IsLate && !f.transit.IsOver(e.Now.Since) && e.Now.Since < f.deadline {
+		f.send(e) // this node had no current reading of the clock
+		return
+	}
 	e.Respond(f.from, append([]byte(nil), m.Body...))
 }

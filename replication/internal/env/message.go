@@ -101,6 +101,9 @@ const (
 	AckCorrupt    Ack = 3 // the requested data is corrupt
 	AckOverloaded Ack = 4
 	AckStale      Ack = 5 // the nodes have different partition epochs
+	// AckApplied precedes the AckOK of a write with FlagCompare, if there are findings that should
+	// not wait for the sync.
+	AckApplied Ack = 6
 )
 
 const (
@@ -116,6 +119,17 @@ const (
 	// FlagSynced makes the receiver of a read sync before it responds. It needs the feature level
 	// ring.ChangeFeeds, because older releases ignore the bit.
 	FlagSynced = FlagRepair
+	// FlagCompare asks the receiver of a write to report what it had stored beyond it; see package
+	// overwrite. Older releases ignore this bit in a write, whereas they reject unknown ones.
+	FlagCompare = FlagFound
+)
+
+// These are the Digest of a MsgWriteAck from a replica that has followed FlagCompare. Its entries
+// are the stubs of the objects in which it has found something. Older releases send 0 or 1.
+const (
+	WriteCompared = 2
+	// WriteComparedInPart comes from a replica that may have lost acknowledged writes.
+	WriteComparedInPart = 3
 )
 
 // MessageError reports a peer message that cannot be decoded.
@@ -143,6 +157,9 @@ type Message struct {
 	EnforcesAuth bool
 	// IsReverse marks a scan in descending order. It is encoded as a trailing byte 1.
 	IsReverse bool
+
+	// Timing is encoded last: late u8 | incarnation u32 | clock, margin uvarint in nanoseconds.
+	Timing Timing
 
 	Flags      uint8
 	Ack        Ack
@@ -217,6 +234,9 @@ func (m *Message) AppendTo(dst []byte) []byte {
 	case MsgWriteAck, MsgPageDigest:
 		dst = append(dst, byte(m.Ack))
 		dst = binary.LittleEndian.AppendUint64(dst, m.Digest)
+		if m.Kind == MsgWriteAck {
+			dst = m.appendEntries(dst)
+		}
 	case MsgRead:
 		dst = append(dst, m.Flags)
 		dst = fields.AppendField(dst, m.Key)
@@ -226,8 +246,10 @@ func (m *Message) AppendTo(dst []byte) []byte {
 		dst = fields.AppendField(dst, m.Object)
 	case MsgForward:
 		dst = binary.AppendUvarint(dst, m.Millis)
-		dst = fields.AppendField(dst, m.Body)
-	case MsgForwarded, MsgGossip, MsgStale, MsgTopology, MsgRegister, MsgReport,
+		dst = m.Timing.appendTo(fields.AppendField(dst, m.Body))
+	case MsgForwarded:
+		dst = m.Timing.appendTo(fields.AppendField(dst, m.Body))
+	case MsgGossip, MsgStale, MsgTopology, MsgRegister, MsgReport,
 		MsgRecovery, MsgUsers, MsgCheckpoint, MsgCacheFull:
 		dst = fields.AppendField(dst, m.Body)
 	case MsgPaxos, MsgRecords, MsgCopies:
@@ -301,8 +323,8 @@ func (d *decoder) pulled(m *Message) {
 
 // hasObjects reports whether the entries of a message are objects.
 func (k Kind) hasObjects() bool {
-	return k == MsgWrite || k == MsgPage || k == MsgPulled || k == MsgPulledCold ||
-		k == MsgRecords || k == MsgCopies
+	return k == MsgWrite || k == MsgWriteAck || k == MsgPage || k == MsgPulled ||
+		k == MsgPulledCold || k == MsgRecords || k == MsgCopies
 }
 
 // appendEntries appends the entries, which extend to the end of the message. Each has a key, and
@@ -356,6 +378,9 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 	case MsgWriteAck, MsgPageDigest:
 		m.Ack = d.ack()
 		m.Digest = d.Fixed64()
+		if m.Kind == MsgWriteAck && m.Digest >= WriteCompared {
+			m.Entries = d.entries(m.Kind, 0)
+		}
 	case MsgRead:
 		m.Flags, m.Key = d.flags(), d.objectKey()
 	case MsgReadAck:
@@ -363,12 +388,15 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 		m.Digest = d.Fixed64()
 		m.Object = d.Field()
 	case MsgForward:
-		m.Millis, m.Body = d.Uvarint(), d.Field()
+		m.Millis, m.Body, m.Timing = d.Uvarint(), d.Field(), d.timing()
 	case MsgForwarded, MsgGossip, MsgStale, MsgTopology, MsgRegister, MsgReport,
 		MsgRecovery, MsgUsers, MsgCheckpoint, MsgCacheFull:
 		m.Body = d.Field()
 		if (m.Kind == MsgForwarded || m.Kind == MsgRegister) && len(m.Body) == 0 {
 			d.Fail("empty body")
+		}
+		if m.Kind == MsgForwarded {
+			m.Timing = d.timing()
 		}
 	case MsgPaxos, MsgRecords, MsgCopies:
 		d.cas(&m)
@@ -470,7 +498,7 @@ func (d *decoder) flags() uint8 {
 
 func (d *decoder) ack() Ack {
 	b := Ack(d.Byte())
-	if b > AckStale {
+	if b > AckApplied {
 		d.Fail("unknown outcome")
 	}
 	return b

@@ -13,8 +13,10 @@ const (
 	SharedConfirms = 1
 	// ReverseScans is the first version with Message.IsReverse.
 	ReverseScans = 2
+	// TimedForwards is the first version with Message.Timing.
+	TimedForwards = 3
 	// Protocol is the version of this node.
-	Protocol = ReverseScans
+	Protocol = TimedForwards
 )
 
 // LacksProtocol reports whether a peer is known to have an earlier version of the peer protocol. A

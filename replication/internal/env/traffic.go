@@ -22,6 +22,7 @@ type traffic struct {
 	burstAt     atomicDuration // time of the latest request
 	heardAt     atomicDuration // last message outside the control shard
 	sentVersion atomic.Uint64  // topology version that the peer is known to have
+	clock       peerClock
 	probeState
 	peerDisk
 }
@@ -67,12 +68,13 @@ func (t *latency) IsOutdated(now time.Duration) bool {
 
 // HedgeDelay returns how long to wait for a response before another node is tried.
 func (t *latency) HedgeDelay() time.Duration {
-	mean := t.mean.get()
-	if mean == 0 {
+	if t.mean.get() == 0 {
 		return hedgeUnknown
 	}
-	return min(max(mean+4*t.deviation.get(), hedgeFloor), hedgeCeiling)
+	return min(max(t.upperEstimate(), hedgeFloor), hedgeCeiling)
 }
+
+func (t *latency) upperEstimate() time.Duration { return t.mean.get() + 4*t.deviation.get() }
 
 // SilentAfter is how long a node may leave requests without a response before it is queried last.
 const SilentAfter = 250 * time.Millisecond

@@ -72,9 +72,13 @@ func (l *leadOp) isCutOffFromWinner(e *env.Env) bool {
 	return e.Now.Since < l.yieldUntil && e.MissesProbes(l.mode.leaders[l.part])
 }
 
+func (l *leadOp) mayBeginRound(e *env.Env) bool {
+	return e.Now.Since >= l.next && l.mode.mayLead(l.part) && e.QuorumReplies(l.part)
+}
+
 // beginRound tries to make this node the leader, unless it must wait.
 func (l *leadOp) beginRound(e *env.Env) {
-	if e.Now.Since < l.next || !l.mode.mayLead(l.part) || !e.QuorumReplies(l.part) {
+	if !l.mayBeginRound(e) {
 		return
 	}
 	l.lead.Holder = version.MakeActor(e.Self.Number(), e.Replica.Incarnation())

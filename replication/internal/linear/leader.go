@@ -147,21 +147,34 @@ func (l *leadOp) leadOrForward(e *env.Env) {
 	if !e.Place.Writes(e.Self, l.part) || l.isCutOffFromWinner(e) {
 		l.lead.GiveUp()
 	}
-	if to := l.mode.leaderOf(l.part); to != e.Self {
+	if to := l.mode.leaderOf(l.part); to != e.Self || l.mayBeginRound(e) {
 		for _, r := range l.lead.Unsent() {
-			op, isAsked := r.Of.(*casOp)
-			if isAsked && op.isFor(e, to) && !r.IsGone {
-				l.lead.Add(op.op.Key, r, e.Clocks.ExpiryTime())
-				continue
-			}
-			r.IsGone = true
-			if isAsked && op.request == r && e.Ops[op.id] == op {
-				op.route(e)
-			}
+			l.reroute(e, r, to)
 		}
 	}
 	if l.lead.IsBusy() {
 		l.beginRound(e)
+	}
+}
+
+// reroute passes on a request that was queued for a round that has ended. to is the leader.
+func (l *leadOp) reroute(e *env.Env, r *cas.Request, to ring.NodeID) {
+	if key, isExpiry := r.Of.(expiredKey); isExpiry && to == e.Self {
+		l.lead.Add([]byte(key), r, e.Clocks.ExpiryTime())
+		return
+	}
+	op, isAsked := r.Of.(*casOp)
+	isWaiting := isAsked && op.request == r && e.Ops[op.id] == op
+	switch {
+	case isWaiting && op.isOutdated(e):
+		op.fail(e)
+	case isAsked && !r.IsGone && (to == e.Self || op.isFor(e, to)):
+		l.lead.Add(op.op.Key, r, e.Clocks.ExpiryTime())
+	case isWaiting:
+		r.IsGone = true
+		op.route(e)
+	default:
+		r.IsGone = true
 	}
 }
 
@@ -373,10 +386,13 @@ func (lm *Mode) OwnersChanged(part ring.Partition, before *ring.Placement) {
 // the key, because a read deletes an expired value, but no client may ever read it.
 func (lm *Mode) ExpireKey(part ring.Partition, key []byte) {
 	if l := lm.leadOf(part); lm.leaderOf(part) == lm.env.Self && !l.lead.IsAsked(key) {
-		l.lead.Add(key, &cas.Request{IsRead: true}, lm.env.Clocks.ExpiryTime())
+		l.lead.Add(key, &cas.Request{IsRead: true, Of: expiredKey(key)}, lm.env.Clocks.ExpiryTime())
 		l.advance(lm.env)
 	}
 }
+
+// expiredKey identifies a request of ExpireKey.
+type expiredKey string
 
 // IsExpiring reports whether the local leader still has a request for the key in progress.
 func (lm *Mode) IsExpiring(part ring.Partition, key []byte) bool {

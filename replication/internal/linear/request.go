@@ -27,7 +27,7 @@ type casOp struct {
 	request  *cas.Request // set while this node executes it as the leader
 	to       ring.NodeID  // set while it is forwarded
 	sending  uint64       // ID of the forwarded message, which is executed only once
-	sent     time.Duration
+	transit  env.Transit
 	hops     int         // redirects so far
 	local    cas.Request // the memory of request
 
@@ -47,6 +47,9 @@ const (
 	// casRedirects is how long a request may be redirected to an unresponsive leader. Another owner
 	// normally takes over sooner.
 	casRedirects = time.Second
+	// maxCarryOver is the age up to which a write that has not been proposed is carried over to
+	// another round. It is shorter than the time after which a forwarding node gives up.
+	maxCarryOver = 500 * time.Millisecond
 	// maxPromptHops is how many redirects a request follows without a pause. Owners that cannot
 	// vote yet redirect to each other.
 	maxPromptHops = 3
@@ -122,6 +125,13 @@ func (r *casOp) route(e *env.Env) {
 	}
 }
 
+// isOutdated reports whether a write has waited so long that its sender may have given up, and has
+// written newer values through another leader. If the sender is still waiting, it repeats the
+// refused write.
+func (r *casOp) isOutdated(e *env.Env) bool {
+	return r.op.Changes() && e.Now.Since > r.began+maxCarryOver
+}
+
 // isFor reports whether this node should execute a forwarded request although leaderOf returned to:
 // the sender takes this node for the leader, and this node knows of no leader other than the
 // sender.
@@ -170,14 +180,11 @@ func (r *casOp) forward(e *env.Env, to ring.NodeID) {
 	if r.refusesInvoke(e, to) {
 		return
 	}
-	r.to, r.sent, r.sending = to, e.Now.Since, e.NewID()
+	r.to, r.sending = to, e.NewID()
 	e.Begin(r.sending, r)
-	e.RequestSent(to)
-	e.Counts.Forwarded++
 	left := max(r.deadline-e.Now.Since, 0)
 	left -= min(left/4, casEarly)
-	e.Send(to, env.ClassRequest, &env.Message{Kind: env.MsgForward, ID: r.sending,
-		Millis: uint64(left / time.Millisecond), Body: r.raw})
+	r.transit = e.SendForward(to, r.sending, r.raw, left, r.op.Changes())
 	r.wakeIn(e, leaderCheckInterval)
 }
 
@@ -195,7 +202,11 @@ func (r *casOp) Forwarded(e *env.Env, from ring.NodeID, m *env.Message) {
 		return
 	}
 	e.End(r.sending)
-	e.RequestDone(from, e.Now.Since-r.sent)
+	e.RequestDone(from, e.Now.Since-r.transit.Sent)
+	if m.Timing.IsLate && !r.transit.IsOver(e.Now.Since) && e.Now.Since < r.deadline {
+		r.route(e) // this node had no current reading of the clock
+		return
+	}
 	if _, err := wire.DecodeAnswer(body); err != nil {
 		if h, ok := err.(*wire.HolderError); ok {
 			leader, _ := e.Place.ByNumber(h.Node)
@@ -244,6 +255,8 @@ func (r *casOp) Wake(e *env.Env) {
 		r.checkLeader(e)
 	case now >= r.began+env.ProbeInterval && e.LacksQuorum(r.part):
 		r.fail(e)
+	case r.request == nil && r.from.Node != "" && r.isOutdated(e):
+		r.fail(e)
 	case r.request == nil:
 		r.route(e)
 	default:
@@ -255,14 +268,14 @@ func (r *casOp) Wake(e *env.Env) {
 // the leader misses probes. Until then it may be sending a large value, which each repetition
 // would send again. A write is never repeated, because the leader may have applied it.
 func (r *casOp) checkLeader(e *env.Env) {
-	to, since := r.to, e.Link(r.to).Since
-	isLost := e.IsResponseLost(to, r.sent) || e.IsReplaceable(to, r.part, r.sent)
-	isBroken := since > r.sent && e.Now.Since >= since+leaderCheckInterval
+	to, sent, since := r.to, r.transit.Sent, e.Link(r.to).Since
+	isLost := e.IsResponseLost(to, sent) || e.IsReplaceable(to, r.part, sent)
+	isBroken := since > sent && e.Now.Since >= since+leaderCheckInterval
 	switch isRead := !r.op.Changes(); {
 	case isRead && (isBroken || e.IsFailing(to)):
 		r.route(e) // before RequestDone, so that the silent leader is not chosen again
 		e.RequestDone(to, -1)
-	case isLost:
+	case isLost && r.transit.IsOver(e.Now.Since):
 		r.fail(e)
 	default:
 		r.wakeIn(e, leaderCheckInterval)

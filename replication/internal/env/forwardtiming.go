@@ -1,0 +1,138 @@
+package env
+
+import (
+	"encoding/binary"
+	"sync"
+	"time"
+
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// A forwarded write can wait in the socket of a paused node, or in the queue of a broken link,
+// while its sender gives up and the client writes newer values. The sender therefore states the
+// send time on the receiver's monotonic clock, and the receiver refuses a write that has been in
+// transit for too long. The sender knows that clock from earlier responses, so no two clocks need
+// to agree. Package netquic protects the requests of clients in the same way.
+
+// Timing is the optional trailer of a MsgForward and of the MsgForwarded that answers it.
+type Timing struct {
+	IsPresent bool
+	// IsLate marks a response whose request has not been executed because of its timing.
+	IsLate bool
+	// Clock is a reading of the monotonic clock of the node that executes the request, in the
+	// process that began with Incarnation. In a request, it is a lower bound.
+	Incarnation uint32
+	Clock       time.Duration
+	// Margin is how long a request may be in transit.
+	Margin time.Duration
+}
+
+func (t *Timing) appendTo(dst []byte) []byte {
+	if !t.IsPresent {
+		return dst
+	}
+	isLate := byte(0)
+	if t.IsLate {
+		isLate = 1
+	}
+	dst = binary.LittleEndian.AppendUint32(append(dst, isLate), t.Incarnation)
+	dst = binary.AppendUvarint(dst, uint64(t.Clock))
+	return binary.AppendUvarint(dst, uint64(t.Margin))
+}
+
+func (d *decoder) timing() Timing {
+	if len(d.Rest) == 0 {
+		return Timing{}
+	}
+	isLate := d.Byte()
+	t := Timing{IsPresent: true, IsLate: isLate == 1, Incarnation: d.Fixed32(),
+		Clock: time.Duration(d.Uvarint()), Margin: time.Duration(d.Uvarint())}
+	if isLate > 1 || t.Clock < 0 || t.Margin < 0 {
+		d.Fail("invalid timing")
+	}
+	return t
+}
+
+const (
+	// baseMargin covers scheduling delays and a retransmission.
+	baseMargin = 200 * time.Millisecond
+	// marginPerByte lets a large write cross a link of 8 Mbit/s at the first attempt.
+	marginPerByte = time.Microsecond
+	// driftShare allows a peer's clock to be slower than this node's by 1/driftShare.
+	driftShare = 1000
+)
+
+// peerClock is a lower bound on a peer's monotonic clock: each reading was taken before it arrived.
+type peerClock struct {
+	mu          sync.Mutex
+	incarnation uint32 // 0 before the first reading
+	offset      time.Duration
+}
+
+func lessDrift(d time.Duration) time.Duration { return d - d/driftShare }
+
+func (c *peerClock) at(now time.Duration) (incarnation uint32, bound time.Duration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.incarnation, max(c.offset+lessDrift(now), 0)
+}
+
+// observe raises the bound. A refusal may also lower it, because the peer's clock can have stood
+// still, as in a suspended virtual machine.
+func (c *peerClock) observe(t Timing, now time.Duration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	offset := t.Clock - lessDrift(now)
+	if t.IsLate || t.Incarnation != c.incarnation || offset > c.offset {
+		c.incarnation, c.offset = t.Incarnation, offset
+	}
+}
+
+// Transit is the period in which a forwarded request may reach its receiver.
+type Transit struct{ Sent, End time.Duration }
+
+// IsOver reports whether the request can no longer begin. Its sender must not give up earlier,
+// except at the deadline. After that, a refused write must not be forwarded again, because only its
+// client knows whether it is still wanted.
+func (t Transit) IsOver(now time.Duration) bool { return now >= t.End }
+
+// SendForward forwards a request, which the receiver may work on for the time left.
+func (e *Env) SendForward(to ring.NodeID, id uint64, raw []byte, left time.Duration,
+	isWrite bool) Transit {
+	m := Message{Kind: MsgForward, ID: id, Millis: uint64(left / time.Millisecond), Body: raw}
+	if l := e.Link(to); isWrite && l.Protocol >= TimedForwards && !l.ReleaseStale {
+		m.Timing = Timing{IsPresent: true,
+			Margin: baseMargin + l.upperEstimate() + time.Duration(len(raw))*marginPerByte}
+		m.Timing.Incarnation, m.Timing.Clock = l.clock.at(e.Now.Since)
+	}
+	e.RequestSent(to)
+	e.Counts.Forwarded++
+	e.Send(to, ClassRequest, &m)
+	return Transit{e.Now.Since, e.Now.Since + m.Timing.Margin}
+}
+
+// ForwardedDeadline returns the deadline of a forwarded request that may take the time left. If the
+// request has arrived too late, it responds with a refusal and returns false.
+func (e *Env) ForwardedDeadline(from ring.NodeID, m *Message, left time.Duration) (
+	time.Duration, bool) {
+	if !m.Timing.IsPresent {
+		return e.Now.Since + left, true
+	}
+	// The steps of different shards can be out of order by much less than the tolerance.
+	const tolerance = 20 * time.Millisecond
+	transit := e.Now.Since - m.Timing.Clock
+	if m.Timing.Incarnation == e.Config.Incarnation && transit >= -tolerance &&
+		transit < min(m.Timing.Margin, left) {
+		return m.Timing.Clock + left, true
+	}
+	refusal := Message{Kind: MsgForwarded, ID: m.ID, Timing: e.clockReading(),
+		Body: wire.AppendOpError(nil, &wire.UnavailableError{Need: 1}, true)}
+	refusal.Timing.IsLate = true
+	e.Send(from, ClassRequest, &refusal)
+	return 0, false
+}
+
+func (e *Env) clockReading() Timing {
+	return Timing{IsPresent: true, Incarnation: e.Config.Incarnation, Clock: e.Now.Since}
+}
