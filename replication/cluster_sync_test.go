@@ -39,7 +39,7 @@ func TestSyncsOfQuorumWrites(t *testing.T) {
 				t.Error("a write has failed")
 			}
 		}
-		expect("64 writes, which read first", 7, func() { round(puts...) })
+		expect("64 writes, on each node for each coordinator", 9, func() { round(puts...) })
 		expect("a single write", 3, func() { round(puts[0][:1]) })
 	})
 }

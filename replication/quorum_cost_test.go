@@ -183,7 +183,7 @@ func TestAllocationsOfQuorumRequests(t *testing.T) {
 		name  string
 		op    wire.Op
 		limit float64
-	}{{"PUT W=2", steppedPut, 10}, {"GET R=2", steppedGet, 2}} {
+	}{{"PUT W=2", steppedPut, 3}, {"GET R=2", steppedGet, 2}} {
 		reqs := s.requests(c.op, 0)
 		least := 1e9 // of several tries, because background work allocates too
 		for range 10 {

@@ -8,6 +8,7 @@ import (
 
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/linear"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -222,7 +223,7 @@ func (s *shard) workDone(w *Work) {
 
 // deliver passes the result of a Work to the subsystem that requested it.
 func (s *shard) deliver(w *Work) {
-	if w.Result.Err != nil {
+	if _, isRefusal := w.Result.Err.(*replica.CeilingError); w.Result.Err != nil && !isRefusal {
 		s.env.Counts.StoreErrors++
 	}
 	if handle := s.router.work[w.For]; handle != nil {

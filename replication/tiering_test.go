@@ -138,22 +138,14 @@ func TestClusterWithColdData(t *testing.T) {
 			}
 			return n
 		}
-		before, readsBefore := requests(), l.nodes[0].Counts().Looked
-		for _, n := range l.nodes { // forces a read before each write
-			n.mu.Lock()
-			for id := range n.core.env.Links {
-				n.core.env.Link(id).InSync = ring.PartitionSet{}
-			}
-			n.mu.Unlock()
-			n.step(Event{Kind: EventTick}) // publishes the change to the data shards
-		}
+		before := requests()
 		for i := 100; i < 200; i++ {
 			if err := put(i); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if n, reads := requests()-before, l.nodes[0].Counts().Looked-readsBefore; n > 0 || reads == 0 {
-			t.Errorf("%d object store requests for writes to cold keys, of which %d read first", n, reads)
+		if n := requests() - before; n > 0 {
+			t.Errorf("%d object store requests for writes to cold keys", n)
 		}
 
 		for i, s := range stores {

@@ -28,7 +28,7 @@ type Counts struct {
 	Overloaded      uint64 // requests rejected because of overload
 	Unavailable     uint64
 	InDoubt         uint64
-	Looked          uint64 // writes that first read the key from other replicas
+	Looked          uint64 // writes that needed a second round for values on other replicas
 	Hedged          uint64
 	StoodIn         uint64 // writes sent to a fallback replica
 	Forwarded       uint64

@@ -12,20 +12,16 @@ import (
 // shards have copies, which share its traffic.
 type Link struct {
 	*traffic
-	State   PeerState
-	Up      bool
-	Since   time.Duration     // when it connected, disconnected or joined
-	EqualAt time.Duration     // when the Merkle trees were last equal; 0: never
-	InSync  ring.PartitionSet // see repair.CatchUp.IsInSyncWith
-	// BrokenIncarnation is the peer's incarnation when the connection broke after InSync was set,
-	// or 0.
-	BrokenIncarnation uint32
-	Standing          Standing      // whether the peer accepts this node
-	PullAt            time.Duration // earliest stream request that the peer allows
-	NextPullSlot      time.Duration // earliest free slot for a stream request
-	Level             uint64        // highest feature level that the peer last reported to support
-	Protocol          uint8         // protocol version that the peer last reported
-	Older             bool          // the peer's release supports only fixed member lists
+	State        PeerState
+	Up           bool
+	Since        time.Duration // when it connected, disconnected or joined
+	EqualAt      time.Duration // when the Merkle trees were last equal; 0: never
+	Standing     Standing      // whether the peer accepts this node
+	PullAt       time.Duration // earliest stream request that the peer allows
+	NextPullSlot time.Duration // earliest free slot for a stream request
+	Level        uint64        // highest feature level that the peer last reported to support
+	Protocol     uint8         // protocol version that the peer last reported
+	Older        bool          // the peer's release supports only fixed member lists
 	// ReleaseStale is set if the peer has not gossiped since the last disconnect, so that Older may
 	// be outdated.
 	ReleaseStale bool

@@ -61,8 +61,6 @@ type CatchUp interface {
 	// ReadsCount is false if a local read may miss acknowledged writes. A mode must then not rely
 	// on it.
 	ReadsCount(part ring.Partition) bool
-	IsInSyncWith(id ring.NodeID, part ring.Partition) bool
-	Missed(from ring.NodeID, part ring.Partition)
 }
 
 // Backoff limits repair traffic by the responses to all writes. See repair.Backoff.

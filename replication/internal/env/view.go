@@ -55,7 +55,6 @@ func (e *Env) IsConnected(id ring.NodeID) bool {
 // links of a View.
 type PeerState struct {
 	Liveness     gossip.Verdict
-	WasCutOff    bool // it may have accepted writes while it was disconnected, so InSync is void
 	LimitsRepair bool // repair traffic to it depends on its responses to client writes
 }
 
@@ -63,7 +62,7 @@ type PeerState struct {
 type RepairState interface {
 	// CatchingUp returns the partitions whose local reads do not count toward a quorum.
 	CatchingUp() ring.PartitionSet
-	// DescribePeer sets WasCutOff and LimitsRepair.
+	// DescribePeer sets LimitsRepair.
 	DescribePeer(id ring.NodeID, s PeerState) PeerState
 }
 

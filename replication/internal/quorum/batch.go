@@ -34,7 +34,6 @@ func (p *putOp) addOthers(e *env.Env, w *replica.Work) {
 	for i := range p.others {
 		o, x := &p.others[i], e.NewWork()
 		x.Key, x.Value, x.Tombstone = o.Key, o.Value, o.Tombstone
-		x.Seen, x.Newest = o.seen, o.newest
 		if !o.Tombstone {
 			x.Expires = w.Expires
 		}

@@ -7,7 +7,11 @@
 //
 // The coordinator locks the partition, merges the new value into the stored object, and sends the
 // result to all other replicas in parallel. A node that is not a replica coordinates a write only
-// if no replica is reachable. A slow replica and its fallback replica count as one node toward W.
+// if no replica is reachable. A silent replica and its fallback replica count as one node toward W.
+//
+// A write without a causal context also waits until a majority of the responsive replicas has
+// compared it with what they had stored. If they had values that the coordinator lacked, a second
+// round replaces those; see package overwrite.
 //
 // After it has responded, the coordinator waits for the remaining replicas until the deadline of
 // the request, but at most until 10 seconds after the write began. One second later, it stores a

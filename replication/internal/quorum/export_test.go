@@ -32,8 +32,8 @@ func Inspect(op env.Operation) (s OpState) {
 	return s
 }
 
-// ResumeWrite continues a write that was admitted under an earlier topology: after its read before
-// write if err is nil, and otherwise after its local write has failed with err.
+// ResumeWrite continues a write that was admitted under an earlier topology: from its beginning
+// if err is nil, and otherwise after its local write has failed with err.
 func ResumeWrite(mode env.Mode, from env.Origin, op wire.Op, need int, err error) {
 	qm := mode.(*Mode)
 	p := &putOp{mode: qm, from: from, op: op, part: ring.PartitionOf(op.Key), need: need,

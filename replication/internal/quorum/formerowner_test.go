@@ -30,7 +30,7 @@ func TestWriteAtAFormerOwnerIsNotInDoubt(t *testing.T) {
 	})
 }
 
-// A node that stops being an owner during a read-before-write must not store the write, because no
+// A node that stops being an owner between the rounds of a write must not store it, because no
 // hint would ever remove that copy.
 func TestFormerOwnerKeepsNoWrite(t *testing.T) {
 	e := sim.NewPartitionMove(t, 0, 0)

@@ -1,43 +1,34 @@
 package quorum
 
 import (
+	"time"
+
 	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 )
 
-const (
-	writesPerHedge = 100
-	maxHedgeBurst  = 8
-)
+// halfTime returns when half of the time of the write has passed.
+func (p *putOp) halfTime() time.Duration { return (p.began + p.deadline) / 2 }
 
-// hedgeBudget limits the writes that a shard sends to a fallback replica because an owner is slow.
-// Under overload all owners are slow, and each hedge would add a write, a hint and its replay.
-type hedgeBudget struct {
-	debt int // writes that must begin until the whole budget is available again
-}
-
-func (b *hedgeBudget) noteWrite() { b.debt = max(b.debt-1, 0) }
-
-// take reports whether a hedge is allowed, and if so charges it.
-func (b *hedgeBudget) take() bool {
-	if b.debt+writesPerHedge > maxHedgeBurst*writesPerHedge {
+// isOverdue reports whether a target needs a fallback replica: it is silent, or the write might
+// otherwise fail. One that is merely slow does not, because the next read or write would then miss
+// an acknowledged write although all replicas respond.
+func (p *putOp) isOverdue(e *env.Env, t *target) bool {
+	if t.state != targetWaiting || t.node == e.Self || p.onlyAwaits(e, t) {
 		return false
 	}
-	b.debt += writesPerHedge
-	return true
+	return !e.IsResponsive(t.node) || e.Now.Since >= p.halfTime()
 }
 
-// hedge adds a fallback replica for a slow target. The budget does not apply if the target is
-// silent, or if half of the write's time has passed, because the write might otherwise fail.
-func (p *putOp) hedge(e *env.Env, t *target) {
-	halfTime := (p.began + p.deadline) / 2
-	switch {
-	case p.nextFallback(e) == "":
-	case !e.IsResponsive(t.node) || e.Now.Since >= halfTime || p.mode.hedges.take():
-		p.addFallback(e, t)
-	case halfTime < e.Now.Since+env.ProbeInterval: // the periodic wake-up may be too late
-		e.WakeAt(p.id, halfTime)
+// nextCheck returns when a write that has not responded must check its targets again.
+func (p *putOp) nextCheck(e *env.Env) time.Duration {
+	next := min(p.deadline, e.Now.Since+env.ProbeInterval)
+	for _, at := range []time.Duration{p.halfTime(), p.began + env.SilentAfter + time.Millisecond} {
+		if at > e.Now.Since {
+			next = min(next, at)
+		}
 	}
+	return next
 }
 
 // addFallback sends the write to a fallback replica for the owner of a failed or slow target. After

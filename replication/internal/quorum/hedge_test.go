@@ -10,7 +10,8 @@ import (
 	"kvd/replication/wire"
 )
 
-func TestHedgedWritesHaveABudget(t *testing.T) {
+// A quorum read or write must not miss a write while all replicas respond.
+func TestFallbackReplacesOnlySilentReplica(t *testing.T) {
 	s := sim.QuietCluster(t, 6, env.Switches{})
 	owners, _ := s.Owners("k")
 	put := func() {
@@ -18,7 +19,7 @@ func TestHedgedWritesHaveABudget(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	const writes = 1000
+	const writes = 100
 	for i := range writes {
 		for _, n := range owners[1:] {
 			n.Slow = 0
@@ -28,11 +29,10 @@ func TestHedgedWritesHaveABudget(t *testing.T) {
 		}
 		put()
 	}
-	if n := owners[0].Core.Counts.StoodIn; n < writes/100 || n > writes*3/100 {
+	if n := owners[0].Core.Counts.StoodIn; n > 0 {
 		t.Errorf("%d hedges for %d writes", n, writes)
 	}
 
-	// The budget is used up, but that must not cost availability.
 	owners[1].Paused, owners[2].Paused = true, true
 	began := s.Net.Now()
 	const shortTimeout = 150 * time.Millisecond // ends before the owners count as silent

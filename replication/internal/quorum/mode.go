@@ -17,7 +17,6 @@ type Mode struct {
 	backoff env.Backoff
 	gate    env.Gate
 
-	hedges  hedgeBudget
 	flights map[flight]*getOp // reads in flight, which identical reads may join
 	// commits holds the position of the commit record that the last scan of a partition has seen.
 	commits map[ring.Partition]cas.At
@@ -79,12 +78,9 @@ func (qm *Mode) putWork(w *replica.Work) {
 }
 
 func (qm *Mode) getWork(w *replica.Work) {
-	switch op := qm.env.Ops[w.ID].(type) {
-	case *getOp:
+	if op, ok := qm.env.Ops[w.ID].(*getOp); ok {
 		op.localRead(qm.env, w)
 		op.recycleIfOver()
-	case *prereadOp:
-		op.localRead(qm.env, w)
 	}
 }
 

@@ -25,12 +25,12 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 	if m.Flags&env.FlagHandoff != 0 || m.Flags&env.FlagRepair != 0 && m.ID == 0 {
 		replica.SetRepair(w)
 	}
+	w.Blind = m.Flags&env.FlagCompare != 0
 	if m.Flags&env.FlagRepair != 0 {
 		qm.env.Counts.RepairsReceived++
 	}
 	if m.Flags&env.FlagHandoff != 0 {
 		qm.env.Counts.HintsReceived++
-		qm.catchUp.Missed(from, w.Part)
 	}
 	w.Others = slices.Grow(w.Others, len(m.Entries))
 	for i := range m.Entries {
@@ -51,15 +51,14 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 }
 
 func (qm *Mode) peerWritten(w *replica.Work) {
-	if w.Result.Err == nil && !w.Result.Durable {
+	isOver := w.Result.Err != nil || w.Result.Durable
+	if !isOver && len(w.Result.Entries) == 0 {
 		return
 	}
-	if w.Result.Err != nil {
-		qm.catchUp.Missed(w.From, w.Part)
-	} else if w.Result.Changed {
+	if isOver && w.Result.Err == nil && w.Result.Changed {
 		qm.env.Counts.Merged++
 	}
-	m := env.Message{Kind: env.MsgWriteAck, ID: w.ID, Ack: env.AckOf(w.Result.Err)}
+	m := qm.ackOfWrite(w)
 	qm.env.Send(w.From, env.ClassRequest, &m)
 }
 
@@ -111,8 +110,6 @@ func (qm *Mode) readAck(from ring.NodeID, m *env.Message) {
 	case *getOp:
 		op.readAck(qm.env, from, m)
 		op.recycleIfOver()
-	case *prereadOp:
-		op.readAck(qm.env, from, m)
 	case readWaiter:
 		op.ReadAcked(qm.env, from, m)
 	}

@@ -21,45 +21,41 @@ import (
 //
 // A multi-key batch takes the same path. Each node stores all of its keys or none.
 type putOp struct {
-	mode            *Mode
-	id              uint64 // identifies the operation and its Work
-	messageID       uint64 // ID in its messages; changes with the replicas
-	epoch           uint64 // partition epoch for which targets was planned
-	from            env.Origin
-	op              wire.Op
-	part            ring.Partition
-	began           time.Duration
-	deadline        time.Duration
-	need            int
-	targets         []target
-	unassigned      []ring.NodeID // unreachable owners without a fallback replica
-	written         bool          // applied locally, but not necessarily durable
-	object          []byte        // encoded; kept from then until the response
-	causalContext                 // of the write, and after written of the object
-	others          []otherWrite  // further keys of a batch
-	pendingPrereads int           // prereadOps in progress
-	replied         bool
-	repliedAt       time.Duration
-	lingering       bool
-	onlyDeletes     bool
-	alarm           env.Alarm // next check for unresponsive targets, the deadline, or hintTime
-	isOver          bool      // finish has been called
+	mode        *Mode
+	id          uint64 // identifies the operation and its Work
+	messageID   uint64 // ID in its messages; changes with the replicas
+	epoch       uint64 // partition epoch for which targets was planned
+	from        env.Origin
+	op          wire.Op
+	part        ring.Partition
+	began       time.Duration
+	deadline    time.Duration
+	need        int
+	targets     []target
+	unassigned  []ring.NodeID // unreachable owners without a fallback replica
+	written     bool          // applied locally, but not necessarily durable
+	object      []byte        // encoded; kept from then until the response
+	seen        version.Clock // the causal context of the write, and after written of the object
+	newest      version.Stamp // the latest timestamp of the values that seen covers
+	ceiling     version.Stamp // see replica.SetCeiling
+	others      []otherWrite  // further keys of a batch
+	findings    []finding     // of the witnesses of a write without a context
+	second      *secondRound  // set if this is the second round of such a write
+	replied     bool
+	repliedAt   time.Duration
+	lingering   bool
+	onlyDeletes bool
+	alarm       env.Alarm // next check for unresponsive targets, the deadline, or hintTime
+	isOver      bool      // finish has been called
 
 	scratch     *replica.Scratch // holds object and causalContext, after written
 	targetSpace [inlineReplicas]target
 	keySpace    [64]byte // see linger
 }
 
-// causalContext is a vector clock and the greatest timestamp of the values that it covers.
-type causalContext struct {
-	seen   version.Clock
-	newest version.Stamp
-}
-
 // otherWrite is a write of a batch other than the first.
 type otherWrite struct {
 	wire.Write
-	causalContext
 	object []byte // see putOp
 }
 
@@ -71,6 +67,8 @@ type target struct {
 	sent        time.Duration
 	replaced    bool // a fallback replica has been added for it
 	refused     int  // rejections because of a stale partition epoch
+	comparison  comparison
+	reads       int // witnessReads in flight
 }
 
 type targetState uint8
@@ -146,19 +144,34 @@ func (qm *Mode) startPut(from env.Origin, op wire.Op, raw []byte, deadline time.
 		qm.env.Reject(from, &wire.UnavailableError{Need: need})
 		return
 	}
-	qm.hedges.noteWrite()
 	p := qm.newPut()
 	p.from, p.op, p.part, p.deadline, p.need = from, op, part, deadline, need
-	p.causalContext = causalContext{seen, newest}
+	p.seen, p.newest = seen, newest
+	if ceiling := stampAt(qm.env.Now.WallMillis + env.SilentAfter.Milliseconds()); ceiling > newest {
+		p.ceiling = ceiling
+	}
 	p.others = make([]otherWrite, len(op.Others))
 	p.onlyDeletes = op.Tombstone
 	for i, w := range op.Others {
 		p.others[i].Write = w
 		p.onlyDeletes = p.onlyDeletes && w.Tombstone
 	}
-	if op.HasContext || !qm.preread(p) {
-		p.begin(qm.env)
+	p.begin(qm.env)
+}
+
+// stampAt returns the lowest timestamp of a wall clock time.
+func stampAt(wallMillis int64) version.Stamp { return version.Stamp(wallMillis) << 16 }
+
+// refuse responds with an error that occurred before the local write.
+func (p *putOp) refuse(e *env.Env, err error) {
+	if p.second != nil { // the first round has been written
+		p.replyInDoubt(e, 0)
+		return
 	}
+	if _, isUnavailable := err.(*wire.UnavailableError); isUnavailable {
+		e.Counts.Unavailable++
+	}
+	e.Respond(p.from, wire.AppendOpError(nil, err, true))
 }
 
 // begin chooses the targets and starts the local write.
@@ -169,8 +182,7 @@ func (p *putOp) begin(e *env.Env) {
 	can := p.canReach
 	if !own {
 		if !sloppy || !slices.Contains(fallbacks, e.Self) {
-			e.Counts.Unavailable++
-			e.Reject(p.from, &wire.UnavailableError{Need: p.need})
+			p.refuse(e, &wire.UnavailableError{Need: p.need})
 			return
 		}
 		fallbacks = append([]ring.NodeID{e.Self}, env.Without(fallbacks, e.Self)...)
@@ -178,7 +190,7 @@ func (p *putOp) begin(e *env.Env) {
 		can = func(id ring.NodeID) bool { return e.IsResponsive(id) && p.isReadableBy(id) }
 	}
 	ends, err := e.Clocks.ExpiryOf(op)
-	if err != nil {
+	if err != nil && p.second == nil {
 		e.Reject(p.from, err)
 		return
 	}
@@ -188,21 +200,30 @@ func (p *putOp) begin(e *env.Env) {
 	}
 	p.epoch = e.Place.Stamp(p.part)
 	if _, enough := e.Place.Enough(p.part, op.Level, heldBy(p.targets, false)); !enough {
-		e.Counts.Unavailable++
-		e.Reject(p.from, &wire.UnavailableError{Need: p.need, Got: len(p.targets)})
+		p.refuse(e, &wire.UnavailableError{Need: p.need, Got: len(p.targets)})
 		return
 	}
 	p.id, p.began = e.NewID(), e.Now.Since
 	p.messageID = p.id
 	e.Begin(p.id, p)
 	p.alarm = 0
-	p.alarm.Set(e, p.id, min(p.deadline, e.Now.Since+env.ProbeInterval))
+	p.alarm.Set(e, p.id, p.nextCheck(e))
 	w := e.NewWork()
 	*w = replica.Work{Kind: replica.WorkUpdate, For: env.ForPut, ID: p.id, Part: p.part,
 		Key: op.Key, Value: op.Value, Expires: ends, Tombstone: op.Tombstone, Seen: p.seen,
-		Newest: p.newest,
-		Blind:  !op.HasContext, Durability: op.Durability}
+		Newest: p.newest, Blind: !op.HasContext && p.second == nil, Durability: op.Durability}
 	p.addOthers(e, w)
+	for i := range w.NumKeys() {
+		replica.SetCeiling(w.KeyAt(i), p.ceiling)
+	}
+	if p.second != nil {
+		p.second.fill(w)
+	}
+	if t := p.targetOf(e.Self); t != nil {
+		if t.comparison = inconclusive; p.mode.catchUp.ReadsCount(p.part) {
+			t.comparison = compared // the local write covers all that this node has
+		}
+	}
 	for _, id := range p.unassigned {
 		if e.Hintable(id) || !own {
 			w.Targets = append(w.Targets, id.Number())
@@ -242,11 +263,13 @@ func (p *putOp) stored(e *env.Env, w *replica.Work) {
 	case w.Result.Err != nil:
 		p.mark(e, e.Self, targetFailed)
 	case !w.Result.Durable:
-		p.written, p.object, p.seen = true, w.Result.Encoded, w.Result.Object.Clock
-		p.newest, p.scratch = w.Result.Object.MaxStamp(), replica.RetainScratch(w)
+		o, encoded := sentObject(w, 0)
+		p.written, p.object, p.seen = true, encoded, o.Clock
+		p.newest, p.scratch = o.MaxStamp(), replica.RetainScratch(w)
 		p.op.Value, p.op.Others = nil, nil // the encoded objects contain them
 		for i := range p.others {
-			p.others[i].Value, p.others[i].object = nil, w.Others[i].Result.Encoded
+			_, p.others[i].object = sentObject(w, 1+i)
+			p.others[i].Value = nil
 		}
 		if !p.followTopology(e) {
 			p.sendFrom(e, 0)
@@ -270,8 +293,12 @@ func (p *putOp) failedHere(e *env.Env, err error) {
 		p.begin(e) // the owners have changed since it began
 		return
 	}
+	if above, ok := err.(*replica.CeilingError); ok {
+		p.foundNewer(e, above.Found)
+		return
+	}
 	if !errors.Is(err, lsm.ErrInDoubt) && !errors.Is(err, wire.ErrTooManySiblings) &&
-		p.from.Node == "" {
+		p.from.Node == "" && p.second == nil {
 		raw := p.op.AppendTo(nil)
 		if e.Forward(p.from, p.part, raw, p.deadline) {
 			return
@@ -280,10 +307,23 @@ func (p *putOp) failedHere(e *env.Env, err error) {
 	if errors.Is(err, replica.ErrHintsFull) || errors.Is(err, lsm.ErrTierAway) ||
 		err == replica.ErrStale {
 		// Nothing was written, so the client may retry here or on another node.
-		e.Counts.Unavailable++
 		err = &wire.UnavailableError{Need: p.need}
 	}
-	e.Respond(p.from, wire.AppendOpError(nil, err, true))
+	p.refuse(e, err)
+}
+
+// foundNewer handles a local write that has found a value above its ceiling.
+func (p *putOp) foundNewer(e *env.Env, found version.Stamp) {
+	switch {
+	case p.second != nil:
+		p.second.hasNewDot = false
+		p.begin(e)
+	case found >= stampAt(e.Now.WallMillis+1): // it comes from a clock that is ahead
+		p.ceiling = 0
+		p.begin(e)
+	default: // the write has been delayed; a client that is still waiting repeats it
+		p.refuse(e, &wire.UnavailableError{Need: p.need})
+	}
 }
 
 // sendFrom sends the write to p.targets[first:].
@@ -303,6 +343,9 @@ func (p *putOp) sendTo(e *env.Env, t *target) {
 	for _, o := range p.others {
 		m.Entries = append(m.Entries, replica.Entry{Key: o.Key, Object: o.object})
 	}
+	if p.needsWitnesses() {
+		m.Flags = env.FlagCompare
+	}
 	if t.owner != t.node {
 		m.Target = t.owner.Number()
 		e.Counts.StoodIn++
@@ -312,7 +355,7 @@ func (p *putOp) sendTo(e *env.Env, t *target) {
 	}
 	e.RequestSent(t.node)
 	// else there is no fallback to hedge with
-	if p.isSloppy(e) && len(e.Place.Fallbacks(p.part)) > 0 {
+	if !e.IsResponsive(t.node) && p.isSloppy(e) && len(e.Place.Fallbacks(p.part)) > 0 {
 		e.WakeAt(p.id, t.sent+e.HedgeDelay(t.node))
 	}
 }
@@ -322,16 +365,19 @@ func (p *putOp) isSloppy(e *env.Env) bool { return !p.op.Strict && !e.Off.Sloppy
 
 // acked handles a peer's response to the write.
 func (p *putOp) acked(e *env.Env, from ring.NodeID, m *env.Message) {
-	state := targetHolds
 	switch {
 	case m.ID != p.messageID:
 		return // response to a message for the previous replicas
 	case m.Ack == env.AckStale && p.sendAgain(e, from):
 		return
-	case m.Ack != env.AckOK:
-		state = targetFailed
+	case m.Ack == env.AckApplied:
+		p.noteComparison(e, from, m)
+	case m.Ack == env.AckOK:
+		p.noteComparison(e, from, m)
+		p.mark(e, from, targetHolds)
+	default:
+		p.mark(e, from, targetFailed)
 	}
-	p.mark(e, from, state)
 	p.check(e)
 }
 
@@ -420,9 +466,7 @@ func (p *putOp) mark(e *env.Env, node ring.NodeID, s targetState) {
 	}
 }
 
-func (p *putOp) isTarget(id ring.NodeID) bool {
-	return slices.ContainsFunc(p.targets, func(t target) bool { return t.node == id })
-}
+func (p *putOp) isTarget(id ring.NodeID) bool { return p.targetOf(id) != nil }
 
 // heldBy lists the targets with the owners that they represent. With onlyAcked, it lists only those
 // that have acknowledged the write.
@@ -447,9 +491,11 @@ func (p *putOp) check(e *env.Env) {
 	if !p.replied {
 		p.tryReply(e, waiting && !p.isHopeless(e))
 	}
-	if !waiting || p.replied && e.Now.Since >= p.hintTime() {
+	switch {
+	case !p.replied:
+	case !waiting || e.Now.Since >= p.hintTime():
 		p.finish(e)
-	} else if p.replied {
+	default:
 		p.linger()
 	}
 }
@@ -471,16 +517,22 @@ func (p *putOp) isHopeless(e *env.Env) bool {
 // the coordinator stops waiting before that.
 func (p *putOp) tryReply(e *env.Env, waiting bool) {
 	nodes, enough := e.Place.Enough(p.part, p.op.Level, heldBy(p.targets, true))
+	isSettled := !p.needsWitnesses() || p.settle(e, enough)
 	switch {
-	case enough && p.awaitsAny(e):
+	case p.replied: // or has left that to a second round
+	case enough && (!isSettled || p.awaitsAny(e)):
 	case enough && p.op.Kind == wire.KindBatch:
 		p.reply(e, wire.AppendBatchAnswer(nil, nodes))
 	case enough:
 		p.reply(e, wire.AppendWriteAnswer(nil, p.seen, p.newest, e.Config.Cluster, p.op.Key, nodes))
 	case !waiting || e.Now.Since >= p.deadline:
-		e.Counts.InDoubt++
-		p.reply(e, wire.AppendOpError(nil, &wire.InDoubtError{Need: p.need, Got: len(nodes)}, true))
+		p.replyInDoubt(e, len(nodes))
 	}
+}
+
+func (p *putOp) replyInDoubt(e *env.Env, got int) {
+	e.Counts.InDoubt++
+	p.reply(e, wire.AppendOpError(nil, &wire.InDoubtError{Need: p.need, Got: got}, true))
 }
 
 // hintTime returns when a write that has responded stops waiting for the remaining targets.
@@ -493,7 +545,7 @@ func (p *putOp) hintTime() time.Duration {
 // which also holds the value.
 func (p *putOp) linger() {
 	p.scratch.Release()
-	p.object, p.seen, p.scratch = nil, nil, nil
+	p.object, p.seen, p.scratch, p.findings, p.second = nil, nil, nil, nil, nil
 	if !p.lingering {
 		p.lingering = true
 		p.op = wire.Op{Key: append(p.keySpace[:0], p.op.Key...), Durability: p.op.Durability}
@@ -543,15 +595,12 @@ func (p *putOp) finish(e *env.Env) {
 	e.Do(w)
 }
 
-// Wake adds fallback replicas for slow targets, and enforces the deadline.
+// Wake adds fallback replicas for silent targets, and enforces the deadline.
 func (p *putOp) Wake(e *env.Env) {
 	if p.object != nil { // written locally, response pending
 		for i := range len(p.targets) {
-			t := &p.targets[i]
-			isSlow := t.state == targetWaiting && t.node != e.Self && !t.replaced &&
-				!p.onlyAwaits(e, t) && e.Now.Since >= t.sent+e.HedgeDelay(t.node)
-			if isSlow && p.isSloppy(e) {
-				p.hedge(e, t)
+			if t := &p.targets[i]; p.isOverdue(e, t) {
+				p.addFallback(e, t)
 			}
 		}
 	}
@@ -561,6 +610,6 @@ func (p *putOp) Wake(e *env.Env) {
 	case p.replied:
 		p.alarm.Set(e, p.id, p.hintTime())
 	default:
-		p.alarm.Set(e, p.id, min(p.deadline, e.Now.Since+env.ProbeInterval))
+		p.alarm.Set(e, p.id, p.nextCheck(e))
 	}
 }

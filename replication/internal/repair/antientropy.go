@@ -260,7 +260,7 @@ func (ae *AntiEntropy) compareRoots(from ring.NodeID, m *env.Message) {
 		if !seen {
 			since = ae.env.Now.Since
 			ae.differs[at] = since
-			if ae.catchUp.IsInSyncWith(from, part) {
+			if !ae.catchUp.isUnreceived(at) && !ae.catchUp.verification.isInDoubt(at) {
 				continue // it may be a single write in flight from the peer
 			}
 		}

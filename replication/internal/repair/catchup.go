@@ -153,17 +153,15 @@ func (cu *CatchUp) tickBusy() {
 		if l == nil || !cu.env.IsResponsive(m.ID) {
 			continue
 		}
-		cut, refusal := cu.wasCutOff(m.ID), cu.backoff.of[m.ID]
+		refusal := cu.backoff.of[m.ID]
 		isFull := refusal != nil && refusal.pause > 0 || lacksRoom(m)
 		for _, part := range cu.antiEntropy.shared[m.ID] {
 			at := peerPartition{m.ID, part}
-			isUnverified := cu.verification.wantsStream(at)
-			since, differs := time.Duration(0), false
-			if isUnverified || cut || !l.InSync.Has(int(part)) {
-				since, differs = cu.antiEntropy.differs[at]
+			if !cu.verification.wantsStream(at) && !cu.isUnreceived(at) {
+				continue
 			}
-			if differs && cu.env.Now.Since >= since+busyAfterDiffering && cu.busy(part) ||
-				isFull && (isUnverified || slices.Contains(cu.unreceived[part], m.ID)) {
+			since, differs := cu.antiEntropy.differs[at]
+			if isFull || differs && cu.env.Now.Since >= since+busyAfterDiffering && cu.busy(part) {
 				busy = append(busy, at)
 			}
 		}
@@ -210,27 +208,22 @@ func (cu *CatchUp) foundEqual(id ring.NodeID, parts ...ring.Partition) {
 	for _, part := range parts {
 		delete(cu.antiEntropy.differs, peerPartition{id, part})
 		cu.verification.foundEqual(id, part)
-		// A peer that has lost a partition and regained it is awaited, although it was in sync.
-		isNews := !cu.IsInSyncWith(id, part) || slices.Contains(cu.unreceived[part], id) ||
-			slices.Contains(cu.awaited[part], id)
-		if isNews && cu.env.Replica.Root(part) != replica.UnknownRoot {
+		if cu.isUnreceived(peerPartition{id, part}) &&
+			cu.env.Replica.Root(part) != replica.UnknownRoot {
 			cu.markInSync(id, part)
 		}
 	}
 }
 
+// isUnreceived reports whether this node has yet to receive a peer's objects of a partition. A peer
+// that has lost the partition and regained it can be awaited again.
+func (cu *CatchUp) isUnreceived(at peerPartition) bool {
+	return slices.Contains(cu.unreceived[at.part], at.peer) ||
+		slices.Contains(cu.awaited[at.part], at.peer)
+}
+
 // markInSync records that this node has all the data that a peer has of some partitions.
 func (cu *CatchUp) markInSync(id ring.NodeID, parts ...ring.Partition) {
-	l := cu.env.Link(id)
-	if cu.wasCutOff(id) {
-		l.InSync = ring.PartitionSet{}
-	}
-	l.BrokenIncarnation = 0
-	for _, part := range parts {
-		if !l.InSync.Has(int(part)) {
-			l.InSync.Flip(int(part))
-		}
-	}
 	cu.unreceived.received(id, parts)
 	if len(cu.awaited) == 0 {
 		return
@@ -268,42 +261,6 @@ func (cu *CatchUp) announceDisk() {
 			cu.env.SendTopology(peer.ID)
 			cu.reports.Send(peer.ID)
 		}
-	}
-}
-
-// IsInSyncWith reports whether this node has all of a peer's data of a partition, except for writes
-// in flight. That is so if it was in sync once in this incarnation, and no later write can have
-// been missed.
-func (cu *CatchUp) IsInSyncWith(id ring.NodeID, part ring.Partition) bool {
-	l := cu.env.Link(id)
-	return l.InSync.Has(int(part)) && (l.BrokenIncarnation == 0 || !cu.wasCutOff(id))
-}
-
-// wasCutOff reports whether a peer may have accepted writes while it was disconnected from this
-// node. If its incarnation has changed since, it was down and accepted none.
-func (cu *CatchUp) wasCutOff(id ring.NodeID) bool {
-	l := cu.env.Link(id)
-	return l.BrokenIncarnation != 0 && l.BrokenIncarnation == cu.env.Members.Incarnation(id)
-}
-
-// connectionBroke records that this node may miss a peer's writes from now on, and that the peer
-// may return with another disk or another version.
-func (cu *CatchUp) connectionBroke(id ring.NodeID) {
-	l, incarnation := cu.env.Link(id), cu.env.Members.Incarnation(id)
-	if cu.wasCutOff(id) || incarnation == 0 {
-		l.InSync = ring.PartitionSet{}
-	}
-	l.BrokenIncarnation, l.ReleaseStale = incarnation, true
-}
-
-// Missed records that a write from a peer did not arrive in time, so that others may be missing
-// too. If the connection has been broken, they may belong to any partition.
-func (cu *CatchUp) Missed(from ring.NodeID, part ring.Partition) {
-	l := cu.env.Link(from)
-	if l.BrokenIncarnation != 0 {
-		l.InSync, l.BrokenIncarnation = ring.PartitionSet{}, 0
-	} else if l.InSync.Has(int(part)) {
-		l.InSync.Flip(int(part))
 	}
 }
 

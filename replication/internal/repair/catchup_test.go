@@ -119,7 +119,7 @@ func TestOwnerThatIsInSyncCanBeAwaitedAgain(t *testing.T) {
 	s := sim.QuietCluster(t, 3, env.Switches{})
 	s.RunFor(time.Minute)
 	catchUp, peer := &s.Nodes[0].Core.Repair.CatchUp, s.Nodes[1].ID
-	if !catchUp.IsInSyncWith(peer, 5) {
+	if len(catchUp.Unreceived(5)) > 0 {
 		t.Fatal("the nodes are not in sync")
 	}
 	repair.Inspect(s.Nodes[0].Core.Repair).Awaited[5] = []ring.NodeID{peer}

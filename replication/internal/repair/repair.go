@@ -138,7 +138,7 @@ func (s *Services) NextWake() time.Duration {
 
 // LinkDown records that the connection to a peer has ended.
 func (s *Services) LinkDown(id ring.NodeID) {
-	s.CatchUp.connectionBroke(id)
+	s.CatchUp.env.Link(id).ReleaseStale = true // it may return with another version
 	s.Verification.noteLostContact(id)
 	s.TombstoneGC.resetAllUp()
 }

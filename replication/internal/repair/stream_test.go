@@ -52,7 +52,7 @@ func TestBusyPartitionCatchesUp(t *testing.T) {
 		a.Start()
 		began := s.Net.Now()
 		all := func() bool {
-			return a.Core.Repair.CatchUp.IsInSyncWith("n2", part) && a.Core.Repair.CatchUp.IsInSyncWith("n3", part)
+			return len(a.Core.Repair.CatchUp.Unreceived(part)) == 0
 		}
 		for !all() && s.Net.Now() < began+8*time.Second {
 			s.RunFor(100 * time.Millisecond)

@@ -47,8 +47,13 @@ const (
 // IsPending reports whether a running replica may have writes to a partition that this node lacks.
 func (v *Verification) IsPending(part ring.Partition) bool {
 	return slices.ContainsFunc(v.env.Place.Owners(part), func(id ring.NodeID) bool {
-		return v.env.Reachable(id) && (slices.Contains(v.unverified[part], id) || v.ranApart(id))
+		return v.env.Reachable(id) && v.isInDoubt(peerPartition{id, part})
 	})
+}
+
+// isInDoubt reports whether a peer may have writes to a partition that this node has missed.
+func (v *Verification) isInDoubt(at peerPartition) bool {
+	return slices.Contains(v.unverified[at.part], at.peer) || v.ranApart(at.peer)
 }
 
 // ranApart reports whether contact with a peer was lost, and it is not known to have restarted.

@@ -18,7 +18,6 @@ func (s *Services) CatchingUp() (parts ring.PartitionSet) {
 // DescribePeer implements env.RepairState.
 func (s *Services) DescribePeer(id ring.NodeID, state env.PeerState) env.PeerState {
 	r := s.Backoff.of[id]
-	state.WasCutOff = s.CatchUp.wasCutOff(id)
 	state.LimitsRepair = r != nil && (r.pause > 0 || r.failures > 0)
 	return state
 }
@@ -35,21 +34,6 @@ func (s *Services) Proxy(e *env.Env) *Proxy { return &Proxy{e, s} }
 
 // ReadsCount is CatchUp.ReadsCount.
 func (p *Proxy) ReadsCount(part ring.Partition) bool { return !p.env.IsCatchingUp(part) }
-
-// IsInSyncWith is CatchUp.IsInSyncWith. A node that lacks room is sent no hints for values, which
-// would tell it that it has missed writes.
-func (p *Proxy) IsInSyncWith(id ring.NodeID, part ring.Partition) bool {
-	l := p.env.Link(id)
-	return l.InSync.Has(int(part)) && !l.State.WasCutOff &&
-		!p.env.Replica.DiskState().LacksRoom()
-}
-
-// Missed is CatchUp.Missed.
-func (p *Proxy) Missed(from ring.NodeID, part ring.Partition) {
-	if l := p.env.Link(from); l.BrokenIncarnation != 0 || l.InSync.Has(int(part)) {
-		p.env.Post(env.Control, func() { p.services.CatchUp.Missed(from, part) })
-	}
-}
 
 // NoteWriteAck is Backoff.NoteWriteAck for the response to a client's write.
 func (p *Proxy) NoteWriteAck(id ring.NodeID, m *env.Message) {

@@ -2,6 +2,7 @@ package replica
 
 import (
 	"bytes"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -55,6 +56,10 @@ func (u *unsyncedKeys) has(key []byte) bool {
 	return u.keys[string(key)] > 0
 }
 
+func (u *unsyncedKeys) hasAnyKeyOf(w *Work) bool {
+	return u.has(w.Key) || slices.ContainsFunc(w.Others, func(x *Work) bool { return u.has(x.Key) })
+}
+
 // deferIfUnsynced reports whether the result of w must not be used until it is durable. If so, it
 // marks w as awaiting a sync.
 func (wr *writer) deferIfUnsynced(w *Work) bool {
@@ -73,7 +78,8 @@ func (wr *writer) needsDurableResult(w *Work) bool {
 	case WorkRead:
 		return w.isSynced || wr.unsynced.has(w.Key)
 	case WorkUpdate:
-		return !w.Blind && wr.unsynced.has(w.Key) // a blind result contains no earlier value
+		// A blind result contains no earlier value.
+		return !w.Blind && wr.unsynced.hasAnyKeyOf(w)
 	case WorkHintScan, WorkObjects:
 		return wr.unsynced.has(nil)
 	case WorkLacking:

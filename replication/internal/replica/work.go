@@ -76,6 +76,8 @@ type Work struct {
 	WallMillis int64 // wall clock, for write timestamps
 
 	// For an update: the value and its causal context. A blind write also replaces local values.
+	// The merge of a blind write returns the stubs of the stored objects that have values beyond
+	// it in Result.Entries; see package overwrite.
 	Value     []byte
 	Seen      version.Clock
 	Newest    version.Stamp // latest timestamp in the causal context
@@ -135,6 +137,7 @@ type Work struct {
 	isRepair   bool // see SetRepair
 
 	deadline time.Duration // see SetDeadline
+	ceiling  version.Stamp // see SetCeiling
 
 	reserved int      // see SetReserved
 	scratch  *Scratch // memory for Result, or nil

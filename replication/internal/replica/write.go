@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"bytes"
 	"cmp"
 	"slices"
 	"sync"
@@ -8,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/cas"
+	"kvd/replication/internal/overwrite"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
@@ -51,6 +53,10 @@ func (wr *writer) update(w *Work) error {
 	if err != nil {
 		return err
 	}
+	ceiling, err := checkCeilings(w, changes)
+	if err != nil {
+		return err
+	}
 	newest, isAtomic := version.Stamp(0), isAtomicBatch(w)
 	for i := 0; i < len(changes) && (i == 0 || isAtomic); i++ {
 		newest = max(newest, changes[i].old.MaxStamp(), w.KeyAt(i).Newest)
@@ -64,6 +70,9 @@ func (wr *writer) update(w *Work) error {
 		if i > 0 && !isAtomic {
 			timestamp = wr.nextTimestamp(w.WallMillis, max(c.old.MaxStamp(), x.Newest))
 		}
+		if !isAtomic {
+			ceiling = x.ceiling
+		}
 		seen := x.Seen
 		if w.Blind {
 			seen = c.old.Clock.Merge(seen)
@@ -76,7 +85,7 @@ func (wr *writer) update(w *Work) error {
 		}
 		s := version.Sibling{
 			Dot:       version.Dot{Actor: actor, Seq: p.seq + 1 + uint64(i)},
-			Stamp:     timestamp,
+			Stamp:     limit(timestamp, ceiling),
 			Tombstone: x.Tombstone,
 			Value:     x.Value,
 			Expires:   x.Expires,
@@ -204,10 +213,15 @@ func (wr *writer) merge(w *Work) error {
 		return err
 	}
 	changes := all[:0]
+	w.Result.Entries = nil // of an attempt with stubs
 	for i := range all {
 		x, c := w.KeyAt(i), &all[i]
 		if cas.IsCommitKey(c.key) && !mergesAsLegacy(c.key, c.old, x.Object) {
 			continue // an error would make the peer send it forever
+		}
+		if w.Blind && !overwrite.Compare(x.Object, c.old, c.policy).IsEmpty() {
+			w.Result.Entries = append(w.Result.Entries,
+				Entry{Key: bytes.Clone(c.key), Object: c.old.AppendStub(nil)})
 		}
 		next, ok := c.merged(x.Object)
 		if !ok {

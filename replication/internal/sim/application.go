@@ -12,9 +12,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// applicationTimeout is shorter than most pauses, and than the time after which a node gives up on
-// a silent peer.
-const applicationTimeout = time.Second
+const maxApplicationTimeout = 5 * time.Second
 
 // application is a client behind a load balancer. It uses no causal context, sends each request to
 // any node, and repeats a write until it is acknowledged. It is the only writer of its keys, so
@@ -26,6 +24,8 @@ type application struct {
 	keys   []string
 	known  map[string]*observed.Key
 	writes int
+	// timeout may be shorter or longer than the time after which a node gives up on a silent peer.
+	timeout time.Duration
 }
 
 // DrawApplications adapts a random setup to applications. It keeps the faults that the guarantee
@@ -47,6 +47,7 @@ func DrawApplications(s *Setup) {
 func startApplication(s *Cluster, number int) *application {
 	a := &application{sim: s, name: fmt.Sprint("a", number), known: map[string]*observed.Key{},
 		rng: rand.New(rand.NewPCG(s.seed, uint64(number)+2000))}
+	a.timeout = []time.Duration{time.Second, maxApplicationTimeout}[a.rng.IntN(2)]
 	for i := range 2 {
 		key := fmt.Sprintf("{%s}%d", a.name, i)
 		if s.Setup.CAS {
@@ -107,9 +108,9 @@ func (a *application) call(op *wire.Op, done func(body []byte, err error)) {
 		}
 		done(wire.DecodeAnswer(response))
 	}
-	deadline := s.Net.Now() + applicationTimeout
+	deadline := s.Net.Now() + a.timeout
 	s.sendUntil(s.AnyMember(), op, func() time.Duration { return deadline }, end)
-	s.Net.After(applicationTimeout, func() { end(nil) })
+	s.Net.After(a.timeout, func() { end(nil) })
 }
 
 func (a *application) write(op *wire.Op) {
@@ -165,7 +166,7 @@ func (a *application) finish() {
 	for _, key := range a.keys {
 		op := &wire.Op{Kind: wire.KindRead, Key: []byte(key), Level: ring.All}
 		body, err := a.sim.CallRaw(a.sim.AnyMember(), op)
-		for tries := 1; err != nil && tries < 30; tries++ { // gossip may still report a node as down
+		for tries := 1; err != nil && tries < 30; tries++ { // a node may still count as down
 			a.sim.RunFor(time.Second)
 			body, err = a.sim.CallRaw(a.sim.AnyMember(), op)
 		}

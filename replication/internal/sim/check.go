@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/overwrite"
 	"kvd/replication/internal/quorum"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sim/fixture"
@@ -97,6 +98,9 @@ func (k *Checker) afterWork(n *Node, w *replica.Work, old []version.Object) {
 	}
 	var all []*issuedWrite
 	for i := range old {
+		if w.Kind == replica.WorkMerge && w.For == env.ForPut {
+			k.recordSecondRound(w.KeyAt(i))
+		}
 		if w.Kind == replica.WorkUpdate {
 			all = append(all, k.recordWrite(n, w, w.KeyAt(i), old[i]))
 		}
@@ -155,6 +159,17 @@ func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object)
 	}
 	k.checkExpiryTime(n, x)
 	return x
+}
+
+// recordSecondRound records the further writes that a write supersedes without a new dot. They must
+// be older, or two writes could supersede each other.
+func (k *Checker) recordSecondRound(w *replica.Work) {
+	x := k.byDot[fmt.Sprint(string(w.Key), overwrite.Value(w.Object).Dot)]
+	for _, y := range k.writes[x.key] {
+		if y.older(x) && w.Object.Clock.Covers(y.dot) && !slices.Contains(x.supersedes, y) {
+			x.supersedes = append(x.supersedes, y)
+		}
+	}
 }
 
 // requestOf returns the token of the client request behind a coordinated write, which another node

@@ -46,6 +46,9 @@ func (s *Cluster) Run() {
 	s.Ending = true
 	s.Heal()
 	s.Net.Run(s.Setup.Length + s.Setup.scaled(Timeout+2*time.Second) + s.Setup.Late)
+	if s.Setup.Applications {
+		s.RunFor(maxApplicationTimeout)
+	}
 	s.converge()
 	if s.Failure != "" {
 		return

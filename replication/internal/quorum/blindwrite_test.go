@@ -7,6 +7,7 @@ import (
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
@@ -182,6 +183,127 @@ func TestFallbackSupersedesValuesOfOtherFallbacks(t *testing.T) {
 	for i := range keys {
 		if v, err := s.Get(owners[0], string(key(i)), ring.All); err != nil || len(v.Values) > 0 {
 			t.Errorf("%s was deleted: %q, %v", key(i), v.Values, err)
+		}
+	}
+}
+
+// lagBehind writes a value that the coordinator of the next write does not have yet.
+func lagBehind(t *testing.T, s *sim.Cluster, key string) (lagging *sim.Node) {
+	t.Helper()
+	owners, _ := s.Owners(key)
+	owners[2].Stalled = 50 * time.Millisecond
+	if _, err := s.Put(owners[0], key, "old", ring.Quorum, false); err != nil {
+		t.Fatal(err)
+	}
+	owners[2].Stalled = 0
+	if owners[2].Has(key) {
+		t.Fatal("the replica does not lag")
+	}
+	return owners[2]
+}
+
+func TestWriteReplacesValueThatItsCoordinatorLacks(t *testing.T) {
+	for _, isLWW := range []bool{false, true} {
+		for _, clock := range []time.Duration{0, -time.Minute} {
+			for _, level := range []ring.Level{ring.One, ring.Quorum, ring.All} {
+				s := sim.QuietCluster(t, 5, env.Switches{})
+				s.Setup.LWW = isLWW
+				n := lagBehind(t, s, "k")
+				n.Clock = clock
+				if _, err := s.Put(n, "k", "new", level, false); err != nil {
+					t.Fatal(err)
+				}
+				if rounds := n.Core.Counts.Looked; (rounds == 0) != (isLWW && clock == 0) {
+					t.Errorf("lww %v, clock %v, %v: %d second rounds", isLWW, clock, level, rounds)
+				}
+				s.RunFor(time.Second)
+				s.WantValue(t, n, "k", "new")
+			}
+		}
+	}
+}
+
+func TestUncontendedWriteTakesOneRoundTrip(t *testing.T) {
+	s := sim.QuietCluster(t, 3, env.Switches{})
+	const oneWay = 40 * time.Millisecond
+	s.Net.Faults.Delay = oneWay
+	for i := range 30 {
+		began := s.Net.Now()
+		if _, err := s.Put(s.Nodes[i%3], "k", fmt.Sprint(i), ring.Quorum, false); err != nil {
+			t.Fatal(err)
+		}
+		if took := s.Net.Now() - began; took > 3*oneWay {
+			t.Fatalf("write %d took %v", i, took)
+		}
+	}
+}
+
+// A replica of an earlier release does not compare, so the coordinator reads its object.
+func TestWriteReplacesValueOfReleasedReplica(t *testing.T) {
+	s := sim.QuietCluster(t, 3, env.Switches{})
+	n := lagBehind(t, s, "k")
+	for _, other := range s.Nodes {
+		other.BeforeWork = func(w *replica.Work) time.Duration {
+			w.Blind = w.Blind && w.Kind == replica.WorkUpdate
+			return 0
+		}
+	}
+	if err := s.Delete(n, "k"); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(time.Second)
+	s.WantValue(t, n, "k", "")
+}
+
+func TestConcurrentWritesDoNotEraseEachOther(t *testing.T) {
+	s := sim.QuietCluster(t, 3, env.Switches{})
+	for i := range 50 {
+		key, acknowledged := fmt.Sprint("k", i), 0
+		for _, n := range s.Nodes {
+			op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Value: []byte(n.ID)}
+			s.Send(n, op, sim.Timeout, func(response []byte) {
+				if _, err := wire.DecodeAnswer(response); err == nil {
+					acknowledged++
+				}
+			})
+		}
+		s.RunFor(100 * time.Millisecond)
+		if v, err := s.Get(s.Nodes[0], key, ring.All); err != nil || len(v.Values) == 0 || acknowledged != 3 {
+			t.Fatalf("%s after %d acknowledgments: %q, %v", key, acknowledged, v.Values, err)
+		}
+	}
+}
+
+// The client of the first write has no deadline, and gives up while its coordinator is delayed.
+func TestDelayedWriteDoesNotReplaceLaterOne(t *testing.T) {
+	for name, delay := range map[string]func(s *sim.Cluster, n *sim.Node){
+		"before the local write": func(s *sim.Cluster, n *sim.Node) {
+			n.Slow = time.Second
+			s.RunFor(10 * time.Millisecond)
+			n.Slow = 0
+		},
+		"before the replicas have it": func(s *sim.Cluster, n *sim.Node) {
+			s.Net.Faults.Delay = time.Second
+			s.RunFor(10 * time.Millisecond)
+			s.Net.Faults.Delay = time.Millisecond
+			s.PauseFor(n, time.Second)
+		},
+	} {
+		for _, isLWW := range []bool{false, true} {
+			s := sim.QuietCluster(t, 3, env.Switches{})
+			s.Setup.LWW = isLWW
+			op := &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("abandoned")}
+			s.Send(s.Nodes[0], op, time.Minute, func([]byte) {})
+			delay(s, s.Nodes[0])
+			s.RunFor(500 * time.Millisecond)
+			if _, err := s.Put(s.Nodes[1], "k", "later", ring.Quorum, false); err != nil {
+				t.Fatal(err)
+			}
+			s.RunFor(5 * time.Second)
+			v, err := s.Get(s.Nodes[1], "k", ring.All)
+			if err != nil || len(v.Values) == 0 || string(v.Values[0]) != "later" {
+				t.Errorf("%s, lww %v: %q, %v", name, isLWW, v.Values, err)
+			}
 		}
 	}
 }

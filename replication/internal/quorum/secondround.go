@@ -1,0 +1,106 @@
+package quorum
+
+import (
+	"bytes"
+	"slices"
+
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/overwrite"
+	"kvd/replication/internal/replica"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// secondRound replaces the values that the witnesses of a write have found. It is a putOp of its
+// own, which responds to the client. The first one continues until it has stored its hints.
+type secondRound struct {
+	first     []version.Object // by key
+	findings  []overwrite.Finding
+	hasNewDot bool
+}
+
+// settle acts on the findings of the witnesses. It returns false if the write must not report
+// success yet. isEnough means that W nodes have acknowledged it.
+func (p *putOp) settle(e *env.Env, isEnough bool) bool {
+	switch {
+	case p.hasWitnessQuorum(e, true):
+		p.replaceFound(e, false)
+	case p.hasWitnessQuorum(e, false):
+		// A further witness often shows that the later value is concurrent.
+		if p.awaitsWitness(e, env.SilentAfter) {
+			return false
+		}
+		p.replaceFound(e, true)
+	case !isEnough || p.awaitsWitness(e, maxAwaitTime):
+		return false
+	default: // the consistency level allows it to succeed without a majority
+		p.replaceFound(e, true)
+	}
+	return true
+}
+
+// replaceFound starts the second round if one is needed. It reports an unknown outcome instead if
+// the client may have given up before the values were written.
+func (p *putOp) replaceFound(e *env.Env, mayRepeat bool) {
+	needsNewDot := func(f finding) bool { return mayRepeat && f.NeedsNewDot() }
+	needsRound := func(f finding) bool { return needsNewDot(f) || len(f.Earlier) > 0 }
+	isTooLate := func(f finding) bool { return needsNewDot(f) && f.isLate }
+	switch {
+	case !slices.ContainsFunc(p.findings, needsRound):
+	case e.Now.Since >= p.deadline || slices.ContainsFunc(p.findings, isTooLate):
+		p.replyInDoubt(e, 0)
+	default:
+		p.startSecondRound(e, slices.ContainsFunc(p.findings, needsNewDot))
+	}
+}
+
+func (p *putOp) startSecondRound(e *env.Env, hasNewDot bool) {
+	r := &secondRound{findings: make([]overwrite.Finding, 1+len(p.others)), hasNewDot: hasNewDot}
+	for i := range r.findings {
+		_, encoded := p.keyAt(i)
+		r.first = append(r.first, mustDecode(bytes.Clone(encoded)))
+	}
+	for _, f := range p.findings {
+		r.findings[f.key] = r.findings[f.key].Merge(f.Finding)
+	}
+	q := p.mode.newPut()
+	q.from, q.op, q.part, q.deadline, q.need = p.from, p.op, p.part, p.deadline, p.need
+	q.second, q.onlyDeletes = r, p.onlyDeletes
+	for _, o := range p.others {
+		q.others = append(q.others, otherWrite{Write: wire.Write{Key: o.Key}})
+	}
+	p.replied, p.repliedAt = true, e.Now.Since
+	e.Counts.Looked++
+	q.begin(e)
+}
+
+// fill turns the keys of w into the local write of the round.
+func (r *secondRound) fill(w *replica.Work) {
+	w.Kind = replica.WorkMerge
+	if r.hasNewDot {
+		w.Kind = replica.WorkUpdate
+	}
+	for i, first := range r.first {
+		x := w.KeyAt(i)
+		if !r.hasNewDot {
+			x.Object = overwrite.Extend(first, r.findings[i])
+			continue
+		}
+		own := overwrite.Value(first)
+		seen, stamp := overwrite.Repeat(first, r.findings[i])
+		x.Value, x.Tombstone, x.Expires = own.Value, own.Tombstone, own.Expires
+		x.Seen, x.Newest = seen, stamp-1
+		// A value that has arrived here meanwhile may have seen the first round.
+		replica.SetCeiling(x, stamp)
+	}
+}
+
+// sentObject returns the object that the local write w has for the replicas, for its i-th key.
+// A merge sends what it was given, because the local object may contain part of an unsynced batch.
+func sentObject(w *replica.Work, i int) (version.Object, []byte) {
+	x := w.KeyAt(i)
+	if w.Kind == replica.WorkMerge {
+		return x.Object, x.Object.AppendTo(nil)
+	}
+	return x.Result.Object, x.Result.Encoded
+}
