@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/cmd/kvd/internal/kvdtest"
 	"kvd/cmd/kvprove/observed"
 	"kvd/netquic"
 	"kvd/replication/client"
@@ -30,7 +31,8 @@ func newApplicationCluster(t *testing.T) *chaosCluster {
 	for i, n := range c.nodes {
 		n.clusterFlags = []string{"--cluster", strings.Join(members, ","),
 			"--buckets", "atomic=linearizable,linearizable=linearizable,lww=lww",
-			"--http", "127.0.0.1:0", "--redis", "127.0.0.1:0", "--memcached", "127.0.0.1:0"}
+			"--http", kvdtest.FreeAddr(), // endpoints must still reach the node after a restart
+			"--redis", "127.0.0.1:0", "--memcached", "127.0.0.1:0"}
 		c.start(i)
 	}
 	for _, n := range c.nodes {
