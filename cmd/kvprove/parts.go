@@ -50,6 +50,8 @@ var suites = []suite{
 		"Redis, memcached and HTTP clients share keys while nodes crash, stall and are cut off"},
 	{"chaos", "./cmd/kvd/internal/systemtest", "^TestCluster(Chaos|Grows)$", 16, 1, "",
 		"real clusters whose nodes are killed, paused, isolated, wiped, added and removed"},
+	{"pauses", "./cmd/kvd/internal/systemtest", "^TestApplicationsUnderFaults$", 8, 1, "",
+		"clients that time out and retry read what they last wrote while real nodes pause"},
 	{"counters", "./cmd/kvd/internal/systemtest", "^TestClusterCounts$", 8, 1, "",
 		"16 clients increment 10 counters on five real nodes under the same faults"},
 	{"transfers", "./cmd/kvd/internal/systemtest", "^TestClusterTransfers$", 8, 1, "",

@@ -8,6 +8,7 @@ import (
 	"io"
 	"net/http"
 	"strings"
+	"syscall"
 	"testing"
 
 	"kvd/cmd/kvd/internal/kvdtest"
@@ -106,6 +107,8 @@ func (e httpEndpoint) write(ctx context.Context, key, value string) error {
 		method = http.MethodDelete
 	}
 	switch status, body, err := e.call(ctx, method, key, value); {
+	case errors.Is(err, syscall.ECONNREFUSED):
+		return err
 	case err != nil, status == http.StatusGatewayTimeout:
 		return errors.Join(client.ErrInDoubt, err)
 	case status != http.StatusNoContent:
