@@ -32,10 +32,10 @@ func (d *demo) makeCounter(ctx context.Context) error {
 }
 
 // countLoop increments the counter until ctx is canceled.
-func (d *demo) countLoop(ctx context.Context, pause time.Duration) error {
+func (d *demo) countLoop(ctx context.Context, nodes *rotation, pause time.Duration) error {
 	for ctx.Err() == nil {
 		step, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Second)
-		_, err := d.client.Add(step, []byte(demoCounterKey), 1, client.WriteOptions{})
+		_, err := nodes.next().Add(step, []byte(demoCounterKey), 1, client.WriteOptions{})
 		cancel()
 		if _, isRefused := errors.AsType[*wire.UnavailableError](err); err == nil {
 			d.counter.confirmed.Add(1)

@@ -40,8 +40,12 @@ func Command(env *cli.Env) *cobra.Command {
   2. Kill two nodes while clients read and write, and a watcher follows their writes.
   3. Restart both nodes, one of them with an empty disk, and wait for repair.
   4. Add a sixth node, then kill another node permanently and replace it.
-  5. Stop the cluster and verify on disk that all replicas are identical, that every
+  5. Overwrite and delete keys, and check that no sibling or deleted value remains.
+  6. Stop the cluster and verify on disk that all replicas are identical, that every
      acknowledged write is present, and that the watcher has an exact copy.
+
+The clients send each request to the next running node, as a load balancer would, and write
+without a causal context.
 
 The demo deletes its files when it ends. With --keep, the cluster keeps running until you
 press Ctrl-C, so that you can experiment with it.`,
@@ -96,6 +100,7 @@ type demo struct {
 	files   []string // keys, which are paths below source, ascending
 	bytes   int64
 	written []writtenPair
+	deleted map[string]bool // keys of the overwrite phase; true if the delete was acknowledged
 	counter demoCounter
 	watcher demoWatcher
 	start   time.Time
@@ -114,7 +119,7 @@ func runDemo(ctx context.Context, env *cli.Env, o demoOptions) (err error) {
 	env.Client = cli.ClientSettings{TLS: filepath.Join(d.temp, "tls"), Timeout: time.Minute}
 	for _, phase := range []func(context.Context) error{
 		d.startNodes, d.load, d.readBack, d.writeThroughFailure, d.restartAndRepair, d.grow,
-		d.prove,
+		d.overwrite, d.prove,
 	} {
 		err := phase(ctx)
 		if ctx.Err() != nil {
@@ -271,6 +276,7 @@ func (d *demo) readBack(ctx context.Context) error {
 	times := make([][]time.Duration, readers)
 	start := time.Now()
 	for r := range readers {
+		nodes := d.newRotation(r)
 		group.Go(func() error {
 			for {
 				i := int(next.Add(1)) - 1
@@ -279,7 +285,7 @@ func (d *demo) readBack(ctx context.Context) error {
 				}
 				name := d.files[i]
 				asked := time.Now()
-				v, err := d.client.Get(ctx, []byte(name), client.ReadOptions{})
+				v, err := nodes.get(ctx, name, client.ReadOptions{})
 				if err != nil {
 					return fmt.Errorf("%s: %w", name, err)
 				}

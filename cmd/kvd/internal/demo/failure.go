@@ -53,8 +53,8 @@ func (d *demo) writeThroughFailure(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	d.say("\nEight clients read and write at QUORUM, and a watcher copies their writes from the "+
-		"change feed.\n%s", before)
+	d.say("\nEight clients read and write at QUORUM, each time through another node, and a "+
+		"watcher copies their writes from the change feed.\n%s", before)
 	d.say("\nKilled n2 and n4 with SIGKILL while the clients continued.\n%s\n"+
 		"  Sloppy quorum: %s writes were stored on a fallback replica.", during,
 		display.Count(int64(during.fallbackWrites)))
@@ -109,10 +109,12 @@ func (d *demo) runLoad(ctx context.Context, length, pause time.Duration, strike 
 	defer stop()
 	group, ctx := errgroup.WithContext(ctx)
 	for c := range clients {
-		group.Go(func() error { return d.loadLoop(ctx, c, pause, root, &current) })
+		nodes := d.newRotation(c)
+		group.Go(func() error { return d.loadLoop(ctx, c, nodes, pause, root, &current) })
 	}
-	for range demoCounting {
-		group.Go(func() error { return d.countLoop(ctx, pause) })
+	for c := range demoCounting {
+		nodes := d.newRotation(c)
+		group.Go(func() error { return d.countLoop(ctx, nodes, pause) })
 	}
 	select {
 	case <-time.After(length / 3):
@@ -152,15 +154,15 @@ func (l *demoLoad) await(ctx context.Context, length time.Duration) {
 
 // loadLoop alternately writes a pair and reads a file until ctx is canceled. A failed write is
 // counted; a read that does not return the file is an error.
-func (d *demo) loadLoop(ctx context.Context, worker int, pause time.Duration, root *os.Root,
-	current *atomic.Pointer[demoLoad]) error {
+func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, pause time.Duration,
+	root *os.Root, current *atomic.Pointer[demoLoad]) error {
 	run := len(d.written) // makes the keys differ from those of earlier phases
 	for i := 0; ctx.Err() == nil; i++ {
 		w := writtenPair{key: fmt.Sprintf("%s%d/%d/%06d", demoKeys, run, worker, i),
 			value: fmt.Sprintf("pair %d of client %d, %s", i, worker, strings.Repeat("x", 100))}
 		asked := time.Now()
 		step, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Second)
-		done, err := d.client.Put(step, []byte(w.key), []byte(w.value), client.WriteOptions{})
+		done, err := nodes.next().Put(step, []byte(w.key), []byte(w.value), client.WriteOptions{})
 		cancel()
 		current.Load().wrote(w, &done, err, time.Since(asked), d.owns)
 
@@ -168,7 +170,7 @@ func (d *demo) loadLoop(ctx context.Context, worker int, pause time.Duration, ro
 		asked = time.Now()
 		// A read can be slow on a busy machine. That is reported, but is not a failure.
 		step, cancel = context.WithTimeout(context.WithoutCancel(ctx), d.env.Client.Timeout)
-		v, err := d.client.Get(step, []byte(name), client.ReadOptions{})
+		v, err := nodes.get(step, name, client.ReadOptions{})
 		cancel()
 		took := time.Since(asked)
 		if err != nil {

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -25,6 +26,8 @@ type demoNode struct {
 	id, addr, data string
 	child          *childNode // nil while it is down
 	asker          *client.Client
+	// direct sends every request to this node. It is nil while the node is down.
+	direct atomic.Pointer[client.ClusterClient]
 }
 
 const (
@@ -113,6 +116,9 @@ func (d *demo) startNode(n *demoNode, flags ...string) (err error) {
 	n.child, err = startChildNode(append(flags, "--data", n.data, "--listen", n.addr,
 		"--tls", d.env.Client.TLS, "--known-nodes", filepath.Join(d.temp, "known_nodes"),
 		"--memtable", "16MiB", "--cache", "16MiB")...)
+	if err == nil {
+		n.direct.Store(d.directClient(n.addr))
+	}
 	return err
 }
 
@@ -133,6 +139,9 @@ func (n *demoNode) kill() {
 func (n *demoNode) forget() {
 	if n.asker != nil {
 		_ = n.asker.Close() // the node is gone
+	}
+	if direct := n.direct.Swap(nil); direct != nil {
+		_ = direct.Close() // this also fails its requests in flight
 	}
 	n.child, n.asker = nil, nil
 }

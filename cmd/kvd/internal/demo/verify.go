@@ -173,6 +173,12 @@ func (c *diskComparison) check(key string, data []byte) error {
 	if live := o.Values(); key == demoCounterKey && len(live) == 1 {
 		return c.d.counter.check(live[0].Value)
 	}
+	if isAcknowledged, ok := c.d.deleted[key]; ok {
+		if isAcknowledged && len(o.Values()) > 0 {
+			return fmt.Errorf("%s was deleted but still has a value on disk", key)
+		}
+		return nil
+	}
 	var want []byte
 	if c.expected[key] {
 		delete(c.expected, key)

@@ -51,8 +51,8 @@ func TestDemoKeep(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	for _, want := range []string{`"phase":"start"`, `"acknowledged_share":`, `"phase":"proof"`,
-		`"lost":0`} {
+	for _, want := range []string{`"phase":"start"`, `"acknowledged_share":`, `"phase":"overwrite"`,
+		`"phase":"proof"`, `"lost":0`} {
 		if !strings.Contains(phases.String(), want) {
 			t.Errorf("no %s in %s", want, phases.String())
 		}
