@@ -113,16 +113,16 @@ type ReadOptions struct {
 }
 
 // WriteOptions are the options of a write. The zero value writes at QUORUM with Sync durability,
-// allows fallback replicas, and replaces the values that the coordinator has.
+// allows fallback replicas, and replaces all values that a quorum has acknowledged.
 type WriteOptions struct {
 	Level      ring.Level
 	Strict     bool
 	Durability kv.Durability
 	// Context is the causal context from an earlier read. The write replaces exactly the values
-	// that this read returned. If Context is nil, the write replaces the values that the
-	// coordinator has. In both cases, other concurrent values remain as siblings. A linearizable
-	// bucket has no siblings: there the write returns a ConditionError if the key has changed since
-	// the read.
+	// that this read returned, and concurrent values remain as siblings. If Context is nil, the
+	// write replaces all values that a quorum has acknowledged, and may replace concurrent ones. A
+	// linearizable bucket has no siblings: there the write returns a ConditionError if the key has
+	// changed since the read.
 	Context []byte
 	// TTL makes the value expire after a duration, measured by the coordinator's clock. Expires
 	// makes it expire at a point in time. Set at most one of them. By default a value does not
@@ -237,8 +237,8 @@ func (c *ClusterClient) Delete(ctx context.Context, key []byte, o WriteOptions) 
 //
 // All keys must have the same {hash tag}, and no key may occur twice. Apply returns a *BatchError
 // if they do not, or if the batch is too large. A batch neither accepts nor returns a causal
-// context; each write replaces the values that the coordinator has. TTL and Expires in o apply to
-// all values of the batch.
+// context; each write replaces the values that a quorum has acknowledged. TTL and Expires in o
+// apply to all values of the batch.
 func (c *ClusterClient) Apply(ctx context.Context, b *kv.Batch, o WriteOptions) (Written, error) {
 	if err := wire.CheckBatch(b); err != nil {
 		return Written{}, err

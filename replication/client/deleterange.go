@@ -126,8 +126,8 @@ func (d *rangeDelete) checkAccess(ctx context.Context, lower, upper []byte) erro
 	return err
 }
 
-// deleteGroup reads the keys for their causal contexts. A delete without one would replace only the
-// values that its coordinator has.
+// deleteGroup reads the keys for their causal contexts. A released node replaces only the values
+// that it has itself if a delete has none.
 func (d *rangeDelete) deleteGroup(ctx context.Context, keys [][]byte) error {
 	if err := d.before(keys); err != nil {
 		return err
