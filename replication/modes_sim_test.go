@@ -10,6 +10,7 @@ import (
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
 	"kvd/replication/testdata/singleowner"
+	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
@@ -35,6 +36,9 @@ func TestAddedModeOrdersConcurrentWrites(t *testing.T) {
 		acknowledged := 0
 		for _, n := range s.Nodes {
 			op := &wire.Op{Kind: wire.KindWrite, Key: []byte(c.key), Value: []byte(c.key + n.Name)}
+			if c.values > 1 { // without a context, a write may replace a concurrent one
+				op.HasContext, op.Context = true, version.EncodeContext(nil, 0, sim.ClusterID, op.Key)
+			}
 			s.Send(n, op, sim.Timeout, func(response []byte) {
 				if _, err := wire.DecodeAnswer(response); err != nil {
 					t.Errorf("writing %s through %s: %v", c.key, n.ID, err)

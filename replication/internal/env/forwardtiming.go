@@ -93,8 +93,8 @@ func (c *peerClock) observe(t Timing, now time.Duration) {
 type Transit struct{ Sent, End time.Duration }
 
 // IsOver reports whether the request can no longer begin. Its sender must not give up earlier,
-// except at the deadline. After that, a refused write must not be forwarded again, because only its
-// client knows whether it is still wanted.
+// except at the deadline. A write that is refused after the transit must not be forwarded again,
+// because only its client knows whether it is still wanted.
 func (t Transit) IsOver(now time.Duration) bool { return now >= t.End }
 
 // SendForward forwards a request, which the receiver may work on for the time left.

@@ -128,8 +128,8 @@ const (
 // are the stubs of the objects in which it has found something. Older releases send 0 or 1.
 const (
 	WriteCompared = 2
-	// WriteComparedInPart comes from a replica that may have lost acknowledged writes.
-	WriteComparedInPart = 3
+	// WriteComparedWhileCatchingUp comes from a replica that may have lost acknowledged writes.
+	WriteComparedWhileCatchingUp = 3
 )
 
 // MessageError reports a peer message that cannot be decoded.

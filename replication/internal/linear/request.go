@@ -47,8 +47,8 @@ const (
 	// casRedirects is how long a request may be redirected to an unresponsive leader. Another owner
 	// normally takes over sooner.
 	casRedirects = time.Second
-	// maxCarryOver is the age up to which a write that has not been proposed is carried over to
-	// another round. It is shorter than the time after which a forwarding node gives up.
+	// maxCarryOver is the age up to which a forwarded write that has not been proposed is carried
+	// over to another round. The node that has forwarded it does not give up earlier.
 	maxCarryOver = 500 * time.Millisecond
 	// maxPromptHops is how many redirects a request follows without a pause. Owners that cannot
 	// vote yet redirect to each other.
@@ -125,11 +125,11 @@ func (r *casOp) route(e *env.Env) {
 	}
 }
 
-// isOutdated reports whether a write has waited so long that its sender may have given up, and has
-// written newer values through another leader. If the sender is still waiting, it repeats the
-// refused write.
+// isOutdated reports whether a forwarded write has waited so long that its sender may have given
+// up, and has written newer values through another leader. A client that is still waiting repeats
+// the refused write.
 func (r *casOp) isOutdated(e *env.Env) bool {
-	return r.op.Changes() && e.Now.Since > r.began+maxCarryOver
+	return r.from.Node != "" && r.op.Changes() && e.Now.Since > r.began+maxCarryOver
 }
 
 // isFor reports whether this node should execute a forwarded request although leaderOf returned to:
@@ -255,7 +255,7 @@ func (r *casOp) Wake(e *env.Env) {
 		r.checkLeader(e)
 	case now >= r.began+env.ProbeInterval && e.LacksQuorum(r.part):
 		r.fail(e)
-	case r.request == nil && r.from.Node != "" && r.isOutdated(e):
+	case r.request == nil && !r.wasDeferred && r.isOutdated(e):
 		r.fail(e)
 	case r.request == nil:
 		r.route(e)
@@ -266,7 +266,7 @@ func (r *casOp) Wake(e *env.Env) {
 
 // checkLeader stops waiting for a leader that does not respond. A read is repeated elsewhere once
 // the leader misses probes. Until then it may be sending a large value, which each repetition
-// would send again. A write is never repeated, because the leader may have applied it.
+// would send again. A write is not repeated, because the leader may have applied it.
 func (r *casOp) checkLeader(e *env.Env) {
 	to, sent, since := r.to, r.transit.Sent, e.Link(r.to).Since
 	isLost := e.IsResponseLost(to, sent) || e.IsReplaceable(to, r.part, sent)
@@ -275,7 +275,7 @@ func (r *casOp) checkLeader(e *env.Env) {
 	case isRead && (isBroken || e.IsFailing(to)):
 		r.route(e) // before RequestDone, so that the silent leader is not chosen again
 		e.RequestDone(to, -1)
-	case isLost && r.transit.IsOver(e.Now.Since):
+	case isLost && (isRead || r.transit.IsOver(e.Now.Since-maxCarryOver)):
 		r.fail(e)
 	default:
 		r.wakeIn(e, leaderCheckInterval)

@@ -38,6 +38,7 @@ type write struct {
 	node, began, returned int
 	isBlind               bool
 	context               version.Clock
+	newest                version.Stamp // in the context
 	first                 version.Object
 	round                 int
 	// hasMetRepair means that a replica had discarded it for a later timestamp before its own message arrived.
@@ -74,8 +75,9 @@ func (w *world) begin() {
 	if !x.isBlind {
 		seen = w.read(uint(w.rng.IntN(1 << len(w.stored))))
 	}
-	stamp := max(version.Stamp(10*(w.now+w.skew[x.node])), seen.MaxStamp()+1, w.stored[x.node].MaxStamp()+1)
-	x.context, x.first = seen.Clock, w.update(x, seen.Clock, stamp)
+	stamp := max(version.Stamp(10*(w.now+w.skew[x.node])), seen.MaxStamp()+MinStep,
+		w.stored[x.node].MaxStamp()+MinStep)
+	x.context, x.newest, x.first = seen.Clock, seen.MaxStamp(), w.update(x, seen.Clock, stamp)
 	w.replicate(x, x.first)
 }
 
@@ -91,7 +93,9 @@ func (w *world) replicate(x *write, o version.Object) {
 			var f Finding
 			if x.isBlind && round == 1 {
 				f = w.compare(o, w.stored[n], w.policy)
-				x.hasMetRepair = x.hasMetRepair || w.policy == version.LastWriterWins && isReplaced(Value(o).Dot, w.stored[n])
+				if w.policy == version.LastWriterWins && isReplaced(Value(o).Dot, w.stored[n]) {
+					x.hasMetRepair = true
+				}
 			}
 			w.merge(n, o)
 			w.send(func() {
@@ -112,6 +116,7 @@ func (w *world) endRound(x *write, f Finding) {
 		w.checkReplaced(x)
 	case f.NeedsNewDot() && w.stored[x.node].MaxStamp() < stamp:
 		w.checkNotOvertaking(x, seen)
+		w.checkNotOutranking(x, f, stamp)
 		w.replicate(x, w.update(x, seen, stamp))
 	default:
 		o := Extend(x.first, f)
@@ -124,6 +129,15 @@ func (w *world) endRound(x *write, f Finding) {
 func (w *world) checkNotOvertaking(x *write, seen version.Clock) {
 	for _, y := range w.writes {
 		if y != x && y.context.Covers(Value(x.first).Dot) && seen.Covers(Value(y.first).Dot) {
+			w.found[overtaken] = true
+		}
+	}
+}
+
+// checkNotOutranking checks that a repeated write loses to one that has read both it and what it has found.
+func (w *world) checkNotOutranking(x *write, f Finding, stamp version.Stamp) {
+	for _, y := range w.writes {
+		if y.context.Covers(Value(x.first).Dot) && y.newest >= f.Newest && y.first.MaxStamp() <= stamp {
 			w.found[overtaken] = true
 		}
 	}

@@ -22,6 +22,11 @@ import (
 	"kvd/replication/version"
 )
 
+// MinStep is the least by which the timestamp of a write exceeds those that it has seen. It leaves
+// room for [Repeat], which must not tie with a write that has seen both the first round and what
+// that round has found.
+const MinStep = 2
+
 // Finding is what a replica had stored beyond a write. The zero value means nothing.
 type Finding struct {
 	// Earlier covers the values that the write can replace with its present dot.
@@ -60,7 +65,7 @@ func Compare(write, stored version.Object, policy version.Policy) (f Finding) {
 			hasLater = true
 		}
 	}
-	if !hasLater { // what an earlier value has replaced is earlier still
+	if !hasLater { // all stored values are earlier, and so is everything that they have replaced
 		f.Earlier = stored.Clock
 	}
 	if policy == version.LastWriterWins { // every merge discards the earlier values

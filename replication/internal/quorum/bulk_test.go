@@ -78,7 +78,7 @@ func TestAwaitingWriteUsesFallbackReplicasUntilItHasAQuorum(t *testing.T) {
 		part := ring.PartitionOf([]byte("k"))
 		owners := s.Nodes[0].Core.Env.Place.Owners(part)
 		for _, id := range owners[1 : 1+slow] {
-			s.ByID[id].Slow = 400 * time.Millisecond
+			s.ByID[id].Slow = time.Duration(slow) * 100 * time.Millisecond // two count as silent
 		}
 		_, err := s.Call(s.ByID[owners[0]], &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Level: ring.Quorum,
 			Durability: lsm.Sync, AwaitReplicas: true})

@@ -31,8 +31,8 @@ func (p *putOp) nextCheck(e *env.Env) time.Duration {
 	return next
 }
 
-// addFallback sends the write to a fallback replica for the owner of a failed or slow target. After
-// the response it does nothing, and hints take over.
+// addFallback sends the write to a fallback replica for the owner of a failed or overdue target.
+// After the response it does nothing, and hints take over.
 func (p *putOp) addFallback(e *env.Env, t *target) {
 	if p.object == nil || t.replaced || !p.isSloppy(e) {
 		return

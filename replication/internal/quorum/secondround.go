@@ -24,27 +24,30 @@ type secondRound struct {
 func (p *putOp) settle(e *env.Env, isEnough bool) bool {
 	switch {
 	case p.hasWitnessQuorum(e, true):
-		p.replaceFound(e, false)
+		p.replaceFound(e, true)
 	case p.hasWitnessQuorum(e, false):
 		// A further witness often shows that the later value is concurrent.
 		if p.awaitsWitness(e, env.SilentAfter) {
 			return false
 		}
-		p.replaceFound(e, true)
+		p.replaceFound(e, false)
 	case !isEnough || p.awaitsWitness(e, maxAwaitTime):
 		return false
 	default: // the consistency level allows it to succeed without a majority
-		p.replaceFound(e, true)
+		p.replaceFound(e, false)
 	}
 	return true
 }
 
 // replaceFound starts the second round if one is needed. It reports an unknown outcome instead if
-// the client may have given up before the values were written.
-func (p *putOp) replaceFound(e *env.Env, mayRepeat bool) {
-	needsNewDot := func(f finding) bool { return mayRepeat && f.NeedsNewDot() }
+// the client may have given up, and written the values that were found. A client without a deadline
+// may do so at any time, so a later value is replaced only soon after the write began.
+func (p *putOp) replaceFound(e *env.Env, keepingDot bool) {
+	needsNewDot := func(f finding) bool { return !keepingDot && f.NeedsNewDot() }
 	needsRound := func(f finding) bool { return needsNewDot(f) || len(f.Earlier) > 0 }
-	isTooLate := func(f finding) bool { return needsNewDot(f) && f.isLate }
+	isTooLate := func(f finding) bool {
+		return needsNewDot(f) && e.Now.Since > p.began+2*env.SilentAfter+e.HedgeDelay(f.node)
+	}
 	switch {
 	case !slices.ContainsFunc(p.findings, needsRound):
 	case e.Now.Since >= p.deadline || slices.ContainsFunc(p.findings, isTooLate):

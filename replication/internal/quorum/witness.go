@@ -30,9 +30,8 @@ const (
 // finding is what a target has found for one key of the write.
 type finding struct {
 	overwrite.Finding
-	node   ring.NodeID
-	key    int  // see putOp.keyAt
-	isLate bool // see putOp.judge
+	node ring.NodeID
+	key  int // see putOp.keyAt
 }
 
 // keyAt returns the i-th key of the write, and the object that was sent for it.
@@ -66,7 +65,8 @@ func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
 		p.readFrom(e, t)
 		return
 	}
-	if t.comparison = compared; m.Digest != env.WriteCompared {
+	t.comparison = compared
+	if m.Digest != env.WriteCompared {
 		t.comparison = inconclusive
 	}
 	entries := m.Entries // in the order of the keys
@@ -87,15 +87,11 @@ func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
 }
 
 // judge records what the object of a node has beyond the write.
-//
-// A client without a deadline may give up at any time, and then write newer values through another
-// node. A later value is therefore replaced only if it was found soon after the write began.
 func (p *putOp) judge(e *env.Env, node ring.NodeID, i int, stored version.Object) {
 	key, encoded := p.keyAt(i)
 	f := overwrite.Compare(mustDecode(encoded), stored, e.Config.Policy(key))
 	if !f.IsEmpty() {
-		isLate := e.Now.Since > p.began+env.SilentAfter+e.HedgeDelay(node)
-		p.findings = append(p.findings, finding{f, node, i, isLate})
+		p.findings = append(p.findings, finding{f, node, i})
 	}
 }
 
@@ -115,9 +111,9 @@ func (p *putOp) hasWitnessQuorum(e *env.Env, keepingDot bool) bool {
 	witnesses := make([]ring.Held, 0, 4) // on the stack
 	for i := range p.targets {
 		t := &p.targets[i]
-		objects := func(f finding) bool { return f.node == t.node && f.NeedsNewDot() }
+		requiresNewDot := func(f finding) bool { return f.node == t.node && f.NeedsNewDot() }
 		if t.comparison == compared && t.node == t.owner &&
-			!(keepingDot && slices.ContainsFunc(p.findings, objects)) {
+			!(keepingDot && slices.ContainsFunc(p.findings, requiresNewDot)) {
 			witnesses = append(witnesses, ring.Held{Node: t.node, Owner: t.owner})
 		}
 	}
@@ -130,7 +126,7 @@ func (p *putOp) hasWitnessQuorum(e *env.Env, keepingDot bool) bool {
 func (p *putOp) awaitsWitness(e *env.Env, limit time.Duration) bool {
 	return slices.ContainsFunc(p.targets, func(t target) bool {
 		isPending := t.comparison == notCompared && t.state == targetWaiting &&
-			e.Now.Since < min(t.sent+limit, p.halfTime()) && e.IsResponsive(t.node)
+			e.Now.Since < min(p.began+limit, p.halfTime()) && e.IsResponsive(t.node)
 		return isPending || t.comparison == beingRead
 	})
 }
@@ -185,9 +181,14 @@ func (r *witnessRead) end(e *env.Env, stored version.Object, ok bool) {
 	if t == nil || t.comparison != beingRead {
 		return
 	}
-	if t.reads--; !ok {
+	t.reads--
+	if ok {
+		p.judge(e, r.node, r.key, stored)
+	}
+	switch {
+	case !ok:
 		t.comparison = inconclusive
-	} else if p.judge(e, r.node, r.key, stored); t.reads == 0 {
+	case t.reads == 0:
 		t.comparison = compared
 	}
 	p.check(e)
@@ -205,7 +206,7 @@ func (qm *Mode) ackOfWrite(w *replica.Work) env.Message {
 	if w.Blind && env.EntriesBytes(w.Result.Entries) <= version.MaxBytes {
 		m.Digest, m.Entries = env.WriteCompared, w.Result.Entries
 		if !qm.catchUp.ReadsCount(w.Part) {
-			m.Digest = env.WriteComparedInPart
+			m.Digest = env.WriteComparedWhileCatchingUp
 		}
 	}
 	return m

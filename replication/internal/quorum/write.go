@@ -48,7 +48,7 @@ type putOp struct {
 	alarm       env.Alarm // next check for unresponsive targets, the deadline, or hintTime
 	isOver      bool      // finish has been called
 
-	scratch     *replica.Scratch // holds object and causalContext, after written
+	scratch     *replica.Scratch // holds object and seen, after written
 	targetSpace [inlineReplicas]target
 	keySpace    [64]byte // see linger
 }
@@ -147,7 +147,10 @@ func (qm *Mode) startPut(from env.Origin, op wire.Op, raw []byte, deadline time.
 	p := qm.newPut()
 	p.from, p.op, p.part, p.deadline, p.need = from, op, part, deadline, need
 	p.seen, p.newest = seen, newest
-	if ceiling := stampAt(qm.env.Now.WallMillis + env.SilentAfter.Milliseconds()); ceiling > newest {
+	// With a context, a write to a siblings bucket replaces only what its client has read.
+	mayReplaceNewer := !op.HasContext || qm.env.Config.Policy(op.Key) == version.LastWriterWins
+	ceiling := stampAt(qm.env.Now.WallMillis + env.SilentAfter.Milliseconds())
+	if mayReplaceNewer && ceiling > newest {
 		p.ceiling = ceiling
 	}
 	p.others = make([]otherWrite, len(op.Others))
@@ -220,7 +223,8 @@ func (p *putOp) begin(e *env.Env) {
 		p.second.fill(w)
 	}
 	if t := p.targetOf(e.Self); t != nil {
-		if t.comparison = inconclusive; p.mode.catchUp.ReadsCount(p.part) {
+		t.comparison = inconclusive
+		if p.mode.catchUp.ReadsCount(p.part) {
 			t.comparison = compared // the local write covers all that this node has
 		}
 	}
@@ -365,15 +369,17 @@ func (p *putOp) isSloppy(e *env.Env) bool { return !p.op.Strict && !e.Off.Sloppy
 
 // acked handles a peer's response to the write.
 func (p *putOp) acked(e *env.Env, from ring.NodeID, m *env.Message) {
+	// Also for an earlier message, because a replica that has merged the write may report no more.
+	if m.Ack == env.AckOK || m.Ack == env.AckApplied {
+		p.noteComparison(e, from, m)
+	}
 	switch {
 	case m.ID != p.messageID:
 		return // response to a message for the previous replicas
 	case m.Ack == env.AckStale && p.sendAgain(e, from):
 		return
 	case m.Ack == env.AckApplied:
-		p.noteComparison(e, from, m)
 	case m.Ack == env.AckOK:
-		p.noteComparison(e, from, m)
 		p.mark(e, from, targetHolds)
 	default:
 		p.mark(e, from, targetFailed)
@@ -519,7 +525,7 @@ func (p *putOp) tryReply(e *env.Env, waiting bool) {
 	nodes, enough := e.Place.Enough(p.part, p.op.Level, heldBy(p.targets, true))
 	isSettled := !p.needsWitnesses() || p.settle(e, enough)
 	switch {
-	case p.replied: // or has left that to a second round
+	case p.replied: // settle has responded, or has started a second round that will
 	case enough && (!isSettled || p.awaitsAny(e)):
 	case enough && p.op.Kind == wire.KindBatch:
 		p.reply(e, wire.AppendBatchAnswer(nil, nodes))

@@ -120,7 +120,7 @@ func (wr *writer) nextTimestamp(wallMillis int64, seen version.Stamp) version.St
 	for {
 		last := wr.lastTimestamp.Load()
 		own := max(uint64(wallMillis)<<16, last+1)
-		next := max(own, uint64(seen)+1)
+		next := max(own, uint64(seen)+overwrite.MinStep)
 		keep := max(own, min(next, uint64(wallMillis+maxClockLeadMillis)<<16))
 		if wr.lastTimestamp.CompareAndSwap(last, keep) {
 			return version.Stamp(next)
