@@ -7,6 +7,10 @@ import (
 	"kvd/replication/wire"
 )
 
+// ForwardPatience is how long a node waits at least for a write that it has forwarded, from the
+// latest time at which the write can arrive.
+const ForwardPatience = time.Second
+
 // forwardOp is a request that this node has forwarded: a write to an owner, or a membership change
 // to the rebalance coordinator.
 type forwardOp struct {
@@ -27,7 +31,7 @@ func (e *Env) Forward(from Origin, part ring.Partition, raw []byte, deadline tim
 	}
 	best := ring.NodeID("")
 	for _, id := range e.Place.Owners(part) {
-		if id != e.Self && e.IsResponsive(id) && (best == "" ||
+		if id != e.Self && e.IsResponsive(id) && e.MayForwardWrite(id) && (best == "" ||
 			e.Link(id).RequestCost(e.Now.Since) < e.Link(best).RequestCost(e.Now.Since)) {
 			best = id
 		}
@@ -57,7 +61,8 @@ func (f *forwardOp) send(e *Env) {
 // Wake fails the request at its deadline, or when the response is lost. The other node may have
 // executed it.
 func (f *forwardOp) Wake(e *Env) {
-	isLost := e.IsResponseLost(f.to, f.transit.Sent) && f.transit.IsOver(e.Now.Since)
+	isLost := e.IsResponseLost(f.to, f.transit.Sent) &&
+		(f.doubt == nil || f.transit.IsOver(e.Now.Since-ForwardPatience))
 	if e.Now.Since < f.deadline && !isLost {
 		e.WakeAt(f.id, min(f.deadline, e.Now.Since+ProbeInterval))
 		return

@@ -97,11 +97,17 @@ type Transit struct{ Sent, End time.Duration }
 // because only its client knows whether it is still wanted.
 func (t Transit) IsOver(now time.Duration) bool { return now >= t.End }
 
+// MayForwardWrite reports whether this node knows which release a peer runs, and thus whether it
+// accepts a Timing. Nodes with a fixed placement report no protocol version.
+func (e *Env) MayForwardWrite(to ring.NodeID) bool {
+	return e.Topology == nil || !e.Link(to).ReleaseStale
+}
+
 // SendForward forwards a request, which the receiver may work on for the time left.
 func (e *Env) SendForward(to ring.NodeID, id uint64, raw []byte, left time.Duration,
 	isWrite bool) Transit {
 	m := Message{Kind: MsgForward, ID: id, Millis: uint64(left / time.Millisecond), Body: raw}
-	if l := e.Link(to); isWrite && l.Protocol >= TimedForwards && !l.ReleaseStale {
+	if l := e.Link(to); isWrite && l.Protocol >= TimedForwards {
 		m.Timing = Timing{IsPresent: true,
 			Margin: baseMargin + l.upperEstimate() + time.Duration(len(raw))*marginPerByte}
 		m.Timing.Incarnation, m.Timing.Clock = l.clock.at(e.Now.Since)

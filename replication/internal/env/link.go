@@ -22,8 +22,8 @@ type Link struct {
 	Level        uint64        // highest feature level that the peer last reported to support
 	Protocol     uint8         // protocol version that the peer last reported
 	Older        bool          // the peer's release supports only fixed member lists
-	// ReleaseStale is set if the peer has not gossiped since the last disconnect, so that Older may
-	// be outdated.
+	// ReleaseStale is set if the peer has not gossiped since this node started or lost the
+	// connection, so that Older and Protocol may be outdated.
 	ReleaseStale bool
 	isRemote     bool // the peer is in another zone
 	isTouched    bool // it is in Env.touched
@@ -35,7 +35,7 @@ type Link struct {
 // IsExcluded reports whether the messages of the peer are dropped, so that it counts as down.
 func (l *Link) IsExcluded() bool { return l.Replaced || l.IsTooOld }
 
-func newLink() *Link { return &Link{traffic: new(traffic)} }
+func newLink() *Link { return &Link{traffic: new(traffic), ReleaseStale: true} }
 
 // NoteRelease records which release the peer runs.
 func (l *Link) NoteRelease(older bool) { l.Older, l.ReleaseStale = older, false }
@@ -84,7 +84,8 @@ func (e *Env) UpdateLinks(before *ring.Placement) (removed []ring.NodeID, anyAdd
 		}
 		ids = append(ids, m.ID)
 		if m.ID != e.Self && e.Links[m.ID] == nil {
-			e.Links[m.ID], anyAdded = &Link{traffic: new(traffic), Since: e.Now.Since}, true
+			e.Links[m.ID], anyAdded = &Link{traffic: new(traffic), Since: e.Now.Since,
+				ReleaseStale: true}, true
 		}
 	}
 	for _, m := range before.Members {

@@ -115,6 +115,9 @@ func (r *casOp) route(e *env.Env) {
 		r.begin(e)
 	case to == "":
 		r.wakeIn(e, casPause) // an owner may become responsive
+	case r.from.Node == "" && r.op.Changes() && !e.MayForwardWrite(to):
+		e.Probe(to)
+		r.wakeIn(e, casPause)
 	case r.from.Node == "":
 		r.forward(e, to)
 	case r.isFor(e, to):

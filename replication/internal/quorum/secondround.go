@@ -41,12 +41,14 @@ func (p *putOp) settle(e *env.Env, isEnough bool) bool {
 
 // replaceFound starts the second round if one is needed. It reports an unknown outcome instead if
 // the client may have given up, and written the values that were found. A client without a deadline
-// may do so at any time, so a later value is replaced only soon after the write began.
+// may do so at any time, so a later value is replaced only soon after the write began. For a
+// forwarded write that holds for all values, because its sender does not wait for the deadline.
 func (p *putOp) replaceFound(e *env.Env, keepingDot bool) {
 	needsNewDot := func(f finding) bool { return !keepingDot && f.NeedsNewDot() }
 	needsRound := func(f finding) bool { return needsNewDot(f) || len(f.Earlier) > 0 }
 	isTooLate := func(f finding) bool {
-		return needsNewDot(f) && e.Now.Since > p.began+2*env.SilentAfter+e.HedgeDelay(f.node)
+		limit := min(2*env.SilentAfter+e.HedgeDelay(f.node), env.ForwardPatience)
+		return e.Now.Since > p.began+limit && (needsNewDot(f) || p.from.Node != "" && needsRound(f))
 	}
 	switch {
 	case !slices.ContainsFunc(p.findings, needsRound):
