@@ -386,7 +386,6 @@ func (c *Cluster) HandlePeer(from string, msgs [][]byte) {
 			c.round(s, allShards)
 		}
 		s.addMessage(ring.NodeID(from), msg)
-		c.runChunk(s)
 	}
 	c.drive(s)
 }

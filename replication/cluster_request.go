@@ -127,7 +127,6 @@ func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(res
 		case left > 0:
 			left -= min(left/20, 20*time.Millisecond) // respond before the client times out
 			s.addRequest(s.tokens[i], req, now.Sub(c.born)+left)
-			c.runChunk(s)
 		default:
 			if call, ok := c.calls.take(s.tokens[i]); ok {
 				c.answer([]answeredCall{

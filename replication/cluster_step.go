@@ -73,21 +73,6 @@ func (c *Cluster) drive(s *stepping) {
 	c.release(s)
 }
 
-// chunkInputs is the number of inputs whose state stays in the CPU caches through all their rounds.
-const chunkInputs = 32
-
-// runChunk processes the inputs of s once there are chunkInputs of them, if the process has one
-// processor. The transport cannot run meanwhile, so the messages of all chunks still share packets.
-// Their writes reach the syncer together, at the end of drive.
-func (c *Cluster) runChunk(s *stepping) {
-	if s.size < chunkInputs || cmp.Or(int(c.processors.Load()), procs.Now()) > 1 {
-		return
-	}
-	for s.pending != 0 {
-		c.round(s, allShards)
-	}
-}
-
 const allShards = 1<<env.Shards - 1
 
 // round runs one step of the given shards, and performs the effects.
