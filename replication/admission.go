@@ -3,6 +3,7 @@ package replication
 import (
 	"encoding/binary"
 
+	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -112,9 +113,8 @@ func admit(own peerClaim, onRecordedDisk bool, m ring.Member, c caller) string {
 }
 
 // ownClaim returns what this node states about itself.
-func (c *Core) ownClaim() peerClaim {
-	restored := c.env.IsRestored()
-	return peerClaim{cluster: c.env.Config.Cluster, disk: c.env.Config.Disk,
-		generation: c.env.Generation(), version: c.env.Known.Turn,
-		fresh: c.env.StartedEmpty && !restored, restored: restored}
+func ownClaim(e *env.Env) peerClaim {
+	restored := e.IsRestored()
+	return peerClaim{cluster: e.Config.Cluster, disk: e.Config.Disk, generation: e.Generation(),
+		version: e.Known.Turn, fresh: e.StartedEmpty && !restored, restored: restored}
 }

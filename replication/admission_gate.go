@@ -56,10 +56,10 @@ func (s *streaks) repeat(name, event string) (lasted time.Duration, isFirst bool
 func (c *Cluster) PeerClaim() []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.core.env.Topology == nil {
+	if c.core.Env.Topology == nil {
 		return nil
 	}
-	return c.core.ownClaim().encode()
+	return ownClaim(c.core.Env).encode()
 }
 
 // AdmitPeer returns "" if the node that connects from addr may act as the member with this name,
@@ -68,9 +68,9 @@ func (c *Cluster) PeerClaim() []byte {
 func (c *Cluster) AdmitPeer(name, addr, rival string, claim []byte) (rejection string) {
 	from := caller{claim: decodeClaim(claim), addr: addr, hasRival: rival != ""}
 	c.mu.Lock()
-	own, onRecordedDisk := c.core.ownClaim(), c.core.env.OnRecordedDisk()
-	m, isMember := c.core.env.Place.Member(ring.NodeID(name))
-	from.isReached = c.core.env.Link(m.ID).Up
+	own, onRecordedDisk := ownClaim(c.core.Env), c.core.Env.OnRecordedDisk()
+	m, isMember := c.core.Env.Place.Member(ring.NodeID(name))
+	from.isReached = c.core.Env.Link(m.ID).Up
 	c.mu.Unlock()
 	if !isMember {
 		c.calledByStranger(name, own, from)
@@ -101,8 +101,8 @@ func (c *Cluster) PeerRejected(name, rejection string) {
 		return // to this node's cluster, that member is down
 	}
 	c.mu.Lock()
-	c.core.env.SetStanding(ring.NodeID(name), env.Rejecting)
-	isAdmitted := c.core.env.Standings[env.Accepting] > 0
+	c.core.Env.SetStanding(ring.NodeID(name), env.Rejecting)
+	isAdmitted := c.core.Env.Standings[env.Accepting] > 0
 	c.mu.Unlock()
 	c.updateRejection()
 	switch {

@@ -60,7 +60,7 @@ const exclusionPause = 2 * time.Second
 func (c *Cluster) updateRejection() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	was, is := c.outside.Load(), c.core.env.IsRejected()
+	was, is := c.outside.Load(), c.core.Env.IsRejected()
 	x := &c.exclusion
 	switch {
 	case is && was == nil:
@@ -73,29 +73,11 @@ func (c *Cluster) updateRejection() {
 		c.options.Logger.Info("serving client requests again: the other members accept this node")
 	}
 	switch {
-	case is && (was == nil || len(was.by) != c.core.env.Standings[env.Rejecting]):
-		c.outside.Store(&rejectedError{c.core.env.RejectedBy()})
+	case is && (was == nil || len(was.by) != c.core.Env.Standings[env.Rejecting]):
+		c.outside.Store(&rejectedError{c.core.Env.RejectedBy()})
 	case !is && was != nil:
 		c.outside.Store(nil)
 	}
-}
-
-// duplicateID holds the addresses of nodes that use the same ID.
-type duplicateID struct {
-	addrs []string
-	seen  time.Duration // when last reported
-}
-
-// duplicateTTL is how long a duplicate ID is shown after it was last reported. The transport
-// reports it every few seconds.
-const duplicateTTL = 30 * time.Second
-
-// duplicatesOf returns the addresses of the nodes that use id, if there are several.
-func (c *Core) duplicatesOf(id ring.NodeID) []string {
-	if t, ok := c.duplicates[id]; ok && c.env.Now.Since < t.seen+duplicateTTL {
-		return t.addrs
-	}
-	return nil
 }
 
 // PeerTwins is called repeatedly while two nodes use the same ID, with their addresses. If the ID
@@ -108,11 +90,9 @@ func (c *Cluster) PeerTwins(name string, addrs []string) {
 	}
 	slices.Sort(addrs)
 	c.mu.Lock()
-	now := c.instant()
-	old, known := c.core.duplicates[id]
-	c.core.duplicates[id] = duplicateID{addrs, now.Since}
+	isNew := c.core.NoteDuplicate(id, addrs, c.instant().Since)
 	c.mu.Unlock()
-	if !known || now.Since >= old.seen+duplicateTTL {
+	if isNew {
 		c.options.Logger.Error("two nodes use the same ID; stop one of them, or writes will be "+
 			"lost", "node", name, "addresses", strings.Join(addrs, ", "))
 	}

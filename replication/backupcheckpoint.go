@@ -38,7 +38,7 @@ func (b *BackupCheckpoints) AreRequired() bool {
 	c := b.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.core.env.Level() >= ring.Transactions && len(c.core.env.Place.Members) > 1
+	return c.core.Env.Level() >= ring.Transactions && len(c.core.Env.Place.Members) > 1
 }
 
 // WereRequired reports whether an ordinary checkpoint that was taken before the call may contain
@@ -74,7 +74,7 @@ func (n checkpointNode) Topology() (epoch uint64, members []ring.NodeID) {
 func (n checkpointNode) Peers() checkpoint.Peers {
 	n.c.mu.Lock()
 	defer n.c.mu.Unlock()
-	e := n.c.core.env
+	e := n.c.core.Env
 	p := checkpoint.Peers{Supporting: []ring.NodeID{e.Self},
 		IsLevelFixed: e.Topology == nil || e.IsRestored()}
 	for _, v := range e.Known.Voters {
@@ -94,7 +94,7 @@ func (n checkpointNode) Peers() checkpoint.Peers {
 
 func (n checkpointNode) IsLevelRaised() (bool, error) {
 	n.c.mu.Lock()
-	level, disk := n.c.core.env.Level(), n.c.core.env.Config.Disk
+	level, disk := n.c.core.Env.Level(), n.c.core.Env.Config.Disk
 	n.c.mu.Unlock()
 	if level >= ring.Transactions {
 		return true, nil
@@ -123,7 +123,7 @@ func (n checkpointNode) Checkpoint(ctx context.Context, dir string, fixed func()
 func (n checkpointNode) mark() uint64 {
 	n.c.mu.Lock()
 	defer n.c.mu.Unlock()
-	return n.c.core.env.Mark
+	return n.c.core.Env.Mark
 }
 
 // receive reports whether msg is a MsgCheckpoint, and if so handles it.

@@ -30,7 +30,7 @@ func TestCheckpointIsNotIndependentOnceVotersHaveRaisedTheLevel(t *testing.T) {
 		}
 		voter := l.nodes[1]
 		voter.mu.Lock()
-		raised, disk := *voter.core.env.Topology, voter.core.env.Config.Disk
+		raised, disk := *voter.core.Env.Topology, voter.core.Env.Config.Disk
 		voter.mu.Unlock()
 		store := EngineStore{DB: voter.node.db}
 		votes, err := replica.LoadVotes(store, disk)

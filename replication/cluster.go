@@ -15,6 +15,7 @@ import (
 	"kvd/lsm/budget"
 	"kvd/replication/internal/background"
 	"kvd/replication/internal/checkpoint"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/gossip"
 	"kvd/replication/internal/replica"
@@ -60,11 +61,11 @@ type ClusterOptions struct {
 	// value, so that a downgrade stays possible. See [ring.Features].
 	MaxFeatureLevel *uint64
 
-	level    uint64        // feature level that the data of a converted standalone node needs
-	users    ring.UsersRef // the users of that node
-	settings ring.Settings // its change feeds and caches
-	off      env.Switches  // for tests
-	modes    modeList      // for tests; they precede the registered modes
+	level    uint64         // feature level that the data of a converted standalone node needs
+	users    ring.UsersRef  // the users of that node
+	settings ring.Settings  // its change feeds and caches
+	off      env.Switches   // for tests
+	modes    []env.ModeSpec // for tests; they precede the registered modes
 }
 
 // Cluster is one member of a cluster. It combines a [Core], its storage engine and the goroutines
@@ -89,8 +90,7 @@ type Cluster struct {
 	gone     chan error // see Gone
 	followed followed
 
-	full         fullCaches
-	parsedCaches atomic.Pointer[parsedCaches]
+	full fullCaches
 
 	outside   atomic.Pointer[rejectedError] // if set, client requests are rejected with it
 	exclusion exclusion                     // under mu
@@ -98,17 +98,17 @@ type Cluster struct {
 	rejections streaks                            // of peer connections, in both directions
 	second     atomic.Pointer[secondClusterError] // the last call from another cluster, or nil
 
-	core *Core
+	core *core.Core
 	mu   *sync.Mutex // the lock of the core's control shard
 
 	calls           callTable
 	invocations     invocations
 	steppings       sync.Pool
 	statelessCounts lockedCounts
-	processors      atomic.Int32 // for tests; 0 means as many as the process uses
-	busy            atomic.Int32 // goroutines that are running shards
-	stopped         atomic.Bool  // Run has returned; events are dropped
-	sleeping        wakeTime     // when tickLoop wakes next
+	processors      atomic.Int32  // for tests; 0 means as many as the process uses
+	busy            atomic.Int32  // goroutines that are running shards
+	stopped         atomic.Bool   // Run has returned; events are dropped
+	sleeping        core.WakeTime // when tickLoop wakes next
 	wake            chan struct{}
 	ended           chan struct{} // closed when stopped is set
 }
@@ -170,21 +170,21 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 		control: make(controlQueue, controlQueueLength),
 	}
 	c.followed.members = place.Members
-	c.core = newCore(Config{Self: o.Self, Placement: place, Cluster: c.id,
+	c.core = core.New(Config{Self: o.Self, Placement: place, Cluster: c.id,
 		Known: known, Topology: topology, Disk: disk, DataBytes: c.dataBytes,
 		Incarnation: start.Incarnation, Fresh: start.Fresh, Empty: start.Empty,
 		Behind: start.CatchingUp, Rand: rand.New(rand.NewPCG(seed, seed>>32)),
 		Policy: o.Policy, MemoryBytes: o.Node.Memory.Limit(), MaxFeatureLevel: o.MaxFeatureLevel,
 		MaxPending: maxPendingFor(o.Node.Memory)}, r,
-		coreOptions{copied: copied, off: o.off, modes: o.modes, isConcurrent: true,
-			guard: c.node.Guard()})
-	c.core.env.UseMemory(o.Node.Memory)
+		core.Options{Copied: copied, Off: o.off, Modes: o.modes, IsConcurrent: true,
+			Guard: c.node.Guard()})
+	c.core.Env.UseMemory(o.Node.Memory)
 	c.workMemory = newWorkMemory(o.Node.Memory)
-	c.mu = &c.core.mu
+	c.mu = &c.core.Mutex
 	c.invocations.init()
 	c.background = c.newScheduler()
 	c.node.cluster, c.node.health, c.node.users = c.Ring, c.health, memberUsers{c}
-	c.node.caches = c.caches
+	c.node.caches = c.core.Caches
 	for d := range c.synced {
 		c.synced[d] = newSyncer(c, lsm.Durability(d))
 	}
@@ -327,7 +327,7 @@ func (c *Cluster) tickLoop(ctx context.Context) {
 		select {
 		case <-timer.C:
 		case <-c.wake:
-			if left := c.sleeping.get() - time.Since(c.born); left > 0 {
+			if left := c.sleeping.Get() - time.Since(c.born); left > 0 {
 				timer.Reset(left)
 				continue
 			}
@@ -336,13 +336,13 @@ func (c *Cluster) tickLoop(ctx context.Context) {
 		}
 		c.step(Event{Kind: EventTick})
 		// A concurrent step either is seen by NextWake, or finds Never and lowers it.
-		c.sleeping.set(env.Never)
+		c.sleeping.Set(env.Never)
 		// Sleep at least a millisecond, which is the resolution of the core's timeouts.
-		c.sleeping.lower(max(c.core.NextWake(), time.Since(c.born)+time.Millisecond))
-		timer.Reset(c.sleeping.get() - time.Since(c.born))
+		c.sleeping.Lower(max(c.core.NextWake(), time.Since(c.born)+time.Millisecond))
+		timer.Reset(c.sleeping.Get() - time.Since(c.born))
 		c.mu.Lock()
-		changes := c.core.env.Members.Changes()
-		warn := c.core.Counts.WrongCluster > 0 && c.core.env.Standings[env.Rejecting] > 0 && !warned
+		changes := c.core.Env.Members.Changes()
+		warn := c.core.Counts.WrongCluster > 0 && c.core.Env.Standings[env.Rejecting] > 0 && !warned
 		c.mu.Unlock()
 		c.updateRejection()
 		c.announceFullCache()
@@ -376,16 +376,16 @@ func (c *Cluster) HandlePeer(from string, msgs [][]byte) {
 			c.receiveFullCache(ring.NodeID(from), msg) {
 			continue
 		}
-		followsControl := s.pending&(1<<env.Control) != 0 // for example, a topology
+		followsControl := s.Pending()&(1<<env.Control) != 0 // for example, a topology
 		if !followsControl && c.control.tryAddVote(ring.NodeID(from), msg) {
 			continue
 		}
 		// The control shard runs first, so a topology would overtake the earlier messages of the
 		// batch, and they would be rejected for their epoch.
-		for len(msg) > 0 && env.Kind(msg[0]) == env.MsgTopology && s.pending != 0 {
+		for len(msg) > 0 && env.Kind(msg[0]) == env.MsgTopology && s.Pending() != 0 {
 			c.round(s, allShards)
 		}
-		s.addMessage(ring.NodeID(from), msg)
+		s.AddMessage(ring.NodeID(from), msg)
 	}
 	c.drive(s)
 }
@@ -417,7 +417,7 @@ func (c *Cluster) PeerRefused(name string, byPeer bool, err error) {
 	c.options.Logger.Warn(why, "node", name, "reason", err)
 	if byPeer {
 		c.mu.Lock()
-		c.core.env.SetStanding(ring.NodeID(name), env.Rejecting)
+		c.core.Env.SetStanding(ring.NodeID(name), env.Rejecting)
 		c.mu.Unlock()
 		c.updateRejection()
 	}
@@ -440,7 +440,7 @@ func (c *Cluster) Ring() wire.Ring {
 func (c *Cluster) health() NodeHealth {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	h := c.core.nodeHealth()
+	h := c.core.Health()
 	if err := c.secondCluster(); err != nil {
 		h.NotReady = err.Error()
 	}

@@ -10,7 +10,7 @@ import (
 // newScheduler returns the scheduler for the background work of c, whose core must exist.
 func (c *Cluster) newScheduler() *background.Scheduler {
 	return background.New(background.Sources{
-		Transfers: c.core.env.Throttle.Transfers,
+		Transfers: c.core.Env.Throttle.Transfers,
 		Requests: func() RequestTimes {
 			return c.node.RequestTimes(wire.KindRead, wire.KindWrite, wire.KindBatch,
 				wire.KindChange, wire.KindTransact)

@@ -10,7 +10,6 @@ import (
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
-	"kvd/replication/wire"
 )
 
 // A member whose eviction is behind tells the others, and the member that receives a write from a
@@ -29,20 +28,6 @@ type fullCaches struct {
 	until     sync.Map     // time.Duration by ring.NodeID
 }
 
-// caches takes no lock, because it may precede every write.
-func (c *Cluster) caches() ring.CacheBuckets {
-	t := c.core.env.PublishedTopology()
-	if t == nil {
-		return nil
-	}
-	parsed := c.parsedCaches.Load()
-	if parsed == nil || parsed.topology != t {
-		parsed = &parsedCaches{t, t.Settings.Caches()}
-		c.parsedCaches.Store(parsed)
-	}
-	return parsed.buckets
-}
-
 // announceFullCache is called for every tick and every batch of peer messages, so that the writes
 // that fill a cache also cause the announcement. While the cache is full, it schedules a tick.
 func (c *Cluster) announceFullCache() {
@@ -53,7 +38,7 @@ func (c *Cluster) announceFullCache() {
 	c.tickBy(time.Since(c.born) + cacheFullInterval)
 	now, last := int64(time.Since(c.born)), c.full.announced.Load()
 	if now < last+int64(cacheFullInterval) || !c.full.announced.CompareAndSwap(last, now) ||
-		len(c.caches()) == 0 {
+		len(c.core.Caches()) == 0 {
 		return
 	}
 	m := env.Message{Kind: env.MsgCacheFull, Cluster: checkpointNode{c}.mark()}
@@ -93,23 +78,9 @@ func (c *Cluster) isCacheFullAt(id ring.NodeID) bool {
 	return ok && time.Since(c.born) < until.(time.Duration)
 }
 
-// cacheWriters returns the members that a request may add keys of a cache bucket to.
-func (c *Cluster) cacheWriters(req []byte) []ring.NodeID {
-	op, err := wire.DecodeOp(req)
-	if err != nil || !op.Changes() {
-		return nil
-	}
-	caches := c.caches()
-	_, isCached := caches.Of(op.Key)
-	if applyDefaultTTL(caches, &op) || op.Kind == wire.KindInvoke && isCached {
-		return c.placement().Writers(ring.PartitionOf(op.Key))
-	}
-	return nil
-}
-
 // mustAwaitEviction reports whether awaitEviction would wait.
 func (c *Cluster) mustAwaitEviction(req []byte) bool {
-	return c.isAnyCacheFull() && slices.ContainsFunc(c.cacheWriters(req), c.isCacheFullAt)
+	return c.isAnyCacheFull() && slices.ContainsFunc(c.core.CacheWriters(req), c.isCacheFullAt)
 }
 
 // awaitEviction delays requests while one of them writes to a full cache. The requests of an
@@ -120,7 +91,7 @@ func (c *Cluster) awaitEviction(ctx context.Context, reqs ...[]byte) {
 	}
 	var writers []ring.NodeID
 	for _, req := range reqs {
-		writers = append(writers, c.cacheWriters(req)...)
+		writers = append(writers, c.core.CacheWriters(req)...)
 	}
 	replica.AwaitEviction(ctx, func() bool { return slices.ContainsFunc(writers, c.isCacheFullAt) })
 }

@@ -11,10 +11,10 @@ func (c *Cluster) Counts() CoreCounts {
 	c.statelessCounts.mu.Lock()
 	n := c.statelessCounts.sum
 	c.statelessCounts.mu.Unlock()
-	for _, s := range c.core.shards {
-		s.mu.Lock()
-		env.AddCounts(&n, s.env.Counts)
-		s.mu.Unlock()
+	for _, s := range c.core.Shards {
+		s.Mutex.Lock()
+		env.AddCounts(&n, s.Env.Counts)
+		s.Mutex.Unlock()
 	}
 	n.HintsDropped = c.replica.Hints().Dropped()
 	return n

@@ -36,7 +36,7 @@ func (c *Cluster) sendWhenRoom(to ring.NodeID, class Class, message []byte) {
 		case <-c.invocations.ctx.Done():
 			return
 		}
-		if !c.core.env.IsConnected(to) || c.options.Send(to, class, message) {
+		if !c.core.Env.IsConnected(to) || c.options.Send(to, class, message) {
 			return
 		}
 	}

@@ -59,17 +59,17 @@ func (c *Cluster) HandleInvocations(h InvokeHandler) context.Context {
 
 // HasTransactionLevel reports whether the cluster has the feature level of transactions on several
 // keys, so that running one does not affect whether the cluster can be downgraded.
-func (c *Cluster) HasTransactionLevel() bool { return c.core.env.HasLevel(ring.Transactions) }
+func (c *Cluster) HasTransactionLevel() bool { return c.core.Env.HasLevel(ring.Transactions) }
 
 // SupportsTransactions reports whether transactions on several keys are available: the cluster has
 // their feature level, or all members have reported that it may be raised.
-func (c *Cluster) SupportsTransactions() bool { return c.core.env.MayUse(ring.Transactions) }
+func (c *Cluster) SupportsTransactions() bool { return c.core.Env.MayUse(ring.Transactions) }
 
 // HasMemberWithoutTransactions reports whether a member is known to prevent transactions on several
 // keys: it holds the feature level, ran an older version when it was last connected, or is down and
 // has never reported its version. It also reports true if the member list is fixed.
 func (c *Cluster) HasMemberWithoutTransactions() bool {
-	return c.core.env.IsKnownToLack(ring.Transactions)
+	return c.core.Env.IsKnownToLack(ring.Transactions)
 }
 
 // Invoke passes a payload to the InvokeHandler of the node that leads the partition of key, and
@@ -86,7 +86,7 @@ func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool
 	// Handlers send requests to their own node. They could make no progress if the invocations that
 	// wait for them took all of its requests in flight.
 	defer c.invocations.callers.Add(-1)
-	if c.invocations.callers.Add(1) > int64(c.core.env.Config.MaxPending+1)/2 {
+	if c.invocations.callers.Add(1) > int64(c.core.Env.Config.MaxPending+1)/2 {
 		return nil, wire.ErrOverloaded
 	}
 	op := wire.Op{Kind: wire.KindInvoke, Key: key, Value: payload, OnlyPlan: !mayWrite}
@@ -150,7 +150,7 @@ func (c *Cluster) invoke(s *stepping, e *Effect) {
 // invoked queues the response to an invocation for its shard.
 func (c *Cluster) invoked(s *stepping, token uint64, response []byte) {
 	number := env.ShardOfID(token)
-	s.put(number, input{task: func() {
-		linear.Invoked(c.core.shards[number].env, token, response)
-	}})
+	s.Post(number, func() {
+		linear.Invoked(c.core.Shards[number].Env, token, response)
+	})
 }

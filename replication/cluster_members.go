@@ -61,7 +61,7 @@ func (c *Cluster) follow() {
 
 func (c *Cluster) logRises() {
 	c.mu.Lock()
-	rises := c.core.topology.Manager.TakeRises()
+	rises := c.core.Topology.Manager.TakeRises()
 	c.mu.Unlock()
 	for _, r := range rises {
 		c.options.Logger.Info("the feature level was raised; versions without it can no longer "+
@@ -79,13 +79,13 @@ func notAmong(members, others []ring.Member) []ring.Member {
 func (c *Cluster) isDeclaredDead() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.core.topology.Manager.DeclaredDead
+	return c.core.Topology.Manager.DeclaredDead
 }
 
 func (c *Cluster) isReplaced() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.core.topology.Reports.IsDiskReplaced()
+	return c.core.Topology.Reports.IsDiskReplaced()
 }
 
 // Line returns the topology generation. It is 0 until the first forced recovery and increases with
@@ -93,13 +93,13 @@ func (c *Cluster) isReplaced() bool {
 func (c *Cluster) Line() uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.core.env.Generation()
+	return c.core.Env.Generation()
 }
 
 // RefusedBy returns the members that are known to reject this node.
 func (c *Cluster) RefusedBy() []ring.Member {
 	c.mu.Lock()
-	by := c.core.env.RejectedBy()
+	by := c.core.Env.RejectedBy()
 	c.mu.Unlock()
 	return slices.DeleteFunc(c.Members(), func(m ring.Member) bool {
 		return !slices.Contains(by, m.ID)
@@ -118,10 +118,10 @@ func (c *Cluster) Members() []ring.Member {
 func (c *Cluster) Buckets() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.core.env.Topology == nil {
+	if c.core.Env.Topology == nil {
 		return c.options.Buckets
 	}
-	return c.core.env.Topology.Buckets
+	return c.core.Env.Topology.Buckets
 }
 
 // publish passes a member list to the transport. The caller holds followed.mu.

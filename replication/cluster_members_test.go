@@ -79,9 +79,9 @@ func TestNodeDeclaredDeadDoesNotExitAsDecommissioned(t *testing.T) {
 		before := *c.placement()
 		before.Members = slices.Clone(before.Members)
 		before.Members[3].State = state
-		c.core.env.Place = fixture.Placement(3, 3, 0)
-		c.replica.SetPlacement(c.core.env.Place)
-		c.core.topology.Manager.FollowPlacement(&before)
+		c.core.Env.Place = fixture.Placement(3, 3, 0)
+		c.replica.SetPlacement(c.core.Env.Place)
+		c.core.Topology.Manager.FollowPlacement(&before)
 		c.follow()
 		if got := <-c.Gone(); !errors.Is(got, want) {
 			t.Errorf("%v: %v, want %v", state, got, want)

@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
 	"kvd/replication/testdata/singleowner"
@@ -20,7 +21,7 @@ import (
 func TestAddedModeRunsInACluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		inMemory := func(int) lsm.Options { return lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20} }
-		l := newLocalClusterWith(t, 3, inMemory, func(o *ClusterOptions) { o.modes = modeList{singleowner.Spec} })
+		l := newLocalClusterWith(t, 3, inMemory, func(o *ClusterOptions) { o.modes = []env.ModeSpec{singleowner.Spec} })
 		time.Sleep(5 * time.Second)
 		call := func(c *Cluster, op *wire.Op) ([]byte, error) {
 			response, _ := LocalCaller{c}.Call(t.Context(), op.AppendTo(nil), nil)

@@ -27,8 +27,8 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 		return dst, false
 	}
 	part, place := ring.PartitionOf(op.Key), c.placement()
-	mode := &c.core.modes[c.core.modes.indexOf(op.Key, c.replica.Policy(op.Key))]
-	if !place.Owns(c.options.Self, part) || c.replica.IsCatchingUp() || !mode.HasInlineReads {
+	if !place.Owns(c.options.Self, part) || c.replica.IsCatchingUp() ||
+		!c.core.HasInlineReads(op.Key, c.replica.Policy(op.Key)) {
 		return dst, false
 	}
 	start := time.Now()
@@ -126,7 +126,7 @@ func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(res
 			answers[i](wire.AppendError(nil, wire.ErrDraining, false))
 		case left > 0:
 			left -= min(left/20, 20*time.Millisecond) // respond before the client times out
-			s.addRequest(s.tokens[i], req, now.Sub(c.born)+left)
+			s.AddRequest(s.tokens[i], req, now.Sub(c.born)+left)
 		default:
 			if call, ok := c.calls.take(s.tokens[i]); ok {
 				c.answer([]answeredCall{

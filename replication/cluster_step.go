@@ -7,6 +7,7 @@ import (
 
 	"kvd/lsm/budget"
 	"kvd/lsm/procs"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
 	"kvd/replication/wire"
 )
@@ -14,7 +15,7 @@ import (
 // stepping holds the events, effects and responses of one call of drive. It is pooled with its
 // buffers.
 type stepping struct {
-	batch
+	core.Batch
 	counts   CoreCounts // of the stateless shard, since the last call of react
 	calls    []pendingCall
 	tokens   []uint64
@@ -26,8 +27,8 @@ func (c *Cluster) newStepping() *stepping {
 	s, _ := c.steppings.Get().(*stepping)
 	if s == nil {
 		s = new(stepping)
-		s.batch = c.core.newBatch(&s.counts)
-		s.out.Recycles = true
+		s.Batch = c.core.NewBatch(&s.counts)
+		s.Out.Recycles = true
 	}
 	return s
 }
@@ -42,7 +43,7 @@ func (c *Cluster) release(s *stepping) {
 func (c *Cluster) step(events ...Event) {
 	s, now := c.newStepping(), c.instant()
 	for i := range events {
-		s.add(now, &events[i])
+		s.Add(now, &events[i])
 	}
 	c.drive(s)
 }
@@ -53,19 +54,19 @@ func (c *Cluster) step(events ...Event) {
 // to, because packets and system calls dominate their cost.
 func (c *Cluster) drive(s *stepping) {
 	busy, processors := int(c.busy.Add(1)), cmp.Or(int(c.processors.Load()), procs.Now())
-	if n := parallelism(s.size, processors, busy); n > 1 {
-		for s.pending&(1<<env.Control) != 0 {
+	if n := parallelism(s.Size(), processors, busy); n > 1 {
+		for s.Pending()&(1<<env.Control) != 0 {
 			c.round(s, 1<<env.Control)
 		}
 		c.runInParallel(s, n)
 	}
-	for s.pending != 0 {
+	for s.Pending() != 0 {
 		c.round(s, allShards)
 	}
-	if len(s.out.Confirms) > 0 {
-		s.sendConfirms(c.instant())
+	if len(s.Out.Confirms) > 0 {
+		s.SendConfirms(c.instant())
 		c.respondAndSend(s)
-		s.out.Reset()
+		s.Out.Reset()
 	}
 	c.busy.Add(-1)
 	// Sync last: the core has seen all writes, and the peers work on theirs in parallel.
@@ -79,24 +80,22 @@ const allShards = 1<<env.Shards - 1
 func (c *Cluster) round(s *stepping, shards uint32) {
 	c.react(s, shards)
 	c.respondAndSend(s)
-	c.execute(s, s.out.Effects)
-	s.out.Reset()
+	c.execute(s, s.Out.Effects)
+	s.Out.Reset()
 }
 
 // react runs one step of each of the given shards that has inputs.
 func (c *Cluster) react(s *stepping, shards uint32) {
 	if c.stopped.Load() { // writes would not be synced, and would invalidate the stored trees
-		for s.pending != 0 {
-			s.done(s.next())
-		}
+		s.Discard()
 		return
 	}
 	now, wakeAt := c.instant(), env.Never
-	hasStateless := s.pending&shards&(1<<env.Stateless) != 0
-	for s.pending&shards != 0 {
-		wakeAt = min(wakeAt, s.step(s.next(), now))
+	hasStateless := s.Pending()&shards&(1<<env.Stateless) != 0
+	for s.Pending()&shards != 0 {
+		wakeAt = min(wakeAt, s.Step(s.Next(), now))
 	}
-	s.takeTasks()
+	s.TakeTasks()
 	if hasStateless && s.counts != (CoreCounts{}) {
 		c.statelessCounts.take(&s.counts)
 	}
@@ -105,7 +104,7 @@ func (c *Cluster) react(s *stepping, shards uint32) {
 
 // tickBy makes tickLoop wake at the given time or earlier.
 func (c *Cluster) tickBy(at time.Duration) {
-	if c.sleeping.lower(at) {
+	if c.sleeping.Lower(at) {
 		select {
 		case c.wake <- struct{}{}:
 		default:
@@ -115,8 +114,8 @@ func (c *Cluster) tickBy(at time.Duration) {
 
 // respondAndSend performs all effects of s except Work.
 func (c *Cluster) respondAndSend(s *stepping) {
-	for i := range s.out.Effects {
-		if e := &s.out.Effects[i]; e.Kind == EffectAnswer {
+	for i := range s.Out.Effects {
+		if e := &s.Out.Effects[i]; e.Kind == EffectAnswer {
 			if call, ok := c.calls.take(e.Token); ok {
 				s.answered = append(s.answered, answeredCall{call, e.Answer})
 			}
@@ -125,8 +124,8 @@ func (c *Cluster) respondAndSend(s *stepping) {
 	c.answer(s.answered)
 	clear(s.answered)
 	s.answered = s.answered[:0]
-	for i := range s.out.Effects {
-		switch e := &s.out.Effects[i]; e.Kind {
+	for i := range s.Out.Effects {
+		switch e := &s.Out.Effects[i]; e.Kind {
 		case EffectMembers:
 			c.follow()
 		case EffectSend:
@@ -228,7 +227,7 @@ func (c *Cluster) complete(w *Work, sync bool) {
 // executed queues the event for Work that has become visible. The core owns w until it has handled
 // that event. If w needs a sync, it then goes to a syncer, which delivers a second event.
 func (s *stepping) executed(w *Work, sync bool) {
-	s.addWork(w)
+	s.AddWork(w)
 	if sync {
 		s.unsynced = append(s.unsynced, w)
 	}

@@ -61,16 +61,7 @@
 //
 // # Implementation notes
 //
-// The core has data shards, stateless shards and one control shard; see docs/architecture.md. The
-// control shard publishes its state as an immutable view at the end of a step, before the effects
-// of that step are performed. The other shards load the view once per step, so the outcome is the
-// same as under one lock. They change the control shard's state by posting a task to it. A new
-// topology is in all data shards before the node stores or reports it.
-//
-// Shards have no goroutines of their own. The goroutine that receives a batch runs the shards in
-// turn, and then sends the messages of all of them together. If processors are idle, it divides a
-// large batch among several goroutines. [Core.Step] runs the shards in a fixed order. The simulator
-// also runs them in random order, and while the control shard is in the middle of a step.
+// Package internal/core describes the state machine and its shards.
 //
 // Writes that arrive during a WAL sync are made durable together by the next sync.
 //

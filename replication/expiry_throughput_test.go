@@ -37,9 +37,9 @@ func (l *localCluster) count(t *testing.T, most int, prefixes ...byte) (n int) {
 func (l *localCluster) expire(grace, collect time.Duration) {
 	for _, c := range l.nodes {
 		c.mu.Lock()
-		c.core.env.Config.ClockGrace = grace
-		c.core.env.Config.CollectGrace, c.core.env.Config.CollectInterval = collect, 100*time.Millisecond
-		*repair.Inspect(&c.core.repair).NextGC = 0
+		c.core.Env.Config.ClockGrace = grace
+		c.core.Env.Config.CollectGrace, c.core.Env.Config.CollectInterval = collect, 100*time.Millisecond
+		*repair.Inspect(c.core.Repair).NextGC = 0
 		c.mu.Unlock()
 	}
 }

@@ -60,7 +60,7 @@ func (n *treesNode) open(want treeOutcome) {
 	if err != nil {
 		n.t.Fatal(err)
 	}
-	if left := len(repair.Inspect(&n.core.repair).Unbuilt); want != treesAny && (left == 0) != (want == treesReused) {
+	if left := len(repair.Inspect(n.core.Repair).Unbuilt); want != treesAny && (left == 0) != (want == treesReused) {
 		n.t.Fatalf("%d trees remain to be built, want all to be %s", left, want)
 	}
 }
@@ -68,7 +68,7 @@ func (n *treesNode) open(want treeOutcome) {
 // build builds the trees that the node has not reused.
 func (n *treesNode) build() {
 	var all []replica.Entry
-	for _, part := range repair.Inspect(&n.core.repair).Unbuilt {
+	for _, part := range repair.Inspect(n.core.Repair).Unbuilt {
 		all = append(all, replica.Entry{Part: part})
 	}
 	w := &Work{Kind: WorkBuild, Entries: all}
@@ -219,7 +219,7 @@ func TestMerkleTreesMatchObjectsAfterRestart(t *testing.T) {
 			n.close()
 			n.runOlderVersion()
 			n.open(treesRebuilt)
-			some := repair.Inspect(&n.core.repair).Unbuilt[:n.rng.IntN(len(repair.Inspect(&n.core.repair).Unbuilt))]
+			some := repair.Inspect(n.core.Repair).Unbuilt[:n.rng.IntN(len(repair.Inspect(n.core.Repair).Unbuilt))]
 			for _, part := range some {
 				if err := replica.Inspect(n.replica).BuildTree(part); err != nil {
 					n.t.Fatal(err)

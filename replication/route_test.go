@@ -19,7 +19,7 @@ func TestTopologyDoesNotOvertakeEarlierMessagesOfItsBatch(t *testing.T) {
 		}
 	})
 	key := []byte("k")
-	read := env.Message{Kind: env.MsgRead, Cluster: c.core.env.Mark, Key: key,
+	read := env.Message{Kind: env.MsgRead, Cluster: c.core.Env.Mark, Key: key,
 		Epoch: c.placement().Stamp(ring.PartitionOf(key))}
 	topology := env.Message{Kind: env.MsgTopology} // truncated below, so that it is counted
 	c.HandlePeer("n2", [][]byte{read.AppendTo(nil), topology.AppendTo(nil)[:1], read.AppendTo(nil)})
@@ -32,11 +32,11 @@ func TestTopologyDoesNotOvertakeEarlierMessagesOfItsBatch(t *testing.T) {
 func TestDividedBatchSendsTopologyImmediately(t *testing.T) {
 	var sent []env.Kind
 	c := idleMember(t, func(kind env.Kind) { sent = append(sent, kind) })
-	s, e := c.newStepping(), c.core.shards[1].env
-	s.put(1, input{task: func() {
+	s, e := c.newStepping(), c.core.Shards[1].Env
+	s.Post(1, func() {
 		e.Send("n2", env.ClassRequest, &env.Message{Kind: env.MsgTopology})
 		e.Send("n2", env.ClassRequest, &env.Message{Kind: env.MsgForwarded})
-	}})
+	})
 	sent = nil
 	if c.runWithoutSending(s); !slices.Equal(sent, []env.Kind{env.MsgTopology}) {
 		t.Errorf("sent %v before the end of the batch", sent)
@@ -51,7 +51,7 @@ func TestPromiseIsCountedOnce(t *testing.T) {
 	c := idleMember(t, func(env.Kind) {})
 	stamp, body := c.placement().Stamp(0), (&cas.Message{Kind: cas.Promised}).AppendTo(nil)
 	receive := func(from string, epoch uint64, body []byte) {
-		m := env.Message{Kind: env.MsgPaxos, Cluster: c.core.env.Mark, Epoch: epoch, Body: body}
+		m := env.Message{Kind: env.MsgPaxos, Cluster: c.core.Env.Mark, Epoch: epoch, Body: body}
 		c.HandlePeer(from, [][]byte{m.AppendTo(nil)})
 	}
 	receive("n2", stamp, body)

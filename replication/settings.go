@@ -13,7 +13,7 @@ import (
 func (c *Cluster) Settings() ring.Settings {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.core.topology.Manager.Settings()
+	return c.core.Topology.Manager.Settings()
 }
 
 // Configure changes cluster-wide settings; an empty value removes one. The first setting is refused

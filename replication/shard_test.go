@@ -120,7 +120,7 @@ func TestMessagesOfBatchLeaveAfterAllShardsHaveRun(t *testing.T) {
 		var early, sent atomic.Int32
 		c = idleMember(t, func(kind env.Kind) {
 			if kind == env.MsgRead {
-				if sent.Add(1); c.core.env.Pending() != keys {
+				if sent.Add(1); c.core.Env.Pending() != keys {
 					early.Add(1)
 				}
 			}
@@ -152,22 +152,22 @@ func TestRequestsTakeOnlyTheLockOfTheirShard(t *testing.T) {
 	write := &Work{Kind: WorkUpdate, Part: part, Stamp: c.placement().Stamp(part), Key: key}
 	c.replica.Do(write)
 	message := func(m env.Message) []byte {
-		m.Cluster, m.Epoch, m.Part = c.core.env.Mark, write.Stamp, part
+		m.Cluster, m.Epoch, m.Part = c.core.Env.Mark, write.Stamp, part
 		return m.AppendTo(nil)
 	}
 	tagged := []byte("{divided0}2")
 	msgs := [][]byte{message(env.Message{Kind: env.MsgRead, Key: key}),
 		message(env.Message{Kind: env.MsgWrite, Key: tagged, Object: write.Result.Encoded}),
 		message(env.Message{Kind: env.MsgPaxos, Body: (&cas.Message{Kind: cas.Confirm}).AppendTo(nil)})}
-	for _, s := range c.core.shards {
-		s.mu.Lock()
+	for _, s := range c.core.Shards {
+		s.Mutex.Lock()
 	}
 	sent = nil
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		c.HandlePeer("n2", msgs)
-		c.core.shards[env.ShardOf(part)].mu.Unlock()
+		c.core.Shards[env.ShardOf(part)].Mutex.Unlock()
 		new(steppedCluster).startAll(c, 1, numberedOp(steppedGet, ""))
 	}()
 	select {

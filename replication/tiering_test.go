@@ -194,7 +194,7 @@ func TestClusterWithColdData(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if left := len(repair.Inspect(&n.core.repair).Unbuilt); left > 0 || db.Metrics().Tier.Requests > 0 {
+		if left := len(repair.Inspect(n.core.Repair).Unbuilt); left > 0 || db.Metrics().Tier.Requests > 0 {
 			t.Errorf("after a crash, %d trees must be rebuilt, after %d requests", left,
 				db.Metrics().Tier.Requests)
 		}

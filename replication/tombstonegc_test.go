@@ -25,8 +25,8 @@ func TestTombstoneCollectionKeepsUp(t *testing.T) {
 	l := newLocalCluster(t, 3, switches{InitialLevel: true}) // no acceptors to initialize
 	for _, c := range l.nodes {
 		c.mu.Lock()
-		c.core.env.Config.CollectGrace, c.core.env.Config.CollectInterval = time.Second, 100*time.Millisecond
-		*repair.Inspect(&c.core.repair).NextGC = 0
+		c.core.Env.Config.CollectGrace, c.core.Env.Config.CollectInterval = time.Second, 100*time.Millisecond
+		*repair.Inspect(c.core.Repair).NextGC = 0
 		c.mu.Unlock()
 	}
 	began, keys := time.Now(), *deletedKeys

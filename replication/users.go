@@ -8,6 +8,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/access"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/wire"
@@ -104,7 +105,7 @@ type memberUsers struct{ c *Cluster }
 func (m memberUsers) policy() (*access.Policy, error) {
 	m.c.mu.Lock()
 	defer m.c.mu.Unlock()
-	if u := &m.c.core.topology.Users; !u.IsCurrent() || u.Guard().Stale() {
+	if u := &m.c.core.Topology.Users; !u.IsCurrent() || u.Guard().Stale() {
 		// Clients retry this status on another node.
 		return nil, fmt.Errorf("%w: %v", wire.ErrOverloaded, access.ErrStale)
 	}
@@ -115,7 +116,7 @@ func (m memberUsers) policy() (*access.Policy, error) {
 // hold up the control shard.
 func (m memberUsers) change(ctx context.Context, change access.Change) (resp wire.UsersResponse,
 	err error) {
-	c, left := m.c, min(time.Until(wire.DeadlineOf(ctx, wire.DefaultTimeout)), maxRequestTime)
+	c, left := m.c, min(time.Until(wire.DeadlineOf(ctx, wire.DefaultTimeout)), core.MaxRequestTime)
 	if err := c.closed(); err != nil {
 		return resp, err
 	}
@@ -124,11 +125,11 @@ func (m memberUsers) change(ctx context.Context, change access.Change) (resp wir
 		err  error
 	}
 	done, s := make(chan outcome, 1), c.newStepping()
-	s.put(env.Control, input{task: func() {
-		e := c.core.env
-		c.core.topology.Users.Change(change, e.InnerDeadline(e.Now.Since+left),
+	s.Post(env.Control, func() {
+		e := c.core.Env
+		c.core.Topology.Users.Change(change, e.InnerDeadline(e.Now.Since+left),
 			func(resp wire.UsersResponse, err error) { done <- outcome{resp, err} })
-	}})
+	})
 	c.drive(s)
 	select {
 	case o := <-done:

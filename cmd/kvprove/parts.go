@@ -11,6 +11,8 @@ type suite struct {
 	description string
 }
 
+const core = "./replication/internal/core"
+
 // suites lists the suites in the order in which they run.
 var suites = []suite{
 	{"metamorphic", "./lsm/metamorphic", "^TestMetamorphic$", 12, 1, "",
@@ -27,19 +29,19 @@ var suites = []suite{
 		"corruption under an open database is detected, with no false positives"},
 	{"processes", "./cmd/kvd/internal/systemtest", "^TestProcess", 18, 1, "",
 		"a real node under load is killed, terminated, stopped, and its disk fills up"},
-	{"cluster", "./replication", "^Test(Simulation|Register)$", 20, 1, "",
+	{"cluster", core, "^Test(Simulation|Register)$", 20, 1, "",
 		"simulated clusters with crashes, network partitions, lost disks and clock skew"},
-	{"applications", "./replication", "^TestApplicationSimulation$", 8, 1, "fewpartitions",
+	{"applications", core, "^TestApplicationSimulation$", 8, 1, "fewpartitions",
 		"clients without causal contexts change nodes and retry, and read what they last wrote"},
-	{"moves", "./replication", "^TestMoves$", 12, 1, "fewpartitions",
+	{"moves", core, "^TestMoves$", 12, 1, "fewpartitions",
 		"simulated clusters whose nodes join, leave and are replaced under the same faults"},
-	{"expiry", "./replication", "^TestExpirySimulation$", 6, 1, "fewpartitions",
+	{"expiry", core, "^TestExpirySimulation$", 6, 1, "fewpartitions",
 		"simulated clusters whose values expire while clocks jump and drift"},
-	{"batches", "./replication", "^TestBatchSimulation$", 6, 1, "fewpartitions",
+	{"batches", core, "^TestBatchSimulation$", 6, 1, "fewpartitions",
 		"batches in simulated clusters are applied completely or not at all"},
-	{"bulk", "./replication", "^TestBulkSimulation$", 6, 1, "fewpartitions",
+	{"bulk", core, "^TestBulkSimulation$", 6, 1, "fewpartitions",
 		"bulk loads in simulated clusters give each key the guarantees of a single write"},
-	{"feed", "./replication", "^TestFeedSimulation$", 12, 1, "fewpartitions",
+	{"feed", core, "^TestFeedSimulation$", 12, 1, "fewpartitions",
 		"watchers of simulated clusters miss no change, and range queries stay exact"},
 	{"atomic", "./replication/internal/linear", "^TestAtomicKeys$", 12, 1, "fewpartitions",
 		"conditional writes in simulated clusters are linearizable"},

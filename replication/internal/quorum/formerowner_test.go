@@ -18,7 +18,7 @@ func TestWriteAtAFormerOwnerIsNotInDoubt(t *testing.T) {
 	e := sim.NewPartitionMove(t, 0, 0)
 	asks := e.OtherOwners[0]
 	e.NewOwner.Do(func(c *sim.Core) {
-		quorum.ResumeWrite(c.Quorum, env.Origin{Node: asks.ID, Token: 1}, wire.Op{Key: []byte(e.Key(1))}, 2,
+		quorum.ResumeWrite(c.Quorum(), env.Origin{Node: asks.ID, Token: 1}, wire.Op{Key: []byte(e.Key(1))}, 2,
 			replica.ErrStale)
 		m, err := env.DecodeMessage(c.Env.Effects[len(c.Env.Effects)-1].Message)
 		if err != nil || m.Kind != env.MsgForwarded {

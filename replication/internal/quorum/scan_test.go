@@ -11,7 +11,7 @@ import (
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
-	"kvd/replication/internal/corehook"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
@@ -201,7 +201,7 @@ func scansDuringFaults(t testing.TB, seed uint64) error {
 		return fmt.Errorf("only %d scans succeeded", scans)
 	}
 	s.Heal()
-	s.RunFor(corehook.ServedFor + sim.Timeout)
+	s.RunFor(core.ServedFor + sim.Timeout)
 	if s.Checker.Idle(); s.Failure != "" {
 		return errors.New(s.Failure)
 	}

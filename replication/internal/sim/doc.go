@@ -1,6 +1,6 @@
 // Package sim runs a whole cluster in one goroutine, on a simulated network, disks and clocks. A
 // seed determines every event, so a failure is reproducible. Only tests import this package. It
-// imports package replication, so those tests are in external test packages, such as quorum_test.
+// imports package core, so those tests are in external test packages, such as quorum_test.
 //
 // # Scenarios
 //

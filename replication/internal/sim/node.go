@@ -5,8 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication"
-	"kvd/replication/internal/corehook"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sim/fixture"
@@ -50,14 +49,8 @@ type Node struct {
 	BeforeWork func(*replica.Work) time.Duration // if set, it returns an additional latency
 }
 
-// Core is the state machine of a running node, together with its subsystems.
-type Core struct {
-	*replication.Core
-	corehook.Internals
-}
-
-// Health returns the readiness and the health issues of the node.
-func (c *Core) Health() replication.NodeHealth { return c.NodeHealth().(replication.NodeHealth) }
+// Core is the state machine of a running node.
+type Core = core.Core
 
 // Start starts a new process of the node from the contents of its disk.
 func (n *Node) Start() {
@@ -94,7 +87,7 @@ func (n *Node) Start() {
 		n.Cluster.Counters["starts with kept trees"]++
 	}
 	n.Cluster.Checker.Trees(n)
-	core, internals := corehook.NewCore(env.Config{
+	n.Core = core.New(env.Config{
 		Self: n.ID, Placement: place, Cluster: ClusterID, Incarnation: started.Incarnation,
 		Fresh: started.Fresh, Empty: started.Empty, Behind: started.CatchingUp,
 		Disk: n.Disk.Number, Known: known, Topology: topology,
@@ -103,8 +96,7 @@ func (n *Node) Start() {
 		CollectInterval: n.Cluster.Setup.grace() / 20, CollectGrace: n.Cluster.Setup.grace(),
 		FreshWait:  3 * time.Second,
 		ClockGrace: 20 * time.Second, MaxFeatureLevel: n.MaxLevel,
-	}, n.Replica, n.Cluster.Setup.Off, n.Cluster.Setup.Modes)
-	n.Core = &Core{core.(*replication.Core), internals}
+	}, n.Replica, core.Options{Off: n.Cluster.Setup.Off, Modes: n.Cluster.Setup.Modes})
 	if n.Cluster.Setup.interleaves {
 		n.shards = newInterleaver(n)
 	}

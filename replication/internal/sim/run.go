@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication/internal/corehook"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/register"
@@ -70,7 +70,7 @@ func (s *Cluster) Run() {
 		s.expire()
 	}
 	s.finishWatching()
-	s.RunFor(corehook.ServedFor + Timeout)
+	s.RunFor(core.ServedFor + Timeout)
 	s.Checker.Idle()
 }
 
@@ -236,7 +236,7 @@ func runSeed(t *testing.T, seed uint64, twice bool, change func(*Setup)) map[str
 // RepeatCommand returns the command that runs one seed of a test from the root of the module. It
 // includes the build tags, because the number of partitions changes what a seed does.
 func RepeatCommand(t testing.TB, seed uint64) string {
-	tags, dir := "", "replication"
+	tags, dir := "", "replication/internal/core"
 	if info, ok := debug.ReadBuildInfo(); ok {
 		dir = strings.TrimSuffix(strings.TrimPrefix(info.Path, "kvd/"), ".test")
 		for _, setting := range info.Settings {

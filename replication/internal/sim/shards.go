@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/corehook"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/linear"
 	"kvd/replication/internal/replica"
@@ -22,7 +22,7 @@ type interleaver struct {
 	process     int
 	rng         *rand.Rand
 	core        *Core
-	batch       corehook.Batch
+	batch       core.Batch
 	isScheduled bool
 	control     *env.Output // of a step of the control shard that has not published its view yet
 }
@@ -33,9 +33,10 @@ const (
 )
 
 func newInterleaver(n *Node) *interleaver {
-	sh := &interleaver{node: n, process: n.Process, core: n.Core, batch: n.Core.NewBatch(),
-		rng: rand.New(rand.NewPCG(n.Cluster.seed+1, uint64(n.Process)<<32|uint64(n.ID.Number())))}
-	sh.batch.Output().Recycles = true
+	sh := &interleaver{node: n, process: n.Process, core: n.Core,
+		batch: n.Core.NewBatch(&n.Core.Counts),
+		rng:   rand.New(rand.NewPCG(n.Cluster.seed+1, uint64(n.Process)<<32|uint64(n.ID.Number())))}
+	sh.batch.Out.Recycles = true
 	return sh
 }
 
@@ -61,7 +62,7 @@ func (sh *interleaver) after(limit time.Duration, fn func()) {
 }
 
 func (sh *interleaver) runSoon() {
-	if !sh.isScheduled && (sh.batch.Pending() != 0 || len(sh.batch.Output().Confirms) > 0) {
+	if !sh.isScheduled && (sh.batch.Pending() != 0 || len(sh.batch.Out.Confirms) > 0) {
 		sh.isScheduled = true
 		sh.after(maxBatchDelay, sh.runSome)
 	}
@@ -70,7 +71,7 @@ func (sh *interleaver) runSoon() {
 // runSome runs most of the shards that have inputs, and then performs their effects together.
 func (sh *interleaver) runSome() {
 	sh.isScheduled = false
-	b, counters := sh.batch, sh.node.Cluster.Counters
+	b, counters := &sh.batch, sh.node.Cluster.Counters
 	first := uint8(sh.rng.IntN(env.Shards))
 	for i := range uint8(env.Shards) {
 		number := (first + i) % env.Shards
@@ -91,7 +92,7 @@ func (sh *interleaver) runSome() {
 		}
 	}
 	b.SendConfirms(sh.node.Instant())
-	sh.perform(b.Output())
+	sh.perform(&b.Out)
 }
 
 func (sh *interleaver) hasNewTopology() bool {
@@ -101,7 +102,7 @@ func (sh *interleaver) hasNewTopology() bool {
 
 // beginControl runs a step of the control shard. It often delays the second half of the step.
 func (sh *interleaver) beginControl() {
-	b, out := sh.batch, &env.Output{Recycles: true}
+	b, out := &sh.batch, &env.Output{Recycles: true}
 	mayChangeTopology := b.HasMessage(env.Control, env.MsgTopology) ||
 		b.HasMessage(env.Control, env.MsgRegister)
 	if sh.rng.IntN(8) > 0 && !mayChangeTopology {
@@ -126,7 +127,7 @@ func (sh *interleaver) finishControl() {
 		if id := env.UnpublishedLink(c.Env, c.Repair); id != "" {
 			sh.node.Cluster.Failf("the view of %s has an outdated link to %s", sh.node.ID, id)
 		}
-		queued := &sh.batch.Output().Confirms
+		queued := &sh.batch.Out.Confirms
 		*queued = append(*queued, out.Confirms...)
 		sh.perform(out)
 	}
@@ -135,7 +136,7 @@ func (sh *interleaver) finishControl() {
 // handleNow makes the core handle the event of w, if that is still queued. A real node likewise
 // syncs only after the core has seen that the Work is visible.
 func (sh *interleaver) handleNow(w *replica.Work) {
-	b := sh.batch
+	b := &sh.batch
 	isQueued := func() bool {
 		return !sh.isStopped() && b.HasWork(w)
 	}
@@ -144,7 +145,7 @@ func (sh *interleaver) handleNow(w *replica.Work) {
 	}
 	if isQueued() {
 		b.Step(w.Shard, sh.node.Instant())
-		sh.perform(b.Output())
+		sh.perform(&b.Out)
 	}
 }
 
@@ -166,7 +167,7 @@ func (n *Node) operation(id uint64) env.Operation {
 }
 
 // ShardOf returns the data shard of a key.
-func (n *Node) ShardOf(key string) corehook.Shard {
+func (n *Node) ShardOf(key string) *core.Shard {
 	return n.Core.Shards[env.ShardOf(ring.PartitionOf([]byte(key)))]
 }
 

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/corehook"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -386,7 +386,7 @@ func (b *bank) finish() {
 	if s.seed%16 != 0 { // the remaining checks take many virtual seconds
 		return
 	}
-	s.RunFor(corehook.ServedFor + Timeout)
+	s.RunFor(core.ServedFor + Timeout)
 	s.Checker.Idle()
 	for _, t := range b.tags {
 		part := ring.PartitionOf(t.keys[0])

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/internal/corehook"
+	"kvd/replication/internal/offlinemerge"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/internal/sim/simdisk"
@@ -126,13 +126,13 @@ func (b *backup) check() {
 		s.Counters["backups that never completed"]++
 		return
 	}
-	var sources []corehook.NodeStore
+	var sources []*offlinemerge.Source
 	for i, n := range b.members {
-		sources = append(sources, corehook.NodeStore{Store: &simdisk.Disk{Live: b.checkpoints[i]},
-			Self: n.ID, Place: b.place})
+		sources = append(sources, &offlinemerge.Source{Self: n.ID, Place: b.place,
+			Store: &simdisk.Disk{Live: b.checkpoints[i]}})
 	}
 	states := make([]bankState, len(s.bank.tags))
-	err := corehook.EachMerged(sources, fixture.WallMillis,
+	err := offlinemerge.Each(sources, fixture.WallMillis,
 		func(key []byte, values []version.Sibling) error {
 			isKey := func(k []byte) bool { return bytes.Equal(k, key) }
 			for i, t := range s.bank.tags {

@@ -20,7 +20,7 @@ func TestDowngradedNodeBlocksMembershipChange(t *testing.T) {
 	m := sim.NewScriptedCluster(t, 3, env.Switches{})
 	c, back := m.Nodes[1].Core, m.Nodes[0].ID
 	hears := func(from *sim.Node, turn uint64) {
-		c.Handlers[env.MsgGossip](from.ID,
+		c.Handle(from.ID,
 			&env.Message{Kind: env.MsgGossip, ID: turn, Body: from.Core.Env.Members.Gossip(nil, false)})
 	}
 	for _, n := range m.Nodes {
@@ -48,14 +48,14 @@ func TestReconnectedNodeMustReportItsVersion(t *testing.T) {
 	m := sim.NewScriptedCluster(t, 3, env.Switches{})
 	c, back := m.Nodes[1].Core, m.Nodes[0]
 	reports := func(from *sim.Node) {
-		c.Handlers[env.MsgReport](from.ID, &env.Message{Kind: env.MsgReport, Body: topology.EncodeReport(0)})
+		c.Handle(from.ID, &env.Message{Kind: env.MsgReport, Body: topology.EncodeReport(0)})
 	}
 	change := ring.Change{Do: ring.Drain, Node: back.ID}
 	reports(m.Nodes[2])
 	for name, shows := range map[string]func(){
 		"a report": func() { reports(back) },
 		"gossip": func() {
-			c.Handlers[env.MsgGossip](back.ID,
+			c.Handle(back.ID,
 				&env.Message{Kind: env.MsgGossip, ID: 1, Body: back.Core.Env.Members.Gossip(nil, false)})
 		},
 	} {

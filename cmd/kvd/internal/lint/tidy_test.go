@@ -38,6 +38,8 @@ var forbiddenImports = []struct{ from, to string }{
 	{"replication$|replication/(internal|access|cas|client|fields|register|ring|version|wire)", "netquic"},
 	{"replication/(access|cas|client|fields|register|ring|version|wire)", "replication$|replication/internal"},
 	{"replication/internal/(quorum|linear|repair|topology)", "replication/internal/(quorum|linear|repair|topology)"},
+	{"replication/internal", "replication$"},
+	{"replication/internal/core", "replication/internal/(background|checkpoint|standalone)|lsm$"},
 	{"replication/internal/feed$", "lsm$|replication$|replication/internal"},
 	{"bench$", "lsm$|replication|netquic|cmd"},
 }
@@ -47,7 +49,7 @@ var forbiddenImports = []struct{ from, to string }{
 var (
 	deterministic = regexp.MustCompile(`^(compaction|lsm/kv|lsm/internal/(manifest|walfile)|` +
 		`replication(/(ring|version|cas|register|wire|fields))?|` +
-		`replication/internal/(gossip|env|feed|feedserver|linear|quorum|repair|topology|sim|sim/\w+))/\w+\.go$|` +
+		`replication/internal/(core|gossip|env|feed|feedserver|linear|quorum|repair|topology|sim|sim/\w+))/\w+\.go$|` +
 		`^(lsm/batch|lsm/procs/controller|replication/internal/stats/throttle)\.go$`)
 	shells = regexp.MustCompile(`^(compaction/run|replication/wire/deadline|replication/internal/sim/run|` +
 		`replication/((cluster|node|standalone|admission_)\w*|digest|multi|offlinemerge|stall|users))\.go$`)
@@ -133,16 +135,16 @@ func TestTidyImports(t *testing.T) {
 	}
 }
 
-// The simulator registers flags and links package testing, and its hook bypasses the locks of a Core.
+// The simulator registers flags and links package testing.
 func TestTidySimulatorIsOnlyForTests(t *testing.T) {
-	const sim, hook = "replication/internal/sim/", "replication/internal/corehook/"
+	const sim = "replication/internal/sim/"
 	for _, s := range sources(t) {
 		if s.isTest || strings.HasPrefix(s.path, sim) {
 			continue
 		}
 		for _, spec := range s.file.Imports {
 			dir := strings.TrimPrefix(strings.Trim(spec.Path.Value, `"`), "kvd/") + "/"
-			if strings.HasPrefix(dir, sim) || dir == hook && s.path != "replication/corehook.go" {
+			if strings.HasPrefix(dir, sim) {
 				t.Errorf("%s must not import %s", s.path, spec.Path.Value)
 			}
 		}
@@ -260,6 +262,26 @@ func TestTidyPureFiles(t *testing.T) {
 	}
 	if found < 100 {
 		t.Errorf("only %d files are checked; correct the pattern", found)
+	}
+}
+
+// The core performs no I/O: it returns effects, and its shell performs them.
+func TestTidyCoreHasNoIO(t *testing.T) {
+	forbidden := regexp.MustCompile(`^"(os|net|io|log|syscall)[/"]`)
+	found := 0
+	for _, s := range sources(t) {
+		if s.isTest || s.dir() != "replication/internal/core" {
+			continue
+		}
+		found++
+		for _, spec := range s.file.Imports {
+			if forbidden.MatchString(spec.Path.Value) {
+				t.Errorf("%s must not import %s", s.path, spec.Path.Value)
+			}
+		}
+	}
+	if found == 0 {
+		t.Error("no file is checked")
 	}
 }
 

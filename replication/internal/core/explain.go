@@ -1,4 +1,4 @@
-package replication
+package core
 
 import (
 	"encoding/base64"
@@ -16,7 +16,7 @@ import (
 
 // explainOp queries every node that may have a key, for kvd explain.
 type explainOp struct {
-	shard    *shard
+	shard    *Shard
 	id       uint64
 	from     env.Origin
 	op       wire.Op
@@ -31,31 +31,31 @@ type explainOp struct {
 // explainTimeout is how long an explanation waits for nodes that do not respond.
 const explainTimeout = 500 * time.Millisecond
 
-func (s *shard) startExplain(from env.Origin, op wire.Op, deadline time.Duration) {
+func (s *Shard) startExplain(from env.Origin, op wire.Op, deadline time.Duration) {
 	if cas.IsCommitKey(op.Key) { // its value holds the writes of other keys
-		s.env.Reject(from, replica.ErrReservedKey)
+		s.Env.Reject(from, replica.ErrReservedKey)
 		return
 	}
-	ex := &explainOp{shard: s, id: s.env.NewID(), from: from, op: op,
-		part: ring.PartitionOf(op.Key), deadline: min(deadline, s.env.Now.Since+explainTimeout)}
-	s.env.Begin(ex.id, ex)
-	s.env.WakeAt(ex.id, ex.deadline)
-	if s.env.IsLinearizable(op.Key) {
-		ex.askRound(s.env)
+	ex := &explainOp{shard: s, id: s.Env.NewID(), from: from, op: op,
+		part: ring.PartitionOf(op.Key), deadline: min(deadline, s.Env.Now.Since+explainTimeout)}
+	s.Env.Begin(ex.id, ex)
+	s.Env.WakeAt(ex.id, ex.deadline)
+	if s.Env.IsLinearizable(op.Key) {
+		ex.askRound(s.Env)
 	}
-	owners := s.env.Place.Owners(ex.part)
+	owners := s.Env.Place.Owners(ex.part)
 	// Owners come first.
-	nodes := slices.Concat(s.env.Place.Writers(ex.part), s.env.Place.Fallbacks(ex.part))
+	nodes := slices.Concat(s.Env.Place.Writers(ex.part), s.Env.Place.Fallbacks(ex.part))
 	for i, id := range nodes {
 		ex.nodes = append(ex.nodes, wire.ReplicaHas{Node: id, Owner: i < len(owners),
-			State: s.env.Liveness(id).String(), Answer: "none"})
+			State: s.Env.Liveness(id).String(), Answer: "none"})
 		ex.waiting++
-		if id == s.env.Self {
-			s.env.Do(&Work{Kind: WorkRead, For: env.ForExplain, ID: ex.id, Part: ex.part,
-				Key: op.Key})
+		if id == s.Env.Self {
+			s.Env.Do(&replica.Work{Kind: replica.WorkRead, For: env.ForExplain, ID: ex.id,
+				Part: ex.part, Key: op.Key})
 			continue
 		}
-		s.env.Send(id, ClassRequest, &env.Message{Kind: env.MsgRead, ID: ex.id, Key: op.Key})
+		s.Env.Send(id, env.ClassRequest, &env.Message{Kind: env.MsgRead, ID: ex.id, Key: op.Key})
 	}
 }
 
@@ -87,18 +87,18 @@ func (ex *explainOp) record(e *env.Env, node ring.NodeID, o version.Object, a en
 	}
 }
 
-func (s *shard) dotName(d version.Dot) string {
+func (s *Shard) dotName(d version.Dot) string {
 	if d.Actor == cas.Actor {
 		return cas.At(d.Seq).String()
 	}
 	name := fmt.Sprintf("%08x", d.Actor.Node())
-	if m, ok := s.env.Place.ByNumber(d.Actor.Node()); ok {
+	if m, ok := s.Env.Place.ByNumber(d.Actor.Node()); ok {
 		name = string(m.ID)
 	}
 	return fmt.Sprintf("%s.%d:%d", name, d.Actor.Incarnation(), d.Seq)
 }
 
-func (s *shard) explained(siblings []version.Sibling) (all []wire.ExplainedItem) {
+func (s *Shard) explained(siblings []version.Sibling) (all []wire.ExplainedItem) {
 	for _, x := range siblings {
 		item := wire.ExplainedItem{Dot: s.dotName(x.Dot), Tombstone: x.Tombstone,
 			Written: time.UnixMilli(int64(x.Stamp >> 16)).UTC().Format(time.RFC3339Nano),
@@ -191,8 +191,8 @@ func (ex *explainOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 }
 
 // explainWork records this node's object.
-func (s *shard) explainWork(w *Work) {
-	if ex, ok := s.env.Ops[w.ID].(*explainOp); ok {
-		ex.record(s.env, s.env.Self, w.Result.Object, env.AckOf(w.Result.Err))
+func (s *Shard) explainWork(w *replica.Work) {
+	if ex, ok := s.Env.Ops[w.ID].(*explainOp); ok {
+		ex.record(s.Env, s.Env.Self, w.Result.Object, env.AckOf(w.Result.Err))
 	}
 }

@@ -1,4 +1,4 @@
-package replication_test
+package core_test
 
 import (
 	"errors"

@@ -1,4 +1,4 @@
-package replication
+package core
 
 import (
 	"slices"
@@ -40,13 +40,13 @@ func (a *epochAge) observe(now time.Duration, epoch uint64) {
 // stuckMoves finds the nodes that moves are waiting for in vain. Members send their reports only to
 // the rebalance coordinator, so other nodes cannot tell.
 func (c *Core) stuckMoves() (all []StuckMove) {
-	if c.env.Topology.Paused {
+	if c.Env.Topology.Paused {
 		return nil
 	}
-	f := stuckFinder{View: c.topology.Rebalancer.View(), isLost: c.env.IsLost,
+	f := stuckFinder{View: c.Topology.Rebalancer.View(), isLost: c.Env.IsLost,
 		oldEpoch: c.health.epochs.old}
 	for part := range ring.Partition(ring.Partitions) {
-		move := c.env.Place.Move(part)
+		move := c.Env.Place.Move(part)
 		if move == nil {
 			continue
 		}

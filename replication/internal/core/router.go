@@ -1,9 +1,10 @@
-package replication
+package core
 
 import (
 	"fmt"
 
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -11,7 +12,7 @@ import (
 type router struct {
 	modes    []env.Mode // in the order of Core.modes
 	messages [256]func(from ring.NodeID, m *env.Message)
-	work     [256]func(w *Work)
+	work     [256]func(w *replica.Work)
 }
 
 // add registers handlers. It panics if an input has a handler already.

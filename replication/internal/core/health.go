@@ -1,10 +1,11 @@
-package replication
+package core
 
 import (
 	"slices"
 	"time"
 
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/gossip"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -91,44 +92,44 @@ const healthCheckInterval = 250 * time.Millisecond
 
 func (c *Core) tickHealth() {
 	h := &c.health
-	h.epochs.observe(c.env.Now.Since, c.env.Place.Epoch)
-	if h.wasComplete || c.env.Now.Since < h.nextCheck {
+	h.epochs.observe(c.Env.Now.Since, c.Env.Place.Epoch)
+	if h.wasComplete || c.Env.Now.Since < h.nextCheck {
 		return
 	}
-	h.nextCheck = c.env.Now.Since + healthCheckInterval
-	if c.env.Ready && !c.env.StartedEmpty && !c.isJoining() && !c.hasLostVote() {
+	h.nextCheck = c.Env.Now.Since + healthCheckInterval
+	if c.Env.Ready && !c.Env.StartedEmpty && !c.isJoining() && !c.hasLostVote() {
 		progress, _ := c.catchUp()
 		h.wasComplete = progress.Missing == 0
 	}
 }
 
-// nodeHealth reports the state of this node. It changes nothing.
-func (c *Core) nodeHealth() NodeHealth {
+// Health reports the state of this node. It changes nothing.
+func (c *Core) Health() NodeHealth {
 	progress, canProgress := c.catchUp()
-	progress.Keys, progress.ExpectedKeys = c.repair.CatchUp.KeyProgress()
-	h := NodeHealth{NotReady: c.whyNotReady(canProgress), Starting: !c.env.Ready, CatchUp: progress,
-		VoteLost: c.hasLostVote(), DiskIsCopy: c.env.IsReplaced(c.env.Self, c.env.Config.Disk,
-			c.env.StartedEmpty),
-		LostPartitions: c.topology.Incarnation.LostPartitions,
-		LowDiskSpace:   c.env.Replica.DiskState().LacksRoom(),
-		BuildingTrees:  c.repair.AntiEntropy.IsBuilding()}
-	for _, m := range c.env.Place.Members {
+	progress.Keys, progress.ExpectedKeys = c.Repair.CatchUp.KeyProgress()
+	h := NodeHealth{NotReady: c.whyNotReady(canProgress), Starting: !c.Env.Ready, CatchUp: progress,
+		VoteLost: c.hasLostVote(), DiskIsCopy: c.Env.IsReplaced(c.Env.Self, c.Env.Config.Disk,
+			c.Env.StartedEmpty),
+		LostPartitions: c.Topology.Incarnation.LostPartitions,
+		LowDiskSpace:   c.Env.Replica.DiskState().LacksRoom(),
+		BuildingTrees:  c.Repair.AntiEntropy.IsBuilding()}
+	for _, m := range c.Env.Place.Members {
 		// A released version does not report that it has caught up; equal trees prove it.
-		_, isFresh, _ := c.topology.Reports.LastDisk(m.ID)
-		if l := c.env.Link(m.ID); isFresh && l.Up && l.EqualAt <= l.Since {
+		_, isFresh, _ := c.Topology.Reports.LastDisk(m.ID)
+		if l := c.Env.Link(m.ID); isFresh && l.Up && l.EqualAt <= l.Since {
 			h.PeersCatchingUp = append(h.PeersCatchingUp, m.ID)
 		}
 	}
-	if state, ahead := c.env.Clocks.Assess(); state == env.ClockWrong {
+	if state, ahead := c.Env.Clocks.Assess(); state == env.ClockWrong {
 		h.ClockSkewSeconds = ahead.Seconds()
 	}
-	if c.env.Topology == nil {
+	if c.Env.Topology == nil {
 		return h
 	}
-	h.MovingPartitions = c.env.Topology.Progress(func(ring.Partition) int64 { return 0 }).Partitions
-	h.VotersChanging = c.env.Known.Turn == 1 || len(c.env.Known.Before) > 0
-	if c.topology.Rebalancer.Coordinator() == c.env.Self {
-		h.VotersChanging = h.VotersChanging || c.topology.Rebalancer.WantedVoters() != nil
+	h.MovingPartitions = c.Env.Topology.Progress(func(ring.Partition) int64 { return 0 }).Partitions
+	h.VotersChanging = c.Env.Known.Turn == 1 || len(c.Env.Known.Before) > 0
+	if c.Topology.Rebalancer.Coordinator() == c.Env.Self {
+		h.VotersChanging = h.VotersChanging || c.Topology.Rebalancer.WantedVoters() != nil
 		h.StuckMoves = c.stuckMoves()
 	}
 	return h
@@ -137,17 +138,17 @@ func (c *Core) nodeHealth() NodeHealth {
 // whyNotReady returns NodeHealth.NotReady.
 func (c *Core) whyNotReady(isReceiving bool) string {
 	switch {
-	case c.env.Replica.StallError() != nil:
+	case c.Env.Replica.StallError() != nil:
 		return "its disk is stalled"
-	case c.env.IsRejected():
+	case c.Env.IsRejected():
 		return "the other members reject this node"
-	case c.topology.Users.Guard().Stale() && c.reachesPeer():
+	case c.Topology.Users.Guard().Stale() && c.reachesPeer():
 		return "refusing clients until it can enforce the current users"
 	case c.health.wasComplete:
 		return ""
-	case !c.env.Ready:
+	case !c.Env.Ready:
 		return "asking its peers for its previous incarnation"
-	case c.isJoining() && !c.env.Topology.Paused && c.env.Now.Since < c.env.Config.FreshWait:
+	case c.isJoining() && !c.Env.Topology.Paused && c.Env.Now.Since < c.Env.Config.FreshWait:
 		return "joining the cluster"
 	case isReceiving:
 		return "catching up"
@@ -158,8 +159,8 @@ func (c *Core) whyNotReady(isReceiving bool) string {
 }
 
 func (c *Core) reachesPeer() bool {
-	return slices.ContainsFunc(c.env.Place.Members, func(m ring.Member) bool {
-		return m.ID != c.env.Self && c.env.Reachable(m.ID)
+	return slices.ContainsFunc(c.Env.Place.Members, func(m ring.Member) bool {
+		return m.ID != c.Env.Self && c.Env.Reachable(m.ID)
 	})
 }
 
@@ -170,23 +171,23 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 	// votes. No request needs those votes unless a bucket is linearizable.
 	needsVotes := c.hasLinearizableBucket()
 	for part := range ring.Partition(ring.Partitions) {
-		isOwner := c.env.Place.Owns(c.env.Self, part)
+		isOwner := c.Env.Place.Owns(c.Env.Self, part)
 		if !isOwner && !c.restoresReplica(part) {
 			continue
 		}
 		p.Partitions++
 		// Ordinary keys are received from each replica separately. Moves and the recovery of a
 		// linearizable vote may need all replicas at once.
-		each, all := c.repair.CatchUp.Awaited(part), []ring.NodeID(nil)
+		each, all := c.Repair.CatchUp.Awaited(part), []ring.NodeID(nil)
 		if c.health.isCopy {
-			each = c.repair.CatchUp.Unreceived(part)
+			each = c.Repair.CatchUp.Unreceived(part)
 		}
 		abstains := isOwner && c.abstainsFrom(part)
 		if abstains || !isOwner {
-			all = env.Pick(c.env.Place.Owners(part), func(id ring.NodeID) bool {
-				return id != c.env.Self && !c.env.IsLost(id)
+			all = env.Pick(c.Env.Place.Owners(part), func(id ring.NodeID) bool {
+				return id != c.Env.Self && !c.Env.IsLost(id)
 			})
-			isHeld := !isOwner && c.env.Topology.Paused
+			isHeld := !isOwner && c.Env.Topology.Paused
 			canProgress = canProgress || !isHeld && !slices.ContainsFunc(all, c.isUnavailable)
 		}
 		canProgress = canProgress || !c.areUnavailable(each)
@@ -194,10 +195,10 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 		case len(each) > 0 || abstains || !isOwner:
 			p.Missing++
 			p.WaitsFor = union(union(p.WaitsFor, each), all)
-		case c.repair.Verification.IsPending(part):
+		case c.Repair.Verification.IsPending(part):
 			p.Unverified++
 		}
-		if abstains && needsVotes || isOwner && !c.repair.CatchUp.ReadsCount(part) {
+		if abstains && needsVotes || isOwner && !c.Repair.CatchUp.ReadsCount(part) {
 			p.NoQuorum = append(p.NoQuorum, part)
 		}
 	}
@@ -207,22 +208,22 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 // restoresReplica reports whether a partition is moving to this node because it has fewer replicas
 // than it should have, as opposed to being rebalanced.
 func (c *Core) restoresReplica(part ring.Partition) bool {
-	move := c.env.Place.Move(part)
-	return move != nil && slices.Contains(move.To, c.env.Self) && move.Missing(c.env.IsLost) > 0
+	move := c.Env.Place.Move(part)
+	return move != nil && slices.Contains(move.To, c.Env.Self) && move.Missing(c.Env.IsLost) > 0
 }
 
 // abstainsFrom reports whether this replica cannot vote on the linearizable keys of a partition
 // until it has heard from the others. A sole replica has nothing to wait for.
 func (c *Core) abstainsFrom(part ring.Partition) bool {
-	return c.env.Level() >= ring.Linearizable && c.env.Config.Disk != 0 &&
-		len(c.env.Place.Owners(part)) > 1 && !c.env.Replica.CanVote(part)
+	return c.Env.Level() >= ring.Linearizable && c.Env.Config.Disk != 0 &&
+		len(c.Env.Place.Owners(part)) > 1 && !c.Env.Replica.CanVote(part)
 }
 
 func (c *Core) hasLinearizableBucket() bool {
-	if c.env.Topology == nil {
+	if c.Env.Topology == nil {
 		return false
 	}
-	rules := c.env.Topology.Rules()
+	rules := c.Env.Topology.Rules()
 	return slices.ContainsFunc(rules.Buckets(), func(name string) bool {
 		r := rules.Rule(name)
 		return r.Policy == version.Linearizable || r.Next == version.Linearizable
@@ -232,8 +233,8 @@ func (c *Core) hasLinearizableBucket() bool {
 // isUnavailable reports whether there is no point in waiting for a peer. Shortly after a start, a
 // peer that is merely slow to connect can be taken for down, so it is given FreshWait.
 func (c *Core) isUnavailable(id ring.NodeID) bool {
-	return c.env.IsLost(id) || c.env.Link(id).IsExcluded() ||
-		c.env.Now.Since >= c.env.Config.FreshWait && c.env.Liveness(id) == Down
+	return c.Env.IsLost(id) || c.Env.Link(id).IsExcluded() ||
+		c.Env.Now.Since >= c.Env.Config.FreshWait && c.Env.Liveness(id) == gossip.Down
 }
 
 func (c *Core) areUnavailable(ids []ring.NodeID) bool {
@@ -241,35 +242,35 @@ func (c *Core) areUnavailable(ids []ring.NodeID) bool {
 }
 
 func (c *Core) isJoining() bool {
-	self, _ := c.env.Place.Member(c.env.Self)
-	return c.env.Topology != nil && self.State == ring.Joining
+	self, _ := c.Env.Place.Member(c.Env.Self)
+	return c.Env.Topology != nil && self.State == ring.Joining
 }
 
 func (c *Core) hasLostVote() bool {
 	isOldDisk := func(v register.Voter) bool {
-		return v.Node == c.env.Self && v.Disk != 0 && v.Disk != c.env.Config.Disk
+		return v.Node == c.Env.Self && v.Disk != 0 && v.Disk != c.Env.Config.Disk
 	}
-	return slices.ContainsFunc(c.env.Known.Voters, isOldDisk) ||
-		slices.ContainsFunc(c.env.Known.Before, isOldDisk)
+	return slices.ContainsFunc(c.Env.Known.Voters, isOldDisk) ||
+		slices.ContainsFunc(c.Env.Known.Before, isOldDisk)
 }
 
 // canRegainVote reports whether enough other voters may be running, with the disks that hold their
 // votes, to give a vote to this node's disk.
 func (c *Core) canRegainVote() bool {
 	var present []register.Voter
-	for _, v := range slices.Concat(c.env.Known.Voters, c.env.Known.Before) {
+	for _, v := range slices.Concat(c.Env.Known.Voters, c.Env.Known.Before) {
 		disk := v.Disk
-		if reported, _, ok := c.topology.Reports.LastDisk(v.Node); ok {
+		if reported, _, ok := c.Topology.Reports.LastDisk(v.Node); ok {
 			disk = reported
 		}
-		if v.Node == c.env.Self {
-			disk = c.env.Config.Disk
+		if v.Node == c.Env.Self {
+			disk = c.Env.Config.Disk
 		}
-		if disk == v.Disk && !c.isUnavailable(v.Node) && !c.env.Link(v.Node).Older {
+		if disk == v.Disk && !c.isUnavailable(v.Node) && !c.Env.Link(v.Node).Older {
 			present = append(present, v)
 		}
 	}
-	return c.env.Known.CanChange(present)
+	return c.Env.Known.CanChange(present)
 }
 
 // union adds ids to a sorted set.

@@ -1,4 +1,4 @@
-package replication
+package core
 
 import (
 	"fmt"
@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/internal/sim/simdisk"
@@ -33,8 +34,8 @@ func largeCore(t testing.TB) *Core {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return newCore(Config{Self: "n1", Placement: p, Cluster: 1, Incarnation: 5,
-		Rand: rand.New(rand.NewPCG(1, 1))}, r, coreOptions{})
+	return New(env.Config{Self: "n1", Placement: p, Cluster: 1, Incarnation: 5,
+		Rand: rand.New(rand.NewPCG(1, 1))}, r, Options{})
 }
 
 // fastestRun returns the shortest of several runs of fn, which excludes interference by other
@@ -54,18 +55,18 @@ func fastestRun(runs int, fn func()) time.Duration {
 func TestCoreStepIsFastInLargeCluster(t *testing.T) {
 	testform.SkipRace(t, "one goroutine")
 	c := largeCore(t)
-	now := Instant{Since: time.Second}
-	c.Step(now, Event{Kind: EventTick})
-	c.env.Replica.Hints().Add([]uint32{ring.NodeID("n7").Number()}, 1)
+	now := env.Instant{Since: time.Second}
+	c.Step(now, env.Event{Kind: env.EventTick})
+	c.Env.Replica.Hints().Add([]uint32{ring.NodeID("n7").Number()}, 1)
 	const events = 100
 	if took := fastestRun(20, func() {
 		for range events {
-			c.Step(now, Event{Kind: EventLink, From: "nobody"})
+			c.Step(now, env.Event{Kind: env.EventLink, From: "nobody"})
 		}
 	}) / events; took > 10*time.Microsecond {
 		t.Errorf("an event with a pending hint takes %v", took)
 	}
-	if took := fastestRun(20, func() { c.repair.TombstoneGC.AllReachable() }); took > time.Millisecond {
+	if took := fastestRun(20, func() { c.Repair.TombstoneGC.AllReachable() }); took > time.Millisecond {
 		t.Errorf("AllReachable takes %v", took)
 	}
 }

@@ -1,4 +1,4 @@
-package replication
+package core
 
 import (
 	"bytes"
@@ -7,13 +7,14 @@ import (
 
 	"kvd/replication/cas"
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
 // input is a decoded event. One of work, message, confirmed, request and task is set.
 type input struct {
-	work      *Work
+	work      *replica.Work
 	from      ring.NodeID
 	message   *env.Message
 	confirmed *env.Message // a response to a MsgConfirm, which several shards receive
@@ -45,42 +46,48 @@ type inbox struct {
 	chunk []byte // see keep
 }
 
-// add queues an event. A Message must remain valid until its shard has run.
-func (in *inbox) add(now Instant, e *Event) {
+// Add queues an event. A Message must remain valid until its shard has run.
+func (in *inbox) Add(now env.Instant, e *env.Event) {
 	switch e.Kind {
-	case EventTick:
+	case env.EventTick:
 		in.pending |= 1 << env.Control
 		in.addDue(now)
-	case EventRequest:
-		in.addRequest(e.Token, e.Request, e.Deadline)
-	case EventMessage:
-		in.addMessage(e.From, e.Message)
-	case EventWork:
-		in.addWork(e.Work)
-	case EventLink:
+	case env.EventRequest:
+		in.AddRequest(e.Token, e.Request, e.Deadline)
+	case env.EventMessage:
+		in.AddMessage(e.From, e.Message)
+	case env.EventWork:
+		in.AddWork(e.Work)
+	case env.EventLink:
 		from, up := e.From, e.Up
-		in.put(env.Control, input{task: func() { in.core.linkChanged(from, up) }})
+		in.put(env.Control, input{task: func() { in.core.LinkChanged(from, up) }})
 	}
 }
 
 // addDue requests a step of every shard that has a timer due.
-func (in *inbox) addDue(now Instant) {
-	for number, s := range in.core.shards {
-		if s.wakeAt.get() <= now.Since {
+func (in *inbox) addDue(now env.Instant) {
+	for number, s := range in.core.Shards {
+		if s.wakeAt.Get() <= now.Since {
 			in.pending |= 1 << number
 		}
 	}
 }
 
-func (in *inbox) addWork(w *Work) { in.put(w.Shard, input{work: w}) }
+// AddWork queues the event of w.
+func (in *inbox) AddWork(w *replica.Work) { in.put(w.Shard, input{work: w}) }
 
-func (in *inbox) addTasks(tasks []env.Task) {
+// Post queues a function that runs within a step of a shard.
+func (in *inbox) Post(shard uint8, task func()) { in.put(shard, input{task: task}) }
+
+// AddTasks queues tasks that steps have posted.
+func (in *inbox) AddTasks(tasks []env.Task) {
 	for _, t := range tasks {
 		in.put(t.Shard, input{task: t.Run})
 	}
 }
 
-func (in *inbox) addRequest(token uint64, req []byte, deadline time.Duration) {
+// AddRequest queues a copy of a client request.
+func (in *inbox) AddRequest(token uint64, req []byte, deadline time.Duration) {
 	in.requests = append(in.requests, clientRequest{token: token, deadline: deadline})
 	r := &in.requests[len(in.requests)-1]
 	r.raw = in.keep(req)
@@ -88,7 +95,8 @@ func (in *inbox) addRequest(token uint64, req []byte, deadline time.Duration) {
 	in.put(shardOfOp(&r.op), input{request: r})
 }
 
-func (in *inbox) addMessage(from ring.NodeID, msg []byte) {
+// AddMessage queues a peer message, which must remain valid until its shard has run.
+func (in *inbox) AddMessage(from ring.NodeID, msg []byte) {
 	in.messages = append(in.messages, env.Message{})
 	m := &in.messages[len(in.messages)-1]
 	var err error
@@ -124,9 +132,22 @@ func (in *inbox) put(shard uint8, x input) {
 	in.size++
 }
 
-// next returns the first shard that needs a step. The control shard comes first, because a peer
+// Pending has one bit for each shard that needs a step.
+func (in *inbox) Pending() uint32 { return in.pending }
+
+// Size returns the number of inputs that were queued since the batch was last empty.
+func (in *inbox) Size() int { return in.size }
+
+// Discard removes all inputs.
+func (in *inbox) Discard() {
+	for in.pending != 0 {
+		in.done(in.Next())
+	}
+}
+
+// Next returns the first shard that needs a step. The control shard comes first, because a peer
 // sends a new topology ahead of the messages that depend on it.
-func (in *inbox) next() uint8 { return uint8(bits.TrailingZeros32(in.pending)) }
+func (in *inbox) Next() uint8 { return uint8(bits.TrailingZeros32(in.pending)) }
 
 // done removes the inputs of a shard that has run.
 func (in *inbox) done(shard uint8) {

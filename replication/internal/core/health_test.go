@@ -1,4 +1,4 @@
-package replication_test
+package core_test
 
 import (
 	"fmt"
@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/repair"
 	"kvd/replication/internal/sim"
@@ -202,7 +202,7 @@ func TestCoordinatorReportsStuckMove(t *testing.T) {
 	}
 	s.RunFor(time.Second)
 	got := s.ByID[s.Nodes[0].Core.Topology.Rebalancer.Coordinator()].Core.Health().StuckMoves
-	if len(got) != 1 || got[0].Node != "n4" || got[0].Cause != replication.StuckNodeDown || got[0].Partitions == 0 {
+	if len(got) != 1 || got[0].Node != "n4" || got[0].Cause != core.StuckNodeDown || got[0].Partitions == 0 {
 		t.Errorf("stuck moves: %+v", got)
 	}
 }

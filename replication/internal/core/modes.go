@@ -1,4 +1,4 @@
-package replication
+package core
 
 import (
 	"slices"
@@ -30,4 +30,10 @@ func (l modeList) indexOf(key []byte, p version.Policy) int {
 		}
 	}
 	return last
+}
+
+// HasInlineReads reports whether one replica may serve a read of a key without the core. It is safe
+// for concurrent use.
+func (c *Core) HasInlineReads(key []byte, p version.Policy) bool {
+	return c.modes[c.modes.indexOf(key, p)].HasInlineReads
 }

@@ -1,4 +1,4 @@
-package replication
+package core
 
 import (
 	"kvd/replication/ring"
@@ -19,6 +19,35 @@ func (p *parsedCaches) of(t *ring.Topology) ring.CacheBuckets {
 		*p = parsedCaches{topology: t, buckets: t.Settings.Caches()}
 	}
 	return p.buckets
+}
+
+// Caches returns the cache buckets. It takes no lock, because it may precede every write.
+func (c *Core) Caches() ring.CacheBuckets {
+	t := c.Env.PublishedTopology()
+	if t == nil {
+		return nil
+	}
+	parsed := c.publishedCaches.Load()
+	if parsed == nil || parsed.topology != t {
+		parsed = &parsedCaches{t, t.Settings.Caches()}
+		c.publishedCaches.Store(parsed)
+	}
+	return parsed.buckets
+}
+
+// CacheWriters returns the members that a request may add keys of a cache bucket to. It is safe for
+// concurrent use.
+func (c *Core) CacheWriters(req []byte) []ring.NodeID {
+	op, err := wire.DecodeOp(req)
+	if err != nil || !op.Changes() {
+		return nil
+	}
+	caches := c.Caches()
+	_, isCached := caches.Of(op.Key)
+	if applyDefaultTTL(caches, &op) || op.Kind == wire.KindInvoke && isCached {
+		return c.Env.Replica.Placement().Writers(ring.PartitionOf(op.Key))
+	}
+	return nil
 }
 
 // applyDefaultTTL gives the puts of op that have no expiry the TTL of their bucket. It reports

@@ -1,4 +1,4 @@
-package replication
+package core
 
 import (
 	"slices"
@@ -22,10 +22,10 @@ func (ex *explainOp) askRound(e *env.Env) {
 	m := cas.Message{Kind: cas.Confirm, ID: ex.id} // round 0 is rejected with the promised round
 	for _, id := range e.Place.Writers(ex.part) {
 		if id == e.Self {
-			ex.shard.linear.AskAcceptor(id, ex.part, m)
+			ex.shard.Linear.AskAcceptor(id, ex.part, m)
 			continue
 		}
-		e.Send(id, ClassRequest, &env.Message{Kind: env.MsgPaxos, Part: ex.part,
+		e.Send(id, env.ClassRequest, &env.Message{Kind: env.MsgPaxos, Part: ex.part,
 			Body: m.AppendTo(nil)})
 	}
 }

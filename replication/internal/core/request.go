@@ -1,9 +1,7 @@
-package replication
+package core
 
 import (
-	"cmp"
 	"context"
-	"fmt"
 	"time"
 
 	"kvd/lsm/budget"
@@ -15,10 +13,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// maxRequestTime caps the deadline of a request. Timers and the record that detects a duplicate
+// MaxRequestTime caps the deadline of a request. Timers and the record that detects a duplicate
 // stay in memory until the deadline, even after the response.
 // It must be shorter than the tombstone grace period of a cache; see repair.TombstoneGC.
-const maxRequestTime = time.Minute
+const MaxRequestTime = time.Minute
 
 // adminPending is the number of administrative requests that may exceed Config.MaxPending.
 const adminPending = 256
@@ -33,41 +31,41 @@ func originOf(node ring.NodeID, token uint64, op *wire.Op) env.Origin {
 }
 
 // request admits a client request, or rejects it if too many are in flight.
-func (s *shard) request(r *clientRequest) {
+func (s *Shard) request(r *clientRequest) {
 	from := originOf("", r.token, &r.op)
-	if !s.env.Admit() && (!from.IsAdmin || s.env.Pending() > s.env.Config.MaxPending+adminPending) {
-		s.env.Counts.Overloaded++
-		s.env.Reject(from, wire.ErrOverloaded)
+	if !s.Env.Admit() && (!from.IsAdmin || s.Env.Pending() > s.Env.Config.MaxPending+adminPending) {
+		s.Env.Counts.Overloaded++
+		s.Env.Reject(from, wire.ErrOverloaded)
 		return
 	}
-	deadline := min(r.deadline, s.env.Now.Since+maxRequestTime)
+	deadline := min(r.deadline, s.Env.Now.Since+MaxRequestTime)
 	if r.op.Kind != wire.KindRing && r.op.Kind != wire.KindAwait { // they get no data from peers
-		s.env.NoteDeadline(deadline)
+		s.Env.NoteDeadline(deadline)
 	}
 	s.serve(from, &r.op, r.err, r.raw, deadline)
 }
 
 // serve dispatches a request. op and err are the result of decoding raw, of which serve takes
 // ownership.
-func (s *shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadline time.Duration) {
+func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadline time.Duration) {
 	if err == nil {
 		err = op.Check()
 	}
-	if err == nil && deadline <= s.env.Now.Since {
+	if err == nil && deadline <= s.Env.Now.Since {
 		err = context.DeadlineExceeded // it has waited for the shard, or for a feature level
 	}
 	if err == nil && s.isMisled(op) {
-		err = &wire.EpochError{Have: op.Epoch, Want: s.env.Place.Epoch}
+		err = &wire.EpochError{Have: op.Epoch, Want: s.Env.Place.Epoch}
 	}
 	if err == nil && op.Kind != wire.KindExplain && len(op.Key) > 0 &&
-		s.env.Config.Policy(op.Key) == version.Closed {
+		s.Env.Config.Policy(op.Key) == version.Closed {
 		err = replica.ErrBucketClosed
 	}
 	if err != nil {
-		s.env.Reject(from, err)
+		s.Env.Reject(from, err)
 		return
 	}
-	applyDefaultTTL(s.caches.of(s.env.Topology), op)
+	applyDefaultTTL(s.caches.of(s.Env.Topology), op)
 	if mayAccessLegacyObject(op) {
 		// Every owner must see the deletion: one that kept the value would reject commit records.
 		if op.Tombstone {
@@ -82,7 +80,7 @@ func (s *shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		wire.KindInvoke:
 		mode, err := s.modeFor(op)
 		if err != nil {
-			s.env.Reject(from, err)
+			s.Env.Reject(from, err)
 			return
 		}
 		mode.Start(from, *op, raw, deadline)
@@ -91,22 +89,22 @@ func (s *shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 	case wire.KindExplain:
 		s.startExplain(from, *op, deadline)
 	case wire.KindMembers:
-		s.core.topology.Manager.StartMembers(from, *op, raw, deadline)
+		s.core.Topology.Manager.StartMembers(from, *op, raw, deadline)
 	case wire.KindJournal, wire.KindAwait:
 		s.core.feed.Start(from, op, deadline)
 	case wire.KindRing:
-		s.env.RespondJSON(from, s.core.Ring())
+		s.Env.RespondJSON(from, s.core.Ring())
 	}
 }
 
 // modeFor returns the mode that serves a request with keys, or an error if that mode does not
 // support the request.
-func (s *shard) modeFor(op *wire.Op) (env.Mode, error) {
+func (s *Shard) modeFor(op *wire.Op) (env.Mode, error) {
 	index := s.modeIndex(op.Key)
 	switch op.Kind {
 	case wire.KindChange, wire.KindTransact, wire.KindInvoke:
 		if !s.core.modes[index].HasTransactions {
-			return nil, s.env.NotLinearizable()
+			return nil, s.Env.NotLinearizable()
 		}
 	case wire.KindBatch:
 		err := s.checkBatchKey(op.Key, index)
@@ -121,7 +119,7 @@ func (s *shard) modeFor(op *wire.Op) (env.Mode, error) {
 }
 
 // checkBatchKey returns an error if a key cannot be in a batch for the mode at the given position.
-func (s *shard) checkBatchKey(key []byte, batchMode int) error {
+func (s *Shard) checkBatchKey(key []byte, batchMode int) error {
 	const advice = "; write one key at a time"
 	index := s.modeIndex(key)
 	if spec := &s.core.modes[index]; !spec.HasBatches {
@@ -133,11 +131,11 @@ func (s *shard) checkBatchKey(key []byte, batchMode int) error {
 	return nil
 }
 
-func (s *shard) modeIndex(key []byte) int {
-	return s.core.modes.indexOf(key, s.env.Config.Policy(key))
+func (s *Shard) modeIndex(key []byte) int {
+	return s.core.modes.indexOf(key, s.Env.Config.Policy(key))
 }
 
-func (s *shard) lastMode() env.Mode { return s.router.modes[len(s.router.modes)-1] }
+func (s *Shard) lastMode() env.Mode { return s.router.modes[len(s.router.modes)-1] }
 
 // mayAccessLegacyObject reports whether a request reads or deletes the key of a commit record.
 // Such a request succeeds only if the key has a client's value; see replica.IsLegacy.
@@ -148,7 +146,7 @@ func mayAccessLegacyObject(op *wire.Op) bool {
 
 // isMisled reports whether a client has chosen this node by an outdated ring. Any node can serve
 // any request, but a current owner responds sooner.
-func (s *shard) isMisled(op *wire.Op) bool {
+func (s *Shard) isMisled(op *wire.Op) bool {
 	part := op.Part
 	switch op.Kind {
 	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindTransact:
@@ -157,70 +155,28 @@ func (s *shard) isMisled(op *wire.Op) bool {
 	default:
 		return false
 	}
-	return op.Epoch != 0 && part < ring.Partitions && op.Epoch < s.env.Place.Stamp(part) &&
-		!s.env.Place.Owns(s.env.Self, part)
+	return op.Epoch != 0 && part < ring.Partitions && op.Epoch < s.Env.Place.Stamp(part) &&
+		!s.Env.Place.Owns(s.Env.Self, part)
 }
 
 // forwardedHere serves a request that another node has forwarded.
-func (s *shard) forwardedHere(from ring.NodeID, m *env.Message) {
-	const maxMillis = uint64(maxRequestTime / time.Millisecond)
+func (s *Shard) forwardedHere(from ring.NodeID, m *env.Message) {
+	const maxMillis = uint64(MaxRequestTime / time.Millisecond)
 	left := time.Duration(min(m.Millis, maxMillis)) * time.Millisecond
-	if !s.served.add(s.env, from, m.ID, s.env.Now.Since+left) {
+	if !s.served.add(s.Env, from, m.ID, s.Env.Now.Since+left) {
 		return
 	}
-	deadline, isTimely := s.env.ForwardedDeadline(from, m, left)
+	deadline, isTimely := s.Env.ForwardedDeadline(from, m, left)
 	if !isTimely {
 		return
 	}
-	s.env.NoteDeadline(deadline)
+	s.Env.NoteDeadline(deadline)
 	raw := append([]byte(nil), m.Body...)
 	op, err := wire.DecodeOp(raw)
 	o := originOf(from, m.ID, &op)
 	o.IsTimed = m.Timing.IsPresent
-	if !s.env.Retain(o, forwardCopies*len(raw)) {
+	if !s.Env.Retain(o, forwardCopies*len(raw)) {
 		err = budget.ErrExhausted
 	}
 	s.serve(o, &op, err, raw, deadline)
-}
-
-// Ring describes the cluster as this node sees it.
-func (c *Core) Ring() wire.Ring {
-	r := wire.Ring{Epoch: c.env.Place.Epoch, Cluster: fmt.Sprintf("%016x", c.env.Config.Cluster),
-		Replicas: c.env.Place.N, Self: c.env.Self, Objects: c.env.Replica.ObjectCount(),
-		Level: c.env.Level(), MaxLevel: c.topology.Manager.MaxLevel()}
-	if c.env.Topology != nil {
-		r.Buckets, r.Generation, r.Restored = c.env.Topology.Buckets, new(c.env.Generation()),
-			c.env.IsRestored()
-	}
-	index := map[ring.NodeID]int{}
-	for i, m := range c.env.Place.Members {
-		index[m.ID] = i
-		rm := wire.RingMember{ID: m.ID, Addr: cmp.Or(m.ClientAddr, m.Addr), Zone: m.Zone,
-			Weight: max(m.Weight, 1), State: c.env.Liveness(m.ID).String(),
-			Connected:   m.ID == c.env.Self,
-			Incarnation: c.env.Members.Incarnation(m.ID),
-			Hints:       c.env.Replica.Hints().Of(m.ID.Number())}
-		rm.Twins = c.duplicatesOf(m.ID)
-		if l := c.env.Links[m.ID]; l != nil {
-			rm.Connected, rm.Refuses = l.Up, l.Standing == env.Rejecting
-			rm.TooOld = l.IsTooOld
-			if l.EqualAt > 0 {
-				ago := (c.env.Now.Since - l.EqualAt).Seconds()
-				rm.EqualSeconds = &ago
-			}
-		}
-		r.Members = append(r.Members, rm)
-	}
-	for p := range ring.Partitions {
-		var owners []int
-		for i, id := range c.env.Place.Owners(ring.Partition(p)) {
-			owners = append(owners, index[id])
-			r.Members[index[id]].Partitions++
-			if i == 0 {
-				r.Members[index[id]].Primaries++
-			}
-		}
-		r.Owners = append(r.Owners, owners)
-	}
-	return r
 }

@@ -1,0 +1,19 @@
+// Package core is the logic of a cluster member, as a deterministic state machine that consumes
+// events and returns effects. It starts no goroutines, reads no clock, performs no I/O, and takes
+// randomness only from its configuration. Every peer message enters through it. A whole cluster can
+// therefore be simulated reproducibly in one goroutine (package sim), and replication.Cluster is
+// the shell that runs it on a real network and disk.
+//
+// # Shards
+//
+// The core has data shards, stateless shards and one control shard; see docs/architecture.md. The
+// control shard publishes its state as an immutable view at the end of a step, before the effects
+// of that step are performed. The other shards load the view once per step, so the outcome is the
+// same as under one lock. They change the control shard's state by posting a task to it. A new
+// topology is in all data shards before the node stores or reports it.
+//
+// Shards have no goroutines of their own. The goroutine that receives a batch runs the shards in
+// turn, and then sends the messages of all of them together. If processors are idle, it divides a
+// large batch among several goroutines. [Core.Step] runs the shards in a fixed order. The simulator
+// also runs them in random order, and while the control shard is in the middle of a step.
+package core

@@ -1,0 +1,9 @@
+package core_test
+
+import (
+	"testing"
+
+	"kvd/replication/internal/sim"
+)
+
+func TestMain(m *testing.M) { sim.Main(m) }
