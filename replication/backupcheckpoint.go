@@ -108,7 +108,10 @@ func (n checkpointNode) IsLevelRaised() (bool, error) {
 }
 
 func (n checkpointNode) Send(to ring.NodeID, body []byte) bool {
-	m := env.Message{Kind: env.MsgCheckpoint, Cluster: n.mark(), Body: body}
+	n.c.mu.Lock()
+	e := n.c.core.Env
+	m := env.Message{Kind: env.MsgCheckpoint, Cluster: e.Mark, Epoch: e.Place.Epoch, Body: body}
+	n.c.mu.Unlock()
 	return n.c.options.Send(to, env.ClassRequest, m.AppendTo(nil))
 }
 
@@ -120,32 +123,9 @@ func (n checkpointNode) Checkpoint(ctx context.Context, dir string, fixed func()
 	return n.c.node.db.CheckpointContext(lsm.OnCheckpointFixed(ctx, fixed), dir)
 }
 
-func (n checkpointNode) mark() uint64 {
-	n.c.mu.Lock()
-	defer n.c.mu.Unlock()
-	return n.c.core.Env.Mark
-}
-
-// receive reports whether msg is a MsgCheckpoint, and if so handles it.
-func (n checkpointNode) receive(from ring.NodeID, msg []byte) bool {
-	if len(msg) == 0 || env.Kind(msg[0]) != env.MsgCheckpoint {
-		return false
-	}
-	n.handle(from, msg)
-	return true
-}
-
-// handle ignores a message from outside the cluster.
-func (n checkpointNode) handle(from ring.NodeID, msg []byte) {
-	s := n.c.checkpoints.Load()
-	m, err := env.DecodeMessage(msg)
-	if _, isMember := n.c.placement().Member(from); s == nil || !isMember {
-		return
-	}
-	if err == nil && m.Cluster == n.mark() {
-		err = s.Handle(from, m.Body)
-	}
-	if err != nil {
-		n.c.node.malformed.Add(1)
+// handleCheckpoint performs an EffectCheckpoint.
+func (c *Cluster) handleCheckpoint(e *Effect) {
+	if s := c.checkpoints.Load(); s != nil && s.Handle(e.To, e.Message) != nil {
+		c.node.malformed.Add(1)
 	}
 }

@@ -90,8 +90,6 @@ type Cluster struct {
 	gone     chan error // see Gone
 	followed followed
 
-	full fullCaches
-
 	outside   atomic.Pointer[rejectedError] // if set, client requests are rejected with it
 	exclusion exclusion                     // under mu
 
@@ -334,6 +332,7 @@ func (c *Cluster) tickLoop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
+		c.core.FullCaches.IsOwnFull.Store(c.node.isCacheFull())
 		c.step(Event{Kind: EventTick})
 		// A concurrent step either is seen by NextWake, or finds Never and lowers it.
 		c.sleeping.Set(env.Never)
@@ -345,7 +344,6 @@ func (c *Cluster) tickLoop(ctx context.Context) {
 		warn := c.core.Counts.WrongCluster > 0 && c.core.Env.Standings[env.Rejecting] > 0 && !warned
 		c.mu.Unlock()
 		c.updateRejection()
-		c.announceFullCache()
 		isStale = c.logStaleUsers(isStale)
 		for _, o := range changes {
 			c.logLiveness(o)
@@ -369,13 +367,8 @@ func (c *Cluster) logLiveness(o gossip.Change) {
 
 // HandlePeer processes messages from a peer. It does not retain them.
 func (c *Cluster) HandlePeer(from string, msgs [][]byte) {
-	c.announceFullCache()
 	s := c.newStepping()
 	for _, msg := range msgs {
-		if (checkpointNode{c}).receive(ring.NodeID(from), msg) ||
-			c.receiveFullCache(ring.NodeID(from), msg) {
-			continue
-		}
 		followsControl := s.Pending()&(1<<env.Control) != 0 // for example, a topology
 		if !followsControl && c.control.tryAddVote(ring.NodeID(from), msg) {
 			continue

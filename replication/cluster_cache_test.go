@@ -27,9 +27,9 @@ func TestIdleMemberRenewsTheAnnouncementOfItsFullCache(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		for range 1000 {
 			time.Sleep(10 * time.Millisecond)
-			age := time.Since(full.born) - time.Duration(full.full.announced.Load())
-			if isKnown := peer.isCacheFullAt(full.options.Self); !isKnown || age > 2*cacheFullInterval {
-				t.Fatalf("the last announcement is %v old; the peer delays writes: %v", age, isKnown)
+			left := peer.core.FullCaches.Until(full.options.Self) - time.Since(peer.born)
+			if isKnown := peer.isCacheFullAt(full.options.Self); !isKnown || left < 300*time.Millisecond {
+				t.Fatalf("the last announcement lapses in %v; the peer delays writes: %v", left, isKnown)
 			}
 		}
 	})

@@ -112,7 +112,7 @@ func (c *Cluster) tickBy(at time.Duration) {
 	}
 }
 
-// respondAndSend performs all effects of s except Work.
+// respondAndSend performs the effects of s that concern clients and the transport.
 func (c *Cluster) respondAndSend(s *stepping) {
 	for i := range s.Out.Effects {
 		if e := &s.Out.Effects[i]; e.Kind == EffectAnswer {
@@ -154,20 +154,21 @@ func (c *Cluster) answer(all []answeredCall) {
 	}
 }
 
-// execute executes the Work among effects. It hands Work that would block to the workers.
+// execute performs the effects that respondAndSend leaves. It hands Work that would block to the
+// workers.
 func (c *Cluster) execute(s *stepping, effects []Effect) {
 	for i := range effects {
-		w := effects[i].Work
-		if w == nil {
-			if effects[i].Kind == env.EffectInvoke {
-				c.invoke(s, &effects[i])
+		switch e := &effects[i]; e.Kind {
+		case env.EffectInvoke:
+			c.invoke(s, e)
+		case env.EffectCheckpoint:
+			c.handleCheckpoint(e)
+		case EffectWork:
+			if sync, done := c.replica.TryDo(e.Work); done {
+				s.executed(e.Work, sync)
+			} else {
+				c.enqueue(e.Work)
 			}
-			continue
-		}
-		if sync, done := c.replica.TryDo(w); done {
-			s.executed(w, sync)
-		} else {
-			c.enqueue(w)
 		}
 	}
 }

@@ -64,3 +64,31 @@ func TestPromiseIsCountedOnce(t *testing.T) {
 			n.WrongEpoch, n.Malformed, n.Strangers)
 	}
 }
+
+// These messages get the checks of the core, like all others.
+func TestCacheAndCheckpointMessagesOfOutsidersAreRejected(t *testing.T) {
+	c := idleMember(t, func(env.Kind) {})
+	checkpoints, err := c.BackupCheckpoints(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer checkpoints.Close()
+	receive := func(from string, mark uint64) {
+		for _, kind := range []env.Kind{env.MsgCacheFull, env.MsgCheckpoint} {
+			m := env.Message{Kind: kind, Cluster: mark} // releases send no epoch
+			c.HandlePeer(from, [][]byte{m.AppendTo(nil)})
+		}
+	}
+	receive("n9", c.core.Env.Mark)
+	receive("n2", c.core.Env.Mark+1)
+	if n := c.Counts().Strangers; n != 2 || c.isAnyCacheFull() || c.node.malformed.Load() != 0 {
+		t.Errorf("%d messages from non-members are counted, or a message was handled", n)
+	}
+	receive("n3", c.core.Env.Mark)
+	if c.core.FullCaches.Until("n3") == 0 || c.core.FullCaches.Until("n2") != 0 {
+		t.Error("the announcement of a member was not recorded for it alone")
+	}
+	if n := c.node.malformed.Load(); n != 1 {
+		t.Errorf("the checkpoint service received %d empty messages, want 1", n)
+	}
+}

@@ -1,6 +1,7 @@
 package core
 
 import (
+	"bytes"
 	"math/rand/v2"
 	"sync/atomic"
 	"time"
@@ -27,6 +28,7 @@ type Core struct {
 	feed       feedserver.Service
 	duplicates map[ring.NodeID]duplicateID // duplicate node IDs
 	health     healthState
+	FullCaches FullCaches
 
 	// Fixed after New.
 	Shards [1 + env.DataShards]*Shard // by number
@@ -68,7 +70,8 @@ func New(cfg env.Config, r *replica.Replica, o Options) *Core {
 	c.feed.Init(e, catchUp)
 	c.health.isCopy = e.IsRestored()
 
-	c.router.add(env.Routes{Messages: env.MessageHandlers{env.MsgClock: e.Clocks.Message}})
+	c.router.add(env.Routes{Messages: env.MessageHandlers{env.MsgClock: e.Clocks.Message,
+		env.MsgCacheFull: c.cacheFull, env.MsgCheckpoint: c.checkpoint}})
 	c.router.add(c.Topology.Routes())
 	c.router.add(c.Repair.Routes())
 	c.router.add(c.feed.Routes())
@@ -137,8 +140,9 @@ func (c *Core) runControl(now env.Instant, inputs []input, out *env.Output) {
 	c.Repair.Expiry.Tick()
 	modesNext := c.tickModes()
 	c.tickHealth()
+	cachesNext := c.FullCaches.tick(c.Env, len(c.Caches()) > 0)
 	c.wakeAt.Set(min(c.Env.NextTimer(), c.Env.Clocks.NextWake(), c.Topology.NextWake(),
-		c.Repair.NextWake(), modesNext, feedNext))
+		c.Repair.NextWake(), modesNext, feedNext, cachesNext))
 	c.end(inputs, out)
 }
 
@@ -219,6 +223,16 @@ func (c *Core) promised(from ring.NodeID, m *env.Message) {
 	if c.isFromMember(from, m) && m.Epoch == c.Env.Place.Stamp(m.Part) {
 		c.Linear.Promised(from, m)
 	}
+}
+
+func (c *Core) cacheFull(from ring.NodeID, _ *env.Message) {
+	c.FullCaches.announced(from, c.Env.Now.Since)
+}
+
+// checkpoint passes a validated message to the shell, because checkpoints are file operations.
+func (c *Core) checkpoint(from ring.NodeID, m *env.Message) {
+	c.Env.Effects = append(c.Env.Effects,
+		env.Effect{Kind: env.EffectCheckpoint, To: from, Message: bytes.Clone(m.Body)})
 }
 
 // serveAgain returns a request that has waited in the control shard to its data shard.

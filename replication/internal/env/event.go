@@ -51,11 +51,12 @@ const (
 type EffectKind uint8
 
 const (
-	EffectSend    EffectKind = iota + 1 // send Message to To
-	EffectWork                          // execute Work, then report an EventWork
-	EffectAnswer                        // respond to the request Token
-	EffectMembers                       // the other members are now Members
-	EffectInvoke                        // pass the payload Message to the handler of invocations
+	EffectSend       EffectKind = iota + 1 // send Message to To
+	EffectWork                             // execute Work, then report an EventWork
+	EffectAnswer                           // respond to the request Token
+	EffectMembers                          // the other members are now Members
+	EffectInvoke                           // pass the payload Message to the handler of invocations
+	EffectCheckpoint                       // pass the body Message, whose sender is To, to package checkpoint
 )
 
 // Effect is an action that a Core asks its caller to perform. The caller may retain Message, Answer

@@ -58,8 +58,8 @@ const (
 	// have reported the feature level ring.Users.
 	MsgUsers Kind = 32
 
-	// MsgCheckpoint coordinates the checkpoints of a backup (package checkpoint), outside the core.
-	// It is meant only for members that support the feature level ring.Transactions.
+	// MsgCheckpoint coordinates the checkpoints of a backup (package checkpoint). It is meant
+	// only for members that support the feature level ring.Transactions.
 	MsgCheckpoint Kind = 33
 
 	// MsgConfirm is a list of Confirms, or the response to it. It is sent only to a node that has
@@ -71,7 +71,7 @@ const (
 	MsgAwait   Kind = 36 // waits for a new entry in the journal, or reports one
 
 	// MsgCacheFull asks the receiver to delay the writes of cache buckets for a moment. It is
-	// handled outside the core, and sent only at the feature level ring.Caches.
+	// sent only at the feature level ring.Caches.
 	MsgCacheFull Kind = 37
 )
 
