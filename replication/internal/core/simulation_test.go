@@ -3,6 +3,7 @@ package core_test
 import (
 	"testing"
 
+	"kvd/cmd/kvprove/observed"
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
@@ -20,7 +21,12 @@ func TestApplicationSimulation(t *testing.T) {
 	if ring.Partitions < 1024 && !testing.Short() {
 		seeds = 300
 	}
-	sim.RunSeeds(t, "applications", seeds, 8, sim.DrawApplications)
+	sim.RunSeeds(t, "applications", seeds, 8, func(s *sim.Setup) {
+		sim.DrawApplications(s)
+		s.NewHistory = func(hasSiblings, hasWrongClocks bool) sim.History {
+			return &observed.Key{HasSiblings: hasSiblings, HasWrongClocks: hasWrongClocks}
+		}
+	})
 }
 
 // TestBatchSimulation runs the simulator with clients that write batches.

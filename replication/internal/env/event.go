@@ -56,7 +56,7 @@ const (
 	EffectAnswer                           // respond to the request Token
 	EffectMembers                          // the other members are now Members
 	EffectInvoke                           // pass the payload Message to the handler of invocations
-	EffectCheckpoint                       // pass the body Message, whose sender is To, to package checkpoint
+	EffectCheckpoint                       // pass Message, which To has sent, to package checkpoint
 )
 
 // Effect is an action that a Core asks its caller to perform. The caller may retain Message, Answer

@@ -6,7 +6,6 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"kvd/cmd/kvprove/observed"
 	"kvd/lsm"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -14,15 +13,22 @@ import (
 
 const maxApplicationTimeout = 5 * time.Second
 
+// History checks the reads of a key against the results of its writes. A delete writes "".
+type History interface {
+	Acknowledged(value string)
+	Unknown(value string)
+	CheckRead(values []string) error
+}
+
 // application is a client behind a load balancer. It uses no causal context, sends each request to
 // any node, and repeats a write until it is acknowledged. It is the only writer of its keys, so
-// package observed can check its reads from calls and results alone.
+// a History can check its reads from calls and results alone.
 type application struct {
 	sim    *Cluster
 	name   string
 	rng    *rand.Rand
 	keys   []string
-	known  map[string]*observed.Key
+	known  map[string]History
 	writes int
 	// timeout may be shorter or longer than the time after which a node gives up on a silent peer.
 	timeout time.Duration
@@ -32,7 +38,7 @@ type application struct {
 // covers: all but lost disks for strict quorums, and only delays and wrong clocks for sloppy ones.
 func DrawApplications(s *Setup) {
 	choice := s.Faults.Delay.Microseconds()
-	s.Applications, s.Bootstraps, s.Moves, s.IsNew = true, true, true, true
+	s.Bootstraps, s.Moves, s.IsNew = true, true, true
 	s.WriteLevel, s.ReadLevel, s.Wipes = ring.Quorum, ring.Quorum, false
 	s.Nodes = max(s.Replicas, 3+s.Nodes%3)
 	s.Denser, s.Length = 2, s.Length/2
@@ -45,7 +51,7 @@ func DrawApplications(s *Setup) {
 }
 
 func startApplication(s *Cluster, number int) *application {
-	a := &application{sim: s, name: fmt.Sprint("a", number), known: map[string]*observed.Key{},
+	a := &application{sim: s, name: fmt.Sprint("a", number), known: map[string]History{},
 		rng: rand.New(rand.NewPCG(s.seed, uint64(number)+2000))}
 	a.timeout = []time.Duration{time.Second, maxApplicationTimeout}[a.rng.IntN(2)]
 	for i := range 2 {
@@ -54,8 +60,8 @@ func startApplication(s *Cluster, number int) *application {
 			key = ring.Atomic + "/" + key
 		}
 		a.keys = append(a.keys, key)
-		a.known[key] = &observed.Key{HasSiblings: !s.Setup.CAS && !s.Setup.LWW,
-			HasWrongClocks: s.Setup.LWW && s.Setup.Clocks}
+		a.known[key] = s.Setup.NewHistory(!s.Setup.CAS && !s.Setup.LWW,
+			s.Setup.LWW && s.Setup.Clocks)
 	}
 	s.Net.After(time.Duration(a.rng.IntN(300))*time.Millisecond, a.next)
 	return a

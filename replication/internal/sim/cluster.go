@@ -9,7 +9,6 @@ import (
 
 	"github.com/anishathalye/porcupine"
 
-	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/internal/sim/simdisk"
@@ -59,8 +58,8 @@ const ClusterID = 0x51
 // therefore skips the test under the detector, unless t comes from [Concurrent].
 func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 	t.Helper()
-	if _, isConcurrent := t.(concurrentTest); !isConcurrent {
-		testform.SkipRace(t, "a simulation has one goroutine")
+	if _, isConcurrent := t.(concurrentTest); !isConcurrent && isRace() {
+		t.Skip("a simulation has one goroutine; it runs without the race detector")
 	}
 	rng := rand.New(rand.NewPCG(seed, 1))
 	s := &Cluster{seed: seed, Setup: drawSetup(rng), Rand: rng,
@@ -125,7 +124,7 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 		s.AddSpare(fmt.Sprintf("s%d", i+1))
 	}
 	for i := range s.Setup.Clients {
-		if s.Setup.Applications {
+		if s.Setup.NewHistory != nil {
 			s.apps = append(s.apps, startApplication(s, i))
 		} else {
 			startClient(s, i)

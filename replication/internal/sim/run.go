@@ -15,7 +15,6 @@ import (
 	"testing"
 	"time"
 
-	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
@@ -46,7 +45,7 @@ func (s *Cluster) Run() {
 	s.Ending = true
 	s.Heal()
 	s.Net.Run(s.Setup.Length + s.Setup.scaled(Timeout+2*time.Second) + s.Setup.Late)
-	if s.Setup.Applications {
+	if s.Setup.NewHistory != nil {
 		s.RunFor(maxApplicationTimeout)
 	}
 	s.converge()
@@ -168,7 +167,7 @@ func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func
 		return
 	}
 	began, first := time.Now(), uint64(1)
-	if testform.Race {
+	if isRace() {
 		seeds = min(seeds, 2) // two workers are enough to expose shared state
 	}
 	if *seedCount > 0 {
@@ -239,13 +238,26 @@ func RepeatCommand(t testing.TB, seed uint64) string {
 	tags, dir := "", "replication/internal/core"
 	if info, ok := debug.ReadBuildInfo(); ok {
 		dir = strings.TrimSuffix(strings.TrimPrefix(info.Path, "kvd/"), ".test")
+	}
+	if list := buildSetting("-tags"); list != "" {
+		tags = " -tags " + list
+	}
+	return fmt.Sprintf("go test%s ./%s -run '%s$' -sim.seed=%d", tags, dir, t.Name(), seed)
+}
+
+// isRace reports whether the race detector is enabled.
+func isRace() bool { return buildSetting("-race") == "true" }
+
+// buildSetting returns the value of a flag with which the test binary was built, or "".
+func buildSetting(flag string) string {
+	if info, ok := debug.ReadBuildInfo(); ok {
 		for _, setting := range info.Settings {
-			if setting.Key == "-tags" {
-				tags = " -tags " + setting.Value
+			if setting.Key == flag {
+				return setting.Value
 			}
 		}
 	}
-	return fmt.Sprintf("go test%s ./%s -run '%s$' -sim.seed=%d", tags, dir, t.Name(), seed)
+	return ""
 }
 
 // Main runs the tests of a package that has simulations. Call it from TestMain.

@@ -36,8 +36,9 @@ type Setup struct {
 	CAS          bool // clients use only a linearizable bucket
 	Transactions bool // they send transactions too; see TestTransactionSimulation
 	Caches       bool // their bucket is a cache without a TTL or a size; see TestCacheSimulation
-	Applications bool // clients check only their own calls; see TestApplicationSimulation
-	Watches      bool // a watcher follows the change feed of their bucket; see TestFeedSimulation
+	// NewHistory, if set, makes the clients applications that check only their own calls.
+	NewHistory func(hasSiblings, hasWrongClocks bool) History
+	Watches    bool // a watcher follows the change feed of their bucket; see TestFeedSimulation
 
 	Denser      int           // if not 0, divides the duration of faults and the time between them
 	Late        time.Duration // maximum extra delay of one in fifty messages

@@ -120,11 +120,9 @@ func TestTidyImports(t *testing.T) {
 			checked++
 			for _, spec := range s.file.Imports {
 				path := strings.Trim(spec.Path.Value, `"`)
-				isTestSupport := s.dir() == "replication/internal/sim" &&
-					(path == "kvd/cmd/kvprove/testform" || path == "kvd/cmd/kvprove/observed")
 				// The logic of a watcher is shared with the simulator, and a rule keeps it as light as the client.
 				isWatcher := s.dir() == "replication/client" && path == "kvd/replication/internal/feed"
-				if to.MatchString(path) && !isTestSupport && !isWatcher {
+				if to.MatchString(path) && !isWatcher {
 					t.Errorf("%s must not import %s", s.path, path)
 				}
 			}
