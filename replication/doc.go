@@ -1,6 +1,9 @@
 // Package replication implements the server side of kvd: a standalone node, and a member of a
-// Dynamo-style cluster. Use it to embed a node in a program. A program that only sends requests
-// needs package kvd/replication/client instead.
+// Dynamo-style cluster.
+//
+// To embed a node in a program, call [kvd/replication/server.Open], which combines this package
+// with the storage engine and the QUIC transport. To send requests only, call
+// [kvd/replication/connect.Dial]. Use this package directly to supply a transport of your own.
 //
 // A [Node] serves one lsm database to clients. A [Cluster] is one member of a cluster. The cluster
 // divides keys into partitions, stores each partition on N replicas, and keeps accepting writes
