@@ -9,7 +9,7 @@
 //
 // Each suite (see parts.go) is a test that takes seconds under go test and continues with new seeds
 // when it is given -budget. Suites print counters ("proof: recoveries 123"), which kvprove sums.
-// With -record, it saves the results in cmd/kvprove/results.
+// With -record, it saves the results in cmd/kvprove/results, which git ignores.
 //
 // # Methods
 //

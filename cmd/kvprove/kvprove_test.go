@@ -77,7 +77,7 @@ func TestParseSeededBugs(t *testing.T) {
 
 const counterPatch = `counters are replaced instead of added
 
-tests: ./cmd/kvprove ^TestLedger$
+tests: ./cmd/kvprove ^TestRecordAppendsRuns$
 
 --- a/cmd/kvprove/run.go
 +++ b/cmd/kvprove/run.go
@@ -100,7 +100,7 @@ func TestSeededBugIsCaught(t *testing.T) {
 		t.Fatal(err)
 	}
 	c, err := x.buildAndTest(t.Context(), t.TempDir())
-	if err != nil || !c.caught || c.by != "TestLedger" {
+	if err != nil || !c.caught || c.by != "TestRecordAppendsRuns" {
 		t.Errorf("caught: %v by %q, %v", c.caught, c.by, err)
 	}
 	x.run = "^TestPartsNameTests$"
@@ -143,34 +143,19 @@ func TestScannerSumsCounters(t *testing.T) {
 	}
 }
 
-func TestLedger(t *testing.T) {
-	page, err := renderLedger([]byte(`{"date":"2026-01-02","commit":"abc","seconds":90,` +
-		`"parts":["crash"],"figures":{"recoveries":1000,"kills":3}}` + "\n" +
-		`{"date":"2026-01-03","commit":"def+","seconds":60,"parts":["crash","fuzz"],` +
-		`"failed":["fuzz"],"figures":{"recoveries":234}}` + "\n"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, want := range []string{"| kills | 3 | 3 |", "| recoveries | 1,234 | 234 |",
-		"| 2026-01-02 | abc | 1.5 | crash | none |", "| 2026-01-03 | def+ | 1.0 | crash, fuzz | fuzz |"} {
-		if !bytes.Contains(page, []byte(want+"\n")) {
-			t.Errorf("no line %s in\n%s", want, page)
+func TestRecordAppendsRuns(t *testing.T) {
+	t.Chdir(t.TempDir())
+	sum := counters{}
+	for range 2 {
+		sum.add(counters{"kills": 3})
+		if err := record(recordedRun{Counters: sum}); err != nil {
+			t.Fatal(err)
 		}
 	}
-	if _, err := renderLedger([]byte("no JSON\n")); err == nil {
-		t.Error("an invalid ledger was rendered without an error")
-	}
-	inRoot(t)
-	data, err := os.ReadFile(ledgerFile)
-	if os.IsNotExist(err) {
-		return // nothing was recorded yet
-	}
-	want, renderErr := renderLedger(data)
-	if err = errors.Join(err, renderErr); err != nil {
-		t.Fatal(err)
-	}
-	if got, err := os.ReadFile(ledgerPage); err != nil || !bytes.Equal(got, want) {
-		t.Errorf("%s does not match %s: %v", ledgerPage, ledgerFile, err)
+	data, err := os.ReadFile(resultsDir + "/ledger.jsonl")
+	first, second, _ := strings.Cut(string(data), "\n")
+	if err != nil || !strings.Contains(first, `"kills":3`) || !strings.Contains(second, `"kills":6`) {
+		t.Errorf("recorded %q, %v", data, err)
 	}
 }
 

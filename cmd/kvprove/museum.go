@@ -14,8 +14,6 @@ import (
 	"time"
 )
 
-const museumPage = "cmd/kvprove/results/museum.md"
-
 // defaultBugBudget is enough for the fixed workload of most tests on a busy machine.
 const defaultBugBudget = time.Minute
 
@@ -85,7 +83,7 @@ func runMuseum(ctx context.Context, s settings, temp string) error {
 	}
 	if s.record {
 		page := renderMuseum(results, stale)
-		if err := os.WriteFile(moduleFile(museumPage), page, 0o644); err != nil {
+		if err := saveResult("museum.md", os.O_TRUNC, page); err != nil {
 			return err
 		}
 	}

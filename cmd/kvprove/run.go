@@ -83,9 +83,9 @@ func listSuites() error {
 	return w.Flush()
 }
 
-// reportTotals prints the summed counters and, with -record, appends them to the ledger.
+// reportTotals prints the summed counters and, with -record, saves them.
 func reportTotals(s settings, results []result, took time.Duration) error {
-	e := ledgerEntry{
+	e := recordedRun{
 		Date:     time.Now().UTC().Format("2006-01-02"),
 		Commit:   commit(),
 		Seconds:  int64(took.Seconds()),
