@@ -37,7 +37,7 @@ func TestFormerOwnerKeepsNoWrite(t *testing.T) {
 	key := e.Key(1)
 	e.NewOwner.Do(func(c *sim.Core) {
 		op := wire.Op{Key: []byte(key), Value: []byte("v")}
-		quorum.ResumeWrite(c.Quorum, env.Origin{Node: e.OtherOwners[0].ID, Token: 1}, op, 1, nil)
+		quorum.ResumeWrite(c.Quorum(), env.Origin{Node: e.OtherOwners[0].ID, Token: 1}, op, 1, nil)
 	})
 	e.RunFor(time.Second)
 	if left := e.Holds(e.NewOwner); len(left) > 0 {
