@@ -122,6 +122,9 @@ const (
 	// FlagCompare asks the receiver of a write to report what it had stored beyond it; see package
 	// overwrite. Older releases ignore this bit in a write, whereas they reject unknown ones.
 	FlagCompare = FlagFound
+	// FlagUnused is set in the MsgPaxos with which an acceptor closes a round, if it has never
+	// stored an object of the partition and knows of no purge. Older releases ignore the bit there.
+	FlagUnused = FlagAny
 )
 
 // These are the Digest of a MsgWriteAck from a replica that has followed FlagCompare. Its entries

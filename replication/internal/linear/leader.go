@@ -268,14 +268,6 @@ func (lm *Mode) paxosMessage(from ring.NodeID, m *env.Message) {
 	}
 }
 
-// Promised handles a response to a Promise in the control shard. It ignores a malformed one, which
-// the data shard of the partition counts.
-func (lm *Mode) Promised(from ring.NodeID, m *env.Message) {
-	if about, err := cas.DecodeMessage(m.Body); err == nil && len(about.Key) == 0 {
-		lm.paxosResponse(from, m.Part, &about)
-	}
-}
-
 // acceptorResponded sends the local acceptor's response, once it is durable if it must be.
 func (lm *Mode) acceptorResponded(w *replica.Work) {
 	q := w.Question
@@ -302,8 +294,11 @@ func (lm *Mode) acceptorResponded(w *replica.Work) {
 		lm.paxosResponse(lm.env.Self, w.Part, &q.Response)
 		return
 	}
-	lm.env.Send(w.From, env.ClassRequest, &env.Message{Kind: env.MsgPaxos, Part: w.Part,
-		Body: lm.encode(&q.Response)})
+	m := env.Message{Kind: env.MsgPaxos, Part: w.Part, Body: lm.encode(&q.Response)}
+	if q.IsUnused && lm.hasStoredOwners(w.Part) {
+		m.Flags = env.FlagUnused
+	}
+	lm.env.Send(w.From, env.ClassRequest, &m)
 }
 
 // paxosResponse handles an acceptor's response, which is valid only during the call.
@@ -311,10 +306,6 @@ func (lm *Mode) paxosResponse(from ring.NodeID, part ring.Partition, m *cas.Mess
 	// The IDs of a leader's requests never collide with that of a promiseWaiter.
 	if op, ok := lm.env.Ops[m.ID].(promiseWaiter); ok {
 		op.Promised(lm.env, from, *m)
-		return
-	}
-	if o := lm.acceptors.ops[part]; o != nil {
-		o.closed(lm.env, from, m)
 		return
 	}
 	l := lm.leads.get(part)

@@ -16,6 +16,10 @@ import (
 // An acceptor must not vote until it has recovered every record that it may have accepted; see
 // cas.Cover. Recovery runs after a disk is lost or restored from a copy, and once for each
 // partition when a cluster gets its first linearizable bucket.
+//
+// An owner that closes a round also reports whether it has ever used the partition. If no source
+// has, there is nothing to fetch, so a new cluster recovers each batch of maxRecoveries partitions
+// in one round trip.
 
 // acceptorRecoveryOp recovers this node's acceptor for one partition.
 type acceptorRecoveryOp struct {
@@ -27,6 +31,7 @@ type acceptorRecoveryOp struct {
 	heard       uint64        // highest round that another owner has reported
 	gen         uint64        // highest purge generation of any source
 	hasReceived bool          // records have been received under gen
+	unused      []ring.NodeID // owners that have closed the round with env.FlagUnused
 	from        []ring.NodeID // sources that remain
 	pull        *recordsOp    // the transfer from from[0]
 	hasSources  bool          // the sources have been chosen
@@ -110,11 +115,12 @@ func (o *acceptorRecoveryOp) begin(e *env.Env) {
 	o.epoch, o.hasSources, o.from, o.pull = e.Place.Stamp(o.part), false, nil, nil
 	round := max(o.heard, e.Replica.PromisedRound(o.part), 1)
 	o.cover = cas.Cover{Round: round}
+	o.unused = nil
 	o.ask(e)
 }
 
 func (o *acceptorRecoveryOp) ask(e *env.Env) {
-	m := cas.Message{Kind: cas.Promise, Round: o.cover.Round, Holder: cas.Closed}
+	m := cas.Message{Kind: cas.Promise, Round: o.cover.Round, Holder: cas.Closed, ID: o.id}
 	body := m.AppendTo(nil)
 	for _, id := range e.Place.Writers(o.part) {
 		if id != e.Self && e.Reachable(id) && !o.cover.Has(id) {
@@ -125,13 +131,28 @@ func (o *acceptorRecoveryOp) ask(e *env.Env) {
 	o.check(e)
 }
 
-// closed handles an acceptor's response to that request.
-func (o *acceptorRecoveryOp) closed(e *env.Env, from ring.NodeID, m *cas.Message) {
+// Promised handles a response to a Promise in the control shard. It ignores a malformed one, which
+// the data shard of the partition counts.
+func (lm *Mode) Promised(from ring.NodeID, m *env.Message) {
+	about, err := cas.DecodeMessage(m.Body)
+	if o := lm.acceptors.ops[m.Part]; o != nil && err == nil && len(about.Key) == 0 {
+		// A response to an earlier recovery may predate records that this acceptor has voted for.
+		isUnused := m.Flags&env.FlagUnused != 0 && about.ID == o.id
+		o.closed(lm.env, from, &about, isUnused)
+	}
+}
+
+// closed handles an acceptor's response to the request of ask.
+func (o *acceptorRecoveryOp) closed(e *env.Env, from ring.NodeID, m *cas.Message, isUnused bool) {
 	o.heard = max(o.heard, m.Last)
 	switch {
 	case m.Round != o.cover.Round || m.Kind != cas.Promised || o.hasSources:
 	case m.Verdict == cas.Done && m.Holder == cas.Closed: // otherwise a leader has requested it
 		o.cover.HasClosed(from, m.IsVote)
+		o.unused = env.Without(o.unused, from)
+		if isUnused {
+			o.unused = append(o.unused, from)
+		}
 		o.check(e)
 	case m.Verdict == cas.Later: // two recoveries may share a round, but not with a leader
 		o.heard++
@@ -149,6 +170,10 @@ func (o *acceptorRecoveryOp) check(e *env.Env) {
 	}
 	o.hasSources, o.hasReceived, o.isWhole = true, false, !keepsOwn
 	o.from = env.Without(from, e.Self)
+	mayHaveRecords := func(id ring.NodeID) bool { return !slices.Contains(o.unused, id) }
+	if o.gen == 0 && !slices.ContainsFunc(o.from, mayHaveRecords) {
+		o.from = nil
+	}
 	if !keepsOwn {
 		o.isBusy = true
 		e.Do(&replica.Work{Kind: replica.WorkDropRecords, For: env.ForAcceptorRecovery, ID: o.id,
@@ -302,11 +327,17 @@ func (p *recordsOp) end(e *env.Env, hasAll bool) {
 	p.ended(p, hasAll)
 }
 
+// hasStoredOwners reports whether the current owners of a partition are durable on this node. Until
+// then it may still accept writes for the previous owners, after a restart.
+func (lm *Mode) hasStoredOwners(part ring.Partition) bool {
+	return lm.env.Stored >= lm.env.Place.Stamp(part)
+}
+
 // recordsMessage handles a request for a page of records, or such a page.
 func (lm *Mode) recordsMessage(from ring.NodeID, m *env.Message) {
 	if m.Flags&env.FlagReply == 0 {
-		if lm.env.Stored < lm.env.Place.Stamp(m.Part) {
-			return // writes for the previous owners are still possible; the peer retries
+		if !lm.hasStoredOwners(m.Part) {
+			return // the peer retries
 		}
 		lm.env.Do(&replica.Work{Kind: replica.WorkRecords, For: env.ForRecords, From: from,
 			ID: m.ID, Part: m.Part, Lower: bytes.Clone(m.Key),

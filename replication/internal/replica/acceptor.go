@@ -203,6 +203,9 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 			response.Verdict = cas.Failed
 		}
 	}
+	if m.Holder == cas.Closed {
+		q.IsUnused = promise.Gen == 0 && a.trees.parts[w.Part].isUnused
+	}
 	response.Record.Value = q.keep(response.Record.Value) // it is in the Scratch
 	q.Response = response
 	q.NeedsSync = needsSync

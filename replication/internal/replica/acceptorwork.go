@@ -12,6 +12,7 @@ type PaxosRequest struct {
 	Request, Response cas.Message
 	NeedsSync         bool // the response must wait for a sync of the store
 	IsDeferred        bool // there is no response; see Replica.PauseCommits
+	IsUnused          bool // for a closed round: see env.FlagUnused
 
 	work Work   // its Question is this request
 	kept []byte // the bytes that keep has copied

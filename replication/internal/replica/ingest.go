@@ -318,6 +318,7 @@ func (in *ingestion) commit() {
 		s := &in.trees.parts[p.part]
 		s.mu.Lock()
 		s.changedAt, s.rootValid = in.work.WallMillis, false
+		s.isUnused = false
 		if s.tracked {
 			s.tree = cmp.Or(s.tree, new(ring.Tree))
 			s.tree.Join(&p.change)

@@ -12,7 +12,7 @@ import (
 
 // merkleState is the in-memory Merkle tree of a partition. The event loop reads roots, and every
 // request waits for the event loop, so the tree has its own mutex that is never held across I/O. It
-// is acquired after partition.mu. Changing tree, tracked or built requires both locks.
+// is acquired after partition.mu. Changing tree, tracked, built or isUnused requires both locks.
 type merkleState struct {
 	mu        sync.Mutex
 	tree      *ring.Tree // writes since tracking began, everything once built; nil if empty
@@ -23,6 +23,7 @@ type merkleState struct {
 	root      uint64 // cached root of tree, if rootValid
 	rootValid bool
 	changedAt int64 // wall clock of the last change, in Unix milliseconds
+	isUnused  bool  // the store was empty at Open, and no object was written since
 
 	pendingReindexes atomic.Int32 // WorkRelist operations that have not yet succeeded
 }

@@ -155,6 +155,9 @@ func TreeKey(part ring.Partition) []byte {
 // RestoreTrees installs the trees of the previous incarnation. It must be called before any write.
 func (r *Replica) RestoreTrees(start *Startup) {
 	r.trees.since, r.incarnation.treeState = start.treeState.since, start.treeState
+	for part := range r.trees.parts {
+		r.trees.parts[part].isUnused = start.Empty
+	}
 	for _, t := range start.Trees {
 		s := &r.trees.parts[t.Part]
 		s.mu.Lock()
@@ -219,6 +222,7 @@ func (ts *treeStore) commit(part ring.Partition, changes []change, wallMillis in
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.changedAt, s.rootValid = wallMillis, false
+	s.isUnused = false
 	if !s.tracked {
 		return
 	}

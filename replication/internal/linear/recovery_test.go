@@ -1,0 +1,105 @@
+package linear_test
+
+import (
+	"bytes"
+	"testing"
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/sim"
+	"kvd/replication/ring"
+)
+
+// recordRequests counts the requests for the records of each partition from now on.
+func recordRequests(s *sim.Cluster) map[ring.Partition]int {
+	requests := map[ring.Partition]int{}
+	s.OnSend = func(_ *sim.Node, message []byte) {
+		if m, _ := env.DecodeMessage(message); m.Kind == env.MsgRecords && m.Flags&env.FlagReply == 0 {
+			requests[m.Part]++
+		}
+	}
+	return requests
+}
+
+func awaitVotes(t *testing.T, s *sim.Cluster, n *sim.Node) {
+	for part := range ring.Partition(ring.Partitions) {
+		s.Until(t, "the acceptor votes", func() bool { return n.Replica.CanVote(part) })
+	}
+}
+
+func TestRecoveryFetchesRecordsOnlyOfUsedPartitions(t *testing.T) {
+	const key = "cp/k"
+	s := sim.ChangingCluster(t, 3, 3)
+	requests := recordRequests(s)
+	change := ring.Change{Do: ring.Bucket, Bucket: "cp", Rule: "linearizable"}
+	if err := s.ChangeMembers(s.Nodes[0], change); err != nil {
+		t.Fatal(err)
+	}
+	for _, n := range s.Nodes {
+		awaitVotes(t, s, n)
+	}
+	s.RunFor(2 * time.Second)
+	if len(requests) > 0 {
+		t.Errorf("an empty cluster fetched the records of %d partitions", len(requests))
+	}
+
+	if _, err := s.Put(s.Nodes[0], key, "v", ring.Quorum, false); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(time.Second)
+	s.ReplaceDisk(s.Nodes[1])
+	awaitVotes(t, s, s.Nodes[1])
+	if len(requests) != 1 || requests[ring.PartitionOf([]byte(key))] == 0 || !s.Nodes[1].Has(key) {
+		t.Errorf("requests by partition: %v; the new disk has the key: %v", requests, s.Nodes[1].Has(key))
+	}
+}
+
+// The responses that a node received while the cluster was empty are repeated after it has lost its disk,
+// when it happens to close the same round.
+func TestRecoveryIgnoresEarlierReportsOfUnusedPartition(t *testing.T) {
+	const key = "cp/k"
+	s := sim.ChangingCluster(t, 3, 3)
+	lost, part := s.Nodes[1], ring.PartitionOf([]byte(key))
+	var unused []byte
+	s.OnSend = func(to *sim.Node, message []byte) {
+		m, _ := env.DecodeMessage(message)
+		if to == lost && m.Kind == env.MsgPaxos && m.Part == part && m.Flags&env.FlagUnused != 0 {
+			unused = bytes.Clone(message)
+		}
+	}
+	change := ring.Change{Do: ring.Bucket, Bucket: "cp", Rule: "linearizable"}
+	if err := s.ChangeMembers(s.Nodes[0], change); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(2 * time.Second)
+	if _, err := s.Put(lost, key, "v", ring.Quorum, false); err != nil || unused == nil {
+		t.Fatalf("the response is %x; %v", unused, err)
+	}
+	s.RunFor(time.Second)
+
+	isAsking := false
+	s.OnSend = func(_ *sim.Node, message []byte) {
+		m, _ := env.DecodeMessage(message)
+		about, _ := cas.DecodeMessage(m.Body)
+		if m.Kind == env.MsgPaxos && m.Part == part && about.Kind == cas.Promise && !isAsking {
+			isAsking = true
+			old, _ := env.DecodeMessage(unused)
+			response, _ := cas.DecodeMessage(old.Body)
+			response.Verdict, response.Holder, response.Round = cas.Done, cas.Closed, about.Round
+			old.Body = response.AppendTo(nil)
+			s.Net.After(0, func() {
+				for _, from := range []*sim.Node{s.Nodes[0], s.Nodes[2]} {
+					lost.Step(env.Event{Kind: env.EventMessage, From: from.ID, Message: old.AppendTo(nil)})
+				}
+			})
+		}
+	}
+	s.ReplaceDisk(lost)
+	for !lost.Replica.CanVote(part) && s.Net.Now() < time.Minute {
+		s.RunFor(time.Millisecond)
+	}
+	if !isAsking || !lost.Replica.CanVote(part) || !lost.Has(key) {
+		t.Errorf("asked: %v; votes: %v; has the key: %v", isAsking, lost.Replica.CanVote(part), lost.Has(key))
+	}
+}
