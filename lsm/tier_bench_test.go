@@ -23,7 +23,6 @@ var (
 // and prints what the disk has left, how many requests reads cost, and how long hot reads take
 // beside those of a copy without a tier, in turn. With -cold-overwrite keys are then overwritten at
 // random, as in BenchmarkColdWrites; in the copy for a quarter of the time, to save room.
-// docs/reference/measurements.md has figures.
 func BenchmarkCold(b *testing.B) {
 	for _, c := range []struct {
 		name       string

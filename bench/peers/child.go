@@ -72,7 +72,6 @@ func runChild(encoded []byte, out io.Writer) error {
 type measured struct {
 	Engine string
 	Round  int
-	Keys   int
 	Cells  map[string]float64 // rows and facts
 	CPU    map[string]float64 // by row: CPU microseconds per operation
 	GC     map[string]float64 // by row: percentage of CPU time spent in GC
@@ -82,7 +81,7 @@ type measured struct {
 
 func newMeasured(c config) measured {
 	return measured{
-		Engine: c.Engine, Round: c.Round, Keys: c.Keys,
+		Engine: c.Engine, Round: c.Round,
 		Cells: map[string]float64{}, CPU: map[string]float64{},
 		GC: map[string]float64{},
 	}

@@ -9,7 +9,7 @@
 // needs its C library, so it is included only with the build tag rocksdb.
 //
 // rows.go defines the rows, drive.go the timed loops and session.go the stages of one engine.
-// large.go, sustain.go, raftlog.go and scale.go hold the long-running rows, and cost.go counts
+// large.go, sustain.go and raftlog.go hold the long-running rows, and cost.go counts
 // their I/O. main.go, child.go and limit.go run each engine in its own process, and settle.go
 // detects when background work has finished.
 package main

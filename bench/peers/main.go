@@ -21,7 +21,6 @@ type plan struct {
 	config
 	engines        []string
 	rounds         int
-	sizes          []int // key counts to run, in order
 	json, markdown string
 }
 
@@ -48,14 +47,12 @@ func main() {
 
 func parse(args []string) (plan, error) {
 	var p plan
-	var names, rows, scale string
+	var names, rows string
 	var quick bool
 	var cacheMB, memtableMB, pretouchGB, limitMB, dataMB int64
 	f := flag.NewFlagSet("peers", flag.ContinueOnError)
 	f.IntVar(&p.Keys, "keys", 1_000_000, "pairs to load")
 	f.IntVar(&p.ValueBytes, "value", 100, "bytes of a value (at least 20)")
-	f.StringVar(&scale, "scale", "",
-		"comma-separated key counts: measure only Get and Put at each size")
 	f.IntVar(&p.rounds, "rounds", 2, "rounds; the table shows medians")
 	f.StringVar(&names, "engines", "", "comma-separated engines to run (default all)")
 	f.StringVar(&rows, "rows", "", "comma-separated substrings of row names (default all)")
@@ -68,7 +65,7 @@ func parse(args []string) (plan, error) {
 	f.Int64Var(&pretouchGB, "pretouch", 8, "memory to touch before each engine, GiB")
 	f.DurationVar(&p.Cell, "cell", 2*time.Second, "duration of each timed row")
 	f.DurationVar(&p.Cap, "cap", 0,
-		"a row that runs by count is cut off after this (default 10s, with --large or --scale 24h)")
+		"a row that runs by count is cut off after this (default 10s, with --large 24h)")
 	f.BoolVar(&p.Large, "large", false, "run only the larger-than-memory rows")
 	f.Int64Var(&limitMB, "limit", 0, "memory of each engine with its page cache, MiB (0: any)")
 	f.DurationVar(&p.Sustain, "sustain", 10*time.Minute, "duration of the row large-overwrite")
@@ -93,16 +90,9 @@ func parse(args []string) (plan, error) {
 	if p.Large || p.Limit > 0 {
 		p.Pretouch = 0 // the page cache would reclaim the touched memory anyway
 	}
-	sizes, err := sizes(scale)
-	if err != nil {
-		return p, err
-	}
-	if p.sizes, p.Scale = sizes, len(sizes) > 0; !p.Scale {
-		p.sizes = []int{p.Keys}
-	}
 	if p.Cap == 0 {
 		p.Cap = 10 * time.Second
-		if p.Large || p.Scale {
+		if p.Large {
 			p.Cap = 24 * time.Hour
 		}
 	}
@@ -118,8 +108,6 @@ func parse(args []string) (plan, error) {
 
 func (p *plan) check() error {
 	switch {
-	case p.Large && p.Scale:
-		return errors.New("--large and --scale cannot be combined")
 	case p.Keys < leastKeys:
 		return fmt.Errorf("%d keys are too few: at least %d", p.Keys, leastKeys)
 	case p.ValueBytes < 20 || p.ValueBytes > 1<<20:
@@ -176,15 +164,8 @@ func run(ctx context.Context, p plan) error {
 	if err != nil {
 		return err
 	}
-	r := report{
-		Machine: describe(d), Config: p.config, Rounds: p.rounds, Sizes: p.sizes,
-		Engines: p.engines,
-	}
-	var failures []error
-	for _, p.Keys = range p.sizes {
-		progressf("%d keys", p.Keys)
-		failures = append(failures, p.rotate(ctx, &r)...)
-	}
+	r := report{Machine: describe(d), Config: p.config, Rounds: p.rounds, Engines: p.engines}
+	failures := p.rotate(ctx, &r)
 	fmt.Print(r.text())
 	if p.markdown != "" {
 		err := os.WriteFile(p.markdown, []byte(r.markdownText()), 0o644)

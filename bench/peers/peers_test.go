@@ -87,32 +87,6 @@ func TestPacer(t *testing.T) {
 	pacer{time.Now(), 0}.wait(1 << 40) // full speed never waits
 }
 
-// TestScale runs --scale with two sizes.
-func TestScale(t *testing.T) {
-	r := report{Engines: []string{"kvd", "bbolt"}, Sizes: []int{1000, 3000}}
-	r.Config.Scale = true
-	for _, name := range r.Engines {
-		for _, n := range r.Sizes {
-			e, err := engineNamed(name)
-			if err != nil {
-				t.Fatal(err)
-			}
-			c := tiny(t, name)
-			c.Keys, c.Scale = n, true
-			r.Measured = append(r.Measured,
-				measured{Engine: name, Keys: n, Cells: runRows(t, e, c)})
-		}
-	}
-	text := r.markdownText()
-	for _, part := range []string{
-		"| keys | kvd Get ns | kvd Put ns | bbolt Get ns |", "\n| 3000 |", "\nbbolt 3000 #",
-	} {
-		if !strings.Contains(text, part) {
-			t.Errorf("no %q in\n%s", part, text)
-		}
-	}
-}
-
 // TestUsage checks that garbage collection time is measured.
 func TestUsage(t *testing.T) {
 	live := make([]*[64]byte, 200_000)
@@ -312,7 +286,6 @@ func TestParse(t *testing.T) {
 		{"--keys", "10"}, {"--value", "5"}, {"--rounds", "0"}, {"--engines", "nosuch"},
 		{"--rows", "nosuch"}, {"--cell", "0s"}, {"--cache", "0"}, {"extra"},
 		{"--pretouch", "-1"}, {"--limit", "-1"}, {"--sustain", "0s"}, {"--pace", "0"},
-		{"--scale", "10"}, {"--scale", "many"}, {"--large", "--scale", "1000"},
 		{"--large", "--rows", "fillseq"}, {"--data", "0"}, {"--passes", "0"}, {"--rest", "-1s"},
 	} {
 		if _, err := parse(args); err == nil {

@@ -14,7 +14,6 @@ type report struct {
 	Machine  machine
 	Config   config
 	Rounds   int
-	Sizes    []int // numbers of keys
 	Engines  []string
 	Measured []measured
 }
@@ -272,8 +271,8 @@ func (r *report) header() []string {
 		fmt.Sprintf("machine: %s, %d cores, %.0f GB, Linux %s; load average %s at the start",
 			m.CPU, m.Cores, m.MemoryGB, m.Kernel, m.Load),
 		fmt.Sprintf("build: %s GOMAXPROCS=%d %s", m.Go, m.GOMAXPROCS, m.Build),
-		fmt.Sprintf("data: %s keys of 16 B, values of %d B half compressible, seed %d",
-			strings.Trim(fmt.Sprint(r.Sizes), "[]"), c.ValueBytes, c.Seed),
+		fmt.Sprintf("data: %d keys of 16 B, values of %d B half compressible, seed %d",
+			c.Keys, c.ValueBytes, c.Seed),
 		fmt.Sprintf("each engine: %d MiB cache, %d MiB memtable, 4 KiB blocks, snappy, "+
 			"10-bit filters; %d rounds, %v per timed row",
 			c.CacheBytes>>20, c.MemtableBytes>>20, r.Rounds, c.Cell),
@@ -317,7 +316,7 @@ func (r *report) notes() []string {
 	out := []string{
 		"* has no buffered class: its unsynced rows survive kill -9, ours need not",
 	}
-	if !r.Config.Large && !r.Config.Scale {
+	if !r.Config.Large {
 		out = append(out, "left = as the load left it, background work over; "+
 			"compacted = after a full compaction")
 	}
@@ -357,22 +356,11 @@ func (r *report) notes() []string {
 
 // tables returns the tables in the order in which they are printed.
 func (r *report) tables() []table {
-	if r.Config.Scale {
-		return []table{r.scaleTable()}
-	}
 	t := []table{r.main()}
 	if r.Rounds > 1 {
 		t = append(t, r.spreads())
 	}
 	return append(t, r.costs(), r.collected(), r.factsTable())
-}
-
-// charts returns the text charts that are printed below the tables.
-func (r *report) charts() []string {
-	if !r.Config.Scale {
-		return nil
-	}
-	return []string{r.scaleChart("Get, ns", rowScaleGet), r.scaleChart("Put, ns", rowScalePut)}
 }
 
 func (r *report) text() string {
@@ -389,9 +377,6 @@ func (r *report) text() string {
 		_ = w.Flush() // a strings.Builder does not fail
 	}
 	fmt.Fprintln(&b)
-	for _, c := range r.charts() {
-		fmt.Fprintln(&b, c)
-	}
 	for _, n := range r.notes() {
 		fmt.Fprintln(&b, n)
 	}
@@ -415,9 +400,6 @@ func (r *report) markdownText() string {
 			}
 		}
 		fmt.Fprintln(&b)
-	}
-	for _, c := range r.charts() {
-		fmt.Fprintf(&b, "```\n%s```\n\n", c)
 	}
 	bullets(r.notes())
 	return b.String()

@@ -59,19 +59,10 @@ const (
 	rowLargeRead64    = "large-read64"
 	rowLargeMultiGet  = "large-multiget"
 	rowLargeOverwrite = "large-overwrite"
-
-	rowScaleGet = "scale-get"
-	rowScalePut = "scale-put"
 )
 
 // rows returns the rows that this configuration can produce.
 func (c *config) rows() []row {
-	if c.Scale {
-		return []row{
-			{rowScaleGet, "nanoseconds of a Get", true},
-			{rowScalePut, "nanoseconds of a Put", true},
-		}
-	}
 	if c.Large {
 		lines := []row{
 			{rowLargeRead1, "large: readrandom, 1 reader", false},

@@ -26,7 +26,6 @@ type config struct {
 	Seed           uint64
 	Pretouch       int64 // if nonzero, only touch this many bytes and run no engine
 	Large          bool  // run the larger-than-memory rows instead of the usual ones
-	Scale          bool  // run the rows of --scale for one size
 	Sustain        time.Duration
 	Pace           float64       // writes per second of a paced writer
 	Limit          int64         // bytes of memory a session may use; 0: no limit
@@ -111,11 +110,8 @@ func runStore(s *session, open opener) error {
 		s.stageSequential, s.stageSystem, s.stageWriters, s.stageTree, s.stageSynced,
 		s.stageTransactions, s.stageSustained, s.stageRaftLog,
 	}
-	switch {
-	case s.Large:
+	if s.Large {
 		stages = []func(opener) error{s.stageLarge}
-	case s.Scale:
-		stages = []func(opener) error{s.stageScale}
 	}
 	for _, stage := range stages {
 		debug.FreeOSMemory() // do not charge this stage for earlier ones

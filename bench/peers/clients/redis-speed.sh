@@ -1,7 +1,6 @@
 #!/bin/bash
 # Times the standalone node beside Redis with appendfsync always, in turn, by redis-benchmark with 50
-# clients; then the cluster beside a primary with two replicas: see run. A line has requests a second
-# and the processor time of the server for each.
+# clients: see run. A line has requests a second and the processor time of the server for each.
 base=$((${PORT:-22400} + 4))
 work=$(mktemp -d)
 servers=()
@@ -46,7 +45,3 @@ for _ in $(seq "${ROUNDS:-5}"); do
 		measure redis "$other" "$base" -t $what
 	done
 done
-redis $((base + 1)) --replicaof 127.0.0.1 "$base"
-redis $((base + 2)) --replicaof 127.0.0.1 "$base"
-sleep 3 # they have a copy
-cd "$(dirname "$0")" && PRIMARY=127.0.0.1:$base go run ./replicated

@@ -75,12 +75,11 @@ func (s *settings) flags() *flag.FlagSet {
 
 	valueFlag(f, &s.rate, "rate", "1000", "`requests` per second of the steady load", positive)
 	valueFlag(f, &s.megabytes, "mb", "300",
-		"join, busyjoin, afterload, grow: `megabytes` of 1000-byte values", positive)
+		"join, busyjoin, grow: `megabytes` of 1000-byte values", positive)
 	valueFlag(f, &s.pairs, "pairs", "", "import, expiry: `number` of pairs", positive)
 	valueFlag(f, &s.limit, "limit", "1m",
 		"join, busyjoin, expiry: `time` after which an incomplete measurement ends", duration)
-	valueFlag(f, &s.pause, "pause", "20s",
-		"afterload: `time` after the export; watch: time with idle watchers", duration)
+	valueFlag(f, &s.pause, "pause", "30s", "watch: `time` with idle watchers", duration)
 	valueFlag(f, &s.watchers, "watchers", "1000", "watch: `number` of idle watchers", positive)
 	f.BoolVar(&s.standalone, "standalone", false,
 		"grow: start from a standalone node, not from a cluster of one (not with ac710e0)")

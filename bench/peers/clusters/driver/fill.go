@@ -16,14 +16,13 @@ import (
 // FillPrefix begins every key of a Fill, and no key of a workload.
 const FillPrefix = "{"
 
-// Fill writes pairs with incompressible values. By default it writes atomic batches to all
-// replicas, which is the fastest way to load every release and leaves nothing for repair to do.
+// Fill writes pairs with incompressible values. It writes atomic batches to all replicas, which is
+// the fastest way to load every release and leaves nothing for repair to do.
 type Fill struct {
 	Name       string // distinguishes the keys of different fills
 	Pairs      int
 	ValueBytes int
 	Expires    time.Time
-	PutAll     bool // use PutAll at QUORUM, as an application would
 }
 
 const (
@@ -58,16 +57,9 @@ func (f *Fill) writeGroup(ctx context.Context, c *client.ClusterClient, first in
 	random *rand.ChaCha8) error {
 	pairs := make([]client.Pair, min(groupPairs, f.Pairs-first))
 	for i := range pairs {
-		tag := first
-		if f.PutAll {
-			tag += i
-		}
-		pairs[i].Key = fmt.Appendf(nil, "%s%s%09d}%02d", FillPrefix, f.Name, tag, i)
+		pairs[i].Key = fmt.Appendf(nil, "%s%s%09d}%02d", FillPrefix, f.Name, first, i)
 		pairs[i].Value = make([]byte, f.ValueBytes)
 		_, _ = random.Read(pairs[i].Value) // never fails
-	}
-	if f.PutAll {
-		return c.PutAll(ctx, pairs, client.WriteOptions{Expires: f.Expires}, nil)
 	}
 	var batch kv.Batch
 	for _, p := range pairs {
