@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"html"
 	"log"
@@ -12,9 +13,9 @@ import (
 )
 
 const (
-	pagePath  = "docs/benchmarks.md"
-	imagePath = "docs/images/engines.svg"
-	heading   = "### 100-byte values\n"
+	pagePath      = "docs/benchmarks.md"
+	imagePath     = "docs/images/engines.svg"
+	engineHeading = "### 100-byte values\n"
 
 	panelWidth = 290
 	labelWidth = 85
@@ -36,36 +37,52 @@ var notes = []string{
 }
 
 func main() {
-	page, err := os.ReadFile(pagePath)
-	if err != nil {
-		log.Fatal(err)
-	}
-	image, err := draw(string(page))
-	if err != nil {
-		log.Fatalf("%s: %v", pagePath, err)
-	}
-	if err := os.WriteFile(imagePath, []byte(image), 0o644); err != nil {
+	if err := run(); err != nil {
 		log.Fatal(err)
 	}
 }
 
-// readTable returns the rows under heading by their first cell, without the final ratio column.
-func readTable(page string) map[string][]string {
+func run() error {
+	page, pageErr := os.ReadFile(pagePath)
+	readme, readmeErr := os.ReadFile(readmePath)
+	if err := errors.Join(pageErr, readmeErr); err != nil {
+		return err
+	}
+	image, imageErr := draw(string(page))
+	updated, headlineErr := withHeadline(string(readme), string(page))
+	if err := errors.Join(imageErr, headlineErr); err != nil {
+		return fmt.Errorf("cannot generate the figures from %s: %w", pagePath, err)
+	}
+	return errors.Join(os.WriteFile(imagePath, []byte(image), 0o644),
+		os.WriteFile(readmePath, []byte(updated), 0o644))
+}
+
+// tableRows returns the cells of the table under a heading. Each row has at least three.
+func tableRows(page, heading string) (rows [][]string) {
 	_, section, _ := strings.Cut(page, heading)
 	section, _, _ = strings.Cut(section, "\n#")
-	rows := map[string][]string{}
 	for line := range strings.Lines(section) {
-		cells := strings.Split(strings.Trim(line, "| \n"), " | ")
-		if len(cells) > 2 {
-			rows[cells[0]] = cells[1 : len(cells)-1]
+		if cells := strings.Split(strings.Trim(line, "| \n"), " | "); len(cells) > 2 {
+			rows = append(rows, cells)
 		}
 	}
 	return rows
 }
 
+func parseRate(cell string) (float64, error) {
+	rate, err := strconv.ParseFloat(cell, 64)
+	if err != nil || rate <= 0 {
+		return 0, fmt.Errorf("%q is not a positive number", cell)
+	}
+	return rate, nil
+}
+
 // draw returns the SVG image for the table in page.
 func draw(page string) (string, error) {
-	rows := readTable(page)
+	rows := map[string][]string{}
+	for _, cells := range tableRows(page, engineHeading) {
+		rows[cells[0]] = cells[1 : len(cells)-1] // the last column is a ratio
+	}
 	engines := rows["kops/s"]
 	bottom := top + (len(engines)+1)*rowHeight
 	var svg strings.Builder
@@ -93,9 +110,9 @@ func drawBars(svg *strings.Builder, x int, engines, cells []string) error {
 	}
 	var rates []float64
 	for _, cell := range cells {
-		rate, err := strconv.ParseFloat(cell, 64)
-		if err != nil || rate <= 0 {
-			return fmt.Errorf("%q is not a positive number", cell)
+		rate, err := parseRate(cell)
+		if err != nil {
+			return err
 		}
 		rates = append(rates, rate)
 	}

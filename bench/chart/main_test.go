@@ -28,9 +28,40 @@ func TestImageIsCurrent(t *testing.T) {
 func TestIncompleteTableIsAnError(t *testing.T) {
 	page := readFile(t, pagePath)
 	row := panels[0].row + " | "
-	for _, edit := range [][2]string{{heading, ""}, {row, "other | "}, {row, row + "x"}, {row, row + "1 | "}} {
+	for _, edit := range [][2]string{{engineHeading, ""}, {row, "other | "}, {row, row + "x"}, {row, row + "1 | "}} {
 		if _, err := draw(strings.Replace(page, edit[0], edit[1], 1)); err == nil {
 			t.Errorf("no error after replacing %q with %q", edit[0], edit[1])
 		}
+	}
+}
+
+func TestReadmeIsCurrent(t *testing.T) {
+	readme := readFile(t, readmePath)
+	want, err := withHeadline(readme, readFile(t, pagePath))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if readme != want {
+		t.Errorf("%s is out of date; run: go run ./bench/chart", readmePath)
+	}
+}
+
+func TestHeadlineFollowsTheTable(t *testing.T) {
+	const (
+		page = clusterHeading + "| PUT | 1 | 0.5 |\n| PUT | 64 | 0.98 |\n| " + readRow + " | 64 | 1234.5 |\n"
+		old  = "before\n" + marker + "old\ntext\n\nafter\n"
+	)
+	got, err := withHeadline(old, page)
+	if err != nil || !strings.Contains(got, "1,234,500 quorum reads or 980 synced") ||
+		strings.Contains(got, "text") || !strings.HasSuffix(got, ".\n\nafter\n") {
+		t.Errorf("got %q, %v", got, err)
+	}
+	for _, edit := range [][2]string{{clusterHeading, ""}, {"PUT | 64", "PUT | 16"}, {"0.98", "-"}} {
+		if _, err := withHeadline(old, strings.Replace(page, edit[0], edit[1], 1)); err == nil {
+			t.Errorf("no error after replacing %q with %q", edit[0], edit[1])
+		}
+	}
+	if _, err := withHeadline("no marker", page); err == nil {
+		t.Error("no error for a README without the marker")
 	}
 }
