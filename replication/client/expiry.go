@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"kvd/lsm/kv"
@@ -70,7 +69,7 @@ func (o *WriteOptions) expiry(op *wire.Op) error {
 		op.TTL = uint64((o.TTL-1)/time.Millisecond) + 1
 		return nil
 	case o.Expires.Unix() <= 0:
-		// Front ends recognize the last three words, also in the responses of other versions.
+		// wire.Cause recognizes the last three words.
 		return &wire.ExpiryError{Reason: fmt.Sprintf("a value cannot expire at %s, which is past",
 			o.Expires.Format(time.RFC3339))}
 	}
@@ -94,8 +93,7 @@ func explainUnsupported(op *wire.Op, err error) error {
 		return &wire.BatchError{Reason: "a node of the cluster runs an older version that does " +
 			"not support batches; upgrade all nodes"}
 	}
-	if op.Ends() && errors.Is(err, wire.ErrBadRequest) &&
-		strings.Contains(err.Error(), "unknown flags") {
+	if op.Ends() && errors.Is(wire.Cause(err), wire.ErrUnknownOption) {
 		return &wire.ExpiryError{Reason: "a node of the cluster runs an older version that does " +
 			"not support expiry; upgrade all nodes"}
 	}

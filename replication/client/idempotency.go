@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"kvd/lsm/budget"
@@ -243,8 +242,8 @@ func (w *idempotentWrite) recordedOr(ctx context.Context, failure error) (outcom
 // hasCounterExpired reports whether a commit has failed because the expiry time that a counter was
 // to keep has passed since the read.
 func (w *idempotentWrite) hasCounterExpired(err error) bool {
-	return w.compute != nil && w.txn.Writes[0].Expires.IsZero() && errors.Is(err, ErrBadRequest) &&
-		strings.Contains(err.Error(), "which is past")
+	return w.compute != nil && w.txn.Writes[0].Expires.IsZero() &&
+		errors.Is(wire.Cause(err), wire.ErrExpiryPassed)
 }
 
 // commit executes t together with the creation of a record of o, and returns the complete outcome.

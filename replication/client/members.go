@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"strings"
 
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -105,9 +104,8 @@ func changeError(err error) error {
 }
 
 // isUnsupported reports whether a node could not decode a request, as when it runs an older
-// version. Nodes of every version begin that message with the same words: see wire.MessageError.
+// version.
 func isUnsupported(err error) bool {
-	e, ok := errors.AsType[*wire.RemoteError](err)
-	return ok && errors.Is(e, wire.ErrBadRequest) &&
-		strings.HasPrefix(e.Text, "replication: malformed") // wire value
+	_, ok := errors.AsType[*wire.MessageError](wire.Cause(err))
+	return ok
 }

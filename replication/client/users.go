@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"kvd/lsm/kv"
@@ -54,7 +53,7 @@ func (u Users) request(ctx context.Context, r wire.UsersRequest) (resp wire.User
 	body, err := u.call(ctx, &wire.Op{Kind: wire.KindUsers, Change: msg[1:],
 		OnlyPlan: r.Change == nil})
 	if e, ok := errors.AsType[*wire.RemoteError](err); ok && errors.Is(e, wire.ErrBadRequest) {
-		if isUnsupported(e) && strings.HasSuffix(e.Text, "unknown kind") { // wire value
+		if isUnsupported(e) && errors.Is(wire.Cause(e), errors.ErrUnsupported) {
 			return resp, ErrNoUsers
 		}
 		return resp, &access.ChangeError{Reason: e.Text}

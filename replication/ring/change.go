@@ -110,7 +110,7 @@ func (t *Topology) With(c Change) (*Topology, error) {
 	}
 	do := verbs[c.Do]
 	if do == nil {
-		// The CLI, including released versions, matches `no change "NAME"`.
+		// Released clients match `no change "NAME"`; see wire.Cause.
 		return nil, refusef("this version supports no change %q", c.Do)
 	}
 	next := t.next()

@@ -96,7 +96,7 @@ func (t *Topology) decommission(m *Member, state MemberState, acceptLoss bool, b
 	case t.countMajorityLost() > lost && !acceptLoss:
 		return refusef("without %s a majority of the replicas of %d partitions is lost, "+
 			"including writes that no other node has. Bring one of the lost nodes back, or "+
-			"accept the loss", m.ID, t.countMajorityLost())
+			"accept the loss", m.ID, t.countMajorityLost()) // wire value
 	case t.countMajorityLost() > lost:
 		t.noteLoss()
 	}

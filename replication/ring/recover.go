@@ -66,7 +66,7 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 	case n > lost && !r.AcceptLoss:
 		return nil, refusef("without %s a majority of the replicas of %d partitions is lost, "+
 			"including writes that no other node has. Bring one of the lost nodes back, or "+
-			"accept the loss", strings.Join(names, ", "), n)
+			"accept the loss", strings.Join(names, ", "), n) // wire value
 	}
 	next.cancelInvalidMoves()
 	return next, next.replan("", "")

@@ -141,7 +141,7 @@ func (t *Topology) configure(c Change) error {
 		}
 		switch {
 		case check == nil:
-			return refusef("unknown setting %q", name)
+			return refusef("unknown setting %q", name) // wire value
 		case len(value) > maxSettingBytes:
 			return refusef("%s has %d bytes; the limit is %d", name, len(value), maxSettingBytes)
 		case value != "":
@@ -158,11 +158,11 @@ func (t *Topology) configure(c Change) error {
 		return refusef("%s (%d bytes per second) would exceed %s (%d): change both in one command",
 			MoveRateMin, low, MoveRateMax, high)
 	case len(next.Feeds()) > maxFeeds:
-		return refusef("at most %d buckets can have a change feed", maxFeeds)
+		return refusef("at most %d buckets can have a change feed", maxFeeds) // wire value
 	case len(next.Caches()) > maxCaches:
-		return refusef("at most %d buckets can be caches", maxCaches)
+		return refusef("at most %d buckets can be caches", maxCaches) // wire value
 	case len(next) > maxSettings:
-		return refusef("a cluster has at most %d settings", maxSettings)
+		return refusef("a cluster has at most %d settings", maxSettings) // wire value
 	}
 	t.Settings = next
 	t.Level = max(t.Level, next.Level())

@@ -29,7 +29,7 @@ func AppendDigestRequest(dst []byte, epoch uint64, keys [][]byte) []byte {
 func DecodeDigestRequest(msg []byte) (epoch uint64, keys [][]byte, err error) {
 	d := Decode(msg)
 	if Kind(d.Byte()) != KindDigest {
-		d.Fail("unknown kind")
+		d.Fail(unknownKind)
 	}
 	epoch, keys = d.Uvarint(), d.fieldList()
 	for _, key := range keys {

@@ -3,7 +3,6 @@ package wire
 import (
 	"encoding/binary"
 	"errors"
-	"fmt"
 	"time"
 
 	"kvd/replication/version"
@@ -48,9 +47,7 @@ func (o *Op) EndsAt(now int64) (uint64, error) {
 	case at > MaxExpires:
 		return 0, &ExpiryError{"the expiry time must not be later than the year 9999"}
 	case at <= uint64(max(now, 0)):
-		// Front ends recognize the last three words, also in the responses of other versions.
-		return 0, &ExpiryError{fmt.Sprintf("a value cannot expire at %s, which is past",
-			time.UnixMilli(int64(at)).UTC().Format(time.RFC3339))}
+		return 0, expiryPassedError(time.UnixMilli(int64(at)))
 	}
 	return at, nil
 }

@@ -18,7 +18,7 @@ func EachKey(msg []byte, visit func(key []byte) error) error {
 	case KindDigest:
 		d.Uvarint() // epoch
 	default:
-		d.Fail("unknown kind")
+		d.Fail(unknownKind)
 	}
 	for len(d.Rest) > 0 {
 		var key []byte
@@ -42,7 +42,7 @@ func EachRequest(msg []byte, visit func(req []byte) error) error {
 	d := Decode(msg)
 	kind := Kind(d.Byte())
 	if kind != KindMultiRead && kind != KindMultiWrite {
-		d.Fail("unknown kind")
+		d.Fail(unknownKind)
 	}
 	for len(d.Rest) > 0 {
 		req := d.Field()

@@ -72,7 +72,7 @@ func (o *Op) appendMembers(dst []byte) []byte {
 func (d *Decoder) members(o *Op) {
 	flags := d.Byte()
 	if flags&^flagOnlyPlan != 0 {
-		d.Fail("unknown flags")
+		d.Fail(unknownFlags)
 	}
 	o.OnlyPlan = flags == flagOnlyPlan
 	o.Change = d.Field()

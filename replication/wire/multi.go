@@ -34,7 +34,7 @@ func DecodeMulti(msg []byte) (requests [][]byte, err error) {
 	d := Decode(msg)
 	kind := Kind(d.Byte())
 	if kind != KindMultiRead && kind != KindMultiWrite {
-		d.Fail("unknown kind")
+		d.Fail(unknownKind)
 	}
 	requests = d.fieldList()
 	for _, req := range requests {

@@ -161,7 +161,7 @@ func DecodeOp(msg []byte) (o Op, err error) {
 		o.TellExpiry, o.TellDetail = flags&opWithExpiry != 0, flags&opDetail != 0
 		o.Synced = flags&opSynced != 0
 		if o.TellDetail && !o.TellExpiry || o.Synced && !o.TellDetail {
-			d.Fail("unknown flags")
+			d.Fail(unknownFlags)
 		}
 		o.Level = ring.Level(d.Byte())
 		o.Key = d.Field()
@@ -204,7 +204,7 @@ func DecodeOp(msg []byte) (o Op, err error) {
 		o.Key, o.Value = d.Field(), d.Field()
 	case KindRing:
 	default:
-		d.Fail("unknown kind")
+		d.Fail(unknownKind)
 	}
 	if d.Reason == "" && len(d.Rest) > 0 {
 		d.Fail("trailing bytes")
@@ -244,7 +244,7 @@ func (d *Decoder) Partition() ring.Partition {
 func (d *Decoder) opFlags(o *Op, allowed byte) byte {
 	flags := d.Byte()
 	if flags&^allowed != 0 {
-		d.Fail("unknown flags")
+		d.Fail(unknownFlags)
 	}
 	o.Strict = flags&opStrict != 0
 	o.Tombstone = flags&opTombstone != 0

@@ -99,15 +99,14 @@ const (
 
 // MessageError reports a message that is invalid or unsupported. Nothing was executed.
 //
-// Clients, including released versions, detect an unsupported request by the first two words of the
-// error text and by the reasons "unknown kind" and "unknown flags". These must not change.
+// Its text is part of the protocol: see [Cause].
 type MessageError struct {
 	Kind   Kind // 0 if unknown
 	Reason string
 }
 
 func (e *MessageError) Error() string {
-	return fmt.Sprintf("replication: malformed %s message: %s", e.Kind, e.Reason) // wire value
+	return fmt.Sprintf("%s %s message: %s", malformedPrefix, e.Kind, e.Reason)
 }
 
 // Request is a decoded request. Kind determines which fields are used. After DecodeRequest, the
@@ -193,7 +192,7 @@ func DecodeRequest(msg []byte) (r Request, err error) {
 	case KindScan:
 		flags := d.Byte()
 		if flags&^flagKeysOnly != 0 {
-			d.Fail("unknown flags")
+			d.Fail(unknownFlags)
 		}
 		r.KeysOnly = flags&flagKeysOnly != 0
 		r.Lower, r.Upper = d.Field(), d.Field()
@@ -210,7 +209,7 @@ func DecodeRequest(msg []byte) (r Request, err error) {
 		}
 		r.Moment = d.Uvarint()
 	default:
-		d.Fail("unknown kind")
+		d.Fail(unknownKind)
 	}
 	if d.Reason == "" && len(d.Rest) > 0 {
 		d.Fail("trailing bytes")

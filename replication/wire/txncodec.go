@@ -77,7 +77,7 @@ func (w *TxnWrite) appendTo(dst []byte) []byte {
 func (d *Decoder) flag(bit byte) bool {
 	flags := d.Byte()
 	if flags&^bit != 0 {
-		d.Fail("unknown flags")
+		d.Fail(unknownFlags)
 	}
 	return flags != 0
 }

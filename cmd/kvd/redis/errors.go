@@ -87,9 +87,7 @@ func isStoreFailure(err error) bool {
 
 // codeOf returns the error code for a failure of the store after which nothing was written.
 func codeOf(err error) string {
-	// Between nodes, only its text distinguishes a stalled disk from other suspensions.
-	if errors.Is(err, client.ErrSuspended) &&
-		strings.Contains(err.Error(), lsm.ErrDiskStalled.Error()) {
+	if errors.Is(wire.Cause(err), lsm.ErrDiskStalled) { // also matches ErrSuspended in codes
 		return codeTryAgain
 	}
 	for _, c := range codes {

@@ -8,6 +8,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
 	"kvd/replication/register"
+	"kvd/replication/wire"
 )
 
 // idempotencyKeyOf returns the Idempotency-Key of a request, with or without its quotes, or "".
@@ -38,7 +39,7 @@ func refusalOfKey(r *http.Request, err error) string {
 	case errors.Is(err, client.ErrNotLinearizable):
 		return "the bucket is not linearizable"
 	case errors.Is(err, client.ErrTxnUnsupported):
-		if strings.HasSuffix(err.Error(), register.ErrNoMajority.Error()) {
+		if errors.Is(wire.Cause(err), register.ErrNoMajority) {
 			return "" // the feature level is still being raised, so a retry can use the key
 		}
 		return "not all nodes support transactions"

@@ -18,8 +18,10 @@ import (
 	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/server"
+	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
@@ -192,14 +194,13 @@ func lockedHint(command string) string {
 	return "stop that process, or choose another directory with --data"
 }
 
-// refusedHint returns the hint for an option that the cluster rejected. Such errors arrive as text,
-// with or without a package prefix.
-func refusedHint(text string) string {
-	switch {
-	case strings.Contains(text, "context:"):
+// refusedHint returns the hint for an option that the cluster rejected.
+func refusedHint(err error) string {
+	switch wire.Cause(err).(type) {
+	case *version.ContextError:
 		return "--context must be the context that kvd get KEY -o json printed for the same key " +
 			"in the same cluster"
-	case strings.Contains(text, "consistency "):
+	case *ring.LevelError:
 		return "the consistency level cannot exceed the number of replicas; use ALL to require " +
 			"every replica"
 	}
@@ -234,8 +235,8 @@ func missingHint(command string) string {
 	return ""
 }
 
-// checkpointHint returns the hint for a checkpoint that failed on the node. The error arrives as
-// text; the phrase that reports corrupt SSTables is the same in all versions.
+// checkpointHint returns the hint for a checkpoint that failed on the node. The protocol
+// carries the errors of the node's file system only as text.
 func checkpointHint(text string) string {
 	switch {
 	case strings.Contains(text, "remote SSTables require hard links"):
@@ -247,9 +248,6 @@ func checkpointHint(text string) string {
 		return "choose a directory that does not exist yet; DIR is a path on the node's machine"
 	case strings.Contains(text, fs.ErrPermission.Error()):
 		return "choose a directory that the node can write to; DIR is a path on the node's machine"
-	case strings.Contains(text, "damaged table"): // wire value
-		return "the rest of the checkpoint is valid; to make a copy without the corrupt blocks, " +
-			"run: kvd debug salvage"
 	}
 	return ""
 }
@@ -328,14 +326,13 @@ func typedHint(err error, command string) string {
 	return ""
 }
 
-// changeHint returns the hint for a membership change that was rejected or is in doubt. Rejections
-// arrive as text, whose phrases are the same in all versions.
+// changeHint returns the hint for a membership change that was rejected or is in doubt.
 func changeHint(err error) string {
-	switch {
-	case strings.Contains(err.Error(), "too few voters answer"): // wire value
+	switch cause := wire.Cause(err); {
+	case errors.Is(cause, register.ErrNoMajority):
 		return "start the voters that are down (kvd node ls lists them); if a majority of the " +
 			"voters is permanently lost, run: kvd node recover"
-	case strings.Contains(err.Error(), "accept the loss"):
+	case errors.Is(cause, wire.ErrDataLoss):
 		return "to accept the data loss, add --accept-loss"
 	case errors.Is(err, wire.ErrInDoubt):
 		return "the change may have been applied; check the members with kvd node ls"
@@ -401,7 +398,7 @@ func (env *Env) hint(err error, command string) string {
 	case errors.Is(err, netquic.ErrCertRefused):
 		return env.certificateHint()
 	case errors.Is(err, wire.ErrBadRequest):
-		return refusedHint(err.Error())
+		return refusedHint(err)
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, netquic.ErrTimeout):
 		return "no response in time; is the node running, and is --addr correct? To wait " +
 			"longer, raise --timeout"

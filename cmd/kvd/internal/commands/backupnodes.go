@@ -205,7 +205,7 @@ func backupNode(ctx context.Context, env *cli.Env, t backupTarget, url string, m
 	})
 	defer stop()
 	raw, err := c.Backup(ctx, url, moment)
-	if errors.Is(err, wire.ErrBadRequest) && strings.Contains(err.Error(), "unknown kind") {
+	if errors.Is(wire.Cause(err), errors.ErrUnsupported) {
 		return r, errors.New("the node runs an older version that does not support backups")
 	}
 	if err != nil {

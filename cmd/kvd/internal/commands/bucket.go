@@ -11,6 +11,7 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // bucketCommand shows and changes the conflict resolution rules of buckets.
@@ -137,8 +138,7 @@ empty NAME ('') selects the keys that contain no slash.`,
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
 			change := ring.Change{Do: ring.Bucket, Bucket: name, Rule: args[1]}
 			m, err := c.Members(ctx, &change, false)
-			if refused, ok := errors.AsType[*ring.ChangeError](err); ok &&
-				strings.Contains(refused.Reason, `no change "bucket"`) {
+			if errors.Is(wire.Cause(err), errors.ErrUnsupported) {
 				err = errors.New("a cluster member runs an older version that cannot change " +
 					"bucket rules; upgrade all nodes")
 			}

@@ -81,9 +81,8 @@ func bucketFeedCommand(env *cli.Env) *cobra.Command {
 
 // isSettingUnknown reports whether an older version has refused the setting of a bucket.
 func isSettingUnknown(err error) bool {
-	refused, ok := errors.AsType[*ring.ChangeError](err)
-	return ok && (strings.Contains(refused.Reason, `no change "configure"`) ||
-		strings.Contains(refused.Reason, "unknown setting"))
+	cause := wire.Cause(err)
+	return errors.Is(cause, errors.ErrUnsupported) || errors.Is(cause, wire.ErrUnknownOption)
 }
 
 func printFeed(env *cli.Env, name string, m *wire.ClusterMembers) error {

@@ -67,8 +67,15 @@ command then lists them and exits with code 1.`,
 	return cmd
 }
 
+// corruptCheckpointError reports a checkpoint that was created, but contains corrupt SSTables.
+type corruptCheckpointError struct{ error }
+
+func (corruptCheckpointError) Hint() string {
+	return "the rest of the checkpoint is valid; to make a copy without the corrupt blocks, run: " +
+		"kvd debug salvage"
+}
+
 // checkpointDamage fails if the node knows of corrupt SSTables, which the checkpoint shares.
-// checkpointHint recognizes the error by the phrase "damaged table".
 func checkpointDamage(ctx context.Context, c *client.Client, dir string) error {
 	s, err := status.Fetch(ctx, c)
 	if err != nil || s.Engine.Damaged == 0 {
@@ -82,8 +89,8 @@ func checkpointDamage(ctx context.Context, c *client.Client, dir string) error {
 		names = append(names, "...")
 	}
 	tables := display.Plural(s.Engine.Damaged, "damaged table") // wire value
-	return fmt.Errorf("checkpoint %s was created, but it contains %s: %s", dir, tables,
-		strings.Join(names, " "))
+	return corruptCheckpointError{fmt.Errorf("checkpoint %s was created, but it contains %s: %s",
+		dir, tables, strings.Join(names, " "))}
 }
 
 func compactCommand(env *cli.Env) *cobra.Command {

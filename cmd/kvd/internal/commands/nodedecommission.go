@@ -2,9 +2,9 @@ package commands
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -88,7 +88,7 @@ func withCurrentPlan(change func() error) (err error) {
 	const attempts = 10
 	for range attempts {
 		err = change()
-		if err == nil || !strings.Contains(err.Error(), "has changed since the plan") {
+		if !errors.Is(wire.Cause(err), wire.ErrOutdatedPlan) {
 			break
 		}
 	}

@@ -16,6 +16,7 @@ import (
 	"kvd/cmd/kvd/internal/nodebackup"
 	"kvd/replication/client"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // clusterSetting describes a cluster-wide setting to the operator. Package ring validates values.
@@ -153,8 +154,7 @@ func changeSettings(ctx context.Context, c *client.ClusterClient, changes ring.S
 		change = &ring.Change{Do: ring.Configure, Settings: changes}
 	}
 	m, err := c.Members(ctx, change, false)
-	if refused, ok := errors.AsType[*ring.ChangeError](err); ok &&
-		strings.Contains(refused.Reason, `no change "configure"`) {
+	if errors.Is(wire.Cause(err), errors.ErrUnsupported) {
 		err = errors.New("a node runs an older version without cluster-wide settings: upgrade " +
 			"all nodes first")
 	}

@@ -14,6 +14,7 @@ import (
 	"kvd/replication/client"
 	"kvd/replication/ring"
 	"kvd/replication/version"
+	"kvd/replication/wire"
 )
 
 // cacheFlag is the value of --as-cache: a default TTL, and optionally a comma and a size.
@@ -100,9 +101,7 @@ func (n *servedNode) awaitCaches(ctx context.Context) {
 // needsOperator reports whether applying --as-cache again cannot succeed. Most refusals of the
 // change end when the other members have started.
 func needsOperator(err error) bool {
-	refused, ok := errors.AsType[*ring.ChangeError](err)
-	return errors.Is(err, errUnsuitable) || ok && (strings.Contains(refused.Reason, "at most") ||
-		strings.Contains(refused.Reason, "--max-feature-level"))
+	return errors.Is(err, errUnsuitable) || errors.Is(wire.Cause(err), wire.ErrChangeLimit)
 }
 
 // errUnsuitable means that --as-cache needs a decision of the operator.

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm/budget"
@@ -61,11 +60,8 @@ func isOutage(err error) bool {
 		client.ErrClosed, context.DeadlineExceeded, context.Canceled)
 }
 
-// isPast reports whether the store refused a write because its expiry has passed. The protocol has
-// no status of its own for that, so the end of the message is part of the protocol.
-func isPast(err error) bool {
-	return errors.Is(err, client.ErrBadRequest) && strings.HasSuffix(err.Error(), "which is past")
-}
+// isPast reports whether the store refused a write because its expiry has passed.
+func isPast(err error) bool { return errors.Is(wire.Cause(err), wire.ErrExpiryPassed) }
 
 func isAny(err error, targets ...error) bool {
 	return slices.ContainsFunc(targets, func(e error) bool { return errors.Is(err, e) })

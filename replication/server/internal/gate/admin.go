@@ -175,7 +175,7 @@ func describeChange(change ring.Change, onlyPlan bool) command {
 	cmd := command{name: memberCommands[change.Do],
 		isQuery: onlyPlan || change.Do == ring.Holding}
 	if cmd.name == "" {
-		// The CLI matches `no change "NAME"`, as in the error of ring.Topology.With.
+		// wire.Cause matches `no change "NAME"`, as in the error of ring.Topology.With.
 		cmd.name, cmd.invalid = "members", &ring.ChangeError{
 			Reason: fmt.Sprintf("this version supports no change %.64q", change.Do)} // wire value
 	}
