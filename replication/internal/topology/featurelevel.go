@@ -178,7 +178,8 @@ func (tm *Manager) canRaise(level uint64) error {
 	switch {
 	case len(held) > 0:
 		return &ring.ChangeError{Reason: fmt.Sprintf("the feature needs feature level %d, but "+
-			"these members hold a lower level: %s; restart them without --max-feature-level",
+			"these members hold a lower level: %s; restart them without "+
+			"--max-feature-level", // wire value
 			level, strings.Join(held, ", "))}
 	case len(old) > 0:
 		return &ring.ChangeError{Reason: fmt.Sprintf("every member must support the feature; "+

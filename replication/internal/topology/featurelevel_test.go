@@ -132,6 +132,9 @@ func TestOneMemberHoldsLevel(t *testing.T) {
 		if !errors.Is(err, wire.ErrTxnUnsupported) || s.Net.Now()-began > time.Second/2 {
 			t.Fatalf("a transaction at %s, after %v: %v", n.ID, s.Net.Now()-began, err)
 		}
+		if holder.Up && !errors.Is(wire.Cause(err), wire.ErrChangeLimit) {
+			t.Fatalf("%s does not report the limit as the cause: %v", n.ID, err)
+		}
 		if _, err := changeUsers(n, fixture.AddUser("root")); err == nil {
 			t.Fatalf("%s has added a user", n.ID)
 		}

@@ -287,7 +287,7 @@ func (o *recoverOp) checkDisks(e *env.Env) error {
 			"replaced disks; stop %s and list them in --dead", env.JoinIDs(copies))
 	case len(epochs) > 1 && !o.change.AcceptLoss:
 		return refusef("the disks are copies from different epochs, and partitions moved between " +
-			"those epochs; restore copies from a single epoch, or accept the loss")
+			"those epochs; restore copies from a single epoch, or accept the loss") // wire value
 	}
 	return nil
 }
