@@ -3,6 +3,7 @@ package kvdtest
 import (
 	"bufio"
 	"encoding/json"
+	"errors"
 	"flag"
 	"fmt"
 	"os"
@@ -56,9 +57,17 @@ func StartNode(args []string, logName string) (*Node, error) {
 
 // StartNodeOf starts a node with the given kvd binary and waits until it serves.
 func StartNodeOf(binary string, args []string, logName string) (*Node, error) {
+	return startNode([]string{binary}, args, logName, 0)
+}
+
+var errHung = errors.New("timed out")
+
+// startNode runs program with args. Unless timeout is 0, it kills a node that does not serve in
+// time, and returns errHung.
+func startNode(program, args []string, logName string, timeout time.Duration) (*Node, error) {
 	known := filepath.Join(filepath.Dir(logName), "known_nodes")
 	args = slices.Insert(slices.Clone(args), 1, "--known-nodes", known, "--with-stdin")
-	n := &Node{Cmd: exec.Command(binary, args...)}
+	n := &Node{Cmd: exec.Command(program[0], slices.Concat(program[1:], args)...)}
 	// The pipe is never written to. It closes when this process exits, which stops the node.
 	if _, err := n.Cmd.StdinPipe(); err != nil {
 		return nil, err
@@ -77,15 +86,22 @@ func StartNodeOf(binary string, args []string, logName string) (*Node, error) {
 	if err := n.Cmd.Start(); err != nil {
 		return nil, err
 	}
+	var watchdog *time.Timer
+	if timeout > 0 {
+		watchdog = time.AfterFunc(timeout, func() { _ = n.Cmd.Process.Kill() })
+	}
 	line, err := bufio.NewReader(stdout).ReadBytes('\n')
+	if watchdog != nil && !watchdog.Stop() {
+		err = errHung
+	}
 	if err == nil {
 		err = json.Unmarshal(line, &n.Ready)
 	}
 	if err != nil {
 		_ = n.Cmd.Process.Kill()
-		_ = n.Cmd.Wait()
+		exit := n.Cmd.Wait()
 		output, _ := os.ReadFile(logName)
-		return nil, fmt.Errorf("node did not start: %w: %s", err, output)
+		return nil, fmt.Errorf("node did not start: %w (%v): %s", err, exit, output)
 	}
 	return n, nil
 }

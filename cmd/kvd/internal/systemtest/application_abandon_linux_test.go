@@ -22,7 +22,7 @@ type rawWrite struct {
 
 // rawWrites returns a request for each path from a front end to the node.
 func rawWrites(n *chaosNode) []rawWrite {
-	ready := n.running.Ready
+	ready := n.Ready
 	web := strings.TrimPrefix(ready.HTTP, "http://")
 	const headers = " HTTP/1.1\r\nHost: localhost\r\n"
 	return []rawWrite{
@@ -68,7 +68,7 @@ func TestPausedNodeDropsAbandonedWrites(t *testing.T) {
 		_, _ = io.ReadAll(w.sendLast(t, "-before"))
 	}
 	c.pause(0, true)
-	pid := c.nodes[0].running.Cmd.Process.Pid // the signal takes effect asynchronously
+	pid := c.nodes[0].PID // the signal takes effect asynchronously
 	if err := unix.Waitid(unix.P_PID, pid, nil, unix.WSTOPPED, nil); err != nil {
 		t.Fatal(err)
 	}

@@ -13,7 +13,6 @@ import (
 
 	"kvd/cmd/kvd/internal/kvdtest"
 	"kvd/cmd/kvprove/observed"
-	"kvd/netquic"
 	"kvd/replication/client"
 )
 
@@ -27,7 +26,7 @@ func newApplicationCluster(t *testing.T) *chaosCluster {
 	c := emptyChaosCluster(t, drawSeed(t))
 	var members []string
 	for _, id := range []string{"n1", "n2", "n3"} {
-		members = append(members, id+"="+c.add(id).addr) // without the proxy, which only costs time here
+		members = append(members, id+"="+c.add(id).Addr) // without the proxy, which only costs time here
 	}
 	for i, n := range c.nodes {
 		n.clusterFlags = []string{"--cluster", strings.Join(members, ","),
@@ -39,7 +38,7 @@ func newApplicationCluster(t *testing.T) *chaosCluster {
 	for _, n := range c.nodes {
 		through := c.clientThrough(n)
 		c.retry(func() error {
-			_, err := through.Put(t.Context(), []byte(n.id), nil, client.WriteOptions{Level: client.All})
+			_, err := through.Put(t.Context(), []byte(n.ID), nil, client.WriteOptions{Level: client.All})
 			return err
 		})
 	}
@@ -51,9 +50,7 @@ func newApplicationCluster(t *testing.T) *chaosCluster {
 // clientThrough returns a client that reaches only n. An ordinary client sends all requests for a key to the same
 // replica, whatever its seed address is.
 func (c *chaosCluster) clientThrough(n *chaosNode) *client.ClusterClient {
-	through := client.NewClusterClient([]string{n.addr}, func(string) (client.Caller, error) {
-		return netquic.NewClient(n.addr, netquic.Options{Authority: c.authority})
-	}, netquic.ErrInDoubt)
+	through := c.Client(func(string) string { return n.Addr }, n.Addr)
 	c.t.Cleanup(func() { _ = through.Close() })
 	return through
 }
@@ -71,7 +68,7 @@ func (c *chaosCluster) endpoints() map[string][]endpoint {
 	c.t.Cleanup(pool.CloseIdleConnections)
 	all := map[string][]endpoint{}
 	for _, n := range c.nodes {
-		all["http"] = append(all["http"], httpEndpoint{pool, n.running.Ready.HTTP})
+		all["http"] = append(all["http"], httpEndpoint{pool, n.Ready.HTTP})
 		all["native"] = append(all["native"], nativeEndpoint{c.clientThrough(n)})
 	}
 	return all

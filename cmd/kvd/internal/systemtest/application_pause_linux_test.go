@@ -99,7 +99,7 @@ func (f *nodeFault) inject(c *chaosCluster, i int, length time.Duration, current
 	if f.isPause {
 		c.pause(i, true)
 		defer c.pause(i, false)
-		pid := c.nodes[i].running.Cmd.Process.Pid // the signal takes effect asynchronously
+		pid := c.nodes[i].PID // the signal takes effect asynchronously
 		if err := unix.Waitid(unix.P_PID, pid, nil, unix.WSTOPPED, nil); err != nil {
 			c.t.Error(err)
 		}
@@ -107,7 +107,7 @@ func (f *nodeFault) inject(c *chaosCluster, i int, length time.Duration, current
 		c.kill(i)
 		defer c.start(i)
 	}
-	c.t.Logf("%s %s: %+v for %v", time.Now().Format(time.StampMilli), c.nodes[i].id, *f, length)
+	c.t.Logf("%s %s: %+v for %v", time.Now().Format(time.StampMilli), c.nodes[i].ID, *f, length)
 	current.Store(f)
 	time.Sleep(length)
 	current.Store(nil)

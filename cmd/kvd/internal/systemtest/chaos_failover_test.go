@@ -74,8 +74,8 @@ func (c *chaosCluster) losePackets(i int, isOn bool) {
 		percent = 40
 	}
 	for _, other := range c.nodes {
-		other.proxy.route(c.nodes[i].addr).lossPercent.Store(percent)
-		c.nodes[i].proxy.route(other.addr).lossPercent.Store(percent)
+		other.proxy.route(c.nodes[i].Addr).lossPercent.Store(percent)
+		c.nodes[i].proxy.route(other.Addr).lossPercent.Store(percent)
 	}
 }
 
@@ -102,7 +102,7 @@ func (c *chaosCluster) countDuring(fault func()) []timedCounter {
 	defer stop()
 	var clients sync.WaitGroup
 	for node, n := range c.nodes {
-		conn, err := netquic.NewClient(n.addr, netquic.Options{Authority: c.authority})
+		conn, err := netquic.NewClient(n.Addr, netquic.Options{Authority: c.Authority})
 		if err != nil {
 			c.t.Fatal(err)
 		}

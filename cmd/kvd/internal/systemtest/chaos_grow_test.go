@@ -139,7 +139,7 @@ func (g *elasticCluster) resize(n int) {
 	for _, i := range g.r.Perm(len(g.nodes))[:len(g.nodes)-n] {
 		x := g.nodes[i]
 		x.leaving, leaving = true, append(leaving, x)
-		todo = append(todo, func() error { return g.remove(x.id) })
+		todo = append(todo, func() error { return g.remove(x.ID) })
 	}
 	injected := 0
 	for isSettled := false; len(todo) > 0 || !isSettled; isSettled = g.isSettled(n) {
@@ -170,7 +170,7 @@ func (g *elasticCluster) resize(n int) {
 func (g *elasticCluster) prepareJoin(flags ...string) func() error {
 	var proxyAddrs []string
 	for _, x := range g.nodes {
-		if x.running != nil {
+		if x.IsStarted() {
 			proxyAddrs = append(proxyAddrs, x.proxy.addr())
 		}
 	}
@@ -202,7 +202,7 @@ func (g *elasticCluster) injectFault(do func() error) {
 	time.Sleep(time.Duration(g.r.IntN(300)) * time.Millisecond)
 	var up []int
 	for i, x := range g.nodes {
-		if x.running != nil {
+		if x.IsStarted() {
 			up = append(up, i)
 		}
 	}
@@ -214,7 +214,7 @@ func (g *elasticCluster) injectFault(do func() error) {
 	x := g.nodes[i]
 	g.events[kind.name]++
 	end := kind.begin(g.chaosCluster, i)
-	g.stats.noteFault(kind.name, x.id)
+	g.stats.noteFault(kind.name, x.ID)
 	done := make(chan error, 1)
 	if do == nil {
 		done <- nil
@@ -262,7 +262,7 @@ func (g *elasticCluster) describeMembership() string {
 		m, err := k.Members(ctx, nil, false)
 		cancel()
 		_ = k.Close()
-		fmt.Fprintf(&b, "\n%s at %s: %v, turn %d, %+v, waits: %s", x.id, x.addr, err, m.Turn, m.Progress,
+		fmt.Fprintf(&b, "\n%s at %s: %v, turn %d, %+v, waits: %s", x.ID, x.Addr, err, m.Turn, m.Progress,
 			m.Waits)
 		for _, y := range m.Members {
 			fmt.Fprintf(&b, "\n\t%s at %s: %s, %s, %d partitions, votes: %v", y.ID, y.Addr, y.State,
@@ -275,19 +275,17 @@ func (g *elasticCluster) describeMembership() string {
 // awaitRemovedExit checks that the process of a removed node exits by itself and logs the reason.
 func (g *elasticCluster) awaitRemovedExit(x *chaosNode) {
 	g.t.Helper()
-	if x.running != nil {
-		ended := make(chan error, 1)
-		go func() { ended <- x.running.Cmd.Wait() }()
+	if x.IsStarted() {
 		select {
-		case <-ended:
+		case <-x.Exited:
 		case <-time.After(rebalanceTimeout):
-			g.t.Fatalf("%s was removed, but its process is still running", x.id)
+			g.t.Fatalf("%s was removed, but its process is still running", x.ID)
 		}
-		x.running = nil
+		_ = x.Wait()
 	}
-	if output := g.logTail(x, 100); !strings.Contains(output, "is no longer a member of") {
-		g.t.Errorf("%s did not log why it exited: %s", x.id, output)
+	if output := x.LogTail(100); !strings.Contains(output, "is no longer a member of") {
+		g.t.Errorf("%s did not log why it exited: %s", x.ID, output)
 	}
-	g.teardown(slices.Index(g.nodes, x))
+	_ = x.proxy.socket.Close()
 	g.nodes = slices.DeleteFunc(g.nodes, func(o *chaosNode) bool { return o == x })
 }

@@ -27,11 +27,11 @@ func TestClusterReplacesDead(t *testing.T) {
 		return err == nil && m.Turn > 1 // before that, a change requires all listed nodes
 	})
 	dead := g.nodes[1]
-	g.stats.noteFault("a permanent failure", dead.id)
+	g.stats.noteFault("a permanent failure", dead.ID)
 	g.kill(1)
 	began := time.Now()
 	g.nodes = slices.Delete(g.nodes, 1, 2)
-	do := g.prepareJoin("--replace", dead.id)
+	do := g.prepareJoin("--replace", dead.ID)
 	if err := do(); err != nil {
 		t.Fatal(err)
 	}
@@ -42,20 +42,19 @@ func TestClusterReplacesDead(t *testing.T) {
 	time.Sleep(3 * time.Second) // removed members stay connected for two seconds, to be notified
 	g.nodes = append(g.nodes, dead)
 	if err := g.tryStart(4); err == nil {
-		err = dead.running.Cmd.Wait()
+		err = dead.Wait()
 		if err == nil {
 			t.Error("the replaced node exited with 0, want an error")
 		}
 	}
-	dead.running = nil
-	if output := g.logTail(dead, 3); !strings.Contains(output, dead.id+" is no longer a member of its cluster") {
+	if output := dead.LogTail(3); !strings.Contains(output, dead.ID+" is no longer a member of its cluster") {
 		t.Errorf("the replaced node did not log its removal: %s", output)
 	}
 	g.nodes = g.nodes[:4]
 	if !slices.ContainsFunc(g.nodes, func(x *chaosNode) bool {
-		return strings.Contains(g.logTail(x, 100), `rejected a`) && strings.Contains(g.logTail(x, 100), dead.id)
+		return strings.Contains(x.LogTail(100), `rejected a`) && strings.Contains(x.LogTail(100), dead.ID)
 	}) {
-		t.Errorf("no node logged that it rejected %s", dead.id)
+		t.Errorf("no node logged that it rejected %s", dead.ID)
 	}
 	g.awaitConvergence(keyNames(keys), time.Minute)
 	g.checkKeys(keys)
@@ -84,7 +83,7 @@ func TestMoveResumes(t *testing.T) {
 	g.degradeNetwork(0, 0, 5*time.Millisecond) // slows the move down enough to interrupt it
 	source := g.nodes[2]
 	source.leaving = true
-	do := g.prepareJoin("--replace", source.id)
+	do := g.prepareJoin("--replace", source.ID)
 	if err := do(); err != nil {
 		t.Fatal(err)
 	}
@@ -96,7 +95,7 @@ func TestMoveResumes(t *testing.T) {
 			pulled = g.pulledBytes(3)
 			return before+pulled >= least
 		})
-		t.Logf("killing %s after %d bytes have arrived", g.nodes[i].id, before+pulled)
+		t.Logf("killing %s after %d bytes have arrived", g.nodes[i].ID, before+pulled)
 		g.kill(i)
 		if i == 3 {
 			before += pulled
@@ -120,7 +119,7 @@ func TestMoveResumes(t *testing.T) {
 // received.
 func (g *elasticCluster) pulledBytes(i int) (n int64) {
 	g.t.Helper()
-	err := demo.AddCounters(g.t.Context(), g.nodes[i].running.Ready.Admin,
+	err := demo.AddCounters(g.t.Context(), g.nodes[i].Ready.Admin,
 		map[string]*int64{"kvd_pulled_bytes_total": &n})
 	if err != nil {
 		g.t.Fatal(err)

@@ -160,7 +160,7 @@ func (c *chaosCluster) injectFaults(length time.Duration, names []string,
 			}
 			events[nodeFaults[kind].name]++
 			ends = append(ends, nodeFaults[kind].begin(c, i))
-			what, ids = append(what, nodeFaults[kind].name), append(ids, c.nodes[i].id)
+			what, ids = append(what, nodeFaults[kind].name), append(ids, c.nodes[i].ID)
 		}
 		stats.noteFault(strings.Join(what, " and "), ids...)
 		time.Sleep(c.faultDuration())
@@ -193,7 +193,7 @@ func (c *chaosCluster) loseDisk(i int, names []string, stats *chaosStats) {
 	}
 	settle()
 	c.wipe(i)
-	stats.noteFault("lost disk", c.nodes[i].id)
+	stats.noteFault("lost disk", c.nodes[i].ID)
 	time.Sleep(c.faultDuration())
 	c.start(i)
 	time.Sleep(c.faultDuration())

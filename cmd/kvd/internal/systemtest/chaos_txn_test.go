@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -14,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/kvdtest"
 	"kvd/replication/client"
 	"kvd/replication/wire"
 )
@@ -162,12 +162,8 @@ func (b *bankBackup) check(c *chaosCluster, prefix string) {
 // retry calls do until it succeeds, for operations that fail while nodes connect or recover.
 func (c *chaosCluster) retry(do func() error) {
 	c.t.Helper()
-	began := time.Now()
-	for err := do(); err != nil; err = do() {
-		if time.Since(began) > 2*time.Minute {
-			c.t.Fatal(err)
-		}
-		time.Sleep(200 * time.Millisecond)
+	if err := kvdtest.Retry(2*time.Minute, do); err != nil {
+		c.t.Fatal(err)
 	}
 }
 
@@ -193,13 +189,13 @@ func (c *chaosCluster) killNodes(length time.Duration) (kills int64) {
 func (c *chaosCluster) backUpUnderLoad(tellers []*bankTeller) (backups []*bankBackup) {
 	c.t.Helper()
 	c.kill(1)
-	err := c.command("backup", filepath.Join(c.dir, "incomplete"))
+	err := c.command("backup", c.Path("incomplete"))
 	if err == nil || !strings.Contains(err.Error(), "the backup is incomplete") {
 		c.t.Errorf("a backup while a node is down: %v", err)
 	}
 	c.start(1)
 	for i := range 3 {
-		b := newBankBackup(filepath.Join(c.dir, fmt.Sprint("backup", i)), tellers)
+		b := newBankBackup(c.Path(fmt.Sprint("backup", i)), tellers)
 		if backups = append(backups, b); i < 2 {
 			c.retry(func() error { return c.command("backup", b.url) })
 		} else {
@@ -214,7 +210,7 @@ func (c *chaosCluster) restoreCluster(url string) {
 	c.t.Helper()
 	for i, n := range c.nodes {
 		c.wipe(i)
-		if err := c.command("restore", url, "--node", n.id, "--data", n.data); err != nil {
+		if err := c.command("restore", url, "--node", n.ID, "--data", n.Data); err != nil {
 			c.t.Fatal(err)
 		}
 	}

@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -175,7 +174,7 @@ func (w *killedWatcher) learnMembers() {
 }
 
 func (w *killedWatcher) clientFlags() []string {
-	return []string{"--tls", w.g.tls(), "--addr", w.addrs.Load().(string)}
+	return []string{"--tls", w.g.TLS(), "--addr", w.addrs.Load().(string)}
 }
 
 // run kills the watcher after a random time. Some lives end during the first batch.
@@ -202,7 +201,7 @@ func (w *killedWatcher) run(ctx context.Context) {
 // watch applies the output of one process, which is killed when ctx is done.
 func (w *killedWatcher) watch(ctx context.Context, flags ...string) error {
 	cmd := kvdCommand(slices.Concat([]string{"watch", w.bucket + "/", "-o", "json", "--cursor-file",
-		filepath.Join(w.g.dir, w.bucket+".cursor")}, flags, w.clientFlags())...)
+		w.g.Path(w.bucket + ".cursor")}, flags, w.clientFlags())...)
 	var stderr bytes.Buffer
 	cmd.Stderr = &stderr
 	stdout, err := cmd.StdoutPipe()

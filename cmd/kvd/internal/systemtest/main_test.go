@@ -2,10 +2,7 @@ package systemtest
 
 import (
 	"flag"
-	"fmt"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"sync"
 	"testing"
 
@@ -37,18 +34,8 @@ func systemTest(t *testing.T) {
 	}
 }
 
-// buildKVD builds kvd, with the race detector if the tests have it. Other build flags apply only if
-// they are in GOFLAGS.
+// buildKVD builds kvd, with the race detector if the tests have it.
 var buildKVD = sync.OnceValue(func() (err error) {
-	binDir, err = os.MkdirTemp("", "systemtest")
-	if err != nil {
-		return err
-	}
-	build := exec.Command("go", "build", fmt.Sprint("-race=", testform.Race), "-buildvcs=false",
-		"-o", binDir, "./cmd/kvd")
-	build.Dir = root
-	if out, err := build.CombinedOutput(); err != nil {
-		return fmt.Errorf("%v: %w\n%s", build, err, out)
-	}
-	return os.Setenv("PATH", binDir+string(filepath.ListSeparator)+os.Getenv("PATH"))
+	binDir, err = kvdtest.Build(testform.Race)
+	return err
 })

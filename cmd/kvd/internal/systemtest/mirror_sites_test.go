@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
@@ -38,7 +37,7 @@ func newMirrorSites(t *testing.T, seed uint64, hasLink bool, buckets ...string) 
 		var list []string
 		for i := range 3 {
 			x := c.add(fmt.Sprint("n", i+1))
-			list = append(list, x.id+"="+x.addr)
+			list = append(list, x.ID+"="+x.Addr)
 		}
 		for i, x := range c.nodes {
 			x.clusterFlags = []string{"--cluster", strings.Join(list, ","), "--buckets", "atomic=linearizable"}
@@ -73,7 +72,7 @@ func (s *mirrorSites) connect() {
 }
 
 func (s *mirrorSites) tokenFile(user string) string {
-	return filepath.Join(s.target.dir, user+".token")
+	return s.target.Path(user + ".token")
 }
 
 func (c *chaosCluster) addresses(of func(*chaosNode) string) string {
@@ -84,19 +83,19 @@ func (c *chaosCluster) addresses(of func(*chaosNode) string) string {
 	return strings.Join(addrs, ",")
 }
 
-func listenAddr(n *chaosNode) string { return n.addr }
+func listenAddr(n *chaosNode) string { return n.Addr }
 
 func (s *mirrorSites) sourceURL() string {
 	return s.source.addresses(func(n *chaosNode) string {
 		if n.proxy.clientDelay.Load() > 0 {
 			return n.proxy.addr()
 		}
-		return n.addr
-	}) + "?tls=" + s.source.tls()
+		return n.Addr
+	}) + "?tls=" + s.source.TLS()
 }
 
 func (s *mirrorSites) targetURL(user string) string {
-	return s.target.addresses(listenAddr) + "?tls=" + s.target.tls() + "&token-file=" + s.tokenFile(user)
+	return s.target.addresses(listenAddr) + "?tls=" + s.target.TLS() + "&token-file=" + s.tokenFile(user)
 }
 
 // admin repeats an administrative command until it succeeds.
@@ -105,7 +104,7 @@ func (s *mirrorSites) admin(c *chaosCluster, args ...string) {
 	if _, err := os.Stat(s.tokenFile("root")); err == nil && c == s.target {
 		args = append(args, "--token-file", s.tokenFile("root"))
 	}
-	c.retry(func() error { return c.commandAt(c.addresses(listenAddr), args...) })
+	c.retry(func() error { return c.Run(c.addresses(listenAddr), args...) })
 }
 
 // mirrorStatus is the output of status, wait and promote.
@@ -149,7 +148,7 @@ type mirrorProcess struct {
 
 func (s *mirrorSites) run(bucket string, flags ...string) *mirrorProcess {
 	s.t.Helper()
-	log, err := os.CreateTemp(s.target.dir, "mirror")
+	log, err := os.CreateTemp(s.target.Dir, "mirror")
 	if err != nil {
 		s.t.Fatal(err)
 	}

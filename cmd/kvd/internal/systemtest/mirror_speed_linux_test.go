@@ -67,7 +67,7 @@ func (s *mirrorLoad) measureCPU(p *mirrorProcess) func(keys int64) string {
 	read := func() (micros [4]int64) {
 		for i, c := range []*chaosCluster{s.source, s.target} {
 			for _, n := range c.nodes {
-				micros[i] += s.cpuMicros(n.running.Cmd.Process.Pid)
+				micros[i] += s.cpuMicros(n.PID)
 			}
 		}
 		micros[2], micros[3] = s.cpuMicros(p.Process.Pid), s.cpuMicros(os.Getpid())

@@ -7,7 +7,6 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"os/exec"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
@@ -107,7 +106,7 @@ func (m *mirrorStory) firstCopy() {
 
 func (m *mirrorStory) backups() {
 	for _, c := range []*chaosCluster{m.source, m.target} {
-		m.admin(c, "backup", filepath.Join(c.dir, "backup"))
+		m.admin(c, "backup", c.Path("backup"))
 	}
 }
 
@@ -345,8 +344,8 @@ func (m *mirrorStory) restore(c *chaosCluster) {
 		c.wipe(i)
 	}
 	for i, n := range c.nodes {
-		out, err := exec.Command("kvd", "restore", filepath.Join(c.dir, "backup"), "--node", n.id,
-			"--data", n.data).CombinedOutput()
+		out, err := exec.Command("kvd", "restore", c.Path("backup"), "--node", n.ID,
+			"--data", n.Data).CombinedOutput()
 		if err != nil {
 			m.t.Fatalf("%v: %s", err, out)
 		}

@@ -2,12 +2,10 @@ package systemtest
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
-	"os"
-	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -15,10 +13,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
-	"kvd/cmd/kvd/internal/demo"
 	"kvd/cmd/kvd/internal/kvdtest"
 	"kvd/cmd/kvprove/testform"
-	"kvd/netquic"
 	"kvd/replication/client"
 )
 
@@ -52,46 +48,29 @@ func TestOperatorLosesNoWrite(t *testing.T) {
 
 // operator runs a cluster of processes the way an orchestrator would.
 type operator struct {
-	t         *testing.T
-	rng       *rand.Rand
-	dir       string
-	authority *netquic.Authority
-	writers   *operatorWriters
-	list      string // the --cluster list; empty if the first node bootstrapped alone
-	created   int
-	backups   int
-	began     time.Time
+	*kvdtest.Cluster
+	t       *testing.T
+	rng     *rand.Rand
+	writers *operatorWriters
+	list    string // the --cluster list; empty if the first node bootstrapped alone
+	created int
+	backups int
+	began   time.Time
 
 	mu    sync.Mutex // the writers read the addresses
-	nodes []*operatedNode
-}
-
-type operatedNode struct {
-	id, addr string
-	running  *kvdtest.Node
-	exited   chan struct{}
+	nodes []*kvdtest.Member
 }
 
 const operatorTimeout = 3 * time.Minute // for what takes seconds on an idle machine
 
 func newOperator(t *testing.T, seed uint64) *operator {
-	o := &operator{t: t, rng: rand.New(rand.NewPCG(seed, 39)), dir: t.TempDir(), began: time.Now()}
-	var err error
-	if o.authority, err = netquic.CreateAuthority(o.path("tls")); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		for _, n := range o.nodes {
-			n.kill()
-			if log, err := os.ReadFile(o.path(n.id + ".log")); err == nil && t.Failed() {
-				t.Logf("the log of %s ends with:\n%s", n.id, log[max(0, len(log)-3000):])
-			}
-		}
-	})
+	o := &operator{Cluster: kvdtest.NewCluster(t), t: t, rng: rand.New(rand.NewPCG(seed, 39)), began: time.Now()}
+	o.Flags = append([]string{"--http", "off"}, smallMemory...)
+	o.StartTimeout = operatorTimeout
 	var list []string
 	for range 3 {
 		n := o.add()
-		list = append(list, n.id+"="+n.addr)
+		list = append(list, n.ID+"="+n.Addr)
 	}
 	if o.rng.IntN(2) == 0 {
 		o.list = strings.Join(list, ",")
@@ -103,169 +82,101 @@ func newOperator(t *testing.T, seed uint64) *operator {
 		case i == 0:
 			o.start(n)
 		default:
-			o.start(n, "--join", o.nodes[0].addr)
+			o.start(n, "--join", o.nodes[0].Addr)
 		}
 	}
 	o.gate("bootstrap with the list %q", o.list)
 	return o
 }
 
-func (o *operator) path(name string) string { return filepath.Join(o.dir, name) }
-
 func (o *operator) listFlags() []string {
 	return []string{"--cluster", o.list, "--buckets", "atomic=linearizable"}
 }
 
-func (o *operator) add() *operatedNode {
+func (o *operator) add() *kvdtest.Member {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.created++
-	n := &operatedNode{id: fmt.Sprint("n", o.created), addr: kvdtest.FreeAddr()}
+	n := o.Add(fmt.Sprint("n", o.created))
 	o.nodes = append(o.nodes, n)
 	return n
 }
 
-func (o *operator) forget(n *operatedNode) {
+func (o *operator) forget(n *kvdtest.Member) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.nodes = slices.DeleteFunc(o.nodes, func(x *operatedNode) bool { return x == n })
+	o.nodes = slices.DeleteFunc(o.nodes, func(x *kvdtest.Member) bool { return x == n })
 }
 
 // addrs returns the addresses of all nodes but one, which may be nil.
-func (o *operator) addrs(except *operatedNode) (addrs []string) {
+func (o *operator) addrs(except *kvdtest.Member) (addrs []string) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for _, n := range o.nodes {
 		if n != except {
-			addrs = append(addrs, n.addr)
+			addrs = append(addrs, n.Addr)
 		}
 	}
 	return addrs
 }
 
-func (o *operator) anyNode() *operatedNode { return o.nodes[o.rng.IntN(len(o.nodes))] }
+func (o *operator) anyNode() *kvdtest.Member { return o.nodes[o.rng.IntN(len(o.nodes))] }
 
-func (o *operator) tryStart(n *operatedNode, flags ...string) error {
-	args := append([]string{"serve", "-o", "json", "--id", n.id, "--listen", n.addr, "--tls", o.path("tls"),
-		"--data", o.path(n.id), "--admin", "127.0.0.1:0", "--http", "off", "--memtable", "8MiB",
-		"--cache", "8MiB"}, flags...)
-	var running *kvdtest.Node
-	started := make(chan error, 1)
-	go func() {
-		var err error
-		running, err = kvdtest.StartNode(args, o.path(n.id+".log"))
-		started <- err
-	}()
-	select {
-	case err := <-started:
-		if err != nil {
-			return err
-		}
-	case <-time.After(operatorTimeout): // the node exits with the test process
-		o.t.Fatalf("%s is still waiting for the cluster after %v", n.id, operatorTimeout)
-	}
-	exited := make(chan struct{})
-	n.running, n.exited = running, exited
-	go func() {
-		_ = running.Cmd.Wait()
-		close(exited)
-	}()
-	return nil
-}
-
-func (o *operator) start(n *operatedNode, flags ...string) {
+func (o *operator) start(n *kvdtest.Member, flags ...string) {
 	o.t.Helper()
-	if err := o.tryStart(n, flags...); err != nil {
+	if err := o.Start(n, flags...); err != nil {
 		o.t.Fatal(err)
 	}
 }
 
-func (n *operatedNode) kill() {
-	if n.running != nil {
-		_ = n.running.Cmd.Process.Kill()
-		<-n.exited
-	}
-}
+func (o *operator) kvd(args ...string) error { return o.Run(strings.Join(o.addrs(nil), ","), args...) }
 
-func (n *operatedNode) hasExited() bool {
-	select {
-	case <-n.exited:
-		return true
-	default:
-		return false
-	}
-}
-
-func (o *operator) loseDisk(n *operatedNode) {
-	n.kill()
-	if err := os.RemoveAll(o.path(n.id)); err != nil {
-		o.t.Fatal(err)
-	}
-}
-
-func (o *operator) kvd(args ...string) (string, error) {
-	cmd := exec.Command("kvd", append(args, "--tls", o.path("tls"), "--addr", strings.Join(o.addrs(nil), ","))...)
-	cmd.Env = append(demo.WithoutSettings(os.Environ()), "KVD_KNOWN_NODES="+o.path("known"))
-	out, err := cmd.CombinedOutput()
-	return string(out), err
-}
-
-// await polls until a condition, which returns why it does not hold, returns "".
-func (o *operator) await(what string, whyNot func() string) {
+// await repeats try until it succeeds.
+func (o *operator) await(what string, try func() error) {
 	o.t.Helper()
-	for began := time.Now(); ; time.Sleep(100 * time.Millisecond) {
-		why := whyNot()
-		if why == "" {
-			o.t.Logf("%5.1fs %s", time.Since(o.began).Seconds(), what)
-			return
-		}
-		if time.Since(began) > operatorTimeout {
-			o.t.Fatalf("%s: after %v: %s", what, operatorTimeout, why)
-		}
+	if err := kvdtest.Retry(operatorTimeout, try); err != nil {
+		o.t.Fatalf("%s: after %v: %v", what, operatorTimeout, err)
 	}
+	o.t.Logf("%5.1fs %s", time.Since(o.began).Seconds(), what)
 }
 
 // run repeats a command until it succeeds.
 func (o *operator) run(args ...string) {
 	o.t.Helper()
-	o.await("kvd "+strings.Join(args, " "), func() string {
-		out, err := o.kvd(args...)
-		if err == nil || strings.Contains(out, "is not a member") { // an earlier attempt has removed it
-			return ""
+	o.await("kvd "+strings.Join(args, " "), func() error {
+		err := o.kvd(args...)
+		if err != nil && strings.Contains(err.Error(), "is not a member") { // an earlier attempt has removed it
+			return nil
 		}
-		return fmt.Sprint(err, ": ", out)
+		return err
 	})
 }
 
-// whyNotHealthy returns why /readyz or kvd health fails, or "". The operator uses no other
-// information.
-func (o *operator) whyNotHealthy() string {
+// checkHealth fails if /readyz or kvd health does. The operator uses no other information.
+func (o *operator) checkHealth() error {
 	for _, n := range o.nodes {
-		resp, err := http.Get("http://" + n.running.Ready.Admin + "/readyz")
+		resp, err := http.Get("http://" + n.Ready.Admin + "/readyz")
 		if err != nil {
-			return err.Error()
+			return err
 		}
 		resp.Body.Close()
 		if resp.StatusCode != http.StatusOK {
-			return n.id + " is not ready"
+			return errors.New(n.ID + " is not ready")
 		}
 	}
-	if out, err := o.kvd("health"); err != nil {
-		return fmt.Sprint(err, ": ", out)
-	}
-	return ""
+	return o.kvd("health")
 }
 
 func (o *operator) gate(format string, args ...any) {
 	o.t.Helper()
-	o.await(fmt.Sprintf(format, args...), o.whyNotHealthy)
+	o.await(fmt.Sprintf(format, args...), o.checkHealth)
 }
 
 // startEmpty starts a node that has lost its disk: by the original list while that names it and
 // another member, or else by joining.
-func (o *operator) startEmpty(n *operatedNode) {
+func (o *operator) startEmpty(n *kvdtest.Member) {
 	isListed := func(addr string) bool { return strings.Contains(o.list, addr) }
-	if o.rng.IntN(2) == 0 && isListed(n.addr) && slices.ContainsFunc(o.addrs(n), isListed) {
+	if o.rng.IntN(2) == 0 && isListed(n.Addr) && slices.ContainsFunc(o.addrs(n), isListed) {
 		o.start(n, o.listFlags()...)
 		return
 	}
@@ -276,9 +187,9 @@ func (o *operator) startEmpty(n *operatedNode) {
 func (o *operator) wipeAll() {
 	for _, i := range o.rng.Perm(len(o.nodes)) {
 		n := o.nodes[i]
-		o.loseDisk(n)
+		o.Wipe(n)
 		o.startEmpty(n)
-		o.gate("wipe %s", n.id)
+		o.gate("wipe %s", n.ID)
 	}
 }
 
@@ -286,38 +197,38 @@ func (o *operator) wipeAll() {
 func (o *operator) outage() {
 	order := o.rng.Perm(len(o.nodes))
 	stopped, wiped := o.nodes[order[0]], o.nodes[order[1]]
-	stopped.kill()
+	stopped.Kill()
 	before := o.writers.count()
-	o.await("writes without "+stopped.id, func() string {
+	o.await("writes without "+stopped.ID, func() error {
 		if o.writers.count() < before+20 {
-			return "too few writes are acknowledged"
+			return errors.New("too few writes are acknowledged")
 		}
-		return ""
+		return nil
 	})
 	o.start(stopped)
-	o.gate("restart %s", stopped.id)
-	o.loseDisk(wiped)
+	o.gate("restart %s", stopped.ID)
+	o.Wipe(wiped)
 	o.startEmpty(wiped)
-	o.gate("wipe %s", wiped.id)
+	o.gate("wipe %s", wiped.ID)
 }
 
 // replace replaces a dead or a running node with a new one.
 func (o *operator) replace() {
 	old, isDead := o.anyNode(), o.rng.IntN(2) == 0
 	if isDead {
-		o.loseDisk(old)
+		o.Wipe(old)
 	}
 	o.forget(old)
-	defer old.kill()
+	defer old.Kill()
 	n := o.add()
-	o.start(n, "--join", strings.Join(o.addrs(n), ","), "--replace", old.id)
-	o.gate("replace %s (dead: %v) by %s", old.id, isDead, n.id)
+	o.start(n, "--join", strings.Join(o.addrs(n), ","), "--replace", old.ID)
+	o.gate("replace %s (dead: %v) by %s", old.ID, isDead, n.ID)
 }
 
 func (o *operator) join() {
 	n := o.add()
 	o.start(n, "--join", strings.Join(o.addrs(n), ","))
-	o.gate("join %s", n.id)
+	o.gate("join %s", n.ID)
 }
 
 // remove removes a dead or a running node. At least three nodes remain.
@@ -326,27 +237,27 @@ func (o *operator) remove() {
 		o.join()
 	}
 	n, isDead := o.anyNode(), o.rng.IntN(2) == 0
-	args := []string{"node", "remove", n.id, "--yes"}
+	args := []string{"node", "remove", n.ID, "--yes"}
 	if isDead {
-		o.loseDisk(n)
+		o.Wipe(n)
 		args = append(args, "--dead")
 	}
 	o.forget(n)
-	defer n.kill()
+	defer n.Kill()
 	o.run(args...)
-	o.gate("remove %s (dead: %v)", n.id, isDead)
+	o.gate("remove %s (dead: %v)", n.ID, isDead)
 }
 
 func (o *operator) backUp() (url string) {
 	o.backups++
-	url = "file://" + o.path(fmt.Sprint("backup", o.backups))
+	url = "file://" + o.Path(fmt.Sprint("backup", o.backups))
 	o.run("backup", url)
 	return url
 }
 
-func (o *operator) restoreDisk(n *operatedNode, url string) {
-	o.loseDisk(n)
-	o.run("restore", url, "--node", n.id, "--data", o.path(n.id))
+func (o *operator) restoreDisk(n *kvdtest.Member, url string) {
+	o.Wipe(n)
+	o.run("restore", url, "--node", n.ID, "--data", n.Data)
 }
 
 // restoreAll restores the whole cluster from a backup, and runs kvd node recover if kvd health asks
@@ -355,7 +266,7 @@ func (o *operator) restoreAll() {
 	o.writers.stop()
 	url := o.backUp()
 	for _, n := range o.nodes {
-		n.kill()
+		n.Kill()
 	}
 	for _, n := range o.nodes {
 		o.restoreDisk(n, url)
@@ -364,13 +275,12 @@ func (o *operator) restoreAll() {
 		o.start(n)
 	}
 	o.writers.start()
-	o.await("restore all nodes", func() string {
-		why := o.whyNotHealthy()
-		if strings.Contains(why, "run kvd node recover") {
-			out, _ := o.kvd("node", "recover", "--yes")
-			why += out
+	o.await("restore all nodes", func() error {
+		err := o.checkHealth()
+		if err != nil && strings.Contains(err.Error(), "run kvd node recover") {
+			err = errors.Join(err, o.kvd("node", "recover", "--yes"))
 		}
-		return why
+		return err
 	})
 }
 
@@ -379,14 +289,14 @@ func (o *operator) restoreAll() {
 func (o *operator) restoreOne() {
 	n, url := o.anyNode(), o.backUp()
 	o.restoreDisk(n, url)
-	isRejected := o.tryStart(n) != nil
-	o.await("restore "+n.id+" alone", func() string {
-		if isRejected || n.hasExited() {
+	isRejected := o.Start(n) != nil
+	o.await("restore "+n.ID+" alone", func() error {
+		if isRejected || n.HasExited() {
 			isRejected = false
-			o.loseDisk(n)
+			o.Wipe(n)
 			o.start(n, "--join", strings.Join(o.addrs(n), ","))
 		}
-		return o.whyNotHealthy()
+		return o.checkHealth()
 	})
 }
 
@@ -408,11 +318,7 @@ func newOperatorWriters(o *operator) *operatorWriters {
 	return &operatorWriters{o: o, cancel: func() {}, acked: map[string][][]byte{}}
 }
 
-func (w *operatorWriters) connect() *client.ClusterClient {
-	return client.NewClusterClient(w.o.addrs(nil), func(addr string) (client.Caller, error) {
-		return netquic.NewClient(addr, netquic.Options{Authority: w.o.authority})
-	}, netquic.ErrInDoubt)
-}
+func (w *operatorWriters) connect() *client.ClusterClient { return w.o.Client(nil, w.o.addrs(nil)...) }
 
 func (w *operatorWriters) newKey(prefix string) []byte {
 	w.mu.Lock()
@@ -446,11 +352,8 @@ func (w *operatorWriters) preload(n int) {
 			pairs = append(pairs, client.Pair{Key: key, Value: key})
 			w.acknowledge(prefix, key)
 		}
-		w.o.await("preload "+prefix, func() string {
-			if err := c.PutAll(w.o.t.Context(), pairs, client.WriteOptions{}, nil); err != nil {
-				return err.Error()
-			}
-			return ""
+		w.o.await("preload "+prefix, func() error {
+			return c.PutAll(w.o.t.Context(), pairs, client.WriteOptions{}, nil)
 		})
 	}
 }
@@ -485,12 +388,9 @@ func (w *operatorWriters) check() {
 	for _, prefix := range operatorPrefixes {
 		keys := w.acked[prefix]
 		var found []client.Values
-		w.o.await(fmt.Sprintf("read %d keys in %s", len(keys), prefix), func() string {
-			var err error
-			if found, err = c.GetAll(w.o.t.Context(), keys, client.ReadOptions{Strict: true}); err != nil {
-				return err.Error()
-			}
-			return ""
+		w.o.await(fmt.Sprintf("read %d keys in %s", len(keys), prefix), func() (err error) {
+			found, err = c.GetAll(w.o.t.Context(), keys, client.ReadOptions{Strict: true})
+			return err
 		})
 		var lost []string
 		for i, key := range keys {

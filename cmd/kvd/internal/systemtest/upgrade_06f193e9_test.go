@@ -2,14 +2,10 @@ package systemtest
 
 import (
 	"fmt"
-	"os"
-	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 
-	"kvd/cmd/kvd/internal/demo"
 	"kvd/cmd/kvprove/testform"
 )
 
@@ -31,7 +27,7 @@ func TestUpgradeFrom06F193E9(t *testing.T) {
 	increment := []string{"incr", "atomic/once", "--idempotency-key", "before-the-upgrade"}
 	g.outputOf(old, increment...)
 	watch := func(binary, cursor string) string {
-		return g.outputOf(binary, "watch", "cfg/", "--until-current", "--cursor-file", filepath.Join(g.dir, cursor))
+		return g.outputOf(binary, "watch", "cfg/", "--until-current", "--cursor-file", g.Path(cursor))
 	}
 	watchers := map[string]string{"old.cursor": old, "new.cursor": "kvd"}
 	for cursor := range watchers {
@@ -70,8 +66,8 @@ func (g *elasticCluster) outputOf(binary string, args ...string) string {
 	var stdout strings.Builder
 	g.retry(func() error {
 		var stderr strings.Builder
-		cmd := exec.Command(binary, append(args, "--tls", g.tls(), "--addr", g.nodes[0].proxy.addr())...)
-		cmd.Env, cmd.Stdout, cmd.Stderr = demo.WithoutSettings(os.Environ()), &stdout, &stderr
+		cmd := g.Command(g.t.Context(), binary, g.nodes[0].proxy.addr(), args...)
+		cmd.Stdout, cmd.Stderr = &stdout, &stderr
 		if err := cmd.Run(); err != nil {
 			return fmt.Errorf("%v: %w: %s%s", cmd, err, &stdout, &stderr)
 		}

@@ -27,18 +27,18 @@ func testFeedInMixedCluster(t *testing.T, old string) {
 	g.retry(g.makeAtomic)
 	for i := range g.nodes {
 		for _, n := range g.nodes {
-			g.retry(func() error { return g.commandAt(n.proxy.addr(), "put", "cfg/k", "v", "--w", "ALL") })
-			err := g.commandAt(n.proxy.addr(), "bucket", "feed", "cfg")
+			g.retry(func() error { return g.Run(n.proxy.addr(), "put", "cfg/k", "v", "--w", "ALL") })
+			err := g.Run(n.proxy.addr(), "bucket", "feed", "cfg")
 			if err == nil || !strings.Contains(err.Error(), "older version") {
-				t.Fatalf("%s must refuse a feed while only %d members are upgraded: %v", n.id, i, err)
+				t.Fatalf("%s must refuse a feed while only %d members are upgraded: %v", n.ID, i, err)
 			}
 		}
 		g.restartAs(i, "kvd")
 	}
 	g.retry(func() error { return g.command("bucket", "feed", "cfg") })
-	g.retry(func() error { return g.commandAt(g.nodes[0].proxy.addr(), "watch", "cfg/", "--until-current") })
+	g.retry(func() error { return g.Run(g.nodes[0].proxy.addr(), "watch", "cfg/", "--until-current") })
 	g.stop(0)
-	g.nodes[0].binary = old
+	g.nodes[0].Binary = old
 	if err := g.tryStart(0); err == nil {
 		t.Error("the release has started on the data of a member with a feed")
 	}

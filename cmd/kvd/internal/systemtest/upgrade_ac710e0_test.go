@@ -46,7 +46,7 @@ func TestUpgradeFromAC710E0(t *testing.T) {
 	}
 	join := func(binary string) {
 		start := g.prepareJoin()
-		g.nodes[len(g.nodes)-1].binary = binary
+		g.nodes[len(g.nodes)-1].Binary = binary
 		if err := start(); err != nil {
 			t.Fatal(err)
 		}
@@ -152,7 +152,7 @@ func (g *elasticCluster) checkAll(c *client.ClusterClient, keys [][]byte, o clie
 func (g *elasticCluster) startKvbench(binary string, args ...string) (stop func() *bench.Result) {
 	var stdout, stderr bytes.Buffer
 	cmd := exec.CommandContext(g.t.Context(), binary, append(args, "--rate", "100", "--duration", "1h",
-		"--json", "-", "--tls", g.tls(), "--target", "cluster://"+g.nodes[0].proxy.addr())...)
+		"--json", "-", "--tls", g.TLS(), "--target", "cluster://"+g.nodes[0].proxy.addr())...)
 	cmd.Env, cmd.Stdout, cmd.Stderr = demo.WithoutSettings(os.Environ()), &stdout, &stderr
 	if err := cmd.Start(); err != nil {
 		g.t.Fatal(err)
@@ -199,9 +199,7 @@ func (g *elasticCluster) checkFill(fill *bench.Result) {
 func (g *elasticCluster) export(binary string) []string {
 	g.t.Helper()
 	file := filepath.Join(g.t.TempDir(), "export.jsonl")
-	cmd := exec.Command(binary, "export", "--jsonl", file, "--prefix", "bulk", "--tls", g.tls(),
-		"--addr", g.nodes[0].proxy.addr())
-	cmd.Env = demo.WithoutSettings(os.Environ())
+	cmd := g.Command(g.t.Context(), binary, g.nodes[0].proxy.addr(), "export", "--jsonl", file, "--prefix", "bulk")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		g.t.Fatalf("%v: %v: %s", cmd, err, out)
 	}

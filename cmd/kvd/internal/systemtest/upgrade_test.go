@@ -27,21 +27,21 @@ func TestUpgradeFromList(t *testing.T) {
 	refused := func(old string) {
 		t.Helper()
 		for _, n := range g.nodes {
-			if n.id == old {
+			if n.ID == old {
 				continue
 			}
 			change := func(flag string) error {
-				return g.commandAt(n.proxy.addr(), "node", "set", "n1", "--weight", "2", flag)
+				return g.Run(n.proxy.addr(), "node", "set", "n1", "--weight", "2", flag)
 			}
 			isRefused := func(err error) bool {
 				return err != nil && strings.Contains(err.Error(), "the first membership change") &&
 					strings.Contains(err.Error(), "run an older version: "+old)
 			}
-			g.await(n.id+" sees that "+old+" runs an older version", func() bool {
+			g.await(n.ID+" sees that "+old+" runs an older version", func() bool {
 				return isRefused(change("--dry-run"))
 			})
 			if err := change("--yes"); !isRefused(err) {
-				t.Errorf("%s did not refuse a membership change while %s runs an older version: %v", n.id, old, err)
+				t.Errorf("%s did not refuse a membership change while %s runs an older version: %v", n.ID, old, err)
 			}
 		}
 	}
@@ -69,7 +69,7 @@ func TestUpgradeFromList(t *testing.T) {
 	g.checkKeys(keys)
 	t.Logf("%s; %d objects equal on disk", g.stats, g.compareDisks())
 
-	g.nodes[0].binary = old
+	g.nodes[0].Binary = old
 	if err := g.tryStart(0); err == nil {
 		t.Error("an older version started after the first membership change")
 	}
@@ -78,9 +78,9 @@ func TestUpgradeFromList(t *testing.T) {
 // restartAs stops node i and starts it with another binary.
 func (g *elasticCluster) restartAs(i int, binary string) {
 	g.t.Helper()
-	g.stats.noteFault("an upgrade", g.nodes[i].id)
+	g.stats.noteFault("an upgrade", g.nodes[i].ID)
 	g.stop(i)
-	g.nodes[i].binary = binary
+	g.nodes[i].Binary = binary
 	g.start(i)
 	g.stats.noteFault("the end of an upgrade")
 }

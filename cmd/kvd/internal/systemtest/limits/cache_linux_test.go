@@ -154,7 +154,8 @@ func fillCache(t *testing.T, nodes int, isRedis bool) {
 		t.Skip("needs a small volume")
 	}
 	dial := func(n *node) *cacheClient {
-		return dialCache(t, map[bool]string{true: n.Redis, false: n.Memcached}[isRedis], isRedis, *cacheValue)
+		addr := map[bool]string{true: n.Ready.Redis, false: n.Ready.Memcached}[isRedis]
+		return dialCache(t, addr, isRedis, *cacheValue)
 	}
 	for _, n := range c.nodes { // a member serves once the bucket is a cache
 		dial(n).evictions(t)
@@ -165,7 +166,7 @@ func fillCache(t *testing.T, nodes int, isRedis bool) {
 		_, err := c.client.Put(t.Context(), durable(i), durable(i), client.WriteOptions{TTL: 12 * time.Hour})
 		return err
 	}
-	must(t, retry(hangTimeout, func() error { return putDurable(0) }))
+	must(t, kvdtest.Retry(hangTimeout, func() error { return putDurable(0) }))
 
 	keys, pipeline := int(total) / *cacheValue, max(min(64_000 / *cacheValue, 32), 1)
 	var next, slowest, peak atomic.Int64
@@ -218,7 +219,7 @@ func fillCache(t *testing.T, nodes int, isRedis bool) {
 	for _, n := range c.nodes {
 		evicted += dial(n).evictions(t)
 		cpuTicks += n.cpuTicks()
-		log, _ := os.ReadFile(n.dir + "/log")
+		log, _ := os.ReadFile(n.Log)
 		refusals += int64(bytes.Count(log, []byte("rejecting new data")))
 	}
 	held := (next.Load() - writers*int64(pipeline) - evicted) * int64(*cacheValue)
@@ -228,12 +229,12 @@ func fillCache(t *testing.T, nodes int, isRedis bool) {
 	t.Logf("%d MB in %.0f s, with %d s of CPU time; slowest write %.1f s; %d keys evicted, %d MB held; "+
 		"peak disk use %d MB; a disk was full %d times", total/1e6, took.Seconds(), cpuTicks/100,
 		time.Duration(slowest.Load()).Seconds(), evicted, held/1e6, peak.Load()/1e6, refusals)
-	must(t, retry(hangTimeout, func() error { return c.kvd(c.nodes[0], "health") }))
+	must(t, kvdtest.Retry(hangTimeout, func() error { return c.Run(c.nodes[0].Addr, "health") }))
 }
 
 // cpuTicks returns the user and system time of the node in hundredths of a second.
 func (n *node) cpuTicks() int64 {
-	stat, _ := os.ReadFile(fmt.Sprint("/proc/", n.process.Pid, "/stat"))
+	stat, _ := os.ReadFile(fmt.Sprint("/proc/", n.PID, "/stat"))
 	fields := bytes.Fields(stat)
 	return numberAfter(fields[13], "") + numberAfter(fields[14], "")
 }
@@ -246,7 +247,7 @@ func TestCacheHitRate(t *testing.T) {
 	}
 	kvd := func(volumeBytes int64, cache string) func(*testing.T) string {
 		l := limits{memoryBytes: 1024*mib + volumeBytes, volumeBytes: volumeBytes, descriptors: 1024, isTmpfs: true}
-		return func(t *testing.T) string { return startCluster(t, 1, l, "--as-cache", cache).nodes[0].Redis }
+		return func(t *testing.T) string { return startCluster(t, 1, l, "--as-cache", cache).nodes[0].Ready.Redis }
 	}
 	redis := func(maxMemory string) func(*testing.T) string {
 		return func(t *testing.T) string { return startRedis(t, maxMemory) }
@@ -270,7 +271,7 @@ func startRedis(t *testing.T, maxMemory string) (addr string) {
 		"--maxmemory", maxMemory, "--maxmemory-policy", "allkeys-lru", "--dir", t.TempDir())
 	must(t, cmd.Start())
 	t.Cleanup(func() { _ = cmd.Wait() }) // it has been killed
-	must(t, retry(hangTimeout, func() error {
+	must(t, kvdtest.Retry(hangTimeout, func() error {
 		conn, err := dialTCP(addr)
 		if err == nil {
 			err = conn.Close()

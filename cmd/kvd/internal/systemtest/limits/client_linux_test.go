@@ -226,7 +226,7 @@ func (c *conn) exchange(q *request, p pace) reply {
 	defer close(isDone)
 	go func() {
 		select {
-		case <-c.node.exited: // QUIC would notice only after its idle timeout
+		case <-c.node.Exited: // QUIC would notice only after its idle timeout
 			_ = s.Close()
 		case <-isDone:
 		}

@@ -5,14 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/exec"
-	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
-	"kvd/cmd/kvd/internal/demo"
+	"kvd/cmd/kvd/internal/kvdtest"
 	"kvd/lsm/kv"
 	"kvd/netquic"
 	"kvd/replication/client"
@@ -20,21 +19,19 @@ import (
 	"kvd/replication/wire"
 )
 
-var kvdBinary string
+// binDir holds the kvd under test. It is empty until build runs.
+var binDir string
 
 func TestMain(m *testing.M) {
 	netquic.NoBufferWarning()
-	dir, err := os.MkdirTemp("", "systemtest")
-	if err != nil {
-		panic(err)
-	}
-	defer os.RemoveAll(dir)
-	kvdBinary = filepath.Join(dir, "kvd")
 	m.Run()
+	_ = os.RemoveAll(binDir)
 }
 
-var build = sync.OnceValues(func() ([]byte, error) {
-	return exec.Command("go", "build", "-o", kvdBinary, "kvd/cmd/kvd").CombinedOutput()
+// build omits the race detector, whose memory would count against the limits.
+var build = sync.OnceValue(func() (err error) {
+	binDir, err = kvdtest.Build(false)
+	return err
 })
 
 func skipUnlessSelected(t *testing.T) {
@@ -45,40 +42,44 @@ func skipUnlessSelected(t *testing.T) {
 
 // cluster is a standalone node or the initial members of a cluster.
 type cluster struct {
+	*kvdtest.Cluster
 	t      *testing.T
 	nodes  []*node
-	dir    string
 	client *client.ClusterClient
 	value  []byte // the largest value of a load
 }
 
 func startCluster(t *testing.T, size int, l limits, flags ...string) *cluster {
-	if out, err := build(); err != nil {
-		t.Fatalf("go build: %v\n%s", err, out)
+	must(t, build())
+	c := &cluster{t: t, value: payload()}
+	if size == 1 {
+		c.Cluster = kvdtest.NewStandalone(t)
+	} else {
+		c.Cluster = kvdtest.NewCluster(t)
 	}
-	c := &cluster{t: t, dir: t.TempDir(), value: payload()}
+	c.Flags = []string{"--http", "127.0.0.1:0", "--redis", "127.0.0.1:0", "--memcached", "127.0.0.1:0"}
+	c.Forbidden = []string{"panic", "fatal error: ", "too many open files"}
+	c.StartTimeout, c.CommandTimeout = 2*hangTimeout, 5*hangTimeout
 	var members, addrs []string
 	for i := range size {
-		n := newNode(t, fmt.Sprint("n", i+1), l)
+		n := c.newNode(fmt.Sprint("n", i+1), l)
 		c.nodes = append(c.nodes, n)
-		members = append(members, n.id+"="+n.Listen)
-		addrs = append(addrs, n.Listen)
+		members = append(members, n.ID+"="+n.Addr)
+		addrs = append(addrs, n.Addr)
 	}
 	config := connect.Config{Addrs: addrs}
 	if c.isStandalone() {
-		config.KnownNodes = filepath.Join(c.dir, "known_nodes")
-		must(t, c.nodes[0].start(flags...))
+		config.KnownNodes = c.Path("known")
 	} else {
 		c.value = c.value[:wire.MaxObjectValueBytes]
-		config.TLSDir = c.tlsDir()
-		_, err := netquic.CreateAuthority(c.tlsDir())
-		must(t, err)
-		for _, n := range c.nodes {
-			must(t, n.start(append([]string{"--id", n.id, "--tls", c.tlsDir(), "--cluster",
-				strings.Join(members, ","), "--buckets", "atomic=linearizable,lww=lww"}, flags...)...))
-		}
+		config.TLSDir = c.TLS()
+		flags = append([]string{"--cluster", strings.Join(members, ","), "--buckets",
+			"atomic=linearizable,lww=lww"}, flags...)
 	}
-	must(t, retry(hangTimeout, func() (err error) {
+	for _, n := range c.nodes {
+		must(t, c.start(n, flags...))
+	}
+	must(t, kvdtest.Retry(hangTimeout, func() (err error) {
 		c.client, err = config.Dial(t.Context())
 		return err
 	}))
@@ -98,31 +99,22 @@ func must(t *testing.T, err error) {
 
 func (c *cluster) isStandalone() bool { return len(c.nodes) == 1 }
 
-func (c *cluster) tlsDir() string { return filepath.Join(c.dir, "tls") }
-
-// kvd runs a command against n.
-func (c *cluster) kvd(n *node, args ...string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), 5*hangTimeout)
-	defer cancel()
-	cmd := exec.CommandContext(ctx, kvdBinary, append(args, "--addr", n.Listen)...)
-	if !c.isStandalone() {
-		cmd.Args = append(cmd.Args, "--tls", c.tlsDir())
+// start starts n and waits until it listens.
+func (c *cluster) start(n *node, flags ...string) error {
+	if n.cgroup == "" {
+		flags = append(slices.Clone(flags), "--memory", fmt.Sprint(n.memoryBytes/mib, "MiB"))
 	}
-	cmd.Env = append(demo.WithoutSettings(os.Environ()), "XDG_CONFIG_HOME="+c.dir)
-	if out, err := cmd.CombinedOutput(); err != nil {
-		return fmt.Errorf("kvd %s at %s: %w: %s", strings.Join(args, " "), n.id, err, out)
-	}
-	return nil
+	return c.Start(n.Member, flags...)
 }
 
 // join starts n as a new member. It does not wait for the partitions to move.
 func (c *cluster) join(n *node) error {
-	return n.start("--id", n.id, "--tls", c.tlsDir(), "--join", c.nodes[0].Listen+","+c.nodes[1].Listen)
+	return c.start(n, "--join", c.nodes[0].Addr+","+c.nodes[1].Addr)
 }
 
 // awaitMembers waits until the cluster has count members that all have their partitions.
 func (c *cluster) awaitMembers(count int, limit time.Duration) error {
-	return retry(limit, func() error {
+	return kvdtest.Retry(limit, func() error {
 		time.Sleep(300 * time.Millisecond)
 		m, err := c.client.Members(context.Background(), nil, false)
 		if err != nil {
@@ -141,7 +133,7 @@ func (c *cluster) awaitMembers(count int, limit time.Duration) error {
 
 // get returns the newest value of key, or nil if it has none.
 func (c *cluster) get(key string) (value []byte, err error) {
-	err = retry(hangTimeout, func() error {
+	err = kvdtest.Retry(hangTimeout, func() error {
 		values, err := c.client.Get(context.Background(), []byte(key), client.ReadOptions{Strict: true})
 		if len(values.All) > 0 {
 			value = values.All[0]

@@ -15,6 +15,8 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/kvdtest"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
 )
@@ -72,7 +74,7 @@ func TestSmallestNode(t *testing.T) {
 	skipUnlessSelected(t)
 	c := startCluster(t, 1, limits{memoryBytes: 128 * mib, descriptors: 256, volumeBytes: 512 * mib})
 	for _, p := range dataProtocols {
-		must(t, retry(hangTimeout, func() error { return writeAndRead(p, c.nodes[0], payload()) }))
+		must(t, kvdtest.Retry(hangTimeout, func() error { return writeAndRead(p, c.nodes[0], payload()) }))
 	}
 	// Many of the largest Redis commands do not fit, and the test would spend minutes on their refusals.
 	redis := *redisProtocol
@@ -87,7 +89,7 @@ func TestSmallestNode(t *testing.T) {
 func exhaust(c *cluster, protocols []*protocol, clients int, hasMaintenance bool) {
 	t := c.t
 	for _, key := range storedKeys(fixtureKeys) {
-		must(t, retry(hangTimeout, func() error { return c.put(key, c.value) }))
+		must(t, kvdtest.Retry(hangTimeout, func() error { return c.put(key, c.value) }))
 	}
 	ctx, stop := context.WithCancel(t.Context())
 	var background sync.WaitGroup
@@ -108,13 +110,13 @@ func exhaust(c *cluster, protocols []*protocol, clients int, hasMaintenance bool
 		background.Go(func() { backUp(ctx, c) })
 	}
 	if hasMaintenance && !c.isStandalone() {
-		joining = newNode(t, "n4", smallNode())
+		joining = c.newNode("n4", smallNode())
 		background.Go(func() { join(ctx, c, joining) })
 	}
 
 	began := time.Now()
 	loading, stopLoad := context.WithCancel(ctx)
-	hasDied := func() bool { return slices.ContainsFunc(c.nodes, (*node).hasExited) }
+	hasDied := func() bool { return slices.ContainsFunc(c.nodes, (*node).HasExited) }
 	waitWhile := func(limit time.Duration, isPending func() bool) {
 		for end := time.Now().Add(limit); time.Now().Before(end) && isPending() && !hasDied(); {
 			time.Sleep(100 * time.Millisecond)
@@ -162,10 +164,10 @@ func storedKeys(group []string) []string {
 
 func checkAlive(t *testing.T, nodes ...*node) (err error) {
 	for _, n := range nodes {
-		if n.hasExited() {
+		if n.HasExited() {
 			kills := numberIn(n.cgroup+"/memory.oom_control", "oom_kill") +
 				numberIn(n.cgroup+"/memory.events", "oom_kill")
-			err = fmt.Errorf("%s died (%v); OOM kills in its cgroup: %d", n.id, n.exit, kills)
+			err = fmt.Errorf("%s died (%v); OOM kills in its cgroup: %d", n.ID, n.Exit, kills)
 			t.Error(err)
 		}
 	}
@@ -175,13 +177,13 @@ func checkAlive(t *testing.T, nodes ...*node) (err error) {
 // watchHealth checks that an operator and a liveness probe get responses from n.
 func watchHealth(ctx context.Context, c *cluster, n *node) {
 	isLive := func() error {
-		_, err := fetch(n.Admin, "/livez")
+		_, err := fetch(n.Ready.Admin, "/livez")
 		return err
 	}
-	hasStatus := func() error { return c.kvd(n, "status") }
-	for sleep(ctx, time.Second) && !n.hasExited() {
-		if err := errors.Join(retry(recoveryTime, isLive), retry(recoveryTime, hasStatus)); err != nil {
-			c.t.Errorf("%s does not respond to administration under load: %v", n.id, err)
+	hasStatus := func() error { return c.Run(n.Addr, "status") }
+	for cli.Sleep(ctx, time.Second) && !n.HasExited() {
+		if err := errors.Join(kvdtest.Retry(recoveryTime, isLive), kvdtest.Retry(recoveryTime, hasStatus)); err != nil {
+			c.t.Errorf("%s does not respond to administration under load: %v", n.ID, err)
 			return
 		}
 	}
@@ -189,12 +191,12 @@ func watchHealth(ctx context.Context, c *cluster, n *node) {
 
 func watchUsage(ctx context.Context, t *testing.T, n *node) {
 	var peak usage
-	for sleep(ctx, 200*time.Millisecond) {
+	for cli.Sleep(ctx, 200*time.Millisecond) {
 		u := n.usage()
 		if *profileDir != "" && u.rssBytes > peak.rssBytes+8*mib {
 			peak.rssBytes = u.rssBytes
-			if profile, err := fetch(n.Admin, "/debug/pprof/heap?gc=1"); err == nil {
-				name := strings.ReplaceAll(t.Name(), "/", "-") + "-" + n.id + ".pprof"
+			if profile, err := fetch(n.Ready.Admin, "/debug/pprof/heap?gc=1"); err == nil {
+				name := strings.ReplaceAll(t.Name(), "/", "-") + "-" + n.ID + ".pprof"
 				if err := os.WriteFile(filepath.Join(*profileDir, name), profile, 0o644); err != nil {
 					t.Error(err)
 				}
@@ -205,25 +207,25 @@ func watchUsage(ctx context.Context, t *testing.T, n *node) {
 		peak.descriptors = max(peak.descriptors, u.descriptors)
 		peak.diskBytes = max(peak.diskBytes, u.diskBytes)
 	}
-	t.Logf("%s peaked at %d of %d MiB RSS, %d of %d descriptors, %d of %d MiB on disk", n.id,
+	t.Logf("%s peaked at %d of %d MiB RSS, %d of %d descriptors, %d of %d MiB on disk", n.ID,
 		peak.peakRSSBytes/mib, n.memoryBytes/mib, peak.descriptors, n.descriptors,
 		peak.diskBytes/mib, n.volumeBytes/mib)
 	if n.cgroup == "" && peak.peakRSSBytes-peak.fileBytes > n.memoryBytes {
-		t.Errorf("%s exceeded its memory limit", n.id)
+		t.Errorf("%s exceeded its memory limit", n.ID)
 	}
 }
 
 // backUp starts a backup under load. It may be refused then, but must succeed soon after the load.
 func backUp(ctx context.Context, c *cluster) {
-	try := func() error { return c.kvd(c.nodes[0], "backup", filepath.Join(c.dir, "backup")) }
-	for sleep(ctx, time.Second) {
+	try := func() error { return c.Run(c.nodes[0].Addr, "backup", c.Path("backup")) }
+	for cli.Sleep(ctx, time.Second) {
 		err := try()
 		if err == nil {
 			return
 		}
 		c.t.Logf("under load: %v", err)
 	}
-	if err := retry(hangTimeout, try); err != nil {
+	if err := kvdtest.Retry(hangTimeout, try); err != nil {
 		c.t.Error(err)
 	}
 }
@@ -239,7 +241,7 @@ func join(ctx context.Context, c *cluster, n *node) {
 
 // writeLedger writes small values under load, and returns the keys of the acknowledged writes.
 func writeLedger(ctx context.Context, c *cluster) (acknowledged []string) {
-	for i := 0; i == 0 || sleep(ctx, 20*time.Millisecond); i++ {
+	for i := 0; i == 0 || cli.Sleep(ctx, 20*time.Millisecond); i++ {
 		key := fmt.Sprint([]string{linearizable, eventual}[i%2], "ledger", i)
 		if c.put(key, []byte(key)) == nil {
 			acknowledged = append(acknowledged, key)
@@ -269,7 +271,7 @@ func checkLedger(c *cluster, acknowledged []string) {
 func checkRecovery(c *cluster) {
 	began := time.Now()
 	for _, key := range storedKeys(scratchKeys) {
-		err := retry(recoveryTime, func() error {
+		err := kvdtest.Retry(recoveryTime, func() error {
 			_, err := c.client.Delete(context.Background(), []byte(key), client.WriteOptions{Durability: kv.Sync})
 			return err
 		})
@@ -280,9 +282,9 @@ func checkRecovery(c *cluster) {
 	deadline := time.Now().Add(recoveryTime)
 	for _, n := range c.nodes {
 		for _, p := range dataProtocols {
-			err := retry(time.Until(deadline), func() error { return writeAndRead(p, n, payload()[:64<<10]) })
+			err := kvdtest.Retry(time.Until(deadline), func() error { return writeAndRead(p, n, payload()[:64<<10]) })
 			if err != nil {
-				c.t.Errorf("%s has not recovered within %v: %v", n.id, recoveryTime, err)
+				c.t.Errorf("%s has not recovered within %v: %v", n.ID, recoveryTime, err)
 			}
 		}
 	}
@@ -292,7 +294,7 @@ func checkRecovery(c *cluster) {
 func writeAndRead(p *protocol, n *node, value []byte) error {
 	c := conn{protocol: p, node: n}
 	defer c.close()
-	key := "{scratch}" + p.name + n.id
+	key := "{scratch}" + p.name + n.ID
 	if err := c.do(p.set(key, value)).err(); err != nil {
 		return fmt.Errorf("%s write: %w", p.name, err)
 	}

@@ -22,7 +22,7 @@ func hostOf(address string) string { return strings.TrimPrefix(address, "http://
 
 var httpProtocol = &protocol{
 	name:       "http",
-	dial:       func(n *node) (stream, error) { return dialTCP(hostOf(n.HTTP)) },
+	dial:       func(n *node) (stream, error) { return dialTCP(hostOf(n.Ready.HTTP)) },
 	hello:      httpRequest("hello", "HEAD", "/", ""),
 	generate:   generateHTTP,
 	closesIdle: true,
@@ -36,7 +36,7 @@ var httpProtocol = &protocol{
 
 var adminProtocol = &protocol{
 	name:       "admin",
-	dial:       func(n *node) (stream, error) { return dialTCP(hostOf(n.Admin)) },
+	dial:       func(n *node) (stream, error) { return dialTCP(hostOf(n.Ready.Admin)) },
 	hello:      httpRequest("hello", "GET", "/livez", ""),
 	generate:   generateAdmin,
 	closesIdle: true,
@@ -114,7 +114,7 @@ func fetch(address, path string) ([]byte, error) {
 
 // generateHTTP follows the OpenAPI document, which a test of package web compares with the routes.
 func generateHTTP(g *generator) (all []*request) {
-	text, err := fetch(g.nodes[0].HTTP, "/v1/openapi.json")
+	text, err := fetch(g.nodes[0].Ready.HTTP, "/v1/openapi.json")
 	must(g.t, err)
 	var document struct {
 		Paths map[string]map[string]json.RawMessage

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/cli"
 	"kvd/lsm/budget"
 )
 
@@ -215,7 +216,7 @@ func (l *load) runClient(ctx context.Context, p *protocol, n *node, s *schedule,
 		client = p.name + ", slow"
 	}
 	backoff := func() time.Duration { return rand.N(500 * time.Millisecond) }
-	for pause := backoff(); sleep(ctx, pause) && ctx.Err() == nil; {
+	for pause := backoff(); cli.Sleep(ctx, pause) && ctx.Err() == nil; {
 		pause = backoff()
 		r := c.connect()
 		if r.outcome != served {

@@ -12,7 +12,7 @@ import (
 	"kvd/cmd/kvd/memcached"
 )
 
-func dialMemcached(n *node) (stream, error) { return dialTCP(n.Memcached) }
+func dialMemcached(n *node) (stream, error) { return dialTCP(n.Ready.Memcached) }
 
 // textProtocol includes the meta commands, which share a connection with the text commands.
 var textProtocol = &protocol{

@@ -44,7 +44,7 @@ func (s quicStream) Close() error { return s.conn.CloseWithError(0, "done") }
 func dialQUIC(n *node) (stream, error) {
 	const window = 512 << 10 // small, so that the data of a slow reader waits at the node
 	// The node is a child of the test, so there is no need to authenticate it.
-	conn, err := quic.DialAddr(context.Background(), n.Listen,
+	conn, err := quic.DialAddr(context.Background(), n.Addr,
 		&tls.Config{InsecureSkipVerify: true, NextProtos: []string{netquic.Protocol}},
 		&quic.Config{KeepAlivePeriod: 5 * time.Second, MaxStreamReceiveWindow: window})
 	if err != nil {

@@ -1,24 +1,17 @@
 package limits
 
 import (
-	"bufio"
-	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strconv"
-	"strings"
 	"syscall"
 	"testing"
 	"time"
 
-	"kvd/cmd/kvd/internal/cli"
-	"kvd/cmd/kvd/internal/demo"
 	"kvd/cmd/kvd/internal/kvdtest"
 )
 
@@ -33,19 +26,17 @@ type limits struct {
 
 // node is a kvd process under limits.
 type node struct {
-	cli.ReadyLine
+	*kvdtest.Member
 	limits
-	id, dir   string
+	dir       string
 	cgroup    string // empty if the test may not create one
 	hasVolume bool
-	process   *os.Process
-	exited    chan struct{}
-	exit      error // valid once exited is closed
 }
 
 // launcher applies the limits and becomes the node. The volume is an ext4 image, because the pages
 // of a tmpfs would count as the node's memory. It is mounted in a namespace that ends with the node.
 const launcher = `set -e
+cd "$DIR"
 [ -z "$IMAGE" ] || mount -o loop "$IMAGE" volume
 [ -z "$TMPFS_BYTES" ] || mount -t tmpfs -o "size=$TMPFS_BYTES" tmpfs volume
 [ -z "$CGROUP" ] || echo $$ >"$CGROUP/cgroup.procs"
@@ -53,16 +44,24 @@ ulimit -n "$DESCRIPTORS"
 exec "$@"`
 
 // newNode prepares the cgroup and the volume of a node, and reports the limits that it must skip.
-func newNode(t *testing.T, id string, l limits) *node {
-	n := &node{id: id, limits: l, dir: t.TempDir(), exited: make(chan struct{})}
-	n.Listen = kvdtest.FreeAddr()
+func (c *cluster) newNode(id string, l limits) *node {
+	t := c.t
+	n := &node{Member: c.Add(id), limits: l, dir: t.TempDir()}
+	n.Data = "volume/data"
 	if err := n.createCgroup(t); err != nil {
 		t.Logf("%s: SKIPPED the memory cgroup; using --memory and checking the peak RSS: %v", id, err)
 	}
+	n.Launcher = []string{"env", "DIR=" + n.dir, "XDG_CONFIG_HOME=" + n.dir, "IMAGE=", "TMPFS_BYTES=",
+		"CGROUP=" + n.cgroup, fmt.Sprint("DESCRIPTORS=", n.descriptors)}
 	if err := n.createVolume(); err != nil {
 		t.Logf("%s: SKIPPED the limit on the volume: %v", id, err)
+	} else if n.isTmpfs {
+		n.Launcher = append(n.Launcher, fmt.Sprint("TMPFS_BYTES=", n.volumeBytes), "unshare", "-m")
+	} else {
+		n.Launcher = append(n.Launcher, "IMAGE=image", "unshare", "-m")
 	}
-	t.Cleanup(func() { n.stop(t) })
+	n.Launcher = append(n.Launcher, "sh", "-c", launcher, "sh")
+	t.Cleanup(n.Kill) // before its cgroup and its volume are removed
 	return n
 }
 
@@ -90,7 +89,7 @@ func (n *node) createCgroup(t *testing.T) error {
 	}
 	t.Cleanup(func() {
 		// A cgroup stays busy for a moment after its last process has exited.
-		if err := retry(10*time.Second, func() error { return os.Remove(dir) }); err != nil {
+		if err := kvdtest.Retry(10*time.Second, func() error { return os.Remove(dir) }); err != nil {
 			t.Error(err)
 		}
 	})
@@ -119,83 +118,12 @@ func (n *node) createVolume() error {
 	return nil
 }
 
-// start starts the node and waits until it listens.
-func (n *node) start(flags ...string) error {
-	args := slices.Concat([]string{"sh", "-c", launcher, "sh", kvdBinary, "serve", "-o", "json", "--with-stdin",
-		"--data", "volume/data", "--listen", n.Listen, "--admin", "127.0.0.1:0", "--http", "127.0.0.1:0",
-		"--redis", "127.0.0.1:0", "--memcached", "127.0.0.1:0"}, flags)
-	if n.cgroup == "" {
-		args = append(args, "--memory", fmt.Sprint(n.memoryBytes/mib, "MiB"))
-	}
-	volume := []string{"IMAGE=", "TMPFS_BYTES="}
-	if n.hasVolume {
-		if n.isTmpfs {
-			volume[1] += fmt.Sprint(n.volumeBytes)
-		} else {
-			volume[0] += "image"
-		}
-		args = append([]string{"unshare", "-m"}, args...)
-	}
-	cmd := exec.Command(args[0], args[1:]...)
-	cmd.Dir = n.dir
-	cmd.Env = append(demo.WithoutSettings(os.Environ()), "XDG_CONFIG_HOME="+n.dir,
-		volume[0], volume[1], "CGROUP="+n.cgroup, fmt.Sprint("DESCRIPTORS=", n.descriptors))
-	log, err := os.Create(filepath.Join(n.dir, "log"))
-	if err != nil {
-		return err
-	}
-	defer log.Close()
-	cmd.Stderr = log
-	if _, err := cmd.StdinPipe(); err != nil { // it closes with the test, which stops the node
-		return err
-	}
-	stdout, err := cmd.StdoutPipe()
-	if err != nil {
-		return err
-	}
-	if err := cmd.Start(); err != nil {
-		return err
-	}
-	n.process = cmd.Process
-	watchdog := time.AfterFunc(2*hangTimeout, func() { _ = cmd.Process.Kill() })
-	defer watchdog.Stop()
-	line, err := bufio.NewReader(stdout).ReadBytes('\n')
-	go func() {
-		n.exit = cmd.Wait()
-		close(n.exited)
-	}()
-	if err != nil {
-		return fmt.Errorf("%s did not start: %w", n.id, err)
-	}
-	return json.Unmarshal(line, &n.ReadyLine)
-}
-
-func (n *node) hasExited() bool { return isClosed(n.exited) }
-
 func isClosed(c <-chan struct{}) bool {
 	select {
 	case <-c:
 		return true
 	default:
 		return false
-	}
-}
-
-func (n *node) stop(t *testing.T) {
-	if n.process == nil {
-		return
-	}
-	_ = n.process.Kill() // it may have exited
-	<-n.exited
-	log, _ := os.ReadFile(filepath.Join(n.dir, "log"))
-	warnings := regexp.MustCompile(`.*"level":"INFO".*\n`).ReplaceAll(log, nil)
-	if t.Failed() && len(warnings) > 0 {
-		t.Logf("the warnings of %s end with:\n%s", n.id, warnings[max(0, len(warnings)-1500):])
-	}
-	for _, bad := range []string{"panic", "fatal error: ", "too many open files"} {
-		if at := strings.Index(string(log), bad); at >= 0 {
-			t.Errorf("%s logged: %.1000s", n.id, log[max(0, at-200):])
-		}
 	}
 }
 
@@ -209,7 +137,7 @@ type usage struct {
 }
 
 func (n *node) usage() usage {
-	proc := fmt.Sprint("/proc/", n.process.Pid)
+	proc := fmt.Sprint("/proc/", n.PID)
 	u := usage{
 		rssBytes:     numberIn(proc+"/status", "VmRSS:") << 10,
 		peakRSSBytes: numberIn(proc+"/status", "VmHWM:") << 10,
@@ -243,23 +171,4 @@ func numberAfter(text []byte, label string) int64 {
 	}
 	number, _ := strconv.ParseInt(string(match[1]), 10, 64)
 	return number
-}
-
-// retry calls try until it succeeds or the time is up, and returns its last error.
-func retry(limit time.Duration, try func() error) error {
-	for began := time.Now(); ; time.Sleep(100 * time.Millisecond) {
-		if err := try(); err == nil || time.Since(began) > limit {
-			return err
-		}
-	}
-}
-
-// sleep waits for d, and reports false if ctx is done first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }

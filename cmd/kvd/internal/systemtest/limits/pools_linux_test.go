@@ -25,7 +25,7 @@ func TestIdlePools(t *testing.T) {
 		t.Run(p.name, func(t *testing.T) {
 			n := startCluster(t, 1, limits{memoryBytes: 128 * mib, descriptors: descriptors,
 				volumeBytes: 64 * mib}).nodes[0]
-			addr := map[string]string{"redis": n.Redis, "memcached": n.Memcached}[p.name]
+			addr := map[string]string{"redis": n.Ready.Redis, "memcached": n.Ready.Memcached}[p.name]
 			var pool []net.Conn
 			for {
 				c, err := net.Dial("tcp", addr)

@@ -10,13 +10,14 @@ import (
 	"strings"
 
 	"kvd/cmd/kvd/internal/hashpages"
+	"kvd/cmd/kvd/internal/kvdtest"
 	"kvd/cmd/kvd/internal/rdb"
 	"kvd/replication/wire"
 )
 
 var redisProtocol = &protocol{
 	name:     "redis",
-	dial:     func(n *node) (stream, error) { return dialTCP(n.Redis) },
+	dial:     func(n *node) (stream, error) { return dialTCP(n.Ready.Redis) },
 	hello:    pipeline("reset", []any{"RESET"}), // it also undoes MULTI, SELECT and HELLO
 	prepare:  writeFixtures,
 	generate: generateRedis,
@@ -222,7 +223,7 @@ func writeFixtures(g *generator) {
 	}
 	list := append([]any{"RPUSH", "{fixture}list"}, set[2:]...)
 	for _, args := range append(fill, set, sortedSet, []any{"DEL", "{fixture}list"}, list) {
-		must(g.t, retry(hangTimeout, func() error { return g.try(pipeline("fixture", args)).err() }))
+		must(g.t, kvdtest.Retry(hangTimeout, func() error { return g.try(pipeline("fixture", args)).err() }))
 	}
 }
 

@@ -9,6 +9,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"kvd/cmd/kvd/internal/cli"
 )
 
 var soakTime = flag.Duration("soak", 0, "run TestSoak for this `duration`")
@@ -20,7 +22,7 @@ func TestSoak(t *testing.T) {
 		t.Skip("pass -soak=30m to run it")
 	}
 	c := startCluster(t, 3, smallNode())
-	joining, leaving := newNode(t, "n4", smallNode()), c.nodes[2]
+	joining, leaving := c.newNode("n4", smallNode()), c.nodes[2]
 	remaining := []*node{c.nodes[0], c.nodes[1], joining}
 	began := time.Now()
 	share := func(percent time.Duration) time.Duration { return *soakTime * percent / 100 }
@@ -52,7 +54,7 @@ func TestSoak(t *testing.T) {
 	t.Logf("%v: n4 has joined", time.Since(began).Round(time.Second))
 	time.Sleep(time.Until(began.Add(share(40))))
 	must(t, checkAlive(t, leaving))
-	must(t, c.kvd(c.nodes[0], "node", "decommission", leaving.id, "--yes", "--timeout", "4m"))
+	must(t, c.Run(c.nodes[0].Addr, "node", "decommission", leaving.ID, "--yes", "--timeout", "4m"))
 	t.Logf("%v: n3 has left", time.Since(began).Round(time.Second))
 	end := max(*soakTime, time.Since(began)+share(45))
 	time.Sleep(time.Until(began.Add(end)))
@@ -60,7 +62,7 @@ func TestSoak(t *testing.T) {
 	background.Wait()
 
 	for _, n := range append(slices.Clone(c.nodes), joining) {
-		t.Logf("%s, the median of each period:\n%s", n.id, curves[n].table(end))
+		t.Logf("%s, the median of each period:\n%s", n.ID, curves[n].table(end))
 	}
 	must(t, checkAlive(t, remaining...))
 	for _, n := range remaining {
@@ -95,8 +97,8 @@ var resources = []struct {
 type curve []sample
 
 func (c *curve) record(ctx context.Context, n *node, began time.Time, interval time.Duration) {
-	for sleep(ctx, interval) && !n.hasExited() {
-		if metrics, err := fetch(n.Admin, "/metrics"); err == nil {
+	for cli.Sleep(ctx, interval) && !n.HasExited() {
+		if metrics, err := fetch(n.Ready.Admin, "/metrics"); err == nil {
 			*c = append(*c, sample{usage: n.usage(), at: time.Since(began),
 				goroutines: numberAfter(metrics, "go_goroutines ")})
 		}
@@ -148,9 +150,9 @@ func (c curve) checkLevel(t *testing.T, n *node, from, to time.Duration) {
 		switch {
 		case r.slack == 0:
 		case before == 0 || after == 0:
-			t.Errorf("%s: there are no samples of %s", n.id, r.name)
+			t.Errorf("%s: there are no samples of %s", n.ID, r.name)
 		case after > before+before/20+r.slack*r.unit:
-			t.Errorf("%s: %s does not level off: %d, then %d", n.id, r.name, before/r.unit, after/r.unit)
+			t.Errorf("%s: %s does not level off: %d, then %d", n.ID, r.name, before/r.unit, after/r.unit)
 		}
 	}
 }
