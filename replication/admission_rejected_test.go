@@ -2,7 +2,6 @@ package replication
 
 import (
 	"bytes"
-	"context"
 	"errors"
 	"io"
 	"log/slog"
@@ -12,8 +11,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/lsm"
-	"kvd/lsm/vfs"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
@@ -33,18 +30,9 @@ func timeless(w io.Writer) *slog.Logger {
 
 // The reason why a peer is rejected, or rejects this node, is logged for the operator.
 func TestRefusalsAreLogged(t *testing.T) {
-	db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer db.Close()
 	var log bytes.Buffer
 	place := fixture.Placement(3, 3, 0)
-	c, err := NewCluster(db, ClusterOptions{Self: place.Members[0].ID, Placement: place,
-		Authority: 1, Logger: timeless(&log)})
-	if err != nil {
-		t.Fatal(err)
-	}
+	c := newMember(t, nil, ClusterOptions{Placement: place, Authority: 1, Logger: timeless(&log)})
 	reason := errors.New("because")
 	for _, x := range []struct {
 		name   string
@@ -113,18 +101,8 @@ func testRejectedNodeServesNoClients(t *testing.T) {
 // A duplicate node ID is logged once, and reported for as long as it lasts.
 func TestDuplicateNodeIDIsReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer db.Close()
 		var log bytes.Buffer
-		c, err := NewCluster(db, ClusterOptions{Self: "n1", Placement: fixture.Placement(3, 3, 0),
-			Send:   func(ring.NodeID, Class, []byte) bool { return false },
-			Logger: timeless(&log)})
-		if err != nil {
-			t.Fatal(err)
-		}
+		c := newMember(t, nil, ClusterOptions{Placement: fixture.Placement(3, 3, 0), Logger: timeless(&log)})
 		for range 5 {
 			c.PeerTwins("n2", []string{"b:1", "a:1"})
 			c.PeerTwins("n1", nil)
@@ -148,28 +126,15 @@ func TestDuplicateNodeIDIsReported(t *testing.T) {
 // A peer with different --buckets is logged once, however many messages it sends.
 func TestOtherClusterIsLoggedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer db.Close()
 		var log bytes.Buffer
-		c, err := NewCluster(db, ClusterOptions{Self: "n1", Placement: fixture.Placement(3, 3, 0),
-			Send:   func(ring.NodeID, Class, []byte) bool { return false },
-			Logger: timeless(&log)})
-		if err != nil {
-			t.Fatal(err)
-		}
-		ctx, stop := context.WithCancel(t.Context())
-		ran := make(chan error)
-		go func() { ran <- c.Run(ctx) }()
+		c := newMember(t, nil, ClusterOptions{Placement: fixture.Placement(3, 3, 0), Logger: timeless(&log)})
+		stop := runMember(t, c)
 		m := env.Message{Kind: env.MsgWant, Cluster: c.id + 1, Epoch: 1}
 		for range 3 {
 			c.HandlePeer("n2", [][]byte{m.AppendTo(nil)})
 			time.Sleep(5 * time.Second)
 		}
-		stop()
-		<-ran
+		_ = stop()
 		if n := strings.Count(log.String(), "--buckets differ"); n != 1 {
 			t.Errorf("logged %d times: %s", n, log.String())
 		}

@@ -62,16 +62,8 @@ func FuzzPeerClaim(f *testing.F) {
 
 // clusterOn opens node n1 of a cluster of the given size in dir.
 func clusterOn(t *testing.T, fs vfs.FS, dir string, nodes int) (*Cluster, *lsm.DB) {
-	db, err := lsm.Open(dir, lsm.Options{FS: fs})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = db.Close() })
-	c, err := NewCluster(db, ClusterOptions{Self: "n1", Placement: fixture.Placement(nodes, nodes, 0)})
-	if err != nil {
-		t.Fatal(err)
-	}
-	return c, db
+	db := openDB(t, dir, lsm.Options{FS: fs})
+	return newMember(t, db, ClusterOptions{Placement: fixture.Placement(nodes, nodes, 0)}), db
 }
 
 // A backup of a node that is still catching up must not count as an empty disk, because an empty

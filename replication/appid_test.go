@@ -16,12 +16,7 @@ import (
 
 func openOn(t *testing.T, disk vfs.FS, dir string) *lsm.DB {
 	t.Helper()
-	db, err := lsm.Open(dir, lsm.Options{FS: disk, MemtableBytes: 1 << 20})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = db.Close() }) // the tests in which the error matters close it themselves
-	return db
+	return openDB(t, dir, lsm.Options{FS: disk, MemtableBytes: 1 << 20})
 }
 
 func putAll(t *testing.T, db *lsm.DB, pairs ...string) {
@@ -99,9 +94,7 @@ func TestClusterDatabaseIsRecognized(t *testing.T) {
 		for _, hasObject := range []bool{true, false} {
 			dir := map[bool]string{true: "new", false: "old"}[hasAppID] + map[bool]string{true: "+"}[hasObject]
 			db := openOn(t, disk, dir)
-			if _, err := NewCluster(db, o); err != nil {
-				t.Fatal(err)
-			}
+			newMember(t, db, o)
 			if hasObject {
 				object := version.Object{Clock: version.Clock{{Actor: 1, Seq: 1}}}
 				putAll(t, db, string(replica.AppendDataKey(nil, 5, []byte("k"))), string(object.AppendTo(nil)),
@@ -168,9 +161,7 @@ func TestCheckpointWithMetadataLikeKeyIsMarkedStandalone(t *testing.T) {
 func TestCorruptDatabaseKeepsItsOwner(t *testing.T) {
 	disk := vfs.NewMem()
 	db := openOn(t, disk, "d")
-	if _, err := NewCluster(db, ClusterOptions{Self: "Mand", Placement: mandPlacement(t)}); err != nil {
-		t.Fatal(err)
-	}
+	newMember(t, db, ClusterOptions{Self: "Mand", Placement: mandPlacement(t)})
 	if err := errors.Join(db.Flush(), db.Close()); err != nil {
 		t.Fatal(err)
 	}

@@ -8,8 +8,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/lsm"
-	"kvd/lsm/vfs"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
 )
@@ -19,14 +17,9 @@ import (
 // it never learns of its removal.
 func TestRemovedMemberIsNotifiedBeforeDisconnect(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer db.Close()
 		var mu sync.Mutex // the race detector does not see the ordering that synctest imposes
 		var connected []string
-		c, err := NewCluster(db, ClusterOptions{Self: "n1", Placement: fixture.Placement(4, 3, 0),
+		c := newMember(t, nil, ClusterOptions{Placement: fixture.Placement(4, 3, 0),
 			Members: func(members []ring.Member) {
 				mu.Lock()
 				defer mu.Unlock()
@@ -36,9 +29,6 @@ func TestRemovedMemberIsNotifiedBeforeDisconnect(t *testing.T) {
 				}
 				slices.Sort(connected)
 			}})
-		if err != nil {
-			t.Fatal(err)
-		}
 		is := func(when string, want ...string) {
 			t.Helper()
 			synctest.Wait()
@@ -67,15 +57,7 @@ func TestRemovedMemberIsNotifiedBeforeDisconnect(t *testing.T) {
 // ErrGivenUp. It must not stop as if it had left and handed off its data.
 func TestNodeDeclaredDeadDoesNotExitAsDecommissioned(t *testing.T) {
 	for state, want := range map[ring.MemberState]error{ring.Full: ErrGivenUp, ring.Leaving: nil} {
-		db, err := lsm.Open(t.TempDir(), lsm.Options{})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer db.Close()
-		c, err := NewCluster(db, ClusterOptions{Self: "n4", Placement: fixture.Placement(4, 3, 0)})
-		if err != nil {
-			t.Fatal(err)
-		}
+		c := newMember(t, nil, ClusterOptions{Self: "n4", Placement: fixture.Placement(4, 3, 0)})
 		before := *c.placement()
 		before.Members = slices.Clone(before.Members)
 		before.Members[3].State = state

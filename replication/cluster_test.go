@@ -65,10 +65,6 @@ func newLocalClusterWith(t testing.TB, n int, options func(i int) lsm.Options,
 	ran := make(chan error, n)
 	queues := make([]chan delivery, n)
 	for i, m := range l.place.Members {
-		db, err := lsm.Open("data", options(i))
-		if err != nil {
-			t.Fatal(err)
-		}
 		queues[i] = make(chan delivery, 1<<16)
 		o := ClusterOptions{Self: m.ID, Placement: l.place, Authority: 1,
 			Send: func(to ring.NodeID, _ Class, msg []byte) bool {
@@ -86,12 +82,7 @@ func newLocalClusterWith(t testing.TB, n int, options func(i int) lsm.Options,
 				}
 			}}
 		adjust(&o)
-		c, err := NewCluster(db, o)
-		if err != nil {
-			t.Fatal(err)
-		}
-		l.nodes = append(l.nodes, c)
-		t.Cleanup(func() { _ = db.Close() })
+		l.nodes = append(l.nodes, newMember(t, openDB(t, "data", options(i)), o))
 	}
 	for i, c := range l.nodes {
 		go func() { ran <- c.Run(ctx) }()
@@ -409,15 +400,7 @@ func TestLateOrExcessRequestsAreNotStarted(t *testing.T) {
 		t.Errorf("the expired request was executed: %q, %v", v.All, err)
 	}
 
-	db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer db.Close()
-	busy, err := NewCluster(db, ClusterOptions{Self: "n1", Placement: fixture.Placement(3, 3, 0)})
-	if err != nil {
-		t.Fatal(err)
-	}
+	busy := newMember(t, nil, ClusterOptions{Placement: fixture.Placement(3, 3, 0)})
 	for range workQueue/2 + 1 { // the node is not running, so the queue is not drained
 		busy.enqueue(&Work{})
 	}
@@ -491,9 +474,7 @@ func TestClusterRefusesForeignData(t *testing.T) {
 	if err := db.Delete([]byte("k"), lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := NewCluster(db, o); err != nil {
-		t.Fatal(err)
-	}
+	newMember(t, db, o)
 	o.Self = "n2"
 	if _, err := NewCluster(db, o); !errors.As(err, &wrong) {
 		t.Errorf("the database of n1 for n2: %v", err)

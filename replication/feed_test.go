@@ -348,15 +348,8 @@ func TestFeedContinuesAfterConversion(t *testing.T) {
 	if !standalone.HasOnlyClusterRecords(r.db) {
 		t.Error("the journal is not recognized as a part of a member's database")
 	}
-	member, err := NewCluster(r.db, ClusterOptions{Self: "n1",
-		Send: func(ring.NodeID, Class, []byte) bool { return false }})
-	r.must(nil, err)
-	ctx, stop := context.WithCancel(t.Context())
-	done := make(chan error)
-	go func() { done <- member.Run(ctx) }()
-	defer func() { stop(); <-done }()
-	c := NewClusterClient([]string{"here"}, func(string) (Caller, error) { return LocalCaller{member}, nil }, nil)
-	defer c.Close()
+	c, stop := runConverted(t, r.db)
+	defer stop()
 	c.Timeout = hangTimeout
 	f.want(c)
 }
@@ -399,9 +392,7 @@ func TestCacheContinuesAfterConversion(t *testing.T) {
 	r.put("atomic/k")
 	r.must(nil, r.node.store.StartConversion(t.Context(), "n1", nil))
 	r.becomeMember()
-	member, err := NewCluster(r.db, ClusterOptions{Self: "n1",
-		Send: func(ring.NodeID, Class, []byte) bool { return false }})
-	r.must(nil, err)
+	member := newMember(t, r.db, ClusterOptions{})
 	k, err := member.Node().Storage().Get([]byte("atomic/k"))
 	got, level := member.Node().Caches()[ring.Atomic], member.Ring().Level
 	if got != want || level != ring.Caches || k.Expires == 0 || err != nil {

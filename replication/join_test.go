@@ -6,6 +6,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/internal/topology"
 	"kvd/replication/ring"
 )
@@ -32,9 +33,7 @@ func TestJoinerKnowsItsCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	value := topology.BootstrapValue(ring.Found(place, 7, "a=lww"))
-	if _, err := NewCluster(db, ClusterOptions{Self: "n2", Topology: value.AppendTo(nil)}); err != nil {
-		t.Fatal(err)
-	}
+	newMember(t, db, ClusterOptions{Self: "n2", Topology: value.AppendTo(nil)})
 	self, known, err := StoredCluster(db)
 	if err != nil || self != "n2" || known == nil || known.Birth != 7 || known.Buckets != "a=lww" {
 		t.Errorf("%s knows %+v, %v", self, known, err)
@@ -50,18 +49,8 @@ func TestJoinerKnowsItsCluster(t *testing.T) {
 
 // The first node of a cluster knows the cluster even if it stops immediately after the bootstrap.
 func TestFounderKnowsItsCluster(t *testing.T) {
-	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer db.Close()
-	place, err := ring.NewPlacement(1, []ring.Member{{ID: "n1", Addr: "n1:1"}}, 1)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := NewCluster(db, ClusterOptions{Self: "n1", Placement: place}); err != nil {
-		t.Fatal(err)
-	}
+	db := openDB(t, "data", lsm.Options{})
+	newMember(t, db, ClusterOptions{Placement: fixture.Placement(1, 1, 0)})
 	if self, known, err := StoredCluster(db); self != "n1" || known == nil || err != nil {
 		t.Errorf("%s knows %+v, %v", self, known, err)
 	}

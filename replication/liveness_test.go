@@ -2,14 +2,12 @@ package replication
 
 import (
 	"bytes"
-	"context"
 	"math/rand/v2"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"kvd/lsm"
-	"kvd/lsm/vfs"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/gossip"
 	"kvd/replication/internal/sim/fixture"
@@ -24,19 +22,11 @@ func TestLivenessChangesAreLogged(t *testing.T) {
 		for _, m := range place.Members {
 			ids = append(ids, m.ID)
 		}
-		db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem()})
-		if err != nil {
-			t.Fatal(err)
-		}
 		var log bytes.Buffer
-		c, err := NewCluster(db, ClusterOptions{Self: ids[0], Placement: place, Authority: 1,
+		db := openDB(t, "data", lsm.Options{})
+		c := newMember(t, db, ClusterOptions{Placement: place, Authority: 1,
 			Logger: timeless(&log), Send: func(ring.NodeID, Class, []byte) bool { return true }})
-		if err != nil {
-			t.Fatal(err)
-		}
-		ctx, stop := context.WithCancel(t.Context())
-		ran := make(chan error, 1)
-		go func() { ran <- c.Run(ctx) }()
+		stop := runMember(t, c)
 
 		// The test generates the gossip of the other two nodes.
 		began, rng := time.Now(), rand.New(rand.NewPCG(1, 2))
@@ -66,8 +56,7 @@ func TestLivenessChangesAreLogged(t *testing.T) {
 		live(20, false, true)
 		live(20, false, false)
 		live(20, true, true)
-		stop()
-		<-ran
+		_ = stop()
 		const want = `level=WARN msg="peer is suspect" node=n3 before=alive
 level=WARN msg="peer is down" node=n3 before=suspect
 level=INFO msg="peer is alive" node=n3 before=down

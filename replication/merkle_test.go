@@ -53,13 +53,9 @@ func (n *treesNode) start(want treeOutcome) {
 
 func (n *treesNode) open(want treeOutcome) {
 	n.t.Helper()
-	var err error
 	n.db = openOn(n.t, n.disk, n.dir)
-	n.Cluster, err = NewCluster(n.db, ClusterOptions{Self: "n1", Placement: n.place,
+	n.Cluster = newMember(n.t, n.db, ClusterOptions{Placement: n.place,
 		Send: func(ring.NodeID, Class, []byte) bool { return true }})
-	if err != nil {
-		n.t.Fatal(err)
-	}
 	if left := len(repair.Inspect(n.core.Repair).Unbuilt); want != treesAny && (left == 0) != (want == treesReused) {
 		n.t.Fatalf("%d trees remain to be built, want all to be %s", left, want)
 	}

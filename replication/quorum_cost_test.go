@@ -1,7 +1,6 @@
 package replication
 
 import (
-	"context"
 	"fmt"
 	"runtime"
 	"strings"
@@ -12,7 +11,6 @@ import (
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
-	"kvd/lsm/vfs"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -60,26 +58,15 @@ func newSteppedCluster(t testing.TB, n int, buckets ...string) *steppedCluster {
 	index := map[ring.NodeID]int{}
 	for i, m := range s.place.Members {
 		index[m.ID], s.links = i, append(s.links, make([]steppedLink, n))
-		db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 16 << 20})
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { _ = db.Close() })
-		c, err := NewCluster(db, ClusterOptions{Self: m.ID, Placement: s.place, Authority: 1,
+		db := openDB(t, "data", lsm.Options{MemtableBytes: 16 << 20})
+		s.nodes = append(s.nodes, newMember(t, db, ClusterOptions{Self: m.ID, Placement: s.place, Authority: 1,
 			Buckets: strings.Join(buckets, ","),
 			Send: func(to ring.NodeID, _ Class, msg []byte) bool {
 				return s.links[i][index[to]].send(msg)
-			}})
-		if err != nil {
-			t.Fatal(err)
-		}
-		s.nodes = append(s.nodes, c)
+			}}))
 	}
-	ctx, stop := context.WithCancel(context.Background())
-	var running sync.WaitGroup
-	t.Cleanup(func() { stop(); running.Wait() })
 	for i, c := range s.nodes {
-		running.Go(func() { _ = c.Run(ctx) })
+		runMember(t, c)
 		for j, m := range s.place.Members {
 			if j != i {
 				c.PeerUp(string(m.ID))

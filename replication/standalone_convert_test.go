@@ -313,22 +313,14 @@ func (g *grower) join(seed uint64) {
 	if _, owned := errors.AsType[*OwnedError](CheckUnowned(g.db)); !owned || !standalone.HasOnlyClusterRecords(g.db) {
 		g.t.Fatalf("seed %d: the database is not that of a node of a cluster", seed)
 	}
-	c, err := NewCluster(g.db, ClusterOptions{Self: "n1", Send: func(ring.NodeID, Class, []byte) bool { return false }})
-	if err != nil {
-		g.t.Fatal(err)
-	}
-	ctx, stop := context.WithCancel(context.Background())
-	ran := make(chan error)
-	go func() { ran <- c.Run(ctx) }()
+	ctx := g.t.Context()
+	client, stop := runConverted(g.t, g.db)
 	defer func() {
-		stop()
-		<-ran
+		_ = stop()
 		if err := g.db.Close(); err != nil {
 			g.t.Error(err)
 		}
 	}()
-	dial := func(string) (Caller, error) { return LocalCaller{c}, nil }
-	client := NewClusterClient([]string{"n1"}, dial, wire.ErrInDoubt)
 	keys := slices.Sorted(maps.Keys(g.want))
 	now := uint64(time.Now().UnixMilli())
 	for _, key := range keys[:100] {

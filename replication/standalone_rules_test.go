@@ -2,7 +2,6 @@ package replication
 
 import (
 	"bytes"
-	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -258,16 +257,9 @@ func TestRulesSurviveConversion(t *testing.T) {
 		}
 	}
 	r.becomeMember()
-	member, err := NewCluster(r.db, ClusterOptions{Self: "n1",
-		Send: func(ring.NodeID, Class, []byte) bool { return false }})
-	r.must(member, err)
-	running, stop := context.WithCancel(ctx)
-	ran := make(chan error)
-	go func() { ran <- member.Run(running) }()
-	defer func() { stop(); <-ran }()
-	r.c = NewClusterClient([]string{"n1"}, func(string) (Caller, error) { return LocalCaller{member}, nil },
-		wire.ErrInDoubt)
-	defer r.c.Close()
+	c, stop := runConverted(t, r.db)
+	defer stop()
+	r.c = c
 	r.wantRules(want)
 	for key, version := range versions {
 		w, err := r.c.PutIf(ctx, []byte(key), nil, client.IfVersion(version), WriteOptions{})

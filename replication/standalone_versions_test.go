@@ -1,7 +1,6 @@
 package replication
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -97,16 +96,7 @@ func TestVersionsIncreaseAcrossConversion(t *testing.T) {
 			}
 		}
 		g.becomeMember()
-		member, err := NewCluster(g.db, ClusterOptions{Self: "n1",
-			Send: func(ring.NodeID, Class, []byte) bool { return false }})
-		if err != nil {
-			t.Fatal(err)
-		}
-		ctx, stop := context.WithCancel(t.Context())
-		ran := make(chan error)
-		go func() { ran <- member.Run(ctx) }()
-		c = NewClusterClient([]string{"n1"}, func(string) (Caller, error) { return LocalCaller{member}, nil },
-			wire.ErrInDoubt)
+		c, stop := runConverted(t, g.db)
 		last := slices.Max(newest[:])
 		for i := range newest { // a standalone node has one counter for all keys
 			newest[i] = last
@@ -114,8 +104,7 @@ func TestVersionsIncreaseAcrossConversion(t *testing.T) {
 		for range 20 {
 			step(c)
 		}
-		stop()
-		<-ran
+		_ = stop()
 		if err := g.db.Close(); err != nil {
 			t.Error(err)
 		}

@@ -185,15 +185,9 @@ func TestClusterWithColdData(t *testing.T) {
 
 		o := options(0)
 		o.FS = disks[0].Crash(nil, vfs.KeepAll)
-		db, err := lsm.Open("data", o)
-		if err != nil {
-			t.Fatal(err)
-		}
-		n, err := NewCluster(db, ClusterOptions{Self: l.place.Members[0].ID, Placement: l.place,
+		db := openDB(t, "data", o)
+		n := newMember(t, db, ClusterOptions{Placement: l.place,
 			Authority: 1, Send: func(ring.NodeID, Class, []byte) bool { return true }})
-		if err != nil {
-			t.Fatal(err)
-		}
 		if left := len(repair.Inspect(n.core.Repair).Unbuilt); left > 0 || db.Metrics().Tier.Requests > 0 {
 			t.Errorf("after a crash, %d trees must be rebuilt, after %d requests", left,
 				db.Metrics().Tier.Requests)

@@ -90,18 +90,12 @@ func TestUsersSurviveCheckpointAndConversion(t *testing.T) {
 		t.Fatal(err)
 	}
 	(&grower{t: t, db: db, node: node}).becomeMember()
-	c, err := NewCluster(db, ClusterOptions{Self: "n1", Node: NodeOptions{Guard: node.Guard()},
-		Send: func(ring.NodeID, Class, []byte) bool { return false }})
-	if err != nil {
-		t.Fatal(err)
-	}
+	c := newMember(t, db, ClusterOptions{Node: NodeOptions{Guard: node.Guard()}})
 	expectProtected(t, "after the conversion", node.Guard(), token)
-	ctx, stop := context.WithCancel(t.Context())
-	ran := make(chan error)
-	go func() { ran <- c.Run(ctx) }()
+	stop := runMember(t, c)
 	users := client.NewClient(LocalCaller{c}, errLost).Users()
-	next, err := users.Rotate(ctx, "root", 0)
-	if stop(); <-ran != context.Canceled || err != nil || loginWith(node.Guard(), token) == nil {
+	next, err := users.Rotate(t.Context(), "root", 0)
+	if stop() != context.Canceled || err != nil || loginWith(node.Guard(), token) == nil {
 		t.Fatalf("a rotation on the member: %v", err)
 	}
 	if _, err := users.Rotate(t.Context(), "root", 0); !errors.Is(err, wire.ErrInDoubt) {

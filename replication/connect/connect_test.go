@@ -14,9 +14,9 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testcluster"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
-	"kvd/lsm/vfs"
 	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/client"
@@ -79,34 +79,30 @@ func startCluster(t *testing.T, requireClientCert bool) *cluster {
 func startMember(t *testing.T, server *netquic.Server, self ring.NodeID, members []ring.Member) (stop func()) {
 	placement, err := ring.NewPlacement(1, members, len(members))
 	must(t, err)
-	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
-	must(t, err)
 	var peers atomic.Pointer[netquic.Peers] // a peer may connect before StartPeers returns
-	node, err := replication.NewCluster(db, replication.ClusterOptions{
+	node := testcluster.Open(t, lsm.Options{}, replication.ClusterOptions{
 		Self: self, Placement: placement, Authority: 1, Members: func([]ring.Member) {},
 		Send: func(to ring.NodeID, class replication.Class, message []byte) bool {
 			p := peers.Load()
 			return p != nil && p.Send(string(to), netquic.Class(class), message)
 		}})
-	must(t, err)
 	others := map[string]string{}
 	for _, m := range members {
 		if m.ID != self {
 			others[string(m.ID)] = m.Addr
 		}
 	}
-	started, err := server.StartPeers(netquic.PeerOptions{Peers: others}, node)
+	started, err := server.StartPeers(netquic.PeerOptions{Peers: others}, node.Cluster)
 	must(t, err)
 	peers.Store(started)
 	ctx, cancel := context.WithCancel(context.Background())
-	var wg sync.WaitGroup
-	var runErr, serveErr error
-	wg.Go(func() { runErr = node.Run(ctx) })
-	wg.Go(func() { serveErr = server.Serve(ctx, node) })
+	served := make(chan error, 1)
+	node.Launch()
+	go func() { served <- server.Serve(ctx, node.Cluster) }()
 	return sync.OnceFunc(func() {
 		cancel()
-		wg.Wait()
-		if err := errors.Join(serveErr, db.Close()); err != nil || !errors.Is(runErr, context.Canceled) {
+		runErr := node.Stop()
+		if err := errors.Join(<-served, node.Close()); err != nil || !errors.Is(runErr, context.Canceled) {
 			t.Error(err, runErr)
 		}
 	})

@@ -14,10 +14,9 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvprove/testcluster"
 	"kvd/lsm"
-	"kvd/lsm/vfs"
 	"kvd/replication"
-	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -54,24 +53,12 @@ func (m *slowMember) Call(ctx context.Context, req, dst []byte) ([]byte, error) 
 }
 
 func startMember(t *testing.T) (*slowMember, Remote) {
-	db, err := lsm.Open("data", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 8 << 20})
-	place, placeErr := ring.NewPlacement(1, []ring.Member{{ID: "n1", Addr: "n1"}}, 1)
-	if err := errors.Join(err, placeErr); err != nil {
-		t.Fatal(err)
-	}
-	node, err := replication.NewCluster(db, replication.ClusterOptions{Self: "n1", Placement: place,
-		Send: func(ring.NodeID, replication.Class, []byte) bool { return false }})
-	if err != nil {
-		t.Fatal(err)
-	}
-	ran := make(chan error)
-	go func() { ran <- node.Run(t.Context()) }()
-	m := &slowMember{LocalCaller: replication.LocalCaller{Cluster: node}}
-	c := replication.NewClusterClient([]string{"n1"}, func(string) (replication.Caller, error) { return m, nil }, nil)
-	t.Cleanup(func() {
-		<-ran
-		_ = errors.Join(c.Close(), db.Close())
-	})
+	node := testcluster.New(t, lsm.Options{MemtableBytes: 8 << 20}, replication.ClusterOptions{})
+	node.Launch()
+	m := &slowMember{LocalCaller: replication.LocalCaller{Cluster: node.Cluster}}
+	c := replication.NewClusterClient([]string{node.Ring().Members[0].Addr},
+		func(string) (replication.Caller, error) { return m, nil }, nil)
+	t.Cleanup(func() { _ = c.Close() })
 	return m, Remote{cli.Client{ClusterClient: c}}
 }
 

@@ -9,10 +9,10 @@ import (
 	"testing"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvprove/testcluster"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/lsm/budget"
-	"kvd/lsm/vfs"
 	"kvd/replication"
 	"kvd/replication/ring"
 )
@@ -59,52 +59,36 @@ func (l *link) run(ctx context.Context, from ring.NodeID, to *replication.Cluste
 
 // startLinkedCluster starts nodes in real time, and returns the options for a front end of the first.
 func startLinkedCluster(t *testing.T, n int) frontend.Options {
-	var members []ring.Member
-	for i := range n {
-		members = append(members, ring.Member{ID: ring.NodeID(fmt.Sprint("n", i+1)),
-			Addr: fmt.Sprint("127.0.0.1:", i+1)})
-	}
-	place, err := ring.NewPlacement(1, members, n)
-	if err != nil {
-		t.Fatal(err)
-	}
+	place := testcluster.Placement(t, n)
 	memory := budget.NewMemory(4 << 30)
-	nodes, links := map[ring.NodeID]*replication.Cluster{}, map[[2]ring.NodeID]*link{}
-	for _, m := range members {
-		for _, peer := range members {
+	nodes, links := map[ring.NodeID]*testcluster.Member{}, map[[2]ring.NodeID]*link{}
+	for _, m := range place.Members {
+		for _, peer := range place.Members {
 			if peer.ID != m.ID {
 				links[[2]ring.NodeID{m.ID, peer.ID}] = &link{wake: make(chan struct{}, 1)}
 			}
 		}
-		db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 8 << 20})
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { _ = db.Close() })
-		nodes[m.ID], err = replication.NewCluster(db, replication.ClusterOptions{Self: m.ID, Placement: place,
-			Node: replication.NodeOptions{Memory: memory}, Authority: 1, Buckets: bucketRules,
-			Members: func([]ring.Member) {},
+		nodes[m.ID] = testcluster.New(t, lsm.Options{MemtableBytes: 8 << 20}, replication.ClusterOptions{
+			Self: m.ID, Placement: place, Node: replication.NodeOptions{Memory: memory}, Authority: 1,
+			Buckets: bucketRules, Members: func([]ring.Member) {},
 			Send: func(to ring.NodeID, _ replication.Class, msg []byte) bool {
 				return links[[2]ring.NodeID{m.ID, to}].send(msg)
 			}})
-		if err != nil {
-			t.Fatal(err)
-		}
 	}
 	var running sync.WaitGroup
 	t.Cleanup(running.Wait)
 	for _, node := range nodes {
-		running.Go(func() { _ = node.Run(t.Context()) })
+		node.Launch()
 	}
 	for ends, l := range links {
 		nodes[ends[0]].PeerUp(string(ends[1]))
-		running.Go(func() { l.run(t.Context(), ends[0], nodes[ends[1]]) })
+		running.Go(func() { l.run(t.Context(), ends[0], nodes[ends[1]].Cluster) })
 	}
 	for _, node := range nodes {
 		await(t, "the feature level of transactions", node.HasTransactionLevel)
 	}
-	return frontend.Options{Store: frontend.InCluster(nodes["n1"]), Cluster: nodes["n1"], Memory: memory,
-		Logger: discard}
+	first := nodes["n1"].Cluster
+	return frontend.Options{Store: frontend.InCluster(first), Cluster: first, Memory: memory, Logger: discard}
 }
 
 // The counts are for pipelines of 16 commands, and include all three nodes but no transport. Background

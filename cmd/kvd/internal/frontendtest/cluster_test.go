@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"log/slog"
 	"math/rand/v2"
 	"net"
@@ -20,6 +19,7 @@ import (
 	"kvd/cmd/kvd/memcached"
 	"kvd/cmd/kvd/redis"
 	"kvd/cmd/kvd/web"
+	"kvd/cmd/kvprove/testcluster"
 	"kvd/lsm"
 	"kvd/lsm/budget"
 	"kvd/lsm/vfs"
@@ -218,17 +218,9 @@ func (c *cluster) releaseLevel() {
 
 func (c *cluster) bootstrap() *cluster {
 	t, nodes := c.t, len(c.processes)
-	var members []ring.Member
+	c.place = testcluster.Placement(t, nodes)
 	for i := range nodes {
-		members = append(members, ring.Member{ID: ring.NodeID(fmt.Sprint("n", i+1)),
-			Addr: fmt.Sprint("127.0.0.1:", i+1)})
 		c.disks = append(c.disks, vfs.NewMem())
-	}
-	var err error
-	if c.place, err = ring.NewPlacement(1, members, min(nodes, 3)); err != nil {
-		t.Fatal(err)
-	}
-	for i := range nodes {
 		c.start(i)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -258,33 +250,25 @@ const memoryBytes = 78 << 20
 
 // start runs a node on what its disk holds.
 func (c *cluster) start(i int) {
-	db, err := lsm.Open("/db", lsm.Options{FS: c.disks[i], MemtableBytes: 1 << 20, CacheBytes: 1 << 20})
-	if err != nil {
-		c.t.Fatal(err)
-	}
 	id := c.place.Members[i].ID
 	p := &process{index: i, name: string(id), peers: map[int]*peerConnection{}}
 	if c.memory > 0 {
 		p.memory = budget.NewMemory(c.memory)
 	}
-	p.node, err = replication.NewCluster(db, replication.ClusterOptions{Self: id, Placement: c.place,
+	engine := lsm.Options{FS: c.disks[i], MemtableBytes: 1 << 20, CacheBytes: 1 << 20}
+	member := testcluster.Open(c.t, engine, replication.ClusterOptions{Self: id, Placement: c.place,
 		Node:      replication.NodeOptions{Memory: p.memory},
 		Authority: 1, Buckets: bucketRules, Members: func([]ring.Member) {}, MaxFeatureLevel: c.maxLevel,
 		Send: func(to ring.NodeID, class replication.Class, msg []byte) bool { return c.send(p, to, class, msg) }})
-	if err != nil {
-		c.t.Fatal(err)
-	}
-	ctx, cancel := context.WithCancel(context.Background())
-	var running sync.WaitGroup
-	running.Go(func() { _ = p.node.Run(ctx) })
+	p.node = member.Cluster
+	member.Launch()
 	p.store = &faultyStore{frontend.InCluster(p.node), func(call storeCall) *fault { return c.inject(i, call) }}
 	executor.Lead(frontend.Options{Cluster: p.node, Store: sharedStore{p.store}, Logger: discard, Memory: p.memory},
 		map[byte]frontend.Decoder{frontend.Redis: redis.Decode, frontend.Memcached: memcached.Decode})
 	p.frontEnds = startFrontEnds(c.t, frontend.Options{Store: p.store, Cluster: p.node, Memory: p.memory})
 	p.stop = func() error {
-		cancel()
-		running.Wait()
-		return errors.Join(p.close(), p.store.Close(), db.Close())
+		_ = member.Stop()
+		return errors.Join(p.close(), p.store.Close(), member.Close())
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()

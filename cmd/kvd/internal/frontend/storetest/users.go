@@ -2,7 +2,6 @@ package storetest
 
 import (
 	"bytes"
-	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -16,8 +15,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvprove/testcluster"
 	"kvd/lsm"
-	"kvd/lsm/vfs"
 	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/access"
@@ -216,34 +215,16 @@ func closeAtEnd(t testing.TB, s frontend.Store) frontend.Store {
 }
 
 func member(t testing.TB) *replication.Cluster {
-	db, openErr := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
-	place, err := ring.NewPlacement(1, []ring.Member{{ID: "n1", Addr: "127.0.0.1:1"}}, 1)
-	if err := errors.Join(openErr, err); err != nil {
-		t.Fatal(err)
-	}
-	c, err := replication.NewCluster(db, replication.ClusterOptions{Self: "n1", Placement: place,
-		Authority: 1, Buckets: ring.Atomic + "=linearizable", Members: func([]ring.Member) {},
-		Send: func(ring.NodeID, replication.Class, []byte) bool { return false }})
-	if err != nil {
-		t.Fatal(err)
-	}
-	ctx, cancel := context.WithCancel(context.Background())
-	var running sync.WaitGroup
-	running.Go(func() { _ = c.Run(ctx) })
-	t.Cleanup(func() {
-		cancel()
-		running.Wait()
-		if err := db.Close(); err != nil {
-			t.Error(err)
-		}
-	})
+	c := testcluster.New(t, lsm.Options{MemtableBytes: 1 << 20}, replication.ClusterOptions{
+		Authority: 1, Buckets: ring.Atomic + "=linearizable", Members: func([]ring.Member) {}})
+	c.Launch()
 	// A new cluster reaches its feature level a moment after it has started.
 	for began := time.Now(); !c.HasTransactionLevel(); time.Sleep(time.Millisecond) {
 		if time.Since(began) > time.Minute {
 			t.Fatal("the cluster has not reached the feature level of transactions")
 		}
 	}
-	return c
+	return c.Cluster
 }
 
 // Secret is a part of each value that Seed writes, and of a key that no sample names.
