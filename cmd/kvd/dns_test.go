@@ -12,7 +12,7 @@ import (
 	"golang.org/x/net/dns/dnsmessage"
 
 	"kvd/cmd/kvd/internal/cli"
-	"kvd/cmd/kvd/internal/kvdtest"
+	"kvd/cmd/kvprove/testaddr"
 	"kvd/cmd/kvprove/testform"
 )
 
@@ -74,7 +74,7 @@ func TestHostNamesResolveLate(t *testing.T) {
 	}
 	var addrs []string
 	for i := range 2 {
-		_, port, _ := net.SplitHostPort(kvdtest.FreeAddr())
+		_, port, _ := net.SplitHostPort(testaddr.Free())
 		addrs = append(addrs, fmt.Sprintf("node%d.test:%s", i+1, port))
 	}
 	put := make(chan int, 1)

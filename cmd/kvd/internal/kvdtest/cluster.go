@@ -14,6 +14,7 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/demo"
+	"kvd/cmd/kvprove/testaddr"
 	"kvd/netquic"
 	"kvd/replication/client"
 )
@@ -96,7 +97,7 @@ func (c *Cluster) TLS() string { return c.Path("tls") }
 
 // Add creates a member without starting it.
 func (c *Cluster) Add(id string) *Member {
-	m := &Member{ID: id, Addr: FreeAddr(), Data: c.Path(id), Log: c.Path(id + ".log"),
+	m := &Member{ID: id, Addr: testaddr.Free(), Data: c.Path(id), Log: c.Path(id + ".log"),
 		Binary: "kvd"}
 	c.members = append(c.members, m)
 	return m

@@ -19,6 +19,7 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
+	"kvd/cmd/kvprove/testaddr"
 	"kvd/cmd/kvprove/testform"
 )
 
@@ -247,7 +248,7 @@ func scriptFIFO(ts *testscript.TestScript, neg bool, args []string) {
 
 // scriptAddress is "address VAR": it sets VAR to a free address, for use in a member list.
 func scriptAddress(ts *testscript.TestScript, neg bool, args []string) {
-	ts.Setenv(args[0], FreeAddr())
+	ts.Setenv(args[0], testaddr.Free())
 }
 
 // scriptContext is "context VAR": it sets VAR to the context in the JSON on stdout.

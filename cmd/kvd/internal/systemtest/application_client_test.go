@@ -11,8 +11,8 @@ import (
 	"syscall"
 	"testing"
 
-	"kvd/cmd/kvd/internal/kvdtest"
 	"kvd/cmd/kvprove/observed"
+	"kvd/cmd/kvprove/testaddr"
 	"kvd/replication/client"
 )
 
@@ -31,7 +31,7 @@ func newApplicationCluster(t *testing.T) *chaosCluster {
 	for i, n := range c.nodes {
 		n.clusterFlags = []string{"--cluster", strings.Join(members, ","),
 			"--buckets", "atomic=linearizable,linearizable=linearizable,lww=lww",
-			"--http", kvdtest.FreeAddr(), // endpoints must still reach the node after a restart
+			"--http", testaddr.Free(), // endpoints must still reach the node after a restart
 			"--redis", "127.0.0.1:0", "--memcached", "127.0.0.1:0"}
 		c.start(i)
 	}

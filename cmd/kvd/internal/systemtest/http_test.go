@@ -13,6 +13,7 @@ import (
 
 	"kvd/cmd/kvd/internal/daemon"
 	"kvd/cmd/kvd/internal/kvdtest"
+	"kvd/cmd/kvprove/testaddr"
 )
 
 // startUpload sends the header of a PUT request and returns once the node is waiting for the body.
@@ -89,7 +90,7 @@ func TestDefaultHTTPPortInUse(t *testing.T) {
 	var listen string
 	var taken net.Listener
 	for taken == nil {
-		listen = kvdtest.FreeAddr()
+		listen = testaddr.Free()
 		addr, err := net.ResolveTCPAddr("tcp", listen)
 		if err != nil {
 			t.Fatal(err)

@@ -17,7 +17,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/hashpages"
-	"kvd/cmd/kvd/internal/kvdtest"
+	"kvd/cmd/kvprove/testaddr"
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication"
 	"kvd/replication/client"
@@ -79,7 +79,7 @@ func (m *mirrorStory) must(_ any, err error) {
 }
 
 func (m *mirrorStory) startMirrors(flags ...string) {
-	m.metrics = kvdtest.FreeAddr()
+	m.metrics = testaddr.Free()
 	m.processes["app"] = m.run("app", append(flags, "--metrics", m.metrics)...)
 	m.processes["atomic"] = m.run("atomic", flags...)
 }

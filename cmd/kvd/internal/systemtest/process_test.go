@@ -19,6 +19,7 @@ import (
 
 	"kvd/cmd/kvd/internal/demo"
 	"kvd/cmd/kvd/internal/kvdtest"
+	"kvd/cmd/kvprove/testaddr"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
@@ -89,7 +90,7 @@ type runnerStats struct {
 }
 
 func newNodeRunner(t *testing.T, seed uint64, writers, keys int) *nodeRunner {
-	l := &nodeRunner{t: t, r: rand.New(rand.NewPCG(seed, 7)), dir: t.TempDir(), listen: kvdtest.FreeAddr(),
+	l := &nodeRunner{t: t, r: rand.New(rand.NewPCG(seed, 7)), dir: t.TempDir(), listen: testaddr.Free(),
 		choose: chooseMixed, model: newNodeModel(writers, keys), runnerStats: runnerStats{events: map[string]int64{}}}
 	l.data = filepath.Join(l.dir, "data")
 	t.Cleanup(l.cleanup)

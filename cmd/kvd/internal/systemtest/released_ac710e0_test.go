@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/kvdtest"
+	"kvd/cmd/kvprove/testaddr"
 	"kvd/cmd/kvprove/testform"
 	"kvd/netquic"
 )
@@ -133,7 +134,7 @@ func startListedCluster(t *testing.T, dir, prefix string, args ...string) (n *kv
 	t.Helper()
 	tls := filepath.Join(dir, "tls")
 	kvd(t, "cert", "init", "--tls", tls)
-	list := fmt.Sprintf("n1=%s,n2=%s,n3=%s", kvdtest.FreeAddr(), kvdtest.FreeAddr(), kvdtest.FreeAddr())
+	list := fmt.Sprintf("n1=%s,n2=%s,n3=%s", testaddr.Free(), testaddr.Free(), testaddr.Free())
 	for _, id := range []string{"n1", "n2", "n3"} {
 		n = startFrontEnds(t, filepath.Join(dir, prefix+id), append(args, "--id", id, "--cluster", list,
 			"--tls", tls, "--buckets", "atomic=linearizable,session=lww")...)

@@ -14,6 +14,7 @@ import (
 
 	"kvd/cmd/kvd/internal/demo"
 	"kvd/cmd/kvd/internal/kvdtest"
+	"kvd/cmd/kvprove/testaddr"
 	"kvd/cmd/kvprove/testform"
 	"kvd/netquic"
 )
@@ -92,7 +93,7 @@ func TestReleasedDirectoriesOfACluster(t *testing.T) {
 	kvd(t, "cert", "init", "--tls", tls)
 	var list, addrs []string
 	for _, id := range []string{"n1", "n2", "n3"} {
-		addrs = append(addrs, kvdtest.FreeAddr())
+		addrs = append(addrs, testaddr.Free())
 		list = append(list, id+"="+addrs[len(addrs)-1])
 	}
 	for _, id := range []string{"n1", "n2", "n3"} {

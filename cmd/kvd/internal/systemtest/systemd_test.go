@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/demo"
-	"kvd/cmd/kvd/internal/kvdtest"
+	"kvd/cmd/kvprove/testaddr"
 )
 
 // The node reports to systemd only when it serves requests, and SIGHUP stops it as cleanly as SIGTERM.
@@ -34,7 +34,7 @@ func TestNodeNotifiesSystemdAndDrainsOnHangup(t *testing.T) {
 	}
 	defer manager.Close()
 
-	addr, known := kvdtest.FreeAddr(), filepath.Join(dir, "known_nodes")
+	addr, known := testaddr.Free(), filepath.Join(dir, "known_nodes")
 	node := exec.CommandContext(t.Context(), "kvd", "--data", filepath.Join(dir, "data"), "--listen", addr,
 		"--admin", "off", "--http", "off", "--known-nodes", known)
 	var log bytes.Buffer

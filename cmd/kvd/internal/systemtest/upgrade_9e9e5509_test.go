@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"kvd/cmd/kvd/internal/kvdtest"
+	"kvd/cmd/kvprove/testaddr"
 )
 
 // TestFeedsExclude9E9E5509 checks that a release without a journal never writes a key of a bucket
@@ -45,7 +46,7 @@ func testFeedInMixedCluster(t *testing.T, old string) {
 }
 
 func testFeedOfDowngradedNode(t *testing.T, old string) {
-	dir, addr := t.TempDir(), kvdtest.FreeAddr()
+	dir, addr := t.TempDir(), testaddr.Free()
 	// run executes one command of the current version on a node of the given version.
 	run := func(binary string, args ...string) (string, error) {
 		n, err := kvdtest.StartNodeOf(binary, []string{"serve", "-o", "json", "--data", filepath.Join(dir, "data"),

@@ -23,6 +23,7 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/kvdtest"
+	"kvd/cmd/kvprove/testaddr"
 	"kvd/replication/client"
 )
 
@@ -265,7 +266,7 @@ func TestCacheHitRate(t *testing.T) {
 }
 
 func startRedis(t *testing.T, maxMemory string) (addr string) {
-	addr = kvdtest.FreeAddr()
+	addr = testaddr.Free()
 	host, port, _ := net.SplitHostPort(addr)
 	cmd := exec.CommandContext(t.Context(), *redisServer, "--bind", host, "--port", port, "--save", "",
 		"--maxmemory", maxMemory, "--maxmemory-policy", "allkeys-lru", "--dir", t.TempDir())

@@ -1,4 +1,7 @@
-package kvdtest
+// Package testaddr reserves loopback addresses for the servers that tests and benchmarks start,
+// where the address must be known in advance or survive a restart. A port that the kernel has
+// chosen does not suit them, because the kernel may give it to another socket once it is closed.
+package testaddr
 
 import (
 	"fmt"
@@ -30,8 +33,8 @@ var reservations = struct {
 	sockets []io.Closer
 }{block: rand.IntN(portBlocks)}
 
-// FreeAddr returns the first address of a reserved block of ports, for use with UDP or TCP.
-func FreeAddr() string {
+// Free returns the first address of a reserved block of ports, for use with UDP or TCP.
+func Free() string {
 	r := &reservations
 	r.Lock()
 	defer r.Unlock()
