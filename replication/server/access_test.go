@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -22,6 +21,8 @@ import (
 	"kvd/replication/ring"
 	"kvd/replication/server/internal/gate"
 	"kvd/replication/wire"
+
+	"kvd/cmd/kvprove/testaddr"
 )
 
 // needs is the set of rights that a request needs, or that a caller has.
@@ -156,13 +157,6 @@ type deployment struct {
 	tokens map[string]string // by user
 }
 
-func freeAddr(t testing.TB) string {
-	conn, err := net.ListenPacket("udp", anyPort)
-	check(t, err)
-	defer conn.Close()
-	return conn.LocalAddr().String()
-}
-
 // deploy starts a standalone node if members is 0, and otherwise a cluster.
 func deploy(t *testing.T, members int) *deployment {
 	d := &deployment{tokens: map[string]string{}}
@@ -173,7 +167,7 @@ func deploy(t *testing.T, members int) *deployment {
 		check(t, err)
 		var list []string
 		for i := range members {
-			list = append(list, fmt.Sprintf("n%d=%s", i+1, freeAddr(t)))
+			list = append(list, fmt.Sprintf("n%d=%s", i+1, testaddr.Free()))
 		}
 		for i := range members {
 			configs = append(configs, Config{ID: fmt.Sprint("n", i+1), TLSDir: d.tls,

@@ -8,6 +8,8 @@ import (
 
 	"kvd/netquic"
 	"kvd/replication/client"
+
+	"kvd/cmd/kvprove/testaddr"
 )
 
 // BenchmarkTransaction compares an uncontended transaction that checks and writes two keys with a
@@ -69,7 +71,7 @@ func threeNodes(b *testing.B) *client.ClusterClient {
 	check(b, err)
 	var list []string
 	for i := range 3 {
-		list = append(list, fmt.Sprintf("n%d=%s", i, freeAddr(b)))
+		list = append(list, fmt.Sprintf("n%d=%s", i, testaddr.Free()))
 	}
 	var s *Server
 	for i := range list {

@@ -22,6 +22,8 @@ import (
 	"kvd/bench"
 	"kvd/bench/peers/clusters/driver"
 	"kvd/netquic"
+
+	"kvd/cmd/kvprove/testaddr"
 )
 
 // replicas is kvd's default replication factor.
@@ -137,7 +139,8 @@ func (c *cluster) startStandalone(l layout) (err error) {
 }
 
 func (c *cluster) addNode() *node {
-	x := &node{id: fmt.Sprintf("n%d", len(c.nodes)+1), listen: freeAddr(), admin: freeAddr()}
+	x := &node{id: fmt.Sprintf("n%d", len(c.nodes)+1), listen: testaddr.Free(),
+		admin: testaddr.Free()}
 	x.advertise = x.listen
 	c.nodes = append(c.nodes, x)
 	return x

@@ -11,6 +11,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"kvd/cmd/kvprove/testaddr"
 )
 
 // redisService is a replicated store that speaks the Redis protocol.
@@ -28,7 +30,7 @@ func measureFrontEnd(ctx context.Context, t *turn) error {
 	if t.build == nil {
 		return withRedisCluster(ctx, t.redisCommands)
 	}
-	addr := freeAddr()
+	addr := testaddr.Free()
 	return t.withCluster(ctx, layout{nodes: peerNodes, redis: addr}, func(c *cluster) error {
 		return t.redisCommands(&redisService{
 			group:     c.group,

@@ -12,6 +12,8 @@ import (
 
 	"kvd/bench"
 	"kvd/bench/peers/clusters/driver"
+
+	"kvd/cmd/kvprove/testaddr"
 )
 
 // etcdConnections gives 64 callers eight per connection, as in etcd's benchmark.
@@ -29,8 +31,8 @@ type etcd struct {
 func startEtcd(g *group) (bench.Target, error) {
 	var members, urls []string
 	for i := range 3 {
-		members = append(members, fmt.Sprintf("e%d=http://%s", i+1, freeAddr()))
-		urls = append(urls, "http://"+freeAddr())
+		members = append(members, fmt.Sprintf("e%d=http://%s", i+1, testaddr.Free()))
+		urls = append(urls, "http://"+testaddr.Free())
 	}
 	for i, member := range members {
 		name, url, _ := strings.Cut(member, "=")

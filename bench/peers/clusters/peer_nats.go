@@ -13,6 +13,8 @@ import (
 
 	"kvd/bench"
 	"kvd/bench/peers/clusters/driver"
+
+	"kvd/cmd/kvprove/testaddr"
 )
 
 const natsBucket = "bench"
@@ -33,11 +35,11 @@ type natsKV struct {
 }
 
 func startNATS(g *group) (bench.Target, error) {
-	routes := []string{freeAddr(), freeAddr(), freeAddr()}
+	routes := []string{testaddr.Free(), testaddr.Free(), testaddr.Free()}
 	addrs := map[string]string{} // by server name
 	for i, route := range routes {
 		name := fmt.Sprintf("s%d", i+1)
-		addrs[name] = freeAddr()
+		addrs[name] = testaddr.Free()
 		config := fmt.Appendf(nil, natsConfig, name, addrs[name], route,
 			routes[(i+1)%3], routes[(i+2)%3])
 		file := filepath.Join(g.dir, name+".conf")

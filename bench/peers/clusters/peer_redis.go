@@ -16,6 +16,8 @@ import (
 
 	"kvd/bench"
 	"kvd/bench/peers/clusters/driver"
+
+	"kvd/cmd/kvprove/testaddr"
 )
 
 // redis is the client of a Redis primary with one replica. The primary syncs each write, and the
@@ -58,12 +60,12 @@ func newRedisClient(g *group, addr string) *redis {
 }
 
 func startRedis(g *group) (bench.Target, error) {
-	r := newRedisClient(g, freeAddr())
+	r := newRedisClient(g, testaddr.Free())
 	if err := startRedisServer(g, r.addr); err != nil {
 		return nil, err
 	}
 	host, port, _ := net.SplitHostPort(r.addr)
-	if err := startRedisServer(g, freeAddr(), "--replicaof", host, port); err != nil {
+	if err := startRedisServer(g, testaddr.Free(), "--replicaof", host, port); err != nil {
 		return nil, err
 	}
 	return r, retry(g.ctx, func() error { return r.Put([]byte("ready"), nil) })

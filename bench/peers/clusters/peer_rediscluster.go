@@ -5,6 +5,8 @@ import (
 	"context"
 	"net"
 	"slices"
+
+	"kvd/cmd/kvprove/testaddr"
 )
 
 // withRedisCluster starts three primaries with one replica each, calls use, and removes them.
@@ -24,8 +26,8 @@ func withRedisCluster(ctx context.Context, use func(*redisService) error) error 
 func startRedisCluster(g *group) (*redisService, error) {
 	var addrs []string
 	for range 2 * peerNodes {
-		addr := freeAddr()
-		_, busPort, _ := net.SplitHostPort(freeAddr())
+		addr := testaddr.Free()
+		_, busPort, _ := net.SplitHostPort(testaddr.Free())
 		err := startRedisServer(g, addr, "--cluster-enabled", "yes", "--cluster-port", busPort)
 		if err != nil {
 			return nil, err

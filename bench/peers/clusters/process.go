@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -124,21 +123,4 @@ func cpuTime(pid int) time.Duration {
 	var t unix.Timespec
 	_ = unix.ClockGettime(int32(^pid<<3|2), &t) // fails only after an exit, which start reports
 	return time.Duration(t.Nano())
-}
-
-// freeAddr returns a loopback address whose port is free for both TCP and UDP.
-func freeAddr() string {
-	for {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			panic(err)
-		}
-		addr := l.Addr().String()
-		c, err := net.ListenPacket("udp", addr)
-		_ = l.Close()
-		if err == nil {
-			_ = c.Close()
-			return addr
-		}
-	}
 }

@@ -14,6 +14,8 @@ import (
 
 	"kvd/bench"
 	"kvd/bench/peers/clusters/driver"
+
+	"kvd/cmd/kvprove/testaddr"
 )
 
 // standaloneRedis is one Redis server whose load comes from redis-benchmark.
@@ -43,7 +45,7 @@ func withStandaloneRedis(ctx context.Context, keys int, use func(store) error) e
 		return err
 	}
 	defer g.close()
-	r := &standaloneRedis{g, freeAddr(), map[redisLoad]float64{}}
+	r := &standaloneRedis{g, testaddr.Free(), map[redisLoad]float64{}}
 	err = r.startAndLoad(keys)
 	if err == nil {
 		err = use(r)

@@ -10,7 +10,6 @@ import (
 	"flag"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -19,6 +18,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"kvd/cmd/kvprove/testaddr"
 )
 
 var hasControlPlane = flag.Bool("control-plane", false,
@@ -31,15 +32,9 @@ type controlPlane struct {
 	dir, url, token string
 }
 
-func freePort(t *testing.T) string {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
-	defer listener.Close()
-	return fmt.Sprint(listener.Addr().(*net.TCPAddr).Port)
-}
-
 func startControlPlane(t *testing.T) *controlPlane {
-	port, etcd, peer := freePort(t), "http://127.0.0.1:"+freePort(t), "http://127.0.0.1:"+freePort(t)
+	_, port, _ := strings.Cut(testaddr.Free(), ":")
+	etcd, peer := "http://"+testaddr.Free(), "http://"+testaddr.Free()
 	c := &controlPlane{t: t, dir: t.TempDir(), url: "https://127.0.0.1:" + port, token: rand.Text()}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	must(t, err)
