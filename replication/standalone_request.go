@@ -29,9 +29,8 @@ func (e standaloneError) Unwrap() error { return wire.ErrBadRequest }
 
 func checkLevel(l ring.Level) error {
 	if _, err := l.Need(1); err != nil {
-		return standaloneError(
-			fmt.Sprintf("a standalone node has one replica, but the consistency "+
-				"level requires %d", l))
+		return standaloneError(fmt.Sprintf("a standalone node has one replica"+ // wire value
+			", but the consistency level requires %d", l))
 	}
 	return nil
 }
