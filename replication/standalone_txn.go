@@ -8,9 +8,12 @@ import (
 	"kvd/replication/wire"
 )
 
-// Txn is a transaction on a standalone node. It operates on versioned keys, which are those that
-// begin with atomic/, and it reads its own writes. The slices that it returns are valid until the
+// Txn is a transaction on a standalone node. It operates on versioned keys, which are those of
+// linearizable buckets, and it reads its own writes. The slices that it returns are valid until the
 // transaction ends, and the slices passed to it must remain valid as long.
+//
+// The bucket atomic is always linearizable. For any other bucket, the function of the transaction
+// must check [Node.Buckets]. No rule changes while the function of an update runs.
 //
 // A transaction consists of steps that fail independently of each other. See [Txn.Step].
 type Txn = standalone.Txn

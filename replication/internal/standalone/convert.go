@@ -49,6 +49,8 @@ type conversion struct {
 	// rules are the stored bucket rules, or nil for DefaultRules. They determine the form of an
 	// object and of its copy, and are therefore replaced only under mu.
 	rules atomic.Pointer[ring.Rules]
+	// publishedErr is err for Store.Rules, which takes no lock.
+	publishedErr atomic.Pointer[error]
 	// caches are the parsed settings of the cache buckets.
 	caches atomic.Pointer[ring.CacheBuckets]
 
@@ -100,6 +102,7 @@ func (g *conversion) read(db *lsm.DB) (r stateRecord) {
 		g.err = err
 	}
 	g.enforceLimits = g.enforceLimits || g.err != nil // the write path then checks err
+	g.publishedErr.Store(new(g.err))
 	g.rules.Store(r.rules)
 	g.adoptSettings(r.settings)
 	return r

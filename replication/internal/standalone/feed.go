@@ -39,6 +39,7 @@ func (s *Store) openFeed() {
 	err := s.feed.journal.Open(replica.EngineStore{DB: s.db}, uint32(time.Now().Unix()), barrier)
 	if len(g.settings.Feeds()) > 0 {
 		g.err = cmp.Or(g.err, err)
+		g.publishedErr.Store(new(g.err))
 	}
 }
 

@@ -64,14 +64,17 @@ func (s *Store) Resolve(key []byte, o version.Object) version.Object {
 	return o
 }
 
-// Rules returns the bucket rules. The plain layout has none.
+// Rules returns the bucket rules. The plain layout has none. It takes no lock, so the function of
+// an Update may call it; the rules then hold until that transaction has been applied.
 func (s *Store) Rules() (ring.Rules, error) {
 	if !s.isObjects {
 		return ring.Rules{}, nil
 	}
-	s.conversion.mu.RLock()
-	defer s.conversion.mu.RUnlock()
-	return *cmp.Or(s.conversion.rules.Load(), &DefaultRules), s.conversion.err
+	rules := *cmp.Or(s.conversion.rules.Load(), &DefaultRules)
+	if err := s.conversion.publishedErr.Load(); err != nil {
+		return rules, *err
+	}
+	return rules, nil
 }
 
 // ErrRuleChanged means that a key has become versioned, or has ceased to be, since the caller chose

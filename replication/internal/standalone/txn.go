@@ -21,8 +21,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// Txn is a transaction on a standalone node. It operates on versioned keys, which are those that
-// begin with atomic/, and it reads its own writes. The slices that it returns are valid until the
+// Txn is a transaction on a standalone node. It operates on versioned keys, which are those of
+// linearizable buckets, and it reads its own writes. The slices that it returns are valid until the
 // transaction ends, and the slices passed to it must remain valid as long.
 //
 // A transaction consists of steps that fail independently of each other. See [Txn.Step].
