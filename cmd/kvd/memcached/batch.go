@@ -26,7 +26,7 @@ type batch struct {
 	start     int // offset of the batch's replies in out
 	meter     memory.Meter
 	txn       frontend.Metered // kept here to avoid an allocation
-	parts     *parts           // set by Split
+	parts     *parts           // set by Command
 	progress
 }
 
@@ -93,7 +93,7 @@ func (b *batch) Transact() error {
 		needs.Atomicity = frontend.AtomicityNone
 		needs.IsReadOnly = true
 	}
-	err := b.server.executor.Execute(b.ctx, frontend.Command{Options: needs, Do: b.attempt})
+	err := b.server.executor.Transact(b.ctx, needs, b.attempt)
 	if b.awaitsCAS { // CAS values are known only after the commit
 		b.format()
 	}
@@ -151,21 +151,6 @@ func (b *batch) work(t frontend.Txn) {
 			}
 		}
 	}
-}
-
-// TransactEach is like Transact, but each key of each command is a separate transaction. Commands
-// on different hash tags run concurrently, and so do the keys of one command.
-func (b *batch) TransactEach(width int) (bytesRead int, err error) {
-	if b.parts == nil {
-		b.Split(width)
-	}
-	errs, bytesRead := b.parts.group.Execute()
-	b.results = slices.Delete(b.results, len(errs), len(b.results))
-	for i, err := range errs {
-		b.results[i].err = err
-	}
-	b.format()
-	return bytesRead, nil
 }
 
 // format replaces the replies of the batch with those of its results.

@@ -3,21 +3,17 @@ package memcached
 import (
 	"context"
 
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/replication/client"
 )
 
 // The stores of the tests intercept each key of a multi-key request as a single request.
 
-func (s *unreadableStore) GetEach(ctx context.Context, keys [][]byte, o client.ReadOptions,
-	result func(int, client.Values, error)) {
-	storetest.GetEach(ctx, keys, o, result, s.Get)
-}
-
-func (s emptyStore) GetEach(ctx context.Context, keys [][]byte, o client.ReadOptions,
-	result func(int, client.Values, error)) {
-	storetest.GetEach(ctx, keys, o, result, s.Get)
-}
+func (*unreadableStore) Start(requests []*frontend.Request)    { storetest.Start(requests) }
+func (*slowlyFailingStore) Start(requests []*frontend.Request) { storetest.Start(requests) }
+func (*limitedStore) Start(requests []*frontend.Request)       { storetest.Start(requests) }
+func (emptyStore) Start(requests []*frontend.Request)          { storetest.Start(requests) }
 
 func (s *unreadableStore) PutEach(ctx context.Context, writes []client.Write,
 	result func(int, client.Written, error)) {

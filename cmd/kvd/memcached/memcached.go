@@ -74,7 +74,7 @@ func New(o Options) *Server {
 	d := &Server{o: o, executor: executor.New(&o), prefix: o.Prefix(), started: time.Now()}
 	// Native transactions run on the goroutine of each connection, because sharing them in an event
 	// loop is slower for this protocol with 50 or more clients.
-	options := o.TCP("memcached", nil, d.executor.Submit)
+	options := o.TCP("memcached", d.executor, nil, d.executor.Submit)
 	options.TooMany = string(errTooMany) + newline
 	options.Open = d.open
 	d.Server = tcp.New(options)
@@ -84,7 +84,7 @@ func New(o Options) *Server {
 func (d *Server) open(c *tcp.Conn) tcp.Session {
 	s := &session{server: d, in: newReader(c), caller: d.o.NewCaller("memcached", c),
 		batch: batch{server: d, ctx: c.Context}}
-	s.Pipeline = frontend.NewPipeline(c, &d.o, s, &s.caller, &s.batch.out)
+	s.Pipeline = frontend.NewPipeline(c, d.executor, s, &s.caller, &s.batch.out)
 	return s
 }
 

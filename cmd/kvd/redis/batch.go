@@ -24,13 +24,12 @@ type batch struct {
 	start         int           // offset of the batch's replies in w.Out
 	done          int           // number of requests that have a reply
 	isTransaction bool          // reqs are the commands between MULTI and EXEC
-	isPartOfMulti bool          // reqs is one command of a MULTI that is not atomic
 	watched       []watched
 	isStale       bool  // a watched key has changed, so nothing was executed
 	err           error // why the batch as a whole failed
 
 	hasStoreFailed bool   // the reply of a request is a store failure
-	parts          *parts // set from Split until the end of TransactEach
+	parts          *parts // set from the first call of Command until Complete
 }
 
 // watched is a key and its revision at the time of WATCH.
@@ -56,6 +55,10 @@ func (b *batch) KeepFirst() bool {
 
 func (b *batch) HasStoreFailed() bool { return b.hasStoreFailed }
 
+func (b *batch) noteFailure(err error) {
+	b.hasStoreFailed = b.hasStoreFailed || isStoreFailure(err) && frontend.MayStall(err)
+}
+
 // needs returns the requirements of the requests for their transaction.
 func (b *batch) needs() frontend.TxnOptions {
 	var union flags
@@ -75,24 +78,26 @@ func (b *batch) needs() frontend.TxnOptions {
 	case isReadOnly && !needsSnapshot:
 		atomicity = frontend.AtomicityNone
 	}
+	isSingle := len(b.reqs) == 1 && !b.isTransaction
+	isPlainRead := isReadOnly && union&(scripted|timed) == 0
 	return frontend.TxnOptions{
 		Atomicity:        atomicity,
 		IsReadOnly:       isReadOnly,
-		IsPlain:          union&plain != 0 && len(b.reqs) == 1 && !b.isTransaction,
-		AllowsBlindWrite: union&loose != 0 && len(b.reqs) == 1 && !b.isTransaction,
+		IsPlain:          (union&plain != 0 || isPlainRead) && isSingle,
+		AllowsBlindWrite: union&loose != 0 && isSingle,
 		IsScript:         union&scripted != 0,
 		IsLinearizable:   union&linearizable != 0,
-		IsDivisible:      union&divisible != 0 && len(b.reqs) == 1 && !b.isTransaction,
-		IgnoresValues:    union&valueless != 0 && len(b.reqs) == 1 && !b.isTransaction,
+		IsDivisible:      union&divisible != 0 && isSingle,
+		IgnoresValues:    union&valueless != 0 && isSingle,
 		Meter:            b.meter,
-		IsBestEffort:     b.isPartOfMulti,
+		IsWatched:        len(b.watched) > 0,
 	}
 }
 
 // Transact runs the requests in one transaction, unless a watched key has changed or cannot be
 // read.
 func (b *batch) Transact() error {
-	err := b.server.executor.Execute(b.ctx, frontend.Command{Options: b.needs(), Do: b.attempt})
+	err := b.server.executor.Transact(b.ctx, b.needs(), b.attempt)
 	if err == script.ErrSlow {
 		return b.finishSlowScript()
 	}
@@ -187,7 +192,7 @@ func (b *batch) step(t frontend.Txn, r *request) error {
 func (b *batch) Fail(err error) {
 	b.discardReplies()
 	b.done, b.call.hits, b.call.misses = max(b.done, 1), 0, 0 // a failed read is not a miss
-	b.hasStoreFailed = b.hasStoreFailed || isStoreFailure(err) && frontend.MayStall(err)
+	b.noteFailure(err)
 	if b.err = err; b.isTransaction {
 		return
 	}

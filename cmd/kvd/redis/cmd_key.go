@@ -33,11 +33,13 @@ var keyCommands = []command{
 	{name: "pexpireat", arity: -3, keys: one, flags: writes | loose, rule: canUpdate,
 		on: expire(unit{size: 1, isTime: true})},
 	{name: "persist", arity: 2, keys: one, flags: writes | loose, rule: canUpdate, on: persist},
-	{name: "ttl", arity: 2, keys: one, rule: canRead, on: ttlCommand(unit{size: second})},
-	{name: "pttl", arity: 2, keys: one, rule: canRead, on: ttlCommand(unit{size: 1})},
-	{name: "expiretime", arity: 2, keys: one, rule: canRead,
+	{name: "ttl", arity: 2, keys: one, flags: timed, rule: canRead,
+		on: ttlCommand(unit{size: second})},
+	{name: "pttl", arity: 2, keys: one, flags: timed, rule: canRead,
+		on: ttlCommand(unit{size: 1})},
+	{name: "expiretime", arity: 2, keys: one, flags: timed, rule: canRead,
 		on: ttlCommand(unit{size: second, isTime: true})},
-	{name: "pexpiretime", arity: 2, keys: one, rule: canRead,
+	{name: "pexpiretime", arity: 2, keys: one, flags: timed, rule: canRead,
 		on: ttlCommand(unit{size: 1, isTime: true})},
 }
 

@@ -146,45 +146,24 @@ func (b *batch) finishSlowScript() error {
 	unlocked := b.needs()
 	unlocked.IsSlow = true
 	hasRun := false
-	err := b.server.executor.Execute(b.ctx, frontend.Command{Options: unlocked,
-		Do: func(t frontend.Txn) error {
-			if hasRun && !b.call.scriptUsage.IsSlow() {
-				return errScriptConflict
-			}
-			err := b.attempt(t)
-			hasRun = b.meter.Err() == nil // or it is repeated with more memory
-			return err
-		}})
+	err := b.server.executor.Transact(b.ctx, unlocked, func(t frontend.Txn) error {
+		if hasRun && !b.call.scriptUsage.IsSlow() {
+			return errScriptConflict
+		}
+		err := b.attempt(t)
+		hasRun = b.meter.Err() == nil // or it is repeated with more memory
+		return err
+	})
 	if err != errScriptConflict {
 		return err
 	}
 	b.call.scriptMayBlock = true
-	err = b.server.executor.Execute(b.ctx, frontend.Command{Options: b.needs(), Do: b.attempt})
+	err = b.server.executor.Transact(b.ctx, b.needs(), b.attempt)
 	b.call.scriptMayBlock = false
 	if err != script.ErrSlow {
 		return err
 	}
-	return b.server.executor.Execute(b.ctx, frontend.Command{Options: unlocked, Do: b.attempt})
-}
-
-// mayAccessAnyKey reports whether r is a script whose declared keys do not confine it to their hash
-// tag, as they do in a transaction of a cluster. No other command may run concurrently with it.
-func (b *batch) mayAccessAnyKey(r *request) bool {
-	return r.flags&scripted != 0 &&
-		!b.server.executor.ConfinesToTag(b.call.prefix, r.keys.of(r.args))
-}
-
-// countConcurrent returns how many of the first n requests may run concurrently.
-func (b *batch) countConcurrent(n int) int {
-	n = frontend.CountIndependent(n, func(i int) [][]byte {
-		return b.reqs[i].keys.of(b.reqs[i].args)
-	})
-	for i := 0; i < n && n > 1; i++ {
-		if b.mayAccessAnyKey(&b.reqs[i]) {
-			return max(i, 1)
-		}
-	}
-	return n
+	return b.server.executor.Transact(b.ctx, unlocked, b.attempt)
 }
 
 var scriptHelp = []string{

@@ -256,15 +256,15 @@ func TestSlowScriptThatListsKeysMissesNoConcurrentWrite(t *testing.T) {
 	c := dial(t, d)
 	story(t, c, "SELECT 16 => +OK\nSET k1 1 => +OK")
 	var seen []int
-	err := d.executor.Execute(t.Context(), frontend.Command{Options: frontend.TxnOptions{IsSlow: true},
-		Do: func(txn frontend.Txn) error {
+	err := d.executor.Transact(t.Context(), frontend.TxnOptions{IsSlow: true},
+		func(txn frontend.Txn) error {
 			n := 0
 			txn.Keys([]byte("atomic/@kvd/db{16}/k"), func([]byte) bool { n++; return true })
 			if seen = append(seen, n); len(seen) == 1 {
 				story(t, c, "SET k2 1 => +OK")
 			}
 			return nil
-		}})
+		})
 	if err != nil || fmt.Sprint(seen) != "[1 2]" {
 		t.Errorf("the attempts have seen %v keys, %v", seen, err)
 	}

@@ -95,8 +95,10 @@ const (
 	scripted
 	// valueless commands read only whether their keys exist.
 	valueless
-	// plain commands have frontend.TxnOptions.IsPlain.
+	// plain commands have frontend.TxnOptions.IsPlain, and are short enough for an event loop.
 	plain
+	// timed commands read the expiry time of their key. All other reads have IsPlain too.
+	timed
 	// isolated commands must read and write all their keys in one transaction.
 	isolated
 )

@@ -1,21 +1,20 @@
 package redis
 
 import (
+	"bytes"
+	"slices"
 	"sync"
 
-	"kvd/cmd/kvd/internal/executor"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/cmd/kvd/redis/resp"
 )
 
-// parts are the first n commands of a batch, which run concurrently. They implement
-// frontend.Independent, and are pooled so that idle connections hold none.
+// parts are the first n commands of a batch, each by itself. They are pooled so that idle
+// connections hold none.
 type parts struct {
-	of    *batch
-	n     int
-	all   []*part // at least n
-	group executor.Group
+	n   int
+	all []*part // at least n
 }
 
 var partsPool = sync.Pool{New: func() any { return new(parts) }}
@@ -29,6 +28,12 @@ type part struct {
 	do     func(t frontend.Txn) error // the method attempt, which is allocated only once
 }
 
+func newPart() *part {
+	p := new(part)
+	p.do = p.attempt
+	return p
+}
+
 // assign makes p the command at index i of b.
 func (p *part) assign(b *batch, i int) {
 	p.memory = memory.Meter{Reservation: b.meter.Reservation}
@@ -38,59 +43,120 @@ func (p *part) assign(b *batch, i int) {
 		call:  call{prefix: b.call.prefix, user: b.call.user, keyBuf: p.call.keyBuf}}
 }
 
-// Split implements frontend.Batch.
-func (b *batch) Split(width int) frontend.Group {
-	ps := partsPool.Get().(*parts)
-	ps.of = b
-	ps.n = b.countConcurrent(min(len(b.reqs), width))
-	for len(ps.all) < ps.n {
-		p := new(part)
-		p.do = p.attempt
-		ps.all = append(ps.all, p)
+// command describes the part to the executor.
+func (p *part) command() frontend.Command {
+	r := &p.reqs[0]
+	c := frontend.Command{Options: p.needs(), Do: p.do}
+	if first, last := r.keys.span(r.args); first == last {
+		p.keys[0] = append(append(p.keys[0][:0], p.call.prefix...), r.args[first]...)
+		c.Keys = p.keys[:]
+	} else {
+		c.Keys = p.storeKeys()
 	}
-	b.parts = ps
-	b.server.executor.Prepare(b.ctx, &ps.group, ps)
-	return &ps.group
+	if !c.Options.IsLinearizable { // WATCH records its result in the session
+		c.Remote = &p.batch
+	}
+	if r.add != nil {
+		c.Counter = p
+	}
+	if len(c.Keys) > 1 && (r.flags&writes == 0 || r.flags&loose != 0) {
+		c.Options.Prefetch = c.Keys // the command reads all of them
+	}
+	return c
 }
 
-// releaseParts undoes Split.
+// Delta implements frontend.Counter.
+func (p *part) Delta() (int64, error) { return p.reqs[0].add(p.reqs[0].args) }
+
+// SetSum implements frontend.Counter.
+func (p *part) SetSum(sum int64) {
+	p.discardReplies()
+	p.w.Int(sum)
+}
+
+// storeKeys returns the watched keys and the keys of the commands, as the store names them. It
+// omits a key that repeats the one before.
+func (b *batch) storeKeys() (keys [][]byte) {
+	for _, w := range b.watched {
+		keys = append(keys, w.key)
+	}
+	prefix := b.call.prefix
+	for i := range b.reqs {
+		r := &b.reqs[i]
+		first, last := r.keys.span(r.args)
+		for j := first; j <= last; j += r.keys.step {
+			if n := len(keys); n == 0 || !bytes.Equal(keys[n-1][len(prefix):], r.args[j]) {
+				keys = append(keys, slices.Concat(prefix, r.args[j]))
+			}
+		}
+	}
+	return keys
+}
+
+// Len implements frontend.Batch.
+func (b *batch) Len() int {
+	if b.isTransaction {
+		return 1
+	}
+	return len(b.reqs)
+}
+
+// Command implements frontend.Batch. The first command writes directly to the buffer of the
+// connection, which saves a copy of its reply.
+func (b *batch) Command(i int) frontend.Command {
+	if b.isTransaction {
+		return b.multiCommand()
+	}
+	if b.parts == nil {
+		b.parts = partsPool.Get().(*parts)
+	}
+	ps := b.parts
+	if i == len(ps.all) {
+		ps.all = append(ps.all, newPart())
+	}
+	ps.n = i + 1
+	p := ps.all[i]
+	p.assign(b, i)
+	if i == 0 {
+		p.w = b.w
+		p.start = b.start
+		p.meter = b.meter
+	}
+	return p.command()
+}
+
+// Complete implements frontend.Batch.
+func (b *batch) Complete(errs []error) (replyBytes int) {
+	if b.isTransaction {
+		b.completeMulti(errs[0])
+		return len(b.w.Out) - b.start
+	}
+	b.done = len(errs)
+	b.call.hits, b.call.misses = 0, 0
+	for i, err := range errs {
+		p := b.parts.all[i]
+		if err != nil {
+			p.Fail(err)
+		}
+		b.w.Out = append(b.w.Out, p.writer.Out...)
+		p.writer.Out = frontend.Recycle(p.writer.Out) // the copy takes over its memory
+		b.hasStoreFailed = b.hasStoreFailed || p.hasStoreFailed
+		b.call.hits += p.call.hits
+		b.call.misses += p.call.misses
+	}
+	b.releaseParts()
+	return len(b.w.Out) - b.start
+}
+
+// releaseParts undoes the calls of Command.
 func (b *batch) releaseParts() {
 	ps := b.parts
 	b.parts = nil
-	ps.of = nil
-	ps.group.Reset()
 	for _, p := range ps.all[:ps.n] {
 		p.batch = batch{call: call{keyBuf: frontend.Recycle(p.call.keyBuf)}}
 		p.memory = memory.Meter{}
+		p.writer.Out = frontend.Recycle(p.writer.Out)
 		p.keys[0] = frontend.Recycle(p.keys[0])
 	}
 	partsPool.Put(ps)
-}
-
-// begin returns command i, ready for an attempt. A single command writes directly to the buffer of
-// the connection, which saves a copy of its reply.
-func (ps *parts) begin(i int) *part {
-	p := ps.all[i]
-	p.assign(ps.of, i)
-	if ps.n == 1 {
-		p.w = ps.of.w
-		p.start = ps.of.start
-		p.meter = ps.of.meter
-	}
-	return p
-}
-
-func (ps *parts) Len() int { return ps.n }
-
-func (ps *parts) Alone(i int) error { return ps.begin(i).executeCommand() }
-
-func (ps *parts) Command(i int) (frontend.Command, bool) {
-	r := &ps.of.reqs[i]
-	keys := r.keys.of(r.args)
-	if r.add != nil || len(keys) != 1 {
-		return frontend.Command{}, false
-	}
-	p := ps.begin(i)
-	p.keys[0] = append(append(p.keys[0][:0], p.call.prefix...), keys[0]...)
-	return frontend.Command{Options: p.needs(), Keys: p.keys[:], Do: p.do}, true
 }

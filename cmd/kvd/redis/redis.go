@@ -11,9 +11,7 @@
 //	scriptkeys.go              KEYS and SCAN in a script
 //	batch.go                   execution of a batch of commands in one transaction
 //	eventloop.go               batches that combine the commands of several connections
-//	clusterexec.go             execution in a cluster, with one transaction per command
-//	parts.go                   the commands of a batch that run concurrently
-//	clustermulti.go            MULTI in a cluster
+//	parts.go multiparts.go     the commands of a batch or of a MULTI, each by itself
 //	remote.go                  the encoding of a batch for the leader of its partition
 //	info.go keycounter.go      INFO, and its cached key counts
 //	lookups.go                 the hit and miss counters of INFO
@@ -106,7 +104,7 @@ func New(o Options) *Server {
 		scanner: scanner{store: o.Store, memory: o.Memory}}
 	d.keyCounter.store, d.keyCounter.prefix = o.Store, d.prefix
 	d.cursors.maxBytes = cacheBytes(o.Memory.Limit()) / 4
-	options := o.TCP("Redis", d.executeShared, d.executor.Submit)
+	options := o.TCP("Redis", d.executor, d.executeShared, d.executor.Submit)
 	options.TooMany = "-" + string(errManyClients) + "\r\n"
 	options.Open = d.open
 	d.Server = tcp.New(options)
@@ -125,7 +123,7 @@ func cacheBytes(limit int64) int64 {
 
 func (d *Server) open(c *tcp.Conn) tcp.Session {
 	s := &session{server: d, in: resp.NewReader(c), caller: d.o.NewCaller("redis", c)}
-	s.Pipeline = frontend.NewPipeline(c, &d.o, s, &s.caller, &s.Out)
+	s.Pipeline = frontend.NewPipeline(c, d.executor, s, &s.caller, &s.Out)
 	s.Writer.Memory = &s.meter
 	return s
 }

@@ -6,7 +6,6 @@ import (
 	"testing"
 
 	"kvd/cmd/kvd/internal/executor"
-	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/cmd/kvd/redis/resp"
 )
@@ -66,7 +65,7 @@ func TestLeaderAuthorizesAScriptByItsOwnUsers(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		err = executor.New(&leader).Execute(t.Context(), frontend.Command{Options: b.needs(), Do: job.Do})
+		err = executor.New(&leader).Transact(t.Context(), b.needs(), job.Do)
 		err = errors.Join(err, b.SetResult(job.Result()))
 		if isAllowed := err == nil && b.w.Out[0] == ':'; isAllowed != c.isAllowed {
 			t.Errorf("%s: %q, %v", c.name, b.w.Out, err)

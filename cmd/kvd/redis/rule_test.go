@@ -401,7 +401,7 @@ func TestPipelineIsCheckedAgainOnlyAfterAChange(t *testing.T) {
 	if err := s.logIn("", storetest.Token("reader")); err != nil {
 		t.Fatal(err)
 	}
-	p := frontend.NewPipeline(s.Conn, &d.o, s, &s.caller, &s.Out)
+	p := frontend.NewPipeline(s.Conn, d.executor, s, &s.caller, &s.Out)
 	reqs := slices.Repeat([]request{{commands["get"], [][]byte{nil, []byte("a/k")}}}, 3)
 	if err := p.ExecuteBatches(reqs); err != nil || s.checked != len(reqs) {
 		t.Errorf("%d checks of %d requests: %v", s.checked, len(reqs), err)

@@ -1,7 +1,6 @@
 package redis
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"slices"
@@ -204,34 +203,6 @@ func TestMediumScriptGetsTheLockAfterAConflict(t *testing.T) {
 		`+increment+` => +QUEUED
 		EXEC => *[:202 +OK]
 		GET n => "203"`)
-}
-
-func TestScriptThatMayAccessAnyKeyRunsAlone(t *testing.T) {
-	storetest.EachStore(t, func(t *testing.T, o Options) {
-		if o.Cluster == nil {
-			t.Skip("native transactions run their commands in order")
-		}
-		d := start(t, o, storetest.NewUsers(t))
-		for _, c := range []struct {
-			prefix, pipeline string
-			want             int
-		}{
-			{"atomic/", "set a 1; eval s 1 b; eval s 1 {c}1; get d", 4},
-			{"atomic/", "set a 1; get b; eval s 0; get c", 2},
-			{"atomic/", "eval s 0; set a 1", 1},
-			{"atomic/", "set a 1; eval s 2 b c", 1},
-			{"other/", "set a 1; eval s 1 b", 1},
-		} {
-			b := batch{server: d, call: call{prefix: []byte(c.prefix)}}
-			for line := range strings.SplitSeq(c.pipeline, "; ") {
-				args := bytes.Fields([]byte(line))
-				b.reqs = append(b.reqs, request{commands[string(args[0])], args})
-			}
-			if n := b.countConcurrent(len(b.reqs)); n != c.want {
-				t.Errorf("%s in %s: %d commands run concurrently, want %d", c.pipeline, c.prefix, n, c.want)
-			}
-		}
-	})
 }
 
 func TestScriptsWithoutDeclaredKeysKeepTheirOrder(t *testing.T) {

@@ -1,7 +1,6 @@
 package redis
 
 import (
-	"bytes"
 	"fmt"
 	"log/slog"
 	"net"
@@ -12,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/cmd/kvd/internal/executor"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/cmd/kvprove/testform"
@@ -66,17 +66,10 @@ func TestWatchNoticesChangeJustBeforeTheWrite(t *testing.T) {
 	}
 }
 
-func TestCommandsOnOneHashTagAreNotConcurrent(t *testing.T) {
-	keys := bytes.Fields([]byte("{job}data other {x}a {job}ready"))
-	if n := frontend.CountIndependent(len(keys), func(i int) [][]byte { return keys[i : i+1] }); n != 3 {
-		t.Errorf("%d commands run concurrently, want 3", n)
-	}
-}
-
 func TestTransactionKeepsOrder(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct{ commands, tags int }{
-		"short": {maxSequential, maxSequential}, "long": {3 * maxSequential, 7},
+		"short": {executor.MaxSequential, executor.MaxSequential}, "long": {3 * executor.MaxSequential, 7},
 	} {
 		d, store := serveHooked(t)
 		var mu sync.Mutex
@@ -100,7 +93,7 @@ func TestTransactionKeepsOrder(t *testing.T) {
 				t.Fatalf("%s: reply %d is %s", name, i, reply)
 			}
 		}
-		if test.commands > maxSequential { // only the order within each tag is kept
+		if test.commands > executor.MaxSequential { // only the order within each tag is kept
 			byTag := func(a, b string) int { return strings.Compare(a[:3], b[:3]) }
 			slices.SortStableFunc(keys, byTag)
 			slices.SortStableFunc(written, byTag)

@@ -1,7 +1,6 @@
 package redis
 
 import (
-	"context"
 	"fmt"
 	"strings"
 	"sync/atomic"
@@ -9,21 +8,20 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
-	"kvd/replication/client"
+	"kvd/replication"
 )
 
-// largeValueStore returns one large value for every key of a multi-key read.
+// largeValueStore returns one large value for every plain read.
 type largeValueStore struct {
 	frontend.Store
 	value  []byte
-	widest atomic.Int64 // keys of one read
+	widest atomic.Int64 // requests of one batch
 }
 
-func (s *largeValueStore) GetEach(_ context.Context, keys [][]byte, _ client.ReadOptions,
-	result func(int, client.Values, error)) {
-	s.widest.Store(max(s.widest.Load(), int64(len(keys))))
-	for i := range keys {
-		result(i, client.Values{All: [][]byte{s.value}}, nil)
+func (s *largeValueStore) Start(requests []*frontend.Request) {
+	s.widest.Store(max(s.widest.Load(), int64(len(requests))))
+	for _, r := range requests {
+		r.Done(replication.Held{Value: s.value, Version: 1}, nil)
 	}
 }
 

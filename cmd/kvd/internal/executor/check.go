@@ -9,11 +9,11 @@ import (
 	"kvd/replication/ring"
 )
 
-// Check simulates a sequence of commands on the current data and writes nothing. It returns the
-// first error that Execute would return for one of them, and fails if a partition that they write
+// check simulates a sequence of commands on the current data and writes nothing. It returns the
+// first error that execute would return for one of them, and fails if a partition that they write
 // cannot be read. A caller that applies the commands one by one can thus refuse them all instead of
 // stopping halfway.
-func (x *Executor) Check(ctx context.Context, commands []frontend.Command) error {
+func (x *Executor) check(ctx context.Context, commands []frontend.Command) error {
 	// The first pass only finds out which keys are needed, so that they can be read concurrently.
 	plan := newEachKey(ctx, x.store, frontend.TxnOptions{Atomicity: frontend.AtomicityEachKey})
 	plan.dry = &dryRun{isPlanning: true}
@@ -51,7 +51,7 @@ func (x *Executor) Check(ctx context.Context, commands []frontend.Command) error
 	return nil
 }
 
-// dryRun is the state of a pass of Check.
+// dryRun is the state of a pass of check.
 type dryRun struct {
 	isPlanning bool
 	reads      [][]byte // the keys that the planning pass wanted to read, each once

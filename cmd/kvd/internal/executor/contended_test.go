@@ -44,7 +44,7 @@ func testScriptsOnAHotKey(t *testing.T, o frontend.Options, declared [][]byte) {
 		return frontend.Job{Do: script, Result: func() []byte { return nil }}, nil
 	}})
 	add := func(by int64) int64 {
-		sum, err := Add(context.Background(), o.Store, key("n"), by)
+		sum, err := o.Store.Add(context.Background(), key("n"), by, client.WriteOptions{})
 		if err != nil {
 			t.Error(err)
 		}
@@ -63,7 +63,7 @@ func testScriptsOnAHotKey(t *testing.T, o frontend.Options, declared [][]byte) {
 			return
 		}
 		defer finished.Add(1)
-		err := New(&o).Execute(t.Context(), frontend.Command{Options: frontend.TxnOptions{IsScript: true},
+		err := New(&o).execute(t.Context(), &frontend.Command{Options: frontend.TxnOptions{IsScript: true},
 			Keys: declared, Do: script, Remote: remoteIncrement{}})
 		if err != nil {
 			t.Error(err)
@@ -86,7 +86,7 @@ func TestRenewedHoldDefersAWriteForHalfASecond(t *testing.T) {
 		defer renewal.stop()
 		renewal.add([]*entry{{key: key("n")}})
 		began := time.Now()
-		_, err := Add(t.Context(), o.Store, key("n"), 1)
+		_, err := o.Store.Add(t.Context(), key("n"), 1, client.WriteOptions{})
 		if waited := time.Since(began); err != nil || waited < 450*time.Millisecond || waited > 550*time.Millisecond {
 			t.Errorf("the write has waited for %v: %v", waited, err)
 		}

@@ -31,7 +31,7 @@ type eachKey struct {
 	cancel      context.CancelFunc
 	store       frontend.Store
 	needs       frontend.TxnOptions
-	dry         *dryRun // nil except in Check
+	dry         *dryRun // nil except in check
 
 	isOffline  bool   // a read fails with errNeedsRead
 	isOneKey   bool   // an access to a second key fails with frontend.ErrSeveralKeys

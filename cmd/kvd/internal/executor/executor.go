@@ -11,9 +11,10 @@
 //	snapshot.go             the reads and the conditional commit of a batch
 //	message.go results.go   requests to the leader, and results that take several responses
 //	eachkey.go              commands that need no transaction, or cannot have one
-//	group.go plain.go       plain commands of all connections that enter a cluster as one batch
-//	together.go             other pipelined reads and blind writes that share a request
-//	check.go                the simulation of a MULTI that spans hash tags
+//	blindput.go             the writes of one such command that share a request
+//	group.go                pipelined commands that run concurrently
+//	plain.go                plain commands of all connections that enter a cluster as one batch
+//	multi.go check.go       a MULTI that cannot be atomic, and its simulation
 //
 // Safety rests on the conditions of client.Txn alone. Two nodes may execute the commands of one
 // hash tag at the same time, for example during a change of the leader; they then only conflict.
@@ -35,6 +36,7 @@ import (
 	"kvd/lsm/kv"
 	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -43,43 +45,76 @@ type Executor struct {
 	store   frontend.Store
 	cluster *replication.Cluster // nil on a standalone node
 	node    *replication.Node    // nil in a cluster
-	kind    nodeKind
+	prefix  []byte               // of the bucket
 	log     *slog.Logger
 	memory  *budget.Memory
 	queue   requestQueue
+
+	// isAlwaysNative is set for the bucket atomic of a standalone node, whose rule cannot change.
+	isAlwaysNative bool
 }
 
 // New returns the executor for a front end with the given options.
 func New(o *frontend.Options) *Executor {
+	prefix := o.Prefix()
 	return &Executor{store: o.Store, cluster: o.Cluster, node: o.Node, memory: o.Memory,
-		kind: nodeKind{isMember: o.Cluster != nil, hasNativeTxns: o.HasNativeTxns()},
-		log:  cmp.Or(o.Logger, slog.New(slog.DiscardHandler))}
+		prefix: prefix, isAlwaysNative: o.Node != nil && string(prefix) == ring.Atomic+"/",
+		log: cmp.Or(o.Logger, slog.New(slog.DiscardHandler))}
 }
 
-// Execute runs a command and returns when its writes are durable. It may call c.Do several times;
-// only the last call takes effect. An error means that nothing was written unless
-// frontend.IsInDoubt reports true for it.
+// execute runs a command without a native transaction, and returns when its writes are durable. It
+// may call c.Do several times; only the last call takes effect. An error means that nothing was
+// written unless frontend.IsInDoubt reports true for it.
 //
-// The command has a transaction in the linearizable bucket of a standalone node. In a cluster it
-// has one if its bucket is linearizable, its keys have one hash tag, and no member is known to run
-// a version without transactions; IsDivisible and IsBestEffort in its options are the only
-// exceptions. For a command without a transaction, or one that needs none, see frontend.Atomicity.
-func (x *Executor) Execute(ctx context.Context, c frontend.Command) error {
-	meter := c.Options.Meter
-	switch chooseRoute(&c, x.kind) {
-	case routeView:
-		return x.view(meter, c.Do)
-	case routeUpdate:
-		return x.update(ctx, meter, c.Do)
-	case routeUnlocked:
-		return meter.Retry(ctx, func() error { return x.runHere(ctx, jobOf(&c, true)) })
-	case routeEachKey:
-		return meter.Retry(ctx, func() error {
-			return x.runEachKey(ctx, &c, client.ErrNotLinearizable)
-		})
-	default:
-		return meter.Retry(ctx, func() error { return x.runInPartition(ctx, &c) })
+// In a cluster the command has a transaction if its bucket is linearizable, its keys have one hash
+// tag, and no member is known to run a version without transactions; IsDivisible and IsBestEffort
+// in its options are the only exceptions. For a command without a transaction, or one that needs
+// none, see frontend.Atomicity.
+func (x *Executor) execute(ctx context.Context, c *frontend.Command) error {
+	if isDone, err := x.increment(ctx, c); isDone {
+		return err
 	}
+	var err error
+	switch chooseRoute(c, x.cluster != nil) {
+	case routeRefused:
+		return frontend.ErrWatchedKeys
+	case routeMulti:
+		return x.runMulti(ctx, c)
+	case routeEachKey:
+		err = c.Options.Meter.Retry(ctx, func() error {
+			return x.runEachKey(ctx, c, client.ErrNotLinearizable)
+		})
+	case routePartition:
+		err = c.Options.Meter.Retry(ctx, func() error { return x.runInPartition(ctx, c) })
+	}
+	isDivisible := isDivisibleMulti(c) &&
+		(errors.Is(err, client.ErrTxnUnsupported) || frontend.IsTooLarge(err))
+	if isDivisible || c.Multi != nil && errors.Is(err, client.ErrNotLinearizable) {
+		return x.runMulti(ctx, c) // nothing was applied
+	}
+	return err
+}
+
+// increment executes a counter inside the store. That takes a single request, which neither waits
+// in a queue nor conflicts with other increments. It is not done if the value is not a number in
+// canonical decimal form, or if the leader is too old to check that form.
+func (x *Executor) increment(ctx context.Context, c *frontend.Command) (isDone bool, err error) {
+	// The store would not write the guard of a database on one partition.
+	if c.Counter == nil || frontend.GuardOf(c.Keys[0]) != nil {
+		return false, nil
+	}
+	by, err := c.Counter.Delta()
+	if err != nil {
+		return false, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, frontend.StoreTimeout)
+	defer cancel()
+	sum, err := x.store.Add(ctx, c.Keys[0], by, client.WriteOptions{Canonical: true})
+	if err == nil {
+		c.Counter.SetSum(sum)
+	}
+	err = writeError(err)
+	return !isAny(err, client.ErrNoNumber, client.ErrOverflow, client.ErrNotLinearizable), err
 }
 
 // runInPartition runs a command on one hash tag of a cluster. Its fallbacks depend on what only an
@@ -147,7 +182,7 @@ func (x *Executor) runWithPages(ctx context.Context, j *job) error {
 
 // runEachKey runs a command that cannot have a transaction for the given reason.
 func (x *Executor) runEachKey(ctx context.Context, c *frontend.Command, reason error) error {
-	if c.Options.HasFallback {
+	if isDivisibleMulti(c) { // runMulti checks and orders its commands
 		return reason
 	}
 	t := newEachKey(ctx, x.store, c.Options).connect()
@@ -220,7 +255,7 @@ func (x *Executor) runHere(ctx context.Context, j *job) error {
 }
 
 func (x *Executor) newRunner() *runner {
-	isStandalone := !x.kind.isMember
+	isStandalone := x.cluster == nil
 	return &runner{snapshot: newSnapshot(x.store, isStandalone), log: x.log,
 		isSupported: func() bool { return isStandalone || x.cluster.HasTransactionLevel() }}
 }
@@ -305,13 +340,4 @@ func (x *Executor) invoke(ctx context.Context, key, payload []byte, mayWrite boo
 			return response, err
 		}
 	}
-}
-
-// Add increments a counter in canonical decimal form, inside the store. That is cheaper than a
-// command, and does not conflict with concurrent increments.
-func Add(ctx context.Context, s frontend.Store, key []byte, by int64) (sum int64, err error) {
-	ctx, cancel := context.WithTimeout(ctx, frontend.StoreTimeout)
-	defer cancel()
-	sum, err = s.Add(ctx, key, by, client.WriteOptions{Canonical: true})
-	return sum, writeError(err)
 }

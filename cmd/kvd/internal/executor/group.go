@@ -2,92 +2,139 @@ package executor
 
 import (
 	"context"
+	"hash/maphash"
 	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/ring"
 )
 
-// Group executes independent commands of one connection concurrently, each as by Execute. If all of
-// them take routePlain, their requests reach the store together with those of other connections,
-// and need neither a goroutine nor a context unless they fail.
-//
-// Group implements frontend.Group. Its buffers can serve another Prepare after Reset.
-type Group struct {
-	x        *Executor
-	ctx      context.Context
-	commands frontend.Independent
-	began    time.Time
+// group executes the first commands of a batch concurrently. The requests of its plain commands
+// reach the store together with those of other connections, and need neither a goroutine nor a
+// context unless they fail. It implements frontend.Group.
+type group struct {
+	x     *Executor
+	ctx   context.Context
+	batch frontend.Batch
+	width int
+	began time.Time
 
-	buffers []*plainCommand
-	plain   []*plainCommand // a prefix of buffers
-	isPlain bool
-	errs    []error
+	commands []frontend.Command // those that the batch has returned; not all of them may run
+	errs     []error            // of the commands that run
+	buffers  []*plainCommand
+	plain    []*plainCommand // a prefix of buffers
+	others   []int           // the indexes of the commands that are not plain
+	tags     map[uint64]bool // the hashes of their tags; a collision only postpones a command
 
 	pending atomic.Int32    // requests without a response
 	waiter  frontend.Waiter // nil until the requests are queued
 	blocked *blockedWaiter
 }
 
+// groupPool keeps idle connections from holding the buffers of a group.
+var groupPool = sync.Pool{New: func() any { return &group{blocked: new(blockedWaiter)} }}
+
 // blockedWaiter is the frontend.Waiter of a connection that has its own goroutine.
 type blockedWaiter struct{ sync.WaitGroup }
 
 func (w *blockedWaiter) Resume() { w.Done() }
 
-// Prepare assigns commands to an empty Group. It does not block, and does not access the store.
-func (x *Executor) Prepare(ctx context.Context, g *Group, commands frontend.Independent) {
+func (x *Executor) newGroup(ctx context.Context, b frontend.Batch, width int) *group {
+	g := groupPool.Get().(*group)
 	g.x = x
 	g.ctx = ctx
-	g.commands = commands
+	g.batch = b
+	g.width = width
 	g.began = time.Now()
-	g.isPlain = g.preparePlain()
-	if !g.isPlain {
-		g.dropPlain() // they may hold copies of large values
+	return g
+}
+
+// release drops all references to commands and values. No request may be in flight.
+func (g *group) release() {
+	for _, p := range g.plain {
+		p.reset()
+	}
+	clear(g.commands)
+	clear(g.errs)
+	if len(g.tags) > frontend.MaxPipeline {
+		g.tags = nil
+	}
+	clear(g.tags)
+	*g = group{commands: g.commands[:0], errs: g.errs[:0], buffers: g.buffers,
+		others: g.others[:0], tags: g.tags, blocked: g.blocked}
+	groupPool.Put(g)
+}
+
+// command returns the command at index i, which is at most len(g.commands). The result is valid
+// until the next call.
+func (g *group) command(i int) *frontend.Command {
+	if i == len(g.commands) {
+		g.commands = append(g.commands, g.batch.Command(i))
+	}
+	return &g.commands[i]
+}
+
+// choose selects at least one command. It stops at the second command on a hash tag, because those
+// must take effect in the order sent.
+func (g *group) choose() {
+	n := min(g.batch.Len(), g.width)
+	for i := 0; i < n && len(g.others) < frontend.MaxConcurrent; i++ {
+		c := g.command(i)
+		runsAlone := n == 1 || g.x.mayAccessAnyKey(c)
+		isIndependent := !runsAlone && (c.Options.IsUnordered || g.addTags(c.Keys))
+		if i > 0 && !isIndependent {
+			return
+		}
+		g.add(i)
+		if runsAlone {
+			return
+		}
 	}
 }
 
-// preparePlain builds the requests, and reports whether all commands are plain.
-func (g *Group) preparePlain() bool {
-	for i := range g.commands.Len() {
-		c, ok := g.commands.Command(i)
-		if !ok || chooseRoute(&c, g.x.kind) != routePlain {
+var tagSeed = maphash.MakeSeed()
+
+// addTags records the hash tags of a command, and reports whether no earlier command has one.
+func (g *group) addTags(keys [][]byte) bool {
+	for _, key := range keys {
+		if g.tags[maphash.Bytes(tagSeed, ring.Tag(key))] {
 			return false
 		}
-		if i == len(g.buffers) {
-			g.buffers = append(g.buffers, newPlainCommand(g))
-		}
-		g.plain = g.buffers[:i+1]
-		if !g.plain[i].prepare(&c) {
-			return false
-		}
+	}
+	if g.tags == nil {
+		g.tags = map[uint64]bool{}
+	}
+	for _, key := range keys {
+		g.tags[maphash.Bytes(tagSeed, ring.Tag(key))] = true
 	}
 	return true
 }
 
-func (g *Group) dropPlain() {
-	for _, p := range g.plain {
-		p.reset()
+// add includes the command at index i, and builds its request if it is plain.
+func (g *group) add(i int) {
+	g.errs = append(g.errs, nil)
+	if c := &g.commands[i]; c.Options.IsPlain && len(c.Keys) == 1 {
+		n := len(g.plain)
+		if n == len(g.buffers) {
+			g.buffers = append(g.buffers, newPlainCommand(g))
+		}
+		if g.buffers[n].prepare(i) {
+			g.plain = g.buffers[:n+1]
+			return
+		}
+		g.buffers[n].reset() // it may hold a copy of a large value
 	}
-	g.plain = nil
+	g.others = append(g.others, i)
 }
-
-// Reset drops all references to commands and values. No request may be in flight.
-func (g *Group) Reset() {
-	g.dropPlain()
-	clear(g.errs)
-	*g = Group{buffers: g.buffers, errs: g.errs[:0], blocked: g.blocked}
-}
-
-// IsPlain implements frontend.Group.
-func (g *Group) IsPlain() bool { return g.isPlain }
 
 // Start implements frontend.Group.
-func (g *Group) Start(w frontend.Waiter) { g.enqueue(w) }
+func (g *group) Start(w frontend.Waiter) { g.enqueue(w) }
 
 // enqueue reports whether the queue was empty. If it was not, a call of Submit is due already.
-func (g *Group) enqueue(w frontend.Waiter) (isFirst bool) {
+func (g *group) enqueue(w frontend.Waiter) (isFirst bool) {
 	g.waiter = w
 	g.pending.Store(int32(len(g.plain)))
 	q := &g.x.queue
@@ -104,10 +151,10 @@ func (g *Group) enqueue(w frontend.Waiter) (isFirst bool) {
 const maxLoopBytes = 64 << 10
 
 // TryFinish implements frontend.Group.
-func (g *Group) TryFinish() bool { return g.bytesRead() <= maxLoopBytes && len(g.settle()) == 0 }
+func (g *group) TryFinish() bool { return g.bytesRead() <= maxLoopBytes && len(g.settle()) == 0 }
 
 // settle completes the commands that need not wait any longer, and returns the others.
-func (g *Group) settle() (rest []*plainCommand) {
+func (g *group) settle() (rest []*plainCommand) {
 	for _, p := range g.plain {
 		if !p.isFinished {
 			p.isFinished = p.tryFinish()
@@ -119,24 +166,37 @@ func (g *Group) settle() (rest []*plainCommand) {
 	return rest
 }
 
-func (g *Group) bytesRead() (n int) {
+func (g *group) bytesRead() (n int) {
 	for _, p := range g.plain {
 		n += len(p.key.was.Value)
 	}
 	return n
 }
 
-// Execute executes a non-empty prefix of the commands, or completes those that Start has begun. It
-// returns their errors, which are valid until Reset, and the size of the values that were read
-// together.
-func (g *Group) Execute() (errs []error, bytesRead int) {
-	if !g.isPlain {
-		return g.x.executeEach(g.ctx, g.commands)
+// Finish implements frontend.Group. It also sends the requests, unless Start has done so.
+func (g *group) Finish() (next int) {
+	if len(g.others) == 0 {
+		g.runPlain()
+	} else {
+		frontend.Concurrently(len(g.others)+min(len(g.plain), 1), g.runTask)
 	}
+	next = frontend.WidthAfter(max(g.bytesRead(), g.batch.Complete(g.errs)))
+	g.release()
+	return next
+}
+
+// runTask runs one of the other commands. The last task is for all plain commands.
+func (g *group) runTask(task int) {
+	if task == len(g.others) {
+		g.runPlain()
+		return
+	}
+	i := g.others[task]
+	g.errs[i] = g.x.execute(g.ctx, &g.commands[i])
+}
+
+func (g *group) runPlain() {
 	if g.waiter == nil {
-		if g.blocked == nil {
-			g.blocked = new(blockedWaiter)
-		}
 		g.blocked.Add(1)
 		if g.enqueue(g.blocked) {
 			runtime.Gosched() // lets other connections with input add their requests
@@ -148,9 +208,8 @@ func (g *Group) Execute() (errs []error, bytesRead int) {
 		frontend.Concurrently(len(rest), func(i int) { rest[i].err = rest[i].finish() })
 	}
 	for _, p := range g.plain {
-		g.errs = append(g.errs, p.err)
+		g.errs[p.index] = p.err
 	}
-	return g.errs, g.bytesRead()
 }
 
 // requestQueue holds the requests of all connections until the next Submit.

@@ -22,11 +22,12 @@ const (
 	firstReadTimeout = 1600 * time.Millisecond
 )
 
-// plainCommand is a command on routePlain. A write runs before its request, and a read after the
-// response. Only the first attempt uses Store.Start; the store's blocking methods make all others.
+// plainCommand is a command on one key that has frontend.TxnOptions.IsPlain. A write runs before
+// its request, and a read after the response. Only the first attempt uses Store.Start; the store's
+// blocking methods make all others, and read the pages of a large hash.
 type plainCommand struct {
-	group   *Group
-	do      func(t frontend.Txn) error
+	group   *group
+	index   int // in group.commands
 	txn     eachKey
 	key     entry
 	request frontend.Request
@@ -35,14 +36,13 @@ type plainCommand struct {
 	isFinished bool // err is final
 }
 
-func newPlainCommand(g *Group) *plainCommand {
+func newPlainCommand(g *group) *plainCommand {
 	p := &plainCommand{group: g}
 	p.request.Done = p.receive
 	return p
 }
 
 func (p *plainCommand) reset() {
-	p.do = nil
 	p.txn = eachKey{txn: p.txn.emptied()}
 	p.key = entry{}
 	p.request.Op = wire.Op{}
@@ -52,10 +52,11 @@ func (p *plainCommand) reset() {
 	p.isFinished = false
 }
 
-// prepare builds the request. It returns false unless c is a valid read, or a small blind put.
-func (p *plainCommand) prepare(c *frontend.Command) bool {
+// prepare builds the request. It returns false unless it is a valid read, or a small blind put.
+func (p *plainCommand) prepare(index int) bool {
 	g, t, r := p.group, &p.txn, &p.request
-	p.do = c.Do
+	c := &g.commands[index]
+	p.index = index
 	p.key.key = c.Keys[0]
 	t.init(g.ctx, g.x.store, c.Options)
 	t.declared = &p.key
@@ -120,13 +121,13 @@ func (p *plainCommand) tryFinish() bool {
 	if p.err != nil {
 		return false
 	}
-	p.err = p.txn.run(p.do)
+	p.err = p.txn.run(p.group.commands[p.index].Do)
 	return p.txn.readErr == nil && !errors.Is(p.err, memory.ErrShort)
 }
 
-// finish repeats a refused request, or waits for the memory of a reply. It may have waited long for
-// the other requests of its group. A read still gets another attempt then, but a write does not,
-// because its client may have given up.
+// finish repeats a refused request, makes further reads, or waits for the memory of a reply. It may
+// have waited long for the other requests of its group. A read still gets another attempt then, but
+// a write does not, because its client may have given up.
 func (p *plainCommand) finish() error {
 	g, t := p.group, &p.txn
 	elapsed := time.Since(g.began)
@@ -146,5 +147,10 @@ func (p *plainCommand) finish() error {
 	if !t.needs.IsReadOnly {
 		return writeError(t.send(&p.key))
 	}
-	return t.needs.Meter.Retry(t.parent, func() error { return t.attempt(p.do) })
+	c := &g.commands[p.index]
+	err := t.needs.Meter.Retry(t.parent, func() error { return t.attempt(c.Do) })
+	if err == errConflict { // a large hash has changed while its pages were read
+		return g.x.execute(g.ctx, c)
+	}
+	return err
 }

@@ -1,52 +1,100 @@
 package executor
 
 import (
+	"context"
+	"errors"
+
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/lsm/kv"
+	"kvd/replication/client"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
 
-// route is how and where a command runs.
+// The rule of a bucket can change at any time, so a route that was chosen by the rule is only an
+// attempt. If the bucket is no longer linearizable, the attempt fails with
+// client.ErrNotLinearizable before it writes, and the commands take the next route.
+
+// Run implements frontend.Executor. On a standalone node, the commands of a linearizable bucket
+// share a native transaction. Everywhere else, those on different hash tags run concurrently.
+func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) (next int) {
+	if x.HasNativeTxns() {
+		err := x.transactBatch(ctx, b)
+		if err == nil {
+			return width
+		}
+		// Outside the bucket atomic, earlier versions ran a MULTI of any size, command by command.
+		hasNextRoute := errors.Is(err, client.ErrNotLinearizable) || has[*kv.BatchSizeError](err)
+		if x.isAlwaysNative || !hasNextRoute {
+			b.Fail(err)
+			return width
+		}
+	}
+	g := x.newGroup(ctx, b, width)
+	g.choose()
+	return g.Finish()
+}
+
+// Prepare implements frontend.Executor.
+func (x *Executor) Prepare(ctx context.Context, b frontend.Batch, width int) frontend.Group {
+	if x.cluster == nil {
+		return nil
+	}
+	g := x.newGroup(ctx, b, width)
+	g.choose()
+	if len(g.others) > 0 {
+		g.release()
+		return nil
+	}
+	return g
+}
+
+// HasNativeTxns implements frontend.Executor.
+func (x *Executor) HasNativeTxns() bool {
+	return x.isAlwaysNative || x.node != nil && x.isLinearizable()
+}
+
+// isLinearizable reports whether the rule of the front end's bucket is linearizable now.
+func (x *Executor) isLinearizable() bool {
+	var rules ring.Rules
+	switch {
+	case x.cluster != nil:
+		rules, _ = ring.ParseRules(x.cluster.Buckets()) // the cluster has validated them
+	case x.node != nil:
+		rules, _ = x.node.Buckets() // after an error, the node refuses writes on every route
+	}
+	policy, _ := rules.Of(x.prefix)
+	return policy == version.Linearizable
+}
+
+// mayAccessAnyKey reports whether c is a script whose declared keys do not confine it to their hash
+// tag, as they do in a transaction of a cluster. No other command may run concurrently with it.
+func (x *Executor) mayAccessAnyKey(c *frontend.Command) bool {
+	if !c.Options.IsScript {
+		return false
+	}
+	isRouted := x.cluster != nil && len(c.Keys) > 0 && frontend.HaveOneTag(c.Keys)
+	return !isRouted || !x.isLinearizable()
+}
+
+// route is how a single command runs without a native transaction.
 type route uint8
 
 const (
-	routeView      route = iota // native reads without a consistent snapshot
-	routeUpdate                 // a native transaction, under the store's lock
-	routeUnlocked               // a transaction on this node that is conditional on its reads
-	routeEachKey                // a request for each key, as far as frontend.Atomicity allows
+	routeEachKey   route = iota // a request for each key, as far as frontend.Atomicity allows
 	routePartition              // one plain request or one transaction in a cluster
-	routePlain                  // like routePartition, but a Group batches it across connections
+	routeMulti                  // the commands of a MULTI one by one
+	routeRefused                // it must be atomic, and cannot be
 )
 
-// nodeKind is what the choice of a route depends on, apart from the command.
-type nodeKind struct {
-	isMember      bool // the node is a member of a cluster
-	hasNativeTxns bool // the store has transactions in the front end's bucket
-}
-
-func chooseRoute(c *frontend.Command, n nodeKind) route {
-	switch {
-	case c.Options.IsSlow && !n.isMember:
-		return routeUnlocked
-	case n.hasNativeTxns && c.Options.IsReadOnly && c.Options.Atomicity == frontend.AtomicityNone:
-		return routeView
-	case n.hasNativeTxns:
-		return routeUpdate
-	case n.isMember && c.Options.IsPlain && len(c.Keys) == 1:
-		return routePlain
-	case n.isMember && c.Remote != nil && frontend.HaveOneTag(c.Keys):
+func chooseRoute(c *frontend.Command, isMember bool) route {
+	switch hasOneTag := frontend.HaveOneTag(c.Keys); {
+	case hasOneTag && isMember && c.Remote != nil:
 		return routePartition
+	case !hasOneTag && c.Options.IsWatched:
+		return routeRefused
+	case !hasOneTag && c.Multi != nil:
+		return routeMulti
 	}
 	return routeEachKey
-}
-
-// ConfinesToTag reports whether a command that declares the given keys, in the bucket with the
-// given prefix, can access only keys with their hash tag.
-func (x *Executor) ConfinesToTag(prefix []byte, keys [][]byte) bool {
-	if len(keys) == 0 || !frontend.HaveOneTag(keys) || !x.kind.isMember {
-		return false
-	}
-	rules, _ := ring.ParseRules(x.cluster.Buckets()) // the cluster has validated them
-	policy, _ := rules.Of(prefix)
-	return policy == version.Linearizable
 }

@@ -21,6 +21,30 @@ type Command struct {
 	// Remote lets the command run at the partition leader. If it is nil, a cluster member runs the
 	// command itself, and it is atomic only for each key.
 	Remote Remote
+	// Counter is set if the command may only add to the integer in its one key.
+	Counter Counter
+	// Multi is set for a MULTI without WATCH, which runs even if it cannot be atomic.
+	Multi Multi
+}
+
+// Counter lets the store execute an increment by itself, in place of Command.Do.
+type Counter interface {
+	// Delta returns the amount to add. After an error, Do is called to report it.
+	Delta() (int64, error)
+	// SetSum writes the reply.
+	SetSum(sum int64)
+}
+
+// Multi is the commands of a MULTI, each by itself.
+type Multi interface {
+	// Plan returns the commands for a simulation. Their Do reserves the memory of the replies in
+	// the Meter of the MULTI, but does not keep them.
+	Plan() []Command
+	// Run passes the command at index i of the plan to execute, and keeps its reply and its error.
+	// It may be called concurrently.
+	Run(i int, execute func(c Command) error) error
+	// Reply writes the replies, including those of the commands that were not run.
+	Reply()
 }
 
 // Remote is the encoding of a Command for its partition leader, where a Decoder turns it into a
@@ -50,25 +74,16 @@ type Job struct {
 // Decoder decodes what Remote.AppendRequest has appended. The Job may retain request.
 type Decoder func(request []byte, g *access.Guard) (Job, error)
 
-// Independent is a sequence of commands that may run concurrently; see CountIndependent.
-type Independent interface {
-	Len() int
-	// Command returns command i, with its one key. It returns false for any other command, and for
-	// one that is not a transaction. Do may be called for a command that is then not executed, so
-	// it must write its reply to a buffer of the command.
-	Command(i int) (Command, bool)
-	// Alone executes command i by itself.
-	Alone(i int) error
-}
-
-// Group is the execution of Independent commands, as an event loop sees it. No method blocks.
+// Group is a prefix of a Batch whose commands are one request each; see Executor.Prepare.
 type Group interface {
-	// IsPlain reports whether each command is one request, which the other methods require.
-	IsPlain() bool
 	// Start queues the requests for tcp.Options.Submit, and resumes w after the last response.
 	Start(w Waiter)
-	// TryFinish processes the responses, and reports whether all commands are complete.
+	// TryFinish processes the responses without blocking, and reports whether all commands are
+	// complete.
 	TryFinish() bool
+	// Finish completes the commands as Executor.Run does, and ends the Group. It does not block if
+	// TryFinish has succeeded.
+	Finish() (next int)
 }
 
 // Waiter is a connection that awaits responses. Resume must not block.

@@ -21,21 +21,22 @@ func (p *Pipeline[R]) Dispatch(tryNative func() tcp.Next) tcp.Next {
 	if p.ReadErr != nil || len(p.Requests) == 0 || !p.IsInUse() {
 		return tcp.Dedicated
 	}
+	isNative := p.executor.HasNativeTxns()
 	for i := range p.Requests {
 		r := &p.Requests[i]
-		if !p.protocol.IsBatched(r) || !p.isNative && !p.protocol.IsPlain(r) {
+		if !p.protocol.IsBatched(r) || !isNative && !p.protocol.IsPlain(r) {
 			return tcp.Dedicated
 		}
 	}
 	if _, refusal := p.protocol.CountAuthorized(p.Requests, p.caller.Scope()); refusal != nil {
 		return tcp.Dedicated
 	}
-	if p.isNative {
+	if isNative {
 		return tryNative()
 	}
 	b := p.protocol.BeginBatch(p.Requests)
-	group := b.Split(p.width)
-	if !group.IsPlain() {
+	group := p.executor.Prepare(p.Context, b, p.width)
+	if group == nil {
 		_, _ = p.protocol.EndBatch() // nothing has been executed
 		return tcp.Dedicated
 	}
@@ -65,7 +66,8 @@ func (p *Pipeline[R]) finishStarted() {
 	s := p.started
 	p.started = started{}
 	p.IsClosing = true // after a panic, Serve must not execute the commands again
-	p.runSince(s.batch, s.at)
+	p.width = s.group.Finish()
+	p.endStep(s.batch, s.at)
 	done, err := p.protocol.EndBatch()
 	p.Requests = slices.Delete(p.Requests, 0, done)
 	p.IsClosing = err != nil

@@ -61,20 +61,14 @@ func (o *Options) Prefix() []byte {
 	return []byte(o.Bucket + "/")
 }
 
-// HasNativeTxns reports whether the bucket has the transactions of a standalone node. Only those
-// run without waiting, and make it cheaper to execute many commands together than concurrently.
-func (o *Options) HasNativeTxns() bool {
-	return o.Node != nil && (o.Bucket == "" || o.Bucket == ring.Atomic)
-}
-
 // TCP returns the options of the front end's server, as far as they do not depend on the protocol.
 // Its event loops use executeGroup, which may be nil, for native transactions, and submit in a
-// cluster.
-func (o *Options) TCP(protocol string, executeGroup func([]tcp.Session) int,
+// cluster. A standalone node has event loops only if its bucket has native transactions now.
+func (o *Options) TCP(protocol string, x Executor, executeGroup func([]tcp.Session) int,
 	submit func()) tcp.Options {
 	options := tcp.Options{Protocol: protocol, TLS: o.TLS, Logger: o.Logger, Memory: o.Memory,
 		Connections: o.Connections, Pauses: o.Pauses}
-	if o.HasNativeTxns() {
+	if x.HasNativeTxns() {
 		options.ExecuteGroup = executeGroup
 	}
 	if o.Cluster != nil {

@@ -2,6 +2,7 @@ package frontend
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"time"
 
@@ -46,7 +47,8 @@ type Protocol[R any] interface {
 	IsBatched(r *R) bool
 	// ExecuteOne executes any other command.
 	ExecuteOne(r *R)
-	// IsPlain reports whether a key command has TxnOptions.IsPlain.
+	// IsPlain reports whether a key command has TxnOptions.IsPlain, and is short enough for an
+	// event loop.
 	IsPlain(r *R) bool
 	// BeginBatch returns the batch for authorized key commands. A session has one at a time.
 	BeginBatch(reqs []R) Batch
@@ -57,28 +59,43 @@ type Protocol[R any] interface {
 	Deny(reqs []R, refusal error) error
 }
 
-// Batch is a sequence of pipelined key commands. Each of its methods that executes or fails
-// commands handles a non-empty prefix of them, and writes their replies.
+// Batch is a sequence of pipelined key commands. The Executor executes a non-empty prefix of them,
+// either with Transact, or with Command and Complete.
 type Batch interface {
 	// Meter returns the memory of the commands.
 	Meter() *memory.Meter
+	// Transact executes a prefix of the commands in one native transaction, and writes the replies.
+	Transact() error
 	// KeepFirst drops all commands but the first, and reports whether there were others. It does
 	// nothing if the commands must be atomic.
 	KeepFirst() bool
-	// Transact executes the commands in one transaction, in which they share a sync.
-	Transact() error
-	// TransactEach executes each command in a transaction of its own, concurrently if possible.
-	// It handles at most width commands, or keys of one command. bytesRead is the result of
-	// executor.Group.Execute, or 0.
-	TransactEach(width int) (bytesRead int, err error)
-	// Split performs the first step of TransactEach in advance: it selects the commands. If the
-	// Group is started, TransactEach completes it, without blocking if TryFinish has succeeded.
-	Split(width int) Group
+
+	// Len returns how many units of execution Command can return. A MULTI is one.
+	Len() int
+	// Command returns the unit at index i. It is called in order, and at most once for each index.
+	// Do may be called for a unit that is then not executed, or concurrently with that of others.
+	Command(i int) Command
+	// Complete writes the replies of the first units, which have ended with the given errors, and
+	// returns the size of those replies.
+	Complete(errs []error) (replyBytes int)
+
 	// Fail replaces the replies with err.
 	Fail(err error)
 	// HasStoreFailed reports whether a command has failed through no fault of its own, with an
 	// error for which MayStall is true.
 	HasStoreFailed() bool
+}
+
+// Executor is package executor, as a Pipeline sees it. A width limits how much of a batch one step
+// takes. Each step returns the width for the next.
+type Executor interface {
+	// Run executes or fails a non-empty prefix of b.
+	Run(ctx context.Context, b Batch, width int) (next int)
+	// Prepare is the beginning of Run for an event loop. It neither blocks nor accesses the store.
+	// It returns nil unless each command of the prefix is one request to a cluster.
+	Prepare(ctx context.Context, b Batch, width int) Group
+	// HasNativeTxns reports whether Run currently uses the transactions of a standalone node.
+	HasNativeTxns() bool
 }
 
 // Pipeline is the command loop of one connection. It executes the commands that have arrived in
@@ -90,19 +107,19 @@ type Pipeline[R any] struct {
 	IsClosing bool  // close the connection after sending the replies
 
 	protocol   Protocol[R]
+	executor   Executor
 	caller     *Caller
 	out        *[]byte // the protocol's buffer of replies that have not been sent
-	isNative   bool    // see Options.HasNativeTxns
 	hasStalled bool    // see ErrStalled
-	width      int     // for the next Batch.TransactEach; see WidthAfter
+	width      int     // for the next step of the executor
 	started    started
 }
 
 // NewPipeline returns the command loop for a protocol that appends its replies to *out.
-func NewPipeline[R any](c *tcp.Conn, o *Options, protocol Protocol[R], caller *Caller,
+func NewPipeline[R any](c *tcp.Conn, x Executor, protocol Protocol[R], caller *Caller,
 	out *[]byte) Pipeline[R] {
-	return Pipeline[R]{Conn: c, protocol: protocol, caller: caller, out: out,
-		isNative: o.HasNativeTxns(), width: MaxConcurrent}
+	return Pipeline[R]{Conn: c, protocol: protocol, executor: x, caller: caller, out: out,
+		width: MaxConcurrent}
 }
 
 // Serve implements tcp.Session. It first executes any commands that an event loop has left.
@@ -201,33 +218,22 @@ func (p *Pipeline[R]) ExecuteBatches(reqs []R) error {
 }
 
 // Run executes or fails a prefix of b.
-func (p *Pipeline[R]) Run(b Batch) { p.runSince(b, time.Now()) }
-
-func (p *Pipeline[R]) runSince(b Batch, began time.Time) {
-	switch {
-	case p.hasStalled:
+func (p *Pipeline[R]) Run(b Batch) {
+	if p.hasStalled {
 		p.Finish(b, ErrStalled)
-	case p.isNative:
-		p.Finish(b, p.transact(b))
-	default:
-		before := len(*p.out)
-		bytesRead, err := b.TransactEach(p.width)
-		p.width = WidthAfter(max(bytesRead, len(*p.out)-before))
-		p.Finish(b, err)
+		return
 	}
+	began := time.Now()
+	p.width = p.executor.Run(p.Context, b, p.width)
+	p.endStep(b, began)
+}
+
+// endStep follows each step of the executor.
+func (p *Pipeline[R]) endStep(b Batch, began time.Time) {
+	p.settle()
 	if b.HasStoreFailed() && !p.Memory.HasTimedOut() { // small commands go on without memory
 		p.hasStalled = p.hasStalled || time.Since(began) >= stallTime
 	}
-}
-
-// transact executes a prefix of b in a native transaction. If the disk has no room for all its
-// writes, the first command runs alone, so that reads and deletes still succeed.
-func (p *Pipeline[R]) transact(b Batch) error {
-	err := b.Meter().Retry(p.Context, b.Transact)
-	if errors.Is(err, client.ErrDiskFull) && !IsInDoubt(err) && b.KeepFirst() {
-		return p.transact(b)
-	}
-	return err
 }
 
 // Finish completes a batch whose transaction has returned err.

@@ -2,6 +2,7 @@ package frontend
 
 import (
 	"context"
+	"time"
 
 	"kvd/replication"
 	"kvd/replication/client"
@@ -29,11 +30,45 @@ func (c nodeCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 
 func (nodeCaller) Close() error { return nil }
 
-// Start refuses all requests, because a standalone node executes them on the caller's goroutine.
-func (standaloneStore) Start(requests []*Request) {
+// Start serves the reads of data in memory at once, and refuses the other reads. The writes share
+// one request, and thus one sync.
+func (a standaloneStore) Start(requests []*Request) {
+	var req, resp []byte
+	var puts []*Request
 	for _, r := range requests {
-		r.Done(replication.Held{}, client.ErrOverloaded)
+		if r.Op.Kind == wire.KindWrite {
+			puts = append(puts, r)
+			continue
+		}
+		var isDone bool
+		req = r.Op.AppendTo(req[:0])
+		if resp, isDone = a.node.TryCall(req, resp[:0]); isDone {
+			r.receive(resp)
+		} else {
+			r.Done(replication.Held{}, client.ErrOverloaded)
+		}
 	}
+	if len(puts) > 0 {
+		go a.put(puts)
+	}
+}
+
+// put executes writes whose deadlines are about the same, because they were queued together.
+func (a standaloneStore) put(puts []*Request) {
+	ctx, cancel := context.WithDeadline(context.Background(), puts[0].Deadline)
+	defer cancel()
+	writes := make([]client.Write, len(puts))
+	for i, r := range puts {
+		w := &writes[i]
+		w.Key, w.Value = r.Op.Key, r.Op.Value
+		w.Options.TTL = time.Duration(r.Op.TTL) * time.Millisecond
+		if r.Op.Expires > 0 {
+			w.Options.Expires = time.UnixMilli(int64(r.Op.Expires))
+		}
+	}
+	a.PutEach(ctx, writes, func(i int, w client.Written, err error) {
+		puts[i].Done(replication.Held{Version: w.Version}, err)
+	})
 }
 
 // Ring sends no request, so it also works while the node refuses requests.

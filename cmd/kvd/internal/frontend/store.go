@@ -41,8 +41,6 @@ type Store interface {
 	Add(ctx context.Context, key []byte, by int64, o client.WriteOptions) (sum int64, err error)
 	Transact(ctx context.Context, t client.Txn) (client.TxnResult, error)
 	GetAll(ctx context.Context, keys [][]byte, o client.ReadOptions) ([]client.Values, error)
-	GetEach(ctx context.Context, keys [][]byte, o client.ReadOptions,
-		result func(i int, v client.Values, err error))
 	PutEach(ctx context.Context, writes []client.Write,
 		result func(i int, w client.Written, err error))
 	// PutAll writes many pairs, whose keys must be distinct. On a standalone node it is atomic.

@@ -34,16 +34,18 @@ type TxnOptions struct {
 	Atomicity Atomicity
 	// IsReadOnly means that the transaction does not write and needs no revisions.
 	IsReadOnly bool
-	// IsPlain means that the transaction is short, and usually needs one request for each key: a
-	// blind write, or a read of only the value and its version. Such a read gets no expiry time.
+	// IsPlain means that the transaction usually needs one request for each key: a blind write, or
+	// a read of only the value and its version. Such a read gets no expiry time.
 	IsPlain bool
 	// AllowsBlindWrite permits an unconditional write after a read in a non-linearizable bucket.
 	AllowsBlindWrite bool
 	// IsScript means that the transaction may run for a long time and access undeclared keys.
 	IsScript bool
-	// HasFallback means that the caller has its own way to execute the transaction if it cannot be
-	// atomic. It then fails with client.ErrTxnUnsupported or client.ErrNotLinearizable.
-	HasFallback bool
+	// IsWatched means that the transaction depends on revisions that an earlier one has read.
+	IsWatched bool
+	// IsUnordered means that the transaction is one key of a command whose keys may be processed in
+	// any order, even if they have the same hash tag.
+	IsUnordered bool
 	// IsSlow means that the transaction has proved too slow to block other writes while it runs.
 	IsSlow bool
 	// IsDivisible means that the transaction runs key by key if it exceeds the limits of a cluster

@@ -2,13 +2,11 @@ package frontend
 
 import (
 	"errors"
-	"hash/maphash"
 	"sync"
 	"sync/atomic"
 
 	"kvd/replication"
 	"kvd/replication/client"
-	"kvd/replication/ring"
 )
 
 // Txn is the transaction through which Redis and memcached commands read and write keys. A command
@@ -58,13 +56,16 @@ var (
 	ErrTooLarge    = errors.New("the request reads or writes too much data: split it up")
 	ErrSeveralKeys = errors.New("the keys of this request must have the same {hash tag}, and be " +
 		"in a linearizable bucket")
+	// ErrWatchedKeys refuses a MULTI with WATCH that cannot be atomic.
+	ErrWatchedKeys = errors.New("the watched keys and the keys of the transaction have several " +
+		"hash tags")
 )
 
 // MaxConcurrent is the maximum number of one client's commands that run concurrently in a cluster,
-// apart from those that share multi-key requests; see executor.Group.
+// apart from those with TxnOptions.IsPlain.
 const MaxConcurrent = 16
 
-// MaxTogether is the maximum number of one client's keys that share multi-key requests.
+// MaxTogether is the maximum number of one client's keys that enter the store as one batch.
 const MaxTogether = 64
 
 // WidthAfter returns how many keys to process at once, after the previous ones have read the
@@ -75,29 +76,6 @@ func WidthAfter(bytes int) int {
 		return MaxConcurrent
 	}
 	return MaxTogether
-}
-
-var tagSeed = maphash.MakeSeed()
-
-// CountIndependent returns how many of the first n commands can run concurrently, because their
-// keys have different hash tags. Commands on one hash tag must take effect in the order sent.
-func CountIndependent(n int, keys func(i int) [][]byte) int {
-	if n == 1 {
-		return 1
-	}
-	seen := map[uint64]bool{} // a collision only postpones a command
-	for i := range n {
-		isFree := true
-		for _, k := range keys(i) {
-			tag := maphash.Bytes(tagSeed, ring.Tag(k))
-			isFree = isFree && !seen[tag]
-			seen[tag] = true
-		}
-		if !isFree && i > 0 {
-			return i
-		}
-	}
-	return n
 }
 
 // Concurrently calls do(0) to do(n-1) concurrently and waits for them. It re-raises a panic on the

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication"
@@ -57,7 +58,10 @@ func (s *standalone) open() {
 	}
 	node := replication.NewNode(s.db, replication.NodeOptions{})
 	s.store = frontend.Alone(node)
-	s.attach(startFrontEnds(s.t, frontend.Options{Store: s.store, Node: node}))
+	if s.bucket != atomicBucket {
+		storetest.SetRule(s.t, s.store, s.bucket, "linearizable")
+	}
+	s.attach(startFrontEnds(s.t, frontend.Options{Store: s.store, Node: node, Bucket: s.bucket}))
 }
 
 // kill ends the process. All that it has written stays, synced or not.

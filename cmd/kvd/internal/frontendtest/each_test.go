@@ -9,11 +9,6 @@ import (
 
 // The stores of the tests intercept each key of a multi-key request as a single request.
 
-func (s *faultyStore) GetEach(ctx context.Context, keys [][]byte, o client.ReadOptions,
-	result func(int, client.Values, error)) {
-	storetest.GetEach(ctx, keys, o, result, s.Get)
-}
-
 func (s *faultyStore) PutEach(ctx context.Context, writes []client.Write,
 	result func(int, client.Written, error)) {
 	storetest.PutEach(ctx, writes, result, s.Put)

@@ -10,8 +10,9 @@ import (
 	"testing"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/cmd/kvd/internal/frontend/storetest"
+	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/wire"
 )
 
 // widthStore records the number of keys in each call. It rejects the key "bad".
@@ -35,8 +36,27 @@ func (s *widthStore) take() string {
 	return calls
 }
 
+func (s *widthStore) Start(requests []*frontend.Request) {
+	s.record("start", len(requests))
+	var valid []*frontend.Request
+	for _, r := range requests {
+		switch {
+		case string(r.Op.Key) != "atomic/bad":
+			valid = append(valid, r)
+		case r.Op.Kind == wire.KindWrite:
+			r.Done(replication.Held{}, client.ErrInDoubt)
+		default:
+			r.Done(replication.Held{}, client.ErrOverloaded)
+		}
+	}
+	s.Store.Start(valid)
+}
+
 func (s *widthStore) Get(ctx context.Context, key []byte, o client.ReadOptions) (client.Values, error) {
 	s.record("get", 1)
+	if string(key) == "atomic/bad" {
+		return client.Values{}, client.ErrOverloaded
+	}
 	return s.Store.Get(ctx, key, o)
 }
 
@@ -45,25 +65,9 @@ func (s *widthStore) GetAll(ctx context.Context, keys [][]byte, o client.ReadOpt
 	return s.Store.GetAll(ctx, keys, o)
 }
 
-func (s *widthStore) GetEach(ctx context.Context, keys [][]byte, o client.ReadOptions,
-	result func(int, client.Values, error)) {
-	s.record("get", len(keys))
-	s.Store.GetEach(ctx, keys, o, func(i int, v client.Values, err error) {
-		if string(keys[i]) == "atomic/bad" {
-			v, err = client.Values{}, client.ErrOverloaded
-		}
-		result(i, v, err)
-	})
-}
-
 func (s *widthStore) PutEach(ctx context.Context, writes []client.Write, result func(int, client.Written, error)) {
 	s.record("put", len(writes))
-	s.Store.PutEach(ctx, writes, func(i int, w client.Written, err error) {
-		if string(writes[i].Key) == "atomic/bad" {
-			err = client.ErrInDoubt
-		}
-		result(i, w, err)
-	})
+	s.Store.PutEach(ctx, writes, result)
 }
 
 // numbered repeats format for the numbers 10 to 99.
@@ -76,25 +80,33 @@ func numbered(format string) (text string) {
 
 func TestCommandsShareMultiKeyRequests(t *testing.T) {
 	t.Parallel()
-	store := &widthStore{Store: frontend.Alone(storetest.Node(t))}
+	o := startLinkedCluster(t, 1)
+	store := &widthStore{Store: o.Store}
 	defer store.Close()
-	f := startFrontEnds(t, frontend.Options{Store: store})
+	o.Store = store
+	f := startFrontEnds(t, o)
 	defer f.close()
+	const batches = "start16 start64 start10"
 	conns := map[protocol]*bufio.ReadWriter{}
 	for _, c := range []struct {
 		p                     protocol
 		request, reply, calls string
 	}{
-		{viaRedis, numbered("SET k# v#\r\n"), numbered("+OK\r\n"), "put16 put64 put10"},
-		{viaRedis, numbered("GET k#\r\n"), numbered("$3\r\nv#\r\n"), "get16 get64 get10"},
+		{viaRedis, numbered("SET k# v#\r\n"), numbered("+OK\r\n"), batches},
+		{viaRedis, numbered("GET k#\r\n"), numbered("$3\r\nv#\r\n"), batches},
+		{viaRedis, numbered("HGET h# f\r\n"), numbered("$-1\r\n"), batches},
+		// A command that is not plain runs beside those that are.
+		{viaRedis, "GET k10\r\nINCR n\r\nSET k11 1\r\nZCARD z\r\n", "$3\r\nv10\r\n:1\r\n+OK\r\n:0\r\n", "start3"},
 		{viaRedis, "MSET" + numbered(" k# w#") + "\r\n", "+OK\r\n", "put64 put26"},
 		{viaRedis, "MGET" + numbered(" k#") + "\r\n", "*90\r\n" + numbered("$3\r\nw#\r\n"), "get16 get64 get10"},
-		{viaMemcached, numbered("set k# 0 0 3\r\nx#\r\n"), numbered("STORED\r\n"), "put16 put64 put10"},
+		{viaMemcached, numbered("set k# 0 0 3\r\nx#\r\n"), numbered("STORED\r\n"), batches},
 		{viaMemcached, "get" + numbered(" k#") + "\r\n", numbered("VALUE k# 0 3\r\nx#\r\n") + "END\r\n",
-			"get16 get64 get10"},
+			batches},
+		{viaMemcached, "get {t}a {t}b {t}a\r\n", "END\r\n", "start3"},
 		// Commands on one key keep their order, and an expiry in the past deletes the key.
-		{viaRedis, "SET a 1\r\nSET b 2 EX 100\r\nSET k10 3 PXAT 1\r\nGET a\r\nEXISTS k10\r\nTTL b\r\nSET a 4\r\n",
-			"+OK\r\n+OK\r\n+OK\r\n$1\r\n1\r\n:0\r\n:100\r\n+OK\r\n", "put3 get3 get1"},
+		{viaRedis, "SET a 1\r\nSET b 2 EX 100\r\nSET k10 3 PXAT 1\r\nGET a\r\nEXISTS k10\r\nSET a 4\r\n",
+			"+OK\r\n+OK\r\n+OK\r\n$1\r\n1\r\n:0\r\n+OK\r\n", "start3 start2 start1"},
+		{viaRedis, "TTL b\r\n", ":100\r\n", "get1"},
 	} {
 		if conns[c.p] == nil {
 			conn := f.dial(c.p).Conn

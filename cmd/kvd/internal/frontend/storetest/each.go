@@ -4,25 +4,21 @@ import (
 	"context"
 	"sync"
 
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication"
 	"kvd/replication/client"
 )
 
-// GetEach implements client.ClusterClient.GetEach with concurrent calls of get. It is for a test's
-// store that intercepts single requests.
-func GetEach(ctx context.Context, keys [][]byte, o client.ReadOptions,
-	result func(int, client.Values, error),
-	get func(context.Context, []byte, client.ReadOptions) (client.Values, error)) {
-	var running sync.WaitGroup
-	for i, key := range keys {
-		running.Go(func() {
-			v, err := get(ctx, key, o)
-			result(i, v, err)
-		})
+// Start implements frontend.Store.Start by refusing all requests, which are then repeated with Get
+// and Put. It is for a test's store that intercepts those.
+func Start(requests []*frontend.Request) {
+	for _, r := range requests {
+		r.Done(replication.Held{}, client.ErrOverloaded)
 	}
-	running.Wait()
 }
 
-// PutEach is like GetEach for writes.
+// PutEach implements client.ClusterClient.PutEach with concurrent calls of put. It is for a test's
+// store that intercepts single requests.
 func PutEach(ctx context.Context, writes []client.Write, result func(int, client.Written, error),
 	put func(context.Context, []byte, []byte, client.WriteOptions) (client.Written, error)) {
 	var running sync.WaitGroup

@@ -7,15 +7,19 @@ package storetest
 
 import (
 	"bufio"
+	"context"
 	"errors"
 	"io"
 	"net"
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // Node returns an in-memory standalone node. It is closed after any cleanup that the test registers
@@ -32,6 +36,18 @@ func Node(t testing.TB) *replication.Node {
 		}
 	})
 	return replication.NewNode(db, replication.NodeOptions{})
+}
+
+// SetRule changes the rule of a bucket through a store of package frontend.
+func SetRule(t testing.TB, store frontend.Store, bucket, rule string) {
+	t.Helper()
+	admin := store.(interface {
+		MembersOrSelf(context.Context, *ring.Change, bool) (wire.ClusterMembers, error)
+	})
+	change := &ring.Change{Do: ring.Bucket, Bucket: bucket, Rule: rule}
+	if _, err := admin.MembersOrSelf(t.Context(), change, false); err != nil {
+		t.Fatal(err)
+	}
 }
 
 // Terminal is a raw text connection to a front end.
