@@ -80,7 +80,7 @@ func (g *group) command(i int) *frontend.Command {
 // choose selects at least one command. It stops at the second command on a hash tag, because those
 // must take effect in the order sent.
 func (g *group) choose() {
-	n := min(g.batch.Len(), g.width)
+	n := min(g.batch.Len(), max(g.width, frontend.MaxConcurrent), frontend.MaxTogether)
 	for i := 0; i < n && len(g.others) < frontend.MaxConcurrent; i++ {
 		c := g.command(i)
 		runsAlone := n == 1 || g.x.mayAccessAnyKey(c)
@@ -180,7 +180,17 @@ func (g *group) Finish() (next int) {
 	} else {
 		frontend.Concurrently(len(g.others)+min(len(g.plain), 1), g.runTask)
 	}
-	next = frontend.WidthAfter(max(g.bytesRead(), g.batch.Complete(g.errs)))
+	return g.complete(g.bytesRead())
+}
+
+// complete ends the group, whose commands have read the given amount of data. It returns the next
+// width. The size of a value is unknown until it has been read, so the width grows in steps, and
+// only as far as values like the last ones fit in half a batch.
+func (g *group) complete(bytesRead int) (next int) {
+	const growth = 4
+	size := max(bytesRead, g.batch.Complete(g.errs), 1)
+	fitting := max(len(g.errs)*(frontend.MaxBatchBytes/2)/size, 1)
+	next = min(fitting, growth*g.width, frontend.MaxPipeline)
 	g.release()
 	return next
 }

@@ -113,6 +113,9 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 }
 
 func (l *leader) decode(command []byte) (frontend.Job, error) {
+	if command[0] == sequenceCommand {
+		return l.decodeSequence(command)
+	}
 	decode := l.decoders[command[0]]
 	if decode == nil {
 		return frontend.Job{}, fmt.Errorf("unknown protocol %q", command[0])

@@ -23,9 +23,16 @@ import (
 //
 // If the upper five bits of the mode are a number n other than 0, the result must be smaller than
 // 1<<n bytes. Older versions ignore them.
+//
+// A command is that of a front end, or a sequence of them. An older version responds to a sequence
+// with errNotUnderstood, and the sender then executes it.
+//
+//	sequence:  'q' | command field...
+//	result:    size of the data uvarint | result field of each command that has run...
 const (
 	executeRequest   = 'x' // wire value
 	fetchRequest     = 'f' // wire value
+	sequenceCommand  = 'q' // wire value
 	chunkResponse    = 'r' // wire value
 	sentinelResponse = 's' // wire value
 	sizeResponse     = 'n' // wire value

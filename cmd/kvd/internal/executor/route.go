@@ -16,7 +16,8 @@ import (
 // client.ErrNotLinearizable before it writes, and the commands take the next route.
 
 // Run implements frontend.Executor. On a standalone node, the commands of a linearizable bucket
-// share a native transaction. Everywhere else, those on different hash tags run concurrently.
+// share a native transaction. In a cluster, consecutive commands on one hash tag share a
+// transaction at its leader. Otherwise commands on different hash tags run concurrently.
 func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) (next int) {
 	if x.HasNativeTxns() {
 		err := x.transactBatch(ctx, b)
@@ -31,6 +32,9 @@ func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) (next i
 		}
 	}
 	g := x.newGroup(ctx, b, width)
+	if size, isDone := g.runSequence(); isDone {
+		return g.complete(size)
+	}
 	g.choose()
 	return g.Finish()
 }
@@ -42,7 +46,7 @@ func (x *Executor) Prepare(ctx context.Context, b frontend.Batch, width int) fro
 	}
 	g := x.newGroup(ctx, b, width)
 	g.choose()
-	if len(g.others) > 0 {
+	if len(g.others) > 0 || g.beginsSequence() {
 		g.release()
 		return nil
 	}

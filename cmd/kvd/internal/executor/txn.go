@@ -82,7 +82,7 @@ type pending struct {
 	isWritten bool
 	next      replication.Held // Version 0 means a delete
 	ttl       int64            // if not 0, it is sent in place of next.Expires
-	version   *uint64          // see ReportVersion
+	reports   []*uint64        // see ReportVersion
 }
 
 // The indexes of txn.marks.
@@ -362,13 +362,13 @@ func (t *txn) write(k *entry, next replication.Held, ttl int64) {
 // later write replaces it.
 func (t *txn) ReportVersion(key []byte, dst *uint64) {
 	if k := t.find(key); k != nil && k.next.Version > 0 {
-		k.version = dst
+		k.reports = append(k.reports, dst)
 	}
 }
 
 func (p *pending) report(version uint64) {
-	if p.version != nil {
-		*p.version = version
+	for _, dst := range p.reports {
+		*dst = version
 	}
 }
 

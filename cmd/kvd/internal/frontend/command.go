@@ -56,7 +56,7 @@ type Remote interface {
 	SetResult(result []byte) error
 }
 
-// The first byte of an encoded command selects its Decoder.
+// The first byte of an encoded command selects its Decoder. Package executor uses 'q'.
 const (
 	Redis     = 'r' // wire value
 	Memcached = 'm' // wire value

@@ -69,7 +69,7 @@ const MaxConcurrent = 16
 const MaxTogether = 64
 
 // WidthAfter returns how many keys to process at once, after the previous ones have read the
-// given amount of data. The first step of a command or pipeline has MaxConcurrent keys. Wider steps
+// given amount of data. The first step of a command has MaxConcurrent keys. Wider steps
 // follow only small values, which bounds the memory that one client's reads take.
 func WidthAfter(bytes int) int {
 	if bytes > MaxBatchBytes/4 {

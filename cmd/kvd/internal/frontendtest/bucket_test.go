@@ -104,6 +104,7 @@ func (b *bench) eachWriteCommand(try func(start state, c command)) {
 }
 
 // This is TestWritesUnderStoreFaults for a cluster, in a linearizable bucket other than atomic.
+// It also covers pipelined commands that share a commit.
 func TestWritesUnderStoreFaultsInASecondBucket(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
@@ -114,7 +115,8 @@ func TestWritesUnderStoreFaultsInASecondBucket(t *testing.T) {
 		b.attach(startFrontEnds(t, frontend.Options{Store: p.store, Cluster: p.node, Bucket: secondBucket}))
 		defer b.close()
 		b.eachWriteCommand(func(start state, c command) {
-			for _, q := range forms(c)[:1] {
+			pipeline := forms(c)[1].commands[1:] // two commands on one key, which commit together
+			for _, q := range []request{forms(c)[0], {commands: pipeline}} {
 				_, sites := b.try(start, q, plan{})
 				b.explore(start, q, nil, sites, false)
 			}

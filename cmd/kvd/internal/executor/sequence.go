@@ -1,0 +1,221 @@
+package executor
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"time"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/memory"
+	"kvd/replication/client"
+	"kvd/replication/fields"
+	"kvd/replication/ring"
+)
+
+// sequence is consecutive pipelined commands on one hash tag that run as one job. They thus keep
+// their order, and share one request to the leader and one commit. A command that is invalid for
+// its key only has an error as its reply. Any other failure concerns the whole transaction.
+//
+// A sequence executes a non-empty prefix of its commands. The others remain in their batch.
+type sequence struct {
+	commands []frontend.Job // Result is set only at the leader
+	meter    memory.Meter   // of the commit and the result; the commands share its Reservation
+
+	// Of the last run:
+	done  int
+	bytes int // the size of the replies, or of the values that were read if that is more
+}
+
+// do is the function of the transaction. It stops early so that the replies take bounded memory,
+// and the other jobs of the hash tag do not wait long.
+func (s *sequence) do(t frontend.Txn) error {
+	s.meter.Begin()
+	s.done = 0
+	began, replyBytes := time.Now(), 0
+	for _, c := range s.commands {
+		c.Meter.Reservation = s.meter.Reservation
+		if err := c.Do(t); err != nil {
+			return err
+		}
+		size := c.Meter.Total()
+		if c.Result != nil {
+			size = len(c.Result())
+			c.Meter.Keep(size)
+		}
+		s.done++
+		replyBytes += size
+		s.bytes = max(replyBytes, t.Bytes())
+		if replyBytes > frontend.MaxBatchBytes || t.Bytes() > maxKeptBytes ||
+			time.Since(began) > maxBatchTime {
+			break
+		}
+	}
+	return nil
+}
+
+// outgoingSequence is a sequence on the node of its connection. It implements frontend.Remote.
+type outgoingSequence struct {
+	sequence
+	sources []frontend.Command
+	encoded []byte // a field for each command
+	ends    []int  // of each field in encoded
+}
+
+// sequenceShrink divides the length of a sequence that was refused.
+const sequenceShrink = 8
+
+// runSequence executes the first commands of the group as a sequence, and sets g.errs. It does
+// nothing if they do not form one.
+//
+// A refusal means that nothing was written, and one command or the size of the transaction may be
+// its cause. Fewer commands are then tried, and finally the first runs by itself. A sequence thus
+// fails no command that would succeed alone. After an unknown outcome, no command is repeated.
+func (g *group) runSequence() (size int, isDone bool) {
+	if !g.beginsSequence() || !g.x.isLinearizable() {
+		return 0, false
+	}
+	s := g.encodeSequence()
+	for n := len(s.ends); n > 1; n /= sequenceShrink {
+		c := s.shorten(n)
+		err := g.x.runAtomic(g.ctx, &c, jobOf(&c, true))
+		switch {
+		case err == nil:
+			n = s.done
+		case frontend.IsInDoubt(err):
+		case isOutage(err) && !errors.Is(err, client.ErrOverloaded): // it would only recur
+			n = 1
+		default:
+			s.meter.Keep(0)
+			continue
+		}
+		for range n {
+			g.errs = append(g.errs, err)
+		}
+		return s.bytes, true
+	}
+	return 0, false
+}
+
+// beginsSequence reports whether the first commands are worth a sequence. Two commands are not
+// unless both write, because they would save no commit, and the second can join the next group.
+func (g *group) beginsSequence() bool {
+	if g.x.cluster == nil || !g.continuesSequence(1) || !g.continuesSequence(0) {
+		return false
+	}
+	return !g.commands[0].Options.IsReadOnly && !g.commands[1].Options.IsReadOnly ||
+		g.continuesSequence(2)
+}
+
+// continuesSequence reports whether the command at index i may share a transaction with the first.
+func (g *group) continuesSequence(i int) bool {
+	if i >= g.batch.Len() {
+		return false
+	}
+	first := g.command(0).Keys
+	c := g.command(i)
+	if len(first) == 0 || len(c.Keys) == 0 || c.Remote == nil || c.Options.IsUnordered {
+		return false
+	}
+	return bytes.Equal(ring.Tag(c.Keys[0]), ring.Tag(first[0])) && frontend.HaveOneTag(c.Keys)
+}
+
+// encodeSequence selects and encodes the commands of a sequence. The leader reads their keys in one
+// request, before it knows the size of the values, so the width limits the number of keys.
+func (g *group) encodeSequence() *outgoingSequence {
+	s := new(outgoingSequence)
+	s.meter.Reservation = g.batch.Meter().Reservation
+	maxKeys := g.width
+	if !g.x.cluster.HasTransactionLevel() { // a shared commit must not raise the feature level
+		maxKeys = 1
+	}
+	var keys [][]byte
+	var request []byte
+	for i := 0; g.continuesSequence(i); i++ {
+		c := g.command(i)
+		if keys = appendKeys(keys, c.Keys); len(keys) > maxKeys {
+			break
+		}
+		request = c.Remote.AppendRequest(request[:0])
+		if len(s.encoded)+len(request) > frontend.MaxBatchBytes {
+			break
+		}
+		s.encoded = fields.AppendField(s.encoded, request)
+		s.ends = append(s.ends, len(s.encoded))
+		s.commands = append(s.commands, frontend.Job{Do: c.Do, Meter: c.Options.Meter})
+	}
+	s.sources = g.commands
+	return s
+}
+
+// appendKeys appends keys, but omits one that repeats the one before.
+func appendKeys(dst, keys [][]byte) [][]byte {
+	for _, key := range keys {
+		if len(dst) == 0 || !bytes.Equal(dst[len(dst)-1], key) {
+			dst = append(dst, key)
+		}
+	}
+	return dst
+}
+
+// shorten keeps the first n commands, and returns them as one.
+func (s *outgoingSequence) shorten(n int) frontend.Command {
+	s.commands = s.commands[:n]
+	s.sources = s.sources[:n]
+	s.encoded = s.encoded[:s.ends[n-1]]
+	c := frontend.Command{Options: frontend.TxnOptions{IsReadOnly: true, Meter: &s.meter}, Do: s.do,
+		Remote: s}
+	for i := range s.sources {
+		source := &s.sources[i]
+		c.Keys = appendKeys(c.Keys, source.Keys)
+		c.Options.IsReadOnly = c.Options.IsReadOnly && source.Options.IsReadOnly
+		c.Options.IsScript = c.Options.IsScript || source.Options.IsScript
+	}
+	return c
+}
+
+// AppendRequest implements frontend.Remote.
+func (s *outgoingSequence) AppendRequest(dst []byte) []byte {
+	return append(append(dst, sequenceCommand), s.encoded...)
+}
+
+// SetResult implements frontend.Remote.
+func (s *outgoingSequence) SetResult(result []byte) error {
+	d := fields.Decoder{Rest: result}
+	s.bytes = int(min(d.Uvarint(), maxReadBytes))
+	for s.done = 0; s.done == 0 || len(d.Rest) > 0; s.done++ {
+		field := d.Field()
+		if d.Reason != "" || s.done == len(s.sources) {
+			return errMalformed
+		}
+		if err := s.sources[s.done].Remote.SetResult(field); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// decodeSequence is the counterpart of outgoingSequence.AppendRequest.
+func (l *leader) decodeSequence(command []byte) (frontend.Job, error) {
+	s := new(sequence)
+	for d := (fields.Decoder{Rest: command[1:]}); len(s.commands) == 0 || len(d.Rest) > 0; {
+		field := d.Field()
+		if d.Reason != "" || len(field) == 0 || field[0] == sequenceCommand {
+			return frontend.Job{}, errors.New("malformed sequence of commands")
+		}
+		c, err := l.decode(field)
+		if err != nil {
+			return frontend.Job{}, err
+		}
+		s.commands = append(s.commands, c)
+	}
+	return frontend.Job{Do: s.do, Result: s.result, Meter: &s.meter}, nil
+}
+
+func (s *sequence) result() []byte {
+	dst := binary.AppendUvarint(nil, uint64(s.bytes))
+	for _, c := range s.commands[:s.done] {
+		dst = fields.AppendField(dst, c.Result())
+	}
+	return dst
+}

@@ -1,0 +1,218 @@
+package frontendtest
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvprove/testform"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// pipelineRig is a cluster that counts the store calls of all its nodes.
+type pipelineRig struct {
+	*cluster
+	reads, writes atomic.Int64
+	nextWrite     atomic.Pointer[fault] // fails the next write
+}
+
+func withPipelineRig(t *testing.T, nodes int, test func(t *testing.T, r *pipelineRig)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := new(pipelineRig)
+		r.cluster = startCluster(t, 1, nodes, func(_ int, call storeCall) *fault {
+			if !call.isWrite {
+				r.reads.Add(1)
+				return nil
+			}
+			r.writes.Add(1)
+			return r.nextWrite.Swap(nil)
+		})
+		test(t, r)
+	})
+}
+
+// pipeline sends commands at once, and returns their replies.
+func (c *connection) pipeline(lines ...string) response {
+	var q request
+	for _, line := range lines {
+		q.commands = append(q.commands, command{protocol: c.protocol, line: line})
+	}
+	return c.do(q)
+}
+
+// expectPipeline is like expect, but sends all commands at once.
+func (c *connection) expectPipeline(t *testing.T, lines ...string) {
+	t.Helper()
+	sent, wanted := make([]string, len(lines)), make([]string, len(lines))
+	for i, line := range lines {
+		sent[i], wanted[i], _ = strings.Cut(line, " => ")
+	}
+	for i, got := range c.pipeline(sent...).replies {
+		if !strings.HasPrefix(got.text, wanted[i]) {
+			t.Fatalf("command %d, %.80s: got %.200q, want %.80q", i, sent[i], got.text, wanted[i])
+		}
+	}
+}
+
+// series returns n lines in which # is replaced by the numbers from 1.
+func series(n int, format string) (lines []string) {
+	for i := range n {
+		lines = append(lines, strings.ReplaceAll(format, "#", fmt.Sprint(i+1)))
+	}
+	return lines
+}
+
+func TestPipelineOnOneHashTagSharesRequests(t *testing.T) {
+	withPipelineRig(t, 1, func(t *testing.T, r *pipelineRig) {
+		redis, memcached := r.process(0).dial(viaRedis), r.process(0).dial(viaMemcached)
+		memcached.expect(t, "set m 0 => ")
+		for _, c := range []struct {
+			conn   *connection
+			before string
+			n      int
+			format string
+		}{
+			{redis, "SELECT 0", 5000, "INCR n => #"},
+			{redis, "SELECT 0", 500, "SET {t}# v# => OK"},
+			{redis, "SELECT 0", 500, "GET {t}# => v#"},
+			{redis, "SELECT 0", 500, "EVAL return(redis.call('incr',KEYS[1])) 1 s => #"},
+			{redis, "SELECT 16", 2000, "SET key:# value => OK"},
+			{redis, "SELECT 16", 500, "HINCRBY h f 1 => #"},
+			{memcached, "get m", 500, "incr m 1 => #"},
+		} {
+			c.conn.call(c.before)
+			r.reads.Store(0)
+			r.writes.Store(0)
+			c.conn.expectPipeline(t, series(c.n, c.format)...)
+			reads, writes := r.reads.Load(), r.writes.Load()
+			t.Logf("%d times %s: %d reads and %d writes", c.n, c.format, reads, writes)
+			if limit := int64(c.n / 30); reads > limit || writes > limit {
+				t.Errorf("%s exceeds %d reads or writes", c.format, limit)
+			}
+		}
+	})
+}
+
+func TestPipelinedCommandsHaveTheirOwnResults(t *testing.T) {
+	withPipelineRig(t, 1, func(t *testing.T, r *pipelineRig) {
+		conn := r.process(0).dial(viaRedis)
+		r.writes.Store(0)
+		conn.expectPipeline(t, "GET {t}a => nil", "SET {t}a 1 EX 100 => OK", "HSET {t}a f v => WRONGTYPE",
+			"INCR {t}a => 2", "INCRBY {t}a x => ERR value is not", "TTL {t}a => 100", "RENAME {t}a {t}b => OK",
+			"RENAME {t}a {t}b => ERR no such key", "SET {t}b 9 NX => nil", "MGET {t}a {t}b => [nil 2]")
+		if n := r.writes.Load(); n != 1 {
+			t.Errorf("%d writes", n)
+		}
+		// These commands make the whole transaction fail.
+		for _, failing := range []string{
+			"EVAL return(redis.call('get','elsewhere')) 1 {t}n => CROSSSLOT",
+			"SET {t}" + strings.Repeat("k", wire.MaxObjectKeyBytes) + " 1 => ERR",
+			"SET {t}large " + strings.Repeat("v", wire.MaxObjectValueBytes+1) + " => ERR",
+			fmt.Sprintf("SETRANGE {t}large %d x => ERR", wire.MaxObjectValueBytes),
+		} {
+			lines := append([]string{"DEL {t}n => "}, series(60, "INCR {t}n => #")...)
+			conn.expectPipeline(t, slices.Insert(lines, 31, failing)...)
+		}
+	})
+}
+
+func TestPipelineExceedsTheLimitsOfATransaction(t *testing.T) {
+	withPipelineRig(t, 1, func(t *testing.T, r *pipelineRig) {
+		const n, size = 24, 300 << 10
+		conn, value := r.process(0).dial(viaRedis), strings.Repeat("v", size)
+		conn.expectPipeline(t, series(n, "SET {t}# "+value+" => OK")...)
+		conn.expectPipeline(t, series(n, fmt.Sprint("APPEND {t}# v => ", size+1))...)
+		conn.expectPipeline(t, series(n, "GET {t}# => "+value+"v")...)
+		conn.expectPipeline(t, series(n, fmt.Sprintf("SETRANGE {t}new# %d v => %d", size-1, size))...)
+	})
+}
+
+func TestFailedCommitOfAPipelineAppliesNothingTwice(t *testing.T) {
+	withPipelineRig(t, 1, func(t *testing.T, r *pipelineRig) {
+		conn := r.process(0).dial(viaRedis)
+		const n = 20
+		for _, f := range faults {
+			if !f.isForWrites {
+				continue
+			}
+			conn.expect(t, "SET n 0 => OK")
+			r.nextWrite.Store(f)
+			replies := conn.pipeline(series(n, "INCR n")...).replies
+			counts := map[outcome]int{}
+			for _, reply := range replies {
+				if counts[reply.outcome]++; reply.outcome == executed && number(reply.text) != counts[executed] {
+					t.Errorf("%s: the replies are out of order: %v", f.name, replies)
+				}
+			}
+			want, inDoubt := counts[executed], 0
+			if f.isApplied {
+				want = n
+			}
+			if frontend.IsInDoubt(f.err) || f.waits {
+				inDoubt = n
+			}
+			if got := number(conn.call("GET n").text); got != want || counts[unknown] != inDoubt {
+				t.Errorf("%s: the counter is %d after the replies %v", f.name, got, replies)
+			}
+		}
+	})
+}
+
+func TestPipelinesOfSeveralNodesOnOneKey(t *testing.T) {
+	testform.Slow(t)
+	withPipelineRig(t, 3, func(t *testing.T, r *pipelineRig) {
+		const clients, n = 6, 300
+		var seen sync.Map
+		r.eachClient(clients, viaRedis, func(i int, conn *connection) {
+			last := 0
+			for sent := 0; sent < n; {
+				// The first client sends single increments, which bypass the queue of the leader.
+				for _, reply := range conn.pipeline(series(1+99*min(i, 1), "INCR n")...).replies {
+					sum := number(reply.text)
+					if _, isRepeated := seen.LoadOrStore(sum, true); isRepeated || sum <= last {
+						t.Errorf("%v after %d", reply, last)
+					}
+					last = sum
+					sent++
+				}
+			}
+		})
+		r.process(0).dial(viaRedis).expect(t, fmt.Sprint("GET n => ", clients*n))
+	})
+}
+
+func TestPipelinedWriteAndReadsReportOneCAS(t *testing.T) {
+	withPipelineRig(t, 1, func(t *testing.T, r *pipelineRig) {
+		conn := r.process(0).dial(viaMemcached)
+		conn.send("ms k 1 c\r\n1\r\nmg k c\r\nmg k c\r\n")
+		got := conn.readLine() + " " + conn.readLine() + " " + conn.readLine()
+		conn.send("mg k c\r\n")
+		if stored := conn.readLine(); got != stored+" "+stored+" "+stored {
+			t.Errorf("got %q, but the item has %q", got, stored)
+		}
+	})
+}
+
+func TestPipelineKeepsTheFeatureLevel(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := startHeldCluster(t)
+		c.releaseLevel()
+		conn := c.process(0).dial(viaRedis)
+		conn.expectPipeline(t, series(20, "SET {t}# 1 => OK")...)
+		conn.expectPipeline(t, series(20, "INCR n => #")...)
+		conn.expect(t, "SELECT 16 => OK")
+		conn.expectPipeline(t, series(20, "INCR n => #")...)
+		if level := c.process(0).node.Ring().Level; level != ring.Linearizable {
+			t.Errorf("the feature level is %d", level)
+		}
+	})
+}
