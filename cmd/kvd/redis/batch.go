@@ -4,12 +4,14 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/cmd/kvd/internal/script"
 	"kvd/cmd/kvd/redis/resp"
+	"kvd/lsm/kv"
 	"kvd/replication"
 )
 
@@ -99,7 +101,10 @@ func (b *batch) needs() frontend.TxnOptions {
 func (b *batch) Transact() error {
 	err := b.server.executor.Transact(b.ctx, b.needs(), b.attempt)
 	if err == script.ErrSlow {
-		return b.finishSlowScript()
+		err = b.finishSlowScript()
+	}
+	if err == errTooLarge { // the commands of a MULTI may succeed one by one
+		return fmt.Errorf("%w: %w", errTooLarge, frontend.ErrTooLarge)
 	}
 	return err
 }
@@ -126,8 +131,8 @@ func (b *batch) DropAttempt() {
 }
 
 // work executes the requests in the transaction t. It stops early at a request that would block
-// (replication.ErrWouldBlock) or lacks memory, or when the batch is full. It starts over on each
-// call, because the transaction may be retried.
+// (replication.ErrWouldBlock), lacks memory or exceeds the size limit of t, or when the batch is
+// full. It starts over on each call, because the transaction may be retried.
 func (b *batch) work(t frontend.Txn) error {
 	b.meter.Begin()
 	b.meter.Owner = b
@@ -138,7 +143,9 @@ func (b *batch) work(t frontend.Txn) error {
 	for b.done = 0; b.done < len(b.reqs); {
 		before, hits, misses := len(b.w.Out), b.call.hits, b.call.misses
 		err := b.step(t, &b.reqs[b.done])
-		if err == replication.ErrWouldBlock || err == script.ErrSlow || err == memory.ErrShort {
+		_, exceedsTxn := errors.AsType[*kv.BatchSizeError](err)
+		if err == replication.ErrWouldBlock || err == script.ErrSlow || err == memory.ErrShort ||
+			exceedsTxn {
 			b.w.Out, b.call.hits, b.call.misses = b.w.Out[:before], hits, misses
 			if err != replication.ErrWouldBlock && (b.done == 0 || b.isTransaction) {
 				return err

@@ -24,11 +24,15 @@ func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) (next i
 		if err == nil {
 			return width
 		}
-		// Outside the bucket atomic, earlier versions ran a MULTI of any size, command by command.
-		hasNextRoute := errors.Is(err, client.ErrNotLinearizable) || has[*kv.BatchSizeError](err)
-		if x.isAlwaysNative || !hasNextRoute {
+		// Outside the bucket atomic, earlier versions ran a command key by key and a MULTI command
+		// by command, so the limits of a native transaction must not refuse them.
+		isTooLarge := frontend.IsTooLarge(err) || has[*kv.BatchSizeError](err)
+		if x.isAlwaysNative || !isTooLarge && !errors.Is(err, client.ErrNotLinearizable) {
 			b.Fail(err)
 			return width
+		}
+		if isTooLarge {
+			b.KeepFirst() // the next command may need a native transaction
 		}
 	}
 	g := x.newGroup(ctx, b, width)

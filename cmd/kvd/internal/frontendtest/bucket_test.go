@@ -90,6 +90,32 @@ func TestMultiBeyondANativeTransactionRunsInASecondBucket(t *testing.T) {
 	}
 }
 
+func TestCommandBeyondANativeTransactionRunsInASecondBucket(t *testing.T) {
+	t.Parallel()
+	f := startFrontEnds(t, standaloneIn(t, "linearizable"))
+	defer f.close()
+	conn := f.dial(viaRedis)
+	const size, reads = 1 << 20, 60
+	conn.expect(t, fmt.Sprintf("SETRANGE a %d x => %d", size-1, size))
+	// The commands around it still need native transactions.
+	conn.expectPipeline(t, "SET b 1 => OK", "RENAME b c => OK", "MGET"+strings.Repeat(" a", reads)+" => [",
+		"RENAME c d => OK")
+}
+
+func TestMultiBeyondTheWorkLimitRunsInASecondBucket(t *testing.T) {
+	t.Parallel()
+	f := startFrontEnds(t, standaloneIn(t, "linearizable"))
+	defer f.close()
+	conn := f.dial(viaRedis)
+	const size, reads = 900 << 10, 160 // a list that the MULTI has written counts only as work
+	commands := append([]string{"RPUSH a x " + strings.Repeat("v", size)},
+		slices.Repeat([]string{"LINDEX a 0"}, reads)...)
+	got := conn.exec(append(commands, "INCR n")...).texts()
+	if want := "2 " + strings.Repeat("x ", reads) + "1"; got != want {
+		t.Errorf("got %q", got)
+	}
+}
+
 // eachWriteCommand calls try with the Redis and memcached commands that the executor runs, each in
 // its first start state.
 func (b *bench) eachWriteCommand(try func(start state, c command)) {
