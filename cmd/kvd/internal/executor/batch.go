@@ -11,6 +11,7 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
+	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/wire"
 )
@@ -102,7 +103,8 @@ func (j *job) finish(err error) {
 // runner executes the jobs of one hash tag in batches.
 type runner struct {
 	*snapshot
-	isSupported func() bool // transactions on several keys are available
+	isSupported func() bool       // transactions on several keys are available
+	member      *replication.Node // nil on a standalone node
 	log         *slog.Logger
 	wasSlow     bool // the last batch had a slow job
 }
@@ -124,6 +126,9 @@ func (r *runner) runBatch(ctx context.Context, jobs []*job) (rest []*job) {
 		r.forgetAll()
 		r.isContended = true
 		r.renewal = renewHolds(ctx, r.store)
+	}
+	if r.member != nil {
+		r.caches = r.member.Caches()
 	}
 	r.beginBatch(ctx, r.isSupported(), upcoming)
 	n, err := r.runJobs(candidates)

@@ -257,8 +257,12 @@ func (x *Executor) runHere(ctx context.Context, j *job) error {
 
 func (x *Executor) newRunner() *runner {
 	isStandalone := x.cluster == nil
-	return &runner{snapshot: newSnapshot(x.store, isStandalone), log: x.log,
+	r := &runner{snapshot: newSnapshot(x.store, isStandalone), log: x.log,
 		isSupported: func() bool { return isStandalone || x.cluster.HasTransactionLevel() }}
+	if !isStandalone {
+		r.member = x.cluster.Node()
+	}
+	return r
 }
 
 // runWithinMemory calls runAtLeader with a limit on the size of the result. The leader refuses a

@@ -10,6 +10,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -32,6 +33,7 @@ type txn struct {
 
 	// declared is the key of a plain command, or nil. It is not in keys, which saves allocations.
 	declared *entry
+	caches   ring.CacheBuckets // see applyDefaultTTL
 
 	isAtomic bool // see frontend.IsAtomic
 	guardsAt int  // the highest entry.readAt of the keys that have been conditions
@@ -138,8 +140,10 @@ func (t *txn) run(do func(t frontend.Txn) error) error {
 	err := do(t)
 	if err = cmp.Or(t.readErr, err, t.stepErr); err != nil {
 		t.rollBack(commandStart)
+		return err
 	}
-	return err
+	t.applyDefaultTTL()
+	return nil
 }
 
 func (t *txn) mark(level int) {
@@ -158,6 +162,20 @@ func (t *txn) rollBack(level int) {
 
 // hasCommandWritten reports whether the current command has attempted a write.
 func (t *txn) hasCommandWritten() bool { return len(t.marks[commandStart].undo) > 0 }
+
+// applyDefaultTTL gives the puts of a command that has ended the TTL that their cache bucket would
+// give them at the commit, so that the next command of the same commit sees it.
+func (t *txn) applyDefaultTTL() {
+	if len(t.caches) == 0 {
+		return
+	}
+	for _, u := range t.marks[commandStart].undo {
+		if k := u.k; k.next.Version > 0 && k.next.Expires == 0 && k.ttl == 0 {
+			c, _ := t.caches.Of(k.key)
+			k.ttl = c.TTL.Milliseconds()
+		}
+	}
+}
 
 func (t *txn) Fail(err error) { t.stepErr = cmp.Or(t.stepErr, err) }
 

@@ -292,6 +292,16 @@ func TestEvictedAndOverwrittenValuesNeverReturn(t *testing.T) {
 	})
 }
 
+func TestPipelinedCommandsSeeTheDefaultTTL(t *testing.T) {
+	onCaches(t, 1, ring.Cache{TTL: time.Hour}, func(r *cacheRig) {
+		conn := r.nodes[0].dial(viaRedis)
+		conn.expectPipeline(r.t, "INCR a => 1", "TTL a => 3600", "EXPIRE a 10 NX => 0", "INCR a => 2",
+			"PERSIST a => 1", "TTL a => 3600", "EXPIRE a 10 => 1", "INCR a => 3", "TTL a => 10")
+		conn.expectPipeline(r.t, "SET b 1 => OK", "APPEND b 0 => 2", "EXPIRE b 7200 GT => 1")
+		conn.expect(r.t, "TTL a => 10", "TTL b => 7200")
+	})
+}
+
 func TestCacheKeepsKeysWithoutTTL(t *testing.T) {
 	onCaches(t, 1, ring.Cache{Bytes: 1e6}, func(r *cacheRig) {
 		value, evictor := strings.Repeat("v", 100_000), r.nodes[0].evictor
