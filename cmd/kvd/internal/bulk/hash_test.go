@@ -21,6 +21,7 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/netquic"
 	"kvd/replication"
+	"kvd/replication/ring"
 	"kvd/replication/server"
 )
 
@@ -158,6 +159,38 @@ func TestImportAndExportKeepLargeHashesWhole(t *testing.T) {
 			t.Errorf("the file has %d fields, %v", len(inFile), err)
 		}
 	})
+}
+
+func TestImportStoresPagesInASecondLinearizableBucket(t *testing.T) {
+	testform.Slow(t)
+	dir := t.TempDir()
+	const aboveValueLimit = 100
+	importInto := func(s hashStore, bucket string, wantCode int) {
+		lines := hashLines(t, "h", testFields(aboveValueLimit, 100<<10), time.Time{})
+		s.run(wantCode, ImportCommand, strings.Join(lines, ""), "--jsonl", "-", "--prefix", bucket+"/")
+	}
+	func() {
+		s, err := server.Open(t.Context(), server.Config{Dir: dir, Listen: "127.0.0.1:0",
+			Logger: slog.New(slog.DiscardHandler)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer s.Close()
+		go func() { _ = s.Run(t.Context()) }() // the commands fail if it does
+		for _, bucket := range []string{"online", "offline"} {
+			change := ring.Change{Do: ring.Bucket, Bucket: bucket, Rule: "linearizable"}
+			if _, err := s.Client().MembersOrSelf(t.Context(), &change, false); err != nil {
+				t.Fatal(err)
+			}
+		}
+		node := hashStore{t, []string{"--known-nodes", filepath.Join(t.TempDir(), "known"), "--timeout", "1m",
+			"--addr", s.Addr()}}
+		importInto(node, "online", 0)
+		importInto(node, "lww", cli.ExitFailed)
+	}()
+	directory := hashStore{t, []string{"--data", dir}}
+	importInto(directory, "offline", 0)
+	importInto(directory, "lww", cli.ExitFailed)
 }
 
 func TestImportAndExportKeepTheTypeOfALargeSet(t *testing.T) {

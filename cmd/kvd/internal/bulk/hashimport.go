@@ -16,6 +16,7 @@ import (
 	"kvd/lsm"
 	"kvd/replication/client"
 	"kvd/replication/ring"
+	"kvd/replication/version"
 )
 
 // maxSingleHashBytes is the size above which a hash that the input has as a single value is stored
@@ -213,13 +214,11 @@ func (l *hashLoader) addOwner(ctx context.Context, id hashpages.ID, it formats.P
 
 // probe returns the reason why the bucket of a claim cannot store pages, or nil.
 func (l *hashLoader) probe(ctx context.Context, c *hashpages.Claim) (refusal, err error) {
-	if !isCluster(l.im.Store) && string(ring.BucketOf(c.Key)) != ring.Atomic {
-		return hashpages.ErrNoPages, nil // the front end has no transactions there
-	}
 	switch s := l.im.Store.(type) {
 	case Offline:
-		if s.Pairs.CanGrow() { // the legacy layout has no linearizable bucket
-			return nil, nil
+		rules, err := s.Pairs.Buckets()
+		if policy, _ := rules.Of(c.Key); err != nil || policy == version.Linearizable {
+			return nil, err
 		}
 	case Remote:
 		_, err := s.Transact(ctx, client.Txn{Reads: [][]byte{c.Key},

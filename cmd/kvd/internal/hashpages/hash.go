@@ -19,9 +19,8 @@ var (
 		"it is missing: restore the key from a backup, or delete it")
 	ErrTooLarge = errors.New("the hash or set is too large for this command: read it with HSCAN " +
 		"or SSCAN, and write it with HSET or SADD")
-	ErrNoPages = errors.New("a large hash or set requires the bucket atomic on a standalone " +
-		"node, and in a cluster a linearizable bucket and the current version of kvd on all " +
-		"members")
+	ErrNoPages = errors.New("a large hash or set requires a linearizable bucket, and in a " +
+		"cluster the current version of kvd on all members")
 )
 
 // Reader reads the parts of a hash; see frontend.Txn. A read that fails returns an absent key, and
