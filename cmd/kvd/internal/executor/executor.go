@@ -82,9 +82,7 @@ func (x *Executor) execute(ctx context.Context, c *frontend.Command) error {
 	case routeMulti:
 		return x.runMulti(ctx, c)
 	case routeEachKey:
-		err = c.Options.Meter.Retry(ctx, func() error {
-			return x.runEachKey(ctx, c, client.ErrNotLinearizable)
-		})
+		err = c.Options.Meter.Retry(ctx, func() error { return x.runOnThisNode(ctx, c) })
 	case routePartition:
 		err = c.Options.Meter.Retry(ctx, func() error { return x.runInPartition(ctx, c) })
 	}
@@ -116,6 +114,18 @@ func (x *Executor) increment(ctx context.Context, c *frontend.Command) (isDone b
 	}
 	err = writeError(err)
 	return !isAny(err, client.ErrNoNumber, client.ErrOverflow, client.ErrNotLinearizable), err
+}
+
+// runOnThisNode runs a command key by key. If the command or its MULTI has exceeded a native
+// transaction, it first attempts a conditional one, because a large hash cannot be written without.
+func (x *Executor) runOnThisNode(ctx context.Context, c *frontend.Command) error {
+	if x.HasNativeTxns() {
+		err := x.runHere(ctx, jobOf(c, true))
+		if !exceedsTxn(err) && !errors.Is(err, client.ErrNotLinearizable) {
+			return err
+		}
+	}
+	return x.runEachKey(ctx, c, client.ErrNotLinearizable)
 }
 
 // runInPartition runs a command on one hash tag of a cluster. Its fallbacks depend on what only an

@@ -5,7 +5,6 @@ import (
 	"errors"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/lsm/kv"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -26,7 +25,7 @@ func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) (next i
 		}
 		// Outside the bucket atomic, earlier versions ran a command key by key and a MULTI command
 		// by command, so the limits of a native transaction must not refuse them.
-		isTooLarge := frontend.IsTooLarge(err) || has[*kv.BatchSizeError](err)
+		isTooLarge := exceedsTxn(err)
 		if x.isAlwaysNative || !isTooLarge && !errors.Is(err, client.ErrNotLinearizable) {
 			b.Fail(err)
 			return width

@@ -90,6 +90,28 @@ func TestMultiBeyondANativeTransactionRunsInASecondBucket(t *testing.T) {
 	}
 }
 
+func TestMultiBeyondANativeTransactionWritesALargeHash(t *testing.T) {
+	t.Parallel()
+	f := startFrontEnds(t, standaloneIn(t, "linearizable"))
+	defer f.close()
+	conn := f.dial(viaRedis)
+	const size, reads = 1 << 20, 70
+	conn.expect(t, fmt.Sprintf("SETRANGE a %d x => %d", size-1, size), hsetLarge("h"))
+	got := conn.exec(append(slices.Repeat([]string{"GETRANGE a -1 -1"}, reads), "HSET h new 1")...).texts()
+	if want := strings.Repeat("x ", reads) + "1"; got != want {
+		t.Errorf("got %q", got)
+	}
+	conn.expect(t, "HGET h new => 1", "HLEN h => 131")
+
+	// Each command replaces a page, and together they exceed a native transaction.
+	const writes = 50_000
+	conn.expect(t, "HSET wide "+strings.Join(series(2000, "f# "+strings.Repeat("v", 60)), " ")+" => 2000")
+	got = conn.exec(slices.Repeat([]string{"HINCRBY wide n 1"}, writes)...).texts()
+	if want := strings.Join(series(writes, "#"), " "); got != want {
+		t.Errorf("got %.200q", got)
+	}
+}
+
 func TestCommandBeyondANativeTransactionRunsInASecondBucket(t *testing.T) {
 	t.Parallel()
 	f := startFrontEnds(t, standaloneIn(t, "linearizable"))
