@@ -43,7 +43,6 @@ var causes = []struct {
 	phrase string
 	cause  error
 }{
-	{ErrBadRequest, whichIsPast, ErrExpiryPassed},
 	{ErrBadRequest, `no change "`, errors.ErrUnsupported},             // wire value
 	{ErrBadRequest, "unknown setting", ErrUnknownOption},              // wire value
 	{ErrBadRequest, "has changed since the plan", ErrOutdatedPlan},    // wire value
@@ -78,6 +77,10 @@ func Cause(err error) error {
 		}
 	}
 	text := err.Error()
+	// A caller may delete the key for this cause, so a key that the text quotes must not match.
+	if isBadRequest && strings.HasSuffix(text, whichIsPast) {
+		return ErrExpiryPassed
+	}
 	for _, c := range causes {
 		isInClass := c.class == nil || errors.Is(err, c.class) ||
 			c.class == ErrBadRequest && isChange

@@ -143,6 +143,18 @@ func TestCauseOfCurrentErrors(t *testing.T) {
 	}
 }
 
+func TestQuotedKeyIsNotAPassedExpiry(t *testing.T) {
+	txn := Txn{Reads: [][]byte{[]byte("b/which is past"), []byte("b/other")}}
+	err := txn.CheckTag()
+	if err == nil || !strings.Contains(err.Error(), whichIsPast) {
+		t.Fatalf("the error is %v", err)
+	}
+	checkCause(t, AppendOpError(nil, err, false), "")
+	if cause := Cause(err); cause != nil {
+		t.Errorf("%v has the cause %v", err, cause)
+	}
+}
+
 func TestCauseOfLocalErrors(t *testing.T) {
 	_, invalidResponse := DecodeAnswer([]byte{0xff})
 	_, passed := (&Op{Expires: 1}).EndsAt(2)
