@@ -37,12 +37,12 @@ func TestCallsFailAfterWriterAbortsStream(t *testing.T) {
 	ran := make(chan error, 1)
 	go func() { ran <- l.out.run() }()
 	deadline := time.Now().Add(time.Minute)
-	given, err := l.begin(t.Context(), deadline, 0, []byte("x"), nil)
+	given, err := l.begin(t.Context(), deadline, 0, []byte("x"), nil, untilDeadline)
 	if err != nil {
 		t.Fatal(err)
 	}
 	<-f.entered
-	queued, err := l.begin(t.Context(), deadline, 0, []byte("y"), nil)
+	queued, err := l.begin(t.Context(), deadline, 0, []byte("y"), nil, untilDeadline)
 	if err != nil {
 		t.Fatal(err)
 	}

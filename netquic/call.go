@@ -17,8 +17,9 @@ import (
 type call struct {
 	done chan struct{} // receives one token each time the call is claimed
 
-	state atomic.Uint64 // id while a response is awaited, else callFree or callClaimed
-	timer *time.Timer   // stopped between uses
+	state        atomic.Uint64 // id while a response is awaited, else callFree or callClaimed
+	isRepeatable atomic.Bool   // see untilSilent; set before state
+	timer        *time.Timer   // stopped between uses
 
 	id     uint64
 	batch  uint64        // groupWriter.taken when the request was queued

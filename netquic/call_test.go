@@ -289,7 +289,7 @@ func TestCallsAllocateNothing(t *testing.T) {
 			return b
 		}
 		one := func() {
-			k, err := cl.begin(ctx, deadline, time.Hour, req, dst)
+			k, err := cl.begin(ctx, deadline, time.Hour, req, dst, untilDeadline)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -334,7 +334,7 @@ func TestWithdraw(t *testing.T) {
 	l.slots.Store(new([]*call))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	_, _, err := l.call(ctx, time.Now().Add(time.Hour), true, []byte("one"), nil)
+	_, _, err := l.call(ctx, time.Now().Add(time.Hour), true, []byte("one"), nil, untilDeadline)
 	if !errors.Is(err, context.Canceled) || errors.Is(err, ErrInDoubt) {
 		t.Fatal(err)
 	}
@@ -343,7 +343,7 @@ func TestWithdraw(t *testing.T) {
 		t.Fatalf("%+v, %v", f, err)
 	}
 	l.out.taken++ // written
-	_, _, err = l.call(ctx, time.Now().Add(time.Hour), true, []byte("two"), nil)
+	_, _, err = l.call(ctx, time.Now().Add(time.Hour), true, []byte("two"), nil, untilDeadline)
 	if !errors.Is(err, context.Canceled) {
 		t.Fatal(err)
 	}

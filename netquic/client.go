@@ -88,25 +88,30 @@ func (c *Client) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if !has {
 		deadline = time.Now().Add(c.o.CallTimeout)
 	}
-	return c.call(ctx, deadline, !has, req, dst)
+	return c.call(ctx, deadline, !has, req, dst, untilDeadline)
 }
 
 // CallBy is like Call with an explicit deadline, after which it fails with ErrTimeout. It avoids
 // the cost of creating a context for each request.
 func (c *Client) CallBy(ctx context.Context, deadline time.Time, req, dst []byte) ([]byte, error) {
+	return c.callBy(ctx, deadline, req, dst, untilDeadline)
+}
+
+func (c *Client) callBy(ctx context.Context, deadline time.Time, req, dst []byte, p persistence) (
+	[]byte, error) {
 	if own, has := ctx.Deadline(); has && !deadline.Before(own) {
-		return c.call(ctx, own, false, req, dst)
+		return c.call(ctx, own, false, req, dst, p)
 	}
 	if !time.Now().Before(deadline) {
 		return dst, &CallError{Addr: c.addr, Err: ErrTimeout}
 	}
-	return c.call(ctx, deadline, true, req, dst)
+	return c.call(ctx, deadline, true, req, dst, p)
 }
 
 // call sends a request, and retries it until the deadline while it is known to have had no effect.
 // timed means that ctx does not enforce the deadline.
-func (c *Client) call(ctx context.Context, deadline time.Time, timed bool, req, dst []byte) (
-	[]byte, error) {
+func (c *Client) call(ctx context.Context, deadline time.Time, timed bool, req, dst []byte,
+	p persistence) ([]byte, error) {
 	if n := requestBytes + len(req); n > c.o.MaxFrameBytes {
 		return dst, &SizeError{Bytes: n, MaxBytes: c.o.MaxFrameBytes}
 	}
@@ -118,6 +123,9 @@ func (c *Client) call(ctx context.Context, deadline time.Time, timed bool, req, 
 		l = c.links[c.next.Add(1)%uint32(len(c.links))]
 	}
 	for {
+		if p != untilDeadline && !c.Connected() {
+			return dst, &CallError{Addr: c.addr, Err: errNotConnected}
+		}
 		s, err := l.acquire(ctx, deadline)
 		if err != nil {
 			return dst, &CallError{Addr: c.addr, Err: err}
@@ -127,7 +135,7 @@ func (c *Client) call(ctx context.Context, deadline time.Time, timed bool, req, 
 		} else if err != nil {
 			return dst, &CallError{Addr: c.addr, Err: err}
 		}
-		resp, retry, err := s.nextStream().call(ctx, deadline, timed, req, dst)
+		resp, retry, err := s.nextStream().call(ctx, deadline, timed, req, dst, p)
 		if !retry {
 			return resp, err
 		}

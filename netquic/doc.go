@@ -26,6 +26,9 @@
 //     retry, automatically and within the deadline.
 //   - The request was sent, but its outcome is unknown. The error matches [ErrInDoubt].
 //
+// A caller that can turn to other servers uses [Client.CallOnce], which does not retry and can end
+// as soon as the server stops responding to pings.
+//
 // A response that arrives late is discarded, and is never delivered to another call.
 //
 // A [Server] rejects requests beyond its limits immediately. [Server.Shutdown] finishes running

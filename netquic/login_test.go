@@ -85,7 +85,7 @@ func TestLoginOncePerConnection(t *testing.T) {
 	}
 
 	first := c.links[0].current.Load()
-	_, _, _ = first.streams[1].call(t.Context(), time.Time{}, false, greeting("bob"), nil)
+	_, _, _ = first.streams[1].call(t.Context(), time.Time{}, false, greeting("bob"), nil, untilDeadline)
 	wantServedAs(t, c, "alice") // a second greeting changes nothing
 
 	first.close(ReasonDone, "", ErrClosed)

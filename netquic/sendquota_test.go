@@ -106,7 +106,7 @@ func TestQuotaWaitIsCancelable(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		begin := func(ctx context.Context, after time.Duration, want error) {
 			req := make([]byte, largeQuotaBytes)
-			if _, err := l.begin(ctx, time.Now().Add(after), 0, req, nil); !errors.Is(err, want) {
+			if _, err := l.begin(ctx, time.Now().Add(after), 0, req, nil, untilDeadline); !errors.Is(err, want) {
 				t.Errorf("%v, want %v", err, want)
 			}
 		}

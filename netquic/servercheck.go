@@ -48,7 +48,7 @@ func (s *session) runCheck(ctx context.Context, deadline time.Time, timed bool,
 		return false, nil
 	}
 	final, err := check(func(req []byte) (resp []byte, err error) {
-		resp, retry, err = s.nextStream().call(ctx, deadline, timed, req, nil)
+		resp, retry, err = s.nextStream().call(ctx, deadline, timed, req, nil, untilDeadline)
 		if e, ok := err.(*CallError); ok {
 			err = e.Err // the check may be in doubt, but the caller's request was not sent
 		}

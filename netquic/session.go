@@ -26,6 +26,7 @@ type session struct {
 	waiting  atomic.Int64  // calls in flight
 	window   callWindow
 	clock    serverClock
+	detector silenceDetector
 
 	verified  atomic.Bool   // it has passed the check of Client.CheckServer
 	verifying chan struct{} // holds a token while that check runs
@@ -64,7 +65,7 @@ func newSession(c *Client, qc *quic.Conn, token string) (*session, error) {
 func (s *session) greet(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, handshakeTimeout, ErrTimeout)
 	defer cancel()
-	_, _, err := s.streams[0].call(ctx, time.Time{}, false, greeting(s.token), nil)
+	_, _, err := s.streams[0].call(ctx, time.Time{}, false, greeting(s.token), nil, untilDeadline)
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
@@ -130,7 +131,7 @@ type clientStream struct {
 // begin queues a request and returns its call. It waits for send quota until ctx is done or the
 // deadline passes. It returns errDraining if the stream accepts no more calls.
 func (l *clientStream) begin(ctx context.Context, deadline time.Time, minMargin time.Duration,
-	req, dst []byte) (*call, error) {
+	req, dst []byte, p persistence) (*call, error) {
 	w := l.out
 	bytes := requestBytes + len(req)
 	quota := w.quotaFor(bytes)
@@ -153,6 +154,7 @@ func (l *clientStream) begin(ctx context.Context, deadline time.Time, minMargin 
 	k.id += maxSlots // the next use of this slot
 	k.dst, k.err, k.retry, k.inDoubt = dst, nil, false, false
 	k.batch, k.offset = w.taken, len(w.out)
+	k.isRepeatable.Store(p == untilSilent)
 	k.state.Store(k.id)
 	l.s.waiting.Add(1)
 	k.bytes, k.margin = bytes, 0
@@ -223,13 +225,13 @@ func (l *clientStream) end(k *call) {
 
 // call sends one request on this stream and waits for its response. If retry is true, the request
 // had no effect and may be resent on another connection.
-func (l *clientStream) call(ctx context.Context, deadline time.Time, timed bool, req, dst []byte) (
-	resp []byte, retry bool, err error) {
+func (l *clientStream) call(ctx context.Context, deadline time.Time, timed bool, req, dst []byte,
+	p persistence) (resp []byte, retry bool, err error) {
 	if err := l.s.window.await(ctx, deadline, &l.s.waiting); err != nil {
 		return dst, false, &CallError{Addr: l.s.c.addr, Err: err}
 	}
 	for minMargin := time.Duration(0); ; {
-		resp, retry, err = l.attempt(ctx, deadline, timed, minMargin, req, dst)
+		resp, retry, err = l.attempt(ctx, deadline, timed, minMargin, req, dst, p)
 		late, isLate := err.(lateError)
 		if !isLate {
 			return resp, retry, err
@@ -250,10 +252,10 @@ func (lateError) Error() string { return errExpired.Error() }
 
 // attempt is like call, but returns a lateError instead of repeating a request that arrived late.
 func (l *clientStream) attempt(ctx context.Context, deadline time.Time, timed bool,
-	minMargin time.Duration, req, dst []byte) (resp []byte, retry bool, err error) {
+	minMargin time.Duration, req, dst []byte, p persistence) (resp []byte, retry bool, err error) {
 	window := &l.s.window
 	_, isIdle := ctx.(idleContext)
-	k, err := l.begin(ctx, deadline, minMargin, req, dst)
+	k, err := l.begin(ctx, deadline, minMargin, req, dst, p)
 	if err != nil {
 		window.leave(l.s.waiting.Load()) // pass on the turn
 	}
@@ -264,6 +266,9 @@ func (l *clientStream) attempt(ctx context.Context, deadline time.Time, timed bo
 		return dst, false, &CallError{Addr: l.s.c.addr, Err: err}
 	}
 	defer l.end(k)
+	if p != untilDeadline {
+		l.s.watch()
+	}
 	if isIdle {
 		defer l.s.setAside()()
 	} else if inFlight := l.s.waiting.Load(); window.isSampled(k.id, inFlight) {
@@ -342,7 +347,9 @@ func (l *clientStream) read() {
 				l.observe(parseClockReport(f.body))
 				continue
 			}
-			l.deliver(f)
+			if f.id != pingID {
+				l.deliver(f)
+			}
 			isAnswered = isAnswered || f.id == marker
 		}
 		if isAnswered {

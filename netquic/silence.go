@@ -1,0 +1,136 @@
+package netquic
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// A server that is killed, stopped or cut off sends no notice, and its connection times out only
+// after many seconds. While a response is due and no packet arrives, a client that has other
+// servers to turn to therefore pings this one, and counts for how long it is silent. Packets,
+// unlike responses, do not wait for a disk or behind a large value.
+const (
+	// pingInterval is the time between two checks, and so between two pings.
+	pingInterval = 20 * time.Millisecond
+	// After baseSilence plus twice its minimum round trip, a server is silent. A smoothed estimate
+	// would learn to tolerate a server that stutters.
+	baseSilence = 100 * time.Millisecond
+	// suspectChecks is for how many checks, or 2 s, a server that was silent remains suspect.
+	suspectChecks = 100
+)
+
+var (
+	errSilent       = errors.New("the server has stopped responding")
+	errNotConnected = errors.New("no connection")
+)
+
+// CallOnce is like CallBy, for a caller that can turn to another server. It does not connect, and
+// does not repeat a request that this server has not executed. If isRepeatable is set, it also ends
+// as soon as the server is silent, with an unknown outcome.
+func (c *Client) CallOnce(ctx context.Context, deadline time.Time, req, dst []byte,
+	isRepeatable bool) ([]byte, error) {
+	if isRepeatable {
+		return c.callBy(ctx, deadline, req, dst, untilSilent)
+	}
+	return c.callBy(ctx, deadline, req, dst, untilClosed)
+}
+
+// IsSuspect reports whether the server has been silent during a CallOnce, and has not responded
+// promptly for 2 s since. Other servers should then be tried first.
+func (c *Client) IsSuspect() bool {
+	s := c.links[0].current.Load()
+	return s != nil && s.detector.isSuspect.Load()
+}
+
+// persistence is how long a call keeps trying one server.
+type persistence uint8
+
+const (
+	untilDeadline persistence = iota
+	untilClosed               // until the connection ends
+	untilSilent
+)
+
+// silenceDetector watches one session. It counts its own checks instead of time, so that a pause
+// of this process is not taken for a failure of the server.
+type silenceDetector struct {
+	isArmed   atomic.Bool // the timer is set, or check is running
+	isSuspect atomic.Bool
+
+	mu      sync.Mutex
+	timer   *time.Timer
+	packets uint64 // received by the last check
+	quiet   int    // consecutive checks without a packet
+	suspect int    // remaining checks for which the server is suspect
+}
+
+// watch starts the checks, unless they are running. The caller's call counts as waiting already.
+func (s *session) watch() {
+	d := &s.detector
+	if d.isArmed.Load() || d.isArmed.Swap(true) {
+		return
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.packets, d.quiet = s.qc.ConnectionStats().PacketsReceived, 0
+	if d.timer == nil {
+		d.timer = stoppedTimer(s.checkSilence)
+	}
+	d.timer.Reset(pingInterval)
+}
+
+func (s *session) checkSilence() {
+	d := &s.detector
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	stats := s.qc.ConnectionStats()
+	d.quiet++
+	if stats.PacketsReceived != d.packets {
+		d.packets, d.quiet = stats.PacketsReceived, 0
+	}
+	d.suspect = max(d.suspect-1, 0)
+	// Calls that began while the server was silent end after a further period.
+	if limit := int((baseSilence + 2*stats.MinRTT) / pingInterval); d.quiet >= limit {
+		d.suspect = suspectChecks
+		d.isSuspect.Store(true)
+		if d.quiet%limit == 0 {
+			s.endRepeatable()
+		}
+	}
+	if s.ended() {
+		d.suspect = 0
+	}
+	d.isSuspect.Store(d.suspect > 0)
+	if d.suspect == 0 {
+		// A call that begins now either finds the detector disarmed, or is seen below.
+		d.isArmed.Store(false)
+		if s.ended() || s.waiting.Load() == 0 || d.isArmed.Swap(true) {
+			return
+		}
+	}
+	if time.Duration(d.quiet)*pingInterval > stats.MinRTT {
+		// Every release responds to a request with a zero timeout, and does not execute it.
+		s.streams[0].out.trySend(appendRequest(nil, pingID, 0, nil))
+	}
+	d.timer.Reset(pingInterval)
+}
+
+// pingID is the ID of no call.
+const pingID = 0
+
+// endRepeatable fails the calls that wait only until the server is silent.
+func (s *session) endRepeatable() {
+	for _, l := range s.streams {
+		for _, k := range *l.slots.Load() {
+			id := k.state.Load()
+			if id == callFree || id == callClaimed || !k.isRepeatable.Load() || !k.claim(id) {
+				continue
+			}
+			k.err, k.inDoubt = errSilent, true
+			k.done <- struct{}{}
+		}
+	}
+}

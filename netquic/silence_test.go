@@ -1,0 +1,61 @@
+package netquic
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"time"
+)
+
+// sleeper responds after as many tenths of a second as the request has bytes.
+var sleeper = handler(func(_ context.Context, req, dst []byte) ([]byte, error) {
+	time.Sleep(time.Duration(len(req)) * 100 * time.Millisecond)
+	return dst, nil
+})
+
+func TestSilenceEndsOnlyRepeatableCalls(t *testing.T) {
+	inSimulatedTime(t, func(t *testing.T) {
+		r := &holdingRelay{latency: time.Millisecond}
+		c := dialRelayed(t, serve(t, sleeper, Options{}), r)
+		call := func(req []byte, isRepeatable bool) (time.Duration, error) {
+			began := time.Now()
+			_, err := c.CallOnce(t.Context(), began.Add(5*time.Second), req, nil, isRepeatable)
+			return time.Since(began), err
+		}
+		if took, err := call(make([]byte, 10), true); err != nil || c.IsSuspect() {
+			t.Errorf("a slow server that responds to pings: %v after %v; suspect: %v", err, took, c.IsSuspect())
+		}
+		time.Sleep(time.Second)
+
+		r.hold(time.Second)
+		took, err := call(nil, true)
+		if !errors.Is(err, ErrInDoubt) || took < 100*time.Millisecond || took > 140*time.Millisecond || !c.IsSuspect() {
+			t.Errorf("a silent server: %v after %v; suspect: %v", err, took, c.IsSuspect())
+		}
+		if took, err := call(nil, false); err != nil {
+			t.Errorf("a call that cannot be repeated: %v after %v", err, took)
+		}
+		for _, want := range []bool{true, false} {
+			if time.Sleep(1500 * time.Millisecond); c.IsSuspect() != want {
+				t.Errorf("suspect after it has recovered: %v", !want)
+			}
+		}
+		if m := c.Metrics(); m.Late > 1 {
+			t.Errorf("%d responses count as late", m.Late)
+		}
+	})
+}
+
+// The caller turns to another server, instead of waiting until this one is back.
+func TestCallOnceDoesNotWaitForAStoppedServer(t *testing.T) {
+	inSimulatedTime(t, func(t *testing.T) {
+		s := serve(t, sleeper, Options{})
+		c := dialRelayed(t, s, &holdingRelay{latency: time.Millisecond})
+		go s.Shutdown(t.Context())
+		began := time.Now()
+		_, err := c.CallOnce(t.Context(), began.Add(5*time.Second), nil, nil, false)
+		if took := time.Since(began); err == nil || errors.Is(err, ErrInDoubt) || took > 10*time.Millisecond {
+			t.Errorf("%v after %v", err, took)
+		}
+	})
+}
