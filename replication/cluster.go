@@ -420,6 +420,19 @@ func (c *Cluster) PeerRefused(name string, byPeer bool, err error) {
 // still served.
 func (c *Cluster) Drain() { c.node.Drain() }
 
+// HandOver asks the peers to stop choosing this node, and waits until the requests that they have
+// forwarded are done, for at most a second. Call it after Drain, and before the transport closes.
+func (c *Cluster) HandOver(ctx context.Context) {
+	done, s := make(chan struct{}), c.newStepping()
+	s.Post(env.Control, func() { c.core.Env.HandOver(func() { close(done) }) })
+	c.drive(s)
+	select {
+	case <-done:
+	case <-c.ended:
+	case <-ctx.Done():
+	}
+}
+
 // Node returns the [Node] that serves local requests, such as status and checkpoints.
 func (c *Cluster) Node() *Node { return c.node }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -77,8 +78,9 @@ func (c *Cluster) HasMemberWithoutTransactions() bool {
 // so the handler must make its writes conditional on its reads.
 //
 // If mayWrite is set, the handler is called at most once: not at all after an error, unless the
-// error matches wire.ErrInDoubt. Otherwise it may be called on several nodes. Invoke returns
-// wire.ErrTxnUnsupported if the leader may run an older version.
+// error matches wire.ErrInDoubt. After TrackInvocations, it may be called again if the leader
+// fails, but at most one call commits. Without mayWrite, it may be called on several nodes. Invoke
+// returns wire.ErrTxnUnsupported if the leader may run an older version.
 func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool) ([]byte, error) {
 	if err := c.closed(); err != nil {
 		return nil, err
@@ -123,9 +125,10 @@ func (c *Cluster) closedFor(ctx context.Context, kind wire.Kind) error {
 
 // invoke performs an EffectInvoke.
 func (c *Cluster) invoke(s *stepping, e *Effect) {
-	v, token, payload := &c.invocations, e.Token, e.Message
+	op, _ := wire.DecodeOp(e.Message) // the core has decoded it before
+	v, token, payload := &c.invocations, e.Token, op.Value
 	handler, size := v.handler.Load(), int64(len(payload))
-	if handler == nil {
+	if handler == nil || op.Attempt != nil && !c.core.Env.TracksInvocations() {
 		c.invoked(s, token, []byte{byte(wire.StatusOK), invokeNoHandler})
 		return
 	}
@@ -138,13 +141,22 @@ func (c *Cluster) invoke(s *stepping, e *Effect) {
 	}
 	deadline := c.born.Add(e.Deadline)
 	go func() {
-		result := (*handler)(v.ctx, deadline, payload)
+		ctx, tracked := withAttempt(v.ctx, op.Key, op.Attempt)
+		response := appendInvoked(nil, (*handler)(ctx, deadline, payload))
 		release()
-		response := append(make([]byte, 0, 2+len(result)), byte(wire.StatusOK), invokeHandled)
+		if tracked != nil && tracked.isVoid.Load() {
+			response = nil
+		}
 		s := c.newStepping()
-		c.invoked(s, token, append(response, result...))
+		c.invoked(s, token, response)
 		c.drive(s)
 	}()
+}
+
+// appendInvoked appends the response to an invocation whose handler has returned result.
+func appendInvoked(dst, result []byte) []byte {
+	dst = append(slices.Grow(dst, 2+len(result)), byte(wire.StatusOK), invokeHandled)
+	return append(dst, result...)
 }
 
 // invoked queues the response to an invocation for its shard.

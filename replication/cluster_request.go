@@ -77,6 +77,9 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if kind == wire.KindAwait {
 		return append(dst, c.await(ctx, req)...), nil
 	}
+	if kind == wire.KindTransact {
+		return append(dst, c.transact(ctx, req)...), nil
+	}
 	return append(dst, c.ask(ctx, req)...), nil
 }
 

@@ -7,6 +7,7 @@ import (
 
 	"kvd/lsm/budget"
 	"kvd/lsm/procs"
+	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
 	"kvd/replication/wire"
@@ -144,7 +145,7 @@ func (c *Cluster) answer(all []answeredCall) {
 	now := time.Now()
 	for i := range all {
 		a := &all[i]
-		s := wire.Status(a.resp[0])
+		s := attempt.StatusOf(a.resp)
 		ok := s == wire.StatusOK || s == wire.StatusNotFound || s == wire.StatusCondition
 		c.node.ops[a.kind].Record(now.Sub(a.began), ok)
 		if a.read != nil {

@@ -320,10 +320,10 @@ func TestPutAllWaitsForAReplicaOnlyWhileItIsResponsive(t *testing.T) {
 		}
 		timed()
 		l.down[last].Store(true) // its connections stay up
-		if took := timed(); took < env.SilentAfter || took > env.SilentAfter+env.ProbeInterval {
+		if took := timed(); took < env.SilentAfter || took > env.SilentAfter+env.CheckInterval {
 			t.Errorf("the first write without the replica took %v", took)
 		}
-		if took := timed(); took >= env.ProbeInterval {
+		if took := timed(); took >= env.CheckInterval {
 			t.Errorf("a write waited %v for a replica that is known to be silent", took)
 		}
 		if differing, err := c.CompareAll(t.Context(), pairs); err != nil || differing != nil {

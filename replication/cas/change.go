@@ -2,6 +2,7 @@ package cas
 
 import (
 	"bytes"
+	"errors"
 	"strconv"
 
 	"kvd/replication/wire"
@@ -21,6 +22,16 @@ type Request struct {
 	IsFresh bool
 	// KeepsExpiry makes an increment use Ends only if the counter has no expiry yet.
 	KeepsExpiry bool
+	// Ticket, unless it is 0, restricts the request to the round of that position, and to later
+	// positions. A request that cannot run there fails with ErrOtherRound.
+	Ticket At
+	// IsFence makes the request change nothing, and complete once the record of its key has been
+	// chosen in this round. No proposal of an earlier round can take effect afterwards. The round
+	// must be later than that of Ticket.
+	IsFence bool
+	// For a fence that is done: the state of the key, and the version of the commit record.
+	Fenced       KeyState
+	FencedCommit At
 
 	// Generation replaces the tombstone in the revision of a key that has no record. It must differ
 	// from all its earlier values once a record of the key has been purged. A Lead sets it.
@@ -38,9 +49,31 @@ type Request struct {
 	// precedesLearn is set if the request was queued before a Learn was sent for its key. The
 	// responses to that Learn then confirm the round, and the request needs no Confirm.
 	precedesLearn bool
-	sentEarlier   bool // IsSent was set in an earlier round
 	spansKeys     bool // Txn has several keys, so the committer executes it
 	addsData      bool // at its last evaluation, it wrote a value that a full disk refuses
+}
+
+var (
+	// ErrOtherRound fails a request whose Ticket does not fit the round. Nothing was changed.
+	ErrOtherRound = errors.New("the ticket of the request is for another round")
+	// ErrRoundEnded fails a write that was proposed in a round that ended before the proposal was
+	// seen chosen. It may have been chosen, or may still be.
+	ErrRoundEnded error = &wire.InDoubtError{Need: 1}
+)
+
+// KeyState identifies the state of a key: its version or, if that is 0 because the key has no
+// record, a purge generation that is at least the one in which it had none.
+type KeyState struct {
+	Version At
+	Gen     uint64
+}
+
+// fitsRound reports whether the ticket of r lets it run now.
+func (r *Request) fitsRound(l *Lead) bool {
+	if r.IsFence {
+		return r.Ticket.Round() < l.Round
+	}
+	return r.Ticket == 0 || r.Ticket.Round() == l.Round && r.Ticket < l.nextAt()
 }
 
 // prepare records the state of the leader with which the request is evaluated.

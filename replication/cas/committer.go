@@ -14,10 +14,8 @@ import (
 // steps that have become possible, so that no method of the committer is entered twice.
 type committer struct {
 	// These fields outlive a round.
-	arrivals   []*Request // transactions that are not in the lines of their keys yet
-	unresolved []*Request // the batch of a round that ended before it was seen chosen
-	proposed   At         // version of the commit record of unresolved
-	now        int64      // wall clock of the latest event, in Unix milliseconds
+	arrivals []*Request // transactions that are not in the lines of their keys yet
+	now      int64      // wall clock of the latest event, in Unix milliseconds
 
 	isReported   bool // an acceptor has reported a commit record in its promise
 	isRecovering bool // nothing may be served until the commit record has been chosen again
@@ -26,6 +24,7 @@ type committer struct {
 	isDirty      bool // advance has work to do
 	ticks        int  // calls of again
 
+	version At         // of the last commit record that was chosen in this round
 	record  ballot     // of the commit record
 	batch   []*Request // the transactions that are done when record is chosen
 	entries []*keyLock // the keys that record names
@@ -61,12 +60,13 @@ func (l *Lead) CompleteCommit(now int64) {
 }
 
 func (c *committer) isBusy() bool {
-	return len(c.locks)+len(c.arrivals)+len(c.unresolved) > 0 || c.isDue || c.record.isOutstanding()
+	return len(c.locks)+len(c.arrivals) > 0 || c.isDue || c.record.isOutstanding()
 }
 
 // add queues a request and returns true, unless it is for the register of a key without a lock.
 func (c *committer) add(name []byte, r *Request) bool {
-	if r.spansKeys = r.Txn != nil && SpansKeys(r.Txn.Txn); r.spansKeys {
+	r.spansKeys = r.Txn != nil && (r.Txn.UsesCommitRecord || SpansKeys(r.Txn.Txn))
+	if r.spansKeys {
 		c.arrivals, c.isDirty = append(c.arrivals, r), true
 		return true
 	}
@@ -85,16 +85,10 @@ func (c *committer) beginRound(l *Lead) {
 	c.isRecovering = c.isReported && !l.off.commitIgnored
 	c.isDue = c.isDue || c.isRecovering
 	c.isDirty = c.isBusy()
-	if !c.isRecovering {
-		c.abandon(l)
-	}
 }
 
 // endRound dissolves the locks, because another leader may now change their keys.
 func (c *committer) endRound(l *Lead, hadRound bool) {
-	if len(c.batch) > 0 {
-		c.unresolved, c.proposed = c.batch, c.record.next.Version
-	}
 	for _, k := range c.sortedLocks() {
 		for _, r := range k.line {
 			if !r.spansKeys {
@@ -103,8 +97,8 @@ func (c *committer) endRound(l *Lead, hadRound bool) {
 			}
 		}
 	}
-	*c = committer{arrivals: append(c.waiting, c.arrivals...), unresolved: c.unresolved,
-		proposed: c.proposed, now: c.now, isDue: c.isDue && !hadRound}
+	*c = committer{arrivals: slices.Concat(l.abandon(c.batch), c.waiting, c.arrivals), now: c.now,
+		isDue: c.isDue && !hadRound}
 }
 
 // advance takes all steps that are possible.
@@ -172,6 +166,9 @@ func (c *committer) step(l *Lead) {
 // evaluate executes a transaction that is ready. It joins the batch if it writes, or if it has seen
 // a write of the batch. Otherwise it has seen only committed state, and needs only a Confirm.
 func (c *committer) evaluate(l *Lead, r *Request) {
+	if l.refusesTicket(r) {
+		return
+	}
 	t := r.Txn
 	r.prepare(l, c.now)
 	writes := r.checkTxn(func(key []byte) Record {
@@ -213,7 +210,7 @@ func (c *committer) isAwaited() bool {
 // propose proposes a commit record with the writes of the batch, and with the entries of the
 // previous record that are neither applied nor replaced.
 func (c *committer) propose(l *Lead) {
-	var value []byte
+	var value, notes []byte
 	c.entries, c.isDue = emptied(c.entries), false
 	for _, k := range c.named {
 		if !k.isApplied && !k.isWritten && !l.off.notCarried {
@@ -223,11 +220,13 @@ func (c *committer) propose(l *Lead) {
 	for _, k := range c.held {
 		if k.isWritten {
 			value, c.entries = appendCommitEntry(value, k.name, &k.next), append(c.entries, k)
+			notes = l.note(notes, k.next.Version, l.stateOf(&k.rec), nil)
 		}
 	}
 	if c.record.name == "" {
 		c.record.name = string(CommitKey(l.Partition))
 	}
+	c.record.notes = l.note(notes, l.nextAt(), KeyState{Version: c.version}, c.batch)
 	c.record.proposeNew(l, Record{Deleted: value == nil, Value: value})
 	c.record.mayUseReserve = value != nil && !anyAddsData(c.batch)
 }
@@ -251,7 +250,9 @@ func (c *committer) finishRecord(l *Lead, result ballotResult) {
 	// A later commit record may be on a minority. Proposing this one again ensures that the other
 	// can never be chosen, when the keys that its transactions have read may have changed.
 	case result == learned:
-		c.record.propose(l, c.record.rec, nil)
+		next := l.reproposal(c.record.rec)
+		c.record.notes = l.note(nil, next.Version, KeyState{Version: c.record.rec.Version}, nil)
+		c.record.propose(l, next, nil)
 	case result == chosen && c.isRecovering:
 		c.recovered(l)
 	case result == chosen:
@@ -285,6 +286,7 @@ func (c *committer) committed(l *Lead) {
 		}
 	}
 	l.Done = append(l.Done, c.batch...)
+	c.version = c.record.next.Version
 	c.isChosen, c.batch, c.held = true, emptied(c.batch), emptied(c.held)
 }
 
@@ -325,15 +327,12 @@ func (c *committer) recovered(l *Lead) {
 		return
 	}
 	c.isRecovering, c.isChosen = false, true
-	c.resolve(l, rec.Version)
+	c.version = rec.Version
 	for _, e := range entries {
 		k := c.lockOf(e.Key)
 		k.rec, k.isKnown, k.isNamed = e.Record, true, true
 		c.named, c.unappliedBytes = append(c.named, k), c.unappliedBytes+k.entryBytes()
 		if active := l.keys[k.name]; active != nil {
-			if active.unresolved != nil { // a transaction has overwritten the key since
-				active.failInDoubt(l)
-			}
 			k.line, active.queue = active.queue, nil
 			l.releaseIfIdle(active)
 		}
@@ -345,48 +344,12 @@ func (c *committer) recovered(l *Lead) {
 	}
 }
 
-// resolve determines the outcome of the unresolved batch from the version of the commit record that
-// has been chosen in this round. Every successor of a chosen record has a higher version, so a
-// lower one proves that the batch was never chosen.
-func (c *committer) resolve(l *Lead, version At) {
-	switch {
-	case version == c.proposed:
-		l.Done = append(l.Done, c.unresolved...)
-	case version < c.proposed || l.off.commitAgain:
-		for _, r := range c.unresolved {
-			r.IsSent = false
-		}
-		c.arrivals = append(c.unresolved, c.arrivals...)
-	default:
-		c.abandon(l)
-	}
-	c.unresolved = nil
-}
-
-// abandon fails the transactions of the unresolved batch with an unknown outcome. Those that wrote
-// nothing are queued again.
-func (c *committer) abandon(l *Lead) {
-	for _, r := range c.unresolved {
-		if r.IsSent {
-			l.fail(r, nil)
-		} else {
-			c.arrivals = append(c.arrivals, r)
-		}
-	}
-	c.unresolved = nil
-}
-
 // failRecovery fails all requests, because none can be served without the commit record.
 func (c *committer) failRecovery(l *Lead, why error) {
 	c.isDue = false
-	c.abandon(l)
 	c.failTxns(l, why, func(*Request) bool { return true })
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
-		k := l.keys[name]
-		if k.unresolved != nil {
-			k.failInDoubt(l)
-		}
-		k.reject(l, why)
+		l.keys[name].reject(l, why)
 	}
 }
 

@@ -38,6 +38,10 @@ type Lead struct {
 	// CacheLimit is the memory that the cached records may take, in bytes, or 0 for no limit other
 	// than the size of their keys and values. A negative limit disables the cache.
 	CacheLimit int
+	// AppendNote, unless it is nil, is called for each new version before it is proposed. The
+	// version replaces base, and contains the writes of those requests that have IsSent set. What
+	// the function appends is in Send.Notes of each Accept for that version.
+	AppendNote func(dst []byte, version At, base KeyState, requests []*Request) []byte
 	// Failure is the cause of the next response that is passed to Take, if its verdict is Failed
 	// and the caller knows why. It is reported if no quorum is possible.
 	Failure error
@@ -70,24 +74,25 @@ type cachedKey struct {
 
 // ruleSwitches disable individual protocol rules, so that tests can show that each is necessary.
 type ruleSwitches struct {
-	readAlone, refuseAlone, noWriteBack, staleKnown, tryAgain, tryForgotten, gensMix bool
-	earlierConfirm                                                                   bool
+	readAlone, refuseAlone, noWriteBack, staleKnown, gensMix bool
+	earlierConfirm                                           bool
 
 	// The rules for reads of the leader's own store.
 	rootsIgnored, missedWriteIgnored, failedWriteIgnored, localCopyTrusted, localReadAlone bool
 	staleStore, earlierCompare                                                             bool
 
 	// The rules for transactions.
-	commitIgnored, noFence, firstHasWrites, readsUnlocked, notCarried, commitAgain bool
-	freeWhenApplied, freeWhenFailed, snapshotAlone, dirtyFailure                   bool
+	commitIgnored, noFence, firstHasWrites, readsUnlocked, notCarried bool
+	freeWhenApplied, freeWhenFailed, snapshotAlone, dirtyFailure      bool
 }
 
 // Send is an outgoing message. It is addressed to To or, if To is empty, to all owners except those
 // in But.
 type Send struct {
 	Message
-	To  ring.NodeID
-	But []ring.NodeID
+	To    ring.NodeID
+	But   []ring.NodeID
+	Notes []byte // see Lead.AppendNote
 	// NeedsHedge is set for a Learn of the local acceptor, and for a new Confirm, which the caller
 	// may send to just a quorum. The caller should call [Lead.Hedge] if a response is late.
 	NeedsHedge bool
@@ -114,8 +119,9 @@ const (
 	cacheEntryOverhead = 160      // memory of an entry, apart from its key and value
 
 	// A node has a Lead for each partition, so each keeps only small buffers for reuse.
-	maxSpareKeys    = 4
-	maxSpareEntries = 16 // capacity of a slice
+	maxSpareKeys      = 4
+	maxSpareEntries   = 16 // capacity of a slice
+	maxSpareNoteBytes = 256
 )
 
 // Begin starts Paxos phase 1 with a round higher than any that this node has seen. promised is the
@@ -128,8 +134,7 @@ func (l *Lead) Begin(promised uint64) {
 }
 
 // End abandons the round and invalidates all cached records. Requests that wait for a Confirm are
-// queued again. A proposal that was not seen chosen is retried in the next round, provided that its
-// key has not changed by then.
+// queued again. The writes of a proposal that was not seen chosen fail with ErrRoundEnded.
 func (l *Lead) End() {
 	hadRound := l.Round != 0
 	l.Round, l.IsLeading, l.promised, l.count = 0, false, nil, 0
@@ -141,7 +146,8 @@ func (l *Lead) End() {
 	}
 	c := l.confirms
 	l.confirms = confirmBatch{}
-	for _, k := range l.keys {
+	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
+		k := l.keys[name]
 		k.endRound(l)
 		l.releaseIfIdle(k)
 	}
@@ -158,7 +164,7 @@ func (l *Lead) End() {
 }
 
 // NotePromise discards the cached records if the local acceptor has promised a later round. A write
-// that is proposed from an outdated record would end with an unknown outcome, whereas one that
+// that is proposed from an outdated record would fail with ErrRoundEnded, whereas one that
 // begins with a Learn finds the new leader first, and can be forwarded. Keys that a transaction
 // has locked keep their records, but only until the commit record is cleared.
 func (l *Lead) NotePromise(promised uint64) {
@@ -170,6 +176,9 @@ func (l *Lead) NotePromise(promised uint64) {
 // Add queues a request for the key name, or a transaction with that first key. The request runs as
 // soon as this node is the leader. now is the wall clock in Unix milliseconds.
 func (l *Lead) Add(name []byte, r *Request, now int64) {
+	if l.IsLeading && l.refusesTicket(r) {
+		return
+	}
 	if !l.commits.add(name, r) {
 		if r.IsFresh {
 			l.uncache(name)
@@ -181,8 +190,43 @@ func (l *Lead) Add(name []byte, r *Request, now int64) {
 	l.commits.advance(l, now)
 }
 
-// Unsent removes and returns the queued requests, which are not part of an outstanding or
-// unresolved proposal, so that the caller can forward them to another node.
+// refusesTicket fails a request that may not run in this round, and reports whether it has.
+func (l *Lead) refusesTicket(r *Request) bool {
+	if r.fitsRound(l) {
+		return false
+	}
+	l.fail(r, ErrOtherRound)
+	return true
+}
+
+// Position returns the last position that this round has used, and the highest known purge
+// generation. Together they are a ticket.
+func (l *Lead) Position() (at At, gen uint64) { return makeAt(l.Round, l.count), l.gen }
+
+// note appends the note of a proposal that replaces old, unless it has the same version.
+func (l *Lead) note(dst []byte, version At, old KeyState, requests []*Request) []byte {
+	if l.AppendNote == nil || version == old.Version {
+		return dst
+	}
+	return l.AppendNote(dst, version, old, requests)
+}
+
+func (l *Lead) stateOf(r *Record) KeyState { return KeyState{r.Version, l.gen} }
+
+// abandon fails the writes of a proposal whose round has ended. It returns the other requests of
+// the proposal, which have changed nothing.
+func (l *Lead) abandon(requests []*Request) []*Request {
+	return slices.DeleteFunc(requests, func(r *Request) bool {
+		if r.IsSent {
+			r.Err = ErrRoundEnded
+			l.Done = append(l.Done, r)
+		}
+		return r.IsSent
+	})
+}
+
+// Unsent removes and returns the queued requests, which are not part of an outstanding proposal, so
+// that the caller can forward them to another node.
 func (l *Lead) Unsent() (requests []*Request) {
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		k := l.keys[name]
@@ -194,19 +238,9 @@ func (l *Lead) Unsent() (requests []*Request) {
 	return requests
 }
 
-// GiveUp fails the writes that earlier rounds left unresolved with an unknown outcome. The caller
-// uses it when this node will not start a round to resolve them.
-func (l *Lead) GiveUp() {
-	l.commits.isDue = false
-	l.commits.abandon(l)
-	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
-		k := l.keys[name]
-		if k.unresolved != nil {
-			k.failInDoubt(l)
-			l.releaseIfIdle(k)
-		}
-	}
-}
+// GiveUp withdraws a call of CompleteCommit. The caller uses it when this node will not start a
+// round.
+func (l *Lead) GiveUp() { l.commits.isDue = false }
 
 // Drop fails the pending requests, and discards the cached records, of the keys for which isDropped
 // returns true. The caller uses it for keys whose bucket is no longer linearizable.
@@ -214,9 +248,6 @@ func (l *Lead) Drop(isDropped func(key string) bool, why error) {
 	l.commits.drop(l, isDropped, why)
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		if k := l.keys[name]; isDropped(name) {
-			if k.unresolved != nil {
-				k.failInDoubt(l)
-			}
 			k.queue, k.inFlight = append(k.inFlight, k.queue...), nil
 			k.reject(l, why)
 		}
@@ -440,7 +471,7 @@ func (l *Lead) uncache(name []byte) (c cachedKey, ok bool) {
 // nothing if k has been released already. The next call of activate may reuse k for another key.
 func (l *Lead) releaseIfIdle(k *activeKey) {
 	isBusy := k.state == learning || k.state == accepting || k.isWanted
-	if isBusy || len(k.queue) > 0 || k.unresolved != nil || l.keys[k.name] != k {
+	if isBusy || len(k.queue) > 0 || l.keys[k.name] != k {
 		return
 	}
 	delete(l.keys, k.name)
@@ -448,7 +479,11 @@ func (l *Lead) releaseIfIdle(k *activeKey) {
 		l.cacheRecord(k)
 	}
 	if len(l.spare) < maxSpareKeys {
-		*k = activeKey{queue: emptied(k.queue), responded: k.responded[:0], votes: k.votes[:0]}
+		*k = activeKey{queue: emptied(k.queue), responded: k.responded[:0], votes: k.votes[:0],
+			notes: k.notes[:0]}
+		if cap(k.notes) > maxSpareNoteBytes {
+			k.notes = nil
+		}
 		l.spare = append(l.spare, k)
 	}
 }

@@ -11,20 +11,20 @@ import (
 // activeKey is the leader's state for a key with pending work. At most one Learn or Accept is
 // outstanding for a key, and client requests queue behind it.
 type activeKey struct {
-	name       string
-	state      keyState
-	id         uint64              // ID of the outstanding Learn or Accept
-	gen        uint64              // learning: the purge generation of the counted responses
-	responded  []ring.NodeID       // acceptors that have responded successfully
-	failed     []ring.NodeID       // acceptors that have responded with Failed
-	cause      error               // the first known reason of those in failed
-	justSent   bool                // sent since the last Lead.Again, so not yet due for a resend
-	votes      []ring.NodeID       // learning: acceptors that have voted for rec
-	rec        Record              // learning: the latest record found; else the last chosen
-	next       Record              // accepting: the proposed record
-	queue      []*Request          // requests that have not been evaluated
-	inFlight   []*Request          // requests that are done once next is chosen
-	unresolved *unresolvedProposal // a proposal left over from an earlier round, or nil
+	name      string
+	state     keyState
+	id        uint64        // ID of the outstanding Learn or Accept
+	gen       uint64        // learning: the purge generation of the counted responses
+	responded []ring.NodeID // acceptors that have responded successfully
+	failed    []ring.NodeID // acceptors that have responded with Failed
+	cause     error         // the first known reason of those in failed
+	justSent  bool          // sent since the last Lead.Again, so not yet due for a resend
+	votes     []ring.NodeID // learning: acceptors that have voted for rec
+	rec       Record        // learning: the latest record found; else the last chosen
+	next      Record        // accepting: the proposed record
+	queue     []*Request    // requests that have not been evaluated
+	inFlight  []*Request    // requests that are done once next is chosen
+	notes     []byte        // accepting: see Send.Notes
 
 	// resent is set once the message has been sent again. An acceptor that failed to store one copy
 	// of an Accept may still accept the other.
@@ -49,24 +49,9 @@ const (
 	accepting                 // an Accept for next is outstanding
 )
 
-// unresolvedProposal is a record that was proposed in a round that ended before the record was seen
-// chosen. It may have been chosen, or may still be.
-type unresolvedProposal struct {
-	requests       []*Request
-	base, proposed At     // the versions of the key before and after the proposal
-	gen            uint64 // purge generation when the round ended
-}
-
-// endRound invalidates the state of the key, because another leader may now change it. An
-// outstanding proposal that contains a client's write becomes unresolved. Other requests in flight
-// are queued again.
+// endRound invalidates the state of the key, because another leader may now change it.
 func (k *activeKey) endRound(l *Lead) {
-	isSent := slices.ContainsFunc(k.inFlight, func(r *Request) bool { return r.IsSent })
-	if k.state == accepting && isSent {
-		k.unresolved = &unresolvedProposal{k.inFlight, k.rec.Version, k.next.Version, l.gen}
-	} else {
-		k.queue = append(k.inFlight, k.queue...)
-	}
+	k.queue = append(l.abandon(k.inFlight), k.queue...)
 	k.inFlight, k.isWanted = nil, false
 	if k.state != known || !l.off.staleKnown {
 		k.state = unknown
@@ -82,7 +67,7 @@ func (l *Lead) advance(k *activeKey, now int64) {
 	l.start(k, now)
 }
 
-func (k *activeKey) hasWork() bool { return len(k.queue) > 0 || k.unresolved != nil || k.isWanted }
+func (k *activeKey) hasWork() bool { return len(k.queue) > 0 || k.isWanted }
 
 // start starts the next step for a key that has work, unless a message for the key is outstanding.
 func (l *Lead) start(k *activeKey, now int64) {
@@ -93,11 +78,6 @@ func (l *Lead) start(k *activeKey, now int64) {
 	case unknown:
 		for _, r := range k.queue {
 			r.precedesLearn = true
-		}
-		if k.unresolved != nil {
-			for _, r := range k.unresolved.requests {
-				r.precedesLearn = true
-			}
 		}
 		k.fetch(l)
 	case known:
@@ -130,7 +110,11 @@ func (k *activeKey) sendRequest(l *Lead) {
 	default:
 		return
 	}
-	l.send(Send{Message: m, But: k.responded})
+	s := Send{Message: m, But: k.responded}
+	if k.state == accepting {
+		s.Notes = k.notes
+	}
+	l.send(s)
 }
 
 // handleResponse processes an acceptor's response to the outstanding Learn or Accept.
@@ -210,13 +194,6 @@ func (k *activeKey) handleLearned(l *Lead, from ring.NodeID, m *Message) {
 // before any client sees it.
 func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 	k.state = known
-	if t := k.unresolved; t != nil {
-		if k.rec.Version == t.proposed && !isChosen {
-			k.propose(l, k.rec, nil)
-			return
-		}
-		isChosen = k.resolve(l) && isChosen
-	}
 	next := k.rec
 	if next.hasExpired(now) {
 		// Expiry is a deletion that the leader proposes. A leader that distrusts its clock must not
@@ -228,9 +205,17 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 		next = Record{At: l.nextAt(), Version: l.nextAt(), Deleted: true}
 		l.count++
 	}
-	queue := slices.DeleteFunc(k.queue, func(r *Request) bool { return r.IsGone })
+	queue := slices.DeleteFunc(k.queue, func(r *Request) bool {
+		return r.IsGone || l.refusesTicket(r)
+	})
 	k.queue = nil
+	needsFence := false
 	for _, r := range queue {
+		if r.IsFence {
+			r.Fenced, r.FencedCommit = l.stateOf(&k.rec), l.commits.version
+			needsFence = k.rec.At.Round() != l.Round
+			continue
+		}
 		r.prepare(l, now)
 		made := r.apply(next, l.nextAt(), l.Round)
 		if made.At == next.At {
@@ -244,7 +229,11 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 		r.IsSent = true
 		next = made
 	}
-	if next.At != k.rec.At || !isChosen && !l.off.noWriteBack {
+	if next.At != k.rec.At || !isChosen && !l.off.noWriteBack || needsFence {
+		if next.At == k.rec.At {
+			next = l.reproposal(next)
+		}
+		k.notes = l.note(k.notes[:0], next.Version, l.stateOf(&k.rec), queue)
 		k.propose(l, next, queue)
 		return
 	}
@@ -262,62 +251,25 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 	l.releaseIfIdle(k)
 }
 
+// reproposal gives a record a position in this round. It keeps its version.
+func (l *Lead) reproposal(r Record) Record {
+	isAbsent := r.At == 0
+	r.At = l.nextAt()
+	l.count++
+	if isAbsent { // the absence of a record is proposed as a tombstone
+		r.Version, r.Deleted = r.At, true
+	}
+	return r
+}
+
 // propose sends an Accept for next. The requests are done once next is chosen.
 func (k *activeKey) propose(l *Lead, next Record, requests []*Request) {
-	if next.At == k.rec.At { // re-proposal: keep the version, take a position in this round
-		next.At = l.nextAt()
-		l.count++
-		if k.rec.At == 0 { // the absence of a record is proposed as a tombstone
-			next.Version, next.Deleted = next.At, true
-		}
-	}
 	l.lastID++
 	k.state, k.id, k.next, k.inFlight = accepting, l.lastID, next, requests
 	k.responded, k.failed, k.justSent, k.resent = k.responded[:0], nil, true, false
 	k.mayUseReserve = !next.Deleted && !anyAddsData(requests)
 	k.usesReserve = false
 	k.sendRequest(l)
-}
-
-// resolve determines the outcome of the unresolved proposal from the learned record:
-//
-//   - If the key has the proposed version, the requests have succeeded.
-//   - If the key has the base version, and no tombstone was purged in between, the requests are
-//     queued again and resolve returns false. The caller must then propose a record in this round,
-//     which ensures that the earlier proposal can never be chosen.
-//   - Otherwise the proposal may or may not have been applied before a later write, and its outcome
-//     is unknown.
-func (k *activeKey) resolve(l *Lead) (resolved bool) {
-	t := k.unresolved
-	k.unresolved = nil
-	switch isSame := l.gen == t.gen || l.off.tryForgotten; {
-	case k.rec.Version == t.base && isSame, l.off.tryAgain && k.rec.Version != t.proposed:
-		for _, r := range t.requests {
-			r.sentEarlier = r.IsSent
-		}
-		k.queue = append(t.requests, k.queue...)
-		return false
-	case k.rec.Version == t.proposed:
-		l.Done = append(l.Done, t.requests...)
-		return true
-	}
-	k.unresolved = t
-	k.failInDoubt(l)
-	return true
-}
-
-// failInDoubt abandons the unresolved proposal. Requests whose writes it contains fail with an
-// unknown outcome. The other requests changed nothing, and are queued again.
-func (k *activeKey) failInDoubt(l *Lead) {
-	for _, r := range k.unresolved.requests {
-		if !r.IsSent {
-			k.queue = append(k.queue, r)
-			continue
-		}
-		r.Err = &wire.InDoubtError{Need: 1}
-		l.Done = append(l.Done, r)
-	}
-	k.unresolved = nil
 }
 
 // quorumImpossible reports whether so many acceptors have failed that the rest are not a quorum.
@@ -346,11 +298,8 @@ func (k *activeKey) fail(l *Lead) {
 	why := k.failure(l)
 	if k.state == accepting && k.isRefusedByAll(l) {
 		for _, r := range k.inFlight {
-			r.IsSent = r.sentEarlier
+			r.IsSent = false
 		}
-	}
-	if k.unresolved != nil {
-		k.failInDoubt(l)
 	}
 	k.queue, k.inFlight = append(k.inFlight, k.queue...), nil
 	k.reject(l, why)

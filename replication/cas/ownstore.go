@@ -157,7 +157,7 @@ func (k *activeKey) fetch(l *Lead) {
 	switch {
 	case l.MayReadOwnStore == nil:
 		k.learn(l)
-	case l.store.isCurrent(k.name) && k.unresolved == nil && l.MayReadOwnStore():
+	case l.store.isCurrent(k.name) && l.MayReadOwnStore():
 		k.beginLearn(l)
 		k.isLocal = true
 		learn := Message{Kind: Learn, ID: k.id, Key: []byte(k.name)}

@@ -139,8 +139,6 @@ var ruleSets = []struct {
 	{rules{name: "a late copy after forgetting", pushNoGen: true}, 0},
 	{rules{name: "answers from before and after a forgetting", lead: ruleSwitches{gensMix: true}}, 0},
 	{rules{name: "what was known in an earlier round", lead: ruleSwitches{staleKnown: true}}, 8000},
-	{rules{name: "a change is tried again over another", lead: ruleSwitches{tryAgain: true}}, 3000},
-	{rules{name: "a change is tried again after a forgetting", lead: ruleSwitches{tryForgotten: true}}, 0},
 	{rules{name: "copies below the promise are refused", mergeRefused: true}, 0},
 }
 

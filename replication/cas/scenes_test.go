@@ -183,18 +183,6 @@ var scenes = map[string]func(w *world){
 		w.frozen = 0
 		w.let(0b111, Accept, 0)
 	},
-	"a change is tried again after a forgetting": func(w *world) {
-		w.do(0, oCas, 0b111, 0b101)
-		w.pool = nil
-		w.frozen = 0b001
-		w.do(2, oRead, 0b110, 0)
-		w.do(2, oDel, 0b111, 0)
-		w.startPurge(2)
-		w.let(0b111, Accept, 0)
-		w.frozen = 0
-		w.let(0b111, Accept, 0)
-		w.do(1, oRead, 0b111, 0)
-	},
 }
 
 func scene(name string, r rules) string { return play(scenes[name], r) }

@@ -13,6 +13,8 @@ type Txn struct {
 	Expiries []uint64       // expiry time of each write in Unix milliseconds; nil if none has one
 	Result   wire.TxnResult // valid once the request is done without an error; Node is not set
 
+	UsesCommitRecord bool // even if it has only one key
+
 	locks   []*keyLock // the distinct keys, from admission until the transaction is done
 	blocker int        // index of the lock that was last found not to be ready
 

@@ -87,7 +87,6 @@ var txnRules = []struct {
 }{
 	{rules{name: "a new leader learns the commit record", lead: ruleSwitches{commitIgnored: true}}, nil},
 	{rules{name: "a key is named until a record omits it", lead: ruleSwitches{freeWhenApplied: true}}, nil},
-	{rules{name: "a batch is retried only if it was not chosen", lead: ruleSwitches{commitAgain: true}}, nil},
 	{rules{name: "a snapshot is confirmed", lead: ruleSwitches{snapshotAlone: true}}, nil},
 	{rules{name: "a failed check waits for the writes it saw", lead: ruleSwitches{dirtyFailure: true}}, nil},
 	{rules{name: "the first commit record has no writes", lead: ruleSwitches{firstHasWrites: true}},

@@ -19,6 +19,17 @@ func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 	if err := op.CheckAlone(); err != nil {
 		return nil, err
 	}
+	var w trackedWrite
+	body, err := c.callInTurn(ctx, op, &w)
+	if err != nil && w.IsInquiry && !errors.Is(err, wire.ErrInDoubt) {
+		// The cause is not wrapped, because it would say that nothing was changed.
+		return nil, fmt.Errorf("%w; the request for its outcome failed: %v", w.doubt, err)
+	}
+	return body, err
+}
+
+func (c *ClusterClient) callInTurn(ctx context.Context, op *wire.Op, w *trackedWrite) (
+	[]byte, error) {
 	deadline := wire.DeadlineOf(ctx, c.Timeout)
 	began, tries := c.history(ctx) // tries counts the failed attempts of all rounds
 	var last error
@@ -36,13 +47,13 @@ func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 		order := c.route(ring, op)
 		for addr := order.next(); addr != "" && rejections < maxRejections; addr = order.next() {
 			sent := c.outageClock()
-			body, err := c.callNode(ctx, deadline, addr, op, c.attemptLimit(ring, op, tries))
+			body, err := c.callTracked(ctx, deadline, addr, ring, op, w, tries)
 			if isMisrouted(op, err) {
 				// Without an epoch, the node passes the request on to the current owners, so no
 				// request has to wait for the new ring.
 				c.refreshRing(ring)
 				op.Epoch = 0
-				body, err = c.callNode(ctx, deadline, addr, op, c.attemptLimit(ring, op, tries))
+				body, err = c.callTracked(ctx, deadline, addr, ring, op, w, tries)
 			}
 			if err == nil {
 				if tries > 0 {
@@ -249,240 +260,4 @@ func (c *ClusterClient) canRetry(op *wire.Op, err error) bool {
 func isDiskError(err error) bool {
 	return errors.Is(err, kv.ErrDiskFull) || errors.Is(err, kv.ErrSuspended) ||
 		errors.Is(err, kv.ErrReadOnly)
-}
-
-var errClientClosed = errors.New("the client is closed")
-
-// connError is a failure to reach a node, after which the request certainly had no effect.
-type connError struct {
-	addr string
-	err  error
-}
-
-func (e *connError) Error() string {
-	return fmt.Sprintf("node at %s: %v", e.addr, e.err)
-}
-
-func (e *connError) Unwrap() error { return e.err }
-
-// Connector is an optional interface of a [Caller]. Connect makes a single connection attempt and
-// returns its result without retrying.
-type Connector interface {
-	Connected() bool
-	Connect(ctx context.Context) error
-}
-
-// TimedCaller is an optional interface of a [Caller] that accepts a deadline directly, which avoids
-// creating a context for each request.
-type TimedCaller interface {
-	CallBy(ctx context.Context, deadline time.Time, req, dst []byte) ([]byte, error)
-}
-
-func callBy(ctx context.Context, deadline time.Time, conn Caller, req []byte) ([]byte, error) {
-	if t, ok := conn.(TimedCaller); ok {
-		return t.CallBy(ctx, deadline, req, nil)
-	}
-	ctx, cancel := context.WithDeadline(ctx, deadline)
-	defer cancel()
-	return conn.Call(ctx, req, nil)
-}
-
-// idleCaller is a Caller that must not take a request that waits for an event for a sign of
-// overload.
-type idleCaller interface {
-	CallIdle(ctx context.Context, deadline time.Time, req, dst []byte) ([]byte, error)
-}
-
-func callIdle(ctx context.Context, deadline time.Time, conn Caller, req []byte) ([]byte, error) {
-	if idler, ok := conn.(idleCaller); ok {
-		return idler.CallIdle(ctx, deadline, req, nil)
-	}
-	return callBy(ctx, deadline, conn, req)
-}
-
-const (
-	// connectTimeout is how long a request waits for a connection before it tries the next node.
-	// spareTimeout replaces it if another node is known to respond (see hasSpare). The connection
-	// attempt continues in the background.
-	connectTimeout = 500 * time.Millisecond
-	spareTimeout   = 100 * time.Millisecond
-	// attemptTimeout limits the first attempt of a read. See readAttemptTimeout for later attempts.
-	attemptTimeout = 400 * time.Millisecond
-	// slowAfter is how long a request may be in flight before its node is marked as failed. Like
-	// attemptTimeout and ringHedge, it includes the time for which the transport holds a request to
-	// fill a batch, so it must stay far above that time.
-	slowAfter = 300 * time.Millisecond
-	// probeTimeout limits one probe of a failed node. The pause between probes doubles from
-	// firstProbePause to lastProbePause, because some addresses are never reachable from a client.
-	probeTimeout    = time.Second
-	firstProbePause = 200 * time.Millisecond
-	lastProbePause  = 2 * time.Second
-)
-
-// callNode makes one attempt of op at addr and returns the response body. A transport failure is
-// ErrInDoubt if op may have changed data, and a *connError otherwise.
-func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr string, op *wire.Op,
-	limit time.Duration) ([]byte, error) {
-	conn, err := c.conn(addr)
-	if err != nil {
-		return nil, &connError{addr, err}
-	}
-	if err := c.connect(ctx, deadline, addr, conn.Caller); err != nil {
-		return nil, c.connFailure(ctx, addr, op.Key, err)
-	}
-	a := attempts.Get().(*attempt)
-	a.request = op.AppendTo(a.request[:0])
-	// If the node is slow, later requests try other nodes first. This request keeps waiting,
-	// because the node may already be executing it. A write that awaits all replicas is exempt: it
-	// is slow if any one of them is. So is a watcher that waits for changes.
-	var now time.Time
-	if op.AwaitReplicas || op.Kind == wire.KindAwait {
-		now = time.Now()
-	} else {
-		now = conn.inFlight.begin(a, op.Key)
-	}
-	if limit > 0 && now.Add(limit).Before(deadline) {
-		deadline = now.Add(limit)
-	}
-	var resp []byte
-	if op.Kind == wire.KindAwait {
-		resp, err = callIdle(ctx, deadline, conn.Caller, a.request)
-	} else {
-		resp, err = callBy(ctx, deadline, conn.Caller, a.request)
-	}
-	conn.inFlight.end(a)
-	a.recycle()
-	if err != nil {
-		failure := c.connFailure(ctx, addr, op.Key, err)
-		if op.Changes() && (c.inDoubt == nil || errors.Is(err, c.inDoubt)) {
-			return nil, fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
-		}
-		return nil, failure
-	}
-	body, err := wire.DecodeAnswer(resp)
-	if _, malformed := errors.AsType[*wire.MessageError](err); malformed && op.Changes() {
-		return nil, fmt.Errorf("%w: %w", wire.ErrInDoubt, err) // the response is unreadable
-	}
-	return body, err
-}
-
-// connect establishes the connection if there is none. It waits only briefly, so that an
-// unreachable node does not use up the time that the request needs for other nodes.
-func (c *ClusterClient) connect(ctx context.Context, deadline time.Time, addr string,
-	conn Caller) error {
-	to, ok := conn.(Connector)
-	if !ok || to.Connected() {
-		return nil
-	}
-	timeout := connectTimeout
-	if c.hasSpare(addr) {
-		timeout = spareTimeout
-	}
-	if latest := time.Now().Add(timeout); latest.Before(deadline) {
-		deadline = latest
-	}
-	dialing, cancel := context.WithDeadline(ctx, deadline)
-	defer cancel()
-	return to.Connect(dialing)
-}
-
-// setSpare records the address that responded after other addresses had failed.
-func (c *ClusterClient) setSpare(addr string) {
-	if c.table().spare != addr {
-		c.update(func(t *routingTable) { t.spare = addr })
-	}
-}
-
-// hasSpare reports whether the spare address differs from addr, is not marked as failed, and is
-// connected.
-func (c *ClusterClient) hasSpare(addr string) bool {
-	t := c.table()
-	spare := t.conns[t.spare]
-	if spare == nil || t.spare == addr || t.bad[t.spare] {
-		return false
-	}
-	to, ok := spare.Caller.(Connector)
-	return ok && to.Connected()
-}
-
-// connFailure returns the transport error err as a *connError. It marks addr as failed, unless the
-// node has rejected the client's credentials or the caller has canceled the attempt. A scan that
-// reaches its limit cancels its prefetches, which says nothing about the nodes.
-func (c *ClusterClient) connFailure(ctx context.Context, addr string, key []byte, err error) error {
-	if err = transportError(err); ctx.Err() != context.Canceled && !isAccessError(err) {
-		c.markFailed(addr, key)
-	}
-	return &connError{addr, err}
-}
-
-// conn returns the transport to addr, and creates it on first use.
-func (c *ClusterClient) conn(addr string) (*nodeConn, error) {
-	if conn := c.table().conns[addr]; conn != nil {
-		return conn, nil
-	}
-	caller, err := c.dial(addr)
-	if err != nil {
-		c.markFailed(addr, nil)
-		return nil, err
-	}
-	conn := &nodeConn{Caller: caller}
-	conn.inFlight.onSlow = func(key []byte) { c.markFailed(addr, key) }
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.closing.Err() != nil { // Close may have run already, and would miss conn
-		return nil, errors.Join(errClientClosed, conn.Close())
-	}
-	if other := c.table().conns[addr]; other != nil {
-		return other, conn.Close()
-	}
-	c.updateLocked(func(t *routingTable) { t.conns = withEntry(t.conns, addr, conn) })
-	return conn, nil
-}
-
-// markFailed moves addr to the end of every route until a probe succeeds. The probe reads key at
-// QUORUM, because a node that responds but is partitioned from its peers cannot serve requests
-// either. The transport stays open and reconnects by itself.
-func (c *ClusterClient) markFailed(addr string, key []byte) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.IsLocal || c.table().bad[addr] || c.closing.Err() != nil {
-		return
-	}
-	c.updateLocked(func(t *routingTable) { t.bad = withEntry(t.bad, addr, true) })
-	// A standalone node needs no quorum, so its probe need not fetch a possibly large value again.
-	// The probe is still sent, because it makes a node that has restarted reset the connection.
-	if r := c.table().ring; len(key) == 0 || r != nil && r.Alone {
-		key = []byte{0} // any key will do, whether or not it exists
-	}
-	probe := (&wire.Op{Kind: wire.KindRead, Key: key}).AppendTo(nil)
-	c.probes.Go(func() { c.probe(addr, probe) })
-}
-
-// probe repeats request until it succeeds at addr, and then clears the mark of markFailed. A denial
-// counts as a success, because the user may have no right to read the key of the probe.
-func (c *ClusterClient) probe(addr string, request []byte) {
-	for pause := firstProbePause; ; pause = min(2*pause, lastProbePause) {
-		select {
-		case <-time.After(pause):
-		case <-c.closing.Done():
-			return
-		}
-		if !c.table().bad[addr] {
-			return // closeDepartedLocked has removed the address
-		}
-		conn, err := c.conn(addr)
-		if err != nil {
-			continue
-		}
-		ctx, cancel := context.WithTimeout(c.closing, probeTimeout)
-		resp, err := conn.Call(ctx, request, nil)
-		cancel()
-		if err == nil {
-			_, err = wire.DecodeAnswer(resp)
-		}
-		if err == nil || isAccessError(transportError(err)) {
-			c.update(func(t *routingTable) { t.bad = withoutEntry(t.bad, addr) })
-			return
-		}
-	}
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/lsm/kv"
+	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/feed"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -25,8 +26,8 @@ import (
 // those in the ring.
 //
 // A failed read is retried on the next node until its deadline. A failed write is retried only if
-// it is known not to have started; otherwise it returns ErrInDoubt. WriteOptions.IdempotencyKey
-// lifts that restriction.
+// it is known not to have started; otherwise it returns ErrInDoubt. In a linearizable bucket, the
+// client first asks another node what became of the write.
 type ClusterClient struct {
 	// Timeout applies to requests whose context has no deadline. Set it before the first request.
 	Timeout time.Duration
@@ -57,6 +58,8 @@ type ClusterClient struct {
 
 	routing atomic.Pointer[routingTable] // replaced under mu
 	leaders leaderTable
+	tickets attempt.Table
+	born    time.Time // for monotonic times
 
 	feedLayout atomic.Pointer[feed.Layout] // the last one that a watcher has received
 
@@ -70,7 +73,8 @@ type ClusterClient struct {
 // addrs. It calls dial to create the transport to a node. See [NewClient] for inDoubt.
 func NewClusterClient(addrs []string, dial func(addr string) (Caller, error),
 	inDoubt error) *ClusterClient {
-	c := &ClusterClient{Timeout: wire.DefaultTimeout, inDoubt: inDoubt, seeds: addrs}
+	c := &ClusterClient{Timeout: wire.DefaultTimeout, inDoubt: inDoubt, seeds: addrs,
+		born: time.Now()}
 	c.routing.Store(new(routingTable))
 	c.dial = c.withServerCheck(dial)
 	c.closing, c.close = context.WithCancel(context.Background())

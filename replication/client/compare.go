@@ -114,7 +114,7 @@ func (t *routingTable) digestQuorum(dst []int, key []byte) []int {
 	owners := t.ring.Owners[part]
 	// The first replica has coordinated the write, so the others are the better evidence.
 	for _, m := range slices.Backward(owners) {
-		if addr := t.ring.Members[m].Addr; addr != "" && !t.bad[addr] {
+		if addr := t.ring.Members[m].Addr; addr != "" && !t.isAvoided(addr) {
 			if dst = append(dst, m); len(dst) > len(owners)/2 {
 				return dst
 			}

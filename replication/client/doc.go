@@ -65,12 +65,15 @@
 // netquic.Options.CallTimeout. Both default to 10 s. A member works on a read or write for at most
 // one minute.
 //
-//   - A ClusterClient tries the next node if a node is unreachable, rejects the request, or has not
-//     responded to a read within 0.4 s. This wait doubles with each attempt up to 12.8 s, and does
-//     not apply to a standalone node.
+//   - A ClusterClient tries the next node if a node is unreachable, rejects the request, or has
+//     sent no packet for 100 ms plus two round trips. A read also moves on after 0.4 s without a
+//     response, and that wait doubles with each attempt up to 12.8 s. Neither limit applies to a
+//     standalone node.
 //   - After every node has failed or is overloaded, it pauses for a random time that doubles from
 //     about 15 ms to about 0.5 s. A Client returns an overload error without retrying.
-//   - A write is resent only if it is certain that the write was not started.
+//   - A write is resent only if it is certain that it cannot take effect. In a linearizable bucket,
+//     the client asks another node about a write that got no response. In other buckets, and in
+//     PutAll and PutEach, such a write keeps waiting for its node.
 //   - If too few replicas are reachable, the request is retried until its deadline or until
 //     ClusterClient.UnavailableTimeout.
 //   - A node that does not respond to a connection attempt delays a request by at most 0.5 s. Later

@@ -4,12 +4,16 @@ import (
 	"bytes"
 	"sync"
 	"time"
+
+	"kvd/replication/internal/attempt"
 )
 
 // nodeConn is the transport to one node, with the requests in flight on it.
 type nodeConn struct {
 	Caller
+	failover failoverCaller // Caller, if it is one
 	inFlight inFlight
+	tickets  attempt.Refresh
 }
 
 // Close closes the transport.
@@ -18,22 +22,22 @@ func (n *nodeConn) Close() error {
 	return n.Caller.Close()
 }
 
-// attempt is one request at one node. It is pooled with its buffer.
-type attempt struct {
+// exchange is one request at one node. It is pooled with its buffer.
+type exchange struct {
 	request []byte // encoded
 
 	// Guarded by inFlight.mu.
 	key        []byte
 	slowAt     time.Time
 	isListed   bool
-	prev, next *attempt
+	prev, next *exchange
 }
 
-var attempts = sync.Pool{New: func() any { return new(attempt) }}
+var exchanges = sync.Pool{New: func() any { return new(exchange) }}
 
-func (a *attempt) recycle() {
+func (a *exchange) recycle() {
 	if cap(a.request) <= maxRecycledBytes {
-		attempts.Put(a)
+		exchanges.Put(a)
 	}
 }
 
@@ -44,13 +48,13 @@ type inFlight struct {
 	onSlow func(key []byte) // called without mu; immutable
 
 	mu             sync.Mutex
-	oldest, newest *attempt
+	oldest, newest *exchange
 	timer          *time.Timer
 	isArmed        bool // expire will run; always set while an attempt is listed
 }
 
 // begin lists an attempt for key, which must not change until end. It returns the current time.
-func (f *inFlight) begin(a *attempt, key []byte) time.Time {
+func (f *inFlight) begin(a *exchange, key []byte) time.Time {
 	now := time.Now()
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -73,7 +77,7 @@ func (f *inFlight) begin(a *attempt, key []byte) time.Time {
 }
 
 // end removes an attempt from the list, unless expire has done so.
-func (f *inFlight) end(a *attempt) {
+func (f *inFlight) end(a *exchange) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if a.isListed {
@@ -81,7 +85,7 @@ func (f *inFlight) end(a *attempt) {
 	}
 }
 
-func (f *inFlight) removeLocked(a *attempt) {
+func (f *inFlight) removeLocked(a *exchange) {
 	if a.prev == nil {
 		f.oldest = a.next
 	} else {

@@ -40,7 +40,7 @@ func TestSlowAttemptsAreReportedOnTime(t *testing.T) {
 					want = append(want, key+" at "+(time.Since(start)+slowAfter).String())
 				}
 				wg.Go(func() {
-					a := attempts.Get().(*attempt)
+					a := exchanges.Get().(*exchange)
 					f.begin(a, []byte(key))
 					time.Sleep(takes)
 					f.end(a)

@@ -55,7 +55,7 @@ func (c *ClusterClient) firstReplica(r *wire.Ring, op *wire.Op, part ring.Partit
 		if needsLeader {
 			return isKnown && m.ID.Number() == leader
 		}
-		return c.Zone != "" && m.Zone == c.Zone && !t.bad[m.Addr]
+		return c.Zone != "" && m.Zone == c.Zone && !t.isAvoided(m.Addr)
 	}))
 }
 
@@ -74,7 +74,7 @@ func (w *route) next() string {
 			return ""
 		case end:
 			w.bad, w.pos = true, 0
-		case addr != "" && t.bad[addr] == w.bad && !slices.Contains(w.tried, addr):
+		case addr != "" && (w.bad || !t.isAvoided(addr)) && !slices.Contains(w.tried, addr):
 			w.last = addr
 			return addr
 		}

@@ -20,6 +20,12 @@ type routingTable struct {
 	spare string          // the address that responded when others did not
 }
 
+// isAvoided reports whether an address is tried last.
+func (t *routingTable) isAvoided(addr string) bool {
+	conn := t.conns[addr]
+	return t.bad[addr] || conn != nil && conn.failover != nil && conn.failover.IsSuspect()
+}
+
 // table returns the current routing table.
 func (c *ClusterClient) table() *routingTable { return c.routing.Load() }
 

@@ -148,6 +148,9 @@ func (s *settings) drain(n *servedNode, served <-chan error, abort func()) error
 		s.Hooks.Draining(ctx) // first, because the requests that it waits for need the node
 	}
 	n.node.Drain()
+	if n.cluster != nil {
+		n.cluster.HandOver(ctx)
+	}
 	defer context.AfterFunc(ctx, abort)()
 	if err := n.server.Shutdown(ctx); err != nil {
 		s.Logger.Warn("some requests were aborted at shutdown", "error", err)

@@ -55,6 +55,11 @@ type Op struct {
 	// Synced makes the replicas of a read sync before they respond. It implies TellDetail.
 	Synced bool
 
+	// Attempt identifies a write in a linearizable bucket, so that its outcome can be determined
+	// after a failure. It begins with AttemptMarker and ends the encoding; see
+	// docs/reference/protocol.md. It is sent only if Ring.TakesAttempts is set.
+	Attempt []byte
+
 	// Patient is used only by the client. It means that the node must wait for other nodes before
 	// it responds, so the client must not send the request elsewhere in the meantime.
 	Patient bool
@@ -76,6 +81,9 @@ const (
 	opNeedsWrite  = 1 << 6 // page
 	opSynced      = 1 << 5 // read
 )
+
+// AttemptMarker is the first byte of Op.Attempt.
+const AttemptMarker = 0xa7
 
 // Encode returns the encoded request.
 func (o *Op) Encode() []byte {
@@ -146,7 +154,7 @@ func (o *Op) AppendTo(dst []byte) []byte {
 		dst = fields.AppendField(dst, o.Key)
 		dst = fields.AppendField(dst, o.Value)
 	}
-	return dst
+	return append(dst, o.Attempt...)
 }
 
 // DecodeOp decodes a request without copying. The slices in the result alias msg. It rejects
@@ -205,6 +213,11 @@ func DecodeOp(msg []byte) (o Op, err error) {
 	case KindRing:
 	default:
 		d.Fail(unknownKind)
+	}
+	mayHaveAttempt := o.Kind == KindWrite || o.Kind == KindChange || o.Kind == KindTransact ||
+		o.Kind == KindInvoke
+	if mayHaveAttempt && len(d.Rest) > 0 && d.Rest[0] == AttemptMarker {
+		o.Attempt = d.Take(len(d.Rest))
 	}
 	if d.Reason == "" && len(d.Rest) > 0 {
 		d.Fail("trailing bytes")
@@ -265,7 +278,12 @@ func (o *Op) Check() error {
 }
 
 // CheckAlone validates the request against the larger limits of a standalone node.
-func (o *Op) CheckAlone() error { return o.check(kv.MaxKeyBytes, kv.MaxValueBytes) }
+func (o *Op) CheckAlone() error {
+	if o.Attempt != nil {
+		return &MessageError{Kind: o.Kind, Reason: "trailing bytes"}
+	}
+	return o.check(kv.MaxKeyBytes, kv.MaxValueBytes)
+}
 
 func (o *Op) check(maxKey, maxValue int) error {
 	switch o.Kind {

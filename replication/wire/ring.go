@@ -24,6 +24,8 @@ type Ring struct {
 	// MaxLevel is the lowest limit on the feature level that the responding node knows a member to
 	// have, or nil.
 	MaxLevel *uint64 `json:"max_level,omitempty"`
+	// TakesAttempts means that no member is known to reject Op.Attempt.
+	TakesAttempts bool `json:"takes_attempts,omitempty"`
 	// Alone means that the responding node is standalone. The client sets it; it is not sent.
 	Alone bool `json:"-"`
 }

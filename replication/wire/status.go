@@ -51,6 +51,8 @@ const (
 	StatusCrossTag       Status = 28 // text
 	StatusTxnTooLarge    Status = 29 // text
 	StatusTxnUnsupported Status = 30 // text
+
+	// Status 31 wraps the response to a request with Op.Attempt.
 )
 
 var (

@@ -71,7 +71,8 @@ func New(cfg env.Config, r *replica.Replica, o Options) *Core {
 	c.health.isCopy = e.IsRestored()
 
 	c.router.add(env.Routes{Messages: env.MessageHandlers{env.MsgClock: e.Clocks.Message,
-		env.MsgCacheFull: c.cacheFull, env.MsgCheckpoint: c.checkpoint}})
+		env.MsgCacheFull: c.cacheFull, env.MsgCheckpoint: c.checkpoint,
+		env.MsgStopping: e.StoppingMessage}})
 	c.router.add(c.Topology.Routes())
 	c.router.add(c.Repair.Routes())
 	c.router.add(c.feed.Routes())

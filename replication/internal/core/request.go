@@ -61,6 +61,9 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		s.Env.Config.Policy(op.Key) == version.Closed {
 		err = replica.ErrBucketClosed
 	}
+	if err == nil && op.Attempt != nil && !s.Env.IsLinearizable(op.Key) {
+		err = s.Env.NotLinearizable()
+	}
 	if err != nil {
 		s.Env.Reject(from, err)
 		return
@@ -171,6 +174,7 @@ func (s *Shard) forwardedHere(from ring.NodeID, m *env.Message) {
 		return
 	}
 	s.Env.NoteDeadline(deadline)
+	s.Env.AdmitForwarded()
 	raw := append([]byte(nil), m.Body...)
 	op, err := wire.DecodeOp(raw)
 	o := originOf(from, m.ID, &op)

@@ -41,7 +41,7 @@ func (c *Core) newShard(number uint8, counts *env.Counts, random *rand.Rand) *Sh
 func (s *Shard) addModes(g env.Guards) {
 	s.router.add(env.Routes{
 		Messages: env.MessageHandlers{env.MsgForward: s.forwardedHere,
-			env.MsgForwarded: s.Env.ForwardResponse},
+			env.MsgForwarded: s.Env.ForwardResponse, env.MsgPing: s.Env.PingMessage},
 		Work: env.WorkHandlers{env.ForExplain: s.explainWork},
 	})
 	for _, spec := range s.core.modes {

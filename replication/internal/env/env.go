@@ -142,6 +142,7 @@ func (e *Env) Respond(o Origin, response []byte) {
 		e.Effects = append(e.Effects, Effect{Kind: EffectAnswer, Token: o.Token, Answer: response})
 		return
 	}
+	e.shared.forwarded.Add(-1)
 	m := Message{Kind: MsgForwarded, ID: o.Token, Body: response}
 	if o.IsTimed {
 		m.Timing = e.clockReading()

@@ -55,7 +55,7 @@ const (
 	EffectWork                             // execute Work, then report an EventWork
 	EffectAnswer                           // respond to the request Token
 	EffectMembers                          // the other members are now Members
-	EffectInvoke                           // pass the payload Message to the handler of invocations
+	EffectInvoke                           // pass the request Message to the handler of invocations
 	EffectCheckpoint                       // pass Message, which To has sent, to package checkpoint
 )
 

@@ -54,7 +54,7 @@ func (e *Env) ForwardTo(best ring.NodeID, from Origin, raw []byte, deadline time
 func (f *forwardOp) send(e *Env) {
 	f.id = e.NewID()
 	e.Begin(f.id, f)
-	e.WakeAt(f.id, min(f.deadline, e.Now.Since+ProbeInterval))
+	e.WakeAt(f.id, min(f.deadline, e.Now.Since+CheckInterval))
 	f.transit = e.SendForward(f.to, f.id, f.raw, max(f.deadline-e.Now.Since, 0), f.doubt != nil)
 }
 
@@ -64,7 +64,7 @@ func (f *forwardOp) Wake(e *Env) {
 	isLost := e.IsResponseLost(f.to, f.transit.Sent) &&
 		(f.doubt == nil || f.transit.IsOver(e.Now.Since-ForwardPatience))
 	if e.Now.Since < f.deadline && !isLost {
-		e.WakeAt(f.id, min(f.deadline, e.Now.Since+ProbeInterval))
+		e.WakeAt(f.id, min(f.deadline, e.Now.Since+CheckInterval))
 		return
 	}
 	e.End(f.id)

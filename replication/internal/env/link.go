@@ -132,6 +132,7 @@ func (e *Env) SetLinkUp(id ring.NodeID, up bool) bool {
 	l.Up, l.Since = up, e.Now.Since
 	l.outstanding.Store(0) // messages in flight are lost
 	l.ForgetVersion()
+	l.isStopping.Store(false)
 	if up {
 		l.Replied(e.Now.Since) // the handshake is a round trip
 		e.SetStanding(id, Accepting)

@@ -73,16 +73,22 @@ const (
 	// MsgCacheFull asks the receiver to delay the writes of cache buckets for a moment. It is
 	// sent only at the feature level ring.Caches.
 	MsgCacheFull Kind = 37
+
+	// These and their responses are sent only to a node with the protocol version Failover.
+	MsgPing     Kind = 38 // its ID is the sender's monotonic time
+	MsgStopping Kind = 39 // the sender is about to stop, and should get no further requests
+	MsgSearch   Kind = 40 // an attempt.Search for the receiver to advance
 )
 
 // Kinds is the number of built-in kinds, including the invalid kind 0.
-const Kinds = 38
+const Kinds = 41
 
 var kindNames = [Kinds]string{"invalid", "write", "write-ack", "read", "read-ack",
 	"forward", "forwarded", "gossip", "stale", "summary", "roots", "leaves", "digests", "want",
 	"collect", "collected", "forget", "scan", "page", "scan-digest", "page-digest",
 	"topology", "register", "report", "pull", "pulled", "line", "clock", "cas", "records", "copies",
-	"pulled-cold", "users", "checkpoint", "confirm", "journal", "await", "cache-full"}
+	"pulled-cold", "users", "checkpoint", "confirm", "journal", "await", "cache-full",
+	"ping", "stopping", "search"}
 
 func (k Kind) String() string {
 	if k < Kinds {
@@ -176,6 +182,7 @@ type Message struct {
 	Upper      []byte
 	Object     []byte
 	Body       []byte
+	Notes      []byte // paxos: see package attempt; they end the encoding if there are any
 	// Entries are keys with digests or objects. In a write, they are the further objects of a
 	// batch.
 	Entries []replica.Entry
@@ -206,7 +213,7 @@ const MessageHeadBytes = 64
 // MaxBytes returns an upper bound on the size of the encoding.
 func (m *Message) MaxBytes() int {
 	return MessageHeadBytes + len(m.Key) + len(m.Upper) + len(m.Object) + len(m.Body) +
-		EntriesBytes(m.Entries)
+		len(m.Notes) + EntriesBytes(m.Entries)
 }
 
 // EntriesBytes returns an upper bound on the size of entries in a message.
@@ -255,7 +262,9 @@ func (m *Message) AppendTo(dst []byte) []byte {
 	case MsgGossip, MsgStale, MsgTopology, MsgRegister, MsgReport,
 		MsgRecovery, MsgUsers, MsgCheckpoint, MsgCacheFull:
 		dst = fields.AppendField(dst, m.Body)
-	case MsgPaxos, MsgRecords, MsgCopies:
+	case MsgPing, MsgStopping:
+		dst = append(dst, m.Flags)
+	case MsgPaxos, MsgRecords, MsgCopies, MsgSearch:
 		dst = m.appendCas(dst)
 	case MsgSummary:
 		dst = append(dst, m.Flags)
@@ -349,8 +358,8 @@ func (m *Message) appendEntries(dst []byte) []byte {
 func (m *Message) appendCas(dst []byte) []byte {
 	dst = binary.LittleEndian.AppendUint16(append(dst, m.Flags), uint16(m.Part))
 	dst = fields.AppendField(dst, m.Body)
-	if m.Kind == MsgPaxos {
-		return dst
+	if m.Kind == MsgPaxos || m.Kind == MsgSearch {
+		return append(dst, m.Notes...)
 	}
 	dst = fields.AppendField(fields.AppendField(dst, m.Key), m.Upper)
 	return m.appendEntries(binary.AppendUvarint(dst, m.Digest))
@@ -358,7 +367,10 @@ func (m *Message) appendCas(dst []byte) []byte {
 
 func (d *decoder) cas(m *Message) {
 	m.Flags, m.Part, m.Body = d.flags(), d.Partition(), d.Field()
-	if m.Kind == MsgPaxos {
+	if m.Kind == MsgPaxos || m.Kind == MsgSearch {
+		if len(d.Rest) > 0 {
+			m.Notes = d.Take(len(d.Rest))
+		}
 		return
 	}
 	m.Key, m.Upper, m.Digest = d.Field(), d.Field(), d.Uvarint()
@@ -401,7 +413,9 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 		if m.Kind == MsgForwarded {
 			m.Timing = d.timing()
 		}
-	case MsgPaxos, MsgRecords, MsgCopies:
+	case MsgPing, MsgStopping:
+		m.Flags = d.flags()
+	case MsgPaxos, MsgRecords, MsgCopies, MsgSearch:
 		d.cas(&m)
 	case MsgSummary:
 		m.Flags = d.flags()

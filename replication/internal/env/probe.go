@@ -8,33 +8,49 @@ import (
 )
 
 // A peer that is killed, stopped or cut off sends no notice. Its connection times out after 5 s and
-// gossip declares it down later still, but by then clients have given up and repeated their writes.
-// So a node probes every peer that a request has been waiting for, and ends the request when the
-// peer stays silent.
+// gossip declares it down later still. This file is the failure detector for requests: while a
+// response is due and none arrives, the node pings the peer, and counts for how long it is silent.
 //
-// A probe is a gossip message that asks for a reply. Every released version replies, without disk
-// I/O and ahead of queued requests, so a peer that is only slow or busy with large values is never
-// taken for dead. Only replies count: a peer that can send but not receive completes no request.
+// A peer returns a ping without disk I/O and ahead of queued requests, so one that is only slow or
+// busy with large values is never taken for dead. Only replies count: a peer that can send but not
+// receive completes no request. Package netquic has the same rule for clients.
 const (
-	// ProbeInterval is how long a request waits before the first probe, and the time between two.
-	ProbeInterval = 200 * time.Millisecond
-	// probeTimeout is how long probes go unanswered until the peer is unresponsive.
+	// pingInterval is the time between two checks, and so between two pings.
+	pingInterval = 20 * time.Millisecond
+	// After baseSilence plus twice its minimum round trip, a peer is silent. A smoothed estimate
+	// would learn to tolerate a peer that stutters.
+	baseSilence = 100 * time.Millisecond
+	// suspectTime is how long a peer that was silent must respond promptly to be preferred again.
+	suspectTime = 2 * time.Second
+	// minRTTLifetime lets the minimum round trip rise after a change of the route.
+	minRTTLifetime = 10 * time.Second
+	// assumedRTT stands for a round trip that has not been measured. That of a peer without MsgPing
+	// never is.
+	assumedRTT = 150 * time.Millisecond
+
+	// A request that cannot be repeated ends only at the following limits.
+
+	// probeTimeout is how long a peer is silent until it is unresponsive.
 	probeTimeout = 2 * time.Second
 	// failoverTimeout replaces probeTimeout for a leader that another owner can replace.
 	failoverTimeout = 800 * time.Millisecond
-	// unsteadyTime is how long a missed probe is remembered.
-	unsteadyTime = 5 * time.Second
 	// reconnectGrace is how long a response may still arrive after the connection that carried the
 	// request has ended: responses travel on the peer's own connection.
 	reconnectGrace = 500 * time.Millisecond
+	// CheckInterval is how often a waiting request checks these limits.
+	CheckInterval = 200 * time.Millisecond
 )
 
-// probeState is what probes have found out about one peer.
+// probeState is what the failure detector knows about one peer.
 type probeState struct {
-	isProbing atomic.Bool    // a probeOp is running
-	repliedAt atomicDuration // of the last reply to a probe or a request
-	silence   atomicDuration // for how long probes have gone unanswered
-	steadyAt  atomicDuration // unsteadyTime after the last missed probe
+	isProbing  atomic.Bool    // a probeOp is running
+	isStopping atomic.Bool    // the peer has sent MsgStopping
+	askedAt    atomicDuration // of the last request that needs a reply
+	repliedAt  atomicDuration // of the last reply to a ping or a request
+	silence    atomicDuration // for how long a reply has been due
+	steadyAt   atomicDuration // suspectTime after the peer was last silent
+	minRTT     atomicDuration
+	minRTTEnd  atomicDuration // when minRTT expires
 }
 
 // Replied records a completed round trip to the peer.
@@ -43,64 +59,139 @@ func (l *probeState) Replied(now time.Duration) {
 	l.silence.set(0)
 }
 
-// HasJustReplied reports whether a round trip to the peer has ended within ProbeInterval.
+// HasJustReplied reports whether a round trip to the peer has ended within CheckInterval.
 func (l *probeState) HasJustReplied(now time.Duration) bool {
-	return now < l.repliedAt.get()+ProbeInterval
+	return now < l.repliedAt.get()+CheckInterval
 }
 
-// probeOp probes one peer until it replies, or until it is unresponsive and disconnected. It runs
-// in the control shard.
+func (l *probeState) roundTrip() time.Duration {
+	if l.minRTTEnd.get() == 0 {
+		return assumedRTT
+	}
+	return l.minRTT.get()
+}
+
+func (l *probeState) silenceLimit() time.Duration { return baseSilence + 2*l.roundTrip() }
+
+func (l *probeState) isSilent() bool { return l.silence.get() >= l.silenceLimit() }
+
+func (l *probeState) isSuspect(now time.Duration) bool {
+	return now < l.steadyAt.get() || l.isStopping.Load()
+}
+
+// probeOp watches one peer for as long as a reply is due or the peer is suspect. It runs in the
+// shard whose request has started it, so that a request takes no further lock.
 type probeOp struct {
-	id   uint64
-	peer ring.NodeID
-	sent time.Duration // the last probe
+	id     uint64
+	peer   ring.NodeID
+	last   time.Duration // the last check
+	wasDue bool          // a reply was due then
 }
 
-// Probe starts probing a peer, unless its state is known already.
+// Probe records that a reply from a peer is due, and so starts watching it. A stateless shard
+// must not call it.
 func (e *Env) Probe(id ring.NodeID) {
 	l := e.Links[id]
-	if l == nil || l.isProbing.Load() || l.HasJustReplied(e.Now.Since) ||
-		!l.Up && l.silence.get() >= probeTimeout || l.isProbing.Swap(true) {
+	if l == nil || !l.Up && l.silence.get() >= probeTimeout {
 		return
 	}
-	control := e.shared.control
-	e.Post(Control, func() { control.startProbe(id) })
-}
-
-func (e *Env) startProbe(id ring.NodeID) {
-	p := &probeOp{id: e.NewID(), peer: id}
+	l.askedAt.raise(e.Now.Since)
+	if l.isProbing.Load() || l.isProbing.Swap(true) {
+		return
+	}
+	p := &probeOp{id: e.NewID(), peer: id, last: e.Now.Since, wasDue: true}
 	e.Begin(p.id, p)
-	p.send(e)
-}
-
-func (p *probeOp) send(e *Env) {
-	p.sent = e.Now.Since
-	e.SendGossip(p.peer, true)
-	e.WakeAt(p.id, p.sent+ProbeInterval)
+	e.WakeAt(p.id, p.last+pingInterval)
 }
 
 func (p *probeOp) Wake(e *Env) {
-	l := e.Links[p.peer]
+	l, now := e.Links[p.peer], e.Now.Since
 	if l == nil {
 		e.End(p.id) // the peer has left the cluster
 		return
 	}
-	hasReplied := l.repliedAt.get() >= p.sent
-	if !hasReplied {
-		// A much longer interval means that this node was paused itself: the reply may be waiting.
-		l.silence.ns.Add(int64(min(e.Now.Since-p.sent, 2*ProbeInterval)))
-		l.steadyAt.raise(e.Now.Since + unsteadyTime)
+	hasPings := e.HasProtocol(p.peer, Failover)
+	interval := pingInterval
+	if l.silence.get() >= probeTimeout || !hasPings && l.silence.get() > assumedRTT {
+		interval = CheckInterval
 	}
-	if hasReplied || !l.Up && l.silence.get() >= probeTimeout {
+	needsPing := hasPings && now >= l.minRTTEnd.get()
+	if p.wasDue && l.repliedAt.get() < p.last {
+		// A much longer interval means that this node was paused itself: the reply may be waiting.
+		silence := time.Duration(l.silence.ns.Add(int64(min(now-p.last, 2*interval))))
+		if silence >= l.silenceLimit() {
+			l.steadyAt.raise(now + suspectTime)
+		}
+		needsPing = needsPing || silence > l.roundTrip()
+	}
+	if needsPing {
+		e.Ping(p.peer)
+	}
+	isBusy := l.askedAt.get() > p.last
+	p.last = now
+	p.wasDue = l.askedAt.get() > l.repliedAt.get() || l.outstanding.Load() > 0 ||
+		now < l.steadyAt.get()
+	if !p.wasDue && !isBusy || !l.Up && l.silence.get() >= probeTimeout {
 		l.isProbing.Store(false)
 		e.End(p.id)
 		return
 	}
-	p.send(e)
+	e.WakeAt(p.id, now+interval)
+}
+
+// Ping asks a peer for a reply. Every released version replies to gossip.
+func (e *Env) Ping(to ring.NodeID) {
+	if e.HasProtocol(to, Failover) {
+		e.Send(to, ClassGossip, &Message{Kind: MsgPing, ID: uint64(e.Now.Since)})
+	} else {
+		control := e.shared.control
+		e.Post(Control, func() { control.SendGossip(to, true) })
+	}
+}
+
+// MeasureRoundTrip pings a peer whose round trip is unknown, so that the limit on its silence is
+// known before the first request.
+func (e *Env) MeasureRoundTrip(id ring.NodeID) {
+	if e.HasProtocol(id, Failover) && e.Link(id).minRTTEnd.get() == 0 {
+		e.Ping(id)
+	}
+}
+
+// PingMessage handles a MsgPing in a stateless shard.
+func (e *Env) PingMessage(from ring.NodeID, m *Message) {
+	now := e.Now.Since
+	switch {
+	case m.Flags&FlagReply == 0:
+		e.Send(from, ClassGossip, &Message{Kind: MsgPing, ID: m.ID, Flags: FlagReply})
+	case m.ID <= uint64(now): // otherwise an earlier process has sent the ping
+		e.Link(from).Replied(now)
+		e.Link(from).noteRoundTrip(now, now-time.Duration(m.ID))
+	}
+}
+
+// noteRoundTrip takes an upper bound on the round trip. One sample may include a pause of either
+// node, so a large rise needs several: the value stays expired, which causes further pings.
+func (l *probeState) noteRoundTrip(now, took time.Duration) {
+	old, end := l.minRTT.get(), l.minRTTEnd.get()
+	switch highest := 2*old + pingInterval; {
+	case took >= old && now < end:
+	case took > highest:
+		l.minRTT.set(highest)
+	default:
+		l.minRTT.set(took)
+		l.minRTTEnd.set(now + minRTTLifetime)
+	}
+}
+
+// IsSuspect reports whether a peer should be chosen last, because it is silent, has been so
+// recently, or is about to stop.
+func (e *Env) IsSuspect(id ring.NodeID) bool {
+	l := e.Links[id]
+	return l != nil && l.isSuspect(e.Now.Since)
 }
 
 // IsUnresponsive reports whether a peer has ignored probes for probeTimeout. It starts probing, so
-// a caller asks again every ProbeInterval while it waits.
+// a caller asks again every CheckInterval while it waits.
 func (e *Env) IsUnresponsive(id ring.NodeID) bool {
 	e.Probe(id)
 	return e.Link(id).silence.get() >= probeTimeout
@@ -109,18 +200,33 @@ func (e *Env) IsUnresponsive(id ring.NodeID) bool {
 // IsResponseLost reports whether there is no point in waiting any longer for the response to a
 // request that was sent to a peer. The peer may have executed the request.
 func (e *Env) IsResponseLost(from ring.NodeID, sent time.Duration) bool {
-	if from == e.Self || e.Now.Since < sent+ProbeInterval {
+	if from == e.Self || e.Now.Since < sent+CheckInterval {
 		return false
 	}
 	changed := e.Link(from).Since
 	return e.IsUnresponsive(from) || changed > sent && e.Now.Since >= changed+reconnectGrace
 }
 
-// MissesProbes reports whether a peer has left the latest probes unanswered. Unlike a late
+// IsSilent reports whether a peer has left pings without a response for too long. Unlike a late
 // response to a request, that cannot be due to a slow disk or to large values.
-func (e *Env) MissesProbes(id ring.NodeID) bool {
+func (e *Env) IsSilent(id ring.NodeID) bool {
 	l := e.Links[id]
-	return l != nil && l.silence.get() > SilentAfter
+	return l != nil && l.isSilent()
+}
+
+// IsSilentAlone reports whether an owner of a partition is silent while a majority of the others
+// replies. Otherwise the network or this node is slow, and another leader would be no faster.
+func (e *Env) IsSilentAlone(owner ring.NodeID, part ring.Partition) bool {
+	if l := e.Links[owner]; l == nil || l.silence.get() == 0 {
+		return false
+	}
+	for _, id := range e.Place.Writers(part) {
+		e.Probe(id)
+	}
+	return e.IsSilent(owner) && e.hasQuorumWithout(part, func(id ring.NodeID) bool {
+		l := e.Links[id]
+		return l != nil && e.Now.Since-l.repliedAt.get() >= l.silenceLimit()
+	})
 }
 
 // IsReplaceable reports whether a request that was sent to the leader of a partition should end
@@ -129,7 +235,7 @@ func (e *Env) MissesProbes(id ring.NodeID) bool {
 // this node or the whole cluster is slow, and giving up would only turn a late success into an
 // unknown outcome.
 func (e *Env) IsReplaceable(leader ring.NodeID, part ring.Partition, sent time.Duration) bool {
-	if e.Now.Since < sent+ProbeInterval {
+	if e.Now.Since < sent+CheckInterval {
 		return false
 	}
 	for _, id := range e.Place.Writers(part) {
@@ -139,13 +245,13 @@ func (e *Env) IsReplaceable(leader ring.NodeID, part ring.Partition, sent time.D
 	return l.silence.get() >= max(failoverTimeout, 2*l.mean.get()) && e.QuorumReplies(part)
 }
 
-// QuorumReplies reports whether the owners of a partition that miss no probes are a majority.
+// QuorumReplies reports whether the owners of a partition that are not silent are a majority.
 func (e *Env) QuorumReplies(part ring.Partition) bool {
-	return e.hasQuorumWithout(part, e.MissesProbes)
+	return e.hasQuorumWithout(part, e.IsSilent)
 }
 
-// HasSteadyQuorum reports whether a majority of the owners of a partition has missed no probe
-// recently.
+// HasSteadyQuorum reports whether a majority of the owners of a partition has not been
+// silent recently.
 func (e *Env) HasSteadyQuorum(part ring.Partition) bool {
 	return e.hasQuorumWithout(part, func(id ring.NodeID) bool {
 		l := e.Links[id]

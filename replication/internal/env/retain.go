@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"kvd/lsm/budget"
+	"kvd/replication/internal/attempt"
 	"kvd/replication/wire"
 )
 
@@ -73,7 +74,7 @@ func (e *Env) fitResponse(o Origin, response []byte) []byte {
 	}
 	if size > SmallBytes && !r.reserve(o, func(held int) int { return size - held }) {
 		err := budget.ErrExhausted
-		if o.IsWrite && wire.Status(response[0]) == wire.StatusOK {
+		if o.IsWrite && attempt.StatusOf(response) == wire.StatusOK {
 			err = errResponseDropped
 		}
 		response = wire.AppendError(nil, err, false)

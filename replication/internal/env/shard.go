@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/lsm/budget"
+	"kvd/replication/internal/attempt"
 	"kvd/replication/ring"
 )
 
@@ -53,8 +54,13 @@ type shared struct {
 
 	retention retention
 
-	_       [64]byte     // every request writes pending, and every step reads view
-	pending atomic.Int64 // client requests in flight
+	tracksInvocations atomic.Bool
+	tickets           attempt.Table
+	notes             [DataShards]attempt.Store
+
+	_         [64]byte     // every request writes pending, and every step reads view
+	pending   atomic.Int64 // client requests in flight
+	forwarded atomic.Int64 // requests of peers in flight
 }
 
 // NewShard returns the environment of another shard of the same node. It reads only what is fixed

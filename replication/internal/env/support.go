@@ -15,8 +15,10 @@ const (
 	ReverseScans = 2
 	// TimedForwards is the first version with Message.Timing.
 	TimedForwards = 3
+	// Failover is the first version with MsgPing, MsgStopping and all parts of package attempt.
+	Failover = 4
 	// Protocol is the version of this node.
-	Protocol = TimedForwards
+	Protocol = Failover
 )
 
 // LacksProtocol reports whether a peer is known to have an earlier version of the peer protocol. A
@@ -24,6 +26,13 @@ const (
 func (e *Env) LacksProtocol(id ring.NodeID, version uint8) bool {
 	l := e.Links[id]
 	return l != nil && e.Topology != nil && (l.Older || l.Level > 0 && l.Protocol < version)
+}
+
+// HasProtocol reports whether the current process of a peer is known to have a version of the peer
+// protocol.
+func (e *Env) HasProtocol(id ring.NodeID, version uint8) bool {
+	l := e.Links[id]
+	return l != nil && l.Protocol >= version && !l.ReleaseStale && !l.Older
 }
 
 // PeerSupports reports whether a peer is known to run a version with the given feature level.

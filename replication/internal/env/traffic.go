@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
@@ -23,6 +24,7 @@ type traffic struct {
 	heardAt     atomicDuration // last message outside the control shard
 	sentVersion atomic.Uint64  // topology version that the peer is known to have
 	clock       peerClock
+	Tickets     attempt.Refresh
 	probeState
 	peerDisk
 }
@@ -76,7 +78,8 @@ func (t *latency) HedgeDelay() time.Duration {
 
 func (t *latency) upperEstimate() time.Duration { return t.mean.get() + 4*t.deviation.get() }
 
-// SilentAfter is how long a node may leave requests without a response before it is queried last.
+// SilentAfter is how long a node may leave requests without a response, although it may return
+// pings, before other nodes take its place.
 const SilentAfter = 250 * time.Millisecond
 
 // silent reports whether requests or probes have gone without a response for more than SilentAfter,
@@ -86,9 +89,9 @@ func (t *traffic) silent(now time.Duration) bool {
 		t.silence.get() > SilentAfter || t.diskAt(now) == replica.DiskStalled
 }
 
-// IsFailing reports whether a node is unreachable, misses probes or has a stalled disk.
+// IsFailing reports whether a node is unreachable, is silent or has a stalled disk.
 func (e *Env) IsFailing(id ring.NodeID) bool {
-	return !e.Reachable(id) || e.MissesProbes(id) ||
+	return !e.Reachable(id) || e.IsSilent(id) ||
 		e.Link(id).diskAt(e.Now.Since) == replica.DiskStalled
 }
 
@@ -106,6 +109,9 @@ const MaxBurst = 32
 func (t *traffic) Cost(now time.Duration) time.Duration {
 	if t.silent(now) {
 		return time.Hour
+	}
+	if t.isSuspect(now) {
+		return time.Minute + t.mean.get()
 	}
 	waiting := t.outstanding.Load()
 	if t.burstAt.get() == now {
@@ -125,6 +131,7 @@ func (e *Env) RequestSent(to ring.NodeID) {
 		l.lastResponse.raise(now)
 	}
 	l.outstanding.Add(1)
+	e.Probe(to)
 	if l.burstAt.get() != now {
 		l.burstAt.set(now)
 		l.burst.Store(1)

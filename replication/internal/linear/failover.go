@@ -34,23 +34,32 @@ func (lm *Mode) mayLead(part ring.Partition) bool {
 		lm.env.Replica.CanVote(part) && !lm.env.IsQuarantined()
 }
 
-// leaderOf returns the node that should lead a partition: the last known leader if it is
-// responsive, and otherwise the first responsive owner. It returns "" if there is none.
+// leaderOf returns the node that should lead a partition, or "" if there is none. A suspect node is
+// the last choice.
 func (lm *Mode) leaderOf(part ring.Partition) ring.NodeID {
-	e, l := lm.env, lm.leads.get(part)
-	if l != nil && l.lead.Round != 0 && lm.mayLead(part) {
-		return e.Self
+	if l := lm.leads.get(part); l != nil && l.lead.Round != 0 && lm.mayLead(part) {
+		return lm.env.Self
 	}
-	known := lm.leaders[part]
+	if id := lm.chooseLeader(part, lm.env.IsSuspect); id != "" {
+		return id
+	}
+	return lm.chooseLeader(part, lm.env.IsSilent)
+}
+
+// chooseLeader returns the last known leader, or else the first owner, that is responsive and not
+// avoided.
+func (lm *Mode) chooseLeader(part ring.Partition, isAvoided func(ring.NodeID) bool) ring.NodeID {
+	e, known := lm.env, lm.leaders[part]
+	isEligible := func(id ring.NodeID) bool { return e.IsResponsive(id) && !isAvoided(id) }
 	switch {
 	case known == e.Self && lm.mayLead(part): // another node has redirected here
 		return known
-	case known != e.Self && e.Place.Writes(known, part) && e.IsResponsive(known):
+	case known != e.Self && e.Place.Writes(known, part) && isEligible(known):
 		return known
 	}
 	isCandidate := lm.mayLead(part) && !lm.yields(part)
 	for _, id := range e.Place.Owners(part) {
-		if e.IsResponsive(id) && (id != e.Self || isCandidate) {
+		if isEligible(id) && (id != e.Self || isCandidate) {
 			return id
 		}
 	}
@@ -69,7 +78,7 @@ func (lm *Mode) yields(part ring.Partition) bool {
 
 // isCutOffFromWinner reports whether this node has just lost a round to one that it cannot reach.
 func (l *leadOp) isCutOffFromWinner(e *env.Env) bool {
-	return e.Now.Since < l.yieldUntil && e.MissesProbes(l.mode.leaders[l.part])
+	return e.Now.Since < l.yieldUntil && e.IsSilent(l.mode.leaders[l.part])
 }
 
 func (l *leadOp) mayBeginRound(e *env.Env) bool {
@@ -87,28 +96,15 @@ func (l *leadOp) beginRound(e *env.Env) {
 
 // lost records the winner of a lost round, and backs off for a random time so that two nodes do not
 // preempt each other forever.
-func (l *leadOp) lost(e *env.Env, leader version.Actor, wasLeading bool) {
+func (l *leadOp) lost(e *env.Env, leader version.Actor) {
 	if m, ok := e.Place.ByNumber(leader.Node()); ok {
 		l.mode.leaders[l.part] = m.ID
 		e.Probe(m.ID)
-		if wasLeading {
-			l.deposed(e)
-		}
 	}
 	pause := 50*time.Millisecond + time.Duration(e.Config.Rand.Int64N(int64(150*time.Millisecond)))
 	l.next = e.Now.Since + pause<<min(l.tries, 3)
 	l.yieldUntil = e.Now.Since + yieldTime
 	l.tries++
-}
-
-// deposed keeps two busy nodes from deposing each other forever. A deposed leader needs another
-// round to learn the outcome of its proposals, which leaves the winner with proposals of its own to
-// resolve. A node that is deposed twice within yieldTime therefore reports the outcomes as unknown.
-func (l *leadOp) deposed(e *env.Env) {
-	if e.Now.Since < l.duelUntil {
-		l.lead.GiveUp()
-	}
-	l.duelUntil = e.Now.Since + yieldTime
 }
 
 // nominate asks an owner to replace a leader that this node cannot reach. The message is a response

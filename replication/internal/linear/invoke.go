@@ -2,8 +2,9 @@ package linear
 
 import (
 	"fmt"
-	"time"
+	"slices"
 
+	"kvd/replication/cas"
 	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -13,22 +14,29 @@ import (
 // outside the core, and changes keys only through ordinary requests. The routing of an invocation
 // therefore affects only performance, and not safety.
 type invokeOp struct {
-	id       uint64
-	from     env.Origin
-	deadline time.Duration
-	mayWrite bool
+	id      uint64
+	request *casOp
 }
 
 // invoke ends the routing of a KindInvoke request, and passes it to the handler.
 func (r *casOp) invoke(e *env.Env) {
+	request := r.raw
+	if r.isFromSender {
+		l := r.mode.leads.get(r.part)
+		if l != nil && l.lead.IsLeading && l.lead.Round != cas.At(r.attempt.At).Round() {
+			r.conclude(e, nil) // its commit would be refused
+			return
+		}
+		request = r.attempt.AppendTo(slices.Clip(request))
+	}
 	e.End(r.id)
-	o := &invokeOp{id: e.NewID(), from: r.from, deadline: r.deadline, mayWrite: r.op.Changes()}
+	o := &invokeOp{id: e.NewID(), request: r}
 	e.Begin(o.id, o)
-	e.WakeAt(o.id, o.deadline)
+	e.WakeAt(o.id, r.deadline)
 	// The handler gives up first, because it knows whether it has written.
-	early := min(max(o.deadline-e.Now.Since, 0)/4, casEarly)
+	early := min(max(r.deadline-e.Now.Since, 0)/4, casEarly)
 	e.Effects = append(e.Effects, env.Effect{Kind: env.EffectInvoke, Token: o.id,
-		Message: r.op.Value, Deadline: o.deadline - early})
+		Message: request, Deadline: r.deadline - early})
 }
 
 // refusesInvoke rejects a KindInvoke request unless its leader is known to support it.
@@ -44,18 +52,19 @@ func (r *casOp) refusesInvoke(e *env.Env, leader ring.NodeID) bool {
 // Wake fails an invocation whose handler has not returned by the deadline.
 func (o *invokeOp) Wake(e *env.Env) {
 	e.End(o.id)
-	if !o.mayWrite {
-		e.Reject(o.from, &wire.UnavailableError{Need: 1})
+	if !o.request.op.Changes() {
+		e.Reject(o.request.from, &wire.UnavailableError{Need: 1})
 		return
 	}
 	e.Counts.InDoubt++
-	e.Respond(o.from, wire.AppendOpError(nil, &wire.InDoubtError{Need: 1}, true))
+	e.Respond(o.request.from, wire.AppendOpError(nil, &wire.InDoubtError{Need: 1}, true))
 }
 
-// Invoked delivers the response to the EffectInvoke with the given token, unless it is too late.
+// Invoked delivers the response to the EffectInvoke with the given token, unless it is too late. An
+// empty response means that the attempt of the invocation was not applied.
 func Invoked(e *env.Env, token uint64, response []byte) {
 	if o, ok := e.Ops[token].(*invokeOp); ok {
 		e.End(o.id)
-		e.Respond(o.from, response)
+		o.request.conclude(e, response)
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/budget"
 	"kvd/replication/cas"
+	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
@@ -33,7 +34,6 @@ type leadOp struct {
 	learnedAt time.Duration // when a peer last responded to a Learn successfully
 
 	yieldUntil     time.Duration // see yieldTime
-	duelUntil      time.Duration // see deposed
 	nextNomination time.Duration // earliest time at which a nomination is accepted
 }
 
@@ -52,6 +52,7 @@ func (lm *Mode) leadOf(part ring.Partition) *leadOp {
 		l.lead.Owners = func() []ring.NodeID { return lm.env.Place.Writers(part) }
 		l.lead.ClockFault = lm.env.Clocks.Fault
 		l.lead.SpaceFault = l.spaceFault
+		l.lead.AppendNote = l.appendNote
 		l.lead.CacheLimit = lm.env.Config.BackgroundBytes() / ring.Partitions
 		if lm.env.Off.LeaderCache {
 			l.lead.CacheLimit = -1
@@ -110,6 +111,9 @@ func (l *leadOp) advance(e *env.Env) {
 	for i := 0; i < len(l.lead.Sends); i++ { // the local response to a Confirm may append
 		l.send(e, &l.lead.Sends[i])
 	}
+	if l.lead.IsLeading {
+		e.Tickets().Set(l.part, l.ticket())
+	}
 	for _, r := range l.lead.Done {
 		l.pacer.hasProgressed = true
 		if op, isAsked := r.Of.(*casOp); isAsked {
@@ -142,7 +146,7 @@ func (l *leadOp) isBackingOff(e *env.Env) bool {
 }
 
 // leadOrForward reroutes the unsent requests if another node is the leader by now. It starts a new
-// round if requests remain, which includes proposals that may still be chosen.
+// round if requests remain.
 func (l *leadOp) leadOrForward(e *env.Env) {
 	if !e.Place.Writes(e.Self, l.part) || l.isCutOffFromWinner(e) {
 		l.lead.GiveUp()
@@ -168,7 +172,7 @@ func (l *leadOp) reroute(e *env.Env, r *cas.Request, to ring.NodeID) {
 	switch {
 	case isWaiting && op.isOutdated(e):
 		op.fail(e)
-	case isAsked && !r.IsGone && (to == e.Self || op.isFor(e, to)):
+	case isAsked && !r.IsGone && (to == e.Self || op.staysHere(e, to)):
 		l.lead.Add(op.op.Key, r, e.Clocks.ExpiryTime())
 	case isWaiting:
 		r.IsGone = true
@@ -207,6 +211,7 @@ func (l *leadOp) send(e *env.Env, s *cas.Send) {
 		to = e.Place.Writers(l.part)
 	}
 	l.pacer.note(e.Now.Since, len(s.Record.Value))
+	e.KeepNotes(l.part, s.Notes)
 	var body []byte
 	for _, id := range to {
 		switch {
@@ -218,7 +223,13 @@ func (l *leadOp) send(e *env.Env, s *cas.Send) {
 			if body == nil {
 				body = l.mode.encode(&s.Message)
 			}
-			e.Send(id, env.ClassRequest, &env.Message{Kind: env.MsgPaxos, Part: l.part, Body: body})
+			m := env.Message{Kind: env.MsgPaxos, Part: l.part, Body: body}
+			if n := len(s.Notes); n > 0 && n <= attempt.MaxNotesBytes &&
+				e.HasProtocol(id, env.Failover) {
+				m.Notes = s.Notes
+			}
+			e.Send(id, env.ClassRequest, &m)
+			e.Probe(id)
 		}
 	}
 }
@@ -262,6 +273,7 @@ func (lm *Mode) paxosMessage(from ring.NodeID, m *env.Message) {
 		lm.env.Link(from).Replied(lm.env.Now.Since)
 		lm.paxosResponse(from, m.Part, &about)
 	default:
+		lm.env.KeepNotes(m.Part, m.Notes)
 		w := replica.NewPaxosWork(m.Part, &about)
 		w.Question.CopyRequest()
 		lm.ask(from, w)
@@ -321,13 +333,12 @@ func (lm *Mode) paxosResponse(from ring.NodeID, part ring.Partition, m *cas.Mess
 		l.learnedAt = lm.env.Now.Since
 	}
 	had := l.lead.Round != 0
-	wasLeading := l.lead.IsLeading
 	l.lead.Take(from, m, lm.env.Clocks.ExpiryTime())
 	switch {
 	case l.lead.IsLeading:
 		l.tries = 0
 	case had && l.lead.Round == 0:
-		l.lost(lm.env, m.Holder, wasLeading)
+		l.lost(lm.env, m.Holder)
 	}
 	l.advance(lm.env)
 }

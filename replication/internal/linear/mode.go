@@ -21,6 +21,7 @@ type Mode struct {
 	acceptors acceptorRecovery
 	commits   commitWatch
 	body      []byte // see encode
+	response  []byte // buffer of appendNote
 }
 
 // leadTable holds the leaders by partition. An entry is nil until its partition has had a request.
@@ -64,6 +65,7 @@ func (lm *Mode) Routes() env.Routes {
 		Messages: env.MessageHandlers{
 			env.MsgPaxos: lm.paxosMessage, env.MsgRecords: lm.recordsMessage,
 			env.MsgCopies: lm.copiesMessage, env.MsgConfirm: lm.confirmMessage,
+			env.MsgSearch: lm.searchMessage,
 		},
 		Work: env.WorkHandlers{
 			env.ForPaxos: lm.acceptorResponded, env.ForAcceptorRecovery: lm.acceptorRecoveryWork,

@@ -128,7 +128,7 @@ func TestOwnerStopsRedirectingToDeadLeader(t *testing.T) {
 	owners[0].Paused = true
 	first := timedRequest(s, others[0], incrementOp("atomic/k"))
 	s.RunFor(deadPeerBound)
-	if !errors.Is(first.err, wire.ErrInDoubt) {
+	if first.err != nil {
 		t.Errorf("the write that was forwarded to the dead leader: %v", first.err)
 	}
 	second := timedRequest(s, others[0], incrementOp("atomic/k"))

@@ -1,11 +1,13 @@
 package linear
 
 import (
+	"bytes"
 	"fmt"
 	"sync"
 	"time"
 
 	"kvd/replication/cas"
+	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -19,7 +21,7 @@ type casOp struct {
 	id       uint64
 	from     env.Origin
 	op       wire.Op
-	raw      []byte
+	raw      []byte // without op.Attempt
 	part     ring.Partition
 	began    time.Duration
 	deadline time.Duration
@@ -31,6 +33,14 @@ type casOp struct {
 	hops     int         // redirects so far
 	local    cas.Request // the memory of request
 
+	// attempt has an ID once the outcome of the write could be asked for. It is that of the sender
+	// if isFromSender is set, and otherwise this node's own.
+	attempt      attempt.Attempt
+	isFromSender bool
+	isInDoubt    bool    // the attempt may have been applied, so the operation is an inquiry
+	fences       int     // rounds that were too early for that inquiry
+	search       *search // set while this node follows the notes for that inquiry
+
 	wasDeferred bool // see holdTable.defers
 }
 
@@ -41,7 +51,9 @@ var casOps = sync.Pool{New: func() any { return new(casOp) }}
 const (
 	casPause = 10 * time.Millisecond // before a request looks for a leader again
 	// between checks that the leader still responds
-	leaderCheckInterval = 100 * time.Millisecond
+	leaderCheckInterval = 25 * time.Millisecond
+	// brokenGrace is how long a response may still arrive after the connection has changed
+	brokenGrace = 50 * time.Millisecond
 	// the leader gives up first: it knows whether it proposed
 	casEarly = 50 * time.Millisecond
 	// casRedirects is how long a request may be redirected to an unresponsive leader. Another owner
@@ -75,7 +87,20 @@ func (lm *Mode) Start(from env.Origin, op wire.Op, raw []byte, deadline time.Dur
 		lm.env.Reject(from, err)
 		return
 	}
+	var sent attempt.Attempt
+	if op.Attempt != nil && op.Changes() {
+		sent, err = attempt.Decode(op.Attempt)
+		if err == nil && sent.UsesCommitRecord && lm.env.Level() < ring.Transactions {
+			err = wire.ErrTxnUnsupported
+		}
+		if err != nil {
+			lm.env.Reject(from, err)
+			return
+		}
+	}
+	raw = raw[:len(raw)-len(op.Attempt)]
 	r := casOps.Get().(*casOp)
+	r.attempt, r.isFromSender, r.isInDoubt = sent, sent.ID != 0, sent.IsInquiry
 	r.mode, r.id, r.from, r.op, r.raw = lm, lm.env.NewID(), from, op, raw
 	r.part, r.began, r.deadline = ring.PartitionOf(op.Key), lm.env.Now.Since, deadline
 	lm.env.Begin(r.id, r)
@@ -108,54 +133,75 @@ func ChangeOf(op *wire.Op, cluster uint64) (m wire.Change, err error) {
 // leader must not hold the request. r may have been recycled when route returns.
 func (r *casOp) route(e *env.Env) {
 	r.endForward(e)
-	r.request, r.to = nil, ""
+	r.request, r.to, r.search = nil, "", nil
 	to := r.mode.leaderOf(r.part)
 	switch {
 	case to == e.Self:
 		r.begin(e)
 	case to == "":
 		r.wakeIn(e, casPause) // an owner may become responsive
-	case r.from.Node == "" && r.op.Changes() && !e.MayForwardWrite(to):
+	case r.mayForward() && r.op.Changes() && !e.MayForwardWrite(to):
 		e.Probe(to)
 		r.wakeIn(e, casPause)
-	case r.from.Node == "":
-		r.forward(e, to)
-	case r.isFor(e, to):
+	case r.staysHere(e, to):
 		r.begin(e)
+	case r.mayForward():
+		r.forward(e, to)
 	default:
 		e.Probe(to) // the sender may have come here because the leader is dead
 		r.respond(e, wire.AppendOpError(nil, &wire.HolderError{Node: to.Number()}, true))
 	}
 }
 
+// mayForward reports whether this node passes the request on, instead of redirecting its sender. A
+// write in doubt is not redirected, because a redirect means that it was not executed.
+func (r *casOp) mayForward() bool {
+	return r.from.Node == "" || r.isInDoubt && !r.attempt.IsInquiry
+}
+
 // isOutdated reports whether a forwarded write has waited so long that its sender may have given
 // up, and has written newer values through another leader. A client that is still waiting repeats
 // the refused write.
 func (r *casOp) isOutdated(e *env.Env) bool {
-	return r.from.Node != "" && r.op.Changes() && e.Now.Since > r.began+maxCarryOver
+	return r.from.Node != "" && r.op.Changes() && !r.isInDoubt &&
+		e.Now.Since > r.began+maxCarryOver
 }
 
-// isFor reports whether this node should execute a forwarded request although leaderOf returned to:
-// the sender takes this node for the leader, and this node knows of no leader other than the
-// sender.
-func (r *casOp) isFor(e *env.Env, to ring.NodeID) bool {
-	return r.from.Node != "" && r.mode.mayLead(r.part) &&
-		(to == r.from.Node || to != r.mode.leaders[r.part])
+// staysHere reports whether this node should execute a request although leaderOf returned to. That
+// is so for an inquiry if that leader cannot decide it. It is also so if the sender of a forwarded
+// request takes this node for the leader, and this node knows of no leader other than the sender.
+func (r *casOp) staysHere(e *env.Env, to ring.NodeID) bool {
+	switch {
+	case r.from.Node == "" && !r.isInDoubt || !r.mode.mayLead(r.part):
+		return false
+	case r.mayForward():
+		return to != "" && !e.HasProtocol(to, env.Failover) && e.MayForwardWrite(to)
+	}
+	return to == r.from.Node || to != r.mode.leaders[r.part]
 }
 
 // begin queues the request at this node's partition leader.
 func (r *casOp) begin(e *env.Env) {
-	if r.op.Kind == wire.KindInvoke {
+	if r.op.Kind == wire.KindInvoke && !r.isInDoubt {
 		r.invoke(e)
 		return
 	}
 	l := r.mode.leadOf(r.part)
+	if r.isInDoubt {
+		r.fence(e, l)
+		return
+	}
 	r.local = cas.Request{IsRead: !r.op.Changes(), Make: r.op.Make, Of: r,
 		IsFresh: r.op.Synced, KeepsExpiry: r.op.HasDefaultTTL}
+	if r.isFromSender {
+		r.local.Ticket = max(cas.At(r.attempt.At), noTicket)
+	} else {
+		r.attempt = attempt.Attempt{} // appendNote makes one
+	}
 	var err error
 	switch txn := r.op.Txn; {
 	case txn != nil:
-		if r.local.Txn, err = newTxn(e, txn); err == nil && txn.Hold {
+		if r.local.Txn, err = newTxn(e, txn, &r.attempt); err == nil && txn.Hold {
 			l.holds.place(e, txn)
 		}
 	case l.holds.defers(e, r):
@@ -167,8 +213,13 @@ func (r *casOp) begin(e *env.Env) {
 		r.respond(e, wire.AppendOpError(nil, err, true))
 		return
 	}
-	r.request = &r.local
-	r.wakeIn(e, env.ProbeInterval)
+	r.submit(e, l, &r.local)
+}
+
+// submit passes q to the local leader.
+func (r *casOp) submit(e *env.Env, l *leadOp, q *cas.Request) {
+	r.request = q
+	r.wakeIn(e, env.CheckInterval)
 	// A Learn is small, but the values that it returns are probably as large as their replacements.
 	l.pacer.note(e.Now.Since, len(r.raw))
 	l.lead.NotePromise(e.Replica.PromisedRound(r.part))
@@ -180,14 +231,19 @@ func (r *casOp) begin(e *env.Env) {
 
 // forward forwards the request.
 func (r *casOp) forward(e *env.Env, to ring.NodeID) {
-	if r.refusesInvoke(e, to) {
+	if !r.isInDoubt && r.refusesInvoke(e, to) {
+		return
+	}
+	raw, ok := r.encodeFor(e, to)
+	if !ok {
+		r.refuseAttempt(e)
 		return
 	}
 	r.to, r.sending = to, e.NewID()
 	e.Begin(r.sending, r)
 	left := max(r.deadline-e.Now.Since, 0)
 	left -= min(left/4, casEarly)
-	r.transit = e.SendForward(to, r.sending, r.raw, left, r.op.Changes())
+	r.transit = e.SendForward(to, r.sending, raw, left, r.op.Changes() && !r.isInDoubt)
 	r.wakeIn(e, leaderCheckInterval)
 }
 
@@ -200,7 +256,6 @@ func (r *casOp) endForward(e *env.Env) {
 
 // Forwarded handles the response to the forwarded request.
 func (r *casOp) Forwarded(e *env.Env, from ring.NodeID, m *env.Message) {
-	body := m.Body
 	if m.ID != r.sending {
 		return
 	}
@@ -210,7 +265,8 @@ func (r *casOp) Forwarded(e *env.Env, from ring.NodeID, m *env.Message) {
 		r.route(e) // this node had no current reading of the clock
 		return
 	}
-	if _, err := wire.DecodeAnswer(body); err != nil {
+	tickets, body, isOutcome := attempt.Unwrap(m.Body)
+	if _, err := wire.DecodeAnswer(body); !isOutcome && err != nil {
 		if h, ok := err.(*wire.HolderError); ok {
 			leader, _ := e.Place.ByNumber(h.Node)
 			r.redirected(e, from, leader.ID)
@@ -220,7 +276,16 @@ func (r *casOp) Forwarded(e *env.Env, from ring.NodeID, m *env.Message) {
 	if e.Place.Writes(from, r.part) {
 		r.mode.leaders[r.part] = from
 	}
-	r.respond(e, append([]byte(nil), body...))
+	e.Tickets().Merge(tickets)
+	r.to = ""
+	switch {
+	case isOutcome:
+		r.conclude(e, bytes.Clone(body))
+	case r.isInDoubt:
+		r.fail(e)
+	default:
+		r.respond(e, bytes.Clone(body))
+	}
 }
 
 // redirected handles the response of a node that has not executed the request and names the leader.
@@ -228,11 +293,12 @@ func (r *casOp) redirected(e *env.Env, from, leader ring.NodeID) {
 	r.mode.leaders[r.part] = leader
 	r.to = ""
 	r.hops++
-	if e.MissesProbes(leader) && e.HasSteadyQuorum(r.part) {
+	if e.IsSuspect(leader) && e.HasSteadyQuorum(r.part) {
 		r.mode.nominate(from, r.part, leader)
 	}
 	switch {
-	case leader != from && e.IsResponsive(leader) && r.hops <= maxPromptHops:
+	case leader != from && e.IsResponsive(leader) && !e.IsSuspect(leader) &&
+		r.hops <= maxPromptHops:
 		r.route(e)
 	case e.IsUnresponsive(leader) && e.Now.Since >= r.began+casRedirects:
 		r.fail(e)
@@ -256,29 +322,37 @@ func (r *casOp) Wake(e *env.Env) {
 		r.fail(e)
 	case r.to != "":
 		r.checkLeader(e)
-	case now >= r.began+env.ProbeInterval && e.LacksQuorum(r.part):
+	case r.search != nil:
+		r.continueSearch(e)
+	case now >= r.began+env.CheckInterval && e.LacksQuorum(r.part):
 		r.fail(e)
 	case r.request == nil && !r.wasDeferred && r.isOutdated(e):
 		r.fail(e)
 	case r.request == nil:
 		r.route(e)
 	default:
-		r.wakeIn(e, env.ProbeInterval)
+		r.wakeIn(e, env.CheckInterval)
 	}
 }
 
-// checkLeader stops waiting for a leader that does not respond. A read is repeated elsewhere once
-// the leader misses probes. Until then it may be sending a large value, which each repetition
-// would send again. A write is not repeated, because the leader may have applied it.
+// checkLeader stops waiting for a leader that does not respond. A read or an inquiry is repeated
+// elsewhere once the leader is silent. Until then it may be sending a large value, which each
+// repetition would send again. An attempt is followed by an inquiry, if the other owners could
+// decide one. Any other write has to wait, because the leader may have applied it.
 func (r *casOp) checkLeader(e *env.Env) {
 	to, sent, since := r.to, r.transit.Sent, e.Link(r.to).Since
 	isLost := e.IsResponseLost(to, sent) || e.IsReplaceable(to, r.part, sent)
-	isBroken := since > sent && e.Now.Since >= since+leaderCheckInterval
-	switch isRead := !r.op.Changes(); {
-	case isRead && (isBroken || e.IsFailing(to)):
+	isBroken := since > sent && e.Now.Since >= since+brokenGrace
+	isRepeatable, isAttempt := !r.op.Changes() || r.isInDoubt, r.attempt.ID != 0
+	switch {
+	case isRepeatable && (isBroken || e.IsFailing(to)):
 		r.route(e) // before RequestDone, so that the silent leader is not chosen again
 		e.RequestDone(to, -1)
-	case isLost && (isRead || r.transit.IsOver(e.Now.Since-maxCarryOver)):
+	case isAttempt && (isBroken || e.IsSilentAlone(to, r.part)):
+		r.isInDoubt = r.attempt.At != 0 // without a ticket it cannot run
+		r.route(e)
+		e.RequestDone(to, -1)
+	case isLost && (isRepeatable || r.transit.IsOver(e.Now.Since-maxCarryOver)):
 		r.fail(e)
 	default:
 		r.wakeIn(e, leaderCheckInterval)
@@ -288,7 +362,8 @@ func (r *casOp) checkLeader(e *env.Env) {
 // fail fails the request: as in doubt if it may have been applied, and otherwise as unavailable.
 func (r *casOp) fail(e *env.Env) {
 	need := len(e.Place.Owners(r.part))/2 + 1
-	mayBeApplied := r.to != "" && r.op.Changes()
+	lacksTicket := r.attempt.ID != 0 && r.attempt.At == 0
+	mayBeApplied := r.to != "" && r.op.Changes() && !lacksTicket
 	if r.to != "" {
 		e.RequestDone(r.to, -1)
 	}
@@ -296,7 +371,7 @@ func (r *casOp) fail(e *env.Env) {
 		r.request.IsGone = true
 		mayBeApplied = r.request.IsSent
 	}
-	if mayBeApplied {
+	if mayBeApplied || r.isInDoubt {
 		e.Counts.InDoubt++
 		r.respond(e, wire.AppendOpError(nil, &wire.InDoubtError{Need: need}, true))
 		return
@@ -308,16 +383,37 @@ func (r *casOp) fail(e *env.Env) {
 // outcomeHeadBytes is enough for a response to a read or a write, without the value.
 const outcomeHeadBytes = 48
 
-// done responds with the outcome that the local leader has reached, and recycles r.
+// done handles a request that the local leader has completed. It may recycle r.
 func (r *casOp) done(e *env.Env) {
 	q := r.request
 	if q == nil || q.IsGone {
 		return
 	}
-	if q.Txn != nil {
+	if q.Txn != nil && q.Err != cas.ErrOtherRound {
 		r.mode.leadOf(r.part).holds.txnDone(e, r.op.Txn, q.Err == nil && !q.IsRead)
-		r.respond(e, txnResponse(e, q))
-		return
+	}
+	switch {
+	case q.IsFence:
+		r.fenced(e, q)
+	case q.Err == cas.ErrRoundEnded:
+		r.request, r.isInDoubt = nil, true
+		r.wakeIn(e, 0) // the leader is in the middle of a step
+	case q.Err == cas.ErrOtherRound:
+		r.conclude(e, nil)
+	default:
+		size := outcomeHeadBytes + len(q.Outcome.Value)
+		r.conclude(e, r.appendResponse(e, make([]byte, 0, size), q))
+		if q.Txn == nil {
+			*r = casOp{}
+			casOps.Put(r)
+		}
+	}
+}
+
+// appendResponse appends the response to a request that the local leader has evaluated.
+func (r *casOp) appendResponse(e *env.Env, response []byte, q *cas.Request) []byte {
+	if q.Txn != nil {
+		return appendTxnResponse(e, response, q)
 	}
 	q.Outcome.Node = e.Self.Number()
 	if failed, ok := q.Err.(*wire.ConditionError); ok {
@@ -326,7 +422,6 @@ func (r *casOp) done(e *env.Env) {
 			q.Err = ErrNotAsRead
 		}
 	}
-	response := make([]byte, 0, outcomeHeadBytes+len(q.Outcome.Value))
 	switch {
 	case q.Err != nil:
 		response = wire.AppendOpError(response, q.Err, true)
@@ -338,9 +433,7 @@ func (r *casOp) done(e *env.Env) {
 	default:
 		response = wire.AppendOutcome(response, &q.Outcome)
 	}
-	r.respond(e, response)
-	*r = casOp{}
-	casOps.Put(r)
+	return response
 }
 
 func (r *casOp) respond(e *env.Env, response []byte) {

@@ -2,6 +2,7 @@ package linear
 
 import (
 	"kvd/replication/cas"
+	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/version"
@@ -30,8 +31,8 @@ func checkKeys(e *env.Env, op *wire.Op) error {
 }
 
 // newTxn prepares a transaction for the local leader, whose clock determines the expiry times.
-func newTxn(e *env.Env, t *wire.Txn) (txn *cas.Txn, err error) {
-	txn = &cas.Txn{Txn: t}
+func newTxn(e *env.Env, t *wire.Txn, a *attempt.Attempt) (txn *cas.Txn, err error) {
+	txn = &cas.Txn{Txn: t, UsesCommitRecord: a.UsesCommitRecord}
 	if !t.Ends() {
 		return txn, nil
 	}
@@ -44,14 +45,14 @@ func newTxn(e *env.Env, t *wire.Txn) (txn *cas.Txn, err error) {
 	return txn, e.Clocks.Fault()
 }
 
-// txnResponse encodes the outcome of a transaction that the local leader has completed.
-func txnResponse(e *env.Env, q *cas.Request) []byte {
+// appendTxnResponse encodes the outcome of a transaction that the local leader has completed.
+func appendTxnResponse(e *env.Env, dst []byte, q *cas.Request) []byte {
 	if failed, ok := q.Err.(*wire.CheckError); ok {
 		failed.Node = e.Self.Number()
 	}
 	if q.Err != nil {
-		return wire.AppendOpError(nil, q.Err, true)
+		return wire.AppendOpError(dst, q.Err, true)
 	}
 	q.Txn.Result.Node = e.Self.Number()
-	return wire.AppendTxnResult(nil, &q.Txn.Result)
+	return wire.AppendTxnResult(dst, &q.Txn.Result)
 }

@@ -16,11 +16,11 @@ import (
 const maxAwaitTime = 2 * time.Second
 
 // awaits reports whether the write should wait for t, instead of responding without it. Until it
-// responds, a write is checked every env.ProbeInterval, so the wait ends at least that long before
+// responds, a write is checked every env.CheckInterval, so the wait ends at least that long before
 // the deadline.
 func (p *putOp) awaits(e *env.Env, t *target) bool {
 	return p.op.AwaitReplicas && t.state == targetWaiting && e.IsResponsive(t.node) &&
-		e.Now.Since < min(p.began+maxAwaitTime, p.deadline-2*env.ProbeInterval)
+		e.Now.Since < min(p.began+maxAwaitTime, p.deadline-2*env.CheckInterval)
 }
 
 // onlyAwaits reports whether the write waits for t although it has succeeded. A fallback replica

@@ -22,7 +22,7 @@ func (p *putOp) isOverdue(e *env.Env, t *target) bool {
 
 // nextCheck returns when a write that has not responded must check its targets again.
 func (p *putOp) nextCheck(e *env.Env) time.Duration {
-	next := min(p.deadline, e.Now.Since+env.ProbeInterval)
+	next := min(p.deadline, e.Now.Since+env.CheckInterval)
 	for _, at := range []time.Duration{p.halfTime(), p.began + env.SilentAfter + time.Millisecond} {
 		if at > e.Now.Since {
 			next = min(next, at)

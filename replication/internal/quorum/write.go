@@ -450,7 +450,7 @@ func (p *putOp) check(e *env.Env) {
 
 // isHopeless reports whether the write can succeed only with acknowledgements that are lost.
 func (p *putOp) isHopeless(e *env.Env) bool {
-	if p.object == nil || e.Now.Since < p.began+env.ProbeInterval {
+	if p.object == nil || e.Now.Since < p.began+env.CheckInterval {
 		return false // not sent yet, or too early to tell
 	}
 	possible := slices.DeleteFunc(slices.Clone(p.targets), func(t target) bool {

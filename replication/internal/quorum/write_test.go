@@ -248,7 +248,7 @@ func TestAcknowledgedWritesReleaseResources(t *testing.T) {
 		}
 	}
 	s.RunFor(12 * time.Second)
-	if n := a.Replica.Hints().Of(silent.ID.Number()); n != puts || len(a.Operations()) > 0 {
+	if n := a.Replica.Hints().Of(silent.ID.Number()); n != puts || len(a.Operations()) > 1 { // its probe
 		t.Errorf("%d hints after %d writes, %d still in flight", n, puts, len(a.Operations()))
 	}
 	s.RunFor(time.Minute)

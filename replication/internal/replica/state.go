@@ -71,6 +71,16 @@ func (r *Replica) ExpectReindex(part ring.Partition) { r.trees.parts[part].pendi
 // CanVote reports whether this node's Paxos acceptor for a partition has complete state.
 func (r *Replica) CanVote(part ring.Partition) bool { return r.acceptor.parts[part].canVote.Load() }
 
+// PromisedTo returns the holder of the round that PromisedRound returns, or of a later one.
+func (r *Replica) PromisedTo(part ring.Partition) version.Actor {
+	return version.Actor(r.acceptor.parts[part].holder.Load())
+}
+
+// PurgeGeneration returns the purge generation of a partition's acceptor.
+func (r *Replica) PurgeGeneration(part ring.Partition) uint64 {
+	return r.acceptor.parts[part].gen.Load()
+}
+
 // PromisedRound returns the highest Paxos round that this node has promised for a partition.
 func (r *Replica) PromisedRound(part ring.Partition) uint64 {
 	return r.acceptor.parts[part].promised.Load()

@@ -49,13 +49,14 @@ func (c *client) sendCommand(node *Node, tag *bankTag) {
 
 // invoke performs an EffectInvoke.
 func (b *bank) invoke(n *Node, f env.Effect) {
-	number, _ := binary.Uvarint(f.Message)
+	op, _ := wire.DecodeOp(f.Message)
+	number, _ := binary.Uvarint(op.Value)
 	command, process := b.commands[number], n.Process
 	if command.hasRun || command.isRefused {
 		b.sim.Failf("T6: %s runs a command that has run before, or was refused", n.ID)
 	}
 	command.hasRun = true
-	response := append([]byte{byte(wire.StatusOK)}, f.Message...)
+	response := append([]byte{byte(wire.StatusOK)}, op.Value...)
 	command.run(n, n.startedAt+f.Deadline, func() {
 		b.sim.Net.After(0, func() {
 			n.arrivesInProcess(process, func() {

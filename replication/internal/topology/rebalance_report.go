@@ -284,6 +284,7 @@ func (rs *Reports) message(from ring.NodeID, m *env.Message) {
 	rs.env.Link(from).NoteRelease(false)
 	rs.env.Link(from).Level = r.level()
 	rs.env.Link(from).Protocol = uint8(m.ID >> protocolShift)
+	rs.env.MeasureRoundTrip(from)
 	rs.env.Link(from).IsHeld = r.flags&reportsHeld != 0
 	rs.env.RecordPeerLevel(from, r.level())
 	rs.rebalancer.evaluateSoon()

@@ -363,6 +363,7 @@ func TestUsersSurviveRecovery(t *testing.T) {
 				n.Crash()
 				n.Disk.Number = s.NewDisk().Number
 			}
+			s.RunFor(time.Second) // no message of an original node reaches a copy
 			for _, n := range s.Nodes {
 				n.Start()
 			}

@@ -11,6 +11,7 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
+	"kvd/lsm/budget"
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/wire"
@@ -30,11 +31,12 @@ const (
 
 // job is a command that awaits its result.
 type job struct {
-	do     func(t frontend.Txn) error
-	keys   [][]byte // the declared keys that the command may read
-	mode   jobMode
-	meter  *memory.Meter // may be nil
-	result func() []byte // frontend.Job.Result; nil unless the job has come to the leader
+	do         func(t frontend.Txn) error
+	keys       [][]byte // the declared keys that the command may read
+	mode       jobMode
+	meter      *memory.Meter   // may be nil
+	result     func() []byte   // frontend.Job.Result; nil unless the job has come to the leader
+	invocation context.Context // of its handler there
 
 	state atomic.Int32
 	done  chan struct{} // closed when err is set
@@ -43,6 +45,7 @@ type job struct {
 	// Only the runner uses these.
 	outcome       error // of the last run
 	hasWritten    bool  // in the last run
+	awaitsVersion bool  // the result of the last run is complete only after the commit
 	isSlow        bool  // in the last run
 	runsAlone     bool  // it does not share a batch, because it may make that batch fail
 	slowConflicts int
@@ -137,7 +140,7 @@ func (r *runner) runBatch(ctx context.Context, jobs []*job) (rest []*job) {
 		r.renewal = nil
 	}
 	batch, rest := jobs[:n], jobs[n:]
-	if err == nil && !claim(batch) {
+	if err == nil && (!r.noteResults(batch) || !claim(batch)) {
 		return jobs
 	}
 	if err == nil {
@@ -225,6 +228,8 @@ func (r *runner) runJob(j *job) (size int) {
 		return err
 	})
 	j.hasWritten = j.outcome == nil && r.hasCommandWritten()
+	j.awaitsVersion = slices.ContainsFunc(r.marks[commandStart].undo,
+		func(u undo) bool { return len(u.k.reports) > 0 })
 	return size
 }
 
@@ -249,6 +254,33 @@ func (r *runner) reserve(j *job) (size int, err error) {
 	}
 	j.meter.Use(size)
 	return size, j.meter.Err()
+}
+
+// noteResults gives the commit the results of the jobs that have written, from which the next
+// leader can respond if this node fails. It returns false after abandoning a job that must not
+// commit, because the leader has changed already. The sender of that job repeats it.
+func (r *runner) noteResults(batch []*job) bool {
+	for _, j := range batch {
+		if !j.hasWritten || j.invocation == nil {
+			continue
+		}
+		var ok bool
+		r.ctx, ok = replication.WithInvocationResult(r.ctx, j.invocation, j.response)
+		if !ok {
+			j.state.Store(abandonedJob)
+			j.finish(&client.UnavailableError{Need: 1})
+			return false
+		}
+	}
+	return true
+}
+
+// response returns the leader's response after a successful commit, or nil if that is not known.
+func (j *job) response() []byte {
+	if result := j.result(); !j.awaitsVersion && len(result) <= budget.FreeBytes {
+		return appendChunk(nil, 0, result)
+	}
+	return nil
 }
 
 // claim marks the jobs that have written as committing. It fails if one has been abandoned.

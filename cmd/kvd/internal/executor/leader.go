@@ -55,6 +55,7 @@ func Lead(o frontend.Options, decoders map[byte]frontend.Decoder) {
 	l := &leader{cluster: o.Cluster, store: o.Store, guard: o.Cluster.Node().Guard(),
 		decoders: decoders, log: o.Logger, memory: o.Memory, queues: map[queueName]*queue{}}
 	l.results.account = o.Memory.NewAccount(nil)
+	o.Cluster.TrackInvocations()
 	context.AfterFunc(o.Cluster.HandleInvocations(l.handle), func() { _ = o.Store.Close() })
 }
 
@@ -96,7 +97,7 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 	mayHaveRun = true
 	err = meter.Retry(ctx, func() error {
 		j := &job{do: command.Do, keys: r.keys[:r.reads], mode: r.mode, meter: meter,
-			result: command.Result, done: make(chan struct{})}
+			result: command.Result, invocation: ctx, done: make(chan struct{})}
 		if err := l.enqueue(ctx, r.keys[0], j); err != nil {
 			return err
 		}

@@ -1,0 +1,115 @@
+package replication
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"math/rand/v2"
+	"slices"
+	"sync/atomic"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/attempt"
+	"kvd/replication/wire"
+)
+
+// An InvokeHandler runs outside the core. This file ties its commit to the attempt of its
+// invocation, so that an inquiry can find it; see package attempt.
+
+// TrackInvocations lets Invoke determine the outcome of a write after its leader has failed, and
+// repeat the invocation if it was not applied. The InvokeHandler must then make all changes of an
+// invocation in one transaction, whose context comes from [WithInvocationResult].
+func (c *Cluster) TrackInvocations() { c.core.Env.TrackInvocations() }
+
+// trackedInvocation is an invocation that has come with an attempt.
+type trackedInvocation struct {
+	attempt.Attempt
+	key    []byte
+	isVoid atomic.Bool // its round has ended, so it can never commit
+}
+
+type trackedKey struct{}
+
+// withAttempt returns the context for the handler of an invocation.
+func withAttempt(ctx context.Context, key, encoded []byte) (context.Context, *trackedInvocation) {
+	if encoded == nil {
+		return ctx, nil
+	}
+	t := &trackedInvocation{key: key}
+	t.Attempt, _ = attempt.Decode(encoded) // the core has encoded it
+	return context.WithValue(ctx, trackedKey{}, t), t
+}
+
+// invocationResult is a list of the invocations whose changes a transaction commits.
+type invocationResult struct {
+	*trackedInvocation
+	response []byte
+	next     *invocationResult
+}
+
+type resultsKey struct{}
+
+// WithInvocationResult returns the context for a transaction that commits the changes of an
+// invocation, besides those that ctx has already. invocation is the context of its handler.
+// result returns what the handler will return if the transaction succeeds, or nil if that is not
+// known yet. It is called only if it is needed.
+//
+// The transaction fails with wire.ErrCondition if the partition has changed its leader. ok is
+// false from then on: the handler must return without a change, and the invocation is repeated.
+func WithInvocationResult(ctx, invocation context.Context, result func() []byte) (
+	_ context.Context, ok bool) {
+	t, _ := invocation.Value(trackedKey{}).(*trackedInvocation)
+	if t == nil || t.isVoid.Load() {
+		return ctx, t == nil
+	}
+	r := &invocationResult{trackedInvocation: t}
+	r.next, _ = ctx.Value(resultsKey{}).(*invocationResult)
+	if b := result(); b != nil && len(b) <= attempt.MaxResponseBytes {
+		r.response = appendInvoked(nil, b)
+	}
+	return context.WithValue(ctx, resultsKey{}, r), true
+}
+
+// commitAttempt returns the attempt of a transaction whose first key is key. ok is false if the
+// invocations belong to different rounds.
+func (r *invocationResult) commitAttempt(key []byte) (a attempt.Attempt, ok bool) {
+	a = attempt.Attempt{ID: rand.Uint64() | 1, Ticket: r.Ticket}
+	for ; r != nil; r = r.next {
+		if cas.At(r.At).Round() != cas.At(a.At).Round() {
+			return a, false
+		}
+		a.At = max(a.At, r.At)
+		a.UsesCommitRecord = a.UsesCommitRecord || !bytes.Equal(r.key, key)
+		a.Invocations = attempt.AppendWrite(a.Invocations, r.ID, r.response)
+	}
+	return a, true
+}
+
+// transact serves a transaction, which may commit the changes of invocations.
+func (c *Cluster) transact(ctx context.Context, req []byte) []byte {
+	results, _ := ctx.Value(resultsKey{}).(*invocationResult)
+	if results == nil {
+		return c.ask(ctx, req)
+	}
+	op, err := wire.DecodeOp(req)
+	if err != nil || !op.Changes() {
+		return c.ask(ctx, req)
+	}
+	if a, ok := results.commitAttempt(op.Key); ok {
+		_, response, _ := attempt.Unwrap(c.ask(ctx, a.AppendTo(slices.Clip(req))))
+		if len(response) > 0 && !isAttemptRejected(response) {
+			return response
+		}
+	}
+	for r := results; r != nil; r = r.next {
+		r.isVoid.Store(true)
+	}
+	return wire.AppendOpError(nil, &wire.ConditionError{}, true)
+}
+
+// isAttemptRejected reports whether a leader of an earlier release has prevented an attempt.
+func isAttemptRejected(response []byte) bool {
+	_, err := wire.DecodeAnswer(response)
+	_, isRejected := errors.AsType[*wire.MessageError](wire.Cause(err))
+	return isRejected && errors.Is(err, wire.ErrBadRequest)
+}

@@ -1,0 +1,129 @@
+package attempt
+
+import (
+	"bytes"
+	"encoding/binary"
+	"sync"
+
+	"kvd/replication/fields"
+	"kvd/replication/ring"
+)
+
+// State identifies the state of a key: its version or, if that is 0 because the key has no record,
+// the purge generation in which it had none.
+type State struct{ Version, Gen uint64 }
+
+// Note says that a version was made from Base. It says nothing about whether that version was
+// chosen. Numbers in its encoding are uvarints, except for the IDs:
+//
+//	version | base version | if that is 0: gen | writes n | n × (id u64 | response field)
+type Note struct {
+	Version uint64
+	Base    State
+	Writes  int
+}
+
+// MaxResponseBytes limits a noted response. The outcome of a write with a larger one stays unknown.
+const MaxResponseBytes = 1 << 10
+
+// MaxNotesBytes limits the notes of one Accept. Larger ones are neither sent nor kept, which leaves
+// a gap.
+const MaxNotesBytes = 256 << 10
+
+// AppendTo appends the beginning of a note. n.Writes calls of AppendWrite must follow.
+func (n Note) AppendTo(dst []byte) []byte {
+	dst = binary.AppendUvarint(binary.AppendUvarint(dst, n.Version), n.Base.Version)
+	if n.Base.Version == 0 {
+		dst = binary.AppendUvarint(dst, n.Base.Gen)
+	}
+	return binary.AppendUvarint(dst, uint64(n.Writes))
+}
+
+// AppendWrite appends a write to a note.
+func AppendWrite(dst []byte, id uint64, response []byte) []byte {
+	if len(response) > MaxResponseBytes {
+		response = nil
+	}
+	return fields.AppendField(binary.LittleEndian.AppendUint64(dst, id), response)
+}
+
+// CountWrites counts the results of AppendWrite in b.
+func CountWrites(b []byte) (n int, ok bool) {
+	d := fields.Decoder{Rest: b}
+	for ; len(d.Rest) > 0 && d.Reason == ""; n++ {
+		d.Fixed64()
+		d.Field()
+	}
+	return n, d.Reason == ""
+}
+
+// Store keeps the most recent notes of some partitions. It is safe for concurrent use. Adding is
+// frequent and only copies bytes. A search is rare, and decodes all notes of its partition.
+type Store struct {
+	mu sync.Mutex
+	// Both hold entries of the form: partition u16 | notes field.
+	recent, older []byte
+}
+
+// Add keeps the notes of an Accept. The store takes about twice limit bytes.
+func (s *Store) Add(part ring.Partition, notes []byte, limit int) {
+	if len(notes) == 0 || len(notes) > limit {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(s.recent)+len(notes) > limit {
+		s.recent, s.older = s.older[:0], s.recent
+	}
+	s.recent = fields.AppendField(binary.LittleEndian.AppendUint16(s.recent, uint16(part)), notes)
+}
+
+// link is what a search needs of a note.
+type link struct {
+	base     State
+	hasID    bool
+	response []byte
+}
+
+// Follow advances a search as far as the notes of this store allow.
+func (s *Store) Follow(part ring.Partition, search *Search) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	links := map[uint64]link{}
+	for _, entries := range [][]byte{s.older, s.recent} {
+		for d := (fields.Decoder{Rest: entries}); len(d.Rest) > 0; {
+			owner, notes := binary.LittleEndian.Uint16(d.Take(2)), d.Field()
+			if ring.Partition(owner) == part {
+				addLinks(links, notes, search)
+			}
+		}
+	}
+	for !search.IsOver() {
+		l, ok := links[search.At.Version]
+		if !ok {
+			return
+		}
+		search.At, search.IsFound, search.Response = l.base, l.hasID, bytes.Clone(l.response)
+	}
+}
+
+// addLinks decodes the notes of the versions after the ticket. It stops at a malformed one.
+func addLinks(links map[uint64]link, notes []byte, search *Search) {
+	for d := (fields.Decoder{Rest: notes}); len(d.Rest) > 0; {
+		version, l := d.Uvarint(), link{base: State{Version: d.Uvarint()}}
+		if l.base.Version == 0 {
+			l.base.Gen = d.Uvarint()
+		}
+		for n := d.Uvarint(); n > 0 && d.Reason == ""; n-- {
+			if id, response := d.Fixed64(), d.Field(); id == search.ID {
+				l.hasID, l.response = true, response
+			}
+		}
+		if d.Reason != "" || l.base.Version >= version {
+			return
+		}
+		if version > search.Ticket.At {
+			links[version] = l
+		}
+	}
+}

@@ -1,0 +1,141 @@
+package linear
+
+import (
+	"slices"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/env"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// The partition leader decides an inquiry in two steps; see package attempt. A fence ensures that
+// the attempt can no longer take effect, and a search through the notes shows whether it has.
+
+// search is an attempt.Search, with the owners that have been asked to advance it.
+type search struct {
+	attempt.Search
+	asked []ring.NodeID // those that have not responded
+	// commit is the version of the commit record, if its chain remains to be searched.
+	commit uint64
+	hasGap bool // in a chain that has been searched
+}
+
+// fence begins an inquiry at the local leader, which must be in a later round than the ticket's.
+func (r *casOp) fence(e *env.Env, l *leadOp) {
+	ticket := cas.At(r.attempt.At)
+	if l.lead.Round != 0 && l.lead.Round <= ticket.Round() {
+		l.lead.End()
+	}
+	r.submit(e, l, &cas.Request{IsFence: true, Ticket: ticket, Of: r})
+}
+
+// maxFenceRounds bounds the rounds that an inquiry begins. A genuine ticket is at most one round
+// ahead of the latest that a majority has promised.
+const maxFenceRounds = 3
+
+// fenced continues an inquiry whose fence is done.
+func (r *casOp) fenced(e *env.Env, q *cas.Request) {
+	r.request = nil
+	switch {
+	case q.Err == cas.ErrOtherRound && r.fences < maxFenceRounds:
+		r.fences++
+		r.wakeIn(e, 0)
+		return
+	case q.Err != nil:
+		r.fail(e)
+		return
+	}
+	r.search = &search{Search: attempt.Search{ID: r.attempt.ID, Ticket: r.attempt.Ticket,
+		At: stateOf(q.Fenced)}}
+	switch {
+	case r.op.Kind == wire.KindInvoke:
+		r.search.commit = uint64(q.FencedCommit)
+	case r.op.Txn != nil && (r.attempt.UsesCommitRecord || cas.SpansKeys(r.op.Txn)):
+		r.search.At = attempt.State{Version: uint64(q.FencedCommit)}
+	}
+	r.advanceSearch(e)
+}
+
+// advanceSearch follows the local notes, and asks the other owners to continue from a gap.
+func (r *casOp) advanceSearch(e *env.Env) {
+	s := r.search
+	s.asked = nil
+	if e.FollowNotes(r.part, &s.Search); !s.IsOver() {
+		s.asked = env.Pick(e.Place.Writers(r.part), func(id ring.NodeID) bool {
+			return id != e.Self && e.HasProtocol(id, env.Failover)
+		})
+	}
+	r.continueSearch(e)
+}
+
+// continueSearch sends the search to the owners that could advance it, again if necessary.
+func (r *casOp) continueSearch(e *env.Env) {
+	s := r.search
+	s.asked = slices.DeleteFunc(s.asked, func(id ring.NodeID) bool {
+		return !e.Reachable(id) || e.IsUnresponsive(id)
+	})
+	if len(s.asked) == 0 {
+		r.endSearch(e)
+		return
+	}
+	s.From = s.At.Version
+	body := s.AppendTo(nil)
+	for _, id := range s.asked {
+		e.Send(id, env.ClassRequest,
+			&env.Message{Kind: env.MsgSearch, ID: r.id, Part: r.part, Body: body})
+	}
+	r.wakeIn(e, env.CheckInterval)
+}
+
+// endSearch concludes the inquiry, or continues it with the chain of the commit record.
+func (r *casOp) endSearch(e *env.Env) {
+	s := r.search
+	s.hasGap = s.hasGap || !s.IsNotApplied()
+	switch {
+	case s.IsFound && len(s.Response) > 0:
+		r.conclude(e, s.Response)
+	case s.IsFound: // the node that has proposed the write may still have its response
+		e.Counts.InDoubt++
+		r.conclude(e, wire.AppendOpError(nil, &wire.InDoubtError{Need: 1}, true))
+	case s.commit != 0:
+		s.At, s.commit = attempt.State{Version: s.commit}, 0
+		r.advanceSearch(e)
+	case s.hasGap:
+		r.fail(e)
+	default:
+		r.conclude(e, nil)
+	}
+}
+
+// searchMessage advances the search of another node, or takes the result of that.
+func (lm *Mode) searchMessage(from ring.NodeID, m *env.Message) {
+	e := lm.env
+	theirs, err := attempt.DecodeSearch(m.Body)
+	if err != nil {
+		e.Counts.Malformed++
+		return
+	}
+	if m.Flags&env.FlagReply == 0 {
+		e.FollowNotes(m.Part, &theirs)
+		response := env.Message{Kind: env.MsgSearch, ID: m.ID, Part: m.Part, Flags: env.FlagReply,
+			Body: theirs.AppendTo(nil)}
+		e.Send(from, env.ClassRequest, &response)
+		return
+	}
+	r, ok := e.Ops[m.ID].(*casOp)
+	if !ok || r.search == nil || r.search.ID != theirs.ID {
+		return
+	}
+	switch s := r.search; {
+	case theirs.From != s.At.Version: // it responds to an earlier state of the search
+	case s.IsBehind(&theirs):
+		s.Search = theirs
+		r.advanceSearch(e)
+	default:
+		if s.asked = env.Without(s.asked, from); len(s.asked) == 0 {
+			r.endSearch(e)
+		}
+	}
+}

@@ -1,0 +1,300 @@
+package linear_test
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"testing"
+	"time"
+
+	"kvd/cmd/kvprove/testform"
+	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/sim"
+	"kvd/replication/internal/sim/fixture"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// openLoop sends a linearizable request every 2 ms, to each of some nodes in turn.
+type openLoop struct {
+	sent, responses int
+	errs            []error
+	longest         time.Duration
+	sums            map[string][]int
+	isOver          bool
+}
+
+func (l *openLoop) run(s *sim.Cluster, nodes []*sim.Node) {
+	i, began := l.sent, s.Net.Now()
+	key := fmt.Sprintf("atomic/{%d}", i%23)
+	op := incrementOp(key)
+	switch i % 4 {
+	case 1:
+		op = &wire.Op{Kind: wire.KindChange, Key: fmt.Append(nil, key, i), Make: wire.Change{If: wire.IfAbsent}}
+	case 2: // its check fails if it is applied twice
+		op = fixture.CommitWrites("v", fmt.Sprint(key, i), fmt.Sprint(key, "b", i))
+		op.Txn.Checks = []wire.Check{{Key: op.Key, If: wire.IfAbsent}}
+	case 3:
+		op = &wire.Op{Kind: wire.KindRead, Key: []byte(key)}
+	}
+	l.sent++
+	s.Send(nodes[i/4%len(nodes)], op, frontEndDeadline, func(response []byte) {
+		l.responses++
+		l.longest = max(l.longest, s.Net.Now()-began)
+		body, err := wire.DecodeAnswer(response)
+		if err != nil {
+			l.errs = append(l.errs, fmt.Errorf("%v of %s: %w", op.Kind, op.Key, err))
+		} else if i%4 == 0 {
+			o, _ := wire.DecodeOutcome(body)
+			sum, _ := strconv.Atoi(string(o.Value))
+			l.sums[key] = append(l.sums[key], sum)
+		}
+	})
+	if !l.isOver {
+		s.Net.After(2*time.Millisecond, func() { l.run(s, nodes) })
+	}
+}
+
+func isolate(s *sim.Cluster, victim *sim.Node) {
+	for _, n := range s.Nodes {
+		s.Net.Cut(n.Name, victim.Name)
+		s.Net.Cut(victim.Name, n.Name)
+	}
+}
+
+// The clients of the other nodes see no failure, no increment is applied twice, and no request waits long.
+func TestFailureOfOneNodeIsInvisible(t *testing.T) {
+	testform.Slow(t)
+	kill := func(s *sim.Cluster, n *sim.Node) { isolate(s, n); n.Paused = true } // it sends no notice
+	faults := []struct {
+		name         string
+		delay, bound time.Duration
+		inject       func(*sim.Cluster, *sim.Node)
+	}{
+		{"killed", 0, 250 * time.Millisecond, kill},
+		{"killed, 60 ms apart", 30 * time.Millisecond, 1500 * time.Millisecond, kill},
+		{"crashed with a reset", 0, 250 * time.Millisecond, func(_ *sim.Cluster, n *sim.Node) { n.Crash() }},
+		{"paused", 0, 250 * time.Millisecond, func(s *sim.Cluster, n *sim.Node) { s.PauseFor(n, time.Second) }},
+		{"cut off", 0, 250 * time.Millisecond, isolate},
+		{"stuttering", 0, 250 * time.Millisecond, func(s *sim.Cluster, n *sim.Node) {
+			for i := range time.Duration(10) {
+				s.Net.After(i*250*time.Millisecond, func() { s.PauseFor(n, 200*time.Millisecond) })
+			}
+		}},
+		{"stopped gracefully", 0, 50 * time.Millisecond, func(s *sim.Cluster, n *sim.Node) {
+			n.Do(func(c *sim.Core) { c.Env.HandOver(func() { s.Net.After(0, n.Stop) }) })
+		}},
+	}
+	for _, size := range testform.Size([]int{3}, []int{3}, []int{3, 5}) {
+		for _, f := range faults {
+			t.Run(fmt.Sprintf("%d nodes, one %s", size, f.name), func(t *testing.T) {
+				s := sim.AtomicCluster(t, size, 3)
+				if f.delay > 0 {
+					s.Net.Faults.Delay = f.delay
+				}
+				l := &openLoop{sums: map[string][]int{}}
+				l.run(s, s.Nodes[1:])
+				s.RunFor(3 * time.Second)
+				l.longest = 0 // the first transactions have raised the feature level
+				f.inject(s, s.Nodes[0])
+				s.RunFor(3 * time.Second)
+				l.isOver = true
+				s.RunFor(frontEndDeadline)
+				t.Logf("%d requests; the longest took %v", l.sent, l.longest)
+				if len(l.errs) > 0 || l.responses != l.sent || l.longest > f.bound {
+					t.Errorf("%d responses, %d errors; the first: %v", l.responses, len(l.errs),
+						l.errs[:min(len(l.errs), 3)])
+				}
+				for key, sums := range l.sums {
+					if slices.Sort(sums); sums[0] != 1 || len(slices.Compact(sums)) != sums[len(sums)-1] {
+						t.Errorf("%s has returned the sums %v", key, sums)
+					}
+				}
+			})
+		}
+	}
+}
+
+// inquirer makes one attempt of an increment, as the Go client does. The counter is 1 before it.
+type inquirer struct {
+	t       *testing.T
+	s       *sim.Cluster
+	owners  []*sim.Node // the first is the leader
+	attempt attempt.Attempt
+}
+
+const inquiredKey = "atomic/k"
+
+func newInquirer(t *testing.T) *inquirer {
+	q := &inquirer{t: t, s: sim.AtomicCluster(t, 3, 3)}
+	q.owners, _ = q.s.Owners(inquiredKey)
+	if _, err := q.s.CallRaw(q.owners[0], incrementOp(inquiredKey)); err != nil {
+		t.Fatal(err)
+	}
+	q.s.RunFor(time.Second)
+	ticket := q.owners[0].Core.Env.Tickets().Get(ring.PartitionOf([]byte(inquiredKey)))
+	q.attempt = attempt.Attempt{ID: 7, Ticket: ticket}
+	return q
+}
+
+// send sends the attempt or the inquiry. The result is the sum, "not applied", "unknown", or "" until there is one.
+func (q *inquirer) send(n *sim.Node, isInquiry bool) *string {
+	a, op, result := q.attempt, incrementOp(inquiredKey), new(string)
+	a.IsInquiry = isInquiry
+	op.Attempt = a.AppendTo(nil)
+	q.s.Send(n, op, frontEndDeadline, func(response []byte) {
+		_, inner, isOutcome := attempt.Unwrap(response)
+		body, err := wire.DecodeAnswer(inner)
+		switch o, _ := wire.DecodeOutcome(body); {
+		case isOutcome && len(inner) == 0:
+			*result = "not applied"
+		case errors.Is(err, wire.ErrInDoubt):
+			*result = "unknown"
+		case err != nil:
+			*result = err.Error()
+		default:
+			*result = string(o.Value)
+		}
+	})
+	return result
+}
+
+func (q *inquirer) want(n *sim.Node, isInquiry bool, want string) {
+	q.t.Helper()
+	got := q.send(n, isInquiry)
+	if q.s.Until(q.t, "a response", func() bool { return *got != "" }); *got != want {
+		q.t.Errorf("%s responds %q, want %q", n.ID, *got, want)
+	}
+}
+
+func (q *inquirer) wantCounter(n *sim.Node, want string) {
+	q.t.Helper()
+	if a, err := q.s.Get(n, inquiredKey, 0); err != nil || len(a.Values) != 1 || string(a.Values[0]) != want {
+		q.t.Errorf("the counter is %q, %v; want %s", a.Values, err, want)
+	}
+}
+
+func TestAttemptThatArrivesAfterItsInquiryIsRefused(t *testing.T) {
+	q := newInquirer(t)
+	q.want(q.owners[0], true, "not applied")
+	q.want(q.owners[0], false, "not applied")
+	q.wantCounter(q.owners[0], "1")
+}
+
+// Only the old leader has accepted the attempt. It is in the next majority, and has a note of it.
+func TestAttemptOnAMinorityStaysNotApplied(t *testing.T) {
+	q := newInquirer(t)
+	old := q.owners[0]
+	isolate(q.s, old)
+	q.send(old, false)
+	q.s.RunFor(20 * time.Millisecond)
+	old.Paused = true
+	q.want(q.owners[1], true, "not applied")
+	q.owners[1].Crash()
+	old.Crash() // it forgets the request, but not the record
+	old.Start()
+	q.s.HealNetwork()
+	q.s.RunFor(500 * time.Millisecond)
+	q.wantCounter(old, "1")
+}
+
+// The new leader has missed the Accept of the attempt, and of the write after it.
+func TestInquiryFollowsTheNotesOfAnotherOwner(t *testing.T) {
+	q := newInquirer(t)
+	q.s.Net.Cut(q.owners[0].Name, q.owners[1].Name)
+	q.want(q.owners[0], false, "2")
+	if _, err := q.s.CallRaw(q.owners[0], incrementOp(inquiredKey)); err != nil {
+		t.Fatal(err)
+	}
+	q.owners[0].Crash()
+	q.want(q.owners[1], true, "2")
+	q.wantCounter(q.owners[1], "3")
+}
+
+func TestOutcomeIsUnknownWithoutNotes(t *testing.T) {
+	q := newInquirer(t)
+	q.want(q.owners[0], false, "2")
+	for _, n := range q.owners {
+		n.Crash()
+		n.Start()
+	}
+	q.s.RunFor(time.Second)
+	q.want(q.owners[1], true, "unknown")
+}
+
+func TestLeaderOfAnEarlierReleaseReceivesNoAttempt(t *testing.T) {
+	q := newInquirer(t)
+	leader, sender := q.owners[0], q.owners[1]
+	sender.Do(func(c *sim.Core) { c.Env.Link(leader.ID).Protocol = env.Failover - 1 })
+	leader.Do(func(c *sim.Core) { c.Env.Link(sender.ID).Protocol = env.Failover - 1 })
+	q.s.OnSend = func(to *sim.Node, message []byte) {
+		m, _ := env.DecodeMessage(message)
+		op, _ := wire.DecodeOp(m.Body)
+		if m.Kind == env.MsgForward && op.Attempt != nil || to == sender && len(m.Notes) > 0 {
+			t.Errorf("%s is sent %+v", to.ID, m)
+		}
+	}
+	q.want(sender, false, "replication: malformed change message: trailing bytes")
+	if _, err := q.s.CallRaw(sender, incrementOp(inquiredKey)); err != nil {
+		t.Error(err)
+	}
+	q.wantCounter(sender, "2")
+}
+
+func TestNotesDoNotMakeAnAcceptTooLargeToSend(t *testing.T) {
+	q := newInquirer(t)
+	for len(q.attempt.Invocations) < 1_000_000 {
+		q.attempt.Invocations = attempt.AppendWrite(q.attempt.Invocations, 9, make([]byte, 1000))
+	}
+	largest := 0
+	q.s.OnSend = func(_ *sim.Node, m []byte) { largest = max(largest, len(m)) }
+	for range 12 {
+		q.attempt.ID++
+		q.send(q.owners[0], false)
+	}
+	if q.s.RunFor(time.Second); largest > 2*attempt.MaxNotesBytes {
+		t.Errorf("a message has %d bytes", largest)
+	}
+	q.wantCounter(q.owners[0], "13")
+}
+
+// An inquiry about another write ends the round while the transaction is proposed.
+func TestLeaderKeepsAResultThatIsTooLargeForANote(t *testing.T) {
+	q := newInquirer(t)
+	var keys []string
+	for i := range 200 {
+		keys = append(keys, fmt.Sprintf("atomic/{%s}%d", inquiredKey, i))
+	}
+	var inquiry *string
+	q.s.OnSend = func(_ *sim.Node, message []byte) {
+		if m, _ := env.DecodeMessage(message); inquiry == nil && len(m.Notes) > 1000 {
+			inquiry = new(string)
+			q.s.Net.After(0, func() { inquiry = q.send(q.owners[0], true) })
+		}
+	}
+	body, err := q.s.CallRaw(q.owners[0], fixture.CommitWrites("v", keys...))
+	if err != nil || len(body) <= attempt.MaxResponseBytes {
+		t.Errorf("a response of %d bytes: %v", len(body), err)
+	}
+	if q.s.RunFor(time.Second); inquiry == nil || *inquiry != "not applied" {
+		t.Error("the round did not end")
+	}
+}
+
+func TestPauseDuringAPingDoesNotDelayALaterFailover(t *testing.T) {
+	q := newInquirer(t)
+	leader, sender := q.owners[0], q.owners[1]
+	q.s.RunFor(15 * time.Second)
+	sender.Do(func(c *sim.Core) { c.Env.Ping(leader.ID) })
+	q.s.PauseFor(sender, 1500*time.Millisecond)
+	q.s.RunFor(3 * time.Second)
+	isolate(q.s, leader)
+	leader.Paused = true
+	began := q.s.Net.Now()
+	_, err := q.s.CallRaw(sender, incrementOp(inquiredKey))
+	if took := q.s.Net.Now() - began; err != nil || took > 300*time.Millisecond {
+		t.Errorf("%v after %v", err, took)
+	}
+}

@@ -1,0 +1,139 @@
+package linear
+
+import (
+	"slices"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/env"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// This file makes attempts, notes them and states their outcomes; see package attempt.
+
+// noTicket is a position of round 0, in which nothing runs.
+const noTicket cas.At = 1
+
+func (l *leadOp) ticket() attempt.Ticket {
+	at, gen := l.lead.Position()
+	return attempt.Ticket{At: uint64(at), Gen: gen}
+}
+
+func newAttemptID(e *env.Env) uint64 { return e.Config.Rand.Uint64() | 1 }
+
+// encodeFor returns the request as it is forwarded to a leader. ok is false if it belongs to an
+// attempt, which that leader would not understand.
+func (r *casOp) encodeFor(e *env.Env, to ring.NodeID) (raw []byte, ok bool) {
+	isOwn := !r.isFromSender && !r.isInDoubt
+	if isOwn {
+		r.attempt = attempt.Attempt{}
+	}
+	isUntracked := r.op.Kind == wire.KindInvoke && isOwn &&
+		(!e.TracksInvocations() || e.Level() < ring.Transactions)
+	if !r.op.Changes() || isUntracked || !e.HasProtocol(to, env.Failover) {
+		return r.raw, isOwn
+	}
+	if isOwn {
+		r.attempt = attempt.Attempt{ID: newAttemptID(e), Ticket: e.Tickets().Get(r.part)}
+	}
+	sent := r.attempt
+	sent.IsInquiry, sent.WantsAll = r.isInDoubt, e.Link(to).Tickets.IsDue(e.Now.Since)
+	return sent.AppendTo(slices.Grow(slices.Clip(r.raw), attempt.MaxBytes)), true
+}
+
+// refuseAttempt ends a request for which encodeFor has failed. A client repeats the write without
+// an attempt, as it would if it had reached the leader itself.
+func (r *casOp) refuseAttempt(e *env.Env) {
+	if r.isInDoubt {
+		r.fail(e)
+		return
+	}
+	err := &wire.MessageError{Kind: r.op.Kind, Reason: "trailing bytes"}
+	r.respond(e, wire.AppendOpError(nil, err, false))
+}
+
+// appendNote implements cas.Lead.AppendNote. A write whose sender has made no attempt gets one
+// here, so that this node can ask about it if it loses its round.
+func (l *leadOp) appendNote(dst []byte, at cas.At, base cas.KeyState, all []*cas.Request) []byte {
+	e := l.mode.env
+	note := attempt.Note{Version: uint64(at), Base: stateOf(base)}
+	for _, q := range all {
+		if q.IsSent {
+			invocations, _ := attempt.CountWrites(q.Of.(*casOp).attempt.Invocations)
+			note.Writes += 1 + invocations
+		}
+	}
+	dst = note.AppendTo(dst)
+	for _, q := range all {
+		if !q.IsSent {
+			continue
+		}
+		r := q.Of.(*casOp)
+		if !r.isFromSender {
+			r.attempt = attempt.Attempt{ID: newAttemptID(e), Ticket: l.ticket()}
+			r.attempt.At = uint64(at) - 1
+		}
+		response := r.appendResponse(e, l.mode.response[:0], q)
+		dst = attempt.AppendWrite(dst, r.attempt.ID, response)
+		dst = append(dst, r.attempt.Invocations...)
+		if len(response) <= attempt.MaxResponseBytes {
+			l.mode.response = response
+		}
+	}
+	return dst
+}
+
+func stateOf(s cas.KeyState) attempt.State {
+	return attempt.State{Version: uint64(s.Version), Gen: s.Gen}
+}
+
+// conclude handles the outcome of the request's attempt: its response, or nothing if the attempt
+// was not applied. Only the node or client that has made an attempt may make the next.
+func (r *casOp) conclude(e *env.Env, response []byte) {
+	if r.local.Err == cas.ErrRoundEnded {
+		r.local.Err = nil
+		if len(response) > 0 { // a note omits a large response
+			response = r.appendResponse(e, nil, &r.local)
+		}
+	}
+	switch {
+	case r.isFromSender:
+		var space [32]byte
+		tickets := attempt.AppendTicket(space[:0], r.part, e.Tickets().Get(r.part))
+		if r.attempt.WantsAll {
+			tickets = r.mode.appendAllTickets(tickets)
+		}
+		r.respond(e, attempt.Wrap(tickets, response))
+	case len(response) > 0:
+		r.respond(e, response)
+	default:
+		r.request, r.search, r.isInDoubt = nil, nil, false
+		r.hops++
+		if r.hops > maxPromptHops {
+			r.wakeIn(e, casPause)
+		} else {
+			r.wakeIn(e, 0)
+		}
+	}
+}
+
+// appendAllTickets appends the tickets of the partitions that this node leads. For a partition that
+// it would lead, it appends the start of the next round, which saves the first write a refusal.
+func (lm *Mode) appendAllTickets(dst []byte) []byte {
+	e := lm.env
+	self := version.MakeActor(e.Self.Number(), e.Replica.Incarnation())
+	for part := range ring.Partition(ring.Partitions) {
+		t, promised := e.Tickets().Get(part), e.Replica.PromisedRound(part)
+		switch owners := e.Place.Owners(part); {
+		case e.Replica.PromisedTo(part) == self && cas.At(t.At).Round() == promised:
+			dst = attempt.AppendTicket(dst, part, t)
+		case len(owners) > 0 && owners[0] == e.Self:
+			t = attempt.Ticket{At: uint64(cas.EndOf(promised)) + 1,
+				Gen: e.Replica.PurgeGeneration(part)}
+			dst = attempt.AppendTicket(dst, part, t)
+		}
+	}
+	return dst
+}
