@@ -1,8 +1,6 @@
 package linear
 
 import (
-	"slices"
-
 	"kvd/replication/cas"
 	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/env"
@@ -23,8 +21,8 @@ func (l *leadOp) ticket() attempt.Ticket {
 
 func newAttemptID(e *env.Env) uint64 { return e.Config.Rand.Uint64() | 1 }
 
-// encodeFor returns the request as it is forwarded to a leader. ok is false if it belongs to an
-// attempt, which that leader would not understand.
+// encodeFor returns the request as it is forwarded to a leader, in the buffer of Mode.encode. ok is
+// false if it belongs to an attempt, which that leader would not understand.
 func (r *casOp) encodeFor(e *env.Env, to ring.NodeID) (raw []byte, ok bool) {
 	isOwn := !r.isFromSender && !r.isInDoubt
 	if isOwn {
@@ -40,7 +38,9 @@ func (r *casOp) encodeFor(e *env.Env, to ring.NodeID) (raw []byte, ok bool) {
 	}
 	sent := r.attempt
 	sent.IsInquiry, sent.WantsAll = r.isInDoubt, e.Link(to).Tickets.IsDue(e.Now.Since)
-	return sent.AppendTo(slices.Grow(slices.Clip(r.raw), attempt.MaxBytes)), true
+	raw = sent.AppendTo(append(r.mode.body[:0], r.raw...))
+	r.mode.reuseBody(raw)
+	return raw, true
 }
 
 // refuseAttempt ends a request for which encodeFor has failed. A client repeats the write without
