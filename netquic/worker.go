@@ -150,7 +150,8 @@ func (j *job) recycle() {
 func (j *job) callHandler() []byte {
 	s := j.stream.c.s
 	head := openResponse(j.resp[:0], j.id, statusOK)
-	if j.ctx.Err() != nil {
+	// When a connection closes, its streams fail before its context is done.
+	if j.ctx.Err() != nil || j.stream.out.isAborted.Load() {
 		s.counters.expired.Add(1)
 		return appendStatus(head[:0], j.id, statusExpired)
 	}

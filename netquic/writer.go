@@ -41,6 +41,8 @@ type groupWriter struct {
 
 	next atomic.Pointer[redirection] // replaces dst before the next batch
 
+	isAborted atomic.Bool // further frames are discarded
+
 	account     *budget.Account // of a client that may be evicted, or nil
 	memory      *budget.Lease   // holds the frames until they are written; may be nil
 	controlRoom int             // by which messages of at most controlBytes may exceed the limit
@@ -336,6 +338,7 @@ func (w *groupWriter) abort() {
 
 func (w *groupWriter) abortLocked() {
 	w.state = writerDead
+	w.isAborted.Store(true)
 	w.memory.Remove(len(w.out))
 	w.out, w.spare = nil, nil
 	w.wrote.Broadcast()
