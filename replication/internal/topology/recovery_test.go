@@ -95,6 +95,7 @@ func TestRecoverClusterRestoredFromBackups(t *testing.T) {
 			if _, err := s.Settle(time.Minute); err != nil {
 				t.Fatal(err)
 			}
+			s.RunFor(time.Second) // until the new node is ready
 		}
 		for i := range 30 {
 			if _, err := s.Put(s.Nodes[i%3], fmt.Sprintf("k%d", i), "v", ring.All, true); err != nil {
@@ -106,6 +107,7 @@ func TestRecoverClusterRestoredFromBackups(t *testing.T) {
 			s.Disks++
 			n.Disk.Number = s.Disks
 		}
+		s.RunFor(time.Second) // no message of an original node reaches a copy
 		for _, n := range s.Nodes {
 			n.Start()
 		}
