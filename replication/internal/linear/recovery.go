@@ -223,7 +223,7 @@ func (lm *Mode) acceptorRecoveryWork(w *replica.Work) {
 		case !w.Result.Durable:
 		case lm.env.Replica.EnableVoting(w):
 			op.end(lm.env)
-		default: // repeating the Work waits for the partition's lock
+		default: // repeating the Work waits for the partition's lock, and stores the promise again
 			lm.env.Do(&replica.Work{Kind: w.Kind, For: w.For, ID: w.ID, Part: w.Part,
 				Copies: w.Copies})
 		}

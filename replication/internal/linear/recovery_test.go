@@ -103,3 +103,20 @@ func TestRecoveryIgnoresEarlierReportsOfUnusedPartition(t *testing.T) {
 		t.Errorf("asked: %v; votes: %v; has the key: %v", isAsking, lost.Replica.CanVote(part), lost.Has(key))
 	}
 }
+
+// The acceptors of a new cluster recover at the same time, so one closes a round for another while its own
+// recovery waits for a sync.
+func TestAcceptorStillVotesAfterARestart(t *testing.T) {
+	s := sim.AtomicCluster(t, 3, 3)
+	for _, n := range s.Nodes {
+		n.Crash()
+	}
+	for _, n := range s.Nodes {
+		n.Start()
+		for part := range ring.Partition(ring.Partitions) {
+			if !n.Replica.CanVote(part) {
+				t.Fatalf("%s cannot vote in partition %d", n.ID, part)
+			}
+		}
+	}
+}

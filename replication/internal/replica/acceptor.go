@@ -52,6 +52,10 @@ type promiseState struct {
 	accepts  atomic.Uint32 // see Replica.AcceptCount
 
 	syncedGen atomic.Uint64 // the last purge generation that is known to be durable
+
+	// isStoredWhole is the field Whole of the last promise that was written. It is guarded by
+	// partition.mu.
+	isStoredWhole bool
 }
 
 func (s *promiseState) set(p cas.Pledge) {
@@ -118,6 +122,7 @@ func (r *Replica) SetDisk(disk uint64) {
 
 // putPromise adds the record of a partition's promise to b.
 func (a *acceptor) putPromise(b *lsm.Batch, part ring.Partition, p *cas.Pledge) {
+	a.parts[part].isStoredWhole = p.Whole
 	b.Put(PromiseKey(part), p.AppendTo(binary.BigEndian.AppendUint64(nil, a.disk)))
 }
 

@@ -235,15 +235,21 @@ func (a *acceptor) completeRecovery(w *Work) error {
 
 // EnableVoting lets the acceptor vote, after w, a WorkComplete, has become durable. It does
 // nothing and returns false if the partition is locked, because the holder may wait for the disk.
+// It also does so if a later promise has overwritten that of w, because the acceptor would lose its
+// vote at the next restart.
 func (r *Replica) EnableVoting(w *Work) bool {
 	p := &r.objects.parts[w.Part]
 	if !p.mu.TryLock() {
 		return false
 	}
 	defer p.mu.Unlock()
-	promise := r.acceptor.parts[w.Part].promise
+	s := &r.acceptor.parts[w.Part]
+	if !s.isStoredWhole {
+		return false
+	}
+	promise := s.promise
 	promise.Complete(w.Copies.Round)
-	r.acceptor.parts[w.Part].set(promise)
+	s.set(promise)
 	return true
 }
 
