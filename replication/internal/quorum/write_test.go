@@ -248,8 +248,13 @@ func TestAcknowledgedWritesReleaseResources(t *testing.T) {
 		}
 	}
 	s.RunFor(12 * time.Second)
-	if n := a.Replica.Hints().Of(silent.ID.Number()); n != puts || len(a.Operations()) > 1 { // its probe
-		t.Errorf("%d hints after %d writes, %d still in flight", n, puts, len(a.Operations()))
+	if n := a.Replica.Hints().Of(silent.ID.Number()); n != puts {
+		t.Errorf("%d hints after %d writes", n, puts)
+	}
+	for _, op := range a.Operations() {
+		if kind := fmt.Sprintf("%T", op); kind != "*env.probeOp" { // the paused node is still watched
+			t.Errorf("a %s is still in flight", kind)
+		}
 	}
 	s.RunFor(time.Minute)
 	if n := a.Timers(); n > timers+puts/10 {
