@@ -60,7 +60,7 @@ func LevelWithin(limit *uint64) uint64 {
 // RecordPeerLevel records the feature level that a peer supports, or 0 to forget it.
 func (e *Env) RecordPeerLevel(id ring.NodeID, level uint64) {
 	if e.Replica.PeerLevels().Set(id, level) {
-		e.Do(replica.NewOperationWork(e.Replica.PeerLevels(), ForNothing))
+		e.Do(replica.NewUnsyncedWork(e.Replica.PeerLevels(), ForNothing))
 	}
 }
 

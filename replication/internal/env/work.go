@@ -41,6 +41,7 @@ func recycle(w *replica.Work) {
 
 // The values of Work.For. They select the part of the core that receives the result.
 const (
+	// ForNothing has no receiver, and the store is not synced for it.
 	ForNothing   replica.Purpose = iota
 	ForPut                       // local part of a coordinated write
 	ForGet                       // local part of a coordinated read

@@ -45,15 +45,18 @@ func (p *PeerLevels) Set(id ring.NodeID, level uint64) (hasChanged bool) {
 }
 
 // Run implements Operation by storing the levels. It reads them when it runs, so two reordered
-// operations both store the latest ones.
+// operations both store the latest ones. It syncs, because a forgotten limit would let the level
+// rise while that peer is down.
 func (p *PeerLevels) Run(s Store) error {
 	p.storing.Lock()
 	defer p.storing.Unlock()
-	b, err := json.Marshal(p.of.Load())
+	levels, err := json.Marshal(p.of.Load())
 	if err != nil {
 		return err
 	}
-	return put(s, peerLevelsKey, b)
+	var b lsm.Batch
+	b.Put(peerLevelsKey, levels)
+	return ApplySynced(s, &b)
 }
 
 func (p *PeerLevels) load(s Store) error {

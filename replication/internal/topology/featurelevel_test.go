@@ -120,6 +120,18 @@ func TestMemberThatReturnsWithOlderVersionCountsAsDown(t *testing.T) {
 	s.WantBoth(t, old, "2")
 }
 
+func TestLimitOfMemberSurvivesPowerLoss(t *testing.T) {
+	s, owners := sim.CommitCluster(t)
+	holder, witness, limit := owners[2], owners[0], uint64(ring.Linearizable)
+	s.RestartWithLimit(holder, &limit)
+	holder.Crash()
+	witness.Disk.Log = nil // every unsynced write is lost
+	s.RestartWithLimit(witness, nil)
+	if got := witness.Core.Env.RecordedLevel(holder.ID); got != limit {
+		t.Errorf("the recorded level is %d, want %d", got, limit)
+	}
+}
+
 func TestOneMemberHoldsLevel(t *testing.T) {
 	testform.Slow(t)
 	s, owners := sim.CommitCluster(t)
