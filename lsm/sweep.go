@@ -104,8 +104,8 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 	if len(cp.running) > 0 {
 		return nil
 	}
-	if !space.IsLow && !w.isUrgent {
-		w.queue = nil
+	if !space.IsLow && !w.isUrgent && len(w.queue) > 0 {
+		w.queue, w.cause.share = nil, 0
 	}
 	for {
 		for len(w.queue) > 0 {
@@ -146,6 +146,10 @@ func (w *sweep) end(space *disk.State) {
 	}
 	if w.freed {
 		pause = 0
+	}
+	// What an incomplete sweep has left counts as new garbage, in case compactions lack room.
+	if w.freed && w.cause.share == 0 {
+		w.garbage = 0
 	}
 	w.began, w.resumes = time.Time{}, time.Now().Add(pause)
 	w.isUrgent = false
