@@ -236,6 +236,9 @@ func (c *cluster) bootstrap() *cluster {
 		}
 	})
 	time.Sleep(3 * time.Second) // the nodes meet
+	if c.memory > 0 && nodes > 1 {
+		time.Sleep(5 * time.Second) // with little memory, they prepare fewer partitions at a time
+	}
 	return c
 }
 
@@ -255,7 +258,9 @@ func (c *cluster) start(i int) {
 	if c.memory > 0 {
 		p.memory = budget.NewMemory(c.memory)
 	}
-	engine := lsm.Options{FS: c.disks[i], MemtableBytes: 1 << 20, CacheBytes: 1 << 20}
+	// The memtable is so large that no write is throttled. Such a write sleeps with the lock of its partition, and the
+	// clock of a bubble stands still while a goroutine waits for a lock.
+	engine := lsm.Options{FS: c.disks[i], MemtableBytes: 16 << 20, CacheBytes: 1 << 20}
 	member := testcluster.Open(c.t, engine, replication.ClusterOptions{Self: id, Placement: c.place,
 		Node:      replication.NodeOptions{Memory: p.memory},
 		Authority: 1, Buckets: bucketRules, Members: func([]ring.Member) {}, MaxFeatureLevel: c.maxLevel,

@@ -355,7 +355,9 @@ func TestScanWithoutMemoryIsRefusedPromptly(t *testing.T) {
 	testform.Slow(t)
 	onEachKindOfNode(t, func(t *testing.T, n limited) {
 		c := n.dial(viaRedis)
-		c.redis("set", "k", large)
+		if r := c.redis("set", "k", large); r.text != "OK" {
+			t.Fatal(r.text)
+		}
 		defer n.exhaust(forAll)()
 		began := time.Now()
 		if r := c.redis("dbsize"); !r.isTryAgain() || time.Since(began) > frontend.StoreTimeout {
