@@ -10,6 +10,7 @@ import (
 	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/repeat"
 	"kvd/replication/wire"
 )
 
@@ -146,7 +147,8 @@ func (c *Cluster) answer(all []answeredCall) {
 	for i := range all {
 		a := &all[i]
 		s := attempt.StatusOf(a.resp)
-		ok := s == wire.StatusOK || s == wire.StatusNotFound || s == wire.StatusCondition
+		ok := s == wire.StatusOK || s == wire.StatusNotFound || s == wire.StatusCondition ||
+			repeat.IsRefusal(a.resp)
 		c.node.ops[a.kind].Record(now.Sub(a.began), ok)
 		if a.read != nil {
 			c.node.watch.Record(a.read, len(a.resp), true, now)

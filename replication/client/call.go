@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,16 +20,20 @@ func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
 	if err := op.CheckAlone(); err != nil {
 		return nil, err
 	}
-	var w trackedWrite
+	var w writeState
 	body, err := c.callInTurn(ctx, op, &w)
-	if err != nil && w.IsInquiry && !errors.Is(err, wire.ErrInDoubt) {
-		// The cause is not wrapped, because it would say that nothing was changed.
-		return nil, fmt.Errorf("%w; the request for its outcome failed: %v", w.doubt, err)
+	if err == nil || !w.isInDoubt() || errors.Is(err, wire.ErrInDoubt) {
+		return body, err
 	}
-	return body, err
+	if lost, isLost := errors.AsType[*lostResponse](err); isLost {
+		return nil, lost.err
+	}
+	// The cause is not wrapped, because it would say that nothing was changed.
+	return nil, fmt.Errorf("%w; the next request failed too: %v", cmp.Or(w.doubt, wire.ErrInDoubt),
+		err)
 }
 
-func (c *ClusterClient) callInTurn(ctx context.Context, op *wire.Op, w *trackedWrite) (
+func (c *ClusterClient) callInTurn(ctx context.Context, op *wire.Op, w *writeState) (
 	[]byte, error) {
 	deadline := wire.DeadlineOf(ctx, c.Timeout)
 	began, tries := c.history(ctx) // tries counts the failed attempts of all rounds
@@ -227,7 +232,7 @@ func errorRank(err error) int {
 }
 
 // canRetry reports whether op may be sent again after it failed with err. It never allows retrying
-// a write that may have been started.
+// a write that has ended with an unknown outcome.
 func (c *ClusterClient) canRetry(op *wire.Op, err error) bool {
 	if errors.Is(err, wire.ErrInDoubt) {
 		// A node that is shutting down judges a request only by its kind.

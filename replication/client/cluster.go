@@ -25,9 +25,8 @@ import (
 // so the client also works if it can reach only some nodes, or reaches them at addresses other than
 // those in the ring.
 //
-// A failed read is retried on the next node until its deadline. A failed write is retried only if
-// it is known not to have started; otherwise it returns ErrInDoubt. In a linearizable bucket, the
-// client first asks another node what became of the write.
+// A request that gets no response continues at the next node until its deadline; see "Timeouts and
+// retries" in the package documentation. A write that cannot be confirmed returns ErrInDoubt.
 type ClusterClient struct {
 	// Timeout applies to requests whose context has no deadline. Set it before the first request.
 	Timeout time.Duration

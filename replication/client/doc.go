@@ -71,9 +71,9 @@
 //     standalone node.
 //   - After every node has failed or is overloaded, it pauses for a random time that doubles from
 //     about 15 ms to about 0.5 s. A Client returns an overload error without retrying.
-//   - A write is resent only if it is certain that it cannot take effect. In a linearizable bucket,
-//     the client asks another node about a write that got no response. In other buckets, and in
-//     PutAll and PutEach, such a write keeps waiting for its node.
+//   - If a write gets no response, the client repeats it so that the first attempt cannot undo
+//     later writes. In a linearizable bucket, it first asks another node whether the write has
+//     taken effect. The writes of PutAll and PutEach instead keep waiting for their node.
 //   - If too few replicas are reachable, the request is retried until its deadline or until
 //     ClusterClient.UnavailableTimeout.
 //   - A node that does not respond to a connection attempt delays a request by at most 0.5 s. Later

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/repeat"
 )
 
 // nodeConn is the transport to one node, with the requests in flight on it.
@@ -14,6 +15,7 @@ type nodeConn struct {
 	failover failoverCaller // Caller, if it is one
 	inFlight inFlight
 	tickets  attempt.Refresh
+	clock    repeat.Clock
 }
 
 // Close closes the transport.

@@ -16,8 +16,8 @@ import (
 
 // The client groups the keys of a bulk call by coordinator, and sends each group as a multi-key
 // request. That is only the first attempt for each key. A key that needs another one is sent as a
-// single request, so retries, redirects and older nodes are handled in one place. As always, a
-// write that may have started is never sent again.
+// single request, so retries, redirects and older nodes are handled in one place. A write that
+// may have started is not sent again.
 
 const (
 	// A multi-key request has at most multiKeyLimit keys, and at most multiByteLimit bytes unless

@@ -134,7 +134,7 @@ func (c *ClusterClient) exchange(ctx context.Context, deadline time.Time, addr s
 	case op.Kind == wire.KindAwait:
 		resp, err = callIdle(ctx, deadline, conn.Caller, a.request)
 	case conn.failover != nil && r != nil && len(r.Members) > 1:
-		isRepeatable := !op.Changes() && !op.Patient || op.Attempt != nil
+		isRepeatable := !op.Changes() && !op.Patient || op.Attempt != nil || op.Ceiling != 0
 		resp, err = conn.failover.CallOnce(ctx, deadline, a.request, nil, isRepeatable)
 	default:
 		resp, err = callBy(ctx, deadline, conn.Caller, a.request)

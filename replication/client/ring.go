@@ -141,7 +141,8 @@ func (c *ClusterClient) startRingFetch() *ringFetch {
 		fetch.ring, addr, fetch.err = c.fetchRing(ctx, addrs, isFirst)
 		c.mu.Lock()
 		if c.fetching = nil; fetch.err == nil {
-			c.updateLocked(func(t *routingTable) { t.setRing(fetch.ring, addr) })
+			now := time.Since(c.born)
+			c.updateLocked(func(t *routingTable) { t.setRing(fetch.ring, addr, now) })
 			c.closeDepartedLocked()
 		}
 		c.refreshLaterLocked()

@@ -17,8 +17,9 @@ type route struct {
 	c      *ClusterClient
 	ring   *wire.Ring
 	owners []int
-	first  int // index in owners of the replica to try first
-	begin  int // index of the member to try first
+	isFeed bool // the route begins with routingTable.feedAddr
+	first  int  // index in owners of the replica to try first
+	begin  int  // index of the member to try first
 	bad    bool
 	pos    int      // position in the current pass
 	tried  []string // returned before last; a first attempt does not allocate
@@ -30,7 +31,7 @@ func (c *ClusterClient) route(r *wire.Ring, op *wire.Op) route {
 	if op.Kind != wire.KindPage {
 		part = ring.PartitionOf(op.Key)
 	}
-	w := route{c: c, ring: r}
+	w := route{c: c, ring: r, isFeed: op.Kind == wire.KindJournal || op.Kind == wire.KindAwait}
 	if int(part) < min(len(r.Owners), ring.Partitions) {
 		w.owners = r.Owners[part]
 		w.first = c.firstReplica(r, op, part, w.owners)
@@ -66,7 +67,7 @@ func (w *route) next() string {
 	}
 	t := w.c.table()
 	for {
-		addr, end := w.at(w.pos, t.spare)
+		addr, end := w.at(w.pos, t)
 		w.pos++
 		switch {
 		case end && w.bad:
@@ -82,12 +83,17 @@ func (w *route) next() string {
 }
 
 // at returns the address at position i, even if it has failed or was already returned.
-func (w *route) at(i int, spare string) (addr string, end bool) {
+func (w *route) at(i int, t *routingTable) (addr string, end bool) {
+	if w.isFeed {
+		if i--; i < 0 {
+			return t.feedAddr, false
+		}
+	}
 	if i < len(w.owners) {
 		return w.ring.Members[w.owners[(w.first+i)%len(w.owners)]].Addr, false
 	}
 	if i -= len(w.owners); i == 0 {
-		return spare, false
+		return t.spare, false
 	}
 	if i--; i < len(w.ring.Members) {
 		if i == 0 {

@@ -3,6 +3,7 @@ package client
 import (
 	"maps"
 	"sync/atomic"
+	"time"
 
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -11,13 +12,15 @@ import (
 // routingTable is what a ClusterClient knows about the cluster. A published table and its maps are
 // immutable, so requests read them without a lock. A change publishes a modified copy.
 type routingTable struct {
-	ring  *wire.Ring             // nil until it has been fetched
-	ids   map[uint32]ring.NodeID // members of ring, by node number
-	rules ring.Rules             // bucket rules of ring
-	stale bool                   // ring may be out of date: see markStale
-	conns map[string]*nodeConn
-	bad   map[string]bool // addresses that are tried last: see markFailed
-	spare string          // the address that responded when others did not
+	ring     *wire.Ring             // nil until it has been fetched
+	ringAt   time.Duration          // when it arrived, since ClusterClient.born
+	ids      map[uint32]ring.NodeID // members of ring, by node number
+	rules    ring.Rules             // bucket rules of ring
+	stale    bool                   // ring may be out of date: see markStale
+	conns    map[string]*nodeConn
+	bad      map[string]bool // addresses that are tried last: see markFailed
+	feedAddr string          // tried first by watchers, if set: see moveWatchers
+	spare    string          // the address that responded when others did not
 }
 
 // isAvoided reports whether an address is tried last.
@@ -44,8 +47,8 @@ func (c *ClusterClient) updateLocked(change func(t *routingTable)) {
 }
 
 // setRing installs a ring that the node at addr has sent.
-func (t *routingTable) setRing(r *wire.Ring, addr string) {
-	t.ring, t.stale, t.spare = r, false, addr
+func (t *routingTable) setRing(r *wire.Ring, addr string, now time.Duration) {
+	t.ring, t.ringAt, t.stale, t.spare = r, now, false, addr
 	// Ignore a parse error: a program that embeds the nodes may have its own rules.
 	t.rules, _ = ring.ParseRules(r.Buckets)
 	t.ids = make(map[uint32]ring.NodeID, len(r.Members))

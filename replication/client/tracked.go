@@ -7,30 +7,44 @@ import (
 	"time"
 
 	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/repeat"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
-// trackedWrite is the state of a linearizable write whose outcome the client can ask for; see
-// package attempt. While IsInquiry is set, the last attempt may have been applied.
-type trackedWrite struct {
+// writeState is what the client needs to hide the failure of a node from a write. It asks what
+// became of a linearizable write (see package attempt), and repeats any other (see package repeat).
+type writeState struct {
 	attempt.Attempt
-	doubt       error // why that attempt has had no response
-	isUntracked bool  // a node has rejected the attempt, so the write is sent without one
+	repeated repeat.Write
+	doubt    error // why an attempt has had no response
+	isPlain  bool  // a node has rejected an attempt, so the write is sent without one
 }
 
-// tracks reports whether op is sent as an attempt. The node of a local client asks by itself.
-func (c *ClusterClient) tracks(r *wire.Ring, op *wire.Op, w *trackedWrite) bool {
+// isInDoubt reports whether an earlier attempt may have been applied.
+func (w *writeState) isInDoubt() bool { return w.IsInquiry || w.repeated.IsInDoubt() }
+
+func (c *ClusterClient) sendsAttempts(r *wire.Ring, w *writeState) bool {
+	return r.TakesAttempts && !c.IsLocal && !w.isPlain && len(r.Members) > 1
+}
+
+func (c *ClusterClient) isLinearizable(key []byte) bool {
+	policy, _ := c.table().rules.Of(key)
+	return policy == version.Linearizable
+}
+
+// tracks reports whether op is a linearizable write that is sent as an attempt. The node of a local
+// client asks by itself.
+func (c *ClusterClient) tracks(r *wire.Ring, op *wire.Op, w *writeState) bool {
 	if w.IsInquiry {
 		return true
 	}
-	if !r.TakesAttempts || c.IsLocal || w.isUntracked || len(r.Members) < 2 || !op.Changes() {
+	if !c.sendsAttempts(r, w) || !op.Changes() {
 		return false
 	}
 	if op.Kind == wire.KindWrite {
-		policy, _ := c.table().rules.Of(op.Key)
-		return policy == version.Linearizable
+		return c.isLinearizable(op.Key)
 	}
 	return op.Kind == wire.KindChange || op.Kind == wire.KindTransact
 }
@@ -38,10 +52,13 @@ func (c *ClusterClient) tracks(r *wire.Ring, op *wire.Op, w *trackedWrite) bool 
 // maxRefusals limits the attempts at one node whose tickets are outdated.
 const maxRefusals = 4
 
-// callTracked is callNode with the attempts and inquiries of a linearizable write. If an attempt
-// gets no response, it returns a *connError, and the next call asks about that attempt.
+// callTracked is callNode with the attempts of a write. If one gets no response, it returns a
+// *connError, and the next call asks about that attempt or repeats it.
 func (c *ClusterClient) callTracked(ctx context.Context, deadline time.Time, addr string,
-	r *wire.Ring, op *wire.Op, w *trackedWrite, tries int) ([]byte, error) {
+	r *wire.Ring, op *wire.Op, w *writeState, tries int) ([]byte, error) {
+	if !w.IsInquiry && c.repeats(r, op, w) {
+		return c.callRepeated(ctx, deadline, addr, op, w)
+	}
 	for refusals := 0; c.tracks(r, op, w); refusals++ {
 		if refusals == maxRefusals {
 			return nil, &wire.UnavailableError{Need: 1}
@@ -66,14 +83,14 @@ func (c *ClusterClient) callTracked(ctx context.Context, deadline time.Time, add
 		case w.IsInquiry: // another node may be able to decide it
 			return nil, &connError{addr, err}
 		}
-		w.isUntracked = true // the ring is outdated, or the write fails without an attempt too
+		w.isPlain = true // the ring is outdated, or the write fails without an attempt too
 	}
 	return c.callNode(ctx, deadline, addr, op, c.attemptLimit(r, op, tries))
 }
 
 // sendAttempt sends a new attempt of op, or the inquiry about the last one.
 func (c *ClusterClient) sendAttempt(ctx context.Context, deadline time.Time, addr string,
-	op *wire.Op, w *trackedWrite) ([]byte, error) {
+	op *wire.Op, w *writeState) ([]byte, error) {
 	if !w.IsInquiry {
 		w.ID, w.Ticket = rand.Uint64()|1, c.tickets.Get(ring.PartitionOf(op.Key))
 	}

@@ -57,6 +57,8 @@ const (
 	lastWatchPause  = 250 * time.Millisecond
 	// watchRetryPause follows a request that has failed.
 	watchRetryPause = time.Second
+	// cutOffPatience is how long a local client watches while its node reaches no majority.
+	cutOffPatience = 2 * time.Second
 )
 
 // Watch calls fn with the keys that have a prefix, and then with the new state of each key that
@@ -69,10 +71,12 @@ const (
 // keys have no order, and the writes of a transaction can span batches.
 //
 // Watch fails if its first request does, and later only if a node rejects the prefix, the cursor or
-// the user. It reports other failures in Changes.Obstacle, and keeps trying.
+// the user. It reports other failures in Changes.Obstacle, and keeps trying. If its node reaches no
+// majority of the members, it moves to another node. A client with IsLocal has none, and fails.
 func (c *ClusterClient) Watch(ctx context.Context, prefix, cursor []byte,
 	fn func(Changes) error) error {
 	var recent recentEvents
+	var cutOffAt time.Time
 	for wait := time.Duration(0); ; wait = feed.MaxWait {
 		batch, err := c.NextChanges(ctx, prefix, cursor, wait)
 		switch {
@@ -87,6 +91,13 @@ func (c *ClusterClient) Watch(ctx context.Context, prefix, cursor []byte,
 		cursor = slices.Clone(batch.Cursor)
 		if err := fn(batch); err != nil {
 			return err
+		}
+		if _, isCutOff := errors.AsType[*cutOffError](batch.Obstacle); !isCutOff {
+			cutOffAt = time.Time{}
+		} else if cutOffAt.IsZero() {
+			cutOffAt = time.Now()
+		} else if c.IsLocal && time.Since(cutOffAt) >= cutOffPatience {
+			return batch.Obstacle
 		}
 		if err != nil {
 			sleep(ctx, watchRetryPause)
@@ -193,7 +204,33 @@ func (c *ClusterClient) watchRound(ctx context.Context, prefix []byte, at *feed.
 	if err := errors.Join(ctx.Err(), reads.fatal); err != nil {
 		return feed.Batch{}, nil, err
 	}
-	return round.End(), reads.values, nil
+	batch := round.End()
+	if reached, members := response.Reach(); batch.Obstacle != nil && reached <= members/2 {
+		batch.Obstacle = &cutOffError{reached, members, batch.Obstacle}
+		c.moveWatchers()
+	}
+	return batch, reads.values, nil
+}
+
+// cutOffError is the obstacle of a watcher whose node reaches no majority of the members.
+type cutOffError struct {
+	reached, members int
+	err              error
+}
+
+func (e *cutOffError) Error() string {
+	return fmt.Sprintf("the node reaches only %d of %d members: %v", e.reached, e.members, e.err)
+}
+
+func (e *cutOffError) Unwrap() error { return e.err }
+
+// moveWatchers sends the next requests of all watchers to the next address. They stay at the first
+// node that reaches a majority.
+func (c *ClusterClient) moveWatchers() {
+	addrs := c.addresses()
+	c.update(func(t *routingTable) {
+		t.feedAddr = addrs[(slices.Index(addrs, t.feedAddr)+1)%len(addrs)]
+	})
 }
 
 // readJournals requests the pages that follow a cursor.

@@ -143,6 +143,7 @@ func (ar *Arena) Merge(a, b Object, p Policy) Object {
 			x, y = x[1:], y[1:]
 		}
 	}
+	o.applyMarkers()
 	o.applyPolicy(p)
 	return o
 }
@@ -166,6 +167,7 @@ func (ar *Arena) Update(o Object, seen Clock, s Sibling, p Policy) Object {
 		return compareDots(x.Dot, d)
 	})
 	next.Siblings = slices.Insert(next.Siblings, at, s)
+	next.applyMarkers()
 	next.applyPolicy(p)
 	return next
 }
@@ -434,7 +436,7 @@ func (ar *Arena) decodeClock(d *fields.Decoder) Clock {
 }
 
 // A causal context is an opaque token that a client receives from a read and passes to a write. It
-// contains the clock of the object that was read:
+// contains the clock of the object that was read, without its markers:
 //
 //	format u8 = 1 | clock | stamp uvarint | checksum u64 little endian
 //
@@ -464,7 +466,7 @@ func EncodeContext(c Clock, newest Stamp, cluster uint64, key []byte) []byte {
 
 // AppendContext is like [EncodeContext], but appends the context to dst.
 func AppendContext(dst []byte, c Clock, newest Stamp, cluster uint64, key []byte) []byte {
-	b := appendClock(append(dst, contextFormat), c)
+	b := appendClock(append(dst, contextFormat), c.Writes())
 	b = binary.AppendUvarint(b, uint64(newest))
 	return binary.LittleEndian.AppendUint64(b, contextSum(b[len(dst):], cluster, key))
 }

@@ -47,14 +47,14 @@ func DecodeStub(b []byte) (Stub, error) {
 // whose bytes only the stubbed object has. The caller must then read the full object.
 func (s Stub) Merge(other Object, p Policy) (next Object, ok bool) {
 	next = Merge(other, s.Object, p) // for a shared sibling, Merge takes the bytes from other
-	return next, !s.needsRemoteValue(next, other)
+	return next, !s.needsRemoteValue(next, other) && !s.seemsVoid(other.Clock)
 }
 
 // Update applies [Object.Update] to the stubbed object. ok is false if the write does not replace
 // all of its values. The caller must then read the full object.
 func (s Stub) Update(seen Clock, write Sibling, p Policy) (next Object, ok bool) {
 	next = s.Object.Update(seen, write, p)
-	return next, !s.needsRemoteValue(next, Object{})
+	return next, !s.needsRemoteValue(next, Object{}) && !s.seemsVoid(seen)
 }
 
 // needsRemoteValue reports whether next retains a value of the stubbed object whose bytes other
@@ -63,6 +63,12 @@ func (s Stub) needsRemoteValue(next, other Object) bool {
 	return slices.ContainsFunc(next.Siblings, func(x Sibling) bool {
 		return !x.Tombstone && !x.Emptied && s.Object.has(x.Dot) && !other.has(x.Dot)
 	})
+}
+
+// seemsVoid reports whether a marker for the empty value matches a value that the stub lacks.
+func (s Stub) seemsVoid(other Clock) bool {
+	return slices.ContainsFunc(s.Object.Siblings, other.voids) ||
+		slices.ContainsFunc(s.Object.Siblings, s.Object.Clock.voids)
 }
 
 func (o *Object) has(d Dot) bool {

@@ -15,7 +15,7 @@ import (
 // none does. The keys have the same hash tag, and therefore the same replicas. The encoding after
 // the epoch is:
 //
-//	flags | level | durability [| TTL or expiry time, uvarint] | operations, as in an Apply
+//	flags | level | durability [| floor, ceiling] [| TTL or expiry time] | operations of an Apply
 //
 // The response is that of a write, with an empty context.
 
@@ -83,13 +83,7 @@ func (o *Op) add(w Write) {
 }
 
 func (o *Op) appendBatch(dst []byte, flags byte) []byte {
-	if o.AwaitReplicas {
-		flags |= opAwait
-	}
-	if o.Independent {
-		flags |= opIndependent
-	}
-	dst = append(dst, flags&^opTombstone, byte(o.Level), byte(o.Durability))
+	dst = o.appendWriteHeader(dst, flags&^opTombstone|flagIf(o.Independent, opIndependent))
 	if end := max(o.TTL, o.Expires); end > 0 {
 		dst = binary.AppendUvarint(dst, end)
 	}
@@ -117,9 +111,8 @@ func (d *Decoder) batch(o *Op) {
 
 // batchHeader reads the fields between the epoch and the operations.
 func (d *Decoder) batchHeader(o *Op) {
-	flags := d.opFlags(o, opStrict|opExpires|opTTL|opAwait|opIndependent)
-	o.AwaitReplicas, o.Independent = flags&opAwait != 0, flags&opIndependent != 0
-	o.Level, o.Durability = ring.Level(d.Byte()), d.Durability()
+	flags := d.writeHeader(o, opStrict|opExpires|opTTL|opIndependent)
+	o.Independent = flags&opIndependent != 0
 	d.expiry(o, flags)
 }
 

@@ -59,6 +59,10 @@ type Op struct {
 	// after a failure. It begins with AttemptMarker and ends the encoding; see
 	// docs/reference/protocol.md. It is sent only if Ring.TakesAttempts is set.
 	Attempt []byte
+	// Floor and Ceiling bound the timestamp of a write or batch in a siblings or lww bucket, so
+	// that it can be repeated after a failure. They are in Unix milliseconds, and a Ceiling of 0
+	// means none. They change the response, and are sent under the same condition as Attempt.
+	Floor, Ceiling uint64
 
 	// Patient is used only by the client. It means that the node must wait for other nodes before
 	// it responds, so the client must not send the request elsewhere in the meantime.
@@ -77,6 +81,7 @@ const (
 	opCanonical   = 1 << 5 // change
 	opAwait       = 1 << 5 // write, batch
 	opIndependent = 1 << 6 // batch
+	opBounds      = 1 << 7 // write, batch
 	opReverse     = 1 << 5 // page
 	opNeedsWrite  = 1 << 6 // page
 	opSynced      = 1 << 5 // read
@@ -116,10 +121,7 @@ func (o *Op) AppendTo(dst []byte) []byte {
 		dst = append(dst, flags, byte(o.Level))
 		dst = fields.AppendField(dst, o.Key)
 	case KindWrite:
-		if o.AwaitReplicas {
-			flags |= opAwait
-		}
-		dst = append(dst, flags, byte(o.Level), byte(o.Durability))
+		dst = o.appendWriteHeader(dst, flags)
 		if o.HasContext {
 			dst = fields.AppendField(dst, o.Context)
 		}
@@ -157,6 +159,32 @@ func (o *Op) AppendTo(dst []byte) []byte {
 	return append(dst, o.Attempt...)
 }
 
+// appendWriteHeader appends the fields with which a write and a batch begin.
+func (o *Op) appendWriteHeader(dst []byte, flags byte) []byte {
+	flags |= flagIf(o.AwaitReplicas, opAwait) | flagIf(o.Ceiling != 0, opBounds)
+	dst = append(dst, flags, byte(o.Level), byte(o.Durability))
+	if o.Ceiling != 0 {
+		dst = binary.AppendUvarint(binary.AppendUvarint(dst, o.Floor), o.Ceiling)
+	}
+	return dst
+}
+
+// maxCeiling leaves the timestamps of later writes room above a floor.
+const maxCeiling = 1 << 47
+
+func (d *Decoder) writeHeader(o *Op, allowed byte) (flags byte) {
+	flags = d.opFlags(o, allowed|opAwait|opBounds)
+	o.AwaitReplicas = flags&opAwait != 0
+	o.Level, o.Durability = ring.Level(d.Byte()), d.Durability()
+	if flags&opBounds != 0 {
+		o.Floor, o.Ceiling = d.Uvarint(), d.Uvarint()
+		if o.Floor >= o.Ceiling || o.Ceiling > maxCeiling {
+			d.Fail("invalid ceiling")
+		}
+	}
+	return flags
+}
+
 // DecodeOp decodes a request without copying. The slices in the result alias msg. It rejects
 // multi-key requests; see DecodeMulti.
 func DecodeOp(msg []byte) (o Op, err error) {
@@ -174,10 +202,7 @@ func DecodeOp(msg []byte) (o Op, err error) {
 		o.Level = ring.Level(d.Byte())
 		o.Key = d.Field()
 	case KindWrite:
-		flags := d.opFlags(&o, opFlags|opAwait)
-		o.AwaitReplicas = flags&opAwait != 0
-		o.Level = ring.Level(d.Byte())
-		o.Durability = d.Durability()
+		flags := d.writeHeader(&o, opFlags)
 		if o.HasContext {
 			o.Context = d.Field()
 		}
@@ -282,6 +307,9 @@ func (o *Op) CheckAlone() error {
 	if o.Attempt != nil {
 		return &MessageError{Kind: o.Kind, Reason: "trailing bytes"}
 	}
+	if o.Ceiling != 0 {
+		return &MessageError{Kind: o.Kind, Reason: unknownFlags}
+	}
 	return o.check(kv.MaxKeyBytes, kv.MaxValueBytes)
 }
 
@@ -371,13 +399,16 @@ func AppendBatchAnswer(dst []byte, nodes []ring.NodeID) []byte {
 
 // AppendWritten appends the response to a write.
 func AppendWritten(dst, context []byte, nodes []ring.NodeID) []byte {
-	dst = slices.Grow(dst, responseOverheadBytes+len(context)+4*len(nodes))
+	dst = slices.Grow(dst, responseOverheadBytes+len(context)+4*len(nodes)+clockBytes)
 	return appendNodes(fields.AppendField(append(dst, byte(StatusOK)), context), nodes)
 }
 
 // responseOverheadBytes is reserved for the status byte and the counts of a response, so that its
 // buffer is allocated only once.
 const responseOverheadBytes = 8
+
+// clockBytes is reserved for the clock that ends the response to a write with Op.Ceiling.
+const clockBytes = 8
 
 func appendNodes(dst []byte, nodes []ring.NodeID) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(nodes)))

@@ -24,8 +24,10 @@ type Ring struct {
 	// MaxLevel is the lowest limit on the feature level that the responding node knows a member to
 	// have, or nil.
 	MaxLevel *uint64 `json:"max_level,omitempty"`
-	// TakesAttempts means that no member is known to reject Op.Attempt.
+	// TakesAttempts means that no member is known to reject Op.Attempt and Op.Ceiling.
 	TakesAttempts bool `json:"takes_attempts,omitempty"`
+	// WallMillis is the clock of the responding node, in Unix milliseconds. Older versions omit it.
+	WallMillis int64 `json:"wall_ms,omitempty"`
 	// Alone means that the responding node is standalone. The client sets it; it is not sent.
 	Alone bool `json:"-"`
 }

@@ -52,7 +52,8 @@ const (
 	StatusTxnTooLarge    Status = 29 // text
 	StatusTxnUnsupported Status = 30 // text
 
-	// Status 31 wraps the response to a request with Op.Attempt.
+	// Status 31 wraps the response to a request with Op.Attempt, and status 32 refuses a write
+	// because of Op.Ceiling.
 )
 
 var (

@@ -76,7 +76,7 @@ func (ex *explainOp) record(e *env.Env, node ring.NodeID, o version.Object, a en
 			r.Answer = "object"
 			r.Digest = fmt.Sprintf("%016x", o.Digest())
 			r.Siblings = ex.shard.explained(o.Siblings)
-			for _, d := range o.Clock {
+			for _, d := range o.Clock.Writes() {
 				r.Clock = append(r.Clock, ex.shard.dotName(d))
 			}
 			ex.objects = append(ex.objects, o)

@@ -96,7 +96,9 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 	case wire.KindJournal, wire.KindAwait:
 		s.core.feed.Start(from, op, deadline)
 	case wire.KindRing:
-		s.Env.RespondJSON(from, s.core.Ring())
+		r := s.core.Ring()
+		r.WallMillis = s.Env.Now.WallMillis
+		s.Env.RespondJSON(from, r)
 	}
 }
 
@@ -104,6 +106,10 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 // support the request.
 func (s *Shard) modeFor(op *wire.Op) (env.Mode, error) {
 	index := s.modeIndex(op.Key)
+	if op.Ceiling != 0 && s.router.modes[index] != s.lastMode() {
+		// The client has outdated bucket rules. It sends the write again without a ceiling.
+		return nil, &wire.MessageError{Kind: op.Kind, Reason: "the bucket takes no ceiling"}
+	}
 	switch op.Kind {
 	case wire.KindChange, wire.KindTransact, wire.KindInvoke:
 		if !s.core.modes[index].HasTransactions {

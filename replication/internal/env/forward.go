@@ -17,54 +17,50 @@ type forwardOp struct {
 	id       uint64
 	from     Origin
 	to       ring.NodeID
-	raw      []byte
+	raw      []byte          // a membership change
+	write    *forwardedWrite // or a write
 	transit  Transit
 	deadline time.Duration
 	doubt    error // error to report if the response is lost; nil if a retry is safe
 }
 
-// Forward sends a write to the responsive owner with the lowest expected latency. It returns false
-// if there is none, or if the request has already been forwarded once.
-func (e *Env) Forward(from Origin, part ring.Partition, raw []byte, deadline time.Duration) bool {
-	if from.Node != "" {
-		return false
-	}
-	best := ring.NodeID("")
-	for _, id := range e.Place.Owners(part) {
-		if id != e.Self && e.IsResponsive(id) && e.MayForwardWrite(id) && (best == "" ||
-			e.Link(id).RequestCost(e.Now.Since) < e.Link(best).RequestCost(e.Now.Since)) {
-			best = id
-		}
-	}
-	if best == "" {
-		return false
-	}
-	e.ForwardTo(best, from, raw, deadline, &wire.InDoubtError{Need: 1})
-	return true
-}
-
 // ForwardTo forwards a request to a node. doubt is the error to report if the response is lost, or
 // nil if a retry is safe.
-func (e *Env) ForwardTo(best ring.NodeID, from Origin, raw []byte, deadline time.Duration,
+func (e *Env) ForwardTo(to ring.NodeID, from Origin, raw []byte, deadline time.Duration,
 	doubt error) {
-	f := &forwardOp{from: from, to: best, raw: raw, deadline: deadline, doubt: doubt}
+	f := &forwardOp{from: from, to: to, raw: raw, deadline: deadline, doubt: doubt}
 	f.send(e)
 }
 
 func (f *forwardOp) send(e *Env) {
 	f.id = e.NewID()
 	e.Begin(f.id, f)
-	e.WakeAt(f.id, min(f.deadline, e.Now.Since+CheckInterval))
-	f.transit = e.SendForward(f.to, f.id, f.raw, max(f.deadline-e.Now.Since, 0), f.doubt != nil)
+	raw := f.raw
+	if f.write != nil {
+		raw = f.write.encode(e, f.to)
+	}
+	f.transit = e.SendForward(f.to, f.id, raw, max(f.deadline-e.Now.Since, 0), f.doubt != nil)
+	f.wakeLater(e)
+}
+
+func (f *forwardOp) wakeLater(e *Env) {
+	next := e.Now.Since + CheckInterval
+	if f.isRepeatable() {
+		next = max(e.Now.Since+pingInterval, f.transit.Sent+baseSilence)
+	}
+	e.WakeAt(f.id, min(f.deadline, next))
 }
 
 // Wake fails the request at its deadline, or when the response is lost. The other node may have
 // executed it.
 func (f *forwardOp) Wake(e *Env) {
+	if f.isRepeatable() && e.Now.Since < f.deadline && f.repeatElsewhere(e) {
+		return
+	}
 	isLost := e.IsResponseLost(f.to, f.transit.Sent) &&
 		(f.doubt == nil || f.transit.IsOver(e.Now.Since-ForwardPatience))
 	if e.Now.Since < f.deadline && !isLost {
-		e.WakeAt(f.id, min(f.deadline, e.Now.Since+CheckInterval))
+		f.wakeLater(e)
 		return
 	}
 	e.End(f.id)
@@ -74,6 +70,10 @@ func (f *forwardOp) Wake(e *Env) {
 		e.Reject(f.from, &wire.UnavailableError{Need: 1})
 		return
 	}
+	f.reportDoubt(e)
+}
+
+func (f *forwardOp) reportDoubt(e *Env) {
 	e.Counts.InDoubt++
 	e.Respond(f.from, wire.AppendOpError(nil, f.doubt, true))
 }
@@ -100,6 +100,10 @@ func (f *forwardOp) Forwarded(e *Env, _ ring.NodeID, m *Message) {
 	e.RequestDone(f.to, e.Now.Since-f.transit.Sent)
 	if m.Timing.IsLate && !f.transit.IsOver(e.Now.Since) && e.Now.Since < f.deadline {
 		f.send(e) // this node had no current reading of the clock
+		return
+	}
+	if f.write != nil && f.write.isSender {
+		f.attemptEnded(e, m.Body)
 		return
 	}
 	e.Respond(f.from, append([]byte(nil), m.Body...))

@@ -15,7 +15,7 @@ const (
 	ReverseScans = 2
 	// TimedForwards is the first version with Message.Timing.
 	TimedForwards = 3
-	// Failover is the first version with MsgPing, MsgStopping and all parts of package attempt.
+	// Failover is the first version with MsgPing, MsgStopping, and the packages attempt and repeat.
 	Failover = 4
 	// Protocol is the version of this node.
 	Protocol = Failover

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/repeat"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
@@ -24,6 +25,7 @@ type traffic struct {
 	heardAt     atomicDuration // last message outside the control shard
 	sentVersion atomic.Uint64  // topology version that the peer is known to have
 	clock       peerClock
+	wallClock   repeat.Clock
 	Tickets     attempt.Refresh
 	probeState
 	peerDisk

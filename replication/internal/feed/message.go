@@ -232,6 +232,9 @@ type Response struct {
 	Pages  []Page
 }
 
+// Reach returns how many members have sent a page, and how many there are.
+func (r *Response) Reach() (reached, members int) { return len(r.Pages), len(r.Layout.members) }
+
 // AppendResponse appends a response, up to its pages, to dst. It omits the layout if the watcher
 // has it. Each encoded page follows as it is.
 func AppendResponse(dst []byte, r *Response, request *Request) []byte {

@@ -58,7 +58,7 @@ func (s *Service) startGather(from env.Origin, prefix []byte, r feed.Request,
 	g.awaited = s.ask(env.MsgJournal, g.id, prefix, r)
 	g.pagesToMajority = len(g.awaited)/2 + 1
 	e.Begin(g.id, g)
-	e.WakeAt(g.id, g.until)
+	e.WakeAt(g.id, min(g.until, e.Now.Since+env.CheckInterval))
 }
 
 // received handles the response of a member. page is empty if the member has none.
@@ -99,11 +99,16 @@ func (g *gatherOp) limitWait(e *env.Env) {
 	e.WakeAt(g.id, g.until)
 }
 
-// Wake implements env.Operation.
+// Wake stops waiting for the members that have failed.
 func (g *gatherOp) Wake(e *env.Env) {
+	hasFailed := func(id ring.NodeID) bool { return e.IsResponseLost(id, g.began) }
+	g.awaited = slices.DeleteFunc(g.awaited, hasFailed)
+	g.reading = slices.DeleteFunc(g.reading, hasFailed)
 	if g.isOver(e.Now.Since) {
 		g.end(e)
+		return
 	}
+	e.WakeAt(g.id, min(g.deadline, e.Now.Since+env.CheckInterval))
 }
 
 func (g *gatherOp) isOver(now time.Duration) bool {

@@ -37,7 +37,11 @@ type waitOp struct {
 	id      uint64
 	from    env.Origin
 	asked   []ring.NodeID
+	until   time.Duration
 }
+
+// majorityCheckInterval is how often a waiting request checks that this node is not cut off.
+const majorityCheckInterval = time.Second
 
 func (s *Service) startWait(from env.Origin, prefix []byte, r feed.Request,
 	deadline time.Duration) {
@@ -49,16 +53,40 @@ func (s *Service) startWait(from env.Origin, prefix []byte, r feed.Request,
 	}
 	s.waits.coordinated++
 	r.Wait = max(min(r.Wait, deadline-e.Now.Since), time.Millisecond)
-	w := &waitOp{service: s, id: e.NewID(), from: from}
+	w := &waitOp{service: s, id: e.NewID(), from: from, until: e.Now.Since + r.Wait}
 	w.asked = s.ask(env.MsgAwait, w.id, prefix, r)
 	e.Begin(w.id, w)
-	e.WakeAt(w.id, e.Now.Since+r.Wait)
+	e.WakeAt(w.id, min(w.until, e.Now.Since+majorityCheckInterval))
 }
 
-// Wake ends the request when its time is up. The members end their waits by themselves.
-func (w *waitOp) Wake(*env.Env) { w.end(nil) }
+// Wake ends the request when its time is up, or when this node may miss writes because it hears
+// from no majority. The next round then shows the watcher that it needs another node.
+func (w *waitOp) Wake(e *env.Env) {
+	switch {
+	case e.Now.Since >= w.until:
+		w.end(nil) // the members end their waits by themselves
+	case !w.hearsMajority(e):
+		w.woken("", env.AckOK)
+	default:
+		e.WakeAt(w.id, min(w.until, e.Now.Since+majorityCheckInterval))
+	}
+}
 
-// woken ends the request because a member has responded.
+func (w *waitOp) hearsMajority(e *env.Env) bool {
+	lead := 0
+	for _, m := range e.Place.Members {
+		switch {
+		case m.State == ring.Lost:
+		case e.IsResponsive(m.ID):
+			lead++
+		default:
+			lead--
+		}
+	}
+	return lead > 0
+}
+
+// woken ends the request, and the waits of all members but the one that has responded.
 func (w *waitOp) woken(by ring.NodeID, ack env.Ack) {
 	cancel := new(feed.Request).Encode()
 	for _, id := range env.Without(w.asked, by) {

@@ -20,6 +20,8 @@ type Mode struct {
 	flights map[flight]*getOp // reads in flight, which identical reads may join
 	// commits holds the position of the commit record that the last scan of a partition has seen.
 	commits map[ring.Partition]cas.At
+	// nextRetire is the earliest start of a retireOp.
+	nextRetire time.Duration
 }
 
 // Spec declares the quorum mode. It is the last mode, and so needs no Serves function.

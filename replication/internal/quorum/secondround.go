@@ -50,16 +50,22 @@ func (p *putOp) replaceFound(e *env.Env, keepingDot bool) {
 		limit := min(2*env.SilentAfter+e.HedgeDelay(f.node), env.ForwardPatience)
 		return e.Now.Since > p.began+limit && (needsNewDot(f) || p.from.Node != "" && needsRound(f))
 	}
+	if !slices.ContainsFunc(p.findings, needsRound) {
+		return
+	}
+	r := p.planSecondRound(slices.ContainsFunc(p.findings, needsNewDot))
+	isLate, stamp := slices.ContainsFunc(p.findings, isTooLate), r.highestStamp()
 	switch {
-	case !slices.ContainsFunc(p.findings, needsRound):
-	case e.Now.Since >= p.deadline || slices.ContainsFunc(p.findings, isTooLate):
+	case e.Now.Since >= p.deadline || isLate && p.op.Ceiling == 0:
 		p.replyInDoubt(e, 0)
+	case isLate || p.exceedsSenderCeiling(stamp): // a sender that is still waiting repeats it
+		p.reply(e, p.refusal(e, stamp))
 	default:
-		p.startSecondRound(e, slices.ContainsFunc(p.findings, needsNewDot))
+		p.startSecondRound(e, r)
 	}
 }
 
-func (p *putOp) startSecondRound(e *env.Env, hasNewDot bool) {
+func (p *putOp) planSecondRound(hasNewDot bool) *secondRound {
 	r := &secondRound{findings: make([]overwrite.Finding, 1+len(p.others)), hasNewDot: hasNewDot}
 	for i := range r.findings {
 		_, encoded := p.keyAt(i)
@@ -68,6 +74,19 @@ func (p *putOp) startSecondRound(e *env.Env, hasNewDot bool) {
 	for _, f := range p.findings {
 		r.findings[f.key] = r.findings[f.key].Merge(f.Finding)
 	}
+	return r
+}
+
+// highestStamp returns the highest timestamp that the round assigns, or 0 if it assigns none.
+func (r *secondRound) highestStamp() (highest version.Stamp) {
+	for i := 0; i < len(r.first) && r.hasNewDot; i++ {
+		_, stamp := overwrite.Repeat(r.first[i], r.findings[i])
+		highest = max(highest, stamp)
+	}
+	return highest
+}
+
+func (p *putOp) startSecondRound(e *env.Env, r *secondRound) {
 	q := p.mode.newPut()
 	q.from, q.op, q.part, q.deadline, q.need = p.from, p.op, p.part, p.deadline, p.need
 	q.second, q.onlyDeletes = r, p.onlyDeletes

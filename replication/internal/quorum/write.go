@@ -90,7 +90,7 @@ func (qm *Mode) startPut(from env.Origin, op wire.Op, raw []byte, deadline time.
 		return
 	}
 	own := qm.env.Place.Owns(qm.env.Self, part)
-	if (!own || !qm.env.Ready) && qm.env.Forward(from, part, raw, deadline) {
+	if (!own || !qm.env.Ready) && qm.env.Forward(from, &op, deadline) {
 		return
 	}
 	if !own && from.Node != "" {
@@ -101,11 +101,8 @@ func (qm *Mode) startPut(from env.Origin, op wire.Op, raw []byte, deadline time.
 	p := qm.newPut()
 	p.from, p.op, p.part, p.deadline, p.need = from, op, part, deadline, need
 	p.seen, p.newest = seen, newest
-	// With a context, a write to a siblings bucket replaces only what its client has read.
-	mayReplaceNewer := !op.HasContext || qm.env.Config.Policy(op.Key) == version.LastWriterWins
-	ceiling := stampAt(qm.env.Now.WallMillis + env.SilentAfter.Milliseconds())
-	if mayReplaceNewer && ceiling > newest {
-		p.ceiling = ceiling
+	if !p.chooseCeiling(qm.env) {
+		return
 	}
 	p.others = make([]otherWrite, len(op.Others))
 	p.onlyDeletes = op.Tombstone
@@ -115,9 +112,6 @@ func (qm *Mode) startPut(from env.Origin, op wire.Op, raw []byte, deadline time.
 	}
 	p.begin(qm.env)
 }
-
-// stampAt returns the lowest timestamp of a wall clock time.
-func stampAt(wallMillis int64) version.Stamp { return version.Stamp(wallMillis) << 16 }
 
 // refuse responds with an error that occurred before the local write.
 func (p *putOp) refuse(e *env.Env, err error) {
@@ -131,6 +125,10 @@ func (p *putOp) refuse(e *env.Env, err error) {
 	e.Respond(p.from, wire.AppendOpError(nil, err, true))
 }
 
+func (p *putOp) refuseAsUnavailable(e *env.Env) {
+	p.refuse(e, &wire.UnavailableError{Need: p.need})
+}
+
 // begin chooses the targets and starts the local write.
 func (p *putOp) begin(e *env.Env) {
 	op, own := &p.op, e.Place.Owns(e.Self, p.part)
@@ -139,7 +137,7 @@ func (p *putOp) begin(e *env.Env) {
 	can := p.canReach
 	if !own {
 		if !sloppy || !slices.Contains(fallbacks, e.Self) {
-			p.refuse(e, &wire.UnavailableError{Need: p.need})
+			p.refuseAsUnavailable(e)
 			return
 		}
 		fallbacks = append([]ring.NodeID{e.Self}, env.Without(fallbacks, e.Self)...)
@@ -170,11 +168,12 @@ func (p *putOp) begin(e *env.Env) {
 		Key: op.Key, Value: op.Value, Expires: ends, Tombstone: op.Tombstone, Seen: p.seen,
 		Newest: p.newest, Blind: !op.HasContext && p.second == nil, Durability: op.Durability}
 	p.addOthers(e, w)
-	for i := range w.NumKeys() {
-		replica.SetCeiling(w.KeyAt(i), p.ceiling)
-	}
 	if p.second != nil {
 		p.second.fill(w)
+	} else {
+		for i := range w.NumKeys() {
+			p.bound(e, w.KeyAt(i))
+		}
 	}
 	if t := p.targetOf(e.Self); t != nil {
 		t.comparison = inconclusive
@@ -224,9 +223,11 @@ func (p *putOp) stored(e *env.Env, w *replica.Work) {
 		o, encoded := sentObject(w, 0)
 		p.written, p.object, p.seen = true, encoded, o.Clock
 		p.newest, p.scratch = o.MaxStamp(), replica.RetainScratch(w)
+		p.mode.retireMarkers(p.op.Key, o)
 		p.op.Value, p.op.Others = nil, nil // the encoded objects contain them
 		for i := range p.others {
-			_, p.others[i].object = sentObject(w, 1+i)
+			o, p.others[i].object = sentObject(w, 1+i)
+			p.mode.retireMarkers(p.others[i].Key, o)
 			p.others[i].Value = nil
 		}
 		if !p.followTopology(e) {
@@ -256,11 +257,8 @@ func (p *putOp) failedHere(e *env.Env, err error) {
 		return
 	}
 	if !errors.Is(err, lsm.ErrInDoubt) && !errors.Is(err, wire.ErrTooManySiblings) &&
-		p.from.Node == "" && p.second == nil {
-		raw := p.op.AppendTo(nil)
-		if e.Forward(p.from, p.part, raw, p.deadline) {
-			return
-		}
+		p.second == nil && e.Forward(p.from, &p.op, p.deadline) {
+		return
 	}
 	if errors.Is(err, replica.ErrHintsFull) || errors.Is(err, lsm.ErrTierAway) ||
 		err == replica.ErrStale {
@@ -268,20 +266,6 @@ func (p *putOp) failedHere(e *env.Env, err error) {
 		err = &wire.UnavailableError{Need: p.need}
 	}
 	p.refuse(e, err)
-}
-
-// foundNewer handles a local write that has found a value above its ceiling.
-func (p *putOp) foundNewer(e *env.Env, found version.Stamp) {
-	switch {
-	case p.second != nil:
-		p.second.hasNewDot = false
-		p.begin(e)
-	case found >= stampAt(e.Now.WallMillis+1): // it comes from a clock that is ahead
-		p.ceiling = 0
-		p.begin(e)
-	default: // the write has been delayed; a client that is still waiting repeats it
-		p.refuse(e, &wire.UnavailableError{Need: p.need})
-	}
 }
 
 // sendFrom sends the write to p.targets[first:].
@@ -470,9 +454,10 @@ func (p *putOp) tryReply(e *env.Env, waiting bool) {
 	case p.replied: // settle has responded, or has started a second round that will
 	case enough && (!isSettled || p.awaitsAny(e)):
 	case enough && p.op.Kind == wire.KindBatch:
-		p.reply(e, wire.AppendBatchAnswer(nil, nodes))
+		p.replySuccess(e, wire.AppendBatchAnswer(nil, nodes))
 	case enough:
-		p.reply(e, wire.AppendWriteAnswer(nil, p.seen, p.newest, e.Config.Cluster, p.op.Key, nodes))
+		p.replySuccess(e,
+			wire.AppendWriteAnswer(nil, p.seen, p.newest, e.Config.Cluster, p.op.Key, nodes))
 	case !waiting || e.Now.Since >= p.deadline:
 		p.replyInDoubt(e, len(nodes))
 	}

@@ -153,7 +153,7 @@ func (p *peerIncarnations) of(node uint32) uint32 { return (*p.known.Load())[nod
 // stageIncarnations adds a record to b for each incarnation in c that is not yet known. The caller
 // passes the result to peerIncarnations.learn after b has been applied.
 func (wr *writer) stageIncarnations(b *lsm.Batch, c version.Clock) (actors []version.Actor) {
-	for _, d := range c {
+	for _, d := range c.Writes() {
 		node, n := d.Actor.Node(), d.Actor.Incarnation()
 		if n > wr.peers.of(node) && node != wr.objects.self.Number() {
 			key := binary.BigEndian.AppendUint32(bytes.Clone(peerIncarnationPrefix), node)

@@ -131,7 +131,7 @@ func (in *ingestion) add(page *Work) {
 		if o.Deleted() {
 			part.deleted = append(part.deleted, e.Key)
 		}
-		for _, d := range o.Clock {
+		for _, d := range o.Clock.Writes() {
 			if d.Seq = 1; !dots.Covers(d) {
 				dots = dots.With(d)
 			}

@@ -155,6 +155,9 @@ func (c *change) applyWrite(seen version.Clock, s version.Sibling, replicas int,
 		n > 1 && next.SiblingsBytes() > version.ShareBytes(replicas) {
 		return wire.ErrTooManySiblings
 	}
+	if n := len(next.Clock.Markers()); n > version.MaxMarkers && n > len(c.old.Clock.Markers()) {
+		return wire.ErrTooManySiblings
+	}
 	return c.setResult(next, w)
 }
 

@@ -30,6 +30,8 @@ type application struct {
 	keys   []string
 	known  map[string]History
 	writes int
+	// repeater is nil if only the application repeats writes.
+	repeater *repeater
 	// timeout may be shorter or longer than the time after which a node gives up on a silent peer.
 	timeout time.Duration
 }
@@ -54,6 +56,9 @@ func startApplication(s *Cluster, number int) *application {
 	a := &application{sim: s, name: fmt.Sprint("a", number), known: map[string]History{},
 		rng: rand.New(rand.NewPCG(s.seed, uint64(number)+2000))}
 	a.timeout = []time.Duration{time.Second, maxApplicationTimeout}[a.rng.IntN(2)]
+	if number%2 == 1 && !s.Setup.CAS {
+		a.repeater = newRepeater(s)
+	}
 	for i := range 2 {
 		key := fmt.Sprintf("{%s}%d", a.name, i)
 		if s.Setup.CAS {
@@ -113,6 +118,10 @@ func (a *application) call(op *wire.Op, done func(body []byte, err error)) {
 			return
 		}
 		done(wire.DecodeAnswer(response))
+	}
+	if a.repeater != nil && op.Changes() {
+		a.repeater.send(s.AnyMember(), op, a.timeout, func(_ uint64, r []byte) { end(r) })
+		return
 	}
 	deadline := s.Net.Now() + a.timeout
 	s.sendUntil(s.AnyMember(), op, func() time.Duration { return deadline }, end)

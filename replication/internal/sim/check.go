@@ -154,7 +154,8 @@ func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object)
 	}
 	k.writes[key] = append(k.writes[key], x)
 	k.byDot[name] = x
-	if !x.tombstone {
+	// Of the attempts of a write, the one that expires last limits what a read may return.
+	if other := k.values[x.value]; !x.tombstone && (other == nil || other.expires <= x.expires) {
 		k.values[x.value] = x
 	}
 	k.checkExpiryTime(n, x)
@@ -261,9 +262,26 @@ func (x *issuedWrite) older(y *issuedWrite) bool {
 		cmp.Compare(x.dot.Seq, y.dot.Seq)) < 0
 }
 
+// hasValueOf reports whether x and y are different attempts to write the same value.
+func (x *issuedWrite) hasValueOf(y *issuedWrite) bool {
+	return x != y && !x.tombstone && x.value == y.value
+}
+
+// checkAttempts checks that an acknowledged write outranks its abandoned attempts, and that none of
+// them is left. That does not hold for an application that repeats a write by itself.
+func (k *Checker) checkAttempts(x *issuedWrite, left []*issuedWrite) {
+	for _, y := range k.writes[x.key] {
+		if k.sim.Setup.NewHistory == nil && x.hasValueOf(y) &&
+			(x.stamp <= y.stamp || slices.Contains(left, y)) {
+			k.sim.Failf("S3: the attempt %v of %s outranks or outlives the acknowledged %v",
+				y.dot, x.key, x.dot)
+		}
+	}
+}
+
 // accounted returns the writes of key that are not lost: those in left, deletes and expired writes,
 // which may have been purged, and all writes that one of these supersedes. Under last-writer-wins,
-// a write supersedes every older write.
+// a write supersedes every older write. A repeated write stands for its earlier attempts.
 func (k *Checker) accounted(key string, left []*issuedWrite) map[*issuedWrite]bool {
 	queue, all := slices.Clone(left), make(map[*issuedWrite]bool)
 	for _, x := range k.writes[key] {
@@ -281,6 +299,11 @@ func (k *Checker) accounted(key string, left []*issuedWrite) map[*issuedWrite]bo
 		}
 		all[x] = true
 		queue = append(queue, x.supersedes...)
+		for _, y := range k.writes[key] {
+			if x.hasValueOf(y) && y.older(x) {
+				queue = append(queue, y)
+			}
+		}
 		if k.sim.Setup.LWW && (newest == nil || newest.older(x)) {
 			newest = x
 			for _, y := range k.writes[key] {
@@ -377,6 +400,7 @@ func (k *Checker) Final() {
 			if !x.Acked {
 				continue
 			}
+			k.checkAttempts(x, left)
 			if !accounted[x] {
 				s.Failf("S1: the acknowledged %v of %s (%q, deleted %v) is lost: "+
 					"the replicas have %s", x.dot, key, x.value, x.tombstone, DescribeObject(o))

@@ -18,6 +18,7 @@ type client struct {
 	rng      *rand.Rand
 	contexts map[string][]byte // from the last response, by key
 	writes   int
+	repeater *repeater // nil for a client of an earlier release
 }
 
 // Timeout is the timeout of a client request.
@@ -26,6 +27,9 @@ const Timeout = 2 * time.Second
 func startClient(s *Cluster, number int) {
 	c := &client{sim: s, number: number, contexts: map[string][]byte{},
 		rng: rand.New(rand.NewPCG(s.seed, uint64(number)+1000))}
+	if number%2 == 1 && !s.Setup.CAS && len(s.Setup.Modes) == 0 {
+		c.repeater = newRepeater(s)
+	}
 	s.Net.After(time.Duration(c.rng.IntN(300))*time.Millisecond, c.next)
 }
 
@@ -63,8 +67,7 @@ func (c *client) call(node *Node, op *wire.Op, done func(token uint64, response 
 	s := c.sim
 	ended := false
 	began := s.Net.Now()
-	token := uint64(0)
-	token = s.Send(node, op, Timeout, func(response []byte) {
+	end := func(token uint64, response []byte) {
 		if ended {
 			s.Failf("a request received two responses")
 		}
@@ -75,7 +78,13 @@ func (c *client) call(node *Node, op *wire.Op, done func(token uint64, response 
 		}
 		done(token, response)
 		s.Net.After(s.Setup.scaled(time.Duration(c.rng.IntN(200))*time.Millisecond), c.next)
-	})
+	}
+	if c.repeater != nil && op.Changes() {
+		c.repeater.send(node, op, Timeout, end)
+		return
+	}
+	token := uint64(0)
+	token = s.Send(node, op, Timeout, func(response []byte) { end(token, response) })
 }
 
 func (c *client) read(node *Node, key string) {

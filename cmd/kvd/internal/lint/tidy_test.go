@@ -40,7 +40,7 @@ var forbiddenImports = []struct{ from, to string }{
 	{"replication/internal/(quorum|linear|repair|topology)", "replication/internal/(quorum|linear|repair|topology)"},
 	{"replication/internal", "replication$"},
 	{"replication/internal/core", "replication/internal/(background|checkpoint|standalone)|lsm$"},
-	{"replication/internal/(attempt|feed)$", "lsm$|replication$|replication/internal"},
+	{"replication/internal/(attempt|feed|repeat)$", "lsm$|replication$|replication/internal"},
 	{"bench$", "lsm$|replication|netquic|cmd"},
 }
 
@@ -49,8 +49,8 @@ var forbiddenImports = []struct{ from, to string }{
 var (
 	deterministic = regexp.MustCompile(`^(compaction|lsm/kv|lsm/internal/(manifest|walfile)|` +
 		`replication(/(ring|version|cas|register|wire|fields))?|` +
-		`replication/internal/(attempt|core|gossip|env|feed|feedserver|linear|quorum|repair|topology|` +
-		`sim|sim/\w+))/\w+\.go$|` +
+		`replication/internal/(attempt|core|gossip|env|feed|feedserver|linear|quorum|repair|repeat|` +
+		`topology|sim|sim/\w+))/\w+\.go$|` +
 		`^(lsm/batch|lsm/procs/controller|replication/internal/stats/throttle)\.go$`)
 	shells = regexp.MustCompile(`^(compaction/run|replication/wire/deadline|replication/internal/sim/run|` +
 		`replication/((cluster|node|standalone|admission_)\w*|digest|multi|offlinemerge|stall|users))\.go$`)
@@ -122,8 +122,8 @@ func TestTidyImports(t *testing.T) {
 			for _, spec := range s.file.Imports {
 				path := strings.Trim(spec.Path.Value, `"`)
 				// The client shares these protocols with the nodes, and a rule keeps them as light as the client.
-				isShared := s.dir() == "replication/client" &&
-					(path == "kvd/replication/internal/feed" || path == "kvd/replication/internal/attempt")
+				name := strings.TrimPrefix(path, "kvd/replication/internal/")
+				isShared := s.dir() == "replication/client" && (name == "attempt" || name == "feed" || name == "repeat")
 				if to.MatchString(path) && !isShared {
 					t.Errorf("%s must not import %s", s.path, path)
 				}

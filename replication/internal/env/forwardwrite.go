@@ -1,0 +1,106 @@
+package env
+
+import (
+	"time"
+
+	"kvd/replication/internal/repeat"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// forwardedWrite is the part of a forwardOp that repeats a write at another owner if the first one
+// falls silent; see package repeat. If the client has set the ceiling, the client repeats it.
+type forwardedWrite struct {
+	op       wire.Op
+	part     ring.Partition
+	isSender bool // this node sets the ceiling
+	state    repeat.Write
+	refusals int
+}
+
+// Forward sends a write to the responsive owner with the lowest expected latency. It returns false
+// if there is none, or if the request has already been forwarded once.
+func (e *Env) Forward(from Origin, op *wire.Op, deadline time.Duration) bool {
+	if from.Node != "" {
+		return false
+	}
+	part := ring.PartitionOf(op.Key)
+	to := e.bestOwner(part, e.MayForwardWrite)
+	if to == "" {
+		return false
+	}
+	w := &forwardedWrite{op: *op, part: part,
+		isSender: op.Ceiling == 0 && e.HasProtocol(to, Failover)}
+	f := &forwardOp{from: from, to: to, write: w, deadline: deadline,
+		doubt: &wire.InDoubtError{Need: 1}}
+	f.send(e)
+	return true
+}
+
+// bestOwner returns "" if no other owner is responsive and eligible.
+func (e *Env) bestOwner(part ring.Partition, isEligible func(ring.NodeID) bool) (best ring.NodeID) {
+	for _, id := range e.Place.Owners(part) {
+		if id != e.Self && e.IsResponsive(id) && isEligible(id) && (best == "" ||
+			e.Link(id).RequestCost(e.Now.Since) < e.Link(best).RequestCost(e.Now.Since)) {
+			best = id
+		}
+	}
+	return best
+}
+
+// encode returns the next request for a node.
+func (w *forwardedWrite) encode(e *Env, to ring.NodeID) []byte {
+	if w.isSender {
+		clock := &e.Link(to).wallClock
+		clock.Assume(e.Now.WallMillis, e.Now.Since)
+		w.state.Prepare(&w.op, clock, e.Now.Since)
+	}
+	return w.op.Encode()
+}
+
+func (f *forwardOp) isRepeatable() bool { return f.write != nil && f.write.op.Ceiling != 0 }
+
+// repeatElsewhere abandons the attempt if its owner has failed and another one can take over.
+func (f *forwardOp) repeatElsewhere(e *Env) bool {
+	w := f.write
+	hasFailed := e.IsSilent(f.to) || e.IsResponseLost(f.to, f.transit.Sent)
+	if !hasFailed || e.Now.Since < w.state.RepeatAt() {
+		return false
+	}
+	next := e.bestOwner(w.part, func(id ring.NodeID) bool {
+		return id != f.to && !e.IsSilent(id) && e.HasProtocol(id, Failover)
+	})
+	if next == "" {
+		return false
+	}
+	e.End(f.id)
+	e.RequestDone(f.to, -1)
+	if !w.isSender {
+		refusal := repeat.Refusal{MayBeApplied: true, WallMillis: e.Now.WallMillis}
+		e.Respond(f.from, refusal.Encode())
+		return true
+	}
+	w.state.Abandon()
+	f.to = next
+	f.send(e)
+	return true
+}
+
+// attemptEnded handles the response to an attempt of which this node is the sender.
+func (f *forwardOp) attemptEnded(e *Env, response []byte) {
+	w := f.write
+	response, isFinal := w.state.Handle(response, &e.Link(f.to).wallClock, e.Now.Since)
+	if !isFinal {
+		w.refusals++
+		if w.refusals < repeat.MaxRefusals && e.Now.Since < f.deadline {
+			f.send(e)
+			return
+		}
+		response = wire.AppendOpError(nil, &wire.UnavailableError{Need: 1}, true)
+	}
+	if _, err := wire.DecodeAnswer(response); err != nil && w.state.IsInDoubt() {
+		f.reportDoubt(e)
+		return
+	}
+	e.Respond(f.from, append([]byte(nil), response...))
+}

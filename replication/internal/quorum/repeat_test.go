@@ -1,0 +1,249 @@
+package quorum_test
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/repeat"
+	"kvd/replication/internal/sim"
+	"kvd/replication/internal/sim/fixture"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// sender makes the attempts of one write by hand.
+type sender struct {
+	t     *testing.T
+	s     *sim.Cluster
+	op    wire.Op
+	state repeat.Write
+}
+
+func newSender(t *testing.T, s *sim.Cluster, key, value string) *sender {
+	return &sender{t: t, s: s, op: wire.Op{Kind: wire.KindWrite, Key: []byte(key), Value: []byte(value)}}
+}
+
+func (w *sender) prepare(n *sim.Node) *repeat.Clock {
+	clock := new(repeat.Clock)
+	clock.Assume(fixture.WallMillis+n.Clock.Milliseconds(), 0)
+	w.state.Prepare(&w.op, clock, w.s.Net.Now())
+	return clock
+}
+
+// abandon sends an attempt and ignores its response.
+func (w *sender) abandon(n *sim.Node) {
+	w.prepare(n)
+	w.s.Send(n, &w.op, time.Minute, func([]byte) {})
+	w.s.Net.Run(w.state.RepeatAt())
+	w.state.Abandon()
+}
+
+// complete makes attempts until one has a final response.
+func (w *sender) complete(n *sim.Node) (refusals int, err error) {
+	for ; refusals < repeat.MaxRefusals; refusals++ {
+		var response []byte
+		clock := w.prepare(n)
+		w.s.Send(n, &w.op, sim.Timeout, func(r []byte) { response = r })
+		w.s.Until(w.t, "a response", func() bool { return response != nil })
+		if response, isFinal := w.state.Handle(response, clock, w.s.Net.Now()); isFinal {
+			_, err = wire.DecodeAnswer(response)
+			return refusals, err
+		}
+	}
+	return refusals, errors.New("too many refusals")
+}
+
+func (w *sender) mustComplete(n *sim.Node) {
+	w.t.Helper()
+	if _, err := w.complete(n); err != nil {
+		w.t.Fatal(err)
+	}
+}
+
+func isolate(s *sim.Cluster, n *sim.Node) {
+	for _, other := range s.Nodes {
+		s.Net.Cut(n.Name, other.Name)
+		s.Net.Cut(other.Name, n.Name)
+	}
+}
+
+func storedObject(n *sim.Node, key string) version.Object {
+	return n.Disk.Live.Object(ring.PartitionOf([]byte(key)), []byte(key))
+}
+
+func wantValues(t *testing.T, s *sim.Cluster, n *sim.Node, key string, want ...string) {
+	t.Helper()
+	a, err := s.Get(n, key, ring.All)
+	var got []string
+	for _, v := range a.Values {
+		got = append(got, string(v))
+	}
+	if slices.Sort(got); err != nil || !slices.Equal(got, want) {
+		t.Errorf("%s has %q, %v; want %q", key, got, err, want)
+	}
+}
+
+// The failed node also has another client's write, which must survive.
+func TestAbandonedAttemptDoesNotReturnAfterDelete(t *testing.T) {
+	s := sim.ChangingCluster(t, 3, 3)
+	owners, _ := s.Owners("k")
+	none, err := s.Get(owners[0], "k", ring.All)
+	if err != nil {
+		t.Fatal(err)
+	}
+	isolate(s, owners[0])
+	w := newSender(t, s, "k", "repeated")
+	w.op.HasContext, w.op.Context = true, none.Context
+	w.abandon(owners[0])
+	other := &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("other"), Level: ring.One,
+		HasContext: true, Context: none.Context}
+	if _, err := s.Call(owners[0], other); err != nil || len(storedObject(owners[0], "k").Siblings) != 2 {
+		t.Fatalf("%v, %s", err, sim.DescribeObject(storedObject(owners[0], "k")))
+	}
+	w.mustComplete(owners[1])
+	if err := s.Delete(owners[2], "k"); err != nil {
+		t.Fatal(err)
+	}
+	s.HealNetwork()
+	s.RunFor(10 * time.Second)
+	wantValues(t, s, owners[1], "k", "other")
+}
+
+// The paused node's clock is ahead, and it runs the first attempt after the application has written again.
+func TestLateAttemptOutranksNothing(t *testing.T) {
+	for _, rule := range []version.Policy{version.KeepSiblings, version.LastWriterWins} {
+		for _, pause := range []time.Duration{500 * time.Millisecond, 3 * time.Second} {
+			s := sim.ChangingCluster(t, 3, 3)
+			if err := s.SetBucket(s.Nodes[0], rule); err != nil {
+				t.Fatal(err)
+			}
+			s.RunFor(5 * time.Second)
+			const key = "atomic/k"
+			owners, _ := s.Owners(key)
+			owners[0].Clock = time.Minute
+			s.PauseFor(owners[0], pause)
+			w := newSender(t, s, key, "old")
+			w.abandon(owners[0])
+			w.mustComplete(owners[1])
+			if _, err := s.Put(owners[2], key, "new", ring.Quorum, true); err != nil {
+				t.Fatal(err)
+			}
+			s.RunFor(10 * time.Second)
+			wantValues(t, s, owners[1], key, "new")
+		}
+	}
+}
+
+func TestValueFromAClockThatIsAheadCostsOneRefusal(t *testing.T) {
+	for _, isOnCoordinator := range []bool{true, false} {
+		s := sim.ChangingCluster(t, 3, 3)
+		owners, _ := s.Owners("k")
+		owners[0].Clock = time.Minute
+		if !isOnCoordinator {
+			s.Net.Cut(owners[0].Name, owners[1].Name)
+		}
+		if _, err := s.Put(owners[0], "k", "ahead", ring.Quorum, true); err != nil {
+			t.Fatal(err)
+		}
+		s.RunFor(10 * time.Millisecond)
+		if refusals, err := newSender(t, s, "k", "new").complete(owners[1]); refusals != 1 || err != nil {
+			t.Errorf("%d refusals, %v", refusals, err)
+		}
+		s.HealNetwork()
+		s.RunFor(10 * time.Second)
+		wantValues(t, s, owners[1], "k", "new")
+	}
+}
+
+func TestQueueCausesNoRefusal(t *testing.T) {
+	s := sim.ChangingCluster(t, 3, 3)
+	s.PauseFor(s.Nodes[0], repeat.MaxLateness)
+	if refusals, err := newSender(t, s, "k", "v").complete(s.Nodes[0]); refusals > 0 || err != nil {
+		t.Errorf("%d refusals, %v", refusals, err)
+	}
+}
+
+func TestForwardedWriteIsRepeatedAtAnotherOwner(t *testing.T) {
+	for _, isAttempt := range []bool{false, true} {
+		for after := time.Duration(0); after < 2*time.Millisecond; after += 500 * time.Microsecond {
+			s := sim.ChangingCluster(t, 5, 3)
+			owners, others := s.Owners("k")
+			s.OnSend = func(to *sim.Node, msg []byte) {
+				if env.Kind(msg[0]) == env.MsgForward {
+					s.OnSend = nil
+					s.Net.After(after, func() { s.PauseFor(to, 3*time.Second) })
+				}
+			}
+			began, err := s.Net.Now(), error(nil)
+			if isAttempt {
+				_, err = newSender(t, s, "k", "v").complete(others[0])
+			} else {
+				_, err = s.Put(others[0], "k", "v", ring.Quorum, false)
+			}
+			if took := s.Net.Now() - began; err != nil || took > 200*time.Millisecond {
+				t.Errorf("paused after %v: %v after %v", after, err, took)
+			}
+			s.RunFor(10 * time.Second)
+			wantValues(t, s, owners[0], "k", "v")
+		}
+	}
+}
+
+func TestMarkersAreRetiredOnlyWhenAllMembersRespond(t *testing.T) {
+	s := sim.ChangingCluster(t, 4, 3)
+	owners, others := s.Owners("k")
+	isolate(s, owners[0])
+	w := newSender(t, s, "k", "repeated")
+	w.abandon(owners[0])
+	w.mustComplete(owners[1])
+	wantMarkersAfterWrites := func(want int) {
+		t.Helper()
+		for range 2 {
+			s.RunFor(30 * time.Second)
+			if _, err := s.Put(owners[1], "k", "later", ring.Quorum, true); err != nil {
+				t.Fatal(err)
+			}
+		}
+		s.RunFor(time.Second)
+		for _, n := range owners[1:] {
+			if got := storedObject(n, "k").Clock.Markers(); len(got) != want {
+				t.Fatalf("%s has the markers %v, want %d", n.ID, got, want)
+			}
+		}
+	}
+	wantMarkersAfterWrites(1)
+	s.HealNetwork()
+	others[0].Crash() // it could be a fallback replica with the first attempt
+	wantMarkersAfterWrites(1)
+	others[0].Start()
+	wantMarkersAfterWrites(0)
+	wantValues(t, s, owners[0], "k", "later")
+}
+
+func TestMarkersOfAKeyAreLimited(t *testing.T) {
+	s := sim.ChangingCluster(t, 3, 3)
+	s.Nodes[2].Crash()
+	for i := 0; i <= version.MaxMarkers; i++ {
+		w := newSender(t, s, "k", fmt.Sprint(i))
+		w.prepare(s.Nodes[0])
+		w.state.Abandon()
+		if _, err := w.complete(s.Nodes[0]); errors.Is(err, wire.ErrTooManySiblings) != (i == version.MaxMarkers) {
+			t.Fatalf("repeat %d: %v", i, err)
+		}
+	}
+	newSender(t, s, "k", "not repeated").mustComplete(s.Nodes[0])
+}
+
+// A client with outdated bucket rules would otherwise repeat a linearizable write.
+func TestLinearizableBucketRejectsCeiling(t *testing.T) {
+	s := sim.AtomicCluster(t, 3, 3)
+	_, err := newSender(t, s, "atomic/k", "v").complete(s.Nodes[0])
+	if _, isMalformed := errors.AsType[*wire.MessageError](wire.Cause(err)); !isMalformed {
+		t.Errorf("got %v", err)
+	}
+}

@@ -1,0 +1,158 @@
+// Package repeat lets the sender of a write in a siblings or lww bucket repeat it at another node
+// after the coordinator has failed. The sender is the Go client, or a node that forwards the write.
+//
+//   - Every attempt has a ceiling: the coordinator's clock, as estimated from its responses, plus a
+//     margin. The attempt gets no timestamp above it. A coordinator that would need one refuses
+//     the attempt and reports that timestamp, and the next attempt has twice the margin.
+//   - A repeat has a floor: the highest ceiling of the abandoned attempts. Its timestamp exceeds
+//     the floor, and its causal context is unchanged. In a siblings bucket it also leaves a marker
+//     that voids those attempts; see package version.
+//   - The sender repeats only after the margin has passed, and then ignores earlier attempts. If it
+//     gives up, the outcome is unknown.
+//
+// With any clocks, an abandoned attempt can then neither replace nor outrank the repeat, or a write
+// that has seen it. A bad estimate costs a refusal. The package performs no I/O.
+package repeat
+
+import (
+	"encoding/binary"
+	"sync/atomic"
+	"time"
+
+	"kvd/replication/fields"
+	"kvd/replication/wire"
+)
+
+const (
+	// baseMargin equals the silence after which a node counts as failed, so that it adds no wait.
+	baseMargin = 100 * time.Millisecond
+	// marginPerByte lets a large write cross a link of 8 Mbit/s.
+	marginPerByte = time.Microsecond
+	// maxDoublings limits the margin to 6.4 s.
+	maxDoublings = 6
+	// MaxLateness is how far a coordinator's clock may have passed the ceiling. Up to then, the
+	// attempt gets the ceiling as its timestamp, so that a queue causes no refusals. Beyond that,
+	// the sender's estimate may be wrong.
+	MaxLateness = time.Second
+	// MaxRefusals limits the refusals that a sender accepts from one node.
+	MaxRefusals = 4
+)
+
+// Write is the state of a sender. Its times are readings of the sender's monotonic clock. Each
+// repeat doubles the margin, so a write is sent at most eight times in ten seconds.
+type Write struct {
+	floor, ceiling uint64 // in Unix milliseconds
+	needed         uint64 // the highest timestamp in a refusal
+	doublings      uint8
+	sent, margin   time.Duration
+}
+
+// Prepare makes op the next attempt, for a node with the given clock.
+func (w *Write) Prepare(op *wire.Op, clock *Clock, now time.Duration) {
+	size := len(op.Value)
+	for i := range op.Others {
+		size += len(op.Others[i].Value)
+	}
+	w.sent, w.margin = now, baseMargin<<w.doublings+time.Duration(size)*marginPerByte
+	w.ceiling = max(clock.at(now), w.floor, w.needed) + uint64(w.margin.Milliseconds())
+	op.Floor, op.Ceiling = w.floor, w.ceiling
+}
+
+// RepeatAt returns the earliest time at which an attempt without a response is repeated. Before
+// that, the repeat would get a timestamp in the future.
+func (w *Write) RepeatAt() time.Duration { return w.sent + w.margin }
+
+// Abandon records that the last attempt may have been applied, or may still be.
+func (w *Write) Abandon() {
+	w.floor = w.ceiling
+	w.doublings = min(w.doublings+1, maxDoublings)
+}
+
+// IsInDoubt reports whether an attempt has been abandoned. Any error is then an unknown outcome.
+func (w *Write) IsInDoubt() bool { return w.floor > 0 }
+
+// Handle takes the response to the last attempt. It returns the response that the write would have
+// had without a ceiling, or false if another attempt is needed.
+func (w *Write) Handle(response []byte, clock *Clock, now time.Duration) ([]byte, bool) {
+	if end := len(response) - clockBytes; end > 0 && response[0] == byte(wire.StatusOK) {
+		clock.observe(binary.LittleEndian.Uint64(response[end:]), w.sent, now)
+		return response[:end], true
+	}
+	r, isRefusal := decodeRefusal(response)
+	if !isRefusal {
+		return response, true
+	}
+	clock.observe(uint64(r.WallMillis), w.sent, now)
+	w.needed = max(w.needed, r.Needed)
+	if r.MayBeApplied {
+		w.floor = w.ceiling
+	}
+	w.doublings = min(w.doublings+1, maxDoublings)
+	return nil, false
+}
+
+const clockBytes = 8
+
+// AppendClock completes the successful response to an attempt. wallMillis is the time at which the
+// coordinator began it.
+func AppendClock(response []byte, wallMillis int64) []byte {
+	return binary.LittleEndian.AppendUint64(response, uint64(wallMillis))
+}
+
+// Refusal is the response to an attempt that cannot be completed below its ceiling:
+//
+//	status | may be applied u8 | needed uvarint | wall clock uvarint
+type Refusal struct {
+	MayBeApplied bool   // the sender must abandon the attempt
+	Needed       uint64 // the next ceiling must exceed it; in Unix milliseconds
+	WallMillis   int64  // of the responding node
+}
+
+const status = 32 // wire value; it continues the list of wire.Status
+
+// Encode returns the response.
+func (r Refusal) Encode() []byte {
+	response := []byte{status, 0}
+	if r.MayBeApplied {
+		response[1] = 1
+	}
+	return binary.AppendUvarint(binary.AppendUvarint(response, r.Needed), uint64(r.WallMillis))
+}
+
+// IsRefusal reports whether a response has the status of a Refusal.
+func IsRefusal(response []byte) bool { return len(response) > 0 && response[0] == status }
+
+func decodeRefusal(response []byte) (Refusal, bool) {
+	d := fields.Decoder{Rest: response}
+	d.Byte()
+	r := Refusal{d.Byte() != 0, d.Uvarint(), int64(d.Uvarint())}
+	return r, IsRefusal(response) && d.Reason == "" && len(d.Rest) == 0
+}
+
+// Clock estimates what a node's wall clock shows when a request that is sent now arrives. That
+// includes the delay of the network and of queues. It is safe for concurrent use: a sample that is
+// lost to a concurrent update only makes the estimate less precise.
+type Clock struct {
+	offset atomic.Int64 // from the sender's monotonic clock, in milliseconds; 0 if unknown
+}
+
+// Assume sets the estimate to a guess if there is none.
+func (c *Clock) Assume(wallMillis int64, now time.Duration) {
+	if c.offset.Load() == 0 {
+		c.offset.Store(wallMillis - now.Milliseconds())
+	}
+}
+
+func (c *Clock) at(now time.Duration) uint64 {
+	return uint64(max(now.Milliseconds()+c.offset.Load(), 0))
+}
+
+// observe takes a reading from between sent and now. The estimate falls at once and rises slowly,
+// so that one delayed request does not put later ceilings into the future.
+func (c *Clock) observe(wallMillis uint64, sent, now time.Duration) {
+	old := c.offset.Load()
+	lowest, highest := int64(wallMillis)-now.Milliseconds(), int64(wallMillis)-sent.Milliseconds()
+	if next := min(max(old+(highest-old)/8, lowest), highest); next != old {
+		c.offset.Store(next)
+	}
+}

@@ -1,0 +1,67 @@
+package repeat
+
+import (
+	"bytes"
+	"testing"
+	"time"
+
+	"kvd/replication/wire"
+)
+
+const epoch = 1_800_000_000_000
+
+func TestEstimateFollowsTheNodeButNotOneDelay(t *testing.T) {
+	var clock Clock
+	clock.Assume(epoch+3_600_000, 0)
+	now := time.Duration(0)
+	ahead := func(delay time.Duration, skew int64) int64 {
+		sent := now
+		now += delay
+		clock.observe(uint64(epoch+skew+now.Milliseconds()), sent, now)
+		return int64(clock.at(now)) - epoch - now.Milliseconds()
+	}
+	for _, step := range []struct {
+		delay      time.Duration
+		skew, want int64
+	}{
+		{30 * time.Millisecond, 0, 30}, {830 * time.Millisecond, 0, 130}, {30 * time.Millisecond, 0, 30},
+		{0, 5000, 5000},
+	} {
+		if got := ahead(step.delay, step.skew); got != step.want {
+			t.Errorf("%+v: the estimate is %d ms ahead", step, got)
+		}
+	}
+}
+
+func TestRepeatsAreFewAndAboveAllCeilings(t *testing.T) {
+	var w Write
+	var op wire.Op
+	attempts := 0
+	for now := time.Duration(0); now < 10*time.Second; now = w.RepeatAt() {
+		var clock Clock
+		clock.Assume(epoch-int64(attempts)*60_000, 0) // each node is further behind
+		last := op.Ceiling
+		if w.Prepare(&op, &clock, now); op.Floor != last || op.Ceiling <= last {
+			t.Fatalf("after the ceiling %d: floor %d, ceiling %d", last, op.Floor, op.Ceiling)
+		}
+		attempts++
+		w.Abandon()
+	}
+	if attempts > 8 {
+		t.Errorf("%d attempts", attempts)
+	}
+}
+
+func FuzzHandle(f *testing.F) {
+	f.Add(Refusal{true, epoch, epoch}.Encode())
+	f.Add(AppendClock(wire.AppendWritten(nil, nil, nil), epoch))
+	f.Fuzz(func(t *testing.T, response []byte) {
+		var w Write
+		var clock Clock
+		w.Prepare(new(wire.Op), &clock, 0)
+		inner, isFinal := w.Handle(response, &clock, time.Second)
+		if !bytes.HasPrefix(response, inner) || !isFinal && !IsRefusal(response) || isFinal && w.IsInDoubt() {
+			t.Errorf("got %x, %v", inner, isFinal)
+		}
+	})
+}

@@ -1,0 +1,87 @@
+package version
+
+import (
+	"math"
+	"slices"
+
+	"github.com/cespare/xxhash/v2"
+)
+
+// A write is repeated if its coordinator fails before it responds. The failed node may have stored
+// the first attempt under a dot that no other node knows, and would bring it back as a sibling,
+// even after a delete. The repeat therefore leaves a marker, which says that its value is void up
+// to a timestamp.
+//
+// A marker is an entry of the clock with a reserved node number. The rest of its actor is a hash of
+// the value, and its Seq is the timestamp. Clocks merge by the maximum, so no write or merge can
+// lose a marker, and the encoding of an object is unchanged. An earlier release stores and passes
+// on markers without applying them; it drops the void sibling when it merges the object of a node
+// that has.
+//
+// The entry with the hash 0 retires all markers up to its timestamp. It is added to a clock that
+// covers the dots of all attempts that these markers could concern.
+const (
+	markerNode = math.MaxUint32
+	retirement = Actor(markerNode) << 32 // markers sort after it, at the end of a clock
+)
+
+// MaxMarkers is the maximum number of markers after a repeated write. The markers that three
+// replicas accept independently fit into the space that an object reserves for its clock.
+const MaxMarkers = 1000
+
+// WithMarker returns a clock that also voids the siblings that have the value of s, up to the
+// timestamp of s. It is meant for the kvd server, as are the other methods for markers.
+func (c Clock) WithMarker(s Sibling) Clock { return c.With(markerOf(&s)) }
+
+// Retiring returns a clock that retires the markers up to a timestamp when it is merged.
+func (c Clock) Retiring(upTo Stamp) Clock { return c.With(Dot{retirement, uint64(upTo)}) }
+
+// Writes returns the entries that describe writes, as opposed to markers and their retirement.
+func (c Clock) Writes() Clock {
+	for len(c) > 0 && c[len(c)-1].Actor >= retirement {
+		c = c[:len(c)-1]
+	}
+	return c
+}
+
+// Markers returns the markers of the clock. The Seq of each is its timestamp.
+func (c Clock) Markers() []Dot {
+	markers := c[len(c.Writes()):]
+	if len(markers) > 0 && markers[0].Actor == retirement {
+		return markers[1:]
+	}
+	return markers
+}
+
+// markerOf includes in the hash whether the value expires, but not when, because each attempt
+// converts a TTL by itself.
+func markerOf(s *Sibling) Dot {
+	sum := s.Sum
+	if !s.Emptied {
+		sum = xxhash.Sum64(s.Value)
+	}
+	if s.Expires != 0 {
+		sum >>= 32
+	}
+	return Dot{MakeActor(markerNode, max(uint32(sum), 1)), uint64(s.Stamp)}
+}
+
+func (c Clock) hasMarkers() bool { return len(c) > 0 && c[len(c)-1].Actor > retirement }
+
+func (c Clock) voids(s Sibling) bool {
+	return c.hasMarkers() && !s.Tombstone && c.Covers(markerOf(&s))
+}
+
+// applyMarkers removes the void siblings, and then the retired markers. It modifies the list of
+// siblings, which must not be shared yet.
+func (o *Object) applyMarkers() {
+	if !o.Clock.hasMarkers() {
+		return
+	}
+	o.Siblings = slices.DeleteFunc(o.Siblings, o.Clock.voids)
+	first := o.Clock[len(o.Clock.Writes())]
+	isRetired := func(d Dot) bool { return d.Actor > retirement && d.Seq <= first.Seq }
+	if first.Actor == retirement && slices.ContainsFunc(o.Clock, isRetired) {
+		o.Clock = slices.DeleteFunc(slices.Clone(o.Clock), isRetired)
+	}
+}
