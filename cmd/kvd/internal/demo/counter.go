@@ -17,8 +17,8 @@ import (
 // demoCounter is a counter that clients increment during the load phases. The responses that they
 // received bound its final value.
 type demoCounter struct {
-	confirmed, inDoubt atomic.Int64
-	sum                int64 // the value found on disk
+	confirmed, inDoubt, refused atomic.Int64
+	sum                         int64 // the value found on disk
 }
 
 const (
@@ -39,7 +39,9 @@ func (d *demo) countLoop(ctx context.Context, nodes *rotation, pause time.Durati
 		cancel()
 		if _, isRefused := errors.AsType[*wire.UnavailableError](err); err == nil {
 			d.counter.confirmed.Add(1)
-		} else if !isRefused && !errors.Is(err, wire.ErrOverloaded) {
+		} else if isRefused || errors.Is(err, wire.ErrOverloaded) {
+			d.counter.refused.Add(1)
+		} else {
 			d.counter.inDoubt.Add(1)
 		}
 		time.Sleep(pause)

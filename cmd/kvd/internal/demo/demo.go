@@ -37,15 +37,16 @@ func Command(env *cli.Env) *cobra.Command {
 
   1. Import every file under DIR at W=QUORUM and read it back. By default, the demo
      imports the small source files of the Go installation.
-  2. Kill two nodes while clients read and write, and a watcher follows their writes.
+  2. Kill one node while clients read and write, and show that no request fails. Then
+     kill a second one. A watcher follows the writes.
   3. Restart both nodes, one of them with an empty disk, and wait for repair.
   4. Add a sixth node, then kill another node permanently and replace it.
   5. Overwrite and delete keys, and check that no sibling or deleted value remains.
   6. Stop the cluster and verify on disk that all replicas are identical, that every
      acknowledged write is present, and that the watcher has an exact copy.
 
-The clients send each request to the next running node, as a load balancer would, and write
-without a causal context.
+The clients write without a causal context. Except while the first node is killed, they send
+each request to the next running node, as a load balancer would.
 
 The demo deletes its files when it ends. With --keep, the cluster keeps running until you
 press Ctrl-C, so that you can experiment with it.`,
@@ -57,7 +58,7 @@ press Ctrl-C, so that you can experiment with it.`,
 		},
 	}
 	cmd.Flags().DurationVar(&o.writing, "write-for", 3*time.Second,
-		"how long clients write in step 2; the two nodes are killed after a third of this time")
+		"how long clients write in step 2")
 	cmd.Flags().BoolVar(&o.keep, "keep", false, "keep the cluster running until Ctrl-C")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := platform.CheckServer(); err != nil {

@@ -36,7 +36,7 @@ type demoLoad struct {
 	written        []writtenPair
 }
 
-// writeThroughFailure kills two nodes while clients write and read.
+// writeThroughFailure kills one node and then another while clients write and read.
 func (d *demo) writeThroughFailure(ctx context.Context) error {
 	// A write is acknowledged by two replicas and reaches the third shortly after. Wait for that,
 	// so that every file still has a replica after two nodes are killed.
@@ -44,24 +44,41 @@ func (d *demo) writeThroughFailure(ctx context.Context) error {
 		return err
 	}
 	d.watcher.start(ctx, d.env.ClusterClient(nil))
-	victims := []*demoNode{d.nodes[1], d.nodes[3]}
-	before, during, err := d.runLoad(ctx, d.options.writing, 0, func() {
-		for _, n := range victims {
-			n.kill()
-		}
-	})
+	if err := d.killOneNode(ctx); err != nil {
+		return err
+	}
+	_, during, err := d.runLoad(ctx, load{length: d.options.writing / 2}, d.nodes[3].kill)
 	if err != nil {
 		return err
 	}
-	d.say("\nEight clients read and write at QUORUM, each time through another node, and a "+
-		"watcher copies their writes from the change feed.\n%s", before)
-	d.say("\nKilled n2 and n4 with SIGKILL while the clients continued.\n%s\n"+
-		"  Sloppy quorum: %s writes were stored on a fallback replica.", during,
+	d.say("\nKilled n4 too. Each request now goes to the next running node, as behind a load "+
+		"balancer.\n%s\n  Sloppy quorum: %s writes were stored on a fallback replica.", during,
 		display.Count(int64(during.fallbackWrites)))
+	return d.figure("failure", during.facts())
+}
+
+// killOneNode shows that the Go client hides the failure of a node.
+func (d *demo) killOneNode(ctx context.Context) error {
+	before, during, err := d.runLoad(ctx, load{length: d.options.writing / 2, through: d.client},
+		d.nodes[1].kill)
+	if err != nil {
+		return err
+	}
+	d.say("\nEight clients read and write at QUORUM, two increment a counter, and a watcher "+
+		"copies the writes from the change feed.\n%s", before)
+	failed := during.refused + during.inDoubt +
+		int(d.counter.refused.Load()+d.counter.inDoubt.Load())
+	outcome := "No request failed"
+	if failed > 0 {
+		outcome = fmt.Sprintf("%d requests failed", failed)
+	}
+	d.say("\nKilled n2 with SIGKILL while the clients continued. %s.\n%s", outcome, during)
 	if err := d.figure("load", before.facts()); err != nil {
 		return err
 	}
-	return d.figure("failure", during.facts())
+	facts := during.facts()
+	facts["failed"] = failed
+	return d.figure("failover", facts)
 }
 
 func (l *demoLoad) share() float64 {
@@ -90,10 +107,16 @@ func (l *demoLoad) facts() map[string]any {
 		"get_p99_seconds": Percentile(l.gets, 99).Seconds()}
 }
 
-// runLoad runs eight clients for the given length and calls strike after a third of it. It returns
-// separate results for the requests that ended before and after that. Each client pauses between
-// its rounds.
-func (d *demo) runLoad(ctx context.Context, length, pause time.Duration, strike func()) (
+// load describes the clients of a phase.
+type load struct {
+	length  time.Duration
+	pause   time.Duration         // between the rounds of a client
+	through *client.ClusterClient // if nil, each request goes to the next running node
+}
+
+// runLoad runs eight clients and calls strike after a third of the load's length. It returns
+// separate results for the requests that ended before and after that.
+func (d *demo) runLoad(ctx context.Context, l load, strike func()) (
 	before, after *demoLoad, err error,
 ) {
 	const clients = 8
@@ -110,19 +133,21 @@ func (d *demo) runLoad(ctx context.Context, length, pause time.Duration, strike 
 	group, ctx := errgroup.WithContext(ctx)
 	for c := range clients {
 		nodes := d.newRotation(c)
-		group.Go(func() error { return d.loadLoop(ctx, c, nodes, pause, root, &current) })
+		nodes.fixed = l.through
+		group.Go(func() error { return d.loadLoop(ctx, c, nodes, l.pause, root, &current) })
 	}
 	for c := range demoCounting {
 		nodes := d.newRotation(c)
-		group.Go(func() error { return d.countLoop(ctx, nodes, pause) })
+		nodes.fixed = l.through
+		group.Go(func() error { return d.countLoop(ctx, nodes, l.pause) })
 	}
 	select {
-	case <-time.After(length / 3):
+	case <-time.After(l.length / 3):
 	case <-ctx.Done():
 	}
 	current.Store(after)
 	strike()
-	after.await(ctx, 2*length/3)
+	after.await(ctx, 2*l.length/3)
 	stop()
 	if err := group.Wait(); err != nil {
 		return nil, nil, err

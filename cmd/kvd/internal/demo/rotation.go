@@ -21,7 +21,8 @@ func (d *demo) directClient(addr string) *client.ClusterClient {
 // balancer. It is not safe for concurrent use.
 type rotation struct {
 	nodes []*demoNode
-	last  int // index of the node that received the last request
+	fixed *client.ClusterClient // if set, it takes all requests instead
+	last  int                   // index of the node that received the last request
 }
 
 // newRotation returns a rotation over the current nodes, of which one must keep running.
@@ -30,6 +31,9 @@ func (d *demo) newRotation(worker int) *rotation {
 }
 
 func (r *rotation) next() *client.ClusterClient {
+	if r.fixed != nil {
+		return r.fixed
+	}
 	for {
 		r.last = (r.last + 1) % len(r.nodes)
 		if c := r.nodes[r.last].direct.Load(); c != nil {
@@ -43,7 +47,7 @@ func (r *rotation) get(ctx context.Context, key string, o client.ReadOptions) (c
 	error) {
 	for {
 		v, err := r.next().Get(ctx, []byte(key), o)
-		if err == nil || r.nodes[r.last].direct.Load() != nil {
+		if err == nil || r.fixed != nil || r.nodes[r.last].direct.Load() != nil {
 			return v, err
 		}
 	}

@@ -20,7 +20,7 @@ func (d *demo) grow(ctx context.Context) error {
 	// Clients that never pause would use all processors of the machine, slow the moves down, and
 	// add keys that have to move too.
 	const pause = 50 * time.Millisecond
-	_, during, err := d.runLoad(ctx, time.Second, pause, func() {
+	_, during, err := d.runLoad(ctx, load{length: time.Second, pause: pause}, func() {
 		if joined, failed = d.join(ctx, "n6"); failed != nil {
 			return
 		}
