@@ -30,6 +30,7 @@ func TestSmoke(t *testing.T) {
 		"frontend":                       `SET, callers: 4, pipeline: 16 \| peer messages per command`,
 		"standalone":                     `GET, cached, callers: 4 \| kops/s`,
 		"watch -pause=100ms -watchers=2": `one watcher, 1000 writes/s \| kops/s`,
+		"failover -rate=100":             `rolling restart \| ms longest wait`,
 		"join -mb=1":                     `join at rest, 1 MB \| MB streamed`,
 	} {
 		args := slices.Concat(strings.Fields(command), common)
@@ -57,7 +58,7 @@ func TestBadArgumentsAreRejected(t *testing.T) {
 		"standalone -peers=etcd": "only with redis",
 		"standalone -peers=nats": "only with redis",
 		"frontend -peers=nats":   "only with redis",
-		"join -peers=redis":      "only to requests",
+		"join -peers=redis":      "no other store",
 	} {
 		err := run(t.Context(), strings.Fields(args), io.Discard, io.Discard)
 		if err == nil || !strings.Contains(err.Error(), want) {

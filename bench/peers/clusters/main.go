@@ -17,6 +17,7 @@ import (
 	"os"
 	"os/signal"
 	"slices"
+	"strings"
 	"syscall"
 	"time"
 
@@ -46,6 +47,8 @@ var measurements = []measurement{
 		measureOverload},
 	{"watch", "delay and cost of the change feed on three nodes",
 		[]string{"-rounds=3", "-for=5s"}, measureWatch},
+	{"failover", "failed requests and the longest wait while one of three nodes fails",
+		[]string{"-rounds=3", "-for=10s"}, measureFailover},
 	{"import", "kvd import of 100-byte values into three nodes",
 		[]string{"-pairs=200000"}, measureImport},
 	{"join", "a fourth node joins three idle ones", nil, measureJoin},
@@ -58,8 +61,10 @@ var measurements = []measurement{
 	{"build", "only build, so that a later measurement starts at once", nil, nil},
 }
 
-// onlyPeer has the measurements that support a single peer.
-var onlyPeer = map[string]string{"standalone": "redis", "frontend": "redis", "watch": "etcd"}
+// peersOf has the measurements that support peers.
+var peersOf = map[string][]string{"standalone": {"redis"}, "frontend": {"redis"}, "watch": {"etcd"},
+	"failover": {"etcd", "redis"}, "requests": {"etcd", "nats", "redis"},
+	"ycsb": {"etcd", "nats", "redis"}}
 
 func main() {
 	netquic.NoBufferWarning()
@@ -95,12 +100,12 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 	if s.control && len(s.against) == 0 {
 		return errors.New("-control requires -against")
 	}
-	only := onlyPeer[m.name]
-	if len(s.peers) > 0 && m.name != "requests" && m.name != "ycsb" && only == "" {
-		return errors.New("-peers applies only to requests, ycsb, standalone, frontend and watch")
-	}
-	if only != "" && slices.ContainsFunc(s.peers, func(p string) bool { return p != only }) {
-		return fmt.Errorf("%s compares kvd only with %s", m.name, only)
+	for _, name := range s.peers {
+		if supported := peersOf[m.name]; len(supported) == 0 {
+			return fmt.Errorf("%s compares kvd with no other store", m.name)
+		} else if !slices.Contains(supported, name) {
+			return fmt.Errorf("%s compares kvd only with %s", m.name, strings.Join(supported, ", "))
+		}
 	}
 	if err := s.prepare(ctx); err != nil || m.run == nil {
 		return err

@@ -28,7 +28,9 @@ func startRedisCluster(g *group) (*redisService, error) {
 	for range 2 * peerNodes {
 		addr := testaddr.Free()
 		_, busPort, _ := net.SplitHostPort(testaddr.Free())
-		err := startRedisServer(g, addr, "--cluster-enabled", "yes", "--cluster-port", busPort)
+		// The timeout is that of the cluster tutorial, a third of the default.
+		err := startRedisServer(g, addr, "--cluster-enabled", "yes", "--cluster-port", busPort,
+			"--cluster-node-timeout", "5000")
 		if err != nil {
 			return nil, err
 		}

@@ -25,6 +25,8 @@ type group struct {
 
 type process struct {
 	*os.Process
+	name     string
+	args     []string      // with the path of the program
 	expected chan struct{} // closed before the process is killed
 	exited   chan struct{}
 }
@@ -53,29 +55,47 @@ func (g *group) command(name string, args ...string) *exec.Cmd {
 
 // start starts a server, with its output in the file NAME.log.
 func (g *group) start(name string, cmd *exec.Cmd) (*process, error) {
-	log, err := os.Create(filepath.Join(g.dir, name+".log"))
-	if err != nil {
+	p := &process{name: name, args: cmd.Args}
+	if err := g.launch(p, cmd); err != nil {
 		return nil, err
+	}
+	g.processes = append(g.processes, p)
+	return p, nil
+}
+
+// restart stops a server with SIGTERM, and starts it again.
+func (g *group) restart(p *process) error {
+	close(p.expected)
+	if err := p.Signal(syscall.SIGTERM); err != nil {
+		return err
+	}
+	<-p.exited
+	return g.launch(p, g.command(p.args[0], p.args[1:]...))
+}
+
+func (g *group) launch(p *process, cmd *exec.Cmd) error {
+	log, err := os.Create(filepath.Join(g.dir, p.name+".log"))
+	if err != nil {
+		return err
 	}
 	defer log.Close()
 	if cmd.Stderr = log; cmd.Stdout == nil {
 		cmd.Stdout = log
 	}
 	if err := cmd.Start(); err != nil {
-		return nil, err
+		return err
 	}
-	p := &process{cmd.Process, make(chan struct{}), make(chan struct{})}
-	g.processes = append(g.processes, p)
+	p.Process, p.expected, p.exited = cmd.Process, make(chan struct{}), make(chan struct{})
 	go func() {
 		defer close(p.exited)
 		err := cmd.Wait()
 		if !isClosed(p.expected) {
 			text, _ := os.ReadFile(log.Name())
-			g.cancel(fmt.Errorf("%s exited (%v); its log ends with:\n%s", name, err,
+			g.cancel(fmt.Errorf("%s exited (%v); its log ends with:\n%s", p.name, err,
 				text[max(0, len(text)-4000):]))
 		}
 	}()
-	return p, nil
+	return nil
 }
 
 func isClosed(c chan struct{}) bool {

@@ -53,7 +53,7 @@ func (s *settings) flags() *flag.FlagSet {
 		"`number` of keys that requests use (16 bytes; values have 100)", positive)
 
 	choiceFlag(f, &s.peers, "peers", "",
-		"requests, ycsb, standalone, frontend, watch: other `stores`", peers)
+		"requests, ycsb, standalone, frontend, watch, failover: other `stores`", peers)
 	choiceFlag(f, &s.requests, "requests", "put,cas,get", "requests, ycsb: `types`", requestTypes)
 	listFlag(f, &s.nodes, "nodes", "3", "requests, ycsb, overload: `numbers` of nodes", positive)
 	listFlag(f, &s.callers, "callers", "64",
