@@ -1,6 +1,6 @@
-// Chart generates the figures of the README from the tables in docs/benchmarks.md: the comparison
-// of storage engines, docs/images/engines.svg, and the sentence on the throughput of a cluster.
-// After changing those tables, run it in the root of the repository:
+// Chart generates the images in docs/images, and the README's sentence on the throughput of a
+// cluster, from the tables in docs/benchmarks.md. After changing those tables, run it in the root
+// of the repository:
 //
 //	go run ./bench/chart
 //

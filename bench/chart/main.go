@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"html"
@@ -13,28 +14,50 @@ import (
 )
 
 const (
-	pagePath      = "docs/benchmarks.md"
-	imagePath     = "docs/images/engines.svg"
-	engineHeading = "### 100-byte values\n"
+	pagePath = "docs/benchmarks.md"
 
-	panelWidth = 290
-	labelWidth = 85
-	barWidth   = 155 // of the longest bar in a panel
-	rowHeight  = 22
-	top        = 40
+	panelsPerRow = 3
+	panelWidth   = 290
+	labelWidth   = 85
+	barWidth     = 155 // of the longest bar in a panel
+	rowHeight    = 22
+	top          = 40
 )
 
-// panels selects the rows of the table. Each has its own linear scale, which starts at zero.
-var panels = []struct{ row, title string }{
-	{"fillrandom, 1 writer", "Unsynced random writes, 1 writer"},
-	{"synced, 16 writers", "Synced writes, 16 writers"},
-	{"readrandom, as loaded", "Random reads, 2 readers"},
+// chart shows the table under a heading, whose columns are stores.
+type chart struct {
+	path, title     string
+	heading, corner string // corner is the first cell of the table
+	hasRatios       bool   // in the last column, which is not shown
+	panels          []panel
+	notes           []string
 }
 
-var notes = []string{
-	"Thousands of operations per second; each panel has its own scale.",
-	"* Unsynced writes of these engines survive a process crash; those of the others may not.",
-}
+// panel shows one row. It has its own linear scale, which starts at zero.
+type panel struct{ row, title string }
+
+var charts = []chart{{
+	path: "docs/images/engines.svg", title: "Throughput of embedded storage engines",
+	heading: "### 100-byte values\n", corner: "kops/s", hasRatios: true,
+	panels: []panel{
+		{"fillrandom, 1 writer", "Unsynced random writes, 1 writer"},
+		{"synced, 16 writers", "Synced writes, 16 writers"},
+		{"readrandom, as loaded", "Random reads, 2 readers"},
+	},
+	notes: []string{
+		"Thousands of operations per second; each panel has its own scale.",
+		"* Unsynced writes of these engines survive a process crash; those of the others may not.",
+	},
+}, {
+	path: "docs/images/failover.svg", title: "Requests during the failure of a server",
+	heading: "### The failure of a node\n", corner: "fault",
+	panels: []panel{
+		{row: "Kill: failed requests"}, {row: "Pause: failed requests"},
+		{row: "Rolling restart: failed requests"}, {row: "Kill: longest wait, ms"},
+		{row: "Pause: longest wait, ms"}, {row: "Rolling restart: longest wait, ms"},
+	},
+	notes: []string{"Lower is better; each panel has its own scale."},
+}}
 
 func main() {
 	if err := run(); err != nil {
@@ -48,13 +71,19 @@ func run() error {
 	if err := errors.Join(pageErr, readmeErr); err != nil {
 		return err
 	}
-	image, imageErr := draw(string(page))
-	updated, headlineErr := withHeadline(string(readme), string(page))
-	if err := errors.Join(imageErr, headlineErr); err != nil {
+	files := map[string]string{}
+	var err error
+	files[readmePath], err = withHeadline(string(readme), string(page))
+	for i := 0; i < len(charts) && err == nil; i++ {
+		files[charts[i].path], err = charts[i].draw(string(page))
+	}
+	if err != nil {
 		return fmt.Errorf("cannot generate the figures from %s: %w", pagePath, err)
 	}
-	return errors.Join(os.WriteFile(imagePath, []byte(image), 0o644),
-		os.WriteFile(readmePath, []byte(updated), 0o644))
+	for path, content := range files {
+		err = errors.Join(err, os.WriteFile(path, []byte(content), 0o644))
+	}
+	return err
 }
 
 // tableRows returns the cells of the table under a heading. Each row has at least three.
@@ -71,40 +100,44 @@ func tableRows(page, heading string) (rows [][]string) {
 
 func parseRate(cell string) (float64, error) {
 	rate, err := strconv.ParseFloat(cell, 64)
-	if err != nil || rate <= 0 {
-		return 0, fmt.Errorf("%q is not a positive number", cell)
+	if err != nil || rate < 0 {
+		return 0, fmt.Errorf("%q is not a valid result", cell)
 	}
 	return rate, nil
 }
 
 // draw returns the SVG image for the table in page.
-func draw(page string) (string, error) {
+func (c *chart) draw(page string) (string, error) {
 	rows := map[string][]string{}
-	for _, cells := range tableRows(page, engineHeading) {
-		rows[cells[0]] = cells[1 : len(cells)-1] // the last column is a ratio
+	for _, cells := range tableRows(page, c.heading) {
+		if c.hasRatios {
+			cells = cells[:len(cells)-1]
+		}
+		rows[cells[0]] = cells[1:]
 	}
-	engines := rows["kops/s"]
-	bottom := top + (len(engines)+1)*rowHeight
+	stores := rows[c.corner]
+	panelHeight := top + (len(stores)+1)*rowHeight
+	bottom := len(c.panels) / panelsPerRow * panelHeight
 	var svg strings.Builder
 	fmt.Fprintf(&svg, `<svg xmlns="http://www.w3.org/2000/svg" width="%d" height="%d"
 font-family="sans-serif" font-size="13" fill="#1f2328">
-<title>Throughput of embedded storage engines</title>
+<title>%s</title>
 <rect width="100%%" height="100%%" fill="#fff"/>
-`, len(panels)*panelWidth+10, bottom+len(notes)*rowHeight-10)
-	for i, panel := range panels {
-		x := 10 + i*panelWidth
-		drawText(&svg, x, top-16, "bold", panel.title)
-		if err := drawBars(&svg, x, engines, rows[panel.row]); err != nil {
+`, panelsPerRow*panelWidth+10, bottom+len(c.notes)*rowHeight-10, c.title)
+	for i, panel := range c.panels {
+		x, y := 10+i%panelsPerRow*panelWidth, top+i/panelsPerRow*panelHeight
+		drawText(&svg, x, y-16, "bold", cmp.Or(panel.title, panel.row))
+		if err := drawBars(&svg, x, y, stores, rows[panel.row]); err != nil {
 			return "", fmt.Errorf("row %q: %w", panel.row, err)
 		}
 	}
-	for i, note := range notes {
+	for i, note := range c.notes {
 		drawText(&svg, 10, bottom+i*rowHeight, "normal", note)
 	}
 	return svg.String() + "</svg>\n", nil
 }
 
-func drawBars(svg *strings.Builder, x int, engines, cells []string) error {
+func drawBars(svg *strings.Builder, x, top int, engines, cells []string) error {
 	if len(cells) == 0 || len(cells) != len(engines) {
 		return fmt.Errorf("found %d results for %d engines", len(cells), len(engines))
 	}
@@ -122,7 +155,7 @@ func drawBars(svg *strings.Builder, x int, engines, cells []string) error {
 			color, weight = "#0969da", "bold"
 		}
 		y := top + i*rowHeight
-		width := int(math.Round(barWidth * rates[i] / slices.Max(rates)))
+		width := int(math.Round(barWidth * rates[i] / cmp.Or(slices.Max(rates), 1)))
 		drawText(svg, x, y+13, weight, engine)
 		fmt.Fprintf(svg, `<rect x="%d" y="%d" width="%d" height="16" fill="%s"/>`+"\n",
 			x+labelWidth, y, width, color)

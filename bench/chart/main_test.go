@@ -16,20 +16,23 @@ func readFile(t *testing.T, path string) string {
 }
 
 func TestImageIsCurrent(t *testing.T) {
-	image, err := draw(readFile(t, pagePath))
-	if err != nil {
-		t.Fatal(err)
-	}
-	if image != readFile(t, imagePath) {
-		t.Errorf("%s is out of date; run: go run ./bench/chart", imagePath)
+	for _, c := range charts {
+		image, err := c.draw(readFile(t, pagePath))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if image != readFile(t, c.path) {
+			t.Errorf("%s is out of date; run: go run ./bench/chart", c.path)
+		}
 	}
 }
 
 func TestIncompleteTableIsAnError(t *testing.T) {
 	page := readFile(t, pagePath)
-	row := panels[0].row + " | "
-	for _, edit := range [][2]string{{engineHeading, ""}, {row, "other | "}, {row, row + "x"}, {row, row + "1 | "}} {
-		if _, err := draw(strings.Replace(page, edit[0], edit[1], 1)); err == nil {
+	c := charts[0]
+	row := c.panels[0].row + " | "
+	for _, edit := range [][2]string{{c.heading, ""}, {row, "other | "}, {row, row + "x"}, {row, row + "1 | "}} {
+		if _, err := c.draw(strings.Replace(page, edit[0], edit[1], 1)); err == nil {
 			t.Errorf("no error after replacing %q with %q", edit[0], edit[1])
 		}
 	}

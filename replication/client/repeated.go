@@ -32,8 +32,9 @@ func (c *ClusterClient) callRepeated(ctx context.Context, deadline time.Time, ad
 		w.repeated.Prepare(&sent, c.clockOf(conn), time.Since(c.born))
 		resp, err := c.exchange(ctx, deadline, addr, &sent, 0)
 		if errors.Is(err, wire.ErrInDoubt) {
-			c.abandon(ctx, deadline, &w.repeated)
+			w.repeated.Abandon()
 			w.doubt = err
+			sleep(ctx, min(w.repeated.Pause(time.Since(c.born)), time.Until(deadline)))
 			return nil, &connError{addr, &lostResponse{err}}
 		}
 		if err != nil {
@@ -41,6 +42,7 @@ func (c *ClusterClient) callRepeated(ctx context.Context, deadline time.Time, ad
 		}
 		resp, isFinal := w.repeated.Handle(resp, &conn.clock, time.Since(c.born))
 		if !isFinal {
+			sleep(ctx, min(w.repeated.Pause(time.Since(c.born)), time.Until(deadline)))
 			continue
 		}
 		body, err := decodeResponse(op, resp)
@@ -54,15 +56,6 @@ func (c *ClusterClient) callRepeated(ctx context.Context, deadline time.Time, ad
 		return c.callNode(ctx, deadline, addr, op, 0)
 	}
 	return nil, &wire.UnavailableError{Need: 1}
-}
-
-// abandon gives up the last attempt of a write, and waits until it may be repeated.
-func (c *ClusterClient) abandon(ctx context.Context, deadline time.Time, w *repeat.Write) {
-	w.Abandon()
-	select {
-	case <-time.After(min(w.RepeatAt()-time.Since(c.born), time.Until(deadline))):
-	case <-ctx.Done():
-	}
 }
 
 // clockOf returns the estimate of a node's clock. It begins with that of the node that has sent the

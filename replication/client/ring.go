@@ -176,6 +176,9 @@ func (c *ClusterClient) closeDepartedLocked() {
 		default:
 			c.updateLocked(func(t *routingTable) {
 				t.conns, t.bad = withoutEntry(t.conns, addr), withoutEntry(t.bad, addr)
+				if t.feedAddr == addr {
+					t.feedAddr = ""
+				}
 			})
 			c.probes.Go(func() { conn.Close() })
 		}

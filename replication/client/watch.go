@@ -188,6 +188,7 @@ func (c *ClusterClient) awaitJournals(ctx context.Context, prefix []byte, at *fe
 // watchRound runs one round, and returns the values of its keys too.
 func (c *ClusterClient) watchRound(ctx context.Context, prefix []byte, at *feed.Cursor) (
 	feed.Batch, map[string]Values, error) {
+	addr := c.table().feedAddr
 	response, err := c.readJournals(ctx, prefix, at)
 	if err != nil {
 		return feed.Batch{}, nil, err
@@ -207,7 +208,7 @@ func (c *ClusterClient) watchRound(ctx context.Context, prefix []byte, at *feed.
 	batch := round.End()
 	if reached, members := response.Reach(); batch.Obstacle != nil && reached <= members/2 {
 		batch.Obstacle = &cutOffError{reached, members, batch.Obstacle}
-		c.moveWatchers()
+		c.moveWatchers(addr)
 	}
 	return batch, reads.values, nil
 }
@@ -219,17 +220,20 @@ type cutOffError struct {
 }
 
 func (e *cutOffError) Error() string {
-	return fmt.Sprintf("the node reaches only %d of %d members: %v", e.reached, e.members, e.err)
+	return fmt.Sprintf("only %d of %d members have sent their journals to the node: %v", e.reached,
+		e.members, e.err)
 }
 
 func (e *cutOffError) Unwrap() error { return e.err }
 
-// moveWatchers sends the next requests of all watchers to the next address. They stay at the first
-// node that reaches a majority.
-func (c *ClusterClient) moveWatchers() {
+// moveWatchers sends the next requests of all watchers to the address after from, unless another
+// watcher has moved them already. They stay at the first node that reaches a majority.
+func (c *ClusterClient) moveWatchers(from string) {
 	addrs := c.addresses()
 	c.update(func(t *routingTable) {
-		t.feedAddr = addrs[(slices.Index(addrs, t.feedAddr)+1)%len(addrs)]
+		if t.feedAddr == from {
+			t.feedAddr = addrs[(slices.Index(addrs, from)+1)%len(addrs)]
+		}
 	})
 }
 

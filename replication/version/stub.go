@@ -65,7 +65,8 @@ func (s Stub) needsRemoteValue(next, other Object) bool {
 	})
 }
 
-// seemsVoid reports whether a marker for the empty value matches a value that the stub lacks.
+// seemsVoid reports whether a marker matches a value of the stub. Those are all empty, so a marker
+// for the empty value would void them wrongly.
 func (s Stub) seemsVoid(other Clock) bool {
 	return slices.ContainsFunc(s.Object.Siblings, other.voids) ||
 		slices.ContainsFunc(s.Object.Siblings, s.Object.Clock.voids)

@@ -19,13 +19,10 @@ func (c *Core) Ring() wire.Ring {
 		r.Buckets, r.Generation, r.Restored = c.Env.Topology.Buckets, new(c.Env.Generation()),
 			c.Env.IsRestored()
 	}
-	r.TakesAttempts = c.Env.Topology != nil
+	r.TakesAttempts = c.Env.TakesAttempts()
 	index := map[ring.NodeID]int{}
 	for i, m := range c.Env.Place.Members {
 		index[m.ID] = i
-		if c.Env.LacksProtocol(m.ID, env.Failover) {
-			r.TakesAttempts = false
-		}
 		rm := wire.RingMember{ID: m.ID, Addr: cmp.Or(m.ClientAddr, m.Addr), Zone: m.Zone,
 			Weight: max(m.Weight, 1), State: c.Env.Liveness(m.ID).String(),
 			Connected:   m.ID == c.Env.Self,

@@ -64,7 +64,7 @@ func (f *forwardOp) isRepeatable() bool { return f.write != nil && f.write.op.Ce
 func (f *forwardOp) repeatElsewhere(e *Env) bool {
 	w := f.write
 	hasFailed := e.IsSilent(f.to) || e.IsResponseLost(f.to, f.transit.Sent)
-	if !hasFailed || e.Now.Since < w.state.RepeatAt() {
+	if !hasFailed || e.Now.Since < w.state.RepeatAt() || !e.TakesAttempts() {
 		return false
 	}
 	next := e.bestOwner(w.part, func(id ring.NodeID) bool {
@@ -92,8 +92,11 @@ func (f *forwardOp) attemptEnded(e *Env, response []byte) {
 	response, isFinal := w.state.Handle(response, &e.Link(f.to).wallClock, e.Now.Since)
 	if !isFinal {
 		w.refusals++
-		if w.refusals < repeat.MaxRefusals && e.Now.Since < f.deadline {
-			f.send(e)
+		at := e.Now.Since + w.state.Pause(e.Now.Since)
+		if w.refusals < repeat.MaxRefusals && at < f.deadline {
+			next := &nextAttempt{e.NewID(), f}
+			e.Begin(next.id, next)
+			e.WakeAt(next.id, at)
 			return
 		}
 		response = wire.AppendOpError(nil, &wire.UnavailableError{Need: 1}, true)
@@ -103,4 +106,15 @@ func (f *forwardOp) attemptEnded(e *Env, response []byte) {
 		return
 	}
 	e.Respond(f.from, append([]byte(nil), response...))
+}
+
+// nextAttempt is the pause of a forwarded write after a refusal.
+type nextAttempt struct {
+	id      uint64
+	forward *forwardOp
+}
+
+func (n *nextAttempt) Wake(e *Env) {
+	e.End(n.id)
+	n.forward.send(e)
 }

@@ -1,6 +1,8 @@
 package env
 
 import (
+	"slices"
+
 	"kvd/replication/internal/gossip"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
@@ -26,6 +28,13 @@ const (
 func (e *Env) LacksProtocol(id ring.NodeID, version uint8) bool {
 	l := e.Links[id]
 	return l != nil && e.Topology != nil && (l.Older || l.Level > 0 && l.Protocol < version)
+}
+
+// TakesAttempts reports whether writes may be sent as attempts, because no member is known to lack
+// the protocol version Failover.
+func (e *Env) TakesAttempts() bool {
+	isOlder := func(m ring.Member) bool { return e.LacksProtocol(m.ID, Failover) }
+	return e.Topology != nil && !slices.ContainsFunc(e.Place.Members, isOlder)
 }
 
 // HasProtocol reports whether the current process of a peer is known to have a version of the peer

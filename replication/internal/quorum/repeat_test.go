@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -54,6 +55,7 @@ func (w *sender) complete(n *sim.Node) (refusals int, err error) {
 			_, err = wire.DecodeAnswer(response)
 			return refusals, err
 		}
+		w.s.RunFor(w.state.Pause(w.s.Net.Now()))
 	}
 	return refusals, errors.New("too many refusals")
 }
@@ -192,6 +194,62 @@ func TestForwardedWriteIsRepeatedAtAnotherOwner(t *testing.T) {
 			wantValues(t, s, owners[0], "k", "v")
 		}
 	}
+}
+
+// A repeat with a timestamp in the future would outrank later writes, and its marker would void them.
+func TestLargeWriteIsNotRepeatedBeforeItsCeiling(t *testing.T) {
+	for _, isAttempt := range []bool{false, true} {
+		s := sim.ChangingCluster(t, 5, 3)
+		owners, others := s.Owners("k")
+		s.OnSend = func(to *sim.Node, msg []byte) {
+			if env.Kind(msg[0]) == env.MsgForward {
+				s.OnSend = nil
+				isolate(s, to)
+			}
+		}
+		value := strings.Repeat("v", 500_000)
+		if isAttempt {
+			newSender(t, s, "k", value).mustComplete(others[0])
+		} else if _, err := s.Put(others[0], "k", value, ring.Quorum, false); err != nil {
+			t.Fatal(err)
+		}
+		for _, n := range owners {
+			if lead := int64(storedObject(n, "k").MaxStamp()>>16) - n.Instant().WallMillis; lead > 0 {
+				t.Errorf("the timestamp at %s is %d ms in the future", n.ID, lead)
+			}
+		}
+	}
+}
+
+// Each write took its ceiling as its timestamp, so that concurrent writes were refused again and again.
+func TestContendedKeyIsWritableAfterAClockWasAhead(t *testing.T) {
+	s := sim.ChangingCluster(t, 5, 3)
+	owners, others := s.Owners("{k}")
+	owners[0].Clock = time.Minute
+	for _, n := range owners {
+		if _, err := s.Put(n, "{k}ahead", "v", ring.All, true); err != nil {
+			t.Fatal(err)
+		}
+	}
+	owners[0].Clock = 0
+	const writers, writes = 16, 20
+	done := 0
+	var write func(n *sim.Node, left int)
+	write = func(n *sim.Node, left int) {
+		op := &wire.Op{Kind: wire.KindWrite, Key: []byte("{k}hot"), Value: fmt.Append(nil, done, left)}
+		s.Send(n, op, sim.Timeout, func(response []byte) {
+			if _, err := wire.DecodeAnswer(response); err != nil {
+				t.Error(err)
+			}
+			if done++; left > 1 {
+				write(n, left-1)
+			}
+		})
+	}
+	for i := range writers {
+		write(others[i%2], writes)
+	}
+	s.Until(t, "all writes end", func() bool { return done == writers*writes })
 }
 
 func TestMarkersAreRetiredOnlyWhenAllMembersRespond(t *testing.T) {

@@ -24,7 +24,8 @@ import (
 )
 
 const (
-	// baseMargin equals the silence after which a node counts as failed, so that it adds no wait.
+	// baseMargin equals the silence after which a node counts as failed, so that the first repeat
+	// of a small write has no further wait.
 	baseMargin = 100 * time.Millisecond
 	// marginPerByte lets a large write cross a link of 8 Mbit/s.
 	marginPerByte = time.Microsecond
@@ -62,6 +63,14 @@ func (w *Write) Prepare(op *wire.Op, clock *Clock, now time.Duration) {
 // that, the repeat would get a timestamp in the future.
 func (w *Write) RepeatAt() time.Duration { return w.sent + w.margin }
 
+// Pause returns how long the sender must wait before the next attempt.
+func (w *Write) Pause(now time.Duration) time.Duration {
+	if w.floor != w.ceiling {
+		return 0
+	}
+	return max(w.RepeatAt()-now, 0)
+}
+
 // Abandon records that the last attempt may have been applied, or may still be.
 func (w *Write) Abandon() {
 	w.floor = w.ceiling
@@ -72,7 +81,7 @@ func (w *Write) Abandon() {
 func (w *Write) IsInDoubt() bool { return w.floor > 0 }
 
 // Handle takes the response to the last attempt. It returns the response that the write would have
-// had without a ceiling, or false if another attempt is needed.
+// had without a ceiling, or false if another attempt is needed after the Pause.
 func (w *Write) Handle(response []byte, clock *Clock, now time.Duration) ([]byte, bool) {
 	if end := len(response) - clockBytes; end > 0 && response[0] == byte(wire.StatusOK) {
 		clock.observe(binary.LittleEndian.Uint64(response[end:]), w.sent, now)

@@ -3,6 +3,7 @@ package replica
 import (
 	"fmt"
 
+	"kvd/replication/internal/overwrite"
 	"kvd/replication/version"
 )
 
@@ -34,10 +35,12 @@ func checkCeilings(w *Work, changes []change) (highest version.Stamp, err error)
 	return highest, nil
 }
 
-// limit lowers a timestamp to a ceiling.
-func limit(timestamp, ceiling version.Stamp) version.Stamp {
-	if ceiling == 0 {
+// limit returns a timestamp above newest that respects a ceiling. It ignores a hybrid logical clock
+// that is ahead of the ceiling. Otherwise each write would take its ceiling, and so exceed those of
+// concurrent writes.
+func limit(timestamp, ceiling, newest version.Stamp, wallMillis int64) version.Stamp {
+	if ceiling == 0 || timestamp <= ceiling {
 		return timestamp
 	}
-	return min(timestamp, ceiling)
+	return min(max(version.Stamp(wallMillis)<<16, newest+overwrite.MinStep), ceiling)
 }

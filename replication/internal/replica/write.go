@@ -68,7 +68,8 @@ func (wr *writer) update(w *Work) error {
 	for i := range changes {
 		x, c := w.KeyAt(i), &changes[i]
 		if i > 0 && !isAtomic {
-			timestamp = wr.nextTimestamp(w.WallMillis, max(c.old.MaxStamp(), x.Newest))
+			newest = max(c.old.MaxStamp(), x.Newest)
+			timestamp = wr.nextTimestamp(w.WallMillis, newest)
 		}
 		if !isAtomic {
 			ceiling = x.ceiling
@@ -85,7 +86,7 @@ func (wr *writer) update(w *Work) error {
 		}
 		s := version.Sibling{
 			Dot:       version.Dot{Actor: actor, Seq: p.seq + 1 + uint64(i)},
-			Stamp:     limit(timestamp, ceiling),
+			Stamp:     limit(timestamp, ceiling, newest, w.WallMillis),
 			Tombstone: x.Tombstone,
 			Value:     x.Value,
 			Expires:   x.Expires,

@@ -77,7 +77,8 @@ func (w *repeatedWrite) responded(n *Node, response []byte) {
 	if len(s.Checker.Tokens[token]) > 0 && w.op.Floor == 0 && !w.state.IsInDoubt() {
 		s.Failf("an attempt for %s was applied, but its refusal denies that", w.op.Key)
 	}
-	w.attempt(n)
+	now := s.Net.Now()
+	s.Net.After(max(min(w.state.Pause(now), w.deadline-now), 0), func() { w.attempt(n) })
 }
 
 func (w *repeatedWrite) end(token uint64, response []byte) {
