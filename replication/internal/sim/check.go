@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/overwrite"
 	"kvd/replication/internal/quorum"
@@ -268,11 +269,14 @@ func (x *issuedWrite) hasValueOf(y *issuedWrite) bool {
 }
 
 // checkAttempts checks that an acknowledged write outranks its abandoned attempts, and that none of
-// them is left. That does not hold for an application that repeats a write by itself.
+// them is left. That does not hold for an application that repeats a write by itself, nor if the
+// network duplicates a forwarded write later than a node remembers it.
 func (k *Checker) checkAttempts(x *issuedWrite, left []*issuedWrite) {
+	if k.sim.Setup.NewHistory != nil || k.sim.Setup.Late > core.ServedFor {
+		return
+	}
 	for _, y := range k.writes[x.key] {
-		if k.sim.Setup.NewHistory == nil && x.hasValueOf(y) &&
-			(x.stamp <= y.stamp || slices.Contains(left, y)) {
+		if x.hasValueOf(y) && (x.stamp <= y.stamp || slices.Contains(left, y)) {
 			k.sim.Failf("S3: the attempt %v of %s outranks or outlives the acknowledged %v",
 				y.dot, x.key, x.dot)
 		}
