@@ -40,6 +40,7 @@ type targetHandoff struct {
 	failed   bool          // a write of this window was rejected or lost
 	began    time.Duration // start of the window
 	acked    time.Duration // arrival of its latest acknowledgment
+	fastest  time.Duration // of the windows of this pass; 0 before the first
 	deleting int           // WorkHintDone in progress
 	progress time.Duration // when a hint was last deleted
 
@@ -59,9 +60,11 @@ type sentHint struct {
 const (
 	handoffWindowMin = 4
 	handoffWindowMax = 512
-	handoffSoon      = 50 * time.Millisecond // the window grows if acknowledged within this time
-	handoffLate      = 2 * time.Second       // the window fails if not acknowledged by then
-	handoffPause     = time.Second
+	// The window grows if it is acknowledged at most handoffSoon later than the fastest one. Any
+	// further delay comes from queues, whatever the round trip is.
+	handoffSoon  = 50 * time.Millisecond
+	handoffLate  = 2 * time.Second // the window fails if not acknowledged by then
+	handoffPause = time.Second
 )
 
 // tick starts and advances one handoff for each node with pending hints. It runs after every
@@ -216,15 +219,20 @@ func (h *targetHandoff) windowDone(e *env.Env) {
 	if h.busy() {
 		return
 	}
+	// The deletions are throttled, and therefore do not count.
+	took := h.acked - h.began
+	if took > 0 && (h.fastest == 0 || took < h.fastest) {
+		h.fastest = took
+	}
 	switch {
 	case h.failed:
 		h.window = max(h.window/2, handoffWindowMin)
 		h.next = e.Now.Since + handoffPause
-	case h.acked-h.began < handoffSoon: // the deletions are throttled, and therefore do not count
+	case took < h.fastest+handoffSoon:
 		h.window = min(2*h.window, handoffWindowMax)
 	}
 	if !h.more {
-		h.page = nil
+		h.page, h.fastest = nil, 0
 		h.nextPass = e.Now.Since + max(handoffPause, 4*(e.Now.Since-h.passBegan))
 		h.next = max(h.next, e.Now.Since+handoffPause/10)
 	}

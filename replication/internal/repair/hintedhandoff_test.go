@@ -89,6 +89,27 @@ func TestHintedHandoffRepairsMissedWrites(t *testing.T) {
 	})
 }
 
+// The window stayed at four hints, because it grew only if they were acknowledged within 50 ms.
+func TestHandoffToDistantNodeTakesFewRoundTrips(t *testing.T) {
+	const keys, roundTrip = 2000, 80 * time.Millisecond
+	s := sim.ChangingCluster(t, 3, 3)
+	holder, away := s.Nodes[0], s.Nodes[2]
+	away.Crash()
+	s.RunFor(10 * time.Second)
+	s.PutAll(t, holder, keys, ring.Quorum)
+	s.RunFor(time.Second)
+	pending := func() int { return holder.Replica.Hints().Of(away.ID.Number()) }
+	if pending() != keys {
+		t.Fatalf("%d hints", pending())
+	}
+	s.Net.Faults.Delay = roundTrip / 2
+	away.Start()
+	s.Until(t, "the handoff begins", func() bool { return pending() < keys })
+	if s.RunFor(25 * roundTrip); pending() > 0 {
+		t.Errorf("%d hints are left", pending())
+	}
+}
+
 // A hint is kept until its target has acknowledged the data, however many messages are lost.
 func TestHintsSurviveLoss(t *testing.T) {
 	s := sim.QuietCluster(t, 3, env.Switches{Trees: true})
