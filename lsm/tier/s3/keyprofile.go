@@ -79,6 +79,13 @@ func (p profile) hasKeys() bool {
 	return p.get("aws_access_key_id") != "" || p.get("aws_secret_access_key") != ""
 }
 
+// assumesRole reports whether the profile names a role and a way to assume it. For compatibility,
+// the keys of a profile in the credentials file are used if it has only the role.
+func (p profile) assumesRole() bool {
+	return p.get("role_arn") != "" && cmp.Or(p.get("source_profile"), p.get("credential_source"),
+		p.get("web_identity_token_file")) != ""
+}
+
 // hasCredentials reports whether the profile provides credentials without assuming a role.
 func (p profile) hasCredentials() bool {
 	return p.hasKeys() || p.get("credential_process") != "" || p.get("sso_role_name") != ""
@@ -145,7 +152,7 @@ func (e environment) profileSource() (*source, error) {
 	switch {
 	case err != nil:
 		return nil, err
-	case isInCredentialsFile && p.suitsKeyFile():
+	case isInCredentialsFile && p.suitsKeyFile() && !p.assumesRole():
 		return &source{local: &keyFile{path: p.path, profile: name}}, nil
 	case p.hasCredentials() || p.get("role_arn") != "":
 		if _, err := e.resolveProfile(name, nil); err != nil {

@@ -62,7 +62,9 @@ func TestSourcesOfCredentials(t *testing.T) {
 		"instance":  {merged(withKeys, withFile, selecting("instance"))},
 		"file+a+bX": {merged(withFile, named, config("[profile p]\nrole_arn = b\nexternal_id = X\n"+
 			"source_profile = q\n[profile q]\nrole_arn = a\nsource_profile = default\n"))},
-		"own+a":       {config("[default]\nrole_arn = a\nsource_profile = default\n" + keyLines("own"))},
+		"own+a": {config("[default]\nrole_arn = a\nsource_profile = default\n" + keyLines("own")),
+			{".aws/credentials": "[default]\nrole_arn = a\nsource_profile = default\n" + keyLines("own")}},
+		"bare":        {{".aws/credentials": "[default]\nrole_arn = a\n" + keyLines("bare")}},
 		"web+a":       {config("[default]\nrole_arn = a\nweb_identity_token_file = $DIR/token\n")},
 		"instance+a":  {config("[default]\nrole_arn = a\ncredential_source = Ec2InstanceMetadata\n")},
 		"container+a": {merged(withPod, config("[default]\nrole_arn = a\ncredential_source = EcsContainer\n"))},
