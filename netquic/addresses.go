@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"net"
 	"syscall"
 	"time"
@@ -129,7 +130,11 @@ func (h handshaker) dialOne(ctx context.Context, addr *net.UDPAddr) (*quic.Conn,
 		stop := probe(addr, func() { cancel(ErrRefused) })
 		defer stop()
 	}
-	return h.transport.Dial(ctx, addr, h.tls, h.conf)
+	conn, err := h.transport.Dial(ctx, addr, h.tls, h.conf)
+	if _, isSilent := errors.AsType[*quic.IdleTimeoutError](err); isSilent {
+		err = fmt.Errorf("the host is down, or a firewall blocks UDP to this port: %w", err)
+	}
+	return conn, err
 }
 
 // probe detects immediately that nothing listens at addr, which QUIC notices only when the

@@ -215,7 +215,8 @@ func (c *memberStartup) retryCluster(ctx context.Context, addrs []string,
 		if time.Since(loggedAt) > joinReminder {
 			loggedAt = time.Now()
 			c.log.Warn("waiting for the cluster", "addresses", strings.Join(addrs, ", "), "error",
-				err, "if_most_voters_are_lost", "kvd node recover")
+				err, "if_none_responds", "allow UDP to these addresses in all firewalls",
+				"if_most_voters_are_lost", "kvd node recover")
 		}
 		select {
 		case <-ctx.Done():

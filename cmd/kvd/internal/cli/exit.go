@@ -353,6 +353,8 @@ func listenHint(err error) string {
 	return ""
 }
 
+const udpHint = "Firewalls and port forwards must pass UDP"
+
 // hint suggests a fix for err. It returns "" if the error needs none.
 func (env *Env) hint(err error, command string) string {
 	if strings.HasPrefix(command, "kvd mirror ") && exitCode(err) != exitUsage &&
@@ -394,14 +396,14 @@ func (env *Env) hint(err error, command string) string {
 			return "is the node running? start one with: kvd"
 		}
 		return "no node is listening at " + env.Client.Addr + "; is the node running, and is " +
-			"--addr correct?"
+			"--addr correct? " + udpHint
 	case errors.Is(err, netquic.ErrCertRefused):
 		return env.certificateHint()
 	case errors.Is(err, wire.ErrBadRequest):
 		return refusedHint(err)
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, netquic.ErrTimeout):
-		return "no response in time; is the node running, and is --addr correct? To wait " +
-			"longer, raise --timeout"
+		return "no response in time; is the node running, and is --addr correct? " + udpHint +
+			". To wait longer, raise --timeout"
 	case errors.Is(err, fs.ErrExist):
 		return existsHint(command)
 	case strings.HasPrefix(command, "kvd cert") && errors.Is(err, fs.ErrNotExist):
