@@ -173,6 +173,7 @@ func TestFullStandaloneNodeCanBeEmptied(t *testing.T) {
 			_, _ = c.Put(t.Context(), fmt.Append(nil, "filler", i), filler, WriteOptions{})
 		}
 		var steps [3]error
+		refused := d.node.Status().Engine.Disk.Refused
 		err := d.node.Update(t.Context(), func(txn *Txn) error {
 			txn.Put([]byte("atomic/new"), nil, 0)
 			steps[0] = txn.Step()
@@ -184,6 +185,9 @@ func TestFullStandaloneNodeCanBeEmptied(t *testing.T) {
 		})
 		if err != nil || !errors.Is(steps[0], lsm.ErrDiskFull) || steps[1] != nil || steps[2] != nil {
 			t.Fatalf("a put, a delete and a new expiry time in one commit: %v, %v", steps, err)
+		}
+		if now := d.node.Status().Engine.Disk.Refused; now == refused {
+			t.Error("the refused put was not counted")
 		}
 	})
 }

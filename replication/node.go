@@ -356,6 +356,9 @@ func (n *Node) Status() Status {
 		DiskFreeBytes: n.DiskFreeBytes(),
 		Keys:          n.watch.Report(time.Now()),
 	}
+	if n.store != nil {
+		s.Engine.Disk.Refused += n.store.DiskRefusals()
+	}
 	if s.Engine.State != "healthy" {
 		// Released commands match the state, including this prefix, to choose their advice.
 		s.Engine.State = "lsm: " + s.Engine.State // wire value

@@ -26,6 +26,7 @@ type Counts struct {
 	Collected       uint64 // tombstones purged
 	Expired         uint64 // expired values purged
 	Overloaded      uint64 // requests rejected because of overload
+	LackedRoom      uint64 // linearizable writes that a leader has refused for lack of disk space
 	Unavailable     uint64
 	InDoubt         uint64
 	Looked          uint64 // writes that needed a second round for values on other replicas
@@ -64,6 +65,7 @@ func AddCounts(sum, n *Counts) {
 	sum.Collected += n.Collected
 	sum.Expired += n.Expired
 	sum.Overloaded += n.Overloaded
+	sum.LackedRoom += n.LackedRoom
 	sum.Unavailable += n.Unavailable
 	sum.InDoubt += n.InDoubt
 	sum.Looked += n.Looked

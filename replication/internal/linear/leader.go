@@ -99,6 +99,7 @@ func (l *leadOp) spaceFault() error {
 		return nil
 	}
 	e.Counts.StoreErrors++
+	e.Counts.LackedRoom++
 	return errReplicasFull
 }
 

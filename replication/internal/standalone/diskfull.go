@@ -60,5 +60,10 @@ func (t *Txn) checkRoom(key, value []byte) {
 			return
 		}
 	}
+	t.s.diskRefusals.Add(1)
 	t.Fail(lsm.ErrDiskFull)
 }
+
+// DiskRefusals returns the number of writes that were refused for lack of space before they reached
+// the engine, which counts the others.
+func (s *Store) DiskRefusals() uint64 { return s.diskRefusals.Load() }

@@ -33,7 +33,8 @@ type Store struct {
 	watch      *stats.KeyWatch // see Options
 	memory     *budget.Memory  // see Options
 
-	isCacheFull func() bool // see Options
+	isCacheFull  func() bool // see Options
+	diskRefusals atomic.Uint64
 }
 
 // Options connect a store to the node that serves it.

@@ -43,7 +43,8 @@ type Refusals struct {
 
 // Refusals returns the totals since the node started. They are complete only in its own process.
 func (s *Node) Refusals() Refusals {
-	n := Refusals{Connections: s.Transport.Refused, Disk: s.Engine.Disk.Refused,
+	n := Refusals{Connections: s.Transport.Refused,
+		Disk:     s.Engine.Disk.Refused + s.Local.Counts.LackedRoom,
 		Overload: s.Transport.Overloaded + s.Local.Counts.Overloaded}
 	if r := s.Resources; r != nil {
 		n.Memory = r.RequestMemory.Refused + r.RequestMemory.Evicted
