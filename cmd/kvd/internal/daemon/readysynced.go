@@ -3,6 +3,7 @@ package daemon
 import (
 	"fmt"
 	"net/http"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -21,6 +22,11 @@ type syncGate struct{ passed atomic.Bool }
 // checks returns the readiness checks that r asks for.
 func (g *syncGate) checks(r *http.Request, s *status.Node) []status.Check {
 	checks := s.Readiness()
+	// Replicas fill together. If all were unready, nothing could reach them to delete data.
+	if r.URL.Query().Has("allow-full") && s.EngineState() == status.DiskFull {
+		isAboutWrites := func(c status.Check) bool { return c.Name == status.TakesWrites }
+		return slices.DeleteFunc(checks, isAboutWrites) // nor can it receive missed writes
+	}
 	if !r.URL.Query().Has("synced") || s.Health == nil || s.Cluster == nil {
 		return checks
 	}

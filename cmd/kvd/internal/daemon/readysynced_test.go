@@ -3,9 +3,11 @@ package daemon
 import (
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"testing"
 
 	"kvd/cmd/kvd/internal/status"
+	"kvd/lsm"
 	"kvd/replication"
 	"kvd/replication/wire"
 )
@@ -61,6 +63,24 @@ func TestSyncedReadiness(t *testing.T) {
 		}
 		if got := isSynced(g, "/readyz?synced", member(99, true, behind)); c.node.Health != nil && got != c.want {
 			t.Errorf("%s: when a peer returns later, got %v", name, got)
+		}
+	}
+}
+
+func TestOnlyAFullDiskIsReadyOnRequest(t *testing.T) {
+	for _, c := range []struct {
+		url   string
+		fault error
+		want  bool
+	}{
+		{"/readyz", lsm.ErrDiskFull, false}, {"/readyz?synced&allow-full", lsm.ErrDiskFull, true},
+		{"/readyz?allow-full", lsm.ErrReadOnly, false},
+	} {
+		s := new(status.Node)
+		s.Local.Phase, s.Engine.WriteError = status.Serving, c.fault
+		checks := new(syncGate).checks(httptest.NewRequest(http.MethodGet, c.url, nil), s)
+		if fails := slices.ContainsFunc(checks, func(c status.Check) bool { return !c.OK }); fails == c.want {
+			t.Errorf("%s with %v: %+v", c.url, c.fault, checks)
 		}
 	}
 }

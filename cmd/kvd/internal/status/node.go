@@ -102,6 +102,9 @@ type Check struct {
 	Detail string `json:"-"`
 }
 
+// TakesWrites is the name of the check of the storage engine.
+const TakesWrites = "takes-writes"
+
 // Readiness evaluates the conditions of /readyz.
 func (s *Node) Readiness() (all []Check) {
 	add := func(name string, ok bool, why string) {
@@ -117,7 +120,7 @@ func (s *Node) Readiness() (all []Check) {
 	add("not-draining", phase != Stopping, "the node is shutting down")
 	if phase != Opening {
 		state := s.EngineState()
-		add("takes-writes", state == Writable, state.String())
+		add(TakesWrites, state == Writable, state.String())
 		if state != Writable {
 			all[len(all)-1].Detail = s.EngineText()
 		}
