@@ -4,7 +4,7 @@ groups:
   - name: kvd
     rules:
       - alert: KvdNodeDown
-        expr: up{job="kvd"} == 0
+        expr: up{job="kvd"} == 0 or (up == 0 and on (job, instance) last_over_time(kvd_build_info[1d]))
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -104,7 +104,7 @@ groups:
           runbook: docs/backup.md#scheduled-backups
 
       - alert: KvdFewFileHandles
-        expr: process_open_fds{job="kvd"} / process_max_fds{job="kvd"} > 0.9
+        expr: process_open_fds / process_max_fds > 0.9 and on (job, instance) kvd_build_info
         for: 10m
         labels: {severity: warning}
         annotations:
