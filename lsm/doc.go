@@ -79,7 +79,7 @@
 //
 // # Full and stalled disks
 //
-// On Linux, new data is rejected with [ErrDiskFull] while there is still room to flush and compact.
+// New data is rejected with [ErrDiskFull] while there is still room to flush and compact.
 // Deletes and range deletions continue from that reserve, compactions free their space, and puts
 // then resume. A small put that serves to free space can use the reserve too; see
 // [kv.Batch.AllowWhenFull]. Options.ReserveBytes sets the size of the reserve. Even without any
@@ -97,7 +97,7 @@
 //	1 TiB     64 MiB     5.2 GiB
 //
 // Puts resume about a second after enough space is free. Snapshots, iterators and checkpoints on
-// the same volume keep deleted data on the disk. Outside Linux there is no reserve.
+// the same volume keep deleted data on the disk. Only Linux, macOS and FreeBSD have a reserve.
 //
 // The reserve is free space, which another program or database can take. Deletes then also fail
 // until some space is free, and backup.SaveDB copies the database to TMPDIR first, so point that at

@@ -65,7 +65,18 @@ func (f *osFile) startWriting(off, n int64) {
 }
 
 func (f *osFile) allocate(size int64) error {
-	err := f.control("fallocate", func(fd int) error { return unix.Fallocate(fd, 0, 0, size) })
+	err := f.control("fallocate", func(fd int) error {
+		if err := unix.Fallocate(fd, 0, 0, size); err != nil {
+			return err
+		}
+		// OpenZFS reports success, but creates a sparse file.
+		const blockBytes = 512
+		var info unix.Stat_t
+		if unix.Fstat(fd, &info) == nil && info.Blocks*blockBytes < size/2 {
+			return unix.EOPNOTSUPP
+		}
+		return nil
+	})
 	return asPathError("fallocate", f.file.Name(), err)
 }
 

@@ -50,5 +50,3 @@ func checkLinked(fd int) error {
 
 // StatInode implements InodeStater.
 func (s osFS) StatInode(name string) (Inode, error) { return s.statLinks(name) }
-
-func statfs(int, string) (used, capacity int64, err error) { return 0, 0, errors.ErrUnsupported }

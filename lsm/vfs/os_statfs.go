@@ -1,0 +1,22 @@
+//go:build darwin || freebsd
+
+package vfs
+
+import "golang.org/x/sys/unix"
+
+func statfs(dirfd int, base string) (used, capacity int64, err error) {
+	fd := dirfd // a pinned directory needs no descriptor, of which there may be none left
+	if dirfd == unix.AT_FDCWD || base != "." {
+		if fd, err = unix.Openat(dirfd, base, unix.O_RDONLY|unix.O_CLOEXEC, 0); err != nil {
+			return 0, 0, err
+		}
+		defer unix.Close(fd)
+	}
+	var info unix.Statfs_t
+	if err := unix.Fstatfs(fd, &info); err != nil {
+		return 0, 0, err
+	}
+	// On FreeBSD, Bavail is negative while root uses the blocks that are reserved for it.
+	used = int64(info.Blocks-info.Bfree) * int64(info.Bsize)
+	return used, used + max(int64(info.Bavail), 0)*int64(info.Bsize), nil
+}
