@@ -27,7 +27,7 @@ func TestIncrementsSurviveTheFailureOfOneNode(t *testing.T) {
 	native := c.Client(func(addr string) string { return addr }, c.nodes[0].Addr)
 	defer native.Close()
 	var isOver atomic.Bool
-	var total atomic.Int64
+	var total, plain atomic.Int64
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer isOver.Store(true)
@@ -39,6 +39,9 @@ func TestIncrementsSurviveTheFailureOfOneNode(t *testing.T) {
 					return
 				}
 				total.Add(1)
+				if strings.HasPrefix(key, "INCR ") {
+					plain.Add(1)
+				}
 			}
 		})
 	}
@@ -66,7 +69,7 @@ func TestIncrementsSurviveTheFailureOfOneNode(t *testing.T) {
 		}
 		c.retry(func() error { return c.Run(c.nodes[0].Addr, "put", "all-are-up", "yes", "--w", "all") })
 	}
-	t.Logf("%d increments through %d faults", total.Load(), *faultCount)
+	t.Logf("%d increments, %d of them by INCR, through %d faults", total.Load(), plain.Load(), *faultCount)
 }
 
 // redisCounter returns a function that sends a command with an integer reply on one connection.
