@@ -78,8 +78,10 @@ func (r *retireOp) proceed(e *env.Env) {
 	}
 	e.End(r.id)
 	r.merged.Clock = r.merged.Clock.Retiring(r.upTo)
-	e.Do(&replica.Work{Kind: replica.WorkMerge, For: env.ForNothing, Part: r.part, Key: r.key,
-		Object: r.merged, Durability: env.DurabilityOfRepair})
+	w := &replica.Work{Kind: replica.WorkMerge, For: env.ForNothing, Part: r.part, Key: r.key,
+		Object: r.merged, Durability: env.DurabilityOfRepair}
+	replica.SetRepair(w)
+	e.Do(w)
 }
 
 // ReadAcked implements readWaiter.

@@ -168,14 +168,21 @@ func (w *Watcher) checkOrder(key string, a wire.Answer) {
 		return
 	}
 	clock, _, _ := version.DecodeContext(a.Context, ClusterID, []byte(key))
+	// A write that was repeated has a dot for each attempt.
+	hasAttempt := func(value string, matches func(version.Dot) bool) bool {
+		return slices.ContainsFunc(w.sim.Checker.writes[key], func(x *issuedWrite) bool {
+			return x.value == value && matches(x.dot)
+		})
+	}
+	isNew := func(d version.Dot) bool { return clock.Covers(d) && !h.clock.Covers(d) }
+	isKept := func(d version.Dot) bool { return clock.Covers(d) && h.clock.Covers(d) }
 	for _, v := range values {
-		x := w.sim.Checker.values[v]
-		if x != nil && h.clock.Covers(x.dot) && !slices.Contains(h.values, v) {
+		if hasAttempt(v, h.clock.Covers) && !hasAttempt(v, isNew) && !slices.Contains(h.values, v) {
 			w.sim.Failf("F3: the replaced value %q of %s is back", v, key)
 		}
 	}
 	for _, v := range h.values {
-		if x := w.sim.Checker.values[v]; x != nil && !clock.Covers(x.dot) && w.isStored(key, v) {
+		if hasAttempt(v, h.clock.Covers) && !hasAttempt(v, isKept) && w.isStored(key, v) {
 			w.sim.Failf("F3: an event for %s precedes the value %q of an earlier one", key, v)
 		}
 	}
