@@ -100,7 +100,8 @@ type namedRequest struct {
 	send func(ctx context.Context, key string) error
 }
 
-// runOpenLoop starts 1,000 requests per second while during runs, and describes their waits.
+// runOpenLoop starts requests while during runs, and describes their waits. It starts 1,000 per second with -budget,
+// and otherwise 250, which do not overload a busy machine.
 func runOpenLoop(t *testing.T, requests []namedRequest, during func()) string {
 	type wait struct {
 		name     string
@@ -113,10 +114,13 @@ func runOpenLoop(t *testing.T, requests []namedRequest, during func()) string {
 		all    sync.WaitGroup
 	)
 	running, stop := context.WithCancel(t.Context())
-	began := time.Now()
+	began, interval := time.Now(), 4*time.Millisecond
+	if *budget > 0 {
+		interval = time.Millisecond
+	}
 	all.Go(func() {
 		for i := 0; running.Err() == nil; i++ {
-			r, due := requests[i%len(requests)], time.Duration(i)*time.Millisecond
+			r, due := requests[i%len(requests)], time.Duration(i)*interval
 			time.Sleep(due - time.Since(began))
 			all.Go(func() {
 				err := r.send(t.Context(), fmt.Sprint("k", i%997))
