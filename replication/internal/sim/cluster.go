@@ -41,9 +41,11 @@ type Cluster struct {
 	snapshot *snapshot // for the restore under that watcher; may be nil
 	Ending   bool      // clients send no more requests
 	Calls    uint64
-	Sent     int64 // bytes sent between nodes
 	Counters map[string]int64
 	Failure  string // the first violated invariant, or ""
+
+	Sent       int64      // bytes sent between nodes
+	SentByKind [256]int64 // the same, by env.Kind
 
 	OnSend func(to *Node, message []byte) // observes the messages between nodes; may be nil
 }

@@ -37,6 +37,7 @@ type Node struct {
 	Stalled      time.Duration // added to the latency of replicated writes and topology writes
 	nextTick     time.Duration // time of the scheduled tick
 	tokens       map[uint64]func([]byte)
+	links        map[*Node]*link
 	Wiped        bool // its disk was lost in this simulation
 	wipedAt      time.Duration
 	formerDisk   *simdisk.Disk  // the disk with which it last left the cluster
@@ -299,10 +300,10 @@ func (n *Node) send(f env.Effect) {
 	if s.OnSend != nil {
 		s.OnSend(m, f.Message)
 	}
-	if s.Sent += int64(len(f.Message)); s.bank.loses(m, f.Message) {
+	if s.bank.loses(m, f.Message) {
 		return
 	}
-	s.Net.Send(n.Name, m.Name, f.Message, func(msg []byte) {
+	n.transmit(m, f.Class, f.Message, func(msg []byte) {
 		arrive := func() {
 			m.arrives(func() {
 				if m.Up {

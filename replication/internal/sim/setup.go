@@ -17,6 +17,7 @@ type Setup struct {
 	Strict                 bool
 	LWW                    bool
 	Faults                 simnet.Faults
+	Bandwidth              int64 // bytes per second in each direction of a link; 0: unlimited
 	Crashes, Pauses        bool
 	Cuts, OneWay           bool
 	Wipes, Clocks, Slow    bool

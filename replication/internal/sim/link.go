@@ -1,0 +1,67 @@
+package sim
+
+import (
+	"time"
+
+	"kvd/replication/internal/env"
+)
+
+// SetLinks gives all links between nodes an exact round trip, without jitter, and a bandwidth in
+// each direction. A bandwidth of 0 is unlimited. Clients stay next to the node that they call.
+func (s *Cluster) SetLinks(roundTrip time.Duration, bytesPerSecond int64) {
+	s.Net.Faults.Delay, s.Net.Faults.Jitter = roundTrip/2, 0
+	s.Setup.Faults, s.Setup.Bandwidth = s.Net.Faults, bytesPerSecond
+}
+
+// SentTo returns the bytes that all processes of n have sent to m.
+func (n *Node) SentTo(m *Node) int64 { return n.linkTo(m).sent }
+
+// link is one direction between two nodes. As in the real transport, each traffic class has its own
+// queue, so bulk data delays neither requests nor gossip. It gets the bandwidth that they leave.
+type link struct {
+	sent      int64
+	processes [2]int                             // of both nodes; the queues end with either
+	freeAt    [env.ClassGossip + 1]time.Duration // when the queue of each class will be empty
+}
+
+func (n *Node) linkTo(m *Node) *link {
+	if n.links == nil {
+		n.links = map[*Node]*link{}
+	}
+	if n.links[m] == nil {
+		n.links[m] = new(link)
+	}
+	return n.links[m]
+}
+
+// enqueue adds a message that occupies the link for the time took, and returns how long it takes
+// until its last byte has left.
+func (l *link) enqueue(now, took time.Duration, class env.Class) time.Duration {
+	l.freeAt[class] = max(l.freeAt[class], now) + took
+	if class != env.ClassBulk {
+		l.freeAt[env.ClassBulk] = max(l.freeAt[env.ClassBulk], now) + took
+	}
+	return l.freeAt[class] - now
+}
+
+// transmit counts a message for m, and passes it to the network once the bandwidth allows.
+func (n *Node) transmit(m *Node, class env.Class, message []byte, deliver func([]byte)) {
+	s, l, size := n.Cluster, n.linkTo(m), int64(len(message))
+	l.sent += size
+	s.Sent += size
+	s.SentByKind[message[0]] += size
+	if s.Setup.Bandwidth == 0 {
+		s.Net.Send(n.Name, m.Name, message, deliver)
+		return
+	}
+	processes := [2]int{n.Process, m.Process}
+	if l.processes != processes {
+		*l = link{sent: l.sent, processes: processes}
+	}
+	took := time.Duration(size * int64(time.Second) / s.Setup.Bandwidth)
+	s.Net.After(l.enqueue(s.Net.Now(), took, class), func() {
+		if processes == [2]int{n.Process, m.Process} {
+			s.Net.Send(n.Name, m.Name, message, deliver)
+		}
+	})
+}
