@@ -49,6 +49,7 @@ type ClusterClient struct {
 	close   context.CancelFunc
 	probes  sync.WaitGroup
 	scans   atomic.Int32 // scans in progress
+	dense   denseRange
 	// withoutMulti maps the address of a node that does not support multi-key requests to the time
 	// until which it receives none.
 	withoutMulti sync.Map

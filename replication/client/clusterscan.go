@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 
 	"kvd/lsm/budget"
@@ -12,7 +13,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// scanConcurrency is the number of partitions that all scans of a client read concurrently. The
+// scanConcurrency is the number of spans that all scans of a client read concurrently. The
 // scans share it equally, but each reads at least one. The limit is per client because, with 16 per
 // scan, 64 concurrent scans of 400 MB had a thousand pages in flight and timed out.
 const scanConcurrency = 16
@@ -26,7 +27,8 @@ const scanConcurrency = 16
 // hash tag, only that partition is read. A standalone node returns all keys in order.
 //
 // A key that is written during the scan may or may not be returned. Every other key is returned
-// exactly once. Scan prefetches at most two pages of about 192 KiB per partition.
+// exactly once. Keys arrive in pages of about 192 KiB, and a page spans as many partitions as fit
+// in it. Scan prefetches about 32 pages at most.
 func (c *ClusterClient) Scan(ctx context.Context, lower, upper []byte, limit int, o ReadOptions,
 	fn func(key []byte, values [][]byte) error) error {
 	return c.ScanValues(ctx, lower, upper, limit, o, func(key []byte, v Values) error {
@@ -73,28 +75,31 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 	defer cancel()
 	c.scans.Add(1)
 	defer c.scans.Add(-1)
-	// The prefetch window starts at one partition and doubles, because most scans with a limit end
+	// The prefetch window starts at one span and doubles, because most scans with a limit end
 	// in the first. A fixed window of 16 reduced 64 concurrent scanners of 50 pairs from 800 to 55
 	// scans per second.
-	ahead, window := make([]chan fetched, 0, scanConcurrency), 1
+	window := 1
+	queue := firstSpans(r, parts, limit > 0 && c.dense.has(upper))
 	hasLargePages := false
-	for i, begun, count := 0, 0, 0; i < len(parts); i++ {
-		for ; begun < len(parts) && len(ahead) < window; begun++ {
+	for running, count := 0, 0; len(queue) > 0; {
+		for i := 0; i == 0 || i < len(queue) && running < window; i++ {
+			if queue[i].pages != nil {
+				continue
+			}
 			pages := make(chan fetched, 1)
-			ahead = append(ahead, pages)
-			s := partitionScan{c, parts[begun], lower, upper, max(limit-count, 0), o}
+			queue[i].pages = pages
+			running++
+			s := partitionScan{c, queue[i].parts, lower, upper, max(limit-count, 0), o}
 			wg.Go(func() {
 				defer close(pages)
 				s.run(ctx, pages)
 			})
 		}
-		for page := range ahead[0] {
+		for page := range queue[0].pages {
 			if page.err != nil {
-				if !r.Alone {
-					page.err = fmt.Errorf("partition %d: %w", parts[i], page.err)
-				}
 				return cmp.Or(ctx.Err(), page.err)
 			}
+			queue = slices.Insert(queue, 1, page.rest...)
 			p := wire.ReadClusterPage(page.resp, page.hasExpiry)
 			for p.Next() {
 				if ring.IsIdempotencyRecord(p.Key) {
@@ -105,6 +110,9 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 					return err
 				}
 				if count == limit {
+					if len(parts) > 1 && ring.PartitionOf(p.Key) == parts[0] {
+						c.dense.set(upper)
+					}
 					return nil
 				}
 			}
@@ -117,7 +125,9 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 		if err := ctx.Err(); err != nil {
 			return err
 		}
-		ahead = ahead[:copy(ahead, ahead[1:])]
+		c.dense.forget(upper)
+		queue = queue[1:]
+		running--
 		window = min(2*window, max(scanConcurrency/int(c.scans.Load()), 1))
 		// Prefetched pages could take the memory that the next page needs.
 		if hasLargePages {
@@ -155,10 +165,11 @@ func scanPartitions(lower, upper []byte) []ring.Partition {
 	return all
 }
 
-// partitionScan fetches the keys in [lower, upper) from one partition.
+// partitionScan fetches the keys in [lower, upper) from one partition, or from as many consecutive
+// partitions as its first page spans.
 type partitionScan struct {
 	c            *ClusterClient
-	part         ring.Partition
+	parts        []ring.Partition
 	lower, upper []byte
 	limit        int // 0: none
 	o            ReadOptions
@@ -167,10 +178,10 @@ type partitionScan struct {
 // run sends validated pages to the channel until the partition or the limit is exhausted, or ctx is
 // done. An error is sent as the last element.
 func (s *partitionScan) run(ctx context.Context, pages chan<- fetched) {
-	op := wire.Op{Kind: wire.KindPage, Part: s.part, Lower: s.lower, Upper: s.upper,
+	op := wire.Op{Kind: wire.KindPage, Part: s.parts[0], Lower: s.lower, Upper: s.upper,
 		Limit: uint64(s.limit), Level: s.o.Level, Strict: s.o.Strict, Reverse: s.o.Reverse}
-	for got := 0; ; {
-		body, err := s.c.callPage(ctx, &op)
+	for got, parts := 0, s.parts; ; parts = nil {
+		body, rest, err := s.c.callSpan(ctx, &op, parts)
 		count, hasMore := 0, false
 		if err == nil {
 			count, hasMore, err = wire.AdvancePage(&op, body)
@@ -183,7 +194,11 @@ func (s *partitionScan) run(ctx context.Context, pages chan<- fetched) {
 		} else if hasMore {
 			op.Lower = skipRecords(op.Lower, false)
 		}
-		if !deliver(ctx, pages, fetched{resp: body, err: err, hasExpiry: op.TellExpiry}) {
+		if err != nil && op.Part != wire.AllKeys {
+			err = fmt.Errorf("partition %d: %w", op.Part, err)
+		}
+		page := fetched{resp: body, err: err, hasExpiry: op.TellExpiry, rest: rest}
+		if !deliver(ctx, pages, page) {
 			return
 		}
 		got += count

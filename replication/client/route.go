@@ -43,6 +43,11 @@ func (c *ClusterClient) route(r *wire.Ring, op *wire.Op) route {
 // needs it, and otherwise a replica in the client's zone that has not failed.
 func (c *ClusterClient) firstReplica(r *wire.Ring, op *wire.Op, part ring.Partition,
 	owners []int) int {
+	if op.LastPart == ring.Partitions-1 && c.Zone == "" {
+		// This may be the only request of a listing, so avoid a handshake with another node.
+		sentRing := func(i int) bool { return r.Members[i].ID == r.Self }
+		return max(0, slices.IndexFunc(owners, sentRing))
+	}
 	leader, isKnown := c.leaders.get(part)
 	if !isKnown && c.Zone == "" {
 		return 0

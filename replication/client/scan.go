@@ -37,6 +37,7 @@ type fetched struct {
 	err       error
 	hasExpiry bool          // cluster pages only: see wire.Op.TellExpiry
 	consumed  chan struct{} // if not nil, the consumer closes it when it is done with resp
+	rest      []span        // the partitions that were requested, but that the page has not reached
 }
 
 func (c *Client) scan(ctx context.Context, r wire.Request, limit int,

@@ -51,6 +51,9 @@ type Op struct {
 	Reverse bool
 	// NeedsWrite makes a page fail unless the user may also write the whole range.
 	NeedsWrite bool
+	// LastPart, unless it is 0, lets a page continue through the partitions after Part, up to this
+	// one. The response then begins with the partition in which the page ends, as a u16.
+	LastPart ring.Partition
 
 	// Synced makes the replicas of a read sync before they respond. It implies TellDetail.
 	Synced bool
@@ -84,6 +87,7 @@ const (
 	opBounds      = 1 << 7 // write, batch
 	opReverse     = 1 << 5 // page
 	opNeedsWrite  = 1 << 6 // page
+	opSpan        = 1 << 7 // page
 	opSynced      = 1 << 5 // read
 )
 
@@ -135,12 +139,16 @@ func (o *Op) AppendTo(dst []byte) []byte {
 	case KindBatch:
 		dst = o.appendBatch(dst, flags)
 	case KindPage:
-		flags |= flagIf(o.Reverse, opReverse) | flagIf(o.NeedsWrite, opNeedsWrite)
+		flags |= flagIf(o.Reverse, opReverse) | flagIf(o.NeedsWrite, opNeedsWrite) |
+			flagIf(o.LastPart != 0, opSpan)
 		dst = append(dst, flags, byte(o.Level))
 		dst = binary.LittleEndian.AppendUint16(dst, uint16(o.Part))
 		dst = fields.AppendField(dst, o.Lower)
 		dst = fields.AppendField(dst, o.Upper)
 		dst = binary.AppendUvarint(dst, o.Limit)
+		if o.LastPart != 0 {
+			dst = binary.LittleEndian.AppendUint16(dst, uint16(o.LastPart))
+		}
 	case KindExplain:
 		dst = fields.AppendField(dst, o.Key)
 	case KindMembers:
@@ -214,14 +222,7 @@ func DecodeOp(msg []byte) (o Op, err error) {
 	case KindBatch:
 		d.batch(&o)
 	case KindPage:
-		flags := d.opFlags(&o, opStrict|opWithExpiry|opReverse|opNeedsWrite)
-		o.TellExpiry = flags&opWithExpiry != 0
-		o.Reverse = flags&opReverse != 0
-		o.NeedsWrite = flags&opNeedsWrite != 0
-		o.Level = ring.Level(d.Byte())
-		o.Part = d.pagePartition()
-		o.Lower, o.Upper = d.Field(), d.Field()
-		o.Limit = d.Uvarint()
+		d.page(&o)
 	case KindExplain:
 		o.Key = d.Field()
 	case KindMembers:
@@ -255,6 +256,22 @@ func DecodeOp(msg []byte) (o Op, err error) {
 
 // AllKeys is the single partition of a standalone node. It holds all keys, in order.
 const AllKeys ring.Partition = 0xffff
+
+func (d *Decoder) page(o *Op) {
+	flags := d.opFlags(o, opStrict|opWithExpiry|opReverse|opNeedsWrite|opSpan)
+	o.TellExpiry = flags&opWithExpiry != 0
+	o.Reverse = flags&opReverse != 0
+	o.NeedsWrite = flags&opNeedsWrite != 0
+	o.Level = ring.Level(d.Byte())
+	o.Part = d.pagePartition()
+	o.Lower, o.Upper = d.Field(), d.Field()
+	o.Limit = d.Uvarint()
+	if flags&opSpan != 0 {
+		if o.LastPart = d.Partition(); o.LastPart <= o.Part || o.Reverse {
+			d.Fail("invalid span of partitions")
+		}
+	}
+}
 
 func (d *Decoder) pagePartition() ring.Partition {
 	if bytes.HasPrefix(d.Rest, []byte{0xff, 0xff}) {

@@ -26,6 +26,8 @@ type Ring struct {
 	MaxLevel *uint64 `json:"max_level,omitempty"`
 	// TakesAttempts means that no member is known to reject Op.Attempt and Op.Ceiling.
 	TakesAttempts bool `json:"takes_attempts,omitempty"`
+	// TakesSpans means that the responding node accepts Op.LastPart.
+	TakesSpans bool `json:"takes_spans,omitempty"`
 	// WallMillis is the clock of the responding node, in Unix milliseconds. Older versions omit it.
 	WallMillis int64 `json:"wall_ms,omitempty"`
 	// Alone means that the responding node is standalone. The client sets it; it is not sent.

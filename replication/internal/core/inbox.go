@@ -191,7 +191,8 @@ func shardOfOp(op *wire.Op) uint8 {
 // shardOfMessage returns the shard that handles a peer message.
 func shardOfMessage(m *env.Message) uint8 {
 	switch m.Kind {
-	case env.MsgWrite, env.MsgRead, env.MsgScan, env.MsgScanDigest, env.MsgConfirm, env.MsgPing:
+	case env.MsgWrite, env.MsgRead, env.MsgScan, env.MsgScanDigest, env.MsgScanSpan,
+		env.MsgConfirm, env.MsgPing:
 		return env.Stateless
 	case env.MsgWriteAck, env.MsgReadAck, env.MsgPage, env.MsgPageDigest, env.MsgForwarded:
 		return env.ShardOfID(m.ID)

@@ -20,6 +20,7 @@ func (c *Core) Ring() wire.Ring {
 			c.Env.IsRestored()
 	}
 	r.TakesAttempts = c.Env.TakesAttempts()
+	r.TakesSpans = true
 	index := map[ring.NodeID]int{}
 	for i, m := range c.Env.Place.Members {
 		index[m.ID] = i

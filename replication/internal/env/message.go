@@ -78,17 +78,21 @@ const (
 	MsgPing     Kind = 38 // its ID is the sender's monotonic time
 	MsgStopping Kind = 39 // the sender is about to stop, and should get no further requests
 	MsgSearch   Kind = 40 // an attempt.Search for the receiver to advance
+
+	// MsgScanSpan requests the pages of several partitions, which the Body of a MsgPage returns. It
+	// needs the protocol version ScanSpans.
+	MsgScanSpan Kind = 41
 )
 
 // Kinds is the number of built-in kinds, including the invalid kind 0.
-const Kinds = 41
+const Kinds = 42
 
 var kindNames = [Kinds]string{"invalid", "write", "write-ack", "read", "read-ack",
 	"forward", "forwarded", "gossip", "stale", "summary", "roots", "leaves", "digests", "want",
 	"collect", "collected", "forget", "scan", "page", "scan-digest", "page-digest",
 	"topology", "register", "report", "pull", "pulled", "line", "clock", "cas", "records", "copies",
 	"pulled-cold", "users", "checkpoint", "confirm", "journal", "await", "cache-full",
-	"ping", "stopping", "search"}
+	"ping", "stopping", "search", "scan-span"}
 
 func (k Kind) String() string {
 	if k < Kinds {
@@ -299,6 +303,9 @@ func (m *Message) AppendTo(dst []byte) []byte {
 		} else if m.IsReverse {
 			dst = append(dst, 1)
 		}
+	case MsgScanSpan:
+		dst = fields.AppendField(fields.AppendField(dst, m.Key), m.Upper)
+		dst = fields.AppendField(binary.AppendUvarint(dst, m.Limit), m.Body)
 	case MsgPulled, MsgPulledCold:
 		dst = m.appendPulled(dst)
 	default: // see FirstModeKind
@@ -448,6 +455,8 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 		} else {
 			d.Rest, m.IsReverse = bytes.CutPrefix(d.Rest, []byte{1})
 		}
+	case MsgScanSpan:
+		m.Key, m.Upper, m.Limit, m.Body = d.Field(), d.Field(), d.Uvarint(), d.Field()
 	case MsgPulled, MsgPulledCold:
 		d.pulled(&m)
 	default:

@@ -19,8 +19,10 @@ const (
 	TimedForwards = 3
 	// Failover is the first version with MsgPing, MsgStopping, and the packages attempt and repeat.
 	Failover = 4
+	// ScanSpans is the first version with MsgScanSpan.
+	ScanSpans = 5
 	// Protocol is the version of this node.
-	Protocol = Failover
+	Protocol = ScanSpans
 )
 
 // LacksProtocol reports whether a peer is known to have an earlier version of the peer protocol. A

@@ -40,6 +40,7 @@ func (qm *Mode) Routes() env.Routes {
 			env.MsgRead: qm.peerRead, env.MsgReadAck: qm.readAck,
 			env.MsgScan: qm.peerScan, env.MsgPage: qm.scanPage,
 			env.MsgScanDigest: qm.peerScan, env.MsgPageDigest: qm.scanPage,
+			env.MsgScanSpan: qm.peerSpan,
 		},
 		Work: env.WorkHandlers{
 			env.ForPut: qm.putWork, env.ForGet: qm.getWork, env.ForRepair: qm.repairWork,
@@ -57,7 +58,7 @@ func (qm *Mode) Start(from env.Origin, op wire.Op, raw []byte, deadline time.Dur
 	case wire.KindWrite, wire.KindBatch:
 		qm.startPut(from, op, raw, deadline)
 	case wire.KindPage:
-		qm.startScan(from, op, deadline)
+		qm.startPage(from, op, deadline)
 	default:
 		qm.env.Reject(from, qm.env.NotLinearizable())
 	}

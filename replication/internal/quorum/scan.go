@@ -57,9 +57,6 @@ func (qm *Mode) startScan(from env.Origin, op wire.Op, deadline time.Duration) {
 		qm.env.Reject(from, &wire.MessageError{Kind: op.Kind, Reason: "no such partition"})
 		return
 	}
-	if op.Limit == 0 || op.Limit > maxScanEntries {
-		op.Limit = maxScanEntries
-	}
 	s := &scanOp{mode: qm, from: from, op: op, deadline: deadline}
 	some, all := linearizableRange(qm.env.Replica.Rules(), op.Lower, op.Upper)
 	s.commit = scanCommit{isWanted: some, known: qm.commits[op.Part]}
@@ -180,6 +177,10 @@ func (qm *Mode) peerScan(from ring.NodeID, m *env.Message) {
 }
 
 func (qm *Mode) scanWork(w *replica.Work) {
+	if span, ok := replica.OperationOf(w).(*replica.Span); ok {
+		qm.spanWork(w, span)
+		return
+	}
 	a := env.AckOf(w.Result.Err)
 	if w.Kind == replica.WorkRead {
 		if s, ok := qm.env.Ops[w.ID].(*scanOp); ok {
@@ -210,6 +211,10 @@ func (qm *Mode) scanWork(w *replica.Work) {
 }
 
 func (qm *Mode) scanPage(from ring.NodeID, m *env.Message) {
+	if s, ok := qm.env.Ops[m.ID].(*spanOp); ok {
+		s.responded(qm.env, from, m.Body)
+		return
+	}
 	s, ok := qm.env.Ops[m.ID].(*scanOp)
 	if !ok {
 		return

@@ -2,6 +2,7 @@ package quorum
 
 import (
 	"bytes"
+	"encoding/binary"
 	"fmt"
 
 	"kvd/replication/internal/env"
@@ -23,8 +24,13 @@ func compareInScan(op *wire.Op, a, b []byte) int {
 func (s *scanOp) finish(e *env.Env) {
 	merging := *s // a merge consumes its pages
 	merging.pages = append(make([]page, 0, len(s.pages)+1), s.pages...)
-	response, corrupt := merging.merge(e)
+	head := appendPageHead(make([]byte, 0, s.responseBytes()), &s.op, s.op.Part)
+	merged, corrupt, err := merging.merge(e, mergedPage{pairs: head})
 	if corrupt == nil {
+		response := wire.AppendPageEnd(merged.pairs, merged.next)
+		if err != nil {
+			response = wire.AppendOpError(nil, err, false)
+		}
 		e.End(s.id)
 		e.Respond(s.from, response)
 		return
@@ -39,37 +45,54 @@ func (s *scanOp) finish(e *env.Env) {
 	s.admit(e, p, env.AckCorrupt, 0)
 }
 
-// merge merges the pages into the response, or returns a page that is corrupt.
-func (s *scanOp) merge(e *env.Env) (response []byte, corrupt *page) {
+// appendPageHead appends what precedes the pairs in a response that ends in the partition last.
+func appendPageHead(dst []byte, op *wire.Op, last ring.Partition) []byte {
+	dst = append(dst, byte(wire.StatusOK))
+	if op.LastPart == 0 {
+		return dst
+	}
+	return binary.LittleEndian.AppendUint16(dst, uint16(last))
+}
+
+// mergedPage is a response under construction.
+type mergedPage struct {
+	pairs []byte
+	count uint64
+	next  []byte // the bound of the next page, or nil at the end of a partition
+}
+
+// merge appends the merged pages to out, or returns a page that is corrupt.
+func (s *scanOp) merge(e *env.Env, out mergedPage) (_ mergedPage, corrupt *page, _ error) {
 	committed, err := s.commit.page(&s.op)
 	if err != nil && e.Level() >= ring.Transactions { // below that level, the key is a client's
-		return wire.AppendOpError(nil, err, false), nil
+		return out, nil, err
 	}
 	s.pages = append(s.pages, committed)
 	end := s.lastCoveredKey()
-	out := append(make([]byte, 0, s.responseBytes()), byte(wire.StatusOK))
 	var previous []byte
-	for count := uint64(0); ; {
+	for {
 		key := s.nextKey()
 		switch {
 		case key == nil || end != nil && compareInScan(&s.op, key, end) > 0:
-			return wire.AppendPageEnd(out, s.boundAfter(end)), nil
-		case count == s.op.Limit && s.op.Reverse:
-			return wire.AppendPageEnd(out, previous), nil
-		case count == s.op.Limit:
-			return wire.AppendPageEnd(out, key), nil
+			out.next = s.boundAfter(end)
+			return out, nil, nil
+		case out.count == s.op.Limit && s.op.Reverse:
+			out.next = previous
+			return out, nil, nil
+		case out.count == s.op.Limit:
+			out.next = key
+			return out, nil, nil
 		}
 		o, corrupt := s.takeObject(e, key)
 		if corrupt != nil {
-			return nil, corrupt
+			return out, corrupt, nil
 		}
 		if !o.Fits() {
-			return wire.AppendOpError(nil, fmt.Errorf("%w: %q", wire.ErrTooManySiblings, key),
-				false), nil
+			return out, nil, fmt.Errorf("%w: %q", wire.ErrTooManySiblings, key)
 		}
 		if values := o.ValuesAt(e.Clocks.ExpiryTime()); len(values) > 0 {
-			count++
-			out = wire.AppendPair(out, key, values, s.op.TellExpiry)
+			out.count++
+			out.pairs = wire.AppendPair(out.pairs, key, values, s.op.TellExpiry)
 		}
 		previous = key
 	}

@@ -96,6 +96,9 @@ func (st *objectStore) readNamedObjects(w *Work) error {
 // scan reads a page of a partition in [w.Lower, w.Upper), or computes the digest of that page. It
 // includes tombstones, which the coordinator needs to merge pages.
 func (st *objectStore) scan(w *Work) error {
+	if w.operation != nil { // see NewSpanWork
+		return w.operation.Run(st.store)
+	}
 	it, err := st.pageIter(w)
 	if err != nil {
 		return err
