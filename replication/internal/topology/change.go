@@ -207,7 +207,7 @@ func (tm *Manager) clusterMembers() wire.ClusterMembers {
 	m := wire.ClusterMembers{Turn: tm.env.Known.Turn, Epoch: t.Epoch, Line: t.Line,
 		Paused: t.Paused, Replicas: t.Replicas,
 		Progress: t.Progress(func(ring.Partition) int64 { return size }),
-		Waits:    tm.rebalancer.waitFor, Buckets: t.Buckets, Settings: tm.Settings()}
+		Waits:    tm.rebalancer.explainWait(), Buckets: t.Buckets, Settings: tm.Settings()}
 	for _, x := range t.Members {
 		parts := len(tm.env.Place.Owned(x.ID))
 		m.Members = append(m.Members, wire.MemberState{ID: x.ID, Addr: x.Addr,

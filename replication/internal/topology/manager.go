@@ -19,6 +19,7 @@ type Manager struct {
 	linear      Linear
 	hooks       Hooks
 
+	voteTimes   voteTimes
 	proposing   []*proposeOp  // the first is in progress; the others are queued
 	bootstrapID uint64        // ID of the bootstrapOp, which may have ended
 	proposals   uint32        // in this incarnation

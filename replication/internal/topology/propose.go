@@ -17,6 +17,10 @@ type proposeOp struct {
 	change   register.Change
 	done     func(v register.Value, err error)
 	proposal *register.Proposal // nil while queued
+
+	sent     map[phase]time.Duration // when each phase began
+	lastSent time.Duration
+	pause    time.Duration // random backoff of the current round
 }
 
 // Propose proposes a change of the register. done is called by the deadline with the latest value
@@ -26,7 +30,8 @@ type proposeOp struct {
 // of the callers would have to retry.
 func (tm *Manager) Propose(deadline time.Duration, change register.Change,
 	done func(v register.Value, err error)) {
-	p := &proposeOp{manager: tm, id: tm.env.NewID(), deadline: deadline, change: change, done: done}
+	p := &proposeOp{manager: tm, id: tm.env.NewID(), deadline: deadline, change: change, done: done,
+		sent: make(map[phase]time.Duration)}
 	tm.env.Begin(p.id, p)
 	tm.proposing = append(tm.proposing, p)
 	p.Wake(tm.env)
@@ -35,7 +40,14 @@ func (tm *Manager) Propose(deadline time.Duration, change register.Change,
 // proposePoll is the interval between checks whether this node may propose yet.
 const proposePoll = 100 * time.Millisecond
 
-// Wake begins the next round.
+// retryAt returns when the current round is abandoned. A vote may have included a pause of a node,
+// so the wait leaves time for another round.
+func (p *proposeOp) retryAt(e *env.Env) time.Duration {
+	expected := p.manager.voteTimes.ofMajority(e.Known.Voters)
+	return p.lastSent + p.pause + min(2*expected, (p.deadline-p.lastSent)/2)
+}
+
+// Wake begins the next round, unless the responses of the current one are still expected.
 func (p *proposeOp) Wake(e *env.Env) {
 	next := p.deadline
 	switch {
@@ -46,19 +58,26 @@ func (p *proposeOp) Wake(e *env.Env) {
 	// If the node is not ready, its proposal numbers may repeat those of an earlier incarnation.
 	case !e.Ready || e.Known.Turn == 0 || p.manager.fence != 0:
 		next = e.Now.Since + proposePoll
+	case p.proposal != nil && e.Now.Since < p.retryAt(e):
+		next = p.retryAt(e)
 	default:
 		if p.proposal == nil {
 			p.proposal = register.NewProposal("", e.Self, p.manager.proposalNumber(), e.Known,
 				p.change)
 		}
 		p.send(e, p.proposal.Next())
-		next = e.Now.Since + p.proposal.Pause(e.Config.Rand.Float64())
+		p.pause = p.proposal.Pause(e.Config.Rand.Float64())
+		next = e.Now.Since + p.pause
 	}
 	e.WakeAt(p.id, min(next, p.deadline))
 }
 
 func (p *proposeOp) send(e *env.Env, all []register.Message) {
 	for i := range all {
+		if _, hasBegun := p.sent[phaseOf(&all[i])]; !hasBegun {
+			p.sent[phaseOf(&all[i])] = e.Now.Since
+		}
+		p.lastSent = e.Now.Since
 		switch to := all[i].Voter.Node; {
 		case to == e.Self:
 			p.manager.vote(to, p.id, all[i])
@@ -72,6 +91,10 @@ func (p *proposeOp) send(e *env.Env, all []register.Message) {
 func (p *proposeOp) responded(e *env.Env, m *register.Message) {
 	if p.proposal == nil {
 		return
+	}
+	// The response to an abandoned round counts too. A refusal needs no sync.
+	if sent, ok := p.sent[phaseOf(m)]; ok && m.Kind != register.Refused {
+		p.manager.voteTimes[m.Voter.Node] = e.Now.Since - sent
 	}
 	p.send(e, p.proposal.Answer(m))
 	if p.proposal.IsDone() {

@@ -100,7 +100,6 @@ func (rb *Rebalancer) tick() {
 		return
 	}
 	base := rb.env.Topology
-	isJoining := func(m ring.Member) bool { return m.State == ring.Joining }
 	if slices.ContainsFunc(base.Members, isJoining) {
 		rb.nextPoll = rb.env.Now.Since + joinerPoll // no event tells that it has become reachable
 	}

@@ -137,6 +137,8 @@ type Reports struct {
 	next   time.Duration           // earliest time of the next report
 	sent   time.Duration           // time of the last report
 	repeat time.Duration           // when an unchanged report is repeated
+
+	transfers transferClock
 }
 
 // NoteStreamed records that this node has durably streamed a partition from a current or previous
@@ -152,6 +154,7 @@ func (rs *Reports) NoteStreamed(part ring.Partition, source ring.NodeID) {
 // noteProgress schedules a report. A report lists all moving partitions, and many of them make
 // progress at about the same time.
 func (rs *Reports) noteProgress() {
+	rs.transfers.at = rs.env.Now.Since
 	rs.due, rs.next = true, max(rs.next, min(rs.env.Now.Since+reportQuiet, rs.sent+reportDelay))
 }
 
@@ -220,6 +223,7 @@ func (rs *Reports) reportOf(id ring.NodeID) *report {
 
 // tick sends the report when it has changed, and periodically while partitions move.
 func (rs *Reports) tick() {
+	rs.transfers.observe(rs.env)
 	if rs.env.Topology == nil || rs.env.Now.Since < rs.next ||
 		!rs.due && rs.env.Now.Since < rs.repeat {
 		return

@@ -46,7 +46,7 @@ type Services struct {
 func (s *Services) Init(e *env.Env, hooks Hooks, c CatchUp, l Linear) {
 	s.Manager = Manager{env: e, hooks: hooks, catchUp: c, linear: l, rebalancer: &s.Rebalancer,
 		reports: &s.Reports, incarnation: &s.Incarnation, users: &s.Users,
-		nonMembers: make(map[ring.NodeID]time.Duration)}
+		nonMembers: make(map[ring.NodeID]time.Duration), voteTimes: make(voteTimes)}
 	s.Rebalancer = Rebalancer{env: e, reports: &s.Reports, manager: &s.Manager}
 	s.Reports = Reports{env: e, rebalancer: &s.Rebalancer, of: make(map[ring.NodeID]*report)}
 	s.Incarnation = Incarnation{env: e, catchUp: c, querying: !e.Ready,
@@ -98,6 +98,7 @@ func (s *Services) MembersRemoved(removed []ring.NodeID) {
 	for _, id := range removed {
 		delete(s.Incarnation.responded, id)
 		delete(s.Reports.of, id)
+		delete(s.Manager.voteTimes, id)
 		s.Reports.env.RecordPeerLevel(id, 0)
 		delete(s.Users.unconfirmed, id)
 	}
