@@ -10,7 +10,7 @@ import (
 // such disagreement from the epoch in each message, and exchanges the topology to resolve it.
 // Package topology applies a newer topology.
 
-// askPause is the minimum time between requests for the topology.
+// askPause is the minimum time between requests for the topology, beyond the round trip.
 const askPause = 50 * time.Millisecond
 
 // epochOf returns the epoch for a message's header: the partition epoch if the message concerns one
@@ -64,7 +64,7 @@ func (e *Env) AskTopology(from ring.NodeID) {
 	if e.Now.Since < e.shared.askNext.get() {
 		return
 	}
-	e.shared.askNext.raise(e.Now.Since + askPause)
+	e.shared.askNext.raise(e.Now.Since + e.Link(from).MinRoundTrip() + askPause)
 	e.Send(from, ClassRequest, &Message{Kind: MsgTopology})
 }
 

@@ -84,10 +84,18 @@ func (t *latency) upperEstimate() time.Duration { return t.mean.get() + 4*t.devi
 // pings, before other nodes take its place.
 const SilentAfter = 250 * time.Millisecond
 
-// silent reports whether requests or probes have gone without a response for more than SilentAfter,
-// or the peer has reported a stalled disk.
+// silentRoundTrips extends SilentAfter for a distant peer. A request that is forwarded to a new
+// leader takes up to five round trips.
+const silentRoundTrips = 6
+
+// MinRoundTrip returns a lower bound on the round trip to the peer, or 0 before the first ping.
+func (t *traffic) MinRoundTrip() time.Duration { return t.minRTT.get() }
+
+// silent reports whether requests or probes have gone without a response for too long, or the peer
+// has reported a stalled disk.
 func (t *traffic) silent(now time.Duration) bool {
-	return t.outstanding.Load() > 0 && now-t.lastResponse.get() > SilentAfter ||
+	patience := max(SilentAfter, silentRoundTrips*t.MinRoundTrip())
+	return t.outstanding.Load() > 0 && now-t.lastResponse.get() > patience ||
 		t.silence.get() > SilentAfter || t.diskAt(now) == replica.DiskStalled
 }
 
