@@ -104,7 +104,7 @@ func (env *Env) ClusterClient(n *Connection) *client.ClusterClient {
 	c := client.NewClusterClient(addrs,
 		func(addr string) (client.Caller, error) {
 			if n != nil && n.Addr == addr {
-				return n.caller, nil
+				return n.Conn, nil
 			}
 			return env.Caller(addr)
 		}, netquic.ErrInDoubt)

@@ -64,7 +64,6 @@ type Connection struct {
 	Addr      string
 	Conn      *netquic.Client
 	InCluster bool
-	caller    client.Caller // Conn, for a ClusterClient
 }
 
 // Client returns a client that sends its requests over n.Conn, and so to this node only.
@@ -126,11 +125,8 @@ func (env *Env) connectOne(ctx context.Context, addr string) (*Connection, error
 	if err != nil {
 		return nil, err
 	}
-	n := &Connection{Addr: addr, Conn: conn, InCluster: true, caller: conn}
-	r, err := n.Client().Ring(ctx)
-	if err == nil {
-		n.caller = &ringReuser{Client: conn, ring: r, fetchedAt: time.Now()}
-	}
+	n := &Connection{Addr: addr, Conn: conn, InCluster: true}
+	_, err = n.Client().Ring(ctx)
 	if errors.Is(err, client.ErrNoCluster) {
 		n.InCluster, err = false, nil
 		if len(env.Client.Addrs()) > 1 {
