@@ -109,9 +109,12 @@ func TestSmallListingTakesFewRoundTrips(t *testing.T) {
 		var others sync.WaitGroup
 		for i := range 32 {
 			others.Go(func() {
-				n, err := countKeys(ctx, []rangeScanner{remote, p.store}[i%2], "bulk/")
-				if ctx.Err() == nil {
-					t.Errorf("a concurrent scan has ended early, after %d keys: %v", n, err)
+				for ctx.Err() == nil {
+					n, err := countKeys(ctx, []rangeScanner{remote, p.store}[i%2], "bulk/")
+					if ctx.Err() == nil && (err != nil || n != 1000) {
+						t.Errorf("a concurrent scan returns %d keys: %v", n, err)
+						return
+					}
 				}
 			})
 		}
