@@ -12,6 +12,7 @@ func (w *world) crash(i int8) {
 	n.up = false
 	w.newLead(i)
 	n.cover, n.checked = nil, 0
+	n.streams = streams{id: n.streams.id + 1}
 	n.checkID += 100
 	w.stats.crashes++
 }
@@ -183,16 +184,21 @@ func (w *world) upkeep(i int8) {
 	if !n.live.Whole {
 		if n.cover == nil || !w.exact && w.rng.IntN(6) == 0 {
 			n.lead.highestRound = max(n.lead.highestRound, n.live.Promised) + 1 + uint64(w.rng.IntN(3))
-			n.cover, n.coverGen = &Cover{Round: n.lead.highestRound}, 0
+			n.cover = &Cover{Round: n.lead.highestRound}
+			n.streams.restart()
 		}
-		m := msg{kind: mCover, gen: n.coverGen, about: Message{Round: n.cover.Round}}
+		if n.streams.hasSources {
+			w.continueRecovery(i)
+			return
+		}
+		m := msg{kind: mCover, about: Message{Round: n.cover.Round}}
 		w.toSome(i, m, all&^(1<<i|setOf(n.cover.voting)))
 		return
 	}
 	if c.to&(1<<i) != 0 && (w.exact || w.rng.IntN(2) == 0) {
 		for j := range int8(nodes) {
 			if j != i && c.from&^n.live.covered&(1<<j) != 0 && (w.exact || w.rng.IntN(2) == 0) {
-				w.send(msg{kind: mCover, from: i, to: j, epoch: n.live.epoch, id: uint32(n.incarnation)})
+				w.pull(i, j)
 			}
 		}
 	}

@@ -44,13 +44,6 @@ type part struct {
 	recs    [keys + 1]Record // the last is the commit record
 }
 
-func (p *part) last() (at At) {
-	for k := range p.recs {
-		at = max(at, p.recs[k].At)
-	}
-	return at
-}
-
 // root stands for the Merkle root. Records with the same position are equal.
 func (p *part) root() (hash uint64) {
 	for k := range p.recs {
@@ -67,6 +60,8 @@ const (
 	mPush
 	mCover
 	mCovered
+	mPull
+	mPage
 	mCheck
 	mChecked
 	mForget
@@ -82,6 +77,7 @@ type msg struct {
 	id       uint32
 	rec      Record
 	state    *part
+	page     set // the keys of an mPull or mPage
 }
 
 type node struct {
@@ -93,8 +89,7 @@ type node struct {
 	held        []msg // responses that wait for the next sync
 	lead        Lead
 	cover       *Cover // non-nil while the acceptor recovers
-	coverGen    uint64
-	came        [nodes]*part
+	streams     streams
 	checked     set
 	checkKey    int8
 	checkRec    Record
@@ -183,7 +178,7 @@ type world struct {
 	lazy, frozen    set     // disks that do not sync; nodes whose operations are paused
 }
 
-type stats struct{ ops, done, takeovers, moves, losses, forgotten, crashes, copies, localReads int }
+type stats struct{ ops, done, takeovers, moves, losses, forgotten, crashes, copies, localReads, resumed int }
 
 func isMajority(s, of set) bool { return of == 0 || bits.OnesCount8(s&of) > bits.OnesCount8(of)/2 }
 
@@ -242,6 +237,7 @@ func (w *world) applyEpoch(i int8, stamp uint8) {
 			n.live = part{epoch: n.live.epoch, Pledge: Pledge{Whole: true}}
 		}
 		n.cover = nil
+		n.streams = streams{id: n.streams.id + 1}
 	}
 	if !w.r.keepRound {
 		n.lead.End()
@@ -369,7 +365,11 @@ func (w *world) deliver(m msg) {
 	case m.kind == mCover:
 		w.askedToCover(n, &m, reply)
 	case m.kind == mCovered:
-		w.coveredBy(m.to, &m)
+		w.closedBy(m.to, &m)
+	case m.kind == mPull:
+		w.sendPage(n, &m, reply)
+	case m.kind == mPage:
+		w.receivePage(m.to, &m)
 	case !l.Whole:
 	case m.kind == mWant:
 		l.Gen = max(l.Gen, m.gen)
@@ -422,98 +422,6 @@ func (w *world) handleRequest(n *node, m *msg, reply msg) {
 	unsynced := m.about.Kind == Promise && w.r.promiseUnsynced || m.about.Kind == Accept && w.r.acceptUnsynced
 	reply.about = answer
 	w.hold(n, reply, !isBinding || unsynced)
-}
-
-func (w *world) askedToCover(n *node, m *msg, reply msg) {
-	l := &n.live
-	if m.about.Round == 0 && !l.Whole {
-		return
-	}
-	if m.about.Round != 0 && !w.r.lostUnfenced && l.promise(m.about.Round, Closed) != Done {
-		reply.kind, reply.about.Last, reply.about.Round = mCovered, l.Promised, m.about.Round
-		w.send(reply)
-		return
-	}
-	l.Gen = max(l.Gen, m.gen)
-	c := *l
-	reply.kind, reply.state, reply.about.Round = mCovered, &c, m.about.Round
-	w.hold(n, reply, false)
-}
-
-// coveredBy applies the state that was streamed from another node.
-func (w *world) coveredBy(i int8, m *msg) {
-	n := &w.ns[i]
-	s, l := m.state, &n.live
-	if m.about.Round != 0 {
-		w.closedBy(i, m)
-		return
-	}
-	if !l.Whole || w.conf(l.epoch).to == 0 || uint8(m.id) != n.incarnation {
-		return
-	}
-	copied := l.Copied
-	for k := range s.recs {
-		if s.recs[k].At > l.recs[k].At {
-			l.recs[k] = s.recs[k]
-			l.Copied = max(l.Copied, s.recs[k].At.Round())
-		}
-	}
-	if w.r.copiesVote {
-		l.Copied = copied
-	}
-	if w.r.coverNoPromise {
-		s.Promised = 0
-	}
-	l.Cover(s.Pledge, 0)
-	l.covered |= 1 << m.from
-	w.sync(n)
-}
-
-// closedBy advances the recovery of a lost disk. Nothing is applied until all sources have
-// responded.
-func (w *world) closedBy(i int8, m *msg) {
-	n := &w.ns[i]
-	l, c := &n.live, n.cover
-	if c == nil || m.about.Round != c.Round {
-		return
-	}
-	if m.state == nil { // the source has promised a later round
-		n.lead.highestRound = max(n.lead.highestRound, m.about.Last)
-		n.cover = nil
-		return
-	}
-	if m.state.Gen > n.coverGen { // a tombstone was purged in the meantime
-		*c, n.coverGen = Cover{Round: c.Round}, m.state.Gen
-	}
-	c.HasClosed(names[m.from], m.state.Whole)
-	n.came[m.from] = m.state
-	from := w.conf(l.epoch).from // every chosen record was on a majority of these
-	sources, keepsOwn, ok := c.Sources(names[i], list(from), func(ring.NodeID) bool { return false })
-	if w.r.lostWithItself && isMajority(setOf(c.voting)|1<<i, from) {
-		sources, ok = c.voting, true
-	}
-	if !ok {
-		return
-	}
-	if !keepsOwn && !w.r.restoredKeeps {
-		l.recs = [keys + 1]Record{}
-	}
-	copied := l.Copied
-	for _, id := range sources {
-		s := n.came[id[0]-'0']
-		for k := range s.recs {
-			if s.recs[k].At > l.recs[k].At {
-				l.recs[k] = s.recs[k]
-			}
-		}
-		l.Cover(s.Pledge, s.last())
-	}
-	l.Complete(c.Round)
-	if w.r.copiesVote {
-		l.Copied = copied
-	}
-	n.cover = nil
-	w.sync(n)
 }
 
 func (w *world) checked(i int8, m *msg) {
