@@ -66,7 +66,8 @@ func New(cfg env.Config, r *replica.Replica, o Options) *Core {
 		o.Guard = access.NewGuard(nil)
 	}
 	c.Topology.Users.Start(o.Guard)
-	c.Repair.Init(e, &c.Topology.Reports, linearShards{c.Linear, c})
+	c.Repair.Init(e, &c.Topology.Reports, linearShards{c})
+	c.Linear.UseStreams(c.Repair.Recoveries.Fetch)
 	c.feed.Init(e, catchUp)
 	c.health.isCopy = e.IsRestored()
 
@@ -244,10 +245,7 @@ func (c *Core) serveAgain(from env.Origin, raw []byte, deadline time.Duration) {
 }
 
 // linearShards implements repair.Linear. The leader of a partition is in its data shard.
-type linearShards struct {
-	*linear.Mode // of the control shard
-	core         *Core
-}
+type linearShards struct{ core *Core }
 
 func (l linearShards) ExpireKey(part ring.Partition, key []byte) {
 	l.inShardOf(part, func(m *linear.Mode) { m.ExpireKey(part, key) })

@@ -184,10 +184,9 @@ func TestStreamSendsOnlyDurableWrites(t *testing.T) {
 	for _, bucket := range []string{"b", "atomic"} {
 		s, _ := watchedCluster(t, bucket)
 		n := s.Nodes[0]
-		kind := map[string]replica.WorkKind{"b": replica.WorkLacking, "atomic": replica.WorkRecords}[bucket]
 		part := ring.PartitionOf([]byte(bucket + "/1"))
-		w := &replica.Work{Kind: kind, Part: part, Stamp: n.Core.Env.Place.Stamp(part), Limit: 1 << 20,
-			Copies: new(replica.RecordTransfer)}
+		w := &replica.Work{Kind: replica.WorkLacking, Part: part, Stamp: n.Core.Env.Place.Stamp(part), Limit: 1 << 20}
+		replica.StreamOf(w).Flags = replica.WithRecords
 		if needsSync := n.Replica.Do(w); !needsSync || !w.AwaitsSync() || len(w.Result.Entries) == 0 {
 			t.Errorf("a page of %d objects of %s does not await a sync", len(w.Result.Entries), bucket)
 		}

@@ -47,7 +47,6 @@ type Env struct {
 	touched   touchedLinks
 	Standings [3]int         // number of peers with each Standing
 	Throttle  stats.Throttle // limits the rate of partition transfers
-	pageBytes int            // decaying maximum of the pages received; see NotePage
 	// StartedEmpty is set while the store has the catch-up marker. Package repair clears it.
 	StartedEmpty bool
 
@@ -66,7 +65,6 @@ func New(cfg Config, r *replica.Replica, counts *Counts, off Switches) *Env {
 		Place: cfg.Placement, Stored: cfg.Placement.Epoch,
 		Ready:        !cfg.Fresh || len(cfg.Placement.Members) == 1,
 		StartedEmpty: cfg.Behind,
-		pageBytes:    assumedPageBytes,
 		Links:        make(map[ring.NodeID]*Link),
 		Ops:          make(map[uint64]Operation),
 		lastID:       uint64(cfg.Incarnation) << 32,

@@ -135,6 +135,12 @@ const (
 	// FlagUnused is set in the MsgPaxos with which an acceptor closes a round, if it has never
 	// stored an object of the partition and knows of no purge. Older releases ignore the bit there.
 	FlagUnused = FlagAny
+
+	// FlagStreams is set in a MsgSummary or MsgRoots by a node that understands the Notes of a
+	// MsgPull. Older releases ignore the bit there. In a MsgPulled, it means that there are Notes.
+	FlagStreams = FlagFound
+	// FlagLeaves marks a MsgPulled that responds to replica.OnlyLeaves, and is not a page.
+	FlagLeaves = FlagDigest
 )
 
 // These are the Digest of a MsgWriteAck from a replica that has followed FlagCompare. Its entries
@@ -186,7 +192,9 @@ type Message struct {
 	Upper      []byte
 	Object     []byte
 	Body       []byte
-	Notes      []byte // paxos: see package attempt; they end the encoding if there are any
+	// Notes are optional. They end the encoding of a MsgPaxos (see package attempt) and of a MsgPull
+	// (a replica.Selection). In a MsgPulled they are a replica.PageHeader.
+	Notes []byte
 	// Entries are keys with digests or objects. In a write, they are the further objects of a
 	// batch.
 	Entries []replica.Entry
@@ -299,7 +307,7 @@ func (m *Message) AppendTo(dst []byte) []byte {
 		dst = binary.AppendUvarint(dst, m.Limit)
 		if m.Kind == MsgPull {
 			dst = binary.LittleEndian.AppendUint64(dst, m.Digest)
-			dst = fields.AppendField(dst, m.Body)
+			dst = append(fields.AppendField(dst, m.Body), m.Notes...)
 		} else if m.IsReverse {
 			dst = append(dst, 1)
 		}
@@ -320,6 +328,9 @@ func (m *Message) appendPulled(dst []byte) []byte {
 	dst = fields.AppendField(dst, m.Key)
 	dst = fields.AppendField(dst, m.Upper)
 	dst = binary.AppendUvarint(dst, m.Millis)
+	if m.Flags&FlagStreams != 0 {
+		dst = fields.AppendField(dst, m.Notes)
+	}
 	if m.Kind == MsgPulledCold {
 		dst = fields.AppendField(dst, m.Body)
 	}
@@ -331,6 +342,9 @@ func (d *decoder) pulled(m *Message) {
 	m.Part = d.Partition()
 	m.Key, m.Upper = d.Field(), d.Field()
 	m.Millis = d.Uvarint()
+	if m.Flags&FlagStreams != 0 {
+		m.Notes = d.Field()
+	}
 	if m.Kind == MsgPulledCold {
 		m.Body = d.Field()
 	}
@@ -375,9 +389,7 @@ func (m *Message) appendCas(dst []byte) []byte {
 func (d *decoder) cas(m *Message) {
 	m.Flags, m.Part, m.Body = d.flags(), d.Partition(), d.Field()
 	if m.Kind == MsgPaxos || m.Kind == MsgSearch {
-		if len(d.Rest) > 0 {
-			m.Notes = d.Take(len(d.Rest))
-		}
+		m.Notes = d.notes()
 		return
 	}
 	m.Key, m.Upper, m.Digest = d.Field(), d.Field(), d.Uvarint()
@@ -452,6 +464,7 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 		m.Limit = d.Uvarint()
 		if m.Kind == MsgPull {
 			m.Digest, m.Body = d.Fixed64(), d.sums()
+			m.Notes = d.notes()
 		} else {
 			d.Rest, m.IsReverse = bytes.CutPrefix(d.Rest, []byte{1})
 		}
@@ -496,6 +509,13 @@ func (d *decoder) entries(kind Kind, part ring.Partition) (all []replica.Entry) 
 		all = append(all, e)
 	}
 	return all
+}
+
+func (d *decoder) notes() []byte {
+	if len(d.Rest) == 0 {
+		return nil
+	}
+	return d.Take(len(d.Rest))
 }
 
 func (d *decoder) sums() []byte {

@@ -21,8 +21,11 @@ const (
 	Failover = 4
 	// ScanSpans is the first version with MsgScanSpan.
 	ScanSpans = 5
+	// SelectiveStreams is the first version with a replica.Selection in MsgPull, and whose response
+	// to a MsgCopies repeats its ID.
+	SelectiveStreams = 6
 	// Protocol is the version of this node.
-	Protocol = ScanSpans
+	Protocol = SelectiveStreams
 )
 
 // LacksProtocol reports whether a peer is known to have an earlier version of the peer protocol. A

@@ -1,17 +1,20 @@
 package env
 
-import "kvd/replication/internal/replica"
+import "kvd/replication/ring"
 
-// assumedPageBytes is the size of a page of a transfer until pages have been received.
-const assumedPageBytes = 2 << 20
-
-// NotePage records that a transfer of a partition to this node has received a page.
-func (e *Env) NotePage(entries []replica.Entry) {
-	e.pageBytes = max(EntriesBytes(entries), e.pageBytes-e.pageBytes/16)
-}
-
-// MaxTransfers returns how many partitions this node can receive at a time within its memory. A
-// page has at least one whole object, and may therefore be much larger than was requested.
-func (e *Env) MaxTransfers() int {
-	return max(e.Config.BackgroundBytes()/max(e.pageBytes, replica.PageBytes), 2)
+// RecordFetch asks the partition streams for all Paxos records of another owner, on behalf of a
+// recovering acceptor.
+type RecordFetch struct {
+	Peer  ring.NodeID
+	Part  ring.Partition
+	Epoch uint64 // of the partition
+	// Gen is the purge generation of the records. The fetch fails if the peer has a later one.
+	Gen uint64
+	// LacksQuorum is set if too few acceptors vote. The fetch is then not throttled, and succeeds
+	// even if the peer cannot vote.
+	LacksQuorum bool
+	// IsFirst is set if the acceptor has no records yet.
+	IsFirst bool
+	// Ended is called once, when no page is being stored any more. gen is at least Gen.
+	Ended func(hasAll bool, gen uint64)
 }

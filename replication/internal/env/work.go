@@ -65,7 +65,7 @@ const (
 	ForBucket
 	ForPaxos
 	ForAcceptorRecovery
-	ForRecords
+	ForUrgentPull // ForPull, but not background work
 	ForCopies
 	ForExplain
 	ForUsers       // the policy that the topology names

@@ -31,7 +31,8 @@ func TestReadIsHedgedWhenPeerStops(t *testing.T) {
 		s, owners := newReadingCluster(t)
 		owners[stopped].Paused = true
 		var took time.Duration
-		for range 30 {
+		// The stopped peer may look like the fastest until its response time is outdated, after 100 ms.
+		for end := s.Net.Now() + 150*time.Millisecond; s.Net.Now() < end; {
 			began := s.Net.Now()
 			s.WantValue(t, owners[0], confirmedKey, "old")
 			if took = s.Net.Now() - began; took > 20*time.Millisecond {

@@ -11,7 +11,7 @@ import (
 )
 
 // Mode serves linearizable buckets. It implements env.Mode. The partition leaders run in the data
-// shards. The control shard recovers acceptors and transfers records.
+// shards. The control shard recovers acceptors.
 type Mode struct {
 	env  *env.Env
 	gate env.Gate
@@ -63,13 +63,13 @@ func newMode(e *env.Env, g env.Guards) env.Mode {
 func (lm *Mode) Routes() env.Routes {
 	return env.Routes{
 		Messages: env.MessageHandlers{
-			env.MsgPaxos: lm.paxosMessage, env.MsgRecords: lm.recordsMessage,
+			env.MsgPaxos:  lm.paxosMessage,
 			env.MsgCopies: lm.copiesMessage, env.MsgConfirm: lm.confirmMessage,
 			env.MsgSearch: lm.searchMessage,
 		},
 		Work: env.WorkHandlers{
 			env.ForPaxos: lm.acceptorResponded, env.ForAcceptorRecovery: lm.acceptorRecoveryWork,
-			env.ForRecords: lm.sendRecords, env.ForCopies: lm.copiesTaken,
+			env.ForCopies: lm.copiesTaken,
 		},
 	}
 }

@@ -1,14 +1,12 @@
 package linear
 
 import (
-	"bytes"
 	"slices"
 	"time"
 
 	"kvd/lsm"
 	"kvd/replication/cas"
 	"kvd/replication/internal/env"
-	"kvd/replication/internal/feed"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
@@ -20,24 +18,27 @@ import (
 // An owner that closes a round also reports whether it has ever used the partition. If no source
 // has, there is nothing to fetch, so a new cluster recovers each batch of maxRecoveries partitions
 // in one round trip.
+//
+// The records arrive by partition streams. A recovery whose stream fails closes a round again, but
+// keeps the records that it has received, so the next stream sends only the rest.
 
 // acceptorRecoveryOp recovers this node's acceptor for one partition.
 type acceptorRecoveryOp struct {
-	mode        *Mode
-	id          uint64
-	part        ring.Partition
-	epoch       uint64
-	cover       cas.Cover
-	heard       uint64        // highest round that another owner has reported
-	gen         uint64        // highest purge generation of any source
-	hasReceived bool          // records have been received under gen
-	unused      []ring.NodeID // owners that have closed the round with env.FlagUnused
-	from        []ring.NodeID // sources that remain
-	pull        *recordsOp    // the transfer from from[0]
-	hasSources  bool          // the sources have been chosen
-	isWhole     bool          // a source is valid only while it can vote
-	isBusy      bool          // a WorkDropRecords or WorkComplete is in progress
-	alarm       env.Alarm
+	mode    *Mode
+	id      uint64
+	part    ring.Partition
+	epoch   uint64
+	cover   cas.Cover
+	heard   uint64        // highest round that another owner has reported
+	gen     uint64        // highest purge generation of any source
+	isClean bool          // every local record came from a voting acceptor, under gen
+	isEmpty bool          // no stream has run since the records were dropped
+	unused  []ring.NodeID // owners that have closed the round with env.FlagUnused
+	from    []ring.NodeID // sources that remain
+	// hasSources is set once the sources are chosen. From then on, a Work or a stream is always in
+	// progress, and only its end may restart the recovery.
+	hasSources bool
+	alarm      env.Alarm
 }
 
 // acceptorRecovery tracks the partitions in which this node cannot vote yet.
@@ -47,10 +48,16 @@ type acceptorRecovery struct {
 	epoch  uint64           // topology epoch for which todo was made
 	next   time.Duration    // when the next recoveries start
 	gained []ring.Partition // partitions assigned to this node in this incarnation
+
+	fetch    func(env.RecordFetch)
+	fetching int // ops that wait for a stream
 }
 
+// UseStreams sets the function that starts the streams of recoveries, in the control shard.
+func (lm *Mode) UseStreams(fetch func(env.RecordFetch)) { lm.acceptors.fetch = fetch }
+
 const (
-	maxRecoveries        = 64 // concurrent recoveries
+	maxRecoveries        = 64 // concurrent recoveries, apart from those that wait for a stream
 	recoveryBatchPause   = 5 * time.Millisecond
 	recoveryScanInterval = time.Second // between scans for remaining partitions
 	recoveryRetry        = 200 * time.Millisecond
@@ -80,7 +87,7 @@ func (lm *Mode) tickAcceptorRecovery() {
 	}
 	v.next = lm.env.Now.Since + recoveryScanInterval
 	for len(v.todo) > 0 {
-		if len(v.ops) >= min(maxRecoveries, lm.env.MaxTransfers()) {
+		if len(v.ops)-v.fetching >= maxRecoveries {
 			v.next = lm.env.Now.Since + recoveryBatchPause
 			return
 		}
@@ -109,10 +116,9 @@ func (o *acceptorRecoveryOp) owners(e *env.Env) []ring.NodeID {
 
 // begin asks the other acceptors to close a round, so that no leader can use it any more.
 func (o *acceptorRecoveryOp) begin(e *env.Env) {
-	if o.pull != nil {
-		e.End(o.pull.id)
+	if epoch := e.Place.Stamp(o.part); epoch != o.epoch {
+		o.epoch, o.isClean = epoch, false
 	}
-	o.epoch, o.hasSources, o.from, o.pull = e.Place.Stamp(o.part), false, nil, nil
 	round := max(o.heard, e.Replica.PromisedRound(o.part), 1)
 	o.cover = cas.Cover{Round: round}
 	o.unused = nil
@@ -149,6 +155,7 @@ func (o *acceptorRecoveryOp) closed(e *env.Env, from ring.NodeID, m *cas.Message
 	case m.Round != o.cover.Round || m.Kind != cas.Promised || o.hasSources:
 	case m.Verdict == cas.Done && m.Holder == cas.Closed: // otherwise a leader has requested it
 		o.cover.HasClosed(from, m.IsVote)
+		o.noteGeneration(m.Gen)
 		o.unused = env.Without(o.unused, from)
 		if isUnused {
 			o.unused = append(o.unused, from)
@@ -162,20 +169,29 @@ func (o *acceptorRecoveryOp) closed(e *env.Env, from ring.NodeID, m *cas.Message
 	}
 }
 
+// noteGeneration records the purge generation of a source. Records that were received before a
+// purge must not be mixed with later ones.
+func (o *acceptorRecoveryOp) noteGeneration(gen uint64) {
+	if gen > o.gen {
+		o.gen, o.isClean = gen, false
+	}
+}
+
 // check starts the transfers as soon as enough acceptors have responded to choose the sources.
 func (o *acceptorRecoveryOp) check(e *env.Env) {
 	from, keepsOwn, ok := o.cover.Sources(e.Self, o.owners(e), e.IsLost)
 	if !ok || o.hasSources {
 		return
 	}
-	o.hasSources, o.hasReceived, o.isWhole = true, false, !keepsOwn
+	o.hasSources = true
+	o.isEmpty = !keepsOwn && !o.isClean
+	o.isClean = !keepsOwn
 	o.from = env.Without(from, e.Self)
 	mayHaveRecords := func(id ring.NodeID) bool { return !slices.Contains(o.unused, id) }
 	if o.gen == 0 && !slices.ContainsFunc(o.from, mayHaveRecords) {
 		o.from = nil
 	}
-	if !keepsOwn {
-		o.isBusy = true
+	if o.isEmpty {
 		e.Do(&replica.Work{Kind: replica.WorkDropRecords, For: env.ForAcceptorRecovery, ID: o.id,
 			Part: o.part})
 		return
@@ -185,48 +201,49 @@ func (o *acceptorRecoveryOp) check(e *env.Env) {
 
 // next fetches the records of the next source, or completes the recovery if none remains.
 func (o *acceptorRecoveryOp) next(e *env.Env) {
+	if o.epoch != e.Place.Stamp(o.part) || e.Replica.CanVote(o.part) {
+		o.end(e) // the next scan restarts it, if necessary
+		return
+	}
 	if len(o.from) == 0 {
-		o.isBusy = true
 		e.Do(&replica.Work{Kind: replica.WorkComplete, For: env.ForAcceptorRecovery, ID: o.id,
 			Part: o.part, Durability: lsm.Sync,
 			Copies: &replica.RecordTransfer{Round: o.cover.Round}})
 		return
 	}
-	o.pull = o.mode.pullRecords(o.from[0], o.part, o.gen, func(p *recordsOp, hasAll bool) {
-		o.pull = nil
-		switch {
-		case o.epoch != e.Place.Stamp(o.part):
-			o.end(e) // the next scan restarts it
-		case !hasAll || o.hasReceived && p.gen > o.gen: // tombstones were purged meanwhile
-			o.gen, o.heard = max(o.gen, p.gen), max(o.heard, o.cover.Round)
-			o.begin(e)
-		default:
-			o.gen, o.hasReceived, o.from = max(o.gen, p.gen), true, o.from[1:]
-			o.next(e)
-		}
-	})
-	o.pull.onlyWhole = o.isWhole // it may have lost its disk since it closed the round
+	o.mode.acceptors.fetching++
+	o.mode.acceptors.fetch(env.RecordFetch{Peer: o.from[0], Part: o.part, Epoch: o.epoch,
+		Gen: o.gen, LacksQuorum: !o.isClean, IsFirst: o.isEmpty, Ended: o.fetched})
+}
+
+func (o *acceptorRecoveryOp) fetched(hasAll bool, gen uint64) {
+	e := o.mode.env
+	o.mode.acceptors.fetching--
+	o.isEmpty = false
+	if hasAll {
+		o.from = o.from[1:]
+		o.next(e)
+		return
+	}
+	o.noteGeneration(gen)
+	o.heard = max(o.heard, o.cover.Round)
+	o.hasSources, o.cover.Round = false, 0
+	o.alarm.Set(e, o.id, e.Now.Since+recoveryScanInterval)
 }
 
 // acceptorRecoveryWork continues a recovery with the result of a Work.
 func (lm *Mode) acceptorRecoveryWork(w *replica.Work) {
-	switch op := lm.env.Ops[w.ID].(type) {
-	case *recordsOp:
-		op.taken(lm.env, w)
-	case *acceptorRecoveryOp:
-		switch {
-		case w.Result.Err != nil:
-			op.end(lm.env) // the next scan restarts it
-		case w.Kind == replica.WorkDropRecords:
-			op.isBusy = false
-			op.next(lm.env)
-		case !w.Result.Durable:
-		case lm.env.Replica.EnableVoting(w):
-			op.end(lm.env)
-		default: // repeating the Work waits for the partition's lock, and stores the promise again
-			lm.env.Do(&replica.Work{Kind: w.Kind, For: w.For, ID: w.ID, Part: w.Part,
-				Copies: w.Copies})
-		}
+	switch op, ok := lm.env.Ops[w.ID].(*acceptorRecoveryOp); {
+	case !ok:
+	case w.Result.Err != nil:
+		op.end(lm.env) // the next scan restarts it
+	case w.Kind == replica.WorkDropRecords:
+		op.next(lm.env)
+	case !w.Result.Durable:
+	case lm.env.Replica.EnableVoting(w):
+		op.end(lm.env)
+	default: // repeating the Work waits for the partition's lock, and stores the promise again
+		lm.env.Do(&replica.Work{Kind: w.Kind, For: w.For, ID: w.ID, Part: w.Part, Copies: w.Copies})
 	}
 }
 
@@ -242,10 +259,7 @@ func (o *acceptorRecoveryOp) Wake(e *env.Env) {
 		return
 	}
 	switch {
-	case o.isBusy || o.hasSources && o.epoch == e.Place.Stamp(o.part):
-		// The Work or the transfer continues by itself. A restart now would delete the records that
-		// the acceptor is about to vote with.
-		o.alarm.Set(e, o.id, e.Now.Since+recoveryRetry)
+	case o.hasSources: // a restart would delete the records that the acceptor is about to vote with
 	case !e.Place.Writes(e.Self, o.part) || e.Replica.CanVote(o.part):
 		o.end(e)
 	case o.cover.Round == 0 || o.epoch != e.Place.Stamp(o.part):
@@ -255,208 +269,10 @@ func (o *acceptorRecoveryOp) Wake(e *env.Env) {
 	}
 }
 
-// recordsOp fetches all Paxos records of a partition from another owner.
-type recordsOp struct {
-	id     uint64
-	peer   ring.NodeID
-	source feed.Source // see replica.SetSource
-	part   ring.Partition
-	epoch  uint64
-	next   []byte // first key of the next page
-	gen    uint64 // purge generation; must be the same in all pages, unless isRepair
-	known  uint64 // purge generation sent to the peer
-	// onlyWhole makes the transfer fail unless the peer can vote.
-	onlyWhole bool
-	// isRepair is set if the local acceptor votes already; see RepairRecords.
-	isRepair bool
-	pages    int
-	busy     bool // a page is being written
-	tries    int
-	due      time.Duration // of the next request; earlier wake-ups belong to earlier pages
-	last     bool
-	ended    func(p *recordsOp, hasAll bool)
-}
-
-const (
-	recordsTimeout = 500 * time.Millisecond
-	recordsTries   = 3 // timeouts after which the transfer fails
-)
-
-// pullRecords starts a recordsOp. ended is called once.
-func (lm *Mode) pullRecords(peer ring.NodeID, part ring.Partition, gen uint64,
-	ended func(*recordsOp, bool)) *recordsOp {
-	p := &recordsOp{id: lm.env.NewID(), peer: peer, part: part, epoch: lm.env.Place.Stamp(part),
-		source: lm.env.SourceOf(peer), known: gen, ended: ended}
-	lm.env.Begin(p.id, p)
-	p.ask(lm.env)
-	return p
-}
-
-func (p *recordsOp) ask(e *env.Env) {
-	e.Send(p.peer, env.ClassRequest, &env.Message{Kind: env.MsgRecords, ID: p.id, Part: p.part,
-		Key: p.next, Digest: p.known})
-	p.askIn(e, recordsTimeout)
-}
-
-func (p *recordsOp) askIn(e *env.Env, d time.Duration) {
-	p.due = e.Now.Since + d
-	e.WakeAt(p.id, p.due)
-}
-
-// isStale reports whether the partition's owners have changed since the transfer began. The pages
-// may then be incomplete, or belong to a partition that this node has deleted.
-func (p *recordsOp) isStale(e *env.Env) bool { return p.epoch != e.Place.Stamp(p.part) }
-
-// Wake repeats the request for a page that has not arrived.
-func (p *recordsOp) Wake(e *env.Env) {
-	switch {
-	case e.Now.Since < p.due:
-	case p.isStale(e) || p.tries >= recordsTries || !e.Reachable(p.peer):
-		p.end(e, false)
-	case p.busy:
-		p.askIn(e, recordsTimeout)
-	default:
-		p.tries++
-		p.ask(e)
-	}
-}
-
-func (p *recordsOp) end(e *env.Env, hasAll bool) {
-	e.End(p.id)
-	e.PersistTree(p.part)
-	p.ended(p, hasAll)
-}
-
 // hasStoredOwners reports whether the current owners of a partition are durable on this node. Until
 // then it may still accept writes for the previous owners, after a restart.
 func (lm *Mode) hasStoredOwners(part ring.Partition) bool {
 	return lm.env.Stored >= lm.env.Place.Stamp(part)
-}
-
-// recordsMessage handles a request for a page of records, or such a page.
-func (lm *Mode) recordsMessage(from ring.NodeID, m *env.Message) {
-	if m.Flags&env.FlagReply == 0 {
-		if !lm.hasStoredOwners(m.Part) {
-			return // the peer retries
-		}
-		lm.env.Do(&replica.Work{Kind: replica.WorkRecords, For: env.ForRecords, From: from,
-			ID: m.ID, Part: m.Part, Lower: bytes.Clone(m.Key),
-			Copies: &replica.RecordTransfer{Gen: m.Digest}})
-		return
-	}
-	p, ok := lm.env.Ops[m.ID].(*recordsOp)
-	if !ok || p.peer != from || p.busy || !bytes.Equal(m.Key, p.next) {
-		return
-	}
-	promise, err := cas.DecodePledge(m.Body)
-	mixesGenerations := !p.isRepair && p.pages > 0 && promise.Gen != p.gen
-	if err != nil || p.isStale(lm.env) || mixesGenerations || p.onlyWhole && !promise.Whole {
-		p.end(lm.env, false)
-		return
-	}
-	if p.isRepair && !promise.Whole { // the peer has no valid records to offer
-		p.end(lm.env, true)
-		return
-	}
-	p.gen, p.pages, p.tries, p.busy = promise.Gen, p.pages+1, 0, true
-	lm.env.NotePage(m.Entries)
-	lm.env.Throttle.ChargeTransfer(lm.env.Now.Since, env.EntriesBytes(m.Entries))
-	p.next, p.last = bytes.Clone(m.Upper), m.Flags&env.FlagMore == 0
-	w := &replica.Work{Kind: replica.WorkTakeRecords, For: env.ForAcceptorRecovery, ID: p.id,
-		Part: p.part, Entries: keepObjects(m.Entries),
-		Copies: &replica.RecordTransfer{Promise: promise}, Durability: lsm.Sync}
-	if p.isRepair {
-		w.Kind = replica.WorkTakeCopies
-		w.Lower = bytes.Clone(m.Key)
-	} else {
-		replica.SetSource(w, p.source)
-	}
-	lm.env.Do(w)
-}
-
-// keepObjects copies entries out of a message.
-func keepObjects(entries []replica.Entry) []replica.Entry {
-	mem, all := replica.Arena{}, slices.Clone(entries)
-	for i := range all {
-		all[i].Key, all[i].Object = mem.Copy(all[i].Key), mem.Copy(all[i].Object)
-	}
-	return all
-}
-
-// taken continues the transfer once a page is durable. Like anti-entropy, a repair does not wait
-// for a sync.
-func (p *recordsOp) taken(e *env.Env, w *replica.Work) {
-	switch {
-	case w.Result.Err != nil || p.isStale(e):
-		p.end(e, false)
-	case !w.Result.Durable && !p.isRepair:
-	case w.Result.Gen > 0: // the peer must read the page again in the local purge generation
-		p.known = w.Result.Gen
-		p.next = w.Lower
-		p.busy = false
-		p.ask(e)
-	case p.last:
-		p.end(e, true)
-	// Rebalancing and repair are throttled; recovering an acceptor is not.
-	case (p.onlyWhole || p.isRepair) && e.Throttle.Delay(e.Now.Since) > 0:
-		p.busy = false
-		p.askIn(e, e.Throttle.Delay(e.Now.Since))
-	default:
-		p.busy = false
-		p.ask(e)
-	}
-}
-
-// sendRecords sends a page of records to the owner that requested it.
-func (lm *Mode) sendRecords(w *replica.Work) {
-	if w.Result.Err != nil || w.Stamp != lm.env.Place.Stamp(w.Part) {
-		return
-	}
-	m := env.Message{Kind: env.MsgRecords, ID: w.ID, Flags: env.FlagReply, Part: w.Part,
-		Key: w.Lower, Upper: w.After, Body: w.Copies.Promise.AppendTo(nil),
-		Entries: w.Result.Entries}
-	if w.Result.More {
-		m.Flags |= env.FlagMore
-	}
-	lm.env.Throttle.ChargeTransfer(lm.env.Now.Since, env.EntriesBytes(m.Entries))
-	lm.env.Send(w.From, env.ClassBulk, &m)
-}
-
-func (lm *Mode) copiesMessage(from ring.NodeID, m *env.Message) {
-	lm.env.Do(&replica.Work{Kind: replica.WorkTakeCopies, For: env.ForCopies, From: from,
-		Part: m.Part, Entries: keepObjects(m.Entries),
-		Copies: &replica.RecordTransfer{Promise: cas.Pledge{Gen: m.Digest}}})
-}
-
-// copiesTaken acknowledges repaired records, or rejects them by sending the local purge generation.
-func (lm *Mode) copiesTaken(w *replica.Work) {
-	if w.Result.Err == nil {
-		lm.env.Counts.RepairsReceived += uint64(len(w.Entries))
-	}
-	if len(w.Entries) > 0 {
-		lm.env.Send(w.From, env.ClassRequest,
-			&env.Message{Kind: env.MsgWriteAck, Ack: env.AckOf(w.Result.Err)})
-	}
-	if w.Result.Gen > 0 {
-		lm.env.Send(w.From, env.ClassBulk, &env.Message{Kind: env.MsgCopies, Part: w.Part,
-			Digest: w.Result.Gen})
-	}
-}
-
-// TransferRecords fetches the Paxos records of a partition that is moving to this node. ended is
-// called once.
-func (lm *Mode) TransferRecords(from ring.NodeID, part ring.Partition, ended func(hasAll bool)) {
-	p := lm.pullRecords(from, part, 0, func(_ *recordsOp, hasAll bool) {
-		ended(hasAll && lm.env.Replica.CanVote(part))
-	})
-	p.onlyWhole = true
-}
-
-// RepairRecords fetches the Paxos records of a partition in which this node votes. They are applied
-// like those that anti-entropy sends; see cas.Pledge.Copy. ended is called once.
-func (lm *Mode) RepairRecords(from ring.NodeID, part ring.Partition, ended func(hasAll bool)) {
-	p := lm.pullRecords(from, part, 0, func(_ *recordsOp, hasAll bool) { ended(hasAll) })
-	p.isRepair = true
 }
 
 // GainedPartitions returns the partitions that were assigned to this node in this incarnation.

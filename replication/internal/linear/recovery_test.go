@@ -7,6 +7,7 @@ import (
 
 	"kvd/replication/cas"
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
 )
@@ -15,7 +16,9 @@ import (
 func recordRequests(s *sim.Cluster) map[ring.Partition]int {
 	requests := map[ring.Partition]int{}
 	s.OnSend = func(_ *sim.Node, message []byte) {
-		if m, _ := env.DecodeMessage(message); m.Kind == env.MsgRecords && m.Flags&env.FlagReply == 0 {
+		m, _ := env.DecodeMessage(message)
+		selection, _ := replica.DecodeSelection(m.Notes)
+		if m.Kind == env.MsgRecords || m.Kind == env.MsgPull && selection.Flags.Has(replica.NoObjects) {
 			requests[m.Part]++
 		}
 	}

@@ -8,7 +8,6 @@ import (
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/env"
-	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/simdisk"
@@ -111,7 +110,7 @@ func TestCorruptPartitionsDoNotBlockAntiEntropy(t *testing.T) {
 	good := version.Object{}.Update(nil, version.Sibling{
 		Dot: version.Dot{Actor: version.MakeActor(1, 1), Seq: 1},
 	}, version.KeepSiblings).AppendTo(nil)
-	const corrupt = 2 * repair.SyncParallel
+	const corrupt = min(128, ring.Partitions/2) // more than can be streamed at a time
 	for i := range ring.Partition(corrupt) {
 		for j, value := range [][]byte{good, []byte("damage")} {
 			s.Nodes[(int(i)+j)%2].Disk.Durable.Apply(simdisk.Pair{

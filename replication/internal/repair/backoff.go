@@ -16,7 +16,8 @@ type Backoff struct {
 	of map[ring.NodeID]*repairBackoff
 }
 
-// repairBackoff limits the repair traffic to one node, from hinted handoff and anti-entropy.
+// repairBackoff limits the repair traffic to one node, from hinted handoff and from the
+// anti-entropy of older releases (legacyExchange).
 //
 // While anti-entropy writes to the node are unacknowledged, no new round starts, because it would
 // send the same objects again. A node that rejects writes, usually because its disk is full, is

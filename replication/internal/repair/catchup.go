@@ -13,7 +13,7 @@ import (
 // A node that has lost its disk accepts writes long before it has recovered the writes that it once
 // acknowledged. Until it has caught up on a partition, its reads of that partition do not count
 // toward a quorum. It has caught up when, for each other owner, their Merkle trees have been equal
-// once or it has streamed that owner's data (stream.go). An owner that has itself started empty and
+// once or it has streamed that owner's data (Repairs). An owner that has itself started empty and
 // received nothing has no data to offer, so a new cluster serves immediately.
 //
 // An owner that is down is not awaited if this node and the owners that it has caught up with form
@@ -25,8 +25,6 @@ type CatchUp struct {
 	env          *env.Env
 	antiEntropy  *AntiEntropy
 	reports      Reports
-	backoff      *Backoff
-	streams      *Streams
 	verification *Verification
 
 	// awaited lists the replicas to catch up with before local reads of a partition count.
@@ -38,9 +36,6 @@ type CatchUp struct {
 	peerKeys map[ring.Partition]int
 	// announcedDisk is the disk that peers know to be complete; 0 while a new disk catches up.
 	announcedDisk uint64
-
-	pulling  bool          // tickBusy has a stream in progress
-	nextPull time.Duration // earliest time of the next tickBusy
 }
 
 // awaitedReplicas lists, by partition, the other replicas whose data this node has yet to receive.
@@ -130,76 +125,20 @@ func (cu *CatchUp) ReadsCount(part ring.Partition) bool {
 	return owners-len(left) > owners/2 && !slices.ContainsFunc(left, mayBeUp)
 }
 
-// busyAfterDiffering is how long a busy partition must have differed before it is streamed. Most
-// partitions have equal trees at least once within that time.
-const busyAfterDiffering = time.Second
-
-// tickBusy streams, one at a time, partitions that differ from another owner's and change
-// constantly. It also streams the data that this node awaits from a peer that rejects writes: that
-// peer lacks later writes, so their trees cannot become equal.
-func (cu *CatchUp) tickBusy() {
-	if cu.env.Now.Since < cu.nextPull || cu.env.Off.Trees {
-		return
-	}
-	cu.nextPull = cu.env.Now.Since + cu.env.Config.SyncInterval
-	lacksRoom := func(m ring.Member) bool { return cu.backoff.onlyDeletions(m.ID) }
-	anyRefuses := len(cu.backoff.of) > 0 || slices.ContainsFunc(cu.env.Place.Members, lacksRoom)
-	if cu.pulling || len(cu.antiEntropy.differs) == 0 && !anyRefuses {
-		return
-	}
-	var busy []peerPartition
-	for _, m := range cu.env.Place.Members {
-		l := cu.env.Links[m.ID]
-		if l == nil || !cu.env.IsResponsive(m.ID) {
-			continue
-		}
-		refusal := cu.backoff.of[m.ID]
-		isFull := refusal != nil && refusal.pause > 0 || lacksRoom(m)
-		for _, part := range cu.antiEntropy.shared[m.ID] {
-			at := peerPartition{m.ID, part}
-			if !cu.verification.wantsStream(at) && !cu.isUnreceived(at) {
-				continue
-			}
-			since, differs := cu.antiEntropy.differs[at]
-			if isFull || differs && cu.env.Now.Since >= since+busyAfterDiffering && cu.busy(part) {
-				busy = append(busy, at)
-			}
-		}
-	}
-	if len(busy) == 0 {
-		return
-	}
-	// Choose at random, so that a failing stream cannot starve the others.
-	cu.stream(busy[cu.env.Config.Rand.IntN(len(busy))])
+// isInDoubt reports whether this node needs evidence that it has a peer's data of a partition.
+func (cu *CatchUp) isInDoubt(at peerPartition) bool {
+	return cu.isUnreceived(at) || cu.verification.wantsStream(at)
 }
 
-// stream fetches what this node lacks of a peer's replica of a partition.
-func (cu *CatchUp) stream(at peerPartition) {
-	began := cu.env.Now.Since
-	cu.pulling = true
-	cu.streams.Pull(at.peer, at.part, func(hasAll bool) {
-		l := cu.env.Link(at.peer)
-		if !hasAll || !l.Up || l.Since > began { // writes may have been missed meanwhile
-			cu.streamEnded(false)
-			return
-		}
-		cu.markInSync(at.peer, at.part)
-		cu.verification.completeStream(at, began, cu.streamEnded)
-	})
-}
-
-// streamEnded lets the next stream start, without a pause if this one has succeeded.
-func (cu *CatchUp) streamEnded(ok bool) {
-	cu.pulling = false
-	if ok {
-		cu.nextPull = 0
+// streamed records that a stream has delivered all that a peer had at the time began.
+func (cu *CatchUp) streamed(at peerPartition, began time.Duration, hasRecords bool) {
+	if l := cu.env.Link(at.peer); !l.Up || l.Since > began {
+		return // writes may have been missed meanwhile
 	}
-}
-
-// busy reports whether a partition has just changed.
-func (cu *CatchUp) busy(part ring.Partition) bool {
-	quiet := cu.env.Now.WallMillis - cu.env.Replica.LastChange(part)
-	return quiet >= 0 && quiet < cu.env.Config.SettleTime.Milliseconds()
+	cu.markInSync(at.peer, at.part)
+	if hasRecords || cu.env.Level() < ring.Linearizable {
+		cu.verification.streamed(at, began)
+	}
 }
 
 // foundEqual records that a peer has the same Merkle roots for some partitions. Two unreadable
@@ -264,16 +203,11 @@ func (cu *CatchUp) announceDisk() {
 	}
 }
 
-// notePeerKeys takes the number of keys from the Merkle tree that another replica has sent.
-func (cu *CatchUp) notePeerKeys(part ring.Partition, leaves []ring.LeafSum) {
-	if len(cu.awaited[part]) == 0 {
-		return
+// notePeerKeys records the number of keys that another replica has of a partition.
+func (cu *CatchUp) notePeerKeys(part ring.Partition, keys int) {
+	if len(cu.awaited[part]) > 0 && keys > 0 {
+		cu.peerKeys[part] = max(cu.peerKeys[part], keys)
 	}
-	keys := 0
-	for _, leaf := range leaves {
-		keys += int(leaf.Count)
-	}
-	cu.peerKeys[part] = max(cu.peerKeys[part], keys)
 }
 
 // KeyProgress returns the number of keys on this node and an estimate of the final number. Keys are

@@ -14,3 +14,8 @@ func Backoffs(s *Services) map[ring.NodeID]*repairBackoff { return s.Backoff.of 
 
 // NextRetarget points to the time at which hint retargeting runs next.
 func NextRetarget(s *Services) *time.Duration { return &s.Handoff.nextRetarget }
+
+// Pull starts a stream of the ordinary objects of a partition.
+func (st *Streams) Pull(peer ring.NodeID, part ring.Partition, ended func(hasAll bool)) *pullOp {
+	return st.start(transfer{peer: peer, part: part}, func(o outcome) { ended(o.hasAll) })
+}

@@ -7,7 +7,6 @@ import (
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
-	"kvd/replication/version"
 )
 
 // Handoff performs hinted handoff to all nodes with pending hints, and retargets hints after the
@@ -169,7 +168,7 @@ func (hh *Handoff) workDone(w *replica.Work) {
 			h.deleteHint(hh.env, sentHint{part: e.Part, key: e.Key})
 			continue
 		}
-		if hh.backoff.onlyDeletions(h.node) && !hasDeletion(e.Object) {
+		if hh.backoff.onlyDeletions(h.node) && !replica.HasEncodedDeletion(e.Object) {
 			continue
 		}
 		id := hh.env.NewID()
@@ -183,11 +182,6 @@ func (hh *Handoff) workDone(w *replica.Work) {
 				Durability: env.DurabilityOfRepair, Key: e.Key, Object: e.Object})
 	}
 	h.windowDone(hh.env)
-}
-
-func hasDeletion(object []byte) bool {
-	o, err := version.DecodeObject(object)
-	return err == nil && replica.HasDeletion(&o)
 }
 
 // WriteAcked handles the target's response, and deletes the hint if the object was stored.

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -18,43 +19,14 @@ import (
 type Incoming struct {
 	env     *env.Env
 	streams *Streams
-	linear  Linear
 	reports Reports
 
 	epoch   uint64           // topology epoch for which the lists were made
 	todo    []ring.Partition // not yet examined
 	waiting []ring.Partition // no source is available
 	next    time.Duration    // when waiting is examined again
-	pulls   map[ring.Partition]*pullOp
+	pulls   map[ring.Partition]bool
 	failed  map[peerPartition]time.Duration // when a failed source may be retried
-	more    int                             // allowed streams beyond minPulls
-}
-
-// adapt adjusts the number of active streams after p has received the page m. These streams share
-// PullAhead, so their number grows only while one request suffices for a partition. It returns to
-// the minimum when a sender is throttled, which is unknown before its first page.
-func (in *Incoming) adapt(p *pullOp, m *env.Message) {
-	switch {
-	case m.Millis > 0:
-		in.more = 0
-	case !p.isNew:
-	case p.atEnd:
-		in.more = min(in.more+1, PullAhead/minPullBytes)
-	case !p.awaits && len(m.Entries) > 0:
-		in.more /= 2
-	}
-}
-
-// mayStart reports whether the concurrency limits allow a stream of a partition. Most streams of
-// partitions that are not new find equal Merkle roots, so they need no share of PullAhead. Streams
-// that only wait for an ingestion do not count.
-func (in *Incoming) mayStart(part ring.Partition) bool {
-	st := in.streams
-	most := min(max(st.ahead()/minPullBytes, minPulls), in.env.MaxTransfers())
-	if len(in.pulls)-st.parked >= most {
-		return false
-	}
-	return !in.isNew(part) || st.pulls < minPulls+in.more && !st.isQueueFull()
 }
 
 // isNew reports whether this node is about to stream a partition for the first time.
@@ -77,21 +49,20 @@ func (in *Incoming) tick() {
 	if in.env.Now.Since >= in.next {
 		in.todo, in.waiting, in.next = append(in.todo, in.waiting...), nil, env.Never
 	}
-	in.next = min(in.next, in.streams.tickIngest(len(in.todo) > 0))
 	// A member reports once it has connected to this node. Until then its pages would be lost, and
 	// this node could not tell whether it may ingest.
 	if len(in.todo) > 0 && in.env.Now.Since < startupWait && !in.reports.AllSupport(0) {
 		in.next = min(in.next, startupWait)
 		return
 	}
-	if len(in.pulls) == 0 {
-		in.more = 0
-	}
-	for len(in.todo) > 0 && in.mayStart(in.todo[0]) {
+	for len(in.todo) > 0 && in.streams.mayStart(in.isNew(in.todo[0])) {
 		part := in.todo[0]
+		if in.lacksVote(part) && in.env.Stored < in.env.Place.Stamp(part) {
+			return // storing the topology gives a new owner its vote
+		}
 		in.todo = in.todo[1:]
 		switch from, isDone := in.nextSource(part); {
-		case from != "":
+		case from != "" && !in.lacksVote(part):
 			in.streamFrom(part, from)
 		case !isDone:
 			in.waiting = append(in.waiting, part)
@@ -100,16 +71,24 @@ func (in *Incoming) tick() {
 	}
 }
 
-// list lists the partitions that this node may have to stream, and cancels streams whose
-// partition has other replicas by now. Data that has already been merged stays.
+// takesRecords reports whether the streams of a partition include its Paxos records. A previous
+// owner may have records that have been purged since.
+func (in *Incoming) takesRecords(part ring.Partition) bool {
+	move := in.env.Place.Move(part)
+	return in.env.Level() >= ring.Linearizable && move != nil && move.Moving()
+}
+
+// lacksVote reports whether a stream must wait for the recovery of the acceptor, which would drop
+// its records.
+func (in *Incoming) lacksVote(part ring.Partition) bool {
+	return in.takesRecords(part) && !in.env.Replica.CanVote(part)
+}
+
+// list lists the partitions that this node may have to stream.
 func (in *Incoming) list() {
-	for part := range ring.Partition(ring.Partitions) {
-		if p := in.pulls[part]; p != nil && p.isStale(in.env) {
-			p.end(in.env, false)
-		}
-	}
+	in.streams.cancelStale()
 	if in.pulls == nil {
-		in.pulls, in.failed = make(map[ring.Partition]*pullOp),
+		in.pulls, in.failed = make(map[ring.Partition]bool),
 			make(map[peerPartition]time.Duration)
 	}
 	maps.DeleteFunc(in.failed, func(_ peerPartition, until time.Duration) bool {
@@ -118,7 +97,7 @@ func (in *Incoming) list() {
 	in.epoch, in.todo, in.waiting, in.next = in.env.Place.Epoch, nil, nil, env.Never
 	for part := range ring.Partition(ring.Partitions) {
 		if in.env.Place.Move(part) != nil && in.env.Place.Writes(in.env.Self, part) &&
-			in.pulls[part] == nil {
+			!in.pulls[part] {
 			in.todo = append(in.todo, part)
 		}
 	}
@@ -129,15 +108,20 @@ func (in *Incoming) list() {
 }
 
 func (in *Incoming) streamFrom(part ring.Partition, from ring.NodeID) {
-	in.pulls[part] = in.pullMoving(from, part, func(hasAll bool) {
-		faulty := in.pulls[part].faulty
+	t := transfer{peer: from, part: part, isNew: in.isNew(part)}
+	if in.takesRecords(part) {
+		t.Flags = replica.WithRecords
+	}
+	in.pulls[part] = true
+	in.streams.start(t, func(o outcome) {
 		delete(in.pulls, part)
 		// Finish this partition first, so that its move can proceed.
 		in.todo = slices.Insert(in.todo, 0, part)
-		if hasAll {
+		// The first linearizable bucket may have been created meanwhile.
+		if o.hasAll && in.takesRecords(part) == t.Flags.Has(replica.WithRecords) {
 			in.reports.NoteStreamed(part, from)
 		} else {
-			in.reports.NoteFailed(part, faulty)
+			in.reports.NoteFailed(part, o.faulty)
 			in.failed[peerPartition{from, part}] = in.env.Now.Since + failedPause
 		}
 	})
@@ -184,20 +168,4 @@ func (in *Incoming) fastest(part ring.Partition, nodes []ring.NodeID) (best ring
 		}
 	}
 	return best
-}
-
-// pullMoving is Streams.Pull for a partition that is moving to this node: it also fetches the Paxos
-// records. From a previous owner it takes only ordinary objects, because that node may have records
-// that have been purged since.
-func (in *Incoming) pullMoving(from ring.NodeID, part ring.Partition, ended func(bool)) *pullOp {
-	p := in.streams.pull(from, part, in.isNew(part), func(hasAll bool) {
-		move := in.env.Place.Move(part)
-		if !hasAll || in.env.Level() < ring.Linearizable || move == nil || !move.Moving() {
-			ended(hasAll)
-			return
-		}
-		in.linear.TransferRecords(from, part, ended)
-	})
-	p.source = in.env.SourceOf(from)
-	return p
 }

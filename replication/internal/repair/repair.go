@@ -1,8 +1,10 @@
-// Package repair keeps the replicas of a partition complete and small, in the background. It
-// implements hinted handoff ([Handoff]), anti-entropy ([AntiEntropy]), catching up after a disk
-// loss ([CatchUp]), partition streaming ([Streams]), the data transfers of rebalancing ([Incoming],
-// [Cleanup]), tombstone garbage collection ([TombstoneGC]) and the purging of expired values
-// ([Expiry]). Each of these types owns its state; [Services] connects them.
+// Package repair keeps the replicas of a partition complete and small, in the background. Data
+// moves in two ways. Hinted handoff ([Handoff]) delivers the keys that a replica is known to have
+// missed. A partition stream ([Streams]) delivers whatever else it lacks, for anti-entropy
+// ([AntiEntropy], [Repairs]), the recovery of acceptors ([Recoveries]) and rebalancing ([Incoming],
+// [Cleanup]). The package also tracks what an empty disk awaits ([CatchUp]), and purges tombstones
+// ([TombstoneGC]) and expired values ([Expiry]). Each of these types owns its state; [Services]
+// connects them.
 //
 // # Hinted handoff
 //
@@ -14,14 +16,12 @@
 // # Anti-entropy
 //
 // About once per second, a node compares its Merkle trees with those of one peer. They compare one
-// hash over all shared partitions, then the roots, then the 256 leaves of each differing tree, and
-// finally the digests of the keys. A partition that changed in the last two seconds is skipped,
-// because the difference is probably a write in flight. A continuously written partition is still
-// compared, but less often.
+// hash over all shared partitions and then the roots, and the node streams each partition that
+// differs. A partition that changed in the last two seconds is skipped, because the difference is
+// probably a write in flight. A continuously written partition is still streamed, but less often.
 //
-// After an outage, matching trees confirm that the node's copy of a partition is complete; see
-// [Verification]. The trees of a continuously written partition may never match, so the node
-// instead streams the objects that it lacks, and then the Paxos records.
+// After an outage, matching trees or a complete stream confirm that the node's copy of a partition
+// is complete; see [Verification].
 //
 // # Tombstones
 //
@@ -34,6 +34,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 )
 
@@ -50,10 +51,8 @@ type Reports interface {
 	Send(to ring.NodeID)
 }
 
-// Linear moves, repairs and expires the keys of linearizable buckets. See linear.Mode.
+// Linear expires the keys of linearizable buckets. See linear.Mode.
 type Linear interface {
-	TransferRecords(from ring.NodeID, part ring.Partition, ended func(hasAll bool))
-	RepairRecords(from ring.NodeID, part ring.Partition, ended func(hasAll bool))
 	ExpireKey(part ring.Partition, key []byte)
 	IsExpiring(part ring.Partition, key []byte) bool
 }
@@ -68,11 +67,16 @@ type Services struct {
 	CatchUp      CatchUp
 	Verification Verification
 	Streams      Streams
+	Recoveries   Recoveries
+	Repairs      Repairs
 	Incoming     Incoming
 	Cleanup      Cleanup
 	TombstoneGC  TombstoneGC
 	Expiry       Expiry
 
+	sender        streamSender
+	legacy        legacyExchange
+	nextIngest    time.Duration
 	nextRateCheck time.Duration
 }
 
@@ -81,14 +85,21 @@ func (s *Services) Init(e *env.Env, r Reports, l Linear) {
 	s.env = e
 	s.Handoff = Handoff{env: e, backoff: &s.Backoff, targets: make(map[ring.NodeID]*targetHandoff)}
 	s.AntiEntropy = AntiEntropy{env: e, handoff: &s.Handoff, backoff: &s.Backoff,
-		catchUp: &s.CatchUp}
+		catchUp: &s.CatchUp, streams: &s.Streams, repairs: &s.Repairs}
+	s.legacy = legacyExchange{env: e, backoff: &s.Backoff, catchUp: &s.CatchUp}
 	s.Backoff = Backoff{env: e, of: make(map[ring.NodeID]*repairBackoff)}
-	s.CatchUp = CatchUp{env: e, antiEntropy: &s.AntiEntropy, reports: r, backoff: &s.Backoff,
-		streams: &s.Streams, verification: &s.Verification}
-	s.Verification = Verification{env: e, antiEntropy: &s.AntiEntropy, linear: l,
+	s.CatchUp = CatchUp{env: e, antiEntropy: &s.AntiEntropy, reports: r,
+		verification: &s.Verification}
+	s.Verification = Verification{env: e, antiEntropy: &s.AntiEntropy,
 		unverified: awaitedReplicas{}, lostContact: make(map[ring.NodeID]uint32)}
-	s.Streams = Streams{env: e, incoming: &s.Incoming, reports: r}
-	s.Incoming = Incoming{env: e, streams: &s.Streams, linear: l, reports: r}
+	s.Streams = Streams{env: e, reports: r, pageBytes: assumedPageBytes,
+		announced: make(map[ring.NodeID]bool), lastPage: make(map[ring.NodeID]time.Duration)}
+	s.sender = streamSender{env: e, reports: r, reading: make(map[streamID]bool)}
+	s.Recoveries = Recoveries{env: e, streams: &s.Streams}
+	s.Repairs = Repairs{env: e, streams: &s.Streams, catchUp: &s.CatchUp,
+		pending: make(map[ring.Partition]bool), filled: make(map[ring.Partition]bool),
+		failed: make(map[peerPartition]time.Duration)}
+	s.Incoming = Incoming{env: e, streams: &s.Streams, reports: r}
 	s.Cleanup = Cleanup{env: e, reports: r}
 	s.TombstoneGC = TombstoneGC{env: e}
 	s.Expiry = Expiry{env: e, linear: l, next: sweepPhase(e.Self)}
@@ -103,18 +114,51 @@ func (s *Services) Routes() env.Routes {
 	ae, gc, st := &s.AntiEntropy, &s.TombstoneGC, &s.Streams
 	return env.Routes{
 		Messages: env.MessageHandlers{
-			env.MsgSummary: ae.message, env.MsgRoots: ae.message, env.MsgLeaves: ae.message,
-			env.MsgDigests: ae.message, env.MsgWant: ae.message,
+			env.MsgSummary: ae.message, env.MsgRoots: ae.message,
+			env.MsgLeaves: s.legacy.compareLeaves, env.MsgWant: s.legacy.want,
+			env.MsgRecords: s.legacyRecords,
 			env.MsgCollect: gc.message, env.MsgCollected: gc.message, env.MsgPurge: gc.message,
-			env.MsgPull: st.peerPull, env.MsgPulled: st.pulled, env.MsgPulledCold: st.pulled,
+			env.MsgPull: s.sender.pull, env.MsgPulled: st.pulled, env.MsgPulledCold: st.pulled,
 		},
 		Work: env.WorkHandlers{
 			env.ForHandoff: s.Handoff.workDone, env.ForRetarget: s.Handoff.hintsRetargeted,
-			env.ForSync: ae.workDone, env.ForCollect: gc.workDone, env.ForRelist: gc.relisted,
-			env.ForPull: st.workDone, env.ForLeaving: s.Cleanup.pageDeleted,
-			env.ForExpiry: s.Expiry.sweepStepDone,
+			env.ForSync: s.syncWorkDone, env.ForCollect: gc.workDone, env.ForRelist: gc.relisted,
+			env.ForPull: s.streamWorkDone, env.ForUrgentPull: s.streamWorkDone,
+			env.ForLeaving: s.Cleanup.pageDeleted,
+			env.ForExpiry:  s.Expiry.sweepStepDone,
 		},
 	}
+}
+
+func (s *Services) syncWorkDone(w *replica.Work) {
+	if w.Kind == replica.WorkBuild {
+		s.AntiEntropy.built(w)
+	} else {
+		s.legacy.workDone(w)
+	}
+}
+
+func (s *Services) streamWorkDone(w *replica.Work) {
+	switch w.Kind {
+	case replica.WorkLacking:
+		s.sender.sendPage(w)
+	case replica.WorkRecords:
+		s.sender.sendLegacyRecords(w)
+	default:
+		s.Streams.workDone(w)
+	}
+}
+
+// tickStreams starts the streams that are waiting, the most urgent first.
+func (s *Services) tickStreams() {
+	hasMore := len(s.Recoveries.todo)+len(s.Repairs.fills)+len(s.Incoming.todo) > 0
+	s.nextIngest = s.Streams.tickIngest(hasMore)
+	if len(s.Streams.running) == 0 {
+		s.Streams.more = 0
+	}
+	s.Recoveries.tick()
+	s.Repairs.tick()
+	s.Incoming.tick()
 }
 
 // Tick runs the periodic tasks, except that of Expiry, which follows the clock comparison.
@@ -124,8 +168,7 @@ func (s *Services) Tick() {
 	s.AntiEntropy.tick()
 	s.followRateSettings()
 	s.Verification.tick()
-	s.CatchUp.tickBusy()
-	s.Incoming.tick()
+	s.tickStreams()
 	s.Cleanup.tick()
 	s.TombstoneGC.tick()
 }
@@ -133,12 +176,13 @@ func (s *Services) Tick() {
 // NextWake returns the latest time at which a subsystem needs a tick.
 func (s *Services) NextWake() time.Duration {
 	return min(s.AntiEntropy.next, s.TombstoneGC.next, s.Incoming.next, s.Cleanup.next,
-		s.Expiry.nextWake())
+		s.nextIngest, s.Expiry.nextWake())
 }
 
 // LinkDown records that the connection to a peer has ended.
 func (s *Services) LinkDown(id ring.NodeID) {
 	s.CatchUp.env.Link(id).ReleaseStale = true // it may return with another version
+	delete(s.Streams.announced, id)
 	s.Verification.noteLostContact(id)
 	s.TombstoneGC.resetAllUp()
 }
@@ -148,6 +192,8 @@ func (s *Services) MembersChanged(removed []ring.NodeID, anyAdded bool) {
 	for _, id := range removed {
 		delete(s.AntiEntropy.shared, id)
 		delete(s.AntiEntropy.nextLowSpaceRound, id)
+		delete(s.Streams.announced, id)
+		delete(s.Streams.lastPage, id)
 		delete(s.Backoff.of, id)
 		delete(s.Verification.lostContact, id)
 	}
@@ -170,8 +216,7 @@ func (s *Services) OwnersChanged(part ring.Partition, was, is []ring.NodeID) {
 
 // PlacementApplied completes a series of calls to OwnersChanged.
 func (s *Services) PlacementApplied() {
-	if ae := &s.AntiEntropy; !ae.building() || ae.round.peer != "" {
-		ae.round = nil // it may cover partitions that are no longer shared
-	}
+	clear(s.AntiEntropy.rounds) // they may cover partitions that are no longer shared
+	clear(s.Repairs.failed)
 	s.env.Replica.SetCatchingUp(len(s.CatchUp.awaited) > 0)
 }

@@ -17,10 +17,12 @@ func TestIngestionAvoidsGapsButNotForStalledStream(t *testing.T) {
 		incomplete pullOp
 		want       []ring.Partition
 	}{
-		"keeps the end":    {pullOp{part: 4, progress: now, awaits: true}, []ring.Partition{3, 1, 2}},
-		"awaits a page":    {pullOp{part: 2, progress: now, awaits: true}, nil},
-		"a paused stream":  {pullOp{part: 2, progress: now}, []ring.Partition{3, 1, 5, 2}},
-		"a stalled stream": {pullOp{part: 2, progress: now - maxGapWait, awaits: true}, []ring.Partition{3, 1, 5, 2}},
+		"keeps the end": {pullOp{transfer: transfer{part: 4}, progress: now, awaits: true},
+			[]ring.Partition{3, 1, 2}},
+		"awaits a page":   {pullOp{transfer: transfer{part: 2}, progress: now, awaits: true}, nil},
+		"a paused stream": {pullOp{transfer: transfer{part: 2}, progress: now}, []ring.Partition{3, 1, 5, 2}},
+		"a stalled stream": {pullOp{transfer: transfer{part: 2}, progress: now - maxGapWait, awaits: true},
+			[]ring.Partition{3, 1, 5, 2}},
 	} {
 		st := Streams{env: &env.Env{Now: env.Instant{Since: now}}, filling: []*pullOp{&c.incomplete}}
 		for _, part := range []ring.Partition{3, 1, 5, 2} {

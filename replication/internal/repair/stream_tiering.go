@@ -9,8 +9,8 @@ import (
 
 // flagsRemote reports whether a page should flag its remote objects. A page that omits most of the
 // data that was read does not, because it says nothing about the keys between its entries.
-func (st *Streams) flagsRemote(w *replica.Work) bool {
-	return st.env.Replica.HasRemoteTables() && st.reports.HasTier(w.From) &&
+func (ss *streamSender) flagsRemote(w *replica.Work) bool {
+	return ss.env.Replica.HasRemoteTables() && ss.reports.HasTier(w.From) &&
 		2*env.EntriesBytes(w.Result.Entries) > w.Result.Read
 }
 

@@ -12,7 +12,7 @@ import (
 
 // Verification tracks the partitions in which this node may have missed writes of any bucket type.
 // Health checks depend on it, and no request does. Pending hints are not enough evidence, because
-// linearizable writes leave none, and other writes leave none after a long outage.
+// writes leave none after a long outage, or if their coordinator fails.
 //
 // Every outage makes partitions unverified: a restart, a pause of the process, a disk that refused
 // writes, or the loss of contact with a running peer. A partition is verified against a peer when
@@ -21,7 +21,6 @@ import (
 type Verification struct {
 	env         *env.Env
 	antiEntropy *AntiEntropy
-	linear      Linear
 
 	unverified awaitedReplicas
 	// lostContact has the incarnation that a peer had when contact was lost. A peer that returns
@@ -131,21 +130,9 @@ func (v *Verification) wantsStream(at peerPartition) bool {
 		(v.env.Level() < ring.Linearizable || v.env.Replica.CanVote(at.part))
 }
 
-// completeStream fetches the Paxos records, which a partition stream omits, after a stream that
-// began at the given time has delivered all other objects. ended is called once.
-func (v *Verification) completeStream(at peerPartition, began time.Duration, ended func(ok bool)) {
-	finish := func(hasAll bool) {
-		if hasAll && v.outageEnd <= began {
-			v.unverified.received(at.peer, []ring.Partition{at.part})
-		}
-		ended(hasAll)
-	}
-	switch {
-	case !v.wantsStream(at):
-		ended(true)
-	case v.env.Level() < ring.Linearizable:
-		finish(true)
-	default:
-		v.linear.RepairRecords(at.peer, at.part, finish)
+// streamed records that a stream has delivered all that a peer had at the time began.
+func (v *Verification) streamed(at peerPartition, began time.Duration) {
+	if v.outageEnd <= began {
+		v.unverified.received(at.peer, []ring.Partition{at.part})
 	}
 }

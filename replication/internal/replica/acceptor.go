@@ -251,7 +251,7 @@ func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, promise cas.Pl
 	err := a.objects.applyChanges(w, b, changes)
 	if IsVisible(err) {
 		a.parts[w.Part].update(promise)
-		a.objects.written.Add(uint64(len(changes)))
+		a.objects.countWrites(w, len(changes))
 		a.trees.commit(w.Part, changes, w.WallMillis)
 		for i := range changes {
 			if cas.IsCommitKey(changes[i].key) {

@@ -39,7 +39,9 @@ func TestLearnedPurgeGenerationSurvivesRestart(t *testing.T) {
 		return w
 	}
 	restart()
-	r.Do(&replica.Work{Kind: replica.WorkRecords, Copies: &replica.RecordTransfer{Gen: 7}}) // raises it in memory
+	page := &replica.Work{Kind: replica.WorkLacking}
+	replica.StreamOf(page).Gen = 7
+	r.Do(page) // raises it in memory
 	first := learn(7, true)
 	learn(7, true) // the first sync has not finished
 	r.MarkResponseDurable(first)

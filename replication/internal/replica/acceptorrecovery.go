@@ -10,79 +10,51 @@ import (
 )
 
 // Paxos records are not copied like other objects. A record from another owner is not a vote, and
-// its key may have been deleted and purged here in the meantime. Partition streaming therefore
-// skips them, and anti-entropy sends them together with the sender's purge generation.
+// its key may have been deleted and purged here in the meantime. Streams and hints therefore carry
+// the sender's purge generation.
 
 // RecordTransfer holds the parameters of a transfer of Paxos records between owners.
 type RecordTransfer struct {
-	Gen     uint64     // purge generation known to the requester
+	Gen     uint64     // unused; see Selection.Gen
 	Promise cas.Pledge // the sender's, read before the records
 	Round   uint64     // for WorkComplete: the round that the other owners have closed
 }
 
-// recordPage reads a page of a partition's Paxos records, starting at w.Lower. It sets w.After to
-// the start of the next page, if there is one.
-func (a *acceptor) recordPage(w *Work) error {
-	p := a.objects.lock(w.Part)
-	promise := a.parts[w.Part].promise
-	promise.Gen = max(promise.Gen, w.Copies.Gen)
-	a.parts[w.Part].set(promise)
-	p.mu.Unlock()
-	w.Copies.Promise = promise
-	size, mem := 0, Arena{}
-	return a.objects.eachRecord(w.Part, w.Lower, func(key, object []byte) (more bool, err error) {
-		n := len(key) + len(object) + MaxEntryOverhead
-		if size += n; size > PageBytes && len(w.Result.Entries) > 0 {
-			w.After, w.Result.More = bytes.Clone(key), true
-			return false, nil
-		}
-		w.Result.Entries = append(w.Result.Entries,
-			Entry{Part: w.Part, Key: mem.Copy(key), Object: mem.Copy(object)})
-		return true, nil
-	})
+// promiseInGeneration returns the promise of a partition, after raising its purge generation to at
+// least gen.
+func (a *acceptor) promiseInGeneration(part ring.Partition, gen uint64) cas.Pledge {
+	p := a.objects.lock(part)
+	defer p.mu.Unlock()
+	promise := a.parts[part].promise
+	promise.Gen = max(promise.Gen, gen)
+	a.parts[part].update(promise)
+	return promise
 }
 
-// eachRecord calls fn for the commit record of a partition and then for the objects of all its
-// linearizable buckets, starting at the key from, until fn returns false. fn must accept the first
-// object that it is given, because from cannot name the commit record.
-func (st *objectStore) eachRecord(part ring.Partition, from []byte,
-	fn func(key, object []byte) (more bool, err error)) error {
-	if len(from) == 0 {
-		o, object, err := st.read(part, cas.CommitKey(part))
-		if err == nil && object != nil && !IsLegacy(cas.CommitKey(part), o) {
-			_, err = fn(cas.CommitKey(part), object)
-		}
-		if err != nil {
-			return err
-		}
+// receiveStreamed applies the records of a page, unless its stream excludes them.
+func (a *acceptor) receiveStreamed(page *Work, records []Entry) error {
+	s := page.stream
+	w := *page
+	w.Entries = records
+	w.Copies = &RecordTransfer{Promise: s.Header.Promise}
+	switch {
+	case !s.Flags.Has(WithRecords):
+		return nil
+	case !s.Flags.Has(ForRepair):
+		w.Kind = WorkTakeRecords
+		return a.receiveRecords(&w)
+	case len(records) == 0 || !s.Header.Promise.Whole: // a sender that cannot vote has none to offer
+		return nil
 	}
-	rules, resume := st.rules.Load(), true
-	first := string(ring.BucketOf(from))
-	for _, name := range rules.Buckets() {
-		if !rulesOf(rules.Rule(name).Policy).paxos || len(from) > 0 && name < first {
-			continue
-		}
-		start := from
-		if name != first {
-			start = nil
-		}
-		err := st.eachInBucket(name, part, start, func(key, object []byte) (more bool, err error) {
-			resume, err = fn(key, object)
-			return resume, err
-		})
-		if err != nil || !resume {
-			return err
-		}
-	}
-	return nil
+	w.Kind = WorkTakeCopies
+	err := a.repairRecords(&w)
+	s.IsIncomplete = s.IsIncomplete || w.Result.Gen > 0
+	return err
 }
 
-// receiveRecords applies a page of another owner's records, and its promise, to a recovering
-// acceptor.
+// receiveRecords applies another owner's records, and its promise, to an acceptor that is
+// recovering or is about to become an owner.
 func (a *acceptor) receiveRecords(w *Work) error {
-	if err := a.objects.markStreamed(w.WallMillis, w); err != nil {
-		return err
-	}
 	return a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		state := &a.parts[w.Part]
 		if a.objects.isStale(w) {
@@ -190,13 +162,26 @@ func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 // restored disk or from an unfinished recovery may have been deleted and purged on the other
 // owners.
 func (a *acceptor) dropRecords(w *Work) error {
-	err := a.objects.eachRecord(w.Part, nil, func(key, _ []byte) (bool, error) {
-		w.Entries = append(w.Entries, Entry{Key: bytes.Clone(key)})
-		return true, nil
-	})
-	if err != nil || len(w.Entries) == 0 {
-		return err
+	for {
+		it := a.objects.records(w.Part, w.Lower, nil)
+		w.Entries = w.Entries[:0]
+		for size := 0; size < PageBytes && it.Next(); {
+			if key := it.Key()[DataHeadBytes:]; a.objects.isRecord(key, it.Value()) {
+				size += len(key) + MaxEntryOverhead
+				w.Entries = append(w.Entries, Entry{Key: bytes.Clone(key)})
+			}
+		}
+		if err := it.Close(); err != nil || len(w.Entries) == 0 {
+			return err
+		}
+		if err := a.dropEntries(w); err != nil {
+			return err
+		}
+		w.Lower = w.lastKey()
 	}
+}
+
+func (a *acceptor) dropEntries(w *Work) error {
 	return a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		promise := a.parts[w.Part].promise
 		if promise.Whole {

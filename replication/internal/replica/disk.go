@@ -117,7 +117,7 @@ func addsData(w *Work, changes []change) bool {
 		return !w.OnlyDeletions && !HasDeletion(&w.Object)
 	}
 	for i := range changes {
-		if changes[i].addsData(w.Kind == WorkTake) {
+		if changes[i].addsData(w.Kind == WorkTake && !w.isRepair) {
 			return true
 		}
 	}
@@ -126,7 +126,7 @@ func addsData(w *Work, changes []change) bool {
 
 // addsData is false for a deletion, even if it rewrites the siblings that it does not cover. It may
 // also bring a sibling that this replica has missed, provided that the object does not grow. A
-// stream gets no such exception, because hints and anti-entropy deliver these deletions.
+// move gets no such exception, because hints and anti-entropy deliver these deletions.
 func (c *change) addsData(isStreamed bool) bool {
 	if cas.IsCommitKey(c.key) {
 		rec, _ := cas.RecordOf(c.next)

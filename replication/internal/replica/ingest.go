@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"kvd/lsm"
+	"kvd/replication/cas"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -19,8 +20,8 @@ import (
 //
 //  1. Without any lock, the pages are validated and written to tables as if no key existed here.
 //  2. The partitions are locked. The few keys that do exist, mostly from live writes, are merged
-//     with the streamed objects. The results, the corrections of the indexes, the incarnations and
-//     the Merkle trees go into an overlay, which overrides the tables.
+//     with the streamed objects. The results, the corrections of the indexes, the incarnations, the
+//     Paxos promises and the Merkle trees go into an overlay, which overrides the tables.
 //  3. The store commits the tables and the overlay atomically, and the partitions are unlocked.
 //
 // A page that is unusual in any way is left to a WorkTake, which also reports its errors.
@@ -40,20 +41,22 @@ var errOutdated = errors.New("the topology changed during the ingestion")
 // ingestion is the execution of one WorkIngest.
 type ingestion struct {
 	*writer
-	work    *Work
-	rules   string              // the bucket rules under which the pages were validated
-	pages   []ingestedPage      // in key order, without overlaps
-	parts   []*ingestedPart     // ascending
-	expiry  map[uint32][]*Entry // the objects that expire, by minute and in key order
-	arena   version.Arena
-	dots    version.Clock // one dot of each actor
-	locked  int           // parts[:locked] are locked
-	learned []version.Actor
+	acceptor *acceptor
+	work     *Work
+	rules    string              // the bucket rules under which the pages were validated
+	pages    []ingestedPage      // in key order, without overlaps
+	parts    []*ingestedPart     // ascending
+	expiry   map[uint32][]*Entry // the objects that expire, by minute and in key order
+	arena    version.Arena
+	dots     version.Clock // one dot of each actor
+	locked   int           // parts[:locked] are locked
+	learned  []version.Actor
 }
 
 type ingestedPage struct {
 	*Work
 	bytes int
+	last  cas.At // highest position of its Paxos records
 }
 
 // ingestedPart is the effect of an ingestion on one partition.
@@ -61,16 +64,19 @@ type ingestedPart struct {
 	part    ring.Partition
 	change  ring.Tree // to be joined with the Merkle tree
 	deleted [][]byte  // keys of the tombstones
+	promise cas.Pledge
+	commit  cas.Record // the commit record, if a page has it
 }
 
 // ingestPages executes a WorkIngest. It sets Result.Changed in the pages that it has durably
 // stored. The other pages have had no visible effect.
-func (wr *writer) ingestPages(w *Work) error {
+func (r *Replica) ingestPages(w *Work) error {
+	wr := &r.writer
 	if err := wr.objects.checkRoomForRepair(); err != nil {
 		return err
 	}
-	in := &ingestion{writer: wr, work: w, rules: wr.objects.rules.Load().String(),
-		expiry: make(map[uint32][]*Entry)}
+	in := &ingestion{writer: wr, acceptor: &r.acceptor, work: w,
+		rules: wr.objects.rules.Load().String(), expiry: make(map[uint32][]*Entry)}
 	pages := slices.DeleteFunc(slices.Clone(w.Pages), func(p *Work) bool {
 		return len(p.Entries) == 0
 	})
@@ -113,13 +119,14 @@ func (in *ingestion) add(page *Work) {
 		previous = in.pages[len(in.pages)-1].lastKey()
 	}
 	expiry, dots := map[uint32][]*Entry{}, in.dots
+	last := cas.At(0)
 	for i := range page.Entries {
 		in.work.yield()
 		in.arena.Reset()
 		e := &page.Entries[i]
 		o, err := in.arena.DecodeObject(e.Object)
 		if err != nil || !o.Fits() || bytes.Compare(e.Key, previous) <= 0 ||
-			!rulesOf(in.objects.policy(e.Key)).merges {
+			!in.accepts(page, e.Key, o) {
 			return
 		}
 		previous = e.Key
@@ -128,8 +135,15 @@ func (in *ingestion) add(page *Work) {
 		if minute := ExpiryMinute(o.NextExpiry()); minute > 0 {
 			expiry[minute] = append(expiry[minute], e)
 		}
-		if o.Deleted() {
+		if isPurgeable(e.Key, &o) {
 			part.deleted = append(part.deleted, e.Key)
+		}
+		if rec, isRecord := cas.RecordOf(o); isRecord {
+			last = max(last, rec.At)
+			if cas.IsCommitKey(e.Key) {
+				part.commit = rec
+			}
+			continue
 		}
 		for _, d := range o.Clock.Writes() {
 			if d.Seq = 1; !dots.Covers(d) {
@@ -137,7 +151,7 @@ func (in *ingestion) add(page *Work) {
 			}
 		}
 	}
-	in.pages, in.dots = append(in.pages, ingestedPage{page, size}), dots
+	in.pages, in.dots = append(in.pages, ingestedPage{page, size, last}), dots
 	for minute, entries := range expiry {
 		in.expiry[minute] = append(in.expiry[minute], entries...)
 	}
@@ -148,6 +162,25 @@ func (in *ingestion) add(page *Work) {
 	known := in.parts[len(in.parts)-1]
 	known.change.Join(&part.change)
 	known.deleted = append(known.deleted, part.deleted...)
+	if part.commit.At != 0 {
+		known.commit = part.commit
+	}
+}
+
+// accepts reports whether a streamed object can be stored as it is, provided that its key is new.
+func (in *ingestion) accepts(page *Work, key []byte, o version.Object) bool {
+	rules := rulesOf(in.objects.policy(key))
+	if !rules.paxos {
+		return rules.merges
+	}
+	rec, isRecord := cas.RecordOf(o)
+	return isRecord && coversSender(page) && in.objects.checkCommit(key, &rec) == nil
+}
+
+// coversSender reports whether the acceptor takes over the records and the promise of a page.
+func coversSender(page *Work) bool {
+	flags := StreamOf(page).Flags
+	return flags.Has(WithRecords) && !flags.Has(ForRepair)
 }
 
 func (w *Work) lastKey() []byte { return w.Entries[len(w.Entries)-1].Key }
@@ -249,12 +282,17 @@ func (in *ingestion) writeOverlay(b *lsm.Batch) error {
 				b.Put(TombstoneKey(p.part, key), nil)
 			}
 		}
+		p.promise = in.acceptor.parts[p.part].promise
 		for ; len(pages) > 0 && pages[0].Part == p.part; pages = pages[1:] {
 			if in.objects.isStale(pages[0].Work) {
 				return errOutdated
 			}
 			if err := in.mergeLocal(b, p, pages[0].Work); err != nil {
 				return err
+			}
+			if coversSender(pages[0].Work) {
+				p.promise.Cover(pages[0].stream.Header.Promise, pages[0].last)
+				in.acceptor.putPromise(b, p.part, &p.promise)
 			}
 		}
 		in.stageTree(b, p)
@@ -282,8 +320,14 @@ func (in *ingestion) mergeObject(b *lsm.Batch, p *ingestedPart, e *Entry, stored
 	if err != nil {
 		return err
 	}
+	if _, isRecord := cas.RecordOf(old); !isRecord && in.objects.isPaxos(e.Key) {
+		return errOutdated // a WorkTake knows the rules for a legacy object
+	}
 	theirs, _ := version.DecodeObject(e.Object) // add has validated it
 	next := version.Merge(old, theirs, in.objects.policy(e.Key))
+	if cas.IsCommitKey(e.Key) {
+		p.commit, _ = cas.RecordOf(next)
+	}
 	if !next.Fits() {
 		return wire.ErrTooManySiblings
 	}
@@ -315,6 +359,10 @@ func (in *ingestion) stageTree(b *lsm.Batch, p *ingestedPart) {
 func (in *ingestion) commit() {
 	in.peers.learn(in.learned)
 	for _, p := range in.parts {
+		in.acceptor.parts[p.part].update(p.promise)
+		if p.commit.At != 0 {
+			in.acceptor.parts[p.part].noteCommit(&p.commit)
+		}
 		s := &in.trees.parts[p.part]
 		s.mu.Lock()
 		s.changedAt, s.rootValid = in.work.WallMillis, false

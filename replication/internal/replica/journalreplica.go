@@ -18,22 +18,18 @@ import (
 // JournalOf returns the journal of a replica.
 func JournalOf(r *Replica) *Journal { return &r.objects.journal }
 
-// SetSource records the disk from which w stores streamed data. The journal then gets one marker
-// instead of an entry for each key, so that a move does not repeat every key to the watchers.
-func SetSource(w *Work, s feed.Source) { w.source = s }
-
 // isMarked reports whether markers stand for the changes of w. An acceptor that drops its records
 // is about to stream them.
-func (w *Work) isMarked() bool { return w.source != (feed.Source{}) || w.Kind == WorkDropRecords }
+func (w *Work) isMarked() bool { return w.hasSource() || w.Kind == WorkDropRecords }
 
 // markStreamed writes the markers for the given work.
 func (st *objectStore) markStreamed(wallMillis int64, all ...*Work) error {
 	var markers []feed.Entry
 	for _, w := range all {
-		if w.source != (feed.Source{}) {
+		if w.hasSource() {
 			var parts feed.Set
 			parts.Add(w.Part)
-			markers = append(markers, feed.NewMarker(wallMillis, w.source, parts))
+			markers = append(markers, feed.NewMarker(wallMillis, w.stream.Source, parts))
 		}
 	}
 	return st.journal.Mark(markers...)

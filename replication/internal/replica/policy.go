@@ -8,8 +8,6 @@ type storageRules struct {
 	// merges is true if client writes and copies from other replicas are merged into the stored
 	// object. Otherwise writer rejects them with ErrBucketClosed.
 	merges bool
-	// streams is true if partition streaming copies the objects.
-	streams bool
 	// paxos is true if the objects are Paxos records, which only acceptor writes. The partition
 	// leader deletes an expired record. A tombstone passes its check only if the acceptor's state
 	// is complete, and purging it advances the acceptor's purge generation.
@@ -17,10 +15,10 @@ type storageRules struct {
 }
 
 var policyRules = [...]storageRules{
-	version.KeepSiblings:   {merges: true, streams: true},
-	version.LastWriterWins: {merges: true, streams: true},
-	version.Linearizable:   {paxos: true}, // not streamed: see acceptorrecovery.go
-	version.Closed:         {streams: true},
+	version.KeepSiblings:   {merges: true},
+	version.LastWriterWins: {merges: true},
+	version.Linearizable:   {paxos: true},
+	version.Closed:         {},
 }
 
 // rulesOf returns the storage rules of a policy. It treats an unknown policy like Closed.

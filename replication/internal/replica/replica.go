@@ -82,7 +82,7 @@ func (r *Replica) do(w *Work) (sync bool, err error) {
 	case WorkHint:
 		err = r.writer.storeHints(w)
 	case WorkTake:
-		err = r.writer.receivePage(w)
+		err = r.receivePage(w)
 	case WorkCheck:
 		err = r.tombstones.check(w)
 	case WorkLeave:
@@ -122,15 +122,15 @@ func (r *Replica) doWithoutSync(w *Work) error {
 		return r.objects.checkRead(w, r.objects.readOne(w))
 	case WorkScan, WorkScanDigest:
 		return r.objects.checkRead(w, r.objects.scan(w))
-	case WorkLacking:
-		return r.objects.checkRead(w, r.objects.missingPage(w))
+	case WorkLacking, WorkRecords:
+		return r.objects.checkRead(w, r.readPage(w))
 	case WorkDigests, WorkObjects:
 		w.Result.Gen = r.acceptor.parts[w.Part].gen.Load()
 		return r.objects.leafPage(w)
 	case WorkSums:
 		return r.hashObjects(w)
 	case WorkIngest: // it is durable on return
-		return r.writer.ingestPages(w)
+		return r.ingestPages(w)
 	case WorkEmpty:
 		return r.objects.purgeExpired(w)
 	case WorkHolding:
@@ -155,8 +155,6 @@ func (r *Replica) doWithoutSync(w *Work) error {
 		return r.tombstones.purge(w)
 	case WorkRelist:
 		return r.tombstones.reindexPartition(w)
-	case WorkRecords:
-		return r.acceptor.recordPage(w)
 	case WorkTakeCopies:
 		return r.acceptor.repairRecords(w)
 	case WorkDropRecords:
@@ -168,7 +166,9 @@ func (r *Replica) doWithoutSync(w *Work) error {
 	case WorkIncarnation:
 		return r.incarnation.confirm(w.Number)
 	case WorkCaughtUp: // the deletion cannot become durable before the data that preceded it
-		return remove(r.objects.store, catchingUpKey)
+		var b lsm.Batch
+		b.Delete(catchingUpKey)
+		return ApplySynced(r.objects.store, &b)
 	}
 	return nil
 }

@@ -5,21 +5,18 @@ import (
 	"errors"
 
 	"kvd/lsm"
-	"kvd/replication/cas"
 	"kvd/replication/ring"
 	"kvd/replication/version"
-	"kvd/replication/wire"
 )
 
-// This file is the storage side of partition streaming. The receiver hashes the objects that it
-// has, the sender reads the objects whose hashes are not in that list, and the receiver merges
-// them.
+// This file has the reads of a partition stream. The receiver hashes the objects that it has, and
+// the sender reads the objects whose hashes are not in that list. See streamreceive.go for the
+// writes.
 
 const (
 	HashBytes = 8
 	// MaxHashes and maxHashReadBytes limit the objects that are read for one list of hashes. The
-	// first list of a partition that should be almost empty is limited to FirstHashes. Any other
-	// first list is empty, because equal Merkle roots often show that there is nothing to send.
+	// first list of a partition that should be almost empty is limited to FirstHashes.
 	MaxHashes        = 8 << 10
 	FirstHashes      = 32
 	maxHashReadBytes = 8 << 20
@@ -33,7 +30,8 @@ const (
 func (r *Replica) hashObjects(w *Work) error {
 	err := r.objects.hashObjects(w)
 	if err == nil && !w.Result.Later && len(w.Lower) == 0 && w.Upper == nil &&
-		!r.objects.hasRemote && !r.objects.isStale(w) && r.Root(w.Part) == UnknownRoot {
+		!StreamOf(w).Flags.Has(NoObjects) && !r.objects.hasRemote &&
+		!r.objects.isStale(w) && r.Root(w.Part) == UnknownRoot {
 		_ = r.buildTree(w, w.Part) // after an error, anti-entropy builds it
 	}
 	return err
@@ -45,17 +43,22 @@ func (st *objectStore) hashObjects(w *Work) error {
 	if w.Result.Later = st.isTieringBacklogged(); w.Result.Later {
 		return nil
 	}
-	iterate := st.scanOnce
-	if w.Limit <= FirstHashes {
-		iterate = st.store.Iter // too few objects to read ahead
+	s := StreamOf(w)
+	var it StoreIter
+	if w.Limit <= FirstHashes && !s.Flags.Has(NoObjects) {
+		it = st.store.Iter(dataSpan(w.Part, w.Lower, nil)) // too few objects to read ahead
+	} else {
+		it = st.streamIter(w)
 	}
-	it := iterate(dataSpan(w.Part, w.Lower, nil))
 	for ; it.Next(); w.yield() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
-		w.Result.Read += len(object)
 		if len(w.Value) == w.Limit*HashBytes || w.Result.Read > maxHashReadBytes {
 			w.Upper = append([]byte(nil), key...)
 			break
+		}
+		w.Result.Read += len(object)
+		if !st.selects(&s.Selection, key, object) {
+			continue
 		}
 		sum := ring.EntryHash(key, version.DigestOf(object))
 		w.Value = binary.LittleEndian.AppendUint64(w.Value, sum)
@@ -65,6 +68,25 @@ func (st *objectStore) hashObjects(w *Work) error {
 		return nil // the first request also has the root, which suffices if the roots match
 	}
 	return err
+}
+
+// streamIter returns an iterator that includes the selected objects in [w.Lower, w.Upper).
+func (st *objectStore) streamIter(w *Work) StoreIter {
+	if StreamOf(w).Flags.Has(NoObjects) {
+		return st.records(w.Part, w.Lower, w.Upper)
+	}
+	return st.scanOnce(dataSpan(w.Part, w.Lower, w.Upper))
+}
+
+// selects reports whether an object belongs to a stream.
+func (st *objectStore) selects(s *Selection, key, object []byte) bool {
+	switch {
+	case s.Complete != LeafSet{} && s.Complete.Has(ring.LeafOf(ring.KeyHash(key))):
+		return false
+	case st.isRecord(key, object):
+		return s.Flags.Has(WithRecords)
+	}
+	return !s.Flags.Has(NoObjects)
 }
 
 // HashSet is a set of object hashes.
@@ -88,17 +110,64 @@ func DecodeHashes(b []byte) HashSet {
 	return set
 }
 
+// readPage executes the request of a stream on the sender.
+func (r *Replica) readPage(w *Work) error {
+	s := StreamOf(w)
+	s.Header.Promise = r.acceptor.promiseInGeneration(w.Part, s.Gen)
+	tree, _ := r.Tree(w.Part)
+	if tree != nil {
+		s.Header.Keys = uint64(tree.Entries())
+		s.IsEqual = len(w.Lower) == 0 && tree.Root() == s.Root
+	}
+	switch {
+	case s.IsEqual:
+	case s.Flags.Has(OnlyLeaves):
+		s.Header.Leaves = leavesExcept(tree, &s.Complete)
+	default:
+		if err := r.objects.missingPage(w); err != nil {
+			return err
+		}
+	}
+	// A page that lacks purged tombstones must not have the generation from before the purge.
+	if s.Flags.Has(WithRecords) &&
+		r.acceptor.promiseInGeneration(w.Part, 0).Gen != s.Header.Promise.Gen {
+		return ErrStale
+	}
+	return nil
+}
+
+func leavesExcept(tree *ring.Tree, except *LeafSet) []ring.LeafSum {
+	if tree == nil {
+		return nil
+	}
+	leaves := tree.Leaves()
+	for i := range leaves {
+		if except.Has(i) {
+			leaves[i] = ring.LeafSum{}
+		}
+	}
+	return leaves
+}
+
 // missingPage reads a page of the objects in [w.Lower, w.Upper) whose hashes are not in w.Sums. It
 // sets w.After to the end of the page, which is w.Upper for the last page.
 func (st *objectStore) missingPage(w *Work) error {
 	w.After = w.Upper
-	it := st.scanOnce(dataSpan(w.Part, w.Lower, w.Upper))
+	s, it := StreamOf(w), st.streamIter(w)
 	size, mem := 0, newPageBuffer(PageBytes)
 	w.page, w.Result.Entries = mem, mem.entries
 	for ; it.Next(); w.yield() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
+		if w.Result.Read > maxHashReadBytes { // a short page shows the receiver that there is progress
+			w.After, w.Result.More = append([]byte(nil), key...), true
+			break
+		}
 		w.Result.Read += len(object)
-		if w.Sums.has(key, object) || !rulesOf(st.policyOfEncoded(key, object)).streams {
+		if !st.selects(&s.Selection, key, object) || w.Sums.has(key, object) {
+			continue
+		}
+		if s.Flags.Has(OnlyDeletions) && !HasEncodedDeletion(object) {
+			s.Header.Omitted++
 			continue
 		}
 		n := len(key) + len(object) + MaxEntryOverhead
@@ -113,81 +182,8 @@ func (st *objectStore) missingPage(w *Work) error {
 	return it.Close()
 }
 
-// receivePage merges a page of streamed objects, a few per acquisition of the partition's lock. If
-// it writes any, the partition's Merkle tree is not persisted until the next WorkKeepTree.
-func (wr *writer) receivePage(w *Work) error {
-	// An empty page has a marker too, because it may stand for deletions that have been purged.
-	if err := wr.objects.markStreamed(w.WallMillis, w); err != nil {
-		return err
-	}
-	var b lsm.Batch
-	for rest := w.Entries; len(rest) > 0; w.yield() {
-		taken, err := wr.receiveChunk(w, &b, rest)
-		if err != nil {
-			return err
-		}
-		rest = rest[taken:]
-	}
-	wr.objects.markCold(w.Part, w.Cold)
-	return nil
-}
-
-// receiveChunk merges a prefix of entries in one batch, and returns its length.
-func (wr *writer) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken int, err error) {
-	entries = entries[:min(len(entries), lockedObjects)]
-	if err := wr.objects.prefetchAllRemote(w.Part, entries); err != nil {
-		return 0, err
-	}
-	p := wr.objects.lock(w.Part)
-	defer p.mu.Unlock()
-	if wr.objects.isStale(w) {
-		return 0, ErrStale
-	}
-	size, changes := 0, make([]change, 0, lockedObjects)
-	for ; taken < len(entries) && size < PageBytes; taken++ {
-		e := entries[taken]
-		policy := wr.objects.policyOfEncoded(e.Key, e.Object)
-		if !rulesOf(policy).streams {
-			continue
-		}
-		if !rulesOf(policy).merges {
-			return 0, ErrBucketClosed
-		}
-		theirs, err := version.DecodeObject(e.Object)
-		if err != nil {
-			return 0, err
-		}
-		old, _, err := wr.objects.read(w.Part, e.Key)
-		if err != nil {
-			return 0, err
-		}
-		if cas.IsCommitKey(e.Key) && !mergesAsLegacy(e.Key, old, theirs) {
-			continue
-		}
-		next := version.Merge(old, theirs, policy)
-		digests := [2]uint64{old.Digest(), next.Digest()}
-		switch {
-		case !next.Fits():
-			return 0, wire.ErrTooManySiblings
-		case len(old.Clock) == 0: // new key: store the received encoding
-		case digests[0] == digests[1]:
-			continue
-		default:
-			e.Object = next.AppendTo(nil)
-		}
-		size += len(e.Key) + len(e.Object)
-		changes = append(changes,
-			change{key: e.Key, policy: policy, old: old, next: next, object: e.Object,
-				digests: digests})
-	}
-	if len(changes) > 0 {
-		// A chunk for which there is no room must not cost the stored tree.
-		if err := wr.objects.admit(w, b, changes); err != nil {
-			return 0, err
-		}
-		if err := wr.trees.unpersist(w.Part); err != nil {
-			return 0, err
-		}
-	}
-	return taken, wr.writeLocked(w, b, changes)
+// HasEncodedDeletion is HasDeletion for an encoded object.
+func HasEncodedDeletion(object []byte) bool {
+	o, err := version.DecodeObject(object)
+	return err == nil && HasDeletion(&o)
 }

@@ -4,7 +4,6 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/internal/feed"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -46,8 +45,8 @@ const (
 	WorkEmpty                           // purge expired values
 	WorkHolding                         // count the keys in the bucket Key
 	WorkAnswer                          // respond to a partition leader (package cas)
-	WorkRecords                         // read a page of Paxos records
-	WorkTakeRecords                     // apply such a page while recovering an acceptor
+	WorkRecords                         // WorkLacking for an older release that requests Paxos records
+	WorkTakeRecords                     // apply the Paxos records of a move or a recovery
 	WorkTakeCopies                      // apply Paxos records received through repair
 	WorkDropRecords                     // delete all Paxos records of a partition
 	WorkComplete                        // let this replica vote from now on
@@ -113,7 +112,7 @@ type Work struct {
 	Users   *UsersRecord       // load, store and prune users
 	// Question is the partition leader's request, for WorkAnswer.
 	Question *PaxosRequest
-	// Copies holds the Paxos records for WorkRecords and the kinds after it.
+	// Copies describes the Paxos records for WorkTakeRecords and the kinds after it.
 	Copies *RecordTransfer
 	// Earliest and Latest are times in this incarnation at which all replicas agreed on tombstones.
 	// See tombstoneIndex.page.
@@ -145,7 +144,7 @@ type Work struct {
 
 	yieldFunc func() // see SetYield
 	operation Operation
-	source    feed.Source // see SetSource
+	stream    *StreamStep // see StreamOf
 
 	Result Result
 }

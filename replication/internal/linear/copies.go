@@ -1,0 +1,47 @@
+package linear
+
+import (
+	"slices"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+)
+
+// copiesMessage handles records from hinted handoff, or from the anti-entropy of an older release.
+// They are no votes, so their acknowledgment does not wait for a sync.
+func (lm *Mode) copiesMessage(from ring.NodeID, m *env.Message) {
+	lm.env.Do(&replica.Work{Kind: replica.WorkTakeCopies, For: env.ForCopies, From: from, ID: m.ID,
+		Part: m.Part, Entries: keepObjects(m.Entries),
+		Copies: &replica.RecordTransfer{Promise: cas.Pledge{Gen: m.Digest}}})
+}
+
+// copiesTaken acknowledges repaired records, or rejects them by sending the local purge generation.
+func (lm *Mode) copiesTaken(w *replica.Work) {
+	if w.ID != 0 {
+		lm.env.Counts.HintsReceived++
+	} else if w.Result.Err == nil {
+		lm.env.Counts.RepairsReceived += uint64(len(w.Entries))
+	}
+	ack := env.Message{Kind: env.MsgWriteAck, ID: w.ID, Ack: env.AckOf(w.Result.Err)}
+	if w.Result.Gen > 0 && w.ID != 0 {
+		ack.Ack = env.AckStale // the sender keeps its hint
+	}
+	if len(w.Entries) > 0 {
+		lm.env.Send(w.From, env.ClassRequest, &ack)
+	}
+	if w.Result.Gen > 0 {
+		lm.env.Send(w.From, env.ClassBulk, &env.Message{Kind: env.MsgCopies, Part: w.Part,
+			Digest: w.Result.Gen})
+	}
+}
+
+// keepObjects copies entries out of a message.
+func keepObjects(entries []replica.Entry) []replica.Entry {
+	mem, all := replica.Arena{}, slices.Clone(entries)
+	for i := range all {
+		all[i].Key, all[i].Object = mem.Copy(all[i].Key), mem.Copy(all[i].Object)
+	}
+	return all
+}

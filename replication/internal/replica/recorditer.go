@@ -1,0 +1,96 @@
+package replica
+
+import (
+	"bytes"
+	"slices"
+
+	"kvd/replication/cas"
+	"kvd/replication/ring"
+)
+
+// recordIter visits the keys of a partition that may hold Paxos records, in ascending order. It
+// seeks past the other buckets, which may be much larger, or in an object store.
+type recordIter struct {
+	StoreIter // over spans[0]; nil between spans
+	objects   *objectStore
+	spans     []keySpan
+	err       error
+}
+
+// keySpan is the storage keys [lower, upper).
+type keySpan struct{ lower, upper []byte }
+
+// records returns a recordIter over the user keys [lower, upper); see dataSpan.
+func (st *objectStore) records(part ring.Partition, lower, upper []byte) StoreIter {
+	it := &recordIter{objects: st}
+	start, end := dataSpan(part, lower, upper)
+	add := func(from, to []byte) {
+		first, last := max(string(from), string(start)), min(string(to), string(end))
+		if first < last {
+			it.spans = append(it.spans, keySpan{[]byte(first), []byte(last)})
+		}
+	}
+	rules := st.rules.Load()
+	for _, name := range rules.Buckets() {
+		if !rulesOf(rules.Rule(name).Policy).paxos {
+			continue
+		}
+		if name == "" { // its keys are interleaved with all other buckets
+			it.spans = []keySpan{{start, end}}
+			return it
+		}
+		prefix := DataKey(part, []byte(name+"/"))
+		add(prefix, PrefixEnd(prefix))
+	}
+	commit := DataKey(part, cas.CommitKey(part))
+	hasCommit, err := HasKey(st.store, commit)
+	if hasCommit {
+		add(commit, append(commit, 0))
+	}
+	it.err = err
+	slices.SortFunc(it.spans, func(a, b keySpan) int { return bytes.Compare(a.lower, b.lower) })
+	return it
+}
+
+func (it *recordIter) Next() bool {
+	for it.err == nil && len(it.spans) > 0 {
+		span := &it.spans[0]
+		if it.StoreIter == nil {
+			it.StoreIter = it.objects.scanOnce(span.lower, span.upper)
+		}
+		span.lower = span.upper
+		if it.StoreIter.Next() {
+			bucket := ring.BucketOf(it.Key()[DataHeadBytes:])
+			if len(bucket) == 0 || it.objects.holdsRecords(bucket) {
+				return true
+			}
+			span.lower = PrefixEnd(it.Key()[:DataHeadBytes+len(bucket)+1])
+		}
+		if bytes.Compare(span.lower, span.upper) >= 0 {
+			it.spans = it.spans[1:]
+		}
+		it.err = it.Close()
+	}
+	return false
+}
+
+func (it *recordIter) Close() error {
+	if it.StoreIter != nil {
+		it.err = it.StoreIter.Close()
+		it.StoreIter = nil
+	}
+	return it.err
+}
+
+// holdsRecords reports whether a bucket is linearizable, or was so before it was closed.
+func (st *objectStore) holdsRecords(bucket []byte) bool {
+	return rulesOf(st.rules.Load().Rule(string(bucket)).Policy).paxos
+}
+
+// isRecord reports whether an encoded object is a Paxos record, possibly of a closed bucket.
+func (st *objectStore) isRecord(key, object []byte) bool {
+	if cas.IsCommitKey(key) {
+		return !IsEncodedLegacy(key, object)
+	}
+	return st.holdsRecords(ring.BucketOf(key))
+}

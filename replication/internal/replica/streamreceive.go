@@ -1,0 +1,129 @@
+package replica
+
+import (
+	"errors"
+	"slices"
+
+	"kvd/lsm"
+	"kvd/replication/cas"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// receivePage stores a page of a stream. If a page with a source changes anything, the partition's
+// Merkle tree is not persisted until the next WorkKeepTree.
+func (r *Replica) receivePage(w *Work) error {
+	// An empty page has a marker too, because it may stand for deletions that have been purged.
+	if err := r.objects.markStreamed(w.WallMillis, w); err != nil {
+		return err
+	}
+	w.isRepair = StreamOf(w).Flags.Has(ForRepair)
+	err := r.receiveEntries(w, w.Entries)
+	if w.isRepair && isRefusalOfObject(w, err) {
+		err = r.receiveEach(w)
+	}
+	if err == nil {
+		r.objects.markCold(w.Part, w.Cold)
+	}
+	return err
+}
+
+// receiveEach stores the objects of a page one by one, so that one that is refused does not keep a
+// repair from the rest of the partition.
+func (r *Replica) receiveEach(w *Work) error {
+	for entry := range slices.Chunk(w.Entries, 1) {
+		switch err := r.receiveEntries(w, entry); {
+		case isRefusalOfObject(w, err):
+			w.stream.IsIncomplete = true
+		case err != nil:
+			return err
+		}
+	}
+	return nil
+}
+
+// isRefusalOfObject reports whether other objects of a page may be stored despite err.
+func isRefusalOfObject(w *Work, err error) bool {
+	_, isMalformed := errors.AsType[*version.ObjectError](err)
+	return isMalformed || err == wire.ErrTooManySiblings || err == ErrBucketClosed ||
+		err == errLowSpace && w.stream.Flags.Has(OnlyDeletions)
+}
+
+// receiveEntries passes the Paxos records among the entries to the acceptor, and merges the others.
+func (r *Replica) receiveEntries(w *Work, entries []Entry) error {
+	var b lsm.Batch
+	var records []Entry
+	for _, e := range entries {
+		if r.objects.isRecord(e.Key, e.Object) {
+			records = append(records, e)
+		}
+	}
+	for rest := entries; len(rest) > 0 && len(records) < len(entries); w.yield() {
+		taken, err := r.writer.receiveChunk(w, &b, rest)
+		if err != nil {
+			return err
+		}
+		rest = rest[taken:]
+	}
+	return r.acceptor.receiveStreamed(w, records)
+}
+
+// receiveChunk merges a prefix of entries in one batch, and returns its length. It skips records.
+func (wr *writer) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken int, err error) {
+	entries = entries[:min(len(entries), lockedObjects)]
+	if err := wr.objects.prefetchAllRemote(w.Part, entries); err != nil {
+		return 0, err
+	}
+	p := wr.objects.lock(w.Part)
+	defer p.mu.Unlock()
+	if wr.objects.isStale(w) {
+		return 0, ErrStale
+	}
+	size, changes := 0, make([]change, 0, lockedObjects)
+	for ; taken < len(entries) && size < PageBytes; taken++ {
+		e := entries[taken]
+		if wr.objects.isRecord(e.Key, e.Object) {
+			continue
+		}
+		policy := wr.objects.policyOfEncoded(e.Key, e.Object)
+		if !rulesOf(policy).merges {
+			return 0, ErrBucketClosed
+		}
+		theirs, err := version.DecodeObject(e.Object)
+		if err != nil {
+			return 0, err
+		}
+		old, _, err := wr.objects.read(w.Part, e.Key)
+		if err != nil {
+			return 0, err
+		}
+		if cas.IsCommitKey(e.Key) && !mergesAsLegacy(e.Key, old, theirs) {
+			continue
+		}
+		next := version.Merge(old, theirs, policy)
+		digests := [2]uint64{old.Digest(), next.Digest()}
+		switch {
+		case !next.Fits():
+			return 0, wire.ErrTooManySiblings
+		case len(old.Clock) == 0: // new key: store the received encoding
+		case digests[0] == digests[1]:
+			continue
+		default:
+			e.Object = next.AppendTo(nil)
+		}
+		size += len(e.Key) + len(e.Object)
+		changes = append(changes,
+			change{key: e.Key, policy: policy, old: old, next: next, object: e.Object,
+				digests: digests})
+	}
+	if len(changes) > 0 && w.hasSource() {
+		// A chunk for which there is no room must not cost the stored tree.
+		if err := wr.objects.admit(w, b, changes); err != nil {
+			return 0, err
+		}
+		if err := wr.trees.unpersist(w.Part); err != nil {
+			return 0, err
+		}
+	}
+	return taken, wr.writeLocked(w, b, changes)
+}

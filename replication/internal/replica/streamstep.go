@@ -1,0 +1,135 @@
+package replica
+
+import (
+	"encoding/binary"
+	"errors"
+
+	"kvd/replication/cas"
+	"kvd/replication/fields"
+	"kvd/replication/internal/feed"
+	"kvd/replication/ring"
+)
+
+// StreamFlags say what a stream delivers, and why. These are wire values.
+type StreamFlags uint8
+
+const (
+	NoObjects     StreamFlags = 1 << 0 // omit everything but Paxos records
+	WithRecords   StreamFlags = 1 << 1 // include the Paxos records
+	OnlyDeletions StreamFlags = 1 << 2 // the receiver has no room for values
+	OnlyLeaves    StreamFlags = 1 << 3 // respond with Merkle leaves instead of objects
+	// ForRepair marks a stream between two owners. Its records are applied with cas.Pledge.Copy,
+	// and those of any other stream with cas.Pledge.Cover.
+	ForRepair StreamFlags = 1 << 4
+	// Urgent marks a stream for which clients wait. It is not throttled.
+	Urgent StreamFlags = 1 << 5
+
+	knownStreamFlags = 1<<6 - 1
+)
+
+// Has reports whether any of the given flags is set.
+func (f StreamFlags) Has(flags StreamFlags) bool { return f&flags != 0 }
+
+// LeafSet is a set of the leaves of a Merkle tree.
+type LeafSet [ring.Leaves / 8]byte
+
+// Add adds a leaf to the set.
+func (s *LeafSet) Add(leaf int) { s[leaf/8] |= 1 << (leaf % 8) }
+
+// Has reports whether a leaf is in the set.
+func (s *LeafSet) Has(leaf int) bool { return s[leaf/8]&(1<<(leaf%8)) != 0 }
+
+// Selection is the part of a partition that a stream delivers. The zero value selects all objects
+// except Paxos records, as the streams of older releases do. Its encoding is:
+//
+//	flags u8 | gen uvarint | complete, one bit for each leaf
+type Selection struct {
+	Flags    StreamFlags
+	Gen      uint64  // the receiver's purge generation, which the sender adopts
+	Complete LeafSet // the leaves of which the receiver has everything
+}
+
+// AppendTo appends the encoding of s to dst.
+func (s *Selection) AppendTo(dst []byte) []byte {
+	dst = binary.AppendUvarint(append(dst, byte(s.Flags)), s.Gen)
+	return append(dst, s.Complete[:]...)
+}
+
+var errMalformedStream = errors.New("malformed message of a partition stream")
+
+// DecodeSelection decodes the output of Selection.AppendTo.
+func DecodeSelection(b []byte) (Selection, error) {
+	d := fields.Decoder{Rest: b}
+	s := Selection{Flags: StreamFlags(d.Byte()), Gen: d.Uvarint()}
+	if d.Reason != "" || s.Flags&^knownStreamFlags != 0 || len(d.Rest) != len(s.Complete) {
+		return Selection{}, errMalformedStream
+	}
+	s.Complete = LeafSet(d.Rest)
+	return s, nil
+}
+
+// PageHeader describes the sender of a page. Its encoding is:
+//
+//	keys uvarint | omitted uvarint | promise, with its length | leaves, if any
+type PageHeader struct {
+	Keys    uint64     // in the sender's replica of the partition; 0 if unknown
+	Omitted uint64     // objects that OnlyDeletions has excluded from the page
+	Promise cas.Pledge // read before the records
+	// Leaves is the response to OnlyLeaves, in which complete leaves are empty. It is nil if the
+	// sender has no Merkle tree.
+	Leaves []ring.LeafSum
+}
+
+// AppendTo appends the encoding of h to dst.
+func (h *PageHeader) AppendTo(dst []byte) []byte {
+	dst = binary.AppendUvarint(dst, h.Keys)
+	dst = binary.AppendUvarint(dst, h.Omitted)
+	dst = fields.AppendField(dst, h.Promise.AppendTo(nil))
+	if h.Leaves != nil {
+		dst = ring.AppendLeaves(dst, h.Leaves)
+	}
+	return dst
+}
+
+// DecodePageHeader decodes the output of PageHeader.AppendTo.
+func DecodePageHeader(b []byte) (h PageHeader, err error) {
+	d := fields.Decoder{Rest: b}
+	h.Keys = d.Uvarint()
+	h.Omitted = d.Uvarint()
+	h.Promise, err = cas.DecodePledge(d.Field())
+	if err == nil && len(d.Rest) > 0 {
+		h.Leaves, err = ring.DecodeLeaves(d.Rest)
+	}
+	if d.Reason != "" || err != nil {
+		return PageHeader{}, errMalformedStream
+	}
+	return h, nil
+}
+
+// StreamStep holds the parameters and results of a WorkSums, WorkLacking or WorkTake.
+type StreamStep struct {
+	Selection
+	Header PageHeader // a result on the sender, and a parameter on the receiver
+
+	// Only on the sender.
+	Root       uint64 // the receiver's Merkle root, or UnknownRoot
+	IsEqual    bool   // the sender has the same root, and has read nothing
+	OmitHeader bool   // the receiver runs a release that does not know PageHeader
+
+	// Source is set on a receiver that stores a partition in bulk. The journal then gets one marker
+	// instead of an entry for each key, so that a move does not repeat every key to the watchers.
+	Source feed.Source
+	// IsIncomplete reports that a repair has skipped objects that it could not store.
+	IsIncomplete bool
+}
+
+// StreamOf returns the StreamStep of w, which is initially zero apart from its unknown Root.
+func StreamOf(w *Work) *StreamStep {
+	if w.stream == nil {
+		w.stream = &StreamStep{Root: UnknownRoot}
+	}
+	return w.stream
+}
+
+// hasSource reports whether w stores a partition in bulk.
+func (w *Work) hasSource() bool { return w.stream != nil && w.stream.Source != feed.Source{} }
