@@ -1,6 +1,7 @@
 package replication
 
 import (
+	"kvd/replication/internal/replica"
 	"sync"
 
 	"kvd/replication/internal/env"
@@ -16,7 +17,9 @@ func (c *Cluster) Counts() CoreCounts {
 		env.AddCounts(&n, s.Env.Counts)
 		s.Mutex.Unlock()
 	}
-	n.HintsDropped = c.replica.Hints().Dropped()
+	for _, kind := range replica.HintKinds {
+		n.HintsDropped += kind.Counts(c.replica).Dropped()
+	}
 	return n
 }
 

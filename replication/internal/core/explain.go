@@ -142,7 +142,7 @@ func (ex *explainOp) finish(e *env.Env) {
 			version.EncodeContext(merged.Clock, merged.MaxStamp(), e.Config.Cluster, ex.op.Key))
 	}
 	for _, m := range e.Place.Members {
-		if n := e.Replica.Hints().Of(m.ID.Number()); n > 0 {
+		if n := replica.PendingHints(e.Replica, m.ID.Number()); n > 0 {
 			x.HintsOwed[m.ID] = n
 		}
 	}

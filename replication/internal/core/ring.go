@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -28,7 +29,7 @@ func (c *Core) Ring() wire.Ring {
 			Weight: max(m.Weight, 1), State: c.Env.Liveness(m.ID).String(),
 			Connected:   m.ID == c.Env.Self,
 			Incarnation: c.Env.Members.Incarnation(m.ID),
-			Hints:       c.Env.Replica.Hints().Of(m.ID.Number())}
+			Hints:       replica.PendingHints(c.Env.Replica, m.ID.Number())}
 		rm.Twins = c.duplicatesOf(m.ID)
 		if l := c.Env.Links[m.ID]; l != nil {
 			rm.Connected, rm.Refuses = l.Up, l.Standing == env.Rejecting

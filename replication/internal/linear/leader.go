@@ -231,6 +231,9 @@ func (l *leadOp) send(e *env.Env, s *cas.Send) {
 			}
 			e.Send(id, env.ClassRequest, &m)
 			e.Probe(id)
+			if s.Kind == cas.Accept {
+				l.mode.missed.sent(e, id, l.part, &s.Message)
+			}
 		}
 	}
 }
@@ -272,6 +275,9 @@ func (lm *Mode) paxosMessage(from ring.NodeID, m *env.Message) {
 		lm.nominated(m.Part, about.Holder)
 	case about.Kind.IsAnswer():
 		lm.env.Link(from).Replied(lm.env.Now.Since)
+		if about.Kind == cas.Accepted {
+			lm.missed.responded(from, m.Part, &about)
+		}
 		lm.paxosResponse(from, m.Part, &about)
 	default:
 		lm.env.KeepNotes(m.Part, m.Notes)

@@ -20,6 +20,7 @@ type Mode struct {
 	leaders   map[ring.Partition]ring.NodeID // last reported leader of each partition
 	acceptors acceptorRecovery
 	commits   commitWatch
+	missed    missedAccepts
 	body      []byte // see encode
 	response  []byte // buffer of appendNote
 }
@@ -55,6 +56,7 @@ func newMode(e *env.Env, g env.Guards) env.Mode {
 		e.Replica.SetDisk(e.Config.Disk)
 	}
 	return &Mode{env: e, gate: g.Gate,
+		missed:    missedAccepts{awaited: make(map[acceptID]bool)},
 		leaders:   make(map[ring.Partition]ring.NodeID),
 		acceptors: acceptorRecovery{ops: make(map[ring.Partition]*acceptorRecoveryOp)}}
 }

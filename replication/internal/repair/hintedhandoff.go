@@ -15,55 +15,57 @@ type Handoff struct {
 	env     *env.Env
 	backoff *Backoff
 
-	targets map[ring.NodeID]*targetHandoff
+	targets map[hintQueue]*targetHandoff
 	active  []*targetHandoff // in progress
 
 	toRetarget   []ring.Partition // partitions whose hints may need new targets
 	nextRetarget time.Duration    // earliest time of the next WorkHeirs
 }
 
-// targetHandoff performs hinted handoff to one target node. It reads a page of hints and sends
+// hintQueue identifies the hints of one kind for one target node.
+type hintQueue struct {
+	node ring.NodeID
+	kind replica.HintKind
+}
+
+// targetHandoff performs hinted handoff for one hintQueue. It reads a page of hints and sends
 // their objects as one window. A hint is deleted when the target has acknowledged that its object
 // is durable. The window doubles while acknowledgments arrive quickly, and halves when they time
 // out or report a failure.
 type targetHandoff struct {
-	handoff  *Handoff
-	node     ring.NodeID
-	number   uint32              // node.Number()
-	inFlight map[uint64]sentHint // by message ID
-	reading  bool
-	page     []byte // storage key after which the next page starts
-	more     bool
-	window   int
-	next     time.Duration // earliest start of the next window
-	failed   bool          // a write of this window was rejected or lost
-	began    time.Duration // start of the window
-	acked    time.Duration // arrival of its latest acknowledgment
-	fastest  time.Duration // of the windows of this pass; 0 before the first
-	deleting int           // WorkHintDone in progress
-	progress time.Duration // when a hint was last deleted
+	hintQueue
+	handoff     *Handoff
+	number      uint32                   // node.Number()
+	inFlight    map[uint64]replica.Entry // by message ID
+	finished    []replica.Entry          // hints of this window that can be deleted
+	generations []uint64                 // purge generation of each partition before the page was read
+	reading     bool
+	page        []byte // storage key after which the next page starts
+	more        bool
+	window      int
+	next        time.Duration // earliest start of the next window
+	failed      bool          // a write of this window was rejected or lost
+	began       time.Duration // start of the window
+	acked       time.Duration // arrival of its latest acknowledgment
+	sendTime    time.Duration // of its largest object at slowLinkRate
+	fastest     time.Duration // of the windows of this pass; 0 before the first
+	deleting    bool          // a WorkHintDone is in progress
+	progress    time.Duration // when a hint was last deleted
 
 	// A target that lacks room keeps its hints for values, which every pass reads again.
 	passBegan time.Duration
 	nextPass  time.Duration // earliest start of the next pass over such a target's hints
 }
 
-// sentHint is a hint whose object awaits its acknowledgment.
-type sentHint struct {
-	part   ring.Partition
-	key    []byte
-	digest uint64
-	size   int
-}
-
 const (
 	handoffWindowMin = 4
-	handoffWindowMax = 512
+	handoffWindowMax = 2048
 	// The window grows if it is acknowledged at most handoffSoon later than the fastest one. Any
 	// further delay comes from queues, whatever the round trip is.
 	handoffSoon  = 50 * time.Millisecond
-	handoffLate  = 2 * time.Second // the window fails if not acknowledged by then
+	handoffLate  = 2 * time.Second // without any acknowledgment, the window fails
 	handoffPause = time.Second
+	slowLinkRate = 1 << 20 // bytes per second
 )
 
 // tick starts and advances one handoff for each node with pending hints. It runs after every
@@ -72,8 +74,10 @@ func (hh *Handoff) tick() {
 	if hh.env.Off.Hints {
 		return
 	}
-	for _, number := range hh.env.Replica.Hints().TakeNewTargets() {
-		hh.begin(number)
+	for _, kind := range replica.HintKinds {
+		for _, number := range kind.Counts(hh.env.Replica).TakeNewTargets() {
+			hh.begin(number, kind)
+		}
 	}
 	over := false
 	for _, h := range hh.active {
@@ -87,16 +91,17 @@ func (hh *Handoff) tick() {
 	}
 }
 
-func (hh *Handoff) begin(number uint32) {
+func (hh *Handoff) begin(number uint32, kind replica.HintKind) {
 	m, member := hh.env.Place.ByNumber(number)
 	if !member || m.ID == hh.env.Self {
 		return
 	}
-	h := hh.targets[m.ID]
+	queue := hintQueue{m.ID, kind}
+	h := hh.targets[queue]
 	if h == nil {
-		h = &targetHandoff{handoff: hh, node: m.ID, number: number,
-			inFlight: make(map[uint64]sentHint), window: handoffWindowMin}
-		hh.targets[m.ID] = h
+		h = &targetHandoff{handoff: hh, hintQueue: queue, number: number,
+			inFlight: make(map[uint64]replica.Entry), window: handoffWindowMin}
+		hh.targets[queue] = h
 	}
 	if !slices.Contains(hh.active, h) {
 		hh.active = append(hh.active, h)
@@ -105,13 +110,15 @@ func (hh *Handoff) begin(number uint32) {
 
 // isDone reports whether the target has no pending hints and nothing is in flight.
 func (h *targetHandoff) isDone(e *env.Env) bool {
-	return !h.busy() && e.Replica.Hints().Of(h.number) == 0
+	return !h.busy() && h.pending(e) == 0
 }
 
-func (h *targetHandoff) busy() bool { return h.reading || len(h.inFlight) > 0 || h.deleting > 0 }
+func (h *targetHandoff) pending(e *env.Env) int { return h.kind.Counts(e.Replica).Of(h.number) }
+
+func (h *targetHandoff) busy() bool { return h.reading || len(h.inFlight) > 0 || h.deleting }
 
 func (h *targetHandoff) tick(e *env.Env) {
-	if len(h.inFlight) > 0 && e.Now.Since > h.began+handoffLate {
+	if len(h.inFlight) > 0 && e.Now.Since > max(h.began, h.acked)+handoffLate+h.sendTime {
 		for id := range h.inFlight {
 			e.End(id)
 		}
@@ -119,8 +126,7 @@ func (h *targetHandoff) tick(e *env.Env) {
 		h.failed = true
 		h.windowDone(e)
 	}
-	if h.busy() || e.Now.Since < h.next || e.Replica.Hints().Of(h.number) == 0 ||
-		!e.Reachable(h.node) {
+	if h.busy() || e.Now.Since < h.next || h.pending(e) == 0 || !e.Reachable(h.node) {
 		return
 	}
 	if h.page == nil {
@@ -134,17 +140,28 @@ func (h *targetHandoff) tick(e *env.Env) {
 		return
 	}
 	h.reading = true
-	e.Do(&replica.Work{Kind: replica.WorkHintScan, For: env.ForHandoff, From: h.node,
-		Target: h.number, After: h.page, Limit: window})
+	h.generations = h.generations[:0]
+	for part := 0; part < ring.Partitions && h.kind == replica.RecordHints; part++ {
+		h.generations = append(h.generations, e.Replica.PurgeGeneration(ring.Partition(part)))
+	}
+	w := h.newWork(replica.WorkHintScan)
+	w.After, w.Limit = h.page, window
+	e.Do(w)
+}
+
+func (h *targetHandoff) newWork(kind replica.WorkKind) *replica.Work {
+	w := h.kind.NewWork(kind, h.number)
+	w.For, w.From = env.ForHandoff, h.node
+	return w
 }
 
 // Wake implements env.Operation. A handoff sets no timers, because tick drives it.
 func (h *targetHandoff) Wake(*env.Env) {}
 
 func (hh *Handoff) workDone(w *replica.Work) {
-	h := hh.targets[w.From]
+	h := hh.targets[hintQueue{w.From, replica.HintKindOf(w)}]
 	if w.Kind == replica.WorkHintDone {
-		h.deleting--
+		h.deleting = false
 		if w.Result.Changed {
 			h.progress = hh.env.Now.Since
 		}
@@ -158,33 +175,54 @@ func (hh *Handoff) workDone(w *replica.Work) {
 		return
 	}
 	h.began, h.more, h.failed = hh.env.Now.Since, w.Result.More, false
+	h.sendTime = 0
 	for _, e := range w.Result.Entries {
-		h.page = replica.AppendHintKey(nil, h.number, e.Part, e.Key)
-		if e.Corrupt {
+		h.page = h.kind.Key(h.number, e.Part, e.Key)
+		switch {
+		case e.Corrupt:
 			h.failed = true
-			continue
+		case h.isObsolete(hh.env, &e):
+			h.finished = append(h.finished, e)
+		case !hh.backoff.onlyDeletions(h.node) || replica.HasEncodedDeletion(e.Object):
+			h.send(hh.env, e)
 		}
-		if e.Object == nil { // the object has been purged, so there is nothing to send
-			h.deleteHint(hh.env, sentHint{part: e.Part, key: e.Key})
-			continue
-		}
-		if hh.backoff.onlyDeletions(h.node) && !replica.HasEncodedDeletion(e.Object) {
-			continue
-		}
-		id := hh.env.NewID()
-		h.inFlight[id] = sentHint{e.Part, e.Key, e.Digest, len(e.Key) + len(e.Object)}
-		hh.env.Begin(id, h)
-		hh.backoff.spendRepairCredit(h.node, 1)
-		hh.env.Counts.HintsSent++
-		hh.env.Counts.HintBytesSent += uint64(len(e.Key) + len(e.Object))
-		hh.env.Send(h.node, env.ClassBulk,
-			&env.Message{Kind: env.MsgWrite, ID: id, Flags: env.FlagHandoff,
-				Durability: env.DurabilityOfRepair, Key: e.Key, Object: e.Object})
+	}
+	if h.more && hh.isActive(h.node) {
+		announceHints(hh.env, h.node)
 	}
 	h.windowDone(hh.env)
 }
 
-// WriteAcked handles the target's response, and deletes the hint if the object was stored.
+// isObsolete reports whether a hint has nothing to deliver. An older release cannot acknowledge a
+// record, and gets it by anti-entropy.
+func (h *targetHandoff) isObsolete(e *env.Env, hint *replica.Entry) bool {
+	if hint.Object == nil { // it has been purged
+		return true
+	}
+	return h.kind == replica.RecordHints && (!e.IsLinearizable(hint.Key) ||
+		replica.IsEncodedLegacy(hint.Key, hint.Object) || !e.Replica.CanVote(hint.Part) ||
+		!e.Place.Writes(e.Self, hint.Part) || !e.Place.Writes(h.node, hint.Part) ||
+		e.LacksProtocol(h.node, env.SelectiveStreams) && !e.Link(h.node).ReleaseStale)
+}
+
+func (h *targetHandoff) send(e *env.Env, hint replica.Entry) {
+	m := env.Message{Kind: env.MsgWrite, Flags: env.FlagHandoff,
+		Durability: env.DurabilityOfRepair, Key: hint.Key, Object: hint.Object}
+	if h.kind == replica.RecordHints {
+		m = env.Message{Kind: env.MsgCopies, Part: hint.Part, Digest: h.generations[hint.Part],
+			Entries: []replica.Entry{hint}}
+	}
+	m.ID = e.NewID()
+	e.Begin(m.ID, h)
+	e.Send(h.node, env.ClassBulk, &m)
+	h.inFlight[m.ID] = hint
+	h.sendTime = max(h.sendTime, time.Duration(len(hint.Object))*time.Second/slowLinkRate)
+	h.handoff.backoff.spendRepairCredit(h.node, 1)
+	e.Counts.HintsSent++
+	e.Counts.HintBytesSent += uint64(len(hint.Key) + len(hint.Object))
+}
+
+// WriteAcked handles the target's response.
 func (h *targetHandoff) WriteAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 	hint, ok := h.inFlight[m.ID]
 	if !ok || from != h.node {
@@ -194,7 +232,7 @@ func (h *targetHandoff) WriteAcked(e *env.Env, from ring.NodeID, m *env.Message)
 	e.End(m.ID)
 	h.acked = e.Now.Since
 	if m.Ack == env.AckOK {
-		h.deleteHint(e, hint)
+		h.finished = append(h.finished, hint)
 	} else {
 		h.failed = true
 		h.handoff.backoff.noteRepairRejected(from, m.Ack)
@@ -202,15 +240,17 @@ func (h *targetHandoff) WriteAcked(e *env.Env, from ring.NodeID, m *env.Message)
 	h.windowDone(e)
 }
 
-func (h *targetHandoff) deleteHint(e *env.Env, hint sentHint) {
-	h.deleting++
-	e.Do(&replica.Work{Kind: replica.WorkHintDone, For: env.ForHandoff, From: h.node,
-		Target: h.number, Part: hint.part, Key: hint.key, Digest: hint.digest})
-}
-
-// windowDone adjusts the window size and starts the next window, once the current one is complete.
+// windowDone deletes the delivered hints once a window is complete. After that, it adjusts the
+// window size and starts the next window.
 func (h *targetHandoff) windowDone(e *env.Env) {
 	if h.busy() {
+		return
+	}
+	if len(h.finished) > 0 {
+		w := h.newWork(replica.WorkHintDone)
+		w.Entries = h.finished
+		h.finished, h.deleting = nil, true
+		e.Do(w)
 		return
 	}
 	// The deletions are throttled, and therefore do not count.
@@ -237,11 +277,16 @@ func (h *targetHandoff) windowDone(e *env.Env) {
 // isActive reports whether hinted handoff to a node is making progress. Anti-entropy then
 // waits, because it would send the same objects.
 func (hh *Handoff) isActive(id ring.NodeID) bool {
-	h := hh.targets[id]
-	if h == nil || hh.env.Replica.Hints().Of(id.Number()) == 0 || hh.backoff.onlyDeletions(id) {
+	if replica.PendingHints(hh.env.Replica, id.Number()) == 0 || hh.env.Off.Hints ||
+		hh.backoff.onlyDeletions(id) {
 		return false
 	}
-	last := max(h.progress, hh.env.Link(id).Since)
+	last := hh.env.Link(id).Since
+	for _, kind := range replica.HintKinds {
+		if h := hh.targets[hintQueue{id, kind}]; h != nil {
+			last = max(last, h.progress)
+		}
+	}
 	if r := hh.backoff.of[id]; r != nil {
 		last = max(last, r.full)
 	}

@@ -1,6 +1,7 @@
 package repair
 
 import (
+	"slices"
 	"time"
 
 	"kvd/replication/internal/env"
@@ -18,7 +19,8 @@ const retargetRetry = time.Second
 // initRetarget schedules all partitions, because the node may have stopped between a topology
 // change and the retargeting of its hints.
 func (hh *Handoff) initRetarget() {
-	if hh.env.Replica.Hints().Total() == 0 {
+	hasHints := func(k replica.HintKind) bool { return k.Counts(hh.env.Replica).Total() > 0 }
+	if !slices.ContainsFunc(replica.HintKinds[:], hasHints) {
 		return
 	}
 	for part := range ring.Partition(ring.Partitions) {

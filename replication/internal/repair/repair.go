@@ -83,7 +83,7 @@ type Services struct {
 // Init connects and starts the subsystems.
 func (s *Services) Init(e *env.Env, r Reports, l Linear) {
 	s.env = e
-	s.Handoff = Handoff{env: e, backoff: &s.Backoff, targets: make(map[ring.NodeID]*targetHandoff)}
+	s.Handoff = Handoff{env: e, backoff: &s.Backoff, targets: make(map[hintQueue]*targetHandoff)}
 	s.AntiEntropy = AntiEntropy{env: e, handoff: &s.Handoff, backoff: &s.Backoff,
 		catchUp: &s.CatchUp, streams: &s.Streams, repairs: &s.Repairs}
 	s.legacy = legacyExchange{env: e, backoff: &s.Backoff, catchUp: &s.CatchUp}

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"maps"
@@ -29,6 +30,7 @@ var ErrHintsFull = errors.New("too many pending hints for one node")
 // hintStore stores, reads, retargets and deletes hints. The hints of a partition change only under
 // partition.mu, and counts is updated before that lock is released.
 type hintStore struct {
+	kind        HintKind
 	objects     *objectStore
 	trees       *treeStore
 	incarnation *incarnation
@@ -46,9 +48,10 @@ type HintCounts struct {
 	dropped       atomic.Uint64
 }
 
-func (h *HintCounts) load(s Store) error {
+func (hs *hintStore) load() error {
+	h := &hs.counts
 	h.count = make(map[uint32]int)
-	it := s.Iter([]byte{HintPrefix}, []byte{HintPrefix + 1})
+	it := hs.objects.store.Iter([]byte{byte(hs.kind)}, []byte{byte(hs.kind) + 1})
 	for it.Next() {
 		if k := it.Key(); len(k) > hintHeadBytes {
 			h.Add([]uint32{binary.BigEndian.Uint32(k[1:])}, 1)
@@ -132,7 +135,7 @@ func (hs *hintStore) stage(b *lsm.Batch, w *Work) (added []uint32, err error) {
 func (hs *hintStore) stageKey(b *lsm.Batch, part ring.Partition, key []byte, targets,
 	added []uint32) ([]uint32, error) {
 	for _, node := range targets {
-		key := AppendHintKey(nil, node, part, key)
+		key := hs.kind.Key(node, part, key)
 		exists, err := HasKey(hs.objects.store, key)
 		if err != nil {
 			return nil, err
@@ -165,9 +168,12 @@ func (hs *hintStore) currentTargets(w *Work) (all []uint32) {
 	return all
 }
 
+// hintPageBytes limits the objects of a page of hints, which takes one round trip.
+const hintPageBytes = 1 << 20
+
 // page reads a page of the hints for w.Target, with their current objects.
 func (hs *hintStore) page(w *Work) error {
-	prefix := binary.BigEndian.AppendUint32([]byte{HintPrefix}, w.Target)
+	prefix := binary.BigEndian.AppendUint32([]byte{byte(hs.kind)}, w.Target)
 	lower := prefix
 	if w.After != nil {
 		lower = append(append([]byte(nil), w.After...), 0)
@@ -175,7 +181,7 @@ func (hs *hintStore) page(w *Work) error {
 	it := hs.objects.store.Iter(lower, PrefixEnd(prefix))
 	size := 0
 	for ; it.Next(); w.yield() {
-		if len(w.Result.Entries) >= w.Limit || size > PageBytes {
+		if len(w.Result.Entries) >= w.Limit || size > hintPageBytes {
 			w.Result.More = true
 			break
 		}
@@ -195,6 +201,19 @@ func (hs *hintStore) page(w *Work) error {
 	return it.Close()
 }
 
+// removeAllDelivered calls removeDelivered for w.Entries, or for w.Key if there are none.
+func (hs *hintStore) removeAllDelivered(w *Work) (err error) {
+	if len(w.Entries) == 0 {
+		return hs.removeDelivered(w)
+	}
+	for _, e := range w.Entries {
+		w.Part, w.Key, w.Digest = e.Part, e.Key, e.Digest
+		err = cmp.Or(err, hs.removeDelivered(w))
+		w.yield()
+	}
+	return err
+}
+
 // removeDelivered deletes a delivered hint, unless the object has changed since it was sent. A
 // fallback replica deletes the object together with its last hint.
 func (hs *hintStore) removeDelivered(w *Work) error {
@@ -210,14 +229,14 @@ func (hs *hintStore) removeDelivered(w *Work) error {
 	if o.Digest() != w.Digest {
 		return nil
 	}
-	hint := AppendHintKey(nil, w.Target, w.Part, w.Key)
+	hint := hs.kind.Key(w.Target, w.Part, w.Key)
 	if exists, err := HasKey(hs.objects.store, hint); !exists {
 		return err
 	}
 	var b lsm.Batch
 	b.Delete(hint)
 	var dropped []change
-	if !hs.objects.retains(w.Part) {
+	if hs.kind == ObjectHints && !hs.objects.retains(w.Part) {
 		more, err := hs.hasOtherTarget(w.Part, w.Key, w.Target)
 		if err != nil {
 			return err
@@ -244,7 +263,7 @@ func (hs *hintStore) hasOtherTarget(part ring.Partition, key []byte, node uint32
 		if n == node {
 			continue
 		}
-		hint := AppendHintKey(nil, n, part, key)
+		hint := hs.kind.Key(n, part, key)
 		if has, err := HasKey(hs.objects.store, hint); has || err != nil {
 			return has, err
 		}
@@ -255,7 +274,7 @@ func (hs *hintStore) hasOtherTarget(part ring.Partition, key []byte, node uint32
 // hasPending reports whether the partition has any pending hint. The caller holds partition.mu.
 func (hs *hintStore) hasPending(part ring.Partition) (bool, error) {
 	for _, n := range hs.counts.Targets() {
-		prefix := AppendHintKey(nil, n, part, nil)
+		prefix := hs.kind.Key(n, part, nil)
 		if has, err := hasPrefix(hs.objects.store, prefix); has || err != nil {
 			return has, err
 		}

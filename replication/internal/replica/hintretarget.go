@@ -14,7 +14,7 @@ import (
 func (hs *hintStore) retarget(w *Work) (err error) {
 	for _, e := range w.Entries {
 		for _, node := range hs.counts.Targets() {
-			for next := AppendHintKey(nil, node, e.Part, nil); next != nil; w.yield() {
+			for next := hs.kind.Key(node, e.Part, nil); next != nil; w.yield() {
 				if next, err = hs.retargetChunk(w, node, e.Part, next); err != nil {
 					return err
 				}
@@ -34,7 +34,7 @@ func (hs *hintStore) retargetChunk(w *Work, node uint32, part ring.Partition, fr
 	if slices.Contains(targets, node) {
 		return nil, nil
 	}
-	it := hs.objects.store.Iter(from, PrefixEnd(AppendHintKey(nil, node, part, nil)))
+	it := hs.objects.store.Iter(from, PrefixEnd(hs.kind.Key(node, part, nil)))
 	var b lsm.Batch
 	var added []uint32
 	var adopted []Entry // keys that this node may have stored as a fallback replica, and now owns
@@ -46,7 +46,7 @@ func (hs *hintStore) retargetChunk(w *Work, node uint32, part ring.Partition, fr
 		}
 		key := it.Key()[hintHeadBytes:]
 		for _, target := range targets {
-			name := AppendHintKey(nil, target, part, key)
+			name := hs.kind.Key(target, part, key)
 			exists, err := HasKey(hs.objects.store, name)
 			if err != nil {
 				return nil, errors.Join(err, it.Close())
@@ -56,7 +56,7 @@ func (hs *hintStore) retargetChunk(w *Work, node uint32, part ring.Partition, fr
 				added = append(added, target)
 			}
 		}
-		if hs.objects.retains(part) {
+		if hs.kind == ObjectHints && hs.objects.retains(part) {
 			adopted = append(adopted, Entry{Key: bytes.Clone(key)})
 		}
 		b.Delete(it.Key())
@@ -76,13 +76,17 @@ func (hs *hintStore) retargetChunk(w *Work, node uint32, part ring.Partition, fr
 // targetsFor returns the nodes that must receive a write that was meant for node: node itself if
 // it still receives the partition's writes, and otherwise all other nodes that do. A hint does not
 // record which node replaced its target, and delivering it only to an owner that already has the
-// write would lose a replica.
+// write would lose a replica. A record hint is never passed on, because a move copies all records.
 func (hs *hintStore) targetsFor(part ring.Partition, node uint32) (all []uint32) {
-	for _, id := range hs.objects.placement.Load().Writers(part) {
+	place := hs.objects.placement.Load()
+	if hs.kind == RecordHints && !place.Writes(hs.objects.self, part) {
+		return nil
+	}
+	for _, id := range place.Writers(part) {
 		switch {
 		case id.Number() == node:
 			return []uint32{node}
-		case id != hs.objects.self:
+		case id != hs.objects.self && hs.kind == ObjectHints:
 			all = append(all, id.Number())
 		}
 	}

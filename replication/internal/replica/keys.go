@@ -15,6 +15,7 @@ import (
 //
 //	'd' partition u16, key               an object, owned or held as a fallback replica
 //	'h' node u32, partition u16, key     a hint for the node, without a value: hint.go
+//	'r' node u32, partition u16, key     a hint for a Paxos record: recordhint.go
 //	't' partition u16, key               the tombstone index: tombstone.go
 //	's' partition u16, leaf u8           a Merkle leaf: merklestore.go
 //	'x' minute u32, partition u16, key   the expiry index: expiry.go
@@ -46,6 +47,8 @@ const (
 	DataPrefix = 'd'
 	HintPrefix = 'h'
 	MetaPrefix = 'm'
+
+	RecordHintPrefix = 'r'
 
 	DataHeadBytes = 3
 	hintHeadBytes = 7

@@ -22,6 +22,7 @@ type Replica struct {
 	voter       voter
 	trees       treeStore
 	hints       hintStore
+	recordHints hintStore
 	acceptor    acceptor
 	tombstones  tombstoneIndex
 	writer      writer
@@ -42,7 +43,8 @@ func Open(self ring.NodeID, store Store, p *ring.Placement, number uint32,
 		incarnation: incarnation{store: store, first: number},
 		voter:       voter{store: store},
 		trees:       treeStore{objects: objects},
-		hints:       hintStore{objects: objects, trees: trees, incarnation: in},
+		hints:       hintStore{kind: ObjectHints, objects: objects, trees: trees, incarnation: in},
+		recordHints: hintStore{kind: RecordHints, objects: objects, trees: trees},
 		acceptor:    acceptor{objects: objects, trees: trees},
 		tombstones: tombstoneIndex{objects: objects, trees: trees, hints: &r.hints,
 			acceptor: &r.acceptor, incarnation: in},
@@ -59,7 +61,7 @@ func Open(self ring.NodeID, store Store, p *ring.Placement, number uint32,
 		objects.journal.Open(store, number, objects.waitForWriters)); err != nil {
 		return nil, err
 	}
-	return r, r.hints.counts.load(store)
+	return r, errors.Join(r.hints.load(), r.recordHints.load())
 }
 
 // Do executes w and makes its result visible. It reports whether the store must be synced before
@@ -80,6 +82,9 @@ func (r *Replica) do(w *Work) (sync bool, err error) {
 	case WorkMerge:
 		err = r.writer.withStubs(w, (*writer).merge)
 	case WorkHint:
+		if HintKindOf(w) == RecordHints {
+			return false, r.recordHints.storeRecordHints(w)
+		}
 		err = r.writer.storeHints(w)
 	case WorkTake:
 		err = r.receivePage(w)
@@ -136,11 +141,11 @@ func (r *Replica) doWithoutSync(w *Work) error {
 	case WorkHolding:
 		return r.objects.countBucket(w)
 	case WorkHintScan:
-		return r.hints.page(w)
+		return r.hintsOf(HintKindOf(w)).page(w)
 	case WorkHintDone:
-		return r.hints.removeDelivered(w)
+		return r.hintsOf(HintKindOf(w)).removeAllDelivered(w)
 	case WorkHeirs:
-		return r.hints.retarget(w)
+		return errors.Join(r.hints.retarget(w), r.recordHints.retarget(w))
 	case WorkBuild:
 		return r.buildTrees(w)
 	case WorkKeepTree:

@@ -112,7 +112,8 @@ type Work struct {
 	Users   *UsersRecord       // load, store and prune users
 	// Question is the partition leader's request, for WorkAnswer.
 	Question *PaxosRequest
-	// Copies describes the Paxos records for WorkTakeRecords and the kinds after it.
+	// Copies describes the Paxos records for WorkTakeRecords and the kinds after it. It also
+	// marks the work on record hints; see HintKindOf.
 	Copies *RecordTransfer
 	// Earliest and Latest are times in this incarnation at which all replicas agreed on tombstones.
 	// See tombstoneIndex.page.

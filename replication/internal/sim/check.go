@@ -348,7 +348,8 @@ func (k *Checker) Converged() string {
 		}
 		for _, w := range n.Disk.Live {
 			switch {
-			case w.Key[0] == replica.HintPrefix && !s.Setup.Off.Hints:
+			case w.Key[0] == replica.HintPrefix && !s.Setup.Off.Hints,
+				w.Key[0] == replica.RecordHintPrefix:
 				return fmt.Sprintf("S8: %s still has the hint %x", n.ID, w.Key)
 			case w.Key[0] == replica.DataPrefix &&
 				!s.Place.Owns(n.ID, replica.DecodePartition(w.Key[1:])):

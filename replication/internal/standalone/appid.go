@@ -214,6 +214,7 @@ func onlyClusterRecordsFrom(db *lsm.DB, from []byte) bool {
 		{replica.HintPrefix, replica.IsHint, 1},
 		{replica.JournalPrefix, replica.IsJournalEntry, 1},
 		{replica.MetaPrefix, replica.IsMetadata, math.MaxInt},
+		{replica.RecordHintPrefix, replica.IsHint, 1},
 		{replica.TreePrefix, replica.IsTreeRecord, 1},
 		{replica.TombstonePrefix, replica.IsTombstoneEntry, 1},
 		{replica.ExpiryPrefix, replica.IsExpiryEntry, 1},

@@ -1,0 +1,118 @@
+package linear
+
+import (
+	"slices"
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+)
+
+// missedAccepts stores a hint for each Accept of a shard's leaders that a peer has not
+// acknowledged. A leader forgets a proposal as soon as a majority has accepted it, so the remaining
+// responses are awaited here. It reuses its memory, because every write passes through it.
+type missedAccepts struct {
+	id      uint64 // of the operation, while there are accepts
+	accepts []sentAccept
+	keys    []byte            // of the accepts, one after the other
+	awaited map[acceptID]bool // those of them without an acknowledgment
+}
+
+// acceptID identifies an Accept that was sent to one peer.
+type acceptID struct {
+	to   ring.NodeID
+	part ring.Partition
+	id   uint64
+}
+
+type sentAccept struct {
+	acceptID
+	keyBytes int
+	at       time.Duration
+}
+
+const (
+	hintCheckInterval = 100 * time.Millisecond
+	// hintDelay is how long a connected peer has for its acknowledgment.
+	hintDelay = 2 * time.Second
+	// maxAwaitedBytes limits the memory of a shard's accepts, each of which takes acceptBytes
+	// besides its key. At the limit, the oldest ones get their hints early.
+	maxAwaitedBytes, acceptBytes = 256 << 10, 96
+)
+
+// sent records that an Accept was sent to a peer.
+func (ma *missedAccepts) sent(e *env.Env, to ring.NodeID, part ring.Partition, m *cas.Message) {
+	id := acceptID{to, part, m.ID}
+	if ma.id == 0 {
+		ma.id = e.NewID()
+		e.Begin(ma.id, ma)
+		e.WakeAt(ma.id, e.Now.Since+hintCheckInterval)
+	}
+	if len(ma.keys)+acceptBytes*len(ma.accepts) > maxAwaitedBytes {
+		ma.storeHints(e, ma.accepts[len(ma.accepts)/2].at)
+	}
+	ma.awaited[id] = true
+	ma.accepts = append(ma.accepts, sentAccept{id, len(m.Key), e.Now.Since})
+	ma.keys = append(ma.keys, m.Key...)
+}
+
+// responded handles the response to an Accept. An acceptor that is recovering needs no hint,
+// because it will stream all records.
+func (ma *missedAccepts) responded(from ring.NodeID, part ring.Partition, m *cas.Message) {
+	if m.Verdict == cas.Done || m.Verdict == cas.NotWhole {
+		delete(ma.awaited, acceptID{from, part, m.ID})
+	}
+}
+
+func (ma *missedAccepts) Wake(e *env.Env) {
+	ma.storeHints(e, e.Now.Since-hintDelay)
+	if len(ma.accepts) > 0 {
+		e.WakeAt(ma.id, e.Now.Since+hintCheckInterval)
+		return
+	}
+	e.End(ma.id)
+	ma.id = 0
+}
+
+// storeHints replaces with hints the awaited accepts that were sent up to the time latest, or whose
+// connection has failed. It also removes the acknowledged ones.
+func (ma *missedAccepts) storeHints(e *env.Env, latest time.Duration) {
+	var hints hintBatch
+	accepts, keys := ma.accepts, ma.keys
+	ma.accepts, ma.keys = accepts[:0], keys[:0]
+	for _, a := range accepts {
+		key := keys[:a.keyBytes]
+		keys = keys[a.keyBytes:]
+		switch {
+		case !ma.awaited[a.acceptID]:
+		case a.at > latest && e.Reachable(a.to) && e.Link(a.to).Since <= a.at:
+			ma.accepts = append(ma.accepts, a)
+			ma.keys = append(ma.keys, key...)
+		default:
+			delete(ma.awaited, a.acceptID)
+			if e.Hintable(a.to) && !e.DiskOf(e.Self).LacksRoom() {
+				hints.add(a.to.Number(), a.part, key)
+			}
+		}
+	}
+	for _, w := range hints.work {
+		e.Do(w)
+	}
+}
+
+// hintBatch collects one WorkHint for each target.
+type hintBatch struct {
+	work []*replica.Work
+	keys replica.Arena
+}
+
+func (b *hintBatch) add(target uint32, part ring.Partition, key []byte) {
+	i := slices.IndexFunc(b.work, func(w *replica.Work) bool { return w.Target == target })
+	if i < 0 {
+		i = len(b.work)
+		b.work = append(b.work, replica.RecordHints.NewWork(replica.WorkHint, target))
+	}
+	b.work[i].Entries = append(b.work[i].Entries, replica.Entry{Part: part, Key: b.keys.Copy(key)})
+}
