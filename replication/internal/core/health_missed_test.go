@@ -78,7 +78,7 @@ func claimsAllData(s *sim.Cluster, n *sim.Node) bool {
 	return !h.LowDiskSpace && h.CatchUp.Missing+h.CatchUp.Unverified == 0
 }
 
-// Linearizable writes leave no hints, so only the node that has missed them can report it.
+// Hints can be lost, so the node that has missed linearizable writes must report it itself.
 func TestHealthWaitsForMissedLinearizableWrites(t *testing.T) {
 	testform.Slow(t)
 	const keys = 40
@@ -89,6 +89,7 @@ func TestHealthWaitsForMissedLinearizableWrites(t *testing.T) {
 			s := sim.AtomicCluster(t, 3, 3)
 			owners, _ := s.Owners(key(0))
 			writer, absent := owners[0], owners[2]
+			writer.Core.Shards[env.ShardOf(ring.PartitionOf([]byte(key(0))))].Env.Off.Hints = true
 			runUntil(t, s, "the cluster has formed", func() bool { return claimsAllData(s, absent) })
 			end := begin(s, absent)
 			s.RunFor(15 * time.Second)

@@ -1,0 +1,56 @@
+package systemtest
+
+import (
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"kvd/cmd/kvprove/testform"
+)
+
+// Each version gets missed writes, and all data of a lost disk, from two nodes of the other version.
+func TestMixedClusterRepairsInBothDirections(t *testing.T) {
+	systemTest(t)
+	testform.SkipRace(t, "the released binary is not instrumented")
+	skipUnlessLong(t, "builds kvd again")
+	old := releasedBinaries(t, "06f193e9", "kvd")[0]
+	t.Parallel()
+	for name, c := range map[string]struct{ peers, repaired string }{"from old": {old, "kvd"}, "to old": {"kvd", old}} {
+		t.Run(name, func(t *testing.T) {
+			const keys = 300 // in each bucket; those of one hash tag fill several pages
+			g := newElasticClusterOf(t, c.peers, 3)
+			var names []string
+			for i := range 2 * keys {
+				names = append(names, fmt.Sprintf("%s/{%d}%d", []string{"atomic", "plain"}[i%2], i%3, i))
+			}
+			write := func(names []string, value string) {
+				var lines strings.Builder
+				for _, name := range names {
+					fmt.Fprintf(&lines, `{"key":%q,"value":%q}`+"\n", name, strings.Repeat(value, 3000))
+				}
+				if err := os.WriteFile(g.Path("pairs.jsonl"), []byte(lines.String()), 0o600); err != nil {
+					t.Fatal(err)
+				}
+				g.outputOf(c.peers, "import", g.Path("pairs.jsonl"))
+			}
+			g.retry(g.makeAtomic)
+			write(names, "a")
+			g.outputOf("kvd", "health")
+
+			g.wipe(2)
+			g.nodes[2].Binary = c.repaired
+			g.start(2)
+			g.outputOf("kvd", "health")
+
+			g.stop(2)
+			write(names[:keys], "b")
+			g.start(2)
+			g.awaitConvergence(names, 2*time.Minute)
+			if n := g.compareDisks(); n < 2*keys {
+				t.Errorf("only %d objects", n)
+			}
+		})
+	}
+}
