@@ -6,6 +6,7 @@ import (
 
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/sim"
+	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -67,4 +68,17 @@ func TestDistantNodeRequestsTopologyOncePerRoundTrip(t *testing.T) {
 	if requests != 1 {
 		t.Errorf("%d requests, each of which is answered with the whole topology", requests)
 	}
+}
+
+func TestHoldOutlastsDistantReadModifyWrite(t *testing.T) {
+	s := distantCluster(t)
+	owners, _ := s.Owners(sim.CommitA)
+	leader, sender, key := owners[0], owners[1], []byte(sim.CommitA)
+	s.MustCommit(t, sender, fixture.CommitWrites("first", sim.CommitA))
+	s.RunFor(time.Second)
+	s.MustCommit(t, sender, wire.NewTransact(&wire.Txn{Reads: [][]byte{key}, Hold: true}))
+	s.Send(leader, &wire.Op{Kind: wire.KindWrite, Key: key, Value: []byte("deferred")}, sim.Timeout, func([]byte) {})
+	s.MustCommit(t, sender, fixture.CommitWrites("holder", sim.CommitA))
+	s.RunFor(time.Second)
+	s.WantValue(t, leader, sim.CommitA, "deferred")
 }

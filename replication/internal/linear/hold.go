@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/env"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -27,6 +28,21 @@ type keyHold struct {
 	deferred     []uint64 // IDs of casOps
 }
 
+// holdRoundTrips extends holdTime between distant nodes, so that a hold outlasts the read, its
+// response and the arrival of the write.
+const holdRoundTrips = 4
+
+// holdTimeOf returns how long a hold on key lasts unless it is renewed.
+func holdTimeOf(e *env.Env, key []byte) time.Duration {
+	length := holdTime
+	for _, id := range e.Place.Writers(ring.PartitionOf(key)) {
+		if l := e.Links[id]; l != nil {
+			length = max(length, holdRoundTrips*l.MinRoundTrip())
+		}
+	}
+	return min(length, maxHoldTime)
+}
+
 // place holds the keys of a transaction that are not held yet. A transaction that has only checks
 // also renews the others.
 func (t *holdTable) place(e *env.Env, txn *wire.Txn) {
@@ -41,9 +57,9 @@ func (t *holdTable) place(e *env.Env, txn *wire.Txn) {
 	isRenewal := len(txn.Reads)+len(txn.Writes) == 0
 	for key := range txn.Keys() {
 		if h := t.keys[string(key)]; h == nil || h.until <= now {
-			t.keys[string(key)] = &keyHold{since: now, until: now + holdTime}
+			t.keys[string(key)] = &keyHold{since: now, until: now + holdTimeOf(e, key)}
 		} else if isRenewal {
-			h.until = min(now+holdTime, h.since+maxHoldTime)
+			h.until = min(now+holdTimeOf(e, key), h.since+maxHoldTime)
 		}
 	}
 }
