@@ -51,6 +51,8 @@ type NodeHealth struct {
 	MovingPartitions int `json:"moving_partitions,omitempty"`
 	// StuckMoves is reported only by the rebalance coordinator.
 	StuckMoves []StuckMove `json:"stuck_moves,omitempty"`
+	// StreamStatus tells an operator why partitions that are moving to this node have not arrived.
+	StreamStatus string `json:"stream_status,omitempty"`
 }
 
 // CatchUp reports how much of its data a node has received.
@@ -127,6 +129,7 @@ func (c *Core) Health() NodeHealth {
 		return h
 	}
 	h.MovingPartitions = c.Env.Topology.Progress(func(ring.Partition) int64 { return 0 }).Partitions
+	h.StreamStatus = c.Topology.Reports.ExplainStreams()
 	h.VotersChanging = c.Env.Known.Turn == 1 || len(c.Env.Known.Before) > 0
 	if c.Topology.Rebalancer.Coordinator() == c.Env.Self {
 		h.VotersChanging = h.VotersChanging || c.Topology.Rebalancer.WantedVoters() != nil

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -45,6 +46,7 @@ A standalone node lists itself, with one partition that holds all keys.`,
 				return err
 			}
 			v := viewMembers(ctx, env, &m)
+			m.Waits = explainWait(v)
 			if env.Output == cli.OutputJSON {
 				m.Topology = nil
 				return env.PrintJSON(nodeListJSON{m, v.CatchingUp(), v.StuckMoves()})
@@ -78,6 +80,20 @@ func viewMembers(ctx context.Context, env *cli.Env, m *wire.ClusterMembers) *sta
 	defer cancel()
 	status.CloseConnections(status.QueryNodes(ctx, env, v, nil), nil)
 	return v
+}
+
+// explainWait adds what only the receiving nodes know to the step that the coordinator waits for.
+func explainWait(v *status.Cluster) string {
+	var causes []string
+	if v.Members.Waits != "" {
+		causes = append(causes, v.Members.Waits)
+	}
+	for _, x := range v.Members.Members {
+		if h := v.Health(x.ID); h != nil && h.StreamStatus != "" {
+			causes = append(causes, h.StreamStatus)
+		}
+	}
+	return strings.Join(causes, "; ")
 }
 
 func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
@@ -133,8 +149,11 @@ func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
 
 // printMoves prints the state of the rebalance as text.
 func printMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate) (err error) {
-	for _, text := range []string{status.DescribeMoves(m, r), status.AwaitedNode(m),
-		status.StandbyNotice(m)} {
+	moves := status.DescribeMoves(m, r)
+	if moves == "" && m.Waits != "" && !status.IsSettled(m) { // a member joins or leaves
+		moves = "waiting: " + m.Waits
+	}
+	for _, text := range []string{moves, status.AwaitedNode(m), status.StandbyNotice(m)} {
 		if text != "" && env.Output == cli.OutputTable && err == nil {
 			_, err = fmt.Fprintf(env.Stdout, "\n%s\n", text)
 		}
