@@ -20,10 +20,16 @@ func (c *client) scanTag(node *Node, tag *bankTag) {
 	s, began := c.sim, c.sim.Net.Now()
 	op := AtomicPage(tag.keys[0])
 	op.Reverse = s.Counters["scans"]%2 == 1
+	if s.Counters["scans"]%4 == 2 && op.Part < ring.Partitions-1 {
+		op.LastPart = op.Part + 1
+	}
 	c.call(node, op, func(_ uint64, response []byte) {
 		body, err := wire.DecodeAnswer(response)
 		if response == nil || err != nil {
 			return
+		}
+		if op.LastPart != 0 {
+			body = body[2:] // the partition in which the page ends
 		}
 		values := map[string]string{}
 		for p := wire.ReadClusterPage(body, false); p.Next(); {
