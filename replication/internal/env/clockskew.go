@@ -27,7 +27,7 @@ type Clocks struct {
 
 	trusted     int64         // the last value of own that LocalPassed has accepted, or 0
 	trustedAt   time.Duration // when it did
-	unopposedAt time.Duration // the last time at which no standby node was far behind
+	unopposedAt time.Duration // the last time at which no reachable member was far behind
 
 	// isConfirmed caches the state ClockOK until a reading changes, or the next round.
 	isConfirmed   bool
@@ -225,9 +225,10 @@ func (k *Clocks) ExpiryOf(op *wire.Op) (uint64, error) {
 	return expires, err
 }
 
-// Passed returns a time that the clock of this node and all reference clocks have passed, in ms
-// since 1970. It is 0 while that is not known: until all readings are there, and for some minutes
-// after a start or a jump of the local clock, which may be wrong and corrected soon.
+// Passed returns the time up to which expired values may be purged, in ms since 1970. The clocks of
+// this node and of a majority that agrees with it have passed that time, or else all reference
+// clocks have. It is 0 while neither is known, and for some minutes after a start or a jump of the
+// local clock, which may be wrong and corrected soon.
 func (k *Clocks) Passed() int64 {
 	since := k.env.Now.Since
 	if since < k.Steady+k.env.Config.ClockGrace {
@@ -237,18 +238,20 @@ func (k *Clocks) Passed() int64 {
 	state, _ := k.Assess()
 	passed := k.LocalPassed(since, state == ClockOK)
 	for _, theirs := range readings {
-		passed = min(passed, theirs+since.Milliseconds())
+		if state != ClockOK || k.own-theirs < clockLeap.Milliseconds() {
+			passed = min(passed, theirs+since.Milliseconds())
+		}
 	}
-	passed = k.limitByStandbys(passed)
-	if silent > 0 { // checked last, so that both holds stay current while a member is down
+	passed = k.limitByMinority(passed)
+	if silent > 0 && state != ClockOK { // checked last, so that both holds stay current
 		return 0
 	}
 	return passed - ClockOff.Milliseconds()
 }
 
-// limitByStandbys lowers passed to the clock of a reachable standby node that is far behind it.
+// limitByMinority lowers passed to the clock of a reachable member that is far behind it.
 // That clock may be the wrong one, so it delays purges only for ClockHold.
-func (k *Clocks) limitByStandbys(passed int64) int64 {
+func (k *Clocks) limitByMinority(passed int64) int64 {
 	since, earliest := k.env.Now.Since, passed
 	for id, theirs := range k.of {
 		if k.env.Reachable(id) {

@@ -192,3 +192,22 @@ func TestInvalidExpiryTimesAreRejected(t *testing.T) {
 		t.Error("something was written")
 	}
 }
+
+// The restarted member has no reading of the stopped member's clock, and the other has a wrong one.
+func TestValuesExpireWhileAMajorityAgreesOnTheTime(t *testing.T) {
+	s := sim.ChangingCluster(t, 3, 3)
+	s.Nodes[2].Clock = -time.Hour
+	if err := s.PutFor(s.Nodes[0], "k", time.Minute); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(time.Second)
+	s.Nodes[2].Crash()
+	s.Nodes[1].Crash()
+	s.Nodes[1].Start()
+	s.RunFor(3 * time.Minute)
+	for _, n := range s.Nodes[:2] {
+		if o := n.Disk.Live.Object(ring.PartitionOf([]byte("k")), []byte("k")); !o.Deleted() {
+			t.Errorf("%s has not purged the value: %s", n.ID, sim.DescribeObject(o))
+		}
+	}
+}
