@@ -43,7 +43,7 @@ func (c *ClusterClient) DeleteRangeFunc(ctx context.Context, lower, upper []byte
 	d := &rangeDelete{c: c, read: ReadOptions{Level: o.Level, Strict: o.Strict}, write: o,
 		before: before}
 	err = d.run(ctx, lower, upper)
-	deleted = int(d.deleted.Load())
+	deleted = d.deleted
 	if err != nil && deleted > 0 {
 		err = &partialDeleteError{deleted, err}
 	}
@@ -77,7 +77,7 @@ type rangeDelete struct {
 	write  WriteOptions
 	before func(keys [][]byte) error
 
-	deleted atomic.Int64
+	deleted int
 }
 
 func (d *rangeDelete) run(ctx context.Context, lower, upper []byte) error {
@@ -126,8 +126,9 @@ func (d *rangeDelete) checkAccess(ctx context.Context, lower, upper []byte) erro
 	return err
 }
 
-// deleteGroup reads the keys for their causal contexts. A released node replaces only the values
-// that it has itself if a delete has none.
+// deleteGroup deletes the keys without reading them first, because a read fails if it has to repair
+// a replica whose disk is full. An earlier release then replaces only the values that the
+// coordinator has, so the values that remain are deleted with their causal contexts.
 func (d *rangeDelete) deleteGroup(ctx context.Context, keys [][]byte) error {
 	if err := d.before(keys); err != nil {
 		return err
@@ -135,26 +136,42 @@ func (d *rangeDelete) deleteGroup(ctx context.Context, keys [][]byte) error {
 	lease := budget.LeaseOf(ctx).Fork()
 	defer lease.Release()
 	ctx = budget.WithLease(ctx, lease)
+	writes := make([]Write, len(keys))
+	for i, key := range keys {
+		writes[i] = Write{Key: key, Options: d.write}
+	}
+	deleted, err := d.deleteAll(ctx, writes)
+	d.deleted += deleted
+	if err != nil {
+		return err
+	}
 	values, err := d.c.GetAll(ctx, keys, d.read)
 	if err != nil {
 		return err
 	}
-	deletes := &multiWrites{c: d.c, isDelete: true}
+	var remaining []Write
 	for i, v := range values {
 		if len(v.All) > 0 {
-			w := Write{Key: keys[i], Options: d.write}
-			w.Options.Context = v.Context
-			deletes.writes = append(deletes.writes, w)
+			writes[i].Options.Context = v.Context
+			remaining = append(remaining, writes[i])
 		}
 	}
+	_, err = d.deleteAll(ctx, remaining)
+	return err
+}
+
+// deleteAll attempts all deletes, and returns how many have succeeded.
+func (d *rangeDelete) deleteAll(ctx context.Context, writes []Write) (int, error) {
+	var deleted atomic.Int64
 	var failures errorSet
+	deletes := &multiWrites{c: d.c, isDelete: true, writes: writes}
 	deletes.report = func(_ int, _ Written, err error) {
 		if err == nil {
-			d.deleted.Add(1)
+			deleted.Add(1)
 		} else if !errors.Is(err, wire.ErrCondition) { // a linearizable key has changed since
 			failures.add(err)
 		}
 	}
-	d.c.callMulti(ctx, len(deletes.writes), deletes, continueAfterError)
-	return failures.err
+	d.c.callMulti(ctx, len(writes), deletes, continueAfterError)
+	return int(deleted.Load()), failures.err
 }

@@ -182,7 +182,7 @@ func (p *putOp) begin(e *env.Env) {
 		}
 	}
 	for _, id := range p.unassigned {
-		if e.Hintable(id) || !own {
+		if p.needsHint(e, id) || !own {
 			w.Targets = append(w.Targets, id.Number())
 		}
 	}
@@ -199,6 +199,14 @@ func (p *putOp) begin(e *env.Env) {
 	replica.UseScratch(w)
 	replica.SetDeadline(w, p.deadline)
 	e.Do(w)
+}
+
+// needsHint reports whether the coordinator stores a hint for an owner that misses the write. On a
+// disk that lacks room, the hints for an unreachable owner could take more space than the deletions
+// free. Anti-entropy delivers these tombstones instead, which are kept until it has.
+func (p *putOp) needsHint(e *env.Env, owner ring.NodeID) bool {
+	savesSpace := p.onlyDeletes && e.Replica.DiskState().LacksRoom() && !e.Reachable(owner)
+	return e.Hintable(owner) && !savesSpace
 }
 
 // contextOf decodes the causal context of a write.
@@ -512,7 +520,7 @@ func (p *putOp) finish(e *env.Env) {
 			t := &p.targets[i]
 			held = held || t.owner == owner && t.state == targetHolds
 		}
-		if !held && owner != e.Self && e.Hintable(owner) {
+		if !held && owner != e.Self && p.needsHint(e, owner) {
 			hintFor = append(hintFor, owner.Number())
 		}
 	}
