@@ -156,6 +156,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 		return nil, err
 	}
 	r.RestoreTrees(&start)
+	r.RestoreActors(&start, disk)
 	if last > 0 && len(start.Trees) == 0 {
 		o.Logger.Info("reading all objects once to rebuild the Merkle trees")
 	}
@@ -252,6 +253,9 @@ func (c *Cluster) Run(ctx context.Context) error {
 	c.failPending()
 	c.workMemory.wait()
 	c.trustTrees()
+	if err := c.replica.RecordShutdown(c.core.Env.Config.Disk); err != nil {
+		c.options.Logger.Warn("cannot record the clean shutdown", "error", err)
+	}
 	return ctx.Err()
 }
 

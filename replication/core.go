@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/core"
+	"kvd/replication/internal/repair"
 	"kvd/replication/internal/replica"
 	"kvd/replication/wire"
 )
@@ -42,6 +43,8 @@ type (
 	NodeHealth = core.NodeHealth
 	// CatchUp reports how much of its data a node has received.
 	CatchUp = core.CatchUp
+	// Tombstones counts the live and deleted keys in the partitions that a node owns first.
+	Tombstones = repair.Tombstones
 	// StuckMove identifies a node that blocks rebalancing.
 	StuckMove = core.StuckMove
 )

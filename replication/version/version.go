@@ -7,7 +7,8 @@ import (
 
 // Actor identifies the issuer of dots: one incarnation of a node. A node that loses its disk or its
 // unsynced writes continues as a new actor, so it never reuses a dot that it has forgotten. Reusing
-// a dot would make replicas discard the new write as already seen (see riak_kv#679).
+// a dot would make replicas discard the new write as already seen (see riak_kv#679). After a
+// clean shutdown, a node continues its earlier actor for the keys that this actor has written.
 type Actor uint64
 
 // MakeActor returns the actor for a node number and an incarnation, which must be at least 1.
@@ -19,8 +20,8 @@ func (a Actor) Node() uint32 { return uint32(a >> 32) }
 // Incarnation returns the incarnation of the node.
 func (a Actor) Incarnation() uint32 { return uint32(a) }
 
-// Dot identifies a write within a partition. Seq numbers the writes that Actor has coordinated in
-// that partition, starting at 1.
+// Dot identifies a write within a partition. Seq is at least 1, and increases with each write that
+// Actor coordinates in that partition.
 type Dot struct {
 	Actor Actor
 	Seq   uint64

@@ -6,6 +6,7 @@ import (
 
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/gossip"
+	"kvd/replication/internal/repair"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -31,6 +32,9 @@ type NodeHealth struct {
 	// LowDiskSpace is set while the disk is so full that the node accepts only deletions from
 	// hinted handoff, anti-entropy and moves.
 	LowDiskSpace bool `json:"low_disk_space,omitempty"`
+
+	// Tombstones is zero until the node has counted them.
+	Tombstones repair.Tombstones `json:"tombstones,omitzero"`
 
 	// LostPartitions counts the partitions whose only replica was on a disk that this node has
 	// lost. It is reported until the node restarts.
@@ -114,6 +118,7 @@ func (c *Core) Health() NodeHealth {
 			c.Env.StartedEmpty),
 		LostPartitions: c.Topology.Incarnation.LostPartitions,
 		LowDiskSpace:   c.Env.Replica.DiskState().LacksRoom(),
+		Tombstones:     c.Repair.TombstoneGC.Report(),
 		BuildingTrees:  c.Repair.AntiEntropy.IsBuilding()}
 	for _, m := range c.Env.Place.Members {
 		// A released version does not report that it has caught up; equal trees prove it.

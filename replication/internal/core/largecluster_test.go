@@ -66,8 +66,8 @@ func TestCoreStepIsFastInLargeCluster(t *testing.T) {
 	}) / events; took > 10*time.Microsecond {
 		t.Errorf("an event with a pending hint takes %v", took)
 	}
-	if took := fastestRun(20, func() { c.Repair.TombstoneGC.AllReachable() }); took > time.Millisecond {
-		t.Errorf("AllReachable takes %v", took)
+	if took := fastestRun(20, func() { c.Repair.TombstoneGC.ObserveMembers() }); took > time.Millisecond {
+		t.Errorf("ObserveMembers takes %v", took)
 	}
 }
 

@@ -53,7 +53,7 @@ type Config struct {
 	// SettleTime is how long anti-entropy waits after a partition's last change. Default 2 s.
 	SettleTime time.Duration
 	// CollectInterval is the time between scans for tombstones to purge. CollectGrace is how long
-	// all nodes must have been up and a tombstone unchanged before it is purged; it must exceed the
+	// all replicas must have had a tombstone before it is purged; it must exceed the
 	// lifetime of any message. Defaults 1 min and 10 min. While a cache bucket exists, scans run
 	// eight times as often. Its tombstones have an eighth of CollectGrace, which must exceed the
 	// minute that a request can take.

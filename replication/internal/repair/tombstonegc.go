@@ -3,19 +3,26 @@ package repair
 import (
 	"bytes"
 	"encoding/binary"
+	"slices"
 	"time"
 
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/gossip"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
+	"kvd/replication/version"
 )
 
 // TombstoneGC performs tombstone garbage collection. A tombstone is purged when no node can
-// resurrect the values that it covers: every owner durably has exactly this tombstone, no other
-// node has data of the partition, and all nodes have been up for longer than a message can be in
-// flight. These conditions are checked twice, CollectGrace apart. An owner may have sent an older
-// value just before the first check; by the second, that message has arrived or is lost. The first
-// owner of a partition runs the checks. They do not depend on wall clocks.
+// resurrect the values that it covers: every owner durably has exactly this tombstone, and no other
+// node has another version of the key. This is checked twice, CollectGrace apart. A node may have
+// sent an older value just before the first check; by the second, that message has arrived or is
+// lost. Nodes may restart between the checks, because what they have confirmed is durable. The
+// first owner of a partition runs the checks. They do not depend on wall clocks.
+//
+// A check involves the nodes that can hold the key. For a linearizable key, these are the owners.
+// For any other key, they are all members: each can be a fallback replica, and can even accept a
+// write that no other node knows of, which only the tombstone would supersede.
 //
 // A cache has a shorter grace period, because it evicts a key for each new one and would fill its
 // disk with tombstones. A cache is linearizable, so its purge generation rejects late messages; see
@@ -23,29 +30,35 @@ import (
 // merged a page from before the first check with one from after the purge.
 //
 // The collector walks the tombstone index (see package replica) page by page. Each page is one
-// round of requests to all nodes, which is the first check for some of its tombstones and the
+// round of requests, which is the first check for some of its tombstones and the
 // second for others. The scheduler of background work limits the load that the rounds cause.
 type TombstoneGC struct {
 	env *env.Env
 
 	next      time.Duration // when to read a page
-	nextCheck time.Duration // next check whether all nodes are up
-	allUp     time.Duration // since when all nodes have been up; negative if they are not
+	nextCheck time.Duration // next check which members are up
 	from      []byte        // index key of the next page; nil starts a new walk
 	walk      time.Duration // when the next walk may begin
 	began     time.Duration // start of the current round
 	page      int           // tombstones per round; reduced while rounds time out
 	busy      bool          // a page is being read
 	round     *collectRound
+
+	clock   replica.GraceClock             // as of the start of the node
+	upSince map[ring.NodeID]time.Duration  // of the peers that are alive and connected
+	lagging map[ring.Partition]ring.NodeID // see Tombstones.Lagging
+	counter tombstoneCounter
 }
 
-// collectRound checks one page of tombstones with all nodes.
+// collectRound checks one page of tombstones with the nodes that can hold their keys.
 type collectRound struct {
 	id      uint64
 	part    ring.Partition
 	entries []replica.Entry
-	agreed  []int  // for each entry, the owners with an identical tombstone
-	gen     uint64 // the owners' highest purge generation; see package cas
+	epoch   uint64        // of the partition
+	asked   []ring.NodeID // the nodes that must confirm each entry
+	agreed  []int         // for each entry, how many of them have
+	gen     uint64        // the owners' highest purge generation; see package cas
 	waiting map[ring.NodeID]bool
 }
 
@@ -54,16 +67,23 @@ const (
 	minCollectPage        = 16
 	collectTimeout        = 5 * time.Second
 	livenessCheckInterval = 200 * time.Millisecond
-	// collectPause separates rounds. Each round costs a message to every member and a sync on every
-	// owner, for which the scheduler of background work does not account.
+	// collectPause separates rounds. Each round can cost a message to every member and a sync on
+	// every owner, for which the scheduler of background work does not account.
 	collectPause = 5 * time.Millisecond
 	// cacheSpeedup divides CollectGrace for a cache, and CollectInterval while there is one. The
 	// default grace period is then 75 seconds, and a request ends within a minute.
 	cacheSpeedup = 8
+	// A member takes part in checks after it has been up for CollectGrace/settleDivisor, 30 seconds
+	// by default. One that was paused must first process the messages that it has buffered.
+	settleDivisor = 20
 )
 
 func (gc *TombstoneGC) start() {
-	gc.allUp, gc.next = -1, gc.env.Jitter(gc.env.Config.CollectInterval)
+	gc.clock = gc.env.Replica.StartGraceClock(gc.env.Config.Disk)
+	gc.upSince = make(map[ring.NodeID]time.Duration)
+	gc.lagging = make(map[ring.Partition]ring.NodeID)
+	gc.counter.next = time.Second // most Merkle trees are built by then
+	gc.next = gc.env.Jitter(gc.env.Config.CollectInterval)
 	gc.page = MaxCollectPage
 	if gc.env.Off.Collect {
 		gc.next, gc.nextCheck = env.Never, env.Never
@@ -78,11 +98,8 @@ func (gc *TombstoneGC) tick() {
 		return
 	}
 	gc.nextCheck = gc.env.Now.Since + livenessCheckInterval
-	if !gc.AllReachable() {
-		gc.resetAllUp()
-	} else if gc.allUp < 0 {
-		gc.allUp = gc.env.Now.Since
-	}
+	gc.ObserveMembers()
+	gc.counter.tick(gc.env)
 	if gc.round != nil && gc.env.Now.Since >= gc.began+collectTimeout {
 		gc.page = max(gc.page/2, minCollectPage) // an owner may be throttled, or have a slow disk
 		gc.endCollectRound()
@@ -97,16 +114,30 @@ func (gc *TombstoneGC) tick() {
 		shortestGrace /= cacheSpeedup
 	}
 	gc.next = gc.env.Now.Since + gc.env.Jitter(interval)
-	if gc.busy || gc.round != nil || gc.allUp < 0 || gc.env.Now.Since < gc.allUp+shortestGrace {
+	if gc.busy || gc.round != nil {
 		return
 	}
-	gc.busy = true
+	clock := gc.readClock()
 	if gc.from == nil {
 		gc.walk = gc.next
+		if gc.counter.hasTombstones() {
+			gc.env.Do(replica.NewUnsyncedWork(clock, env.ForNothing))
+		}
 	}
-	gc.env.Do(&replica.Work{Kind: replica.WorkDeleted, For: env.ForCollect, Lower: gc.from,
-		Limit: gc.page, Earliest: gc.allUp, Latest: gc.env.Now.Since - gc.env.Config.CollectGrace,
-		Caches: caches, CacheLatest: gc.env.Now.Since - shortestGrace})
+	w := &replica.Work{Kind: replica.WorkDeleted, For: env.ForCollect, Lower: gc.from,
+		Limit: gc.page, Latest: clock.Reading - gc.env.Config.CollectGrace,
+		Caches: caches, CacheLatest: clock.Reading - shortestGrace}
+	for _, id := range gc.membersWhere(gc.isUnavailable) {
+		w.Targets = append(w.Targets, id.Number())
+	}
+	gc.busy = true
+	gc.env.Do(w)
+}
+
+func (gc *TombstoneGC) readClock() replica.GraceClock {
+	clock := gc.clock
+	clock.Reading += gc.env.Now.Since
+	return clock
 }
 
 // caches returns the buckets that have the shorter grace period. There are none while rebalancing
@@ -129,26 +160,44 @@ func (gc *TombstoneGC) endCollectRound() {
 	}
 }
 
-// resetAllUp restarts the period for which all nodes have been up, and abandons the current round.
-func (gc *TombstoneGC) resetAllUp() { gc.allUp, gc.round = -1, nil }
+// resetAllUp abandons the current round.
+func (gc *TombstoneGC) resetAllUp() { gc.round = nil }
 
-// AllReachable reports whether all members are alive and connected.
-func (gc *TombstoneGC) AllReachable() bool {
-	if !gc.env.Members.AllAlive() {
-		return false
-	}
-	for _, m := range gc.env.Place.Members {
-		if l := gc.env.Links[m.ID]; l != nil && !l.Up {
-			return false
+// ObserveMembers records since when each peer has been alive and connected.
+func (gc *TombstoneGC) ObserveMembers() {
+	for id, l := range gc.env.Links {
+		since, wasUp := gc.upSince[id]
+		if !l.Up || gc.env.Liveness(id) != gossip.Alive {
+			delete(gc.upSince, id)
+		} else if !wasUp || since < l.Since {
+			gc.upSince[id] = gc.env.Now.Since
 		}
 	}
-	return true
+}
+
+// isUnavailable reports whether a member cannot take part in a check.
+func (gc *TombstoneGC) isUnavailable(id ring.NodeID) bool {
+	since, isUp := gc.upSince[id]
+	return id != gc.env.Self &&
+		(!isUp || gc.env.Now.Since < since+gc.env.Config.CollectGrace/settleDivisor)
+}
+
+// membersWhere returns the members that match and have not been declared dead.
+func (gc *TombstoneGC) membersWhere(matches func(ring.NodeID) bool) (ids []ring.NodeID) {
+	for _, m := range gc.env.Place.Members {
+		if m.State != ring.Lost && matches(m.ID) {
+			ids = append(ids, m.ID)
+		}
+	}
+	return ids
 }
 
 func (gc *TombstoneGC) workDone(w *replica.Work) {
 	switch w.Kind {
 	case replica.WorkDeleted:
 		gc.startCollectRound(w)
+	case replica.WorkOperation:
+		gc.counter.done(gc.env.Now.Since, replica.OperationOf(w).(*replica.TombstoneCount))
 	case replica.WorkCheck:
 		if w.Result.Err == nil && !w.Result.Durable {
 			return
@@ -168,38 +217,46 @@ func (gc *TombstoneGC) workDone(w *replica.Work) {
 	}
 }
 
-// startCollectRound sends a page of tombstones to the owners. All other members are asked only
-// whether they have hints for the partition.
+// startCollectRound sends a page of tombstones to the owners. Other members that can hold the keys
+// are first asked only whether they have hints for the partition.
 func (gc *TombstoneGC) startCollectRound(w *replica.Work) {
 	gc.busy, gc.from = false, w.Lower
-	if w.Result.Err != nil || len(w.Result.Entries) == 0 || gc.allUp != w.Earliest {
+	if w.Result.Err != nil || len(w.Result.Entries) == 0 {
 		gc.endCollectRound()
 		return
 	}
-	if gc.hasDataOnNonOwners(w.Part) {
+	isSloppy := slices.ContainsFunc(w.Result.Entries, func(e replica.Entry) bool {
+		return gc.env.Replica.Policy(e.Key) != version.Linearizable
+	})
+	isOwner := func(id ring.NodeID) bool { return gc.env.Place.Owns(id, w.Part) }
+	nodes := gc.membersWhere(func(id ring.NodeID) bool { return isSloppy || isOwner(id) })
+	if gc.hasDataOnNonOwners(w.Part) || slices.ContainsFunc(nodes, gc.isUnavailable) {
 		gc.skipPartition(w.Part)
 		return
 	}
 	r := &collectRound{id: gc.env.NewID(), part: w.Part, entries: w.Result.Entries,
+		epoch: gc.env.Place.Stamp(w.Part), asked: slices.Clone(gc.env.Place.Owners(w.Part)),
 		agreed: make([]int, len(w.Result.Entries)), waiting: make(map[ring.NodeID]bool)}
 	gc.round, gc.began = r, gc.env.Now.Since
-	for _, m := range gc.env.Place.Members {
-		if m.State == ring.Lost {
-			continue
-		}
-		r.waiting[m.ID] = true
-		entries := r.entries
-		if !gc.env.Place.Owns(m.ID, r.part) {
-			entries = nil
-		}
-		if m.ID == gc.env.Self {
-			gc.env.Do(&replica.Work{Kind: replica.WorkCheck, For: env.ForCollect, From: gc.env.Self,
-				ID: r.id, Part: r.part, Entries: entries})
-			continue
-		}
-		gc.env.Send(m.ID, env.ClassBulk, &env.Message{Kind: env.MsgCollect, ID: r.id, Part: r.part,
-			Entries: entries})
+	delete(gc.lagging, r.part)
+	for _, id := range nodes {
+		gc.query(r, id)
 	}
+}
+
+func (gc *TombstoneGC) query(r *collectRound, id ring.NodeID) {
+	r.waiting[id] = true
+	var entries []replica.Entry
+	if slices.Contains(r.asked, id) {
+		entries = r.entries
+	}
+	if id == gc.env.Self {
+		gc.env.Do(&replica.Work{Kind: replica.WorkCheck, For: env.ForCollect, From: id, ID: r.id,
+			Part: r.part, Entries: entries})
+		return
+	}
+	gc.env.Send(id, env.ClassBulk, &env.Message{Kind: env.MsgCollect, ID: r.id, Part: r.part,
+		Entries: entries})
 }
 
 func (gc *TombstoneGC) message(from ring.NodeID, m *env.Message) {
@@ -257,19 +314,32 @@ func (gc *TombstoneGC) skipPartition(part ring.Partition) {
 	gc.endCollectRound()
 }
 
-// collected handles a node's response. An error or a pending hint ends the round.
+// collected handles a node's response. A fallback replica with hints is asked again, about each
+// key. An earlier release reports its hints even then, which ends the round, as an error does.
 func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 	r := gc.round
 	if r == nil || r.id != m.ID || !r.waiting[from] {
 		return
 	}
-	if m.Ack != env.AckOK || m.Flags&env.FlagAny != 0 {
+	wasAsked, hasHints := slices.Contains(r.asked, from), m.Flags&env.FlagAny != 0
+	if hasHints && !wasAsked {
+		r.asked = append(r.asked, from)
+		gc.query(r, from)
+		return
+	}
+	hasFailed := m.Ack != env.AckOK || hasHints
+	if hasFailed || wasAsked && len(m.Entries) == 0 {
+		gc.lagging[r.part] = from
+	}
+	if hasFailed || r.epoch != gc.env.Place.Stamp(r.part) {
 		gc.skipPartition(r.part)
 		return
 	}
 	delete(r.waiting, from)
-	if gc.env.Place.Owns(from, r.part) {
+	if wasAsked {
 		r.count(m.Entries)
+	}
+	if gc.env.Place.Owns(from, r.part) {
 		r.gen = max(r.gen, genOf(m.Body))
 	}
 	if len(r.waiting) > 0 {
@@ -282,7 +352,7 @@ func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 	gc.allAgreed(r)
 }
 
-// count tallies the tombstones that an owner has confirmed. They are in the order of the request.
+// count tallies the tombstones that a node has confirmed. They are in the order of the request.
 func (r *collectRound) count(same []replica.Entry) {
 	for i := range r.entries {
 		if len(same) > 0 && bytes.Equal(r.entries[i].Key, same[0].Key) {
@@ -292,14 +362,18 @@ func (r *collectRound) count(same []replica.Entry) {
 	}
 }
 
-// allAgreed purges the tombstones that all owners have confirmed for the second time, and records
-// the agreement on those that they have confirmed for the first time.
+// allAgreed purges the tombstones that all nodes have confirmed for the second time, and records
+// the agreement on those that they have confirmed for the first time. A failed second check revokes
+// the agreement, because an older value may be in flight again.
 func (gc *TombstoneGC) allAgreed(r *collectRound) {
 	owners := gc.env.Place.Owners(r.part)
 	var first, second []replica.Entry
 	for i, e := range r.entries {
 		switch {
-		case r.agreed[i] < len(owners):
+		case r.agreed[i] < len(r.asked):
+			if e.Agreed {
+				first = append(first, replica.Entry{Key: e.Key})
+			}
 		case e.Agreed:
 			second = append(second, e)
 		default:
@@ -308,7 +382,7 @@ func (gc *TombstoneGC) allAgreed(r *collectRound) {
 	}
 	if len(first) > 0 {
 		gc.env.Do(&replica.Work{Kind: replica.WorkAgreed, For: env.ForCollect, Part: r.part,
-			Entries: first, Latest: gc.env.Now.Since})
+			Entries: first, Latest: gc.readClock().Reading})
 	}
 	if len(second) == 0 {
 		return

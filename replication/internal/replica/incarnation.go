@@ -22,9 +22,10 @@ var (
 // Startup is what a node knows about its store when an incarnation begins.
 type Startup struct {
 	Incarnation uint32
-	Fresh       bool // Incarnation may be a repeat; ask peers before writing
-	Empty       bool // the store has no data
-	CatchingUp  bool // data of an earlier incarnation may be missing
+	Fresh       bool   // Incarnation may be a repeat; ask peers before writing
+	Empty       bool   // the store has no data
+	CatchingUp  bool   // data of an earlier incarnation may be missing
+	previous    uint32 // the incarnation that the store had
 	treeState   treeState
 	Trees       []StoredTree // of the previous incarnation
 }
@@ -36,6 +37,7 @@ func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (
 	if err := recoverReserved(s); err != nil {
 		return start, err
 	}
+	start.previous = last
 	start.Incarnation = nextIncarnation(last, wallMillis)
 	start.treeState = treeState{since: storedTreesSince(s, last, database), database: database}
 	if start.treeState.since > 0 {
@@ -68,6 +70,8 @@ type incarnation struct {
 	store   Store
 	first   uint32 // the number at Open
 	current atomic.Uint32
+	// lostUpTo is the latest incarnation whose writes may have been lost; see actor.go.
+	lostUpTo atomic.Uint32
 
 	// mu is held while a new number is made durable. It is acquired after partition.mu.
 	mu sync.Mutex
@@ -95,6 +99,7 @@ func (in *incarnation) setTreesSince(since uint32) error {
 // confirm durably raises the incarnation to n, which no earlier run has used, and
 // deletes freshKey.
 func (in *incarnation) confirm(n uint32) error {
+	in.lostUpTo.Store(n - 1) // the disk is new, or older than the peers remember
 	if err := in.raise(n); err != nil {
 		return err
 	}

@@ -28,6 +28,8 @@ import (
 //	    'j'                 the state of the journal: journal.go
 //	    'k'                 the positions that the journal has jumped over: journaljumps.go
 //	    'n'                 the incarnation
+//	    'w'                 the record of a clean shutdown: actor.go
+//	    'q'                 the clock of the tombstone grace period: tombstoneclock.go
 //	    'p'                 the placement, while it is that of a member list: claim.go
 //	    'f', 'b'            markers of a store that started empty: incarnation.go
 //	    'l' ...             incarnations of other nodes: incarnation.go

@@ -35,9 +35,9 @@ type objectStore struct {
 // held across syncs only when writer.update raises the incarnation, and while an ingestion commits.
 type partition struct {
 	mu  sync.Mutex
-	seq uint64 // sequence number of the last dot
+	seq uint64 // dots assigned since the start
 	// handedOffIn is the last incarnation in which the node deleted an object that it does not own.
-	// The next write must raise the incarnation; see writer.update.
+	// The actors up to that incarnation must assign no more dots; see writer.update and actor.go.
 	handedOffIn uint32
 
 	// fence is the partition epoch of the current replicas, set when their topology is stored. Work

@@ -47,7 +47,7 @@ func Open(self ring.NodeID, store Store, p *ring.Placement, number uint32,
 		recordHints: hintStore{kind: RecordHints, objects: objects, trees: trees},
 		acceptor:    acceptor{objects: objects, trees: trees},
 		tombstones: tombstoneIndex{objects: objects, trees: trees, hints: &r.hints,
-			acceptor: &r.acceptor, incarnation: in},
+			acceptor: &r.acceptor, clock: loadGraceClock(store)},
 		writer: writer{objects: objects, trees: trees, hints: &r.hints, incarnation: in},
 	}
 	if s, isEngine := store.(EngineStore); isEngine {
@@ -56,6 +56,7 @@ func Open(self ring.NodeID, store Store, p *ring.Placement, number uint32,
 	objects.placement.Store(p)
 	objects.rules.Store(new(ring.Rules))
 	in.current.Store(number)
+	in.lostUpTo.Store(number - 1)
 	if err := errors.Join(r.writer.peers.load(store), r.voter.load(), objects.loadDropped(),
 		r.acceptor.load(), r.peerLevels.load(store),
 		objects.journal.Open(store, number, objects.waitForWriters)); err != nil {

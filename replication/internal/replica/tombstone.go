@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"errors"
+	"slices"
 	"time"
 
 	"kvd/lsm"
@@ -20,11 +21,11 @@ import (
 // run of a version that lacks the index, because such a run invalidates the persisted trees.
 //
 //	't' partition u16, key   nothing, or an agreement
-//	agreement                incarnation u32 | nanoseconds u64 | digest u64, all big endian
+//	agreement                origin u32 | nanoseconds u64 | digest u64, all big endian
 //
-// An agreement records that every owner had the tombstone with that digest, at that time of that
-// incarnation of this node. For example, key "k" of partition 5, with digest 0x1d agreed one second
-// into incarnation 2:
+// An agreement records that every owner had the tombstone with that digest, at that time on the
+// GraceClock with that origin. For example, key "k" of partition 5, with digest 0x1d agreed one
+// second into incarnation 2:
 //
 //	74 0005 6b   00000002 000000003b9aca00 000000000000001d
 const (
@@ -38,11 +39,11 @@ const (
 // tombstoneIndex rebuilds and reads the tombstone index, and purges tombstones. Its state is in the
 // store, where the entries of a partition change only under partition.mu.
 type tombstoneIndex struct {
-	objects     *objectStore
-	trees       *treeStore
-	hints       *hintStore
-	acceptor    *acceptor
-	incarnation *incarnation
+	objects  *objectStore
+	trees    *treeStore
+	hints    *hintStore
+	acceptor *acceptor
+	clock    GraceClock // fixed after Replica.StartGraceClock
 }
 
 // TombstoneKey returns the storage key of an entry in the tombstone index.
@@ -126,11 +127,11 @@ func (ti *tombstoneIndex) reindexFrom(w *Work, part ring.Partition, it StoreIter
 	return errors.Join(err, it.Close(), ti.reindexKeys(part, keys...))
 }
 
-// page reads a page of the tombstone index, starting at w.Lower. The page holds the
-// tombstones of one partition that are due for a check. Those with an agreement between w.Earliest
-// and w.Latest are marked Agreed and are due for their second check. Those with a later agreement
-// are skipped. For the keys of w.Caches, w.CacheLatest takes the place of w.Latest. On return
-// w.Lower is the start of the next page, or nil at the end of the index.
+// page reads a page of the tombstone index, starting at w.Lower. The page holds the tombstones of
+// one partition that are due for a check. Those with an agreement up to w.Latest are marked Agreed
+// and are due for their second check. Those with a later agreement are skipped, as are keys that
+// one of the unavailable members in w.Targets can hold. For the keys of w.Caches, w.CacheLatest
+// takes the place of w.Latest. On return w.Lower is the start of the next page, or nil at the end.
 func (ti *tombstoneIndex) page(w *Work) error {
 	due, err := ti.dueEntries(w)
 	if err != nil {
@@ -166,17 +167,28 @@ func (ti *tombstoneIndex) dueEntries(w *Work) (due []Entry, err error) {
 			return false
 		}
 		read++
+		if ti.canHold(w.Targets, part, key) {
+			return true
+		}
 		latest := w.Latest
 		if _, isCache := w.Caches[string(ring.BucketOf(key))]; isCache && ti.objects.isPaxos(key) {
 			latest = w.CacheLatest
 		}
-		if agreed, tooEarly := ti.agreement(value, w.Earliest, latest); !tooEarly {
+		if agreed, tooEarly := ti.agreement(value, latest); !tooEarly {
 			size += len(key) + MaxEntryOverhead
 			due = append(due, Entry{Part: part, Key: bytes.Clone(key), Digest: agreed})
 		}
 		return true
 	})
 	return due, err
+}
+
+// canHold reports whether one of the members can hold a key of a partition that is not moving. Any
+// member can be a fallback replica, but linearizable keys have none.
+func (ti *tombstoneIndex) canHold(members []uint32, part ring.Partition, key []byte) bool {
+	isListed := func(id ring.NodeID) bool { return slices.Contains(members, id.Number()) }
+	return len(members) > 0 && (!ti.objects.isPaxos(key) ||
+		slices.ContainsFunc(ti.objects.placement.Load().Owners(part), isListed))
 }
 
 // scan visits the index from w.Lower on. It returns the storage key of the first entry that visit
@@ -210,22 +222,16 @@ func (ti *tombstoneIndex) scan(w *Work,
 
 // agreement decodes an index value. It returns the agreed digest, or 0 if there is no valid
 // agreement, and whether it is too early for the next check.
-func (ti *tombstoneIndex) agreement(b []byte, earliest, latest time.Duration) (digest uint64,
-	tooEarly bool) {
-	if latest < earliest { // the nodes have been up for less than the grace period of this key
-		return 0, true
-	}
-	if len(b) != agreementBytes || binary.BigEndian.Uint32(b) != ti.incarnation.first {
+func (ti *tombstoneIndex) agreement(b []byte, latest time.Duration) (digest uint64, tooEarly bool) {
+	if len(b) != agreementBytes || binary.BigEndian.Uint32(b) != ti.clock.origin {
 		return 0, false
 	}
 	at := time.Duration(binary.BigEndian.Uint64(b[4:]))
-	if at < earliest {
-		return 0, false
-	}
 	return binary.BigEndian.Uint64(b[12:]), at > latest
 }
 
-// recordAgreement records that all owners had the tombstones w.Entries at time w.Latest.
+// recordAgreement records that all owners had the tombstones w.Entries at time w.Latest. An entry
+// without a digest revokes the agreement.
 func (ti *tombstoneIndex) recordAgreement(w *Work) error {
 	return ti.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		for _, e := range entries {
@@ -237,8 +243,12 @@ func (ti *tombstoneIndex) recordAgreement(w *Work) error {
 			if !indexed {
 				continue // the key was overwritten
 			}
+			if e.Digest == 0 {
+				b.Put(name, nil)
+				continue
+			}
 			v := make([]byte, 0, agreementBytes)
-			v = binary.BigEndian.AppendUint32(v, ti.incarnation.first)
+			v = binary.BigEndian.AppendUint32(v, ti.clock.origin)
 			v = binary.BigEndian.AppendUint64(v, uint64(w.Latest))
 			b.Put(name, binary.BigEndian.AppendUint64(v, e.Digest))
 		}
@@ -249,29 +259,29 @@ func (ti *tombstoneIndex) recordAgreement(w *Work) error {
 	})
 }
 
-// check returns those of w.Entries for which this node has an identical tombstone, and
-// sets Result.Any if the partition has pending hints. The result holds durably only after a sync.
+// check returns those of w.Entries that this node cannot resurrect: it has an identical tombstone,
+// or it is not an owner and lacks the key. A hint for such a key is harmless, because handoff sends
+// the current object. Without entries, check sets Result.Any if the partition has pending hints.
+// The result holds durably only after a sync.
 func (ti *tombstoneIndex) check(w *Work) error {
-	return ti.objects.inLockedChunks(w, func(entries []Entry, _ *lsm.Batch) error {
-		if w.Result.Any {
-			return nil
-		}
-		hasHints, err := ti.hints.hasPending(w.Part)
-		if err != nil {
+	return ti.objects.inLockedChunks(w, func(entries []Entry, _ *lsm.Batch) (err error) {
+		if len(entries) == 0 {
+			w.Result.Any, err = ti.hints.hasPending(w.Part)
 			return err
 		}
-		w.Result.Any = hasHints
+		isOwner := ti.objects.placement.Load().Owns(ti.objects.self, w.Part)
 		promise := &ti.acceptor.parts[w.Part].promise
 		w.Result.Gen = max(w.Result.Gen, promise.Gen)
 		for _, e := range entries {
-			if !promise.Whole && ti.objects.isPaxos(e.Key) {
+			if isOwner && !promise.Whole && ti.objects.isPaxos(e.Key) {
 				continue // the acceptor's state is incomplete
 			}
 			o, _, err := ti.objects.read(w.Part, e.Key)
 			if err != nil {
 				return err
 			}
-			if o.Deleted() && o.Digest() == e.Digest { // an expired value may not be purged yet
+			// An expired value has the digest of its tombstone even before it is purged.
+			if o.Deleted() && o.Digest() == e.Digest || !isOwner && len(o.Clock) == 0 {
 				w.Result.Entries = append(w.Result.Entries, e)
 			}
 		}

@@ -61,7 +61,6 @@ func (wr *writer) update(w *Work) error {
 	for i := 0; i < len(changes) && (i == 0 || isAtomic); i++ {
 		newest = max(newest, changes[i].old.MaxStamp(), w.KeyAt(i).Newest)
 	}
-	actor := version.MakeActor(wr.objects.self.Number(), wr.incarnation.current.Load())
 	// All keys of an atomic batch share one timestamp, so that under last-write-wins the same batch
 	// wins for every key.
 	timestamp, size := wr.nextTimestamp(w.WallMillis, newest), 0
@@ -85,7 +84,7 @@ func (wr *writer) update(w *Work) error {
 			seen = slices.DeleteFunc(slices.Clone(seen), isDotOfRecord)
 		}
 		s := version.Sibling{
-			Dot:       version.Dot{Actor: actor, Seq: p.seq + 1 + uint64(i)},
+			Dot:       wr.nextDot(p, c.old.Clock, p.seq+1+uint64(i)),
 			Stamp:     limit(timestamp, ceiling, newest, w.WallMillis),
 			Tombstone: x.Tombstone,
 			Value:     x.Value,
