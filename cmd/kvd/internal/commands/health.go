@@ -60,6 +60,12 @@ func printHealth(env *cli.Env, h *status.Report) (err error) {
 				return err
 			}
 		}
+		if h.Tombstones.Count > 0 {
+			_, err = fmt.Fprintln(env.Stdout, status.DescribeTombstones(&h.Tombstones))
+			if err != nil {
+				return err
+			}
+		}
 		if h.FeatureLevel != nil {
 			if _, err = fmt.Fprintln(env.Stdout, h.FeatureLevel); err != nil {
 				return err

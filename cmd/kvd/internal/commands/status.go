@@ -76,6 +76,9 @@ func printStatus(ctx context.Context, env *cli.Env, c *client.Client) error {
 	if r := s.Cluster; r != nil {
 		addClusterRows(r, add)
 	}
+	if h := s.Health; h != nil && h.Tombstones.Partitions > 0 {
+		add("as first owner", "%s", status.DescribeTombstones(&h.Tombstones))
+	}
 	for _, issue := range s.Issues(time.Now()) {
 		add("issue", "%s", issue)
 	}
@@ -116,7 +119,8 @@ func addClusterRows(r *wire.Ring, add func(name, format string, args ...any)) {
 			equal++
 		}
 	}
-	add("cluster", "%s (%d alive, %d suspect, %d down); this node is %s and stores %s %s%s",
+	add("cluster", "%s (%d alive, %d suspect, %d down); this node is %s and stores %s %s "+
+		"including tombstones%s",
 		display.Plural(len(r.Members), "node"), states["alive"], states["suspect"], states["down"],
 		r.Self,
 		display.Count(int64(r.Objects)), display.Noun(uint64(r.Objects), "key"), hints)

@@ -119,6 +119,13 @@ func (e emitter) health(h *replication.NodeHealth) {
 		float64(h.CatchUp.ExpectedKeys-h.CatchUp.Keys))
 	e.gauge("kvd_catchup_unverified_partitions", "Partitions that anti-entropy has not compared "+
 		"with all running replicas since this node's last outage.", float64(h.CatchUp.Unverified))
+	e.gauge("kvd_live_keys", "Keys with a value in the partitions of which this node is the "+
+		"first owner. The sum over all nodes counts each key once.", float64(h.Tombstones.LiveKeys))
+	e.gauge("kvd_tombstones", "Tombstones in the partitions of which this node is the first owner.",
+		float64(h.Tombstones.Count))
+	e.gauge("kvd_tombstones_blocked", "Tombstones, among kvd_tombstones, that cannot be purged "+
+		"because a member is unreachable or their partition is moving.",
+		float64(h.Tombstones.Blocked))
 	e.gauge("kvd_topology_vote_lost", "1 if this node is a voter that cannot vote yet because "+
 		"its disk was replaced or restored, otherwise 0.", voteLost)
 	e.gauge("kvd_clock_skew_seconds", "How far this node's clock is ahead of its peers' clocks "+

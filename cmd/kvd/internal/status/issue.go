@@ -63,6 +63,9 @@ func (s *Node) localIssues(now time.Time) (all []Issue) {
 	case state == DiskStalled:
 		add(worst, state.advice(), "the disk of %s is stalled (%s has taken %s), so it takes no "+
 			"writes", name, display.Escape(disk.StalledOp), display.Duration(disk.Stalled))
+	case state == DiskFull:
+		add(worst, state.advice()+s.tombstoneAdvice(), "%s takes no writes (%s)", name,
+			s.EngineText())
 	case state != Writable:
 		add(worst, state.advice(), "%s takes no writes (%s)", name, s.EngineText())
 	}

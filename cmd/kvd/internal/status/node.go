@@ -85,9 +85,14 @@ func (s *Node) EstimateKeys() (n uint64, ok bool) {
 	if h := s.Health; h != nil && (h.Starting || h.BuildingTrees || h.CatchUp.Missing > 0) {
 		return 0, false
 	}
+	live := uint64(s.Cluster.Objects)
+	if h := s.Health; h != nil && h.Tombstones.Count > 0 {
+		t := &h.Tombstones
+		live = uint64(float64(live) * float64(t.LiveKeys) / float64(t.LiveKeys+t.Count))
+	}
 	for _, m := range s.Cluster.Members {
 		if m.ID == s.Cluster.Self && m.Partitions > 0 {
-			return uint64(s.Cluster.Objects) * ring.Partitions / uint64(m.Partitions), true
+			return live * ring.Partitions / uint64(m.Partitions), true
 		}
 	}
 	return 0, false

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/replication"
 )
 
 // Report is the result of "kvd health".
@@ -21,6 +22,8 @@ type Report struct {
 	Notices []Notice `json:"notices,omitempty"`
 	// FeatureLevel is nil for a standalone node.
 	FeatureLevel *FeatureLevel `json:"feature_level,omitempty"`
+	// Tombstones covers the partitions whose first owner has responded.
+	Tombstones replication.Tombstones `json:"tombstones,omitzero"`
 	// IsProbeDenied says that reads were not tested, because the caller may not read ProbeKey.
 	IsProbeDenied bool `json:"probe_denied,omitempty"`
 }
@@ -85,6 +88,7 @@ func (v *Cluster) Report() *Report {
 	h.Verified = h.Health != Critical && v.isServingVerified()
 	h.Notices, h.IsProbeDenied = v.exposures().Notices(), v.isProbeDenied
 	h.FeatureLevel = v.featureLevel()
+	h.Tombstones = v.tombstones()
 	return h
 }
 
