@@ -17,16 +17,18 @@ import (
 // fetch. Otherwise 512 concurrent first requests would fetch it 512 times, and the last responses
 // would arrive after their deadlines.
 type ringFetch struct {
-	done chan struct{} // closed after ring and err are set
-	ring *wire.Ring
-	err  error
+	began time.Time
+	done  chan struct{} // closed after ring and err are set
+	ring  *wire.Ring
+	err   error
 }
 
 const (
 	// ringHedge is the delay before the next node is queried as well. A late response from an
 	// earlier node is still accepted.
 	ringHedge = 250 * time.Millisecond
-	// staleRingWait is how long a request waits for a new ring before it uses the stale one.
+	// staleRingWait is how long requests wait for a new ring before they use the stale one. It
+	// counts from the start of the fetch, which may wait on a connection that has been replaced.
 	staleRingWait = time.Second
 
 	firstRingPause = 10 * time.Millisecond
@@ -45,16 +47,20 @@ func (c *ClusterClient) currentRing(ctx context.Context, deadline time.Time) (*w
 	if t.ring == nil {
 		return c.awaitRing(ctx, deadline, true)
 	}
-	if t.stale {
-		latest := time.Now().Add(staleRingWait)
-		if deadline.Before(latest) {
-			latest = deadline
-		}
-		if fresh, err := c.awaitRing(ctx, latest, false); err == nil {
-			return fresh, nil
-		} // otherwise use the stale ring: its nodes may be back soon
+	if !t.stale {
+		return t.ring, nil
 	}
-	return t.ring, nil
+	if fetch := c.startRingFetch(); fetch != nil {
+		select {
+		case <-fetch.done:
+			if fetch.err == nil {
+				return fetch.ring, nil
+			}
+		case <-ctx.Done():
+		case <-time.After(min(staleRingWait-time.Since(fetch.began), time.Until(deadline))):
+		}
+	}
+	return t.ring, nil // its nodes may be back soon
 }
 
 // markStale makes the next request fetch the ring. The stale ring is kept because the fetch needs
@@ -131,7 +137,7 @@ func (c *ClusterClient) startRingFetch() *ringFetch {
 	if c.fetching != nil {
 		return c.fetching
 	}
-	fetch := &ringFetch{done: make(chan struct{})}
+	fetch := &ringFetch{began: time.Now(), done: make(chan struct{})}
 	c.fetching = fetch
 	addrs, isFirst := c.addresses(), c.table().ring == nil
 	c.probes.Go(func() {

@@ -41,6 +41,30 @@ func TestFirstRequestsShareOneRingFetch(t *testing.T) {
 	})
 }
 
+func TestHungRingFetchDelaysRequestsOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var fetches atomic.Int64
+		serve, release := servesAll(scriptedRing(1, "a")), make(chan struct{})
+		defer close(release)
+		c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
+			if op.Kind == wire.KindRing && fetches.Add(1) > 1 {
+				<-release
+			}
+			return serve(op)
+		}}}, "a")
+		began := time.Now()
+		for range 5 {
+			if _, err := c.Put(t.Context(), []byte("k"), nil, WriteOptions{}); err != nil {
+				t.Fatal(err)
+			}
+			c.markStale()
+		}
+		if took := time.Since(began); took != staleRingWait {
+			t.Errorf("five writes took %v", took)
+		}
+	})
+}
+
 // Behind NAT, a forwarded port or a container network, the addresses in the ring are unreachable.
 // The seed then coordinates all requests, and each unreachable address causes only one short delay.
 func TestAddressesOfRingCannotBeReached(t *testing.T) {
