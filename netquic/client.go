@@ -25,11 +25,12 @@ type Client struct {
 	cancel    context.CancelFunc
 
 	// Safe for concurrent use.
-	counters clientCounters
-	next     atomic.Uint32  // round-robin counter for links
-	wg       sync.WaitGroup // goroutines of dials and streams
-	closing  sync.Once
-	check    atomic.Pointer[serverCheck] // set by CheckServer, or nil
+	counters     clientCounters
+	next         atomic.Uint32  // round-robin counter for links
+	wg           sync.WaitGroup // goroutines of dials and streams
+	closing      sync.Once
+	changesPorts atomic.Bool                 // a handshake has gone unanswered; see dial
+	check        atomic.Pointer[serverCheck] // set by CheckServer, or nil
 
 	credentials atomic.Pointer[clientCredentials] // of the last connection attempt
 }
@@ -49,18 +50,14 @@ func NewClient(addr string, o Options) (*Client, error) {
 		return nil, fmt.Errorf("invalid token: %w", err)
 	}
 	o = o.withDefaults(15 * time.Second)
-	socket := o.socket
-	if socket == nil {
-		udp, err := net.ListenUDP("udp", nil)
-		if err != nil {
-			return nil, fmt.Errorf("open UDP socket: %w", err)
-		}
-		socket = tuneSocket(udp)
+	transport, err := o.clientTransport()
+	if err != nil {
+		return nil, err
 	}
 	c := &Client{
 		addr:      addr,
 		o:         o,
-		transport: &quic.Transport{Conn: socket, ConnectionIDLength: connectionIDBytes},
+		transport: transport,
 		verifier: &verifier{addr: addr, pin: o.Pin, authority: o.Authority,
 			file: o.KnownServers},
 	}
@@ -75,6 +72,17 @@ func NewClient(addr string, o Options) (*Client, error) {
 	}
 	return c, nil
 }
+
+// clientTransport opens a UDP socket on a free port, or uses o.socket if that is set.
+func (o *Options) clientTransport() (*quic.Transport, error) {
+	socket, err := o.listenSocket(":0")
+	if err != nil {
+		return nil, fmt.Errorf("open UDP socket: %w", err)
+	}
+	return &quic.Transport{Conn: socket, ConnectionIDLength: connectionIDBytes}, nil
+}
+
+func closeTransport(t *quic.Transport) error { return errors.Join(t.Close(), t.Conn.Close()) }
 
 // Call sends a request and appends the response to dst. It returns by the deadline of ctx, or
 // within Options.CallTimeout if ctx has none, whatever the server does. If there is no connection,
@@ -171,7 +179,7 @@ func (c *Client) Close() error {
 			l.close()
 		}
 		c.wg.Wait()
-		err = errors.Join(c.transport.Close(), c.transport.Conn.Close())
+		err = closeTransport(c.transport)
 	})
 	return err
 }

@@ -208,21 +208,47 @@ func (l *link) close() {
 }
 
 // dial makes one connection attempt and counts it.
-func (c *Client) dial() (*session, error) {
+//
+// Once a handshake has gone unanswered, each attempt uses a new port. A NAT may still map the old
+// one to a container that is gone, and every packet from that port would keep the entry alive.
+func (c *Client) dial() (s *session, err error) {
 	c.counters.dials.Add(1)
-	s, err := c.tryDial()
+	if c.changesPorts.Load() && c.o.socket == nil {
+		s, err = c.dialFromNewPort()
+	} else {
+		s, err = c.tryDial(c.transport)
+	}
+	if _, isUnanswered := errors.AsType[*quic.IdleTimeoutError](err); isUnanswered {
+		c.changesPorts.Store(true)
+	}
 	if err != nil {
 		c.counters.dialFailures.Add(1)
 	}
 	return s, err
 }
 
-func (c *Client) tryDial() (*session, error) {
+// dialFromNewPort dials from a socket that closes with the connection.
+func (c *Client) dialFromNewPort() (*session, error) {
+	transport, err := c.o.clientTransport()
+	if err != nil {
+		return nil, err
+	}
+	s, err := c.tryDial(transport)
+	c.wg.Go(func() {
+		if err == nil {
+			<-s.qc.Context().Done()
+		}
+		closeTransport(transport)
+	})
+	return s, err
+}
+
+func (c *Client) tryDial(transport *quic.Transport) (*session, error) {
 	conf := c.o.quicConfig()
 	conf.KeepAlivePeriod = c.o.IdleTimeout / 3
 	credentials := c.credentials.Load().reloaded(c.o.Reload)
 	c.credentials.Store(credentials)
-	h := handshaker{c.transport, c.tlsConfig(credentials), conf, c.o.socket == nil}
+	h := handshaker{transport, c.tlsConfig(credentials), conf, c.o.socket == nil}
 	qc, err := h.dial(c.ctx, c.addr)
 	if err != nil {
 		return nil, c.dialError(err)

@@ -21,7 +21,7 @@ type session struct {
 
 	// Safe for concurrent use.
 	next     atomic.Uint32 // round-robin counter for streams
-	retired  atomic.Bool   // accepts no new calls, because it is draining or closed
+	retired  atomic.Bool   // accepts no new calls, because it is draining, silent or closed
 	draining atomic.Bool   // the server has announced that it executes no new requests
 	waiting  atomic.Int64  // calls in flight
 	window   callWindow

@@ -20,6 +20,9 @@ const (
 	baseSilence = 100 * time.Millisecond
 	// suspectChecks is for how many checks, or 2 s, a server that was silent remains suspect.
 	suspectChecks = 100
+	// After redialChecks further checks, or 2 s, new calls use a new connection. The server's name
+	// may have another address by then, and no process at the old one resets the connection.
+	redialChecks = 100
 )
 
 var (
@@ -60,11 +63,12 @@ type silenceDetector struct {
 	isArmed   atomic.Bool // the timer is set, or check is running
 	isSuspect atomic.Bool
 
-	mu      sync.Mutex
-	timer   *time.Timer
-	packets uint64 // received by the last check
-	quiet   int    // consecutive checks without a packet
-	suspect int    // remaining checks for which the server is suspect
+	mu         sync.Mutex
+	timer      *time.Timer
+	packets    uint64 // received by the last check
+	quiet      int    // consecutive checks without a packet
+	suspect    int    // remaining checks for which the server is suspect
+	hasGivenUp bool   // the session is retired, and closes when its last call has ended
 }
 
 // watch starts the checks, unless they are running. The caller's call counts as waiting already.
@@ -98,6 +102,14 @@ func (s *session) checkSilence() {
 		d.isSuspect.Store(true)
 		if d.quiet%limit == 0 {
 			s.endRepeatable()
+		}
+		d.hasGivenUp = d.hasGivenUp || d.quiet >= limit+redialChecks
+	}
+	if d.hasGivenUp {
+		d.suspect = suspectChecks // keeps the checks running
+		s.retired.Store(true)
+		if s.waiting.Load() == 0 {
+			s.close(ReasonDone, "", errSilent)
 		}
 	}
 	if s.ended() {

@@ -59,3 +59,30 @@ func TestCallOnceDoesNotWaitForAStoppedServer(t *testing.T) {
 		}
 	})
 }
+
+// A server that has moved to another address does not reset its connections.
+func TestSilentConnectionIsReplaced(t *testing.T) {
+	simulate(t, sleeper, Options{}, Options{}, func(t *testing.T, r *simRouter, s *Server, c *Client) {
+		if err := c.Connect(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		write := make(chan error)
+		go func() {
+			_, err := c.CallOnce(t.Context(), time.Now().Add(10*time.Second), make([]byte, 70), nil, false)
+			write <- err
+		}()
+		time.Sleep(simRTT)
+		r.cut.Store(true)
+		if time.Sleep(2500 * time.Millisecond); c.Connected() {
+			t.Error("new calls still use the silent connection")
+		}
+		r.cut.Store(false)
+		if err := errors.Join(c.Connect(t.Context()), <-write); err != nil {
+			t.Errorf("the call in flight must get its response: %v", err)
+		}
+		time.Sleep(time.Second)
+		if m := s.Metrics(); m.Accepted != 2 || m.Connections != 1 {
+			t.Errorf("%+v", m)
+		}
+	})
+}
