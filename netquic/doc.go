@@ -69,7 +69,10 @@
 // before further attempts doubles from 10 ms to 1 s (between peers, from 50 ms to 2 s), with 50%
 // jitter. A connection that lasted less than a second counts as a failed attempt. Before each
 // attempt, the client sends one zero byte from a separate socket, so that an ICMP error reveals a
-// closed port without a handshake timeout.
+// closed port without a handshake timeout. After such a timeout, it dials from a new port.
+//
+// If a server stays silent for 2 s after a [Client.CallOnce], new calls use a new connection, for
+// which the address is resolved again. Calls in flight keep waiting on the old one.
 //
 // A wrong pin, an unknown server, a wrong protocol, a failed login and a rejected certificate fail
 // the request immediately. After a failed login, the client reports that error for one second
@@ -142,9 +145,8 @@
 //	0a000000 02 0300100000000000 02
 //
 // A frame between nodes consists of the length, the kind and a body. Kind 3 carries a message. Kind
-// 4 is the welcome, by which a node confirms that it has accepted an incoming connection. Kind 5 is
-// a probe, which the receiver ignores unless it is an offer or a redirect (see below). The
-// following frames are a message "hi", the welcome, and a probe of two bytes:
+// 4 is the welcome of [PeerProtocol]. Kind 5 is a probe, which the receiver ignores. The following
+// frames are a message "hi", the welcome, and a probe of two bytes:
 //
 //	03000000 03 6869
 //	01000000 04
@@ -155,13 +157,10 @@
 //
 // # Peer protocol
 //
-// Each node dials every other node from its listening port, and at first sends only on the
-// connections that it has dialed. A newer connection from a peer replaces the older one. The idle
-// timeout is 5 s, and a handshake fails after 2 s without a packet.
-//
-// Both ends require a valid node certificate of the cluster's CA that names a listed peer. In TLS
-// 1.3, the dialer finishes its handshake before its certificate has been verified. It therefore
-// waits up to 5 s for the welcome, which arrives on a unidirectional stream.
+// Two nodes share one connection (ALPN kvd-peer/2), so it is enough that one can reach the other.
+// While there is none, each dials from its listening port. The idle timeout is 5 s, and a TLS
+// handshake fails after 2 s without a packet. Both ends require a valid node certificate of the
+// cluster's CA that names a listed peer.
 //
 // A certificate for kvd://node/PREFIX* does not say which node presents it. The dialer therefore
 // offers the extra ALPN entry kvd-node/NAME, and a node with a shared certificate refuses a peer
@@ -175,15 +174,20 @@
 // further messages. The limits on the size and the transfer time of a frame are those of clients. A
 // node that shuts down writes its queued messages and then ends both streams.
 //
-// When both connections of a pair are open, the node with the smaller name sends an offer on each
-// of its streams. The receiver may then send a redirect on each of its own, and continue in the
-// return direction of the offered stream with the same number. Its own connection then carries only
-// datagrams, and the two close together. An offer is a probe with the byte 1, and a redirect one
-// with the byte 2. Both continue with 16 bytes of keying material, which TLS exports with the label
-// "EXPERIMENTAL kvd peer connection" from the connection that the receiver has dialed. Releases
-// that ignore all probes keep their own streams.
+// Before any frame, the nodes complete this handshake on the second stream, within 5 s:
 //
-// When a peer opens a new connection, the node sends a 32-byte probe on its own connection to that
+//  1. The dialer sends its hello: 16 random bytes that identify its process, a u8 length, and the
+//     claim of its [PeerGate].
+//  2. The other node admits the dialer and sends its own hello, on which the dialer decides.
+//  3. The node with the larger name sends the byte 1.
+//  4. The node with the smaller name closes the connection if it has another to the same process.
+//     Otherwise it responds with the byte 1, and the connection replaces any older one.
+//
+// The dialer also offers [PeerProtocol], which older releases select. Only the dialer sends on such
+// a connection, so a pair needs two. The claim is part of the TLS server name. In place of the
+// handshake above, the dialer waits up to 5 s for the welcome on a unidirectional stream.
+//
+// When a peer opens a new connection, the node sends a 32-byte probe on its old connection to that
 // peer. A peer that has restarted responds with a stateless reset, which closes the stale
 // connection before a message is lost on it. QUIC's PING packets are too small to trigger a reset.
 // The keys for resets and address tokens survive a restart, because they are derived with

@@ -12,7 +12,7 @@ const (
 	kindResponse = 2 // server to client
 	kindMessage  = 3 // peer to peer; has no response
 	kindWelcome  = 4 // to the peer that dialed: its connection was admitted
-	kindProbe    = 5 // peer to peer; ignored unless it is an offer or a redirect
+	kindProbe    = 5 // peer to peer; ignored
 	kindTimed    = 6 // client to server: a request with a timing
 )
 

@@ -17,6 +17,8 @@ const (
 
 	// timedProtocol extends Protocol with clock reports and timed requests. Both sides prefer it.
 	timedProtocol = "kvd-client/2"
+	// twoWayProtocol extends PeerProtocol with messages in both directions. Both sides prefer it.
+	twoWayProtocol = "kvd-peer/2"
 )
 
 // Options configure a Server or a Client. A zero field selects the default.
@@ -85,7 +87,8 @@ type Options struct {
 	// CallTimeout applies to requests whose context has no deadline. Default 10 s.
 	CallTimeout time.Duration
 
-	socket net.PacketConn // replaces the UDP socket; tests use it for simulated networks
+	socket   net.PacketConn // replaces the UDP socket; tests use it for simulated networks
+	isOneWay bool           // disables twoWayProtocol; tests use it to act as an older release
 }
 
 const (
@@ -93,9 +96,10 @@ const (
 	maxStreams        = 8 // per connection, over its whole lifetime
 	handshakeTimeout  = 5 * time.Second
 
-	// initialPacketBytes is the smallest UDP payload that QUIC allows, so it passes tunnels with an
-	// MTU of 1280. Path MTU discovery raises the size after the handshake.
-	initialPacketBytes = 1200
+	// packetBytes is the smallest UDP payload that QUIC allows, so it passes tunnels with an MTU of
+	// 1280. Path MTU discovery is disabled because quic-go never lowers a size that it has found.
+	// If the MTU then shrinks, small packets keep open a connection that loses all large ones.
+	packetBytes = 1200
 
 	streamWindowBytes        = 1 << 20
 	maxStreamWindowBytes     = 6 << 20
@@ -128,7 +132,8 @@ func (o *Options) quicConfig() *quic.Config {
 	return &quic.Config{
 		Versions:                       []quic.Version{quic.Version1},
 		HandshakeIdleTimeout:           handshakeTimeout,
-		InitialPacketSize:              initialPacketBytes,
+		InitialPacketSize:              packetBytes,
+		DisablePathMTUDiscovery:        true,
 		MaxIdleTimeout:                 o.IdleTimeout,
 		InitialStreamReceiveWindow:     streamWindowBytes,
 		MaxStreamReceiveWindow:         maxStreamWindowBytes,
@@ -139,7 +144,7 @@ func (o *Options) quicConfig() *quic.Config {
 	}
 }
 
-// listenSocket opens the UDP socket of a server, or returns o.socket if that is set.
+// listenSocket opens a UDP socket, or returns o.socket if that is set.
 func (o *Options) listenSocket(addr string) (net.PacketConn, error) {
 	if o.socket != nil {
 		return o.socket, nil

@@ -476,8 +476,8 @@ func TestHungPeerIsDisconnected(t *testing.T) {
 // TestBulkYieldsToRequests checks that Request messages go first when both streams are backlogged.
 func TestBulkYieldsToRequests(t *testing.T) {
 	testform.Slow(t)
-	t.Run("own streams", func(t *testing.T) { testBulkYields(t, 0, "n1") })
-	t.Run("redirected streams", func(t *testing.T) { testBulkYields(t, 1, "n0") })
+	t.Run("from n0", func(t *testing.T) { testBulkYields(t, 0, "n1") })
+	t.Run("from n1", func(t *testing.T) { testBulkYields(t, 1, "n0") })
 }
 
 func testBulkYields(t *testing.T, sender int, to string) {

@@ -71,3 +71,29 @@ func benchPeerSend(b *testing.B, senders int, paced bool) {
 	b.ReportMetric(float64(b.N)/time.Since(begun).Seconds(), "msgs/s")
 	b.ReportMetric(float64(testform.ProcessorTime()-used)/float64(b.N), "cpu-ns/msg")
 }
+
+// sendBulk sends count messages of size bytes from n0 to n1, and waits until they have arrived.
+func sendBulk(n0, n1 *node, count, size int) {
+	var pending sync.WaitGroup
+	pending.Add(count)
+	n1.in.handle(func(string, []byte) { pending.Done() })
+	msg := make([]byte, size)
+	for range count {
+		for !n0.peers.Send("n1", Bulk, msg) {
+			time.Sleep(time.Millisecond)
+		}
+	}
+	pending.Wait()
+}
+
+// BenchmarkPeerBulk measures a transfer between two nodes, with the CPU time of both.
+func BenchmarkPeerBulk(b *testing.B) {
+	const size = 250_000
+	nodes := cluster(b, 2, Options{}, PeerOptions{})
+	sendBulk(nodes[0], nodes[1], 100, size)
+	b.SetBytes(size)
+	b.ResetTimer()
+	used := testform.ProcessorTime()
+	sendBulk(nodes[0], nodes[1], b.N, size)
+	b.ReportMetric(float64(testform.ProcessorTime()-used)/float64(b.N)/size, "cpu-ms/MB")
+}

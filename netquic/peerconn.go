@@ -10,28 +10,61 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// peerConn is an incoming connection from a peer. It passes the peer's messages to the PeerHandler.
+// peerConn is the receiving half of a connection with a peer. It passes the peer's messages to the
+// PeerHandler.
 type peerConn struct {
 	// Immutable.
-	p    *Peers
-	qc   *quic.Conn
-	id   connectionID
-	name string
+	p        *Peers
+	pr       *peer // nil for a non-member, which is not admitted
+	qc       *quic.Conn
+	name     string
+	isDialed bool // by this node
+
+	// Set by the handshake of a two-way connection, before it is registered.
+	process processID
+	streams []*quic.Stream
 
 	// Safe for concurrent use.
 	ended atomic.Int64 // number of streams that the peer has closed cleanly
-
-	offers       [peerStreams]atomic.Pointer[streamOffer] // the peer's latest
-	isReturnUsed atomic.Bool                              // a link writes to the offered streams
 }
 
-// run accepts the peer's streams until the connection closes.
+func (c *peerConn) remoteAddr() string { return c.qc.RemoteAddr().String() }
+
+// serveOneWay serves an incoming connection with PeerProtocol, on which only the peer sends.
+func (c *peerConn) serveOneWay() error {
+	if err := c.admit(claimIn(c.qc.ConnectionState().TLS.ServerName)); err != nil {
+		return err
+	}
+	if err := c.p.register(c); err != nil {
+		return err
+	}
+	c.pr.wake() // the peer is up, so skip the dial backoff
+	c.welcome()
+	c.run()
+	return nil
+}
+
+// abandon closes a connection that could not be established because of err.
+func (c *peerConn) abandon(err error) {
+	why, ok := errors.AsType[*CloseError](err)
+	if !ok {
+		why = &CloseError{Reason: ReasonDone}
+	}
+	c.close(why.Reason, why.Detail)
+	c.p.removeConn(c)
+}
+
+// run reads the peer's streams and datagrams until the connection closes.
 func (c *peerConn) run() {
-	defer c.p.s.wg.Done()
 	var wg sync.WaitGroup
-	if err := c.welcome(); err == nil {
+	select {
+	case <-c.qc.Context().Done():
+	case <-c.p.s.started: // a dialed connection can be open before Serve is called
 		wg.Go(c.readDatagrams)
-		for n := 0; ; n++ {
+		for _, stream := range c.streams {
+			wg.Go(newPeerStream(c, stream).read)
+		}
+		for n := len(c.streams); ; n++ {
 			stream, err := c.qc.AcceptStream(context.Background())
 			if err != nil {
 				break
@@ -40,7 +73,7 @@ func (c *peerConn) run() {
 				c.close(ReasonMalformed, "too many streams")
 				break
 			}
-			wg.Go(newPeerStream(c, Class(n), stream).read)
+			wg.Go(newPeerStream(c, stream).read)
 		}
 	}
 	<-c.qc.Context().Done()
@@ -50,15 +83,14 @@ func (c *peerConn) run() {
 }
 
 // welcome notifies the peer that its connection has been admitted.
-func (c *peerConn) welcome() error {
+func (c *peerConn) welcome() {
 	stream, err := c.qc.OpenUniStream()
 	if err == nil {
-		if _, err = stream.Write(appendMessage(nil, kindWelcome, nil)); err == nil {
-			return stream.Close()
-		}
+		_, err = stream.Write(appendMessage(nil, kindWelcome, nil))
 	}
-	c.close(ReasonMalformed, "cannot open a stream for the welcome frame")
-	return err
+	if err != nil || stream.Close() != nil {
+		c.close(ReasonMalformed, "cannot open a stream for the welcome frame")
+	}
 }
 
 func (c *peerConn) close(reason Reason, detail string) {
@@ -102,17 +134,14 @@ func (c *peerConn) readDatagrams() {
 
 // peerStream reads one long-lived stream of peer messages. It is used by a single goroutine.
 type peerStream struct {
-	c      *peerConn
-	class  Class
-	stream *quic.Stream
-	in     *frameReader // reads stream, until a redirect
-	slow   frameTimer
-	batch  [][]byte // the messages of the read buffer
+	c     *peerConn
+	in    *frameReader
+	slow  frameTimer
+	batch [][]byte // the messages of the read buffer
 }
 
-func newPeerStream(c *peerConn, class Class, stream *quic.Stream) *peerStream {
-	s := &peerStream{c: c, class: class, stream: stream,
-		in: newFrameReader(stream, peerSide, c.p.s.o.MaxFrameBytes)}
+func newPeerStream(c *peerConn, stream *quic.Stream) *peerStream {
+	s := &peerStream{c: c, in: newFrameReader(stream, peerSide, c.p.s.o.MaxFrameBytes)}
 	s.slow.limit = c.p.s.o.FrameTimeout
 	s.slow.timer = stoppedTimer(func() { c.close(ReasonSlowFrame, "") })
 	return s
@@ -146,8 +175,6 @@ func (s *peerStream) deliver() error {
 		s.slow.stop()
 		if !f.probe {
 			s.batch = append(s.batch, f.body)
-		} else if err = s.handleProbe(f.body); err != nil {
-			break
 		}
 	}
 	if len(s.batch) > 0 {

@@ -24,7 +24,7 @@ type duplicateDetector struct {
 }
 
 // replacement records that a connection was replaced by another with the same node name. The
-// addresses are empty for this node's outgoing connections, which only another process can replace.
+// addresses are empty if the name is this node's own.
 type replacement struct {
 	old, new string
 	at       time.Time
@@ -64,14 +64,14 @@ func (t *duplicateDetector) forget(name string) {
 // replacedBy is called when next replaces c while c is still registered. It notifies the
 // TwinHandler if that reveals a duplicate name.
 func (c *peerConn) replacedBy(next *peerConn) {
-	old, addr := c.qc.RemoteAddr().String(), next.qc.RemoteAddr().String()
+	old, addr := c.remoteAddr(), next.remoteAddr()
 	h, ok := c.p.h.(TwinHandler)
 	if ok && c.p.duplicates.observe(c.name, replacement{old: old, new: addr, at: time.Now()}) {
 		h.PeerTwins(c.name, []string{old, addr})
 	}
 }
 
-// linkEnded checks whether an outgoing connection was replaced by another process with this node's
+// linkEnded checks whether a connection was replaced by that of another process with this node's
 // name, and notifies the TwinHandler if that keeps happening.
 func (p *Peers) linkEnded(err error) {
 	ce, ok := errors.AsType[*CloseError](err)

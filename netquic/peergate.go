@@ -4,8 +4,6 @@ import (
 	"encoding/base32"
 	"errors"
 	"strings"
-
-	"github.com/quic-go/quic-go"
 )
 
 // PeerGate is a PeerHandler that decides which process may connect under the name of a peer. A
@@ -20,6 +18,9 @@ type PeerGate interface {
 	// claim is nil if the caller sent none. If the peer already has an open connection from
 	// another address, rival is that address. The caller may be a non-member (see
 	// WatchesStrangers); it is then rejected whatever the result.
+	//
+	// AdmitPeer is also called for a node that this one has dialed, after that node has admitted
+	// this one, if it will send on the same connection. addr is then its address in the peer list.
 	AdmitPeer(name, addr, rival string, claim []byte) (rejection string)
 	// PeerRejected reports each attempt to connect that a peer has rejected, with its reason.
 	PeerRejected(name, rejection string)
@@ -28,19 +29,23 @@ type PeerGate interface {
 	WatchesStrangers() bool
 }
 
-// The claim travels in the TLS server name, as CLAIM.kvd. Versions without claims send "kvd" and
-// ignore the name that they receive, so both kinds of node work together.
+// For PeerProtocol, the claim travels in the TLS server name, as CLAIM.kvd. Versions without claims
+// send "kvd" and ignore the name that they receive, so both kinds of node work together.
 const plainServerName = "kvd"
 
 var claimEncoding = base32.StdEncoding.WithPadding(base32.NoPadding)
 
+// claim returns what this node states about itself, or nil.
+func (p *Peers) claim() []byte {
+	if gate, ok := p.h.(PeerGate); ok {
+		return gate.PeerClaim()
+	}
+	return nil
+}
+
 // serverName returns the TLS server name for a connection to a peer.
 func (p *Peers) serverName() string {
-	gate, ok := p.h.(PeerGate)
-	if !ok {
-		return plainServerName
-	}
-	claim := gate.PeerClaim()
+	claim := p.claim()
 	if len(claim) == 0 {
 		return plainServerName
 	}
@@ -58,18 +63,17 @@ func claimIn(serverName string) []byte {
 	return claim
 }
 
-// rejection returns the PeerGate's reason for rejecting an incoming connection, or "" to admit it.
-func (p *Peers) rejection(name string, qc *quic.Conn) string {
-	gate, ok := p.h.(PeerGate)
+// rejection returns the PeerGate's reason for rejecting the connection, or "" to admit it.
+func (c *peerConn) rejection(claim []byte) string {
+	gate, ok := c.p.h.(PeerGate)
 	if !ok {
 		return ""
 	}
-	old := p.incomingFrom(name)
-	addr, rival := qc.RemoteAddr().String(), ""
-	if old != nil && old.qc.Context().Err() == nil && old.qc.RemoteAddr().String() != addr {
-		rival = old.qc.RemoteAddr().String()
+	addr := c.remoteAddr()
+	if c.isDialed {
+		addr = c.pr.addr
 	}
-	return gate.AdmitPeer(name, addr, rival, claimIn(qc.ConnectionState().TLS.ServerName))
+	return gate.AdmitPeer(c.name, addr, c.rival(), claim)
 }
 
 // watchesNonMember reports whether the handshake may continue although verification failed with
@@ -80,7 +84,8 @@ func (p *Peers) watchesNonMember(err error) bool {
 	return ok && fault.Fault == CertUnknownName && isGate && gate.WatchesStrangers()
 }
 
-// reportRejection calls PeerRejected if a dial failed because the remote PeerGate rejected it.
+// reportRejection calls PeerRejected if a dial failed because the remote PeerGate rejected it. A
+// rejection by a caller is not reported, because the caller may belong to a copy of the cluster.
 func (p *Peers) reportRejection(name string, err error) {
 	closed, ok := errors.AsType[*CloseError](err)
 	gate, isGate := p.h.(PeerGate)

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"sync/atomic"
 	"testing"
+	"time"
 )
 
 // gate admits the claim "original" only.
@@ -45,7 +46,7 @@ func startGated(t *testing.T, dir, name string, peers map[string]string, g *gate
 func TestRejectedCopyLeavesOriginalConnected(t *testing.T) {
 	t.Parallel()
 	dir := authority(t)
-	host, original, clone := &gate{}, &gate{claim: "original"}, &gate{claim: "copy"}
+	host, original, clone := &gate{claim: "original"}, &gate{claim: "original"}, &gate{claim: "copy"}
 	addr, _ := startGated(t, dir, "n0", map[string]string{"n1": silent(t)}, host)
 	to := map[string]string{"n0": addr}
 	from, _ := startGated(t, dir, "n1", to, original)
@@ -55,6 +56,24 @@ func TestRejectedCopyLeavesOriginalConnected(t *testing.T) {
 	if original.history() != "up n0" || clone.history() != "" || host.rival.Load() != from {
 		t.Errorf("original: %q, copy: %q, rival: %v", original.history(), clone.history(), host.rival.Load())
 	}
+}
+
+// The dialed node sends on the same connection, so it must pass the gate too. It is not told of the
+// rejection, on which it might stop: a copy of a cluster could otherwise stop the original.
+func TestDialerRejectsACopy(t *testing.T) {
+	inSimulatedTime(t, func(t *testing.T) {
+		dir := authority(t)
+		for _, names := range [][2]string{{"n0", "n1"}, {"n1", "n0"}} {
+			dialer, dialed := &gate{claim: "original"}, &gate{claim: "copy"}
+			addr, _ := startGated(t, dir, names[1], map[string]string{names[0]: silent(t)}, dialed)
+			startGated(t, dir, names[0], map[string]string{names[1]: addr}, dialer)
+			time.Sleep(time.Second)
+			if h := dialer.history() + dialed.history(); h != "" || dialer.calls.Load() == 0 ||
+				dialed.rejection.Load() != nil {
+				t.Errorf("events %q, %d decisions, rejection %v", h, dialer.calls.Load(), dialed.rejection.Load())
+			}
+		}
+	})
 }
 
 func TestGateSeesNonMembersButCannotAdmitThem(t *testing.T) {

@@ -6,7 +6,7 @@ import "testing"
 // one sends a request immediately. The response must be held until the other node's outgoing
 // connection opens.
 func TestMessageIsHeldUntilConnected(t *testing.T) {
-	nodes := cluster(t, 2, Options{}, PeerOptions{})
+	nodes := cluster(t, 2, Options{isOneWay: true}, PeerOptions{})
 	p, to := nodes[0].peers, nodes[0].peers.list.Load().byName["n1"]
 	l := to.current.Swap(nil)
 	if !p.Send("n1", Request, []byte("answer")) || !p.Send("n1", Gossip, []byte("table")) {

@@ -5,7 +5,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"io"
 	"math/rand/v2"
 	"sync"
 	"sync/atomic"
@@ -21,7 +20,8 @@ const (
 	peerWelcomeTimeout   = 5 * time.Second // measured from the end of the handshake
 )
 
-// peer maintains the outgoing connection to one other node, and redials when it closes.
+// peer maintains the connection on which this node sends to one other node. It dials while there
+// is none.
 type peer struct {
 	// Immutable.
 	p          *Peers
@@ -33,7 +33,8 @@ type peer struct {
 
 	// Safe for concurrent use.
 	current atomic.Pointer[peerLink]
-	woken   chan struct{} // interrupts the backoff between attempts
+	links   chan *peerLink // passes established connections to run
+	woken   chan struct{}  // interrupts the backoff between attempts
 
 	mu    sync.Mutex
 	since time.Time // time of the last state change
@@ -43,7 +44,7 @@ type peer struct {
 
 func newPeer(p *Peers, name, addr string, after <-chan struct{}) *peer {
 	pr := &peer{p: p, name: name, addr: addr, after: after, done: make(chan struct{}),
-		woken: make(chan struct{}, 1), since: time.Now()}
+		links: make(chan *peerLink), woken: make(chan struct{}, 1), since: time.Now()}
 	pr.ctx, pr.end = context.WithCancelCause(p.ctx)
 	return pr
 }
@@ -65,32 +66,63 @@ func (pr *peer) run() {
 	if pr.after != nil {
 		<-pr.after
 	}
-	backoff := minPeerBackoff
-	for pr.ctx.Err() == nil {
-		pr.p.counters.dials.Add(1)
-		l, err := pr.dial()
+	var pause time.Duration
+	for backoff := minPeerBackoff; ; backoff = min(2*backoff, maxPeerBackoff) {
+		l, err := pr.connect(pause)
 		if err == nil {
 			begun := time.Now()
 			err = pr.use(l)
 			if time.Since(begun) > maxPeerBackoff {
 				backoff = minPeerBackoff
 			}
-		} else {
-			pr.p.counters.dialFailures.Add(1)
-			pr.p.dialFailed(pr.name, err)
 		}
 		if pr.ctx.Err() != nil {
 			return
 		}
 		pr.note(err)
-		pause := time.NewTimer(backoff/2 + rand.N(backoff))
-		select {
-		case <-pause.C:
-		case <-pr.woken:
-		case <-pr.ctx.Done():
+		pause = backoff/2 + rand.N(backoff)
+	}
+}
+
+// connect dials after a pause, and returns the first connection that either node establishes. If
+// the peer is faster, the dial continues, and its failure is ignored.
+func (pr *peer) connect(pause time.Duration) (*peerLink, error) {
+	select {
+	case l := <-pr.links:
+		return l, nil
+	case <-time.After(pause):
+	case <-pr.woken:
+	case <-pr.ctx.Done():
+	}
+	if pr.ctx.Err() != nil || pr.p.s.isClosed() { // a stopping node must not appear to be back
+		return nil, ErrClosed
+	}
+	pr.p.counters.dials.Add(1)
+	failed := make(chan error, 1)
+	pr.p.s.wg.Go(func() {
+		if err := pr.dial(); err != nil {
+			failed <- pr.dialError(err)
 		}
-		pause.Stop()
-		backoff = min(2*backoff, maxPeerBackoff)
+	})
+	select {
+	case l := <-pr.links:
+		return l, nil
+	case err := <-failed:
+		pr.p.counters.dialFailures.Add(1)
+		pr.p.dialFailed(pr.name, err)
+		return nil, err
+	}
+}
+
+// offer passes l to run, which takes it once it has reported the end of the previous connection.
+func (pr *peer) offer(l *peerLink) error {
+	select {
+	case pr.links <- l:
+		return nil
+	case <-l.qc.Context().Done():
+		return context.Cause(l.qc.Context())
+	case <-pr.ctx.Done():
+		return context.Cause(pr.ctx)
 	}
 }
 
@@ -109,15 +141,12 @@ func (pr *peer) use(l *peerLink) error {
 	default:
 	}
 	pr.open(l)
-	pr.shareStreams()
 	pr.p.h.PeerUp(pr.name)
+	if l.receiver != nil { // only now, so that every message can be answered
+		pr.p.s.wg.Go(l.receiver.run)
+	}
 	stop := context.AfterFunc(pr.ctx, func() {
 		why := context.Cause(pr.ctx).(*CloseError)
-		// Close the partner first, or the peer could close it without the reason. ReasonDone is a
-		// change of address, which does not concern the incoming connection.
-		if c := l.partner.Load(); c != nil && why.Reason != ReasonDone {
-			c.close(why.Reason, why.Detail)
-		}
 		l.close(why.Reason, why.Detail)
 	})
 	err := l.run()
@@ -128,10 +157,8 @@ func (pr *peer) use(l *peerLink) error {
 	return err
 }
 
-// dial makes one connection attempt. A completed handshake does not prove that the peer admits this
-// node, because a TLS 1.3 client finishes before the server has seen its certificate. dial
-// therefore also waits for the welcome frame.
-func (pr *peer) dial() (*peerLink, error) {
+// dial makes one connection attempt. It returns nil if run has taken the connection.
+func (pr *peer) dial() error {
 	s := pr.p.s
 	conf := s.o.quicConfig()
 	s.limitWindows(conf)
@@ -144,21 +171,35 @@ func (pr *peer) dial() (*peerLink, error) {
 	h := handshaker{s.transport, pr.tlsConfig(), conf, s.o.socket == nil}
 	qc, err := h.dial(pr.ctx, pr.addr)
 	if err != nil {
-		return nil, pr.dialError(err)
+		return err
 	}
-	l, err := newPeerLink(pr, qc)
-	if err == nil {
-		err = readWelcome(pr.ctx, qc)
+	c := &peerConn{p: pr.p, pr: pr, qc: qc, name: pr.name, isDialed: true}
+	if isTwoWay(qc) {
+		err = c.establish()
+	} else {
+		err = pr.establishOneWay(qc)
 	}
 	if err != nil {
-		qc.CloseWithError(quic.ApplicationErrorCode(ReasonDone), "")
-		return nil, pr.dialError(err)
+		c.abandon(err)
 	}
-	return l, nil
+	return err
+}
+
+// establishOneWay completes a dialed connection with PeerProtocol. It waits for the welcome frame,
+// because a TLS 1.3 client finishes its handshake before the server has seen its certificate.
+func (pr *peer) establishOneWay(qc *quic.Conn) error {
+	streams, err := peerStreamsOf(qc, true)
+	if err != nil {
+		return err
+	}
+	if err := readWelcome(pr.ctx, qc); err != nil {
+		return err
+	}
+	return pr.offer(newPeerLink(pr, qc, streams, nil))
 }
 
 func (pr *peer) tlsConfig() *tls.Config {
-	conf := pr.p.s.o.Identity.baseConfig(PeerProtocol)
+	conf := pr.p.s.peerConfig()
 	conf.ServerName = pr.p.serverName()
 	pr.p.s.o.Cluster.introduce(conf, pr.name)
 	conf.InsecureSkipVerify = true // VerifyConnection checks the node name instead of a host name
@@ -199,7 +240,7 @@ func readWelcome(ctx context.Context, qc *quic.Conn) error {
 	}
 }
 
-// peerLink is one established connection to a peer.
+// peerLink is the sending half of an established connection with a peer.
 type peerLink struct {
 	pr      *peer
 	qc      *quic.Conn
@@ -207,26 +248,16 @@ type peerLink struct {
 	budget  [peerStreams]int
 	gossip  chan []byte // nil if the peer does not support datagrams
 
-	// See peershare.go.
-	id           connectionID
-	returns      [peerStreams]io.Reader   // the return direction of each stream
-	isReturnUsed [peerStreams]atomic.Bool // a reader has followed a redirect to it
-	partner      atomic.Pointer[peerConn] // shares the streams, or received the first offer
-	offeredTo    connectionID             // guarded by peer.mu
+	receiver *peerConn // the other half; nil with PeerProtocol
 }
 
-func newPeerLink(pr *peer, qc *quic.Conn) (*peerLink, error) {
-	l := &peerLink{pr: pr, qc: qc, id: idOf(qc),
+func newPeerLink(pr *peer, qc *quic.Conn, streams []*quic.Stream, receiver *peerConn) *peerLink {
+	l := &peerLink{pr: pr, qc: qc, receiver: receiver,
 		budget: [...]int{pr.p.o.RequestBytes, pr.p.o.BulkBytes}}
-	for i := range l.streams {
-		stream, err := qc.OpenStream()
-		if err != nil {
-			return nil, err
-		}
+	for i, stream := range streams {
 		if Class(i) == Bulk {
 			stream.SetPriority(bulkUrgency, true)
 		}
-		l.returns[i] = stream
 		l.streams[i] = newGroupWriter(&countedStream{stream, &pr.p.counters.bytesOut}, nil)
 		l.streams[i].memory = pr.p.s.account.NewLease()
 		if pr.p.s.o.Memory != nil {
@@ -239,7 +270,7 @@ func newPeerLink(pr *peer, qc *quic.Conn) (*peerLink, error) {
 	if qc.ConnectionState().SupportsDatagrams.Remote {
 		l.gossip = make(chan []byte, gossipQueue)
 	}
-	return l, nil
+	return l
 }
 
 // probeBytes is the size of a probe's body. With the frame and packet headers, the packet exceeds
@@ -302,7 +333,7 @@ func (l *peerLink) run() error {
 		wg.Go(func() {
 			if err := w.run(); err != nil {
 				w.stall.Stop()
-				l.close(ReasonDone, l.writeFailureDetail()) // no effect if l is already closed
+				l.close(ReasonDone, "") // no effect if l is already closed
 			}
 		})
 	}
@@ -317,7 +348,10 @@ func (l *peerLink) run() error {
 	for _, w := range l.streams {
 		l.pr.p.counters.lost.Add(uint64(w.sends))
 	}
-	return l.closeCause()
+	if l.receiver != nil && l.receiver.ended.Load() == peerStreams {
+		return &CloseError{Reason: ReasonShutdown, Remote: true}
+	}
+	return closeCause(context.Cause(l.qc.Context()))
 }
 
 // sendGossip sends datagrams. It runs on its own goroutine, because SendDatagram blocks when many

@@ -69,7 +69,7 @@ func checkAddr(addr string) error {
 }
 
 // changeLocked replaces the peer list and returns the incoming connections of removed peers, which
-// the caller must close. Server.mu must be held, so that accept admits no connection during the
+// the caller must close. Server.mu must be held, so that no connection is registered during the
 // change and Shutdown waits for the goroutines of all new peers.
 func (p *Peers) changeLocked(addrs map[string]string) (removed []*peerConn) {
 	old := p.list.Load().byName

@@ -21,7 +21,7 @@ type PeerMetrics struct {
 	BytesIn, BytesOut         uint64 // of frames
 	DatagramsIn, DatagramsOut uint64 // gossip messages carried as datagrams
 
-	// Closed counts closed incoming peer connections by cause, like Metrics.Closed.
+	// Closed counts the closed connections on which peers sent, by cause, like Metrics.Closed.
 	Closed map[string]uint64
 }
 
@@ -67,7 +67,8 @@ func (p *Peers) Metrics() PeerMetrics {
 
 // PeerStatus is the state of the connection to one peer.
 type PeerStatus struct {
-	Name, Addr  string
+	Name        string
+	Addr        string // from the peer list, or the source address if the peer has dialed
 	Connected   bool
 	Since       time.Time     // time of the last state change or connection attempt
 	Err         error         // why there is no connection; nil before the first attempt has ended
@@ -86,6 +87,9 @@ func (p *Peers) Status() []PeerStatus {
 		pr.mu.Unlock()
 		if l := pr.current.Load(); l != nil {
 			st.Connected = true
+			if c := l.receiver; c != nil && !c.isDialed {
+				st.Addr = c.remoteAddr()
+			}
 			st.RTT = l.qc.ConnectionStats().SmoothedRTT
 			for _, w := range l.streams {
 				st.QueuedBytes += w.queued()

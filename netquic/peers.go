@@ -2,6 +2,7 @@ package netquic
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"slices"
 	"sync"
@@ -56,7 +57,8 @@ type PeerOptions struct {
 	// of Options.Memory if that is less. With Memory, messages of up to 1 KiB get 1 MiB more.
 	RequestBytes, BulkBytes int
 	// IdleTimeout closes the connection to a peer from which nothing has arrived for this long. An
-	// idle connection sends a keep-alive within a third of it. Default 5 s.
+	// idle connection sends a keep-alive within a third of it. Default 5 s. The value of the node
+	// that has dialed applies to both ends, but is at least 5 s at the other.
 	IdleTimeout time.Duration
 	// Classify returns the type of a message, and the ID that a request shares with its response.
 	// It lets a busy connection send requests of the class Request in larger batches. It is called
@@ -77,11 +79,12 @@ const (
 // and reconnects whenever a connection breaks. It is safe for concurrent use.
 type Peers struct {
 	// Immutable after StartPeers.
-	s      *Server
-	o      PeerOptions
-	h      PeerHandler
-	ctx    context.Context // canceled by close with a *CloseError
-	cancel context.CancelCauseFunc
+	s       *Server
+	o       PeerOptions
+	h       PeerHandler
+	process processID
+	ctx     context.Context // canceled by close with a *CloseError
+	cancel  context.CancelCauseFunc
 
 	// Safe for concurrent use.
 	list       atomic.Pointer[peerList] // written under Server.mu
@@ -90,7 +93,7 @@ type Peers struct {
 	duplicates duplicateDetector
 
 	mu       sync.Mutex                 // lock order: Server.mu, then mu
-	incoming map[string]*peerConn       // the newest connection of each peer
+	incoming map[string]*peerConn       // the connection on which each peer sends
 	ending   map[string]<-chan struct{} // done channels of stopped peers that have not finished
 }
 
@@ -108,6 +111,7 @@ func (s *Server) StartPeers(o PeerOptions, h PeerHandler) (*Peers, error) {
 	}
 	p := &Peers{s: s, o: o, h: h, incoming: map[string]*peerConn{},
 		ending: map[string]<-chan struct{}{}}
+	rand.Read(p.process[:])
 	if err := p.check(o.Peers); err != nil {
 		return nil, err
 	}
@@ -131,8 +135,8 @@ func (s *Server) StartPeers(o PeerOptions, h PeerHandler) (*Peers, error) {
 // the frame size limit. A queued message arrives unless the connection closes first. Gossip may be
 // lost at any time.
 //
-// If the peer has connected to this node but the outgoing connection is not open yet, Request and
-// Gossip messages are held briefly and sent once it opens.
+// If the peer has connected to this node but this node cannot send to it yet, Request and Gossip
+// messages are held briefly.
 func (p *Peers) Send(to string, class Class, msg []byte) bool {
 	sent := false
 	if pr := p.list.Load().byName[to]; pr != nil && messageBytes+len(msg) <= p.s.o.MaxFrameBytes {
@@ -172,43 +176,48 @@ func (p *Peers) noteResponses(from string, msgs [][]byte) {
 	}
 }
 
-// accept registers an incoming peer connection whose certificate the handshake has verified.
+// accept serves an incoming peer connection whose certificate the TLS handshake has verified.
 func (p *Peers) accept(qc *quic.Conn) {
 	name := callerName(qc.ConnectionState().TLS)
-	c := &peerConn{p: p, qc: qc, id: idOf(qc), name: name}
-	if rejection := p.rejection(name, qc); rejection != "" {
-		c.close(ReasonRemoved, rejection)
-		return
+	c := &peerConn{p: p, pr: p.list.Load().byName[name], qc: qc, name: name}
+	serve := c.serveOneWay
+	if isTwoWay(qc) {
+		serve = c.establish
 	}
-	p.s.mu.Lock()
-	pr := p.list.Load().byName[name]
-	if p.ctx.Err() != nil {
-		p.s.mu.Unlock()
-		c.close(ReasonShutdown, "")
-		return
+	if err := serve(); err != nil {
+		c.abandon(err)
 	}
-	if pr == nil { // a non-member, or removed since the handshake
-		p.s.mu.Unlock()
-		c.close(ReasonRemoved, "")
-		return
-	}
-	p.s.wg.Add(1)
-	// Register c while Server.mu is held. If close or Update runs later, it finds c and closes it.
-	p.mu.Lock()
-	old := p.incoming[name]
-	p.incoming[name] = c
-	p.mu.Unlock()
-	p.s.mu.Unlock()
-	if old != nil {
+}
+
+// register makes c the connection on which its peer sends, and closes the previous one.
+func (p *Peers) register(c *peerConn) error {
+	old, err := p.swapIncoming(c)
+	switch {
+	case old == nil:
+	case c.isSameProcess(old):
+		old.close(ReasonDone, "the peer has selected another connection")
+	default:
 		old.replacedBy(c)
 		old.close(ReasonReplaced, "")
 	}
-	if l := pr.current.Load(); l != nil {
-		l.probe() // the peer may have restarted since l was opened
+	return err
+}
+
+// swapIncoming holds Server.mu, so that a later close or Update finds c and closes it.
+func (p *Peers) swapIncoming(c *peerConn) (old *peerConn, err error) {
+	p.s.mu.Lock()
+	defer p.s.mu.Unlock()
+	if c.pr.ctx.Err() != nil {
+		return nil, context.Cause(c.pr.ctx)
 	}
-	pr.shareStreams()
-	pr.wake() // the peer is up, so skip the dial backoff
-	go c.run()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	old = p.incoming[c.name]
+	if old != nil && old.qc.Context().Err() == nil && c.isSameProcess(old) && c.isSelector() {
+		return nil, &CloseError{Reason: ReasonDone, Detail: "the nodes are already connected"}
+	}
+	p.incoming[c.name] = c
+	return old, nil
 }
 
 func (p *Peers) removeConn(c *peerConn) {
@@ -237,7 +246,7 @@ func (p *Peers) close(ctx context.Context) {
 		case <-linger.Done():
 		}
 	}
-	p.s.mu.Lock() // after this, accept no longer adds to Server.wg
+	p.s.mu.Lock() // after this, no connection is registered and no peer is started
 	p.cancel(&CloseError{Reason: ReasonShutdown})
 	p.s.mu.Unlock()
 	p.mu.Lock()

@@ -60,6 +60,7 @@ type Server struct {
 	inFlight   atomic.Int64   // calls and read batches in progress on all connections
 	draining   atomic.Bool
 	idle       chan struct{} // signaled while draining when inFlight or connections reach zero
+	started    chan struct{} // closed by Serve
 	stopped    chan struct{} // closed at the end of Shutdown
 	shutdownMu sync.Mutex    // serializes Shutdown
 
@@ -93,6 +94,7 @@ func Listen(addr string, o Options) (*Server, error) {
 		sizes:   sizesFor(o.Memory.Limit()),
 		account: o.Memory.NewPriorityAccount(),
 		idle:    make(chan struct{}, 1),
+		started: make(chan struct{}),
 		stopped: make(chan struct{}),
 		conns:   make(map[*serverConn]struct{}),
 	}
@@ -192,6 +194,7 @@ func (s *Server) Serve(ctx context.Context, h Handler) error {
 		return errors.New("cannot serve: Serve was already called")
 	}
 	s.serving = true
+	close(s.started)
 	s.handlers = handlersOf(h)
 	s.wg.Add(1)
 	s.mu.Unlock()
@@ -218,12 +221,12 @@ func (s *Server) accept() error {
 			go s.Shutdown(context.Background())
 			return fmt.Errorf("accept connection: %w", err)
 		}
-		isPeer := qc.ConnectionState().TLS.NegotiatedProtocol == PeerProtocol
+		isPeer := isTwoWay(qc) || qc.ConnectionState().TLS.NegotiatedProtocol == PeerProtocol
 		a := admissionOf(qc)
 		a.accepted()
 		a.isPeer.Store(isPeer)
 		if isPeer {
-			s.peers.Load().accept(qc)
+			s.wg.Go(func() { s.peers.Load().accept(qc) })
 			continue
 		}
 		c := newServerConn(s, qc)
@@ -340,6 +343,13 @@ func (s *Server) awaitZeroConnections() {
 			return
 		}
 	}
+}
+
+// isClosed reports whether Shutdown has begun to close the connections.
+func (s *Server) isClosed() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.closed
 }
 
 func (s *Server) connections() []*serverConn {

@@ -77,11 +77,20 @@ func (s *Server) clientConfig(hello *tls.ClientHelloInfo) *tls.Config {
 	return conf
 }
 
+// peerConfig returns the TLS settings that dialed and accepted peer connections share.
+func (s *Server) peerConfig() *tls.Config {
+	conf := s.o.Identity.baseConfig(PeerProtocol)
+	if !s.o.isOneWay {
+		conf.NextProtos = []string{twoWayProtocol, PeerProtocol}
+	}
+	return conf
+}
+
 // tlsConfig returns a TLS configuration that authenticates the remote side according to its ALPN
 // protocol. A client needs a certificate only with RequireClientCert. A peer needs the certificate
 // of a node in the peer list. These checks complete in the handshake, before any frame is read.
 func (s *Server) tlsConfig() *tls.Config {
-	peers := s.o.Identity.baseConfig(PeerProtocol)
+	peers := s.peerConfig()
 	peers.ClientAuth = tls.RequestClientCert
 	peers.VerifyConnection = s.counted(func(cs tls.ConnectionState) error {
 		p := s.peers.Load()

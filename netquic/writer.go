@@ -39,8 +39,6 @@ type groupWriter struct {
 	limit time.Duration // how long one Write may take
 	calls *atomic.Int64 // calls in flight on the connection, or nil; see expectMoreLocked
 
-	next atomic.Pointer[redirection] // replaces dst before the next batch
-
 	isAborted atomic.Bool // further frames are discarded
 
 	account     *budget.Account // of a client that may be evicted, or nil
@@ -102,7 +100,7 @@ func (w *groupWriter) run() error {
 		batch := w.takeLocked()
 		w.mu.Unlock()
 
-		err := w.writeBatch(batch)
+		err := w.write(batch)
 		w.memory.Remove(len(batch))
 
 		w.mu.Lock()

@@ -70,12 +70,13 @@ const (
 	rejectDuplicate = "duplicate node ID"
 )
 
-// caller is an incoming connection from a node.
+// caller is a node that is about to send on a new connection, which either side may have dialed.
 type caller struct {
 	claim    *peerClaim // nil: none
 	addr     string
 	hasRival bool // a connection with the same name is open from another address
-	// isReached says that the process at the member's address has admitted the receiver.
+	// isReached says that the caller is at the member's address, or that the process there has
+	// admitted the receiver.
 	isReached bool
 }
 

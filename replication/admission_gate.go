@@ -70,7 +70,7 @@ func (c *Cluster) AdmitPeer(name, addr, rival string, claim []byte) (rejection s
 	c.mu.Lock()
 	own, onRecordedDisk := ownClaim(c.core.Env), c.core.Env.OnRecordedDisk()
 	m, isMember := c.core.Env.Place.Member(ring.NodeID(name))
-	from.isReached = c.core.Env.Link(m.ID).Up
+	from.isReached = c.core.Env.Link(m.ID).Up || addr == m.Addr
 	c.mu.Unlock()
 	if !isMember {
 		c.calledByStranger(name, own, from)

@@ -81,6 +81,18 @@ func TestCopyOfFreshDiskIsNotFresh(t *testing.T) {
 	}
 }
 
+// No connection is up before both nodes have admitted each other, so the address must suffice.
+func TestMemberOfAMissedRecoveryIsAdmittedAtItsAddress(t *testing.T) {
+	c, _ := clusterOn(t, vfs.NewMem(), "data", 1)
+	c.core.Env.Place.Members[0].Disk = c.core.Env.Config.Disk // only then does it judge other disks
+	m, claim := c.Members()[0], peerClaim{cluster: c.id, disk: 21, generation: 1 << 40}.encode()
+	for addr, want := range map[string]string{m.Addr: "", "elsewhere:1": rejectForked} {
+		if got := c.AdmitPeer(string(m.ID), addr, "", claim); got != want {
+			t.Errorf("from %s: %q, want %q", addr, got, want)
+		}
+	}
+}
+
 func TestSecondClusterRefusesClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := clusterOn(t, vfs.NewMem(), "data", 1)

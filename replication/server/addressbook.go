@@ -21,8 +21,8 @@ type addressBook struct {
 	update    func(addrs map[string]string) error // of the transport; nil before start
 	members   []ring.Member
 	found     map[string]string // addresses that take precedence, by name
-	callers   map[string]string // source addresses of admitted connections, by name
-	connected map[string]bool   // the member has admitted a connection from this node
+	callers   map[string]string // remote addresses of admitted connections, by name
+	connected map[string]bool   // the member has admitted this node
 }
 
 func newAddressBook(recorded func([]ring.Member) map[string]string, log *slog.Logger) *addressBook {
@@ -89,18 +89,29 @@ func (b *addressBook) addressesOf(members []ring.Member) []string {
 	return slices.Collect(maps.Values(b.addresses(members)))
 }
 
-// reachable returns the addresses of the connected members, and how many others there are.
-func (b *addressBook) reachable() (addrs []string, missing int) {
+// inTopology returns a member's address in the topology if Config.Cluster replaces that with addr,
+// and otherwise addr. The admission rules know only the topology.
+func (b *addressBook) inTopology(name, addr string) string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	for name, addr := range b.addresses(b.members) {
-		if b.connected[name] {
-			addrs = append(addrs, addr)
-		} else {
-			missing++
+	for _, m := range b.members {
+		if string(m.ID) == name && b.recorded(b.members)[name] == addr {
+			return m.Addr
 		}
 	}
-	return addrs, missing
+	return addr
+}
+
+// isAnyMissing reports whether some member is not connected.
+func (b *addressBook) isAnyMissing() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for name := range b.recorded(b.members) {
+		if !b.connected[name] {
+			return true
+		}
+	}
+	return false
 }
 
 // unansweredCallers returns the source addresses of members that have connected to this node, but

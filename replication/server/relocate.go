@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
@@ -41,7 +42,7 @@ func (c *memberStartup) findMembers(ctx context.Context, n *servedNode) {
 			pause = firstRelocatePause
 		case <-time.After(pause):
 		}
-		if _, missing := c.book.reachable(); missing == 0 {
+		if !c.book.isAnyMissing() {
 			continue
 		}
 		candidates := append(resolveAll(ctx, seeds), c.book.unansweredCallers()...)
@@ -145,7 +146,7 @@ func isSameProcess(a, b *wire.Ring) bool {
 		a.Incarnation(a.Self) == b.Incarnation(b.Self)
 }
 
-// recordAddress makes one attempt to change the address. Responses of peers go to the recorded
+// recordAddress makes one attempt to change the address. Older releases respond to the recorded
 // address, so another member has to make the change. Only a member that has admitted this node as
 // a peer is asked, which no member does for a copy.
 func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *wire.Ring) error {
@@ -167,8 +168,12 @@ func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *w
 		change.Swap = r != nil && isSameProcess(r, own)
 	}
 	var via *client.ClusterClient
-	if peers, _ := c.book.reachable(); len(peers) > 0 {
-		via, err = c.nodeClient(peers[rand.IntN(len(peers))])
+	// The recorded address of a member that has dialed this node may be that of its original.
+	peers := slices.DeleteFunc(n.peers.Status(), func(p netquic.PeerStatus) bool {
+		return !p.Connected
+	})
+	if len(peers) > 0 {
+		via, err = c.nodeClient(peers[rand.IntN(len(peers))].Addr)
 	} else { // it may be the only voter
 		via = client.NewClusterClient([]string{c.addr}, func(string) (client.Caller, error) {
 			return replication.LocalCaller{Cluster: n.cluster}, nil

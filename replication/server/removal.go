@@ -32,7 +32,7 @@ func (h *peerHandler) PeerDown(name string, err error) {
 }
 
 func (h *peerHandler) AdmitPeer(name, addr, rival string, claim []byte) string {
-	rejection := h.Cluster.AdmitPeer(name, addr, rival, claim)
+	rejection := h.Cluster.AdmitPeer(name, h.book.inTopology(name, addr), rival, claim)
 	if rejection == "" {
 		h.book.calledFrom(name, addr)
 	}

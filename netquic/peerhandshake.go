@@ -1,0 +1,174 @@
+package netquic
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/quic-go/quic-go"
+)
+
+// Two nodes share one connection, which either of them may have dialed. It carries no message until
+// both have admitted each other and the node with the smaller name has selected it. If both dial at
+// the same time, the connection that is not selected therefore closes without a loss. The package
+// documentation specifies the handshake.
+
+// processID is random for each Peers. Addresses cannot tell a second connection of one process from
+// that of a restarted node or a copy, because NAT may give a process several of them.
+type processID [16]byte
+
+// peerHello is what each node states about itself on a two-way connection.
+type peerHello struct {
+	process processID
+	claim   []byte // see PeerGate.PeerClaim
+}
+
+// readyByte ends the handshake in each direction. It is a wire value.
+const readyByte = 1
+
+func (h peerHello) encode() []byte {
+	b := append(h.process[:], byte(len(h.claim)))
+	return append(b, h.claim...)
+}
+
+// readHello reads a peerHello, and nothing beyond it.
+func readHello(r io.Reader) (h peerHello, err error) {
+	var head [len(h.process) + 1]byte
+	if _, err := io.ReadFull(r, head[:]); err != nil {
+		return h, err
+	}
+	h.process = processID(head[:])
+	if n := head[len(h.process)]; n > 0 {
+		h.claim = make([]byte, n)
+		_, err = io.ReadFull(r, h.claim)
+	}
+	return h, err
+}
+
+func isTwoWay(qc *quic.Conn) bool {
+	return qc.ConnectionState().TLS.NegotiatedProtocol == twoWayProtocol
+}
+
+// establish runs the handshake of a two-way connection, and passes the connection to its peer.
+func (c *peerConn) establish() error {
+	ctx, cancel := context.WithTimeout(c.p.ctx, peerWelcomeTimeout)
+	defer cancel()
+	stop := context.AfterFunc(ctx, func() { c.close(ReasonDone, "the handshake did not complete") })
+	defer stop()
+	if err := c.exchangeHellos(); err != nil {
+		return err
+	}
+	if err := c.agree(); err != nil {
+		return err
+	}
+	stop()
+	if old := c.pr.current.Load(); old != nil && old.receiver == nil {
+		old.close(ReasonDone, "the peer has been upgraded")
+	}
+	return c.pr.offer(newPeerLink(c.pr, c.qc, c.streams, c))
+}
+
+// exchangeHellos opens the streams and lets each node admit the other. The accepting node decides
+// first, so that a dialer always learns that it is rejected.
+func (c *peerConn) exchangeHellos() (err error) {
+	if c.streams, err = peerStreamsOf(c.qc, c.isDialed); err != nil {
+		return err
+	}
+	stream := c.streams[Bulk] // data on the last stream makes QUIC announce all of them
+	own := peerHello{c.p.process, c.p.claim()}.encode()
+	if c.isDialed {
+		if _, err := stream.Write(own); err != nil {
+			return err
+		}
+	}
+	hello, err := readHello(stream)
+	if err != nil {
+		return err
+	}
+	c.process = hello.process
+	if err := c.admit(hello.claim); err != nil || c.isDialed {
+		return err
+	}
+	_, err = stream.Write(own)
+	return err
+}
+
+// isSelector reports whether this node selects the connection of the pair.
+func (c *peerConn) isSelector() bool { return c.p.s.o.Cluster.name < c.name }
+
+// agree registers the connection, first at the node that selects and then at the other.
+func (c *peerConn) agree() error {
+	stream := c.streams[Bulk]
+	if !c.isSelector() {
+		if _, err := stream.Write([]byte{readyByte}); err != nil {
+			return err
+		}
+	}
+	var b [1]byte
+	if _, err := io.ReadFull(stream, b[:]); err != nil {
+		return err
+	}
+	if b[0] != readyByte {
+		return &CloseError{Reason: ReasonMalformed, Detail: fmt.Sprintf("handshake byte %d", b[0])}
+	}
+	if err := c.p.register(c); err != nil || !c.isSelector() {
+		return err
+	}
+	_, err := stream.Write([]byte{readyByte})
+	return err
+}
+
+// peerStreamsOf opens the streams of a dialed connection, or accepts those of an incoming one.
+func peerStreamsOf(qc *quic.Conn, isDialed bool) (streams []*quic.Stream, err error) {
+	streams = make([]*quic.Stream, peerStreams)
+	for i := range streams {
+		if isDialed {
+			streams[i], err = qc.OpenStream()
+		} else {
+			streams[i], err = qc.AcceptStream(context.Background())
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return streams, nil
+}
+
+// admit returns an error unless the remote node may act as the peer with its name.
+func (c *peerConn) admit(claim []byte) error {
+	if c.pr != nil {
+		if l := c.pr.current.Load(); l != nil {
+			l.probe() // the peer may have restarted since l was opened
+		}
+	}
+	if rejection := c.rejection(claim); rejection != "" || c.pr == nil {
+		return &CloseError{Reason: ReasonRemoved, Detail: rejection}
+	}
+	return nil
+}
+
+// rival returns the address at which another process is connected under the name of c, or "".
+func (c *peerConn) rival() string {
+	old := c.p.incomingFrom(c.name)
+	if old == nil || c.isSameProcess(old) || old.remoteAddr() == c.remoteAddr() {
+		return ""
+	}
+	if old.isDialed {
+		// Behind NAT, a restarted peer calls from another address than the one that was dialed.
+		// It is not its own rival, so give it time to reset the connection that admit has probed.
+		select {
+		case <-old.qc.Context().Done():
+		case <-time.After(baseSilence + 2*old.qc.ConnectionStats().MinRTT):
+		}
+	}
+	if old.qc.Context().Err() != nil {
+		return ""
+	}
+	return old.remoteAddr()
+}
+
+// isSameProcess reports whether two connections are known to lead to one process.
+func (c *peerConn) isSameProcess(other *peerConn) bool {
+	return c.process != processID{} && c.process == other.process
+}
