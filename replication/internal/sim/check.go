@@ -130,14 +130,16 @@ func (k *Checker) afterWork(n *Node, w *replica.Work, old []version.Object) {
 // recordWrite records one write of w and checks S4: no dot is issued twice.
 func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object) *issuedWrite {
 	key := string(one.Key)
-	actor := version.MakeActor(n.ID.Number(), n.Replica.Incarnation())
 	x := &issuedWrite{key: key, made: k.sim.Net.Now(), place: n.Core.Shards[w.Shard].Env.Place,
 		tombstone: one.Tombstone, value: string(one.Value), stamp: one.Result.Object.MaxStamp(),
 		expires: one.Expires, fromDeadNode: n.Lost, hintTargets: map[ring.NodeID][]uint32{}}
 	for _, d := range one.Result.Object.Clock {
-		if d.Actor == actor {
+		if d.Actor.Node() == n.ID.Number() && !old.Clock.Covers(d) && !one.Seen.Covers(d) {
 			x.dot = d
 		}
+	}
+	if x.dot.Seq == 0 {
+		k.sim.Failf("S4: %s issued a dot that the clock of %s already covered", n.ID, key)
 	}
 	name := fmt.Sprint(key, x.dot)
 	if other := k.byDot[name]; other != nil && !other.fromDeadNode {

@@ -84,6 +84,7 @@ func (n *Node) Start() {
 		n.Disk.Cold = &simdisk.Tier{Local: map[string]bool{}, Counters: n.Cluster.Counters}
 	}
 	n.Replica.RestoreTrees(&started)
+	n.Replica.RestoreActors(&started, n.Disk.Number)
 	if len(started.Trees) > 0 {
 		n.Cluster.Counters["starts with kept trees"]++
 	}
@@ -166,6 +167,7 @@ func (n *Node) follow(members []ring.Member) {
 
 // Stop shuts the node down cleanly, except that its final sync occasionally fails.
 func (n *Node) Stop() {
+	_ = n.Replica.RecordShutdown(n.Disk.Number) // a failure is like a crash
 	if n.Cluster.stops.IntN(4) > 0 {
 		n.Disk.DurableTo(n.Disk.Mark())
 		n.Cluster.Counters["clean stops"]++
