@@ -25,9 +25,9 @@
 //
 // # Tombstones
 //
-// A tombstone is purged when two checks, ten minutes apart, find that all nodes have been up for
-// ten minutes, every replica has the tombstone, the partition is not moving, and no node has a hint
-// for the partition. For a cache bucket, both periods are 75 seconds.
+// A tombstone is purged when two checks, ten minutes apart, find that every owner has it, the
+// partition is not moving, and no fallback replica has another version of the key. For a cache
+// bucket, the period is 75 seconds.
 package repair
 
 import (
@@ -184,7 +184,7 @@ func (s *Services) LinkDown(id ring.NodeID) {
 	s.CatchUp.env.Link(id).ReleaseStale = true // it may return with another version
 	delete(s.Streams.announced, id)
 	s.Verification.noteLostContact(id)
-	s.TombstoneGC.resetAllUp()
+	s.TombstoneGC.abandonRound()
 }
 
 // MembersChanged deletes the state of removed members.
@@ -198,7 +198,7 @@ func (s *Services) MembersChanged(removed []ring.NodeID, anyAdded bool) {
 		delete(s.Verification.lostContact, id)
 	}
 	if anyAdded {
-		s.TombstoneGC.resetAllUp()
+		s.TombstoneGC.abandonRound()
 	}
 }
 

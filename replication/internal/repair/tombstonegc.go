@@ -160,8 +160,8 @@ func (gc *TombstoneGC) endCollectRound() {
 	}
 }
 
-// resetAllUp abandons the current round.
-func (gc *TombstoneGC) resetAllUp() { gc.round = nil }
+// abandonRound is called when a response may be lost, or a new member has not been asked.
+func (gc *TombstoneGC) abandonRound() { gc.round = nil }
 
 // ObserveMembers records since when each peer has been alive and connected.
 func (gc *TombstoneGC) ObserveMembers() {

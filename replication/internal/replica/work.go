@@ -90,7 +90,7 @@ type Work struct {
 
 	// The comments name the kinds that use a field, without the prefix Work: "take" is WorkTake.
 	Object  version.Object // merge
-	Targets []uint32       // update, merge: nodes to store hints for
+	Targets []uint32       // update, merge: nodes to store hints for; deleted: unavailable ones
 	Target  uint32         // hint scan and done
 	Digest  uint64         // hint done: digest of the delivered object
 	After   []byte         // pages: start after this key
@@ -115,8 +115,7 @@ type Work struct {
 	// Copies describes the Paxos records for WorkTakeRecords and the kinds after it. It also
 	// marks the work on record hints; see HintKindOf.
 	Copies *RecordTransfer
-	// Earliest and Latest are times in this incarnation at which all replicas agreed on tombstones.
-	// See tombstoneIndex.page.
+	// Latest is a time on the GraceClock; see tombstoneIndex.page. Earliest is no longer used.
 	Earliest, Latest time.Duration
 	// CacheLatest takes the place of Latest for the tombstones of Caches.
 	CacheLatest time.Duration
