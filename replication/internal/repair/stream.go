@@ -86,8 +86,7 @@ func (st *Streams) start(t transfer, ended func(outcome)) *pullOp {
 		ingests: t.isNew && st.mayIngest(), ended: ended}
 	if p.isLegacy {
 		p.splitLegacy()
-	} else if tree, _ := e.Replica.Tree(t.part); !t.isNew ||
-		tree != nil && tree.Entries() > replica.FirstHashes {
+	} else if tree, _ := e.Replica.Tree(t.part); t.needsComparison(tree) {
 		p.comparisons = maxComparisons
 	}
 	if t.isNew {
@@ -101,6 +100,16 @@ func (st *Streams) start(t transfer, ended func(outcome)) *pullOp {
 	p.ask(e)
 	p.alarm.Set(e, p.id, e.Now.Since+PullTimeout)
 	return p
+}
+
+// needsComparison reports whether a stream should begin with the Merkle leaves, given the local
+// tree, which may be nil. They do not help a receiver that has almost nothing.
+func (t *transfer) needsComparison(tree *ring.Tree) bool {
+	hasFew := tree == nil || tree.Entries() <= replica.FirstHashes
+	if t.isRecovery {
+		return !t.isNew && !hasFew
+	}
+	return !t.isNew || !hasFew
 }
 
 // isCurrent reports whether a peer understands a replica.Selection.

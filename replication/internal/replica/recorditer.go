@@ -14,6 +14,7 @@ type recordIter struct {
 	StoreIter // over spans[0]; nil between spans
 	objects   *objectStore
 	spans     []keySpan
+	visited   int
 	err       error
 }
 
@@ -55,16 +56,24 @@ func (st *objectStore) records(part ring.Partition, lower, upper []byte) StoreIt
 func (it *recordIter) Next() bool {
 	for it.err == nil && len(it.spans) > 0 {
 		span := &it.spans[0]
-		if it.StoreIter == nil {
+		switch {
+		case it.StoreIter != nil:
+		case it.visited < FirstHashes: // reading ahead would mostly read the next bucket
+			it.StoreIter = it.objects.store.Iter(span.lower, span.upper)
+		default:
 			it.StoreIter = it.objects.scanOnce(span.lower, span.upper)
 		}
 		span.lower = span.upper
 		if it.StoreIter.Next() {
-			bucket := ring.BucketOf(it.Key()[DataHeadBytes:])
-			if len(bucket) == 0 || it.objects.holdsRecords(bucket) {
+			it.visited++
+			switch bucket := ring.BucketOf(it.Key()[DataHeadBytes:]); {
+			case len(bucket) > 0 && !it.objects.holdsRecords(bucket):
+				span.lower = PrefixEnd(it.Key()[:DataHeadBytes+len(bucket)+1])
+			case it.visited == FirstHashes:
+				span.lower = bytes.Clone(it.Key())
+			default:
 				return true
 			}
-			span.lower = PrefixEnd(it.Key()[:DataHeadBytes+len(bucket)+1])
 		}
 		if bytes.Compare(span.lower, span.upper) >= 0 {
 			it.spans = it.spans[1:]
