@@ -54,6 +54,8 @@ var measurements = []measurement{
 	{"join", "a fourth node joins three idle ones", nil, measureJoin},
 	{"busyjoin", "a fourth node joins three that serve a steady load",
 		[]string{"-for=5s"}, measureBusyJoin},
+	{"recovery", "one of three nodes returns after missed writes, or with an empty disk",
+		[]string{"-pairs=400000"}, measureRecovery},
 	{"expiry", "100-byte values expire on three nodes that serve a steady load",
 		[]string{"-pairs=1000000", "-for=5s", "-clock-grace=1s"}, measureExpiry},
 	{"grow", "one node grows to three under a steady load; the exports must be equal",

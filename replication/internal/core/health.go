@@ -72,8 +72,7 @@ type CatchUp struct {
 	// They may lack writes of any bucket type that were made meanwhile.
 	Unverified int `json:"unverified"`
 	// Keys is the number of keys on the node, including tombstones, and ExpectedKeys is an estimate
-	// of the final number. Anti-entropy fills all partitions at once, so these show progress long
-	// before the first partition is complete. Both are 0 unless the node has a new disk and its
+	// of the final number. Both are 0 unless the node has a new disk and its
 	// peers have reported their key counts.
 	Keys         int `json:"keys,omitempty"`
 	ExpectedKeys int `json:"expected_keys,omitempty"`
