@@ -36,11 +36,15 @@ type sentAccept struct {
 const (
 	hintCheckInterval = 100 * time.Millisecond
 	// hintDelay is how long a connected peer has for its acknowledgment.
-	hintDelay = 2 * time.Second
-	// maxAwaitedBytes limits the memory of a shard's accepts, each of which takes acceptBytes
-	// besides its key. At the limit, the oldest ones get their hints early.
-	maxAwaitedBytes, acceptBytes = 256 << 10, 96
+	hintDelay   = 2 * time.Second
+	acceptBytes = 96 // memory of an accept, without its key
 )
+
+// awaitedBytes limits the memory of a shard's accepts. At the limit, the oldest ones get their
+// hints early.
+func awaitedBytes(e *env.Env) int { return min(e.Config.BackgroundBytes()/env.DataShards, 2<<20) }
+
+func (ma *missedAccepts) bytes() int { return len(ma.keys) + acceptBytes*len(ma.accepts) }
 
 // sent records that an Accept was sent to a peer.
 func (ma *missedAccepts) sent(e *env.Env, to ring.NodeID, part ring.Partition, m *cas.Message) {
@@ -50,8 +54,11 @@ func (ma *missedAccepts) sent(e *env.Env, to ring.NodeID, part ring.Partition, m
 		e.Begin(ma.id, ma)
 		e.WakeAt(ma.id, e.Now.Since+hintCheckInterval)
 	}
-	if len(ma.keys)+acceptBytes*len(ma.accepts) > maxAwaitedBytes {
-		ma.storeHints(e, ma.accepts[len(ma.accepts)/2].at)
+	if ma.bytes() > awaitedBytes(e) {
+		ma.storeHints(e, e.Now.Since-hintDelay)
+		if ma.bytes() > awaitedBytes(e)*3/4 {
+			ma.storeHints(e, ma.accepts[len(ma.accepts)/2].at)
+		}
 	}
 	ma.awaited[id] = true
 	ma.accepts = append(ma.accepts, sentAccept{id, len(m.Key), e.Now.Since})

@@ -38,7 +38,7 @@ type AntiEntropy struct {
 	retry      time.Duration
 	isBuilding bool                            // a WorkBuild is in progress
 	peer       int                             // index in Members of the last round's peer
-	rounds     map[ring.NodeID]uint64          // ID of the last summary that a peer has not responded to
+	rounds     map[ring.NodeID]uint64          // IDs of the summaries that await a response
 	differs    map[peerPartition]time.Duration // since when a partition has differed
 
 	nextLowSpaceRound map[ring.NodeID]time.Duration // see lowSpaceSyncPause
@@ -275,6 +275,7 @@ func (ae *AntiEntropy) followOwners(part ring.Partition, was, is []ring.NodeID) 
 			ae.share(id, part, slices.Contains(is, id) && slices.Contains(is, ae.env.Self))
 		}
 		delete(ae.differs, peerPartition{id, part})
+		ae.repairs.forget(peerPartition{id, part})
 	}
 	if ae.env.Place.Writes(ae.env.Self, part) && !slices.Contains(ae.unbuilt, part) &&
 		!ae.env.Off.Trees && ae.env.Replica.Root(part) == replica.UnknownRoot {

@@ -104,8 +104,8 @@ func (lx *legacyExchange) cannotCompare(to ring.NodeID, id uint64, part ring.Par
 }
 
 // readObjects reads a page of the objects in some leaves, or with some keys, for push.
-func (lx *legacyExchange) readObjects(to ring.NodeID, part ring.Partition, leaves *[ring.Leaves]bool,
-	keys []replica.Entry) {
+func (lx *legacyExchange) readObjects(to ring.NodeID, part ring.Partition,
+	leaves *[ring.Leaves]bool, keys []replica.Entry) {
 	lx.env.Do(&replica.Work{Kind: replica.WorkObjects, For: env.ForSync, From: to, Part: part,
 		Leaves: leaves, Entries: keys, OnlyDeletions: lx.backoff.onlyDeletions(to)})
 }

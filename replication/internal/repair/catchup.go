@@ -146,6 +146,7 @@ func (cu *CatchUp) streamed(at peerPartition, began time.Duration, hasRecords bo
 func (cu *CatchUp) foundEqual(id ring.NodeID, parts ...ring.Partition) {
 	for _, part := range parts {
 		delete(cu.antiEntropy.differs, peerPartition{id, part})
+		cu.antiEntropy.repairs.forget(peerPartition{id, part})
 		cu.verification.foundEqual(id, part)
 		if cu.isUnreceived(peerPartition{id, part}) &&
 			cu.env.Replica.Root(part) != replica.UnknownRoot {

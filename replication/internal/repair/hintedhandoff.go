@@ -28,29 +28,28 @@ type hintQueue struct {
 	kind replica.HintKind
 }
 
-// targetHandoff performs hinted handoff for one hintQueue. It reads a page of hints and sends
-// their objects as one window. A hint is deleted when the target has acknowledged that its object
-// is durable. The window doubles while acknowledgments arrive quickly, and halves when they time
-// out or report a failure.
+// targetHandoff performs hinted handoff for one hintQueue. It reads a page of hints and sends their
+// objects as one window. A hint is deleted when the target has acknowledged its object. The window
+// doubles while acknowledgments arrive quickly, and halves when they time out or report a failure.
 type targetHandoff struct {
 	hintQueue
-	handoff     *Handoff
-	number      uint32                   // node.Number()
-	inFlight    map[uint64]replica.Entry // by message ID
-	finished    []replica.Entry          // hints of this window that can be deleted
-	generations []uint64                 // purge generation of each partition before the page was read
-	reading     bool
-	page        []byte // storage key after which the next page starts
-	more        bool
-	window      int
-	next        time.Duration // earliest start of the next window
-	failed      bool          // a write of this window was rejected or lost
-	began       time.Duration // start of the window
-	acked       time.Duration // arrival of its latest acknowledgment
-	sendTime    time.Duration // of its largest object at slowLinkRate
-	fastest     time.Duration // of the windows of this pass; 0 before the first
-	deleting    bool          // a WorkHintDone is in progress
-	progress    time.Duration // when a hint was last deleted
+	handoff   *Handoff
+	number    uint32                   // node.Number()
+	inFlight  map[uint64]replica.Entry // by message ID
+	finished  []replica.Entry          // hints of this window that can be deleted
+	acceptors []acceptorState          // by partition, from before the page was read
+	reading   bool
+	page      []byte // storage key after which the next page starts
+	more      bool
+	window    int
+	next      time.Duration // earliest start of the next window
+	failed    bool          // a write of this window was rejected or lost
+	began     time.Duration // start of the window
+	acked     time.Duration // arrival of its latest acknowledgment
+	sendTime  time.Duration // of its largest object at slowLinkRate
+	fastest   time.Duration // of the windows of this pass; 0 before the first
+	deleting  bool          // a WorkHintDone is in progress
+	progress  time.Duration // when a hint was last deleted
 
 	// A target that lacks room keeps its hints for values, which every pass reads again.
 	passBegan time.Duration
@@ -140,13 +139,26 @@ func (h *targetHandoff) tick(e *env.Env) {
 		return
 	}
 	h.reading = true
-	h.generations = h.generations[:0]
-	for part := 0; part < ring.Partitions && h.kind == replica.RecordHints; part++ {
-		h.generations = append(h.generations, e.Replica.PurgeGeneration(ring.Partition(part)))
+	if h.kind == replica.RecordHints {
+		h.acceptors = appendAcceptors(h.acceptors[:0], e.Replica)
 	}
 	w := h.newWork(replica.WorkHintScan)
 	w.After, w.Limit = h.page, window
 	e.Do(w)
+}
+
+// acceptorState decides whether a record that is read later may be sent, and with which purge
+// generation. An acceptor that cannot vote may still have records that were deleted and purged.
+type acceptorState struct {
+	canVote bool
+	gen     uint64
+}
+
+func appendAcceptors(dst []acceptorState, r *replica.Replica) []acceptorState {
+	for part := range ring.Partition(ring.Partitions) {
+		dst = append(dst, acceptorState{r.CanVote(part), r.PurgeGeneration(part)})
+	}
+	return dst
 }
 
 func (h *targetHandoff) newWork(kind replica.WorkKind) *replica.Work {
@@ -200,7 +212,7 @@ func (h *targetHandoff) isObsolete(e *env.Env, hint *replica.Entry) bool {
 		return true
 	}
 	return h.kind == replica.RecordHints && (!e.IsLinearizable(hint.Key) ||
-		replica.IsEncodedLegacy(hint.Key, hint.Object) || !e.Replica.CanVote(hint.Part) ||
+		replica.IsEncodedLegacy(hint.Key, hint.Object) || !h.acceptors[hint.Part].canVote ||
 		!e.Place.Writes(e.Self, hint.Part) || !e.Place.Writes(h.node, hint.Part) ||
 		e.LacksProtocol(h.node, env.SelectiveStreams) && !e.Link(h.node).ReleaseStale)
 }
@@ -209,7 +221,7 @@ func (h *targetHandoff) send(e *env.Env, hint replica.Entry) {
 	m := env.Message{Kind: env.MsgWrite, Flags: env.FlagHandoff,
 		Durability: env.DurabilityOfRepair, Key: hint.Key, Object: hint.Object}
 	if h.kind == replica.RecordHints {
-		m = env.Message{Kind: env.MsgCopies, Part: hint.Part, Digest: h.generations[hint.Part],
+		m = env.Message{Kind: env.MsgCopies, Part: hint.Part, Digest: h.acceptors[hint.Part].gen,
 			Entries: []replica.Entry{hint}}
 	}
 	m.ID = e.NewID()

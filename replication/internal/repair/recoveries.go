@@ -34,8 +34,8 @@ func (rc *Recoveries) tick() {
 			f.Ended(false, f.Gen)
 			continue
 		}
-		t := transfer{peer: f.Peer, part: f.Part, isNew: f.IsFirst, isRecovery: true,
-			Selection: replica.Selection{Flags: replica.NoObjects | replica.WithRecords, Gen: f.Gen}}
+		t := transfer{peer: f.Peer, part: f.Part, isNew: f.IsFirst, isRecovery: true}
+		t.Flags, t.Gen = replica.NoObjects|replica.WithRecords, f.Gen
 		if f.LacksQuorum {
 			t.Flags |= replica.Urgent
 		}

@@ -49,6 +49,9 @@ func awaitComplete(t *testing.T, s *sim.Cluster, n *sim.Node, limit time.Duratio
 // streamed returns the bytes that the streams of all nodes have read or received.
 func streamed(s *sim.Cluster) (n int64) {
 	for _, node := range s.Nodes {
+		if !node.Up {
+			continue
+		}
 		transfers := node.Core.Env.Throttle.Transfers()
 		n += transfers.Bytes + transfers.Scanned
 	}
@@ -93,7 +96,8 @@ func TestWritesInFlightDoNotCauseAScan(t *testing.T) {
 	before := streamed(s)
 	for i := range 1000 {
 		op := &wire.Op{Kind: wire.KindWrite, Key: fmt.Append(nil, "{0}new", i), Value: fmt.Append(nil, i)}
-		s.Net.After(time.Duration(i)*5*time.Millisecond, func() { s.Send(s.Nodes[i%3], op, sim.Timeout, func([]byte) {}) })
+		s.Net.After(time.Duration(i)*5*time.Millisecond,
+			func() { s.Send(s.Nodes[i%3], op, sim.Timeout, func([]byte) {}) })
 	}
 	awaitComplete(t, s, s.Nodes[2], 4*time.Second, keys)
 	if n := streamed(s) - before; n > 0 {
@@ -169,4 +173,25 @@ func TestRefusedObjectDoesNotBlockRepair(t *testing.T) {
 	if !away.Has(missed[0]) || away.Core.Health().CatchUp.Unverified != 1 {
 		t.Errorf("has the later key: %v; %+v", away.Has(missed[0]), away.Core.Health().CatchUp)
 	}
+}
+
+// With one member down, an empty disk cannot recover its acceptor, so its trees lack the records for good.
+func TestPartitionThatCannotConvergeIsNotScannedInEveryRound(t *testing.T) {
+	testform.Slow(t)
+	const count, size = 100, 5000
+	s := sim.AtomicCluster(t, 3, 3)
+	keys := fill(t, s, "plain/", 1, count, size)
+	fill(t, s, "atomic/", 1, 50, 10)
+	s.RunFor(time.Second)
+	down := s.Nodes[2]
+	s.ReplaceDisk(s.Nodes[1])
+	down.Crash()
+	s.RunFor(30 * time.Second)
+	before := streamed(s)
+	s.RunFor(30 * time.Second)
+	if n := streamed(s) - before; n > 0 || s.Nodes[1].Replica.CanVote(ring.PartitionOf([]byte("{0}"))) {
+		t.Errorf("streams have read %d bytes, or the acceptor has recovered", n)
+	}
+	down.Start()
+	awaitComplete(t, s, s.Nodes[1], 15*time.Second, keys)
 }

@@ -98,7 +98,8 @@ func (s *Services) Init(e *env.Env, r Reports, l Linear) {
 	s.Recoveries = Recoveries{env: e, streams: &s.Streams}
 	s.Repairs = Repairs{env: e, streams: &s.Streams, catchUp: &s.CatchUp,
 		pending: make(map[ring.Partition]bool), filled: make(map[ring.Partition]bool),
-		failed: make(map[peerPartition]time.Duration)}
+		failed:    make(map[peerPartition]time.Duration),
+		fruitless: make(map[peerPartition]time.Duration)}
 	s.Incoming = Incoming{env: e, streams: &s.Streams, reports: r}
 	s.Cleanup = Cleanup{env: e, reports: r}
 	s.TombstoneGC = TombstoneGC{env: e}
@@ -217,6 +218,5 @@ func (s *Services) OwnersChanged(part ring.Partition, was, is []ring.NodeID) {
 // PlacementApplied completes a series of calls to OwnersChanged.
 func (s *Services) PlacementApplied() {
 	clear(s.AntiEntropy.rounds) // they may cover partitions that are no longer shared
-	clear(s.Repairs.failed)
 	s.env.Replica.SetCatchingUp(len(s.CatchUp.awaited) > 0)
 }

@@ -20,12 +20,15 @@ type Repairs struct {
 	// fills are the first streams of an empty disk. The others go first, because the reads of a
 	// filled partition count only after it has been compared with the remaining replicas.
 	todo, fills []peerPartition
-	// pending has the queued and running partitions, and whether this node knows that it may have
-	// missed writes of them.
+	// pending has the queued and running partitions. The value is true for those that count for
+	// isCatchingUp.
 	pending map[ring.Partition]bool
 	running int                             // streams other than fills
 	filled  map[ring.Partition]bool         // awaited partitions that have had a complete stream
 	failed  map[peerPartition]time.Duration // when a stream may be tried again
+	// fruitless is like failed, for a stream that has read much and found nothing. Trees may differ
+	// for long, for example by the records of an acceptor that cannot recover.
+	fruitless map[peerPartition]time.Duration
 
 	hintsUntil time.Duration // until when hints are expected
 	// While the disk refuses writes, one stream probes it after exponentially growing pauses.
@@ -37,25 +40,35 @@ const (
 	hintsPause = 2 * time.Second
 	// faultyPause follows a storage error, which the next stream would probably meet again.
 	faultyPause = 10 * time.Second
+	// Fruitless streams read a partition at fruitlessRate bytes per second on average, but at least
+	// once in maxFruitlessPause.
+	fruitlessRate     = 4 << 10
+	maxFruitlessPause = 10 * time.Minute
 )
 
 func (rp *Repairs) awaitHints() { rp.hintsUntil = rp.env.Now.Since + hintsPause }
 
 func (rp *Repairs) awaitsHints() bool { return rp.env.Now.Since < rp.hintsUntil }
 
-// isCatchingUp reports whether this node is receiving writes that it has missed.
+// isCatchingUp reports whether this node is receiving writes that it has missed. Its peers
+// postpone their repairs meanwhile, so streams that may fail forever do not count.
 func (rp *Repairs) isCatchingUp() bool {
 	return rp.awaitsHints() || slices.Contains(slices.Collect(maps.Values(rp.pending)), true)
 }
 
 // add queues a repair, unless the partition has one already or must wait after a failure.
 func (rp *Repairs) add(at peerPartition) (isAdded bool) {
+	e := rp.env
 	_, isPending := rp.pending[at.part]
-	if isPending || rp.env.Now.Since < max(rp.failed[at], rp.resumeAt) {
+	retryAt, hasFailed := rp.failed[at]
+	isInDoubt := rp.catchUp.isInDoubt(at)
+	if !isInDoubt {
+		retryAt = max(retryAt, rp.fruitless[at])
+	}
+	if isPending || e.Now.Since < max(retryAt, rp.resumeAt) {
 		return false
 	}
-	delete(rp.failed, at)
-	rp.pending[at.part] = rp.catchUp.isInDoubt(at)
+	rp.pending[at.part] = isInDoubt && !hasFailed && rp.pause == 0
 	if len(rp.catchUp.awaited[at.part]) > 0 && !rp.filled[at.part] && rp.pause == 0 {
 		rp.fills = append(rp.fills, at)
 	} else {
@@ -83,6 +96,9 @@ func (rp *Repairs) tick() {
 func (rp *Repairs) isNeeded(at peerPartition) bool {
 	e := rp.env
 	_, differs := rp.catchUp.antiEntropy.differs[at] // a change of the owners clears it too
+	if e.DiskOf(e.Self).LacksRoom() && !rp.streams.isCurrent(at.peer) {
+		return false // an older release would send its values too
+	}
 	return differs && e.Reachable(at.peer) && e.Now.Since >= rp.resumeAt &&
 		(!rp.awaitsHints() || len(rp.catchUp.awaited[at.part]) > 0)
 }
@@ -127,6 +143,11 @@ func (rp *Repairs) ended(t *transfer, began time.Duration, o outcome) {
 		rp.failed[at] = now + faultyPause
 		return
 	case o.hasAll:
+		rp.forget(at)
+		if !o.hasWritten && !t.isNew && !t.Flags.Has(replica.OnlyDeletions) {
+			pause := time.Duration(o.scanned/fruitlessRate) * time.Second
+			rp.fruitless[at] = now + min(pause, maxFruitlessPause)
+		}
 		rp.filled[at.part] = true
 		rp.catchUp.streamed(at, began, t.Flags.Has(replica.WithRecords))
 	default:
@@ -135,4 +156,10 @@ func (rp *Repairs) ended(t *transfer, began time.Duration, o outcome) {
 	if o.hasWritten {
 		rp.pause = 0
 	}
+}
+
+// forget ends the pauses of a partition.
+func (rp *Repairs) forget(at peerPartition) {
+	delete(rp.failed, at)
+	delete(rp.fruitless, at)
 }

@@ -59,6 +59,7 @@ type outcome struct {
 	hasWritten bool        // a page with objects went to a WorkTake
 	faulty     ring.NodeID // node whose storage error ended the stream
 	cause      env.Ack     // that error
+	scanned    int64       // local bytes that were read for hashes
 	peerGen    uint64      // the sender's purge generation
 	peerKeys   int         // the number of its keys, or 0 if that is unknown
 }

@@ -57,20 +57,16 @@ func (ss *streamSender) readLegacyRecords(from ring.NodeID, m *env.Message) {
 	if ss.env.Stored < ss.env.Place.Stamp(m.Part) {
 		return // the peer retries
 	}
-	w := &replica.Work{Kind: replica.WorkRecords, For: env.ForUrgentPull, From: from, ID: m.ID,
-		Part: m.Part, Lower: bytes.Clone(m.Key), Limit: replica.PageBytes}
-	replica.StreamOf(w).Selection = replica.Selection{Gen: m.Digest,
-		Flags: replica.NoObjects | replica.WithRecords}
-	ss.env.Do(w)
+	ss.env.Do(&replica.Work{Kind: replica.WorkRecords, For: env.ForUrgentPull, From: from, ID: m.ID,
+		Part: m.Part, Lower: bytes.Clone(m.Key), Copies: &replica.RecordTransfer{Gen: m.Digest}})
 }
 
 func (ss *streamSender) sendLegacyRecords(w *replica.Work) {
-	defer w.ReleasePage()
 	if w.Result.Err != nil || w.Stamp != ss.env.Place.Stamp(w.Part) {
 		return
 	}
 	m := env.Message{Kind: env.MsgRecords, ID: w.ID, Flags: env.FlagReply, Part: w.Part,
-		Key: w.Lower, Upper: w.After, Body: replica.StreamOf(w).Header.Promise.AppendTo(nil),
+		Key: w.Lower, Upper: w.After, Body: w.Copies.Promise.AppendTo(nil),
 		Entries: w.Result.Entries}
 	if w.Result.More {
 		m.Flags |= env.FlagMore

@@ -20,11 +20,12 @@ type pullOp struct {
 	isLegacy bool          // see stream_legacy.go
 	progress time.Duration // when a request was last sent, or a page arrived or was merged
 	silent   int           // consecutive timeouts
+	waits    int           // those of them at which the sender was still reading
 	alarm    env.Alarm
 	askAt    time.Duration // time of the next request; 0 if it has been sent
 	hasSlot  bool          // askAt is a slot from Streams.nextPullSlot
 
-	comparisons int        // of leaves, that may still precede the pages
+	comparisons int        // remaining comparisons of leaves before pages are requested
 	compared    *ring.Tree // the local tree when the sender's leaves were requested
 
 	next    []byte             // first key of the next expected page
@@ -56,7 +57,8 @@ const (
 	// PullTimeout is the time without progress after which a request is repeated. It doubles with
 	// each repetition, because a large value may take longer than that on a slow link.
 	PullTimeout = 2 * time.Second
-	pullTries   = 3 // repetitions after which the stream fails
+	pullTries   = 3  // repetitions after which the stream fails
+	maxWaits    = 60 // after that, the read of the sender is taken to hang
 	// maxQueueWait limits how long the pages of other streams postpone a timeout.
 	maxQueueWait = 30 * time.Second
 	pullSoon     = 20 * time.Millisecond
@@ -179,6 +181,7 @@ func (p *pullOp) hashed(e *env.Env, w *replica.Work) {
 		p.askIn(e, sourceRetryPause)
 	default:
 		e.Throttle.ChargeScan(e.Now.Since, w.Result.Read)
+		p.outcome.scanned += int64(w.Result.Read)
 		size := p.streams.share()
 		// The request mainly compares the Merkle roots, or its values will be refused.
 		if !p.isActive || e.DiskOf(e.Self).LacksRoom() {
@@ -216,10 +219,12 @@ func (p *pullOp) receive(e *env.Env, m *env.Message, h *replica.PageHeader) {
 	switch {
 	case p.isStale(e):
 		p.fail(e)
-	case m.Ack == env.AckStale: // the partition epochs differ, or the page has met a purge
+	case m.Ack == env.AckStale: // the epochs differ, or tombstones were purged during the read
 		p.askIn(e, pullSoon)
 	case m.Ack == env.AckOverloaded: // the sender is still reading for an earlier request
-		p.progress, p.silent = e.Now.Since, 0
+		if p.waits++; p.waits < maxWaits {
+			p.progress, p.silent = e.Now.Since, 0
+		}
 	case m.Ack != env.AckOK:
 		p.blame(e, p.peer, m.Ack)
 	case !p.acceptsSender(h):
@@ -274,7 +279,7 @@ func completeLeaves(complete *replica.LeafSet, theirs []ring.LeafSum, ours ...*r
 }
 
 func (p *pullOp) receivePage(e *env.Env, m *env.Message, h *replica.PageHeader) {
-	p.progress, p.silent = e.Now.Since, 0
+	p.progress, p.silent, p.waits = e.Now.Since, 0, 0
 	p.isIncomplete = p.isIncomplete || h.Omitted > 0
 	p.came[string(m.Key)] = pageEnd{bytes.Clone(m.Upper), m.Flags&env.FlagMore != 0}
 	for end, came := p.came[string(p.next)]; came && !p.atEnd; end, came = p.came[string(p.next)] {

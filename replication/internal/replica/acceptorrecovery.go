@@ -15,7 +15,7 @@ import (
 
 // RecordTransfer holds the parameters of a transfer of Paxos records between owners.
 type RecordTransfer struct {
-	Gen     uint64     // unused; see Selection.Gen
+	Gen     uint64     // for WorkRecords: the purge generation known to the requester
 	Promise cas.Pledge // the sender's, read before the records
 	Round   uint64     // for WorkComplete: the round that the other owners have closed
 }
@@ -43,7 +43,7 @@ func (a *acceptor) receiveStreamed(page *Work, records []Entry) error {
 	case !s.Flags.Has(ForRepair):
 		w.Kind = WorkTakeRecords
 		return a.receiveRecords(&w)
-	case len(records) == 0 || !s.Header.Promise.Whole: // a sender that cannot vote has none to offer
+	case len(records) == 0 || !s.Header.Promise.Whole: // only a voting sender has valid records
 		return nil
 	}
 	w.Kind = WorkTakeCopies

@@ -42,7 +42,7 @@ func (st *objectStore) countBucket(w *Work) error {
 			return err
 		}
 		before := *h
-		err = st.eachInBucket(string(w.Key), part,
+		err = st.eachInBucket(string(w.Key), part, nil,
 			func(key, object []byte) (more bool, err error) {
 				switch o, _, err := decodeStored(object, nil, part, key); {
 				case err != nil:
@@ -71,15 +71,18 @@ func (st *objectStore) countBucket(w *Work) error {
 // maxExampleKeyBytes limits the length of the key that countBucket reports as an example.
 const maxExampleKeyBytes = 64
 
-// eachInBucket calls fn for the objects of a bucket in one partition, until fn returns false. The
-// keys of the unnamed bucket are interleaved with the named buckets, which the iteration seeks
-// past.
-func (st *objectStore) eachInBucket(bucket string, part ring.Partition,
+// eachInBucket calls fn for the objects of a bucket in one partition, starting at the key from,
+// until fn returns false. The keys of the unnamed bucket are interleaved with the named buckets,
+// which the iteration seeks past.
+func (st *objectStore) eachInBucket(bucket string, part ring.Partition, from []byte,
 	fn func(key, object []byte) (more bool, err error)) error {
 	lower, upper := DataRange(part)
 	if bucket != "" {
 		lower = AppendDataKey(nil, part, []byte(bucket+"/"))
 		upper = PrefixEnd(lower)
+	}
+	if first := AppendDataKey(nil, part, from); string(first) > string(lower) {
+		lower = first
 	}
 	for lower != nil {
 		it := st.store.Iter(lower, upper)
@@ -114,7 +117,7 @@ func CheckLinearizableBuckets(store Store, rules ring.Rules) error {
 			continue
 		}
 		for part := range ring.Partition(ring.Partitions) {
-			err := r.eachInBucket(name, part, func(key, object []byte) (more bool, err error) {
+			err := r.eachInBucket(name, part, nil, func(key, object []byte) (more bool, err error) {
 				o, err := version.DecodeObject(object)
 				if _, isRecord := cas.RecordOf(o); err == nil && !isRecord {
 					err = fmt.Errorf("bucket %q cannot be linearizable because it already "+

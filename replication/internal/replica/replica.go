@@ -128,7 +128,9 @@ func (r *Replica) doWithoutSync(w *Work) error {
 		return r.objects.checkRead(w, r.objects.readOne(w))
 	case WorkScan, WorkScanDigest:
 		return r.objects.checkRead(w, r.objects.scan(w))
-	case WorkLacking, WorkRecords:
+	case WorkRecords:
+		return r.acceptor.recordPage(w)
+	case WorkLacking:
 		return r.objects.checkRead(w, r.readPage(w))
 	case WorkDigests, WorkObjects:
 		w.Result.Gen = r.acceptor.parts[w.Part].gen.Load()

@@ -158,7 +158,7 @@ func (st *objectStore) missingPage(w *Work) error {
 	w.page, w.Result.Entries = mem, mem.entries
 	for ; it.Next(); w.yield() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
-		if w.Result.Read > maxHashReadBytes { // a short page shows the receiver that there is progress
+		if w.Result.Read > maxHashReadBytes { // a short page shows progress to the receiver
 			w.After, w.Result.More = append([]byte(nil), key...), true
 			break
 		}

@@ -21,7 +21,8 @@ const (
 	// ForRepair marks a stream between two owners. Its records are applied with cas.Pledge.Copy,
 	// and those of any other stream with cas.Pledge.Cover.
 	ForRepair StreamFlags = 1 << 4
-	// Urgent marks a stream for which clients wait. It is not throttled.
+	// Urgent marks a stream for which clients wait, because too few acceptors vote. It is not
+	// throttled, and its sender need not vote.
 	Urgent StreamFlags = 1 << 5
 
 	knownStreamFlags = 1<<6 - 1

@@ -45,7 +45,7 @@ const (
 	WorkEmpty                           // purge expired values
 	WorkHolding                         // count the keys in the bucket Key
 	WorkAnswer                          // respond to a partition leader (package cas)
-	WorkRecords                         // WorkLacking for an older release that requests Paxos records
+	WorkRecords                         // read a page of Paxos records for an older release
 	WorkTakeRecords                     // apply the Paxos records of a move or a recovery
 	WorkTakeCopies                      // apply Paxos records received through repair
 	WorkDropRecords                     // delete all Paxos records of a partition
@@ -112,8 +112,8 @@ type Work struct {
 	Users   *UsersRecord       // load, store and prune users
 	// Question is the partition leader's request, for WorkAnswer.
 	Question *PaxosRequest
-	// Copies describes the Paxos records for WorkTakeRecords and the kinds after it. It also
-	// marks the work on record hints; see HintKindOf.
+	// Copies describes the Paxos records for WorkRecords and the kinds after it. It also marks the
+	// work on record hints; see HintKindOf.
 	Copies *RecordTransfer
 	// Latest is a time on the GraceClock; see tombstoneIndex.page. Earliest is no longer used.
 	Earliest, Latest time.Duration

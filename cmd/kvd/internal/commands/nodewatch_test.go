@@ -13,7 +13,8 @@ import (
 
 func TestNodeListExplainsWaitingJoin(t *testing.T) {
 	for _, left := range []ring.Progress{{}, {Partitions: 645, Copies: 645}} {
-		m := &wire.ClusterMembers{Waits: "the step", Progress: left, Members: []wire.MemberState{{ID: "n4", State: "joining"}}}
+		m := &wire.ClusterMembers{Waits: "the step", Progress: left,
+			Members: []wire.MemberState{{ID: "n4", State: "joining"}}}
 		n4 := new(status.Node)
 		n4.Health = &replication.NodeHealth{StreamStatus: "the cause"}
 		m.Waits = explainWait(&status.Cluster{Members: m, Nodes: map[ring.NodeID]*status.Node{"n4": n4}})
