@@ -2,9 +2,11 @@ package repair
 
 import (
 	"encoding/binary"
+	"errors"
 	"slices"
 	"time"
 
+	"kvd/lsm"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
@@ -54,6 +56,7 @@ const (
 	busyAfter           = 10 // a busy partition is compared after this many SettleTimes
 	buildParallel       = 64 // trees built per Work
 	corruptRetry        = time.Minute
+	objectStoreRetry    = 10 * time.Second // unlike corruption, an outage ends by itself
 	handoffStallTimeout = 30 * time.Second // then anti-entropy runs despite pending hints
 	// lowSpaceSyncPause is the time between rounds if one of the nodes lacks room. Each of them
 	// reads all values that this node has missed, in order to find the deletions among them.
@@ -134,6 +137,9 @@ func (ae *AntiEntropy) built(w *replica.Work) {
 				ae.corrupt = append(ae.corrupt, e.Part)
 			}
 		}
+	}
+	if errors.Is(w.Result.Err, lsm.ErrTierAway) {
+		ae.retry = min(ae.retry, ae.env.Now.Since+objectStoreRetry)
 	}
 	ae.unbuilt = ae.unbuilt[len(w.Entries):]
 	if len(ae.unbuilt) == 0 {
