@@ -21,8 +21,9 @@ type peerConn struct {
 	isDialed bool // by this node
 
 	// Set by the handshake of a two-way connection, before it is registered.
-	process processID
-	streams []*quic.Stream
+	process  processID
+	streams  []*quic.Stream
+	succeeds *registration // peer.latest, if its connection had closed before the handshake
 
 	// Safe for concurrent use.
 	ended atomic.Int64 // number of streams that the peer has closed cleanly

@@ -56,6 +56,11 @@ func (c *peerConn) establish() error {
 	defer cancel()
 	stop := context.AfterFunc(ctx, func() { c.close(ReasonDone, "the handshake did not complete") })
 	defer stop()
+	if c.pr != nil {
+		if latest := c.pr.latest.Load(); latest != nil && latest.ctx.Err() != nil {
+			c.succeeds = latest
+		}
+	}
 	if err := c.exchangeHellos(); err != nil {
 		return err
 	}
@@ -97,6 +102,19 @@ func (c *peerConn) exchangeHellos() (err error) {
 // isSelector reports whether this node selects the connection of the pair.
 func (c *peerConn) isSelector() bool { return c.p.s.o.Cluster.name < c.name }
 
+// registration outlives a registered connection, without keeping its buffers.
+type registration struct {
+	process processID
+	ctx     context.Context // done when the connection has closed
+}
+
+// isRedundant reports whether another connection to the same process was open at any time during
+// the handshake. If that one has closed since, the process may be stopping.
+func (c *peerConn) isRedundant() bool {
+	latest := c.pr.latest.Load()
+	return latest != nil && c.leadsTo(latest.process) && latest != c.succeeds
+}
+
 // agree registers the connection, first at the node that selects and then at the other.
 func (c *peerConn) agree() error {
 	stream := c.streams[Bulk]
@@ -137,6 +155,9 @@ func peerStreamsOf(qc *quic.Conn, isDialed bool) (streams []*quic.Stream, err er
 
 // admit returns an error unless the remote node may act as the peer with its name.
 func (c *peerConn) admit(claim []byte) error {
+	if c.p.s.isClosed() {
+		return &CloseError{Reason: ReasonShutdown}
+	}
 	if c.pr != nil {
 		if l := c.pr.current.Load(); l != nil {
 			l.probe() // the peer may have restarted since l was opened
@@ -151,7 +172,7 @@ func (c *peerConn) admit(claim []byte) error {
 // rival returns the address at which another process is connected under the name of c, or "".
 func (c *peerConn) rival() string {
 	old := c.p.incomingFrom(c.name)
-	if old == nil || c.isSameProcess(old) || old.remoteAddr() == c.remoteAddr() {
+	if old == nil || c.leadsTo(old.process) || old.remoteAddr() == c.remoteAddr() {
 		return ""
 	}
 	if old.isDialed {
@@ -168,7 +189,7 @@ func (c *peerConn) rival() string {
 	return old.remoteAddr()
 }
 
-// isSameProcess reports whether two connections are known to lead to one process.
-func (c *peerConn) isSameProcess(other *peerConn) bool {
-	return c.process != processID{} && c.process == other.process
+// leadsTo reports whether the remote process is known to be this one. PeerProtocol states none.
+func (c *peerConn) leadsTo(process processID) bool {
+	return process != processID{} && c.process == process
 }

@@ -33,8 +33,9 @@ type peer struct {
 
 	// Safe for concurrent use.
 	current atomic.Pointer[peerLink]
-	links   chan *peerLink // passes established connections to run
-	woken   chan struct{}  // interrupts the backoff between attempts
+	latest  atomic.Pointer[registration] // of the last connection, which may have closed
+	links   chan *peerLink               // passes established connections to run
+	woken   chan struct{}                // interrupts the backoff between attempts
 
 	mu    sync.Mutex
 	since time.Time // time of the last state change

@@ -194,7 +194,7 @@ func (p *Peers) register(c *peerConn) error {
 	old, err := p.swapIncoming(c)
 	switch {
 	case old == nil:
-	case c.isSameProcess(old):
+	case c.leadsTo(old.process):
 		old.close(ReasonDone, "the peer has selected another connection")
 	default:
 		old.replacedBy(c)
@@ -210,12 +210,13 @@ func (p *Peers) swapIncoming(c *peerConn) (old *peerConn, err error) {
 	if c.pr.ctx.Err() != nil {
 		return nil, context.Cause(c.pr.ctx)
 	}
+	if c.isSelector() && c.isRedundant() {
+		return nil, &CloseError{Reason: ReasonDone, Detail: "another connection was selected"}
+	}
+	c.pr.latest.Store(&registration{c.process, c.qc.Context()})
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	old = p.incoming[c.name]
-	if old != nil && old.qc.Context().Err() == nil && c.isSameProcess(old) && c.isSelector() {
-		return nil, &CloseError{Reason: ReasonDone, Detail: "the nodes are already connected"}
-	}
 	p.incoming[c.name] = c
 	return old, nil
 }
