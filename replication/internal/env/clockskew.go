@@ -27,7 +27,9 @@ type Clocks struct {
 
 	trusted     int64         // the last value of own that LocalPassed has accepted, or 0
 	trustedAt   time.Duration // when it did
-	unopposedAt time.Duration // the last time at which no reachable member was far behind
+	unopposedAt time.Duration // the last time at which no running member was far behind
+
+	readAt map[ring.NodeID]time.Duration // when each reading in of was taken
 
 	// isConfirmed caches the state ClockOK until a reading changes, or the next round.
 	isConfirmed   bool
@@ -122,7 +124,9 @@ func (k *Clocks) Message(from ring.NodeID, m *Message) {
 	}
 	if k.of == nil {
 		k.of = make(map[ring.NodeID]int64)
+		k.readAt = make(map[ring.NodeID]time.Duration)
 	}
+	k.readAt[from] = k.env.Now.Since
 	k.of[from] = int64(m.Millis) - (k.env.Now.Since - took/2).Milliseconds()
 	k.isConfirmed, k.hasNewReading = false, true
 }
@@ -249,12 +253,13 @@ func (k *Clocks) Passed() int64 {
 	return passed - ClockOff.Milliseconds()
 }
 
-// limitByMinority lowers passed to the clock of a reachable member that is far behind it.
-// That clock may be the wrong one, so it delays purges only for ClockHold.
+// limitByMinority lowers passed to the clock of a member that is far behind it. That clock may be
+// the wrong one, so it delays purges only for ClockHold. It may also be the only correct one, so
+// its last reading counts for ClockGrace while the member is unreachable, as during a restart.
 func (k *Clocks) limitByMinority(passed int64) int64 {
 	since, earliest := k.env.Now.Since, passed
 	for id, theirs := range k.of {
-		if k.env.Reachable(id) {
+		if k.env.Reachable(id) || since < k.readAt[id]+k.env.Config.ClockGrace {
 			earliest = min(earliest, theirs+since.Milliseconds())
 		}
 	}

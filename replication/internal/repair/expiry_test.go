@@ -211,3 +211,26 @@ func TestValuesExpireWhileAMajorityAgreesOnTheTime(t *testing.T) {
 		}
 	}
 }
+
+// The majority starts with clocks that are ahead, so only the third member prevents the purge.
+func TestRestartOfTheOnlyCorrectClockPurgesNothing(t *testing.T) {
+	s := sim.ChangingCluster(t, 3, 3)
+	correct := s.Nodes[2]
+	if err := s.PutFor(correct, "k", 10*time.Minute); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(time.Second)
+	for _, n := range s.Nodes[:2] {
+		n.Stop()
+		n.Clock = time.Hour
+		n.Start()
+	}
+	s.RunFor(time.Minute)
+	correct.Stop()
+	s.RunFor(8 * time.Second)
+	correct.Start()
+	s.RunFor(time.Second)
+	if _, full, _ := s.CountStored(); full != 3 {
+		t.Errorf("%d of 3 replicas have the value", full)
+	}
+}
