@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/cas"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sim"
@@ -154,5 +155,20 @@ func TestSpansDuringAJoin(t *testing.T) {
 			t.Fatalf("scan %d at %s: %d keys, %v", i, n.ID, len(pairs), err)
 		}
 		s.RunFor(200 * time.Millisecond)
+	}
+}
+
+func TestSpanCountsAFailedReadAsAStoreError(t *testing.T) {
+	s := sim.AtomicCluster(t, 3, 3)
+	n, part := s.Nodes[0], ring.PartitionOf([]byte("k1"))
+	s.PutAll(t, n, 3, ring.All)
+	n.Disk.Live.Apply(simdisk.Pair{Key: replica.DataKey(part, cas.CommitKey(part)), Value: []byte("not an object")})
+	before := n.Core.Counts.StoreErrors
+	wantOneSpan(t, s, n, 3)
+	if n.Core.Counts.StoreErrors == before {
+		t.Error("the failed read is not counted")
+	}
+	if _, _, err := listSpans(s, n, ring.All); err == nil {
+		t.Error("the failed read counts toward a quorum")
 	}
 }

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"cmp"
 	"encoding/binary"
 	"slices"
 	"time"
@@ -53,8 +54,8 @@ func NewSpanWork(r *Replica, s *Span, purpose Purpose) *Work {
 	return &Work{Kind: WorkScan, For: purpose, operation: s}
 }
 
-// Run implements Operation.
-func (s *Span) Run(store Store) error {
+// Run implements Operation. It returns the first error, and still reads the other partitions.
+func (s *Span) Run(store Store) (firstErr error) {
 	_, isEngine := store.(EngineStore) // a simulation must not depend on the real clock
 	began, keys := time.Now(), 0
 	for _, item := range s.Wanted {
@@ -63,6 +64,7 @@ func (s *Span) Run(store Store) error {
 		}
 		p, err := s.readPage(item, s.MaxKeys-keys)
 		if err != nil {
+			firstErr = cmp.Or(firstErr, err)
 			s.Pages = append(s.Pages, nil)
 			continue
 		}
@@ -80,7 +82,7 @@ func (s *Span) Run(store Store) error {
 		}
 		keys += countLive(p.Entries)
 	}
-	return nil
+	return firstErr
 }
 
 func (s *Span) readPage(item SpanItem, limit int) (p SpanPage, err error) {
