@@ -43,7 +43,7 @@ type (
 	NodeHealth = core.NodeHealth
 	// CatchUp reports how much of its data a node has received.
 	CatchUp = core.CatchUp
-	// Tombstones counts the live and deleted keys in the partitions that a node owns first.
+	// Tombstones counts the live and deleted keys of which a node is the first owner.
 	Tombstones = repair.Tombstones
 	// StuckMove identifies a node that blocks rebalancing.
 	StuckMove = core.StuckMove

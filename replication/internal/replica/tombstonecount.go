@@ -12,21 +12,21 @@ type KeyCount struct {
 // TombstoneCount is the Operation that counts the entries of the tombstone index. It omits the
 // partitions whose index or Merkle tree is being built.
 type TombstoneCount struct {
-	index  *tombstoneIndex
-	work   *Work
-	Counts []KeyCount
+	replica *Replica
+	work    *Work
+	Counts  []KeyCount
 }
 
 // NewTombstoneCount returns the Work that runs a TombstoneCount.
 func (r *Replica) NewTombstoneCount(purpose Purpose) *Work {
-	c := &TombstoneCount{index: &r.tombstones}
+	c := &TombstoneCount{replica: r}
 	c.work = NewUnsyncedWork(c, purpose)
 	return c.work
 }
 
 // Run implements Operation.
 func (c *TombstoneCount) Run(Store) error {
-	ti := c.index
+	ti := &c.replica.tombstones
 	var all, sloppy [ring.Partitions]int
 	_, err := ti.scan(c.work, func(part ring.Partition, key, _ []byte) bool {
 		all[part]++
@@ -39,7 +39,9 @@ func (c *TombstoneCount) Run(Store) error {
 		return err
 	}
 	for part := range ring.Partition(ring.Partitions) {
-		if n, isIndexed := ti.countObjects(part); isIndexed {
+		n, isBuilt := c.replica.countObjects(part)
+		isIndexed := isBuilt && ti.trees.parts[part].pendingReindexes.Load() == 0
+		if isIndexed && ti.objects.collectsTombstones(part) {
 			c.Counts = append(c.Counts, KeyCount{Part: part, Live: max(n-all[part], 0),
 				Tombstones: all[part], Sloppy: sloppy[part]})
 		}
@@ -47,17 +49,17 @@ func (c *TombstoneCount) Run(Store) error {
 	return nil
 }
 
-// countObjects returns the number of objects in a partition, without its commit record, and whether
-// its tombstone index is complete.
-func (ti *tombstoneIndex) countObjects(part ring.Partition) (n int, isIndexed bool) {
-	s := &ti.trees.parts[part]
+// countObjects returns the number of objects in a partition, without its commit record. The number
+// is 0 until the Merkle tree is built.
+func (r *Replica) countObjects(part ring.Partition) (n int, isBuilt bool) {
+	s := &r.trees.parts[part]
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.tree != nil {
+	if s.tree != nil && s.built {
 		n = s.tree.Entries()
 	}
-	if n > 0 && ti.acceptor.parts[part].commit.Load() >= commitCleared {
+	if n > 0 && r.acceptor.parts[part].commit.Load() >= commitCleared {
 		n--
 	}
-	return n, s.built && s.pendingReindexes.Load() == 0 && ti.objects.collectsTombstones(part)
+	return n, s.built
 }
