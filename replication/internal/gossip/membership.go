@@ -259,16 +259,6 @@ func (m *Membership) confirmed(x *member, now time.Duration) bool {
 	return false
 }
 
-// AllAlive reports whether every member is Alive.
-func (m *Membership) AllAlive() bool {
-	for i := range m.table {
-		if m.table[i].verdict != Alive {
-			return false
-		}
-	}
-	return true
-}
-
 // Heard records that a message arrived from a member.
 func (m *Membership) Heard(now time.Duration, id ring.NodeID) {
 	if i := m.index(id); i >= 0 {

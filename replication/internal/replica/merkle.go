@@ -125,16 +125,9 @@ func (r *Replica) Tree(part ring.Partition) (*ring.Tree, int64) {
 
 // ObjectCount returns the number of objects in all built Merkle trees, without commit records.
 func (r *Replica) ObjectCount() (n int) {
-	for i := range r.objects.parts {
-		s := &r.trees.parts[i]
-		s.mu.Lock()
-		if s.tree != nil && s.built {
-			n += s.tree.Entries()
-			if s.tree.Entries() > 0 && r.acceptor.parts[i].commit.Load() >= commitCleared {
-				n--
-			}
-		}
-		s.mu.Unlock()
+	for part := range ring.Partition(ring.Partitions) {
+		count, _ := r.countObjects(part)
+		n += count
 	}
 	return n
 }
