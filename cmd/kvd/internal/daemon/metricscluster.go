@@ -160,6 +160,6 @@ func (e emitter) peers(m netquic.PeerMetrics) {
 	e.counter("kvd_peer_sent_bytes_total", "Bytes sent to peers.", m.BytesOut)
 	for reason, n := range m.Closed {
 		e.counter("kvd_peer_connections_closed_total",
-			"Closed incoming connections from peers, by reason.", n, "reason", reason)
+			"Closed connections on which peers sent, by reason.", n, "reason", reason)
 	}
 }
