@@ -52,6 +52,9 @@ func (e *Env) Link(id ring.NodeID) *Link {
 	return newLink()
 }
 
+// MaxHintDelay is the time within which the writes that were lost with a connection have hints.
+const MaxHintDelay = time.Second
+
 // Hintable reports whether an owner should store hints for a node. It stops when the node has been
 // disconnected for Config.HintAge.
 func (e *Env) Hintable(id ring.NodeID) bool {

@@ -433,7 +433,7 @@ func (p *putOp) check(e *env.Env) {
 	}
 	switch {
 	case !p.replied:
-	case !waiting || e.Now.Since >= p.hintTime():
+	case !waiting || e.Now.Since >= p.hintTime() || p.hasLostPendingTargets(e):
 		p.finish(e)
 	default:
 		p.linger()
@@ -479,6 +479,14 @@ func (p *putOp) replyInDoubt(e *env.Env, got int) {
 // hintTime returns when a write that has responded stops waiting for the remaining targets.
 func (p *putOp) hintTime() time.Duration {
 	return max(min(p.deadline, p.began+lingerTime), p.repliedAt) + hintGrace
+}
+
+// hasLostPendingTargets reports whether the connection to each pending target has ended since the
+// write was sent. Such a node may be restarting, and without a hint it would scan the partition.
+func (p *putOp) hasLostPendingTargets(e *env.Env) bool {
+	return !slices.ContainsFunc(p.targets, func(t target) bool {
+		return t.state == targetWaiting && (t.node == e.Self || e.Link(t.node).Since <= t.sent)
+	})
 }
 
 // linger frees all of a completed write except what its hints need, because the number of such
@@ -549,7 +557,7 @@ func (p *putOp) Wake(e *env.Env) {
 	switch {
 	case p.isOver || !p.alarm.IsDue(e):
 	case p.replied:
-		p.alarm.Set(e, p.id, p.hintTime())
+		p.alarm.Set(e, p.id, min(p.hintTime(), e.Now.Since+env.MaxHintDelay/2))
 	default:
 		p.alarm.Set(e, p.id, p.nextCheck(e))
 	}

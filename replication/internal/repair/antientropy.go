@@ -23,8 +23,8 @@ import (
 // messages are not resent, because the next round finds the same differences.
 //
 // A repair reads the whole partition on both nodes, so the responder says when that would be in
-// vain. Its roots have env.FlagHandoff while it delivers hints to the initiator, and env.FlagRepair
-// while it is catching up itself.
+// vain. Its roots have env.FlagHandoff while it has or expects hints for the initiator, and
+// env.FlagRepair while it is catching up itself.
 type AntiEntropy struct {
 	env     *env.Env
 	handoff *Handoff
@@ -203,7 +203,7 @@ func (ae *AntiEntropy) foundAllEqual(id ring.NodeID) {
 
 func (ae *AntiEntropy) compareSummary(from ring.NodeID, m *env.Message) {
 	response := env.Message{Kind: env.MsgRoots, ID: m.ID, Flags: env.FlagReply | env.FlagStreams}
-	if ae.handoff.isActive(from) {
+	if ae.handoff.isActive(from) || ae.env.Now.Since < ae.env.Link(from).Since+env.MaxHintDelay {
 		response.Flags |= env.FlagHandoff
 	}
 	if ae.repairs.isCatchingUp() {

@@ -84,6 +84,28 @@ func TestRestartDoesNotReadThePartitionsOfMissedWrites(t *testing.T) {
 	}
 }
 
+// The node returns before its peers have noticed that it was killed.
+func TestQuickRestartDoesNotReadThePartitionsOfMissedWrites(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 3, 3)
+	away := s.Nodes[2]
+	away.Paused = true
+	var missed []string
+	for i := range 50 {
+		key := fmt.Sprint("k", i)
+		s.Send(s.Nodes[0], &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Value: []byte(key)}, time.Minute,
+			func([]byte) { missed = append(missed, key) })
+	}
+	s.RunFor(500 * time.Millisecond)
+	away.Crash()
+	away.Start()
+	before := streamed(s)
+	awaitComplete(t, s, away, 10*time.Second, missed)
+	if n := streamed(s) - before; n > 0 || len(missed) < 50 {
+		t.Errorf("streams have read %d bytes for %d writes", n, len(missed))
+	}
+}
+
 // The trees of a partition that is written all the time are never equal, but each leaf soon is.
 func TestWritesInFlightDoNotCauseAScan(t *testing.T) {
 	testform.Slow(t)
