@@ -40,7 +40,8 @@
 //
 // # Randomized simulations
 //
-// [RunSeeds] draws a cluster, a workload and faults from each seed. After the faults have ended,
-// the replicas must converge, and [Checker] verifies the invariants of docs/guarantees.md. A
-// failure prints the command that repeats its seed. Add -sim.trace to see the events of each node.
+// [RunSeeds] draws a cluster, its links, a workload and faults from each seed. After the faults
+// have ended, the replicas must converge within the time and the traffic that [Convergence] allows,
+// and [Checker] verifies the invariants of docs/guarantees.md. A failure prints the command that
+// repeats its seed. Add -sim.trace to see the events of each node.
 package sim

@@ -1,6 +1,8 @@
 package sim
 
 import (
+	"math"
+	"math/rand/v2"
 	"time"
 
 	"kvd/replication/internal/env"
@@ -11,6 +13,26 @@ import (
 func (s *Cluster) SetLinks(roundTrip time.Duration, bytesPerSecond int64) {
 	s.Net.Faults.Delay, s.Net.Faults.Jitter = roundTrip/2, 0
 	s.Setup.Faults, s.Setup.Bandwidth = s.Net.Faults, bytesPerSecond
+}
+
+// DrawLinks returns a round trip from 0.2 to 80 ms, and a bandwidth from 10 Mbit/s to 1 Gbit/s.
+func DrawLinks(rng *rand.Rand) (roundTrip time.Duration, bytesPerSecond int64) {
+	roundTrip = time.Duration(200+rng.IntN(79_801)) * time.Microsecond
+	return roundTrip, int64(1.25e6 * math.Pow(100, rng.Float64()))
+}
+
+// withLinks extends change so that half of the seeds draw their links. The others stay on a local
+// network, where the most requests overlap with each fault.
+func withLinks(seed uint64, change func(*Setup)) func(*Setup) {
+	return func(c *Setup) {
+		if change != nil {
+			change(c)
+		}
+		if rng := rand.New(rand.NewPCG(seed, 16)); rng.IntN(2) == 0 {
+			roundTrip, bandwidth := DrawLinks(rng)
+			c.Faults.Delay, c.Bandwidth = roundTrip/2, bandwidth
+		}
+	}
 }
 
 // SentTo returns the bytes that all processes of n have sent to m.

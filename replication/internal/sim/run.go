@@ -35,6 +35,10 @@ var (
 // LongSeeds is the number of seeds of TestSimulation in the long form.
 const LongSeeds = 500
 
+// afterRandomFaults lets the timeouts and backoffs of overlapping faults end, and anti-entropy then
+// visit all peers. Each pending move or recovery may compare the partitions again.
+var afterRandomFaults = Overhead{Timers: 45 * time.Second, Comparisons: 4}
+
 // Run injects faults, ends them, waits for the replicas to converge, and checks the invariants.
 func (s *Cluster) Run() {
 	s.InjectFaults(s.Setup.Length)
@@ -44,11 +48,12 @@ func (s *Cluster) Run() {
 	s.Net.Run(s.Setup.Length)
 	s.Ending = true
 	s.Heal()
+	convergence, missing := s.BeginConvergence(), s.maxMissingBytes()
 	s.Net.Run(s.Setup.Length + s.Setup.scaled(Timeout+2*time.Second) + s.Setup.Late)
 	if s.Setup.NewHistory != nil {
 		s.RunFor(maxApplicationTimeout)
 	}
-	s.converge()
+	convergence.Await(missing, afterRandomFaults, s.Checker.Converged)
 	if s.Failure != "" {
 		return
 	}
@@ -71,24 +76,6 @@ func (s *Cluster) Run() {
 	s.finishWatching()
 	s.RunFor(core.ServedFor + Timeout)
 	s.Checker.Idle()
-}
-
-// converge runs the simulation until the replicas have converged.
-func (s *Cluster) converge() {
-	const timeout = 120 * time.Second
-	healed := s.Net.Now()
-	for s.Failure == "" {
-		left := s.Checker.Converged()
-		if left == "" {
-			break
-		}
-		if s.Net.Now() > healed+timeout {
-			s.Failf("not converged after %v: %s", timeout, left)
-			return
-		}
-		s.RunFor(time.Second)
-	}
-	s.Counters["seconds to converge"] += int64((s.Net.Now() - healed).Seconds())
 }
 
 // collect waits until all tombstones are purged, and checks that no deleted value is resurrected.
@@ -159,7 +146,7 @@ func (s *Cluster) String() string {
 // counters. Seeds run on all processors, so change must not modify anything but its argument.
 func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func(*Setup)) {
 	if *Seed != 0 {
-		s := Simulate(Concurrent(t), *Seed, change)
+		s := Simulate(Concurrent(t), *Seed, withLinks(*Seed, change))
 		t.Logf("%v\n%v\ntrace %x", s, s.Counters, s.Net.Hash())
 		if s.Failure != "" {
 			t.Fatal(s.Failure)
@@ -215,6 +202,7 @@ func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func
 // runSeed simulates one seed and returns its counters. With twice, a second run must give the same
 // trace.
 func runSeed(t *testing.T, seed uint64, twice bool, change func(*Setup)) map[string]int64 {
+	change = withLinks(seed, change)
 	s := Simulate(Concurrent(t), seed, change)
 	if s.Failure != "" {
 		t.Errorf("seed %d: %s\nrepeat: %s\n%v", seed, s.Failure, RepeatCommand(t, seed), s)

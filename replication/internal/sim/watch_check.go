@@ -278,7 +278,7 @@ func (s *Cluster) checkRestoredWatcher() {
 	r.Checker.writes, r.atomics = s.Checker.writes, s.atomics
 	w := r.Watch(s.Setup.watchBucket())
 	w.cursor, w.copy = s.watcher.cursor, s.watcher.copy
-	r.converge()
+	r.BeginConvergence().Await(r.maxMissingBytes(), afterRandomFaults, r.Checker.Converged)
 	w.CheckCopy()
 	s.Counters["watchers of a restored cluster"]++
 	if r.Failure != "" {
