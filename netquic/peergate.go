@@ -73,7 +73,12 @@ func (c *peerConn) rejection(claim []byte) string {
 	if c.isDialed {
 		addr = c.pr.addr
 	}
-	return gate.AdmitPeer(c.name, addr, c.rival(), claim)
+	rival := c.rival()
+	if c.pr != nil {
+		// While a peer is up, the gate may assume that a caller without a rival is that peer.
+		c.pr.awaitPeerDown(c.qc.Context())
+	}
+	return gate.AdmitPeer(c.name, addr, rival, claim)
 }
 
 // watchesNonMember reports whether the handshake may continue although verification failed with

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -34,7 +35,7 @@ func (g *gate) AdmitPeer(_, _, rival string, claim []byte) string {
 	return "a " + string(claim)
 }
 
-func startGated(t *testing.T, dir, name string, peers map[string]string, g *gate) (string, *Peers) {
+func startGated(t *testing.T, dir, name string, peers map[string]string, g PeerGate) (string, *Peers) {
 	s := serve(t, echo{true}, Options{Cluster: clusterIdentity(t, dir, name)})
 	p, err := s.StartPeers(PeerOptions{Peers: peers}, g)
 	if err != nil {
@@ -72,6 +73,42 @@ func TestDialerRejectsACopy(t *testing.T) {
 				dialed.rejection.Load() != nil {
 				t.Errorf("events %q, %d decisions, rejection %v", h, dialer.calls.Load(), dialed.rejection.Load())
 			}
+		}
+	})
+}
+
+// slowGate takes time to process PeerDown. It records its history when it judges a copy that has no
+// rival.
+type slowGate struct {
+	gate
+	judgedAfter atomic.Value
+}
+
+func (g *slowGate) PeerDown(name string, err error) {
+	time.Sleep(time.Millisecond)
+	g.gate.PeerDown(name, err)
+}
+
+func (g *slowGate) AdmitPeer(name, addr, rival string, claim []byte) string {
+	if string(claim) == "copy" && rival == "" {
+		g.judgedAfter.CompareAndSwap(nil, g.history())
+	}
+	return g.gate.AdmitPeer(name, addr, rival, claim)
+}
+
+// A caller without a rival passes for the connected peer while the gate considers that peer up.
+func TestCopyIsNotTakenForAPeerThatHasJustStopped(t *testing.T) {
+	inSimulatedTime(t, func(t *testing.T) {
+		dir, host := authority(t), &slowGate{gate: gate{claim: "original"}}
+		addr, original := startGated(t, dir, "n1", map[string]string{"n0": silent(t)}, &gate{claim: "original"})
+		hostAddr, _ := startGated(t, dir, "n0", map[string]string{"n1": addr}, host)
+		time.Sleep(time.Second)
+		startGated(t, dir, "n1", map[string]string{"n0": hostAddr}, &gate{claim: "copy"})
+		time.Sleep(baseSilence / 2)
+		original.s.Shutdown(t.Context())
+		time.Sleep(time.Second)
+		if h, _ := host.judgedAfter.Load().(string); !strings.Contains(h, "down n1") {
+			t.Errorf("the copy was judged after the events %q", h)
 		}
 	})
 }

@@ -9,8 +9,8 @@ import (
 // maxPeerBackoff apart at most, and one starts immediately when the peer connects to this node.
 const maxHoldTime = maxPeerBackoff
 
-// heldQueue buffers messages for a peer that has an incoming connection but no outgoing one. That
-// state lasts only with PeerProtocol, if the peer connected first or the outgoing connection broke.
+// heldQueue buffers messages for a peer that has an incoming connection but no outgoing one. With
+// PeerProtocol, that happens if the peer connected first or the outgoing connection broke.
 // Such messages are typically responses, whose requests would time out if they were dropped.
 type heldQueue struct {
 	messages []heldMessage

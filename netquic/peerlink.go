@@ -33,6 +33,7 @@ type peer struct {
 
 	// Safe for concurrent use.
 	current atomic.Pointer[peerLink]
+	up      atomic.Pointer[peerLink]     // like current, but set until PeerDown has returned
 	latest  atomic.Pointer[registration] // of the last connection, which may have closed
 	links   chan *peerLink               // passes established connections to run
 	woken   chan struct{}                // interrupts the backoff between attempts
@@ -142,6 +143,7 @@ func (pr *peer) use(l *peerLink) error {
 	default:
 	}
 	pr.open(l)
+	pr.up.Store(l)
 	pr.p.h.PeerUp(pr.name)
 	if l.receiver != nil { // only now, so that every message can be answered
 		pr.p.s.wg.Go(l.receiver.run)
@@ -154,8 +156,20 @@ func (pr *peer) use(l *peerLink) error {
 	stop()
 	pr.current.Store(nil)
 	pr.p.h.PeerDown(pr.name, err)
+	pr.up.Store(nil)
+	close(l.down)
 	pr.p.linkEnded(err)
 	return err
+}
+
+// awaitPeerDown waits until the handler knows that the last connection has closed, if it has.
+func (pr *peer) awaitPeerDown(ctx context.Context) {
+	if l := pr.up.Load(); l != nil && l.qc.Context().Err() != nil {
+		select {
+		case <-l.down:
+		case <-ctx.Done():
+		}
+	}
 }
 
 // dial makes one connection attempt. It returns nil if run has taken the connection.
@@ -247,13 +261,14 @@ type peerLink struct {
 	qc      *quic.Conn
 	streams [peerStreams]*groupWriter
 	budget  [peerStreams]int
-	gossip  chan []byte // nil if the peer does not support datagrams
+	gossip  chan []byte   // nil if the peer does not support datagrams
+	down    chan struct{} // closed when PeerDown has returned
 
 	receiver *peerConn // the other half; nil with PeerProtocol
 }
 
 func newPeerLink(pr *peer, qc *quic.Conn, streams []*quic.Stream, receiver *peerConn) *peerLink {
-	l := &peerLink{pr: pr, qc: qc, receiver: receiver,
+	l := &peerLink{pr: pr, qc: qc, receiver: receiver, down: make(chan struct{}),
 		budget: [...]int{pr.p.o.RequestBytes, pr.p.o.BulkBytes}}
 	for i, stream := range streams {
 		if Class(i) == Bulk {

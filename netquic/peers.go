@@ -69,7 +69,7 @@ type PeerOptions struct {
 
 const (
 	peerStreams        = 2
-	connectionsPerPeer = 4 // one in each direction, plus replacements and attempts in progress
+	connectionsPerPeer = 4 // two with PeerProtocol, plus replacements and attempts in progress
 	gossipQueue        = 64
 	gossipBytes        = 1200 // the largest message that is tried as a datagram
 )

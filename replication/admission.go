@@ -75,8 +75,8 @@ type caller struct {
 	claim    *peerClaim // nil: none
 	addr     string
 	hasRival bool // a connection with the same name is open from another address
-	// isReached says that the caller is at the member's address, or that the process there has
-	// admitted the receiver.
+	// isReached says that the caller is at the member's address, or that the member is connected.
+	// Without a rival, the caller is then taken to be that member.
 	isReached bool
 }
 

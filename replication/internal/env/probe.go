@@ -35,7 +35,8 @@ const (
 	// failoverTimeout replaces probeTimeout for a leader that another owner can replace.
 	failoverTimeout = 800 * time.Millisecond
 	// reconnectGrace is how long a response may still arrive after the connection that carried the
-	// request has ended: responses travel on the peer's own connection.
+	// request has ended: it can arrive on the next connection, or on the second connection of a
+	// peer that runs an older release.
 	reconnectGrace = 500 * time.Millisecond
 	// CheckInterval is how often a waiting request checks these limits.
 	CheckInterval = 200 * time.Millisecond
