@@ -72,7 +72,8 @@
 // closed port without a handshake timeout. After such a timeout, it dials from a new port.
 //
 // If a server stays silent for 2 s after a [Client.CallOnce], new calls use a new connection, for
-// which the address is resolved again. Calls in flight keep waiting on the old one.
+// which the address is resolved again. Calls that have been sent keep waiting on the old one, which
+// closes when only calls of [Client.CallIdle] are left.
 //
 // A wrong pin, an unknown server, a wrong protocol, a failed login and a rejected certificate fail
 // the request immediately. After a failed login, the client reports that error for one second

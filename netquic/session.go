@@ -141,7 +141,7 @@ func (l *clientStream) begin(ctx context.Context, deadline time.Time, minMargin 
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.state != writerOpen {
+	if w.state != writerOpen || l.s.retired.Load() { // it may have retired while this call waited
 		quota.free.Release(taken)
 		return nil, errDraining
 	}

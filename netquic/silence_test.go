@@ -86,3 +86,20 @@ func TestSilentConnectionIsReplaced(t *testing.T) {
 		}
 	})
 }
+
+// A write that is still waiting for its turn can be sent to another server.
+func TestQueuedWriteIsNotSentOnAReplacedConnection(t *testing.T) {
+	simulate(t, sleeper, Options{}, Options{}, func(t *testing.T, r *simRouter, _ *Server, c *Client) {
+		if err := c.Connect(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		r.cut.Store(true)
+		c.links[0].current.Load().window.limit.Store(1)
+		go c.CallOnce(t.Context(), time.Now().Add(3010*time.Millisecond), nil, nil, false)
+		time.Sleep(time.Second)
+		_, err := c.CallOnce(t.Context(), time.Now().Add(10*time.Second), nil, nil, false)
+		if !errors.Is(err, errNotConnected) || errors.Is(err, ErrInDoubt) {
+			t.Error(err)
+		}
+	})
+}
