@@ -261,7 +261,8 @@ func (m *machine) configure(ctx context.Context, node service.Node, invitation *
 	return service.UpdateConfig(service.ConfigFile, settings)
 }
 
-// awaitMember starts the service, and waits until another member is connected to it.
+// awaitMember starts the service, and waits until another member is connected to it. The new node
+// may have dialed that connection, which therefore does not prove that its address is reachable.
 func (m *machine) awaitMember(ctx context.Context, cluster *cli.Env, name string) error {
 	if err := m.manager.Enable(ctx); err != nil {
 		return err
@@ -274,7 +275,7 @@ func (m *machine) awaitMember(ctx context.Context, cluster *cli.Env, name string
 	}
 	for !isConnected(ctx, cluster, name) {
 		if !cli.Sleep(ctx, pollInterval) {
-			return &failure{name + " is running, but the other members have not connected to it",
+			return &failure{name + " is running, but it is not connected to the other members",
 				"allow UDP to " + node.Addr + " in the firewalls of this machine and of the " +
 					"network; the node then connects automatically"}
 		}
@@ -288,7 +289,8 @@ func (m *machine) awaitMember(ctx context.Context, cluster *cli.Env, name string
 		next = "To follow the rebalancing, run: sudo kvd node watch"
 	}
 	return report(m.env, joinedJSON{name, addr, len(list.Members)},
-		fmt.Sprintf("%s is a cluster member at %s.\n%s\n", name, addr, next))
+		fmt.Sprintf("%s is a cluster member at %s.\n%s\nTo check that clients can reach it, run "+
+			"kvd health on a client machine.\n", name, addr, next))
 }
 
 // isConnected reports whether a member of the cluster has a connection to the named node.
