@@ -43,7 +43,7 @@ const proposePoll = 100 * time.Millisecond
 // retryAt returns when the current round is abandoned. A vote may have included a pause of a node,
 // so the wait leaves time for another round.
 func (p *proposeOp) retryAt(e *env.Env) time.Duration {
-	expected := p.manager.voteTimes.ofMajority(e.Known.Voters)
+	expected := p.manager.voteTimes.ofMajority(e.Known.Voters, e.Reachable)
 	return p.lastSent + p.pause + min(2*expected, (p.deadline-p.lastSent)/2)
 }
 

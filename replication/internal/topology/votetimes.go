@@ -13,17 +13,21 @@ import (
 // arrive, and the topology could never change.
 type voteTimes map[ring.NodeID]time.Duration
 
-// ofMajority returns the time in which a majority of the voters has responded.
-func (v voteTimes) ofMajority(voters []register.Voter) time.Duration {
-	if len(voters) == 0 {
-		return 0
-	}
+// ofMajority returns the time in which a majority of the voters is expected to respond, or 0 if too
+// few are reachable.
+func (v voteTimes) ofMajority(voters []register.Voter,
+	isReachable func(ring.NodeID) bool) time.Duration {
 	var times []time.Duration
 	for _, voter := range voters {
-		times = append(times, v[voter.Node])
+		if isReachable(voter.Node) {
+			times = append(times, v[voter.Node])
+		}
+	}
+	if len(times) <= len(voters)/2 {
+		return 0
 	}
 	slices.Sort(times)
-	return times[len(times)/2]
+	return times[len(voters)/2]
 }
 
 // phase identifies the requests of one phase of a proposal, and their responses.
