@@ -47,10 +47,24 @@ func TestMixedClusterRepairsInBothDirections(t *testing.T) {
 			g.stop(2)
 			write(names[:keys], "b")
 			g.start(2)
-			g.awaitConvergence(names, 2*time.Minute)
+			g.awaitEqualTrees(time.Now())
 			if n := g.compareDisks(); n < 2*keys {
 				t.Errorf("only %d objects", n)
 			}
 		})
 	}
+}
+
+// awaitEqualTrees waits until a node has found its Merkle trees equal to those of all others, after a given time.
+func (g *elasticCluster) awaitEqualTrees(after time.Time) {
+	g.retry(func() error {
+		maxAge := time.Since(after).Seconds() - 1 // the ages may be rounded
+		r := g.ring()
+		for _, m := range r.Members {
+			if m.ID != r.Self && (m.EqualSeconds == nil || *m.EqualSeconds > maxAge) {
+				return fmt.Errorf("%s and %s differ", r.Self, m.ID)
+			}
+		}
+		return nil
+	})
 }
