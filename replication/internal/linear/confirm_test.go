@@ -1,6 +1,7 @@
 package linear_test
 
 import (
+	"encoding/json"
 	"testing"
 	"time"
 
@@ -123,4 +124,13 @@ func TestNewLeaderDoesNotReadAnIncompleteStore(t *testing.T) {
 		t.Fatal("the key has been repaired too early for this test")
 	}
 	s.WantValue(t, owners[1], key, "missed")
+}
+
+func TestExplanationIsNotTakenForANomination(t *testing.T) {
+	s, owners := newReadingCluster(t)
+	body, err := s.CallRaw(owners[1], &wire.Op{Kind: wire.KindExplain, Key: []byte(confirmedKey)})
+	var x wire.Explanation
+	if err != nil || json.Unmarshal(body, &x) != nil || x.Round == nil || len(x.Round.Votes) != 3 {
+		t.Errorf("%s, %v", body, err)
+	}
 }

@@ -115,7 +115,10 @@ func (lm *Mode) nominate(owner ring.NodeID, part ring.Partition, leader ring.Nod
 		&env.Message{Kind: env.MsgPaxos, Part: part, Body: lm.encode(&m)})
 }
 
-func isNomination(m *cas.Message) bool { return m.Kind == cas.Confirmed && m.Round == 0 }
+// isNomination is false for the response to the query of an explanation, which has an ID.
+func isNomination(m *cas.Message) bool {
+	return m.Kind == cas.Confirmed && m.Round == 0 && m.ID == 0
+}
 
 // nominated takes over from the given leader, unless that has been replaced already.
 func (lm *Mode) nominated(part ring.Partition, leader version.Actor) {
