@@ -256,7 +256,7 @@ func (p *pullOp) compareLeaves(e *env.Env, h *replica.PageHeader) {
 	switch left := completeLeaves(&p.Complete, h.Leaves, p.compared, current); {
 	case left == 0:
 		p.receivePage(e, new(env.Message), h)
-	case p.comparisons > 0 && !p.isNew && isBeingWritten(e, p.part):
+	case p.comparisons > 0 && !p.isNew && isBeingWritten(e, p.part) && !e.HasLeft(p.peer, p.part):
 		p.askIn(e, pullSoon<<(maxComparisons-1-p.comparisons))
 	default:
 		p.comparisons = 0

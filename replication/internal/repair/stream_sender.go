@@ -40,6 +40,12 @@ func (ss *streamSender) pull(from ring.NodeID, m *env.Message) {
 		response.Ack = env.AckStale
 	case ss.reading[streamID{from, m.ID}] && !step.OmitHeader:
 		response.Ack = env.AckOverloaded
+	case len(m.Key) == 0 && !step.Flags.Has(replica.WithRecords) &&
+		m.Digest == ss.env.Replica.Root(m.Part) && m.Digest != replica.UnknownRoot:
+		// Without records, equal roots need no promise, and so no storage work.
+		if !step.OmitHeader {
+			response.Flags, response.Notes = env.FlagStreams, step.Header.AppendTo(nil)
+		}
 	default:
 		ss.read(step, &replica.Work{From: from, ID: m.ID, Part: m.Part, Lower: bytes.Clone(m.Key),
 			Upper: bytes.Clone(m.Upper), Sums: replica.DecodeHashes(m.Body),
