@@ -144,12 +144,12 @@ func (s engineIngester) Ingest(build func(TableWriter) error,
 	})
 }
 
-// IngestLimits asks for the size of a memtable if other objects are being written. Their flushed
+// IngestLimits asks for the size of two memtables if other objects are being written. Their flushed
 // table overlaps the ingested ones, which therefore enter level 0, and every second ingestion
 // triggers a compaction of the whole base level.
 func (engineIngester) IngestLimits(isBusy bool) IngestLimits {
 	if isBusy {
-		return IngestLimits{Least: 32 << 20, Enough: 64 << 20, Wait: 4 * time.Second}
+		return IngestLimits{Least: 32 << 20, Enough: 128 << 20, Wait: 8 * time.Second}
 	}
 	return IngestLimits{Least: 2 << 20, Enough: 16 << 20, Wait: time.Second}
 }
