@@ -28,6 +28,8 @@ type Rebalancer struct {
 	votedAt    time.Duration // when it did; 0 if in an earlier incarnation
 	bucket     bool          // a bucketOp is querying the members
 	waitFor    string        // what the first blocked move waits for, or ""
+
+	lastObstacle cachedObstacle
 }
 
 const (

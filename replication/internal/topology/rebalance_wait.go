@@ -33,7 +33,7 @@ func (rb *Rebalancer) explainWait() string {
 	case len(e.Topology.Closed()) > 0:
 		return fmt.Sprintf("the type of bucket %s is being changed", e.Topology.Closed()[0])
 	}
-	if _, why := ring.Steer(e.Topology, rb.View()); why != "" {
+	if why := rb.obstacle(); why != "" {
 		return why
 	}
 	why := "a majority of the voters has yet to store the next step"
@@ -45,6 +45,24 @@ func (rb *Rebalancer) explainWait() string {
 		}
 	}
 	return why
+}
+
+// cachedObstacle is a result of Rebalancer.obstacle.
+type cachedObstacle struct {
+	text     string
+	topology *ring.Topology
+	until    time.Duration
+}
+
+// obstacle returns what the first blocked move waits for, or "". Finding that takes milliseconds,
+// and clients poll for it during a move.
+func (rb *Rebalancer) obstacle() string {
+	e := rb.env
+	if c := rb.lastObstacle; c.topology != e.Topology || e.Now.Since >= c.until {
+		_, text := ring.Steer(e.Topology, rb.View())
+		rb.lastObstacle = cachedObstacle{text, e.Topology, e.Now.Since + stepPoll}
+	}
+	return rb.lastObstacle.text
 }
 
 // slowVote is more than any supported network and a healthy disk need for a vote.
