@@ -22,6 +22,7 @@ import (
 // crashOptions are the settings of a run, in a form that is saved with a failure.
 type crashOptions struct {
 	MemtableBytes, CacheBytes    int64
+	IndexBytes                   int64
 	BlockBytes, FilterBitsPerKey int
 	Compaction                   compaction.Config
 	Compression                  Compression
@@ -38,6 +39,7 @@ func (o crashOptions) open(dir string, fsys vfs.FS, readOnly bool) (*DB, *crashL
 		Logger:           slog.New(log),
 		MemtableBytes:    o.MemtableBytes,
 		CacheBytes:       o.CacheBytes,
+		IndexBytes:       o.IndexBytes,
 		BlockBytes:       o.BlockBytes,
 		FilterBitsPerKey: o.FilterBitsPerKey,
 		Compaction:       o.Compaction,

@@ -192,6 +192,7 @@ func newCrashRun(seed uint64, compound func(uint64, int) int) *crashRun {
 		},
 	}
 	o.WindowsRules = seed%2 == 0
+	o.IndexBytes = []int64{0, -1, 1 << 10}[seed%3]
 	o.SeparateValues = seed%crashValueSeed == 0
 	o.Compression = []Compression{NoCompression, Snappy, ZstdBottom, Snappy, Zstd}[seed%5]
 	return &crashRun{

@@ -145,6 +145,9 @@ func (c *damageCell) typed(err error) error {
 func (c *damageCell) open(fsys vfs.FS, disk *vfs.Mem, readOnly bool) (result string, err error) {
 	o := tinyOptions(fsys)
 	o.ReadOnly = readOnly
+	if readOnly { // the corruption of a filter or an index is then found by a read, not by Open
+		o.IndexBytes = -1
+	}
 	db, err := Open(c.s.dir, o)
 	if err != nil {
 		if err := c.typed(err); err != nil {

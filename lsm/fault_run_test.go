@@ -68,6 +68,9 @@ func newFaultRun(t *testing.T, c faultCase) *faultRun {
 	r.fs = vfs.NewFault(r.mem, r.inject)
 	r.opts = tinyOptions(r.fs)
 	r.opts.Compression = Compression((c.seed - 1) % 4)
+	if c.seed%2 == 0 {
+		r.opts.IndexBytes = -1
+	}
 	if c.seed%3 != 1 {
 		r.opts.SeparateValues = true
 		r.opts.OnEvent = r.values.observe

@@ -4,11 +4,13 @@ import (
 	"cmp"
 	"io"
 	"log/slog"
+	"sync"
 	"time"
 
 	"kvd/compaction"
 	"kvd/lsm/internal/filecache"
 	"kvd/lsm/internal/remote"
+	"kvd/lsm/procs"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 )
@@ -38,6 +40,11 @@ type Options struct {
 	// CacheBytes is the size of the block cache. 0 means 64 MiB. A negative value disables it.
 	// On a 32-bit platform, a value above 1 GiB is reduced to 1 GiB.
 	CacheBytes int64
+	// IndexBytes limits the memory of the bloom filters and indexes of local SSTables, which are
+	// about 1% of the data. SSTables beyond the limit read them in pages, through the block cache,
+	// and keep about a hundredth of them in memory. 0 means a quarter of the memory that the
+	// process may use. With a negative value, all SSTables read them in pages.
+	IndexBytes int64
 	// MaxOpenFiles limits how many SSTables are open at the same time. Beyond the limit, the files
 	// that were not read recently are closed, and reopened when needed. Their indexes and filters
 	// stay in memory. 0 means a quarter of the process's limit (RLIMIT_NOFILE), so set it if a
@@ -163,6 +170,7 @@ func (o Options) withDefaults() Options {
 	o.MemtableBytes = cmp.Or(o.MemtableBytes, 64<<20)
 	o.MemtableBytes = min(max(o.MemtableBytes, memtableBytesMin), memtableBytesMax)
 	o.CacheBytes = cmp.Or(o.CacheBytes, 64<<20)
+	o.IndexBytes = cmp.Or(o.IndexBytes, memoryLimit()/4)
 	if o.MaxOpenFiles == 0 {
 		o.MaxOpenFiles = filecache.DefaultLimit()
 	}
@@ -187,6 +195,9 @@ func (o Options) prewriteBytes(capacity int64) int64 {
 	}
 	return min(max(step/page*page, 4*page), 1<<20)
 }
+
+// memoryLimit is determined once, because that reads several files.
+var memoryLimit = sync.OnceValue(procs.MemoryLimit)
 
 // bufferBytes bounds each of the engine's other uses of memory, so that they follow the options: 32
 // MiB by default, and at least 4 MiB.

@@ -403,23 +403,31 @@ func (v *version) restoreReadTimes(reads []manifest.TableRead) {
 // misses, in the SSTable's usage.
 type trackedFile struct {
 	vfs.File
-	t *table
+	t         *table
+	dataBytes int64 // 0 while the table is being opened
+}
+
+// record ignores the filter and the index, which stay local anyway.
+func (f *trackedFile) record(off int64, n int) {
+	if off < f.dataBytes {
+		f.t.usage.RecordRead(off, int64(n), int64(f.t.meta.Bytes), f.t.db.age())
+	}
 }
 
 // ReadAt implements io.ReaderAt.
-func (f trackedFile) ReadAt(p []byte, off int64) (int, error) {
-	f.t.usage.RecordRead(off, int64(len(p)), int64(f.t.meta.Bytes), f.t.db.age())
+func (f *trackedFile) ReadAt(p []byte, off int64) (int, error) {
+	f.record(off, len(p))
 	return f.File.ReadAt(p, off)
 }
 
 // TryReadAt implements filecache.TryReaderAt. It records only successful reads, because the caller
 // repeats the others with ReadAt.
-func (f trackedFile) TryReadAt(p []byte, off int64) (filled, started bool) {
+func (f *trackedFile) TryReadAt(p []byte, off int64) (filled, started bool) {
 	if file, ok := f.File.(filecache.TryReaderAt); ok {
 		filled, started = file.TryReadAt(p, off)
 	}
 	if filled {
-		f.t.usage.RecordRead(off, int64(len(p)), int64(f.t.meta.Bytes), f.t.db.age())
+		f.record(off, len(p))
 	}
 	return filled, started
 }

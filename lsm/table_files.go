@@ -215,8 +215,8 @@ func (db *DB) removePending(num uint64) {
 	db.mu.Unlock()
 }
 
-// openTable opens a table for reading and pins its index and filter. Its descriptor belongs to
-// db.files, which may reopen the file by name, so the file must not be deleted before table.close.
+// openTable opens a table for reading. Its descriptor belongs to db.files, which may reopen the
+// file by name, so the file must not be deleted before table.close.
 func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	t := &table{meta: meta, name: datadir.LocalName(db.dir, meta), db: db,
 		usage: remote.NewUsage(int64(meta.Bytes), db.age())}
@@ -236,6 +236,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	if err != nil {
 		return nil, datadir.MissingFile(t.name, err)
 	}
+	tracked := &trackedFile{File: t.file, t: t}
 	size, err := t.file.Size()
 	if err == nil && size != int64(meta.Bytes) {
 		err = &CorruptError{File: t.name, Offset: size, Reason: "size differs from the manifest"}
@@ -244,17 +245,16 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 		id := sstable.ID{Num: meta.Num, UID: meta.UID}
 		file := io.ReaderAt(t.file)
 		if db.opts.Tier.Store != nil {
-			file = trackedFile{t.file, t}
+			file = tracked
 		}
-		t.reader, err = sstable.NewReader(file, size, id, db.cache)
+		t.reader, err = sstable.NewReaderWithin(file, size, id, db.cache, db.opts.IndexBytes)
 	}
 	if err != nil {
 		_ = t.file.Close() // report the first error
 		return nil, datadir.WithFile(err, t.name)
 	}
-	// The reads of opening do not count as use.
-	t.usage = remote.NewUsage(int64(meta.Bytes), db.age())
 	p := t.reader.Properties()
+	tracked.dataBytes = int64(p.DataBytes)
 	meta.Shadowed, meta.Buried, meta.Raw = p.Shadowed, p.Buried, p.Raw // meta is not shared yet
 	meta.Cleared = p.Cleared
 	db.disk.tableBytes.Add(size)

@@ -43,7 +43,10 @@ type block struct {
 	owner uint32 // Reader.cacheID, or 0 if no slot refers to the frame
 	index uint32 // of the block in its table
 
-	_ [64 - 6*bits.UintSize/8]byte // pads the struct to frameUnit
+	// tag is the original owner and index. Unlike those, it can be read without Cache.mu.
+	tag uint64
+
+	_ [56 - 6*bits.UintSize/8]byte // pads the struct to frameUnit
 }
 
 const _ = uint(frameUnit-unsafe.Sizeof(block{})) + uint(unsafe.Sizeof(block{})-frameUnit) // equal

@@ -65,9 +65,10 @@ func buildFilter(words []uint64, probes uint32, hashes []uint64) filter {
 }
 
 func (f *filter) line(h uint64) *[lineWords]uint64 {
-	i := (h >> 32) * f.lines >> 32 * lineWords
-	return (*[lineWords]uint64)(f.words[i:])
+	return (*[lineWords]uint64)(f.words[lineOf(h, f.lines)*lineWords:])
 }
+
+func lineOf(h, lines uint64) uint64 { return (h >> 32) * lines >> 32 }
 
 // mayContain reports whether h may have been added. There are no false negatives.
 func (f *filter) mayContain(h uint64) bool {

@@ -12,7 +12,8 @@ import (
 // Cache is a block cache of bounded size that holds the decoded data blocks of many tables.
 //
 // It has no hash table. Each Reader has one slot per data block, so a lookup is one atomic load. A
-// hit writes to the block only if its reference bit is clear.
+// hit writes to the block only if its reference bit is clear. Paged Readers cannot afford that many
+// slots. They share one array by hash, in which a block evicts the one that it collides with.
 //
 // The blocks are stored in one allocation outside the Go heap, which the garbage collector neither
 // scans nor counts toward the heap goal. That memory is a circular log (cachelog.go). A new block
@@ -29,6 +30,11 @@ type Cache struct {
 	scratch  sync.Pool // *scratch
 	decoders sync.Pool // of *zstd.Decoder
 	readers  rcu.Domain
+
+	// Only for paged Readers.
+	sharedSlots func() []atomic.Uint32 // allocated on first use
+	indexPages  sync.Pool              // *index
+	building    sync.Mutex             // only one directory at a time needs a whole index in memory
 
 	hits, misses         rcu.Counter // sharded, because every block lookup updates one
 	pinned               atomic.Int64
@@ -65,6 +71,10 @@ func NewCache(budgetBytes int64) *Cache {
 		memory, c.budget = offheap.Memory{}, 0
 	}
 	c.log.init(memory)
+	c.indexPages.New = func() any { return new(index) }
+	c.sharedSlots = sync.OnceValue(func() []atomic.Uint32 {
+		return make([]atomic.Uint32, c.budget/bytesPerSharedSlot+1)
+	})
 	return c
 }
 
@@ -115,6 +125,29 @@ func (c *Cache) block(slot *atomic.Uint32) *block {
 	return c.log.frame(uint64(s-1) * frameUnit)
 }
 
+// bytesPerSharedSlot lets about one insertion in sixteen collide, with blocks of 4 KiB.
+const bytesPerSharedSlot = 256
+
+// tag identifies block i of r, or one of its pages, in the Cache.
+func (r *Reader) tag(i int) uint64 { return uint64(r.cacheID)<<32 | uint64(i) }
+
+// slot returns the slot for block i. If r is paged, it may hold any other block.
+func (r *Reader) slot(i int) *atomic.Uint32 {
+	if r.paged != nil {
+		i = int(r.tag(i) * 0x9e3779b97f4a7c15 >> 32 * uint64(len(r.slots)) >> 32)
+	}
+	return &r.slots[i]
+}
+
+// cached returns block i, or nil if it is not cached. The caller must be in a read section or hold
+// Cache.mu.
+func (r *Reader) cached(i int) *block {
+	if b := r.cache.block(r.slot(i)); b != nil && b.tag == r.tag(i) {
+		return b
+	}
+	return nil
+}
+
 // register assigns r an unused, nonzero cacheID.
 func (c *Cache) register(r *Reader) {
 	c.mu.Lock()
@@ -136,7 +169,7 @@ func (c *Cache) register(r *Reader) {
 // would admit one miss in a hundred and retain cold blocks for seconds.
 func (c *Cache) insert(r *Reader, i int, b *block) {
 	bytes := frameBytes(len(b.data) + len(b.searchTable))
-	if bytes > c.budget/8 || r.slots[i].Load() != 0 {
+	if bytes > c.budget/8 || r.paged == nil && r.slots[i].Load() != 0 {
 		return
 	}
 	if !c.mu.TryLock() || !c.insertLocked(r, i, b, bytes) {
@@ -147,8 +180,12 @@ func (c *Cache) insert(r *Reader, i int, b *block) {
 // insertLocked inserts the block and unlocks mu. It returns false if there was no space.
 func (c *Cache) insertLocked(r *Reader, i int, b *block, bytes int64) bool {
 	defer c.mu.Unlock()
-	if r.closed || r.slots[i].Load() != 0 {
+	if r.closed || r.cached(i) != nil {
 		return true
+	}
+	if collided := c.block(r.slot(i)); collided != nil {
+		c.removeLocked(collided)
+		c.evictions++
 	}
 	c.evictLocked(bytes)
 	at, ok := c.log.allocate(bytes)
@@ -161,10 +198,10 @@ func (c *Cache) insertLocked(r *Reader, i int, b *block, bytes int64) bool {
 // putLocked copies b into the frame at offset at, and publishes it in slot i of r.
 func (c *Cache) putLocked(at uint64, bytes int64, b *block, r *Reader, i uint32) {
 	f := c.log.fill(at, bytes, b)
-	f.owner, f.index = r.cacheID, i
+	f.owner, f.index, f.tag = r.cacheID, i, r.tag(int(i))
 	c.used += bytes
 	c.blocks++
-	r.slots[i].Store(uint32(at/frameUnit) + 1)
+	r.slot(int(i)).Store(uint32(at/frameUnit) + 1)
 }
 
 // maxEvictionScan is the maximum number of frames that one insertion examines at the tail.
@@ -205,7 +242,7 @@ func (c *Cache) evictLocked(bytes int64) {
 
 // removeLocked clears the slot of a block. The frame is reclaimed after the tail passes it.
 func (c *Cache) removeLocked(f *block) {
-	c.owners[f.owner].slots[f.index].Store(0)
+	c.owners[f.owner].slot(int(f.index)).Store(0)
 	f.owner = 0
 	c.used -= int64(f.size)
 	c.blocks--
@@ -222,21 +259,32 @@ func (c *Cache) drop(r *Reader) {
 		return
 	}
 	c.pinned.Add(-r.pinnedBytes)
-	for i := range r.slots {
-		c.dropBlock(&r.slots[i])
+	for i := range r.cacheEntries() {
+		c.dropBlock(r, i)
 	}
 	c.mu.Lock()
 	delete(c.owners, r.cacheID)
 	c.mu.Unlock()
 }
 
-func (c *Cache) dropBlock(slot *atomic.Uint32) {
-	if slot.Load() == 0 {
+// cacheEntries returns the number of blocks and pages that r may have in the Cache.
+func (r *Reader) cacheEntries() int {
+	if r.paged == nil {
+		return r.blocks
+	}
+	if d := r.paged.directory.Load(); d != nil {
+		return r.blocks + d.top.blocks() + len(d.filterSums)
+	}
+	return 0
+}
+
+func (c *Cache) dropBlock(r *Reader, i int) {
+	if r.slot(i).Load() == 0 {
 		return
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if f := c.block(slot); f != nil { // not evicted meanwhile
+	if f := r.cached(i); f != nil { // not evicted meanwhile
 		c.removeLocked(f)
 	}
 }

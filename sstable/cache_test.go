@@ -26,7 +26,7 @@ func contents(t *testing.T, c *Cache) (blocks int, bytes int64) {
 		f := l.frame(l.offset(at))
 		if f.owner != 0 {
 			blocks, bytes = blocks+1, bytes+int64(f.size)
-			if c.block(&c.owners[f.owner].slots[f.index]) != f {
+			if c.owners[f.owner].cached(int(f.index)) != f {
 				t.Fatalf("the slot of the block at %d is of another", at)
 			}
 		}

@@ -11,12 +11,14 @@
 // blocks.
 //
 // A [Writer] packs sorted entries into data blocks of about 4 KiB, and adds an index and a bloom
-// filter. A [Reader] keeps the index and filter in memory, and shares a [Cache] of data blocks with
-// other readers. A [TableIter] iterates over one SSTable in either direction, and [Merge] combines
-// several iterators. A [Salvager] reads the intact blocks of a corrupt SSTable.
+// filter. A [Reader] shares a [Cache] of data blocks with other readers. It keeps the index and the
+// filter in memory, or reads them in pages through that cache; see [NewReaderWithin]. A [TableIter]
+// iterates over one SSTable in either direction, and [Merge] combines several iterators. A
+// [Salvager] reads the intact blocks of a corrupt SSTable.
 //
-// A lookup that the filter rejects touches one CPU cache line. A lookup of an existing key needs at
-// most one read, unless it requests an old version of a key that spans several blocks.
+// Unless the table is paged, a lookup that the filter rejects touches one CPU cache line, and that
+// of an existing key needs at most one read. The exception is an old version of a key that spans
+// several blocks.
 //
 // # Concurrency and durability
 //

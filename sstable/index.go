@@ -11,9 +11,9 @@ import (
 // those of block i+1 are after it. The exception is a user key whose versions continue from block i
 // into block i+1, in which case the separator is that key.
 //
-// The index stays in memory while the table is open. It consists of flat arrays without pointers,
-// which the garbage collector need not scan. A search uses heads, and compares whole separators
-// only among equal heads.
+// An index covers a whole table or one page of it; see paged.go. Its methods count blocks from its
+// own start. It consists of flat arrays without pointers, which the garbage collector need not
+// scan. A search uses heads, and compares whole separators only among equal heads.
 //
 // A decoded index is immutable and safe for concurrent use.
 type index struct {
@@ -22,11 +22,21 @@ type index struct {
 	ends    []uint32 // end of separator i in keys
 	keys    []byte   // separators without the prefix
 	offsets []uint64 // start of each block, followed by the end of the last block
+	first   int      // number of the first block in the table
 }
 
 const indexHeaderBytes = 8
 
 func (x *index) blocks() int { return len(x.heads) }
+
+// has reports whether x covers the block with the given number in the table.
+func (x *index) has(block int) bool { return uint(block-x.first) < uint(len(x.heads)) }
+
+// blockAt returns the block that contains a file offset, or blocks() if that is beyond the end.
+func (x *index) blockAt(offset uint64) int {
+	next, _ := slices.BinarySearch(x.offsets, offset+1)
+	return next - 1
+}
 
 // memoryBytes returns the memory used by the index.
 func (x *index) memoryBytes() int {
@@ -40,6 +50,9 @@ func (x *index) suffix(i int) []byte {
 	}
 	return x.keys[x.ends[i-1]:x.ends[i]]
 }
+
+// separator returns a copy of separator i.
+func (x *index) separator(i int) []byte { return slices.Concat(x.prefix, x.suffix(i)) }
 
 // isSeparator reports whether user equals separator i, the only key whose versions may continue in
 // block i+1.

@@ -1,19 +1,18 @@
 package sstable
 
 import (
-	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
-	"slices"
+	"math"
 	"sync/atomic"
 
 	"kvd/sstable/offheap"
 )
 
-// Reader reads one table. Its index and filter stay in memory; data blocks are read when needed and
-// kept by the Cache.
+// Reader reads one table. Data blocks are read when needed and kept by the Cache. The index and the
+// filter stay in memory, unless they exceed the limit of [NewReaderWithin].
 //
 // All methods are safe for concurrent use, but Close must be called only after all other calls have
 // returned and all iterators are closed. Corruption is reported as a *CorruptError, and I/O errors
@@ -25,7 +24,9 @@ type Reader struct {
 	stamp       stamp
 	filter      filter
 	index       index
-	slots       []atomic.Uint32 // cache location of each data block; 0 if not cached
+	paged       *pagedSections // if not nil, filter and index are empty
+	blocks      int
+	slots       []atomic.Uint32 // cache locations, or 0; see slot
 	cache       *Cache
 	props       Properties
 	pinnedBytes int64
@@ -40,6 +41,13 @@ type Reader struct {
 // reads the footer, filter, index and properties. The caller retains ownership of f, which must
 // outlive the Reader. If c is nil, blocks are not cached.
 func NewReader(f io.ReaderAt, size int64, id ID, c *Cache) (*Reader, error) {
+	return NewReaderWithin(f, size, id, c, math.MaxInt64)
+}
+
+// NewReaderWithin is like NewReader, provided that the filters and indexes of all Readers of c then
+// take at most limit bytes. Otherwise it reads only the footer and the properties, and the filter
+// and the index are later read in pages, through the Cache.
+func NewReaderWithin(f io.ReaderAt, size int64, id ID, c *Cache, limit int64) (*Reader, error) {
 	if c == nil {
 		c = NewCache(0)
 	}
@@ -54,15 +62,22 @@ func NewReader(f io.ReaderAt, size int64, id ID, c *Cache) (*Reader, error) {
 			"with UID %016x, expected UID %016x", foot.id.Num, foot.id.UID, id.UID))
 	}
 	r.stamp = stampOf(id, foot.seq)
-	if err := r.readSections(foot); err != nil {
+	if err := r.readProperties(foot); err != nil {
 		return nil, err
 	}
 	r.stamp.apply(&r.props.Meta)
 	r.props.Num, r.props.UID, r.props.Bytes = id.Num, id.UID, foot.fileBytes
-	r.slots = make([]atomic.Uint32, r.index.blocks())
-	r.pinnedBytes = int64(r.index.memoryBytes() + 8*len(r.filter.words) + 4*len(r.slots))
-	c.pinned.Add(r.pinnedBytes)
-	r.moveOffHeap()
+	// In memory, a block takes 16 bytes more than in the stored index.
+	need := int64(foot.filter.length + foot.index.length + 16*r.props.Blocks)
+	if c.pinned.Add(need) > limit {
+		r.paged, r.slots = &pagedSections{foot: foot}, c.sharedSlots()
+	} else if err = r.loadSections(foot); err == nil {
+		r.pinnedBytes = need
+	}
+	c.pinned.Add(r.pinnedBytes - need)
+	if err != nil {
+		return nil, err
+	}
 	c.register(r)
 	return r, nil
 }
@@ -115,36 +130,57 @@ func readFooter(f io.ReaderAt, size int64, num uint64) (footer, error) {
 	return foot, nil
 }
 
-// readSections reads and verifies filter, index and properties. Their lengths are bounded by the
-// size of the file.
-func (r *Reader) readSections(f footer) error {
+func (r *Reader) readProperties(f footer) error {
+	p, err := r.readSection(nil, f.properties, "properties")
+	if err != nil {
+		return err
+	}
+	var reason string
+	if r.props, reason = decodeProperties(p); reason != "" {
+		return r.corrupt(f.properties.offset, reason)
+	}
+	if r.props.Blocks == 0 || r.props.Blocks > f.index.length/8 {
+		return r.corrupt(f.properties.offset, "properties and index disagree")
+	}
+	r.blocks = int(r.props.Blocks)
+	return nil
+}
+
+// loadSections reads and verifies the filter and the index. Their lengths are bounded by the size
+// of the file.
+func (r *Reader) loadSections(f footer) error {
 	p, err := r.readSection(nil, f.filter, "filter")
 	if err != nil {
 		return err
 	}
 	r.filter = decodeFilter(p, f.probes)
-	if p, err = r.readSection(p, f.index, "index"); err != nil {
+	if r.index, _, err = r.readIndex(p, f); err != nil {
 		return err
 	}
-	var reason string
-	if r.index, reason = decodeIndex(p); reason != "" {
-		return r.corrupt(f.index.offset, reason)
-	}
-	data := r.index.offsets[r.index.blocks()]
-	if f.filter.offset < data || f.filter.offset-data >= lineBytes {
-		return r.corrupt(f.index.offset, "blocks in index do not fill the file")
-	}
-	r.padding = section{offset: data, length: f.filter.offset - data}
-	if p, err = r.readSection(p, f.properties, "properties"); err != nil {
-		return err
-	}
-	if r.props, reason = decodeProperties(p); reason != "" {
-		return r.corrupt(f.properties.offset, reason)
-	}
-	if r.props.Blocks != uint64(r.index.blocks()) || r.props.DataBytes != data {
-		return r.corrupt(f.properties.offset, "properties and index disagree")
-	}
+	r.padding = section{offset: r.props.DataBytes, length: f.filter.offset - r.props.DataBytes}
+	r.slots = make([]atomic.Uint32, r.blocks)
+	r.moveOffHeap()
 	return nil
+}
+
+// readIndex reads and verifies the whole index. It also returns its stored bytes, in buf if they
+// fit.
+func (r *Reader) readIndex(buf []byte, f footer) (x index, stored []byte, err error) {
+	if stored, err = r.readSection(buf, f.index, "index"); err != nil {
+		return x, nil, err
+	}
+	x, reason := decodeIndex(stored)
+	if reason != "" {
+		return x, nil, r.corrupt(f.index.offset, reason)
+	}
+	data := x.offsets[x.blocks()]
+	if f.filter.offset < data || f.filter.offset-data >= lineBytes {
+		return x, nil, r.corrupt(f.index.offset, "blocks in index do not fill the file")
+	}
+	if r.blocks != x.blocks() || r.props.DataBytes != data {
+		return x, nil, r.corrupt(f.properties.offset, "properties and index disagree")
+	}
+	return x, stored, nil
 }
 
 func (r *Reader) readSection(p []byte, s section, name string) ([]byte, error) {
@@ -172,45 +208,25 @@ func (r *Reader) Close() error {
 	return nil
 }
 
-// Between estimates the bytes that the table holds for keys in [lower, upper). The estimate may be
-// off by one block at each end. A nil upper is unbounded.
-func (r *Reader) Between(lower, upper []byte) uint64 {
-	from, to := r.index.find(lower), r.index.blocks()
-	if upper != nil {
-		to = r.index.find(upper)
-	}
-	return r.index.offsets[to] - r.index.offsets[from]
-}
-
-// KeyAt returns a user key that splits the table at offset. It is after all keys of the blocks that
-// start before offset, and at or before all other user keys.
-func (r *Reader) KeyAt(offset uint64) []byte {
-	i, _ := slices.BinarySearch(r.index.offsets[:r.index.blocks()], offset)
-	if i == 0 {
-		return bytes.Clone(r.props.Smallest.User)
-	}
-	return slices.Concat(r.index.prefix, r.index.suffix(i-1), []byte{0})
-}
-
-// Used calls fn with the offset of each cached block whose reference bit is set, and clears the
-// bit. Each such block has had a cache hit since the previous call.
-func (r *Reader) Used(fn func(offset uint64)) {
-	cell := r.cache.readers.Enter()
-	defer cell.Exit()
-	for i := range r.slots {
-		if b := r.cache.block(&r.slots[i]); b != nil && b.referenced.Load() != 0 {
-			b.referenced.Store(0)
-			fn(r.index.offsets[i])
-		}
-	}
-}
-
 // MayContain reports whether the table may contain the user key with the given Hash. It has no
-// false negatives and costs one CPU cache miss.
-func (r *Reader) MayContain(hash uint64) bool { return r.filter.mayContain(hash) }
+// false negatives, so it is true if a paged filter cannot be read. A filter in memory costs one CPU
+// cache miss.
+func (r *Reader) MayContain(hash uint64) bool {
+	if r.paged == nil {
+		return r.filter.mayContain(hash)
+	}
+	d, err := r.directory(readBackground)
+	if err != nil {
+		return true
+	}
+	matches, err := r.filterMatches(d, hash, readBackground)
+	return matches || err != nil
+}
 
 // HasFilter reports whether the table has a bloom filter. Without one, MayContain is always true.
-func (r *Reader) HasFilter() bool { return r.filter.lines > 0 }
+func (r *Reader) HasFilter() bool {
+	return r.filter.lines > 0 || r.paged != nil && r.paged.foot.probes > 0
+}
 
 // Get looks up the newest version of user with a sequence number of at most at. hash must be
 // Hash(user). If there is such a version, ok is true and its value is appended to dst. A tombstone
@@ -278,17 +294,27 @@ func (r *Reader) get(dst, user []byte, hash uint64, at Seq, mode readMode, limit
 	if !r.filter.mayContain(hash) {
 		return dst, 0, 0, false, nil
 	}
+	if r.paged != nil {
+		return r.getPaged(dst, user, hash, at, mode, limit)
+	}
+	return r.search(&r.index, dst, user, at, mode, limit)
+}
+
+// search looks for a version of user in the blocks of x.
+func (r *Reader) search(x *index, dst, user []byte, at Seq, mode readMode, limit int) (
+	val []byte, kind Kind, seq Seq, ok bool, err error,
+) {
 	trailer := uint64(at)<<8 | 0xff
-	for i := r.index.find(user); i < len(r.slots); i++ {
+	for i := x.find(user); i < x.blocks(); i++ {
 		var s *scratch
-		b := r.cache.block(&r.slots[i])
+		b := r.cached(x.first + i)
 		if b != nil {
 			b.markReferenced()
 			r.cache.countHit(mode)
 		} else if mode == readNever {
 			return dst, 0, 0, false, ErrNotCached
 		} else {
-			if s, err = r.load(i, mode, min(limit, NoLimit)+blockSlackBytes); err != nil {
+			if s, err = r.load(x, i, mode, min(limit, NoLimit)+blockSlackBytes); err != nil {
 				return dst, 0, 0, false, err
 			}
 			b = &s.block
@@ -307,16 +333,17 @@ func (r *Reader) get(dst, user []byte, hash uint64, at Seq, mode readMode, limit
 			r.release(s)
 		}
 		// The versions of a key continue in the next block only if the key is the separator.
-		if !past || !r.index.isSeparator(i, user) {
+		if !past || !x.isSeparator(i, user) {
 			break
 		}
 	}
 	return dst, kind, seq, ok, err
 }
 
-// load reads block i, offers it to the cache, and returns it in s, which the caller must release.
-func (r *Reader) load(i int, mode readMode, limit int) (s *scratch, err error) {
-	start, end := r.index.offsets[i], r.index.offsets[i+1]
+// load reads block i of x, offers it to the cache, and returns it in s, which the caller must
+// release.
+func (r *Reader) load(x *index, i int, mode readMode, limit int) (s *scratch, err error) {
+	start, end := x.offsets[i], x.offsets[i+1]
 	if int(end-start) > limit {
 		return nil, &LimitError{int(end - start)}
 	}
@@ -329,13 +356,13 @@ func (r *Reader) load(i int, mode readMode, limit int) (s *scratch, err error) {
 		err = &LimitError{size}
 	}
 	if err == nil {
-		err = r.decode(i, s.stored, s)
+		err = r.decode(start, s.stored, s)
 	}
 	if err != nil {
 		r.release(s)
 		return nil, err
 	}
-	r.cache.insert(r, i, &s.block)
+	r.cache.insert(r, x.first+i, &s.block)
 	return s, nil
 }
 
@@ -344,24 +371,24 @@ func (r *Reader) release(s *scratch) {
 	r.cache.scratch.Put(s)
 }
 
-// decode verifies the stored bytes of block i and decodes them into s.block, which aliases stored
+// decode verifies the stored bytes of a block and decodes them into s.block, which aliases stored
 // and the buffers of s.
-func (r *Reader) decode(i int, stored []byte, s *scratch) error {
-	data, err := r.unpack(i, stored, s)
+func (r *Reader) decode(offset uint64, stored []byte, s *scratch) error {
+	data, err := r.unpack(offset, stored, s)
 	if err != nil {
 		return err
 	}
 	s.table = resize(s.table, searchTableBytes(data))
 	if reason := decodeBlock(&s.block, data, s.table); reason != "" {
-		return r.corrupt(r.index.offsets[i], reason)
+		return r.corrupt(offset, reason)
 	}
 	s.block.base += uint64(r.stamp.seq)
 	return nil
 }
 
-// unpack verifies the stored bytes of block i and returns its payload, in stored or in s.plain.
-func (r *Reader) unpack(i int, stored []byte, s *scratch) ([]byte, error) {
-	offset, n := r.index.offsets[i], len(stored)-4
+// unpack verifies the stored bytes of a block and returns its payload, in stored or in s.plain.
+func (r *Reader) unpack(offset uint64, stored []byte, s *scratch) ([]byte, error) {
+	n := len(stored) - 4
 	sum := uint32(checksum(stored[:n], r.stamp.seed, offset))
 	if binary.LittleEndian.Uint32(stored[n:]) != sum {
 		return nil, r.corrupt(offset, "block checksum mismatch")

@@ -26,13 +26,15 @@ func ReferencedBytes(stored []byte) int {
 // Properties.DataBytes. With random offsets, each entry is drawn in proportion to its size. Sample
 // leaves the iterator unpositioned.
 func (it *TableIter) Sample(offset uint64) (Key, error) {
-	offsets := it.r.index.offsets
-	next, _ := slices.BinarySearch(offsets, offset+1)
-	if !it.load(next-1, false) {
+	if !it.locateOffset(offset) {
 		return Key{}, it.err
 	}
-	b := it.block
-	position := (offset - offsets[next-1]) * uint64(len(b.data)) / (offsets[next] - offsets[next-1])
+	i := it.x.first + it.x.blockAt(offset)
+	if !it.load(i, false) {
+		return Key{}, it.err
+	}
+	b, start := it.block, it.offsetOf(i)
+	position := (offset - start) * uint64(len(b.data)) / (it.offsetOf(i+1) - start)
 	entry := 0
 	for uint32(b.searchWord(entry+1)) <= uint32(position) {
 		entry++

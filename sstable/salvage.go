@@ -359,8 +359,7 @@ func (s *Salvager) open(off, n int64) (reason string) {
 		s.err = err
 		return "read error"
 	}
-	s.r.index.offsets = append(s.r.index.offsets[:0], uint64(off), uint64(off+n))
-	if err := s.r.decode(0, stored, &s.scratch); err != nil {
+	if err := s.r.decode(uint64(off), stored, &s.scratch); err != nil {
 		if e, ok := errors.AsType[*CorruptError](err); ok {
 			return e.Reason
 		}

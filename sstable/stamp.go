@@ -106,6 +106,9 @@ func writeFooter(f io.WriterAt, foot footer) error {
 // VerifyChecksums reads all data blocks in large steps and checks their checksums. It is much
 // faster than Verify, because it neither decompresses nor decodes the blocks.
 func (r *Reader) VerifyChecksums() error {
+	if r.paged != nil {
+		return r.Verify()
+	}
 	offsets := r.index.offsets[:r.index.blocks()+1]
 	w := window{f: r.f, size: int64(offsets[len(offsets)-1]), num: r.id.Num, step: windowBytes}
 	for i, offset := range offsets[:len(offsets)-1] {

@@ -49,6 +49,9 @@ type TableIter struct {
 	misses     int64
 	hits       int64
 
+	x    *index // covers the current block: the index of r, or page
+	page index
+
 	o IterOptions // last, to keep it off the cache lines that every move uses
 }
 
@@ -74,6 +77,7 @@ func (it *TableIter) Init(r *Reader, o IterOptions) {
 	it.flushStats()
 	it.unpin()
 	it.r, it.o, it.err, it.valid = r, o, nil, false
+	it.x = &r.index
 	it.windowFrom, it.windowTo = 0, 0
 	it.value = nil
 }
@@ -82,7 +86,7 @@ func (it *TableIter) Init(r *Reader, o IterOptions) {
 func (it *TableIter) Close() error {
 	it.flushStats()
 	it.unpin()
-	it.r, it.valid, it.value = nil, false, nil
+	it.r, it.x, it.valid, it.value = nil, nil, false, nil
 	it.windowFrom, it.windowTo = 0, 0
 	it.scratch.trim()
 	return it.err
@@ -155,12 +159,12 @@ func (it *TableIter) Last() bool {
 	if len(it.o.Upper) > 0 {
 		return it.SeekLT(it.o.Upper)
 	}
-	return it.checkOpen() && it.lastOf(len(it.r.slots)-1)
+	return it.checkOpen() && it.lastOf(it.r.blocks-1)
 }
 
 // nextBlock moves to the first entry of the next block.
 func (it *TableIter) nextBlock() bool {
-	if upper := it.o.Upper; len(upper) > 0 && !it.r.index.before(it.index, upper) {
+	if upper := it.o.Upper; len(upper) > 0 && !it.x.before(it.index-it.x.first, upper) {
 		it.valid = false
 		return false
 	}
@@ -192,10 +196,10 @@ const (
 // prefetchBlock starts loading the first n bytes of the frame of block i into the CPU cache, if
 // there is such a block and it is cached. A prefetch reads nothing, so it needs no read section.
 func (it *TableIter) prefetchBlock(i, n int) {
-	if i < 0 || i >= len(it.r.slots) {
+	if i < 0 || i >= it.r.blocks {
 		return
 	}
-	if slot := it.r.slots[i].Load(); slot != 0 {
+	if slot := it.r.slot(i).Load(); slot != 0 {
 		frame := it.r.cache.log.memory.Bytes[uint64(slot-1)*frameUnit:]
 		prefetch.Slice(frame[:min(n, maxPrefetchBytes, len(frame))])
 	}
@@ -214,7 +218,8 @@ func (it *TableIter) prefetchFrom(i int) {
 // previousBlock moves to the last entry of the block before this one.
 func (it *TableIter) previousBlock() bool {
 	lower := it.o.Lower
-	if it.index > 0 && len(lower) > 0 && it.r.index.before(it.index-1, lower) {
+	if it.index > 0 && len(lower) > 0 &&
+		(!it.locate(it.index-1) || it.x.before(it.index-1-it.x.first, lower)) {
 		it.valid = false
 		return false
 	}
@@ -230,7 +235,7 @@ func (it *TableIter) lastOf(i int) bool { return it.load(i, true) && it.set(it.b
 // SeekGE moves to the newest version of the first user key at or after user.
 func (it *TableIter) SeekGE(user []byte) bool {
 	it.scanning = false
-	if !it.checkOpen() || !it.load(it.r.index.find(user), false) {
+	if !it.checkOpen() || !it.load(it.findBlock(user), false) {
 		return false
 	}
 	if i, _ := it.block.find(user, ^uint64(0)); i < it.block.entries() {
@@ -246,8 +251,8 @@ func (it *TableIter) SeekLT(user []byte) bool {
 	if !it.checkOpen() {
 		return false
 	}
-	i := it.r.index.find(user)
-	if i == len(it.r.slots) {
+	i := it.findBlock(user)
+	if i == it.r.blocks {
 		return it.lastOf(i - 1)
 	}
 	if !it.load(i, true) {
@@ -336,7 +341,7 @@ func (it *TableIter) set(i int) bool {
 // read.
 func (it *TableIter) load(i int, backward bool) bool {
 	it.valid = false
-	if it.err != nil || !it.checkOpen() || i < 0 || i >= len(it.r.slots) {
+	if it.err != nil || !it.checkOpen() || i < 0 || i >= it.r.blocks || !it.locate(i) {
 		return false
 	}
 	if it.block != nil && it.index == i && !it.isEvicted() {
@@ -365,12 +370,12 @@ func (it *TableIter) load(i int, backward bool) bool {
 // pin pins and returns block i, or returns nil if it is not cached.
 func (it *TableIter) pin(i int) *block {
 	c := it.r.cache
-	if it.r.slots[i].Load() == 0 {
+	if it.r.slot(i).Load() == 0 {
 		return nil
 	}
 	it.prefetchBlock(i, searchPrefetchBytes)
 	cell := c.readers.Enter()
-	b := c.block(&it.r.slots[i])
+	b := it.r.cached(i)
 	if b != nil {
 		b.pins.Add(1)
 	}
@@ -381,25 +386,24 @@ func (it *TableIter) pin(i int) *block {
 // read decodes block i into scratch.block, first refilling the readahead window if necessary.
 func (it *TableIter) read(i int, backward bool) error {
 	it.misses++
-	offsets := it.r.index.offsets
 	if i < it.windowFrom || i >= it.windowTo {
 		from, to := it.window(i, backward)
 		// After a seek the read is random. From then on, the kernel's read-ahead serves a scan.
 		random := it.o.ReadaheadBytes == 0 && (backward || i != it.index+1)
 		it.windowFrom, it.windowTo = 0, 0
-		it.scratch.stored = resize(it.scratch.stored, int(offsets[to]-offsets[from]))
+		it.scratch.stored = resize(it.scratch.stored, int(it.offsetOf(to)-it.offsetOf(from)))
 		var err error
 		if random {
-			err = it.r.readBlock(it.scratch.stored, int64(offsets[from]), readWait)
+			err = it.r.readBlock(it.scratch.stored, int64(it.offsetOf(from)), readWait)
 		} else {
-			err = readFull(it.r.f, it.scratch.stored, it.r.id.Num, int64(offsets[from]))
+			err = readFull(it.r.f, it.scratch.stored, it.r.id.Num, int64(it.offsetOf(from)))
 		}
 		if err != nil {
 			return err
 		}
 		it.windowFrom, it.windowTo = from, to
 	}
-	if err := it.r.decode(i, it.storedBlock(i), &it.scratch); err != nil {
+	if err := it.r.decode(it.offsetOf(i), it.storedBlock(i), &it.scratch); err != nil {
 		return err
 	}
 	if !it.o.NoFill {
@@ -410,20 +414,22 @@ func (it *TableIter) read(i int, backward bool) error {
 
 // storedBlock returns the stored bytes of block i, which must be in the readahead window.
 func (it *TableIter) storedBlock(i int) []byte {
-	offsets := it.r.index.offsets
-	start := offsets[it.windowFrom]
-	return it.scratch.stored[offsets[i]-start : offsets[i+1]-start]
+	start := it.offsetOf(it.windowFrom)
+	return it.scratch.stored[it.offsetOf(i)-start : it.offsetOf(i+1)-start]
 }
 
 // window returns the blocks [from, to) to read when block i is wanted.
 func (it *TableIter) window(i int, backward bool) (from, to int) {
-	offsets, limit := it.r.index.offsets, uint64(max(it.o.ReadaheadBytes, 0))
+	limit := uint64(max(it.o.ReadaheadBytes, 0))
 	from, to = i, i+1
-	for !backward && to+1 < len(offsets) && offsets[to+1]-offsets[from] <= limit {
+	for !backward && it.x.has(to) && it.offsetOf(to+1)-it.offsetOf(from) <= limit {
 		to++
 	}
-	for backward && from > 0 && offsets[to]-offsets[from-1] <= limit {
+	for backward && it.x.has(from-1) && it.offsetOf(to)-it.offsetOf(from-1) <= limit {
 		from--
 	}
 	return from, to
 }
+
+// offsetOf returns the file offset of block i, which is in it.x or directly follows it.
+func (it *TableIter) offsetOf(i int) uint64 { return it.x.offsets[i-it.x.first] }

@@ -19,8 +19,16 @@ func (r *Reader) Verify() error {
 // Failures is like Verify, but continues after a bad block and returns up to limit errors,
 // including I/O errors.
 func (r *Reader) Failures(limit int) (failed []error) {
+	if r.paged != nil {
+		whole, err := NewReader(r.f, int64(r.props.Bytes), r.id, nil)
+		if err != nil {
+			return []error{err}
+		}
+		defer whole.Close()
+		r = whole
+	}
 	v := verifier{r: r, p: Properties{Meta: Meta{MinSeq: SeqMax}}}
-	for i := range r.slots {
+	for i := range r.blocks {
 		if len(failed) == limit {
 			return failed
 		}
@@ -69,7 +77,7 @@ func (v *verifier) verifyBlock(i int) error {
 	if err := readFull(r.f, v.s.stored, r.id.Num, int64(offset)); err != nil {
 		return err
 	}
-	if err := r.decode(i, v.s.stored, &v.s); err != nil {
+	if err := r.decode(offset, v.s.stored, &v.s); err != nil {
 		return err
 	}
 	b := &v.s.block
@@ -93,7 +101,7 @@ func (v *verifier) verifyBlock(i int) error {
 
 // compareSeparator compares user with separator i.
 func (r *Reader) compareSeparator(i int, user []byte) int {
-	return bytes.Compare(user, slices.Concat(r.index.prefix, r.index.suffix(i)))
+	return bytes.Compare(user, r.index.separator(i))
 }
 
 // add checks the next entry and adds it to the totals.

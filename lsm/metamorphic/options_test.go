@@ -23,22 +23,24 @@ type settings struct {
 	files             int // MaxOpenFiles
 	tier              int // Tier.After in milliseconds; with 0, no SSTable becomes cold
 	compression       lsm.Compression
-	expiry            bool // see engine.isExpiring
-	separate          bool // SeparateValues; ignored in a plan that uses tiering
+	expiry            bool  // see engine.isExpiring
+	separate          bool  // SeparateValues; ignored in a plan that uses tiering
+	index             int64 // IndexBytes
 }
 
 const settingsFormat = "memtable=%d,cache=%d,block=%d,filter=%d,base=%d,table=%d," +
-	"multiplier=%d,level0=%d,scrub=%d,durability=%d,files=%d,tier=%d,compression=%d,expiry=%t,separate=%t"
+	"multiplier=%d,level0=%d,scrub=%d,durability=%d,files=%d,tier=%d,compression=%d,expiry=%t,separate=%t,index=%d"
 
 func (s settings) String() string {
 	return fmt.Sprintf(settingsFormat, s.memtable, s.cache, s.block, s.filter, s.base, s.table,
-		s.multiplier, s.level, s.scrub, s.durability, s.files, s.tier, s.compression, s.expiry, s.separate)
+		s.multiplier, s.level, s.scrub, s.durability, s.files, s.tier, s.compression, s.expiry, s.separate,
+		s.index)
 }
 
 func parseSettings(text string) (s settings, err error) {
 	_, err = fmt.Sscanf(text, settingsFormat, &s.memtable, &s.cache, &s.block, &s.filter, &s.base,
 		&s.table, &s.multiplier, &s.level, &s.scrub, &s.durability, &s.files, &s.tier, &s.compression, &s.expiry,
-		&s.separate)
+		&s.separate, &s.index)
 	if err == nil && (s.durability < -1 || s.durability > int(lsm.NoSync)) {
 		err = fmt.Errorf("no durability: %d", s.durability)
 	}
@@ -55,6 +57,7 @@ func (s settings) options(fsys vfs.FS, store tier.Store) lsm.Options {
 		FS:               fsys,
 		MemtableBytes:    s.memtable,
 		CacheBytes:       s.cache,
+		IndexBytes:       s.index,
 		BlockBytes:       s.block,
 		FilterBitsPerKey: s.filter,
 		Compression:      s.compression,
@@ -108,15 +111,16 @@ func parsePlans(text string) ([]plan, error) {
 
 // fixedPlans returns the plans that every seed runs under.
 func fixedPlans() []plan {
-	usual := settings{64 << 20, 64 << 20, 4096, 10, 256 << 20, 8 << 20, 10, 4, 0, -1, 0, 0, lsm.Snappy, false, false}
-	tiny := settings{1 << 10, -1, 1, -1, 256, 1, 2, 1, -1, int(lsm.NoSync), 8, 0, lsm.NoCompression, false, false}
-	deep := settings{1 << 10, 1, 64, 1, 256, 512, 2, 2, 0, int(lsm.Sync), -1, 0, lsm.Snappy, true, false}
+	usual := settings{64 << 20, 64 << 20, 4096, 10, 256 << 20, 8 << 20, 10, 4, 0, -1, 0, 0,
+		lsm.Snappy, false, false, 0}
+	tiny := settings{1 << 10, -1, 1, -1, 256, 1, 2, 1, -1, int(lsm.NoSync), 8, 0, lsm.NoCompression, false, false, -1}
+	deep := settings{1 << 10, 1, 64, 1, 256, 512, 2, 2, 0, int(lsm.Sync), -1, 0, lsm.Snappy, true, false, 256}
 	flat := settings{4 << 10, 1 << 20, 64 << 10, 20, 1 << 40, 1 << 40, 10, 4, 20, int(lsm.Async), 1, 0,
-		lsm.Zstd, false, false}
-	middle := settings{32 << 10, 16 << 10, 512, 10, 16 << 10, 4 << 10, 4, 2, 1, -1, 2, 0, lsm.Snappy, false, false}
+		lsm.Zstd, false, false, 0}
+	middle := settings{32 << 10, 16 << 10, 512, 10, 16 << 10, 4 << 10, 4, 2, 1, -1, 2, 0, lsm.Snappy, false, false, -1}
 	heaped := settings{2 << 10, 64 << 10, 1 << 10, 10, 4 << 10, 16 << 10, 3, 30, -1, int(lsm.NoSync), 3, 1,
-		lsm.ZstdBottom, true, false}
-	separated := settings{8 << 10, 16 << 10, 16, 10, 4 << 10, 2 << 10, 4, 2, 20, -1, 4, 0, lsm.Snappy, false, true}
+		lsm.ZstdBottom, true, false, -1}
+	separated := settings{8 << 10, 16 << 10, 16, 10, 4 << 10, 2 << 10, 4, 2, 20, -1, 4, 0, lsm.Snappy, false, true, -1}
 	return []plan{
 		{"usual", []settings{usual}},
 		{"tiny", []settings{tiny}},
@@ -150,6 +154,7 @@ func randomPlan(r *rand.Rand, name string) plan {
 			compression: pick(r, lsm.Snappy, lsm.Snappy, lsm.NoCompression, lsm.Zstd, lsm.ZstdBottom),
 			expiry:      pick(r, false, true),
 			separate:    pick(r, false, true),
+			index:       pick[int64](r, 0, -1, 2<<10),
 		})
 	}
 	return p

@@ -44,6 +44,9 @@ func planMemory(total int64, engine lsm.Options) MemoryPlan {
 	return p
 }
 
+// indexBytes returns the default limit on the filters and indexes in memory.
+func indexBytes(total int64) int64 { return max(total-minHeapBytes, 1<<20) / 6 }
+
 // Fits reports whether the memtables and the block cache leave enough memory for the rest.
 func (p MemoryPlan) Fits() bool { return p.Engine+minHeapBytes <= p.Total }
 
@@ -69,6 +72,7 @@ func (s *settings) applyMemory() int64 {
 	p := s.MemoryPlan()
 	s.Engine.MemtableBytes = p.Memtable
 	s.Engine.CacheBytes = cmp.Or(s.Engine.CacheBytes, p.Cache)
+	s.Engine.IndexBytes = cmp.Or(s.Engine.IndexBytes, indexBytes(p.Total))
 	if !p.Fits() {
 		s.Logger.Warn("the memtables and the block cache can exhaust the memory of the process; "+
 			"lower --memtable or --cache", "engine_bytes", p.Engine, "memory_bytes", p.Total)

@@ -1,0 +1,94 @@
+package sstable
+
+import "bytes"
+
+// This file relates the keys of a table to its file offsets. The results only guide compaction and
+// tiering, so an index page that cannot be read makes them coarse. A lookup reports the error.
+
+// Between estimates the bytes that the table holds for keys in [lower, upper). The estimate may be
+// off by one block at each end. A nil upper is unbounded.
+func (r *Reader) Between(lower, upper []byte) uint64 { return r.between(lower, upper, readWait) }
+
+// TryBetween is like Between, but never reads the file. For a paged table, it may be much coarser.
+func (r *Reader) TryBetween(lower, upper []byte) uint64 {
+	return r.between(lower, upper, readNever)
+}
+
+func (r *Reader) between(lower, upper []byte, mode readMode) uint64 {
+	to := r.props.DataBytes
+	if upper != nil {
+		to = r.offsetOf(upper, mode)
+	}
+	return to - min(r.offsetOf(lower, mode), to)
+}
+
+// offsetOf returns the offset of the first block that may have a key at or after user.
+func (r *Reader) offsetOf(user []byte, mode readMode) uint64 {
+	first, last := r.props.Smallest.User, r.props.Largest.User
+	switch {
+	case r.paged == nil:
+		return r.index.offsets[r.index.find(user)]
+	case bytes.Compare(user, first) <= 0:
+		return 0
+	case bytes.Compare(user, last) > 0:
+		return r.props.DataBytes
+	}
+	d, err := r.directory(mode)
+	if err != nil {
+		return uint64(interpolate(user, first, last) * float64(r.props.DataBytes))
+	}
+	page := min(d.top.find(user), d.top.blocks()-1)
+	var x index
+	if r.loadIndexPage(d, page, mode, &x) == nil {
+		return x.offsets[x.find(user)]
+	}
+	if page > 0 {
+		first = d.top.separator(page - 1)
+	}
+	start, end := d.top.offsets[page], d.top.offsets[page+1]
+	return start + uint64(interpolate(user, first, d.top.separator(page))*float64(end-start))
+}
+
+// interpolate returns the position of user in [first, last], from 0 to 1, if keys are spread
+// evenly.
+func interpolate(user, first, last []byte) float64 {
+	n := min(CommonPrefix(first, last), len(user))
+	start := Head(first[n:])
+	return min(float64(Head(user[n:])-start)/max(float64(Head(last[n:])-start), 1), 1)
+}
+
+// KeyAt returns a user key that splits the table at offset. It is after all keys of the blocks that
+// start before offset, and at or before all other user keys.
+func (r *Reader) KeyAt(offset uint64) []byte {
+	var it TableIter
+	it.Init(r, IterOptions{})
+	last := min(offset, r.props.DataBytes) - 1
+	if offset == 0 || !it.locateOffset(last) {
+		return bytes.Clone(r.props.Smallest.User)
+	}
+	return append(it.x.separator(it.x.blockAt(last)), 0)
+}
+
+// Used calls fn with the offset of each cached block whose reference bit is set, and clears the
+// bit. Each such block has had a cache hit since the previous call.
+func (r *Reader) Used(fn func(offset uint64)) {
+	var it TableIter
+	it.Init(r, IterOptions{})
+	for _, i := range r.takeReferenced() {
+		if it.locate(i) && it.err == nil {
+			fn(it.offsetOf(i))
+		}
+	}
+}
+
+func (r *Reader) takeReferenced() (blocks []int) {
+	cell := r.cache.readers.Enter()
+	defer cell.Exit()
+	for i := range min(r.blocks, r.cacheEntries()) {
+		if b := r.cached(i); b != nil && b.referenced.Load() != 0 {
+			b.referenced.Store(0)
+			blocks = append(blocks, i)
+		}
+	}
+	return blocks
+}

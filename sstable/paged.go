@@ -1,0 +1,304 @@
+package sstable
+
+import (
+	"encoding/binary"
+	"slices"
+	"sync/atomic"
+)
+
+// A paged Reader does not keep its filter and index in memory. It reads them in pages of a few KiB,
+// which compete with the data blocks for the Cache.
+//
+// The file has only one checksum for each of the two sections. The first use of the table therefore
+// reads both once, and builds a directory with the checksum and the position of each page. The
+// directory takes about a hundredth of the memory of the sections.
+
+const (
+	filterPageBytes = 4 << 10
+	// An index page ends after indexPageBlocks blocks, or indexPageKeyBytes of separators.
+	indexPageBlocks, indexPageKeyBytes = 128, 8 << 10
+)
+
+// pagedSections is the state of a paged Reader.
+type pagedSections struct {
+	foot      footer
+	directory atomic.Pointer[directory] // nil until the first use
+}
+
+// directory locates and verifies the pages of a table. It is immutable.
+type directory struct {
+	// top has one entry for each index page, as if that were a block: its last separator, and the
+	// offset of its first block.
+	top        index
+	indexPages []indexPage // followed by the end of the last one
+	filterSums []uint32
+}
+
+type indexPage struct {
+	firstBlock uint32
+	keysStart  uint32 // in the separators of the whole index
+	sum        uint32
+}
+
+func (d *directory) memoryBytes() int64 {
+	return int64(d.top.memoryBytes() + 12*len(d.indexPages) + 4*len(d.filterSums))
+}
+
+// pageOf returns the index page of a block.
+func (d *directory) pageOf(block int) int {
+	next, _ := slices.BinarySearchFunc(d.indexPages, block+1,
+		func(p indexPage, block int) int { return int(p.firstBlock) - block })
+	return next - 1
+}
+
+// extents returns where the block lengths, the separator ends and the separators of an index page
+// are, counted from the start of the index.
+func (d *directory) extents(page int) [3]section {
+	from, to := d.indexPages[page], d.indexPages[page+1]
+	column := 4 * uint64(d.indexPages[len(d.indexPages)-1].firstBlock)
+	start := uint64(indexHeaderBytes + len(d.top.prefix))
+	first, length := 4*uint64(from.firstBlock), 4*uint64(to.firstBlock-from.firstBlock)
+	return [3]section{
+		{offset: start + first, length: length},
+		{offset: start + column + first, length: length},
+		{offset: start + 2*column + uint64(from.keysStart),
+			length: uint64(to.keysStart - from.keysStart)},
+	}
+}
+
+// directory returns the directory of a paged table, and builds it if mode allows that.
+func (r *Reader) directory(mode readMode) (*directory, error) {
+	if d := r.paged.directory.Load(); d != nil {
+		return d, nil
+	}
+	if mode == readNever || mode == readStart {
+		return nil, ErrNotCached
+	}
+	r.cache.building.Lock()
+	defer r.cache.building.Unlock()
+	if d := r.paged.directory.Load(); d != nil {
+		return d, nil
+	}
+	d, err := r.buildDirectory()
+	if err != nil {
+		return nil, err
+	}
+	r.pinnedBytes = d.memoryBytes()
+	r.cache.pinned.Add(r.pinnedBytes)
+	r.paged.directory.Store(d)
+	return d, nil
+}
+
+func (r *Reader) buildDirectory() (*directory, error) {
+	d := new(directory)
+	p, err := r.readSection(nil, r.paged.foot.filter, "filter")
+	if err != nil {
+		return nil, err
+	}
+	for page := range slices.Chunk(p, filterPageBytes) {
+		d.filterSums = append(d.filterSums, pageSum(page))
+	}
+	x, p, err := r.readIndex(p, r.paged.foot)
+	if err != nil {
+		return nil, err
+	}
+	d.divide(&x)
+	var page []byte
+	for i := range d.top.blocks() {
+		page = page[:0]
+		for _, e := range d.extents(i) {
+			page = append(page, p[e.offset:e.end()]...)
+		}
+		d.indexPages[i].sum = pageSum(page)
+	}
+	return d, nil
+}
+
+func pageSum(page []byte) uint32 { return uint32(checksum(page, 0, 0)) }
+
+// divide divides an index into pages.
+func (d *directory) divide(x *index) {
+	top, page := &d.top, indexPage{}
+	top.prefix, top.offsets = x.prefix, []uint64{0}
+	d.indexPages = []indexPage{page}
+	for i, end := range x.ends {
+		next := uint32(i + 1)
+		if i+1 < x.blocks() && next-page.firstBlock < indexPageBlocks &&
+			end-page.keysStart < indexPageKeyBytes {
+			continue
+		}
+		page = indexPage{firstBlock: next, keysStart: end}
+		d.indexPages = append(d.indexPages, page)
+		top.keys = append(top.keys, x.suffix(i)...)
+		top.ends = append(top.ends, uint32(len(top.keys)))
+		top.heads = append(top.heads, x.heads[i])
+		top.offsets = append(top.offsets, x.offsets[next])
+	}
+}
+
+// pageRequest describes a page of the filter or the index.
+type pageRequest struct {
+	number  int // in the Cache, where the index pages and then the filter pages follow the blocks
+	name    string
+	start   uint64     // of its section
+	extents [3]section // within that section; unused ones are empty
+	sum     uint32
+}
+
+// usePage calls use with a verified page, which is valid only during the call.
+func (r *Reader) usePage(q *pageRequest, mode readMode, use func(page []byte)) error {
+	cell := r.cache.readers.Enter()
+	b := r.cached(q.number)
+	if b != nil {
+		b.markReferenced()
+		use(b.data)
+	}
+	cell.Exit()
+	if b != nil {
+		return nil
+	}
+	if mode == readNever {
+		return ErrNotCached
+	}
+	s := r.cache.scratch.Get().(*scratch)
+	defer r.release(s)
+	s.stored = resize(s.stored, int(q.extents[0].length+q.extents[1].length+q.extents[2].length))
+	if err := r.readExtents(q, s.stored, mode); err != nil {
+		return err
+	}
+	if pageSum(s.stored) != q.sum {
+		return r.corrupt(q.start+q.extents[0].offset, q.name+" checksum mismatch")
+	}
+	s.block.data = s.stored
+	r.cache.insert(r, q.number, &s.block)
+	use(s.stored)
+	return nil
+}
+
+// readExtents fills p with the extents of a page. It starts all reads before it waits for any.
+func (r *Reader) readExtents(q *pageRequest, p []byte, mode readMode) error {
+	var missing [len(q.extents)][]byte
+	for i, e := range q.extents {
+		if e.length > 0 && r.readBlock(p[:e.length], int64(q.start+e.offset), readStart) != nil {
+			missing[i] = p[:e.length]
+		}
+		p = p[e.length:]
+	}
+	for i, e := range q.extents {
+		if missing[i] == nil {
+			continue
+		}
+		if err := r.readBlock(missing[i], int64(q.start+e.offset), mode); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// filterMatches is filter.mayContain for a paged table.
+func (r *Reader) filterMatches(d *directory, hash uint64, mode readMode) (matches bool, _ error) {
+	foot := &r.paged.foot
+	if foot.filter.length == 0 {
+		return true, nil
+	}
+	at := lineOf(hash, foot.filter.length/lineBytes) * lineBytes
+	page := at / filterPageBytes
+	q := pageRequest{number: r.blocks + d.top.blocks() + int(page), name: "filter",
+		start: foot.filter.offset, sum: d.filterSums[page]}
+	q.extents[0].offset = page * filterPageBytes
+	q.extents[0].length = min(filterPageBytes, foot.filter.length-page*filterPageBytes)
+	err := r.usePage(&q, mode, func(p []byte) {
+		var words [lineWords]uint64
+		for i := range words {
+			words[i] = binary.LittleEndian.Uint64(p[int(at%filterPageBytes)+8*i:])
+		}
+		line := filter{words: words[:], lines: 1, probes: foot.probes}
+		matches = line.mayContain(hash)
+	})
+	return matches, err
+}
+
+// loadIndexPage decodes an index page into x, whose memory it reuses. decodeIndex has validated the
+// same bytes.
+func (r *Reader) loadIndexPage(d *directory, page int, mode readMode, x *index) error {
+	about := d.indexPages[page]
+	q := pageRequest{number: r.blocks + page, name: "index", start: r.paged.foot.index.offset,
+		extents: d.extents(page), sum: about.sum}
+	return r.usePage(&q, mode, func(p []byte) {
+		le, n := binary.LittleEndian, int(q.extents[0].length/4)
+		*x = index{first: int(about.firstBlock), prefix: d.top.prefix, heads: x.heads[:0],
+			ends: x.ends[:0], keys: append(x.keys[:0], p[8*n:]...),
+			offsets: append(x.offsets[:0], d.top.offsets[page])}
+		for i := range n {
+			x.ends = append(x.ends, le.Uint32(p[4*(n+i):])-about.keysStart)
+			x.heads = append(x.heads, Head(x.suffix(i)))
+			x.offsets = append(x.offsets, x.offsets[i]+uint64(le.Uint32(p[4*i:])))
+		}
+	})
+}
+
+// getPaged is get for a paged table.
+func (r *Reader) getPaged(dst, user []byte, hash uint64, at Seq, mode readMode, limit int) (
+	val []byte, kind Kind, seq Seq, ok bool, err error,
+) {
+	d, err := r.directory(mode)
+	if err != nil {
+		return dst, 0, 0, false, err
+	}
+	if matches, err := r.filterMatches(d, hash, mode); !matches {
+		return dst, 0, 0, false, err
+	}
+	x := r.cache.indexPages.Get().(*index)
+	defer r.cache.indexPages.Put(x)
+	for page := d.top.find(user); page < d.top.blocks(); page++ {
+		if err = r.loadIndexPage(d, page, mode, x); err != nil {
+			break
+		}
+		dst, kind, seq, ok, err = r.search(x, dst, user, at, mode, limit)
+		if ok || err != nil || !d.top.isSeparator(page, user) {
+			break
+		}
+	}
+	return dst, kind, seq, ok, err
+}
+
+// enterPage makes the index page that find selects the iterator's current one, and reports whether
+// it could be read. The table must be paged.
+func (it *TableIter) enterPage(find func(d *directory) int) bool {
+	it.valid = false
+	if it.err != nil {
+		return false
+	}
+	var d *directory
+	if d, it.err = it.r.directory(readWait); it.err != nil {
+		return false
+	}
+	page := min(find(d), d.top.blocks()-1)
+	if it.x.has(int(d.indexPages[page].firstBlock)) {
+		return true
+	}
+	it.unpin()
+	it.windowFrom, it.windowTo = 0, 0
+	it.x = &it.page
+	it.err = it.r.loadIndexPage(d, page, readWait, it.x)
+	return it.err == nil
+}
+
+// locate makes it.x cover block i, which exists.
+func (it *TableIter) locate(i int) bool {
+	return it.x.has(i) || it.enterPage(func(d *directory) int { return d.pageOf(i) })
+}
+
+// locateOffset makes it.x cover the block at a file offset.
+func (it *TableIter) locateOffset(offset uint64) bool {
+	return it.r.paged == nil ||
+		it.enterPage(func(d *directory) int { return d.top.blockAt(offset) })
+}
+
+// findBlock is index.find for the whole table. It returns -1 after an error.
+func (it *TableIter) findBlock(user []byte) int {
+	if it.r.paged != nil && !it.enterPage(func(d *directory) int { return d.top.find(user) }) {
+		return -1
+	}
+	return it.x.first + it.x.find(user)
+}

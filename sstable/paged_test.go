@@ -1,0 +1,126 @@
+package sstable
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"sync"
+	"testing"
+)
+
+func openPaged(t testing.TB, m *mem, c *Cache) *Reader {
+	t.Helper()
+	r, err := NewReaderWithin(m, int64(len(m.data)), m.id(), c, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { r.Close() })
+	return r
+}
+
+func TestPagedTableEqualsTableInMemory(t *testing.T) {
+	for seed := range uint64(9) {
+		r := seeded(t, seed)
+		es := randomEntries(r, 1+r.IntN(1500))
+		for seq := Seq(400); seq > 0; seq-- { // the versions of one key span several pages
+			last := es[len(es)-1].key.User
+			if seq == 400 {
+				last = append(bytes.Clone(last[:min(len(last), 100)]), bytes.Repeat([]byte{0xff}, 20)...)
+			}
+			if k := MakeKey(last, seq, KindPut); Compare(es[len(es)-1].key, k) < 0 {
+				es = append(es, entry{k, fmt.Appendf(nil, "%0200d", seq)})
+			}
+		}
+		m := build(t, WriterOptions{BlockBytes: 1 + r.IntN(100), FilterBitsPerKey: []int{-1, 10, 40}[seed/3]}, es)
+		cache := NewCache([]int64{0, 64 << 10, 1 << 20}[seed%3])
+		whole, paged := open(t, m, nil), openPaged(t, m, cache)
+		checkGets(t, paged, es)
+		it := paged.NewIter(IterOptions{ReadaheadBytes: r.IntN(2) * 5000})
+		compareMoves(t, r, it, es, 3000)
+		for range 20 {
+			i := r.IntN(len(es))
+			lower, upper := es[i].key.User, append(bytes.Clone(es[i+r.IntN(len(es)-i)].key.User), 0)
+			checkBounded(t, paged, es, lower, upper)
+			offset := r.Uint64N(whole.props.DataBytes)
+			want, _ := whole.NewIter(IterOptions{}).Sample(offset)
+			got, err := it.Sample(offset)
+			if err != nil || Compare(got, want) != 0 || !bytes.Equal(paged.KeyAt(offset), whole.KeyAt(offset)) ||
+				paged.Between(lower, upper) != whole.Between(lower, upper) ||
+				paged.MayContain(Hash(upper)) != whole.MayContain(Hash(upper)) {
+				t.Fatalf("the readers differ at offset %d, or in [%q, %q): %v", offset, lower, upper, err)
+			}
+		}
+		if err := paged.Verify(); err != nil {
+			t.Error(err)
+		}
+		it.Close()
+		paged.Close()
+		if x := cache.Metrics(); x.UsedBytes != 0 || x.PinnedBytes != 0 {
+			t.Errorf("after Close: %+v", x)
+		}
+	}
+}
+
+// The readers share the slots of a small cache.
+func TestFiltersAndIndexesStayWithinTheirLimit(t *testing.T) {
+	const limit = 200 << 10
+	es, cache := cachedEntries(4000), NewCache(128<<10)
+	cache.log.poison = true
+	var readers sync.WaitGroup
+	for i := range 10 { // they would need 1 MiB
+		m := build(t, WriterOptions{BlockBytes: 1}, es[i:])
+		rd, err := NewReaderWithin(m, int64(len(m.data)), m.id(), cache, limit)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer rd.Close()
+		readers.Go(func() {
+			for _, e := range es[i:] {
+				cell := cache.Readers().Enter()
+				v, _, _, _, err := rd.Get(nil, e.key.User, Hash(e.key.User), SeqMax)
+				cell.Exit()
+				if !bytes.Equal(v, e.value) {
+					t.Errorf("table %d: %v has %q, %v", i, e.key, v, err)
+					return
+				}
+			}
+		})
+	}
+	readers.Wait()
+	if n := cache.Metrics().PinnedBytes; n > limit*11/10 || n < limit/3 {
+		t.Errorf("%d bytes are pinned", n)
+	}
+}
+
+// A byte of the filter or the index changes before the first read, or after it.
+func TestCorruptPageIsNeverNotFound(t *testing.T) {
+	es := cachedEntries(300)
+	m := build(t, WriterOptions{BlockBytes: 1}, es)
+	used := openPaged(t, m, nil)
+	checkGets(t, used, es)
+	foot := used.paged.foot
+	header := foot.index.offset + indexHeaderBytes + uint64(len(used.paged.directory.Load().top.prefix))
+	for at := foot.filter.offset; at < foot.index.end(); at += 23 {
+		m.data[at] ^= 0xff
+		for _, rd := range []*Reader{used, openPaged(t, m, nil)} {
+			isReported := slices.ContainsFunc(es, func(e entry) bool {
+				v, _, _, _, err := rd.Get(nil, e.key.User, Hash(e.key.User), SeqMax)
+				if err == nil && !bytes.Equal(v, e.value) || !rd.MayContain(Hash(e.key.User)) {
+					t.Fatalf("offset %d: %v has %q", at, e.key, v)
+				}
+				return isCorruption(t, err)
+			})
+			if isInDirectory := rd == used && at >= foot.index.offset && at < header; isReported == isInDirectory {
+				t.Errorf("offset %d: reported: %v", at, isReported)
+			}
+			it, n := rd.NewIter(IterOptions{}), 0
+			for ok := it.Last(); ok; ok = it.Prev() {
+				n++
+			}
+			if !isCorruption(t, it.Close()) && n != len(es) {
+				t.Errorf("offset %d: a scan ended after %d entries", at, n)
+			}
+		}
+		m.data[at] ^= 0xff
+	}
+}
