@@ -29,7 +29,8 @@ func (c *compressor) body(p []byte) []byte {
 	if c.zstd == nil {
 		// Only invalid options cause an error. Blocks have their own checksum.
 		c.zstd, _ = zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1), zstd.WithEncoderCRC(false),
-			zstd.WithWindowSize(pieceBytes), zstd.WithLowerEncoderMem(true))
+			zstd.WithWindowSize(pieceBytes), zstd.WithLowerEncoderMem(true),
+			zstd.WithAllLitEntropyCompression(true)) // also for text without repetitions
 	}
 	c.buffer = c.zstd.EncodeAll(p, c.buffer[:0])
 	return c.buffer
