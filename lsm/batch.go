@@ -65,7 +65,12 @@ func (b *IndexedBatch) GetTo(dst, key []byte) ([]byte, error) {
 }
 
 // Has reports whether key exists.
-func (b *IndexedBatch) Has(key []byte) (bool, error) { return exists(b.GetTo(nil, key)) }
+func (b *IndexedBatch) Has(key []byte) (bool, error) {
+	if _, _, written := b.writes.Get(key); !written {
+		return b.db.Has(key)
+	}
+	return exists(b.GetTo(nil, key))
+}
 
 // NewIter returns an iterator over the database as it would be if the batch were committed now. The
 // iterator sees no later writes, neither to the batch nor to the database, and remains valid after

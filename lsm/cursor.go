@@ -32,7 +32,7 @@ type cursor struct {
 	tables   []namedIter
 	levels   []levelIter
 
-	separated levelIter   // over the value files; see readSeparated
+	separated valueIters  // over the value files; see readSeparated
 	valueSeq  sstable.Seq // sequence number of the pair, while moving backward
 
 	// The current pair. Moving forward, merge is on the pair, and key is the slice that merge

@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"math"
 	"sync"
 
 	"kvd/sstable"
@@ -41,18 +42,21 @@ func (db *DB) GetAtMost(dst, key []byte, limit int) ([]byte, error) {
 func (db *DB) Has(key []byte) (bool, error) {
 	buffer := discardedValues.Get().(*[]byte)
 	defer discardedValues.Put(buffer)
-	value, err := db.GetTo((*buffer)[:0], key)
+	value, err := db.get((*buffer)[:0], key, readLocalFirst, existenceOnly)
 	if cap(value) <= batchKeepBytes {
 		*buffer = value
 	}
 	return exists(value, err)
 }
 
+// existenceOnly is the limit of a lookup that discards its value, and so reads no value file.
+const existenceOnly = math.MinInt
+
 // discardedValues holds the buffers into which Has reads values.
 var discardedValues = sync.Pool{New: func() any { return new([]byte) }}
 
 // Has reports whether key exists in the snapshot.
-func (s *Snapshot) Has(key []byte) (bool, error) { return exists(s.Get(key)) }
+func (s *Snapshot) Has(key []byte) (bool, error) { return exists(s.getTo(nil, key, existenceOnly)) }
 
 // exists converts the results of a lookup to those of Has.
 func exists(_ []byte, err error) (bool, error) {

@@ -268,8 +268,7 @@ func (c *cursor) close() error {
 	if closeErr := c.merge.Close(); err == nil {
 		err = closeErr
 	}
-	c.separated.leave() // readSeparated has recorded any error
-	c.separated.tables = nil
+	c.separated.close()
 	db, s := c.db, c.state
 	c.state, c.key, c.ranges = nil, nil, nil
 	c.spans, c.ownSpans = nil, nil

@@ -35,6 +35,10 @@ type readState struct {
 // fails if that needs storage that wait does not allow.
 func (s *readState) get(dst, user []byte, at sstable.Seq, when readTime, wait readTier,
 	limit int) ([]byte, error) {
+	needsValue := limit != existenceOnly
+	if !needsValue {
+		limit = sstable.NoLimit
+	}
 	hash := memindex.Hash(user)
 	value, trailer, ok := s.mem.get(user, hash, at)
 	for i := 0; !ok && i < len(s.frozen); i++ {
@@ -72,7 +76,7 @@ func (s *readState) get(dst, user []byte, at sstable.Seq, when readTime, wait re
 		}
 		return value[:len(value)-kv.ExpiryBytes], nil // keeps the capacity of dst
 	}
-	if kind == sstable.KindReference {
+	if kind == sstable.KindReference && needsValue {
 		return s.version.getSeparated(dst, user, seq, wait, limit)
 	}
 	if kind == kindStub {

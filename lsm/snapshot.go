@@ -46,7 +46,9 @@ func (s *Snapshot) registerLocked(seq sstable.Seq) {
 }
 
 // Get returns a copy of the value of key in the snapshot, or [ErrNotFound].
-func (s *Snapshot) Get(key []byte) ([]byte, error) { return nilOnError(s.getTo([]byte{}, key)) }
+func (s *Snapshot) Get(key []byte) ([]byte, error) {
+	return nilOnError(s.getTo([]byte{}, key, sstable.NoLimit))
+}
 
 func nilOnError(value []byte, err error) ([]byte, error) {
 	if err != nil {
@@ -55,8 +57,8 @@ func nilOnError(value []byte, err error) ([]byte, error) {
 	return value, nil
 }
 
-// getTo is like [DB.GetTo].
-func (s *Snapshot) getTo(dst, key []byte) ([]byte, error) {
+// getTo is like [DB.GetAtMost].
+func (s *Snapshot) getTo(dst, key []byte, limit int) ([]byte, error) {
 	cell := s.db.readers.Enter()
 	state := s.db.state.Load()
 	// Check closed after loading the state. The snapshot's versions are dropped only after Close,
@@ -65,7 +67,7 @@ func (s *Snapshot) getTo(dst, key []byte) ([]byte, error) {
 		cell.Exit()
 		return dst, ErrClosed
 	}
-	value, err := state.get(dst, key, s.seq, s.time, readLocalFirst, sstable.NoLimit)
+	value, err := state.get(dst, key, s.seq, s.time, readLocalFirst, limit)
 	cell.Exit()
 	if err == errRemote {
 		return s.db.getRemote(dst, key, s, readRemote, s.time.valid)

@@ -11,6 +11,7 @@ import (
 	"kvd/lsm/internal/overlay"
 	"kvd/lsm/internal/txn"
 	"kvd/lsm/kv"
+	"kvd/sstable"
 	"kvd/wal"
 )
 
@@ -276,7 +277,9 @@ func (t *Txn) AllowWhenFull() {
 func (t *Txn) Get(key []byte) ([]byte, error) { return nilOnError(t.GetTo([]byte{}, key)) }
 
 // GetTo appends the value of key to dst and returns the result. On error it returns dst unchanged.
-func (t *Txn) GetTo(dst, key []byte) ([]byte, error) {
+func (t *Txn) GetTo(dst, key []byte) ([]byte, error) { return t.get(dst, key, sstable.NoLimit) }
+
+func (t *Txn) get(dst, key []byte, limit int) ([]byte, error) {
 	if err := t.checkOpen(); err != nil {
 		return dst, err
 	}
@@ -293,11 +296,11 @@ func (t *Txn) GetTo(dst, key []byte) ([]byte, error) {
 			t.protect(key, append(slices.Clip(key), 0))
 		}
 	}
-	return t.snap.getTo(dst, key)
+	return t.snap.getTo(dst, key, limit)
 }
 
 // Has reports whether key exists.
-func (t *Txn) Has(key []byte) (bool, error) { return exists(t.GetTo(nil, key)) }
+func (t *Txn) Has(key []byte) (bool, error) { return exists(t.get(nil, key, existenceOnly)) }
 
 // NewIter returns an iterator over the snapshot and the writes that the transaction has made so
 // far. The transaction may write while the iterator is open, but the iterator does not see those

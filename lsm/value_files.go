@@ -101,6 +101,54 @@ func (v *version) missingValue(seq sstable.Seq) error {
 	return e
 }
 
+// valueIters reads the value files for a cursor. Consecutive keys are usually in different files,
+// and the block cache keeps the current block of each. With NoFill, each file has an iterator for
+// that instead, as far as Options.bufferBytes allows.
+type valueIters struct {
+	levelIter
+	perFile []*levelIter
+	last    int // index of the one that was used last
+}
+
+// valueIterBytes is the memory that an iterator of valueIters.perFile is allowed.
+const valueIterBytes = 32 << 10
+
+// of returns the iterator for a value file. It invalidates the previous value.
+func (v *valueIters) of(file int) *levelIter {
+	if !v.opts.NoFill || file >= len(v.tables) {
+		return &v.levelIter
+	}
+	t := v.tables[file]
+	if t.meta.RawBytes > t.meta.Entries*uint64(valueIterBytes/4) { // its values share no blocks
+		return &v.levelIter
+	}
+	if v.perFile == nil {
+		limit := int(t.db.opts.bufferBytes() / valueIterBytes)
+		v.perFile = make([]*levelIter, min(len(v.tables), limit))
+	}
+	if l := v.perFile[v.last]; l != nil && len(l.it.Value()) > valueIterBytes/2 {
+		l.leave()
+		v.perFile[v.last] = nil
+	}
+	v.last = file % len(v.perFile)
+	if v.perFile[v.last] == nil {
+		v.perFile[v.last] = new(levelIter)
+		v.perFile[v.last].init(v.tables, v.seq, v.opts)
+	}
+	return v.perFile[v.last]
+}
+
+// close releases the files. readSeparated has recorded any error.
+func (v *valueIters) close() {
+	v.leave()
+	for _, l := range v.perFile {
+		if l != nil {
+			l.leave()
+		}
+	}
+	v.tables, v.perFile, v.last = nil, nil, 0
+}
+
 // readSeparated returns the value of the reference that c is on, which is valid until the next
 // call. On failure, it ends the iteration with an error.
 func (c *cursor) readSeparated() (value []byte, ok bool) {
@@ -108,8 +156,9 @@ func (c *cursor) readSeparated() (value []byte, ok bool) {
 	if c.place == placeForward {
 		seq = c.merge.Key().Seq()
 	}
-	l := &c.separated
-	ok = l.enter(findValueFile(l.tables, seq)) && l.it.SeekGE(c.key)
+	file := findValueFile(c.separated.tables, seq)
+	l := c.separated.of(file)
+	ok = l.enter(file) && l.it.SeekGE(c.key)
 	for ; ok && same(l.it.Key().User, c.key); ok = l.it.Next() {
 		if l.it.Key().Seq() == seq {
 			return l.it.Value(), true
