@@ -102,7 +102,8 @@ func (db *DB) Update(fn func(*Txn) error) error {
 // iterator that lacks a bound, and a writer that arrived earlier may write a key that fn had not
 // read before. After such a conflict, the fifth attempt waits for all earlier transactions with
 // priority, and protects the whole range of every iterator. Priority does not prevent the conflict
-// with a key that expires after fn has read it.
+// with a key that expires after fn has read it. After ten such attempts, UpdateContext returns
+// [ErrConflict]; find the keys with [DB.View], and update only those.
 //
 // Priority expires after 100 ms plus four times the duration of the second attempt, so fn may
 // itself write or run transactions without a deadlock. If an attempt outlasts its priority and
@@ -126,11 +127,16 @@ func (db *DB) UpdateContext(ctx context.Context, d Durability, fn func(*Txn) err
 
 // update is the state of an UpdateContext call.
 type update struct {
-	db      *DB
-	ctx     context.Context
-	fn      func(*Txn) error
-	retries txn.Retries
+	db       *DB
+	ctx      context.Context
+	fn       func(*Txn) error
+	retries  txn.Retries
+	expiries int // failed attempts during which a key that they had read has expired
 }
+
+// maxExpiries ends an update that reads so many expiring keys that one always expires. Its priority
+// cannot help it, and would block other writers during every attempt.
+const maxExpiries = 10
 
 // attempt runs and commits the transaction once. It releases the snapshot and the priority before
 // the caller waits for the WAL, so that conflicting transactions can share a sync.
@@ -163,13 +169,16 @@ func (u *update) attempt() (end commitEnd, retry bool, err error) {
 	if end, err = t.commit(u.ctx); err != ErrConflict {
 		return end, false, err
 	}
+	if t.valid.hasEnded(u.db.expiry.now()) {
+		u.expiries++
+	}
 	u.retries.Reads, u.retries.Writes = &t.sets.reads, txn.WritesOf(t.sets.writes.Writes())
 	t.sets = nil // other goroutines will read them, so they are not reused
 	var took time.Duration
 	if !began.IsZero() {
 		took = time.Since(began)
 	}
-	return end, u.retries.Conflict(took, p), err
+	return end, u.retries.Conflict(took, p) && u.expiries < maxExpiries, err
 }
 
 // View runs fn in a read-only transaction and returns its error. fn runs once, because a read-only
