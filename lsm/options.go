@@ -41,13 +41,13 @@ type Options struct {
 	// On a 32-bit platform, a value above 1 GiB is reduced to 1 GiB.
 	CacheBytes int64
 	// IndexBytes limits the memory of the bloom filters and indexes of local SSTables, which are
-	// about 1% of the data. SSTables beyond the limit read them in pages, through the block cache,
-	// and keep about a hundredth of them in memory. 0 means a quarter of the memory that the
-	// process may use. With a negative value, all SSTables read them in pages.
+	// about 1% of the data. An SSTable that is opened beyond the limit keeps only a top-level index
+	// in memory, and reads its filter and index in pages, which need room in the block cache.
+	// 0 means a quarter of the memory that the process may use. A negative value pages all of them.
 	IndexBytes int64
 	// MaxOpenFiles limits how many SSTables are open at the same time. Beyond the limit, the files
 	// that were not read recently are closed, and reopened when needed. Their indexes and filters
-	// stay in memory. 0 means a quarter of the process's limit (RLIMIT_NOFILE), so set it if a
+	// are not affected. 0 means a quarter of the process's limit (RLIMIT_NOFILE), so set it if a
 	// process opens more than three large databases. A negative value means no limit.
 	// An eighth of the limit is set aside for the finished outputs of running compactions.
 	//

@@ -17,6 +17,7 @@ import (
 //   - Manifest or CURRENT: both are rewritten from the in-memory state.
 //   - SSTable: it is rewritten through its open reader, which has the filter and index in memory,
 //     finds some blocks in the block cache and reads the rest again, possibly from the page cache.
+//     A paged index (see Options.IndexBytes) is read like the blocks.
 //
 // An SSTable that cannot be read completely stays in quarantine. Reads of its corrupt blocks return
 // a *CorruptError, compactions skip it, and Metrics lists it until it is removed or readable again.

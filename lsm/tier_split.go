@@ -196,6 +196,9 @@ func (tm *tierManager) splitUnread(ctx context.Context, age int64) error {
 		err := tm.splitTable(ctx, t, func() (unread []unreadRange) {
 			for _, s := range stretches {
 				lower, upper := t.reader.KeyAt(uint64(s.From)), t.reader.KeyAt(uint64(s.To))
+				if lower == nil || upper == nil {
+					return nil // the index is unreadable, which a lookup or the scrubber reports
+				}
 				if bytes.Compare(upper, t.meta.Largest.User) > 0 {
 					upper = keyAfter(t.meta) // do not extend into the next SSTable
 				}
@@ -223,12 +226,15 @@ func (tm *tierManager) splitTable(
 		tm.db.mu.Unlock()
 		return nil
 	}
-	m := &compactionRun{maxWorkers: 1, workers: 1, unread: unread(), Job: compaction.Job{
+	m := &compactionRun{maxWorkers: 1, workers: 1, Job: compaction.Job{
 		Level: level, Target: level, Inputs: [2][]*sstable.Meta{{t.meta}},
 		TableBytes: 2 * t.meta.Bytes, Idle: true, Reason: "unread"}}
 	tm.db.compactor.beginJobLocked(m)
 	tm.db.mu.Unlock()
-	err := tm.db.compactor.runJobContext(ctx, m)
+	var err error
+	if m.unread = unread(); m.unread != nil { // it may read the index
+		err = tm.db.compactor.runJobContext(ctx, m)
+	}
 	tm.db.compactor.endJob(m, err)
 	return err
 }

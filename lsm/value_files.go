@@ -103,7 +103,7 @@ func (v *version) missingValue(seq sstable.Seq) error {
 
 // valueIters reads the value files for a cursor. Consecutive keys are usually in different files,
 // and the block cache keeps the current block of each. With NoFill, each file has an iterator for
-// that instead, as far as Options.bufferBytes allows.
+// that instead, within a quarter of Options.bufferBytes.
 type valueIters struct {
 	levelIter
 	perFile []*levelIter
@@ -123,7 +123,7 @@ func (v *valueIters) of(file int) *levelIter {
 		return &v.levelIter
 	}
 	if v.perFile == nil {
-		limit := int(t.db.opts.bufferBytes() / valueIterBytes)
+		limit := int(t.db.opts.bufferBytes() / 4 / valueIterBytes)
 		v.perFile = make([]*levelIter, min(len(v.tables), limit))
 	}
 	if l := v.perFile[v.last]; l != nil && len(l.it.Value()) > valueIterBytes/2 {

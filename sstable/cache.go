@@ -34,7 +34,7 @@ type Cache struct {
 	// Only for paged Readers.
 	sharedSlots func() []atomic.Uint32 // allocated on first use
 	indexPages  sync.Pool              // *index
-	building    sync.Mutex             // only one directory at a time needs a whole index in memory
+	builders    chan struct{}          // see maxBuilders
 
 	hits, misses         rcu.Counter // sharded, because every block lookup updates one
 	pinned               atomic.Int64
@@ -71,6 +71,7 @@ func NewCache(budgetBytes int64) *Cache {
 		memory, c.budget = offheap.Memory{}, 0
 	}
 	c.log.init(memory)
+	c.builders = make(chan struct{}, maxBuilders)
 	c.indexPages.New = func() any { return new(index) }
 	c.sharedSlots = sync.OnceValue(func() []atomic.Uint32 {
 		return make([]atomic.Uint32, c.budget/bytesPerSharedSlot+1)
@@ -273,9 +274,9 @@ func (r *Reader) cacheEntries() int {
 		return r.blocks
 	}
 	if d := r.paged.directory.Load(); d != nil {
-		return r.blocks + d.top.blocks() + len(d.filterSums)
+		return r.blocks + r.filterPages() + d.top.blocks()
 	}
-	return 0
+	return r.blocks + r.filterPages()
 }
 
 func (c *Cache) dropBlock(r *Reader, i int) {

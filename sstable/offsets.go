@@ -58,13 +58,17 @@ func interpolate(user, first, last []byte) float64 {
 }
 
 // KeyAt returns a user key that splits the table at offset. It is after all keys of the blocks that
-// start before offset, and at or before all other user keys.
+// start before offset, and at or before all other user keys. It returns nil if the index page
+// cannot be read.
 func (r *Reader) KeyAt(offset uint64) []byte {
 	var it TableIter
 	it.Init(r, IterOptions{})
 	last := min(offset, r.props.DataBytes) - 1
-	if offset == 0 || !it.locateOffset(last) {
+	if offset == 0 {
 		return bytes.Clone(r.props.Smallest.User)
+	}
+	if !it.locateOffset(last) {
+		return nil
 	}
 	return append(it.x.separator(it.x.blockAt(last)), 0)
 }
@@ -84,7 +88,7 @@ func (r *Reader) Used(fn func(offset uint64)) {
 func (r *Reader) takeReferenced() (blocks []int) {
 	cell := r.cache.readers.Enter()
 	defer cell.Exit()
-	for i := range min(r.blocks, r.cacheEntries()) {
+	for i := range r.blocks {
 		if b := r.cached(i); b != nil && b.referenced.Load() != 0 {
 			b.referenced.Store(0)
 			blocks = append(blocks, i)

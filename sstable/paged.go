@@ -3,15 +3,16 @@ package sstable
 import (
 	"encoding/binary"
 	"slices"
+	"sync"
 	"sync/atomic"
 )
 
 // A paged Reader does not keep its filter and index in memory. It reads them in pages of a few KiB,
 // which compete with the data blocks for the Cache.
 //
-// The file has only one checksum for each of the two sections. The first use of the table therefore
-// reads both once, and builds a directory with the checksum and the position of each page. The
-// directory takes about a hundredth of the memory of the sections.
+// The file has only one checksum for each of the two sections. The first use of a section therefore
+// reads all of it once, and keeps the checksum and the position of each page. That takes about a
+// hundredth of the memory of the section.
 
 const (
 	filterPageBytes = 4 << 10
@@ -21,27 +22,25 @@ const (
 
 // pagedSections is the state of a paged Reader.
 type pagedSections struct {
-	foot      footer
-	directory atomic.Pointer[directory] // nil until the first use
+	foot footer
+	// Both are nil until their first use. Iterators, and so compactions, do not need the filter.
+	directory  atomic.Pointer[directory]
+	filterSums atomic.Pointer[[]uint32]
+	building   sync.Mutex // guards Reader.pinnedBytes
 }
 
-// directory locates and verifies the pages of a table. It is immutable.
+// directory is the top-level index, which locates and verifies the index pages. It is immutable.
 type directory struct {
 	// top has one entry for each index page, as if that were a block: its last separator, and the
 	// offset of its first block.
 	top        index
 	indexPages []indexPage // followed by the end of the last one
-	filterSums []uint32
 }
 
 type indexPage struct {
 	firstBlock uint32
 	keysStart  uint32 // in the separators of the whole index
 	sum        uint32
-}
-
-func (d *directory) memoryBytes() int64 {
-	return int64(d.top.memoryBytes() + 12*len(d.indexPages) + 4*len(d.filterSums))
 }
 
 // pageOf returns the index page of a block.
@@ -66,42 +65,59 @@ func (d *directory) extents(page int) [3]section {
 	}
 }
 
-// directory returns the directory of a paged table, and builds it if mode allows that.
-func (r *Reader) directory(mode readMode) (*directory, error) {
-	if d := r.paged.directory.Load(); d != nil {
-		return d, nil
+// maxBuilders limits the sections that the Readers of one Cache have in memory for their first use.
+const maxBuilders = 2
+
+// buildOnce returns the value of p. If there is none and mode allows that, it stores the result of
+// build, which also returns its size. After an error, the next call tries again.
+func buildOnce[T any](r *Reader, p *atomic.Pointer[T], mode readMode,
+	build func() (*T, int, error)) (*T, error) {
+	if v := p.Load(); v != nil {
+		return v, nil
 	}
 	if mode == readNever || mode == readStart {
 		return nil, ErrNotCached
 	}
-	r.cache.building.Lock()
-	defer r.cache.building.Unlock()
-	if d := r.paged.directory.Load(); d != nil {
-		return d, nil
+	r.paged.building.Lock()
+	defer r.paged.building.Unlock()
+	if v := p.Load(); v != nil {
+		return v, nil
 	}
-	d, err := r.buildDirectory()
-	if err != nil {
-		return nil, err
-	}
-	r.pinnedBytes = d.memoryBytes()
-	r.cache.pinned.Add(r.pinnedBytes)
-	r.paged.directory.Store(d)
-	return d, nil
+	r.cache.builders <- struct{}{}
+	v, size, err := build()
+	<-r.cache.builders
+	r.pinnedBytes += int64(size)
+	r.cache.pinned.Add(int64(size))
+	p.Store(v)
+	return v, err
 }
 
-func (r *Reader) buildDirectory() (*directory, error) {
-	d := new(directory)
+func (r *Reader) directory(mode readMode) (*directory, error) {
+	return buildOnce(r, &r.paged.directory, mode, r.buildDirectory)
+}
+
+func (r *Reader) buildFilterSums() (*[]uint32, int, error) {
 	p, err := r.readSection(nil, r.paged.foot.filter, "filter")
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
+	var sums []uint32
 	for page := range slices.Chunk(p, filterPageBytes) {
-		d.filterSums = append(d.filterSums, pageSum(page))
+		sums = append(sums, pageSum(page))
 	}
-	x, p, err := r.readIndex(p, r.paged.foot)
+	return &sums, 4 * len(sums), nil
+}
+
+func (r *Reader) filterPages() int {
+	return int((r.paged.foot.filter.length + filterPageBytes - 1) / filterPageBytes)
+}
+
+func (r *Reader) buildDirectory() (*directory, int, error) {
+	x, p, err := r.readIndex(nil, r.paged.foot)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
+	d := new(directory)
 	d.divide(&x)
 	var page []byte
 	for i := range d.top.blocks() {
@@ -111,7 +127,7 @@ func (r *Reader) buildDirectory() (*directory, error) {
 		}
 		d.indexPages[i].sum = pageSum(page)
 	}
-	return d, nil
+	return d, d.top.memoryBytes() + 12*len(d.indexPages), nil
 }
 
 func pageSum(page []byte) uint32 { return uint32(checksum(page, 0, 0)) }
@@ -138,7 +154,7 @@ func (d *directory) divide(x *index) {
 
 // pageRequest describes a page of the filter or the index.
 type pageRequest struct {
-	number  int // in the Cache, where the index pages and then the filter pages follow the blocks
+	number  int // in the Cache, where the filter pages and then the index pages follow the blocks
 	name    string
 	start   uint64     // of its section
 	extents [3]section // within that section; unused ones are empty
@@ -196,18 +212,22 @@ func (r *Reader) readExtents(q *pageRequest, p []byte, mode readMode) error {
 }
 
 // filterMatches is filter.mayContain for a paged table.
-func (r *Reader) filterMatches(d *directory, hash uint64, mode readMode) (matches bool, _ error) {
+func (r *Reader) filterMatches(hash uint64, mode readMode) (matches bool, _ error) {
 	foot := &r.paged.foot
 	if foot.filter.length == 0 {
 		return true, nil
 	}
+	sums, err := buildOnce(r, &r.paged.filterSums, mode, r.buildFilterSums)
+	if err != nil {
+		return false, err
+	}
 	at := lineOf(hash, foot.filter.length/lineBytes) * lineBytes
 	page := at / filterPageBytes
-	q := pageRequest{number: r.blocks + d.top.blocks() + int(page), name: "filter",
-		start: foot.filter.offset, sum: d.filterSums[page]}
+	q := pageRequest{number: r.blocks + int(page), name: "filter",
+		start: foot.filter.offset, sum: (*sums)[page]}
 	q.extents[0].offset = page * filterPageBytes
 	q.extents[0].length = min(filterPageBytes, foot.filter.length-page*filterPageBytes)
-	err := r.usePage(&q, mode, func(p []byte) {
+	err = r.usePage(&q, mode, func(p []byte) {
 		var words [lineWords]uint64
 		for i := range words {
 			words[i] = binary.LittleEndian.Uint64(p[int(at%filterPageBytes)+8*i:])
@@ -222,8 +242,8 @@ func (r *Reader) filterMatches(d *directory, hash uint64, mode readMode) (matche
 // same bytes.
 func (r *Reader) loadIndexPage(d *directory, page int, mode readMode, x *index) error {
 	about := d.indexPages[page]
-	q := pageRequest{number: r.blocks + page, name: "index", start: r.paged.foot.index.offset,
-		extents: d.extents(page), sum: about.sum}
+	q := pageRequest{number: r.blocks + r.filterPages() + page, name: "index",
+		start: r.paged.foot.index.offset, extents: d.extents(page), sum: about.sum}
 	return r.usePage(&q, mode, func(p []byte) {
 		le, n := binary.LittleEndian, int(q.extents[0].length/4)
 		*x = index{first: int(about.firstBlock), prefix: d.top.prefix, heads: x.heads[:0],
@@ -241,11 +261,11 @@ func (r *Reader) loadIndexPage(d *directory, page int, mode readMode, x *index) 
 func (r *Reader) getPaged(dst, user []byte, hash uint64, at Seq, mode readMode, limit int) (
 	val []byte, kind Kind, seq Seq, ok bool, err error,
 ) {
-	d, err := r.directory(mode)
-	if err != nil {
+	if matches, err := r.filterMatches(hash, mode); !matches {
 		return dst, 0, 0, false, err
 	}
-	if matches, err := r.filterMatches(d, hash, mode); !matches {
+	d, err := r.directory(mode)
+	if err != nil {
 		return dst, 0, 0, false, err
 	}
 	x := r.cache.indexPages.Get().(*index)

@@ -43,10 +43,11 @@ func TestPagedTableEqualsTableInMemory(t *testing.T) {
 			checkBounded(t, paged, es, lower, upper)
 			offset := r.Uint64N(whole.props.DataBytes)
 			want, _ := whole.NewIter(IterOptions{}).Sample(offset)
+			matches, _ := paged.filterMatches(Hash(upper), readWait)
 			got, err := it.Sample(offset)
 			if err != nil || Compare(got, want) != 0 || !bytes.Equal(paged.KeyAt(offset), whole.KeyAt(offset)) ||
 				paged.Between(lower, upper) != whole.Between(lower, upper) ||
-				paged.MayContain(Hash(upper)) != whole.MayContain(Hash(upper)) {
+				matches != whole.MayContain(Hash(upper)) {
 				t.Fatalf("the readers differ at offset %d, or in [%q, %q): %v", offset, lower, upper, err)
 			}
 		}
@@ -105,7 +106,7 @@ func TestCorruptPageIsNeverNotFound(t *testing.T) {
 		for _, rd := range []*Reader{used, openPaged(t, m, nil)} {
 			isReported := slices.ContainsFunc(es, func(e entry) bool {
 				v, _, _, _, err := rd.Get(nil, e.key.User, Hash(e.key.User), SeqMax)
-				if err == nil && !bytes.Equal(v, e.value) || !rd.MayContain(Hash(e.key.User)) {
+				if err == nil && !bytes.Equal(v, e.value) {
 					t.Fatalf("offset %d: %v has %q", at, e.key, v)
 				}
 				return isCorruption(t, err)
@@ -117,7 +118,7 @@ func TestCorruptPageIsNeverNotFound(t *testing.T) {
 			for ok := it.Last(); ok; ok = it.Prev() {
 				n++
 			}
-			if !isCorruption(t, it.Close()) && n != len(es) {
+			if mayFail := at >= foot.index.offset; !(isCorruption(t, it.Close()) && mayFail) && n != len(es) {
 				t.Errorf("offset %d: a scan ended after %d entries", at, n)
 			}
 		}

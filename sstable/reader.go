@@ -209,24 +209,13 @@ func (r *Reader) Close() error {
 }
 
 // MayContain reports whether the table may contain the user key with the given Hash. It has no
-// false negatives, so it is true if a paged filter cannot be read. A filter in memory costs one CPU
-// cache miss.
-func (r *Reader) MayContain(hash uint64) bool {
-	if r.paged == nil {
-		return r.filter.mayContain(hash)
-	}
-	d, err := r.directory(readBackground)
-	if err != nil {
-		return true
-	}
-	matches, err := r.filterMatches(d, hash, readBackground)
-	return matches || err != nil
-}
+// false negatives and costs one CPU cache miss. It never reads the file, so it does not consult a
+// paged filter.
+func (r *Reader) MayContain(hash uint64) bool { return r.filter.mayContain(hash) }
 
-// HasFilter reports whether the table has a bloom filter. Without one, MayContain is always true.
-func (r *Reader) HasFilter() bool {
-	return r.filter.lines > 0 || r.paged != nil && r.paged.foot.probes > 0
-}
+// HasFilter reports whether the table has a bloom filter in memory. Without one, MayContain is
+// always true.
+func (r *Reader) HasFilter() bool { return r.filter.lines > 0 }
 
 // Get looks up the newest version of user with a sequence number of at most at. hash must be
 // Hash(user). If there is such a version, ok is true and its value is appended to dst. A tombstone
