@@ -1,14 +1,20 @@
 package repair
 
 import (
+	"slices"
+
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/gossip"
 	"kvd/replication/ring"
 )
 
-// CatchingUp implements env.RepairState.
+// CatchingUp implements env.RepairState. It runs after every step of the control shard.
 func (s *Services) CatchingUp() (parts ring.PartitionSet) {
+	isDown := func(m ring.Member) bool { return s.env.Liveness(m.ID) == gossip.Down }
+	// An awaited partition can count only while a replica is down.
+	mayCount := len(s.CatchUp.awaited) > 0 && slices.ContainsFunc(s.env.Place.Members, isDown)
 	for part := range s.CatchUp.awaited {
-		if !s.CatchUp.ReadsCount(part) {
+		if !mayCount || !s.CatchUp.ReadsCount(part) {
 			parts.Flip(int(part))
 		}
 	}
