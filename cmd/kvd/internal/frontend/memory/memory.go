@@ -16,6 +16,8 @@ import (
 	"sync/atomic"
 
 	"kvd/lsm/budget"
+	"kvd/lsm/kv"
+	"kvd/replication/wire"
 )
 
 // ErrShort aborts an attempt of a command whose Meter is short of memory.
@@ -201,6 +203,12 @@ func (m *Meter) Retry(ctx context.Context, attempt func() error) error {
 		if ctx.Err() != nil && errors.Is(err, ErrShort) {
 			return refusal
 		}
+	}
+	// A command that is too large may get its memory, and leave none for its own reads.
+	isStarved := errors.Is(err, budget.ErrExhausted) || errors.Is(err, context.DeadlineExceeded)
+	isInDoubt := errors.Is(err, kv.ErrInDoubt) || errors.Is(err, wire.ErrInDoubt)
+	if isStarved && !isInDoubt && errors.Is(refusal, budget.ErrTooLarge) {
+		return refusal
 	}
 	return err
 }
