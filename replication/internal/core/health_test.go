@@ -77,7 +77,6 @@ func TestCatchUpIsMeasuredInKeys(t *testing.T) {
 	n := s.Nodes[2]
 	s.ReplaceDisk(n)
 	s.Until(t, "its trees are built", func() bool { return len(repair.Inspect(n.Core.Repair).Unbuilt) == 0 })
-	*repair.Inspect(n.Core.Repair).NextSync = env.Never // only the rounds that peers start carry their trees
 	s.Until(t, "it has heard what its peers hold",
 		func() bool { return len(repair.Inspect(n.Core.Repair).PeerKeys) > 0 })
 	if p := n.Core.Health().CatchUp; p.ExpectedKeys <= p.Keys || p.ExpectedKeys > 10*keys {

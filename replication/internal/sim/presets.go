@@ -44,6 +44,12 @@ func ChangingCluster(t testing.TB, nodes, replicas int) *Cluster {
 	return startQuiet(t, setup)
 }
 
+// ReportingCluster returns a fault-free cluster of three nodes. Unlike those of a QuietCluster,
+// they have a topology, and therefore tell each other the state of their disks.
+func ReportingCluster(t testing.TB, off env.Switches) *Cluster {
+	return startQuiet(t, Setup{Nodes: 3, Replicas: 3, Bootstraps: true, Moves: true, Off: off})
+}
+
 // startQuiet starts a cluster on a fast and reliable network, and gives it time to become ready.
 func startQuiet(t testing.TB, setup Setup) *Cluster {
 	setup.Length = time.Second

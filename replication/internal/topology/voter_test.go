@@ -113,7 +113,8 @@ func TestProposals(t *testing.T) {
 // A voter sends no promise before it is durable.
 func TestVotesWaitForTheDisk(t *testing.T) {
 	n := registerCluster(t, 3, 3).Nodes[0]
-	ask := register.Message{Kind: register.Prepare, Ballot: register.Ballot{Round: 9, Node: "n2"},
+	const round = 1000 // above those in which the nodes competed when they started
+	ask := register.Message{Kind: register.Prepare, Ballot: register.Ballot{Round: round, Node: "n2"},
 		Voter: register.Voter{Node: n.ID, Disk: n.Disk.Number}}
 	message := env.Message{Kind: env.MsgRegister, Cluster: sim.ClusterID, Epoch: 1, ID: 5, Body: ask.AppendTo(nil)}
 	sent := func(e env.Event) (w *replica.Work, sent bool) {
