@@ -39,6 +39,7 @@ func TestWrongBoundCorrectsItself(t *testing.T) {
 			if _, err := c.CallBy(t.Context(), deadline, nil, nil); err != nil {
 				t.Fatal(err)
 			}
+			time.Sleep(10 * time.Millisecond) // a response from a worker can overtake the clock report
 			off := time.Duration(clock.offset.Load() - right)
 			if late := p.deadline.Load().Sub(deadline); late > 0 || off.Abs() > time.Millisecond {
 				t.Errorf("after an error of %v, the bound is off by %v and the deadline by %v", wrong, off, late)
