@@ -29,6 +29,8 @@ type CatchUp struct {
 
 	// awaited lists the replicas to catch up with before local reads of a partition count.
 	awaited awaitedReplicas
+	// awaitedSet caches the keys of awaited. Every change of awaited must reset it to nil.
+	awaitedSet *ring.PartitionSet
 	// unreceived is like awaited, but is filled at every start and affects no request. Both cover
 	// only ordinary objects, because an acceptor recovers its Paxos records before it votes.
 	unreceived awaitedReplicas
@@ -88,6 +90,7 @@ func (a awaitedReplicas) follow(self ring.NodeID, part ring.Partition, was, is [
 
 // start determines the replicas that this node must catch up with.
 func (cu *CatchUp) start() {
+	cu.awaitedSet = nil
 	cu.awaited, cu.unreceived = awaitedReplicas{}, cu.allSharedReplicas()
 	cu.peerKeys = map[ring.Partition]int{}
 	if cu.env.StartedEmpty {
@@ -98,8 +101,20 @@ func (cu *CatchUp) start() {
 	cu.env.Replica.SetCatchingUp(len(cu.awaited) > 0)
 }
 
+// awaitedPartitions returns the partitions for which a replica is awaited.
+func (cu *CatchUp) awaitedPartitions() ring.PartitionSet {
+	if cu.awaitedSet == nil {
+		cu.awaitedSet = new(ring.PartitionSet)
+		for part := range cu.awaited {
+			cu.awaitedSet.Flip(int(part))
+		}
+	}
+	return *cu.awaitedSet
+}
+
 // followOwners updates the awaited replicas of a partition after its owners have changed.
 func (cu *CatchUp) followOwners(part ring.Partition, was, is []ring.NodeID) {
+	cu.awaitedSet = nil
 	cu.awaited.follow(cu.env.Self, part, was, is)
 	cu.unreceived.follow(cu.env.Self, part, was, is)
 	cu.verification.unverified.follow(cu.env.Self, part, was, is)
@@ -168,6 +183,7 @@ func (cu *CatchUp) markInSync(id ring.NodeID, parts ...ring.Partition) {
 	if len(cu.awaited) == 0 {
 		return
 	}
+	cu.awaitedSet = nil
 	cu.awaited.received(id, parts)
 	cu.env.Replica.SetCatchingUp(len(cu.awaited) > 0)
 	cu.Finish()

@@ -12,9 +12,11 @@ import (
 func (s *Services) CatchingUp() (parts ring.PartitionSet) {
 	isDown := func(m ring.Member) bool { return s.env.Liveness(m.ID) == gossip.Down }
 	// An awaited partition can count only while a replica is down.
-	mayCount := len(s.CatchUp.awaited) > 0 && slices.ContainsFunc(s.env.Place.Members, isDown)
+	if len(s.CatchUp.awaited) == 0 || !slices.ContainsFunc(s.env.Place.Members, isDown) {
+		return s.CatchUp.awaitedPartitions()
+	}
 	for part := range s.CatchUp.awaited {
-		if !mayCount || !s.CatchUp.ReadsCount(part) {
+		if !s.CatchUp.ReadsCount(part) {
 			parts.Flip(int(part))
 		}
 	}
