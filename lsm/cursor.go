@@ -7,6 +7,7 @@ import (
 	"kvd/lsm/internal/memindex"
 	"kvd/lsm/internal/rangedel"
 	"kvd/lsm/internal/spans"
+	"kvd/lsm/kv"
 	"kvd/sstable"
 )
 
@@ -48,11 +49,12 @@ type cursor struct {
 	copied   []byte // buffer for a copy of a key
 	keysOnly bool   // value is not needed
 
-	// The run of tombstones since the last pair or seek.
+	// The run of tombstones and expired entries since the last pair or seek.
 	deleted int    // includes their older versions, but not those in skipped spans
 	look    int    // value of deleted at which to search for a span next
 	from    []byte // key of the first one, or its successor if moving backward; nil if none
 	start   []byte // buffer for from
+	expired int64  // see spans.Span.Expired
 
 	reported int // calls of tombstoneSpans.record
 }
@@ -226,28 +228,15 @@ func (c *cursor) keepValue(k sstable.Key) {
 	}
 }
 
-// storedValue returns the value of the current pair, including its expiry time.
-func (c *cursor) storedValue() []byte {
-	if c.place == placeBackward {
-		return c.value
+// isAlive reports whether the reader sees an expiring entry. If not, the entry joins the current
+// run of tombstones.
+func (c *cursor) isAlive(stored []byte) bool {
+	if c.time.isAlive(stored) {
+		return true
 	}
-	return c.merge.Value()
-}
-
-// skipExpired continues the last move until the pair has not expired, and reports whether there is
-// such a pair. The other methods treat expired pairs as alive, so that they never enter a tombstone
-// span, which readers with an earlier time would skip.
-func (c *cursor) skipExpired() bool {
-	move := c.next
-	if c.place == placeBackward {
-		move = c.prev
-	}
-	for c.kind == sstable.KindExpiring && !c.time.isAlive(c.storedValue()) {
-		if !move() {
-			return false
-		}
-	}
-	return true
+	_, at := kv.SplitExpiry(stored)
+	c.expired = max(c.expired, at)
+	return false
 }
 
 func (c *cursor) next() bool {
@@ -281,7 +270,8 @@ func (c *cursor) forward(ok, skip bool) bool {
 		}
 		if k.Seq() <= c.seq && !(skip && same(k.User, c.key)) {
 			c.key = k.User
-			if k.Kind().IsPut() && (c.ranges == nil || !c.ranges.Deletes(k)) {
+			if k.Kind().IsPut() && (c.ranges == nil || !c.ranges.Deletes(k)) &&
+				(k.Kind() != sstable.KindExpiring || c.isAlive(c.merge.Value())) {
 				c.place = placeForward
 				c.kind = k.Kind()
 				if c.from != nil {
@@ -340,17 +330,26 @@ func (c *cursor) deletion(backward bool) *spans.Span {
 		c.from = c.start
 	}
 	if c.deleted >= c.look {
-		g := c.spans.Over(c.key, c.seq)
+		g := c.skippable(c.spans, c.seq)
 		if g == nil && c.ownSpans != nil {
-			g = c.ownSpans.Load().Over(c.key, 0)
+			g = c.skippable(c.ownSpans.Load(), 0)
 		}
 		if g != nil {
 			c.look = c.deleted + 1 // a span that was cut is often followed by another
+			c.expired = max(c.expired, g.Expired)
 			return g
 		}
 		c.look = c.deleted + spanCheckInterval
 	}
 	c.deleted++
+	return nil
+}
+
+// skippable returns the span of l that contains c.key, if it is empty at seq and at c.time.
+func (c *cursor) skippable(l *spans.List, seq sstable.Seq) *spans.Span {
+	if g := l.Over(c.key, seq); g != nil && g.Expired <= c.time.now {
+		return g
+	}
 	return nil
 }
 
@@ -362,12 +361,13 @@ func (c *cursor) endDeletions(lower, upper []byte) {
 		if lower == nil {
 			lower = []byte{}
 		}
-		c.db.spans.record(lower, upper, c.seq, c.deleted)
+		c.db.spans.record(lower, upper, c.seq, c.expired, c.deleted)
 		if c.ownSpans != nil {
-			c.ownSpans.Record(lower, upper, 0, c.deleted, spans.At(0))
+			c.ownSpans.Record(lower, upper, 0, c.expired, c.deleted, spans.At(0))
 		}
 	}
 	c.deleted, c.look, c.from = 0, 0, nil
+	c.expired = 0
 }
 
 // backward moves merge back to the last key with a visible value. It meets the versions of a key
@@ -396,7 +396,7 @@ func (c *cursor) backward(ok bool) bool {
 				k = c.merge.Key()
 			}
 		}
-		if put && c.merge.Err() == nil {
+		if put && c.merge.Err() == nil && (c.kind != sstable.KindExpiring || c.isAlive(c.value)) {
 			c.place, c.more = placeBackward, ok
 			if c.from != nil {
 				c.copied = append(c.copied, 0) // the successor of c.key

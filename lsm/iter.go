@@ -171,7 +171,7 @@ func (it *Iter) reposition(ok bool) bool {
 // setPair takes the current pair from the cursor after a move, whose result is ok. It reports
 // whether there is a pair.
 func (it *Iter) setPair(ok bool) bool {
-	if !ok || it.c.kind == sstable.KindExpiring && !it.c.skipExpired() {
+	if !ok {
 		it.n, it.at = 0, 0
 		return false
 	}

@@ -137,12 +137,12 @@ func (g *tombstoneSpans) recordDeleted(record []byte, last sstable.Seq) {
 }
 
 // record records that a reader at seq stepped over met tombstones, and found no live key, from
-// lower to upper.
-func (g *tombstoneSpans) record(lower, upper []byte, seq sstable.Seq, met int) {
+// lower to upper. For expired, see spans.Span.
+func (g *tombstoneSpans) record(lower, upper []byte, seq sstable.Seq, expired int64, met int) {
 	if met >= compactSpanTombstones {
 		g.db.compactor.requestCompaction(lower, upper)
 	}
-	g.set.Record(lower, upper, seq, met, g)
+	g.set.Record(lower, upper, seq, expired, met, g)
 }
 
 // TryLock implements spans.CommitLock.

@@ -35,6 +35,6 @@ func (g *Gaps) record(lower, upper []byte, version sstable.Seq, steps int) bool 
 	if version != g.version {
 		return false
 	}
-	g.Record(lower, upper, version, steps, spans.At(version))
+	g.Record(lower, upper, version, 0, steps, spans.At(version))
 	return true
 }

@@ -7,6 +7,8 @@
 // that the reader ignores newer spans. A scan cannot know what was committed while it ran, so a new
 // span is at first only watched: commits cut it, but readers do not skip it. It becomes empty when
 // a later scan confirms it, or immediately if there was no concurrent commit.
+//
+// Expired entries count as tombstones, but only for readers whose time has reached Span.Expired.
 package spans
 
 import (
@@ -37,6 +39,7 @@ type List struct {
 // Span is an immutable key range.
 type Span struct {
 	Lower, Upper []byte      // a nil Upper is unbounded
+	Expired      int64       // the latest expiry time of its entries, or 0 if none has one
 	since        sstable.Seq // all keys put after this have been cut out of the span
 	empty        bool        // readers at since or later see no key in the span
 	// Credit is the number of tombstones seen, minus the cost of cuts. The parts of a cut span
@@ -184,14 +187,16 @@ func (g *Set) RecordDeleted(record []byte, last sstable.Seq, commits CommitLock)
 		}
 	}
 	for _, d := range deleted {
-		g.Record(d.Lower, d.Upper, last, deletedCredit, commits)
+		g.Record(d.Lower, d.Upper, last, 0, deletedCredit, commits)
 	}
 }
 
 // Record records that a reader at seq stepped over met tombstones, and found no live key, from
-// lower to upper. It gives up if the span list or the commit lock is busy, because a later scan
-// will report the range again.
-func (g *Set) Record(lower, upper []byte, seq sstable.Seq, met int, commits CommitLock) {
+// lower to upper. expired is the Span.Expired of that range. Record gives up if the span list or
+// the commit lock is busy, because a later scan will report the range again.
+func (g *Set) Record(
+	lower, upper []byte, seq sstable.Seq, expired int64, met int, commits CommitLock,
+) {
 	if l := g.list.Load(); l != nil {
 		i, in := l.find(lower)
 		if in && !rangedel.Before(l.spans[i].Upper, upper) &&
@@ -209,7 +214,7 @@ func (g *Set) Record(lower, upper []byte, seq sstable.Seq, met int, commits Comm
 	defer g.mu.Unlock()
 	lower, upper = bytes.Clone(lower), bytes.Clone(upper)
 	for isLast := true; ; isLast = false { // first assume that there was no commit after seq
-		next, watched := g.list.Load().with(lower, upper, seq, isLast, met)
+		next, watched := g.list.Load().with(lower, upper, seq, expired, isLast, met)
 		last, ok := commits.TryLock()
 		if !ok {
 			return
@@ -232,7 +237,7 @@ func (g *Set) Record(lower, upper []byte, seq sstable.Seq, met int, commits Comm
 // is set, there was no commit after seq, and the whole range becomes empty. Otherwise only the
 // parts that were already watched at seq do. The other parts are returned in watched, and the
 // caller must set their since field.
-func (l *List) with(lower, upper []byte, seq sstable.Seq, isLast bool, met int) (
+func (l *List) with(lower, upper []byte, seq sstable.Seq, expired int64, isLast bool, met int) (
 	next *List, watched []*Span,
 ) {
 	if l == nil {
@@ -244,7 +249,7 @@ func (l *List) with(lower, upper []byte, seq sstable.Seq, isLast bool, met int) 
 		if !rangedel.Before(lower, upTo) {
 			return
 		}
-		w := &Span{Lower: lower, Upper: upTo, since: sstable.SeqMax, credit: &worth}
+		w := &Span{Lower: lower, Upper: upTo, Expired: expired, since: sstable.SeqMax, credit: &worth}
 		if isLast {
 			w.since, w.empty = seq, true
 		} else {
@@ -261,6 +266,7 @@ func (l *List) with(lower, upper []byte, seq sstable.Seq, isLast bool, met int) 
 		if !g.empty && g.since <= seq {
 			part := *g
 			part.Lower, part.empty, part.since = lower, true, seq
+			part.Expired = expired
 			if rangedel.Before(upper, g.Upper) {
 				part.Upper = upper
 			}
@@ -292,7 +298,7 @@ func (l *List) add(g *Span) {
 				*last.credit = min(*last.credit+*g.credit, maxSpanCredit)
 			}
 			l.spans[n-1] = &Span{Lower: last.Lower, Upper: g.Upper, since: max(last.since, g.since),
-				empty: true, credit: last.credit}
+				Expired: max(last.Expired, g.Expired), empty: true, credit: last.credit}
 			return
 		}
 	}

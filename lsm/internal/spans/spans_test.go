@@ -127,7 +127,7 @@ func (m *holeModel) scan(s *holeScan) {
 	if to == m.keys {
 		upper = nil
 	}
-	m.set.Record(modelKey(from), upper, sstable.Seq(s.seq), 32, m)
+	m.set.Record(modelKey(from), upper, sstable.Seq(s.seq), 0, 32, m)
 	if l := m.set.Load(); l != nil {
 		for i, h := range l.spans {
 			if !rangedel.Before(h.Lower, h.Upper) || i > 0 && rangedel.Before(h.Lower, l.spans[i-1].Upper) {
