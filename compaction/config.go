@@ -9,7 +9,8 @@ type Config struct {
 	// size of the base level and the levels below it. That compaction rewrites the whole base
 	// level, so a larger L0 lowers write amplification but raises read amplification. In a tree
 	// larger than 12 times BaseBytes, the L0 target is 1/12 of the tree, up to four times
-	// BaseBytes. The default is 256 MiB, which suits flushes of 64 MiB.
+	// BaseBytes. The default is 256 MiB, which suits flushes of 64 MiB. With smaller memtables, the
+	// engine's default is four of them, but at least four times TableBytes.
 	BaseBytes uint64
 	// TableBytes is the target size of output tables in the base level. The target grows in
 	// proportion to the L0 target and doubles with each deeper level, up to eight times TableBytes.
@@ -31,6 +32,9 @@ type Config struct {
 	// ValueBytes is set by the engine to the size of the value files. With BulkBytes, L0 may have
 	// as many tables as if the values were in the tree.
 	ValueBytes uint64
+	// InsertedBytes is set by the engine to the bytes in L0 that overwrite nothing. Compacting them
+	// frees no space, so with BulkBytes they do not count toward the limit of half of the tree.
+	InsertedBytes uint64
 }
 
 const (

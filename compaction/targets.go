@@ -50,7 +50,8 @@ func (c Config) l0TargetBytes(total uint64) uint64 {
 
 // bulkL0Bytes is like l0TargetBytes, but also takes BulkBytes into account.
 func (c Config) bulkL0Bytes(total uint64) uint64 {
-	return max(c.l0TargetBytes(total), min(total/2, c.BulkBytes/2, maxL0Factor*c.BaseBytes))
+	bulk := min(total/2+c.InsertedBytes, c.BulkBytes/2, maxL0Factor*c.BaseBytes)
+	return max(c.l0TargetBytes(total), bulk)
 }
 
 // Targets sizes the levels from the bottom up (Dong et al., "Optimizing Space Amplification in
@@ -121,7 +122,7 @@ func (c Config) l0SpanBytes(t *Targets) uint64 {
 // would otherwise reach the trigger long before L0 has its target size.
 func (c Config) bulkL0Trigger(s *Sizes, t *Targets) float64 {
 	span := c.l0SpanBytes(t)
-	bytes := max(span, min(s.Total()+c.ValueBytes, c.BulkBytes, 2*span))
+	bytes := max(span, min(s.Total()+c.ValueBytes+2*c.InsertedBytes, c.BulkBytes, 2*span))
 	return float64(c.LevelZeroTrigger) * float64(bytes) / float64(c.BaseBytes)
 }
 

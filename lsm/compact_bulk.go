@@ -6,6 +6,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/disk"
+	"kvd/lsm/internal/memindex"
 	"kvd/sstable"
 )
 
@@ -21,11 +22,21 @@ type bulkDetector struct {
 
 	lastSeq    sstable.Seq // of the last memtable that was flushed during bulk writes
 	valueBytes uint64      // size of the value files after that flush
+
+	inserted map[uint64]uint64 // for SSTables of level 0, by number: the bytes that have new keys
 }
 
 // flushedLocked decides after the flush of a large memtable whether there are bulk writes. A tiered
 // database has none, because the larger compactions would download remote SSTables more often.
-func (b *bulkDetector) flushedLocked(m *sstable.Meta) {
+// insertShare is the result of estimateInsertShare for the memtable.
+func (b *bulkDetector) flushedLocked(m *sstable.Meta, insertShare float64) {
+	inserted := make(map[uint64]uint64)
+	for _, t := range b.db.state.Load().version.levels[0] {
+		inserted[t.Num] = b.inserted[t.Num]
+	}
+	inserted[m.Num] = uint64(insertShare * float64(m.Bytes))
+	b.inserted = inserted
+
 	blocks := int64(min(m.Entries, m.RawBytes/uint64(b.db.opts.BlockBytes)))
 	lookups := b.db.cache.Lookups()
 	// Bulk writes begin at half of the lookups that end them, so that the shape does not flap.
@@ -41,6 +52,32 @@ func (b *bulkDetector) flushedLocked(m *sstable.Meta) {
 			b.valueBytes += t.meta.Bytes
 		}
 	}
+}
+
+// estimateInsertShare returns the fraction of the bytes of a sorted memtable whose keys are in none
+// of the older SSTables. It consults only their filters, so it tends to underestimate.
+func estimateInsertShare(r *memindex.Run, older *version) float64 {
+	const samples = 64
+	inserted, total := 0, 0
+	for i := 0; i < len(r.Items); i += len(r.Items)/samples + 1 {
+		node := r.Items[i].Node
+		k := r.Arena.Key(node)
+		bytes := len(k.User) + len(r.Arena.Value(node))
+		total += bytes
+		if k.Kind().IsPut() && older.newestCandidate(k.User, 0) == nil {
+			inserted += bytes
+		}
+	}
+	return float64(inserted) / float64(max(total, 1))
+}
+
+// insertedBytes estimates the bytes with new keys in the given SSTables of level 0.
+func (b *bulkDetector) insertedBytes(tables []*sstable.Meta) (inserted, total uint64) {
+	for _, m := range tables {
+		inserted += b.inserted[m.Num]
+		total += m.Bytes
+	}
+	return inserted, total
 }
 
 func (b *bulkDetector) endLocked() { b.allowance = 0 }
@@ -65,6 +102,7 @@ func (b *bulkDetector) shapeLocked(space *disk.State) compaction.Config {
 func (b *bulkDetector) shape(space *disk.State, isBulk bool) compaction.Config {
 	c := space.Compaction
 	if isBulk {
+		c.InsertedBytes, _ = b.insertedBytes(b.db.state.Load().version.levels[0])
 		c.BulkBytes = uint64(space.Bulk)
 		c.ValueBytes = b.valueBytes
 	}
@@ -94,13 +132,21 @@ func (b *bulkDetector) areProcessorsFreeLocked(job *compaction.Job) bool {
 	return b.isActiveLocked() && (job.Idle || hasWriterPaused)
 }
 
+// isRemainderLocked reports whether job would rewrite the bottom level for the last few SSTables of
+// a load. That frees no space, and it is cheaper to compact them into the level above.
+func (b *bulkDetector) isRemainderLocked(job *compaction.Job) bool {
+	const breakEven = 4 // size of the job relative to its SSTables from level 0
+	inserted, total := b.insertedBytes(job.Inputs[0])
+	return job.Level == 0 && 2*inserted > total && job.InputBytes() > breakEven*total
+}
+
 // pickIdleLocked returns a job for a period without writes. It also ends a period of bulk writes
 // that has no such job left, because nothing would notice when reads begin.
 func (cp *compactor) pickIdleLocked(l *compaction.Levels, o *compaction.Limits) (
 	compaction.Job, bool,
 ) {
 	job, ok := cp.picker.PickIdle(l, o)
-	if ok || cp.db.bulk.allowance == 0 {
+	if ok && !cp.db.bulk.isRemainderLocked(&job) || cp.db.bulk.allowance == 0 {
 		return job, ok
 	}
 	cp.db.bulk.endLocked()

@@ -26,13 +26,18 @@ type bulkStory struct {
 	values [750][]byte
 }
 
-func newBulkStory(t *testing.T, capacity int64) *bulkStory {
+func newEmptyBulkStory(t *testing.T, capacity int64) *bulkStory {
 	disk := vfs.NewMem()
 	disk.SetCapacity(capacity)
 	s := &bulkStory{t: t, rand: rand.New(rand.NewPCG(1, 2)), bytes: rand.NewChaCha8([32]byte{})}
 	s.db = mustOpen(t, "data", Options{FS: disk, MemtableBytes: 64 << 10, CacheBytes: -1, ScrubPeriod: -1,
 		Compaction: compaction.Config{BaseBytes: 256 << 10, TableBytes: 32 << 10}})
 	t.Cleanup(func() { mustClose(t, s.db) })
+	return s
+}
+
+func newBulkStory(t *testing.T, capacity int64) *bulkStory {
+	s := newEmptyBulkStory(t, capacity)
 	for _, i := range s.rand.Perm(len(s.values)) {
 		s.put(i)
 	}
@@ -200,5 +205,33 @@ func TestCopiedBlocksObeySnapshotsExpiryAndRangeDeletions(t *testing.T) {
 		s.values[0] = nil
 		expect(s.db.Get, s.values[:])
 		check(t, s.db.Check())
+	})
+}
+
+// Level 0 was merged whenever the tree had doubled, and once more for the last few SSTables.
+func TestLoadOfNewKeysIsCompactedAboutOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newEmptyBulkStory(t, 1<<30)
+		for _, i := range s.rand.Perm(len(s.values))[:500] {
+			s.put(i)
+		}
+		time.Sleep(time.Second)
+		flushed, compacted := s.db.counters.flushed.Load(), s.db.counters.compactedWritten.Load()
+		if compacted > flushed || s.levelZero() != 0 {
+			t.Errorf("flushed %d bytes and compacted %d\n%v", flushed, compacted, s.db.Metrics())
+		}
+		s.read(len(s.values))
+	})
+}
+
+func TestBulkOverwritesOfASmallDatabaseStaySmall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newEmptyBulkStory(t, 1<<30)
+		for i := range 400 {
+			s.put(i * 7 % 30)
+			if n := s.levelZero(); n > 8 {
+				t.Fatalf("level 0 has %d SSTables for two memtables of live data", n)
+			}
+		}
 	})
 }

@@ -108,6 +108,10 @@ func (db *DB) flushOldest() error {
 	e := &manifest.Edit{LogSegment: m.next.segment, LogStart: m.next.start, LastSeq: m.lastSeq}
 	s := db.acquireState() // this goroutine has installed all older memtables
 	added, err := db.writeMemtable(m, s.version)
+	insertShare := 0.0
+	if large && len(added) > 0 {
+		insertShare = estimateInsertShare(db.sortMemtable(m, m.lastSeq, nil), s.version)
+	}
 	db.releaseState(s)
 	if err != nil {
 		return err
@@ -127,7 +131,7 @@ func (db *DB) flushOldest() error {
 	if large && len(added) > 0 {
 		keys := added[0].Meta
 		db.pace.flushedLocked(keys.RawBytes+keys.ReferencedBytes, time.Since(began))
-		db.bulk.flushedLocked(keys)
+		db.bulk.flushedLocked(keys, insertShare)
 	}
 	db.pace.updateLocked()
 	db.mu.Unlock()

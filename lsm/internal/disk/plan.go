@@ -74,14 +74,14 @@ const (
 func (c Config) Plan(u Usage) Plan {
 	if u.Capacity == 0 {
 		return Plan{Available: unlimited, Room: unlimited, Spare: unlimited, Last: unlimited,
-			MemtableBytes: unlimited, Compaction: c.Compaction}
+			MemtableBytes: unlimited, Compaction: c.compaction()}
 	}
 	span := u.Free + u.Ballast + u.Tables + u.Obsolete + u.Outputs + u.Unflushed
 	p := Plan{
 		Margin:        2*c.PrewriteBytes + min(span/32, 128<<10),
 		MaxBallast:    span / ballastShare,
 		MemtableBytes: c.memtableBytes(span),
-		Compaction:    scale(c.Compaction.WithDefaults(), span),
+		Compaction:    scale(c.compaction(), span),
 	}
 	// Space is checked once per memtable. One more may therefore reach the WAL, and be flushed
 	// before its WAL segment is deleted. The third is for deletes.
@@ -115,6 +115,19 @@ func (c Config) memtableBytes(span int64) int64 {
 		return min(bytes, max(c.ReserveBytes/reserveMemtables, minReserveMemtableBytes))
 	}
 	return bytes
+}
+
+// compaction returns c.Compaction with defaults that suit the memtables. Level 0 is compacted after
+// a few flushes, however small they are, and each time the whole base level is rewritten. The size
+// of that level must therefore follow the size of a flush.
+func (c Config) compaction() compaction.Config {
+	const baseMemtables, baseTables = 4, 4
+	shape := c.Compaction.WithDefaults()
+	if c.Compaction.BaseBytes == 0 {
+		suitable := max(baseMemtables*uint64(c.MemtableBytes), baseTables*shape.TableBytes)
+		shape.BaseBytes = min(shape.BaseBytes, suitable)
+	}
+	return shape
 }
 
 // scale reduces the sizes of c so that a compaction needs only a small part of span.

@@ -44,3 +44,17 @@ func TestConfiguredReserveCoversDeletes(t *testing.T) {
 		}
 	}
 }
+
+func TestDefaultBaseLevelFollowsTheMemtables(t *testing.T) {
+	for _, x := range []struct{ memtable, explicit, want uint64 }{
+		{1, 0, 32}, {20, 0, 80}, {64, 0, 256}, {1024, 0, 256}, {20, 256, 256},
+	} {
+		c := Config{MemtableBytes: int64(x.memtable << 20)}
+		c.Compaction.BaseBytes = x.explicit << 20
+		for _, u := range []Usage{{}, {Capacity: 1 << 40, Free: 1 << 40}} {
+			if got := c.Plan(u).Compaction.BaseBytes >> 20; got != x.want {
+				t.Errorf("%+v, capacity %d: %d MiB", x, u.Capacity, got)
+			}
+		}
+	}
+}
