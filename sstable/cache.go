@@ -14,6 +14,7 @@ import (
 // It has no hash table. Each Reader has one slot per data block, so a lookup is one atomic load. A
 // hit writes to the block only if its reference bit is clear. Paged Readers cannot afford that many
 // slots. They share one array by hash, in which a block evicts the one that it collides with.
+// The pages of their filters and indexes have slots of their own, and priority; see isProtected.
 //
 // The blocks are stored in one allocation outside the Go heap, which the garbage collector neither
 // scans nor counts toward the heap goal. That memory is a circular log (cachelog.go). A new block
@@ -34,7 +35,8 @@ type Cache struct {
 	// Only for paged Readers.
 	sharedSlots func() []atomic.Uint32 // allocated on first use
 	indexPages  sync.Pool              // *index
-	builders    chan struct{}          // see maxBuilders
+
+	builders, remoteBuilders chan struct{} // see maxBuilders
 
 	hits, misses         rcu.Counter // sharded, because every block lookup updates one
 	pinned               atomic.Int64
@@ -47,6 +49,7 @@ type Cache struct {
 	owners    map[uint32]*Reader // open Readers by cacheID
 	lastOwner uint32
 	used      int64
+	pageBytes int64 // the part of used that holds pages of filters and indexes
 	blocks    int
 	evictions uint64
 }
@@ -72,6 +75,7 @@ func NewCache(budgetBytes int64) *Cache {
 	}
 	c.log.init(memory)
 	c.builders = make(chan struct{}, maxBuilders)
+	c.remoteBuilders = make(chan struct{}, maxBuilders)
 	c.indexPages.New = func() any { return new(index) }
 	c.sharedSlots = sync.OnceValue(func() []atomic.Uint32 {
 		return make([]atomic.Uint32, c.budget/bytesPerSharedSlot+1)
@@ -135,6 +139,9 @@ func (r *Reader) tag(i int) uint64 { return uint64(r.cacheID)<<32 | uint64(i) }
 // slot returns the slot for block i. If r is paged, it may hold any other block.
 func (r *Reader) slot(i int) *atomic.Uint32 {
 	if r.paged != nil {
+		if i >= r.blocks {
+			return &r.paged.slots[i-r.blocks]
+		}
 		i = int(r.tag(i) * 0x9e3779b97f4a7c15 >> 32 * uint64(len(r.slots)) >> 32)
 	}
 	return &r.slots[i]
@@ -201,8 +208,21 @@ func (c *Cache) putLocked(at uint64, bytes int64, b *block, r *Reader, i uint32)
 	f := c.log.fill(at, bytes, b)
 	f.owner, f.index, f.tag = r.cacheID, i, r.tag(int(i))
 	c.used += bytes
+	if f.isPage() {
+		c.pageBytes += bytes
+	}
 	c.blocks++
 	r.slot(int(i)).Store(uint32(at/frameUnit) + 1)
+}
+
+// isPage reports whether a cached block is a page of a filter or an index.
+func (b *block) isPage() bool { return len(b.searchTable) == 0 }
+
+// isProtected reports whether f stays cached even if it has not been referenced. Pages do while
+// they take at most three quarters of the cache, because each serves a hundred data blocks or more.
+// The caller holds mu.
+func (c *Cache) isProtected(f *block) bool {
+	return f.owner != 0 && f.isPage() && c.pageBytes <= c.budget/4*3
 }
 
 // maxEvictionScan is the maximum number of frames that one insertion examines at the tail.
@@ -219,13 +239,17 @@ func (c *Cache) evictLocked(bytes int64) {
 		if f == nil || f.owner != 0 && enough {
 			break
 		}
+		isProtected := c.isProtected(f)
+		if isProtected && c.log.freeBytes() < bytes+int64(f.size) && c.log.pendingBytes() > 0 {
+			break // there will be room to copy it when the current read sections have ended
+		}
 		c.log.advanceTail(f)
 		if f.owner == 0 {
 			continue // already removed, or padding
 		}
 		r, size, referenced := c.owners[f.owner], int64(f.size), f.referenced.Load() != 0
 		c.removeLocked(f)
-		if referenced && !r.closed && c.log.freeBytes() >= bytes+size {
+		if (referenced || isProtected) && !r.closed && c.log.freeBytes() >= bytes+size {
 			if at, ok := c.log.allocate(size); ok {
 				c.putLocked(at, size, f, r, f.index)
 				continue
@@ -246,6 +270,9 @@ func (c *Cache) removeLocked(f *block) {
 	c.owners[f.owner].slot(int(f.index)).Store(0)
 	f.owner = 0
 	c.used -= int64(f.size)
+	if f.isPage() {
+		c.pageBytes -= int64(f.size)
+	}
 	c.blocks--
 }
 
@@ -273,10 +300,7 @@ func (r *Reader) cacheEntries() int {
 	if r.paged == nil {
 		return r.blocks
 	}
-	if d := r.paged.directory.Load(); d != nil {
-		return r.blocks + r.filterPages() + d.top.blocks()
-	}
-	return r.blocks + r.filterPages()
+	return r.blocks + len(r.paged.slots)
 }
 
 func (c *Cache) dropBlock(r *Reader, i int) {

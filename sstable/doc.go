@@ -20,6 +20,11 @@
 // of an existing key needs at most one read. The exception is an old version of a key that spans
 // several blocks.
 //
+// A paged table adds a read for a filter page, and three overlapping reads for an index page, if
+// they are not cached. Pages have priority in up to three quarters of the Cache, where an index
+// page takes about half its stored size. The filter is skipped while lookups keep finding their
+// keys. A Reader stays paged until it is closed.
+//
 // # Concurrency and durability
 //
 // A Reader and a Cache are safe for concurrent use, but a Reader must be closed only after all

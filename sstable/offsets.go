@@ -39,7 +39,7 @@ func (r *Reader) offsetOf(user []byte, mode readMode) uint64 {
 	}
 	page := min(d.top.find(user), d.top.blocks()-1)
 	var x index
-	if r.loadIndexPage(d, page, mode, &x) == nil {
+	if r.loadIndexPage(d, page, nil, mode, &x) == nil {
 		return x.offsets[x.find(user)]
 	}
 	if page > 0 {

@@ -8,7 +8,7 @@ import (
 )
 
 // A paged Reader does not keep its filter and index in memory. It reads them in pages of a few KiB,
-// which compete with the data blocks for the Cache.
+// which the Cache keeps in preference to data blocks.
 //
 // The file has only one checksum for each of the two sections. The first use of a section therefore
 // reads all of it once, and keeps the checksum and the position of each page. That takes about a
@@ -27,6 +27,22 @@ type pagedSections struct {
 	directory  atomic.Pointer[directory]
 	filterSums atomic.Pointer[[]uint32]
 	building   sync.Mutex // guards Reader.pinnedBytes
+
+	slots     []atomic.Uint32 // cache locations of the filter pages and then the index pages
+	hitStreak atomic.Int32    // consecutive lookups that found their key, up to skipFilterStreak
+}
+
+// skipFilterStreak is the number of consecutive successful lookups after which a paged filter is
+// skipped, until a key is not found. A filter saves nothing for keys that exist, and its page may
+// cost a disk read. This is an adaptive form of RocksDB's optimize_filters_for_hits.
+const skipFilterStreak = 8
+
+// initPaged makes r a paged Reader.
+func (r *Reader) initPaged(foot footer) {
+	r.paged, r.slots = &pagedSections{foot: foot}, r.cache.sharedSlots()
+	maxIndexPages := r.blocks/indexPageBlocks + int(foot.index.length/indexPageKeyBytes) + 1
+	r.paged.slots = make([]atomic.Uint32, r.filterPages()+maxIndexPages)
+	r.pinnedBytes = 4 * int64(len(r.paged.slots))
 }
 
 // directory is the top-level index, which locates and verifies the index pages. It is immutable.
@@ -66,6 +82,8 @@ func (d *directory) extents(page int) [3]section {
 }
 
 // maxBuilders limits the sections that the Readers of one Cache have in memory for their first use.
+// Files without TryReadAt may be remote. They have their own limit, so that an unavailable object
+// store cannot block the reads of local files.
 const maxBuilders = 2
 
 // buildOnce returns the value of p. If there is none and mode allows that, it stores the result of
@@ -83,9 +101,13 @@ func buildOnce[T any](r *Reader, p *atomic.Pointer[T], mode readMode,
 	if v := p.Load(); v != nil {
 		return v, nil
 	}
-	r.cache.builders <- struct{}{}
+	builders := r.cache.builders
+	if r.try == nil {
+		builders = r.cache.remoteBuilders
+	}
+	builders <- struct{}{}
 	v, size, err := build()
-	<-r.cache.builders
+	<-builders
 	r.pinnedBytes += int64(size)
 	r.cache.pinned.Add(int64(size))
 	p.Store(v)
@@ -159,6 +181,10 @@ type pageRequest struct {
 	start   uint64     // of its section
 	extents [3]section // within that section; unused ones are empty
 	sum     uint32
+
+	// Only for an index page.
+	blocks    int
+	keysStart uint32
 }
 
 // usePage calls use with a verified page, which is valid only during the call.
@@ -186,8 +212,14 @@ func (r *Reader) usePage(q *pageRequest, mode readMode, use func(page []byte)) e
 		return r.corrupt(q.start+q.extents[0].offset, q.name+" checksum mismatch")
 	}
 	s.block.data = s.stored
-	r.cache.insert(r, q.number, &s.block)
-	use(s.stored)
+	if q.blocks > 0 {
+		s.plain = appendIndexPage(s.plain[:0], s.stored, q.blocks, q.keysStart)
+		s.block.data = s.plain
+	}
+	if mode != readNoFill {
+		r.cache.insert(r, q.number, &s.block)
+	}
+	use(s.block.data)
 	return nil
 }
 
@@ -209,6 +241,14 @@ func (r *Reader) readExtents(q *pageRequest, p []byte, mode readMode) error {
 		}
 	}
 	return nil
+}
+
+// CheckFilter is like MayContain, but also consults a paged filter, for which it may read the file.
+func (r *Reader) CheckFilter(hash uint64) (matches bool, _ error) {
+	if r.paged == nil {
+		return r.filter.mayContain(hash), nil
+	}
+	return r.filterMatches(hash, readWait)
 }
 
 // filterMatches is filter.mayContain for a paged table.
@@ -238,32 +278,39 @@ func (r *Reader) filterMatches(hash uint64, mode readMode) (matches bool, _ erro
 	return matches, err
 }
 
-// loadIndexPage decodes an index page into x, whose memory it reuses. decodeIndex has validated the
-// same bytes.
-func (r *Reader) loadIndexPage(d *directory, page int, mode readMode, x *index) error {
+// loadIndexPage reads an index page into x. For user, see decodePage.
+func (r *Reader) loadIndexPage(d *directory, page int, user []byte, mode readMode, x *index) error {
 	about := d.indexPages[page]
 	q := pageRequest{number: r.blocks + r.filterPages() + page, name: "index",
-		start: r.paged.foot.index.offset, extents: d.extents(page), sum: about.sum}
-	return r.usePage(&q, mode, func(p []byte) {
-		le, n := binary.LittleEndian, int(q.extents[0].length/4)
-		*x = index{first: int(about.firstBlock), prefix: d.top.prefix, heads: x.heads[:0],
-			ends: x.ends[:0], keys: append(x.keys[:0], p[8*n:]...),
-			offsets: append(x.offsets[:0], d.top.offsets[page])}
-		for i := range n {
-			x.ends = append(x.ends, le.Uint32(p[4*(n+i):])-about.keysStart)
-			x.heads = append(x.heads, Head(x.suffix(i)))
-			x.offsets = append(x.offsets, x.offsets[i]+uint64(le.Uint32(p[4*i:])))
-		}
-	})
+		start: r.paged.foot.index.offset, extents: d.extents(page), sum: about.sum,
+		blocks: int(d.indexPages[page+1].firstBlock - about.firstBlock), keysStart: about.keysStart}
+	return r.usePage(&q, mode, func(p []byte) { d.decodePage(x, page, p, user) })
 }
 
 // getPaged is get for a paged table.
 func (r *Reader) getPaged(dst, user []byte, hash uint64, at Seq, mode readMode, limit int) (
 	val []byte, kind Kind, seq Seq, ok bool, err error,
 ) {
-	if matches, err := r.filterMatches(hash, mode); !matches {
-		return dst, 0, 0, false, err
+	streak, matches := r.paged.hitStreak.Load(), true
+	if streak < skipFilterStreak {
+		matches, err = r.filterMatches(hash, mode)
 	}
+	if matches {
+		dst, kind, seq, ok, err = r.searchPages(dst, user, at, mode, limit)
+	}
+	switch { // in a steady state, lookups do not write to the shared counter
+	case ok && streak < skipFilterStreak:
+		r.paged.hitStreak.Store(streak + 1)
+	case !ok && err == nil && streak > 0:
+		r.paged.hitStreak.Store(0)
+	}
+	return dst, kind, seq, ok, err
+}
+
+// searchPages is search for a paged table.
+func (r *Reader) searchPages(dst, user []byte, at Seq, mode readMode, limit int) (
+	val []byte, kind Kind, seq Seq, ok bool, err error,
+) {
 	d, err := r.directory(mode)
 	if err != nil {
 		return dst, 0, 0, false, err
@@ -271,7 +318,7 @@ func (r *Reader) getPaged(dst, user []byte, hash uint64, at Seq, mode readMode, 
 	x := r.cache.indexPages.Get().(*index)
 	defer r.cache.indexPages.Put(x)
 	for page := d.top.find(user); page < d.top.blocks(); page++ {
-		if err = r.loadIndexPage(d, page, mode, x); err != nil {
+		if err = r.loadIndexPage(d, page, user, mode, x); err != nil {
 			break
 		}
 		dst, kind, seq, ok, err = r.search(x, dst, user, at, mode, limit)
@@ -300,7 +347,11 @@ func (it *TableIter) enterPage(find func(d *directory) int) bool {
 	it.unpin()
 	it.windowFrom, it.windowTo = 0, 0
 	it.x = &it.page
-	it.err = it.r.loadIndexPage(d, page, readWait, it.x)
+	mode := readWait
+	if it.o.NoFill {
+		mode = readNoFill
+	}
+	it.err = it.r.loadIndexPage(d, page, nil, mode, it.x)
 	return it.err == nil
 }
 

@@ -125,3 +125,50 @@ func TestCorruptPageIsNeverNotFound(t *testing.T) {
 		m.data[at] ^= 0xff
 	}
 }
+
+// tailReadCounter counts the reads of the filter and the index.
+type tailReadCounter struct {
+	*mem
+	dataBytes, tailReads int64
+}
+
+func (f *tailReadCounter) ReadAt(p []byte, off int64) (int, error) {
+	if off >= f.dataBytes {
+		f.tailReads++
+	}
+	return f.mem.ReadAt(p, off)
+}
+
+// The cache is smaller than the stored index, and has no room for the filter.
+func TestColdLookupReadsOnlyItsDataBlock(t *testing.T) {
+	es, r := cachedEntries(20_000), seeded(t, 1)
+	f := &tailReadCounter{mem: build(t, WriterOptions{BlockBytes: 1, FilterBitsPerKey: 40}, es)}
+	cache := NewCache(220 << 10)
+	rd, err := NewReaderWithin(f, int64(len(f.data)), f.id(), cache, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer rd.Close()
+	f.dataBytes = int64(rd.props.DataBytes)
+	it := rd.NewIter(IterOptions{NoFill: true})
+	if !it.Last() || it.Close() != nil || cache.Metrics().UsedBytes > 0 {
+		t.Errorf("after a scan with NoFill: %v, %+v", it.Err(), cache.Metrics())
+	}
+	lookUp := func(suffix string) {
+		for range 4000 {
+			key := slices.Concat(es[r.IntN(len(es))].key.User, []byte(suffix))
+			if _, _, _, ok, err := rd.Get(nil, key, Hash(key), SeqMax); err != nil || ok != (suffix == "") {
+				t.Fatalf("%s: found %v, %v", key, ok, err)
+			}
+		}
+	}
+	lookUp("")
+	f.tailReads = 0
+	if lookUp(""); f.tailReads > 40 {
+		t.Errorf("4000 lookups read the filter or the index %d times", f.tailReads)
+	}
+	before := cache.Lookups()
+	if lookUp("missing"); cache.Lookups()-before > 40 {
+		t.Errorf("4000 lookups of missing keys needed %d data blocks", cache.Lookups()-before)
+	}
+}

@@ -70,7 +70,7 @@ func NewReaderWithin(f io.ReaderAt, size int64, id ID, c *Cache, limit int64) (*
 	// In memory, a block takes 16 bytes more than in the stored index.
 	need := int64(foot.filter.length + foot.index.length + 16*r.props.Blocks)
 	if c.pinned.Add(need) > limit {
-		r.paged, r.slots = &pagedSections{foot: foot}, c.sharedSlots()
+		r.initPaged(foot)
 	} else if err = r.loadSections(foot); err == nil {
 		r.pinnedBytes = need
 	}
