@@ -45,11 +45,10 @@ func (db *DB) Check() error {
 }
 
 func (t *table) check() error {
-	r, err := t.acquireReader()
+	r, err := t.openReader()
 	if err != nil {
 		return err
 	}
-	defer t.releaseReader()
 	if err := r.Verify(); err != nil {
 		return datadir.WithFile(err, t.name)
 	}

@@ -137,11 +137,10 @@ func (t *table) sizeBetween(lower, upper []byte) (Size, error) {
 		}
 		upper = nil // includes the last block
 	}
-	r, err := t.acquireReader()
+	r, err := t.openReader()
 	if err != nil {
 		return Size{}, err
 	}
-	defer t.releaseReader()
 	share := float64(r.Between(lower, upper)) / float64(max(r.Properties().DataBytes, 1))
 	return Size{uint64(share * float64(whole.Local)), uint64(share * float64(whole.Remote))}, nil
 }

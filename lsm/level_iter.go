@@ -42,7 +42,7 @@ func (l *levelIter) enter(i int) bool {
 	}
 	if !l.open || l.at != i {
 		l.leave()
-		r, err := l.tables[i].acquireReader()
+		r, err := l.tables[i].openReader()
 		if err != nil {
 			l.err = err
 			return false
@@ -64,7 +64,6 @@ func (l *levelIter) leave() {
 	if err := l.it.Close(); err != nil && l.err == nil {
 		l.err = datadir.WithFile(err, l.tables[l.at].name)
 	}
-	l.tables[l.at].releaseReader()
 }
 
 // landed returns ok, the result of a move in the current SSTable, and records the error if it
@@ -238,17 +237,6 @@ func (t *table) within(lower, upper []byte) bool {
 type namedIter struct {
 	sstable.TableIter
 	name string
-	of   *table // remote SSTable whose reader Close releases, or nil
-}
-
-// Close closes the iterator and releases the reader of a remote SSTable.
-func (it *namedIter) Close() error {
-	err := it.TableIter.Close()
-	if it.of != nil {
-		it.of.releaseReader()
-		it.of = nil
-	}
-	return err
 }
 
 func (it *namedIter) Err() error { return datadir.WithFile(it.TableIter.Err(), it.name) }

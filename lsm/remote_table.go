@@ -4,9 +4,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
-	"sync"
 	"sync/atomic"
+
+	"golang.org/x/sync/singleflight"
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/filecache"
@@ -25,17 +25,15 @@ import (
 // An SSTable becomes remote at most once, and keeps its number and UID. Moving it back writes a new
 // SSTable.
 
-// remoteTable is the state of a remote SSTable. Its reader is opened on demand, because the filter
-// and index take about 1% of the data size in memory and the SSTable is rarely read.
+// remoteTable is the state of a remote SSTable. Its reader is opened on first use, because the
+// SSTable is rarely read, and stays open until the SSTable is closed.
 type remoteTable struct {
 	object string // name in the store
 	bytes  int64  // size of the tail file when the SSTable was opened
 
-	// Guarded by readerCache.mu.
-	reader  *sstable.Reader // nil while closed
-	tail    vfs.File        // nil if the tail is in a backup too
-	users   int
-	opening *opening // non-nil while the reader is being opened
+	reader  atomic.Pointer[sstable.Reader] // nil until its first use
+	tail    vfs.File                       // set before reader; nil if the tail is in a backup too
+	opening singleflight.Group             // concurrent callers share one attempt to open the reader
 
 	stubBytes atomic.Int64 // size of the stub file; 0 if there is none
 
@@ -46,93 +44,26 @@ type remoteTable struct {
 // inStore reports whether the data of the table is in Tier.Store.
 func (t *table) inStore() bool { return t.remote != nil && !t.inBackup() }
 
-// opening lets concurrent callers wait for one attempt to open a reader.
-type opening struct {
-	done chan struct{}
-	err  error // valid once done is closed
-}
-
-// readerCache holds the open readers of remote SSTables, least recently used first.
-type readerCache struct {
-	mu     sync.Mutex
-	open   []*table
-	bytes  int64
-	budget int64
-}
-
-// acquireReader returns the reader of t. The caller must call releaseReader when it is done. It can
-// fail only for a remote SSTable.
-func (t *table) acquireReader() (*sstable.Reader, error) {
-	if t.remote == nil {
-		return t.reader, nil
+// openReader returns the reader of t, which t owns. It can fail only for a remote SSTable.
+func (t *table) openReader() (*sstable.Reader, error) {
+	if r := t.readerIfOpen(); r != nil {
+		return r, nil
 	}
-	p, c := &t.db.tiering.readers, t.remote
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for c.opening != nil {
-		opening := c.opening
-		p.mu.Unlock()
-		<-opening.done
-		p.mu.Lock()
-		if opening.err != nil {
-			return nil, opening.err
+	_, err, _ := t.remote.opening.Do("", func() (any, error) {
+		if t.readerIfOpen() != nil {
+			return nil, nil
 		}
-	}
-	if c.reader == nil {
-		opening := &opening{done: make(chan struct{})}
-		c.opening = opening
-		p.mu.Unlock()
 		reader, tail, err := t.openTail()
-		p.mu.Lock()
-		c.opening, opening.err = nil, err
-		close(opening.done)
-		if err != nil {
-			return nil, err
-		}
-		c.reader, c.tail = reader, tail
-		p.bytes += c.bytes
-	} else {
-		p.open = slices.DeleteFunc(p.open, func(o *table) bool { return o == t })
-	}
-	p.open = append(p.open, t)
-	c.users++
-	p.trimLocked()
-	return c.reader, nil
+		t.remote.tail = tail
+		t.remote.reader.Store(reader)
+		return nil, err
+	})
+	return t.readerIfOpen(), err
 }
 
-// releaseReader releases the result of acquireReader or readerIfOpen.
-func (t *table) releaseReader() {
-	if t.remote == nil {
-		return
-	}
-	p := &t.db.tiering.readers
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	t.remote.users--
-	p.trimLocked()
-}
-
-// trimLocked closes unused readers, least recently used first, until the rest fit the budget.
-func (p *readerCache) trimLocked() {
-	for i := 0; i < len(p.open) && p.bytes > p.budget; {
-		if p.open[i].remote.users > 0 {
-			i++
-			continue
-		}
-		_ = p.open[i].remote.closeLocked(p) // opened only for reading
-		p.open = slices.Delete(p.open, i, i+1)
-	}
-}
-
-func (c *remoteTable) closeLocked(p *readerCache) error {
-	err := c.reader.Close()
-	if c.tail != nil {
-		err = errors.Join(err, c.tail.Close())
-	}
-	p.bytes -= c.bytes
-	c.reader, c.tail = nil, nil
-	return err
-}
+// remoteIndexBytes returns how much of Options.IndexBytes may be in use after a remote SSTable has
+// loaded its filter and index. One scan of the tier must not leave local SSTables without memory.
+func (db *DB) remoteIndexBytes() int64 { return db.opts.IndexBytes / 2 }
 
 // isScanned reports whether current reads come from a scan, because no lookup is in progress.
 func (c *remoteTable) isScanned() bool { return c.lookups.Load() == 0 }
@@ -141,23 +72,19 @@ func (c *remoteTable) isScanned() bool { return c.lookups.Load() == 0 }
 // comes from a scan even while a lookup is in progress, because a lookup reads one block at a time.
 func (t *table) spansBlocks(off int64, n int) bool {
 	r := t.readerIfOpen()
-	if r == nil {
-		return false
-	}
-	defer t.releaseReader()
-	return !same(r.KeyAt(uint64(off)+1), r.KeyAt(uint64(off)+uint64(n)))
+	return r != nil && !same(r.KeyAt(uint64(off)+1), r.KeyAt(uint64(off)+uint64(n)))
 }
 
 // closeRemote closes the reader of a remote SSTable, if it is open.
 func (t *table) closeRemote() error {
-	p := &t.db.tiering.readers
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if t.remote.reader == nil {
+	r := t.remote.reader.Swap(nil)
+	if r == nil {
 		return nil
 	}
-	p.open = slices.DeleteFunc(p.open, func(o *table) bool { return o == t })
-	return t.remote.closeLocked(p)
+	if t.remote.tail == nil {
+		return r.Close()
+	}
+	return errors.Join(r.Close(), t.remote.tail.Close())
 }
 
 // initRemote initializes t as a remote SSTable. It does not read the tail. The first reader or the
@@ -184,22 +111,18 @@ func (t *table) openTail() (*sstable.Reader, vfs.File, error) {
 	if err != nil {
 		return nil, nil, datadir.MissingFile(t.name, err)
 	}
-	r, err := t.readerOf(file, t.db.cache, nil)
+	r, err := t.remoteFile(file).NewReader(t.meta, t.db.cache, t.db.remoteIndexBytes())
 	if err != nil {
 		_ = file.Close() // report the first error
-		return nil, nil, err
+		return nil, nil, datadir.WithFile(err, t.name)
 	}
 	return r, file, nil
 }
 
-// readerOf opens a reader over the object of t and the given tail. For largeReads, see remote.File.
-func (t *table) readerOf(
-	tail io.ReaderAt, c *sstable.Cache, largeReads map[int64]int,
-) (*sstable.Reader, error) {
-	f := &remote.File{Data: objectReader{t}, Tail: tail,
-		TailOffset: int64(t.meta.Bytes) - t.remote.bytes, LargeReads: largeReads}
-	r, err := f.NewReader(t.meta, c)
-	return r, datadir.WithFile(err, t.name)
+// remoteFile joins the object of t and the given tail.
+func (t *table) remoteFile(tail io.ReaderAt) *remote.File {
+	return &remote.File{Data: objectReader{t}, Tail: tail,
+		TailOffset: int64(t.meta.Bytes) - t.remote.bytes}
 }
 
 // objectReader reads the data blocks of a remote SSTable through the cache.
@@ -286,21 +209,20 @@ func (t *table) getRemote(dst, user []byte, hash uint64, at sstable.Seq, wait re
 func (t *table) lookUp(dst, user []byte, hash uint64, at sstable.Seq, wait readTier) (
 	lookup, error,
 ) {
-	r, err := t.acquireReader()
+	r, err := t.openReader()
 	if err != nil {
 		return lookup{value: dst}, err
 	}
-	defer t.releaseReader()
-	if !r.MayContain(hash) {
-		return lookup{value: dst}, nil
+	t.remote.lookups.Add(1)
+	defer t.remote.lookups.Add(-1)
+	if matches, err := r.CheckFilter(hash); !matches {
+		return lookup{value: dst}, datadir.WithFile(err, t.name)
 	}
 	if wait == readStubOrRemote {
 		if found, isKnown := t.getStub(dst, user, at); isKnown {
 			return found, nil
 		}
 	}
-	t.remote.lookups.Add(1)
-	defer t.remote.lookups.Add(-1)
 	found, err := seekVersion(r, dst, user, at)
 	return found, datadir.WithFile(err, t.name)
 }
@@ -324,40 +246,26 @@ func (t *table) remoteCache() *remote.Cache {
 	return t.db.tiering.cache
 }
 
-// readerIfOpen is like acquireReader, but does no I/O: it returns nil for a remote SSTable whose
+// readerIfOpen is like openReader, but does no I/O: it returns nil for a remote SSTable whose
 // reader is closed. Flushes consult filters, and writers wait for flushes. Repeatedly opening the
 // tails of 18 GB of data stalled writers for a second.
 func (t *table) readerIfOpen() *sstable.Reader {
 	if t.remote == nil {
 		return t.reader
 	}
-	p := &t.db.tiering.readers
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if t.remote.reader != nil {
-		t.remote.users++
-	}
-	return t.remote.reader
+	return t.remote.reader.Load()
 }
 
-// mayContain consults the bloom filter of t. It returns true if the reader is closed.
+// mayContain consults the bloom filter of t. It returns true if that is not in memory.
 func (t *table) mayContain(hash uint64) bool {
 	r := t.readerIfOpen()
-	if r == nil {
-		return true
-	}
-	defer t.releaseReader()
-	return r.MayContain(hash)
+	return r == nil || r.MayContain(hash)
 }
 
 // hasFilter reports whether mayContain can exclude any key.
 func (t *table) hasFilter() bool {
 	r := t.readerIfOpen()
-	if r == nil {
-		return false
-	}
-	defer t.releaseReader()
-	return r.HasFilter()
+	return r != nil && r.HasFilter()
 }
 
 // scanOptions returns the options for reading t sequentially. A remote SSTable gets a large
@@ -372,14 +280,11 @@ func (t *table) scanOptions() sstable.IterOptions {
 
 // newIter returns an iterator over all of t, for compactions and other bulk reads.
 func (t *table) newIter() (*namedIter, error) {
-	r, err := t.acquireReader()
+	r, err := t.openReader()
 	if err != nil {
 		return nil, err
 	}
 	it := &namedIter{name: t.name}
-	if t.remote != nil {
-		it.of = t
-	}
 	it.Init(r, t.scanOptions())
 	return it, nil
 }

@@ -139,7 +139,8 @@ func (t *table) openInBackup() (*sstable.Reader, error) {
 	t.remote.lookups.Add(1)
 	defer t.remote.lookups.Add(-1)
 	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
-	r, err := sstable.NewReader(backupFile{t}, int64(t.meta.Bytes), id, t.db.cache)
+	r, err := sstable.NewReaderWithin(backupFile{t}, int64(t.meta.Bytes), id, t.db.cache,
+		t.db.remoteIndexBytes())
 	return r, datadir.WithFile(err, t.name)
 }
 

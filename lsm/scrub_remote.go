@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/remote"
@@ -26,9 +27,11 @@ func (t *table) fileBytes() int64 {
 // that the object exists.
 func (t *table) verifyRemote(tail io.ReaderAt) (failed []error, err error) {
 	largeBlocks := map[int64]int{} // Failures reads one block at a time
-	fresh, err := t.readerOf(tail, nil, largeBlocks)
+	file := t.remoteFile(tail)
+	file.LargeReads = largeBlocks
+	fresh, err := file.NewReader(t.meta, nil, math.MaxInt64) // reads and verifies the whole tail
 	if err != nil {
-		return nil, err
+		return nil, datadir.WithFile(err, t.name)
 	}
 	defer fresh.Close()
 	if t.sawCorruption.Load() {

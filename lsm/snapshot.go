@@ -177,11 +177,10 @@ func (c changeSearch) inTable(t *table, after sstable.Seq) (bool, error) {
 	if len(ranges) == 0 {
 		return false, nil
 	}
-	r, err := t.acquireReader()
+	r, err := t.openReader()
 	if err != nil {
 		return false, err
 	}
-	defer t.releaseReader()
 	it := r.NewIter(sstable.IterOptions{Lower: ranges[0].Lower, Upper: ranges[len(ranges)-1].Upper})
 	found := hasNewer(it, ranges, after)
 	if err := cmp.Or(it.Err(), it.Close()); err != nil {

@@ -26,8 +26,7 @@ import (
 type tierManager struct {
 	db *DB
 
-	cache   *remote.Cache // nil without Tier.Store
-	readers readerCache
+	cache *remote.Cache // nil without Tier.Store
 
 	owner  atomic.Uint64 // owner ID of the objects that this database writes
 	marker atomic.Uint64 // number of the newest marker object; 0 if none is known yet
@@ -82,7 +81,6 @@ func (tm *tierManager) readWindow() int64 {
 func (tm *tierManager) open() (err error) {
 	tm.held, tm.token = make(map[uint64]struct{}), make(chan struct{}, 1)
 	tm.marked.due = make(chan struct{}, 1)
-	tm.readers.budget = max(tm.db.opts.CacheBytes/4, min(tm.db.opts.bufferBytes(), 16<<20))
 	if tm.db.opts.Tier.Store == nil {
 		return nil
 	}

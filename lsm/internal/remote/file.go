@@ -3,6 +3,7 @@ package remote
 import (
 	"fmt"
 	"io"
+	"math"
 
 	"kvd/lsm/internal/manifest"
 	"kvd/sstable"
@@ -19,9 +20,10 @@ type File struct {
 	LargeReads map[int64]int
 }
 
-// NewReader opens the SSTable that m describes.
-func (f *File) NewReader(m *sstable.Meta, c *sstable.Cache) (*sstable.Reader, error) {
-	r, err := sstable.NewReader(f, int64(m.Bytes), sstable.ID{Num: m.Num, UID: m.UID}, c)
+// NewReader opens the SSTable that m describes. For limit, see sstable.NewReaderWithin.
+func (f *File) NewReader(m *sstable.Meta, c *sstable.Cache, limit int64) (*sstable.Reader, error) {
+	id := sstable.ID{Num: m.Num, UID: m.UID}
+	r, err := sstable.NewReaderWithin(f, int64(m.Bytes), id, c, limit)
 	if err == nil && int64(r.Properties().DataBytes) != f.TailOffset {
 		_ = r.Close()
 		return nil, &sstable.CorruptError{Num: m.Num, Reason: "the local tail file does not " +
@@ -47,7 +49,7 @@ func OpenLocal(f io.ReaderAt, size int64, m *sstable.Meta) (*sstable.Reader, err
 	if m.Away() {
 		cold := &File{Data: unavailableData{manifest.ObjectName(m.Num, m.Object)}, Tail: f,
 			TailOffset: int64(m.Bytes) - size}
-		return cold.NewReader(m, nil)
+		return cold.NewReader(m, nil, math.MaxInt64)
 	}
 	return sstable.NewReader(f, size, sstable.ID{Num: m.Num, UID: m.UID}, nil)
 }
