@@ -1,10 +1,17 @@
 package main
 
 import (
+	"context"
+	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
+	"runtime/debug"
 	"slices"
 	"syscall"
 	"time"
+
+	"golang.org/x/sys/unix"
 
 	"kvd/bench"
 )
@@ -37,6 +44,70 @@ func (s *session) stageLarge(open opener) error {
 		}
 		return s.overwriteLarge(t, dir)
 	})
+}
+
+// stagePaged reads a database that is many times larger than memory. Round 0 loads it instead.
+func (s *session) stagePaged(open opener) error {
+	dir := filepath.Join(s.Dir, "paged")
+	if s.Round == 0 {
+		return s.loadPaged(open, dir)
+	}
+	if err := evictFiles(dir); err != nil {
+		return err
+	}
+	debug.FreeOSMemory()
+	t, err := open(dir, s.base)
+	if err != nil {
+		return fmt.Errorf("open: %w", err)
+	}
+	s.settleLarge(dir)
+	err = s.readLarge(t, dir)
+	s.fact(factRSS, residentMegabytes())
+	return errors.Join(err, t.Close())
+}
+
+// loadOnce runs round 0 of stagePaged for each engine, without a memory limit.
+func (p *plan) loadOnce(ctx context.Context) error {
+	for _, name := range p.engines {
+		c := p.config
+		c.Engine, c.Dir, c.Limit = name, filepath.Join(p.Dir, name), 0
+		progressf("%-10s loading", name)
+		if _, err := runSession(ctx, c, func(record) {}); err != nil {
+			return fmt.Errorf("load %s: %w", name, err)
+		}
+	}
+	return nil
+}
+
+// loadPaged writes all keys in ascending order, which needs little compaction. It then writes a
+// random 1% of them again, so that a read has to consult the upper levels too.
+func (s *session) loadPaged(open opener, dir string) error {
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		return err
+	}
+	t, err := open(dir, s.base)
+	if err != nil {
+		return err
+	}
+	if err = s.rest(t, s.ascending(), 1, 0); err == nil {
+		err = s.rest(t, s.shuffled(), 1, s.keys-s.keys/100)
+	}
+	s.settleLarge(dir)
+	return errors.Join(err, t.Close())
+}
+
+// evictFiles removes the files in dir from the page cache. The pages that an earlier round has read
+// would not count toward the memory limit of this one.
+func evictFiles(dir string) (failed error) {
+	syscall.Sync()
+	walk(dir, func(path string, _ os.FileInfo) {
+		f, err := os.Open(path)
+		if err == nil {
+			err = errors.Join(unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED), f.Close())
+		}
+		failed = errors.Join(failed, err)
+	})
+	return failed
 }
 
 // loadLarge puts every key in random order and waits for background work to finish.

@@ -67,6 +67,8 @@ func parse(args []string) (plan, error) {
 	f.DurationVar(&p.Cap, "cap", 0,
 		"a row that runs by count is cut off after this (default 10s, with --large 24h)")
 	f.BoolVar(&p.Large, "large", false, "run only the larger-than-memory rows")
+	f.BoolVar(&p.Paged, "paged", false,
+		"run only the larger-than-memory reads, with filters and indexes within --cache")
 	f.Int64Var(&limitMB, "limit", 0, "memory of each engine with its page cache, MiB (0: any)")
 	f.DurationVar(&p.Sustain, "sustain", 10*time.Minute, "duration of the row large-overwrite")
 	f.Int64Var(&dataMB, "data", 4096, "uncompressed data of the sustained and raftlog rows, MiB")
@@ -87,6 +89,7 @@ func parse(args []string) (plan, error) {
 	p.CacheBytes, p.MemtableBytes, p.Pretouch = cacheMB<<20, memtableMB<<20, pretouchGB<<30
 	p.Limit = limitMB << 20
 	p.DataBytes = dataMB << 20
+	p.Large = p.Large || p.Paged
 	if p.Large || p.Limit > 0 {
 		p.Pretouch = 0 // the page cache would reclaim the touched memory anyway
 	}
@@ -131,6 +134,9 @@ func (p *plan) check() error {
 		if _, err := engineNamed(n); err != nil {
 			return err
 		}
+		if p.Paged && n != "kvd" && n != "rocksdb" {
+			return errors.New("--paged needs --engines with only kvd, rocksdb or both")
+		}
 	}
 	known := false
 	for _, r := range p.rows() {
@@ -163,6 +169,11 @@ func run(ctx context.Context, p plan) error {
 	d, err := newData(p.config)
 	if err != nil {
 		return err
+	}
+	if p.Paged {
+		if err := p.loadOnce(ctx); err != nil {
+			return err
+		}
 	}
 	r := report{Machine: describe(d), Config: p.config, Rounds: p.rounds, Engines: p.engines}
 	failures := p.rotate(ctx, &r)
@@ -211,7 +222,9 @@ func (p *plan) rotate(ctx context.Context, r *report) (failures []error) {
 				failures = append(failures, err)
 			}
 			r.Measured = append(r.Measured, m)
-			failures = append(failures, os.RemoveAll(c.Dir))
+			if !p.Paged || c.Round == p.rounds {
+				failures = append(failures, os.RemoveAll(c.Dir))
+			}
 		}
 	}
 	return failures

@@ -56,6 +56,14 @@ func TestEngines(t *testing.T) {
 	}
 }
 
+func TestPagedRoundsShareOneLoad(t *testing.T) {
+	p := plan{config: tiny(t, ours), engines: []string{ours}, rounds: 2}
+	p.Large, p.Paged, p.Round = true, true, 0
+	if err := run(t.Context(), p); err != nil { // every read must find its key
+		t.Fatal(err)
+	}
+}
+
 // An engine may silently ignore options, and two columns would then measure the same thing.
 func TestPeersSeparateValues(t *testing.T) {
 	for _, e := range engines() {

@@ -70,6 +70,9 @@ func (c *config) rows() []row {
 			{rowLargeRead64, "large: readrandom, 64 readers", false},
 			{rowLargeMultiGet, "large: MultiGet of 64 keys, 1 reader (keys)", false},
 		}
+		if c.Paged {
+			return lines
+		}
 		load := settledLines(rowLargeLoad, "large: fillrandom")
 		return slices.Concat(load, lines, overwriteLines())
 	}

@@ -26,6 +26,7 @@ type config struct {
 	Seed           uint64
 	Pretouch       int64 // if nonzero, only touch this many bytes and run no engine
 	Large          bool  // run the larger-than-memory rows instead of the usual ones
+	Paged          bool  // with Large: see settings.PagedIndexes, and stagePaged
 	Sustain        time.Duration
 	Pace           float64       // writes per second of a paced writer
 	Limit          int64         // bytes of memory a session may use; 0: no limit
@@ -57,7 +58,7 @@ func newSession(c config) (*session, error) {
 	s.base = settings{
 		Class: e.loadClass(), CacheBytes: c.CacheBytes, MemtableBytes: c.MemtableBytes, Writers: 1,
 		ValueBytes: c.ValueBytes, SeparateValues: e.separatesValues,
-		RocksDBOptions: c.RocksDBOptions,
+		RocksDBOptions: c.RocksDBOptions, PagedIndexes: c.Paged,
 	}
 	return s, nil
 }
@@ -112,6 +113,9 @@ func runStore(s *session, open opener) error {
 	}
 	if s.Large {
 		stages = []func(opener) error{s.stageLarge}
+	}
+	if s.Paged {
+		stages = []func(opener) error{s.stagePaged}
 	}
 	for _, stage := range stages {
 		debug.FreeOSMemory() // do not charge this stage for earlier ones

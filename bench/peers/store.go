@@ -32,6 +32,7 @@ type settings struct {
 	Transactions   bool   // detect conflicts, for engines that can switch that off
 	ValueBytes     int    // size of every value
 	SeparateValues bool   // separate large values; in peers, those of at least minBlobBytes
+	PagedIndexes   bool   // filters and indexes are read in pieces, and count toward CacheBytes
 	RocksDBOptions string // overrides the tuning of RocksDB
 }
 

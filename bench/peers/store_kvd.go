@@ -31,9 +31,14 @@ type kvdStore struct {
 }
 
 func openKVD(dir string, o settings) (store, error) {
+	var indexBytes int64
+	if o.PagedIndexes {
+		indexBytes = o.CacheBytes / 8
+	}
 	db, err := lsm.Open(dir, lsm.Options{
 		MemtableBytes:    o.MemtableBytes,
-		CacheBytes:       o.CacheBytes,
+		CacheBytes:       o.CacheBytes - indexBytes,
+		IndexBytes:       indexBytes,
 		BlockBytes:       4096,
 		FilterBitsPerKey: 10,
 		SeparateValues:   o.SeparateValues,

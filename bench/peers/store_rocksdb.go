@@ -80,6 +80,14 @@ type rocksdbStore struct {
 // usesBlobFiles reports whether the values are large enough to be separated.
 func usesBlobFiles(o settings) bool { return o.SeparateValues && o.ValueBytes >= minBlobBytes }
 
+// partitionedOptions select partitioned indexes and filters in the block cache. They also omit the
+// filters of the last level and delta-encode the index, so that as much as possible is cached.
+const partitionedOptions = "optimize_filters_for_hits=true;block_based_table_factory={" +
+	"index_type=kTwoLevelIndexSearch;partition_filters=true;metadata_block_size=4096;" +
+	"cache_index_and_filter_blocks=true;cache_index_and_filter_blocks_with_high_priority=true;" +
+	"pin_top_level_index_and_filter=true;pin_l0_filter_and_index_blocks_in_cache=true;" +
+	"index_block_restart_interval=16};"
+
 // rocksdbOptions returns an options string. Files and levels are sized as in RocksDB's
 // tools/run_blob_bench.sh. Three background jobs are one flush and two compactions.
 func rocksdbOptions(o settings) string {
@@ -91,6 +99,9 @@ func rocksdbOptions(o settings) string {
 		text += "manual_wal_flush=true;"
 	case synced: // an unsynced WAL is better deleted, because it may then never reach the disk
 		text += "recycle_log_file_num=1;"
+	}
+	if o.PagedIndexes {
+		text += partitionedOptions
 	}
 	tableBytes := o.MemtableBytes
 	if usesBlobFiles(o) {
