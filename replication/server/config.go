@@ -87,7 +87,8 @@ type Config struct {
 	// Memory is the memory of the node in bytes, at least MinMemory. It bounds the memory for
 	// requests, and sets the defaults of Engine.MemtableBytes and Engine.CacheBytes: see
 	// [Config.MemoryPlan]. Zero means the limit of the process's cgroup, or else the machine's
-	// memory. Go's memory limit (debug.SetMemoryLimit) is left to the program.
+	// memory, and then the block cache defaults to at most 64 MiB. Go's memory limit
+	// (debug.SetMemoryLimit) is left to the program.
 	Memory int64
 	// Engine configures the storage engine. Engine.Logger defaults to Logger. The server sets
 	// Engine.Ballast and Engine.RejectWhenStalled, and on a member also Engine.Tier.Upper and

@@ -12,8 +12,13 @@ const (
 	MinMemory = 128 << 20
 	// minHeapBytes is the least memory that a node needs besides its memtables and block cache.
 	minHeapBytes = 96 << 20
-	// defaultEngineBytes is the largest default size of a memtable and of the block cache.
+	// defaultEngineBytes is the engine's own default for a memtable and for the block cache. Larger
+	// memtables would lengthen the recovery after a crash.
 	defaultEngineBytes = 64 << 20
+	// ampleRequestBytes is a budget that admits the largest request: a batch that replaces 1,000
+	// values of 2 MiB, for which half of the budget is available.
+	ampleRequestBytes = 4 << 30
+	mib               = 1 << 20
 )
 
 // MemoryPlan says how a node divides its memory.
@@ -29,19 +34,47 @@ type MemoryPlan struct {
 
 // MemoryPlan returns how a node with this configuration divides its memory.
 func (c Config) MemoryPlan() MemoryPlan {
-	return planMemory(cmp.Or(c.Memory, max(procs.MemoryLimit(), MinMemory)), c.Engine)
+	if c.Memory == 0 { // the program that embeds the node may need most of the process's memory
+		return planMemory(max(procs.MemoryLimit(), MinMemory), c.Engine)
+	}
+	return planMemory(c.Memory, c.Engine).withLargerEngine(c.Engine)
 }
 
 // planMemory divides total bytes. Sizes that engine sets are kept, even if they do not fit.
 func planMemory(total int64, engine lsm.Options) MemoryPlan {
-	const mib = 1 << 20
 	p := MemoryPlan{Total: total}
 	p.Memtable = cmp.Or(engine.MemtableBytes, min(total/32/mib*mib, defaultEngineBytes))
 	p.Cache = max(cmp.Or(engine.CacheBytes, min(total/16/mib*mib, defaultEngineBytes)), 0)
-	p.Engine = 5*(p.Memtable+p.Memtable/8) + p.Cache // see lsm.Options.MemtableBytes
+	p.Engine = p.engineBytes()
 	// Oversized memtables rarely fill, and must not leave a large machine the smallest budget.
 	p.Requests = max(total-p.Engine, total/4, minHeapBytes) / 5 * 2
 	return p
+}
+
+// engineBytes returns the memory of the memtables and the cache; see lsm.Options.MemtableBytes.
+func (p MemoryPlan) engineBytes() int64 { return 5*(p.Memtable+p.Memtable/8) + p.Cache }
+
+// withLargerEngine gives the memory that requests do not need to the memtables and then to the
+// block cache, unless engine sets their sizes. The cache gets at most a quarter of the total,
+// because the page cache holds the same blocks compressed, and can be reclaimed.
+func (p MemoryPlan) withLargerEngine(engine lsm.Options) MemoryPlan {
+	if engine.MemtableBytes == 0 {
+		p.Memtable = min(p.Memtable+p.spareBytes(engine)*8/45/mib*mib, defaultEngineBytes)
+	}
+	if engine.CacheBytes == 0 {
+		p.Requests = min(p.Requests, max(ampleRequestBytes, p.Total/8))
+		p.Cache = min(p.Cache+p.spareBytes(engine), p.Total/4) / mib * mib
+	}
+	p.Engine = p.engineBytes()
+	return p
+}
+
+// spareBytes returns the memory that remains while the engine, the filters and indexes, and the
+// requests with their garbage are all at their limits.
+func (p MemoryPlan) spareBytes(engine lsm.Options) int64 {
+	system := 12*mib + p.Total/16 // the program's code, socket buffers and dirty pages
+	indexes := max(engine.IndexBytes, indexBytes(p.Total))
+	return max(p.Total-p.engineBytes()-max(p.Requests/2*3+indexes+system, minHeapBytes), 0)
 }
 
 // indexBytes returns the default limit on the filters and indexes in memory.

@@ -9,16 +9,22 @@ import (
 )
 
 func TestMemoryPlan(t *testing.T) {
-	const mib = 1 << 20
 	for total := int64(MinMemory); total < 1<<40; total += total / 7 {
 		p := Config{Memory: total}.MemoryPlan()
 		// The largest value and its copies must fit the share of large requests.
-		if !p.Fits() || p.Requests/4*3 < 3*lsm.MaxValueBytes || p.Engine+2*p.Requests > total {
+		if !p.Fits() || p.Requests/4*3 < 3*lsm.MaxValueBytes || p.Engine+p.Requests/2*3+indexBytes(total) > total/16*15 {
 			t.Errorf("%+v", p)
 		}
-		if total >= 2<<30 && (p.Memtable != 64*mib || p.Cache != 64*mib) {
-			t.Errorf("a large node does not have the engine's defaults: %+v", p)
+		if total >= 256*mib && p.Memtable < min(total/24, 64*mib) || total >= 4<<30 && p.Cache < total/8 {
+			t.Errorf("the engine does not get the spare memory: %+v", p)
 		}
+		// A request that a released version has admitted must still fit.
+		if before := planMemory(total, lsm.Options{}); p.Requests < min(before.Requests, ampleRequestBytes) {
+			t.Errorf("%+v has less memory for requests than %+v", p, before)
+		}
+	}
+	if p := (Config{}).MemoryPlan(); p.Cache > 64*mib {
+		t.Errorf("an embedded node takes memory that it was not given: %+v", p)
 	}
 	if p := planMemory(16<<30, lsm.Options{MemtableBytes: 4 << 30}); p.Requests < 1<<30 {
 		t.Errorf("with oversized memtables: %+v", p)

@@ -33,6 +33,7 @@ type nodeDaemon struct {
 
 // serve runs a node until ctx is canceled or the node stops.
 func serve(ctx context.Context, env *cli.Env, s serveSettings, log *slog.Logger) (err error) {
+	s.Memory = ownedMemory(s.Config)
 	d := &nodeDaemon{env: env, s: &s, log: log}
 	if d.resources, err = newResources(s.Config, log); err != nil {
 		return err

@@ -52,6 +52,15 @@ func newResources(c server.Config, log *slog.Logger) (*resources, error) {
 	return r, nil
 }
 
+// ownedMemory returns the server.Config.Memory of a node that has its process to itself. It stays 0
+// if the sizes that the operator has set exceed the detected limit, which causes only a warning.
+func ownedMemory(c server.Config) int64 {
+	if p := c.MemoryPlan(); c.Memory == 0 && p.Fits() && p.Total <= procs.MemoryLimit() {
+		return p.Total
+	}
+	return c.Memory
+}
+
 // connectionLimit returns how many TCP connections a node accepts on all ports together. The
 // engine's SSTables get a quarter of the descriptors first (see lsm.Options.MaxOpenFiles), and the
 // rest of the engine, the peers and object stores get a further share.
