@@ -115,3 +115,14 @@ func Rest(worked time.Duration, pressure float64) time.Duration {
 	}
 	return procs.GarbageCompactionShare.Pause(min(worked, maxCountedWork))
 }
+
+// urgentPressure is the pressure from which compaction does not yield to requests. The margin to
+// slowdownPressure lets it catch up before writes are delayed.
+const urgentPressure = 0.75 * slowdownPressure
+
+// Deferrable returns the part of a compaction's working time for which it yields to requests. That
+// part falls continuously with the pressure, so that under steady writes compaction settles at the
+// rate that they need, instead of alternating between pauses and full speed.
+func Deferrable(worked time.Duration, pressure float64) time.Duration {
+	return time.Duration(float64(worked) * max(1-pressure/urgentPressure, 0))
+}

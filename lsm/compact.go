@@ -28,9 +28,10 @@ const (
 	compactRetryMax = 10 * time.Second
 )
 
-// compactor schedules and runs compactions. Its fields other than db are guarded by DB.mu.
+// compactor schedules and runs compactions. The fields after yield are guarded by DB.mu.
 type compactor struct {
-	db *DB
+	db    *DB
+	yield atomic.Pointer[func(context.Context, time.Duration)] // see DB.SetCompactionYield
 
 	picker *compaction.Picker
 	// requested is set by requestCompaction, and nil if there is no request.

@@ -2,27 +2,58 @@ package lsm
 
 import (
 	"context"
+	"math"
 	"sync/atomic"
 	"time"
 
 	"kvd/compaction"
 )
 
-// throttleFor returns the function that pauses an optional compaction: one that only reclaims space
-// or splits an SSTable, and an idle compaction while there are requests. It returns nil for other
-// compactions. Without pauses, requests would wait for a processor: for tens of milliseconds when a
-// million values have expired at once.
+// SetCompactionYield makes all background compactions yield to the requests of a server. Between
+// their steps they call yield, concurrently, with the working time for which it may make them wait.
+// They do not call it if writes are about to be delayed, or if a caller may be waiting for them.
+//
+// It is meant for the kvd server; programs that embed the engine do not need it.
+func (db *DB) SetCompactionYield(yield func(ctx context.Context, worked time.Duration)) {
+	db.compactor.yield.Store(&yield)
+}
+
+// throttleFor returns the function that pauses a compaction between its steps, or nil.
 func (cp *compactor) throttleFor(ctx context.Context, m *compactionRun) func(worked time.Duration) {
-	if m.unread == nil && (!m.background || !m.Idle && m.Reason != compaction.Garbage) {
+	if !m.background && m.unread == nil {
 		return nil
+	}
+	fixed := cp.fixedThrottleFor(ctx, m)
+	return func(worked time.Duration) {
+		yield := cp.yield.Load() // the first compaction may begin before the server
+		if yield == nil {
+			fixed(worked)
+			return
+		}
+		cp.db.pace.refresh()
+		if worked = compaction.Deferrable(worked, cp.urgency()); worked > 0 {
+			began := time.Now()
+			(*yield)(ctx, worked)
+			m.paused.Add(int64(time.Since(began)))
+		}
+	}
+}
+
+// fixedThrottleFor is throttleFor where the latency of requests is unknown. It pauses only optional
+// compactions: one that reclaims space or splits an SSTable, and an idle compaction while there are
+// requests. Without pauses, requests would wait for a processor: for tens of milliseconds when a
+// million values have expired at once.
+func (cp *compactor) fixedThrottleFor(ctx context.Context, m *compactionRun) func(time.Duration) {
+	if m.unread == nil && !m.Idle && m.Reason != compaction.Garbage {
+		return func(time.Duration) {}
 	}
 	requests := newActivity(cp.db)
 	return func(worked time.Duration) {
 		if m.Idle && m.unread == nil && !requests.isRecent() {
 			return
 		}
-		pause := cp.throttlePause(worked)
-		if pause == 0 || cp.db.disk.isTight() {
+		pause := compaction.Rest(worked, cp.urgency())
+		if pause == 0 {
 			return
 		}
 		m.paused.Add(int64(pause))
@@ -66,15 +97,18 @@ func (a *activity) isRecent() bool {
 	return int64(now) < a.until.Load()
 }
 
-// throttlePause returns how long to pause after working for the given time. It returns 0 if a
-// caller may be waiting for the compaction, for its SSTables or for disk space.
-func (cp *compactor) throttlePause(worked time.Duration) time.Duration {
+// urgency returns the write pressure. It returns infinity if a caller may be waiting for a
+// compaction, for its SSTables or for disk space.
+func (cp *compactor) urgency() float64 {
+	if cp.db.disk.isTight() {
+		return math.Inf(1)
+	}
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
 	if cp.db.closing || cp.db.activeCalls > 0 || cp.requested != nil ||
 		cp.db.failure.Load() != nil ||
 		cp.db.tiering.marked.round != nil {
-		return 0
+		return math.Inf(1)
 	}
-	return compaction.Rest(worked, cp.db.pace.pressure)
+	return cp.db.pace.pressure
 }

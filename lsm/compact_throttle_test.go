@@ -108,7 +108,10 @@ func TestUnthrottledCompactions(t *testing.T) {
 		{Job: compaction.Job{Reason: "level 0"}, background: true},
 		{Job: compaction.Job{Reason: compaction.Garbage}}, // by Compact
 	} {
-		if db.compactor.throttleFor(t.Context(), m) != nil {
+		if rest := db.compactor.throttleFor(t.Context(), m); rest != nil {
+			rest(time.Hour)
+		}
+		if m.paused.Load() > 0 {
 			t.Errorf("%v rests, looped: %v", m.Job, m.background)
 		}
 	}
@@ -122,4 +125,35 @@ func TestUnthrottledCompactions(t *testing.T) {
 	if db.compactor.throttleFor(t.Context(), m)(time.Hour); m.paused.Load() > 0 {
 		t.Error("a merge rests while the disk is nearly full")
 	}
+}
+
+// Under a server, a compaction that is due yields too, but less and less as a write delay approaches.
+func TestCompactionYieldsUntilWritesWouldBeDelayed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
+		defer db.Close()
+		synctest.Wait()
+		m := &compactionRun{Job: compaction.Job{Reason: "level 0"}, background: true}
+		rest := db.compactor.throttleFor(t.Context(), m)
+		var deferred time.Duration
+		db.SetCompactionYield(func(_ context.Context, worked time.Duration) { deferred = worked })
+		previous := time.Millisecond
+		for pressure := 0.0; pressure < 2; pressure += 0.05 {
+			db.mu.Lock()
+			db.pace.pressure = pressure
+			db.mu.Unlock()
+			deferred = 0
+			rest(time.Millisecond)
+			isNearDelay := compaction.Delay(pressure+0.1, 1<<20, 0) > 0
+			if deferred > previous || deferred < previous-time.Millisecond/5 || isNearDelay && deferred > 0 {
+				t.Errorf("at pressure %.2f, it yields for %v of 1ms, after %v", pressure, deferred, previous)
+			}
+			previous = deferred
+		}
+		// No writer updates the pressure after a load.
+		time.Sleep(2 * paceUpdateInterval)
+		if rest(time.Millisecond); deferred != time.Millisecond {
+			t.Errorf("after the backlog has gone, it yields for %v of 1ms", deferred)
+		}
+	})
 }

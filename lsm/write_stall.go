@@ -63,14 +63,8 @@ func (pc *pacer) wait(ctx context.Context, bytes int) error {
 	if pc.db.disk.State().Full != nil {
 		return nil // compactions may be unable to catch up until these deletes have freed space
 	}
+	pc.refresh()
 	now := int64(time.Since(pc.epoch))
-	then := pc.lastUpdate.Load()
-	if now-then > int64(paceUpdateInterval) && pc.lastUpdate.CompareAndSwap(then, now) {
-		pc.db.mu.Lock()
-		pc.updateLocked()
-		pc.db.mu.Unlock()
-		now = int64(time.Since(pc.epoch))
-	}
 	rate := math.Float64frombits(pc.nanosPerByte.Load())
 	share := min(int64(rate*float64(bytes)), int64(maxCommitDelay))
 	deadline, limited := ctx.Deadline()
@@ -102,6 +96,16 @@ func (pc *pacer) wait(ctx context.Context, bytes int) error {
 		pc.waited.Add(int64(step))
 	}
 	return nil
+}
+
+// refresh calls updateLocked, at most once in paceUpdateInterval.
+func (pc *pacer) refresh() {
+	now, then := int64(time.Since(pc.epoch)), pc.lastUpdate.Load()
+	if now-then > int64(paceUpdateInterval) && pc.lastUpdate.CompareAndSwap(then, now) {
+		pc.db.mu.Lock()
+		pc.updateLocked()
+		pc.db.mu.Unlock()
+	}
 }
 
 // updateLocked recomputes the delay and the number of compaction workers from the state of the

@@ -1,5 +1,5 @@
-// Package background schedules the background work of a node: partition transfers, repair, expiry
-// and tombstone garbage collection.
+// Package background schedules the background work of a node: partition transfers, repair, expiry,
+// tombstone garbage collection and compaction.
 //
 // Two mechanisms protect client requests. Work runs in short time slices, between which the process
 // polls the network, so that a request waits for at most one slice ([Task.Yield]). And each [Class]

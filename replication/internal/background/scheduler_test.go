@@ -165,3 +165,38 @@ func TestSlicesGrowOnlyUnderStarvation(t *testing.T) {
 		}
 	}
 }
+
+// Compaction runs at full speed on an idle node, and falls to the minimum share if it delays requests.
+func TestCompactionYieldsToSlowRequests(t *testing.T) {
+	for isBusy, want := range map[bool]float64{false: 1, true: minShare} {
+		synctest.Test(t, func(t *testing.T) {
+			var times stats.RequestTimes
+			var recent time.Duration // work since the last sample
+			s := New(Sources{Requests: func() stats.RequestTimes {
+				latency := ms
+				if recent > 20*ms {
+					latency = 50 * ms
+				}
+				if isBusy {
+					times[stats.IndexOf(latency)] += 500
+				}
+				recent = 0
+				return times
+			}})
+			defer s.poller.close()
+			const step, period = ms / 2, 4 * time.Second
+			run := func() (worked time.Duration) {
+				for began := time.Now(); time.Since(began) < period; worked += step {
+					time.Sleep(step)
+					recent += step
+					s.YieldCompaction(t.Context(), step)
+				}
+				return worked
+			}
+			run()
+			if share := float64(run()) / float64(period); share < 0.8*want || share > 1.2*want {
+				t.Errorf("with requests: %v; share %.3f, want %.3f", isBusy, share, want)
+			}
+		})
+	}
+}

@@ -14,6 +14,9 @@ const (
 	// longer slice, up to the 10 ms after which Go would preempt it.
 	starvedPoll = 2 * time.Millisecond
 	maxSlice    = 10 * time.Millisecond
+	// maxCompactionWait bounds the delay of a write or an ingestion that begins to need a
+	// compaction during a pause.
+	maxCompactionWait = 50 * time.Millisecond
 )
 
 // Task is background work on one goroutine. It is not safe for concurrent use.
@@ -53,21 +56,35 @@ func (t *Task) endSlice(now time.Time) { t.scheduler.charge(t.class, now, now.Su
 // have already arrived.
 func (t *Task) beginSlice() {
 	wait, guaranteed := t.scheduler.admit(t.class, time.Now())
-	for wait > 0 && t.sleep(wait) {
+	for wait > 0 && sleep(t.ctx, wait) {
 		wait, guaranteed = t.scheduler.admit(t.class, time.Now())
 	}
 	t.slice = sliceAfter(t.scheduler.poller.await(), guaranteed)
 	t.began = time.Now()
 }
 
-// sleep returns false if the task's context has ended.
-func (t *Task) sleep(d time.Duration) bool {
+// YieldCompaction is Task.Yield for a compaction that has worked for the given time; see
+// lsm.DB.SetCompactionYield. It waits only once, so that the engine can check again whether the
+// compaction has become urgent.
+func (s *Scheduler) YieldCompaction(ctx context.Context, worked time.Duration) {
+	now := time.Now()
+	s.account(Compaction, now, min(worked, maxCharge))
+	switch wait, guaranteed := s.admit(Compaction, now); {
+	case wait > 0:
+		sleep(ctx, min(wait, maxCompactionWait))
+	case guaranteed > 0:
+		s.poller.await()
+	}
+}
+
+// sleep returns false if ctx has ended.
+func sleep(ctx context.Context, d time.Duration) bool {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
 	case <-timer.C:
 		return true
-	case <-t.ctx.Done():
+	case <-ctx.Done():
 		return false
 	}
 }

@@ -63,6 +63,9 @@ func Open(db *lsm.DB, o Options) *Store {
 	}
 	s.background = background.New(
 		background.Sources{Requests: o.Requests, Transfers: s.throttle.Transfers})
+	if o.Requests != nil {
+		db.SetCompactionYield(s.background.YieldCompaction)
+	}
 	if s.isObjects {
 		s.conversion.load(db)
 		s.versions.load(db)
