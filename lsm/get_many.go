@@ -1,6 +1,8 @@
 package lsm
 
 import (
+	"slices"
+
 	"golang.org/x/sync/errgroup"
 
 	"kvd/sstable"
@@ -21,6 +23,32 @@ func (db *DB) MultiGet(keys [][]byte) ([][]byte, error) {
 func (s *Snapshot) MultiGet(keys [][]byte) ([][]byte, error) {
 	g := multiGet{db: s.db, keys: keys}
 	return g.run(s)
+}
+
+// Prefetch reads the blocks of keys into the block cache, and overlaps the reads as MultiGet does.
+// It skips values of more than limit bytes and those in an object store. It ignores errors, which a
+// later read of the key reports.
+//
+// It is meant for the kvd server; programs that embed the engine do not need it.
+func (db *DB) Prefetch(keys [][]byte, limit int) {
+	buffer := discardedValues.Get().(*[]byte)
+	defer discardedValues.Put(buffer)
+	read := func(key []byte, wait readTier) error {
+		value, err := db.get((*buffer)[:0], key, wait, limit)
+		*buffer = value
+		return err
+	}
+	for window := range slices.Chunk(keys, multiGetWindow) {
+		started := make([][]byte, 0, multiGetWindow)
+		for _, key := range window {
+			if read(key, readStart) == sstable.ErrNotCached {
+				started = append(started, key)
+			}
+		}
+		for _, key := range started {
+			_ = read(key, readLocal)
+		}
+	}
 }
 
 const (

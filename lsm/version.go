@@ -57,7 +57,7 @@ func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier
 	case wait == readCached:
 		return dst, 0, 0, false, sstable.ErrNotCached
 	case wait == readStart && t.remote == nil:
-		value, kind, seq, ok, err = t.reader.StartGet(dst, user, hash, at)
+		value, kind, seq, ok, err = t.reader.StartGet(dst, user, hash, at, limit)
 	case wait == readBackground && t.remote == nil:
 		value, kind, seq, ok, err = t.reader.BackgroundGet(dst, user, hash, at)
 	case wait < readRemote && t.remote == nil:

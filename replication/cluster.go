@@ -83,6 +83,7 @@ type Cluster struct {
 	synced  [3]*syncer // by durability
 	control controlQueue
 
+	uncached    chan []*Work // batches that need the disk
 	workMemory  workMemory
 	background  *background.Scheduler
 	checkpoints atomic.Pointer[checkpoint.Service] // see BackupCheckpoints
@@ -166,7 +167,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 		id: id, born: time.Now(), gone: make(chan error, 1),
 		work: make(chan *Work, workQueue), bulk: make(chan *Work, workQueue),
 		wake: make(chan struct{}, 1), ended: make(chan struct{}),
-		control: make(controlQueue, controlQueueLength),
+		control: make(controlQueue, controlQueueLength), uncached: make(chan []*Work, uncachedQueue),
 	}
 	c.followed.members = place.Members
 	c.core = core.New(Config{Self: o.Self, Placement: place, Cluster: c.id,
@@ -182,6 +183,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	c.mu = &c.core.Mutex
 	c.invocations.init()
 	c.background = c.newScheduler()
+	db.SetCompactionYield(c.background.YieldCompaction)
 	c.node.cluster, c.node.health, c.node.users = c.Ring, c.health, memberUsers{c}
 	c.node.caches = c.core.Caches
 	for d := range c.synced {
@@ -232,6 +234,7 @@ func (c *Cluster) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	for range workers {
 		wg.Go(func() { c.workLoop(ctx, c.work) })
+		wg.Go(func() { c.readLoop(ctx) })
 	}
 	for range bulkWorkers {
 		wg.Go(func() { c.workLoop(ctx, c.bulk) })

@@ -23,6 +23,7 @@ type stepping struct {
 	tokens   []uint64
 	answered []answeredCall
 	unsynced []*Work // visible, but not yet durable
+	uncached []*Work // used only within execute
 }
 
 func (c *Cluster) newStepping() *stepping {
@@ -169,10 +170,17 @@ func (c *Cluster) execute(s *stepping, effects []Effect) {
 		case EffectWork:
 			if sync, done := c.replica.TryDo(e.Work); done {
 				s.executed(e.Work, sync)
+			} else if staysInBatch(e.Work) {
+				s.uncached = append(s.uncached, e.Work)
 			} else {
 				c.enqueue(e.Work)
 			}
 		}
+	}
+	if len(s.uncached) > 0 {
+		c.enqueueUncached(s.uncached)
+		clear(s.uncached)
+		s.uncached = s.uncached[:0]
 	}
 }
 

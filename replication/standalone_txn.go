@@ -31,12 +31,18 @@ var ErrWouldBlock = standalone.ErrWouldBlock
 
 // View runs fn as a read-only transaction. Each key is read independently, not from a snapshot.
 // View returns when all the data that was read is durable.
-func (n *Node) View(fn func(t *Txn)) error {
+func (n *Node) View(fn func(t *Txn)) error { return n.view(n.store.View, fn) }
+
+// ViewBatch is like View, but overlaps the disk reads of several keys. It may call fn several
+// times; only the results of the last call are valid.
+func (n *Node) ViewBatch(fn func(t *Txn)) error { return n.view(n.store.ViewBatch, fn) }
+
+func (n *Node) view(run func(time.Time, func(*Txn)) error, fn func(t *Txn)) error {
 	if err := n.checkTransaction(); err != nil {
 		return err
 	}
 	start := time.Now()
-	err := n.store.View(start, fn)
+	err := run(start, fn)
 	n.ops[wire.KindGet].Record(time.Since(start), err == nil)
 	return err
 }

@@ -239,11 +239,11 @@ func (r *Reader) TryGet(dst, user []byte, hash uint64, at Seq) (
 
 // StartGet is like TryGet, but also uses the operating system's page cache. Before it returns
 // ErrNotCached, it starts to read the block if the file supports that, so that several calls of
-// StartGet followed by calls of Get overlap their disk reads.
-func (r *Reader) StartGet(dst, user []byte, hash uint64, at Seq) (
+// StartGet followed by calls of Get overlap their disk reads. For limit, see GetAtMost.
+func (r *Reader) StartGet(dst, user []byte, hash uint64, at Seq, limit int) (
 	val []byte, kind Kind, seq Seq, ok bool, err error,
 ) {
-	return r.get(dst, user, hash, at, readStart, NoLimit)
+	return r.get(dst, user, hash, at, readStart, limit)
 }
 
 // BackgroundGet is like Get, but Cache.Lookups does not count it as a request.

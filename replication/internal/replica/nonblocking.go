@@ -20,6 +20,7 @@ var errWouldWait = errors.New("the storage operation would block")
 // and small writes that wait for neither the partition lock nor the engine. For any other work it
 // does nothing, and done is false.
 func (r *Replica) TryDo(w *Work) (sync, done bool) {
+	w.isUncached = false
 	if r.refuseIfStalled(w) {
 		return false, true
 	}
@@ -40,6 +41,25 @@ func (r *Replica) TryDo(w *Work) (sync, done bool) {
 	sync = r.Do(w)
 	w.noWait = false
 	return sync, w.Result.Err != errWouldWait
+}
+
+// IsUncached reports whether TryDo has declined w because it could not read an object from memory.
+func IsUncached(w *Work) bool { return w.isUncached }
+
+// Prefetch reads the small objects of all Work from the local disk into the cache, with overlapping
+// reads. TryDo then usually succeeds.
+func Prefetch(db *lsm.DB, all []*Work) {
+	const usualKeyBytes = 64
+	names := make([][]byte, 0, len(all))
+	buffer := make([]byte, 0, len(all)*usualKeyBytes)
+	for _, w := range all {
+		for i := range w.NumKeys() {
+			at := len(buffer)
+			buffer = AppendDataKey(buffer, w.Part, w.KeyAt(i).Key)
+			names = append(names, buffer[at:])
+		}
+	}
+	db.Prefetch(names, MaxInlineBytes)
 }
 
 // DoSmall is like Replica.Do, unless w reads or writes large objects. It then does nothing, and
@@ -200,6 +220,7 @@ func (st *objectStore) tryGet(w *Work, key []byte) ([]byte, error) {
 	name := AppendDataKey(w.scratch.alloc(DataHeadBytes+len(key)), w.Part, key)
 	data, done, err := w.scratch.tryGet(st.store, name)
 	if !done {
+		w.isUncached = true
 		return nil, errWouldWait
 	}
 	return data, err

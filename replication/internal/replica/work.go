@@ -128,6 +128,7 @@ type Work struct {
 	OnlyDigest bool // read: the Result needs no object
 	IsReverse  bool // scan: in descending order
 	noWait     bool // see Replica.TryDo
+	isUncached bool // see IsUncached
 	onlySmall  bool // see DoSmall
 	useStubs   bool // see writer.withStubs and acceptor.respondWithStubs
 	unsynced   bool // its keys are in writer.unsynced

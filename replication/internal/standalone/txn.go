@@ -168,7 +168,7 @@ func (t *Txn) Get(key []byte) Held {
 	} else {
 		var done bool
 		limit := kv.MaxBatchBytes
-		if t.noWait {
+		if t.noWait || !t.ordered {
 			limit = maxNoWaitValueBytes
 		}
 		t.buf, done, err = t.s.db.TryGetAtMost(withKey, storageKey, limit)
@@ -386,6 +386,10 @@ func (s *Store) TryView(now time.Time, do func(t *Txn)) bool {
 func (s *Store) View(now time.Time, do func(t *Txn)) error {
 	t := txnPool.Get().(*Txn)
 	defer s.release(t)
+	return s.view(t, now, do)
+}
+
+func (s *Store) view(t *Txn, now time.Time, do func(t *Txn)) error {
 	t.begin(s, now, true)
 	if do(t); t.isTorn {
 		t.begin(s, now, true)
@@ -397,6 +401,35 @@ func (s *Store) View(now time.Time, do func(t *Txn)) error {
 		return s.syncVersioned()
 	}
 	return nil
+}
+
+// ViewBatch is like View, but overlaps the disk reads of do. If the first call of do needs keys
+// that are not in memory, they appear to be absent, and do is called again once they are cached.
+func (s *Store) ViewBatch(now time.Time, do func(t *Txn)) error {
+	t := txnPool.Get().(*Txn)
+	defer s.release(t)
+	t.begin(s, now, false)
+	do(t)
+	switch {
+	case len(t.uncached) > 0 || t.isTorn:
+		t.prefetch()
+		return s.view(t, now, do)
+	case t.readUnsynced:
+		return s.syncVersioned()
+	}
+	return nil
+}
+
+// prefetch reads the small, local values of t.uncached into the cache.
+func (t *Txn) prefetch() {
+	if len(t.uncached) < 2 {
+		return // there is nothing to overlap
+	}
+	names := make([][]byte, len(t.uncached))
+	for i, key := range t.uncached {
+		names[i] = t.s.lower(key)
+	}
+	t.s.db.Prefetch(names, maxNoWaitValueBytes)
 }
 
 // errUncached aborts an attempt of a transaction that would have read from disk under the lock.
@@ -429,7 +462,8 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) 
 		})
 		switch {
 		case err == errUncached:
-			for _, key := range t.uncached { // read them into the cache
+			t.prefetch()
+			for _, key := range t.uncached { // also the large and the remote ones
 				_, err := t.getOnce(ctx, nil, s.lower(key))
 				if errors.Is(err, budget.ErrExhausted) {
 					return err

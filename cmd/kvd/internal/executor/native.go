@@ -41,7 +41,7 @@ func (x *Executor) Transact(ctx context.Context, o frontend.TxnOptions,
 }
 
 func (x *Executor) view(meter *memory.Meter, do func(frontend.Txn) error) (err error) {
-	viewErr := x.node.View(func(t *replication.Txn) { err = x.runNative(t, meter, do) })
+	viewErr := x.node.ViewBatch(func(t *replication.Txn) { err = x.runNative(t, meter, do) })
 	return cmp.Or(viewErr, err)
 }
 
