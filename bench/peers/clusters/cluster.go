@@ -39,6 +39,7 @@ type cluster struct {
 	jobs    *json.Encoder
 	replies *json.Decoder
 
+	memoryMiB    int
 	syncDelay    time.Duration
 	delayedSyncs atomic.Int64
 }
@@ -50,6 +51,7 @@ type layout struct {
 	basic      bool          // see driver.Config.Basic
 	roundTrip  time.Duration // added between nodes, but not between clients and nodes
 	syncDelay  time.Duration // added to each sync of the first node
+	memoryMiB  int           // limit of each node, or 0
 	redis      string        // address of the first node's Redis front end, if it has one
 }
 
@@ -65,7 +67,7 @@ func (t *turn) withCluster(ctx context.Context, l layout, use func(*cluster) err
 		return err
 	}
 	defer g.close()
-	c := &cluster{group: g, build: t.build, syncDelay: l.syncDelay}
+	c := &cluster{group: g, build: t.build, syncDelay: l.syncDelay, memoryMiB: l.memoryMiB}
 	if l.standalone {
 		err = c.startStandalone(l)
 	} else {
@@ -154,6 +156,11 @@ func (c *cluster) serveCommand(x *node, args ...string) *exec.Cmd {
 // startNode starts a member.
 func (c *cluster) startNode(x *node, args ...string) (err error) {
 	cmd := c.serveCommand(x, slices.Concat([]string{"--id", x.id}, c.trust, args)...)
+	if c.memoryMiB > 0 {
+		if cmd, err = c.limitMemory(x, cmd); err != nil {
+			return err
+		}
+	}
 	if c.syncDelay > 0 && x == c.nodes[0] {
 		x.process, err = c.startWithSlowDisk(x.id, cmd, c.syncDelay, &c.delayedSyncs)
 	} else {

@@ -34,6 +34,8 @@ type measurement struct {
 var measurements = []measurement{
 	{"requests", "throughput, latency and CPU time of PUT, conditional PUT and GET",
 		[]string{"-rounds=3"}, measureRequests},
+	{"disk", "GET and PUT on three nodes whose data is larger than their memory",
+		[]string{"-rounds=3", "-mb=1200"}, measureDisk},
 	{"ycsb", "the same for the YCSB workloads A, B and F",
 		[]string{"-rounds=3", "-requests=ycsb-a,ycsb-b,ycsb-f", "-keys=100000"}, measureRequests},
 	{"standalone", "throughput, latency and the server's CPU time of GET and PUT on one node",
@@ -58,6 +60,8 @@ var measurements = []measurement{
 		[]string{"-pairs=400000"}, measureRecovery},
 	{"expiry", "100-byte values expire on three nodes that serve a steady load",
 		[]string{"-pairs=1000000", "-for=5s", "-clock-grace=1s"}, measureExpiry},
+	{"compaction", "three nodes serve a steady load directly after a bulk load and an export",
+		[]string{"-rounds=3", "-for=10s"}, measureCompaction},
 	{"grow", "one node grows to three under a steady load; the exports must be equal",
 		nil, measureGrowth},
 	{"build", "only build, so that a later measurement starts at once", nil, nil},

@@ -31,6 +31,7 @@ type settings struct {
 	deadline   time.Duration
 
 	rate, megabytes, pairs int
+	memoryMiB              int
 	limit, pause           time.Duration
 	standalone             bool
 	watchers               int
@@ -75,7 +76,9 @@ func (s *settings) flags() *flag.FlagSet {
 
 	valueFlag(f, &s.rate, "rate", "1000", "`requests` per second of the steady load", positive)
 	valueFlag(f, &s.megabytes, "mb", "300",
-		"join, busyjoin, grow: `megabytes` of 1000-byte values", positive)
+		"disk, compaction, join, busyjoin, grow: `megabytes` of 1000-byte values", positive)
+	valueFlag(f, &s.memoryMiB, "memory", "300",
+		"disk: `MiB` of memory for each node, including the page cache", positive)
 	valueFlag(f, &s.pairs, "pairs", "", "import, expiry: `number` of pairs", positive)
 	valueFlag(f, &s.limit, "limit", "1m",
 		"join, busyjoin, expiry: `time` after which an incomplete measurement ends", duration)
