@@ -182,7 +182,7 @@ type stateCounts struct {
 }
 
 func (c *stateCounts) add(s *readState) {
-	for _, m := range append(slices.Clone(s.frozen), s.mem) {
+	for _, m := range s.heldMemtables() {
 		c.mems[m]++
 	}
 	if c.versions[s.version]++; c.versions[s.version] > 1 {

@@ -355,7 +355,7 @@ func (db *DB) wake() {
 
 // runJob does one compaction and installs its result.
 func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
-	s := cp.db.acquireState() // keeps the inputs open
+	s := cp.db.acquireTables() // keeps the inputs open
 	if s == nil {
 		return ErrClosed
 	}

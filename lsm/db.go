@@ -327,7 +327,7 @@ func (db *DB) closeFiles() (errs []error) {
 		return errs // leak the memory, because freeing it could crash the open iterators
 	}
 	for s := range db.oldStates { // may include a state that is being released concurrently
-		for _, m := range append(s.frozen, s.mem) {
+		for _, m := range s.heldMemtables() {
 			if m.refs.Add(-1) == 0 {
 				m.arena.Free()
 				m.drop()

@@ -180,6 +180,7 @@ func (o Options) withDefaults() Options {
 	o.Compaction.Compression = o.Compression
 	o.Compaction.BulkBytes = 0
 	o.Compaction.ValueBytes = 0
+	o.Compaction.InsertedBytes = 0
 	o.Tier = o.Tier.withDefaults()
 	return o
 }

@@ -27,6 +27,8 @@ type readState struct {
 
 	rangeWrites uint64 // number of commits with range tombstones so far
 
+	isTablesOnly bool // holds no references to its memtables; see acquireTables
+
 	refs  rcu.Counter // references from acquireState
 	freed bool        // used only by the cleaner
 }
@@ -118,6 +120,31 @@ func (db *DB) acquireState() *readState {
 	}
 	cell.Exit()
 	return s
+}
+
+// acquireTables is like acquireState for a caller that reads only SSTables. The memtables of the
+// result may be freed, so that a long compaction does not keep them in memory after their flush.
+func (db *DB) acquireTables() *readState {
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	current := db.state.Load()
+	if current == nil {
+		return nil
+	}
+	s := &readState{mem: current.mem, frozen: current.frozen, version: current.version,
+		ranges: current.ranges, isTablesOnly: true}
+	s.refs.Add(1)
+	s.version.states.Add(1)
+	db.oldStates[s] = struct{}{}
+	return s
+}
+
+// heldMemtables returns the memtables to which s holds a reference.
+func (s *readState) heldMemtables() []*memtable {
+	if s.isTablesOnly {
+		return nil
+	}
+	return append(s.frozen, s.mem)
 }
 
 // tablesWhere returns the current SSTables that satisfy the predicate, upper levels first.
@@ -232,7 +259,7 @@ func (db *DB) free(dead []*readState) {
 			continue
 		}
 		s.freed = true
-		for _, m := range append(s.frozen, s.mem) {
+		for _, m := range s.heldMemtables() {
 			if m.refs.Add(-1) == 0 {
 				db.arenas.Put(m.arena)
 				m.drop()
