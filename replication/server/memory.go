@@ -80,6 +80,12 @@ func (p MemoryPlan) spareBytes(engine lsm.Options) int64 {
 // indexBytes returns the default limit on the filters and indexes in memory.
 func indexBytes(total int64) int64 { return max(total-minHeapBytes, 1<<20) / 6 }
 
+// tableBytes returns the default compaction.Config.TableBytes. It is below the engine's 8 MiB on a
+// small node, because a compaction holds up to 16 bytes for each key of the SSTable that it writes.
+func tableBytes(total int64) uint64 {
+	return uint64(min(max((total-minHeapBytes)/24, 2*mib), 8*mib))
+}
+
 // Fits reports whether the memtables and the block cache leave enough memory for the rest.
 func (p MemoryPlan) Fits() bool { return p.Engine+minHeapBytes <= p.Total }
 
@@ -106,6 +112,7 @@ func (s *settings) applyMemory() int64 {
 	s.Engine.MemtableBytes = p.Memtable
 	s.Engine.CacheBytes = cmp.Or(s.Engine.CacheBytes, p.Cache)
 	s.Engine.IndexBytes = cmp.Or(s.Engine.IndexBytes, indexBytes(p.Total))
+	s.Engine.Compaction.TableBytes = cmp.Or(s.Engine.Compaction.TableBytes, tableBytes(p.Total))
 	if !p.Fits() {
 		s.Logger.Warn("the memtables and the block cache can exhaust the memory of the process; "+
 			"lower --memtable or --cache", "engine_bytes", p.Engine, "memory_bytes", p.Total)
