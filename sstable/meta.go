@@ -37,6 +37,8 @@ type Meta struct {
 	Buried   uint64 // see Writer.Bury
 	Cleared  Seq    // see Writer.Clear
 	Raw      bool   // the table appears to have been written without compression
+	// ExpiringBytes is the part of RawBytes that has an expiry time, or 0 if it was not recorded.
+	ExpiringBytes uint64
 }
 
 // ObjectID identifies an object in an object store. IDs are never reused. The zero value means no

@@ -308,6 +308,9 @@ func checkMeta(t *testing.T, read, written Meta, es []entry) {
 		if e.key.Kind() == KindDelete {
 			want.Tombstones++
 		}
+		if e.key.Kind() == KindExpiring {
+			want.ExpiringBytes += uint64(len(e.key.User) + len(e.value))
+		}
 	}
 	want.Expiry = expiryOf(es, want.RawBytes)
 	if fmt.Sprintf("%+v", written) != fmt.Sprintf("%+v", want) {

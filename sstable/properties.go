@@ -47,6 +47,8 @@ const (
 	propReferenced = propEnd + 5
 	// propValueFile is empty, and present if Meta.IsValueFile is set. It is marked as required.
 	propValueFile = propEnd + 6
+	// propExpiring, optional, is Meta.ExpiringBytes if that is not 0.
+	propExpiring = propEnd + 7
 )
 
 // keyField and numberField return the field for property i, or nil if it has another type.
@@ -115,7 +117,7 @@ func appendProperties(b []byte, p *Properties) []byte {
 	if p.IsValueFile {
 		b = append(binary.AppendUvarint(b, propValueFile<<1|1), 0)
 	}
-	return b
+	return appendNonzero(b, propExpiring<<1, p.ExpiringBytes)
 }
 
 // appendNonzero appends a numeric property unless it is 0.
@@ -195,6 +197,8 @@ func (p *Properties) setExtension(i uint64, value []byte) bool {
 		p.Buried = v
 	case propCleared:
 		p.Cleared = Seq(v)
+	case propExpiring:
+		p.ExpiringBytes = v
 	case propZstd:
 		p.Zstd = true
 	case propReferenced:

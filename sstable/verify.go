@@ -129,6 +129,7 @@ func (v *verifier) add(prefix, suffix []byte, trailer uint64, value []byte) (rea
 		p.Tombstones++
 	case KindExpiring:
 		v.expiry.add(value, len(key.User)+len(value))
+		p.ExpiringBytes += uint64(len(key.User) + len(value))
 	case KindReference:
 		p.ReferencedBytes += uint64(ReferencedBytes(value))
 	}
@@ -155,7 +156,8 @@ func (v *verifier) compareProperties() error {
 	if want.ReferencedBytes != got.ReferencedBytes {
 		return v.r.corrupt(0, "the size of the separated values does not match the data blocks")
 	}
-	if v.expiry.summarize(want.RawBytes) != got.Expiry {
+	if v.expiry.summarize(want.RawBytes) != got.Expiry ||
+		got.ExpiringBytes != 0 && got.ExpiringBytes != want.ExpiringBytes {
 		return v.r.corrupt(0, "the expiry times do not match the data blocks")
 	}
 	return nil

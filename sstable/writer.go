@@ -159,6 +159,7 @@ func (w *Writer) Add(k Key, value []byte) error {
 		p.Tombstones++
 	case KindExpiring:
 		w.expiry.add(value, full)
+		p.ExpiringBytes += uint64(full)
 	case KindReference:
 		p.ReferencedBytes += uint64(ReferencedBytes(value))
 	}
