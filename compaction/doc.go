@@ -80,7 +80,7 @@
 // # Reclaiming space
 //
 // Levels that are within their targets may still contain garbage: data hidden by tombstones, large
-// values overwritten by small ones, and versions kept for snapshots that have since closed. A
+// values overwritten by small ones, expired entries, and versions kept for closed snapshots. A
 // garbage compaction rewrites up to 4 bytes to reclaim one, or up to 10 when there are no writes. A
 // quarter or a tenth of the tree, respectively, may therefore remain garbage, in addition to data
 // visible to open snapshots.
@@ -97,7 +97,9 @@
 // can still free space with [Picker.InPlace] and Env.Obsolete, which need room for one SSTable.
 //
 // An entry that has expired for every reader (Env.Expired) is treated as a tombstone. Each SSTable
-// records when a tenth and a quarter of it expire, and [Picker.PickExpired] then rewrites it.
+// records when a tenth, a quarter and the last of its data expire, and those bytes then count as
+// its garbage. [Picker.NextExpiry] returns the next such time, so the caller need not poll. An
+// SSTable that has expired entirely and has no older data below it is dropped without being read.
 //
 // # Range deletions
 //

@@ -1,47 +1,96 @@
 package compaction
 
 import (
+	"math"
 	"time"
 
 	"kvd/sstable"
 )
 
-// expiryGrace is how long the rewrite of a table waits for its remaining entries to expire. The
-// entries of one table are often written, and therefore expire, within seconds.
-const expiryGrace = int64(time.Minute)
+const (
+	// expiryGrace is how long the rewrite of a table waits for its remaining entries to expire. The
+	// entries of one table are often written, and therefore expire, within seconds.
+	expiryGrace = int64(time.Minute)
+	// A remote table waits remoteGraceFactor times as long as its first quarter took to expire. If
+	// the rest follows at a similar rate, the table is dropped without a download.
+	remoteGraceFactor = 8
+)
 
-// isExpiryDue reports whether enough of m has expired at the time now to justify rewriting it. As
-// with other garbage, that is a quarter, or a tenth if the database is idle.
-func isExpiryDue(m *sstable.Meta, now int64, isIdle bool) bool {
-	enough := m.Expiry.Quarter
-	if isIdle && !m.Away() { // a remote table must be downloaded
-		enough = m.Expiry.Tenth
-	}
-	return enough != 0 && min(enough+expiryGrace, m.Expiry.Last) <= now
+// expiryStep is the size of the expired data that counts as garbage from a time on.
+type expiryStep struct {
+	at    int64 // 0 for never
+	bytes uint64
 }
 
-// PickExpired returns a job that rewrites a table for which isExpiryDue, within its level. The job
-// removes at least one expiring entry, so the sequence of jobs terminates. Deeper levels come
-// first, so that fewer tombstones are needed above them.
-func (p *Picker) PickExpired(l *Levels, o *Limits, isIdle bool) (Job, bool) {
-	sizes := p.sizes.update(l)
-	targets := p.config.Targets(&sizes)
-	for level := bottomLevel; level >= 0; level-- {
-		for _, m := range l[level] {
-			if !isExpiryDue(m, o.Expired, isIdle) {
+// expirySteps returns how the garbage of m grows as its entries expire.
+func expirySteps(m *sstable.Meta) [3]expiryStep {
+	e, grace := m.Expiry, expiryGrace
+	if m.Away() {
+		grace = max(grace, remoteGraceFactor*min(e.Quarter-e.First, e.Last/remoteGraceFactor))
+	}
+	after := func(at int64) int64 {
+		if at == 0 {
+			return 0
+		}
+		return at + min(grace, e.Last-at)
+	}
+	return [3]expiryStep{
+		{after(e.Tenth), m.Bytes/10 + 1},
+		{after(e.Quarter), m.Bytes/4 + 1},
+		{e.Last, scale(m.Bytes, m.ExpiringBytes, m.RawBytes)},
+	}
+}
+
+// expiredBytes returns a lower bound for the bytes of m that have expired for all readers.
+func (o *Limits) expiredBytes(m *sstable.Meta) (bytes uint64) {
+	if !o.hasExpired(m) {
+		return 0
+	}
+	for _, step := range expirySteps(m) {
+		if step.at != 0 && step.at <= o.Expired {
+			bytes = max(bytes, step.bytes)
+		}
+	}
+	return bytes
+}
+
+// nextExpiry returns the first expiryStep of any table after o.Expired, or math.MaxInt64.
+func (o *Limits) nextExpiry(l *Levels) int64 {
+	next := int64(math.MaxInt64)
+	if o == nil || o.Expired == 0 {
+		return next
+	}
+	for _, tables := range l {
+		for _, m := range tables {
+			if m.Expiry.Last <= o.Expired {
 				continue
 			}
-			j := makeJob(l, p.config, &targets, level, level, []*sstable.Meta{m}, nil)
-			j.Reason = Garbage
-			if !o.conflicts(&j) {
-				return j, true
+			for _, step := range expirySteps(m) {
+				if step.at > o.Expired {
+					next = min(next, step.at)
+				}
 			}
 		}
 	}
-	return Job{}, false
+	return next
+}
+
+// NextExpiry returns the value of Limits.Expired at which the tree next gains garbage without a
+// write, if there is one. Call it after PickDrop has found no job.
+func (p *Picker) NextExpiry() (at int64, ok bool) {
+	return p.noDrop.until, p.noDrop.until != 0 && p.noDrop.until != math.MaxInt64
 }
 
 // hasExpired reports whether m has an entry that has expired for all readers.
 func (o *Limits) hasExpired(m *sstable.Meta) bool {
 	return o != nil && m.Expiry.HasBegun(o.Expired)
+}
+
+// isFullyExpired reports whether a compaction would drop every entry of m: all have expired, they
+// hide no older versions, and no transaction needs them to detect a conflict.
+func (o *Limits) isFullyExpired(l *Levels, level int, m *sstable.Meta) bool {
+	// An entry with the empty key may add nothing to RawBytes.
+	allExpire := m.ExpiringBytes == m.RawBytes && len(m.Smallest.User) > 0
+	return allExpire && o.hasExpired(m) && m.Expiry.Last <= o.Expired &&
+		!l.overlapsBelow(level, m) && !o.snapshotBetween(0, m.MaxSeq)
 }

@@ -1,6 +1,7 @@
 package compaction
 
 import (
+	"iter"
 	"slices"
 
 	"kvd/sstable"
@@ -20,10 +21,12 @@ const Garbage = "garbage"
 // snapshots and no data below: tombstones, and versions shadowed within the table.
 func obsoleteEntries(m *sstable.Meta) uint64 { return min(m.Tombstones+m.Shadowed, m.Entries) }
 
-// hasGarbage reports whether m may contain or shadow enough garbage to justify a compaction. Remote
-// tables never qualify, because they would have to be downloaded.
+// hasGarbage reports whether m may contain or shadow enough garbage to justify a compaction, now or
+// when its entries expire. A remote table qualifies only by expiry: it has no other garbage when it
+// is uploaded, and the tables above it account for what they shadow.
 func hasGarbage(m *sstable.Meta) bool {
-	return !m.Away() && (obsoleteEntries(m) > 0 || m.Buried*idleRewriteRatio >= m.Bytes)
+	return m.Expiry.First != 0 ||
+		!m.Away() && (obsoleteEntries(m) > 0 || m.Buried*idleRewriteRatio >= m.Bytes)
 }
 
 // firstSnapshot returns the oldest snapshot in [from, to). Such a snapshot can separate two
@@ -65,8 +68,11 @@ func (o *Limits) unpinnedFraction(m *sstable.Meta, oldest sstable.Seq) float64 {
 }
 
 // reclaimableInPlace estimates the bytes of the entries that are certain to be dropped if m is
-// rewritten within its level.
+// rewritten within its level. In L0 and in the object store, only expiry justifies that.
 func (l *Levels) reclaimableInPlace(level int, m *sstable.Meta, o *Limits) uint64 {
+	if level == 0 || m.Away() {
+		return o.expiredBytes(m)
+	}
 	entries := uint64(0)
 	if !o.snapshotBetween(m.MinSeq, m.MaxSeq) {
 		entries = m.Shadowed
@@ -74,48 +80,55 @@ func (l *Levels) reclaimableInPlace(level int, m *sstable.Meta, o *Limits) uint6
 	if m.Tombstones > 0 && !o.snapshotBetween(0, m.MaxSeq) && !l.overlapsBelow(level, m) {
 		entries += m.Tombstones
 	}
-	return scale(m.Bytes, min(entries, m.Entries), m.Entries)
+	return scale(m.Bytes, min(entries, m.Entries), m.Entries) + o.expiredBytes(m)
 }
 
-// overlapsBelow reports whether any table in a deeper level overlaps m.
-func (l *Levels) overlapsBelow(level int, m *sstable.Meta) bool {
-	for i := level + 1; i < NumLevels; i++ {
-		if len(l.Overlaps(i, m.Smallest.User, m.Largest.User)) > 0 {
-			return true
+// below yields the older tables that overlap m: those of deeper levels, and those after it in L0.
+func (l *Levels) below(level int, m *sstable.Meta) iter.Seq[*sstable.Meta] {
+	return func(yield func(*sstable.Meta) bool) {
+		lo, hi := m.Smallest.User, m.Largest.User
+		if level == 0 {
+			for _, t := range l[0][slices.Index(l[0], m)+1:] {
+				if t.Overlaps(lo, hi) && !yield(t) {
+					return
+				}
+			}
 		}
+		for i := level + 1; i < NumLevels; i++ {
+			for _, t := range l.Overlaps(i, lo, hi) {
+				if !yield(t) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// overlapsBelow reports whether an older table overlaps m.
+func (l *Levels) overlapsBelow(level int, m *sstable.Meta) bool {
+	for range l.below(level, m) {
+		return true
 	}
 	return false
 }
 
-// shadowedBytes estimates the bytes below m that its entries shadow and that no snapshot pins: one
-// entry of average size per tombstone, plus Meta.Buried for overwrites. It also returns the total
-// size of the overlapping tables below m. Within L0, older tables count as below newer ones.
+// shadowedBytes estimates the bytes below m that its entries shadow and that no snapshot pins. That
+// is Meta.Buried, but at least one entry of average size per tombstone, because not every writer
+// measures what tombstones delete. It also returns the total size of the tables below m.
 func (l *Levels) shadowedBytes(level int, m *sstable.Meta, o *Limits) (freed, below uint64) {
-	if m.Tombstones == 0 && m.Buried == 0 {
+	if m.Tombstones == 0 && m.Buried == 0 || m.Away() {
 		return 0, 0
 	}
 	entries, oldest := uint64(0), m.MinSeq
-	count := func(t *sstable.Meta) {
+	for t := range l.below(level, m) {
 		entries += t.Entries
 		below += t.Bytes
 		oldest = min(oldest, t.MinSeq)
 	}
-	if level == 0 {
-		for _, t := range l[0][slices.Index(l[0], m)+1:] {
-			if t.Overlaps(m.Smallest.User, m.Largest.User) {
-				count(t)
-			}
-		}
-	}
-	for i := level + 1; i < NumLevels; i++ {
-		for _, t := range l.Overlaps(i, m.Smallest.User, m.Largest.User) {
-			count(t)
-		}
-	}
 	if entries == 0 {
 		return 0, below
 	}
-	freed = min(scale(below, min(m.Tombstones, entries), entries)+m.Buried, below)
+	freed = min(max(scale(below, m.Tombstones, entries), m.Buried), below)
 	return uint64(float64(freed) * o.unpinnedFraction(m, oldest)), below
 }
 
@@ -124,16 +137,17 @@ func scale(n, part, whole uint64) uint64 {
 	return uint64(float64(n) * float64(part) / float64(max(whole, 1)))
 }
 
-// Garbage estimates the bytes occupied by tombstones, the data that they delete, and versions
-// shadowed within their own table. Snapshots may pin some of those bytes.
-func (l *Levels) Garbage() uint64 {
+// Garbage estimates the bytes occupied by tombstones, the data that they delete, overwritten
+// versions, and entries that have expired by now. Snapshots may pin some of those bytes.
+func (l *Levels) Garbage(now int64) uint64 {
+	o := &Limits{Expired: now}
 	var sum, total uint64
 	for level := range l {
 		for _, m := range l[level] {
 			total += m.Bytes
 			if hasGarbage(m) {
 				freed, _ := l.shadowedBytes(level, m, nil)
-				sum += scale(m.Bytes, obsoleteEntries(m), m.Entries) + freed
+				sum += scale(m.Bytes, obsoleteEntries(m), m.Entries) + freed + o.expiredBytes(m)
 			}
 		}
 	}
@@ -148,8 +162,8 @@ func (p *Picker) Clean(l *Levels) bool {
 }
 
 // pickGarbage picks a job that reclaims at least one byte per cost bytes rewritten. A job within
-// one level always drops an entry, and any other job moves tombstones down, so the sequence of jobs
-// terminates. Data that a snapshot pins is not reclaimed until the snapshot is closed.
+// one level always drops an entry or an expired value, and any other job moves tombstones down, so
+// the sequence of jobs terminates. Data that a snapshot pins stays until the snapshot is closed.
 func (p *Picker) pickGarbage(l *Levels, t *Targets, cost uint64, o *Limits) (Job, bool) {
 	if p.noGarbage.stillValid(l, cost, o) {
 		return Job{}, false
@@ -163,7 +177,10 @@ func (p *Picker) pickGarbage(l *Levels, t *Targets, cost uint64, o *Limits) (Job
 			if !hasGarbage(m) || o.anyBusy(m) {
 				continue
 			}
-			j, ok := p.garbageJob(l, t, level, m, cost, o)
+			j, ok := p.pushDownJob(l, t, level, m, cost, o)
+			if !ok {
+				j, ok = p.inPlaceJob(l, t, level, m, cost, o)
+			}
 			if ok && !o.conflicts(&j) {
 				j.Reason = Garbage
 				return j, true
@@ -179,10 +196,11 @@ func (p *Picker) pickGarbage(l *Levels, t *Targets, cost uint64, o *Limits) (Job
 
 // failedSearch records the state in which a search for garbage found nothing. A search examines all
 // tables below each tombstone, and the Picker is called much more often than the result can change.
-// It can change when the tree changes, a job ends or a snapshot is closed.
+// It can change when the tree changes, a job ends, a snapshot is closed or entries expire.
 type failedSearch struct {
 	levels            Levels
 	cost              uint64
+	until             int64 // see Limits.nextExpiry
 	running           int
 	released          uint64
 	deleted           RangeTombstoneStack
@@ -196,7 +214,7 @@ func (p *Picker) Forget() { p.noGarbage, p.noDrop = failedSearch{}, failedSearch
 
 // record stores the state in which a search found nothing.
 func (s *failedSearch) record(l *Levels, cost uint64, o *Limits) {
-	*s = failedSearch{levels: *l, cost: cost}
+	*s = failedSearch{levels: *l, cost: cost, until: o.nextExpiry(l)}
 	if o != nil {
 		s.running, s.released, s.deleted = len(o.Running), o.released(), o.Deleted
 		s.remoteUnavailable = o.Away
@@ -218,17 +236,17 @@ func (s *failedSearch) stillValid(l *Levels, cost uint64, o *Limits) bool {
 		o = new(Limits)
 	}
 	return cost <= s.cost && s.running <= len(o.Running) && s.released == o.released() &&
-		s.deleted.same(o.Deleted)
+		s.deleted.same(o.Deleted) && o.Expired < s.until
 }
 
-// garbageJob returns a job that reclaims the garbage that m contains or shadows, if it reclaims at
-// least one byte per cost bytes rewritten.
-func (p *Picker) garbageJob(
+// pushDownJob returns a job that moves m toward the data that it shadows, if that reclaims at least
+// one byte per cost bytes rewritten.
+func (p *Picker) pushDownJob(
 	l *Levels, t *Targets, level int, m *sstable.Meta, cost uint64, o *Limits,
 ) (Job, bool) {
 	freed, below := l.shadowedBytes(level, m, o)
 	if level == 0 {
-		if freed*cost < below {
+		if freed == 0 || freed*cost < below {
 			return Job{}, false
 		}
 		j, ok := p.config.pickL0(l, t, l[0], m.Smallest.User, m.Largest.User, o)
@@ -239,6 +257,16 @@ func (p *Picker) garbageJob(
 		j := makeJob(l, p.config, t, level, level+1, []*sstable.Meta{m}, lower)
 		j.Move = p.isTrivialMove(&j)
 		return j, true
+	}
+	return Job{}, false
+}
+
+// inPlaceJob is like pushDownJob, for the garbage that m contains.
+func (p *Picker) inPlaceJob(
+	l *Levels, t *Targets, level int, m *sstable.Meta, cost uint64, o *Limits,
+) (Job, bool) {
+	if m.Away() { // a download costs as much in an idle database
+		cost = busyRewriteRatio
 	}
 	if inPlace := l.reclaimableInPlace(level, m, o); inPlace > 0 && inPlace*cost >= m.Bytes {
 		return makeJob(l, p.config, t, level, level, []*sstable.Meta{m}, nil), true

@@ -13,9 +13,9 @@ import (
 const rangeTombstoneCost = 16 << 10
 
 // PickDrop returns a delete-only compaction, which removes tables that range tombstones cover
-// entirely.
+// entirely, or whose entries have all expired.
 func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
-	if o == nil || len(o.Deleted) == 0 || p.noDrop.stillValid(l, 0, o) {
+	if o == nil || len(o.Deleted) == 0 && o.Expired == 0 || p.noDrop.stillValid(l, 0, o) {
 		return Job{}, false
 	}
 	j, ok := o.dropJob(l, func(*sstable.Meta) bool { return true })
@@ -25,16 +25,16 @@ func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
 	return j, ok
 }
 
-// dropJob returns a delete-only compaction of the covered tables, among those wanted, of the first
+// dropJob returns a delete-only compaction of such tables, among those wanted, of the first
 // level that has any. It includes corrupt tables, because it does not read them.
 func (o *Limits) dropJob(l *Levels, wanted func(*sstable.Meta) bool) (Job, bool) {
-	if o == nil || len(o.Deleted) == 0 {
+	if o == nil || len(o.Deleted) == 0 && o.Expired == 0 {
 		return Job{}, false
 	}
 	for level, tables := range l {
 		var gone []*sstable.Meta
 		for _, m := range tables {
-			if wanted(m) && o.Deleted.covers(m) && !o.inUse(m) {
+			if wanted(m) && (o.Deleted.covers(m) || o.isFullyExpired(l, level, m)) && !o.inUse(m) {
 				gone = append(gone, m)
 			}
 		}

@@ -168,7 +168,7 @@ func TestRunModel(t *testing.T) {
 			}
 			o.snapshots = nil
 			o.compactAll(o.picker.PickIdle)
-			if garbage, sizes := o.levels.Garbage(), o.levels.Sizes(); garbage > sizes.Total()/4 {
+			if garbage, sizes := o.levels.Garbage(0), o.levels.Sizes(); garbage > sizes.Total()/4 {
 				t.Errorf("%d of %d bytes are garbage at rest", garbage, sizes.Total())
 			}
 			o.manual(nil, nil)

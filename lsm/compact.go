@@ -111,6 +111,9 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 	space := cp.db.disk.State()
 	cp.db.valueGarbage.startLocked()
 	job, ok := cp.picker.PickDrop(levels, limits)
+	if !ok {
+		cp.scheduleExpiryLocked()
+	}
 	// Value files have priority for one worker. If that cannot keep up, the tree falls behind,
 	// which adds workers and then throttles writes.
 	if !ok && !cp.isCompactingValuesLocked() && len(levels[0]) < urgentSweepMaxL0 &&
@@ -127,9 +130,6 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 	}
 	if !ok {
 		job, ok = cp.picker.Pick(levels, limits)
-	}
-	if !ok {
-		job, ok = cp.db.expiry.pickLocked(levels, limits, cp.db.published.Seq())
 	}
 	if !ok {
 		job, ok = cp.pickRequestedLocked(limits)
@@ -154,30 +154,16 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 	return &compactionRun{Job: job, maxWorkers: workers}
 }
 
-const (
-	// Open compacts level 0 before it returns if the level has at least leftoverTables SSTables and
-	// the job reads at most leftoverBytes, which takes a few milliseconds.
-	leftoverTables = 16
-	leftoverBytes  = 4 << 20
-)
-
-// compactAtOpen runs one small compaction before the background loops start. A short-lived program
-// leaves a new SSTable on every run and never stays up long enough for a background compaction.
-func (cp *compactor) compactAtOpen() {
-	cp.db.mu.Lock()
-	levels := &cp.db.state.Load().version.levels
-	job, ok := compaction.Job{}, false
-	if len(levels[0]) >= leftoverTables {
-		job, ok = cp.picker.Pick(levels, cp.limitsLocked())
-	}
-	if !ok || job.InputBytes() > leftoverBytes {
-		cp.db.mu.Unlock()
+// scheduleExpiryLocked schedules a check for the next time at which expired entries add garbage. If
+// that time has passed but a snapshot still sees the entries, its Close causes the check instead.
+func (cp *compactor) scheduleExpiryLocked() {
+	at, ok := cp.picker.NextExpiry()
+	if !ok {
 		return
 	}
-	m := &compactionRun{Job: job, maxWorkers: 1, workers: 1}
-	cp.beginJobLocked(m)
-	cp.db.mu.Unlock()
-	cp.endJob(m, cp.runJob(cp.db.ctx, m))
+	if now := cp.db.expiry.now(); at > now || at <= cp.db.expiry.horizonLocked() {
+		cp.db.writeIdle.checkAfterLocked(time.Duration(at - now))
+	}
 }
 
 // requestCompaction asks for a compaction of the keys from lower to upper, because readers keep

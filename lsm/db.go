@@ -189,10 +189,7 @@ func (db *DB) Close() error {
 	close(db.done)
 	db.cancel()
 	db.trimmer.stop()
-	db.expiry.scheduleLocked()
-	if db.writeIdle.timer != nil {
-		db.writeIdle.timer.Stop()
-	}
+	db.writeIdle.stopLocked()
 	db.work.Broadcast()
 	db.mu.Unlock()
 	var errs []error

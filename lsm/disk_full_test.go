@@ -289,7 +289,7 @@ func TestFullDiskRecoversByExpiryAlone(t *testing.T) {
 					delete(s.acked, key)
 				}
 			}
-			time.Sleep(time.Until(s.expires) + 2*expiryCheckInterval)
+			time.Sleep(time.Until(s.expires) + 2*expirySweepInterval)
 			if d := s.db.Disk(); d.IsFull || d.AvailableBytes < s.capacity/8 {
 				t.Errorf("after the expiry: %+v\n%v", d, s.db.Metrics())
 			}

@@ -5,10 +5,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/compaction"
 	"kvd/lsm/internal/wallclock"
 	"kvd/lsm/kv"
-	"kvd/sstable"
 )
 
 // PutExpiring is like [DB.Put], but the key is deleted at the given time, unless it is written
@@ -88,25 +86,15 @@ func (r readTime) isAlive(stored []byte) bool {
 	return true
 }
 
-// expiryCheckInterval is how often the expirer looks for expired data. It polls, because a timer
-// for the next expiry time would not follow a jump of the wall clock.
-const expiryCheckInterval = 5 * time.Second
-
-// expirer schedules the compactions that reclaim expired entries. Until the database has such an
-// entry, it sets no timer and no reader reads the clock. DB.mu guards the fields after isEnabled.
+// expirer keeps the time by which entries expire. Until the database has such an entry, no reader
+// reads the clock.
 type expirer struct {
 	db *DB
 	// isEnabled is set under DB.mu before the first expiring entry becomes visible, and stays set.
 	// It implies that CURRENT has the format for such entries.
 	isEnabled atomic.Bool
 
-	pins    list.List   // the times of the open snapshots, as ascending int64
-	timer   *time.Timer // nil until the first check is scheduled
-	lastSeq sstable.Seq // at the last check
-	horizon int64       // at the last check
-	isIdle  bool        // nothing was written between the last two checks
-	isDue   bool        // the compactor must look for an SSTable to rewrite
-	sweeps  uint64      // grows when more local entries may have expired; see sweepCause
+	pins list.List // the times of the open snapshots, as ascending int64; guarded by DB.mu
 }
 
 // now returns the time for a new reader.
@@ -134,18 +122,7 @@ func (x *expirer) enable() error {
 	x.db.mu.Lock()
 	defer x.db.mu.Unlock()
 	x.isEnabled.Store(true)
-	x.scheduleLocked()
 	return nil
-}
-
-// scheduleLocked sets the timer for the next check, or stops it if the DB is closing.
-func (x *expirer) scheduleLocked() {
-	if x.timer != nil {
-		x.timer.Stop()
-	}
-	if x.isEnabled.Load() && !x.db.closing {
-		x.timer = time.AfterFunc(expiryCheckInterval, x.check)
-	}
 }
 
 // pinLocked gives s the current time. Until unpinLocked, compactions keep what is alive then.
@@ -172,63 +149,4 @@ func (x *expirer) horizonLocked() int64 {
 		return min(oldest.Value.(int64), x.now())
 	}
 	return x.now()
-}
-
-// check wakes the compactor if an SSTable is due. It also flushes the expiring entries of an idle
-// database, which would otherwise stay in the WAL.
-func (x *expirer) check() {
-	db := x.db
-	if db.beginCall() != nil {
-		return
-	}
-	defer db.endCall() // also wakes the compactor
-	if isIdle := x.examineTree(); isIdle && x.isWorthFlushing() {
-		_ = db.Flush() // the next writer gets the error
-	}
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	x.scheduleLocked()
-}
-
-// examineTree records what has changed since the last check.
-func (x *expirer) examineTree() (isIdle bool) {
-	x.db.mu.Lock()
-	defer x.db.mu.Unlock()
-	seq, horizon := x.db.published.Seq(), x.horizonLocked()
-	x.isIdle = seq == x.lastSeq
-	x.lastSeq = seq
-	for _, tables := range x.db.state.Load().version.levels {
-		for _, m := range tables {
-			if !m.Expiry.HasBegun(horizon) {
-				continue
-			}
-			x.isDue = true
-			if m.Expiry.Last > x.horizon && !m.Away() {
-				x.sweeps++
-			}
-		}
-	}
-	x.horizon = horizon
-	return x.isIdle
-}
-
-func (x *expirer) isWorthFlushing() bool {
-	commit := &x.db.commit
-	if !commit.TryAcquire() {
-		return false
-	}
-	defer commit.Unlock()
-	return commit.mem.hasExpiring && commit.mem.used >= minIdleFlushBytes
-}
-
-// pickLocked returns the next job that reclaims expired entries. A job that is blocked now is found
-// again after the next check. seq is the newest visible sequence number.
-func (x *expirer) pickLocked(
-	levels *compaction.Levels, limits *compaction.Limits, seq sstable.Seq,
-) (job compaction.Job, ok bool) {
-	if x.isDue {
-		isIdle := x.isIdle && x.lastSeq == seq
-		job, x.isDue = x.db.compactor.picker.PickExpired(levels, limits, isIdle)
-	}
-	return job, x.isDue
 }

@@ -29,6 +29,9 @@ const (
 	// While writes continue, the same check runs every busyFlushAfter, and the flush must reclaim
 	// 1/busyFlushShare of the tree. At a few writes per second, a memtable takes hours to fill.
 	busyFlushAfter, busyFlushShare = 5 * time.Second, 4
+	// Only SSTables record when their entries expire, so a memtable of minIdleFlushBytes that has
+	// such entries is flushed after expiringFlushAfter without writes.
+	expiringFlushAfter = 5 * time.Second
 )
 
 // idleDetector detects that writes have stopped. Commits only make sure that a timer is running.
@@ -41,6 +44,10 @@ type idleDetector struct {
 	seen           sstable.Seq
 	idle           bool // no write since seen; the compactor may have idle work
 	snapshotClosed bool // a snapshot was closed since the timer was set
+
+	alarm   *time.Timer   // see checkAfterLocked; nil if it is not set
+	alarmAt time.Duration // when it fires, as a value of DB.uptime
+	seenAt  time.Time     // when seen last changed
 
 	written      atomic.Bool // there was a write since the last idle period; the timer is set
 	lastEstimate time.Time   // last check of the memtable while writes continued
@@ -59,9 +66,51 @@ func (d *idleDetector) armLocked() (looks bool) {
 		d.db.compactor.picker.Clean(&s.version.levels) {
 		return false
 	}
-	d.seen = d.db.published.Seq()
+	if seq := d.db.published.Seq(); seq != d.seen {
+		d.seen, d.seenAt = seq, time.Now()
+	}
 	d.timer.Reset(writeIdleAfter)
 	return true
+}
+
+// checkAfterLocked makes sure that the database looks for garbage again after wait or earlier. Only
+// the earliest request is kept, because each check renews those that still apply. The caller holds
+// DB.mu.
+func (d *idleDetector) checkAfterLocked(wait time.Duration) {
+	at := d.db.uptime() + wait
+	if d.db.closing || d.alarm != nil && (d.alarmAt <= at || !d.alarm.Stop()) {
+		return
+	}
+	d.alarm, d.alarmAt = time.AfterFunc(wait, d.onAlarm), at
+}
+
+func (d *idleDetector) onAlarm() {
+	d.db.mu.Lock()
+	d.alarm = nil
+	d.db.work.Broadcast()
+	d.db.mu.Unlock()
+	d.noticeWrite() // expiry creates garbage as a delete does
+}
+
+// stopLocked stops the timers. The caller holds DB.mu.
+func (d *idleDetector) stopLocked() {
+	for _, t := range []*time.Timer{d.timer, d.alarm} {
+		if t != nil {
+			t.Stop()
+		}
+	}
+}
+
+// isQuietFor reports whether the last write was at least period ago. If not, it schedules another
+// check.
+func (d *idleDetector) isQuietFor(period time.Duration) bool {
+	d.db.mu.Lock()
+	defer d.db.mu.Unlock()
+	left := period - time.Since(d.seenAt)
+	if left > 0 {
+		d.checkAfterLocked(left)
+	}
+	return left <= 0
 }
 
 // snapshotClosedLocked schedules a check for data that only the closed snapshot needed. The caller
@@ -142,10 +191,13 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 		return false
 	}
 	m, last := d.db.commit.mem, d.db.commit.lastSeq
-	used, entries := m.used, m.entries
+	used, entries, hasExpiring := m.used, m.entries, m.hasExpiring
 	d.db.commit.Unlock()
 	if m != s.mem { // just rotated, so it is nearly empty
 		return false
+	}
+	if hasExpiring && used >= minIdleFlushBytes && d.isQuietFor(expiringFlushAfter) {
+		return true
 	}
 	total, all := uint64(0), uint64(0)
 	for _, level := range s.version.levels {

@@ -150,7 +150,7 @@ func (db *DB) Metrics() Metrics {
 		m.ValueFiles.Entries += t.meta.Entries
 	}
 	m.Format = requiredFormat(db.manifest.WrittenFormat(), &db.opts)
-	m.GarbageBytes = s.version.garbage() + s.deletedBytes(0)
+	m.GarbageBytes = s.version.garbage(db.expiry.now()) + s.deletedBytes(0)
 	m.Sequence = uint64(db.published.Seq())
 	if w := db.wal.Load(); w != nil {
 		m.Log = w.Metrics()

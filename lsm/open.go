@@ -384,7 +384,6 @@ func (db *DB) start() {
 	db.mu.Lock()
 	db.writeIdle.timer = time.AfterFunc(writeIdleAfter, db.writeIdle.onTimer)
 	db.pace.updateLocked()
-	db.expiry.scheduleLocked()
 	db.mu.Unlock()
 	compactors := compaction.WorkersMax(procs.All())
 	db.loops.Add(5 + compactors)

@@ -46,7 +46,7 @@ type sweepCause struct {
 	snapshots         int
 	share             uint64
 	spaceBits         int    // magnitude of the free space
-	expiries          uint64 // see expirer.sweeps
+	expired           int64  // see version.expiredUntil
 	estimates         uint64 // see garbageEstimator.passes
 }
 
@@ -87,7 +87,7 @@ func (cp *compactor) hasNewGarbageLocked(space *disk.State) bool {
 	if !space.IsLow && !cp.lacksRoom {
 		return false
 	}
-	garbage := cp.db.state.Load().version.garbage()
+	garbage := cp.db.state.Load().version.garbage(cp.db.expiry.horizonLocked())
 	cp.sweep.garbage = min(cp.sweep.garbage, garbage)
 	return garbage-cp.sweep.garbage > uint64(space.Tables)/newGarbageShare
 }
@@ -122,20 +122,42 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 		if !w.began.IsZero() {
 			w.end(space)
 		}
+		isUrgent := cp.hasNewGarbageLocked(space)
+		if !isUrgent && (!space.IsLow || time.Now().Before(w.resumes)) {
+			return nil
+		}
 		cause := sweepCause{s.flushed(), min(s.flushed(), db.snapshots.Oldest()),
 			db.snapshots.Len() - db.txns.open, purgeShare(space), bits.Len64(uint64(space.Last)),
-			db.expiry.sweeps, db.valueGarbage.passes}
+			s.version.expiredUntil(w.cause.expired, limits.Expired), db.valueGarbage.passes}
 		if cause.share == purgeAll {
 			cause.estimates = 0 // all value files are examined anyway
 		}
-		isUrgent := cp.hasNewGarbageLocked(space)
-		if cause == w.cause || !isUrgent && (!space.IsLow || time.Now().Before(w.resumes)) {
+		if cause == w.cause {
 			return nil
 		}
-		w.garbage, w.isUrgent = s.version.garbage(), isUrgent
+		w.garbage, w.isUrgent = s.version.garbage(limits.Expired), isUrgent
 		w.queue = s.version.withValueFiles(s.purgeCandidates(nil, nil, limits.Expired), cause.share)
 		w.cause, w.began, w.freed = cause, time.Now(), false
 	}
+}
+
+// expirySweepInterval is the shortest time between two sweeps for entries that keep expiring.
+const expirySweepInterval = 5 * time.Second
+
+// expiredUntil returns horizon if local entries may have expired since last, which is its result
+// for the previous sweep. Otherwise it returns last.
+func (v *version) expiredUntil(last, horizon int64) int64 {
+	if time.Duration(horizon-last).Abs() < expirySweepInterval {
+		return last
+	}
+	for _, tables := range v.levels {
+		for _, m := range tables {
+			if m.Expiry.HasBegun(horizon) && m.Expiry.Last > min(last, horizon) && !m.Away() {
+				return horizon
+			}
+		}
+	}
+	return last
 }
 
 // end ends a sweep. One that has freed nothing is followed by a pause in proportion to its cost.

@@ -226,6 +226,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 		if err = db.tiering.initRemote(t); err != nil {
 			return nil, err
 		}
+		meta.ExpiringBytes = t.remoteExpiringBytes()
 		return t, nil
 	}
 	t.file, err = db.files.Open(t.name)
@@ -256,7 +257,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	p := t.reader.Properties()
 	tracked.dataBytes = int64(p.DataBytes)
 	meta.Shadowed, meta.Buried, meta.Raw = p.Shadowed, p.Buried, p.Raw // meta is not shared yet
-	meta.Cleared = p.Cleared
+	meta.Cleared, meta.ExpiringBytes = p.Cleared, p.ExpiringBytes
 	db.disk.tableBytes.Add(size)
 	return t, nil
 }

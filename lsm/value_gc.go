@@ -175,8 +175,9 @@ func (cp *compactor) isCompactingValuesLocked() bool {
 }
 
 // garbage estimates the bytes that compactions can reclaim, except for range deletions in the tree.
-func (v *version) garbage() uint64 {
-	sum := v.levels.Garbage()
+// It includes the entries that have expired by now.
+func (v *version) garbage(now int64) uint64 {
+	sum := v.levels.Garbage(now)
 	for _, t := range v.tables[ValueLevel] {
 		sum += t.sample.garbage.Load()
 	}

@@ -1,0 +1,21 @@
+package lsm
+
+// remoteExpiringBytes reads Meta.ExpiringBytes of a remote SSTable from its tail file, without the
+// filter and the index. After an error it returns 0, which costs at most a download. The first
+// reader or the scrubber reports the error.
+func (t *table) remoteExpiringBytes() uint64 {
+	if t.meta.Expiry.First == 0 || !t.inStore() {
+		return 0
+	}
+	tail, err := t.db.files.Open(t.name)
+	if err != nil {
+		return 0
+	}
+	defer tail.Close() // it is only read
+	r, err := t.remoteFile(tail).NewReader(t.meta, nil, 0)
+	if err != nil {
+		return 0
+	}
+	defer r.Close()
+	return r.Properties().ExpiringBytes
+}
