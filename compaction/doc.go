@@ -88,9 +88,9 @@
 // To limit their effect on request latency, garbage compactions pause for three times as long as
 // they work, unless compaction has fallen behind ([Rest]).
 //
-// Each SSTable records how much smaller its entries are than the versions that they shadow
-// (Meta.Buried). The writer estimates this by looking up a sample of keys in the filters of older
-// SSTables. Overwrites of equal size count as zero, because the level targets already bound their
+// Each SSTable records how much smaller its puts and tombstones are than the versions that they
+// shadow (Meta.Buried). The writer estimates this by measuring the older versions of a sample of
+// keys. Overwrites of equal size count as zero, because the level targets already bound their
 // number.
 //
 // On a nearly full disk, the picker passes over jobs whose inputs exceed Limits.Room. The caller

@@ -2,6 +2,7 @@ package lsm
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -196,7 +197,8 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	if err != nil {
 		return nil, err
 	}
-	w.shadow.older = older
+	w.shadow.older = cmp.Or(older, db.state.Load().version) // no compaction runs during WAL replay
+	w.shadow.isFlush = older != nil
 	w.Clear(deleted.Newest())
 	// WAL replay does not separate values, because otherwise each run of a short-lived program
 	// would leave a value file.

@@ -191,7 +191,7 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 		return false
 	}
 	m, last := d.db.commit.mem, d.db.commit.lastSeq
-	used, entries, hasExpiring := m.used, m.entries, m.hasExpiring
+	used, hasExpiring := m.used, m.hasExpiring
 	d.db.commit.Unlock()
 	if m != s.mem { // just rotated, so it is nearly empty
 		return false
@@ -199,18 +199,17 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 	if hasExpiring && used >= minIdleFlushBytes && d.isQuietFor(expiringFlushAfter) {
 		return true
 	}
-	total, all := uint64(0), uint64(0)
+	total := uint64(0)
 	for _, level := range s.version.levels {
 		for _, t := range level {
 			total += t.Bytes + t.ReferencedBytes
-			all += t.Entries
 		}
 	}
 	least := max(minIdleFlushBytes, uint64(used), total/of)
 	if s.deletedBytes(s.flushed())+s.deletedValueBytes(s.flushed()) >= least {
 		return true
 	}
-	if entries*(total/max(all, 1)) < least { // too few, even if every entry shadows one
+	if total < least {
 		return false
 	}
 	d.db.published.Wait(last)

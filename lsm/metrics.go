@@ -48,8 +48,8 @@ type Metrics struct {
 	CompactedReadBytes    uint64
 	CompactedWrittenBytes uint64
 	CompactionDebtBytes   uint64 // estimated bytes of pending compaction work
-	// GarbageBytes estimates the space used by tombstones, deleted pairs, large values overwritten
-	// by small ones, and old versions kept for snapshots. Compactions reclaim it automatically,
+	// GarbageBytes estimates the space used by tombstones, deleted and expired pairs, large values
+	// overwritten by small ones, and old versions kept for snapshots. Compactions reclaim it,
 	// mostly while there are no writes. Data visible to an open snapshot is not reclaimed.
 	GarbageBytes uint64
 

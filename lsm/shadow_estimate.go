@@ -1,6 +1,8 @@
 package lsm
 
 import (
+	"io"
+	"math"
 	"sync/atomic"
 
 	"kvd/lsm/internal/memindex"
@@ -14,32 +16,59 @@ import (
 // bounds the space of such versions, and compacting for their sake would only add writes. Tiny
 // entries, however, can shadow a tree that is many times their size.
 //
-// The estimator examines each of the first shadowSamples entries and then a decreasing sample, in
-// which each entry stands for those skipped: about 900 of a million, for one filter lookup each.
+// There are two estimates, and the larger one counts. One assumes that an older version has the
+// average size of its SSTable, which misses the deletion of only the large values. The other
+// measures older versions, and may miss large values that are rare among the sampled keys.
 type shadowEstimator struct {
-	older       *version // the SSTables to search; nil disables the estimate
-	from        int      // the first level with older versions
-	seen        uint64   // entries accounted for, including toSkip
-	toSkip      uint64   // entries to skip before the next sample
-	reclaimable int64    // the estimate so far; may be negative
-	withValues  bool     // separated values count too; compacting the tree does not free them
+	older      *version // the SSTables to search; nil disables the estimate
+	from       int      // the first level with older versions
+	withValues bool     // separated values count too; compacting the tree does not free them
+	isFlush    bool     // writers may be waiting, so the tails of remote SSTables are not read
+
+	puts, deletes shadowSample // separate, so that many puts cannot hide a few deletes
 }
 
-const shadowSamples = 100
+// shadowSample covers each of the first shadowSamples entries and then a decreasing share, in which
+// each entry stands for those skipped: about 900 of a million.
+type shadowSample struct {
+	seen   uint64 // entries accounted for, including toSkip
+	toSkip uint64 // entries to skip before the next sample
+
+	assumed, measured float64 // the two estimates so far; may be negative
+	variance          float64 // of measured
+
+	// An index in memory reveals the size of a large version. Other sizes cost a read, so only one
+	// SSTable is read per shadowReadInterval samples, unless versions are larger than expected.
+	untilRead int     // samples before the next read
+	surplus   float64 // bytes by which recent versions were larger than expected
+}
+
+const (
+	shadowSamples      = 100
+	shadowReadInterval = 32
+	shadowTolerance    = 1.5 // a version is unexpected if it is this many times the average
+	maxShadowSurplus   = 8   // in versions, so that one huge value causes only a few reads
+)
 
 func (b *shadowEstimator) add(k sstable.Key, value int) {
-	if b.toSkip > 0 {
-		b.toSkip--
-		return
+	s := &b.puts
+	if k.Kind() == sstable.KindDelete {
+		s = &b.deletes
 	}
-	if b.older == nil {
-		return
+	if s.toSkip > 0 {
+		s.toSkip--
+	} else if b.older != nil {
+		b.sample(s, k, value)
 	}
-	stands := 1 + b.seen/shadowSamples
-	b.seen, b.toSkip = b.seen+stands, stands-1
+}
+
+// sample adds an entry to s, along with the following entries for which it stands.
+func (b *shadowEstimator) sample(s *shadowSample, k sstable.Key, value int) {
+	stands := 1 + s.seen/shadowSamples
+	s.seen, s.toSkip = s.seen+stands, stands-1
 	t := b.older.newestCandidate(k.User, b.from)
-	// Without a filter, the key may well be new.
-	if t == nil || k.Kind().IsPut() && !t.hasFilter() {
+	// Without a filter, the key of a put may well be new.
+	if t == nil || k.Kind().IsPut() && t.db.opts.FilterBitsPerKey < 0 {
 		return
 	}
 	raw, stored := float64(max(t.meta.RawBytes, 1)), float64(t.meta.Bytes)
@@ -47,11 +76,74 @@ func (b *shadowEstimator) add(k sstable.Key, value int) {
 		raw += float64(t.meta.ReferencedBytes)
 		stored += float64(t.meta.ReferencedBytes)
 	}
-	less := raw/float64(t.meta.Entries) - float64(len(k.User)+value)
-	b.reclaimable += int64(float64(stands) * less * stored / raw)
+	weight, own, average := float64(stands), float64(len(k.User)+value), 0.0
+	if t.hasFilter() || !k.Kind().IsPut() {
+		average = stored / float64(t.meta.Entries)
+		s.assumed += weight * (average - own*stored/raw)
+	}
+	s.untilRead--
+	mayRead := s.surplus > 0 || s.untilRead <= 0
+	old, searched := b.measure(k.User, mayRead)
+	if mayRead {
+		s.untilRead = searched * shadowReadInterval
+	}
+	expected := shadowTolerance * max(average, own)
+	s.surplus = min(max(s.surplus+old-expected, 0), maxShadowSurplus*expected)
+	s.measured += weight * (old - own)
+	s.variance += weight * (weight - 1) * (old - own) * (old - own)
 }
 
-func (b *shadowEstimator) bytes() uint64 { return uint64(max(b.reclaimable, 0)) }
+// measure returns the size of the newest older version of user, or 0 if it is unknown, and the
+// number of SSTables searched. It performs I/O only if mayRead is set, and only on local files.
+func (b *shadowEstimator) measure(user []byte, mayRead bool) (size float64, searched int) {
+	hash := sstable.Hash(user)
+	for level := b.from; level < ValueLevel; level++ {
+		tables := b.older.tables[level]
+		if level > 0 {
+			tables = tables[find(tables, user):]
+			tables = tables[:min(len(tables), 1)]
+		}
+		for _, t := range tables {
+			if !t.covers(user) || !t.mayContain(hash) {
+				continue
+			}
+			searched++
+			stored, separated := t.storedBytes(user, mayRead && (t.remote == nil || !b.isFlush))
+			if b.withValues {
+				stored += separated
+			}
+			if stored > 0 || !mayRead {
+				return float64(stored), searched
+			}
+		}
+	}
+	return 0, searched
+}
+
+// storedBytes is sstable.Reader.StoredBytes within the limits of shadowEstimator.measure. It does
+// not count as a use of t for tiering.
+func (t *table) storedBytes(user []byte, mayRead bool) (stored, separated int) {
+	if t.inBackup() || !mayRead && !t.hasFilter() {
+		return 0, 0
+	}
+	r, err := t.openReader()
+	if err != nil {
+		return 0, 0 // a lookup or the scrubber reports it
+	}
+	var data io.ReaderAt
+	if mayRead && t.remote == nil {
+		data = t.file
+	}
+	return r.StoredBytes(user, 2*t.db.opts.BlockBytes, data)
+}
+
+func (b *shadowEstimator) bytes() uint64 { return b.puts.bytes() + b.deletes.bytes() }
+
+// bytes returns the larger estimate. It subtracts two standard errors from the measurement, so that
+// a large value that was sampled by chance causes no compaction.
+func (s *shadowSample) bytes() uint64 {
+	return uint64(max(s.assumed, s.measured-2*math.Sqrt(s.variance), 0))
+}
 
 // shadowedBytes estimates the space that the entries in the first used bytes of the arena would
 // reclaim. Those entries must be visible. Only the oldest version of each key counts, because the

@@ -94,9 +94,7 @@ func (db *DB) tableOptions(num uint64, level int) sstable.WriterOptions {
 
 // Add adds an entry and updates the estimate of shadowed bytes.
 func (w *tableWriter) Add(k sstable.Key, value []byte) error {
-	if k.Kind().IsPut() { // tombstones are counted separately
-		w.shadow.add(k, len(value))
-	}
+	w.shadow.add(k, len(value))
 	return w.Writer.Add(k, value)
 }
 

@@ -1,0 +1,58 @@
+package sstable
+
+import "io"
+
+// StoredBytes estimates the disk space of the newest version of user, and also returns the length
+// of its value if that is separated. It is meant for statistics: it does not cache the data block,
+// does not count as a lookup, and returns 0 both for a missing key and after an error.
+//
+// A block of more than largeBytes is assumed to hold only that entry, and is not read. A smaller
+// block is read from data, which has the contents of the table. If data is nil, it counts as 0.
+func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
+	stored, separated int,
+) {
+	hash := Hash(user)
+	if !r.MayContain(hash) {
+		return 0, 0
+	}
+	x := &r.index
+	if r.paged != nil {
+		var it TableIter
+		it.Init(r, IterOptions{NoFill: true})
+		if matches, _ := r.filterMatches(hash, readNoFill); !matches || it.findBlock(user) < 0 {
+			return 0, 0
+		}
+		x = it.x
+	}
+	i := x.find(user)
+	if i == x.blocks() {
+		return 0, 0
+	}
+	start, length := x.offsets[i], int(x.offsets[i+1]-x.offsets[i])
+	if len(user) > longPrefixBytes { // long separators enlarge blocks; see Writer.makeRoom
+		largeBytes += blockPerSeparator * len(user)
+	}
+	if length > largeBytes {
+		return length, 0
+	}
+	if data == nil {
+		return 0, 0
+	}
+	s := r.cache.scratch.Get().(*scratch)
+	defer r.release(s)
+	s.stored = resize(s.stored, length)
+	if readFull(data, s.stored, r.id.Num, int64(start)) != nil ||
+		unpackedBytes(s.stored) > largeBytes+blockSlackBytes ||
+		r.decode(start, s.stored, s) != nil {
+		return 0, 0
+	}
+	j, found := s.block.find(user, ^uint64(0))
+	if !found {
+		return 0, 0
+	}
+	suffix, trailer, value := s.block.entry(j)
+	if Kind(trailer) == KindReference {
+		separated = ReferencedBytes(value)
+	}
+	return int(int64(len(suffix)+len(value)) * int64(length) / int64(len(s.block.data))), separated
+}
