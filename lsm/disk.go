@@ -37,10 +37,10 @@ type DiskMetrics struct {
 	Stalls    uint64 // times that the disk has stalled
 }
 
-// Disk returns the state of the disk, which is at most about a second old. It takes no lock and
-// performs no I/O, so it also returns while the disk hangs.
+// Disk returns the state of the disk, which is at most about a second old. An idle database first
+// measures it again. Disk waits at most 50 ms for that, so it also returns while the disk hangs.
 func (db *DB) Disk() DiskMetrics {
-	s := db.disk.State()
+	s := db.disk.refresh()
 	m := DiskMetrics{
 		CapacityBytes: s.Capacity, FreeBytes: s.Free, ReserveBytes: s.Reserve,
 		AvailableBytes: max(s.Available, 0), IsFull: s.Full != nil,
@@ -65,6 +65,7 @@ type diskManager struct {
 	db *DB
 	fs *disk.FS // also DB.opts.FS
 
+	sleep      diskSleep
 	wake       chan struct{}
 	tableBytes atomic.Int64 // size of the local SSTables, including obsolete ones
 }
@@ -156,7 +157,7 @@ func isRoutine(s *disk.State, c *kv.Content) bool {
 // admit decides about a batch before it takes the commit lock. It returns the size up to which the
 // batch may fill the memtable without calling DB.makeRoom.
 func (d *diskManager) admit(ctx context.Context, c *kv.Content) (limit int64, err error) {
-	s := d.State()
+	s := d.refresh()
 	if isRoutine(s, c) {
 		return s.WriteLimit, nil
 	}
@@ -235,12 +236,14 @@ func (d *diskManager) settle() *disk.State {
 }
 
 // loop is the goroutine of diskManager. A file system without a known capacity is measured only
-// after writes, so that an idle database needs no timer.
+// after writes, and others also periodically; see sleepIfIdle.
 func (d *diskManager) loop() {
 	defer d.db.loops.Done()
+	defer d.sleep.end()
 	flushed, probed := time.Time{}, time.Now()
 	for s := d.State(); d.await(s); {
 		s = d.Measure()
+		d.sleep.end()
 		d.db.observeRejections()
 		if s.IsLow {
 			d.db.trimLog()
@@ -272,6 +275,7 @@ func (d *diskManager) await(s *disk.State) bool {
 	case <-d.db.done:
 		return false
 	case <-tick:
+		return d.sleepIfIdle()
 	case <-d.wake:
 	}
 	return true

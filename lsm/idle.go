@@ -139,7 +139,7 @@ func (d *idleDetector) onTimer() {
 		return
 	}
 	defer d.db.endCall()
-	if s := d.db.disk.State(); s.Capacity == 0 || s.IsLow {
+	if s := d.db.disk.State(); s.Capacity == 0 || s.IsLow || d.db.disk.sleep.isActive() {
 		signal(d.db.disk.wake)
 	}
 	if of := d.poll(); of > 0 && d.flushReclaims(of) {
