@@ -18,6 +18,9 @@
 // also reclaim the space of deleted, overwritten and expired data, so there is no garbage
 // collection to call.
 //
+// An idle database wakes only when data expires, for the scrub and for tiering. It watches the disk
+// every second only if space is low, or if Options.OnEvent or Options.RejectWhenStalled is set.
+//
 // # Common tasks
 //
 //   - Write: [DB.Put], [DB.Delete], [DB.DeleteRange], and [DB.Apply] for an atomic [Batch].
