@@ -237,9 +237,9 @@ func (g *Set) Record(
 // is set, there was no commit after seq, and the whole range becomes empty. Otherwise only the
 // parts that were already watched at seq do. The other parts are returned in watched, and the
 // caller must set their since field.
-func (l *List) with(lower, upper []byte, seq sstable.Seq, expired int64, isLast bool, met int) (
-	next *List, watched []*Span,
-) {
+func (l *List) with(
+	lower, upper []byte, seq sstable.Seq, expired int64, isLast bool, met int,
+) (next *List, watched []*Span) {
 	if l == nil {
 		l = new(List)
 	}
