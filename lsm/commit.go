@@ -42,7 +42,7 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 	if err != nil {
 		return err
 	}
-	if db.pace.active() {
+	if db.pace.delays(b) {
 		if err := db.pace.wait(ctx, b.Bytes()); err != nil {
 			return err
 		}

@@ -252,6 +252,7 @@ func (d *diskManager) loop() {
 			d.flushDeletes() {
 			flushed = time.Now()
 		}
+		d.db.pace.noticeSpace()
 		d.db.compactor.noticeSpace(s)
 		if d.db.opts.RejectWhenStalled && time.Since(probed) >= probeInterval {
 			d.Probe()

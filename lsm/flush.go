@@ -109,8 +109,8 @@ func (db *DB) flushOldest() error {
 	e := &manifest.Edit{LogSegment: m.next.segment, LogStart: m.next.start, LastSeq: m.lastSeq}
 	s := db.acquireState() // this goroutine has installed all older memtables
 	added, err := db.writeMemtable(m, s.version)
-	insertShare := 0.0
-	if large && len(added) > 0 {
+	insertShare := 1.0
+	if len(added) > 0 {
 		insertShare = estimateInsertShare(db.sortMemtable(m, m.lastSeq, nil), s.version)
 	}
 	db.releaseState(s)
@@ -128,6 +128,7 @@ func (db *DB) flushOldest() error {
 		event.BytesWritten += a.Meta.Bytes
 	}
 	db.counters.flushed.Add(event.BytesWritten)
+	db.pace.space.overwriteShare = 1 - insertShare
 	// The time of a small flush is mostly syncs, which would distort the rate.
 	if large && len(added) > 0 {
 		keys := added[0].Meta

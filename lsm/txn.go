@@ -423,7 +423,7 @@ func (t *Txn) commit(ctx context.Context) (end commitEnd, err error) {
 	if err != nil {
 		return end, err
 	}
-	if db.pace.active() && !t.isRetry {
+	if db.pace.delays(b) && !t.isRetry {
 		if err := db.pace.wait(ctx, b.Bytes()); err != nil {
 			return end, err
 		}

@@ -8,11 +8,13 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/kv"
 	"kvd/lsm/procs"
 )
 
 // pacer throttles commits gradually when flushes or compactions fall behind, so that writers rarely
-// reach the write stall in stallWrites. The delay per byte is recomputed when the tree changes.
+// reach the write stall in stallWrites, and garbage does not fill the disk. The delay per byte is
+// recomputed when the tree or the free space changes.
 // Commits queue in virtual time: each one advances nextSlot by its delay and sleeps until then.
 type pacer struct {
 	db *DB
@@ -22,9 +24,10 @@ type pacer struct {
 	epoch        time.Time
 	waited       atomic.Int64 // total sleep in nanoseconds, for Metrics
 	lastUpdate   atomic.Int64 // when a writer last recomputed the delay, like nextSlot
+	space        spaceThrottle
 
 	// Guarded by DB.mu.
-	pressure   float64 // compaction.Pressure at the last update
+	pressure   float64 // the larger of compaction.Pressure and space.pressure
 	drain      compaction.Drain
 	flushRate  float64   // bytes per second of the last flush
 	flushBegan time.Time // start of the running or the last flush
@@ -55,6 +58,20 @@ const (
 // active reports whether commits are being throttled.
 func (pc *pacer) active() bool { return pc.nanosPerByte.Load() != 0 }
 
+// delays reports whether a batch must call wait. Deletes do not queue behind writes that wait for
+// disk space, because they free it.
+func (pc *pacer) delays(b *Batch) bool {
+	return pc.active() && (kv.ContentOf(b).IsNewData() || !pc.space.isLimiting.Load())
+}
+
+// maxDelay returns the longest delay that one commit adds to the queue.
+func (pc *pacer) maxDelay() time.Duration {
+	if pc.space.isLimiting.Load() {
+		return maxReclaimWait // large batches would otherwise fill the disk
+	}
+	return maxCommitDelay
+}
+
 // wait delays a commit in proportion to its size. A commit that cannot meet the deadline of ctx
 // fails with ErrTooLate and does not keep a slot. Otherwise writes would queue behind those of
 // callers that have timed out: on a node without space to compact, with timeouts of 0.1 to 1 s,
@@ -63,10 +80,13 @@ func (pc *pacer) wait(ctx context.Context, bytes int) error {
 	if pc.db.disk.State().Full != nil {
 		return nil // compactions may be unable to catch up until these deletes have freed space
 	}
+	if err := pc.awaitSpace(ctx); err != nil {
+		return err
+	}
 	pc.refresh()
 	now := int64(time.Since(pc.epoch))
 	rate := math.Float64frombits(pc.nanosPerByte.Load())
-	share := min(int64(rate*float64(bytes)), int64(maxCommitDelay))
+	share := min(int64(rate*float64(bytes)), int64(pc.maxDelay()))
 	deadline, limited := ctx.Deadline()
 	var d time.Duration
 	for {
@@ -120,7 +140,8 @@ func (pc *pacer) updateLocked() {
 	for m := range pc.db.compactor.running {
 		running = append(running, compaction.Progress{Job: &m.Job, Read: m.read.Load()})
 	}
-	pressure := pc.db.bulk.pressureLocked(&s.version.levels, running)
+	backlog := pc.db.bulk.pressureLocked(&s.version.levels, running)
+	pressure := pc.space.updateLocked(pc.db, s, backlog)
 	pc.pressure = pressure
 	workers := pc.db.opts.compactionWorkers(compaction.Workers(pressure, procs.All()))
 	if workers != pc.db.compactor.maxWorkers {

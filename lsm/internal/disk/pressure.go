@@ -1,0 +1,38 @@
+package disk
+
+import "kvd/compaction"
+
+// Pressure expresses the lack of space on the scale of compaction.Pressure. unclaimed is the part
+// of Room that running compactions do not need. Writes must leave them their room, or they fail.
+func (p *Plan) Pressure(l *compaction.Levels, unclaimed int64) float64 {
+	if p.Available == unlimited {
+		return 0
+	}
+	left := min(p.Available, unclaimed+p.MemtableBytes)
+	return max(lowSpacePressure(float64(left)/float64(p.MemtableBytes)), p.backlogPressure(l))
+}
+
+// lowSpacePressure returns the pressure when there is space for the given number of memtables. It
+// is 0 until space is low, and 1 when half of that is left. It then rises steeply, so that writes
+// nearly stop before the last memtable, whose space every flush takes temporarily.
+func lowSpacePressure(memtables float64) float64 {
+	const half, minDistance = lowMemtables / 2.0, 0.1
+	return max(lowMemtables-memtables, 0) / half * (half - 1) / max(memtables-1, minDistance)
+}
+
+const (
+	// ampleRoom is the Room, in target sizes of level 0, that suffices for the largest backlog.
+	ampleRoom = 7
+	// maxBacklogPressure admits writes at a ninth of the drain rate. They must not stop, because
+	// level 0 may not fit until space is low and a sweep has run.
+	maxBacklogPressure = 2
+)
+
+// backlogPressure weights the compaction backlog by the lack of room for it. If level 0 outgrew the
+// room, its SSTables would be compacted singly, and each would rewrite the whole base level.
+func (p *Plan) backlogPressure(l *compaction.Levels) float64 {
+	sizes := l.Sizes()
+	shortage := ampleRoom * float64(p.Compaction.Targets(&sizes).Bytes[0]) / float64(max(p.Room, 1))
+	weight := max(shortage*shortage-1, 0)
+	return min(weight*p.Compaction.Pressure(&sizes, float64(len(l[0]))), maxBacklogPressure)
+}

@@ -1,0 +1,83 @@
+package lsm
+
+import (
+	"context"
+	"fmt"
+	"sync/atomic"
+	"time"
+)
+
+// spaceThrottle is the part of the pacer that keeps garbage from filling the disk.
+type spaceThrottle struct {
+	isLimiting atomic.Bool  // space, rather than the backlog, limits the write rate
+	stallEnd   atomic.Int64 // DB.uptime at which the stall ends at the latest; 0 without one
+
+	// Guarded by DB.mu.
+	pressure       float64
+	overwriteShare float64 // fraction of the last flush whose keys may have existed
+}
+
+// stallPressure is the pressure from which writes wait for space. A delay alone does not suffice,
+// because it relies on an estimate of the rate of compaction.
+const stallPressure = 2.5
+
+// minOverwriteShare is the fraction of a flush that must have existing keys for it to count as
+// overwriting. It is above what the false positives of the filters suggest.
+const minOverwriteShare = 0.25
+
+// measureLocked returns the term of the write pressure for low disk space. A delay helps only
+// if compactions can free space meanwhile. The term is therefore 0 without garbage, and once a
+// sweep has examined all of it, so that a disk with only live or pinned data fills without delay.
+func (t *spaceThrottle) measureLocked(db *DB, s *readState) float64 {
+	space := db.disk.State()
+	pressure := space.Pressure(&s.version.levels, db.compactor.roomLocked(space))
+	if pressure == 0 || space.Full != nil {
+		return 0
+	}
+	isSwept := len(s.frozen) == 0 && db.compactor.sweep.swept.Load() >= uint64(s.flushed())
+	if isSwept && len(db.compactor.running) == 0 {
+		return 0
+	}
+	// The estimate of garbage omits overwrites of equal size.
+	if t.overwriteShare < minOverwriteShare &&
+		s.version.garbage(db.expiry.horizonLocked()) < uint64(space.MemtableBytes) {
+		return 0
+	}
+	return pressure
+}
+
+// updateLocked returns the write pressure, given its term for the compaction backlog.
+func (t *spaceThrottle) updateLocked(db *DB, s *readState, backlog float64) float64 {
+	t.pressure = t.measureLocked(db, s)
+	t.isLimiting.Store(t.pressure >= min(max(backlog, 1), stallPressure))
+	if t.pressure < stallPressure {
+		t.stallEnd.Store(0)
+	} else {
+		t.stallEnd.CompareAndSwap(0, int64(db.uptime()+maxReclaimWait))
+	}
+	return max(backlog, t.pressure)
+}
+
+// awaitSpace blocks during a stall for disk space. Compactions may be unable to free any, so a
+// stall ends after maxReclaimWait. Writes are then only delayed, until the disk is full.
+func (pc *pacer) awaitSpace(ctx context.Context) error {
+	for int64(pc.db.uptime()) < pc.space.stallEnd.Load() && pc.db.failure.Load() == nil {
+		deadline, limited := ctx.Deadline()
+		if ctx.Err() != nil || limited && time.Until(deadline) < pacePoll+paceMargin {
+			return fmt.Errorf("%w: compactions must first free disk space", ErrTooLate)
+		}
+		signal(pc.db.disk.wake)
+		time.Sleep(pacePoll)
+		pc.waited.Add(int64(pacePoll))
+	}
+	return nil
+}
+
+// noticeSpace recomputes the delay after a measurement of the disk, if that has changed it.
+func (pc *pacer) noticeSpace() {
+	pc.db.mu.Lock()
+	defer pc.db.mu.Unlock()
+	if s := pc.db.state.Load(); s != nil && pc.space.measureLocked(pc.db, s) != pc.space.pressure {
+		pc.updateLocked()
+	}
+}
