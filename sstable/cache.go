@@ -185,7 +185,20 @@ func (c *Cache) insert(r *Reader, i int, b *block) {
 	}
 }
 
-// insertLocked inserts the block and unlocks mu. It returns false if there was no space.
+// preload inserts a page that no lookup has needed yet, provided that pages then take at most half
+// of the cache. It reports whether there was space.
+func (c *Cache) preload(r *Reader, i int, page *block) bool {
+	bytes := frameBytes(len(page.data))
+	c.mu.Lock()
+	if bytes > c.budget/8 || c.pageBytes+bytes > c.budget/2 {
+		c.mu.Unlock()
+		return false
+	}
+	return c.insertLocked(r, i, page, bytes)
+}
+
+// insertLocked inserts the block and unlocks mu. It returns false if it lacked space that other
+// goroutines are still reading.
 func (c *Cache) insertLocked(r *Reader, i int, b *block, bytes int64) bool {
 	defer c.mu.Unlock()
 	if r.closed || r.cached(i) != nil {
@@ -196,6 +209,9 @@ func (c *Cache) insertLocked(r *Reader, i int, b *block, bytes int64) bool {
 		c.evictions++
 	}
 	c.evictLocked(bytes)
+	if c.needsReserve() {
+		return true
+	}
 	at, ok := c.log.allocate(bytes)
 	if ok {
 		c.putLocked(at, bytes, b, r, uint32(i))
@@ -223,6 +239,15 @@ func (b *block) isPage() bool { return len(b.searchTable) == 0 }
 // The caller holds mu.
 func (c *Cache) isProtected(f *block) bool {
 	return f.owner != 0 && f.isPage() && c.pageBytes <= c.budget/4*3
+}
+
+// needsReserve reports whether insertions must pause because the tail is passing a long run of
+// protected pages, which frees nothing. They would use up the space into which those pages are
+// copied. The caller holds mu.
+func (c *Cache) needsReserve() bool {
+	f := c.log.oldest()
+	return f != nil && c.isProtected(f) &&
+		c.log.freeBytes()+c.log.pendingBytes() < c.log.batchBytes()*3/2
 }
 
 // maxEvictionScan is the maximum number of frames that one insertion examines at the tail.

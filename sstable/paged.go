@@ -89,7 +89,7 @@ const maxBuilders = 2
 // buildOnce returns the value of p. If there is none and mode allows that, it stores the result of
 // build, which also returns its size. After an error, the next call tries again.
 func buildOnce[T any](r *Reader, p *atomic.Pointer[T], mode readMode,
-	build func() (*T, int, error)) (*T, error) {
+	build func(readMode) (*T, int, error)) (*T, error) {
 	if v := p.Load(); v != nil {
 		return v, nil
 	}
@@ -106,7 +106,7 @@ func buildOnce[T any](r *Reader, p *atomic.Pointer[T], mode readMode,
 		builders = r.cache.remoteBuilders
 	}
 	builders <- struct{}{}
-	v, size, err := build()
+	v, size, err := build(mode)
 	<-builders
 	r.pinnedBytes += int64(size)
 	r.cache.pinned.Add(int64(size))
@@ -118,7 +118,7 @@ func (r *Reader) directory(mode readMode) (*directory, error) {
 	return buildOnce(r, &r.paged.directory, mode, r.buildDirectory)
 }
 
-func (r *Reader) buildFilterSums() (*[]uint32, int, error) {
+func (r *Reader) buildFilterSums(readMode) (*[]uint32, int, error) {
 	p, err := r.readSection(nil, r.paged.foot.filter, "filter")
 	if err != nil {
 		return nil, 0, err
@@ -134,7 +134,9 @@ func (r *Reader) filterPages() int {
 	return int((r.paged.foot.filter.length + filterPageBytes - 1) / filterPageBytes)
 }
 
-func (r *Reader) buildDirectory() (*directory, int, error) {
+// buildDirectory reads the whole index. It also offers the pages to the Cache, because each would
+// take three reads later.
+func (r *Reader) buildDirectory(mode readMode) (*directory, int, error) {
 	x, p, err := r.readIndex(nil, r.paged.foot)
 	if err != nil {
 		return nil, 0, err
@@ -142,12 +144,19 @@ func (r *Reader) buildDirectory() (*directory, int, error) {
 	d := new(directory)
 	d.divide(&x)
 	var page []byte
+	var compact block
+	preloads := mode != readNoFill
 	for i := range d.top.blocks() {
 		page = page[:0]
 		for _, e := range d.extents(i) {
 			page = append(page, p[e.offset:e.end()]...)
 		}
 		d.indexPages[i].sum = pageSum(page)
+		if preloads {
+			q := r.indexRequest(d, i)
+			compact.data = appendIndexPage(compact.data[:0], page, q.blocks, q.keysStart)
+			preloads = r.cache.preload(r, q.number, &compact)
+		}
 	}
 	return d, d.top.memoryBytes() + 12*len(d.indexPages), nil
 }
@@ -278,12 +287,16 @@ func (r *Reader) filterMatches(hash uint64, mode readMode) (matches bool, _ erro
 	return matches, err
 }
 
-// loadIndexPage reads an index page into x. For user, see decodePage.
-func (r *Reader) loadIndexPage(d *directory, page int, user []byte, mode readMode, x *index) error {
+func (r *Reader) indexRequest(d *directory, page int) pageRequest {
 	about := d.indexPages[page]
-	q := pageRequest{number: r.blocks + r.filterPages() + page, name: "index",
+	return pageRequest{number: r.blocks + r.filterPages() + page, name: "index",
 		start: r.paged.foot.index.offset, extents: d.extents(page), sum: about.sum,
 		blocks: int(d.indexPages[page+1].firstBlock - about.firstBlock), keysStart: about.keysStart}
+}
+
+// loadIndexPage reads an index page into x. For user, see decodePage.
+func (r *Reader) loadIndexPage(d *directory, page int, user []byte, mode readMode, x *index) error {
+	q := r.indexRequest(d, page)
 	return r.usePage(&q, mode, func(p []byte) { d.decodePage(x, page, p, user) })
 }
 
@@ -336,8 +349,12 @@ func (it *TableIter) enterPage(find func(d *directory) int) bool {
 	if it.err != nil {
 		return false
 	}
+	mode := readWait
+	if it.o.NoFill {
+		mode = readNoFill
+	}
 	var d *directory
-	if d, it.err = it.r.directory(readWait); it.err != nil {
+	if d, it.err = it.r.directory(mode); it.err != nil {
 		return false
 	}
 	page := min(find(d), d.top.blocks()-1)
@@ -347,10 +364,6 @@ func (it *TableIter) enterPage(find func(d *directory) int) bool {
 	it.unpin()
 	it.windowFrom, it.windowTo = 0, 0
 	it.x = &it.page
-	mode := readWait
-	if it.o.NoFill {
-		mode = readNoFill
-	}
 	it.err = it.r.loadIndexPage(d, page, nil, mode, it.x)
 	return it.err == nil
 }

@@ -139,6 +139,42 @@ func (f *tailReadCounter) ReadAt(p []byte, off int64) (int, error) {
 	return f.mem.ReadAt(p, off)
 }
 
+func TestFirstUseCachesTheIndex(t *testing.T) {
+	es := cachedEntries(1000)
+	f := &tailReadCounter{mem: build(t, WriterOptions{BlockBytes: 1, FilterBitsPerKey: -1}, es)}
+	rd, err := NewReaderWithin(f, int64(len(f.data)), f.id(), NewCache(64<<10), 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer rd.Close()
+	f.dataBytes, f.tailReads = int64(rd.props.DataBytes), 0
+	if checkGets(t, rd, es); f.tailReads != 1 {
+		t.Errorf("%d reads of the index", f.tailReads)
+	}
+}
+
+// The pages are adjacent in the cache, and far more than one insertion examines.
+func TestDataBlocksDoNotEvictARunOfPages(t *testing.T) {
+	cache := NewCache(1 << 20)
+	defer cache.Close()
+	rd := &Reader{cache: cache, blocks: 1 << 20}
+	rd.initPaged(footer{})
+	cache.register(rd)
+	for i := range 2000 {
+		cache.preload(rd, rd.blocks+i, &block{data: make([]byte, 100)})
+	}
+	before, admitted := cache.pageBytes, 0
+	data := &block{data: make([]byte, 16<<10), searchTable: make([]byte, 16)}
+	for i := range 1000 {
+		if cache.insert(rd, i, data); rd.cached(i) != nil {
+			admitted++
+		}
+	}
+	if before == 0 || cache.pageBytes != before || admitted < 300 {
+		t.Errorf("%d of %d bytes of pages are left after %d insertions", cache.pageBytes, before, admitted)
+	}
+}
+
 // The cache is smaller than the stored index, and has no room for the filter.
 func TestColdLookupReadsOnlyItsDataBlock(t *testing.T) {
 	es, r := cachedEntries(20_000), seeded(t, 1)
