@@ -33,7 +33,7 @@ type remoteTable struct {
 
 	reader  atomic.Pointer[sstable.Reader] // nil until its first use
 	tail    vfs.File                       // set before reader; nil if the tail is in a backup too
-	opening singleflight.Group             // concurrent callers share one attempt to open the reader
+	opening singleflight.Group             // concurrent callers share one attempt to open
 
 	stubBytes atomic.Int64 // size of the stub file; 0 if there is none
 

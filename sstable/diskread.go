@@ -22,7 +22,7 @@ const (
 	readStart                      // read from the page cache, or start a disk read and fail
 	readWait                       // read from the disk
 	readBackground                 // like readWait, but not counted in Cache.Lookups
-	readNoFill                     // like readWait, but a page of the index is not added to the cache
+	readNoFill                     // like readWait, but index pages are not added to the cache
 )
 
 // readBlock reads the stored bytes of a block at a random position.
