@@ -40,10 +40,11 @@ type Options struct {
 	// CacheBytes is the size of the block cache. 0 means 64 MiB. A negative value disables it.
 	// On a 32-bit platform, a value above 1 GiB is reduced to 1 GiB.
 	CacheBytes int64
-	// IndexBytes limits the memory of the bloom filters and indexes of local SSTables, which are
+	// IndexBytes limits the memory of the bloom filters and indexes of all SSTables, which are
 	// about 1% of the data. An SSTable that is opened beyond the limit keeps only a top-level index
 	// in memory, and reads its filter and index in pages, which need room in the block cache.
 	// 0 means a quarter of the memory that the process may use. A negative value pages all of them.
+	// SSTables in an object store are paged as soon as half of the limit is in use.
 	IndexBytes int64
 	// MaxOpenFiles limits how many SSTables are open at the same time. Beyond the limit, the files
 	// that were not read recently are closed, and reopened when needed. Their indexes and filters
