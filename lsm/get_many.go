@@ -33,25 +33,34 @@ func (s *Snapshot) MultiGet(keys [][]byte) ([][]byte, error) {
 func (db *DB) Prefetch(keys [][]byte, limit int) {
 	buffer := discardedValues.Get().(*[]byte)
 	defer discardedValues.Put(buffer)
+	total := 0
 	read := func(key []byte, wait readTier) error {
+		if total >= maxPrefetchBytes {
+			return nil
+		}
 		value, err := db.get((*buffer)[:0], key, wait, limit)
-		*buffer = value
+		total += len(value)
+		if cap(value) <= batchKeepBytes {
+			*buffer = value
+		}
 		return err
 	}
 	for window := range slices.Chunk(keys, multiGetWindow) {
 		started := make([][]byte, 0, multiGetWindow)
 		for _, key := range window {
-			if read(key, readStart) == sstable.ErrNotCached {
+			if read(key, prefetchStart) == sstable.ErrNotCached {
 				started = append(started, key)
 			}
 		}
 		for _, key := range started {
-			_ = read(key, readLocal)
+			_ = read(key, prefetchWait)
 		}
 	}
 }
 
 const (
+	// maxPrefetchBytes of values end a Prefetch. More might leave a small cache before their use.
+	maxPrefetchBytes = 1 << 20
 	// multiGetWindow is the number of disk reads that MultiGet starts before it waits for them.
 	multiGetWindow = 128
 	// multiGetRequests is the number of object store requests that one MultiGet has in flight.

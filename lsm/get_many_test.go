@@ -245,3 +245,26 @@ func TestMultiGetOfRemoteTables(t *testing.T) {
 		t.Errorf("MultiGet while the store is down: %d values, %v", len(values), err)
 	}
 }
+
+// A cold read counted as a miss and a hit, so the hit rate never fell below 50%.
+func TestPrefetchAndItsLookupCountOnce(t *testing.T) {
+	for _, indexBytes := range []int64{0, -1} {
+		disk := &pageCacheFS{FS: vfs.NewMem(), started: map[string]bool{}}
+		db := mustOpen(t, "data", Options{FS: disk, IndexBytes: indexBytes, ScrubPeriod: -1})
+		defer db.Close()
+		pauseCompactions(db)
+		keys := loadBlocks(t, db, 50)
+		before := db.Metrics().Cache
+		db.Prefetch(keys, 1<<20)
+		for round := range uint64(2) {
+			for _, key := range keys {
+				if value, done, err := db.TryGet(nil, key); !done || err != nil || !bytes.HasPrefix(value, key) {
+					t.Fatalf("%s after its prefetch: done %v, %v", key, done, err)
+				}
+			}
+			if m := db.Metrics().Cache; m.Misses-before.Misses != 50 || m.Hits-before.Hits != 50*round {
+				t.Errorf("after %d lookups of each key: %+v, before %+v", round+1, m, before)
+			}
+		}
+	}
+}

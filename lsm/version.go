@@ -39,6 +39,8 @@ type readTier uint8
 const (
 	readCached       readTier = iota // memory only; otherwise sstable.ErrNotCached
 	readStart                        // like readLocal, but only starts disk reads; see MultiGet
+	prefetchStart                    // like readStart, ahead of a lookup; see Prefetch
+	prefetchWait                     // like readLocal, ahead of a lookup
 	readBackground                   // like readLocal, but does not count as a request
 	readLocal                        // memory and the local disk; otherwise errRemote
 	readLocalFirst                   // like readLocal, but DB.get then retries with readRemote
@@ -57,7 +59,10 @@ func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier
 	case wait == readCached:
 		return dst, 0, 0, false, sstable.ErrNotCached
 	case wait == readStart && t.remote == nil:
-		value, kind, seq, ok, err = t.reader.StartGet(dst, user, hash, at, limit)
+		value, kind, seq, ok, err = t.reader.StartGet(dst, user, hash, at)
+	case wait <= prefetchWait && t.remote == nil:
+		mayBlock := wait == prefetchWait
+		value, kind, seq, ok, err = t.reader.Prefetch(dst, user, hash, at, limit, mayBlock)
 	case wait == readBackground && t.remote == nil:
 		value, kind, seq, ok, err = t.reader.BackgroundGet(dst, user, hash, at)
 	case wait < readRemote && t.remote == nil:
@@ -194,6 +199,20 @@ func (v *version) get(dst, user []byte, hash uint64, at, over sstable.Seq, wait 
 // newestCandidate returns the newest SSTable, in level from or deeper, whose bounds and bloom
 // filter admit user. A nil result proves that those levels do not contain user.
 func (v *version) newestCandidate(user []byte, from int) *table {
+	return v.newestWhere(user, from, (*table).mayContain)
+}
+
+// checkFilter is like mayContain, but also reads a page of the filter of a local SSTable.
+func (t *table) checkFilter(hash uint64) bool {
+	if t.remote != nil {
+		return t.mayContain(hash)
+	}
+	matches, err := t.reader.CheckFilter(hash)
+	return matches || err != nil // a lookup or the scrubber reports the error
+}
+
+// newestWhere is newestCandidate with the given test of the filter.
+func (v *version) newestWhere(user []byte, from int, admits func(*table, uint64) bool) *table {
 	hash := sstable.Hash(user)
 	for level := from; level < compaction.NumLevels; level++ {
 		tables := v.tables[level]
@@ -202,7 +221,7 @@ func (v *version) newestCandidate(user []byte, from int) *table {
 			tables = tables[:min(len(tables), 1)]
 		}
 		for _, t := range tables {
-			if t.covers(user) && t.mayContain(hash) {
+			if t.covers(user) && admits(t, hash) {
 				return t
 			}
 		}

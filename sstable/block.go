@@ -46,7 +46,9 @@ type block struct {
 	// tag is the original owner and index. Unlike those, it can be read without Cache.mu.
 	tag uint64
 
-	_ [56 - 6*bits.UintSize/8]byte // pads the struct to frameUnit
+	idleLaps uint32 // of the log since the last reference; guarded by Cache.mu
+
+	_ [52 - 6*bits.UintSize/8]byte // pads the struct to frameUnit
 }
 
 const _ = uint(frameUnit-unsafe.Sizeof(block{})) + uint(unsafe.Sizeof(block{})-frameUnit) // equal

@@ -234,11 +234,15 @@ func (c *Cache) putLocked(at uint64, bytes int64, b *block, r *Reader, i uint32)
 // isPage reports whether a cached block is a page of a filter or an index.
 func (b *block) isPage() bool { return len(b.searchTable) == 0 }
 
+// maxIdleLaps lets the pages of data that is no longer read leave the cache. Under uniform reads
+// with as many pages as fit, a page is used in about one lap of twelve.
+const maxIdleLaps = 64
+
 // isProtected reports whether f stays cached even if it has not been referenced. Pages do while
 // they take at most three quarters of the cache, because each serves a hundred data blocks or more.
 // The caller holds mu.
 func (c *Cache) isProtected(f *block) bool {
-	return f.owner != 0 && f.isPage() && c.pageBytes <= c.budget/4*3
+	return f.owner != 0 && f.isPage() && f.idleLaps < maxIdleLaps && c.pageBytes <= c.budget/4*3
 }
 
 // needsReserve reports whether insertions must pause because the tail is passing a long run of
@@ -277,6 +281,9 @@ func (c *Cache) evictLocked(bytes int64) {
 		if (referenced || isProtected) && !r.closed && c.log.freeBytes() >= bytes+size {
 			if at, ok := c.log.allocate(size); ok {
 				c.putLocked(at, size, f, r, f.index)
+				if !referenced {
+					c.log.frame(at).idleLaps = f.idleLaps + 1
+				}
 				continue
 			}
 		}
@@ -371,7 +378,26 @@ func resize(p []byte, n int) []byte {
 	return p[:n]
 }
 
-func (c *Cache) countHit(mode readMode) {
+// prefetched is the value of block.referenced until the lookup for which the block was read.
+const prefetched = 2
+
+// markPrefetched marks block i, if it is cached. The caller must be in a read section.
+func (r *Reader) markPrefetched(i int) {
+	if b := r.cached(i); b != nil {
+		b.referenced.Store(prefetched)
+	}
+}
+
+// noteHit records that a lookup has found b in the cache.
+func (c *Cache) noteHit(b *block, mode readMode) {
+	if mode.isPrefetch() {
+		return
+	}
+	if b.referenced.Load() == prefetched { // the prefetch has counted a miss
+		b.referenced.Store(0)
+		return
+	}
+	b.markReferenced()
 	if mode == readBackground {
 		c.scanHits.Add(1)
 		return

@@ -23,7 +23,13 @@ const (
 	readWait                       // read from the disk
 	readBackground                 // like readWait, but not counted in Cache.Lookups
 	readNoFill                     // like readWait, but index pages are not added to the cache
+	prefetchStart                  // like readStart; see Reader.Prefetch
+	prefetchWait                   // like readWait
 )
+
+func (m readMode) isPrefetch() bool { return m >= prefetchStart }
+
+func (m readMode) onlyStarts() bool { return m == readStart || m == prefetchStart }
 
 // readBlock reads the stored bytes of a block at a random position.
 //
@@ -39,7 +45,7 @@ func (r *Reader) readBlock(p []byte, off int64, mode readMode) error {
 	switch {
 	case filled:
 		return nil
-	case mode == readStart:
+	case mode.onlyStarts():
 		return ErrNotCached
 	case started:
 		defer r.cache.waiting.Add(-1)

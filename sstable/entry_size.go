@@ -32,6 +32,9 @@ func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
 	if len(user) > longPrefixBytes { // long separators enlarge blocks; see Writer.makeRoom
 		largeBytes += blockPerSeparator * len(user)
 	}
+	if r.props.Entries >= 2*r.props.Blocks { // the table may have been written with larger blocks
+		largeBytes = max(largeBytes, int(min(2*r.props.DataBytes/r.props.Blocks, blockSlackBytes)))
+	}
 	if length > largeBytes {
 		return length, 0
 	}

@@ -93,7 +93,7 @@ func buildOnce[T any](r *Reader, p *atomic.Pointer[T], mode readMode,
 	if v := p.Load(); v != nil {
 		return v, nil
 	}
-	if mode == readNever || mode == readStart {
+	if mode == readNever || mode.onlyStarts() {
 		return nil, ErrNotCached
 	}
 	r.paged.building.Lock()
@@ -310,6 +310,12 @@ func (r *Reader) getPaged(dst, user []byte, hash uint64, at Seq, mode readMode, 
 	}
 	if matches {
 		dst, kind, seq, ok, err = r.searchPages(dst, user, at, mode, limit)
+	}
+	if err != nil && err != ErrNotCached && streak >= skipFilterStreak {
+		// A damaged block must not fail the lookup of a key that the filter excludes.
+		if matches, filterErr := r.filterMatches(hash, mode); !matches {
+			err = filterErr
+		}
 	}
 	switch { // in a steady state, lookups do not write to the shared counter
 	case ok && streak < skipFilterStreak:

@@ -239,11 +239,22 @@ func (r *Reader) TryGet(dst, user []byte, hash uint64, at Seq) (
 
 // StartGet is like TryGet, but also uses the operating system's page cache. Before it returns
 // ErrNotCached, it starts to read the block if the file supports that, so that several calls of
-// StartGet followed by calls of Get overlap their disk reads. For limit, see GetAtMost.
-func (r *Reader) StartGet(dst, user []byte, hash uint64, at Seq, limit int) (
+// StartGet followed by calls of Get overlap their disk reads.
+func (r *Reader) StartGet(dst, user []byte, hash uint64, at Seq) (
 	val []byte, kind Kind, seq Seq, ok bool, err error,
 ) {
-	return r.get(dst, user, hash, at, readStart, limit)
+	return r.get(dst, user, hash, at, readStart, NoLimit)
+}
+
+// Prefetch is like GetAtMost, or like StartGet unless mayBlock is set, ahead of another lookup of
+// the key. The two count as one use of the block, for the hit rate and for eviction.
+func (r *Reader) Prefetch(dst, user []byte, hash uint64, at Seq, limit int, mayBlock bool) (
+	val []byte, kind Kind, seq Seq, ok bool, err error,
+) {
+	if mayBlock {
+		return r.get(dst, user, hash, at, prefetchWait, limit)
+	}
+	return r.get(dst, user, hash, at, prefetchStart, limit)
 }
 
 // BackgroundGet is like Get, but Cache.Lookups does not count it as a request.
@@ -298,8 +309,7 @@ func (r *Reader) search(x *index, dst, user []byte, at Seq, mode readMode, limit
 		var s *scratch
 		b := r.cached(x.first + i)
 		if b != nil {
-			b.markReferenced()
-			r.cache.countHit(mode)
+			r.cache.noteHit(b, mode)
 		} else if mode == readNever {
 			return dst, 0, 0, false, ErrNotCached
 		} else {
@@ -352,6 +362,9 @@ func (r *Reader) load(x *index, i int, mode readMode, limit int) (s *scratch, er
 		return nil, err
 	}
 	r.cache.insert(r, x.first+i, &s.block)
+	if mode.isPrefetch() {
+		r.markPrefetched(x.first + i)
+	}
 	return s, nil
 }
 
