@@ -178,7 +178,7 @@ func (p *Picker) pickGarbage(l *Levels, t *Targets, cost uint64, o *Limits) (Job
 				continue
 			}
 			j, ok := p.pushDownJob(l, t, level, m, cost, o)
-			if !ok {
+			if !ok || o.expiredBytes(m) > 0 && o.conflicts(&j) {
 				j, ok = p.inPlaceJob(l, t, level, m, cost, o)
 			}
 			if ok && !o.conflicts(&j) {

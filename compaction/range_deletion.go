@@ -25,8 +25,8 @@ func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
 	return j, ok
 }
 
-// dropJob returns a delete-only compaction of such tables, among those wanted, of the first
-// level that has any. It includes corrupt tables, because it does not read them.
+// dropJob returns a delete-only compaction of fully deleted or expired tables, among those wanted,
+// of the first level that has any. It includes corrupt tables, because it does not read them.
 func (o *Limits) dropJob(l *Levels, wanted func(*sstable.Meta) bool) (Job, bool) {
 	if o == nil || len(o.Deleted) == 0 && o.Expired == 0 {
 		return Job{}, false

@@ -64,7 +64,7 @@ func estimateInsertShare(r *memindex.Run, older *version) float64 {
 		k := r.Arena.Key(node)
 		bytes := len(k.User) + len(r.Arena.Value(node))
 		total += bytes
-		if k.Kind().IsPut() && older.newestCandidate(k.User, 0) == nil {
+		if k.Kind().IsPut() && older.newestWhere(k.User, 0, (*table).checkFilter) == nil {
 			inserted += bytes
 		}
 	}

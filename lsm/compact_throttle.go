@@ -10,7 +10,7 @@ import (
 )
 
 // SetCompactionYield makes all background compactions yield to the requests of a server. Between
-// their steps they call yield, concurrently, with the working time for which it may make them wait.
+// their steps they call yield, concurrently, with the time worked. yield may block in proportion.
 // They do not call it if writes are about to be delayed, or if a caller may be waiting for them.
 //
 // It is meant for the kvd server; programs that embed the engine do not need it.
