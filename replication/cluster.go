@@ -167,7 +167,8 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 		id: id, born: time.Now(), gone: make(chan error, 1),
 		work: make(chan *Work, workQueue), bulk: make(chan *Work, workQueue),
 		wake: make(chan struct{}, 1), ended: make(chan struct{}),
-		control: make(controlQueue, controlQueueLength), uncached: make(chan []*Work, uncachedQueue),
+		control:  make(controlQueue, controlQueueLength),
+		uncached: make(chan []*Work, uncachedQueue),
 	}
 	c.followed.members = place.Members
 	c.core = core.New(Config{Self: o.Self, Placement: place, Cluster: c.id,

@@ -17,8 +17,7 @@ import (
 const (
 	// uncachedQueue is the number of batches that can wait for a reader.
 	uncachedQueue = 512
-	// maxUncachedBatch bounds the disk reads for which one response waits, and the blocks that must
-	// stay in the cache until they are used.
+	// maxUncachedBatch bounds the Work for whose disk reads one response waits.
 	maxUncachedBatch = 64
 	// overlapsReads says whether one goroutine can have several disk reads in flight. Elsewhere
 	// only the workers can overlap them.
@@ -78,8 +77,11 @@ func (c *Cluster) doUncached(batch []*Work) {
 	replica.Prefetch(c.node.db, timely)
 	s := c.newStepping()
 	for _, w := range timely {
-		c.workMemory.finish(w)
-		if sync, done := c.replica.TryDo(w); done {
+		sync, done := c.replica.TryDo(w)
+		if !done || !sync { // otherwise the syncer releases the reservation
+			c.workMemory.finish(w)
+		}
+		if done {
 			s.executed(w, sync)
 		} else {
 			c.enqueue(w)

@@ -59,7 +59,8 @@ func (p MemoryPlan) engineBytes() int64 { return 5*(p.Memtable+p.Memtable/8) + p
 // because the page cache holds the same blocks compressed, and can be reclaimed.
 func (p MemoryPlan) withLargerEngine(engine lsm.Options) MemoryPlan {
 	if engine.MemtableBytes == 0 {
-		p.Memtable = min(p.Memtable+p.spareBytes(engine)*8/45/mib*mib, defaultEngineBytes)
+		each := p.spareBytes(engine) / 5 * 8 / 9 // the inverse of engineBytes
+		p.Memtable = min(p.Memtable+each/mib*mib, defaultEngineBytes)
 	}
 	if engine.CacheBytes == 0 {
 		p.Requests = min(p.Requests, max(ampleRequestBytes, p.Total/8))

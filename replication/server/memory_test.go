@@ -12,7 +12,8 @@ func TestMemoryPlan(t *testing.T) {
 	for total := int64(MinMemory); total < 1<<40; total += total / 7 {
 		p := Config{Memory: total}.MemoryPlan()
 		// The largest value and its copies must fit the share of large requests.
-		if !p.Fits() || p.Requests/4*3 < 3*lsm.MaxValueBytes || p.Engine+p.Requests/2*3+indexBytes(total) > total/16*15 {
+		if !p.Fits() || p.Requests/4*3 < 3*lsm.MaxValueBytes ||
+			p.Engine+p.Requests/2*3+indexBytes(total) > total/16*15 {
 			t.Errorf("%+v", p)
 		}
 		if total >= 256*mib && p.Memtable < min(total/24, 64*mib) || total >= 4<<30 && p.Cache < total/8 {

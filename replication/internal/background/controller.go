@@ -14,7 +14,7 @@ type Class int
 const (
 	Transfer   Class = iota // streaming of partitions, which has a guaranteed minimum rate
 	Repair                  // anti-entropy and the cleanup after a move
-	Handoff                 // hinted handoff, whose small jobs must not wait for scans of partitions
+	Handoff                 // hinted handoff, whose small jobs must not wait for partition scans
 	Reclaim                 // expiry and tombstone garbage collection, which are not urgent
 	Overdue                 // expiry that has fallen behind, and would let the disk fill up
 	Compaction              // of the engine, on its own goroutines; see YieldCompaction

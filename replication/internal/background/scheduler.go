@@ -24,6 +24,8 @@ type Scheduler struct {
 	queues  [classes]chan func(*Task)
 	poller  poller
 
+	compactionPoll sharedSlice
+
 	mu         sync.Mutex
 	controller controller
 	limits     limits
@@ -182,6 +184,10 @@ func (s *Scheduler) account(class Class, now time.Time, worked time.Duration) bo
 			s.paid[class] = earliest
 		}
 		s.paid[class] = s.paid[class].Add(time.Duration(float64(worked) / share))
+		// Compactions continue after maxCompactionWait, so their debt could grow without bound.
+		if latest := now.Add(interval); class == Compaction && s.paid[class].After(latest) {
+			s.paid[class] = latest
+		}
 	}
 	return before < substantial && s.worked[class] >= substantial
 }

@@ -2,6 +2,7 @@ package background
 
 import (
 	"context"
+	"sync"
 	"time"
 )
 
@@ -73,7 +74,25 @@ func (s *Scheduler) YieldCompaction(ctx context.Context, worked time.Duration) {
 	case wait > 0:
 		sleep(ctx, min(wait, maxCompactionWait))
 	case guaranteed > 0:
-		s.poller.await()
+		s.compactionPoll.await(&s.poller, guaranteed)
+	}
+}
+
+// sharedSlice is the time slice of all compaction workers. Only one of them polls at a time, so
+// that they do not queue for the poller ahead of the other classes.
+type sharedSlice struct {
+	mu   sync.Mutex
+	ends time.Time
+}
+
+func (s *sharedSlice) await(p *poller, guaranteed float64) {
+	if !s.mu.TryLock() {
+		return
+	}
+	defer s.mu.Unlock()
+	if !time.Now().Before(s.ends) {
+		slice := sliceAfter(p.await(), guaranteed)
+		s.ends = time.Now().Add(slice)
 	}
 }
 

@@ -29,8 +29,9 @@
 // # Memory
 //
 // A node has up to five memtables, each of which takes --memtable plus 12.5% for its index, and the
-// block cache. Requests and responses get 40% of the rest. The remainder is for filters, indexes,
-// connections, compactions, Merkle trees and garbage. The node sets Go's memory limit unless
+// block cache. Requests and responses get about a third of the memory, but at most 4 GiB or an
+// eighth, whichever is more. Filters, indexes and garbage come next, and what remains enlarges the
+// default memtables and cache; see server.Config.MemoryPlan. The node sets Go's memory limit unless
 // GOMEMLIMIT is set.
 //
 // A request reserves its memory before it uses it. Large requests can take at most three quarters

@@ -108,7 +108,7 @@ func newCommand(env *cli.Env) (*cobra.Command, *serveSettings) {
 	f.Var(&s.memtable, "memtable", "size of one memtable, 64KiB to 4GiB; a node keeps up to five "+
 		"in memory; the default is smaller if --memory is below 1.5GiB")
 	f.Var(&s.cache, "cache", "size of the SSTable block cache, at least 64KiB; 0 disables it; the "+
-		"default is replaced by 1/16 to 1/4 of --memory")
+		"default grows and shrinks with --memory, up to a quarter of it")
 	f.StringVar(&s.compression, "compression", "snappy", "compression of new SSTables: snappy, "+
 		"none, zstd, or zstd-bottom for zstd in only the bottom level and the tier")
 	f.BoolVar(&s.Engine.SeparateValues, "separate-values", false, "store new large values in "+
