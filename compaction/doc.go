@@ -56,6 +56,10 @@
 // into the bottom level, but only as long as no other level has data. Value files count toward the
 // size that determines the number of SSTables.
 //
+// The limit of half of the tree bounds garbage, so new keys (Config.InsertedBytes) do not count
+// toward it. When a load of new keys ends, a small remainder in level 0 is compacted into the
+// normal base level instead of rewriting the bottom level.
+//
 // # Dropping old versions
 //
 // A snapshot at sequence number s sees the newest version of each key up to s. Snapshots thus
@@ -124,5 +128,6 @@
 //
 // [Pressure] expresses the compaction backlog as one number, and [Delay] converts it into a write
 // delay. There is no delay up to a pressure of 0.5. At 1, writes are slowed to the rate of
-// compaction, and above 1 they are slowed further. The delay changes continuously.
+// compaction, and above 1 they are slowed further. The delay changes continuously. The engine
+// raises the pressure when garbage is about to fill the disk.
 package compaction

@@ -89,6 +89,9 @@
 // free space, a database can be opened, read and checkpointed to another disk. If it has less than
 // 4 GiB to grow into, it uses smaller memtables and SSTables.
 //
+// Before garbage fills the disk, puts are throttled to the rate at which compactions reclaim it.
+// Close to the reserve, they stall for up to 5 seconds at a time. Deletes do not wait behind them.
+//
 // The sizes follow the space that the database has or could get, which on a shared volume is its
 // own size plus the free space. With the default options they are:
 //
