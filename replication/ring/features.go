@@ -27,8 +27,11 @@ const (
 	// Caches is the first level at which a bucket may be a cache, and at which the Redis front end
 	// stores sets, sorted sets and lists.
 	Caches = 9
+	// LRUCaches is the first level at which a value may have a default TTL that clients do not
+	// see, a partition may have a floor for eviction, and a sorted set may have pages.
+	LRUCaches = 10
 	// Features is the highest level that this version supports.
-	Features = Caches
+	Features = LRUCaches
 )
 
 // raiseLevel raises the feature level to c.Level. The caller must have checked that all members
