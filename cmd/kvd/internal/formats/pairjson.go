@@ -229,11 +229,31 @@ func (p *pairFields) end() (time.Time, error) {
 	if p[fieldExpires] == nil {
 		return time.Time{}, nil
 	}
-	t, err := time.Parse(time.RFC3339Nano, string(p[fieldExpires]))
+	t, err := parseTime(string(p[fieldExpires]))
 	if err != nil || t.UnixMilli() > wire.MaxExpires {
 		return t, errors.New(notTime(p[fieldExpires]))
 	}
 	return t, nil
+}
+
+// zoneLayouts are the ways in which databases write a time zone. Abbreviations such as CST are
+// ambiguous, and time.Parse would take an unknown one for UTC.
+var zoneLayouts = []string{"Z07:00", "", "Z07", "Z0700", " Z07:00", " Z07", " Z0700", " UTC"}
+
+// parseTime parses a time in RFC 3339 format, or as databases and spreadsheets write it: with a
+// space in place of the T, and with optional seconds and zone. A time without a zone is in UTC.
+func parseTime(text string) (t time.Time, err error) {
+	if n := len(time.DateOnly); len(text) > n && text[n] == ' ' {
+		text = text[:n] + "T" + text[n+1:]
+	}
+	for _, zone := range zoneLayouts {
+		for _, layout := range []string{"2006-01-02T15:04:05", "2006-01-02T15:04"} {
+			if t, err = time.Parse(layout+zone, text); err == nil {
+				return t, nil
+			}
+		}
+	}
+	return t, err
 }
 
 func notTime(expires []byte) string {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"strings"
 	"testing"
+	"time"
 )
 
 func TestParsePairRefuses(t *testing.T) {
@@ -49,6 +50,39 @@ func TestParsePairRefuses(t *testing.T) {
 		_, value, _, err := ParsePair(bytes.TrimSpace([]byte(line)))
 		if err != nil || string(value) != want {
 			t.Errorf("%s: %q, %v; want %q", line, value, err, want)
+		}
+	}
+}
+
+func TestExpiryTimesOfDatabasesAndSpreadsheets(t *testing.T) {
+	const evening, refused = "2030-01-31T18:00:00Z", ""
+	for text, want := range map[string]string{
+		"2030-01-31T19:00:00+01:00":          evening,
+		"2030-01-31T18:00:00":                evening,
+		"2030-01-31 18:00:00Z":               evening,
+		"2030-01-31 18:00:00":                evening,
+		"2030-01-31 18:00":                   evening,
+		"2030-01-31 18:00:00+00":             evening,
+		"2030-01-31 23:30:00+05:30":          evening,
+		"2030-01-31 13:00:00 -0500":          evening,
+		"2030-01-31 18:00:00 UTC":            evening,
+		"2030-01-31 19:00:00.0000000 +01:00": evening,
+		"2030-01-31 10:00:00.123456-08":      "2030-01-31T18:00:00.123456Z",
+		"2030-01-31 8:00:00.5":               "2030-01-31T08:00:00.5Z",
+		"2030-01-31 18:00:00 CST":            refused,
+		"2030-01-31 6:00:00 PM":              refused,
+		"01/02/2030 18:00:00":                refused,
+		"2030-02-30 18:00:00":                refused,
+		"2030-01-31":                         refused,
+		"9999-12-31 23:59:59-01":             refused,
+	} {
+		_, _, end, err := ParsePair([]byte(`{"key":"k","value":"v","expires":"` + text + `"}`))
+		got := refused
+		if err == nil {
+			got = end.UTC().Format(time.RFC3339Nano)
+		}
+		if got != want {
+			t.Errorf("%s: got %q, %v; want %q", text, got, err, want)
 		}
 	}
 }
