@@ -395,7 +395,7 @@ func TestCacheContinuesAfterConversion(t *testing.T) {
 	member := newMember(t, r.db, ClusterOptions{})
 	k, err := member.Node().Storage().Get([]byte("atomic/k"))
 	got, level := member.Node().Caches()[ring.Atomic], member.Ring().Level
-	if got != want || level != ring.Caches || k.Expires == 0 || err != nil {
+	if got != want || level != ring.LRUCaches || k.Expires == 0 || err != nil {
 		t.Errorf("the member has %v at level %d, and the key %+v: %v", got, level, k, err)
 	}
 }

@@ -151,7 +151,7 @@ func becomeMember(p *standalone.Store, o ClusterOptions) error {
 			o.level = ring.Expiry
 		}
 		o.settings = p.Settings()
-		o.level = max(o.level, o.settings.Level())
+		o.level = max(o.level, o.settings.Level(), p.Level())
 		initial := min(env.LevelWithin(o.MaxFeatureLevel), env.InitialLevel)
 		o.level = max(o.level, initial) // the cluster is new
 		o.Buckets = ring.WithAtomic(o.Buckets)

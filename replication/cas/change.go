@@ -20,8 +20,10 @@ type Request struct {
 	// an outstanding commit record that writes the key. It also ignores the cache, because repair
 	// may have spread a proposal that had failed.
 	IsFresh bool
-	// KeepsExpiry makes an increment use Ends only if the counter has no expiry yet.
+	// KeepsExpiry makes an increment use Ends only if the counter has no visible expiry.
 	KeepsExpiry bool
+	// HidesExpiry hides Ends from clients; see [Record.VisibleExpiry].
+	HidesExpiry bool
 	// Ticket, unless it is 0, restricts the request to the round of that position, and to later
 	// positions. A request that cannot run there fails with ErrOtherRound.
 	Ticket At
@@ -116,7 +118,7 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 		r.Err = &wire.ConditionError{Outcome: r.Outcome}
 		return old
 	}
-	next := Record{At: at, Version: at, Expires: r.Ends}
+	next := Record{At: at, Version: at, Expires: r.Ends, HidesExpiry: r.HidesExpiry}
 	switch r.Make.Do {
 	case wire.DoDelete:
 		if !old.Exists() && r.Make.If != wire.IfRevision {
@@ -135,8 +137,9 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 			return old
 		}
 		next.Value = strconv.AppendInt(nil, sum, 10)
-		if old.Exists() && (r.Ends == 0 || r.KeepsExpiry && old.Expires != 0) {
+		if old.Exists() && old.VisibleExpiry() != 0 && (r.Ends == 0 || r.KeepsExpiry) {
 			next.Expires = old.Expires
+			next.HidesExpiry = false
 		}
 		r.reportValue(next)
 	}
@@ -146,7 +149,8 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 func (r *Request) reportValue(rec Record) {
 	if rec.Exists() {
 		r.Outcome.Version = uint64(rec.Version)
-		r.Outcome.HasValue, r.Outcome.Value, r.Outcome.Expires = true, rec.Value, rec.Expires
+		r.Outcome.HasValue, r.Outcome.Value = true, rec.Value
+		r.Outcome.Expires = rec.VisibleExpiry()
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"kvd/replication/fields"
+	"kvd/replication/internal/expiry"
 	"kvd/replication/ring"
 )
 
@@ -62,7 +63,7 @@ func appendCommitEntry(dst []byte, key string, r *Record) []byte {
 	if r.Deleted {
 		return append(dst, 1)
 	}
-	return fields.AppendField(binary.AppendUvarint(append(dst, 0), r.Expires), r.Value)
+	return fields.AppendField(expiry.Append(append(dst, 0), r.Expires, r.HidesExpiry), r.Value)
 }
 
 // DecodeCommit returns the writes in the value of a commit record. They alias value. The empty
@@ -80,7 +81,8 @@ func DecodeCommit(value []byte) (entries []CommitEntry, err error) {
 		e.Version = At(d.Uvarint())
 		deleted := d.Byte()
 		if e.At, e.Deleted = e.Version, deleted == 1; !e.Deleted {
-			e.Expires, e.Value = d.Uvarint(), d.Field()
+			e.Expires, e.HidesExpiry = expiry.Decode(&d)
+			e.Value = d.Field()
 		}
 		if deleted > 1 || e.Version == 0 || len(e.Key) == 0 || IsCommitKey(e.Key) {
 			d.Fail("invalid entry")

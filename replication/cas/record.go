@@ -5,11 +5,12 @@ import "kvd/replication/version"
 // Record is the state of one key on an acceptor. The zero Record means that the key has never had a
 // value, or that its tombstone was purged.
 type Record struct {
-	At      At // position of the latest proposal of this record
-	Version At // position of its first proposal; a re-proposal does not change it
-	Deleted bool
-	Value   []byte
-	Expires uint64 // expiry time in Unix milliseconds; 0 means never
+	At          At // position of the latest proposal of this record
+	Version     At // position of its first proposal; a re-proposal does not change it
+	Deleted     bool
+	HidesExpiry bool // see version.Sibling
+	Value       []byte
+	Expires     uint64 // expiry time in Unix milliseconds; 0 means never
 }
 
 // Exists reports whether the key has a value.
@@ -26,6 +27,14 @@ func (r *Record) Revision(generation uint64) uint64 {
 		return absent | uint64(r.Version)
 	}
 	return absent | unrecorded | generation
+}
+
+// VisibleExpiry is like [version.Sibling.VisibleExpiry].
+func (r *Record) VisibleExpiry() uint64 {
+	if r.HidesExpiry {
+		return 0
+	}
+	return r.Expires
 }
 
 // hasExpired reports whether the record has a value that has expired at now, in Unix milliseconds.
@@ -45,7 +54,8 @@ func (r *Record) Object() version.Object {
 	}
 	dot := version.Dot{Actor: Actor, Seq: uint64(r.At)}
 	return version.Object{Clock: version.Clock{dot}, Siblings: []version.Sibling{{Dot: dot,
-		Stamp: version.Stamp(r.Version), Tombstone: r.Deleted, Value: r.Value, Expires: r.Expires}}}
+		Stamp: version.Stamp(r.Version), Tombstone: r.Deleted, Value: r.Value, Expires: r.Expires,
+		HidesExpiry: r.HidesExpiry}}}
 }
 
 // RecordOf is the inverse of [Record.Object]. ok is false if o does not represent a record.
@@ -59,5 +69,5 @@ func RecordOf(o version.Object) (r Record, ok bool) {
 	}
 	s := &o.Siblings[0]
 	return Record{At: At(s.Dot.Seq), Version: At(s.Stamp), Deleted: s.Tombstone, Value: s.Value,
-		Expires: s.Expires}, true
+		Expires: s.Expires, HidesExpiry: s.HidesExpiry}, true
 }

@@ -88,6 +88,7 @@ func (t *Txn) write(i int, at At) Record {
 	rec := Record{At: at, Version: at, Deleted: w.Delete, Value: w.Value}
 	if t.Expiries != nil {
 		rec.Expires = t.Expiries[i]
+		rec.HidesExpiry = w.HidesExpiry
 	}
 	state := rec.state(0)
 	state.Value = nil
@@ -99,7 +100,7 @@ func (t *Txn) write(i int, at At) Record {
 func (r *Record) state(generation uint64) wire.KeyState {
 	s := wire.KeyState{Revision: r.Revision(generation)}
 	if r.Exists() {
-		s.Value, s.Version, s.Expires = r.Value, uint64(r.Version), r.Expires
+		s.Value, s.Version, s.Expires = r.Value, uint64(r.Version), r.VisibleExpiry()
 	}
 	return s
 }

@@ -73,7 +73,7 @@ type Change struct {
 	Voters []NodeID `json:"voters,omitempty"` // Recover: the new voters; empty: automatic
 
 	// Level is the feature level that the joining node supports (Join), or that all members support
-	// (Raise).
+	// (Raise). For Configure, the node that proposes the change sets it, to raise the level too.
 	Level uint64 `json:"level,omitempty"`
 
 	// Caller must be an administrator among the users of the topology on which the change commits.

@@ -166,7 +166,7 @@ func (t *Topology) configure(c Change) error {
 	}
 	t.Settings = next
 	t.Level = max(t.Level, next.Level())
-	return nil
+	return t.raiseLevel(c)
 }
 
 // Level returns the feature level that a cluster with these settings needs.

@@ -7,6 +7,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"kvd/replication/fields"
+	"kvd/replication/internal/expiry"
 )
 
 // The expiry time of a value is part of its sibling, and is the same on all replicas. The
@@ -32,6 +33,8 @@ import (
 //
 //	02 01 0100000002000000 01 01 00 01 00 03 e807 c17ef14136d493a2
 //
+// Package expiry describes how a hidden expiry time is marked.
+//
 // The digest is computed as if all expiring values had been purged. Purging therefore does not
 // change it, and replicas that purge at different times still have equal digests.
 const expiringFormat = 2
@@ -46,6 +49,16 @@ const (
 // MayExpire reports whether an encoded object has a sibling with an expiry time.
 func MayExpire(encoding []byte) bool {
 	return len(encoding) > 0 && encoding[0] == expiringFormat
+}
+
+// VisibleExpiry returns the expiry time that clients see, or 0 for none. The default TTL of a cache
+// is hidden from them. A client that preserves the expiry of a key therefore writes it without one,
+// and the default TTL begins again.
+func (s *Sibling) VisibleExpiry() uint64 {
+	if s.HidesExpiry {
+		return 0
+	}
+	return s.Expires
 }
 
 // expired reports whether the value has been purged or has expired at now, in Unix milliseconds.
@@ -121,7 +134,7 @@ func (o *Object) appendExpiring(dst []byte, forDigest bool) []byte {
 		}
 		dst = binary.AppendUvarint(dst, uint64(len(s.Value))<<2|kind)
 		if s.Expires != 0 {
-			dst = binary.AppendUvarint(dst, s.Expires)
+			dst = expiry.Append(dst, s.Expires, s.HidesExpiry)
 		}
 		if s.Emptied {
 			dst = binary.LittleEndian.AppendUint64(dst, s.Sum)
@@ -142,7 +155,7 @@ func (s *Sibling) decodeExpiring(d *fields.Decoder) {
 	kind := size & 3
 	s.Tombstone, s.Emptied = kind == kindTombstone, kind == kindPurged
 	if kind >= kindExpiring {
-		if s.Expires = d.Uvarint(); s.Expires == 0 {
+		if s.Expires, s.HidesExpiry = expiry.Decode(d); s.Expires == 0 {
 			d.Fail("expiring value without an expiry time")
 		}
 	}

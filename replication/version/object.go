@@ -28,8 +28,10 @@ type Sibling struct {
 	Tombstone bool // the write is a delete, and has no value
 	Value     []byte
 	Expires   uint64 // expiry time in Unix milliseconds; 0 means never
-	Emptied   bool   // the value has expired and its bytes were purged; see expiry.go
-	Sum       uint64 // hash of the purged bytes, if Emptied is set
+	// HidesExpiry means that Expires is from the default TTL of a cache; see VisibleExpiry.
+	HidesExpiry bool
+	Emptied     bool   // the value has expired and its bytes were purged; see expiry.go
+	Sum         uint64 // hash of the purged bytes, if Emptied is set
 }
 
 // Object is the state of a key on one replica. The zero Object has seen no writes. Siblings are

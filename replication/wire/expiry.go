@@ -74,7 +74,7 @@ func (d *Decoder) expiry(o *Op, flags byte) {
 
 func appendExpiry(dst []byte, values []version.Sibling) []byte {
 	for _, v := range values {
-		dst = binary.AppendUvarint(dst, v.Expires)
+		dst = binary.AppendUvarint(dst, v.VisibleExpiry())
 	}
 	return dst
 }

@@ -43,6 +43,8 @@ type Op struct {
 	// HasDefaultTTL means that TTL is that of a cache bucket, which does not replace the expiry of
 	// an existing counter. The node that executes the request sets it; it is not encoded.
 	HasDefaultTTL bool
+	// HidesExpiry means that clients will not see that default TTL. It is not encoded either.
+	HidesExpiry bool
 	// Independent marks a batch that only groups writes for efficiency. Its keys need the same
 	// partition instead of the same hash tag, and it is not atomic.
 	Independent bool

@@ -34,10 +34,11 @@ type Check struct {
 
 // TxnWrite is a put or a delete. A delete changes the key's revision even if the key is absent.
 type TxnWrite struct {
-	Key, Value []byte
-	Delete     bool
-	TTL        uint64 // in milliseconds; if 0, Expires applies
-	Expires    uint64 // in Unix milliseconds; 0 means never
+	Key, Value  []byte
+	Delete      bool
+	HidesExpiry bool   // see Op.HidesExpiry
+	TTL         uint64 // in milliseconds; if 0, Expires applies
+	Expires     uint64 // in Unix milliseconds; 0 means never
 }
 
 // Ends reports whether the write has a TTL or an expiry time.

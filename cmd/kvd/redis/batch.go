@@ -177,6 +177,9 @@ func (b *batch) step(t frontend.Txn, r *request) error {
 	b.meter.Scratch = 0
 	b.call.Metered.Writes = r.flags&writes != 0
 	err := r.on(&b.call)
+	if err == nil {
+		b.call.renewDefaultTTL(t)
+	}
 	if b.meter.Err() != nil { // the command's own error may be a consequence
 		b.w.Full = false
 		err = memory.ErrShort

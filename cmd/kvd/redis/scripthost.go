@@ -159,7 +159,11 @@ func (h *scriptHost) execute(args [][]byte) error {
 	}
 	h.inner.request, h.inner.authorized, h.inner.nextKey = r, &r, 0
 	h.inner.Metered.Writes = r.flags&writes != 0
-	return r.on(&h.inner)
+	if err := r.on(&h.inner); err != nil {
+		return err
+	}
+	h.inner.renewDefaultTTL(h.outer.Txn)
+	return nil
 }
 
 func (h *scriptHost) parse(args [][]byte) (request, error) {

@@ -6,7 +6,8 @@ import (
 )
 
 // A cluster member gives a write of a cache bucket its default TTL before a replication mode sees
-// it. A forwarded request is decoded again, and gets the TTL at its partition leader.
+// it. A forwarded request is decoded again, and gets the TTL at its partition leader. Below the
+// feature level ring.LRUCaches, the TTL is stored as if the client had given it.
 
 // parsedCaches are the cache buckets of a topology.
 type parsedCaches struct {
@@ -44,7 +45,7 @@ func (c *Core) CacheWriters(req []byte) []ring.NodeID {
 	}
 	caches := c.Caches()
 	_, isCached := caches.Of(op.Key)
-	if applyDefaultTTL(caches, &op) || op.Kind == wire.KindInvoke && isCached {
+	if applyDefaultTTL(caches, &op, false) || op.Kind == wire.KindInvoke && isCached {
 		return c.Env.Replica.Placement().Writers(ring.PartitionOf(op.Key))
 	}
 	return nil
@@ -52,7 +53,7 @@ func (c *Core) CacheWriters(req []byte) []ring.NodeID {
 
 // applyDefaultTTL gives the puts of op that have no expiry the TTL of their bucket. It reports
 // whether op puts a key of a cache bucket.
-func applyDefaultTTL(caches ring.CacheBuckets, op *wire.Op) (addsToCache bool) {
+func applyDefaultTTL(caches ring.CacheBuckets, op *wire.Op, isHidden bool) (addsToCache bool) {
 	switch {
 	case len(caches) == 0:
 	case op.Kind == wire.KindTransact:
@@ -65,6 +66,7 @@ func applyDefaultTTL(caches ring.CacheBuckets, op *wire.Op) (addsToCache bool) {
 			addsToCache = true
 			if !w.Ends() {
 				w.TTL = uint64(c.TTL.Milliseconds())
+				w.HidesExpiry = isHidden && c.TTL > 0
 			}
 		}
 	case op.Kind == wire.KindWrite && !op.Tombstone,
@@ -73,6 +75,7 @@ func applyDefaultTTL(caches ring.CacheBuckets, op *wire.Op) (addsToCache bool) {
 		if c, addsToCache = caches.Of(op.Key); addsToCache && !op.Ends() {
 			op.TTL = uint64(c.TTL.Milliseconds())
 			op.HasDefaultTTL = true
+			op.HidesExpiry = isHidden && c.TTL > 0
 		}
 	}
 	return addsToCache

@@ -68,7 +68,7 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		s.Env.Reject(from, err)
 		return
 	}
-	applyDefaultTTL(s.caches.of(s.Env.Topology), op)
+	applyDefaultTTL(s.caches.of(s.Env.Topology), op, s.Env.Level() >= ring.LRUCaches)
 	if mayAccessLegacyObject(op) {
 		// Every owner must see the deletion: one that kept the value would reject commit records.
 		if op.Tombstone {

@@ -192,7 +192,7 @@ func (r *casOp) begin(e *env.Env) {
 		return
 	}
 	r.local = cas.Request{IsRead: !r.op.Changes(), Make: r.op.Make, Of: r,
-		IsFresh: r.op.Synced, KeepsExpiry: r.op.HasDefaultTTL}
+		IsFresh: r.op.Synced, KeepsExpiry: r.op.HasDefaultTTL, HidesExpiry: r.op.HidesExpiry}
 	if r.isFromSender {
 		r.local.Ticket = max(cas.At(r.attempt.At), noTicket)
 	} else {

@@ -22,6 +22,8 @@ func (g *conversion) cacheBuckets() ring.CacheBuckets {
 	return nil
 }
 
+func (s *Store) hidesDefaultTTL() bool { return s.Level() >= ring.LRUCaches }
+
 // applyDefaultTTL is called for each put of a versioned key, and may set the expiry time of next.
 // It returns the object that the put replaces, as far as that is known.
 func (b *writeBatch) applyDefaultTTL(key []byte, old *version.Object,
@@ -32,6 +34,7 @@ func (b *writeBatch) applyDefaultTTL(key []byte, old *version.Object,
 		return old
 	}
 	next.Expires = uint64(time.Now().Add(c.TTL).UnixMilli())
+	next.HidesExpiry = b.store.hidesDefaultTTL()
 	if len(old.Siblings) > 0 {
 		return old
 	}
@@ -43,15 +46,21 @@ func (b *writeBatch) applyDefaultTTL(key []byte, old *version.Object,
 
 // admitToCache returns the expiry time of a put. A transaction needs the default before its commit,
 // because it reads its own writes.
-func (t *Txn) admitToCache(key []byte, expires int64) int64 {
+func (t *Txn) admitToCache(key []byte, expires int64) (at int64, isHidden bool) {
 	c, isCached := t.s.Caches().Of(key)
 	if isCached && t.noWait && t.s.isCacheFull() {
 		t.Fail(ErrWouldBlock)
 	}
 	if expires == 0 && c.TTL > 0 {
-		return t.now + c.TTL.Milliseconds()
+		return t.now + c.TTL.Milliseconds(), t.s.hidesDefaultTTL()
 	}
-	return expires
+	return expires, false
+}
+
+// HasDefaultTTL reports whether a put of key without an expiry gets the default TTL of a cache.
+func (t *Txn) HasDefaultTTL(key []byte) bool {
+	c, _ := t.s.Caches().Of(key)
+	return c.TTL > 0
 }
 
 // errCacheFull aborts the first attempt of a commit that has to wait for eviction.

@@ -53,6 +53,7 @@ type conversion struct {
 	publishedErr atomic.Pointer[error]
 	// caches are the parsed settings of the cache buckets.
 	caches atomic.Pointer[ring.CacheBuckets]
+	level  atomic.Uint64 // see Store.Level
 
 	// Under mu.
 	enforceLimits bool          // pairs that exceed a cluster's size limits are rejected
@@ -104,7 +105,7 @@ func (g *conversion) read(db *lsm.DB) (r stateRecord) {
 	g.enforceLimits = g.enforceLimits || g.err != nil // the write path then checks err
 	g.publishedErr.Store(new(g.err))
 	g.rules.Store(r.rules)
-	g.adoptSettings(r.settings)
+	g.adoptSettings(r)
 	return r
 }
 
@@ -118,7 +119,7 @@ func (g *conversion) begin(self ring.NodeID) {
 }
 
 func (g *conversion) record() stateRecord {
-	return stateRecord{g.self, g.phase, g.cursor, g.rules.Load(), g.settings}
+	return stateRecord{g.self, g.phase, g.cursor, g.rules.Load(), g.settings, g.level.Load()}
 }
 
 // has reports whether key must have a copy. Every write of an object calls it, so it also records

@@ -79,7 +79,7 @@ func (s *Store) rollBackPage(ctx context.Context) (pairs int, err error) {
 	}
 	isDone := g.cursor == nil
 	if isDone {
-		stateRecord{rules: g.rules.Load(), settings: g.settings}.saveTo(&b)
+		stateRecord{rules: g.rules.Load(), settings: g.settings, level: g.level.Load()}.saveTo(&b)
 	} else {
 		g.record().saveTo(&b)
 	}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 
 	"kvd/lsm"
 	"kvd/replication/fields"
@@ -35,23 +36,31 @@ type stateRecord struct {
 	cursor   []byte      // the last key copied
 	rules    *ring.Rules // nil for DefaultRules
 	settings ring.Settings
+	level    uint64 // see Store.Level
 }
+
+// levelSetting is the name under which a stateRecord stores a level other than 0, in decimal.
+const levelSetting = "level"
 
 func (r stateRecord) encode() []byte {
 	b := append(fields.AppendField(nil, []byte(r.self)), byte(r.phase))
 	b = fields.AppendField(b, r.cursor)
-	if r.rules != nil || len(r.settings) > 0 {
+	if r.rules != nil || len(r.settings) > 0 || r.level > 0 {
 		b = fields.AppendField(b, []byte(cmp.Or(r.rules, &DefaultRules).String()))
 	}
 	for _, name := range slices.Sorted(maps.Keys(r.settings)) {
 		b = fields.AppendField(b, []byte(name))
 		b = fields.AppendField(b, []byte(r.settings[name]))
 	}
+	if r.level > 0 {
+		b = fields.AppendField(b, []byte(levelSetting))
+		b = fields.AppendField(b, strconv.AppendUint(nil, r.level, 10))
+	}
 	return b
 }
 
 func (r stateRecord) isEmpty() bool {
-	return r.self == "" && r.rules == nil && len(r.settings) == 0
+	return r.self == "" && r.rules == nil && len(r.settings) == 0 && r.level == 0
 }
 
 // saveTo adds the write that stores r to b.
@@ -78,7 +87,7 @@ func decodeStateRecord(b []byte) (r stateRecord, err error) {
 		}
 	}
 	if len(d.Rest) > 0 && d.Reason == "" {
-		r.settings = decodeSettings(&d)
+		r.settings, r.level = decodeSettings(&d)
 		if r.rules.String() == DefaultRules.String() {
 			r.rules = nil
 		}
@@ -90,16 +99,20 @@ func decodeStateRecord(b []byte) (r stateRecord, err error) {
 	return r, err
 }
 
-// decodeSettings decodes the rest of a stateRecord. Anything but a feed or a cache is from a later
-// version.
-func decodeSettings(d *fields.Decoder) ring.Settings {
-	settings := ring.Settings{}
+// decodeSettings decodes the rest of a stateRecord. Anything but a feed, a cache or a known level
+// is from a later version.
+func decodeSettings(d *fields.Decoder) (settings ring.Settings, level uint64) {
+	settings = ring.Settings{}
 	for len(d.Rest) > 0 && d.Reason == "" {
 		name := string(d.Field())
 		settings[name] = string(d.Field())
 	}
+	if settings[levelSetting] == strconv.Itoa(ring.LRUCaches) {
+		level = ring.LRUCaches
+		delete(settings, levelSetting)
+	}
 	if len(settings.Feeds())+len(settings.Caches()) != len(settings) {
 		d.Fail("invalid settings")
 	}
-	return settings
+	return settings, level
 }

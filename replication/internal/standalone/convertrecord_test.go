@@ -14,7 +14,8 @@ func FuzzDecodeStateRecord(f *testing.F) {
 	rules := DefaultRules.With("", ring.Steady(version.LastWriterWins))
 	f.Add(stateRecord{rules: &rules}.encode())
 	f.Add(stateRecord{self: "n1", cursor: []byte("k")}.encode())
-	f.Add(stateRecord{"n1", rollingBack, []byte("k"), &rules, nil}.encode())
+	f.Add(stateRecord{"n1", rollingBack, []byte("k"), &rules, nil, 0}.encode())
+	f.Add(stateRecord{level: ring.LRUCaches}.encode())
 	f.Add(stateRecord{settings: ring.Settings{ring.FeedSetting("b"): "1h",
 		ring.CacheSetting("atomic"): ring.Cache{Bytes: 1 << 30}.String()}}.encode())
 	f.Fuzz(func(t *testing.T, b []byte) {

@@ -161,7 +161,7 @@ func (s *Store) saveRecord(ctx context.Context, r stateRecord, caller *access.Ca
 	switch {
 	case err == nil:
 		g.rules.Store(r.rules)
-		g.adoptSettings(r.settings)
+		g.adoptSettings(r)
 	case errors.Is(err, lsm.ErrInDoubt): // later writes must follow the rules that the database has
 		g.read(s.db)
 	}

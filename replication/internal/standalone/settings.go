@@ -16,10 +16,16 @@ func (s *Store) Settings() ring.Settings {
 	return s.conversion.settings
 }
 
-// adoptSettings makes stored settings take effect. The caller holds g.mu.
-func (g *conversion) adoptSettings(settings ring.Settings) {
-	g.settings = settings
-	g.caches.Store(new(settings.Caches()))
+// Level is the counterpart of a cluster's feature level. It is ring.LRUCaches once a version that
+// supports that level has configured a cache, and 0 before. It never decreases, because values with
+// a hidden expiry time can outlast their cache.
+func (s *Store) Level() uint64 { return s.conversion.level.Load() }
+
+// adoptSettings makes the stored settings and level take effect. The caller holds g.mu.
+func (g *conversion) adoptSettings(r stateRecord) {
+	g.settings = r.settings
+	g.level.Store(r.level)
+	g.caches.Store(new(r.settings.Caches()))
 }
 
 // Configure durably applies a change that only concerns the settings of buckets, or refuses it with
@@ -60,5 +66,8 @@ func (s *Store) saveSettings(ctx context.Context, settings ring.Settings,
 	}
 	r := g.record()
 	r.settings = settings
+	if len(change.Settings.Caches()) > 0 {
+		r.level = ring.LRUCaches
+	}
 	return s.saveRecord(ctx, r, change.Caller)
 }

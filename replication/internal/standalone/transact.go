@@ -178,5 +178,5 @@ func stateOf(rec *cas.Record, key []byte, a *absences) wire.KeyState {
 		return wire.KeyState{Revision: rec.Revision(a.of(key))}
 	}
 	return wire.KeyState{Value: rec.Value, Version: uint64(rec.Version), Revision: rec.Revision(0),
-		Expires: rec.Expires}
+		Expires: rec.VisibleExpiry()}
 }

@@ -15,6 +15,7 @@ import (
 	"kvd/lsm/kv"
 	"kvd/replication/cas"
 	"kvd/replication/fields"
+	"kvd/replication/internal/expiry"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
 	"kvd/replication/version"
@@ -76,9 +77,15 @@ type Held struct {
 	Version uint64 // increases with every change of the key; 0 if there is no value
 }
 
+// storedState is the state of a key with the expiry time that is stored, even if it is hidden.
+type storedState struct {
+	Held
+	hidesExpiry bool
+}
+
 type txnWrite struct {
 	key []byte
-	Held
+	storedState
 	oldExpires int64     // expiry time of the replaced value, for the index
 	reports    []*uint64 // see ReportVersion
 
@@ -142,17 +149,25 @@ func (t *Txn) Step() error {
 
 // Get returns the state of a key. If the key cannot be read, the step fails.
 func (t *Txn) Get(key []byte) Held {
+	s := t.read(key)
+	if s.hidesExpiry {
+		s.Expires = 0
+	}
+	return s.Held
+}
+
+func (t *Txn) read(key []byte) storedState {
 	t.hasRead = true
 	if w := t.written(key); w != nil {
-		return w.Held
+		return w.storedState
 	}
 	if t.err == ErrWouldBlock {
-		return Held{} // the caller will repeat the step
+		return storedState{} // the caller will repeat the step
 	}
 	at := len(t.buf)
 	if at > MaxTxnBytes {
 		t.err = cmp.Or(t.err, error(&kv.BatchSizeError{Bytes: at}))
-		return Held{}
+		return storedState{}
 	}
 	withKey := append(append(t.buf, objectPrefix), key...)
 	storageKey := withKey[at:]
@@ -175,13 +190,13 @@ func (t *Txn) Get(key []byte) Held {
 		switch {
 		case t.noWait && !done:
 			t.err, t.buf = ErrWouldBlock, t.buf[:at]
-			return Held{}
+			return storedState{}
 		case !done && tierErr == nil:
 			t.uncached = append(t.uncached, key)
-			return Held{}
+			return storedState{}
 		case !done:
 			t.err = cmp.Or(t.err, tierErr)
-			return Held{}
+			return storedState{}
 		}
 	}
 	object := t.buf[len(withKey):]
@@ -189,9 +204,9 @@ func (t *Txn) Get(key []byte) Held {
 		t.readUnsynced = true
 	}
 	if errors.Is(err, lsm.ErrNotFound) {
-		return Held{}
+		return storedState{}
 	}
-	var h Held
+	var h storedState
 	if err == nil {
 		h, err = heldOf(object, key, t.now)
 	}
@@ -232,20 +247,21 @@ func (t *Txn) Revision(key []byte) uint64 {
 }
 
 // heldOf decodes the object of a versioned key, and judges its expiry by now.
-func heldOf(object, key []byte, now int64) (Held, error) {
+func heldOf(object, key []byte, now int64) (storedState, error) {
 	if len(object) == 0 || object[0] != versionedFormat {
 		o, err := decodeValues(object, key)
 		rec := recordAt(&o, now)
-		return Held{rec.Value, int64(rec.Expires), uint64(rec.Version)}, err
+		return storedState{Held: Held{rec.Value, int64(rec.Expires), uint64(rec.Version)}}, err
 	}
 	d := fields.Decoder{Rest: object[1:]}
-	h := Held{Version: d.Uvarint(), Expires: int64(d.Uvarint())}
-	h.Value = d.Rest
+	at := d.Uvarint()
+	expires, isHidden := expiry.Decode(&d)
+	h := storedState{Held{d.Rest, int64(expires), at}, isHidden}
 	switch {
 	case d.Reason != "":
-		return Held{}, fmt.Errorf("%w: key %q", &version.ObjectError{Reason: d.Reason}, key)
+		return storedState{}, fmt.Errorf("%w: key %q", &version.ObjectError{Reason: d.Reason}, key)
 	case h.Expires > 0 && h.Expires <= now:
-		return Held{}, nil
+		return storedState{}, nil
 	}
 	return h, nil
 }
@@ -257,13 +273,13 @@ func (t *Txn) Put(key, value []byte, expires int64) {
 		t.Delete(key)
 		return
 	}
-	expires = t.admitToCache(key, expires)
+	expires, isHidden := t.admitToCache(key, expires)
 	if t.isDiskFull {
 		t.checkRoom(key, value)
 	}
 	t.keys.Add(key, len(value))
 	// the version is assigned at commit
-	w := txnWrite{key: key, Held: Held{value, expires, ^uint64(0)}}
+	w := txnWrite{key: key, storedState: storedState{Held{value, expires, ^uint64(0)}, isHidden}}
 	if expires > 0 {
 		w.oldExpires = t.expiryOf(key)
 	}
@@ -317,14 +333,16 @@ func (t *Txn) write(w txnWrite) {
 	}
 }
 
-// expiryOf returns the expiry time of a key's value. It ignores read errors other than
+// expiryOf returns the stored expiry time of a key's value. It ignores read errors other than
 // ErrWouldBlock, so that a corrupt value can be overwritten.
 func (t *Txn) expiryOf(key []byte) int64 {
 	if w := t.written(key); w == nil && string(t.lastRead.key) == string(key) {
 		return t.lastRead.expires
 	}
 	err := t.err
-	end := t.Has(key).Expires
+	at := len(t.buf)
+	end := t.read(key).Expires
+	t.buf = t.buf[:at]
 	if t.err != ErrWouldBlock {
 		t.err = err
 	}
@@ -509,7 +527,8 @@ func (t *Txn) fill(to *writeBatch) {
 			old.Siblings = []version.Sibling{{Expires: uint64(w.oldExpires)}}
 		}
 		if w.Version > 0 {
-			next.Siblings = []version.Sibling{{Value: w.Value, Expires: uint64(w.Expires)}}
+			next.Siblings = []version.Sibling{{Value: w.Value, Expires: uint64(w.Expires),
+				HidesExpiry: w.hidesExpiry}}
 		}
 		to.write(w.key, &old, &next)
 		w.report(to.last)

@@ -27,7 +27,7 @@ func (t *Txn) replace(w *txnWrite) bool {
 	old := &t.writes[i]
 	t.dropped += len(old.Value)
 	t.size -= old.size()
-	old.Held = w.Held
+	old.storedState = w.storedState
 	return true
 }
 

@@ -10,6 +10,7 @@ import (
 	"kvd/lsm/budget"
 	"kvd/lsm/kv"
 	"kvd/replication/fields"
+	"kvd/replication/internal/expiry"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -60,7 +61,8 @@ func decodeValues(object, key []byte) (o version.Object, err error) {
 	case d.Reason == "" && format == blindFormat:
 		return version.Object{Siblings: []version.Sibling{{Value: d.Rest}}}, nil
 	case d.Reason == "" && format == versionedFormat:
-		v := version.Sibling{Stamp: version.Stamp(d.Uvarint()), Expires: d.Uvarint()}
+		v := version.Sibling{Stamp: version.Stamp(d.Uvarint())}
+		v.Expires, v.HidesExpiry = expiry.Decode(&d)
 		v.Value = d.Rest
 		if d.Reason == "" {
 			return version.Object{Siblings: []version.Sibling{v}}, nil

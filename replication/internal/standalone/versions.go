@@ -15,6 +15,7 @@ import (
 	"kvd/lsm/kv"
 	"kvd/replication/cas"
 	"kvd/replication/fields"
+	"kvd/replication/internal/expiry"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -25,7 +26,7 @@ import (
 // as they do in a cluster (see package cas). A standalone node is a majority of one, so a change
 // needs no messages and one sync. The object of such a key holds its version and one value:
 //
-//	'a' key   02 | version uvarint | expires uvarint | value
+//	'a' key   02 | version uvarint | expires, see package expiry | value
 //
 // A key under atomic/ in another format, written by a release without versioned keys, has the
 // version firstVersion.
@@ -220,7 +221,8 @@ func recordAt(o *version.Object, now int64) cas.Record {
 	}
 	v := &values[0]
 	at := max(cas.At(v.Stamp), firstVersion)
-	return cas.Record{At: at, Version: at, Value: v.Value, Expires: v.Expires}
+	return cas.Record{At: at, Version: at, Value: v.Value, Expires: v.Expires,
+		HidesExpiry: v.HidesExpiry}
 }
 
 // Change executes a read or a conditional change of a versioned key. The outcome, including a
@@ -296,7 +298,7 @@ func causeOf(err error) error {
 // appendVersioned appends the encoded object of a versioned key to dst.
 func appendVersioned(dst []byte, v *version.Sibling) []byte {
 	dst = binary.AppendUvarint(append(dst, versionedFormat), uint64(v.Stamp))
-	return append(binary.AppendUvarint(dst, v.Expires), v.Value...)
+	return append(expiry.Append(dst, v.Expires, v.HidesExpiry), v.Value...)
 }
 
 // copyVersioned adds the copy of a versioned key to b, as the Paxos record that a cluster stores.

@@ -33,7 +33,19 @@ func (tm *Manager) ChangeMembers(change ring.Change, deadline time.Duration,
 		done(nil, nil, err)
 		return
 	}
+	if change.Do == ring.Configure {
+		change.Level = tm.preferredLevel(change.Settings)
+	}
 	tm.choose(change, deadline, done)
+}
+
+// preferredLevel returns a feature level that the settings do not need but work better with, if all
+// members support it. Otherwise it returns 0.
+func (tm *Manager) preferredLevel(settings ring.Settings) uint64 {
+	if len(settings.Caches()) > 0 && tm.canRaise(ring.LRUCaches) == nil {
+		return ring.LRUCaches
+	}
+	return 0
 }
 
 // choose proposes a change that has passed the checks of ChangeMembers.

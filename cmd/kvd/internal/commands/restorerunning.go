@@ -117,7 +117,7 @@ func eachPair(ctx context.Context, dbs []*lsm.DB, fn cli.ScanFunc) error {
 		var v client.Values
 		for _, value := range values {
 			v.All = append(v.All, value.Value)
-			v.Expires = append(v.Expires, bulk.TimeOf(value.Expires))
+			v.Expires = append(v.Expires, bulk.TimeOf(value.VisibleExpiry()))
 		}
 		if err := ctx.Err(); err != nil {
 			return err

@@ -38,7 +38,6 @@ func (s *sequence) do(t frontend.Txn) error {
 		if err := c.Do(t); err != nil {
 			return err
 		}
-		t.(*txn).applyDefaultTTL() // only a runner executes a sequence
 		size := c.Meter.Total()
 		if c.Result != nil {
 			size = len(c.Result())

@@ -33,7 +33,7 @@ type txn struct {
 
 	// declared is the key of a plain command, or nil. It is not in keys, which saves allocations.
 	declared *entry
-	caches   ring.CacheBuckets // see applyDefaultTTL
+	caches   ring.CacheBuckets // see HasDefaultTTL
 
 	isAtomic bool // see frontend.IsAtomic
 	guardsAt int  // the highest entry.readAt of the keys that have been conditions
@@ -140,10 +140,8 @@ func (t *txn) run(do func(t frontend.Txn) error) error {
 	err := do(t)
 	if err = cmp.Or(t.readErr, err, t.stepErr); err != nil {
 		t.rollBack(commandStart)
-		return err
 	}
-	t.applyDefaultTTL()
-	return nil
+	return err
 }
 
 func (t *txn) mark(level int) {
@@ -163,18 +161,10 @@ func (t *txn) rollBack(level int) {
 // hasCommandWritten reports whether the current command has attempted a write.
 func (t *txn) hasCommandWritten() bool { return len(t.marks[commandStart].undo) > 0 }
 
-// applyDefaultTTL gives the puts of a command that has ended the TTL that their cache bucket would
-// give them at the commit, so that the next command of the same commit sees it.
-func (t *txn) applyDefaultTTL() {
-	if len(t.caches) == 0 {
-		return
-	}
-	for _, u := range t.marks[commandStart].undo {
-		if k := u.k; k.next.Version > 0 && k.next.Expires == 0 && k.ttl == 0 {
-			c, _ := t.caches.Of(k.key)
-			k.ttl = c.TTL.Milliseconds()
-		}
-	}
+// HasDefaultTTL reports whether the store gives a put of key without an expiry a default TTL.
+func (t *txn) HasDefaultTTL(key []byte) bool {
+	c, _ := t.caches.Of(key)
+	return c.TTL > 0
 }
 
 func (t *txn) Fail(err error) { t.stepErr = cmp.Or(t.stepErr, err) }

@@ -175,61 +175,6 @@ func randomText(random *rand.Rand, size int) string {
 	return string(b)
 }
 
-func TestCacheGivesWritesTheDefaultTTL(t *testing.T) {
-	testform.Slow(t)
-	onCaches(t, 3, ring.Cache{TTL: 24 * time.Hour}, func(r *cacheRig) {
-		n := r.nodes[0]
-		wantTTL := func(key string, hours time.Duration, after string) {
-			if value, ttl := r.get(0, key); value == "" || ttl.Round(time.Hour) != hours*time.Hour {
-				r.t.Errorf("after %.40s, %s has %.20q with the TTL %v; want %d h", after, key, value, ttl, hours)
-			}
-		}
-		redis, memcached := n.dial(viaRedis), n.dial(viaMemcached)
-		// Different keys have different leaders.
-		for _, step := range []struct {
-			via       *connection
-			line, key string
-			hours     time.Duration
-		}{
-			{redis, "SET a 1", "a", 24}, {redis, "SET b 1 EX 2h:s", "b", 2}, {redis, "INCR b", "b", 2},
-			{redis, "APPEND b 0", "b", 2}, {redis, "INCR c", "c", 24}, {redis, "SETNX d 1", "d", 24},
-			{redis, "HSET e f 1", "e", 24}, {redis, "MSET {t}f 1 {t}g 1", "{t}g", 24},
-			{redis, "SET h 1 EX 48h:s", "h", 48}, {redis, "PERSIST h", "h", 24},
-			{redis, "EVAL redis.call('set',KEYS[1],1) 1 i", "i", 24},
-			{redis, strings.TrimSuffix(hsetLarge("large"), " => 130"), "large", 24},
-			{memcached, "set j 1", "j", 24}, {memcached, "set k 1 3h:s", "k", 3}, {memcached, "incr k 1", "k", 3},
-			{memcached, "add l 1", "l", 24},
-		} {
-			if reply := step.via.call(step.line); reply.outcome != executed {
-				r.t.Errorf("%.40s: %v", step.line, reply)
-			}
-			wantTTL("atomic/"+step.key, step.hours, step.line)
-		}
-		for key, hours := range map[string]time.Duration{"atomic/b": 2, "atomic/counter": 24} {
-			_, err := n.store.Add(r.t.Context(), []byte(key), 1, client.WriteOptions{})
-			r.must(err)
-			wantTTL(key, hours, "Add")
-		}
-		r.must(n.store.PutAll(r.t.Context(), []client.Pair{{Key: []byte("atomic/m"), Value: []byte("1")},
-			{Key: []byte("lww/m"), Value: []byte("1")}}, client.WriteOptions{}, nil))
-		wantTTL("atomic/m", 24, "PutAll")
-		wantTTL("lww/m", 0, "PutAll")
-
-		parts := 0
-		r.must(n.node.Storage().Scan(r.t.Context(), hashpages.PartsPrefix(atomicBucket), func(k replication.StoredKey) {
-			if parts++; k.Expires != 0 {
-				r.t.Errorf("the part %q expires", k.Key)
-			}
-		}))
-		if parts < 2 {
-			r.t.Errorf("the large hash has %d parts", parts)
-		}
-		r.configure("")
-		r.put("atomic/a", "2", 0)
-		wantTTL("atomic/a", 0, "the end of the cache")
-	})
-}
-
 // In a cluster, one node misses a third of the writes and evictions.
 func TestEvictedAndOverwrittenValuesNeverReturn(t *testing.T) {
 	testform.Slow(t)
@@ -289,16 +234,6 @@ func TestEvictedAndOverwrittenValuesNeverReturn(t *testing.T) {
 				r.t.Errorf("%s has %q", key, value)
 			}
 		}
-	})
-}
-
-func TestPipelinedCommandsSeeTheDefaultTTL(t *testing.T) {
-	onCaches(t, 1, ring.Cache{TTL: time.Hour}, func(r *cacheRig) {
-		conn := r.nodes[0].dial(viaRedis)
-		conn.expectPipeline(r.t, "INCR a => 1", "TTL a => 3600", "EXPIRE a 10 NX => 0", "INCR a => 2",
-			"PERSIST a => 1", "TTL a => 3600", "EXPIRE a 10 => 1", "INCR a => 3", "TTL a => 10")
-		conn.expectPipeline(r.t, "SET b 1 => OK", "APPEND b 0 => 2", "EXPIRE b 7200 GT => 1")
-		conn.expect(r.t, "TTL a => 10", "TTL b => 7200")
 	})
 }
 

@@ -1,0 +1,43 @@
+package replication
+
+import (
+	"testing"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// Older versions must stay out of the cluster even if the bucket is no longer a cache.
+func TestHiddenExpirySurvivesRestartAndConversion(t *testing.T) {
+	r := newRuleTest(t, 1)
+	configure := func(value string) {
+		r.must(r.c.MembersOrSelf(t.Context(), &ring.Change{Do: ring.Configure,
+			Settings: ring.Settings{ring.CacheSetting(ring.Atomic): value}}, false))
+	}
+	configure(ring.Cache{TTL: time.Hour}.String())
+	r.put("atomic/k")
+	configure("")
+	r.restart()
+	var scanned client.Values
+	r.must(nil, r.c.ScanValues(t.Context(), nil, nil, 0, client.ReadOptions{}, func(_ []byte, v client.Values) error {
+		scanned = v
+		return nil
+	}))
+	if len(scanned.All) != 1 || scanned.Expires != nil {
+		t.Errorf("a scan returns %+v", scanned)
+	}
+	r.must(nil, r.node.store.StartConversion(t.Context(), "n1", nil))
+	r.becomeMember()
+	var stored version.Sibling
+	r.must(nil, EachMerged([]*lsm.DB{r.db}, func(_ []byte, values []version.Sibling) error {
+		stored = values[0]
+		return nil
+	}))
+	level := newMember(t, r.db, ClusterOptions{}).Ring().Level
+	if level != ring.LRUCaches || stored.Expires == 0 || !stored.HidesExpiry {
+		t.Errorf("the member has %+v at level %d", stored, level)
+	}
+}
