@@ -5,6 +5,7 @@ import (
 	"errors"
 	"strconv"
 
+	"kvd/replication/internal/floor"
 	"kvd/replication/wire"
 )
 
@@ -34,6 +35,8 @@ type Request struct {
 	// For a fence that is done: the state of the key, and the version of the commit record.
 	Fenced       KeyState
 	FencedCommit At
+	// Removal, unless it is nil, makes the request an eviction or a flush, which has no key.
+	Removal *floor.Removal
 
 	// Generation replaces the tombstone in the revision of a key that has no record. It must differ
 	// from all its earlier values once a record of the key has been purged. A Lead sets it.
@@ -53,6 +56,8 @@ type Request struct {
 	precedesLearn bool
 	spansKeys     bool // Txn has several keys, so the committer executes it
 	addsData      bool // at its last evaluation, it wrote a value that a full disk refuses
+
+	step *evictionStep // set if the leader has made the request for an eviction
 }
 
 var (
@@ -80,7 +85,7 @@ func (r *Request) fitsRound(l *Lead) bool {
 
 // prepare records the state of the leader with which the request is evaluated.
 func (r *Request) prepare(l *Lead, now int64) {
-	r.Generation = l.store.gen
+	r.Generation = l.store.gen + l.removals.floors.Generation()
 	r.addsData = false
 	if r.Txn != nil {
 		r.Txn.Result.Now = now

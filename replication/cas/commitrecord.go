@@ -9,6 +9,7 @@ import (
 
 	"kvd/replication/fields"
 	"kvd/replication/internal/expiry"
+	"kvd/replication/internal/floor"
 	"kvd/replication/ring"
 )
 
@@ -47,7 +48,8 @@ type CommitEntry struct {
 }
 
 // Encoding of the value of a commit record. Numbers are uvarints, and a field is a length followed
-// by that many bytes. A commit record without entries is a tombstone.
+// by that many bytes. The floors of the partition, if any, precede it; see floor.Cut. A commit
+// record with neither floors nor entries is a tombstone.
 //
 //	format u8 = 1 | entries
 //	entry: key field | version | deleted u8 | if not deleted: expires | value field
@@ -69,8 +71,9 @@ func appendCommitEntry(dst []byte, key string, r *Record) []byte {
 // DecodeCommit returns the writes in the value of a commit record. They alias value. The empty
 // value of a tombstone has none.
 func DecodeCommit(value []byte) (entries []CommitEntry, err error) {
+	_, value, err = floor.Cut(value)
 	if len(value) == 0 {
-		return nil, nil
+		return nil, err
 	}
 	d := fields.Decoder{Rest: value}
 	if d.Byte() != commitFormat {

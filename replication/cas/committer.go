@@ -4,6 +4,7 @@ import (
 	"maps"
 	"slices"
 
+	"kvd/replication/internal/floor"
 	"kvd/replication/ring"
 )
 
@@ -55,8 +56,17 @@ const (
 // even without requests. The caller uses it when a replica stores a commit record with writes that
 // no leader seems to complete. Like a request, it needs a round.
 func (l *Lead) CompleteCommit(now int64) {
-	l.commits.isDue, l.commits.isDirty = true, true
+	l.commits.requestRecord()
 	l.commits.advance(l, now)
+	l.removals.advance(l, now)
+}
+
+// requestRecord makes the next call of advance propose a commit record.
+func (c *committer) requestRecord() { c.isDue, c.isDirty = true, true }
+
+// isClearable reports whether another commit record would release keys.
+func (c *committer) isClearable() bool {
+	return len(c.held) > 0 || len(c.named) > 0 && c.unappliedBytes == 0
 }
 
 func (c *committer) isBusy() bool {
@@ -85,6 +95,9 @@ func (c *committer) beginRound(l *Lead) {
 	c.isRecovering = c.isReported && !l.off.commitIgnored
 	c.isDue = c.isDue || c.isRecovering
 	c.isDirty = c.isBusy()
+	if !c.isReported {
+		l.removals.adopt(floor.Set{})
+	}
 }
 
 // endRound dissolves the locks, because another leader may now change their keys.
@@ -227,6 +240,7 @@ func (c *committer) propose(l *Lead) {
 		c.record.name = string(CommitKey(l.Partition))
 	}
 	c.record.notes = l.note(notes, l.nextAt(), KeyState{Version: c.version}, c.batch)
+	value = l.removals.commitValue(value)
 	c.record.proposeNew(l, Record{Deleted: value == nil, Value: value})
 	c.record.mayUseReserve = value != nil && !anyAddsData(c.batch)
 }
@@ -288,6 +302,7 @@ func (c *committer) committed(l *Lead) {
 	l.Done = append(l.Done, c.batch...)
 	c.version = c.record.next.Version
 	c.isChosen, c.batch, c.held = true, emptied(c.batch), emptied(c.held)
+	l.removals.committed(l)
 }
 
 // failRecord fails the batch when no quorum is possible. Its keys stay held until a later record is
@@ -299,6 +314,7 @@ func (c *committer) failRecord(l *Lead) {
 		l.fail(r, why)
 	}
 	c.batch = nil
+	l.removals.commitFailed(why)
 	for _, k := range c.held {
 		k.isWritten, k.next = false, Record{}
 	}
@@ -328,6 +344,11 @@ func (c *committer) recovered(l *Lead) {
 	}
 	c.isRecovering, c.isChosen = false, true
 	c.version = rec.Version
+	floors, _, _ := floor.Cut(rec.Value) // DecodeCommit has decoded them
+	l.removals.adopt(floors)
+	if floors.Changes > 0 && !floors.IsChosen {
+		c.requestRecord()
+	}
 	for _, e := range entries {
 		k := c.lockOf(e.Key)
 		k.rec, k.isKnown, k.isNamed = e.Record, true, true
@@ -348,6 +369,9 @@ func (c *committer) recovered(l *Lead) {
 func (c *committer) failRecovery(l *Lead, why error) {
 	c.isDue = false
 	c.failTxns(l, why, func(*Request) bool { return true })
+	for _, r := range l.removals.takeWaiting() {
+		l.fail(r, why)
+	}
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		l.keys[name].reject(l, why)
 	}
@@ -368,7 +392,7 @@ func (c *committer) again(l *Lead) {
 			c.finishApply(l, k, k.apply.again(l))
 		}
 	}
-	if !c.record.isOutstanding() && (len(c.held) > 0 || len(c.named) > 0 && c.unappliedBytes == 0) {
+	if !c.record.isOutstanding() && c.isClearable() {
 		c.isDue = true
 	}
 	for _, k := range c.sortedLocks() {

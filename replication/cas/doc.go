@@ -41,6 +41,9 @@
 //
 // A transaction on one key is an ordinary change. One that writes nothing needs only a Confirm.
 //
+// The commit record also holds the floors with which eviction and flushing remove many keys at
+// once; see remover.go.
+//
 // Acceptors with a full disk keep reads and deletions available; see diskfull.go.
 //
 // # Requirements on the caller

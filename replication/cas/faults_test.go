@@ -181,6 +181,9 @@ func (w *world) upkeep(i int8) {
 	if all&(1<<i) == 0 {
 		return
 	}
+	if w.r.removes {
+		w.surveyAndSweep(i)
+	}
 	if !n.live.Whole {
 		if n.cover == nil || !w.exact && w.rng.IntN(6) == 0 {
 			n.lead.highestRound = max(n.lead.highestRound, n.live.Promised) + 1 + uint64(w.rng.IntN(3))
@@ -231,7 +234,9 @@ func (w *world) issue(kind opKind, key int8) *op {
 			o.x = 0
 		}
 	}
-	if w.r.transacts {
+	if w.r.removes {
+		w.drawWithRemovals(o)
+	} else if w.r.transacts {
 		w.drawTxn(o)
 	}
 	o.incarnation = w.ns[o.node].incarnation

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"slices"
 
+	"kvd/replication/internal/floor"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -42,6 +43,9 @@ type Lead struct {
 	// version replaces base, and contains the writes of those requests that have IsSent set. What
 	// the function appends is in Send.Notes of each Accept for that version.
 	AppendNote func(dst []byte, version At, base KeyState, requests []*Request) []byte
+	// Survey starts a survey of the local acceptor's records, for an eviction. The caller passes
+	// the result to [Lead.Surveyed] after this function has returned.
+	Survey func(*floor.Survey)
 	// Failure is the cause of the next response that is passed to Take, if its verdict is Failed
 	// and the caller knows why. It is reported if no quorum is possible.
 	Failure error
@@ -63,6 +67,7 @@ type Lead struct {
 	store        ownStore
 	confirms     confirmBatch
 	commits      committer
+	removals     remover
 	off          ruleSwitches
 }
 
@@ -84,6 +89,11 @@ type ruleSwitches struct {
 	// The rules for transactions.
 	commitIgnored, noFence, firstHasWrites, readsUnlocked, notCarried bool
 	freeWhenApplied, freeWhenFailed, snapshotAlone, dirtyFailure      bool
+
+	// The rules for floors.
+	floorUnblocked, floorUndrained, floorFailureIgnored, floorOverFailures bool
+	floorInEarlierRound, floorUnproven, floorOnlySurveyed, floorKeepsCache bool
+	firstHasFloor                                                          bool
 }
 
 // Send is an outgoing message. It is addressed to To or, if To is empty, to all owners except those
@@ -161,6 +171,7 @@ func (l *Lead) End() {
 		k := l.activate([]byte(name))
 		k.queue = append(k.queue, all[i])
 	}
+	l.removals.endRound(l)
 }
 
 // NotePromise discards the cached records if the local acceptor has promised a later round. A write
@@ -176,6 +187,15 @@ func (l *Lead) NotePromise(promised uint64) {
 // Add queues a request for the key name, or a transaction with that first key. The request runs as
 // soon as this node is the leader. now is the wall clock in Unix milliseconds.
 func (l *Lead) Add(name []byte, r *Request, now int64) {
+	if !l.removals.add(l, name, r) {
+		l.enqueue(name, r, now)
+	}
+	l.commits.advance(l, now)
+	l.removals.advance(l, now)
+}
+
+// enqueue passes a request to its key, or to the committer, which the caller must then advance.
+func (l *Lead) enqueue(name []byte, r *Request, now int64) {
 	if l.IsLeading && l.refusesTicket(r) {
 		return
 	}
@@ -187,7 +207,6 @@ func (l *Lead) Add(name []byte, r *Request, now int64) {
 		k.queue = append(k.queue, r)
 		l.advance(k, now)
 	}
-	l.commits.advance(l, now)
 }
 
 // refusesTicket fails a request that may not run in this round, and reports whether it has.
@@ -201,7 +220,12 @@ func (l *Lead) refusesTicket(r *Request) bool {
 
 // Position returns the last position that this round has used, and the highest known purge
 // generation. Together they are a ticket.
-func (l *Lead) Position() (at At, gen uint64) { return makeAt(l.Round, l.count), l.gen }
+func (l *Lead) Position() (at At, gen uint64) { return l.lastAt(), l.generation() }
+
+func (l *Lead) lastAt() At { return makeAt(l.Round, l.count) }
+
+// generation rises whenever a key may have lost its record.
+func (l *Lead) generation() uint64 { return l.gen + l.removals.floors.Generation() }
 
 // note appends the note of a proposal that replaces old, unless it has the same version.
 func (l *Lead) note(dst []byte, version At, old KeyState, requests []*Request) []byte {
@@ -211,7 +235,7 @@ func (l *Lead) note(dst []byte, version At, old KeyState, requests []*Request) [
 	return l.AppendNote(dst, version, old, requests)
 }
 
-func (l *Lead) stateOf(r *Record) KeyState { return KeyState{r.Version, l.gen} }
+func (l *Lead) stateOf(r *Record) KeyState { return KeyState{r.Version, l.generation()} }
 
 // abandon fails the writes of a proposal whose round has ended. It returns the other requests of
 // the proposal, which have changed nothing.
@@ -235,7 +259,7 @@ func (l *Lead) Unsent() (requests []*Request) {
 		l.releaseIfIdle(k)
 	}
 	requests, l.commits.arrivals = append(requests, l.commits.arrivals...), nil
-	return requests
+	return append(requests, l.removals.takeWaiting()...)
 }
 
 // GiveUp withdraws a call of CompleteCommit. The caller uses it when this node will not start a
@@ -253,6 +277,7 @@ func (l *Lead) Drop(isDropped func(key string) bool, why error) {
 		}
 	}
 	maps.DeleteFunc(l.cache, func(name string, _ cachedKey) bool { return isDropped(name) })
+	l.removals.advance(l, l.commits.now)
 }
 
 // IsAsked reports whether a key has pending work.
@@ -278,13 +303,16 @@ func (l *Lead) Learner(key []byte) *Request {
 }
 
 // IsBusy reports whether any key or the commit record has pending work, or any request waits for a
-// Confirm.
-func (l *Lead) IsBusy() bool { return len(l.keys)+len(l.confirms.sent) > 0 || l.commits.isBusy() }
+// Confirm or is a removal.
+func (l *Lead) IsBusy() bool {
+	return len(l.keys)+len(l.confirms.sent)+len(l.removals.queue) > 0 || l.commits.isBusy()
+}
 
 // Again resends each message that has been outstanding since the previous call to the acceptors
 // that have not responded. It also discards cancelled requests, and fails the keys for which no
 // quorum is possible.
 func (l *Lead) Again() {
+	l.removals.again()
 	for _, k := range l.keys {
 		k.queue = slices.DeleteFunc(k.queue, func(r *Request) bool { return r.IsGone })
 		l.releaseIfIdle(k)
@@ -313,6 +341,7 @@ func (l *Lead) Again() {
 		l.resendConfirm()
 	}
 	l.commits.again(l)
+	l.removals.advance(l, l.commits.now)
 }
 
 // Take processes a response from an acceptor, and retains no part of it. Responses for other rounds
@@ -340,7 +369,13 @@ func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 		l.handleConfirmed(from, m)
 	case m.Kind == Compared:
 		l.store.noteRoot(l, from, m)
+		l.removals.eviction.noteCompared(l, from, m.ID)
 	default:
+		if m.Kind == Learned && l.removals.floors.Covers(m.Key, uint64(m.Record.At)) {
+			swept := *m // the response of an acceptor that has deleted the record
+			swept.Record, swept.IsVote = Record{}, true
+			m = &swept
+		}
 		if m.Kind == Accepted && m.Verdict == Done && from == l.Self {
 			l.store.noteStored(m)
 		}
@@ -351,6 +386,7 @@ func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 		}
 	}
 	l.commits.advance(l, now)
+	l.removals.advance(l, now)
 }
 
 func (l *Lead) handlePromised(from ring.NodeID, m *Message, now int64) {

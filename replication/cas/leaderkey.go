@@ -216,6 +216,10 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 			needsFence = k.rec.At.Round() != l.Round
 			continue
 		}
+		if r.step != nil {
+			next = r.step.apply(l, next)
+			continue
+		}
 		r.prepare(l, now)
 		made := r.apply(next, l.nextAt(), l.Round)
 		if made.At == next.At {

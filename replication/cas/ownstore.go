@@ -5,6 +5,7 @@ import (
 	"math/bits"
 	"slices"
 
+	"kvd/replication/internal/floor"
 	"kvd/replication/ring"
 )
 
@@ -58,6 +59,22 @@ const (
 func (s *ownStore) isCurrent(name string) bool {
 	_, isOutdated := s.outdated[name]
 	return s.proof.isComplete && !s.isAbandoned && !isOutdated
+}
+
+// hasFailed reports whether the last proposal for a key has failed. A minority may have stored it.
+func (s *ownStore) hasFailed(name string) bool {
+	id, isOutdated := s.outdated[name]
+	return isOutdated && id == 0
+}
+
+// hasFailedIn reports whether that may be so for any key of a scope.
+func (s *ownStore) hasFailedIn(scope *floor.Scope) bool {
+	for name := range s.outdated {
+		if s.hasFailed(name) && scope.Contains([]byte(name)) {
+			return true
+		}
+	}
+	return s.isAbandoned
 }
 
 // isChosen reports whether the local acceptor's response to a Learn has a chosen record.

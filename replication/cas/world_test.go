@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"strconv"
 
+	"kvd/replication/internal/floor"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -95,6 +96,7 @@ type node struct {
 	checkRec    Record
 	checkGen    uint64
 	checkID     uint32
+	survey      *floor.Survey // that the Lead waits for
 }
 
 type opKind uint8
@@ -121,7 +123,8 @@ type op struct {
 	res         int
 	ver         uint64
 	r           *Request
-	txn         *txnOp // if kind is oTxn
+	txn         *txnOp       // if kind is oTxn
+	removal     *floor.Floor // the operation is an eviction or a flush, and txn is its effect
 }
 
 // rules holds the switches that disable protocol rules. Tests set one at a time.
@@ -146,6 +149,9 @@ type rules struct {
 
 	readsOwnStore   bool // not a rule: leaders compare roots, and their caches are mostly empty
 	peerCopyTrusted bool
+
+	removes                          bool // not a rule: the schedules have evictions and flushes
+	sweepsUnchosen, survivorsIgnored bool
 }
 
 type conf struct{ from, to set }
@@ -178,7 +184,7 @@ type world struct {
 	lazy, frozen    set     // disks that do not sync; nodes whose operations are paused
 }
 
-type stats struct{ ops, done, takeovers, moves, losses, forgotten, crashes, copies, localReads, resumed int }
+type stats struct{ ops, done, takeovers, moves, losses, forgotten, crashes, copies, localReads, resumed, swept int }
 
 func isMajority(s, of set) bool { return of == 0 || bits.OnesCount8(s&of) > bits.OnesCount8(of)/2 }
 
@@ -257,6 +263,7 @@ func (w *world) newLead(i int8) {
 		return w.enough(setOf(ids), n.live.epoch)
 	}, Owners: func() []ring.NodeID { return list(w.all(n.live.epoch)) }}
 	n.lead.Self = names[i]
+	n.lead.Survey = func(s *floor.Survey) { n.survey = s }
 	if w.r.readsOwnStore {
 		n.lead.MayReadOwnStore = func() bool { return w.exact || w.rng.IntN(8) != 0 }
 	}
@@ -293,9 +300,13 @@ func (w *world) toSome(i int8, m msg, to set) {
 }
 
 func (w *world) finish(r *Request) {
-	o := r.Of.(*op)
-	if o.r != r || o.over {
+	o, isOfClient := r.Of.(*op)
+	if !isOfClient || o.r != r || o.over {
 		return // the request was forwarded
+	}
+	if o.removal != nil {
+		w.finishRemoval(o)
+		return
 	}
 	if o.txn != nil {
 		w.finishTxn(o)
@@ -498,6 +509,9 @@ func (w *world) advance(o *op) {
 
 // request returns the Request for an operation.
 func (w *world) request(o *op) *Request {
+	if o.removal != nil {
+		return &Request{Removal: &floor.Removal{Floor: *o.removal}, Of: o}
+	}
 	if o.txn != nil {
 		return o.txnRequest()
 	}

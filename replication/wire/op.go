@@ -49,6 +49,10 @@ type Op struct {
 	// partition instead of the same hash tag, and it is not atomic.
 	Independent bool
 
+	// IsRemoval marks an invocation whose payload is an eviction or a flush, which the partition
+	// leader executes itself.
+	IsRemoval bool
+
 	// Reverse makes a page begin below Upper and descend. Its continuation is the next Upper.
 	Reverse bool
 	// NeedsWrite makes a page fail unless the user may also write the whole range.
@@ -160,7 +164,8 @@ func (o *Op) AppendTo(dst []byte) []byte {
 	case KindTransact:
 		dst = o.Txn.appendTo(dst)
 	case KindInvoke:
-		dst = fields.AppendField(append(dst, flagIf(o.OnlyPlan, invokeOnlyRead)), o.Key)
+		flags = flagIf(o.OnlyPlan, invokeOnlyRead) | flagIf(o.IsRemoval, invokeRemoval)
+		dst = fields.AppendField(append(dst, flags), o.Key)
 		dst = fields.AppendField(dst, o.Value)
 	case KindJournal, KindAwait:
 		dst = fields.AppendField(dst, o.Key)
@@ -235,7 +240,7 @@ func DecodeOp(msg []byte) (o Op, err error) {
 		o.Txn = d.txn()
 		o.Key = o.Txn.firstKey()
 	case KindInvoke:
-		o.OnlyPlan, o.Key, o.Value = d.flag(invokeOnlyRead), d.Field(), d.Field()
+		d.invoke(&o)
 	case KindJournal, KindAwait:
 		o.Key, o.Value = d.Field(), d.Field()
 	case KindRing:

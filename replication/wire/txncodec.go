@@ -25,6 +25,7 @@ import (
 const (
 	txnHold        = 1 << 0
 	invokeOnlyRead = 1 << 0
+	invokeRemoval  = 1 << 1
 )
 
 func flagIf(isSet bool, flag byte) byte {
@@ -195,4 +196,17 @@ func (d *Decoder) keyStates() []KeyState {
 		}
 	}
 	return states
+}
+
+func (d *Decoder) invoke(o *Op) {
+	switch d.Byte() {
+	case 0:
+	case invokeOnlyRead:
+		o.OnlyPlan = true
+	case invokeRemoval:
+		o.IsRemoval = true
+	default:
+		d.Fail(unknownFlags)
+	}
+	o.Key, o.Value = d.Field(), d.Field()
 }

@@ -2,7 +2,9 @@ package memcached
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"strconv"
@@ -82,6 +84,9 @@ func serverStats(s *session, q *request) (*reply, error) {
 	return &reply{stats: stats, word: "END"}, nil
 }
 
+// errScanAgain ends a scan whose keys have probably been removed by floors.
+var errScanAgain = errors.New("the scan must be repeated")
+
 // flushAll implements flush_all. Keys that are written concurrently may survive. It leaves the
 // pages of large Redis hashes to the sweeper, because a hash that survives must keep its pages.
 func flushAll(s *session, q *request) (*reply, error) {
@@ -100,26 +105,35 @@ func flushAll(s *session, q *request) (*reply, error) {
 	defer cancel()
 	var keys [][]byte
 	hasBegun := false
+	mayUseFloors := d.o.Cluster != nil
 	wipe := func() error {
 		if err := s.authorize(q); err != nil {
 			return err
 		}
 		hasBegun = true
+		if mayUseFloors && len(keys) == part {
+			mayUseFloors = false
+			keys = nil
+			return cmp.Or(d.o.FlushByFloors(ctx, 0, true), errScanAgain)
+		}
 		reqs := quietDelete(keys)
 		keys = nil
 		return s.ExecuteBatches(reqs)
 	}
-	err := d.o.Store.ScanValues(ctx, d.prefix, frontend.PrefixEnd(d.prefix), 0,
-		client.ReadOptions{},
-		func(key []byte, _ client.Values) error {
-			if hashpages.IsPart(key) {
-				return nil
-			}
-			if keys = append(keys, bytes.Clone(key[len(d.prefix):])); len(keys) < part {
-				return nil
-			}
-			return wipe()
-		})
+	collect := func(key []byte, _ client.Values) error {
+		if hashpages.IsPart(key) {
+			return nil
+		}
+		if keys = append(keys, bytes.Clone(key[len(d.prefix):])); len(keys) < part {
+			return nil
+		}
+		return wipe()
+	}
+	err := errScanAgain
+	for errors.Is(err, errScanAgain) {
+		err = d.o.Store.ScanValues(ctx, d.prefix, frontend.PrefixEnd(d.prefix), 0,
+			client.ReadOptions{}, collect)
+	}
 	if err == nil && len(keys) > 0 {
 		err = wipe()
 	}

@@ -219,8 +219,8 @@ func countKeys(s *session, _ request) error {
 	return err
 }
 
-// flushKeys implements FLUSHDB and FLUSHALL by deleting keys in batches. Keys that are written
-// concurrently may survive.
+// flushKeys implements FLUSHDB and FLUSHALL by deleting keys in batches. If a cluster has more than
+// one batch, it tries floors first. Keys that are written concurrently may survive.
 func flushKeys(s *session, r request) error {
 	if !s.server.o.Flush {
 		return refuse("ERR %s is disabled: start the node with --redis-flush to allow it",
@@ -231,6 +231,7 @@ func flushKeys(s *session, r request) error {
 	}
 	part, hasBegun := 1000, false
 	o := scanOptions{allDatabases: r.name == "flushall"}
+	mayUseFloors := s.server.o.Cluster != nil
 	for at := (&scanPosition{}); at != nil; {
 		s.Pipeline.Memory.Set(0)
 		s.meter = memory.Meter{Reservation: s.Pipeline.Memory}
@@ -238,6 +239,16 @@ func flushKeys(s *session, r request) error {
 		if errors.Is(err, budget.ErrExhausted) && part > 1 {
 			part /= 10
 			continue
+		}
+		if err == nil && next != nil && mayUseFloors {
+			mayUseFloors = false
+			if err = s.authorize(&r); err == nil {
+				hasBegun = true
+				err = s.server.o.FlushByFloors(s.Context, s.db, o.allDatabases)
+			}
+			if err == nil {
+				continue // with the keys that remain
+			}
 		}
 		at = next
 		args := [][]byte{[]byte("del")}

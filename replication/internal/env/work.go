@@ -71,6 +71,7 @@ const (
 	ForUsers       // the policy that the topology names
 	ForStagedUsers // a proposed policy
 	ForJournal
+	ForFloor
 )
 
 // PersistTree persists the Merkle tree of a partition after a stream has ended, and again after any

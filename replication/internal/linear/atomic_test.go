@@ -56,7 +56,8 @@ func TestAtomicKeys(t *testing.T) {
 	sim.RunSeeds(t, "atomic", seeds, 5, sim.DrawAtomic)
 }
 
-// The tombstones of a cache are purged while messages with the deleted values are still in flight.
+// Keys are evicted and flushed, and the tombstones of a cache are purged, while messages with the
+// deleted values are still in flight.
 func TestCacheSimulation(t *testing.T) {
 	testform.SkipRace(t, "each seed has one goroutine, and TestSimulation covers the workers")
 	t.Parallel()

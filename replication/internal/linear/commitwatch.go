@@ -46,6 +46,7 @@ func (lm *Mode) watchCommits() time.Duration {
 		for part := range ring.Partition(ring.Partitions) {
 			if env.ShardOf(part) == e.Shard {
 				lm.watchCommit(part)
+				lm.sweep(part)
 			}
 		}
 	}

@@ -53,6 +53,7 @@ func (lm *Mode) leadOf(part ring.Partition) *leadOp {
 		l.lead.ClockFault = lm.env.Clocks.Fault
 		l.lead.SpaceFault = l.spaceFault
 		l.lead.AppendNote = l.appendNote
+		l.lead.Survey = l.survey
 		l.lead.CacheLimit = lm.env.Config.BackgroundBytes() / ring.Partitions
 		if lm.env.Off.LeaderCache {
 			l.lead.CacheLimit = -1
@@ -305,6 +306,9 @@ func (lm *Mode) acceptorResponded(w *replica.Work) {
 	}
 	if w.Result.Durable {
 		lm.env.Replica.MarkResponseDurable(w)
+	}
+	if cas.IsCommitKey(q.Request.Key) {
+		lm.sweep(w.Part)
 	}
 	if q.Request.Holder == cas.Closed {
 		delete(lm.leaders, w.Part) // the previous leader has lost its round

@@ -71,7 +71,7 @@ func (lm *Mode) Routes() env.Routes {
 		},
 		Work: env.WorkHandlers{
 			env.ForPaxos: lm.acceptorResponded, env.ForAcceptorRecovery: lm.acceptorRecoveryWork,
-			env.ForCopies: lm.copiesTaken,
+			env.ForCopies: lm.copiesTaken, env.ForFloor: lm.floorWorkDone,
 		},
 	}
 }

@@ -182,6 +182,10 @@ func (r *casOp) staysHere(e *env.Env, to ring.NodeID) bool {
 
 // begin queues the request at this node's partition leader.
 func (r *casOp) begin(e *env.Env) {
+	if r.op.IsRemoval {
+		r.remove(e)
+		return
+	}
 	if r.op.Kind == wire.KindInvoke && !r.isInDoubt {
 		r.invoke(e)
 		return
@@ -213,6 +217,7 @@ func (r *casOp) begin(e *env.Env) {
 		r.respond(e, wire.AppendOpError(nil, err, true))
 		return
 	}
+	noteReads(e, &r.op)
 	r.submit(e, l, &r.local)
 }
 
@@ -425,6 +430,8 @@ func (r *casOp) appendResponse(e *env.Env, response []byte, q *cas.Request) []by
 	switch {
 	case q.Err != nil:
 		response = wire.AppendOpError(response, q.Err, true)
+	case q.Removal != nil:
+		response = q.Removal.Evicted.AppendTo(append(response, byte(wire.StatusOK)))
 	case r.op.Kind == wire.KindRead:
 		detail := wire.Detail{Revision: q.Revision, Now: e.Clocks.ExpiryTime()}
 		response = detail.AppendTo(wire.AppendReadOutcome(response, &r.op, &q.Outcome), &r.op)

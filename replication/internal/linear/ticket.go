@@ -4,6 +4,7 @@ import (
 	"kvd/replication/cas"
 	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -29,7 +30,7 @@ func (r *casOp) encodeFor(e *env.Env, to ring.NodeID) (raw []byte, ok bool) {
 		r.attempt = attempt.Attempt{}
 	}
 	isUntracked := r.op.Kind == wire.KindInvoke && isOwn &&
-		(!e.TracksInvocations() || e.Level() < ring.Transactions)
+		(r.op.IsRemoval || !e.TracksInvocations() || e.Level() < ring.Transactions)
 	if !r.op.Changes() || isUntracked || !e.HasProtocol(to, env.Failover) {
 		return r.raw, isOwn
 	}
@@ -131,7 +132,8 @@ func (lm *Mode) appendAllTickets(dst []byte) []byte {
 			dst = attempt.AppendTicket(dst, part, t)
 		case len(owners) > 0 && owners[0] == e.Self:
 			t = attempt.Ticket{At: uint64(cas.EndOf(promised)) + 1,
-				Gen: e.Replica.PurgeGeneration(part)}
+				Gen: e.Replica.PurgeGeneration(part) +
+					replica.FloorsOf(e.Replica, part).Generation()}
 			dst = attempt.AppendTicket(dst, part, t)
 		}
 	}

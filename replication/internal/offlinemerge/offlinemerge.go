@@ -11,6 +11,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/cas"
+	"kvd/replication/internal/floor"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -57,6 +58,7 @@ type merge struct {
 	fn      func(key []byte, values []version.Sibling) error
 	// committed holds the remaining writes in the commit record of the partition, in key order.
 	committed []cas.CommitEntry
+	floors    floor.Set // of that record
 }
 
 // Each calls fn for each key, with the values that have not expired at now, in Unix milliseconds.
@@ -132,6 +134,9 @@ func (m *merge) mergePartition(part ring.Partition) error {
 			}
 			m.committed = m.committed[1:]
 		}
+		if rec, _ := cas.RecordOf(merged); m.floors.Covers(key, uint64(rec.At)) {
+			continue
+		}
 		values := merged.ValuesAt(m.now)
 		if cas.IsCommitKey(key) { // only the values of a legacy object belong to a client
 			values = slices.DeleteFunc(values,
@@ -159,6 +164,7 @@ func (m *merge) loadCommitted(part ring.Partition) (err error) {
 		}
 	}
 	record, _ := cas.RecordOf(merged)
+	m.floors, _, _ = floor.Cut(record.Value) // DecodeCommit reports an error
 	m.committed, err = cas.DecodeCommit(record.Value)
 	byKey := func(a, b cas.CommitEntry) int { return bytes.Compare(a.Key, b.Key) }
 	slices.SortFunc(m.committed, byKey)

@@ -2,10 +2,12 @@ package quorum
 
 import (
 	"bytes"
+	"errors"
 	"slices"
 
 	"kvd/replication/cas"
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/floor"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -90,6 +92,27 @@ func (s *scanOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 	}
 	p.awaitsCommit = false
 	s.check(e)
+}
+
+// errFloorRaised means that a replica may have deleted records by a floor that the scan does not
+// know. The older records of another replica would then seem current.
+var errFloorRaised = errors.New("a floor was raised during the scan")
+
+// takeFloors returns the floors that apply to the pages, and removes the marks of their replicas.
+func (s *scanOp) takeFloors(e *env.Env) (floor.Set, error) {
+	floors, _, _ := floor.Cut(s.commit.latest.Value) // scanCommit.page reports an error
+	isRaised := false
+	for i := range s.pages {
+		var changes uint64
+		s.pages[i].entries, changes = replica.CutFloorMark(s.pages[i].entries)
+		isRaised = isRaised || changes > floors.Changes
+	}
+	if isRaised {
+		if some, _ := linearizableRange(e.Replica.Rules(), s.op.Lower, s.op.Upper); some {
+			return floors, errFloorRaised
+		}
+	}
+	return floors, nil
 }
 
 // page returns the writes of the commit record in the range of op, as if a replica had sent them.

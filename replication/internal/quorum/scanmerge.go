@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"fmt"
 
+	"kvd/replication/cas"
 	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -26,6 +27,12 @@ func (s *scanOp) finish(e *env.Env) {
 	merging.pages = append(make([]page, 0, len(s.pages)+1), s.pages...)
 	head := appendPageHead(make([]byte, 0, s.responseBytes()), &s.op, s.op.Part)
 	merged, corrupt, err := merging.merge(e, mergedPage{pairs: head})
+	if err == errFloorRaised {
+		s.commit.isWanted = true
+		e.End(s.id)
+		s.begin(e)
+		return
+	}
 	if corrupt == nil {
 		response := wire.AppendPageEnd(merged.pairs, merged.next)
 		if err != nil {
@@ -67,6 +74,10 @@ func (s *scanOp) merge(e *env.Env, out mergedPage) (_ mergedPage, corrupt *page,
 	if err != nil && e.Level() >= ring.Transactions { // below that level, the key is a client's
 		return out, nil, err
 	}
+	floors, err := s.takeFloors(e)
+	if err != nil {
+		return out, nil, err
+	}
 	s.pages = append(s.pages, committed)
 	end := s.lastCoveredKey()
 	var previous []byte
@@ -89,6 +100,9 @@ func (s *scanOp) merge(e *env.Env, out mergedPage) (_ mergedPage, corrupt *page,
 		}
 		if !o.Fits() {
 			return out, nil, fmt.Errorf("%w: %q", wire.ErrTooManySiblings, key)
+		}
+		if rec, _ := cas.RecordOf(o); floors.Covers(key, uint64(rec.At)) {
+			o = version.Object{}
 		}
 		if values := o.ValuesAt(e.Clocks.ExpiryTime()); len(values) > 0 {
 			out.count++

@@ -195,7 +195,7 @@ func (hh *Handoff) workDone(w *replica.Work) {
 			h.failed = true
 		case h.isObsolete(hh.env, &e):
 			h.finished = append(h.finished, e)
-		case !hh.backoff.onlyDeletions(h.node) || replica.HasEncodedDeletion(e.Object):
+		case !hh.backoff.onlyDeletions(h.node) || replica.MayFreeSpace(e.Key, e.Object):
 			h.send(hh.env, e)
 		}
 	}

@@ -36,6 +36,7 @@ type acceptor struct {
 	parts   [ring.Partitions]promiseState
 
 	isPaused atomic.Bool // see Replica.PauseCommits
+	recency  atomic.Pointer[Recency]
 }
 
 // promiseState is the in-memory Paxos state of a partition. promise is guarded by partition.mu. The
@@ -233,6 +234,7 @@ func (a *acceptor) store(w *Work, c *change, promise cas.Pledge, storesPromise b
 		b.Put(name, c.object)
 		a.objects.updateIndexes(b, w.Part, w.Key, &c.old, &c.next)
 		err = a.apply(w, b, []change{*c}, promise)
+		a.noteAccepted(w.Part, w.Question.Request.Record.At)
 	}
 	if b.Bytes() <= MaxInlineBytes {
 		writeBatches.Put(b)
@@ -248,8 +250,11 @@ func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, promise cas.Pl
 		return err
 	}
 	a.trees.stage(b, w.Part, changes)
+	floors := a.objects.floorsOf(w.Part).afterChanges(changes)
+	a.objects.stageFloors(b, w.Part, floors)
 	err := a.objects.applyChanges(w, b, changes)
 	if IsVisible(err) {
+		a.objects.parts[w.Part].floors.Store(floors)
 		a.parts[w.Part].update(promise)
 		a.objects.countWrites(w, len(changes))
 		a.trees.commit(w.Part, changes, w.WallMillis)

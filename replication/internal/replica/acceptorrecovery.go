@@ -133,6 +133,11 @@ func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 		if err != nil {
 			return nil, err
 		}
+		// A new owner stores a covered record, so that its sweep tells the watchers. The sender may
+		// drop the partition without one.
+		if w.Kind == WorkTakeCopies && a.objects.floorsOf(w.Part).Covers(e.Key, uint64(rec.At)) {
+			continue
+		}
 		old, _, err := a.objects.read(w.Part, e.Key)
 		if err != nil {
 			return nil, err

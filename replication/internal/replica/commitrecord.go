@@ -2,6 +2,7 @@ package replica
 
 import (
 	"kvd/replication/cas"
+	"kvd/replication/internal/floor"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -10,7 +11,8 @@ import (
 // cas.CommitKey, and repair and recovery copy it in the same way. It belongs to no bucket, is
 // hidden from scans and counts, and its tombstone is never purged.
 
-// Values of promiseState.commit. Any other value is the version of a commit record with writes.
+// Values of promiseState.commit. Any other value is the version of a commit record that a
+// leader has yet to replace.
 const (
 	commitUnread  = 0
 	commitAbsent  = 1
@@ -22,15 +24,21 @@ func (s *promiseState) noteCommit(r *cas.Record) {
 	switch {
 	case r.At == 0:
 		s.commit.Store(commitAbsent)
-	case r.Deleted:
+	case isCleared(r):
 		s.commit.Store(commitCleared)
 	default:
 		s.commit.Store(uint64(r.Version))
 	}
 }
 
-// PendingCommit returns the version of a partition's commit record if it has writes, and otherwise
-// 0. isKnown is false until the acceptor has read or written the record in this incarnation.
+// isCleared reports whether a commit record has neither writes nor floors that are only proposed.
+func isCleared(r *cas.Record) bool {
+	floors, writes, _ := floor.Cut(r.Value)
+	return r.Deleted || floors.IsChosen && len(writes) == 0
+}
+
+// PendingCommit returns the version of a partition's commit record, or 0 if it is cleared or
+// absent. isKnown is false until the acceptor has read or written the record in this incarnation.
 func (r *Replica) PendingCommit(part ring.Partition) (version cas.At, isKnown bool) {
 	state := r.acceptor.parts[part].commit.Load()
 	if state <= commitCleared {

@@ -66,6 +66,7 @@ type ingestedPart struct {
 	deleted [][]byte  // keys of the tombstones
 	promise cas.Pledge
 	commit  cas.Record // the commit record, if a page has it
+	floors  *floorState
 }
 
 // ingestPages executes a WorkIngest. It sets Result.Changed in the pages that it has durably
@@ -296,6 +297,8 @@ func (in *ingestion) writeOverlay(b *lsm.Batch) error {
 			}
 		}
 		in.stageTree(b, p)
+		p.floors = in.objects.floorsOf(p.part).afterIngestion(&p.commit)
+		in.objects.stageFloors(b, p.part, p.floors)
 	}
 	in.learned = in.stageIncarnations(b, in.dots)
 	return nil
@@ -327,6 +330,7 @@ func (in *ingestion) mergeObject(b *lsm.Batch, p *ingestedPart, e *Entry, stored
 	next := version.Merge(old, theirs, in.objects.policy(e.Key))
 	if cas.IsCommitKey(e.Key) {
 		p.commit, _ = cas.RecordOf(next)
+		p.commit.Value = bytes.Clone(p.commit.Value) // it may belong to the iterator
 	}
 	if !next.Fits() {
 		return wire.ErrTooManySiblings
@@ -360,6 +364,7 @@ func (in *ingestion) commit() {
 	in.peers.learn(in.learned)
 	for _, p := range in.parts {
 		in.acceptor.parts[p.part].update(p.promise)
+		in.objects.parts[p.part].floors.Store(p.floors)
 		if p.commit.At != 0 {
 			in.acceptor.parts[p.part].noteCommit(&p.commit)
 		}

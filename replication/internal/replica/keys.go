@@ -40,6 +40,7 @@ import (
 //	    'g'                 the recovery fence: voter.go
 //	    'd' partition u16   a partition that was deleted, except for hinted keys: drop.go
 //	    'o' partition u16   the Paxos promise of the partition's acceptor: acceptor.go
+//	    'z' partition u16   the floors of the partition: floor.go
 //
 // For example, key "k" of partition 5 and its hint for node number 0x01020304:
 //
@@ -124,9 +125,10 @@ func IsMetadata(k, value []byte) bool {
 	isOfPartition := len(k) == 4 && DecodePartition(k[2:]) < ring.Partitions
 	isDropped := bytes.HasPrefix(k, droppedPrefix) && isOfPartition && len(value) == 8
 	isPromise := bytes.HasPrefix(k, promisePrefix) && isOfPartition && len(value) > DiskIDBytes
+	isFloor := bytes.HasPrefix(k, floorPrefix) && isOfPartition && len(value) > unsweptBytes
 	return len(k) == 2 || bytes.Equal(k, IdentityKey) ||
 		bytes.HasPrefix(k, peerIncarnationPrefix) ||
-		isDropped || isPromise || isUsersKey(k)
+		isDropped || isPromise || isFloor || isUsersKey(k)
 }
 
 // DataKey returns the storage key of an object.

@@ -46,6 +46,9 @@ type partition struct {
 	fencedRoot atomic.Uint64 // Merkle root when fence was last raised
 	// dropped is the partition epoch in which the node, as a previous owner, deleted the partition.
 	dropped uint64
+
+	floors     atomic.Pointer[floorState] // replaced under mu; see objectStore.floorsOf
+	isSweeping atomic.Bool
 }
 
 // isLeaving reports whether this node is a member that must no longer store data.

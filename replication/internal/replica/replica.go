@@ -58,7 +58,7 @@ func Open(self ring.NodeID, store Store, p *ring.Placement, number uint32,
 	in.current.Store(number)
 	in.lostUpTo.Store(number - 1)
 	if err := errors.Join(r.writer.peers.load(store), r.voter.load(), objects.loadDropped(),
-		r.acceptor.load(), r.peerLevels.load(store),
+		r.acceptor.load(), r.peerLevels.load(store), objects.loadFloors(),
 		objects.journal.Open(store, number, objects.waitForWriters)); err != nil {
 		return nil, err
 	}
@@ -92,7 +92,9 @@ func (r *Replica) do(w *Work) (sync bool, err error) {
 	case WorkCheck:
 		err = r.tombstones.check(w)
 	case WorkLeave:
-		err = r.dropPartitionPage(w)
+		if err = r.dropPartitionPage(w); err == nil {
+			err = r.objects.dropFloors(w.Part)
+		}
 	case WorkAdopt:
 		if w.Adopt.ToReserve {
 			return false, r.voter.reserveTopology(w.Adopt)

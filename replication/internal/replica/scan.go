@@ -126,6 +126,13 @@ func (st *objectStore) scan(w *Work) error {
 			Object: mem.Copy(object),
 		})
 	}
+	switch mark, hasFloors := st.floorMark(w.Part); {
+	case !hasFloors:
+	case w.Kind == WorkScanDigest:
+		sum.Add(mark.Key, mark.Object)
+	default:
+		w.Result.Entries = append(w.Result.Entries, mark)
+	}
 	if w.Kind == WorkScanDigest {
 		w.Result.Digest = sum.Finish(w.Result.More)
 	}

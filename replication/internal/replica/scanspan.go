@@ -8,6 +8,7 @@ import (
 
 	"kvd/replication/cas"
 	"kvd/replication/fields"
+	"kvd/replication/internal/floor"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -41,8 +42,8 @@ type SpanItem struct {
 
 // SpanPage is the first page of a partition on one replica.
 type SpanPage struct {
-	// Commit is the commit record, which was read before the entries. It has only its position and,
-	// if it writes to the range, its value.
+	// Commit is the commit record, which was read before the entries. It has only its position,
+	// its floors and, if it writes to the range, its writes.
 	Commit  cas.Record
 	Entries []Entry
 	More    bool
@@ -95,7 +96,8 @@ func (s *Span) readPage(item SpanItem, limit int) (p SpanPage, err error) {
 		p.Commit, _ = cas.RecordOf(w.Result.Object)
 		writes, err := cas.DecodeCommit(p.Commit.Value)
 		if err == nil && !slices.ContainsFunc(writes, s.contains) {
-			p.Commit.Value = nil
+			floors, _, _ := floor.Cut(p.Commit.Value)
+			p.Commit.Value = floors.AppendTo(nil)
 		}
 	}
 	err = s.objects.checkRead(&w, s.objects.scan(&w))

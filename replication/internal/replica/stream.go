@@ -5,6 +5,8 @@ import (
 	"errors"
 
 	"kvd/lsm"
+	"kvd/replication/cas"
+	"kvd/replication/internal/floor"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -166,7 +168,7 @@ func (st *objectStore) missingPage(w *Work) error {
 		if !st.selects(&s.Selection, key, object) || w.Sums.has(key, object) {
 			continue
 		}
-		if s.Flags.Has(OnlyDeletions) && !HasEncodedDeletion(object) {
+		if s.Flags.Has(OnlyDeletions) && !MayFreeSpace(key, object) {
 			s.Header.Omitted++
 			continue
 		}
@@ -182,8 +184,13 @@ func (st *objectStore) missingPage(w *Work) error {
 	return it.Close()
 }
 
-// HasEncodedDeletion is HasDeletion for an encoded object.
-func HasEncodedDeletion(object []byte) bool {
+// MayFreeSpace reports whether an encoded object has a deletion, or is a commit record that has
+// only floors.
+func MayFreeSpace(key, object []byte) bool {
 	o, err := version.DecodeObject(object)
+	if rec, _ := cas.RecordOf(o); rec.Exists() && cas.IsCommitKey(key) {
+		_, writes, _ := floor.Cut(rec.Value)
+		return len(writes) == 0
+	}
 	return err == nil && HasDeletion(&o)
 }

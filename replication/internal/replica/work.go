@@ -153,7 +153,8 @@ type Work struct {
 // Operation is storage work that a subsystem defines. Its type holds its parameters and results.
 type Operation interface {
 	// Run is called outside the shards, and may block. Unless it fails, the store is then synced as
-	// Work.Durability requests. It must not change objects, which the Merkle trees describe.
+	// Work.Durability requests. It must not change objects through s, because the Merkle trees
+	// describe them.
 	Run(s Store) error
 }
 
@@ -176,6 +177,10 @@ func (w *Work) IsBulk() bool {
 	switch w.Kind {
 	case WorkBuild, WorkRelist, WorkSums, WorkLacking, WorkTake, WorkKeepTree, WorkLeave,
 		WorkEmpty, WorkHolding, WorkRecords, WorkTakeRecords, WorkDropRecords, WorkIngest:
+		return true
+	}
+	switch w.operation.(type) {
+	case *Survey, *Sweep:
 		return true
 	}
 	return false

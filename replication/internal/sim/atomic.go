@@ -25,8 +25,10 @@ func (s *Cluster) Change(n *Node, key string, m wire.Change) (wire.Outcome, erro
 
 // casInput is a client request, and casOutput its response.
 type casInput struct {
-	isRead bool
-	make   wire.Change
+	isRead  bool
+	isFlush bool // the delete is sent as a flush
+	make    wire.Change
+	hasTTL  bool // which outlasts the simulation, but lets a cache evict the value
 }
 
 type casOutput struct {
@@ -40,11 +42,12 @@ type casValue struct {
 	exists  bool
 	value   string
 	version uint64
+	hasTTL  bool
 }
 
 // casModel is the sequential specification of one key: requests take effect atomically, one after
 // another, and each response reflects the state at that point. A request without a response may
-// have taken effect.
+// have taken effect. A value with a TTL may be evicted after any request.
 var casModel = (&porcupine.NondeterministicModel{
 	Init: func() []any { return []any{casValue{}} },
 	Step: func(state, input, output any) []any {
@@ -62,6 +65,9 @@ var casModel = (&porcupine.NondeterministicModel{
 				continue
 			}
 			next = append(next, after)
+		}
+		if slices.ContainsFunc(next, func(v any) bool { return v.(casValue).hasTTL }) {
+			next = append(next, casValue{})
 		}
 		return next
 	},
@@ -96,10 +102,10 @@ func (v casValue) after(in *casInput) casValue {
 	case in.make.Do == wire.DoDelete:
 		return casValue{}
 	case in.make.Do == wire.DoPut:
-		return casValue{exists: true, value: string(in.make.Value)}
+		return casValue{exists: true, value: string(in.make.Value), hasTTL: in.hasTTL}
 	}
 	n, _ := strconv.ParseInt(v.value, 10, 64)
-	return casValue{exists: true, value: strconv.FormatInt(n+in.make.By, 10)}
+	return casValue{exists: true, value: strconv.FormatInt(n+in.make.By, 10), hasTTL: v.hasTTL}
 }
 
 // observe records the version in the response out, and reports whether out is consistent with v.
@@ -120,6 +126,9 @@ func (c *client) atomic(node *Node) {
 		return
 	}
 	key := fmt.Sprintf("atomic/%d", c.rng.IntN(min(s.Setup.Keys, 3)))
+	if s.Setup.Caches { // in one partition, so that evictions have both victims and survivors
+		key = "atomic/{c}" + key[len("atomic/"):]
+	}
 	c.writes++
 	op := &wire.Op{Kind: wire.KindChange, Key: []byte(key)}
 	in, last := casInput{}, s.atomics.last[key]
@@ -139,6 +148,9 @@ func (c *client) atomic(node *Node) {
 		in.make.If = wire.IfAbsent
 	}
 	op.Make = in.make
+	if s.Setup.Caches {
+		op = c.adaptToCache(op, &in)
+	}
 	began := s.Net.Now()
 	c.call(node, op, func(_ uint64, response []byte) {
 		out, isDefinite := s.decodeAtomicResponse(&in, response)
@@ -175,6 +187,9 @@ func (s *Cluster) decodeAtomicResponse(
 		return out, !errors.Is(err, wire.ErrInDoubt)
 	}
 	out = casOutput{isKnown: true, isMet: true}
+	if in.isFlush {
+		return out, true
+	}
 	if !in.isRead {
 		if out.Outcome, err = wire.DecodeOutcome(body); err != nil {
 			s.Failf("decoding the response to a change: %v", err)

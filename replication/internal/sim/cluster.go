@@ -97,7 +97,7 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 		if s.Setup.Caches {
 			settings := ring.Settings{ring.CacheSetting(ring.Atomic): ring.Cache{}.String()}
 			maps.Copy(settings, t.Settings)
-			t.Settings, t.Level = settings, ring.Caches
+			t.Settings, t.Level = settings, ring.LRUCaches
 		}
 		s.Known = topology.BootstrapValue(t)
 		if !s.Setup.Moves {

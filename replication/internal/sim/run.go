@@ -45,6 +45,9 @@ func (s *Cluster) Run() {
 	if s.Setup.Exhausts {
 		s.exhaustDisks(rand.New(rand.NewPCG(s.seed, 5)), s.Setup.Length)
 	}
+	if s.Setup.Caches {
+		s.keepEvicting(rand.New(rand.NewPCG(s.seed, 17)))
+	}
 	s.Net.Run(s.Setup.Length)
 	s.Ending = true
 	s.Heal()

@@ -138,6 +138,8 @@ func (r *bankRequest) write(key, balance int) {
 	case balance != 0 || !r.intent.reads[key]:
 	case k < 2:
 		w.Delete, w.Value = true, nil
+	case k == 3 && b.sim.Setup.Caches:
+		w.Value, w.TTL = append(w.Value, " ttl"...), cacheTTL
 	case k == 2 && b.sim.Setup.Expires:
 		w.Value, w.TTL = append(w.Value, " ttl"...), uint64(1+r.client.rng.IntN(300))
 	}
@@ -392,7 +394,7 @@ func (b *bank) finish() {
 		part := ring.PartitionOf(t.keys[0])
 		for _, id := range s.Place.Owners(part) {
 			rec, _ := cas.RecordOf(s.ByID[id].Disk.Live.Object(part, cas.CommitKey(part)))
-			if rec.Exists() {
+			if writes, err := cas.DecodeCommit(rec.Value); len(writes) > 0 || err != nil {
 				s.Failf("T3: %s still has a commit record with writes", id)
 			}
 		}

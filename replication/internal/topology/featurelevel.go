@@ -38,6 +38,8 @@ func levelOf(e *env.Env, op *wire.Op) uint64 {
 		return ring.Batches
 	case op.Txn != nil && op.Changes() && cas.SpansKeys(op.Txn):
 		return ring.Transactions
+	case op.IsRemoval:
+		return ring.LRUCaches
 	case op.Ends():
 		return ring.Expiry
 	}

@@ -1,0 +1,32 @@
+package frontend
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"kvd/replication/client"
+)
+
+// FlushByFloors tries to delete the keys of a database, or of all databases, without a write for
+// each key. It needs a cluster, and pays off from about one key for each partition.
+//
+// The caller must then delete the keys that remain, which may be all of them. An error means that
+// the flush may still take effect, so the caller must not report success.
+func (o *Options) FlushByFloors(ctx context.Context, db Database, allDatabases bool) error {
+	prefix := o.Prefix()
+	var except []byte
+	switch {
+	case allDatabases:
+	case db.IsOnePartition(): // its deletions must change its guard
+		return nil
+	case db == 0:
+		except = slices.Concat(prefix, []byte(commonPrefix))
+	default:
+		prefix = slices.Concat(prefix, databasePrefixes[db])
+	}
+	if err := o.Cluster.FlushKeys(ctx, prefix, except); errors.Is(err, client.ErrInDoubt) {
+		return err
+	}
+	return nil
+}

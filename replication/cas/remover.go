@@ -1,0 +1,255 @@
+package cas
+
+import (
+	"fmt"
+	"slices"
+
+	"kvd/replication/internal/floor"
+	"kvd/replication/wire"
+)
+
+// remover executes the evictions and flushes of a [Lead], one at a time. Package floor describes
+// the protocol. As in the committer, events only record what has happened, and advance takes the
+// steps.
+type remover struct {
+	floors floor.Set  // the last that are known to be chosen; current once a round serves requests
+	queue  []*Request // the first is in progress, unless the phase is idle
+	removal
+}
+
+// removal is the state of the request in progress.
+type removal struct {
+	phase    removalPhase
+	eviction eviction
+	proposed floor.Set
+	blocked  []blockedRequest
+	ticks    int   // calls of Lead.Again while draining
+	err      error // why the removal cannot continue
+}
+
+type removalPhase uint8
+
+const (
+	idle       removalPhase = iota
+	preparing               // the eviction proposes survivors or tombstones
+	draining                // new requests are blocked, and earlier ones are being completed
+	raising                 // a commit record with the proposed floors is outstanding
+	raised                  // that record has been chosen
+	announcing              // a commit record that tells the replicas so is outstanding
+	announced
+)
+
+// blockedRequest holds the arguments of a call of Lead.Add.
+type blockedRequest struct {
+	name    []byte
+	request *Request
+}
+
+// maxDrainTicks limits how long one key that makes no progress can block the other keys.
+const maxDrainTicks = 5
+
+var errUnsettled = fmt.Errorf("%w: earlier writes of the partition have not been completed",
+	wire.ErrOverloaded)
+
+// add takes a removal, or a request that must wait for one, and reports whether it has.
+func (m *remover) add(l *Lead, name []byte, r *Request) bool {
+	switch {
+	case r.Removal != nil:
+		m.queue = append(m.queue, r)
+		l.commits.isDirty = true // a failed recovery is repeated on demand
+	case (m.phase == draining || m.phase == raising) && !l.off.floorUnblocked:
+		m.blocked = append(m.blocked, blockedRequest{name, r})
+	default:
+		return false
+	}
+	return true
+}
+
+// advance takes all steps that are possible. Each of them may end the round.
+func (m *remover) advance(l *Lead, now int64) {
+	for len(m.queue) > 0 && l.IsLeading && !l.commits.isRecovering && m.step(l, now) {
+		l.commits.advance(l, now)
+	}
+}
+
+// step reports whether it has made progress.
+func (m *remover) step(l *Lead, now int64) bool {
+	switch r := m.queue[0]; {
+	case m.phase == raising && m.err != nil && !l.off.floorFailureIgnored:
+		l.End()
+	case m.phase == announced || m.err != nil || r.IsGone && m.phase < raising:
+		m.finish(l, now)
+	case m.phase == idle:
+		m.begin(l, r.Removal)
+	case m.phase == preparing:
+		return m.prepare(l, now)
+	case m.phase == draining:
+		return m.drain(l, r)
+	case m.phase == raised:
+		m.phase = announcing
+		l.commits.requestRecord()
+		m.unblock(l, now)
+	default:
+		return false
+	}
+	return true
+}
+
+func (m *remover) begin(l *Lead, r *floor.Removal) {
+	mayRaise := !r.NeedsTombstones && m.floors.HasRoomFor(r.Scope)
+	switch {
+	case r.IsFlush && !mayRaise:
+		m.err = floor.ErrUnsupported
+	case r.IsFlush:
+		m.phase = draining
+	case m.floors.Includes(r.Floor):
+		m.phase = announced
+	case mayRaise && l.store.isAbandoned:
+		l.End() // only the floor of a later round covers all proposals that have failed
+	default:
+		m.phase = preparing
+		m.eviction = eviction{request: r, usesFloor: mayRaise}
+	}
+}
+
+func (m *remover) prepare(l *Lead, now int64) bool {
+	switch e := &m.eviction; {
+	case e.err != nil:
+		m.err = e.err
+	case !e.isDone:
+		return e.step(l, now)
+	case e.usesFloor:
+		m.phase = draining
+	default:
+		m.phase = announced
+	}
+	return true
+}
+
+// drain proposes the floor as soon as nothing else is in progress.
+func (m *remover) drain(l *Lead, r *Request) bool {
+	c := &l.commits
+	needsRecord := !c.isChosen && !l.off.firstHasFloor || c.isClearable()
+	switch {
+	case c.isDue || c.record.isOutstanding():
+		return false
+	case needsRecord:
+		c.requestRecord()
+		return true
+	case c.isBusy() || len(l.keys) > 0 && !l.off.floorUndrained:
+		return false
+	}
+	next := floor.Floor{Scope: r.Removal.Scope, At: uint64(l.lastAt())}
+	if !next.IsFlush {
+		if l.store.hasFailedIn(&next.Scope) && !l.off.floorOverFailures {
+			m.err = errUnsettled // the next eviction supersedes those proposals
+			return true
+		}
+		next = m.eviction.survey.Floor
+	}
+	m.phase = raising
+	m.proposed = m.floors.With(next)
+	r.IsSent = true
+	c.requestRecord()
+	return true
+}
+
+// commitValue returns the value of a commit record with the given encoded writes.
+func (m *remover) commitValue(writes []byte) []byte {
+	floors := &m.floors
+	if m.phase == raising {
+		floors = &m.proposed
+	}
+	if len(floors.Floors) == 0 {
+		return writes
+	}
+	return append(floors.AppendTo(nil), writes...)
+}
+
+// adopt puts floors into effect whose commit record has been chosen.
+func (m *remover) adopt(floors floor.Set) {
+	m.floors = floors
+	m.floors.IsChosen = true
+}
+
+// committed is called when a commit record has been chosen.
+func (m *remover) committed(l *Lead) {
+	switch m.phase {
+	case raising:
+		m.phase = raised
+		m.adopt(m.proposed)
+		if !l.off.floorKeepsCache {
+			l.cache, l.cacheBytes = nil, 0
+		}
+	case announcing:
+		m.phase = announced
+	}
+}
+
+// commitFailed is called when a commit record has found no quorum.
+func (m *remover) commitFailed(why error) {
+	if m.phase >= draining {
+		m.err = why
+	}
+}
+
+// finish completes the first request. Once its floor is chosen, it has succeeded.
+func (m *remover) finish(l *Lead, now int64) {
+	r := m.queue[0]
+	m.queue = slices.Delete(m.queue, 0, 1)
+	if m.phase >= raised {
+		l.Done = append(l.Done, r)
+	} else {
+		l.fail(r, m.err)
+	}
+	m.reset(l, now)
+}
+
+func (m *remover) reset(l *Lead, now int64) {
+	m.eviction.cancel()
+	m.removal = removal{blocked: m.blocked}
+	m.unblock(l, now)
+}
+
+func (m *remover) unblock(l *Lead, now int64) {
+	blocked := m.blocked
+	m.blocked = nil
+	for _, b := range blocked {
+		l.enqueue(b.name, b.request, now)
+		l.commits.advance(l, now)
+	}
+}
+
+// endRound leaves the first request queued for the next round, unless its floor has been proposed.
+func (m *remover) endRound(l *Lead) {
+	if m.phase >= raising {
+		m.finish(l, l.commits.now)
+	} else {
+		m.reset(l, l.commits.now)
+	}
+}
+
+// takeWaiting removes and returns the removals that have not begun.
+func (m *remover) takeWaiting() (waiting []*Request) {
+	if m.phase == idle {
+		waiting, m.queue = m.queue, nil
+	}
+	return waiting
+}
+
+// again is the remover's part of [Lead.Again].
+func (m *remover) again() {
+	switch m.phase {
+	case idle:
+		m.queue = slices.DeleteFunc(m.queue, func(r *Request) bool { return r.IsGone })
+	case preparing:
+		m.eviction.compare = 0 // it may have been lost
+	case draining:
+		m.ticks++
+		if m.ticks > maxDrainTicks {
+			m.err = errUnsettled
+		}
+	}
+	m.blocked = slices.DeleteFunc(m.blocked,
+		func(b blockedRequest) bool { return b.request.IsGone })
+}

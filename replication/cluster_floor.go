@@ -1,0 +1,131 @@
+package replication
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/floor"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// This file sends evictions and flushes to the partition leaders; see package floor.
+
+// remove executes a removal in one partition. Unlike a write, it never waits for eviction.
+func (c *Cluster) remove(ctx context.Context, part ring.Partition,
+	r floor.Removal) (floor.Count, error) {
+	if err := errors.Join(ctx.Err(), c.closed()); err != nil {
+		return floor.Count{}, err
+	}
+	response := make(chan []byte, 1)
+	c.Start([][]byte{r.Request(cas.CommitKey(part)).Encode()},
+		[]time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
+		[]func([]byte){func(b []byte) { response <- b }})
+	body, err := wire.DecodeAnswer(<-response)
+	if err == nil {
+		return floor.DecodeCount(body)
+	}
+	if t := c.core.Env.PublishedTopology(); t == nil || t.Level < ring.LRUCaches {
+		err = fmt.Errorf("%w: %w", floor.ErrUnsupported, err)
+	}
+	return floor.Count{}, err
+}
+
+// evictUpTo evicts the keys of a cache bucket in one partition whose positions are at most upTo,
+// and returns their number and size. It spares companion keys, keys without an expiry, and keys
+// that were read within idle. The error matches wire.ErrBadRequest if the feature level is too low.
+func (c *Cluster) evictUpTo(ctx context.Context, bucket string, part ring.Partition,
+	upTo cas.At, idle time.Duration) (keys, bytes int64, err error) {
+	f := floor.Floor{Scope: floor.Scope{Prefix: bucket + "/"}, At: uint64(upTo)}
+	evicted, err := c.remove(ctx, part, floor.Removal{Floor: f, Idle: idle})
+	return evicted.Keys, evicted.Bytes, err
+}
+
+// floorOf returns the position up to which the local replica knows a bucket to be evicted.
+func (c *Cluster) floorOf(bucket string, part ring.Partition) cas.At {
+	return cas.At(replica.FloorsOf(c.replica, part).Of(floor.Scope{Prefix: bucket + "/"}))
+}
+
+// setRecency sets the tracker of reads for the partitions that this node leads.
+func (c *Cluster) setRecency(r replica.Recency) { replica.SetRecency(c.replica, r) }
+
+// awaitSweeps waits until the local replica has deleted the records that its floors cover.
+func (c *Cluster) awaitSweeps(ctx context.Context) error {
+	const poll = 2 * time.Millisecond
+	for part := range ring.Partition(ring.Partitions) {
+		for replica.NeedsSweep(c.replica, part) {
+			if err := errors.Join(ctx.Err(), c.closed()); err != nil {
+				return err
+			}
+			time.Sleep(poll)
+		}
+	}
+	return nil
+}
+
+const (
+	flushWorkers  = 128 // partitions that are flushed concurrently, so that they share syncs
+	flushAttempts = 3   // for each partition; a change of leader fails one
+)
+
+// FlushKeys deletes the keys with a prefix in a linearizable bucket, in a time that does not depend
+// on their number. It keeps companion keys and, unless except is empty, the keys with that prefix.
+// Each partition is flushed atomically, and remembers the prefix forever.
+//
+// After an error, some keys may remain. Unless it matches wire.ErrInDoubt, the call has no further
+// effect, and the caller may delete those keys one by one. That is necessary with a change feed,
+// with tiered storage, and while the feature level cannot rise.
+//
+// It is meant for the kvd server, and checks no access rights. Programs use DeleteRange of a
+// client.
+func (c *Cluster) FlushKeys(ctx context.Context, prefix, except []byte) error {
+	scope := floor.Scope{Prefix: string(prefix), Except: string(except), IsFlush: true}
+	var next atomic.Int64
+	var failures [flushWorkers]error
+	var workers sync.WaitGroup
+	for i := range failures {
+		workers.Go(func() {
+			for part := next.Add(1) - 1; part < ring.Partitions; part = next.Add(1) - 1 {
+				failures[i] = c.flushPartition(ctx, ring.Partition(part), scope)
+				if failures[i] != nil {
+					next.Store(ring.Partitions)
+				}
+			}
+		})
+	}
+	workers.Wait()
+	var worst error
+	for _, err := range failures {
+		worst = worseFlushError(worst, err)
+	}
+	return worst
+}
+
+func (c *Cluster) flushPartition(ctx context.Context, part ring.Partition,
+	scope floor.Scope) (worst error) {
+	for range flushAttempts {
+		_, err := c.remove(ctx, part, floor.Removal{Floor: floor.Floor{Scope: scope}})
+		if err == nil {
+			return nil
+		}
+		worst = worseFlushError(worst, err)
+		if errors.Is(err, wire.ErrBadRequest) {
+			break
+		}
+	}
+	return worst
+}
+
+// worseFlushError prefers an unknown outcome to any other error.
+func worseFlushError(a, b error) error {
+	if a == nil || errors.Is(b, wire.ErrInDoubt) {
+		return b
+	}
+	return a
+}
