@@ -8,7 +8,6 @@ import (
 	"sync"
 
 	"kvd/replication/fields"
-	"kvd/replication/internal/expiry"
 	"kvd/replication/internal/floor"
 	"kvd/replication/ring"
 )
@@ -65,7 +64,7 @@ func appendCommitEntry(dst []byte, key string, r *Record) []byte {
 	if r.Deleted {
 		return append(dst, 1)
 	}
-	return fields.AppendField(expiry.Append(append(dst, 0), r.Expires, r.HidesExpiry), r.Value)
+	return fields.AppendField(fields.AppendExpiry(append(dst, 0), r.Expires, r.HidesExpiry), r.Value)
 }
 
 // DecodeCommit returns the writes in the value of a commit record. They alias value. The empty
@@ -84,7 +83,7 @@ func DecodeCommit(value []byte) (entries []CommitEntry, err error) {
 		e.Version = At(d.Uvarint())
 		deleted := d.Byte()
 		if e.At, e.Deleted = e.Version, deleted == 1; !e.Deleted {
-			e.Expires, e.HidesExpiry = expiry.Decode(&d)
+			e.Expires, e.HidesExpiry = d.Expiry()
 			e.Value = d.Field()
 		}
 		if deleted > 1 || e.Version == 0 || len(e.Key) == 0 || IsCommitKey(e.Key) {

@@ -7,7 +7,6 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"kvd/replication/fields"
-	"kvd/replication/internal/expiry"
 )
 
 // The expiry time of a value is part of its sibling, and is the same on all replicas. The
@@ -33,7 +32,7 @@ import (
 //
 //	02 01 0100000002000000 01 01 00 01 00 03 e807 c17ef14136d493a2
 //
-// Package expiry describes how a hidden expiry time is marked.
+// fields.AppendExpiry describes how a hidden expiry time is marked.
 //
 // The digest is computed as if all expiring values had been purged. Purging therefore does not
 // change it, and replicas that purge at different times still have equal digests.
@@ -134,7 +133,7 @@ func (o *Object) appendExpiring(dst []byte, forDigest bool) []byte {
 		}
 		dst = binary.AppendUvarint(dst, uint64(len(s.Value))<<2|kind)
 		if s.Expires != 0 {
-			dst = expiry.Append(dst, s.Expires, s.HidesExpiry)
+			dst = fields.AppendExpiry(dst, s.Expires, s.HidesExpiry)
 		}
 		if s.Emptied {
 			dst = binary.LittleEndian.AppendUint64(dst, s.Sum)
@@ -155,7 +154,7 @@ func (s *Sibling) decodeExpiring(d *fields.Decoder) {
 	kind := size & 3
 	s.Tombstone, s.Emptied = kind == kindTombstone, kind == kindPurged
 	if kind >= kindExpiring {
-		if s.Expires, s.HidesExpiry = expiry.Decode(d); s.Expires == 0 {
+		if s.Expires, s.HidesExpiry = d.Expiry(); s.Expires == 0 {
 			d.Fail("expiring value without an expiry time")
 		}
 	}

@@ -15,7 +15,6 @@ import (
 	"kvd/lsm/kv"
 	"kvd/replication/cas"
 	"kvd/replication/fields"
-	"kvd/replication/internal/expiry"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
 	"kvd/replication/version"
@@ -255,7 +254,7 @@ func heldOf(object, key []byte, now int64) (storedState, error) {
 	}
 	d := fields.Decoder{Rest: object[1:]}
 	at := d.Uvarint()
-	expires, isHidden := expiry.Decode(&d)
+	expires, isHidden := d.Expiry()
 	h := storedState{Held{d.Rest, int64(expires), at}, isHidden}
 	switch {
 	case d.Reason != "":

@@ -10,7 +10,6 @@ import (
 	"kvd/lsm/budget"
 	"kvd/lsm/kv"
 	"kvd/replication/fields"
-	"kvd/replication/internal/expiry"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -62,7 +61,7 @@ func decodeValues(object, key []byte) (o version.Object, err error) {
 		return version.Object{Siblings: []version.Sibling{{Value: d.Rest}}}, nil
 	case d.Reason == "" && format == versionedFormat:
 		v := version.Sibling{Stamp: version.Stamp(d.Uvarint())}
-		v.Expires, v.HidesExpiry = expiry.Decode(&d)
+		v.Expires, v.HidesExpiry = d.Expiry()
 		v.Value = d.Rest
 		if d.Reason == "" {
 			return version.Object{Siblings: []version.Sibling{v}}, nil

@@ -15,7 +15,6 @@ import (
 	"kvd/lsm/kv"
 	"kvd/replication/cas"
 	"kvd/replication/fields"
-	"kvd/replication/internal/expiry"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -26,7 +25,7 @@ import (
 // as they do in a cluster (see package cas). A standalone node is a majority of one, so a change
 // needs no messages and one sync. The object of such a key holds its version and one value:
 //
-//	'a' key   02 | version uvarint | expires, see package expiry | value
+//	'a' key   02 | version uvarint | expires, see fields.AppendExpiry | value
 //
 // A key under atomic/ in another format, written by a release without versioned keys, has the
 // version firstVersion.
@@ -298,7 +297,7 @@ func causeOf(err error) error {
 // appendVersioned appends the encoded object of a versioned key to dst.
 func appendVersioned(dst []byte, v *version.Sibling) []byte {
 	dst = binary.AppendUvarint(append(dst, versionedFormat), uint64(v.Stamp))
-	return append(expiry.Append(dst, v.Expires, v.HidesExpiry), v.Value...)
+	return append(fields.AppendExpiry(dst, v.Expires, v.HidesExpiry), v.Value...)
 }
 
 // copyVersioned adds the copy of a versioned key to b, as the Paxos record that a cluster stores.
