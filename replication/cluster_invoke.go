@@ -62,6 +62,10 @@ func (c *Cluster) HandleInvocations(h InvokeHandler) context.Context {
 // keys, so that running one does not affect whether the cluster can be downgraded.
 func (c *Cluster) HasTransactionLevel() bool { return c.core.Env.HasLevel(ring.Transactions) }
 
+// HasFeatureLevel reports whether the feature level of the cluster is at least level. Unlike
+// [Cluster.Ring], it is cheap enough to precede every request.
+func (c *Cluster) HasFeatureLevel(level uint64) bool { return c.core.Env.HasLevel(level) }
+
 // SupportsTransactions reports whether transactions on several keys are available: the cluster has
 // their feature level, or all members have reported that it may be raised.
 func (c *Cluster) SupportsTransactions() bool { return c.core.Env.MayUse(ring.Transactions) }

@@ -135,14 +135,14 @@ func becomeMember(p *standalone.Store, o ClusterOptions) error {
 	if err != nil {
 		return err
 	}
-	hasCollections, err := p.HasCollections()
+	collectionLevel, err := p.CollectionLevel()
 	if err != nil {
 		return err
 	}
 	return p.FinishConversion(o.Self, o.Placement, func(db *lsm.DB, expiry bool,
 		users ring.UsersRef) ([]byte, error) {
-		if o.users = users; hasCollections {
-			o.level = ring.Caches
+		if o.users = users; collectionLevel > 0 {
+			o.level = collectionLevel
 		} else if hasCompanions {
 			o.level = ring.Transactions
 		} else if users.Version > 0 {

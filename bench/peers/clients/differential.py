@@ -73,6 +73,12 @@ ZREMRANGEBYRANK zset index index; ZREMRANGEBYSCORE zset bound bound; ZUNION|ZINT
 ZUNION|ZINTER|ZDIFF 2 zset zset|set WITHSCORES; ZUNIONSTORE|ZINTERSTORE|ZDIFFSTORE zset 2 zset|set zset
 ZUNION|ZINTER 2 zset|set zset WEIGHTS score score AGGREGATE SUM|MIN|MAX WITHSCORES
 ZUNIONSTORE|ZINTERSTORE zset 3 zset zset set WEIGHTS 1|2 -1|0.5 3 AGGREGATE SUM|MIN|MAX"""
+LARGE_SORTED_SETS = """ZADD bigzset manyscored; ZADD bigzset NX|XX|GT|LT|CH manyscored; ZREM|ZMSCORE bigzset manymembers
+ZADD|ZINCRBY bigzset rank bigmember|bigmember|long; ZREM|ZSCORE|ZRANK|ZREVRANK bigzset bigmember; ZCARD|TYPE|TTL bigzset
+ZRANGE|ZREVRANGE bigzset rank rank WITHSCORES; ZCOUNT|ZREMRANGEBYSCORE|ZREMRANGEBYRANK bigzset rank rank
+ZRANGEBYSCORE|ZREVRANGEBYSCORE bigzset rank|-inf rank|+inf LIMIT index|rank index|rank; ZPOPMIN|ZPOPMAX bigzset 1|rank
+ZRANGESTORE bigzset bigzset rank -1; ZUNIONSTORE|ZINTERSTORE|ZDIFFSTORE bigzset 2 bigzset bigzset|bigset
+EXPIRE bigzset seconds; RENAME bigzset bigzset; COPY bigzset bigzset REPLACE"""
 # Redis specifies ranges of names only if all scores are equal, so these have their own key.
 NAME_RANGES = """ZADD lexset 0 member 0 member 0 member; ZADD lexset 0 member 0 member 0 member
 ZRANGEBYLEX|ZREVRANGEBYLEX|ZLEXCOUNT|ZREMRANGEBYLEX lexset name name; ZRANGE lexset name name BYLEX REV
@@ -83,7 +89,7 @@ LINSERT list BEFORE|AFTER member member; LREM list index member; LTRIM|LRANGE li
 LRANGE list 0 -1; LMOVE list list LEFT|RIGHT LEFT|RIGHT; RPOPLPUSH list list; LPOS list member
 LPOS list member RANK|COUNT|MAXLEN index; LPOS list a RANK index COUNT index MAXLEN index"""
 RANDOM_CHOICES = """SPOP|SRANDMEMBER set|bigset; SPOP|SRANDMEMBER set|bigset index|index|700|x; ZRANDMEMBER zset
-ZRANDMEMBER zset index|x; ZRANDMEMBER zset index WITHSCORES|WITHSCORES|x; SRANDMEMBER bigset -700|5000
+ZRANDMEMBER zset|bigzset index|x; ZRANDMEMBER zset|bigzset index WITHSCORES|WITHSCORES|x; SRANDMEMBER bigset -700|5000
 SPOP|SRANDMEMBER set 1 1; HRANDFIELD key|big; HRANDFIELD key|big index; HRANDFIELD key|big index WITHVALUES"""
 BAD_ARGUMENTS = ["", "x", "0", "-1", "2", "1.5", "(", "nan", "1e999", "1e-999", " 1", "NX", "LIMIT", "WITHSCORES",
                  "WEIGHTS", "REV", str(2**63 - 1), str(-2**63), str(2**63)]
@@ -152,7 +158,7 @@ class Generator:
 
     def data_command(self):
         kinds = {READS: 4, WRITES: 6, LARGE_HASHES: 1, SETS: 3, LARGE_SETS: 1, SORTED_SETS: 6, NAME_RANGES: 1.5,
-                 LISTS: 4}
+                 LISTS: 4, LARGE_SORTED_SETS: 2}
         return self.command(self.random.choices(list(kinds), list(kinds.values()))[0])
 
     def key(self, name):
@@ -174,7 +180,7 @@ class Generator:
                 return [f"{pick(['{a}', '{b}', ''])}k{between(1, 5)}"]
             case "anykeys":
                 return [k for _ in range(between(1, 3)) for k in self.word("anykey")]
-            case "big" | "bigset":
+            case "big" | "bigset" | "bigzset":
                 return [f"{self.tag if self.needs_tags() else ''}{word}{between(1, 2)}"]
             case "member":
                 return [pick(["", "a", "a", "b", "c", "ab", "1", "-7", "007", "\0\xff"])]
@@ -184,6 +190,10 @@ class Generator:
                 return [f"m{between(1, 3000)}" * 8]
             case "manymembers":
                 return [f"m{between(1, 3000)}" * 8 for _ in range(pick([20, 1500]))]
+            case "manyscored":  # 1,000 stay below the size at which pages begin, and 2,500 exceed it
+                return [a for _ in range(pick([20, 1000, 2500])) for a in (str(between(0, 1500)), f"m{between(1, 3000)}" * 8)]
+            case "rank":
+                return [str(between(-100, 1600))]
             case "score":
                 return [pick([str(between(-2, 4))] * 12 + ["0.1", "-1.25", "inf", "-inf", "+inf", "1e17", "1.5e300", "0x10",
                              "3e-7", "-0", "1798761600123", repr(self.random.uniform(-9, 9) * 10.0 ** between(-12, 24))])]
@@ -315,7 +325,8 @@ class Run:
         g.tag, self.node = self.random.choice(["{a}", "{b}"]), self.random.choice(self.nodes)
         kinds = {self.single: 50, self.pipeline: 10, self.other: 10, self.transaction: 10, self.watch: 4,
                  self.script: 8, self.relay: 8, self.scan: 3, self.session: 0.6, self.flush: 0.1,
-                 self.bad_argument: 15, self.random_choice: 5, self.dump: 3, self.listing_script: 2}
+                 self.bad_argument: 15, self.random_choice: 5, self.dump: 3, self.listing_script: 2,
+                 self.collection_transaction: 4}
         self.random.choices(list(kinds), list(kinds.values()))[0]()
 
     def single(self):
@@ -367,7 +378,7 @@ class Run:
     def dump(self):
         """Restores the payload of each server in the other one. The payloads themselves may differ."""
         g = self.generator
-        command = g.command("DUMP key|set|zset|list|big|bigset")
+        command = g.command("DUMP key|set|zset|list|big|bigset|bigzset")
         ours, theirs = self.node.send(command)[0], self.reference.send(command)[0]
         if shape(ours) != shape(theirs):
             raise Difference(f"{command}\n  kvd   {ours!r:.300}\n  Redis {theirs!r:.300}")
@@ -406,12 +417,29 @@ class Run:
             body = [["SELECT", "1"], *body, ["SELECT", self.generator.db]]
         self.compare(["MULTI"], *body, *extra, [self.random.choice(["EXEC"] * 9 + ["DISCARD"])])
 
+    def collection_transaction(self):
+        """Changes the same few collections repeatedly, between commands that need their stored form."""
+        kind, key = self.random.choice([(LISTS, "list"), (SORTED_SETS, "zset"), (LARGE_SORTED_SETS, "bigzset")])
+        others = f"EXPIRE {key} seconds; TTL|PERSIST|EXISTS|GET|DEL {key}; COPY {key} {key} REPLACE"
+        body = [self.generator.command(self.random.choice([kind] * 4 + [others])) for _ in range(15)]
+        self.compare(["MULTI"], *body, ["EXEC"])
+
+    def cross_page_limits(self):
+        """Grows a sorted set beyond a single value, which also lets a cluster use pages, and shrinks it again."""
+        names = [f"{i:0200}" for i in range(6000)]
+        read = [["ZCARD", "z"], ["ZRANGE", "z", "-50", "-1", "WITHSCORES"], ["ZRANK", "z", names[5990]],
+                ["ZRANGEBYLEX", "z", "(" + names[3000], "+", "LIMIT", "70", "70"]]
+        for at in range(0, len(names), 200):
+            self.compare(["ZADD", "z", *(a for name in names[at:at + 200] for a in ("0", name))], *read)
+        for at in [*range(150, len(names), 200), -1]:
+            self.compare(["ZREMRANGEBYLEX", "z", "-", "[" + names[at]], *read)
+
     def watch(self):
         g = self.generator
-        self.compare(g.command("WATCH key key big bigset set set zset zset list list"))
+        self.compare(g.command("WATCH key key big bigset bigzset set set zset zset list list"))
         change = g.command(self.random.choice([
             "SET key value; DEL key|big; HSET key|big field value; GET key; INCR key; EXPIRE key 777777",
-            SETS, LARGE_SETS, SORTED_SETS, LISTS]))
+            SETS, LARGE_SETS, SORTED_SETS, LARGE_SORTED_SETS, LISTS]))
         self.compare(["SELECT", g.db], change, pair=self.intruders)
         self.compare(["MULTI"], self.atomic_command()[0], ["EXEC"])
 
@@ -434,7 +462,7 @@ class Run:
         self.compare(["EVAL", RELAY, str(len(keys)), *keys, *command])
 
     def scan(self):
-        head = self.generator.command("SCAN; HSCAN key|big; SSCAN set|bigset; ZSCAN zset")
+        head = self.generator.command("SCAN; HSCAN key|big; SSCAN set|bigset; ZSCAN zset|bigzset")
         more = {"SCAN": "; COUNT 3; TYPE type", "HSCAN": "; COUNT 500 NOVALUES"}.get(head[0], "")
         options = self.generator.command("COUNT 1000; MATCH *1* COUNT 100" + more)
         width = 2 if head[0] in ("HSCAN", "ZSCAN") and "NOVALUES" not in options else 1
@@ -465,6 +493,7 @@ class Run:
 
     def run(self, steps):
         self.compare(["FLUSHALL"])
+        self.cross_page_limits()
         for self.position in range(steps):
             self.step()
         for db in DATABASES:

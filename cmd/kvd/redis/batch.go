@@ -2,6 +2,7 @@ package redis
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -140,7 +141,15 @@ func (b *batch) work(t frontend.Txn) error {
 	b.call.Writer = b.w
 	b.call.keyBuf, b.call.hits, b.call.misses = b.call.keyBuf[:0], 0, 0
 	b.call.scriptUsage, b.call.workBytes = script.Usage{}, 0
+	defer func() { b.call.opened = openedSet{} }()
 	for b.done = 0; b.done < len(b.reqs); {
+		// What is saved here is a step of its own, which a refusal of the request does not undo.
+		hasOpened := len(b.call.opened.byKey) > 0
+		if err := b.call.opened.prepare(&b.reqs[b.done], b.meter); hasOpened {
+			if err = cmp.Or(t.Step(), err); err != nil {
+				return err
+			}
+		}
 		before, hits, misses := len(b.w.Out), b.call.hits, b.call.misses
 		err := b.step(t, &b.reqs[b.done])
 		_, exceedsTxn := errors.AsType[*kv.BatchSizeError](err)
@@ -166,7 +175,8 @@ func (b *batch) work(t frontend.Txn) error {
 			return nil
 		}
 	}
-	return nil
+	err := b.call.opened.saveAll()
+	return cmp.Or(t.Step(), err)
 }
 
 // step executes one request and writes its reply. If the request fails, step writes an error reply
@@ -174,9 +184,14 @@ func (b *batch) work(t frontend.Txn) error {
 func (b *batch) step(t frontend.Txn, r *request) error {
 	start := len(b.w.Out)
 	b.call.request, b.call.authorized, b.call.nextKey = *r, r, 0
-	b.meter.Scratch = 0
 	b.call.Metered.Writes = r.flags&writes != 0
 	err := r.on(&b.call)
+	if b.isTransaction {
+		err = cmp.Or(b.call.opened.settle(r, t), err)
+	} else if len(b.call.opened.byKey) > 0 {
+		err = cmp.Or(err, collectionError(b.call.opened.saveAll()))
+		clear(b.call.opened.byKey)
+	}
 	if err == nil {
 		b.call.renewDefaultTTL(t)
 	}
@@ -203,6 +218,7 @@ func (b *batch) Fail(err error) {
 	b.discardReplies()
 	b.done, b.call.hits, b.call.misses = max(b.done, 1), 0, 0 // a failed read is not a miss
 	b.noteFailure(err)
+	err = withBatchAdvice(err, b.reqs)
 	if b.err = err; b.isTransaction {
 		return
 	}

@@ -12,7 +12,7 @@ import (
 	"kvd/cmd/kvd/internal/hashpages"
 )
 
-// Unions, intersections and differences of sets and of sorted sets.
+// Unions, intersections and differences of sets and of sorted sets, and ZRANGESTORE.
 var combineCommands = collectionCommands([]command{
 	{name: "sunion", arity: -2, keys: all, flags: isolated, rule: canRead, on: union.sets},
 	{name: "sinter", arity: -2, keys: all, flags: isolated, rule: canRead, on: intersection.sets},
@@ -35,6 +35,8 @@ var combineCommands = collectionCommands([]command{
 		rule: storeRule, on: intersection.sortedSets},
 	{name: "zdiffstore", arity: -4, keys: targetAndInputs, flags: writes | isolated,
 		rule: storeRule, on: difference.sortedSets},
+	{name: "zrangestore", arity: -5, keys: two, flags: writes | isolated, rule: storeRule,
+		on: zrangeStore},
 })
 
 // operation is a way to combine sets.
@@ -240,14 +242,14 @@ func (c *call) readInputs(keys [][]byte) ([]input, error) {
 			return nil, err
 		}
 		w.members += int64(sorted[i].len) + sets[i].Len()
-		w.bytes += int64(len(sorted[i].content)) + sets[i].Bytes()
+		w.bytes += hashpages.StoredBytes(sorted[i].value) + sets[i].Bytes()
 	}
 	if err := w.admit(c); err != nil {
 		return nil, err
 	}
 	inputs := make([]input, len(keys))
 	for i := range inputs {
-		members, err := elementsOf(&sorted[i], collection.DecodeSortedSet)
+		members, err := allMembers(sorted[i])
 		if err != nil {
 			return nil, err
 		}

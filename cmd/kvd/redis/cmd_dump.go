@@ -41,10 +41,19 @@ func (c *call) payloadOf(key []byte, h replication.Held) ([]byte, error) {
 		return rdb.DumpString(content), nil
 	case frontend.ListType:
 		l, err := c.list(c.args[1])
-		return rdb.DumpList(l.elements), err
+		if err != nil {
+			return nil, err
+		}
+		return rdb.DumpList(l.elements), nil
 	case frontend.SortedSetType:
-		z, err := c.sortedSet(c.args[1])
-		return rdb.DumpSortedSet(z.Members), err
+		members, err := allMembers(container{c: c, key: key, value: h.Value})
+		if err == nil {
+			err = c.reserveFor(hashpages.StoredBytes(h.Value)-int64(len(h.Value)), growth)
+		}
+		if err != nil {
+			return nil, err
+		}
+		return rdb.DumpSortedSet(members), nil
 	}
 	hash, err := hashpages.Open(&c.Metered, hashpages.KindOf(h.Value), key)
 	if err != nil {
@@ -140,7 +149,7 @@ func (c *call) decodePayload(payload []byte) (rdb.Value, error) {
 		return v, refuse("ERR %v", err)
 	case !v.IsSupported():
 		return v, refuse("ERR kvd does not support the type %s", v.Type)
-	case v.IsTooLarge && (v.Type == rdb.List || v.Type == rdb.SortedSet):
+	case v.IsTooLarge && v.Type == rdb.List:
 		return v, collection.ErrTooLarge
 	case v.IsTooLarge:
 		return v, refuse("ERR the %s is too large for RESTORE: write it in parts, or load it with "+

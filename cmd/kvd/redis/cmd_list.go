@@ -8,10 +8,11 @@ import (
 
 	"kvd/cmd/kvd/internal/collection"
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/memory"
 )
 
 // Commands on lists. Package collection encodes them.
-var listCommands = collectionCommands([]command{
+var listCommands = bufferedCommands([]command{
 	{name: "lpush", arity: -3, keys: one, flags: writes, rule: canUpdate, on: push(left, true)},
 	{name: "rpush", arity: -3, keys: one, flags: writes, rule: canUpdate, on: push(right, true)},
 	{name: "lpushx", arity: -3, keys: one, flags: writes, rule: canUpdate, on: push(left, false)},
@@ -42,51 +43,127 @@ const (
 // decodedList is a decoded list. A key that does not exist is an empty list.
 type decodedList struct {
 	container
-	elements [][]byte
+	elements  [][]byte
+	bytes     int // of the elements when they are encoded
+	commands  int // that have used it
+	isChanged bool
 }
 
-func (c *call) list(arg []byte) (l decodedList, err error) {
-	if l.container, err = c.openContainer(arg, frontend.ListType); err == nil {
-		l.elements, err = elementsOf(&l.container, collection.DecodeList)
+func (c *call) list(arg []byte) (*decodedList, error) {
+	l, err := openDecoded(c, arg, frontend.ListType, func(s container) (*decodedList, error) {
+		if err := c.reserveFor(int64(s.len), decodedBytes); err != nil || s.len == 0 {
+			return &decodedList{container: s}, err
+		}
+		all, err := collection.DecodeList(s.content)
+		return &decodedList{container: s, elements: all, bytes: collection.ElementBytes(all)}, err
+	})
+	if err == nil {
+		l.commands++
 	}
 	return l, err
 }
 
-func (l *decodedList) save() error { return l.store(collection.EncodeList(l.elements)) }
-
-// push adds elements one after the other.
-func (l *decodedList) push(to side, elements [][]byte) {
-	if to == right {
-		l.elements = append(l.elements, elements...)
-		return
+// searchedList is list for a command that compares all elements.
+func (c *call) searchedList() (*decodedList, error) {
+	l, err := c.list(c.args[1])
+	if err != nil {
+		return nil, err
 	}
-	l.elements = slices.Concat(elements, l.elements)
-	slices.Reverse(l.elements[:len(elements)])
+	return l, l.addWork(l.bytes)
 }
 
-// pop removes up to limit elements, and returns them in the order of their removal.
-func (l *decodedList) pop(from side, limit int64) (removed [][]byte) {
-	n := int(min(limit, int64(len(l.elements))))
-	if from == left {
-		removed, l.elements = l.elements[:n], l.elements[n:]
-		return removed
+// addWork accounts for a pass over the list, unless the command has been charged for decoding it.
+func (l *decodedList) addWork(amount int) error {
+	if l.commands == 1 {
+		return nil
 	}
-	kept := len(l.elements) - n
-	removed, l.elements = l.elements[kept:], l.elements[:kept:kept]
-	slices.Reverse(removed)
+	return l.c.addWork(int64(amount))
+}
+
+func (l *decodedList) Len() int { return len(l.elements) }
+
+func (l *decodedList) Save(expiry frontend.Expiry) error {
+	switch {
+	case !l.isChanged:
+	case l.Len() == 0:
+		l.c.Delete(l.key)
+	case !l.c.Reserve(memory.WriteCopies * max(l.bytes-len(l.content), 0)):
+		return memory.ErrShort
+	default:
+		value, err := collection.EncodeList(l.elements)
+		if err != nil {
+			return err
+		}
+		expiry.Put(l.c, l.key, value)
+	}
+	return nil
+}
+
+// replace replaces the elements from one index to before another. After an error, the list is
+// unchanged.
+func (l *decodedList) replace(from, to int, elements ...[]byte) error {
+	added := collection.ElementBytes(elements)
+	size := l.bytes + added - collection.ElementBytes(l.elements[from:to])
+	if collection.ValueBytes(l.Len()+len(elements)-(to-from), size) > collection.MaxBytes {
+		return collection.ErrTooLarge
+	}
+	if err := l.c.reserveFor(1, added+len(elements)*decodedBytes/2); err != nil {
+		return err
+	}
+	if len(elements) != to-from { // the rest of the list moves
+		if err := l.addWork(l.Len() - to); err != nil {
+			return err
+		}
+	}
+	l.elements = slices.Replace(l.elements, from, to, elements...)
+	l.bytes, l.isChanged = size, true
+	return nil
+}
+
+// trim keeps the elements from one index to before another.
+func (l *decodedList) trim(from, to int) {
+	l.bytes -= collection.ElementBytes(l.elements[:from]) + collection.ElementBytes(l.elements[to:])
+	l.elements, l.isChanged = l.elements[from:to], true
+}
+
+// push adds elements one after the other.
+func (l *decodedList) push(to side, elements ...[]byte) error {
+	if to == right {
+		return l.replace(l.Len(), l.Len(), elements...)
+	}
+	err := l.replace(0, 0, elements...)
+	if err == nil {
+		slices.Reverse(l.elements[:len(elements)])
+	}
+	return err
+}
+
+// pop removes up to limit elements, and returns them in the order of their removal. The result is
+// valid until the next change.
+func (l *decodedList) pop(from side, limit int64) (removed [][]byte) {
+	switch n := int(min(limit, int64(l.Len()))); {
+	case n == 0:
+	case from == left:
+		removed = l.elements[:n]
+		l.trim(n, l.Len())
+	default:
+		removed = l.elements[l.Len()-n:]
+		l.trim(0, l.Len()-n)
+		slices.Reverse(removed)
+	}
 	return removed
 }
 
-// at returns the element at the index in arg, or nil if there is none.
-func (l *decodedList) at(arg []byte) (*[]byte, error) {
+// position converts the index in arg, and returns -1 if there is no such element.
+func (l *decodedList) position(arg []byte) (int, error) {
 	i, err := parseInt(arg)
 	if i < 0 {
-		i += int64(len(l.elements))
+		i += int64(l.Len())
 	}
-	if err != nil || i < 0 || i >= int64(len(l.elements)) {
-		return nil, err
+	if err != nil || i < 0 || i >= int64(l.Len()) {
+		return -1, err
 	}
-	return &l.elements[i], nil
+	return int(i), nil
 }
 
 // matches returns the positions of element among the first limit ones from one side.
@@ -112,9 +189,8 @@ func (c *call) bulkArray(elements [][]byte) {
 func push(to side, mayCreate bool) func(c *call) error {
 	return func(c *call) error {
 		l, err := c.list(c.args[1])
-		if err == nil && (mayCreate || l.len > 0) {
-			l.push(to, c.args[2:])
-			err = l.save()
+		if err == nil && (mayCreate || l.Len() > 0) {
+			err = l.push(to, c.args[2:]...)
 		}
 		if err == nil {
 			c.Int(int64(len(l.elements)))
@@ -136,36 +212,32 @@ func pop(from side) func(c *call) error {
 		if err != nil {
 			return err
 		}
-		removed := l.pop(from, n)
 		switch {
-		case l.len == 0 && hasCount:
+		case l.Len() == 0 && hasCount:
 			c.NullArray()
-		case l.len == 0:
+		case l.Len() == 0:
 			c.Null()
 		case hasCount:
-			c.bulkArray(removed)
+			c.bulkArray(l.pop(from, n))
 		default:
-			c.Bulk(removed[0])
+			c.Bulk(l.pop(from, 1)[0])
 		}
-		if len(removed) == 0 {
-			return nil
-		}
-		return l.save()
+		return nil
 	}
 }
 
 func lindex(c *call) error {
 	l, err := c.list(c.args[1])
-	var element *[]byte
-	if err == nil && l.len > 0 {
-		element, err = l.at(c.args[2])
+	at := -1
+	if err == nil && l.Len() > 0 {
+		at, err = l.position(c.args[2])
 	}
 	switch {
 	case err != nil:
-	case element == nil:
+	case at < 0:
 		c.Null()
 	default:
-		c.Bulk(*element)
+		c.Bulk(l.elements[at])
 	}
 	return err
 }
@@ -175,19 +247,18 @@ func lset(c *call) error {
 	switch {
 	case err != nil:
 		return err
-	case l.len == 0:
+	case l.Len() == 0:
 		return errNoSuchKey
 	}
-	element, err := l.at(c.args[2])
+	at, err := l.position(c.args[2])
 	switch {
 	case err != nil:
 		return err
-	case element == nil:
+	case at < 0:
 		return replyError("ERR index out of range")
 	}
-	*element = c.args[3]
 	c.Status("OK")
-	return l.save()
+	return l.replace(at, at+1, c.args[3])
 }
 
 // linsert implements LINSERT key BEFORE|AFTER pivot element.
@@ -196,13 +267,13 @@ func linsert(c *call) error {
 	if !isAfter && !is(c.args[2], "before") {
 		return errSyntax
 	}
-	l, err := c.list(c.args[1])
+	l, err := c.searchedList()
 	if err != nil {
 		return err
 	}
 	at := slices.IndexFunc(l.elements, func(e []byte) bool { return bytes.Equal(e, c.args[3]) })
 	switch {
-	case l.len == 0:
+	case l.Len() == 0:
 		c.Int(0)
 		return nil
 	case at < 0:
@@ -211,9 +282,8 @@ func linsert(c *call) error {
 	case isAfter:
 		at++
 	}
-	l.elements = slices.Insert(l.elements, at, c.args[4])
-	c.Int(int64(len(l.elements)))
-	return l.save()
+	c.Int(int64(l.Len() + 1))
+	return l.replace(at, at, c.args[4])
 }
 
 // parseDirected parses a number whose sign selects the side from which a command searches.
@@ -231,7 +301,7 @@ func lrem(c *call) error {
 	if err != nil {
 		return err
 	}
-	l, err := c.list(c.args[1])
+	l, err := c.searchedList()
 	if err != nil {
 		return err
 	}
@@ -242,42 +312,41 @@ func lrem(c *call) error {
 	if c.Int(int64(len(found))); len(found) == 0 {
 		return nil
 	}
-	for _, at := range found {
-		l.elements[at] = nil // a decoded element is never nil
-	}
-	l.elements = slices.DeleteFunc(l.elements, func(e []byte) bool { return e == nil })
-	return l.save()
+	first, last := slices.Min(found), slices.Max(found)
+	kept := slices.DeleteFunc(l.elements[first:last+1],
+		func(e []byte) bool { return bytes.Equal(e, c.args[3]) })
+	l.elements = slices.Delete(l.elements, first+len(kept), last+1)
+	l.bytes, l.isChanged = collection.ElementBytes(l.elements), true
+	return nil
 }
 
-// listRange returns the list of a command such as LRANGE key start stop, with only that range.
-func (c *call) listRange() (decodedList, error) {
+// listRange returns the list and the range of a command such as LRANGE key start stop.
+func (c *call) listRange() (l *decodedList, from, to int, err error) {
 	start, stop, err := parseInts(c.args[2], c.args[3])
-	if err != nil {
-		return decodedList{}, err
+	if err == nil {
+		l, err = c.list(c.args[1])
 	}
-	l, err := c.list(c.args[1])
-	from, to := indexRange(start, stop, len(l.elements))
-	l.elements = l.elements[from:to]
-	return l, err
+	if err == nil {
+		from, to = indexRange(start, stop, l.Len())
+	}
+	return l, from, to, err
 }
 
 func lrange(c *call) error {
-	l, err := c.listRange()
+	l, from, to, err := c.listRange()
 	if err == nil {
-		c.bulkArray(l.elements)
+		c.bulkArray(l.elements[from:to])
 	}
 	return err
 }
 
 func ltrim(c *call) error {
-	l, err := c.listRange()
-	if err != nil {
-		return err
+	l, from, to, err := c.listRange()
+	if err == nil && l.Len() > 0 {
+		l.trim(from, to) // as in Redis, this counts as a write for WATCH even if nothing is removed
 	}
-	if c.Status("OK"); l.len == 0 {
-		return nil
-	}
-	return l.save() // as in Redis, this counts as a write for WATCH even if nothing is removed
+	c.Status("OK")
+	return err
 }
 
 // positionOptions are the options of LPOS. A count or a maxLen of 0 means no limit.
@@ -319,7 +388,7 @@ func lpos(c *call) error {
 	if err != nil {
 		return err
 	}
-	l, err := c.list(c.args[1])
+	l, err := c.searchedList()
 	if err != nil {
 		return err
 	}
@@ -355,23 +424,26 @@ func (c *call) moveElement(from, to side) error {
 	if err != nil {
 		return err
 	}
-	if source.len == 0 {
+	if source.Len() == 0 {
 		c.Null()
 		return nil
 	}
-	moved := source.pop(from, 1)
-	c.Bulk(moved[0])
+	moved := source.elements[0]
+	if from == right {
+		moved = source.elements[source.Len()-1]
+	}
+	c.Bulk(moved)
 	if bytes.Equal(c.args[1], c.args[2]) {
-		source.push(to, moved)
-		return source.save()
+		source.pop(from, 1)
+		return source.push(to, moved)
 	}
 	target, err := c.list(c.args[2])
 	if err != nil {
 		return err
 	}
-	target.push(to, moved)
-	if err := target.save(); err != nil { // first, because only this write can be refused
+	if err := target.push(to, moved); err != nil { // first, because only this can be refused
 		return err
 	}
-	return source.save()
+	source.pop(from, 1)
+	return nil
 }

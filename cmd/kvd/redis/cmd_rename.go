@@ -71,6 +71,12 @@ func copyValue(c *call) error {
 	}
 	h := c.Get(c.key(c.args[1]))
 	does := h.Version > 0 && (replaces || c.Has(c.key(c.args[2])).Version == 0)
+	if does && hashpages.IsRoot(h.Value) && hashpages.KindOf(h.Value) == hashpages.SortedKind {
+		// The copy may be a single value, so the size of the transaction does not limit repeats.
+		if err := c.addWork(hashpages.StoredBytes(h.Value)); err != nil {
+			return err
+		}
+	}
 	if does {
 		if err := hashpages.Copy(&c.Metered, c.key(c.args[1]), c.key(c.args[2]), h); err != nil {
 			return collectionError(err)

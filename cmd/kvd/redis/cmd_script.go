@@ -78,6 +78,9 @@ func eval(c *call) error {
 	err = scripts.Run(script.Invocation{Script: s, Keys: keys, Args: args, Host: host,
 		Reply: c.Writer, Usage: &c.scriptUsage, IsLocked: isLocked,
 		MayBlock: c.scriptMayBlock, Meter: c.Meter})
+	if err == nil {
+		err = host.finish()
+	}
 	c.hits, c.misses = c.hits+host.inner.hits, c.misses+host.inner.misses
 	c.workBytes = host.inner.workBytes
 	return scriptError(err)

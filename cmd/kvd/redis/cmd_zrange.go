@@ -4,28 +4,25 @@ import (
 	"bytes"
 	"cmp"
 	"slices"
-	"sort"
 
 	"kvd/cmd/kvd/internal/collection"
-	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/hashpages"
 )
 
 // Commands on a range of a sorted set.
-var rangeCommands = collectionCommands([]command{
+var rangeCommands = bufferedCommands([]command{
 	{name: "zrange", arity: -4, keys: one, rule: canRead, on: zrange},
 	{name: "zrevrange", arity: -4, keys: one, rule: canRead, on: byRank.list(right)},
 	{name: "zrangebyscore", arity: -4, keys: one, rule: canRead, on: byScore.list(left)},
 	{name: "zrevrangebyscore", arity: -4, keys: one, rule: canRead, on: byScore.list(right)},
 	{name: "zrangebylex", arity: -4, keys: one, rule: canRead, on: byName.list(left)},
 	{name: "zrevrangebylex", arity: -4, keys: one, rule: canRead, on: byName.list(right)},
-	{name: "zrangestore", arity: -5, keys: two, flags: writes | isolated, rule: storeRule,
-		on: zrangeStore},
 	{name: "zcount", arity: 4, keys: one, rule: canRead, on: byScore.count},
 	{name: "zlexcount", arity: 4, keys: one, rule: canRead, on: byName.count},
 	{name: "zremrangebyrank", arity: 4, keys: one, flags: writes, rule: canUpdate,
 		on: byRank.remove},
 	{name: "zremrangebyscore", arity: 4, keys: one, flags: writes, rule: canUpdate,
-		on: removeScores},
+		on: byScore.remove},
 	{name: "zremrangebylex", arity: 4, keys: one, flags: writes, rule: canUpdate,
 		on: byName.remove},
 })
@@ -68,29 +65,38 @@ func (kind rangeKind) parseLimit(arg []byte) (l limit, err error) {
 	return l, err
 }
 
-// countBelow returns the number of members below a limit, including those that equal it if
-// withEqual is set.
-func (kind rangeKind) countBelow(members []collection.Member, l *limit, withEqual bool) int {
-	return sort.Search(len(members), func(i int) bool {
-		order := cmp.Compare(members[i].Score, l.score)
-		if kind == byName {
-			order = cmp.Or(-l.infinity, bytes.Compare(members[i].Name, l.name))
-		}
-		return order > 0 || order == 0 && !withEqual
-	})
+// isBelow reports whether a member is below a limit, or equals it if withEqual is set.
+func (kind rangeKind) isBelow(m collection.Member, l *limit, withEqual bool) bool {
+	order := cmp.Compare(m.Score, l.score)
+	if kind == byName {
+		order = cmp.Or(-l.infinity, bytes.Compare(m.Name, l.name))
+	}
+	return order < 0 || order == 0 && withEqual
+}
+
+// rangeFrom returns the members between two ranks, in the order of a traversal from one side.
+func rangeFrom(z *hashpages.SortedSet, from, to int, start side) ([]collection.Member, error) {
+	members, err := z.Range(from, to)
+	if start == right {
+		slices.Reverse(members)
+	}
+	return members, err
 }
 
 // find returns the sorted set at key, and the positions from and to of the range between the limits
 // first and last. Those are given in the order of a traversal from one side.
-func (kind rangeKind) find(c *call, key, first, last []byte, start side) (z sortedSet,
+func (kind rangeKind) find(c *call, key, first, last []byte, start side) (z *hashpages.SortedSet,
 	from, to int, err error) {
 	if kind == byRank {
 		firstRank, lastRank, err := parseInts(first, last)
 		if err == nil {
 			z, err = c.sortedSet(key)
 		}
-		if from, to = indexRange(firstRank, lastRank, len(z.Members)); start == right {
-			from, to = len(z.Members)-to, len(z.Members)-from
+		if err != nil {
+			return nil, 0, 0, err
+		}
+		if from, to = indexRange(firstRank, lastRank, z.Len()); start == right {
+			from, to = z.Len()-to, z.Len()-from
 		}
 		return z, from, to, err
 	}
@@ -102,8 +108,19 @@ func (kind rangeKind) find(c *call, key, first, last []byte, start side) (z sort
 	if err = cmp.Or(lowErr, highErr); err == nil {
 		z, err = c.sortedSet(key)
 	}
-	from = kind.countBelow(z.Members, &low, low.isExclusive)
-	return z, from, max(from, kind.countBelow(z.Members, &high, !high.isExclusive)), err
+	if err != nil {
+		return nil, 0, 0, err
+	}
+	ends, err := z.Search(2, kind == byName, func(m collection.Member, end int) bool {
+		if end == 0 {
+			return kind.isBelow(m, &low, low.isExclusive)
+		}
+		return kind.isBelow(m, &high, !high.isExclusive)
+	})
+	if err != nil {
+		return nil, 0, 0, err
+	}
+	return z, ends[0], max(ends[0], ends[1]), nil
 }
 
 func (kind rangeKind) count(c *call) error {
@@ -118,34 +135,7 @@ func (kind rangeKind) remove(c *call) error {
 		return err
 	}
 	c.Int(int64(to - from))
-	return z.remove(from, to)
-}
-
-// removeScores is byScore.remove without decoding the whole sorted set.
-func removeScores(c *call) error {
-	low, lowErr := byScore.parseLimit(c.args[2])
-	high, highErr := byScore.parseLimit(c.args[3])
-	if err := cmp.Or(lowErr, highErr); err != nil {
-		return err
-	}
-	s, err := c.openContainer(c.args[1], frontend.SortedSetType)
-	if err = cmp.Or(err, c.addWork(int64(len(s.content)))); err != nil || s.len == 0 {
-		c.Int(0)
-		return err
-	}
-	value, removed, err := collection.RemoveScores(s.content, func(score float64) int {
-		switch {
-		case score < low.score || score == low.score && low.isExclusive:
-			return -1
-		case score > high.score || score == high.score && high.isExclusive:
-			return +1
-		}
-		return 0
-	})
-	if c.Int(int64(removed)); removed == 0 {
-		return err
-	}
-	return s.store(value, err)
+	return z.Remove(from, to)
 }
 
 // rangeQuery is a command that returns or stores a range.
@@ -197,20 +187,22 @@ func (q *rangeQuery) members(c *call, args [][]byte) ([]collection.Member, error
 	if err != nil {
 		return nil, err
 	}
-	members := z.Members[from:to]
-	if q.start == right {
-		slices.Reverse(members)
-	}
 	switch {
 	case q.kind == byRank:
-		return members, nil
-	case q.offset < 0 || q.offset > int64(len(members)):
+		return rangeFrom(z, from, to, q.start)
+	case q.offset < 0 || q.offset > int64(to-from):
 		return nil, nil
 	}
-	if members = members[q.offset:]; q.count >= 0 {
-		members = members[:min(q.count, int64(len(members)))]
+	n := to - from - int(q.offset)
+	if q.count >= 0 {
+		n = int(min(q.count, int64(n)))
 	}
-	return members, nil
+	if q.start == right {
+		from = to - int(q.offset) - n
+	} else {
+		from += int(q.offset)
+	}
+	return rangeFrom(z, from, from+n, q.start)
 }
 
 func (q rangeQuery) reply(c *call) error {
@@ -228,7 +220,11 @@ func zrange(c *call) error { return rangeQuery{isGeneric: true}.reply(c) }
 
 func zrangeStore(c *call) error {
 	q := rangeQuery{isGeneric: true, isStored: true}
+	before := c.workBytes
 	members, err := q.members(c, c.args[2:])
+	if err == nil { // of a sorted set in pages, only the root has been counted
+		err = c.addWork(max(int64(collection.SortedSetBytes(members))-(c.workBytes-before), 0))
+	}
 	if err != nil {
 		return err
 	}

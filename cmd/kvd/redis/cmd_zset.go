@@ -1,16 +1,17 @@
 package redis
 
 import (
-	"cmp"
 	"math"
 	"slices"
+	"strconv"
 
 	"kvd/cmd/kvd/internal/collection"
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/hashpages"
 )
 
-// Commands on the members of a sorted set. Package collection encodes it.
-var sortedSetCommands = collectionCommands([]command{
+// Commands on the members of a sorted set. Package hashpages stores it.
+var sortedSetCommands = bufferedCommands([]command{
 	{name: "zadd", arity: -4, keys: one, flags: writes, rule: canUpdate, on: zadd},
 	{name: "zincrby", arity: 4, keys: one, flags: writes, rule: canUpdate, on: zadd},
 	{name: "zrem", arity: -3, keys: one, flags: writes, rule: canUpdate, on: zrem},
@@ -25,48 +26,71 @@ var sortedSetCommands = collectionCommands([]command{
 	{name: "zscan", arity: -3, keys: one, rule: canRead, on: zscan},
 })
 
-// sortedSet is a decoded sorted set. A key that does not exist is an empty one. Its left side has
-// the lowest scores.
-type sortedSet struct {
-	container
-	collection.Index
+// sortedSet returns the sorted set at a key. A key that does not exist is an empty one. Its left
+// side has the lowest scores.
+func (c *call) sortedSet(arg []byte) (*hashpages.SortedSet, error) {
+	z, err := openDecoded(c, arg, frontend.SortedSetType, decodeSortedSet)
+	if err != nil {
+		return nil, err
+	}
+	return z, z.Err()
 }
 
-func (c *call) sortedSet(arg []byte) (z sortedSet, err error) {
-	if z.container, err = c.openContainer(arg, frontend.SortedSetType); err == nil {
-		z.Members, err = elementsOf(&z.container, collection.DecodeSortedSet)
-	}
-	return z, err
+func decodeSortedSet(s container) (*hashpages.SortedSet, error) {
+	return hashpages.OpenSorted(&s.c.Metered, s.key, s.value)
 }
 
-// sortedSetFor is sortedSet for a command that looks up n names.
-func (c *call) sortedSetFor(n int) (sortedSet, error) {
-	z, err := c.sortedSet(c.args[1])
-	if err == nil && n > collection.SearchedLookups {
-		err = c.reserveFor(int64(z.len)*decodedBytes+int64(len(z.content)), 1)
+// allMembers returns the members of a sorted set in order.
+func allMembers(s container) ([]collection.Member, error) {
+	z, err := decodeSortedSet(s)
+	if err == nil {
+		err = s.c.addWork(hashpages.StoredBytes(s.value))
 	}
-	return z, err
+	if err != nil {
+		return nil, err
+	}
+	return z.Range(0, z.Len())
 }
 
-func (z *sortedSet) save() error { return z.store(collection.EncodeSortedSet(z.Members)) }
-
-// remove deletes the members from one position to before another.
-func (z *sortedSet) remove(from, to int) error {
-	if from == to {
-		return nil
+// scoresOf returns the command's sorted set and the scores of names, with NaN for those it lacks.
+func (c *call) scoresOf(names [][]byte) (z *hashpages.SortedSet, scores []float64, err error) {
+	if z, err = c.sortedSet(c.args[1]); err == nil {
+		scores, err = z.Scores(names)
 	}
-	z.Members = slices.Delete(z.Members, from, to)
-	return z.save()
+	return z, scores, err
+}
+
+// changeSet combines the changes of a command that names a member several times.
+type changeSet struct {
+	all    []collection.Change
+	places map[string]int
+}
+
+// score returns the score of a member after the changes so far.
+func (s *changeSet) score(name []byte, stored float64) float64 {
+	if at, ok := s.places[string(name)]; ok {
+		return s.all[at].New
+	}
+	return stored
+}
+
+func (s *changeSet) add(change collection.Change) {
+	if at, ok := s.places[string(change.Name)]; ok {
+		s.all[at].New = change.New
+		return
+	}
+	s.places[string(change.Name)] = len(s.all)
+	s.all = append(s.all, change)
 }
 
 // storeMembers replaces the value of a key, and replies with the number of members.
 func (c *call) storeMembers(arg []byte, members []collection.Member) error {
 	c.Int(int64(len(members)))
-	target := container{c: c, key: c.key(arg)}
-	if len(members) == 0 && c.Has(target.key).Version == 0 {
+	key := c.key(arg)
+	if len(members) == 0 && c.Has(key).Version == 0 {
 		return nil
 	}
-	return target.store(collection.EncodeSortedSet(members))
+	return hashpages.CreateSorted(&c.Metered, key, members, frontend.Expiry{})
 }
 
 // memberArray replies with members. RESP3 has an array for each name and its score.
@@ -141,40 +165,35 @@ func zadd(c *call) error {
 	if err != nil {
 		return err
 	}
-	if len(members) == 1 && !o.ifPresent && !o.isIncrement {
-		if isDone, err := c.insertMember(members[0]); isDone || err != nil {
-			return err
-		}
-	}
-	z, err := c.sortedSetFor(len(members))
+	z, stored, err := c.scoresOf(collection.NamesOf(members))
 	if err != nil {
 		return err
 	}
+	changes := changeSet{places: map[string]int{}}
 	var added, updated int64
 	var last *collection.Member // the last member that has met the conditions
 	for i := range members {
 		m := &members[i]
-		at := z.Find(m.Name)
-		switch {
-		case at < 0 && o.ifPresent, at >= 0 && o.ifAbsent:
+		old := changes.score(m.Name, stored[i])
+		switch isNew := math.IsNaN(old); {
+		case isNew && o.ifPresent, !isNew && o.ifAbsent:
 			continue
-		case at < 0:
-			z.Add(*m)
+		case isNew:
+			changes.add(collection.Change{Name: m.Name, Old: old, New: m.Score})
 			added++
 			last = m
 			continue
 		}
-		old := &z.Members[at].Score
 		if o.isIncrement {
-			m.Score += *old
+			m.Score += old
 		}
 		switch {
 		case math.IsNaN(m.Score):
 			return replyError("ERR resulting score is not a number (NaN)")
-		case o.ifGreater && m.Score <= *old, o.ifLess && m.Score >= *old:
+		case o.ifGreater && m.Score <= old, o.ifLess && m.Score >= old:
 			continue
-		case m.Score != *old:
-			*old = m.Score
+		case m.Score != old:
+			changes.add(collection.Change{Name: m.Name, Old: old, New: m.Score})
 			updated++
 		}
 		last = m
@@ -189,43 +208,22 @@ func zadd(c *call) error {
 	default:
 		c.Int(added)
 	}
-	if added+updated == 0 {
-		return nil
-	}
-	return z.save()
-}
-
-// insertMember is the short path of ZADD. It reports false, and does nothing, unless the sorted set
-// exists and the member is new.
-func (c *call) insertMember(m collection.Member) (isDone bool, err error) {
-	s, err := c.openContainer(c.args[1], frontend.SortedSetType)
-	if err = cmp.Or(err, c.addWork(int64(len(s.content)))); err != nil || s.len == 0 {
-		return false, err
-	}
-	value, err := collection.Insert(s.content, m)
-	if value == nil {
-		return false, err
-	}
-	c.Int(1)
-	return true, s.store(value, nil)
+	return z.Apply(changes.all)
 }
 
 func zrem(c *call) error {
-	z, err := c.sortedSetFor(len(c.args) - 2)
+	z, stored, err := c.scoresOf(c.args[2:])
 	if err != nil {
 		return err
 	}
-	for _, name := range c.args[2:] {
-		if at := z.Find(name); at >= 0 {
-			z.Members[at].Score = math.NaN() // which no stored member has
+	changes := changeSet{places: map[string]int{}}
+	for i, name := range c.args[2:] {
+		if !math.IsNaN(stored[i]) {
+			changes.add(collection.Change{Name: name, Old: stored[i], New: math.NaN()})
 		}
 	}
-	z.Members = slices.DeleteFunc(z.Members,
-		func(m collection.Member) bool { return math.IsNaN(m.Score) })
-	if c.Int(int64(z.len - len(z.Members))); len(z.Members) == z.len {
-		return nil
-	}
-	return z.save()
+	c.Int(int64(len(changes.all)))
+	return z.Apply(changes.all)
 }
 
 func zpop(from side) func(c *call) error {
@@ -241,35 +239,38 @@ func zpop(from side) func(c *call) error {
 		if err != nil {
 			return err
 		}
-		n := int(min(limit, int64(z.len)))
+		n := int(min(limit, int64(z.Len())))
 		start := 0
 		if from == right {
-			start = z.len - n
-			slices.Reverse(z.Members[start:])
+			start = z.Len() - n
 		}
-		if removed := z.Members[start:][:n]; hasCount || n == 0 {
+		removed, err := rangeFrom(z, start, start+n, from)
+		if err != nil {
+			return err
+		}
+		if hasCount || n == 0 {
 			c.memberArray(removed, true)
 		} else {
 			c.Array(2)
 			c.Bulk(removed[0].Name)
 			c.score(removed[0].Score)
 		}
-		return z.remove(start, start+n)
+		return z.Remove(start, start+n)
 	}
 }
 
 // zscore implements ZSCORE and ZMSCORE.
 func zscore(c *call) error {
-	z, err := c.sortedSetFor(len(c.args) - 2)
+	_, scores, err := c.scoresOf(c.args[2:])
 	if err != nil {
 		return err
 	}
 	if c.name == "zmscore" {
 		c.Array(len(c.args) - 2)
 	}
-	for _, name := range c.args[2:] {
-		if at := z.Find(name); at >= 0 {
-			c.score(z.Members[at].Score)
+	for _, score := range scores {
+		if !math.IsNaN(score) {
+			c.score(score)
 		} else {
 			c.Null()
 		}
@@ -287,14 +288,17 @@ func zrank(from side) func(c *call) error {
 		case withScore && !is(c.args[3], "withscore"):
 			return errSyntax
 		}
-		z, err := c.sortedSet(c.args[1])
+		z, scores, err := c.scoresOf(c.args[2:3])
+		at := -1
+		if err == nil && !math.IsNaN(scores[0]) {
+			at, err = z.Rank(collection.Member{Score: scores[0], Name: c.args[2]})
+		}
 		if err != nil {
 			return err
 		}
-		at := z.Find(c.args[2])
 		rank := int64(at)
 		if from == right {
-			rank = int64(z.len - 1 - at)
+			rank = int64(z.Len() - 1 - at)
 		}
 		switch {
 		case at < 0 && withScore:
@@ -304,7 +308,7 @@ func zrank(from side) func(c *call) error {
 		case withScore:
 			c.Array(2)
 			c.Int(rank)
-			c.score(z.Members[at].Score)
+			c.score(scores[0])
 		default:
 			c.Int(rank)
 		}
@@ -326,13 +330,15 @@ func zrandMember(c *call) error {
 	if err != nil {
 		return err
 	}
-	if isDistinct || z.len == 0 {
-		n = min(n, int64(z.len))
+	if isDistinct || z.Len() == 0 {
+		n = min(n, int64(z.Len()))
 	}
 	if err := c.reserveFor(n, decodedBytes); err != nil {
 		return err
 	}
-	switch members := collection.Pick(z.Members, int(n), isDistinct); {
+	switch members, err := z.Random(int(n), isDistinct); {
+	case err != nil:
+		return err
 	case len(c.args) > 2:
 		c.memberArray(members, withScores)
 	case n == 0:
@@ -343,7 +349,7 @@ func zrandMember(c *call) error {
 	return nil
 }
 
-// zscan returns all members at once, as Redis does for a small sorted set.
+// zscan returns a small sorted set at once, as Redis does.
 func zscan(c *call) error {
 	o, err := parseScan(c.name, c.args[2], c.args[3:])
 	if err != nil {
@@ -353,10 +359,13 @@ func zscan(c *call) error {
 	if err != nil {
 		return err
 	}
-	found := slices.DeleteFunc(z.Members,
-		func(m collection.Member) bool { return !o.matches(m.Name) })
+	found, next, err := z.Scan(o.cursor, o.count)
+	if err != nil {
+		return err
+	}
+	found = slices.DeleteFunc(found, func(m collection.Member) bool { return !o.matches(m.Name) })
 	c.Array(2)
-	c.Text("0")
+	c.Text(strconv.FormatUint(next, 10))
 	c.Array(2 * len(found))
 	var text []byte
 	for _, m := range found {

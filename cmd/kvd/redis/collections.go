@@ -1,6 +1,8 @@
 package redis
 
 import (
+	"fmt"
+
 	"kvd/cmd/kvd/internal/collection"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
@@ -21,10 +23,34 @@ func collectionError(err error) error {
 	case hashpages.ErrType:
 		return errType
 	case hashpages.ErrCorrupt, hashpages.ErrTooLarge, hashpages.ErrNoPages,
-		collection.ErrCorrupt, collection.ErrTooLarge:
+		hashpages.ErrRangeTooLarge, collection.ErrCorrupt, collection.ErrTooLarge:
 		return replyError("ERR " + err.Error())
 	}
 	return err
+}
+
+// These batches fit in a transaction of a cluster at any size of the collection, although each of
+// their elements rewrites other pages.
+const (
+	fieldBatchAdvice  = "change at most 500 elements and 256 KiB of a large hash or set at a time"
+	memberBatchAdvice = "change at most 100 members and 16 KiB of a large sorted set at a time"
+)
+
+// withBatchAdvice adds a batch size that works to the error of a transaction that is too large.
+func withBatchAdvice(err error, reqs []request) error {
+	if !frontend.IsTooLarge(err) {
+		return err
+	}
+	advised := err
+	for _, r := range reqs {
+		switch r.name {
+		case "zadd", "zincrby", "zrem", "zpopmin", "zpopmax", "zremrangebyrank", "zremrangebylex":
+			return fmt.Errorf("%w; %s", err, memberBatchAdvice)
+		case "hset", "hmset", "hsetnx", "hdel", "hincrby", "hincrbyfloat", "sadd", "srem", "spop":
+			advised = fmt.Errorf("%w; %s", err, fieldBatchAdvice)
+		}
+	}
+	return advised
 }
 
 // The memory for one element of a collection, besides its bytes.
@@ -33,7 +59,7 @@ const (
 	computedBytes = 256 // a member that a command indexes, or puts into pages
 )
 
-// maxWorkBytes limits the collections that one transaction or script decodes, counting each time.
+// maxWorkBytes limits the collections that one transaction or script decodes or searches.
 // Other writes wait for it, and the limits on the data that it reads count each key only once.
 const maxWorkBytes = 128 << 20
 
@@ -53,18 +79,20 @@ func (c *call) reserveFor(n int64, bytesEach int) error {
 	return nil
 }
 
-// container is the key of a list or a sorted set during one command.
+// container is the key of a list or a sorted set, as it was read.
 type container struct {
 	c       *call
 	key     []byte
+	kind    byte
 	expires int64
-	content []byte // what follows the header; nil if the key does not exist
+	value   []byte // nil if the key does not exist
+	content []byte // what follows the header
 	len     int
 }
 
 // openContainer reads a key and checks its type. It decodes only the length.
 func (c *call) openContainer(arg []byte, kind byte) (s container, err error) {
-	s = container{c: c, key: c.key(arg)}
+	s = container{c: c, key: c.key(arg), kind: kind}
 	h := c.Get(s.key)
 	actual, _, content := frontend.TypeOf(h.Value)
 	switch {
@@ -73,44 +101,23 @@ func (c *call) openContainer(arg []byte, kind byte) (s container, err error) {
 	case actual != kind:
 		return s, errType
 	}
-	s.expires, s.content = h.Expires, content
-	s.len, err = collection.Len(content)
+	s.expires, s.value, s.content = h.Expires, h.Value, content
+	if kind == frontend.SortedSetType {
+		s.len, err = hashpages.SortedLen(h.Value)
+	} else {
+		s.len, err = collection.Len(content)
+	}
 	return s, err
-}
-
-// elementsOf returns the elements of a collection.
-func elementsOf[T any](s *container, decode func(content []byte) ([]T, error)) ([]T, error) {
-	if s.len == 0 {
-		return nil, nil
-	}
-	if err := s.c.addWork(int64(len(s.content))); err != nil {
-		return nil, err
-	}
-	if err := s.c.reserveFor(int64(s.len), decodedBytes); err != nil {
-		return nil, err
-	}
-	return decode(s.content)
-}
-
-// store writes an encoded collection and keeps the expiry, unless the encoder has returned err. A
-// nil value deletes the key.
-func (s *container) store(value []byte, err error) error {
-	switch {
-	case err != nil:
-		return err
-	case value == nil:
-		s.c.Delete(s.key)
-	case !s.c.Reserve(memory.WriteCopies * max(len(value)-len(s.content), 0)):
-		return memory.ErrShort
-	default:
-		s.c.Put(s.key, value, s.expires)
-	}
-	return nil
 }
 
 // replyLength returns a command that replies with the length of a list or a sorted set.
 func replyLength(kind byte) func(c *call) error {
 	return func(c *call) error {
+		if o := c.opened.byKey[string(c.args[1])]; o != nil && o.kind == kind {
+			c.countLookup(true)
+			c.Int(int64(o.Len()))
+			return nil
+		}
 		s, err := c.openContainer(c.args[1], kind)
 		if err == nil {
 			c.Int(int64(s.len))

@@ -159,7 +159,7 @@ func TestDumpAndRestore(t *testing.T) {
 		"-ERR DUMP payload version or checksum are wrong": {"0", valid[:2] + "w" + valid[3:], "REPLACE"},
 		"-ERR Bad data format":                            {"0", string(rdb.DumpList(nil)), "REPLACE"},
 		"-ERR Invalid TTL":                                {"-1", valid, "REPLACE"},
-		"-ERR a list or sorted set can hold at most": {"0", string(rdb.DumpList([][]byte{make([]byte, 1<<20)})),
+		"-ERR a list can hold at most": {"0", string(rdb.DumpList([][]byte{make([]byte, 1<<20)})),
 			"REPLACE"},
 	} {
 		if got := c.send(append([]string{"RESTORE", "copy"}, args...)...); !strings.HasPrefix(got, want) {
@@ -171,7 +171,7 @@ func TestDumpAndRestore(t *testing.T) {
 	story(t, c, "EXISTS copy => :0")
 }
 
-func TestCollectionAtItsLimitRefusesToGrow(t *testing.T) {
+func TestOnlyAListRefusesToGrowBeyondOneValue(t *testing.T) {
 	c := dial(t, serve(t, Options{}))
 	tooLarge := "-ERR " + collection.ErrTooLarge.Error()
 	large := strings.Repeat("x", 1<<20-20)
@@ -181,10 +181,10 @@ func TestCollectionAtItsLimitRefusesToGrow(t *testing.T) {
 		RPUSH other 0123456789 => :1
 		LMOVE other l LEFT LEFT => `+tooLarge+`
 		LPUSH l 0123456789 => `+tooLarge+`
-		ZADD z 2 a => `+tooLarge+`
+		ZADD z 2 a => :1
 		EVAL "redis.pcall('lmove', 'other', 'l', 'left', 'left') return redis.call('llen', 'other')" 0 => :1
 		LLEN l => :1
-		ZCARD z => :1
+		ZCARD z => :2
 		ZREMRANGEBYRANK z 0 0 => :1`)
 }
 
@@ -272,10 +272,10 @@ func TestSlowScriptThatListsKeysMissesNoConcurrentWrite(t *testing.T) {
 
 // Only the last value of a key counts toward the size of a transaction, so that does not limit the
 // time for which it blocks other writes.
-func TestTransactionCannotDecodeWithoutLimit(t *testing.T) {
+func TestTransactionCannotSearchWithoutLimit(t *testing.T) {
 	c := dial(t, serve(t, Options{}))
 	c.send("RPUSH", "l", strings.Repeat("x", 1<<19))
-	c.Send("MULTI\r\nRPUSH l e\r\n" + strings.Repeat("LINDEX l 1\r\n", 300) + "EXEC\r\n")
+	c.Send("MULTI\r\nRPUSH l e\r\n" + strings.Repeat("LPOS l e\r\n", 300) + "EXEC\r\n")
 	for range 302 {
 		c.answer()
 	}
@@ -283,7 +283,7 @@ func TestTransactionCannotDecodeWithoutLimit(t *testing.T) {
 		t.Errorf("EXEC: %.100s", got)
 	}
 	story(t, c, `
-		EVAL "redis.call('rpush', 'l', 'e') for i = 1, 300 do redis.pcall('lindex', 'l', 1) end" 0 => -`+
+		EVAL "redis.call('rpush', 'l', 'e') for i = 1, 300 do redis.pcall('lpos', 'l', 'e') end" 0 => -`+
 		string(errTooLarge)+`
 		LLEN l => :1`)
 }

@@ -21,6 +21,7 @@ type call struct {
 
 	hits, misses   int          // lookups of keys by the batch, for INFO
 	workBytes      int64        // of the batch; see maxWorkBytes
+	opened         openedSet    // of the MULTI, the script, or else the command
 	scriptUsage    script.Usage // of the batch's scripts
 	scriptMayBlock bool         // see script.Invocation.MayBlock
 
@@ -85,6 +86,8 @@ const (
 	loose
 	// atomicWrite commands must be atomic across all their keys.
 	atomicWrite
+	// buffered commands leave their changes in call.opened.
+	buffered
 	// divisible commands run key by key if they are too large for one transaction of a cluster.
 	divisible
 	// linearizable commands require a linearizable bucket.

@@ -74,6 +74,8 @@ func (t *scriptTxn) noteWrite(key, value []byte) {
 
 func (t *scriptTxn) IsAtomic() bool { return frontend.IsAtomic(t.Txn) }
 
+func (t *scriptTxn) PrefersSortedPages() bool { return frontend.PrefersSortedPages(t.Txn) }
+
 func (t *scriptTxn) Fail(err error) { t.failure = cmp.Or(t.failure, err) }
 
 func (t *scriptTxn) Put(key, value []byte, expires int64) {
@@ -98,7 +100,6 @@ func (h *scriptHost) Call(args [][]byte, isResp3 bool, memory script.Memory) ([]
 	h.txn.hasWritten, h.txn.failure, h.txn.memory = false, nil, memory
 	meter := h.outer.Meter
 	data := meter.Data
-	meter.Scratch = 0
 	before := h.txn.Bytes() + len(h.inner.keyBuf)
 	err := h.execute(args)
 	if memory != nil { // the transaction keeps the values that it has read
@@ -131,6 +132,10 @@ func (h *scriptHost) ReserveReply(size int) bool {
 
 func (h *scriptHost) execute(args [][]byte) error {
 	r, err := h.parse(args)
+	if err == nil {
+		err = h.inner.opened.prepare(&r, h.outer.Meter)
+		h.txn.hasWritten = false // those were the writes of earlier commands
+	}
 	switch {
 	case err != nil:
 		return err
@@ -159,11 +164,17 @@ func (h *scriptHost) execute(args [][]byte) error {
 	}
 	h.inner.request, h.inner.authorized, h.inner.nextKey = r, &r, 0
 	h.inner.Metered.Writes = r.flags&writes != 0
-	if err := r.on(&h.inner); err != nil {
-		return err
+	if err = r.on(&h.inner); err == nil {
+		h.inner.renewDefaultTTL(h.outer.Txn)
 	}
-	h.inner.renewDefaultTTL(h.outer.Txn)
-	return nil
+	return cmp.Or(h.inner.opened.settle(&r, &h.txn), err)
+}
+
+// finish writes the collections that the script has changed, after it has ended.
+func (h *scriptHost) finish() error {
+	h.txn.failure, h.txn.memory = nil, nil
+	err := h.inner.opened.saveAll()
+	return cmp.Or(h.txn.failure, err)
 }
 
 func (h *scriptHost) parse(args [][]byte) (request, error) {

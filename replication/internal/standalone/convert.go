@@ -7,6 +7,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math/bits"
 	"sync"
 	"sync/atomic"
 
@@ -42,9 +43,9 @@ type conversion struct {
 	copied atomic.Int64 // pairs copied since Open
 	moved  atomic.Int64 // bytes written and not yet charged to the throttle
 
-	// For HasCollections.
-	copiedCollection atomic.Bool
-	isResumed        bool // the pass began before Open
+	// For CollectionLevel.
+	copiedLevels atomic.Uint64 // a bit for each level
+	isResumed    bool          // the pass began before Open
 
 	// rules are the stored bucket rules, or nil for DefaultRules. They determine the form of an
 	// object and of its copy, and are therefore replaced only under mu.
@@ -166,8 +167,8 @@ func (g *conversion) copyTo(b *lsm.Batch, key, value []byte) {
 // copyValues adds the copy of an object in any other format to b.
 func (g *conversion) copyValues(b *lsm.Batch, key []byte, values []version.Sibling) {
 	if g.isVersioned(key) {
-		if replica.IsCollection(values[0].Value) {
-			g.copiedCollection.Store(true)
+		if level := replica.CollectionLevel(values[0].Value); level > 0 {
+			g.copiedLevels.Or(1 << level)
 		}
 		copyVersioned(b, key, values)
 		return
@@ -352,27 +353,29 @@ func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
 // CopiedCount returns the number of pairs that Convert has copied, less those it has deleted again.
 func (s *Store) CopiedCount() int64 { return s.conversion.copied.Load() }
 
-// HasCollections reports whether the conversion has copied a Redis set, sorted set or list in a
-// linearizable bucket. After a restart during the conversion, it has to read those buckets.
-func (s *Store) HasCollections() (bool, error) {
+// CollectionLevel returns the feature level of the Redis sets, sorted sets and lists that the
+// conversion has copied in linearizable buckets, or 0. After a restart during the conversion, it
+// has to read those buckets.
+func (s *Store) CollectionLevel() (uint64, error) {
 	g := &s.conversion
-	if g.copiedCollection.Load() || !g.isResumed {
-		return g.copiedCollection.Load(), nil
+	level := uint64(bits.Len64(g.copiedLevels.Load()|1) - 1)
+	if !g.isResumed {
+		return level, nil
 	}
 	for _, name := range cmp.Or(g.rules.Load(), &DefaultRules).Buckets() {
 		prefix := []byte(name + "/")
 		if !g.isVersioned(prefix) {
 			continue
 		}
-		it, found := s.Iter(prefix, replica.PrefixEnd(prefix)), false
-		for !found && it.Next() {
-			found = replica.IsCollection(it.Value())
+		it := s.Iter(prefix, replica.PrefixEnd(prefix))
+		for level < ring.LRUCaches && it.Next() {
+			level = max(level, replica.CollectionLevel(it.Value()))
 		}
-		if err := it.Close(); err != nil || found {
-			return found, err
+		if err := it.Close(); err != nil {
+			return 0, err
 		}
 	}
-	return false, nil
+	return level, nil
 }
 
 // HasCopy reports whether the conversion maintains a copy of key in the cluster layout.

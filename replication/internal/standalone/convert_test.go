@@ -2,6 +2,7 @@ package standalone
 
 import (
 	"maps"
+	"strings"
 	"testing"
 
 	"kvd/lsm"
@@ -23,17 +24,21 @@ func TestAbortedConversionKeepsSettings(t *testing.T) {
 }
 
 func TestConversionFindsCollections(t *testing.T) {
-	for key, want := range map[string]bool{"atomic/list": true, "other/list": false} {
+	root := "\x00kvd\x00z" + strings.Repeat("\xff", 10) + strings.Repeat("\x01", 72)
+	for key, want := range map[string]uint64{"atomic/list": ring.Caches, "other/list": 0, "atomic/z": ring.LRUCaches} {
 		db, s := openChunkStore(t, vfs.NewMem())
 		var b lsm.Batch
 		b.Put([]byte("atomic/hash"), []byte("\x00kvd\x00h\x01f\x01v"))
 		b.Put([]byte(key), []byte("\x00kvd\x00l\x01\x01e"))
+		if want == ring.LRUCaches {
+			b.Put([]byte("atomic/paged"), []byte(root))
+		}
 		must(t, s.Apply(&b, lsm.NoSync))
 		must(t, s.StartConversion(t.Context(), "n1", nil))
 		_, err := s.Convert(t.Context())
 		must(t, err)
 		for name, s := range map[string]*Store{"without a restart": s, "after a restart": Open(db, Options{})} {
-			if got, err := s.HasCollections(); got != want || err != nil {
+			if got, err := s.CollectionLevel(); got != want || err != nil {
 				t.Errorf("%s, %s: %v, %v", key, name, got, err)
 			}
 		}

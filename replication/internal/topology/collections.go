@@ -1,29 +1,34 @@
 package topology
 
 import (
-	"slices"
-
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
-// writesCollection reports whether op stores a Redis set, sorted set or list in a linearizable
-// bucket. The check is here, and not in the Redis front end, because imports and mirrors write such
-// values too. Other buckets have no pages that an older member could separate from their set.
-func writesCollection(e *env.Env, op *wire.Op) bool {
-	is := func(key, value []byte) bool {
-		if !replica.IsCollection(value) {
-			return false
+// collectionLevel returns the feature level of the Redis sets, sorted sets and lists that op stores
+// in linearizable buckets, or 0. The check is here, and not in the Redis front end, because imports
+// and mirrors write such values too. Other buckets have no pages that an older member could
+// separate from their set.
+func collectionLevel(e *env.Env, op *wire.Op) (level uint64) {
+	note := func(key, value []byte) {
+		if need := replica.CollectionLevel(value); need > level {
+			if policy, _ := e.Replica.Rules().Of(key); policy == version.Linearizable {
+				level = need
+			}
 		}
-		policy, _ := e.Replica.Rules().Of(key)
-		return policy == version.Linearizable
 	}
 	if op.Txn != nil {
-		return slices.ContainsFunc(op.Txn.Writes,
-			func(w wire.TxnWrite) bool { return is(w.Key, w.Value) })
+		for _, w := range op.Txn.Writes {
+			note(w.Key, w.Value)
+		}
+		return level
 	}
-	return is(op.Key, op.Value) || is(op.Key, op.Make.Value) ||
-		slices.ContainsFunc(op.Others, func(w wire.Write) bool { return is(w.Key, w.Value) })
+	note(op.Key, op.Value)
+	note(op.Key, op.Make.Value)
+	for _, w := range op.Others {
+		note(w.Key, w.Value)
+	}
+	return level
 }

@@ -31,9 +31,9 @@ type levelOp struct {
 
 // levelOf returns the feature level that a write needs.
 func levelOf(e *env.Env, op *wire.Op) uint64 {
-	switch {
-	case writesCollection(e, op):
-		return ring.Caches
+	switch level := collectionLevel(e, op); {
+	case level > 0:
+		return level
 	case op.Kind == wire.KindBatch && !op.Independent: // see quorum.Mode.peersReadBatches
 		return ring.Batches
 	case op.Txn != nil && op.Changes() && cas.SpansKeys(op.Txn):
@@ -76,8 +76,8 @@ func (tm *Manager) awaitLevel(from env.Origin, op wire.Op, raw []byte, deadline 
 func fixedListError(level uint64, op *wire.Op) error {
 	const where = "a cluster with a fixed member list"
 	switch {
-	case level == ring.Caches:
-		return levelError(ring.Caches, errFixed)
+	case level >= ring.Caches:
+		return levelError(level, errFixed)
 	case level == ring.Transactions:
 		return fmt.Errorf("%w: "+where+" does not support them", wire.ErrTxnUnsupported)
 	case op.Ends():
@@ -134,6 +134,8 @@ func levelError(level uint64, cause error) error {
 		return fmt.Errorf("%w: %v", wire.ErrTxnUnsupported, cause)
 	case ring.Caches:
 		return fmt.Errorf("sets, sorted sets and lists are not available yet: %w", cause)
+	case ring.LRUCaches:
+		return fmt.Errorf("sorted sets above 1 MiB are not available yet: %w", cause) // wire value
 	case ring.Batches:
 		return fmt.Errorf("batches are not available yet: %w", cause)
 	}

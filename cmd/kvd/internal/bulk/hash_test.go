@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/collection"
 	"kvd/cmd/kvd/internal/formats"
 	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/cmd/kvprove/testform"
@@ -204,6 +205,23 @@ func TestImportAndExportKeepTheTypeOfALargeSet(t *testing.T) {
 		got, _ := hashpages.FieldsOf(value)
 		if err != nil || hashpages.KindOf(value) != hashpages.SetKind || !maps.Equal(fieldMap(got), fieldMap(members)) {
 			t.Errorf("the export is %.100s, %v", out, err)
+		}
+	})
+}
+
+func TestImportAndExportKeepALargeSortedSet(t *testing.T) {
+	testform.Slow(t)
+	eachHashStore(t, func(t *testing.T, s hashStore) {
+		members := make([]collection.Member, 3000)
+		for i := range members {
+			members[i] = collection.Member{Score: float64(i), Name: fmt.Appendf(nil, "%0800d", i)}
+		}
+		for _, n := range []int{500, 3000} { // one value, and more than a value of a cluster
+			line := lineOf(t, []byte("atomic/z"), collection.EncodeInOrder(members[:n]), time.Time{})
+			s.run(0, ImportCommand, line, "--jsonl", "-")
+			if out, _ := s.run(0, ExportCommand, "", "--jsonl", "-"); out != line {
+				t.Errorf("the export of %d members is %.100s", n, out)
+			}
 		}
 	})
 }

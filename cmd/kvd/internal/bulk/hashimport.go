@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -112,11 +113,11 @@ func (l *hashLoader) offerSingle(ctx context.Context, it formats.Pair) (taken bo
 		return false, nil
 	}
 	fields, ok := hashpages.FieldsOf(it.Value)
-	if !ok {
+	kind := hashpages.KindOf(it.Value)
+	if !ok || !hashpages.IsLarge(kind, fields) {
 		return false, nil
 	}
 	var h *importedHash
-	kind := hashpages.KindOf(it.Value)
 	err = hashpages.Pairs(kind, it.Key, fields, func(key, value []byte) error {
 		part := it
 		part.Key, part.Value = key, value
@@ -270,6 +271,9 @@ func (l *hashLoader) finish(ctx context.Context) error {
 	return l.flush(ctx)
 }
 
+// noSortedPages is in the error of a cluster whose feature level cannot rise for a sorted set.
+const noSortedPages = "sorted sets above 1 MiB are not available yet" // wire value
+
 var errIncompleteHash = errors.New("the input lacks a part of this hash, or it is corrupt")
 
 // commit writes the root of one hash, or reports why the hash is skipped.
@@ -300,6 +304,8 @@ func (l *hashLoader) commit(ctx context.Context, it formats.Pair) error {
 		return skip(errIncompleteHash)
 	case errors.Is(err, client.ErrBadRequest) && hasExpired(it.Expires):
 		return skip(errExpired)
+	case err != nil && strings.Contains(err.Error(), noSortedPages):
+		return skip(err)
 	case err != nil:
 		return fmt.Errorf("%s: %w", display.Abbreviate(it.Key), err)
 	}

@@ -1,6 +1,6 @@
-// Package collection encodes Redis lists and sorted sets. Each is stored as one value of at most
-// [MaxBytes], so every command decodes all of it, and every write replaces all of it. That suits
-// the short collections of locks and rate limiters.
+// Package collection encodes Redis lists and sorted sets as single values, which every write
+// replaces. That suits the short collections of locks and rate limiters. Package hashpages stores
+// large sorted sets.
 //
 // The formats are:
 //
@@ -28,8 +28,8 @@ const MaxBytes = 1 << 20
 var (
 	ErrCorrupt = errors.New("the list or sorted set stored at this key cannot be decoded: " +
 		"restore the key from a backup, or delete it")
-	ErrTooLarge = errors.New("a list or sorted set can hold at most 1 MiB: remove elements, or " +
-		"divide them among several keys")
+	ErrTooLarge = errors.New("a list can hold at most 1 MiB: remove elements, or divide them " +
+		"among several keys")
 )
 
 // Len returns the number of elements in content, which is what follows the header of a value. The
@@ -49,17 +49,30 @@ func cutCount(content []byte) (n int, elements []byte, err error) {
 	return int(count), d.Rest, nil
 }
 
-// begin returns the start of a value with n elements that take size bytes, and has room for them.
-func begin(kind byte, n, size int) ([]byte, error) {
-	head := binary.AppendUvarint(frontend.HeadOf(kind), uint64(n))
-	if len(head)+size > MaxBytes {
-		return nil, ErrTooLarge
+// ValueBytes returns the size of a stored value with n elements that take size bytes.
+func ValueBytes(n, size int) int {
+	const headerBytes = 6
+	return headerBytes + uvarintBytes(n) + size
+}
+
+// begin returns the start of a value with n elements, and has room for valueBytes.
+func begin(kind byte, n, valueBytes int) []byte {
+	b := append(make([]byte, 0, valueBytes), frontend.HeadOf(kind)...)
+	return binary.AppendUvarint(b, uint64(n))
+}
+
+func uvarintBytes(n int) int { return (bits.Len(uint(n)|1) + 6) / 7 }
+
+// ElementBytes returns the size that elements take in a list.
+func ElementBytes(elements [][]byte) (size int) {
+	for _, element := range elements {
+		size += fieldBytes(element)
 	}
-	return append(make([]byte, 0, len(head)+size), head...), nil
+	return size
 }
 
 // fieldBytes returns the size of b together with its length.
-func fieldBytes(b []byte) int { return (bits.Len(uint(len(b))|1)+6)/7 + len(b) }
+func fieldBytes(b []byte) int { return uvarintBytes(len(b)) + len(b) }
 
 // DecodeList decodes what follows the header of a list. The elements share the memory of content.
 func DecodeList(content []byte) ([][]byte, error) {
@@ -83,14 +96,11 @@ func EncodeList(list [][]byte) ([]byte, error) {
 	if len(list) == 0 {
 		return nil, nil
 	}
-	size := 0
-	for _, element := range list {
-		size += fieldBytes(element)
+	size := ValueBytes(len(list), ElementBytes(list))
+	if size > MaxBytes {
+		return nil, ErrTooLarge
 	}
-	b, err := begin(frontend.ListType, len(list), size)
-	if err != nil {
-		return nil, err
-	}
+	b := begin(frontend.ListType, len(list), size)
 	for _, element := range list {
 		b = fields.AppendField(b, element)
 	}

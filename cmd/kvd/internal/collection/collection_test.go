@@ -1,11 +1,7 @@
 package collection
 
 import (
-	"bytes"
-	"cmp"
 	"fmt"
-	"math/rand/v2"
-	"slices"
 	"strings"
 	"testing"
 
@@ -60,34 +56,6 @@ func TestLimitAdmitsTwentyThousandUUIDs(t *testing.T) {
 	}
 }
 
-func TestSplicesMatchDecoding(t *testing.T) {
-	random := rand.New(rand.NewPCG(1, 2))
-	members := []Member{{-1, []byte("kept")}}
-	value, _ := EncodeSortedSet(members)
-	for step := range 2000 {
-		var next []byte
-		var err error
-		m := Member{float64(random.IntN(40)), fmt.Append(nil, random.IntN(300))}
-		if step%20 == 0 {
-			place := func(score float64) int { return cmp.Compare(int(score+4)/4, int(m.Score+4)/4) }
-			before, removed := len(members), 0
-			next, removed, err = RemoveScores(contentOf(value), place)
-			members = slices.DeleteFunc(members, func(m Member) bool { return place(m.Score) == 0 })
-			if removed != before-len(members) {
-				t.Fatalf("step %d has removed %d members, want %d", step, removed, before-len(members))
-			}
-		} else if next, err = Insert(contentOf(value), m); (&Index{Members: members}).Find(m.Name) < 0 {
-			members = append(members, m)
-		}
-		if next != nil {
-			value = next
-		}
-		if want, _ := EncodeSortedSet(members); err != nil || !bytes.Equal(value, want) {
-			t.Fatalf("step %d: %q, %v, want %q", step, value, err, want)
-		}
-	}
-}
-
 // FuzzDecode checks that whatever is decoded keeps its elements when it is encoded again.
 func FuzzDecode(f *testing.F) {
 	f.Add(contentOf([]byte(storedList)))
@@ -95,8 +63,6 @@ func FuzzDecode(f *testing.F) {
 	f.Fuzz(func(t *testing.T, content []byte) {
 		checkRoundTrip(t, content, DecodeList, EncodeList)
 		checkRoundTrip(t, content, DecodeSortedSet, EncodeSortedSet)
-		_, _ = Insert(content, Member{1, []byte("m")})
-		_, _, _ = RemoveScores(content, func(score float64) int { return cmp.Compare(score, 0) })
 	})
 }
 

@@ -19,7 +19,8 @@ type Member struct {
 
 const scoreBytes = 8
 
-func compare(a, b Member) int {
+// Compare orders members by score, and then by name.
+func Compare(a, b Member) int {
 	if a.Score != b.Score {
 		return cmp.Compare(a.Score, b.Score)
 	}
@@ -27,7 +28,16 @@ func compare(a, b Member) int {
 }
 
 // Sort puts members in the order of a sorted set.
-func Sort(members []Member) { slices.SortFunc(members, compare) }
+func Sort(members []Member) { slices.SortFunc(members, Compare) }
+
+// NamesOf returns the names of members.
+func NamesOf(members []Member) [][]byte {
+	names := make([][]byte, len(members))
+	for i, m := range members {
+		names[i] = m.Name
+	}
+	return names
+}
 
 // DecodeSortedSet decodes what follows the header of a sorted set. The names share the memory of
 // content.
@@ -36,10 +46,12 @@ func DecodeSortedSet(content []byte) ([]Member, error) {
 	if err != nil {
 		return nil, err
 	}
-	members := make([]Member, n)
+	members := make([]Member, n, n+1) // most writes add one member
 	for i := range members {
 		m, size := firstMember(rest)
-		if size == 0 || math.IsNaN(m.Score) || i > 0 && compare(members[i-1], m) >= 0 {
+		// The comparison of the scores saves a call for nearly all members.
+		isInOrder := i == 0 || members[i-1].Score < m.Score || Compare(members[i-1], m) < 0
+		if size == 0 || math.IsNaN(m.Score) || !isInOrder {
 			return nil, ErrCorrupt
 		}
 		members[i], rest = m, rest[size:]
@@ -66,13 +78,26 @@ func firstMember(b []byte) (m Member, size int) {
 	return Member{Score: score, Name: b[scoreBytes+n : size : size]}, size
 }
 
-// appendMember stores the score -0 as 0, as Redis does in a small sorted set.
-func appendMember(b []byte, m Member) []byte {
-	if m.Score == 0 {
-		m.Score = 0
+// StoredScore turns the score -0 into 0, as Redis does in a small sorted set.
+func StoredScore(score float64) float64 {
+	if score == 0 {
+		return 0
 	}
-	b = binary.LittleEndian.AppendUint64(b, math.Float64bits(m.Score))
-	return fields.AppendField(b, m.Name)
+	return score
+}
+
+// AppendScore appends the stored form of a score.
+func AppendScore(b []byte, score float64) []byte {
+	return binary.LittleEndian.AppendUint64(b, math.Float64bits(StoredScore(score)))
+}
+
+// SortedSetBytes returns the size of the stored value of members.
+func SortedSetBytes(members []Member) int {
+	size := 0
+	for i := range members {
+		size += scoreBytes + fieldBytes(members[i].Name)
+	}
+	return ValueBytes(len(members), size)
 }
 
 // EncodeSortedSet sorts members, which have distinct names, and returns their stored value. That is
@@ -81,19 +106,20 @@ func EncodeSortedSet(members []Member) ([]byte, error) {
 	if len(members) == 0 {
 		return nil, nil
 	}
-	size := 0
-	for _, m := range members {
-		size += scoreBytes + fieldBytes(m.Name)
-	}
-	b, err := begin(frontend.SortedSetType, len(members), size)
-	if err != nil {
-		return nil, err
+	if SortedSetBytes(members) > MaxBytes {
+		return nil, ErrTooLarge
 	}
 	Sort(members)
+	return EncodeInOrder(members), nil
+}
+
+// EncodeInOrder returns the stored value of members that are sorted, whatever its size.
+func EncodeInOrder(members []Member) []byte {
+	b := begin(frontend.SortedSetType, len(members), SortedSetBytes(members))
 	for _, m := range members {
-		b = appendMember(b, m)
+		b = fields.AppendField(AppendScore(b, m.Score), m.Name)
 	}
-	return b, nil
+	return b
 }
 
 // SearchedLookups is the number of lookups after which an Index builds a map. Most commands make

@@ -110,6 +110,8 @@ type runner struct {
 	member      *replication.Node // nil on a standalone node
 	log         *slog.Logger
 	wasSlow     bool // the last batch had a slow job
+
+	cluster *replication.Cluster // nil on a standalone node
 }
 
 // runBatch executes some of the jobs, and returns those that remain or have to run again.
@@ -182,7 +184,13 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 			return i, nil
 		}
 		checked, before := len(r.checked), time.Now()
+		r.pages = sortedPages{arePreferred: hasSortedPages(r.cluster)}
 		size := r.runJob(j)
+		if i == 0 && !r.isStandalone && r.needsSingleValues() {
+			r.rollBack(commandStart)
+			r.pages = sortedPages{}
+			size = r.runJob(j)
+		}
 		j.isSlow = time.Since(before) > slowTime
 		r.wasSlow = r.wasSlow || j.isSlow
 		switch {

@@ -36,9 +36,14 @@ func (x *Executor) check(ctx context.Context, commands []frontend.Command) error
 		t.needs, t.first = c.Options, nil
 		t.isAtomic = isSupported && frontend.HaveOneTag(c.Keys)
 		t.isOneKey = c.Options.Atomicity == frontend.AtomicityRequired && !t.isAtomic
+		t.pages = sortedPages{arePreferred: hasSortedPages(x.cluster)}
 		err := t.attempt(c.Do)
 		if err == frontend.ErrTooLarge { // the limit is for one command, not for the sequence
 			t.forgetAll()
+			err = t.attempt(c.Do)
+		}
+		if err == nil && t.needsSingleValues() {
+			t.pages = sortedPages{}
 			err = t.attempt(c.Do)
 		}
 		if err != nil {

@@ -9,6 +9,7 @@
 //	batch.go                group commit: which commands share a transaction, and their outcomes
 //	contended.go            scripts that have met a conflict
 //	snapshot.go             the reads and the conditional commit of a batch
+//	sortedpages.go          whether sorted sets get pages that they do not need
 //	message.go results.go   requests to the leader, and results that take several responses
 //	eachkey.go              commands that need no transaction, or cannot have one
 //	blindput.go             the writes of one such command that share a request
@@ -267,7 +268,7 @@ func (x *Executor) runHere(ctx context.Context, j *job) error {
 
 func (x *Executor) newRunner() *runner {
 	isStandalone := x.cluster == nil
-	r := &runner{snapshot: newSnapshot(x.store, isStandalone), log: x.log,
+	r := &runner{snapshot: newSnapshot(x.store, isStandalone), log: x.log, cluster: x.cluster,
 		isSupported: func() bool { return isStandalone || x.cluster.HasTransactionLevel() }}
 	if !isStandalone {
 		r.member = x.cluster.Node()

@@ -146,7 +146,7 @@ func (l *leader) enqueue(ctx context.Context, key []byte, j *job) error {
 // next.
 func (l *leader) drain(ctx context.Context, name queueName, q *queue) {
 	r := runner{snapshot: newSnapshot(l.store, false), isSupported: l.cluster.HasTransactionLevel,
-		member: l.cluster.Node(), log: l.log}
+		cluster: l.cluster, member: l.cluster.Node(), log: l.log}
 	reads := memory.NewReservation(l.memory.NewAccount(nil))
 	defer reads.Set(0)
 	ctx = reads.Context(ctx)

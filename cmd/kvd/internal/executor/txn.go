@@ -38,6 +38,8 @@ type txn struct {
 	isAtomic bool // see frontend.IsAtomic
 	guardsAt int  // the highest entry.readAt of the keys that have been conditions
 
+	pages sortedPages
+
 	readErr error // the first failed read; it fails the whole command
 	stepErr error // fails only the current step
 	marks   [2]savepoint

@@ -176,7 +176,7 @@ func (d *Dump) Read(ctx context.Context, prefix string, emit func(Pair) error,
 			}
 			return emit(it)
 		}
-		if r.Type == rdb.Hash || r.Type == rdb.Set {
+		if r.Fields != nil {
 			return hashpages.Pairs(r.Kind(), root, r.Fields, put)
 		}
 		return put(root, r.Stored)

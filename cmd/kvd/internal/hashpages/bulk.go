@@ -1,12 +1,14 @@
 package hashpages
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"slices"
 	"time"
 
+	"kvd/cmd/kvd/internal/collection"
 	"kvd/replication"
 )
 
@@ -17,7 +19,7 @@ import (
 // The result depends only on the arguments, so the ID is not unique to one write of the hash. An
 // import therefore stores the pairs through a [Claim].
 func Pairs(kind Kind, key []byte, fields []Field, emit func(key, value []byte) error) error {
-	if !isLarge(fields) {
+	if !IsLarge(kind, fields) {
 		return emit(key, encodeSingle(kind, fields))
 	}
 	content := sha256.New()
@@ -53,11 +55,15 @@ func Single(kind Kind, fields []Field, maxBytes int) (value []byte, ok bool) {
 	return encodeSingle(kind, fields), true
 }
 
-// FieldsOf returns the fields of a stored value, if it is a hash or a set in a single value.
+// FieldsOf returns the fields of a stored value, if it has a Kind and no pages.
 func FieldsOf(value []byte) (fields []Field, ok bool) {
 	content, ok := cutHeader(value)
 	if !ok {
 		return nil, false
+	}
+	if KindOf(value) == SortedKind {
+		members, err := collection.DecodeSortedSet(content)
+		return ScoreFields(members), err == nil
 	}
 	fields, err := decodeSingle(content)
 	return fields, err == nil
@@ -208,6 +214,12 @@ func (c *Claim) Check(fetch Fetch, rootValue []byte) error {
 		return err
 	}
 	f, held := fetcher{fetch: fetch}, replication.Held{Value: rootValue, Version: 1}
+	for from := 0; r.kind == SortedKind && from < int(r.fields); from += bulkCount {
+		t := openTree(openTable(&f, c.Key, r)) // a new one, which has no nodes in memory
+		if _, err := t.collect(between(from, from+bulkCount)); err != nil {
+			return cmp.Or(f.err, err)
+		}
+	}
 	for cursor := uint64(0); ; {
 		found, next, err := f.scan(c.Key, held, cursor, bulkCount)
 		if err != nil {

@@ -1,10 +1,10 @@
-// Package hashpages stores Redis hashes and sets. A set is a hash of another [Kind], whose values
-// are empty, so everything here that concerns hashes also applies to sets.
+// Package hashpages stores Redis hashes, sets and sorted sets. A set is a hash of another [Kind],
+// whose values are empty, so everything here that concerns hashes also applies to sets.
 //
 // A small hash is a single value. A large hash is divided into pages, so that the cost of reading
 // or writing a field does not depend on the number of fields. A large hash consists of these keys:
 //
-//   - The root is the user's key. It has a constant size, and it alone carries the expiry.
+//   - The root is the user's key. It is small, and it alone carries the expiry.
 //   - The owner record names the key of the root.
 //   - A page holds about 2 KiB of fields. Linear hashing assigns the fields to the pages.
 //   - A blob holds one name or value that is too long for a page.
@@ -27,6 +27,10 @@
 // hash tag. The Sweeper checks every 5 minutes for unused parts, and deletes them at least 10
 // minutes later.
 //
+// A large [SortedSet] is a large hash from names to scores, with a B+ tree in further blobs that
+// orders the members. Whatever moves or deletes the parts of a hash thus needs no knowledge of it.
+// A small sorted set has the format of package collection.
+//
 // The files are:
 //
 //	format.go   the stored formats
@@ -35,4 +39,12 @@
 //	scan.go     iteration and random sampling
 //	bulk.go     whole hashes outside transactions, for export and import
 //	sweeper.go  removal of the parts of deleted hashes
+//
+// Sorted sets add these:
+//
+//	sortedformat.go  the stored formats
+//	sortedset.go     the operations on a sorted set of either format, and the choice of the format
+//	members.go       changes of both the pages and the tree
+//	tree.go          the tree: searches, splits and merges
+//	tombstones.go    removal of a range of scores without rewriting its pages
 package hashpages

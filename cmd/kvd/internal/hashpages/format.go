@@ -13,6 +13,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"kvd/cmd/kvd/internal/collection"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/ring"
 )
@@ -20,29 +21,33 @@ import (
 // Field is one field of a hash.
 type Field struct{ Name, Value []byte }
 
-// Kind distinguishes hashes from sets. A set is stored as a hash whose values are empty.
+// Kind distinguishes the types. A set is stored as a hash whose values are empty, and a large
+// sorted set as one whose values are scores.
 type Kind uint8
 
 // The kinds. The values are part of the format of an owner record.
 const (
 	HashKind Kind = iota
 	SetKind
+	SortedKind
 )
 
 var headers = [...][]byte{HashKind: frontend.HeadOf(frontend.HashType),
-	SetKind: frontend.HeadOf(frontend.SetType)}
+	SetKind: frontend.HeadOf(frontend.SetType), SortedKind: frontend.HeadOf(frontend.SortedSetType)}
 
 const headerBytes = 6
 
-// KindOf returns the kind of a stored value that is a hash or a set.
+// KindOf returns the kind of a stored value that has one.
 func KindOf(value []byte) Kind {
-	if bytes.HasPrefix(value, headers[SetKind]) {
-		return SetKind
+	for kind, header := range headers {
+		if bytes.HasPrefix(value, header) {
+			return Kind(kind)
+		}
 	}
 	return HashKind
 }
 
-// cutHeader returns what follows the header of a stored value, if that is a hash or a set.
+// cutHeader returns what follows the header of a stored value, if that has a Kind.
 func cutHeader(value []byte) (content []byte, ok bool) {
 	return bytes.CutPrefix(value, headers[KindOf(value)])
 }
@@ -60,10 +65,23 @@ func singleBytes(fields []Field) (size int64) {
 	return size
 }
 
+// sortedBytes returns the size of a sorted set as a single value, in which a score has no length.
+// fieldBytes is the result of singleBytes.
+func sortedBytes(members, fieldBytes int64) int64 {
+	return headerBytes + uvarintBytes(uint64(members)) + fieldBytes - members
+}
+
 // encodeSingle encodes a hash as a single value, with the fields in insertion order:
 //
 //	header of the kind | ( length uvarint | name | length uvarint | value )*
+//
+// A sorted set has the format of package collection instead.
 func encodeSingle(kind Kind, fields []Field) []byte {
+	if kind == SortedKind {
+		members := membersOf(fields)
+		collection.Sort(members)
+		return collection.EncodeInOrder(members)
+	}
 	b := append(make([]byte, 0, headerBytes+singleBytes(fields)), headers[kind]...)
 	for _, f := range fields {
 		b = append(binary.AppendUvarint(b, uint64(len(f.Name))), f.Name...)
@@ -109,7 +127,8 @@ func NewID() (id ID) {
 // root is the value of the user's key. All numbers are big-endian:
 //
 //	header of the kind | ff × 10 | format 01 | ID | seed |
-//	pages u32 | fields u64 | pageBytes u64 | totalBytes u64 | lastBlob u64
+//	pages u32 | fields u64 | pageBytes u64 | totalBytes u64 | lastBlob u64 |
+//	range tombstones, only in a sorted set
 //
 // The ten bytes ff are not a valid length. A version of kvd that has no pages therefore recognizes
 // a hash, and refuses to read or change its fields.
@@ -122,6 +141,7 @@ type root struct {
 	pageBytes  int64 // of all entries in pages
 	totalBytes int64 // of the fields if they were stored as a single value
 	lastBlob   int64 // the number of the latest blob
+	removed    tombstones
 }
 
 const (
@@ -131,7 +151,7 @@ const (
 
 var rootMark = bytes.Repeat([]byte{0xff}, binary.MaxVarintLen64)
 
-// IsRoot reports whether a stored value is the root of a large hash or set.
+// IsRoot reports whether a stored value is the root of a large hash, set or sorted set.
 func IsRoot(value []byte) bool {
 	content, ok := cutHeader(value)
 	return ok && bytes.HasPrefix(content, rootMark)
@@ -145,6 +165,9 @@ func (r *root) encode() []byte {
 	for _, n := range [...]int64{r.fields, r.pageBytes, r.totalBytes, r.lastBlob} {
 		b = binary.BigEndian.AppendUint64(b, uint64(n))
 	}
+	if r.kind == SortedKind {
+		b = r.removed.appendTo(b)
+	}
 	return b
 }
 
@@ -153,10 +176,14 @@ func decodeRoot(value []byte) (r root, err error) {
 		return root{}, ErrCorrupt
 	}
 	b := value[headerBytes+len(rootMark):]
-	if len(b) != rootBodyBytes || b[0] != formatVersion {
+	r.kind = KindOf(value)
+	if r.kind == SortedKind && len(b) >= rootBodyBytes {
+		r.removed, err = decodeTombstones(b[rootBodyBytes:])
+		b = b[:rootBodyBytes]
+	}
+	if err != nil || len(b) != rootBodyBytes || b[0] != formatVersion {
 		return root{}, ErrCorrupt
 	}
-	r.kind = KindOf(value)
 	r.id, r.seed, r.pages = ID(b[1:]), [16]byte(b[17:]), binary.BigEndian.Uint32(b[33:])
 	for i, n := range [...]*int64{&r.fields, &r.pageBytes, &r.totalBytes, &r.lastBlob} {
 		if *n = int64(binary.BigEndian.Uint64(b[37+8*i:])); *n < 0 || *n > math.MaxInt64/4 {
@@ -164,8 +191,12 @@ func decodeRoot(value []byte) (r root, err error) {
 		}
 	}
 	// Every write leaves the number of pages in this range. Checking it bounds the number of splits
-	// and merges that the next write makes.
-	if r.fields == 0 || r.fields > r.pageBytes || r.pages > maxPagesFor(r.pageBytes) ||
+	// and merges that the next write makes. A sorted set shrinks gradually; see maxMergedPages.
+	maxPages := maxPagesFor(r.pageBytes)
+	if r.kind == SortedKind {
+		maxPages = 1 << maxDepth
+	}
+	if r.fields == 0 || r.fields > r.pageBytes || r.pages > maxPages ||
 		r.pages < minPagesFor(r.pageBytes) {
 		return root{}, ErrCorrupt
 	}
@@ -183,9 +214,9 @@ func (r *root) digestOf(data []byte) digest {
 
 // owner is the owner record of a large hash:
 //
-//	01 for a hash, 02 for a set | keepUntil u64 big-endian | key of the root
+//	01 for a hash, 02 for a set, 03 for a sorted set | keepUntil u64 big-endian | key of the root
 //
-// A version of kvd that has no sets does not recognize their roots. It cannot decode their owner
+// A version of kvd that lacks a kind does not recognize its roots. It cannot decode their owner
 // records either, so its sweeper leaves their parts alone.
 type owner struct {
 	key []byte
@@ -277,13 +308,17 @@ func (r *root) checksumOf(number uint32, entries []byte) uint64 {
 
 // encodePage encodes a page:
 //
-//	checksum u64 big-endian | ( name item | value item )*
+//	checksum u64 big-endian | tombstones.sequence uvarint, only in a sorted set |
+//	( name item | value item )*
 func (r *root) encodePage(number uint32, entries []entry) []byte {
 	size := int64(checksumBytes)
 	for i := range entries {
 		size += entries[i].name.storedBytes() + entries[i].value.storedBytes()
 	}
-	b := make([]byte, checksumBytes, size)
+	b := make([]byte, checksumBytes, size+uvarintBytes(r.removed.sequence))
+	if r.kind == SortedKind {
+		b = binary.AppendUvarint(b, r.removed.sequence)
+	}
 	for i := range entries {
 		b = entries[i].value.appendTo(entries[i].name.appendTo(b))
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 
+	"kvd/cmd/kvd/internal/collection"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/replication"
@@ -19,6 +20,8 @@ var (
 		"it is missing: restore the key from a backup, or delete it")
 	ErrTooLarge = errors.New("the hash or set is too large for this command: read it with HSCAN " +
 		"or SSCAN, and write it with HSET or SADD")
+	ErrRangeTooLarge = errors.New("the sorted set is too large for this command: read it with " +
+		"ZSCAN or in smaller ranges, and write it with ZADD")
 	ErrNoPages = errors.New("a large hash or set requires a linearizable bucket, and in a " +
 		"cluster the current version of kvd on all members")
 )
@@ -53,8 +56,13 @@ const (
 	minPagedBytes     = 4 << 10
 )
 
-func isLarge(fields []Field) bool {
+// IsLarge reports whether Create and Pairs divide fields into pages. They divide a sorted set only
+// if it does not fit in a single value, so that they raise no feature level without need.
+func IsLarge(kind Kind, fields []Field) bool {
 	size := singleBytes(fields)
+	if kind == SortedKind {
+		return sortedBytes(int64(len(fields)), size) > collection.MaxBytes
+	}
 	return size > maxFewFieldsBytes || size > maxSingleBytes && len(fields) > fewFields
 }
 
@@ -231,19 +239,10 @@ func (h *Hash) Delete(names [][]byte) (removed int64, err error) {
 		}
 		return had - h.Len(), nil
 	}
-	loaded, err := h.table.loadNames(names, nil)
-	if err != nil {
+	if err := h.table.removeNames(names); err != nil || h.Len() == had {
 		return 0, err
 	}
-	for _, n := range loaded {
-		h.table.remove(n)
-	}
-	if removed = had - h.Len(); removed == 0 {
-		return 0, nil
-	}
-	if err := h.table.shrink(); err != nil {
-		return 0, err
-	}
+	removed = had - h.Len()
 	return removed, h.saveTable()
 }
 
@@ -253,14 +252,18 @@ func Create(t frontend.Txn, kind Kind, key []byte, fields []Field, expiry fronte
 	switch {
 	case len(fields) == 0:
 		t.Delete(key)
-	case !isLarge(fields) || !frontend.IsAtomic(t):
+	case !IsLarge(kind, fields) || !frontend.IsAtomic(t):
 		expiry.Put(t, key, encodeSingle(kind, fields))
 	default:
-		built := buildTable(kind, key, NewID(), NewID(), fields)
-		expiry.Put(t, key, built.root.encode())
-		t.Put(built.ownerKey, built.ownerRecord(key), 0)
-		built.flush(func(key, value []byte) { t.Put(key, value, 0) })
+		createPages(t, kind, key, fields, expiry)
 	}
+}
+
+func createPages(t frontend.Txn, kind Kind, key []byte, fields []Field, expiry frontend.Expiry) {
+	built := buildTable(kind, key, NewID(), NewID(), fields)
+	expiry.Put(t, key, built.root.encode())
+	t.Put(built.ownerKey, built.ownerRecord(key), 0)
+	built.flushTo(t)
 }
 
 // maxTxnWrites is the number of writes that every release accepts in one transaction.
@@ -291,13 +294,7 @@ func (h *Hash) saveTable() error {
 		Create(h.txn, h.kind, h.key, fields, h.expiry)
 		h.txn.Delete(t.ownerKey)
 	}
-	t.flush(func(key, value []byte) {
-		if value == nil {
-			h.txn.Delete(key)
-		} else {
-			h.txn.Put(key, value, 0)
-		}
-	})
+	t.flushTo(h.txn)
 	return nil
 }
 
@@ -312,6 +309,9 @@ func Copy(t frontend.Txn, from, to []byte, held replication.Held) error {
 	if err != nil {
 		return err
 	}
+	if h.kind == SortedKind {
+		return copySorted(&h, to)
+	}
 	if !frontend.IsAtomic(t) && headerBytes+h.table.totalBytes > wire.MaxObjectValueBytes {
 		return ErrTooLarge
 	}
@@ -320,6 +320,18 @@ func Copy(t frontend.Txn, from, to []byte, held replication.Held) error {
 		Create(t, h.kind, to, fields, h.expiry)
 	}
 	return err
+}
+
+func copySorted(h *Hash, to []byte) error {
+	if !frontend.IsAtomic(h.txn) && sortedBytes(h.Len(), h.Bytes()) > collection.MaxBytes {
+		return ErrRangeTooLarge
+	}
+	z := SortedSet{txn: h.txn, tree: openTree(h.table)}
+	members, err := z.Range(0, z.Len())
+	if err != nil {
+		return err
+	}
+	return CreateSorted(h.txn, to, members, h.expiry)
 }
 
 // Move is like Copy, but also deletes the first key. Within a partition, the parts of a large hash

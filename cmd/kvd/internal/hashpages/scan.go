@@ -85,7 +85,7 @@ func (t *table) all(withValues bool) ([]Field, error) {
 }
 
 func (t *table) allEntries() ([]*entry, error) {
-	if t.pageBytes > maxAllBytes {
+	if t.pageBytes > maxAllBytes || t.pages > maxPagesFor(maxAllBytes) {
 		return nil, ErrTooLarge
 	}
 	if err := t.load(pageNumbers(0, t.pages)); err != nil {

@@ -6,6 +6,9 @@ import (
 	"maps"
 	"math/bits"
 	"slices"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication"
 )
 
 // A page is split when the average page exceeds splitBytes, and two are merged when it falls below
@@ -71,6 +74,7 @@ type table struct {
 	dirtyBlobs  []int64
 
 	cached, reserved int // numbers of entries
+	hasNewTombstone  bool
 }
 
 type page struct {
@@ -94,6 +98,9 @@ func buildTable(kind Kind, key []byte, id ID, seed [16]byte, fields []Field) *ta
 		t.put(t.nameOf(f.Name), f.Value)
 	}
 	t.resize(min(t.pages, maxPagesFor(t.pageBytes)))
+	if kind == SortedKind {
+		buildTree(t, membersOf(fields))
+	}
 	return t
 }
 
@@ -121,8 +128,26 @@ const (
 	maxPeekBytes = 1 << 20
 )
 
-// load reads the pages that are not cached, and checks the owner record with the first of them.
+// peek reads parts, and checks the owner record with the first of them.
+func (t *table) peek(keys [][]byte) ([]replication.Held, error) {
+	if t.isOwned {
+		return t.from.Peek(keys...), nil
+	}
+	states := t.from.Peek(append(keys, t.ownerKey)...)
+	o, err := decodeOwner(states[len(keys)].Value)
+	if err != nil || !bytes.Equal(o.key, t.key) || o.keepUntil == sweeping {
+		return nil, ErrCorrupt
+	}
+	t.isOwned = true
+	return states, nil
+}
+
+// load reads the pages that are not cached.
 func (t *table) load(numbers []uint32) error {
+	decode := decodeEntries
+	if t.kind == SortedKind {
+		decode = t.removed.decodeLive
+	}
 	numbers = slices.DeleteFunc(numbers, func(n uint32) bool { return t.cache[n] != nil })
 	slices.Sort(numbers)
 	for chunk := range slices.Chunk(slices.Compact(numbers), maxPeekKeys) {
@@ -130,16 +155,9 @@ func (t *table) load(numbers []uint32) error {
 		for i, number := range chunk {
 			keys[i] = partKey(t.ownerKey, pageLetter, int64(number))
 		}
-		if !t.isOwned {
-			keys = append(keys, t.ownerKey)
-		}
-		states := t.from.Peek(keys...)
-		if !t.isOwned {
-			o, err := decodeOwner(states[len(chunk)].Value)
-			if err != nil || !bytes.Equal(o.key, t.key) || o.keepUntil == sweeping {
-				return ErrCorrupt
-			}
-			t.isOwned = true
+		states, err := t.peek(keys)
+		if err != nil {
+			return err
 		}
 		for i, number := range chunk {
 			b, err := t.checkPage(number, states[i].Value)
@@ -147,7 +165,7 @@ func (t *table) load(numbers []uint32) error {
 				return err
 			}
 			expected := min(int64(len(b))*t.fields/max(t.pageBytes, 1), int64(len(b)/2))
-			entries, err := decodeEntries(make([]entry, 0, max(expected, 0)*9/8+2), b)
+			entries, err := decode(make([]entry, 0, max(expected, 0)*9/8+2), b)
 			if err != nil {
 				return err
 			}
@@ -309,6 +327,18 @@ func (t *table) remove(n name) {
 	p.entries, p.isDirty = slices.Delete(p.entries, i, i+1), true
 }
 
+// removeNames removes the fields that exist among names.
+func (t *table) removeNames(names [][]byte) error {
+	loaded, err := t.loadNames(names, nil)
+	if err != nil {
+		return err
+	}
+	for _, n := range loaded {
+		t.remove(n)
+	}
+	return t.shrink()
+}
+
 // set writes fields. It splits pages first, so that no page grows long during a large command.
 func (t *table) set(fields []Field) error {
 	data := make([][]byte, len(fields))
@@ -333,6 +363,9 @@ func (t *table) shrink() error {
 		return ErrCorrupt // the root is not the one that was written with these pages
 	}
 	pages := min(t.pages, maxPagesFor(t.pageBytes))
+	if t.kind == SortedKind && t.storedPages > maxMergedPages {
+		pages = max(pages, t.storedPages-maxMergedPages)
+	}
 	if err := t.load(t.neededFor(pages)); err != nil {
 		return err
 	}
@@ -399,6 +432,17 @@ func (t *table) flush(write func(key, value []byte)) {
 		write(partKey(t.ownerKey, blobLetter, number), t.blobs[number])
 	}
 	t.storedPages, t.dirtyBlobs = t.pages, nil
+}
+
+// flushTo is flush for a transaction.
+func (t *table) flushTo(txn frontend.Txn) {
+	t.flush(func(key, value []byte) {
+		if value == nil {
+			txn.Delete(key)
+		} else {
+			txn.Put(key, value, 0)
+		}
+	})
 }
 
 // dissolve returns all fields, and changes the table so that flush deletes all pages and blobs.

@@ -55,7 +55,7 @@ var statedLimits = map[string][]string{
 			"{size replication.maxInvocationBytes} in total",
 		"| Unread replies | {size tcp.maxQueuedBytes} per connection",
 		"on a standalone node | {size hashpages.maxAllBytes} |",
-		"| List or sorted set | {size collection.MaxBytes},",
+		"| List | {size collection.MaxBytes},",
 		"| {count redis.maxCombinedMembers} members and {size redis.maxCombinedBytes} of all inputs",
 		"that decodes to {size rdb.maxPayloadMemory}",
 		"or script decodes | {size redis.maxWorkBytes},",
@@ -91,7 +91,8 @@ var statedLimits = map[string][]string{
 	"docs/reference/compatibility.md": {
 		"a `COUNT` below {count redis.minScriptScan} as {count redis.minScriptScan}.",
 	},
-	"docs/redis.md": {"is one value of at most {size collection.MaxBytes}"},
+	"docs/redis.md": {"is one value of at most {size collection.MaxBytes}",
+		"leaves it above {size hashpages.maxSingleSortedBytes}", "again at {size hashpages.minPagedSortedBytes}"},
 }
 
 func TestManualStatesTheLimitsOfTheCode(t *testing.T) {

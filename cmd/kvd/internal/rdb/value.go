@@ -26,10 +26,10 @@ const (
 type Value struct {
 	Type       string
 	IsTooLarge bool // the value was not decoded, and the key of its record may be missing
-	// Fields are those of a hash or a set, in order of their names, so that each import stores the
-	// same pairs.
+	// Fields are those of a hash, a set, or a sorted set that needs pages. They are in order of
+	// their names, so that each import stores the same pairs.
 	Fields []hashpages.Field
-	// Stored is a string, a list or a sorted set as the Redis front end stores it.
+	// Stored is a string, a list or any other sorted set as the Redis front end stores it.
 	Stored []byte
 }
 
@@ -41,10 +41,13 @@ func (v *Value) IsSupported() bool {
 // IsEmpty reports whether the value is a collection without elements, which Redis does not load.
 func (v *Value) IsEmpty() bool { return v.Type != String && len(v.Fields)+len(v.Stored) == 0 }
 
-// Kind returns the kind of a hash or a set.
+// Kind returns the kind of a value that has Fields.
 func (v *Value) Kind() hashpages.Kind {
-	if v.Type == Set {
+	switch v.Type {
+	case Set:
 		return hashpages.SetKind
+	case SortedSet:
+		return hashpages.SortedKind
 	}
 	return hashpages.HashKind
 }
@@ -147,7 +150,7 @@ func (v *Value) decode(elements [][]byte, isCompact bool) (err error) {
 	case Hash:
 		v.Fields, err = sortedFields(elements, true)
 	case SortedSet:
-		v.Stored, err = encodeSortedSet(elements, isCompact)
+		err = v.decodeSortedSet(elements, isCompact)
 	}
 	return err
 }
@@ -173,10 +176,10 @@ func sortedFields(elements [][]byte, hasValues bool) (fields []hashpages.Field, 
 	return fields, nil
 }
 
-func encodeSortedSet(elements [][]byte, hasTextScores bool) ([]byte, error) {
+func (v *Value) decodeSortedSet(elements [][]byte, hasTextScores bool) error {
 	fields, err := sortedFields(elements, true)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	members := make([]collection.Member, len(fields))
 	for i, f := range fields {
@@ -187,10 +190,15 @@ func encodeSortedSet(elements [][]byte, hasTextScores bool) ([]byte, error) {
 			m.Score = math.Float64frombits(binary.LittleEndian.Uint64(f.Value))
 		}
 		if math.IsNaN(m.Score) {
-			return nil, errors.New("a score is not a number")
+			return errors.New("a score is not a number")
 		}
 	}
-	return collection.EncodeSortedSet(members)
+	if collection.SortedSetBytes(members) > collection.MaxBytes {
+		v.Fields = hashpages.ScoreFields(members)
+		return nil
+	}
+	v.Stored, err = collection.EncodeSortedSet(members)
+	return err
 }
 
 // parseScore returns NaN for an invalid score.

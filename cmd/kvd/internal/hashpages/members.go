@@ -1,0 +1,145 @@
+package hashpages
+
+import (
+	"bytes"
+	"math"
+	"slices"
+
+	"kvd/cmd/kvd/internal/collection"
+)
+
+// The operations in this file keep the pages and the tree of a large sorted set in agreement.
+
+func openTree(t *table) *tree { return &tree{t, map[int64]*node{}} }
+
+// buildTree adds the tree to a new table that has the given members.
+func buildTree(built *table, members []collection.Member) {
+	collection.Sort(members)
+	t := openTree(built)
+	t.nodes[topNode] = &node{}
+	_ = t.apply(edit{inserted: t.linksTo(members)}) // it has nothing to read, so it cannot fail
+	t.writeNodes()
+}
+
+// linksTo returns the links for members that are in loaded pages.
+func (t *tree) linksTo(members []collection.Member) []link {
+	links := make([]link, len(members))
+	for i, m := range members {
+		p, at := t.find(t.nameOf(m.Name))
+		links[i] = link{score: m.Score, name: p.entries[at].name, count: 1}
+	}
+	return links
+}
+
+// readName returns the name of a member.
+func (t *tree) readName(l *link) (_ []byte, err error) {
+	if l.name.blob != 0 {
+		err = t.loadBlobs([]*item{&l.name})
+	}
+	return t.dataOf(&l.name), err
+}
+
+// readMembers returns the members of links.
+func (t *tree) readMembers(links []*link) ([]collection.Member, error) {
+	names := make([]*item, len(links))
+	for i, l := range links {
+		names[i] = &l.name
+	}
+	if err := t.loadBlobs(names); err != nil {
+		return nil, err
+	}
+	members := make([]collection.Member, len(links))
+	for i, l := range links {
+		members[i] = collection.Member{Score: l.score, Name: t.dataOf(&l.name)}
+	}
+	return members, nil
+}
+
+func (t *tree) selectMembers(isWanted selection) ([]collection.Member, error) {
+	links, err := t.collect(isWanted)
+	if err != nil {
+		return nil, err
+	}
+	return t.readMembers(links)
+}
+
+// countThrough returns, for each target, the number of members that precede or equal it.
+func (t *tree) countThrough(targets ...collection.Member) ([]int, error) {
+	return t.search(len(targets), func(l *link, i int) (bool, error) {
+		if l.score != targets[i].Score {
+			return l.score < targets[i].Score, nil
+		}
+		name, err := t.readName(l)
+		return bytes.Compare(name, targets[i].Name) <= 0, err
+	})
+}
+
+// replaceMembers is like collection.Ranking.Replace. gone are the names that are only removed.
+func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte) error {
+	ranks, err := t.countThrough(slices.Concat(removed, added)...)
+	if err != nil {
+		return err
+	}
+	var edits []edit
+	for i, end := range ranks[:len(removed)] {
+		if end == 0 || i > 0 && end <= ranks[i-1] {
+			return ErrCorrupt // the pages have a member that the tree lacks
+		}
+		edits = append(edits, edit{from: end - 1, to: end})
+	}
+	if err := t.removeNames(gone); err != nil {
+		return err
+	}
+	if err := t.set(ScoreFields(added)); err != nil {
+		return err
+	}
+	ranks = ranks[len(removed):]
+	for links := t.linksTo(added); len(links) > 0; {
+		n := 1
+		for n < len(ranks) && ranks[n] == ranks[0] {
+			n++
+		}
+		edits = append(edits, edit{ranks[0], ranks[0], links[:n]})
+		ranks, links = ranks[n:], links[n:]
+	}
+	return t.apply(edits...)
+}
+
+// removeRange removes the members from one rank to before another, which are not all members.
+func (t *tree) removeRange(from, to int) error {
+	const pointerBytes = 16 // in links, and in tied or covered
+	if err := reserve(t.from, (to-from)*pointerBytes); err != nil {
+		return err
+	}
+	links, err := t.collect(between(from-1, to+1))
+	if err != nil {
+		return err
+	}
+	below, above := math.NaN(), math.NaN() // the scores of the neighbors that remain
+	if from > 0 {
+		below, links = links[0].score, links[1:]
+	}
+	if n := to - from; len(links) > n {
+		above, links = links[n].score, links[:n]
+	}
+	var tied, covered []*link // a range tombstone cannot separate members with equal scores
+	for _, l := range links {
+		if l.score == below || l.score == above {
+			tied = append(tied, l)
+		} else {
+			covered = append(covered, l)
+		}
+	}
+	if len(covered) >= minTombstoneMembers && len(t.removed.ranges) < maxTombstones {
+		t.addTombstone(covered)
+		links = tied
+	}
+	members, err := t.readMembers(links)
+	if err != nil {
+		return err
+	}
+	if err := t.removeNames(collection.NamesOf(members)); err != nil {
+		return err
+	}
+	return t.apply(edit{from: from, to: to})
+}

@@ -1,0 +1,128 @@
+package hashpages
+
+import (
+	"encoding/binary"
+	"math"
+
+	"github.com/cespare/xxhash/v2"
+
+	"kvd/cmd/kvd/internal/collection"
+	"kvd/replication/fields"
+)
+
+// A score is stored as a float64 in little-endian order. It is the value of a member's field.
+const scoreBytes = 8
+
+func scoreOf(b []byte) float64 { return math.Float64frombits(binary.LittleEndian.Uint64(b)) }
+
+// ScoreFields returns members as the fields of a hash of SortedKind.
+func ScoreFields(members []collection.Member) []Field {
+	all, scores := make([]Field, len(members)), make([]byte, 0, scoreBytes*len(members))
+	for i, m := range members {
+		scores = collection.AppendScore(scores, m.Score)
+		all[i] = Field{m.Name, scores[i*scoreBytes:]}
+	}
+	return all
+}
+
+// membersOf is the inverse of ScoreFields.
+func membersOf(all []Field) []collection.Member {
+	members := make([]collection.Member, len(all))
+	for i, f := range all {
+		members[i] = collection.Member{Score: scoreOf(f.Value), Name: f.Name}
+	}
+	return members
+}
+
+// storedBytes returns the approximate size of an encoded node.
+func (n *node) storedBytes() (size int64) {
+	const childBytes = 6 // of a typical number and count
+	for i := range n.links {
+		size += scoreBytes + n.links[i].name.storedBytes()
+	}
+	if n.height > 0 {
+		size += childBytes * int64(len(n.links))
+	}
+	return size
+}
+
+func (r *root) nodeChecksum(number int64, content []byte) uint64 {
+	return xxhash.Sum64(content) ^ xxhash.Sum64(r.seed[:]) ^ uint64(number)
+}
+
+// encodeNode encodes a node of the tree:
+//
+//	checksum u64 big-endian | height u8 | number of links uvarint | link*
+//	link in a leaf:         score | name item
+//	link in an inner node:  score | name item | child uvarint | members uvarint
+func (r *root) encodeNode(number int64, n *node) []byte {
+	b := make([]byte, checksumBytes, 2*checksumBytes+n.storedBytes())
+	b = binary.AppendUvarint(append(b, n.height), uint64(len(n.links)))
+	for i := range n.links {
+		l := &n.links[i]
+		b = l.name.appendTo(collection.AppendScore(b, l.score))
+		if n.height > 0 {
+			b = binary.AppendUvarint(binary.AppendUvarint(b, uint64(l.child)), uint64(l.count))
+		}
+	}
+	binary.BigEndian.PutUint64(b, r.nodeChecksum(number, b[checksumBytes:]))
+	return b
+}
+
+func (r *root) decodeNode(number int64, b []byte) (*node, error) {
+	if len(b) < checksumBytes ||
+		binary.BigEndian.Uint64(b) != r.nodeChecksum(number, b[checksumBytes:]) {
+		return nil, ErrCorrupt
+	}
+	d := fields.Decoder{Rest: b[checksumBytes:]}
+	height, links := d.Byte(), d.Uvarint()
+	if links == 0 || links > uint64(len(b)/scoreBytes) {
+		return nil, ErrCorrupt
+	}
+	n := &node{height: height, links: make([]link, links, links+1)}
+	for i := range n.links {
+		name, rest, ok := cutItem(d.Rest[min(scoreBytes, len(d.Rest)):])
+		if !ok || math.IsNaN(scoreOf(d.Rest)) {
+			return nil, ErrCorrupt
+		}
+		n.links[i] = link{score: scoreOf(d.Rest), name: name, count: 1}
+		if d.Rest = rest; height == 0 {
+			continue
+		}
+		child, count := d.Uvarint(), d.Uvarint()
+		if child == topNode || child > uint64(r.lastBlob) || count == 0 || count > math.MaxInt32 {
+			return nil, ErrCorrupt
+		}
+		n.links[i].child, n.links[i].count = int64(child), int(count)
+	}
+	if len(d.Rest) > 0 {
+		return nil, ErrCorrupt
+	}
+	return n, nil
+}
+
+// appendTo appends what the root of a sorted set has beyond that of a hash:
+//
+//	sequence uvarint | purging uvarint | pagesLeft uvarint | ( low score | high score )*
+func (s *tombstones) appendTo(b []byte) []byte {
+	for _, n := range [...]uint64{s.sequence, s.purging, s.pagesLeft} {
+		b = binary.AppendUvarint(b, n)
+	}
+	for _, r := range s.ranges {
+		b = binary.LittleEndian.AppendUint64(b, math.Float64bits(r.low))
+		b = binary.LittleEndian.AppendUint64(b, math.Float64bits(r.high))
+	}
+	return b
+}
+
+func decodeTombstones(b []byte) (tombstones, error) {
+	d := fields.Decoder{Rest: b}
+	s := tombstones{sequence: d.Uvarint(), purging: d.Uvarint(), pagesLeft: d.Uvarint()}
+	for b = d.Rest; len(b) >= 2*scoreBytes && len(s.ranges) < maxTombstones; b = b[2*scoreBytes:] {
+		s.ranges = append(s.ranges, scoreRange{scoreOf(b), scoreOf(b[scoreBytes:])})
+	}
+	if d.Reason != "" || len(b) > 0 || s.purging > uint64(len(s.ranges)) {
+		return tombstones{}, ErrCorrupt
+	}
+	return s, nil
+}

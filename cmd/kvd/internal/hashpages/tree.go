@@ -1,0 +1,301 @@
+package hashpages
+
+import (
+	"cmp"
+	"slices"
+	"sort"
+)
+
+// A node is split above maxNodeBytes, unless a half would have fewer than minLinks links. Below
+// minNodeBytes, it is merged with a sibling.
+const (
+	maxNodeBytes = 4096
+	minNodeBytes = maxNodeBytes / 4
+	minLinks     = 8
+
+	topNode   = 0  // the number of the top node, which no blob has
+	linkBytes = 64 // the memory of a link
+)
+
+// tree is a B+ tree that orders the members of a large sorted set. Inner nodes count the members
+// below them, so it also finds ranks. Its nodes are stored as blobs of the table. Searches read one
+// level at a time, so their round trips do not depend on the number of members that they look for.
+type tree struct {
+	*table
+	nodes map[int64]*node
+}
+
+type node struct {
+	height       byte // 0 for a leaf
+	links        []link
+	isDirty      bool
+	needsBalance bool // it has been spliced since the last call of balance
+}
+
+// link is a member in a leaf. In an inner node, it is a child together with its first member.
+type link struct {
+	score float64
+	name  item // a long name shares its blob with the entry in the pages
+	child int64
+	count int // of members; 1 in a leaf
+}
+
+func countOf(links []link) (count int) {
+	for i := range links {
+		count += links[i].count
+	}
+	return count
+}
+
+// branch is a node on the way of a search, with the ranks of its members.
+type branch struct {
+	number       int64
+	first, count int
+}
+
+// loadNodes reads the nodes that are not cached. They must have the given height, except for the
+// top node. With that check and that of the counts, no outdated node can derail a search.
+func (t *tree) loadNodes(branches []branch, height byte) error {
+	var missing []branch
+	for _, b := range branches {
+		if t.nodes[b.number] == nil {
+			missing = append(missing, b)
+		}
+	}
+	slices.SortFunc(missing, func(a, b branch) int { return cmp.Compare(a.number, b.number) })
+	for chunk := range slices.Chunk(slices.Compact(missing), maxPeekKeys) {
+		keys := make([][]byte, len(chunk))
+		for i, b := range chunk {
+			keys[i] = partKey(t.ownerKey, blobLetter, b.number)
+		}
+		states, err := t.peek(keys)
+		if err != nil {
+			return err
+		}
+		for i, b := range chunk {
+			n, err := t.decodeNode(b.number, states[i].Value)
+			if err != nil || countOf(n.links) != b.count {
+				return ErrCorrupt
+			}
+			if err := reserve(t.from, cap(n.links)*linkBytes); err != nil {
+				return err
+			}
+			t.nodes[b.number] = n
+		}
+	}
+	for _, b := range branches {
+		if b.number != topNode && t.nodes[b.number].height != height {
+			return ErrCorrupt
+		}
+	}
+	return nil
+}
+
+// search returns, for each of n targets, the number of members that precede it. It loads the leaf
+// of the last of those members, or the first leaf.
+func (t *tree) search(n int, precedes func(l *link, target int) (bool, error)) ([]int, error) {
+	level := slices.Repeat([]branch{{number: topNode, count: int(t.fields)}}, n)
+	var ranks []int
+	for height := byte(0); len(ranks) < n; height-- {
+		err := t.loadNodes(level, height)
+		for i := 0; i < n && err == nil; i++ {
+			parent := t.nodes[level[i].number]
+			at := sort.Search(len(parent.links), func(j int) bool {
+				isBefore, failure := precedes(&parent.links[j], i)
+				err = cmp.Or(err, failure)
+				return !isBefore
+			})
+			if height = parent.height; height == 0 {
+				ranks = append(ranks, level[i].first+at)
+				continue
+			}
+			at = max(at-1, 0)
+			l := &parent.links[at]
+			level[i] = branch{l.child, level[i].first + countOf(parent.links[:at]), l.count}
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return ranks, nil
+}
+
+// selection reports whether any rank from one to before another is wanted.
+type selection func(from, to int) bool
+
+func between(first, end int) selection {
+	return func(from, to int) bool { return max(from, first) < min(to, end) }
+}
+
+// collect returns the selected members in order. They are valid until the tree changes.
+func (t *tree) collect(isWanted selection) (found []*link, err error) {
+	level := []branch{{number: topNode, count: int(t.fields)}}
+	for height := byte(0); len(level) > 0; height-- {
+		if err := t.loadNodes(level, height); err != nil {
+			return nil, err
+		}
+		var next []branch
+		for _, b := range level {
+			n, rank := t.nodes[b.number], b.first
+			height = n.height
+			for i := range n.links {
+				l := &n.links[i]
+				switch {
+				case !isWanted(rank, rank+l.count):
+				case height == 0:
+					found = append(found, l)
+				default:
+					next = append(next, branch{l.child, rank, l.count})
+				}
+				rank += l.count
+			}
+		}
+		level = next
+	}
+	return found, nil
+}
+
+// edit either removes the members from one rank to before another, or inserts members at a rank.
+type edit struct {
+	from, to int
+	inserted []link
+}
+
+// apply makes edits whose ranks all refer to the present state. search or collect must have loaded
+// their leaves. At least one member must remain.
+func (t *tree) apply(edits ...edit) error {
+	slices.SortFunc(edits, func(a, b edit) int { return cmp.Or(b.from-a.from, b.to-a.to) })
+	top := t.nodes[topNode]
+	for _, e := range edits { // from the end, so that no edit shifts the ranks of the next
+		t.splice(top, e)
+	}
+	if err := t.balance(top); err != nil {
+		return err
+	}
+	for top.isOverfull() {
+		top.links = t.appendSplit(nil, t.addNode(top.height, top.links))
+		top.height++
+	}
+	for top.height > 0 && len(top.links) == 1 {
+		only := top.links[0]
+		if err := t.loadNodes([]branch{{only.child, 0, only.count}}, top.height-1); err != nil {
+			return err
+		}
+		top.links = t.dropNode(only.child)
+		top.height--
+	}
+	return nil
+}
+
+// splice changes leaves and counts, but not the shape of the tree. The ranks are relative to n.
+func (t *tree) splice(n *node, e edit) {
+	n.isDirty, n.needsBalance = true, true
+	if n.height == 0 {
+		n.links = slices.Replace(n.links, e.from, e.to, e.inserted...)
+		return
+	}
+	for i := range n.links {
+		l := &n.links[i]
+		part := edit{max(e.from, 0), min(e.to, l.count), e.inserted}
+		e.from -= l.count
+		e.to -= l.count
+		if part.from < part.to || e.to <= 0 {
+			t.splice(t.nodes[l.child], part)
+			l.count += len(part.inserted) - (part.to - part.from)
+		}
+		if e.to <= 0 {
+			return
+		}
+	}
+}
+
+// balance drops, merges and splits the spliced nodes below n, and updates the links to them.
+func (t *tree) balance(n *node) error {
+	if n.needsBalance = false; n.height == 0 {
+		return nil
+	}
+	var underfull []int // indexes in n.links, in ascending order
+	for i := 0; i < len(n.links); {
+		number := n.links[i].child
+		child := t.nodes[number]
+		if child == nil || !child.needsBalance {
+			i++
+			continue
+		}
+		if err := t.balance(child); err != nil {
+			return err
+		}
+		if len(child.links) > 0 && child.storedBytes() < minNodeBytes {
+			underfull = append(underfull, i)
+		}
+		pieces := t.appendSplit(nil, number)
+		n.links = slices.Replace(n.links, i, i+1, pieces...)
+		i += len(pieces)
+	}
+	return t.merge(n, underfull)
+}
+
+// merge joins each of the given children of n with its left sibling. The first child stays as it
+// is, which also spares a sliding window all merges.
+func (t *tree) merge(n *node, children []int) error {
+	children = slices.DeleteFunc(children, func(i int) bool { return i == 0 })
+	var siblings []branch
+	for _, i := range children {
+		siblings = append(siblings, branch{n.links[i-1].child, 0, n.links[i-1].count})
+	}
+	if err := t.loadNodes(siblings, n.height-1); err != nil {
+		return err
+	}
+	for _, i := range slices.Backward(children) {
+		number := n.links[i-1].child
+		left := t.nodes[number]
+		left.links = append(left.links, t.dropNode(n.links[i].child)...)
+		left.isDirty = true
+		n.links = slices.Replace(n.links, i-1, i+1, t.appendSplit(nil, number)...)
+	}
+	return nil
+}
+
+func (n *node) isOverfull() bool {
+	return len(n.links) >= 2*minLinks && n.storedBytes() > maxNodeBytes
+}
+
+// appendSplit splits a dirty node as often as necessary, and appends the links to the pieces. It
+// drops an empty node.
+func (t *tree) appendSplit(dst []link, number int64) []link {
+	n := t.nodes[number]
+	switch {
+	case len(n.links) == 0:
+		t.dropNode(number)
+		return dst
+	case !n.isOverfull():
+		return append(dst, link{n.links[0].score, n.links[0].name, number, countOf(n.links)})
+	}
+	half := len(n.links) / 2
+	right := t.addNode(n.height, n.links[half:])
+	n.links = n.links[:half:half]
+	return t.appendSplit(t.appendSplit(dst, number), right)
+}
+
+func (t *tree) addNode(height byte, links []link) (number int64) {
+	t.lastBlob++
+	t.nodes[t.lastBlob] = &node{height: height, links: links, isDirty: true}
+	return t.lastBlob
+}
+
+// dropNode deletes a node, and returns its links.
+func (t *tree) dropNode(number int64) []link {
+	links := t.nodes[number].links
+	delete(t.nodes, number)
+	t.writeBlob(number, nil)
+	return links
+}
+
+// writeNodes passes the changed nodes to the table, for its next flush.
+func (t *tree) writeNodes() {
+	for number, n := range t.nodes {
+		if n.isDirty {
+			t.writeBlob(number, t.encodeNode(number, n))
+		}
+	}
+}
