@@ -57,7 +57,8 @@ func (db *DB) CheckpointContext(ctx context.Context, dir string) error {
 	if err == nil {
 		err = db.checkpoint(ctx, dir, s, last)
 	}
-	if diskFull(err) && db.disk.Measure().Room < 0 && db.disk.Release() { // dir may be on its disk
+	// dir may be on the disk of the database.
+	if diskFull(err) && db.disk.Measure().Room < 0 && db.disk.Release(err) {
 		err = db.checkpoint(ctx, dir, s, last)
 	}
 	if err != nil {

@@ -264,7 +264,7 @@ func (db *DB) rejectWrites(doing string, err error, transient bool) error {
 	switch {
 	case diskFull(err):
 		kind = ErrDiskFull
-		db.disk.Release() // some file systems report the lack of space only to a sync
+		db.disk.Release(err) // some file systems report the lack of space only to a sync
 	case transient:
 		kind = ErrSuspended
 	}

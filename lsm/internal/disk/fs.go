@@ -14,7 +14,7 @@ type FS struct {
 	Watchdog *Watchdog
 	// Release, if not nil, is called when an operation lacks space. If it returns true, the
 	// operation is repeated once. A failed sync is never repeated.
-	Release func() bool
+	Release func(cause error) bool
 }
 
 // ObservedFS lets package vfs recognize the operating system's file system.
@@ -36,7 +36,7 @@ func (s *FS) change(verb, name string, call func() error) error {
 }
 
 func (s *FS) shouldRetry(err error) bool {
-	return err != nil && s.Release != nil && datadir.IsDiskFull(err) && s.Release()
+	return err != nil && s.Release != nil && datadir.IsDiskFull(err) && s.Release(err)
 }
 
 // OpenWith opens a file with the given function, and observes the operations on it.

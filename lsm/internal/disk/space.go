@@ -1,6 +1,7 @@
 package disk
 
 import (
+	"errors"
 	"fmt"
 	"log/slog"
 	"math"
@@ -56,6 +57,7 @@ type Space struct {
 	// holder performs I/O, and simulated time stands still while a goroutine waits for a mutex.
 	token    chan struct{}
 	ballast  ballast
+	quota    quota
 	isActive bool  // the ballast may grow
 	granted  int64 // largest WriteLimit so far
 	wanted   int64 // size of the rejected write that marked the disk as full
@@ -66,7 +68,7 @@ type Space struct {
 // NewSpace returns the owner of the space in dir. It imposes no limit until the first Measure.
 func NewSpace(c Config, fsys vfs.FS, dir string, log *slog.Logger, observe func(*Usage)) *Space {
 	s := &Space{config: c, fs: fsys, dir: dir, log: log, observe: observe,
-		token: make(chan struct{}, 1), granted: firstGrantBytes,
+		token: make(chan struct{}, 1), granted: firstGrantBytes, quota: quota{fs: fsys, dir: dir},
 		ballast: ballast{fs: fsys, name: filepath.Join(dir, datadir.BallastName)}}
 	s.state.Store(&State{Plan: c.Plan(Usage{}), WriteLimit: unlimited})
 	return s
@@ -118,6 +120,9 @@ func (s *Space) Activate() {
 func (s *Space) Measure() *State {
 	s.lock()
 	defer s.unlock()
+	if s.isActive && s.State().Full != nil {
+		s.quota.probe(&s.ballast)
+	}
 	st := s.measureLocked()
 	if !s.isActive || !isBallastOversized(st) {
 		return st
@@ -177,9 +182,14 @@ func (s *Space) Refused() uint64 { return s.refused.Load() }
 
 // Release is called when the file system has refused space. It frees the ballast, rejects new data
 // until the ballast fits again, and reports whether another attempt may succeed.
-func (s *Space) Release() bool {
+func (s *Space) Release(cause error) bool {
 	s.lock()
 	defer s.unlock()
+	// Once the disk is full, the error may be due to a probe, or precede the ballast's release.
+	if errors.Is(cause, syscall.EDQUOT) && s.ballast.bytes > 0 && s.State().Full == nil {
+		s.quota.learn()
+		s.log.Warn("a disk quota limits the database", "bytes", s.quota.bytes)
+	}
 	if s.ballast.release() && s.State().Full == nil {
 		s.update(func(st *State) { st.Full, st.IsLow = errFull, true })
 		s.log.Error("rejecting new data; the ballast has been released", "error", errFull)
@@ -192,7 +202,7 @@ var errFull = fmt.Errorf("%w: the remaining space is reserved for deletes and co
 
 func (s *Space) measureLocked() *State {
 	old := s.State()
-	used, capacity, err := vfs.Usage(s.fs, s.dir)
+	used, capacity, err := s.quota.usage()
 	if err != nil {
 		return old // a write that lacks space reports that itself
 	}
@@ -249,7 +259,7 @@ func (s *Space) observeConsistently(reading Usage) Usage {
 		if attempt == maxAttempts || s.config.Plan(u).Available >= s.wanted {
 			return u
 		}
-		used, capacity, err := vfs.Usage(s.fs, s.dir)
+		used, capacity, err := s.quota.usage()
 		if err != nil || capacity != u.Capacity || capacity-used <= u.Free {
 			return u
 		}
@@ -263,11 +273,13 @@ func (s *Space) ballastTarget(u Usage, p Plan) int64 {
 }
 
 // adjustBallast grows the ballast to its target, and updates u. A released ballast must regain its
-// size: under a quota, that is the only sign that there is space again.
+// size: under an unknown quota, that is the only sign that there is space again.
 func (s *Space) adjustBallast(u *Usage) {
 	b, p := &s.ballast, s.config.Plan(*u)
 	target := min(s.ballastTarget(*u, p), p.MaxBallast)
-	target = max(target, min(b.owed, u.Capacity/ballastShare))
+	if s.quota.bytes == 0 {
+		target = max(target, min(b.owed, u.Capacity/ballastShare))
+	}
 	room := p.Room - u.Outputs
 	if u.Unflushed+u.Outputs == 0 { // nothing needs the space now, so keep it from other programs
 		room = u.Free - min(p.Margin, u.Free/8)
