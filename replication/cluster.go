@@ -186,7 +186,8 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	c.background = c.newScheduler()
 	db.SetCompactionYield(c.background.YieldCompaction)
 	c.node.cluster, c.node.health, c.node.users = c.Ring, c.health, memberUsers{c}
-	c.node.caches = c.core.Caches
+	c.node.member, c.node.caches = c, c.core.Caches
+	c.setRecency(c.node.evictor.Recency)
 	for d := range c.synced {
 		c.synced[d] = newSyncer(c, lsm.Durability(d))
 	}

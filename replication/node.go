@@ -15,6 +15,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/budget"
 	"kvd/replication/access"
+	"kvd/replication/internal/eviction"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/internal/stats"
@@ -70,6 +71,7 @@ type Node struct {
 	// Fixed after NewNode.
 	db             *lsm.DB
 	store          *standalone.Store // user data of a standalone node
+	evictor        *eviction.Evictor
 	options        NodeOptions
 	started        time.Time
 	pageSlots      *semaphore.Weighted // see newPageSlots
@@ -78,6 +80,7 @@ type Node struct {
 	users   usersStore
 	cluster func() wire.Ring  // nil on a standalone node
 	health  func() NodeHealth // likewise
+	member  *Cluster          // likewise
 	caches  func() ring.CacheBuckets
 
 	// Own synchronisation.
@@ -111,8 +114,9 @@ func newNode(db *lsm.DB, o NodeOptions) *Node {
 		return n.RequestTimes(wire.KindGet, wire.KindPut, wire.KindDelete, wire.KindApply,
 			wire.KindChange, wire.KindTransact)
 	}
+	n.evictor = eviction.New(evictionStore{n.Storage()}, o.Memory.Limit())
 	n.store = standalone.Open(db, standalone.Options{Free: o.Free, Requests: requests,
-		Watch: &n.watch, Memory: o.Memory, IsCacheFull: n.isCacheFull})
+		Watch: &n.watch, Memory: o.Memory, IsCacheFull: n.isCacheFull, Recency: n.evictor.Recency})
 	n.caches = n.store.Caches
 	return n
 }
@@ -192,6 +196,7 @@ func (n *Node) serveRequest(ctx context.Context, msg, dst []byte) []byte {
 func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte, error) {
 	if r.Kind == wire.KindGet {
 		out, err := n.store.AppendGetResponse(ctx, dst, r.Key)
+		n.evictor.Touch(r.Key)
 		n.watch.Note(r.Key, len(out)-len(dst))
 		return n.keep(budget.LeaseOf(ctx), r.Kind, dst, out, replica.MaxInlineBytes), err
 	}

@@ -17,10 +17,6 @@ import (
 	"kvd/replication/version"
 )
 
-// A node gives the writes of cache buckets their default TTL, but evicts nothing itself. Eviction
-// is the job of a client in the same process, which chooses keys with the methods in this file and
-// deletes them with ordinary requests.
-
 // Caches returns the cache buckets. The caller must not modify them.
 func (n *Node) Caches() ring.CacheBuckets { return n.caches() }
 
@@ -28,12 +24,12 @@ func (n *Node) Caches() ring.CacheBuckets { return n.caches() }
 // seconds at most. In a cluster, that includes the puts that other members receive for this node's
 // partitions. Reads and other buckets are not delayed. isFull is called often, and must not block.
 //
-// It is meant for the kvd server; programs that embed a node do not need it.
+// [Node.Evict] delays writers by itself, so programs that embed a node do not need this.
 func (n *Node) DelayCacheWrites(isFull func() bool) { n.cacheFull.Store(&isFull) }
 
 func (n *Node) isCacheFull() bool {
 	isFull := n.cacheFull.Load()
-	return isFull != nil && (*isFull)()
+	return n.evictor.IsBehind() || isFull != nil && (*isFull)()
 }
 
 // Storage gives access to what a node stores of linearizable buckets, without asking its peers.
@@ -120,15 +116,17 @@ func (s Storage) Get(key []byte) (StoredKey, error) {
 	return s.decode(key, object)
 }
 
-func (s Storage) decode(key, object []byte) (k StoredKey, err error) {
-	var r cas.Record
+func (s Storage) record(key, object []byte) (cas.Record, error) {
 	if s.node.cluster == nil {
-		r, err = standalone.DecodeRecord(key, object)
-	} else {
-		var o version.Object
-		o, err = version.DecodeObject(object)
-		r, _ = cas.RecordOf(o)
+		return standalone.DecodeRecord(key, object)
 	}
+	o, err := version.DecodeObject(object)
+	r, _ := cas.RecordOf(o)
+	return r, err
+}
+
+func (s Storage) decode(key, object []byte) (StoredKey, error) {
+	r, err := s.record(key, object)
 	if err != nil || !r.Exists() {
 		return StoredKey{}, err
 	}
@@ -140,9 +138,10 @@ func (s Storage) decode(key, object []byte) (k StoredKey, err error) {
 // not block.
 func (s Storage) Scan(ctx context.Context, prefix []byte, visit func(StoredKey)) (err error) {
 	head := s.objectKey(0, nil)
+	end := replica.PrefixEnd(head[:1])
 	for from := head; from != nil && err == nil; {
 		var decodeErr error
-		from, err = s.readPage(ctx, from, len(head), prefix, func(k, object []byte) bool {
+		from, err = s.readPage(ctx, from, end, len(head), prefix, func(k, object []byte) bool {
 			var stored StoredKey
 			if stored, decodeErr = s.decode(k[len(head):], object); stored.Version > 0 {
 				visit(stored)
@@ -159,14 +158,16 @@ func (s Storage) Scan(ctx context.Context, prefix []byte, visit func(StoredKey))
 // minute of a value that has been replaced. visit may block, and may retain the key.
 func (s Storage) ScanExpiring(ctx context.Context, prefix []byte,
 	visit func(minute uint32, key []byte) bool) (err error) {
+	const headBytes = replica.ExpiryHeadBytes
+	end := []byte{replica.ExpiryPrefix + 1}
 	for from := []byte{replica.ExpiryPrefix}; from != nil && err == nil; {
 		var entries [][]byte
-		from, err = s.readPage(ctx, from, replica.ExpiryHeadBytes, prefix, func(k, _ []byte) bool {
+		from, err = s.readPage(ctx, from, end, headBytes, prefix, func(k, _ []byte) bool {
 			entries = append(entries, bytes.Clone(k))
 			return true
 		})
 		for _, e := range entries {
-			if !visit(binary.BigEndian.Uint32(e[1:]), e[replica.ExpiryHeadBytes:]) {
+			if !visit(binary.BigEndian.Uint32(e[1:]), e[headBytes:]) {
 				return nil
 			}
 		}
@@ -181,12 +182,11 @@ const storagePageBytes = 2 << 20
 // stepsPerYield is the number of entries that a scan reads before it lets requests run.
 const stepsPerYield = 64
 
-// readPage visits entries from the storage key from on, within the key space of its first byte. It
-// skips those that lack the prefix after their first headBytes. next is nil after the last page.
-func (s Storage) readPage(ctx context.Context, from []byte, headBytes int, prefix []byte,
+// readPage visits the entries with storage keys in [from, end). It skips those that lack the prefix
+// after their first headBytes. next is nil after the last page.
+func (s Storage) readPage(ctx context.Context, from, end []byte, headBytes int, prefix []byte,
 	visit func(k, value []byte) bool) (next []byte, err error) {
-	it := s.node.db.NewIter(lsm.IterOptions{Lower: from, Upper: replica.PrefixEnd(from[:1]),
-		NoFill: true})
+	it := s.node.db.NewIter(lsm.IterOptions{Lower: from, Upper: end, NoFill: true})
 	var yielder procs.Yielder
 	for ok, read, steps := it.First(), 0, 1; ok && next == nil; steps++ {
 		if steps%stepsPerYield == 0 {

@@ -52,6 +52,7 @@ func (n *Node) tryGet(req, dst []byte) ([]byte, bool) {
 		resp = wire.AppendError(dst, err, false)
 	}
 	n.ops[wire.KindGet].Record(time.Since(start), true)
+	n.evictor.Touch(r.Key)
 	n.watch.Note(r.Key, len(resp)-len(dst))
 	return resp, true
 }

@@ -97,6 +97,9 @@ func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, erro
 	if err == nil && op.Synced {
 		err = n.store.SyncReads()
 	}
+	if op.Kind == wire.KindRead && !op.Synced { // watchers and maintenance are not uses of a key
+		n.evictor.Touch(op.Key)
+	}
 	n.watch.NoteOp(op, len(out)-len(dst))
 	if err != nil {
 		return wire.AppendOpError(dst, err, op.Changes()), err
@@ -111,6 +114,7 @@ func (n *Node) runTxn(ctx context.Context, op *wire.Op, dst []byte) ([]byte, err
 		return wire.AppendOpError(dst, tooLate(err), op.Changes()), err
 	}
 	for i, key := range op.Txn.Reads {
+		n.evictor.Touch(key)
 		n.watch.Note(key, len(result.Reads[i].Value))
 	}
 	for _, w := range op.Txn.Writes {

@@ -48,6 +48,10 @@ type Hooks struct {
 	Resources func() any
 	// AllowDestination restricts the destinations that clients name; see replication.NodeOptions.
 	AllowDestination func(where string) error
+	// ReclaimPages deletes the pages of a Redis collection if its key no longer exists. The node
+	// calls it concurrently, for the owner record of each collection in a cache that has evicted
+	// keys. Only a program that has the Redis front end needs it.
+	ReclaimPages func(ctx context.Context, ownerKey []byte) error
 }
 
 // Components describes an open node, and lets hooks send it requests without the network. The

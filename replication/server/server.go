@@ -94,6 +94,9 @@ func (s *Server) openNode(ctx context.Context) error {
 			return err
 		}
 	}
+	n.background = append(n.background, func(ctx context.Context) {
+		n.node.Evict(ctx, c.Config.Logger, hooks.ReclaimPages)
+	})
 	if hooks.Background != nil {
 		n.background = append(n.background, hooks.Background)
 	}

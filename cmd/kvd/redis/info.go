@@ -64,15 +64,15 @@ func (d *Server) settings() [][2]string {
 }
 
 // evictionPolicy names the order of eviction. With a default TTL, every key that is written can be
-// evicted. Redis has no such policy, and "volatile-ttl" would promise that some keys remain.
+// evicted.
 func evictionPolicy(c frontend.Cache) string {
 	switch {
 	case !c.IsOn:
 		return "noeviction"
 	case c.TTL == 0:
-		return "volatile-ttl"
+		return "volatile-lru"
 	}
-	return "allkeys-ttl"
+	return "allkeys-lru"
 }
 
 func fixedInfo(text string) func(*session, *infoWriter, bool) {

@@ -12,6 +12,7 @@ import (
 	"kvd/lsm/kv"
 	"kvd/replication/client"
 	"kvd/replication/internal/background"
+	"kvd/replication/internal/eviction"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
 	"kvd/replication/version"
@@ -33,7 +34,8 @@ type Store struct {
 	watch      *stats.KeyWatch // see Options
 	memory     *budget.Memory  // see Options
 
-	isCacheFull  func() bool // see Options
+	isCacheFull  func() bool       // see Options
+	recency      *eviction.Recency // see Options
 	diskRefusals atomic.Uint64
 }
 
@@ -51,13 +53,15 @@ type Options struct {
 	Memory *budget.Memory
 	// IsCacheFull reports whether writes of cache buckets must wait for eviction. It may be nil.
 	IsCacheFull func() bool
+	// Recency receives the new versions, and the reads of a Txn. It may be nil.
+	Recency *eviction.Recency
 }
 
 // Open returns the store of the user data in db. If an internal record cannot be read, the writes
 // that depend on it fail.
 func Open(db *lsm.DB, o Options) *Store {
 	s := &Store{db: db, layout: layoutOf(db.ApplicationID()), free: o.Free, watch: o.Watch,
-		memory: o.Memory, isCacheFull: o.IsCacheFull}
+		memory: o.Memory, isCacheFull: o.IsCacheFull, recency: o.Recency}
 	if s.isCacheFull == nil {
 		s.isCacheFull = func() bool { return false }
 	}

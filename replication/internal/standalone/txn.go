@@ -214,6 +214,7 @@ func (t *Txn) read(key []byte) storedState {
 	}
 	t.lastRead = lastRead{key, h.Expires, h.Version}
 	t.keys.Add(key, len(h.Value))
+	t.s.recency.Touch(key)
 	return h
 }
 

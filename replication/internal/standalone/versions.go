@@ -162,6 +162,7 @@ func (b *writeBatch) next() cas.At {
 		b.b.Put(replica.RoundKey, binary.AppendUvarint(nil, next.Round()))
 	}
 	b.last = next
+	b.store.recency.Accepted(0, next)
 	return next
 }
 

@@ -15,12 +15,12 @@ import (
 )
 
 const bucketCacheHelp = `Make the linearizable bucket NAME a cache. When the bucket reaches its
-size or a disk is nearly full, the nodes evict the keys of the bucket that expire first. That
-includes the keys with a TTL that it already has. Keys without a TTL are never evicted, and neither
-are the keys of other buckets.
+size or a disk is nearly full, the nodes evict its least recently used keys. That
+includes the keys with a TTL that it already has. With --ttl never, keys without a TTL are not
+evicted. The keys of other buckets never are.
 
-A write without a TTL gets the default TTL. For a bucket that is a cache already, a flag that you
-omit keeps its value.
+A key without a TTL expires when it has not been written for the default TTL, which clients do not
+see. For a bucket that is a cache already, a flag that you omit keeps its value.
 
 The first cache raises a cluster to feature level 9, which all members must support. You cannot
 downgrade the cluster afterwards. While a standalone node has a cache, older versions refuse to

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
-	"kvd/cmd/kvd/internal/eviction"
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -53,10 +53,9 @@ func (s *serveSettings) frontEndBuckets() (buckets []string) {
 	return buckets
 }
 
-// openCaches creates the evictor, and applies --as-cache if that needs no other node.
+// openCaches applies --as-cache if that needs no other node.
 func (n *servedNode) openCaches(ctx context.Context) error {
 	s := n.daemon.s
-	n.evictor = eviction.New(n.node, n.daemon.log)
 	if !s.asCache.isSet {
 		return nil
 	}
@@ -69,6 +68,14 @@ func (n *servedNode) openCaches(ctx context.Context) error {
 		n.awaitsCaches = n.awaitsCaches || !isCache
 	}
 	return nil
+}
+
+// cacheReporter implements frontend.Options.Evictor.
+type cacheReporter struct{ node *replication.Node }
+
+func (r cacheReporter) Describe(prefix []byte) frontend.Cache {
+	settings, isCache := r.node.Caches().Of(prefix)
+	return frontend.Cache{IsOn: isCache, Cache: settings, Evicted: r.node.EvictionStatus().Keys}
 }
 
 // awaitCaches applies --as-cache on a cluster member, which takes a quorum. It then starts the

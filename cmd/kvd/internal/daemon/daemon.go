@@ -100,6 +100,7 @@ func (d *nodeDaemon) hooks(ctx context.Context) server.Hooks {
 		Closing: func() error { return node().closeFrontEnds() },
 		Backups: d,
 
+		ReclaimPages:     d.reclaimPages,
 		AllowDestination: d.s.backupAllow.Allow,
 		Exposure:         func() any { return d.monitor.exposure() },
 		Resources:        func() any { return d.resources.report(node()) },

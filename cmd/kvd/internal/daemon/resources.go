@@ -112,7 +112,7 @@ func (r *resources) report(n *servedNode) *status.Resources {
 	}
 	report := &status.Resources{MemoryLimitBytes: r.memory.Total, MemoryUsedBytes: usedMemory(),
 		RequestMemory: n.requests.Metrics(), FileLimit: r.files, OpenFiles: openFiles(),
-		Connections: r.connections.Metrics(), Eviction: n.evictor.Status()}
+		Connections: r.connections.Metrics(), Eviction: status.Eviction(n.node.EvictionStatus())}
 	if recent := r.recent.Load(); recent != nil {
 		report.Recent = *recent
 	}

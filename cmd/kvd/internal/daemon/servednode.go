@@ -13,7 +13,6 @@ import (
 
 	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/cli"
-	"kvd/cmd/kvd/internal/eviction"
 	"kvd/cmd/kvd/internal/nodebackup"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/cmd/kvd/web"
@@ -44,7 +43,6 @@ type servedNode struct {
 	redis, memcached tcpFrontEnd       // nil if disabled
 	pauses           *abandon.Detector // nil for a standalone node
 	backups          backupRunner
-	evictor          *eviction.Evictor
 	exposure         status.Exposure
 
 	// awaitsCaches means that the Redis and memcached front ends start after awaitCaches.

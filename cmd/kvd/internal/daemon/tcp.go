@@ -83,8 +83,9 @@ func (s *tcpSettings) open(ctx context.Context, n *servedNode, log *slog.Logger,
 	}
 	o := frontend.Options{Store: n.store(), Bucket: s.bucket, Password: s.password, Flush: s.flush,
 		Cluster: n.cluster, Auth: n.auth(s.addr), Version: cli.Version(), Logger: log,
-		Memory: n.requests, Connections: n.daemon.resources.connections, Evictor: n.evictor,
-		Pauses: n.pauses}
+		Memory: n.requests, Connections: n.daemon.resources.connections,
+		Evictor: cacheReporter{n.node},
+		Pauses:  n.pauses}
 	if n.cluster == nil {
 		o.Node = n.node
 	}

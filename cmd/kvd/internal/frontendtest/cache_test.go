@@ -11,7 +11,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/cmd/kvd/internal/eviction"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/cmd/kvprove/testform"
@@ -20,6 +19,7 @@ import (
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
+	"kvd/replication/simnet"
 	"kvd/replication/wire"
 )
 
@@ -29,16 +29,13 @@ type cacheRig struct {
 	cluster *cluster // nil for a standalone node
 	disk    *vfs.Mem // of a standalone node
 	nodes   []*cacheNode
-	// beforeEviction, if set, is called before an evictor deletes a key.
-	beforeEviction func(key string)
 }
 
 type cacheNode struct {
 	*frontEnds
-	node    *replication.Node
-	store   frontend.Store
-	evictor *eviction.Evictor
-	stop    func()
+	node  *replication.Node
+	store frontend.Store
+	stop  func()
 }
 
 // onCaches runs test on a standalone node and on a cluster, whose bucket atomic is the given cache.
@@ -56,6 +53,10 @@ func runCache(t *testing.T, members int, cache ring.Cache, test func(r *cacheRig
 	if members > 0 {
 		r.cluster = startCluster(t, 1, members, noFaults)
 	}
+	r.run(cache, test)
+}
+
+func (r *cacheRig) run(cache ring.Cache, test func(r *cacheRig)) {
 	for i := range r.nodes {
 		r.attach(i)
 		defer func() { r.nodes[i].stop() }()
@@ -85,28 +86,16 @@ func (r *cacheRig) attach(i int) {
 		n.frontEnds = startFrontEnds(r.t, frontend.Options{Store: n.store, Node: n.node})
 		closeNode = func() error { return errors.Join(n.close(), db.Close()) }
 	}
-	n.evictor = eviction.New(n.node, discard)
+	reclaim := func(ctx context.Context, key []byte) error { return hashpages.Reclaim(ctx, n.store, key) }
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	running.Go(func() { n.evictor.Run(ctx, evictingStore{n.store, r}) })
+	running.Go(func() { n.node.Evict(ctx, discard, reclaim) })
 	n.stop = sync.OnceFunc(func() {
 		cancel()
 		running.Wait()
 		r.must(errors.Join(n.store.Close(), closeNode()))
 	})
 	r.nodes[i] = n
-}
-
-type evictingStore struct {
-	frontend.Store
-	rig *cacheRig
-}
-
-func (s evictingStore) Transact(ctx context.Context, txn client.Txn) (client.TxnResult, error) {
-	if s.rig.beforeEviction != nil {
-		s.rig.beforeEviction(string(txn.Writes[0].Key))
-	}
-	return s.Store.Transact(ctx, txn)
 }
 
 // crash cuts the power of a node, and returns a function that starts it again.
@@ -203,7 +192,7 @@ func TestEvictedAndOverwrittenValuesNeverReturn(t *testing.T) {
 			check(0)
 			for _, key := range recent[len(recent)-25:] {
 				if model[key] == "" {
-					r.t.Errorf("%s was evicted before keys that expire earlier", key)
+					r.t.Errorf("%s was evicted before older keys", key)
 				}
 			}
 			if _, bytes := r.stored("atomic/"); bytes > size || bytes < size/2 {
@@ -212,7 +201,7 @@ func TestEvictedAndOverwrittenValuesNeverReturn(t *testing.T) {
 		}
 		others := []string{"lww/k", "atomic", "atomic2/k", "a/k"}
 		for _, key := range others {
-			r.put(key, "kept", time.Hour) // the first in the expiry index
+			r.put(key, "kept", time.Hour) // older than all keys of the cache
 		}
 		write()
 		restart := r.crash(last)
@@ -239,13 +228,9 @@ func TestEvictedAndOverwrittenValuesNeverReturn(t *testing.T) {
 
 func TestCacheKeepsKeysWithoutTTL(t *testing.T) {
 	onCaches(t, 1, ring.Cache{Bytes: 1e6}, func(r *cacheRig) {
-		value, evictor := strings.Repeat("v", 100_000), r.nodes[0].evictor
-		r.beforeEviction = func(key string) {
-			if key == "atomic/rewritten" {
-				r.put(key, "new", 0)
-			}
-		}
+		value, node := strings.Repeat("v", 100_000), r.nodes[0].node
 		r.put("atomic/rewritten", value, time.Hour)
+		r.put("atomic/rewritten", "new", 0)
 		r.put("atomic/volatile", value, 2*time.Hour)
 		for i := range 12 {
 			r.put(fmt.Sprint("atomic/pinned", i), value, 0)
@@ -254,32 +239,57 @@ func TestCacheKeepsKeysWithoutTTL(t *testing.T) {
 		rewritten, _ := r.get(0, "atomic/rewritten")
 		volatile, _ := r.get(0, "atomic/volatile")
 		pinned, _ := r.stored("atomic/pinned")
-		s := evictor.Status()
+		s := node.EvictionStatus()
 		if rewritten != "new" || volatile != "" || pinned != 12 || s.Keys != 1 ||
 			!strings.Contains(s.Problem, "no TTL") {
 			r.t.Errorf("%.9q, %.9q and %d keys without a TTL remain; %+v", rewritten, volatile, pinned, s)
 		}
 		r.configure(ring.Cache{Bytes: 2e6}.String())
-		if s := evictor.Status(); s.Problem != "" {
+		if s := node.EvictionStatus(); s.Problem != "" {
 			r.t.Errorf("with a larger size: %+v", s)
 		}
 	})
 }
 
-// A blind write of a standalone node leaves the entry of the old value in the expiry index.
-func TestOutdatedIndexEntriesDoNotStopEviction(t *testing.T) {
-	onCaches(t, 1, ring.Cache{Bytes: 1e6}, func(r *cacheRig) {
-		for i := range 100 {
-			r.put(fmt.Sprint("atomic/old", i), "1", time.Hour)
-			r.put(fmt.Sprint("atomic/old", i), "2", 0)
+// Most partitions of the cluster have at most one key, so ages must be compared across them.
+func TestEvictionSparesKeysThatAreInUse(t *testing.T) {
+	onCaches(t, 3, ring.Cache{TTL: time.Hour, Bytes: 1e6}, evictAroundKeysInUse)
+}
+
+func evictAroundKeysInUse(r *cacheRig) {
+	c := r.nodes[0].dial(viaRedis)
+	c.expect(r.t, "SET lock 1 EX 30 => OK", "SET read 1 => OK", "HSET hash f 1 => 1", "SET unused 1 EX 48h:s => OK")
+	r.put("atomic/native", "1", 0)
+	watcher := r.nodes[0].dial(viaRedis)
+	watcher.expect(r.t, "WATCH read => OK")
+	for i := range 120 {
+		r.put(fmt.Sprint("atomic/page", i), strings.Repeat("v", 25_000), 0)
+		if time.Sleep(30 * time.Millisecond); i%10 == 0 {
+			c.expect(r.t, "SET lock 1 XX EX 30 => OK", "GET read => 1", "HGET hash f => 1")
+			if value, _ := r.get(len(r.nodes)-1, "atomic/native"); value == "" {
+				r.t.Fatalf("a key that is read was evicted after %d writes", i)
+			}
 		}
-		for i := range 15 {
-			r.put(fmt.Sprint("atomic/new", i), strings.Repeat("v", 100_000), 2*time.Hour)
-		}
-		time.Sleep(5 * time.Second)
-		if _, bytes := r.stored("atomic/"); bytes > 1e6 || bytes < 5e5 {
-			r.t.Errorf("the cache holds %d bytes; %+v", bytes, r.nodes[0].evictor.Status())
-		}
+	}
+	c.expect(r.t, "EXISTS unused => 0", "EXISTS page60 => 0", "EXISTS page100 => 1")
+	watcher.expect(r.t, "MULTI => OK", "SET read 2 => QUEUED")
+	watcher.call("EXEC")
+	c.expect(r.t, "GET read => 2") // sparing a key does not change it
+}
+
+func TestClusterWithoutFloorsEvicts(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		held := &cluster{t: t, inject: noFaults, net: simnet.New(1), processes: make([]*process, 3),
+			maxLevel: new(uint64(ring.LRUCaches - 1))}
+		r := &cacheRig{t: t, cluster: held.bootstrap(), nodes: make([]*cacheNode, 3)}
+		r.run(ring.Cache{TTL: time.Hour, Bytes: 1e6}, func(r *cacheRig) {
+			for i := range 100 {
+				r.put(fmt.Sprintf("atomic/{%d}%d", i%3, i), strings.Repeat("v", 25_000), 0)
+				time.Sleep(30 * time.Millisecond)
+			}
+			r.nodes[0].dial(viaRedis).expect(t, "EXISTS {0}45 => 0", "EXISTS {0}75 => 1")
+		})
 	})
 }
 
@@ -346,7 +356,7 @@ func TestCacheTakesMoreThanItsDisk(t *testing.T) {
 			if reply := c.redis("set", fmt.Sprint(i), randomText(random, valueBytes)); reply.text != "OK" {
 				t.Fatalf("write %d: %s", i, reply.text)
 			}
-			for i == capacity/4/valueBytes && n.evictor.Status().DiskBytes == 0 {
+			for i == capacity/4/valueBytes && n.node.EvictionStatus().DiskBytes == 0 {
 				time.Sleep(10 * time.Millisecond) // until the evictor has noticed the cache
 			}
 		}

@@ -39,6 +39,7 @@ type Sweeper struct {
 	Store  frontend.Store
 	Node   *replication.Node // set on a standalone node; nil in a cluster
 	Logger *slog.Logger
+	Caches func() ring.CacheBuckets // may be nil
 }
 
 // Run sweeps periodically until ctx is canceled.
@@ -73,6 +74,9 @@ func (s *Sweeper) Pass(ctx context.Context, now time.Time) (deleted int, err err
 	}
 	p := pass{store: s.Store, began: time.Now(), start: now}
 	for _, bucket := range buckets {
+		if s.Caches != nil {
+			_, p.isCache = s.Caches()[bucket]
+		}
 		for _, part := range partitions {
 			if err := p.sweepPartition(ctx, bucket, part); ctx.Err() != nil {
 				return p.deleted, ctx.Err()
@@ -92,7 +96,7 @@ func PartsPrefix(bucket string) []byte { return []byte(bucket + "/" + companionM
 // the parts of an import alone.
 func Reclaim(ctx context.Context, store frontend.Store, key []byte) (err error) {
 	id, _, _ := ParsePart(key)
-	p := pass{store: store, began: time.Now(), start: time.Now(), hasNoGrace: true}
+	p := pass{store: store, began: time.Now(), start: time.Now(), hasNoGrace: true, isCache: true}
 	for hasMore := true; hasMore && err == nil; {
 		hasMore, err = p.sweepHash(ctx, key, id)
 	}
@@ -133,6 +137,7 @@ type pass struct {
 	err     error // the first failure
 
 	hasNoGrace bool // see Reclaim
+	isCache    bool // the current bucket is a cache
 }
 
 func (p *pass) now() time.Time { return p.start.Add(time.Since(p.began)) }
@@ -245,7 +250,8 @@ func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, 
 // hasRoot reports whether key holds the root of the hash with the ID, and returns the
 // version of the key.
 func (p *pass) hasRoot(ctx context.Context, key []byte, id ID) (bool, uint64, error) {
-	v, err := p.store.Get(ctx, key, client.ReadOptions{})
+	// An ordinary read would count as a use of the key, and keep it from being evicted.
+	v, err := p.store.Get(ctx, key, client.ReadOptions{Synced: p.isCache})
 	if err != nil || len(v.All) == 0 || !IsRoot(v.All[0]) {
 		return false, v.Version, err
 	}

@@ -182,8 +182,7 @@ func (s *Node) resourceIssues() (all []Issue) {
 	}
 	if problem := r.Eviction.Problem; problem != "" {
 		add("give the keys of the cache a TTL, delete keys, or raise the size of the cache or "+
-			"of the disk; in a cluster, tombstones also take space while a member is down or "+
-			"rebalancing is paused", "%s cannot evict enough keys: %s", name, problem)
+			"of the disk", "%s cannot evict enough keys: %s", name, problem)
 	}
 	if pinned := s.Engine.Cache.PinnedBytes; pinned > r.MemoryLimitBytes/5 {
 		add("raise --memory or add nodes, because they grow with the data",

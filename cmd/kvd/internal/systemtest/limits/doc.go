@@ -32,6 +32,6 @@
 //	go test -v -run Exhaustion/cluster/redis -kinds 'hgetall|mget' -load 1m
 //	go test -v -run Exhaustion/standalone/http -profiles DIR   # heap profiles at the peak
 //	go test -v -run Soak -soak 30m -timeout 1h
-//	go test -v -run CacheOnASmallVolume -cache-writes 10GB -timeout 1h
+//	go test -v -run CacheOnASmallVolume -cache-volume 64MB -timeout 1h
 //	go test -v -run CacheHitRate -redis-server $(which redis-server)
 package limits

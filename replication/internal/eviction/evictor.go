@@ -6,12 +6,12 @@ import (
 	"log/slog"
 	"maps"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
-	"kvd/cmd/kvd/internal/frontend"
-	"kvd/cmd/kvd/internal/status"
-	"kvd/replication"
+	"kvd/replication/cas"
+	"kvd/replication/ring"
 )
 
 const (
@@ -25,9 +25,8 @@ const (
 
 // Evictor evicts the keys of a node's cache buckets.
 type Evictor struct {
-	node    *replication.Node
-	storage replication.Storage
-	log     *slog.Logger
+	*Recency
+	store Store
 
 	evicted    atomic.Uint64
 	cacheBytes atomic.Int64           // disk space of all caches
@@ -36,7 +35,8 @@ type Evictor struct {
 	canFree    atomic.Bool            // waiting for disk space may help a writer
 
 	// Only Run uses these.
-	store    frontend.Store
+	log      *slog.Logger
+	reclaim  func(ctx context.Context, ownerKey []byte) error // may be nil
 	buckets  map[string]*bucket
 	disk     outcome
 	measured time.Time // when cacheBytes was updated
@@ -49,12 +49,17 @@ type bucket struct {
 
 	size outcome
 	// bound, plus all that the node has written, is at least the size of the keys and values.
-	bound      int64
-	isMeasured bool
+	bound        int64
+	isMeasured   bool
+	futilePasses int // consecutive passes for the size that have evicted nothing
 
 	diskBytes int64
-	// diskPerKey is the disk space per evictable key after the last compaction, or 0 before it.
-	diskPerKey float64
+	// compression is the ratio of diskBytes to census.footprint after the last compaction.
+	compression float64
+
+	// requested has the last floor that this node has asked for in each partition. A key that
+	// remains below it was spared by the leader.
+	requested [ring.Partitions]cas.At
 }
 
 // outcome is the result of the last pass for one limit.
@@ -71,41 +76,49 @@ func (o *outcome) postpone(began time.Time) {
 	o.retryAt = time.Now().Add(pause)
 }
 
-// New returns the evictor of a node. From now on, the node delays the writes of cache buckets while
-// eviction is behind.
-func New(node *replication.Node, log *slog.Logger) *Evictor {
-	e := &Evictor{node: node, storage: node.Storage(), log: log, buckets: map[string]*bucket{}}
+// New returns the evictor of a node. memoryBytes is the node's budget for requests, or 0.
+func New(store Store, memoryBytes int64) *Evictor {
+	e := &Evictor{Recency: newRecency(store.Caches, memoryBytes), store: store,
+		buckets: map[string]*bucket{}}
 	e.problem.Store(new(""))
-	node.DelayCacheWrites(e.isBehind)
 	return e
 }
 
-func (e *Evictor) isBehind() bool {
-	return e.isOversize.Load() || e.canFree.Load() && isDiskCritical(e.storage.Disk())
+// IsBehind reports whether the writes of cache buckets must wait for eviction.
+func (e *Evictor) IsBehind() bool {
+	return e.isOversize.Load() || e.canFree.Load() && isDiskCritical(e.store.Disk())
 }
 
-// Status reports the state of eviction. A nil Evictor has evicted nothing.
-func (e *Evictor) Status() status.Eviction {
-	if e == nil {
-		return status.Eviction{}
-	}
-	return status.Eviction{Keys: e.evicted.Load(), DiskBytes: e.cacheBytes.Load(),
+// Status is the state of eviction; see replication.EvictionStatus.
+type Status struct {
+	Keys      uint64
+	DiskBytes int64
+	Problem   string
+}
+
+// Status reports the state of eviction.
+func (e *Evictor) Status() Status {
+	return Status{Keys: e.evicted.Load(), DiskBytes: e.cacheBytes.Load(),
 		Problem: *e.problem.Load()}
 }
 
-// Describe implements frontend.Options.Evictor.
-func (e *Evictor) Describe(prefix []byte) frontend.Cache {
-	settings, isCache := e.node.Caches().Of(prefix)
-	return frontend.Cache{IsOn: isCache, Cache: settings, Evicted: e.evicted.Load()}
+// Run evicts keys until ctx is canceled. After a pass, it calls reclaim with the key of each owner
+// record of a collection.
+func (e *Evictor) Run(ctx context.Context, log *slog.Logger,
+	reclaim func(ctx context.Context, ownerKey []byte) error) {
+	e.log, e.reclaim = log, reclaim
+	var ticking sync.WaitGroup
+	ticking.Go(func() { e.repeat(ctx, e.tick) }) // also during a pass
+	e.repeat(ctx, func() { e.check(ctx) })
+	ticking.Wait()
+	e.canFree.Store(false)
 }
 
-// Run evicts keys from store, which must be that of the node, until ctx is canceled.
-func (e *Evictor) Run(ctx context.Context, store frontend.Store) {
-	e.store = store
+func (e *Evictor) repeat(ctx context.Context, step func()) {
 	for {
-		e.check(ctx)
+		step()
 		pause := checkInterval
-		if len(e.buckets) == 0 {
+		if len(e.store.Caches()) == 0 {
 			pause = idleInterval
 		}
 		select {
@@ -118,15 +131,15 @@ func (e *Evictor) Run(ctx context.Context, store frontend.Store) {
 
 // check runs the passes that are due.
 func (e *Evictor) check(ctx context.Context) {
-	caches, problem := e.node.Caches(), ""
-	e.canFree.Store(len(caches) > 0 && e.disk.problem == "")
+	caches, problem := e.store.Caches(), ""
+	e.canFree.Store(len(caches) > 0 && e.disk.problem != tooFewKeys)
 	maps.DeleteFunc(e.buckets, func(name string, _ *bucket) bool {
 		_, isCache := caches[name]
 		return !isCache
 	})
 	for _, name := range slices.Sorted(maps.Keys(caches)) {
 		if e.buckets[name] == nil {
-			e.buckets[name] = &bucket{name: name, prefix: []byte(name + "/")}
+			e.buckets[name] = &bucket{name: name, prefix: []byte(name + "/"), compression: 1}
 		}
 		e.keepSize(ctx, e.buckets[name], caches[name].Bytes)
 		problem = cmp.Or(problem, e.buckets[name].size.problem)

@@ -45,16 +45,3 @@ func TestPassForTheDiskEndsItsCause(t *testing.T) {
 		t.Errorf("%v is evicted although a compaction suffices", share)
 	}
 }
-
-func TestCutoff(t *testing.T) {
-	h := histogram{{5, 10}, {6, 40}, {9, 50}}
-	for _, c := range []struct {
-		share    float64
-		minute   uint32
-		fraction float64
-	}{{1e-9, 5, 0.1}, {0.1, 5, 1}, {0.2, 6, 0.25}, {0.75, 9, 0.5}, {1, 9, 1}} {
-		if minute, fraction := h.cutoff(c.share); minute != c.minute || fraction != c.fraction {
-			t.Errorf("%+v: got %d, %v", c, minute, fraction)
-		}
-	}
-}

@@ -1,10 +1,6 @@
 package eviction
 
-import (
-	"math"
-
-	"kvd/lsm"
-)
+import "kvd/lsm"
 
 // A pass costs about as much as reading or rewriting the whole bucket, so it must free a fixed
 // fraction of it. The smaller the fraction, the fuller the cache, and the more work each write
@@ -16,7 +12,7 @@ const (
 	sizeSlack = 0.1
 	// The same thresholds for the disk are fractions of the space that the caches have or could
 	// get. They leave room for the compaction, and for the writes that arrive during the pass.
-	diskHigh, diskLow = 0.8, 0.55
+	diskHigh, diskLow = 0.85, 0.66
 )
 
 // shareForSize returns the share of its evictable keys that a bucket must lose. pinned is the part
@@ -56,29 +52,3 @@ func shareForDisk(d lsm.DiskMetrics, cacheBytes, liveBytes int64) float64 {
 // isPassFutile reports whether a pass has hardly changed the disk space of the caches, and the
 // bytes that were written meanwhile do not explain that.
 func isPassFutile(before, after, written int64) bool { return before-after+written < before/100 }
-
-// minuteCount is the number of keys that expire in one minute.
-type minuteCount struct {
-	minute uint32
-	keys   int
-}
-
-// histogram counts the keys of a bucket in the expiry index, by ascending minute.
-type histogram []minuteCount
-
-func (h histogram) keys() (sum int) {
-	for _, m := range h {
-		sum += m.keys
-	}
-	return sum
-}
-
-// cutoff selects a positive share of the keys, and at least one: all keys before minute, and the
-// given fraction of those in it. h must not be empty.
-func (h histogram) cutoff(share float64) (minute uint32, fraction float64) {
-	left := int(math.Ceil(share * float64(h.keys())))
-	for ; len(h) > 1 && left > h[0].keys; h = h[1:] {
-		left -= h[0].keys
-	}
-	return h[0].minute, float64(left) / float64(h[0].keys)
-}

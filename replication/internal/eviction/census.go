@@ -1,0 +1,148 @@
+package eviction
+
+import (
+	"cmp"
+	"context"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/ring"
+)
+
+// maxSamples gives each partition about 32 samples, in 2 MiB.
+const maxSamples = 32 << 10
+
+// census is the result of a scan of one bucket.
+type census struct {
+	bytes     int64 // of the keys and values
+	pinned    int64 // the part of bytes that has no TTL
+	footprint int64 // estimate of the uncompressed size of all records, with tombstones
+	hasParts  bool  // the bucket has pages of collections
+
+	floors     [ring.Partitions]cas.At // before the scan
+	candidates int                     // evictable keys and tombstones
+	samples    []sample                // a uniform sample of them
+}
+
+// sample describes a record that may be evicted.
+type sample struct {
+	at            cas.At
+	bytes         int64
+	written, read time.Duration // see Recency
+	rank          float32       // fraction of the partition's samples up to this position
+	part          ring.Partition
+	hasExpired    bool
+	isTombstone   bool
+}
+
+// recordOverhead is roughly what a stored record needs besides its key and value.
+const recordOverhead = 48
+
+// takeCensus scans a bucket.
+func (e *Evictor) takeCensus(ctx context.Context, b *bucket) (*census, error) {
+	c, began := new(census), time.Now()
+	for part := range c.floors {
+		c.floors[part] = e.store.Floor(b.name, ring.Partition(part))
+	}
+	err := e.store.Records(ctx, b.prefix, 0, ring.Partitions-1, func(r Record) error {
+		if r.At <= c.floors[r.Partition] {
+			return nil
+		}
+		c.count(&r)
+		if !r.IsTombstone && !r.isEvictable() {
+			return nil
+		}
+		if s := c.nextSample(); s != nil {
+			*s = sample{part: r.Partition, at: r.At, bytes: r.Bytes, read: e.lastRead(r.Key),
+				hasExpired: r.hasExpired(began), isTombstone: r.IsTombstone}
+		}
+		return nil
+	})
+	now := e.now()
+	for i := range c.samples {
+		s := &c.samples[i]
+		s.written = e.writtenBy(s.part, s.at, now)
+		if s.read == 0 && s.at <= b.requested[s.part] { // the leader knows of a read
+			s.read = now
+		}
+	}
+	return c, err
+}
+
+func (c *census) count(r *Record) {
+	c.footprint += r.Bytes + recordOverhead
+	// An idempotency record cannot be evicted, and must not displace keys.
+	if r.IsTombstone || ring.IsIdempotencyRecord(r.Key) {
+		return
+	}
+	c.bytes += r.Bytes
+	if ring.IsCompanion(r.Key) {
+		c.hasParts = true
+	} else if r.Expires == 0 {
+		c.pinned += r.Bytes
+	}
+}
+
+// nextSample counts a candidate, and returns its place in the reservoir, or nil if it gets none.
+func (c *census) nextSample() *sample {
+	c.candidates++
+	if len(c.samples) < maxSamples {
+		c.samples = append(c.samples, sample{})
+		return &c.samples[len(c.samples)-1]
+	}
+	if i := rand.IntN(c.candidates); i < maxSamples {
+		return &c.samples[i]
+	}
+	return nil
+}
+
+// selection describes the keys to evict: those that have expired, and those up to a position of
+// their partition that have not been read after a time.
+type selection struct {
+	upTo       [ring.Partitions]cas.At
+	hasExpired [ring.Partitions]bool
+	cutoff     time.Duration
+}
+
+func (s *sample) lastUse() time.Duration {
+	if s.hasExpired {
+		return -1
+	}
+	return max(s.written, s.read)
+}
+
+// choose selects the least recently used share of the bytes of the samples, which it reorders.
+func choose(samples []sample, share float64) *selection {
+	var counts, seen [ring.Partitions]float32
+	var wanted float64
+	for _, s := range samples {
+		counts[s.part]++
+		wanted += share * float64(s.bytes)
+	}
+	// Among keys of the same age, as after a restart, each partition loses its oldest.
+	slices.SortFunc(samples, func(a, b sample) int { return cmp.Compare(a.at, b.at) })
+	for i := range samples {
+		s := &samples[i]
+		seen[s.part]++
+		s.rank = seen[s.part] / counts[s.part]
+	}
+	slices.SortFunc(samples, func(a, b sample) int {
+		return cmp.Or(cmp.Compare(a.lastUse(), b.lastUse()), cmp.Compare(a.rank, b.rank))
+	})
+	chosen := new(selection)
+	for _, s := range samples {
+		if wanted <= 0 {
+			break
+		}
+		wanted -= float64(s.bytes)
+		if s.hasExpired {
+			chosen.hasExpired[s.part] = true
+			continue
+		}
+		chosen.upTo[s.part] = max(chosen.upTo[s.part], s.at)
+		chosen.cutoff = s.lastUse()
+	}
+	return chosen
+}

@@ -1,0 +1,191 @@
+package eviction
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+const (
+	// Concurrent requests share syncs and messages, but those of clients wait behind them.
+	partitionWorkers, partWorkers = 32, 4
+	// maxFailures is the number of failed requests after which a pass is abandoned. Fewer may
+	// concern only a few partitions.
+	maxFailures = 4 * partitionWorkers
+	// A transaction reads the values that it deletes, while other writes wait.
+	batchKeys, batchBytes = 256, 256 << 10
+)
+
+var errNoCache = errors.New("the bucket is no longer a cache")
+
+// pass removes the selected keys of one bucket.
+type pass struct {
+	*selection
+	evictor *Evictor
+	bucket  *bucket
+	census  *census
+	freed   atomic.Int64
+}
+
+// evict evicts a share of a bucket, and the parts of the collections among its keys. It returns
+// the bytes of the keys and values that it has removed, not counting those parts.
+func (e *Evictor) evict(ctx context.Context, b *bucket, c *census,
+	share float64) (freed int64, err error) {
+	p := pass{selection: choose(c.samples, share), evictor: e, bucket: b, census: c}
+	err = forEach(ctx, e.store.Partitions(), partitionWorkers, p.evictPartition)
+	if c.hasParts && e.reclaim != nil {
+		err = cmp.Or(err, e.reclaimParts(ctx, b))
+	}
+	return p.freed.Load(), err
+}
+
+// isCache is checked before each request, because a pass can take minutes.
+func (p *pass) isCache() bool {
+	_, isCache := p.evictor.store.Caches()[p.bucket.name]
+	return isCache
+}
+
+func (p *pass) evictPartition(ctx context.Context, part ring.Partition) error {
+	err := p.raiseFloor(ctx, part)
+	if errors.Is(err, errors.ErrUnsupported) {
+		return p.deleteKeys(ctx, part, p.isUnused)
+	}
+	if err == nil && p.hasExpired[part] {
+		return p.deleteKeys(ctx, part, func(*Record) bool { return false })
+	}
+	return err
+}
+
+func (p *pass) raiseFloor(ctx context.Context, part ring.Partition) error {
+	e, b := p.evictor, p.bucket
+	// The replicas of a partition reach their limits together. Each begins with its own
+	// partitions, and then finds that the floors of most others have risen.
+	if p.upTo[part] == 0 || e.store.Floor(b.name, part) != p.census.floors[part] {
+		return nil
+	}
+	if !p.isCache() {
+		return errNoCache
+	}
+	keys, bytes, err := e.store.RaiseFloor(ctx, b.name, part, p.upTo[part], e.now()-p.cutoff)
+	if err != nil {
+		return err
+	}
+	b.requested[part] = p.upTo[part]
+	e.evicted.Add(uint64(keys))
+	p.freed.Add(bytes)
+	return nil
+}
+
+func (p *pass) isUnused(r *Record) bool {
+	return r.isEvictable() && r.At <= p.upTo[r.Partition] && p.evictor.lastRead(r.Key) <= p.cutoff
+}
+
+// deleteKeys deletes the chosen keys of a partition. It also deletes the expired ones, which take
+// space until the node purges them.
+func (p *pass) deleteKeys(ctx context.Context, part ring.Partition,
+	isChosen func(*Record) bool) error {
+	var batch []Record
+	var size int64
+	store, now := p.evictor.store, time.Now()
+	floor := store.Floor(p.bucket.name, part)
+	err := store.Records(ctx, p.bucket.prefix, part, part, func(r Record) error {
+		if r.At > floor && (r.hasExpired(now) || isChosen(&r)) {
+			batch, size = append(batch, r), size+r.Bytes
+		}
+		if len(batch) < batchKeys && size < batchBytes {
+			return nil
+		}
+		err := p.deleteUnchanged(ctx, batch)
+		batch, size = batch[:0], 0
+		return err
+	})
+	return cmp.Or(err, p.deleteUnchanged(ctx, batch))
+}
+
+// maxConflicts is the number of changed keys after which a batch is left to the next pass. Another
+// member is then probably evicting it.
+const maxConflicts = 4
+
+// deleteUnchanged deletes the keys that have not been written since their records were read.
+func (p *pass) deleteUnchanged(ctx context.Context, batch []Record) error {
+	for conflicts := 0; len(batch) > 0 && conflicts < maxConflicts; conflicts++ {
+		if !p.isCache() {
+			return errNoCache
+		}
+		txn, liveKeys, bytes := deletionOf(batch, time.Now())
+		err := p.evictor.store.Transact(ctx, txn)
+		if err == nil {
+			p.evictor.evicted.Add(liveKeys)
+			p.freed.Add(bytes)
+		}
+		failed, isConflict := errors.AsType[*wire.CheckError](err)
+		if !isConflict || failed.Index >= len(batch) {
+			return err
+		}
+		batch = slices.Delete(batch, failed.Index, failed.Index+1)
+	}
+	return nil
+}
+
+func deletionOf(batch []Record, now time.Time) (txn *wire.Txn, liveKeys uint64, bytes int64) {
+	txn = new(wire.Txn)
+	for _, r := range batch {
+		check := wire.Check{Key: r.Key, If: wire.IfAbsent}
+		if !r.hasExpired(now) {
+			check.If, check.At = wire.IfVersion, uint64(r.Version)
+			liveKeys++
+		}
+		txn.Checks = append(txn.Checks, check)
+		txn.Writes = append(txn.Writes, wire.TxnWrite{Key: r.Key, Delete: true})
+		bytes += r.Bytes
+	}
+	return txn, liveKeys, bytes
+}
+
+// reclaimParts deletes the parts of the collections of a bucket that have lost their root, whether
+// by eviction or otherwise.
+func (e *Evictor) reclaimParts(ctx context.Context, b *bucket) error {
+	prefix := append(slices.Clip(b.prefix), 0) // the first byte of the mark of a companion key
+	var owners [][]byte
+	err := e.store.Records(ctx, prefix, 0, ring.Partitions-1, func(r Record) error {
+		_, suffix, isPart := ring.ParseHashPart(r.Key)
+		if isPart && len(suffix) == 0 && !r.IsTombstone {
+			owners = append(owners, r.Key)
+		}
+		return nil
+	})
+	return cmp.Or(err, forEach(ctx, owners, partWorkers, e.reclaim))
+}
+
+// forEach calls do for the items concurrently, and returns the first error. A condition that is not
+// met is no error.
+func forEach[T any](ctx context.Context, items []T, workers int,
+	do func(context.Context, T) error) error {
+	var next, failures atomic.Int64
+	var first error
+	work := func() {
+		for failures.Load() < maxFailures {
+			i := int(next.Add(1)) - 1
+			if i >= len(items) {
+				return
+			}
+			err := do(ctx, items[i])
+			if err != nil && !errors.Is(err, wire.ErrCondition) && failures.Add(1) == 1 {
+				first = err
+			}
+		}
+	}
+	var running sync.WaitGroup
+	for range min(len(items), workers) {
+		running.Go(work)
+	}
+	running.Wait()
+	return first
+}

@@ -1,0 +1,131 @@
+package replication
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/eviction"
+	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// Evict keeps the cache buckets within their sizes and within the disk, until ctx is done. Package
+// server calls it for its node. For reclaim, which may be nil, see server.Hooks.ReclaimPages.
+func (n *Node) Evict(ctx context.Context, log *slog.Logger,
+	reclaim func(ctx context.Context, ownerKey []byte) error) {
+	n.evictor.Run(ctx, log, reclaim)
+}
+
+// EvictionStatus describes the cache buckets of a node.
+type EvictionStatus struct {
+	Keys      uint64 // evicted by this node since it started
+	DiskBytes int64  // disk space of all caches
+	Problem   string // why eviction cannot keep a limit; empty if it can
+}
+
+// EvictionStatus reports the work of [Node.Evict].
+func (n *Node) EvictionStatus() EvictionStatus { return EvictionStatus(n.evictor.Status()) }
+
+// evictionStore implements eviction.Store.
+type evictionStore struct{ Storage }
+
+func (s evictionStore) Caches() ring.CacheBuckets { return s.node.caches() }
+
+// maxSweepWait ends the wait for a sweep that fails, perhaps because it needs the compaction.
+const maxSweepWait = time.Minute
+
+func (s evictionStore) Reclaim(ctx context.Context, prefix []byte) error {
+	if c := s.node.member; c != nil {
+		limited, cancel := context.WithTimeout(ctx, maxSweepWait)
+		defer cancel()
+		err := c.awaitSweeps(limited)
+		// Each partition has keys of all buckets.
+		return errors.Join(err, s.node.db.Compact(ctx, nil, nil))
+	}
+	if err := s.Compact(ctx, prefix); err != nil {
+		return err
+	}
+	index := []byte{replica.ExpiryPrefix}
+	return s.node.db.Compact(ctx, index, replica.PrefixEnd(index))
+}
+
+func (s evictionStore) Partitions() []ring.Partition {
+	c := s.node.member
+	if c == nil {
+		return []ring.Partition{0}
+	}
+	var own, others []ring.Partition
+	place := c.placement()
+	for part := range ring.Partition(ring.Partitions) {
+		if place.Owners(part)[0] == c.options.Self {
+			own = append(own, part)
+		} else {
+			others = append(others, part)
+		}
+	}
+	return append(own, others...)
+}
+
+func (s evictionStore) Records(ctx context.Context, prefix []byte, first, last ring.Partition,
+	visit func(eviction.Record) error) error {
+	headBytes, end := len(s.objectKey(0, nil)), replica.PrefixEnd(s.objectKey(last, prefix))
+	var page []eviction.Record
+	collect := func(k, object []byte) bool {
+		key := bytes.Clone(k[headBytes:])
+		r, err := s.record(key, object)
+		if err != nil || r.At == 0 { // a corrupt value must not block the eviction of the others
+			return true
+		}
+		record := eviction.Record{Key: key, Bytes: int64(len(key) + len(r.Value)), At: r.At,
+			Version: r.Version, Expires: int64(r.Expires), IsTombstone: r.Deleted}
+		if s.node.member != nil {
+			record.Partition = ring.PartitionOf(key)
+		}
+		page = append(page, record)
+		return true
+	}
+	var err error
+	for from := s.objectKey(first, prefix); from != nil && err == nil; page = page[:0] {
+		from, err = s.readPage(ctx, from, end, headBytes, prefix, collect)
+		for i := 0; i < len(page) && err == nil; i++ {
+			err = visit(page[i])
+		}
+	}
+	return err
+}
+
+func (s evictionStore) Transact(ctx context.Context, txn *wire.Txn) error {
+	ctx, cancel := context.WithTimeout(ctx, wire.DefaultTimeout)
+	defer cancel()
+	if c := s.node.member; c != nil {
+		response, _ := c.Call(ctx, wire.NewTransact(txn).AppendTo(nil), nil) // it has the error
+		_, err := wire.DecodeAnswer(response)
+		return err
+	}
+	_, err := s.node.store.Transact(ctx, txn)
+	return err
+}
+
+func (s evictionStore) Floor(bucket string, part ring.Partition) cas.At {
+	if c := s.node.member; c != nil {
+		return c.floorOf(bucket, part)
+	}
+	return 0
+}
+
+func (s evictionStore) RaiseFloor(ctx context.Context, bucket string, part ring.Partition,
+	upTo cas.At, idle time.Duration) (keys, bytes int64, err error) {
+	if s.node.member == nil {
+		return 0, 0, errors.ErrUnsupported
+	}
+	keys, bytes, err = s.node.member.evictUpTo(ctx, bucket, part, upTo, idle)
+	if errors.Is(err, wire.ErrBadRequest) { // the cluster is held below ring.LRUCaches
+		err = errors.ErrUnsupported
+	}
+	return keys, bytes, err
+}
