@@ -55,7 +55,8 @@ func (w *world) surveyAndSweep(i int8) {
 		isRecent := func([]byte, time.Duration) bool { return !w.exact && w.rng.IntN(4) == 0 }
 		for k, r := range n.live.recs[:keys] {
 			if r.At != 0 && !(w.r.survivorsIgnored && r.Expires == 0) {
-				s.Add(floor.Record{Key: keyNames[k], At: uint64(r.At), IsDeleted: r.Deleted, HasExpiry: r.Expires != 0}, isRecent)
+				s.Add(floor.Record{Key: keyNames[k], At: uint64(r.At), IsDeleted: r.Deleted,
+					HasExpiry: r.Expires != 0}, isRecent)
 			}
 		}
 		n.lead.Surveyed(s, w.clock(i))
@@ -157,7 +158,7 @@ var floorRules = []struct {
 		w.gone(1)
 		w.warmUp()
 	}},
-	{rules{name: "keys that the leader's store has missed survive", lead: ruleSwitches{floorOnlySurveyed: true}}, func(w *world) {
+	{rules{name: "keys that the store lacks survive", lead: ruleSwitches{floorOnlySurveyed: true}}, func(w *world) {
 		w.warmUp()
 		w.play(0, putOf(1, 10), network{0b111, 0b001, keyNames[1]})
 		w.pool = nil
