@@ -31,8 +31,8 @@ func (c *Cluster) remove(ctx context.Context, part ring.Partition,
 	if err == nil {
 		return floor.DecodeCount(body)
 	}
-	if t := c.core.Env.PublishedTopology(); t == nil || t.Level < ring.LRUCaches {
-		err = fmt.Errorf("%w: %w", floor.ErrUnsupported, err)
+	if !c.core.Env.HasLevel(ring.LRUCaches) && !errors.Is(err, wire.ErrInDoubt) {
+		err = fmt.Errorf("%w below feature level %d", floor.ErrUnsupported, ring.LRUCaches)
 	}
 	return floor.Count{}, err
 }
