@@ -64,7 +64,8 @@ func appendCommitEntry(dst []byte, key string, r *Record) []byte {
 	if r.Deleted {
 		return append(dst, 1)
 	}
-	return fields.AppendField(fields.AppendExpiry(append(dst, 0), r.Expires, r.HidesExpiry), r.Value)
+	dst = fields.AppendExpiry(append(dst, 0), r.Expires, r.HidesExpiry)
+	return fields.AppendField(dst, r.Value)
 }
 
 // DecodeCommit returns the writes in the value of a commit record. They alias value. The empty
