@@ -12,6 +12,8 @@ import (
 	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/cmd/kvprove/testform"
+	"kvd/lsm"
+	"kvd/replication"
 	"kvd/replication/client"
 )
 
@@ -165,11 +167,26 @@ func TestRefusedBatchNamesASizeThatWorks(t *testing.T) {
 	})
 }
 
-// BenchmarkSortedSetAdd measures one round trip of a ZADD that gives a member a random score.
+// serveFromDisk starts a server with the storage of a real node. That of serve has tiny memtables,
+// and no cost for the WAL.
+func serveFromDisk(b *testing.B) *Server {
+	db, err := lsm.Open(b.TempDir(), lsm.Options{})
+	if err != nil {
+		b.Fatal(err)
+	}
+	b.Cleanup(func() { _ = db.Close() })
+	if err := replication.FoundAlone(db); err != nil {
+		b.Fatal(err)
+	}
+	return serveNode(b, replication.NewNode(db, replication.NodeOptions{}), Options{})
+}
+
+// BenchmarkSortedSetAdd measures one round trip of a ZADD that gives a member a random score. That
+// costs more than a new member, because it changes two paths of the tree.
 func BenchmarkSortedSetAdd(b *testing.B) {
 	for _, n := range []int{200, 20_000, 200_000} {
 		b.Run(fmt.Sprint("members=", n), func(b *testing.B) {
-			c := dial(b, serve(b, Options{}))
+			c := dial(b, serveFromDisk(b))
 			for at := 0; at < n; at += 20_000 {
 				c.addRanked("z", at, min(at+20_000, n), 36)
 			}

@@ -24,6 +24,7 @@ import (
 	"kvd/cmd/kvd/redis/resp"
 	"kvd/cmd/kvprove/testform"
 	"kvd/netquic"
+	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/wire"
 )
@@ -42,7 +43,11 @@ func eachWay(t *testing.T, test func(t *testing.T, d *Server)) {
 // serve starts a front end on a standalone node.
 func serve(t testing.TB, o Options) *Server {
 	t.Helper()
-	node := storetest.Node(t)
+	return serveNode(t, storetest.Node(t), o)
+}
+
+func serveNode(t testing.TB, node *replication.Node, o Options) *Server {
+	t.Helper()
 	o.Store, o.Logger = frontend.Alone(node), slog.New(slog.DiscardHandler)
 	if o.Bucket != asCluster {
 		o.Node = node
