@@ -85,6 +85,21 @@ function laravelTags($where, $nodes) {
     check("Laravel, cache tags, $where", $seen, [['7', 60, 'Anne', 1], [null, 0, 'Anne', 1], [null, 0, null, 0]]);
 }
 
+// Since version 10, a tag is a sorted set. This one is larger than a value of a cluster.
+function laravelLargeTag($where, $nodes) {
+    [$a, $b] = array_map(fn ($node) => new Illuminate\Cache\Repository(
+        new Illuminate\Cache\RedisStore(laravelRedis($node, 0), 'laravel')), $nodes);
+    $redis = laravelRedis($nodes[2], 0);
+    foreach (range(1, 2500) as $i) {
+        $a->tags('products')->put(str_pad("product$i", 450, '-'), $i, 600);
+    }
+    $tag = $a->getPrefix() . 'tag:products:entries';
+    $seen = [$redis->zcard($tag), $redis->ttl($tag)];
+    $b->tags('products')->flush();
+    $seen[] = count($redis->keys('*product*'));
+    check("Laravel 10 or later, large tag, $where", $seen, [2500, -1, 0]);
+}
+
 function laravelFunnel($where, $nodes) {
     $database = databaseForScripts($nodes); // its script uses one key for each slot
     $enter = function ($depth) use (&$enter, $nodes, $database) {
@@ -95,6 +110,10 @@ function laravelFunnel($where, $nodes) {
 }
 
 function symfonyTags($where, $nodes) {
+    if (getenv('AS_CACHE') && !str_starts_with(getenv('AS_CACHE'), 'never')) {
+        echo "skip Symfony Cache, tags, $where: the adapter refuses every allkeys policy\n";
+        return;
+    }
     $database = databaseForScripts($nodes); // one script deletes all the items of a tag
     $connect = fn ($node) => RedisAdapter::createConnection("redis://$node/$database");
     [$a, $b] = array_map(fn ($node) => new RedisTagAwareAdapter($connect($node), 'tagged'), $nodes);
@@ -137,7 +156,7 @@ function symfonySemaphore($where, $nodes) {
 
 foreach (['one node' => array_fill(0, 3, getenv('ONE')), 'three nodes' => $nodes] as $where => $addresses) {
     RedisAdapter::createConnection("redis://$addresses[0]")->flushAll();
-    foreach (['laravelTags', 'laravelFunnel', 'symfonyTags', 'symfonyLock', 'symfonySemaphore'] as $run) {
+    foreach (['laravelTags', 'laravelLargeTag', 'laravelFunnel', 'symfonyTags', 'symfonyLock', 'symfonySemaphore'] as $run) {
         try {
             $run($where, $addresses);
         } catch (Exception $e) {

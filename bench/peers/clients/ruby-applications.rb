@@ -27,6 +27,8 @@ a.write_multi(values)
 check("Rails, many keys", b.read_multi(*values.keys), values)
 check("Rails, fetch", [a.fetch("f", expires_in: 1.minute) { 1 }, b.fetch("f") { 2 }], [1, 1])
 check("Rails, increment", stores.map { |store| store.increment("n", 2, expires_in: 60) }, [2, 4, 6])
+windows = stores.map { |store| store.increment("window", 1, expires_in: 1).tap { sleep 1.2 } }
+check("Rails, a counter expires", windows, [1, 1, 1])
 check("Rails, unless_exist", b.write("f", 3, unless_exist: true), false)
 c.delete_matched("k*")
 check("Rails, delete_matched", [a.read_multi(*values.keys), a.read("f")], [{}, 1])
