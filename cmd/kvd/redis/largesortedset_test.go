@@ -96,6 +96,20 @@ func TestTransactionDecodesACollectionOnce(t *testing.T) {
 	})
 }
 
+// TOUCH makes the transaction save the list. All its versions together exceed the size limit.
+func TestRepeatedSavesDoNotMakeATransactionTooLarge(t *testing.T) {
+	testform.Slow(t)
+	c := dial(t, serve(t, Options{}))
+	c.send("RPUSH", "l", strings.Repeat("e", 1_000_000))
+	var lines []string
+	for range 70 {
+		lines = append(lines, "RPUSH l e", "TOUCH l")
+	}
+	if got := c.multi(lines...); !strings.HasSuffix(got, ":71 :1]") {
+		t.Errorf("EXEC: %.100s", got)
+	}
+}
+
 func TestOtherCommandsSeeBufferedChanges(t *testing.T) {
 	eachServer(t, func(t *testing.T, c *terminal, _ frontend.Options) {
 		c.do("SELECT 16")

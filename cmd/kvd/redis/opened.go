@@ -26,6 +26,7 @@ type opened struct {
 	decoded
 	container
 	isWritable bool // the memory for writing it has been reserved
+	isKept     bool // beyond the command that has read it
 }
 
 // openedSet keeps lists and sorted sets decoded from one command of a MULTI or a script to the
@@ -72,7 +73,7 @@ func openDecoded[T decoded](c *call, arg []byte, kind byte,
 		if c.opened.byKey == nil {
 			c.opened.byKey = map[string]*opened{}
 		}
-		c.opened.byKey[string(arg)] = &opened{d, s, c.Writes}
+		c.opened.byKey[string(arg)] = &opened{decoded: d, container: s, isWritable: c.Writes}
 		c.opened.largest = max(c.opened.largest, len(s.value))
 	}
 	return d, err
@@ -111,6 +112,8 @@ func (s *openedSet) settle(r *request, t frontend.Txn) (err error) {
 			if o.expires = h.Expires; h.Version == 0 {
 				delete(s.byKey, string(key))
 			}
+		default:
+			o.isKept = true
 		}
 	}
 	return err
@@ -123,6 +126,11 @@ func (s *openedSet) save(key string) error {
 		return nil
 	}
 	delete(s.byKey, key)
+	if o.isKept && o.isWritable {
+		// A standalone node drops the earlier writes of a key only in a step that reads. They would
+		// otherwise all count toward the size of the transaction.
+		o.c.Txn.Has(o.key)
+	}
 	return o.Save(frontend.Expiry{At: o.expires})
 }
 
