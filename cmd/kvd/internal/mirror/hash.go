@@ -130,7 +130,7 @@ func readHash(ctx context.Context, from side, key []byte) ([]hashpages.Field, re
 // writeHash stores a hash through a hashpages.Claim, so that the target never has a part of it. The
 // target's sweeper removes the pages of the previous copy.
 func (c *copier) writeHash(ctx context.Context, t *task, kind hashpages.Kind,
-	fields []hashpages.Field) error {
+	fields []hashpages.Field) (err error) {
 	var pairs []client.Pair
 	// Pairs fails only if its callback does.
 	_ = hashpages.Pairs(kind, t.key, fields, func(key, value []byte) error {
@@ -142,8 +142,16 @@ func (c *copier) writeHash(ctx context.Context, t *task, kind hashpages.Kind,
 	commit := client.Txn{
 		Checks: []client.Check{{Key: t.key, If: client.IfRevision(t.target.revision)}}}
 	if last > 0 { // otherwise the hash has shrunk, and fits into one value
-		claim, err := c.writeParts(ctx, pairs[0].Value, pairs[1:last])
-		if err != nil {
+		var claim *hashpages.Claim
+		if claim, err = hashpages.NewClaim("", pairs[0].Value, time.Now()); err != nil {
+			return err
+		}
+		defer func() {
+			if err != nil {
+				c.abandon(ctx, claim)
+			}
+		}()
+		if err := c.writeParts(ctx, claim, pairs[1:last]); err != nil {
 			return err
 		}
 		if root.Value, err = claim.Root(root.Value); err != nil {
@@ -161,20 +169,25 @@ func (c *copier) writeHash(ctx context.Context, t *task, kind hashpages.Kind,
 	return err
 }
 
+// abandon leaves the parts of a failed copy to the sweeper. A target that keeps refusing the root
+// would otherwise accumulate the parts of every attempt until their claims end, which is also the
+// only consequence of a failure here. The condition excludes a commit whose outcome is unknown.
+func (c *copier) abandon(ctx context.Context, claim *hashpages.Claim) {
+	_, _ = c.target.Transact(ctx, client.Txn{
+		Checks: []client.Check{{Key: claim.OwnerKey, If: client.IfValue(claim.Pending)}},
+		Writes: []client.TxnWrite{{Key: claim.OwnerKey, Value: claim.Settled()}}})
+}
+
 // writeParts writes the owner record of a new claim, and then the pages and blobs.
-func (c *copier) writeParts(ctx context.Context, owner []byte, parts []client.Pair) (
-	*hashpages.Claim, error) {
-	claim, err := hashpages.NewClaim("", owner, time.Now())
+func (c *copier) writeParts(ctx context.Context, claim *hashpages.Claim,
+	parts []client.Pair) error {
+	_, err := c.target.Put(ctx, claim.OwnerKey, claim.Pending, client.WriteOptions{})
 	if err != nil {
-		return nil, err
-	}
-	_, err = c.target.Put(ctx, claim.OwnerKey, claim.Pending, client.WriteOptions{})
-	if err != nil {
-		return nil, fmt.Errorf("store the pages of the hash: %w", err)
+		return fmt.Errorf("store the pages of the hash: %w", err)
 	}
 	for i := range parts {
 		_, suffix, _ := hashpages.ParsePart(parts[i].Key)
 		parts[i].Key = claim.PartKey(suffix)
 	}
-	return claim, c.target.PutAll(ctx, parts, client.WriteOptions{}, nil)
+	return c.target.PutAll(ctx, parts, client.WriteOptions{}, nil)
 }
