@@ -77,7 +77,7 @@ func fixedListError(level uint64, op *wire.Op) error {
 	const where = "a cluster with a fixed member list"
 	switch {
 	case level >= ring.Caches:
-		return levelError(level, errFixed)
+		return levelError(level, op, errFixed)
 	case level == ring.Transactions:
 		return fmt.Errorf("%w: "+where+" does not support them", wire.ErrTxnUnsupported)
 	case op.Ends():
@@ -106,11 +106,11 @@ func (o *levelOp) Wake(e *env.Env) {
 	case !isRaised && r.failed != nil && r.level == need && r.at >= o.began &&
 		(isOver || need >= ring.Transactions && e.IsKnownToLack(need)):
 		e.End(o.id)
-		e.Reject(o.from, levelError(need, r.failed))
+		e.Reject(o.from, levelError(need, &o.op, r.failed))
 		return
 	case isOver && !isRaised && need == ring.Transactions: // the caller may do without them
 		e.End(o.id)
-		e.Reject(o.from, levelError(need, register.ErrNoMajority))
+		e.Reject(o.from, levelError(need, &o.op, register.ErrNoMajority))
 		return
 	case isOver:
 		e.End(o.id)
@@ -128,7 +128,10 @@ func (o *levelOp) Wake(e *env.Env) {
 }
 
 // levelError rejects a write because the feature level could not be raised.
-func levelError(level uint64, cause error) error {
+func levelError(level uint64, op *wire.Op, cause error) error {
+	if op.IsRemoval {
+		return fmt.Errorf("eviction and flushing by floors are not available yet: %w", cause)
+	}
 	switch level {
 	case ring.Transactions:
 		return fmt.Errorf("%w: %v", wire.ErrTxnUnsupported, cause)
