@@ -42,6 +42,10 @@ func (c *Cluster) remove(ctx context.Context, part ring.Partition,
 // that were read within idle. The error matches wire.ErrBadRequest if the feature level is too low.
 func (c *Cluster) evictUpTo(ctx context.Context, bucket string, part ring.Partition,
 	upTo cas.At, idle time.Duration) (keys, bytes int64, err error) {
+	// The request would raise the level. Background work must not make a downgrade impossible.
+	if !c.HasFeatureLevel(ring.LRUCaches) {
+		return 0, 0, floor.ErrUnsupported
+	}
 	f := floor.Floor{Scope: floor.Scope{Prefix: bucket + "/"}, At: uint64(upTo)}
 	evicted, err := c.remove(ctx, part, floor.Removal{Floor: f, Idle: idle})
 	return evicted.Keys, evicted.Bytes, err
@@ -76,7 +80,8 @@ const (
 
 // FlushKeys deletes the keys with a prefix in a linearizable bucket, in a time that does not depend
 // on their number. It keeps companion keys and, unless except is empty, the keys with that prefix.
-// Each partition is flushed atomically, and remembers the prefix forever.
+// Each partition is flushed atomically, and remembers the prefix forever. The call raises the
+// feature level to ring.LRUCaches.
 //
 // After an error, some keys may remain. Unless it matches wire.ErrInDoubt, the call has no further
 // effect, and the caller may delete those keys one by one. That is necessary with a change feed,
