@@ -249,7 +249,8 @@ func (l *List) with(
 		if !rangedel.Before(lower, upTo) {
 			return
 		}
-		w := &Span{Lower: lower, Upper: upTo, Expired: expired, since: sstable.SeqMax, credit: &worth}
+		w := &Span{Lower: lower, Upper: upTo, Expired: expired, since: sstable.SeqMax,
+			credit: &worth}
 		if isLast {
 			w.since, w.empty = seq, true
 		} else {
