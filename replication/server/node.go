@@ -70,6 +70,7 @@ func (s *settings) nodeOptions(n *servedNode) replication.NodeOptions {
 
 		Exposure:         s.Hooks.Exposure,
 		Resources:        s.Hooks.Resources,
+		MaxFeatureLevel:  s.MaxFeatureLevel,
 		AllowDestination: s.Hooks.AllowDestination}
 }
 

@@ -186,7 +186,10 @@ func (o *operation) get(t frontend.Txn, key []byte, r *result) status {
 		r.value = s
 	}
 	if o.has(setsExpiry) {
-		if e := expiryOf(o.exptime); e.TTL != 0 || e.At != h.Expires {
+		cache, _ := frontend.CacheOf(t, key)
+		e := expiryOf(o.exptime)
+		renewsDefault := e.At == 0 && cache.TTL > 0
+		if e.TTL != 0 || e.At != h.Expires || renewsDefault {
 			e.Put(t, key, h.Value)
 			r.cas = uncommitted
 		}

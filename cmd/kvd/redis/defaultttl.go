@@ -1,24 +1,25 @@
 package redis
 
 import (
+	"bytes"
 	"math"
 
 	"kvd/cmd/kvd/internal/frontend"
 )
 
-// cacheTxn is a transaction that knows the cache buckets.
-type cacheTxn interface {
-	HasDefaultTTL(key []byte) bool
-}
-
-// renewDefaultTTL makes a SADD or ZADD that has changed nothing count as a write in a cache. An
-// application that stores an entry again also adds it to its tag again, and the tag must then live
-// as long as the entry. store is the transaction that c uses, without any wrapper.
+// renewDefaultTTL makes some commands that have changed nothing count as writes in a cache. store
+// is the transaction of the batch.
+//
+// An application that stores an entry again also adds it to its tag again, and the tag must then
+// live as long as the entry. PERSIST also removes a default TTL that the cache no longer has.
 func (c *call) renewDefaultTTL(store frontend.Txn) {
-	if c.name != "sadd" && c.name != "zadd" {
+	persists := c.name == "persist" ||
+		c.name == "getex" && len(c.args) > 2 && bytes.EqualFold(c.args[2], []byte("persist"))
+	if !persists && c.name != "sadd" && c.name != "zadd" {
 		return
 	}
-	if t, ok := store.(cacheTxn); !ok || !t.HasDefaultTTL(c.prefix) {
+	cache, isCached := frontend.CacheOf(store, c.prefix)
+	if !isCached || cache.TTL == 0 && !persists {
 		return
 	}
 	const uncommitted = math.MaxUint64

@@ -38,8 +38,8 @@ func (b *writeBatch) applyDefaultTTL(key []byte, old *version.Object,
 	if len(old.Siblings) > 0 {
 		return old
 	}
-	// A write without an expiry is blind. It would leave an outdated entry in the expiry index, by
-	// which eviction counts the keys. After an error, the sweep removes that entry later.
+	// A write without an expiry is blind. It would leave an outdated entry in the expiry index for
+	// as long as the default TTL. After an error, the sweep removes that entry later.
 	stored, _ := b.store.Object(key)
 	return new(stored)
 }
@@ -57,11 +57,8 @@ func (t *Txn) admitToCache(key []byte, expires int64) (at int64, isHidden bool) 
 	return expires, false
 }
 
-// HasDefaultTTL reports whether a put of key without an expiry gets the default TTL of a cache.
-func (t *Txn) HasDefaultTTL(key []byte) bool {
-	c, _ := t.s.Caches().Of(key)
-	return c.TTL > 0
-}
+// Caches returns the cache buckets. The caller must not modify them.
+func (t *Txn) Caches() ring.CacheBuckets { return t.s.Caches() }
 
 // errCacheFull aborts the first attempt of a commit that has to wait for eviction.
 var errCacheFull = errors.New("the write must wait for eviction")

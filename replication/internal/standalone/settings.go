@@ -17,8 +17,8 @@ func (s *Store) Settings() ring.Settings {
 }
 
 // Level is the counterpart of a cluster's feature level. It is ring.LRUCaches once a version that
-// supports that level has configured a cache, and 0 before. It never decreases, because values with
-// a hidden expiry time can outlast their cache.
+// supports that level has configured a default TTL, and 0 before. It never decreases, because
+// values with a hidden expiry time can outlast their cache.
 func (s *Store) Level() uint64 { return s.conversion.level.Load() }
 
 // adoptSettings makes the stored settings and level take effect. The caller holds g.mu.
@@ -66,8 +66,10 @@ func (s *Store) saveSettings(ctx context.Context, settings ring.Settings,
 	}
 	r := g.record()
 	r.settings = settings
-	if len(change.Settings.Caches()) > 0 {
-		r.level = ring.LRUCaches
+	for _, c := range change.Settings.Caches() {
+		if c.TTL > 0 && !s.holdsLevel {
+			r.level = ring.LRUCaches
+		}
 	}
 	return s.saveRecord(ctx, r, change.Caller)
 }

@@ -124,8 +124,8 @@ func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 	f.BoolVar(&s.Secure, "secure", false, "use TLS on every port and serve only users; a "+
 		"standalone node creates a CA, unless --tls has one")
 	f.Var(levelLimit{&s.MaxFeatureLevel}, "max-feature-level", "keep the cluster's feature level "+
-		"from rising above this, so that a downgrade stays possible: 3 for version ac710e0, 0 for "+
-		"b97497d (default: no limit)")
+		"from rising above this, so that a downgrade stays possible: 9 for version 06f193e9, "+
+		"3 for ac710e0, 0 for b97497d (default: no limit)")
 	cli.MarkSettings(f, "weight", "replicas", "secure", "max-feature-level")
 }
 

@@ -33,7 +33,7 @@ type txn struct {
 
 	// declared is the key of a plain command, or nil. It is not in keys, which saves allocations.
 	declared *entry
-	caches   ring.CacheBuckets // see HasDefaultTTL
+	caches   ring.CacheBuckets // see frontend.CacheOf
 
 	isAtomic bool // see frontend.IsAtomic
 	guardsAt int  // the highest entry.readAt of the keys that have been conditions
@@ -163,11 +163,7 @@ func (t *txn) rollBack(level int) {
 // hasCommandWritten reports whether the current command has attempted a write.
 func (t *txn) hasCommandWritten() bool { return len(t.marks[commandStart].undo) > 0 }
 
-// HasDefaultTTL reports whether the store gives a put of key without an expiry a default TTL.
-func (t *txn) HasDefaultTTL(key []byte) bool {
-	c, _ := t.caches.Of(key)
-	return c.TTL > 0
-}
+func (t *txn) Caches() ring.CacheBuckets { return t.caches }
 
 func (t *txn) Fail(err error) { t.stepErr = cmp.Or(t.stepErr, err) }
 

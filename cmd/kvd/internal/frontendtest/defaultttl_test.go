@@ -137,6 +137,22 @@ func TestDefaultTTLCountsFromTheLastWrite(t *testing.T) {
 	})
 }
 
+func TestPersistAndTouchReplaceAHiddenExpiry(t *testing.T) {
+	testform.Slow(t)
+	onCaches(t, 3, ring.Cache{TTL: 6 * time.Second}, func(r *cacheRig) {
+		redis, memcached := r.nodes[0].dial(viaRedis), r.nodes[0].dial(viaMemcached)
+		redis.expect(r.t, "MSET a 1 b 1 c 1 d 1 e 1 idle 1 => OK")
+		time.Sleep(3 * time.Second)
+		memcached.expect(r.t, "touch c 0 => TOUCHED", "gat 0 d e")
+		r.configure(ring.Cache{}.String())
+		redis.expect(r.t, "PERSIST a => 0", "GETEX b PERSIST => 1")
+		time.Sleep(3 * time.Second)
+		redis.expect(r.t, "EXISTS c => 1", "EXISTS d e => 2", "EXISTS idle => 0")
+		time.Sleep(5 * time.Second)
+		redis.expect(r.t, "EXISTS a b => 2", "EXISTS c d e => 0")
+	})
+}
+
 // Older members cannot read a hidden expiry time, so an operator decides when they are written.
 func TestUpgradedCacheShowsTheDefaultTTLUntilItIsConfigured(t *testing.T) {
 	testform.Slow(t)
