@@ -136,6 +136,9 @@ await $DOWN kvd ring --addr $n7
 
 	"9e9e5509/alone_grows": {grownPort},
 	"9e9e5509/trust":       {trustedPort},
+
+	// Clients saw the default TTL, and eviction began with the keys that expire first.
+	"06f193e9/cache": {{`'^86\d\d\d$'`, `'^-1$'`}, {"allkeys-ttl", "allkeys-lru"}, {"volatile-ttl", "volatile-lru"}},
 }
 
 var (
