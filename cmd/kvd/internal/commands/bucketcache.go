@@ -22,9 +22,9 @@ evicted. The keys of other buckets never are.
 A key without a TTL expires when it has not been written for the default TTL, which clients do not
 see. For a bucket that is a cache already, a flag that you omit keeps its value.
 
-The first cache raises a cluster to feature level 9, which all members must support. You cannot
-downgrade the cluster afterwards. While a standalone node has a cache, older versions refuse to
-write to its data directory.`
+Creating or changing a cache raises the feature level to 10, or to 9 while a member does not allow
+that. You cannot downgrade in place afterwards. While a standalone node has a cache, older versions
+refuse to write to its data directory.`
 
 // cacheJSON describes a cache bucket.
 type cacheJSON struct {
