@@ -2,11 +2,14 @@ package replication
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"slices"
 	"time"
 
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // The shell delays the writes to full caches; see core.FullCaches.
@@ -31,13 +34,28 @@ func (c *Cluster) mustAwaitEviction(req []byte) bool {
 
 // awaitEviction delays requests while one of them writes to a full cache. The requests of an
 // InvokeHandler have waited already, as their invocation.
-func (c *Cluster) awaitEviction(ctx context.Context, reqs ...[]byte) {
+func (c *Cluster) awaitEviction(ctx context.Context, reqs ...[]byte) (hasWaited bool) {
 	if !c.isAnyCacheFull() || ctx.Value(invocationKey{}) == &c.invocations {
-		return
+		return false
 	}
 	var writers []ring.NodeID
 	for _, req := range reqs {
 		writers = append(writers, c.core.CacheWriters(req)...)
 	}
-	replica.AwaitEviction(ctx, func() bool { return slices.ContainsFunc(writers, c.isCacheFullAt) })
+	isFull := func() bool { return slices.ContainsFunc(writers, c.isCacheFullAt) }
+	hasWaited = isFull()
+	replica.AwaitEviction(ctx, isFull)
+	return hasWaited
+}
+
+// afterDelay adapts the response to a write that has waited for eviction. A client would count that
+// time as an outage, and give up at the first refusal, which may be due to a change of leader. It
+// repeats a write that was refused for overload.
+func afterDelay(response []byte) []byte {
+	_, err := wire.DecodeAnswer(response)
+	if _, isUnavailable := errors.AsType[*wire.UnavailableError](err); !isUnavailable {
+		return response
+	}
+	return wire.AppendError(nil, fmt.Errorf("%w: the write has waited for eviction, and then "+
+		"found too few replicas", wire.ErrOverloaded), false)
 }

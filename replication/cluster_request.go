@@ -85,13 +85,16 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 
 // ask passes a request to the core and waits for the response, which arrives by the deadline.
 func (c *Cluster) ask(ctx context.Context, req []byte) []byte {
-	c.awaitEviction(ctx, req)
+	hasWaited := c.awaitEviction(ctx, req)
 	answer, lease := make(chan []byte, 1), budget.LeaseOf(ctx)
 	deliver := func(resp []byte) {
 		answer <- c.node.keep(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
 	}
 	c.Start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
 		[]func([]byte){deliver})
+	if hasWaited {
+		return afterDelay(<-answer)
+	}
 	return <-answer
 }
 

@@ -397,3 +397,21 @@ func TestFullCacheDelaysOnlyItsWriters(t *testing.T) {
 		}
 	})
 }
+
+// The delay counted as an outage, so the write was not repeated after its first refusal.
+func TestWriteIsRepeatedAfterItHasWaitedForEviction(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		runCache(t, 2, ring.Cache{TTL: time.Hour}, func(r *cacheRig) {
+			c := r.nodes[0].dial(viaRedis)
+			c.expect(t, "SET k 0 => OK")
+			restart := r.crash(1)
+			r.nodes[0].node.DelayCacheWrites(func() bool { return true })
+			var writing sync.WaitGroup
+			writing.Go(func() { c.expect(t, "SET k 1 => OK") })
+			time.Sleep(4500 * time.Millisecond)
+			restart()
+			writing.Wait()
+		})
+	})
+}
