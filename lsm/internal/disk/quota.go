@@ -17,9 +17,9 @@ type quota struct {
 	probed time.Time
 }
 
-// While the disk is full, a probe checks at this interval whether the quota has grown by this
-// share. It briefly takes that space, so it does not run while new data is accepted.
-const quotaProbeInterval, quotaProbeShare = time.Second, 8
+// While the disk is full, a probe checks at this interval whether the quota has grown. It briefly
+// takes the free space, so it does not run while new data is accepted.
+const quotaProbeInterval = time.Second
 
 // learn is called when the file system has returned EDQUOT.
 func (q *quota) learn() {
@@ -50,16 +50,28 @@ func (q *quota) usage() (used, capacity int64, err error) {
 	return used, capacity, err
 }
 
-// probe forgets the quota if the ballast can grow well beyond it.
+// probe raises the estimate if the ballast can grow beyond it. After a large step, the quota counts
+// as unknown again.
 func (q *quota) probe(b *ballast) {
 	if q.bytes == 0 || time.Since(q.probed) < quotaProbeInterval {
 		return
 	}
 	q.probed = time.Now()
 	used, err := q.usedBytes()
-	size := b.bytes
-	if err == nil && b.grow(size+max(q.bytes-used, 0)+q.bytes/quotaProbeShare) == nil {
+	if err != nil {
+		return
+	}
+	const largeShare, smallShare = 8, 512
+	for share := int64(largeShare); share <= smallShare; share *= 4 {
+		size, larger := b.bytes, max(q.bytes, used)+q.bytes/share
+		if b.grow(size+larger-used) != nil {
+			continue
+		}
 		b.shrink(size)
-		q.bytes = 0
+		q.bytes = larger
+		if share == largeShare {
+			q.bytes = 0
+		}
+		return
 	}
 }

@@ -45,6 +45,8 @@ func TestQuotaIsLearnedAndForgotten(t *testing.T) {
 		want(quotaBytes, false)
 		resize(full)
 		want(quotaBytes, true)
+		v.SetCapacity(quotaBytes + quotaBytes/128)
+		want(quotaBytes+quotaBytes/128, true)
 		v.SetCapacity(2 * quotaBytes)
 		want(50e6, false)
 	})
