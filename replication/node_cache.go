@@ -156,6 +156,8 @@ func (s Storage) Scan(ctx context.Context, prefix []byte, visit func(StoredKey))
 // ScanExpiring calls visit for each key with a prefix in the expiry index, until it returns false.
 // The keys are ordered by the minute in which they expire. The index may also list a key for the
 // minute of a value that has been replaced. visit may block, and may retain the key.
+//
+// Deprecated: eviction no longer follows the expiry index; see [Node.Evict].
 func (s Storage) ScanExpiring(ctx context.Context, prefix []byte,
 	visit func(minute uint32, key []byte) bool) (err error) {
 	const headBytes = replica.ExpiryHeadBytes

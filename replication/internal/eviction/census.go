@@ -19,7 +19,7 @@ type census struct {
 	bytes     int64 // of the keys and values
 	pinned    int64 // the part of bytes that has no TTL
 	footprint int64 // estimate of the uncompressed size of all records, with tombstones
-	hasParts  bool  // the bucket has pages of collections
+	hasPages  bool  // the bucket has pages of collections
 
 	floors     [ring.Partitions]cas.At // before the scan
 	candidates int                     // evictable keys and tombstones
@@ -79,7 +79,7 @@ func (c *census) count(r *Record) {
 	}
 	c.bytes += r.Bytes
 	if ring.IsCompanion(r.Key) {
-		c.hasParts = true
+		c.hasPages = true
 	} else if r.Expires == 0 {
 		c.pinned += r.Bytes
 	}
@@ -106,6 +106,24 @@ type selection struct {
 	cutoff     time.Duration
 }
 
+// idle returns the time within which a read spares a key. If the cutoff precedes the start of this
+// node, that is any read of which the leader knows.
+func (s *selection) idle(now time.Duration) time.Duration {
+	const year = 365 * 24 * time.Hour
+	if s.cutoff == 0 {
+		return year
+	}
+	return now - s.cutoff
+}
+
+// weight is 0 for a tombstone, because only a floor removes it, and there may be none.
+func (s *sample) weight() float64 {
+	if s.isTombstone {
+		return 0
+	}
+	return float64(s.bytes)
+}
+
 func (s *sample) lastUse() time.Duration {
 	if s.hasExpired {
 		return -1
@@ -119,7 +137,7 @@ func choose(samples []sample, share float64) *selection {
 	var wanted float64
 	for _, s := range samples {
 		counts[s.part]++
-		wanted += share * float64(s.bytes)
+		wanted += share * s.weight()
 	}
 	// Among keys of the same age, as after a restart, each partition loses its oldest.
 	slices.SortFunc(samples, func(a, b sample) int { return cmp.Compare(a.at, b.at) })
@@ -133,10 +151,10 @@ func choose(samples []sample, share float64) *selection {
 	})
 	chosen := new(selection)
 	for _, s := range samples {
-		if wanted <= 0 {
+		if wanted <= 0 && !s.isTombstone {
 			break
 		}
-		wanted -= float64(s.bytes)
+		wanted -= s.weight()
 		if s.hasExpired {
 			chosen.hasExpired[s.part] = true
 			continue

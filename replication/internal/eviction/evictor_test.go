@@ -119,6 +119,19 @@ func TestEachPartitionLosesItsOldestKeysAfterARestart(t *testing.T) {
 	}
 }
 
+func TestRestartedMemberRespectsTheReadsOfOtherLeaders(t *testing.T) {
+	if idle := choose([]sample{{at: 1, bytes: 1}}, 1).idle(time.Second); idle < 24*time.Hour {
+		t.Errorf("only reads within %v spare a key", idle)
+	}
+}
+
+func TestTombstonesDoNotTakeThePlaceOfVictims(t *testing.T) {
+	samples := []sample{{at: 1, bytes: 100, isTombstone: true}, {at: 2, bytes: 10}, {at: 3, bytes: 10}}
+	if got := choose(samples, 0.5).upTo[0]; got != 2 {
+		t.Errorf("the floor is %v", got)
+	}
+}
+
 func TestHistoryKeepsAgesWithinItsSize(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const writes = 3000

@@ -31,7 +31,7 @@ func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
 	began := time.Now()
 	c, err := e.takeCensus(ctx, b)
 	b.isMeasured = err == nil
-	// Tombstones do not count toward the size. A floor removes the older ones all the same.
+	// Tombstones do not count toward the size. A floor still removes older ones.
 	c.samples = slices.DeleteFunc(c.samples, func(s sample) bool { return s.isTombstone })
 	var freed int64
 	share := shareForSize(c.bytes, c.pinned, size)
@@ -39,16 +39,19 @@ func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
 		freed, err = e.evict(ctx, b, c, share)
 	}
 	b.bound, b.size = c.bytes-freed-written, outcome{}
+	b.futilePasses++
+	if share == 0 || freed > 0 {
+		b.futilePasses = 0
+	}
 	switch {
 	case freed == 0 && err != nil:
 		b.size.problem = fmt.Sprintf("the cache %s: %v", b.name, err)
 	case c.pinned > size || len(c.samples) == 0 && c.bytes > size:
 		b.size.problem = fmt.Sprintf("the cache %s exceeds its size of %d MB with keys that "+
 			"have no TTL", b.name, size/1e6)
-	}
-	b.futilePasses++
-	if share == 0 || freed > 0 {
-		b.futilePasses = 0
+	case b.futilePasses > maxFutilePasses && c.bytes > size:
+		b.size.problem = fmt.Sprintf("the cache %s remains above its size of %d MB", b.name,
+			size/1e6)
 	}
 	if b.size.problem != "" || b.futilePasses > maxFutilePasses {
 		b.size.postpone(began)

@@ -30,7 +30,7 @@ type Store interface {
 	// Transact executes a transaction on keys of one partition.
 	Transact(ctx context.Context, txn *wire.Txn) error
 
-	// Floor returns the position up to which the local replica knows records to be evicted.
+	// Floor returns the local replica's floor. Records up to it have been evicted.
 	Floor(bucket string, part ring.Partition) cas.At
 	// RaiseFloor evicts the keys up to a position that have not been read within idle. It returns
 	// their number and size, or errors.ErrUnsupported if the node cannot use floors.

@@ -14,11 +14,12 @@ import (
 )
 
 const (
-	// Concurrent requests share syncs and messages, but those of clients wait behind them.
-	partitionWorkers, partWorkers = 32, 4
+	// Concurrent requests share syncs and messages, but those of clients wait behind them. The
+	// leader of a partition may propose dozens of records for one request.
+	partitionWorkers, pageWorkers = 8, 4
 	// maxFailures is the number of failed requests after which a pass is abandoned. Fewer may
 	// concern only a few partitions.
-	maxFailures = 4 * partitionWorkers
+	maxFailures = 128
 	// A transaction reads the values that it deletes, while other writes wait.
 	batchKeys, batchBytes = 256, 256 << 10
 )
@@ -34,14 +35,14 @@ type pass struct {
 	freed   atomic.Int64
 }
 
-// evict evicts a share of a bucket, and the parts of the collections among its keys. It returns
-// the bytes of the keys and values that it has removed, not counting those parts.
+// evict evicts a share of a bucket, and the pages of the collections among its keys. It returns
+// the bytes of the keys and values that it has removed, not counting those pages.
 func (e *Evictor) evict(ctx context.Context, b *bucket, c *census,
 	share float64) (freed int64, err error) {
 	p := pass{selection: choose(c.samples, share), evictor: e, bucket: b, census: c}
 	err = forEach(ctx, e.store.Partitions(), partitionWorkers, p.evictPartition)
-	if c.hasParts && e.reclaim != nil {
-		err = cmp.Or(err, e.reclaimParts(ctx, b))
+	if c.hasPages && e.reclaim != nil {
+		err = cmp.Or(err, e.reclaimPages(ctx, b))
 	}
 	return p.freed.Load(), err
 }
@@ -73,7 +74,7 @@ func (p *pass) raiseFloor(ctx context.Context, part ring.Partition) error {
 	if !p.isCache() {
 		return errNoCache
 	}
-	keys, bytes, err := e.store.RaiseFloor(ctx, b.name, part, p.upTo[part], e.now()-p.cutoff)
+	keys, bytes, err := e.store.RaiseFloor(ctx, b.name, part, p.upTo[part], p.idle(e.now()))
 	if err != nil {
 		return err
 	}
@@ -149,9 +150,9 @@ func deletionOf(batch []Record, now time.Time) (txn *wire.Txn, liveKeys uint64, 
 	return txn, liveKeys, bytes
 }
 
-// reclaimParts deletes the parts of the collections of a bucket that have lost their root, whether
+// reclaimPages deletes the pages of the collections of a bucket that have lost their root, whether
 // by eviction or otherwise.
-func (e *Evictor) reclaimParts(ctx context.Context, b *bucket) error {
+func (e *Evictor) reclaimPages(ctx context.Context, b *bucket) error {
 	prefix := append(slices.Clip(b.prefix), 0) // the first byte of the mark of a companion key
 	var owners [][]byte
 	err := e.store.Records(ctx, prefix, 0, ring.Partitions-1, func(r Record) error {
@@ -161,7 +162,7 @@ func (e *Evictor) reclaimParts(ctx context.Context, b *bucket) error {
 		}
 		return nil
 	})
-	return cmp.Or(err, forEach(ctx, owners, partWorkers, e.reclaim))
+	return cmp.Or(err, forEach(ctx, owners, pageWorkers, e.reclaim))
 }
 
 // forEach calls do for the items concurrently, and returns the first error. A condition that is not

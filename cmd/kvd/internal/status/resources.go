@@ -182,7 +182,8 @@ func (s *Node) resourceIssues() (all []Issue) {
 	}
 	if problem := r.Eviction.Problem; problem != "" {
 		add("give the keys of the cache a TTL, delete keys, or raise the size of the cache or "+
-			"of the disk", "%s cannot evict enough keys: %s", name, problem)
+			"of the disk; below feature level 10 and with tiered storage, tombstones also take "+
+			"space while a member is down", "%s cannot evict enough keys: %s", name, problem)
 	}
 	if pinned := s.Engine.Cache.PinnedBytes; pinned > r.MemoryLimitBytes/5 {
 		add("raise --memory or add nodes, because they grow with the data",
