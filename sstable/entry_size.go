@@ -32,10 +32,8 @@ func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
 	if len(user) > longPrefixBytes { // long separators enlarge blocks; see Writer.makeRoom
 		largeBytes += blockPerSeparator * len(user)
 	}
-	if r.props.Entries >= 2*r.props.Blocks { // the table may have been written with larger blocks
-		largeBytes = max(largeBytes, int(min(2*r.props.DataBytes/r.props.Blocks, blockSlackBytes)))
-	}
-	if length > largeBytes {
+	// If all blocks are large although they have several entries, the table has a larger block size.
+	if length > largeBytes && (r.props.Entries < 2*r.props.Blocks || length > 2*x.smallBlock()) {
 		return length, 0
 	}
 	if data == nil {
@@ -58,4 +56,14 @@ func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
 		separated = ReferencedBytes(value)
 	}
 	return int(int64(len(suffix)+len(value)) * int64(length) / int64(len(s.block.data))), separated
+}
+
+// smallBlock returns the smallest stored size in a sample of the blocks.
+func (x *index) smallBlock() int {
+	const samples = 16
+	least := x.offsets[1] - x.offsets[0]
+	for i := 1; i < x.blocks()-1; i += x.blocks()/samples | 1 { // the last block is never full
+		least = min(least, x.offsets[i+1]-x.offsets[i])
+	}
+	return int(least)
 }
