@@ -32,7 +32,7 @@ func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
 	if len(user) > longPrefixBytes { // long separators enlarge blocks; see Writer.makeRoom
 		largeBytes += blockPerSeparator * len(user)
 	}
-	// If all blocks are large although they have several entries, the table has a larger block size.
+	// If all blocks are large despite several entries, the table has a larger block size.
 	if length > largeBytes && (r.props.Entries < 2*r.props.Blocks || length > 2*x.smallBlock()) {
 		return length, 0
 	}
