@@ -35,6 +35,8 @@ type Request struct {
 	// For a fence that is done: the state of the key, and the version of the commit record.
 	Fenced       KeyState
 	FencedCommit At
+	// MayBeRemoved means that a floor may have removed a record of the key after the ticket.
+	MayBeRemoved bool
 	// Removal, unless it is nil, makes the request an eviction or a flush, which has no key.
 	Removal *floor.Removal
 

@@ -80,7 +80,7 @@ func (e *eviction) begin(l *Lead) bool {
 		e.usesFloor = false
 	}
 	s := &floor.Survey{Floor: e.request.Floor, UpTo: min(e.request.At, uint64(l.lastAt()))}
-	s.At = s.UpTo
+	s.At, s.Removed = s.UpTo, s.UpTo
 	if !l.off.floorInEarlierRound {
 		s.At = max(s.UpTo, uint64(makeAt(l.Round, 0)))
 	}
@@ -170,9 +170,9 @@ func (e *eviction) cancel() {
 
 // apply returns the record that replaces old, or old if the step has nothing to do.
 func (s *evictionStep) apply(l *Lead, old Record) Record {
-	isAffected := old.Exists() && old.At <= s.upTo
+	isAffected := old.At != 0 && old.At <= s.upTo
 	switch {
-	case s.IsVictim && isAffected && old.Expires != 0:
+	case s.IsVictim && isAffected && old.Exists() && old.Expires != 0:
 		s.hasEvicted = true
 		return l.reproposal(Record{})
 	case s.IsVictim:

@@ -220,12 +220,9 @@ func (l *Lead) refusesTicket(r *Request) bool {
 
 // Position returns the last position that this round has used, and the highest known purge
 // generation. Together they are a ticket.
-func (l *Lead) Position() (at At, gen uint64) { return l.lastAt(), l.generation() }
+func (l *Lead) Position() (at At, gen uint64) { return l.lastAt(), l.gen }
 
 func (l *Lead) lastAt() At { return makeAt(l.Round, l.count) }
-
-// generation rises whenever a key may have lost its record.
-func (l *Lead) generation() uint64 { return l.gen + l.removals.floors.Generation() }
 
 // note appends the note of a proposal that replaces old, unless it has the same version.
 func (l *Lead) note(dst []byte, version At, old KeyState, requests []*Request) []byte {
@@ -235,7 +232,7 @@ func (l *Lead) note(dst []byte, version At, old KeyState, requests []*Request) [
 	return l.AppendNote(dst, version, old, requests)
 }
 
-func (l *Lead) stateOf(r *Record) KeyState { return KeyState{r.Version, l.generation()} }
+func (l *Lead) stateOf(r *Record) KeyState { return KeyState{r.Version, l.gen} }
 
 // abandon fails the writes of a proposal whose round has ended. It returns the other requests of
 // the proposal, which have changed nothing.

@@ -213,6 +213,7 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 	for _, r := range queue {
 		if r.IsFence {
 			r.Fenced, r.FencedCommit = l.stateOf(&k.rec), l.commits.version
+			r.MayBeRemoved = At(l.removals.floors.LastRemoved([]byte(k.name))) > r.Ticket
 			needsFence = k.rec.At.Round() != l.Round
 			continue
 		}

@@ -140,6 +140,7 @@ func (m *remover) drain(l *Lead, r *Request) bool {
 		return false
 	}
 	next := floor.Floor{Scope: r.Removal.Scope, At: uint64(l.lastAt())}
+	next.Removed = next.At
 	if !next.IsFlush {
 		if l.store.hasFailedIn(&next.Scope) && !l.off.floorOverFailures {
 			m.err = errUnsettled // the next eviction supersedes those proposals

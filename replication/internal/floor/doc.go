@@ -19,7 +19,8 @@
 //     copies live data. That raises their positions and keeps their versions. It finds them by a
 //     [Survey] of its own replica, which must be known to be complete, and adds the keys with
 //     recent proposals.
-//   - Each change of the floors counts as a purge of tombstones; see [Set.Generation].
+//   - Each change of the floors gives absent keys a new revision; see [Set.Generation]. The
+//     outcome of a write stays unknown only if a floor may have removed it; see [Set.LastRemoved].
 //
 // If the leader's replica is incomplete, or there are too many survivors, the leader evicts with
 // tombstones instead. A later floor covers those, even while a member is down.

@@ -32,6 +32,9 @@ func hasPrefix(key []byte, prefix string) bool {
 type Floor struct {
 	Scope
 	At uint64
+	// Removed is at most At. A key whose record had a later position was proposed again, and so
+	// still has its version.
+	Removed uint64
 }
 
 // MaxFloors limits the floors of a partition, because every commit record repeats them.
@@ -83,22 +86,33 @@ func (s *Set) With(f Floor) Set {
 	next := Set{Floors: slices.Clone(s.Floors), Changes: s.Changes + 1}
 	if i := s.indexOf(f.Scope); i >= 0 {
 		next.Floors[i].At = max(next.Floors[i].At, f.At)
+		next.Floors[i].Removed = max(next.Floors[i].Removed, f.Removed)
 	} else {
 		next.Floors = append(next.Floors, f)
 	}
 	return next
 }
 
-// Generation is added to the purge generation wherever that stands for a key without a record. A
-// key that was written and then evicted thus has a new revision, and an inquiry does not conclude
-// that the write never happened. The factor exceeds any difference between two acceptors.
+// LastRemoved returns the last position at which a floor may have removed the record of a key.
+func (s *Set) LastRemoved(key []byte) (at uint64) {
+	for i := range s.Floors {
+		if f := &s.Floors[i]; f.Contains(key) {
+			at = max(at, f.Removed)
+		}
+	}
+	return at
+}
+
+// Generation is added to the purge generation in the revision of a key without a record. A key that
+// was written and then evicted thus has a new revision. The factor exceeds any difference between
+// two acceptors.
 func (s *Set) Generation() uint64 { return s.Changes << 24 }
 
 // A set precedes the writes in the value of a commit record, which begin with a lower format
 // number. An empty set takes no bytes. Numbers are uvarints.
 //
 //	format u8 = 2 | chosen u8 | changes | n | n floors
-//	floor: prefix field | except field | flush u8 | at
+//	floor: prefix field | except field | flush u8 | at | removed
 const setFormat = 2
 
 // AppendTo appends the encoding of s.
@@ -118,7 +132,8 @@ func (s *Set) AppendTo(dst []byte) []byte {
 func (f *Floor) appendTo(dst []byte) []byte {
 	dst = fields.AppendField(dst, []byte(f.Prefix))
 	dst = fields.AppendField(dst, []byte(f.Except))
-	return binary.AppendUvarint(appendBool(dst, f.IsFlush), f.At)
+	dst = binary.AppendUvarint(appendBool(dst, f.IsFlush), f.At)
+	return binary.AppendUvarint(dst, f.Removed)
 }
 
 // Cut decodes the set at the start of the value of a commit record, and returns the remainder.
@@ -143,7 +158,7 @@ func Cut(value []byte) (s Set, writes []byte, err error) {
 
 func readFloor(d *fields.Decoder) Floor {
 	scope := Scope{Prefix: string(d.Field()), Except: string(d.Field()), IsFlush: readBool(d)}
-	return Floor{Scope: scope, At: d.Uvarint()}
+	return Floor{Scope: scope, At: d.Uvarint(), Removed: d.Uvarint()}
 }
 
 func appendBool(dst []byte, b bool) []byte {

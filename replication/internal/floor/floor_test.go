@@ -8,7 +8,7 @@ import (
 )
 
 func FuzzDecode(f *testing.F) {
-	one := Floor{Scope{Prefix: "b/", Except: "b/x", IsFlush: true}, 7}
+	one := Floor{Scope{Prefix: "b/", Except: "b/x", IsFlush: true}, 7, 1}
 	set := new(Set).With(one)
 	f.Add(append(set.AppendTo(nil), 1, 2))
 	f.Add((&Removal{Floor: one, Idle: time.Second}).Request([]byte("k")).Value)
@@ -26,7 +26,7 @@ func FuzzDecode(f *testing.F) {
 }
 
 func TestStoredFormat(t *testing.T) {
-	set := new(Set).With(Floor{Scope{Prefix: "b/", Except: "b/x", IsFlush: true}, 7})
+	set := new(Set).With(Floor{Scope{Prefix: "b/", Except: "b/x", IsFlush: true}, 7, 1})
 	if got, want := fmt.Sprintf("%x", set.AppendTo(nil)), "0200010102622f03622f780107"; got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}

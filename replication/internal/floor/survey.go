@@ -59,6 +59,7 @@ func (s *Survey) Add(r Record, isRecent func([]byte, time.Duration) bool) (wants
 		return true
 	case r.IsDeleted:
 		s.tombstones.Add(r.Bytes)
+		s.Removed = max(s.Removed, r.At)
 		return true
 	case !r.HasExpiry || r.At > s.UpTo || ring.IsCompanion(r.Key):
 		s.pinned.Add(r.Bytes)

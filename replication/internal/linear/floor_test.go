@@ -238,6 +238,34 @@ func TestEvictedWriteIsNotRepeated(t *testing.T) {
 	c.WantValue(t, c.follower, cached, "")
 }
 
+// A floor has risen since the sender's ticket, but has removed only older records.
+func TestEvictionOfOtherKeysLeavesNoWriteInDoubt(t *testing.T) {
+	for _, inNewRound := range []bool{false, true} {
+		c := newCache(t)
+		c.put(time.Hour, numbered("old", 5)...)
+		lastOld := cas.At(c.revision(cached + "old4"))
+		if err := c.PutFor(c.follower, cached+"ticket", time.Hour); err != nil {
+			t.Fatal(err)
+		}
+		if inNewRound {
+			c.leader.Crash()
+			c.leader.Start()
+			c.RunFor(3 * time.Second)
+		}
+		c.MustCommit(t, c.leader, sim.Eviction(cached, lastOld))
+		c.Until(t, "the sweep", func() bool { return !c.third.Has(cached + "old4") })
+		var response []byte
+		write := &wire.Op{Kind: wire.KindWrite, Key: []byte(cached), Value: []byte("v"), TTL: 3600_000}
+		c.Send(c.follower, write, sim.Timeout, func(b []byte) { response = b })
+		c.leader.Crash()
+		c.Until(t, "the response", func() bool { return response != nil })
+		if _, err := wire.DecodeAnswer(response); err != nil {
+			t.Fatalf("with a floor in a new round: %v; %v", inNewRound, err)
+		}
+		c.WantValue(t, c.third, cached, "v")
+	}
+}
+
 func TestSweepContinuesAfterRestart(t *testing.T) {
 	c, part := newCache(t), ring.PartitionOf([]byte(cached))
 	c.put(time.Hour, cached)

@@ -20,6 +20,8 @@ type search struct {
 	// commit is the version of the commit record, if its chain remains to be searched.
 	commit uint64
 	hasGap bool // in a chain that has been searched
+	// mayBeRemoved is cas.Request.MayBeRemoved while the chain of the key is searched.
+	mayBeRemoved bool
 }
 
 // fence begins an inquiry at the local leader, which must be in a later round than the ticket's.
@@ -48,12 +50,13 @@ func (r *casOp) fenced(e *env.Env, q *cas.Request) {
 		return
 	}
 	r.search = &search{Search: attempt.Search{ID: r.attempt.ID, Ticket: r.attempt.Ticket,
-		At: stateOf(q.Fenced)}}
+		At: stateOf(q.Fenced)}, mayBeRemoved: q.MayBeRemoved}
 	switch {
 	case r.op.Kind == wire.KindInvoke:
 		r.search.commit = uint64(q.FencedCommit)
 	case r.op.Txn != nil && (r.attempt.UsesCommitRecord || cas.SpansKeys(r.op.Txn)):
 		r.search.At = attempt.State{Version: uint64(q.FencedCommit)}
+		r.search.mayBeRemoved = false
 	}
 	r.advanceSearch(e)
 }
@@ -92,7 +95,8 @@ func (r *casOp) continueSearch(e *env.Env) {
 // endSearch concludes the inquiry, or continues it with the chain of the commit record.
 func (r *casOp) endSearch(e *env.Env) {
 	s := r.search
-	s.hasGap = s.hasGap || !s.IsNotApplied()
+	s.hasGap = s.hasGap || !s.IsNotApplied() || s.At.Version == 0 && s.mayBeRemoved
+	s.mayBeRemoved = false
 	switch {
 	case s.IsFound && len(s.Response) > 0:
 		r.conclude(e, s.Response)

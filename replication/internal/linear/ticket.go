@@ -4,7 +4,6 @@ import (
 	"kvd/replication/cas"
 	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -132,8 +131,7 @@ func (lm *Mode) appendAllTickets(dst []byte) []byte {
 			dst = attempt.AppendTicket(dst, part, t)
 		case len(owners) > 0 && owners[0] == e.Self:
 			t = attempt.Ticket{At: uint64(cas.EndOf(promised)) + 1,
-				Gen: e.Replica.PurgeGeneration(part) +
-					replica.FloorsOf(e.Replica, part).Generation()}
+				Gen: e.Replica.PurgeGeneration(part)}
 			dst = attempt.AppendTicket(dst, part, t)
 		}
 	}

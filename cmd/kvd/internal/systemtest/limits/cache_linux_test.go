@@ -173,7 +173,7 @@ func TestCacheOnASmallVolume(t *testing.T) {
 		isRedis, isDefault bool
 	}{
 		{"standalone-redis", 1, 0, true, false}, {"standalone-memcached", 1, 0, false, true},
-		{"cluster-redis", 3, 0, true, false}, {"cluster-memcached", 3, 0, false, false},
+		{"cluster-redis", 3, 0, true, false}, {"cluster-memcached", 3, 0, false, true},
 		{"down-redis", 3, 1, true, true}, {"down-memcached", 3, 1, false, false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
