@@ -63,7 +63,7 @@ func begin(kind byte, n, valueBytes int) []byte {
 
 func uvarintBytes(n int) int { return (bits.Len(uint(n)|1) + 6) / 7 }
 
-// ElementBytes returns the size that elements take in a list.
+// ElementBytes returns the encoded size of the given list elements.
 func ElementBytes(elements [][]byte) (size int) {
 	for _, element := range elements {
 		size += fieldBytes(element)
