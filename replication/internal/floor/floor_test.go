@@ -27,7 +27,7 @@ func FuzzDecode(f *testing.F) {
 
 func TestStoredFormat(t *testing.T) {
 	set := new(Set).With(Floor{Scope{Prefix: "b/", Except: "b/x", IsFlush: true}, 7, 1})
-	if got, want := fmt.Sprintf("%x", set.AppendTo(nil)), "0200010102622f03622f780107"; got != want {
+	if got, want := fmt.Sprintf("%x", set.AppendTo(nil)), "0200010102622f03622f78010701"; got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
 }
