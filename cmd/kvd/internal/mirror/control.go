@@ -77,8 +77,9 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 			"which writes the target has", err)
 	}
 	if r.CompleteAt.IsZero() && !force {
-		return nil, refuse("run kvd mirror wait first, or add --force if the source is lost",
-			"the target may lack keys, because the mirror has not finished comparing them")
+		return nil, refuse("run kvd mirror wait first, or add --force if the source is lost", "%s",
+			joinClauses("the target may lack keys, because the mirror has not finished comparing "+
+				"them", statusOf(r, time.Now()).inconsistency()))
 	}
 	pending, err := revoke(ctx, target, r)
 	if _, isRefusal := errors.AsType[*cli.UsageError](err); isRefusal && force {

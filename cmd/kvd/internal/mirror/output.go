@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 	"unicode/utf8"
 
@@ -26,12 +28,19 @@ type status struct {
 	SavedAt    time.Time `json:"saved_at"`
 	PromotedAt time.Time `json:"promoted_at,omitzero"`
 	Problem    string    `json:"problem,omitempty"`
+
+	Inconsistent        []string `json:"inconsistent_tags,omitempty"`
+	HasMoreInconsistent bool     `json:"more_inconsistent,omitempty"`
 }
 
 func statusOf(r *record, now time.Time) status {
 	s := status{Name: r.Name, Prefix: display.Printable(r.Prefix), State: "following",
 		CompleteAt: r.CompleteAt.UTC(), Compared: r.Compared, SavedAt: r.SavedAt.UTC(),
-		PromotedAt: r.PromotedAt.UTC(), Problem: r.Problem}
+		PromotedAt: r.PromotedAt.UTC(), Problem: r.Problem,
+		HasMoreInconsistent: r.HasMoreInconsistent}
+	for _, tag := range r.Inconsistent {
+		s.Inconsistent = append(s.Inconsistent, display.Printable(tag))
+	}
 	switch {
 	case r.isPromoted():
 		s.State = "promoted"
@@ -59,20 +68,39 @@ func (s status) columns() (state, completeAt, lag string) {
 		display.Duration(time.Duration(*s.LagSeconds * float64(time.Second)))
 }
 
+// inconsistency names the hash tags that may be inconsistent. It is empty if there are none.
+func (s status) inconsistency() string {
+	tags := strings.Join(s.Inconsistent, ", ")
+	switch {
+	case len(s.Inconsistent) > 0 && s.HasMoreInconsistent:
+		return "these hash tags, and others, may be inconsistent in the target: " + tags
+	case len(s.Inconsistent) > 0:
+		return "these hash tags may be inconsistent in the target: " + tags
+	case s.HasMoreInconsistent:
+		return "any hash tag may be inconsistent in the target"
+	}
+	return ""
+}
+
+// joinClauses joins the clauses that are not empty.
+func joinClauses(clauses ...string) string {
+	return strings.Join(slices.DeleteFunc(clauses, func(c string) bool { return c == "" }), "; ")
+}
+
+func (s status) problems() string {
+	return joinClauses(display.Escape(s.Problem), s.inconsistency())
+}
+
 func (s status) summary() string {
 	state, _, lag := s.columns()
-	text := fmt.Sprintf("the mirror is %s, and the lag is %s", state, lag)
-	if s.Problem != "" {
-		text += "; " + display.Escape(s.Problem)
-	}
-	return text
+	return joinClauses(fmt.Sprintf("the mirror is %s, and the lag is %s", state, lag), s.problems())
 }
 
 func printStatus(env *cli.Env, r *record) error {
 	s := statusOf(r, time.Now())
 	state, completeAt, lag := s.columns()
 	t := env.NewTable("NAME", "PREFIX", "STATE", "COMPLETE AT", "LAG", "PROBLEM")
-	t.Add(s, s.Name, s.Prefix, state, completeAt, lag, cmp.Or(display.Escape(s.Problem), "none"))
+	t.Add(s, s.Name, s.Prefix, state, completeAt, lag, cmp.Or(s.problems(), "none"))
 	return t.Flush()
 }
 

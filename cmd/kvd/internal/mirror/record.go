@@ -41,6 +41,11 @@ type record struct {
 	Problem      string `json:"problem,omitempty"`
 	IsStopped    bool   `json:"stopped,omitempty"` // because of the problem
 
+	// Inconsistent lists at most 32 hash tags that the target may have in a state that the source
+	// never had. With HasMoreInconsistent, this also applies to tags that are not listed.
+	Inconsistent        [][]byte `json:"inconsistent_tags,omitempty"`
+	HasMoreInconsistent bool     `json:"more_inconsistent,omitempty"`
+
 	// CompleteAt is the time before which the target has all writes, or zero. Like SavedAt, it is
 	// by the clock of the mirror.
 	CompleteAt time.Time `json:"complete_at,omitzero"`
