@@ -138,8 +138,9 @@ func (p *Policy) index() error {
 			if hash.IsZero() {
 				continue
 			}
-			if p.tokens[hash] != nil {
-				return refuse("the token for user %q is already in use; generate a new one", u.name)
+			if other := p.tokens[hash]; other != nil {
+				return refuse("the token is already in use: the users %q and %q cannot share one",
+					other.name, u.name)
 			}
 			p.tokens[hash] = u
 		}

@@ -70,6 +70,47 @@ func TestUserCommands(t *testing.T) {
 	}
 }
 
+func TestUserGetsAnExistingToken(t *testing.T) {
+	n := startTestNode(t)
+	first := access.NewToken()
+	for file, text := range map[string]string{"first": first, "second": access.NewToken(), "short": first[:30]} {
+		if err := os.WriteFile(file, []byte(text+"\n"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	n.must("user add b", "")
+	for _, x := range []struct{ verb, user, file string }{{"add", "a", "first"}, {"rotate", "b", "second"}} {
+		for range 2 { // a repetition has no effect
+			line := fmt.Sprintf("user %s %s --token-in %s", x.verb, x.user, x.file)
+			if got := n.must(line, ""); strings.Contains(got, access.TokenPrefix) {
+				t.Errorf("kvd %s prints a token: %s", line, got)
+			}
+		}
+		got := n.must("auth status -o json --token-file "+x.file, "")
+		if !strings.Contains(got, `"name":"`+x.user+`","authenticated":true`) {
+			t.Errorf("the %s token belongs to %s", x.file, got)
+		}
+	}
+	for line, want := range map[string]string{
+		"user add c --token-in first":                 `"a" and "c" cannot share`,
+		"user rotate a --token-in second":             `"a" and "b" cannot share`,
+		"user add c --token-in short":                 "malformed",
+		"user add c --token-in missing":               "missing",
+		"user add c --token-in " + first:              "not a token",
+		"user add c d --token-in first":               "exactly one user",
+		"user add c --cert-only --token-in first":     "certificate-only",
+		"user add c --token-in first --token-out new": "cannot be combined",
+	} {
+		code, _, stderr := n.run(line, "")
+		if code != 2 || !strings.Contains(stderr, want) || strings.Contains(stderr, first[:30]) {
+			t.Errorf("kvd %s: exit code %d, stderr %q", line, code, stderr)
+		}
+	}
+	if _, err := os.Stat("first"); err != nil {
+		t.Errorf("a refused command has removed its input: %v", err)
+	}
+}
+
 func TestTokenIsKeptIfTheOutcomeIsUnknown(t *testing.T) {
 	for _, file := range []string{"", filepath.Join(t.TempDir(), "token")} {
 		var stdout, stderr strings.Builder

@@ -16,6 +16,7 @@ import (
 	"kvd/cmd/kvd/internal/bulk"
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
+	"kvd/netquic"
 	"kvd/replication/access"
 	"kvd/replication/client"
 	"kvd/replication/wire"
@@ -41,6 +42,7 @@ To add users with different rights, use --from with one JSON object per line:
 	var tokens newTokens
 	rights.addTo(cmd)
 	tokens.addFlag(cmd)
+	tokens.addInputFlag(cmd)
 	isCertOnly := cmd.Flags().Bool("cert-only", false,
 		"generate no token; the user authenticates with a client certificate of the same name")
 	from := cmd.Flags().String("from", "", "file with the users to add, or - for stdin")
@@ -86,6 +88,12 @@ func addUsers(ctx context.Context, env *cli.Env, users []access.User, tokens *ne
 	if len(users) == 0 {
 		return cli.Usagef("name at least one user, as an argument or in the file of --from")
 	}
+	if tokens.inputFile != "" && (len(users) > 1 || !users[0].HasToken) {
+		return cli.Usagef("--token-in needs exactly one user, which must not be certificate-only")
+	}
+	if err := tokens.readInput(); err != nil {
+		return err
+	}
 	change := access.Change{Do: access.AddUsers}
 	for _, u := range users {
 		added := access.NewUser{Name: u.Name, Admin: u.Admin, Grants: u.Grants}
@@ -125,10 +133,14 @@ If a token has leaked, use --overlap 0, which also stops open connections from u
 	}
 	var tokens newTokens
 	tokens.addFlag(cmd)
+	tokens.addInputFlag(cmd)
 	overlap := cmd.Flags().Duration("overlap", 24*time.Hour,
 		"how long the previous token stays valid")
 	env.AddClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if err := tokens.readInput(); err != nil {
+			return err
+		}
 		resp, err := tokens.commit(cmd.Context(), env, access.Change{Do: access.RotateToken,
 			Name: args[0], Token: tokens.generate(args[0]), Overlap: *overlap})
 		if err != nil {
@@ -146,6 +158,8 @@ If a token has leaked, use --overlap 0, which also stops open connections from u
 // newTokens delivers the tokens that a command generates. Nodes receive only their hashes.
 type newTokens struct {
 	file      string // --token-out
+	inputFile string // --token-in
+	input     string // the token in that file
 	all       []newToken
 	generated int
 }
@@ -163,7 +177,37 @@ func (t *newTokens) addFlag(cmd *cobra.Command) {
 	_ = cmd.MarkFlagFilename("token-out") // fails only for a flag that does not exist
 }
 
+func (t *newTokens) addInputFlag(cmd *cobra.Command) {
+	cmd.Flags().StringVar(&t.inputFile, "token-in", "", "use the token in this file instead of "+
+		"generating one, so that a user has the same token in two clusters")
+	_ = cmd.MarkFlagFilename("token-in") // fails only for a flag that does not exist
+}
+
+// readInput reads the file of --token-in, if there is one.
+func (t *newTokens) readInput() (err error) {
+	switch {
+	case t.inputFile == "":
+		return nil
+	case t.file != "":
+		return cli.Usagef("--token-in cannot be combined with --token-out")
+	case access.CheckToken(t.inputFile) == nil: // the error of the read would print the token
+		return cli.Usagef("--token-in takes the name of a file, not a token")
+	}
+	if t.input, err = netquic.ReadToken(t.inputFile); err == nil {
+		err = access.CheckToken(t.input)
+	}
+	if err != nil {
+		return cli.Usagef("--token-in: %w", err)
+	}
+	return nil
+}
+
+// generate returns the hash of a new token, or of the one that readInput has read.
 func (t *newTokens) generate(user string) access.TokenHash {
+	if t.input != "" {
+		t.all = append(t.all, newToken{Name: user, File: t.inputFile})
+		return access.HashToken(t.input)
+	}
 	token := access.NewToken()
 	t.all, t.generated = append(t.all, newToken{Name: user, Token: token}), t.generated+1
 	return access.HashToken(token)
@@ -249,7 +293,9 @@ func (t *newTokens) print(env *cli.Env) error {
 	table := env.NewTable("USER", "TOKEN")
 	for _, x := range t.all {
 		text := x.Token
-		if x.Token == "" {
+		if t.input != "" {
+			text = "read from " + display.Escape(t.inputFile)
+		} else if x.Token == "" {
 			text = "none; issue a certificate with: kvd cert client " + x.Name
 		} else if t.file != "" {
 			x.Token, x.File, text = "", t.file, "written to "+display.Escape(t.file)
