@@ -196,7 +196,7 @@ func shardOfMessage(m *env.Message) uint8 {
 		return env.Stateless
 	case env.MsgWriteAck, env.MsgReadAck, env.MsgPage, env.MsgPageDigest, env.MsgForwarded:
 		return env.ShardOfID(m.ID)
-	case env.MsgSearch:
+	case env.MsgSearch, env.MsgCompleteCommit:
 		return env.ShardOf(m.Part)
 	case env.MsgForward:
 		op, _ := wire.DecodeOp(m.Body)

@@ -39,9 +39,11 @@ func (c *Core) newShard(number uint8, counts *env.Counts, random *rand.Rand) *Sh
 
 // addModes creates the shard's instance of each replication mode.
 func (s *Shard) addModes(g env.Guards) {
+	g.CompleteCommit = func(_ ring.NodeID, m *env.Message) { s.Linear.CompleteCommit(m.Part) }
 	s.router.add(env.Routes{
 		Messages: env.MessageHandlers{env.MsgForward: s.forwardedHere,
-			env.MsgForwarded: s.Env.ForwardResponse, env.MsgPing: s.Env.PingMessage},
+			env.MsgForwarded: s.Env.ForwardResponse, env.MsgPing: s.Env.PingMessage,
+			env.MsgCompleteCommit: g.CompleteCommit},
 		Work: env.WorkHandlers{env.ForExplain: s.explainWork},
 	})
 	for _, spec := range s.core.modes {

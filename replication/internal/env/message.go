@@ -82,17 +82,21 @@ const (
 	// MsgScanSpan requests the pages of several partitions, which the Body of a MsgPage returns. It
 	// needs the protocol version ScanSpans.
 	MsgScanSpan Kind = 41
+
+	// MsgCompleteCommit asks the leader of a partition to propose its commit record again. It has
+	// no response, and is sent only at the feature level ring.LRUCaches.
+	MsgCompleteCommit Kind = 42
 )
 
 // Kinds is the number of built-in kinds, including the invalid kind 0.
-const Kinds = 42
+const Kinds = 43
 
 var kindNames = [Kinds]string{"invalid", "write", "write-ack", "read", "read-ack",
 	"forward", "forwarded", "gossip", "stale", "summary", "roots", "leaves", "digests", "want",
 	"collect", "collected", "forget", "scan", "page", "scan-digest", "page-digest",
 	"topology", "register", "report", "pull", "pulled", "line", "clock", "cas", "records", "copies",
 	"pulled-cold", "users", "checkpoint", "confirm", "journal", "await", "cache-full",
-	"ping", "stopping", "search", "scan-span"}
+	"ping", "stopping", "search", "scan-span", "complete-commit"}
 
 func (k Kind) String() string {
 	if k < Kinds {
@@ -314,6 +318,8 @@ func (m *Message) AppendTo(dst []byte) []byte {
 	case MsgScanSpan:
 		dst = fields.AppendField(fields.AppendField(dst, m.Key), m.Upper)
 		dst = fields.AppendField(binary.AppendUvarint(dst, m.Limit), m.Body)
+	case MsgCompleteCommit:
+		dst = binary.LittleEndian.AppendUint16(dst, uint16(m.Part))
 	case MsgPulled, MsgPulledCold:
 		dst = m.appendPulled(dst)
 	default: // see FirstModeKind
@@ -470,6 +476,8 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 		}
 	case MsgScanSpan:
 		m.Key, m.Upper, m.Limit, m.Body = d.Field(), d.Field(), d.Uvarint(), d.Field()
+	case MsgCompleteCommit:
+		m.Part = d.Partition()
 	case MsgPulled, MsgPulledCold:
 		d.pulled(&m)
 	default:

@@ -54,6 +54,8 @@ type Guards struct {
 	Gate    Gate // must be consulted before a write begins
 	CatchUp CatchUp
 	Backoff Backoff
+	// CompleteCommit handles a MsgCompleteCommit, which a node cannot send to itself.
+	CompleteCommit func(from ring.NodeID, m *Message)
 }
 
 // CatchUp knows whether this node has all the data of a partition. See repair.CatchUp.

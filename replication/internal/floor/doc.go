@@ -33,6 +33,8 @@
 //   - A scan applies the floors of a commit record that precedes its pages, because earlier pages
 //     may have a survivor at its old position. It starts again if a replica has applied later
 //     floors, because that replica no longer outvotes an outdated one.
+//   - A scan of a majority waits until those floors are known to be chosen. A flush would otherwise
+//     skip keys that the next leader still has.
 //
 // TestFloorRules in package cas shows the failures that result from breaking the rules of the
 // leader.

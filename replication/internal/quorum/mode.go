@@ -17,6 +17,8 @@ type Mode struct {
 	backoff env.Backoff
 	gate    env.Gate
 
+	completeCommit func(ring.NodeID, *env.Message) // see env.Guards
+
 	flights map[flight]*getOp // reads in flight, which identical reads may join
 	// commits holds the position of the commit record that the last scan of a partition has seen.
 	commits map[ring.Partition]cas.At
@@ -29,7 +31,8 @@ var Spec = env.ModeSpec{Name: "quorum", New: newMode, HasInlineReads: true, HasB
 
 func newMode(e *env.Env, g env.Guards) env.Mode {
 	return &Mode{env: e, catchUp: g.CatchUp, backoff: g.Backoff, gate: g.Gate,
-		flights: make(map[flight]*getOp), commits: make(map[ring.Partition]cas.At)}
+		flights: make(map[flight]*getOp), commits: make(map[ring.Partition]cas.At),
+		completeCommit: g.CompleteCommit}
 }
 
 // Routes implements env.Mode.

@@ -299,6 +299,8 @@ func (s *scanOp) check(e *env.Env) {
 	}
 	enough := responses >= s.need && hasOwner
 	switch {
+	case enough && s.isMajority(e) && s.commit.hasProposedFloor():
+		s.awaitFloor(e)
 	case enough && s.commit.isWanted && s.commit.latest.At != s.commit.known:
 		s.mode.commits[s.op.Part] = s.commit.latest.At
 		s.commit.isWanted = false
@@ -370,6 +372,11 @@ func (s *scanOp) fail(e *env.Env) {
 func (s *scanOp) Wake(e *env.Env) {
 	if e.Now.Since >= s.deadline {
 		s.fail(e)
+		return
+	}
+	if len(s.pages) == 0 { // see awaitFloor
+		e.End(s.id)
+		s.begin(e)
 		return
 	}
 	slow := slices.ContainsFunc(s.pages, func(p page) bool {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"slices"
+	"time"
 
 	"kvd/replication/cas"
 	"kvd/replication/internal/env"
@@ -28,6 +29,7 @@ type scanCommit struct {
 	isWanted bool       // the replicas are asked for it together with their pages
 	known    cas.At     // the record that this node had seen before the scan
 	latest   cas.Record // of the responses
+	waits    int        // calls of awaitFloor
 }
 
 // linearizableRange reports whether some keys in [lower, upper) are in a linearizable bucket, and
@@ -92,6 +94,41 @@ func (s *scanOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 	}
 	p.awaitsCommit = false
 	s.check(e)
+}
+
+// hasProposedFloor reports whether the latest record has a floor that is not known to be chosen. A
+// scan can neither apply that floor, which the next leader may never find, nor ignore it, because
+// its flush may have been acknowledged.
+func (c *scanCommit) hasProposedFloor() bool {
+	floors, _, _ := floor.Cut(c.latest.Value) // scanCommit.page reports an error
+	return floors.Changes > 0 && !floors.IsChosen
+}
+
+// isMajority reports whether the scan needs a majority of the owners. Any other scan must succeed
+// without a leader.
+func (s *scanOp) isMajority(e *env.Env) bool {
+	return s.op.Strict && s.need > len(e.Place.Owners(s.op.Part))/2
+}
+
+// firstFloorPause doubles with each further wait of a scan.
+const firstFloorPause = 5 * time.Millisecond
+
+// awaitFloor asks the leader to decide a proposed floor, and repeats the scan after a pause.
+func (s *scanOp) awaitFloor(e *env.Env) {
+	e.End(s.id)
+	s.id, s.pages = e.NewID(), nil
+	s.commit.isWanted = true
+	e.Begin(s.id, s)
+	e.WakeAt(s.id, min(e.Now.Since+firstFloorPause<<s.commit.waits, s.deadline))
+	s.commit.waits++
+	for _, id := range e.Place.Writers(s.op.Part) {
+		m := env.Message{Kind: env.MsgCompleteCommit, Part: s.op.Part}
+		if id == e.Self {
+			s.mode.completeCommit(id, &m)
+		} else {
+			e.Send(id, env.ClassRequest, &m)
+		}
+	}
 }
 
 // errFloorRaised means that a replica may have deleted records by a floor that the scan does not

@@ -289,6 +289,9 @@ func (s *spanOp) merge(e *env.Env) []byte {
 	covered := 0
 	for i := range min(len(s.parts), len(s.commits)) {
 		one.pages, one.commit.latest = one.pages[:0], s.commits[i]
+		if one.commit.hasProposedFloor() {
+			break
+		}
 		for _, p := range s.parts[i].pages {
 			one.pages = append(one.pages, page{entries: p.Entries, more: p.More})
 		}
