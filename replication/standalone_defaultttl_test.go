@@ -26,7 +26,7 @@ func TestHiddenExpirySurvivesRestartAndConversion(t *testing.T) {
 		scanned = v
 		return nil
 	}))
-	if len(scanned.All) != 1 || scanned.Expires != nil {
+	if len(scanned.All) != 1 || scanned.Expires == nil {
 		t.Errorf("a scan returns %+v", scanned)
 	}
 	r.must(nil, r.node.store.StartConversion(t.Context(), "n1", nil))

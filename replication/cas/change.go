@@ -25,6 +25,8 @@ type Request struct {
 	KeepsExpiry bool
 	// HidesExpiry hides Ends from clients; see [Record.VisibleExpiry].
 	HidesExpiry bool
+	// ShowsExpiry makes the request treat the hidden expiry times that it finds as ordinary ones.
+	ShowsExpiry bool
 	// Ticket, unless it is 0, restricts the request to the round of that position, and to later
 	// positions. A request that cannot run there fails with ErrOtherRound.
 	Ticket At
@@ -144,7 +146,7 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 			return old
 		}
 		next.Value = strconv.AppendInt(nil, sum, 10)
-		if old.Exists() && old.VisibleExpiry() != 0 && (r.Ends == 0 || r.KeepsExpiry) {
+		if old.Exists() && old.VisibleExpiry(r.ShowsExpiry) != 0 && (r.Ends == 0 || r.KeepsExpiry) {
 			next.Expires = old.Expires
 			next.HidesExpiry = false
 		}
@@ -157,7 +159,7 @@ func (r *Request) reportValue(rec Record) {
 	if rec.Exists() {
 		r.Outcome.Version = uint64(rec.Version)
 		r.Outcome.HasValue, r.Outcome.Value = true, rec.Value
-		r.Outcome.Expires = rec.VisibleExpiry()
+		r.Outcome.Expires = rec.VisibleExpiry(r.ShowsExpiry)
 	}
 }
 

@@ -29,9 +29,9 @@ func (r *Record) Revision(generation uint64) uint64 {
 	return absent | unrecorded | generation
 }
 
-// VisibleExpiry is like [version.Sibling.VisibleExpiry].
-func (r *Record) VisibleExpiry() uint64 {
-	if r.HidesExpiry {
+// VisibleExpiry is like [version.Sibling.VisibleExpiry], unless showsHidden is set.
+func (r *Record) VisibleExpiry(showsHidden bool) uint64 {
+	if r.HidesExpiry && !showsHidden {
 		return 0
 	}
 	return r.Expires

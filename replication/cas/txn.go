@@ -58,7 +58,7 @@ func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool 
 	r.Err, t.Result.Reads, t.Result.Writes = nil, nil, nil
 	for _, key := range t.Reads {
 		rec := recordOf(key)
-		t.Result.Reads = append(t.Result.Reads, rec.state(r.Generation))
+		t.Result.Reads = append(t.Result.Reads, rec.state(r.Generation, r.ShowsExpiry))
 		size += int64(len(rec.Value))
 	}
 	if size > maxReadBytes {
@@ -71,7 +71,7 @@ func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool 
 			return false
 		}
 		rec := recordOf(c.Key)
-		state := rec.state(r.Generation)
+		state := rec.state(r.Generation, r.ShowsExpiry)
 		probe := Request{Make: wire.Change{If: c.If, Have: c.Have, At: c.At},
 			Outcome: wire.Outcome{Version: state.Version}, Revision: state.Revision}
 		if !probe.conditionHolds(&rec) {
@@ -90,17 +90,17 @@ func (t *Txn) write(i int, at At) Record {
 		rec.Expires = t.Expiries[i]
 		rec.HidesExpiry = w.HidesExpiry
 	}
-	state := rec.state(0)
+	state := rec.state(0, false)
 	state.Value = nil
 	t.Result.Writes = append(t.Result.Writes, state)
 	return rec
 }
 
 // state returns the record as a transaction reports it.
-func (r *Record) state(generation uint64) wire.KeyState {
+func (r *Record) state(generation uint64, showsExpiry bool) wire.KeyState {
 	s := wire.KeyState{Revision: r.Revision(generation)}
 	if r.Exists() {
-		s.Value, s.Version, s.Expires = r.Value, uint64(r.Version), r.VisibleExpiry()
+		s.Value, s.Version, s.Expires = r.Value, uint64(r.Version), r.VisibleExpiry(showsExpiry)
 	}
 	return s
 }

@@ -113,7 +113,10 @@ type ReadOptions struct {
 	Reverse bool
 	// Synced makes the replicas of a Get sync before they respond, so that a power failure cannot
 	// undo the result. It implies Detail. A cluster supports it once it has had a change feed.
+	// Unlike other Gets, it reports an expiry time that comes from the default TTL of a cache.
 	Synced bool
+	// OmitDefaultTTL makes a scan omit such expiry times. Nodes of older versions reject it.
+	OmitDefaultTTL bool
 }
 
 // WriteOptions are the options of a write. The zero value writes at QUORUM with Sync durability,

@@ -52,7 +52,7 @@ func MayExpire(encoding []byte) bool {
 
 // VisibleExpiry returns the expiry time that clients see, or 0 for none. The default TTL of a cache
 // is hidden from them. A client that preserves the expiry of a key therefore writes it without one,
-// and the default TTL begins again.
+// and the default TTL begins again. Copies of the key get Expires instead.
 func (s *Sibling) VisibleExpiry() uint64 {
 	if s.HidesExpiry {
 		return 0

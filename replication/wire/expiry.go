@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"kvd/replication/ring"
 	"kvd/replication/version"
 )
 
@@ -25,6 +26,22 @@ var ErrClock = errors.New("the node's clock is not synchronized with the cluster
 
 // Ends reports whether the write, or a write of the transaction, has a TTL or an expiry time.
 func (o *Op) Ends() bool { return o.TTL > 0 || o.Expires > 0 || o.Txn != nil && o.Txn.Ends() }
+
+// SeesDefaultTTL reports whether a request with keys sees the expiry times that come from a default
+// TTL. A synced read does, so that the copies of watchers and mirrors expire. So does a request for
+// a bucket that is no longer a cache, so that a client can remove them.
+func (o *Op) SeesDefaultTTL(caches ring.CacheBuckets) bool {
+	if o.Txn == nil || len(caches) == 0 {
+		_, isCached := caches.Of(o.Key)
+		return o.Synced || !isCached
+	}
+	for key := range o.Txn.Keys() {
+		if _, isCached := caches.Of(key); isCached {
+			return false
+		}
+	}
+	return true
+}
 
 func (o *Op) checkExpiry() error {
 	if max(o.TTL, o.Expires) > MaxExpires {
@@ -74,7 +91,7 @@ func (d *Decoder) expiry(o *Op, flags byte) {
 
 func appendExpiry(dst []byte, values []version.Sibling) []byte {
 	for _, v := range values {
-		dst = binary.AppendUvarint(dst, v.VisibleExpiry())
+		dst = binary.AppendUvarint(dst, v.Expires)
 	}
 	return dst
 }

@@ -43,8 +43,11 @@ type Op struct {
 	// HasDefaultTTL means that TTL is that of a cache bucket, which does not replace the expiry of
 	// an existing counter. The node that executes the request sets it; it is not encoded.
 	HasDefaultTTL bool
-	// HidesExpiry means that clients will not see that default TTL. It is not encoded either.
+	// HidesExpiry means that clients will not see that default TTL. It is encoded only for a page,
+	// which then omits such expiry times.
 	HidesExpiry bool
+	// ShowsExpiry is the result of SeesDefaultTTL on the executing node. It is not encoded.
+	ShowsExpiry bool
 	// Independent marks a batch that only groups writes for efficiency. Its keys need the same
 	// partition instead of the same hash tag, and it is not atomic.
 	Independent bool
@@ -91,6 +94,7 @@ const (
 	opAwait       = 1 << 5 // write, batch
 	opIndependent = 1 << 6 // batch
 	opBounds      = 1 << 7 // write, batch
+	opHidesExpiry = 1 << 4 // page
 	opReverse     = 1 << 5 // page
 	opNeedsWrite  = 1 << 6 // page
 	opSpan        = 1 << 7 // page
@@ -146,7 +150,7 @@ func (o *Op) AppendTo(dst []byte) []byte {
 		dst = o.appendBatch(dst, flags)
 	case KindPage:
 		flags |= flagIf(o.Reverse, opReverse) | flagIf(o.NeedsWrite, opNeedsWrite) |
-			flagIf(o.LastPart != 0, opSpan)
+			flagIf(o.LastPart != 0, opSpan) | flagIf(o.HidesExpiry, opHidesExpiry)
 		dst = append(dst, flags, byte(o.Level))
 		dst = binary.LittleEndian.AppendUint16(dst, uint16(o.Part))
 		dst = fields.AppendField(dst, o.Lower)
@@ -265,8 +269,9 @@ func DecodeOp(msg []byte) (o Op, err error) {
 const AllKeys ring.Partition = 0xffff
 
 func (d *Decoder) page(o *Op) {
-	flags := d.opFlags(o, opStrict|opWithExpiry|opReverse|opNeedsWrite|opSpan)
+	flags := d.opFlags(o, opStrict|opWithExpiry|opHidesExpiry|opReverse|opNeedsWrite|opSpan)
 	o.TellExpiry = flags&opWithExpiry != 0
+	o.HidesExpiry = flags&opHidesExpiry != 0
 	o.Reverse = flags&opReverse != 0
 	o.NeedsWrite = flags&opNeedsWrite != 0
 	o.Level = ring.Level(d.Byte())

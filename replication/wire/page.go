@@ -25,10 +25,16 @@ func AppendEntry(dst, key, value []byte, keysOnly bool) []byte {
 	return dst
 }
 
-// AppendPair appends a key and its values to a page of a cluster.
-func AppendPair(dst, key []byte, values []version.Sibling, tellExpiry bool) []byte {
+// AppendPair appends a key and its values to the response to the page request op.
+func AppendPair(dst, key []byte, values []version.Sibling, op *Op) []byte {
 	dst = appendValues(fields.AppendField(dst, key), values)
-	if tellExpiry {
+	switch {
+	case !op.TellExpiry:
+	case op.HidesExpiry:
+		for i := range values {
+			dst = binary.AppendUvarint(dst, values[i].VisibleExpiry())
+		}
+	default:
 		dst = appendExpiry(dst, values)
 	}
 	return dst

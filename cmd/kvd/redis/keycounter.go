@@ -100,7 +100,8 @@ func (c *keyCounter) refresh(ctx context.Context, isFull bool) {
 
 func (c *keyCounter) scan(ctx context.Context, count *keyCount, isFull bool) error {
 	bytesRead := int64(0)
-	return c.store.ScanValues(ctx, c.prefix, frontend.PrefixEnd(c.prefix), 0, client.ReadOptions{},
+	o := client.ReadOptions{OmitDefaultTTL: true}
+	return c.store.ScanValues(ctx, c.prefix, frontend.PrefixEnd(c.prefix), 0, o,
 		func(key []byte, v client.Values) error {
 			bytesRead += int64(len(key) + len(v.All[0]) + countedKeyBytes)
 			if !isFull && bytesRead > limitedCountBytes {

@@ -68,7 +68,9 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		s.Env.Reject(from, err)
 		return
 	}
-	applyDefaultTTL(s.caches.of(s.Env.Topology), op, s.Env.Level() >= ring.LRUCaches)
+	caches := s.caches.of(s.Env.Topology)
+	applyDefaultTTL(caches, op, s.Env.Level() >= ring.LRUCaches)
+	op.ShowsExpiry = op.SeesDefaultTTL(caches)
 	if mayAccessLegacyObject(op) {
 		// Every owner must see the deletion: one that kept the value would reject commit records.
 		if op.Tombstone {

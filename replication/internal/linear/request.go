@@ -196,7 +196,8 @@ func (r *casOp) begin(e *env.Env) {
 		return
 	}
 	r.local = cas.Request{IsRead: !r.op.Changes(), Make: r.op.Make, Of: r,
-		IsFresh: r.op.Synced, KeepsExpiry: r.op.HasDefaultTTL, HidesExpiry: r.op.HidesExpiry}
+		IsFresh: r.op.Synced, KeepsExpiry: r.op.HasDefaultTTL, HidesExpiry: r.op.HidesExpiry,
+		ShowsExpiry: r.op.ShowsExpiry}
 	if r.isFromSender {
 		r.local.Ticket = max(cas.At(r.attempt.At), noTicket)
 	} else {

@@ -125,7 +125,7 @@ func (x *transaction) read(to *writeBatch) error {
 		if err := x.txn.CheckReadSize(size); err != nil {
 			return err
 		}
-		x.result.Reads[i] = stateOf(&rec, key, to.absences)
+		x.result.Reads[i] = x.stateOf(&rec, key, to.absences)
 	}
 	return nil
 }
@@ -168,15 +168,16 @@ func (x *transaction) write(to *writeBatch) error {
 		to.write(w.Key, &old, &next) // sets the version in next
 		rec := recordAt(&next, x.result.Now)
 		rec.Value = nil
-		x.result.Writes[i] = stateOf(&rec, w.Key, to.absences)
+		x.result.Writes[i] = x.stateOf(&rec, w.Key, to.absences)
 	}
 	return nil
 }
 
-func stateOf(rec *cas.Record, key []byte, a *absences) wire.KeyState {
+func (x *transaction) stateOf(rec *cas.Record, key []byte, a *absences) wire.KeyState {
 	if !rec.Exists() {
 		return wire.KeyState{Revision: rec.Revision(a.of(key))}
 	}
+	_, isCached := x.s.Caches().Of(key)
 	return wire.KeyState{Value: rec.Value, Version: uint64(rec.Version), Revision: rec.Revision(0),
-		Expires: rec.VisibleExpiry()}
+		Expires: rec.VisibleExpiry(!isCached)}
 }

@@ -149,7 +149,7 @@ func (t *Txn) Step() error {
 // Get returns the state of a key. If the key cannot be read, the step fails.
 func (t *Txn) Get(key []byte) Held {
 	s := t.read(key)
-	if s.hidesExpiry {
+	if _, isCached := t.s.Caches().Of(key); isCached && s.hidesExpiry {
 		s.Expires = 0
 	}
 	return s.Held

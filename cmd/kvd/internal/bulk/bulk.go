@@ -179,7 +179,7 @@ func (o Offline) ScanValues(ctx context.Context, lower, upper []byte, limit int,
 		var v client.Values
 		for _, value := range it.Values() {
 			v.All = append(v.All, value.Value)
-			v.Expires = append(v.Expires, TimeOf(value.VisibleExpiry()))
+			v.Expires = append(v.Expires, TimeOf(value.Expires))
 		}
 		err := fn(it.Key(), v)
 		if err == nil {

@@ -59,7 +59,10 @@ func (s hashSink) write(key, value []byte, end time.Time) error {
 		return s.sink.write(key, value, end)
 	}
 	fields, held, err := hashpages.Read(s.fetch, key)
-	end = TimeOf(uint64(held.Expires))
+	// Only the scan reports an expiry time that comes from the default TTL of a cache.
+	if held.Expires != 0 || !hashpages.IsRoot(held.Value) {
+		end = TimeOf(uint64(held.Expires))
+	}
 	switch {
 	case errors.Is(err, hashpages.ErrCorrupt), errors.Is(err, client.ErrDenied):
 		s.report.skip(string(key), "cannot read the pages of the hash: "+err.Error(), true)

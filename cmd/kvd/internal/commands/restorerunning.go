@@ -17,6 +17,7 @@ import (
 	"kvd/lsm/tier"
 	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/ring"
 	"kvd/replication/version"
 )
 
@@ -60,6 +61,10 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 	}
 	report := new(bulk.Report)
 	r := restorer{to: to, prefix: o.prefix, report: report}
+	// An older node may not report its settings. All keys then keep their expiry times.
+	if m, err := to.Members(ctx, nil, false); err == nil {
+		r.caches = m.Settings.Caches()
+	}
 	show := env.StartProgress("restore", -1)
 	im := bulk.Importer{Store: bulk.Remote{Client: to}, Report: report, Progress: show,
 		Options: bulk.ImportOptions{Prefix: o.prefix, Resume: o.resume,
@@ -68,7 +73,11 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 		Load: func(it formats.Pair) ([]byte, error) { return it.Value, nil }}
 	err = im.Run(ctx, func(ctx context.Context, emit func(formats.Pair) error,
 		_ *bulk.Report) error {
-		return eachPair(ctx, dbs, func(key []byte, v client.Values) error {
+		return eachPair(dbs, func(key []byte, values []version.Sibling) error {
+			if err := ctx.Err(); err != nil {
+				return err
+			}
+			v := r.valuesToWrite(key, values)
 			if len(v.All) > 1 {
 				return r.putSiblings(ctx, key, v)
 			}
@@ -107,23 +116,33 @@ func partsToRead(b *backup.Backup, list string) (names []string, err error) {
 
 // eachPair calls fn for every user key of a standalone database, or of the merged databases of a
 // cluster.
-func eachPair(ctx context.Context, dbs []*lsm.DB, fn cli.ScanFunc) error {
+func eachPair(dbs []*lsm.DB, fn func(key []byte, values []version.Sibling) error) error {
 	_, isMember := errors.AsType[*replication.OwnedError](replication.CheckUnowned(dbs[0]))
-	if !isMember {
-		return bulk.Offline{DB: dbs[0], Pairs: replication.PairsOf(dbs[0])}.ScanValues(ctx, nil,
-			nil, 0, fn)
+	if isMember {
+		return replication.EachMerged(dbs, fn)
 	}
-	return replication.EachMerged(dbs, func(key []byte, values []version.Sibling) error {
-		var v client.Values
-		for _, value := range values {
-			v.All = append(v.All, value.Value)
-			v.Expires = append(v.Expires, bulk.TimeOf(value.VisibleExpiry()))
+	it := replication.PairsOf(dbs[0]).Iter(nil, nil)
+	for it.Next() {
+		if err := fn(it.Key(), it.Values()); err != nil {
+			return errors.Join(err, it.Close())
 		}
-		if err := ctx.Err(); err != nil {
-			return err
+	}
+	return it.Close()
+}
+
+// valuesToWrite omits an expiry time that comes from a default TTL if the target applies its own,
+// which its clients do not see.
+func (r *restorer) valuesToWrite(key []byte, values []version.Sibling) (v client.Values) {
+	for _, value := range values {
+		if value.HidesExpiry {
+			if cache, _ := r.caches.Of(append([]byte(r.prefix), key...)); cache.TTL > 0 {
+				value.Expires = 0
+			}
 		}
-		return fn(key, v)
-	})
+		v.All = append(v.All, value.Value)
+		v.Expires = append(v.Expires, bulk.TimeOf(value.Expires))
+	}
+	return v
 }
 
 // equalSets reports whether a and b have the same values, each of them once.
@@ -133,8 +152,9 @@ func equalSets(a, b [][]byte) bool {
 	})
 }
 
-// restorer writes keys that have siblings.
+// restorer adapts expiry times to the target, and writes the keys that have siblings.
 type restorer struct {
+	caches ring.CacheBuckets // of the target
 	to     cli.Client
 	prefix string
 	report *bulk.Report

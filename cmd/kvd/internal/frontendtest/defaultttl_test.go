@@ -1,6 +1,7 @@
 package frontendtest
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -150,6 +151,46 @@ func TestPersistAndTouchReplaceAHiddenExpiry(t *testing.T) {
 		redis.expect(r.t, "EXISTS c => 1", "EXISTS d e => 2", "EXISTS idle => 0")
 		time.Sleep(5 * time.Second)
 		redis.expect(r.t, "EXISTS a b => 2", "EXISTS c d e => 0")
+	})
+}
+
+func TestPersistRemovesTheDefaultTTLOfAFormerCache(t *testing.T) {
+	testform.Slow(t)
+	onCaches(t, 3, ring.Cache{TTL: 6 * time.Second}, func(r *cacheRig) {
+		redis, memcached := r.nodes[0].dial(viaRedis), r.nodes[0].dial(viaMemcached)
+		redis.expect(r.t, "MSET a 1 b 1 c 1 {t}d 1 {t}e 1 idle 1 => OK")
+		r.configure("")
+		redis.expect(r.t, "PERSIST a => 1", "GETEX b PERSIST => 1")
+		memcached.expect(r.t, "touch c 0 => TOUCHED")
+		redis.exec("PERSIST {t}d", "PERSIST {t}e")
+		time.Sleep(7 * time.Second)
+		redis.expect(r.t, "EXISTS a b c {t}d {t}e => 5", "EXISTS idle => 0")
+	})
+}
+
+// Exports use scans, and watchers and mirrors use synced reads.
+func TestReadsForCopiesReportTheDefaultTTL(t *testing.T) {
+	testform.Slow(t)
+	onCaches(t, 3, ring.Cache{TTL: time.Hour}, func(r *cacheRig) {
+		key := []byte("atomic/k")
+		r.put(string(key), "v", 0)
+		for _, n := range r.nodes {
+			read, err := n.store.Get(r.t.Context(), key, client.ReadOptions{Synced: true})
+			if err != nil || read.TTL.Round(time.Minute) != time.Hour {
+				r.t.Errorf("a synced read returns %+v, %v", read, err)
+			}
+			for omits, want := range map[bool][]time.Time{false: read.Expires, true: nil} {
+				var got []time.Time
+				r.must(n.store.ScanValues(r.t.Context(), key, frontend.PrefixEnd(key), 0,
+					client.ReadOptions{OmitDefaultTTL: omits}, func(_ []byte, v client.Values) error {
+						got = append(got, v.Expires...)
+						return nil
+					}))
+				if !slices.Equal(got, want) {
+					r.t.Errorf("a scan returns the expiry times %v, want %v", got, want)
+				}
+			}
+		}
 	})
 }
 
