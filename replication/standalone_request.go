@@ -249,7 +249,7 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 		}
 		fallthrough
 	default:
-		result, err = n.store.Members()
+		result, err = n.store.Members(op.OnlyPlan && len(op.Change) == 0)
 	}
 	if err != nil {
 		return wire.AppendOpError(dst, err, false)

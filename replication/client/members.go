@@ -19,9 +19,9 @@ func (c *ClusterClient) Members(ctx context.Context, change *ring.Change,
 }
 
 // MembersOrSelf is like Members, but a standalone node lists itself, with Standalone set in the
-// result. That node accepts only a change of the kind [ring.Bucket], of change feeds or of caches,
-// for which it returns no plan. Other changes return ErrNoCluster, as does every call if the node
-// runs an older version.
+// result. That node accepts only a change of the kind [ring.Bucket], of change feeds, of caches or
+// of [ring.VersionsAbove], for which it returns no plan. Other changes return ErrNoCluster, as does
+// every call if the node runs an older version.
 func (c *ClusterClient) MembersOrSelf(ctx context.Context, change *ring.Change,
 	onlyPlan bool) (wire.ClusterMembers, error) {
 	op := wire.Op{Kind: wire.KindMembers, OnlyPlan: onlyPlan}

@@ -15,11 +15,11 @@ func isBucketSetting(name string) bool {
 	return strings.HasPrefix(name, feedPrefix) || strings.HasPrefix(name, cachePrefix)
 }
 
-// ChangesOnlyBucketSettings reports whether c changes the settings of buckets, and does nothing
-// else. Those are the only settings of a standalone node.
+// ChangesOnlyBucketSettings reports whether c changes the settings of buckets or
+// [VersionsAbove], and does nothing else. Those are the only settings of a standalone node.
 func (c *Change) ChangesOnlyBucketSettings() bool {
 	for name := range c.Settings {
-		if !isBucketSetting(name) {
+		if !isBucketSetting(name) && name != VersionsAbove {
 			return false
 		}
 	}

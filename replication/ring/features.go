@@ -28,7 +28,8 @@ const (
 	// stores sets, sorted sets and lists.
 	Caches = 9
 	// LRUCaches is the first level at which a value may have a default TTL that clients do not
-	// see, a partition may have a floor for eviction, and a sorted set may have pages.
+	// see, a partition may have a floor for eviction, a sorted set may have pages, and leaders
+	// respect [VersionsAbove].
 	LRUCaches = 10
 	// Features is the highest level that this version supports.
 	Features = LRUCaches

@@ -54,7 +54,7 @@ var settingChecks = map[string]func(value string) error{
 	MoveRateMin: checkRate, MoveRateMax: checkRate,
 	BackupURL: checkText, BackupEvery: checkPeriod, BackupKeep: checkCount,
 	FromFlags + BackupURL: checkText, FromFlags + BackupEvery: checkPeriod,
-	FromFlags + BackupKeep: checkCount,
+	FromFlags + BackupKeep: checkCount, VersionsAbove: checkVersion,
 }
 
 func checkRate(value string) error {
@@ -153,6 +153,7 @@ func (t *Topology) configure(c Change) error {
 			next = next.with(Settings{BackupSuspended: ""})
 		}
 	}
+	next = t.raiseVersions(next)
 	switch low, high := next.rate(MoveRateMin), next.rate(MoveRateMax); {
 	case high > 0 && low > high:
 		return refusef("%s (%d bytes per second) would exceed %s (%d): change both in one command",
@@ -172,6 +173,8 @@ func (t *Topology) configure(c Change) error {
 // Level returns the feature level that a cluster with these settings needs.
 func (s Settings) Level() uint64 {
 	switch {
+	case s.VersionsAbove() > 0:
+		return LRUCaches
 	case len(s.Caches()) > 0:
 		return Caches
 	case len(s.Feeds()) > 0:

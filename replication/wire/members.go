@@ -54,6 +54,10 @@ type MemberState struct {
 	Partitions int         `json:"partitions"`
 	Bytes      int64       `json:"bytes"` // size of its partitions, if known
 	Voter      bool        `json:"voter"` // it votes on topology changes
+	DiskFull   bool        `json:"disk_full,omitempty"`
+	// VersionBound is at least every version of a linearizable key that the member has accepted, or
+	// 0 if it is unknown. A node reports only its own, for a request with OnlyPlan and no change.
+	VersionBound uint64 `json:"version_bound,omitempty"`
 }
 
 // A KindMembers request has this encoding after the epoch:

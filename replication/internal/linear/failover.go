@@ -91,7 +91,11 @@ func (l *leadOp) beginRound(e *env.Env) {
 		return
 	}
 	l.lead.Holder = version.MakeActor(e.Self.Number(), e.Replica.Incarnation())
-	l.lead.Begin(e.Replica.PromisedRound(l.part))
+	last := e.Replica.PromisedRound(l.part)
+	if e.Topology != nil {
+		last = max(last, cas.At(e.Topology.Settings.VersionsAbove()).Round())
+	}
+	l.lead.Begin(last)
 }
 
 // lost records the winner of a lost round, and backs off for a random time so that two nodes do not

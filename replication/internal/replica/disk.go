@@ -17,6 +17,7 @@ import (
 //  2. Values from clients and read repair, once the engine rejects new data.
 //  3. Paxos records that the leader cannot store without this replica, once most of the engine's
 //     reserve is used. See cas.Message.UsesReserve.
+//  4. The final records of mirrors. See PromotionReserve.
 //
 // Deletions and metadata are refused only if the engine has no space at all.
 
@@ -89,6 +90,8 @@ func (st *objectStore) checkRoomForRepair() error {
 func (st *objectStore) admit(w *Work, b *lsm.Batch, changes []change) error {
 	switch {
 	case !addsData(w, changes):
+		b.AllowWhenFull()
+	case len(changes) == 1 && IsPromotionRecord(changes[0].key) && st.promotions.Take(st.disk(), b):
 		b.AllowWhenFull()
 	case w.Kind == WorkAnswer:
 		if w.Question.Request.UsesReserve && MayRewrite(st.disk()) {

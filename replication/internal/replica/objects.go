@@ -27,6 +27,8 @@ type objectStore struct {
 	streamed  atomic.Uint64                  // streamed objects written since Open
 	parts     [ring.Partitions]partition
 	journal   Journal
+
+	promotions PromotionReserve
 }
 
 // partition is the in-memory state of one partition. mu guards the fields that are not atomic, and

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/cas"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -18,9 +19,12 @@ const Name ring.NodeID = "standalone"
 
 // Members describes the node as the only member, with one partition that holds all keys. The
 // address is left to the client.
-func (s *Store) Members() (wire.ClusterMembers, error) {
+func (s *Store) Members(withBound bool) (wire.ClusterMembers, error) {
 	self := wire.MemberState{ID: Name, Weight: 1, State: "full", Alive: "alive", Partitions: 1,
-		Bytes: s.diskBytes()}
+		Bytes: s.diskBytes(), DiskFull: s.db.Disk().IsFull}
+	if withBound && s.versions.err == nil {
+		self.VersionBound = uint64(cas.EndOf(cas.At(s.versions.begun.Load()).Round()))
+	}
 	if s.IsConverting() {
 		self.State = "converting"
 	}

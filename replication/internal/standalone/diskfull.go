@@ -31,7 +31,10 @@ func (s *Store) applyBatch(ctx context.Context, b *writeBatch) error {
 func (s *Store) addsData(b *writeBatch) (adds bool) {
 	mayRewrite := b.isDeletion || b.isConditional && replica.MayRewrite(s.db.Disk())
 	b.b.Each(func(kind lsm.Kind, key, object []byte) bool {
-		if kind == lsm.KindPut && key[0] == objectPrefix {
+		switch {
+		case kind != lsm.KindPut || key[0] != objectPrefix:
+		case replica.IsPromotionRecord(key[1:]) && s.versions.promotions.Take(s.db.Disk(), b.b):
+		default:
 			adds = !mayRewrite || s.grows(key[1:], object)
 		}
 		return !adds

@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	"kvd/lsm"
+	"kvd/replication/cas"
 	"kvd/replication/ring"
 )
 
@@ -45,6 +46,12 @@ func (s *Store) Configure(ctx context.Context, change ring.Change, onlyPlan bool
 	}
 	if t, err = t.With(change); err != nil || onlyPlan {
 		return err
+	}
+	if above := t.Settings.VersionsAbove(); above > 0 {
+		if err := s.skipVersions(ctx, cas.At(above), change.Caller); err != nil {
+			return err
+		}
+		delete(t.Settings, ring.VersionsAbove) // the record of the last round takes its place
 	}
 	s.feed.isConfigured = false
 	if err := s.saveSettings(ctx, t.Settings, &change); err != nil {

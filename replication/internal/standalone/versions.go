@@ -13,6 +13,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/kv"
+	"kvd/replication/access"
 	"kvd/replication/cas"
 	"kvd/replication/fields"
 	"kvd/replication/internal/replica"
@@ -53,6 +54,8 @@ type versionState struct {
 	err  error      // if set, all changes fail with it
 
 	absences absences // under mu
+
+	promotions replica.PromotionReserve // see Store.addsData
 
 	begun   atomic.Uint64 // no visible change has a later version
 	applied atomic.Uint64 // changes up to this version are in the WAL
@@ -96,6 +99,29 @@ func RaiseVersions(db *lsm.DB) error {
 	const skippedRounds = 1 << 16
 	return errors.Join(it.Close(), s.recoverRules(withoutRule),
 		db.Put(replica.RoundKey, binary.AppendUvarint(nil, last.Round()+skippedRounds), lsm.Sync))
+}
+
+// skipVersions makes all later versions exceed above, without a sync.
+func (s *Store) skipVersions(ctx context.Context, above cas.At, caller *access.Caller) error {
+	v := &s.versions
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	s.conversion.mu.RLock()
+	defer s.conversion.mu.RUnlock()
+	if err := cmp.Or(v.err, s.conversion.err); err != nil || above <= v.last {
+		return err
+	}
+	var b lsm.Batch
+	b.Put(replica.RoundKey, binary.AppendUvarint(nil, above.Round()))
+	b.AllowWhenFull()
+	err := s.users.commitAs(caller, func() error { return s.db.ApplyContext(ctx, &b, lsm.NoSync) })
+	if err != nil {
+		return err
+	}
+	v.last = cas.EndOf(above.Round())
+	v.begun.Store(uint64(v.last))
+	v.applied.Store(uint64(v.last))
+	return nil
 }
 
 // isDurable reports whether every change that a reader may have seen is durable.

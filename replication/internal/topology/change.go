@@ -84,6 +84,10 @@ func (tm *Manager) MayChange(change ring.Change) error {
 	if change.Do == ring.Raise {
 		return tm.canRaise(change.Level)
 	}
+	if change.Do == ring.Configure && change.Settings.VersionsAbove() > 0 &&
+		tm.env.Level() < ring.LRUCaches {
+		return tm.canRaise(ring.LRUCaches)
+	}
 	if change.Rule == version.Linearizable.String() && tm.env.Level() < ring.Linearizable {
 		if err := tm.canRaise(ring.Linearizable); err != nil {
 			return &ring.ChangeError{Reason: "linearizable buckets: " + err.Error()}
@@ -163,6 +167,10 @@ func (tm *Manager) StartMembers(from env.Origin, op wire.Op, raw []byte, deadlin
 		tm.startRecovery(from, change, op.OnlyPlan, deadline)
 		return
 	}
+	if len(op.Change) == 0 && op.OnlyPlan {
+		tm.env.RespondJSON(from, tm.membersWithBound())
+		return
+	}
 	if s := tm.rebalancer.Coordinator(); s != tm.env.Self && s != "" && from.Node == "" &&
 		tm.env.IsResponsive(s) {
 		tm.probeCoordinator(&coordinatorOp{manager: tm, coordinator: s, from: from, op: op,
@@ -226,6 +234,7 @@ func (tm *Manager) clusterMembers() wire.ClusterMembers {
 			ClientAddr: x.ClientAddr, Zone: x.Zone,
 			Weight: max(x.Weight, 1), State: memberStates[x.State],
 			Alive: tm.env.Liveness(x.ID).String(), Partitions: parts, Bytes: int64(parts) * size,
+			DiskFull: tm.env.DiskOf(x.ID) == replica.DiskFull,
 			Voter: slices.ContainsFunc(tm.env.Known.Voters, func(v register.Voter) bool {
 				return v.Node == x.ID
 			})})

@@ -256,7 +256,8 @@ var riseCauses = map[uint64]string{
 	ring.Transactions:    "a transaction that writes and has several keys",
 	ring.ChangeFeeds:     "a change feed",
 	ring.Caches:          "a cache bucket, or a Redis set, sorted set or list",
-	ring.LRUCaches:       "a cache bucket, a flush of many keys, or a large Redis sorted set",
+	ring.LRUCaches: "a cache bucket, a flush of many keys, a large Redis sorted set, or the " +
+		"promotion of a mirror",
 }
 
 // causeOfRise returns why the feature level has risen to that of t. Only the rise that completes a

@@ -182,6 +182,7 @@ command reports every few seconds what delays it.`,
 		r, err := await(ctx, target, name, func(r *record) {
 			if time.Since(reportedAt) >= cli.ProgressInterval {
 				reportedAt = time.Now()
+				r.noteFullDisks(ctx, target)
 				fmt.Fprintln(env.Stderr, "waiting:", statusOf(r, reportedAt).summary())
 			}
 		})
@@ -198,6 +199,9 @@ func promoteCommand(env *cli.Env) *cobra.Command {
 		Short: "End a mirror, so that applications can write the target",
 		Long: `End a mirror for good, and revoke its user's right to write the prefix. The command
 needs only the target, and an administrator. Afterwards, grant the applications their rights.
+
+In a linearizable bucket, new versions then exceed those of the source, so fencing tokens keep
+increasing. The column PROBLEM says if that is not guaranteed.
 
 In an lww bucket, a request of the mirror that is in flight can still replace a value. Wait for the
 mirror's request timeout, 10s by default, before the applications write.`,

@@ -17,7 +17,27 @@ func inspect(ctx context.Context, target side, name string) (*record, error) {
 	if err != nil || r.isPromoted() {
 		return r, err
 	}
+	r.noteFullDisks(ctx, target)
 	return r, r.validate(ctx, target)
+}
+
+// noteFullDisks adds the full disks of the target to the problem. The mirror cannot report them,
+// because they keep it from saving its record.
+func (r *record) noteFullDisks(ctx context.Context, target side) {
+	members, err := target.MembersOrSelf(ctx, nil, false)
+	if err != nil {
+		r.Problem = joinClauses(r.Problem, "cannot check the disks of the target: "+err.Error())
+		return
+	}
+	var full []string
+	for _, m := range members.Members {
+		if m.DiskFull {
+			full = append(full, string(m.ID))
+		}
+	}
+	if len(full) > 0 {
+		r.Problem = joinClauses("disk full in the target ("+strings.Join(full, ", ")+")", r.Problem)
+	}
 }
 
 // validate clears CompleteAt unless the target is known to be the one that it describes. A mirror
@@ -64,13 +84,20 @@ func await(ctx context.Context, target side, name string, progress func(*record)
 	}
 }
 
-// promote revokes the mirror's right to write the prefix, and then writes the final record. It can
-// be repeated after a failure. With force, it accepts a target that may be incomplete, and a
-// revocation that is not in effect on all members.
+// promote raises the versions of the target, revokes the mirror's right to write the prefix, and
+// then writes the final record. It can be repeated after a failure, or if that record has a
+// problem. With force, it accepts a target that may be incomplete, a failure to raise the versions,
+// and a revocation that is not in effect on all members.
 func promote(ctx context.Context, target side, name string, force bool) (*record, error) {
 	r, err := loadRecord(ctx, target, name)
-	if err != nil || r.isPromoted() {
+	if err != nil || r.isPromoted() && r.Problem == "" {
 		return r, err
+	}
+	if r.isPromoted() {
+		if r.Problem, err = raiseVersions(ctx, target, r); err != nil && !force {
+			return nil, err
+		}
+		return r, r.save(ctx, target)
 	}
 	if err := r.validate(ctx, target); err != nil && !force {
 		return nil, fmt.Errorf("%w; repeat the command, or add --force to promote without knowing "+
@@ -80,6 +107,11 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 		return nil, refuse("run kvd mirror wait first, or add --force if the source is lost", "%s",
 			joinClauses("the target may lack keys, because the mirror has not finished comparing "+
 				"them", statusOf(r, time.Now()).inconsistency()))
+	}
+	// A member that confirms the revocation has also received this earlier change.
+	problem, err := raiseVersions(ctx, target, r)
+	if err != nil && !force {
+		return nil, err
 	}
 	pending, err := revoke(ctx, target, r)
 	if _, isRefusal := errors.AsType[*cli.UsageError](err); isRefusal && force {
@@ -102,8 +134,12 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 		_ = last.validate(ctx, target) // a failure leaves the time unknown
 	}
 	r = last
-	r.PromotedAt, r.Problem = time.Now(), ""
-	return r, r.save(ctx, target)
+	r.PromotedAt, r.Problem = time.Now(), problem
+	if err := r.save(ctx, target); err != nil {
+		return nil, fmt.Errorf("%w; only this step of the promotion remains, so correct the cause "+
+			"and repeat the command", err)
+	}
+	return r, nil
 }
 
 // revoke removes each right of the mirror's user to write keys of the prefix. It returns the

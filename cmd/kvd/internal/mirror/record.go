@@ -19,7 +19,8 @@ const (
 	// listing the records of the other site takes one request, not one for each partition.
 	recordPrefix = recordBucket + "{all}/"
 	// promotedSuffix ends the key of the final record, which promote writes. It has a key of its
-	// own so that a late write of the mirror cannot replace it.
+	// own so that a late write of the mirror cannot replace it. Nodes recognize the key, and store
+	// it even on a full disk.
 	promotedSuffix = "/promoted"
 	recordFormat   = 1
 )
@@ -45,6 +46,10 @@ type record struct {
 	// never had. With HasMoreInconsistent, this also applies to tags that are not listed.
 	Inconsistent        [][]byte `json:"inconsistent_tags,omitempty"`
 	HasMoreInconsistent bool     `json:"more_inconsistent,omitempty"`
+
+	// VersionBound is at least every version that the source issued before VersionBoundAt.
+	VersionBound   uint64    `json:"version_bound,omitempty"`
+	VersionBoundAt time.Time `json:"version_bound_at,omitzero"`
 
 	// CompleteAt is the time before which the target has all writes, or zero. Like SavedAt, it is
 	// by the clock of the mirror.

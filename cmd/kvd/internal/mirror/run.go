@@ -81,6 +81,7 @@ type session struct {
 	copier  copier
 	backlog backlog
 	applied *position
+	bound   versionBound
 
 	obstacles           map[string]error // by the name of a side
 	compared            int64            // keys, while all are being compared
@@ -119,6 +120,9 @@ func (s *session) follow(ctx context.Context) error {
 	start := s.applied
 	running.Go(func() { feed{s.source, s.prefix}.run(ctx, start.source.cursor, source) })
 	running.Go(func() { feed{s.target, s.prefix}.run(ctx, start.target.cursor, target) })
+	if s.copier.isLinearizable {
+		running.Go(func() { s.bound.poll(ctx, s.source) })
+	}
 	ticker := time.NewTicker(tickInterval)
 	defer ticker.Stop()
 
@@ -313,6 +317,7 @@ func (s *session) updateRecord() {
 		}
 		r.CompleteAt, r.IsCopying = completeAt, false
 	}
+	s.bound.copyTo(r)
 	r.Compared = 0
 	if r.IsCopying {
 		r.Compared = s.compared

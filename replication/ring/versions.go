@@ -1,0 +1,42 @@
+package ring
+
+import (
+	"fmt"
+	"strconv"
+)
+
+// VersionsAbove is the setting for a version that all new versions of linearizable keys exceed.
+// The promotion of a mirror sets it. A change to a lower value, or a removal, has no effect.
+const VersionsAbove = "versions-above"
+
+// maxVersionsAbove leaves half of the versions that a JSON number represents exactly.
+const maxVersionsAbove uint64 = 1 << 52
+
+// VersionsAbove returns the value of the setting [VersionsAbove], or 0.
+func (s Settings) VersionsAbove() uint64 {
+	n, err := strconv.ParseUint(s[VersionsAbove], 10, 64)
+	if err != nil {
+		return 0
+	}
+	return n
+}
+
+func checkVersion(value string) error {
+	if n, err := strconv.ParseUint(value, 10, 64); err != nil || n > maxVersionsAbove {
+		return fmt.Errorf("must be a version of at most %d", maxVersionsAbove)
+	}
+	return nil
+}
+
+// raiseVersions returns next with a VersionsAbove that is at least that of t. An increase gives
+// every partition a new partition epoch. This ends the rounds of all leaders, and keeps a member
+// that has missed the change from serving the requests of the others.
+func (t *Topology) raiseVersions(next Settings) Settings {
+	if next.VersionsAbove() <= t.Settings.VersionsAbove() {
+		return next.with(Settings{VersionsAbove: t.Settings[VersionsAbove]})
+	}
+	for part := range t.Parts {
+		t.Parts[part].Since = t.Epoch
+	}
+	return next
+}
