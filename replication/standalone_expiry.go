@@ -11,23 +11,17 @@ import (
 )
 
 // EmptyExpired purges expired values and old entries of the change feed to reclaim their disk
-// space, until ctx is done.
+// space, and reports expiries to watchers, until ctx is done.
 func (n *Node) EmptyExpired(ctx context.Context) {
 	if !n.store.HasObjectLayout() {
 		return
 	}
-	var trimming sync.WaitGroup
-	defer trimming.Wait()
-	trimming.Go(func() { n.trimJournal(ctx) })
-	var clock env.Clocks
-	passed := func() int64 {
-		now := Instant{Since: time.Since(n.started), WallMillis: time.Now().UnixMilli()}
-		clock.Observe(now)
-		if now.Since < clock.Steady+env.ClockGrace {
-			return 0
-		}
-		return clock.LocalPassed(now.Since, true)
-	}
+	clock := standaloneClock{started: n.started}
+	passed := func() int64 { return clock.read().Passed }
+	var tasks sync.WaitGroup
+	defer tasks.Wait()
+	tasks.Go(func() { n.trimJournal(ctx) })
+	tasks.Go(func() { n.store.RecordExpiries(ctx, clock.read) })
 	for done := int64(0); ; { // the last minute that has been swept
 		n.store.ObserveRequests()
 		minute := passed() / replica.MinuteMillis
@@ -41,4 +35,24 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 		case <-time.After(repair.SweepInterval):
 		}
 	}
+}
+
+// standaloneClock decides how far the clock of a standalone node can be trusted. It is safe for
+// concurrent use.
+type standaloneClock struct {
+	started time.Time
+	mu      sync.Mutex
+	clocks  env.Clocks
+}
+
+func (k *standaloneClock) read() replica.ExpiryClock {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	now := Instant{Since: time.Since(k.started), WallMillis: time.Now().UnixMilli()}
+	k.clocks.Observe(now)
+	c := replica.ExpiryClock{Uptime: now.Since.Milliseconds(), Now: now.WallMillis}
+	if now.Since >= k.clocks.Steady+env.ClockGrace {
+		c.Passed = k.clocks.LocalPassed(now.Since, true)
+	}
+	return c
 }

@@ -29,6 +29,9 @@ func TestFeedSimulation(t *testing.T) {
 // watchedCluster returns three nodes with keys in a bucket, and a watcher that has a copy of them.
 func watchedCluster(t *testing.T, bucket string) (*sim.Cluster, *sim.Watcher) {
 	s := sim.AtomicCluster(t, 3, 3)
+	if bucket == "lww" {
+		mustSettle(t, s, s.ChangeMembers(s.Nodes[0], ring.Change{Do: ring.Bucket, Bucket: bucket, Rule: "lww"}))
+	}
 	settings := ring.Settings{ring.FeedSetting(bucket): "1h"}
 	if err := s.ChangeMembers(s.Nodes[0], ring.Change{Do: ring.Configure, Settings: settings}); err != nil {
 		t.Fatal(err)

@@ -11,7 +11,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// upkeep makes the journal follow the topology, and trims it. It runs one job at a time.
+// upkeep makes the journal follow the topology, trims it, and has it record expiries. It runs one
+// job at a time.
 type upkeep struct {
 	env     *env.Env
 	journal *replica.Journal
@@ -28,9 +29,10 @@ type upkeep struct {
 
 	isDue         bool // the journal must be configured
 	isConfiguring bool
-	isTrimming    bool
+	isBusy        bool // with another job
 	retryAt       time.Duration
 	trimAt        time.Duration
+	expiriesAt    time.Duration
 }
 
 const retryPause = time.Second
@@ -102,16 +104,18 @@ func (u *upkeep) tick() time.Duration {
 	u.followTopology()
 	now := u.env.Now.Since
 	switch {
-	case u.isConfiguring || u.isTrimming:
+	case u.isConfiguring || u.isBusy:
 	case u.isDue && now < u.retryAt:
 		return u.retryAt
 	case u.isDue:
 		u.configure()
 	case len(u.feeds) == 0:
-	case now < u.trimAt:
-		return u.trimAt
-	default:
+	case now >= u.trimAt:
 		u.trim()
+	case now >= u.expiriesAt:
+		u.recordExpiries()
+	default:
+		return min(u.trimAt, u.expiriesAt)
 	}
 	return env.Never
 }
@@ -135,9 +139,29 @@ func (u *upkeep) configure() {
 
 func (u *upkeep) trim() {
 	now, retention := u.env.Now.WallMillis, replica.Retention(u.feeds)
-	u.isTrimming = true
+	u.isBusy = true
 	do(u.env, func() error { return u.journal.Trim(now, retention) }, func(error) {
-		u.isTrimming = false // the next one repeats what has failed
+		u.isBusy = false // the next one repeats what has failed
 		u.trimAt = u.env.Now.Since + min(retention, replica.TrimInterval)
+	})
+}
+
+func (u *upkeep) recordExpiries() {
+	e := u.env
+	// Two clocks that agree with a majority can differ by twice the tolerance.
+	clock := replica.ExpiryClock{Uptime: e.Now.Since.Milliseconds(), Now: e.Clocks.ExpiryTime(),
+		Passed: e.Clocks.Passed(), Skew: 2 * env.ClockOff.Milliseconds()}
+	store, hasMore := e.Replica, false
+	step := func() (err error) {
+		hasMore, err = replica.RecordExpiries(store, clock)
+		return err
+	}
+	u.isBusy = true
+	u.expiriesAt = e.Now.Since + clock.NextSecond()
+	do(e, step, func(error) {
+		u.isBusy = false // the next step repeats what has failed
+		if hasMore {
+			u.expiriesAt = e.Now.Since
+		}
 	})
 }

@@ -135,6 +135,7 @@ func (in *ingestion) add(page *Work) {
 			ring.EntryHash(e.Key, digestOf(&o, e.Object)))
 		if minute := ExpiryMinute(o.NextExpiry()); minute > 0 {
 			expiry[minute] = append(expiry[minute], e)
+			in.objects.journal.setTimers(e.Key, &o, noDeadline)
 		}
 		if isPurgeable(e.Key, &o) {
 			part.deleted = append(part.deleted, e.Key)

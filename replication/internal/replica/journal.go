@@ -57,8 +57,11 @@ type Journal struct {
 	// hasOmitted is set once a change has not been recorded because there were no buckets.
 	hasOmitted atomic.Bool
 
-	maintaining sync.Mutex // held by Configure and Trim, and acquired before mu
+	maintaining sync.Mutex // held by Configure, Trim and RecordExpiries, and acquired before mu
 	oldest      int64      // the time of the first entry, or 0 if it is unknown; under maintaining
+
+	expiry expiryProgress // under maintaining
+	timers expiryTimers
 
 	mu        sync.Mutex
 	state     journalState
@@ -127,9 +130,13 @@ func (j *Journal) Open(store Store, run uint32, barrier func()) error {
 	// The zero state makes the watchers start over, which is better than a node that cannot write.
 	isLost := isJournalCorrupt(err)
 	last := max(j.state.base, j.state.floor)
+	j.expiry.startedAfter = unknownStart
 	if j.state.disk != 0 || isLost {
-		position, err := lastPosition(store)
-		last = max(last, position)
+		entry, err := lastEntry(store)
+		last = max(last, entry.Position)
+		if len(j.state.since) > 0 {
+			j.expiry.startedAfter = entry.Millis
+		}
 		if err != nil {
 			j.state.disk = 0 // Configure then makes the watchers start over
 		}
@@ -144,15 +151,16 @@ func (j *Journal) Open(store Store, run uint32, barrier func()) error {
 	return errors.Join(err, jumpsErr)
 }
 
-func lastPosition(store Store) (position uint64, err error) {
+func lastEntry(store Store) (e feed.Entry, err error) {
 	it, err := reverseIterOf(store, []byte{JournalPrefix}, []byte{JournalPrefix + 1})
 	if err != nil {
-		return 0, err
+		return e, err
 	}
 	if it.Next() && len(it.Key()) == journalKeyBytes {
-		position = binary.BigEndian.Uint64(it.Key()[1:])
+		e, _ = feed.DecodeEntry(bytes.Clone(it.Value())) // a page reports a corrupt entry
+		e.Position = binary.BigEndian.Uint64(it.Key()[1:])
 	}
-	return position, it.Close()
+	return e, it.Close()
 }
 
 // record sets the buckets whose changes are recorded.
@@ -225,17 +233,17 @@ func (j *Journal) Finish(s Staged, isVisible bool) {
 	j.finished.Broadcast()
 }
 
-// Mark writes markers. Callers do so before they store the data that the markers stand for, which
-// can therefore not survive a crash without them.
-func (j *Journal) Mark(markers ...feed.Entry) error {
+// Mark writes entries in a batch of their own. Callers write markers before they store the data
+// that the markers stand for, which can therefore not survive a crash without them.
+func (j *Journal) Mark(entries ...feed.Entry) error {
 	j.mu.Lock() // so that Configure either sees the omission, or has begun recording
-	isRecording := len(markers) > 0 && j.IsRecording()
+	isRecording := len(entries) > 0 && j.IsRecording()
 	j.mu.Unlock()
 	if !isRecording {
 		return nil
 	}
 	var b lsm.Batch
-	staged := j.Stage(&b, markers)
+	staged := j.Stage(&b, entries)
 	err := applyMetadata(j.store, &b)
 	j.Finish(staged, IsVisible(err))
 	return err
@@ -257,6 +265,11 @@ type JournalConfig struct {
 func (j *Journal) Configure(c JournalConfig) error {
 	j.maintaining.Lock()
 	defer j.maintaining.Unlock()
+	// The stored values of a new bucket have no timers, so the index is read again.
+	j.expiry = expiryProgress{startedAfter: j.expiry.startedAfter}
+	if len(c.Buckets) == 0 {
+		j.timers.clear()
+	}
 	// A bucket is recorded before the stored state names it, and for as long as it does.
 	j.mu.Lock()
 	j.isServing = false

@@ -39,12 +39,19 @@ func (st *objectStore) markStreamed(wallMillis int64, all ...*Work) error {
 // caller holds the partition's lock.
 func (st *objectStore) applyChanges(w *Work, b *lsm.Batch, changes []change) error {
 	// A fallback replica passes its writes on to the owners, which record them.
-	if len(changes) == 0 || !st.journal.IsRecording() || w.isMarked() || !st.retains(w.Part) {
+	if len(changes) == 0 || !st.journal.IsRecording() || !st.retains(w.Part) {
+		return st.applyFor(w, b)
+	}
+	if w.isMarked() {
+		for i := range changes {
+			st.journal.setTimers(changes[i].key, &changes[i].next, noDeadline)
+		}
 		return st.applyFor(w, b)
 	}
 	entries := make([]feed.Entry, 0, 1)
 	for i := range changes {
 		entries = st.appendEntries(entries, w.WallMillis, &changes[i])
+		st.journal.NoteWritten(changes[i].key, &changes[i].next)
 	}
 	staged := st.journal.Stage(b, entries)
 	err := st.applyFor(w, b)
@@ -92,6 +99,16 @@ func (st *objectStore) applyTouched(b *lsm.Batch, wallMillis int64, keys []Entry
 	err := applyMetadata(st.store, b)
 	st.journal.Finish(staged, IsVisible(err))
 	return err
+}
+
+// RecordExpiries calls Journal.RecordExpiries for the objects of a replica.
+func RecordExpiries(r *Replica, c ExpiryClock) (hasMore bool, err error) {
+	return r.objects.journal.RecordExpiries(c, func(key []byte) version.Object {
+		part := ring.PartitionOf(key)
+		data, err := GetLocal(r.objects.store, DataKey(part, key))
+		o, _, _ := decodeStored(data, err, part, key)
+		return o
+	})
 }
 
 // These limit the work of one page of a scan.

@@ -21,6 +21,8 @@ type Watcher struct {
 
 	// IsAsleep keeps the watcher from beginning a round.
 	IsAsleep bool
+	// Lag is the time that the program takes to apply a batch.
+	Lag time.Duration
 	// ExpectsReverts means that the test reverts disks to snapshots.
 	ExpectsReverts bool
 	// isErratic makes it pause, skip saves, and crash so that it resumes from an older cursor.
@@ -136,7 +138,7 @@ func (w *Watcher) call(op *wire.Op, timeout time.Duration, done func([]byte, err
 
 func (w *Watcher) after(most time.Duration) {
 	w.isBusy = false
-	w.sim.Net.After(most/4+time.Duration(w.rng.Int64N(int64(most))), w.next)
+	w.sim.Net.After(w.Lag+most/4+time.Duration(w.rng.Int64N(int64(most))), w.next)
 }
 
 // next begins a round, after waiting at the nodes if the cursor allows that.

@@ -14,14 +14,16 @@ import (
 	"kvd/replication/internal/feed"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
+	"kvd/replication/version"
 )
 
 // changeFeed is the change feed of a standalone node; see package feed. The node has one journal,
 // whose entries need no dots, and no markers. Its settings are in the stateRecord, so that releases
 // without a journal refuse to write.
 type changeFeed struct {
-	journal replica.Journal
-	waiting atomic.Int64
+	journal    replica.Journal
+	waiting    atomic.Int64
+	configured chan struct{} // wakes RecordExpiries
 
 	mu           sync.Mutex // held while the journal is configured; acquired before conversion.mu
 	isConfigured bool       // the journal follows the settings, and is ready to serve
@@ -31,6 +33,7 @@ type changeFeed struct {
 // openFeed resumes the journal. Programs that only write need nothing else: watchers find a gap for
 // whatever an unconfigured journal has omitted.
 func (s *Store) openFeed() {
+	s.feed.configured = make(chan struct{}, 1)
 	g := &s.conversion
 	barrier := func() {
 		g.mu.Lock()
@@ -72,6 +75,10 @@ func (s *Store) configureJournal() (err error) {
 	buckets := slices.Sorted(maps.Keys(s.Settings().Feeds()))
 	err = f.journal.Configure(replica.JournalConfig{Buckets: buckets, Disk: f.disk})
 	f.isConfigured = err == nil
+	select {
+	case f.configured <- struct{}{}:
+	default:
+	}
 	return err
 }
 
@@ -93,6 +100,38 @@ func (s *Store) TrimJournal() error {
 		return err
 	}
 	return s.feed.journal.Trim(time.Now().UnixMilli(), replica.Retention(feeds))
+}
+
+// putValues is convertingBatch.putValues, and also tells the journal when the values expire.
+func (b *writeBatch) putValues(key []byte, old, next *version.Object) {
+	b.convertingBatch.putValues(key, old, next)
+	b.store.feed.journal.NoteWritten(key, next)
+}
+
+// RecordExpiries adds journal entries for the values that expire, until ctx is done. It sleeps
+// while there is no feed.
+func (s *Store) RecordExpiries(ctx context.Context, clock func() replica.ExpiryClock) {
+	read := func(key []byte) (o version.Object) {
+		if b, err := replica.GetLocal(replica.EngineStore{DB: s.db}, s.lower(key)); err == nil {
+			o, _ = s.decode(b, key)
+		}
+		return o
+	}
+	for ctx.Err() == nil {
+		var next <-chan time.Time
+		if j := &s.feed.journal; j.IsOn() {
+			now := clock()
+			if hasMore, _ := j.RecordExpiries(now, read); hasMore { // a failed step is repeated
+				continue
+			}
+			next = time.After(now.NextSecond())
+		}
+		select {
+		case <-ctx.Done():
+		case <-s.feed.configured:
+		case <-next:
+		}
+	}
 }
 
 // decodeFeedRequest decodes the request of a watcher, and readies the journal for it.

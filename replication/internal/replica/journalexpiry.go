@@ -1,0 +1,243 @@
+package replica
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/internal/feed"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// A value expires without a write, and is purged minutes later. The journal therefore keeps a timer
+// for each value that expires soon, and then adds an entry, which makes the watchers read the key.
+// Timers come from writes and from the expiry index. The purge has an entry too, so a missing timer
+// only delays the event.
+//
+// An early entry is harmful: a watcher drops the value, and its read deletes a linearizable one.
+// The wall clock alone therefore fires no timer. Either the TTL of a write has elapsed on the
+// monotonic clock, or the expiry time precedes a lower bound of the true time. That bound is the
+// time up to which values may be purged, or that of the last entry before the node's start, and it
+// advances with the monotonic clock.
+//
+// All times in this file are in milliseconds.
+const (
+	// indexLead is how long before its beginning a minute of the index is read.
+	indexLead = 15_000
+	// timerHorizon is the longest TTL for which a write sets a timer. It overlaps the index, whose
+	// reader misses the writes that are in progress.
+	timerHorizon = MinuteMillis + 2*indexLead
+	// While the lower bound lags by more than maxBoundLag, the timers from the index are late.
+	// Writes then set timers for as long as a clock takes to become trusted.
+	maxBoundLag, untrustedHorizon = 2000, timerHorizon + 10*MinuteMillis
+
+	maxTimerBytes, timerOverheadBytes = 8 << 20, 64
+	maxTimersPerStep                  = 512
+)
+
+// ExpiryClock is a reading of the clocks of a node.
+type ExpiryClock struct {
+	Uptime int64
+	Now    int64 // the time by which reads judge expiry
+	Passed int64 // the time up to which values may be purged, or 0
+	Skew   int64 // how far the coordinator of a read may be behind Now
+}
+
+// NextSecond returns the time until further timers can be due.
+func (c ExpiryClock) NextSecond() time.Duration {
+	return time.Duration(1000-c.Now%1000) * time.Millisecond
+}
+
+// expiryTimer stands for the values of a key that expire within one second.
+type expiryTimer struct {
+	key     string
+	expires int64 // the end of that second
+}
+
+// timerTime returns expiryTimer.expires for a value, or 0 if it needs no timer.
+func timerTime(s *version.Sibling) int64 {
+	if s.Emptied {
+		return 0
+	}
+	return int64(s.Expires+999) / 1000 * 1000
+}
+
+// These are special deadlines of a timer.
+const (
+	unscheduled = 0             // a write has set it since the last step
+	noDeadline  = math.MaxInt64 // the age of its value is unknown, so it awaits the lower bound
+)
+
+// expiryTimers is a set of timers of limited size. It is safe for concurrent use.
+type expiryTimers struct {
+	mu        sync.Mutex
+	deadlines map[expiryTimer]int64 // as uptimes
+	bytes     int
+	horizon   int64 // later expiry times get no timer; 0 before the first step
+}
+
+func (ts *expiryTimers) add(key []byte, expires, deadline int64) {
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	if ts.horizon != 0 && expires > ts.horizon || ts.bytes >= maxTimerBytes {
+		return
+	}
+	if ts.deadlines == nil {
+		ts.deadlines = make(map[expiryTimer]int64)
+	}
+	t := expiryTimer{string(key), expires}
+	if _, exists := ts.deadlines[t]; !exists {
+		ts.deadlines[t] = deadline
+		ts.bytes += len(key) + timerOverheadBytes
+	}
+}
+
+func (ts *expiryTimers) clear() {
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	ts.deadlines, ts.bytes, ts.horizon = nil, 0, 0
+}
+
+// takeDue removes and returns the timers that are due, and schedules the new ones.
+func (ts *expiryTimers) takeDue(c ExpiryClock, bound int64) (due []expiryTimer) {
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	ts.horizon = c.Now + timerHorizon
+	if c.Now-bound > maxBoundLag {
+		ts.horizon = c.Now + untrustedHorizon
+	}
+	for t, deadline := range ts.deadlines {
+		at := t.expires + c.Skew
+		isDue := at <= bound || at <= c.Now && deadline <= c.Uptime
+		if isDue {
+			due = append(due, t)
+		}
+		if isDue || t.expires > ts.horizon {
+			delete(ts.deadlines, t)
+			ts.bytes -= len(t.key) + timerOverheadBytes
+		} else if deadline == unscheduled {
+			ts.deadlines[t] = c.Uptime + t.expires - c.Now
+		}
+	}
+	return due
+}
+
+// NoteWritten sets the timers for an object that is being written.
+func (j *Journal) NoteWritten(key []byte, o *version.Object) { j.setTimers(key, o, unscheduled) }
+
+func (j *Journal) setTimers(key []byte, o *version.Object, deadline int64) {
+	if !j.Covers(key) {
+		return
+	}
+	for i := range o.Siblings {
+		if expires := timerTime(&o.Siblings[i]); expires != 0 && !ring.IsIdempotencyRecord(key) {
+			j.timers.add(key, expires, deadline)
+		}
+	}
+}
+
+// expiryProgress is the state of Journal.RecordExpiries.
+type expiryProgress struct {
+	// startedAfter plus the uptime is the lower bound of the true time.
+	startedAfter int64
+	nextMinute   uint32        // the first one of the index that no cursor has covered
+	index        *ExpiryCursor // nil unless the index is being read
+	due          []expiryTimer
+	checkedAt    int64 // the second in which the timers were last checked
+}
+
+// lowerBound returns a time that has passed even if the wall clock is wrong.
+func (p *expiryProgress) lowerBound(c ExpiryClock) int64 {
+	if p.startedAfter == unknownStart {
+		p.startedAfter = cmp.Or(c.Passed, c.Now) - c.Uptime
+	}
+	bound := min(c.Now, max(c.Passed, p.startedAfter+c.Uptime))
+	p.startedAfter = bound - c.Uptime
+	return bound
+}
+
+// unknownStart is expiryProgress.startedAfter if the node has started without a feed. The wall
+// clock must then do, by which the first scan of each watcher reads all keys anyway.
+const unknownStart = math.MinInt64
+
+// RecordExpiries does a step of adding entries for the values that have expired. The caller repeats
+// it at once if hasMore is set, and otherwise after c.NextSecond. read returns the object of a key,
+// which is empty if the local disk cannot provide it.
+func (j *Journal) RecordExpiries(c ExpiryClock, read func(key []byte) version.Object) (
+	hasMore bool, err error) {
+	j.maintaining.Lock()
+	defer j.maintaining.Unlock()
+	p := &j.expiry
+	bound := p.lowerBound(c)
+	if len(p.due) == 0 && p.checkedAt != c.Now/1000 {
+		p.checkedAt = c.Now / 1000
+		p.due = j.timers.takeDue(c, bound)
+		slices.SortFunc(p.due, func(a, b expiryTimer) int {
+			return cmp.Or(cmp.Compare(a.key, b.key), cmp.Compare(a.expires, b.expires))
+		})
+	}
+	if len(p.due) > 0 {
+		err = j.recordDue(c.Now, read)
+		return err == nil, err
+	}
+	return j.readExpiryIndex(bound, read)
+}
+
+// recordDue adds the entries for some due timers, unless their values have been replaced.
+func (j *Journal) recordDue(now int64, read func(key []byte) version.Object) error {
+	p := &j.expiry
+	n := min(len(p.due), maxTimersPerStep)
+	var entries []feed.Entry
+	for _, t := range p.due[:n] {
+		matches := func(s version.Sibling) bool { return timerTime(&s) == t.expires }
+		if key := []byte(t.key); slices.ContainsFunc(read(key).Siblings, matches) {
+			entries = append(entries, feed.NewChange(now, key, nil, nil))
+		}
+	}
+	if err := j.Mark(entries...); err != nil {
+		return err
+	}
+	p.due = p.due[n:]
+	return nil
+}
+
+// readExpiryIndex sets timers for some of the stored values that expire soon after bound.
+func (j *Journal) readExpiryIndex(bound int64, read func(key []byte) version.Object) (
+	hasMore bool, err error) {
+	p := &j.expiry
+	if p.index == nil {
+		first, last := p.nextMinute, ExpiryMinute(uint64(max(bound, 0)+indexLead))
+		p.nextMinute = last + 1 // it decreases if the clock is set back
+		if first > last {
+			return false, nil
+		}
+		p.index = &ExpiryCursor{Until: int64(last) * MinuteMillis, next: ExpiryKey(first, 0, nil)}
+	}
+	entries, err := p.index.NextEntries(j.store, maxTimersPerStep, func() {})
+	for _, entry := range entries {
+		if key := entry[ExpiryHeadBytes:]; j.Covers(key) {
+			j.setTimers(key, new(read(key)), noDeadline)
+		}
+	}
+	if p.index.IsDone() || isJournalCorrupt(err) {
+		p.index = nil
+	}
+	return err == nil && p.index != nil, err
+}
+
+// GetLocal is Store.Get, except that it fails instead of waiting for an object store.
+func GetLocal(store Store, name []byte) ([]byte, error) {
+	engine, isEngine := store.(EngineStore)
+	if !isEngine {
+		return store.Get(nil, name)
+	}
+	data, isLocal, err := engine.DB.GetHere(nil, name)
+	if !isLocal {
+		return nil, lsm.ErrTierAway
+	}
+	return data, err
+}
