@@ -145,6 +145,33 @@ func TestWatcherThatKeepsUpGetsNoResetFromMoves(t *testing.T) {
 	}
 }
 
+func TestWatcherThatLagsGetsOneResetFromRemovals(t *testing.T) {
+	testform.Slow(t)
+	s, w := watchedCluster(t, "b")
+	w.Lag = 20 * time.Second
+	s.RunFor(5 * time.Second)
+	replaceAllNodes(t, s)
+	w.Lag = 0
+	wantCopy(t, s, w, 40)
+	if resets := s.Counters["watcher resets"] - 1; resets != 1 {
+		t.Errorf("%d resets of %d partitions", resets, w.Resets)
+	}
+}
+
+func TestWatcherGetsNoResetFromMemberThatWasDownAtItsStart(t *testing.T) {
+	s, w := watchedCluster(t, "b")
+	w.Stop()
+	s.Nodes[2].Crash()
+	w = s.Watch("b")
+	wantCopy(t, s, w, 40)
+	s.Nodes[2].Start()
+	s.RunFor(10 * time.Second)
+	wantCopy(t, s, w, 40)
+	if w.Resets != 0 {
+		t.Errorf("%d partitions were reset", w.Resets)
+	}
+}
+
 // Only the journals of disks that are gone by now have the deletion.
 func TestWatcherNoticesDeletionPurgedWhileItSlept(t *testing.T) {
 	testform.Slow(t)

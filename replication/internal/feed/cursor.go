@@ -25,7 +25,7 @@ type Cursor struct {
 	unconfirmed Set
 	scanning    Set
 	scanFrom    ScanKey
-	scanStuck   stuckSince
+	scanStuck   stuckSince // between scans, since when the next one has been postponed
 	// rescanned is when a scan without a reset last began, or ended and left partitions
 	// unconfirmed.
 	rescanned stuckSince

@@ -35,7 +35,8 @@
 // pending source is gone, or an entry could not be settled for a minute. The
 // watcher then announces a reset and scans the partition. Marking a partition as unread is always
 // safe. The reset is announced only if the previous cursor has the partition as unread, so that a
-// program that crashes after applying the reset receives it again.
+// program that crashes after applying the reset receives it again. A watcher that is behind first
+// reads on for up to a minute, so that one reset covers all markers of its backlog.
 //
 // In a scan, each owner lists its keys, including tombstones, as if they were journal entries, and
 // the watcher settles them in the same way. Unless all owners of a partition at rest have taken

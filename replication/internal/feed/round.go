@@ -53,18 +53,18 @@ func NewRound(c *Cursor, response *Response, o Options) (*Round, error) {
 	r := &Round{options: o, response: response, layout: response.Layout, cursor: *c,
 		pages: make(map[uint32]*Page, len(response.Pages))}
 	r.cursor.journals = slices.Clone(c.journals)
-	hasGap := false
 	for i := range response.Pages {
 		p := &response.Pages[i]
 		r.pages[p.Node] = p
-		hasGap = hasGap || p.IsGap
 	}
+	hasGap := slices.ContainsFunc(response.Pages, r.needsReset)
 	if hasGap || c.History != response.History {
 		r.startOver()
 		return r, nil
 	}
 	r.beginScan()
 	r.followMembers()
+	r.skipGaps()
 	r.queueJournals()
 	r.queueScan()
 	r.reads = r.planReads()

@@ -214,6 +214,52 @@ func TestUncoveredChangeNeedsAllOwners(t *testing.T) {
 	}
 }
 
+// Each page of the backlog has another marker of a member that has been removed.
+func TestBacklogOfMarkersCausesOneResetPerMinute(t *testing.T) {
+	for perRound, want := range map[time.Duration]int{time.Second: 1, 5 * time.Second: 2} {
+		s, resets := newStory(t), 0
+		for position := uint64(101); position < 125; position++ {
+			pages := s.pages(1, 2, 3)
+			pages[0].End, pages[0].Head = min(position, 120), 120
+			if position <= 120 {
+				pages[0].Entries = []Entry{NewMarker(1, Source{4, 4}, setOf(5))}
+				pages[0].Entries[0].Position = position
+			}
+			s.now += perRound.Milliseconds()
+			if s.round(pages).Reset == setOf(5) {
+				resets++
+			}
+		}
+		if resets != want || !s.cursor.IsCurrent {
+			t.Errorf("rounds of %v: %d resets, want %d; current: %v", perRound, resets, want, s.cursor.IsCurrent)
+		}
+	}
+}
+
+func TestGapOfMemberThatScanMissed(t *testing.T) {
+	for name, change := range map[string]func(*story, []Page){
+		"nothing else": func(*story, []Page) {},
+		"a second gap": func(_ *story, p []Page) { p[0].IsGap = true },
+		"a lost disk":  func(_ *story, p []Page) { p[0].Disk = 11 },
+		"a backlog":    func(_ *story, p []Page) { p[0].Head++ },
+		"a marker":     func(_ *story, p []Page) { withEntry(p, NewMarker(1, Source{3, 3}, setOf(5))) },
+		"a move":       func(s *story, _ []Page) { s.layout.parts[5].isAtRest = false },
+	} {
+		s := newStory(t)
+		s.cursor = Cursor{}
+		for !s.round(s.pages(1, 2)).Cursor.IsCurrent {
+		}
+		pages := s.pages(1, 2, 3)
+		pages[2].IsGap = true
+		change(s, pages)
+		s.round(pages)
+		isReset := !s.cursor.NextReset().IsEmpty()
+		if isReset == (name == "nothing else") || s.cursor.scanning != allPartitions() {
+			t.Errorf("with %s: reset %v, scanning %v", name, isReset, s.cursor.scanning)
+		}
+	}
+}
+
 func FuzzDecode(f *testing.F) {
 	s := &story{layout: StandaloneLayout}
 	c := Cursor{History: History{Cluster: 1}, journals: []journal{{streamed: setOf(3)}},

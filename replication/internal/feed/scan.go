@@ -170,6 +170,13 @@ func (r *Round) scheduleScan(lacking Set) {
 	if !c.scanning.IsEmpty() {
 		return
 	}
+	// The entries that remain may mark the same partitions again, although a scan would cover them.
+	// They pass quickly, because those of unread partitions need no reads.
+	if !c.unread.IsEmpty() && r.hasBacklog() && !r.isImpatient(c.scanStuck) {
+		c.scanStuck = c.scanStuck.continued(r.response.Millis)
+		return
+	}
+	c.scanStuck = 0
 	for part := range c.unread.All() {
 		if r.isReadable(part) {
 			c.scanning.Add(part)
@@ -190,6 +197,14 @@ func (r *Round) scheduleScan(lacking Set) {
 		}
 	}
 	r.batch.HasMore = r.batch.HasMore || !c.scanning.IsEmpty()
+}
+
+// hasBacklog reports whether a journal has further entries, and the cursor is advancing in it.
+func (r *Round) hasBacklog() bool {
+	return slices.ContainsFunc(r.response.Pages, func(p Page) bool {
+		j := r.cursor.find(p.Node)
+		return j.After < p.Head && j.stuck == 0
+	})
 }
 
 // canListMissedOwner reports whether a new scan would include an owner that the last one missed.

@@ -1,0 +1,46 @@
+package feed
+
+import (
+	"slices"
+
+	"kvd/replication/ring"
+)
+
+// A watcher that begins while a member is down has no position in that member's journal, and later
+// finds a gap there. Another scan recovers everything in the gap except the deletions that were
+// purged. A purge needs the tombstone on all owners, so the journals of the others have those.
+
+// needsReset reports whether a page has a gap for which a scan without a reset cannot make up.
+func (r *Round) needsReset(p Page) bool {
+	if !p.IsGap {
+		return false
+	}
+	j := r.cursor.find(p.Node)
+	if j == nil || j.Disk != 0 || j.missed.IsEmpty() {
+		return true
+	}
+	// No stream may depend on the skipped entries, so all markers must be known.
+	mayHaveMarker := func(p Page) bool {
+		return p.Layout != r.layout.ID || p.End != p.Head ||
+			slices.ContainsFunc(p.Entries, func(e Entry) bool { return e.IsMarker() })
+	}
+	if len(r.pages) < len(r.layout.members) ||
+		slices.ContainsFunc(r.response.Pages, mayHaveMarker) {
+		return true
+	}
+	disks := compareDisks(&r.cursor, r.response)
+	return disks.withMajority(r.layout, diskIntact) != allPartitions() ||
+		slices.ContainsFunc(r.layout.parts[:], func(x replicas) bool { return !x.isAtRest })
+}
+
+// skipGaps leaves the partitions of each member with a gap to a later scan.
+func (r *Round) skipGaps() {
+	for _, p := range r.response.Pages {
+		for part := ring.Partition(0); p.IsGap && part < ring.Partitions; part++ {
+			if slices.Contains(r.layout.parts[part].owners, p.Node) {
+				r.cursor.unconfirmed.Add(part)
+				r.cursor.find(p.Node).missed.Add(part)
+			}
+		}
+	}
+}
