@@ -23,9 +23,10 @@ func TestStandaloneWatcherHearsOfExpiry(t *testing.T) {
 			wantExpiry := func(key string, at time.Time) {
 				t.Helper()
 				f.want(r.c)
-				events := f.events
-				f.step(r.c, time.Until(at)+1500*time.Millisecond)
-				if f.values[key] != "" || f.events == events || time.Now().Before(at) {
+				for end := at.Add(1500 * time.Millisecond); f.values[key] != "" && time.Now().Before(end); {
+					f.step(r.c, time.Until(end)) // a start repeats the events of values that are not purged
+				}
+				if f.values[key] != "" || time.Now().Before(at) {
 					t.Fatalf("%s: %v after the expiry of %s, the copy has %v", rule, time.Since(at), key, f.values)
 				}
 			}

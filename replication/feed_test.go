@@ -217,22 +217,18 @@ func testBatchesAreLimited(t *testing.T, c *ClusterClient, f *feedCopy) {
 func testWatchRejectsBadInput(t *testing.T, c *ClusterClient, f *feedCopy) {
 	corrupt := bytes.Clone(f.cursor)
 	corrupt[3]++
-	elsewhere := newRuleTest(t, 2).c
-	setFeed(t, elsewhere, "app", "1m")
 	for _, bad := range []struct {
-		c            *ClusterClient
 		prefix, want string
 		cursor       []byte
 	}{
-		{c, "", "bucket name and a slash", nil},
-		{c, "app", "bucket name and a slash", nil},
-		{c, "quiet/", "kvd bucket feed quiet", nil},
-		{c, "app/b", "another prefix", f.cursor},
-		{c, f.prefix, "corrupt", corrupt},
-		{c, f.prefix, "corrupt", []byte("x")},
-		{elsewhere, f.prefix, "another cluster", f.cursor},
+		{"", "bucket name and a slash", nil},
+		{"app", "bucket name and a slash", nil},
+		{"quiet/", "kvd bucket feed quiet", nil},
+		{"app/b", "another prefix", f.cursor},
+		{f.prefix, "corrupt", corrupt},
+		{f.prefix, "corrupt", []byte("x")},
 	} {
-		err := bad.c.Watch(t.Context(), []byte(bad.prefix), bad.cursor, func(client.Changes) error {
+		err := c.Watch(t.Context(), []byte(bad.prefix), bad.cursor, func(client.Changes) error {
 			return errors.New("a batch was delivered")
 		})
 		if !errors.Is(err, wire.ErrBadRequest) || !strings.Contains(err.Error(), bad.want) {
@@ -246,6 +242,29 @@ func testWatchRejectsBadInput(t *testing.T, c *ClusterClient, f *feedCopy) {
 			t.Errorf("setting %v: %v", settings, err)
 		}
 	}
+}
+
+func TestCursorOfAnotherSiteCausesReset(t *testing.T) {
+	withFeeds(t, func(t *testing.T, c *ClusterClient) {
+		elsewhere := newRuleTest(t, 2).c
+		setFeed(t, elsewhere, "app", "1m")
+		putKeys(t, c, "app/%d", 5, []byte("here"))
+		putKeys(t, elsewhere, "app/%d", 3, []byte("there"))
+		f := newFeedCopy(t, "app/")
+		f.want(c)
+		for i, site := range []*ClusterClient{elsewhere, c} {
+			_, _, err := site.CheckLoss(t.Context(), []byte(f.prefix), f.cursor)
+			if !errors.Is(err, client.ErrBadCursor) {
+				t.Errorf("CheckLoss with the cursor of the other site: %v", err)
+			}
+			began := time.Now()
+			f.step(site, time.Minute)
+			f.want(site)
+			if f.resets != i+2 || time.Since(began) > time.Second {
+				t.Errorf("%d resets after %v, want %d at once", f.resets, time.Since(began), i+2)
+			}
+		}
+	})
 }
 
 // A watcher resumes from an earlier cursor while its node loses power and unsynced writes.

@@ -35,8 +35,9 @@ type Changes struct {
 	Obstacle error
 }
 
-// ErrBadCursor means that a cursor is corrupt, or belongs to another prefix or cluster. It matches
-// [ErrBadRequest].
+// ErrBadCursor means that a cursor is corrupt, or belongs to another prefix. It matches
+// [ErrBadRequest]. A cursor of another cluster is an error only for [ClusterClient.CheckLoss]; a
+// watcher gets a reset, and a new Changes.Source.
 var ErrBadCursor = feed.ErrBadCursor
 
 // Change is the state of a key in a change feed.
@@ -193,11 +194,8 @@ func (c *ClusterClient) watchRound(ctx context.Context, prefix []byte, at *feed.
 	if err != nil {
 		return feed.Batch{}, nil, err
 	}
-	round, err := feed.NewRound(at, response,
+	round := feed.NewRound(at, response,
 		feed.Options{Patience: watchPatience, IsHidden: isOmittedFromFeed})
-	if err != nil {
-		return feed.Batch{}, nil, err
-	}
 	reads := roundReads{c: c, round: round, values: make(map[string]Values)}
 	for keys, level := round.NextReads(); len(keys) > 0; keys, level = round.NextReads() {
 		reads.run(ctx, keys, level)

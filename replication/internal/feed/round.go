@@ -44,12 +44,8 @@ type Batch struct {
 	Obstacle error
 }
 
-// NewRound begins a round. It fails if the cursor belongs to another cluster.
-func NewRound(c *Cursor, response *Response, o Options) (*Round, error) {
-	isConverted := c.IsStandalone && !response.IsStandalone
-	if !c.IsNew() && c.Cluster != response.Cluster && !isConverted {
-		return nil, badCursor("it belongs to another cluster or node")
-	}
+// NewRound begins a round. A cursor of other data, such as the source of a mirror, causes a reset.
+func NewRound(c *Cursor, response *Response, o Options) *Round {
 	r := &Round{options: o, response: response, layout: response.Layout, cursor: *c,
 		pages: make(map[uint32]*Page, len(response.Pages))}
 	r.cursor.journals = slices.Clone(c.journals)
@@ -60,7 +56,7 @@ func NewRound(c *Cursor, response *Response, o Options) (*Round, error) {
 	hasGap := slices.ContainsFunc(response.Pages, r.needsReset)
 	if hasGap || c.History != response.History {
 		r.startOver()
-		return r, nil
+		return r
 	}
 	r.beginScan()
 	r.followMembers()
@@ -68,7 +64,7 @@ func NewRound(c *Cursor, response *Response, o Options) (*Round, error) {
 	r.queueJournals()
 	r.queueScan()
 	r.reads = r.planReads()
-	return r, nil
+	return r
 }
 
 // startOver marks all partitions as unread. The scan that follows makes it unnecessary to read the

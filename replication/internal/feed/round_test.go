@@ -52,10 +52,7 @@ func (s *story) round(pages []Page) Batch {
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	r, err := NewRound(&s.cursor, response, Options{Patience: time.Minute})
-	if err != nil {
-		s.t.Fatal(err)
-	}
+	r := NewRound(&s.cursor, response, Options{Patience: time.Minute})
 	for keys, level := r.NextReads(); len(keys) > 0; keys, level = r.NextReads() {
 		for _, key := range keys {
 			r.Succeeded(key, nil, level == ring.All)
@@ -291,10 +288,7 @@ func FuzzDecode(f *testing.F) {
 		if err != nil {
 			return
 		}
-		r, err := NewRound(&c, response, Options{})
-		if err != nil {
-			return
-		}
+		r := NewRound(&c, response, Options{})
 		keys, _ := r.NextReads()
 		for _, key := range keys {
 			r.Succeeded(key, nil, false)

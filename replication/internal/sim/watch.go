@@ -178,14 +178,11 @@ func (w *Watcher) beginRound(at *feed.Cursor) {
 			return
 		}
 		response, err := feed.DecodeResponse(body, w.layout)
-		var round *feed.Round
-		if err == nil {
-			round, err = feed.NewRound(at, response, w.options)
-		}
 		if err != nil {
 			w.sim.Failf("beginning a round of the watcher: %v", err)
 			return
 		}
+		round := feed.NewRound(at, response, w.options)
 		w.layout = response.Layout
 		w.checkReverts(response)
 		w.MissedPages += len(w.sim.Nodes) - len(response.Pages)

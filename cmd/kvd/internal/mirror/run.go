@@ -169,7 +169,7 @@ func (s *session) receive(ctx context.Context, ticker *time.Ticker, one, other <
 		case b = <-other:
 		}
 		if b.from == s.source && isPermanent(b.err) {
-			// A recreated source refuses the cursor, with advice that does not apply to a mirror.
+			// A recreated source may lack the feed. Its replacement is the better explanation.
 			_, err := s.guard.check(ctx)
 			return b, cmp.Or(err, b.err)
 		}
@@ -194,6 +194,9 @@ func (s *session) apply(ctx context.Context, b batch) error {
 		at, other = &next.target, s.source
 	}
 	if b.from == s.target && b.Source != s.record.Target {
+		if err := s.checkNewTarget(ctx, b.Source); err != nil {
+			return err
+		}
 		s.record.Target, s.record.CompleteAt = b.Source, time.Time{}
 		return fmt.Errorf("%w: the target has been restored or recovered", errFullReset)
 	}

@@ -1,0 +1,27 @@
+package mirror
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"kvd/replication/client"
+)
+
+var errTargetReplaced = fmt.Errorf("%w: another node has replaced the target; start the mirror "+
+	"again if that is intended", client.ErrOtherCluster)
+
+// checkNewTarget lets the mirror continue with a target that has been restored, recovered or
+// converted, but not overwrite an unrelated standalone node. The client refuses another cluster.
+func (s *session) checkNewTarget(ctx context.Context, identity string) error {
+	if clusterOf(identity) == clusterOf(s.record.Target) {
+		return nil
+	}
+	return s.retry(ctx, s.target.name, func() error {
+		_, err := s.target.Ring(ctx)
+		if errors.Is(err, client.ErrNoCluster) {
+			return errTargetReplaced
+		}
+		return err
+	})
+}
