@@ -130,6 +130,9 @@ func (n *Node) countOp(kind wire.Kind, start time.Time, err error) {
 }
 
 func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte, error) {
+	if op.IsCapture {
+		return n.store.AppendCapture(dst, op)
+	}
 	if isOne := op.Kind != wire.KindPage && op.Kind != wire.KindBatch; isOne &&
 		n.store.IsVersioned(op.Key) {
 		return n.executeVersioned(ctx, op, dst, now)

@@ -288,6 +288,7 @@ func (c *committer) committed(l *Lead) {
 	for _, k := range c.held {
 		if k.isWritten {
 			k.rec, k.isWritten, k.isApplied = k.next, false, false
+			l.reportChosen(k.name, &k.rec)
 			c.startApply(l, k)
 		}
 		k.isHeld = false

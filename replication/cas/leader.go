@@ -46,6 +46,9 @@ type Lead struct {
 	// Survey starts a survey of the local acceptor's records, for an eviction. The caller passes
 	// the result to [Lead.Surveyed] after this function has returned.
 	Survey func(*floor.Survey)
+	// Chosen, unless it is nil, receives each new record of a key before any request can read it.
+	// It receives the records of a transaction within one call of a method of the Lead.
+	Chosen func(key string, rec *Record)
 	// Failure is the cause of the next response that is passed to Take, if its verdict is Failed
 	// and the caller knows why. It is reported if no quorum is possible.
 	Failure error

@@ -136,6 +136,7 @@ func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now in
 		if k.responded = appendUnique(k.responded, from); l.Enough(k.responded) {
 			l.store.noteChosen(l, k)
 			k.rec, k.state, k.borrowsValue = k.next, known, true
+			l.reportChosen(k.name, &k.rec)
 			l.Done = append(l.Done, k.inFlight...)
 			if k.queue == nil {
 				k.queue = emptied(k.inFlight)
@@ -144,6 +145,12 @@ func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now in
 			l.advance(k, now)
 			l.releaseIfIdle(k)
 		}
+	}
+}
+
+func (l *Lead) reportChosen(key string, rec *Record) {
+	if l.Chosen != nil {
+		l.Chosen(key, rec)
 	}
 }
 

@@ -119,20 +119,35 @@ func (c *ClusterClient) endsWatch(err error) bool {
 // batch is empty. A [budget.Lease] in ctx must hold nothing else, because each wait releases it.
 func (c *ClusterClient) NextChanges(ctx context.Context, prefix, cursor []byte,
 	wait time.Duration) (Changes, error) {
-	at, err := feed.DecodeCursor(prefix, cursor)
+	w := watch{prefix: prefix, scope: prefix, omits: isOmittedFromFeed}
+	batch, _, err := c.nextChanges(ctx, &w, cursor, wait)
+	return batch, err
+}
+
+// watch selects the keys of a feed.
+type watch struct {
+	prefix  []byte // to which the cursors belong
+	scope   []byte // the prefix of the requests
+	omits   func(key []byte) bool
+	isLarge bool // see feed.Request.SetLarge
+}
+
+func (c *ClusterClient) nextChanges(ctx context.Context, w *watch, cursor []byte,
+	wait time.Duration) (_ Changes, behind feed.Set, _ error) {
+	at, err := feed.DecodeCursor(w.prefix, cursor)
 	if err != nil {
-		return Changes{}, err
+		return Changes{}, behind, err
 	}
 	until, isNew := time.Now().Add(wait), at.IsNew()
 	for pause := time.Duration(0); ; {
 		budget.LeaseOf(ctx).Release() // the responses of earlier rounds have been discarded
 		var waitErr error
 		if left := time.Until(until); left > 0 && at.MayWait() {
-			waitErr = c.awaitJournals(ctx, prefix, &at, min(left, feed.MaxWait))
+			waitErr = c.awaitJournals(ctx, w.scope, &at, min(left, feed.MaxWait))
 		}
-		batch, values, err := c.watchRound(ctx, prefix, &at)
+		batch, values, err := c.watchRound(ctx, w, &at)
 		if err != nil {
-			return Changes{}, err
+			return Changes{}, behind, err
 		}
 		// The empty cursor repeats a reset as well as a saved one does.
 		mustBeSaved := !isNew && !batch.Cursor.NextReset().IsEmpty()
@@ -142,9 +157,9 @@ func (c *ClusterClient) NextChanges(ctx context.Context, prefix, cursor []byte,
 		at = batch.Cursor
 		switch {
 		case hasNews || isOver || batch.Obstacle != nil && pause == lastWatchPause:
-			return changesOf(prefix, &batch, values), nil
+			return changesOf(w.prefix, &batch, values), batch.Behind, nil
 		case waitErr != nil:
-			return Changes{}, waitErr
+			return Changes{}, behind, waitErr
 		case batch.HasMore:
 			pause = 0
 		default:
@@ -187,16 +202,20 @@ func (c *ClusterClient) awaitJournals(ctx context.Context, prefix []byte, at *fe
 }
 
 // watchRound runs one round, and returns the values of its keys too.
-func (c *ClusterClient) watchRound(ctx context.Context, prefix []byte, at *feed.Cursor) (
+func (c *ClusterClient) watchRound(ctx context.Context, w *watch, at *feed.Cursor) (
 	feed.Batch, map[string]Values, error) {
 	addr := c.table().feedAddr
-	response, err := c.readJournals(ctx, prefix, at)
+	response, err := c.readJournals(ctx, w, at)
 	if err != nil {
 		return feed.Batch{}, nil, err
 	}
-	round := feed.NewRound(at, response,
-		feed.Options{Patience: watchPatience, IsHidden: isOmittedFromFeed})
-	reads := roundReads{c: c, round: round, values: make(map[string]Values)}
+	options := feed.Options{Patience: watchPatience, IsHidden: w.omits}
+	maxBytes := maxBatchBytes
+	if w.isLarge {
+		options.MaxKeys, maxBytes = feed.MaxLargeKeys, maxLargeBatchBytes
+	}
+	round := feed.NewRound(at, response, options)
+	reads := roundReads{c: c, round: round, maxBytes: maxBytes, values: make(map[string]Values)}
 	for keys, level := round.NextReads(); len(keys) > 0; keys, level = round.NextReads() {
 		reads.run(ctx, keys, level)
 	}
@@ -236,13 +255,16 @@ func (c *ClusterClient) moveWatchers(from string) {
 }
 
 // readJournals requests the pages that follow a cursor.
-func (c *ClusterClient) readJournals(ctx context.Context, prefix []byte, at *feed.Cursor) (
+func (c *ClusterClient) readJournals(ctx context.Context, w *watch, at *feed.Cursor) (
 	*feed.Response, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	known := c.feedLayout.Load()
 	request := at.Request(known)
-	body, err := c.callFeed(ctx, wire.KindJournal, prefix, &request)
+	if w.isLarge {
+		request.SetLarge()
+	}
+	body, err := c.callFeed(ctx, wire.KindJournal, w.scope, &request)
 	if err != nil {
 		return nil, err
 	}

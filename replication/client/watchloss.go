@@ -25,7 +25,8 @@ func (c *ClusterClient) CheckLoss(ctx context.Context, prefix, baseline []byte) 
 		return nil, nil, err
 	}
 	// The check needs no entries, so it asks for a part of the prefix that has no keys.
-	response, err := c.readJournals(ctx, slices.Concat(prefix, []byte("\x00kvd-loss")), &at)
+	w := watch{scope: slices.Concat(prefix, []byte("\x00kvd-loss"))}
+	response, err := c.readJournals(ctx, &w, &at)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -17,18 +17,24 @@ import (
 
 const (
 	// maxBatchBytes limits the values of a batch of changes, apart from those of its first key.
-	maxBatchBytes = 4 << 20
+	// A large batch takes several waves of this size.
+	maxBatchBytes      = 4 << 20
+	maxLargeBatchBytes = 4 * maxBatchBytes
 	// The size of a value is unknown until it has been read, so a round reads in waves. Each is
 	// expected to fit, judging by the values so far.
 	firstWaveKeys = 32
-	waveGrowth    = 32
+	waveGrowth    = feed.MaxLargeKeys / firstWaveKeys
 	// Within a node, a wave costs no round trip, and discarded values stay in the memory budget.
 	waveGrowthInNode = 4
+	// readLanes is the number of bulk calls that share a large wave. Each has up to 1,024 keys in
+	// flight, and more would crowd out the requests of applications.
+	readLanes = 2
 )
 
 // roundReads performs the reads of one round of a watcher.
 type roundReads struct {
-	c *ClusterClient
+	c        *ClusterClient
+	maxBytes int
 
 	mu     sync.Mutex
 	round  *feed.Round
@@ -46,18 +52,26 @@ func (r *roundReads) run(ctx context.Context, keys [][]byte, level ring.Level) {
 	for n := firstWaveKeys; len(keys) > 0; {
 		wave := keys[:min(n, len(keys))]
 		keys = keys[len(wave):]
-		limited, cancel := context.WithTimeout(ctx, r.c.Timeout)
-		o := ReadOptions{Level: level, Strict: true, Synced: true}
-		r.c.GetEach(limited, wave, o, func(i int, v Values, err error) {
-			r.record(wave[i], v, err, slices.Equal(wave[i], first))
-		})
-		cancel()
-		if r.bytes >= maxBatchBytes || r.fatal != nil {
+		var lanes sync.WaitGroup
+		for lane := range slices.Chunk(wave, max(len(wave)/readLanes+1, feed.MaxKeys)) {
+			lanes.Go(func() { r.read(ctx, lane, level, first) })
+		}
+		lanes.Wait()
+		if r.bytes >= r.maxBytes || r.fatal != nil {
 			return
 		}
 		mean := max(r.bytes/max(len(r.values), 1), 1)
-		n = min(growth*n, 1+(maxBatchBytes-r.bytes)/mean)
+		n = min(growth*n, 1+min(r.maxBytes-r.bytes, maxBatchBytes)/mean)
 	}
+}
+
+func (r *roundReads) read(ctx context.Context, keys [][]byte, level ring.Level, first []byte) {
+	ctx, cancel := context.WithTimeout(ctx, r.c.Timeout)
+	defer cancel()
+	o := ReadOptions{Level: level, Strict: true, Synced: true}
+	r.c.GetEach(ctx, keys, o, func(i int, v Values, err error) {
+		r.record(keys[i], v, err, slices.Equal(keys[i], first))
+	})
 }
 
 func (r *roundReads) record(key []byte, v Values, err error, isFirst bool) {
@@ -70,7 +84,7 @@ func (r *roundReads) record(key []byte, v Values, err error, isFirst bool) {
 		r.round.Postponed(key, err)
 	case err != nil:
 		r.round.Failed(key, err)
-	case isFirst || r.bytes < maxBatchBytes:
+	case isFirst || r.bytes < r.maxBytes:
 		for _, value := range v.All {
 			r.bytes += len(value)
 		}

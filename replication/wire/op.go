@@ -66,6 +66,9 @@ type Op struct {
 
 	// Synced makes the replicas of a read sync before they respond. It implies TellDetail.
 	Synced bool
+	// IsCapture makes a synced read in a linearizable bucket begin or end a capture of writes,
+	// instead of returning the value. Lower is the prefix of their keys, and Value is the payload.
+	IsCapture bool
 
 	// Attempt identifies a write in a linearizable bucket, so that its outcome can be determined
 	// after a failure. It begins with AttemptMarker and ends the encoding; see
@@ -99,6 +102,7 @@ const (
 	opNeedsWrite  = 1 << 6 // page
 	opSpan        = 1 << 7 // page
 	opSynced      = 1 << 5 // read
+	opCapture     = 1 << 6 // read
 )
 
 // AttemptMarker is the first byte of Op.Attempt.
@@ -132,8 +136,11 @@ func (o *Op) AppendTo(dst []byte) []byte {
 		if o.TellDetail || o.Synced {
 			flags |= opWithExpiry | opDetail | flagIf(o.Synced, opSynced)
 		}
-		dst = append(dst, flags, byte(o.Level))
+		dst = append(dst, flags|flagIf(o.IsCapture, opCapture), byte(o.Level))
 		dst = fields.AppendField(dst, o.Key)
+		if o.IsCapture {
+			dst = fields.AppendField(fields.AppendField(dst, o.Lower), o.Value)
+		}
 	case KindWrite:
 		dst = o.appendWriteHeader(dst, flags)
 		if o.HasContext {
@@ -212,14 +219,21 @@ func DecodeOp(msg []byte) (o Op, err error) {
 	o.Epoch = d.Uvarint()
 	switch o.Kind {
 	case KindRead:
-		flags := d.opFlags(&o, opStrict|opWithExpiry|opDetail|opSynced)
+		flags := d.opFlags(&o, opStrict|opWithExpiry|opDetail|opSynced|opCapture)
 		o.TellExpiry, o.TellDetail = flags&opWithExpiry != 0, flags&opDetail != 0
 		o.Synced = flags&opSynced != 0
-		if o.TellDetail && !o.TellExpiry || o.Synced && !o.TellDetail {
+		o.IsCapture = flags&opCapture != 0
+		if o.TellDetail && !o.TellExpiry || o.Synced && !o.TellDetail || o.IsCapture && !o.Synced {
 			d.Fail(unknownFlags)
 		}
 		o.Level = ring.Level(d.Byte())
 		o.Key = d.Field()
+		if o.IsCapture {
+			o.Lower, o.Value = d.Field(), d.Field()
+		}
+		if !bytes.HasPrefix(o.Key, o.Lower) {
+			d.Fail("the key is outside the prefix")
+		}
 	case KindWrite:
 		flags := d.writeHeader(&o, opFlags)
 		if o.HasContext {

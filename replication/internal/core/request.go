@@ -61,7 +61,7 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		s.Env.Config.Policy(op.Key) == version.Closed {
 		err = replica.ErrBucketClosed
 	}
-	if err == nil && op.Attempt != nil && !s.Env.IsLinearizable(op.Key) {
+	if err == nil && (op.Attempt != nil || op.IsCapture) && !s.Env.IsLinearizable(op.Key) {
 		err = s.Env.NotLinearizable()
 	}
 	if err != nil {

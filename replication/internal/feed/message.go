@@ -18,6 +18,8 @@ import (
 const (
 	// MaxKeys limits the keys of a batch, and the entries in each part of a page.
 	MaxKeys = 1024
+	// MaxLargeKeys replaces MaxKeys after Request.SetLarge.
+	MaxLargeKeys = 8 * MaxKeys
 	// MaxWait limits how long a node holds a request of the kind wire.KindAwait.
 	MaxWait = 30 * time.Second
 	// MaxWaiting limits the number of such requests that a node holds.
@@ -57,11 +59,26 @@ type Position struct {
 
 // Request asks for a page of each journal, or waits until there is an entry after the positions.
 type Request struct {
-	Wait      time.Duration // only for wire.KindAwait
+	Wait      time.Duration // for wire.KindAwait; see also SetLarge
 	Layout    uint64        // the ID of the Layout that the watcher has
 	Positions []Position
 	Scanning  Set
 	ScanFrom  ScanKey
+}
+
+// largeMark is a Wait that asks for large pages. Released nodes reject further fields, but ignore
+// this one in a request for pages.
+const largeMark = time.Millisecond
+
+// SetLarge asks for large pages, with which a distant watcher needs fewer round trips.
+func (r *Request) SetLarge() { r.Wait = largeMark }
+
+// PageLimits returns the limits of the page of a node that has all keys.
+func (r *Request) PageLimits() (entries, bytes int) {
+	if r.Wait == largeMark {
+		return MaxLargeKeys, 4 * wire.MaxPageBytes
+	}
+	return MaxKeys, wire.MaxPageBytes
 }
 
 // For returns the part of the request that concerns one member.
@@ -182,13 +199,13 @@ func (d *decoder) page() (p Page) {
 	p.Layout = d.Fixed64()
 	p.Incomplete = d.set()
 	p.IsGap = d.bool()
-	for range d.count(MaxKeys) {
+	for range d.count(MaxLargeKeys) {
 		position := p.End - d.Uvarint()
 		e := d.entry()
 		e.Position = position
 		p.Entries = append(p.Entries, e)
 	}
-	for range d.count(MaxKeys) {
+	for range d.count(MaxLargeKeys) {
 		e := d.entry()
 		if e.IsMarker() {
 			d.Fail("a scan lists a marker")

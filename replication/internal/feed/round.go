@@ -16,6 +16,8 @@ type Options struct {
 	Patience time.Duration
 	// IsHidden reports whether the changes of a key are omitted. It may be nil.
 	IsHidden func(key []byte) bool
+	// MaxKeys, unless it is 0, replaces the constant as the limit of a batch.
+	MaxKeys int
 }
 
 // Round turns a cursor and the response to its request into a batch. The caller reads the keys that
@@ -38,6 +40,7 @@ type Batch struct {
 	Reset  Set      // it applies before the keys
 	Keys   [][]byte // the latest successful read of each is an event
 	Cursor Cursor
+	Behind Set // the partitions that keep the round from being current
 	// HasMore means that the next round will advance without waiting for anything.
 	HasMore bool
 	// Obstacle says why the watcher cannot become current, if it cannot.
@@ -147,7 +150,7 @@ func (r *Round) queueJournals() {
 // End returns the result of the round.
 func (r *Round) End() Batch {
 	c := &r.cursor
-	wasScanning := !c.scanning.IsEmpty()
+	scanned := c.scanning
 	isAtEnd := r.endJournals()
 	if r.scan != nil {
 		r.endScan()
@@ -155,7 +158,11 @@ func (r *Round) End() Batch {
 	// The journals must be read after a scan, which can miss the writes of a transaction that are
 	// being applied.
 	lacking := r.withoutQuorum()
-	c.IsCurrent = lacking.IsEmpty() && isAtEnd && !wasScanning && c.unread.IsEmpty()
+	r.batch.Behind = lacking.union(scanned).union(c.unread)
+	if !isAtEnd {
+		r.batch.Behind = allPartitions()
+	}
+	c.IsCurrent = r.batch.Behind.IsEmpty()
 	r.noteLacking(lacking)
 	r.scheduleScan(lacking)
 	r.batch.Cursor = *c

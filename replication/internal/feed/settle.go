@@ -70,7 +70,7 @@ func (r *Round) needsRead(e *Entry) bool {
 		(r.options.IsHidden == nil || !r.options.IsHidden(e.Key))
 }
 
-// planReads chooses up to MaxKeys keys. It takes entries from the queues in turn, so that each
+// planReads chooses the keys of the batch. It takes entries from the queues in turn, so that each
 // queue advances.
 func (r *Round) planReads() reads {
 	plan := reads{byKey: make(map[string]*keyState)}
@@ -82,16 +82,16 @@ func (r *Round) planReads() reads {
 			}
 			hasMore = true
 			if e := &q.entries[i]; r.needsRead(e) {
-				plan.add(e)
+				plan.add(e, cmp.Or(r.options.MaxKeys, MaxKeys))
 			}
 		}
 	}
 	return plan
 }
 
-func (p *reads) add(e *Entry) {
+func (p *reads) add(e *Entry, maxKeys int) {
 	k := p.byKey[string(e.Key)]
-	if k == nil && len(p.keys) == MaxKeys {
+	if k == nil && len(p.keys) == maxKeys {
 		return
 	}
 	if k == nil {

@@ -128,9 +128,10 @@ func (s *Service) decode(m *env.Message) *replica.PageRequest {
 	// Each member has a share of the keys, so the pages together fill about one batch.
 	place := s.env.Place
 	members := max(len(place.Members), place.N)
+	maxEntries, maxBytes := request.PageLimits()
 	return &replica.PageRequest{Request: request, Prefix: bytes.Clone(m.Key),
-		MaxEntries: max(feed.MaxKeys*place.N/members, minPageEntries),
-		MaxBytes:   replica.PageBytes * place.N / members}
+		MaxEntries: max(maxEntries*place.N/members, minPageEntries),
+		MaxBytes:   maxBytes * place.N / members}
 }
 
 const minPageEntries = 16

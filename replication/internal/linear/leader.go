@@ -54,6 +54,7 @@ func (lm *Mode) leadOf(part ring.Partition) *leadOp {
 		l.lead.SpaceFault = l.spaceFault
 		l.lead.AppendNote = l.appendNote
 		l.lead.Survey = l.survey
+		l.lead.Chosen = lm.recordChosen
 		l.lead.CacheLimit = lm.env.Config.BackgroundBytes() / ring.Partitions
 		if lm.env.Off.LeaderCache {
 			l.lead.CacheLimit = -1

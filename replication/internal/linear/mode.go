@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"kvd/replication/cas"
+	"kvd/replication/internal/capture"
 	"kvd/replication/internal/env"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -21,6 +22,7 @@ type Mode struct {
 	acceptors acceptorRecovery
 	commits   commitWatch
 	missed    missedAccepts
+	captures  capture.Recorder
 	body      []byte // see encode
 	response  []byte // buffer of appendNote
 }
@@ -55,7 +57,7 @@ func newMode(e *env.Env, g env.Guards) env.Mode {
 	if e.Shard == env.Control {
 		e.Replica.SetDisk(e.Config.Disk)
 	}
-	return &Mode{env: e, gate: g.Gate,
+	return &Mode{env: e, gate: g.Gate, captures: newRecorder(e),
 		missed:    missedAccepts{awaited: make(map[acceptID]bool)},
 		leaders:   make(map[ring.Partition]ring.NodeID),
 		acceptors: acceptorRecovery{ops: make(map[ring.Partition]*acceptorRecoveryOp)}}

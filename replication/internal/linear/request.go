@@ -433,6 +433,8 @@ func (r *casOp) appendResponse(e *env.Env, response []byte, q *cas.Request) []by
 		response = wire.AppendOpError(response, q.Err, true)
 	case q.Removal != nil:
 		response = q.Removal.Evicted.AppendTo(append(response, byte(wire.StatusOK)))
+	case r.op.IsCapture:
+		response = r.appendCapture(e, response)
 	case r.op.Kind == wire.KindRead:
 		detail := wire.Detail{Revision: q.Revision, Now: e.Clocks.ExpiryTime()}
 		response = detail.AppendTo(wire.AppendReadOutcome(response, &r.op, &q.Outcome), &r.op)

@@ -95,6 +95,9 @@ func (s *Store) applyLocked(ctx context.Context, level isolation, b *writeBatch,
 	}
 	v.begun.Store(uint64(b.last))
 	err := s.applyBatch(ctx, b)
+	if replica.IsVisible(err) {
+		s.feed.captures.recordBatch(b.b)
+	}
 	switch {
 	case err == nil:
 		v.last = b.last

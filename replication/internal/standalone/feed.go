@@ -24,6 +24,7 @@ type changeFeed struct {
 	journal    replica.Journal
 	waiting    atomic.Int64
 	configured chan struct{} // wakes RecordExpiries
+	captures   captureState
 
 	mu           sync.Mutex // held while the journal is configured; acquired before conversion.mu
 	isConfigured bool       // the journal follows the settings, and is ready to serve
@@ -144,8 +145,9 @@ func (s *Store) decodeFeedRequest(prefix, body []byte) (*replica.PageRequest, ui
 		return nil, 0, err
 	}
 	disk, err := s.readyJournal()
-	return &replica.PageRequest{Request: request, Prefix: prefix, MaxEntries: feed.MaxKeys,
-		MaxBytes: replica.PageBytes}, disk, err
+	r := &replica.PageRequest{Request: request, Prefix: prefix}
+	r.MaxEntries, r.MaxBytes = request.PageLimits()
+	return r, disk, err
 }
 
 // AppendJournalResponse appends the response to a wire.KindJournal to dst.

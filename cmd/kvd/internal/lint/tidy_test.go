@@ -40,7 +40,7 @@ var forbiddenImports = []struct{ from, to string }{
 	{"replication/internal/(quorum|linear|repair|topology)", "replication/internal/(quorum|linear|repair|topology)"},
 	{"replication/internal", "replication$"},
 	{"replication/internal/core", "replication/internal/(background|checkpoint|standalone)|lsm$"},
-	{"replication/internal/(attempt|feed|floor|repeat)$", "lsm$|replication$|replication/internal"},
+	{"replication/internal/(attempt|capture|feed|floor|repeat)$", "lsm$|replication$|replication/internal"},
 	{"replication/internal/floor", "replication/(cas|client|access)"},
 	{"bench$", "lsm$|replication|netquic|cmd"},
 }
@@ -124,7 +124,8 @@ func TestTidyImports(t *testing.T) {
 				path := strings.Trim(spec.Path.Value, `"`)
 				// The client shares these protocols with the nodes, and a rule keeps them as light as the client.
 				name := strings.TrimPrefix(path, "kvd/replication/internal/")
-				isShared := s.dir() == "replication/client" && (name == "attempt" || name == "feed" || name == "repeat")
+				isShared := s.dir() == "replication/client" &&
+					(name == "attempt" || name == "capture" || name == "feed" || name == "repeat")
 				// The same rule keeps floor below cas. It is internal only because applications do not need it.
 				isShared = isShared || s.dir() == "replication/cas" && name == "floor"
 				if to.MatchString(path) && !isShared {

@@ -53,6 +53,8 @@ func checkOp(s *access.Session, req []byte) error {
 		return s.AllowRange(access.Read|access.Write, op.Lower, op.Upper)
 	case op.Kind == wire.KindPage:
 		return s.AllowRange(access.Read, op.Lower, op.Upper)
+	case op.IsCapture:
+		return s.AllowRange(access.Read, op.Lower, kv.AppendPrefixEnd(nil, op.Lower))
 	case op.Kind == wire.KindJournal || op.Kind == wire.KindAwait:
 		return s.AllowRange(access.Read, op.Key, kv.AppendPrefixEnd(nil, op.Key))
 	default:
