@@ -384,10 +384,23 @@ func partKey(ownerKey []byte, letter byte, number int64) []byte {
 func ParsePart(key []byte) (id ID, suffix []byte, ok bool) { return ring.ParseHashPart(key) }
 
 // IsOwner reports whether a pair is the owner record of a hash.
-func IsOwner(key, value []byte) bool {
+func IsOwner(key, value []byte) bool { return RootKeyOf(key, value) != nil }
+
+// RootKeyOf returns the key that an owner record names, or nil for another pair.
+func RootKeyOf(key, value []byte) []byte {
 	id, _, _ := ParsePart(key)
-	o, err := decodeOwner(value)
-	return err == nil && bytes.Equal(ownerKey(o.key, id), key)
+	if o, err := decodeOwner(value); err == nil && bytes.Equal(ownerKey(o.key, id), key) {
+		return o.key
+	}
+	return nil
+}
+
+// OwnerKeyOf returns the key of the owner record of a root, or nil for another pair.
+func OwnerKeyOf(key, value []byte) []byte {
+	if r, err := decodeRoot(value); err == nil {
+		return ownerKey(key, r.id)
+	}
+	return nil
 }
 
 // IsPart reports whether key has exactly the form of the key of an owner record, a page or a blob.

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/display"
+	"kvd/replication/client"
+	"kvd/replication/ring"
 )
 
 const (
@@ -38,48 +40,92 @@ func (p *position) completeAt() time.Time {
 	return p.source.currentAt
 }
 
-// backlog holds the keys that must be compared again. Other keys pass them, but the saved position
-// does not.
+// backlog has the keys that must be compared again, or are held. Other keys pass them, but the
+// saved position does not.
 type backlog struct {
 	entries map[string]*backlogEntry
-	bytes   int
+	retries map[string]*backlogEntry // the entries that are not held
+	bytes   int                      // of retries
 }
 
 type backlogEntry struct {
-	since   *position // before the batch that first named the key
-	retryAt time.Time
-	pause   time.Duration
-	err     error // nil if the key is only postponed
+	since     *position // before the batch that first named the key
+	retryAt   time.Time
+	pause     time.Duration
+	err       error  // nil if the key is only postponed, or is held and has not failed
+	tag       string // see task; empty if it is unknown
+	isInDoubt bool
+}
+
+func newBacklog() backlog {
+	return backlog{entries: map[string]*backlogEntry{}, retries: map[string]*backlogEntry{}}
 }
 
 // update records the result of a task that has run at the given position.
 func (b *backlog) update(t *task, at *position, now time.Time) {
-	e := b.entries[string(t.key)]
+	key := string(t.key)
+	if b.isUnread(t) {
+		delete(b.retries, key)
+		b.bytes -= len(key) + backlogEntryBytes
+	}
 	if t.err == nil {
-		if e != nil {
-			delete(b.entries, string(t.key))
-			b.bytes -= len(t.key) + backlogEntryBytes
-		}
+		delete(b.entries, key)
 		return
 	}
+	e := b.entries[key]
 	if e == nil {
 		e = &backlogEntry{since: at}
-		b.entries[string(t.key)] = e
-		b.bytes += len(t.key) + backlogEntryBytes
+		b.entries[key] = e
 	}
-	if p, ok := errors.AsType[postponed](t.err); ok {
-		e.retryAt, e.err = p.until, nil
+	if t.err == errHeld {
+		return
+	}
+	b.retries[key] = e
+	b.bytes += len(key) + backlogEntryBytes
+	e.tag = t.tag
+	e.isInDoubt = e.isInDoubt || errors.Is(t.err, client.ErrInDoubt)
+	if errors.Is(t.err, postponed{}) {
+		e.retryAt, e.err = now, nil
 		return
 	}
 	e.pause = min(max(2*e.pause, firstRetryPause), lastRetryPause)
 	e.retryAt, e.err = now.Add(e.pause), t.err
 }
 
+func (b *backlog) isUnread(t *task) bool { return b.retries[string(t.key)] != nil }
+
+func (b *backlog) isInDoubt(key []byte) bool {
+	e := b.entries[string(key)]
+	return e != nil && e.isInDoubt
+}
+
+// unreadKeys says which hash tags have a key that must be read again.
+type unreadKeys struct {
+	tags  map[string]bool
+	parts map[ring.Partition]bool // of the keys whose tag is unknown
+}
+
+func (u unreadKeys) isEmpty() bool { return len(u.tags)+len(u.parts) == 0 }
+
+func (u unreadKeys) affects(g *heldTag) bool { return u.tags[g.name] || u.parts[g.part] }
+
+func (b *backlog) unread() unreadKeys {
+	u := unreadKeys{map[string]bool{}, map[ring.Partition]bool{}}
+	for key, e := range b.retries {
+		if e.tag != "" {
+			u.tags[e.tag] = true
+		} else {
+			u.parts[ring.PartitionOf([]byte(key))] = true
+		}
+	}
+	return u
+}
+
 func (b *backlog) isFull() bool { return b.bytes >= maxBacklogBytes }
 
 // due returns tasks for up to scanKeys keys whose pause has ended.
 func (b *backlog) due(now time.Time) (tasks []*task) {
-	for key, e := range b.entries {
+	for key, e := range b.retries {
 		if !e.retryAt.After(now) && len(tasks) < scanKeys {
 			tasks = append(tasks, &task{key: []byte(key)})
 		}

@@ -6,12 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
-	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/replication/client"
 )
 
@@ -19,11 +17,11 @@ const (
 	// maxSourceBytes limits the values that one comparison keeps from its own reads of the source.
 	maxSourceBytes = 32 << 20
 	firstWaveKeys  = 32
-	// concurrentWrites limits conditional writes and deletes, which have no multi-key request.
+	// concurrentWrites limits transactions and deletes, which have no multi-key request.
 	concurrentWrites = 256
 	// maxEventAge is the age at which the state in an event is read again before it is written. The
 	// process may have been paused while another has copied later states, or the round may have
-	// spanned a restore of the source.
+	// spanned a restore of the source. A linearizable bucket waits for a later round instead.
 	maxEventAge = 3 * time.Second
 )
 
@@ -34,25 +32,28 @@ type task struct {
 	eventAt time.Time      // when the event of the source was requested
 	target  targetState
 
+	tag string // in a linearizable bucket, the hash tag with which the key is written
+	// isInDoubt makes the key be written even if it is equal, so that an earlier transaction can no
+	// longer commit.
+	isInDoubt bool
+
 	want    []value // what the target must have
 	differs bool
 	err     error // why the key must be compared again
 }
 
 // postponed is the error of a task that has not failed, but must wait.
-type postponed struct{ until time.Time }
+type postponed struct{}
 
 func (postponed) Error() string { return "the comparison is postponed" }
 
-// copier makes keys of the target equal to those of the source. It is not safe for concurrent use.
+// copier reads keys on both sides, and writes those of a bucket that is not linearizable. It is not
+// safe for concurrent use.
 type copier struct {
 	source, target side
 	guard          *guard // nil in a dry run
 	isLinearizable bool
-	isDryRun       bool // tasks only report whether they differ
-
-	cache  sourceCache
-	hashes map[string]hashCopy // those of the last hashInterval
+	cache          sourceCache
 }
 
 // tasksFor returns the tasks for the events of one side. It omits events that have the source's
@@ -61,7 +62,9 @@ type copier struct {
 func (c *copier) tasksFor(b *batch) (tasks []*task) {
 	for i := range b.Keys {
 		e := &b.Keys[i]
-		if c.cache.matches(e.Key, digestOfRead(e.Values)) {
+		// Any event of the source means that its hash tag is not quiet.
+		isNeeded := c.isLinearizable && b.from == c.source
+		if !isNeeded && c.isCached(e.Key, digestOfRead(e.Values), e.Values.Version) {
 			continue
 		}
 		t := &task{key: e.Key}
@@ -77,51 +80,65 @@ func (c *copier) tasksFor(b *batch) (tasks []*task) {
 	return tasks
 }
 
-// remember caches the source's state. The root of a hash does not identify its fields.
+func (c *copier) isCached(key []byte, d digest, version uint64) bool {
+	if c.isLinearizable {
+		d = digest(version)
+	}
+	return c.cache.matches(key, d)
+}
+
+// remember caches the source's state. A tagCopier updates the cache itself.
 func (c *copier) remember(t *task) {
-	if c.isHash(t) {
+	if c.isLinearizable {
 		c.cache.forget(t.key)
 		return
 	}
 	c.cache.set(t.key, digestOfRead(*t.source))
 }
 
-func (c *copier) isHash(t *task) bool {
-	return c.isLinearizable && len(t.source.All) == 1 && hashpages.IsRoot(t.source.All[0])
-}
-
 // run executes tasks. Afterwards, the key of each task without an error has been equal.
 func (c *copier) run(ctx context.Context, tasks []*task) {
+	c.read(ctx, tasks)
+	for _, t := range filter(tasks, func(t *task) bool { return t.source != nil }) {
+		if want, isEqual := compare(*t.source, t.target); !isEqual {
+			t.want, t.differs = want, true
+		}
+	}
+	c.writeKeys(ctx, differing(tasks))
+}
+
+// read supplies the states that tasks lack. It omits the source if the cache confirms the target.
+func (c *copier) read(ctx context.Context, tasks []*task) {
 	// The target is read first. A write then replaces only values that were there before the source
 	// was read, even if another process is copying a later state. An event precedes that read, so
 	// its age is limited.
-	c.target.readEach(ctx, tasks, func(t *task, v client.Values) {
+	unread := filter(tasks, func(t *task) bool { return t.target.receivedAt.IsZero() })
+	c.target.readEach(ctx, unread, func(t *task, v client.Values) {
 		t.target = targetStateOf(v)
+		t.target.owner = ownerOfRoot(t.key, &v)
 	})
 	for _, t := range tasks {
-		if time.Since(t.eventAt) > maxEventAge {
+		if !c.isLinearizable && time.Since(t.eventAt) > maxEventAge {
 			t.source = nil
 		}
 	}
 	c.readSource(ctx, filter(tasks, func(t *task) bool {
-		return t.source == nil && !c.cache.matches(t.key, t.target.digest)
+		return t.source == nil && !c.isCached(t.key, t.target.digest, t.target.version)
 	}))
-	var hashes, differing []*task
-	for _, t := range filter(tasks, func(t *task) bool { return t.source != nil }) {
-		if c.isHash(t) {
-			hashes = append(hashes, t)
-			continue
-		}
-		want, isEqual := compare(*t.source, t.target)
-		if !isEqual {
-			t.want, t.differs = want, true
-			differing = append(differing, t)
-		}
+}
+
+// concurrently calls do for 0 to n-1, with up to limit calls at a time.
+func concurrently(n, limit int, do func(i int)) {
+	var next atomic.Int64
+	var running sync.WaitGroup
+	for range min(n, limit) {
+		running.Go(func() {
+			for i := int(next.Add(1)); i <= n; i = int(next.Add(1)) {
+				do(i - 1)
+			}
+		})
 	}
-	if !c.isDryRun {
-		c.write(ctx, differing)
-	}
-	c.copyHashes(ctx, hashes)
+	running.Wait()
 }
 
 // filter returns the tasks that have no error and satisfy keep.
@@ -140,9 +157,7 @@ func (c *copier) readSource(ctx context.Context, tasks []*task) {
 			t.err = postponed{}
 			return
 		}
-		for _, data := range v.All {
-			kept.Add(int64(len(data)))
-		}
+		kept.Add(int64(bytesOf(v)))
 		t.source = &v
 		if _, isEqual := compare(v, t.target); !isEqual {
 			anyDiffers.Store(true)
@@ -162,7 +177,7 @@ func (c *copier) readSource(ctx context.Context, tasks []*task) {
 	}
 	var unknown unknownPartitions
 	var err error
-	if anyDiffers.Load() && !c.isDryRun {
+	if anyDiffers.Load() && c.guard != nil {
 		unknown, err = c.guard.check(ctx)
 	}
 	for _, t := range filter(tasks, func(*task) bool { return true }) {
@@ -173,23 +188,17 @@ func (c *copier) readSource(ctx context.Context, tasks []*task) {
 	}
 }
 
-// write gives each key the values that its task wants.
-func (c *copier) write(ctx context.Context, tasks []*task) {
+// writeKeys gives each key the values that its task wants.
+func (c *copier) writeKeys(ctx context.Context, tasks []*task) {
 	ctx, cancel := context.WithTimeout(ctx, c.target.Timeout)
 	defer cancel()
-	var singles errgroup.Group
-	singles.SetLimit(concurrentWrites)
-	var puts []*task
-	for _, t := range tasks {
-		if !c.isLinearizable && len(t.want) > 0 {
-			puts = append(puts, t)
-			continue
-		}
-		singles.Go(func() error {
-			t.noteWrite(c.writeSingle(ctx, t))
-			return nil
-		})
-	}
+	puts := filter(tasks, func(t *task) bool { return len(t.want) > 0 })
+	deletes := filter(tasks, func(t *task) bool { return len(t.want) == 0 })
+	concurrently(len(deletes), concurrentWrites, func(i int) {
+		_, err := c.target.Delete(ctx, deletes[i].key,
+			client.WriteOptions{Strict: true, Context: deletes[i].target.context})
+		deletes[i].noteWrite(err)
+	})
 	// All siblings of a key have the same context, which keeps them concurrent. They are written in
 	// turn, so that the newest is the same on both sides.
 	for sibling := 0; len(puts) > 0; sibling++ {
@@ -204,22 +213,6 @@ func (c *copier) write(ctx context.Context, tasks []*task) {
 		})
 		puts = filter(puts, func(t *task) bool { return len(t.want) > sibling+1 })
 	}
-	_ = singles.Wait() // the tasks have the errors
-}
-
-func (c *copier) writeSingle(ctx context.Context, t *task) (err error) {
-	isUnchanged := client.IfRevision(t.target.revision)
-	switch {
-	case !c.isLinearizable:
-		_, err = c.target.Delete(ctx, t.key,
-			client.WriteOptions{Strict: true, Context: t.target.context})
-	case len(t.want) == 0:
-		err = c.target.DeleteIf(ctx, t.key, isUnchanged)
-	default:
-		_, err = c.target.PutIf(ctx, t.key, t.want[0].data, isUnchanged,
-			client.WriteOptions{Expires: t.want[0].expires})
-	}
-	return err
 }
 
 // noteWrite records the result of a write. A failed condition is routine with two processes.
@@ -227,7 +220,9 @@ func (t *task) noteWrite(err error) {
 	switch {
 	case errors.Is(err, client.ErrCondition):
 		t.err = postponed{}
-	case err != nil:
+	case err == nil:
+		t.err = nil
+	default:
 		t.err = fmt.Errorf("write the target: %w", err)
 	}
 }

@@ -21,7 +21,21 @@
 // passes the reset only afterwards. For a reset of all partitions, it begins both feeds anew, as
 // for the first copy, because their scans can be resumed and do not delay new changes.
 //
-// The files are:
+// # Hash tags
+//
+// In a linearizable bucket, the mirror holds the changed keys of a hash tag until it has their
+// states at one moment, and writes them in one transaction. The parts of a large collection and the
+// records of idempotency keys count as keys of their tag. There are two ways to such a moment:
+//
+//   - A current round of the source that began after all reads has no event for the tag. The states
+//     are then those at the beginning of that round.
+//   - For a tag that stays busy, the source captures its writes; see client.MirrorFeed.Capture.
+//
+// The transaction checks reads of the target that precede that moment, so it fails if a second
+// process has copied a later state. If the changes exceed a transaction or the memory for held
+// keys, the mirror first records the tag as inconsistent, and then writes them in pieces.
+//
+// # Files
 //
 //	command.go   the commands
 //	output.go    what they print
@@ -32,7 +46,10 @@
 //	backlog.go   keys to retry, and the cursors that they hold back
 //	copier.go    comparing and writing a set of keys
 //	state.go     the comparison of two states, and the cache of the source's states
-//	hash.go      large Redis hashes
+//	tags.go      copying a linearizable bucket by hash tags
+//	held.go      the keys that wait for their tags, and the tags that are inconsistent
+//	plan.go      the transactions that write a tag
+//	parts.go     the parts of large Redis collections
 //	dryrun.go    listing the keys that differ
 //	side.go      requests that both sides serve
 //	record.go    the record in the target

@@ -1,11 +1,16 @@
 package mirror
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
+	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/hashpages"
+	"kvd/replication"
 )
 
 // The kinds of differences. They appear in the output of --dry-run.
@@ -14,6 +19,9 @@ const (
 	onlyInTarget = "only-in-target"
 	inBoth       = "different"
 )
+
+// concurrentHashes limits the large collections that are in memory.
+const concurrentHashes = 8
 
 // listDifferences calls report for each key that differs. It writes nothing.
 func (m *mirror) listDifferences(ctx context.Context,
@@ -28,8 +36,7 @@ func (m *mirror) listDifferences(ctx context.Context,
 	// A key that both scans find is reported by the first.
 	for _, s := range []side{m.source, m.target} {
 		err := s.scan(ctx, m.prefix, allPartitions(), func(tasks []*task) error {
-			c := copier{source: m.source, target: m.target, isLinearizable: isLinearizable,
-				isDryRun: true}
+			c := copier{source: m.source, target: m.target, isLinearizable: isLinearizable}
 			return c.findDifferences(ctx, tasks, func(key []byte, kind string) error {
 				if (kind == onlyInTarget) != (s == m.target) {
 					return nil
@@ -48,7 +55,8 @@ func (m *mirror) listDifferences(ctx context.Context,
 func (c *copier) findDifferences(ctx context.Context, tasks []*task,
 	report func(key []byte, kind string) error) error {
 	for len(tasks) > 0 {
-		c.run(ctx, tasks)
+		c.read(ctx, tasks)
+		concurrently(len(tasks), concurrentHashes, func(i int) { c.compareOnly(ctx, tasks[i]) })
 		var again []*task
 		for _, t := range tasks {
 			_, isPostponed := errors.AsType[postponed](t.err)
@@ -76,4 +84,60 @@ func kindOf(t *task) string {
 		return onlyInSource
 	}
 	return inBoth
+}
+
+// compareOnly determines whether the sides of a task that has been read differ.
+func (c *copier) compareOnly(ctx context.Context, t *task) {
+	switch {
+	case t.err != nil || t.source == nil:
+	case c.isLinearizable && ownerOfRoot(t.key, t.source) != "":
+		t.differs, t.err = c.compareFields(ctx, t.key)
+	default:
+		_, isEqual := compare(*t.source, t.target)
+		t.differs = !isEqual
+	}
+}
+
+// compareFields compares a large collection, whose root does not identify its fields.
+func (c *copier) compareFields(ctx context.Context, key []byte) (differs bool, err error) {
+	want, root, err := readHash(ctx, c.source, key)
+	if err != nil {
+		return false, fmt.Errorf("read the collection in the source: %w", err)
+	}
+	if !hashpages.IsRoot(root.Value) { // it has been replaced or deleted since the first read
+		return false, postponed{}
+	}
+	have, old, err := readHash(ctx, c.target, key)
+	if err != nil && !errors.Is(err, hashpages.ErrCorrupt) {
+		return false, fmt.Errorf("read the collection in the target: %w", err)
+	}
+	return err != nil || root.Expires != old.Expires ||
+		hashpages.KindOf(root.Value) != hashpages.KindOf(old.Value) ||
+		!slices.EqualFunc(want, have, func(a, b hashpages.Field) bool {
+			return bytes.Equal(a.Name, b.Name) && bytes.Equal(a.Value, b.Value)
+		}), nil
+}
+
+// readHash returns the fields of a hash of either format, sorted by name, and the state of its key.
+func readHash(ctx context.Context, from side, key []byte) ([]hashpages.Field, replication.Held,
+	error) {
+	fields, held, err := hashpages.Read(func(keys [][]byte) ([]replication.Held, error) {
+		all, err := from.GetAll(ctx, keys, settledRead)
+		states := make([]replication.Held, len(keys))
+		for i, v := range all {
+			if len(v.All) == 0 {
+				continue
+			}
+			states[i] = replication.Held{Value: v.All[0], Version: v.Version}
+			if expires := cli.ExpiryOf(v, 0); !expires.IsZero() {
+				states[i].Expires = expires.UnixMilli()
+			}
+		}
+		return states, err
+	}, key)
+	if single, ok := hashpages.FieldsOf(held.Value); ok {
+		fields = single
+	}
+	slices.SortFunc(fields, func(a, b hashpages.Field) int { return bytes.Compare(a.Name, b.Name) })
+	return fields, held, err
 }

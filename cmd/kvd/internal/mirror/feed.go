@@ -3,10 +3,12 @@ package mirror
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/replication/client"
+	"kvd/replication/ring"
 )
 
 const (
@@ -16,8 +18,9 @@ const (
 	roundPause = 50 * time.Millisecond
 	// failurePause follows a request that has failed.
 	failurePause = time.Second
-	// prefetchedBatches is the number of batches that a feed fetches ahead.
-	prefetchedBatches = 2
+	// promptRounds is the number of rounds after a change that do not wait. A hash tag is written
+	// only after a round without a change of it.
+	promptRounds = 2
 )
 
 // batch is the result of one request to a feed.
@@ -28,18 +31,35 @@ type batch struct {
 	isFirst     bool              // the cursor was empty
 	err         error             // the request has failed
 	unknown     unknownPartitions // of the check that follows a batch of the source
+	behind      []ring.Partition  // see client.MirrorFeed.Next
 }
 
-// feed fetches the batches of one side while the mirror applies earlier ones.
+func (b *batch) isCurrentFor(part ring.Partition) bool {
+	_, isBehind := slices.BinarySearch(b.behind, part)
+	return !isBehind && !slices.Contains(b.unknown, part)
+}
+
+// feed fetches the next batch of one side while the mirror applies the previous one.
 type feed struct {
-	side
-	prefix []byte
+	side side
+	client.MirrorFeed
+}
+
+func (s side) feed(prefix []byte, hasParts bool) feed {
+	return feed{s, client.MirrorFeed{Client: s.ClusterClient, Prefix: prefix, HasParts: hasParts}}
 }
 
 // run sends the batches that follow cursor to out, until ctx is done. It repeats failed requests.
 func (f feed) run(ctx context.Context, cursor []byte, out chan<- batch) {
-	for {
-		b := f.next(ctx, cursor)
+	for prompt := 0; ; prompt-- {
+		wait := pollWait
+		if prompt > 0 {
+			wait = 0
+		}
+		b := f.next(ctx, cursor, wait)
+		if len(b.Keys) > 0 {
+			prompt = promptRounds + 1
+		}
 		select {
 		case out <- b:
 		case <-ctx.Done():
@@ -56,11 +76,11 @@ func (f feed) run(ctx context.Context, cursor []byte, out chan<- batch) {
 	}
 }
 
-func (f feed) next(ctx context.Context, cursor []byte) batch {
+func (f feed) next(ctx context.Context, cursor []byte, wait time.Duration) batch {
 	b := batch{from: f.side, requestedAt: time.Now(), isFirst: len(cursor) == 0}
-	b.Changes, b.err = f.NextChanges(ctx, f.prefix, cursor, pollWait)
+	b.Changes, b.behind, b.err = f.Next(ctx, cursor, wait)
 	if b.err != nil {
-		b.err = fmt.Errorf("read the change feed of the %s: %w", f.name, b.err)
+		b.err = fmt.Errorf("read the change feed of the %s: %w", f.side.name, b.err)
 	}
 	return b
 }

@@ -56,7 +56,7 @@ func (m *Metrics) setRecord(r *record) {
 
 func (m *Metrics) count(t *task) {
 	switch _, isPostponed := errors.AsType[postponed](t.err); {
-	case isPostponed:
+	case isPostponed, t.err == errHeld:
 	case t.err != nil:
 		m.failed.Inc()
 	case !t.differs:

@@ -79,6 +79,7 @@ type session struct {
 	*mirror
 	record  *record
 	copier  copier
+	tags    *tagCopier // only for a linearizable bucket
 	backlog backlog
 	applied *position
 	bound   versionBound
@@ -90,7 +91,7 @@ type session struct {
 
 func (m *mirror) newSession(r *record) *session {
 	s := &session{mirror: m, record: r, applied: &position{}, obstacles: map[string]error{},
-		backlog: backlog{entries: map[string]*backlogEntry{}}, reportedAt: time.Now(),
+		backlog: newBacklog(), reportedAt: time.Now(),
 		copier: copier{source: m.source, target: m.target, guard: m.guard}}
 	if len(r.SourceCursor) == 0 || len(r.TargetCursor) == 0 {
 		r.IsCopying = true
@@ -101,28 +102,49 @@ func (m *mirror) newSession(r *record) *session {
 	return s
 }
 
+// prepare chooses how to copy the bucket. A change of its rule resets the feeds, and thus begins a
+// new session. hasParts means that both users may watch the parts of large collections.
+func (s *session) prepare(ctx context.Context) (hasParts bool, err error) {
+	s.copier.isLinearizable, err = s.checkRules(ctx)
+	if err != nil || !s.copier.isLinearizable {
+		return false, err
+	}
+	bucket := s.prefix[:len(ring.BucketOf(s.prefix))+1]
+	_, sourceErr := s.source.identify(ctx, bucket)
+	_, targetErr := s.target.identify(ctx, bucket)
+	err = errors.Join(sourceErr, targetErr)
+	if err != nil && !errors.Is(err, client.ErrDenied) {
+		return false, err
+	}
+	hasParts = err == nil
+	s.tags = &tagCopier{copier: &s.copier, feed: s.source.feed(s.prefix, hasParts).MirrorFeed,
+		collections: collections{source: s.source, prefix: s.prefix}, held: newHeldTags(s.record),
+		backlog: &s.backlog, report: s.noteResults, save: s.save}
+	return hasParts, nil
+}
+
 // follow returns only with an error.
 func (s *session) follow(ctx context.Context) error {
 	var running sync.WaitGroup
 	defer running.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	// A change of a rule resets the feed, so each session checks the rules.
+	hasParts := false
 	err := s.retry(ctx, "bucket rules", func() (err error) {
-		s.copier.isLinearizable, err = s.checkRules(ctx)
+		hasParts, err = s.prepare(ctx)
 		return err
 	})
 	if err != nil {
 		return err
 	}
-	source := make(chan batch, prefetchedBatches)
-	target := make(chan batch, prefetchedBatches)
+	source := make(chan batch)
+	target := make(chan batch)
 	start := s.applied
-	running.Go(func() { feed{s.source, s.prefix}.run(ctx, start.source.cursor, source) })
-	running.Go(func() { feed{s.target, s.prefix}.run(ctx, start.target.cursor, target) })
 	if s.copier.isLinearizable {
 		running.Go(func() { s.bound.poll(ctx, s.source) })
 	}
+	running.Go(func() { s.source.feed(s.prefix, hasParts).run(ctx, start.source.cursor, source) })
+	running.Go(func() { s.target.feed(s.prefix, hasParts).run(ctx, start.target.cursor, target) })
 	ticker := time.NewTicker(tickInterval)
 	defer ticker.Stop()
 
@@ -205,6 +227,9 @@ func (s *session) apply(ctx context.Context, b batch) error {
 	}
 	if len(b.Reset) > 0 && !b.isFirst {
 		s.copier.cache = sourceCache{} // it may have states whose successors had no event
+		if s.tags != nil {
+			s.compare(ctx, s.tags.heldIn(b.Reset))
+		}
 		err := s.retry(ctx, "reset", func() error {
 			return other.scan(ctx, s.prefix, b.Reset, func(tasks []*task) error {
 				return errors.Join(s.execute(ctx, tasks), s.tick(ctx))
@@ -216,6 +241,9 @@ func (s *session) apply(ctx context.Context, b batch) error {
 	}
 	if err := s.execute(ctx, s.copier.tasksFor(&b)); err != nil {
 		return err
+	}
+	if s.tags != nil && b.from == s.source {
+		s.tags.settle(ctx, &b)
 	}
 	at.cursor = b.Cursor
 	if b.IsCurrent {
@@ -275,26 +303,43 @@ func (s *session) execute(ctx context.Context, tasks []*task) error {
 }
 
 func (s *session) compare(ctx context.Context, tasks []*task) {
-	s.copier.run(ctx, tasks)
+	s.compared += int64(len(tasks))
+	if s.tags == nil {
+		s.copier.run(ctx, tasks)
+		s.noteResults(tasks)
+		return
+	}
+	s.tags.collections.assignTags(ctx, tasks)
+	s.tags.hold(ctx, tasks)
+	s.tags.spill(ctx, s.record.CompleteAt.IsZero())
+}
+
+func (s *session) noteResults(tasks []*task) {
 	now := time.Now()
 	for _, t := range tasks {
 		s.backlog.update(t, s.applied, now)
 		s.metrics.count(t)
 	}
-	s.compared += int64(len(tasks))
 }
 
 // tick retries keys, and saves the record if that is due.
 func (s *session) tick(ctx context.Context) error {
 	s.compare(ctx, s.backlog.due(time.Now()))
-	baseline, loss := s.guard.state()
-	if loss != nil {
+	if _, loss := s.guard.state(); loss != nil {
 		return loss
 	}
-	s.record.Baseline = baseline
 	if time.Since(s.savedAt) < saveInterval {
 		return nil
 	}
+	err := s.save(ctx)
+	if errors.Is(err, errPromoted) {
+		return err
+	}
+	s.report(err)
+	return nil
+}
+
+func (s *session) save(ctx context.Context) error {
 	s.savedAt = time.Now()
 	s.updateRecord()
 	stored, err := loadRecord(ctx, s.target, s.name)
@@ -307,8 +352,7 @@ func (s *session) tick(ctx context.Context) error {
 	if err == nil {
 		s.metrics.setRecord(s.record)
 	}
-	s.report(err)
-	return nil
+	return err
 }
 
 func (s *session) updateRecord() {
@@ -321,13 +365,18 @@ func (s *session) updateRecord() {
 		r.CompleteAt, r.IsCopying = completeAt, false
 	}
 	s.bound.copyTo(r)
+	r.Baseline, _ = s.guard.state()
+	if s.tags != nil {
+		r.Inconsistent, r.HasMoreInconsistent = s.tags.held.inconsistent()
+		s.obstacles["capture"] = s.tags.held.problem()
+	}
 	r.Compared = 0
 	if r.IsCopying {
 		r.Compared = s.compared
 	}
 	r.Problem = ""
 	if err := cmp.Or(s.obstacles["source"], s.obstacles["target"], s.obstacles["bucket rules"],
-		s.obstacles["reset"], s.backlog.problem()); err != nil {
+		s.obstacles["reset"], s.backlog.problem(), s.obstacles["capture"]); err != nil {
 		r.Problem = err.Error()
 	}
 }

@@ -58,8 +58,8 @@ func (s side) readEach(ctx context.Context, tasks []*task, found func(*task, cli
 	})
 }
 
-// scan calls visit with tasks for the keys that have a prefix and lie in the given partitions. Like
-// a feed, it omits the parts of large hashes.
+// scan calls visit with tasks for the keys that have a prefix and lie in the given partitions. It
+// omits the parts of large collections.
 func (s side) scan(ctx context.Context, prefix []byte, parts []ring.Partition,
 	visit func([]*task) error) error {
 	var isListed [ring.Partitions]bool // a standalone node returns the keys of all partitions

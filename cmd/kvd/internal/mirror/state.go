@@ -47,14 +47,48 @@ func digestOfRead(v client.Values) digest { return digestOf(valuesOf(v, time.Tim
 // targetState is what a comparison and a write need of a read of the target. It omits the values,
 // whose size has no relation to that of the batch.
 type targetState struct {
-	digest   digest
-	context  []byte
-	revision uint64
-	readAt   time.Time // by the target's clock
+	digest     digest
+	context    []byte
+	revision   uint64
+	readAt     time.Time // by the target's clock
+	receivedAt time.Time // by the mirror's clock
+
+	// These matter only in a linearizable bucket.
+	version uint64
+	bytes   int
+	expires time.Time
+	owner   string // see ownerOfRoot
 }
 
 func targetStateOf(v client.Values) targetState {
-	return targetState{digestOfRead(v), bytes.Clone(v.Context), v.Revision, v.ReadAt}
+	return targetState{digest: digestOfRead(v), context: bytes.Clone(v.Context),
+		revision: v.Revision, readAt: v.ReadAt, receivedAt: time.Now(), bytes: bytesOf(v),
+		version: v.Version, expires: cli.ExpiryOf(v, 0)}
+}
+
+// clockAt estimates the target's clock at a time of the mirror's clock.
+func (s *targetState) clockAt(now time.Time) time.Time {
+	return s.readAt.Add(now.Sub(s.receivedAt))
+}
+
+func (s *targetState) isAbsentAt(now time.Time) bool {
+	return s.digest == 0 || !s.expires.IsZero() && !s.expires.After(s.clockAt(now))
+}
+
+func bytesOf(v client.Values) (n int) {
+	for _, data := range v.All {
+		n += len(data)
+	}
+	return n
+}
+
+// cloneValues returns a copy with only the values and their expiry times.
+func cloneValues(v *client.Values) *client.Values {
+	clone := &client.Values{Expires: v.Expires}
+	for _, data := range v.All {
+		clone.All = append(clone.All, bytes.Clone(data))
+	}
+	return clone
 }
 
 // compare returns the values that the target must have, and whether it has them. The target's
@@ -73,7 +107,8 @@ const (
 
 // sourceCache has the digests of the latest states that the mirror has read from the source. Each
 // own write returns as an event of the target, which the cache confirms without a request to the
-// other site. It is never the basis of a write.
+// other site. It is never the basis of a write. In a linearizable bucket, it has instead the
+// versions that the mirror has last read or written in the target.
 type sourceCache struct {
 	current, previous map[string]digest
 	bytes             int // of current

@@ -39,6 +39,9 @@ type site struct {
 	latency  time.Duration // of the mirrors' requests
 	requests atomic.Int64  // of the mirrors
 	isCut    atomic.Bool
+	// The sizes of the responses to the mirrors, and of their transactions.
+	responseBytes, txnBytes atomic.Int64
+	lacksCaptures           bool // like a released version
 	// refuses, if set, fails the requests of the mirrors for which it returns true.
 	refuses atomic.Pointer[func(kind wire.Kind, key []byte) bool]
 }
@@ -181,6 +184,11 @@ func (l *link) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if s.isCut.Load() || ctx.Err() != nil {
 		return nil, errCut
 	}
+	if op, _ := wire.DecodeOp(req); op.IsCapture && s.lacksCaptures {
+		return wire.AppendError(dst, &wire.MessageError{Kind: op.Kind, Reason: "unknown flags"}, false), nil
+	} else if op.Txn != nil {
+		s.txnBytes.Add(op.Txn.Size())
+	}
 	node := s.node.Load()
 	session, _ := node.Guard().Login("test", "", access.Credentials{Token: w.token})
 	kind := wire.Kind(req[0])
@@ -219,7 +227,9 @@ func (l *link) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		})
 		return nil, errLost
 	}
-	return node.Call(access.NewContext(ctx, session), req, dst)
+	response, err := node.Call(access.NewContext(ctx, session), req, dst)
+	s.responseBytes.Add(int64(len(response)))
+	return response, err
 }
 
 // keysOf returns the keys of a read or a write.

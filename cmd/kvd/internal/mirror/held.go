@@ -1,0 +1,194 @@
+package mirror
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"kvd/cmd/kvd/internal/display"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+)
+
+const (
+	// maxHeldBytes limits the changes that wait for a consistent state of their hash tags.
+	maxHeldBytes = 64 << 20
+	// heldTaskBytes is about the memory of a held task, apart from its key and its value.
+	heldTaskBytes = 768
+	// These limit the names of inconsistent tags in the record.
+	maxNamedTags  = 32
+	maxNamedBytes = 128
+)
+
+// errHeld is the error of a task that waits for the other changes of its hash tag.
+var errHeld = errors.New("the key waits for its hash tag")
+
+// tagOf returns the hash tag with which a key other than a part is written. An idempotency record
+// begins with the key of its write, unless that is longer than a grant can be.
+func tagOf(key []byte) string {
+	if ring.IsIdempotencyRecord(key) {
+		written := key[:bytes.LastIndex(key, []byte("\x00kvd"))]
+		if ring.PartitionOf(written) == ring.PartitionOf(key) {
+			key = written
+		}
+	}
+	return string(ring.Tag(key))
+}
+
+// heldTag has the changed keys of one hash tag, which were read at different moments.
+type heldTag struct {
+	name  string
+	part  ring.Partition
+	tasks []*task
+
+	createdAt time.Time
+	touchedAt time.Time // no read of either side is later
+	// isInconsistent means that the target may have a state of the tag that the source never had.
+	isInconsistent bool
+
+	endCapture func(context.Context) ([]client.Change, error) // nil without a capture
+	capturedAt time.Time                                      // the capture had begun by then
+	captureErr error
+}
+
+// differs reports whether there is anything to write.
+func (g *heldTag) differs() bool {
+	decide(g.tasks, time.Now())
+	return slices.ContainsFunc(g.tasks, func(t *task) bool { return t.differs })
+}
+
+// noteWrite records the result of writing the tag.
+func (g *heldTag) noteWrite(err error, isOneMoment bool) {
+	for _, t := range g.tasks {
+		t.noteWrite(err)
+	}
+	if err == nil && isOneMoment {
+		g.isInconsistent = false
+	}
+}
+
+// heldTags are the tags that have changes to write, or are inconsistent.
+type heldTags struct {
+	byName          map[string]*heldTag
+	byKey           map[string]*task
+	bytes, maxBytes int
+	// unnamedAt is when a tag last became inconsistent without being kept here, or zero if all
+	// inconsistent tags are here.
+	unnamedAt time.Time
+}
+
+// newHeldTags begins with the inconsistent tags of a record.
+func newHeldTags(r *record) heldTags {
+	h := heldTags{byName: map[string]*heldTag{}, byKey: map[string]*task{}, maxBytes: maxHeldBytes}
+	for _, name := range r.Inconsistent {
+		h.touch(string(name)).isInconsistent = true
+	}
+	if r.HasMoreInconsistent {
+		h.unnamedAt = time.Now()
+	}
+	return h
+}
+
+func (h *heldTags) touch(name string) *heldTag {
+	g := h.byName[name]
+	if g == nil {
+		g = &heldTag{name: name, part: ring.PartitionOf([]byte(name)), createdAt: time.Now()}
+		h.byName[name] = g
+	}
+	g.touchedAt = time.Now()
+	return g
+}
+
+func (t *task) heldBytes() int { return heldTaskBytes + 3*len(t.key) + bytesOf(*t.source) }
+
+// add holds a task that has the states of both sides. It replaces those of an earlier task.
+func (h *heldTags) add(t *task) {
+	// The key and the value are copied, because they would keep whole responses in memory.
+	t.key = slices.Clone(t.key)
+	t.source = cloneValues(t.source)
+	h.bytes += t.heldBytes()
+	if old := h.byKey[string(t.key)]; old != nil {
+		h.bytes -= old.heldBytes()
+		old.source, old.target = t.source, t.target
+		h.touch(old.tag)
+		return
+	}
+	h.byKey[string(t.key)] = t
+	g := h.touch(t.tag)
+	g.tasks = append(g.tasks, t)
+}
+
+// take removes some tasks of a tag, and returns them.
+func (h *heldTags) take(g *heldTag, isTaken func(*task) bool) (taken []*task) {
+	for _, t := range g.tasks {
+		if isTaken(t) {
+			delete(h.byKey, string(t.key))
+			h.bytes -= t.heldBytes()
+			taken = append(taken, t)
+		}
+	}
+	g.tasks = slices.DeleteFunc(g.tasks, isTaken)
+	return taken
+}
+
+// release removes tags. It keeps as many inconsistent tags as a record can name.
+func (h *heldTags) release(tags []*heldTag) {
+	var inconsistent []string
+	for _, g := range tags {
+		h.take(g, func(*task) bool { return true })
+		delete(h.byName, g.name)
+		if g.isInconsistent {
+			inconsistent = append(inconsistent, g.name)
+		}
+	}
+	if len(inconsistent) == 0 {
+		return
+	}
+	named, _ := h.inconsistent()
+	for i, name := range inconsistent {
+		if len(named)+i < maxNamedTags && len(name) <= maxNamedBytes {
+			h.touch(name).isInconsistent = true
+		} else {
+			h.unnamedAt = time.Now()
+		}
+	}
+}
+
+// nameAll is called when every key outside the held tags is known to be equal on both sides. Only
+// those tags can then be inconsistent.
+func (h *heldTags) nameAll() {
+	for _, g := range h.byName {
+		g.isInconsistent = true
+	}
+	h.unnamedAt = time.Time{}
+}
+
+// problem describes a tag that has been waiting for a capture, or returns nil.
+func (h *heldTags) problem() error {
+	for _, g := range h.byName {
+		if g.captureErr != nil && time.Since(g.createdAt) > capturePatience {
+			return fmt.Errorf("cannot read the hash tag %s at one moment: %w",
+				display.Abbreviate([]byte(g.name)), g.captureErr)
+		}
+	}
+	return nil
+}
+
+// inconsistent returns the fields of a record.
+func (h *heldTags) inconsistent() (names [][]byte, hasMore bool) {
+	hasMore = !h.unnamedAt.IsZero()
+	for _, g := range h.byName {
+		switch {
+		case !g.isInconsistent:
+		case len(names) < maxNamedTags && len(g.name) <= maxNamedBytes:
+			names = append(names, []byte(g.name))
+		default:
+			hasMore = true
+		}
+	}
+	slices.SortFunc(names, slices.Compare)
+	return names, hasMore
+}

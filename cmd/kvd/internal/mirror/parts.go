@@ -1,0 +1,116 @@
+package mirror
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"kvd/cmd/kvd/internal/hashpages"
+	"kvd/lsm/kv"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+)
+
+var errNoParts = errors.New("it is a large Redis collection; give the mirror's users their " +
+	"rights on the whole bucket, and restart the mirror")
+
+// collections relates the stored parts of large Redis collections to their roots; see package
+// hashpages. The mirror copies parts unchanged, as keys of the root's hash tag.
+type collections struct {
+	source side
+	prefix []byte
+
+	roots map[string][]byte // a cache of the keys of roots, by the key of their owner record
+	bytes int
+}
+
+// ownerOfPart returns the key of the owner record that belongs to a part, or "" for another key.
+func ownerOfPart(key []byte) string {
+	if _, suffix, isPart := hashpages.ParsePart(key); isPart {
+		return string(key[:len(key)-len(suffix)])
+	}
+	return ""
+}
+
+// ownerOfRoot returns the key of the owner record that belongs to a root, or "" for another value.
+func ownerOfRoot(key []byte, v *client.Values) string {
+	if v == nil || len(v.All) != 1 {
+		return ""
+	}
+	return string(hashpages.OwnerKeyOf(key, v.All[0]))
+}
+
+// addsCollection reports whether the source has a root that the target does not have.
+func (t *task) addsCollection() bool {
+	owner := ownerOfRoot(t.key, t.source)
+	return owner != "" && owner != t.target.owner
+}
+
+// assignTags sets the tag or the error of each task. It sets neither for a part that is not to be
+// copied, because its root is outside the prefix or its collection is not in the source. The
+// target's sweeper removes such parts once they have no root.
+func (c *collections) assignTags(ctx context.Context, tasks []*task) {
+	if c.roots == nil || c.bytes > cacheBytes {
+		c.roots, c.bytes = map[string][]byte{}, 0
+	}
+	c.learn(tasks)
+	unknown := map[string]*task{}
+	for _, t := range tasks {
+		if owner := ownerOfPart(t.key); owner != "" && c.roots[owner] == nil {
+			unknown[owner] = &task{key: []byte(owner)}
+		}
+	}
+	reads := slices.Collect(maps.Values(unknown))
+	c.source.readEach(ctx, reads, func(t *task, v client.Values) { t.source = &v })
+	c.learn(reads)
+	for _, t := range tasks {
+		switch owner := ownerOfPart(t.key); {
+		case owner == "":
+			t.tag = tagOf(t.key)
+		case bytes.HasPrefix(c.roots[owner], c.prefix):
+			t.tag = string(ring.Tag(c.roots[owner]))
+		case unknown[owner] != nil:
+			t.err = unknown[owner].err
+		}
+	}
+}
+
+// learn caches what the owner records and the roots among the source's states say. A root takes
+// precedence, because it may just have been renamed into the prefix.
+func (c *collections) learn(tasks []*task) {
+	for _, t := range tasks {
+		if t.source != nil && len(t.source.All) == 1 && hashpages.IsPart(t.key) {
+			c.setRoot(string(t.key), hashpages.RootKeyOf(t.key, t.source.All[0]))
+		}
+	}
+	for _, t := range tasks {
+		c.setRoot(ownerOfRoot(t.key, t.source), t.key)
+	}
+}
+
+func (c *collections) setRoot(owner string, root []byte) {
+	if owner != "" && root != nil && !bytes.Equal(c.roots[owner], root) {
+		c.roots[owner] = bytes.Clone(root)
+		c.bytes += len(owner) + len(root) + entryBytes
+	}
+}
+
+// listParts returns a postponed task for each part of a root in the source. It is for a collection
+// that the target lacks. Its parts need not have events: it may have been renamed into the prefix,
+// or an older version may have copied it under another ID.
+func (c *collections) listParts(ctx context.Context, root *task) (parts []*task, err error) {
+	owner := []byte(ownerOfRoot(root.key, root.source))
+	err = c.source.ScanPartitions(ctx, []ring.Partition{ring.PartitionOf(owner)}, owner,
+		kv.AppendPrefixEnd(nil, owner), 0, client.ReadOptions{Strict: true},
+		func(key []byte, _ client.Values) error {
+			parts = append(parts, &task{key: bytes.Clone(key), tag: root.tag, err: postponed{}})
+			return nil
+		})
+	if err != nil {
+		return nil, fmt.Errorf("list the parts of the collection in the source: %w", err)
+	}
+	return parts, nil
+}

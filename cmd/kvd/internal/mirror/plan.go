@@ -1,0 +1,139 @@
+package mirror
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+	"time"
+
+	"kvd/cmd/kvd/internal/hashpages"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+const (
+	// expiryMargin is how long before its expiry a value is no longer written. If it expired on the
+	// way, the target would refuse the whole transaction.
+	expiryMargin = 100 * time.Millisecond
+	// maxReplacedBytes limits the values that the target reads for the checks of a transaction.
+	maxReplacedBytes = 64 << 20
+)
+
+// plan divides the tasks of one hash tag into transactions, which must run in order. isAtomic means
+// that clients see the effect of only one of them.
+func plan(tasks []*task) (txns [][]*task, isAtomic bool) {
+	changed := differing(tasks)
+	if len(changed) == 0 {
+		return nil, true
+	}
+	// The checks of equal keys detect a second process that has changed only those.
+	if txns = divide(tasks); len(txns) == 1 {
+		return txns, true
+	}
+	// Clients reach a part only through its root.
+	before, after := map[string]bool{}, map[string]bool{}
+	for _, t := range tasks {
+		before[t.target.owner] = true
+		after[ownerOfRoot(t.key, t.source)] = true
+	}
+	var added, visible, dropped []*task
+	for _, t := range changed {
+		switch owner := ownerOfPart(t.key); {
+		case owner == "" || before[owner] && after[owner]:
+			visible = append(visible, t)
+		case after[owner]:
+			added = append(added, t)
+		default:
+			dropped = append(dropped, t)
+		}
+	}
+	txns = divide(visible)
+	return slices.Concat(divide(added), txns, divide(dropped)), len(txns) <= 1
+}
+
+func differing(tasks []*task) []*task {
+	return slices.DeleteFunc(slices.Clone(tasks), func(t *task) bool { return !t.differs })
+}
+
+// divide sorts tasks, and cuts them into the largest transactions that a cluster accepts.
+func divide(tasks []*task) (txns [][]*task) {
+	slices.SortFunc(tasks, func(a, b *task) int {
+		return cmp.Or(cmp.Compare(rankOf(a), rankOf(b)), bytes.Compare(a.key, b.key))
+	})
+	for len(tasks) > 0 {
+		n, size, replaced := 0, 0, 0
+		for ; n < min(len(tasks), wire.MaxTxnKeys); n++ {
+			size += tasks[n].txnBytes()
+			replaced += tasks[n].target.bytes
+			if n > 0 && (size > wire.MaxTxnBytes || replaced > maxReplacedBytes) {
+				break
+			}
+		}
+		txns = append(txns, tasks[:n])
+		tasks = tasks[n:]
+	}
+	return txns
+}
+
+// rankOf orders the writes of a tag. A repeated request derives versions from that of its
+// idempotency record, which must not be those of later values. The sweeper finds parts through
+// their owner record, so that is written before them and deleted after them.
+func rankOf(t *task) int {
+	switch {
+	case ring.IsIdempotencyRecord(t.key):
+		return 0
+	case hashpages.IsPart(t.key) && len(t.want) > 0:
+		return 1
+	case ownerOfPart(t.key) != string(t.key):
+		return 2
+	}
+	return 3
+}
+
+// txnBytes returns what the task adds to the size of a transaction.
+func (t *task) txnBytes() int {
+	if !t.differs {
+		return len(t.key)
+	}
+	return 2*len(t.key) + bytesOf(*t.source)
+}
+
+// decide compares the tasks of one hash tag as of now, because values expire while they are held.
+func decide(tasks []*task, now time.Time) {
+	hasNewParts := map[string]bool{}
+	for _, t := range tasks {
+		t.want = valuesOf(*t.source, t.target.clockAt(now).Add(expiryMargin))
+		isGone := len(t.want) == 0 && t.target.isAbsentAt(now)
+		t.differs = t.isInDoubt || !isGone && digestOfRead(*t.source) != t.target.digest
+		if owner := ownerOfPart(t.key); owner != "" && t.differs {
+			hasNewParts[owner] = true
+		}
+	}
+	// Readers of a collection detect a change of its parts by the version of its root.
+	for _, t := range tasks {
+		t.differs = t.differs || hasNewParts[t.target.owner]
+	}
+}
+
+// txnOf returns the transaction that writes the tasks that differ, if no key has changed.
+func txnOf(tasks []*task, now time.Time) (txn client.Txn) {
+	for _, t := range tasks {
+		check := client.Check{Key: t.key, If: client.IfRevision(t.target.revision)}
+		// Expiry changes the revision, and that of an absent key does not last.
+		isOld := now.Sub(t.target.receivedAt) > maxEventAge
+		if t.target.isAbsentAt(now) && (isOld || t.target.digest != 0) {
+			check.If = client.IfAbsent
+		}
+		txn.Checks = append(txn.Checks, check)
+		switch {
+		case !t.differs:
+		case len(t.want) == 0:
+			txn.Writes = append(txn.Writes, client.TxnWrite{Key: t.key, Delete: true})
+		default:
+			txn.Writes = append(txn.Writes,
+				client.TxnWrite{Key: t.key, Value: t.want[0].data, Expires: t.want[0].expires})
+		}
+	}
+	return txn
+}

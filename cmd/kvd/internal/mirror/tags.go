@@ -1,0 +1,272 @@
+package mirror
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"time"
+
+	"kvd/replication/client"
+	"kvd/replication/ring"
+)
+
+const (
+	// captureAfter is how long a tag may take to become quiet, which costs no request.
+	captureAfter = 500 * time.Millisecond
+	// capturePatience is how long a busy tag waits if the source cannot capture its writes.
+	capturePatience = 3 * time.Second
+	// concurrentScans limits the collections whose parts are being listed.
+	concurrentScans = 32
+	// tagsPerSave is the number of tags that are written between two saves of the record.
+	tagsPerSave = 4096
+)
+
+// tagCopier copies a linearizable bucket by hash tags; see the package documentation. It is not
+// safe for concurrent use.
+type tagCopier struct {
+	*copier
+	feed        client.MirrorFeed // of the source
+	collections collections
+	held        heldTags
+	backlog     *backlog
+
+	// report passes the results of tasks to the backlog. save saves the record.
+	report func([]*task)
+	save   func(context.Context) error
+}
+
+// hold reads both sides for tasks that assignTags has seen, and keeps them until their tags settle.
+func (c *tagCopier) hold(ctx context.Context, tasks []*task) {
+	c.read(ctx, filter(tasks, func(t *task) bool { return t.tag != "" }))
+	complete := filter(tasks, func(t *task) bool { return t.tag != "" && t.source != nil })
+	c.collections.learn(complete)
+	parts := c.listNewParts(ctx, complete)
+	for _, t := range complete {
+		if t.err == nil {
+			t.isInDoubt = c.backlog.isInDoubt(t.key)
+			c.held.add(t)
+			c.cache.set(t.key, digest(t.target.version))
+		}
+	}
+	isHeld := func(t *task) bool { return c.held.byKey[string(t.key)] != nil }
+	for _, t := range tasks {
+		if t.err == nil && isHeld(t) {
+			t.err = errHeld
+		}
+	}
+	c.report(tasks)
+	c.report(slices.DeleteFunc(parts, isHeld))
+}
+
+// listNewParts returns tasks for the parts of the collections that tasks would add to the target.
+func (c *tagCopier) listNewParts(ctx context.Context, tasks []*task) []*task {
+	roots := filter(tasks, func(t *task) bool {
+		owner, old := ownerOfRoot(t.key, t.source), c.held.byKey[string(t.key)]
+		isListed := old != nil && owner == ownerOfRoot(old.key, old.source)
+		return owner != "" && !c.feed.HasParts || t.addsCollection() && !isListed
+	})
+	parts := make([][]*task, len(roots))
+	concurrently(len(roots), concurrentScans, func(i int) {
+		roots[i].err = errNoParts
+		if c.feed.HasParts {
+			parts[i], roots[i].err = c.collections.listParts(ctx, roots[i])
+		}
+	})
+	return slices.Concat(parts...)
+}
+
+// heldIn returns new tasks for the held keys of some partitions.
+func (c *tagCopier) heldIn(parts []ring.Partition) (tasks []*task) {
+	for _, t := range c.held.byKey {
+		if _, isListed := slices.BinarySearch(parts, ring.PartitionOf(t.key)); isListed {
+			tasks = append(tasks, &task{key: t.key})
+		}
+	}
+	return tasks
+}
+
+// settle writes the tags whose state at one moment is known after a batch of the source.
+func (c *tagCopier) settle(ctx context.Context, b *batch) {
+	if len(b.behind) == ring.Partitions {
+		return
+	}
+	unread := c.backlog.unread()
+	at := c.held.unnamedAt
+	if !at.IsZero() && b.IsCurrent && b.requestedAt.After(at) && unread.isEmpty() {
+		c.held.nameAll()
+	}
+	var ready, busy []*heldTag
+	for _, g := range c.held.byName {
+		switch {
+		case !b.isCurrentFor(g.part) || unread.affects(g):
+		case g.endCapture != nil:
+			if b.requestedAt.After(g.capturedAt) {
+				busy = append(busy, g)
+			}
+		case b.requestedAt.After(g.touchedAt), !g.isInconsistent && !g.differs():
+			ready = append(ready, g)
+		case b.requestedAt.Sub(g.createdAt) > captureAfter:
+			busy = append(busy, g)
+		}
+	}
+	c.write(ctx, ready, true)
+	c.write(ctx, c.capture(ctx, busy), true)
+	// A tag that stays busy must not be withheld forever.
+	c.write(ctx, slices.DeleteFunc(busy, func(g *heldTag) bool {
+		mayPass := !errors.Is(g.captureErr, errors.ErrUnsupported) &&
+			!errors.Is(g.captureErr, client.ErrTxnTooLarge)
+		return mayPass || time.Since(g.createdAt) < capturePatience
+	}), false)
+}
+
+// capture begins or ends the capture of each tag. It returns the tags that now have the state of
+// one moment.
+func (c *tagCopier) capture(ctx context.Context, tags []*heldTag) (ready []*heldTag) {
+	limited, cancel := context.WithTimeout(ctx, c.source.Timeout)
+	defer cancel()
+	changes := make([][]client.Change, len(tags))
+	concurrently(len(tags), concurrentWrites, func(i int) {
+		if g := tags[i]; g.endCapture == nil {
+			g.endCapture, g.captureErr = c.feed.Capture(limited, []byte(g.name), g.tasks[0].key)
+			g.capturedAt = time.Now()
+		} else {
+			changes[i], g.captureErr = g.endCapture(limited)
+			g.endCapture = nil
+		}
+	})
+	var tasks []*task
+	for i, g := range tags {
+		if g.captureErr == nil && g.endCapture == nil {
+			tasks = append(tasks, c.capturedTasks(ctx, g, changes[i])...)
+			ready = append(ready, g)
+		}
+	}
+	if len(tasks) == 0 {
+		return ready
+	}
+	c.hold(ctx, tasks)
+	return slices.DeleteFunc(ready, c.backlog.unread().affects)
+}
+
+// capturedTasks returns the tasks for those changes of a capture that belong to its tag.
+func (c *tagCopier) capturedTasks(ctx context.Context, g *heldTag,
+	changes []client.Change) []*task {
+	tasks := make([]*task, len(changes))
+	for i := range changes {
+		t := &task{key: changes[i].Key, source: &changes[i].Values}
+		// The earlier read of the target makes the write fail if a second process has meanwhile
+		// copied a later state.
+		if old := c.held.byKey[string(t.key)]; old != nil {
+			t.target = old.target
+		}
+		tasks[i] = t
+	}
+	c.collections.assignTags(ctx, tasks)
+	tasks = slices.DeleteFunc(tasks, func(t *task) bool { return t.err == nil && t.tag != g.name })
+	for _, t := range tasks {
+		c.cache.forget(t.key)
+	}
+	return tasks
+}
+
+// spill frees memory by writing tags as they are, beginning with those that this harms least. The
+// first copy writes all, so that its saved cursors advance.
+func (c *tagCopier) spill(ctx context.Context, isFirstCopy bool) {
+	if c.held.bytes < c.held.maxBytes {
+		return
+	}
+	for _, isSpared := range []func(*heldTag) bool{
+		(*heldTag).differs,
+		func(g *heldTag) bool { return len(g.tasks) != 1 || g.name != string(g.tasks[0].key) },
+		func(*heldTag) bool { return false },
+	} {
+		if isFirstCopy || c.held.bytes > c.held.maxBytes/2 {
+			tags := slices.Collect(maps.Values(c.held.byName))
+			c.write(ctx, slices.DeleteFunc(tags, isSpared), false)
+		}
+	}
+}
+
+// write writes the changes of tags, and releases them. isOneMoment means that the source has had
+// the state of each tag. A tag becomes inconsistent only after the saved record has said so.
+func (c *tagCopier) write(ctx context.Context, all []*heldTag, isOneMoment bool) {
+	var saveErr error
+	for tags := range slices.Chunk(all, tagsPerSave) {
+		var roots []*task
+		if !isOneMoment {
+			roots = c.withholdNewRoots(tags)
+		}
+		plans := make([][][]*task, len(tags))
+		mustSave := len(all) > tagsPerSave // the mirror would otherwise appear to have stopped
+		for i, g := range tags {
+			decide(g.tasks, time.Now())
+			var isAtomic bool
+			plans[i], isAtomic = plan(g.tasks)
+			if len(plans[i]) > 0 && !(isAtomic && isOneMoment) {
+				g.isInconsistent = true
+				mustSave = true
+			}
+		}
+		if mustSave && saveErr == nil {
+			saveErr = c.save(ctx)
+		}
+		deadline := time.Now().Add(c.target.Timeout)
+		concurrently(len(tags), concurrentWrites, func(i int) {
+			err := saveErr
+			if err == nil {
+				err = c.commit(ctx, plans[i], deadline)
+			}
+			tags[i].noteWrite(err, isOneMoment)
+		})
+		c.finish(tags)
+		for _, t := range roots {
+			c.held.add(t)
+		}
+	}
+}
+
+// withholdNewRoots removes the roots whose parts may still be in the backlog, and returns them.
+func (c *tagCopier) withholdNewRoots(tags []*heldTag) (roots []*task) {
+	unread := c.backlog.unread()
+	for _, g := range tags {
+		if unread.affects(g) {
+			roots = append(roots, c.held.take(g, (*task).addsCollection)...)
+		}
+	}
+	return roots
+}
+
+// commit runs the transactions of a tag. The deadline for its start limits the time for which a
+// target that does not respond holds up the mirror.
+func (c *tagCopier) commit(ctx context.Context, txns [][]*task, deadline time.Time) error {
+	if time.Now().After(deadline) {
+		return postponed{}
+	}
+	for _, tasks := range txns {
+		result, err := c.target.Transact(ctx, txnOf(tasks, time.Now()))
+		if err != nil {
+			return err
+		}
+		for i, t := range differing(tasks) {
+			t.target.version = result.Writes[i].Version
+		}
+	}
+	return nil
+}
+
+// finish releases tags whose tasks have their results.
+func (c *tagCopier) finish(tags []*heldTag) {
+	for _, g := range tags {
+		for _, t := range g.tasks {
+			if t.err != nil || c.backlog.isUnread(t) {
+				c.cache.forget(t.key)
+			} else if t.differs {
+				c.cache.set(t.key, digest(t.target.version))
+			}
+		}
+		// A key that has had to be read again since it was held stays in the backlog.
+		c.report(slices.DeleteFunc(slices.Clone(g.tasks), c.backlog.isUnread))
+	}
+	c.held.release(tags)
+}
