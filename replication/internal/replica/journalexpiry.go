@@ -35,7 +35,7 @@ const (
 	// Writes then set timers for as long as a clock takes to become trusted.
 	maxBoundLag, untrustedHorizon = 2000, timerHorizon + 10*MinuteMillis
 
-	maxTimerBytes, timerOverheadBytes = 8 << 20, 64
+	maxTimerBytes, timerOverheadBytes = 8 << 20, 96
 	maxTimersPerStep                  = 512
 )
 
@@ -52,10 +52,16 @@ func (c ExpiryClock) NextSecond() time.Duration {
 	return time.Duration(1000-c.Now%1000) * time.Millisecond
 }
 
-// expiryTimer stands for the values of a key that expire within one second.
-type expiryTimer struct {
+// timerID is a position among the values of a key. The renewal of a lease thus replaces its timer.
+type timerID struct {
 	key     string
-	expires int64 // the end of that second
+	sibling int
+}
+
+type expiryTimer struct {
+	timerID
+	expires  int64 // rounded up to a second
+	deadline int64 // as an uptime
 }
 
 // timerTime returns expiryTimer.expires for a value, or 0 if it needs no timer.
@@ -74,32 +80,34 @@ const (
 
 // expiryTimers is a set of timers of limited size. It is safe for concurrent use.
 type expiryTimers struct {
-	mu        sync.Mutex
-	deadlines map[expiryTimer]int64 // as uptimes
-	bytes     int
-	horizon   int64 // later expiry times get no timer; 0 before the first step
+	mu      sync.Mutex
+	byID    map[timerID]expiryTimer
+	bytes   int
+	horizon int64 // later expiry times get no timer; 0 before the first step
 }
 
-func (ts *expiryTimers) add(key []byte, expires, deadline int64) {
+func (ts *expiryTimers) add(t expiryTimer) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
-	if ts.horizon != 0 && expires > ts.horizon || ts.bytes >= maxTimerBytes {
-		return
-	}
-	if ts.deadlines == nil {
-		ts.deadlines = make(map[expiryTimer]int64)
-	}
-	t := expiryTimer{string(key), expires}
-	if _, exists := ts.deadlines[t]; !exists {
-		ts.deadlines[t] = deadline
-		ts.bytes += len(key) + timerOverheadBytes
+	old, exists := ts.byID[t.timerID]
+	switch {
+	case ts.horizon != 0 && t.expires > ts.horizon, t.expires == old.expires:
+	case t.deadline == noDeadline && t.expires < old.expires: // a write has overtaken the index
+	case exists:
+		ts.byID[t.timerID] = t
+	case ts.bytes < maxTimerBytes:
+		if ts.byID == nil {
+			ts.byID = make(map[timerID]expiryTimer)
+		}
+		ts.byID[t.timerID] = t
+		ts.bytes += len(t.key) + timerOverheadBytes
 	}
 }
 
 func (ts *expiryTimers) clear() {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
-	ts.deadlines, ts.bytes, ts.horizon = nil, 0, 0
+	ts.byID, ts.bytes, ts.horizon = nil, 0, 0
 }
 
 // takeDue removes and returns the timers that are due, and schedules the new ones.
@@ -110,17 +118,18 @@ func (ts *expiryTimers) takeDue(c ExpiryClock, bound int64) (due []expiryTimer) 
 	if c.Now-bound > maxBoundLag {
 		ts.horizon = c.Now + untrustedHorizon
 	}
-	for t, deadline := range ts.deadlines {
+	for id, t := range ts.byID {
 		at := t.expires + c.Skew
-		isDue := at <= bound || at <= c.Now && deadline <= c.Uptime
+		isDue := at <= bound || at <= c.Now && t.deadline <= c.Uptime
 		if isDue {
 			due = append(due, t)
 		}
 		if isDue || t.expires > ts.horizon {
-			delete(ts.deadlines, t)
+			delete(ts.byID, id)
 			ts.bytes -= len(t.key) + timerOverheadBytes
-		} else if deadline == unscheduled {
-			ts.deadlines[t] = c.Uptime + t.expires - c.Now
+		} else if t.deadline == unscheduled {
+			t.deadline = c.Uptime + t.expires - c.Now
+			ts.byID[id] = t
 		}
 	}
 	return due
@@ -135,7 +144,7 @@ func (j *Journal) setTimers(key []byte, o *version.Object, deadline int64) {
 	}
 	for i := range o.Siblings {
 		if expires := timerTime(&o.Siblings[i]); expires != 0 && !ring.IsIdempotencyRecord(key) {
-			j.timers.add(key, expires, deadline)
+			j.timers.add(expiryTimer{timerID{string(key), i}, expires, deadline})
 		}
 	}
 }
@@ -161,7 +170,7 @@ func (p *expiryProgress) lowerBound(c ExpiryClock) int64 {
 }
 
 // unknownStart is expiryProgress.startedAfter if the node has started without a feed. The wall
-// clock must then do, by which the first scan of each watcher reads all keys anyway.
+// clock is used instead. The first scan of each watcher reads all keys by that clock anyway.
 const unknownStart = math.MinInt64
 
 // RecordExpiries does a step of adding entries for the values that have expired. The caller repeats

@@ -11,8 +11,8 @@ func TestExpiryTimersAreBounded(t *testing.T) {
 	for _, now := range []int64{1000, 2000} { // the second pass needs the memory of the first
 		for i := range 10_000 {
 			key := fmt.Appendf(nil, "%0*d", keyBytes, i)
-			timers.add(key, now, unscheduled)
-			timers.add(key, now, noDeadline)
+			timers.add(expiryTimer{timerID{key: string(key)}, now, unscheduled})
+			timers.add(expiryTimer{timerID{key: string(key)}, now, noDeadline})
 		}
 		if due := timers.takeDue(ExpiryClock{Now: now}, now); len(due) != maxTimerBytes/1024 {
 			t.Fatalf("%d timers are due", len(due))
@@ -36,12 +36,24 @@ func TestOnlyNewLeasesEndOnTimeAfterDowntime(t *testing.T) {
 		}
 	}
 	wantDue(0, 0, "")
-	timers.add([]byte("new"), started+ttl, unscheduled)
-	timers.add([]byte("old and short"), stopped+5000, noDeadline)
-	timers.add([]byte("old and long"), started, noDeadline)
+	timers.add(expiryTimer{timerID{key: "new"}, started+ttl, unscheduled})
+	timers.add(expiryTimer{timerID{key: "old and short"}, stopped+5000, noDeadline})
+	timers.add(expiryTimer{timerID{key: "old and long"}, started, noDeadline})
 	wantDue(4000, 0, "")
 	wantDue(5000, 0, "old and short")
 	wantDue(ttl-1, 0, "")
 	wantDue(ttl, 0, "new")
 	wantDue(2*ttl, started+2*ttl, "old and long")
+}
+
+func TestRenewalsOfALeaseShareOneTimer(t *testing.T) {
+	var timers expiryTimers
+	id := timerID{key: "lease"}
+	for second := range int64(30) {
+		timers.add(expiryTimer{id, (second + 1) * 1000, unscheduled})
+	}
+	timers.add(expiryTimer{id, 5000, noDeadline})
+	if timers.bytes != len(id.key)+timerOverheadBytes || timers.byID[id].expires != 30_000 {
+		t.Errorf("the timers are %v, and take %d bytes", timers.byID, timers.bytes)
+	}
 }
