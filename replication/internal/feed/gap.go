@@ -10,7 +10,7 @@ import (
 // finds a gap there. Another scan recovers everything in the gap except the deletions that were
 // purged. A purge needs the tombstone on all owners, so the journals of the others have those.
 
-// needsReset reports whether a page has a gap for which a scan without a reset cannot make up.
+// needsReset reports whether a page has a gap that only a reset can repair.
 func (r *Round) needsReset(p Page) bool {
 	if !p.IsGap {
 		return false

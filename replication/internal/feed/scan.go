@@ -199,11 +199,14 @@ func (r *Round) scheduleScan(lacking Set) {
 	r.batch.HasMore = r.batch.HasMore || !c.scanning.IsEmpty()
 }
 
-// hasBacklog reports whether a journal has further entries, and the cursor is advancing in it.
+// hasBacklog reports whether the cursor is advancing through entries that were written before the
+// scan was postponed, and further ones follow.
 func (r *Round) hasBacklog() bool {
+	since := int64(r.cursor.scanStuck.continued(r.response.Millis))
 	return slices.ContainsFunc(r.response.Pages, func(p Page) bool {
 		j := r.cursor.find(p.Node)
-		return j.After < p.Head && j.stuck == 0
+		isOld := len(p.Entries) == 0 || p.Entries[0].Millis <= since
+		return j.After < p.Head && j.stuck == 0 && isOld
 	})
 }
 
