@@ -296,7 +296,7 @@ func (n *Node) readPage(ctx context.Context, r *wire.Request, dst []byte,
 		}
 		switch {
 		case op != nil:
-			dst = wire.AppendPair(dst, it.Key(), it.Values(), op)
+			dst = op.AppendPair(dst, it.Key(), it.Values())
 		case r.KeysOnly:
 			dst = wire.AppendEntry(dst, it.Key(), nil, true)
 		default:

@@ -301,7 +301,7 @@ func TestCanceledPrefetchMarksNoNodeFailed(t *testing.T) {
 		case op.Part > 1:
 			return nil
 		}
-		return wire.AppendPageEnd(wire.AppendPair([]byte{byte(wire.StatusOK)}, []byte("k"), nil, new(wire.Op)), nil)
+		return wire.AppendPageEnd(wire.AppendPair([]byte{byte(wire.StatusOK)}, []byte("k"), nil, false), nil)
 	}
 	c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: serve}, "b": {answer: serve}}, "a")
 	stop, seen := errors.New("stop"), 0

@@ -104,6 +104,8 @@ func dataSamples() (all []sample) {
 	for prefix, extra := range map[string]needs{"app/": 0, "app": needsAdmin, "private/": needsAdmin} {
 		op(read|extra, &wire.Op{Kind: wire.KindJournal, Key: []byte(prefix)})
 		op(read|extra, &wire.Op{Kind: wire.KindAwait, Key: []byte(prefix)})
+		op(read|extra, &wire.Op{Kind: wire.KindRead, Key: []byte(prefix + "/k"), Synced: true, IsCapture: true,
+			Lower: []byte(prefix)})
 	}
 	return all
 }

@@ -25,17 +25,22 @@ func AppendEntry(dst, key, value []byte, keysOnly bool) []byte {
 	return dst
 }
 
-// AppendPair appends a key and its values to the response to the page request op.
-func AppendPair(dst, key []byte, values []version.Sibling, op *Op) []byte {
+// AppendPair appends a key and its values to a page of a cluster.
+func AppendPair(dst, key []byte, values []version.Sibling, tellExpiry bool) []byte {
 	dst = appendValues(fields.AppendField(dst, key), values)
-	switch {
-	case !op.TellExpiry:
-	case op.HidesExpiry:
+	if tellExpiry {
+		dst = appendExpiry(dst, values)
+	}
+	return dst
+}
+
+// AppendPair is like the function [AppendPair], with the expiry times that a page request asks for.
+func (o *Op) AppendPair(dst, key []byte, values []version.Sibling) []byte {
+	dst = AppendPair(dst, key, values, o.TellExpiry && !o.HidesExpiry)
+	if o.TellExpiry && o.HidesExpiry {
 		for i := range values {
 			dst = binary.AppendUvarint(dst, values[i].VisibleExpiry())
 		}
-	default:
-		dst = appendExpiry(dst, values)
 	}
 	return dst
 }

@@ -106,7 +106,7 @@ func (s *scanOp) merge(e *env.Env, out mergedPage) (_ mergedPage, corrupt *page,
 		}
 		if values := o.ValuesAt(e.Clocks.ExpiryTime()); len(values) > 0 {
 			out.count++
-			out.pairs = wire.AppendPair(out.pairs, key, values, &s.op)
+			out.pairs = s.op.AppendPair(out.pairs, key, values)
 		}
 		previous = key
 	}

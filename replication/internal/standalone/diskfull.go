@@ -33,7 +33,7 @@ func (s *Store) addsData(b *writeBatch) (adds bool) {
 	b.b.Each(func(kind lsm.Kind, key, object []byte) bool {
 		switch {
 		case kind != lsm.KindPut || key[0] != objectPrefix:
-		case replica.IsPromotionRecord(key[1:]) && s.versions.promotions.Take(s.db.Disk(), b.b):
+		case replica.IsPromotionRecord(key[1:]) && s.promotions.Take(s.db.Disk(), b.b):
 		default:
 			adds = !mayRewrite || s.grows(key[1:], object)
 		}

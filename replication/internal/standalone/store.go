@@ -29,6 +29,7 @@ type Store struct {
 	conversion conversion
 	versions   versionState
 	feed       changeFeed
+	promotions replica.PromotionReserve
 	users      *Users          // see OpenUsers
 	expired    atomic.Uint64   // see ExpiredCount
 	watch      *stats.KeyWatch // see Options

@@ -55,8 +55,6 @@ type versionState struct {
 
 	absences absences // under mu
 
-	promotions replica.PromotionReserve // see Store.addsData
-
 	begun   atomic.Uint64 // no visible change has a later version
 	applied atomic.Uint64 // changes up to this version are in the WAL
 	durable atomic.Uint64 // changes up to this version are durable

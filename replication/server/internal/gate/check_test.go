@@ -128,6 +128,9 @@ func (u *usage) add(req []byte) (isValid bool) {
 	switch op.Kind {
 	case wire.KindRead, wire.KindExplain:
 		u.read = append(u.read, op.Key)
+		if op.IsCapture {
+			u.read = append(u.read, op.Lower) // a prefix, as for a journal
+		}
 	case wire.KindJournal, wire.KindAwait:
 		// Grants are prefixes, so a user who may read the prefix itself may read every key with it.
 		u.read = append(u.read, op.Key)
@@ -214,6 +217,7 @@ func FuzzCheckAgreesWithDecoders(f *testing.F) {
 				f.Add(wire.NewTransact(&txn).Encode())
 			}
 			for _, op := range []wire.Op{{Kind: wire.KindJournal, Key: a}, {Kind: wire.KindAwait, Key: a},
+				{Kind: wire.KindRead, Key: a, Synced: true, IsCapture: true, Lower: a[:1]},
 				{Kind: wire.KindPage, Lower: a, Upper: b, NeedsWrite: true}} {
 				f.Add(op.Encode())
 			}
