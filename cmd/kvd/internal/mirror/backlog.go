@@ -64,7 +64,7 @@ func newBacklog() backlog {
 // update records the result of a task that has run at the given position.
 func (b *backlog) update(t *task, at *position, now time.Time) {
 	key := string(t.key)
-	if b.isUnread(t) {
+	if b.needsRetry(t) {
 		delete(b.retries, key)
 		b.bytes -= len(key) + backlogEntryBytes
 	}
@@ -92,7 +92,7 @@ func (b *backlog) update(t *task, at *position, now time.Time) {
 	e.retryAt, e.err = now.Add(e.pause), t.err
 }
 
-func (b *backlog) isUnread(t *task) bool { return b.retries[string(t.key)] != nil }
+func (b *backlog) needsRetry(t *task) bool { return b.retries[string(t.key)] != nil }
 
 func (b *backlog) isInDoubt(key []byte) bool {
 	e := b.entries[string(key)]

@@ -53,6 +53,13 @@ func (m *mirror) open(ctx context.Context) (*record, error) {
 	if err := m.checkOtherMirrors(ctx, user); err != nil {
 		return nil, err
 	}
+	// A process can have saved its record in another node before it noticed the replacement.
+	if err = m.checkNewTarget(ctx, r.Target, fresh.Target); errors.Is(err, errTargetReplaced) {
+		err = m.checkTargetIsEmpty(ctx)
+	}
+	if err != nil {
+		return nil, err
+	}
 	if r.Source != fresh.Source || r.Target != fresh.Target {
 		r.Source, r.Target = fresh.Source, fresh.Target
 		r.SourceCursor, r.TargetCursor = nil, nil

@@ -108,17 +108,22 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 			joinClauses("the target may lack keys, because the mirror has not finished comparing "+
 				"them", statusOf(r, time.Now()).inconsistency()))
 	}
+	change, err := revocation(ctx, target, r)
+	if _, isRefusal := errors.AsType[*cli.UsageError](err); err != nil && !(isRefusal && force) {
+		return nil, err
+	}
 	// A member that confirms the revocation has also received this earlier change.
 	problem, err := raiseVersions(ctx, target, r)
 	if err != nil && !force {
 		return nil, err
 	}
-	pending, err := revoke(ctx, target, r)
-	if _, isRefusal := errors.AsType[*cli.UsageError](err); isRefusal && force {
-		err = nil
-	}
-	if err != nil {
-		return nil, err
+	var pending []string
+	if change != nil {
+		response, err := target.Users().Change(ctx, *change)
+		if err != nil {
+			return nil, fmt.Errorf("revoke the rights of %s: %w", r.User, err)
+		}
+		pending = response.Pending
 	}
 	if len(pending) > 0 && !force {
 		return nil, fmt.Errorf("the rights of %s are revoked, but these members have not "+
@@ -142,10 +147,9 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 	return r, nil
 }
 
-// revoke removes each right of the mirror's user to write keys of the prefix. It returns the
-// members that have not confirmed the change. The user can still read, and so learns of the
-// promotion.
-func revoke(ctx context.Context, target side, r *record) (pending []string, err error) {
+// revocation returns the change that removes each right of the mirror's user to write keys of the
+// prefix. The user can still read, and so learns of the promotion.
+func revocation(ctx context.Context, target side, r *record) (*access.Change, error) {
 	users, err := target.Users().List(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("read the users of the target: %w", err)
@@ -176,9 +180,5 @@ func revoke(ctx context.Context, target side, r *record) (pending []string, err 
 		// that lack the current users.
 		change = access.Change{Do: access.Enable}
 	}
-	response, err := target.Users().Change(ctx, change)
-	if err != nil {
-		return nil, fmt.Errorf("revoke the rights of %s: %w", r.User, err)
-	}
-	return response.Pending, nil
+	return &change, nil
 }

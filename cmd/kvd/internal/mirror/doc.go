@@ -31,9 +31,10 @@
 //     are then those at the beginning of that round.
 //   - For a tag that stays busy, the source captures its writes; see client.MirrorFeed.Capture.
 //
-// The transaction checks reads of the target that precede that moment, so it fails if a second
-// process has copied a later state. If the changes exceed a transaction or the memory for held
-// keys, the mirror first records the tag as inconsistent, and then writes them in pieces.
+// The transaction checks the revisions in the target. Those of the keys from the feed were read
+// before that moment, so it fails if a second process has copied a later state. If the changes
+// exceed a transaction or the memory for held keys, the mirror first records the tag as
+// inconsistent, and then writes them in pieces.
 //
 // # Files
 //
@@ -54,5 +55,7 @@
 //	side.go      requests that both sides serve
 //	record.go    the record in the target
 //	control.go   status, wait and promote
+//	versions.go  versions that increase across a promotion
+//	newtarget.go a target that has been replaced
 //	metrics.go   the Prometheus metrics
 package mirror

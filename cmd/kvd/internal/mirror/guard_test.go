@@ -21,7 +21,8 @@ func snapshot(disk *vfs.Mem) *vfs.Mem { return disk.Crash(rand.New(rand.NewPCG(1
 // boot replaces the node with one that runs on a snapshot of image, and returns its disk.
 func (s *site) boot(image *vfs.Mem) *vfs.Mem {
 	disk := snapshot(image)
-	db, err := lsm.Open("/db", lsm.Options{FS: disk, MemtableBytes: 1 << 20})
+	// A write that stalls under a mutex would stop the simulated clock, so the memtable is large.
+	db, err := lsm.Open("/db", lsm.Options{FS: disk, MemtableBytes: 16 << 20})
 	s.must(nil, err)
 	s.t.Cleanup(func() { _ = db.Close() })
 	s.must(nil, replication.FoundAlone(db))

@@ -27,7 +27,7 @@ const (
 var errHeld = errors.New("the key waits for its hash tag")
 
 // tagOf returns the hash tag with which a key other than a part is written. An idempotency record
-// begins with the key of its write, unless that is longer than a grant can be.
+// begins with the key of its write, unless that key exceeds access.MaxPrefixBytes.
 func tagOf(key []byte) string {
 	if ring.IsIdempotencyRecord(key) {
 		written := key[:bytes.LastIndex(key, []byte("\x00kvd"))]
@@ -44,8 +44,9 @@ type heldTag struct {
 	part  ring.Partition
 	tasks []*task
 
-	createdAt time.Time
-	touchedAt time.Time // no read of either side is later
+	busyRounds int // current rounds in which the tag was not quiet
+	createdAt  time.Time
+	touchedAt  time.Time // no read of either side is later
 	// isInconsistent means that the target may have a state of the tag that the source never had.
 	isInconsistent bool
 
@@ -61,11 +62,11 @@ func (g *heldTag) differs() bool {
 }
 
 // noteWrite records the result of writing the tag.
-func (g *heldTag) noteWrite(err error, isOneMoment bool) {
+func (g *heldTag) noteWrite(err error, isSnapshot bool) {
 	for _, t := range g.tasks {
 		t.noteWrite(err)
 	}
-	if err == nil && isOneMoment {
+	if err == nil && isSnapshot {
 		g.isInconsistent = false
 	}
 }

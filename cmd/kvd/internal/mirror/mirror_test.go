@@ -36,6 +36,13 @@ func TestRefusals(t *testing.T) {
 			w.source.change(ring.Change{Do: ring.Bucket, Bucket: "app", Rule: "lww"})
 		},
 		"already has keys": func(w *world, _ *mirror) { w.target.put("app/x", "v") },
+		`such as "app/unrelated"`: func(w *world, m *mirror) {
+			r, err := m.checkSides(w.t.Context())
+			w.target.must(nil, err)
+			r.User, r.Target = "mirror", "another node"
+			addRecord(w.target, *r)
+			w.target.put("app/unrelated", "v")
+		},
 		"was promoted": func(w *world, _ *mirror) {
 			addRecord(w.target, record{Name: "dr", Prefix: []byte("app/"), PromotedAt: time.Now()})
 		},

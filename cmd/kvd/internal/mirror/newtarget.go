@@ -13,15 +13,13 @@ var errTargetReplaced = fmt.Errorf("%w: another node has replaced the target; st
 
 // checkNewTarget lets the mirror continue with a target that has been restored, recovered or
 // converted, but not overwrite an unrelated standalone node. The client refuses another cluster.
-func (s *session) checkNewTarget(ctx context.Context, identity string) error {
-	if clusterOf(identity) == clusterOf(s.record.Target) {
+func (m *mirror) checkNewTarget(ctx context.Context, recorded, present string) error {
+	if clusterOf(recorded) == clusterOf(present) {
 		return nil
 	}
-	return s.retry(ctx, s.target.name, func() error {
-		_, err := s.target.Ring(ctx)
-		if errors.Is(err, client.ErrNoCluster) {
-			return errTargetReplaced
-		}
-		return err
-	})
+	_, err := m.target.Ring(ctx)
+	if errors.Is(err, client.ErrNoCluster) {
+		return errTargetReplaced
+	}
+	return err
 }

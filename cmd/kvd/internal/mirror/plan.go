@@ -15,7 +15,7 @@ import (
 const (
 	// expiryMargin is how long before its expiry a value is no longer written. If it expired on the
 	// way, the target would refuse the whole transaction.
-	expiryMargin = 100 * time.Millisecond
+	expiryMargin = 250 * time.Millisecond
 	// maxReplacedBytes limits the values that the target reads for the checks of a transaction.
 	maxReplacedBytes = 64 << 20
 )
@@ -76,9 +76,9 @@ func divide(tasks []*task) (txns [][]*task) {
 	return txns
 }
 
-// rankOf orders the writes of a tag. A repeated request derives versions from that of its
-// idempotency record, which must not be those of later values. The sweeper finds parts through
-// their owner record, so that is written before them and deleted after them.
+// rankOf orders the writes of a tag. Idempotency records come first: a repeated request reports the
+// versions just below its record's, which must not match later values. The sweeper finds parts
+// through their owner record, so that record is written before them and deleted after them.
 func rankOf(t *task) int {
 	switch {
 	case ring.IsIdempotencyRecord(t.key):
@@ -99,11 +99,15 @@ func (t *task) txnBytes() int {
 	return 2*len(t.key) + bytesOf(*t.source)
 }
 
+func (t *task) wantAt(now time.Time) []value {
+	return valuesOf(*t.source, t.target.clockAt(now).Add(expiryMargin))
+}
+
 // decide compares the tasks of one hash tag as of now, because values expire while they are held.
 func decide(tasks []*task, now time.Time) {
 	hasNewParts := map[string]bool{}
 	for _, t := range tasks {
-		t.want = valuesOf(*t.source, t.target.clockAt(now).Add(expiryMargin))
+		t.want = t.wantAt(now)
 		isGone := len(t.want) == 0 && t.target.isAbsentAt(now)
 		t.differs = t.isInDoubt || !isGone && digestOfRead(*t.source) != t.target.digest
 		if owner := ownerOfPart(t.key); owner != "" && t.differs {
@@ -120,7 +124,7 @@ func decide(tasks []*task, now time.Time) {
 func txnOf(tasks []*task, now time.Time) (txn client.Txn) {
 	for _, t := range tasks {
 		check := client.Check{Key: t.key, If: client.IfRevision(t.target.revision)}
-		// Expiry changes the revision, and that of an absent key does not last.
+		// Expiry changes the revision, and nodes do not keep the revisions of absent keys for long.
 		isOld := now.Sub(t.target.receivedAt) > maxEventAge
 		if t.target.isAbsentAt(now) && (isOld || t.target.digest != 0) {
 			check.If = client.IfAbsent
@@ -128,7 +132,7 @@ func txnOf(tasks []*task, now time.Time) (txn client.Txn) {
 		txn.Checks = append(txn.Checks, check)
 		switch {
 		case !t.differs:
-		case len(t.want) == 0:
+		case len(t.wantAt(now)) == 0:
 			txn.Writes = append(txn.Writes, client.TxnWrite{Key: t.key, Delete: true})
 		default:
 			txn.Writes = append(txn.Writes,

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 )
@@ -216,7 +217,8 @@ func (s *session) apply(ctx context.Context, b batch) error {
 		at, other = &next.target, s.source
 	}
 	if b.from == s.target && b.Source != s.record.Target {
-		if err := s.checkNewTarget(ctx, b.Source); err != nil {
+		check := func() error { return s.checkNewTarget(ctx, s.record.Target, b.Source) }
+		if err := s.retry(ctx, s.target.name, check); err != nil {
 			return err
 		}
 		s.record.Target, s.record.CompleteAt = b.Source, time.Time{}
@@ -226,23 +228,16 @@ func (s *session) apply(ctx context.Context, b batch) error {
 		return fmt.Errorf("%w in the %s", errFullReset, b.from.name)
 	}
 	if len(b.Reset) > 0 && !b.isFirst {
-		s.copier.cache = sourceCache{} // it may have states whose successors had no event
-		if s.tags != nil {
-			s.compare(ctx, s.tags.heldIn(b.Reset))
-		}
-		err := s.retry(ctx, "reset", func() error {
-			return other.scan(ctx, s.prefix, b.Reset, func(tasks []*task) error {
-				return errors.Join(s.execute(ctx, tasks), s.tick(ctx))
-			})
-		})
-		if err != nil {
+		if err := s.compareAfterReset(ctx, other, b.Reset); err != nil {
 			return err
 		}
 	}
 	if err := s.execute(ctx, s.copier.tasksFor(&b)); err != nil {
 		return err
 	}
-	if s.tags != nil && b.from == s.source {
+	// Only the scan of the target finds the keys that the source has deleted before a full reset.
+	knowsDeletions := !s.record.IsCopying || !next.target.currentAt.IsZero()
+	if s.tags != nil && b.from == s.source && knowsDeletions {
 		s.tags.settle(ctx, &b)
 	}
 	at.cursor = b.Cursor
@@ -255,6 +250,22 @@ func (s *session) apply(ctx context.Context, b batch) error {
 		s.obstacles[b.from.name] = fmt.Errorf("the %s: %w", b.from.name, b.Obstacle)
 	}
 	return nil
+}
+
+// compareAfterReset compares the keys that the other side has in some partitions.
+func (s *session) compareAfterReset(ctx context.Context, other side, parts []ring.Partition) error {
+	s.copier.cache = sourceCache{} // it may have states whose successors had no event
+	if s.tags != nil {
+		s.compare(ctx, s.tags.heldIn(parts))
+	}
+	visit := func(tasks []*task) error { return errors.Join(s.execute(ctx, tasks), s.tick(ctx)) }
+	return s.retry(ctx, "reset", func() error {
+		err := other.scan(ctx, s.prefix, parts, visit)
+		if err != nil || s.tags == nil || !s.tags.feed.HasParts {
+			return err
+		}
+		return other.scan(ctx, hashpages.PartsPrefix(string(ring.BucketOf(s.prefix))), parts, visit)
+	})
 }
 
 // checkBatch rules out that a batch of the source reflects a loss.

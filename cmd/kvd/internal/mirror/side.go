@@ -59,7 +59,7 @@ func (s side) readEach(ctx context.Context, tasks []*task, found func(*task, cli
 }
 
 // scan calls visit with tasks for the keys that have a prefix and lie in the given partitions. It
-// omits the parts of large collections.
+// omits the parts of large collections, unless the prefix is theirs.
 func (s side) scan(ctx context.Context, prefix []byte, parts []ring.Partition,
 	visit func([]*task) error) error {
 	var isListed [ring.Partitions]bool // a standalone node returns the keys of all partitions
@@ -69,7 +69,8 @@ func (s side) scan(ctx context.Context, prefix []byte, parts []ring.Partition,
 	var tasks []*task
 	err := s.ScanPartitions(ctx, parts, prefix, kv.AppendPrefixEnd(nil, prefix), 0,
 		client.ReadOptions{Strict: true}, func(key []byte, _ client.Values) error {
-			if _, _, isPart := ring.ParseHashPart(key); isPart || !isListed[ring.PartitionOf(key)] {
+			_, _, isPart := ring.ParseHashPart(key)
+			if isPart && !ring.IsCompanion(prefix) || !isListed[ring.PartitionOf(key)] {
 				return nil
 			}
 			tasks = append(tasks, &task{key: bytes.Clone(key)})

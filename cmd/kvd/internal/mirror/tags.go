@@ -12,8 +12,9 @@ import (
 )
 
 const (
-	// captureAfter is how long a tag may take to become quiet, which costs no request.
-	captureAfter = 500 * time.Millisecond
+	// quietRounds is the number of rounds in which a tag may become quiet, which costs no request.
+	quietRounds        = 3
+	concurrentCaptures = 1024
 	// capturePatience is how long a busy tag waits if the source cannot capture its writes.
 	capturePatience = 3 * time.Second
 	// concurrentScans limits the collections whose parts are being listed.
@@ -21,6 +22,8 @@ const (
 	// tagsPerSave is the number of tags that are written between two saves of the record.
 	tagsPerSave = 4096
 )
+
+var errUnreadKeys = errors.New("it has further keys that must be read first")
 
 // tagCopier copies a linearizable bucket by hash tags; see the package documentation. It is not
 // safe for concurrent use.
@@ -106,7 +109,9 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 			}
 		case b.requestedAt.After(g.touchedAt), !g.isInconsistent && !g.differs():
 			ready = append(ready, g)
-		case b.requestedAt.Sub(g.createdAt) > captureAfter:
+		case g.busyRounds < quietRounds:
+			g.busyRounds++
+		case len(g.tasks) > 0:
 			busy = append(busy, g)
 		}
 	}
@@ -114,9 +119,9 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 	c.write(ctx, c.capture(ctx, busy), true)
 	// A tag that stays busy must not be withheld forever.
 	c.write(ctx, slices.DeleteFunc(busy, func(g *heldTag) bool {
-		mayPass := !errors.Is(g.captureErr, errors.ErrUnsupported) &&
+		isTransient := !errors.Is(g.captureErr, errors.ErrUnsupported) &&
 			!errors.Is(g.captureErr, client.ErrTxnTooLarge)
-		return mayPass || time.Since(g.createdAt) < capturePatience
+		return isTransient || time.Since(g.createdAt) < capturePatience
 	}), false)
 }
 
@@ -126,7 +131,7 @@ func (c *tagCopier) capture(ctx context.Context, tags []*heldTag) (ready []*held
 	limited, cancel := context.WithTimeout(ctx, c.source.Timeout)
 	defer cancel()
 	changes := make([][]client.Change, len(tags))
-	concurrently(len(tags), concurrentWrites, func(i int) {
+	concurrently(len(tags), concurrentCaptures, func(i int) {
 		if g := tags[i]; g.endCapture == nil {
 			g.endCapture, g.captureErr = c.feed.Capture(limited, []byte(g.name), g.tasks[0].key)
 			g.capturedAt = time.Now()
@@ -146,7 +151,13 @@ func (c *tagCopier) capture(ctx context.Context, tags []*heldTag) (ready []*held
 		return ready
 	}
 	c.hold(ctx, tasks)
-	return slices.DeleteFunc(ready, c.backlog.unread().affects)
+	unread := c.backlog.unread()
+	for _, g := range ready {
+		if unread.affects(g) {
+			g.captureErr = errUnreadKeys
+		}
+	}
+	return slices.DeleteFunc(ready, unread.affects)
 }
 
 // capturedTasks returns the tasks for those changes of a capture that belong to its tag.
@@ -170,8 +181,9 @@ func (c *tagCopier) capturedTasks(ctx context.Context, g *heldTag,
 	return tasks
 }
 
-// spill frees memory by writing tags as they are, beginning with those that this harms least. The
-// first copy writes all, so that its saved cursors advance.
+// spill frees memory by writing tags without a consistent snapshot: first those without changes,
+// then single keys without a hash tag, and then all. The first copy always writes all, so that its
+// saved cursors advance.
 func (c *tagCopier) spill(ctx context.Context, isFirstCopy bool) {
 	if c.held.bytes < c.held.maxBytes {
 		return
@@ -188,13 +200,13 @@ func (c *tagCopier) spill(ctx context.Context, isFirstCopy bool) {
 	}
 }
 
-// write writes the changes of tags, and releases them. isOneMoment means that the source has had
+// write writes the changes of tags, and releases them. isSnapshot means that the source has had
 // the state of each tag. A tag becomes inconsistent only after the saved record has said so.
-func (c *tagCopier) write(ctx context.Context, all []*heldTag, isOneMoment bool) {
+func (c *tagCopier) write(ctx context.Context, all []*heldTag, isSnapshot bool) {
 	var saveErr error
 	for tags := range slices.Chunk(all, tagsPerSave) {
 		var roots []*task
-		if !isOneMoment {
+		if !isSnapshot {
 			roots = c.withholdNewRoots(tags)
 		}
 		plans := make([][][]*task, len(tags))
@@ -203,7 +215,7 @@ func (c *tagCopier) write(ctx context.Context, all []*heldTag, isOneMoment bool)
 			decide(g.tasks, time.Now())
 			var isAtomic bool
 			plans[i], isAtomic = plan(g.tasks)
-			if len(plans[i]) > 0 && !(isAtomic && isOneMoment) {
+			if len(plans[i]) > 0 && !(isAtomic && isSnapshot) {
 				g.isInconsistent = true
 				mustSave = true
 			}
@@ -217,7 +229,7 @@ func (c *tagCopier) write(ctx context.Context, all []*heldTag, isOneMoment bool)
 			if err == nil {
 				err = c.commit(ctx, plans[i], deadline)
 			}
-			tags[i].noteWrite(err, isOneMoment)
+			tags[i].noteWrite(err, isSnapshot)
 		})
 		c.finish(tags)
 		for _, t := range roots {
@@ -259,14 +271,14 @@ func (c *tagCopier) commit(ctx context.Context, txns [][]*task, deadline time.Ti
 func (c *tagCopier) finish(tags []*heldTag) {
 	for _, g := range tags {
 		for _, t := range g.tasks {
-			if t.err != nil || c.backlog.isUnread(t) {
+			if t.err != nil || c.backlog.needsRetry(t) {
 				c.cache.forget(t.key)
 			} else if t.differs {
 				c.cache.set(t.key, digest(t.target.version))
 			}
 		}
 		// A key that has had to be read again since it was held stays in the backlog.
-		c.report(slices.DeleteFunc(slices.Clone(g.tasks), c.backlog.isUnread))
+		c.report(slices.DeleteFunc(slices.Clone(g.tasks), c.backlog.needsRetry))
 	}
 	c.held.release(tags)
 }

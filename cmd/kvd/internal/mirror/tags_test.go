@@ -14,6 +14,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/cmd/kvprove/testform"
+	"kvd/lsm/vfs"
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
@@ -131,11 +132,21 @@ func (l *ledger) wantLatestState() {
 	}
 }
 
+// enlarge replaces both nodes with ones that take several megabytes without a stall.
+func (w *world) enlarge() {
+	for _, s := range []*site{w.source, w.target} {
+		s.boot(vfs.NewMem())
+		s.setFeed(w.prefix, "1h")
+	}
+	w.addUsers()
+}
+
 func TestTargetHasOnlyStatesOfTheSource(t *testing.T) {
 	began := time.Now()
 	for seed := uint64(0); seed < testform.Size[uint64](2, 2, 6) || time.Since(began) < *budget; seed++ {
 		synctest.Test(t, func(t *testing.T) {
 			s := &story{world: newWorld(t, seed, "atomic")}
+			s.enlarge()
 			for range 1 + seed%2 {
 				s.processes = append(s.processes, s.start(s.newMirror()))
 				s.await()
@@ -188,6 +199,7 @@ func TestBusyTagOfAnOlderSourceIsNamed(t *testing.T) {
 
 func TestTagIsNamedBeforeItIsWrittenInPieces(t *testing.T) {
 	inWorld(t, "atomic", func(w *world) {
+		w.enlarge()
 		l := w.newLedger(w.source)
 		for i := range 4 {
 			l.Put(fmt.Append(nil, "atomic/{t}", i), make([]byte, 1<<20), 0)
@@ -244,6 +256,7 @@ func TestHeldKeysStayWithinTheirMemory(t *testing.T) {
 
 func TestSmallWriteToLargeCollectionCopiesLittle(t *testing.T) {
 	inWorld(t, "atomic", func(w *world) {
+		w.enlarge()
 		l := w.newLedger(w.source)
 		l.setFields(ledgerHash, 0, 7000, 500)
 		l.commit()
@@ -365,7 +378,8 @@ func TestKeyInDoubtIsWrittenAlthoughItIsEqual(t *testing.T) {
 
 func TestDefaultTTLOfTheTargetCausesNoRewrites(t *testing.T) {
 	inWorld(t, "atomic", func(w *world) {
-		w.target.change(ring.Change{Do: ring.Configure, Settings: ring.Settings{ring.CacheSetting("atomic"): "1h"}})
+		w.target.change(ring.Change{Do: ring.Configure,
+			Settings: ring.Settings{ring.CacheSetting("atomic"): "ttl=1h0m0s size=0"}})
 		w.start(w.newMirror())
 		w.source.put("atomic/k", "v")
 		w.await()
@@ -374,5 +388,27 @@ func TestDefaultTTLOfTheTargetCausesNoRewrites(t *testing.T) {
 		if v := w.target.get("atomic/k").Version; v == 0 || v != first {
 			w.t.Errorf("the version has changed from %d to %d", first, v)
 		}
+	})
+}
+
+// Only the target's scan finds the key that a transaction has deleted, and that scan is the slower.
+func TestFullComparisonKeepsATransactionWhole(t *testing.T) {
+	inWorld(t, "atomic", func(w *world) {
+		l, m := w.newLedger(w.source), w.newMirror()
+		l.Put([]byte("atomic/{t}old"), []byte("v"), 0)
+		l.commit()
+		w.target.put("atomic/{t}old", "v")
+		l.Delete([]byte("atomic/{t}old"))
+		l.Put([]byte("atomic/{t}new"), []byte("v"), 0)
+		l.commit()
+		w.target.refuses.Store(new(func(_ wire.Kind, key []byte) bool { return string(key) == "atomic/{t}old" }))
+		m.overwrites = true
+		w.start(m)
+		time.Sleep(30 * time.Second)
+		if n := l.stateOfTarget(); n != 1 {
+			w.t.Errorf("the target has the state %d", n)
+		}
+		w.target.refuses.Store(nil)
+		l.wantLatestState()
 	})
 }
