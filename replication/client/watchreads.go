@@ -1,10 +1,12 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/cespare/xxhash/v2"
 
@@ -26,9 +28,11 @@ const (
 	waveGrowth    = feed.MaxLargeKeys / firstWaveKeys
 	// Within a node, a wave costs no round trip, and discarded values stay in the memory budget.
 	waveGrowthInNode = 4
-	// readLanes is the number of bulk calls that share a large wave. Each has up to 1,024 keys in
-	// flight, and more would crowd out the requests of applications.
-	readLanes = 2
+	// A bulk call has up to 1,024 keys in flight, so a distant watcher divides a large wave among
+	// several: one for each laneInterval of the round trip. They start at that interval, so that
+	// the additional reads are on the link instead of queueing ahead of those of applications.
+	laneInterval = 20 * time.Millisecond
+	maxLanes     = 4
 )
 
 // roundReads performs the reads of one round of a watcher.
@@ -49,14 +53,13 @@ func (r *roundReads) run(ctx context.Context, keys [][]byte, level ring.Level) {
 	if budget.LeaseOf(ctx) != nil {
 		growth = waveGrowthInNode
 	}
+	var roundTrip time.Duration // of the first wave
 	for n := firstWaveKeys; len(keys) > 0; {
 		wave := keys[:min(n, len(keys))]
 		keys = keys[len(wave):]
-		var lanes sync.WaitGroup
-		for lane := range slices.Chunk(wave, max(len(wave)/readLanes+1, feed.MaxKeys)) {
-			lanes.Go(func() { r.read(ctx, lane, level, first) })
-		}
-		lanes.Wait()
+		began := time.Now()
+		r.readWave(ctx, wave, level, first, min(max(int(roundTrip/laneInterval), 1), maxLanes))
+		roundTrip = cmp.Or(roundTrip, time.Since(began))
 		if r.bytes >= r.maxBytes || r.fatal != nil {
 			return
 		}
@@ -65,13 +68,24 @@ func (r *roundReads) run(ctx context.Context, keys [][]byte, level ring.Level) {
 	}
 }
 
-func (r *roundReads) read(ctx context.Context, keys [][]byte, level ring.Level, first []byte) {
+func (r *roundReads) readWave(ctx context.Context, wave [][]byte, level ring.Level, first []byte,
+	lanes int) {
 	ctx, cancel := context.WithTimeout(ctx, r.c.Timeout)
 	defer cancel()
-	o := ReadOptions{Level: level, Strict: true, Synced: true}
-	r.c.GetEach(ctx, keys, o, func(i int, v Values, err error) {
-		r.record(keys[i], v, err, slices.Equal(keys[i], first))
-	})
+	read := func(keys [][]byte) {
+		o := ReadOptions{Level: level, Strict: true, Synced: true}
+		r.c.GetEach(ctx, keys, o, func(i int, v Values, err error) {
+			r.record(keys[i], v, err, slices.Equal(keys[i], first))
+		})
+	}
+	var running sync.WaitGroup
+	for n := max(len(wave)/lanes+1, feed.MaxKeys); len(wave) > n; wave = wave[n:] {
+		keys := wave[:n]
+		running.Go(func() { read(keys) })
+		sleep(ctx, laneInterval)
+	}
+	read(wave)
+	running.Wait()
 }
 
 func (r *roundReads) record(key []byte, v Values, err error, isFirst bool) {

@@ -83,7 +83,7 @@ func (b *backlog) update(t *task, at *position, now time.Time) {
 	b.retries[key] = e
 	b.bytes += len(key) + backlogEntryBytes
 	e.tag = t.tag
-	e.isInDoubt = e.isInDoubt || errors.Is(t.err, client.ErrInDoubt)
+	e.isInDoubt = e.isInDoubt || t.isInDoubt || errors.Is(t.err, client.ErrInDoubt)
 	if errors.Is(t.err, postponed{}) {
 		e.retryAt, e.err = now, nil
 		return

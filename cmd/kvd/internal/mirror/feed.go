@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
@@ -32,6 +33,16 @@ type batch struct {
 	err         error             // the request has failed
 	unknown     unknownPartitions // of the check that follows a batch of the source
 	behind      []ring.Partition  // see client.MirrorFeed.Next
+	// isResumed marks the batch after the saved cursor. A transaction of the previous process may
+	// still be on its way for these keys.
+	isResumed bool
+	// checked, unless it is nil, receives the result of a check that has begun after the reads.
+	checked chan checkResult
+}
+
+type checkResult struct {
+	unknown unknownPartitions
+	err     error
 }
 
 func (b *batch) isCurrentFor(part ring.Partition) bool {
@@ -39,7 +50,7 @@ func (b *batch) isCurrentFor(part ring.Partition) bool {
 	return !isBehind && !slices.Contains(b.unknown, part)
 }
 
-// feed fetches the next batch of one side while the mirror applies the previous one.
+// feed fetches and checks the next batch of one side while the mirror applies the previous one.
 type feed struct {
 	side side
 	client.MirrorFeed
@@ -50,7 +61,10 @@ func (s side) feed(prefix []byte, hasParts bool) feed {
 }
 
 // run sends the batches that follow cursor to out, until ctx is done. It repeats failed requests.
-func (f feed) run(ctx context.Context, cursor []byte, out chan<- batch) {
+// g is nil for the target.
+func (f feed) run(ctx context.Context, cursor []byte, g *guard, out chan<- batch) {
+	var checks sync.WaitGroup
+	defer checks.Wait()
 	for prompt := 0; ; prompt-- {
 		wait := pollWait
 		if prompt > 0 {
@@ -59,6 +73,13 @@ func (f feed) run(ctx context.Context, cursor []byte, out chan<- batch) {
 		b := f.next(ctx, cursor, wait)
 		if len(b.Keys) > 0 {
 			prompt = promptRounds + 1
+		}
+		if g != nil && b.err == nil {
+			b.checked = make(chan checkResult, 1)
+			checks.Go(func() {
+				unknown, err := g.check(ctx)
+				b.checked <- checkResult{unknown, err}
+			})
 		}
 		select {
 		case out <- b:

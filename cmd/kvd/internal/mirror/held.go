@@ -114,6 +114,7 @@ func (h *heldTags) add(t *task) {
 	if old := h.byKey[string(t.key)]; old != nil {
 		h.bytes -= old.heldBytes()
 		old.source, old.target = t.source, t.target
+		old.isInDoubt = old.isInDoubt || t.isInDoubt
 		h.touch(old.tag)
 		return
 	}

@@ -144,8 +144,9 @@ func (s *session) follow(ctx context.Context) error {
 	if s.copier.isLinearizable {
 		running.Go(func() { s.bound.poll(ctx, s.source) })
 	}
-	running.Go(func() { s.source.feed(s.prefix, hasParts).run(ctx, start.source.cursor, source) })
-	running.Go(func() { s.target.feed(s.prefix, hasParts).run(ctx, start.target.cursor, target) })
+	sourceFeed, targetFeed := s.source.feed(s.prefix, hasParts), s.target.feed(s.prefix, hasParts)
+	running.Go(func() { sourceFeed.run(ctx, start.source.cursor, s.guard, source) })
+	running.Go(func() { targetFeed.run(ctx, start.target.cursor, nil, target) })
 	ticker := time.NewTicker(tickInterval)
 	defer ticker.Stop()
 
@@ -157,6 +158,7 @@ func (s *session) follow(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		b.isResumed = b.from == s.source && !s.record.IsCopying
 		firsts = append(firsts, b)
 	}
 	for _, b := range firsts {
@@ -232,7 +234,11 @@ func (s *session) apply(ctx context.Context, b batch) error {
 			return err
 		}
 	}
-	if err := s.execute(ctx, s.copier.tasksFor(&b)); err != nil {
+	tasks := s.copier.tasksFor(&b)
+	for _, t := range tasks {
+		t.isInDoubt = b.isResumed
+	}
+	if err := s.execute(ctx, tasks); err != nil {
 		return err
 	}
 	// Only the scan of the target finds the keys that the source has deleted before a full reset.
@@ -274,8 +280,13 @@ func (s *session) checkBatch(ctx context.Context, b *batch) error {
 		return errSourceReplaced
 	}
 	err := s.retry(ctx, s.source.name, func() (err error) {
-		b.unknown, err = s.guard.check(ctx)
-		return err
+		if b.checked == nil {
+			b.unknown, err = s.guard.check(ctx)
+			return err
+		}
+		result := <-b.checked
+		b.unknown, b.checked = result.unknown, nil
+		return result.err
 	})
 	if len(b.unknown) > 0 {
 		b.IsCurrent = false

@@ -47,7 +47,7 @@ func (c *tagCopier) hold(ctx context.Context, tasks []*task) {
 	parts := c.listNewParts(ctx, complete)
 	for _, t := range complete {
 		if t.err == nil {
-			t.isInDoubt = c.backlog.isInDoubt(t.key)
+			t.isInDoubt = t.isInDoubt || c.backlog.isInDoubt(t.key)
 			c.held.add(t)
 			c.cache.set(t.key, digest(t.target.version))
 		}

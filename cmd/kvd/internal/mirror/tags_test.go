@@ -71,7 +71,8 @@ func digestOfPair(key string, data []byte) digest {
 func (l *ledger) commit() {
 	var txn client.Txn
 	for key := range l.changed {
-		txn.Writes = append(txn.Writes, client.TxnWrite{Key: []byte(key), Value: l.data[key], Delete: l.data[key] == nil})
+		txn.Writes = append(txn.Writes,
+			client.TxnWrite{Key: []byte(key), Value: l.data[key], Delete: l.data[key] == nil})
 	}
 	clear(l.changed)
 	l.at.must(l.at.Transact(l.t.Context(), txn))
@@ -215,7 +216,8 @@ func TestTagIsNamedBeforeItIsWrittenInPieces(t *testing.T) {
 		}
 		p.crash()
 		_, err := promote(w.t.Context(), w.target.side, "dr", false)
-		if r := w.record(); fmt.Sprintf("%s", r.Inconsistent) != "[t]" || !strings.Contains(fmt.Sprint(err), "target: t") {
+		if r := w.record(); fmt.Sprintf("%s", r.Inconsistent) != "[t]" ||
+			!strings.Contains(fmt.Sprint(err), "target: t") {
 			w.t.Errorf("the promotion has returned %v, and the record is %+v", err, r)
 		}
 		w.target.refuses.Store(nil)
@@ -410,5 +412,22 @@ func TestFullComparisonKeepsATransactionWhole(t *testing.T) {
 		}
 		w.target.refuses.Store(nil)
 		l.wantLatestState()
+	})
+}
+
+func TestRestartExcludesLateTransactionsOfThePreviousProcess(t *testing.T) {
+	inWorld(t, "atomic", func(w *world) {
+		w.source.put("atomic/k", "free")
+		p := w.start(w.newMirror())
+		w.await()
+		p.crash()
+		before := w.target.get("atomic/k").Version
+		w.source.put("atomic/k", "taken")
+		w.source.put("atomic/k", "free")
+		w.start(w.newMirror())
+		w.await()
+		if w.target.get("atomic/k").Version == before {
+			w.t.Error("the key still has the revision that a late transaction checks")
+		}
 	})
 }
