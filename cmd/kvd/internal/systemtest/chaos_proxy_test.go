@@ -34,6 +34,9 @@ type udpRoute struct {
 	up                         *net.UDPConn // the sender's socket to the target; nil until its first packet
 }
 
+// proxyBufferBytes keeps a proxy from losing packets while it waits for a processor.
+const proxyBufferBytes = 4 << 20
+
 func newUDPProxy(to string) (*udpProxy, error) {
 	addr, err := net.ResolveUDPAddr("udp", to)
 	if err != nil {
@@ -43,6 +46,7 @@ func newUDPProxy(to string) (*udpProxy, error) {
 	if err != nil {
 		return nil, err
 	}
+	_ = socket.SetReadBuffer(proxyBufferBytes)
 	p := &udpProxy{socket: socket, to: addr, routes: map[string]*udpRoute{}, delayed: make(chan func(), 8192)}
 	go p.run()
 	return p, nil
@@ -151,6 +155,7 @@ func (p *udpProxy) upstream(from *net.UDPAddr) *udpRoute {
 		w = new(udpRoute)
 		p.routes[from.String()] = w
 	}
+	_ = c.SetReadBuffer(proxyBufferBytes)
 	w.up = c
 	go func() {
 		buf := make([]byte, 64<<10)

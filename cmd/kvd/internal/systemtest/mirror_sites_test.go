@@ -3,10 +3,10 @@ package systemtest
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
@@ -27,12 +27,16 @@ type mirrorSites struct {
 	source, target *chaosCluster
 	// from and to are the clients of the test. The link between the sites does not affect them.
 	from, to *client.ClusterClient
+
+	tokenDir    string
+	sharesUsers bool // the source has authentication too, with the same tokens
 }
 
 // newMirrorSites starts both clusters. Nodes reach each other directly. With hasLink, the clients
 // of the source use its proxies, which then are the link between the sites.
 func newMirrorSites(t *testing.T, seed uint64, hasLink bool, buckets ...string) *mirrorSites {
 	s := &mirrorSites{t: t, source: emptyChaosCluster(t, seed), target: emptyChaosCluster(t, seed+1)}
+	s.tokenDir = s.target.Dir
 	for _, c := range []*chaosCluster{s.source, s.target} {
 		var list []string
 		for i := range 3 {
@@ -40,7 +44,8 @@ func newMirrorSites(t *testing.T, seed uint64, hasLink bool, buckets ...string) 
 			list = append(list, x.ID+"="+x.Addr)
 		}
 		for i, x := range c.nodes {
-			x.clusterFlags = []string{"--cluster", strings.Join(list, ","), "--buckets", "atomic=linearizable"}
+			x.clusterFlags = []string{"--cluster", strings.Join(list, ","), "--buckets", "atomic=linearizable",
+				"--redis", "127.0.0.1:0"}
 			if hasLink && c == s.source {
 				x.clusterFlags = append(x.clusterFlags, "--advertise-clients", x.proxy.addr())
 				x.proxy.clientDelay.Store(int64(siteLatency / 2))
@@ -62,17 +67,22 @@ func newMirrorSites(t *testing.T, seed uint64, hasLink bool, buckets ...string) 
 
 // connect creates the clients of the test.
 func (s *mirrorSites) connect() {
-	to, err := connect.Dial(s.t.Context(), s.targetURL("root"))
+	from := s.source.client(0)
+	s.t.Cleanup(func() { _ = from.Close() })
+	s.from, s.to = from, s.dial(s.target)
+}
+
+func (s *mirrorSites) dial(c *chaosCluster) *client.ClusterClient {
+	root, err := connect.Dial(s.t.Context(), s.urlOf(c, "root"))
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	from := s.source.client(0)
-	s.from, s.to = from, to
-	s.t.Cleanup(func() { _ = errors.Join(from.Close(), to.Close()) })
+	s.t.Cleanup(func() { _ = root.Close() })
+	return root
 }
 
 func (s *mirrorSites) tokenFile(user string) string {
-	return s.target.Path(user + ".token")
+	return filepath.Join(s.tokenDir, user+".token")
 }
 
 func (c *chaosCluster) addresses(of func(*chaosNode) string) string {
@@ -85,23 +95,25 @@ func (c *chaosCluster) addresses(of func(*chaosNode) string) string {
 
 func listenAddr(n *chaosNode) string { return n.Addr }
 
-func (s *mirrorSites) sourceURL() string {
-	return s.source.addresses(func(n *chaosNode) string {
+func (s *mirrorSites) hasUsers(c *chaosCluster) bool { return c == s.target || s.sharesUsers }
+
+func (s *mirrorSites) urlOf(c *chaosCluster, user string) string {
+	url := c.addresses(func(n *chaosNode) string {
 		if n.proxy.clientDelay.Load() > 0 {
 			return n.proxy.addr()
 		}
 		return n.Addr
-	}) + "?tls=" + s.source.TLS()
-}
-
-func (s *mirrorSites) targetURL(user string) string {
-	return s.target.addresses(listenAddr) + "?tls=" + s.target.TLS() + "&token-file=" + s.tokenFile(user)
+	}) + "?tls=" + c.TLS()
+	if s.hasUsers(c) {
+		url += "&token-file=" + s.tokenFile(user)
+	}
+	return url
 }
 
 // admin repeats an administrative command until it succeeds.
 func (s *mirrorSites) admin(c *chaosCluster, args ...string) {
 	s.t.Helper()
-	if _, err := os.Stat(s.tokenFile("root")); err == nil && c == s.target {
+	if _, err := os.Stat(s.tokenFile("root")); err == nil && s.hasUsers(c) {
 		args = append(args, "--token-file", s.tokenFile("root"))
 	}
 	c.retry(func() error { return c.Run(c.addresses(listenAddr), args...) })
@@ -109,16 +121,17 @@ func (s *mirrorSites) admin(c *chaosCluster, args ...string) {
 
 // mirrorStatus is the output of status, wait and promote.
 type mirrorStatus struct {
-	State      string
-	CompleteAt time.Time `json:"complete_at"`
-	Lag        float64   `json:"lag_seconds"`
+	State        string
+	CompleteAt   time.Time `json:"complete_at"`
+	Lag          float64   `json:"lag_seconds"`
+	Inconsistent []string  `json:"inconsistent_tags"`
 }
 
 // control runs kvd mirror status, wait or promote.
 func (s *mirrorSites) control(args ...string) (status mirrorStatus, err error) {
 	ctx, cancel := context.WithTimeout(s.t.Context(), 2*time.Minute) // detects a hang
 	defer cancel()
-	args = append([]string{"mirror"}, append(args, "-o", "json", "--to", s.targetURL("root"))...)
+	args = append([]string{"mirror"}, append(args, "-o", "json", "--to", s.urlOf(s.target, "root"))...)
 	cmd := exec.CommandContext(ctx, "kvd", args...)
 	cmd.Env = demo.WithoutSettings(os.Environ())
 	var stderr strings.Builder
@@ -154,8 +167,8 @@ func (s *mirrorSites) run(bucket string, flags ...string) *mirrorProcess {
 	}
 	defer log.Close()
 	p := &mirrorProcess{log: log.Name(), ended: make(chan struct{}), Cmd: exec.Command("kvd", append([]string{
-		"mirror", "run", bucket, "--prefix", bucket + "/", "--from", s.sourceURL(), "--to", s.targetURL(bucket)},
-		flags...)...)}
+		"mirror", "run", bucket, "--prefix", bucket + "/", "--from", s.urlOf(s.source, bucket),
+		"--to", s.urlOf(s.target, bucket)}, flags...)...)}
 	p.Env, p.Stdout, p.Stderr = demo.WithoutSettings(os.Environ()), log, log
 	if err := p.Start(); err != nil {
 		s.t.Fatal(err)

@@ -2,6 +2,7 @@ package systemtest
 
 import (
 	"fmt"
+	"math/rand/v2"
 	"os"
 	"strconv"
 	"strings"
@@ -19,46 +20,60 @@ import (
 //
 //   - peak: 64 clients write new keys with 100-byte values, while the mirror is paused.
 //   - catch-up: the mirror copies those keys, while the clients are idle.
+//     These two phases run three times without a delay and at 80 ms, through the same proxies.
 //   - steady: the clients write at half of the peak rate, and the mirror follows.
+//   - overwrites: the clients keep changing 2,000 keys at a quarter of the peak rate.
 func TestMirrorSpeed(t *testing.T) {
 	systemTest(t)
 	if *budget == 0 {
 		t.Skip("a measurement; set -budget to the length of a phase, such as 5s")
 	}
-	for _, c := range []struct {
-		name, bucket string
-		hasLink      bool
-	}{{"siblings", "app", false}, {"siblings-80ms", "app", true}, {"linearizable", "atomic", false}} {
+	for _, c := range []struct{ name, bucket string }{{"siblings", "app"}, {"linearizable", "atomic"}} {
 		t.Run(c.name, func(t *testing.T) {
-			s := &mirrorLoad{mirrorSites: newMirrorSites(t, 1, c.hasLink, c.bucket), bucket: c.bucket}
+			s := &mirrorLoad{mirrorSites: newMirrorSites(t, 1, true, c.bucket), bucket: c.bucket}
 			p := s.run(c.bucket)
 			s.mustControl("wait", c.bucket)
-
-			p.signal(syscall.SIGSTOP)
-			cost := s.measureCPU(p)
-			keys, peak := s.write(0)
-			t.Logf("CPU time per write at the peak: %s", cost(keys))
-			cost = s.measureCPU(p)
-			p.signal(syscall.SIGCONT)
-			began := time.Now()
-			s.awaitCopy()
-			rate := float64(keys) / time.Since(began).Seconds()
-			t.Logf("peak %.0f writes/s; catch-up %.0f keys/s, %.0f%% of the peak", peak, rate, 100*rate/peak)
-			t.Logf("CPU time per key of the catch-up: %s", cost(keys))
+			var peak float64
+			for round := range 6 {
+				roundTrip := time.Duration(round%2) * siteLatency
+				p.kill() // its connections have adapted to the previous delay
+				s.setLatency(roundTrip)
+				p = s.run(c.bucket)
+				peak = s.catchUp(p, roundTrip)
+			}
 
 			_, written := s.write(peak / 2)
-			began = time.Now()
+			began := time.Now()
 			s.awaitCopy()
 			t.Logf("steady: %.0f writes/s offered, %.0f written; copied %.1fs after the last one", peak/2, written,
 				time.Since(began).Seconds())
+
+			s.distinctKeys = 2000
+			_, written = s.write(peak / 4)
+			t.Logf("overwrites: %.0f writes/s; the lag is %.1fs", written, s.mustControl("status", c.bucket).Lag)
 		})
 	}
 }
 
 type mirrorLoad struct {
 	*mirrorSites
-	bucket string
-	keys   atomic.Int64
+	bucket       string
+	keys         atomic.Int64
+	distinctKeys int64 // 0 means that all keys are new
+}
+
+// catchUp runs the first two phases, and returns the peak rate.
+func (s *mirrorLoad) catchUp(p *mirrorProcess, roundTrip time.Duration) float64 {
+	s.awaitCopy()
+	p.signal(syscall.SIGSTOP)
+	keys, peak := s.write(0)
+	cost := s.measureCPU(p)
+	p.signal(syscall.SIGCONT)
+	began := time.Now()
+	s.awaitCopy()
+	s.t.Logf("round trip %v: peak %.0f writes/s; catch-up %.0f keys/s; CPU time per key: %s", roundTrip, peak,
+		float64(keys)/time.Since(began).Seconds(), cost(keys))
+	return peak
 }
 
 // measureCPU returns a function that describes the processor time since the call, for each key.
@@ -97,7 +112,7 @@ func (s *mirrorLoad) cpuMicros(pid int) (micros int64) {
 	return micros
 }
 
-// write writes new keys for -budget, at the given rate or, with 0, as fast as possible.
+// write writes for -budget, at the given rate or, with 0, as fast as possible.
 func (s *mirrorLoad) write(rate float64) (keys int64, achieved float64) {
 	first, began, value := s.keys.Load(), time.Now(), make([]byte, 100)
 	var running sync.WaitGroup
@@ -107,6 +122,9 @@ func (s *mirrorLoad) write(rate float64) (keys int64, achieved float64) {
 				n := s.keys.Add(1)
 				if rate > 0 {
 					time.Sleep(time.Duration(float64(n-first)/rate*float64(time.Second)) - time.Since(began))
+				}
+				if s.distinctKeys > 0 {
+					n = rand.Int64N(s.distinctKeys)
 				}
 				key := fmt.Appendf(nil, "%s/%016d", s.bucket, n)
 				if _, err := s.from.Put(s.t.Context(), key, value, client.WriteOptions{}); err != nil {

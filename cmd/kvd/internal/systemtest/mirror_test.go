@@ -296,8 +296,8 @@ func (m *mirrorStory) setLinkCut(isCut bool) {
 	}
 }
 
-func (m *mirrorStory) setLatency(roundTrip time.Duration) {
-	for _, n := range m.source.nodes {
+func (s *mirrorSites) setLatency(roundTrip time.Duration) {
+	for _, n := range s.source.nodes {
 		n.proxy.clientDelay.Store(int64(roundTrip / 2))
 	}
 }
