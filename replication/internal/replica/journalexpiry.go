@@ -135,7 +135,8 @@ func (ts *expiryTimers) takeDue(c ExpiryClock, bound int64) (due []expiryTimer) 
 	return due
 }
 
-// NoteWritten sets the timers for an object that is being written.
+// NoteWritten sets the timers for an object that has been written. A write that has failed must
+// leave the timers of the stored value in place.
 func (j *Journal) NoteWritten(key []byte, o *version.Object) { j.setTimers(key, o, unscheduled) }
 
 func (j *Journal) setTimers(key []byte, o *version.Object, deadline int64) {

@@ -36,8 +36,8 @@ func TestOnlyNewLeasesEndOnTimeAfterDowntime(t *testing.T) {
 		}
 	}
 	wantDue(0, 0, "")
-	timers.add(expiryTimer{timerID{key: "new"}, started+ttl, unscheduled})
-	timers.add(expiryTimer{timerID{key: "old and short"}, stopped+5000, noDeadline})
+	timers.add(expiryTimer{timerID{key: "new"}, started + ttl, unscheduled})
+	timers.add(expiryTimer{timerID{key: "old and short"}, stopped + 5000, noDeadline})
 	timers.add(expiryTimer{timerID{key: "old and long"}, started, noDeadline})
 	wantDue(4000, 0, "")
 	wantDue(5000, 0, "old and short")

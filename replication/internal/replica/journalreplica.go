@@ -51,11 +51,13 @@ func (st *objectStore) applyChanges(w *Work, b *lsm.Batch, changes []change) err
 	entries := make([]feed.Entry, 0, 1)
 	for i := range changes {
 		entries = st.appendEntries(entries, w.WallMillis, &changes[i])
-		st.journal.NoteWritten(changes[i].key, &changes[i].next)
 	}
 	staged := st.journal.Stage(b, entries)
 	err := st.applyFor(w, b)
 	st.journal.Finish(staged, IsVisible(err))
+	for i := 0; i < len(changes) && IsVisible(err); i++ {
+		st.journal.NoteWritten(changes[i].key, &changes[i].next)
+	}
 	return err
 }
 

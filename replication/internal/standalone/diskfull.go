@@ -23,7 +23,7 @@ func (s *Store) applyBatch(ctx context.Context, b *writeBatch) error {
 		b.b.AllowWhenFull()
 		err = s.db.ApplyContext(ctx, b.b, lsm.NoSync)
 	}
-	s.feed.journal.Finish(staged, replica.IsVisible(err))
+	s.finishJournal(b.b, staged, replica.IsVisible(err))
 	return err
 }
 

@@ -48,7 +48,7 @@ func (s *Store) openFeed() {
 }
 
 // stageJournal adds an entry to b for each object that b changes in a bucket with a feed. The
-// caller holds conversion.mu, and passes the result to Journal.Finish.
+// caller holds conversion.mu, and passes the result to finishJournal or Journal.Finish.
 func (s *Store) stageJournal(b *lsm.Batch) replica.Staged {
 	j := &s.feed.journal
 	if !j.IsOn() {
@@ -103,10 +103,21 @@ func (s *Store) TrimJournal() error {
 	return s.feed.journal.Trim(time.Now().UnixMilli(), replica.Retention(feeds))
 }
 
-// putValues is convertingBatch.putValues, and also tells the journal when the values expire.
-func (b *writeBatch) putValues(key []byte, old, next *version.Object) {
-	b.convertingBatch.putValues(key, old, next)
-	b.store.feed.journal.NoteWritten(key, next)
+// finishJournal ends the write of a batch that stageJournal has seen, and tells the journal when
+// its values expire.
+func (s *Store) finishJournal(b *lsm.Batch, staged replica.Staged, isVisible bool) {
+	j := &s.feed.journal
+	j.Finish(staged, isVisible)
+	if !isVisible || !j.IsOn() {
+		return
+	}
+	b.Each(func(kind lsm.Kind, key, object []byte) bool {
+		if kind == lsm.KindPut && key[0] == objectPrefix && j.Covers(key[1:]) {
+			o, _ := decodeValues(object, key[1:]) // this process has encoded it
+			j.NoteWritten(key[1:], &o)
+		}
+		return true
+	})
 }
 
 // RecordExpiries adds journal entries for the values that expire, until ctx is done. It sleeps
