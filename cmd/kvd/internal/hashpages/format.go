@@ -395,6 +395,17 @@ func RootKeyOf(key, value []byte) []byte {
 	return nil
 }
 
+// WithoutDeadline returns an owner record as it was before a sweeper missed its root. The value of
+// any other pair is returned unchanged.
+func WithoutDeadline(key, value []byte) []byte {
+	if !IsPart(key) || !IsOwner(key, value) {
+		return value
+	}
+	o, _ := decodeOwner(value)
+	o.keepUntil = 0
+	return o.encode()
+}
+
 // OwnerKeyOf returns the key of the owner record of a root, or nil for another pair.
 func OwnerKeyOf(key, value []byte) []byte {
 	if r, err := decodeRoot(value); err == nil {

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"kvd/replication/client"
 	"kvd/replication/ring"
@@ -29,9 +30,10 @@ type guard struct {
 	source side
 	prefix []byte
 
-	mu       sync.Mutex
-	baseline []byte // see client.CheckLoss; unlike the cursors, it is kept across resets
-	err      error  // the loss, which is final
+	mu        sync.Mutex
+	baseline  []byte    // see client.CheckLoss; unlike the cursors, it is kept across resets
+	checkedAt time.Time // when the check that has returned baseline began
+	err       error     // the loss, which is final
 }
 
 // unknownPartitions are those for which a check could not rule out a loss.
@@ -47,6 +49,7 @@ func (u unknownPartitions) errorFor(key []byte) error {
 
 // check fails with errSourceReplaced unless the source has the data that it had at earlier checks.
 func (g *guard) check(ctx context.Context) (unknownPartitions, error) {
+	began := time.Now()
 	baseline, _ := g.state()
 	next, unknown, err := g.source.CheckLoss(ctx, g.prefix, baseline)
 	g.mu.Lock()
@@ -59,8 +62,8 @@ func (g *guard) check(ctx context.Context) (unknownPartitions, error) {
 		g.err = errSourceReplaced
 	case err != nil:
 		return nil, fmt.Errorf("read the change feed of the source: %w", err)
-	default:
-		g.baseline = next
+	case !began.Before(g.checkedAt):
+		g.baseline, g.checkedAt = next, began
 	}
 	return unknown, g.err
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 )
@@ -110,6 +111,10 @@ func (h *heldTags) add(t *task) {
 	// The key and the value are copied, because they would keep whole responses in memory.
 	t.key = slices.Clone(t.key)
 	t.source = cloneValues(t.source)
+	for i, data := range t.source.All {
+		// The target's sweeper must not overtake the source's, or the parts would be copied again.
+		t.source.All[i] = hashpages.WithoutDeadline(t.key, data)
+	}
 	h.bytes += t.heldBytes()
 	if old := h.byKey[string(t.key)]; old != nil {
 		h.bytes -= old.heldBytes()

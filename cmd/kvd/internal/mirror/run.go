@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
@@ -121,6 +122,9 @@ func (s *session) prepare(ctx context.Context) (hasParts bool, err error) {
 	s.tags = &tagCopier{copier: &s.copier, feed: s.source.feed(s.prefix, hasParts).MirrorFeed,
 		collections: collections{source: s.source, prefix: s.prefix}, held: newHeldTags(s.record),
 		backlog: &s.backlog, report: s.noteResults, save: s.save}
+	if s.record.IsCopying {
+		s.tags.unscanned = allPartitions()
+	}
 	return hasParts, nil
 }
 
@@ -241,10 +245,12 @@ func (s *session) apply(ctx context.Context, b batch) error {
 	if err := s.execute(ctx, tasks); err != nil {
 		return err
 	}
-	// Only the scan of the target finds the keys that the source has deleted before a full reset.
-	knowsDeletions := !s.record.IsCopying || !next.target.currentAt.IsZero()
-	if s.tags != nil && b.from == s.source && knowsDeletions {
+	switch {
+	case s.tags == nil:
+	case b.from == s.source:
 		s.tags.settle(ctx, &b)
+	default:
+		s.tags.unscanned = slices.DeleteFunc(s.tags.unscanned, b.isCurrentFor)
 	}
 	at.cursor = b.Cursor
 	if b.IsCurrent {

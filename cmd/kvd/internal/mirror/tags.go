@@ -33,6 +33,9 @@ type tagCopier struct {
 	collections collections
 	held        heldTags
 	backlog     *backlog
+	// unscanned has the partitions that the target's feed has yet to scan. Only that scan
+	// finds the keys that the source has deleted before a full reset.
+	unscanned []ring.Partition
 
 	// report passes the results of tasks to the backlog. save saves the record.
 	report func([]*task)
@@ -95,6 +98,9 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 		return
 	}
 	unread := c.backlog.unread()
+	for _, part := range c.unscanned {
+		unread.parts[part] = true
+	}
 	at := c.held.unnamedAt
 	if !at.IsZero() && b.IsCurrent && b.requestedAt.After(at) && unread.isEmpty() {
 		c.held.nameAll()

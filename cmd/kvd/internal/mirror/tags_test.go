@@ -133,6 +133,14 @@ func (l *ledger) wantLatestState() {
 	}
 }
 
+func (w *world) awaitKey(key string) {
+	for began := time.Now(); len(w.target.get(key).All) == 0; time.Sleep(time.Millisecond) {
+		if time.Since(began) > time.Minute {
+			w.t.Fatalf("%s has not been copied", key)
+		}
+	}
+}
+
 // enlarge replaces both nodes with ones that take several megabytes without a stall.
 func (w *world) enlarge() {
 	for _, s := range []*site{w.source, w.target} {
@@ -211,9 +219,7 @@ func TestTagIsNamedBeforeItIsWrittenInPieces(t *testing.T) {
 		}
 		w.target.refuses.Store(&isLastPiece)
 		p := w.start(w.newMirror())
-		for l.stateOfTarget() == 0 {
-			time.Sleep(time.Millisecond)
-		}
+		w.awaitKey("atomic/{t}0")
 		p.crash()
 		_, err := promote(w.t.Context(), w.target.side, "dr", false)
 		if r := w.record(); fmt.Sprintf("%s", r.Inconsistent) != "[t]" ||
@@ -263,9 +269,7 @@ func TestSmallWriteToLargeCollectionCopiesLittle(t *testing.T) {
 		l.setFields(ledgerHash, 0, 7000, 500)
 		l.commit()
 		w.start(w.newMirror())
-		for len(w.target.get(string(ledgerHash)).All) == 0 {
-			time.Sleep(time.Millisecond)
-		}
+		w.awaitKey(string(ledgerHash))
 		if l.stateOfTarget() != 1 || len(w.record().Inconsistent) > 0 {
 			w.t.Fatal("a new collection that exceeds a transaction has appeared in part")
 		}
@@ -369,6 +373,7 @@ func TestKeyInDoubtIsWrittenAlthoughItIsEqual(t *testing.T) {
 		before := w.target.get("atomic/k").Version
 		s := m.newSession(r)
 		w.target.must(s.prepare(ctx))
+		s.tags.unscanned = nil
 		s.noteResults([]*task{{key: []byte("atomic/k"), err: client.ErrInDoubt}})
 		s.compare(ctx, s.backlog.due(time.Now().Add(time.Second)))
 		s.tags.settle(ctx, &batch{requestedAt: time.Now().Add(time.Second)})
@@ -428,6 +433,34 @@ func TestRestartExcludesLateTransactionsOfThePreviousProcess(t *testing.T) {
 		w.await()
 		if w.target.get("atomic/k").Version == before {
 			w.t.Error("the key still has the revision that a late transaction checks")
+		}
+	})
+}
+
+func TestPartsOfADeletedCollectionAreNotCopiedAgain(t *testing.T) {
+	inWorld(t, "atomic", func(w *world) {
+		sweep := func(at *site, after time.Duration) int {
+			w.await()
+			node := at.node.Load()
+			sweeper := hashpages.Sweeper{Store: frontend.Alone(node), Node: node}
+			deleted, err := sweeper.Pass(w.t.Context(), time.Now().Add(after))
+			at.must(nil, err)
+			return deleted
+		}
+		l := w.newLedger(w.source)
+		l.setFields(ledgerHash, 0, 600, 100)
+		l.commit()
+		w.start(w.newMirror())
+		w.await()
+		l.Delete(ledgerHash)
+		l.commit()
+		if sweep(w.source, 0)+sweep(w.target, time.Hour)+sweep(w.target, 2*time.Hour) > 0 {
+			w.t.Error("the target has deleted parts that the source still has")
+		}
+		sweep(w.source, time.Hour)
+		w.await()
+		if left := len(w.target.contents(w.prefix)); left > 0 {
+			w.t.Errorf("%d keys are left", left)
 		}
 	})
 }

@@ -125,6 +125,7 @@ type mirrorStatus struct {
 	CompleteAt   time.Time `json:"complete_at"`
 	Lag          float64   `json:"lag_seconds"`
 	Inconsistent []string  `json:"inconsistent_tags"`
+	HasMore      bool      `json:"more_inconsistent"`
 }
 
 // control runs kvd mirror status, wait or promote.

@@ -219,7 +219,7 @@ func (s *bankSites) awaitProgress() {
 
 func (s *bankSites) promote() {
 	s.t.Helper()
-	if status := s.mustControl("promote", "atomic"); len(status.Inconsistent) > 0 {
+	if status := s.mustControl("promote", "atomic"); len(status.Inconsistent) > 0 || status.HasMore {
 		s.t.Errorf("the status is %+v", status)
 	}
 }
