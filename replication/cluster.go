@@ -180,7 +180,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 		core.Options{Copied: copied, Off: o.off, Modes: o.modes, IsConcurrent: true,
 			Guard: c.node.Guard()})
 	c.core.Env.UseMemory(o.Node.Memory)
-	c.workMemory = newWorkMemory(o.Node.Memory)
+	c.workMemory = newWorkMemory(o.Self, o.Node.Memory)
 	c.mu = &c.core.Mutex
 	c.invocations.init()
 	c.background = c.newScheduler()

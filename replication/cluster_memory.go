@@ -10,6 +10,7 @@ import (
 	"kvd/lsm/budget"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -21,37 +22,57 @@ const (
 	workCopies = 4
 	// pendingBytes is the share of the budget for each request in flight.
 	pendingBytes = 32 << 10
+	// workBytes is the memory of a Work and its replica.Scratch.
+	workBytes = 4 << 10
 )
 
 // maxPendingFor returns Config.MaxPending for a budget, or 0 for the default. It is twice what
 // one connection of the native protocol may have in flight, so that none can take all.
 func maxPendingFor(m *budget.Memory) int { return int(min(m.Limit()/pendingBytes, 8192)) }
 
-// workMemory bounds the memory of the Work that cannot be executed inline.
+// workMemory bounds the memory of the Work that waits for a worker or for a sync. A request does
+// not wait for its slowest replica, so the limits on requests do not bound what queues there.
 type workMemory struct {
+	self   ring.NodeID
 	memory *budget.Memory
-	queued *budget.Lease // the values of peers' writes, until they are durable
+	queued *budget.Lease // the values of that Work, until it is done
 	large  *semaphore.Weighted
 	scans  *semaphore.Weighted // separate, because a scan may wait long for an object store
 	limit  int64               // of large and of scans
 }
 
-func newWorkMemory(m *budget.Memory) workMemory {
+func newWorkMemory(self ring.NodeID, m *budget.Memory) workMemory {
 	limit := m.Limit() / largeWorkShare
-	return workMemory{memory: m, queued: m.NewPriorityAccount().NewLease(),
+	return workMemory{self: self, memory: m, queued: m.NewPriorityAccount().NewLease(),
 		large: semaphore.NewWeighted(limit), scans: semaphore.NewWeighted(limit), limit: limit}
 }
 
 // weigh returns the share that Work on objects of the given size takes.
 func (m *workMemory) weigh(size int) int64 { return min(workCopies*int64(size), m.limit) }
 
-// admit reserves the values of a peer's write. The coordinator does not wait for its slowest
-// replica, so nothing else bounds the writes that queue there.
-func (m *workMemory) admit(w *Work, isFromPeer bool) bool {
-	if !isFromPeer {
+// admit reserves the values of a write that can outlast its request, and reports whether they fit.
+func (m *workMemory) admit(w *Work) bool {
+	if w.For != env.ForPeerWrite && w.For != env.ForPaxos {
 		return true
 	}
 	n := replica.PayloadBytes(w)
+	if w.From == m.self {
+		m.queued.Add(n) // this node has admitted the request, and refuses later ones instead
+	} else if !m.queued.TryAdd(n) {
+		return false
+	}
+	replica.SetReserved(w, n)
+	return true
+}
+
+// admitResult reserves the result of a read that must wait for a sync, and reports whether it fits.
+func (m *workMemory) admitResult(w *Work) bool {
+	size, isRead := replica.ReadBytes(w)
+	if !isRead {
+		return true
+	}
+	m.finish(w)
+	n := workBytes + 2*size // the responses to all reads of one sync are encoded together
 	if !m.queued.TryAdd(n) {
 		return false
 	}
@@ -59,7 +80,13 @@ func (m *workMemory) admit(w *Work, isFromPeer bool) bool {
 	return true
 }
 
-// finish releases what admit has reserved for w, if anything.
+// refuse replaces the result of w with err.
+func (m *workMemory) refuse(w *Work, err error) {
+	m.memory.CountRefusal()
+	w.Result = replica.Result{Err: err}
+}
+
+// finish releases what has been reserved for w, if anything.
 func (m *workMemory) finish(w *Work) {
 	if n := replica.SetReserved(w, 0); n > 0 {
 		m.queued.Remove(n)
@@ -71,11 +98,6 @@ func (m *workMemory) wait() {
 	if m.large.Acquire(context.Background(), m.limit) == nil {
 		m.large.Release(m.limit)
 	}
-}
-
-// isFromPeer reports whether w is a write that another node has requested.
-func (c *Cluster) isFromPeer(w *Work) bool {
-	return w.For == env.ForPeerWrite || w.For == env.ForPaxos && w.From != c.options.Self
 }
 
 // doWithinBudget executes w. Work on large objects that has to wait for its share of the memory
@@ -126,7 +148,6 @@ func (c *Cluster) doWithinBudget(w *Work) {
 
 // refuse fails w, which has not been executed, for lack of memory.
 func (c *Cluster) refuse(w *Work, err error) {
-	c.workMemory.memory.CountRefusal()
-	w.Result = replica.Result{Err: err}
+	c.workMemory.refuse(w, err)
 	c.complete(w, false)
 }

@@ -122,6 +122,7 @@ func (c *Cluster) respondAndSend(s *stepping) {
 			if call, ok := c.calls.take(e.Token); ok {
 				s.answered = append(s.answered, answeredCall{call, e.Answer})
 			}
+			e.Answer = nil
 		}
 	}
 	c.answer(s.answered)
@@ -155,6 +156,7 @@ func (c *Cluster) answer(all []answeredCall) {
 			c.node.watch.Record(a.read, len(a.resp), true, now)
 		}
 		a.answer(a.resp)
+		a.resp = nil // the caller has a copy, and the request has reserved memory for only one
 	}
 }
 
@@ -169,7 +171,7 @@ func (c *Cluster) execute(s *stepping, effects []Effect) {
 			c.handleCheckpoint(e)
 		case EffectWork:
 			if sync, done := c.replica.TryDo(e.Work); done {
-				s.executed(e.Work, sync)
+				c.executed(s, e.Work, sync)
 			} else if staysInBatch(e.Work) {
 				s.uncached = append(s.uncached, e.Work)
 			} else {
@@ -190,7 +192,7 @@ func (c *Cluster) enqueue(w *Work) {
 	if c.schedule(w) {
 		return
 	}
-	if !c.workMemory.admit(w, c.isFromPeer(w)) {
+	if !c.workMemory.admit(w) {
 		c.refuse(w, budget.ErrExhausted)
 		return
 	}
@@ -222,9 +224,6 @@ func (c *Cluster) do(w *Work) {
 
 // complete passes the result of w to the core.
 func (c *Cluster) complete(w *Work, sync bool) {
-	if !sync {
-		c.workMemory.finish(w)
-	}
 	if w.Result.Err != nil {
 		c.logBackgroundError(w)
 	}
@@ -232,15 +231,20 @@ func (c *Cluster) complete(w *Work, sync bool) {
 		return
 	}
 	s := c.newStepping()
-	s.executed(w, sync)
+	c.executed(s, w, sync)
 	c.drive(s)
 }
 
 // executed queues the event for Work that has become visible. The core owns w until it has handled
 // that event. If w needs a sync, it then goes to a syncer, which delivers a second event.
-func (s *stepping) executed(w *Work, sync bool) {
-	s.AddWork(w)
-	if sync {
+func (c *Cluster) executed(s *stepping, w *Work, sync bool) {
+	switch {
+	case !sync:
+		c.workMemory.finish(w)
+	case c.workMemory.admitResult(w):
 		s.unsynced = append(s.unsynced, w)
+	default:
+		c.workMemory.refuse(w, budget.ErrExhausted)
 	}
+	s.AddWork(w)
 }

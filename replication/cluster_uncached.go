@@ -35,7 +35,7 @@ func (c *Cluster) enqueueUncached(all []*Work) {
 	for chunk := range slices.Chunk(all, maxUncachedBatch) {
 		batch := make([]*Work, 0, len(chunk))
 		for _, w := range chunk {
-			if c.workMemory.admit(w, c.isFromPeer(w)) {
+			if c.workMemory.admit(w) {
 				batch = append(batch, w)
 			} else {
 				c.refuse(w, budget.ErrExhausted)
@@ -77,13 +77,10 @@ func (c *Cluster) doUncached(batch []*Work) {
 	replica.Prefetch(c.node.db, timely)
 	s := c.newStepping()
 	for _, w := range timely {
-		sync, done := c.replica.TryDo(w)
-		if !done || !sync { // otherwise the syncer releases the reservation
-			c.workMemory.finish(w)
-		}
-		if done {
-			s.executed(w, sync)
+		if sync, done := c.replica.TryDo(w); done {
+			c.executed(s, w, sync)
 		} else {
+			c.workMemory.finish(w)
 			c.enqueue(w)
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"errors"
 
 	"kvd/lsm"
+	"kvd/replication/cas"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -88,6 +89,14 @@ func PayloadBytes(w *Work) int {
 		return len(w.Question.Request.Record.Value)
 	}
 	return w.MinBytes()
+}
+
+// ReadBytes returns the size of the result of w, if w has read one key for a request.
+func ReadBytes(w *Work) (size int, isRead bool) {
+	if w.Kind == WorkAnswer {
+		return len(w.Question.Response.Record.Value), w.Question.Request.Kind == cas.Learn
+	}
+	return len(w.Result.Encoded), w.Kind == WorkRead
 }
 
 // SetReserved records how many bytes the program that executes w has reserved for it, and returns
