@@ -50,14 +50,16 @@ func newWorkMemory(self ring.NodeID, m *budget.Memory) workMemory {
 // weigh returns the share that Work on objects of the given size takes.
 func (m *workMemory) weigh(size int) int64 { return min(workCopies*int64(size), m.limit) }
 
-// admit reserves the values of a write that can outlast its request, and reports whether they fit.
+// admit reserves the values of a peer's write or of an Accept, and reports whether they fit. Other
+// writes have a request until they are in the WAL, whose buffer limits those that await a sync.
 func (m *workMemory) admit(w *Work) bool {
 	if w.For != env.ForPeerWrite && w.For != env.ForPaxos {
 		return true
 	}
 	n := replica.PayloadBytes(w)
 	if w.From == m.self {
-		m.queued.Add(n) // this node has admitted the request, and refuses later ones instead
+		// The request has been admitted already. The charge makes the node refuse later ones.
+		m.queued.Add(n)
 	} else if !m.queued.TryAdd(n) {
 		return false
 	}
@@ -72,7 +74,7 @@ func (m *workMemory) admitResult(w *Work) bool {
 		return true
 	}
 	m.finish(w)
-	n := workBytes + 2*size // the responses to all reads of one sync are encoded together
+	n := workBytes + 2*size // the result, and its copy in the response
 	if !m.queued.TryAdd(n) {
 		return false
 	}
@@ -80,8 +82,8 @@ func (m *workMemory) admitResult(w *Work) bool {
 	return true
 }
 
-// refuse replaces the result of w with err.
-func (m *workMemory) refuse(w *Work, err error) {
+// setRefused replaces the result of w with err.
+func (m *workMemory) setRefused(w *Work, err error) {
 	m.memory.CountRefusal()
 	w.Result = replica.Result{Err: err}
 }
@@ -148,6 +150,6 @@ func (c *Cluster) doWithinBudget(w *Work) {
 
 // refuse fails w, which has not been executed, for lack of memory.
 func (c *Cluster) refuse(w *Work, err error) {
-	c.workMemory.refuse(w, err)
+	c.workMemory.setRefused(w, err)
 	c.complete(w, false)
 }

@@ -113,7 +113,11 @@ func TestReadsThatAwaitASyncStayWithinTheBudget(t *testing.T) {
 		name       string
 		read       func(from ring.NodeID) *Work
 		valueBytes int
-	}{{"learn", learn, testValueBytes}, {"inline learn", learn, 12 << 10}, {"synced read", syncedRead, testValueBytes}} {
+	}{
+		{"learn", learn, testValueBytes},
+		{"inline learn", learn, 12 << 10},
+		{"synced read", syncedRead, testValueBytes},
+	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := newSlowReplica(t, c.valueBytes)

@@ -122,7 +122,7 @@ func (c *Cluster) respondAndSend(s *stepping) {
 			if call, ok := c.calls.take(e.Token); ok {
 				s.answered = append(s.answered, answeredCall{call, e.Answer})
 			}
-			e.Answer = nil
+			e.Answer = nil // so that answer drops the last reference
 		}
 	}
 	c.answer(s.answered)
@@ -156,7 +156,7 @@ func (c *Cluster) answer(all []answeredCall) {
 			c.node.watch.Record(a.read, len(a.resp), true, now)
 		}
 		a.answer(a.resp)
-		a.resp = nil // the caller has a copy, and the request has reserved memory for only one
+		a.resp = nil // only the caller's copy has a reservation
 	}
 }
 
@@ -236,7 +236,8 @@ func (c *Cluster) complete(w *Work, sync bool) {
 }
 
 // executed queues the event for Work that has become visible. The core owns w until it has handled
-// that event. If w needs a sync, it then goes to a syncer, which delivers a second event.
+// that event. If w needs a sync, it then goes to a syncer, which delivers a second event. A read
+// is refused instead if there is no memory to keep its result until then.
 func (c *Cluster) executed(s *stepping, w *Work, sync bool) {
 	switch {
 	case !sync:
@@ -244,7 +245,7 @@ func (c *Cluster) executed(s *stepping, w *Work, sync bool) {
 	case c.workMemory.admitResult(w):
 		s.unsynced = append(s.unsynced, w)
 	default:
-		c.workMemory.refuse(w, budget.ErrExhausted)
+		c.workMemory.setRefused(w, budget.ErrExhausted)
 	}
 	s.AddWork(w)
 }

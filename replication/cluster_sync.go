@@ -83,7 +83,7 @@ func (s *syncer) loop(ctx context.Context) {
 			}
 		}
 		s.c.step(events...)
-		clear(events) // or the values of a large group would stay until an equally large one
+		clear(events) // otherwise the Work stays in memory until a later group overwrites it
 		clear(group)
 	}
 }

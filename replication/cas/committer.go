@@ -338,6 +338,7 @@ func (c *committer) failRecord(l *Lead) {
 // has been chosen in this round.
 func (c *committer) recovered(l *Lead) {
 	rec := c.record.next
+	c.record.rec = Record{} // nothing else replaces it in this round, and it may be large
 	entries, err := DecodeCommit(rec.Value)
 	if err != nil {
 		c.failRecovery(l, err)

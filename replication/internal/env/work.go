@@ -5,6 +5,7 @@ import (
 
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
+	"kvd/replication/version"
 )
 
 // spareWork recycles Work values. Allocating them would be nearly half of the garbage of a write.
@@ -27,6 +28,7 @@ func (*Env) Reuse(w *replica.Work) {
 		} else if w.For == ForPeerWrite && len(w.Others) == 0 {
 			// The acknowledgment needs neither key nor object, and the memory is still cached.
 			replica.ReleaseScratch(w)
+			w.Result.Object, w.Result.Encoded = version.Object{}, nil // they have no reservation
 		}
 	case ForPaxos:
 		replica.ReusePaxosWork(w)

@@ -59,10 +59,13 @@ func (q *PaxosRequest) keep(b []byte) []byte {
 // tests.
 func ReusePaxosWork(w *Work) {
 	q := w.Question
-	if q.NeedsSync && !w.Result.Durable || cap(q.kept) > maxKeptBytes {
+	if q.NeedsSync && !w.Result.Durable {
 		return
 	}
 	kept := q.kept
+	if cap(kept) > maxKeptBytes {
+		kept = nil
+	}
 	clear(kept)
 	*q = PaxosRequest{}
 	q.kept = kept[:0]
