@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync"
 	"testing"
+
+	"kvd/cmd/kvprove/testform"
 )
 
 func openPaged(t testing.TB, m *mem, c *Cache) *Reader {
@@ -21,7 +23,7 @@ func openPaged(t testing.TB, m *mem, c *Cache) *Reader {
 func TestPagedTableEqualsTableInMemory(t *testing.T) {
 	for seed := range uint64(9) {
 		r := seeded(t, seed)
-		es := randomEntries(r, 1+r.IntN(1500))
+		es := randomEntries(r, 1+r.IntN(testform.Size(300, 300, 1500)))
 		for seq := Seq(400); seq > 0; seq-- { // the versions of one key span several pages
 			last := es[len(es)-1].key.User
 			if seq == 400 {
@@ -36,8 +38,8 @@ func TestPagedTableEqualsTableInMemory(t *testing.T) {
 		whole, paged := open(t, m, nil), openPaged(t, m, cache)
 		checkGets(t, paged, es)
 		it := paged.NewIter(IterOptions{ReadaheadBytes: r.IntN(2) * 5000})
-		compareMoves(t, r, it, es, 3000)
-		for range 20 {
+		compareMoves(t, r, it, es, testform.Size(500, 500, 3000))
+		for range testform.Size(4, 4, 20) {
 			i := r.IntN(len(es))
 			lower, upper := es[i].key.User, append(bytes.Clone(es[i+r.IntN(len(es)-i)].key.User), 0)
 			checkBounded(t, paged, es, lower, upper)
