@@ -29,15 +29,22 @@ func (x *Executor) runKeyless(ctx context.Context, c *frontend.Command, j *job) 
 	return x.runAtomic(ctx, &routed, jobOf(&routed, false))
 }
 
-// renewInterval is well below the time for which client.Txn.Hold lasts.
-const renewInterval = 30 * time.Millisecond
+const (
+	// renewInterval is well below the time for which client.Txn.Hold lasts.
+	renewInterval = 30 * time.Millisecond
+	// No renewal starts while those in flight have reached one of these limits. Renewals have no
+	// reservation, and one for thousands of keys takes megabytes and longer than renewInterval.
+	maxRenewals    = 16
+	maxRenewedKeys = 1024
+)
 
 // holdRenewal keeps the keys of a slow command held while the command runs.
 type holdRenewal struct {
 	stop context.CancelFunc
 
-	mu     sync.Mutex
-	checks []client.Check
+	mu       sync.Mutex
+	checks   []client.Check
+	inFlight int // renewals without a response
 }
 
 // renewHolds starts the renewals. The leader renews a hold when the request arrives, so they do not
@@ -51,15 +58,31 @@ func renewHolds(ctx context.Context, store frontend.Store) *holdRenewal {
 			return
 		}
 		time.AfterFunc(renewInterval, renew)
-		h.mu.Lock()
-		checks := slices.Clone(h.checks)
-		h.mu.Unlock()
-		if len(checks) > 0 {
+		if checks := h.begin(); len(checks) > 0 {
+			defer h.end()
 			_, _ = store.Transact(ctx, client.Txn{Checks: checks, Hold: true})
 		}
 	}
 	time.AfterFunc(renewInterval, renew)
 	return h
+}
+
+// begin returns the checks of the next renewal, or nil if it is skipped.
+func (h *holdRenewal) begin() []client.Check {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	keys := len(h.checks)
+	if keys == 0 || h.inFlight >= maxRenewals || h.inFlight*keys >= maxRenewedKeys {
+		return nil
+	}
+	h.inFlight++
+	return slices.Clone(h.checks)
+}
+
+func (h *holdRenewal) end() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.inFlight--
 }
 
 func (h *holdRenewal) add(keys []*entry) {

@@ -2,9 +2,11 @@ package executor
 
 import (
 	"context"
+	"slices"
 	"strconv"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
@@ -91,4 +93,37 @@ func TestRenewedHoldDefersAWriteForHalfASecond(t *testing.T) {
 			t.Errorf("the write has waited for %v: %v", waited, err)
 		}
 	})
+}
+
+// stalledStore counts the transactions that it has received, and responds when resume is closed.
+type stalledStore struct {
+	frontend.Store
+	received atomic.Int64
+	resume   chan struct{}
+}
+
+func (s *stalledStore) Transact(context.Context, client.Txn) (client.TxnResult, error) {
+	s.received.Add(1)
+	<-s.resume
+	return client.TxnResult{}, nil
+}
+
+func TestRenewalsDoNotAccumulateAtASlowLeader(t *testing.T) {
+	for keys, want := range map[int]int64{1: maxRenewals, maxRenewedKeys / 4: 4, 10_000: 1} {
+		synctest.Test(t, func(t *testing.T) {
+			store := &stalledStore{resume: make(chan struct{})}
+			renewal := renewHolds(t.Context(), store)
+			defer renewal.stop()
+			renewal.add(slices.Repeat([]*entry{{key: key("n")}}, keys))
+			time.Sleep(5 * time.Second)
+			if got := store.received.Load(); got != want {
+				t.Errorf("%d renewals of %d keys are in flight, want %d", got, keys, want)
+			}
+			close(store.resume)
+			time.Sleep(2 * renewInterval)
+			if store.received.Load() <= want {
+				t.Errorf("the renewals of %d keys have not resumed", keys)
+			}
+		})
+	}
 }
