@@ -175,7 +175,6 @@ type conn struct {
 
 	connected time.Time
 	reading   throttle
-	patience  time.Duration // for the current request
 }
 
 func (c *conn) close() {
@@ -214,22 +213,12 @@ func (c *conn) do(q *request) reply {
 	return c.exchange(q, pace{})
 }
 
-// patienceFor returns the silence after which q counts as hung. A command on thousands of keys takes
-// hundreds of round trips and sends nothing for missing keys, so it can be silent for a whole load.
-func patienceFor(q *request) time.Duration {
-	if q.words > 1000 {
-		return maxLoadTime + 2**loadTime + hangTimeout
-	}
-	return hangTimeout
-}
-
 // exchange sends q and reads its response. It does both at once, because a node may refuse a request
 // without reading all of it.
 func (c *conn) exchange(q *request, p pace) reply {
 	began := time.Now()
 	s := c.stream
-	c.patience = patienceFor(q)
-	_ = s.SetDeadline(began.Add(c.patience))
+	_ = s.SetDeadline(began.Add(hangTimeout))
 	c.reading = throttle{isSlow: p.isSlowReader, burstBytes: p.burstBytes}
 	sent := make(chan error, 1)
 	go func() { sent <- c.send(s, q, throttle{isSlow: p.isSlowSender, burstBytes: p.burstBytes}) }()
@@ -245,7 +234,7 @@ func (c *conn) exchange(q *request, p pace) reply {
 	r, err := q.read(c.reader)
 	switch {
 	case errors.Is(err, os.ErrDeadlineExceeded):
-		r = reply{outcome: failed, text: "no progress for " + c.patience.String()}
+		r = reply{outcome: failed, text: "no progress for " + hangTimeout.String()}
 	case err != nil && isClosed(c.abandon):
 		r = reply{outcome: abandoned}
 	case err != nil && err != errLastResponse && r.outcome == served:
@@ -298,7 +287,7 @@ func (c *conn) Read(p []byte) (int, error) {
 }
 
 func (c *conn) progress(s stream) {
-	_ = s.SetDeadline(time.Now().Add(c.patience))
+	_ = s.SetDeadline(time.Now().Add(hangTimeout))
 	if isClosed(c.abandon) {
 		_ = s.Close()
 	}

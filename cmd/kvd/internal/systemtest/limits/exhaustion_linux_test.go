@@ -39,8 +39,6 @@ func init() {
 const (
 	clientsOfEachSpeed = 200
 	recoveryTime       = 10 * time.Second
-	// maxLoadTime limits the wait for the clients to send every request kind.
-	maxLoadTime = 2 * time.Minute
 )
 
 var dataProtocols = []*protocol{nativeProtocol, redisProtocol, textProtocol, binaryProtocol, httpProtocol}
@@ -128,7 +126,7 @@ func exhaust(c *cluster, protocols []*protocol, clients int, hasMaintenance bool
 	// for executing them would hardly be tested.
 	l.startFast(loading, clients)
 	waitWhile(*loadTime, func() bool { return true })
-	waitWhile(maxLoadTime, func() bool { return len(l.missing(l.protocols)) > 0 })
+	waitWhile(hangTimeout, func() bool { return len(l.missing(l.protocols)) > 0 })
 	l.startSlow(loading, clients)
 	waitWhile(max(*loadTime, slowTime), func() bool { return true })
 	stopLoad()
