@@ -270,6 +270,10 @@ func (n *Node) Buckets() (ring.Rules, error) { return n.store.Rules() }
 // Buckets returns the bucket rules of the standalone node. The plain layout has none.
 func (p *Pairs) Buckets() (ring.Rules, error) { return p.store().Rules() }
 
+// Settings returns the settings of the standalone node's caches and change feeds. The caller must
+// not modify them.
+func (p *Pairs) Settings() ring.Settings { return p.store().Settings() }
+
 // PutAll writes pairs atomically, replacing any existing values. It does not accept a causal
 // context. It returns the same errors that a client would receive.
 func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions) error {

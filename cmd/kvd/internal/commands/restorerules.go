@@ -16,23 +16,41 @@ import (
 	versions "kvd/replication/version"
 )
 
-// savedRules returns the bucket rules of a backup: those of the latest topology that any of its
-// nodes had. isKnown is false if no node has recorded them.
-func savedRules(ctx context.Context, dbs []*lsm.DB) (rules ring.Rules, isKnown bool, err error) {
-	var latest *ring.Topology
+// savedTopology returns the latest topology that any node of a backup had, or nil.
+func savedTopology(dbs []*lsm.DB) (latest *ring.Topology, isStandalone bool, err error) {
 	for _, db := range dbs {
 		self, t, err := replication.StoredCluster(db)
 		switch {
 		case err != nil:
-			return rules, false, err
+			return nil, false, err
 		case self == "":
-			return standaloneRules(ctx, db)
+			return nil, true, nil
 		case t != nil && (latest == nil || t.Turn > latest.Turn):
 			latest = t
 		}
 	}
+	return latest, false, nil
+}
+
+// savedSettings returns the settings of a backup, if it records them.
+func savedSettings(dbs []*lsm.DB) ring.Settings {
+	switch latest, isStandalone, _ := savedTopology(dbs); { // restoreRules reports the error
+	case isStandalone:
+		return replication.PairsOf(dbs[0]).Settings()
+	case latest != nil:
+		return latest.Settings
+	}
+	return nil
+}
+
+// savedRules returns the bucket rules of a backup. isKnown is false if no node has recorded them.
+func savedRules(ctx context.Context, dbs []*lsm.DB) (rules ring.Rules, isKnown bool, err error) {
+	latest, isStandalone, err := savedTopology(dbs)
+	if isStandalone {
+		return standaloneRules(ctx, dbs[0])
+	}
 	if latest == nil {
-		return rules, false, nil
+		return rules, false, err
 	}
 	rules, err = ring.ParseRules(latest.Buckets)
 	return rules, err == nil, nil // an embedding program may have custom rules

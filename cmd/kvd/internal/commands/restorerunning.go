@@ -54,6 +54,8 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 	if err := restoreRules(ctx, env, to, dbs, o); err != nil {
 		return errors.Join(err, to.Close())
 	}
+	settings := settingsRestorer{env: env, to: to, options: o}
+	settings.begin(ctx, savedSettings(dbs))
 	inCluster := to.Standalone == nil
 	durability := lsm.Async // it is flushed at the end
 	if inCluster {
@@ -86,6 +88,9 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 		})
 	})
 	show.Stop()
+	if err == nil {
+		settings.finish(ctx)
+	}
 	did := "restored"
 	if err = errors.Join(err, to.Close()); err != nil {
 		did = "stopped early (continue with --resume): wrote"
