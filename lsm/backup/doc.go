@@ -15,6 +15,10 @@
 // SSTables are immutable, so a backup uploads only those that the store does not have yet. An
 // SSTable is reused if an earlier part has one with the same random UID or the same contents.
 //
+// A store should hold the backups of only one database or cluster. If another one writes to it, for
+// example a cluster that has restarted on empty disks, [Histories] tells their backups apart. One
+// call of Prune removes backups from only one history.
+//
 // # Durability and errors
 //
 // A part is written after all the files that it lists, so an interrupted backup never appears as a

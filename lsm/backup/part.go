@@ -41,6 +41,12 @@ type Part struct {
 	// the node has taken its checkpoint independently. A complete backup has only one set.
 	Set uint64 `json:"set,omitzero,string"`
 
+	// Cluster is the ID of the node's cluster, if known. It does not identify a history by itself,
+	// because nodes that bootstrap from a member list derive the same ID again on empty disks.
+	// Joined means that the node is known not to have derived it. See [Histories].
+	Cluster string `json:"cluster,omitempty"`
+	Joined  bool   `json:"joined,omitempty"`
+
 	Damaged bool `json:"-"` // the part is unreadable; only Moment and Node are set
 }
 

@@ -22,21 +22,29 @@ type Pruned struct {
 	Waiting int64 // bytes kept for a week in case a running backup needs them
 }
 
-// Prune removes old backups. It keeps the last keep complete backups in the order of [List], all
-// newer backups, and the last backup without missing or corrupt files. It marks the others as
-// pruned, and deletes objects that have been unneeded for a week.
+// Prune removes old backups from the history of the latest backup; see [Histories]. It keeps the
+// last keep complete backups in the order of [List], all newer backups, and the last backup without
+// missing or corrupt files. It marks the others as pruned, and deletes objects that have been
+// unneeded for a week.
 //
 // Prune reads all metadata first. If a request fails at that stage, or the responses contradict
 // each other, it deletes nothing.
 func Prune(ctx context.Context, s tier.Store, keep int) (r Pruned, err error) {
-	if keep < 1 {
+	return PruneHistory(ctx, s, time.Time{}, keep)
+}
+
+// PruneHistory is like [Prune] for the history of the backup at moment, unless moment is zero. If
+// keep is 0, it removes that whole history, provided that another one has an intact backup.
+func PruneHistory(ctx context.Context, s tier.Store, moment time.Time, keep int) (
+	r Pruned, err error) {
+	if keep < 0 || keep == 0 && moment.IsZero() {
 		return r, errors.New("at least one backup must be kept")
 	}
 	p := &pruner{store: s, files: map[string]*storedFile{}}
 	if err := p.read(ctx); err != nil {
 		return r, fmt.Errorf("nothing was deleted, because the backups could not be read: %w", err)
 	}
-	err = p.mark(ctx, keep)
+	err = p.mark(ctx, moment, keep)
 	if err == nil {
 		err = p.dropExpired(ctx)
 	}
@@ -241,8 +249,10 @@ func (p *pruner) confirmMissing(ctx context.Context, name string) error {
 }
 
 // mark applies the retention policy, and marks the backups that are not retained as pruned.
-func (p *pruner) mark(ctx context.Context, keep int) error {
-	retain(p.candidates, keep)
+func (p *pruner) mark(ctx context.Context, moment time.Time, keep int) error {
+	if err := retainHistory(p.candidates, moment, keep); err != nil {
+		return err
+	}
 	for _, c := range p.candidates {
 		if c.isKept {
 			p.result.Kept++

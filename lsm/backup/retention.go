@@ -2,6 +2,8 @@ package backup
 
 import (
 	"cmp"
+	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -64,6 +66,37 @@ type candidate struct {
 	isComplete bool // every member has a readable part
 	isIntact   bool // isComplete, and no file is known to be missing, archived or corrupt
 	isKept     bool
+}
+
+// retainHistory sets isKept as described at PruneHistory. all is in the order of List.
+func retainHistory(all []*candidate, moment time.Time, keep int) error {
+	chosen := len(all) - 1
+	if !moment.IsZero() {
+		chosen = slices.IndexFunc(all, func(c *candidate) bool { return c.Moment.Equal(moment) })
+		if chosen < 0 {
+			return fmt.Errorf("no backup has the timestamp %s", moment.UTC().Format(time.RFC3339))
+		}
+	}
+	backups := make([]Backup, len(all))
+	for i, c := range all {
+		backups[i] = *c.Backup
+	}
+	sets := linkBackups(backups)
+	var history []*candidate
+	for i, c := range all {
+		if sets.first(i) == sets.first(chosen) {
+			history = append(history, c)
+		} else {
+			c.isKept = true
+		}
+	}
+	if keep > 0 {
+		retain(history, keep)
+	} else if !slices.ContainsFunc(all, func(c *candidate) bool { return c.isKept && c.isIntact }) {
+		return errors.New("the history was not removed, because no other history at this " +
+			"location has a complete and intact backup")
+	}
+	return nil
 }
 
 // retain sets isKept for the last keep complete backups, for all newer ones, and for the last

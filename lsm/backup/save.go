@@ -37,6 +37,8 @@ type Source struct {
 	Members []string // members of the node's cluster
 	Version string   // version of kvd
 	Set     uint64   // see Part.Set
+	Cluster string   // see Part.Cluster
+	Joined  bool     // see Part.Joined
 	// Again marks a retry of a failed attempt with the same Moment. If that attempt wrote its part
 	// and only the response was lost, Save returns the existing part.
 	Again bool
@@ -64,7 +66,8 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 		from.Moment = start
 	}
 	p := &Part{Moment: from.Moment.UTC().Truncate(time.Second), Members: from.Members,
-		Node: cmp.Or(from.Node, defaultNode), Kvd: from.Version, Set: from.Set}
+		Node: cmp.Or(from.Node, defaultNode), Kvd: from.Version, Set: from.Set,
+		Cluster: from.Cluster, Joined: from.Joined}
 	switch {
 	case from.Dir == "":
 		return nil, errors.New("invalid backup source: Source.Dir is empty")

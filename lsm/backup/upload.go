@@ -77,8 +77,8 @@ func (u *upload) scanStore(ctx context.Context, p *Part, marks map[string]time.T
 }
 
 // isOfAnotherDatabase reports whether p is a standalone database and the last backup is of another
-// one, under any node name. Prune counts all backups of a store together, so it would delete those
-// of one database to keep those of the other.
+// one, under any node name. A cluster member cannot be refused likewise, because its database may
+// have replaced that of another member.
 func isOfAnotherDatabase(all []Backup, p *Part) bool {
 	for _, b := range slices.Backward(all) {
 		if i := slices.IndexFunc(b.Parts, func(x Part) bool { return !x.Damaged }); i >= 0 {

@@ -25,6 +25,8 @@ type backupRow struct {
 	Bytes   int64     `json:"bytes"`
 	// Complete says that every member of the cluster has a readable part.
 	Complete bool `json:"complete"`
+	// History numbers the databases that have backups at the location, from 1.
+	History int `json:"history"`
 }
 
 func backupListCommand(env *cli.Env) *cobra.Command {
@@ -32,8 +34,9 @@ func backupListCommand(env *cli.Env) *cobra.Command {
 		Use:   "ls URL",
 		Short: "List the backups in an object store or a directory",
 		Long: `List each backup with its timestamp, its nodes and its size. A backup that lacks
-the data of a member is marked as incomplete. See "kvd backup --help" for the
-forms of URL.`,
+the data of a member is marked as incomplete. If the location holds the backups
+of several databases, each backup is marked with the number of its history. See
+"kvd backup --help" for the forms of URL.`,
 		Example: "  kvd backup ls s3://backups/kvd",
 		Args:    cli.ExactArgs(1, "a URL"),
 	}
@@ -47,20 +50,30 @@ forms of URL.`,
 		if err != nil {
 			return err
 		}
+		histories, numbers := backup.Histories(all), map[time.Time]int{}
+		for i, history := range histories {
+			for _, b := range history {
+				numbers[b.Moment] = i + 1
+			}
+		}
 		t := env.NewTable("TIMESTAMP", "NODES", "SIZE", "")
 		for _, b := range all {
-			row := backupRow{Moment: b.Moment, Missing: b.Missing(), Bytes: b.Bytes()}
+			row := backupRow{Moment: b.Moment, Missing: b.Missing(), Bytes: b.Bytes(),
+				History: numbers[b.Moment]}
 			for _, part := range b.Parts {
 				if !part.Damaged {
 					row.Nodes = append(row.Nodes, part.Node)
 				}
 			}
-			note := ""
+			var notes []string
+			if len(histories) > 1 {
+				notes = append(notes, fmt.Sprint("history ", row.History))
+			}
 			if row.Complete = len(row.Missing) == 0; !row.Complete {
-				note = "incomplete: missing " + strings.Join(row.Missing, ", ")
+				notes = append(notes, "incomplete: missing "+strings.Join(row.Missing, ", "))
 			}
 			t.Add(row, row.Moment.Format(time.RFC3339), strings.Join(row.Nodes, ","),
-				display.Bytes(row.Bytes), note)
+				display.Bytes(row.Bytes), strings.Join(notes, "; "))
 		}
 		return t.Flush()
 	}
@@ -77,8 +90,9 @@ func addMomentFlag(cmd *cobra.Command, at *string) {
 }
 
 // chooseBackup returns the backup that --at selects and, if there is one, a later incomplete
-// backup. at may be empty. See lastBackup.
-func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, at string) (
+// backup. at may be empty. See lastBackup. If the choice is between several histories, it fails if
+// isStrict is set, and otherwise warns.
+func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, at string, isStrict bool) (
 	b, newer *backup.Backup, err error) {
 	var until time.Time
 	if at != "" {
@@ -89,6 +103,12 @@ func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, at string) (
 	all, err := backup.List(ctx, s)
 	if err != nil {
 		return nil, nil, err
+	}
+	if err := checkOneHistory(all, until); err != nil {
+		if isStrict {
+			return nil, nil, err
+		}
+		fmt.Fprintf(env.Stderr, "warning: %v\n", err)
 	}
 	if at != "" {
 		slices.SortFunc(all, func(a, b backup.Backup) int { return a.Moment.Compare(b.Moment) })
@@ -108,6 +128,27 @@ func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, at string) (
 			strings.Join(newer.Missing(), ", "), b.Moment.Format(time.RFC3339), moment)
 	}
 	return b, newer, nil
+}
+
+// checkOneHistory returns an error that lists the histories if several have a backup up to until,
+// unless until is the timestamp of a backup. The latest one may be that of an empty database.
+func checkOneHistory(all []backup.Backup, until time.Time) error {
+	if slices.ContainsFunc(all, func(b backup.Backup) bool { return b.Moment.Equal(until) }) {
+		return nil
+	}
+	var lines []string
+	for i, history := range backup.Histories(all) {
+		if b, _ := lastBackup(history, until); b != nil {
+			lines = append(lines, fmt.Sprintf("  history %d: --at %s (%s, %s)", i+1,
+				b.Moment.Format(time.RFC3339), display.Plural(len(b.Parts), "node"),
+				display.Bytes(b.Bytes())))
+		}
+	}
+	if len(lines) < 2 {
+		return nil
+	}
+	return cli.Usagef("the location holds the backups of %d different databases; choose a backup "+
+		"by its exact timestamp. The latest ones are:\n%s", len(lines), strings.Join(lines, "\n"))
 }
 
 // lastBackup returns the last complete backup up to until, and the latest backup up to then if that
@@ -149,7 +190,7 @@ intact.`,
 			return err
 		}
 		defer s.Close()
-		b, newer, err := chooseBackup(cmd.Context(), env, s, at)
+		b, newer, err := chooseBackup(cmd.Context(), env, s, at, false)
 		if err != nil {
 			return err
 		}
@@ -224,11 +265,15 @@ func verifyBackup(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Bac
 
 func backupPruneCommand(env *cli.Env) *cobra.Command {
 	var keep int
+	var history string
 	cmd := &cobra.Command{
 		Use:   "prune URL --keep N",
 		Short: "Remove all but the latest N complete backups",
 		Long: `Remove all but the latest N complete backups. It is safe to prune at any time,
 even while nodes take a backup.
+
+If the location holds the backups of several databases, only one history is
+pruned: that of the latest backup, or the one that --history selects.
 
 Disk space is not freed immediately, because a backup or restore in progress may
 still need the files of a removed backup. These files are deleted when you prune
@@ -236,9 +281,18 @@ again at least one week later.`,
 		Example: "  kvd backup prune s3://backups/kvd --keep 7",
 		Args:    cli.ExactArgs(1, "a URL"),
 	}
-	cmd.Flags().IntVar(&keep, "keep", 0, "number of complete backups to keep (at least 1)")
+	cmd.Flags().IntVar(&keep, "keep", 0, "number of complete backups to keep: at least 1, or 0 "+
+		"to remove all backups of the history that --history selects")
+	cmd.Flags().StringVar(&history, "history", "", "prune the history of the backup with this "+
+		"exact timestamp (default: the history of the latest backup)")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if keep < 1 {
+		moment, err := time.Parse(time.RFC3339, history)
+		if history != "" && err != nil {
+			return cli.Usagef("history %q: must be the timestamp of a backup, such as "+
+				"2026-12-24T06:00:00Z", history)
+		}
+		removesHistory := history != "" && keep == 0 && cmd.Flags().Changed("keep")
+		if keep < 1 && !removesHistory {
 			return cli.Usagef("--keep is required: the number of backups to keep, at least 1")
 		}
 		s, err := nodebackup.OpenStore(args[0])
@@ -246,7 +300,7 @@ again at least one week later.`,
 			return err
 		}
 		defer s.Close()
-		r, err := backup.Prune(cmd.Context(), s, keep)
+		r, err := backup.PruneHistory(cmd.Context(), s, moment, keep)
 		if err != nil {
 			return err
 		}

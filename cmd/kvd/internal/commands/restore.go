@@ -43,7 +43,11 @@ The target does not need the same number of nodes as the backup. A restored key
 overwrites an existing key with the same name. To restore the keys under new
 names instead, add --prefix. Siblings (concurrent values) and expiry times are
 preserved. Unless you pass --keep-rules, the bucket rules of the backup are
-applied first. If a rule cannot be applied, no key is written.
+applied first. If a rule cannot be applied, no key is written. Caches and change
+feeds are restored with the rules, and those that remain different are reported.
+
+If the location holds the backups of several databases, the command lists them
+and exits with code 2. Choose a backup by passing its exact timestamp to --at.
 
 See docs/backup.md for the procedures.`
 
@@ -67,7 +71,8 @@ func restoreCommand(env *cli.Env) *cobra.Command {
 	f.StringVar(&o.prefix, "prefix", "", "with --running, prepend this prefix to every key")
 	f.BoolVar(&o.resume, "resume", false,
 		"with --running, skip keys that already have the value from the backup")
-	f.BoolVar(&o.keepRules, "keep-rules", false, "with --running, do not restore the bucket rules")
+	f.BoolVar(&o.keepRules, "keep-rules", false,
+		"with --running, do not restore the rules, caches and change feeds of buckets")
 	f.BoolVar(&o.onDemand, "on-demand", false,
 		"with --data, let the node download the data while it serves")
 	addMomentFlag(cmd, &o.at)
@@ -87,7 +92,7 @@ func restoreCommand(env *cli.Env) *cobra.Command {
 			return err
 		}
 		defer s.Close()
-		b, _, err := chooseBackup(cmd.Context(), env, s, o.at)
+		b, _, err := chooseBackup(cmd.Context(), env, s, o.at, true)
 		if err != nil {
 			return err
 		}

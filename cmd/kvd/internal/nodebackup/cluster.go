@@ -199,10 +199,11 @@ func (b *Manager) saveAndPrune(ctx context.Context, s Schedule, moment time.Time
 		_ = a.write(ctx, to) // optional; save reports a failing store
 		defer a.withdraw(ctx, to)
 	}
-	if _, err := b.save(ctx, s.url, moment, true); err != nil || s.keep == 0 {
+	saved, err := b.save(ctx, s.url, moment, true)
+	if err != nil || s.keep == 0 {
 		return err
 	}
-	_, err = backup.Prune(ctx, to, s.keep)
+	_, err = backup.PruneHistory(ctx, to, saved.Moment, s.keep)
 	if err != nil {
 		b.log.Error("cannot prune old backups", "error", err)
 	}

@@ -36,6 +36,7 @@ type Manager struct {
 	log     *slog.Logger
 
 	checkpoints *replication.BackupCheckpoints // nil for a standalone node
+	hasJoined   bool                           // see backup.Part.Joined
 
 	saving sync.Mutex // held during a backup, so that only one runs at a time
 
@@ -60,6 +61,7 @@ func NewManager(c server.Components, allowed *AllowList, log *slog.Logger) *Mana
 	b := &Manager{id: c.DatabaseID, node: c.Node, cluster: c.Cluster, data: c.Config.Dir,
 		tier: c.Config.Engine.Tier.Store, allowed: allowed, log: log}
 	if c.Cluster != nil {
+		b.hasJoined = c.Joined != nil || c.Config.Join != ""
 		var err error
 		b.checkpoints, err = c.Cluster.BackupCheckpoints(filepath.Join(b.data, "backup-sets"))
 		if err != nil {
@@ -201,6 +203,9 @@ func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.
 	isScheduled bool, progress *backup.Progress) (part *backup.Part, err error) {
 	from := backup.Source{Moment: moment, Version: cli.Version(), Tier: b.tier}
 	from.Node, from.Members = b.names()
+	if b.cluster != nil {
+		from.Cluster, from.Joined = b.cluster.Ring().Cluster, b.hasJoined
+	}
 	err = b.withCheckpoint(ctx, moment, isScheduled, func(dir string, set uint64) (err error) {
 		if from.Dir, err = filepath.Abs(dir); err != nil {
 			return err
@@ -258,6 +263,29 @@ func (b *Manager) list(ctx context.Context, s tier.Store, since time.Time) (
 	if err != nil {
 		return nil, err
 	}
+	seen, hasNewBackup := b.observeListing(all)
+	if hasNewBackup {
+		b.countHistories(ctx, s)
+	}
+	return seen, nil
+}
+
+// countHistories updates status.Histories. It reads the header of every part in the store.
+func (b *Manager) countHistories(ctx context.Context, s tier.Store) {
+	all, err := backup.List(ctx, s)
+	if err != nil {
+		b.log.Warn("cannot check the backup location for backups of other databases", "error", err)
+		return
+	}
+	count := len(backup.Histories(all))
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.status.Histories = count
+}
+
+// observeListing updates the status from the listed backups. hasNewBackup reports whether the
+// latest complete backup has changed.
+func (b *Manager) observeListing(all []backup.Backup) (seen []backupState, hasNewBackup bool) {
 	self, _ := b.names()
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -270,8 +298,9 @@ func (b *Manager) list(ctx context.Context, s tier.Store, since time.Time) (
 		}
 		seen = append(seen, x)
 	}
+	before := b.status.Last
 	observe(&b.status, seen, time.Now())
-	return seen, nil
+	return seen, b.status.Last != nil && (before == nil || b.status.Last.After(*before))
 }
 
 // stateOf judges a backup for the node self. Unless isEarlier, the backup needs a part of that very
@@ -305,6 +334,9 @@ func (b *Manager) begin(url string, progress *backup.Progress) {
 	b.log.Info("backup started", "to", url)
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	if url != b.status.URL {
+		b.status.Histories = 0
+	}
 	b.progress, b.status.URL = progress, url
 }
 

@@ -224,6 +224,7 @@ func TestBackupIssues(t *testing.T) {
 		"is of an earlier version": {&status.Backup{Last: &now}, "is incomplete"},
 		"is still saving":          {&status.Backup{Running: true}, ""},
 		"has seen all parts":       {&status.Backup{Verified: true, Last: &now}, ""},
+		"has seen two histories":   {&status.Backup{Running: true, Histories: 2}, "2 different databases"},
 		"is a restored copy":       {&status.Backup{Running: true, Suspended: "/b"}, "are suspended"},
 	} {
 		got := status.BackupIssues(map[replication.NodeID]*status.Node{"b": {Backup: c.other},

@@ -29,6 +29,8 @@ type Backup struct {
 	Missing    []string   `json:"missing,omitempty"`
 	// Suspended is the URL of a schedule that is not followed because this is a restored copy.
 	Suspended string `json:"suspended,omitempty"`
+	// Histories is the number of databases that had backups at URL when Last was completed.
+	Histories int `json:"histories,omitempty"`
 
 	// The remaining fields are known only in the node's own process.
 	Made, Failed uint64        `json:"-"`
@@ -61,8 +63,21 @@ func (s *Backup) String() string {
 	return text + "; destination " + s.URL
 }
 
-// BackupIssues reports a suspended schedule, and an incomplete latest backup unless its missing
-// parts are being saved. nodes are the nodes that responded.
+// historyIssues reports a location that holds the backups of several databases.
+func (s *Backup) historyIssues() []Issue {
+	if s == nil || s.Histories < 2 {
+		return nil
+	}
+	return []Issue{{Severity: Warning,
+		What: fmt.Sprintf("the backup location %s holds the histories of %d different databases",
+			display.Escape(s.URL), s.Histories),
+		Do: "list them with kvd backup ls; if the nodes have lost their data, restore it with " +
+			"kvd restore --at TIME; then use another location, or remove the unwanted history " +
+			"with kvd backup prune --history TIME --keep 0, and take a backup"}}
+}
+
+// BackupIssues reports a location with several histories, a suspended schedule, and an incomplete
+// latest backup unless its missing parts are being saved. nodes are the nodes that responded.
 func BackupIssues(nodes map[ring.NodeID]*Node) (all []Issue) {
 	var latest *Backup // the view of the latest incomplete backup that has the most parts
 	var complete time.Time
@@ -72,6 +87,9 @@ func BackupIssues(nodes map[ring.NodeID]*Node) (all []Issue) {
 			continue
 		}
 		s := nodes[id].Backup
+		if len(all) == 0 { // the members share the location, so one warning is enough
+			all = s.historyIssues()
+		}
 		if s.Last != nil && s.Last.After(complete) && s.Verified {
 			complete = *s.Last
 		}

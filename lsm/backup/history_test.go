@@ -1,0 +1,79 @@
+package backup_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"kvd/lsm/backup"
+)
+
+func TestHistories(t *testing.T) {
+	// A part is written as its database, its cluster if it records one, and "+" if the node has joined.
+	// "?" is an unreadable part, and "-" a missing one.
+	for name, c := range map[string]struct{ backups, want string }{
+		"empty disks":                     {"aX+ bX+, aX+ bX+, cY+ dY+", "[[0 1] [2]]"},
+		"empty disks, same cluster ID":    {"aX bX, cX dX eX+", "[[0] [1]]"},
+		"empty disks, first part joined":  {"aX bX, eX+ -, cX dX eX+", "[[0] [1 2]]"},
+		"empty disks, then replaced":      {"aX bX, cX dX, eX+ fX+", "[[0] [1 2]]"},
+		"empty disks, released version":   {"a b, c d", "[[0] [1]]"},
+		"replaced one by one":             {"a b, c b, c d", "[[0 1 2]]"},
+		"all replaced between backups":    {"aX bX, cX+ dX+, cX dX", "[[0 1 2]]"},
+		"only a new member has finished":  {"aX bX, cX+ -", "[[0 1]]"},
+		"converted":                       {"a, aX bX+", "[[0 1]]"},
+		"restored after empty disks":      {"aX bX, cY dY, aX bX", "[[0 2] [1]]"},
+		"two clusters with one timestamp": {"aX bX, aX dY, cY dY", "[[0] [1] [2]]"},
+		"unreadable":                      {"?, aX, ?, bY ?, bY", "[[0 1 2] [3 4]]"},
+	} {
+		var all []backup.Backup
+		for i, parts := range strings.Split(c.backups, ",") {
+			b := backup.Backup{Moment: time.Unix(int64(i), 0)}
+			for part := range strings.FieldsSeq(parts) {
+				if part == "-" {
+					b.Parts[0].Members = []string{part}
+					continue
+				}
+				p := backup.Part{Node: part, Damaged: part == "?"}
+				if !p.Damaged {
+					p.Database = part[:1]
+					p.Cluster, p.Joined = strings.CutSuffix(part[1:], "+")
+				}
+				b.Parts = append(b.Parts, p)
+			}
+			all = append(all, b)
+		}
+		var got [][]int64
+		for _, history := range backup.Histories(all) {
+			var moments []int64
+			for _, b := range history {
+				moments = append(moments, b.Moment.Unix())
+			}
+			got = append(got, moments)
+		}
+		if fmt.Sprint(got) != c.want {
+			t.Errorf("%s: got %v, want %s", name, got, c.want)
+		}
+	}
+}
+
+func TestEmptyClusterDoesNotPruneTheBackupsOfLostData(t *testing.T) {
+	t.Parallel()
+	s, all := newMemory(), append(checkpoints(t, 2), checkpoints(t, 2)...)
+	for i := range all {
+		all[i].Members, all[i].Moment = []string{"node"}, moment.Add(time.Duration(i)*time.Hour)
+		mustSave(t, s, all[i])
+	}
+	mustPrune(t, s, 1)
+	checkListed(t, s, all[0], all[1], all[3])
+
+	if _, err := backup.PruneHistory(t.Context(), s, all[3].Moment, 0); err != nil {
+		t.Fatal(err)
+	}
+	for _, at := range []time.Time{all[0].Moment, all[3].Moment, {}} {
+		if _, err := backup.PruneHistory(t.Context(), s, at, 0); err == nil {
+			t.Errorf("no error for %v, although only one history is left", at)
+		}
+	}
+	checkListed(t, s, all[0], all[1])
+}
