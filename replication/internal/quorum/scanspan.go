@@ -137,7 +137,19 @@ func spanDigest(page []byte) []byte {
 	return binary.LittleEndian.AppendUint64(nil, xxhash.Sum64(page))
 }
 
-// localRead shortens the span to what the local replica has covered, and queries the others.
+// partitionsToFill estimates how many consecutive partitions have the keys of one page. In a large
+// cluster, the partitions that the local replica has read are only a sample of them. The estimate
+// is an eighth too high, because a page that falls short costs a further request.
+func partitionsToFill(sample *replica.Span) int {
+	if sample.Keys == 0 {
+		return ring.Partitions
+	}
+	exact := sample.MaxKeys * len(sample.Pages) / sample.Keys
+	return exact + exact/8 + 1
+}
+
+// localRead shortens the span to what the local replica has covered and the page needs, and queries
+// the others.
 func (s *spanOp) localRead(e *env.Env, span *replica.Span) {
 	end, n := s.op.LastPart+1, len(span.Pages)
 	if n < len(span.Wanted) {
@@ -147,9 +159,11 @@ func (s *spanOp) localRead(e *env.Env, span *replica.Span) {
 		s.finish(e)
 		return
 	}
-	s.parts = make([]spanPart, end-s.op.Part)
+	s.parts = make([]spanPart, min(int(end-s.op.Part), partitionsToFill(span)))
 	for i, page := range span.Pages {
-		s.parts[span.Wanted[i].Part-s.op.Part].local = page
+		if at := int(span.Wanted[i].Part - s.op.Part); at < len(s.parts) {
+			s.parts[at].local = page
+		}
 	}
 	if !e.Retain(s.from, 2*span.Bytes) { // with the decoded entries
 		s.parts = nil

@@ -29,6 +29,7 @@ type Span struct {
 	// if that partition could not be read.
 	Pages [][]byte
 	Bytes int // of Pages
+	Keys  int // in Pages, not counting tombstones
 
 	objects *objectStore
 }
@@ -58,12 +59,12 @@ func NewSpanWork(r *Replica, s *Span, purpose Purpose) *Work {
 // Run implements Operation. It returns the first error, and still reads the other partitions.
 func (s *Span) Run(store Store) (firstErr error) {
 	_, isEngine := store.(EngineStore) // a simulation must not depend on the real clock
-	began, keys := time.Now(), 0
+	began := time.Now()
 	for _, item := range s.Wanted {
-		if keys >= s.MaxKeys || isEngine && time.Since(began) > maxSpanTime {
+		if s.Keys >= s.MaxKeys || isEngine && time.Since(began) > maxSpanTime {
 			break
 		}
-		p, err := s.readPage(item, s.MaxKeys-keys)
+		p, err := s.readPage(item, s.MaxKeys-s.Keys)
 		if err != nil {
 			firstErr = cmp.Or(firstErr, err)
 			s.Pages = append(s.Pages, nil)
@@ -78,10 +79,10 @@ func (s *Span) Run(store Store) (firstErr error) {
 		}
 		s.Pages = append(s.Pages, encoded)
 		s.Bytes += len(encoded)
+		s.Keys += countLive(p.Entries)
 		if p.More {
 			break
 		}
-		keys += countLive(p.Entries)
 	}
 	return firstErr
 }
