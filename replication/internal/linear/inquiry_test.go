@@ -298,3 +298,28 @@ func TestPauseDuringAPingDoesNotDelayALaterFailover(t *testing.T) {
 		t.Errorf("%v after %v", err, took)
 	}
 }
+
+// A leader refused an invocation with the very ticket that it had come with, so that it never ran.
+func TestRefusedInvocationGetsAUsableTicket(t *testing.T) {
+	for name, shift := range map[string]int64{"a later round": 1 << 24, "an earlier round": -1 << 24} {
+		q := newInquirer(t)
+		leader, part := q.owners[0], ring.PartitionOf([]byte(inquiredKey))
+		q.attempt.At += uint64(shift)
+		leader.Core.Env.Tickets().Set(part, q.attempt.Ticket) // from the response of another node
+		var known attempt.Table
+		hasRun := false
+		for try := uint64(1); try <= 2 && !hasRun; try++ {
+			op := wire.Op{Kind: wire.KindInvoke, Key: []byte(inquiredKey), Attempt: q.attempt.AppendTo(nil)}
+			request := env.Event{Kind: env.EventRequest, Token: try, Request: op.Encode(), Deadline: time.Hour}
+			for _, f := range leader.Core.Step(leader.Instant(), request) {
+				hasRun = hasRun || f.Kind == env.EffectInvoke
+				tickets, _, _ := attempt.Unwrap(f.Answer)
+				known.Merge(tickets)
+			}
+			q.attempt.Ticket = known.Get(part)
+		}
+		if !hasRun {
+			t.Errorf("an invocation with a ticket of %s is refused twice", name)
+		}
+	}
+}

@@ -23,8 +23,11 @@ func (r *casOp) invoke(e *env.Env) {
 	request := r.raw
 	if r.isFromSender {
 		l := r.mode.leads.get(r.part)
-		if l != nil && l.lead.IsLeading && l.lead.Round != cas.At(r.attempt.At).Round() {
-			r.conclude(e, nil) // its commit would be refused
+		// The commit of an earlier ticket would be refused. A later ticket suggests that this node
+		// has been deposed, which the requests of the handler will show.
+		if l != nil && l.lead.IsLeading && l.lead.Round > cas.At(r.attempt.At).Round() {
+			e.Tickets().Set(r.part, l.ticket()) // a late response may have replaced it
+			r.conclude(e, nil)
 			return
 		}
 		request = r.attempt.AppendTo(slices.Clip(request))
