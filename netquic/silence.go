@@ -13,13 +13,19 @@ import (
 // servers to turn to therefore pings this one, and counts for how long it is silent. Packets,
 // unlike responses, do not wait for a disk or behind a large value.
 const (
-	// pingInterval is the time between two checks, and so between two pings.
+	// pingInterval is the time between two checks.
 	pingInterval = 20 * time.Millisecond
 	// After baseSilence plus twice its minimum round trip, a server is silent. A smoothed estimate
 	// would learn to tolerate a server that stutters.
 	baseSilence = 100 * time.Millisecond
 	// suspectChecks is for how many checks, or 2 s, a server that was silent remains suspect.
 	suspectChecks = 100
+	// idleChecks is how many checks are omitted after a packet from a suspect server, if no call
+	// waits for it. The pings of many clients would otherwise keep a slow server busy.
+	idleChecks = 4
+	// A suspect server gets calls only if the others are suspect too, and repeating a call would
+	// then only add to their load. Such calls tolerate lastResortFactor times the usual silence.
+	lastResortFactor = 7
 	// After redialChecks further checks, or 2 s, new calls use a new connection. The server's name
 	// may have another address by then, and no process at the old one resets the connection.
 	redialChecks = 100
@@ -68,6 +74,7 @@ type silenceDetector struct {
 	packets    uint64 // received by the last check
 	quiet      int    // consecutive checks without a packet
 	suspect    int    // remaining checks for which the server is suspect
+	wasSuspect bool   // when the last packet arrived
 	hasGivenUp bool   // the session is retired, and closes when its last call has ended
 }
 
@@ -80,6 +87,7 @@ func (s *session) watch() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.packets, d.quiet = s.qc.ConnectionStats().PacketsReceived, 0
+	d.wasSuspect = false
 	if d.timer == nil {
 		d.timer = stoppedTimer(s.checkSilence)
 	}
@@ -94,13 +102,20 @@ func (s *session) checkSilence() {
 	d.quiet++
 	if stats.PacketsReceived != d.packets {
 		d.packets, d.quiet = stats.PacketsReceived, 0
+		d.wasSuspect = d.suspect > 0
 	}
-	d.suspect = max(d.suspect-1, 0)
+	checks := 1 // that pass until the next call of this method
+	if d.quiet == 0 && d.suspect > 1+idleChecks && s.waiting.Load() == 0 {
+		checks += idleChecks
+	}
+	d.suspect = max(d.suspect-checks, 0)
+	d.wasSuspect = d.wasSuspect && d.suspect > 0
 	// Calls that began while the server was silent end after a further period.
-	if limit := int((baseSilence + 2*stats.MinRTT) / pingInterval); d.quiet >= limit {
+	limit := int((baseSilence + 2*stats.MinRTT) / pingInterval)
+	if d.quiet >= limit {
 		d.suspect = suspectChecks
 		d.isSuspect.Store(true)
-		if d.quiet%limit == 0 {
+		if d.quiet%limit == 0 && (!d.wasSuspect || d.quiet >= lastResortFactor*limit) {
 			s.endRepeatable()
 		}
 		d.hasGivenUp = d.hasGivenUp || d.quiet >= limit+redialChecks
@@ -123,11 +138,12 @@ func (s *session) checkSilence() {
 			return
 		}
 	}
-	if time.Duration(d.quiet)*pingInterval > stats.MinRTT {
+	// One ping in each period is enough, because QUIC retransmits it.
+	if d.quiet%limit == 1+int(stats.MinRTT/pingInterval) {
 		// Every release responds to a request with a zero timeout, and does not execute it.
 		s.streams[0].out.trySend(appendRequest(nil, pingID, 0, nil))
 	}
-	d.timer.Reset(pingInterval)
+	d.timer.Reset(time.Duration(checks) * pingInterval)
 }
 
 // pingID is the ID of no call.

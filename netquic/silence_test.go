@@ -103,3 +103,22 @@ func TestQueuedWriteIsNotSentOnAReplacedConnection(t *testing.T) {
 		}
 	})
 }
+
+// A client calls a suspect server only if all servers are slow, and must not add to their load.
+func TestCallToSuspectServerOutlastsAShortSilence(t *testing.T) {
+	inSimulatedTime(t, func(t *testing.T) {
+		r := &holdingRelay{latency: time.Millisecond}
+		c := dialRelayed(t, serve(t, sleeper, Options{}), r)
+		for i, step := range []struct {
+			silence time.Duration
+			want    error
+		}{{0, nil}, {150 * time.Millisecond, ErrInDoubt}, {150 * time.Millisecond, nil}, {time.Second, ErrInDoubt}} {
+			r.hold(step.silence)
+			_, err := c.CallOnce(t.Context(), time.Now().Add(5*time.Second), nil, nil, true)
+			if !errors.Is(err, step.want) {
+				t.Errorf("call %d: %v, want %v", i, err, step.want)
+			}
+			time.Sleep(500 * time.Millisecond)
+		}
+	})
+}
