@@ -129,7 +129,11 @@ func (c *Core) stepControl(now env.Instant, inputs []input, out *env.Output) {
 
 // runControl is the first half of stepControl. The other shards still have the previous view.
 func (c *Core) runControl(now env.Instant, inputs []input, out *env.Output) {
+	due := max(c.wakeAt.Get(), c.Env.Now.Since) // 0 in the first step
 	c.begin(now, out)
+	if due > 0 {
+		c.Env.NoteTimer(due)
+	}
 	if c.Env.Now.Since >= c.Env.Members.Next() {
 		c.Env.BeforeGossip()
 	}

@@ -46,7 +46,7 @@ func (f *forwardOp) send(e *Env) {
 func (f *forwardOp) wakeLater(e *Env) {
 	next := e.Now.Since + CheckInterval
 	if f.isRepeatable() {
-		next = max(e.Now.Since+pingInterval, f.transit.Sent+baseSilence)
+		next = max(e.Now.Since+pingInterval, f.transit.Sent+baseSilence/2)
 	}
 	e.WakeAt(f.id, min(f.deadline, next))
 }
@@ -98,8 +98,8 @@ type Forwarder interface {
 func (f *forwardOp) Forwarded(e *Env, _ ring.NodeID, m *Message) {
 	e.End(f.id)
 	e.RequestDone(f.to, e.Now.Since-f.transit.Sent)
-	if m.Timing.IsLate && !f.transit.IsOver(e.Now.Since) && e.Now.Since < f.deadline {
-		f.send(e) // this node had no current reading of the clock
+	if m.Timing.IsLate && f.transit.MayRepeat(m.Timing, e.Now.Since) && e.Now.Since < f.deadline {
+		f.send(e)
 		return
 	}
 	if f.write != nil && f.write.isSender {

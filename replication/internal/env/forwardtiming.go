@@ -90,12 +90,25 @@ func (c *peerClock) observe(t Timing, now time.Duration) {
 }
 
 // Transit is the period in which a forwarded request may reach its receiver.
-type Transit struct{ Sent, End time.Duration }
+type Transit struct {
+	Sent, End time.Duration
+	peerClock time.Duration // Timing.Clock of the request
+}
 
 // IsOver reports whether the request can no longer begin. Its sender must not give up earlier,
-// except at the deadline. A write that is refused after the transit must not be forwarded again,
-// because only its client knows whether it is still wanted.
+// except at the deadline.
 func (t Transit) IsOver(now time.Duration) bool { return now >= t.End }
+
+// MayRepeat reports whether a write that was refused as late may be forwarded again. That is so if
+// the refusal is prompt, and the sender merely had no current reading of the clock. It is also so
+// if the request and the refusal have taken similar times, and the path is therefore slow. A pause
+// of either node, or a broken link, delays only one of the two. The client may then have written
+// newer values through other nodes, and only it knows whether the write is still wanted.
+func (t Transit) MayRepeat(refusal Timing, now time.Duration) bool {
+	oneWay, roundTrip := refusal.Clock-t.peerClock, now-t.Sent
+	isPathSlow := roundTrip < probeTimeout && oneWay > roundTrip/4 && oneWay < roundTrip*3/4
+	return !t.IsOver(now) || isPathSlow
+}
 
 // MayForwardWrite reports whether this node knows which release a peer runs, and thus whether it
 // accepts a Timing. Nodes with a fixed placement report no protocol version.
@@ -108,14 +121,14 @@ func (e *Env) SendForward(to ring.NodeID, id uint64, raw []byte, left time.Durat
 	isWrite bool) Transit {
 	m := Message{Kind: MsgForward, ID: id, Millis: uint64(left / time.Millisecond), Body: raw}
 	if l := e.Link(to); isWrite && l.Protocol >= TimedForwards {
-		m.Timing = Timing{IsPresent: true,
-			Margin: baseMargin + l.upperEstimate() + time.Duration(len(raw))*marginPerByte}
+		usual := max(l.upperEstimate(), e.Slack()) + time.Duration(len(raw))*marginPerByte
+		m.Timing = Timing{IsPresent: true, Margin: baseMargin + usual}
 		m.Timing.Incarnation, m.Timing.Clock = l.clock.at(e.Now.Since)
 	}
 	e.RequestSent(to)
 	e.Counts.Forwarded++
 	e.Send(to, ClassRequest, &m)
-	return Transit{e.Now.Since, e.Now.Since + m.Timing.Margin}
+	return Transit{e.Now.Since, e.Now.Since + m.Timing.Margin, m.Timing.Clock}
 }
 
 // ForwardedDeadline returns the deadline of a forwarded request that may take the time left. If the

@@ -63,12 +63,13 @@ func (f *forwardOp) isRepeatable() bool { return f.write != nil && f.write.op.Ce
 // repeatElsewhere abandons the attempt if its owner has failed and another one can take over.
 func (f *forwardOp) repeatElsewhere(e *Env) bool {
 	w := f.write
+	e.probeAlternatives(f.to, w.part)
 	hasFailed := e.IsSilent(f.to) || e.IsResponseLost(f.to, f.transit.Sent)
 	if !hasFailed || e.Now.Since < w.state.RepeatAt() || !e.TakesAttempts() {
 		return false
 	}
 	next := e.bestOwner(w.part, func(id ring.NodeID) bool {
-		return id != f.to && !e.IsSilent(id) && e.HasProtocol(id, Failover)
+		return id != f.to && !e.lacksRecentReply(id) && e.HasProtocol(id, Failover)
 	})
 	if next == "" {
 		return false

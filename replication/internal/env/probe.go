@@ -15,12 +15,14 @@ import (
 // busy with large values is never taken for dead. Only replies count: a peer that can send but not
 // receive completes no request. Package netquic has the same rule for clients.
 const (
-	// pingInterval is the time between two checks, and so between two pings.
+	// pingInterval is the time between two checks of a peer.
 	pingInterval = 20 * time.Millisecond
-	// After baseSilence plus twice its minimum round trip, a peer is silent. A smoothed estimate
-	// would learn to tolerate a peer that stutters.
+	// pingsPerSilence limits the pings until a peer is silent. One would do, but it can be lost.
+	pingsPerSilence = 4
+	// After baseSilence plus twice its minimum round trip plus Env.Slack, a peer is silent. A
+	// smoothed estimate would learn to tolerate a peer that stutters.
 	baseSilence = 100 * time.Millisecond
-	// suspectTime is how long a peer that was silent must respond promptly to be preferred again.
+	// suspectTime is how long a peer that was silent is chosen last.
 	suspectTime = 2 * time.Second
 	// minRTTLifetime lets the minimum round trip rise after a change of the route.
 	minRTTLifetime = 10 * time.Second
@@ -49,6 +51,8 @@ type probeState struct {
 	askedAt    atomicDuration // of the last request that needs a reply
 	repliedAt  atomicDuration // of the last reply to a ping or a request
 	silence    atomicDuration // for how long a reply has been due
+	slack      atomicDuration // Env.Slack at the last check
+	pingedAt   atomicDuration // of the last ping of a probeOp
 	steadyAt   atomicDuration // suspectTime after the peer was last silent
 	minRTT     atomicDuration
 	minRTTEnd  atomicDuration // when minRTT expires
@@ -72,7 +76,17 @@ func (l *probeState) roundTrip() time.Duration {
 	return l.minRTT.get()
 }
 
-func (l *probeState) silenceLimit() time.Duration { return baseSilence + 2*l.roundTrip() }
+func (l *probeState) silenceLimit() time.Duration {
+	return baseSilence + 2*l.roundTrip() + l.slack.get()
+}
+
+// pingPause returns the least time between two pings.
+func (l *probeState) pingPause() time.Duration {
+	if l.isSilent() {
+		return l.silenceLimit() * 2 / 3 // replies that are all delayed must leave no longer gap
+	}
+	return l.silenceLimit() / pingsPerSilence
+}
 
 func (l *probeState) isSilent() bool { return l.silence.get() >= l.silenceLimit() }
 
@@ -80,12 +94,13 @@ func (l *probeState) isSuspect(now time.Duration) bool {
 	return now < l.steadyAt.get() || l.isStopping.Load()
 }
 
-// probeOp watches one peer for as long as a reply is due or the peer is suspect. It runs in the
-// shard whose request has started it, so that a request takes no further lock.
+// probeOp watches one peer for as long as a reply is due. It runs in the shard whose request has
+// started it, so that a request takes no further lock.
 type probeOp struct {
 	id     uint64
 	peer   ring.NodeID
 	last   time.Duration // the last check
+	next   time.Duration // when the next one is scheduled
 	wasDue bool          // a reply was due then
 }
 
@@ -102,7 +117,12 @@ func (e *Env) Probe(id ring.NodeID) {
 	}
 	p := &probeOp{id: e.NewID(), peer: id, last: e.Now.Since, wasDue: true}
 	e.Begin(p.id, p)
-	e.WakeAt(p.id, p.last+pingInterval)
+	p.checkIn(e, pingInterval)
+}
+
+func (p *probeOp) checkIn(e *Env, interval time.Duration) {
+	p.next = e.Now.Since + interval
+	e.WakeAt(p.id, p.next)
 }
 
 func (p *probeOp) Wake(e *Env) {
@@ -110,6 +130,10 @@ func (p *probeOp) Wake(e *Env) {
 	if l == nil {
 		e.End(p.id) // the peer has left the cluster
 		return
+	}
+	e.NoteTimer(p.next)
+	if !l.isSilent() { // only a reply ends that state
+		l.slack.set(e.Slack())
 	}
 	hasPings := e.HasProtocol(p.peer, Failover)
 	interval := pingInterval
@@ -123,21 +147,21 @@ func (p *probeOp) Wake(e *Env) {
 		if silence >= l.silenceLimit() {
 			l.steadyAt.raise(now + suspectTime)
 		}
-		needsPing = needsPing || silence > l.roundTrip()
+		needsPing = needsPing || silence > l.roundTrip()+l.slack.get()/pingsPerSilence
 	}
-	if needsPing {
+	if needsPing && now >= l.pingedAt.get()+l.pingPause() {
+		l.pingedAt.set(now)
 		e.Ping(p.peer)
 	}
 	isBusy := l.askedAt.get() > p.last
 	p.last = now
-	p.wasDue = l.askedAt.get() > l.repliedAt.get() || l.outstanding.Load() > 0 ||
-		now < l.steadyAt.get()
+	p.wasDue = l.askedAt.get() > l.repliedAt.get() || l.outstanding.Load() > 0
 	if !p.wasDue && !isBusy || !l.Up && l.silence.get() >= probeTimeout {
 		l.isProbing.Store(false)
 		e.End(p.id)
 		return
 	}
-	e.WakeAt(p.id, now+interval)
+	p.checkIn(e, interval)
 }
 
 // Ping asks a peer for a reply. Every released version replies to gossip.
@@ -218,16 +242,22 @@ func (e *Env) IsSilent(id ring.NodeID) bool {
 // IsSilentAlone reports whether an owner of a partition is silent while a majority of the others
 // replies. Otherwise the network or this node is slow, and another leader would be no faster.
 func (e *Env) IsSilentAlone(owner ring.NodeID, part ring.Partition) bool {
-	if l := e.Links[owner]; l == nil || l.silence.get() == 0 {
-		return false
+	e.probeAlternatives(owner, part)
+	return e.IsSilent(owner) && e.hasQuorumWithout(part, e.lacksRecentReply)
+}
+
+// probeAlternatives watches the other owners of a partition once a reply of one is overdue.
+func (e *Env) probeAlternatives(owner ring.NodeID, part ring.Partition) {
+	if l := e.Links[owner]; l != nil && l.silence.get() > l.slack.get()/2 {
+		for _, id := range e.Place.Writers(part) {
+			e.Probe(id)
+		}
 	}
-	for _, id := range e.Place.Writers(part) {
-		e.Probe(id)
-	}
-	return e.IsSilent(owner) && e.hasQuorumWithout(part, func(id ring.NodeID) bool {
-		l := e.Links[id]
-		return l != nil && e.Now.Since-l.repliedAt.get() >= l.silenceLimit()
-	})
+}
+
+func (e *Env) lacksRecentReply(id ring.NodeID) bool {
+	l := e.Links[id]
+	return l != nil && e.Now.Since-l.repliedAt.get() >= l.silenceLimit()
 }
 
 // IsReplaceable reports whether a request that was sent to the leader of a partition should end

@@ -51,6 +51,7 @@ type shared struct {
 
 	anonymousDeadline atomicDuration // latest deadline of a request admitted without authentication
 	quarantineEnd     atomicDuration // see Env.Quarantine
+	slackEnd          atomicDuration // when Env.Slack will be zero
 
 	retention retention
 

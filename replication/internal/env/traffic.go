@@ -94,9 +94,10 @@ func (t *traffic) MinRoundTrip() time.Duration { return t.minRTT.get() }
 // silent reports whether requests or probes have gone without a response for too long, or the peer
 // has reported a stalled disk.
 func (t *traffic) silent(now time.Duration) bool {
-	patience := max(SilentAfter, silentRoundTrips*t.MinRoundTrip())
+	limit := SilentAfter + t.slack.get()
+	patience := max(limit, silentRoundTrips*t.MinRoundTrip())
 	return t.outstanding.Load() > 0 && now-t.lastResponse.get() > patience ||
-		t.silence.get() > SilentAfter || t.diskAt(now) == replica.DiskStalled
+		t.silence.get() > limit || t.diskAt(now) == replica.DiskStalled
 }
 
 // IsFailing reports whether a node is unreachable, is silent or has a stalled disk.
@@ -108,6 +109,14 @@ func (e *Env) IsFailing(id ring.NodeID) bool {
 // IsResponsive reports whether a node is reachable and not silent.
 func (e *Env) IsResponsive(id ring.NodeID) bool {
 	return e.Reachable(id) && (id == e.Self || !e.Links[id].silent(e.Now.Since))
+}
+
+// IsStuck reports whether a peer has completed no request for much longer than usual, although it
+// may return pings.
+func (e *Env) IsStuck(id ring.NodeID) bool {
+	l := e.Links[id]
+	return l != nil && l.outstanding.Load() > 0 &&
+		e.Now.Since-l.lastResponse.get() > max(probeTimeout, l.upperEstimate())
 }
 
 // MaxBurst is the approximate number of requests that fit in one or two packets.

@@ -17,7 +17,7 @@ import (
 //     because the two would keep deposing each other. It turns to another owner. So does a node
 //     that has recently had trouble reaching most owners, such as one that loses many packets.
 //   - A node that is redirected to a leader that it cannot reach nominates the redirecting owner,
-//     which reaches both.
+//     which reaches both. So does a node that is redirected in a circle.
 //   - A node that cannot reach a majority starts no round. It could not complete one, but
 //     might still depose the leader. Raft's pre-vote has the same purpose.
 
@@ -46,11 +46,17 @@ func (lm *Mode) leaderOf(part ring.Partition) ring.NodeID {
 	return lm.chooseLeader(part, lm.env.IsSilent)
 }
 
-// chooseLeader returns the last known leader, or else the first owner, that is responsive and not
+// isUsableLeader reports whether a node can serve as a leader. Slow responses alone do not rule it
+// out: a leader waits for the same acceptors as its successor would.
+func isUsableLeader(e *env.Env, id ring.NodeID) bool {
+	return id == e.Self || !e.IsFailing(id) && !e.IsStuck(id)
+}
+
+// chooseLeader returns the last known leader, or else the first owner, that is usable and not
 // avoided.
 func (lm *Mode) chooseLeader(part ring.Partition, isAvoided func(ring.NodeID) bool) ring.NodeID {
 	e, known := lm.env, lm.leaders[part]
-	isEligible := func(id ring.NodeID) bool { return e.IsResponsive(id) && !isAvoided(id) }
+	isEligible := func(id ring.NodeID) bool { return isUsableLeader(e, id) && !isAvoided(id) }
 	switch {
 	case known == e.Self && lm.mayLead(part): // another node has redirected here
 		return known

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
+	"kvd/replication/internal/env"
+	"kvd/replication/internal/linear"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -151,6 +153,62 @@ func TestReadLeavesPausedLeaderWithinASecond(t *testing.T) {
 	})
 	s.RunFor(time.Second)
 	if err != nil {
+		t.Error(err)
+	}
+}
+
+// Each change of the leader costs three syncs and the leader's cache, which made slow nodes slower.
+func TestNoLeaderIsDeposedWhenAllNodesAreSlow(t *testing.T) {
+	testform.Slow(t)
+	for name, slowDown := range map[string]func(*sim.Cluster){
+		"CPU quota":  func(s *sim.Cluster) { s.Throttle(140*time.Millisecond, 150*time.Millisecond) },
+		"busy hosts": func(s *sim.Cluster) { s.Throttle(250*time.Millisecond, time.Second) },
+		"slow disks": func(s *sim.Cluster) {
+			for _, n := range s.Nodes {
+				n.Slow = 200 * time.Millisecond
+			}
+		},
+	} {
+		const key = "atomic/k"
+		s := sim.AtomicCluster(t, 3, 3)
+		clients := make([]counterClient, 9)
+		for i := range clients {
+			clients[i].pause = time.Duration(20+50*i) * time.Millisecond
+			clients[i].run(s, s.Nodes[i%3], key)
+		}
+		slowDown(s)
+		s.RunFor(4 * time.Second) // the first node that pauses is the only slow one
+		round := func() uint64 { return s.Nodes[0].Replica.PromisedRound(ring.PartitionOf([]byte(key))) }
+		before, suspicions := round(), 0
+		for range 20 {
+			s.RunFor(500 * time.Millisecond)
+			for i, n := range s.Nodes {
+				if n.Core.Env.IsSuspect(s.Nodes[(i+1)%3].ID) || n.Core.Env.IsSuspect(s.Nodes[(i+2)%3].ID) {
+					suspicions++
+				}
+			}
+		}
+		if round() != before || suspicions > 0 {
+			t.Errorf("%s: %d new rounds, %d suspicions", name, round()-before, suspicions)
+		}
+		for i, c := range clients {
+			if c.lastAck < s.Net.Now()-2*time.Second || c.unknown > 0 {
+				t.Errorf("%s: client %d is not served: %+v", name, i, c)
+			}
+		}
+	}
+}
+
+// After several failovers, each owner can take another for the leader. Requests then circled until their deadline.
+func TestOwnersThatRedirectToEachOtherElectALeader(t *testing.T) {
+	t.Parallel()
+	const key = "atomic/k"
+	s, part := sim.AtomicCluster(t, 4, 3), ring.PartitionOf([]byte(key))
+	owners, others := s.Owners(key)
+	for i, n := range owners {
+		linear.SetKnownLeader(n.Core.Shards[env.ShardOf(part)].Linear, part, owners[(i+1)%3].ID)
+	}
+	if _, err := s.CallRaw(others[0], incrementOp(key)); err != nil {
 		t.Error(err)
 	}
 }

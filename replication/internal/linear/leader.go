@@ -135,7 +135,7 @@ func (l *leadOp) advance(e *env.Env) {
 			l.isOp = true
 			e.Begin(l.id, l)
 		}
-		l.alarm.Set(e, l.id, e.Now.Since+paxosResend)
+		l.alarm.Set(e, l.id, e.Now.Since+paxosResend+e.Slack())
 		if l.lead.Round == 0 && l.next > e.Now.Since {
 			l.alarm.Set(e, l.id, l.next)
 		}

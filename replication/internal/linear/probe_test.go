@@ -1,7 +1,6 @@
 package linear_test
 
 import (
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -193,13 +192,6 @@ func TestSlowPeerIsNotDead(t *testing.T) {
 			s.RunFor(time.Second)
 			slowdowns[name](s, others[0])
 			r := timedRequest(s, others[0], op)
-			// A sudden delay looks like a pause, so each owner refuses one write. Clients repeat it.
-			for tries := 0; name == "slow network" && tries < 3; tries++ {
-				s.Until(t, "a response", func() bool { return r.took != env.Never })
-				if _, isRefused := errors.AsType[*wire.UnavailableError](r.err); isRefused {
-					r = timedRequest(s, others[0], op)
-				}
-			}
 			s.RunFor(frontEndDeadline)
 			if r.err != nil || r.took < deadPeerBound {
 				t.Errorf("%s: %s took %v: %v; want a slow success", name, r.what, r.took, r.err)

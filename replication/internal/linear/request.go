@@ -65,6 +65,8 @@ const (
 	// maxPromptHops is how many redirects a request follows without a pause. Owners that cannot
 	// vote yet redirect to each other.
 	maxPromptHops = 3
+	// After circularHops redirects, the owners evidently take each other for the leader.
+	circularHops = 2 * maxPromptHops
 )
 
 // ErrNotAsRead rejects a write whose causal context is outdated. Released clients know this status.
@@ -267,8 +269,8 @@ func (r *casOp) Forwarded(e *env.Env, from ring.NodeID, m *env.Message) {
 	}
 	e.End(r.sending)
 	e.RequestDone(from, e.Now.Since-r.transit.Sent)
-	if m.Timing.IsLate && !r.transit.IsOver(e.Now.Since) && e.Now.Since < r.deadline {
-		r.route(e) // this node had no current reading of the clock
+	if m.Timing.IsLate && r.transit.MayRepeat(m.Timing, e.Now.Since) && e.Now.Since < r.deadline {
+		r.route(e)
 		return
 	}
 	tickets, body, isOutcome := attempt.Unwrap(m.Body)
@@ -299,11 +301,11 @@ func (r *casOp) redirected(e *env.Env, from, leader ring.NodeID) {
 	r.mode.leaders[r.part] = leader
 	r.to = ""
 	r.hops++
-	if e.IsSuspect(leader) && e.HasSteadyQuorum(r.part) {
+	if (e.IsSuspect(leader) || r.hops > circularHops) && e.HasSteadyQuorum(r.part) {
 		r.mode.nominate(from, r.part, leader)
 	}
 	switch {
-	case leader != from && e.IsResponsive(leader) && !e.IsSuspect(leader) &&
+	case leader != from && isUsableLeader(e, leader) && !e.IsSuspect(leader) &&
 		r.hops <= maxPromptHops:
 		r.route(e)
 	case e.IsUnresponsive(leader) && e.Now.Since >= r.began+casRedirects:

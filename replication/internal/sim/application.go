@@ -91,7 +91,7 @@ func (a *application) next() {
 	if !a.sim.Setup.CAS && key == a.keys[0] && a.rng.IntN(2) == 0 {
 		op.Kind, op.Others = wire.KindBatch, []wire.Write{a.drawWrite(a.keys[1])}
 	}
-	a.write(op)
+	a.write(op, false)
 }
 
 // proceed usually sends the next request at once, while a replica may still lack the last write.
@@ -107,29 +107,34 @@ func (a *application) drawWrite(key string) wire.Write {
 }
 
 // call sends a request to any node. It calls done once, with ErrNoResponse after the timeout.
-func (a *application) call(op *wire.Op, done func(body []byte, err error)) {
+func (a *application) call(op *wire.Op, done func(token uint64, body []byte, err error)) {
 	s, isOver := a.sim, false
-	end := func(response []byte) {
+	end := func(token uint64, response []byte) {
 		if isOver {
 			return
 		}
 		if isOver = true; response == nil {
-			done(nil, ErrNoResponse)
+			done(token, nil, ErrNoResponse)
 			return
 		}
-		done(wire.DecodeAnswer(response))
+		body, err := wire.DecodeAnswer(response)
+		done(token, body, err)
 	}
 	if a.repeater != nil && op.Changes() {
-		a.repeater.send(s.AnyMember(), op, a.timeout, func(_ uint64, r []byte) { end(r) })
+		a.repeater.send(s.AnyMember(), op, a.timeout, end)
 		return
 	}
 	deadline := s.Net.Now() + a.timeout
-	s.sendUntil(s.AnyMember(), op, func() time.Duration { return deadline }, end)
-	s.Net.After(a.timeout, func() { end(nil) })
+	var token uint64
+	token = s.sendUntil(s.AnyMember(), op, func() time.Duration { return deadline },
+		func(response []byte) { end(token, response) })
+	s.Net.After(a.timeout, func() { end(token, nil) })
 }
 
-func (a *application) write(op *wire.Op) {
-	a.call(op, func(_ []byte, err error) {
+// write repeats op until it is acknowledged. wasUnknown is set if an earlier call may have applied
+// it.
+func (a *application) write(op *wire.Op, wasUnknown bool) {
+	a.call(op, func(token uint64, _ []byte, err error) {
 		all := append([]wire.Write{{Key: op.Key, Value: op.Value}}, op.Others...)
 		isUnknown := errors.Is(err, wire.ErrInDoubt) || err == ErrNoResponse
 		for _, w := range all {
@@ -144,9 +149,13 @@ func (a *application) write(op *wire.Op) {
 		}
 		if err == nil {
 			a.sim.Counters["writes acknowledged"]++
+			for _, x := range a.sim.Checker.Tokens[token] {
+				x.Acked, x.followsUnknownCall = true, wasUnknown
+			}
 			a.proceed()
 		} else if !a.sim.Ending {
-			a.sim.Net.After(time.Duration(a.rng.IntN(100))*time.Millisecond, func() { a.write(op) })
+			a.sim.Net.After(time.Duration(a.rng.IntN(100))*time.Millisecond,
+				func() { a.write(op, wasUnknown || isUnknown) })
 		}
 	})
 }
@@ -154,7 +163,7 @@ func (a *application) write(op *wire.Op) {
 func (a *application) read(key string, done func()) {
 	op := &wire.Op{Kind: wire.KindRead, Key: []byte(key), Level: ring.Quorum,
 		Strict: a.sim.Setup.Strict}
-	a.call(op, func(body []byte, err error) {
+	a.call(op, func(_ uint64, body []byte, err error) {
 		if err == nil {
 			a.check(key, body)
 		}
@@ -180,8 +189,14 @@ func (a *application) check(key string, body []byte) {
 func (a *application) finish() {
 	for _, key := range a.keys {
 		op := &wire.Op{Kind: wire.KindRead, Key: []byte(key), Level: ring.Quorum, Strict: true}
-		if body, err := a.sim.CallRaw(a.sim.AnyMember(), op); err == nil {
-			a.check(key, body)
+		// AnyMember may also return a node that was declared dead.
+		members := a.sim.Place.Members
+		member := members[a.rng.IntN(len(members))]
+		body, err := a.sim.CallRaw(a.sim.ByID[member.ID], op)
+		if err != nil {
+			a.sim.Failf("S17: %s cannot be read after the faults have ended: %v", key, err)
+			return
 		}
+		a.check(key, body)
 	}
 }

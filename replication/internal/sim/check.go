@@ -48,6 +48,9 @@ type issuedWrite struct {
 
 	purgedEarly  bool // purged while no member that stores data had a correct clock
 	fromDeadNode bool // made by a node declared dead: peers reject it, and the disk is wiped
+	// followsUnknownCall is set if the application has itself repeated the write after an unknown
+	// outcome. No node can relate the two calls.
+	followsUnknownCall bool
 
 	supersedes  []*issuedWrite           // the writes that it supersedes
 	hintTargets map[ring.NodeID][]uint32 // the hint targets, by the node that stored the hint
@@ -274,7 +277,7 @@ func (x *issuedWrite) hasValueOf(y *issuedWrite) bool {
 // them is left. That does not hold for an application that repeats a write by itself, nor if the
 // network duplicates a forwarded write later than a node remembers it.
 func (k *Checker) checkAttempts(x *issuedWrite, left []*issuedWrite) {
-	if k.sim.Setup.NewHistory != nil || k.sim.Setup.Late > core.ServedFor {
+	if x.followsUnknownCall || k.sim.Setup.Late > core.ServedFor {
 		return
 	}
 	for _, y := range k.writes[x.key] {

@@ -46,8 +46,11 @@ type Cluster struct {
 
 	Sent       int64      // bytes sent between nodes
 	SentByKind [256]int64 // the same, by env.Kind
+	Syncs      int64      // disk writes that have waited for a sync
 
 	OnSend func(to *Node, message []byte) // observes the messages between nodes; may be nil
+	// BeforeStep and AfterStep enclose the core's part of Node.Step. Set both or neither.
+	BeforeStep, AfterStep func()
 }
 
 // ClusterID is the ID of every simulated cluster.

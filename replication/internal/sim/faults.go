@@ -120,6 +120,16 @@ func (s *Cluster) PauseFor(n *Node, length time.Duration) {
 	})
 }
 
+// Throttle pauses every node once in each period from now on, as a CPU quota or a busy host does.
+// The pauses of different nodes begin at different times.
+func (s *Cluster) Throttle(pause, period time.Duration) {
+	for i, n := range s.Nodes {
+		s.Net.After(period*time.Duration(i)/time.Duration(len(s.Nodes)),
+			func() { s.PauseFor(n, pause) })
+	}
+	s.Net.After(period, func() { s.Throttle(pause, period) })
+}
+
 // doCut splits the nodes into two groups, or cuts one direction of one link.
 func (s *Cluster) doCut(length time.Duration, oneWay bool) {
 	s.Counters["partitions"]++

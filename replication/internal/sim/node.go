@@ -244,10 +244,18 @@ func (n *Node) Step(e env.Event) {
 		n.trace(e)
 	}
 	core := n.Core
-	n.perform(slices.Clone(core.Step(n.Instant(), e)))
+	n.perform(slices.Clone(n.stepCore(e)))
 	if e.Work != nil {
 		core.Env.Reuse(e.Work)
 	}
+}
+
+func (n *Node) stepCore(e env.Event) []env.Effect {
+	if s := n.Cluster; s.BeforeStep != nil {
+		s.BeforeStep()
+		defer s.AfterStep()
+	}
+	return n.Core.Step(n.Instant(), e)
 }
 
 func (n *Node) perform(effects []env.Effect) {
@@ -353,6 +361,7 @@ func (n *Node) work(w *replica.Work) {
 			checkReserve()
 			n.Cluster.Checker.afterWork(n, w, before)
 			if durable && w.For != env.ForNothing {
+				n.Cluster.Syncs++
 				mark := n.Disk.Mark()
 				took := time.Duration(200+rng.IntN(3000))*time.Microsecond + n.Slow
 				n.Cluster.Net.After(took, func() {

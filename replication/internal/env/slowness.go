@@ -1,0 +1,35 @@
+package env
+
+import "time"
+
+// A node that is short of CPU time cannot tell a failed peer from one that is as slow as itself. If
+// it replaced leaders and repeated requests, it would add to the load that has made it slow. It
+// therefore measures how late its own timers are, and extends its limits on delays by a multiple of
+// that. A single slow node is still avoided, because its peers are on time. Lifeguard calls this
+// local health awareness.
+const (
+	// normalLateness is the part of a timer's delay that the fixed limits cover.
+	normalLateness = 20 * time.Millisecond
+	// From maxLateness on, the process was stopped, which says nothing about its speed.
+	maxLateness = time.Second
+	// slackPerLateness allows for a pause of each of two nodes, in each direction.
+	slackPerLateness = 4
+	// maxSlack keeps the limit on silence below failoverTimeout.
+	maxSlack = 600 * time.Millisecond
+	// The slack shrinks by one millisecond in every slackDecay milliseconds.
+	slackDecay = 16
+)
+
+// NoteTimer records that this step handles a timer that was due at the given time, or precedes it.
+func (e *Env) NoteTimer(due time.Duration) {
+	if lateness := e.Now.Since - due; lateness > normalLateness && lateness < maxLateness {
+		slack := min(slackPerLateness*(lateness-normalLateness), maxSlack)
+		e.shared.slackEnd.raise(e.Now.Since + slack*slackDecay)
+	}
+}
+
+// Slack returns how much longer than usual this node waits for its peers, because it is slow
+// itself.
+func (e *Env) Slack() time.Duration {
+	return max(e.shared.slackEnd.get()-e.Now.Since, 0) / slackDecay
+}

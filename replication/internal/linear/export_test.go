@@ -1,0 +1,6 @@
+package linear
+
+import "kvd/replication/ring"
+
+// SetKnownLeader sets the node that lm takes for the leader of a partition.
+func SetKnownLeader(lm *Mode, part ring.Partition, id ring.NodeID) { lm.leaders[part] = id }
