@@ -4,9 +4,11 @@ import (
 	"bytes"
 	"fmt"
 	"runtime"
+	"slices"
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/costs"
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
@@ -62,9 +64,9 @@ func steppedChange(when wire.If, fill byte) wire.Op {
 	return wire.Op{Kind: wire.KindChange, Make: wire.Change{If: when, Value: bytes.Repeat([]byte{fill}, 100)}}
 }
 
-// The limits cover all three nodes, for keys that their leader has cached. Each is compared with the best of several
+// The counts cover all three nodes, for keys that their leader has cached. Each is the best of several
 // tries, because background work allocates and syncs too.
-func TestCostOfLinearizableRequests(t *testing.T) {
+func TestCostTableOfLinearizableRequests(t *testing.T) {
 	if testform.Race {
 		t.Skip("sync.Pool drops values under the race detector")
 	}
@@ -80,17 +82,16 @@ func TestCostOfLinearizableRequests(t *testing.T) {
 		return syncs
 	}
 	for _, c := range []struct {
-		name          string
-		op            wire.Op
-		allocs, syncs float64
+		name string
+		op   wire.Op
 	}{
-		{"conditional PUT", steppedChange(wire.IfPresent, 1), 4.5, 0.1},
-		{"GET", wire.Op{Kind: wire.KindRead}, 2.9, 0},
+		{"put", steppedChange(wire.IfPresent, 1)},
+		{"get", wire.Op{Kind: wire.KindRead}},
 	} {
-		const runs = 5
+		const runs = 1
 		reqs := s.linearRequests(c.op, 0)
 		allocs, syncs := 1e9, 1e9
-		for range 10 {
+		for range costTries {
 			before := countSyncs()
 			allocs = min(allocs, testing.AllocsPerRun(runs, func() {
 				if !s.round(reqs) {
@@ -100,10 +101,7 @@ func TestCostOfLinearizableRequests(t *testing.T) {
 			const requests = (runs + 1) * steppedCallers // with the warm-up run
 			syncs = min(syncs, (countSyncs()-before)/requests)
 		}
-		t.Logf("%s: %.2f allocations, %.3f syncs", c.name, allocs, syncs)
-		if allocs > c.allocs || syncs > c.syncs {
-			t.Errorf("%s: want at most %v allocations and %v syncs", c.name, c.allocs, c.syncs)
-		}
+		costs.Check(t, "64 callers, linearizable "+c.name, costs.Counts{"allocations": allocs, "syncs": syncs})
 	}
 	for try := byte(2); !s.acceptsInline(try); try++ {
 		if try == 20 {
@@ -113,8 +111,8 @@ func TestCostOfLinearizableRequests(t *testing.T) {
 }
 
 // Front ends send all requests to their own node, which forwards two thirds of them. No leader has cached these keys.
-// The limits are compared with the best of several tries, because a pause of the process causes hedged messages.
-func TestCostOfRequestsForNewKeysAtOneNode(t *testing.T) {
+// The allocations are the best of several tries, because a pause of the process causes hedged messages.
+func TestCostTableOfRequestsForNewKeysAtOneNode(t *testing.T) {
 	testform.Slow(t)
 	testform.SkipRace(t, "sync.Pool drops values")
 	s := newSteppedLinearCluster(t)
@@ -141,22 +139,21 @@ func TestCostOfRequestsForNewKeysAtOneNode(t *testing.T) {
 		return float64(s.delivered) / steppedCallers, float64(after.Mallocs-before.Mallocs) / steppedCallers
 	}
 	for _, c := range []struct {
-		name             string
-		op               wire.Op
-		messages, allocs float64
+		name string
+		op   wire.Op
 	}{
-		{"PUT", steppedChange(wire.Always, 1), 5.5, 8},
-		{"GET", wire.Op{Kind: wire.KindRead}, 1.7, 7},
+		{"put", steppedChange(wire.Always, 1)},
+		{"get", wire.Op{Kind: wire.KindRead}},
 	} {
-		messages, allocs := 1e9, 1e9
-		for range 100 {
+		var messages []float64
+		allocs := 1e9
+		for range costTries {
 			m, a := measure(c.op)
-			messages, allocs = min(messages, m), min(allocs, a)
+			messages, allocs = append(messages, m), min(allocs, a)
 		}
-		t.Logf("%s: %.2f messages, %.2f allocations", c.name, messages, allocs)
-		if messages > c.messages || allocs > c.allocs {
-			t.Errorf("%s: want at most %v messages and %v allocations", c.name, c.messages, c.allocs)
-		}
+		slices.Sort(messages) // the median, because a late acknowledgment counts toward the next round
+		costs.Check(t, "64 callers, linearizable "+c.name+" of a new key",
+			costs.Counts{"allocations": allocs, "messages": messages[costTries/2]})
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/costs"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/replication/internal/sim/fixture"
@@ -43,6 +44,9 @@ type messageBuffer struct {
 }
 
 const steppedCallers = 64
+
+// costTries is enough for one round with full pools and without background work, also on a busy machine.
+const costTries = 300
 
 func newSteppedCluster(t testing.TB, n int, buckets ...string) *steppedCluster {
 	s := &steppedCluster{t: t, place: fixture.Placement(n, 3, 0)}
@@ -158,31 +162,29 @@ var (
 	steppedGet = wire.Op{Kind: wire.KindRead, Level: ring.Two}
 )
 
-// The limits cover all three nodes, from the request to its response.
-func TestAllocationsOfQuorumRequests(t *testing.T) {
+// The counts cover all three nodes, from the request to its response.
+func TestCostTableOfQuorumRequests(t *testing.T) {
 	if testform.Race {
 		t.Skip("sync.Pool drops values under the race detector")
 	}
 	s := newSteppedCluster(t, 3)
 	s.awaitAcceptors()
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // each change of it empties the pools
 	s.settle(s.requests(steppedPut, 0))
 	for _, c := range []struct {
-		name  string
-		op    wire.Op
-		limit float64
-	}{{"PUT W=2", steppedPut, 3}, {"GET R=2", steppedGet, 2}} {
+		name string
+		op   wire.Op
+	}{{"put", steppedPut}, {"get", steppedGet}} {
 		reqs := s.requests(c.op, 0)
 		least := 1e9 // of several tries, because background work allocates too
-		for range 10 {
-			least = min(least, testing.AllocsPerRun(5, func() {
+		for range costTries {
+			least = min(least, testing.AllocsPerRun(1, func() {
 				if !s.round(reqs) {
 					t.Errorf("a %s has failed", c.name)
 				}
 			})/steppedCallers)
 		}
-		if t.Logf("%s: %.2f allocations", c.name, least); least > c.limit {
-			t.Errorf("%s makes %.2f allocations, want at most %v", c.name, least, c.limit)
-		}
+		costs.Check(t, "64 callers, "+c.name, costs.Counts{"allocations": least})
 	}
 }
 
