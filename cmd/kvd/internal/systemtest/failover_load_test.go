@@ -19,19 +19,19 @@ import (
 )
 
 // One node fails under an open loop of requests to all bucket types, through the Go client and through each front end
-// of the first node. No request may fail. The waits are only logged, because they depend on the machine. With -budget,
-// each fault lasts that long, and three nodes are tried as well as five.
+// of the first node. No request may fail, return a wrong value, or wait for the node: a fault lasts until all requests
+// have ended. With -budget, the load of each fault lasts that long.
 func TestNoRequestFailsWithItsNode(t *testing.T) {
 	systemTest(t)
 	testform.SkipRace(t, "the nodes would be too slow")
-	sizes, length := []int{5}, time.Second
-	if *budget > 0 {
-		sizes, length = []int{3, 5}, *budget
-	}
-	for _, size := range sizes {
-		t.Run(fmt.Sprint(size, " nodes"), func(t *testing.T) { failEachWay(t, size, length) })
+	for _, size := range []int{3, 5} {
+		t.Run(fmt.Sprint(size, " nodes"), func(t *testing.T) { failEachWay(t, size, max(*budget, 2*time.Second)) })
 	}
 }
+
+// maxFailoverWait allows for a busy machine, but not for the timeouts of a connection or a request. The limit of 250 ms
+// is checked in simulated time, by TestFailureOfOneNodeIsInvisible.
+const maxFailoverWait = 3 * time.Second
 
 func failEachWay(t *testing.T, size int, length time.Duration) {
 	c := emptyChaosCluster(t, drawSeed(t))
@@ -45,7 +45,8 @@ func failEachWay(t *testing.T, size int, length time.Duration) {
 	defer proxied.Close()
 	frontEnds := frontEndRequests(t, c.nodes[0])
 	under := func(name string, native *client.ClusterClient, fault func()) {
-		t.Logf("%s: %s", name, runOpenLoop(t, slices.Concat(frontEnds, nativeRequests(native)), func() {
+		prefix := strings.ReplaceAll(name, " ", "-")
+		t.Logf("%s: %s", name, runOpenLoop(t, prefix, slices.Concat(frontEnds, nativeRequests(native)), func() {
 			time.Sleep(length / 2)
 			fault()
 		}))
@@ -61,8 +62,8 @@ func failEachWay(t *testing.T, size int, length time.Duration) {
 	under("paused", direct, func() {
 		c.pause(2, true)
 		time.Sleep(length)
-		c.pause(2, false)
 	})
+	c.pause(2, false)
 	awaitHealth()
 	under("stopped for 200 ms of every 250", direct, func() {
 		for began := time.Now(); time.Since(began) < length; time.Sleep(50 * time.Millisecond) {
@@ -94,15 +95,23 @@ func failEachWay(t *testing.T, size int, length time.Duration) {
 	}
 }
 
-// namedRequest sends one request about a key.
+// namedRequest sends one request about a key. The requests of a key do not overlap, and step counts them from 0.
 type namedRequest struct {
 	name string
-	send func(ctx context.Context, key string) error
+	send func(ctx context.Context, key string, step int) error
 }
 
-// runOpenLoop starts requests while during runs, and describes their waits. It starts 1,000 per second with -budget,
-// and otherwise 250, which do not overload a busy machine.
-func runOpenLoop(t *testing.T, requests []namedRequest, during func()) string {
+// keySession is a key and the number of its next request.
+type keySession struct {
+	key  string
+	step int
+}
+
+// sessionsPerRequest is how many keys each kind of request uses at least.
+const sessionsPerRequest = 16
+
+// runOpenLoop starts 1,000 requests per second while during runs, and describes their waits.
+func runOpenLoop(t *testing.T, prefix string, requests []namedRequest, during func()) string {
 	type wait struct {
 		name     string
 		at, took time.Duration
@@ -111,25 +120,31 @@ func runOpenLoop(t *testing.T, requests []namedRequest, during func()) string {
 		mu     sync.Mutex
 		waits  []wait
 		failed = map[string]int{}
+		idle   = map[string][]keySession{}
 		all    sync.WaitGroup
 	)
 	running, stop := context.WithCancel(t.Context())
-	began, interval := time.Now(), 4*time.Millisecond
-	if *budget > 0 {
-		interval = time.Millisecond
-	}
+	began := time.Now()
 	all.Go(func() {
 		for i := 0; running.Err() == nil; i++ {
-			r, due := requests[i%len(requests)], time.Duration(i)*interval
+			r, due := requests[i%len(requests)], time.Duration(i)*time.Millisecond
 			time.Sleep(due - time.Since(began))
+			session := keySession{key: fmt.Sprint(prefix, i)}
+			mu.Lock()
+			if len(idle[r.name]) >= sessionsPerRequest {
+				session, idle[r.name] = idle[r.name][0], idle[r.name][1:]
+			}
+			mu.Unlock()
 			all.Go(func() {
-				err := r.send(t.Context(), fmt.Sprint("k", i%997))
+				err := r.send(t.Context(), session.key, session.step)
 				mu.Lock()
 				defer mu.Unlock()
 				waits = append(waits, wait{r.name, due, time.Since(began) - due})
 				if err != nil {
 					failed[fmt.Sprintf("%s: %v", r.name, err)]++
+					return
 				}
+				idle[r.name] = append(idle[r.name], keySession{session.key, session.step + 1})
 			})
 		}
 	})
@@ -145,6 +160,9 @@ func runOpenLoop(t *testing.T, requests []namedRequest, during func()) string {
 	longest := waits[len(waits)-1]
 	text := fmt.Sprintf("%d requests, the longest %v (%s)", len(waits), longest.took.Round(time.Millisecond),
 		longest.name)
+	if longest.took > maxFailoverWait {
+		t.Errorf("a request has waited for more than %v: %s", maxFailoverWait, text)
+	}
 	late := slices.DeleteFunc(waits, func(w wait) bool { return w.at < *budget/2+5*time.Second })
 	if len(late) > 100 {
 		text += fmt.Sprintf("; p99 after 5 s: %v", late[len(late)*99/100].took.Round(time.Millisecond))
@@ -152,16 +170,22 @@ func runOpenLoop(t *testing.T, requests []namedRequest, during func()) string {
 	return text
 }
 
-// endpointRequests returns a write, a read and a delete for each bucket type.
+// endpointRequests returns a cycle of a write, a read, a delete and a read for each bucket type.
 func endpointRequests(name string, e endpoint) (all []namedRequest) {
 	for _, bucket := range applicationBuckets {
-		all = append(all, namedRequest{name + " put in " + bucket, func(ctx context.Context, key string) error {
-			return e.write(ctx, bucket+"/"+key, key)
-		}}, namedRequest{name + " get in " + bucket, func(ctx context.Context, key string) error {
-			_, err := e.read(ctx, bucket+"/"+key)
+		all = append(all, namedRequest{name + " in " + bucket, func(ctx context.Context, key string, step int) error {
+			value := fmt.Sprint("v", step/4)
+			if step%4 >= 2 {
+				value = observed.Deleted
+			}
+			if step%2 == 0 {
+				return e.write(ctx, bucket+"/"+key, value)
+			}
+			values, err := e.read(ctx, bucket+"/"+key)
+			if err == nil && strings.Join(values, ",") != value {
+				return fmt.Errorf("read %q instead of %q", values, value)
+			}
 			return err
-		}}, namedRequest{name + " delete in " + bucket, func(ctx context.Context, key string) error {
-			return e.write(ctx, bucket+"/"+key, observed.Deleted)
 		}})
 	}
 	return all
@@ -169,14 +193,17 @@ func endpointRequests(name string, e endpoint) (all []namedRequest) {
 
 func nativeRequests(c *client.ClusterClient) []namedRequest {
 	all := endpointRequests("Go", nativeEndpoint{c})
-	return append(all, namedRequest{"Go batch", func(ctx context.Context, key string) error {
+	return append(all, namedRequest{"Go batch", func(ctx context.Context, key string, _ int) error {
 		var b kv.Batch
 		b.Put([]byte("siblings/{"+key+"}a"), []byte(key))
 		b.Delete([]byte("siblings/{" + key + "}b"))
 		_, err := c.Apply(ctx, &b, client.WriteOptions{})
 		return err
-	}}, namedRequest{"Go increment", func(ctx context.Context, key string) error {
-		_, err := c.Add(ctx, []byte("linearizable/counter-"+key), 1, client.WriteOptions{})
+	}}, namedRequest{"Go increment", func(ctx context.Context, key string, step int) error {
+		sum, err := c.Add(ctx, []byte("linearizable/"+key), 1, client.WriteOptions{})
+		if err == nil && sum != int64(step+1) {
+			return fmt.Errorf("increment %d has returned %d", step+1, sum)
+		}
 		return err
 	}})
 }
@@ -185,21 +212,25 @@ func frontEndRequests(t *testing.T, n *chaosNode) []namedRequest {
 	pool := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 256}}
 	t.Cleanup(pool.CloseIdleConnections)
 	return append(endpointRequests("HTTP", httpEndpoint{pool, n.Ready.HTTP}),
-		lineRequest(t, n.Ready.Redis, "SET %s v", "+OK"), lineRequest(t, n.Ready.Redis, "EXISTS %s", ":"),
-		lineRequest(t, n.Ready.Redis, "INCR counter-%s", ":"),
-		lineRequest(t, n.Ready.Memcached, "set %s 0 0 1\r\nv", "STORED"),
-		lineRequest(t, n.Ready.Memcached, "get absent-%s", "END"))
+		lineRequest(t, n.Ready.Redis, "SET KEY a", "+OK", "GET KEY", "$1\r\na",
+			"SET KEY b", "+OK", "GET KEY", "$1\r\nb"),
+		lineRequest(t, n.Ready.Redis, "INCR KEY", ":ROUND", "EXISTS KEY", ":1"),
+		lineRequest(t, n.Ready.Memcached, "get KEY", "END", "set KEY 0 0 1\r\nv", "STORED",
+			"get KEY", "VALUE KEY 0 1\r\nv\r\nEND", "delete KEY", "DELETED"))
 }
 
-// lineRequest sends a command of a text protocol whose reply is one line that begins with want.
-func lineRequest(t *testing.T, addr, command, want string) namedRequest {
+// lineRequest cycles through pairs of a command of a text protocol and its reply. In both, KEY stands for the key, and
+// ROUND for the number of the cycle.
+func lineRequest(t *testing.T, addr string, exchanges ...string) namedRequest {
 	idle := make(chan net.Conn, 256)
 	t.Cleanup(func() {
 		for len(idle) > 0 {
 			_ = (<-idle).Close()
 		}
 	})
-	return namedRequest{strings.Fields(command)[0], func(_ context.Context, key string) (err error) {
+	return namedRequest{strings.Fields(exchanges[0])[0], func(_ context.Context, key string, step int) (err error) {
+		at := 2 * step % len(exchanges)
+		fill := strings.NewReplacer("KEY", key, "ROUND", fmt.Sprint(1+2*step/len(exchanges))).Replace
 		var conn net.Conn
 		select {
 		case conn = <-idle:
@@ -208,11 +239,13 @@ func lineRequest(t *testing.T, addr, command, want string) namedRequest {
 				return err
 			}
 		}
-		_, _ = fmt.Fprintf(conn, command+"\r\n", key) // the read reports a failure
-		line, err := bufio.NewReaderSize(conn, 256).ReadString('\n')
-		if err != nil || !strings.HasPrefix(line, want) {
-			_ = conn.Close()
-			return fmt.Errorf("%q, %v", line, err)
+		_, _ = fmt.Fprint(conn, fill(exchanges[at])+"\r\n") // the read reports a failure
+		reply := bufio.NewReaderSize(conn, 256)
+		for want := range strings.Lines(fill(exchanges[at+1]) + "\r\n") {
+			if line, err := reply.ReadString('\n'); line != want {
+				_ = conn.Close()
+				return fmt.Errorf("%q instead of %q: %v", line, want, err)
+			}
 		}
 		select {
 		case idle <- conn:
