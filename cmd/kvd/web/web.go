@@ -112,7 +112,7 @@ func New(o Options) *Server {
 		MaxHeaderBytes:    headerBytes,
 		BaseContext:       func(net.Listener) context.Context { return d.ctx },
 		ConnContext: func(ctx context.Context, conn net.Conn) context.Context {
-			return o.Pauses.Watch(withLastLogin(ctx, conn), conn)
+			return abandon.WithConn(withLastLogin(ctx, conn), conn)
 		},
 	}
 	connlimit.ConfigureHTTP(d.server, o.Logger)
@@ -125,8 +125,8 @@ func (d *Server) Listen(addr string) error {
 	if err != nil {
 		return fmt.Errorf("start the HTTP front end: %w", err)
 	}
-	d.listener = &connlimit.HTTPListener{Listener: l, Pool: d.o.Connections, Memory: d.o.Memory,
-		TLS: d.o.TLS}
+	d.listener = &connlimit.HTTPListener{Listener: d.o.Pauses.WatchAll(l), Pool: d.o.Connections,
+		Memory: d.o.Memory, TLS: d.o.TLS}
 	if d.o.TLS != nil {
 		d.listener = tls.NewListener(d.listener, d.o.TLS)
 	}

@@ -7,14 +7,17 @@
 // A closed connection alone proves nothing, because some clients close theirs right after they have
 // sent a request. A connection is abandoned only if it is closed and has received no data since the
 // last pause ended. The kernel is queried only between a pause and the next data of a connection.
+//
+// Requests that exceed the receive window form a backlog in the client's kernel, which sends them
+// after the pause, and only then the FIN. Their arrival does not prove that the client is waiting.
+// The first write therefore reads ahead until the backlog ends, or has become too long to be one.
 package abandon
 
 import (
-	"context"
-	"net"
 	"sync/atomic"
 	"time"
 
+	"kvd/lsm/budget"
 	"kvd/replication/client"
 )
 
@@ -32,15 +35,16 @@ const (
 // Detector notices the pauses of this process. A nil *Detector notices none.
 type Detector struct {
 	started time.Time
+	memory  *budget.Memory
 	// These are durations since started. resumed is the end of the last pause, or 0. It is stored
 	// before the heartbeat that ends the pause, so one of the two always reveals that pause.
 	heartbeat, resumed atomic.Int64
 	isStopped          atomic.Bool
 }
 
-// StartDetector returns a Detector that runs until Stop.
-func StartDetector() *Detector {
-	d := &Detector{started: time.Now()}
+// StartDetector returns a Detector that runs until Stop. Backlogs are charged to memory.
+func StartDetector(memory *budget.Memory) *Detector {
+	d := &Detector{started: time.Now(), memory: memory}
 	d.beat()
 	return d
 }
@@ -67,49 +71,4 @@ func (d *Detector) pauseEnd(now time.Duration) time.Duration {
 		return now // after a pause, requests can run before the next heartbeat
 	}
 	return time.Duration(d.resumed.Load())
-}
-
-// Conn is a watched connection. It is safe for concurrent use. A nil *Conn is never abandoned.
-type Conn struct {
-	detector *Detector
-	socket   net.Conn
-	survived atomic.Int64 // the end of a pause after which the client has sent data, or 0
-}
-
-type connKey struct{}
-
-// Watch returns the context for the requests of conn.
-func (d *Detector) Watch(ctx context.Context, conn net.Conn) context.Context {
-	if d == nil {
-		return ctx
-	}
-	if layer, ok := conn.(interface{ NetConn() net.Conn }); ok {
-		return d.Watch(ctx, layer.NetConn())
-	}
-	return context.WithValue(ctx, connKey{}, &Conn{detector: d, socket: conn})
-}
-
-// ConnOf returns the connection of a request, or nil if it is not watched.
-func ConnOf(ctx context.Context) *Conn {
-	c, _ := ctx.Value(connKey{}).(*Conn)
-	return c
-}
-
-// IsAbandoned reports whether the node must refuse writes for c. It does not block. Every attempt
-// of a write must call it, as late as possible, because a pause can begin at any time.
-func (c *Conn) IsAbandoned() bool {
-	if c == nil {
-		return false
-	}
-	now := time.Since(c.detector.started)
-	resumed := c.detector.pauseEnd(now)
-	if int64(resumed) == c.survived.Load() {
-		return false
-	}
-	isClosed, silence := inspect(c.socket)
-	if now-silence > resumed {
-		c.survived.Store(int64(resumed))
-		return false
-	}
-	return isClosed
 }

@@ -1,13 +1,17 @@
 package abandon
 
 import (
+	"bytes"
 	"crypto/tls"
 	"io"
+	"math/rand/v2"
 	"net"
 	"strings"
 	"syscall"
 	"testing"
 	"time"
+
+	"kvd/lsm/budget"
 )
 
 // countingConn counts the queries of the kernel.
@@ -62,7 +66,7 @@ func TestOnlyConnectionsFromBeforeAPauseAreAbandoned(t *testing.T) {
 			d := &Detector{started: time.Now().Add(-time.Second)}
 			d.Stop()
 			d.heartbeat.Store(int64(time.Hour)) // a busy machine must not add a pause
-			c := ConnOf(d.Watch(t.Context(), tls.Server(server, nil)))
+			c := ConnOf(WithConn(t.Context(), tls.Server(d.Watch(server), nil)))
 			for event := range strings.FieldsSeq(x.events) {
 				switch event {
 				case "send":
@@ -90,6 +94,55 @@ func TestOnlyConnectionsFromBeforeAPauseAreAbandoned(t *testing.T) {
 			if first != x.want || second != x.want || server.queries != x.queries {
 				t.Errorf("got %v and %v with %d queries, want %v with %d", first, second, server.queries,
 					x.want, x.queries)
+			}
+		})
+	}
+}
+
+// During a pause, the client sends until the buffers of both kernels are full.
+func TestBacklogDoesNotHideThatTheClientHasClosed(t *testing.T) {
+	input := make([]byte, 3*maxBacklogBytes)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(input)
+	for _, ending := range []string{"closes", "waits", "sends more"} {
+		t.Run(ending, func(t *testing.T) {
+			t.Parallel()
+			client, server := connect(t)
+			_ = client.SetWriteBuffer(1 << 20)
+			d := &Detector{started: time.Now(), memory: budget.NewMemory(1 << 30)}
+			d.heartbeat.Store(int64(time.Hour))
+			c := d.Watch(server).(*Conn)
+			sent := 0
+			for sent < chunkBytes {
+				_ = client.SetWriteDeadline(time.Now().Add(100 * time.Millisecond))
+				n, _ := client.Write(input[sent:])
+				sent += n
+			}
+			_ = client.SetWriteDeadline(time.Time{})
+			switch rest := input[sent:]; ending {
+			case "closes":
+				_ = client.Close()
+			case "sends more":
+				sent = len(input)
+				go func() { _, _ = client.Write(rest) }()
+			}
+			time.Sleep(50 * time.Millisecond)
+			d.resumed.Store(int64(time.Since(d.started)))
+			time.Sleep(20 * time.Millisecond)
+
+			got := make([]byte, sent)
+			_, _ = io.ReadFull(c, got[:chunkBytes])
+			want := ending == "closes"
+			if !c.IsSuspect() || c.IsAbandoned() != want || c.IsSuspect() != want {
+				t.Errorf("want a suspect connection for which IsAbandoned returns %v", want)
+			}
+			if used := d.memory.Metrics().UsedBytes; used > 2*maxBacklogBytes || HasBuffered(c) != (used > 0) {
+				t.Errorf("%d bytes are charged, and HasBuffered returns %v", used, HasBuffered(c))
+			}
+			if _, err := io.ReadFull(c, got[chunkBytes:]); err != nil || !bytes.Equal(got, input[:sent]) {
+				t.Errorf("the input has changed: %v", err)
+			}
+			if c.IsAbandoned() != want || d.memory.Metrics().UsedBytes != 0 {
+				t.Error("after the last read, the result has changed or memory is still charged")
 			}
 		})
 	}

@@ -8,13 +8,16 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// inspect reports whether conn has been closed or reset, even behind unread data, and how long ago
-// the kernel received its last data. It returns zero values if the kernel does not tell.
-func inspect(conn net.Conn) (isClosed bool, silence time.Duration) {
+// inspect returns the state of conn, or the zero value if the kernel does not tell.
+func inspect(conn net.Conn) (s socketState) {
 	query := func(fd uintptr) {
 		if info, err := unix.GetsockoptTCPInfo(int(fd), unix.SOL_TCP, unix.TCP_INFO); err == nil {
-			isClosed = info.State != unix.BPF_TCP_ESTABLISHED
-			silence = time.Duration(info.Last_data_recv) * time.Millisecond
+			s.isClosed = info.State != unix.BPF_TCP_ESTABLISHED
+			s.silence = time.Duration(info.Last_data_recv) * time.Millisecond
+			s.roundTrip = time.Duration(min(info.Min_rtt, info.Rtt)) * time.Microsecond
+			s.received = info.Bytes_received
+			unread, _ := unix.IoctlGetUint32(int(fd), unix.SIOCINQ)
+			s.unread = int(unread)
 		}
 	}
 	switch c := conn.(type) {
@@ -25,5 +28,5 @@ func inspect(conn net.Conn) (isClosed bool, silence time.Duration) {
 			_ = raw.Control(query)
 		}
 	}
-	return isClosed, silence
+	return s
 }

@@ -2,10 +2,7 @@
 
 package abandon
 
-import (
-	"net"
-	"time"
-)
+import "net"
 
 // inspect needs the TCP_INFO of Linux, so no connection is abandoned on other systems.
-func inspect(net.Conn) (isClosed bool, silence time.Duration) { return false, 0 }
+func inspect(net.Conn) socketState { return socketState{} }

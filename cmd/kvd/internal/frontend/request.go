@@ -39,8 +39,8 @@ var startArgsPool = sync.Pool{New: func() any { return new(startArgs) }}
 func (c *clusterStore) Start(requests []*Request) {
 	a := startArgsPool.Get().(*startArgs)
 	for _, r := range requests {
-		if r.Writer.IsAbandoned() {
-			r.Done(replication.Held{}, abandon.ErrAbandoned)
+		if r.Writer.IsSuspect() { // Put can wait for the decision
+			r.Done(replication.Held{}, client.ErrOverloaded)
 			continue
 		}
 		at := len(a.encoded)

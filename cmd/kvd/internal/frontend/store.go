@@ -73,7 +73,7 @@ func InCluster(c *replication.Cluster) Store {
 type localCaller struct{ replication.LocalCaller }
 
 func (l localCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
-	if abandon.ConnOf(ctx).IsAbandoned() && isWrite(req) {
+	if c := abandon.ConnOf(ctx); c.IsSuspect() && isWrite(req) && c.IsAbandoned() {
 		return wire.AppendError(dst, abandon.ErrAbandoned, false), nil
 	}
 	return l.LocalCaller.Call(ctx, req, dst)

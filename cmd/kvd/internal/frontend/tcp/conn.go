@@ -9,6 +9,7 @@ import (
 	"os"
 	"time"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/connlimit"
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/lsm/budget"
@@ -37,7 +38,7 @@ type Conn struct {
 	server        *Server
 	session       Session
 	outbox        *outbox       // wraps the connection beneath TLS
-	writer        io.Writer     // the outbox, or TLS on top of it
+	stream        net.Conn      // the outbox, or TLS on top of it
 	loop          *loop         // watches the idle connection; nil if it has its own goroutine
 	isNonBlocking bool          // Read and Write return ErrIdle instead of blocking
 	replaced      chan struct{} // closed when another connection has taken the slot
@@ -78,7 +79,7 @@ type input struct{ *Conn }
 
 func (c input) Read(p []byte) (int, error) {
 	wait := c.Account.AwaitClient()
-	n, err := c.Conn.Read(p)
+	n, err := c.stream.Read(p)
 	wait.Resume()
 	c.received.add(n, c.Account)
 	c.largestRead = max(c.largestRead, n)
@@ -117,7 +118,7 @@ func (c *Conn) Await(isPartial, isAuthenticated bool) error {
 	case c.server.isClosing.Load():
 		return io.EOF
 	case c.loop != nil && !isPartial && isAuthenticated && !c.IsHolding &&
-		!c.outbox.isSending(): // the loop bypasses the outbox
+		!c.outbox.isSending() && !abandon.HasBuffered(c.outbox.Conn): // the loop sees only the socket
 		return ErrIdle
 	case !isPartial && isAuthenticated:
 		c.suspend()
@@ -158,7 +159,7 @@ func (c *Conn) Send(out []byte) ([]byte, error) {
 	if len(out) == 0 {
 		return out, nil
 	}
-	w := c.writer
+	w := c.stream
 	if c.isNonBlocking {
 		w = c.Conn
 	}
@@ -194,7 +195,7 @@ func (c *Conn) release() {
 	if !c.server.isClosing.Load() && c.closeWrite() {
 		_ = c.discardInput(lingerTime)
 	}
-	_ = c.Conn.Close()
+	_ = c.stream.Close()
 	c.outbox.wait() // TLS may have queued its closing alert
 	if c.loop != nil {
 		c.loop.forget(c)

@@ -175,14 +175,15 @@ func (s *Server) admit(conn net.Conn, config *tls.Config) {
 	})
 	c.Memory = memory.NewReservation(c.Account)
 	s.share(c)
-	c.Context = c.Memory.Context(s.o.Pauses.Watch(s.Context, c.Conn))
-	c.outbox = newOutbox(c.Conn, c.Account, func() {
+	watched := s.o.Pauses.Watch(c.Conn)
+	c.Context = c.Memory.Context(abandon.WithConn(s.Context, watched))
+	c.outbox = newOutbox(watched, c.Account, func() {
 		s.Warn("disconnected a client that does not read its replies",
 			"client", conn.RemoteAddr(), "waited", ReplyTimeout.String())
 	})
-	if c.writer = c.outbox; config != nil {
+	if c.stream = c.outbox; config != nil {
 		c.Conn = tls.Server(c.outbox, config)
-		c.writer = c.Conn
+		c.stream = c.Conn
 	}
 	c.session = s.o.Open(c)
 	s.start(c)

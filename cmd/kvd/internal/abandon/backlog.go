@@ -1,0 +1,85 @@
+package abandon
+
+import (
+	"net"
+	"time"
+)
+
+const (
+	// minWindowBytes is less than a full receive window, and less than a backlog sends in a round.
+	minWindowBytes = 8 << 10
+	// maxBacklogBytes is twice the largest send buffer that Linux gives a client by default.
+	maxBacklogBytes = 8 << 20
+	// backlogLifetime ends the suspicion of a connection that attempts no write. By then, its replies
+	// have made the kernel of a closed client reset it.
+	backlogLifetime = 10 * time.Second
+	// maxWakeTime is how long after a pause a blocked read may return the data that has waited.
+	maxWakeTime = time.Second
+
+	// A round lasts one round trip and roundMargin. maxRounds limits the delay of a waiting client.
+	roundMargin  = 50 * time.Millisecond
+	maxRounds    = 40
+	pollInterval = 2 * time.Millisecond
+	chunkBytes   = 64 << 10
+)
+
+// awaitBacklog reads ahead until the connection is closed, or the client proves to be waiting: it
+// sends almost nothing for a round although the window is open, or more than its kernel could hold.
+// A client that is still undecided after maxRounds counts as waiting too.
+func (c *Conn) awaitBacklog() {
+	c.awaiting.Lock()
+	defer c.awaiting.Unlock()
+	s := inspect(c.Conn)
+	limit := s.received + maxBacklogBytes
+	for range maxRounds {
+		before, end := s.received, time.Now().Add(s.roundTrip+roundMargin)
+		for isOver := false; !isOver && s.received < limit; s = inspect(c.Conn) {
+			if _, hasBacklog := c.examine(0); !hasBacklog {
+				return
+			}
+			if !c.readAhead() {
+				time.Sleep(pollInterval)
+				isOver = time.Now().After(end)
+			}
+		}
+		if s.received >= limit || s.received-before < minWindowBytes && s.unread < minWindowBytes {
+			break
+		}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !s.isClosed {
+		c.horizon = time.Since(c.detector.started)
+	}
+}
+
+// readAhead moves a chunk from the socket to memory. It returns false instead of blocking.
+func (c *Conn) readAhead() bool {
+	if !c.reading.TryLock() {
+		return false // Read is emptying the socket
+	}
+	defer c.reading.Unlock()
+	size := min(inspect(c.Conn).unread, chunkBytes)
+	if size == 0 || !c.account.TrySpare(int64(size)) {
+		return false
+	}
+	chunk := make([]byte, size)
+	n, _ := c.Conn.Read(chunk) // the next Read fails too
+	c.account.Release(int64(size - n))
+	if n > 0 {
+		c.buffered = append(c.buffered, chunk[:n])
+	}
+	return n > 0
+}
+
+// HasBuffered reports whether conn has input that polling its socket would not reveal. It must not
+// be called during a Read.
+func HasBuffered(conn net.Conn) bool {
+	c, isWatched := conn.(*Conn)
+	if !isWatched {
+		return false
+	}
+	c.reading.Lock()
+	defer c.reading.Unlock()
+	return len(c.buffered) > 0
+}

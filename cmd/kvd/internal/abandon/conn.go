@@ -1,0 +1,159 @@
+package abandon
+
+import (
+	"context"
+	"errors"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"kvd/lsm/budget"
+)
+
+// Conn is a watched connection. It is safe for concurrent use. A nil *Conn is never abandoned.
+type Conn struct {
+	net.Conn
+	detector *Detector
+	survived atomic.Int64 // the end of a pause after which the client has sent data, or 0
+
+	awaiting sync.Mutex // held by awaitBacklog, and acquired first
+
+	reading  sync.Mutex  // held during reads, which keeps the input in order
+	buffered net.Buffers // the input that has been read ahead
+	account  *budget.Account
+
+	mu    sync.Mutex
+	pause time.Duration // the end of the last pause that examine has seen
+	// Only data that arrives after horizon proves that the client has survived the pause. It is in
+	// the future while a backlog may be arriving.
+	horizon time.Duration
+}
+
+// socketState is what the kernel knows about a connection.
+type socketState struct {
+	isClosed  bool          // a FIN or a reset has arrived, even behind unread data
+	silence   time.Duration // since the last data arrived
+	roundTrip time.Duration
+	received  uint64 // all bytes that have arrived
+	unread    int    // the bytes in the receive buffer
+}
+
+// Watch returns a connection that must take the place of conn for Read and Close.
+func (d *Detector) Watch(conn net.Conn) net.Conn {
+	if d == nil {
+		return conn
+	}
+	return &Conn{Conn: conn, detector: d, account: d.memory.NewAccount(nil)}
+}
+
+// WatchAll returns a listener that watches the connections of l.
+func (d *Detector) WatchAll(l net.Listener) net.Listener { return listener{l, d} }
+
+type listener struct {
+	net.Listener
+	detector *Detector
+}
+
+func (l listener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	return l.detector.Watch(conn), nil
+}
+
+type connKey struct{}
+
+// WithConn returns the context for the requests of conn, which may wrap a watched connection.
+func WithConn(ctx context.Context, conn net.Conn) context.Context {
+	switch c := conn.(type) {
+	case *Conn:
+		return context.WithValue(ctx, connKey{}, c)
+	case interface{ NetConn() net.Conn }:
+		return WithConn(ctx, c.NetConn())
+	}
+	return ctx
+}
+
+// ConnOf returns the connection of a request, or nil if it is not watched.
+func ConnOf(ctx context.Context) *Conn {
+	c, _ := ctx.Value(connKey{}).(*Conn)
+	return c
+}
+
+// IsAbandoned reports whether the node must refuse writes for c. It waits for a backlog. Every
+// attempt of a write must call it, as late as possible, because a pause can begin at any time.
+func (c *Conn) IsAbandoned() bool {
+	isAbandoned, hasBacklog := c.examine(0)
+	if hasBacklog {
+		c.awaitBacklog()
+		isAbandoned, _ = c.examine(0)
+	}
+	return isAbandoned
+}
+
+// IsSuspect reports whether IsAbandoned would wait or return true. It does not block.
+func (c *Conn) IsSuspect() bool {
+	isAbandoned, hasBacklog := c.examine(0)
+	return isAbandoned || hasBacklog
+}
+
+// examine judges the connection by the state of its socket, from which the caller has just read
+// justRead bytes. Reading erases the signs of a backlog, so examine must precede every read.
+func (c *Conn) examine(justRead int) (isAbandoned, hasBacklog bool) {
+	if c == nil {
+		return false, false
+	}
+	now := time.Since(c.detector.started)
+	resumed := c.detector.pauseEnd(now)
+	if int64(resumed) == c.survived.Load() {
+		return false, false
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s := inspect(c.Conn)
+	arrived := now - s.silence
+	if resumed > c.pause {
+		c.pause, c.horizon = resumed, max(c.horizon, resumed)
+		// A read that was blocked during the pause has already opened the window for more data.
+		mayBeOld := arrived <= resumed || justRead > 0 && now-resumed < maxWakeTime
+		if mayBeOld && justRead+s.unread >= minWindowBytes {
+			c.horizon = now + backlogLifetime
+		}
+	}
+	if arrived > c.horizon {
+		c.survived.Store(int64(resumed))
+		return false, false
+	}
+	return s.isClosed, !s.isClosed && now < c.horizon
+}
+
+// Read returns the input that has been read ahead, and then that of the socket.
+func (c *Conn) Read(p []byte) (int, error) {
+	c.reading.Lock()
+	defer c.reading.Unlock()
+	if len(c.buffered) > 0 {
+		n, _ := c.buffered.Read(p)
+		c.account.Release(int64(n))
+		return n, nil
+	}
+	c.examine(0)
+	n, err := c.Conn.Read(p)
+	c.examine(n)
+	return n, err
+}
+
+// CloseWrite closes the sending direction.
+func (c *Conn) CloseWrite() error {
+	if half, ok := c.Conn.(interface{ CloseWrite() error }); ok {
+		return half.CloseWrite()
+	}
+	return errors.ErrUnsupported
+}
+
+// Close also releases the memory of the input that has been read ahead.
+func (c *Conn) Close() error {
+	c.account.Close()
+	return c.Conn.Close()
+}
