@@ -125,8 +125,8 @@ func (d *Server) Listen(addr string) error {
 	if err != nil {
 		return fmt.Errorf("start the HTTP front end: %w", err)
 	}
-	d.listener = &connlimit.HTTPListener{Listener: d.o.Pauses.WatchAll(l), Pool: d.o.Connections,
-		Memory: d.o.Memory, TLS: d.o.TLS}
+	d.listener = &connlimit.HTTPListener{Listener: d.o.Pauses.WatchAll(l, d.o.Memory),
+		Pool: d.o.Connections, Memory: d.o.Memory, TLS: d.o.TLS}
 	if d.o.TLS != nil {
 		d.listener = tls.NewListener(d.listener, d.o.TLS)
 	}

@@ -17,7 +17,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/lsm/budget"
 	"kvd/replication/client"
 )
 
@@ -35,16 +34,15 @@ const (
 // Detector notices the pauses of this process. A nil *Detector notices none.
 type Detector struct {
 	started time.Time
-	memory  *budget.Memory
 	// These are durations since started. resumed is the end of the last pause, or 0. It is stored
 	// before the heartbeat that ends the pause, so one of the two always reveals that pause.
 	heartbeat, resumed atomic.Int64
 	isStopped          atomic.Bool
 }
 
-// StartDetector returns a Detector that runs until Stop. Backlogs are charged to memory.
-func StartDetector(memory *budget.Memory) *Detector {
-	d := &Detector{started: time.Now(), memory: memory}
+// StartDetector returns a Detector that runs until Stop.
+func StartDetector() *Detector {
+	d := &Detector{started: time.Now()}
 	d.beat()
 	return d
 }

@@ -66,7 +66,7 @@ func TestOnlyConnectionsFromBeforeAPauseAreAbandoned(t *testing.T) {
 			d := &Detector{started: time.Now().Add(-time.Second)}
 			d.Stop()
 			d.heartbeat.Store(int64(time.Hour)) // a busy machine must not add a pause
-			c := ConnOf(WithConn(t.Context(), tls.Server(d.Watch(server), nil)))
+			c := ConnOf(WithConn(t.Context(), tls.Server(d.Watch(server, nil), nil)))
 			for event := range strings.FieldsSeq(x.events) {
 				switch event {
 				case "send":
@@ -108,9 +108,9 @@ func TestBacklogDoesNotHideThatTheClientHasClosed(t *testing.T) {
 			t.Parallel()
 			client, server := connect(t)
 			_ = client.SetWriteBuffer(1 << 20)
-			d := &Detector{started: time.Now(), memory: budget.NewMemory(1 << 30)}
+			d, memory := &Detector{started: time.Now()}, budget.NewMemory(1<<30)
 			d.heartbeat.Store(int64(time.Hour))
-			c := d.Watch(server).(*Conn)
+			c := d.Watch(server, memory.NewAccount(nil))
 			sent := 0
 			for sent < chunkBytes {
 				_ = client.SetWriteDeadline(time.Now().Add(100 * time.Millisecond))
@@ -135,13 +135,13 @@ func TestBacklogDoesNotHideThatTheClientHasClosed(t *testing.T) {
 			if !c.IsSuspect() || c.IsAbandoned() != want || c.IsSuspect() != want {
 				t.Errorf("want a suspect connection for which IsAbandoned returns %v", want)
 			}
-			if used := d.memory.Metrics().UsedBytes; used > 2*maxBacklogBytes || HasBuffered(c) != (used > 0) {
-				t.Errorf("%d bytes are charged, and HasBuffered returns %v", used, HasBuffered(c))
+			if used := memory.Metrics().UsedBytes; used > 2*maxBacklogBytes || c.Buffered() != used {
+				t.Errorf("%d bytes are charged, and %d are buffered", used, c.Buffered())
 			}
 			if _, err := io.ReadFull(c, got[chunkBytes:]); err != nil || !bytes.Equal(got, input[:sent]) {
 				t.Errorf("the input has changed: %v", err)
 			}
-			if c.IsAbandoned() != want || d.memory.Metrics().UsedBytes != 0 {
+			if c.IsAbandoned() != want || memory.Metrics().UsedBytes != 0 {
 				t.Error("after the last read, the result has changed or memory is still charged")
 			}
 		})

@@ -1,9 +1,6 @@
 package abandon
 
-import (
-	"net"
-	"time"
-)
+import "time"
 
 const (
 	// minWindowBytes is less than a full receive window, and less than a backlog sends in a round.
@@ -37,7 +34,7 @@ func (c *Conn) awaitBacklog() {
 			if _, hasBacklog := c.examine(0); !hasBacklog {
 				return
 			}
-			if !c.readAhead() {
+			if !c.ReadAhead(c.account.TrySpare) {
 				time.Sleep(pollInterval)
 				isOver = time.Now().After(end)
 			}
@@ -53,14 +50,15 @@ func (c *Conn) awaitBacklog() {
 	}
 }
 
-// readAhead moves a chunk from the socket to memory. It returns false instead of blocking.
-func (c *Conn) readAhead() bool {
+// ReadAhead moves a chunk from the socket to memory, which reserve must charge to the account of
+// the connection. It returns false instead of blocking.
+func (c *Conn) ReadAhead(reserve func(bytes int64) bool) bool {
 	if !c.reading.TryLock() {
 		return false // Read is emptying the socket
 	}
 	defer c.reading.Unlock()
 	size := min(inspect(c.Conn).unread, chunkBytes)
-	if size == 0 || !c.account.TrySpare(int64(size)) {
+	if size == 0 || !reserve(int64(size)) {
 		return false
 	}
 	chunk := make([]byte, size)
@@ -68,18 +66,10 @@ func (c *Conn) readAhead() bool {
 	c.account.Release(int64(size - n))
 	if n > 0 {
 		c.buffered = append(c.buffered, chunk[:n])
+		c.bufferedBytes.Add(int64(n))
 	}
 	return n > 0
 }
 
-// HasBuffered reports whether conn has input that polling its socket would not reveal. It must not
-// be called during a Read.
-func HasBuffered(conn net.Conn) bool {
-	c, isWatched := conn.(*Conn)
-	if !isWatched {
-		return false
-	}
-	c.reading.Lock()
-	defer c.reading.Unlock()
-	return len(c.buffered) > 0
-}
+// Buffered returns how many bytes have been read ahead. Polling the socket does not reveal them.
+func (c *Conn) Buffered() int64 { return c.bufferedBytes.Load() }

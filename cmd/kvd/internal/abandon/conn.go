@@ -19,9 +19,11 @@ type Conn struct {
 
 	awaiting sync.Mutex // held by awaitBacklog, and acquired first
 
-	reading  sync.Mutex  // held during reads, which keeps the input in order
-	buffered net.Buffers // the input that has been read ahead
-	account  *budget.Account
+	reading       sync.Mutex  // held during reads, which keeps the input in order
+	buffered      net.Buffers // the input that has been read ahead
+	bufferedBytes atomic.Int64
+	account       *budget.Account
+	ownsAccount   bool
 
 	mu    sync.Mutex
 	pause time.Duration // the end of the last pause that examine has seen
@@ -39,20 +41,21 @@ type socketState struct {
 	unread    int    // the bytes in the receive buffer
 }
 
-// Watch returns a connection that must take the place of conn for Read and Close.
-func (d *Detector) Watch(conn net.Conn) net.Conn {
-	if d == nil {
-		return conn
-	}
-	return &Conn{Conn: conn, detector: d, account: d.memory.NewAccount(nil)}
+// Watch returns a connection that must take the place of conn for all reads. The input that it
+// reads ahead is charged to account.
+func (d *Detector) Watch(conn net.Conn, account *budget.Account) *Conn {
+	return &Conn{Conn: conn, detector: d, account: account}
 }
 
-// WatchAll returns a listener that watches the connections of l.
-func (d *Detector) WatchAll(l net.Listener) net.Listener { return listener{l, d} }
+// WatchAll returns a listener that watches the connections of l, each with an account of its own.
+func (d *Detector) WatchAll(l net.Listener, memory *budget.Memory) net.Listener {
+	return listener{l, d, memory}
+}
 
 type listener struct {
 	net.Listener
 	detector *Detector
+	memory   *budget.Memory
 }
 
 func (l listener) Accept() (net.Conn, error) {
@@ -60,7 +63,9 @@ func (l listener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return l.detector.Watch(conn), nil
+	c := l.detector.Watch(conn, l.memory.NewAccount(nil))
+	c.ownsAccount = true
+	return c, nil
 }
 
 type connKey struct{}
@@ -102,7 +107,7 @@ func (c *Conn) IsSuspect() bool {
 // examine judges the connection by the state of its socket, from which the caller has just read
 // justRead bytes. Reading erases the signs of a backlog, so examine must precede every read.
 func (c *Conn) examine(justRead int) (isAbandoned, hasBacklog bool) {
-	if c == nil {
+	if c == nil || c.detector == nil {
 		return false, false
 	}
 	now := time.Since(c.detector.started)
@@ -135,6 +140,7 @@ func (c *Conn) Read(p []byte) (int, error) {
 	defer c.reading.Unlock()
 	if len(c.buffered) > 0 {
 		n, _ := c.buffered.Read(p)
+		c.bufferedBytes.Add(-int64(n))
 		c.account.Release(int64(n))
 		return n, nil
 	}
@@ -152,8 +158,10 @@ func (c *Conn) CloseWrite() error {
 	return errors.ErrUnsupported
 }
 
-// Close also releases the memory of the input that has been read ahead.
+// Close closes the socket, and the account of a connection from WatchAll.
 func (c *Conn) Close() error {
-	c.account.Close()
+	if c.ownsAccount {
+		c.account.Close()
+	}
 	return c.Conn.Close()
 }

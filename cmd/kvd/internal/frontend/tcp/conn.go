@@ -37,6 +37,7 @@ type Conn struct {
 	isInUse       bool // the slot is not anonymous
 	server        *Server
 	session       Session
+	watched       *abandon.Conn // wraps the socket beneath the outbox
 	outbox        *outbox       // wraps the connection beneath TLS
 	stream        net.Conn      // the outbox, or TLS on top of it
 	loop          *loop         // watches the idle connection; nil if it has its own goroutine
@@ -89,6 +90,18 @@ func (c input) Read(p []byte) (int, error) {
 	return n, err
 }
 
+// readAhead accepts more input from a client that may not read its replies before it has sent its
+// whole pipeline. It uses the quarter of the budget between spare memory and the level of large
+// requests. More replies in its place would leave no memory for the commands that produce them.
+func (c *Conn) readAhead() bool {
+	return c.watched.ReadAhead(func(n int64) bool {
+		m := c.server.o.Memory.Metrics() // a failed TryReserve could evict this client
+		quarter := m.LimitBytes / 4
+		return c.watched.Buffered()+n <= quarter && m.UsedBytes+n <= 3*quarter && m.Waiting == 0 &&
+			c.Account.TryReserve(n)
+	})
+}
+
 // progress counts transferred bytes, so that a client on a slow network is not evicted.
 type progress int
 
@@ -118,7 +131,7 @@ func (c *Conn) Await(isPartial, isAuthenticated bool) error {
 	case c.server.isClosing.Load():
 		return io.EOF
 	case c.loop != nil && !isPartial && isAuthenticated && !c.IsHolding &&
-		!c.outbox.isSending() && !abandon.HasBuffered(c.outbox.Conn): // the loop sees only the socket
+		!c.outbox.isSending() && c.watched.Buffered() == 0: // the loop sees only the socket
 		return ErrIdle
 	case !isPartial && isAuthenticated:
 		c.suspend()
@@ -195,7 +208,7 @@ func (c *Conn) release() {
 	if !c.server.isClosing.Load() && c.closeWrite() {
 		_ = c.discardInput(lingerTime)
 	}
-	_ = c.stream.Close()
+	_ = c.Conn.Close()
 	c.outbox.wait() // TLS may have queued its closing alert
 	if c.loop != nil {
 		c.loop.forget(c)
@@ -218,6 +231,5 @@ func (c *Conn) closeWrite() bool {
 		_ = t.CloseWrite() // fails if the handshake has failed
 		c.outbox.wait()
 	}
-	half, ok := c.outbox.Conn.(interface{ CloseWrite() error })
-	return ok && half.CloseWrite() == nil
+	return c.watched.CloseWrite() == nil
 }

@@ -19,6 +19,8 @@ const (
 	freeChunkBytes = 4 << 10
 	// maxStall is how long a write waits for the client before the rest of it is queued.
 	maxStall = 100 * time.Millisecond
+	// blockedTime is how long a full queue stands still before its client may be blocked in a write.
+	blockedTime = time.Second
 )
 
 // outbox is a connection whose Write does not wait for a client that is not reading. Many clients
@@ -34,14 +36,17 @@ type outbox struct {
 	maxChunks int
 	isMinimal bool   // only the free chunk is queued
 	onTimeout func() // the client has not read for ReplyTimeout
+	// onBlocked reads ahead without blocking, and reports whether there was input. It may be nil.
+	onBlocked func() bool
 	armed     time.Time
 	written   progress // by drain
 
 	mu      sync.Mutex
 	changed sync.Cond // signaled when chunks decreases
 	queue   [][]byte
-	chunks  int   // those in queue and the one being sent; the goroutine runs while there are any
-	err     error // why sending has failed
+	chunks  int       // those in queue and the one being sent; the goroutine runs while there are any
+	movedAt time.Time // when the sending of the current chunk began
+	err     error     // why sending has failed
 }
 
 func newOutbox(conn net.Conn, account *budget.Account, onTimeout func()) *outbox {
@@ -96,6 +101,7 @@ func (o *outbox) enqueue(p []byte) error {
 			o.addChunk(chunkBytes)
 		case o.chunks == 0:
 			o.addChunk(freeChunkBytes)
+		case o.onBlocked != nil && time.Since(o.movedAt) >= blockedTime && o.onBlocked():
 		default: // other connections do not signal when they release the shared budget
 			poll := time.AfterFunc(maxStall, o.wake)
 			o.changed.Wait()
@@ -109,6 +115,7 @@ func (o *outbox) addChunk(size int) {
 	o.queue = append(o.queue, make([]byte, 0, size))
 	o.chunks++
 	if o.chunks == 1 {
+		o.movedAt = time.Now()
 		go o.drain()
 	}
 }
@@ -128,6 +135,7 @@ func (o *outbox) drain() {
 	for o.chunks > 0 {
 		chunk := o.queue[0]
 		o.queue[0], o.queue = nil, o.queue[1:]
+		o.movedAt = time.Now()
 		if o.err == nil {
 			o.mu.Unlock()
 			err := o.send(chunk)

@@ -175,12 +175,13 @@ func (s *Server) admit(conn net.Conn, config *tls.Config) {
 	})
 	c.Memory = memory.NewReservation(c.Account)
 	s.share(c)
-	watched := s.o.Pauses.Watch(c.Conn)
-	c.Context = c.Memory.Context(abandon.WithConn(s.Context, watched))
-	c.outbox = newOutbox(watched, c.Account, func() {
+	c.watched = s.o.Pauses.Watch(c.Conn, c.Account)
+	c.Context = c.Memory.Context(abandon.WithConn(s.Context, c.watched))
+	c.outbox = newOutbox(c.watched, c.Account, func() {
 		s.Warn("disconnected a client that does not read its replies",
 			"client", conn.RemoteAddr(), "waited", ReplyTimeout.String())
 	})
+	c.outbox.onBlocked = c.readAhead
 	if c.stream = c.outbox; config != nil {
 		c.Conn = tls.Server(c.outbox, config)
 		c.stream = c.Conn
