@@ -10,7 +10,6 @@ import (
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/cmd/kvd/internal/script"
 	"kvd/lsm/budget"
-	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/wire"
 )
@@ -74,7 +73,7 @@ func eval(c *call) error {
 	}
 	c.Meter.Data -= prepaidBytes(args)
 	host := newScriptHost(c, db, c.flags&writes != 0 && !s.NoWrites)
-	_, isLocked := c.Txn.(*replication.Txn)
+	isLocked := frontend.IsNative(c.Txn)
 	err = scripts.Run(script.Invocation{Script: s, Keys: keys, Args: args, Host: host,
 		Reply: c.Writer, Usage: &c.scriptUsage, IsLocked: isLocked,
 		MayBlock: c.scriptMayBlock, Meter: c.Meter})

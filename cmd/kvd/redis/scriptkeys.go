@@ -10,7 +10,6 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/script"
-	"kvd/replication"
 )
 
 // KEYS and SCAN in a script see one state of the database, with the script's own writes. That is
@@ -36,7 +35,7 @@ func (h *scriptHost) listKeys(r *request) error {
 		return errScriptListing
 	}
 	// A listing may read from disk, so a standalone node first tries it without the lock.
-	if _, isLocked := h.outer.Txn.(*replication.Txn); isLocked && !h.outer.scriptMayBlock {
+	if frontend.IsNative(h.outer.Txn) && !h.outer.scriptMayBlock {
 		return script.ErrSlow
 	}
 	if r.name == "keys" {

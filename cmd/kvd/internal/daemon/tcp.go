@@ -85,7 +85,7 @@ func (s *tcpSettings) open(ctx context.Context, n *servedNode, log *slog.Logger,
 		Cluster: n.cluster, Auth: n.auth(s.addr), Version: cli.Version(), Logger: log,
 		Memory: n.requests, Connections: n.daemon.resources.connections,
 		Evictor: cacheReporter{n.node},
-		Pauses:  n.pauses}
+		Pauses:  n.pauses, MaxFeatureLevel: n.daemon.s.MaxFeatureLevel}
 	if n.cluster == nil {
 		o.Node = n.node
 	}

@@ -111,7 +111,8 @@ type runner struct {
 	log         *slog.Logger
 	wasSlow     bool // the last batch had a slow job
 
-	cluster *replication.Cluster // nil on a standalone node
+	cluster    *replication.Cluster // nil on a standalone node
+	holdsLevel bool                 // see Executor
 }
 
 // runBatch executes some of the jobs, and returns those that remain or have to run again.
@@ -184,7 +185,7 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 			return i, nil
 		}
 		checked, before := len(r.checked), time.Now()
-		r.pages = sortedPages{arePreferred: hasSortedPages(r.cluster)}
+		r.pages = sortedPages{arePreferred: hasSortedPages(r.cluster, r.holdsLevel)}
 		size := r.runJob(j)
 		if i == 0 && !r.isStandalone && r.needsSingleValues() {
 			r.rollBack(commandStart)

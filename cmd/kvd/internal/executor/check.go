@@ -26,17 +26,17 @@ func (x *Executor) check(ctx context.Context, commands []frontend.Command) error
 
 	t := newEachKey(ctx, x.store, plan.needs).connect()
 	defer t.close()
-	t.dry = &dryRun{}
+	t.dry = &dryRun{isMember: x.cluster != nil}
 	if err := t.probe(plan.dry.unreadPartitions(plan.keys)); err != nil {
 		return err
 	}
-	isSupported := x.cluster != nil && x.cluster.SupportsTransactions()
+	isSupported := x.HasNativeTxns() || x.cluster != nil && x.cluster.SupportsTransactions()
 	t.fetch(plan.dry.reads, maxReadBytes)
 	for _, c := range commands {
 		t.needs, t.first = c.Options, nil
 		t.isAtomic = isSupported && frontend.HaveOneTag(c.Keys)
 		t.isOneKey = c.Options.Atomicity == frontend.AtomicityRequired && !t.isAtomic
-		t.pages = sortedPages{arePreferred: hasSortedPages(x.cluster)}
+		t.pages = sortedPages{arePreferred: hasSortedPages(x.cluster, x.holdsLevel)}
 		err := t.attempt(c.Do)
 		if err == frontend.ErrTooLarge { // the limit is for one command, not for the sequence
 			t.forgetAll()
@@ -46,10 +46,15 @@ func (x *Executor) check(ctx context.Context, commands []frontend.Command) error
 			t.pages = sortedPages{}
 			err = t.attempt(c.Do)
 		}
+		if err == errConflict {
+			// The stored pages no longer belong to the root that was read. Retries might never
+			// succeed on a hot key, so only the execution checks this command.
+			continue
+		}
 		if err != nil {
 			return err
 		}
-		if err := t.simulateCommit(); err != nil {
+		if err := t.simulateCommit(frontend.HaveOneKey(c.Keys)); err != nil {
 			return err
 		}
 	}
@@ -59,6 +64,7 @@ func (x *Executor) check(ctx context.Context, commands []frontend.Command) error
 // dryRun is the state of a pass of check.
 type dryRun struct {
 	isPlanning bool
+	isMember   bool     // the limits of a commit in a cluster apply
 	reads      [][]byte // the keys that the planning pass wanted to read, each once
 	isWanted   map[string]bool
 }
@@ -103,9 +109,12 @@ func (t *eachKey) probe(keys [][]byte) error {
 }
 
 // simulateCommit makes the buffered writes visible to the next command of a dry run.
-func (t *eachKey) simulateCommit() error {
+//
+// A rewritten root keeps its stored version, which still guards the pages that have not been read.
+// It does not after a command on several keys, which may have given it the pages of another root.
+func (t *eachKey) simulateCommit(isOneKey bool) error {
 	isConditional := t.needsAtomicWrites() && len(t.checked) > 0
-	if t.isAtomic && !t.fits() && (!t.needs.IsDivisible || isConditional) {
+	if t.dry.isMember && t.isAtomic && !t.fits() && (!t.needs.IsDivisible || isConditional) {
 		return frontend.ErrTooLarge
 	}
 	for _, k := range t.writes {
@@ -113,7 +122,13 @@ func (t *eachKey) simulateCommit() error {
 			return client.ErrNotLinearizable
 		}
 		t.bytes += len(k.next.Value) - len(k.was.Value)
-		k.was = t.written(k)
+		stored := k.was.Version
+		if k.was = t.written(k); isOneKey && stored > 0 && k.was.Version > 0 {
+			k.was.Version = stored
+		}
+		if ring.IsCompanion(k.key) { // the store does not have a new page
+			k.isRead, k.isLinearizable = true, true
+		}
 	}
 	if t.bytes > maxReadBytes {
 		t.forgetAll() // the remaining commands are checked against the stored data

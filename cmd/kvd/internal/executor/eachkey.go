@@ -245,14 +245,16 @@ func (t *eachKey) peek(keys []*entry) {
 	part := ring.PartitionOf(keys[0].key)
 	var guards []*entry
 	for _, k := range t.checked {
-		// A dry run changes the states of keys without writing them.
-		if t.dry == nil && !k.isDone && ring.PartitionOf(k.key) == part {
+		if !k.isDone && ring.PartitionOf(k.key) == part {
 			guards = append(guards, k)
 		}
 	}
 	// Keys with different hash tags cannot share a request, and the guard has been accessed last.
-	if slices.Contains(guards, t.last) {
+	if !t.isAtomic && slices.Contains(guards, t.last) {
 		guards = []*entry{t.last}
+	}
+	if slices.ContainsFunc(guards, func(k *entry) bool { return k.was.Version == uncommitted }) {
+		t.failRead(errConflict) // the guard exists only in a dry run
 	}
 	for width := maxReadWidth; len(keys) > 0 && t.mayRead(); {
 		n := min(len(keys), width)
@@ -262,7 +264,9 @@ func (t *eachKey) peek(keys []*entry) {
 		case errors.Is(err, client.ErrTxnTooLarge) && n > 1:
 			width = n / 2
 		case errors.Is(err, client.ErrCondition):
-			t.forgetAll()
+			if t.dry == nil { // a dry run does not repeat the command
+				t.forgetAll()
+			}
 			t.failRead(errConflict)
 		case err != nil:
 			t.failRead(err)
@@ -270,9 +274,10 @@ func (t *eachKey) peek(keys []*entry) {
 			for i, k := range keys[:n] {
 				t.remember(k, &r.Reads[i])
 			}
-			if keys, t.hasPeeked = keys[n:], true; t.dry != nil {
-				t.progressed() // a dry run has no conflicts, so it reads each key once
-			}
+			keys, t.hasPeeked = keys[n:], true
+		}
+		if t.dry != nil {
+			t.progressed() // a dry run has no retries that the timeout would have to end
 		}
 	}
 }

@@ -54,6 +54,8 @@ type Executor struct {
 
 	// isAlwaysNative is set for the bucket atomic of a standalone node, whose rule cannot change.
 	isAlwaysNative bool
+	// holdsLevel is set if the feature level must stay below that of sorted sets in pages.
+	holdsLevel bool
 }
 
 // New returns the executor for a front end with the given options.
@@ -61,7 +63,8 @@ func New(o *frontend.Options) *Executor {
 	prefix := o.Prefix()
 	return &Executor{store: o.Store, cluster: o.Cluster, node: o.Node, memory: o.Memory,
 		prefix: prefix, isAlwaysNative: o.Node != nil && string(prefix) == ring.Atomic+"/",
-		log: cmp.Or(o.Logger, slog.New(slog.DiscardHandler))}
+		holdsLevel: o.MaxFeatureLevel != nil && *o.MaxFeatureLevel < ring.LRUCaches,
+		log:        cmp.Or(o.Logger, slog.New(slog.DiscardHandler))}
 }
 
 // execute runs a command without a native transaction, and returns when its writes are durable. It
@@ -269,6 +272,7 @@ func (x *Executor) runHere(ctx context.Context, j *job) error {
 func (x *Executor) newRunner() *runner {
 	isStandalone := x.cluster == nil
 	r := &runner{snapshot: newSnapshot(x.store, isStandalone), log: x.log, cluster: x.cluster,
+		holdsLevel:  x.holdsLevel,
 		isSupported: func() bool { return isStandalone || x.cluster.HasTransactionLevel() }}
 	if !isStandalone {
 		r.member = x.cluster.Node()

@@ -88,5 +88,8 @@ func (x *Executor) runNative(t *replication.Txn, meter *memory.Meter,
 	if meter != nil {
 		t.SetReadMemory(meter)
 	}
+	if x.holdsLevel {
+		return do(frontend.HeldTxn{Txn: t})
+	}
 	return do(t)
 }

@@ -22,6 +22,9 @@ func (t *txn) PrefersSortedPages() bool {
 func (t *txn) needsSingleValues() bool { return t.pages.wereChosen && !t.fits() }
 
 // hasSortedPages reports whether writing the pages of a sorted set raises no feature level.
-func hasSortedPages(c *replication.Cluster) bool {
-	return c == nil || c.HasFeatureLevel(ring.LRUCaches)
+func hasSortedPages(c *replication.Cluster, holdsLevel bool) bool {
+	if c == nil {
+		return !holdsLevel
+	}
+	return c.HasFeatureLevel(ring.LRUCaches)
 }

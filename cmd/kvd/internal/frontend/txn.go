@@ -103,4 +103,13 @@ func Concurrently(n int, do func(i int)) {
 	}
 }
 
+// IsNative reports whether t is a native transaction of a standalone node.
+func IsNative(t Txn) bool {
+	switch t.(type) {
+	case *replication.Txn, HeldTxn:
+		return true
+	}
+	return false
+}
+
 var _ Txn = (*replication.Txn)(nil)
