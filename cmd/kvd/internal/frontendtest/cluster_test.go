@@ -130,7 +130,8 @@ func (f *frontEnds) close() error {
 // cluster is a set of real nodes inside a synctest bubble. Their messages travel through a
 // simnet.Net that follows the bubble's clock, and their disks can lose power.
 type cluster struct {
-	maxLevel *uint64 // for the nodes that start from now on
+	maxLevel     *uint64            // for the nodes that start from now on
+	adjustEngine func(*lsm.Options) // may be nil
 
 	memory int64
 	t      *testing.T
@@ -259,8 +260,11 @@ func (c *cluster) start(i int) {
 		p.memory = budget.NewMemory(c.memory)
 	}
 	// The memtable is so large that no write is throttled. Such a write sleeps with the lock of its partition, and the
-	// clock of a bubble stands still while a goroutine waits for a lock.
+	// clock of a bubble stands still while a goroutine waits for a lock. TestThrottledWritesSucceed uses the real clock.
 	engine := lsm.Options{FS: c.disks[i], MemtableBytes: 16 << 20, CacheBytes: 1 << 20}
+	if c.adjustEngine != nil {
+		c.adjustEngine(&engine)
+	}
 	member := testcluster.Open(c.t, engine, replication.ClusterOptions{Self: id, Placement: c.place,
 		Node:      replication.NodeOptions{Memory: p.memory},
 		Authority: 1, Buckets: bucketRules, Members: func([]ring.Member) {}, MaxFeatureLevel: c.maxLevel,
