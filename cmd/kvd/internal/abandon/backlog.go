@@ -7,8 +7,8 @@ const (
 	minWindowBytes = 8 << 10
 	// maxBacklogBytes is twice the largest send buffer that Linux gives a client by default.
 	maxBacklogBytes = 8 << 20
-	// backlogLifetime ends the suspicion of a connection that attempts no write. By then, its replies
-	// have made the kernel of a closed client reset it.
+	// backlogLifetime ends the suspicion of a connection that attempts no write. By then, its
+	// replies have made the kernel of a closed client reset it.
 	backlogLifetime = 10 * time.Second
 	// maxWakeTime is how long after a pause a blocked read may return the data that has waited.
 	maxWakeTime = time.Second

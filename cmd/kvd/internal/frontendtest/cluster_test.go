@@ -260,7 +260,7 @@ func (c *cluster) start(i int) {
 		p.memory = budget.NewMemory(c.memory)
 	}
 	// The memtable is so large that no write is throttled. Such a write sleeps with the lock of its partition, and the
-	// clock of a bubble stands still while a goroutine waits for a lock. TestThrottledWritesSucceed uses the real clock.
+	// clock of a bubble stands still while a goroutine waits for a lock. TestThrottledWritesSucceed uses real time.
 	engine := lsm.Options{FS: c.disks[i], MemtableBytes: 16 << 20, CacheBytes: 1 << 20}
 	if c.adjustEngine != nil {
 		c.adjustEngine(&engine)

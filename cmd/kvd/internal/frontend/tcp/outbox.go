@@ -19,7 +19,7 @@ const (
 	freeChunkBytes = 4 << 10
 	// maxStall is how long a write waits for the client before the rest of it is queued.
 	maxStall = 100 * time.Millisecond
-	// blockedTime is how long a full queue stands still before its client may be blocked in a write.
+	// blockedTime is how long a full queue stands still before its client counts as blocked.
 	blockedTime = time.Second
 )
 
@@ -44,7 +44,7 @@ type outbox struct {
 	mu      sync.Mutex
 	changed sync.Cond // signaled when chunks decreases
 	queue   [][]byte
-	chunks  int       // those in queue and the one being sent; the goroutine runs while there are any
+	chunks  int       // those in queue and the one being sent; drain runs while there are any
 	movedAt time.Time // when the sending of the current chunk began
 	err     error     // why sending has failed
 }
