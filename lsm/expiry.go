@@ -28,20 +28,20 @@ func (db *DB) PutExpiring(key, value []byte, expires time.Time, d Durability) er
 // same errors as [DB.Get].
 func (db *DB) Expiry(key []byte) (time.Time, error) {
 	var valid validity
-	_, err := db.getRemote(nil, key, nil, readRemote, &valid)
+	_, err := db.getRemote(nil, key, nil, readRemote, &valid, existenceOnly)
 	return wallclock.Time(valid.until), err
 }
 
 // Expiry is like [DB.Expiry], but reads the snapshot.
 func (s *Snapshot) Expiry(key []byte) (time.Time, error) {
 	var valid validity
-	_, err := s.db.getRemote(nil, key, s, readRemote, &valid)
+	_, err := s.db.getRemote(nil, key, s, readRemote, &valid, existenceOnly)
 	return wallclock.Time(valid.until), err
 }
 
 // Expiry is like [DB.Expiry]. It counts as a read of key.
 func (t *Txn) Expiry(key []byte) (time.Time, error) {
-	if _, err := t.GetTo(nil, key); err != nil {
+	if _, err := t.get(nil, key, existenceOnly); err != nil {
 		return time.Time{}, err
 	}
 	if t.sets != nil {

@@ -111,7 +111,7 @@ func (db *DB) get(dst, key []byte, wait readTier, limit int) ([]byte, error) {
 	value, err := s.get(dst, key, db.published.Seq(), when, wait, limit)
 	cell.Exit()
 	if err == errRemote && wait == readLocalFirst {
-		return db.getRemote(dst, key, nil, readRemote, nil)
+		return db.getRemote(dst, key, nil, readRemote, nil, limit)
 	}
 	return value, err
 }

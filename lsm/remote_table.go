@@ -158,9 +158,8 @@ var errRemote = errors.New("the SSTable is in an object store")
 // getRemote is the slow path of DB.get, for lookups that need a remote SSTable. Like an iterator,
 // it holds a reference to the read state instead of an RCU section, so a slow request does not
 // block the cleaner. See readTime for valid.
-func (db *DB) getRemote(dst, key []byte, snap *Snapshot, wait readTier, valid *validity) (
-	[]byte, error,
-) {
+func (db *DB) getRemote(dst, key []byte, snap *Snapshot, wait readTier, valid *validity,
+	limit int) ([]byte, error) {
 	if err := db.beginCall(); err != nil { // Close must wait for the request
 		return dst, err
 	}
@@ -177,7 +176,10 @@ func (db *DB) getRemote(dst, key []byte, snap *Snapshot, wait readTier, valid *v
 		when = snap.time
 	}
 	when.valid = valid
-	return s.get(dst, key, at, when, wait, sstable.NoLimit)
+	if limit != existenceOnly { // sizes are not limited here; see GetAtMost
+		limit = sstable.NoLimit
+	}
+	return s.get(dst, key, at, when, wait, limit)
 }
 
 // lookup is the result of searching one SSTable for a key.

@@ -70,7 +70,7 @@ func (s *Snapshot) getTo(dst, key []byte, limit int) ([]byte, error) {
 	value, err := state.get(dst, key, s.seq, s.time, readLocalFirst, limit)
 	cell.Exit()
 	if err == errRemote {
-		return s.db.getRemote(dst, key, s, readRemote, s.time.valid)
+		return s.db.getRemote(dst, key, s, readRemote, s.time.valid, limit)
 	}
 	return value, err
 }

@@ -35,7 +35,7 @@ var errStub = errors.New("only the stub of the value was read")
 func (db *DB) GetStub(dst, key []byte) (value []byte, isStub bool, err error) {
 	value, err = db.get(dst, key, readLocal, sstable.NoLimit)
 	if err == errRemote {
-		value, err = db.getRemote(dst, key, nil, readStubOrRemote, nil)
+		value, err = db.getRemote(dst, key, nil, readStubOrRemote, nil, sstable.NoLimit)
 	}
 	if err == errStub {
 		return value, true, nil

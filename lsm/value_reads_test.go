@@ -3,6 +3,7 @@ package lsm
 import (
 	"bytes"
 	"testing"
+	"time"
 )
 
 // blockLookups returns the number of blocks that read looks up.
@@ -23,6 +24,25 @@ func TestHasReadsNoSeparatedValue(t *testing.T) {
 				if n := s.blockLookups(func() { found, _ = has(key) }); !found || n != ofGet-1 {
 					s.t.Errorf("method %d: %v after %d blocks; Get reads %d", i, found, n, ofGet)
 				}
+			}
+			return nil
+		}))
+	})
+}
+
+func TestExpiryReadsNoSeparatedValue(t *testing.T) {
+	withSeparatedDB(t, func(s *separatedDB) {
+		key := separatedKey(7)
+		ofHas := s.blockLookups(func() { _, _ = s.Has(key) })
+		s.must(s.View(func(txn *Txn) error {
+			n := s.blockLookups(func() {
+				for _, expiry := range []func([]byte) (time.Time, error){s.Expiry, txn.snap.Expiry, txn.Expiry} {
+					_, err := expiry(key)
+					s.must(err)
+				}
+			})
+			if n > 4*ofHas { // a transaction looks the key up twice
+				s.t.Errorf("Expiry read %d blocks in four lookups; Has reads %d", n, ofHas)
 			}
 			return nil
 		}))
