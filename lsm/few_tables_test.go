@@ -4,9 +4,12 @@ import (
 	"bytes"
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/cmd/kvprove/testform"
+	"kvd/compaction"
+	"kvd/lsm/vfs"
 )
 
 func tablesOf(m Metrics) (n int) {
@@ -116,4 +119,42 @@ func TestKeysInOrderAreCompressed(t *testing.T) {
 	if size[0] > size[1]*5/4 {
 		t.Errorf("in order they take %d bytes, shuffled %d", size[0], size[1])
 	}
+}
+
+// manyTables returns a compacted database with the keys coldKey(0) to coldKey(pairs-1), in SSTables
+// of about ten pairs, and its options.
+func manyTables(t *testing.T, pairs int) (*DB, Options) {
+	o := Options{FS: vfs.NewMem(), MemtableBytes: 4 << 20, ScrubPeriod: -1, BlockBytes: 256,
+		Compression: NoCompression, Compaction: compaction.Config{TableBytes: 1 << 10}}
+	db := mustOpen(t, "data", o)
+	for _, n := range []int{1, pairs} { // the overlap prevents a trivial move
+		for i := range n {
+			check(t, db.Put(coldKey(i), make([]byte, 100), NoSync))
+		}
+		check(t, db.Flush())
+	}
+	check(t, db.Compact(t.Context(), nil, nil))
+	return db, o
+}
+
+// slowOpenFS takes a millisecond to open a file.
+type slowOpenFS struct{ vfs.FS }
+
+func (fs slowOpenFS) Open(name string) (vfs.File, error) {
+	time.Sleep(time.Millisecond)
+	return fs.FS.Open(name)
+}
+
+func TestOpenOverlapsItsReads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db, o := manyTables(t, 1500)
+		mustClose(t, db)
+		o.FS, o.ReadOnly = slowOpenFS{o.FS}, true
+		began := time.Now()
+		db = mustOpen(t, "data", o)
+		defer mustClose(t, db)
+		if took, n := time.Since(began), tablesOf(db.Metrics()); took > time.Duration(n)*time.Millisecond/4 {
+			t.Errorf("Open took %v for %d SSTables", took, n)
+		}
+	})
 }

@@ -267,10 +267,11 @@ func (in *ingestion) commit(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		opened := make(map[uint64]*table)
-		for i := 0; i < len(metas) && err == nil; i++ {
-			err = db.openTables([]LevelTable{{Meta: metas[i]}}, opened)
+		added := make([]LevelTable, len(metas))
+		for i, m := range metas {
+			added[i].Meta = m
 		}
+		opened, err := db.openTables(added)
 		if err == nil {
 			err = in.blockWriters(ctx, metas)
 		}

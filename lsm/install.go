@@ -98,9 +98,8 @@ func (db *DB) openAdded(e *manifest.Edit) (map[uint64]*table, error) {
 		return nil, ErrClosed
 	}
 	defer db.releaseState(s)
-	opened := make(map[uint64]*table)
 	// A moved SSTable is open already.
-	return opened, db.openTables(s.version.missing(e.Added), opened)
+	return db.openTables(s.version.missing(e.Added))
 }
 
 // closeUnlisted closes the SSTables in opened that base does not list.

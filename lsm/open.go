@@ -260,10 +260,9 @@ func (db *DB) load(num uint64) error {
 }
 
 func (db *DB) openVersion(all *manifest.Edit, manifestPath string) error {
-	opened := make(map[uint64]*table)
 	// The upper levels get Options.IndexBytes first, because they serve the most lookups per byte.
 	slices.SortFunc(all.Added, func(a, b LevelTable) int { return a.Level - b.Level })
-	err := db.openTables(all.Added, opened)
+	opened, err := db.openTables(all.Added)
 	var v *version
 	if err == nil {
 		v, err = (&version{}).with(all, opened)

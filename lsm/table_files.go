@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"cmp"
 	"errors"
 	"io"
 	"io/fs"
@@ -260,19 +261,35 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	return t, nil
 }
 
-// openTables opens the SSTables in added that are not in opened, and adds them to it.
-func (db *DB) openTables(added []LevelTable, opened map[uint64]*table) error {
-	for _, a := range added {
-		if opened[a.Meta.Num] != nil {
-			continue
+// Opening an SSTable takes four dependent reads, so openTables uses a further goroutine for every
+// tablesPerOpener of them, up to maxOpeners.
+const tablesPerOpener, maxOpeners = 8, 16
+
+// openTables opens SSTables, roughly in the given order, and returns them by number. On error, it
+// also returns those that it has opened.
+func (db *DB) openTables(added []LevelTable) (map[uint64]*table, error) {
+	tables, errs := make([]*table, len(added)), make([]error, len(added))
+	var next atomic.Int64
+	open := func() {
+		for i := next.Add(1) - 1; i < int64(len(added)); i = next.Add(1) - 1 {
+			if tables[i], errs[i] = db.openTable(added[i].Meta); errs[i] != nil {
+				next.Store(int64(len(added)))
+			}
 		}
-		t, err := db.openTable(a.Meta)
-		if err != nil {
-			return err
-		}
-		opened[a.Meta.Num] = t
 	}
-	return nil
+	var others sync.WaitGroup
+	for range min(len(added)/tablesPerOpener, maxOpeners-1) {
+		others.Go(open)
+	}
+	open()
+	others.Wait()
+	opened := make(map[uint64]*table, len(tables))
+	for _, t := range tables {
+		if t != nil {
+			opened[t.meta.Num] = t
+		}
+	}
+	return opened, cmp.Or(errs...)
 }
 
 // closeFile closes the file but keeps the reader's memory, which open iterators may still use.
