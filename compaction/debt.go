@@ -87,7 +87,13 @@ type Progress struct {
 // If remoteUnavailable is set, tables that cannot be compacted without the object store are not
 // counted. Otherwise an outage of the store would stall writes.
 func Pressure(l *Levels, c Config, running []Progress, remoteUnavailable bool) float64 {
-	s, zero := l.Sizes(), float64(len(l[0]))
+	return l.Pressure(l.Sizes(), c, running, remoteUnavailable)
+}
+
+// Pressure is like the function Pressure, for a caller that knows the sizes of l. It examines all
+// tables only if remoteUnavailable is set.
+func (l *Levels) Pressure(s Sizes, c Config, running []Progress, remoteUnavailable bool) float64 {
+	zero := float64(len(l[0]))
 	if remoteUnavailable {
 		t := c.WithDefaults().Targets(&s)
 		n := l.subtractBlockedByRemote(&t, &s)

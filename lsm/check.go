@@ -133,7 +133,7 @@ func (a *fileAudit) findTables() error {
 	}
 	counts := stateCounts{
 		versions: make(map[*version]int32),
-		tables:   make(map[*table]int32),
+		tables:   make(map[*table]*version),
 		mems:     make(map[*memtable]int32),
 	}
 	counts.add(db.state.Load())
@@ -177,7 +177,7 @@ func (db *DB) releasingLocked() bool {
 // stateCounts holds the reference counts that the read states imply.
 type stateCounts struct {
 	versions map[*version]int32
-	tables   map[*table]int32 // number of versions that list each SSTable
+	tables   map[*table]*version // the newest version that lists each SSTable
 	mems     map[*memtable]int32
 }
 
@@ -190,22 +190,30 @@ func (c *stateCounts) add(s *readState) {
 	}
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
-			c.tables[t]++
+			if v := c.tables[t]; v == nil || v.generation < s.version.generation {
+				c.tables[t] = s.version
+			}
 		}
 	}
 }
 
 func (c *stateCounts) check() error {
+	isObsolete := make(map[*table]bool)
 	for v, n := range c.versions {
 		if got := v.states.Load(); got != n {
 			return fmt.Errorf("version has reference count %d, but %d read states refer to it",
 				got, n)
 		}
+		for _, t := range v.obsolete {
+			if c.tables[t] != v || v.newer == nil || isObsolete[t] {
+				return fmt.Errorf("%s would be removed while versions refer to it", t.name)
+			}
+			isObsolete[t] = true
+		}
 	}
-	for t, n := range c.tables {
-		if got := t.refs.Load(); got != n {
-			return fmt.Errorf("%s has reference count %d, but %d versions refer to it",
-				t.name, got, n)
+	for t, v := range c.tables {
+		if v.byNum[t.meta.Num] != t && !isObsolete[t] {
+			return fmt.Errorf("%s is neither current nor due for removal", t.name)
 		}
 	}
 	for m, n := range c.mems {

@@ -86,8 +86,11 @@ func TestCheckFindsWhatIsWrong(t *testing.T) {
 		{"a lost manifest", "manifest", remove(func(db *DB) string {
 			return datadir.ManifestName(db.dir, db.manifest.Num)
 		})},
-		{"a table counted twice", "versions refer to it", func(_ *testing.T, db *DB) {
-			bottom(db).refs.Add(1)
+		{"a table that is obsolete too soon", "versions refer to it", func(_ *testing.T, db *DB) {
+			current(db).obsolete = []*table{bottom(db)}
+		}},
+		{"a table that is never removed", "nor due for removal", func(_ *testing.T, db *DB) {
+			delete(current(db).byNum, bottom(db).meta.Num)
 		}},
 		{"a version counted twice", "version has reference count", func(_ *testing.T, db *DB) {
 			current(db).states.Add(1)

@@ -130,12 +130,10 @@ func (d *diskManager) observe(u *disk.Usage) {
 		u.Unflushed += bytes
 		u.LargestMemtable = max(u.LargestMemtable, bytes)
 	}
-	for _, level := range s.version.tables {
-		for _, t := range level {
-			if !t.meta.Away() {
-				u.Tables += int64(t.meta.Bytes)
-				u.LargestTable = max(u.LargestTable, int64(t.meta.Bytes))
-			}
+	for _, level := range s.version.totals {
+		if level.largest != nil {
+			u.Tables += level.localBytes
+			u.LargestTable = max(u.LargestTable, int64(level.largest.meta.Bytes))
 		}
 	}
 	u.Obsolete = max(open-u.Tables, 0)

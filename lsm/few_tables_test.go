@@ -3,12 +3,15 @@ package lsm
 import (
 	"bytes"
 	"fmt"
+	"math"
+	"runtime"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/compaction"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/vfs"
 )
 
@@ -155,6 +158,58 @@ func TestOpenOverlapsItsReads(t *testing.T) {
 		defer mustClose(t, db)
 		if took, n := time.Since(began), tablesOf(db.Metrics()); took > time.Duration(n)*time.Millisecond/4 {
 			t.Errorf("Open took %v for %d SSTables", took, n)
+		}
+	})
+}
+
+// Allocated bytes stand in for CPU time, which depends on the machine.
+func TestFlushAndMetricsDoNotVisitAllTables(t *testing.T) {
+	allocated := func(pairs int) (least uint64) {
+		db, _ := manyTables(t, pairs)
+		defer mustClose(t, db)
+		pauseCompactions(db)
+		least = math.MaxUint64
+		for range 5 {
+			var before, after runtime.MemStats
+			runtime.ReadMemStats(&before)
+			check(t, db.install(&manifest.Edit{}, nil))
+			db.Metrics()
+			runtime.ReadMemStats(&after)
+			least = min(least, after.TotalAlloc-before.TotalAlloc)
+		}
+		return least
+	}
+	if few, many := allocated(20), allocated(4000); many > few+4<<10 {
+		t.Errorf("an edit and Metrics allocate %d bytes with few SSTables, and %d with many", few, many)
+	}
+}
+
+func TestTotalsFollowEdits(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db, _ := manyTables(t, 300)
+		defer mustClose(t, db)
+		db.scrub.beginPass()
+		for i := range 20 {
+			check(t, db.Put(coldKey(i*70%400), make([]byte, i*300%2000), NoSync))
+			check(t, db.Compact(t.Context(), coldKey(0), coldKey(200)))
+			synctest.Wait()
+			v, due := db.state.Load().version, int64(0)
+			for level, tables := range v.tables {
+				got, want := v.totals[level], levelTotals{}
+				for _, table := range tables {
+					want.add(table, 1)
+					due += db.scrub.bytesDue(table)
+				}
+				if len(tables) > 0 && got.largest.meta.Bytes == want.largest.meta.Bytes {
+					want.largest = got.largest
+				}
+				if got != want {
+					t.Fatalf("level %d has the totals %+v, want %+v", level, got, want)
+				}
+			}
+			if db.scrub.bytesLeft != due {
+				t.Fatalf("%d bytes are left to scrub, want %d", db.scrub.bytesLeft, due)
+			}
 		}
 	})
 }

@@ -276,7 +276,7 @@ func (in *ingestion) commit(ctx context.Context) error {
 			err = in.blockWriters(ctx, metas)
 		}
 		if err != nil {
-			db.closeUnlisted(&version{}, opened)
+			db.closeUnlisted(opened)
 			return err
 		}
 		if db.commit.lastSeq < metas[0].MinSeq {
@@ -284,7 +284,7 @@ func (in *ingestion) commit(ctx context.Context) error {
 			return in.install(metas, opened)
 		}
 		db.commit.Unlock()
-		db.closeUnlisted(&version{}, opened)
+		db.closeUnlisted(opened)
 	}
 }
 

@@ -25,41 +25,39 @@ func (db *DB) installOpened(
 	db.installing.Lock()
 	defer db.installing.Unlock()
 	if f := db.failure.Load(); f != nil && !f.transient {
-		db.closeUnlisted(&version{}, added)
+		db.closeUnlisted(added)
 		return f.err // the manifest's contents are unknown, so no file may be deleted
 	}
 	base := db.state.Load().version // changed only by holders of installing
-	opened := added
-	base.addTablesTo(opened)
 	var next *version
 	if err == nil {
-		next, err = base.with(e, opened)
+		next, err = base.with(e, added)
 	}
 	if err != nil {
-		db.closeUnlisted(base, opened)
-		db.removeTables(base.missing(e.Added))
+		db.closeUnlisted(added)
+		db.removeTables(missingFrom(base.byNum, e.Added))
 		return fmt.Errorf("apply a manifest edit of %d SSTables: %w",
 			len(e.Added)+len(e.Removed), err)
 	}
-	db.ranges.end(e, next, opened)
+	db.ranges.end(e, next, base.byNum)
 	e.NextFile = db.fileNum.Load()
-	drops := objectsDroppedBy(e, db.objects, opened, db.age())
+	drops := objectsDroppedBy(e, db.objects, base.byNum, db.age())
 	if len(drops) > 0 {
 		e.DroppedObjects, e.Age = append(e.DroppedObjects, drops...), db.age()
 	}
 	if err := db.manifest.Append(e, func() *manifest.Edit { return db.snapshotEdit(next, e) },
 		db.newFileNum); err != nil {
-		next.unref()
-		db.closeUnlisted(base, opened)
+		db.closeUnlisted(added)
 		// The old manifest is still current, so the caller can retry the edit.
 		if !db.manifest.MayBeCurrent {
-			db.removeTables(base.missing(e.Added))
+			db.removeTables(missingFrom(base.byNum, e.Added))
 			return fmt.Errorf("create a manifest: %w", err)
 		}
-		db.inDoubt = append(db.inDoubt, base.missing(e.Added)...)
+		db.inDoubt = append(db.inDoubt, missingFrom(base.byNum, e.Added)...)
 		return db.fail("write the manifest", err)
 	}
-	db.removeTables(next.missing(db.inDoubt)) // the first edit after a failure is a snapshot
+	// The first edit after a failure is a snapshot. It may add an SSTable of the failed one again.
+	db.removeTables(missingFrom(added, db.inDoubt))
 	db.inDoubt = nil
 	db.objects = db.objects.Apply(e)
 	db.tiering.waiting.Store(int64(len(db.objects.Dropped)))
@@ -85,6 +83,13 @@ func (db *DB) installOpened(
 	for _, d := range drops {
 		db.tiering.held[d.Table] = struct{}{}
 	}
+	next.succeedLocked(base, e, added)
+	for _, t := range added {
+		db.scrub.bytesLeft += db.scrub.bytesDue(t)
+	}
+	for _, t := range base.obsolete {
+		db.scrub.bytesLeft -= db.scrub.bytesDue(t)
+	}
 	db.setStateLocked(db.state.Load().mem, db.frozen, next)
 	return nil
 }
@@ -93,24 +98,19 @@ func (db *DB) installOpened(
 // hundreds, and a flush that waited for 500 of them stalled writers for 100 ms. On error, it
 // returns the SSTables opened so far.
 func (db *DB) openAdded(e *manifest.Edit) (map[uint64]*table, error) {
-	s := db.acquireState()
+	db.mu.Lock()
+	s := db.state.Load()
 	if s == nil {
+		db.mu.Unlock()
 		return nil, ErrClosed
 	}
-	defer db.releaseState(s)
-	// A moved SSTable is open already.
-	return db.openTables(s.version.missing(e.Added))
+	added := missingFrom(s.version.byNum, e.Added) // a moved SSTable is open already
+	db.mu.Unlock()
+	return db.openTables(added)
 }
 
-// closeUnlisted closes the SSTables in opened that base does not list.
-func (db *DB) closeUnlisted(base *version, opened map[uint64]*table) {
-	for _, level := range base.tables {
-		for _, t := range level {
-			if opened[t.meta.Num] == t {
-				delete(opened, t.meta.Num)
-			}
-		}
-	}
+// closeUnlisted closes SSTables that no version lists.
+func (db *DB) closeUnlisted(opened map[uint64]*table) {
 	for _, t := range opened {
 		if err := t.close(); err != nil {
 			db.log.Warn("cannot close an SSTable", "file", t.name, "error", err)

@@ -136,19 +136,11 @@ func (db *DB) Metrics() Metrics {
 	defer db.endCall()
 	s := db.acquireState()
 	defer db.releaseState(s)
-	sizes := s.version.levels.Sizes()
-	for level, tables := range s.version.levels {
-		l := &m.Levels[level]
-		l.Tables, l.Bytes = len(tables), sizes[level]
-		for _, t := range tables {
-			l.Entries += t.Entries
-		}
+	sizes := s.version.sizes()
+	for level := range m.Levels {
+		m.Levels[level] = s.version.levelMetrics(level)
 	}
-	for _, t := range s.version.tables[ValueLevel] {
-		m.ValueFiles.Tables++
-		m.ValueFiles.Bytes += t.meta.Bytes
-		m.ValueFiles.Entries += t.meta.Entries
-	}
+	m.ValueFiles = s.version.levelMetrics(ValueLevel)
 	m.Format = requiredFormat(db.manifest.WrittenFormat(), &db.opts)
 	m.GarbageBytes = s.version.garbage(db.expiry.now()) + s.deletedBytes(0)
 	m.Sequence = uint64(db.published.Seq())
@@ -181,12 +173,19 @@ func (db *DB) Metrics() Metrics {
 	m.Stalls, m.StallTime = uint64(c.stalls.Load()), time.Duration(c.stallNanos.Load())
 	m.PaceTime = time.Duration(db.pace.waited.Load())
 	m.Corruptions = c.corruptions.Load()
-	m.Scrub = db.scrub.metrics()
+	m.Scrub = db.scrub.metrics(s)
 	if db.tiering.cache != nil {
 		m.Tier = db.tiering.metrics(s.version)
 	}
-	m.Restore = db.restore.metrics(s.version)
+	if db.opts.Restore != nil {
+		m.Restore = db.restore.metrics(s.version)
+	}
 	return m
+}
+
+func (v *version) levelMetrics(level int) LevelMetrics {
+	return LevelMetrics{Tables: len(v.tables[level]), Bytes: uint64(v.totals[level].bytes),
+		Entries: uint64(v.totals[level].entries)}
 }
 
 // requiredFormat returns Metrics.Format. The options count, because a flush or a compaction can
@@ -206,7 +205,7 @@ func requiredFormat(written int, o *Options) int {
 	return max(written, datadir.FormatNumber(byOptions))
 }
 
-func (sc *scrubber) metrics() ScrubMetrics {
+func (sc *scrubber) metrics(s *readState) ScrubMetrics {
 	m := ScrubMetrics{
 		Passes:   sc.passes.Load(),
 		LastPass: time.Duration(sc.lastPass.Load()),
@@ -217,8 +216,11 @@ func (sc *scrubber) metrics() ScrubMetrics {
 	if sc.db.opts.ReadOnly {
 		return m
 	}
+	sc.db.mu.Lock()
 	pass := sc.pass.Load()
-	for _, it := range sc.items() {
+	m.BytesLeft, m.BytesTotal = sc.bytesLeft, sc.db.state.Load().version.scrubBytes()
+	sc.db.mu.Unlock()
+	for _, it := range sc.logItems(s) {
 		m.BytesTotal += it.bytes
 		if it.mark.pass.Load() < pass {
 			m.BytesLeft += it.bytes

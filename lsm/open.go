@@ -217,7 +217,7 @@ func (db *DB) create(names []string) error {
 		return fmt.Errorf("no database in %s: %w", db.dir, fs.ErrNotExist)
 	}
 	db.databaseID = datadir.RandomID()
-	v := &version{}
+	v := &version{byNum: make(map[uint64]*table)}
 	db.setVersion(v)
 	whole := func() *manifest.Edit { return db.snapshotEdit(v, &manifest.Edit{}) }
 	return db.manifest.Append(nil, whole, db.newFileNum)
@@ -274,13 +274,14 @@ func (db *DB) openVersion(all *manifest.Edit, manifestPath string) error {
 		}
 	}
 	if err != nil {
-		db.closeUnlisted(&version{}, opened)
+		db.closeUnlisted(opened)
 		return err
 	}
 	if v.hasValueFiles() && db.opts.Tier.Store != nil {
 		db.log.Warn("separated values, and the SSTables that refer to them, cannot be tiered; " +
 			"write those values again to move them into the LSM tree")
 	}
+	v.byNum = opened
 	db.setVersion(v)
 	return nil
 }
@@ -378,7 +379,7 @@ func (db *DB) startFull(cause error) error {
 // start starts the background goroutines.
 func (db *DB) start() {
 	db.disk.Activate()
-	db.scrub.pass.Store(1)
+	db.scrub.beginPass()
 	db.trimmer.start(db)
 	db.mu.Lock()
 	db.writeIdle.timer = time.AfterFunc(writeIdleAfter, db.writeIdle.onTimer)

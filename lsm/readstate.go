@@ -272,15 +272,14 @@ func (db *DB) free(dead []*readState) {
 	}
 }
 
-// freeTables releases the references of v to its SSTables. An SSTable that no version lists was
-// removed by a durable edit, so its file is deleted.
+// freeTables frees the SSTables that only v lists. A durable edit has removed them, so their files
+// are deleted.
 func (db *DB) freeTables(v *version) {
-	for _, tables := range v.tables {
-		for _, t := range tables {
-			if t.refs.Add(-1) == 0 {
-				db.freeTable(t)
-			}
-		}
+	db.mu.Lock()
+	unlisted := v.unlinkLocked()
+	db.mu.Unlock()
+	for _, t := range unlisted {
+		db.freeTable(t)
 	}
 }
 

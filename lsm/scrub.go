@@ -34,6 +34,7 @@ type scrubber struct {
 	manifest scrubMark
 
 	manifestBytes atomic.Int64 // estimated size of the manifest at its last scrub
+	bytesLeft     int64        // sum of bytesDue over the current SSTables; guarded by DB.mu
 
 	// A pass ends when every file that existed at its start has been scrubbed or deleted.
 	pass     atomic.Uint64 // number of the current pass; 0 during Open
@@ -213,7 +214,7 @@ func (r *scrubRun) serve() {
 	}
 	began := r.db.uptime()
 	s.began.Store(int64(began))
-	s.pass.Add(1)
+	s.beginPass()
 	items := r.db.scrub.items()
 	sortScrub(items)
 	for i := range items {
@@ -241,7 +242,7 @@ func (r *scrubRun) endPass() {
 	s.lastPass.Store(now - s.began.Load())
 	s.began.Store(now)
 	s.passes.Add(1)
-	s.pass.Add(1)
+	s.beginPass()
 	r.period = r.db.opts.ScrubPeriod
 }
 

@@ -43,10 +43,6 @@ func (sc *scrubber) items() []scrubItem {
 	}
 	defer sc.db.releaseState(s)
 	var items []scrubItem
-	add := func(it scrubItem) {
-		it.read, it.tiebreak = time.Duration(it.mark.read.Load()), it.mark.tiebreak
-		items = append(items, it)
-	}
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
 			if t.inBackup() { // verified when it is downloaded
@@ -56,15 +52,55 @@ func (sc *scrubber) items() []scrubItem {
 			if t.remote != nil {
 				bytes += t.remote.stubBytes.Load()
 			}
-			add(scrubItem{table: t, mark: &t.mark, bytes: bytes})
+			items = append(items, scrubItem{table: t, mark: &t.mark, bytes: bytes})
 		}
 	}
+	items = append(items, sc.logItems(s)...)
+	for i, it := range items {
+		items[i].read, items[i].tiebreak = time.Duration(it.mark.read.Load()), it.mark.tiebreak
+	}
+	return items
+}
+
+// logItems returns the WAL segments and the manifest.
+func (sc *scrubber) logItems(s *readState) (items []scrubItem) {
 	for _, m := range append(slices.Clone(s.frozen), s.mem) {
-		add(scrubItem{mem: m, mark: &m.mark, bytes: logBytes(m.start, sc.logEndOf(m))})
+		bytes := logBytes(m.start, sc.logEndOf(m))
+		items = append(items, scrubItem{mem: m, mark: &m.mark, bytes: bytes})
 	}
 	stated := max(sc.manifestBytes.Load(), 2*scrubPageBytes)
-	add(scrubItem{mark: &sc.manifest, bytes: stated})
-	return items
+	return append(items, scrubItem{mark: &sc.manifest, bytes: stated})
+}
+
+// scrubBytes returns the share of t in the progress of a pass. It omits stubs, whose size changes.
+func (t *table) scrubBytes() int64 {
+	if t.inBackup() {
+		return 0
+	}
+	return t.fileBytes()
+}
+
+func (v *version) scrubBytes() (sum int64) {
+	for _, level := range v.totals {
+		sum += level.scrubBytes
+	}
+	return sum
+}
+
+// bytesDue returns the bytes of t that the current pass has yet to read.
+func (sc *scrubber) bytesDue(t *table) int64 {
+	if t.mark.pass.Load() >= sc.pass.Load() {
+		return 0
+	}
+	return t.scrubBytes()
+}
+
+// beginPass makes all files due.
+func (sc *scrubber) beginPass() {
+	sc.db.mu.Lock()
+	defer sc.db.mu.Unlock()
+	sc.pass.Add(1)
+	sc.bytesLeft = sc.db.state.Load().version.scrubBytes()
 }
 
 // logBytes estimates the bytes that are read to scrub the records from start to end: their frames
@@ -134,7 +170,12 @@ func (r *scrubRun) visit(it *scrubItem) error {
 	r.owed = max(it.bytes-r.done, 0)
 	s := &r.db.scrub
 	it.mark.read.Store(int64(r.db.uptime()))
+	s.db.mu.Lock()
+	if t := it.table; t != nil && s.db.state.Load().version.byNum[t.meta.Num] == t {
+		s.bytesLeft -= s.bytesDue(t)
+	}
 	it.mark.pass.Store(s.pass.Load())
+	s.db.mu.Unlock()
 	return nil
 }
 

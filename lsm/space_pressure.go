@@ -30,7 +30,7 @@ const minOverwriteShare = 0.25
 // sweep has examined all of it, so that a disk with only live or pinned data fills without delay.
 func (t *spaceThrottle) measureLocked(db *DB, s *readState) float64 {
 	space := db.disk.State()
-	pressure := space.Pressure(&s.version.levels, db.compactor.roomLocked(space),
+	pressure := space.Pressure(&s.version.levels, s.version.sizes(), db.compactor.roomLocked(space),
 		db.tiering.isUnavailableLocked())
 	if pressure == 0 || space.Full != nil {
 		return 0

@@ -77,7 +77,7 @@ func (db *DB) createTable(level int) (*tableWriter, error) {
 }
 
 func (db *DB) tableOptions(num uint64, level int) sstable.WriterOptions {
-	sizes := db.state.Load().version.levels.Sizes()
+	sizes := db.state.Load().version.sizes()
 	o := sstable.WriterOptions{
 		Num:              num,
 		UID:              datadir.RandomID(),

@@ -32,15 +32,14 @@ func (v *version) tree() [][]*table { return v.tables[:ValueLevel] }
 // hasValueFiles reports whether v has separated values.
 func (v *version) hasValueFiles() bool { return len(v.tables[ValueLevel]) > 0 }
 
-// applyToValueFiles returns the value files after e, in the order of their sequence numbers. See
-// version.with for tables.
-func applyToValueFiles(files []*table, e *manifest.Edit, tables map[uint64]*table) (
+// applyToValueFiles returns the value files after e, in the order of their sequence numbers.
+func applyToValueFiles(files []*table, e *manifest.Edit, tableOf func(num uint64) *table) (
 	[]*table, error,
 ) {
 	var added []*table
 	for _, a := range e.Added {
 		if a.Level == ValueLevel {
-			added = append(added, tables[a.Meta.Num])
+			added = append(added, tableOf(a.Meta.Num))
 		}
 	}
 	removed := make(map[uint64]bool)

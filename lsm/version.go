@@ -2,6 +2,7 @@ package lsm
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"slices"
 	"sync/atomic"
@@ -22,7 +23,7 @@ type table struct {
 	file   vfs.File
 	reader *sstable.Reader // nil for a remote SSTable
 	remote *remoteTable    // nil for a local SSTable
-	refs   atomic.Int32    // versions that list it
+	since  uint64          // generation of the first version that lists it
 	mark   scrubMark
 
 	db            *DB
@@ -96,27 +97,76 @@ func (t *table) covers(user []byte) bool {
 type version struct {
 	levels compaction.Levels
 	tables [ValueLevel + 1][]*table
+	totals [ValueLevel + 1]levelTotals
 	states atomic.Int32 // read states that hold it
+
+	// The versions that are in use form a list, in the order of their generations. An SSTable is
+	// listed by consecutive versions, so it needs no reference count, which every edit would have
+	// to update. DB.mu guards older, newer and obsolete.
+	generation   uint64
+	older, newer *version
+	obsolete     []*table // listed by this version, but by no newer one
+
+	// byNum is nil except in the current version, which passes it on to its successor. A writer
+	// holds both DB.installing and DB.mu, and a reader either.
+	byNum map[uint64]*table
 }
 
-// with returns the version that results from applying e to v. Levels that e does not change are
-// shared. tables must contain every SSTable that v or e lists, by number. The new version holds a
-// reference to each of its SSTables.
-func (v *version) with(e *manifest.Edit, tables map[uint64]*table) (*version, error) {
+// levelTotals holds sums over the SSTables of a level, which each edit adjusts.
+type levelTotals struct {
+	bytes, entries int64
+	localBytes     int64
+	scrubBytes     int64
+	largest        *table // of the local SSTables; nil if there is none
+}
+
+// add counts t if sign is 1, and reverses that if sign is -1, except for largest.
+func (l *levelTotals) add(t *table, sign int64) {
+	l.bytes += sign * int64(t.meta.Bytes)
+	l.entries += sign * int64(t.meta.Entries)
+	l.scrubBytes += sign * t.scrubBytes()
+	if t.meta.Away() {
+		return
+	}
+	l.localBytes += sign * int64(t.meta.Bytes)
+	if l.largest == nil || t.meta.Bytes > l.largest.meta.Bytes {
+		l.largest = t
+	}
+}
+
+// sizes is levels.Sizes in constant time.
+func (v *version) sizes() (s compaction.Sizes) {
+	for level := range s {
+		s[level] = uint64(v.totals[level].bytes)
+	}
+	return s
+}
+
+// with returns the version that results from applying e to v, which is current. Levels that e does
+// not change are shared. opened contains the SSTables of e that v does not list. One of them may be
+// the local or remote form that replaces an SSTable with the same number.
+func (v *version) with(e *manifest.Edit, opened map[uint64]*table) (*version, error) {
+	tableOf := func(num uint64) *table { return cmp.Or(opened[num], v.byNum[num]) }
+	next := &version{tables: v.tables, totals: v.totals, generation: v.generation + 1}
+	var lostLargest [ValueLevel + 1]bool
 	var change compaction.Change
 	for _, r := range e.Removed {
-		t := tables[r.Num]
+		t := v.byNum[r.Num]
 		if t == nil {
 			return nil, fmt.Errorf("%w: removes unknown SSTable %d", manifest.ErrMalformed, r.Num)
 		}
+		next.totals[r.Level].add(t, -1)
+		lostLargest[r.Level] = lostLargest[r.Level] || t == v.totals[r.Level].largest
 		if r.Level != ValueLevel {
 			change.Removed[r.Level] = append(change.Removed[r.Level], t.meta)
 		}
 	}
 	for _, a := range e.Added {
-		if tables[a.Meta.Num] == nil {
+		t := tableOf(a.Meta.Num)
+		if t == nil {
 			return nil, fmt.Errorf("%w: SSTable %d is not open", manifest.ErrMalformed, a.Meta.Num)
 		}
+		next.totals[a.Level].add(t, 1)
 		if a.Level != ValueLevel {
 			change.Added[a.Level] = append(change.Added[a.Level], a.Meta)
 		}
@@ -125,29 +175,86 @@ func (v *version) with(e *manifest.Edit, tables map[uint64]*table) (*version, er
 		sortByKey(change.Removed[level])
 		sortByKey(change.Added[level])
 	}
-	levels, err := v.levels.Apply(&change)
+	var err error
+	if next.levels, err = v.levels.Apply(&change); err != nil {
+		return nil, err
+	}
+	next.tables[ValueLevel], err = applyToValueFiles(v.tables[ValueLevel], e, tableOf)
 	if err != nil {
 		return nil, err
 	}
-	next := &version{levels: levels, tables: v.tables}
-	next.tables[ValueLevel], err = applyToValueFiles(v.tables[ValueLevel], e, tables)
-	if err != nil {
-		return nil, err
+	for level, metas := range next.levels {
+		if changed := slices.Concat(change.Removed[level], change.Added[level]); len(changed) > 0 {
+			head, tail := v.around(level, changed)
+			var middle []*table
+			for _, m := range metas[len(head) : len(metas)-len(tail)] {
+				middle = append(middle, tableOf(m.Num))
+			}
+			next.tables[level] = slices.Concat(head, middle, tail)
+		}
 	}
-	for level, metas := range levels {
-		if len(change.Removed[level])+len(change.Added[level]) > 0 {
-			next.tables[level] = make([]*table, len(metas))
-			for i, m := range metas {
-				next.tables[level][i] = tables[m.Num]
+	for level, tables := range next.tables {
+		if lostLargest[level] { // the more SSTables a level has, the rarer this is
+			next.totals[level] = levelTotals{}
+			for _, t := range tables {
+				next.totals[level].add(t, 1)
 			}
 		}
 	}
-	for _, level := range next.tables {
-		for _, t := range level {
-			t.refs.Add(1)
+	return next, nil
+}
+
+// around returns a prefix and a suffix of a level that stay in place when the given SSTables are
+// added or removed.
+func (v *version) around(level int, changed []*sstable.Meta) (head, tail []*table) {
+	if level == 0 {
+		return nil, nil
+	}
+	tables := v.tables[level]
+	from, to := len(tables), 0
+	for _, m := range changed {
+		i := find(tables, m.Smallest.User)
+		from, to = min(from, i), max(to, i+1)
+	}
+	return tables[:from], tables[min(to, len(tables)):]
+}
+
+// succeedLocked links v, the result of base.with(e, opened), to base, just before v becomes
+// current. The caller holds DB.installing and DB.mu.
+func (v *version) succeedLocked(base *version, e *manifest.Edit, opened map[uint64]*table) {
+	v.older, base.newer = base, v
+	v.byNum, base.byNum = base.byNum, nil
+	isMoved := make(map[uint64]bool)
+	for _, a := range e.Added {
+		isMoved[a.Meta.Num] = opened[a.Meta.Num] == nil
+	}
+	for _, r := range e.Removed {
+		if !isMoved[r.Num] {
+			base.obsolete = append(base.obsolete, v.byNum[r.Num])
+			delete(v.byNum, r.Num)
 		}
 	}
-	return next, nil
+	for num, t := range opened {
+		t.since, v.byNum[num] = v.generation, t
+	}
+}
+
+// unlinkLocked removes v, which is no longer in use, from the list of versions. It returns the
+// SSTables that no other version lists.
+func (v *version) unlinkLocked() (unlisted []*table) {
+	for _, t := range v.obsolete {
+		if v.older != nil && v.older.generation >= t.since {
+			v.older.obsolete = append(v.older.obsolete, t)
+		} else {
+			unlisted = append(unlisted, t)
+		}
+	}
+	if v.older != nil {
+		v.older.newer = v.newer
+	}
+	v.newer.older = v.older
+	v.older, v.newer, v.obsolete = nil, nil, nil
+	return unlisted
 }
 
 func sortByKey(metas []*sstable.Meta) {
@@ -229,39 +336,12 @@ func (v *version) newestWhere(user []byte, from int, admits func(*table, uint64)
 	return nil
 }
 
-// missing returns the elements of added that v does not list in any level.
-func (v *version) missing(added []LevelTable) []LevelTable {
+// missingFrom returns the elements of added that are not among tables.
+func missingFrom(tables map[uint64]*table, added []LevelTable) []LevelTable {
 	return slices.DeleteFunc(slices.Clone(added), func(a LevelTable) bool {
-		for _, tables := range v.tables {
-			if slices.ContainsFunc(tables, func(t *table) bool {
-				return t.meta.Num == a.Meta.Num && t.meta.Object == a.Meta.Object
-			}) {
-				return true
-			}
-		}
-		return false
+		t := tables[a.Meta.Num]
+		return t != nil && t.meta.Object == a.Meta.Object
 	})
-}
-
-// addTablesTo adds the SSTables of v to opened. An entry that exists already is kept: it is the
-// local or remote form that replaces the SSTable of v.
-func (v *version) addTablesTo(opened map[uint64]*table) {
-	for _, level := range v.tables {
-		for _, t := range level {
-			if opened[t.meta.Num] == nil {
-				opened[t.meta.Num] = t
-			}
-		}
-	}
-}
-
-// unref releases the references of a version that never became current.
-func (v *version) unref() {
-	for _, tables := range v.tables {
-		for _, t := range tables {
-			t.refs.Add(-1)
-		}
-	}
 }
 
 // all returns every SSTable of v with its level.

@@ -5,13 +5,15 @@ import "kvd/compaction"
 // Pressure expresses the lack of space on the scale of compaction.Pressure. unclaimed is the part
 // of Room that running compactions do not need. Writes must leave them their room, or they fail.
 // For isTierAway, see compaction.Pressure.
-func (p *Plan) Pressure(l *compaction.Levels, unclaimed int64, isTierAway bool) float64 {
+func (p *Plan) Pressure(
+	l *compaction.Levels, sizes compaction.Sizes, unclaimed int64, isTierAway bool,
+) float64 {
 	if p.Available == unlimited {
 		return 0
 	}
 	left := min(p.Available, unclaimed+p.MemtableBytes)
 	return max(lowSpacePressure(float64(left)/float64(p.MemtableBytes)),
-		p.backlogPressure(l, isTierAway))
+		p.backlogPressure(l, sizes, isTierAway))
 }
 
 // lowSpacePressure returns the pressure when there is space for the given number of memtables. It
@@ -32,9 +34,10 @@ const (
 
 // backlogPressure weights the compaction backlog by the lack of room for it. If level 0 outgrew the
 // room, its SSTables would be compacted singly, and each would rewrite the whole base level.
-func (p *Plan) backlogPressure(l *compaction.Levels, isTierAway bool) float64 {
-	sizes := l.Sizes()
+func (p *Plan) backlogPressure(
+	l *compaction.Levels, sizes compaction.Sizes, isTierAway bool,
+) float64 {
 	shortage := ampleRoom * float64(p.Compaction.Targets(&sizes).Bytes[0]) / float64(max(p.Room, 1))
 	weight := max(shortage*shortage-1, 0)
-	return min(weight*compaction.Pressure(l, p.Compaction, nil, isTierAway), maxBacklogPressure)
+	return min(weight*l.Pressure(sizes, p.Compaction, nil, isTierAway), maxBacklogPressure)
 }
