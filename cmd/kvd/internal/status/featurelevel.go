@@ -22,6 +22,7 @@ var releases = []release{
 	{version: "ac710e0", level: ring.Linearizable, format: 4},
 	{version: "9e9e5509", level: ring.Transactions, format: 5},
 	{version: "06f193e9", level: ring.Caches, format: 8},
+	{version: "4d3ed20f", level: ring.LRUCaches, format: 8},
 }
 
 // oldestRelease returns the oldest release that supports a topology and a storage format, or the

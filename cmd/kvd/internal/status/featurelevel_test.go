@@ -20,6 +20,7 @@ func TestFeatureLevelNamesOldestVersion(t *testing.T) {
 		{replication.Ring{Epoch: 5, Level: 4, MaxLevel: new(uint64(3))}, "9e9e5509", "held at 4"},
 		{replication.Ring{Epoch: 1, Level: 7}, "9e9e5509", "unless you set --max-feature-level"},
 		{replication.Ring{Epoch: 2, Level: 9, MaxLevel: new(uint64(9))}, "06f193e9", "held at 9"},
+		{replication.Ring{Epoch: 2, Level: 10, MaxLevel: new(uint64(10))}, "4d3ed20f", "held at 10"},
 		{replication.Ring{Epoch: 2, Level: ring.Features + 1}, "", "to any released version"},
 	} {
 		v := &Cluster{Ring: &c.ring}

@@ -65,7 +65,13 @@ func TestReleasedBackupOfAClusterWithValueFiles(t *testing.T) {
 
 func TestReleasedExpiringKeys(t *testing.T) {
 	systemTest(t)
-	db, err := lsm.Open(filepath.Join(released(t, "06f193e9"), "expiring"), lsm.Options{})
+	for _, commit := range []string{"06f193e9", "4d3ed20f"} {
+		t.Run(commit, func(t *testing.T) { checkReleasedExpiringKeys(t, released(t, commit)) })
+	}
+}
+
+func checkReleasedExpiringKeys(t *testing.T, dir string) {
+	db, err := lsm.Open(filepath.Join(dir, "expiring"), lsm.Options{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -84,7 +90,12 @@ func TestReleasedExpiringKeys(t *testing.T) {
 func TestReleasedMirrorResumes(t *testing.T) {
 	systemTest(t)
 	t.Parallel()
-	dir := released(t, "06f193e9")
+	for _, commit := range []string{"06f193e9", "4d3ed20f"} {
+		t.Run(commit, func(t *testing.T) { checkReleasedMirrorResumes(t, released(t, commit)) })
+	}
+}
+
+func checkReleasedMirrorResumes(t *testing.T, dir string) {
 	_, source := startStandalone(t, dir, "standalone")
 	_, target := startStandalone(t, dir, "target")
 	target = append(target, "--token-file", filepath.Join(dir, "target-mirror.token"))

@@ -23,7 +23,7 @@ import (
 func TestReleasedScripts(t *testing.T) {
 	systemTest(t)
 	testform.SkipRace(t, "the older scripts expect nodes that run at full speed")
-	for _, commit := range []string{"b97497d", "ac710e0", "9e9e5509", "06f193e9"} {
+	for _, commit := range releases {
 		t.Run(commit, func(t *testing.T) {
 			dir := released(t, commit+"-scripts")
 			names, err := filepath.Glob(filepath.Join(dir, "*.txtar"))

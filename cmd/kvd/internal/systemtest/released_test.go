@@ -28,12 +28,17 @@ import (
 //	  n1 n2 n3       a cluster with --buckets session=lww, siblings and deletions; n3 was killed
 //	                 earlier than the others and lacks a write and a deletion, n2 was killed
 
+// releases lists the released commits, oldest first.
+var releases = []string{"b97497d", "ac710e0", "9e9e5509", "06f193e9", "4d3ed20f"}
+
 func TestReleasedNamesCompile(t *testing.T) {
 	systemTest(t)
 	testform.SkipRace(t, "it only compiles")
-	out, err := exec.Command("go", "build", "./testdata/released/b97497d",
-		"./testdata/released/ac710e0", "./testdata/released/9e9e5509", "./testdata/released/06f193e9").CombinedOutput()
-	if err != nil {
+	build := exec.Command("go", "build")
+	for _, commit := range releases {
+		build.Args = append(build.Args, "./testdata/released/"+commit)
+	}
+	if out, err := build.CombinedOutput(); err != nil {
 		t.Errorf("programs written for an earlier version no longer compile: %v\n%s", err, out)
 	}
 }

@@ -7,23 +7,29 @@ import (
 	"testing"
 
 	"kvd/cmd/kvprove/testform"
+	"kvd/replication/ring"
 )
 
-// TestUpgradeFrom06F193E9 upgrades a cluster at the highest feature level of that release, one node
+func TestUpgradeFrom06F193E9(t *testing.T) { testRollingUpgrade(t, "06f193e9", ring.Caches) }
+
+func TestUpgradeFrom4D3ED20F(t *testing.T) { testRollingUpgrade(t, "4d3ed20f", ring.LRUCaches) }
+
+// testRollingUpgrade upgrades a cluster at the highest feature level of a release, one node
 // at a time and under load. One node returns to the release while the versions are still mixed, so
 // the level cannot have risen. After each restart, the commands of both versions must continue from
 // a watch cursor and an idempotency record that the release has written.
-func TestUpgradeFrom06F193E9(t *testing.T) {
+func testRollingUpgrade(t *testing.T, commit string, level uint64) {
 	systemTest(t)
 	testform.SkipRace(t, "the released binary is not instrumented")
 	skipUnlessLong(t, "builds kvd again")
-	old := releasedBinaries(t, "06f193e9", "kvd")[0]
+	old := releasedBinaries(t, commit, "kvd")[0]
 	t.Parallel()
 	g := newElasticClusterOf(t, old, 3)
 	g.retry(g.makeAtomic)
 	g.outputOf(old, "bucket", "feed", "cfg")
 	g.outputOf(old, "bucket", "cache", "atomic", "--ttl", "never")
 	g.outputOf(old, "health")
+	g.await("the cluster has the feature level of the release", func() bool { return g.ring().Level == level })
 	increment := []string{"incr", "atomic/once", "--idempotency-key", "before-the-upgrade"}
 	g.outputOf(old, increment...)
 	watch := func(binary, cursor string) string {
