@@ -225,9 +225,7 @@ func (c *chaosCluster) restoreCluster(url string) {
 // must survive, refused ones must not happen, and both kinds of restore must yield whole transfers.
 func TestClusterTransfers(t *testing.T) {
 	systemTest(t)
-	if *budget == 0 {
-		t.Skip("real processes under faults; set -budget to run it")
-	}
+	skipUnlessLong(t, "real processes under faults")
 	c := newChaosCluster(t, drawSeed(t), 5)
 	c.retry(c.makeAtomic)
 	ctx, stop := context.WithCancel(t.Context())
@@ -254,7 +252,7 @@ func TestClusterTransfers(t *testing.T) {
 		}
 		return nil
 	})
-	count(t, "transfers kills", c.killNodes(*budget))
+	count(t, "transfers kills", c.killNodes(max(8*time.Second, *budget)))
 	backups := c.backUpUnderLoad(tellers)
 	for i, b := range backups {
 		prefix := fmt.Sprintf("restored%d/", i)

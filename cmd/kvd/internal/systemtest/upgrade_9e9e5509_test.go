@@ -8,15 +8,15 @@ import (
 
 	"kvd/cmd/kvd/internal/kvdtest"
 	"kvd/cmd/kvprove/testaddr"
+	"kvd/cmd/kvprove/testform"
 )
 
 // TestFeedsExclude9E9E5509 checks that a release without a journal never writes a key of a bucket
 // with a change feed, because its watchers would miss the write.
 func TestFeedsExclude9E9E5509(t *testing.T) {
 	systemTest(t)
-	if *budget == 0 {
-		t.Skip("builds a release; set -budget=1s to run it")
-	}
+	testform.SkipRace(t, "the released binary is not instrumented")
+	skipUnlessLong(t, "builds kvd again")
 	old := releasedBinaries(t, "9e9e5509", "kvd")[0]
 	t.Parallel()
 	t.Run("cluster", func(t *testing.T) { testFeedInMixedCluster(t, old) })

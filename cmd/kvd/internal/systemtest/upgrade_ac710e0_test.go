@@ -16,6 +16,7 @@ import (
 
 	"kvd/bench"
 	"kvd/cmd/kvd/internal/demo"
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 )
@@ -23,14 +24,13 @@ import (
 // TestUpgradeFromAC710E0 upgrades a cluster of that release one node at a time, while clients of
 // both versions write. A new and an old node join the mixed cluster, and after a join of the fully
 // upgraded cluster a node returns to the old version. No acknowledged write may be lost, no strict
-// read may be stale, and each increment must count exactly once.
+// read may be stale, and each increment must count exactly once. The test is not parallel, because
+// its nodes and their clients take all processors.
 func TestUpgradeFromAC710E0(t *testing.T) {
 	systemTest(t)
-	if *budget == 0 {
-		t.Skip("builds a release and takes minutes; set -budget=1s to run it")
-	}
+	testform.SkipRace(t, "the released binary is not instrumented")
+	skipUnlessLong(t, "builds kvd again")
 	binaries := releasedBinaries(t, "ac710e0", "kvd", "kvbench")
-	t.Parallel()
 	old, oldBench := binaries[0], binaries[1]
 	g := newElasticClusterOf(t, old, 3)
 	g.await("the bucket is linearizable", func() bool { return g.makeAtomic() == nil })
