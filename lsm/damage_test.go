@@ -449,6 +449,9 @@ func TestDamageMatrix(t *testing.T) {
 		if *budget == 0 && seed == testform.Size[uint64](1, 1, damageSamples) || late() {
 			return
 		}
+		if *budget > 0 && seed == damageLayouts {
+			seed = max(seed, testform.Seed(t))
+		}
 	}
 }
 

@@ -74,6 +74,9 @@ func TestEveryOperationFails(t *testing.T) {
 			deadline = time.Time{} // the whole of it
 		}
 		runFaultCells(t, cells, deadline, &sum)
+		if seed == last {
+			seed = max(seed, testform.Seed(t))
+		}
 	}
 	sum.coverage.require(t, true)
 	if sum.expiring == 0 && *budget == 0 && !t.Failed() {

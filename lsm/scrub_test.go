@@ -515,7 +515,7 @@ func TestScrubRequests(t *testing.T) {
 func TestScrubAmidEverything(t *testing.T) {
 	testform.Slow(t)
 	passes, began := uint64(0), time.Now()
-	for seed := uint64(0); ; seed++ {
+	for seed := testform.Seed(t) - 1; ; seed++ {
 		passes += scrubAmidEverything(t, seed)
 		if t.Failed() || time.Since(began) >= *budget {
 			break
@@ -599,7 +599,8 @@ func churn(t *testing.T, db *DB, r *rand.Rand, rounds int) {
 func TestScrubRandomDamage(t *testing.T) {
 	testform.Slow(t)
 	healed, harmless, left, began := 0, 0, 0, time.Now()
-	for seed := uint64(0); seed < defaultModelSeeds/20 || time.Since(began) < *budget; seed++ {
+	first := testform.Seed(t) - 1
+	for seed := first; seed < first+defaultModelSeeds/20 || time.Since(began) < *budget; seed++ {
 		synctest.Test(t, func(t *testing.T) {
 			s, r := newScrubbed(t, nil), rand.New(rand.NewPCG(seed, 11))
 			files := []string{s.file(datadir.FileOther), s.file(datadir.FileManifest), s.file(datadir.FileLog),

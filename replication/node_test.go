@@ -207,7 +207,7 @@ func second[T any](_ T, err error) error { return err }
 // TestScanModel compares scans of random ranges and limits with a sorted list.
 func TestScanModel(t *testing.T) {
 	testform.Slow(t)
-	seed := rand.Uint64()
+	seed := testform.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 2))
 	c, _, _ := newTestNode(t)
 	ctx := t.Context()

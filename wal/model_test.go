@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"kvd/cmd/kvprove/testform"
 )
 
 // logModel pairs a log on a disk that can lose power with the expected list of records.
@@ -129,7 +131,7 @@ const modelRuns = 12
 
 // TestModel simulates repeated power losses, and continues the log after each recovery.
 func TestModel(t *testing.T) {
-	seed := rand.Uint64()
+	seed := testform.Seed(t)
 	for run := range uint64(modelRuns) {
 		t.Run(fmt.Sprintf("seed=%d,%d", seed, run), func(t *testing.T) {
 			m := &logModel{t: t, r: rand.New(rand.NewPCG(seed, run))}

@@ -20,7 +20,7 @@ func TestRecycledSegmentShowsNoOldRecords(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
 	}
-	seed := rand.Uint64()
+	seed := testform.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
 	var before []byte
 	start := Pos(0)

@@ -7,9 +7,9 @@
 //
 // Run it in the root of the source tree. It requires the go command.
 //
-// Each suite (see parts.go) is a test that takes seconds under go test and continues with new seeds
-// when it is given -budget. Suites print counters ("proof: recoveries 123"), which kvprove sums.
-// With -record, it saves the results in cmd/kvprove/results, which git ignores.
+// Each suite (see parts.go) is a test that has fixed seeds under go test. Kvprove gives it new
+// ones through -budget and KVD_TEST_SEED. Suites print counters ("proof: recoveries 123"), which
+// kvprove sums. With -record, it saves the results in cmd/kvprove/results, which git ignores.
 //
 // # Methods
 //
@@ -37,7 +37,6 @@
 //	go test -tags fewpartitions ./replication/internal/linear -run TestTransactionSimulation \
 //		-sim.seeds=20000
 //	go test ./cmd/kvd/internal/systemtest -run TestProcessDeaths -kills=100
-//	go test ./cmd/kvd/internal/systemtest -run TestUpgradeFromAC710E0 -budget=1s
 //
 // Add -timeout=0 to a run that may exceed ten minutes.
 //

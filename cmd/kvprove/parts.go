@@ -6,10 +6,14 @@ type suite struct {
 	pkg         string // "" runs all fuzz targets
 	run         string // regular expression that selects the tests
 	share       int    // of the budget, relative to the other suites
-	tests       int    // number of tests that run sequentially and divide the share
+	tests       int    // number of tests that run sequentially and divide the share, or repeated
 	tags        string // build tags
 	description string
 }
+
+// repeated marks a suite whose tests do not use -budget. They run again with a new KVD_TEST_SEED
+// until their time is up.
+const repeated = 0
 
 const core = "./replication/internal/core"
 
@@ -58,6 +62,18 @@ var suites = []suite{
 		"16 clients increment 10 counters on five real nodes under the same faults"},
 	{"transfers", "./cmd/kvd/internal/systemtest", "^TestClusterTransfers$", 8, 1, "",
 		"transfers keep their total while real nodes are killed, backed up and restored"},
+	{"upgrades", "./cmd/kvd/internal/systemtest", "^Test(UpgradeFrom|FeedsExclude)", 4, 1, "",
+		"real clusters of each release are upgraded under load, once, whatever the budget"},
+	{"wal", "./wal", "^Test(Model|RecycledSegmentShowsNoOldRecords)$", 1, repeated, "",
+		"the write-ahead log recovers after power losses, also in recycled segments"},
+	{"scans", "./replication", "^TestScanModel$", 1, repeated, "",
+		"scans of a standalone node match a sorted list"},
+	{"clusterscans", "./replication/internal/quorum", "^TestScansDuringFaults$", 1, repeated, "",
+		"scans of simulated clusters miss no acknowledged write"},
+	{"gossip", "./replication/internal/gossip", "^TestMergeIsOrderIndependent$", 1, repeated, "",
+		"membership tables merge to the same result in any order"},
+	{"wire", "./replication/wire", "^TestRandomRequestsRoundTrip$", 1, repeated, "",
+		"random requests are decoded as they were encoded"},
 	{"fuzz", "", "", 20, 1, "",
 		"every decoder is fuzzed"},
 }

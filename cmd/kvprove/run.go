@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"math/rand/v2"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -141,27 +142,35 @@ func (p *suite) runFor(ctx context.Context, budget time.Duration, temp string) (
 	if out, err := goCommand(ctx, "test", "-tags", p.tags, "-c", "-o", binary, p.pkg); err != nil {
 		return result{}, fmt.Errorf("%w\n%s", err, out)
 	}
-	return p.runBinary(ctx, binary, budget)
+	for began := time.Now(); ; {
+		r := p.runBinary(ctx, binary, budget)
+		r.took = time.Since(began)
+		if p.tests != repeated || r.failure != "" || r.took >= budget {
+			return r, nil
+		}
+	}
 }
 
 // runBinary runs a test binary as go test does, in the directory of its package.
-func (p *suite) runBinary(ctx context.Context, binary string,
-	budget time.Duration) (result, error) {
-	began := time.Now()
+func (p *suite) runBinary(ctx context.Context, binary string, budget time.Duration) result {
 	cmd := exec.CommandContext(ctx, binary, "-test.run", p.run, "-test.v", "-test.timeout",
-		(budget + slack).String(), "-budget", (budget / time.Duration(max(p.tests, 1))).String())
-	cmd.Dir, cmd.Env = moduleFile(p.pkg), longFormEnv()
+		(budget + slack).String())
+	if p.tests != repeated {
+		cmd.Args = append(cmd.Args, "-budget", (budget / time.Duration(p.tests)).String())
+	}
+	seed := fmt.Sprint("KVD_TEST_SEED=", rand.Uint64N(1<<32)+1)
+	cmd.Dir, cmd.Env = moduleFile(p.pkg), append(longFormEnv(), seed)
 	out := &scanner{counters: counters{}}
 	cmd.Stdout, cmd.Stderr = out, out
 	err := cmd.Run()
-	r := result{suite: p.name, counters: out.counters, took: time.Since(began)}
+	r := result{suite: p.name, counters: out.counters}
 	switch {
 	case err != nil:
-		r.failure = fmt.Sprintf("%s\n%v", out.tail(), err)
+		r.failure = fmt.Sprintf("%s\n%v with %s", out.tail(), err, seed)
 	case out.passed == 0:
 		r.failure = "no test ran: " + p.run
 	}
-	return r, nil
+	return r
 }
 
 // longFormEnv is the environment in which tests run at full size.

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/lsm/kv"
 )
 
@@ -162,7 +163,7 @@ func TestResponses(t *testing.T) {
 }
 
 func TestRandomRequestsRoundTrip(t *testing.T) {
-	seed := rand.Uint64()
+	seed := testform.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 1))
 	random := func(limit int) []byte {
 		b := make([]byte, r.IntN(limit))

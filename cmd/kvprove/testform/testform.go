@@ -4,10 +4,12 @@
 package testform
 
 import (
+	"cmp"
 	"flag"
 	"os"
 	"path/filepath"
 	"runtime"
+	"strconv"
 	"testing"
 )
 
@@ -24,6 +26,17 @@ func Size[T any](short, normal, long T) T {
 		return long
 	}
 	return normal
+}
+
+// Seed returns the first seed of a randomized test. It is 1, so that an old bug does not fail an
+// unrelated change, unless KVD_TEST_SEED is set. Kvprove sets that to a new value for each run.
+func Seed(t testing.TB) uint64 {
+	t.Helper()
+	seed, err := strconv.ParseUint(cmp.Or(os.Getenv("KVD_TEST_SEED"), "1"), 10, 64)
+	if err != nil {
+		t.Fatalf("KVD_TEST_SEED: %v", err)
+	}
+	return seed
 }
 
 // RunsSlowTests is true in the long form, with the race detector, and if -run selects the tests.

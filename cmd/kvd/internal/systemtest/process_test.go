@@ -6,6 +6,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"hash/crc32"
 	"math/rand/v2"
 	"os"
 	"os/exec"
@@ -29,8 +30,8 @@ import (
 
 var (
 	kills = flag.Int("kills", 0, "minimum number of SIGKILLs in TestProcessDeaths")
-	seed  = flag.Uint64("seed", 0, "seed for the process tests; 0 picks a random one. "+
-		"The timing of signals is not reproducible")
+	seed  = flag.Uint64("seed", 0, "seed for the process tests; 0 picks a fixed one, or with -budget "+
+		"a random one. The timing of signals is not reproducible")
 )
 
 // runners is the number of nodes that a process test runs in parallel.
@@ -44,9 +45,13 @@ func rssLimit() int64 {
 	return 160 << 20
 }
 
-// drawSeed returns the seed for a test, and logs it if the test fails.
+// drawSeed returns the seed for a test, and logs it if the test fails. Without -budget, it depends
+// only on the name of the test, so that an old bug does not fail an unrelated change.
 func drawSeed(t *testing.T) uint64 {
 	s := *seed
+	if s == 0 && *budget == 0 {
+		s = uint64(crc32.ChecksumIEEE([]byte(t.Name())))
+	}
 	for s == 0 {
 		s = rand.Uint64()
 	}
