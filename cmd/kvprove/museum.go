@@ -135,7 +135,11 @@ func (c *bugResult) runTests(ctx context.Context, binary, overlayFile string) er
 	} else {
 		args = append(args, "-budget", budget.String())
 	}
-	ctx, cancel := context.WithTimeout(ctx, budget+budget/2)
+	limit := budget + slack // a busy machine must not make a bug appear to survive
+	if c.hangs {
+		limit = budget + budget/2
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, binary, args...)
 	cmd.Dir, cmd.Env = moduleFile(c.pkg), longFormEnv()
