@@ -29,6 +29,9 @@ import (
 // replicas is kvd's default replication factor.
 const replicas = 3
 
+// driverName is the name of the only process in a group that is not a server.
+const driverName = "driver"
+
 // cluster is a kvd cluster with a driver process of the same build.
 type cluster struct {
 	*group
@@ -52,7 +55,7 @@ type layout struct {
 	roundTrip  time.Duration // added between nodes, but not between clients and nodes
 	syncDelay  time.Duration // added to each sync of the first node
 	memoryMiB  int           // limit of each node, or 0
-	redis      string        // address of the first node's Redis front end, if it has one
+	frontEnd   []string      // flags that give the first node a front end
 }
 
 type node struct {
@@ -105,8 +108,8 @@ func (c *cluster) bootstrap(l layout) error {
 	for _, x := range c.nodes {
 		args := []string{"--cluster", strings.Join(members, ","),
 			"--buckets", "atomic=linearizable"}
-		if l.redis != "" && x == c.nodes[0] {
-			args = append(args, "--redis", l.redis)
+		if x == c.nodes[0] {
+			args = append(args, l.frontEnd...)
 		}
 		if err := c.startNode(x, args...); err != nil {
 			return err
@@ -203,7 +206,7 @@ func (c *cluster) startDriver() error {
 	if err != nil {
 		return err
 	}
-	if _, err := c.start("driver", cmd); err != nil {
+	if _, err := c.start(driverName, cmd); err != nil {
 		return err
 	}
 	c.jobs, c.replies = json.NewEncoder(stdin), json.NewDecoder(stdout)

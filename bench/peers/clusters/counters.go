@@ -16,27 +16,28 @@ const walSyncs = "kvd_engine_wal_syncs_total"
 type counters struct {
 	syncs  float64 // of the WAL
 	hedges float64 // writes sent to fallback replicas
-	sends  float64 // UDP send calls in the whole network namespace
 }
 
 // readCounters returns zeros for a store that is not a cluster.
 func readCounters(s store) (n counters, err error) {
 	c, ok := s.(*cluster)
-	if !ok {
+	if !ok || c.config.Basic {
 		return n, nil
 	}
 	if n.syncs, err = c.metric(walSyncs, c.nodes...); err != nil {
 		return n, err
 	}
-	if n.hedges, err = c.metric("kvd_sloppy_writes_total", c.nodes...); err != nil {
-		return n, err
-	}
+	n.hedges, err = c.metric("kvd_sloppy_writes_total", c.nodes...)
+	return n, err
+}
+
+// udpSends returns the number of UDP send calls in the whole network namespace.
+func udpSends() (float64, error) {
 	snmp, err := os.ReadFile("/proc/net/snmp")
 	if err != nil {
-		return n, err
+		return 0, err
 	}
-	n.sends, err = parseUDPSends(string(snmp))
-	return n, err
+	return parseUDPSends(string(snmp))
 }
 
 // parseUDPSends returns OutDatagrams. Each protocol has a line of names and a line of values.

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"time"
 
 	"kvd/bench/peers/clusters/driver"
 )
@@ -41,7 +40,7 @@ func (t *turn) requestsAtSize(c *cluster, keys int) error {
 		step.Keys, step.ValueBytes = uint64(keys), bulkValueBytes
 		what := fmt.Sprintf("%s, %d MB", step.title, keys/(1e6/bulkValueBytes))
 		t.logf("  %s", what)
-		before := c.cpuOfNodes()
+		before := c.serverCPU()
 		r, err := c.run(step.Job)
 		if err != nil {
 			return fmt.Errorf("%s: %w", what, err)
@@ -50,16 +49,9 @@ func (t *turn) requestsAtSize(c *cluster, keys int) error {
 			return err
 		}
 		t.checkResult(what, r)
-		cpu, ops := c.cpuOfNodes()-before, float64(r.Ops())
+		cpu, ops := c.serverCPU()-before, float64(r.Ops())
 		t.record(what, append(latencies(r), figure{"kops/s", ops / r.Seconds / 1000},
 			figure{"µs of CPU per request", float64(cpu.Microseconds()) / ops})...)
 	}
 	return nil
-}
-
-func (c *cluster) cpuOfNodes() (total time.Duration) {
-	for _, x := range c.nodes {
-		total += cpuTime(x.Pid)
-	}
-	return total
 }

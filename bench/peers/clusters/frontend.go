@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -31,7 +30,8 @@ func measureFrontEnd(ctx context.Context, t *turn) error {
 		return withRedisCluster(ctx, t.redisCommands)
 	}
 	addr := testaddr.Free()
-	return t.withCluster(ctx, layout{nodes: peerNodes, redis: addr}, func(c *cluster) error {
+	l := layout{nodes: peerNodes, frontEnd: []string{"--redis", addr}}
+	return t.withCluster(ctx, l, func(c *cluster) error {
 		return t.redisCommands(&redisService{
 			group:     c.group,
 			primaries: []*redis{newRedisClient(c.group, addr)},
@@ -101,27 +101,27 @@ func (t *turn) redisLoop(s *redisService, what string, job redisJob) error {
 	// The nodes allocate to serve their metrics. Two consecutive readings measure that overhead.
 	first, firstErr := s.usage()
 	before, beforeErr := s.usage()
-	commands, err := s.run(job, t.window)
+	run := func(d time.Duration) (float64, []figure, error) {
+		began := time.Now()
+		n, err := s.run(job, d)
+		return n, []figure{{"kops/s", n / time.Since(began).Seconds() / 1000}}, err
+	}
+	commands, err := t.runBursts(what, s.serverCPU, run)
 	after, afterErr := s.usage()
 	if err = cmp.Or(err, firstErr, beforeErr, afterErr); err != nil {
 		return err
 	}
-	figures := []figure{{"kops/s", commands / after.at.Sub(before.at).Seconds() / 1000},
-		{"µs of server CPU per command", (after.cpu - before.cpu).Seconds() * 1e6 / commands}}
 	if s.metric != nil {
 		overhead := before.allocations - first.allocations
 		allocations := after.allocations - before.allocations - overhead
-		figures = append(figures,
+		t.record(what,
 			figure{"peer messages per command", (after.messages - before.messages) / commands},
 			figure{"allocations per command", allocations / commands})
 	}
-	t.record(what, figures...)
 	return nil
 }
 
 type serverUsage struct {
-	at          time.Time
-	cpu         time.Duration
 	messages    float64
 	allocations float64
 }
@@ -133,8 +133,6 @@ func (s *redisService) usage() (u serverUsage, err error) {
 		}
 		u.allocations, err = s.metric("go_memstats_mallocs_total")
 	}
-	u.at = time.Now()
-	u.cpu = s.cpu() - cpuTime(os.Getpid())
 	return u, err
 }
 

@@ -1,5 +1,5 @@
 // Clusters measures kvd clusters on this machine. It builds the working tree and the commits named
-// by -against, measures them in turn, and prints a table of medians with ratios:
+// by -against, measures them alternately, and prints a table of medians with ratios:
 //
 //	go run ./clusters requests -against ac710e0 -peers redis,etcd
 //
@@ -42,6 +42,8 @@ var measurements = []measurement{
 		[]string{"-rounds=3", "-callers=1,16,64,256"}, measureStandalone},
 	{"frontend", "throughput, CPU time and peer messages of Redis commands on three nodes",
 		[]string{"-rounds=3", "-callers=50"}, measureFrontEnd},
+	{"http", "throughput, latency and CPU time of HTTP PUT and GET on three nodes",
+		[]string{"-rounds=3"}, measureHTTP},
 	{"latency", "open-loop latency at shares of the first build's peak throughput",
 		[]string{"-callers=1024"}, measureLatency},
 	{"overload", "successful requests in an open loop at multiples of the peak throughput",
@@ -71,6 +73,10 @@ var measurements = []measurement{
 var peersOf = map[string][]string{"standalone": {"redis"}, "frontend": {"redis"}, "watch": {"etcd"},
 	"failover": {"etcd", "redis"}, "requests": {"etcd", "nats", "redis"},
 	"ycsb": {"etcd", "nats", "redis"}}
+
+// measuredInBursts lists the measurements whose builds run side by side. The others time an event
+// or background work, which another cluster would disturb.
+var measuredInBursts = []string{"requests", "ycsb", "standalone", "frontend", "http"}
 
 func main() {
 	netquic.NoBufferWarning()
@@ -106,6 +112,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 	if s.control && len(s.against) == 0 {
 		return errors.New("-control requires -against")
 	}
+	s.usesBursts = len(s.against) > 0 && slices.Contains(measuredInBursts, m.name)
 	for _, name := range s.peers {
 		if supported := peersOf[m.name]; len(supported) == 0 {
 			return fmt.Errorf("%s compares kvd with no other store", m.name)

@@ -13,12 +13,12 @@ func TestNATSServesEachRequestType(t *testing.T) {
 	}
 	s := &session{progress: t.Output(), began: time.Now(), settings: settings{keys: 100,
 		window: 100 * time.Millisecond, callers: []int{4}, requests: []string{"put", "cas", "get"}}}
-	if err := measureRequests(t.Context(), &turn{s, subject{name: "nats"}}); err != nil {
+	if err := measureRequests(t.Context(), &turn{session: s, subject: subject{name: "nats"}}); err != nil {
 		t.Fatal(err)
 	}
 	for _, name := range s.requests {
 		what := requestTypes[name].title + ", nodes: 3, callers: 4"
-		if rate := s.table.median(row{what, "kops/s"}, "nats"); !(rate > 0) {
+		if rate := median(s.table.values[cell{row{what, "kops/s"}, "nats"}]); !(rate > 0) {
 			t.Errorf("%s: got %v kops/s", what, rate)
 		}
 	}

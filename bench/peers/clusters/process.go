@@ -137,6 +137,16 @@ func (g *group) cpu() time.Duration {
 	return total
 }
 
+// serverCPU returns the CPU time of the running servers, without any client.
+func (g *group) serverCPU() (total time.Duration) {
+	for _, p := range g.processes {
+		if p.name != driverName && !isClosed(p.exited) {
+			total += cpuTime(p.Pid)
+		}
+	}
+	return total
+}
+
 // cpuTime reads the clock that clock_getcpuclockid(3) returns. It counts nanoseconds, whereas /proc
 // counts ticks of 10 ms.
 func cpuTime(pid int) time.Duration {

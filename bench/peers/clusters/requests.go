@@ -29,6 +29,7 @@ var requestTypes = map[string]struct {
 type store interface {
 	run(driver.Job) (*bench.Result, error)
 	cpu() time.Duration
+	serverCPU() time.Duration
 }
 
 // peerNodes is the cluster size whose rows show the peers.
@@ -110,34 +111,53 @@ func (t *turn) closedLoop(s store, what string, job driver.Job) error {
 	if err := t.warmUp(s, job); err != nil {
 		return err
 	}
-	job.Duration = t.window
 	before, err := readCounters(s)
 	if err != nil {
 		return err
 	}
-	cpu := s.cpu()
-	r, err := s.run(job)
-	cpu = s.cpu() - cpu
+	writes := 0.0
+	ops, err := t.runBursts(what, s.serverCPU, func(d time.Duration) (float64, []figure, error) {
+		job.Duration = d
+		job.Seed++ // or every burst would use the same few keys
+		r, figures, err := measureJob(s, job)
+		if err != nil {
+			return 0, nil, err
+		}
+		t.checkResult(what, r)
+		writes += quorumWrites(r)
+		return float64(r.Ops()), figures, nil
+	})
 	after, afterErr := readCounters(s)
 	if err = cmp.Or(err, afterErr); err != nil {
 		return err
 	}
-	t.checkResult(what, r)
-	ops := float64(r.Ops())
-	figures := []figure{{"kops/s", ops / r.Seconds / 1000},
-		{"µs of CPU per request", float64(cpu.Microseconds()) / ops}}
-	figures = append(figures, latencies(r)...)
 	if after.syncs > before.syncs && job.Workload != "readrandom" {
-		figures = append(figures, figure{"syncs per request", (after.syncs - before.syncs) / ops})
+		t.record(what, figure{"syncs per request", (after.syncs - before.syncs) / ops})
 	}
-	if c, ok := s.(*cluster); ok {
-		figures = append(figures, figure{"sends per request", (after.sends - before.sends) / ops})
-		// Only a node that is not a replica of the key can be a fallback.
-		if writes := quorumWrites(r); writes > 0 && len(c.nodes) > replicas {
-			figures = append(figures,
-				figure{"% of writes hedged", 100 * (after.hedges - before.hedges) / writes})
-		}
+	// Only a node that is not a replica of the key can be a fallback.
+	if c, ok := s.(*cluster); ok && writes > 0 && len(c.nodes) > replicas {
+		t.record(what, figure{"% of writes hedged", 100 * (after.hedges - before.hedges) / writes})
 	}
-	t.record(what, figures...)
 	return nil
+}
+
+// measureJob runs a job, and returns the figures that need no request for a node's metrics.
+func measureJob(s store, job driver.Job) (*bench.Result, []figure, error) {
+	before, beforeErr := udpSends()
+	cpu := s.cpu()
+	r, err := s.run(job)
+	cpu = s.cpu() - cpu
+	after, afterErr := udpSends()
+	if err = cmp.Or(err, beforeErr, afterErr); err != nil {
+		return nil, nil, err
+	}
+	ops := float64(r.Ops())
+	figures := append([]figure{{"kops/s", ops / r.Seconds / 1000}}, latencies(r)...)
+	if _, ok := s.(*standaloneRedis); !ok { // the time of redis-benchmark is not measured
+		figures = append(figures, figure{"µs of CPU per request", microsEach(cpu, ops)})
+	}
+	if _, ok := s.(*cluster); ok {
+		figures = append(figures, figure{"sends per request", (after - before) / ops})
+	}
+	return r, figures, nil
 }

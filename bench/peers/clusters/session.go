@@ -19,6 +19,8 @@ type session struct {
 	subjects []subject // the builds of -against, the control, the peers, and last the new build
 	table    table
 	peaks    map[string]float64 // latency: the first build's requests per second, by condition
+
+	usesBursts bool
 }
 
 // subject is a column of the table: a build of kvd or a peer.
@@ -31,6 +33,7 @@ type subject struct {
 type turn struct {
 	*session
 	subject
+	yield func() bool // nil if the subject runs alone; see alternate
 }
 
 // figure is a measured value.
@@ -43,6 +46,9 @@ func (s *session) logf(format string, args ...any) {
 	fmt.Fprintf(s.progress, "%4.0f s  %s\n", time.Since(s.began).Seconds(),
 		fmt.Sprintf(format, args...))
 }
+
+// controlName is the column of a second instance of the first build.
+const controlName = "control"
 
 // prepare builds the subjects.
 func (s *session) prepare(ctx context.Context) error {
@@ -58,9 +64,8 @@ func (s *session) prepare(ctx context.Context) error {
 		}
 		s.subjects = append(s.subjects, subject{name, b})
 	}
-	if s.control {
-		control := s.subjects[0]
-		control.name += " (control)"
+	if s.control || s.usesBursts {
+		control := subject{controlName, s.subjects[0].build}
 		s.subjects = slices.Insert(s.subjects, len(s.against), control)
 	}
 	for _, name := range s.peers {
@@ -71,20 +76,29 @@ func (s *session) prepare(ctx context.Context) error {
 			return fmt.Errorf("%s is listed twice", subject.name)
 		}
 		s.table.columns = append(s.table.columns, subject.name)
+		if subject.build != nil && s.usesBursts {
+			s.table.paired = append(s.table.paired, subject.name)
+		}
 	}
 	return nil
 }
 
-// measure runs the rounds. Each turn starts its own store and removes it, so that no other store
-// runs during a measurement. The order alternates to cancel out a drift in the machine's speed.
+// measure runs the rounds. Each turn starts its own store and removes it. The order is reversed
+// after each round, to cancel out a drift in the machine's speed.
 func (s *session) measure(ctx context.Context, m measurement) error {
 	order := slices.Clone(s.subjects)
 	for round := range s.rounds {
-		for _, subject := range order {
-			s.logf("round %d of %d: %s", round+1, s.rounds, subject.name)
-			if err := m.run(ctx, &turn{s, subject}); err != nil {
-				return fmt.Errorf("%s: %w", subject.name, err)
+		s.logf("round %d of %d", round+1, s.rounds)
+		var sideBySide []subject
+		for _, x := range order {
+			if s.usesBursts && x.build != nil {
+				sideBySide = append(sideBySide, x)
+			} else if err := s.alternate(ctx, m, []subject{x}); err != nil {
+				return err
 			}
+		}
+		if err := s.alternate(ctx, m, sideBySide); err != nil {
+			return err
 		}
 		slices.Reverse(order)
 	}
@@ -99,7 +113,7 @@ func (t *turn) record(what string, figures ...figure) {
 		t.table.add(row{what, f.unit}, t.name, f.value)
 		texts = append(texts, formatValue(f.value)+" "+f.unit)
 	}
-	t.logf("  %s: %s", what, strings.Join(texts, "; "))
+	t.logf("  %s: %s: %s", t.name, what, strings.Join(texts, "; "))
 }
 
 // warnf adds a warning, which is printed below the table.

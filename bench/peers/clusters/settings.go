@@ -18,6 +18,7 @@ type settings struct {
 	control        bool
 	rounds, keys   int
 	window         time.Duration
+	burstLength    time.Duration
 	clockGrace     time.Duration
 
 	requests       []string
@@ -43,13 +44,15 @@ func (s *settings) flags() *flag.FlagSet {
 		"`commit or directory` to measure (default: the working tree of the current directory)")
 	listFlag(f, &s.against, "against", "", "`commits or directories` to compare with", anyName)
 	f.BoolVar(&s.control, "control", false,
-		"measure the first build of -against again in its own column, to show the noise")
+		"measure the first build of -against twice, to show the noise; always on with bursts")
 	f.StringVar(&s.cache, "cache", "",
 		"`directory` for checkouts and binaries (default: kvd-clusters in the user's cache)")
 	valueFlag(f, &s.clockGrace, "clock-grace", "", "build kvd to purge expired values this "+
 		"`time` after a node starts, instead of ten minutes", duration)
 	valueFlag(f, &s.rounds, "rounds", "1", "`number` of times to measure each store", positive)
 	valueFlag(f, &s.window, "for", "2s", "`duration` of each measurement", duration)
+	valueFlag(f, &s.burstLength, "burst", "50ms",
+		"requests, ycsb, standalone, frontend, http: `duration` of a burst with -against", duration)
 	valueFlag(f, &s.keys, "keys", "20000",
 		"`number` of keys that requests use (16 bytes; values have 100)", positive)
 
@@ -58,7 +61,7 @@ func (s *settings) flags() *flag.FlagSet {
 	choiceFlag(f, &s.requests, "requests", "put,cas,get", "requests, ycsb: `types`", requestTypes)
 	listFlag(f, &s.nodes, "nodes", "3", "requests, ycsb, overload: `numbers` of nodes", positive)
 	listFlag(f, &s.callers, "callers", "64",
-		"requests, ycsb, standalone, frontend: `numbers` of callers; "+
+		"requests, ycsb, standalone, frontend, http: `numbers` of callers; "+
 			"latency, overload, watch: callers that find the peak", positive)
 
 	choiceFlag(f, &s.conditions, "conditions", "plain,distant,slow-disk", "latency: `list` of",

@@ -3,16 +3,9 @@ package main
 import (
 	"context"
 	"fmt"
-	"time"
 
 	"kvd/bench/peers/clusters/driver"
 )
-
-// standaloneNode is a store whose CPU time excludes the client, as that of standaloneRedis does.
-// The two clients are too different for a sum to be comparable.
-type standaloneNode struct{ *cluster }
-
-func (n standaloneNode) cpu() time.Duration { return cpuTime(n.nodes[0].Pid) }
 
 func measureStandalone(ctx context.Context, t *turn) error {
 	if t.build == nil {
@@ -22,7 +15,7 @@ func measureStandalone(ctx context.Context, t *turn) error {
 		if err := t.loadKeys(c, false); err != nil {
 			return err
 		}
-		return t.readThenWrite(standaloneNode{c})
+		return t.readThenWrite(c)
 	})
 }
 

@@ -10,7 +10,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"kvd/bench"
 	"kvd/bench/peers/clusters/driver"
@@ -79,8 +78,6 @@ func (r *standaloneRedis) runClient(program string, args ...string) (string, err
 	host, port, _ := net.SplitHostPort(r.addr)
 	return output(r.ctx, r.dir, program, append([]string{"-h", host, "-p", port}, args...)...)
 }
-
-func (r *standaloneRedis) cpu() time.Duration { return cpuTime(r.processes[0].Pid) }
 
 // run converts the job's duration to the number of requests that redis-benchmark needs. The first
 // job of each load, which is the warm-up, makes an additional run to estimate the rate.

@@ -40,7 +40,8 @@ type Job struct {
 	ReadOne  bool    // read from one replica instead of a quorum
 	Verify   bool    // check each read against the writes of this and earlier verified jobs
 
-	ValueBytes int // 0 means 100
+	ValueBytes int    // 0 means 100
+	Seed       uint64 // selects the sequence of keys
 
 	Fill *Fill
 }
@@ -54,7 +55,7 @@ type Reply struct {
 // Spec returns the job's settings for bench.Run.
 func (j Job) Spec() bench.Spec {
 	return bench.Spec{Workload: j.Workload, Keys: j.Keys, Workers: j.Callers, Duration: j.Duration,
-		Ops: j.Ops, Rate: j.Rate, Seed: 1, Remote: true, ValueBytes: j.ValueBytes}
+		Ops: j.Ops, Rate: j.Rate, Seed: 1 + j.Seed, Remote: true, ValueBytes: j.ValueBytes}
 }
 
 // Main is the main function of a driver process. Messages are JSON on stdin and stdout.
