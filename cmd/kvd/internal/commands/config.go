@@ -23,7 +23,8 @@ func configCommand(env *cli.Env) *cobra.Command {
 		Use:   "config",
 		Short: "Show the value and the source of every setting, and validate a file",
 		Long: `Config shows the settings that kvd would use in the current environment. It does not
-contact a running node.
+contact a running node. The default sizes follow from the memory that this command may use, which
+can differ from that of a service. "auto" is an address that the node chooses when it starts.
 
 A setting is taken from the first of these sources that has it: the command-line flag (--listen),
 the environment variable (KVD_LISTEN), the TOML file named by --config or KVD_CONFIG, the default.
@@ -88,6 +89,8 @@ func explainDefault(env *cli.Env, name, value string) string {
 	switch name {
 	case "replicas":
 		return "3 (at most one per node)"
+	case "weight":
+		return "1"
 	case "known-nodes":
 		if path, err := env.Client.KnownServers(); err == nil {
 			return path
@@ -123,6 +126,7 @@ func showConfig(env *cli.Env, cmd *cobra.Command, path string,
 	if err != nil {
 		return &cli.UsageError{Err: err}
 	}
+	derived := daemon.DerivedDefaults(withVariables(cmd.Root(), values))
 	table := env.NewTable("SETTING", "VALUE", "SOURCE")
 	for _, name := range cli.SettingNames(cmd.Root()) {
 		row := rows[name]
@@ -130,7 +134,7 @@ func showConfig(env *cli.Env, cmd *cobra.Command, path string,
 			row.Origin = cli.OriginFlag
 		}
 		if row.Origin == cli.OriginDefault {
-			row.Value = explainDefault(env, name, row.Value)
+			row.Value = explainDefault(env, name, cmp.Or(derived[name], row.Value))
 		}
 		table.Add(row, row.Name, row.Value, row.Origin)
 	}
