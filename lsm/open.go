@@ -62,6 +62,10 @@ func Open(dir string, o Options) (*DB, error) {
 	db.expiry.db = db
 	db.scrub.requests = make(chan *scrubRequest)
 	db.cache = sstable.NewCache(o.CacheBytes)
+	if size := db.cache.Metrics().BudgetBytes; size < o.CacheBytes {
+		db.log.Warn("the block cache is smaller than configured, because its memory cannot be "+
+			"mapped", "actual_bytes", size, "configured_bytes", o.CacheBytes)
+	}
 	db.readers = db.cache.Readers()
 	db.work.L = &db.mu
 	db.arenas.ArenaBytes = o.MemtableBytes

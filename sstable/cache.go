@@ -64,15 +64,13 @@ type CacheMetrics struct {
 }
 
 // NewCache returns a Cache that holds at most budgetBytes of blocks. A block larger than an eighth
-// of the budget is not cached, and a budget of 0 disables caching. Close frees the memory.
+// of the budget is not cached, and a budget of 0 disables caching. If the address space is too
+// small for the budget, the cache is smaller, which Metrics shows. Close frees the memory.
 func NewCache(budgetBytes int64) *Cache {
-	c := &Cache{budget: min(max(budgetBytes, 0), maxCacheBytes), owners: map[uint32]*Reader{}}
+	memory, budget := allocCache(min(max(budgetBytes, 0), maxCacheBytes), offheap.Alloc)
+	c := &Cache{budget: budget, owners: map[uint32]*Reader{}}
 	c.yielder.created = time.Now()
 	c.scratch.New = func() any { return new(scratch) }
-	memory, err := offheap.Alloc(c.budget/frameUnit*frameUnit, 1<<20)
-	if err != nil { // out of address space: run without a cache, which Metrics shows
-		memory, c.budget = offheap.Memory{}, 0
-	}
 	c.log.init(memory)
 	c.builders = make(chan struct{}, maxBuilders)
 	c.remoteBuilders = make(chan struct{}, maxBuilders)
@@ -81,6 +79,22 @@ func NewCache(budgetBytes int64) *Cache {
 		return make([]atomic.Uint32, c.budget/bytesPerSharedSlot+1)
 	})
 	return c
+}
+
+// fallbackCacheBytes is the largest cache after an allocation has failed. The largest one that fits
+// would leave no address space for the memtables and the Go heap.
+const fallbackCacheBytes = 64 << 20
+
+// allocCache returns the memory of a cache, and the budget that it could be allocated for.
+func allocCache(budget int64, alloc func(bytes, mappedMin int64) (offheap.Memory, error)) (
+	offheap.Memory, int64) {
+	for {
+		memory, err := alloc(budget/frameUnit*frameUnit, 1<<20)
+		if err == nil || budget == 0 {
+			return memory, budget
+		}
+		budget = min(budget/2, fallbackCacheBytes)
+	}
 }
 
 // Close frees the memory. All Readers and their iterators must already be closed.
