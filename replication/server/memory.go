@@ -27,6 +27,7 @@ type MemoryPlan struct {
 	Memtable int64 // one memtable
 	Cache    int64 // the block cache
 	Engine   int64 // all memtables and the block cache, which are outside the Go heap
+	Indexes  int64 // the filters and indexes of SSTables
 	// Requests is the budget for the requests and responses of all protocols. It leaves room for
 	// garbage, connections, compactions, and the filters and indexes of SSTables.
 	Requests int64
@@ -42,7 +43,7 @@ func (c Config) MemoryPlan() MemoryPlan {
 
 // planMemory divides total bytes. Sizes that engine sets are kept, even if they do not fit.
 func planMemory(total int64, engine lsm.Options) MemoryPlan {
-	p := MemoryPlan{Total: total}
+	p := MemoryPlan{Total: total, Indexes: cmp.Or(engine.IndexBytes, indexBytes(total))}
 	p.Memtable = cmp.Or(engine.MemtableBytes, min(total/32/mib*mib, defaultEngineBytes))
 	p.Cache = max(cmp.Or(engine.CacheBytes, min(total/16/mib*mib, defaultEngineBytes)), 0)
 	p.Engine = p.engineBytes()
@@ -112,7 +113,7 @@ func (s *settings) applyMemory() int64 {
 	p := s.MemoryPlan()
 	s.Engine.MemtableBytes = p.Memtable
 	s.Engine.CacheBytes = cmp.Or(s.Engine.CacheBytes, p.Cache)
-	s.Engine.IndexBytes = cmp.Or(s.Engine.IndexBytes, indexBytes(p.Total))
+	s.Engine.IndexBytes = p.Indexes
 	s.Engine.Compaction.TableBytes = cmp.Or(s.Engine.Compaction.TableBytes, tableBytes(p.Total))
 	if !p.Fits() {
 		s.Logger.Warn("the memtables and the block cache can exhaust the memory of the process; "+

@@ -12,7 +12,7 @@ func TestMemoryPlan(t *testing.T) {
 	for total := int64(MinMemory); total < 1<<40; total += total / 7 {
 		p := Config{Memory: total}.MemoryPlan()
 		// The largest value and its copies must fit the share of large requests.
-		if !p.Fits() || p.Requests/4*3 < 3*lsm.MaxValueBytes ||
+		if !p.Fits() || p.Requests/4*3 < 3*lsm.MaxValueBytes || p.Engine+2*p.Requests > total ||
 			p.Engine+p.Requests/2*3+indexBytes(total) > total/16*15 {
 			t.Errorf("%+v", p)
 		}

@@ -18,6 +18,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"kvd/lsm/budget"
 )
 
 const (
@@ -58,10 +60,13 @@ type Pool struct {
 	refused atomic.Uint64
 	used    atomic.Int64 // the bytes of all slots; written under mu
 
-	mu      sync.Mutex
-	open    int
-	idle    [InUse]list.List // of *Slot, by state, longest idle first
-	evicted uint64
+	mu       sync.Mutex
+	open     int
+	idle     [InUse]list.List // of *Slot, by state, longest idle first
+	evicted  uint64
+	share    int64 // see BorrowAbove
+	lender   *budget.Account
+	borrowed int64
 }
 
 // Slot is the place of one connection in a Pool.

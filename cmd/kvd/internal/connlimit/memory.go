@@ -1,5 +1,7 @@
 package connlimit
 
+import "kvd/lsm/budget"
+
 const (
 	// ActiveBytes is the memory that a connection uses without a reservation from the request
 	// budget, unless it is suspended.
@@ -74,5 +76,29 @@ func (s *Slot) chargeLocked(bytes int64) {
 	if !s.isReleased {
 		s.pool.used.Add(bytes - s.bytes)
 		s.bytes = bytes
+		s.pool.borrowLocked()
 	}
+}
+
+// BorrowAbove charges the memory that connections use beyond share to the budget for requests. The
+// charge cannot fail, so it delays large requests and never refuses a connection.
+func (p *Pool) BorrowAbove(share int64, requests *budget.Memory) {
+	if p == nil {
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.lender.Close()
+	p.share, p.lender, p.borrowed = share, requests.NewPriorityAccount(), 0
+	p.borrowLocked()
+}
+
+func (p *Pool) borrowLocked() {
+	excess := max(p.used.Load()-p.share, 0)
+	if excess > p.borrowed {
+		p.lender.Charge(excess - p.borrowed)
+	} else {
+		p.lender.Release(p.borrowed - excess)
+	}
+	p.borrowed = excess
 }

@@ -151,6 +151,7 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 		identity: c.Identity, peerMetrics: c.PeerMetrics, openedIn: c.OpenedIn,
 		guard: c.Guard, requests: c.Requests, isConverted: d.monitor.node.Load() != nil}
 	n.setPhase(status.Starting)
+	d.resources.connections.BorrowAbove(connectionShare(d.resources.memory), c.Requests)
 	n.backups = nodebackup.NewManager(c, &s.backupAllow, d.log)
 	wasMember := s.isMember
 	s.Config, s.isMember = c.Config, c.Cluster != nil

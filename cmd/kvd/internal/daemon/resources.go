@@ -70,11 +70,17 @@ func connectionLimit(files int) int {
 
 const minConnections = 8
 
-// connectionMemory returns the part of a node's memory that its TCP connections may use without a
-// reservation. As much again remains as headroom for the garbage collector.
+// connectionMemory returns the part of a node's memory that its TCP connections may use. What
+// exceeds connectionShare is taken from the budget for requests.
 func connectionMemory(total int64) int64 {
 	const baseBytes = 96 << 20
 	return max((total-baseBytes)/2, minConnections*connlimit.ActiveBytes)
+}
+
+// connectionShare returns the memory that the other shares leave to TCP connections. If the
+// operator has oversized the engine, it is raised so that connections cannot starve small requests.
+func connectionShare(p server.MemoryPlan) int64 {
+	return max(p.Total-p.Engine-p.Indexes-p.Requests, connectionMemory(p.Total)-p.Requests/16*13, 0)
 }
 
 // limitHeap makes the garbage collector keep the process within its memory, unless the operator

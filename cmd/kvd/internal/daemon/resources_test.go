@@ -13,6 +13,7 @@ import (
 
 	"kvd/cmd/kvd/internal/connlimit"
 	"kvd/cmd/kvd/internal/status"
+	"kvd/lsm/budget"
 	"kvd/replication/server"
 )
 
@@ -26,6 +27,33 @@ func TestConnectionsLeaveDescriptorsAndMemory(t *testing.T) {
 	}
 	if n := connectionMemory(server.MinMemory) / connlimit.ActiveBytes; n != 512 {
 		t.Errorf("%d active connections in the least memory", n)
+	}
+}
+
+func TestSharesDoNotExceedTheMemory(t *testing.T) {
+	for total := int64(server.MinMemory); total < 1<<40; total += total / 7 {
+		p := server.Config{Memory: total}.MemoryPlan()
+		if share := connectionShare(p); p.Engine+p.Indexes+p.Requests+share > total {
+			t.Errorf("%d bytes for connections beside %+v", share, p)
+		}
+	}
+	p := server.Config{Memory: 256 << 20}.MemoryPlan()
+	pool, requests := connlimit.NewPool(1<<20, connectionMemory(p.Total)), budget.NewMemory(p.Requests)
+	pool.BorrowAbove(connectionShare(p), requests)
+	var slots []*connlimit.Slot
+	for s, ok := pool.Admit(nil); ok; s, ok = pool.Admit(nil) {
+		s.Set(connlimit.InUse)
+		slots = append(slots, s)
+	}
+	left := p.Requests - requests.Metrics().UsedBytes
+	if n := int64(len(slots)); n != 2560 || p.Engine+p.Indexes+left+n*connlimit.ActiveBytes > p.Total {
+		t.Errorf("%d connections leave %d bytes for requests in %+v", n, left, p)
+	}
+	for _, s := range slots {
+		s.Release()
+	}
+	if used := requests.Metrics().UsedBytes; used != 0 {
+		t.Errorf("%d bytes stay borrowed", used)
 	}
 }
 
