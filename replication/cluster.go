@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/lsm/budget"
 	"kvd/replication/internal/background"
 	"kvd/replication/internal/checkpoint"
 	"kvd/replication/internal/core"
@@ -85,6 +84,7 @@ type Cluster struct {
 
 	uncached    chan []*Work // batches that need the disk
 	workMemory  workMemory
+	localMemory *localMemory
 	background  *background.Scheduler
 	checkpoints atomic.Pointer[checkpoint.Service] // see BackupCheckpoints
 
@@ -181,6 +181,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 			Guard: c.node.Guard()})
 	c.core.Env.UseMemory(o.Node.Memory)
 	c.workMemory = newWorkMemory(o.Self, o.Node.Memory)
+	c.localMemory = newLocalMemory(o.Node.Memory)
 	c.mu = &c.core.Mutex
 	c.invocations.init()
 	c.background = c.newScheduler()
@@ -461,15 +462,3 @@ func (c *Cluster) health() NodeHealth {
 	}
 	return h
 }
-
-// LocalCaller is a Caller that invokes this node directly, without a network.
-type LocalCaller struct{ Cluster *Cluster }
-
-func (l LocalCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
-	if out, ok := l.Cluster.TryCall(req, dst); ok {
-		return l.Cluster.node.keep(budget.LeaseOf(ctx), wire.KindRead, dst, out, len(out)), nil
-	}
-	return l.Cluster.Call(ctx, req, dst)
-}
-
-func (LocalCaller) Close() error { return nil }

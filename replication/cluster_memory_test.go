@@ -1,6 +1,7 @@
 package replication
 
 import (
+	"fmt"
 	"runtime"
 	"strings"
 	"sync"
@@ -17,6 +18,7 @@ import (
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // slowReplica is a member of three whose syncs of the WAL wait for resume. It stores slowKey.
@@ -150,5 +152,48 @@ func TestLeadersOwnWritesAreReservedUntilDurable(t *testing.T) {
 			t.Errorf("%d bytes are reserved for %d bytes of values", used, writes*testValueBytes)
 		}
 		r.wantNothingHeldAfterSync(t)
+	})
+}
+
+func TestRequestsOfANodeToItselfAreReserved(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLocalClusterWith(t, 3, func(int) lsm.Options { return lsm.Options{FS: vfs.NewMem()} },
+			func(o *ClusterOptions) {
+				o.Buckets, o.Node.Memory = "atomic=linearizable", budget.NewMemory(testBudgetBytes)
+			})
+		l.awaitBootstrap()
+		c, memory := l.nodes[0], l.nodes[0].workMemory.memory
+		var txn wire.Txn
+		for i := range 500 {
+			txn.Writes = append(txn.Writes, wire.TxnWrite{Key: fmt.Appendf(nil, "atomic/{tag}%d", i)})
+		}
+		var calls sync.WaitGroup
+		start := func(n int) (reserved int64) {
+			for range n {
+				calls.Go(func() {
+					ctx := budget.WithLease(t.Context(), new(budget.Lease))
+					response, _ := LocalCaller{c}.Call(ctx, wire.NewTransact(&txn).AppendTo(nil), nil)
+					if _, err := wire.DecodeAnswer(response); err != nil {
+						t.Error(err)
+					}
+				})
+			}
+			synctest.Wait()
+			return memory.Metrics().UsedBytes
+		}
+		pause := func(isPaused bool) {
+			for _, n := range l.nodes {
+				n.replica.PauseCommits(isPaused)
+			}
+		}
+		pause(true)
+		if one, all := start(1), start(9); one > 100<<10 || all < 1<<20 {
+			t.Errorf("%d bytes are reserved for one transaction, and %d for ten", one, all)
+		}
+		pause(false)
+		calls.Wait()
+		if left := start(0); left != 0 {
+			t.Errorf("%d bytes stay reserved", left)
+		}
 	})
 }

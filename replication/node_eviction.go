@@ -103,7 +103,8 @@ func (s evictionStore) Transact(ctx context.Context, txn *wire.Txn) error {
 	ctx, cancel := context.WithTimeout(ctx, wire.DefaultTimeout)
 	defer cancel()
 	if c := s.node.member; c != nil {
-		response, _ := c.Call(ctx, wire.NewTransact(txn).AppendTo(nil), nil) // it has the error
+		request := wire.NewTransact(txn).AppendTo(nil)
+		response, _ := LocalCaller{c}.Call(ctx, request, nil) // it has the error
 		_, err := wire.DecodeAnswer(response)
 		return err
 	}
