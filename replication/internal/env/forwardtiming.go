@@ -68,6 +68,7 @@ type peerClock struct {
 	mu          sync.Mutex
 	incarnation uint32 // 0 before the first reading
 	offset      time.Duration
+	readAt      atomicDuration // when offset was set
 }
 
 func lessDrift(d time.Duration) time.Duration { return d - d/driftShare }
@@ -86,13 +87,14 @@ func (c *peerClock) observe(t Timing, now time.Duration) {
 	offset := t.Clock - lessDrift(now)
 	if t.IsLate || t.Incarnation != c.incarnation || offset > c.offset {
 		c.incarnation, c.offset = t.Incarnation, offset
+		c.readAt.set(now)
 	}
 }
 
 // Transit is the period in which a forwarded request may reach its receiver.
 type Transit struct {
 	Sent, End time.Duration
-	peerClock time.Duration // Timing.Clock of the request
+	peerClock time.Duration // estimate of the receiver's clock at Sent
 }
 
 // IsOver reports whether the request can no longer begin. Its sender must not give up earlier,
@@ -120,7 +122,8 @@ func (e *Env) MayForwardWrite(to ring.NodeID) bool {
 func (e *Env) SendForward(to ring.NodeID, id uint64, raw []byte, left time.Duration,
 	isWrite bool) Transit {
 	m := Message{Kind: MsgForward, ID: id, Millis: uint64(left / time.Millisecond), Body: raw}
-	if l := e.Link(to); isWrite && l.Protocol >= TimedForwards {
+	l := e.Link(to)
+	if isWrite && l.Protocol >= TimedForwards {
 		usual := max(l.upperEstimate(), e.Slack()) + time.Duration(len(raw))*marginPerByte
 		m.Timing = Timing{IsPresent: true, Margin: baseMargin + usual}
 		m.Timing.Incarnation, m.Timing.Clock = l.clock.at(e.Now.Since)
@@ -128,7 +131,8 @@ func (e *Env) SendForward(to ring.NodeID, id uint64, raw []byte, left time.Durat
 	e.RequestSent(to)
 	e.Counts.Forwarded++
 	e.Send(to, ClassRequest, &m)
-	return Transit{e.Now.Since, e.Now.Since + m.Timing.Margin, m.Timing.Clock}
+	allowedDrift := (e.Now.Since - l.clock.readAt.get()) / driftShare
+	return Transit{e.Now.Since, e.Now.Since + m.Timing.Margin, m.Timing.Clock + allowedDrift}
 }
 
 // ForwardedDeadline returns the deadline of a forwarded request that may take the time left. If the
