@@ -168,7 +168,7 @@ func testDeadlines(t *testing.T, c *Client, ended chan error) {
 // TestLateResponses makes many calls that time out just as their responses arrive. A response may
 // be late, but must never reach another call.
 func TestLateResponses(t *testing.T) {
-	seed := uint64(time.Now().UnixNano())
+	seed := testform.Seed(t)
 	t.Logf("seed %d", seed)
 	s := serve(t, handler(func(_ context.Context, req, dst []byte) ([]byte, error) {
 		time.Sleep(time.Duration(binary.LittleEndian.Uint32(req)) * time.Microsecond)

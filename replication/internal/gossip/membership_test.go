@@ -41,7 +41,7 @@ func mergeState(m *Membership) (s string) {
 
 // Merging is commutative and idempotent.
 func TestMergeIsOrderIndependent(t *testing.T) {
-	seed := rand.Uint64()
+	seed := testform.Seed(t)
 	rng := rand.New(rand.NewPCG(seed, 1))
 	ids := []ring.NodeID{"n1", "n2", "n3", "n4"}
 	for range 200 {

@@ -138,7 +138,7 @@ func TestScanWhenNodesAreSlowOrDown(t *testing.T) {
 // write W of them had acknowledged, or that of a write whose outcome is unknown.
 func TestScansDuringFaults(t *testing.T) {
 	testform.Slow(t)
-	seed, seeds := rand.Uint64(), uint64(20)
+	seed, seeds := testform.Seed(t), uint64(20)
 	for i := range seeds {
 		if err := scansDuringFaults(t, seed+i); err != nil {
 			t.Errorf("seed %d: %v", seed+i, err)
