@@ -77,3 +77,23 @@ func TestEmptyClusterDoesNotPruneTheBackupsOfLostData(t *testing.T) {
 	}
 	checkListed(t, s, all[0], all[1])
 }
+
+func TestPruningDoesNotMergeHistories(t *testing.T) {
+	t.Parallel()
+	for name, joined := range map[string][]backup.Source{
+		"members replaced":      append(checkpoints(t, 2), checkpoints(t, 2)...),
+		"restarted with --join": checkpoints(t, 4),
+	} {
+		t.Run(name, func(t *testing.T) {
+			s, all := newMemory(), append(checkpoints(t, 1), joined...)
+			for i := range all {
+				all[i].Members, all[i].Moment = []string{"node"}, moment.Add(time.Duration(i)*time.Hour)
+				all[i].Cluster, all[i].Joined = "X", i > 2
+				mustSave(t, s, all[i])
+			}
+			mustPrune(t, s, 1)
+			mustPrune(t, s, 1)
+			checkListed(t, s, all[0], all[2], all[4])
+		})
+	}
+}

@@ -77,11 +77,7 @@ func retainHistory(all []*candidate, moment time.Time, keep int) error {
 			return fmt.Errorf("no backup has the timestamp %s", moment.UTC().Format(time.RFC3339))
 		}
 	}
-	backups := make([]Backup, len(all))
-	for i, c := range all {
-		backups[i] = *c.Backup
-	}
-	sets := linkBackups(backups)
+	sets := linkCandidates(all)
 	var history []*candidate
 	for i, c := range all {
 		if sets.first(i) == sets.first(chosen) {
@@ -92,11 +88,49 @@ func retainHistory(all []*candidate, moment time.Time, keep int) error {
 	}
 	if keep > 0 {
 		retain(history, keep)
+		if len(history) < len(all) {
+			keepHistoriesApart(all, sets)
+		}
 	} else if !slices.ContainsFunc(all, func(c *candidate) bool { return c.isKept && c.isIntact }) {
 		return errors.New("the history was not removed, because no other history at this " +
 			"location has a complete and intact backup")
 	}
 	return nil
+}
+
+func linkCandidates(all []*candidate) disjointSets {
+	backups := make([]Backup, len(all))
+	for i, c := range all {
+		backups[i] = *c.Backup
+	}
+	return linkBackups(backups)
+}
+
+// keepHistoriesApart sets isKept for each backup whose removal would merge two histories, such as
+// the last one that shows that a cluster was bootstrapped again. Otherwise, the next prune would
+// remove the backups of the earlier history.
+func keepHistoriesApart(all []*candidate, histories disjointSets) {
+	historyOf := map[*candidate]int{}
+	for i, c := range all {
+		historyOf[c] = histories.first(i)
+	}
+	remaining := all
+	for _, c := range all {
+		if c.isKept {
+			continue
+		}
+		others := slices.DeleteFunc(slices.Clone(remaining),
+			func(other *candidate) bool { return other == c })
+		sets := linkCandidates(others)
+		for i, other := range others {
+			if historyOf[other] != historyOf[others[sets.first(i)]] {
+				c.isKept = true
+			}
+		}
+		if !c.isKept {
+			remaining = others
+		}
+	}
 }
 
 // retain sets isKept for the last keep complete backups, for all newer ones, and for the last
