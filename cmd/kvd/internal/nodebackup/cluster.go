@@ -142,7 +142,8 @@ func (b *Manager) facts() backupFacts {
 		b.moves.at = time.Now()
 	}
 	b.moves.epoch, b.moves.isCopy = r.Epoch, r.Restored
-	return backupFacts{members: members, isCopy: r.Restored, movedAt: b.moves.at}
+	return backupFacts{members: members, isCopy: r.Restored, movedAt: b.moves.at,
+		started: b.started.Truncate(time.Second)}
 }
 
 func (b *Manager) inspect(ctx context.Context, url string, since time.Time) (

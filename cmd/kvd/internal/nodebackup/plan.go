@@ -45,6 +45,8 @@ type backupFacts struct {
 	movedAt time.Time
 	// missed is the moment of a backup whose checkpoints were taken without this node.
 	missed time.Time
+	// started is when this member started, truncated to a second like the moment of a backup.
+	started time.Time
 }
 
 type backupAction int
@@ -76,8 +78,11 @@ func planBackup(now time.Time, every time.Duration, seen []backupState, facts *b
 		window = backupOnTime
 	}
 	isMember := func(node string) bool { return slices.Contains(facts.members, node) }
+	// The parts of an earlier backup may be from a cluster that has since lost its disks. Adding a
+	// part would merge the two histories, and the backups of the lost data would be pruned.
+	mayBeOfLostCluster := len(latest.missing) > 0 && facts.started.After(latest.moment)
 	isTooLate := now.Sub(latest.moment) > window || latest.moment.Equal(facts.missed) ||
-		latest.isInOtherSet
+		latest.isInOtherSet || mayBeOfLostCluster
 	switch {
 	case latest.hasOwn && slices.ContainsFunc(latest.missing, isMember):
 		return backupWait, time.Time{}
@@ -88,7 +93,8 @@ func planBackup(now time.Time, every time.Duration, seen []backupState, facts *b
 	}
 	// A whole minute makes nodes that retry at about the same time choose the same backup.
 	moment = now.Truncate(time.Minute)
-	if window == backupOnTime || !moment.After(latest.moment) || facts.movedAt.After(moment) {
+	if window == backupOnTime || !moment.After(latest.moment) || facts.movedAt.After(moment) ||
+		facts.started.After(moment) {
 		moment = now.Truncate(time.Second)
 	}
 	if !moment.After(latest.moment) {

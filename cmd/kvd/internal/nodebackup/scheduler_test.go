@@ -150,6 +150,19 @@ func TestMemberThatMissedTheCheckpointsBeginsANewBackup(t *testing.T) {
 	}
 }
 
+func TestEmptyMemberDoesNotCompleteTheBackupOfALostCluster(t *testing.T) {
+	period := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
+	facts := backupFacts{members: []string{"a", "b", "c"}, started: period.Add(90 * time.Second)}
+	seen := []backupState{{moment: period, missing: []string{"c"}}}
+	for _, want := range []backupAction{backupBeginNew, backupAddPart} {
+		action, moment := planBackup(facts.started, time.Hour, seen, &facts)
+		if action != want || !moment.Equal(facts.started) {
+			t.Errorf("action %d for %v, want %d for %v", action, moment, want, facts.started)
+		}
+		seen = append(seen, backupState{moment: moment, missing: []string{"c"}})
+	}
+}
+
 func TestMemberWhosePartIsInAnotherSetBeginsANewBackup(t *testing.T) {
 	period, members := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC), []string{"a", "b", "c"}
 	b := backup.Backup{Moment: period, Parts: []backup.Part{{Node: "a"}, {Node: "b", Set: 7}, {Node: "c", Set: 7}}}
