@@ -28,9 +28,9 @@ type settingsRestorer struct {
 // bucketSetting is a setting of the backup, under its name in the target.
 type bucketSetting struct{ bucket, name, value, description string }
 
-// begin creates the caches, so that the restored keys get their default TTL. It leaves the size
-// limits and the feeds to finish: an evicted key would fail the verification of the restore, and a
-// feed would record every key.
+// begin creates the caches while their buckets are empty. It leaves the other settings to finish:
+// a default TTL would make permanent keys expire, a key evicted by a size limit would fail the
+// verification of the restore, and a feed would record every key.
 func (r *settingsRestorer) begin(ctx context.Context, saved ring.Settings) {
 	m, targetErr := r.to.Members(ctx, nil, false)
 	r.target = m.Settings
@@ -57,7 +57,7 @@ func (r *settingsRestorer) begin(ctx context.Context, saved ring.Settings) {
 	for _, name := range slices.Sorted(maps.Keys(caches)) {
 		bucket, c := r.options.prefix+name, caches[name]
 		plan(bucketSetting{bucket, ring.CacheSetting(bucket), c.String(), describeCache(c)},
-			func() error { return r.createCache(ctx, bucket, ring.Cache{TTL: c.TTL}) })
+			func() error { return r.createCache(ctx, bucket) })
 	}
 	for _, name := range slices.Sorted(maps.Keys(feeds)) {
 		bucket := r.options.prefix + name
@@ -82,9 +82,9 @@ func (r *settingsRestorer) checkUnset(name string) error {
 }
 
 // createCache makes a bucket a cache if it is empty. A restore must not remove the target's keys.
-func (r *settingsRestorer) createCache(ctx context.Context, bucket string, c ring.Cache) error {
-	name := ring.CacheSetting(bucket)
-	if r.options.resume && r.target[name] == c.String() { // by the interrupted restore
+func (r *settingsRestorer) createCache(ctx context.Context, bucket string) error {
+	name, unlimited := ring.CacheSetting(bucket), ring.Cache{}.String()
+	if r.options.resume && r.target[name] == unlimited { // by the interrupted restore
 		return nil
 	}
 	if err := r.checkUnset(name); err != nil {
@@ -97,7 +97,7 @@ func (r *settingsRestorer) createCache(ctx context.Context, bucket string, c rin
 	if err != nil {
 		return err
 	}
-	return r.set(ctx, name, c.String())
+	return r.set(ctx, name, unlimited)
 }
 
 func (r *settingsRestorer) set(ctx context.Context, name, value string) error {
