@@ -50,6 +50,20 @@ func (m *Memory) NewPriorityAccount() *Account {
 	return &Account{memory: m, hasPriority: true}
 }
 
+// NewLoan returns an account for memory that is lent to something other than requests. The levels
+// of the budget apply to the remainder. While a reservation lacks memory, recall is called
+// repeatedly, each time on its own goroutine, and should release what it can. The caller must close
+// the account before it takes another loan.
+func (m *Memory) NewLoan(recall func()) *Account {
+	if m == nil {
+		return nil
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.loan, m.recall = m.NewPriorityAccount(), recall
+	return m.loan
+}
+
 // SetUser names the user to whose share the account belongs. The empty name has no share.
 func (a *Account) SetUser(name string) {
 	if a == nil {
@@ -87,7 +101,7 @@ func (a *Account) TrySpare(n int64) bool {
 	m := a.memory
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.waiters.Len() == 0 && m.used+n <= m.limit/2 && m.tryReserveLocked(a, n)
+	return m.waiters.Len() == 0 && m.used+n <= m.fractionLocked(1, 2) && m.tryReserveLocked(a, n)
 }
 
 // Reserve reserves n bytes. It waits for at most MaxWait, or until ctx is done, and then fails with

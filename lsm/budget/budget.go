@@ -41,6 +41,8 @@ type Memory struct {
 
 	mu      sync.Mutex
 	used    int64
+	loan    *Account // see NewLoan; nil if there is none
+	recall  func()
 	byUser  map[string]int64      // held bytes of each named user that holds any
 	large   map[*Account]struct{} // accounts that hold more than keptBytes
 	waiters list.List             // of *waiter, oldest first
@@ -106,9 +108,19 @@ func (m *Memory) levelLocked(a *Account, n int64) int64 {
 	case a.hasPriority:
 		return m.limit
 	case a.held+n <= SmallBytes:
-		return m.limit / 8 * 7
+		return m.fractionLocked(7, 8)
 	}
-	return m.limit / 4 * 3
+	return m.fractionLocked(3, 4)
+}
+
+// fractionLocked returns the total at which the given fraction of the memory that is not on loan
+// is in use.
+func (m *Memory) fractionLocked(numerator, denominator int64) int64 {
+	var lent int64
+	if m.loan != nil {
+		lent = m.loan.held
+	}
+	return lent + (m.limit-lent)/denominator*numerator
 }
 
 // exceedsShareLocked reports whether n more bytes would give a's user more than half of the limit.
@@ -191,7 +203,7 @@ func (m *Memory) grantLocked() {
 }
 
 // evictLocked disconnects the clients that hold much memory and have kept the node waiting for too
-// long, if that can help needy to reserve n bytes.
+// long, and recalls the loan, if that can help needy to reserve n bytes.
 func (m *Memory) evictLocked(needy *Account, n int64) {
 	if level := m.levelLocked(needy, n); needy.held+n > level || needy.isClosed {
 		return
@@ -201,6 +213,9 @@ func (m *Memory) evictLocked(needy *Account, n int64) {
 		return
 	}
 	m.scanned = now
+	if m.loan != nil && m.loan.held > 0 {
+		go m.recall()
+	}
 	for a := range m.large {
 		if a.evict != nil && a.awaited > 0 && a.delayLocked(now) >= EvictAfter {
 			go a.evict() // it may take locks that are held while memory is released

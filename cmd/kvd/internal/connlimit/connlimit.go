@@ -98,7 +98,7 @@ type Metrics struct {
 	Limit   int    `json:"limit"` // rises as connections are suspended
 	Open    int    `json:"open"`
 	Refused uint64 `json:"refused"`
-	Evicted uint64 `json:"evicted"` // idle connections that were closed to admit others
+	Evicted uint64 `json:"evicted"` // idle connections that were closed to make room
 }
 
 // Metrics returns the current use and the counters.
@@ -113,14 +113,14 @@ func (p *Pool) Metrics() Metrics {
 }
 
 // Admit takes a slot for a new client connection, in the state Anonymous. evict must close the
-// connection promptly. It is called at most once, by a later Admit, and with no lock of the pool
+// connection promptly. It is called at most once, on any goroutine, and with no lock of the pool
 // held. If ok is false, the caller must pass the connection to Refuse.
 func (p *Pool) Admit(evict func()) (s *Slot, ok bool) {
 	if p == nil {
 		return nil, true
 	}
 	p.mu.Lock()
-	victims := p.makeRoomLocked()
+	victims := p.releaseIdleLocked(Anonymous, func() bool { return p.roomLocked() > 0 })
 	if p.roomLocked() > 0 {
 		s = &Slot{pool: p, evict: evict}
 		p.open++
@@ -134,10 +134,11 @@ func (p *Pool) Admit(evict func()) (s *Slot, ok bool) {
 	return s, s != nil
 }
 
-// makeRoomLocked releases idle slots until a connection fits or none is left, and returns them.
-func (p *Pool) makeRoomLocked() (victims []*Slot) {
-	for p.roomLocked() == 0 {
-		victim := p.victimLocked()
+// releaseIdleLocked releases idle slots in the state from or a later one, until isEnough is true or
+// none is left. It returns them.
+func (p *Pool) releaseIdleLocked(from State, isEnough func() bool) (victims []*Slot) {
+	for !isEnough() {
+		victim := p.victimLocked(from)
 		if victim == nil {
 			break
 		}
@@ -156,9 +157,9 @@ func (p *Pool) AdmitAdmin(evict func()) (s *Slot, ok bool) {
 	return p.reserve.Admit(evict)
 }
 
-// victimLocked returns the connection to close for a new one, or nil if there is none.
-func (p *Pool) victimLocked() *Slot {
-	for state := range p.idle {
+// victimLocked returns the next connection to close, or nil if there is none.
+func (p *Pool) victimLocked(from State) *Slot {
+	for state := from; state < InUse; state++ {
 		if first := p.idle[state].Front(); first != nil {
 			if s := first.Value.(*Slot); time.Since(s.since) >= minIdle {
 				return s

@@ -81,7 +81,8 @@ func (s *Slot) chargeLocked(bytes int64) {
 }
 
 // BorrowAbove charges the memory that connections use beyond share to the budget for requests. The
-// charge cannot fail, so it delays large requests and never refuses a connection.
+// charge cannot fail, so it never refuses a connection. When a request needs that memory, idle HTTP
+// connections are closed, as they are for a new connection at the limit.
 func (p *Pool) BorrowAbove(share int64, requests *budget.Memory) {
 	if p == nil {
 		return
@@ -89,8 +90,19 @@ func (p *Pool) BorrowAbove(share int64, requests *budget.Memory) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.lender.Close()
-	p.share, p.lender, p.borrowed = share, requests.NewPriorityAccount(), 0
+	p.share, p.lender, p.borrowed = share, requests.NewLoan(p.repay), 0
 	p.borrowLocked()
+}
+
+// repay closes idle HTTP connections until nothing is borrowed or none is left. It spares anonymous
+// connections, because the request that needs the memory may be the first of such a connection.
+func (p *Pool) repay() {
+	p.mu.Lock()
+	victims := p.releaseIdleLocked(KeepAlive, func() bool { return p.borrowed == 0 })
+	p.mu.Unlock()
+	for _, victim := range victims {
+		victim.evict()
+	}
 }
 
 func (p *Pool) borrowLocked() {

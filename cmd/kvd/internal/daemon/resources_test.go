@@ -57,6 +57,29 @@ func TestSharesDoNotExceedTheMemory(t *testing.T) {
 	}
 }
 
+func TestIdleConnectionsLeaveMemoryForLargeRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := server.Config{Memory: 1 << 30}.MemoryPlan()
+		pool, requests := connlimit.NewPool(1<<20, connectionMemory(p.Total)), budget.NewMemory(p.Requests)
+		pool.BorrowAbove(connectionShare(p), requests)
+		for s, ok := pool.Admit(func() {}); ok; s, ok = pool.Admit(func() {}) {
+			s.Set(connlimit.KeepAlive)
+		}
+		a := requests.NewAccount(nil)
+		if !a.TrySpare(16<<20) || !a.TryReserve(32<<20) {
+			t.Errorf("refused at %+v", requests.Metrics())
+		}
+		a.Close()
+		if err := requests.NewAccount(nil).Reserve(t.Context(), p.Requests/4*3); err != nil {
+			t.Errorf("the largest request: %v", err)
+		}
+		synctest.Wait()
+		if got, want := int64(pool.Metrics().Open), connectionShare(p)/connlimit.ActiveBytes; got != want {
+			t.Errorf("%d connections are open, want %d", got, want)
+		}
+	})
+}
+
 func TestHeapLimitFitsTheMemory(t *testing.T) {
 	for total := int64(server.MinMemory); total < 1<<40; total += total / 7 {
 		p := server.Config{Memory: total}.MemoryPlan()
