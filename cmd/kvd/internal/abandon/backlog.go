@@ -3,7 +3,8 @@ package abandon
 import "time"
 
 const (
-	// minWindowBytes is less than a full receive window, and less than a backlog sends in a round.
+	// minWindowBytes is a lower bound on the size of a full receive window, and on the data that
+	// arrives in one round while the client's kernel is sending a backlog.
 	minWindowBytes = 8 << 10
 	// maxBacklogBytes is twice the largest send buffer that Linux gives a client by default.
 	maxBacklogBytes = 8 << 20

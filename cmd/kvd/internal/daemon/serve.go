@@ -106,9 +106,9 @@ func newCommand(env *cli.Env) (*cobra.Command, *serveSettings) {
 	f.Var(&s.memory, "memory", "memory of the node, at least 128MiB; requests beyond it are "+
 		"delayed or refused (default: the limit of the container, or else the machine's memory)")
 	f.Var(&s.memtable, "memtable", "size of one memtable, 64KiB to 4GiB; a node keeps up to five "+
-		"in memory; the default is 64MiB, or less if --memory is below 1.5GiB")
-	f.Var(&s.cache, "cache", "size of the SSTable block cache, at least 64KiB; 0 disables it; the "+
-		"default grows and shrinks with --memory, up to a quarter of it")
+		"in memory (default: 64MiB, or less if --memory is below 1.5GiB)")
+	f.Var(&s.cache, "cache", "size of the SSTable block cache, at least 64KiB; 0 disables it "+
+		"(default: depends on --memory, at most a quarter of it)")
 	f.Lookup("memtable").DefValue, f.Lookup("cache").DefValue = "", "" // see applyDefaults
 	f.StringVar(&s.compression, "compression", "snappy", "compression of new SSTables: snappy, "+
 		"none, zstd, or zstd-bottom for zstd in only the bottom level and the tier")

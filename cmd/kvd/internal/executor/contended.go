@@ -32,8 +32,9 @@ func (x *Executor) runKeyless(ctx context.Context, c *frontend.Command, j *job) 
 const (
 	// renewInterval is well below the time for which client.Txn.Hold lasts.
 	renewInterval = 30 * time.Millisecond
-	// No renewal starts while those in flight have reached one of these limits. Renewals have no
-	// reservation, and one for thousands of keys takes megabytes and longer than renewInterval.
+	// No renewal starts while those in flight have reached one of these limits. The memory budget
+	// counts renewals but never delays them, and a renewal of thousands of keys needs megabytes and
+	// takes longer than renewInterval.
 	maxRenewals    = 16
 	maxRenewedKeys = 1024
 )

@@ -92,7 +92,7 @@ func (c input) Read(p []byte) (int, error) {
 
 // readAhead accepts more input from a client that may not read its replies before it has sent its
 // whole pipeline. It uses the quarter of the budget between spare memory and the level of large
-// requests. More replies in its place would leave no memory for the commands that produce them.
+// requests. Using that memory for replies would leave none for the commands that produce them.
 func (c *Conn) readAhead() bool {
 	return c.watched.ReadAhead(func(n int64) bool {
 		m := c.server.o.Memory.Metrics() // a failed TryReserve could evict this client
