@@ -85,8 +85,9 @@ func (c *cursor) open(noFill bool) {
 			if n == len(c.tables) {
 				c.tables = append(c.tables, namedIter{})
 			}
+			t.noteRead()
 			c.tables[n].name = t.name
-			c.tables[n].Init(t.reader, bounds)
+			c.tables[n].Init(t.reader.Load(), bounds)
 			n++
 		}
 	}

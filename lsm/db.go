@@ -71,6 +71,7 @@ type DB struct {
 	restore restorer
 	txns    txnState
 	expiry  expirer
+	indexes indexBalancer
 
 	ingester ingester
 
@@ -324,6 +325,7 @@ func (db *DB) closeFiles() (errs []error) {
 		return errs // leak the memory, because freeing it could crash the open iterators
 	}
 	for s := range db.oldStates { // may include a state that is being released concurrently
+		closeRetired(s.version.retired)
 		for _, m := range s.heldMemtables() {
 			if m.refs.Add(-1) == 0 {
 				m.arena.Free()

@@ -124,11 +124,11 @@ func TestKeysInOrderAreCompressed(t *testing.T) {
 	}
 }
 
-// manyTables returns a compacted database with the keys coldKey(0) to coldKey(pairs-1), in SSTables
-// of about ten pairs, and its options.
-func manyTables(t *testing.T, pairs int) (*DB, Options) {
+// manyTables returns a compacted database with the keys coldKey(0) to coldKey(pairs-1), and its
+// options.
+func manyTables(t *testing.T, pairs int, tableBytes uint64) (*DB, Options) {
 	o := Options{FS: vfs.NewMem(), MemtableBytes: 4 << 20, ScrubPeriod: -1, BlockBytes: 256,
-		Compression: NoCompression, Compaction: compaction.Config{TableBytes: 1 << 10}}
+		Compression: NoCompression, Compaction: compaction.Config{TableBytes: tableBytes}}
 	db := mustOpen(t, "data", o)
 	for _, n := range []int{1, pairs} { // the overlap prevents a trivial move
 		for i := range n {
@@ -150,7 +150,7 @@ func (fs slowOpenFS) Open(name string) (vfs.File, error) {
 
 func TestOpenOverlapsItsReads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		db, o := manyTables(t, 1500)
+		db, o := manyTables(t, 1500, 1<<10)
 		mustClose(t, db)
 		o.FS, o.ReadOnly = slowOpenFS{o.FS}, true
 		began := time.Now()
@@ -165,7 +165,7 @@ func TestOpenOverlapsItsReads(t *testing.T) {
 // Allocated bytes stand in for CPU time, which depends on the machine.
 func TestFlushAndMetricsDoNotVisitAllTables(t *testing.T) {
 	allocated := func(pairs int) (least uint64) {
-		db, _ := manyTables(t, pairs)
+		db, _ := manyTables(t, pairs, 1<<10)
 		defer mustClose(t, db)
 		pauseCompactions(db)
 		least = math.MaxUint64
@@ -186,7 +186,7 @@ func TestFlushAndMetricsDoNotVisitAllTables(t *testing.T) {
 
 func TestTotalsFollowEdits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		db, _ := manyTables(t, 300)
+		db, _ := manyTables(t, 300, 1<<10)
 		defer mustClose(t, db)
 		db.scrub.beginPass()
 		for i := range 20 {
@@ -211,5 +211,37 @@ func TestTotalsFollowEdits(t *testing.T) {
 				t.Fatalf("%d bytes are left to scrub, want %d", db.scrub.bytesLeft, due)
 			}
 		}
+	})
+}
+
+func TestIndexMemoryFollowsReads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const pairs, hot = 3000, 300
+		db, o := manyTables(t, pairs, 32<<10)
+		synctest.Wait()
+		o.IndexBytes = db.Metrics().Cache.PinnedBytes / 2
+		mustClose(t, db)
+		db = mustOpen(t, "data", o)
+		defer mustClose(t, db)
+		for first := 0; first < pairs; first += 2 * hot {
+			for range 20 {
+				it := db.NewIter(IterOptions{}) // its reader may be replaced
+				it.First()
+				for i := range hot {
+					_, err := db.Get(coldKey(first + i))
+					check(t, err)
+				}
+				time.Sleep(10 * time.Millisecond)
+				if !it.SeekGE(coldKey(5)) {
+					t.Error("an open iterator lost a key")
+				}
+				check(t, it.Close())
+			}
+			table := db.tablesWhere(func(t *table) bool { return t.covers(coldKey(first + hot/2)) })[0]
+			if !table.hasFilter() {
+				t.Errorf("the SSTable with the keys after %d is still paged", first)
+			}
+		}
+		check(t, db.Check())
 	})
 }

@@ -40,6 +40,7 @@ func (l *levelIter) enter(i int) bool {
 	if !l.reaches(i) {
 		return false
 	}
+	l.tables[i].noteRead()
 	if !l.open || l.at != i {
 		l.leave()
 		r, err := l.tables[i].openReader()

@@ -41,8 +41,9 @@ type Options struct {
 	// On a 32-bit platform, a value above 1 GiB is reduced to 1 GiB.
 	CacheBytes int64
 	// IndexBytes limits the memory of the bloom filters and indexes of all SSTables, which are
-	// about 1% of the data. An SSTable that is opened beyond the limit keeps only a top-level index
-	// in memory, and reads its filter and index in pages, which need room in the block cache.
+	// about 1% of the data. If they do not fit, the memory goes to the SSTables that are read most.
+	// The others keep only a top-level index in memory, and read their filters and indexes in
+	// pages, which need room in the block cache.
 	// 0 means a quarter of the memory that the process may use. A negative value pages all of them.
 	// SSTables in an object store are paged as soon as half of the limit is in use.
 	IndexBytes int64

@@ -70,7 +70,8 @@ func (s *readState) deletedBytes(after sstable.Seq) uint64 {
 func (v *version) between(level, i int, lower, upper []byte) uint64 {
 	t := v.tables[level][i]
 	if t.remote == nil {
-		return t.reader.TryBetween(lower, upper) // metrics and planning must not wait for the disk
+		// Metrics and planning must not wait for the disk.
+		return t.reader.Load().TryBetween(lower, upper)
 	}
 	if bytes.Compare(lower, t.meta.Smallest.User) <= 0 &&
 		(upper == nil || bytes.Compare(t.meta.Largest.User, upper) < 0) {

@@ -276,8 +276,9 @@ func (db *DB) free(dead []*readState) {
 // are deleted.
 func (db *DB) freeTables(v *version) {
 	db.mu.Lock()
-	unlisted := v.unlinkLocked()
+	unlisted, unused := v.unlinkLocked()
 	db.mu.Unlock()
+	closeRetired(unused)
 	for _, t := range unlisted {
 		db.freeTable(t)
 	}

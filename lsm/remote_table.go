@@ -253,7 +253,7 @@ func (t *table) remoteCache() *remote.Cache {
 // tails of 18 GB of data stalled writers for a second.
 func (t *table) readerIfOpen() *sstable.Reader {
 	if t.remote == nil {
-		return t.reader
+		return t.reader.Load()
 	}
 	return t.remote.reader.Load()
 }
@@ -353,7 +353,9 @@ func (t *table) openVerified() (*table, error) {
 		_ = r.Close() // it only frees memory
 		return nil, datadir.WithFile(err, t.name)
 	}
-	return &table{meta: t.meta, name: t.name, db: t.db, reader: r}, nil
+	verified := &table{meta: t.meta, name: t.name, db: t.db}
+	verified.reader.Store(r)
+	return verified, nil
 }
 
 // yieldingFile yields the processor between reads, as a flush does. It is not safe for concurrent

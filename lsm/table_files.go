@@ -241,19 +241,24 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	if err == nil && size != int64(meta.Bytes) {
 		err = &CorruptError{File: t.name, Offset: size, Reason: "size differs from the manifest"}
 	}
+	var r *sstable.Reader
 	if err == nil {
 		id := sstable.ID{Num: meta.Num, UID: meta.UID}
 		file := io.ReaderAt(t.file)
 		if db.opts.Tier.Store != nil {
 			file = tracked
 		}
-		t.reader, err = sstable.NewReaderWithin(file, size, id, db.cache, db.opts.IndexBytes)
+		r, err = sstable.NewReaderWithin(file, size, id, db.cache, db.opts.IndexBytes)
 	}
 	if err != nil {
 		_ = t.file.Close() // report the first error
 		return nil, datadir.WithFile(err, t.name)
 	}
-	p := t.reader.Properties()
+	t.reader.Store(r)
+	if _, isPaged := r.IndexBytes(); isPaged && db.opts.IndexBytes > 0 {
+		db.indexes.isShort.Store(true)
+	}
+	p := r.Properties()
 	tracked.dataBytes = int64(p.DataBytes)
 	meta.Shadowed, meta.Buried, meta.Raw = p.Shadowed, p.Buried, p.Raw // meta is not shared yet
 	meta.Cleared, meta.ExpiringBytes = p.Cleared, p.ExpiringBytes
@@ -311,7 +316,7 @@ func (t *table) close() error {
 	if t.remote != nil {
 		return t.closeRemote()
 	}
-	err := t.reader.Close()
+	err := t.reader.Load().Close()
 	if closeErr := t.file.Close(); err == nil {
 		err = closeErr
 	}

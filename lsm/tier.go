@@ -277,7 +277,7 @@ func (tm *tierManager) coldTables(age int64) []*table {
 		if t.remote != nil || tm.mustStayLocal(t) {
 			continue
 		}
-		t.reader.Used(func(offset uint64) {
+		t.reader.Load().Used(func(offset uint64) {
 			t.usage.RecordRead(int64(offset), 0, int64(t.meta.Bytes), tm.db.age())
 		})
 		tables = append(tables, t)
@@ -367,7 +367,7 @@ func (tm *tierManager) moveOut(ctx context.Context, t *table) error {
 		t.reportError(err)
 		return err
 	}
-	defer verified.reader.Close()
+	defer verified.reader.Load().Close()
 	meta := *t.meta
 	meta.Object = sstable.ObjectID{Owner: tm.owner.Load(), Number: datadir.RandomID()}
 	// This edit also resolves any earlier failed edit, which may have referred to a tail file of
@@ -451,7 +451,7 @@ var errUpload = errors.New("upload verification failed")
 
 // writeTail writes the tail file of t.
 func (tm *tierManager) writeTail(t *table) error {
-	from := int64(t.reader.Properties().DataBytes)
+	from := int64(t.reader.Load().Properties().DataBytes)
 	tail := make([]byte, int64(t.meta.Bytes)-from)
 	if n, err := t.file.ReadAt(tail, from); n < len(tail) {
 		return err

@@ -173,12 +173,12 @@ func (t *table) bytesOverlapping(to *sstable.Meta) (n uint64, has bool) {
 	case t.remote != nil:
 		return t.meta.Bytes, true
 	}
-	it := t.reader.NewIter(sstable.IterOptions{NoFill: true})
+	it := t.reader.Load().NewIter(sstable.IterOptions{NoFill: true})
 	has = it.SeekGE(lo) && bytes.Compare(it.Key().User, hi) <= 0
 	if err := it.Close(); err == nil && !has { // after an error, let the compaction report it
 		return 0, false
 	}
-	return t.reader.Between(lo, hi), true
+	return t.reader.Load().Between(lo, hi), true
 }
 
 // splitUnread splits the SSTables of which only a few parts are read, so that the other parts can
@@ -195,7 +195,8 @@ func (tm *tierManager) splitUnread(ctx context.Context, age int64) error {
 		}
 		err := tm.splitTable(ctx, t, func() (unread []unreadRange) {
 			for _, s := range stretches {
-				lower, upper := t.reader.KeyAt(uint64(s.From)), t.reader.KeyAt(uint64(s.To))
+				r := t.reader.Load()
+				lower, upper := r.KeyAt(uint64(s.From)), r.KeyAt(uint64(s.To))
 				if lower == nil || upper == nil {
 					return nil // the index is unreadable, which a lookup or the scrubber reports
 				}

@@ -288,7 +288,7 @@ func TestColdMeansUnread(t *testing.T) {
 	}
 	setRead := func(ages ...int64) {
 		for i, t := range bottom() {
-			t.reader.Used(func(uint64) {})
+			t.reader.Load().Used(func(uint64) {})
 			t.usage.LastUsed.Store(ages[min(i, len(ages)-1)])
 		}
 	}

@@ -178,9 +178,9 @@ func (t *table) updateSample(filter *valueFilter) error {
 // drawSample draws one key from each of several equal parts of a local value file. The offsets are
 // random, because evenly spaced ones could miss a regular pattern of deletes.
 func (t *table) drawSample() error {
-	it := t.reader.NewIter(sstable.IterOptions{NoFill: true})
+	it := t.reader.Load().NewIter(sstable.IterOptions{NoFill: true})
 	defer it.Close() // Sample returns its error
-	bytes := t.reader.Properties().DataBytes
+	bytes := t.reader.Load().Properties().DataBytes
 	affordable := max(sampleReadBytes*t.meta.Entries/bytes, minSampleKeys)
 	keys := make([]sstable.Key, min(maxSampleKeys, affordable, 2*t.meta.Entries))
 	for i := range keys {

@@ -85,7 +85,7 @@ func (f *valueFilter) mayNeed(t *table, file *sstable.Meta) bool {
 	if t.inBackup() || f.db.ctx.Err() != nil {
 		return true
 	}
-	it := t.reader.NewIter(sstable.IterOptions{NoFill: true,
+	it := t.reader.Load().NewIter(sstable.IterOptions{NoFill: true,
 		Lower: file.Smallest.User, Upper: keyAfter(file)})
 	defer it.Close() // its error is checked below
 	for ok := it.First(); ok; ok = it.Next() {

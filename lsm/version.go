@@ -21,13 +21,15 @@ type table struct {
 	meta   *sstable.Meta
 	name   string
 	file   vfs.File
-	reader *sstable.Reader // nil for a remote SSTable
-	remote *remoteTable    // nil for a local SSTable
-	since  uint64          // generation of the first version that lists it
+	reader atomic.Pointer[sstable.Reader] // nil for a remote SSTable; see DB.replaceReaders
+	remote *remoteTable                   // nil for a local SSTable
+	since  uint64                         // generation of the first version that lists it
 	mark   scrubMark
 
 	db            *DB
 	sawCorruption atomic.Bool // a read has found corruption since Open
+
+	samples atomic.Int64 // of recent reads; see indexBalancer
 
 	usage  *remote.Usage
 	sample valueSample // only for a value file
@@ -54,25 +56,27 @@ const (
 func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier, limit int) (
 	value []byte, kind sstable.Kind, seq sstable.Seq, ok bool, err error,
 ) {
+	t.noteRead()
+	r := t.reader.Load()
 	switch {
 	case wait == readCached && t.remote == nil:
-		value, kind, seq, ok, err = t.reader.GetAtMost(dst, user, hash, at, limit, false)
+		value, kind, seq, ok, err = r.GetAtMost(dst, user, hash, at, limit, false)
 	case wait == readCached:
 		return dst, 0, 0, false, sstable.ErrNotCached
 	case wait == readStart && t.remote == nil:
-		value, kind, seq, ok, err = t.reader.StartGet(dst, user, hash, at)
+		value, kind, seq, ok, err = r.StartGet(dst, user, hash, at)
 	case wait <= prefetchWait && t.remote == nil:
 		mayBlock := wait == prefetchWait
-		value, kind, seq, ok, err = t.reader.Prefetch(dst, user, hash, at, limit, mayBlock)
+		value, kind, seq, ok, err = r.Prefetch(dst, user, hash, at, limit, mayBlock)
 	case wait == readBackground && t.remote == nil:
-		value, kind, seq, ok, err = t.reader.BackgroundGet(dst, user, hash, at)
+		value, kind, seq, ok, err = r.BackgroundGet(dst, user, hash, at)
 	case wait < readRemote && t.remote == nil:
-		value, kind, seq, ok, err = t.reader.GetAtMost(dst, user, hash, at, limit, true)
+		value, kind, seq, ok, err = r.GetAtMost(dst, user, hash, at, limit, true)
 	case wait < readRemote:
 		return dst, 0, 0, false, errRemote
 	case t.remote == nil:
 		cell := t.db.readers.Enter()
-		value, kind, seq, ok, err = t.reader.Get(dst, user, hash, at)
+		value, kind, seq, ok, err = r.Get(dst, user, hash, at)
 		cell.Exit()
 	default:
 		var found lookup
@@ -102,10 +106,11 @@ type version struct {
 
 	// The versions that are in use form a list, in the order of their generations. An SSTable is
 	// listed by consecutive versions, so it needs no reference count, which every edit would have
-	// to update. DB.mu guards older, newer and obsolete.
+	// to update. DB.mu guards the fields after generation.
 	generation   uint64
 	older, newer *version
 	obsolete     []*table // listed by this version, but by no newer one
+	retired      []retiredReader
 
 	// byNum is nil except in the current version, which passes it on to its successor. A writer
 	// holds both DB.installing and DB.mu, and a reader either.
@@ -240,8 +245,15 @@ func (v *version) succeedLocked(base *version, e *manifest.Edit, opened map[uint
 }
 
 // unlinkLocked removes v, which is no longer in use, from the list of versions. It returns the
-// SSTables that no other version lists.
-func (v *version) unlinkLocked() (unlisted []*table) {
+// SSTables and the readers that no other version uses.
+func (v *version) unlinkLocked() (unlisted []*table, unused []retiredReader) {
+	for _, r := range v.retired {
+		if v.older != nil && v.older.generation >= r.since {
+			v.older.retired = append(v.older.retired, r)
+		} else {
+			unused = append(unused, r)
+		}
+	}
 	for _, t := range v.obsolete {
 		if v.older != nil && v.older.generation >= t.since {
 			v.older.obsolete = append(v.older.obsolete, t)
@@ -253,8 +265,8 @@ func (v *version) unlinkLocked() (unlisted []*table) {
 		v.older.newer = v.newer
 	}
 	v.newer.older = v.older
-	v.older, v.newer, v.obsolete = nil, nil, nil
-	return unlisted
+	v.older, v.newer, v.obsolete, v.retired = nil, nil, nil, nil
+	return unlisted, unused
 }
 
 func sortByKey(metas []*sstable.Meta) {
@@ -314,7 +326,7 @@ func (t *table) checkFilter(hash uint64) bool {
 	if t.remote != nil {
 		return t.mayContain(hash)
 	}
-	matches, err := t.reader.CheckFilter(hash)
+	matches, err := t.reader.Load().CheckFilter(hash)
 	return matches || err != nil // a lookup or the scrubber reports the error
 }
 

@@ -30,6 +30,7 @@ type Reader struct {
 	cache       *Cache
 	props       Properties
 	pinnedBytes int64
+	indexBytes  int64          // see IndexBytes
 	memory      offheap.Memory // of filter and index
 	padding     section        // between data and filter; without a checksum
 
@@ -69,6 +70,7 @@ func NewReaderWithin(f io.ReaderAt, size int64, id ID, c *Cache, limit int64) (*
 	r.props.Num, r.props.UID, r.props.Bytes = id.Num, id.UID, foot.fileBytes
 	// In memory, a block takes 16 bytes more than in the stored index.
 	need := int64(foot.filter.length + foot.index.length + 16*r.props.Blocks)
+	r.indexBytes = need
 	if c.pinned.Add(need) > limit {
 		r.initPaged(foot)
 	} else if err = r.loadSections(foot); err == nil {
@@ -81,6 +83,15 @@ func NewReaderWithin(f io.ReaderAt, size int64, id ID, c *Cache, limit int64) (*
 	c.register(r)
 	return r, nil
 }
+
+// Reopen returns another Reader for the same file and Cache, as [NewReaderWithin] does.
+func (r *Reader) Reopen(limit int64) (*Reader, error) {
+	return NewReaderWithin(r.f, int64(r.props.Bytes), r.id, r.cache, limit)
+}
+
+// IndexBytes returns the memory that the whole filter and index need, and whether they are paged
+// instead.
+func (r *Reader) IndexBytes() (bytes int64, isPaged bool) { return r.indexBytes, r.paged != nil }
 
 // minOffHeapBytes is the minimum size of filter and index that justifies a separate mapping.
 // Operating systems limit a process to some tens of thousands of mappings.

@@ -1,0 +1,157 @@
+package lsm
+
+import (
+	"cmp"
+	"math/rand/v2"
+	"slices"
+	"sync/atomic"
+
+	"kvd/lsm/internal/manifest"
+	"kvd/sstable"
+)
+
+// indexBalancer gives Options.IndexBytes to the local SSTables that have the most reads per byte of
+// filter and index, and pages the others. Only reads of paged SSTables start a round, so it costs
+// nothing while the memory suffices or the database is idle.
+type indexBalancer struct {
+	isShort    atomic.Bool  // an SSTable has been paged for lack of memory
+	pagedReads atomic.Int64 // samples since the last round; a round starts at roundSamples
+	generation uint64       // of the version that the last round examined
+}
+
+const (
+	readsPerSample = 16
+	// A round waits for this many samples, plus one for each SSTable that it has to examine.
+	roundSamples = 32
+	// An SSTable in memory is ranked with residentFactor * (samples + residentSamples), so that
+	// sampling noise does not exchange SSTables that are read equally often.
+	residentFactor, residentSamples = 4, 2
+	// Unless everything fits, 1/indexHeadroom of the limit is left for new SSTables.
+	indexHeadroom = 8
+	// A paged SSTable keeps about 1/pagedFraction of its filter and index in memory.
+	pagedFraction = 100
+)
+
+// noteRead records a lookup or a seek in t. It never blocks.
+func (t *table) noteRead() {
+	if t.db.indexes.isShort.Load() {
+		t.sampleRead()
+	}
+}
+
+func (t *table) sampleRead() {
+	if t.remote != nil || rand.Uint32()%readsPerSample != 0 {
+		return
+	}
+	t.samples.Add(1)
+	b := &t.db.indexes
+	if _, isPaged := t.reader.Load().IndexBytes(); isPaged && b.pagedReads.Add(1) == roundSamples {
+		go b.runRound(t.db)
+	}
+}
+
+// indexClaim is the claim of an SSTable to memory.
+type indexClaim struct {
+	table   *table
+	bytes   int64
+	isPaged bool
+	rank    float64
+}
+
+// claims returns the claims of v, strongest first, and the memory for them. It halves the samples,
+// so that the ranks follow the workload.
+func (b *indexBalancer) claims(v *version, limit int64) (claims []indexClaim, room int64) {
+	room, total := limit, int64(0)
+	for _, t := range slices.Concat(v.tables[:]...) {
+		r := t.readerIfOpen()
+		if r == nil {
+			continue
+		}
+		bytes, isPaged := r.IndexBytes()
+		total += bytes
+		samples := t.samples.Load()
+		t.samples.Store(samples / 2)
+		if !isPaged {
+			samples = residentFactor * (samples + residentSamples)
+		}
+		// A new SSTable has had no time to be read. A corrupt one needs its index for the repair.
+		isExempt := t.remote != nil || t.sawCorruption.Load() || !isPaged && t.since > b.generation
+		if isExempt && !isPaged {
+			room -= bytes
+		} else if !isExempt && samples > 0 {
+			rank := float64(samples) / float64(bytes)
+			claims = append(claims, indexClaim{t, bytes, isPaged, rank})
+		}
+	}
+	if total > limit {
+		room -= limit/indexHeadroom + total/pagedFraction
+	}
+	b.generation = v.generation
+	slices.SortFunc(claims, func(a, b indexClaim) int { return cmp.Compare(b.rank, a.rank) })
+	return claims, room
+}
+
+// runRound reopens the SSTables whose rank has changed. It never exceeds the limit, so the memory
+// that one round releases is used by a later one.
+func (b *indexBalancer) runRound(db *DB) {
+	if db.beginCall() != nil {
+		return
+	}
+	defer db.endCall()
+	s := db.acquireTables()
+	defer db.releaseState(s)
+	defer b.pagedReads.Store(-int64(len(slices.Concat(s.version.tables[:]...))))
+	claims, room := b.claims(s.version, db.opts.IndexBytes)
+	readers := make(map[*table]*sstable.Reader)
+	for _, c := range claims {
+		fits, limit := c.bytes <= room, int64(0)
+		if fits {
+			room, limit = room-c.bytes, db.opts.IndexBytes
+		}
+		loads := fits && c.isPaged && db.cache.Metrics().PinnedBytes+c.bytes <= limit
+		if unloads := !fits && !c.isPaged; !loads && !unloads || db.ctx.Err() != nil {
+			continue
+		}
+		// After an error, the old reader stays. A lookup or the scrubber reports the cause.
+		if r, err := c.table.reader.Load().Reopen(limit); err == nil {
+			readers[c.table] = r
+		}
+	}
+	if len(readers) > 0 {
+		db.replaceReaders(readers)
+	}
+}
+
+// replaceReaders gives SSTables new readers. Every existing version may still use the old ones, so
+// it starts a new version and retires them like obsolete SSTables.
+func (db *DB) replaceReaders(readers map[*table]*sstable.Reader) {
+	db.installing.Lock()
+	defer db.installing.Unlock()
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	s := db.state.Load()
+	base := s.version
+	for t, r := range readers {
+		// A job may rely on DB.busy alone to keep its reader open.
+		if base.byNum[t.meta.Num] == t && !db.busy[t.meta.Num] {
+			r = t.reader.Swap(r)
+		}
+		base.retired = append(base.retired, retiredReader{r, t.since})
+	}
+	next := &version{levels: base.levels, tables: base.tables, totals: base.totals,
+		generation: base.generation + 1}
+	next.succeedLocked(base, &manifest.Edit{}, nil)
+	db.setStateLocked(s.mem, db.frozen, next)
+}
+
+// retiredReader is a replaced reader, which versions from the generation since on may be using.
+type retiredReader struct {
+	*sstable.Reader
+	since uint64
+}
+
+func closeRetired(readers []retiredReader) {
+	for _, r := range readers {
+		_ = r.Close() // it only frees memory
+	}
+}
