@@ -81,17 +81,10 @@ type Progress struct {
 // Pressure returns Config.Pressure for the current tree and its running jobs. Input that a job has
 // read counts as part of the target level. Most of a large L0 is compacted in one job, and if the
 // pressure fell only when that job ended, writes would alternately stall and surge. running may
-// include a job that has just been installed. Pressure takes O(n) time in the number of tables, so
-// call it once per change.
+// include a job that has just been installed. s holds the sizes of l.
 //
 // If remoteUnavailable is set, tables that cannot be compacted without the object store are not
 // counted. Otherwise an outage of the store would stall writes.
-func Pressure(l *Levels, c Config, running []Progress, remoteUnavailable bool) float64 {
-	return l.Pressure(l.Sizes(), c, running, remoteUnavailable)
-}
-
-// Pressure is like the function Pressure, for a caller that knows the sizes of l. It examines all
-// tables only if remoteUnavailable is set.
 func (l *Levels) Pressure(s Sizes, c Config, running []Progress, remoteUnavailable bool) float64 {
 	zero := float64(len(l[0]))
 	if remoteUnavailable {

@@ -137,21 +137,17 @@ func scale(n, part, whole uint64) uint64 {
 	return uint64(float64(n) * float64(part) / float64(max(whole, 1)))
 }
 
-// Garbage estimates the bytes occupied by tombstones, the data that they delete, overwritten
+// Garbage estimates the bytes of a level's tombstones, the data that they delete, overwritten
 // versions, and entries that have expired by now. Snapshots may pin some of those bytes.
-func (l *Levels) Garbage(now int64) uint64 {
+func (l *Levels) Garbage(level int, now int64) (sum uint64) {
 	o := &Limits{Expired: now}
-	var sum, total uint64
-	for level := range l {
-		for _, m := range l[level] {
-			total += m.Bytes
-			if hasGarbage(m) {
-				freed, _ := l.shadowedBytes(level, m, nil)
-				sum += scale(m.Bytes, obsoleteEntries(m), m.Entries) + freed + o.expiredBytes(m)
-			}
+	for _, m := range l[level] {
+		if hasGarbage(m) {
+			freed, _ := l.shadowedBytes(level, m, nil)
+			sum += scale(m.Bytes, obsoleteEntries(m), m.Entries) + freed + o.expiredBytes(m)
 		}
 	}
-	return min(sum, total)
+	return sum
 }
 
 // Clean reports whether L0 is empty and no table has garbage, so that PickIdle can reclaim nothing

@@ -153,17 +153,17 @@ func TestPressure(t *testing.T) {
 	// A job that has just been installed, and one that has read all of level 0.
 	job := Job{Level: 0, Target: 6, Inputs: [2][]*sstable.Meta{{{Bytes: 9 << 20, Entries: 9}}, nil}}
 	after := Levels{6: {{Bytes: 9 << 20, Entries: 9}}}
-	if p := Pressure(&after, c, []Progress{{&job, 9}}, false); p != 0 {
+	if p := after.Pressure(after.Sizes(), c, []Progress{{&job, 9}}, false); p != 0 {
 		t.Errorf("after a job was installed the pressure is %v", p)
 	}
 	before := Levels{0: job.Inputs[0]}
 	for read, want := range map[uint64]bool{0: true, 9: false, 99: false} {
-		if p := Pressure(&before, c, []Progress{{&job, read}}, false); p > 0 != want {
+		if p := before.Pressure(before.Sizes(), c, []Progress{{&job, read}}, false); p > 0 != want {
 			t.Errorf("with %d of 9 entries read the pressure is %v", read, p)
 		}
 	}
 	huge := Config{BaseBytes: 1 << 63, TableBytes: 1 << 63}
-	if p := Pressure(&before, huge, nil, false); p != 0 {
+	if p := before.Pressure(before.Sizes(), huge, nil, false); p != 0 {
 		t.Errorf("with a base level of 8 EiB the pressure is %v", p)
 	}
 	var prev float64

@@ -168,7 +168,11 @@ func TestRunModel(t *testing.T) {
 			}
 			o.snapshots = nil
 			o.compactAll(o.picker.PickIdle)
-			if garbage, sizes := o.levels.Garbage(0), o.levels.Sizes(); garbage > sizes.Total()/4 {
+			var garbage uint64
+			for level := range o.levels {
+				garbage += o.levels.Garbage(level, 0)
+			}
+			if sizes := o.levels.Sizes(); garbage > sizes.Total()/4 {
 				t.Errorf("%d of %d bytes are garbage at rest", garbage, sizes.Total())
 			}
 			o.manual(nil, nil)

@@ -132,7 +132,7 @@ func (l *loop) advance(to float64) {
 		share := 1 - (l.busyUntil-l.now)/l.took
 		running = []Progress{{&l.running, uint64(share * float64(l.running.inputEntries()))}}
 	}
-	l.pressure = Pressure(&l.levels, l.config, running, false)
+	l.pressure = l.levels.Pressure(l.levels.Sizes(), l.config, running, false)
 	l.worst = max(l.worst, l.pressure)
 }
 

@@ -347,11 +347,13 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	}
 	defer cp.db.releaseState(s)
 	inputs := make(map[uint64]*table)
-	for _, level := range []int{m.Level, m.Target} {
-		for _, t := range s.version.tables[level] {
-			inputs[t.meta.Num] = t
+	cp.db.mu.Lock()
+	for _, tables := range m.Inputs { // they are busy, so the current version still lists them
+		for _, meta := range tables {
+			inputs[meta.Num] = cp.db.state.Load().version.byNum[meta.Num]
 		}
 	}
+	cp.db.mu.Unlock()
 	job, unread := cp.db.tiering.adjustJob(m, s.version, inputs)
 	var moved []*sstable.Meta
 	if m.background { // a manual compaction promises to rewrite ingested SSTables

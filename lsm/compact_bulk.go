@@ -47,10 +47,7 @@ func (b *bulkDetector) flushedLocked(m *sstable.Meta, insertShare float64) {
 	if isBulk && b.db.opts.Tier.Store == nil {
 		b.allowance = blocks
 		b.lastSeq = m.MaxSeq
-		b.valueBytes = 0
-		for _, t := range b.db.state.Load().version.tables[ValueLevel] {
-			b.valueBytes += t.meta.Bytes
-		}
+		b.valueBytes = uint64(b.db.state.Load().version.totals[ValueLevel].bytes)
 	}
 }
 
@@ -112,17 +109,21 @@ func (b *bulkDetector) shape(space *disk.State, isBulk bool) compaction.Config {
 // pressureLocked returns the compaction pressure. When reads end a period of bulk writes, level 0
 // is suddenly too large. That is not an overload, so until those SSTables have been compacted, the
 // normal limits apply only to newer ones.
-func (b *bulkDetector) pressureLocked(l *compaction.Levels, running []compaction.Progress) float64 {
+func (b *bulkDetector) pressureLocked(v *version, running []compaction.Progress) float64 {
+	l, sizes := &v.levels, v.sizes()
 	space, isAway := b.db.disk.State(), b.db.tiering.isUnavailableLocked()
-	normal := compaction.Pressure(l, b.shape(space, false), running, isAway)
+	normal := l.Pressure(sizes, b.shape(space, false), running, isAway)
 	newer := slices.IndexFunc(l[0], func(m *sstable.Meta) bool { return m.MaxSeq <= b.lastSeq })
 	if newer < 0 {
 		return normal
 	}
-	bulk := compaction.Pressure(l, b.shape(space, true), running, isAway)
+	bulk := l.Pressure(sizes, b.shape(space, true), running, isAway)
 	rest := *l
 	rest[0] = l[0][:newer]
-	return min(normal, max(bulk, compaction.Pressure(&rest, b.shape(space, false), nil, isAway)))
+	for _, m := range l[0][newer:] {
+		sizes[0] -= m.Bytes
+	}
+	return min(normal, max(bulk, rest.Pressure(sizes, b.shape(space, false), nil, isAway)))
 }
 
 // areProcessorsFreeLocked reports whether job may use all processors, because neither reads nor

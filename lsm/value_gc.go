@@ -177,7 +177,13 @@ func (cp *compactor) isCompactingValuesLocked() bool {
 // garbage estimates the bytes that compactions can reclaim, except for range deletions in the tree.
 // It includes the entries that have expired by now.
 func (v *version) garbage(now int64) uint64 {
-	sum := v.levels.Garbage(now)
+	sum, sizes := uint64(0), v.sizes()
+	for level := range v.levels {
+		if v.totals[level].withGarbage > 0 {
+			sum += v.levels.Garbage(level, now)
+		}
+	}
+	sum = min(sum, sizes.Total())
 	for _, t := range v.tables[ValueLevel] {
 		sum += t.sample.garbage.Load()
 	}

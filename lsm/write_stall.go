@@ -27,7 +27,7 @@ type pacer struct {
 	space        spaceThrottle
 
 	// Guarded by DB.mu.
-	pressure   float64 // the larger of compaction.Pressure and space.pressure
+	pressure   float64 // the larger of Levels.Pressure and space.pressure
 	drain      compaction.Drain
 	flushRate  float64   // bytes per second of the last flush
 	flushBegan time.Time // start of the running or the last flush
@@ -140,7 +140,7 @@ func (pc *pacer) updateLocked() {
 	for m := range pc.db.compactor.running {
 		running = append(running, compaction.Progress{Job: &m.Job, Read: m.read.Load()})
 	}
-	backlog := pc.db.bulk.pressureLocked(&s.version.levels, running)
+	backlog := pc.db.bulk.pressureLocked(s.version, running)
 	pressure := pc.space.updateLocked(pc.db, s, backlog)
 	pc.pressure = pressure
 	workers := pc.db.opts.compactionWorkers(compaction.Workers(pressure, procs.All()))

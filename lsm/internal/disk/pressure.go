@@ -2,9 +2,9 @@ package disk
 
 import "kvd/compaction"
 
-// Pressure expresses the lack of space on the scale of compaction.Pressure. unclaimed is the part
+// Pressure expresses the lack of space on the scale of Levels.Pressure. unclaimed is the part
 // of Room that running compactions do not need. Writes must leave them their room, or they fail.
-// For isTierAway, see compaction.Pressure.
+// For isTierAway, see Levels.Pressure.
 func (p *Plan) Pressure(
 	l *compaction.Levels, sizes compaction.Sizes, unclaimed int64, isTierAway bool,
 ) float64 {
