@@ -18,7 +18,8 @@ import (
 //
 // There are two estimates, and the larger one counts. One assumes that an older version has the
 // average size of its SSTable, which misses the deletion of only the large values. The other
-// measures older versions, and may miss large values that are rare among the sampled keys.
+// measures older versions, and may miss large values that are rare among the sampled keys. If the
+// versions that were read are much smaller than the average, the first is scaled down to them.
 type shadowEstimator struct {
 	older      *version // the SSTables to search; nil disables the estimate
 	from       int      // the first level with older versions
@@ -34,13 +35,16 @@ type shadowSample struct {
 	seen   uint64 // entries accounted for, including toSkip
 	toSkip uint64 // entries to skip before the next sample
 
-	assumed, measured float64 // the two estimates so far; may be negative
+	assumed, measured float64 // the two estimates so far; assumed includes replaced
 	variance          float64 // of measured
 
 	// An index in memory reveals the size of a large version. Other sizes cost a read, so only one
 	// SSTable is read per shadowReadInterval samples, unless versions are larger than expected.
 	untilRead int     // samples before the next read
 	surplus   float64 // bytes by which recent versions were larger than expected
+
+	readBytes, readAverage float64 // sums for the versions that were read: measured and assumed
+	replaced               float64 // size of the new entries that assumed covers
 }
 
 const (
@@ -79,13 +83,23 @@ func (b *shadowEstimator) sample(s *shadowSample, k sstable.Key, value int) {
 	weight, own, average := float64(stands), float64(len(k.User)+value), 0.0
 	if t.hasFilter() || !k.Kind().IsPut() {
 		average = stored / float64(t.meta.Entries)
-		s.assumed += weight * (average - own*stored/raw)
+		s.assumed += weight * average
+		if k.Kind().IsPut() { // a tombstone is dropped with the version that it deletes
+			s.replaced += weight * own * stored / raw
+		}
 	}
 	s.untilRead--
 	mayRead := s.surplus > 0 || s.untilRead <= 0
 	old, searched := b.measure(k.User, mayRead)
 	if mayRead {
 		s.untilRead = searched * shadowReadInterval
+	}
+	if mayRead && old > 0 {
+		s.readBytes += old
+		s.readAverage += average
+		if s.assumed > 2*s.replaced && s.correction() < 1 {
+			s.untilRead /= 8 // a few reads must not overrule the assumption
+		}
 	}
 	expected := shadowTolerance * max(average, own)
 	s.surplus = min(max(s.surplus+old-expected, 0), maxShadowSurplus*expected)
@@ -137,12 +151,24 @@ func (t *table) storedBytes(user []byte, mayRead bool) (stored, separated int) {
 	return r.StoredBytes(user, 2*t.db.opts.BlockBytes, data)
 }
 
-func (b *shadowEstimator) bytes() uint64 { return b.puts.bytes() + b.deletes.bytes() }
+// bytes returns the estimate. It is positive if tombstones were sampled, because to the picker 0
+// means that they were not.
+func (b *shadowEstimator) bytes() uint64 {
+	return max(b.puts.bytes()+b.deletes.bytes(), min(b.deletes.seen, 1))
+}
+
+// correction returns the factor by which the reads lower the assumed sizes.
+func (s *shadowSample) correction() float64 {
+	if s.readAverage == 0 {
+		return 1
+	}
+	return min(shadowTolerance*s.readBytes/s.readAverage, 1)
+}
 
 // bytes returns the larger estimate. It subtracts two standard errors from the measurement, so that
 // a large value that was sampled by chance causes no compaction.
 func (s *shadowSample) bytes() uint64 {
-	return uint64(max(s.assumed, s.measured-2*math.Sqrt(s.variance), 0))
+	return uint64(max(s.assumed*s.correction()-s.replaced, s.measured-2*math.Sqrt(s.variance), 0))
 }
 
 // shadowedBytes estimates the space that the entries in the first used bytes of the arena would

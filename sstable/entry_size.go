@@ -55,7 +55,8 @@ func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
 	if Kind(trailer) == KindReference {
 		separated = ReferencedBytes(value)
 	}
-	return int(int64(len(suffix)+len(value)) * int64(length) / int64(len(s.block.data))), separated
+	stored = int(int64(len(suffix)+len(value)) * int64(length) / int64(len(s.block.data)))
+	return max(stored, 1), separated // an entry may have neither a suffix nor a value
 }
 
 // smallBlock returns the smallest stored size in a sample of the blocks.
