@@ -112,6 +112,12 @@ func (b *indexBalancer) runRound(db *DB) {
 		if unloads := !fits && !c.isPaged; !loads && !unloads || db.ctx.Err() != nil {
 			continue
 		}
+		db.mu.Lock()
+		isBusy := db.busy[c.table.meta.Num]
+		db.mu.Unlock()
+		if isBusy {
+			continue // replaceReaders would discard the new reader
+		}
 		// After an error, the old reader stays. A lookup or the scrubber reports the cause.
 		if r, err := c.table.reader.Load().Reopen(limit); err == nil {
 			readers[c.table] = r
