@@ -48,10 +48,16 @@ func (s *salvage) writeLog() error {
 		start = wal.NoPos
 	}
 	end := wal.NoPos
-	result, err := wal.Recover(l.segments, start, func([]byte) error { return nil })
+	var suffix seqRun
+	result, err := wal.Recover(l.segments, start, suffix.extend)
 	switch {
 	case err == nil && len(l.absent) == 0 && result.End >= c.state.LogEnd:
 		end = result.End
+		// An SSTable that no edit lists may be only one of the two of an interrupted flush. It is
+		// harmless to apply batches again if all later ones follow.
+		if !c.sound && suffix.after < l.last && l.last <= suffix.last {
+			l.last = max(suffix.after, c.state.LastSeq)
+		}
 		if result.Torn {
 			s.note(l.tail(), -1, fmt.Sprintf("torn write after WAL position %d: discarded %d "+
 				"unsynced bytes, as normal recovery does", end, result.Dropped))
@@ -68,6 +74,19 @@ func (s *salvage) writeLog() error {
 	}
 	l.finish(x)
 	s.report.Segments = len(l.used)
+	return nil
+}
+
+// seqRun is the latest run of consecutive sequence numbers in a WAL. An ingestion ends a run.
+type seqRun struct{ after, last sstable.Seq }
+
+func (r *seqRun) extend(record []byte) error {
+	if _, base, count, err := walfile.OpenBatch(record); err == nil { // frame reports an error
+		if base != r.last+1 {
+			r.after = base - 1
+		}
+		r.last = base + sstable.Seq(count) - 1
+	}
 	return nil
 }
 
