@@ -17,7 +17,7 @@ import (
 //	levels [base=N] [table=N] [trigger=N]   set the tree; a line per level, "L5 3:a-f#1-9,100"
 //	                                        is table 3 of 100 bytes, "100/7" has 7 tombstones
 //	targets                                 base level, target sizes, scores, debt, pressure
-//	pick [busy=(N,...)] [apply] [idle]      the next job, or with idle that of PickIdle; apply
+//	pick [busy=(N,...)] [apply] [idle]      the next job, or with idle for an idle period; apply
 //	                                        installs one table as its output
 //	manual [lo=K] [hi=K] [busy=(N,...)]     all jobs of a manual compaction, applying each
 //	show                                    the tree
@@ -145,7 +145,7 @@ func busyArg(d *datadriven.TestData) *Limits {
 func (s *story) pick(d *datadriven.TestData) string {
 	pick := s.picker.Pick
 	if d.HasArg("idle") {
-		pick = s.picker.PickIdle
+		pick = s.picker.pickIdle
 	}
 	j, ok := pick(&s.levels, busyArg(d))
 	if !ok {
@@ -240,4 +240,14 @@ func reduceStory(t *testing.T, d *datadriven.TestData) string {
 		}
 	}
 	return b.String()
+}
+
+// pickIdle is Pick in an idle period.
+func (p *Picker) pickIdle(l *Levels, o *Limits) (Job, bool) {
+	var idle Limits
+	if o != nil {
+		idle = *o
+	}
+	idle.Credit.IsIdle = true
+	return p.Pick(l, &idle)
 }

@@ -1,18 +1,25 @@
 package compaction
 
 import (
+	"cmp"
 	"iter"
 	"slices"
 
 	"kvd/sstable"
 )
 
-const (
-	// idleRewriteRatio and busyRewriteRatio are the bytes that may be rewritten to reclaim one
-	// byte, without and with concurrent writes. A tenth or a quarter of the tree, respectively, may
-	// therefore remain garbage.
-	idleRewriteRatio, busyRewriteRatio = 10, 4
-)
+// Levels that are within their targets may still contain garbage: data hidden by tombstones, large
+// values overwritten by small ones, expired entries, and versions kept for closed snapshots.
+//
+// Each SSTable records how much smaller its puts and tombstones are than the versions that they
+// shadow (Meta.Buried). The writer estimates this by measuring the older versions of a sample of
+// keys. Overwrites of equal size count as zero, because the level targets already bound their
+// number.
+//
+// An entry that has expired for every reader (Env.Expired) is treated as a tombstone. Each SSTable
+// records when a tenth, a quarter and the last of its data expire, and those bytes then count as
+// its garbage. [Picker.NextExpiry] returns the next such time, so the caller need not poll. An
+// SSTable that has expired entirely and has no older data below it is dropped without being read.
 
 // Garbage is the Reason of jobs whose only purpose is to reclaim disk space.
 const Garbage = "garbage"
@@ -26,7 +33,7 @@ func obsoleteEntries(m *sstable.Meta) uint64 { return min(m.Tombstones+m.Shadowe
 // is uploaded, and the tables above it account for what they shadow.
 func hasGarbage(m *sstable.Meta) bool {
 	return m.Expiry.First != 0 ||
-		!m.Away() && (obsoleteEntries(m) > 0 || m.Buried*idleRewriteRatio >= m.Bytes)
+		!m.Away() && (obsoleteEntries(m) > 0 || m.Buried*idleCredit >= m.Bytes)
 }
 
 // firstSnapshot returns the oldest snapshot in [from, to). Such a snapshot can separate two
@@ -113,8 +120,8 @@ func (l *Levels) overlapsBelow(level int, m *sstable.Meta) bool {
 }
 
 // shadowedBytes estimates the bytes below m that its entries shadow and that no snapshot pins. That
-// is Meta.Buried, but at least one entry of average size per tombstone, because not every writer
-// measures what tombstones delete. It also returns the total size of the tables below m.
+// is Meta.Buried, or one entry of average size per tombstone if the writer has not measured it. It
+// also returns the total size of the tables below m.
 func (l *Levels) shadowedBytes(level int, m *sstable.Meta, o *Limits) (freed, below uint64) {
 	if m.Tombstones == 0 && m.Buried == 0 || m.Away() {
 		return 0, 0
@@ -128,7 +135,7 @@ func (l *Levels) shadowedBytes(level int, m *sstable.Meta, o *Limits) (freed, be
 	if entries == 0 {
 		return 0, below
 	}
-	freed = min(max(scale(below, m.Tombstones, entries), m.Buried), below)
+	freed = min(cmp.Or(m.Buried, scale(below, m.Tombstones, entries)), below)
 	return uint64(float64(freed) * o.unpinnedFraction(m, oldest)), below
 }
 
@@ -150,18 +157,18 @@ func (l *Levels) Garbage(level int, now int64) (sum uint64) {
 	return sum
 }
 
-// Clean reports whether L0 is empty and no table has garbage, so that PickIdle can reclaim nothing
+// Clean reports whether L0 is empty and no table has garbage, so that Pick can reclaim nothing
 // even after a snapshot is closed.
 func (p *Picker) Clean(l *Levels) bool {
 	p.sizes.update(l)
 	return len(l[0]) == 0 && p.sizes.withGarbage == [NumLevels]int{}
 }
 
-// pickGarbage picks a job that reclaims at least one byte per cost bytes rewritten. A job within
+// pickGarbage picks a job that its garbage pays for; c.Wasted must be 0. A job within
 // one level always drops an entry or an expired value, and any other job moves tombstones down, so
 // the sequence of jobs terminates. Data that a snapshot pins stays until the snapshot is closed.
-func (p *Picker) pickGarbage(l *Levels, t *Targets, cost uint64, o *Limits) (Job, bool) {
-	if p.noGarbage.stillValid(l, cost, o) {
+func (p *Picker) pickGarbage(l *Levels, t *Targets, c Credit, o *Limits) (Job, bool) {
+	if p.noGarbage.stillValid(l, c, o) {
 		return Job{}, false
 	}
 	p.sizes.update(l)
@@ -173,9 +180,9 @@ func (p *Picker) pickGarbage(l *Levels, t *Targets, cost uint64, o *Limits) (Job
 			if !hasGarbage(m) || o.anyBusy(m) {
 				continue
 			}
-			j, ok := p.pushDownJob(l, t, level, m, cost, o)
+			j, ok := p.pushDownJob(l, t, level, m, c, o)
 			if !ok || o.expiredBytes(m) > 0 && o.conflicts(&j) {
-				j, ok = p.inPlaceJob(l, t, level, m, cost, o)
+				j, ok = p.inPlaceJob(l, t, level, m, c, o)
 			}
 			if ok && !o.conflicts(&j) {
 				j.Reason = Garbage
@@ -183,10 +190,10 @@ func (p *Picker) pickGarbage(l *Levels, t *Targets, cost uint64, o *Limits) (Job
 			}
 		}
 	}
-	if j, ok := p.pickDeleted(l, t, cost, o); ok {
+	if j, ok := p.pickDeleted(l, t, c, o); ok {
 		return j, true
 	}
-	p.noGarbage.record(l, cost, o)
+	p.noGarbage.record(l, c, o)
 	return Job{}, false
 }
 
@@ -195,7 +202,7 @@ func (p *Picker) pickGarbage(l *Levels, t *Targets, cost uint64, o *Limits) (Job
 // It can change when the tree changes, a job ends, a snapshot is closed or entries expire.
 type failedSearch struct {
 	levels            Levels
-	cost              uint64
+	wasIdle           bool
 	until             int64 // see Limits.nextExpiry
 	running           int
 	released          uint64
@@ -209,8 +216,8 @@ type failedSearch struct {
 func (p *Picker) Forget() { p.noGarbage, p.noDrop = failedSearch{}, failedSearch{} }
 
 // record stores the state in which a search found nothing.
-func (s *failedSearch) record(l *Levels, cost uint64, o *Limits) {
-	*s = failedSearch{levels: *l, cost: cost, until: o.nextExpiry(l)}
+func (s *failedSearch) record(l *Levels, c Credit, o *Limits) {
+	*s = failedSearch{levels: *l, wasIdle: c.IsIdle, until: o.nextExpiry(l)}
 	if o != nil {
 		s.running, s.released, s.deleted = len(o.Running), o.released(), o.Deleted
 		s.remoteUnavailable = o.Away
@@ -218,7 +225,7 @@ func (s *failedSearch) record(l *Levels, cost uint64, o *Limits) {
 }
 
 // stillValid reports whether a search in the given state would also find nothing.
-func (s *failedSearch) stillValid(l *Levels, cost uint64, o *Limits) bool {
+func (s *failedSearch) stillValid(l *Levels, c Credit, o *Limits) bool {
 	for i := range l {
 		was, is := s.levels[i], l[i]
 		if len(was) != len(is) || len(is) > 0 && &was[0] != &is[0] {
@@ -231,24 +238,28 @@ func (s *failedSearch) stillValid(l *Levels, cost uint64, o *Limits) bool {
 	if o == nil {
 		o = new(Limits)
 	}
-	return cost <= s.cost && s.running <= len(o.Running) && s.released == o.released() &&
-		s.deleted.same(o.Deleted) && o.Expired < s.until
+	return (s.wasIdle || !c.IsIdle) && s.running <= len(o.Running) &&
+		s.released == o.released() && s.deleted.same(o.Deleted) && o.Expired < s.until
 }
 
-// pushDownJob returns a job that moves m toward the data that it shadows, if that reclaims at least
-// one byte per cost bytes rewritten.
+// pushDownJob returns a job that moves m toward the data that it shadows, if that data pays for it.
 func (p *Picker) pushDownJob(
-	l *Levels, t *Targets, level int, m *sstable.Meta, cost uint64, o *Limits,
+	l *Levels, t *Targets, level int, m *sstable.Meta, c Credit, o *Limits,
 ) (Job, bool) {
 	freed, below := l.shadowedBytes(level, m, o)
+	if below > 0 && !o.snapshotBetween(0, m.MaxSeq) {
+		// Tombstones take space even if they delete nothing. Each has a key and no value.
+		own := scale(m.Bytes, m.Tombstones*uint64(len(m.Smallest.User)), m.RawBytes)
+		freed += min(own, scale(m.Bytes, m.Tombstones, m.Entries))
+	}
 	if level == 0 {
-		if freed == 0 || freed*cost < below {
+		if freed == 0 || !c.Pays(below, freed, 0) {
 			return Job{}, false
 		}
 		j, ok := p.config.pickL0(l, t, l[0], m.Smallest.User, m.Largest.User, o)
-		return j, ok && freed*cost >= j.InputBytes()
+		return j, ok && c.Pays(j.InputBytes(), freed, 0)
 	}
-	if freed > 0 && freed*cost >= m.Bytes+below {
+	if freed > 0 && c.Pays(m.Bytes+below, freed, 0) {
 		lower := l.Overlaps(level+1, m.Smallest.User, m.Largest.User)
 		j := makeJob(l, p.config, t, level, level+1, []*sstable.Meta{m}, lower)
 		j.Move = p.isTrivialMove(&j)
@@ -259,13 +270,26 @@ func (p *Picker) pushDownJob(
 
 // inPlaceJob is like pushDownJob, for the garbage that m contains.
 func (p *Picker) inPlaceJob(
-	l *Levels, t *Targets, level int, m *sstable.Meta, cost uint64, o *Limits,
+	l *Levels, t *Targets, level int, m *sstable.Meta, c Credit, o *Limits,
 ) (Job, bool) {
 	if m.Away() { // a download costs as much in an idle database
-		cost = busyRewriteRatio
+		c.IsIdle = false
 	}
-	if inPlace := l.reclaimableInPlace(level, m, o); inPlace > 0 && inPlace*cost >= m.Bytes {
+	// Rewriting a table whenever a quarter of it has expired would write three times its size.
+	// Writes move the tables of the upper levels anyway, and the targets bound their space.
+	if level < bottomLevel && !c.IsIdle && o.isExpiringSteadily(m) {
+		return Job{}, false
+	}
+	if inPlace := l.reclaimableInPlace(level, m, o); inPlace > 0 && c.Pays(m.Bytes, inPlace, 0) {
 		return makeJob(l, p.config, t, level, level, []*sstable.Meta{m}, nil), true
 	}
 	return Job{}, false
+}
+
+// isExpiringSteadily reports whether m has entries left that expire at a rate similar to that of
+// its first quarter.
+func (o *Limits) isExpiringSteadily(m *sstable.Meta) bool {
+	e := m.Expiry
+	return o.hasExpired(m) && o.Expired < e.Last &&
+		(e.Last-e.Quarter)/remoteGraceFactor <= e.Quarter-e.First
 }

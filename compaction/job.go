@@ -33,7 +33,7 @@ type Job struct {
 	// Drop marks a delete-only compaction: range tombstones cover all inputs, which are in one
 	// level and are removed without being read.
 	Drop bool
-	// Idle marks an optional job returned by PickIdle.
+	// Idle marks an optional job of an idle period; see Credit.
 	Idle bool
 	// Reason says why the job was picked, in a word or two, for the log.
 	Reason string

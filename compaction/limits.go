@@ -7,6 +7,11 @@ import (
 	"kvd/sstable"
 )
 
+// Several jobs may run concurrently. A job takes all overlapping SSTables of its source and target
+// levels, except newer ones in level 0. None of its inputs may belong to a running job, and running
+// jobs with the same target level may not overlap ([Limits]). Data therefore cannot overtake a
+// running job, and data below a job's target level can only move deeper.
+
 // Snapshots gives the picker access to the open snapshots without copying their list.
 type Snapshots interface {
 	// FirstIn returns the sequence number of the oldest snapshot in [from, to).
@@ -40,6 +45,8 @@ type Limits struct {
 	// Leaving reports whether l[level][i] is about to move to the object store. Such tables, like
 	// remote ones, are not joined with adjacent tables. Leaving may be nil.
 	Leaving func(level, i int) bool
+	// Credit pays for optional jobs.
+	Credit Credit
 	// Room is the disk space for the outputs of a job, which are assumed to be as large as its
 	// inputs. 0 means no limit. The picker sets LacksRoom if it passes over a job for that reason.
 	Room      uint64

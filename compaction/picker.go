@@ -40,8 +40,8 @@ func NewPicker(c Config) *Picker { return &Picker{config: c.WithDefaults()} }
 // Configure replaces the configuration.
 func (p *Picker) Configure(c Config) { p.config = c.WithDefaults() }
 
-// Pick returns the most urgent job that can start now. It returns false if no compaction is needed,
-// or if every needed compaction is blocked.
+// Pick returns the most urgent job that can start now. It returns false if no compaction is needed
+// or earned, or if all of them are blocked.
 func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 	sizes := p.sizes.update(l)
 	all, zero := sizes, float64(len(l[0]))
@@ -73,7 +73,7 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 			if j, ok := p.pickJoin(l, &targets, &all, o); ok {
 				return j, true
 			}
-			return p.pickGarbage(l, &targets, busyRewriteRatio, o)
+			return p.pickEarned(l, &targets, o)
 		}
 		scores[level] = 0
 		if level == 0 {
@@ -128,7 +128,7 @@ func (p *Picker) pickSmallerL0(l *Levels, t *Targets, o *Limits) (Job, bool) {
 func (p *Picker) PickReclaim(l *Levels, o *Limits) (Job, bool) {
 	sizes := p.sizes.update(l)
 	targets := p.config.Targets(&sizes)
-	return p.pickGarbage(l, &targets, idleRewriteRatio, o)
+	return p.pickGarbage(l, &targets, Credit{IsIdle: true}, o)
 }
 
 // preferRangeDeletion returns j, unless j would download remote tables and its level has
@@ -137,7 +137,7 @@ func (p *Picker) PickReclaim(l *Levels, o *Limits) (Job, bool) {
 // already been dropped.
 func (p *Picker) preferRangeDeletion(l *Levels, t *Targets, j Job, o *Limits) Job {
 	if slices.ContainsFunc(j.Inputs[1], (*sstable.Meta).Away) {
-		if frees, ok := p.pickDeletedIn(l, t, j.Level, idleRewriteRatio, o); ok {
+		if frees, ok := p.pickDeletedIn(l, t, j.Level, Credit{IsIdle: true}, o); ok {
 			return frees
 		}
 	}
@@ -150,20 +150,44 @@ func (p *Picker) tooExpensive(j *Job) bool {
 	return tablesBytes(j.Inputs[1]) > uint64(p.config.Multiplier)*tablesBytes(j.Inputs[0])
 }
 
-// PickIdle returns an optional job for periods without writes. It prefers to compact L0, which
-// speeds up reads, unless that is too expensive given that writes may resume. Otherwise it picks a
-// garbage compaction.
-func (p *Picker) PickIdle(l *Levels, o *Limits) (Job, bool) {
-	sizes := p.sizes.update(l)
-	targets := p.config.Targets(&sizes)
-	j, ok := p.config.pickL0(l, &targets, l[0], nil, nil, o)
-	if ok && !p.tooExpensive(&j) && o.fits(&j) {
-		j.Move, j.Reason = p.isTrivialMove(&j), "idle"
-	} else if j, ok = p.pickGarbage(l, &targets, idleRewriteRatio, o); !ok {
+// pickEarned returns an optional job that the credit pays for. It prefers to compact L0, which also
+// speeds up reads.
+func (p *Picker) pickEarned(l *Levels, t *Targets, o *Limits) (Job, bool) {
+	var c Credit
+	if o != nil {
+		c = o.Credit
+	}
+	j, ok := p.pickEarnedL0(l, t, c, o)
+	if !ok {
+		j, ok = p.pickGarbage(l, t, Credit{IsIdle: c.IsIdle}, o)
+	}
+	j.Idle = ok && c.IsIdle
+	return j, ok
+}
+
+func (p *Picker) pickEarnedL0(l *Levels, t *Targets, c Credit, o *Limits) (Job, bool) {
+	if c == (Credit{}) {
 		return Job{}, false
 	}
-	j.Idle = true
+	j, ok := p.config.pickL0(l, t, l[0], nil, nil, o)
+	if slices.ContainsFunc(j.Inputs[1], (*sstable.Meta).Away) {
+		c.Wasted = 0 // local reads do not pay for downloads
+	}
+	if !ok || !c.Pays(j.InputBytes(), 0, tablesBytes(j.Inputs[0])) || !o.fits(&j) {
+		return Job{}, false
+	}
+	j.Move, j.Reason = p.isTrivialMove(&j), "seeks"
+	if c.IsIdle {
+		j.Reason = "idle"
+	}
 	return j, true
+}
+
+// IsLevelZeroFull reports whether L0 has reached its target.
+func (p *Picker) IsLevelZeroFull(l *Levels) bool {
+	sizes := p.sizes.update(l)
+	targets := p.config.Targets(&sizes)
+	return p.config.Scores(&sizes, &targets, float64(len(l[0])))[0] >= 1
 }
 
 // pickTable picks a table to compact into the next level. Among the pickWindow available tables

@@ -15,12 +15,12 @@ const rangeTombstoneCost = 16 << 10
 // PickDrop returns a delete-only compaction, which removes tables that range tombstones cover
 // entirely, or whose entries have all expired.
 func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
-	if o == nil || len(o.Deleted) == 0 && o.Expired == 0 || p.noDrop.stillValid(l, 0, o) {
+	if o == nil || len(o.Deleted) == 0 && o.Expired == 0 || p.noDrop.stillValid(l, Credit{}, o) {
 		return Job{}, false
 	}
 	j, ok := o.dropJob(l, func(*sstable.Meta) bool { return true })
 	if !ok {
-		p.noDrop.record(l, 0, o)
+		p.noDrop.record(l, Credit{}, o)
 	}
 	return j, ok
 }
@@ -59,25 +59,26 @@ func (j Job) withoutCovered(deleted RangeTombstones) Job {
 	return j
 }
 
-// pickDeleted picks a table to rewrite without its range-deleted keys, if that reclaims at least
-// one byte per cost bytes rewritten. It skips L0, which is compacted soon anyway.
-func (p *Picker) pickDeleted(l *Levels, t *Targets, cost uint64, o *Limits) (Job, bool) {
+// pickDeleted picks a table to rewrite without its range-deleted keys, if they pay for that. It
+// skips L0, which is compacted soon anyway.
+func (p *Picker) pickDeleted(l *Levels, t *Targets, c Credit, o *Limits) (Job, bool) {
 	for level := 1; level < NumLevels; level++ {
-		if j, ok := p.pickDeletedIn(l, t, level, cost, o); ok {
+		if j, ok := p.pickDeletedIn(l, t, level, c, o); ok {
 			return j, true
 		}
 	}
 	return Job{}, false
 }
 
-func (p *Picker) pickDeletedIn(l *Levels, t *Targets, level int, cost uint64, o *Limits) (
+func (p *Picker) pickDeletedIn(l *Levels, t *Targets, level int, c Credit, o *Limits) (
 	Job, bool,
 ) {
 	if o == nil || len(o.Deleted) == 0 {
 		return Job{}, false
 	}
 	for i, m := range l[level] {
-		if o.anyBusy(m) || o.rangeDeletedBytes(level, i, m)*cost < rewriteCost(l[level][i:i+1]) {
+		if o.anyBusy(m) ||
+			!c.Pays(rewriteCost(l[level][i:i+1]), o.rangeDeletedBytes(level, i, m), 0) {
 			continue
 		}
 		j := makeJob(l, p.config, t, level, level, []*sstable.Meta{m}, nil)

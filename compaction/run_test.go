@@ -154,7 +154,7 @@ func TestRunModel(t *testing.T) {
 				}
 				pick := o.picker.Pick
 				if o.rand.IntN(4) == 0 {
-					pick = o.picker.PickIdle
+					pick = o.picker.pickIdle
 				}
 				o.compactAll(pick)
 				if o.rand.IntN(10) == 0 {
@@ -167,7 +167,7 @@ func TestRunModel(t *testing.T) {
 				}
 			}
 			o.snapshots = nil
-			o.compactAll(o.picker.PickIdle)
+			o.compactAll(o.picker.pickIdle)
 			var garbage uint64
 			for level := range o.levels {
 				garbage += o.levels.Garbage(level, 0)

@@ -1,5 +1,34 @@
 package compaction
 
+// Level 0 holds flushed memtables, newest first, and its SSTables may overlap. Each deeper level is
+// one sorted run of SSTables with disjoint user keys, and holds older data than the level above.
+// Data goes to the bottom level, L6, first. Levels are added above it as the database grows.
+//
+// With BaseBytes = 256 MiB and Multiplier = 10, a 100 GiB tree has 90% of its data in the bottom
+// level:
+//
+//	L0   1.0 GiB   16 flushes: 1/12 of the tree, limited to between 1 and 4 times BaseBytes;
+//	               less if its SSTables are compressed (Config.Compress)
+//	L4   1.0 GiB   the base level, because 92160 MiB / 100 = 922 MiB is less than twice L0
+//	L5   9.0 GiB   92160 MiB / 10
+//	L6    90 GiB   the bottom level
+//
+// Level 0 is compacted directly into L4, and the levels in between are empty. The upper levels
+// total between one ninth and one fifth of the bottom level, which bounds the space used by
+// overwritten versions. When a level exceeds its target, SSTables are merged into the next level.
+// Each byte is thus rewritten about once per level, together with the data that it overlaps there.
+// With sequential keys, most SSTables change level without being rewritten.
+//
+// Level 0 is normally kept small to limit read amplification. While there are few reads and the
+// disk has ample room, the engine sets Config.BulkBytes. Level 0 is then compacted at 32 SSTables
+// or 1 GiB, or at half of the tree if that is less. In a tree of up to 4 GiB it merges directly
+// into the bottom level, but only as long as no other level has data. Value files count toward the
+// size that determines the number of SSTables.
+//
+// The limit of half of the tree bounds garbage, so new keys (Config.InsertedBytes) do not count
+// toward it. When a load of new keys ends, a small remainder in level 0 is compacted into the
+// normal base level instead of rewriting the bottom level.
+
 // Targets holds the target size of each level for the current amount of data.
 type Targets struct {
 	// Base is the level that level 0 merges into. The levels between are empty.

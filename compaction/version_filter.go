@@ -8,6 +8,25 @@ import (
 	"kvd/sstable"
 )
 
+// A snapshot at sequence number s sees the newest version of each key up to s. Snapshots thus
+// divide the sequence numbers into stripes, and only the newest version in each stripe is visible.
+// This example has snapshots at 4 and 7, and no data below the job's target level:
+//
+//	key k, newest first     kept      reason
+//	  PUT 9                 PUT 9     newest version above all snapshots
+//	  DEL 8                           shadowed by 9
+//	  ------ snapshot 7
+//	  DEL 6                 DEL 6     visible to snapshot 7; must hide 3
+//	  PUT 5                           shadowed by 6
+//	  ------ snapshot 4
+//	  PUT 3                 PUT 0     visible to snapshot 4; sequence number is zeroed
+//	  PUT 1                           shadowed by 3
+//
+// If version 3 were a tombstone, it would be dropped, because it is in the oldest stripe and has
+// nothing to hide. If a deeper level could contain k, the tombstone would be kept, and a put would
+// keep its sequence number. Versions in higher levels are newer and do not affect the decision. All
+// versions in the job's own levels are among its inputs.
+
 // decision is the outcome for one input entry.
 type decision uint8
 

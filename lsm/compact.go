@@ -31,11 +31,13 @@ const (
 // compactor schedules and runs compactions. The fields after yield are guarded by DB.mu.
 type compactor struct {
 	db    *DB
+	seeks seekCredit
 	yield atomic.Pointer[func(context.Context, time.Duration)] // see DB.SetCompactionYield
 
 	picker *compaction.Picker
 	// requested is set by requestCompaction, and nil if there is no request.
 	requested  *compaction.Manual
+	skipped    compaction.Credit           // what readers of tombstones have earned for it
 	running    map[*compactionRun]struct{} // running compactions
 	workers    int                         // goroutines in use by background compactions
 	maxWorkers int                         // limit for workers; see compaction.Workers
@@ -55,6 +57,7 @@ type compactionRun struct {
 	maxWorkers int           // goroutines that it may use
 	workers    int           // goroutines that it needs
 	background bool          // started by compactor.loop
+	mayBypass  bool          // see staging.Bypass; a manual compaction must rewrite its inputs
 	read       atomic.Uint64 // entries read so far
 	paused     atomic.Int64  // total throttling pauses of its goroutines, in nanoseconds
 	written    atomic.Int64  // bytes of its outputs so far
@@ -91,7 +94,7 @@ func (cp *compactor) awaitJob() *compactionRun {
 		f := cp.db.failure.Load()
 		if (f == nil || f.transient) && !time.Now().Before(cp.retryAfter) {
 			if m := cp.pickLocked(cp.maxWorkers - cp.workers); m != nil {
-				m.background = true
+				m.background, m.mayBypass = true, true
 				m.workers = m.Workers(m.maxWorkers)
 				cp.workers += m.workers
 				cp.beginJobLocked(m)
@@ -166,44 +169,6 @@ func (cp *compactor) scheduleExpiryLocked() {
 	}
 }
 
-// requestCompaction asks for a compaction of the keys from lower to upper, because readers keep
-// skipping their tombstones. A nil bound is unbounded. It returns immediately. The compaction
-// starts when no other is due, and does not include memtables. The request is ignored if another is
-// pending or if there are snapshots, which may need the deleted data. Readers simply request it
-// again. Transactions do not count, because they are short and a busy program always has some.
-func (cp *compactor) requestCompaction(lower, upper []byte) {
-	cp.db.mu.Lock()
-	defer cp.db.mu.Unlock()
-	if cp.requested != nil || cp.db.snapshots.Len() > cp.db.txns.open || cp.db.closing ||
-		cp.db.opts.ReadOnly {
-		return
-	}
-	levels, deletions := &cp.db.state.Load().version.levels, uint64(0)
-	for level := range levels {
-		for _, t := range levels.Overlaps(level, lower, upper) {
-			deletions += t.Tombstones
-		}
-	}
-	if deletions > 0 {
-		cp.requested = compaction.NewManual(levels, lower, upper)
-		cp.db.work.Broadcast()
-	}
-}
-
-// pickRequestedLocked returns the next job of the compaction that requestCompaction asked for.
-func (cp *compactor) pickRequestedLocked(limits *compaction.Limits) (job compaction.Job, ok bool) {
-	if cp.requested == nil {
-		return job, false
-	}
-	levels := &cp.db.state.Load().version.levels
-	job, step := cp.requested.Next(levels, cp.db.disk.State().Compaction, limits)
-	fits := job.Move || job.Drop || job.InputBytes() <= limits.Room
-	if step == compaction.Done || !fits {
-		cp.requested = nil
-	}
-	return job, step == compaction.Ready && fits
-}
-
 // limitsLocked returns the constraints under which the next job is picked, and adapts the sizes of
 // the picker to the disk.
 func (cp *compactor) limitsLocked() *compaction.Limits {
@@ -213,6 +178,7 @@ func (cp *compactor) limitsLocked() *compaction.Limits {
 		Room:      uint64(max(cp.roomLocked(space), 1)),
 		Busy:      func(num uint64) bool { return cp.db.busy[num] },
 		Corrupt:   func(num uint64) bool { return cp.db.quarantined[num] != "" },
+		Credit:    compaction.Credit{Wasted: cp.seeks.earned.Load()},
 		Snapshots: &cp.db.snapshots,
 		Expired:   cp.db.expiry.horizonLocked(),
 		Away:      cp.db.tiering.isUnavailableLocked(),
@@ -356,7 +322,7 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	cp.db.mu.Unlock()
 	job, unread := cp.db.tiering.adjustJob(m, s.version, inputs)
 	var moved []*sstable.Meta
-	if m.background { // a manual compaction promises to rewrite ingested SSTables
+	if m.mayBypass {
 		job, moved = staging.Bypass(job, func(in, of *sstable.Meta) bool {
 			_, has := inputs[in.Num].bytesOverlapping(of)
 			return has
@@ -460,6 +426,10 @@ func (cp *compactor) countJob(m *compactionRun, r *compaction.Result, took time.
 	c.compactedWritten.Add(r.Stats.BytesWritten)
 	cp.db.mu.Lock()
 	cp.sweep.freed = cp.sweep.freed || m.purgeShare != 0
+	cp.db.writeIdle.account.NoteOutput(r.Stats.BytesWritten, m.Idle)
+	if m.Level == 0 && m.Target > 0 {
+		cp.seeks.reset()
+	}
 	if !m.Idle { // an idle compaction may rewrite much to absorb little, distorting the rate
 		worked := took*time.Duration(m.workers) - time.Duration(m.paused.Load())
 		cp.db.pace.drain.Observe(&m.fitted, worked)

@@ -146,14 +146,12 @@ func (b *bulkDetector) isRemainderLocked(job *compaction.Job) bool {
 func (cp *compactor) pickIdleLocked(l *compaction.Levels, o *compaction.Limits) (
 	compaction.Job, bool,
 ) {
-	job, ok := cp.picker.PickIdle(l, o)
+	o.Credit.IsIdle = true
+	job, ok := cp.picker.Pick(l, o)
 	if ok && !cp.db.bulk.isRemainderLocked(&job) || cp.db.bulk.allowance == 0 {
 		return job, ok
 	}
 	cp.db.bulk.endLocked()
 	cp.picker.Configure(cp.db.bulk.shape(cp.db.disk.State(), false))
-	if job, ok := cp.picker.Pick(l, o); ok {
-		return job, true
-	}
-	return cp.picker.PickIdle(l, o)
+	return cp.picker.Pick(l, o)
 }

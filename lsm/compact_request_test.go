@@ -33,7 +33,7 @@ func TestRequestCompaction(t *testing.T) {
 		if time.Now().After(deadline) {
 			t.Fatalf("the tables are still there: %v", db.Metrics())
 		}
-		db.compactor.requestCompaction([]byte("0000"), []byte("0999"))
+		db.compactor.requestCompaction([]byte("0000"), []byte("0999"), 1000)
 		time.Sleep(time.Millisecond)
 		bytes = 0
 		for _, l := range db.Metrics().Levels {

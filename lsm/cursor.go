@@ -57,6 +57,9 @@ type cursor struct {
 	expired int64  // see spans.Span.Expired
 
 	reported int // calls of tombstoneSpans.record
+
+	levelZeroTables int // within the bounds
+	wastedBlocks    int // that noteSeek has not reported yet; it outlasts Close
 }
 
 type place uint8
@@ -99,7 +102,9 @@ func (c *cursor) open(noFill bool) {
 			levels++
 		}
 	}
+	sorted := levels
 	levels = c.addLevelZeroIters(levels, bounds)
+	c.levelZeroTables = n + levels - sorted
 	if c.ranges != nil {
 		for i := range c.levels[:levels] {
 			c.levels[i].ranges = *c.ranges
@@ -173,6 +178,7 @@ func (c *cursor) first() bool {
 		return false
 	}
 	c.key = nil
+	c.noteSeek()
 	return c.forward(c.merge.First(), false)
 }
 
@@ -183,6 +189,7 @@ func (c *cursor) last() bool {
 	if c.err != nil {
 		return false
 	}
+	c.noteSeek()
 	return c.backward(c.merge.Last())
 }
 
@@ -197,6 +204,7 @@ func (c *cursor) seekGE(key []byte) bool {
 		return c.end()
 	}
 	c.keep(key) // key may alias the result of Key
+	c.noteSeek()
 	return c.forward(c.merge.SeekGE(c.key), false)
 }
 
@@ -211,6 +219,7 @@ func (c *cursor) seekLT(key []byte) bool {
 		return c.end()
 	}
 	c.keep(key)
+	c.noteSeek()
 	return c.backward(c.merge.SeekLT(c.key))
 }
 

@@ -174,10 +174,15 @@ func (db *DB) newFileNum() uint64 { return db.fileNum.Add(1) - 1 }
 // [NoSync] writes, are present at the next Open. Close releases the disk space that the WAL and the
 // manifest had reserved. Call [DB.Flush] first to leave no records in the WAL either.
 //
+// If this process has filled level 0, as a bulk load does, Close first compacts it. That takes time
+// in proportion to what the process has written there. Close also compacts a level 0 that many
+// short runs have left with 48 SSTables. A tiered database and the kvd server skip both.
+//
 // Close iterators and snapshots first; otherwise Close returns an error that reports how many are
 // open. After Close, snapshot reads fail, and iterators may fail when they need data that is not in
 // memory. A second Close returns [ErrClosed].
 func (db *DB) Close() error {
+	db.compactor.compactAtClose()
 	db.commit.Lock()
 	db.mu.Lock()
 	if db.closing {

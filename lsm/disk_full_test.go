@@ -545,9 +545,9 @@ func TestOpenReturnsWhenItsCompactionRunsOutOfSpace(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			disk := &fillingDisk{Mem: vfs.NewMem()}
 			disk.roomy.Store(math.MaxInt64)
-			for run := range leftoverTables + 1 {
+			for run := range minLeftoverTables + 1 {
 				o := Options{FS: disk}
-				if run < leftoverTables {
+				if run < minLeftoverTables {
 					o.Compaction.LevelZeroTrigger = 100
 				} else {
 					disk.roomy.Store(measurements)
@@ -558,7 +558,7 @@ func TestOpenReturnsWhenItsCompactionRunsOutOfSpace(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				if err := db.Put([]byte("key"), []byte("value"), Sync); err != nil && run < leftoverTables {
+				if err := db.Put([]byte("key"), []byte("value"), Sync); err != nil && run < minLeftoverTables {
 					t.Fatal(err)
 				}
 				if err := db.Close(); err != nil {

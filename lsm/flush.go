@@ -124,16 +124,23 @@ func (db *DB) flushOldest() error {
 	}
 	event := Event{Kind: EventFlush, Duration: time.Since(began)}
 	db.mu.Lock()
+	raw := uint64(0)
 	for _, a := range added {
 		event.BytesWritten += a.Meta.Bytes
+		if a.Level != ValueLevel {
+			raw += a.Meta.RawBytes + a.Meta.ReferencedBytes
+		}
 	}
+	db.writeIdle.flushedLocked(event.BytesWritten)
 	db.counters.flushed.Add(event.BytesWritten)
 	db.pace.space.overwriteShare = 1 - insertShare
 	// The time of a small flush is mostly syncs, which would distort the rate.
 	if large && len(added) > 0 {
-		keys := added[0].Meta
-		db.pace.flushedLocked(keys.RawBytes+keys.ReferencedBytes, time.Since(began))
-		db.bulk.flushedLocked(keys, insertShare)
+		db.pace.flushedLocked(raw, time.Since(began))
+		if added[len(added)-1].Level == compaction.NumLevels-1 {
+			insertShare = 0 // the new keys have bypassed level 0
+		}
+		db.bulk.flushedLocked(added[0].Meta, insertShare)
 	}
 	db.pace.updateLocked()
 	db.mu.Unlock()
@@ -204,7 +211,10 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	// WAL replay does not separate values, because otherwise each run of a short-lived program
 	// would leave a value file.
 	out := &flushOutput{keys: w, separates: db.opts.SeparateValues && older != nil,
-		isBehind: m.wasQueued}
+		isBehind: m.wasQueued, cleared: deleted.Newest()}
+	if older != nil && db.opts.Tier.Store == nil { // tiering chooses its own boundaries
+		out.treeEnd = appendedAfter(it, &older.levels, uint64(db.opts.MemtableBytes)/appendShare)
+	}
 	read, written, err := copyNewest(out, it, snapshots, expired, deleted, older, &yielder)
 	if err == nil && read != m.entries {
 		err = fmt.Errorf("%w: found %d of %d", errEntriesLost, read, m.entries)
@@ -243,6 +253,35 @@ func (db *DB) expectedLevel(it sstable.Iterator) int {
 		}
 	}
 	return compaction.NumLevels - 1
+}
+
+// A flush writes appended keys separately if they fill 1/appendShare of a memtable.
+const appendShare = 4
+
+// appendedAfter returns the last key of the tree if a memtable has entries on both sides of that
+// key, and at least minBytes after it. Otherwise it returns nil. A queue or a trimmed log writes
+// such memtables: one SSTable for both ends would overlap all the data in between.
+func appendedAfter(it sstable.Iterator, l *compaction.Levels, minBytes uint64) (end []byte) {
+	for level, tables := range l {
+		if level > 0 {
+			tables = tables[max(len(tables)-1, 0):]
+		}
+		for _, t := range tables {
+			if bytes.Compare(t.Largest.User, end) > 0 {
+				end = t.Largest.User
+			}
+		}
+	}
+	if end == nil || !it.First() || bytes.Compare(it.Key().User, end) > 0 {
+		return nil
+	}
+	size := uint64(0)
+	for ok := it.SeekGE(append(slices.Clip(end), 0)); ok; ok = it.Next() {
+		if size += uint64(len(it.Key().User) + len(it.Value())); size >= minBytes {
+			return end
+		}
+	}
+	return nil
 }
 
 // filterLookBytes is the cost of one bloom filter lookup, counted toward flushYieldBytes.

@@ -1,18 +1,30 @@
 package lsm
 
 import (
+	"bytes"
+	"cmp"
+
 	"golang.org/x/sync/errgroup"
 
+	"kvd/compaction"
 	"kvd/lsm/procs"
 	"kvd/sstable"
 )
 
 // flushOutput writes the files of one flush: an SSTable for level 0, and value files if there are
 // values to separate.
+//
+// If treeEnd is set, the keys after it form a second SSTable, which goes to the bottom level. Only
+// flushes and ingestions extend the tree, and they take turns, so nothing can overlap it. It must
+// not go to level 0: a merge there that includes only one of the two would break its order.
 type flushOutput struct {
 	keys       *tableWriter
+	appended   *tableWriter // nil until the first key after treeEnd
 	valueFiles []*tableWriter
 
+	treeEnd   []byte
+	hasKeys   bool        // keys has an entry
+	cleared   sstable.Seq // see sstable.Writer.Clear
 	separates bool
 	isBehind  bool            // the memtable had to wait for an earlier flush
 	values    []sstable.Entry // point into the memtable
@@ -29,13 +41,36 @@ func isSeparable(k sstable.Key, value []byte, blockBytes int) bool {
 
 // add adds an entry, which must stay valid until finish returns.
 func (o *flushOutput) add(k sstable.Key, value []byte) error {
+	w, err := o.writerFor(k.User)
+	if err != nil {
+		return err
+	}
 	if !o.separates || !isSeparable(k, value, o.keys.db.opts.BlockBytes) {
-		return o.keys.Add(k, value)
+		return w.Add(k, value)
 	}
 	o.values = append(o.values, sstable.Entry{Key: k, Value: value})
 	o.bytes += len(value)
 	o.reference = sstable.AppendReference(o.reference[:0], len(value))
-	return o.keys.Add(sstable.MakeKey(k.User, k.Seq(), sstable.KindReference), o.reference)
+	return w.Add(sstable.MakeKey(k.User, k.Seq(), sstable.KindReference), o.reference)
+}
+
+// writerFor returns the SSTable for the next entry.
+func (o *flushOutput) writerFor(user []byte) (_ *tableWriter, err error) {
+	if o.appended != nil {
+		return o.appended, nil
+	}
+	isAppended := o.treeEnd != nil && bytes.Compare(user, o.treeEnd) > 0
+	if isAppended && !o.hasKeys { // all earlier entries were dropped, so one SSTable will do
+		o.treeEnd, isAppended = nil, false
+	}
+	if !isAppended {
+		o.hasKeys = true
+		return o.keys, nil
+	}
+	if o.appended, err = o.keys.db.createTable(compaction.NumLevels - 1); err == nil {
+		o.appended.Clear(o.cleared)
+	}
+	return o.appended, err
 }
 
 // finish completes and syncs the files. The SSTable for level 0 is the first result.
@@ -66,7 +101,15 @@ func (o *flushOutput) finish() ([]LevelTable, error) {
 		return nil, err
 	}
 	added[0] = LevelTable{Level: 0, Meta: &keys}
-	return added, o.keys.Sync()
+	if o.appended == nil {
+		return added, o.keys.Sync()
+	}
+	appended, err := o.appended.Finish()
+	if err != nil {
+		return nil, err
+	}
+	added = append(added, LevelTable{Level: compaction.NumLevels - 1, Meta: &appended})
+	return added, cmp.Or(o.appended.Sync(), o.keys.Sync())
 }
 
 // seqRange is an inclusive range of sequence numbers.
@@ -119,6 +162,9 @@ func (o *flushOutput) writeValues(w *tableWriter, r seqRange) (sstable.Meta, err
 
 func (o *flushOutput) abort() {
 	o.keys.Abort()
+	if o.appended != nil {
+		o.appended.Abort()
+	}
 	for _, w := range o.valueFiles {
 		w.Abort()
 	}

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/compaction"
 	"kvd/sstable"
 )
 
@@ -16,8 +17,8 @@ const (
 	// then takes 220 ms instead of 9. With one second, bursts of 8 KB writes beside a reader, one
 	// or two seconds apart, were 6 to 18% slower.
 	trimAfter = 5 * time.Second
-	// writeIdleAfter is how long after the last write level 0 is compacted even if it is not full.
-	// Reads search each of its SSTables, and the processors are less busy. After a load in random
+	// writeIdleAfter is the shortest pause of the writes that can be an idle period; see
+	// compaction.Account. Level 0 is then compacted even if it is not full. After a load in random
 	// order, this raises seeks from 0.65 to 1.2 million per second.
 	//
 	// The memtable is flushed only if that reclaims space. Always flushing it would raise seeks to
@@ -40,6 +41,7 @@ const (
 type idleDetector struct {
 	db *DB
 
+	account        compaction.Account
 	timer          *time.Timer // nil in read-only mode
 	seen           sstable.Seq
 	idle           bool // no write since seen; the compactor may have idle work
@@ -50,6 +52,7 @@ type idleDetector struct {
 	seenAt  time.Time     // when seen last changed
 
 	written      atomic.Bool // there was a write since the last idle period; the timer is set
+	isFlushing   atomic.Bool // an idle period has caused the next flush
 	lastEstimate time.Time   // last check of the memtable while writes continued
 	estimating   sync.Mutex  // serializes calls of memtable.shadowedBytes
 }
@@ -68,6 +71,7 @@ func (d *idleDetector) armLocked() (looks bool) {
 	}
 	if seq := d.db.published.Seq(); seq != d.seen {
 		d.seen, d.seenAt = seq, time.Now()
+		d.account.NoteWrite(d.db.uptime())
 	}
 	d.timer.Reset(writeIdleAfter)
 	return true
@@ -143,7 +147,17 @@ func (d *idleDetector) onTimer() {
 		signal(d.db.disk.wake)
 	}
 	if of := d.poll(); of > 0 && d.flushReclaims(of) {
+		d.isFlushing.Store(of != busyFlushShare)
 		_ = d.db.Flush() // the next writer gets the error
+	}
+}
+
+// flushedLocked enters a flush in the account. The caller holds DB.mu.
+func (d *idleDetector) flushedLocked(bytes uint64) {
+	if d.isFlushing.Swap(false) {
+		d.account.NoteEarlyFlush(bytes)
+	} else {
+		d.account.NoteOutput(bytes, false)
 	}
 }
 
@@ -172,10 +186,15 @@ func (d *idleDetector) poll() (of uint64) {
 		d.lastEstimate = time.Now()
 		return busyFlushShare
 	}
-	d.idle = d.db.compactor.retryPause == 0 && d.db.failure.Load() == nil
-	if !d.idle {
+	d.idle = false
+	if d.db.compactor.retryPause != 0 || d.db.failure.Load() != nil {
 		return 0
 	}
+	if wait := d.account.BeginIdle(d.db.uptime()); wait > 0 {
+		d.checkAfterLocked(wait)
+		return busyFlushShare
+	}
+	d.idle = true
 	d.db.work.Broadcast()
 	return math.MaxUint64
 }
@@ -196,14 +215,13 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 	if m != s.mem { // just rotated, so it is nearly empty
 		return false
 	}
-	if hasExpiring && used >= minIdleFlushBytes && d.isQuietFor(expiringFlushAfter) {
+	if hasExpiring && used >= minIdleFlushBytes && of != busyFlushShare &&
+		d.isQuietFor(expiringFlushAfter) {
 		return true
 	}
 	total := uint64(0)
-	for _, level := range s.version.levels {
-		for _, t := range level {
-			total += t.Bytes + t.ReferencedBytes
-		}
+	for _, level := range s.version.totals[:ValueLevel] {
+		total += uint64(level.bytes + level.valueBytes)
 	}
 	least := max(minIdleFlushBytes, uint64(used), total/of)
 	if s.deletedBytes(s.flushed())+s.deletedValueBytes(s.flushed()) >= least {

@@ -386,6 +386,7 @@ func (db *DB) start() {
 	db.scrub.beginPass()
 	db.trimmer.start(db)
 	db.mu.Lock()
+	db.writeIdle.account.Overdraft = uint64(db.opts.MemtableBytes)
 	db.writeIdle.timer = time.AfterFunc(writeIdleAfter, db.writeIdle.onTimer)
 	db.pace.updateLocked()
 	db.mu.Unlock()

@@ -85,7 +85,7 @@ func TestReadDamageThatTheScrubDoesNotFind(t *testing.T) {
 	for _, period := range []time.Duration{scrubTestPeriod, -1} {
 		synctest.Test(t, func(t *testing.T) {
 			s := newScrubbed(t, nil)
-			name, flipped := s.file(datadir.FileTable), atomic.Bool{}
+			name, flipped := "", atomic.Bool{}
 			right := func(o vfs.Op) error { // once the scrub looks
 				if o.Kind == vfs.OpOpen && o.Name == name && flipped.CompareAndSwap(true, false) {
 					s.flip(name, 10)
@@ -94,6 +94,7 @@ func TestReadDamageThatTheScrubDoesNotFind(t *testing.T) {
 			}
 			var log bytes.Buffer
 			s.reopen(vfs.NewFault(s.disk, right), &log, period)
+			name = s.file(datadir.FileTable)
 			s.flip(name, 10)
 			flipped.Store(true)
 			if err := s.readers()["Get"](); !isCorrupt(err) {

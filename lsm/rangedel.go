@@ -117,7 +117,7 @@ func (r *rangeTombstones) end(e *manifest.Edit, next *version, tables map[uint64
 const (
 	spanCheckInterval     = 16   // tombstones between two searches for a span
 	minSpanTombstones     = 32   // tombstones needed to record a span
-	compactSpanTombstones = 1024 // tombstones that trigger a compaction
+	compactSpanTombstones = 1024 // tombstones from which a compaction is requested
 	// One scan records at most this many spans. A long scan gains little from them.
 	maxSpansPerScan = 8
 )
@@ -141,7 +141,7 @@ func (g *tombstoneSpans) recordDeleted(record []byte, last sstable.Seq) {
 // lower to upper. For expired, see spans.Span.
 func (g *tombstoneSpans) record(lower, upper []byte, seq sstable.Seq, expired int64, met int) {
 	if met >= compactSpanTombstones {
-		g.db.compactor.requestCompaction(lower, upper)
+		g.db.compactor.requestCompaction(lower, upper, met)
 	}
 	g.set.Record(lower, upper, seq, expired, met, g)
 }

@@ -137,6 +137,7 @@ func TestBurstsOfDeletionsRewriteLittle(t *testing.T) {
 				time.Sleep(10 * writeIdleAfter)
 			}
 		}
+		time.Sleep(time.Minute) // only a longer pause than the others shows that the bursts have ended
 		m := s.db.Metrics()
 		written := m.FlushedBytes + m.CompactedWrittenBytes -
 			before.FlushedBytes - before.CompactedWrittenBytes

@@ -121,6 +121,7 @@ type version struct {
 type levelTotals struct {
 	bytes, entries int64
 	localBytes     int64
+	valueBytes     int64 // of the separated values to which the SSTables refer
 	scrubBytes     int64
 	withGarbage    int64  // SSTables that may contain or shadow garbage
 	largest        *table // of the local SSTables; nil if there is none
@@ -130,6 +131,7 @@ type levelTotals struct {
 func (l *levelTotals) add(t *table, sign int64) {
 	l.bytes += sign * int64(t.meta.Bytes)
 	l.entries += sign * int64(t.meta.Entries)
+	l.valueBytes += sign * int64(t.meta.ReferencedBytes)
 	l.scrubBytes += sign * t.scrubBytes()
 	if m := t.meta; m.Tombstones+m.Shadowed+m.Buried > 0 || m.Expiry.First != 0 {
 		l.withGarbage += sign

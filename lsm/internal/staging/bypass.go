@@ -8,10 +8,11 @@ import (
 	"kvd/sstable"
 )
 
-// Bypass removes from job the ingested tables in whose key range no other input has a key. Merging
-// them would only copy them. Those of the target level stay in place. Those of the source level are
-// returned, and the caller moves them to the target level in the edit that installs the job. The
-// job's outputs are cut at each of these tables, so that the target level remains sorted.
+// Bypass removes from job tables in whose key range no other input has a key. Merging them would
+// only copy them. Those of the target level stay in place, unless they are small. Ingested ones of
+// the source level are returned, and the caller moves them to the target level in the edit that
+// installs the job. The job's outputs are cut at each of these tables, so that the target level
+// remains sorted.
 //
 // hasKeys reports whether the table in may have a key within the bounds of the table of.
 func Bypass(job compaction.Job, hasKeys func(in, of *sstable.Meta) bool) (
@@ -26,7 +27,8 @@ func Bypass(job compaction.Job, hasKeys func(in, of *sstable.Meta) bool) (
 	for side, tables := range job.Inputs {
 		for _, m := range tables {
 			meets := func(other *sstable.Meta) bool { return other != m && hasKeys(other, m) }
-			if !m.Ingested || IsCut(m, job.Cuts) || slices.ContainsFunc(all, meets) {
+			isKept := m.Ingested || side == 1 && m.Bytes >= job.TableBytes/2
+			if !isKept || IsCut(m, job.Cuts) || slices.ContainsFunc(all, meets) {
 				rest.Inputs[side] = append(rest.Inputs[side], m)
 				continue
 			}

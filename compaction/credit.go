@@ -1,0 +1,91 @@
+package compaction
+
+import "time"
+
+// Credit decides whether a compaction that no level target requires is worth its cost. Its unit is
+// one byte of the inputs of a job.
+type Credit struct {
+	// Wasted is what reads have earned, by work that the job would have saved them.
+	Wasted uint64
+	// IsIdle is set if no write competes with the job, and an Account allows it.
+	IsIdle bool
+}
+
+// The credit for one byte that a job reclaims. A quarter of the tree, or a tenth of an idle one,
+// may therefore remain garbage.
+const busyCredit, idleCredit = 4, 10
+
+// The credit for the work that reads waste. Each takes about as long as compacting that many bytes.
+const (
+	BlockCredit     = 1 << 10  // a seek reads a block of a table in level 0
+	TombstoneCredit = 16       // an iterator steps over a tombstone
+	TableCredit     = 32 << 10 // a program opens a table in level 0
+)
+
+// Pays is the rule for all optional work. It reports whether a job has earned its cost, given the
+// garbage that it reclaims and the newly written bytes that it merges into the tree. While writes
+// continue, those bytes earn nothing, because merging them later with more is cheaper.
+func (c Credit) Pays(cost, garbage, written uint64) bool {
+	earned := busyCredit * garbage
+	if c.IsIdle {
+		earned = idleCredit * (garbage + written)
+	}
+	return cost <= earned+c.Wasted
+}
+
+const (
+	// idleShare limits the work of idle periods to 1/idleShare of all other bytes written.
+	idleShare = 10
+	// restAfter is the pause after which a database is idle whatever its debt.
+	restAfter = 5 * time.Minute
+)
+
+// Account decides which pauses of the writes count as idle periods. No pause shows how long it will
+// last, so the first one counts, and its work becomes a debt that later writes repay. A program
+// that pauses regularly thus writes little more than one that never does. Times are readings of one
+// monotonic clock.
+type Account struct {
+	Overdraft uint64 // a debt of up to this many bytes delays nothing
+
+	debt      uint64
+	idleAt    time.Duration // start of the last idle period
+	writtenAt time.Duration // last write
+}
+
+// NoteWrite records the time of a write.
+func (a *Account) NoteWrite(now time.Duration) {
+	if now-a.writtenAt >= restAfter {
+		a.debt = 0
+	}
+	a.writtenAt = now
+}
+
+// NoteOutput records the bytes that a flush or a compaction has written.
+func (a *Account) NoteOutput(bytes uint64, isIdleWork bool) {
+	if isIdleWork {
+		a.debt += bytes
+	} else {
+		a.debt -= min(bytes/idleShare, a.debt)
+	}
+}
+
+// NoteEarlyFlush records that an idle period flushes a memtable with the given bytes before it is
+// full. Its cost is the work that a small table causes later.
+func (a *Account) NoteEarlyFlush(bytes uint64) { a.debt += idleCredit * bytes }
+
+// BeginIdle begins an idle period and returns 0, or returns how much longer the pause must last. If
+// the debt exceeds Overdraft, the pause must last twice the time from the last idle period to the
+// last write, up to restAfter. Regular pauses are shorter.
+func (a *Account) BeginIdle(now time.Duration) (wait time.Duration) {
+	if a.idleAt > a.writtenAt {
+		return 0 // the period continues
+	}
+	if a.debt > a.Overdraft {
+		if wait = a.writtenAt + min(2*(a.writtenAt-a.idleAt), restAfter) - now; wait > 0 {
+			return wait
+		}
+		a.debt = 0
+	}
+	a.idleAt = now
+	return 0
+}

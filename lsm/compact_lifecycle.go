@@ -1,0 +1,85 @@
+package lsm
+
+import (
+	"kvd/compaction"
+	"kvd/lsm/procs"
+)
+
+// A short-lived program leaves a new SSTable on every run, and never stays up long enough for a
+// background compaction. Open and Close therefore run the overdue jobs that have been earned.
+const (
+	// minLeftoverTables is the size of level 0 from which Open spends the syncs of a compaction.
+	minLeftoverTables = 16
+	// maxLeftoverTables is the size of level 0 from which Close compacts it without credit, because
+	// the next run's writes would be throttled. It then reads up to maxLeftoverFactor times
+	// BaseBytes, which covers the largest job of level 0.
+	maxLeftoverTables, maxLeftoverFactor = 48, 32
+)
+
+// compactAtOpen runs before the background loops start. It removes the SSTables that are all
+// garbage, and spends what earlier runs have wasted on opening the SSTables of level 0.
+func (cp *compactor) compactAtOpen() {
+	cp.db.mu.Lock()
+	defer cp.db.mu.Unlock()
+	for {
+		job, ok := cp.picker.PickDrop(&cp.db.state.Load().version.levels, cp.limitsLocked())
+		if !ok || !cp.runNowLocked(job) {
+			break
+		}
+	}
+	if n := uint64(len(cp.db.state.Load().version.levels[0])); n >= minLeftoverTables {
+		cp.catchUpLocked(compaction.Credit{Wasted: n * n / 2 * compaction.TableCredit}, 0)
+	}
+}
+
+// compactAtClose spends what this process has earned by the SSTables that it leaves in level 0. The
+// next process may be read-only, and could then never compact them. A server skips this compaction,
+// because its restart continues the work. So does a database whose jobs may need downloads.
+func (cp *compactor) compactAtClose() {
+	db := cp.db
+	if cp.yield.Load() != nil || db.opts.Tier.Store != nil || db.beginCall() != nil {
+		return
+	}
+	defer db.endCall()
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	db.bulk.endLocked()
+	v, credit := db.state.Load().version, compaction.Credit{IsIdle: true}
+	if len(v.levels[0]) >= maxLeftoverTables {
+		credit.Wasted = maxLeftoverFactor * db.disk.State().Compaction.WithDefaults().BaseBytes
+	}
+	cp.catchUpLocked(credit, min(db.counters.flushed.Load(), v.sizes()[0]))
+}
+
+// catchUpLocked runs or awaits compactions until level 0 is within its target, as long as the
+// credit and the written bytes pay for them. It releases DB.mu meanwhile.
+func (cp *compactor) catchUpLocked(credit compaction.Credit, written uint64) {
+	db := cp.db
+	before := db.counters.compactedRead.Load()
+	for db.failure.Load() == nil && cp.retryPause == 0 && len(db.quarantined) == 0 {
+		levels, limits := &db.state.Load().version.levels, cp.limitsLocked()
+		if db.closing || !cp.picker.IsLevelZeroFull(levels) {
+			return
+		}
+		cost := db.counters.compactedRead.Load() - before
+		for _, job := range limits.Running {
+			cost += job.InputBytes()
+		}
+		if len(limits.Running) > 0 && credit.Pays(cost, 0, written) {
+			db.work.Wait()
+			continue
+		}
+		job, ok := cp.picker.Pick(levels, limits)
+		if !ok || !credit.Pays(cost+job.InputBytes(), 0, written) || !cp.runNowLocked(job) {
+			return
+		}
+	}
+}
+
+// runNowLocked runs a job while the caller waits, and reports whether it has succeeded.
+func (cp *compactor) runNowLocked(job compaction.Job) bool {
+	workers := cp.db.opts.compactionWorkers(procs.All())
+	m := &compactionRun{Job: job, maxWorkers: workers, workers: job.Workers(workers),
+		mayBypass: true}
+	return cp.runManualLocked(cp.db.ctx, m) == nil
+}

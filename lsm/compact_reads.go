@@ -1,0 +1,84 @@
+package lsm
+
+import (
+	"sync/atomic"
+
+	"kvd/compaction"
+)
+
+// seekCredit is what seeks have earned for a compaction of level 0, from each of whose SSTables
+// they read a block. It is safe for concurrent use.
+type seekCredit struct {
+	earned atomic.Uint64
+	wakeAt atomic.Uint64 // the value of earned at which the compactor looks at it again
+}
+
+// seekReportBlocks is how many blocks a cursor reports at once, so that concurrent seeks rarely
+// write to shared memory.
+const seekReportBlocks = 64
+
+func (s *seekCredit) reset() {
+	s.earned.Store(0)
+	s.wakeAt.Store(0)
+}
+
+// noteSeek counts the blocks that a seek reads from level 0.
+func (c *cursor) noteSeek() {
+	if c.wastedBlocks += c.levelZeroTables; c.wastedBlocks < seekReportBlocks {
+		return
+	}
+	s := &c.db.compactor.seeks
+	earned := s.earned.Add(uint64(c.wastedBlocks) * compaction.BlockCredit)
+	c.wastedBlocks = 0
+	if at := s.wakeAt.Load(); earned >= at && s.wakeAt.CompareAndSwap(at, earned+earned/8) {
+		c.db.wake()
+	}
+}
+
+// requestCompaction asks for a compaction of the keys from lower to upper, because a reader has
+// stepped over that many tombstones. A nil bound is unbounded. It returns immediately. The
+// compaction starts when no other is due, does not include memtables, and ends before a job that
+// readers have not earned. The request is ignored if another is pending or if there are snapshots,
+// which may need the deleted data. Readers simply request it again. Transactions do not count,
+// because they are short and a busy program always has some.
+func (cp *compactor) requestCompaction(lower, upper []byte, tombstones int) {
+	cp.db.mu.Lock()
+	defer cp.db.mu.Unlock()
+	if cp.requested != nil || cp.db.snapshots.Len() > cp.db.txns.open || cp.db.closing ||
+		cp.db.opts.ReadOnly {
+		return
+	}
+	levels, deletions := &cp.db.state.Load().version.levels, uint64(0)
+	for level := range levels {
+		for _, t := range levels.Overlaps(level, lower, upper) {
+			deletions += t.Tombstones
+		}
+	}
+	if deletions > 0 {
+		cp.skipped.Wasted += uint64(tombstones) * compaction.TombstoneCredit
+		cp.requested = compaction.NewManual(levels, lower, upper)
+		cp.db.work.Broadcast()
+	}
+}
+
+// pickRequestedLocked returns the next job of the compaction that requestCompaction asked for.
+func (cp *compactor) pickRequestedLocked(limits *compaction.Limits) (job compaction.Job, ok bool) {
+	if cp.requested == nil {
+		return job, false
+	}
+	levels := &cp.db.state.Load().version.levels
+	job, step := cp.requested.Next(levels, cp.db.disk.State().Compaction, limits)
+	cost := job.InputBytes()
+	if job.Move || job.Drop {
+		cost = 0
+	}
+	fits := cost <= limits.Room && cp.skipped.Pays(cost, 0, 0)
+	if step == compaction.Done || !fits {
+		cp.requested = nil
+	}
+	if step != compaction.Ready || !fits {
+		return job, false
+	}
+	cp.skipped.Wasted -= cost
+	return job, true
+}
