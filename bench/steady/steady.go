@@ -1,0 +1,195 @@
+// Package steady counts what a storage engine writes and reads in a steady state. It divides all
+// sizes of the engine by a scale, so that megabytes of data have the shape of a large database.
+//
+// A run loads sorted keys, writes a share of that amount to fill the upper levels, and measures
+// another such share. After each batch it waits for the compactions, so that the counts do not
+// depend on the speed of the machine.
+package steady
+
+import (
+	"encoding/binary"
+	"errors"
+	"math/rand/v2"
+	"time"
+)
+
+const (
+	keyBytes, valueBytes = 32, 368
+	pairBytes            = keyBytes + valueBytes
+	// batchesPerMemtable also sets the rate of the reads: a batch has one seek and four gets.
+	batchesPerMemtable = 8
+	// A run flushes before a memtable is full, because that depends on the random heights in its
+	// skip list.
+	batchesPerFlush = 6
+	getsPerBatch    = 4
+	batchesPerRun   = 3
+	timeSeries      = 1000
+)
+
+// Workloads are the values of Run.Workload. "hash" inserts keys at random places, "series" appends
+// to 1,000 prefixes, and "expiring" inserts keys that live until a tenth of the data is written.
+var Workloads = []string{"uniform", "zipf", "hash", "series", "queue", "expiring"}
+
+// Engine is a database under test.
+type Engine interface {
+	// Put writes a pair, which expires unless ttl is 0.
+	Put(key, value []byte, ttl time.Duration) error
+	Delete(key []byte) error
+	Get(key []byte) error
+	SeekGE(key []byte) error
+	Flush() error
+	Stats() Stats
+}
+
+// Stats is the state of an Engine.
+type Stats struct {
+	IsBusy  bool    // a flush or a compaction is running or due
+	Written float64 // bytes of all SSTables so far
+	Stored  float64 // bytes of the current SSTables
+	Blocks  float64 // lookups in the block cache so far
+	Runs    float64 // sorted runs that a seek merges
+}
+
+// Run describes one measurement.
+type Run struct {
+	Workload  string
+	Scale     int
+	DataBytes int
+	Share     float64       // of the data, that each phase writes
+	Pause     time.Duration // after each batch
+	Rest      time.Duration // before the resting space is measured
+	// Reopen, if set, closes and opens the engine. It takes the place of the flushes.
+	Reopen func() error
+}
+
+// Result has the bytes of SSTables per byte written, their size per byte of live data between
+// compactions, and the means for a read.
+type Result struct {
+	Written, PeakSpace, RestingSpace float64
+	BlocksPerGet, BlocksPerSeek      float64
+	Runs                             float64
+}
+
+// runner is the state of a Run.
+type runner struct {
+	Run
+	engine             Engine
+	source             *rand.ChaCha8
+	random             *rand.Rand
+	zipf               *rand.Zipf
+	loaded, step, live int // numbers of pairs
+	batch              int
+}
+
+// Measure executes r on an empty engine.
+func (r Run) Measure(e Engine) (Result, error) {
+	n := r.DataBytes / pairBytes / timeSeries * timeSeries
+	w := &runner{Run: r, engine: e, source: rand.NewChaCha8([32]byte{}), loaded: n, live: n,
+		batch: 64 << 20 / r.Scale / pairBytes / batchesPerMemtable}
+	w.random = rand.New(w.source)
+	w.zipf = rand.NewZipf(w.random, 1.01, 1, uint64(n-1))
+	for i := range n {
+		if err := w.put(w.loadedKey(i), 0); err != nil {
+			return Result{}, err
+		}
+		if (i+1)%(batchesPerFlush*w.batch) == 0 || i == n-1 {
+			if err := e.Flush(); err != nil {
+				return Result{}, err
+			}
+			w.settle(0)
+		}
+	}
+	w.settle(r.Rest)
+	if _, err := w.phase(); err != nil {
+		return Result{}, err
+	}
+	result, err := w.phase()
+	result.RestingSpace = w.settle(r.Rest).Stored / float64(w.live*pairBytes)
+	return result, err
+}
+
+func (w *runner) phase() (r Result, err error) {
+	batches, before := float64(int(w.Share*float64(w.loaded))/w.batch), w.engine.Stats()
+	for i := 0; i < int(batches) && err == nil; i++ {
+		for range w.batch {
+			err = errors.Join(err, w.write())
+			w.step++
+		}
+		if w.Reopen == nil && w.step%(batchesPerFlush*w.batch) == 0 {
+			err = errors.Join(err, w.engine.Flush())
+		} else if w.Reopen != nil && w.step%(batchesPerRun*w.batch) == 0 {
+			err = errors.Join(err, w.Reopen())
+		}
+		settled := w.settle(w.Pause)
+		for range getsPerBatch {
+			err = errors.Join(err, w.engine.Get(w.existingKey()))
+		}
+		afterGets := w.engine.Stats().Blocks
+		err = errors.Join(err, w.engine.SeekGE(w.existingKey()))
+		r.BlocksPerSeek += (w.engine.Stats().Blocks - afterGets) / batches
+		r.BlocksPerGet += (afterGets - settled.Blocks) / getsPerBatch / batches
+		r.Runs += settled.Runs / batches
+		r.PeakSpace = max(r.PeakSpace, settled.Stored/float64(w.live*pairBytes))
+		w.settle(0)
+	}
+	r.Written = (w.engine.Stats().Written - before.Written) / batches / float64(w.batch*pairBytes)
+	return r, err
+}
+
+// settle pauses, and then waits until the engine has no work.
+func (w *runner) settle(pause time.Duration) Stats {
+	for time.Sleep(pause + time.Microsecond); ; time.Sleep(time.Millisecond) {
+		if s := w.engine.Stats(); !s.IsBusy {
+			return s
+		}
+	}
+}
+
+func (w *runner) write() error {
+	switch w.Workload {
+	case "uniform":
+		return w.put(w.existingKey(), 0)
+	case "zipf":
+		return w.put(key(int(w.zipf.Uint64()*2654435761%uint64(w.loaded)), 0), 0)
+	case "hash":
+		w.live++
+		return w.put(key(w.random.IntN(w.loaded), 1+w.step), 0)
+	case "series":
+		w.live++
+		return w.put(key(w.step%timeSeries, (w.loaded+w.step)/timeSeries), 0)
+	case "queue":
+		return errors.Join(w.put(key(w.loaded+w.step, 0), 0), w.engine.Delete(key(w.step, 0)))
+	case "expiring":
+		ttl := w.Pause * time.Duration(w.loaded/10/w.batch)
+		return w.put(key(w.random.IntN(w.loaded), 1+w.step), ttl)
+	}
+	return errors.New("unknown workload " + w.Workload)
+}
+
+// put writes a value that does not compress.
+func (w *runner) put(key []byte, ttl time.Duration) error {
+	value := make([]byte, valueBytes)
+	_, _ = w.source.Read(value) // it never fails
+	return w.engine.Put(key, value, ttl)
+}
+
+func (w *runner) loadedKey(i int) []byte {
+	if length := w.loaded / timeSeries; w.Workload == "series" {
+		return key(i/length, i%length)
+	}
+	return key(i, 0)
+}
+
+func (w *runner) existingKey() []byte {
+	if w.Workload == "queue" {
+		return key(w.step+w.random.IntN(w.loaded), 0)
+	}
+	return w.loadedKey(w.random.IntN(w.loaded))
+}
+
+func key(prefix, suffix int) []byte {
+	k := make([]byte, keyBytes)
+	binary.BigEndian.PutUint64(k, uint64(prefix))
+	binary.BigEndian.PutUint64(k[keyBytes-8:], uint64(suffix))
+	return k
+}
