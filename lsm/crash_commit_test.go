@@ -36,9 +36,9 @@ func (p commitPath) ingests() bool { return p == viaIngest || p == viaOverlay }
 const externalDir = "ext"
 
 // buildExternal writes one external table for each group of writes. The value absent is a deletion.
-func buildExternal(disk *vfs.Mem, groups ...map[string]string) (paths []string, err error) {
+func buildExternal(disk *vfs.Mem, dir string, groups ...map[string]string) (paths []string, err error) {
 	for _, writes := range groups {
-		b, err := ingest.NewBuilder(externalDir, ingest.Options{FS: disk, BlockBytes: 256})
+		b, err := ingest.NewBuilder(dir, ingest.Options{FS: disk, BlockBytes: 256})
 		if err != nil {
 			return paths, err
 		}
@@ -161,7 +161,7 @@ func (h *crashHistory) ingest(db *DB, disk *vfs.Mem, r *rand.Rand, path commitPa
 			c.Ops, groups[i][crashKeys[op.Key]] = append(c.Ops, op), op.Value
 		}
 	}
-	paths, err := buildExternal(disk, groups...)
+	paths, err := buildExternal(disk, externalDir, groups...)
 	if err != nil {
 		return err
 	}

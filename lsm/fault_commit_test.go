@@ -71,7 +71,8 @@ func (l *faultLedger) ingest(db *DB, disk *vfs.Mem, w *faultWrite) error {
 			return err
 		}
 	}
-	paths, err := buildExternal(disk, first, second)
+	// Each writer has a directory, because a failed sync of a shared one would lose the new files of the others.
+	paths, err := buildExternal(disk, externalDir+strings.Repeat("+", l.writer), first, second)
 	built := make([][]byte, len(paths))
 	for i, path := range paths {
 		defer disk.Remove(path) // Ingest leaves it after an error
