@@ -383,6 +383,9 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	if err != nil {
 		return err
 	}
+	// Compact may return as soon as the edit is installed, and Metrics must then include these.
+	cp.db.counters.compactedRead.Add(result.Stats.BytesRead)
+	cp.db.counters.compactedWritten.Add(result.Stats.BytesWritten)
 	e := &manifest.Edit{}
 	for i := range result.Added {
 		e.Added = append(e.Added, LevelTable{Level: job.Target, Meta: &result.Added[i]})
@@ -422,8 +425,6 @@ func (cp *compactor) countJob(m *compactionRun, r *compaction.Result, took time.
 	if m.fitted.Move {
 		c.moves.Add(1)
 	}
-	c.compactedRead.Add(r.Stats.BytesRead)
-	c.compactedWritten.Add(r.Stats.BytesWritten)
 	cp.db.mu.Lock()
 	cp.sweep.freed = cp.sweep.freed || m.purgeShare != 0
 	cp.db.writeIdle.account.NoteOutput(r.Stats.BytesWritten, m.Idle)

@@ -118,8 +118,7 @@ func TestWhatSmallValuesReplaceLeavesTheDisk(t *testing.T) {
 	}
 }
 
-// With bursts of deletions, the tree is rewritten only when a single burst justifies it. Counting
-// all bursts together would write 5.6 instead of 2.8 bytes per deleted byte.
+// With bursts of deletions, the tree is rewritten when their garbage pays for it, not in every pause.
 func TestBurstsOfDeletionsRewriteLittle(t *testing.T) {
 	testform.Slow(t)
 	synctest.Test(t, func(t *testing.T) {
