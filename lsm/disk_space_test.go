@@ -190,9 +190,14 @@ func TestCrashWhileReleasingSpace(t *testing.T) {
 		if faultShare < 0.1 { // under the race detector
 			modes = []vfs.CrashMode{vfs.Random}
 		}
+		// The cleaner closes obsolete files while Close writes the WAL. The hook waits for timers,
+		// and a goroutine that waits for a mutex would stop the clock of the bubble.
+		lock := make(chan struct{}, 1)
 		var acknowledged []string
 		truncations, version := 0, uint64(0)
 		crash := func(op vfs.Op) error {
+			lock <- struct{}{}
+			defer func() { <-lock }()
 			if op.Kind == vfs.OpTruncate {
 				truncations++
 			}
@@ -211,7 +216,9 @@ func TestCrashWhileReleasingSpace(t *testing.T) {
 		if err := db.Put([]byte("after"), []byte("value"), Sync); err != nil {
 			t.Fatal(err)
 		}
+		lock <- struct{}{}
 		acknowledged = []string{"after"}
+		<-lock
 		mustClose(t, db)
 		if truncations < 4 { // a ready segment, the current one twice, and the manifest
 			t.Errorf("%d truncations", truncations)
