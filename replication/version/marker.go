@@ -27,6 +27,9 @@ const (
 
 // MaxMarkers is the maximum number of markers after a repeated write. The markers that three
 // replicas accept independently fit into the space that an object reserves for its clock.
+//
+// A further repeat is refused. Dropping a marker instead would let a deleted value return, and one
+// marker for several values would void the acknowledged writes of other clients.
 const MaxMarkers = 1000
 
 // WithMarker returns a clock that also voids the siblings that have the value of s, up to the

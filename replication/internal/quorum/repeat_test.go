@@ -10,6 +10,7 @@ import (
 
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/repeat"
+	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
@@ -283,18 +284,88 @@ func TestMarkersAreRetiredOnlyWhenAllMembersRespond(t *testing.T) {
 	wantValues(t, s, owners[0], "k", "later")
 }
 
+// Responses from all members do not suffice to retire a marker, because the only copy of the abandoned attempt can be
+// in a message from a coordinator that has lost it.
+func TestMarkerOutlivesDelayedMessage(t *testing.T) {
+	s := sim.ChangingCluster(t, 3, 3)
+	owners, _ := s.Owners("k")
+	delayed := env.Event{Kind: env.EventMessage, From: owners[0].ID}
+	s.OnSend = func(to *sim.Node, msg []byte) {
+		if to == owners[1] && env.Kind(msg[0]) == env.MsgWrite {
+			s.OnSend, delayed.Message = nil, slices.Clone(msg)
+		}
+	}
+	isolate(s, owners[0])
+	w := newSender(t, s, "k", "repeated")
+	w.abandon(owners[0])
+	w.mustComplete(owners[1])
+	s.ReplaceDisk(owners[0])
+	s.HealNetwork()
+	for range 5 {
+		s.RunFor(time.Second)
+		if err := s.Delete(owners[1], "k"); err != nil {
+			t.Fatal(err)
+		}
+	}
+	s.RunFor(time.Second)
+	owners[1].Deliver(delayed)
+	s.RunFor(time.Second)
+	if o := storedObject(owners[1], "k"); !o.Deleted() || len(o.Clock.Writes()) != 2 {
+		t.Errorf("got %s; want a tombstone, and a clock that covers both attempts", sim.DescribeObject(o))
+	}
+}
+
+// repeatAt completes a write whose first attempt has been lost.
+func repeatAt(t *testing.T, s *sim.Cluster, n *sim.Node, key, value string) error {
+	w := newSender(t, s, key, value)
+	w.prepare(n)
+	w.state.Abandon()
+	_, err := w.complete(n)
+	return err
+}
+
+// The error spoke of too many siblings, which also means that the write has had no effect.
 func TestMarkersOfAKeyAreLimited(t *testing.T) {
 	s := sim.ChangingCluster(t, 3, 3)
 	s.Nodes[2].Crash()
-	for i := 0; i <= version.MaxMarkers; i++ {
-		w := newSender(t, s, "k", fmt.Sprint(i))
-		w.prepare(s.Nodes[0])
-		w.state.Abandon()
-		if _, err := w.complete(s.Nodes[0]); errors.Is(err, wire.ErrTooManySiblings) != (i == version.MaxMarkers) {
+	for i := range version.MaxMarkers {
+		if err := repeatAt(t, s, s.Nodes[0], "k", fmt.Sprint(i)); err != nil {
 			t.Fatalf("repeat %d: %v", i, err)
 		}
 	}
+	err := repeatAt(t, s, s.Nodes[0], "k", "refused")
+	if !errors.Is(err, wire.ErrInDoubt) || !strings.Contains(err.Error(), "1000 markers") {
+		t.Errorf("got %v", err)
+	}
+	if n := s.Nodes[1].Received(env.MsgForward); n > 0 {
+		t.Errorf("%d repeats were forwarded", n)
+	}
 	newSender(t, s, "k", "not repeated").mustComplete(s.Nodes[0])
+	if got := len(storedObject(s.Nodes[0], "k").Clock.Markers()); got != version.MaxMarkers {
+		t.Errorf("%d markers", got)
+	}
+}
+
+// The second round of a write took over the markers of another replica, and was refused for their number.
+func TestMarkerLimitFailsNoWriteThatIsNotRepeated(t *testing.T) {
+	s := sim.ChangingCluster(t, 3, 3)
+	coordinator, witness := s.Nodes[0], s.Nodes[1]
+	s.Nodes[2].Crash()
+	later := version.Stamp(fixture.WallMillis+time.Hour.Milliseconds()) << 16
+	full := version.Object{}.Update(nil, version.Sibling{Dot: version.Dot{Actor: version.MakeActor(99, 1), Seq: 1},
+		Stamp: later, Value: []byte("later")}, version.KeepSiblings)
+	for i := range version.MaxMarkers + 1 {
+		full.Clock = full.Clock.WithMarker(version.Sibling{Value: fmt.Append(nil, i), Stamp: later - 1})
+	}
+	w := &replica.Work{Kind: replica.WorkMerge, Part: ring.PartitionOf([]byte("k")), Key: []byte("k"), Object: full}
+	w.Stamp = witness.Core.Env.Place.Stamp(w.Part)
+	if witness.Replica.Do(w); w.Result.Err != nil {
+		t.Fatal(w.Result.Err)
+	}
+	if _, err := s.Put(coordinator, "k", "new", ring.Quorum, true); err != nil {
+		t.Fatal(err)
+	}
+	s.WantValue(t, coordinator, "k", "new")
 }
 
 // A client with outdated bucket rules would otherwise repeat a linearizable write.

@@ -18,6 +18,9 @@ import (
 // its copy after an owner has stored it. If only owners have the key, and each has a timestamp
 // above the markers, then no abandoned attempt can still run, and the merged clock covers those
 // that did. The markers are retired together with that clock. Later writes and repair spread it.
+//
+// The markers must also be older than any message, however many the key has. No read shows an
+// attempt that is on its way to a fallback replica, or from a coordinator that has lost it.
 type retireOp struct {
 	id     uint64
 	key    []byte

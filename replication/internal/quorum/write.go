@@ -264,6 +264,11 @@ func (p *putOp) failedHere(e *env.Env, err error) {
 		p.foundNewer(e, above.Found)
 		return
 	}
+	if err == replica.ErrTooManyMarkers { // the other owners have about as many
+		e.Counts.InDoubt++
+		p.refuse(e, err)
+		return
+	}
 	if !errors.Is(err, lsm.ErrInDoubt) && !errors.Is(err, wire.ErrTooManySiblings) &&
 		p.second == nil && e.Forward(p.from, &p.op, p.deadline) {
 		return

@@ -3,6 +3,7 @@ package replica
 import (
 	"bytes"
 	"cmp"
+	"fmt"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -144,6 +145,12 @@ type change struct {
 	oldHash, newHash uint64
 }
 
+// ErrTooManyMarkers refuses the repeat of a write. The repeat has written nothing, but the outcome
+// of the write is unknown, because its abandoned attempt remains valid without a marker.
+var ErrTooManyMarkers = fmt.Errorf("%w: an attempt of the write was not confirmed and may still "+
+	"take effect; it was not repeated, because the key has reached the limit of %d markers of "+
+	"repeated writes; send the write again", wire.ErrInDoubt, version.MaxMarkers)
+
 // applyWrite computes the object that results from writing s with causal context seen. The limit on
 // the size of the siblings depends on the number of replicas.
 func (c *change) applyWrite(seen version.Clock, s version.Sibling, replicas int, w *Work) error {
@@ -155,8 +162,11 @@ func (c *change) applyWrite(seen version.Clock, s version.Sibling, replicas int,
 		n > 1 && next.SiblingsBytes() > version.ShareBytes(replicas) {
 		return wire.ErrTooManySiblings
 	}
-	if n := len(next.Clock.Markers()); n > version.MaxMarkers && n > len(c.old.Clock.Markers()) {
-		return wire.ErrTooManySiblings
+	// The context of a repeat has one marker, its own. That of a second round has the markers that
+	// other replicas have accepted, which must not be refused, as in a merge.
+	isRepeat, markers := len(w.Seen.Markers()) == 1, len(next.Clock.Markers())
+	if isRepeat && markers > version.MaxMarkers && markers > len(c.old.Clock.Markers()) {
+		return ErrTooManyMarkers
 	}
 	return c.setResult(next, w)
 }
