@@ -320,9 +320,16 @@ func (c *Cluster) dataBytes() int64 {
 // placement returns the current placement.
 func (c *Cluster) placement() *ring.Placement { return c.replica.Placement() }
 
-func (c *Cluster) instant() Instant {
-	now := time.Now()
+func (c *Cluster) instant() Instant { return c.instantAt(time.Now()) }
+
+func (c *Cluster) instantAt(now time.Time) Instant {
 	return Instant{Since: now.Sub(c.born), WallMillis: now.UnixMilli()}
+}
+
+// expiryTime converts a reading of the local clock to the time by which values expire, in Unix
+// milliseconds.
+func (c *Cluster) expiryTime(now time.Time) int64 {
+	return c.core.Env.ExpiryTimeAt(c.instantAt(now))
 }
 
 // tickLoop ticks the core at the times that it or tickBy requests, and logs changes of the members'

@@ -39,7 +39,7 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 		return dst, false // Call may read from disk, or use another replica
 	}
 	c.node.ops[wire.KindRead].Record(time.Since(start), true)
-	resp := wire.AppendReadAnswer(dst, &op, &o, start.UnixMilli(), c.id,
+	resp := wire.AppendReadAnswer(dst, &op, &o, c.expiryTime(start), c.id,
 		[]ring.NodeID{c.options.Self})
 	c.node.watch.Note(op.Key, len(resp)-len(dst))
 	return resp, true

@@ -26,7 +26,7 @@ func (c *Cluster) serveDigest(ctx context.Context, msg, dst []byte) []byte {
 	}
 	start := time.Now()
 	dst = append(dst, byte(wire.StatusOK))
-	if digest, ok := c.digestOf(ctx, epoch, keys, start.UnixMilli()); ok {
+	if digest, ok := c.digestOf(ctx, epoch, keys, c.expiryTime(start)); ok {
 		dst = digest.AppendTo(dst)
 	}
 	c.node.ops[wire.KindDigest].Record(time.Since(start), true)

@@ -319,6 +319,16 @@ func bound(b []byte) []byte {
 	return b
 }
 
+// Now returns the time by which values expire. That is the local clock, unless the node is a member
+// of a cluster in which a majority agrees on another time.
+func (n *Node) Now() time.Time {
+	now := time.Now()
+	if n.member == nil {
+		return now
+	}
+	return now.Add(time.Duration(n.member.expiryTime(now)-now.UnixMilli()) * time.Millisecond)
+}
+
 // DiskFreeBytes returns the free space on the database's disk, or nil if it is unknown.
 func (n *Node) DiskFreeBytes() *int64 {
 	switch d := n.db.Disk(); { // unlike NodeOptions.Free, it does not wait for a disk that hangs

@@ -36,6 +36,8 @@ type evictionStore struct{ Storage }
 
 func (s evictionStore) Caches() ring.CacheBuckets { return s.node.caches() }
 
+func (s evictionStore) Now() time.Time { return s.node.Now() }
+
 // maxSweepWait ends the wait for a sweep that fails, perhaps because it needs the compaction.
 const maxSweepWait = time.Minute
 

@@ -28,8 +28,8 @@ type Lead struct {
 	Enough func(nodes []ring.NodeID) bool
 	// Owners returns all acceptors of the partition.
 	Owners func() []ring.NodeID
-	// ClockFault returns an error if this node's clock cannot be trusted to expire values. It may
-	// be nil.
+	// ClockFault returns an error if the time that this node passes in cannot be trusted to expire
+	// values. It may be nil.
 	ClockFault func() error
 	// SpaceFault returns an error if no quorum has room for new data. It may be nil.
 	SpaceFault func() error

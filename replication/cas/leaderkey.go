@@ -203,7 +203,7 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 	k.state = known
 	next := k.rec
 	if next.hasExpired(now) {
-		// Expiry is a deletion that the leader proposes. A leader that distrusts its clock must not
+		// Expiry is a deletion that the leader proposes. A leader that distrusts the time must not
 		// propose it, because the value may still be live according to the other nodes.
 		if err := l.clockFault(); err != nil {
 			k.reject(l, err)

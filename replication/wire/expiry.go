@@ -20,8 +20,8 @@ func (e *ExpiryError) Error() string { return e.Reason }
 
 func (e *ExpiryError) Unwrap() error { return ErrBadRequest }
 
-// ErrClock rejects a write with an expiry because the node's clock is not known to agree with the
-// other nodes' clocks. Nothing was written.
+// ErrClock rejects a write with an expiry because the node knows of no time on which a majority of
+// the nodes agrees. Nothing was written.
 var ErrClock = errors.New("the node's clock is not synchronized with the cluster")
 
 // Ends reports whether the write, or a write of the transaction, has a TTL or an expiry time.

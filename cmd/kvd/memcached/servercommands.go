@@ -47,7 +47,7 @@ func serverStats(s *session, q *request) (*reply, error) {
 	stats := [][2]string{
 		{"pid", strconv.Itoa(os.Getpid())},
 		{"uptime", strconv.FormatInt(int64(time.Since(d.started)/time.Second), 10)},
-		{"time", strconv.FormatInt(time.Now().Unix(), 10)},
+		{"time", strconv.FormatInt(d.o.Store.Now().Unix(), 10)},
 		{"version", serverVersion},
 		{"kvd_version", d.o.Version},
 		{"pointer_size", strconv.Itoa(strconv.IntSize)},

@@ -116,8 +116,12 @@ func echo(c *call) error {
 	return nil
 }
 
+// timeCommand returns the local clock, which is more precise than the store's, unless it is wrong.
 func timeCommand(c *call) error {
-	now := time.Now()
+	now := time.UnixMilli(c.Now())
+	if local := time.Now(); local.Sub(now).Abs() <= time.Second {
+		now = local
+	}
 	c.Array(2)
 	c.Text(strconv.FormatInt(now.Unix(), 10))
 	c.Text(strconv.Itoa(now.Nanosecond() / 1000))

@@ -60,6 +60,8 @@ type countedStore struct {
 	err            error
 }
 
+func (*countedStore) Now() time.Time { return time.Now() }
+
 func (s *countedStore) ScanValues(_ context.Context, _, _ []byte, _ int, _ client.ReadOptions,
 	fn func([]byte, client.Values) error) error {
 	v := client.Values{All: [][]byte{make([]byte, 1<<20)}}

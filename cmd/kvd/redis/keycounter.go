@@ -99,7 +99,7 @@ func (c *keyCounter) refresh(ctx context.Context, isFull bool) {
 }
 
 func (c *keyCounter) scan(ctx context.Context, count *keyCount, isFull bool) error {
-	bytesRead := int64(0)
+	bytesRead, now := int64(0), c.store.Now().UnixMilli()
 	o := client.ReadOptions{OmitDefaultTTL: true}
 	return c.store.ScanValues(ctx, c.prefix, frontend.PrefixEnd(c.prefix), 0, o,
 		func(key []byte, v client.Values) error {
@@ -114,7 +114,7 @@ func (c *keyCounter) scan(ctx context.Context, count *keyCount, isFull bool) err
 			n.keys++
 			if len(v.Expires) > 0 && !v.Expires[0].IsZero() {
 				n.expiring++
-				n.totalTTL += float64(max(v.Expires[0].UnixMilli()-count.started.UnixMilli(), 0))
+				n.totalTTL += float64(max(v.Expires[0].UnixMilli()-now, 0))
 			}
 			return nil
 		})

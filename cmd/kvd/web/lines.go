@@ -40,7 +40,7 @@ func (h handler) putLines(w http.ResponseWriter, r *http.Request) error {
 	if err := h.reserveParsed(r, body, maxLines(body), parsedLineBytes); err != nil {
 		return err
 	}
-	pairs, err := parseLines(body, h.lines.Parse)
+	pairs, err := parseLines(body, h.lines.Parse, h.store.unchecked.Now())
 	if err != nil {
 		return err
 	}
@@ -67,7 +67,8 @@ func isJSON(contentType string) bool {
 }
 
 // parseLines parses one pair per line. If a key is repeated, its last line wins.
-func parseLines(body []byte, parse func([]byte) (client.Pair, error)) ([]client.Pair, error) {
+func parseLines(body []byte, parse func([]byte) (client.Pair, error),
+	now time.Time) ([]client.Pair, error) {
 	pairs := make([]client.Pair, 0, maxLines(body))
 	places := make(map[string]int, cap(pairs))
 	body = bytes.TrimPrefix(body, []byte("\ufeff")) // some editors add a byte order mark
@@ -85,7 +86,7 @@ func parseLines(body []byte, parse func([]byte) (client.Pair, error)) ([]client.
 		if err != nil {
 			return nil, badRequest("line %d: %v; nothing was written", number, err)
 		}
-		if end := pair.Expires; !end.IsZero() && !end.After(time.Now()) {
+		if end := pair.Expires; !end.IsZero() && !end.After(now) {
 			return nil, badRequest("line %d: the value has already expired; nothing was written",
 				number)
 		}

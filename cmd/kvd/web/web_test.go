@@ -34,6 +34,8 @@ type memory struct {
 	scan  func(fn func(key []byte, v client.Values) error) error
 }
 
+func (*memory) Now() time.Time { return time.Now() }
+
 func (m *memory) Get(_ context.Context, key []byte, _ client.ReadOptions) (v client.Values, _ error) {
 	m.asked++
 	if value, ok := m.pairs[string(key)]; ok {

@@ -8,6 +8,7 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/sim"
+	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/internal/topology"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -137,8 +138,45 @@ func TestLeaderWithASlowClockServesNoExpiredValue(t *testing.T) {
 		s.Nodes[i].Clock = -time.Hour
 		s.RunFor(10 * time.Second)
 		a, err := s.Get(s.Nodes[(i+1)%3], "atomic/k", ring.Quorum)
-		if len(a.Values) > 0 || err != nil && !errors.Is(err, wire.ErrClock) {
+		if len(a.Values) > 0 || err != nil {
 			t.Errorf("the clock of %s is behind: %q, %v", s.Nodes[i].ID, a.Values, err)
+		}
+	}
+}
+
+// A node with a wrong clock refused every write with a TTL, but remained the leader of its partitions.
+func TestOneWrongClockFailsNoWriteWithATTL(t *testing.T) {
+	for _, skew := range []time.Duration{2 * time.Second, -2 * time.Second, time.Hour, -time.Hour} {
+		s := sim.AtomicCluster(t, 3, 3)
+		if err := s.PutFor(s.Nodes[0], "first", time.Minute); err != nil {
+			t.Fatal(err)
+		}
+		owners, _ := s.Owners("atomic/{t}")
+		off := owners[0]
+		off.Clock = skew
+		keys := []string{"{t}siblings", "atomic/{t}ttl", "atomic/{t}absolute", "atomic/{t}txn"}
+		txn := fixture.CommitWrites("v", keys[3], "atomic/{t}other")
+		txn.Txn.Writes[0].TTL = 3000
+		ends := s.Net.Now() + 3*time.Second
+		for _, op := range []*wire.Op{txn,
+			{Kind: wire.KindWrite, Key: []byte(keys[0]), Value: []byte("v"), TTL: 3000},
+			{Kind: wire.KindWrite, Key: []byte(keys[1]), Value: []byte("v"), TTL: 3000},
+			{Kind: wire.KindWrite, Key: []byte(keys[2]), Value: []byte("v"),
+				Expires: uint64(fixture.WallMillis + ends.Milliseconds())},
+		} {
+			if _, err := s.CallRaw(off, op); err != nil {
+				t.Errorf("clock %v off: write of %s: %v", skew, op.Key, err)
+			}
+		}
+		for _, want := range []int{1, 0} {
+			s.RunFor(ends + time.Duration(1-2*want)*700*time.Millisecond - s.Net.Now())
+			for _, key := range keys {
+				for _, n := range owners {
+					if a, err := s.Get(n, key, ring.Quorum); err != nil || len(a.Values) != want {
+						t.Errorf("clock %v off: %s reads %q of %s: %v", skew, n.ID, a.Values, key, err)
+					}
+				}
+			}
 		}
 	}
 }

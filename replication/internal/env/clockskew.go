@@ -15,7 +15,7 @@ import (
 //
 // The reference is the majority of the members that hold data. A standby node is compared with
 // them and can only delay a purge, so its absence cannot disable expiry. A node whose clock
-// disagrees with the reference assigns no expiry times and reads by the time of its peers.
+// disagrees with the reference sets and judges expiry times by the time of its peers.
 type Clocks struct {
 	env *Env
 
@@ -61,13 +61,20 @@ func (k *Clocks) Observe(now Instant) {
 	own := now.WallMillis - now.Since.Milliseconds()
 	if jump := own - k.own; max(jump, -jump) > ClockJump.Milliseconds() {
 		k.Steady, k.isConfirmed = now.Since, false
+		// If the machine was suspended, its monotonic clock has stood still and the readings are
+		// behind, so they are renewed at once.
+		k.next, k.round = now.Since, now.Since
 	}
 	k.own = own
 }
 
 // Tick queries the clocks of the members when a round is due, or a reading is missing.
 func (k *Clocks) Tick() {
-	if k.env.Level() < ring.Expiry || k.env.Now.Since < k.next {
+	if k.env.Level() < ring.Expiry {
+		return
+	}
+	k.env.shared.expiryOrigin.Store(k.ExpiryTime() - k.env.Now.Since.Milliseconds())
+	if k.env.Now.Since < k.next {
 		return
 	}
 	isRound := k.env.Now.Since >= k.round
@@ -155,9 +162,22 @@ func (k *Clocks) reference() (readings []int64, silent int) {
 	return readings, silent
 }
 
-// ExpiryTime is the time by which reads judge expiry, in ms since 1970: the wall clock if it agrees
-// with the reference, else the median of the reference clocks. Of two medians it takes the earlier,
-// because serving a value for too long is a smaller harm than hiding it from a read or an export.
+// median returns the median of sorted readings. Of two it takes the earlier, because serving a
+// value for too long is a smaller harm than hiding it from a read or an export.
+func median(readings []int64) int64 { return readings[(len(readings)-1)/2] }
+
+// countAgreeing returns the number of readings that agree with a clock.
+func countAgreeing(readings []int64, clock int64) (n int) {
+	for _, theirs := range readings {
+		if max(clock-theirs, theirs-clock) <= ClockOff.Milliseconds() {
+			n++
+		}
+	}
+	return n
+}
+
+// ExpiryTime is the time by which expiry is set and judged, in ms since 1970: the wall clock if it
+// agrees with the reference, else the median of the reference clocks.
 func (k *Clocks) ExpiryTime() int64 {
 	if k.isConfirmed || k.env.Level() < ring.Expiry {
 		return k.env.Now.WallMillis
@@ -167,7 +187,18 @@ func (k *Clocks) ExpiryTime() int64 {
 	if k.isConfirmed = v == ClockOK; k.isConfirmed || len(readings) == 0 {
 		return k.env.Now.WallMillis
 	}
-	return readings[(len(readings)-1)/2] + k.env.Now.Since.Milliseconds()
+	return median(readings) + k.env.Now.Since.Milliseconds()
+}
+
+// ExpiryTimeAt is Clocks.ExpiryTime for code outside the shards, by the readings as of the last
+// step of the control shard. It is safe for concurrent use.
+func (e *Env) ExpiryTimeAt(now Instant) int64 {
+	origin := e.shared.expiryOrigin.Load()
+	agreed := origin + now.Since.Milliseconds()
+	if off := now.WallMillis - agreed; origin == 0 || max(off, -off) <= ClockJump.Milliseconds() {
+		return now.WallMillis
+	}
+	return agreed
 }
 
 // ClockState is a node's assessment of its own clock.
@@ -183,17 +214,12 @@ const (
 // ahead of the median of the other reference clocks that are known.
 func (k *Clocks) Assess() (v ClockState, ahead time.Duration) {
 	readings, silent := k.reference()
-	members, same, own := len(readings)+silent, 0, k.own
-	for _, theirs := range readings {
-		if max(own-theirs, theirs-own) <= ClockOff.Milliseconds() {
-			same++
-		}
-	}
-	if i := slices.Index(readings, own); i >= 0 && k.env.Place.HoldsData(k.env.Self) {
+	members, same := len(readings)+silent, countAgreeing(readings, k.own)
+	if i := slices.Index(readings, k.own); i >= 0 && k.env.Place.HoldsData(k.env.Self) {
 		readings = slices.Delete(readings, i, i+1)
 	}
 	if len(readings) > 0 {
-		ahead = time.Duration(own-readings[(len(readings)-1)/2]) * time.Millisecond
+		ahead = time.Duration(k.own-median(readings)) * time.Millisecond
 	}
 	switch {
 	case 2*same > members:
@@ -204,19 +230,23 @@ func (k *Clocks) Assess() (v ClockState, ahead time.Duration) {
 	return ClockWrong, ahead
 }
 
-// Fault returns the reason why this node must not assign expiry times, or nil.
+// Fault returns nil if a majority of the reference agrees with ExpiryTime, whatever this node's own
+// clock shows. Otherwise the node must neither assign expiry times nor delete expired values.
 func (k *Clocks) Fault() error {
-	switch v, ahead := k.Assess(); {
-	case v == ClockOK:
+	v, ahead := k.Assess()
+	if v == ClockOK {
+		return nil
+	}
+	readings, silent := k.reference()
+	switch {
+	case len(readings) > 0 && 2*countAgreeing(readings, median(readings)) > len(readings)+silent:
 		return nil
 	case v == ClockUnknown:
 		return fmt.Errorf("%w: %s has not yet compared its clock with a majority of the nodes",
 			wire.ErrClock, k.env.Self)
-	case ahead < 0:
-		return fmt.Errorf("%w: %s is %v behind other nodes", wire.ErrClock, k.env.Self, -ahead)
-	default:
-		return fmt.Errorf("%w: %s is %v ahead of other nodes", wire.ErrClock, k.env.Self, ahead)
 	}
+	return fmt.Errorf("%w: no majority agrees on the time, and %s differs from other nodes by %v",
+		wire.ErrClock, k.env.Self, ahead.Abs())
 }
 
 // ExpiryOf returns the expiry time of a write, or 0 if it has none. It fails if this node must not

@@ -55,6 +55,8 @@ type shared struct {
 
 	retention retention
 
+	expiryOrigin atomic.Int64 // Clocks.ExpiryTime at the start of the node; 0 below ring.Expiry
+
 	tracksInvocations atomic.Bool
 	tickets           attempt.Table
 	notes             [DataShards]attempt.Store

@@ -42,7 +42,7 @@ const recordOverhead = 48
 
 // takeCensus scans a bucket.
 func (e *Evictor) takeCensus(ctx context.Context, b *bucket) (*census, error) {
-	c, began := new(census), time.Now()
+	c, began := new(census), e.store.Now()
 	for part := range c.floors {
 		c.floors[part] = e.store.Floor(b.name, ring.Partition(part))
 	}

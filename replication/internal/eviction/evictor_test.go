@@ -32,6 +32,7 @@ func newMapStore() *mapStore {
 	return s
 }
 
+func (*mapStore) Now() time.Time                      { return time.Now() }
 func (*mapStore) Caches() ring.CacheBuckets           { return ring.CacheBuckets{"c": {}} }
 func (*mapStore) Partitions() []ring.Partition        { return []ring.Partition{0} }
 func (*mapStore) Floor(string, ring.Partition) cas.At { return 0 }

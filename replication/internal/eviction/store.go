@@ -14,6 +14,8 @@ import (
 type Store interface {
 	Caches() ring.CacheBuckets
 	Disk() lsm.DiskMetrics
+	// Now returns the time by which values expire.
+	Now() time.Time
 	// WrittenBytes returns the size of all writes since the node started.
 	WrittenBytes() int64
 	// DiskBytes estimates the disk space of the keys with a prefix.

@@ -94,7 +94,7 @@ func (p *pass) deleteKeys(ctx context.Context, part ring.Partition,
 	isChosen func(*Record) bool) error {
 	var batch []Record
 	var size int64
-	store, now := p.evictor.store, time.Now()
+	store, now := p.evictor.store, p.evictor.store.Now()
 	floor := store.Floor(p.bucket.name, part)
 	err := store.Records(ctx, p.bucket.prefix, part, part, func(r Record) error {
 		if r.At > floor && (r.hasExpired(now) || isChosen(&r)) {
@@ -120,7 +120,7 @@ func (p *pass) deleteUnchanged(ctx context.Context, batch []Record) error {
 		if !p.isCache() {
 			return errNoCache
 		}
-		txn, liveKeys, bytes := deletionOf(batch, time.Now())
+		txn, liveKeys, bytes := deletionOf(batch, p.evictor.store.Now())
 		err := p.evictor.store.Transact(ctx, txn)
 		if err == nil {
 			p.evictor.evicted.Add(liveKeys)

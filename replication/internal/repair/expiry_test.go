@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/internal/topology"
@@ -128,25 +129,28 @@ func TestTTLIsRejectedWithOldMember(t *testing.T) {
 	}
 }
 
-// A node with a skewed clock rejects writes with a TTL until its clock is corrected. Other nodes
-// accept them.
-func TestNodeWithSkewedClockRejectsTTL(t *testing.T) {
+// A node rejects writes with a TTL only while no majority agrees on the time.
+func TestTTLIsRejectedWhileAllClocksDisagree(t *testing.T) {
 	s := sim.ChangingCluster(t, 3, 3)
 	if err := s.PutFor(s.Nodes[0], "first", time.Minute); err != nil {
 		t.Fatal(err)
 	}
 	off := s.Nodes[1]
 	for _, jump := range []time.Duration{-2 * time.Hour, 1200 * time.Millisecond} {
-		off.Clock = jump
-		s.RunFor(time.Second)
+		off.Clock, s.Nodes[2].Clock = jump, -jump
+		s.RunFor(env.ClockEvery + time.Second)
 		if err := s.PutFor(off, "k", time.Minute); !errors.Is(err, wire.ErrClock) {
 			t.Errorf("the clock is %v off: %v", jump, err)
 		}
 		if _, err := s.Put(off, "other", "v", ring.Quorum, false); err != nil {
 			t.Errorf("a write that does not expire: %v", err)
 		}
-		if err := s.PutFor(s.Nodes[0], "k", time.Minute); err != nil {
-			t.Errorf("another node: %v", err)
+		s.Nodes[2].Clock = 0
+		s.RunFor(env.ClockEvery + time.Second)
+		for _, n := range s.Nodes {
+			if err := s.PutFor(n, "k", time.Minute); err != nil {
+				t.Errorf("%s, while one clock is %v off: %v", n.ID, jump, err)
+			}
 		}
 	}
 	off.Clock = 900 * time.Millisecond

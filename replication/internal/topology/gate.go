@@ -23,11 +23,13 @@ func (g *Gate) MayBegin(from env.Origin, op wire.Op, raw []byte, deadline time.D
 	if need == 0 {
 		return true
 	}
-	if _, err := op.EndsAt(g.env.Clocks.ExpiryTime()); err != nil {
+	// An invalid write must not raise the level. Once it is raised, the clocks are compared first.
+	isRaised, isCompared := g.env.Level() >= need, knowsClocks(g.env, &op)
+	if _, err := op.EndsAt(g.env.Clocks.ExpiryTime()); err != nil && (isCompared || !isRaised) {
 		g.env.Reject(from, err)
 		return false
 	}
-	if g.env.Level() >= need && knowsClocks(g.env, &op) {
+	if isRaised && isCompared {
 		return true
 	}
 	g.delay(from, op, raw, deadline)

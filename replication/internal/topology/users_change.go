@@ -68,7 +68,7 @@ func (u *Users) Change(change access.Change, deadline time.Duration,
 			Reason: "users are not supported in a cluster with a fixed member list"})
 		return
 	}
-	change.Now = time.UnixMilli(u.env.Now.WallMillis)
+	change.Now = time.UnixMilli(u.env.Clocks.ExpiryTime())
 	o := &usersOp{users: u, id: u.env.NewID(), change: change, deadline: deadline, done: done,
 		isAnonymous: !u.wanted.Enabled}
 	u.env.Begin(o.id, o)

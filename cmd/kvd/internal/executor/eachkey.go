@@ -29,7 +29,6 @@ type eachKey struct {
 	txn
 	parent, ctx context.Context // ctx adds frontend.StoreTimeout
 	cancel      context.CancelFunc
-	store       frontend.Store
 	needs       frontend.TxnOptions
 	dry         *dryRun // nil except in check
 
@@ -51,9 +50,9 @@ func newEachKey(ctx context.Context, s frontend.Store, needs frontend.TxnOptions
 }
 
 func (t *eachKey) init(ctx context.Context, s frontend.Store, needs frontend.TxnOptions) {
-	*t = eachKey{txn: t.txn, parent: ctx, ctx: ctx, store: s, needs: needs, isOffline: true,
+	*t = eachKey{txn: t.txn, parent: ctx, ctx: ctx, needs: needs, isOffline: true,
 		isOneKey: needs.Atomicity == frontend.AtomicityRequired}
-	t.source = t
+	t.source, t.store = t, s
 }
 
 // connect allows reads, and starts the timeout. The caller must call close.

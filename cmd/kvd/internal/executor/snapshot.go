@@ -33,8 +33,7 @@ const (
 // reads older keys again.
 type snapshot struct {
 	txn
-	store frontend.Store
-	ctx   context.Context // of the current batch
+	ctx context.Context // of the current batch
 
 	isStandalone bool     // the keys need not have one hash tag
 	maySpanKeys  bool     // the current command may access more than one key
@@ -54,7 +53,7 @@ type snapshot struct {
 }
 
 func newSnapshot(s frontend.Store, isStandalone bool) *snapshot {
-	t := &snapshot{store: s, isStandalone: isStandalone}
+	t := &snapshot{txn: txn{store: s}, isStandalone: isStandalone}
 	t.source = t
 	return t
 }

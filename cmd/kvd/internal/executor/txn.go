@@ -24,6 +24,7 @@ const uncommitted = math.MaxUint64
 // them. It never judges expiry by the local clock: a value that the store returns has not expired.
 type txn struct {
 	source  source
+	store   frontend.Store
 	keys    map[string]*entry
 	writes  []*entry // in the order first written
 	checked []*entry // the keys on whose state the result depends
@@ -290,14 +291,14 @@ func (t *txn) Revision(key []byte) uint64 {
 	return k.revision
 }
 
-// Now asks the store for its clock. The local clock is the fallback for a command without keys, and
-// for a store of an older version, which does not report its own.
+// Now asks the store for its clock. This node's estimate is the fallback for a command without
+// keys, and for a leader of an older version, which does not report its clock.
 func (t *txn) Now() int64 {
 	if t.now == 0 {
 		t.source.readClock()
 	}
 	if t.now == 0 {
-		t.now = time.Now().UnixMilli()
+		t.now = t.store.Now().UnixMilli()
 	}
 	return t.now
 }

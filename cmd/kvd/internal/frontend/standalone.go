@@ -21,6 +21,8 @@ func Alone(n *replication.Node) Store {
 	return standaloneStore{client.NewClusterClient([]string{"here"}, here, nil), n}
 }
 
+func (a standaloneStore) Now() time.Time { return a.node.Now() }
+
 // nodeCaller sends requests to a node in the same process.
 type nodeCaller struct{ node *replication.Node }
 

@@ -23,11 +23,13 @@ import (
 )
 
 // Store is the data store that a front end serves. Its methods are safe for concurrent use, and
-// all but Start are those of client.ClusterClient.
+// all but Start and Now are those of client.ClusterClient.
 type Store interface {
 	// Start makes one attempt of each request, as one batch. It does not block, and does not retain
 	// the slice. A request that needs Get or Put instead fails with client.ErrOverloaded.
 	Start(requests []*Request)
+	// Now returns the time by which values expire; see replication.Node.Now.
+	Now() time.Time
 	Get(ctx context.Context, key []byte, o client.ReadOptions) (client.Values, error)
 	Put(ctx context.Context, key, value []byte, o client.WriteOptions) (client.Written, error)
 	Delete(ctx context.Context, key []byte, o client.WriteOptions) (client.Written, error)
@@ -95,6 +97,8 @@ type clusterStore struct {
 	// refuses such writes, because ClusterClient learns from them to request expiry times.
 	knowsExpiry atomic.Bool
 }
+
+func (c *clusterStore) Now() time.Time { return c.cluster.Node().Now() }
 
 func (c *clusterStore) Put(ctx context.Context, key, value []byte,
 	o client.WriteOptions) (client.Written, error) {

@@ -45,7 +45,7 @@ type Sweeper struct {
 // Run sweeps periodically until ctx is canceled.
 func (s *Sweeper) Run(ctx context.Context) {
 	for sleep(ctx, sweepInterval) == nil {
-		deleted, err := s.Pass(ctx, time.Now())
+		deleted, err := s.Pass(ctx, s.Store.Now())
 		if deleted > 0 {
 			s.Logger.Info("removed the pages of deleted hashes", "keys", deleted)
 		}
@@ -96,7 +96,7 @@ func PartsPrefix(bucket string) []byte { return []byte(bucket + "/" + companionM
 // the parts of an import alone.
 func Reclaim(ctx context.Context, store frontend.Store, key []byte) (err error) {
 	id, _, _ := ParsePart(key)
-	p := pass{store: store, began: time.Now(), start: time.Now(), hasNoGrace: true, isCache: true}
+	p := pass{store: store, began: time.Now(), start: store.Now(), hasNoGrace: true, isCache: true}
 	for hasMore := true; hasMore && err == nil; {
 		hasMore, err = p.sweepHash(ctx, key, id)
 	}
