@@ -25,6 +25,8 @@ func rawWrites(n *chaosNode) []rawWrite {
 	ready := n.Ready
 	web := strings.TrimPrefix(ready.HTTP, "http://")
 	const headers = " HTTP/1.1\r\nHost: localhost\r\n"
+	// This value exceeds the receive window, so the FIN behind it stays in the client's kernel during a pause.
+	large := strings.Repeat("v", 400_000)
 	return []rawWrite{
 		{"http-put", web, "PUT /v1/kv/atomic/KEY" + headers + "Content-Length: 1\r\n\r\n1", "HTTP/1.1 503"},
 		{"http-delete", web, "DELETE /v1/kv/atomic/KEY" + headers + "\r\n", "HTTP/1.1 503"},
@@ -36,6 +38,11 @@ func rawWrites(n *chaosNode) []rawWrite {
 		{"memcached-set", ready.Memcached, "set KEY 0 0 1\r\n1\r\n", "SERVER_ERROR"},
 		{"memcached-delete", ready.Memcached, "delete KEY\r\n", "SERVER_ERROR"},
 		{"memcached-noreply", ready.Memcached, "set KEY 0 0 1 noreply\r\n1\r\n", ""},
+		{"http-pipeline", web, "PUT /v1/kv/atomic/KEY" + headers + "Content-Length: 1\r\n\r\n1" +
+			"PUT /v1/kv/atomic/KEY-large" + headers + "Content-Length: 400000\r\n\r\n" + large, "HTTP/1.1 503"},
+		{"redis-pipeline", ready.Redis, "SET KEY 1\r\n*2\r\n$4\r\nECHO\r\n$400000\r\n" + large + "\r\n", "-LOADING"},
+		{"memcached-pipeline", ready.Memcached, "set KEY 0 0 1\r\n1\r\nset KEY-large 0 0 400000\r\n" + large + "\r\n",
+			"SERVER_ERROR"},
 	}
 }
 
