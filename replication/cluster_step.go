@@ -10,7 +10,7 @@ import (
 	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
-	"kvd/replication/internal/repeat"
+	"kvd/replication/internal/sender"
 	"kvd/replication/wire"
 )
 
@@ -150,7 +150,7 @@ func (c *Cluster) answer(all []answeredCall) {
 		a := &all[i]
 		s := attempt.StatusOf(a.resp)
 		ok := s == wire.StatusOK || s == wire.StatusNotFound || s == wire.StatusCondition ||
-			repeat.IsRefusal(a.resp)
+			sender.IsRefusal(a.resp)
 		c.node.ops[a.kind].Record(now.Sub(a.began), ok)
 		if a.read != nil {
 			c.node.watch.Record(a.read, len(a.resp), true, now)

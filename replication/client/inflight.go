@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/attempt"
-	"kvd/replication/internal/repeat"
+	"kvd/replication/internal/sender"
 )
 
 // nodeConn is the transport to one node, with the requests in flight on it.
@@ -15,7 +15,7 @@ type nodeConn struct {
 	failover failoverCaller // Caller, if it is one
 	inFlight inFlight
 	tickets  attempt.Refresh
-	clock    repeat.Clock
+	clock    sender.Clock
 }
 
 // Close closes the transport.

@@ -5,12 +5,12 @@ import (
 	"errors"
 	"time"
 
-	"kvd/replication/internal/repeat"
+	"kvd/replication/internal/sender"
 	"kvd/replication/wire"
 )
 
 // repeats reports whether op is a write in a siblings or lww bucket that the client repeats after
-// the failure of a node; see package repeat. The node of a local client does so by itself.
+// the failure of a node; see package sender. The node of a local client does so by itself.
 func (c *ClusterClient) repeats(r *wire.Ring, op *wire.Op, w *writeState) bool {
 	if w.repeated.IsInDoubt() {
 		return true
@@ -27,7 +27,7 @@ func (c *ClusterClient) callRepeated(ctx context.Context, deadline time.Time, ad
 	if err != nil {
 		return nil, &connError{addr, err}
 	}
-	for range repeat.MaxRefusals {
+	for range sender.MaxRefusals {
 		sent := *op
 		w.repeated.Prepare(&sent, c.clockOf(conn), time.Since(c.born))
 		resp, err := c.exchange(ctx, deadline, addr, &sent, 0)
@@ -60,7 +60,7 @@ func (c *ClusterClient) callRepeated(ctx context.Context, deadline time.Time, ad
 
 // clockOf returns the estimate of a node's clock. It begins with that of the node that has sent the
 // ring, because a floor from the wrong clock of a client would give a write a future timestamp.
-func (c *ClusterClient) clockOf(conn *nodeConn) *repeat.Clock {
+func (c *ClusterClient) clockOf(conn *nodeConn) *sender.Clock {
 	t := c.table()
 	conn.clock.Assume(t.ring.WallMillis, t.ringAt)
 	return &conn.clock

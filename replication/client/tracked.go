@@ -7,17 +7,17 @@ import (
 	"time"
 
 	"kvd/replication/internal/attempt"
-	"kvd/replication/internal/repeat"
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
 // writeState is what the client needs to hide the failure of a node from a write. It asks what
-// became of a linearizable write (see package attempt), and repeats any other (see package repeat).
+// became of a linearizable write (see package attempt), and repeats any other (see package sender).
 type writeState struct {
 	attempt.Attempt
-	repeated repeat.Write
+	repeated sender.Write
 	doubt    error // why an attempt has had no response
 	isPlain  bool  // a node has rejected an attempt, so the write is sent without one
 }

@@ -3,18 +3,18 @@ package env
 import (
 	"time"
 
-	"kvd/replication/internal/repeat"
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
 // forwardedWrite is the part of a forwardOp that repeats a write at another owner if the first one
-// falls silent; see package repeat. If the client has set the ceiling, the client repeats it.
+// falls silent; see package sender. If the client has set the ceiling, the client repeats it.
 type forwardedWrite struct {
 	op       wire.Op
 	part     ring.Partition
 	isSender bool // this node sets the ceiling
-	state    repeat.Write
+	state    sender.Write
 	refusals int
 }
 
@@ -77,7 +77,7 @@ func (f *forwardOp) repeatElsewhere(e *Env) bool {
 	e.End(f.id)
 	e.RequestDone(f.to, -1)
 	if !w.isSender {
-		refusal := repeat.Refusal{MayBeApplied: true, WallMillis: e.Now.WallMillis}
+		refusal := sender.Refusal{MayBeApplied: true, WallMillis: e.Now.WallMillis}
 		e.Respond(f.from, refusal.Encode())
 		return true
 	}
@@ -94,7 +94,7 @@ func (f *forwardOp) attemptEnded(e *Env, response []byte) {
 	if !isFinal {
 		w.refusals++
 		at := e.Now.Since + w.state.Pause(e.Now.Since)
-		if w.refusals < repeat.MaxRefusals && at < f.deadline {
+		if w.refusals < sender.MaxRefusals && at < f.deadline {
 			next := &nextAttempt{e.NewID(), f}
 			e.Begin(next.id, next)
 			e.WakeAt(next.id, at)

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"kvd/replication/internal/attempt"
-	"kvd/replication/internal/repeat"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 )
 
@@ -25,7 +25,7 @@ type traffic struct {
 	heardAt     atomicDuration // last message outside the control shard
 	sentVersion atomic.Uint64  // topology version that the peer is known to have
 	clock       peerClock
-	wallClock   repeat.Clock
+	wallClock   sender.Clock
 	Tickets     attempt.Refresh
 	probeState
 	peerDisk

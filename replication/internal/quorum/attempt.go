@@ -2,13 +2,13 @@ package quorum
 
 import (
 	"kvd/replication/internal/env"
-	"kvd/replication/internal/repeat"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/sender"
 	"kvd/replication/version"
 )
 
 // This file keeps the timestamp of a write within two ceilings. One is the sender's, if the write
-// is an attempt that may be repeated; see package repeat. The other protects the later writes of a
+// is an attempt that may be repeated; see package sender. The other protects the later writes of a
 // client that has given up; see replica.SetCeiling.
 
 // stampAt returns the lowest timestamp of a wall clock time.
@@ -26,7 +26,7 @@ func (p *putOp) exceedsSenderCeiling(stamp version.Stamp) bool {
 
 // chooseCeiling sets the ceiling of the local write. It returns false if it has refused the write.
 func (p *putOp) chooseCeiling(e *env.Env) bool {
-	earliest := stampAt(e.Now.WallMillis - repeat.MaxLateness.Milliseconds())
+	earliest := stampAt(e.Now.WallMillis - sender.MaxLateness.Milliseconds())
 	if p.exceedsSenderCeiling(earliest) || p.exceedsSenderCeiling(p.newest+1) {
 		e.Respond(p.from, p.refusal(e, p.newest))
 		return false
@@ -73,7 +73,7 @@ func (p *putOp) foundNewer(e *env.Env, found version.Stamp) {
 
 // refusal returns the response that asks the sender for a ceiling above a timestamp.
 func (p *putOp) refusal(e *env.Env, stamp version.Stamp) []byte {
-	return repeat.Refusal{MayBeApplied: p.written, Needed: uint64(stamp >> 16),
+	return sender.Refusal{MayBeApplied: p.written, Needed: uint64(stamp >> 16),
 		WallMillis: e.Now.WallMillis}.Encode()
 }
 
@@ -81,7 +81,7 @@ func (p *putOp) refusal(e *env.Env, stamp version.Stamp) []byte {
 func (p *putOp) replySuccess(e *env.Env, response []byte) {
 	if p.op.Ceiling != 0 {
 		began := e.Now.WallMillis - (e.Now.Since - p.began).Milliseconds()
-		response = repeat.AppendClock(response, began)
+		response = sender.AppendClock(response, began)
 	}
 	p.reply(e, response)
 }

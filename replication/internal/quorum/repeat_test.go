@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"kvd/replication/internal/env"
-	"kvd/replication/internal/repeat"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/sender"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
@@ -18,27 +18,27 @@ import (
 	"kvd/replication/wire"
 )
 
-// sender makes the attempts of one write by hand.
-type sender struct {
+// manualWrite makes the attempts of one write by hand.
+type manualWrite struct {
 	t     *testing.T
 	s     *sim.Cluster
 	op    wire.Op
-	state repeat.Write
+	state sender.Write
 }
 
-func newSender(t *testing.T, s *sim.Cluster, key, value string) *sender {
-	return &sender{t: t, s: s, op: wire.Op{Kind: wire.KindWrite, Key: []byte(key), Value: []byte(value)}}
+func newManualWrite(t *testing.T, s *sim.Cluster, key, value string) *manualWrite {
+	return &manualWrite{t: t, s: s, op: wire.Op{Kind: wire.KindWrite, Key: []byte(key), Value: []byte(value)}}
 }
 
-func (w *sender) prepare(n *sim.Node) *repeat.Clock {
-	clock := new(repeat.Clock)
+func (w *manualWrite) prepare(n *sim.Node) *sender.Clock {
+	clock := new(sender.Clock)
 	clock.Assume(fixture.WallMillis+n.Clock.Milliseconds(), 0)
 	w.state.Prepare(&w.op, clock, w.s.Net.Now())
 	return clock
 }
 
 // abandon sends an attempt and ignores its response.
-func (w *sender) abandon(n *sim.Node) {
+func (w *manualWrite) abandon(n *sim.Node) {
 	w.prepare(n)
 	w.s.Send(n, &w.op, time.Minute, func([]byte) {})
 	w.s.Net.Run(w.state.RepeatAt())
@@ -46,8 +46,8 @@ func (w *sender) abandon(n *sim.Node) {
 }
 
 // complete makes attempts until one has a final response.
-func (w *sender) complete(n *sim.Node) (refusals int, err error) {
-	for ; refusals < repeat.MaxRefusals; refusals++ {
+func (w *manualWrite) complete(n *sim.Node) (refusals int, err error) {
+	for ; refusals < sender.MaxRefusals; refusals++ {
 		var response []byte
 		clock := w.prepare(n)
 		w.s.Send(n, &w.op, sim.Timeout, func(r []byte) { response = r })
@@ -61,7 +61,7 @@ func (w *sender) complete(n *sim.Node) (refusals int, err error) {
 	return refusals, errors.New("too many refusals")
 }
 
-func (w *sender) mustComplete(n *sim.Node) {
+func (w *manualWrite) mustComplete(n *sim.Node) {
 	w.t.Helper()
 	if _, err := w.complete(n); err != nil {
 		w.t.Fatal(err)
@@ -100,7 +100,7 @@ func TestAbandonedAttemptDoesNotReturnAfterDelete(t *testing.T) {
 		t.Fatal(err)
 	}
 	isolate(s, owners[0])
-	w := newSender(t, s, "k", "repeated")
+	w := newManualWrite(t, s, "k", "repeated")
 	w.op.HasContext, w.op.Context = true, none.Context
 	w.abandon(owners[0])
 	other := &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("other"), Level: ring.One,
@@ -130,7 +130,7 @@ func TestLateAttemptOutranksNothing(t *testing.T) {
 			owners, _ := s.Owners(key)
 			owners[0].Clock = time.Minute
 			s.PauseFor(owners[0], pause)
-			w := newSender(t, s, key, "old")
+			w := newManualWrite(t, s, key, "old")
 			w.abandon(owners[0])
 			w.mustComplete(owners[1])
 			if _, err := s.Put(owners[2], key, "new", ring.Quorum, true); err != nil {
@@ -154,7 +154,7 @@ func TestValueFromAClockThatIsAheadCostsOneRefusal(t *testing.T) {
 			t.Fatal(err)
 		}
 		s.RunFor(10 * time.Millisecond)
-		if refusals, err := newSender(t, s, "k", "new").complete(owners[1]); refusals != 1 || err != nil {
+		if refusals, err := newManualWrite(t, s, "k", "new").complete(owners[1]); refusals != 1 || err != nil {
 			t.Errorf("%d refusals, %v", refusals, err)
 		}
 		s.HealNetwork()
@@ -165,8 +165,8 @@ func TestValueFromAClockThatIsAheadCostsOneRefusal(t *testing.T) {
 
 func TestQueueCausesNoRefusal(t *testing.T) {
 	s := sim.ChangingCluster(t, 3, 3)
-	s.PauseFor(s.Nodes[0], repeat.MaxLateness)
-	if refusals, err := newSender(t, s, "k", "v").complete(s.Nodes[0]); refusals > 0 || err != nil {
+	s.PauseFor(s.Nodes[0], sender.MaxLateness)
+	if refusals, err := newManualWrite(t, s, "k", "v").complete(s.Nodes[0]); refusals > 0 || err != nil {
 		t.Errorf("%d refusals, %v", refusals, err)
 	}
 }
@@ -184,7 +184,7 @@ func TestForwardedWriteIsRepeatedAtAnotherOwner(t *testing.T) {
 			}
 			began, err := s.Net.Now(), error(nil)
 			if isAttempt {
-				_, err = newSender(t, s, "k", "v").complete(others[0])
+				_, err = newManualWrite(t, s, "k", "v").complete(others[0])
 			} else {
 				_, err = s.Put(others[0], "k", "v", ring.Quorum, false)
 			}
@@ -210,7 +210,7 @@ func TestLargeWriteIsNotRepeatedBeforeItsCeiling(t *testing.T) {
 		}
 		value := strings.Repeat("v", 500_000)
 		if isAttempt {
-			newSender(t, s, "k", value).mustComplete(others[0])
+			newManualWrite(t, s, "k", value).mustComplete(others[0])
 		} else if _, err := s.Put(others[0], "k", value, ring.Quorum, false); err != nil {
 			t.Fatal(err)
 		}
@@ -257,7 +257,7 @@ func TestMarkersAreRetiredOnlyWhenAllMembersRespond(t *testing.T) {
 	s := sim.ChangingCluster(t, 4, 3)
 	owners, others := s.Owners("k")
 	isolate(s, owners[0])
-	w := newSender(t, s, "k", "repeated")
+	w := newManualWrite(t, s, "k", "repeated")
 	w.abandon(owners[0])
 	w.mustComplete(owners[1])
 	wantMarkersAfterWrites := func(want int) {
@@ -296,7 +296,7 @@ func TestMarkerOutlivesDelayedMessage(t *testing.T) {
 		}
 	}
 	isolate(s, owners[0])
-	w := newSender(t, s, "k", "repeated")
+	w := newManualWrite(t, s, "k", "repeated")
 	w.abandon(owners[0])
 	w.mustComplete(owners[1])
 	s.ReplaceDisk(owners[0])
@@ -317,7 +317,7 @@ func TestMarkerOutlivesDelayedMessage(t *testing.T) {
 
 // repeatAt completes a write whose first attempt has been lost.
 func repeatAt(t *testing.T, s *sim.Cluster, n *sim.Node, key, value string) error {
-	w := newSender(t, s, key, value)
+	w := newManualWrite(t, s, key, value)
 	w.prepare(n)
 	w.state.Abandon()
 	_, err := w.complete(n)
@@ -340,7 +340,7 @@ func TestMarkersOfAKeyAreLimited(t *testing.T) {
 	if n := s.Nodes[1].Received(env.MsgForward); n > 0 {
 		t.Errorf("%d repeats were forwarded", n)
 	}
-	newSender(t, s, "k", "not repeated").mustComplete(s.Nodes[0])
+	newManualWrite(t, s, "k", "not repeated").mustComplete(s.Nodes[0])
 	if got := len(storedObject(s.Nodes[0], "k").Clock.Markers()); got != version.MaxMarkers {
 		t.Errorf("%d markers", got)
 	}
@@ -371,7 +371,7 @@ func TestMarkerLimitFailsNoWriteThatIsNotRepeated(t *testing.T) {
 // A client with outdated bucket rules would otherwise repeat a linearizable write.
 func TestLinearizableBucketRejectsCeiling(t *testing.T) {
 	s := sim.AtomicCluster(t, 3, 3)
-	_, err := newSender(t, s, "atomic/k", "v").complete(s.Nodes[0])
+	_, err := newManualWrite(t, s, "atomic/k", "v").complete(s.Nodes[0])
 	if _, isMalformed := errors.AsType[*wire.MessageError](wire.Cause(err)); !isMalformed {
 		t.Errorf("got %v", err)
 	}

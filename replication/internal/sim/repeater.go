@@ -4,26 +4,26 @@ import (
 	"errors"
 	"time"
 
-	"kvd/replication/internal/repeat"
+	"kvd/replication/internal/sender"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
-// repeater sends writes as the Go client does; see package repeat. It abandons every attempt that
+// repeater sends writes as the Go client does; see package sender. It abandons every attempt that
 // has no response when its margin has passed, so it often suspects a healthy node.
 type repeater struct {
 	sim    *Cluster
-	clocks map[ring.NodeID]*repeat.Clock
+	clocks map[ring.NodeID]*sender.Clock
 }
 
-func newRepeater(s *Cluster) *repeater { return &repeater{s, map[ring.NodeID]*repeat.Clock{}} }
+func newRepeater(s *Cluster) *repeater { return &repeater{s, map[ring.NodeID]*sender.Clock{}} }
 
 // repeatedWrite is one call of repeater.send.
 type repeatedWrite struct {
 	*repeater
 	op       wire.Op
-	state    repeat.Write
+	state    sender.Write
 	deadline time.Duration
 	token    uint64 // of the attempt whose response counts, or 0
 	done     func(token uint64, response []byte)
@@ -43,7 +43,7 @@ func (w *repeatedWrite) attempt(n *Node) {
 		return
 	}
 	if w.clocks[n.ID] == nil {
-		w.clocks[n.ID] = new(repeat.Clock)
+		w.clocks[n.ID] = new(sender.Clock)
 		w.clocks[n.ID].Assume(fixture.WallMillis, 0)
 	}
 	w.state.Prepare(&w.op, w.clocks[n.ID], now)

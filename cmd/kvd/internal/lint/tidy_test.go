@@ -40,7 +40,7 @@ var forbiddenImports = []struct{ from, to string }{
 	{"replication/internal/(quorum|linear|repair|topology)", "replication/internal/(quorum|linear|repair|topology)"},
 	{"replication/internal", "replication$"},
 	{"replication/internal/core", "replication/internal/(background|checkpoint|standalone)|lsm$"},
-	{"replication/internal/(attempt|capture|feed|floor|repeat)$", "lsm$|replication$|replication/internal"},
+	{"replication/internal/(attempt|capture|feed|floor|sender)$", "lsm$|replication$|replication/internal"},
 	{"replication/internal/floor", "replication/(cas|client|access)"},
 	{"bench$", "lsm$|replication|netquic|cmd"},
 }
@@ -50,7 +50,7 @@ var forbiddenImports = []struct{ from, to string }{
 var (
 	deterministic = regexp.MustCompile(`^(compaction|lsm/kv|lsm/internal/(manifest|walfile)|` +
 		`replication(/(ring|version|cas|register|wire|fields))?|` +
-		`replication/internal/(attempt|core|gossip|env|feed|feedserver|floor|linear|quorum|repair|repeat|` +
+		`replication/internal/(attempt|core|gossip|env|feed|feedserver|floor|linear|quorum|repair|sender|` +
 		`topology|sim|sim/\w+))/\w+\.go$|` +
 		`^(lsm/batch|lsm/procs/controller|replication/internal/stats/throttle)\.go$`)
 	shells = regexp.MustCompile(`^(compaction/run|replication/wire/deadline|replication/internal/sim/run|` +
@@ -125,7 +125,7 @@ func TestTidyImports(t *testing.T) {
 				// The client shares these protocols with the nodes, and a rule keeps them as light as the client.
 				name := strings.TrimPrefix(path, "kvd/replication/internal/")
 				isShared := s.dir() == "replication/client" &&
-					(name == "attempt" || name == "capture" || name == "feed" || name == "repeat")
+					(name == "attempt" || name == "capture" || name == "feed" || name == "sender")
 				// The same rule keeps floor below cas. It is internal only because applications do not need it.
 				isShared = isShared || s.dir() == "replication/cas" && name == "floor"
 				if to.MatchString(path) && !isShared {

@@ -1,4 +1,4 @@
-// Package repeat lets the sender of a write in a siblings or lww bucket repeat it at another node
+// Package sender lets the sender of a write in a siblings or lww bucket repeat it at another node
 // after the coordinator has failed. The sender is the Go client, or a node that forwards the write.
 //
 //   - Every attempt has a ceiling: the coordinator's clock, as estimated from its responses, plus a
@@ -12,7 +12,7 @@
 //
 // With any clocks, an abandoned attempt can then neither replace nor outrank the repeat, or a write
 // that has seen it. A bad estimate costs a refusal. The package performs no I/O.
-package repeat
+package sender
 
 import (
 	"encoding/binary"
