@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"strconv"
 
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -185,7 +186,7 @@ func (c *ClusterClient) written(done wire.Outcome) Written {
 
 // explainChange adds upgrade advice if a cluster member does not support wire.KindChange.
 func explainChange(err error) error {
-	if isUnsupported(err) && !errors.Is(err, ErrNoCluster) {
+	if sender.IsUnsupported(err) && !errors.Is(err, ErrNoCluster) {
 		return fmt.Errorf("%w, and a node of the cluster runs an older version that does not "+
 			"support them; upgrade all nodes", wire.ErrNotLinearizable)
 	}

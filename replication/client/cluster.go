@@ -13,6 +13,7 @@ import (
 	"kvd/lsm/kv"
 	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/feed"
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -182,7 +183,7 @@ type Written struct {
 func (c *ClusterClient) Get(ctx context.Context, key []byte, o ReadOptions) (Values, error) {
 	op := o.request(key)
 	body, err := c.call(ctx, &op)
-	if op.TellDetail && isUnsupported(err) {
+	if op.TellDetail && sender.IsUnsupported(err) {
 		op.TellDetail = false
 		body, err = c.call(ctx, &op)
 	}

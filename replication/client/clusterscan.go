@@ -9,6 +9,7 @@ import (
 	"sync"
 
 	"kvd/lsm/budget"
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -228,7 +229,7 @@ func countRecords(body []byte, hasExpiry bool) (count int) {
 // callPage is call for a page, and explains the error of a node that does not know its flags.
 func (c *ClusterClient) callPage(ctx context.Context, op *wire.Op) ([]byte, error) {
 	body, err := c.call(ctx, op)
-	if (op.Reverse || op.NeedsWrite) && isUnsupported(err) {
+	if (op.Reverse || op.NeedsWrite) && sender.IsUnsupported(err) {
 		return nil, fmt.Errorf("%w: the node runs an older version without reverse scans and "+
 			"range deletes; upgrade all nodes", wire.ErrBadRequest)
 	}

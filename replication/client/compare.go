@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sync"
 
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -140,6 +141,11 @@ func (c *ClusterClient) hasDigest(ctx context.Context, r *wire.Ring, addr string
 	}
 	op := wire.Op{Kind: wire.KindDigest, Key: keys[0],
 		Value: wire.AppendDigestRequest(nil, r.Epoch, keys)}
-	body, err := c.callIfSupported(ctx, wire.DeadlineOf(ctx, c.Timeout), r, addr, &op)
+	conn, err := c.conn(addr)
+	if err != nil {
+		return false
+	}
+	body, err := c.callIfSupported(ctx, wire.DeadlineOf(ctx, c.Timeout), conn, &op,
+		sender.ReadTimeout, true)
 	return err == nil && bytes.Equal(body, want.AppendTo(nil))
 }

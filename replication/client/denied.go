@@ -6,12 +6,6 @@ import (
 	"kvd/replication/wire"
 )
 
-// isAccessError reports whether a node has refused a request because of the client's credentials or
-// permissions. All nodes have the same users, so such a request is not retried.
-func isAccessError(err error) bool {
-	return errors.Is(err, wire.ErrUnauthenticated) || errors.Is(err, wire.ErrDenied)
-}
-
 // loginFailure is the error of a transport whose credentials the node has rejected, such as a
 // *netquic.LoginError.
 type loginFailure interface {

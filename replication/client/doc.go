@@ -73,7 +73,7 @@
 //     about 15 ms to about 0.5 s. A Client returns an overload error without retrying.
 //   - If a write gets no response, the client repeats it so that the first attempt cannot undo
 //     later writes. In a linearizable bucket, it first asks another node whether the write has
-//     taken effect. The writes of PutAll and PutEach instead keep waiting for their node.
+//     taken effect. The same holds for each write of PutAll, PutEach and DeleteRange.
 //   - If too few replicas are reachable, the request is retried until its deadline or until
 //     ClusterClient.UnavailableTimeout.
 //   - A node that does not respond to a connection attempt delays a request by at most 0.5 s. Later

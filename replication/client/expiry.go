@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/lsm/kv"
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -89,7 +90,7 @@ func (c *ClusterClient) noteExpiry(op *wire.Op) {
 
 // explainUnsupported adds upgrade advice if a node does not support batches or expiry.
 func explainUnsupported(op *wire.Op, err error) error {
-	if op.Kind == wire.KindBatch && isUnsupported(err) {
+	if op.Kind == wire.KindBatch && sender.IsUnsupported(err) {
 		return &wire.BatchError{Reason: "a node of the cluster runs an older version that does " +
 			"not support batches; upgrade all nodes"}
 	}

@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"strconv"
 	"time"
 
 	"kvd/lsm/budget"
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -132,7 +134,7 @@ func (c *ClusterClient) executeOnce(ctx context.Context, r idempotentRequest) (o
 		lease.Release() // the responses of earlier attempts have been discarded
 		end := time.Now().Add(min(limit, time.Until(deadline)))
 		o, err := w.attempt(ctx, end)
-		isCutShort := time.Until(end) < maxBackOff && c.canRetry(op, err)
+		isCutShort := time.Until(end) < sender.MaxBackOff && sender.CanRetry(op, err)
 		switch {
 		case err == nil, errors.Is(err, ErrIdempotencyKeyReused):
 			return o, err
@@ -146,7 +148,11 @@ func (c *ClusterClient) executeOnce(ctx context.Context, r idempotentRequest) (o
 		case !isCutShort:
 			return o, afterDoubt(doubt, err)
 		}
-		if !backOff(ctx, deadline, round) {
+		pause := sender.BackOff(round, rand.Uint64())
+		if time.Until(deadline) < pause {
+			return o, afterDoubt(doubt, err)
+		}
+		if sleep(ctx, pause); ctx.Err() != nil {
 			return o, afterDoubt(doubt, err)
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"kvd/replication/internal/sender"
 	"kvd/replication/wire"
 )
 
@@ -49,7 +50,7 @@ func (c *ClusterClient) checkNode(addr string, call func([]byte) ([]byte, error)
 		return false, err
 	}
 	r, err := decodeRing(resp)
-	if isAccessError(err) {
+	if sender.IsAccessError(err) {
 		return false, err // the request that waits for this check would be refused too
 	}
 	if err != nil {

@@ -5,17 +5,16 @@ import (
 	"sync"
 	"time"
 
-	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/sender"
 )
 
 // nodeConn is the transport to one node, with the requests in flight on it.
 type nodeConn struct {
 	Caller
+	addr     string
 	failover failoverCaller // Caller, if it is one
 	inFlight inFlight
-	tickets  attempt.Refresh
-	clock    sender.Clock
+	peer     sender.Peer
 }
 
 // Close closes the transport.

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -97,15 +98,8 @@ func changeError(err error) error {
 	switch {
 	case !ok || !errors.Is(e, wire.ErrBadRequest) || errors.Is(err, ErrNoCluster):
 		return err
-	case isUnsupported(err):
+	case sender.IsUnsupported(err):
 		return ErrFixedMembers
 	}
 	return &ring.ChangeError{Reason: e.Text}
-}
-
-// isUnsupported reports whether a node could not decode a request, as when it runs an older
-// version.
-func isUnsupported(err error) bool {
-	_, ok := errors.AsType[*wire.MessageError](wire.Cause(err))
-	return ok
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/capture"
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 )
 
@@ -84,7 +85,7 @@ func (f MirrorFeed) Capture(ctx context.Context, tag, key []byte) (
 func (f MirrorFeed) callCapture(ctx context.Context, tag, key []byte, id capture.ID) (
 	capture.Response, error) {
 	body, err := f.Client.call(ctx, capture.Request(f.scope(), tag, key, id))
-	if isUnsupported(err) {
+	if sender.IsUnsupported(err) {
 		err = fmt.Errorf("%w: the node runs an older version", errors.ErrUnsupported)
 	}
 	if err != nil {

@@ -1,9 +1,10 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
-	"fmt"
+	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -11,13 +12,14 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"kvd/replication/fields"
+	"kvd/replication/internal/sender"
 	"kvd/replication/wire"
 )
 
 // The client groups the keys of a bulk call by coordinator, and sends each group as a multi-key
 // request. That is only the first attempt for each key. A key that needs another one is sent as a
-// single request, so retries, redirects and older nodes are handled in one place. A write that
-// may have started is not sent again.
+// single request, so retries, redirects and older nodes are handled in one place. Each item has its
+// own sender.Call, and therefore its own ceiling or ticket.
 
 const (
 	// A multi-key request has at most multiKeyLimit keys, and at most multiByteLimit bytes unless
@@ -28,6 +30,8 @@ const (
 	// keyWeightBytes more than its size, which limits small keys to 1,024.
 	multiWindowBytes = 4 << 20
 	keyWeightBytes   = 4 << 10
+	// keyOverheadBytes is about what the encoding of a request adds to its key and value.
+	keyOverheadBytes = 32
 	// bulkConcurrency limits the single requests that one call has in flight.
 	bulkConcurrency = 64
 	// upgradeCheckInterval is how long a node that has rejected a multi-key request as unknown
@@ -41,7 +45,7 @@ const (
 type multiItems interface {
 	kind() wire.Kind
 	// request sets op to the request for item i. It returns false if a multi-key request cannot
-	// carry the item. op is valid until the next call.
+	// carry the item. It may overwrite the array of op.Others.
 	request(i int, op *wire.Op) bool
 	// split returns the n keys of an item as items of their own, or nil if it has only one.
 	split(i int) (keys multiItems, n int)
@@ -81,9 +85,10 @@ type multiShared struct {
 type multiRequest struct {
 	addr  string
 	ring  *wire.Ring
-	op    wire.Op
+	op    wire.Op // without its elements
 	items []int
 	keys  int
+	bytes int // of the keys, values and causal contexts
 }
 
 // callMulti executes n items, and returns when all requests have finished.
@@ -99,7 +104,6 @@ func (m *multiCall) run(n int) {
 	filling := map[string]*multiRequest{} // by address
 	var ring *wire.Ring
 	var op wire.Op
-	var encoded []byte
 	for i := 0; i < n && !m.isStopped.Load(); i++ {
 		if i%multiKeyLimit == 0 {
 			var err error
@@ -115,25 +119,32 @@ func (m *multiCall) run(n int) {
 			}
 			continue
 		}
-		encoded = op.AppendTo(encoded[:0])
-		r, keys := filling[addr], 1+len(op.Others)
-		if r != nil && (r.keys+keys > multiKeyLimit ||
-			len(r.op.Value)+len(encoded) > multiByteLimit) {
+		r, keys, size := filling[addr], 1+len(op.Others), sizeOf(&op)
+		if r != nil && (r.keys+keys > multiKeyLimit || r.bytes+size > multiByteLimit) {
 			m.start(r)
 			r = nil
 		}
 		if r == nil {
-			// Key and AwaitReplicas are not sent, but callNode needs them to detect a failed node.
+			// Key and AwaitReplicas are not sent, but exchange needs them to detect a failed node.
 			r = &multiRequest{addr: addr, ring: ring,
 				op: wire.Op{Kind: m.items.kind(), Key: op.Key, AwaitReplicas: op.AwaitReplicas}}
 			filling[addr] = r
 		}
-		r.op.Value = fields.AppendField(r.op.Value, encoded)
-		r.items, r.keys = append(r.items, i), r.keys+keys
+		r.items = append(r.items, i)
+		r.keys += keys
+		r.bytes += size
 	}
 	for _, r := range filling {
 		m.start(r)
 	}
+}
+
+func sizeOf(op *wire.Op) int {
+	size := len(op.Key) + len(op.Context) + sender.ValueBytes(op)
+	for i := range op.Others {
+		size += len(op.Others[i].Key)
+	}
+	return size
 }
 
 // prepare sets op to the request for item i, and returns the address of its coordinator. It returns
@@ -144,15 +155,13 @@ func (m *multiCall) prepare(i int, ring *wire.Ring, op *wire.Op) (addr string) {
 		m.c.checkFor(ring, op) != nil {
 		return ""
 	}
-	op.Epoch = ring.Epoch
-	op.TellExpiry = ring.Level >= expiryLevel && !op.Changes()
 	order := m.c.route(ring, op)
 	return order.next()
 }
 
 // start sends r in the background, as soon as it fits in the window.
 func (m *multiCall) start(r *multiRequest) {
-	weight := int64(min(len(r.op.Value)+r.keys*keyWeightBytes, multiWindowBytes))
+	weight := int64(min(r.bytes+r.keys*keyWeightBytes, multiWindowBytes))
 	// The requests in flight end when the call's context does, so this wait needs no context.
 	_ = m.window.Acquire(context.Background(), weight)
 	m.running.Go(func() {
@@ -168,28 +177,38 @@ func (m *multiCall) send(r *multiRequest) {
 	deadline := wire.DeadlineOf(m.ctx, m.c.Timeout)
 	retryCtx, cancel := m.ctx, context.CancelFunc(nil) // limited to deadline on first use
 	var retries sync.WaitGroup
-	responses, requestErr := m.exchange(r, deadline)
+	calls := make([]sender.Call, len(r.items))
+	responses, requestErr := m.exchange(r, deadline, calls)
+	now := m.c.now()
 	for j, i := range r.items {
-		body, err := []byte(nil), requestErr
-		if err == nil {
-			body, err = decodeElement(&r.op, responses[j])
+		call, next := &calls[j], sender.Action{Step: sender.Finish, Err: errNotAttempted}
+		if requestErr == nil && len(responses[j]) > 0 {
+			next = call.Responded(&r.op, responses[j], now)
+		} else if requestErr != nil && requestErr != errNotAttempted {
+			next = call.Failed(&r.op, requestErr, now)
 		}
-		switch {
-		case err == nil:
-			m.note(m.items.decode(i, body))
-		case err == errNotAttempted || isUnsupported(err):
+		switch err := next.Err; {
+		case next.Step == sender.Finish && err == nil:
+			m.note(m.items.decode(i, next.Body))
+		case next.Step != sender.Finish && call.IsInDoubt():
+			m.resume(deadline, r.ring, m.items, i, *call, next, &retries)
+		case err == errNotAttempted || sender.IsUnsupported(err) && !errors.Is(err, ErrInDoubt):
 			m.retry(m.ctx, i, &retries) // the item gets a timeout of its own
-		case m.mayRetry(r, i, err) && m.ctx.Err() == nil && time.Now().Before(deadline):
-			if _, isStale := errors.AsType[*wire.EpochError](err); isStale {
+		case next.Step == sender.Finish && !m.maySplit(i, err):
+			m.items.fail(i, err)
+			m.note(err)
+		case m.ctx.Err() != nil || !time.Now().Before(deadline):
+			err = cmp.Or(err, call.Abort(m.ctx.Err()).Err, context.DeadlineExceeded)
+			m.items.fail(i, err)
+			m.note(err)
+		default:
+			if next.IsRingStale {
 				m.c.refreshRing(r.ring)
 			}
 			if cancel == nil {
 				retryCtx, cancel = context.WithDeadline(m.ctx, deadline)
 			}
 			m.retry(retryCtx, i, &retries)
-		default:
-			m.items.fail(i, err)
-			m.note(err)
 		}
 	}
 	retries.Wait()
@@ -198,63 +217,97 @@ func (m *multiCall) send(r *multiRequest) {
 	}
 }
 
-// mayRetry reports whether item i of r may be sent again after err. An item with several keys that
-// was not executed always may, because the error may concern only one key, or only their grouping.
-func (m *multiCall) mayRetry(r *multiRequest, i int, err error) bool {
-	if m.c.canRetry(&r.op, err) {
-		return true
-	}
+// maySplit reports whether the keys of item i are sent separately after it has failed with err. If
+// it was not executed, the error may concern only one key, or only their grouping.
+func (m *multiCall) maySplit(i int, err error) bool {
 	keys, _ := m.items.split(i)
 	return keys != nil && !errors.Is(err, wire.ErrInDoubt) &&
 		!errors.Is(err, wire.ErrUnauthenticated)
 }
 
-// exchange makes one attempt of r, and returns the response for each item.
-func (m *multiCall) exchange(r *multiRequest, deadline time.Time) ([][]byte, error) {
-	body, err := m.c.callIfSupported(m.ctx, deadline, r.ring, r.addr, &r.op)
+// exchange begins a call for each item of r, and makes their first attempts in one request. They
+// are prepared only now, because a ceiling would expire during the wait for the window.
+func (m *multiCall) exchange(r *multiRequest, deadline time.Time, calls []sender.Call) (
+	[][]byte, error) {
+	limits := m.c.limits(m.ctx, deadline)
+	for j := range calls {
+		calls[j] = sender.New(limits, rand.Uint64())
+	}
+	conn, err := m.c.conn(r.addr)
+	if err != nil {
+		return nil, &sender.ConnError{Addr: r.addr, Err: err}
+	}
+	var op wire.Op
+	var encoded []byte
+	request, mayAbandon, now := r.op, true, m.c.now()
+	request.Value = make([]byte, 0, r.bytes+r.keys*keyOverheadBytes)
+	for j, i := range r.items {
+		m.items.request(i, &op)
+		adapt(&op, r.ring)
+		to := m.c.target(r.ring, conn, &op)
+		to.SharedBytes = r.bytes - sender.ValueBytes(&op)
+		sent := calls[j].Prepare(&op, to, now)
+		mayAbandon = mayAbandon && sender.MayAbandon(&sent)
+		encoded = sent.AppendTo(encoded[:0])
+		request.Value = fields.AppendField(request.Value, encoded)
+	}
+	body, err := m.c.callIfSupported(m.ctx, deadline, conn, &request, calls[0].Timeout(&request),
+		mayAbandon)
 	if err != nil {
 		return nil, err
 	}
 	responses, err := wire.DecodeMultiAnswer(body, r.op.Kind, len(r.items))
-	return responses, inDoubtIfUnreadable(&r.op, err)
+	return responses, sender.InDoubtIfUnreadable(&r.op, err)
 }
 
 // errNotAttempted is the result of a key that a multi-key request cannot carry: the node runs an
 // older version, or has omitted the read for lack of room or time.
 var errNotAttempted = errors.New("the key needs a single request")
 
-// callIfSupported makes one attempt of a multi-key request, unless the node at addr has recently
-// rejected one as unknown.
-func (c *ClusterClient) callIfSupported(ctx context.Context, deadline time.Time, r *wire.Ring,
-	addr string, op *wire.Op) ([]byte, error) {
-	if until, ok := c.withoutMulti.Load(addr); ok {
+// callIfSupported makes one attempt of a multi-key request, unless the node has recently rejected
+// one as unknown. It returns the response body. The parameters are those of exchange.
+func (c *ClusterClient) callIfSupported(ctx context.Context, deadline time.Time, conn *nodeConn,
+	op *wire.Op, limit time.Duration, mayAbandon bool) ([]byte, error) {
+	if until, ok := c.withoutMulti.Load(conn.addr); ok {
 		if time.Now().Before(until.(time.Time)) {
 			return nil, errNotAttempted
 		}
-		c.withoutMulti.Delete(addr)
+		c.withoutMulti.Delete(conn.addr)
 	}
-	body, err := c.callNode(ctx, deadline, addr, op, c.attemptLimit(r, op, 0))
-	if isUnsupported(err) {
-		c.withoutMulti.Store(addr, time.Now().Add(upgradeCheckInterval))
+	response, err := c.exchange(ctx, deadline, conn, op, limit, mayAbandon)
+	if err != nil {
+		return nil, err
+	}
+	body, err := sender.Decode(op, response)
+	if sender.IsUnsupported(err) && !errors.Is(err, wire.ErrInDoubt) {
+		c.withoutMulti.Store(conn.addr, time.Now().Add(upgradeCheckInterval))
+		return nil, errNotAttempted
 	}
 	return body, err
 }
 
-// decodeElement returns the body or the error of the response for one item of the request op.
-func decodeElement(op *wire.Op, resp []byte) (body []byte, err error) {
-	if len(resp) == 0 {
-		return nil, errNotAttempted
+// resume continues the call of an item that may have been applied, with one request for each key.
+func (m *multiCall) resume(deadline time.Time, r *wire.Ring, items multiItems, i int,
+	call sender.Call, next sender.Action, group *sync.WaitGroup) {
+	if keys, n := items.split(i); keys != nil {
+		for k := range n {
+			m.resume(deadline, r, keys, k, call, next, group)
+		}
+		return
 	}
-	body, err = wire.DecodeAnswer(resp)
-	return body, inDoubtIfUnreadable(op, err)
-}
-
-// inDoubtIfUnreadable marks err as ErrInDoubt if it reports an unreadable response to writes.
-func inDoubtIfUnreadable(op *wire.Op, err error) error {
-	if _, isUnreadable := errors.AsType[*wire.MessageError](err); isUnreadable && op.Changes() {
-		return fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
-	}
-	return err
+	m.startSingle(group, func() error {
+		var op wire.Op
+		items.request(i, &op)
+		next = m.c.await(m.ctx, r, &op, &call, next)
+		if next.Step != sender.Finish {
+			next.Body, next.Err = m.c.drive(m.ctx, deadline, &op, &call)
+		}
+		if next.Err != nil {
+			items.fail(i, next.Err)
+			return next.Err
+		}
+		return items.decode(i, next.Body)
+	})
 }
 
 // retry executes item i again, in a goroutine of group.
@@ -277,11 +330,16 @@ func (m *multiCall) runSplit(ctx context.Context, i int) bool {
 
 // sendAlone sends item i as a single request, in a goroutine of group.
 func (m *multiCall) sendAlone(ctx context.Context, i int, group *sync.WaitGroup) {
+	m.startSingle(group, func() error { return m.items.sendAlone(ctx, i) })
+}
+
+// startSingle calls send in a goroutine of group, as soon as another single request may start.
+func (m *multiCall) startSingle(group *sync.WaitGroup, send func() error) {
 	m.singles <- struct{}{}
 	group.Go(func() {
 		defer func() { <-m.singles }()
 		if !m.isStopped.Load() {
-			m.note(m.items.sendAlone(ctx, i))
+			m.note(send())
 		}
 	})
 }

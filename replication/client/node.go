@@ -6,24 +6,13 @@ import (
 	"fmt"
 	"time"
 
+	"kvd/replication/internal/sender"
 	"kvd/replication/wire"
 )
 
 // This file sends a request to one node, and marks the nodes that fail.
 
 var errClientClosed = errors.New("the client is closed")
-
-// connError is a failure to reach a node, after which the request certainly had no effect.
-type connError struct {
-	addr string
-	err  error
-}
-
-func (e *connError) Error() string {
-	return fmt.Sprintf("node at %s: %v", e.addr, e.err)
-}
-
-func (e *connError) Unwrap() error { return e.err }
 
 // Connector is an optional interface of a [Caller]. Connect makes a single connection attempt and
 // returns its result without retrying.
@@ -73,11 +62,9 @@ const (
 	// attempt continues in the background.
 	connectTimeout = 500 * time.Millisecond
 	spareTimeout   = 100 * time.Millisecond
-	// attemptTimeout limits the first attempt of a read. See readAttemptTimeout for later attempts.
-	attemptTimeout = 400 * time.Millisecond
 	// slowAfter is how long a request may be in flight before its node is marked as failed. Like
-	// attemptTimeout and ringHedge, it includes the time for which the transport holds a request to
-	// fill a batch, so it must stay far above that time.
+	// sender.ReadTimeout and ringHedge, it includes the time for which the transport holds a
+	// request to fill a batch, so it must stay far above that time.
 	slowAfter = 300 * time.Millisecond
 	// probeTimeout limits one probe of a failed node. The pause between probes doubles from
 	// firstProbePause to lastProbePause, because some addresses are never reachable from a client.
@@ -86,32 +73,26 @@ const (
 	lastProbePause  = 2 * time.Second
 )
 
-// callNode makes one attempt of op at addr and returns the response body. A transport failure is
-// ErrInDoubt if op may have changed data, and a *connError otherwise.
-func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr string, op *wire.Op,
-	limit time.Duration) ([]byte, error) {
-	resp, err := c.exchange(ctx, deadline, addr, op, limit)
+// callNode sends the read op to addr once, and returns the response body.
+func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr string,
+	op *wire.Op) ([]byte, error) {
+	conn, err := c.conn(addr)
 	if err != nil {
 		return nil, err
 	}
-	return decodeResponse(op, resp)
-}
-
-func decodeResponse(op *wire.Op, resp []byte) ([]byte, error) {
-	body, err := wire.DecodeAnswer(resp)
-	if _, malformed := errors.AsType[*wire.MessageError](err); malformed && op.Changes() {
-		return nil, fmt.Errorf("%w: %w", wire.ErrInDoubt, err) // the response is unreadable
-	}
-	return body, err
-}
-
-// exchange is callNode without decoding the response.
-func (c *ClusterClient) exchange(ctx context.Context, deadline time.Time, addr string, op *wire.Op,
-	limit time.Duration) ([]byte, error) {
-	conn, err := c.conn(addr)
+	resp, err := c.exchange(ctx, deadline, conn, op, 0, true)
 	if err != nil {
-		return nil, &connError{addr, err}
+		return nil, err
 	}
+	return wire.DecodeAnswer(resp)
+}
+
+// exchange sends op to a node and returns its response. It waits for at most limit unless that is
+// 0, and with mayAbandon only until the node is silent. A transport failure is ErrInDoubt if op may
+// have changed data, and a *sender.ConnError otherwise.
+func (c *ClusterClient) exchange(ctx context.Context, deadline time.Time, conn *nodeConn,
+	op *wire.Op, limit time.Duration, mayAbandon bool) ([]byte, error) {
+	addr := conn.addr
 	if err := c.connect(ctx, deadline, addr, conn.Caller); err != nil {
 		return nil, c.connFailure(ctx, addr, op.Key, err)
 	}
@@ -130,12 +111,12 @@ func (c *ClusterClient) exchange(ctx context.Context, deadline time.Time, addr s
 		deadline = now.Add(limit)
 	}
 	var resp []byte
+	var err error
 	switch r := c.table().ring; {
 	case op.Kind == wire.KindAwait:
 		resp, err = callIdle(ctx, deadline, conn.Caller, a.request)
 	case conn.failover != nil && r != nil && len(r.Members) > 1:
-		isRepeatable := !op.Changes() && !op.Patient || op.Attempt != nil || op.Ceiling != 0
-		resp, err = conn.failover.CallOnce(ctx, deadline, a.request, nil, isRepeatable)
+		resp, err = conn.failover.CallOnce(ctx, deadline, a.request, nil, mayAbandon)
 	default:
 		resp, err = callBy(ctx, deadline, conn.Caller, a.request)
 	}
@@ -190,14 +171,14 @@ func (c *ClusterClient) hasSpare(addr string) bool {
 	return ok && to.Connected()
 }
 
-// connFailure returns the transport error err as a *connError. It marks addr as failed, unless the
+// connFailure returns the transport error err as a ConnError. It marks addr as failed, unless the
 // node has rejected the client's credentials or the caller has canceled the attempt. A scan that
 // reaches its limit cancels its prefetches, which says nothing about the nodes.
 func (c *ClusterClient) connFailure(ctx context.Context, addr string, key []byte, err error) error {
-	if err = transportError(err); ctx.Err() != context.Canceled && !isAccessError(err) {
+	if err = transportError(err); ctx.Err() != context.Canceled && !sender.IsAccessError(err) {
 		c.markFailed(addr, key)
 	}
-	return &connError{addr, err}
+	return &sender.ConnError{Addr: addr, Err: err}
 }
 
 // conn returns the transport to addr, and creates it on first use.
@@ -210,7 +191,7 @@ func (c *ClusterClient) conn(addr string) (*nodeConn, error) {
 		c.markFailed(addr, nil)
 		return nil, err
 	}
-	conn := &nodeConn{Caller: caller}
+	conn := &nodeConn{Caller: caller, addr: addr}
 	conn.failover, _ = caller.(failoverCaller)
 	conn.inFlight.onSlow = func(key []byte) { c.markFailed(addr, key) }
 	c.mu.Lock()
@@ -266,7 +247,7 @@ func (c *ClusterClient) probe(addr string, request []byte) {
 		if err == nil {
 			_, err = wire.DecodeAnswer(resp)
 		}
-		if err == nil || isAccessError(transportError(err)) {
+		if err == nil || sender.IsAccessError(transportError(err)) {
 			c.update(func(t *routingTable) { t.bad = withoutEntry(t.bad, addr) })
 			return
 		}

@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/replication/internal/sender"
 	"kvd/replication/wire"
 )
 
@@ -22,7 +23,7 @@ func TestUnavailableTimeout(t *testing.T) {
 				if reads++; reads > 3 {
 					return serve(op)
 				}
-				time.Sleep(attemptTimeout << (reads - 1) * 9 / 10)
+				time.Sleep(sender.ReadTimeout << (reads - 1) * 9 / 10)
 			}
 			if op.Kind == wire.KindRing {
 				return serve(op)

@@ -87,8 +87,7 @@ func groupByPartition(t *routingTable, pairs []Pair, mayGroup bool) (groups [][]
 // a batch with wire.Op.Independent, or as a write if it has one pair.
 type partitionWrites struct {
 	*putAllCall
-	groups [][]int      // indexes of pairs
-	others []wire.Write // reused by request
+	groups [][]int // indexes of pairs
 }
 
 func (*partitionWrites) kind() wire.Kind { return wire.KindMultiWrite }
@@ -103,16 +102,16 @@ func (p *partitionWrites) write(i int) Write {
 }
 
 func (p *partitionWrites) request(g int, op *wire.Op) bool {
+	others := op.Others[:0]
 	if !p.write(p.groups[g][0]).request(op) {
 		return false
 	}
-	op.AwaitReplicas = true
-	if rest := p.groups[g][1:]; len(rest) > 0 {
-		p.others = p.others[:0]
-		for _, i := range rest {
-			p.others = append(p.others, wire.Write{Key: p.pairs[i].Key, Value: p.pairs[i].Value})
-		}
-		op.Kind, op.Independent, op.Others = wire.KindBatch, true, p.others
+	for _, i := range p.groups[g][1:] {
+		others = append(others, wire.Write{Key: p.pairs[i].Key, Value: p.pairs[i].Value})
+	}
+	op.AwaitReplicas, op.Others = true, others
+	if len(others) > 0 {
+		op.Kind, op.Independent = wire.KindBatch, true
 	}
 	return true
 }

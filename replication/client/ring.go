@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -267,7 +268,7 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 				return a.ring, a.addr, nil
 			}
 			errs, final = append(errs, a.err), final && c.isFinal(a.addr, a.err)
-			if isAccessError(a.err) {
+			if sender.IsAccessError(a.err) {
 				refusal = a.err
 			}
 			hedge.Reset(0)
@@ -318,7 +319,7 @@ func compareSeeds(first ringResponse, responses <-chan ringResponse, pending int
 func (c *ClusterClient) ringOf(ctx context.Context, addr string) (*wire.Ring, error) {
 	conn, err := c.conn(addr)
 	if err != nil {
-		return nil, &connError{addr, err}
+		return nil, &sender.ConnError{Addr: addr, Err: err}
 	}
 	if to, ok := conn.Caller.(Connector); ok && !to.Connected() {
 		err = to.Connect(ctx)
@@ -359,7 +360,8 @@ func (e *finalError) Unwrap() error { return e.error }
 type FinalCaller interface{ Final(err error) bool }
 
 func (c *ClusterClient) isFinal(addr string, err error) bool {
-	if errors.Is(err, ErrNoCluster) || errors.Is(err, ErrOtherCluster) || isAccessError(err) {
+	if errors.Is(err, ErrNoCluster) || errors.Is(err, ErrOtherCluster) ||
+		sender.IsAccessError(err) {
 		return true
 	}
 	conn := c.table().conns[addr]

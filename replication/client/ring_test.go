@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -22,7 +23,7 @@ func TestFirstRequestsShareOneRingFetch(t *testing.T) {
 		c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
 			if op.Kind == wire.KindRing {
 				questions.Add(1)
-				time.Sleep(attemptTimeout + 100*time.Millisecond)
+				time.Sleep(sender.ReadTimeout + 100*time.Millisecond)
 			}
 			return serve(op)
 		}}}, "a")

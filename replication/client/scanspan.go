@@ -7,6 +7,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"kvd/lsm/budget"
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -75,7 +76,7 @@ func (c *ClusterClient) callSpan(ctx context.Context, op *wire.Op, parts []ring.
 	wide := *op
 	wide.LastPart = parts[len(parts)-1]
 	body, err = c.callPage(ctx, &wide)
-	if isUnsupported(err) { // the node is older than the one that has sent the ring
+	if sender.IsUnsupported(err) { // the node is older than the one that has sent the ring
 		body, err = c.callPage(ctx, op)
 		return body, splitSpans(parts[1:], 1), err
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"kvd/replication/internal/sender"
 	"kvd/replication/wire"
 )
 
@@ -52,7 +53,7 @@ func (c *ClusterClient) forgetStandalone() {
 // Other errors are returned unchanged.
 func (c *ClusterClient) explainStandalone(ctx context.Context, deadline time.Time, r *wire.Ring,
 	err error) error {
-	if !r.Alone || !isUnsupported(err) {
+	if !r.Alone || !sender.IsUnsupported(err) {
 		return err
 	}
 	c.forgetStandalone()

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"kvd/replication/internal/sender"
 	"kvd/replication/wire"
 )
 
@@ -95,7 +96,7 @@ func (c *ClusterClient) Transact(ctx context.Context, t Txn) (TxnResult, error) 
 		return TxnResult{}, &CheckError{Index: failed.Index, Key: t.Checks[failed.Index].Key,
 			TxnResult: resultOf(&failed.TxnResult)}
 	}
-	if isUnsupported(err) {
+	if sender.IsUnsupported(err) {
 		return TxnResult{}, wire.ErrTxnUnsupported
 	}
 	if err != nil {

@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm/kv"
 	"kvd/replication/access"
+	"kvd/replication/internal/sender"
 	"kvd/replication/wire"
 )
 
@@ -53,7 +54,7 @@ func (u Users) request(ctx context.Context, r wire.UsersRequest) (resp wire.User
 	body, err := u.call(ctx, &wire.Op{Kind: wire.KindUsers, Change: msg[1:],
 		OnlyPlan: r.Change == nil})
 	if e, ok := errors.AsType[*wire.RemoteError](err); ok && errors.Is(e, wire.ErrBadRequest) {
-		if isUnsupported(e) && errors.Is(wire.Cause(e), errors.ErrUnsupported) {
+		if sender.IsUnsupported(e) && errors.Is(wire.Cause(e), errors.ErrUnsupported) {
 			return resp, ErrNoUsers
 		}
 		return resp, &access.ChangeError{Reason: e.Text}

@@ -49,7 +49,7 @@ func (c *ClusterClient) VersionBound(ctx context.Context) (bound uint64, err err
 func (c *ClusterClient) membersAt(ctx context.Context, addr string) (m wire.ClusterMembers) {
 	deadline, _ := ctx.Deadline()
 	op := wire.Op{Kind: wire.KindMembers, OnlyPlan: true}
-	body, err := c.callNode(ctx, deadline, addr, &op, 0)
+	body, err := c.callNode(ctx, deadline, addr, &op)
 	if err != nil || json.Unmarshal(body, &m) != nil {
 		return wire.ClusterMembers{}
 	}

@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm/budget"
 	"kvd/replication/internal/feed"
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -111,7 +112,7 @@ func (c *ClusterClient) Watch(ctx context.Context, prefix, cursor []byte,
 // endsWatch reports whether repeating a request cannot help.
 func (c *ClusterClient) endsWatch(err error) bool {
 	return errors.Is(err, wire.ErrBadRequest) && !errors.Is(err, errFeedUnsupported) ||
-		isAccessError(err) || c.closing.Err() != nil
+		sender.IsAccessError(err) || c.closing.Err() != nil
 }
 
 // NextChanges returns the batch that follows cursor; see [ClusterClient.Watch]. It waits for at
@@ -286,7 +287,7 @@ func (c *ClusterClient) callFeed(ctx context.Context, kind wire.Kind, prefix []b
 	}
 	body, err := c.call(ctx, &wire.Op{Kind: kind, Key: prefix, Value: request.Encode(),
 		Patient: true})
-	if isUnsupported(err) {
+	if sender.IsUnsupported(err) {
 		return nil, errFeedUnsupported
 	}
 	return body, err

@@ -13,6 +13,7 @@ import (
 	"kvd/lsm/budget"
 	"kvd/replication/fields"
 	"kvd/replication/internal/feed"
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -92,7 +93,7 @@ func (r *roundReads) record(key []byte, v Values, err error, isFirst bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	switch {
-	case isAccessError(err):
+	case sender.IsAccessError(err):
 		r.fatal = err
 	case errors.Is(err, wire.ErrOverloaded):
 		r.round.Postponed(key, err)

@@ -102,8 +102,8 @@ func (f *forwardOp) Forwarded(e *Env, _ ring.NodeID, m *Message) {
 		f.send(e)
 		return
 	}
-	if f.write != nil && f.write.isSender {
-		f.attemptEnded(e, m.Body)
+	if w := f.write; w != nil && w.isSender {
+		f.perform(e, w.call.Responded(&w.op, m.Body, e.Now.Since))
 		return
 	}
 	e.Respond(f.from, append([]byte(nil), m.Body...))

@@ -1,6 +1,8 @@
 package env
 
 import (
+	"bytes"
+	"errors"
 	"time"
 
 	"kvd/replication/internal/sender"
@@ -14,8 +16,7 @@ type forwardedWrite struct {
 	op       wire.Op
 	part     ring.Partition
 	isSender bool // this node sets the ceiling
-	state    sender.Write
-	refusals int
+	call     sender.Call
 }
 
 // Forward sends a write to the responsive owner with the lowest expected latency. It returns false
@@ -30,7 +31,8 @@ func (e *Env) Forward(from Origin, op *wire.Op, deadline time.Duration) bool {
 		return false
 	}
 	w := &forwardedWrite{op: *op, part: part,
-		isSender: op.Ceiling == 0 && e.HasProtocol(to, Failover)}
+		isSender: op.Ceiling == 0 && e.HasProtocol(to, Failover),
+		call:     sender.New(sender.Limits{Deadline: deadline, IsRelay: true}, 0)}
 	f := &forwardOp{from: from, to: to, write: w, deadline: deadline,
 		doubt: &wire.InDoubtError{Need: 1}}
 	f.send(e)
@@ -50,22 +52,22 @@ func (e *Env) bestOwner(part ring.Partition, isEligible func(ring.NodeID) bool) 
 
 // encode returns the next request for a node.
 func (w *forwardedWrite) encode(e *Env, to ring.NodeID) []byte {
-	if w.isSender {
-		clock := &e.Link(to).wallClock
-		clock.Assume(e.Now.WallMillis, e.Now.Since)
-		w.state.Prepare(&w.op, clock, e.Now.Since)
-	}
-	return w.op.Encode()
+	peer := &e.Link(to).Sender
+	peer.Clock.Assume(e.Now.WallMillis, e.Now.Since)
+	sent := w.call.Prepare(&w.op, sender.Target{TakesAttempts: w.isSender, Peer: peer}, e.Now.Since)
+	return sent.Encode()
 }
 
-func (f *forwardOp) isRepeatable() bool { return f.write != nil && f.write.op.Ceiling != 0 }
+func (f *forwardOp) isRepeatable() bool {
+	return f.write != nil && (f.write.isSender || f.write.op.Ceiling != 0)
+}
 
 // repeatElsewhere abandons the attempt if its owner has failed and another one can take over.
 func (f *forwardOp) repeatElsewhere(e *Env) bool {
 	w := f.write
 	e.probeAlternatives(f.to, w.part)
 	hasFailed := e.IsSilent(f.to) || e.IsResponseLost(f.to, f.transit.Sent)
-	if !hasFailed || e.Now.Since < w.state.RepeatAt() || !e.TakesAttempts() {
+	if !hasFailed || e.Now.Since < w.call.RepeatAt() || !e.TakesAttempts() {
 		return false
 	}
 	next := e.bestOwner(w.part, func(id ring.NodeID) bool {
@@ -81,32 +83,27 @@ func (f *forwardOp) repeatElsewhere(e *Env) bool {
 		e.Respond(f.from, refusal.Encode())
 		return true
 	}
-	w.state.Abandon()
 	f.to = next
-	f.send(e)
+	f.perform(e, w.call.Failed(&w.op, f.doubt, e.Now.Since))
 	return true
 }
 
-// attemptEnded handles the response to an attempt of which this node is the sender.
-func (f *forwardOp) attemptEnded(e *Env, response []byte) {
-	w := f.write
-	response, isFinal := w.state.Handle(response, &e.Link(f.to).wallClock, e.Now.Since)
-	if !isFinal {
-		w.refusals++
-		at := e.Now.Since + w.state.Pause(e.Now.Since)
-		if w.refusals < sender.MaxRefusals && at < f.deadline {
-			next := &nextAttempt{e.NewID(), f}
-			e.Begin(next.id, next)
-			e.WakeAt(next.id, at)
-			return
-		}
-		response = wire.AppendOpError(nil, &wire.UnavailableError{Need: 1}, true)
-	}
-	if _, err := wire.DecodeAnswer(response); err != nil && w.state.IsInDoubt() {
+// perform carries out a decision about a write of which this node is the sender.
+func (f *forwardOp) perform(e *Env, next sender.Action) {
+	switch {
+	case next.Step != sender.Finish && next.At <= e.Now.Since:
+		f.send(e)
+	case next.Step != sender.Finish:
+		pause := &nextAttempt{e.NewID(), f}
+		e.Begin(pause.id, pause)
+		e.WakeAt(pause.id, next.At)
+	case next.Response != nil:
+		e.Respond(f.from, bytes.Clone(next.Response))
+	case errors.Is(next.Err, wire.ErrInDoubt):
 		f.reportDoubt(e)
-		return
+	default:
+		e.Reject(f.from, next.Err)
 	}
-	e.Respond(f.from, append([]byte(nil), response...))
 }
 
 // nextAttempt is the pause of a forwarded write after a refusal.

@@ -4,7 +4,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
@@ -25,8 +24,7 @@ type traffic struct {
 	heardAt     atomicDuration // last message outside the control shard
 	sentVersion atomic.Uint64  // topology version that the peer is known to have
 	clock       peerClock
-	wallClock   sender.Clock
-	Tickets     attempt.Refresh
+	Sender      sender.Peer
 	probeState
 	peerDisk
 }

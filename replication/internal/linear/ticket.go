@@ -37,7 +37,7 @@ func (r *casOp) encodeFor(e *env.Env, to ring.NodeID) (raw []byte, ok bool) {
 		r.attempt = attempt.Attempt{ID: newAttemptID(e), Ticket: e.Tickets().Get(r.part)}
 	}
 	sent := r.attempt
-	sent.IsInquiry, sent.WantsAll = r.isInDoubt, e.Link(to).Tickets.IsDue(e.Now.Since)
+	sent.IsInquiry, sent.WantsAll = r.isInDoubt, e.Link(to).Sender.Tickets.IsDue(e.Now.Since)
 	raw = sent.AppendTo(append(r.mode.body[:0], r.raw...))
 	r.mode.reuseBody(raw)
 	return raw, true

@@ -1,17 +1,3 @@
-// Package sender lets the sender of a write in a siblings or lww bucket repeat it at another node
-// after the coordinator has failed. The sender is the Go client, or a node that forwards the write.
-//
-//   - Every attempt has a ceiling: the coordinator's clock, as estimated from its responses, plus a
-//     margin. The attempt gets no timestamp above it. A coordinator that would need one refuses
-//     the attempt and reports that timestamp, and the next attempt has twice the margin.
-//   - A repeat has a floor: the highest ceiling of the abandoned attempts. Its timestamp exceeds
-//     the floor, and its causal context is unchanged. In a siblings bucket it also leaves a marker
-//     that voids those attempts; see package version.
-//   - The sender repeats only after the margin has passed, and then ignores earlier attempts. If it
-//     gives up, the outcome is unknown.
-//
-// With any clocks, an abandoned attempt can then neither replace nor outrank the repeat, or a write
-// that has seen it. A bad estimate costs a refusal. The package performs no I/O.
 package sender
 
 import (
@@ -35,12 +21,10 @@ const (
 	// attempt gets the ceiling as its timestamp, so that a queue causes no refusals. Beyond that,
 	// the sender's estimate may be wrong.
 	MaxLateness = time.Second
-	// MaxRefusals limits the refusals that a sender accepts from one node.
-	MaxRefusals = 4
 )
 
-// Write is the state of a sender. Its times are readings of the sender's monotonic clock. Each
-// repeat doubles the margin, so a write is sent at most eight times in ten seconds.
+// Write holds the ceiling and the floor of a write in a siblings or lww bucket. Each repeat doubles
+// the margin, so a write is sent at most eight times in ten seconds.
 type Write struct {
 	floor, ceiling uint64 // in Unix milliseconds
 	needed         uint64 // the highest timestamp in a refusal
@@ -48,15 +32,21 @@ type Write struct {
 	sent, margin   time.Duration
 }
 
-// Prepare makes op the next attempt, for a node with the given clock.
-func (w *Write) Prepare(op *wire.Op, clock *Clock, now time.Duration) {
+// Prepare makes op the next attempt, for a node with the given clock. The attempt travels in a
+// message that has size bytes of values.
+func (w *Write) Prepare(op *wire.Op, size int, clock *Clock, now time.Duration) {
+	w.sent, w.margin = now, baseMargin<<w.doublings+time.Duration(size)*marginPerByte
+	w.ceiling = max(clock.at(now), w.floor, w.needed) + uint64(w.margin.Milliseconds())
+	op.Floor, op.Ceiling = w.floor, w.ceiling
+}
+
+// ValueBytes returns the size of the values that op writes.
+func ValueBytes(op *wire.Op) int {
 	size := len(op.Value)
 	for i := range op.Others {
 		size += len(op.Others[i].Value)
 	}
-	w.sent, w.margin = now, baseMargin<<w.doublings+time.Duration(size)*marginPerByte
-	w.ceiling = max(clock.at(now), w.floor, w.needed) + uint64(w.margin.Milliseconds())
-	op.Floor, op.Ceiling = w.floor, w.ceiling
+	return size
 }
 
 // RepeatAt returns the earliest time at which an attempt without a response is repeated. Before

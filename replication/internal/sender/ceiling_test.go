@@ -41,7 +41,7 @@ func TestRepeatsAreFewAndAboveAllCeilings(t *testing.T) {
 		var clock Clock
 		clock.Assume(epoch-int64(attempts)*60_000, 0) // each node is further behind
 		last := op.Ceiling
-		if w.Prepare(&op, &clock, now); op.Floor != last || op.Ceiling <= last {
+		if w.Prepare(&op, 0, &clock, now); op.Floor != last || op.Ceiling <= last {
 			t.Fatalf("after the ceiling %d: floor %d, ceiling %d", last, op.Floor, op.Ceiling)
 		}
 		attempts++
@@ -58,7 +58,7 @@ func FuzzHandle(f *testing.F) {
 	f.Fuzz(func(t *testing.T, response []byte) {
 		var w Write
 		var clock Clock
-		w.Prepare(new(wire.Op), &clock, 0)
+		w.Prepare(new(wire.Op), 0, &clock, 0)
 		inner, isFinal := w.Handle(response, &clock, time.Second)
 		if !bytes.HasPrefix(response, inner) || !isFinal && !IsRefusal(response) || isFinal && w.IsInDoubt() {
 			t.Errorf("got %x, %v", inner, isFinal)

@@ -30,8 +30,8 @@ type application struct {
 	keys   []string
 	known  map[string]History
 	writes int
-	// repeater is nil if only the application repeats writes.
-	repeater *repeater
+	// sender is nil if only the application repeats requests.
+	sender *goClient
 	// timeout may be shorter or longer than the time after which a node gives up on a silent peer.
 	timeout time.Duration
 }
@@ -56,8 +56,8 @@ func startApplication(s *Cluster, number int) *application {
 	a := &application{sim: s, name: fmt.Sprint("a", number), known: map[string]History{},
 		rng: rand.New(rand.NewPCG(s.seed, uint64(number)+2000))}
 	a.timeout = []time.Duration{time.Second, maxApplicationTimeout}[a.rng.IntN(2)]
-	if number%2 == 1 && !s.Setup.CAS {
-		a.repeater = newRepeater(s)
+	if number%2 == 1 {
+		a.sender = newGoClient(s, a.rng)
 	}
 	for i := range 2 {
 		key := fmt.Sprintf("{%s}%d", a.name, i)
@@ -120,8 +120,8 @@ func (a *application) call(op *wire.Op, done func(token uint64, body []byte, err
 		body, err := wire.DecodeAnswer(response)
 		done(token, body, err)
 	}
-	if a.repeater != nil && op.Changes() {
-		a.repeater.send(s.AnyMember(), op, a.timeout, end)
+	if a.sender != nil {
+		a.sender.send(s.AnyMember(), op, a.timeout, end)
 		return
 	}
 	deadline := s.Net.Now() + a.timeout

@@ -18,7 +18,7 @@ type client struct {
 	rng      *rand.Rand
 	contexts map[string][]byte // from the last response, by key
 	writes   int
-	repeater *repeater // nil for a client of an earlier release
+	sender   *goClient // nil for a client that makes one plain attempt
 }
 
 // Timeout is the timeout of a client request.
@@ -27,8 +27,8 @@ const Timeout = 2 * time.Second
 func startClient(s *Cluster, number int) {
 	c := &client{sim: s, number: number, contexts: map[string][]byte{},
 		rng: rand.New(rand.NewPCG(s.seed, uint64(number)+1000))}
-	if number%2 == 1 && !s.Setup.CAS && len(s.Setup.Modes) == 0 {
-		c.repeater = newRepeater(s)
+	if number%2 == 1 && len(s.Setup.Modes) == 0 {
+		c.sender = newGoClient(s, c.rng)
 	}
 	s.Net.After(time.Duration(c.rng.IntN(300))*time.Millisecond, c.next)
 }
@@ -79,8 +79,8 @@ func (c *client) call(node *Node, op *wire.Op, done func(token uint64, response 
 		done(token, response)
 		s.Net.After(s.Setup.scaled(time.Duration(c.rng.IntN(200))*time.Millisecond), c.next)
 	}
-	if c.repeater != nil && op.Changes() {
-		c.repeater.send(node, op, Timeout, end)
+	if c.sender != nil && op.Changes() && op.Kind != wire.KindInvoke {
+		c.sender.send(node, op, Timeout, end)
 		return
 	}
 	token := uint64(0)

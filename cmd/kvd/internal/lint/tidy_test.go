@@ -128,6 +128,7 @@ func TestTidyImports(t *testing.T) {
 					(name == "attempt" || name == "capture" || name == "feed" || name == "sender")
 				// The same rule keeps floor below cas. It is internal only because applications do not need it.
 				isShared = isShared || s.dir() == "replication/cas" && name == "floor"
+				isShared = isShared || s.dir() == "replication/internal/sender" && name == "attempt"
 				if to.MatchString(path) && !isShared {
 					t.Errorf("%s must not import %s", s.path, path)
 				}

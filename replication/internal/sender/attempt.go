@@ -1,0 +1,142 @@
+package sender
+
+import (
+	"errors"
+	"time"
+
+	"kvd/replication/internal/attempt"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// This file makes the attempts of a Call, and reads their responses.
+
+// Peer is what a sender remembers about one node. It is safe for concurrent use.
+type Peer struct {
+	Clock   Clock
+	Tickets attempt.Refresh
+}
+
+// Target describes the node that gets an attempt, and its cluster.
+type Target struct {
+	Addr         string
+	IsStandalone bool
+	// TakesAttempts is set if writes may have a ceiling or a ticket. The remaining fields are
+	// needed only then, or while the call is in doubt.
+	TakesAttempts  bool
+	IsLinearizable bool // the bucket of the key
+	// SharedBytes is the size of the other values in the same message, which delay the attempt.
+	SharedBytes int
+	Peer        *Peer
+	Tickets     *attempt.Table
+}
+
+// method is the way in which an attempt is sent.
+type method uint8
+
+const (
+	plain   method = iota // a write then has an unknown outcome if it gets no response
+	bounded               // with a ceiling
+	tracked               // with a ticket, or as an inquiry
+)
+
+func (c *Call) chooseMethod(op *wire.Op) method {
+	switch isWrite := op.Kind == wire.KindWrite; {
+	case c.attempt.IsInquiry:
+		return tracked
+	case c.write.IsInDoubt():
+		return bounded
+	case !c.to.TakesAttempts || c.isPlain || !op.Changes():
+		return plain
+	case (isWrite || op.Kind == wire.KindBatch) && !c.to.IsLinearizable:
+		return bounded
+	case isWrite || op.Kind == wire.KindChange || op.Kind == wire.KindTransact:
+		return tracked
+	}
+	return plain
+}
+
+// Prepare returns the next attempt of op.
+func (c *Call) Prepare(op *wire.Op, to Target, now time.Duration) wire.Op {
+	sent := *op
+	if c.omitsEpoch {
+		sent.Epoch = 0
+	}
+	c.to, c.sent, c.hasEpoch = to, now, sent.Epoch != 0
+	switch c.method = c.chooseMethod(op); c.method {
+	case bounded:
+		c.write.Prepare(&sent, ValueBytes(op)+to.SharedBytes, &to.Peer.Clock, now)
+	case tracked:
+		if a := &c.attempt; !a.IsInquiry {
+			a.ID, a.Ticket = c.random.Uint64()|1, to.Tickets.Get(ring.PartitionOf(op.Key))
+		}
+		c.attempt.WantsAll = to.Peer.Tickets.IsDue(now)
+		sent.Attempt = c.attempt.AppendTo(make([]byte, 0, attempt.MaxBytes))
+	}
+	return sent
+}
+
+// MayAbandon reports whether a prepared attempt can continue elsewhere if its node is silent. Any
+// other request must keep waiting.
+func MayAbandon(sent *wire.Op) bool {
+	return !sent.Changes() && !sent.Patient || sent.Attempt != nil || sent.Ceiling != 0
+}
+
+// RepeatAt returns the earliest time at which the last attempt is repeated if it has no response.
+func (c *Call) RepeatAt() time.Duration { return c.write.RepeatAt() }
+
+// abandon records that the last attempt may have been applied, or may still be.
+func (c *Call) abandon() {
+	if c.method == bounded {
+		c.write.Abandon()
+	} else if c.attempt.At != 0 { // without a ticket it cannot run
+		c.attempt.IsInquiry = true
+	}
+}
+
+// Responded handles the response to the last attempt. The result aliases it.
+func (c *Call) Responded(op *wire.Op, response []byte, now time.Duration) Action {
+	isFinal, isOutcome := true, false
+	switch c.method {
+	case bounded:
+		response, isFinal = c.write.Handle(response, &c.to.Peer.Clock, now)
+	case tracked:
+		var tickets []byte
+		if tickets, response, isOutcome = attempt.Unwrap(response); isOutcome {
+			c.to.Tickets.Merge(tickets)
+			c.attempt.IsInquiry = false
+			isFinal = len(response) > 0
+		}
+	}
+	if !isFinal {
+		return c.refused(op, now)
+	}
+	body, err := Decode(op, response)
+	switch {
+	case err == nil:
+		return Action{Step: Finish, Response: response, Body: body}
+	case isOutcome || c.limits.IsRelay || !c.isMethodRejected(err):
+		return c.fail(op, response, err, now)
+	case c.IsInDoubt(): // another node may accept the floor or the inquiry
+		return c.fail(op, nil, &ConnError{c.to.Addr, err}, now)
+	}
+	c.isPlain = true // the ring is outdated, or the write fails without a ceiling or ticket too
+	return Action{Step: SameNode}
+}
+
+// refused handles a response that asks for a higher ceiling, or that brings a newer ticket.
+func (c *Call) refused(op *wire.Op, now time.Duration) Action {
+	c.refusals++
+	if at := now + c.write.Pause(now); c.refusals < MaxRefusals && at < c.limits.Deadline {
+		return Action{Step: SameNode, At: at}
+	}
+	return c.fail(op, nil, &wire.UnavailableError{Need: 1}, now)
+}
+
+// isMethodRejected reports whether err may be due to the ceiling or the ticket of the attempt.
+func (c *Call) isMethodRejected(err error) bool {
+	if c.method == plain || errors.Is(err, wire.ErrInDoubt) {
+		return false
+	}
+	return IsUnsupported(err) || c.method == tracked && errors.Is(err, wire.ErrNotLinearizable)
+}

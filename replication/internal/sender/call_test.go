@@ -1,0 +1,134 @@
+package sender
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"kvd/lsm/kv"
+	"kvd/replication/internal/attempt"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+func TestLastRetryDoesNotHideOverload(t *testing.T) {
+	unavailable := &wire.UnavailableError{Need: 2}
+	for _, c := range []struct {
+		last, err error
+		left      time.Duration
+		want      bool
+	}{
+		{wire.ErrOverloaded, unavailable, time.Millisecond, true},
+		{wire.ErrOverloaded, unavailable, time.Second, false},
+		{wire.ErrOverloaded, wire.ErrInDoubt, 0, false},
+		{nil, unavailable, 0, false},
+	} {
+		if got := isCutShort(c.last, c.err, c.left); got != c.want {
+			t.Errorf("%v after %v, with %v left: %v", c.err, c.last, c.left, got)
+		}
+	}
+}
+
+// An event is a response, a failure of the transport, or nil for the end of the route.
+type event any
+
+func refusedWith(err error) []byte { return wire.AppendOpError(nil, err, true) }
+
+// tell passes events to a call, each 10 ms after its attempt, and describes the attempts and the actions.
+func tell(op wire.Op, l Limits, events ...event) (story string, err error) {
+	l.Deadline = 10 * time.Second
+	c, now := New(l, 1), time.Duration(0)
+	to := Target{TakesAttempts: true, IsLinearizable: op.Kind == wire.KindChange, Peer: new(Peer),
+		Tickets: new(attempt.Table)}
+	to.Peer.Clock.Assume(epoch, 0)
+	to.Tickets.Set(ring.PartitionOf(op.Key), attempt.Ticket{At: 1 << 24})
+	var words []string
+	var next Action
+	for _, e := range events {
+		if e != nil {
+			sent := c.Prepare(&op, to, now)
+			words = append(words, describe(&sent))
+			now += 10 * time.Millisecond
+		}
+		switch e := e.(type) {
+		case []byte:
+			next = c.Responded(&op, e, now)
+		case error:
+			next = c.Failed(&op, e, now)
+		default:
+			next = c.RouteEnded(&op, now)
+		}
+		if next.At > now {
+			words, now = append(words, "wait"), next.At
+		}
+		words = append(words, [...]string{"route", "next", "same", "finish"}[next.Step])
+	}
+	return strings.Join(words, " "), next.Err
+}
+
+func describe(sent *wire.Op) string {
+	a, err := attempt.Decode(sent.Attempt)
+	switch {
+	case sent.Floor != 0:
+		return "repeat"
+	case sent.Ceiling != 0:
+		return "bounded"
+	case err == nil && a.IsInquiry:
+		return "inquiry"
+	case err == nil:
+		return "tracked"
+	}
+	return "plain"
+}
+
+func TestStoriesOfCalls(t *testing.T) {
+	get, put, add := wire.Op{Kind: wire.KindRead}, wire.Op{Kind: wire.KindWrite}, wire.Op{Kind: wire.KindChange}
+	users := wire.Op{Kind: wire.KindUsers, Change: []byte("x")}
+	ok := wire.AppendWritten(nil, nil, nil)
+	written, applied, notApplied := AppendClock(ok, epoch), attempt.Wrap(nil, ok), attempt.Wrap(nil, nil)
+	silence, down := fmt.Errorf("%w: silent", wire.ErrInDoubt), &ConnError{"a", errors.New("down")}
+	late := Refusal{WallMillis: epoch}.Encode()
+	unknown := refusedWith(&wire.MessageError{Kind: wire.KindWrite, Reason: "trailing bytes"})
+	for name, c := range map[string]struct {
+		op     wire.Op
+		limits Limits
+		events []event
+		want   string
+		err    error
+	}{
+		"a read outlasts an outage": {get, Limits{}, []event{down, refusedWith(wire.ErrDraining), nil, ok},
+			"plain next plain next wait route plain finish", nil},
+		"a put is repeated after its margin": {put, Limits{}, []event{silence, written},
+			"bounded wait next repeat finish", nil},
+		"a refused put needs no floor": {put, Limits{}, []event{late, down, written},
+			"bounded same bounded next bounded finish", nil},
+		"a node that keeps refusing is left": {put, Limits{}, []event{late, late, late, late},
+			"bounded same bounded same bounded same bounded next", nil},
+		"a refusal does not end the doubt": {put, Limits{}, []event{silence, refusedWith(wire.ErrTooManySiblings)},
+			"bounded wait next repeat finish", wire.ErrInDoubt},
+		"a reported doubt is final": {put, Limits{}, []event{refusedWith(&wire.InDoubtError{Need: 2})},
+			"bounded finish", wire.ErrInDoubt},
+		"an old node gets a plain put": {put, Limits{}, []event{unknown, silence},
+			"bounded same plain finish", wire.ErrInDoubt},
+		"a repeat never loses its floor": {put, Limits{}, []event{silence, unknown, written},
+			"bounded wait next repeat next repeat finish", nil},
+		"an applied increment is not repeated": {add, Limits{}, []event{silence, silence, applied},
+			"tracked next inquiry next inquiry finish", nil},
+		"a lost increment is repeated": {add, Limits{}, []event{silence, notApplied, applied},
+			"tracked next inquiry same tracked finish", nil},
+		"an inquiry can end the doubt": {add, Limits{},
+			[]event{silence, attempt.Wrap(nil, refusedWith(wire.ErrDenied))}, "tracked next inquiry finish", wire.ErrDenied},
+		"an untracked write is not repeated": {users, Limits{}, []event{silence}, "plain finish", wire.ErrInDoubt},
+		"a relay passes errors on": {put, Limits{IsRelay: true}, []event{refusedWith(wire.ErrOverloaded)},
+			"bounded finish", wire.ErrOverloaded},
+		"full disks end a prompt call": {put, Limits{Unavailable: time.Second},
+			[]event{refusedWith(kv.ErrDiskFull), down, nil}, "bounded next bounded next finish", kv.ErrDiskFull},
+	} {
+		story, err := tell(c.op, c.limits, c.events...)
+		if story != c.want || !errors.Is(err, c.err) || errors.Is(err, wire.ErrInDoubt) != (c.err == wire.ErrInDoubt) {
+			t.Errorf("%s: %s: %v", name, story, err)
+		}
+	}
+}

@@ -1,0 +1,114 @@
+package sender
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"kvd/lsm/kv"
+	"kvd/replication/wire"
+)
+
+// ConnError is a failure to reach a node, after which the request certainly had no effect.
+type ConnError struct {
+	Addr string
+	Err  error
+}
+
+func (e *ConnError) Error() string { return fmt.Sprintf("node at %s: %v", e.Addr, e.Err) }
+
+func (e *ConnError) Unwrap() error { return e.Err }
+
+// lostResponse is the failure of the transport during an attempt or an inquiry. It does not match
+// ErrInDoubt, because the next node may still determine the outcome.
+type lostResponse struct{ err error }
+
+func (e *lostResponse) Error() string { return "no response: " + e.err.Error() }
+
+func (e *lostResponse) Is(target error) bool {
+	isContextError := target == context.DeadlineExceeded || target == context.Canceled
+	return isContextError && errors.Is(e.err, target)
+}
+
+func has[E error](err error) bool {
+	_, ok := errors.AsType[E](err)
+	return ok
+}
+
+// CanRetry reports whether op may be sent again after it has failed with err. It never allows that
+// for a write that has ended with an unknown outcome.
+func CanRetry(op *wire.Op, err error) bool {
+	switch {
+	case errors.Is(err, wire.ErrInDoubt):
+		// A node that is shutting down judges a request only by its kind.
+		return op.Kind == wire.KindTransact && !op.Changes()
+	case IsAccessError(err):
+		return false
+	case has[*ConnError](err):
+		return true // nothing was written, even if connecting timed out
+	case op.Kind == wire.KindMembers && IsUnsupported(err):
+		return true // during a rolling upgrade, another node may support it
+	case errors.Is(err, context.Canceled):
+		return !op.Changes()
+	case errors.Is(err, context.DeadlineExceeded):
+		return true // a write that the node had started would be ErrInDoubt
+	}
+	return has[*wire.UnavailableError](err) || isRedirect(err) || isDiskError(err) ||
+		errors.Is(err, wire.ErrOverloaded) || errors.Is(err, wire.ErrClock) ||
+		errors.Is(err, wire.ErrDraining)
+}
+
+// IsAccessError reports whether a node has refused a request because of the client's credentials or
+// permissions. All nodes have the same users, so such a request is not retried.
+func IsAccessError(err error) bool {
+	return errors.Is(err, wire.ErrUnauthenticated) || errors.Is(err, wire.ErrDenied)
+}
+
+// IsUnsupported reports whether a node could not decode a request, as when it runs an older
+// version.
+func IsUnsupported(err error) bool { return has[*wire.MessageError](wire.Cause(err)) }
+
+func isRedirect(err error) bool { return has[*wire.EpochError](err) || has[*wire.HolderError](err) }
+
+// isDiskError reports whether a node's storage engine currently rejects writes. Another node may
+// accept them.
+func isDiskError(err error) bool {
+	return errors.Is(err, kv.ErrDiskFull) || errors.Is(err, kv.ErrSuspended) ||
+		errors.Is(err, kv.ErrReadOnly)
+}
+
+// mostInformative returns the error with the higher errorRank, or the later error err on a tie.
+func mostInformative(last, err error) error {
+	if errorRank(err) < errorRank(last) {
+		return last
+	}
+	return err
+}
+
+// errorRank orders errors by their value to the caller. A node's own error, such as too few
+// replicas, ranks highest. A timeout comes next. Connection errors and redirects rank lowest.
+func errorRank(err error) int {
+	switch {
+	case err == nil:
+		return 0
+	case has[*ConnError](err) || isRedirect(err):
+		return 1
+	case errors.Is(err, context.DeadlineExceeded):
+		return 2
+	}
+	return 3
+}
+
+// Decode returns the body or the error of an ordinary response to op.
+func Decode(op *wire.Op, response []byte) ([]byte, error) {
+	body, err := wire.DecodeAnswer(response)
+	return body, InDoubtIfUnreadable(op, err)
+}
+
+// InDoubtIfUnreadable marks err as ErrInDoubt if it reports an unreadable response to a write.
+func InDoubtIfUnreadable(op *wire.Op, err error) error {
+	if err != nil && has[*wire.MessageError](err) && op.Changes() {
+		return fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
+	}
+	return err
+}

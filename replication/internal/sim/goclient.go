@@ -1,0 +1,137 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"strings"
+	"time"
+
+	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/sender"
+	"kvd/replication/internal/sim/fixture"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// goClient sends requests by the rules of the Go client; see package sender. It has no failure
+// detector. It abandons every attempt that has no response after a short time, so it often suspects
+// a healthy node.
+type goClient struct {
+	sim     *Cluster
+	rng     *rand.Rand
+	peers   map[ring.NodeID]*sender.Peer
+	tickets attempt.Table
+}
+
+func newGoClient(s *Cluster, rng *rand.Rand) *goClient {
+	return &goClient{sim: s, rng: rng, peers: map[ring.NodeID]*sender.Peer{}}
+}
+
+// goCall is one call of goClient.send.
+type goCall struct {
+	*goClient
+	op       wire.Op
+	call     sender.Call
+	deadline time.Duration
+	node     *Node
+	left     int           // nodes in the rest of the route
+	patience time.Duration // with a linearizable write
+	token    uint64        // of the last attempt
+	tokens   []uint64      // of all attempts
+	done     func(token uint64, response []byte)
+}
+
+// routeLength is the number of random members that a round of attempts tries.
+const routeLength = 3
+
+// send calls done once, with the token of the last attempt.
+func (g *goClient) send(first *Node, op *wire.Op, timeout time.Duration,
+	done func(token uint64, response []byte)) {
+	c := &goCall{goClient: g, op: *op, deadline: g.sim.Net.Now() + timeout, node: first,
+		left: routeLength - 1, patience: 200 * time.Millisecond, done: done}
+	c.call = sender.New(sender.Limits{Deadline: c.deadline}, g.rng.Uint64())
+	c.attempt()
+}
+
+func (c *goCall) attempt() {
+	s, id, now := c.sim, c.node.ID, c.sim.Net.Now()
+	if c.peers[id] == nil {
+		c.peers[id] = new(sender.Peer)
+		c.peers[id].Clock.Assume(fixture.WallMillis, 0)
+	}
+	to := sender.Target{Addr: string(id), TakesAttempts: true, Peer: c.peers[id],
+		Tickets: &c.tickets, IsLinearizable: strings.HasPrefix(string(c.op.Key), ring.Atomic+"/")}
+	sent, isOver := c.call.Prepare(&c.op, to, now), false
+	c.token = s.sendUntil(c.node, &sent, func() time.Duration { return c.deadline },
+		func(response []byte) {
+			if !isOver && response != nil {
+				isOver = true
+				c.perform(c.call.Responded(&c.op, response, s.Net.Now()))
+			}
+		})
+	c.tokens = append(c.tokens, c.token)
+	s.Net.After(min(c.abandonAt(&sent, now), c.deadline)-now, func() {
+		if isOver {
+			return
+		}
+		isOver = true
+		s.Counters["attempts abandoned"]++
+		c.patience *= 2
+		var err error = &sender.ConnError{Addr: to.Addr, Err: context.DeadlineExceeded}
+		if c.op.Changes() {
+			err = &wire.InDoubtError{Need: 1}
+		}
+		c.perform(c.call.Failed(&c.op, err, s.Net.Now()))
+	})
+}
+
+func (c *goCall) abandonAt(sent *wire.Op, now time.Duration) time.Duration {
+	switch {
+	case sent.Ceiling != 0:
+		return c.call.RepeatAt()
+	case sent.Attempt != nil:
+		return now + c.patience
+	case sender.MayAbandon(sent):
+		return now + c.call.Timeout(sent)
+	}
+	return c.deadline
+}
+
+func (c *goCall) perform(next sender.Action) {
+	s := c.sim
+	isKnownUnapplied := next.Step != sender.Finish && !c.call.IsInDoubt() ||
+		next.Err != nil && !errors.Is(next.Err, wire.ErrInDoubt)
+	for _, token := range c.tokens {
+		if isKnownUnapplied && len(s.Checker.Tokens[token]) > 0 {
+			s.Failf("a write of %s was applied, but its sender assumes the opposite", c.op.Key)
+		}
+	}
+	switch next.Step {
+	case sender.Finish:
+		if next.Response == nil {
+			next.Response = encodeError(next.Err)
+		}
+		c.done(c.token, next.Response)
+		return
+	case sender.SameNode:
+		s.Counters["attempts refused"]++
+	case sender.NewRoute:
+		c.node, c.left = s.AnyMember(), routeLength-1
+	case sender.NextNode:
+		if c.left == 0 {
+			c.perform(c.call.RouteEnded(&c.op, s.Net.Now()))
+			return
+		}
+		c.node, c.left = s.AnyMember(), c.left-1
+	}
+	s.Net.After(max(next.At-s.Net.Now(), 0), c.attempt)
+}
+
+// encodeError returns a response that tells the callers whether the outcome is unknown.
+func encodeError(err error) []byte {
+	if errors.Is(err, wire.ErrInDoubt) {
+		return wire.AppendOpError(nil, &wire.InDoubtError{Need: 1}, true)
+	}
+	return wire.AppendOpError(nil, &wire.UnavailableError{Need: 1}, true)
+}
