@@ -143,9 +143,14 @@ func (k *Clocks) KeepsTime(m *ring.Member) bool {
 	return m.State != ring.Lost && k.env.Place.HoldsData(m.ID)
 }
 
+// readingSpace keeps the readings of most clusters on the stack. Each new reading causes an
+// assessment of all.
+type readingSpace [32]int64
+
 // reference returns the known readings of the members that keep time, this node included if
 // it does, in ascending order, and the number of such members without a reading.
-func (k *Clocks) reference() (readings []int64, silent int) {
+func (k *Clocks) reference(space *readingSpace) (readings []int64, silent int) {
+	readings = space[:0]
 	for i := range k.env.Place.Members {
 		m := &k.env.Place.Members[i]
 		switch theirs, known := k.of[m.ID]; {
@@ -183,7 +188,7 @@ func (k *Clocks) ExpiryTime() int64 {
 		return k.env.Now.WallMillis
 	}
 	v, _ := k.Assess()
-	readings, _ := k.reference()
+	readings, _ := k.reference(new(readingSpace))
 	if k.isConfirmed = v == ClockOK; k.isConfirmed || len(readings) == 0 {
 		return k.env.Now.WallMillis
 	}
@@ -213,7 +218,7 @@ const (
 // Assess compares the clock of this node with the reference. It also returns how far it is
 // ahead of the median of the other reference clocks that are known.
 func (k *Clocks) Assess() (v ClockState, ahead time.Duration) {
-	readings, silent := k.reference()
+	readings, silent := k.reference(new(readingSpace))
 	members, same := len(readings)+silent, countAgreeing(readings, k.own)
 	if i := slices.Index(readings, k.own); i >= 0 && k.env.Place.HoldsData(k.env.Self) {
 		readings = slices.Delete(readings, i, i+1)
@@ -237,7 +242,7 @@ func (k *Clocks) Fault() error {
 	if v == ClockOK {
 		return nil
 	}
-	readings, silent := k.reference()
+	readings, silent := k.reference(new(readingSpace))
 	switch {
 	case len(readings) > 0 && 2*countAgreeing(readings, median(readings)) > len(readings)+silent:
 		return nil
@@ -268,7 +273,7 @@ func (k *Clocks) Passed() int64 {
 	if since < k.Steady+k.env.Config.ClockGrace {
 		return 0
 	}
-	readings, silent := k.reference()
+	readings, silent := k.reference(new(readingSpace))
 	state, _ := k.Assess()
 	passed := k.LocalPassed(since, state == ClockOK)
 	for _, theirs := range readings {

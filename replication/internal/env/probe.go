@@ -83,7 +83,7 @@ func (l *probeState) silenceLimit() time.Duration {
 // pingPause returns the least time between two pings.
 func (l *probeState) pingPause() time.Duration {
 	if l.isSilent() {
-		return l.silenceLimit() * 2 / 3 // replies that are all delayed must leave no longer gap
+		return l.silenceLimit() * 2 / 3 // equally delayed replies must arrive within the limit
 	}
 	return l.silenceLimit() / pingsPerSilence
 }
