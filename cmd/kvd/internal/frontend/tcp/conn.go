@@ -189,11 +189,10 @@ func (c *Conn) Send(out []byte) ([]byte, error) {
 
 // endReading interrupts a read that is waiting for a command.
 func (c *Conn) endReading() {
-	if c.loop != nil {
-		c.loop.endReading(c)
-		return
-	}
 	_ = c.SetReadDeadline(time.Unix(1, 0))
+	if c.loop != nil {
+		c.loop.interrupt(c)
+	}
 }
 
 func (c *Conn) release() {
@@ -203,11 +202,7 @@ func (c *Conn) release() {
 	for c.outbox.isSending() && errors.Is(c.discardInput(maxStall), os.ErrDeadlineExceeded) {
 	}
 	c.outbox.wait()
-	// Closing a socket with unread input resets the connection, which loses the replies that are
-	// still in transit. The client therefore gets time to close its side first.
-	if !c.server.isClosing.Load() && c.closeWrite() {
-		_ = c.discardInput(lingerTime)
-	}
+	c.linger()
 	_ = c.Conn.Close()
 	c.outbox.wait() // TLS may have queued its closing alert
 	if c.loop != nil {
@@ -215,8 +210,36 @@ func (c *Conn) release() {
 	}
 }
 
-// lingerTime is how long a connection that the server has ended waits for the client to close it.
-const lingerTime = 2 * time.Second
+const (
+	// lingerTime is how long a connection that the server has ended waits for the client to close
+	// it.
+	lingerTime = 2 * time.Second
+	// quietTime is how long a shutdown waits for a client that does nothing. A connection pool does
+	// not notice the end of a connection before it uses that connection again.
+	quietTime = 500 * time.Millisecond
+)
+
+// linger gives the client time to close its side first. Input for a closed socket resets the
+// connection, and the client then loses the replies that it has not read yet.
+func (c *Conn) linger() {
+	if c.server.isClosing.Load() {
+		if sinceReply, _ := idleTimes(c.watched.Conn); sinceReply >= quietTime {
+			return
+		}
+	}
+	if !c.closeWrite() {
+		return
+	}
+	for end := time.Now().Add(lingerTime); time.Now().Before(end); {
+		if !errors.Is(c.discardInput(maxStall), os.ErrDeadlineExceeded) {
+			return
+		}
+		sinceReply, sinceInput := idleTimes(c.watched.Conn)
+		if c.server.isClosing.Load() && min(sinceReply, sinceInput) >= quietTime {
+			return
+		}
+	}
+}
 
 // discardInput reads for the time d. It returns nil if the client has ended its input by then.
 func (c *Conn) discardInput(d time.Duration) error {

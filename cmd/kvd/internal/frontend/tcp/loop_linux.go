@@ -2,6 +2,7 @@ package tcp
 
 import (
 	"errors"
+	"net"
 	"os"
 	"runtime"
 	"sync"
@@ -180,10 +181,7 @@ func (l *loop) take(ready []*Conn, n int) []*Conn {
 		case s == nil: // closed since the event
 		case s.isTaken:
 			_ = l.watch(s, 0)
-			if s.ready != nil {
-				close(s.ready)
-				s.ready = nil
-			}
+			s.wake()
 		default:
 			s.isTaken, s.conn.isNonBlocking = true, true
 			ready = append(ready, s.conn)
@@ -224,10 +222,13 @@ func (l *loop) giveBack(c *Conn) error {
 	return l.watchInput(c)
 }
 
-// watchInput makes the loop the owner of c.
+// watchInput makes the loop the owner of c, unless the server is shutting down.
 func (l *loop) watchInput(c *Conn) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if l.server.isClosing.Load() {
+		return net.ErrClosed
+	}
 	s := c.Conn.(*socket)
 	s.ready = nil // left over from a wait that timed out
 	err := l.watch(s, unix.EPOLLIN)
@@ -240,7 +241,7 @@ func (l *loop) watchInput(c *Conn) error {
 // the session has to end.
 func (l *loop) send(replied []*Conn) {
 	for _, c := range replied {
-		if !l.flush(c) || l.server.isClosing.Load() || l.giveBack(c) != nil {
+		if !l.flush(c) || l.giveBack(c) != nil {
 			l.server.start(c)
 		}
 	}
@@ -320,7 +321,18 @@ func (l *loop) executeGroup(all []*Conn) (done int) {
 	return l.server.o.ExecuteGroup(l.sessions)
 }
 
-func (l *loop) endReading(c *Conn) { _ = c.Conn.(*socket).shutdown(unix.SHUT_RD) }
+// interrupt makes the session of c notice the shutdown. Shutting down the socket for reading would
+// do so too, but input during Conn.linger would then reset the connection.
+func (l *loop) interrupt(c *Conn) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if s := c.Conn.(*socket); s.isTaken {
+		s.wake()
+	} else {
+		s.isTaken = true
+		l.server.start(c)
+	}
+}
 
 // forget removes a finished connection and closes its descriptor.
 func (l *loop) forget(c *Conn) {

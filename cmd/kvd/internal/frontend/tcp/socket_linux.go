@@ -70,7 +70,7 @@ func (s *socket) Read(p []byte) (int, error) {
 		if s.conn.isNonBlocking {
 			return 0, ErrIdle
 		}
-		if err := s.await(unix.EPOLLIN, s.readDeadline.Load()); err != nil {
+		if err := s.await(unix.EPOLLIN, &s.readDeadline); err != nil {
 			return 0, err
 		}
 	}
@@ -91,7 +91,7 @@ func (s *socket) Write(p []byte) (done int, err error) {
 		if s.conn.isNonBlocking {
 			return done, ErrIdle
 		}
-		if err := s.await(unix.EPOLLOUT, s.writeDeadline.Load()); err != nil {
+		if err := s.await(unix.EPOLLOUT, &s.writeDeadline); err != nil {
 			return done, err
 		}
 	}
@@ -119,9 +119,9 @@ func (s *socket) isLate(by *atomic.Int64) bool {
 	return !s.conn.isNonBlocking && at != 0 && time.Since(deadlineEpoch) >= at
 }
 
-// await waits for an event of the socket or until by. It may return early: the caller checks its
-// deadline, which may have been extended, and repeats its system call.
-func (s *socket) await(event uint32, by int64) error {
+// await waits for an event of the socket or until the deadline. It may return early: the caller
+// checks its deadline, which may have changed, and repeats its system call.
+func (s *socket) await(event uint32, deadline *atomic.Int64) error {
 	s.loop.mu.Lock()
 	if s.ready == nil {
 		s.ready = make(chan struct{})
@@ -135,7 +135,7 @@ func (s *socket) await(event uint32, by int64) error {
 		return err
 	}
 	var late <-chan time.Time
-	if by != 0 {
+	if by := deadline.Load(); by != 0 { // after a later change, wake finds the channel
 		late = time.After(time.Duration(by) - time.Since(deadlineEpoch))
 	}
 	select {
@@ -143,6 +143,14 @@ func (s *socket) await(event uint32, by int64) error {
 	case <-late:
 	}
 	return nil
+}
+
+// wake ends the calls of await. loop.mu must be held.
+func (s *socket) wake() {
+	if s.ready != nil {
+		close(s.ready)
+		s.ready = nil
+	}
 }
 
 // Close shuts down both directions, and may be called from any goroutine. The descriptor stays open
@@ -178,6 +186,32 @@ func (s *socket) SetReadDeadline(t time.Time) error {
 func (s *socket) SetWriteDeadline(t time.Time) error {
 	setTime(&s.writeDeadline, t)
 	return nil
+}
+
+// idleTimes returns for how long conn has sent no data and received none. Data counts as being sent
+// until the client has acknowledged it. If the kernel does not tell, both results are quietTime.
+func idleTimes(conn net.Conn) (sinceReply, sinceInput time.Duration) {
+	sinceReply, sinceInput = quietTime, quietTime
+	query := func(fd uintptr) {
+		info, err := unix.GetsockoptTCPInfo(int(fd), unix.SOL_TCP, unix.TCP_INFO)
+		if err != nil {
+			return
+		}
+		sinceReply = time.Duration(info.Last_data_sent) * time.Millisecond
+		sinceInput = time.Duration(info.Last_data_recv) * time.Millisecond
+		if queued, _ := unix.IoctlGetUint32(int(fd), unix.SIOCOUTQ); queued > 1 { // a FIN counts 1
+			sinceReply = 0
+		}
+	}
+	switch c := conn.(type) {
+	case *socket:
+		query(c.Fd())
+	case syscall.Conn:
+		if raw, err := c.SyscallConn(); err == nil {
+			_ = raw.Control(query)
+		}
+	}
+	return sinceReply, sinceInput
 }
 
 // deadlineEpoch is the origin of socket deadlines. Durations from it use the monotonic clock.

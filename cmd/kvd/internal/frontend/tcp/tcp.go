@@ -258,7 +258,8 @@ func (s *Server) logFault(why any) {
 		"fault", why, "stack", string(debug.Stack()))
 }
 
-// Shutdown stops accepting commands, and waits for running ones until ctx is done.
+// Shutdown stops accepting commands, and waits until the running ones have ended and their replies
+// are delivered, or until ctx is done.
 func (s *Server) Shutdown(ctx context.Context) error {
 	s.isClosing.Store(true)
 	err := s.listener.Close()
