@@ -18,6 +18,8 @@ const (
 	// After baseSilence plus twice its minimum round trip, a server is silent. A smoothed estimate
 	// would learn to tolerate a server that stutters.
 	baseSilence = 100 * time.Millisecond
+	// minRTTLifetime lets the minimum round trip rise after a change of the route.
+	minRTTLifetime = 10 * time.Second
 	// suspectChecks is for how many checks, or 2 s, a server that was silent remains suspect.
 	suspectChecks = 100
 	// idleChecks is how many checks are omitted after a packet from a suspect server, if no call
@@ -71,11 +73,29 @@ type silenceDetector struct {
 
 	mu         sync.Mutex
 	timer      *time.Timer
+	minRTT     recentMinRTT
 	packets    uint64 // received by the last check
 	quiet      int    // consecutive checks without a packet
 	suspect    int    // remaining checks for which the server is suspect
 	wasSuspect bool   // when the last packet arrived
 	hasGivenUp bool   // the session is retired, and closes when its last call has ended
+}
+
+// recentMinRTT is a minimum round trip that expires, unlike that of QUIC.
+type recentMinRTT struct {
+	value   time.Duration
+	expires time.Time
+}
+
+// add takes a sample. One sample may include a pause of either side, so a large rise needs several.
+func (r *recentMinRTT) add(sample time.Duration) {
+	switch now, highest := time.Now(), 2*r.value+pingInterval; {
+	case sample > r.value && now.Before(r.expires):
+	case sample > highest:
+		r.value = highest
+	default:
+		r.value, r.expires = sample, now.Add(minRTTLifetime)
+	}
 }
 
 // watch starts the checks, unless they are running. The caller's call counts as waiting already.
@@ -86,10 +106,12 @@ func (s *session) watch() {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.packets, d.quiet = s.qc.ConnectionStats().PacketsReceived, 0
+	stats := s.qc.ConnectionStats()
+	d.packets, d.quiet = stats.PacketsReceived, 0
 	d.wasSuspect = false
 	if d.timer == nil {
 		d.timer = stoppedTimer(s.checkSilence)
+		d.minRTT = recentMinRTT{stats.MinRTT, time.Now().Add(minRTTLifetime)}
 	}
 	d.timer.Reset(pingInterval)
 }
@@ -103,6 +125,7 @@ func (s *session) checkSilence() {
 	if stats.PacketsReceived != d.packets {
 		d.packets, d.quiet = stats.PacketsReceived, 0
 		d.wasSuspect = d.suspect > 0
+		d.minRTT.add(stats.LatestRTT)
 	}
 	checks := 1 // that pass until the next call of this method
 	if d.quiet == 0 && d.suspect > 1+idleChecks && s.waiting.Load() == 0 {
@@ -111,7 +134,7 @@ func (s *session) checkSilence() {
 	d.suspect = max(d.suspect-checks, 0)
 	d.wasSuspect = d.wasSuspect && d.suspect > 0
 	// Calls that began while the server was silent end after a further period.
-	limit := int((baseSilence + 2*stats.MinRTT) / pingInterval)
+	limit := int((baseSilence + 2*d.minRTT.value) / pingInterval)
 	if d.quiet >= limit {
 		d.suspect = suspectChecks
 		d.isSuspect.Store(true)
@@ -139,7 +162,7 @@ func (s *session) checkSilence() {
 		}
 	}
 	// One ping in each period is enough, because QUIC retransmits it.
-	if d.quiet%limit == 1+int(stats.MinRTT/pingInterval) {
+	if d.quiet%limit == 1+int(d.minRTT.value/pingInterval) {
 		// Every release responds to a request with a zero timeout, and does not execute it.
 		s.streams[0].out.trySend(appendRequest(nil, pingID, 0, nil))
 	}

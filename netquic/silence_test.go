@@ -122,3 +122,28 @@ func TestCallToSuspectServerOutlastsAShortSilence(t *testing.T) {
 		}
 	})
 }
+
+func TestLongerRouteIsNotSilence(t *testing.T) {
+	inSimulatedTime(t, func(t *testing.T) {
+		r := &holdingRelay{latency: time.Millisecond}
+		c := dialRelayed(t, serve(t, sleeper, Options{}), r)
+		// A route that is short again must also shorten the time until the server is silent.
+		for _, latency := range []time.Duration{time.Millisecond, 150 * time.Millisecond, time.Millisecond} {
+			r.mu.Lock()
+			r.latency = latency
+			r.mu.Unlock()
+			for i := range 10 {
+				_, err := c.CallOnce(t.Context(), time.Now().Add(5*time.Second), nil, nil, true)
+				if i >= 5 && (err != nil || c.IsSuspect()) {
+					t.Errorf("call %d with a latency of %v: %v; suspect: %v", i, latency, err, c.IsSuspect())
+				}
+				time.Sleep(3 * time.Second)
+			}
+		}
+		r.hold(200 * time.Millisecond)
+		_, err := c.CallOnce(t.Context(), time.Now().Add(5*time.Second), nil, nil, true)
+		if !errors.Is(err, ErrInDoubt) {
+			t.Errorf("a silent server: %v", err)
+		}
+	})
+}
