@@ -61,6 +61,9 @@ type RingMember struct {
 	EqualSeconds *float64 `json:"equal_seconds,omitempty"`
 	// Refuses means that this member rejects the responding node.
 	Refuses bool `json:"refuses,omitempty"`
+	// Silent means that a request is waiting for this member, which has not responded for about a
+	// second. State and Connected take several seconds to change. Older versions omit it.
+	Silent bool `json:"silent,omitempty"`
 	// Twins lists the addresses of the nodes that use this ID, if there are several.
 	Twins      []string `json:"twins,omitempty"`
 	Partitions int      `json:"partitions"`

@@ -18,6 +18,7 @@ import (
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
+	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
@@ -28,11 +29,19 @@ import (
 //
 // The responding node names itself, not an agreed primary. It is certainly up and listening, and
 // clients that start from different nodes use different ones. No node ever replies with MOVED.
+//
+// A node that should be left cannot name a better primary, because it does not know which of the
+// others work. It refuses to describe the cluster, and clients then ask the next node.
 
 // cluster is the cluster layout that is reported to clients.
 type cluster struct {
 	nodes []clusterNode // the primary, which is this node, then the other live nodes by name
+	// isDown means that commands need a quorum, and that most members are unreachable. If only half
+	// of them are, no other node can be in a better position.
+	isDown bool
 }
+
+const errMinority = replyError("CLUSTERDOWN this node cannot reach a majority of the cluster")
 
 type clusterNode struct {
 	id         string
@@ -67,6 +76,10 @@ func (d *Server) clusterOf(known *wire.Ring) *cluster {
 	}
 	distance := own.Port - portOf(known.Members[self].Addr)
 	c := &cluster{nodes: make([]clusterNode, 1)}
+	if 2*frontend.ReachedMembers(known) < len(known.Members) {
+		rules, _ := ring.ParseRules(known.Buckets) // the node has validated them
+		c.isDown = rules.Rule(cmp.Or(d.o.Bucket, ring.Atomic)).Next == version.Linearizable
+	}
 	for _, m := range known.Members {
 		host, _, err := net.SplitHostPort(m.Addr)
 		if err != nil || own.IP.IsLoopback() && !netquic.IsLoopback(m.Addr) {
@@ -116,6 +129,8 @@ func clusterCommand(s *session, r request) error {
 		return replyError("ERR This instance has cluster support disabled")
 	}
 	switch what := string(bytes.ToLower(r.args[1])); {
+	case c.isDown && (what == "slots" || what == "shards" || what == "nodes"):
+		return errMinority
 	case what == "slots" && len(r.args) == 2:
 		s.slots(c)
 	case what == "shards" && len(r.args) == 2:
@@ -123,9 +138,7 @@ func clusterCommand(s *session, r request) error {
 	case what == "nodes" && len(r.args) == 2:
 		s.Text(strings.Join(c.lines(), "\n") + "\n")
 	case what == "info" && len(r.args) == 2:
-		s.Text(fmt.Sprintf("cluster_state:ok\r\ncluster_slots_assigned:%d\r\n"+
-			"cluster_slots_ok:%[1]d\r\ncluster_slots_pfail:0\r\ncluster_slots_fail:0\r\n"+
-			"cluster_known_nodes:%d\r\ncluster_size:1\r\n", slots, len(c.nodes)))
+		s.Text(c.info())
 	case what == "myid" && len(r.args) == 2:
 		s.Text(c.nodes[0].redisID())
 	case what == "keyslot" && len(r.args) == 3:
@@ -188,6 +201,18 @@ func (s *session) shards(c *cluster) {
 		s.Text("replication-offset")
 		s.Int(1) // some clients take a replica at offset 0 for one that is still loading
 	}
+}
+
+// info returns the reply to CLUSTER INFO.
+func (c *cluster) info() string {
+	state, failed := "ok", 0
+	if c.isDown {
+		state, failed = "fail", slots
+	}
+	return fmt.Sprintf("cluster_state:%s\r\ncluster_slots_assigned:%d\r\n"+
+		"cluster_slots_ok:%d\r\ncluster_slots_pfail:0\r\ncluster_slots_fail:%d\r\n"+
+		"cluster_known_nodes:%d\r\ncluster_size:1\r\n", state, slots, slots-failed, failed,
+		len(c.nodes))
 }
 
 // lines describes each node in the format of CLUSTER NODES.

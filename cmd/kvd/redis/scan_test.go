@@ -261,6 +261,41 @@ func TestClusterIsOneShard(t *testing.T) {
 	}
 }
 
+func TestNodeWithoutMajorityIsNotAHealthyCluster(t *testing.T) {
+	t.Parallel()
+	for name, x := range map[string]struct {
+		buckets          string
+		members, reached int
+		isDown           bool
+	}{
+		"one of three":          {"atomic=linearizable", 3, 1, true},
+		"two of three":          {"atomic=linearizable", 3, 2, false},
+		"one of two":            {"atomic=linearizable", 2, 1, false},
+		"writes need no quorum": {"atomic=lww", 3, 1, false},
+	} {
+		s := memberStore(nil, "a", "127.0.0.1")
+		s.ring.Buckets, s.ring.Members = x.buckets, s.ring.Members[:x.members]
+		for i := range x.reached {
+			s.ring.Members[i].Connected = true
+		}
+		d := New(Options{Store: s, Logger: slog.New(slog.DiscardHandler)})
+		d.addr = &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 6400}
+		here, there := net.Pipe()
+		d.Admit(there)
+		c := &terminal{storetest.Talk(t, here)}
+		for _, what := range []string{"SLOTS", "SHARDS", "NODES"} {
+			if got := c.do("CLUSTER " + what); strings.HasPrefix(got, "-CLUSTERDOWN") != x.isDown {
+				t.Errorf("%s: CLUSTER %s: %s", name, what, got)
+			}
+		}
+		if got := c.do("CLUSTER INFO"); strings.Contains(got, "cluster_state:fail") != x.isDown {
+			t.Errorf("%s: CLUSTER INFO: %s", name, got)
+		}
+		story(t, c, `CLUSTER KEYSLOT foo => :12182`)
+		d.Server.Close()
+	}
+}
+
 func TestScanThatChangesNodesTakesFewSteps(t *testing.T) {
 	t.Parallel()
 	store, want := storeWithKeys(t, 500) // all in one partition, as the store is standalone

@@ -221,3 +221,30 @@ func TestLossOfTheOnlyReplicaIsReported(t *testing.T) {
 		}
 	}
 }
+
+// The connections of a node that is cut off, and gossip, last several seconds longer.
+func TestRingReportsSilentPeersAfterASecond(t *testing.T) {
+	s := sim.ChangingCluster(t, 3, 3)
+	n := s.Nodes[0]
+	s.PutAll(t, n, 3, ring.All)
+	silent := func() (count int) {
+		for _, m := range n.Core.Ring().Members {
+			if m.Silent {
+				count++
+			}
+		}
+		return count
+	}
+	for _, peer := range s.Nodes[1:] {
+		s.PauseFor(peer, 3*time.Second)
+	}
+	s.Send(n, &wire.Op{Kind: wire.KindRead, Key: []byte("k0"), Level: ring.All}, sim.Timeout, func([]byte) {})
+	for i, step := range []struct {
+		wait time.Duration
+		want int
+	}{{700 * time.Millisecond, 0}, {1600 * time.Millisecond, 2}, {2 * time.Second, 0}} {
+		if s.RunFor(step.wait); silent() != step.want {
+			t.Errorf("step %d: %d silent peers, want %d", i, silent(), step.want)
+		}
+	}
+}

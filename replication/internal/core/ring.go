@@ -11,6 +11,10 @@ import (
 	"kvd/replication/wire"
 )
 
+// reportedSilence delays the report of a silent peer. A request turns to another replica much
+// sooner, but moving clients to another node breaks their connections.
+const reportedSilence = time.Second - env.CheckInterval
+
 // Ring describes the cluster as this node sees it.
 func (c *Core) Ring() wire.Ring {
 	r := wire.Ring{Epoch: c.Env.Place.Epoch, Cluster: fmt.Sprintf("%016x", c.Env.Config.Cluster),
@@ -33,6 +37,7 @@ func (c *Core) Ring() wire.Ring {
 		rm.Twins = c.duplicatesOf(m.ID)
 		if l := c.Env.Links[m.ID]; l != nil {
 			rm.Connected, rm.Refuses = l.Up, l.Standing == env.Rejecting
+			rm.Silent = c.Env.IsSilent(m.ID) && !l.HasJustReplied(c.Env.Now.Since-reportedSilence)
 			rm.TooOld = l.IsTooOld
 			if l.EqualAt > 0 {
 				ago := (c.Env.Now.Since - l.EqualAt).Seconds()

@@ -7,7 +7,9 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/status"
+	"kvd/replication/wire"
 )
 
 // peerWait is how long after its start a node expects connections to its peers. A peer that is
@@ -17,29 +19,58 @@ const peerWait = 10 * time.Second
 // syncGate is the additional check of /readyz?synced, which paces rolling updates: a restarted
 // member is ready only when it has received the writes that it missed. Once passed, the check stays
 // passed, so that the return of a peer does not make the other members unready.
-type syncGate struct{ passed atomic.Bool }
+type syncGate struct{ isConnected, passed atomic.Bool }
 
 // checks returns the readiness checks that r asks for.
 func (g *syncGate) checks(r *http.Request, s *status.Node) []status.Check {
-	checks := s.Readiness()
+	checks, query := s.Readiness(), r.URL.Query()
 	// Replicas fill together. If all were unready, nothing could reach them to delete data.
-	if r.URL.Query().Has("allow-full") && s.EngineState() == status.DiskFull {
+	isFull := query.Has("allow-full") && s.EngineState() == status.DiskFull
+	if isFull {
 		isAboutWrites := func(c status.Check) bool { return c.Name == status.TakesWrites }
-		return slices.DeleteFunc(checks, isAboutWrites) // nor can it receive missed writes
+		checks = slices.DeleteFunc(checks, isAboutWrites)
 	}
-	if !r.URL.Query().Has("synced") || s.Health == nil || s.Cluster == nil {
+	if s.Health == nil || s.Cluster == nil {
 		return checks
 	}
-	why := ""
-	if !g.passed.Load() {
+	add := func(name, why string) {
+		checks = append(checks, status.Check{Name: name, OK: why == "", Why: why})
+	}
+	if query.Has("synced") {
+		add("synced", g.whyNotPassed(s, isFull))
+	}
+	if query.Has("majority") {
+		add("majority", whyNoMajority(s.Cluster))
+	}
+	return checks
+}
+
+// whyNotPassed returns "" if the gate is open. A full node cannot receive the writes that it
+// missed, so it only has to reach its peers.
+func (g *syncGate) whyNotPassed(s *status.Node, isFull bool) (why string) {
+	switch {
+	case g.passed.Load(), isFull && g.isConnected.Load():
+	case isFull:
+		why = whyNotConnected(s)
+		g.isConnected.CompareAndSwap(false, why == "")
+	default:
 		why = whyNotSynced(s)
 		g.passed.CompareAndSwap(false, why == "" && s.Health.NotReady == "")
 	}
-	return append(checks, status.Check{Name: "synced", OK: why == "", Why: why})
+	return why
 }
 
-// whyNotSynced returns "" if a member has compared all its partitions with the running replicas.
-func whyNotSynced(s *status.Node) string {
+// whyNoMajority returns "" if a member reaches more than half of the members.
+func whyNoMajority(r *wire.Ring) string {
+	if n := frontend.ReachedMembers(r); 2*n <= len(r.Members) {
+		return fmt.Sprintf("the node reaches only %d of %d members, including itself", n,
+			len(r.Members))
+	}
+	return ""
+}
+
+// whyNotConnected returns "" if a member is connected to the peers that are running.
+func whyNotConnected(s *status.Node) string {
 	reachesPeer := false
 	for _, m := range s.Cluster.Members {
 		switch {
@@ -53,6 +84,14 @@ func whyNotSynced(s *status.Node) string {
 	// An update that isolates the node, for example with another CA, must stop at that node.
 	if !reachesPeer && len(s.Cluster.Members) > 1 {
 		return "no other member is reachable"
+	}
+	return ""
+}
+
+// whyNotSynced returns "" if a member has compared all its partitions with the running replicas.
+func whyNotSynced(s *status.Node) string {
+	if why := whyNotConnected(s); why != "" {
+		return why
 	}
 	// After a crash, the comparison has to wait until the node has read all its data. If all nodes
 	// crash together, none would be ready for that long, although all of them can serve.

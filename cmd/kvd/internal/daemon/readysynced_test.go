@@ -84,3 +84,73 @@ func TestOnlyAFullDiskIsReadyOnRequest(t *testing.T) {
 		}
 	}
 }
+
+// memberWith returns the status of a member that has been running for some time.
+func memberWith(peers ...wire.RingMember) *status.Node {
+	s := new(status.Node)
+	s.UptimeSeconds, s.Health = 99, new(replication.NodeHealth)
+	s.Engine.State = "healthy"
+	s.Cluster = &wire.Ring{Self: "self", Members: append(peers, wire.RingMember{ID: "self"})}
+	return s
+}
+
+func isReady(g *syncGate, url string, s *status.Node) bool {
+	checks := g.checks(httptest.NewRequest(http.MethodGet, url, nil), s)
+	return !slices.ContainsFunc(checks, func(c status.Check) bool { return !c.OK })
+}
+
+func TestMemberWithoutMajorityIsUnreadyOnlyOnRequest(t *testing.T) {
+	up, down := wire.RingMember{Connected: true}, wire.RingMember{}
+	silent, refusing := wire.RingMember{Connected: true, Silent: true}, wire.RingMember{Connected: true, Refuses: true}
+	full := memberWith(down, down)
+	full.Engine.State = lsm.ErrDiskFull.Error()
+	standalone := memberWith()
+	standalone.Cluster, standalone.Health = nil, nil
+	for name, c := range map[string]struct {
+		node *status.Node
+		want bool
+	}{
+		"standalone":    {standalone, true},
+		"only member":   {memberWith(), true},
+		"two of three":  {memberWith(up, down), true},
+		"one of three":  {memberWith(down, down), false},
+		"silent peers":  {memberWith(silent, silent), false},
+		"rejected":      {memberWith(refusing, refusing), false},
+		"two of four":   {memberWith(up, down, down), false},
+		"three of five": {memberWith(up, up, silent, down), true},
+		"full":          {full, false},
+	} {
+		g := new(syncGate)
+		isReady(g, "/readyz?synced", memberWith(up, up))
+		if got := isReady(g, "/readyz?synced&allow-full&majority", c.node); got != c.want {
+			t.Errorf("%s: got %v", name, got)
+		}
+		if !isReady(g, "/readyz?synced&allow-full", c.node) {
+			t.Errorf("%s: not ready without the parameter", name)
+		}
+	}
+}
+
+func TestIsolatedFullMemberStopsARollingUpdate(t *testing.T) {
+	g := new(syncGate)
+	for _, step := range []struct {
+		name        string
+		isConnected bool
+		fault       error
+		want        bool
+	}{
+		{"isolated since its start", false, lsm.ErrDiskFull, false},
+		{"connected", true, lsm.ErrDiskFull, true},
+		{"its peer stops", false, lsm.ErrDiskFull, true},
+		{"it has room for the writes that it missed", true, nil, false},
+	} {
+		s := memberWith(wire.RingMember{ID: "peer", Connected: step.isConnected})
+		s.Health.CatchUp.Unverified = 1
+		if step.fault != nil {
+			s.Engine.State = step.fault.Error()
+		}
+		if got := isReady(g, "/readyz?synced&allow-full", s); got != step.want {
+			t.Errorf("%s: got %v", step.name, got)
+		}
+	}
+}
