@@ -121,6 +121,10 @@ spread:
   zones: ScheduleAnyway
   nodes: ScheduleAnyway
 
+# Whether a pod is ready only while it reaches a majority of the members. The Service then avoids a
+# pod that is cut off, but has no endpoints while half of the pods or more are down.
+readyNeedsMajority: false
+
 # How long a terminating pod keeps serving while the Service stops sending it new connections.
 shutdownDelaySeconds: 5
 terminationGracePeriodSeconds: 90

@@ -92,7 +92,7 @@ type apiServer struct {
 
 // apiGroups lists the kinds that the chart uses.
 var apiGroups = map[string][]string{"v1": {"Secret", "ConfigMap", "Service", "ServiceAccount"},
-	"apps/v1": {"StatefulSet"}, "batch/v1": {"Job"}, "policy/v1": {"PodDisruptionBudget"}}
+	"apps/v1": {"StatefulSet", "Deployment"}, "batch/v1": {"Job"}, "policy/v1": {"PodDisruptionBudget"}}
 
 func resourceOf(kind string) string { return strings.ToLower(kind) + "s" }
 

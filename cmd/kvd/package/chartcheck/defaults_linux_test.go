@@ -84,3 +84,26 @@ func TestMisspelledChartValueIsNamed(t *testing.T) {
 		t.Errorf("helm returns %v: %.300s", err, out)
 	}
 }
+
+func TestReadinessNeedsAMajorityOnlyOnRequest(t *testing.T) {
+	if _, err := exec.LookPath("helm"); err != nil {
+		t.Skip("needs helm")
+	}
+	for value, want := range map[string]string{
+		"replicas=3": `"/readyz?synced&allow-full"`, "readyNeedsMajority=true": `"/readyz?synced&allow-full&majority"`,
+	} {
+		out, err := newAPIServer(t, t.TempDir()).template(value).Output()
+		if err != nil || !strings.Contains(string(out), want) {
+			t.Errorf("with %s, the probe is not %s: %v", value, want, err)
+		}
+	}
+}
+
+// Only a limit of one byte also prevents a dump that the kernel pipes to a crash handler.
+func TestMirrorUnitDumpsNoCore(t *testing.T) {
+	unit, err := os.ReadFile("../kvd-mirror@.service")
+	must(t, err)
+	if !strings.Contains(string(unit), "\nLimitCORE=1\n") {
+		t.Error("a crash handler can store the tokens of the mirror")
+	}
+}

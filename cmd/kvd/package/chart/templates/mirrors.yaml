@@ -1,6 +1,7 @@
 {{- range $name, $mirror := .Values.mirrors }}
 {{- $own := dict "app.kubernetes.io/component" "mirror" "kvd/mirror" $name }}
 {{- $labels := merge $own (include "kvd.labels" $ | fromYaml) }}
+{{- $deployment := printf "%s-mirror-%s" (include "kvd.name" $) $name }}
 {{- $targets := list }}
 {{- range until 3 }}
 {{- $targets = append $targets (printf "%s-%d.%s" (include "kvd.name" $) . (include "kvd.peers" $)) }}
@@ -9,12 +10,21 @@
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ include "kvd.name" $ }}-mirror-{{ $name }}
+  name: {{ $deployment }}
   namespace: {{ $.Release.Namespace }}
   labels: {{- include "kvd.labels" $ | nindent 4 }}
 spec:
-  # The old and the new pod may overlap during an update, which is safe.
   replicas: 1
+  # Two processes of one mirror can tear transactions, so the old pod must stop first.
+  strategy:
+    {{- /* Server-side apply cannot change the type before Helm owns the defaults of rollingUpdate. */}}
+    {{- $live := lookup "apps/v1" "Deployment" $.Release.Namespace $deployment }}
+    {{- if eq (dig "spec" "strategy" "rollingUpdate" "maxSurge" 0 $live | toString) "0" }}
+    type: Recreate
+    {{- else }}
+    type: RollingUpdate
+    rollingUpdate: {maxSurge: 0, maxUnavailable: 1}
+    {{- end }}
   selector:
     matchLabels: {{- omit $labels "app.kubernetes.io/managed-by" | toYaml | nindent 6 }}
   template:
