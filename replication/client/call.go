@@ -111,10 +111,16 @@ func (c *ClusterClient) attempt(ctx context.Context, deadline time.Time, r *wire
 	return call.Responded(op, response, c.now())
 }
 
-// target describes the node that gets op. The node of a local client hides failures by itself.
+// sendsAttempts reports whether writes have a ceiling or a ticket. The node of a local client hides
+// failures by itself.
+func (c *ClusterClient) sendsAttempts(r *wire.Ring) bool {
+	return r.TakesAttempts && !c.IsLocal && len(r.Members) > 1
+}
+
+// target describes the node that gets op.
 func (c *ClusterClient) target(r *wire.Ring, conn *nodeConn, op *wire.Op) sender.Target {
 	to := sender.Target{Addr: conn.addr, IsStandalone: r.Alone, Peer: &conn.peer,
-		Tickets: &c.tickets, TakesAttempts: r.TakesAttempts && !c.IsLocal && len(r.Members) > 1}
+		Tickets: &c.tickets, TakesAttempts: c.sendsAttempts(r)}
 	if t := c.table(); op.Changes() && !c.IsLocal && t.ring != nil {
 		policy, _ := t.rules.Of(op.Key)
 		to.IsLinearizable = policy == version.Linearizable

@@ -51,6 +51,7 @@ type ClusterClient struct {
 	probes  sync.WaitGroup
 	scans   atomic.Int32 // scans in progress
 	dense   denseRange
+	link    *linkWindow
 	// withoutMulti maps the address of a node that does not support multi-key requests to the time
 	// until which it receives none.
 	withoutMulti sync.Map
@@ -75,7 +76,7 @@ type ClusterClient struct {
 func NewClusterClient(addrs []string, dial func(addr string) (Caller, error),
 	inDoubt error) *ClusterClient {
 	c := &ClusterClient{Timeout: wire.DefaultTimeout, inDoubt: inDoubt, seeds: addrs,
-		born: time.Now()}
+		born: time.Now(), link: newLinkWindow()}
 	c.routing.Store(new(routingTable))
 	c.dial = c.withServerCheck(dial)
 	c.closing, c.close = context.WithCancel(context.Background())

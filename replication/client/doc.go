@@ -82,11 +82,11 @@
 //     as does a ClusterClient that has not reached any node yet. Permanent errors are returned
 //     immediately.
 //
-// GetAll, GetEach, PutAll and PutEach have at most 1,024 keys or about 4 MiB in flight. A node
-// responds to a multi-key request when all of its keys have finished, so a write that stalls until
-// the deadline leaves no time to retry the others. A key that was rejected temporarily then fails
-// with that error, and is safe to send again. In linearizable buckets, PutAll neither replicates
-// pairs together nor waits for the slowest replica.
+// GetAll, GetEach, PutAll and PutEach have at most 1,024 keys or about 4 MiB in flight, and writes
+// have less on a slow link. A node responds to a multi-key request when all of its keys have
+// finished, so a write that stalls until the deadline leaves no time to retry the others. A key
+// that was rejected temporarily then fails with that error, and is safe to send again. In
+// linearizable buckets, PutAll neither replicates pairs together nor waits for the slowest replica.
 //
 // # Errors
 //

@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"math/rand/v2"
@@ -114,8 +113,8 @@ func (m *multiCall) run(n int) {
 		}
 		addr := m.prepare(i, ring, &op)
 		if addr == "" {
-			if !m.runSplit(m.ctx, i) {
-				m.sendAlone(m.ctx, i, &m.running)
+			if !m.runSplit(i) {
+				m.sendAlone(i, &m.running)
 			}
 			continue
 		}
@@ -166,67 +165,93 @@ func (m *multiCall) start(r *multiRequest) {
 	_ = m.window.Acquire(context.Background(), weight)
 	m.running.Go(func() {
 		defer m.window.Release(weight)
-		if !m.isStopped.Load() {
-			m.send(r)
-		}
+		m.send(r)
 	})
 }
 
 // send sends r and completes each of its items.
 func (m *multiCall) send(r *multiRequest) {
-	deadline := wire.DeadlineOf(m.ctx, m.c.Timeout)
-	retryCtx, cancel := m.ctx, context.CancelFunc(nil) // limited to deadline on first use
-	var retries sync.WaitGroup
-	calls := make([]sender.Call, len(r.items))
-	responses, requestErr := m.exchange(r, deadline, calls)
-	now := m.c.now()
-	for j, i := range r.items {
-		call, next := &calls[j], sender.Action{Step: sender.Finish, Err: errNotAttempted}
-		if requestErr == nil && len(responses[j]) > 0 {
-			next = call.Responded(&r.op, responses[j], now)
-		} else if requestErr != nil && requestErr != errNotAttempted {
-			next = call.Failed(&r.op, requestErr, now)
-		}
-		switch err := next.Err; {
-		case next.Step == sender.Finish && err == nil:
-			m.note(m.items.decode(i, next.Body))
-		case next.Step != sender.Finish && call.IsInDoubt():
-			m.resume(deadline, r.ring, m.items, i, *call, next, &retries)
-		case err == errNotAttempted || sender.IsUnsupported(err) && !errors.Is(err, ErrInDoubt):
-			m.retry(m.ctx, i, &retries) // the item gets a timeout of its own
-		case next.Step == sender.Finish && !m.maySplit(i, err):
-			m.items.fail(i, err)
-			m.note(err)
-		case m.ctx.Err() != nil || !time.Now().Before(deadline):
-			err = cmp.Or(err, call.Abort(m.ctx.Err()).Err, context.DeadlineExceeded)
-			m.items.fail(i, err)
-			m.note(err)
-		default:
-			if next.IsRingStale {
-				m.c.refreshRing(r.ring)
+	release, err := func() {}, error(nil)
+	if r.op.Changes() && m.c.sendsAttempts(r.ring) {
+		if release, err = m.c.link.acquire(m.ctx, int64(r.bytes)); err != nil {
+			for _, i := range r.items {
+				m.fail(i, err)
 			}
-			if cancel == nil {
-				retryCtx, cancel = context.WithDeadline(m.ctx, deadline)
-			}
-			m.retry(retryCtx, i, &retries)
+			return
 		}
 	}
-	retries.Wait()
-	if cancel != nil {
-		cancel()
+	if m.isStopped.Load() {
+		release()
+		return
+	}
+	deadline := wire.DeadlineOf(m.ctx, m.c.Timeout)
+	calls := make([]sender.Call, len(r.items))
+	responses, err := m.exchange(r, deadline, calls)
+	release()
+	var retries sync.WaitGroup
+	defer retries.Wait()
+	now := m.c.now()
+	for j, i := range r.items {
+		next := sender.Action{Step: sender.Finish, Err: errNotAttempted}
+		if err == nil && len(responses[j]) > 0 {
+			next = calls[j].Responded(&r.op, responses[j], now)
+		} else if err != nil && err != errNotAttempted {
+			next = calls[j].Failed(&r.op, err, now)
+		}
+		if next.Step == sender.Finish {
+			m.complete(r, i, next.Body, next.Err, &retries)
+		} else {
+			m.resume(r, i, deadline, &calls[j], next, &retries)
+		}
 	}
 }
 
-// maySplit reports whether the keys of item i are sent separately after it has failed with err. If
-// it was not executed, the error may concern only one key, or only their grouping.
-func (m *multiCall) maySplit(i int, err error) bool {
+// resume continues the call of item i as a single request, in a goroutine of group. It does so even
+// after the bulk call has stopped if the item may have been applied, so that this is reported.
+func (m *multiCall) resume(r *multiRequest, i int, deadline time.Time, call *sender.Call,
+	next sender.Action, group *sync.WaitGroup) {
+	m.singles <- struct{}{}
+	if m.isStopped.Load() && !call.IsInDoubt() {
+		<-m.singles
+		return
+	}
+	group.Go(func() {
+		var op wire.Op
+		m.items.request(i, &op)
+		result := m.c.await(m.ctx, r.ring, &op, call, next)
+		if result.Step != sender.Finish {
+			result.Body, result.Err = m.c.drive(m.ctx, deadline, &op, call)
+		}
+		<-m.singles // complete may need it
+		m.complete(r, i, result.Body, result.Err, group)
+	})
+}
+
+// complete reports the result of item i, unless it must be sent in another form. That gets a
+// timeout of its own.
+func (m *multiCall) complete(r *multiRequest, i int, body []byte, err error,
+	group *sync.WaitGroup) {
+	if err == nil {
+		m.note(m.items.decode(i, body))
+		return
+	}
 	keys, _ := m.items.split(i)
-	return keys != nil && !errors.Is(err, wire.ErrInDoubt) &&
+	needsSingle := err == errNotAttempted || sender.IsUnsupported(err)
+	// A permanent error of several keys may concern only one of them, or only their grouping.
+	maySplit := keys != nil && !sender.CanRetry(&r.op, err) &&
 		!errors.Is(err, wire.ErrUnauthenticated)
+	switch {
+	case errors.Is(err, wire.ErrInDoubt) || !needsSingle && !maySplit:
+		m.fail(i, err)
+	case keys != nil:
+		group.Go(func() { m.runSplit(i) })
+	default:
+		m.sendAlone(i, group)
+	}
 }
 
 // exchange begins a call for each item of r, and makes their first attempts in one request. They
-// are prepared only now, because a ceiling would expire during the wait for the window.
+// are prepared only now, because a ceiling would expire during the wait for a window.
 func (m *multiCall) exchange(r *multiRequest, deadline time.Time, calls []sender.Call) (
 	[][]byte, error) {
 	limits := m.c.limits(m.ctx, deadline)
@@ -286,60 +311,22 @@ func (c *ClusterClient) callIfSupported(ctx context.Context, deadline time.Time,
 	return body, err
 }
 
-// resume continues the call of an item that may have been applied, with one request for each key.
-func (m *multiCall) resume(deadline time.Time, r *wire.Ring, items multiItems, i int,
-	call sender.Call, next sender.Action, group *sync.WaitGroup) {
-	if keys, n := items.split(i); keys != nil {
-		for k := range n {
-			m.resume(deadline, r, keys, k, call, next, group)
-		}
-		return
-	}
-	m.startSingle(group, func() error {
-		var op wire.Op
-		items.request(i, &op)
-		next = m.c.await(m.ctx, r, &op, &call, next)
-		if next.Step != sender.Finish {
-			next.Body, next.Err = m.c.drive(m.ctx, deadline, &op, &call)
-		}
-		if next.Err != nil {
-			items.fail(i, next.Err)
-			return next.Err
-		}
-		return items.decode(i, next.Body)
-	})
-}
-
-// retry executes item i again, in a goroutine of group.
-func (m *multiCall) retry(ctx context.Context, i int, group *sync.WaitGroup) {
-	if keys, _ := m.items.split(i); keys != nil {
-		group.Go(func() { m.runSplit(ctx, i) })
-	} else {
-		m.sendAlone(ctx, i, group)
-	}
-}
-
 // runSplit executes the keys of item i separately. It returns false if the item has only one.
-func (m *multiCall) runSplit(ctx context.Context, i int) bool {
+func (m *multiCall) runSplit(i int) bool {
 	keys, n := m.items.split(i)
 	if keys != nil {
-		(&multiCall{c: m.c, ctx: ctx, items: keys, multiShared: m.multiShared}).run(n)
+		(&multiCall{c: m.c, ctx: m.ctx, items: keys, multiShared: m.multiShared}).run(n)
 	}
 	return keys != nil
 }
 
 // sendAlone sends item i as a single request, in a goroutine of group.
-func (m *multiCall) sendAlone(ctx context.Context, i int, group *sync.WaitGroup) {
-	m.startSingle(group, func() error { return m.items.sendAlone(ctx, i) })
-}
-
-// startSingle calls send in a goroutine of group, as soon as another single request may start.
-func (m *multiCall) startSingle(group *sync.WaitGroup, send func() error) {
+func (m *multiCall) sendAlone(i int, group *sync.WaitGroup) {
 	m.singles <- struct{}{}
 	group.Go(func() {
 		defer func() { <-m.singles }()
 		if !m.isStopped.Load() {
-			m.note(send())
+			m.note(m.items.sendAlone(m.ctx, i))
 		}
 	})
 }
@@ -347,9 +334,13 @@ func (m *multiCall) startSingle(group *sync.WaitGroup, send func() error) {
 // failFrom fails the items from first to n, none of which was sent.
 func (m *multiCall) failFrom(first, n int, err error) {
 	for i := first; i < n && !m.isStopped.Load(); i++ {
-		m.items.fail(i, err)
-		m.note(err)
+		m.fail(i, err)
 	}
+}
+
+func (m *multiCall) fail(i int, err error) {
+	m.items.fail(i, err)
+	m.note(err)
 }
 
 // note applies the error policy to the result of a key.

@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -58,7 +59,7 @@ func (n failingPairNode) CallOnce(ctx context.Context, _ time.Time, req, dst []b
 	if err != nil || n.isFirst {
 		return n.Call(ctx, req, dst)
 	}
-	n.resolved++
+	n.resolved += 1 + len(op.Others)
 	first, written := n.lost[string(op.Key)], wire.AppendWritten(nil, nil, nil)
 	if !strings.HasPrefix(string(op.Key), "atomic/") {
 		if first.Ceiling == 0 || op.Floor != first.Ceiling || uint64(time.Now().UnixMilli()) < op.Floor {
@@ -73,14 +74,19 @@ func (n failingPairNode) CallOnce(ctx context.Context, _ time.Time, req, dst []b
 	return attempt.Wrap(nil, written), nil
 }
 
-func (p *failingPair) client() *ClusterClient {
+// ringWithAttempts is the ring of the nodes a and b, which take ceilings and tickets.
+func ringWithAttempts(t *testing.T) []byte {
 	var r wire.Ring
 	if err := json.Unmarshal(scriptedRing(1, "a", "b")[1:], &r); err != nil {
-		p.t.Fatal(err)
+		t.Fatal(err)
 	}
 	r.TakesAttempts, r.Buckets, r.WallMillis = true, "atomic=linearizable", time.Now().UnixMilli()
 	text, _ := json.Marshal(r)
-	p.ring, p.lost = append([]byte{byte(wire.StatusOK)}, text...), map[string]wire.Op{}
+	return append([]byte{byte(wire.StatusOK)}, text...)
+}
+
+func (p *failingPair) client() *ClusterClient {
+	p.ring, p.lost = ringWithAttempts(p.t), map[string]wire.Op{}
 	c := NewClusterClient([]string{"a"}, func(addr string) (Caller, error) {
 		return failingPairNode{p, addr == "a"}, nil
 	}, errNoResponse)
@@ -122,4 +128,99 @@ func TestBulkWritesContinueAtAnotherNode(t *testing.T) {
 			}
 		})
 	}
+}
+
+// sharedLink leads to all nodes of a cluster. Requests cross it in turn, and late ones are refused.
+type sharedLink struct {
+	ring             []byte
+	perByte, latency time.Duration
+
+	mu      sync.Mutex
+	freeAt  time.Time
+	refused int
+}
+
+func (*sharedLink) Close() error { return nil }
+
+func (l *sharedLink) Call(_ context.Context, req, _ []byte) ([]byte, error) {
+	if wire.Kind(req[0]) == wire.KindRing {
+		return l.ring, nil
+	}
+	l.mu.Lock()
+	wait := max(time.Until(l.freeAt), 0) + time.Duration(len(req))*l.perByte
+	l.freeAt = time.Now().Add(wait)
+	l.mu.Unlock()
+	time.Sleep(wait + l.latency)
+	elements, err := wire.DecodeMulti(req)
+	if err != nil {
+		return l.execute(req), nil
+	}
+	for i := range elements {
+		elements[i] = l.execute(elements[i])
+	}
+	return wire.AppendMultiAnswer(nil, wire.KindMultiWrite, elements), nil
+}
+
+func (l *sharedLink) execute(req []byte) []byte {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	now := time.Now().UnixMilli()
+	if op, _ := wire.DecodeOp(req); now > int64(op.Ceiling)+sender.MaxLateness.Milliseconds() {
+		l.refused++
+		return sender.Refusal{WallMillis: now}.Encode()
+	}
+	return sender.AppendClock(wire.AppendWritten(nil, nil, nil), now)
+}
+
+// The requests of an import waited so long behind each other that they missed their ceilings.
+func TestBulkWritesUseASlowOrLongLinkWithoutRefusals(t *testing.T) {
+	const workers, batches, batchBytes = 8, 4, 500 << 10
+	for _, mbits := range []time.Duration{2, 8, 50, 1000} {
+		for _, valueBytes := range []int{2 << 10, 100 << 10} {
+			synctest.Test(t, func(t *testing.T) {
+				l := &sharedLink{ring: ringWithAttempts(t), perByte: 8000 / mbits, latency: 80 * time.Millisecond}
+				c := NewClusterClient([]string{"a"}, func(string) (Caller, error) { return l, nil }, errNoResponse)
+				defer c.Close()
+				pairs, _ := selfPairs("%d", batchBytes/valueBytes)
+				for i := range pairs {
+					pairs[i].Value = make([]byte, valueBytes)
+				}
+				var failures errorSet
+				var running sync.WaitGroup
+				began := time.Now()
+				for range workers {
+					running.Go(func() {
+						for range batches {
+							failures.add(c.PutAll(t.Context(), pairs, WriteOptions{}, nil))
+						}
+					})
+				}
+				running.Wait()
+				limit := workers*batches*batchBytes*l.perByte*5/4 + 12*l.latency
+				if took := time.Since(began); failures.err != nil || l.refused > 0 || took > limit {
+					t.Errorf("%d Mbit/s, values of %d bytes: %v after %v, %d refusals", mbits, valueBytes,
+						failures.err, took, l.refused)
+				}
+			})
+		}
+	}
+}
+
+// One request has failed for good, which stops the call, before another loses its response.
+func TestStoppedPutAllReportsAnUnknownOutcome(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var requests atomic.Int32
+		n := &multiNode{ring: ringWithAttempts(t), result: func(string, int) error { return wire.ErrDenied }}
+		n.replace = func(resp []byte) ([]byte, error) {
+			if requests.Add(1) == 1 {
+				return wire.AppendError(nil, wire.ErrUnauthenticated, false), nil
+			}
+			return nil, errNoResponse
+		}
+		pairs, _ := selfPairs("%d", 2*multiKeyLimit)
+		err := n.client(t).PutAll(t.Context(), pairs, WriteOptions{}, nil)
+		if !errors.Is(err, wire.ErrUnauthenticated) || !errors.Is(err, ErrInDoubt) {
+			t.Errorf("got %v", err)
+		}
+	})
 }

@@ -18,7 +18,8 @@ import (
 
 // multiNode is the only node of a scripted cluster. Each request takes a millisecond.
 type multiNode struct {
-	isOld bool // it knows no multi-key requests
+	isOld bool   // it knows no multi-key requests
+	ring  []byte // if not nil, it replaces the ring with one node
 	// result returns the error for a key in its nth attempt, counted from 1. It may be nil.
 	result func(key string, attempt int) error
 	// replace, if not nil, replaces the response to a multi-key request.
@@ -43,6 +44,9 @@ func (*multiNode) Close() error { return nil }
 
 func (n *multiNode) Call(_ context.Context, req, _ []byte) ([]byte, error) {
 	kind := wire.Kind(req[0])
+	if kind == wire.KindRing && n.ring != nil {
+		return n.ring, nil
+	}
 	if kind == wire.KindRing {
 		return scriptedRing(1, "a"), nil
 	}

@@ -33,7 +33,7 @@ func newManualWrite(t *testing.T, s *sim.Cluster, key, value string) *manualWrit
 func (w *manualWrite) prepare(n *sim.Node) *sender.Clock {
 	clock := new(sender.Clock)
 	clock.Assume(fixture.WallMillis+n.Clock.Milliseconds(), 0)
-	w.state.Prepare(&w.op, sender.ValueBytes(&w.op), clock, w.s.Net.Now())
+	w.state.Prepare(&w.op, 0, clock, w.s.Net.Now())
 	return clock
 }
 

@@ -25,7 +25,7 @@ type Target struct {
 	// needed only then, or while the call is in doubt.
 	TakesAttempts  bool
 	IsLinearizable bool // the bucket of the key
-	// SharedBytes is the size of the other values in the same message, which delay the attempt.
+	// SharedBytes is the size of the rest of a multi-key request that contains the attempt, or 0.
 	SharedBytes int
 	Peer        *Peer
 	Tickets     *attempt.Table
@@ -65,7 +65,7 @@ func (c *Call) Prepare(op *wire.Op, to Target, now time.Duration) wire.Op {
 	c.to, c.sent, c.hasEpoch = to, now, sent.Epoch != 0
 	switch c.method = c.chooseMethod(op); c.method {
 	case bounded:
-		c.write.Prepare(&sent, ValueBytes(op)+to.SharedBytes, &to.Peer.Clock, now)
+		c.write.Prepare(&sent, to.SharedBytes, &to.Peer.Clock, now)
 	case tracked:
 		if a := &c.attempt; !a.IsInquiry {
 			a.ID, a.Ticket = c.random.Uint64()|1, to.Tickets.Get(ring.PartitionOf(op.Key))

@@ -31,7 +31,7 @@ type Limits struct {
 type Step uint8
 
 const (
-	NewRoute Step = iota // to the first node of a route from the current ring; a call begins so
+	NewRoute Step = iota // to the first node of a new route; the first step of every call
 	NextNode             // to the next node of the route; call RouteEnded if there is none
 	SameNode
 	Finish
@@ -52,8 +52,7 @@ type Action struct {
 }
 
 // Call is the state of one request. Prepare gets that request as op; the other methods also accept
-// a multi-key request that contains it. A copy continues independently, so a batch can continue as
-// single writes.
+// a multi-key request that contains it.
 type Call struct {
 	limits Limits
 	random rand.PCG

@@ -36,8 +36,8 @@ type event any
 
 func refusedWith(err error) []byte { return wire.AppendOpError(nil, err, true) }
 
-// tell passes events to a call, each 10 ms after its attempt, and describes the attempts and the actions.
-func tell(op wire.Op, l Limits, events ...event) (story string, err error) {
+// replay passes events to a call, each 10 ms after its attempt, and describes the attempts and the actions.
+func replay(op wire.Op, l Limits, events ...event) (trace string, err error) {
 	l.Deadline = 10 * time.Second
 	c, now := New(l, 1), time.Duration(0)
 	to := Target{TakesAttempts: true, IsLinearizable: op.Kind == wire.KindChange, Peer: new(Peer),
@@ -83,7 +83,7 @@ func describe(sent *wire.Op) string {
 	return "plain"
 }
 
-func TestStoriesOfCalls(t *testing.T) {
+func TestActionsOfCalls(t *testing.T) {
 	get, put, add := wire.Op{Kind: wire.KindRead}, wire.Op{Kind: wire.KindWrite}, wire.Op{Kind: wire.KindChange}
 	users := wire.Op{Kind: wire.KindUsers, Change: []byte("x")}
 	ok := wire.AppendWritten(nil, nil, nil)
@@ -119,16 +119,17 @@ func TestStoriesOfCalls(t *testing.T) {
 		"a lost increment is repeated": {add, Limits{}, []event{silence, notApplied, applied},
 			"tracked next inquiry same tracked finish", nil},
 		"an inquiry can end the doubt": {add, Limits{},
-			[]event{silence, attempt.Wrap(nil, refusedWith(wire.ErrDenied))}, "tracked next inquiry finish", wire.ErrDenied},
+			[]event{silence, attempt.Wrap(nil, refusedWith(wire.ErrDenied))},
+			"tracked next inquiry finish", wire.ErrDenied},
 		"an untracked write is not repeated": {users, Limits{}, []event{silence}, "plain finish", wire.ErrInDoubt},
 		"a relay passes errors on": {put, Limits{IsRelay: true}, []event{refusedWith(wire.ErrOverloaded)},
 			"bounded finish", wire.ErrOverloaded},
 		"full disks end a prompt call": {put, Limits{Unavailable: time.Second},
 			[]event{refusedWith(kv.ErrDiskFull), down, nil}, "bounded next bounded next finish", kv.ErrDiskFull},
 	} {
-		story, err := tell(c.op, c.limits, c.events...)
-		if story != c.want || !errors.Is(err, c.err) || errors.Is(err, wire.ErrInDoubt) != (c.err == wire.ErrInDoubt) {
-			t.Errorf("%s: %s: %v", name, story, err)
+		trace, err := replay(c.op, c.limits, c.events...)
+		if trace != c.want || !errors.Is(err, c.err) || errors.Is(err, wire.ErrInDoubt) != (c.err == wire.ErrInDoubt) {
+			t.Errorf("%s: %s: %v", name, trace, err)
 		}
 	}
 }

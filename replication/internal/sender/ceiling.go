@@ -29,12 +29,14 @@ type Write struct {
 	floor, ceiling uint64 // in Unix milliseconds
 	needed         uint64 // the highest timestamp in a refusal
 	doublings      uint8
+	isShared       bool // the last attempt was part of a multi-key request
 	sent, margin   time.Duration
 }
 
-// Prepare makes op the next attempt, for a node with the given clock. The attempt travels in a
-// message that has size bytes of values.
-func (w *Write) Prepare(op *wire.Op, size int, clock *Clock, now time.Duration) {
+// Prepare makes op the next attempt, for a node with the given clock; see Target.SharedBytes.
+func (w *Write) Prepare(op *wire.Op, sharedBytes int, clock *Clock, now time.Duration) {
+	size := ValueBytes(op) + sharedBytes
+	w.isShared = sharedBytes > 0
 	w.sent, w.margin = now, baseMargin<<w.doublings+time.Duration(size)*marginPerByte
 	w.ceiling = max(clock.at(now), w.floor, w.needed) + uint64(w.margin.Milliseconds())
 	op.Floor, op.Ceiling = w.floor, w.ceiling
@@ -74,14 +76,14 @@ func (w *Write) IsInDoubt() bool { return w.floor > 0 }
 // had without a ceiling, or false if another attempt is needed after the Pause.
 func (w *Write) Handle(response []byte, clock *Clock, now time.Duration) ([]byte, bool) {
 	if end := len(response) - clockBytes; end > 0 && response[0] == byte(wire.StatusOK) {
-		clock.observe(binary.LittleEndian.Uint64(response[end:]), w.sent, now)
+		clock.observe(binary.LittleEndian.Uint64(response[end:]), w.sent, now, w.isShared)
 		return response[:end], true
 	}
 	r, isRefusal := decodeRefusal(response)
 	if !isRefusal {
 		return response, true
 	}
-	clock.observe(uint64(r.WallMillis), w.sent, now)
+	clock.observe(uint64(r.WallMillis), w.sent, now, w.isShared)
 	w.needed = max(w.needed, r.Needed)
 	if r.MayBeApplied {
 		w.floor = w.ceiling
@@ -147,11 +149,16 @@ func (c *Clock) at(now time.Duration) uint64 {
 }
 
 // observe takes a reading from between sent and now. The estimate falls at once and rises slowly,
-// so that one delayed request does not put later ceilings into the future.
-func (c *Clock) observe(wallMillis uint64, sent, now time.Duration) {
+// so that one delayed request does not put later ceilings into the future. The many readings of a
+// multi-key request would defeat that, so they only correct an estimate that is certainly wrong.
+func (c *Clock) observe(wallMillis uint64, sent, now time.Duration, isShared bool) {
 	old := c.offset.Load()
 	lowest, highest := int64(wallMillis)-now.Milliseconds(), int64(wallMillis)-sent.Milliseconds()
-	if next := min(max(old+(highest-old)/8, lowest), highest); next != old {
+	next := old
+	if !isShared {
+		next += (highest - old) / 8
+	}
+	if next = min(max(next, lowest), highest); next != old {
 		c.offset.Store(next)
 	}
 }

@@ -17,7 +17,7 @@ func TestEstimateFollowsTheNodeButNotOneDelay(t *testing.T) {
 	ahead := func(delay time.Duration, skew int64) int64 {
 		sent := now
 		now += delay
-		clock.observe(uint64(epoch+skew+now.Milliseconds()), sent, now)
+		clock.observe(uint64(epoch+skew+now.Milliseconds()), sent, now, false)
 		return int64(clock.at(now)) - epoch - now.Milliseconds()
 	}
 	for _, step := range []struct {
@@ -30,6 +30,19 @@ func TestEstimateFollowsTheNodeButNotOneDelay(t *testing.T) {
 		if got := ahead(step.delay, step.skew); got != step.want {
 			t.Errorf("%+v: the estimate is %d ms ahead", step, got)
 		}
+	}
+}
+
+func TestDelayedMultiKeyRequestDoesNotRaiseTheEstimate(t *testing.T) {
+	var clock Clock
+	clock.Assume(epoch, 0)
+	for range 128 {
+		var w Write
+		w.Prepare(new(wire.Op), 1000, &clock, 0)
+		w.Handle(AppendClock(wire.AppendWritten(nil, nil, nil), epoch+1000), &clock, time.Second)
+	}
+	if ahead := clock.at(0) - epoch; ahead != 0 {
+		t.Errorf("the estimate is %d ms ahead", ahead)
 	}
 }
 

@@ -62,20 +62,27 @@ func (c *client) next() {
 	c.write(node, key)
 }
 
-// call sends a request and checks that it completes exactly once and in time.
-func (c *client) call(node *Node, op *wire.Op, done func(token uint64, response []byte)) {
-	s := c.sim
-	ended := false
-	began := s.Net.Now()
-	end := func(token uint64, response []byte) {
-		if ended {
+// responseCheck returns a function that must be called for each response to a request that is sent
+// to n now. It checks that the request completes only once, and in time.
+func (s *Cluster) responseCheck(n *Node, deadline time.Duration) func() {
+	began, hasEnded := s.Net.Now(), false
+	return func() {
+		if hasEnded {
 			s.Failf("a request received two responses")
 		}
-		ended = true
-		took := s.Net.Now() - began
-		if took > Timeout+time.Second && !s.Checker.wasPaused(node, began) {
-			s.Failf("a request to %s took %v", node.ID, took)
+		hasEnded = true
+		if s.Net.Now() > deadline+time.Second && !s.Checker.wasPaused(n, began) {
+			s.Failf("a request to %s took %v", n.ID, s.Net.Now()-began)
 		}
+	}
+}
+
+// call sends a request and checks its response.
+func (c *client) call(node *Node, op *wire.Op, done func(token uint64, response []byte)) {
+	s := c.sim
+	check := s.responseCheck(node, s.Net.Now()+Timeout)
+	end := func(token uint64, response []byte) {
+		check()
 		done(token, response)
 		s.Net.After(s.Setup.scaled(time.Duration(c.rng.IntN(200))*time.Millisecond), c.next)
 	}

@@ -63,8 +63,10 @@ func (c *goCall) attempt() {
 	to := sender.Target{Addr: string(id), TakesAttempts: true, Peer: c.peers[id],
 		Tickets: &c.tickets, IsLinearizable: strings.HasPrefix(string(c.op.Key), ring.Atomic+"/")}
 	sent, isOver := c.call.Prepare(&c.op, to, now), false
+	check := s.responseCheck(c.node, c.deadline)
 	c.token = s.sendUntil(c.node, &sent, func() time.Duration { return c.deadline },
 		func(response []byte) {
+			check()
 			if !isOver && response != nil {
 				isOver = true
 				c.perform(c.call.Responded(&c.op, response, s.Net.Now()))
