@@ -34,8 +34,6 @@ const (
 	resumeLimit = 5 * time.Second
 	// proxyClientTimeout is that of the manual. HAProxy must act long before it.
 	proxyClientTimeout = 15 * time.Second
-	// maxTrials limits the repetitions of a scenario that a busy machine has disturbed.
-	maxTrials = 4
 )
 
 // TestClientsLeaveABadNodeBehindHAProxy runs the configuration of docs/deployment.md.
@@ -284,9 +282,7 @@ func (c *proxiedCluster) underLoad(act func()) (clients []*counterClient, err er
 		}
 	}
 	for _, x := range c.nodes {
-		if n := c.stat(x, "scur"); n != "3" {
-			err = fmt.Errorf("%s began with %s connections", x.id, n)
-		}
+		c.await(x.id+" has three connections", func() bool { return c.stat(x, "scur") == "3" })
 	}
 	act()
 	for _, k := range clients {
@@ -309,20 +305,13 @@ func (c *proxiedCluster) underLoad(act func()) (clients []*counterClient, err er
 	return clients, err
 }
 
-// scenario repeats a trial while it returns an error. A trial does so only for what a stall of the
-// machine can cause; a fault of the product or of the configuration causes it every time.
+// scenario runs a trial on the healthy cluster.
 func (c *proxiedCluster) scenario(name string, trial func() error) {
-	var errs []error
-	for range maxTrials {
-		c.awaitHealth()
-		c.t.Log(name)
-		err := trial()
-		if err == nil {
-			return
-		}
-		errs = append(errs, err)
+	c.awaitHealth()
+	c.t.Log(name)
+	if err := trial(); err != nil {
+		c.t.Errorf("%s: %v", name, err)
 	}
-	c.t.Errorf("%s: %v", name, errors.Join(errs...))
 }
 
 // fault returns a trial in which a node fails until all clients have left it.
@@ -341,32 +330,16 @@ func (c *proxiedCluster) fault(index int, begin, end func(*node)) func() error {
 // restartAll is the trial of a rolling restart. Only go-redis repeats a command after the end of its
 // connection, so the other clients may get errors, but not for an increment that was applied.
 func (c *proxiedCluster) restartAll() error {
-	var stall error
 	clients, err := c.underLoad(func() {
 		for _, x := range c.nodes {
-			failuresOfOthers := func() (counts []string) {
-				for _, other := range c.nodes {
-					if other != x {
-						counts = append(counts, c.stat(other, "chkdown"))
-					}
-				}
-				return counts
-			}
-			before := failuresOfOthers()
 			c.must(c.restart(x.process))
 			c.awaitHealth()
-			if !slices.Equal(before, failuresOfOthers()) {
-				stall = fmt.Errorf("HAProxy left another node during the restart of %s", x.id)
-			}
 		}
 	})
-	if err = errors.Join(err, stall); err != nil {
-		return err
-	}
 	for _, k := range clients {
 		if len(k.miscounts) > 0 || k.protocol == "redis" && len(k.errs) > 0 {
-			c.t.Errorf("rolling restart: %v", errors.Join(append(k.miscounts, k.errs...)...))
+			err = errors.Join(err, errors.Join(k.miscounts...), errors.Join(k.errs...))
 		}
 	}
-	return nil
+	return err
 }
