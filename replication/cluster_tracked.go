@@ -43,8 +43,8 @@ func withAttempt(ctx context.Context, key, encoded []byte) (context.Context, *tr
 // invocationResult is a list of the invocations whose changes a transaction commits.
 type invocationResult struct {
 	*trackedInvocation
-	response []byte
-	next     *invocationResult
+	write []byte // see attempt.AppendInvocation
+	next  *invocationResult
 }
 
 type resultsKey struct{}
@@ -58,15 +58,26 @@ type resultsKey struct{}
 // false from then on: the handler must return without a change, and the invocation is repeated.
 func WithInvocationResult(ctx, invocation context.Context, result func() []byte) (
 	_ context.Context, ok bool) {
+	return WithVersionedResult(ctx, invocation, func(func(int) uint64) []byte { return result() })
+}
+
+// WithVersionedResult is [WithInvocationResult] for a result that may contain the versions of the
+// transaction's writes, each as a uvarint. result must take them from versionOf, by the index of
+// the write. It may be called several times, with placeholders.
+func WithVersionedResult(ctx, invocation context.Context,
+	result func(versionOf func(write int) uint64) []byte) (_ context.Context, ok bool) {
 	t, _ := invocation.Value(trackedKey{}).(*trackedInvocation)
 	if t == nil || t.isVoid.Load() {
 		return ctx, t == nil
 	}
 	r := &invocationResult{trackedInvocation: t}
 	r.next, _ = ctx.Value(resultsKey{}).(*invocationResult)
-	if b := result(); b != nil && len(b) <= attempt.MaxResponseBytes {
-		r.response = appendInvoked(nil, b)
-	}
+	r.write = attempt.AppendInvocation(nil, t.ID, t.Ticket, func(versionOf func(int) uint64) []byte {
+		if b := result(versionOf); b != nil && len(b) <= attempt.MaxResponseBytes {
+			return appendInvoked(nil, b)
+		}
+		return nil
+	})
 	return context.WithValue(ctx, resultsKey{}, r), true
 }
 
@@ -80,7 +91,11 @@ func (r *invocationResult) commitAttempt(key []byte) (a attempt.Attempt, ok bool
 		}
 		a.At = max(a.At, r.At)
 		a.UsesCommitRecord = a.UsesCommitRecord || !bytes.Equal(r.key, key)
-		a.Invocations = attempt.AppendWrite(a.Invocations, r.ID, r.response)
+		if len(a.Invocations) > attempt.MaxNotesBytes { // the result would not be noted
+			a.Invocations = attempt.AppendWrite(a.Invocations, r.ID, nil)
+		} else {
+			a.Invocations = append(a.Invocations, r.write...)
+		}
 	}
 	return a, true
 }

@@ -41,7 +41,7 @@ func TestSearch(t *testing.T) {
 		"a key that may have been purged":    {9, 42, "unknown"},
 	} {
 		search := Search{ID: x.id, Ticket: Ticket{At: 10, Gen: 7}, At: State{Version: x.version}}
-		s.Follow(3, &search)
+		s.Follow(3, &search, new(Results))
 		got := "unknown"
 		if search.IsNotApplied() {
 			got = "not applied"
@@ -65,7 +65,7 @@ func TestStoreKeepsRecentNotesWithinItsLimit(t *testing.T) {
 	}
 	for id, isKept := range map[uint64]bool{950: true, 500: false} {
 		search := Search{ID: id, Ticket: Ticket{At: 1}, At: State{Version: 1000}}
-		if s.Follow(0, &search); search.IsFound != isKept || search.IsNotApplied() {
+		if s.Follow(0, &search, new(Results)); search.IsFound != isKept || search.IsNotApplied() {
 			t.Errorf("attempt %d: %+v", id, search)
 		}
 	}
@@ -103,10 +103,14 @@ func FuzzDecoders(f *testing.F) {
 				t.Errorf("%x was unwrapped as %x and %x", b, tickets, inner)
 			}
 		}
+		if short := Abridge(b, 0); len(short) > len(b) {
+			t.Errorf("%x was abridged to %x", b, short)
+		}
+		CompleteInvocations(nil, b, []wire.KeyState{{Version: 1}})
 		var store Store
 		store.Add(0, b, 1<<20)
 		search := Search{ID: 1, At: State{Version: 11}}
-		if store.Follow(0, &search); search.At.Version > 11 {
+		if store.Follow(0, &search, new(Results)); search.At.Version > 11 {
 			t.Errorf("the search went forward to %d", search.At.Version)
 		}
 	})

@@ -7,6 +7,7 @@
 //     forwarded. Responses bring new tickets.
 //   - Each Accept has a [Note] for each new version: the version that it replaces, and the IDs and
 //     responses of its writes. Acceptors keep notes in memory, even if they reject the Accept.
+//     Large responses have memory of their own; see [Results].
 //   - An inquiry is the same request with the same ID and ticket. The leader decides it only in a
 //     later round, after the key's record has been chosen in that round. The attempt can then never
 //     take effect.

@@ -3,6 +3,7 @@ package attempt
 import (
 	"bytes"
 	"encoding/binary"
+	"math"
 	"sync"
 
 	"kvd/replication/fields"
@@ -24,10 +25,10 @@ type Note struct {
 }
 
 // MaxResponseBytes limits a noted response. The outcome of a write with a larger one stays unknown.
-const MaxResponseBytes = 1 << 10
+const MaxResponseBytes = 128 << 10
 
-// MaxNotesBytes limits the notes of one Accept. Larger ones are neither sent nor kept, which leaves
-// a gap.
+// MaxNotesBytes limits the notes of one Accept. Those that remain larger after Abridge are neither
+// sent nor kept, which leaves a gap.
 const MaxNotesBytes = 256 << 10
 
 // AppendTo appends the beginning of a note. n.Writes calls of AppendWrite must follow.
@@ -37,6 +38,16 @@ func (n Note) AppendTo(dst []byte) []byte {
 		dst = binary.AppendUvarint(dst, n.Base.Gen)
 	}
 	return binary.AppendUvarint(dst, uint64(n.Writes))
+}
+
+// decodeNote is the inverse of Note.AppendTo.
+func decodeNote(d *fields.Decoder) Note {
+	n := Note{Version: d.Uvarint(), Base: State{Version: d.Uvarint()}}
+	if n.Base.Version == 0 {
+		n.Base.Gen = d.Uvarint()
+	}
+	n.Writes = int(min(d.Uvarint(), math.MaxInt32))
+	return n
 }
 
 // AppendWrite appends a write to a note.
@@ -85,8 +96,8 @@ type link struct {
 	response []byte
 }
 
-// Follow advances a search as far as the notes of this store allow.
-func (s *Store) Follow(part ring.Partition, search *Search) {
+// Follow advances a search as far as the notes of this store, and those in results, allow.
+func (s *Store) Follow(part ring.Partition, search *Search, results *Results) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	links := map[uint64]link{}
@@ -98,6 +109,7 @@ func (s *Store) Follow(part ring.Partition, search *Search) {
 			}
 		}
 	}
+	results.addLinks(links, part, search) // they replace their abridged copies
 	for !search.IsOver() {
 		l, ok := links[search.At.Version]
 		if !ok {
@@ -110,11 +122,9 @@ func (s *Store) Follow(part ring.Partition, search *Search) {
 // addLinks decodes the notes of the versions after the ticket. It stops at a malformed one.
 func addLinks(links map[uint64]link, notes []byte, search *Search) {
 	for d := (fields.Decoder{Rest: notes}); len(d.Rest) > 0; {
-		version, l := d.Uvarint(), link{base: State{Version: d.Uvarint()}}
-		if l.base.Version == 0 {
-			l.base.Gen = d.Uvarint()
-		}
-		for n := d.Uvarint(); n > 0 && d.Reason == ""; n-- {
+		note := decodeNote(&d)
+		version, l := note.Version, link{base: note.Base}
+		for n := note.Writes; n > 0 && d.Reason == ""; n-- {
 			if id, response := d.Fixed64(), d.Field(); id == search.ID {
 				l.hasID, l.response = true, response
 			}

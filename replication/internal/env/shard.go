@@ -60,6 +60,7 @@ type shared struct {
 	tracksInvocations atomic.Bool
 	tickets           attempt.Table
 	notes             [DataShards]attempt.Store
+	results           attempt.Results
 
 	_         [64]byte     // every request writes pending, and every step reads view
 	pending   atomic.Int64 // client requests in flight

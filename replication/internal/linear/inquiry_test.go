@@ -267,6 +267,12 @@ func TestLeaderKeepsAResultThatIsTooLargeForANote(t *testing.T) {
 	for i := range 200 {
 		keys = append(keys, fmt.Sprintf("atomic/{%s}%d", inquiredKey, i))
 	}
+	if _, err := q.s.CallRaw(q.owners[0], &wire.Op{Kind: wire.KindWrite, Key: []byte(keys[0]),
+		Value: make([]byte, attempt.MaxResponseBytes)}); err != nil {
+		t.Fatal(err)
+	}
+	txn := fixture.CommitWrites("v", keys...)
+	txn.Txn.Reads = [][]byte{[]byte(keys[0])}
 	var inquiry *string
 	q.s.OnSend = func(_ *sim.Node, message []byte) {
 		if m, _ := env.DecodeMessage(message); inquiry == nil && len(m.Notes) > 1000 {
@@ -274,7 +280,7 @@ func TestLeaderKeepsAResultThatIsTooLargeForANote(t *testing.T) {
 			q.s.Net.After(0, func() { inquiry = q.send(q.owners[0], true) })
 		}
 	}
-	body, err := q.s.CallRaw(q.owners[0], fixture.CommitWrites("v", keys...))
+	body, err := q.s.CallRaw(q.owners[0], txn)
 	if err != nil || len(body) <= attempt.MaxResponseBytes {
 		t.Errorf("a response of %d bytes: %v", len(body), err)
 	}

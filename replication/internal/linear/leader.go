@@ -214,7 +214,8 @@ func (l *leadOp) send(e *env.Env, s *cas.Send) {
 		to = e.Place.Writers(l.part)
 	}
 	l.pacer.note(e.Now.Since, len(s.Record.Value))
-	e.KeepNotes(l.part, s.Notes)
+	notes := attempt.Abridge(s.Notes, attempt.MaxNotesBytes)
+	e.KeepNotes(e.Self, l.part, notes)
 	var body []byte
 	for _, id := range to {
 		switch {
@@ -227,9 +228,9 @@ func (l *leadOp) send(e *env.Env, s *cas.Send) {
 				body = l.mode.encode(&s.Message)
 			}
 			m := env.Message{Kind: env.MsgPaxos, Part: l.part, Body: body}
-			if n := len(s.Notes); n > 0 && n <= attempt.MaxNotesBytes &&
+			if n := len(notes); n > 0 && n <= attempt.MaxNotesBytes &&
 				e.HasProtocol(id, env.Failover) {
-				m.Notes = s.Notes
+				m.Notes = notes
 			}
 			e.Send(id, env.ClassRequest, &m)
 			e.Probe(id)
@@ -282,7 +283,7 @@ func (lm *Mode) paxosMessage(from ring.NodeID, m *env.Message) {
 		}
 		lm.paxosResponse(from, m.Part, &about)
 	default:
-		lm.env.KeepNotes(m.Part, m.Notes)
+		lm.env.KeepNotes(from, m.Part, m.Notes)
 		w := replica.NewPaxosWork(m.Part, &about)
 		w.Question.CopyRequest()
 		lm.ask(from, w)

@@ -61,8 +61,7 @@ func (l *leadOp) appendNote(dst []byte, at cas.At, base cas.KeyState, all []*cas
 	note := attempt.Note{Version: uint64(at), Base: stateOf(base)}
 	for _, q := range all {
 		if q.IsSent {
-			invocations, _ := attempt.CountWrites(q.Of.(*casOp).attempt.Invocations)
-			note.Writes += 1 + invocations
+			note.Writes += 1 + attempt.CountInvocations(q.Of.(*casOp).attempt.Invocations)
 		}
 	}
 	dst = note.AppendTo(dst)
@@ -77,12 +76,20 @@ func (l *leadOp) appendNote(dst []byte, at cas.At, base cas.KeyState, all []*cas
 		}
 		response := r.appendResponse(e, l.mode.response[:0], q)
 		dst = attempt.AppendWrite(dst, r.attempt.ID, response)
-		dst = append(dst, r.attempt.Invocations...)
-		if len(response) <= attempt.MaxResponseBytes {
+		dst = attempt.CompleteInvocations(dst, r.attempt.Invocations, writesOf(q))
+		if len(response) <= maxBodyBytes {
 			l.mode.response = response
 		}
 	}
 	return dst
+}
+
+// writesOf returns the results of the writes of a transaction that has been evaluated.
+func writesOf(q *cas.Request) []wire.KeyState {
+	if q.Txn == nil {
+		return nil
+	}
+	return q.Txn.Result.Writes
 }
 
 func stateOf(s cas.KeyState) attempt.State {

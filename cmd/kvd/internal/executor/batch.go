@@ -11,7 +11,6 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
-	"kvd/lsm/budget"
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/wire"
@@ -23,6 +22,11 @@ const (
 	maxBatchJobs    = 512
 	maxBatchTime    = 20 * time.Millisecond
 	maxBatchResults = 8 << 20
+	// The commit carries the results of the commands that write, so that they survive this node.
+	// It omits one above maxNotedResult, and a batch or a sequence ends at maxNotedResults. Their
+	// sum stays below what the replicas accept from one commit.
+	maxNotedResult  = 120 << 10
+	maxNotedResults = 96 << 10
 	// slowTime is the run time from which a command can outlast a client.Txn.Hold.
 	slowTime = 50 * time.Millisecond
 	// maxSlowConflicts is how often a slow command may meet a conflict before it fails.
@@ -43,11 +47,11 @@ type job struct {
 	err   error
 
 	// Only the runner uses these.
-	outcome       error // of the last run
-	hasWritten    bool  // in the last run
-	awaitsVersion bool  // the result of the last run is complete only after the commit
-	isSlow        bool  // in the last run
-	runsAlone     bool  // it does not share a batch, because it may make that batch fail
+	outcome       error    // of the last run
+	hasWritten    bool     // in the last run
+	reported      []*entry // the keys whose new versions belong to the result of the last run
+	isSlow        bool     // in the last run
+	runsAlone     bool     // it does not share a batch, because it may make that batch fail
 	slowConflicts int
 }
 
@@ -59,6 +63,8 @@ const (
 	// insists makes a command attempt a transaction although the cluster does not seem to support
 	// it. The attempt waits for the reports of the members, or names those that are missing.
 	insists
+	// isWriter marks a command that may write. Older versions ignore it.
+	isWriter
 )
 
 // The states of a job. An abandoned job is never committed, unless it was committing before.
@@ -179,7 +185,7 @@ func (r *runner) choose(jobs []*job) []*job {
 // runJobs runs at least one job, and returns how many are part of the batch. An error concerns all
 // of those.
 func (r *runner) runJobs(jobs []*job) (n int, err error) {
-	began, results := time.Now(), 0
+	began, results, noted := time.Now(), 0, 0
 	for i, j := range jobs {
 		if i > 0 && j.state.Load() == abandonedJob { // during this batch; the next one drops it
 			return i, nil
@@ -210,7 +216,11 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 			// The refusal reveals nothing of the keys, and confirming them would need more memory.
 			r.uncheck(checked)
 		}
-		if results += size; results > maxBatchResults || time.Since(began) > maxBatchTime {
+		if j.hasWritten && size <= maxNotedResult {
+			noted += size
+		}
+		if results += size; results > maxBatchResults || noted > maxNotedResults ||
+			time.Since(began) > maxBatchTime {
 			return i + 1, nil
 		}
 	}
@@ -220,6 +230,7 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 // runJob runs a job on the snapshot, and returns the size of its result.
 func (r *runner) runJob(j *job) (size int) {
 	r.bytes, r.last, r.maySpanKeys = 0, nil, r.isAtomic || j.mode&insists != 0
+	r.isNoted = j.mode&isWriter != 0
 	if r.home == nil && len(j.keys) > 0 {
 		r.home = r.entryOf(j.keys[0])
 	}
@@ -237,8 +248,12 @@ func (r *runner) runJob(j *job) (size int) {
 		return err
 	})
 	j.hasWritten = j.outcome == nil && r.hasCommandWritten()
-	j.awaitsVersion = slices.ContainsFunc(r.marks[commandStart].undo,
-		func(u undo) bool { return len(u.k.reports) > 0 })
+	j.reported = nil
+	for _, u := range r.marks[commandStart].undo {
+		if len(u.k.reports) > 0 {
+			j.reported = append(j.reported, u.k)
+		}
+	}
 	return size
 }
 
@@ -274,7 +289,7 @@ func (r *runner) noteResults(batch []*job) bool {
 			continue
 		}
 		var ok bool
-		r.ctx, ok = replication.WithInvocationResult(r.ctx, j.invocation, j.response)
+		r.ctx, ok = replication.WithVersionedResult(r.ctx, j.invocation, j.response)
 		if !ok {
 			j.state.Store(abandonedJob)
 			j.finish(&client.UnavailableError{Need: 1})
@@ -284,9 +299,16 @@ func (r *runner) noteResults(batch []*job) bool {
 	return true
 }
 
-// response returns the leader's response after a successful commit, or nil if that is not known.
-func (j *job) response() []byte {
-	if result := j.result(); !j.awaitsVersion && len(result) <= budget.FreeBytes {
+// response returns the leader's response after a commit that gives the writes the given versions,
+// or nil if it is too large.
+func (j *job) response(versionOf func(write int) uint64) []byte {
+	for _, k := range j.reported {
+		for _, dst := range k.reports {
+			defer func(before uint64) { *dst = before }(*dst)
+			*dst = versionOf(k.writeIndex)
+		}
+	}
+	if result := j.result(); len(result) <= maxNotedResult {
 		return appendChunk(nil, 0, result)
 	}
 	return nil

@@ -253,6 +253,9 @@ func (x *Executor) runAtomic(ctx context.Context, c *frontend.Command, j *job) e
 		return client.ErrTxnUnsupported
 	}
 	r := request{mode: j.mode, keys: c.Keys[:max(len(j.keys), 1)], reads: len(j.keys)}
+	if !c.Options.IsReadOnly {
+		r.mode |= isWriter
+	}
 	payload := c.Remote.AppendRequest(r.appendHead(make([]byte, 0, 256)))
 	if len(payload) > wire.MaxInvokeBytes {
 		return x.runHere(ctx, j)

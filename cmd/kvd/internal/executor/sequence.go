@@ -27,8 +27,8 @@ type sequence struct {
 	bytes int // the size of the replies, or of the values that were read if that is more
 }
 
-// do is the function of the transaction. It stops early so that the replies take bounded memory,
-// and the other jobs of the hash tag do not wait long.
+// do is the function of the transaction. It stops early so that the replies take bounded memory
+// and survive a failover, and so that the other jobs of the hash tag do not wait long.
 func (s *sequence) do(t frontend.Txn) error {
 	s.meter.Begin()
 	s.done = 0
@@ -46,6 +46,10 @@ func (s *sequence) do(t frontend.Txn) error {
 		s.done++
 		replyBytes += size
 		s.bytes = max(replyBytes, t.Bytes())
+		if own, ok := t.(*txn); ok && own.isNoted && replyBytes > maxNotedResults {
+			s.bytes = max(s.bytes, frontend.MaxBatchBytes/2) // the next sequence is no longer
+			break
+		}
 		if replyBytes > frontend.MaxBatchBytes || t.Bytes() > maxKeptBytes ||
 			time.Since(began) > maxBatchTime {
 			break

@@ -37,6 +37,7 @@ type txn struct {
 	caches   ring.CacheBuckets // see frontend.CacheOf
 
 	isAtomic bool // see frontend.IsAtomic
+	isNoted  bool // the commit may have to carry the result of the current command
 	guardsAt int  // the highest entry.readAt of the keys that have been conditions
 
 	pages sortedPages
@@ -71,7 +72,8 @@ type entry struct {
 	revision       uint64
 
 	pending
-	savedAt [2]int // the savepoints that have the previous pending
+	savedAt    [2]int // the savepoints that have the previous pending
+	writeIndex int    // in txn.writes, if isWritten
 
 	// Only for eachKey.
 	context []byte
@@ -360,7 +362,7 @@ func (t *txn) write(k *entry, next replication.Held, ttl int64) {
 		}
 	}
 	if !k.isWritten {
-		t.writes = append(t.writes, k)
+		k.writeIndex, t.writes = len(t.writes), append(t.writes, k)
 	}
 	k.pending = pending{isWritten: true, next: next, ttl: ttl}
 }
