@@ -63,6 +63,7 @@ type Lead struct {
 	count        uint32                // positions used in this round
 	lastID       uint64                // ID of the last request to the acceptors
 	promised     []ring.NodeID         // acceptors that have promised Round
+	lagging      []ring.NodeID         // acceptors that lacked that promise for a request
 	keys         map[string]*activeKey // keys with pending work
 	spare        []*activeKey          // released keys, kept for their buffers
 	cache        map[string]cachedKey  // records of idle keys; valid for this round only
@@ -151,6 +152,7 @@ func (l *Lead) Begin(promised uint64) {
 func (l *Lead) End() {
 	hadRound := l.Round != 0
 	l.Round, l.IsLeading, l.promised, l.count = 0, false, nil, 0
+	l.lagging = nil
 	if !l.off.staleKnown {
 		l.cache, l.cacheBytes = nil, 0
 	}
@@ -358,12 +360,15 @@ func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 		l.End()
 	// The acceptor has already learned of this round from a record.
 	case m.Verdict == Later && m.Kind == Promised:
+		l.caughtUp(from)
 	// The acceptor missed phase 1 and still has an earlier promise.
 	case m.Verdict == Later:
+		l.lagging = appendUnique(l.lagging, from)
 		l.send(Send{Message: Message{Kind: Promise, Holder: l.Holder}, To: from})
 	// The promise was requested by a recovery or an earlier incarnation of this node.
 	case m.Kind == Promised && m.Holder != l.Holder:
 	case m.Kind == Promised:
+		l.caughtUp(from)
 		l.handlePromised(from, m, now)
 	case m.Kind == Confirmed:
 		l.handleConfirmed(from, m)
@@ -400,6 +405,24 @@ func (l *Lead) handlePromised(from ring.NodeID, m *Message, now int64) {
 	l.commits.beginRound(l)
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		l.advance(l.keys[name], now)
+	}
+}
+
+// caughtUp repeats the requests that an acceptor may have rejected before it had promised the round.
+// If another acceptor is down, they would otherwise wait for the second call of Again. An Accept
+// needs no promise.
+func (l *Lead) caughtUp(acceptor ring.NodeID) {
+	i := slices.Index(l.lagging, acceptor)
+	if i < 0 {
+		return
+	}
+	l.lagging = slices.Delete(l.lagging, i, i+1)
+	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
+		l.keys[name].repeatLearn(l, acceptor)
+	}
+	l.commits.record.repeatLearn(l, acceptor)
+	if id := l.confirms.id; id != 0 {
+		l.send(Send{Message: Message{Kind: Confirm, ID: id}, To: acceptor})
 	}
 }
 

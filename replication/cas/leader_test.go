@@ -105,3 +105,35 @@ func TestEachFailedKeyReportsItsOwnCause(t *testing.T) {
 		}
 	}
 }
+
+// With the third acceptor down, a read needs both others. It must not wait for Again if one of them
+// has missed the promise or a purge.
+func TestLaggingAcceptorIsAskedAgainAtOnce(t *testing.T) {
+	for name, lag := range map[string]func(owners *[2]Pledge){
+		"promise":             func(owners *[2]Pledge) { owners[1] = Pledge{Whole: true} },
+		"purge of the first":  func(owners *[2]Pledge) { owners[0].Gen++ },
+		"purge of the second": func(owners *[2]Pledge) { owners[1].Gen++ },
+	} {
+		l := Lead{Holder: 7, Enough: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
+		owners := [2]Pledge{{Whole: true}, {Whole: true}}
+		l.Begin(0)
+		for read, key := range [][]byte{keyNames[0], keyNames[0], keyNames[1]} { // the second needs only a Confirm
+			if read > 0 {
+				lag(&owners)
+			}
+			l.Add(key, &Request{IsRead: true}, 0)
+			for n := 0; n < len(l.Sends); n++ {
+				for i, s := 0, l.Sends[n]; i < len(owners); i++ {
+					if s.To == "" || s.To == names[i] {
+						response, _, _ := owners[i].Answer(&s.Message, Record{})
+						l.Take(names[i], &response, 0)
+					}
+				}
+			}
+			if len(l.Done) != 1 || l.Done[0].Err != nil {
+				t.Errorf("after a missed %s, read %d has not succeeded", name, read)
+			}
+			l.Drained()
+		}
+	}
+}

@@ -117,6 +117,13 @@ func (k *activeKey) sendRequest(l *Lead) {
 	l.send(s)
 }
 
+// repeatLearn sends the outstanding Learn, if there is one, to one acceptor again.
+func (k *activeKey) repeatLearn(l *Lead, to ring.NodeID) {
+	if k.state == learning && (!k.isLocal || to == l.Self) {
+		l.send(Send{Message: Message{Kind: Learn, ID: k.id, Key: []byte(k.name)}, To: to})
+	}
+}
+
 // handleResponse processes an acceptor's response to the outstanding Learn or Accept.
 func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now int64) {
 	switch {
@@ -180,10 +187,14 @@ func (k *activeKey) handleRejection(l *Lead, from ring.NodeID, m *Message) (hasF
 func (k *activeKey) handleLearned(l *Lead, from ring.NodeID, m *Message) {
 	switch {
 	case m.Gen < k.gen && !l.off.gensMix:
-		return // Lead.Again resends the Learn to this acceptor
+		k.repeatLearn(l, from) // which raises its generation
+		return
 	case m.Gen > k.gen && !l.off.gensMix:
-		k.gen, k.responded, k.votes, k.rec = m.Gen, nil, nil, Record{}
 		l.gen = max(l.gen, m.Gen)
+		for _, earlier := range k.responded {
+			k.repeatLearn(l, earlier)
+		}
+		k.gen, k.responded, k.votes, k.rec = m.Gen, nil, nil, Record{}
 	}
 	k.responded = appendUnique(k.responded, from)
 	if m.Record.At > k.rec.At {

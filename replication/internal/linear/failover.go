@@ -87,8 +87,15 @@ func (l *leadOp) isCutOffFromWinner(e *env.Env) bool {
 	return e.Now.Since < l.yieldUntil && e.IsSilent(l.mode.leaders[l.part])
 }
 
+// isPausing reports whether the pause after a lost round still prevents another. A node that has
+// missed a round learns of it only by losing, perhaps after the winner has failed. A single loss to
+// a silent node is therefore not taken for a duel.
+func (l *leadOp) isPausing(e *env.Env) bool {
+	return e.Now.Since < l.next && !(l.hasLostOnce && e.IsSilent(l.mode.leaders[l.part]))
+}
+
 func (l *leadOp) mayBeginRound(e *env.Env) bool {
-	return e.Now.Since >= l.next && l.mode.mayLead(l.part) && e.QuorumReplies(l.part)
+	return !l.isPausing(e) && l.mode.mayLead(l.part) && e.QuorumReplies(l.part)
 }
 
 // beginRound tries to make this node the leader, unless it must wait.
@@ -113,6 +120,7 @@ func (l *leadOp) lost(e *env.Env, leader version.Actor) {
 	}
 	pause := 50*time.Millisecond + time.Duration(e.Config.Rand.Int64N(int64(150*time.Millisecond)))
 	l.next = e.Now.Since + pause<<min(l.tries, 3)
+	l.hasLostOnce = e.Now.Since >= l.yieldUntil
 	l.yieldUntil = e.Now.Since + yieldTime
 	l.tries++
 }

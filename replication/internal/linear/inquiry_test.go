@@ -329,3 +329,43 @@ func TestRefusedInvocationGetsAUsableTicket(t *testing.T) {
 		}
 	}
 }
+
+// Each fault leaves rounds that its victim has missed, and the next fault makes that node necessary for a quorum.
+func TestFaultsInTurnDelayNoRead(t *testing.T) {
+	testform.Slow(t)
+	for _, size := range []int{3, 5} {
+		s := sim.AtomicCluster(t, size, 3)
+		kill := func(n *sim.Node) { isolate(s, n); n.Paused = true }
+		for i, fault := range []func(){
+			func() { isolate(s, s.Nodes[1]) },
+			func() { s.PauseFor(s.Nodes[2], time.Second) },
+			func() { isolate(s, s.Nodes[1]) },
+			func() { kill(s.Nodes[2]) },
+		} {
+			longest, pending := time.Duration(0), 0
+			for n := range 600 {
+				if n == 100 {
+					fault()
+				}
+				op, began := &wire.Op{Kind: wire.KindRead, Key: fmt.Append(nil, "atomic/", i, "-", n)}, s.Net.Now()
+				if n%4 == 0 {
+					op = incrementOp(string(op.Key))
+				}
+				pending++
+				s.Send(s.Nodes[0], op, frontEndDeadline, func(response []byte) {
+					if _, err := wire.DecodeAnswer(response); err == nil {
+						longest, pending = max(longest, s.Net.Now()-began), pending-1
+					}
+				})
+				s.RunFor(2 * time.Millisecond)
+			}
+			s.RunFor(time.Second)
+			t.Logf("%d nodes, fault %d: the longest request took %v", size, i, longest)
+			if pending > 0 || longest > 250*time.Millisecond {
+				t.Errorf("%d nodes, fault %d: %d requests have not succeeded, and one took %v", size, i, pending, longest)
+			}
+			s.HealNetwork()
+			s.RunFor(4 * time.Second)
+		}
+	}
+}

@@ -34,6 +34,7 @@ type leadOp struct {
 	learnedAt time.Duration // when a peer last responded to a Learn successfully
 
 	yieldUntil     time.Duration // see yieldTime
+	hasLostOnce    bool          // no other loss has preceded the last one within yieldTime
 	nextNomination time.Duration // earliest time at which a nomination is accepted
 }
 
@@ -145,7 +146,7 @@ func (l *leadOp) advance(e *env.Env) {
 // isBackingOff reports whether requests are waiting for the pause after a lost round to end. The
 // alarm is then set for the end of that pause at the latest.
 func (l *leadOp) isBackingOff(e *env.Env) bool {
-	return l.isOp && l.lead.Round == 0 && e.Now.Since < l.next
+	return l.isOp && l.lead.Round == 0 && l.isPausing(e)
 }
 
 // leadOrForward reroutes the unsent requests if another node is the leader by now. It starts a new
