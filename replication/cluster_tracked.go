@@ -72,12 +72,13 @@ func WithVersionedResult(ctx, invocation context.Context,
 	}
 	r := &invocationResult{trackedInvocation: t}
 	r.next, _ = ctx.Value(resultsKey{}).(*invocationResult)
-	r.write = attempt.AppendInvocation(nil, t.ID, t.Ticket, func(versionOf func(int) uint64) []byte {
+	response := func(versionOf func(int) uint64) []byte {
 		if b := result(versionOf); b != nil && len(b) <= attempt.MaxResponseBytes {
 			return appendInvoked(nil, b)
 		}
 		return nil
-	})
+	}
+	r.write = attempt.AppendInvocation(nil, t.ID, t.Ticket, response)
 	return context.WithValue(ctx, resultsKey{}, r), true
 }
 

@@ -408,7 +408,7 @@ func (l *Lead) handlePromised(from ring.NodeID, m *Message, now int64) {
 	}
 }
 
-// caughtUp repeats the requests that an acceptor may have rejected before it had promised the round.
+// caughtUp repeats the requests that an acceptor may have rejected before it promised the round.
 // If another acceptor is down, they would otherwise wait for the second call of Again. An Accept
 // needs no promise.
 func (l *Lead) caughtUp(acceptor ring.NodeID) {

@@ -18,7 +18,8 @@ const maxResultsBytes = 32 << 20
 func (e *Env) KeepNotes(leader ring.NodeID, part ring.Partition, notes []byte) {
 	short := attempt.Abridge(notes, 0)
 	if len(short) < len(notes) {
-		e.shared.results.Add(leader, part, notes, min(maxResultsBytes, e.Config.BackgroundBytes()/4))
+		limit := min(maxResultsBytes, e.Config.BackgroundBytes()/4)
+		e.shared.results.Add(leader, part, notes, limit)
 	}
 	limit := min(attempt.MaxNotesBytes, e.Config.BackgroundBytes()/16/DataShards)
 	e.shared.notes[ShardOf(part)-1].Add(part, short, limit)

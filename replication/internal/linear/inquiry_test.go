@@ -362,7 +362,7 @@ func TestFaultsInTurnDelayNoRead(t *testing.T) {
 			s.RunFor(time.Second)
 			t.Logf("%d nodes, fault %d: the longest request took %v", size, i, longest)
 			if pending > 0 || longest > 250*time.Millisecond {
-				t.Errorf("%d nodes, fault %d: %d requests have not succeeded, and one took %v", size, i, pending, longest)
+				t.Errorf("%d nodes, fault %d: %d requests have failed, and one took %v", size, i, pending, longest)
 			}
 			s.HealNetwork()
 			s.RunFor(4 * time.Second)
