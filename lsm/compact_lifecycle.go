@@ -37,7 +37,8 @@ func (cp *compactor) compactAtOpen() {
 // because its restart continues the work. So does a database whose jobs may need downloads.
 func (cp *compactor) compactAtClose() {
 	db := cp.db
-	if cp.yield.Load() != nil || db.opts.Tier.Store != nil || db.beginCall() != nil {
+	mayDownload := db.opts.Tier.Store != nil || db.opts.Restore != nil
+	if cp.yield.Load() != nil || mayDownload || db.beginCall() != nil {
 		return
 	}
 	defer db.endCall()

@@ -382,6 +382,38 @@ func TestRestoreFlushAsksNothing(t *testing.T) {
 	mustClose(t, db)
 }
 
+// Close starts no compaction that reads from the backup, because it could wait for that forever.
+func TestCloseDuringARestoreAsksNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := vfs.NewMem()
+		savedPairs(t, disk, 200)
+		saved := restoringDir(t, disk, "saved")
+		var requests atomic.Int64
+		saved.before = func(method, _ string) error {
+			if method == "Fetch" {
+				return tier.ErrAway // the SSTables stay in the backup
+			}
+			requests.Add(1)
+			return nil
+		}
+		o := restoreOptions(disk, saved)
+		o.Compaction.LevelZeroTrigger, o.Compaction.BaseBytes = 2, 4<<10
+		db := mustOpen(t, "d", o)
+		pauseCompactions(db)
+		for range 4 {
+			for i := range 200 {
+				check(t, db.Put(coldKey(i), coldValue(i), NoSync))
+			}
+			check(t, db.Flush())
+		}
+		synctest.Wait()
+		mustClose(t, db)
+		if n := requests.Load(); n > 0 {
+			t.Errorf("%d requests", n)
+		}
+	})
+}
+
 // An unreadable or corrupt object neither holds up other downloads nor prevents a restart. The
 // downloaded data can be salvaged.
 func TestRestoreBesideBadTables(t *testing.T) {
