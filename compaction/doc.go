@@ -11,7 +11,7 @@
 // there are few reads (Config.BulkBytes). Value files are rewritten when their garbage exceeds a
 // share of their size ([ValueFiles.Pick]). A nearly full disk also forces work
 // ([Picker.PickReclaim], [Picker.InPlace]). If required work falls behind, writes are delayed
-// ([Pressure], [Delay]).
+// ([Levels.Pressure], [Delay]).
 //
 // # Optional work
 //
