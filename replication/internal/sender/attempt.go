@@ -79,7 +79,9 @@ func (c *Call) Prepare(op *wire.Op, to Target, now time.Duration) wire.Op {
 // MayAbandon reports whether a prepared attempt can continue elsewhere if its node is silent. Any
 // other request must keep waiting.
 func MayAbandon(sent *wire.Op) bool {
-	return !sent.Changes() && !sent.Patient || sent.Attempt != nil || sent.Ceiling != 0
+	// A journal read is patient with a slow node, but any other node can serve it.
+	isRead := !sent.Changes() && (!sent.Patient || sent.Kind == wire.KindJournal)
+	return isRead || sent.Attempt != nil || sent.Ceiling != 0
 }
 
 // RepeatAt returns the earliest time at which the last attempt is repeated if it has no response.
