@@ -105,6 +105,7 @@ type Cluster struct {
 	steppings       sync.Pool
 	statelessCounts lockedCounts
 	processors      atomic.Int32  // for tests; 0 means as many as the process uses
+	clockOffset     atomic.Int64  // for tests; the milliseconds by which the wall clock is wrong
 	busy            atomic.Int32  // goroutines that are running shards
 	stopped         atomic.Bool   // Run has returned; events are dropped
 	sleeping        core.WakeTime // when tickLoop wakes next
@@ -323,7 +324,7 @@ func (c *Cluster) placement() *ring.Placement { return c.replica.Placement() }
 func (c *Cluster) instant() Instant { return c.instantAt(time.Now()) }
 
 func (c *Cluster) instantAt(now time.Time) Instant {
-	return Instant{Since: now.Sub(c.born), WallMillis: now.UnixMilli()}
+	return Instant{Since: now.Sub(c.born), WallMillis: now.UnixMilli() + c.clockOffset.Load()}
 }
 
 // expiryTime converts a reading of the local clock to the time by which values expire, in Unix

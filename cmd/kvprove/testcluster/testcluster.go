@@ -7,8 +7,11 @@ package testcluster
 import (
 	"context"
 	"fmt"
+	"reflect"
 	"sync"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
@@ -88,6 +91,13 @@ func (m *Member) Launch() {
 		cancel()
 		return <-result
 	})
+}
+
+// SetClockOffset makes the wall clock of a member wrong by the given time. Reflection keeps this
+// hook out of the API of package replication.
+func SetClockOffset(c *replication.Cluster, offset time.Duration) {
+	field := reflect.ValueOf(c).Elem().FieldByName("clockOffset")
+	(*atomic.Int64)(field.Addr().UnsafePointer()).Store(offset.Milliseconds())
 }
 
 // Stop ends Run and returns its result. The database stays open.

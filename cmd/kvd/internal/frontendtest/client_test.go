@@ -26,6 +26,39 @@ type connection struct {
 	in       *bufio.Reader
 	err      error  // the first failure; the connection is unusable after it
 	version  string // that the last memcached or HTTP read returned
+	space    keySpace
+}
+
+// keySpace translates between the model and a cluster on which many commands run at once, each on
+// its own keys. The zero value changes nothing.
+type keySpace struct {
+	prefix  string   // of the keys
+	padded  []string // the values or members that are followed by padding
+	padding string
+}
+
+// word returns what is sent for a word of the model.
+func (s keySpace) word(w string) string {
+	switch {
+	case slices.Contains(keyNames[:], strings.TrimSuffix(w, "*")):
+		return s.prefix + w
+	case slices.Contains(s.padded, w):
+		return w + s.padding
+	}
+	return w
+}
+
+func (s keySpace) line(line string) string {
+	words := strings.Fields(line)
+	for i, w := range words {
+		words[i] = s.word(w)
+	}
+	return strings.Join(words, " ")
+}
+
+// strip translates a text that was received.
+func (s keySpace) strip(text string) string {
+	return strings.ReplaceAll(strings.ReplaceAll(text, s.padding, ""), s.prefix, "")
 }
 
 // send writes in the background, because a pipe has no buffer for the replies.
@@ -38,6 +71,7 @@ func (c *connection) send(bytes string) {
 func (c *connection) do(q request) (r response) {
 	var out strings.Builder
 	for _, cmd := range q.commands {
+		cmd.line = c.space.line(cmd.line)
 		out.WriteString(cmd.encode())
 	}
 	if q.isMulti {
@@ -150,7 +184,7 @@ func (c *connection) readBlock(size int) string {
 	b := make([]byte, size+len("\r\n"))
 	_, err := io.ReadFull(c.in, b)
 	c.err = cmp.Or(c.err, err)
-	return string(b[:size])
+	return c.space.strip(string(b[:size]))
 }
 
 // readReply reads the reply to one command. Without a reply the outcome is unknown.
@@ -263,6 +297,8 @@ func (c *connection) readMemcached(cmd command) reply {
 		case words[0] == "VALUE":
 			c.version = words[len(words)-1]
 			values = append(values, c.readBlock(number(words[3])))
+		case words[0] == "VA":
+			return reply{executed, c.readBlock(number(words[1]))}
 		case line == "END":
 			return reply{executed, valuesOrNil(values)}
 		case strings.HasSuffix(words[0], "ERROR"):
@@ -276,14 +312,14 @@ func (c *connection) readMemcached(cmd command) reply {
 }
 
 func (c *connection) readHTTP(cmd command) reply {
-	resp, err := http.ReadResponse(c.in, nil)
+	resp, err := http.ReadResponse(c.in, &http.Request{Method: cmd.name()})
 	if c.err = cmp.Or(c.err, err); err != nil {
 		return reply{}
 	}
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
 	c.err, c.version = cmp.Or(c.err, err), resp.Header.Get("ETag")
-	text := strings.TrimSpace(string(body))
+	text := c.space.strip(strings.TrimSpace(string(body)))
 	switch status := resp.StatusCode; {
 	case status == http.StatusOK:
 		return reply{executed, text}

@@ -32,7 +32,8 @@ import (
 const (
 	atomicBucket = ring.Atomic
 	lwwBucket    = "lww"
-	bucketRules  = atomicBucket + "=linearizable," + lwwBucket + "=lww"
+	feedBucket   = "feed" // the test that uses it gives it a change feed
+	bucketRules  = atomicBucket + "=linearizable," + feedBucket + "=linearizable," + lwwBucket + "=lww"
 
 	// networkTick is the resolution of message delays.
 	networkTick = 2 * time.Millisecond
@@ -143,6 +144,7 @@ type cluster struct {
 	net       *simnet.Net
 	processes []*process // the latest of each node
 	arrived   []message  // not yet handed to their receivers
+	held      []message  // from or to a stalled process
 	bandwidth int        // of each connection, in bytes per second; 0 means no limit
 	refused   int        // messages that did not fit in a send queue
 }
@@ -306,6 +308,7 @@ func (c *cluster) change(do func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	do()
+	c.arrived, c.held = append(c.held, c.arrived...), nil
 }
 
 func (c *cluster) send(from *process, to ring.NodeID, class replication.Class, bytes []byte) bool {
@@ -345,13 +348,14 @@ func (c *cluster) runNetwork(ctx context.Context) {
 			events = c.updateConnections()
 		}
 		c.net.Run(now)
-		c.arrived = slices.DeleteFunc(c.arrived, func(m message) bool {
-			isHeld := m.from.isStalled || m.to.isStalled
-			if !isHeld && !m.to.isDead {
+		for _, m := range c.arrived {
+			if m.from.isStalled || m.to.isStalled {
+				c.held = append(c.held, m)
+			} else if !m.to.isDead {
 				events = append(events, func() { m.to.node.HandlePeer(m.from.name, [][]byte{m.bytes}) })
 			}
-			return !isHeld
-		})
+		}
+		c.arrived = nil
 		c.mu.Unlock()
 		for _, event := range events {
 			event()
@@ -368,15 +372,17 @@ func (c *cluster) updateConnections() (events []func()) {
 			isReachable := !peer.isDead && !peer.isStalled && !p.isStalled &&
 				!c.net.IsCut(p.name, peer.name) && !c.net.IsCut(peer.name, p.name)
 			switch conn := p.peers[peer.index]; {
-			case conn == nil && isReachable:
-				p.peers[peer.index] = &peerConnection{to: peer, heard: time.Now()}
-				events = append(events, func() { p.node.PeerUp(peer.name) })
 			case conn == nil:
 			case isReachable && conn.to == peer:
 				conn.heard = time.Now()
 			case isReachable || time.Since(conn.heard) > idleTimeout: // restarted, or silent
 				delete(p.peers, peer.index)
 				events = append(events, func() { p.node.PeerDown(peer.name, net.ErrClosed) })
+			}
+			// Two nodes share one connection, so a peer that has restarted is up in both directions at once.
+			if p.peers[peer.index] == nil && isReachable {
+				p.peers[peer.index] = &peerConnection{to: peer, heard: time.Now()}
+				events = append(events, func() { p.node.PeerUp(peer.name) })
 			}
 		}
 	}

@@ -173,6 +173,7 @@ type bench struct {
 	now              state     // what the keys hold
 	renewed          time.Time // when restore last set all expiry times
 	runs, violations int
+	fatalf           func(format string, args ...any) // if not nil, it replaces t.Fatalf
 }
 
 func newBench(t *testing.T, bucket string, isCluster bool) *bench {
@@ -201,7 +202,9 @@ func (b *bench) attach(f *frontEnds) {
 
 func (b *bench) must(line string) string {
 	r := b.admin.call(line)
-	if r.outcome != executed {
+	if r.outcome != executed && b.fatalf != nil {
+		b.fatalf("%s: %v", line, r)
+	} else if r.outcome != executed {
 		b.t.Fatalf("%s: %v", line, r)
 	}
 	return r.text

@@ -8,6 +8,9 @@
 //	cluster_test.go        real nodes on a simulated network, disks and clock
 //	commands_test.go       every write command with every store call failing in every way
 //	disk_test.go           the same commands at a standalone node whose disk fails
+//	failover_test.go       every data command while one node of three fails
+//	operations_test.go     the commands of that test; also binary_test.go and goclient_test.go
+//	exceptions_test.go     the failures that are not hidden, as the manual lists them
 //	linearizable_test.go   concurrent clients of a cluster under random faults
 package frontendtest
 

@@ -211,7 +211,7 @@ func (e *entry) creation(key string) string {
 // readCollection returns the content of a key that is not a string or a hash.
 func (b *bench) readCollection(key, typeName string) (e entry) {
 	line := map[string]string{"list": "LRANGE " + key + " 0 -1"}[typeName]
-	b.admin.send(cmp.Or(line, "ZUNION 1 "+key+" WITHSCORES") + "\r\n")
+	b.admin.send(b.admin.space.line(cmp.Or(line, "ZUNION 1 "+key+" WITHSCORES")) + "\r\n")
 	e.fill(map[string]kind{"set": set, "zset": sortedSet, "list": list}[typeName], b.admin.readRedis().texts())
 	return e
 }
