@@ -565,10 +565,12 @@ func TestEveryCommandSurvivesTheFailureOfOneNode(t *testing.T) {
 				t.Run(f.name, func(t *testing.T) {
 					t.Parallel()
 					rng := rand.New(rand.NewPCG(testform.Seed(t), uint64(i)))
-					for _, part := range deal(sampleOf(rng, timed, max(f.oneIn, 1))) {
-						inMatrix(t, hasFeed, func(m *matrix) {
-							m.rng = rng
-							m.run(f, part)
+					for n, part := range deal(sampleOf(rng, timed, max(f.oneIn, 1))) {
+						t.Run(fmt.Sprint("cluster ", n), func(t *testing.T) {
+							inMatrix(t, hasFeed, func(m *matrix) {
+								m.rng = rng
+								m.run(f, part)
+							})
 						})
 					}
 				})
