@@ -217,3 +217,40 @@ func TestStandbyNodeWithACorrectClockPreventsAPurge(t *testing.T) {
 	s, dataNode, _ := withStandby(t)
 	expectValueAfterJump(t, s, []*sim.Node{dataNode}, true)
 }
+
+// To a machine that resumes, all clocks have jumped. It took its old readings for the majority's time.
+func TestValueWrittenAfterASuspensionDoesNotExpireEarly(t *testing.T) {
+	s := sim.ChangingCluster(t, 5, 3)
+	if err := s.PutFor(s.Nodes[0], "first", time.Minute); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(2 * time.Second)
+	for _, n := range s.Nodes {
+		n.Clock = 5 * time.Minute
+	}
+	owners, _ := s.Owners("k")
+	if err := s.PutFor(owners[0], "k", time.Minute); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(2 * time.Second)
+	if a, err := s.Get(s.Nodes[1], "k", ring.Quorum); err != nil || len(a.Values) != 1 {
+		t.Errorf("got %q, %v", a.Values, err)
+	}
+}
+
+// The node cannot judge its own clock, but a majority agrees with the median. It panicked.
+func TestTTLIsAcceptedWhileOnlyTheOwnClockIsUndecided(t *testing.T) {
+	s := sim.ChangingCluster(t, 5, 3)
+	if err := s.PutFor(s.Nodes[0], "first", time.Minute); err != nil {
+		t.Fatal(err)
+	}
+	s.Nodes[0].Clock, s.Nodes[1].Clock = -1400*time.Millisecond, -600*time.Millisecond
+	s.Nodes[4].Crash()
+	s.Nodes[0].Crash()
+	s.RunFor(time.Second)
+	s.Nodes[0].Start()
+	s.RunFor(12 * time.Second)
+	if err := s.PutFor(s.Nodes[0], "k", time.Minute); err != nil {
+		t.Error(err)
+	}
+}

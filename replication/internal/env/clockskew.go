@@ -30,6 +30,8 @@ type Clocks struct {
 	unopposedAt time.Duration // the last time at which no running member was far behind
 
 	readAt map[ring.NodeID]time.Duration // when each reading in of was taken
+	// compared is the value of own when a majority last had readings from after Steady.
+	compared int64
 
 	// isConfirmed caches the state ClockOK until a reading changes, or the next round.
 	isConfirmed   bool
@@ -136,6 +138,20 @@ func (k *Clocks) Message(from ring.NodeID, m *Message) {
 	k.readAt[from] = k.env.Now.Since
 	k.of[from] = int64(m.Millis) - (k.env.Now.Since - took/2).Milliseconds()
 	k.isConfirmed, k.hasNewReading = false, true
+	balance := 0
+	for i := range k.env.Place.Members {
+		m := &k.env.Place.Members[i]
+		switch at, isKnown := k.readAt[m.ID]; {
+		case !k.KeepsTime(m):
+		case m.ID == k.env.Self || isKnown && at >= k.Steady:
+			balance++
+		default:
+			balance--
+		}
+	}
+	if balance > 0 {
+		k.compared = k.own
+	}
 }
 
 // KeepsTime reports whether the clock of a member is part of the reference.
@@ -235,21 +251,37 @@ func (k *Clocks) Assess() (v ClockState, ahead time.Duration) {
 	return ClockWrong, ahead
 }
 
-// Fault returns nil if a majority of the reference agrees with ExpiryTime, whatever this node's own
-// clock shows. Otherwise the node must neither assign expiry times nor delete expired values.
-func (k *Clocks) Fault() error {
-	v, ahead := k.Assess()
+// agreement is the state of ExpiryTime: ClockOK if a majority of the reference agrees with it,
+// whatever this node's own clock shows. After a forward jump, the node must first renew its
+// readings: if its machine was suspended, they are all behind.
+func (k *Clocks) agreement() ClockState {
+	v, _ := k.Assess()
 	if v == ClockOK {
-		return nil
+		return v
+	}
+	if k.own-k.compared > ClockJump.Milliseconds() {
+		return ClockUnknown
 	}
 	readings, silent := k.reference(new(readingSpace))
-	switch {
-	case len(readings) > 0 && 2*countAgreeing(readings, median(readings)) > len(readings)+silent:
+	if len(readings) > 0 && 2*countAgreeing(readings, median(readings)) > len(readings)+silent {
+		return ClockOK
+	}
+	return v
+}
+
+// NeedsReadings reports whether Fault returns an error that further readings may remove.
+func (k *Clocks) NeedsReadings() bool { return k.agreement() == ClockUnknown }
+
+// Fault returns an error if the node must neither assign expiry times nor delete expired values.
+func (k *Clocks) Fault() error {
+	switch k.agreement() {
+	case ClockOK:
 		return nil
-	case v == ClockUnknown:
+	case ClockUnknown:
 		return fmt.Errorf("%w: %s has not yet compared its clock with a majority of the nodes",
 			wire.ErrClock, k.env.Self)
 	}
+	_, ahead := k.Assess()
 	return fmt.Errorf("%w: no majority agrees on the time, and %s differs from other nodes by %v",
 		wire.ErrClock, k.env.Self, ahead.Abs())
 }

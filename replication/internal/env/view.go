@@ -22,10 +22,11 @@ import (
 // concurrent use, but may be newer than the View, and two reads in one step may differ.
 type View struct {
 	viewKey
-	known   register.Value
-	encoded []byte
-	links   map[ring.NodeID]*Link
-	clocks  map[ring.NodeID]int64 // see Clocks.of
+	known    register.Value
+	encoded  []byte
+	links    map[ring.NodeID]*Link
+	clocks   map[ring.NodeID]int64 // see Clocks.of
+	compared int64                 // see Clocks.compared
 }
 
 // viewKey is the part of a View that can be compared. turn stands for known and encoded.
@@ -79,7 +80,7 @@ func (e *Env) Publish(r RepairState) (isNewTopology bool) {
 	}
 	e.Clocks.hasNewReading = false
 	e.shared.view.Store(&View{viewKey: key, known: e.Known, encoded: e.Encoded, links: links,
-		clocks: maps.Clone(e.Clocks.of)})
+		clocks: maps.Clone(e.Clocks.of), compared: e.Clocks.compared})
 	return key.topology != old.topology || key.place != old.place
 }
 
@@ -160,7 +161,7 @@ func (e *Env) Refresh() bool {
 	e.view = v
 	e.Known, e.Topology, e.Encoded, e.Place = v.known, v.topology, v.encoded, v.place
 	e.Stored, e.Mark, e.Ready, e.Links = v.stored, v.mark, v.ready, v.links
-	e.Clocks.of, e.Clocks.isConfirmed = v.clocks, false
+	e.Clocks.of, e.Clocks.compared, e.Clocks.isConfirmed = v.clocks, v.compared, false
 	return true
 }
 

@@ -86,13 +86,7 @@ func fixedListError(level uint64, op *wire.Op) error {
 	return &wire.BatchError{Reason: "batches are not supported in " + where}
 }
 
-func knowsClocks(e *env.Env, op *wire.Op) bool {
-	if !op.Ends() {
-		return true
-	}
-	v, _ := e.Clocks.Assess()
-	return v != env.ClockUnknown
-}
+func knowsClocks(e *env.Env, op *wire.Op) bool { return !op.Ends() || !e.Clocks.NeedsReadings() }
 
 func (o *levelOp) Wake(e *env.Env) {
 	need, r := levelOf(e, &o.op), &o.manager.leveling
