@@ -273,6 +273,9 @@ func (r *runner) reserve(j *job) (size int, err error) {
 	for _, u := range r.marks[commandStart].undo {
 		written += len(u.k.next.Value)
 	}
+	if r.isNoted && r.hasCommandWritten() && size <= maxNotedResult {
+		j.meter.Commit += memory.ReplicationCopies * size // the commit carries the result
+	}
 	if r.isStandalone || written <= wire.MaxTxnBytes { // a larger commit is never replicated
 		j.meter.Commit += memory.ReplicationCopies * written
 	}
