@@ -13,6 +13,9 @@ const (
 	maxLinkWindow = 64 << 20
 	// promptResponse leaves room to double the window without making a write too late.
 	promptResponse = sender.MaxLateness / 2
+	// After stalledAfter, a request probably waits for a disk or a quorum. It leaves the window, so
+	// that it does not hold up the requests to other nodes.
+	stalledAfter = sender.MaxLateness * 3 / 2
 )
 
 // linkWindow limits the bytes of the multi-key writes that all calls of a client have in flight. A
@@ -48,7 +51,12 @@ func (w *linkWindow) acquire(ctx context.Context, size int64) (release func(), e
 		}
 	}
 	began, isFull := time.Now(), 2*w.inFlight.Add(size) > w.bytes.Load()
-	return func() { w.release(size, time.Since(began), isFull) }, nil
+	stalled := time.AfterFunc(stalledAfter, func() { w.release(size, stalledAfter, isFull) })
+	return func() {
+		if stalled.Stop() {
+			w.release(size, time.Since(began), isFull)
+		}
+	}, nil
 }
 
 func (w *linkWindow) release(size int64, took time.Duration, wasFull bool) {
