@@ -76,7 +76,7 @@ func (d *Server) clusterOf(known *wire.Ring) *cluster {
 	}
 	distance := own.Port - portOf(known.Members[self].Addr)
 	c := &cluster{nodes: make([]clusterNode, 1)}
-	if 2*frontend.ReachedMembers(known) < len(known.Members) {
+	if reached, all := frontend.ReachedMembers(known); 2*reached < all {
 		rules, _ := ring.ParseRules(known.Buckets) // the node has validated them
 		c.isDown = rules.Rule(cmp.Or(d.o.Bucket, ring.Atomic)).Next == version.Linearizable
 	}

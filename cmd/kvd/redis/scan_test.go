@@ -275,8 +275,8 @@ func TestNodeWithoutMajorityIsNotAHealthyCluster(t *testing.T) {
 	} {
 		s := memberStore(nil, "a", "127.0.0.1")
 		s.ring.Buckets, s.ring.Members = x.buckets, s.ring.Members[:x.members]
-		for i := range x.reached {
-			s.ring.Members[i].Connected = true
+		for i := range x.members {
+			s.ring.Members[i].Connected, s.ring.Members[i].Partitions = i < x.reached, 1
 		}
 		d := New(Options{Store: s, Logger: slog.New(slog.DiscardHandler)})
 		d.addr = &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 6400}

@@ -62,9 +62,8 @@ func (g *syncGate) whyNotPassed(s *status.Node, isFull bool) (why string) {
 
 // whyNoMajority returns "" if a member reaches more than half of the members.
 func whyNoMajority(r *wire.Ring) string {
-	if n := frontend.ReachedMembers(r); 2*n <= len(r.Members) {
-		return fmt.Sprintf("the node reaches only %d of %d members, including itself", n,
-			len(r.Members))
+	if n, all := frontend.ReachedMembers(r); 2*n <= all {
+		return fmt.Sprintf("the node reaches only %d of %d members, including itself", n, all)
 	}
 	return ""
 }

@@ -100,8 +100,9 @@ func isReady(g *syncGate, url string, s *status.Node) bool {
 }
 
 func TestMemberWithoutMajorityIsUnreadyOnlyOnRequest(t *testing.T) {
-	up, down := wire.RingMember{Connected: true}, wire.RingMember{}
-	silent, refusing := wire.RingMember{Connected: true, Silent: true}, wire.RingMember{Connected: true, Refuses: true}
+	up, down := wire.RingMember{Connected: true, Partitions: 1}, wire.RingMember{Partitions: 1}
+	silent, refusing, standby := up, up, wire.RingMember{}
+	silent.Silent, refusing.Refuses = true, true
 	full := memberWith(down, down)
 	full.Engine.State = lsm.ErrDiskFull.Error()
 	standalone := memberWith()
@@ -119,6 +120,7 @@ func TestMemberWithoutMajorityIsUnreadyOnlyOnRequest(t *testing.T) {
 		"two of four":   {memberWith(up, down, down), false},
 		"three of five": {memberWith(up, up, silent, down), true},
 		"full":          {full, false},
+		"standbys down": {memberWith(up, down, standby, standby), true},
 	} {
 		g := new(syncGate)
 		isReady(g, "/readyz?synced", memberWith(up, up))

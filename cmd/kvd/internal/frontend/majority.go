@@ -2,12 +2,17 @@ package frontend
 
 import "kvd/replication/wire"
 
-// ReachedMembers returns how many members the node that reported r can reach, including itself.
-func ReachedMembers(r *wire.Ring) (n int) {
+// ReachedMembers returns how many members the node that reported r can reach, including itself, and
+// how many there are. An unreachable member without partitions does not count, because no quorum
+// needs it.
+func ReachedMembers(r *wire.Ring) (reached, all int) {
 	for _, m := range r.Members {
 		if m.ID == r.Self || m.Connected && !m.Silent && !m.Refuses {
-			n++
+			reached++
+			all++
+		} else if m.Partitions > 0 {
+			all++
 		}
 	}
-	return n
+	return reached, all
 }
