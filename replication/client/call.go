@@ -143,14 +143,11 @@ func (c *ClusterClient) await(ctx context.Context, r *wire.Ring, op *wire.Op, ca
 	case next.IsRingStale:
 		c.markStale()
 	}
-	if next.Step == sender.Finish {
-		return next
-	}
-	if pause := next.At - c.now(); pause > 0 {
-		sleep(ctx, pause)
+	if next.At > 0 && next.At > c.now() {
+		sleep(ctx, next.At-c.now())
 	}
 	switch {
-	case ctx.Err() == nil && c.closing.Err() == nil:
+	case next.Step == sender.Finish || ctx.Err() == nil && c.closing.Err() == nil:
 		return next
 	case next.Step != sender.SameNode:
 		return call.Abort(nil)

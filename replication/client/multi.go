@@ -198,7 +198,7 @@ func (m *multiCall) send(r *multiRequest) {
 		} else if err != nil && err != errNotAttempted {
 			next = calls[j].Failed(&r.op, err, now)
 		}
-		if next.Step == sender.Finish {
+		if next.Step == sender.Finish && next.At <= now {
 			m.complete(r, i, next.Body, next.Err, &retries)
 		} else {
 			m.resume(r, i, deadline, &calls[j], next, &retries)

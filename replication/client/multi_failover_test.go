@@ -225,25 +225,18 @@ func TestStoppedPutAllReportsAnUnknownOutcome(t *testing.T) {
 	})
 }
 
-func TestStalledBulkWriteDoesNotBlockOtherCalls(t *testing.T) {
+func TestStalledBulkWriteLeavesTheWindow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var requests atomic.Int32
-		n := &multiNode{ring: ringWithAttempts(t), result: func(string, int) error { return wire.ErrDenied }}
-		n.replace = func(resp []byte) ([]byte, error) {
-			if requests.Add(1) == 1 {
-				time.Sleep(9 * time.Second)
-			}
-			return resp, nil
+		w, began := newLinkWindow(), time.Now()
+		releaseStalled, _ := w.acquire(t.Context(), minLinkWindow)
+		release, err := w.acquire(t.Context(), minLinkWindow)
+		if took := time.Since(began); err != nil || took != stalledAfter {
+			t.Fatalf("%v after %v", err, took)
 		}
-		c, pairs := n.client(t), []Pair{{Key: []byte("k"), Value: make([]byte, minLinkWindow)}}
-		var stalled sync.WaitGroup
-		defer stalled.Wait()
-		stalled.Go(func() { _ = c.PutAll(t.Context(), pairs, WriteOptions{}, nil) })
-		synctest.Wait()
-		began := time.Now()
-		err := c.PutAll(t.Context(), pairs, WriteOptions{}, nil)
-		if took := time.Since(began); !errors.Is(err, wire.ErrDenied) || took > 2*time.Second {
-			t.Errorf("%v after %v", err, took)
+		releaseStalled()
+		release()
+		if n := w.inFlight.Load(); n != 0 {
+			t.Errorf("%d bytes remain in flight", n)
 		}
 	})
 }

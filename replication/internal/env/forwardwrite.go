@@ -91,12 +91,13 @@ func (f *forwardOp) repeatElsewhere(e *Env) bool {
 // perform carries out a decision about a write of which this node is the sender.
 func (f *forwardOp) perform(e *Env, next sender.Action) {
 	switch {
-	case next.Step != sender.Finish && next.At <= e.Now.Since:
-		f.send(e)
-	case next.Step != sender.Finish:
-		pause := &nextAttempt{e.NewID(), f}
+	case next.At > e.Now.Since:
+		pause := &delayedAction{e.NewID(), f, next}
+		pause.next.Response = bytes.Clone(next.Response)
 		e.Begin(pause.id, pause)
 		e.WakeAt(pause.id, next.At)
+	case next.Step != sender.Finish:
+		f.send(e)
 	case next.Response != nil:
 		e.Respond(f.from, bytes.Clone(next.Response))
 	case errors.Is(next.Err, wire.ErrInDoubt):
@@ -106,13 +107,14 @@ func (f *forwardOp) perform(e *Env, next sender.Action) {
 	}
 }
 
-// nextAttempt is the pause of a forwarded write after a refusal.
-type nextAttempt struct {
+// delayedAction is the pause of a forwarded write after a refusal.
+type delayedAction struct {
 	id      uint64
 	forward *forwardOp
+	next    sender.Action
 }
 
-func (n *nextAttempt) Wake(e *Env) {
-	e.End(n.id)
-	n.forward.send(e)
+func (d *delayedAction) Wake(e *Env) {
+	e.End(d.id)
+	d.forward.perform(e, d.next)
 }

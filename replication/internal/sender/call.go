@@ -40,7 +40,7 @@ const (
 // Action is what the sender must do after an event.
 type Action struct {
 	Step Step
-	At   time.Duration // the request must not be sent earlier
+	At   time.Duration // the request must not be sent or finished earlier
 
 	IsRingStale bool              // the sender should fetch the ring
 	Leader      *wire.HolderError // if not nil, the route should begin with this node
@@ -220,14 +220,19 @@ func (c *Call) Abort(cause error) Action {
 }
 
 // finish ends the call with an error, which must not say "not done" while an attempt is in doubt.
+//
+// Until its ceiling or its deadline has passed, an abandoned attempt could outrank the caller's
+// next write, so the call does not end earlier.
 func (c *Call) finish(response []byte, err error) Action {
-	if !c.IsInDoubt() || errors.Is(err, wire.ErrInDoubt) {
-		return Action{Step: Finish, Response: response, Err: err}
+	end := Action{Step: Finish, At: min(c.write.Pause(0), c.limits.Deadline)}
+	switch lost, isLost := errors.AsType[*lostResponse](err); {
+	case !c.IsInDoubt() || errors.Is(err, wire.ErrInDoubt):
+		end.Response, end.Err = response, err
+	case isLost:
+		end.Err = lost.err
+	default: // the cause is not wrapped, because it would say that nothing was changed
+		end.Err = fmt.Errorf("%w; the next request failed too: %v",
+			cmp.Or(c.doubt, wire.ErrInDoubt), err)
 	}
-	if lost, isLost := errors.AsType[*lostResponse](err); isLost {
-		return Action{Step: Finish, Err: lost.err}
-	}
-	// The cause is not wrapped, because it would say that nothing was changed.
-	return Action{Step: Finish, Err: fmt.Errorf("%w; the next request failed too: %v",
-		cmp.Or(c.doubt, wire.ErrInDoubt), err)}
+	return end
 }

@@ -133,3 +133,18 @@ func TestActionsOfCalls(t *testing.T) {
 		}
 	}
 }
+
+// The call ended as soon as no repeat fitted before its deadline. The caller's next write then had a
+// lower timestamp than the attempt that a paused node executed afterwards.
+func TestCallOutlastsItsAbandonedAttempt(t *testing.T) {
+	op, now := wire.Op{Kind: wire.KindWrite}, time.Duration(0)
+	c := New(Limits{Deadline: time.Second}, 1)
+	to := Target{TakesAttempts: true, Peer: new(Peer)}
+	for next := (Action{}); next.Step != Finish; now = next.At {
+		c.Prepare(&op, to, now)
+		next = c.Failed(&op, wire.ErrInDoubt, now+50*time.Millisecond)
+	}
+	if now != time.Second {
+		t.Errorf("the call ends after %v, and its last attempt is valid until %v", now, c.RepeatAt())
+	}
+}

@@ -114,7 +114,7 @@ func (c *goCall) perform(next sender.Action) {
 		if next.Response == nil {
 			next.Response = encodeError(next.Err)
 		}
-		c.done(c.token, next.Response)
+		s.Net.After(max(next.At-s.Net.Now(), 0), func() { c.done(c.token, next.Response) })
 		return
 	case sender.SameNode:
 		s.Counters["attempts refused"]++
