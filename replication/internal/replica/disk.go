@@ -120,7 +120,7 @@ func addsData(w *Work, changes []change) bool {
 		return !w.OnlyDeletions && !HasDeletion(&w.Object)
 	}
 	for i := range changes {
-		if changes[i].addsData(w.Kind == WorkTake && !w.isRepair) {
+		if changes[i].addsData(w) {
 			return true
 		}
 	}
@@ -128,9 +128,10 @@ func addsData(w *Work, changes []change) bool {
 }
 
 // addsData is false for a deletion, even if it rewrites the siblings that it does not cover. It may
-// also bring a sibling that this replica has missed, provided that the object does not grow. A
-// move gets no such exception, because hints and anti-entropy deliver these deletions.
-func (c *change) addsData(isStreamed bool) bool {
+// also bring a sibling that this replica has missed, provided that the object does not grow.
+// Anti-entropy can wait, so it must not make the values grow either. A move gets no such exception,
+// because hints and anti-entropy deliver these deletions.
+func (c *change) addsData(w *Work) bool {
 	if cas.IsCommitKey(c.key) {
 		rec, _ := cas.RecordOf(c.next)
 		entries, _ := cas.DecodeCommit(rec.Value)
@@ -138,11 +139,20 @@ func (c *change) addsData(isStreamed bool) bool {
 	}
 	for i := range c.next.Siblings {
 		if s := &c.next.Siblings[i]; !isDeletion(s) && !c.old.Clock.Covers(s.Dot) {
-			return isStreamed || !HasDeletion(&c.next) ||
-				c.next.SiblingsBytes() > c.old.SiblingsBytes()
+			if w.Kind == WorkTake && (!w.isRepair || valueBytes(&c.next) > valueBytes(&c.old)) {
+				return true
+			}
+			return !HasDeletion(&c.next) || c.next.SiblingsBytes() > c.old.SiblingsBytes()
 		}
 	}
 	return false
+}
+
+func valueBytes(o *version.Object) (n int) {
+	for i := range o.Siblings {
+		n += len(o.Siblings[i].Value)
+	}
+	return n
 }
 
 func isDeletion(s *version.Sibling) bool { return s.Tombstone || s.Emptied }
