@@ -77,6 +77,14 @@ func Compare(write, stored version.Object, policy version.Policy) (f Finding) {
 	return f
 }
 
+// IsInconclusive reports whether a replica cannot be a witness of write, because it has discarded
+// it before, as when the write arrives twice. Its value may have seen the write, or may merely have
+// a later timestamp. Such a replica counts like one that has not responded.
+func IsInconclusive(write, stored version.Object, policy version.Policy) bool {
+	return policy == version.LastWriterWins && len(write.Siblings) > 0 &&
+		isReplaced(Value(write).Dot, stored)
+}
+
 // Value returns the sibling that a write has added to the object that it produced.
 func Value(write version.Object) version.Sibling { return slices.MaxFunc(write.Siblings, compare) }
 

@@ -255,6 +255,32 @@ func TestWriteReplacesValueOfReleasedReplica(t *testing.T) {
 	s.WantValue(t, n, "k", "")
 }
 
+// A replica gets an lww write twice, and has discarded it the first time. It then found nothing, so the later
+// timestamp on the other replica passed for a concurrent write.
+func TestReplicaThatHasDiscardedAWriteIsNoWitness(t *testing.T) {
+	s := sim.QuietCluster(t, 3, env.Switches{})
+	s.Setup.LWW = true
+	n := lagBehind(t, s, "k")
+	n.Clock = -time.Minute
+	owners, _ := s.Owners("k")
+	owners[0].Stalled, owners[1].Stalled = 10*time.Millisecond, 20*time.Millisecond
+	var response []byte
+	s.Send(n, &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("new")}, sim.Timeout,
+		func(r []byte) { response = r })
+	s.RunFor(5 * time.Millisecond)
+	w := &replica.Work{Kind: replica.WorkMerge, Part: ring.PartitionOf([]byte("k")), Key: []byte("k"),
+		Object: storedObject(n, "k")}
+	w.Stamp = owners[0].Core.Env.Place.Stamp(w.Part)
+	if owners[0].Replica.Do(w); w.Result.Err != nil {
+		t.Fatal(w.Result.Err)
+	}
+	s.RunFor(time.Second)
+	if _, err := wire.DecodeAnswer(response); err != nil {
+		t.Fatal(err)
+	}
+	s.WantValue(t, n, "k", "new")
+}
+
 func TestConcurrentWritesDoNotEraseEachOther(t *testing.T) {
 	s := sim.QuietCluster(t, 3, env.Switches{})
 	for i := range 50 {

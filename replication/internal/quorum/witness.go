@@ -24,7 +24,7 @@ const (
 	notCompared comparison = iota
 	beingRead              // it has not compared the write, so the coordinator reads its objects
 	compared
-	inconclusive // it may lack acknowledged writes, or a read has failed
+	inconclusive // it may lack acknowledged writes, has discarded this one, or a read has failed
 )
 
 // finding is what a target has found for one key of the write.
@@ -89,9 +89,12 @@ func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
 // judge records what the object of a node has beyond the write.
 func (p *putOp) judge(e *env.Env, node ring.NodeID, i int, stored version.Object) {
 	key, encoded := p.keyAt(i)
-	f := overwrite.Compare(mustDecode(encoded), stored, e.Config.Policy(key))
-	if !f.IsEmpty() {
+	write, policy := mustDecode(encoded), e.Config.Policy(key)
+	if f := overwrite.Compare(write, stored, policy); !f.IsEmpty() {
 		p.findings = append(p.findings, finding{f, node, i})
+	}
+	if overwrite.IsInconclusive(write, stored, policy) {
+		p.targetOf(node).comparison = inconclusive
 	}
 }
 

@@ -232,7 +232,8 @@ func (wr *writer) merge(w *Work) error {
 		if cas.IsCommitKey(c.key) && !mergesAsLegacy(c.key, c.old, x.Object) {
 			continue // an error would make the peer send it forever
 		}
-		if w.Blind && !overwrite.Compare(x.Object, c.old, c.policy).IsEmpty() {
+		if w.Blind && (!overwrite.Compare(x.Object, c.old, c.policy).IsEmpty() ||
+			overwrite.IsInconclusive(x.Object, c.old, c.policy)) {
 			w.Result.Entries = append(w.Result.Entries,
 				Entry{Key: bytes.Clone(c.key), Object: c.old.AppendStub(nil)})
 		}
