@@ -13,7 +13,7 @@
 //	message.go results.go   requests to the leader, and results that take several responses
 //	eachkey.go              commands that need no transaction, or cannot have one
 //	blindput.go             the writes of one such command that share a request
-//	group.go                pipelined commands that run concurrently
+//	group.go chain.go       pipelined commands, divided by hash tag, that run concurrently
 //	sequence.go             pipelined commands on one hash tag that commit together
 //	plain.go                plain commands of all connections that enter a cluster as one batch
 //	multi.go check.go       a MULTI that cannot be atomic, and its simulation

@@ -2,32 +2,42 @@ package executor
 
 import (
 	"context"
-	"hash/maphash"
 	"runtime"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication/ring"
+	"kvd/lsm/budget"
+	"kvd/replication/client"
 )
 
-// group executes the first commands of a batch concurrently. The requests of its plain commands
-// reach the store together with those of other connections, and need neither a goroutine nor a
-// context unless they fail. It implements frontend.Group.
+// group executes the first commands of a batch, in rounds. A round runs one chain for each hash
+// tag, all of them concurrently. Most groups need only one round, but further ones follow until the
+// commands that are done form a prefix of the batch.
+//
+// The requests of plain commands reach the store together with those of other connections, and need
+// neither a goroutine nor a context unless they fail. A group implements frontend.Group.
 type group struct {
 	x     *Executor
 	ctx   context.Context
 	batch frontend.Batch
 	width int
-	began time.Time
 
 	commands []frontend.Command // those that the batch has returned; not all of them may run
-	errs     []error            // of the commands that run
-	buffers  []*plainCommand
-	plain    []*plainCommand // a prefix of buffers
-	others   []int           // the indexes of the commands that are not plain
-	tags     map[uint64]bool // the hashes of their tags; a collision only postpones a command
+	errs     []error            // for each command
+	isDone   []bool             // for each command
+	prefix   int                // the number of first commands that are done
+	bytes    int                // the size of the data that earlier rounds have read
+
+	// Of the current round:
+	began   time.Time
+	chains  []chain
+	tags    map[uint64]int // indexes in chains, by hash; a collision only postpones a command
+	buffers []*plainCommand
+	plain   []*plainCommand // a prefix of buffers
+	others  []*chain        // the chains that are not one plain command
 
 	pending atomic.Int32    // requests without a response
 	waiter  frontend.Waiter // nil until the requests are queued
@@ -48,23 +58,20 @@ func (x *Executor) newGroup(ctx context.Context, b frontend.Batch, width int) *g
 	g.ctx = ctx
 	g.batch = b
 	g.width = width
-	g.began = time.Now()
+	g.beginRound()
 	return g
 }
 
 // release drops all references to commands and values. No request may be in flight.
 func (g *group) release() {
-	for _, p := range g.plain {
-		p.reset()
-	}
+	g.endRound()
 	clear(g.commands)
 	clear(g.errs)
 	if len(g.tags) > frontend.MaxPipeline {
 		g.tags = nil
 	}
-	clear(g.tags)
-	*g = group{commands: g.commands[:0], errs: g.errs[:0], buffers: g.buffers,
-		others: g.others[:0], tags: g.tags, blocked: g.blocked}
+	*g = group{commands: g.commands[:0], errs: g.errs[:0], isDone: g.isDone[:0], chains: g.chains,
+		tags: g.tags, buffers: g.buffers, others: g.others, blocked: g.blocked}
 	groupPool.Put(g)
 }
 
@@ -73,61 +80,55 @@ func (g *group) release() {
 func (g *group) command(i int) *frontend.Command {
 	if i == len(g.commands) {
 		g.commands = append(g.commands, g.batch.Command(i))
+		g.errs = append(g.errs, nil)
+		g.isDone = append(g.isDone, false)
 	}
 	return &g.commands[i]
 }
 
-// choose selects at least one command. It stops at the second command on a hash tag, because those
-// must take effect in the order sent.
-func (g *group) choose() {
-	n := min(g.batch.Len(), max(g.width, frontend.MaxConcurrent), frontend.MaxTogether)
-	for i := 0; i < n && len(g.others) < frontend.MaxConcurrent; i++ {
-		c := g.command(i)
-		runsAlone := n == 1 || g.x.mayAccessAnyKey(c)
-		isIndependent := !runsAlone && (c.Options.IsUnordered || g.addTags(c.Keys))
-		if i > 0 && !isIndependent {
-			return
+// beginRound selects the chains of a round, and builds the requests of its plain commands.
+func (g *group) beginRound() {
+	g.began = time.Now()
+	g.formChains()
+	for i := 0; i < len(g.chains) && len(g.others) < frontend.MaxConcurrent; i++ {
+		c := &g.chains[i]
+		if !g.isWorthASequence(c.indexes) {
+			c.indexes = c.indexes[:1]
 		}
-		g.add(i)
-		if runsAlone {
-			return
+		if len(c.indexes) > 1 || !g.addPlain(c.indexes[0]) {
+			g.others = append(g.others, c)
 		}
 	}
 }
 
-var tagSeed = maphash.MakeSeed()
-
-// addTags records the hash tags of a command, and reports whether no earlier command has one.
-func (g *group) addTags(keys [][]byte) bool {
-	for _, key := range keys {
-		if g.tags[maphash.Bytes(tagSeed, ring.Tag(key))] {
-			return false
-		}
+// addPlain builds the request of the command at index i. It reports false unless that is plain.
+func (g *group) addPlain(i int) bool {
+	if c := &g.commands[i]; !c.Options.IsPlain || len(c.Keys) != 1 {
+		return false
 	}
-	if g.tags == nil {
-		g.tags = map[uint64]bool{}
+	n := len(g.plain)
+	if n == len(g.buffers) {
+		g.buffers = append(g.buffers, newPlainCommand(g))
 	}
-	for _, key := range keys {
-		g.tags[maphash.Bytes(tagSeed, ring.Tag(key))] = true
+	if !g.buffers[n].prepare(i) {
+		g.buffers[n].reset() // it may hold a copy of a large value
+		return false
 	}
+	g.plain = g.buffers[:n+1]
 	return true
 }
 
-// add includes the command at index i, and builds its request if it is plain.
-func (g *group) add(i int) {
-	g.errs = append(g.errs, nil)
-	if c := &g.commands[i]; c.Options.IsPlain && len(c.Keys) == 1 {
-		n := len(g.plain)
-		if n == len(g.buffers) {
-			g.buffers = append(g.buffers, newPlainCommand(g))
-		}
-		if g.buffers[n].prepare(i) {
-			g.plain = g.buffers[:n+1]
-			return
-		}
-		g.buffers[n].reset() // it may hold a copy of a large value
+// endRound forgets the current round. No request may be in flight.
+func (g *group) endRound() {
+	g.bytes += g.bytesRead()
+	for _, p := range g.plain {
+		p.reset()
 	}
-	g.others = append(g.others, i)
+	for _, c := range g.others {
+		g.bytes += c.bytes
+	}
+	clear(g.others)
+	g.plain, g.others, g.waiter = nil, g.others[:0], nil
 }
 
 // Start implements frontend.Group.
@@ -151,7 +152,11 @@ func (g *group) enqueue(w frontend.Waiter) (isFirst bool) {
 const maxLoopBytes = 64 << 10
 
 // TryFinish implements frontend.Group.
-func (g *group) TryFinish() bool { return g.bytesRead() <= maxLoopBytes && len(g.settle()) == 0 }
+func (g *group) TryFinish() bool {
+	last := len(g.plain) - 1
+	isLastRound := g.plain[last].index == last
+	return isLastRound && g.bytesRead() <= maxLoopBytes && len(g.settle()) == 0
+}
 
 // settle completes the commands that need not wait any longer, and returns the others.
 func (g *group) settle() (rest []*plainCommand) {
@@ -175,34 +180,72 @@ func (g *group) bytesRead() (n int) {
 
 // Finish implements frontend.Group. It also sends the requests, unless Start has done so.
 func (g *group) Finish() (next int) {
-	if len(g.others) == 0 {
-		g.runPlain()
-	} else {
-		frontend.Concurrently(len(g.others)+min(len(g.plain), 1), g.runTask)
+	began := g.began
+	for {
+		if len(g.others) == 0 {
+			g.runPlain()
+		} else {
+			frontend.Concurrently(len(g.others)+min(len(g.plain), 1), g.runTask)
+		}
+		g.endRound()
+		for g.prefix < len(g.isDone) && g.isDone[g.prefix] {
+			g.prefix++
+		}
+		if !slices.Contains(g.isDone[g.prefix:], true) {
+			return g.complete(g.prefix)
+		}
+		if time.Since(began) >= frontend.StallTime && slices.ContainsFunc(g.errs, stalls) {
+			return g.complete(g.skipRest())
+		}
+		g.beginRound()
 	}
-	return g.complete(g.bytesRead())
 }
 
-// complete ends the group, whose commands have read the given amount of data. It returns the next
-// width. The size of a value is unknown until it has been read, so the width grows in steps, and
-// only as far as values like the last ones fit in half a batch.
-func (g *group) complete(bytesRead int) (next int) {
+// stalls reports whether a slow command that has ended with err leads to frontend.ErrStalled.
+func stalls(err error) bool {
+	return err != nil && frontend.MayStall(err) &&
+		!isAny(err, client.ErrNotLinearizable, budget.ErrExhausted)
+}
+
+// skipRest fails the commands that precede one that is done. It returns the length of the prefix.
+func (g *group) skipRest() (n int) {
+	for i, isDone := range slices.Backward(g.isDone) {
+		switch {
+		case isDone:
+			n = max(n, i+1)
+		case n > 0:
+			g.errs[i] = frontend.ErrStalled
+		}
+	}
+	return n
+}
+
+// complete ends the group after its first n commands, and returns the next width. The size of a
+// value is unknown until it has been read, so the width grows in steps, and only as far as values
+// like the last ones fit in half a batch.
+func (g *group) complete(n int) (next int) {
 	const growth = 4
-	size := max(bytesRead, g.batch.Complete(g.errs), 1)
-	fitting := max(len(g.errs)*(frontend.MaxBatchBytes/2)/size, 1)
+	size := max(g.bytes, g.batch.Complete(g.errs[:n]), 1)
+	fitting := max(n*(frontend.MaxBatchBytes/2)/size, 1)
 	next = min(fitting, growth*g.width, frontend.MaxPipeline)
 	g.release()
 	return next
 }
 
-// runTask runs one of the other commands. The last task is for all plain commands.
+// runTask runs at least the first command of a chain. The last task is for all plain commands.
 func (g *group) runTask(task int) {
 	if task == len(g.others) {
 		g.runPlain()
 		return
 	}
-	i := g.others[task]
-	g.errs[i] = g.x.execute(g.ctx, &g.commands[i])
+	c := g.others[task]
+	n, err := g.runSequence(c)
+	if n == 0 {
+		n, err = 1, g.x.execute(g.ctx, &g.commands[c.indexes[0]])
+	}
+	for _, i := range c.indexes[:n] {
+		g.errs[i], g.isDone[i] = err, true
+	}
 }
 
 func (g *group) runPlain() {
@@ -218,7 +261,7 @@ func (g *group) runPlain() {
 		frontend.Concurrently(len(rest), func(i int) { rest[i].err = rest[i].finish() })
 	}
 	for _, p := range g.plain {
-		g.errs[p.index] = p.err
+		g.errs[p.index], g.isDone[p.index] = p.err, true
 	}
 }
 

@@ -68,10 +68,11 @@ func (m *multi) apply() {
 		})
 		clear(queues)
 	}
+	hasLeaders := m.x.hasLeaders()
 	for i := range m.plan {
 		c := &m.plan[i]
 		worker, ok := workerOf(c.Keys)
-		if ok && len(m.plan) > MaxSequential && !m.x.mayAccessAnyKey(c) {
+		if ok && len(m.plan) > MaxSequential && !mayAccessAnyKey(c, hasLeaders) {
 			queues[worker] = append(queues[worker], i)
 			continue
 		}

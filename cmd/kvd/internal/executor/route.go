@@ -15,8 +15,8 @@ import (
 // client.ErrNotLinearizable before it writes, and the commands take the next route.
 
 // Run implements frontend.Executor. On a standalone node, the commands of a linearizable bucket
-// share a native transaction. In a cluster, consecutive commands on one hash tag share a
-// transaction at its leader. Otherwise commands on different hash tags run concurrently.
+// share a native transaction. Otherwise commands on different hash tags run concurrently, and
+// in a cluster those on one hash tag share a transaction at its leader.
 func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) (next int) {
 	if x.HasNativeTxns() {
 		err := x.transactBatch(ctx, b)
@@ -34,12 +34,7 @@ func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) (next i
 			b.KeepFirst() // the next command may need a native transaction
 		}
 	}
-	g := x.newGroup(ctx, b, width)
-	if size, isDone := g.runSequence(); isDone {
-		return g.complete(size)
-	}
-	g.choose()
-	return g.Finish()
+	return x.newGroup(ctx, b, width).Finish()
 }
 
 // Prepare implements frontend.Executor.
@@ -48,8 +43,7 @@ func (x *Executor) Prepare(ctx context.Context, b frontend.Batch, width int) fro
 		return nil
 	}
 	g := x.newGroup(ctx, b, width)
-	g.choose()
-	if len(g.others) > 0 || g.beginsSequence() {
+	if len(g.others) > 0 {
 		g.release()
 		return nil
 	}
@@ -74,14 +68,13 @@ func (x *Executor) isLinearizable() bool {
 	return policy == version.Linearizable
 }
 
+// hasLeaders reports whether partition leaders execute the transactions of the bucket now.
+func (x *Executor) hasLeaders() bool { return x.cluster != nil && x.isLinearizable() }
+
 // mayAccessAnyKey reports whether c is a script whose declared keys do not confine it to their hash
-// tag, as they do in a transaction of a cluster. No other command may run concurrently with it.
-func (x *Executor) mayAccessAnyKey(c *frontend.Command) bool {
-	if !c.Options.IsScript {
-		return false
-	}
-	isRouted := x.cluster != nil && len(c.Keys) > 0 && frontend.HaveOneTag(c.Keys)
-	return !isRouted || !x.isLinearizable()
+// tag, as they do at a partition leader. No other command may run concurrently with it.
+func mayAccessAnyKey(c *frontend.Command, hasLeaders bool) bool {
+	return c.Options.IsScript && !(hasLeaders && len(c.Keys) > 0 && frontend.HaveOneTag(c.Keys))
 }
 
 // route is how a single command runs without a native transaction.

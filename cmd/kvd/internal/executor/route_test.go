@@ -3,6 +3,7 @@ package executor
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 
@@ -74,22 +75,35 @@ func TestOnlyIndependentCommandsAreConcurrent(t *testing.T) {
 		}
 		for _, c := range []struct {
 			bucket, pipeline string
-			want             int
+			width            int
+			want             string // the chains of the first round
 		}{
-			{"atomic", "set {job}data; set other; set {x}a; set {job}ready", 3},
-			{"atomic", "del a b; del c b", 1},
+			{"atomic", "set {job}data; set other; set {x}a; set {job}ready", 16, "[0 3][1][2]"},
+			{"other", "set {job}data; set other; set {x}a; set {job}ready", 16, "[0][1][2]"},
+			{"atomic", "set a; get a; set b; get b; get b", 16, "[0][2 3 4]"},
+			{"atomic", "get a; get b; get a; get b; get a", 16, "[0][1]"},
+			// No command overtakes one that has several hash tags.
+			{"atomic", "del a b; del c b", 16, "[0]"},
+			{"atomic", "del a b; set a; set c", 16, "[0][2]"},
+			{"atomic", "set a; set a; del a b; set a; set b; set c", 16, "[0 1][5]"},
+			// After large replies, only a single chain may exceed the width.
+			{"atomic", "set a; set b; set a; set b", 3, "[0 2][1]"},
+			{"atomic", "set a; set a; set a; set a; set b", 3, "[0 1 2 3]"},
 			// A script runs alone if it may access any key.
-			{"atomic", "set a; eval b; eval {c}1; get d", 4},
-			{"atomic", "set a; get b; eval; get c", 2},
-			{"atomic", "eval; set a", 1},
-			{"atomic", "set a; eval b c", 1},
-			{"other", "set a; eval b", 1},
+			{"atomic", "set a; eval b; eval {c}1; get d", 16, "[0][1][2][3]"},
+			{"atomic", "set a; get b; eval; get c", 16, "[0][1]"},
+			{"atomic", "eval; set a", 16, "[0]"},
+			{"atomic", "set a; eval b c", 16, "[0]"},
+			{"other", "set a; eval b", 16, "[0]"},
 		} {
 			o.Bucket = c.bucket
-			g := New(&o).newGroup(t.Context(), batchOf(c.pipeline), frontend.MaxConcurrent)
-			g.choose()
-			if n := len(g.errs); n != c.want {
-				t.Errorf("%s in %s: %d commands run concurrently, want %d", c.pipeline, c.bucket, n, c.want)
+			g := New(&o).newGroup(t.Context(), batchOf(c.pipeline), c.width)
+			got := ""
+			for _, chain := range g.others {
+				got += fmt.Sprint(chain.indexes)
+			}
+			if got != c.want {
+				t.Errorf("%s in %s: %s run concurrently, want %s", c.pipeline, c.bucket, got, c.want)
 			}
 			g.release()
 		}

@@ -10,14 +10,13 @@ import (
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/replication/client"
 	"kvd/replication/fields"
-	"kvd/replication/ring"
 )
 
-// sequence is consecutive pipelined commands on one hash tag that run as one job. They thus keep
-// their order, and share one request to the leader and one commit. A command that is invalid for
-// its key only has an error as its reply. Any other failure concerns the whole transaction.
+// sequence is pipelined commands on one hash tag that run as one job. They thus keep their order,
+// and share one request to the leader and one commit. A command that is invalid for its key only
+// has an error as its reply. Any other failure concerns the whole transaction.
 //
-// A sequence executes a non-empty prefix of its commands. The others remain in their batch.
+// A sequence executes a non-empty prefix of its commands. The others remain in their group.
 type sequence struct {
 	commands []frontend.Job // Result is set only at the leader
 	meter    memory.Meter   // of the commit and the result; the commands share its Reservation
@@ -69,17 +68,17 @@ type outgoingSequence struct {
 // sequenceShrink divides the length of a sequence that was refused.
 const sequenceShrink = 8
 
-// runSequence executes the first commands of the group as a sequence, and sets g.errs. It does
-// nothing if they do not form one.
+// runSequence executes the first commands of a chain as a sequence, and returns how many have ended
+// with err. That is none if the first must run by itself.
 //
 // A refusal means that nothing was written, and one command or the size of the transaction may be
 // its cause. Fewer commands are then tried, and finally the first runs by itself. A sequence thus
 // fails no command that would succeed alone. After an unknown outcome, no command is repeated.
-func (g *group) runSequence() (size int, isDone bool) {
-	if !g.beginsSequence() || !g.x.isLinearizable() {
-		return 0, false
+func (g *group) runSequence(ch *chain) (done int, err error) {
+	if len(ch.indexes) == 1 {
+		return 0, nil
 	}
-	s := g.encodeSequence()
+	s := g.encodeSequence(ch.indexes)
 	for n := len(s.ends); n > 1; n /= sequenceShrink {
 		c := s.shorten(n)
 		err := g.x.runAtomic(g.ctx, &c, jobOf(&c, true))
@@ -93,41 +92,16 @@ func (g *group) runSequence() (size int, isDone bool) {
 			s.meter.Keep(0)
 			continue
 		}
-		for range n {
-			g.errs = append(g.errs, err)
-		}
-		return s.bytes, true
+		ch.bytes = s.bytes
+		return n, err
 	}
-	return 0, false
-}
-
-// beginsSequence reports whether the first commands are worth a sequence. Two commands are not
-// unless both write, because they would save no commit, and the second can join the next group.
-func (g *group) beginsSequence() bool {
-	if g.x.cluster == nil || !g.continuesSequence(1) || !g.continuesSequence(0) {
-		return false
-	}
-	return !g.commands[0].Options.IsReadOnly && !g.commands[1].Options.IsReadOnly ||
-		g.continuesSequence(2)
-}
-
-// continuesSequence reports whether the command at index i may share a transaction with the first.
-func (g *group) continuesSequence(i int) bool {
-	if i >= g.batch.Len() {
-		return false
-	}
-	first := g.command(0).Keys
-	c := g.command(i)
-	if len(first) == 0 || len(c.Keys) == 0 || c.Remote == nil || c.Options.IsUnordered {
-		return false
-	}
-	return bytes.Equal(ring.Tag(c.Keys[0]), ring.Tag(first[0])) && frontend.HaveOneTag(c.Keys)
+	return 0, nil
 }
 
 // encodeSequence selects and encodes the commands of a sequence. The leader reads their keys in one
 // request, before it knows the size of the values, so the width limits the number of keys.
-func (g *group) encodeSequence() *outgoingSequence {
-	s := new(outgoingSequence)
+func (g *group) encodeSequence(indexes []int) *outgoingSequence {
+	s := &outgoingSequence{sources: make([]frontend.Command, 0, len(indexes))}
 	s.meter.Reservation = g.batch.Meter().Reservation
 	maxKeys := g.width
 	if !g.x.cluster.HasTransactionLevel() { // a shared commit must not raise the feature level
@@ -135,8 +109,8 @@ func (g *group) encodeSequence() *outgoingSequence {
 	}
 	var keys [][]byte
 	var request []byte
-	for i := 0; g.continuesSequence(i); i++ {
-		c := g.command(i)
+	for _, i := range indexes {
+		c := &g.commands[i]
 		if keys = appendKeys(keys, c.Keys); len(keys) > maxKeys {
 			break
 		}
@@ -147,8 +121,8 @@ func (g *group) encodeSequence() *outgoingSequence {
 		s.encoded = fields.AppendField(s.encoded, request)
 		s.ends = append(s.ends, len(s.encoded))
 		s.commands = append(s.commands, frontend.Job{Do: c.Do, Meter: c.Options.Meter})
+		s.sources = append(s.sources, *c)
 	}
-	s.sources = g.commands
 	return s
 }
 

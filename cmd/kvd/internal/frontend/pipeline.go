@@ -19,8 +19,8 @@ const (
 	MaxBatchBytes = 1 << 20
 	// MaxKeptKeyBytes is the size of the largest buffer of keys that a connection reuses.
 	MaxKeptKeyBytes = 8 << 10
-	// stallTime is how long a failed batch must have taken to count as a stall.
-	stallTime = 500 * time.Millisecond
+	// StallTime is how long a failed batch must have taken to count as a stall.
+	StallTime = 500 * time.Millisecond
 )
 
 // ErrStalled protects a pipeline from a store that fails slowly, as a cluster without a quorum
@@ -232,7 +232,7 @@ func (p *Pipeline[R]) Run(b Batch) {
 func (p *Pipeline[R]) endStep(b Batch, began time.Time) {
 	p.settle()
 	if b.HasStoreFailed() && !p.Memory.HasTimedOut() { // small commands go on without memory
-		p.hasStalled = p.hasStalled || time.Since(began) >= stallTime
+		p.hasStalled = p.hasStalled || time.Since(began) >= StallTime
 	}
 }
 

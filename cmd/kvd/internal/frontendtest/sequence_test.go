@@ -2,12 +2,14 @@ package frontendtest
 
 import (
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvprove/testform"
@@ -97,6 +99,77 @@ func TestPipelineOnOneHashTagSharesRequests(t *testing.T) {
 				t.Errorf("%s exceeds %d reads or writes", c.format, limit)
 			}
 		}
+	})
+}
+
+// Every write takes one unit of simulated time, so the duration counts successive commits.
+func TestPipelineOfPairsIsNotSerial(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const pairs, commitTime = 160, 10 * time.Millisecond
+		c := startCluster(t, 1, 1, func(_ int, call storeCall) *fault {
+			if call.isWrite {
+				time.Sleep(commitTime)
+			}
+			return nil
+		})
+		conn := c.process(0).dial(viaRedis)
+		conn.expect(t, "MSET {a}1 1 {a}2 2 => OK")
+		for _, format := range []string{
+			"HSET h# f v => 1; EXPIRE h# 100 => 1",
+			"SET {s#}data v => OK; SADD {s#}index m => 1",
+			"SADD k# m => 1; SADD index m# => 1",
+			"INCR x => #; INCR y => #",
+		} {
+			began := time.Now()
+			conn.expectPipeline(t, strings.Split(strings.Join(series(pairs, format), "; "), "; ")...)
+			if commits := time.Since(began) / commitTime; commits > pairs/8 {
+				t.Errorf("%s: %d pairs took %d successive commits", format, pairs, commits)
+			}
+		}
+	})
+}
+
+func TestInterleavedHashTagsKeepTheirOrder(t *testing.T) {
+	withPipelineRig(t, 1, func(t *testing.T, r *pipelineRig) {
+		conn, random := r.process(0).dial(viaRedis), rand.New(rand.NewPCG(1, 2))
+		for _, tags := range []int{2, 5, 40} {
+			values := map[string]int{}
+			pick := func() string { return fmt.Sprintf("{%d:%d}%d", tags, random.IntN(tags), random.IntN(2)) }
+			var lines []string
+			for i := range 400 {
+				key, other := pick(), pick()
+				switch kind := random.IntN(8); {
+				case kind < 2 || values[key] == 0:
+					values[key] = 1000 * (i + 1)
+					lines = append(lines, fmt.Sprintf("SET %s %d => OK", key, values[key]))
+				case kind < 4:
+					values[key]++
+					lines = append(lines, fmt.Sprintf("INCR %s => %d", key, values[key]))
+				case kind == 4 && key != other:
+					values[key], values[other] = 1000*(i+1), 1000*(i+1)
+					lines = append(lines, fmt.Sprintf("MSET %s %d %s %[2]d => OK", key, values[key], other))
+				default:
+					lines = append(lines, fmt.Sprintf("GET %s => %d", key, values[key]))
+				}
+			}
+			conn.expectPipeline(t, lines...)
+		}
+	})
+}
+
+func TestSlowFailureSkipsThePostponedCommandsOfAPipeline(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := startCluster(t, 1, 1, func(_ int, call storeCall) *fault {
+			if call.key == "atomic/down" {
+				return &fault{err: errLateInDoubt, waits: true}
+			}
+			return nil
+		})
+		conn := c.process(0).dial(viaRedis)
+		conn.expectPipeline(t, "DEL down a => ERR", "SET a 1 => TRYAGAIN", "SET b 1 => OK", "DEL a b => TRYAGAIN")
+		conn.expect(t, "MGET a b => [nil 1]")
 	})
 }
 

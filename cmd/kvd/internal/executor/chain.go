@@ -1,0 +1,124 @@
+package executor
+
+import (
+	"bytes"
+	"hash/maphash"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/ring"
+)
+
+// chain is what one round of a group executes on a hash tag: one command, or several that may form
+// a sequence. No two chains of a round have a hash tag in common.
+type chain struct {
+	indexes []int // in group.commands, ascending
+	bytes   int   // see sequence.bytes
+}
+
+// closedTag in group.tags means that further commands on a hash tag must wait for a later round.
+const closedTag = -1
+
+var tagSeed = maphash.MakeSeed()
+
+// formChains divides the first commands that are not done into chains. The first of these commands
+// always begins one.
+//
+// A round that leaves out an earlier command obliges the group to execute it too, however large the
+// replies are by then. Once a hash tag repeats, the width therefore limits the commands strictly.
+// Only a single chain without gaps may be longer, because it can stop anywhere.
+func (g *group) formChains() {
+	g.chains = g.chains[:0]
+	clear(g.tags)
+	length := g.batch.Len()
+	limit := min(max(g.width, frontend.MaxConcurrent), frontend.MaxTogether)
+	hasLeaders := length > 1 && g.x.hasLeaders()
+	isOneChain := true
+	for i := g.prefix; i < length && (i < limit || isOneChain); i++ {
+		c := g.command(i)
+		if g.isDone[i] {
+			continue
+		}
+		if length == 1 || mayAccessAnyKey(c, hasLeaders) {
+			if i == g.prefix {
+				g.beginChain(i)
+			}
+			return
+		}
+		at, isRepeated := g.findChain(c, hasLeaders)
+		if isRepeated {
+			limit = min(limit, g.width)
+		}
+		isOneChain = isOneChain && (at == 0 || i == g.prefix)
+		switch {
+		case i >= limit && !isOneChain:
+			return
+		case at != closedTag:
+			g.chains[at].indexes = append(g.chains[at].indexes, i)
+		case isRepeated:
+			g.setTags(c, closedTag)
+		default:
+			g.setTags(c, len(g.chains))
+			g.beginChain(i)
+		}
+	}
+}
+
+func (g *group) beginChain(first int) {
+	n := len(g.chains)
+	if n == cap(g.chains) {
+		g.chains = append(g.chains, chain{})
+	}
+	g.chains = g.chains[:n+1]
+	g.chains[n] = chain{indexes: append(g.chains[n].indexes[:0], first)}
+}
+
+// findChain returns the index of the chain that c may continue, or closedTag. It also reports
+// whether an earlier command has one of the hash tags of c.
+func (g *group) findChain(c *frontend.Command, hasLeaders bool) (at int, isRepeated bool) {
+	if c.Options.IsUnordered {
+		return closedTag, false
+	}
+	for _, key := range c.Keys {
+		if at, isRepeated = g.tags[maphash.Bytes(tagSeed, ring.Tag(key))]; isRepeated {
+			break
+		}
+	}
+	isOpen := isRepeated && at != closedTag && hasLeaders
+	if isOpen && mayShare(&g.commands[g.chains[at].indexes[0]], c) {
+		return at, true
+	}
+	return closedTag, isRepeated
+}
+
+func (g *group) setTags(c *frontend.Command, at int) {
+	if g.tags == nil {
+		g.tags = map[uint64]int{}
+	}
+	for _, key := range c.Keys {
+		g.tags[maphash.Bytes(tagSeed, ring.Tag(key))] = at
+	}
+}
+
+// mayShare reports whether two commands that have keys may be in one sequence.
+func mayShare(a, b *frontend.Command) bool {
+	return a.Remote != nil && b.Remote != nil &&
+		bytes.Equal(ring.Tag(a.Keys[0]), ring.Tag(b.Keys[0])) &&
+		frontend.HaveOneTag(a.Keys) && frontend.HaveOneTag(b.Keys)
+}
+
+// minScatteredReads is the length from which a chain runs as a sequence although that saves no
+// commit, and other commands lie between its own. A sequence takes the CPU time of several plain
+// reads, and those share their rounds with the other commands.
+const minScatteredReads = 8
+
+// isWorthASequence reports whether a sequence saves a chain a commit, or several round trips.
+func (g *group) isWorthASequence(indexes []int) bool {
+	writes := 0
+	for _, i := range indexes {
+		if !g.commands[i].Options.IsReadOnly {
+			writes++
+		}
+	}
+	beginsWithThree := len(indexes) >= 3 && indexes[2] == indexes[0]+2
+	return writes > 1 || beginsWithThree || len(indexes) >= minScatteredReads
+}
