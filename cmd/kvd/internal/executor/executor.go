@@ -50,7 +50,7 @@ type Executor struct {
 	prefix  []byte               // of the bucket
 	log     *slog.Logger
 	memory  *budget.Memory
-	queue   requestQueue
+	queue   frontend.Queue
 
 	// isAlwaysNative is set for the bucket atomic of a standalone node, whose rule cannot change.
 	isAlwaysNative bool

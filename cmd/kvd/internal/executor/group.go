@@ -2,7 +2,6 @@ package executor
 
 import (
 	"context"
-	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -138,12 +137,8 @@ func (g *group) Start(w frontend.Waiter) { g.enqueue(w) }
 func (g *group) enqueue(w frontend.Waiter) (isFirst bool) {
 	g.waiter = w
 	g.pending.Store(int32(len(g.plain)))
-	q := &g.x.queue
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	isFirst = len(q.requests) == 0
 	for _, p := range g.plain {
-		q.requests = append(q.requests, &p.request)
+		isFirst = g.x.queue.Add(&p.request) || isFirst
 	}
 	return isFirst
 }
@@ -252,8 +247,7 @@ func (g *group) runPlain() {
 	if g.waiter == nil {
 		g.blocked.Add(1)
 		if g.enqueue(g.blocked) {
-			runtime.Gosched() // lets other connections with input add their requests
-			g.x.Submit()
+			g.x.queue.Gather(g.x.store)
 		}
 		g.blocked.Wait()
 	}
@@ -265,27 +259,5 @@ func (g *group) runPlain() {
 	}
 }
 
-// requestQueue holds the requests of all connections until the next Submit.
-type requestQueue struct {
-	mu       sync.Mutex
-	requests []*frontend.Request
-	unused   []*frontend.Request // an empty buffer, or nil
-}
-
-// Submit passes the requests of all started groups to the store as one batch. It does not block,
-// and concurrent calls process their batches in parallel.
-func (x *Executor) Submit() {
-	q := &x.queue
-	q.mu.Lock()
-	requests := q.requests
-	q.requests = q.unused
-	q.unused = nil
-	q.mu.Unlock()
-	if len(requests) > 0 {
-		x.store.Start(requests)
-	}
-	clear(requests)
-	q.mu.Lock()
-	q.unused = requests[:0]
-	q.mu.Unlock()
-}
+// Submit passes the requests of all started groups to the store as one batch.
+func (x *Executor) Submit() { x.queue.Submit(x.store) }

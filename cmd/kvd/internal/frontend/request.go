@@ -23,7 +23,8 @@ type Request struct {
 	// once, by the deadline, on any goroutine, and must not block.
 	Done func(h replication.Held, err error)
 
-	answer func(resp []byte) // the method receive, which is allocated only once
+	answer  func(resp []byte) // by default the method receive, which is allocated only once
+	encoded []byte            // if not nil, it replaces Op; see queuedCall
 }
 
 // startArgs are the reusable arguments of replication.Cluster.Start.
@@ -43,9 +44,12 @@ func (c *clusterStore) Start(requests []*Request) {
 			r.Done(replication.Held{}, client.ErrOverloaded)
 			continue
 		}
-		at := len(a.encoded)
-		a.encoded = r.Op.AppendTo(a.encoded)
-		req := a.encoded[at:]
+		req := r.encoded
+		if req == nil {
+			at := len(a.encoded)
+			a.encoded = r.Op.AppendTo(a.encoded)
+			req = a.encoded[at:]
+		}
 		if !c.cluster.Starts(req) || r.Op.Ends() && !c.knowsExpiry.Load() {
 			r.Done(replication.Held{}, client.ErrOverloaded)
 			continue

@@ -14,7 +14,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/cmd/kvd/internal/abandon"
 	"kvd/lsm/kv"
 	"kvd/replication"
 	"kvd/replication/client"
@@ -63,27 +62,14 @@ type Store interface {
 // InCluster returns the Store of a cluster member. That node receives each request and contacts the
 // replicas of the key.
 func InCluster(c *replication.Cluster) Store {
-	caller := localCaller{replication.LocalCaller{Cluster: c}}
+	store := &clusterStore{cluster: c}
+	caller := &localCaller{LocalCaller: replication.LocalCaller{Cluster: c}, store: store}
 	here := func(string) (client.Caller, error) { return caller, nil }
 	local := client.NewClusterClient([]string{"here"}, here, nil)
 	local.UnavailableTimeout = UnavailableTimeout
 	local.IsLocal = true
-	return &clusterStore{ClusterClient: local, cluster: c}
-}
-
-// localCaller refuses each attempt of a write whose client has given up.
-type localCaller struct{ replication.LocalCaller }
-
-func (l localCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
-	if c := abandon.ConnOf(ctx); c.IsSuspect() && isWrite(req) && c.IsAbandoned() {
-		return wire.AppendError(dst, abandon.ErrAbandoned, false), nil
-	}
-	return l.LocalCaller.Call(ctx, req, dst)
-}
-
-func isWrite(req []byte) bool {
-	op, err := wire.DecodeOp(req)
-	return err == nil && op.Changes() || wire.Kind(req[0]) == wire.KindMultiWrite
+	store.ClusterClient = local
+	return store
 }
 
 // UnavailableTimeout is how long a command waits for a quorum to return. Its error has to arrive

@@ -1,7 +1,9 @@
 package frontendtest
 
 import (
+	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"math"
@@ -14,6 +16,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/budget"
 	"kvd/replication"
+	"kvd/replication/client"
 	"kvd/replication/ring"
 )
 
@@ -139,3 +142,58 @@ func TestAllocationsOfPlainRedisCommands(t *testing.T) {
 }
 
 var heldOne = replication.Held{Value: []byte("1"), Version: 1}
+
+// The HTTP front end calls Get and Put of the store, which need neither a context nor a timer. The
+// counts include all three nodes.
+func TestAllocationsOfStoreRequests(t *testing.T) {
+	testform.Slow(t)
+	testform.SkipRace(t, "the race detector empties pools")
+	store, ctx, key := startLinkedCluster(t, 3).Store, t.Context(), []byte("key")
+	for _, test := range []struct {
+		name    string
+		request func() error
+		limit   float64
+	}{
+		{"Put", func() error { _, err := store.Put(ctx, key, key, client.WriteOptions{}); return err }, 8},
+		{"Get", func() error { _, err := store.Get(ctx, key, client.ReadOptions{}); return err }, 8},
+	} {
+		best := math.Inf(1)
+		for range 10 {
+			best = min(best, testing.AllocsPerRun(20, func() {
+				if err := test.request(); err != nil {
+					t.Fatal(err)
+				}
+			}))
+		}
+		t.Logf("%s: %.0f allocations", test.name, best)
+		if best > test.limit {
+			t.Errorf("%s exceeds its limit of %v allocations", test.name, test.limit)
+		}
+	}
+}
+
+// The calls share batches and pooled buffers. Some responses are large enough to have a reservation.
+func TestConcurrentStoreRequestsKeepTheirResponses(t *testing.T) {
+	o := startLinkedCluster(t, 3)
+	var callers sync.WaitGroup
+	for caller := range 16 {
+		callers.Go(func() {
+			account := o.Memory.NewAccount(nil)
+			defer account.Close()
+			lease := account.NewLease()
+			ctx, key := budget.WithLease(t.Context(), lease), fmt.Appendf(nil, "%02d", caller)
+			for i, size := range []int{1, budget.FreeBytes, 100, 0} {
+				value := bytes.Repeat(key, size)
+				_, putErr := o.Store.Put(ctx, key, value, client.WriteOptions{Level: ring.All})
+				got, err := o.Store.Get(ctx, key, client.ReadOptions{Level: []ring.Level{ring.One, ring.Two}[i%2]})
+				if err = errors.Join(putErr, err); err != nil || len(got.All) != 1 || !bytes.Equal(got.All[0], value) {
+					t.Errorf("key %s with %d bytes: %d values, %v", key, len(value), len(got.All), err)
+				}
+			}
+			if used := o.Memory.Metrics().UsedBytes; used < budget.FreeBytes {
+				t.Errorf("the responses hold only %d bytes of the budget", used)
+			}
+		})
+	}
+	callers.Wait()
+}

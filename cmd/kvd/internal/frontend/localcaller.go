@@ -1,0 +1,108 @@
+package frontend
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"kvd/cmd/kvd/internal/abandon"
+	"kvd/lsm/budget"
+	"kvd/replication"
+	"kvd/replication/wire"
+)
+
+// localCaller is the transport from the client of a clusterStore to its node. It refuses each
+// attempt of a write whose client has given up.
+type localCaller struct {
+	replication.LocalCaller
+	store    *clusterStore
+	queue    Queue
+	inFlight atomic.Int32 // the calls that have joined the queue
+}
+
+func (l *localCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
+	if c := abandon.ConnOf(ctx); c.IsSuspect() && isWrite(req) && c.IsAbandoned() {
+		return wire.AppendError(dst, abandon.ErrAbandoned, false), nil
+	}
+	return l.LocalCaller.Call(ctx, req, dst)
+}
+
+func isWrite(req []byte) bool {
+	op, err := wire.DecodeOp(req)
+	return err == nil && op.Changes() || wire.Kind(req[0]) == wire.KindMultiWrite
+}
+
+// CallBy implements client.TimedCaller. A read or a write of one key joins the queue, and then
+// needs neither a context nor a timer.
+func (l *localCaller) CallBy(ctx context.Context, deadline time.Time, req, dst []byte) ([]byte,
+	error) {
+	if response := l.tryCall(ctx, deadline, req, dst); response != nil {
+		return response, nil
+	}
+	ctx, cancel := context.WithDeadline(ctx, deadline)
+	defer cancel()
+	return l.Call(ctx, req, dst)
+}
+
+// tryCall returns nil if the request has had no effect and needs Call, which can wait.
+func (l *localCaller) tryCall(ctx context.Context, deadline time.Time, req, dst []byte) []byte {
+	kind, lease := wire.Kind(req[0]), budget.LeaseOf(ctx)
+	if kind != wire.KindRead && kind != wire.KindWrite {
+		return nil
+	}
+	if response, ok := l.Cluster.TryCall(req, dst); ok {
+		if !lease.TryAdd(len(response) - len(dst)) {
+			return nil
+		}
+		return response
+	}
+	c := queuedCalls.Get().(*queuedCall)
+	defer c.recycle()
+	c.encoded, c.Deadline, c.Lease, c.dst = req, deadline, lease, dst
+	if kind == wire.KindWrite {
+		c.Writer = abandon.ConnOf(ctx)
+	}
+	c.ended.Add(1)
+	isAlone := l.inFlight.Add(1) == 1
+	defer l.inFlight.Add(-1)
+	switch isFirst := l.queue.Add(&c.Request); {
+	case isFirst && isAlone: // a yield would only delay it
+		l.queue.Submit(l.store)
+	case isFirst:
+		l.queue.Gather(l.store)
+	}
+	c.ended.Wait()
+	return c.response
+}
+
+// queuedCall is a Request whose caller encodes it and decodes its response.
+type queuedCall struct {
+	Request
+	dst, response []byte // response is nil if the store has declined the request
+	ended         sync.WaitGroup
+}
+
+var queuedCalls = sync.Pool{New: func() any {
+	c := new(queuedCall)
+	c.answer = c.keep
+	c.Done = func(replication.Held, error) { c.ended.Done() }
+	return c
+}}
+
+// keep copies the response. Only a small response to a read can be refused for lack of memory: a
+// large one has a reservation, which the lease takes over.
+func (c *queuedCall) keep(response []byte) {
+	defer c.ended.Done()
+	if wire.Kind(c.encoded[0]) == wire.KindWrite || len(response) > budget.FreeBytes {
+		c.Lease.Add(len(response))
+	} else if !c.Lease.TryAdd(len(response)) {
+		return
+	}
+	c.response = append(c.dst, response...)
+}
+
+func (c *queuedCall) recycle() {
+	c.encoded, c.Lease, c.Writer, c.dst, c.response = nil, nil, nil, nil, nil
+	queuedCalls.Put(c)
+}

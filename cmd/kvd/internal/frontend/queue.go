@@ -1,0 +1,47 @@
+package frontend
+
+import (
+	"runtime"
+	"sync"
+)
+
+// Queue gathers the requests of all connections, so that they reach a store as one batch. They then
+// share the steps of the core, the packets to other nodes, and the syncs.
+type Queue struct {
+	mu       sync.Mutex
+	requests []*Request
+	unused   []*Request // an empty buffer, or nil
+}
+
+// Add queues a request, and reports whether the queue was empty. If it was not, a call of Submit is
+// due already.
+func (q *Queue) Add(r *Request) (isFirst bool) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.requests = append(q.requests, r)
+	return len(q.requests) == 1
+}
+
+// Submit starts all queued requests. It does not block, and concurrent calls process their batches
+// in parallel.
+func (q *Queue) Submit(to Store) {
+	q.mu.Lock()
+	requests := q.requests
+	q.requests = q.unused
+	q.unused = nil
+	q.mu.Unlock()
+	if len(requests) > 0 {
+		to.Start(requests)
+	}
+	clear(requests)
+	q.mu.Lock()
+	q.unused = requests[:0]
+	q.mu.Unlock()
+}
+
+// Gather is Submit for a connection that has its own goroutine. It first lets the other connections
+// that have input add their requests.
+func (q *Queue) Gather(to Store) {
+	runtime.Gosched()
+	q.Submit(to)
+}
