@@ -2,8 +2,8 @@ package web
 
 import (
 	"context"
-	"mime"
 	"net/http"
+	"strings"
 	"unicode/utf8"
 
 	"kvd/cmd/kvd/internal/formats"
@@ -21,9 +21,7 @@ func (h handler) get(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
-	defer cancel()
-	v, err := h.store.get(ctx, h.key, client.ReadOptions{Level: level})
+	v, err := h.store.get(r.Context(), h.key, client.ReadOptions{Level: level})
 	if err != nil {
 		return err
 	}
@@ -54,8 +52,7 @@ func (h handler) put(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	kind, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type"))
-	if kind == "multipart/form-data" {
+	if isMultipart(r) {
 		return refuse(http.StatusUnsupportedMediaType, "multipart forms are not supported: send "+
 			"the value as the request body (with curl, use -T FILE instead of -F)")
 	}
@@ -63,7 +60,7 @@ func (h handler) put(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
+	ctx, cancel := writeContext(r, m)
 	defer cancel()
 	return withIdempotencyKey(w, r, func(idempotencyKey string) error {
 		if m.isCondition {
@@ -78,6 +75,11 @@ func (h handler) put(w http.ResponseWriter, r *http.Request) error {
 	})
 }
 
+func isMultipart(r *http.Request) bool {
+	kind, _, _ := strings.Cut(r.Header.Get("Content-Type"), ";")
+	return strings.EqualFold(strings.TrimSpace(kind), "multipart/form-data")
+}
+
 func (h handler) delete(w http.ResponseWriter, r *http.Request) error {
 	o, err := h.writeOptions(r)
 	if err != nil {
@@ -87,7 +89,7 @@ func (h handler) delete(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
+	ctx, cancel := writeContext(r, m)
 	defer cancel()
 	return withIdempotencyKey(w, r, func(idempotencyKey string) error {
 		if m.isCondition {
@@ -99,6 +101,15 @@ func (h handler) delete(w http.ResponseWriter, r *http.Request) error {
 		o.Context, o.IdempotencyKey = m.context, idempotencyKey
 		return written(w)(h.store.delete(ctx, h.key, o))
 	})
+}
+
+// writeContext limits the total time of a write that may take several requests to the store. A
+// single request has the same limit without a timer, as the default of the store.
+func writeContext(r *http.Request, m match) (context.Context, context.CancelFunc) {
+	if m.isCondition || idempotencyKeyOf(r) != "" {
+		return context.WithTimeout(r.Context(), storeTimeout)
+	}
+	return r.Context(), func() {}
 }
 
 func written(w http.ResponseWriter) func(client.Written, error) error {

@@ -15,6 +15,9 @@ import (
 
 // parameters parses the query string, and rejects unknown and repeated parameters.
 func (h handler) parameters(r *http.Request) (url.Values, error) {
+	if r.URL.RawQuery == "" {
+		return nil, nil
+	}
 	// A semicolon separates nothing here, and may be part of a prefix as it may be of a key.
 	q, err := url.ParseQuery(strings.ReplaceAll(r.URL.RawQuery, ";", "%3B"))
 	if err != nil {

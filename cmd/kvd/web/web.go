@@ -38,6 +38,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net"
 	"net/http"
 	"sync"
@@ -168,14 +169,18 @@ func (d *Server) Close() error {
 	return errors.Join(err, d.o.Store.Close())
 }
 
+// commonHeaders keep browsers from treating stored values as documents or scripts of this origin.
+// All responses share the slices, so a handler may replace one but must not modify it.
+var commonHeaders = http.Header{
+	"Content-Security-Policy":      {"default-src 'none'; style-src 'unsafe-inline'; sandbox"},
+	"X-Content-Type-Options":       {"nosniff"},
+	"Cross-Origin-Resource-Policy": {"same-origin"},
+	"Cache-Control":                {"no-store"},
+}
+
 // ServeHTTP serves one request.
 func (d *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	h := w.Header()
-	// Browsers must never treat stored values as documents or scripts of this origin.
-	h.Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'; sandbox")
-	h.Set("X-Content-Type-Options", "nosniff")
-	h.Set("Cross-Origin-Resource-Policy", "same-origin")
-	h.Set("Cache-Control", "no-store")
+	maps.Copy(w.Header(), commonHeaders)
 	if err := d.serve(w, r); err != nil {
 		d.o.Auth.Guard.CountDenied("http", err)
 		fail(w, d.challenge(w, err))
