@@ -55,6 +55,7 @@ type layout struct {
 	roundTrip  time.Duration // added between nodes, but not between clients and nodes
 	syncDelay  time.Duration // added to each sync of the first node
 	memoryMiB  int           // limit of each node, or 0
+	core       string        // see group.core
 	frontEnd   []string      // flags that give the first node a front end
 }
 
@@ -70,6 +71,7 @@ func (t *turn) withCluster(ctx context.Context, l layout, use func(*cluster) err
 		return err
 	}
 	defer g.close()
+	g.core = l.core
 	c := &cluster{group: g, build: t.build, syncDelay: l.syncDelay, memoryMiB: l.memoryMiB}
 	if l.standalone {
 		err = c.startStandalone(l)

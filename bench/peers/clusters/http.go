@@ -5,30 +5,40 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"math"
 	"net/http"
-	"slices"
 
 	"kvd/bench/peers/clusters/driver"
 
 	"kvd/cmd/kvprove/testaddr"
 )
 
-// measureHTTP sends PUTs and GETs to the HTTP front end of one of three nodes.
+// measureHTTP sends GETs and PUTs to the HTTP front end of one of three nodes.
 func measureHTTP(ctx context.Context, t *turn) error {
+	// The reads come first, because Garage keeps every value that is written without a causality
+	// token, and then refuses to return a single one.
+	measure := func(p *peer) error { return t.closedLoops(p, peerNodes, []string{"get", "put"}) }
+	if t.build == nil {
+		return t.withPeer(ctx, measure)
+	}
 	addr := testaddr.Free()
 	l := layout{nodes: peerNodes, frontEnd: []string{"--http", addr}}
 	return t.withCluster(ctx, l, func(c *cluster) error {
-		transport := &http.Transport{MaxIdleConnsPerHost: slices.Max(t.callers)}
-		defer transport.CloseIdleConnections()
-		target := httpTarget{transport: transport, url: "http://" + addr + "/v1/kv/"}
-		return t.closedLoops(&peer{c.group, target}, peerNodes, []string{"put", "get"})
+		return measure(&peer{c.group, newHTTPTarget(c.group, "http://"+addr+"/v1/kv/%s")})
 	})
 }
 
 type httpTarget struct {
 	driver.PointTarget
 	transport *http.Transport
-	url       string
+	url       string                    // a format for the key
+	sign      func(*http.Request) error // may be nil
+}
+
+func newHTTPTarget(g *group, url string) httpTarget {
+	transport := &http.Transport{MaxIdleConnsPerHost: math.MaxInt}
+	g.cleanups = append(g.cleanups, transport.CloseIdleConnections)
+	return httpTarget{transport: transport, url: url}
 }
 
 func (h httpTarget) Put(key, value []byte) error {
@@ -43,7 +53,10 @@ func (h httpTarget) Get(dst, key []byte) ([]byte, bool, error) {
 }
 
 func (h httpTarget) do(method string, key, body []byte) ([]byte, error) {
-	request, err := http.NewRequest(method, h.url+string(key), bytes.NewReader(body))
+	request, err := http.NewRequest(method, fmt.Sprintf(h.url, key), bytes.NewReader(body))
+	if err == nil && h.sign != nil {
+		err = h.sign(request)
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -5,7 +5,7 @@
 //
 // Run it without arguments for the list of measurements. ../README.md describes the method.
 // It requires Linux, go, git and tar. The peers require etcd and Redis 7 (Debian: etcd-server,
-// redis-server, redis-tools), and nats-server.
+// redis-server, redis-tools), nats-server, and garage (conda-forge).
 package main
 
 import (
@@ -62,8 +62,8 @@ var measurements = []measurement{
 		[]string{"-pairs=400000"}, measureRecovery},
 	{"expiry", "100-byte values expire on three nodes that serve a steady load",
 		[]string{"-pairs=1000000", "-for=5s", "-clock-grace=1s"}, measureExpiry},
-	{"compaction", "three nodes serve a steady load directly after a bulk load and an export",
-		[]string{"-rounds=3", "-for=10s"}, measureCompaction},
+	{"tail", "latency of one node on its own core: at rest, during compaction and during a backup",
+		[]string{"-rounds=3", "-for=10s"}, measureTail},
 	{"grow", "one node grows to three under a steady load; the exports must be equal",
 		nil, measureGrowth},
 	{"build", "only build, so that a later measurement starts at once", nil, nil},
@@ -72,7 +72,7 @@ var measurements = []measurement{
 // peersOf has the measurements that support peers.
 var peersOf = map[string][]string{"standalone": {"redis"}, "frontend": {"redis"}, "watch": {"etcd"},
 	"failover": {"etcd", "redis"}, "requests": {"etcd", "nats", "redis"},
-	"ycsb": {"etcd", "nats", "redis"}}
+	"ycsb": {"etcd", "nats", "redis"}, "http": {"garage", "garage-nosync"}, "tail": {"redis"}}
 
 // measuredInBursts lists the measurements whose builds run side by side. The others time an event
 // or background work, which another cluster would disturb.

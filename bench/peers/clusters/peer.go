@@ -10,9 +10,11 @@ import (
 
 // peers are the values of -peers. Each function starts a store and returns its client.
 var peers = map[string]func(*group) (bench.Target, error){
-	"etcd":  startEtcd,
-	"nats":  startNATS,
-	"redis": startRedis,
+	"etcd":          startEtcd,
+	"garage":        func(g *group) (bench.Target, error) { return startGarage(g, true) },
+	"garage-nosync": func(g *group) (bench.Target, error) { return startGarage(g, false) },
+	"nats":          startNATS,
+	"redis":         startRedis,
 }
 
 // peer is a running store other than kvd. Its client runs in this process.

@@ -20,11 +20,12 @@ import (
 	"kvd/cmd/kvprove/testaddr"
 )
 
-// redis is the client of a Redis primary with one replica. The primary syncs each write, and the
-// client then waits for the replica with WAIT 1. Each caller uses a connection of its own.
+// redis is the client of a Redis primary, which syncs each write. If there is a replica, the client
+// then waits for it with WAIT 1. Each caller uses a connection of its own.
 type redis struct {
 	driver.PointTarget
-	addr string
+	addr       string
+	hasReplica bool
 
 	mu   sync.Mutex
 	idle []*redisConn
@@ -61,6 +62,7 @@ func newRedisClient(g *group, addr string) *redis {
 
 func startRedis(g *group) (bench.Target, error) {
 	r := newRedisClient(g, testaddr.Free())
+	r.hasReplica = true
 	if err := startRedisServer(g, r.addr); err != nil {
 		return nil, err
 	}
@@ -95,7 +97,9 @@ func (r *redis) with(use func(*redisConn) error) error {
 	return nil
 }
 
-func (r *redis) Put(key, value []byte) error { return r.setAll([][]byte{key}, value, true) }
+func (r *redis) Put(key, value []byte) error {
+	return r.setAll([][]byte{key}, value, r.hasReplica)
+}
 
 // setAll sends a pipeline of SETs.
 func (r *redis) setAll(keys [][]byte, value []byte, awaitsReplica bool) error {

@@ -17,6 +17,7 @@ import (
 // group owns the temporary directory, the processes and the connections of one store.
 type group struct {
 	dir       string
+	core      string // if not empty, the only core on which the servers run
 	processes []*process
 	cleanups  []func()
 	ctx       context.Context // canceled, with the reason, if a process exits by itself
@@ -55,6 +56,9 @@ func (g *group) command(name string, args ...string) *exec.Cmd {
 
 // start starts a server, with its output in the file NAME.log.
 func (g *group) start(name string, cmd *exec.Cmd) (*process, error) {
+	if g.core != "" && name != driverName {
+		cmd = g.command("taskset", append([]string{"--cpu-list", g.core}, cmd.Args...)...)
+	}
 	p := &process{name: name, args: cmd.Args}
 	if err := g.launch(p, cmd); err != nil {
 		return nil, err

@@ -57,7 +57,7 @@ func (s *settings) flags() *flag.FlagSet {
 		"`number` of keys that requests use (16 bytes; values have 100)", positive)
 
 	choiceFlag(f, &s.peers, "peers", "",
-		"requests, ycsb, standalone, frontend, watch, failover: other `stores`", peers)
+		"requests, ycsb, standalone, frontend, http, tail, watch, failover: other `stores`", peers)
 	choiceFlag(f, &s.requests, "requests", "put,cas,get", "requests, ycsb: `types`", requestTypes)
 	listFlag(f, &s.nodes, "nodes", "3", "requests, ycsb, overload: `numbers` of nodes", positive)
 	listFlag(f, &s.callers, "callers", "64",
@@ -79,7 +79,7 @@ func (s *settings) flags() *flag.FlagSet {
 
 	valueFlag(f, &s.rate, "rate", "1000", "`requests` per second of the steady load", positive)
 	valueFlag(f, &s.megabytes, "mb", "300",
-		"disk, compaction, join, busyjoin, grow: `megabytes` of 1000-byte values", positive)
+		"disk, tail, join, busyjoin, grow: `megabytes` of 1000-byte values", positive)
 	valueFlag(f, &s.memoryMiB, "memory", "300",
 		"disk: `MiB` of memory for each node, including the page cache", positive)
 	valueFlag(f, &s.pairs, "pairs", "", "import, expiry: `number` of pairs", positive)
@@ -88,7 +88,7 @@ func (s *settings) flags() *flag.FlagSet {
 	valueFlag(f, &s.pause, "pause", "30s", "watch: `time` with idle watchers", duration)
 	valueFlag(f, &s.watchers, "watchers", "1000", "watch: `number` of idle watchers", positive)
 	f.BoolVar(&s.standalone, "standalone", false,
-		"grow: start from a standalone node, not from a cluster of one (not with ac710e0)")
+		"grow, tail: start from a standalone node, not from a cluster of one (not with ac710e0)")
 	return f
 }
 
