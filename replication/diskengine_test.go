@@ -253,3 +253,53 @@ func TestMemberWithHungDiskStepsAsideAndReturns(t *testing.T) {
 		t.Errorf("not ready: %s", why)
 	}
 }
+
+// A deletion of a small pair takes almost as much space as the pair until it is compacted.
+func TestDeletingHalfOfTheSmallKeysFreesAStandaloneNode(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	disk := vfs.NewMem()
+	disk.SetCapacity(3 << 20)
+	db, err := lsm.Open("data", lsm.Options{FS: disk, Ballast: true})
+	if err == nil {
+		err = FoundAlone(db)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+	d := &direct{node: NewNode(db, NodeOptions{})}
+	c := NewClusterClient([]string{"here"}, func(string) (Caller, error) { return d, nil }, wire.ErrInDoubt)
+	defer c.Close()
+	// apply writes the 100 random keys of a batch, or deletes every other one.
+	apply := func(ctx context.Context, batch uint64, deletes bool) error {
+		var b lsm.Batch
+		rng := rand.New(rand.NewPCG(batch, 0))
+		for i := range 100 {
+			if key := fmt.Appendf(nil, "{%d}%x%x", batch, rng.Uint64(), rng.Uint64()); !deletes {
+				b.Put(key, []byte("role=customer"))
+			} else if i%2 == 0 {
+				b.Delete(key)
+			}
+		}
+		_, err := c.Apply(ctx, &b, WriteOptions{})
+		return err
+	}
+	var batches uint64
+	for ; err == nil; batches++ {
+		err = apply(t.Context(), batches, false)
+	}
+	if !errors.Is(err, lsm.ErrDiskFull) {
+		t.Fatal(err)
+	}
+	for batch := range batches {
+		if err := apply(t.Context(), batch, true); err != nil {
+			t.Fatalf("deleting batch %d of %d: %v", batch, batches, err)
+		}
+	}
+	for batch := range batches / 8 {
+		untilAccepted(t, "writing after the deletes", func(ctx context.Context) error {
+			return apply(ctx, batches+batch, false)
+		})
+	}
+}

@@ -210,8 +210,7 @@ func (s *Services) OwnersChanged(part ring.Partition, was, is []ring.NodeID) {
 	s.AntiEntropy.followOwners(part, was, is)
 	s.CatchUp.followOwners(part, was, is)
 	if is[0] == s.env.Self && was[0] != s.env.Self {
-		s.env.Replica.ExpectReindex(part)
-		s.TombstoneGC.relist(part)
+		s.TombstoneGC.reindex(part)
 	}
 }
 

@@ -198,6 +198,11 @@ func (gc *TombstoneGC) workDone(w *replica.Work) {
 		gc.startCollectRound(w)
 	case replica.WorkOperation:
 		gc.counter.done(gc.env.Now.Since, replica.OperationOf(w).(*replica.TombstoneCount))
+		for _, n := range gc.counter.counts {
+			if n.NeedsReindex {
+				gc.reindex(n.Part)
+			}
+		}
 	case replica.WorkCheck:
 		if w.Result.Err == nil && !w.Result.Durable {
 			return
@@ -398,8 +403,15 @@ func (gc *TombstoneGC) allAgreed(r *collectRound) {
 	}
 }
 
-// relist builds the tombstone index of a partition of which this node has become the first owner. A
-// tombstone that is not indexed is never collected, so relist is retried until it succeeds.
+// reindex builds the tombstone index of a partition of which this node has become the first owner,
+// or whose entries did not fit on the disk.
+func (gc *TombstoneGC) reindex(part ring.Partition) {
+	gc.env.Replica.ExpectReindex(part)
+	gc.relist(part)
+}
+
+// relist is one attempt of reindex. A tombstone that is not indexed is never collected, so it is
+// retried until it succeeds.
 func (gc *TombstoneGC) relist(part ring.Partition) {
 	gc.env.Do(&replica.Work{Kind: replica.WorkRelist, For: env.ForRelist, Part: part})
 }

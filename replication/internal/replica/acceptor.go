@@ -232,8 +232,11 @@ func (a *acceptor) store(w *Work, c *change, promise cas.Pledge, storesPromise b
 	} else {
 		name := AppendDataKey(w.scratch.alloc(DataHeadBytes+len(w.Key)), w.Part, w.Key)
 		b.Put(name, c.object)
+		overflow := &a.objects.parts[w.Part].overflow
+		omitted := overflow.omitted.Load()
 		a.objects.updateIndexes(b, w.Part, w.Key, &c.old, &c.next)
 		err = a.apply(w, b, []change{*c}, promise)
+		overflow.rollBack(omitted, err)
 		a.noteAccepted(w.Part, w.Question.Request.Record.At)
 	}
 	if b.Bytes() <= MaxInlineBytes {

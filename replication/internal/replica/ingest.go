@@ -281,7 +281,7 @@ func (in *ingestion) writeOverlay(b *lsm.Batch) error {
 	for _, p := range in.parts {
 		if in.objects.collectsTombstones(p.part) {
 			for _, key := range p.deleted {
-				b.Put(TombstoneKey(p.part, key), nil)
+				in.objects.indexTombstone(b, p.part, key)
 			}
 		}
 		p.promise = in.acceptor.parts[p.part].promise

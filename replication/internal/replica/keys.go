@@ -110,7 +110,7 @@ func IsHint(k, value []byte) bool {
 // IsTombstoneEntry reports whether a pair is a well-formed entry of the tombstone index. Versions
 // that predate the index leave its entries in place.
 func IsTombstoneEntry(k, value []byte) bool {
-	return len(k) > DataHeadBytes && DecodePartition(k[1:]) < ring.Partitions &&
+	return len(k) >= DataHeadBytes && DecodePartition(k[1:]) < ring.Partitions &&
 		(len(value) == 0 || len(value) == agreementBytes)
 }
 

@@ -21,12 +21,13 @@ type objectStore struct {
 	defaultPolicy func(key []byte) version.Policy // for buckets without a rule
 	hasRemote     bool                            // see EngineStore.hasRemote
 
-	placement atomic.Pointer[ring.Placement] // replaced by Replica.SetPlacement
-	rules     atomic.Pointer[ring.Rules]     // replaced by Replica.SetRules
-	written   atomic.Uint64                  // object writes since Open, except streamed ones
-	streamed  atomic.Uint64                  // streamed objects written since Open
-	parts     [ring.Partitions]partition
-	journal   Journal
+	placement  atomic.Pointer[ring.Placement] // replaced by Replica.SetPlacement
+	rules      atomic.Pointer[ring.Rules]     // replaced by Replica.SetRules
+	written    atomic.Uint64                  // object writes since Open, except streamed ones
+	streamed   atomic.Uint64                  // streamed objects written since Open
+	indexBytes atomic.Int64                   // estimated size of the tombstone index
+	parts      [ring.Partitions]partition
+	journal    Journal
 
 	promotions PromotionReserve
 }
@@ -51,6 +52,7 @@ type partition struct {
 
 	floors     atomic.Pointer[floorState] // replaced under mu; see objectStore.floorsOf
 	isSweeping atomic.Bool
+	overflow   indexOverflow
 }
 
 // isLeaving reports whether this node is a member that must no longer store data.
@@ -128,8 +130,9 @@ func (st *objectStore) updateIndexes(b *lsm.Batch, part ring.Partition, key []by
 	switch was, is := isPurgeable(key, old), isPurgeable(key, next); {
 	case was == is || !st.collectsTombstones(part):
 	case is:
-		b.Put(TombstoneKey(part, key), nil)
+		st.indexTombstone(b, part, key)
 	default:
+		st.indexBytes.Add(-indexEntryBytes(key))
 		b.Delete(TombstoneKey(part, key))
 	}
 }

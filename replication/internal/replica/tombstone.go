@@ -21,6 +21,7 @@ import (
 // run of a version that lacks the index, because such a run invalidates the persisted trees.
 //
 //	't' partition u16, key   nothing, or an agreement
+//	't' partition u16        nothing; entries are missing for lack of space: tombstonespace.go
 //	agreement                origin u32 | nanoseconds u64 | digest u64, all big endian
 //
 // An agreement records that every owner had the tombstone with that digest, at that time on the
@@ -78,7 +79,7 @@ func (ti *tombstoneIndex) reindexKeys(part ring.Partition, keys ...[]byte) error
 			return err
 		}
 		if deleted := isPurgeable(key, &o); deleted && !indexed {
-			b.Put(TombstoneKey(part, key), nil)
+			ti.objects.indexTombstone(&b, part, key)
 		} else if indexed && !deleted {
 			b.Delete(TombstoneKey(part, key))
 		}
@@ -89,21 +90,33 @@ func (ti *tombstoneIndex) reindexKeys(part ring.Partition, keys ...[]byte) error
 	return applyMetadata(ti.objects.store, &b)
 }
 
-// reindexPartition builds the tombstone index of a partition of which this node has become the
-// first owner.
+// reindexPartition builds the tombstone index of a partition, as far as it fits. Afterwards the
+// partition has an overflow marker unless its index is complete.
 func (ti *tombstoneIndex) reindexPartition(w *Work) error {
 	part := w.Part
-	ti.objects.lock(part).mu.Unlock() // a write in progress may have seen the previous first owner
-	it := ti.objects.scanOnce(DataRange(part))
-	err := ti.reindexFrom(w, part, it, func(_, object []byte) (bool, error) {
-		o, err := version.DecodeObject(object)
-		return err == nil && o.Deleted(), nil // a corrupt object must not block other tombstones
-	})
-	if err != nil {
+	p := ti.objects.lock(part) // a write in progress may have seen the previous first owner
+	omitted := p.overflow.omitted.Load()
+	p.mu.Unlock()
+	hasRoom := ti.objects.indexIsBelow(100)
+	if hasRoom {
+		it := ti.objects.scanOnce(DataRange(part))
+		err := ti.reindexFrom(w, part, it, func(_, object []byte) (bool, error) {
+			o, err := version.DecodeObject(object)
+			return err == nil && o.Deleted(), nil // a corrupt object must not block the others
+		})
+		if err != nil {
+			return err
+		}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if hasRoom {
+		p.overflow.revisited.Store(max(omitted, p.overflow.revisited.Load()))
+	}
+	isComplete := hasRoom && p.overflow.omitted.Load() == omitted
+	if err := ti.objects.setOverflowMarker(part, !isComplete); err != nil {
 		return err
 	}
-	p := ti.objects.lock(part)
-	defer p.mu.Unlock()
 	ti.trees.parts[part].pendingReindexes.Add(-1)
 	ti.trees.persist(part)
 	return nil
@@ -167,7 +180,7 @@ func (ti *tombstoneIndex) dueEntries(w *Work) (due []Entry, err error) {
 			return false
 		}
 		read++
-		if ti.canHold(w.Targets, part, key) {
+		if isMarker := len(key) == 0; isMarker || ti.canHold(w.Targets, part, key) {
 			return true
 		}
 		latest := w.Latest

@@ -7,10 +7,13 @@ type KeyCount struct {
 	Part             ring.Partition
 	Live, Tombstones int
 	Sloppy           int // tombstones of keys that a fallback replica can hold
+	// NeedsReindex means that the index lacks entries, and now has room for them.
+	NeedsReindex bool
 }
 
 // TombstoneCount is the Operation that counts the entries of the tombstone index. It omits the
-// partitions whose index or Merkle tree is being built.
+// partitions whose index or Merkle tree is being built. It also corrects the estimated size of the
+// index, which failed writes and deleted partitions distort.
 type TombstoneCount struct {
 	replica *Replica
 	work    *Work
@@ -28,7 +31,17 @@ func (r *Replica) NewTombstoneCount(purpose Purpose) *Work {
 func (c *TombstoneCount) Run(Store) error {
 	ti := &c.replica.tombstones
 	var all, sloppy [ring.Partitions]int
+	var hasMarker [ring.Partitions]bool
+	correction := -ti.objects.indexBytes.Load()
 	_, err := ti.scan(c.work, func(part ring.Partition, key, _ []byte) bool {
+		if len(key) == 0 {
+			// This is an estimate: it lacks the entries that were omitted before a restart.
+			overflow := &ti.objects.parts[part].overflow
+			revisited := overflow.revisited.Load()
+			all[part], hasMarker[part] = int(overflow.omitted.Load()-revisited), true
+			return true
+		}
+		correction += indexEntryBytes(key)
 		all[part]++
 		if !ti.objects.isPaxos(key) {
 			sloppy[part]++
@@ -38,12 +51,16 @@ func (c *TombstoneCount) Run(Store) error {
 	if err != nil {
 		return err
 	}
+	ti.objects.indexBytes.Add(correction)
+	// A rebuild reads a whole partition, so it waits until there is room for many entries.
+	hasRoom := ti.objects.indexIsBelow(50)
 	for part := range ring.Partition(ring.Partitions) {
 		n, isBuilt := c.replica.countObjects(part)
 		isIndexed := isBuilt && ti.trees.parts[part].pendingReindexes.Load() == 0
 		if isIndexed && ti.objects.collectsTombstones(part) {
 			c.Counts = append(c.Counts, KeyCount{Part: part, Live: max(n-all[part], 0),
-				Tombstones: all[part], Sloppy: sloppy[part]})
+				Tombstones: all[part], Sloppy: sloppy[part],
+				NeedsReindex: hasMarker[part] && hasRoom})
 		}
 	}
 	return nil

@@ -273,7 +273,10 @@ func isSameVersion(a, b *version.Object) bool {
 // writeOnce calls writeLocked with a pooled batch.
 func (wr *writer) writeOnce(w *Work, changes []change) error {
 	b := writeBatches.Get().(*lsm.Batch)
+	overflow := &wr.objects.parts[w.Part].overflow
+	omitted := overflow.omitted.Load()
 	err := wr.writeLocked(w, b, changes)
+	overflow.rollBack(omitted, err)
 	if b.Bytes() <= MaxInlineBytes {
 		writeBatches.Put(b)
 	}
