@@ -117,6 +117,11 @@ func owned(topo *Topology) map[NodeID]int {
 func checkSettled(t *testing.T, topo *Topology) {
 	t.Helper()
 	members, n := topo.dataMembers(func(part Partition) []NodeID { return topo.Parts[part].committedOwners() })
+	if topo.ignoresZones() {
+		for i := range members {
+			members[i].Zone = ""
+		}
+	}
 	scratch := mustPlace(t, members, n)
 	place, err := newUnassigned(1, members, n)
 	if err != nil {

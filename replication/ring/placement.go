@@ -32,7 +32,7 @@ type Member struct {
 	// another network.
 	ClientAddr string
 	// Zone is the failure domain, such as a rack or a building. All members without a zone are in
-	// the same zone.
+	// the same zone. A Topology begins to spread replicas over zones once every member has one.
 	Zone string
 	// Weight is the member's share of the data, relative to the other members. 0 means 1.
 	Weight int

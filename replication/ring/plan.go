@@ -62,12 +62,15 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 	if from, to := voterCount(before.fullMembers()), voterCount(after.fullMembers()); to < from {
 		p.FewerVoters = &Reduction{From: from, To: to}
 	}
+	usedZones, usesZones := !before.ignoresZones(), !after.ignoresZones()
 	for part := range Partition(Partitions) {
 		o := &after.Parts[part]
 		was, will := before.Parts[part].target(), o.target()
 		p.FewerReplicas = p.FewerReplicas.add(len(was), len(will))
-		p.FewerZones = p.FewerZones.add(before.zonesOf(was), after.zonesOf(will))
-		if after.isCrowded(o) {
+		if usedZones {
+			p.FewerZones = p.FewerZones.add(before.zonesOf(was), after.zonesOf(will))
+		}
+		if usesZones && after.isCrowded(o) {
 			p.Crowded++
 		}
 		if o.Phase == Rest || o.Since == before.Parts[part].Since {

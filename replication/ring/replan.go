@@ -18,6 +18,11 @@ func (t *Topology) replan(old, by NodeID) error {
 		return owners
 	}
 	members, n := t.dataMembers(before)
+	if t.ignoresZones() {
+		for i := range members {
+			members[i].Zone = ""
+		}
+	}
 	place, err := newUnassigned(t.Epoch, members, n)
 	if err == nil {
 		err = place.assignFrom(before)
@@ -40,6 +45,27 @@ func (t *Topology) replan(old, by NodeID) error {
 		}
 	}
 	return nil
+}
+
+// ignoresZones reports whether zones are still being introduced: some full members lack one, and
+// the owners are not spread over the zones yet. If the members without a zone counted as one zone,
+// the first or the last member to get a zone would receive a replica of every partition.
+//
+// They do count as one zone where the owners are already spread accordingly, so that a cluster does
+// not lose that protection when a member without a zone joins.
+func (t *Topology) ignoresZones() bool {
+	lacksZone := func(m Member) bool { return m.State == Full && m.Zone == "" }
+	if !slices.ContainsFunc(t.Members, lacksZone) {
+		return false
+	}
+	var all []NodeID
+	for part := range t.Parts {
+		all = append(all, t.Parts[part].target()...)
+	}
+	zones := t.zonesOf(all)
+	return zones < 2 || slices.ContainsFunc(t.Parts[:], func(o Ownership) bool {
+		return t.zonesOf(o.target()) < min(zones, len(o.target()))
+	})
 }
 
 // dataMembers returns the members that receive partitions, and the effective replication factor.

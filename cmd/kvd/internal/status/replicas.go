@@ -140,31 +140,3 @@ func (v *Cluster) lacksRoom(id ring.NodeID) bool {
 	h := v.Health(id)
 	return h != nil && h.LowDiskSpace
 }
-
-// zoneIssues reports partitions whose replicas are all in one zone. A cluster in which no member
-// has a zone does not use zones.
-func (v *Cluster) zoneIssues() []Issue {
-	usesZones := false
-	for _, m := range v.Ring.Members {
-		usesZones = usesZones || m.Zone != "" && !v.isDeclaredDead(m.ID)
-	}
-	partitions, zones := 0, []string(nil)
-	for _, owners := range v.Ring.Owners {
-		if !usesZones || len(owners) < 2 {
-			continue
-		}
-		zone := v.Ring.Members[owners[0]].Zone
-		if slices.ContainsFunc(owners, func(i int) bool { return v.Ring.Members[i].Zone != zone }) {
-			continue
-		}
-		if partitions++; !slices.Contains(zones, fmt.Sprintf("%q", zone)) {
-			zones = append(zones, fmt.Sprintf("%q", zone))
-		}
-	}
-	if partitions == 0 {
-		return nil
-	}
-	return []Issue{{Warning, "", fmt.Sprintf("all replicas of %s are in one zone (%s)",
-		display.Plural(partitions, "partition"), strings.Join(zones, ", ")), "add a node in " +
-		"another zone, or stop using zones by running kvd node set NODE --zone '' for every node"}}
-}
