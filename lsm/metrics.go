@@ -83,7 +83,7 @@ type TierMetrics struct {
 	Requests     uint64
 	Errors       uint64 // failed requests
 	FetchedBytes uint64
-	IsAway       bool // a compaction recently found the object store unavailable
+	IsAway       bool // the object store was recently found unavailable
 	// Prefix is the name prefix of the objects that this database writes. It is unique to the
 	// database.
 	Prefix string

@@ -399,8 +399,7 @@ func (db *DB) start() {
 	go db.flushLoop()
 	go db.scrub.loop()
 	if db.opts.Tier.Store != nil {
-		db.loops.Add(1)
-		go db.tiering.loop()
+		db.tiering.start()
 	}
 	if db.manifest.Restoring {
 		db.loops.Add(1)

@@ -38,6 +38,9 @@ type tierManager struct {
 	token   chan struct{} // semaphore, held during moveTables and RemoveObjects
 	stopped atomic.Bool   // set by RemoveObjects
 
+	isAway       atomic.Bool // the last probe found the store unavailable
+	loggedOutage atomic.Bool // an outage was logged, but not yet its end
+
 	// removingTails is set from before an edit that forgets dropped objects until their tail files
 	// are removed. Check does not report tail files meanwhile.
 	removingTails atomic.Bool
@@ -52,7 +55,6 @@ type tierManager struct {
 	windowStart    int64 // start of the current window for counting reads of objects
 	lastReconciled int64
 	lastPersisted  int64 // last age written to the manifest
-	loggedOutage   bool  // an outage was logged, but not yet its end
 }
 
 // age returns the total time for which the database has been open, in seconds; see
@@ -64,6 +66,9 @@ func seconds(d time.Duration) int64 { return int64(d / time.Second) }
 const (
 	// unavailablePause is how long compactions avoid remote SSTables after the store has failed.
 	unavailablePause = 30 * time.Second
+	// storeProbeInterval is how often the store is probed while requests to it fail.
+	storeProbeInterval = 5 * time.Second
+	firstProbeWait     = time.Second // how long a store that does not respond delays Open
 	// checksPerPeriod is how many times per Tier.After the loop checks for cold SSTables.
 	checksPerPeriod  = 100
 	maxCheckInterval = 10 * time.Minute // upper bound of the time between two checks
@@ -165,20 +170,103 @@ func (tm *tierManager) loop() {
 	}
 }
 
-// logOutcome logs the result of moveTables. It logs an outage only when it begins and when it ends.
+// start starts the goroutines of tm. It waits briefly for the first probe, so that the metrics
+// report a missing store as soon as Open returns.
+func (tm *tierManager) start() {
+	tm.db.loops.Add(2)
+	probed := make(chan struct{})
+	go tm.watchStore(probed)
+	select {
+	case <-probed:
+	case <-time.After(firstProbeWait):
+	}
+	go tm.loop()
+}
+
+// watchStore maintains isAway. It probes the store at the start, because cold data may not be read
+// for days, and closes probed. Later it probes only after failures, because requests cost money.
+func (tm *tierManager) watchStore(probed chan<- struct{}) {
+	defer tm.db.loops.Done()
+	tm.probeStore()
+	close(probed)
+	ticker := time.NewTicker(storeProbeInterval)
+	defer ticker.Stop()
+	var seen uint64
+	for {
+		select {
+		case <-tm.db.done:
+			return
+		case <-ticker.C:
+		}
+		failures := tm.cache.Failures.Load()
+		if failures != seen || tm.isAway.Load() || tm.loggedOutage.Load() {
+			seen = failures
+			tm.probeStore()
+		}
+	}
+}
+
+// probeStore looks for the object of one remote SSTable, if there is any. A directory on a hung
+// file server ignores the deadline. It must neither block Close nor accumulate requests.
+func (tm *tierManager) probeStore() {
+	t := tm.anyRemoteTable()
+	if t == nil {
+		tm.setAway(nil)
+		return
+	}
+	result := make(chan error, 1)
+	go func() { result <- t.findObject() }()
+	for overdue := time.After(remote.RequestTimeout); ; {
+		select {
+		case <-tm.db.done:
+			return
+		case <-overdue:
+			tm.setAway(remote.AsUnavailable(context.DeadlineExceeded))
+		case err := <-result:
+			if !tm.stopped.Load() { // otherwise RemoveObjects may have deleted the object
+				t.reportError(err)
+				tm.setAway(err)
+			}
+			return
+		}
+	}
+}
+
+// setAway records the result of a probe.
+func (tm *tierManager) setAway(err error) {
+	if isAway := errors.Is(err, ErrTierAway); tm.isAway.Swap(isAway) != isAway {
+		tm.logOutcome(err)
+	}
+}
+
+// anyRemoteTable returns an SSTable that is in the store, or nil. It does not keep it open.
+func (tm *tierManager) anyRemoteTable() *table {
+	s := tm.db.acquireState()
+	if s == nil {
+		return nil
+	}
+	defer tm.db.releaseState(s)
+	for _, tables := range s.version.tables {
+		if at := slices.IndexFunc(tables, (*table).inStore); at >= 0 {
+			return tables[at]
+		}
+	}
+	return nil
+}
+
+// logOutcome logs the result of moveTables or probeStore. It logs an outage only when it begins and
+// when it ends.
 func (tm *tierManager) logOutcome(err error) {
 	switch {
 	case tm.db.ctx.Err() != nil:
 	case errors.Is(err, ErrTierAway):
-		if !tm.loggedOutage {
+		if !tm.loggedOutage.Swap(true) {
 			tm.db.log.Warn("object store is unavailable; reads of remote SSTables will fail",
 				"error", err)
 		}
-		tm.loggedOutage = true
 	case err != nil:
 		tm.db.log.Error("cannot move SSTables to or from the object store; retrying", "error", err)
-	case tm.loggedOutage:
-		tm.loggedOutage = false
+	case !tm.isAway.Load() && tm.loggedOutage.Swap(false):
 		tm.db.log.Info("object store is available again")
 	}
 }
@@ -543,7 +631,7 @@ func (tm *tierManager) metrics(v *version) TierMetrics {
 	}
 	m.Waiting = int(tm.waiting.Load())
 	tm.db.mu.Lock()
-	m.IsAway = tm.isUnavailableLocked()
+	m.IsAway = tm.isUnavailableLocked() || tm.isAway.Load()
 	tm.db.mu.Unlock()
 	return m
 }

@@ -109,8 +109,10 @@ func TestCloseReleasesRemoteReaders(t *testing.T) {
 		var requests atomic.Int64
 		proceed := make(chan struct{})
 		defer close(proceed)
-		store.before = func(string, string) error {
-			requests.Add(1)
+		store.before = func(method, _ string) error {
+			if method != "Size" { // the probe at Open, which must not delay Close either
+				requests.Add(1)
+			}
 			<-proceed
 			return nil
 		}

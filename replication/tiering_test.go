@@ -188,9 +188,10 @@ func TestClusterWithColdData(t *testing.T) {
 		db := openDB(t, "data", o)
 		n := newMember(t, db, ClusterOptions{Placement: l.place,
 			Authority: 1, Send: func(ring.NodeID, Class, []byte) bool { return true }})
-		if left := len(repair.Inspect(n.core.Repair).Unbuilt); left > 0 || db.Metrics().Tier.Requests > 0 {
-			t.Errorf("after a crash, %d trees must be rebuilt, after %d requests", left,
-				db.Metrics().Tier.Requests)
+		// The only request is the probe of the store, which reads no data.
+		m := db.Metrics().Tier
+		if left := len(repair.Inspect(n.core.Repair).Unbuilt); left > 0 || m.Requests > 1 || m.FetchedBytes > 0 {
+			t.Errorf("after a crash, %d trees must be rebuilt, after %d requests", left, m.Requests)
 		}
 		_ = db.Close()
 		for _, s := range stores {

@@ -1,0 +1,62 @@
+package lsm
+
+import (
+	"errors"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/lsm/vfs"
+)
+
+// The metrics report a store that is missing at the start without any read, and one that fails
+// later after the first read. A healthy store gets no periodic requests.
+func TestMissingStoreIsNoticed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var isDown atomic.Bool
+		store := newMemoryStore(t)
+		store.before = func(string, string) error {
+			if isDown.Load() {
+				return errors.New("connection refused")
+			}
+			return nil
+		}
+		fsys := vfs.NewMem()
+		db := coldDB(t, "db", coldOptions(fsys, store))
+		defer func() { mustClose(t, db) }()
+		moveAll(t, db)
+		expect := func(when string, after time.Duration, isAway bool) {
+			t.Helper()
+			time.Sleep(after)
+			synctest.Wait()
+			if m := db.Metrics(); m.Tier.IsAway != isAway || m.Damaged != 0 {
+				t.Errorf("%s: IsAway is %v, with %d corrupt SSTables", when, m.Tier.IsAway, m.Damaged)
+			}
+		}
+		reopen := func(s *memoryStore) {
+			t.Helper()
+			mustClose(t, db)
+			db = mustOpen(t, "db", coldOptions(fsys, s))
+		}
+		reopen(newMemoryStore(t))
+		expect("an empty store", 0, true)
+
+		isDown.Store(true)
+		reopen(store)
+		expect("an unreachable store", 0, true)
+		isDown.Store(false)
+		expect("after its return", storeProbeInterval, false)
+		requests := db.Metrics().Tier.Requests
+		expect("while idle", 10*storeProbeInterval, false)
+		if more := db.Metrics().Tier.Requests - requests; more != 0 {
+			t.Errorf("an idle database sent %d requests", more)
+		}
+
+		isDown.Store(true)
+		if _, err := db.Get(coldKey(1000)); !errors.Is(err, ErrTierAway) {
+			t.Errorf("a read during the outage: %v", err)
+		}
+		expect("after a failed read", storeProbeInterval, true)
+	})
+}
