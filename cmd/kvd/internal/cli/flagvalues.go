@@ -9,27 +9,26 @@ import (
 	"github.com/spf13/pflag"
 )
 
-const destructiveAnnotation = "kvd_destructive"
+const writingAnnotation = "kvd_writing"
 
-// MarkDestructive marks the named commands of root, with their subcommands, for CheckFlagValues.
-func MarkDestructive(root *cobra.Command, names ...string) {
+// MarkWriting marks the named commands of root, with their subcommands, for CheckFlagValues.
+func MarkWriting(root *cobra.Command, names ...string) {
 	for _, cmd := range root.Commands() {
 		if slices.Contains(names, cmd.Name()) {
-			cmd.Annotations = map[string]string{destructiveAnnotation: "true"}
+			cmd.Annotations = map[string]string{writingAnnotation: "true"}
 		}
 	}
 }
 
-func isDestructive(cmd *cobra.Command) bool {
-	return cmd != nil &&
-		(cmd.Annotations[destructiveAnnotation] != "" || isDestructive(cmd.Parent()))
+func isWriting(cmd *cobra.Command) bool {
+	return cmd != nil && (cmd.Annotations[writingAnnotation] != "" || isWriting(cmd.Parent()))
 }
 
-// CheckFlagValues rejects the arguments of a destructive command if the parser would take one of
+// CheckFlagValues rejects the arguments of a command that writes if the parser would take one of
 // its flags for the value of another. With unset variables, "--from $A --to $B" would select all
 // keys from "--to" on. It needs the unparsed arguments, because "--from=--to" is valid.
 func CheckFlagValues(cmd *cobra.Command, args []string) error {
-	if !isDestructive(cmd) {
+	if !isWriting(cmd) {
 		return nil
 	}
 	cmd.InitDefaultHelpFlag() // also adds the inherited flags

@@ -64,6 +64,11 @@ func TestFlagIsNotTakenForAValue(t *testing.T) {
 		"del --yes --prefix -- --to --dry-run",
 		"del --yes --from --output=json",
 		"del atomic/k --idempotency-key --if-value=v",
+		"put atomic/k v --idempotency-key --if-absent",
+		"put atomic/k v --if-value --ttl=1h",
+		"incr atomic/n --idempotency-key -ojson",
+		"export --prefix --to=a",
+		"cert init --config --help",
 		"node set n1 --yes --zone --dry-run",
 		"mirror run dr --accept-source --dry-run",
 		"restore backup --data --running",
@@ -83,6 +88,9 @@ func TestFlagIsNotTakenForAValue(t *testing.T) {
 	n.must("del --dry-run --prefix --", "")
 	n.must("txn --put atomic/k=--", "")
 	n.must("del atomic/k --if-value --", "")
+	n.must("txn --put atomic/k=--ttl", "")
+	n.must("put atomic/k v --if-value=--ttl", "")
+	n.must("incr atomic/n --idempotency-key -5", "")
 	// The arguments after "--" are not flags.
 	var out strings.Builder
 	if Run([]string{"del", "--addr", n.addr, "--", "--from"}, nil, &out, &out) != 0 {

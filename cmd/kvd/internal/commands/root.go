@@ -100,9 +100,11 @@ func RootCommand(env *cli.Env) *cobra.Command {
 		c.Long = completionHelp
 		cli.RequireSubcommand(c)
 	}
-	// These commands can delete keys, files, members or users, or overwrite many keys.
-	cli.MarkDestructive(root, "del", "expire", "txn", "import", "node", "bucket", "mirror", "user",
-		"auth", "backup", "restore", "debug")
+	// These commands change keys, files, members or users. The server is not among them, because a
+	// node must start with the same command line after an upgrade.
+	cli.MarkWriting(root, "put", "del", "incr", "expire", "txn", "import", "export", "watch",
+		"node", "bucket", "mirror", "user", "auth", "cert", "trust", "setup", "backup", "restore",
+		"checkpoint", "compact", "scrub", "debug", "adopt")
 	completeValues(root)
 	return root
 }
