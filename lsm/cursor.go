@@ -149,7 +149,7 @@ func (c *cursor) addLevelZeroIters(n int, bounds sstable.IterOptions) int {
 
 // openMemtable adds iterators over the entries of m that are visible at c.seq.
 func (c *cursor) openMemtable(m *memtable) {
-	if c.seq <= m.base {
+	if c.seq <= m.base || m.firstBytes.excludes(c.lower, c.upper) {
 		return
 	}
 	r := c.db.sortMemtable(m, c.seq, nil)

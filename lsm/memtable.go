@@ -35,6 +35,8 @@ const memtableBytesMax = min(16<<30, math.MaxInt/16+1)
 // this raises random writes from 0.67 to 1.7 million per second. In return, the first iterator
 // after many writes waits for the sort: 20 ms for a memtable of 64 MiB.
 type memtable struct {
+	firstBytes firstByteSet // of all keys, so that an iterator over other keys causes no sort
+
 	arena *memindex.Arena
 	index memindex.PointIndex
 	run   atomic.Pointer[memindex.Run] // nil until the first sort
@@ -69,6 +71,27 @@ type memtable struct {
 
 	refs atomic.Int32 // read states that can reach it
 	mark scrubMark    // for its WAL segment
+}
+
+// firstByteSet holds the bytes with which some keys begin. Programs use that byte to separate
+// an index, which they poll, from the data that they write. It is safe for concurrent use.
+type firstByteSet [256 / 64]atomic.Uint64
+
+func (s *firstByteSet) has(b byte) bool { return s[b/64].Load()&(1<<(b%64)) != 0 }
+
+func (s *firstByteSet) add(key []byte) {
+	if len(key) > 0 && !s.has(key[0]) {
+		s[key[0]/64].Or(1 << (key[0] % 64))
+	}
+}
+
+// excludes reports whether all keys in [lower, upper) begin with one byte that is not in the set.
+// An empty bound is unbounded.
+func (s *firstByteSet) excludes(lower, upper []byte) bool {
+	if len(lower) == 0 || len(upper) == 0 || s.has(lower[0]) {
+		return false
+	}
+	return upper[0] == lower[0] || len(upper) == 1 && upper[0]-1 == lower[0]
 }
 
 // init makes m an empty memtable in a. Its skip list abbreviates keys after prefix.
@@ -128,6 +151,7 @@ func (m *memtable) apply(w *preparedBatch, at uint32, links bool, base sstable.S
 			m.list.Insert(at, height)
 		}
 		m.index.Insert(at, memindex.Hash(ops.Key))
+		m.firstBytes.add(ops.Key)
 		at = end
 	}
 }

@@ -498,3 +498,37 @@ func TestFrozenMemtableIsSortedOnce(t *testing.T) {
 		t.Error("sorted twice")
 	}
 }
+
+// A cluster member polls its indexes, which are usually empty, while it writes its objects.
+func TestIteratorOverOtherKeysDoesNotSortMemtable(t *testing.T) {
+	db := mustOpen(t, "db", Options{FS: vfs.NewMem()})
+	defer db.Close()
+	keys := []string{"\x00", "d", "d1", "\xff1"}
+	for _, key := range keys {
+		if err := db.Put([]byte(key), nil, NoSync); err != nil {
+			t.Fatal(err)
+		}
+	}
+	check := func(lower, upper string) {
+		var got []string
+		it := db.NewIter(IterOptions{Lower: []byte(lower), Upper: []byte(upper)})
+		for ok := it.First(); ok; ok = it.Next() {
+			got = append(got, string(it.Key()))
+		}
+		want := slices.DeleteFunc(slices.Clone(keys), func(k string) bool { return k < lower || upper != "" && k >= upper })
+		if err := it.Close(); err != nil || !slices.Equal(got, want) {
+			t.Errorf("[%q, %q) has %q instead of %q: %v", lower, upper, got, want, err)
+		}
+	}
+	check("c", "d")
+	check("t1", "t2")
+	if db.state.Load().mem.run.Load() != nil {
+		t.Error("the memtable was sorted")
+	}
+	bounds := []string{"", "\x00", "\x01", "c", "c1", "d", "d\x00", "d2", "e", "\xfe", "\xff", "\xff2"}
+	for i, lower := range bounds {
+		for _, upper := range append(bounds[i+1:], "") {
+			check(lower, upper)
+		}
+	}
+}
