@@ -65,7 +65,7 @@ type DB struct {
 	scrub      scrubber
 	compactor  compactor
 	loops      sync.WaitGroup
-	multiGets  sync.RWMutex // held shared by each MultiGet, so that Close can wait for them
+	multiGets  sync.RWMutex // held shared by each batchGet, so that Close can wait for them
 
 	tiering tierManager
 	restore restorer

@@ -1,8 +1,6 @@
 package lsm
 
 import (
-	"slices"
-
 	"golang.org/x/sync/errgroup"
 
 	"kvd/sstable"
@@ -14,15 +12,46 @@ import (
 // MultiGet overlaps its reads from the disk (on Linux) and from the object store, so it is much
 // faster than a loop of Get if the data is not in memory. If any key cannot be read, it returns
 // only the error.
-func (db *DB) MultiGet(keys [][]byte) ([][]byte, error) {
-	g := multiGet{db: db, keys: keys}
-	return g.run(nil)
-}
+func (db *DB) MultiGet(keys [][]byte) ([][]byte, error) { return db.multiGet(keys, nil) }
 
 // MultiGet is like [DB.MultiGet], but reads the snapshot.
-func (s *Snapshot) MultiGet(keys [][]byte) ([][]byte, error) {
-	g := multiGet{db: s.db, keys: keys}
-	return g.run(s)
+func (s *Snapshot) MultiGet(keys [][]byte) ([][]byte, error) { return s.db.multiGet(keys, s) }
+
+func (db *DB) multiGet(keys [][]byte, snap *Snapshot) ([][]byte, error) {
+	g := batchGet{db: db, keys: keys, start: readStart, wait: readLocal, limit: sstable.NoLimit,
+		dst: []byte{}}
+	if !g.open() {
+		return nil, ErrClosed
+	}
+	defer g.close()
+	if snap != nil {
+		g.time = snap.time
+		if g.seq = snap.seq; snap.closed.Load() { // after the state; see Snapshot.Get
+			return nil, ErrClosed
+		}
+	}
+	values := make([][]byte, len(keys))
+	var remote []int
+	var failure error
+	g.readLocal(func(i int, value []byte, err error) bool {
+		switch err {
+		case nil:
+			values[i] = value
+		case ErrNotFound:
+		case errRemote:
+			remote = append(remote, i)
+		default:
+			failure = err
+		}
+		return failure == nil
+	})
+	if failure == nil && len(remote) > 0 {
+		failure = g.readRemote(remote, values)
+	}
+	if failure != nil {
+		return nil, failure
+	}
+	return values, nil
 }
 
 // Prefetch reads the blocks of keys into the block cache, and overlaps the reads as MultiGet does.
@@ -33,29 +62,20 @@ func (s *Snapshot) MultiGet(keys [][]byte) ([][]byte, error) {
 func (db *DB) Prefetch(keys [][]byte, limit int) {
 	buffer := discardedValues.Get().(*[]byte)
 	defer discardedValues.Put(buffer)
+	g := batchGet{db: db, keys: keys, start: prefetchStart, wait: prefetchWait, limit: limit,
+		dst: (*buffer)[:0]}
+	if !g.open() {
+		return
+	}
+	defer g.close()
 	total := 0
-	read := func(key []byte, wait readTier) error {
-		if total >= maxPrefetchBytes {
-			return nil
-		}
-		value, err := db.get((*buffer)[:0], key, wait, limit)
-		total += len(value)
+	g.readLocal(func(_ int, value []byte, _ error) bool {
 		if cap(value) <= batchKeepBytes {
-			*buffer = value
+			*buffer, g.dst = value, value[:0]
 		}
-		return err
-	}
-	for window := range slices.Chunk(keys, multiGetWindow) {
-		started := make([][]byte, 0, multiGetWindow)
-		for _, key := range window {
-			if read(key, prefetchStart) == sstable.ErrNotCached {
-				started = append(started, key)
-			}
-		}
-		for _, key := range started {
-			_ = read(key, prefetchWait)
-		}
-	}
+		total += len(value)
+		return total < maxPrefetchBytes
+	})
 }
 
 const (
@@ -67,96 +87,127 @@ const (
 	multiGetRequests = 16
 )
 
-// multiGet is one call of MultiGet.
-type multiGet struct {
-	db           *DB
-	keys, values [][]byte
-	state        *readState
-	seq          sstable.Seq
-	time         readTime
-	started      []int // indexes of the keys whose disk reads are in flight
-	remote       []int // indexes of the keys that need the object store
+// batchGet is one call of MultiGet or Prefetch.
+type batchGet struct {
+	db          *DB
+	keys        [][]byte
+	start, wait readTier // for lookups that only start a disk read, and for those that wait
+	limit       int
+	dst         []byte // to which each value is appended; without capacity if values are kept
+
+	state *readState
+	seq   sstable.Seq
+	time  readTime
 }
 
-func (g *multiGet) run(snap *Snapshot) ([][]byte, error) {
+// open acquires the state that g reads, until close. It returns false if the DB is closed.
+func (g *batchGet) open() bool {
 	g.db.multiGets.RLock()
-	defer g.db.multiGets.RUnlock()
 	if g.state, g.seq, g.time = g.db.acquireView(); g.state == nil {
-		return nil, ErrClosed
+		g.db.multiGets.RUnlock()
 	}
-	defer g.db.releaseState(g.state)
-	if snap != nil {
-		g.time = snap.time
-		if g.seq = snap.seq; snap.closed.Load() { // after the state; see Snapshot.Get
-			return nil, ErrClosed
+	return g.state != nil
+}
+
+func (g *batchGet) close() {
+	g.db.releaseState(g.state)
+	g.db.multiGets.RUnlock()
+}
+
+// startedGet is a key whose disk read is in flight.
+type startedGet struct {
+	index   int
+	pending *pendingGet // nil if the read is that of a filter or an index
+}
+
+// resultFunc receives the result of the key with index i, and returns false to end the batch.
+type resultFunc func(i int, value []byte, err error) bool
+
+// readLocal looks up the keys in memory and on the local disk. It starts a window of disk reads
+// before it waits for the first. Submitting the window through io_uring is no cheaper, because the
+// kernel spends its time on filling and evicting the page cache, not on the system calls.
+func (g *batchGet) readLocal(found resultFunc) {
+	started := make([]startedGet, 0, multiGetWindow)
+	for i, key := range g.keys {
+		cell := g.db.readers.Enter() // protects cached blocks
+		value, err := g.lookUp(key, g.start)
+		cell.Exit()
+		if pending, _ := err.(*pendingGet); pending != nil || err == sstable.ErrNotCached {
+			started = append(started, startedGet{i, pending})
+		} else if !found(i, value, err) {
+			return
 		}
-	}
-	g.values = make([][]byte, len(g.keys))
-	for i := range g.keys {
-		if err := g.readLocal(i, readStart); err != nil {
-			return nil, err
-		}
-		if len(g.started) < multiGetWindow && i < len(g.keys)-1 {
-			continue
-		}
-		for _, i := range g.started {
-			if err := g.readLocal(i, readLocal); err != nil {
-				return nil, err
+		if len(started) == multiGetWindow || len(started) > 0 && i == len(g.keys)-1 {
+			if !g.finishAll(started, found) {
+				return
 			}
+			started = started[:0]
 		}
-		g.started = g.started[:0]
 	}
-	if err := g.readRemote(); err != nil {
-		return nil, err
-	}
-	return g.values, nil
 }
 
-// readLocal reads key i within the limits of wait, or queues it for a later step.
-func (g *multiGet) readLocal(i int, wait readTier) error {
-	cell := g.db.readers.Enter() // protects cached blocks
-	err := g.read(i, wait)
-	cell.Exit()
-	switch err {
-	case sstable.ErrNotCached:
-		g.started = append(g.started, i)
-	case errRemote:
-		g.remote = append(g.remote, i)
-	default:
-		return err
+// finishAll finishes the lookups, and reports whether found has returned true for all of them.
+func (g *batchGet) finishAll(started []startedGet, found resultFunc) bool {
+	g.db.cache.BeginWait()
+	defer g.db.cache.EndWait()
+	for _, s := range started {
+		cell := g.db.readers.Enter()
+		value, err := g.finish(g.keys[s.index], s.pending)
+		cell.Exit()
+		if !found(s.index, value, err) {
+			return false
+		}
 	}
-	return nil
+	return true
 }
 
-func (g *multiGet) readRemote() error {
-	if len(g.remote) == 0 {
-		return nil
+// finish waits for the disk read of key. It repeats the lookup only if that read was not of the
+// block that has the key, for example after a false positive of a bloom filter.
+func (g *batchGet) finish(key []byte, p *pendingGet) ([]byte, error) {
+	if p == nil {
+		return g.lookUp(key, g.wait)
 	}
+	value, kind, seq, ok, err := p.Finish(g.dst, key)
+	switch {
+	case err != nil:
+		return g.dst, p.t.lookupError(err, p.at)
+	case !ok || p.t.meta.IsValueFile && seq != p.at:
+		return g.lookUp(key, g.wait)
+	case p.t.meta.IsValueFile: // the lookup has found a visible reference to it
+		return value, nil
+	case seq < g.state.ranges.Over(key, g.seq):
+		return g.dst, ErrNotFound
+	case kind == sstable.KindReference:
+		return g.state.version.getSeparated(g.dst, key, seq, g.wait, g.limit)
+	}
+	return visibleValue(g.dst, value, kind, g.time)
+}
+
+func (g *batchGet) lookUp(key []byte, wait readTier) ([]byte, error) {
+	return g.state.get(g.dst, key, g.seq, g.time, wait, g.limit)
+}
+
+// readRemote sets the values of the keys with the given indexes, which need the object store.
+func (g *batchGet) readRemote(indexes []int, values [][]byte) error {
 	if err := g.db.beginCall(); err != nil { // Close must wait for the requests
 		return err
 	}
 	defer g.db.endCall()
 	group, ctx := errgroup.WithContext(g.db.ctx)
 	group.SetLimit(multiGetRequests)
-	for _, i := range g.remote {
+	for _, i := range indexes {
 		group.Go(func() error {
 			if ctx.Err() != nil {
 				return ErrClosed // Wait returns the first error, if that is what ended ctx
 			}
-			return g.read(i, readRemote)
+			value, err := g.lookUp(g.keys[i], readRemote)
+			if err == nil {
+				values[i] = value
+			} else if err != ErrNotFound {
+				return err
+			}
+			return nil
 		})
 	}
 	return group.Wait()
-}
-
-func (g *multiGet) read(i int, wait readTier) error {
-	value, err := g.state.get([]byte{}, g.keys[i], g.seq, g.time, wait, sstable.NoLimit)
-	switch err {
-	case nil:
-		g.values[i] = value
-	case ErrNotFound:
-	default:
-		return err
-	}
-	return nil
 }

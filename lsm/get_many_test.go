@@ -19,6 +19,7 @@ type pageCacheFS struct {
 	mu        sync.Mutex
 	started   map[string]bool
 	maxFlight int
+	calls     int // of TryReadAt and ReadAt
 	fail      error
 }
 
@@ -39,6 +40,7 @@ func (p *pageCacheFS) Open(name string) (vfs.File, error) {
 func (f pageCacheFile) TryReadAt(_ []byte, off int64) (filled, started bool) {
 	f.fs.mu.Lock()
 	defer f.fs.mu.Unlock()
+	f.fs.calls++
 	f.fs.started[fmt.Sprint(f.name, off)] = true
 	f.fs.maxFlight = max(f.fs.maxFlight, len(f.fs.started))
 	return false, true
@@ -47,6 +49,7 @@ func (f pageCacheFile) TryReadAt(_ []byte, off int64) (filled, started bool) {
 func (f pageCacheFile) ReadAt(p []byte, off int64) (int, error) {
 	f.fs.mu.Lock()
 	defer f.fs.mu.Unlock()
+	f.fs.calls++
 	if delete(f.fs.started, fmt.Sprint(f.name, off)); f.fs.fail != nil {
 		return 0, f.fs.fail
 	}
@@ -266,5 +269,94 @@ func TestPrefetchAndItsLookupCountOnce(t *testing.T) {
 				t.Errorf("after %d lookups of each key: %+v, before %+v", round+1, m, before)
 			}
 		}
+	}
+}
+
+// A batch looked up each cold key twice, and started its read both times.
+func TestColdKeyOfABatchIsLookedUpOnce(t *testing.T) {
+	disk := &pageCacheFS{FS: vfs.NewMem(), started: map[string]bool{}}
+	db := mustOpen(t, "data", Options{FS: disk, ScrubPeriod: -1})
+	defer db.Close()
+	pauseCompactions(db)
+	keys := loadBlocks(t, db, 40)
+	disk.calls = 0
+	db.Prefetch(keys[:20], 1<<20)
+	if _, err := db.MultiGet(keys[20:]); err != nil || disk.calls != 2*len(keys) {
+		t.Errorf("%d calls of the file for %d keys: %v", disk.calls, len(keys), err)
+	}
+}
+
+// Without filters, the first block that a lookup reads often lacks its key.
+func TestColdMultiGetAgreesWithGet(t *testing.T) {
+	for _, o := range []Options{
+		{CacheBytes: -1},
+		{CacheBytes: -1, FilterBitsPerKey: -1},
+		{CacheBytes: -1, SeparateValues: true},
+		{CacheBytes: 32 << 10, SeparateValues: true},
+		{CacheBytes: 32 << 10, IndexBytes: -1},
+	} {
+		o.FS, o.BlockBytes = vfs.NewMem(), 64
+		db := mustOpen(t, "data", o)
+		defer db.Close()
+		pauseCompactions(db)
+		random := rand.New(rand.NewPCG(1, 2))
+		var keys [][]byte
+		for i := range 200 {
+			keys = append(keys, fmt.Appendf(nil, "%03d", i))
+		}
+		var snapshots []*Snapshot
+		for range 3 {
+			var b Batch
+			for i := range 100 {
+				b.Put(keys[random.IntN(200)], bytes.Repeat(keys[i], i))
+				b.Delete(keys[random.IntN(200)])
+			}
+			from := random.IntN(180)
+			b.DeleteRange(keys[from], keys[from+19])
+			if err := errors.Join(db.Apply(&b, NoSync), db.Flush()); err != nil {
+				t.Fatal(err)
+			}
+			snapshots = append(snapshots, db.NewSnapshot())
+		}
+		for _, s := range snapshots {
+			defer s.Close()
+			values, err := s.MultiGet(keys)
+			if err != nil {
+				t.Fatal(err)
+			}
+			for i, v := range values {
+				if want, err := s.Get(keys[i]); !bytes.Equal(v, want) || (v != nil) != (err == nil) {
+					t.Fatalf("%+v, %s: MultiGet %q, Get %q, %v", o, keys[i], v, want, err)
+				}
+			}
+		}
+	}
+}
+
+func TestCorruptBlockOfABatchIsReportedAndNotCached(t *testing.T) {
+	disk := vfs.NewMem()
+	db := mustOpen(t, "data", Options{FS: disk, ScrubPeriod: -1})
+	defer db.Close()
+	pauseCompactions(db)
+	keys := loadBlocks(t, db, 10)
+	table := db.tablesWhere(func(*table) bool { return true })[0]
+	file, err := disk.OpenReadWrite(table.name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	if _, err := file.WriteAt([]byte("damage"), 20); err != nil {
+		t.Fatal(err)
+	}
+	db.Prefetch(keys, 1<<20)
+	if !table.sawCorruption.Load() {
+		t.Error("Prefetch has not reported the corruption")
+	}
+	if _, done, _ := db.TryGet(nil, keys[0]); done {
+		t.Error("the corrupt block is cached")
+	}
+	values, err := db.MultiGet(keys)
+	if e, ok := errors.AsType[*CorruptError](err); !ok || e.File != table.name || values != nil {
+		t.Errorf("MultiGet returned %d values and %v", len(values), err)
 	}
 }

@@ -69,19 +69,27 @@ func (s *readState) get(dst, user []byte, at sstable.Seq, when readTime, wait re
 	if err != nil {
 		return dst, err
 	}
-	if !ok || kind == sstable.KindDelete || seq < over {
+	if !ok || seq < over {
 		return dst, ErrNotFound
-	}
-	if kind == sstable.KindExpiring {
-		if !when.isAlive(value) {
-			return dst, ErrNotFound
-		}
-		return value[:len(value)-kv.ExpiryBytes], nil // keeps the capacity of dst
 	}
 	if kind == sstable.KindReference && needsValue {
 		return s.version.getSeparated(dst, user, seq, wait, limit)
 	}
-	if kind == kindStub {
+	return visibleValue(dst, value, kind, when)
+}
+
+// visibleValue returns the result of a lookup that has found an entry of an SSTable. value is dst
+// followed by the stored value.
+func visibleValue(dst, value []byte, kind sstable.Kind, when readTime) ([]byte, error) {
+	switch kind {
+	case sstable.KindDelete:
+		return dst, ErrNotFound
+	case sstable.KindExpiring:
+		if !when.isAlive(value) {
+			return dst, ErrNotFound
+		}
+		return value[:len(value)-kv.ExpiryBytes], nil // keeps the capacity of dst
+	case kindStub:
 		return value, errStub
 	}
 	return value, nil

@@ -83,11 +83,30 @@ func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier
 		found, err = t.getRemote(dst, user, hash, at, wait)
 		value, kind, seq, ok = found.value, found.kind, found.seq, found.ok
 	}
-	if _, isLimit := err.(*LimitError); err != nil && err != sstable.ErrNotCached && !isLimit {
-		err = datadir.WithFile(err, t.name)
-		t.reportError(err)
+	if err != nil && err != sstable.ErrNotCached {
+		err = t.lookupError(err, at)
 	}
 	return value, kind, seq, ok, err
+}
+
+// pendingGet is the error of a lookup at a sequence number that has started to read a block of t.
+type pendingGet struct {
+	*sstable.PendingGet
+	t  *table
+	at sstable.Seq
+}
+
+// lookupError returns the error of a lookup in t for that of its reader, and reports a failure.
+func (t *table) lookupError(err error, at sstable.Seq) error {
+	switch err := err.(type) {
+	case *LimitError:
+		return err
+	case *sstable.PendingGet:
+		return &pendingGet{err, t, at}
+	}
+	err = datadir.WithFile(err, t.name)
+	t.reportError(err)
+	return err
 }
 
 func (t *table) covers(user []byte) bool {

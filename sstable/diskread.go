@@ -23,13 +23,67 @@ const (
 	readWait                       // read from the disk
 	readBackground                 // like readWait, but not counted in Cache.Lookups
 	readNoFill                     // like readWait, but index pages are not added to the cache
+	readFinish                     // like readWait, for a read that readStart has started
 	prefetchStart                  // like readStart; see Reader.Prefetch
 	prefetchWait                   // like readWait
+	prefetchFinish                 // like readFinish
 )
 
 func (m readMode) isPrefetch() bool { return m >= prefetchStart }
 
 func (m readMode) onlyStarts() bool { return m == readStart || m == prefetchStart }
+
+func (m readMode) finishes() bool { return m == readFinish || m == prefetchFinish }
+
+// PendingGet is the error of a lookup that has started to read a data block. It matches
+// ErrNotCached.
+type PendingGet struct {
+	r     *Reader
+	place blockPlace
+	at    Seq
+	mode  readMode
+	limit int
+}
+
+func (p *PendingGet) Error() string { return ErrNotCached.Error() }
+
+// Unwrap returns ErrNotCached.
+func (p *PendingGet) Unwrap() error { return ErrNotCached }
+
+// Finish waits for the block and continues the lookup of user in it, without searching the filter
+// or the index again. If ok is false and there is no error, a later block may still have the key,
+// and the caller must repeat the lookup. The caller must be in a read section of Cache.Readers.
+func (p *PendingGet) Finish(dst, user []byte) (val []byte, kind Kind, seq Seq, ok bool, err error) {
+	val, kind, seq, ok, err = p.searchBlock(dst, user)
+	if r := p.r; r.paged != nil {
+		err = r.unlessExcluded(err, Hash(user), readWait)
+		r.paged.noteResult(ok, err)
+	}
+	return val, kind, seq, ok, err
+}
+
+func (p *PendingGet) searchBlock(dst, user []byte) ([]byte, Kind, Seq, bool, error) {
+	r, mode := p.r, readFinish
+	if p.mode.isPrefetch() {
+		mode = prefetchFinish
+	}
+	b := r.cached(p.place.number) // another key of the batch may be in the same block
+	if b != nil {
+		r.cache.noteHit(b, mode)
+	} else {
+		s, err := r.load(p.place, mode, p.limit)
+		if err != nil {
+			return dst, 0, 0, false, err
+		}
+		defer r.release(s)
+		b = &s.block
+	}
+	if i, same := b.find(user, uint64(p.at)<<8|0xff); same {
+		return b.appendValue(dst, i, p.limit)
+	}
+	r.markPrefetched(p.place.number) // the repeated lookup is not a second use
+	return dst, 0, 0, false, nil
+}
 
 // readBlock reads the stored bytes of a block at a random position.
 //
@@ -39,7 +93,7 @@ func (m readMode) onlyStarts() bool { return m == readStart || m == prefetchStar
 // start theirs, and blocks only if the data has not arrived by then.
 func (r *Reader) readBlock(p []byte, off int64, mode readMode) error {
 	var filled, started bool
-	if r.try != nil {
+	if r.try != nil && !mode.finishes() {
 		filled, started = r.try.TryReadAt(p, off)
 	}
 	switch {
@@ -48,14 +102,23 @@ func (r *Reader) readBlock(p []byte, off int64, mode readMode) error {
 	case mode.onlyStarts():
 		return ErrNotCached
 	case started:
-		defer r.cache.waiting.Add(-1)
-		// While a processor is left for other goroutines, a yield would only wake it for nothing.
-		if int(r.cache.waiting.Add(1)) >= procs.Now() {
-			r.cache.yielder.yield()
-		}
+		r.cache.BeginWait()
+		defer r.cache.EndWait()
 	}
 	return readFull(r.f, p, r.id.Num, off)
 }
+
+// BeginWait announces that the caller has started disk reads and will wait for them, until it calls
+// EndWait. It yields if that wait would block the last processor; see Reader.readBlock.
+func (c *Cache) BeginWait() {
+	// While a processor is left for other goroutines, a yield would only wake it for nothing.
+	if int(c.waiting.Add(1)) >= procs.Now() {
+		c.yielder.yield()
+	}
+}
+
+// EndWait ends the wait that BeginWait has announced.
+func (c *Cache) EndWait() { c.waiting.Add(-1) }
 
 // missYielder lets a reader that has missed the cache yield its processor, unless yields have
 // recently been slow: CPU-bound goroutines each take a full time slice, which a reader cannot

@@ -2,6 +2,7 @@ package sstable
 
 import (
 	"encoding/binary"
+	"errors"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -304,26 +305,39 @@ func (r *Reader) loadIndexPage(d *directory, page int, user []byte, mode readMod
 func (r *Reader) getPaged(dst, user []byte, hash uint64, at Seq, mode readMode, limit int) (
 	val []byte, kind Kind, seq Seq, ok bool, err error,
 ) {
-	streak, matches := r.paged.hitStreak.Load(), true
-	if streak < skipFilterStreak {
+	skipsFilter, matches := r.paged.hitStreak.Load() >= skipFilterStreak, true
+	if !skipsFilter {
 		matches, err = r.filterMatches(hash, mode)
 	}
 	if matches {
 		dst, kind, seq, ok, err = r.searchPages(dst, user, at, mode, limit)
 	}
-	if err != nil && err != ErrNotCached && streak >= skipFilterStreak {
-		// A damaged block must not fail the lookup of a key that the filter excludes.
+	if skipsFilter {
+		err = r.unlessExcluded(err, hash, mode)
+	}
+	r.paged.noteResult(ok, err)
+	return dst, kind, seq, ok, err
+}
+
+// unlessExcluded returns the error of a search that may have skipped the filter. A damaged block
+// must not fail the lookup of a key that the filter excludes.
+func (r *Reader) unlessExcluded(err error, hash uint64, mode readMode) error {
+	if err != nil && !errors.Is(err, ErrNotCached) {
 		if matches, filterErr := r.filterMatches(hash, mode); !matches {
-			err = filterErr
+			return filterErr
 		}
 	}
-	switch { // in a steady state, lookups do not write to the shared counter
+	return err
+}
+
+// noteResult updates hitStreak. In a steady state, lookups do not write to that shared counter.
+func (p *pagedSections) noteResult(ok bool, err error) {
+	switch streak := p.hitStreak.Load(); {
 	case ok && streak < skipFilterStreak:
-		r.paged.hitStreak.Store(streak + 1)
+		p.hitStreak.Store(streak + 1)
 	case !ok && err == nil && streak > 0:
-		r.paged.hitStreak.Store(0)
+		p.hitStreak.Store(0)
 	}
-	return dst, kind, seq, ok, err
 }
 
 // searchPages is search for a paged table.

@@ -210,3 +210,33 @@ func TestColdLookupReadsOnlyItsDataBlock(t *testing.T) {
 		t.Errorf("4000 lookups of missing keys needed %d data blocks", cache.Lookups()-before)
 	}
 }
+
+// Lookups that PendingGet.Finish completes also make a paged table skip its filter. A damaged block
+// then still fails only the keys that the filter admits.
+func TestPendingGetsSkipThePagedFilter(t *testing.T) {
+	es := cachedEntries(100)
+	m := build(t, WriterOptions{BlockBytes: 1, FilterBitsPerKey: 40}, es)
+	rd := openPaged(t, m, NewCache(1<<20))
+	checkGets(t, rd, es[99:]) // caches the pages
+	get := func(key []byte) (bool, error) {
+		_, _, _, _, err := rd.StartGet(nil, key, Hash(key), SeqMax)
+		pending, isPending := err.(*PendingGet)
+		if !isPending {
+			t.Fatalf("%s: StartGet returned %v", key, err)
+		}
+		_, _, _, ok, err := pending.Finish(nil, key)
+		return ok, err
+	}
+	for _, e := range es[1 : 1+skipFilterStreak] {
+		if ok, err := get(e.key.User); !ok || err != nil {
+			t.Fatalf("%v: found %v, %v", e.key, ok, err)
+		}
+	}
+	m.data[1] ^= 0xff
+	if _, err := get(es[0].key.User); !isCorruption(t, err) {
+		t.Errorf("the key of the damaged block: %v", err)
+	}
+	if ok, err := get([]byte("0000000")); ok || err != nil {
+		t.Errorf("a missing key before it: found %v, %v", ok, err)
+	}
+}

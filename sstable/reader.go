@@ -248,9 +248,10 @@ func (r *Reader) TryGet(dst, user []byte, hash uint64, at Seq) (
 	return r.get(dst, user, hash, at, readNever, NoLimit)
 }
 
-// StartGet is like TryGet, but also uses the operating system's page cache. Before it returns
-// ErrNotCached, it starts to read the block if the file supports that, so that several calls of
-// StartGet followed by calls of Get overlap their disk reads.
+// StartGet is like TryGet, but also uses the operating system's page cache. Before it fails, it
+// starts to read the block if the file supports that, so that the disk reads of several lookups
+// overlap. The error is a [*PendingGet] for a data block, and ErrNotCached for a page of the filter
+// or the index, after which the caller repeats the lookup with Get.
 func (r *Reader) StartGet(dst, user []byte, hash uint64, at Seq) (
 	val []byte, kind Kind, seq Seq, ok bool, err error,
 ) {
@@ -324,7 +325,11 @@ func (r *Reader) search(x *index, dst, user []byte, at Seq, mode readMode, limit
 		} else if mode == readNever {
 			return dst, 0, 0, false, ErrNotCached
 		} else {
-			if s, err = r.load(x, i, mode, min(limit, NoLimit)+blockSlackBytes); err != nil {
+			place := blockPlace{x.first + i, x.offsets[i], x.offsets[i+1]}
+			if s, err = r.load(place, mode, limit); err == ErrNotCached {
+				err = &PendingGet{r, place, at, mode, limit}
+			}
+			if err != nil {
 				return dst, 0, 0, false, err
 			}
 			b = &s.block
@@ -332,12 +337,7 @@ func (r *Reader) search(x *index, dst, user []byte, at Seq, mode readMode, limit
 		j, same := b.find(user, trailer)
 		past := j == b.entries()
 		if same {
-			_, t, value := b.entry(j)
-			if len(value) > limit {
-				err = &LimitError{len(value)}
-			} else {
-				dst, kind, seq, ok = append(dst, value...), Kind(t), Seq(t>>8), true
-			}
+			dst, kind, seq, ok, err = b.appendValue(dst, j, limit)
 		}
 		if s != nil {
 			r.release(s)
@@ -350,10 +350,26 @@ func (r *Reader) search(x *index, dst, user []byte, at Seq, mode readMode, limit
 	return dst, kind, seq, ok, err
 }
 
-// load reads block i of x, offers it to the cache, and returns it in s, which the caller must
-// release.
-func (r *Reader) load(x *index, i int, mode readMode, limit int) (s *scratch, err error) {
-	start, end := x.offsets[i], x.offsets[i+1]
+// appendValue returns the result of a lookup that has found entry i.
+func (b *block) appendValue(dst []byte, i, limit int) ([]byte, Kind, Seq, bool, error) {
+	_, trailer, value := b.entry(i)
+	if len(value) > limit {
+		return dst, 0, 0, false, &LimitError{len(value)}
+	}
+	return append(dst, value...), Kind(trailer), Seq(trailer >> 8), true, nil
+}
+
+// blockPlace is the number of a data block and its extent in the file.
+type blockPlace struct {
+	number     int
+	start, end uint64
+}
+
+// load reads a block for a lookup with the given limit, offers it to the cache, and returns it in
+// s, which the caller must release.
+func (r *Reader) load(place blockPlace, mode readMode, limit int) (s *scratch, err error) {
+	start, end := place.start, place.end
+	limit = min(limit, NoLimit) + blockSlackBytes
 	if int(end-start) > limit {
 		return nil, &LimitError{int(end - start)}
 	}
@@ -372,9 +388,9 @@ func (r *Reader) load(x *index, i int, mode readMode, limit int) (s *scratch, er
 		r.release(s)
 		return nil, err
 	}
-	r.cache.insert(r, x.first+i, &s.block)
+	r.cache.insert(r, place.number, &s.block)
 	if mode.isPrefetch() {
-		r.markPrefetched(x.first + i)
+		r.markPrefetched(place.number)
 	}
 	return s, nil
 }

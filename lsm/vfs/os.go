@@ -65,13 +65,13 @@ func (s osFS) List(dir string) ([]string, error) {
 
 // osFile is an os.File with the methods of File.
 type osFile struct {
-	file        *os.File
-	raw         syscall.RawConn
-	checkLinked bool        // Sync fails if the file has been unlinked
-	missed      atomic.Bool // the last TryReadAt missed the page cache
-	lacksNowait atomic.Bool // the file does not support RWF_NOWAIT
-	probeDsync  sync.Once   // sets honorsDsync
-	honorsDsync bool
+	file           *os.File
+	raw            syscall.RawConn
+	checkLinked    bool         // Sync fails if the file has been unlinked
+	expectedMisses atomic.Int32 // of the page cache; only a hint, so updates may be lost
+	lacksNowait    atomic.Bool  // the file does not support RWF_NOWAIT
+	probeDsync     sync.Once    // sets honorsDsync
+	honorsDsync    bool
 }
 
 func (s osFS) openFile(name string, flag int) (*osFile, error) {

@@ -39,23 +39,32 @@ var tryReads = sync.Pool{New: func() any {
 	return r
 }}
 
-// minSubmitTime separates advice that submits a read from advice for pages that are cached. A
-// wrong guess costs only a needless yield, or a missed one.
-const minSubmitTime = 3 * time.Microsecond
+const (
+	// minSubmitTime separates advice that submits a read from advice for pages that are cached. A
+	// wrong guess costs only a system call, and a needless yield or a missed one.
+	minSubmitTime = 3 * time.Microsecond
+	// maxExpectedMisses is the number of reads that are expected to miss after one that has.
+	maxExpectedMisses = 8
+)
 
 // run relies on FADV_WILLNEED to start the read, because RWF_NOWAIT starts none in Linux 5.9 to
 // about 6.12. In other versions it reads ahead if neighboring pages are cached, whereas the advice
-// reads only the requested ones. While reads of the file are missing, the advice thus comes first.
+// reads only the requested ones. While reads of the file are missing, the advice thus comes first,
+// and is the only system call if it submits a read. The last expected miss is always verified, so
+// that the expectation also ends where every system call is slow.
 func (r *tryRead) run(fd uintptr) {
-	if r.file.lacksNowait.Load() {
+	lacksNowait, expected := r.file.lacksNowait.Load(), r.file.expectedMisses.Load()
+	if lacksNowait || expected > 0 {
 		began := time.Now()
 		r.advise(fd)
 		r.started = time.Since(began) > minSubmitTime
+	}
+	if lacksNowait {
 		return
 	}
-	isAdvised := r.file.missed.Load()
-	if isAdvised {
-		r.advise(fd)
+	if r.started && expected > 1 {
+		r.file.expectedMisses.Store(expected - 1)
+		return
 	}
 	switch n, errno := r.readCached(fd); errno {
 	case 0, unix.EAGAIN:
@@ -64,11 +73,13 @@ func (r *tryRead) run(fd uintptr) {
 	case unix.EOPNOTSUPP, unix.ENOSYS, unix.EPERM: // EPERM comes from a seccomp filter
 		r.file.lacksNowait.Store(true)
 	}
-	if r.started && !isAdvised {
+	if r.started && expected == 0 {
 		r.advise(fd)
 	}
-	if r.started != isAdvised {
-		r.file.missed.Store(r.started)
+	if r.started {
+		r.file.expectedMisses.Store(maxExpectedMisses)
+	} else if expected > 0 {
+		r.file.expectedMisses.Store(expected / 2)
 	}
 }
 

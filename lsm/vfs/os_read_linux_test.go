@@ -58,3 +58,33 @@ func TestTryReadAtFillsTheBufferOrFails(t *testing.T) {
 		t.Skip("this file system does not support RWF_NOWAIT")
 	}
 }
+
+// The advice for a large range is slow even if it is cached, which must not pass for a miss forever.
+func TestCachedReadsEndTheExpectationOfMisses(t *testing.T) {
+	name, p := filepath.Join(t.TempDir(), "file"), make([]byte, 4<<20)
+	if err := os.WriteFile(name, p, 0o644); err != nil {
+		t.Fatal(err)
+	}
+	file, err := OS.Open(name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	f := file.(*osFile)
+	for range 20 { // a machine that is short of memory may evict the pages
+		if _, err := f.ReadAt(p, 0); err != nil {
+			t.Fatal(err)
+		}
+		if filled, _ := f.TryReadAt(p, 0); !filled && f.expectedMisses.Load() == 0 {
+			t.Skip("this file system does not support RWF_NOWAIT")
+		}
+		f.expectedMisses.Store(maxExpectedMisses)
+		for range maxExpectedMisses {
+			f.TryReadAt(p, 0)
+		}
+		if f.expectedMisses.Swap(0) == 0 {
+			return
+		}
+	}
+	t.Error("reads of a cached file are still expected to miss")
+}
