@@ -119,6 +119,9 @@ func (lm *Mode) confirmMessage(from ring.NodeID, m *env.Message) {
 func (lm *Mode) Confirmed(from ring.NodeID, m *env.Message) {
 	e := lm.env
 	for c := range env.Confirms(m.Body) {
+		if env.ShardOf(c.Part) != e.Shard { // every shard of an entry receives the whole message
+			continue
+		}
 		l := lm.leads.get(c.Part)
 		if l == nil || c.Round != l.lead.Round || c.Epoch != e.Place.Stamp(c.Part) {
 			continue

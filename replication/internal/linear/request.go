@@ -41,12 +41,18 @@ type casOp struct {
 	fences       int     // rounds that were too early for that inquiry
 	search       *search // set while this node follows the notes for that inquiry
 
-	wasDeferred bool // see holdTable.defers
+	wasDeferred  bool // see holdTable.defers
+	wasSubmitted bool // the local leader has received a request of this operation
 }
 
-// casOps recycles the operations that a local leader has completed. Other operations are left to
-// the garbage collector, because the leader may still hold their request.
+// casOps recycles the operations that a local leader has completed, and those that it has never
+// seen. Others are left to the garbage collector, because the leader may still hold their request.
 var casOps = sync.Pool{New: func() any { return new(casOp) }}
+
+func (r *casOp) recycle() {
+	*r = casOp{}
+	casOps.Put(r)
+}
 
 const (
 	casPause = 10 * time.Millisecond // before a request looks for a leader again
@@ -226,7 +232,7 @@ func (r *casOp) begin(e *env.Env) {
 
 // submit passes q to the local leader.
 func (r *casOp) submit(e *env.Env, l *leadOp, q *cas.Request) {
-	r.request = q
+	r.request, r.wasSubmitted = q, true
 	r.wakeIn(e, env.CheckInterval)
 	// A Learn is small, but the values that it returns are probably as large as their replacements.
 	l.pacer.note(e.Now.Since, len(r.raw))
@@ -262,7 +268,7 @@ func (r *casOp) endForward(e *env.Env) {
 	}
 }
 
-// Forwarded handles the response to the forwarded request.
+// Forwarded handles the response to the forwarded request. It may recycle r.
 func (r *casOp) Forwarded(e *env.Env, from ring.NodeID, m *env.Message) {
 	if m.ID != r.sending {
 		return
@@ -293,6 +299,9 @@ func (r *casOp) Forwarded(e *env.Env, from ring.NodeID, m *env.Message) {
 		r.fail(e)
 	default:
 		r.respond(e, bytes.Clone(body))
+	}
+	if e.Ops[r.id] == nil && !r.wasSubmitted {
+		r.recycle()
 	}
 }
 
@@ -412,8 +421,7 @@ func (r *casOp) done(e *env.Env) {
 		size := outcomeHeadBytes + len(q.Outcome.Value)
 		r.conclude(e, r.appendResponse(e, make([]byte, 0, size), q))
 		if q.Txn == nil {
-			*r = casOp{}
-			casOps.Put(r)
+			r.recycle()
 		}
 	}
 }
