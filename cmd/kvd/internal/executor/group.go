@@ -174,23 +174,23 @@ func (g *group) bytesRead() (n int) {
 }
 
 // Finish implements frontend.Group. It also sends the requests, unless Start has done so.
-func (g *group) Finish() (next int) {
-	began := g.began
+func (g *group) Finish() (next int, slowest time.Duration) {
 	for {
 		if len(g.others) == 0 {
 			g.runPlain()
 		} else {
 			frontend.Concurrently(len(g.others)+min(len(g.plain), 1), g.runTask)
 		}
+		slowest = max(slowest, time.Since(g.began))
 		g.endRound()
 		for g.prefix < len(g.isDone) && g.isDone[g.prefix] {
 			g.prefix++
 		}
 		if !slices.Contains(g.isDone[g.prefix:], true) {
-			return g.complete(g.prefix)
+			return g.complete(g.prefix), slowest
 		}
-		if time.Since(began) >= frontend.StallTime && slices.ContainsFunc(g.errs, stalls) {
-			return g.complete(g.skipRest())
+		if slowest >= frontend.StallTime && slices.ContainsFunc(g.errs, stalls) {
+			return g.complete(g.skipRest()), slowest
 		}
 		g.beginRound()
 	}

@@ -2,7 +2,6 @@ package frontend
 
 import (
 	"slices"
-	"time"
 
 	"kvd/cmd/kvd/internal/frontend/tcp"
 )
@@ -12,7 +11,6 @@ import (
 type started struct {
 	batch Batch
 	group Group
-	at    time.Time
 }
 
 // Dispatch is the part of tcp.Shared.TryServe that follows the parsing of all input. It calls
@@ -40,7 +38,7 @@ func (p *Pipeline[R]) Dispatch(tryNative func() tcp.Next) tcp.Next {
 		_, _ = p.protocol.EndBatch() // nothing has been executed
 		return tcp.Dedicated
 	}
-	p.started = started{batch: b, group: group, at: time.Now()}
+	p.started = started{batch: b, group: group}
 	group.Start(p.Conn) // from here on, another goroutine may own the session
 	return tcp.Started
 }
@@ -66,8 +64,8 @@ func (p *Pipeline[R]) finishStarted() {
 	s := p.started
 	p.started = started{}
 	p.IsClosing = true // after a panic, Serve must not execute the commands again
-	p.width = s.group.Finish()
-	p.endStep(s.batch, s.at)
+	next, slowest := s.group.Finish()
+	p.endStep(s.batch, next, slowest)
 	done, err := p.protocol.EndBatch()
 	p.Requests = slices.Delete(p.Requests, 0, done)
 	p.IsClosing = err != nil

@@ -87,10 +87,10 @@ type Batch interface {
 }
 
 // Executor is package executor, as a Pipeline sees it. A width limits how much of a batch one step
-// takes. Each step returns the width for the next.
+// takes. Each step returns the width for the next, and the time that its slowest command took.
 type Executor interface {
 	// Run executes or fails a non-empty prefix of b.
-	Run(ctx context.Context, b Batch, width int) (next int)
+	Run(ctx context.Context, b Batch, width int) (next int, slowest time.Duration)
 	// Prepare is the beginning of Run for an event loop. It neither blocks nor accesses the store.
 	// It returns nil unless each command of the prefix is one request to a cluster.
 	Prepare(ctx context.Context, b Batch, width int) Group
@@ -223,16 +223,16 @@ func (p *Pipeline[R]) Run(b Batch) {
 		p.Finish(b, ErrStalled)
 		return
 	}
-	began := time.Now()
-	p.width = p.executor.Run(p.Context, b, p.width)
-	p.endStep(b, began)
+	next, slowest := p.executor.Run(p.Context, b, p.width)
+	p.endStep(b, next, slowest)
 }
 
 // endStep follows each step of the executor.
-func (p *Pipeline[R]) endStep(b Batch, began time.Time) {
+func (p *Pipeline[R]) endStep(b Batch, nextWidth int, slowest time.Duration) {
+	p.width = nextWidth
 	p.settle()
 	if b.HasStoreFailed() && !p.Memory.HasTimedOut() { // small commands go on without memory
-		p.hasStalled = p.hasStalled || time.Since(began) >= StallTime
+		p.hasStalled = p.hasStalled || slowest >= StallTime
 	}
 }
 

@@ -173,6 +173,21 @@ func TestSlowFailureSkipsThePostponedCommandsOfAPipeline(t *testing.T) {
 	})
 }
 
+func TestManyFastRoundsDoNotStallAPipeline(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := startCluster(t, 1, 1, func(_ int, call storeCall) *fault {
+			if call.isWrite {
+				time.Sleep(frontend.StallTime / 4)
+			}
+			return nil
+		})
+		tooLong := "INCR " + strings.Repeat("k", wire.MaxObjectKeyBytes) + " => ERR"
+		c.process(0).dial(viaRedis).expectPipeline(t, slices.Concat([]string{tooLong},
+			series(8, "MSET a # b # => OK"), series(20, "INCR n# => 1"))...)
+	})
+}
+
 func TestPipelinedCommandsHaveTheirOwnResults(t *testing.T) {
 	withPipelineRig(t, 1, func(t *testing.T, r *pipelineRig) {
 		conn := r.process(0).dial(viaRedis)
