@@ -9,6 +9,7 @@ import (
 	"math"
 	"sync"
 	"testing"
+	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvprove/testcluster"
@@ -144,7 +145,8 @@ func TestAllocationsOfPlainRedisCommands(t *testing.T) {
 var heldOne = replication.Held{Value: []byte("1"), Version: 1}
 
 // The HTTP front end calls Get and Put of the store, which need neither a context nor a timer. The
-// counts include all three nodes.
+// counts include all three nodes. Their work after a start only adds to them, and can last for many
+// rounds, so the rounds continue until one is within the limit.
 func TestAllocationsOfStoreRequests(t *testing.T) {
 	testform.Slow(t)
 	testform.SkipRace(t, "the race detector empties pools")
@@ -158,7 +160,7 @@ func TestAllocationsOfStoreRequests(t *testing.T) {
 		{"Get", func() error { _, err := store.Get(ctx, key, client.ReadOptions{}); return err }, 8},
 	} {
 		best := math.Inf(1)
-		for range 10 {
+		for began := time.Now(); best > test.limit && time.Since(began) < time.Minute; {
 			best = min(best, testing.AllocsPerRun(20, func() {
 				if err := test.request(); err != nil {
 					t.Fatal(err)
