@@ -96,7 +96,8 @@ type pendingGet struct {
 	at sstable.Seq
 }
 
-// lookupError returns the error of a lookup in t for that of its reader, and reports a failure.
+// lookupError converts an error of the reader of t. It adds the file name to a failure, and reports
+// it. A *LimitError and a pending read are not failures.
 func (t *table) lookupError(err error, at sstable.Seq) error {
 	switch err := err.(type) {
 	case *LimitError:
