@@ -515,7 +515,9 @@ func TestIteratorOverOtherKeysDoesNotSortMemtable(t *testing.T) {
 		for ok := it.First(); ok; ok = it.Next() {
 			got = append(got, string(it.Key()))
 		}
-		want := slices.DeleteFunc(slices.Clone(keys), func(k string) bool { return k < lower || upper != "" && k >= upper })
+		want := slices.DeleteFunc(slices.Clone(keys), func(k string) bool {
+			return k < lower || upper != "" && k >= upper
+		})
 		if err := it.Close(); err != nil || !slices.Equal(got, want) {
 			t.Errorf("[%q, %q) has %q instead of %q: %v", lower, upper, got, want, err)
 		}
