@@ -41,13 +41,18 @@ func (s evictionStore) Now() time.Time { return s.node.Now() }
 // maxSweepWait ends the wait for a sweep that fails, perhaps because it needs the compaction.
 const maxSweepWait = time.Minute
 
-func (s evictionStore) Reclaim(ctx context.Context, prefix []byte) error {
+func (s evictionStore) FlushDeletes(ctx context.Context) (err error) {
 	if c := s.node.member; c != nil {
 		limited, cancel := context.WithTimeout(ctx, maxSweepWait)
 		defer cancel()
-		err := c.awaitSweeps(limited)
-		// Each partition has keys of all buckets.
-		return errors.Join(err, s.node.db.Compact(ctx, nil, nil))
+		err = c.awaitSweeps(limited)
+	}
+	return errors.Join(err, s.node.db.Flush())
+}
+
+func (s evictionStore) Reclaim(ctx context.Context, prefix []byte) error {
+	if s.node.member != nil { // each partition has keys of all buckets
+		return s.node.db.Compact(ctx, nil, nil)
 	}
 	if err := s.Compact(ctx, prefix); err != nil {
 		return err
@@ -84,7 +89,8 @@ func (s evictionStore) Records(ctx context.Context, prefix []byte, first, last r
 			return true
 		}
 		record := eviction.Record{Key: key, Bytes: int64(len(key) + len(r.Value)), At: r.At,
-			Version: r.Version, Expires: int64(r.Expires), IsTombstone: r.Deleted}
+			Version: r.Version, Expires: int64(r.Expires), IsTombstone: r.Deleted,
+			RootOf: eviction.CollectionOf(r.Value)}
 		if s.node.member != nil {
 			record.Partition = ring.PartitionOf(key)
 		}
@@ -112,6 +118,22 @@ func (s evictionStore) Transact(ctx context.Context, txn *wire.Txn) error {
 	}
 	_, err := s.node.store.Transact(ctx, txn)
 	return err
+}
+
+func (s evictionStore) Round(part ring.Partition) uint64 {
+	if c := s.node.member; c != nil {
+		return c.replica.PromisedRound(part)
+	}
+	return 0
+}
+
+func (s evictionStore) ConfirmLeader(ctx context.Context, bucket string,
+	part ring.Partition) error {
+	if s.node.member == nil {
+		return nil
+	}
+	unused := ring.Companion([]byte(bucket+"/"), cas.CommitKey(part), nil)
+	return s.Transact(ctx, &wire.Txn{Reads: [][]byte{unused}})
 }
 
 func (s evictionStore) Floor(bucket string, part ring.Partition) cas.At {

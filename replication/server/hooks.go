@@ -49,8 +49,8 @@ type Hooks struct {
 	// AllowDestination restricts the destinations that clients name; see replication.NodeOptions.
 	AllowDestination func(where string) error
 	// ReclaimPages deletes the pages of a Redis collection if its key no longer exists. The node
-	// calls it concurrently, for the owner record of each collection in a cache that has evicted
-	// keys. Only a program that has the Redis front end needs it.
+	// calls it concurrently, for the owner record of each collection in a cache that may have been
+	// deleted or evicted. Only a program that has the Redis front end needs it.
 	ReclaimPages func(ctx context.Context, ownerKey []byte) error
 }
 

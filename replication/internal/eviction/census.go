@@ -14,22 +14,24 @@ import (
 // maxSamples gives each partition about 32 samples, in 2 MiB.
 const maxSamples = 32 << 10
 
-// census is the result of a scan of one bucket.
+// census is the result of a scan of one bucket. Its sizes omit the pages of deleted collections.
 type census struct {
-	bytes     int64 // of the keys and values
-	pinned    int64 // the part of bytes that has no TTL
-	footprint int64 // estimate of the uncompressed size of all records, with tombstones
-	hasPages  bool  // the bucket has pages of collections
+	bytes       int64 // of the keys and values
+	pinned      int64 // the part of bytes that has no TTL
+	footprint   int64 // estimate of the uncompressed size of all records, with tombstones
+	collections collections
 
 	floors     [ring.Partitions]cas.At // before the scan
 	candidates int                     // evictable keys and tombstones
-	samples    []sample                // a uniform sample of them
+	// samples has all evictable collections, and a uniform sample of the other candidates. A single
+	// collection may outweigh all of those.
+	samples []sample
 }
 
 // sample describes a record that may be evicted.
 type sample struct {
 	at            cas.At
-	bytes         int64
+	bytes         int64         // of all the records for which it stands
 	written, read time.Duration // see Recency
 	rank          float32       // fraction of the partition's samples up to this position
 	part          ring.Partition
@@ -42,12 +44,16 @@ const recordOverhead = 48
 
 // takeCensus scans a bucket.
 func (e *Evictor) takeCensus(ctx context.Context, b *bucket) (*census, error) {
-	c, began := new(census), e.store.Now()
+	c, began := &census{collections: collections{}}, e.store.Now()
 	for part := range c.floors {
 		c.floors[part] = e.store.Floor(b.name, ring.Partition(part))
 	}
+	sampleOf := func(r *Record) sample {
+		return sample{part: r.Partition, at: r.At, bytes: r.Bytes, read: e.lastRead(r.Key),
+			hasExpired: r.hasExpired(began), isTombstone: r.IsTombstone}
+	}
 	err := e.store.Records(ctx, b.prefix, 0, ring.Partitions-1, func(r Record) error {
-		if r.At <= c.floors[r.Partition] {
+		if r.At <= c.floors[r.Partition] || c.collections.add(r) {
 			return nil
 		}
 		c.count(&r)
@@ -55,11 +61,25 @@ func (e *Evictor) takeCensus(ctx context.Context, b *bucket) (*census, error) {
 			return nil
 		}
 		if s := c.nextSample(); s != nil {
-			*s = sample{part: r.Partition, at: r.At, bytes: r.Bytes, read: e.lastRead(r.Key),
-				hasExpired: r.hasExpired(began), isTombstone: r.IsTombstone}
+			*s = sampleOf(&r)
 		}
 		return nil
 	})
+	for i := range c.samples {
+		c.samples[i].bytes = c.samples[i].bytes * int64(c.candidates) / int64(len(c.samples))
+	}
+	for _, large := range c.collections {
+		if large.root == nil {
+			continue
+		}
+		large.root.Bytes += large.bytes
+		c.count(large.root)
+		c.footprint += large.pages * recordOverhead
+		if large.root.isEvictable() {
+			c.candidates++
+			c.samples = append(c.samples, sampleOf(large.root))
+		}
+	}
 	now := e.now()
 	for i := range c.samples {
 		s := &c.samples[i]
@@ -78,9 +98,7 @@ func (c *census) count(r *Record) {
 		return
 	}
 	c.bytes += r.Bytes
-	if ring.IsCompanion(r.Key) {
-		c.hasPages = true
-	} else if r.Expires == 0 {
+	if !r.isEvictable() {
 		c.pinned += r.Bytes
 	}
 }
@@ -96,6 +114,22 @@ func (c *census) nextSample() *sample {
 		return &c.samples[i]
 	}
 	return nil
+}
+
+// warmUpStart returns the time since which the newest warmUpShare of the keys have been written. A
+// leader that has served since before then has seen a read of each key that is in constant use.
+func (c *census) warmUpStart() time.Duration {
+	var times []time.Duration
+	for _, s := range c.samples {
+		if !s.isTombstone {
+			times = append(times, s.written)
+		}
+	}
+	if len(times) == 0 {
+		return 0
+	}
+	slices.Sort(times)
+	return times[int((1-warmUpShare)*float64(len(times)))]
 }
 
 // selection describes the keys to evict: those that have expired, and those up to a position of

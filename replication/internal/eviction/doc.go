@@ -8,19 +8,26 @@
 //
 // A pass has one of two causes:
 //
-//   - The size of a bucket limits its keys and values. The evictor repeats the scan only when the
-//     node has written enough that the bucket may have reached its size. The engine reclaims the
-//     space in its own time.
-//   - The disk limits the SSTables. A pass for the disk ends with a compaction, because only then
-//     does the free space show whether it has evicted enough.
+//   - The size of a bucket limits its keys and values.
+//   - The disk limits the space that all caches would take without their garbage.
 //
-// Writers that are faster than a pass are delayed; see [Evictor.IsBehind].
+// The evictor repeats a scan only when the node has written enough that a limit may have been
+// reached. The engine accounts for the garbage when it flushes the deletes, and decides when to
+// reclaim it. Writers that are faster than eviction are delayed; see [Evictor.IsBehind]. A
+// compaction is forced only while they wait for disk space, or if nothing is left to evict.
 //
-//	store.go     what the evictor needs of its node
-//	recency.go   the times of the last write and the last read
-//	plan.go      when to evict and how much, as pure functions
-//	census.go    the sample of a bucket, and the choice of keys from it
-//	evictor.go   the loop, its state and what it reports
-//	limits.go    the passes for the size and for the disk
-//	victims.go   removing the chosen keys
+// A large Redis collection counts as one key with the size of its pages. The pages of a deleted
+// collection do not count, and each pass begins by deleting them.
+//
+// Only a partition's leader sees its reads, and keeps them in memory. After a restart or a change
+// of leader, a pass therefore defers the partition until the leader has observed some traffic.
+//
+//	store.go        what the evictor needs of its node
+//	recency.go      the times of the last write and the last read
+//	plan.go         when to evict and how much, as pure functions
+//	census.go       the sample of a bucket, and the choice of keys from it
+//	collections.go  the roots and pages of large collections
+//	evictor.go      the loop, its state and what it reports
+//	limits.go       the passes for the size and for the disk
+//	victims.go      removing the chosen keys
 package eviction

@@ -23,6 +23,9 @@ const (
 	minRetryPause, maxRetryPause = time.Second, time.Minute
 )
 
+// unknownBytes exceeds every limit, and leaves room to add to it.
+const unknownBytes = 1 << 60
+
 // Evictor evicts the keys of a node's cache buckets.
 type Evictor struct {
 	*Recency
@@ -31,21 +34,36 @@ type Evictor struct {
 	evicted    atomic.Uint64
 	cacheBytes atomic.Int64           // disk space of all caches
 	problem    atomic.Pointer[string] // never nil
-	isOversize atomic.Bool            // writers are outrunning a pass for the size of a bucket
+	isOutrun   atomic.Bool            // writers are outrunning a pass
 	canFree    atomic.Bool            // waiting for disk space may help a writer
 
 	// Only Run uses these.
 	log      *slog.Logger
 	reclaim  func(ctx context.Context, ownerKey []byte) error // may be nil
 	buckets  map[string]*bucket
+	tenures  [ring.Partitions]tenure
 	disk     outcome
 	measured time.Time // when cacheBytes was updated
+	// rooms has the last measurements of the space that the caches have or could get.
+	rooms [4]int64
+	// diskBound, plus all that the node has written, estimates the disk space of the caches without
+	// their garbage.
+	diskBound int64
+	// relieved is when the disk was last found not to be critical, or a pass for it ended.
+	relieved time.Time
+}
+
+// tenure is the round of a partition's leader, and the time of the check that first saw it.
+type tenure struct {
+	round uint64
+	since time.Duration
 }
 
 // bucket is what the evictor knows of a cache bucket.
 type bucket struct {
 	name   string
 	prefix []byte
+	since  time.Duration // no earlier reads are known
 
 	size outcome
 	// bound, plus all that the node has written, is at least the size of the keys and values.
@@ -54,7 +72,8 @@ type bucket struct {
 	futilePasses int // consecutive passes for the size that have evicted nothing
 
 	diskBytes int64
-	// compression is the ratio of diskBytes to census.footprint after the last compaction.
+	// compression is the lowest ratio of diskBytes to census.footprint since the last forced
+	// compaction. Garbage only raises that ratio.
 	compression float64
 
 	// requested has the last floor that this node has asked for in each partition. A key that
@@ -86,7 +105,7 @@ func New(store Store, memoryBytes int64) *Evictor {
 
 // IsBehind reports whether the writes of cache buckets must wait for eviction.
 func (e *Evictor) IsBehind() bool {
-	return e.isOversize.Load() || e.canFree.Load() && isDiskCritical(e.store.Disk())
+	return e.isOutrun.Load() || e.canFree.Load() && isDiskCritical(e.store.Disk())
 }
 
 // Status is the state of eviction; see replication.EvictionStatus.
@@ -102,8 +121,8 @@ func (e *Evictor) Status() Status {
 		Problem: *e.problem.Load()}
 }
 
-// Run evicts keys until ctx is canceled. After a pass, it calls reclaim with the key of each owner
-// record of a collection.
+// Run evicts keys until ctx is canceled. It calls reclaim with the key of the owner record of each
+// collection that may have lost its root.
 func (e *Evictor) Run(ctx context.Context, log *slog.Logger,
 	reclaim func(ctx context.Context, ownerKey []byte) error) {
 	e.log, e.reclaim = log, reclaim
@@ -129,6 +148,14 @@ func (e *Evictor) repeat(ctx context.Context, step func()) {
 	}
 }
 
+func (e *Evictor) noteLeaders() {
+	for part := range ring.Partition(ring.Partitions) {
+		if round := e.store.Round(part); round != e.tenures[part].round {
+			e.tenures[part] = tenure{round, e.now()}
+		}
+	}
+}
+
 // check runs the passes that are due.
 func (e *Evictor) check(ctx context.Context) {
 	caches, problem := e.store.Caches(), ""
@@ -137,9 +164,14 @@ func (e *Evictor) check(ctx context.Context) {
 		_, isCache := caches[name]
 		return !isCache
 	})
+	if len(caches) > 0 {
+		e.noteLeaders()
+	}
 	for _, name := range slices.Sorted(maps.Keys(caches)) {
 		if e.buckets[name] == nil {
-			e.buckets[name] = &bucket{name: name, prefix: []byte(name + "/"), compression: 1}
+			e.buckets[name] = &bucket{name: name, prefix: []byte(name + "/"), since: e.now(),
+				compression: 1}
+			e.diskBound = unknownBytes
 		}
 		e.keepSize(ctx, e.buckets[name], caches[name].Bytes)
 		problem = cmp.Or(problem, e.buckets[name].size.problem)

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"kvd/lsm"
 	"kvd/lsm/procs"
 )
 
@@ -27,20 +28,24 @@ func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
 	}
 	procs.Begin()
 	defer procs.End()
-	defer e.delayWritersAt(written + int64(sizeSlack*float64(size)))()
+	allowed := written + int64(sizeSlack*float64(size))
+	defer e.delayWritersOnce(func() bool { return e.store.WrittenBytes() >= allowed })()
 	began := time.Now()
 	c, err := e.takeCensus(ctx, b)
 	b.isMeasured = err == nil
 	// Tombstones do not count toward the size. A floor still removes older ones.
 	c.samples = slices.DeleteFunc(c.samples, func(s sample) bool { return s.isTombstone })
-	var freed int64
-	share := shareForSize(c.bytes, c.pinned, size)
-	if err == nil && share > 0 {
-		freed, err = e.evict(ctx, b, c, share)
+	share, p := shareForSize(c.bytes, c.pinned, size), new(pass)
+	if err == nil {
+		p, err = e.evict(ctx, b, c, share, float64(c.bytes) > sizeUrgent*float64(size))
 	}
+	freed := p.freed.Load()
 	b.bound, b.size = c.bytes-freed-written, outcome{}
+	if p.isDeferred.Load() {
+		b.bound = min(b.bound, beforeRetry(size)-written)
+	}
 	b.futilePasses++
-	if share == 0 || freed > 0 {
+	if share == 0 || freed > 0 || p.isDeferred.Load() {
 		b.futilePasses = 0
 	}
 	switch {
@@ -58,26 +63,28 @@ func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
 	}
 }
 
-// delayWritersAt delays the writers of caches from when the node has written the given bytes until
-// stop is called.
-func (e *Evictor) delayWritersAt(written int64) (stop func()) {
+// beforeRetry returns the usage to assume so that the next pass follows after a warm-up.
+func beforeRetry(limit int64) int64 { return int64((1 - warmUpShare) * float64(limit)) }
+
+// delayWritersOnce delays the writers of caches from when they are ahead until stop is called.
+func (e *Evictor) delayWritersOnce(areAhead func() bool) (stop func()) {
 	const poll = 5 * time.Millisecond
 	done := make(chan struct{})
 	var watching sync.WaitGroup
 	watching.Go(func() {
-		for e.store.WrittenBytes() < written {
+		for !areAhead() {
 			select {
 			case <-time.After(poll):
 			case <-done:
 				return
 			}
 		}
-		e.isOversize.Store(true)
+		e.isOutrun.Store(true)
 	})
 	return func() {
 		close(done)
 		watching.Wait()
-		e.isOversize.Store(false)
+		e.isOutrun.Store(false)
 	}
 }
 
@@ -87,31 +94,51 @@ const measureInterval = time.Second
 // tooFewKeys is the only problem with which writers are not delayed, because waiting cannot help.
 const tooFewKeys = "the disk is nearly full, and the caches have too few keys with a TTL"
 
-// keepDisk runs a pass for all caches if the disk is low.
+// reclaimWait is how long writers wait for the engine to free space before a compaction is forced.
+const reclaimWait = time.Second
+
+// keepDisk runs a pass for all caches if their live data may have reached the limit of the disk, or
+// if the engine does not reclaim their garbage in time.
 func (e *Evictor) keepDisk(ctx context.Context) {
+	if len(e.buckets) == 0 {
+		e.disk = outcome{}
+		e.cacheBytes.Store(0)
+		return
+	}
 	var err error
 	if time.Since(e.measured) >= measureInterval {
 		err = e.measureDisk()
 	}
-	if len(e.buckets) == 0 || !isDiskLow(e.store.Disk(), e.cacheBytes.Load()) {
+	disk, began := e.store.Disk(), time.Now()
+	if !isDiskCritical(disk) {
+		e.relieved = began
+	}
+	if !isDiskLow(disk, e.cacheBytes.Load()) {
 		e.disk = outcome{}
 		return
 	}
-	if !e.disk.isDue() {
+	written, mustCompact := e.store.WrittenBytes(), began.Sub(e.relieved) >= reclaimWait
+	if mustCompact || disk.IsFull { // the loss of space is not temporary
+		clear(e.rooms[:])
+	}
+	isOnlyGarbage := e.diskBound+written <= diskLimit(e.steadyDisk(), e.cacheBytes.Load())
+	if !e.disk.isDue() || isOnlyGarbage && !mustCompact && e.disk.problem == "" {
 		return
 	}
-	began, written := time.Now(), e.store.WrittenBytes()
 	err = cmp.Or(e.measureDisk(), err)
 	before := e.cacheBytes.Load()
-	isExhausted, passErr := e.freeDisk(ctx)
+	share, passErr := e.freeDisk(ctx, written, mustCompact)
 	err = cmp.Or(passErr, e.measureDisk(), err)
-	isFutile := isPassFutile(before, e.cacheBytes.Load(), e.store.WrittenBytes()-written)
+	e.relieved = time.Now()
+	// A compaction without an eviction has corrected the estimate on which the next pass relies.
+	isFutile := mustCompact && share > 0 &&
+		isPassFutile(before, e.cacheBytes.Load(), e.store.WrittenBytes()-written)
 	switch e.disk = (outcome{}); {
 	case !isDiskLow(e.store.Disk(), e.cacheBytes.Load()):
 		return
 	case err != nil:
 		e.disk.problem = "the disk is nearly full: " + err.Error()
-	case isExhausted || isFutile:
+	case share == 1 || isFutile:
 		e.disk.problem = tooFewKeys
 	default:
 		return
@@ -129,36 +156,61 @@ func (e *Evictor) measureDisk() (err error) {
 	}
 	e.cacheBytes.Store(sum)
 	e.measured = time.Now()
+	copy(e.rooms[1:], e.rooms[:])
+	e.rooms[0] = sum + e.store.Disk().AvailableBytes
 	return nil
 }
 
-// freeDisk evicts the same share of each cache, and reclaims the space. isExhausted means that it
-// has left no evictable key.
-func (e *Evictor) freeDisk(ctx context.Context) (isExhausted bool, err error) {
+// steadyDisk returns the state of the disk without the space that a large compaction takes for a
+// moment. Keys would otherwise be evicted for that space.
+func (e *Evictor) steadyDisk() lsm.DiskMetrics {
+	disk := e.store.Disk()
+	disk.AvailableBytes = max(disk.AvailableBytes, slices.Max(e.rooms[:])-e.cacheBytes.Load())
+	return disk
+}
+
+// freeDisk evicts the same share of each cache, and returns it. It is 1 if no evictable key is
+// left. The engine learns of the garbage from the deletes, and normally reclaims it by itself.
+func (e *Evictor) freeDisk(ctx context.Context, written int64,
+	mustCompact bool) (share float64, err error) {
 	procs.Begin()
 	defer procs.End()
-	disk, keys, liveBytes := e.store.Disk(), 0, int64(0)
+	defer e.delayWritersOnce(func() bool { return isDiskCritical(e.store.Disk()) })()
+	disk, keys, liveBytes := e.steadyDisk(), 0, int64(0)
 	censuses := map[*bucket]*census{}
 	for _, b := range e.buckets {
 		c, err := e.takeCensus(ctx, b)
 		if err != nil {
-			return false, err
+			return 0, err
 		}
 		censuses[b] = c
 		keys += c.candidates
-		liveBytes += b.liveBytes(c)
+		liveBytes += b.liveBytes(c, disk.ReserveBytes)
 	}
-	share := shareForDisk(disk, e.cacheBytes.Load(), liveBytes)
+	if share = shareForDisk(disk, e.cacheBytes.Load(), liveBytes); keys == 0 {
+		share = 1
+	}
+	remaining := int64((1 - share) * float64(liveBytes))
 	for _, b := range e.buckets {
-		// The space is reclaimed in any case, because other members may have evicted keys.
-		if freed, evictErr := e.evict(ctx, b, censuses[b], share); freed == 0 {
+		p, evictErr := e.evict(ctx, b, censuses[b], share, share == 1 || isDiskCritical(disk))
+		if p.freed.Load() == 0 {
 			err = cmp.Or(err, evictErr)
 		}
-		if b.diskBytes > disk.ReserveBytes/minReclaimShare {
+		if p.isDeferred.Load() || evictErr != nil {
+			remaining = liveBytes
+		}
+	}
+	// This is needed in any case, because other members may have evicted keys.
+	err = cmp.Or(err, e.store.FlushDeletes(ctx))
+	// While writers wait, one compaction costs less than the engine's repeated sweeps would.
+	mustCompact = mustCompact || share == 1 || e.isOutrun.Load()
+	for _, b := range e.buckets {
+		if mustCompact && b.diskBytes > disk.ReserveBytes/minReclaimShare {
 			err = cmp.Or(err, e.compact(ctx, b))
 		}
 	}
-	return share == 1 || keys == 0, err
+	e.diskBound = min(remaining, beforeRetry(diskLimit(disk, e.cacheBytes.Load()))) - written
+	return share, err
 }
 
 // A cache is compacted only if it takes 1/minReclaimShare of the disk's reserve. Less is not worth
@@ -167,7 +219,11 @@ const minReclaimShare = 16
 
 // liveBytes estimates the disk space that the bucket needs after a compaction. Without it, a member
 // would evict again for the space of the keys that another member has just evicted.
-func (b *bucket) liveBytes(c *census) int64 {
+func (b *bucket) liveBytes(c *census, reserveBytes int64) int64 {
+	// A bucket that is smaller than the reserve may be mostly in memtables.
+	if c.footprint > 0 && b.diskBytes > reserveBytes {
+		b.compression = min(b.compression, float64(b.diskBytes)/float64(c.footprint))
+	}
 	return min(b.diskBytes, int64(b.compression*float64(c.footprint)))
 }
 

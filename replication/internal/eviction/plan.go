@@ -11,8 +11,11 @@ const (
 	// sizeSlack is how much of its size may be written during a pass before writers are delayed.
 	sizeSlack = 0.1
 	// The same thresholds for the disk are fractions of the space that the caches have or could
-	// get. They leave room for the compaction, and for the writes that arrive during the pass.
+	// get. They leave room for garbage, and for the writes that arrive during the pass.
 	diskHigh, diskLow = 0.85, 0.66
+	// A new leader observes reads until warmUpShare of the keys have been written. Passes leave its
+	// partitions alone meanwhile, unless the bucket exceeds sizeUrgent of its size.
+	warmUpShare, sizeUrgent = 0.05, 1.15
 )
 
 // shareForSize returns the share of its evictable keys that a bucket must lose. pinned is the part
@@ -24,11 +27,15 @@ func shareForSize(bytes, pinned, size int64) float64 {
 	return min((float64(bytes)-sizeLow*float64(size))/float64(max(bytes-pinned, 1)), 1)
 }
 
-// isDiskLow reports whether the caches, which take cacheBytes of the disk, need a pass.
+// diskLimit returns the disk space that the caches may take, given that they take cacheBytes.
+func diskLimit(d lsm.DiskMetrics, cacheBytes int64) int64 {
+	room := cacheBytes + d.AvailableBytes
+	return min(int64(diskHigh*float64(room)), room-d.ReserveBytes)
+}
+
+// isDiskLow reports whether the caches, with their garbage, exceed their limit.
 func isDiskLow(d lsm.DiskMetrics, cacheBytes int64) bool {
-	room := float64(cacheBytes + d.AvailableBytes)
-	return d.CapacityBytes > 0 &&
-		(d.AvailableBytes < d.ReserveBytes || float64(cacheBytes) > diskHigh*room)
+	return d.CapacityBytes > 0 && cacheBytes > diskLimit(d, cacheBytes)
 }
 
 // isDiskCritical reports whether writers must wait for a pass. What is left then covers the writes
@@ -39,11 +46,12 @@ func isDiskCritical(d lsm.DiskMetrics) bool {
 }
 
 // shareForDisk returns the share of their evictable keys that the caches must lose. liveBytes is
-// the part of cacheBytes that a compaction would keep.
+// the part of cacheBytes that a compaction would keep. Caches that are less than halfway to their
+// limit lose nothing, because another member has probably just evicted keys.
 func shareForDisk(d lsm.DiskMetrics, cacheBytes, liveBytes int64) float64 {
 	room := cacheBytes + d.AvailableBytes
 	keep := max(min(int64(diskLow*float64(room)), room-2*d.ReserveBytes), 0)
-	if liveBytes <= keep {
+	if liveBytes <= max(keep, (keep+diskLimit(d, cacheBytes))/2) {
 		return 0
 	}
 	return 1 - float64(keep)/float64(liveBytes)

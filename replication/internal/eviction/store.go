@@ -20,7 +20,10 @@ type Store interface {
 	WrittenBytes() int64
 	// DiskBytes estimates the disk space of the keys with a prefix.
 	DiskBytes(prefix []byte) (int64, error)
-	// Reclaim frees the disk space of the evicted keys with a prefix.
+	// FlushDeletes flushes the deletes of evicted keys, which adds their data to the engine's
+	// account of garbage.
+	FlushDeletes(ctx context.Context) error
+	// Reclaim forces the compactions that free the space of the evicted keys with a prefix.
 	Reclaim(ctx context.Context, prefix []byte) error
 
 	// Partitions lists all partitions, beginning with those that this node usually leads.
@@ -32,6 +35,11 @@ type Store interface {
 	// Transact executes a transaction on keys of one partition.
 	Transact(ctx context.Context, txn *wire.Txn) error
 
+	// Round returns the latest Paxos round of a partition that the local replica knows. Each change
+	// or restart of the leader begins a new one, but only with the next request.
+	Round(part ring.Partition) uint64
+	// ConfirmLeader sends such a request, which changes no key of the bucket.
+	ConfirmLeader(ctx context.Context, bucket string, part ring.Partition) error
 	// Floor returns the local replica's floor. Records up to it have been evicted.
 	Floor(bucket string, part ring.Partition) cas.At
 	// RaiseFloor evicts the keys up to a position that have not been read within idle. It returns
@@ -48,6 +56,7 @@ type Record struct {
 	At, Version cas.At // see cas.Record
 	Expires     int64  // in Unix milliseconds; 0 means never
 	IsTombstone bool
+	RootOf      CollectionID // see CollectionOf
 }
 
 // isEvictable is false for a companion key, which lives as long as the key that it belongs to.

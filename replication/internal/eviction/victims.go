@@ -16,7 +16,7 @@ import (
 const (
 	// Concurrent requests share syncs and messages, but those of clients wait behind them. The
 	// leader of a partition may propose dozens of records for one request.
-	partitionWorkers, pageWorkers = 8, 4
+	partitionWorkers = 8
 	// maxFailures is the number of failed requests after which a pass is abandoned. Fewer may
 	// concern only a few partitions.
 	maxFailures = 128
@@ -29,22 +29,43 @@ var errNoCache = errors.New("the bucket is no longer a cache")
 // pass removes the selected keys of one bucket.
 type pass struct {
 	*selection
-	evictor *Evictor
-	bucket  *bucket
-	census  *census
-	freed   atomic.Int64
+	evictor     *Evictor
+	bucket      *bucket
+	census      *census
+	warmUpStart time.Duration
+	isUrgent    bool // the pass cannot wait for new leaders to learn of reads
+
+	freed      atomic.Int64 // bytes of the keys and values, without the pages of collections
+	isDeferred atomic.Bool  // some keys were left to a later pass, because their leader is new
 }
 
-// evict evicts a share of a bucket, and the pages of the collections among its keys. It returns
-// the bytes of the keys and values that it has removed, not counting those pages.
-func (e *Evictor) evict(ctx context.Context, b *bucket, c *census,
-	share float64) (freed int64, err error) {
-	p := pass{selection: choose(c.samples, share), evictor: e, bucket: b, census: c}
-	err = forEach(ctx, e.store.Partitions(), partitionWorkers, p.evictPartition)
-	if c.hasPages && e.reclaim != nil {
-		err = cmp.Or(err, e.reclaimPages(ctx, b))
+// evict deletes the pages of deleted collections, and then evicts a share of a bucket.
+func (e *Evictor) evict(ctx context.Context, b *bucket, c *census, share float64,
+	isUrgent bool) (*pass, error) {
+	p := &pass{selection: choose(c.samples, share), evictor: e, bucket: b, census: c,
+		warmUpStart: c.warmUpStart(), isUrgent: isUrgent}
+	deadErr := e.reclaimPages(ctx, c.collections, func(root *Record) bool { return root == nil })
+	err := forEach(ctx, e.store.Partitions(), partitionWorkers, p.evictPartition)
+	now := e.store.Now()
+	pagesErr := e.reclaimPages(ctx, c.collections, func(root *Record) bool {
+		return root != nil && (p.isUnused(root) || root.hasExpired(now))
+	})
+	return p, cmp.Or(err, deadErr, pagesErr)
+}
+
+// deferIfLeaderIsNew deselects the keys of a partition whose leader cannot tell yet which of them
+// are in constant use. In a full cache those have the oldest writes, and would be evicted first.
+func (p *pass) deferIfLeaderIsNew(ctx context.Context, part ring.Partition) (err error) {
+	store, t := p.evictor.store, p.evictor.tenures[part]
+	isNew := max(t.since, p.bucket.since) >= p.warmUpStart
+	if !isNew {
+		err = store.ConfirmLeader(ctx, p.bucket.name, part)
 	}
-	return p.freed.Load(), err
+	if isNew || store.Round(part) != t.round {
+		p.upTo[part] = 0
+		p.isDeferred.Store(true)
+	}
+	return err
 }
 
 // isCache is checked before each request, because a pass can take minutes.
@@ -54,6 +75,11 @@ func (p *pass) isCache() bool {
 }
 
 func (p *pass) evictPartition(ctx context.Context, part ring.Partition) error {
+	if p.hasVictims(part) && !p.isUrgent {
+		if err := p.deferIfLeaderIsNew(ctx, part); err != nil {
+			return err
+		}
+	}
 	err := p.raiseFloor(ctx, part)
 	if errors.Is(err, errors.ErrUnsupported) {
 		return p.deleteKeys(ctx, part, p.isUnused)
@@ -64,11 +90,15 @@ func (p *pass) evictPartition(ctx context.Context, part ring.Partition) error {
 	return err
 }
 
+// hasVictims is false if another member was first. The replicas of a partition reach their limits
+// together. Each begins with its own partitions, and then finds that most other floors have risen.
+func (p *pass) hasVictims(part ring.Partition) bool {
+	return p.upTo[part] != 0 && p.evictor.store.Floor(p.bucket.name, part) == p.census.floors[part]
+}
+
 func (p *pass) raiseFloor(ctx context.Context, part ring.Partition) error {
 	e, b := p.evictor, p.bucket
-	// The replicas of a partition reach their limits together. Each begins with its own
-	// partitions, and then finds that the floors of most others have risen.
-	if p.upTo[part] == 0 || e.store.Floor(b.name, part) != p.census.floors[part] {
+	if !p.hasVictims(part) {
 		return nil
 	}
 	if !p.isCache() {
@@ -148,21 +178,6 @@ func deletionOf(batch []Record, now time.Time) (txn *wire.Txn, liveKeys uint64, 
 		bytes += r.Bytes
 	}
 	return txn, liveKeys, bytes
-}
-
-// reclaimPages deletes the pages of the collections of a bucket that have lost their root, whether
-// by eviction or otherwise.
-func (e *Evictor) reclaimPages(ctx context.Context, b *bucket) error {
-	prefix := append(slices.Clip(b.prefix), 0) // the first byte of the mark of a companion key
-	var owners [][]byte
-	err := e.store.Records(ctx, prefix, 0, ring.Partitions-1, func(r Record) error {
-		_, suffix, isPart := ring.ParseHashPart(r.Key)
-		if isPart && len(suffix) == 0 && !r.IsTombstone {
-			owners = append(owners, r.Key)
-		}
-		return nil
-	})
-	return cmp.Or(err, forEach(ctx, owners, pageWorkers, e.reclaim))
 }
 
 // forEach calls do for the items concurrently, and returns the first error. A condition that is not

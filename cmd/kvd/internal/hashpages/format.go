@@ -131,7 +131,7 @@ func NewID() (id ID) {
 //	range tombstones, only in a sorted set
 //
 // The ten bytes ff are not a valid length. A version of kvd that has no pages therefore recognizes
-// a hash, and refuses to read or change its fields.
+// a hash, and refuses to read or change its fields. Eviction reads the ID too, to weigh the pages.
 type root struct {
 	kind       Kind
 	id         ID

@@ -31,13 +31,14 @@ import (
 var (
 	cacheVolume cli.ByteSize
 	cacheValue  = flag.Int("cache-value", 2048, "size of the largest value of the cache tests")
+	cacheTurns  = flag.Float64("cache-turns", 5, "with -cache-volume, write this many times the space of the cache")
+	cacheOther  = flag.Int64("cache-other", 0, "percentage of each volume that an ordinary bucket takes beforehand")
 	cacheExt4   = flag.Bool("cache-ext4", false, "give TestCacheOnASmallVolume ext4 volumes instead of a tmpfs")
 	redisServer = flag.String("redis-server", "", "path of redis-server; enables TestCacheHitRate")
 )
 
 func init() {
-	flag.Var(&cacheVolume, "cache-volume", "run all cases of TestCacheOnASmallVolume on volumes of this size, "+
-		"and write five times as much")
+	flag.Var(&cacheVolume, "cache-volume", "run all cases of TestCacheOnASmallVolume on volumes of this size")
 }
 
 // The sizes of keys and values are distributed uniformly.
@@ -207,7 +208,6 @@ type fillSample struct {
 
 func startCacheFill(t *testing.T, nodes, down int, isRedis bool) *cacheFill {
 	f := &cacheFill{isRedis: isRedis, volume: cmp.Or(int64(cacheVolume), 24e6)}
-	f.keys = cmp.Or(5*int64(cacheVolume), f.volume) / meanPairBytes()
 	l := limits{memoryBytes: 1024*mib + f.volume, volumeBytes: f.volume, descriptors: 1024, isTmpfs: !*cacheExt4}
 	f.cluster = startCluster(t, nodes, l, "--as-cache", "24h")
 	if !f.nodes[0].hasVolume {
@@ -217,12 +217,39 @@ func startCacheFill(t *testing.T, nodes, down int, isRedis bool) *cacheFill {
 		f.dial(n).evictions(t)
 	}
 	f.awaitLeaders()
+	f.fillOtherBucket()
+	f.keys = f.volume / meanPairBytes()
+	if cacheVolume > 0 {
+		f.keys = int64(*cacheTurns * float64(f.keys))
+	}
 	f.up = f.nodes[:nodes-down]
 	for _, n := range f.nodes[nodes-down:] {
 		n.Kill()
 		f.awaitLeaders()
 	}
 	return f
+}
+
+// fillOtherBucket takes a part of the volumes for an ordinary bucket. From then on, f.volume is the rest.
+func (f *cacheFill) fillOtherBucket() {
+	const writers, valueBytes = 8, 16_000
+	bytes := f.volume * *cacheOther / 100
+	var load sync.WaitGroup
+	for w := range writers {
+		load.Go(func() {
+			random, value := rand.NewChaCha8([32]byte{byte(w)}), make([]byte, valueBytes)
+			for i := range bytes / writers / valueBytes {
+				_, _ = random.Read(value) // never fails
+				key := fmt.Appendf(nil, "lww/other/%d/%d", i, w)
+				if _, err := f.client.Put(f.t.Context(), key, value, client.WriteOptions{}); err != nil {
+					f.t.Errorf("%s: %v", key, err)
+					return
+				}
+			}
+		})
+	}
+	load.Wait()
+	f.volume -= bytes
 }
 
 // awaitLeaders reads from all partitions, so that elections do not lower the initial write rate.

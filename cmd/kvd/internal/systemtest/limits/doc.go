@@ -32,6 +32,7 @@
 //	go test -v -run Exhaustion/cluster/redis -kinds 'hgetall|mget' -load 1m
 //	go test -v -run Exhaustion/standalone/http -profiles DIR   # heap profiles at the peak
 //	go test -v -run Soak -soak 30m -timeout 1h
-//	go test -v -run CacheOnASmallVolume -cache-volume 64MB -timeout 1h
+//	go test -v -run CacheOnASmallVolume -cache-volume 500MB -cache-turns 2 -timeout 1h
+//	go test -v -run CacheOnASmallVolume -cache-volume 500MB -cache-other 45 -timeout 1h
 //	go test -v -run CacheHitRate -redis-server $(which redis-server)
 package limits
