@@ -2,6 +2,7 @@ package web
 
 import (
 	"context"
+	"mime"
 	"net/http"
 	"strings"
 	"unicode/utf8"
@@ -76,8 +77,12 @@ func (h handler) put(w http.ResponseWriter, r *http.Request) error {
 }
 
 func isMultipart(r *http.Request) bool {
-	kind, _, _ := strings.Cut(r.Header.Get("Content-Type"), ";")
-	return strings.EqualFold(strings.TrimSpace(kind), "multipart/form-data")
+	header := r.Header.Get("Content-Type")
+	if !strings.Contains(strings.ToLower(header), "multipart") {
+		return false // without the allocations of the parser
+	}
+	kind, _, _ := mime.ParseMediaType(header)
+	return kind == "multipart/form-data"
 }
 
 func (h handler) delete(w http.ResponseWriter, r *http.Request) error {

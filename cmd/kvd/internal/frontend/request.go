@@ -44,12 +44,13 @@ func (c *clusterStore) Start(requests []*Request) {
 			r.Done(replication.Held{}, client.ErrOverloaded)
 			continue
 		}
-		req := r.encoded
-		if req == nil {
-			at := len(a.encoded)
+		at := len(a.encoded)
+		if r.encoded == nil {
 			a.encoded = r.Op.AppendTo(a.encoded)
-			req = a.encoded[at:]
+		} else { // a node that stops may respond before it has read the request
+			a.encoded = append(a.encoded, r.encoded...)
 		}
+		req := a.encoded[at:]
 		if !c.cluster.Starts(req) || r.Op.Ends() && !c.knowsExpiry.Load() {
 			r.Done(replication.Held{}, client.ErrOverloaded)
 			continue
