@@ -290,8 +290,12 @@ func (d *diskManager) flushDeletes() bool {
 	defer db.commit.Unlock()
 	db.mu.Lock()
 	mayStall := len(db.frozen) > 0 || db.isCleanerBehindLocked()
+	// A sweep looks up each entry in every SSTable of level 0. If it fell behind, more of these
+	// small SSTables would slow it down further, until the deletes had used up the reserve.
+	slowsSweep := len(db.state.Load().version.levels[0]) >= urgentSweepMaxL0 &&
+		!db.compactor.sweep.began.IsZero()
 	db.mu.Unlock()
-	if db.commit.mem.entries == 0 || mayStall {
+	if db.commit.mem.entries == 0 || mayStall || slowsSweep {
 		return false
 	}
 	_, err := db.freezeForFlush(false) // the next writer gets the error
