@@ -120,9 +120,11 @@ func (o *operation) rights() frontend.Need {
 // txnOptions lets touches and removals work in a bucket that is not linearizable, where they can
 // overwrite a concurrent write.
 func (o *operation) txnOptions() frontend.TxnOptions {
+	isCounter := o.verb == verbIncr || o.verb == verbDecr
 	return frontend.TxnOptions{Atomicity: frontend.AtomicityEachKey, IsReadOnly: !o.writes(),
 		AllowsBlindWrite: o.verb == verbGet || o.verb == verbTouch || o.isRemoval(),
 		IsPlain:          o.isPlain(),
+		HasShortReply:    o.writes() && (!o.has(returnsValue) || isCounter),
 		IgnoresValues:    o.verb == verbDelete && !o.has(returnsTTL)}
 }
 

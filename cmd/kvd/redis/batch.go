@@ -92,9 +92,19 @@ func (b *batch) needs() frontend.TxnOptions {
 		IsLinearizable:   union&linearizable != 0,
 		IsDivisible:      union&divisible != 0 && isSingle,
 		IgnoresValues:    union&valueless != 0 && isSingle,
+		HasShortReply:    isSingle && b.reqs[0].hasShortReply(),
 		Meter:            b.meter,
 		IsWatched:        len(b.watched) > 0,
 	}
+}
+
+// hasShortReply reports whether r is a write whose reply cannot be large.
+func (r *request) hasShortReply() bool {
+	isGet := func(arg []byte) bool { return bytes.EqualFold(arg, []byte("get")) }
+	if r.name == "set" && len(r.args) > 3 && slices.ContainsFunc(r.args[3:], isGet) {
+		return false
+	}
+	return r.flags&(writes|returning|scripted) == writes
 }
 
 // Transact runs the requests in one transaction, unless a watched key has changed or cannot be

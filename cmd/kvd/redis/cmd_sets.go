@@ -10,7 +10,7 @@ import (
 var setCommands = collectionCommands([]command{
 	{name: "sadd", arity: -3, keys: one, flags: writes, rule: canUpdate, on: sadd},
 	{name: "srem", arity: -3, keys: one, flags: writes, rule: canUpdate, on: srem},
-	{name: "spop", arity: -2, keys: one, flags: writes, rule: canUpdate, on: spop},
+	{name: "spop", arity: -2, keys: one, flags: writes | returning, rule: canUpdate, on: spop},
 	{name: "smove", arity: 4, keys: two, flags: writes | isolated, rule: canUpdate, on: smove},
 	{name: "scard", arity: 2, keys: one, rule: canRead, on: scard},
 	{name: "sismember", arity: 3, keys: one, rule: canRead, on: sisMember},

@@ -104,6 +104,8 @@ const (
 	timed
 	// isolated commands must read and write all their keys in one transaction.
 	isolated
+	// returning commands write, and reply with stored values.
+	returning
 )
 
 // keys locates the key arguments of a command: every step-th argument from first to last. A

@@ -24,8 +24,9 @@ var tagSeed = maphash.MakeSeed()
 // always begins one.
 //
 // A round that leaves out an earlier command obliges the group to execute it too, however large the
-// replies are by then. Once a hash tag repeats, the width therefore limits the commands strictly.
-// Only a single chain without gaps may be longer, because it can stop anywhere.
+// replies are by then. Once a hash tag repeats, the round therefore ends at the width, or at the
+// first command that may keep much memory. Only a single chain without gaps may be longer, because
+// it can stop anywhere.
 func (g *group) formChains() {
 	g.chains = g.chains[:0]
 	clear(g.tags)
@@ -47,6 +48,10 @@ func (g *group) formChains() {
 		at, isRepeated := g.findChain(c, hasLeaders)
 		if isRepeated {
 			limit = min(limit, g.width)
+			g.firstRepeat = min(g.firstRepeat, i)
+		}
+		if i >= g.firstRepeat && !keepsLittleMemory(c, hasLeaders) {
+			limit = min(limit, i)
 		}
 		isOneChain = isOneChain && (at == 0 || i == g.prefix)
 		switch {
@@ -61,6 +66,13 @@ func (g *group) formChains() {
 			g.beginChain(i)
 		}
 	}
+}
+
+// keepsLittleMemory reports whether the memory that c holds until its group ends is independent of
+// the stored values. That memory includes the values that c reads, unless a leader executes it.
+func keepsLittleMemory(c *frontend.Command, hasLeaders bool) bool {
+	return c.Options.HasShortReply && hasLeaders &&
+		(c.Options.IsDivisible || frontend.HaveOneTag(c.Keys))
 }
 
 func (g *group) beginChain(first int) {
@@ -106,11 +118,6 @@ func mayShare(a, b *frontend.Command) bool {
 		frontend.HaveOneTag(a.Keys) && frontend.HaveOneTag(b.Keys)
 }
 
-// minScatteredReads is the length from which a chain runs as a sequence although that saves no
-// commit, and other commands lie between its own. A sequence takes the CPU time of several plain
-// reads, and those share their rounds with the other commands.
-const minScatteredReads = 8
-
 // isWorthASequence reports whether a sequence saves a chain a commit, or several round trips.
 func (g *group) isWorthASequence(indexes []int) bool {
 	writes := 0
@@ -120,5 +127,5 @@ func (g *group) isWorthASequence(indexes []int) bool {
 		}
 	}
 	beginsWithThree := len(indexes) >= 3 && indexes[2] == indexes[0]+2
-	return writes > 1 || beginsWithThree || len(indexes) >= minScatteredReads
+	return writes > 1 || beginsWithThree
 }

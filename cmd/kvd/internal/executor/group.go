@@ -2,6 +2,7 @@ package executor
 
 import (
 	"context"
+	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -30,6 +31,8 @@ type group struct {
 	prefix   int                // the number of first commands that are done
 	bytes    int                // the size of the data that earlier rounds have read
 
+	firstRepeat int // the index of the first command that repeats a hash tag, or math.MaxInt
+
 	// Of the current round:
 	began   time.Time
 	chains  []chain
@@ -57,6 +60,7 @@ func (x *Executor) newGroup(ctx context.Context, b frontend.Batch, width int) *g
 	g.ctx = ctx
 	g.batch = b
 	g.width = width
+	g.firstRepeat = math.MaxInt
 	g.beginRound()
 	return g
 }

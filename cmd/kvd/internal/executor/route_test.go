@@ -63,6 +63,8 @@ func batchOf(pipeline string) (b fixedBatch) {
 		c := keyed(keys)
 		c.Options.IsScript = name == "eval"
 		c.Options.IsReadOnly = name == "get"
+		c.Options.HasShortReply = name == "set" || name == "del"
+		c.Options.IsDivisible = name == "del"
 		b.commands = append(b.commands, c)
 	}
 	return b
@@ -80,7 +82,8 @@ func TestOnlyIndependentCommandsAreConcurrent(t *testing.T) {
 		}{
 			{"atomic", "set {job}data; set other; set {x}a; set {job}ready", 16, "[0 3][1][2]"},
 			{"other", "set {job}data; set other; set {x}a; set {job}ready", 16, "[0][1][2]"},
-			{"atomic", "set a; get a; set b; get b; get b", 16, "[0][2 3 4]"},
+			{"atomic", "get a; set a; get b; set b; set b", 16, "[0]"},
+			{"atomic", "get a; get b; set a; set b; set b", 16, "[0][1 3 4]"},
 			{"atomic", "get a; get b; get a; get b; get a", 16, "[0][1]"},
 			// No command overtakes one that has several hash tags.
 			{"atomic", "del a b; del c b", 16, "[0]"},
@@ -89,6 +92,10 @@ func TestOnlyIndependentCommandsAreConcurrent(t *testing.T) {
 			// After large replies, only a single chain may exceed the width.
 			{"atomic", "set a; set b; set a; set b", 3, "[0 2][1]"},
 			{"atomic", "set a; set a; set a; set a; set b", 3, "[0 1 2 3]"},
+			// No command overtakes a repeated one that may keep much memory.
+			{"atomic", "set a; get a; get a; set b", 16, "[0 1 2]"},
+			{"atomic", "set a; copy a b; set c", 16, "[0]"},
+			{"other", "set a; set a; set b", 16, "[0]"},
 			// A script runs alone if it may access any key.
 			{"atomic", "set a; eval b; eval {c}1; get d", 16, "[0][1][2][3]"},
 			{"atomic", "set a; get b; eval; get c", 16, "[0][1]"},

@@ -58,6 +58,8 @@ type TxnOptions struct {
 	IsLinearizable bool
 	// IgnoresValues means that the transaction reads keys only with Has.
 	IgnoresValues bool
+	// HasShortReply means that the transaction is a write whose reply cannot be large.
+	HasShortReply bool
 	// Meter is the memory of the transaction's function, which must begin an attempt on it. The
 	// executor adds its own use, and repeats the function after memory.ErrShort. It may be nil.
 	Meter *memory.Meter

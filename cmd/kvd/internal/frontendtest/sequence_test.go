@@ -304,3 +304,17 @@ func TestPipelineKeepsTheFeatureLevel(t *testing.T) {
 		}
 	})
 }
+
+// A command that overtakes others obliges the node to hold all their replies at once.
+func TestPipelineWithRepeatedKeysDoesNotAccumulateLargeReplies(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		conn := startClusterWith(t, 1, 1, noFaults, 24<<20).process(0).dial(viaRedis)
+		value := strings.Repeat("v", 1<<20)
+		conn.expect(t, "SET large "+value+" => OK")
+		for _, read := range []string{"GET large", "GETEX large", "SET large v NX GET"} {
+			lines := slices.Repeat([]string{read + " => " + value}, frontend.MaxConcurrent-1)
+			conn.expectPipeline(t, append(lines, "SET other 1 => OK")...)
+		}
+	})
+}

@@ -103,9 +103,9 @@ func TestCommandsShareMultiKeyRequests(t *testing.T) {
 		{viaMemcached, "get" + numbered(" k#") + "\r\n", numbered("VALUE k# 0 3\r\nx#\r\n") + "END\r\n",
 			batches},
 		{viaMemcached, "get {t}a {t}b {t}a\r\n", "END\r\n", "start3"},
-		// The three commands on one key form a sequence, and an expiry in the past deletes the key.
+		// Commands on one key keep their order, and an expiry in the past deletes the key.
 		{viaRedis, "SET a 1\r\nSET b 2 EX 100\r\nSET k10 3 PXAT 1\r\nGET a\r\nEXISTS k10\r\nSET a 4\r\n",
-			"+OK\r\n+OK\r\n+OK\r\n$1\r\n1\r\n:0\r\n+OK\r\n", "start2 start1"},
+			"+OK\r\n+OK\r\n+OK\r\n$1\r\n1\r\n:0\r\n+OK\r\n", "start3 start2 start1"},
 		{viaRedis, "TTL b\r\n", ":100\r\n", "get1"},
 	} {
 		if conns[c.p] == nil {
