@@ -218,6 +218,28 @@ func TestCompactionIsForcedOnlyIfWritersWait(t *testing.T) {
 	})
 }
 
+func TestWritersDoNotWaitForAPassThatHasNothingToEvict(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newMapStore()
+		s.capacity = 200 * diskBytesPerKey
+		for i := range 170 {
+			s.records[fmt.Sprint("c/", i)] = Record{Bytes: 100, At: 1} // without a TTL
+		}
+		if s.evictor.check(t.Context()); s.evictor.Status().Problem != tooFewKeys {
+			t.Fatalf("the status is %+v", s.evictor.Status())
+		}
+		time.Sleep(maxRetryPause)
+		isDelayed := false
+		s.afterRead = func(Record) {
+			synctest.Wait()
+			isDelayed = isDelayed || s.evictor.IsBehind()
+		}
+		if s.evictor.check(t.Context()); isDelayed || s.compactions != 2 {
+			t.Errorf("writers were delayed: %v; %d compactions", isDelayed, s.compactions)
+		}
+	})
+}
+
 // putCollection writes a collection of 1,100 bytes, and returns the key of its owner record.
 func (s *mapStore) putCollection(key string, id CollectionID) (ownerKey string) {
 	ownerKey = string(ring.Companion([]byte("c/"), []byte(key), fmt.Appendf(nil, "h%x", id[:])))

@@ -175,7 +175,7 @@ func (e *Evictor) freeDisk(ctx context.Context, written int64,
 	mustCompact bool) (share float64, err error) {
 	procs.Begin()
 	defer procs.End()
-	defer e.delayWritersOnce(func() bool { return isDiskCritical(e.store.Disk()) })()
+	defer e.delayWritersOnce(e.IsBehind)()
 	disk, keys, liveBytes := e.steadyDisk(), 0, int64(0)
 	censuses := map[*bucket]*census{}
 	for _, b := range e.buckets {
