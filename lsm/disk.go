@@ -246,7 +246,8 @@ func (d *diskManager) loop() {
 		if s.IsLow {
 			d.db.trimLog()
 		}
-		if s.Full != nil && (s.Spare < s.WriteLimit || time.Since(flushed) >= fullFlushInterval) &&
+		if s.Full != nil && (s.Spare < s.WriteLimit ||
+			time.Since(flushed) >= fullFlushInterval && !d.db.compactor.isSweepBehind()) &&
 			d.flushDeletes() {
 			flushed = time.Now()
 		}
@@ -290,12 +291,8 @@ func (d *diskManager) flushDeletes() bool {
 	defer db.commit.Unlock()
 	db.mu.Lock()
 	mayStall := len(db.frozen) > 0 || db.isCleanerBehindLocked()
-	// A sweep looks up each entry in every SSTable of level 0. If it fell behind, more of these
-	// small SSTables would slow it down further, until the deletes had used up the reserve.
-	slowsSweep := len(db.state.Load().version.levels[0]) >= urgentSweepMaxL0 &&
-		!db.compactor.sweep.began.IsZero()
 	db.mu.Unlock()
-	if db.commit.mem.entries == 0 || mayStall || slowsSweep {
+	if db.commit.mem.entries == 0 || mayStall {
 		return false
 	}
 	_, err := db.freezeForFlush(false) // the next writer gets the error

@@ -58,6 +58,8 @@ const (
 	newGarbageShare = 16
 	// With urgentSweepMaxL0 SSTables in level 0, their compaction comes first all the same.
 	urgentSweepMaxL0 = 24
+	// Deletes on a full disk add dozens of SSTables to level 0 even if the sweep keeps up.
+	behindSweepL0 = 4 * urgentSweepMaxL0
 )
 
 func purgeShare(s *disk.State) uint64 {
@@ -96,6 +98,14 @@ func (cp *compactor) hasNewGarbageLocked(space *disk.State) bool {
 func (cp *compactor) isSweepUrgentLocked(space *disk.State) bool {
 	return len(cp.db.state.Load().version.levels[0]) < urgentSweepMaxL0 &&
 		(cp.sweep.isUrgent || cp.hasNewGarbageLocked(space))
+}
+
+// isSweepBehind reports whether level 0 has grown large during a sweep. A sweep looks up each entry
+// in all of its SSTables, so further small ones would slow it down until no reserve is left.
+func (cp *compactor) isSweepBehind() bool {
+	cp.db.mu.Lock()
+	defer cp.db.mu.Unlock()
+	return !cp.sweep.began.IsZero() && len(cp.db.state.Load().version.levels[0]) >= behindSweepL0
 }
 
 // pickPurgeLocked returns the next job of the sweep, or nil.
