@@ -102,7 +102,8 @@ func (g *group) runSequence(ch *chain) (done int, err error) {
 // request, before it knows the size of the values, so the width limits the number of keys.
 func (g *group) encodeSequence(indexes []int) *outgoingSequence {
 	s := &outgoingSequence{sources: make([]frontend.Command, 0, len(indexes))}
-	s.meter.Reservation = g.batch.Meter().Reservation
+	// All commands have the same Reservation, but other chains may be using their meters.
+	s.meter.Reservation = g.commands[indexes[0]].Options.Meter.Reservation
 	maxKeys := g.width
 	if !g.x.cluster.HasTransactionLevel() { // a shared commit must not raise the feature level
 		maxKeys = 1
