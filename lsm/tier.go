@@ -166,7 +166,11 @@ func (tm *tierManager) loop() {
 		case <-tm.marked.due:
 			tm.compactMarked(tm.db.ctx)
 		}
-		tm.logOutcome(tm.moveTables(tm.db.ctx, tm.db.age()))
+		err := tm.moveTables(tm.db.ctx, tm.db.age())
+		if errors.Is(err, ErrTierAway) {
+			signal(tm.cache.Failed) // not every such error is counted as a failed request
+		}
+		tm.logOutcome(err)
 	}
 }
 
@@ -189,20 +193,24 @@ func (tm *tierManager) watchStore(probed chan<- struct{}) {
 	defer tm.db.loops.Done()
 	tm.probeStore()
 	close(probed)
-	ticker := time.NewTicker(storeProbeInterval)
-	defer ticker.Stop()
-	var seen uint64
 	for {
+		if !tm.isAway.Load() { // no timer runs meanwhile, so that an idle database is not woken
+			select {
+			case <-tm.db.done:
+				return
+			case <-tm.cache.Failed:
+			}
+		}
 		select {
 		case <-tm.db.done:
 			return
-		case <-ticker.C:
+		case <-time.After(storeProbeInterval):
 		}
-		failures := tm.cache.Failures.Load()
-		if failures != seen || tm.isAway.Load() || tm.loggedOutage.Load() {
-			seen = failures
-			tm.probeStore()
+		select {
+		case <-tm.cache.Failed: // this probe also covers the failures during the pause
+		default:
 		}
+		tm.probeStore()
 	}
 }
 
@@ -506,7 +514,7 @@ func (tm *tierManager) upload(ctx context.Context, name string, t *table) error 
 	store := tm.db.opts.Tier.Store
 	tm.cache.Requests.Add(1)
 	if err := store.Put(ctx, name, t.file, size); err != nil {
-		tm.cache.Failures.Add(1)
+		tm.cache.RecordFailure()
 		return err
 	}
 	got, err := store.Size(ctx, name)

@@ -141,7 +141,7 @@ func (tm *tierManager) listOwnObjects(ctx context.Context, owner uint64,
 		}
 	}
 	if archived > 0 {
-		tm.cache.Failures.Add(1)
+		tm.cache.RecordFailure()
 		tm.db.log.Error("remote SSTables are archived and cannot be read; remove the bucket's "+
 			"lifecycle rule and restore them to a regular storage class",
 			"tables", archived, "prefix", manifest.ObjectPrefix(owner))
@@ -232,7 +232,7 @@ func (tm *tierManager) writeMarker(ctx context.Context, age int64) error {
 	tm.cache.Requests.Add(1)
 	err := tm.db.opts.Tier.Store.Put(ctx, manifest.ObjectName(markerTable, id), text, text.Size())
 	if err != nil {
-		tm.cache.Failures.Add(1)
+		tm.cache.RecordFailure()
 		return fmt.Errorf("write to the object store: %w", err)
 	}
 	tm.marker.Store(id.Number)
@@ -345,7 +345,7 @@ func (tm *tierManager) deleteObject(ctx context.Context, name string) error {
 	tm.cache.Requests.Add(1)
 	err := tm.db.opts.Tier.Store.Delete(ctx, name)
 	if err != nil {
-		tm.cache.Failures.Add(1)
+		tm.cache.RecordFailure()
 		return fmt.Errorf("delete object %s: %w", name, err)
 	}
 	tm.deleted.Add(1)

@@ -60,3 +60,38 @@ func TestMissingStoreIsNoticed(t *testing.T) {
 		expect("after a failed read", storeProbeInterval, true)
 	})
 }
+
+// A periodic check would wake an idle database, and would probe in its own rhythm. Instead, the
+// failure itself starts the timer.
+func TestIdleDatabaseDoesNotPollForStoreFailures(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var isDown atomic.Bool
+		store := newMemoryStore(t)
+		store.before = func(string, string) error {
+			if isDown.Load() {
+				return errors.New("connection refused")
+			}
+			return nil
+		}
+		fsys := vfs.NewMem()
+		db := coldDB(t, "db", coldOptions(fsys, store))
+		moveAll(t, db)
+		mustClose(t, db)
+		db = mustOpen(t, "db", coldOptions(fsys, store))
+		defer mustClose(t, db)
+		time.Sleep(storeProbeInterval * 3 / 2)
+
+		isDown.Store(true)
+		if _, err := db.Get(coldKey(1000)); !errors.Is(err, ErrTierAway) {
+			t.Fatalf("a read during the outage: %v", err)
+		}
+		requests := db.Metrics().Tier.Requests
+		for want := range uint64(3) {
+			time.Sleep(storeProbeInterval - time.Millisecond)
+			if probes := db.Metrics().Tier.Requests - requests; probes != want {
+				t.Fatalf("%d probes since the failure, want %d", probes, want)
+			}
+			time.Sleep(time.Millisecond)
+		}
+	})
+}

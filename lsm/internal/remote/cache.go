@@ -46,6 +46,8 @@ type Cache struct {
 	chunkLimit, bulkLimit limiter
 
 	Requests, Failures, Fetched atomic.Uint64
+	// Failed holds a signal if a request has failed since the previous signal was received.
+	Failed chan struct{}
 
 	// The times below are nanoseconds since epoch. unanswered is the start of the oldest request
 	// since the last response, or 0. Once it is unresponsiveAfter old, one request at a time probes
@@ -98,6 +100,7 @@ func NewCache(
 	c := &Cache{store: store, ctx: ctx, chunks: make(map[chunkID]*chunk),
 		chunkLimit: limiter{unit: ChunkBytes, capacity: maxChunksInFlight * ChunkBytes},
 		bulkLimit:  limiter{unit: BulkBytes, capacity: maxBulkInFlight * BulkBytes},
+		Failed:     make(chan struct{}, 1),
 		epoch:      time.Now().Add(-1)}
 	c.memory.slots = make([]*chunk, min(size, maxMemoryBytes)/ChunkBytes)
 	if readOnly {

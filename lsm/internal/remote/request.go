@@ -157,11 +157,20 @@ func (c *Cache) read(r request) (data []byte, running <-chan error, err error) {
 	if err == nil {
 		return buffer, nil, nil
 	}
-	c.Failures.Add(1)
+	c.RecordFailure()
 	if c.ctx.Err() != nil {
 		err = kv.ErrClosed
 	}
 	return nil, running, err
+}
+
+// RecordFailure counts a failed request, and signals Failed.
+func (c *Cache) RecordFailure() {
+	c.Failures.Add(1)
+	select {
+	case c.Failed <- struct{}{}:
+	default:
+	}
 }
 
 // recordOutcome updates the state from which isUnresponsive decides.
