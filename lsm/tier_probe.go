@@ -1,0 +1,104 @@
+package lsm
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"kvd/lsm/internal/remote"
+)
+
+const (
+	// storeProbeInterval is how often the store is probed while requests to it fail.
+	storeProbeInterval = 5 * time.Second
+	firstProbeWait     = time.Second // how long a store that does not respond delays Open
+)
+
+// start starts the goroutines of tm. It waits briefly for the first probe, so that the metrics
+// report a missing store as soon as Open returns.
+func (tm *tierManager) start() {
+	tm.db.loops.Add(2)
+	probed := make(chan struct{})
+	go tm.watchStore(probed)
+	select {
+	case <-probed:
+	case <-time.After(firstProbeWait):
+	}
+	go tm.loop()
+}
+
+// watchStore maintains isAway. It probes the store at the start, because cold data may not be read
+// for days, and closes probed. Later it probes only after failures, because requests cost money.
+func (tm *tierManager) watchStore(probed chan<- struct{}) {
+	defer tm.db.loops.Done()
+	tm.probeStore()
+	close(probed)
+	for {
+		if !tm.isAway.Load() { // no timer runs meanwhile, so that an idle database is not woken
+			select {
+			case <-tm.db.done:
+				return
+			case <-tm.cache.Failed:
+			}
+		}
+		select {
+		case <-tm.db.done:
+			return
+		case <-time.After(storeProbeInterval):
+		}
+		select {
+		case <-tm.cache.Failed: // this probe also covers the failures during the pause
+		default:
+		}
+		tm.probeStore()
+	}
+}
+
+// probeStore looks for the object of one remote SSTable, if there is any. A directory on a hung
+// file server ignores the deadline. It must neither block Close nor accumulate requests.
+func (tm *tierManager) probeStore() {
+	t := tm.anyRemoteTable()
+	if t == nil {
+		tm.setAway(nil)
+		return
+	}
+	result := make(chan error, 1)
+	go func() { result <- t.findObject() }()
+	for overdue := time.After(remote.RequestTimeout); ; {
+		select {
+		case <-tm.db.done:
+			return
+		case <-overdue:
+			tm.setAway(remote.AsUnavailable(context.DeadlineExceeded))
+		case err := <-result:
+			if !tm.stopped.Load() { // otherwise RemoveObjects may have deleted the object
+				t.reportError(err)
+				tm.setAway(err)
+			}
+			return
+		}
+	}
+}
+
+// setAway records the result of a probe.
+func (tm *tierManager) setAway(err error) {
+	if isAway := errors.Is(err, ErrTierAway); tm.isAway.Swap(isAway) != isAway {
+		tm.logOutcome(err)
+	}
+}
+
+// anyRemoteTable returns an SSTable that is in the store, or nil. It does not keep it open.
+func (tm *tierManager) anyRemoteTable() *table {
+	s := tm.db.acquireState()
+	if s == nil {
+		return nil
+	}
+	defer tm.db.releaseState(s)
+	for _, tables := range s.version.tables {
+		if at := slices.IndexFunc(tables, (*table).inStore); at >= 0 {
+			return tables[at]
+		}
+	}
+	return nil
+}
