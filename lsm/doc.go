@@ -113,6 +113,10 @@
 // lacks space releases it. It needs a file system with fallocate, and is not part of checkpoints,
 // backups or [DB.Size].
 //
+// With a ballast, the first EDQUOT makes the database treat the size of its files as the capacity
+// of the volume, until it is reopened. While it is full, it checks every second whether the quota
+// has grown.
+//
 // A disk operation that is pending for 5 seconds is logged. Writes keep waiting for the disk unless
 // Options.RejectWhenStalled is set. [DB.Disk] reports both the space and any stall.
 //

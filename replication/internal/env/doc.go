@@ -6,4 +6,31 @@
 // Env is a concrete struct, because indirect calls would slow down every request. Each shard of a
 // member has its own; see [View]. The package also defines [Mode], the interface of a replication
 // mode.
+//
+// # Adding a replication mode
+//
+// The interface is internal, so a mode must be part of this repository. A minimal example is in
+// replication/testdata/singleowner.
+//
+//  1. Create a package under replication/internal with a [ModeSpec]. It declares which keys the
+//     mode serves, and whether it has inline reads, batches and transactions.
+//  2. In Routes, return the handlers of the mode's peer messages and storage results. Give these
+//     numbers that no other mode uses, starting at [FirstModeKind] and [FirstModePurpose]. Such a
+//     message has a key and a body, and is delivered only if both nodes agree on the owners of the
+//     key's partition.
+//  3. In Start, register an operation with [Env.Begin] and set its deadline with [Env.WakeAt]. Use
+//     [Env.Send] for peer messages and [Env.Do] for storage work. End each request with one call to
+//     [Env.Respond] or [Env.Reject]. Call Guards.Gate.MayBegin before a write, and
+//     Guards.CatchUp.ReadsCount before you rely on a local read. To store state other than objects,
+//     define a replica.Operation.
+//  4. If the mode keeps state between requests, update it in OwnersChanged, RulesChanged and Tick.
+//  5. Run the mode in the simulator by listing it in sim.Setup.Modes, as core/modes_test.go does.
+//  6. Import it and add it to the list in core/modes.go, the only existing file that changes.
+//
+// A mode that stores ordinary objects shares anti-entropy, rebalancing, tombstone garbage
+// collection and scans with the quorum mode. A scan is guaranteed to return a write only if it
+// reads a replica that acknowledged the write.
+//
+// All members must run the mode before a bucket uses it, which takes a feature level and a bucket
+// rule; see package ring.
 package env

@@ -27,7 +27,7 @@
 //
 // A tombstone is purged when two checks, ten minutes apart, find that every owner has it, the
 // partition is not moving, and no fallback replica has another version of the key. For a cache
-// bucket, the period is 75 seconds.
+// bucket, the period is 75 seconds. Restarts do not reset the period.
 package repair
 
 import (

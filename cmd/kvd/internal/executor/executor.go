@@ -20,6 +20,31 @@
 //
 // Safety rests on the conditions of client.Txn alone. Two nodes may execute the commands of one
 // hash tag at the same time, for example during a change of the leader; they then only conflict.
+// A leader executes commands even if its node has no Redis or memcached listener.
+//
+// # Pipelines
+//
+// A pipeline is divided by hash tag, and the parts run concurrently. Several commands on one hash
+// tag go to the leader as one sequence if that saves a commit or several round trips. Otherwise
+// they run in successive rounds, as do the commands that must wait for one that spans hash tags.
+// Once a hash tag repeats, only writes with short replies run ahead of other commands or are
+// overtaken, so that large replies do not accumulate.
+//
+// # Plain commands
+//
+// The plain commands of all connections, such as GET and SET, enter the core as one batch:
+//
+//  1. An event loop parses and authorizes the commands of each ready connection. The executor
+//     queues one request for the first command on each hash tag.
+//  2. The loop passes the queue to Cluster.Start, and does not wait for the responses.
+//  3. Each connection gets its replies when its own responses have arrived, so a partition without
+//     a quorum delays only the connections that use it.
+//  4. A connection continues on its own goroutine for retries, large values, sequences, other
+//     commands and further rounds. It retries only a write that was certainly not applied. If an
+//     owner fails, the core completes the write, and may repeat it; see package sender.
+//
+// TLS connections, and all connections on systems other than Linux, have no event loop. Their
+// goroutines add requests to the same queue, and the first of them submits it.
 package executor
 
 import (
