@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/bench"
+	"kvd/cmd/internal/release"
 	"kvd/netquic"
 )
 
@@ -53,6 +54,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		Example: `  kvbench fillrandom readrandom --target embedded:/tmp/db --durability nosync
   kvbench ping readrandom ycsb-a --workers 64 --html report.html
   kvbench ycsb-a --rate 20000 --duration 1m --verify`,
+		Version:       release.Version(),
 		ValidArgs:     strings.Fields(bench.WorkloadNames()),
 		SilenceErrors: true,
 		SilenceUsage:  true,

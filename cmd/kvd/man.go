@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/cobra/doc"
 
+	"kvd/cmd/internal/release"
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/commands"
 )
@@ -22,7 +23,7 @@ func init() {
 	root := commands.RootCommand(cli.NewEnv(io.Discard, io.Discard))
 	root.DisableAutoGenTag = true
 	err := doc.GenManTree(root, &doc.GenManHeader{
-		Title: "KVD", Section: "1", Source: "kvd " + cli.Version(), Manual: "kvd",
+		Title: "KVD", Section: "1", Source: "kvd " + release.Version(), Manual: "kvd",
 	}, os.Args[1])
 	if err != nil {
 		_, _ = os.Stderr.WriteString(err.Error() + "\n")

@@ -11,6 +11,7 @@ license: Apache-2.0
 depends: [ca-certificates] # for object stores over HTTPS
 contents:
   - {src: "${OUT}/kvd", dst: /usr/bin/kvd, expand: true}
+  - {src: "${OUT}/kvbench", dst: /usr/bin/kvbench, expand: true}
   - {src: "${OUT}/kvd.service", expand: true, dst: /usr/lib/systemd/system/kvd.service}
   - {src: "${OUT}/kvd-mirror@.service", expand: true, dst: /usr/lib/systemd/system/kvd-mirror@.service}
   # postinstall.sh and "kvd setup" edit /etc/kvd/kvd.toml. dpkg would interrupt upgrades with a

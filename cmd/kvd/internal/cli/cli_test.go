@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"maps"
-	"runtime/debug"
 	"slices"
 	"strings"
 	"testing"
@@ -121,21 +120,5 @@ func TestServerErrorsGetHintsAndLosePackagePrefixes(t *testing.T) {
 	}
 	if got := errorText(&NotFoundError{[]byte("replication: lag")}); got != "not found: replication: lag" {
 		t.Errorf("a key was changed: %q", got)
-	}
-}
-
-func TestVersionOfABuild(t *testing.T) {
-	vcs := []debug.BuildSetting{{Key: "vcs.revision", Value: "0123456789abcdef"},
-		{Key: "vcs.modified", Value: "true"}}
-	url := &debug.Module{Path: "example.test/kvd.git", Version: "v0.0.0-2026"}
-	for want, info := range map[string]*debug.BuildInfo{
-		"v1.2.3":               {Main: debug.Module{Version: "v1.2.3"}, Settings: vcs},
-		"0123456789ab+changes": {Main: debug.Module{Version: "(devel)"}, Settings: vcs},
-		"devel":                {Main: debug.Module{Version: "(devel)"}},
-		"v0.0.0-2026":          {Main: debug.Module{Version: "v0.0.0-00010101000000-000000000000", Replace: url}},
-	} {
-		if got := versionOf(info); got != want {
-			t.Errorf("version %s, want %s", got, want)
-		}
 	}
 }

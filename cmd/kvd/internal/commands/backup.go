@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"kvd/cmd/internal/release"
 	"kvd/cmd/kvd/internal/bulk"
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
@@ -82,7 +83,7 @@ func backupDirectory(ctx context.Context, env *cli.Env, dir, url string) error {
 		return err
 	}
 	defer db.Close()
-	from := backup.Source{Dir: dir, Node: nodebackup.StandaloneName, Version: cli.Version()}
+	from := backup.Source{Dir: dir, Node: nodebackup.StandaloneName, Version: release.Version()}
 	id, known, err := replication.StoredCluster(db)
 	if err != nil {
 		return err

@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"kvd/cmd/internal/release"
 	"kvd/cmd/kvd/internal/bulk"
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/daemon"
@@ -63,7 +64,7 @@ func RootCommand(env *cli.Env) *cobra.Command {
 	root.Short = "A distributed key-value store: server and command-line client"
 	root.Long = rootHelp
 	root.Example = rootExample
-	root.Version = cli.Version()
+	root.Version = release.Version()
 	root.SilenceErrors = true
 	root.SilenceUsage = true
 	root.SuggestionsMinimumDistance = 2
@@ -115,7 +116,7 @@ func versionCommand(env *cli.Env) *cobra.Command {
 		Short: "Print the version of kvd",
 		Args:  cli.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
-			_, err := fmt.Fprintln(env.Stdout, "kvd version", cli.Version())
+			_, err := fmt.Fprintln(env.Stdout, "kvd version", release.Version())
 			return err
 		},
 	}

@@ -17,7 +17,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
-	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/internal/release"
 	"kvd/cmd/kvd/internal/connlimit"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/cmd/kvd/page"
@@ -49,9 +49,10 @@ type admin struct {
 func newAdmin(m *monitor, log *slog.Logger) *admin {
 	a := &admin{registry: prometheus.NewRegistry(), monitor: m, log: log}
 	build := prometheus.NewGauge(prometheus.GaugeOpts{
-		Name:        "kvd_build_info",
-		Help:        "Always 1; the labels give the kvd version and the Go version.",
-		ConstLabels: prometheus.Labels{"version": cli.Version(), "goversion": runtime.Version()},
+		Name: "kvd_build_info",
+		Help: "Always 1; the labels give the kvd version and the Go version.",
+		ConstLabels: prometheus.Labels{"version": release.Version(),
+			"goversion": runtime.Version()},
 	})
 	build.Set(1)
 	a.registry.MustRegister(m, build, collectors.NewGoCollector(),

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/cmd/internal/release"
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/nodebackup"
 	"kvd/cmd/kvd/internal/status"
@@ -67,7 +68,7 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings, log *slog.Logger)
 	defer func() { err = errors.Join(err, restore.close()) }()
 
 	c := s.Config
-	c.Logger, c.Version, c.Hooks = log, cli.Version(), d.hooks(ctx)
+	c.Logger, c.Version, c.Hooks = log, release.Version(), d.hooks(ctx)
 	c.TLSHosts = s.certificateHosts()
 	c.DrainTimeout = cmp.Or(s.drain, -1)
 	c.Engine.ScrubPeriod = scrubOption(s.scrub)

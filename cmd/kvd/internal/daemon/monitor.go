@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/cmd/internal/release"
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/cmd/kvd/page"
@@ -30,7 +31,7 @@ type monitor struct {
 // status returns the status of n, which is nil while the database is being opened.
 func (n *servedNode) status() (s status.Node) {
 	if n == nil {
-		s.Version, s.Local.Phase = cli.Version(), status.Opening
+		s.Version, s.Local.Phase = release.Version(), status.Opening
 		return s
 	}
 	s.Status = n.node.Status()

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"kvd/cmd/internal/release"
 	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/nodebackup"
@@ -75,7 +76,7 @@ func (n *servedNode) start() {
 			"certificates", s.TLSDir)
 		return
 	}
-	d.log.Info("serving", "version", cli.Version(), "data", s.Dir, "listen", listen,
+	d.log.Info("serving", "version", release.Version(), "data", s.Dir, "listen", listen,
 		"admin", d.admin.addr(), "http", n.httpURL(), "redis", addrOf(n.redis),
 		"memcached", addrOf(n.memcached), "pin", n.pin.String(), "opened_in", n.openedIn.String())
 	if err := n.printReady(); err != nil {
@@ -124,8 +125,8 @@ func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 	f.BoolVar(&s.Secure, "secure", false, "use TLS on every port and serve only users; a "+
 		"standalone node creates a CA, unless --tls has one")
 	f.Var(levelLimit{&s.MaxFeatureLevel}, "max-feature-level", "keep the cluster's feature level "+
-		"from rising above this, so that a downgrade stays possible: 9 for version 06f193e9, "+
-		"3 for ac710e0, 0 for b97497d (default: no limit)")
+		"from rising above this, so that a downgrade stays possible: 9 for version 0.4, "+
+		"7 for 0.3, 3 for 0.2, 0 for 0.1 (default: no limit)")
 	cli.MarkSettings(f, "weight", "replicas", "secure", "max-feature-level")
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"kvd/cmd/internal/release"
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/memcached"
@@ -82,7 +83,7 @@ func (s *tcpSettings) open(ctx context.Context, n *servedNode, log *slog.Logger,
 		return nil, nil
 	}
 	o := frontend.Options{Store: n.store(), Bucket: s.bucket, Password: s.password, Flush: s.flush,
-		Cluster: n.cluster, Auth: n.auth(s.addr), Version: cli.Version(), Logger: log,
+		Cluster: n.cluster, Auth: n.auth(s.addr), Version: release.Version(), Logger: log,
 		Memory: n.requests, Connections: n.daemon.resources.connections,
 		Evictor: cacheReporter{n.node},
 		Pauses:  n.pauses, MaxFeatureLevel: n.daemon.s.MaxFeatureLevel}

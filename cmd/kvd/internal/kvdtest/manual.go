@@ -14,7 +14,7 @@ import (
 //	others   the kvd flags that the block names must exist, as must those in the prose
 func ManualPages(t *testing.T, root string) []string {
 	t.Helper()
-	pages := []string{"README.md", "CONTRIBUTING.md"}
+	pages := []string{"README.md", "CHANGELOG.md", "CONTRIBUTING.md"}
 	for _, pattern := range []string{"docs/*.md", "docs/reference/*.md"} {
 		found, err := fs.Glob(os.DirFS(root), pattern)
 		if err != nil || len(found) == 0 {

@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"kvd/cmd/internal/release"
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/status"
@@ -201,7 +202,7 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time, isSche
 
 func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.Time,
 	isScheduled bool, progress *backup.Progress) (part *backup.Part, err error) {
-	from := backup.Source{Moment: moment, Version: cli.Version(), Tier: b.tier}
+	from := backup.Source{Moment: moment, Version: release.Version(), Tier: b.tier}
 	from.Node, from.Members = b.names()
 	if b.cluster != nil {
 		from.Cluster, from.Joined = b.cluster.Ring().Cluster, b.hasJoined

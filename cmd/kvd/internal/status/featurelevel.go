@@ -10,7 +10,7 @@ import (
 
 // release describes what a released version can open.
 type release struct {
-	version         string
+	number, commit  string
 	level           uint64 // the highest feature level
 	format          int    // the highest lsm.Metrics.Format
 	hasFixedMembers bool   // it supports no membership changes
@@ -18,11 +18,11 @@ type release struct {
 
 // releases lists the released versions, oldest first.
 var releases = []release{
-	{version: "b97497d", format: 1, hasFixedMembers: true},
-	{version: "ac710e0", level: ring.Linearizable, format: 4},
-	{version: "9e9e5509", level: ring.Transactions, format: 5},
-	{version: "06f193e9", level: ring.Caches, format: 8},
-	{version: "4d3ed20f", level: ring.LRUCaches, format: 8},
+	{number: "0.1", commit: "b97497d", format: 1, hasFixedMembers: true},
+	{number: "0.2", commit: "ac710e0", level: ring.Linearizable, format: 4},
+	{number: "0.3", commit: "9e9e5509", level: ring.Transactions, format: 5},
+	{number: "0.4", commit: "06f193e9", level: ring.Caches, format: 8},
+	{number: "0.5", commit: "4d3ed20f", level: ring.LRUCaches, format: 8},
 }
 
 // oldestRelease returns the oldest release that supports a topology and a storage format, or the
@@ -43,22 +43,23 @@ type FeatureLevel struct {
 	Level uint64 `json:"level"`
 	// MaxLevel is the level above which --max-feature-level keeps it from rising, or nil.
 	MaxLevel *uint64 `json:"max_level,omitempty"`
-	// OldestVersion is the oldest release that supports the level and all reported formats, or
-	// empty if there is none.
+	// OldestVersion is the commit of the oldest release that supports the level and all reported
+	// formats, or empty if there is none. Programs compare it, so it cannot become a number.
 	OldestVersion string `json:"oldest_version"`
 	// NewerFormat lists the members whose format excludes a release that the level allows.
 	NewerFormat []ring.NodeID `json:"newer_format,omitempty"`
 	// UnknownFormat lists the members that did not respond, or whose version reports no format.
 	UnknownFormat []ring.NodeID `json:"unknown_format,omitempty"`
 
-	oldestByLevel string // OldestVersion once the members in NewerFormat are converted
+	oldest        string // the version number of OldestVersion
+	oldestByLevel string // the same, once the members in NewerFormat are converted
 }
 
 func (v *Cluster) featureLevel() *FeatureLevel {
 	byLevel := oldestRelease(v.Ring, 0)
 	f := &FeatureLevel{Level: v.Ring.Level, MaxLevel: v.Ring.MaxLevel,
-		oldestByLevel: byLevel.version}
-	if byLevel.version == "" {
+		oldestByLevel: byLevel.number}
+	if byLevel.number == "" {
 		return f
 	}
 	newest := 0
@@ -72,7 +73,8 @@ func (v *Cluster) featureLevel() *FeatureLevel {
 			newest = max(newest, s.Engine.Format)
 		}
 	}
-	f.OldestVersion = oldestRelease(v.Ring, newest).version
+	oldest := oldestRelease(v.Ring, newest)
+	f.OldestVersion, f.oldest = oldest.commit, oldest.number
 	return f
 }
 
@@ -103,8 +105,7 @@ func (f *FeatureLevel) verdict() string {
 		return "a downgrade is not possible to any released version"
 	case len(f.UnknownFormat) > 0:
 		return fmt.Sprintf("a downgrade to version %s depends on the unknown storage format of %s",
-			f.OldestVersion, joinNodes(f.UnknownFormat))
+			f.oldest, joinNodes(f.UnknownFormat))
 	}
-	return fmt.Sprintf("a downgrade is possible to version %s, but not to an older one",
-		f.OldestVersion)
+	return fmt.Sprintf("a downgrade is possible to version %s, but not to an older one", f.oldest)
 }

@@ -36,14 +36,16 @@ func TestDowngradeDependsOnStorageFormats(t *testing.T) {
 		format       int
 		oldest, text string
 	}{
-		{0, 3, "ac710e0", "for version b97497d, first convert the storage format of n2 "},
-		{3, 4, "ac710e0", "is possible to version ac710e0"},
-		{3, 5, "9e9e5509", "for version ac710e0, first convert"},
-		{7, 5, "9e9e5509", "is possible to version 9e9e5509"},
-		{7, 6, "06f193e9", "for version 9e9e5509, first convert"},
-		{7, 8, "06f193e9", "for version 9e9e5509, first convert"},
+		{0, 3, "ac710e0", "for version 0.1, first convert the storage format of n2 "},
+		{3, 4, "ac710e0", "is possible to version 0.2"},
+		{3, 5, "9e9e5509", "for version 0.2, first convert"},
+		{7, 5, "9e9e5509", "is possible to version 0.3"},
+		{7, 6, "06f193e9", "for version 0.3, first convert"},
+		{7, 8, "06f193e9", "for version 0.3, first convert"},
 		{9, 9, "", "not possible"},
-		{7, 0, "9e9e5509", "depends on the unknown storage format of n2;"},
+		{9, 8, "06f193e9", "is possible to version 0.4,"},
+		{10, 8, "4d3ed20f", "is possible to version 0.5,"},
+		{7, 0, "9e9e5509", "to version 0.3 depends on the unknown storage format of n2;"},
 	} {
 		v := &Cluster{Nodes: map[ring.NodeID]*Node{"n1": {}, "n2": {}},
 			Ring: &wire.Ring{Epoch: 1, Level: c.level, Members: []wire.RingMember{{ID: "n1"}, {ID: "n2"}}}}

@@ -1,0 +1,66 @@
+package release
+
+import (
+	"os"
+	"os/exec"
+	"regexp"
+	"runtime/debug"
+	"strings"
+	"testing"
+)
+
+const root = "../../../"
+
+func TestVersionOfABuild(t *testing.T) {
+	clean := []debug.BuildSetting{{Key: "vcs.revision", Value: "0123456789abcdef"},
+		{Key: "vcs.modified", Value: "false"}}
+	modified := []debug.BuildSetting{clean[0], {Key: "vcs.modified", Value: "true"}}
+	tool := func(version string) debug.BuildInfo {
+		return debug.BuildInfo{Main: debug.Module{Version: "v0.0.0-00010101000000-000000000000",
+			Replace: &debug.Module{Path: "example.test/kvd.git", Version: version}}}
+	}
+	for _, c := range []struct {
+		info   debug.BuildInfo
+		suffix string
+	}{
+		{debug.BuildInfo{Main: debug.Module{Version: "(devel)"}}, ""},
+		{debug.BuildInfo{Main: debug.Module{Version: "v1.2.3"}, Settings: clean}, "+0123456789ab"},
+		{debug.BuildInfo{Main: debug.Module{Version: "(devel)"}, Settings: modified}, "+0123456789ab.changes"},
+		{tool("v0.0.0-20260101000000-0123456789ab"), "+0123456789ab"},
+		{tool("v1.2.3"), ""},
+		{tool("(devel)"), ""},
+	} {
+		if got := versionOf(&c.info); got != Number+c.suffix {
+			t.Errorf("version %s, want %s", got, Number+c.suffix)
+		}
+	}
+}
+
+func TestFilesAgreeWithTheNumber(t *testing.T) {
+	for _, c := range []struct{ file, pattern string }{
+		{"CHANGELOG.md", `(?m)^## (.*)$`},
+		{"cmd/kvd/package/chart/Chart.yaml", `(?m)^appVersion: "(.*)"$`},
+		{"cmd/kvd/package/chart/Chart.yaml", `(?m)^version: (.*?)(?:\.0)?$`},
+		{"docs/deployment.md", `(?m)^podman run .* kvd:(\S+)$`},
+		{"docs/deployment.md", `(?m)^\t-e .* kvd:(\S+)$`},
+		{"docs/upgrades.md", `(?m)^\| (\d[\d.]*) \|`},
+	} {
+		text, err := os.ReadFile(root + c.file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if m := regexp.MustCompile(c.pattern).FindStringSubmatch(string(text)); m == nil || m[1] != Number {
+			t.Errorf("%s: %s finds %q, but the version is %s", c.file, c.pattern, m, Number)
+		}
+	}
+}
+
+func TestPackagesHaveTheNumber(t *testing.T) {
+	if _, err := exec.LookPath("bash"); err != nil {
+		t.Skip("the packaging scripts need bash")
+	}
+	out, err := exec.Command("bash", root+"cmd/kvd/package/version").Output()
+	if got, _, _ := strings.Cut(strings.TrimSpace(string(out)), "+"); err != nil || got != Number {
+		t.Errorf("the packages have version %q, want %s: %v", out, Number, err)
+	}
+}
