@@ -10,6 +10,27 @@
 // are safe for concurrent use, and an object is durable when Put returns. [ErrAway] marks failures
 // that are worth retrying.
 //
+// # Which SSTables move
+//
+//   - The filter and the index of a remote SSTable are loaded on first use, within the same memory
+//     limit as those of local SSTables. Once half of that limit is in use, they are read from the
+//     local disk in pages.
+//   - A heavily read SSTable moves back only while disk usage is at most --tier-disk and at most
+//     90%.
+//   - If a compaction merges new keys that amount to more than 1/16 of an SSTable into a remote
+//     one, the result stays local for another --tier-after. Otherwise it still counts as rarely
+//     read, and is uploaded again without that delay.
+//
+// # Stubs and copies
+//
+// A cluster member keeps the stubs of a remote SSTable, which hold the keys with their vector
+// clocks and digests, in the file NNNNNN.stubs. Checkpoints and backups do not contain stubs. If
+// they are missing or corrupt, the node reads the SSTable from the store once to rebuild them, but
+// only while disk usage is at most 90%.
+//
+// A node that runs on a copy of a data directory reads the original's objects and never deletes
+// them.
+//
 // # Requests and memory
 //
 // A database reads remote data in chunks of 256 KiB. Concurrent readers of a chunk share one
@@ -58,4 +79,6 @@
 //
 // During rebalancing, the sender reads remote data in requests of at most 2 MiB. The data moves in
 // rounds of 256 MB, and the move waits up to ten minutes for the receiver to upload each round.
+// The data stays local for a full --tier-after if the receiver stops while it is in transit. So do
+// the keys of linearizable buckets, unless they lie within a key range that is uploaded.
 package tier

@@ -7,6 +7,11 @@
 // from the minimum transfer rate (controller.go). A node that serves hardly any requests has no
 // limit on the shares.
 //
+// To measure the baseline latency, the controller pauses background work for half a second every
+// eight seconds. The slower of the sender and the receiver sets the rate of a transfer, and
+// topology changes are not throttled. Compaction yields less as its backlog grows, and not at all
+// when writes are about to be delayed, when the disk is nearly full, or during "kvd compact".
+//
 // The scheduler only delays work. It is not part of the deterministic core, to which scheduled work
 // looks like slow storage.
 package background

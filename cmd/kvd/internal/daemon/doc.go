@@ -26,6 +26,19 @@
 // needs --advertise if its address should be a host name. A node that has a --cluster list of
 // several nodes rejoins without --join after losing its disk.
 //
+// A member that has lost its disk accepts writes once its peers have reported its previous
+// incarnation, or after ten seconds.
+//
+// # Shutdown
+//
+// After the requests in flight have finished, a member waits for up to a second until its peers
+// have stopped sending it requests, so that none fails.
+//
+// On Linux, a Redis or memcached client that is still active has two seconds to read the last
+// replies. If it does, a command without a reply was not executed, unless the drain timeout has
+// expired. An idle connection closes at most half a second after its last reply. HTTP clients get
+// the response to every executed request, unless they pipeline requests.
+//
 // # Memory
 //
 // A node has up to five memtables, each of which takes --memtable plus 12.5% for its index, and the
@@ -37,6 +50,12 @@
 // A request reserves its memory before it uses it. Large requests can take at most three quarters
 // of the budget, and those of one user at most half. While memory is short, the node disconnects a
 // client that transfers a large request or response at less than 1 MiB in five seconds.
+//
+// An SSTable whose filter and index do not fit keeps only a top-level index in memory. Their pages
+// have priority in three quarters of the block cache. Each scan and each compaction thread holds a
+// few copies of one large value outside the request budget, however many local SSTables it merges.
+// If "ulimit -v" or strict overcommit prevents the node from mapping its block cache, it logs a
+// warning and uses a cache of at most 64 MiB.
 //
 // On a 32-bit platform, the Go heap, filters and indexes must fit in the address space that the
 // memtables and the cache leave. The database fails to open if it cannot allocate a memtable, and
@@ -65,8 +84,24 @@
 // smaller memtables and SSTables, so the reserve of a 400 MiB volume is 46 MiB. A member's Merkle
 // trees take up to 6 MiB. Recycled WAL segments are released when the node is idle or stopped.
 //
+// When the space for new data falls below a quarter of the reserve, a member refuses hinted
+// handoff, anti-entropy, rebalancing and writes as a fallback replica. When only the reserve is
+// left, it also refuses values from clients. An owner that is short of space stores no hints for
+// deletes; anti-entropy delivers them later. The conversion of a standalone node pauses while less
+// than 250 MB is free.
+//
+// A member whose disk is stalled still gossips, so it is not declared down. The others take over
+// the linearizable partitions that it leads, and store hints for it. It reports the unknown outcome
+// of a waiting write by that write's deadline, whereas a standalone node waits until the disk
+// responds or the client times out.
+//
 // The background scrub reads 256 KiB at a time, and pauses for at least three times as long as the
 // read took. On a slow disk it therefore takes longer instead of delaying requests.
+//
+// A scrub bypasses the page cache, and examines a file immediately when a read finds corruption. It
+// repairs the manifest, CURRENT and the WAL from memory, and rewrites an SSTable if the corrupt
+// blocks are intact in memory or on a second read. Any other corrupt SSTable is excluded from
+// compaction until a range deletion covers it entirely.
 //
 // # CPU
 //
@@ -88,5 +123,5 @@
 // to local clients, without /debug/pprof/cmdline, and none with --secure. An error of the storage
 // engine can contain a path, so /readyz quotes it only while authentication is disabled, and only
 // to clients that may use the web page. Other websites that are open in a local browser cannot read
-// the page or start a profile.
+// the page or start a profile. Beyond five requests for profiles per second, requests wait.
 package daemon

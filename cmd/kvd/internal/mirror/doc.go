@@ -21,6 +21,11 @@
 // passes the reset only afterwards. For a reset of all partitions, it begins both feeds anew, as
 // for the first copy, because their scans can be resumed and do not delay new changes.
 //
+// To detect a loss, the mirror records the disks of the source and their journal positions, and
+// checks them before it changes the target. It cannot rule out a loss if a majority of a
+// partition's disks, or all members, were replaced without the mirror seeing the repairs in
+// between.
+//
 // # Hash tags
 //
 // In a linearizable bucket, the mirror holds the changed keys of a hash tag until it has their
@@ -35,6 +40,10 @@
 // before that moment, so it fails if a second process has copied a later state. If the changes
 // exceed a transaction or the memory for held keys, the mirror first records the tag as
 // inconsistent, and then writes them in pieces.
+//
+// A tag that changes constantly lags by about a second. Of a large collection, only the changed
+// pages are copied. If a user lacks its rights on the whole bucket, such a collection blocks its
+// tag, and "kvd mirror status" reports it.
 //
 // # Files
 //

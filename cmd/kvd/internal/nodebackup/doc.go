@@ -11,6 +11,12 @@
 // ten. During rebalancing the limit is five seconds. A node that misses the limit of a scheduled
 // backup starts a new one, which the other nodes then complete.
 //
+// A member does not add its part to a scheduled backup that other members began before it started,
+// because their disks may have been lost since. It begins a new backup instead.
+//
+// After a restore, the nodes repair the differences between their parts as they do after any
+// outage. In a linearizable bucket, the latest write in any part wins.
+//
 // # Transactions
 //
 // Once a cluster has used transactions, its members take their checkpoints together:
@@ -32,6 +38,11 @@
 // coordinating member fails, the others resume at the limit. If the upload of a scheduled backup
 // fails, the member keeps its checkpoint in the subdirectory backup-sets for ten minutes, for the
 // retry.
+//
+// If a member is unreachable, the others save their parts, but the backup stays incomplete because
+// that member cannot add its part later. A schedule starts a new backup when the member returns. An
+// incomplete backup may contain parts of transactions if it lacks a majority of some partition's
+// replicas.
 //
 // Until the first transaction, each member takes its checkpoint without a pause, and then asks the
 // others whether a transaction has run. If it cannot reach half of the topology's voters within

@@ -21,6 +21,38 @@
 // partition's only replica is reported if a node starts with an empty disk and a running peer knows
 // that it had another.
 //
+// These issues are always warnings:
+//
+//   - The disk space for new data is below 20% of the data size, or below 1.5 GB (20% of a smaller
+//     disk). Once the data takes more space than is left, a disk that is expected to fill within a
+//     day is also reported.
+//   - A node has refused a client in the last ten seconds for lack of capacity, or all its TCP
+//     connections are taken.
+//   - Bloom filters and indexes take more than 20% of a node's memory.
+//   - Rebalancing is running, paused or stuck, or partitions have too few replicas.
+//   - Only some members have a zone, a small zone stores at least twice its share, or all replicas
+//     of a partition are in one named zone.
+//   - A backup failed or is incomplete, the schedule is suspended, or the location has several
+//     histories.
+//   - A certificate expires within 30 days.
+//
+// These configurations cause a notice, which affects neither the exit code nor /readyz, and is in
+// the JSON field "notices":
+//
+//   - One port requires credentials, but another port serves the same data without any.
+//   - A port has a network address, and authentication is disabled.
+//   - The node has object store credentials, but neither --backup-allow nor authentication.
+//   - A shared secret is set but ignored.
+//   - An unencrypted network port accepts tokens or passwords.
+//
+// # Catching up
+//
+// After a restart, a lost connection to a running peer, a pause of at least three seconds, or a
+// full or stalled disk, a node verifies each partition against every running replica, for all
+// bucket types. Both sides of a network partition do so. A write that a replica misses without such
+// an outage, for example under overload, leaves a hint. The progress refers to partitions until the
+// node knows how many keys its peers store, and then to keys.
+//
 // # Readiness
 //
 // The check caught-up covers only the first catch-up after the node starts:
@@ -33,12 +65,29 @@
 // The check synced waits at most ten seconds for a node that is rebuilding its Merkle trees after a
 // crash.
 //
+// A node that restarts with its existing disk is ready immediately. With allow-full, a node with a
+// full disk skips takes-writes, and passes synced once it has reached another member.
+//
+// The check majority does not count unreachable members without data. A peer is unreachable after
+// one to two seconds of silence if requests are waiting for it, and otherwise within seven.
+//
 // # Estimates
 //
 // Hot keys come from a sample of one request in 256. The list of large values may omit those that
 // were written in a batch, or that the node read as a coordinator. The JSON field "keys" has up to
 // ten keys of each kind, with "key_b64" for a key that is not text. On a standalone node, a Redis
 // pipeline counts as one request.
+//
+// A key is hot if it received at least 2% of the node's requests in the last one to two minutes. A
+// value is large if it has at least 64 KiB and was written or read in the last hour.
+//
+// Live keys and tombstones are counted by the first owner of each partition, so "kvd health" omits
+// the partitions of members that are down. A node counts every five seconds, or as rarely as every
+// ten minutes if it has many tombstones. An expired value counts as live until it is removed, and
+// so can a key that was deleted on a full disk before a restart. Purging resumes about a minute
+// after an unreachable member returns or is removed. The deletes that it has missed are purged
+// about ten minutes after it has caught up, or three minutes in a cache. Restarts do not reset
+// that grace period.
 //
 // A standalone node estimates its number of keys from the entry counts of the SSTables and a sample
 // of the memtables. It can count an overwritten key several times, and a key with a TTL twice. A
