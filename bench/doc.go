@@ -48,8 +48,8 @@
 // With a Ledger, the runner tracks the acknowledged version of each loaded key. A read fails
 // verification if it finds no value, a value older than the one acknowledged before the read
 // began, or a value that was never written. A scan fails if it returns such a value, skips an
-// acknowledged key, ends early, or returns keys out of order. Result.Offence holds the first
-// failure.
+// acknowledged key, ends early, or returns keys out of order. With Spec.Unordered, only a scan that
+// ends before its limit is checked for skipped keys. Result.Offence holds the first failure.
 //
 // If Loaded finds the keys of an earlier run, any version of them counts as acknowledged. The loss
 // of a key inserted beyond the loaded ones is detected by reads but not by scans. In a verified

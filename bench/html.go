@@ -97,7 +97,7 @@ func (r *Result) facts() []Stat {
 	add("Durability", r.Durability, r.Durability != "")
 	add("Warm-up", duration(1e6*r.WarmupSecs), r.WarmupSecs > 0)
 	add("Verified", "every read", r.Verified)
-	add("Settling after", duration(1e6*r.SettledSecs), r.SettledSecs >= 0.05)
+	add("Settling after", duration(1e6*r.SettledSecs), r.SettledSecs >= minSettledSecs)
 	add("Client", fmt.Sprintf("%.0f %% busy, waits %s at p99, %.2f allocations per operation",
 		100*r.ClientBusy, duration(r.ClientLag), r.AllocsPerOp), true)
 	add("Read / ping", fmt.Sprintf("%.2f at p50", r.ComparedPing), r.ComparedPing > 0)

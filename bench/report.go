@@ -112,6 +112,10 @@ func writeTable(b *strings.Builder, rows [][]string) {
 	}
 }
 
+// minSettledSecs is the shortest time in Target.Settle that a report mentions. A target that polls
+// needs some time even to find that the store is idle.
+const minSettledSecs = 0.25
+
 func (r *Result) writeNotes(b *strings.Builder) {
 	before := b.Len()
 	note := func(format string, args ...any) {
@@ -122,7 +126,7 @@ func (r *Result) writeNotes(b *strings.Builder) {
 			note("%s pairs read, %s/s", count(float64(o.Entries)), count(o.EntriesPerSec))
 		}
 	}
-	if r.SettledSecs >= 0.05 {
+	if r.SettledSecs >= minSettledSecs {
 		note("background work continued for %s after the last write", duration(1e6*r.SettledSecs))
 	}
 	if r.ComparedPing > 0 {

@@ -254,6 +254,24 @@ func (r *runner) warnings(out *Result) []string {
 		add("%s reads found a value for a key that is never written",
 			count(float64(read.Ops-read.Missing)))
 	}
+	for _, o := range out.Operations {
+		pairs := o.Entries
+		if o.Kind == Read.String() {
+			pairs = o.Ops - o.Missing
+		}
+		// The tolerance is for the few unrelated pairs that a scan may meet.
+		size, want := float64(o.Bytes)/float64(pairs), float64(out.KeyBytes+out.ValueBytes)
+		if pairs > 0 && math.Abs(size-want) > want/100 {
+			add("the keys and values that were read have a mean size of %s B per pair, not %s B",
+				count(size), count(want))
+		}
+	}
+	if scan := out.Operation(Scan); scan != nil && scan.Ops > 0 && scan.Entries == 0 {
+		add("the scans found no pairs")
+	}
+	if r.spec.Unordered && r.load.Share[Scan] > 0 && r.load.ScanMax > 0 {
+		add("the target does not scan in key order: a scan reads greater keys, not the next ones")
+	}
 	if out.Seconds < 1 {
 		add("measured for less than a second")
 	}

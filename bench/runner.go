@@ -80,6 +80,7 @@ type runner struct {
 	settled time.Duration
 	usage   usage
 	late    uint64     // operations of the open loop that were due and never started
+	planned int64      // open loop: the end of the completed schedule, in ns after base
 	tickets chan int64 // open loop: scheduled start times, in ns after base
 	done    chan struct{}
 
@@ -122,7 +123,7 @@ func newRunner(t Target, s Spec, load Workload, sleep func(time.Duration)) (*run
 func (r *runner) newWorker(i int, load *Workload, zipf Zipf) *worker {
 	w := &worker{run: r, samples: make([]sample, 0, maxBufferedSamples), choose: chooser{
 		load: load, space: r.space, front: &r.front, sequence: &r.sequence, limit: r.spec.Ops,
-		random: NewRand(r.spec.Seed, uint64(i)+1), zipf: zipf,
+		random: NewRand(r.spec.Seed, uint64(r.spec.Stream)<<32+uint64(i)+1), zipf: zipf,
 	}}
 	w.key, w.value, w.read = NewBuffer(0), NewBuffer(r.values.bytes), NewBuffer(r.values.bytes)
 	if r.spec.Ledger != nil {
@@ -149,7 +150,7 @@ func (r *runner) now() int64 { return int64(time.Since(r.base)) }
 // phase runs all workers until d has passed, ops operations are done, or ctx is done. A zero d or
 // ops means no limit.
 func (r *runner) phase(ctx context.Context, d time.Duration, ops uint64) {
-	r.base, r.until = time.Now(), int64(d)
+	r.base, r.until, r.planned = time.Now(), int64(d), 0
 	r.done = make(chan struct{})
 	defer context.AfterFunc(ctx, func() { r.stopped.Store(true) })()
 	var foreground, background sync.WaitGroup
@@ -178,6 +179,8 @@ func (r *runner) phase(ctx context.Context, d time.Duration, ops uint64) {
 	r.stopped.Store(true)
 	close(r.done)
 	background.Wait()
+	// The last operation of an open loop has a whole interval too, or the rate would be overstated.
+	r.elapsed = max(r.elapsed, time.Duration(r.planned))
 	for _, w := range r.workers {
 		w.flush()
 	}
@@ -197,9 +200,14 @@ func share(n, i, k uint64) uint64 {
 func (r *runner) dispatch(ctx context.Context, ops uint64) {
 	defer close(r.tickets)
 	gap := 1e9 / r.spec.Rate
-	for i := uint64(0); ops == 0 || i < ops; i++ {
+	for i := uint64(0); ; i++ {
 		due := int64(float64(i) * gap)
 		if r.until > 0 && due >= r.until {
+			r.planned = r.until
+			return
+		}
+		if ops > 0 && i == ops {
+			r.planned = due
 			return
 		}
 		now := r.now()

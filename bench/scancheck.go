@@ -11,7 +11,7 @@ import (
 
 func (w *worker) beginScan() {
 	w.seen, w.last, w.interrupted, w.scanErr = 0, w.last[:0], false, nil
-	w.due = firstSlotFrom(w.op.number)
+	w.due, w.sum = firstSlotFrom(w.op.number), 0
 }
 
 // firstSlotFrom is the slot of the first loaded key at or after n.
@@ -32,14 +32,17 @@ func (w *worker) checkPair(key, value []byte) error {
 	if bytes.Compare(key, w.key) < 0 || bytes.Compare(key, w.last) <= 0 {
 		return &ValueError{n, fmt.Sprintf("out of order in a scan: after %q", w.last)}
 	}
-	w.last = append(w.last[:0], key...)
-	if err := w.checkSkipped(firstSlotFrom(n), "a scan skipped it"); err != nil {
-		return err
-	}
-	w.due = n.Slot() + 1
 	floor := uint64(0)
 	if n.layer() == layerLoaded {
 		floor = w.run.spec.Ledger.floor(n.Slot())
+	}
+	if !w.run.spec.Unordered {
+		if err := w.checkSkipped(firstSlotFrom(n), "a scan skipped it"); err != nil {
+			return err
+		}
+		w.last, w.due = append(w.last[:0], key...), n.Slot()+1
+	} else if floor != 0 {
+		w.sum += mix(n.Slot())
 	}
 	return w.checkVersion(n, floor, value)
 }
@@ -57,8 +60,25 @@ func (w *worker) checkScan() error {
 			count, w.seen, w.outcome.entries)}
 	case w.seen == count:
 		return nil
+	case w.run.spec.Unordered:
+		return w.checkComplete()
 	}
 	return w.checkSkipped(w.run.spec.Keys, "a scan ended before it")
+}
+
+// checkComplete verifies that an unordered scan has visited each key that must exist exactly once.
+// Comparing sums of hashes needs no memory per key.
+func (w *worker) checkComplete() error {
+	want := uint64(0)
+	for i := w.due; i < w.run.spec.Keys; i++ {
+		if w.run.spec.Ledger.floor(i) != 0 {
+			want += mix(i)
+		}
+	}
+	if w.sum != want {
+		return &ValueError{w.op.number, "lost: a scan from this key omitted or repeated a key"}
+	}
+	return nil
 }
 
 // checkSkipped returns an error if any loaded key in the slots [w.due, end) must exist.

@@ -17,7 +17,7 @@ type Spec struct {
 	Workload   string        // one of Workloads
 	Keys       uint64        // loaded keys
 	KeyBytes   int           // default 16
-	ValueBytes int           // default 100
+	ValueBytes int           // default 100, negative = empty values
 	Workers    int           // default 1
 	Duration   time.Duration // of the measured phase; a fill may complete earlier
 	Ops        uint64        // limit on total operations; may be combined with Duration
@@ -26,11 +26,13 @@ type Spec struct {
 	ReadRatio  float64       // share of reads in mixed; default 0.5, negative = none
 	ScanKeys   int           // pairs per scan; default 10
 	Seed       uint64
+	Stream     uint32  // runs that differ only in Stream make independent random choices
 	Ledger     *Ledger // if not nil, every read is verified against it
 
 	Target     string // name of the store in the report
 	Durability string // name of the durability class in the report
 	Remote     bool   // the store runs in another process
+	Unordered  bool   // the store's scans return the keys in no particular order
 
 	Progress func(Interval) // called about once per second from one goroutine
 }
@@ -43,7 +45,7 @@ func (s Spec) resolve() (Spec, Workload, error) {
 			s.Workload, WorkloadNames())
 	}
 	s.KeyBytes = orDefault(s.KeyBytes, DefaultKeyBytes)
-	s.ValueBytes = orDefault(s.ValueBytes, 100)
+	s.ValueBytes = max(0, orDefault(s.ValueBytes, 100))
 	s.Workers = orDefault(s.Workers, 1)
 	s.ScanKeys = orDefault(s.ScanKeys, 10)
 	s.ReadRatio = max(0, orDefault(s.ReadRatio, 0.5))
@@ -80,7 +82,7 @@ func orDefault[T comparable](v, def T) T {
 
 func (s *Spec) check() error {
 	switch {
-	case s.ValueBytes < 0 || s.ValueBytes > MaxValueBytes:
+	case s.ValueBytes > MaxValueBytes:
 		return fmt.Errorf("value size %d is out of range: must be 0 to %d bytes",
 			s.ValueBytes, MaxValueBytes)
 	case s.Workers < 0 || s.Workers > MaxWorkers:

@@ -9,6 +9,7 @@ type Target interface {
 	Get(dst, key []byte) (value []byte, found bool, err error)
 	// Scan calls fn for up to n pairs at or after start in key order (all of them when n < 0)
 	// until it returns false, and returns how many there were. The slices are valid inside fn only.
+	// With Spec.Unordered, they may be any pairs at or after start, in any order.
 	Scan(start []byte, n int, fn func(key, value []byte) bool) (int, error)
 	// Settle waits until the store has finished the background work that earlier writes caused.
 	Settle() error

@@ -27,6 +27,7 @@ type worker struct {
 	visit       func(key, value []byte) bool // visitPair, bound once
 	seen        int                          // pairs visited, also those of other key spaces
 	due         uint64                       // slot of the first loaded key that may still follow
+	sum         uint64                       // if unordered: see checkComplete
 	last        []byte                       // key of the previous pair
 	interrupted bool                         // the run ended before the scan did
 	scanErr     error

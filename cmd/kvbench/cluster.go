@@ -4,13 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
+	"sync/atomic"
 
 	"kvd/bench"
 	"kvd/lsm"
 	"kvd/netquic"
 	"kvd/replication/client"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // levelFlag is --r or --w.
@@ -27,11 +30,14 @@ func (l *levelFlag) Type() string   { return "level" }
 
 // cluster is a store that uses a ClusterClient, which routes each request to a replica of its key.
 type cluster struct {
-	ctx    context.Context
-	client *client.ClusterClient
-	read   client.ReadOptions
-	write  client.WriteOptions
-	seen   *sync.Map // last known version of each key, for Swap
+	ctx       context.Context
+	client    *client.ClusterClient
+	seed      *client.Client // of the node that --target names, for Ping
+	members   []wire.RingMember
+	read      client.ReadOptions
+	write     client.WriteOptions
+	seen      *sync.Map      // last known version of each key, for Swap
+	conflicts *atomic.Uint64 // of Swap, since the last call of Stats
 }
 
 func dialCluster(ctx context.Context, addr string, s *settings) (store, error) {
@@ -43,16 +49,32 @@ func dialCluster(ctx context.Context, addr string, s *settings) (store, error) {
 	c := client.NewClusterClient([]string{addr}, dial, netquic.ErrInDoubt)
 	c.Timeout = s.network.timeout
 	c.Zone = s.zone
-	if _, err := c.Ring(ctx); err != nil {
+	r, err := c.Ring(ctx)
+	if err != nil {
 		return nil, errors.Join(fmt.Errorf("cannot reach the cluster at %s: %w", addr, err),
 			c.Close())
 	}
-	return &cluster{ctx, c, client.ReadOptions{Level: ring.Level(s.r)},
-		client.WriteOptions{Level: ring.Level(s.w),
-			Durability: lsm.Durability(s.durability)}, new(sync.Map)}, nil
+	seed, err := connectTo(ctx, addr, o)
+	if err != nil {
+		return nil, errors.Join(err, c.Close())
+	}
+	return &cluster{ctx: ctx, client: c, seed: seed, members: r.Members,
+		read: client.ReadOptions{Level: ring.Level(s.r)},
+		write: client.WriteOptions{Level: ring.Level(s.w),
+			Durability: lsm.Durability(s.durability)},
+		seen: new(sync.Map), conflicts: new(atomic.Uint64)}, nil
 }
 
 func (c *cluster) remote() bool { return true }
+
+func (c *cluster) warnings() []string {
+	zone := c.client.Zone
+	isInZone := func(m wire.RingMember) bool { return m.Zone == zone }
+	if zone == "" || slices.ContainsFunc(c.members, isInZone) {
+		return nil
+	}
+	return []string{fmt.Sprintf("--zone has no effect: no node is in the zone %q", zone)}
+}
 
 func (c *cluster) withDurability(d lsm.Durability) bench.Target {
 	other := *c
@@ -105,6 +127,7 @@ func (c *cluster) Swap(key, value []byte) error {
 		current, conflict := errors.AsType[*client.ConditionError](err)
 		if conflict {
 			w.Version = current.Version
+			c.conflicts.Add(1)
 		} else if err != nil {
 			return err
 		}
@@ -119,11 +142,13 @@ func (c *cluster) Add(key []byte) error {
 	return err
 }
 
-func (c *cluster) Ping() error {
-	_, err := c.client.Ring(c.ctx)
-	return err
+func (c *cluster) Stats() []bench.Stat {
+	if n := c.conflicts.Swap(0); n > 0 {
+		return []bench.Stat{{Name: "conflicts", Value: fmt.Sprintf("%d, each retried", n)}}
+	}
+	return nil
 }
 
-func (c *cluster) Settle() error       { return nil } // does not wait for the nodes' compactions
-func (c *cluster) Stats() []bench.Stat { return nil }
-func (c *cluster) Close() error        { return c.client.Close() }
+func (c *cluster) Settle() error { return nil } // does not wait for the nodes' compactions
+func (c *cluster) Ping() error   { return c.seed.Ping(c.ctx) }
+func (c *cluster) Close() error  { return errors.Join(c.client.Close(), c.seed.Close()) }

@@ -69,7 +69,8 @@ func checkDirectory(dir string) error {
 	return nil
 }
 
-func (e *embedded) remote() bool { return false }
+func (e *embedded) remote() bool       { return false }
+func (e *embedded) warnings() []string { return nil }
 
 func (e *embedded) withDurability(d lsm.Durability) bench.Target {
 	return &embedded{e.ctx, e.db, d, e.counters}

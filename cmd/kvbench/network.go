@@ -56,6 +56,18 @@ func dialNode(ctx context.Context, addr string, d lsm.Durability,
 	if err != nil {
 		return nil, err
 	}
+	c, err := connectTo(ctx, addr, o)
+	if err != nil {
+		return nil, err
+	}
+	n := &node{ctx: ctx, client: c, durability: d, counters: &counters{}}
+	if n.counters.last, err = n.metrics(); err != nil {
+		return nil, errors.Join(err, n.Close())
+	}
+	return n, nil
+}
+
+func connectTo(ctx context.Context, addr string, o netquic.Options) (*client.Client, error) {
 	c, err := netquic.NewClient(addr, o)
 	if err != nil {
 		return nil, err
@@ -63,12 +75,7 @@ func dialNode(ctx context.Context, addr string, d lsm.Durability,
 	if err := c.Connect(ctx); err != nil {
 		return nil, errors.Join(fmt.Errorf("cannot reach the node at %s: %w", addr, err), c.Close())
 	}
-	n := &node{ctx: ctx, client: client.NewClient(c, netquic.ErrInDoubt), durability: d,
-		counters: &counters{}}
-	if n.counters.last, err = n.metrics(); err != nil {
-		return nil, errors.Join(err, n.Close())
-	}
-	return n, nil
+	return client.NewClient(c, netquic.ErrInDoubt), nil
 }
 
 // options validates the flags and returns the transport options.
@@ -99,6 +106,14 @@ func (s *networkSettings) options() (o netquic.Options, err error) {
 }
 
 func (n *node) remote() bool { return true }
+
+func (n *node) warnings() []string {
+	if _, err := n.client.Ring(n.ctx); err != nil {
+		return nil // a standalone node
+	}
+	return []string{"the node is a member of a cluster and coordinates every request at QUORUM; " +
+		"use --target cluster://HOST:PORT to spread the requests, and to scan"}
+}
 
 func (n *node) withDurability(d lsm.Durability) bench.Target {
 	return &node{n.ctx, n.client, d, n.counters}

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -20,6 +21,8 @@ type store interface {
 	bench.Target
 	bench.Reporter
 	remote() bool
+	// warnings describes how the store differs from what the command line suggests.
+	warnings() []string
 	// withDurability returns a view of the store that writes with durability d. The view shares the
 	// store's resources and must not be closed.
 	withDurability(d lsm.Durability) bench.Target
@@ -43,6 +46,7 @@ type session struct {
 	ledger   *bench.Ledger // nil without --verify
 	progress *progress
 	stderr   io.Writer
+	warnings []string // apply to every result
 	report   bench.Report
 }
 
@@ -65,6 +69,10 @@ func measure(ctx context.Context, s *settings, names []string, stdout, stderr io
 		report: bench.Report{Machine: bench.ReadMachine(), Results: []*bench.Result{}}}
 	if s.verify {
 		m.ledger = bench.NewLedger(uint64(s.keys), uint32(time.Now().Unix()))
+	}
+	m.warnings = append(st.warnings(), s.ignoredFlags(names)...)
+	for _, warning := range m.warnings {
+		fmt.Fprintf(stderr, "kvbench: warning: %s\n", warning)
 	}
 	for _, name := range names {
 		if err = m.workload(ctx, name); err != nil {
@@ -90,6 +98,7 @@ func (m *session) workload(ctx context.Context, name string) error {
 	result, err := bench.Run(ctx, m.store, spec)
 	m.progress.end()
 	if result != nil && (result.Ops() > 0 || result.Errors() > 0) {
+		result.Warnings = append(result.Warnings, m.warnings...)
 		m.report.Results = append(m.report.Results, result)
 	}
 	if err != nil {
@@ -99,21 +108,26 @@ func (m *session) workload(ctx context.Context, name string) error {
 }
 
 func (m *session) spec(name string) bench.Spec {
-	ratio := m.readRatio
-	if ratio == 0 {
-		ratio = -1 // none at all; 0 would mean the default
-	}
-	return bench.Spec{
-		Workload: name, Keys: uint64(m.keys), KeyBytes: m.keyBytes, ValueBytes: m.valueBytes,
+	// In a Spec, 0 selects the default, and a negative number means zero.
+	ratio, valueBytes := cmp.Or(m.readRatio, -1), cmp.Or(m.valueBytes, -1)
+	spec := bench.Spec{
+		Workload: name, Keys: uint64(m.keys), KeyBytes: m.keyBytes, ValueBytes: valueBytes,
 		Workers: m.workers, Duration: m.duration, Ops: uint64(m.ops), Rate: m.rate,
 		Warmup: m.warmup, ReadRatio: ratio, ScanKeys: m.scanKeys, Seed: m.seed,
 		Ledger: m.ledger, Target: m.target, Durability: m.durability.String(),
-		Remote: m.store.remote(), Progress: m.progress.interval,
+		Remote: m.store.remote(), Unordered: m.isCluster(), Progress: m.progress.interval,
+		// A workload that repeated the choices of an earlier one would find its keys in the cache.
+		Stream: uint32(len(m.report.Results)),
 	}
+	if w, _ := bench.WorkloadByName(name); w.Changes() {
+		// A linearizable write is always synced, and these workloads read nothing.
+		spec.Durability, spec.Ledger = durabilityNames[lsm.Sync], nil
+	}
+	return spec
 }
 
-// load writes the keys unless they already exist. It uses Async durability, because Settle flushes
-// an engine or a single node afterwards.
+// load writes the keys unless they already exist with values of the right size. It uses Async
+// durability, because Settle flushes an engine or a single node afterwards.
 func (m *session) load(ctx context.Context, spec bench.Spec) error {
 	loaded, err := bench.Loaded(m.store, spec)
 	if err != nil {
@@ -122,8 +136,8 @@ func (m *session) load(ctx context.Context, spec bench.Spec) error {
 	if loaded {
 		return nil
 	}
-	fmt.Fprintf(m.stderr, "%s needs existing keys: loading %s keys first "+
-		"(--no-load skips this)\n", spec.Workload, m.keys.String())
+	fmt.Fprintf(m.stderr, "%s needs existing keys with values of %d B: loading %s keys first "+
+		"(--no-load skips this)\n", spec.Workload, m.valueBytes, m.keys.String())
 	name := spec.Workload
 	spec.Workload, spec.Ops, spec.Duration, spec.Rate = "fillrandom", 0, 0, 0
 	spec.Workers = max(spec.Workers, 16)

@@ -6,6 +6,7 @@ import (
 	"math"
 	"net"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -37,10 +38,12 @@ type settings struct {
 	cacheMB    int
 	network    networkSettings
 	r, w       levelFlag // of a cluster
+
+	isGiven func(flag string) bool // whether the flag is on the command line
 }
 
 func (s *settings) addTo(f *pflag.FlagSet) {
-	s.keys = 1_000_000
+	s.keys, s.isGiven = 1_000_000, f.Changed
 	f.SortFlags = false
 	f.StringVar(&s.target, "target", defaultTarget(),
 		"quic://HOST:PORT (one node), cluster://HOST:PORT or embedded:DIR. Without this flag, "+
@@ -53,7 +56,8 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 	f.IntVar(&s.valueBytes, "value-size", 100, "bytes per value")
 	f.IntVar(&s.workers, "workers", 16, "number of concurrent operations")
 	f.DurationVar(&s.duration, "duration", 0,
-		"how long each workload runs (default 10s, unless --ops is given)")
+		"how long each workload runs (default 10s, unless --ops is given; a fill writes every "+
+			"key, and each worker of fullscan makes one pass)")
 	f.Var(&s.ops, "ops", "total number of operations per workload")
 	f.Float64Var(&s.rate, "rate", 0, "operations to start per second; latency is measured from "+
 		"the time at which each operation was due to start (default: as fast as possible)")
@@ -119,7 +123,7 @@ func (s *settings) check(workloads []string) error {
 	}
 	for _, name := range workloads {
 		w, _ := bench.WorkloadByName(name)
-		if w.Changes() && !strings.HasPrefix(s.target, "cluster:") {
+		if w.Changes() && !s.isCluster() {
 			return usagef("%s requires a cluster target: --target cluster://HOST:PORT",
 				name)
 		}
@@ -139,6 +143,37 @@ func (s *settings) check(workloads []string) error {
 		}
 	}
 	return usagef("--target %q: must be quic://HOST:PORT, cluster://HOST:PORT or embedded:DIR", s.target)
+}
+
+func (s *settings) isCluster() bool { return strings.HasPrefix(s.target, "cluster:") }
+
+// ignoredFlags returns a warning for each flag on the command line that does not take effect.
+func (s *settings) ignoredFlags(names []string) (warnings []string) {
+	ignored := func(isIgnored bool, flags, why string) {
+		for flag := range strings.FieldsSeq(flags) {
+			if isIgnored && s.isGiven(strings.TrimPrefix(flag, "--")) {
+				warnings = append(warnings, flag+" "+why)
+			}
+		}
+	}
+	var hasFill, hasOther, hasChanges, hasReads bool
+	for _, name := range names {
+		w, _ := bench.WorkloadByName(name)
+		hasFill, hasOther = hasFill || w.Fill, hasOther || !w.Fill
+		hasChanges = hasChanges || w.Changes()
+		hasReads = hasReads || w.Share[bench.Read]+w.Share[bench.Scan] > 0
+	}
+	isEmbedded := strings.HasPrefix(s.target, "embedded:")
+	ignored(!s.isCluster(), "--r --w --zone", "has no effect without --target cluster://HOST:PORT")
+	ignored(!isEmbedded, "--cache", "has no effect without --target embedded:DIR")
+	ignored(isEmbedded, "--connections --lanes --timeout", "has no effect on an embedded target")
+	ignored(hasChanges, "--r --w --durability", "has no effect on the workloads cas and counter")
+	ignored(!slices.Contains(names, "mixed"), "--read-ratio", "affects only the workload mixed")
+	ignored(!slices.Contains(names, "scan"), "--scan-keys", "affects only the workload scan")
+	ignored(!hasOther, "--warmup", "has no effect on a fill")
+	ignored(hasFill && s.ops > s.keys, "--ops", "exceeds --keys, but a fill writes each key once")
+	ignored(s.verify && !hasReads, "--verify", "has no effect without a workload that reads")
+	return warnings
 }
 
 // durabilityFlag is --durability.
