@@ -3,6 +3,7 @@ package bench_test
 import (
 	"errors"
 	"fmt"
+	"math"
 	"testing"
 
 	"kvd/bench"
@@ -123,7 +124,7 @@ func BenchmarkEngine(b *testing.B) {
 				mustRun(b, db, d, bench.Spec{Workload: "fillrandom", Keys: space})
 			}
 			measured(b, db, d, bench.Spec{Workload: name, Keys: space, Workers: workers})
-			if log := db.Metrics().Log; d == lsm.Sync && log.Syncs > 0 {
+			if log := db.Metrics().Log; d == lsm.Sync && workers > 1 {
 				b.ReportMetric(float64(log.Records)/float64(log.Syncs), "records/sync")
 			}
 		})
@@ -157,7 +158,7 @@ func measured(b *testing.B, db *lsm.DB, d lsm.Durability, s bench.Spec) {
 	o := r.Operations[0]
 	b.ReportMetric(1e9*r.Seconds/float64(o.Ops), "ns/op") // without set-up and settling
 	b.ReportMetric(1e3*o.P99Micros, "p99-ns")
-	b.ReportMetric(r.AllocsPerOp, "allocs/op")
+	b.ReportMetric(math.Round(r.AllocsPerOp), "allocs/op")
 	if o.Entries > 0 {
 		b.ReportMetric(1e9*r.Seconds/float64(o.Entries), "ns/pair")
 	}

@@ -225,11 +225,9 @@ func TestZipfianKeysScatter(t *testing.T) {
 
 func BenchmarkPermutation(b *testing.B) {
 	p := NewPermutation(10_000_000, 1)
-	var sum uint64
-	for i := range b.N {
-		sum += p.At(uint64(i) % 10_000_000)
+	for i := uint64(0); b.Loop(); i++ {
+		p.At(i % 10_000_000)
 	}
-	_ = sum
 }
 
 func BenchmarkZipf(b *testing.B) {

@@ -118,8 +118,8 @@ func TestLedger(t *testing.T) {
 func BenchmarkValue(b *testing.B) {
 	v := NewValues(100, 1)
 	buf := make([]byte, 0, 100)
-	for i := range b.N {
+	b.SetBytes(100)
+	for i := 0; b.Loop(); i++ {
 		buf = v.Append(buf[:0], Number(i), 1)
 	}
-	b.SetBytes(100)
 }

@@ -90,8 +90,9 @@ func BenchmarkPutWriters(b *testing.B) {
 			}
 			wg.Wait()
 			b.StopTimer()
-			m := db.Metrics()
-			b.ReportMetric(float64(m.Log.Records)/float64(max(m.Log.Syncs, 1)), "records/sync")
+			if m := db.Metrics(); c.d == Sync && c.writers > 1 {
+				b.ReportMetric(float64(m.Log.Records)/float64(m.Log.Syncs), "records/sync")
+			}
 			mustClose(b, db)
 		})
 	}

@@ -65,7 +65,9 @@ func BenchmarkSortedLoad(b *testing.B) {
 				_ = os.RemoveAll(db.dir)
 				b.StartTimer()
 			}
-			b.ReportMetric((processWrittenBytes()-before)/float64(b.N)/float64(int64(*loadMiB)<<20), "written/B")
+			if written := processWrittenBytes() - before; written > 0 {
+				b.ReportMetric(written/float64(b.N)/float64(int64(*loadMiB)<<20), "written/B")
+			}
 		})
 	}
 }

@@ -69,7 +69,9 @@ func BenchmarkGetBesideScrub(b *testing.B) {
 				at := took[int(float64(len(took)-1)*p/100)]
 				b.ReportMetric(float64(at.Nanoseconds())/1e3, fmt.Sprintf("p%v-us", p))
 			}
-			b.ReportMetric(scrubbed/b.Elapsed().Seconds()/1e6, "scrub-MB/s")
+			if c.times > 0 {
+				b.ReportMetric(scrubbed/b.Elapsed().Seconds()/1e6, "scrub-MB/s")
+			}
 		})
 	}
 }

@@ -33,6 +33,7 @@ func BenchmarkCold(b *testing.B) {
 			for b.Loop() {
 				benchmarkCold(b, int(*coldBytes/1000), c.moves, c.partitions)
 			}
+			b.ReportMetric(0, "ns/op") // omits it: an iteration includes the setup
 		})
 	}
 }
@@ -109,10 +110,14 @@ func benchmarkCold(b *testing.B, pairs int, moves bool, partitions int) {
 			break
 		}
 	}
-	b.ReportMetric(time.Since(began).Seconds(), "move-s")
-	m := db.Metrics()
-	b.ReportMetric(float64(m.Tier.Bytes)/1e6, "MB-out")
-	b.ReportMetric(100*float64(diskUsage(b, filepath.Join(dir, "db")))/float64(whole), "%-of-disk")
+	reportIfMoved := func(n float64, unit string) {
+		if moves {
+			b.ReportMetric(n, unit)
+		}
+	}
+	reportIfMoved(time.Since(began).Seconds(), "move-s")
+	reportIfMoved(float64(db.Metrics().Tier.Bytes)/1e6, "MB-out")
+	reportIfMoved(100*float64(diskUsage(b, filepath.Join(dir, "db")))/float64(whole), "%-of-disk")
 	requests := db.tiering.cache.Requests.Load()
 	var ratios []float64
 	for range 100 {
@@ -120,16 +125,16 @@ func benchmarkCold(b *testing.B, pairs int, moves bool, partitions int) {
 	}
 	slices.Sort(ratios)
 	b.ReportMetric(ratios[len(ratios)/2], "hot-read-ratio")
-	b.ReportMetric(float64(db.tiering.cache.Requests.Load()-requests)/200_000, "requests/hot-read")
+	reportIfMoved(float64(db.tiering.cache.Requests.Load()-requests)/200_000, "requests/hot-read")
 
 	requests = db.tiering.cache.Requests.Load()
 	read(db, pairs/2, pairs/2+1, 1)
-	b.ReportMetric(float64(db.tiering.cache.Requests.Load()-requests), "requests/cold-read")
+	reportIfMoved(float64(db.tiering.cache.Requests.Load()-requests), "requests/cold-read")
 	requests = db.tiering.cache.Requests.Load()
 	for range 10_000 {
 		_, _ = db.Get(append(key(hot+r.IntN(pairs-hot)), 'x'))
 	}
-	b.ReportMetric(float64(db.tiering.cache.Requests.Load()-requests)/10_000, "requests/absent-key")
+	reportIfMoved(float64(db.tiering.cache.Requests.Load()-requests)/10_000, "requests/absent-key")
 
 	overwrite := func(db *DB, name string, d time.Duration) {
 		if d > 0 {

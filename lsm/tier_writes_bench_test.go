@@ -35,6 +35,7 @@ func BenchmarkColdWrites(b *testing.B) {
 			writers[i].report(b, name)
 		}
 	}
+	b.ReportMetric(0, "ns/op") // omits it: an iteration writes for a fixed time
 }
 
 func (w *coldWriter) report(b *testing.B, name string) {

@@ -497,7 +497,9 @@ func TestIndexedBatchAndTombstoneSpans(t *testing.T) {
 func BenchmarkUpdate(b *testing.B) {
 	db := mustOpen(b, "data", Options{FS: vfs.NewMem()})
 	defer mustClose(b, db)
+	defer b.StopTimer() // before the database is closed
 	b.ReportAllocs()
+	b.ResetTimer()
 	b.RunParallel(func(pb *testing.PB) {
 		for key, value := make([]byte, 2), make([]byte, 100); pb.Next(); {
 			key[0], key[1] = byte(rand.Uint32()), byte(rand.Uint32())

@@ -58,6 +58,7 @@ func BenchmarkEmpty(b *testing.B) {
 		}
 		emptied += len(w.Result.Entries)
 	}
+	b.StopTimer()
 	if emptied != b.N {
 		b.Fatalf("%d of %d purged", emptied, b.N)
 	}
@@ -89,6 +90,7 @@ func BenchmarkEmptyAlone(b *testing.B) {
 			b.Fatal(err)
 		}
 	}
+	b.StopTimer()
 	if n := p.ExpiredCount(); n != uint64(b.N) {
 		b.Fatalf("%d of %d purged", n, b.N)
 	}

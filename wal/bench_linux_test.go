@@ -168,6 +168,9 @@ func benchGroup(b *testing.B, w *Writer, writers int, wait func(*Writer, Pos) er
 	}
 	done.Wait()
 	b.StopTimer()
+	if writers == 1 {
+		return // each record has its own frame and sync
+	}
 	m := w.Metrics()
 	if m.Syncs > 0 {
 		b.ReportMetric(float64(m.Records)/float64(m.Syncs), "records/sync")

@@ -215,6 +215,7 @@ func FuzzLeaves(f *testing.F) {
 func BenchmarkTree(b *testing.B) {
 	var tree Tree
 	key := []byte("a key of some length")
+	tree.Update(LeafOf(KeyHash(key)), 0, EntryHash(key, 0)) // an empty tree is not hashed
 	b.Run("update", func(b *testing.B) {
 		b.ReportAllocs()
 		for i := range b.N {

@@ -230,9 +230,10 @@ func (c *terminal) compareSizes(b *testing.B, sizes []int, command, undo string)
 				}
 			}
 		}
+		b.ReportMetric(0, "ns/op") // omits it: an iteration includes every size, and undo
 		for size, all := range times {
 			slices.Sort(all)
-			b.ReportMetric(float64(all[len(all)/2].Microseconds()), fmt.Sprintf("µs/%d-elements", size))
+			b.ReportMetric(float64(all[len(all)/2])/1e3, fmt.Sprintf("µs/%d-elements", size))
 		}
 	})
 }
