@@ -15,5 +15,6 @@
 //	KVD_TEST_SYSTEM=1 KVD_TEST_LONG=1 go test -timeout 30m
 //	go test -run TestScripts/replace
 //	go test -run TestClusterChaos -budget 5m
+//	go test -run TestSoak -v -budget 1h -timeout 0
 //	KVD_TEST_LONG=1 go test -run TestManual/tutorial.md
 package systemtest

@@ -1,0 +1,247 @@
+package systemtest
+
+import (
+	"bufio"
+	"context"
+	"encoding/binary"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/replication/client"
+)
+
+const (
+	soakRate  = 160   // requests per second
+	soakSlots = 12000 // keys at a time, in all buckets together
+	soakTTL   = 5 * time.Second
+	absent    = "" // the value of a key that has none
+)
+
+// soakLoad sends requests at a fixed rate, however long earlier ones take.
+type soakLoad struct {
+	c        *chaosCluster
+	client   *client.ClusterClient
+	r        *rand.Rand
+	slots    []*soakSlot
+	watchers map[string]*soakWatcher // by bucket
+	visited  []cli.ReadyLine
+
+	requests, failures, reads, copies, writes, endings, visits atomic.Int64
+}
+
+// soakSlot is the model of a series of keys. When one has been deleted or has expired, a new one
+// takes its place, so the live set stays constant. A slot has one request at a time.
+type soakSlot struct {
+	sync.Mutex
+	bucket             string
+	number, generation int
+	value              string              // of the last acknowledged write
+	since              time.Time           // from when reads must return it
+	hasExpired         bool                // watchers may learn that later
+	inDoubt            map[string][]string // by key, the values of failed writes
+}
+
+func (s *soakSlot) key() string { return s.keyOf(s.generation) }
+
+func (s *soakSlot) keyOf(generation int) string {
+	return fmt.Sprintf("%s/%d-%d", s.bucket, s.number, generation)
+}
+
+// check judges the values of the current or an earlier key. A failed write may apply at any time.
+func (s *soakSlot) check(key string, values [][]byte) error {
+	want := absent
+	if key == s.key() {
+		want = s.value
+	}
+	if len(values) == 0 && s.bucket != "cache" { // a cache may evict any key
+		values = [][]byte{[]byte(absent)}
+	}
+	for _, v := range values {
+		if string(v) != want && !slices.Contains(s.inDoubt[key], string(v)) {
+			return fmt.Errorf("%s has %.8x, want %.8x since %s or one of the failed writes %.8x", key,
+				values, want, s.since.Format(time.StampMilli), s.inDoubt[key])
+		}
+	}
+	return nil
+}
+
+func newSoakLoad(c *chaosCluster) *soakLoad {
+	l := &soakLoad{c: c, client: c.client(0), r: rand.New(rand.NewPCG(c.r.Uint64(), 0)),
+		watchers: map[string]*soakWatcher{}}
+	c.t.Cleanup(func() { _ = l.client.Close() })
+	for _, bucket := range watchedBuckets {
+		l.watchers[bucket] = &soakWatcher{bucket: bucket, copy: map[string][][]byte{}}
+	}
+	buckets := append([]string{"cache"}, watchedBuckets...)
+	for i := range soakSlots {
+		l.slots = append(l.slots, &soakSlot{bucket: buckets[i%len(buckets)], number: i,
+			inDoubt: map[string][]string{}})
+	}
+	for _, n := range c.nodes {
+		l.visited = append(l.visited, n.Ready)
+	}
+	return l
+}
+
+func (l *soakLoad) run(ctx context.Context) {
+	var running sync.WaitGroup
+	defer running.Wait()
+	for due := time.Now(); ctx.Err() == nil; due = due.Add(time.Second / soakRate) {
+		time.Sleep(time.Until(due))
+		s, r := l.slots[l.r.IntN(soakSlots)], rand.New(rand.NewPCG(l.r.Uint64(), 0))
+		running.Go(func() {
+			s.Lock()
+			defer s.Unlock()
+			time.Sleep(time.Until(s.since))
+			l.request(s, r)
+			l.requests.Add(1)
+		})
+	}
+}
+
+func (l *soakLoad) request(s *soakSlot, r *rand.Rand) {
+	ctx, cancel := context.WithTimeout(context.Background(), chaosTimeout)
+	defer cancel()
+	hasEnded := s.value == absent && !s.since.IsZero()
+	choice := r.IntN(10)
+	if hasEnded || choice < 3 {
+		if l.read(ctx, s) && hasEnded {
+			s.generation++
+			s.since, s.hasExpired = time.Time{}, false
+		}
+		return
+	}
+	key, value := s.key(), soakValue(r)
+	outcome, ttl := string(value), time.Duration(0)
+	var err error
+	switch {
+	case choice == 3 && s.value != absent:
+		outcome = absent
+		_, err = l.client.Delete(ctx, []byte(key), client.WriteOptions{})
+	case choice == 4 && s.value != absent:
+		outcome, ttl = absent, soakTTL
+		fallthrough
+	default:
+		_, err = l.client.Put(ctx, []byte(key), value, client.WriteOptions{TTL: ttl})
+	}
+	if err != nil {
+		s.inDoubt[key] = append(s.inDoubt[key], string(value), outcome)
+		l.failures.Add(1)
+		return
+	}
+	s.value, s.since, s.hasExpired = outcome, time.Now(), ttl > 0
+	if s.hasExpired {
+		s.since = s.since.Add(ttl + time.Second) // clocks may differ by a second
+	}
+	if l.writes.Add(1); outcome == absent {
+		l.endings.Add(1)
+	}
+}
+
+// soakValue returns 50 to 2,000 random bytes. Small sizes are more likely.
+func soakValue(r *rand.Rand) (value []byte) {
+	size := int(50 * math.Pow(40, r.Float64()))
+	for len(value) < size {
+		value = binary.LittleEndian.AppendUint64(value, r.Uint64())
+	}
+	return value[:size]
+}
+
+// read checks the key in the cluster and in the watcher's copy. It reports whether it got a response.
+func (l *soakLoad) read(ctx context.Context, s *soakSlot) bool {
+	if w := l.watchers[s.bucket]; w != nil && !s.hasExpired {
+		if values, currentAt := w.get(s.key()); currentAt.After(s.since) {
+			l.copies.Add(1)
+			if err := s.check(s.key(), values); err != nil {
+				l.c.t.Errorf("at the watcher, %v", err)
+			}
+		}
+	}
+	v, err := l.client.Get(ctx, []byte(s.key()), client.ReadOptions{})
+	if err != nil {
+		l.failures.Add(1)
+		return false
+	}
+	l.reads.Add(1)
+	if err := s.check(s.key(), v.All); err != nil {
+		l.c.t.Error(err)
+	}
+	return true
+}
+
+// visit opens short connections of each protocol. They may fail, because of the faults.
+func (l *soakLoad) visit(ctx context.Context) {
+	exchange := func(addr, request, want string) {
+		conn, err := net.DialTimeout("tcp", addr, time.Second)
+		if err != nil {
+			return
+		}
+		defer conn.Close()
+		_ = conn.SetDeadline(time.Now().Add(time.Second))
+		_, _ = fmt.Fprint(conn, request)
+		if line, _ := bufio.NewReader(conn).ReadString('\n'); strings.HasPrefix(line, want) {
+			l.visits.Add(1)
+		}
+	}
+	for i := 0; cli.Sleep(ctx, 500*time.Millisecond); i++ {
+		n := l.visited[i%len(l.visited)]
+		exchange(n.Redis, fmt.Sprintf("SET visit%d x EX 5\r\n", i), "+OK")
+		exchange(n.HTTP, "PUT /v1/kv/visit HTTP/1.1\r\nHost: "+n.HTTP+"\r\nContent-Length: 1\r\n\r\nx",
+			"HTTP/1.1 204")
+		native := l.c.client(i % len(l.visited))
+		if _, err := native.Get(ctx, []byte("visit"), client.ReadOptions{}); err == nil {
+			l.visits.Add(1)
+		}
+		_ = native.Close()
+	}
+}
+
+// checkBuckets compares a scan of each bucket with the model and with the watcher's copy.
+func (l *soakLoad) checkBuckets() {
+	time.Sleep(soakTTL + time.Second)
+	for bucket, w := range l.watchers {
+		stored := map[string][][]byte{}
+		l.c.retry(func() error {
+			clear(stored)
+			err := l.client.ScanValues(l.c.t.Context(), []byte(bucket+"/"), []byte(bucket+"0"), 0,
+				client.ReadOptions{Level: client.All}, func(key []byte, v client.Values) error {
+					for _, value := range v.All {
+						stored[string(key)] = append(stored[string(key)], slices.Clone(value))
+					}
+					return nil
+				})
+			if err != nil {
+				return err
+			}
+			return w.compare(stored)
+		})
+		count(l.c.t, "soak keys compared", int64(len(stored)))
+		for _, s := range l.slots {
+			for generation := 0; s.bucket == bucket && generation <= s.generation; generation++ {
+				key := s.keyOf(generation)
+				if err := s.check(key, stored[key]); err != nil {
+					l.c.t.Errorf("in the final scan, %v", err)
+				}
+			}
+		}
+	}
+}
+
+func (l *soakLoad) report() {
+	count(l.c.t, "soak requests failed", l.failures.Load())
+	for what, n := range map[string]*atomic.Int64{"requests": &l.requests, "reads checked": &l.reads,
+		"keys checked at a watcher": &l.copies, "writes acknowledged": &l.writes,
+		"keys deleted or expired": &l.endings, "short connections": &l.visits} {
+		if count(l.c.t, "soak "+what, n.Load()); n.Load() == 0 {
+			l.c.t.Errorf("there were no %s", what)
+		}
+	}
+}

@@ -1,0 +1,132 @@
+package systemtest
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"kvd/cmd/kvprove/testaddr"
+)
+
+// soakFullLength is the shortest run that is judged for growth. Two periods cannot be configured: a
+// node removes no expired value for ten minutes after its start, and keeps a tombstone for ten more.
+// The data therefore reaches its steady size only in the second quarter of an hour's run.
+const soakFullLength = time.Hour
+
+// soakFlags give a node a flush every few seconds, and more data than its block cache holds. They
+// limit its memory because some tables are sized by it, and large ones would hide a leak.
+var soakFlags = []string{"--memory", "512MiB", "--memtable", "512KiB", "--cache", "2MiB"}
+
+// TestSoak runs a constant load on three nodes for -budget, with a fault in each of 60 intervals.
+// Reads and watchers must see every acknowledged write, and the resources must level off.
+func TestSoak(t *testing.T) {
+	if *budget == 0 {
+		t.Skip("pass -budget=1h -timeout=0 to run it")
+	}
+	if deadline, ok := t.Deadline(); ok && time.Until(deadline) < *budget {
+		t.Fatal("-timeout is shorter than -budget")
+	}
+	systemTest(t)
+	interval := max(*budget/60, 10*time.Second)
+	c := newSoakCluster(t, max(3*interval, time.Minute))
+	load := newSoakLoad(c)
+	watching, stopWatchers := context.WithCancel(t.Context())
+	loading, stopLoad := context.WithCancel(watching)
+	var watchers, clients sync.WaitGroup
+	defer func() { stopWatchers(); stopLoad(); clients.Wait(); watchers.Wait() }()
+	for _, w := range load.watchers {
+		watchers.Go(func() { w.run(watching, c) })
+	}
+	clients.Go(func() { load.run(loading) })
+	clients.Go(func() { load.visit(loading) })
+
+	meter, faults, began := newSoakMeter(c), c.drawSoakFaults(interval/4), time.Now()
+	for i := 0; i < int(*budget/interval) && !t.Failed(); i++ {
+		elapsed := time.Duration(i+1) * interval
+		time.Sleep(time.Until(began.Add(elapsed)))
+		f := faults[i%len(faults)]
+		t.Logf("%v: %s; next: %s of %s", elapsed, meter.sample(load.requests.Load()), f.name,
+			c.nodes[f.node].ID)
+		end := f.begin(c, f.node)
+		time.Sleep(f.length)
+		end()
+		meter.totals[f.name]++
+	}
+	stopLoad()
+	clients.Wait()
+
+	c.awaitConvergence(nil, 2*time.Minute)
+	load.checkBuckets()
+	c.retry(func() error { return c.Run(c.nodes[0].Addr, "health") })
+	c.retry(func() error {
+		if out, err := kvdCommand("backup", "verify", c.Path("backups")).CombinedOutput(); err != nil {
+			return fmt.Errorf("kvd backup verify: %w: %s", err, out)
+		}
+		return nil
+	})
+	t.Logf("backups:\n%s", kvd(t, "backup", "ls", c.Path("backups")))
+	load.report()
+	meter.report(*budget >= soakFullLength && !t.Failed())
+}
+
+func newSoakCluster(t *testing.T, backupEvery time.Duration) *chaosCluster {
+	c := emptyChaosCluster(t, drawSeed(t))
+	c.Flags = slices.Concat(soakFlags, []string{"--buckets",
+		"lww=lww,linearizable=linearizable,cache=linearizable,atomic=linearizable"})
+	var members []string
+	for _, id := range []string{"n1", "n2", "n3"} {
+		members = append(members, id+"="+c.add(id).proxy.addr())
+	}
+	for i, n := range c.nodes {
+		n.clusterFlags = []string{"--cluster", strings.Join(members, ","),
+			"--http", testaddr.Free(), "--redis", testaddr.Free()} // they stay valid after a restart
+		c.start(i)
+	}
+	commands := []string{"health", "bucket cache cache --ttl 5m --size 1MB"}
+	for _, bucket := range watchedBuckets {
+		commands = append(commands, "bucket feed "+bucket+" --keep 2m")
+	}
+	for _, command := range commands {
+		c.retry(func() error { return c.command(strings.Fields(command)...) })
+	}
+	c.retry(func() error {
+		return c.command("node", "settings", "backup="+c.Path("backups"), "backup-keep=2",
+			fmt.Sprint("backup-every=", backupEvery))
+	})
+	return c
+}
+
+type soakFault struct {
+	name   string
+	begin  func(c *chaosCluster, i int) (end func())
+	node   int
+	length time.Duration
+}
+
+// drawSoakFaults returns the faults of a quarter. Each quarter repeats them, so that quarters are
+// comparable. A restart hides leaks, so n1 has none. Those of the other nodes are consecutive, so
+// that each node then runs long enough to remove expired values.
+func (c *chaosCluster) drawSoakFaults(longest time.Duration) []soakFault {
+	kill, pause, isolate := nodeFaults[0], nodeFaults[1], nodeFaults[2]
+	restart := func(c *chaosCluster, i int) func() {
+		c.stop(i)
+		return func() { c.start(i) }
+	}
+	faults := []soakFault{{kill.name, kill.begin, 1, 0}, {"clean restarts", restart, 1, 0},
+		{"clean restarts", restart, 2, 0}, {kill.name, kill.begin, 2, 0}}
+	for _, i := range c.r.Perm(11) {
+		f := soakFault{pause.name, pause.begin, i % 3, 0}
+		if i%2 == 0 {
+			f.name, f.begin = isolate.name, isolate.begin
+		}
+		faults = append(faults, f)
+	}
+	for i := range faults {
+		faults[i].length = time.Duration(c.r.Int64N(int64(longest)))
+	}
+	return faults
+}
