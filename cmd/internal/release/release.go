@@ -11,6 +11,9 @@ import (
 // Number is the version that this source tree is, or will be released as.
 const Number = "0.6"
 
+// packagedCommit is set by cmd/kvd/package/build, because Go records no commit in a Git worktree.
+var packagedCommit string
+
 // Version returns Number, followed by the commit if the build has recorded one. Examples are "0.6",
 // "0.6+0123456789ab" and, for a modified tree, "0.6+0123456789ab.changes". It contains no spaces,
 // because it is also a value in the memcached protocol.
@@ -23,7 +26,7 @@ func Version() string {
 }
 
 func versionOf(info *debug.BuildInfo) string {
-	commit, changes := "", ""
+	commit, changes := packagedCommit, ""
 	// When kvd is built as a tool of another module (go get -tool kvd/cmd/kvd), the commit is known
 	// only as the end of the pseudo-version of the replacement URL.
 	if m := info.Main.Replace; m != nil {

@@ -37,20 +37,26 @@ func TestVersionOfABuild(t *testing.T) {
 }
 
 func TestFilesAgreeWithTheNumber(t *testing.T) {
+	// A pattern that begins with \A matches only the newest entry of a list.
 	for _, c := range []struct{ file, pattern string }{
-		{"CHANGELOG.md", `(?m)^## (.*)$`},
+		{"CHANGELOG.md", `(?s)\A.*?\n## (\S+)`},
 		{"cmd/kvd/package/chart/Chart.yaml", `(?m)^appVersion: "(.*)"$`},
 		{"cmd/kvd/package/chart/Chart.yaml", `(?m)^version: (.*?)(?:\.0)?$`},
-		{"docs/deployment.md", `(?m)^podman run .* kvd:(\S+)$`},
-		{"docs/deployment.md", `(?m)^\t-e .* kvd:(\S+)$`},
-		{"docs/upgrades.md", `(?m)^\| (\d[\d.]*) \|`},
+		{"docs/deployment.md", `\bkvd:(\d+(?:\.\d+)+)`},
+		{"docs/upgrades.md", `(?s)\A.*?\n\| (\d\S+) \|`},
 	} {
 		text, err := os.ReadFile(root + c.file)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if m := regexp.MustCompile(c.pattern).FindStringSubmatch(string(text)); m == nil || m[1] != Number {
-			t.Errorf("%s: %s finds %q, but the version is %s", c.file, c.pattern, m, Number)
+		matches := regexp.MustCompile(c.pattern).FindAllStringSubmatch(string(text), -1)
+		if len(matches) == 0 {
+			t.Errorf("%s: nothing matches %s", c.file, c.pattern)
+		}
+		for _, m := range matches {
+			if m[1] != Number {
+				t.Errorf("%s has version %s, want %s", c.file, m[1], Number)
+			}
 		}
 	}
 }
