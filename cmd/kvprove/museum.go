@@ -114,11 +114,11 @@ func (x *seededBug) buildAndTest(ctx context.Context, temp string) (bugResult, e
 		return c, err
 	}
 	binary := filepath.Join(dir, "with.test")
-	out, err := goCommand(ctx, "test", "-overlay", overlayFile, "-tags", x.tags, "-c", "-o", binary,
-		x.pkg)
+	out, err := goCommand(ctx, "test", stripped, "-overlay", overlayFile, "-tags", x.tags, "-c",
+		"-o", binary, x.pkg)
 	if err == nil && filepath.Base(x.pkg) == "systemtest" {
 		// These tests build kvd themselves, and a failure to do so must not count as a caught bug.
-		out, err = goCommand(ctx, "build", "-overlay", overlayFile, "-o", dir, "./cmd/kvd")
+		out, err = goCommand(ctx, "build", stripped, "-overlay", overlayFile, "-o", dir, "./cmd/kvd")
 	}
 	if err != nil {
 		return c, fmt.Errorf("does not compile: %w\n%s", err, out)

@@ -139,7 +139,8 @@ func (p *suite) runFor(ctx context.Context, budget time.Duration, temp string) (
 		return fuzzAll(ctx, p.name, budget)
 	}
 	binary := filepath.Join(temp, p.name+".test")
-	if out, err := goCommand(ctx, "test", "-tags", p.tags, "-c", "-o", binary, p.pkg); err != nil {
+	out, err := goCommand(ctx, "test", stripped, "-tags", p.tags, "-c", "-o", binary, p.pkg)
+	if err != nil {
 		return result{}, fmt.Errorf("%w\n%s", err, out)
 	}
 	for began := time.Now(); ; {
@@ -175,6 +176,10 @@ func (p *suite) runBinary(ctx context.Context, binary string, budget time.Durati
 
 // longFormEnv is the environment in which tests run at full size.
 func longFormEnv() []string { return append(os.Environ(), "KVD_TEST_LONG=1") }
+
+// stripped omits the debug information of a temporary binary, which takes half of the time of
+// linking. Stack traces do not need it.
+const stripped = "-ldflags=-s -w"
 
 func goCommand(ctx context.Context, args ...string) ([]byte, error) {
 	return exec.CommandContext(ctx, "go", args...).CombinedOutput()
