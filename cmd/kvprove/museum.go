@@ -118,7 +118,8 @@ func (x *seededBug) buildAndTest(ctx context.Context, temp string) (bugResult, e
 		"-o", binary, x.pkg)
 	if err == nil && filepath.Base(x.pkg) == "systemtest" {
 		// These tests build kvd themselves, and a failure to do so must not count as a caught bug.
-		out, err = goCommand(ctx, "build", stripped, "-overlay", overlayFile, "-o", dir, "./cmd/kvd")
+		out, err = goCommand(ctx, "build", stripped, "-overlay", overlayFile, "-o", dir,
+			"./cmd/kvd")
 	}
 	if err != nil {
 		return c, fmt.Errorf("does not compile: %w\n%s", err, out)
