@@ -11,6 +11,7 @@ import (
 const (
 	readmePath     = "README.md"
 	clusterHeading = "### Throughput and latency\n"
+	diskHeading    = "### More data than memory\n"
 
 	// The generated paragraph of the README follows this line.
 	marker = "<!-- go run ./bench/chart generates the next paragraph. -->\n\n"
@@ -18,13 +19,19 @@ const (
 	headlineClients = "64"
 	readRow         = "GET at R=2; linearizable in etcd"
 	writeRow        = "PUT"
+
+	diskData     = "1,200 MB"
+	diskReadRow  = "GET at R=2"
+	diskWriteRow = "PUT at W=2, synced"
 )
 
-// withHeadline returns readme with the cluster's throughput from the table in page.
+// withHeadline returns readme with the cluster's throughput from the tables in page.
 func withHeadline(readme, page string) (string, error) {
-	reads, readErr := clusterRate(page, readRow)
-	writes, writeErr := clusterRate(page, writeRow)
-	if err := errors.Join(readErr, writeErr); err != nil {
+	reads, readErr := clusterRate(page, clusterHeading, readRow, headlineClients)
+	writes, writeErr := clusterRate(page, clusterHeading, writeRow, headlineClients)
+	diskReads, diskReadErr := clusterRate(page, diskHeading, diskReadRow, diskData)
+	diskWrites, diskWriteErr := clusterRate(page, diskHeading, diskWriteRow, diskData)
+	if err := errors.Join(readErr, writeErr, diskReadErr, diskWriteErr); err != nil {
 		return "", err
 	}
 	before, rest, found := strings.Cut(readme, marker)
@@ -33,14 +40,18 @@ func withHeadline(readme, page string) (string, error) {
 	}
 	_, after, _ := strings.Cut(rest, "\n\n")
 	headline := fmt.Sprintf("A three-node cluster that shares two cores with %s clients serves %s "+
-		"quorum reads or %s synced quorum writes per\nsecond.\n\n", headlineClients, reads, writes)
+		"quorum reads or %s synced quorum writes\nper second with 2 MB of 100-byte values, which "+
+		"fit in memory. With %s of 1 KB values on disk, four times the\nmemory of a node, it "+
+		"serves %s reads or %s writes.\n\n",
+		headlineClients, reads, writes, diskData, diskReads, diskWrites)
 	return before + marker + headline + after, nil
 }
 
-// clusterRate returns kvd's requests per second in a row of the cluster's table.
-func clusterRate(page, request string) (string, error) {
-	for _, cells := range tableRows(page, clusterHeading) {
-		if cells[0] != request || cells[1] != headlineClients {
+// clusterRate returns kvd's requests per second from the table under heading. The first two cells
+// of the row are request and condition.
+func clusterRate(page, heading, request, condition string) (string, error) {
+	for _, cells := range tableRows(page, heading) {
+		if cells[0] != request || cells[1] != condition {
 			continue
 		}
 		thousands, err := parseRate(cells[2])
@@ -53,5 +64,5 @@ func clusterRate(page, request string) (string, error) {
 		}
 		return digits, nil
 	}
-	return "", fmt.Errorf("there is no row %q with %s clients", request, headlineClients)
+	return "", fmt.Errorf("there is no row %q with %q", request, condition)
 }

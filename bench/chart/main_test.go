@@ -51,15 +51,18 @@ func TestReadmeIsCurrent(t *testing.T) {
 
 func TestHeadlineFollowsTheTable(t *testing.T) {
 	const (
-		page = clusterHeading + "| PUT | 1 | 0.5 |\n| PUT | 64 | 0.98 |\n| " + readRow + " | 64 | 1234.5 |\n"
+		page = clusterHeading + "| PUT | 1 | 0.5 |\n| PUT | 64 | 0.98 |\n| " + readRow + " | 64 | 1234.5 |\n" +
+			diskHeading + "| " + diskReadRow + " | 20 MB | 21 |\n| " + diskReadRow + " | " + diskData + " | 7 |\n| " +
+			diskWriteRow + " | " + diskData + " | 3.2 |\n"
 		old  = "before\n" + marker + "old\ntext\n\nafter\n"
 	)
 	got, err := withHeadline(old, page)
 	if err != nil || !strings.Contains(got, "1,234,500 quorum reads or 980 synced") ||
+		!strings.Contains(got, "7,000 reads or 3,200 writes") ||
 		strings.Contains(got, "text") || !strings.HasSuffix(got, ".\n\nafter\n") {
 		t.Errorf("got %q, %v", got, err)
 	}
-	for _, edit := range [][2]string{{clusterHeading, ""}, {"PUT | 64", "PUT | 16"}, {"0.98", "-"}} {
+	for _, edit := range [][2]string{{clusterHeading, ""}, {"PUT | 64", "PUT | 16"}, {"0.98", "-"}, {diskHeading, ""}} {
 		if _, err := withHeadline(old, strings.Replace(page, edit[0], edit[1], 1)); err == nil {
 			t.Errorf("no error after replacing %q with %q", edit[0], edit[1])
 		}
