@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"weak"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/lsm/budget"
 	"kvd/lsm/vfs"
@@ -105,6 +106,7 @@ func (r *slowReplica) wantNothingHeldAfterSync(t *testing.T) {
 
 // The other replicas are a quorum, so the slowest one receives reads as fast as they are served.
 func TestReadsThatAwaitASyncStayWithinTheBudget(t *testing.T) {
+	testform.Slow(t)
 	learn := func(from ring.NodeID) *Work { return paxosWork(from, cas.Message{Kind: cas.Learn, Key: slowKey}) }
 	syncedRead := func(from ring.NodeID) *Work {
 		w := &Work{Kind: replica.WorkRead, For: env.ForPeerRead, From: from, Part: slowPart, Key: slowKey}

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/replication/client"
 	"kvd/replication/ring"
@@ -17,6 +18,7 @@ import (
 
 // The leader is cut off while its handler increments a counter. The sender must get the only sum.
 func TestInvocationSurvivesTheFailureOfItsLeader(t *testing.T) {
+	testform.Slow(t)
 	const invoked = "atomic/{t}invoked"
 	for _, counter := range []string{invoked, "atomic/{t}other"} {
 		for _, moment := range []string{"before the commit", "after the commit", "paused"} {

@@ -67,6 +67,7 @@ func steppedChange(when wire.If, fill byte) wire.Op {
 // The counts cover all three nodes, for keys that their leader has cached. Each is the best of several
 // tries, because background work allocates and syncs too.
 func TestCostTableOfLinearizableRequests(t *testing.T) {
+	testform.Slow(t)
 	if testform.Race {
 		t.Skip("sync.Pool drops values under the race detector")
 	}

@@ -21,6 +21,7 @@ func openPaged(t testing.TB, m *mem, c *Cache) *Reader {
 }
 
 func TestPagedTableEqualsTableInMemory(t *testing.T) {
+	testform.Slow(t)
 	for seed := range uint64(9) {
 		r := seeded(t, seed)
 		es := randomEntries(r, 1+r.IntN(testform.Size(300, 300, 1500)))

@@ -101,6 +101,7 @@ func TestSyncedReadOfOnlyOwnerNeedsItsSuccessor(t *testing.T) {
 
 // The other members respond from memory long before this one has read its page.
 func TestWatcherHearsMemberWithSlowDisk(t *testing.T) {
+	testform.Slow(t)
 	s, w := watchedCluster(t, "b")
 	s.Nodes[2].Slow = 1200 * time.Millisecond
 	for range 5 { // each request has a random coordinator

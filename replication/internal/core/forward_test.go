@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
@@ -90,6 +91,7 @@ func TestLostForwardDoesNotMarkOwnersUnresponsive(t *testing.T) {
 // A forwarded write waits in the socket of a paused node, or in the queue of a paused leader, until
 // its sender has given up and the client has written a newer value.
 func TestPausedNodeDropsAbandonedForwardedWrite(t *testing.T) {
+	testform.Slow(t)
 	for _, key := range []string{"k", "atomic/k"} {
 		for pauseAfter := time.Duration(0); pauseAfter < time.Millisecond; pauseAfter += 250 * time.Microsecond {
 			s := sim.AtomicCluster(t, 4, 3)

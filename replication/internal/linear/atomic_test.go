@@ -59,6 +59,7 @@ func TestAtomicKeys(t *testing.T) {
 // Keys are evicted and flushed, and the tombstones of a cache are purged, while messages with the
 // deleted values are still in flight.
 func TestCacheSimulation(t *testing.T) {
+	testform.Slow(t)
 	testform.SkipRace(t, "each seed has one goroutine, and TestSimulation covers the workers")
 	t.Parallel()
 	seeds := testform.Size[uint64](1, 2, 10)

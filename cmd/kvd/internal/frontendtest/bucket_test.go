@@ -91,6 +91,7 @@ func TestMultiBeyondANativeTransactionRunsInASecondBucket(t *testing.T) {
 }
 
 func TestMultiBeyondANativeTransactionWritesALargeHash(t *testing.T) {
+	testform.Slow(t)
 	t.Parallel()
 	f := startFrontEnds(t, standaloneIn(t, "linearizable"))
 	defer f.close()
@@ -113,6 +114,7 @@ func TestMultiBeyondANativeTransactionWritesALargeHash(t *testing.T) {
 }
 
 func TestCommandBeyondANativeTransactionRunsInASecondBucket(t *testing.T) {
+	testform.Slow(t)
 	t.Parallel()
 	f := startFrontEnds(t, standaloneIn(t, "linearizable"))
 	defer f.close()

@@ -253,6 +253,7 @@ func TestCacheKeepsKeysWithoutTTL(t *testing.T) {
 
 // Most partitions of the cluster have at most one key, so ages must be compared across them.
 func TestEvictionSparesKeysThatAreInUse(t *testing.T) {
+	testform.Slow(t)
 	onCaches(t, 3, ring.Cache{TTL: time.Hour, Bytes: 1e6}, evictAroundKeysInUse)
 }
 

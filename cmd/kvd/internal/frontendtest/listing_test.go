@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication"
 	"kvd/replication/client"
 )
@@ -47,6 +48,7 @@ func countKeys(ctx context.Context, s rangeScanner, prefix string) (n int, err e
 }
 
 func TestSmallListingTakesFewRoundTrips(t *testing.T) {
+	testform.Slow(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := startCluster(t, 1, 3, noFaults)

@@ -212,6 +212,7 @@ func TestPipelinedCommandsHaveTheirOwnResults(t *testing.T) {
 }
 
 func TestPipelineExceedsTheLimitsOfATransaction(t *testing.T) {
+	testform.Slow(t)
 	withPipelineRig(t, 1, func(t *testing.T, r *pipelineRig) {
 		const n, size = 24, 300 << 10
 		conn, value := r.process(0).dial(viaRedis), strings.Repeat("v", size)

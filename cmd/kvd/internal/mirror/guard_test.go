@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication"
@@ -31,6 +32,7 @@ func (s *site) boot(image *vfs.Mem) *vfs.Mem {
 }
 
 func TestRevertedSourceStopsTheMirror(t *testing.T) {
+	testform.Slow(t)
 	for name, revert := range map[string]func(w *world, p *process, image *vfs.Mem){
 		"running": func(w *world, _ *process, image *vfs.Mem) { w.source.boot(image) },
 		"stopped": func(w *world, p *process, image *vfs.Mem) {

@@ -13,6 +13,7 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/hashpages"
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/access"
 	"kvd/replication/client"
 	"kvd/replication/ring"
@@ -238,6 +239,7 @@ func TestDryRun(t *testing.T) {
 }
 
 func TestLargeHash(t *testing.T) {
+	testform.Slow(t)
 	inWorld(t, "atomic", func(w *world) {
 		key, ctx := []byte("atomic/hash"), w.t.Context()
 		kind := hashpages.HashKind

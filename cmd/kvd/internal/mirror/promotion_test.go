@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testcluster"
+	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication"
@@ -161,6 +162,7 @@ func TestPromotionReportsWhatIsNotGuaranteed(t *testing.T) {
 }
 
 func TestFullTargetIsNamedAndPromoted(t *testing.T) {
+	testform.Slow(t)
 	for _, isCluster := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			p := newPromotable(t, isCluster)
