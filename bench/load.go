@@ -3,11 +3,10 @@ package bench
 // loadProbes is the number of keys that Loaded samples.
 const loadProbes = 64
 
-// Loaded reports whether t appears to hold the loaded keys of s with values of the size that s
-// specifies, by reading the first key, the last key and a sample in between. If so, s.Ledger, if
-// any, treats a missing loaded key as lost from then on. Loaded returns a *ValueError for a key
-// that the ledger knows to be lost, because loading it again would hide the loss. It must not be
-// called during a run.
+// Loaded reports whether t appears to hold the loaded keys of s, by reading the first key, the last
+// key and a sample in between. If so, s.Ledger, if any, treats a missing loaded key as lost from
+// then on. Loaded returns a *ValueError for a key that the ledger knows to be lost, because loading
+// it again would hide the loss. It must not be called during a run.
 func Loaded(t Target, s Spec) (bool, error) {
 	s, _, err := s.resolve()
 	if err != nil {
@@ -32,18 +31,15 @@ func Loaded(t Target, s Spec) (bool, error) {
 		if value, found, err = t.Get(value[:0], key); err != nil {
 			return false, err
 		}
-		mustExist := s.Ledger != nil && s.Ledger.floor(at) != 0
-		if !found && mustExist {
+		if !found && s.Ledger != nil && s.Ledger.floor(at) != 0 {
 			return false, &ValueError{space.Loaded(at), "lost: it existed earlier"}
 		}
-		version, corrupt := CheckValue(space.Loaded(at), value)
-		// A corrupt value is left for a verified run to report, whatever its size.
-		hasHeader := mustExist || len(value) >= ValueHeaderBytes
-		isCorrupt := s.Ledger != nil && hasHeader && corrupt != nil
-		if !found || len(value) != s.ValueBytes && !isCorrupt {
+		if !found {
 			return false, nil
 		}
-		newest = max(newest, version)
+		if version, err := CheckValue(space.Loaded(at), value); err == nil {
+			newest = max(newest, version) // a corrupt value is left for the run to report
+		}
 	}
 	if s.Ledger != nil {
 		s.Ledger.present(newest)

@@ -262,8 +262,8 @@ func (r *runner) warnings(out *Result) []string {
 		// The tolerance is for the few unrelated pairs that a scan may meet.
 		size, want := float64(o.Bytes)/float64(pairs), float64(out.KeyBytes+out.ValueBytes)
 		if pairs > 0 && math.Abs(size-want) > want/100 {
-			add("the keys and values that were read have a mean size of %s B per pair, not %s B",
-				count(size), count(want))
+			add("the keys and values that were read have a mean size of %s B per pair, not %s B; "+
+				"run fillrandom to store values of this size", count(size), count(want))
 		}
 	}
 	if scan := out.Operation(Scan); scan != nil && scan.Ops > 0 && scan.Entries == 0 {

@@ -6,8 +6,8 @@
 //	kvbench ycsb-a --rate 20000 --duration 1m --verify
 //
 // Workloads run one after another on the same keys. A workload that reads first loads the keys if
-// they do not exist or their values have another size. A flag that has no effect on the target or
-// the workloads causes a warning. Progress goes to stderr and results go to stdout.
+// they do not exist. Stored values of another size cause a warning, and so does a flag that has no
+// effect on the target or the workloads. Progress goes to stderr and results go to stdout.
 //
 // If --target is not given, kvbench uses KVD_TARGET, or the node at KVD_ADDR. KVD_KNOWN_NODES is
 // the default for --known-nodes.

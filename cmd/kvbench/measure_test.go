@@ -29,12 +29,21 @@ func results(t *testing.T, format string, args ...any) []*bench.Result {
 func warningsOf(r *bench.Result) string { return strings.Join(r.Warnings, "\n") }
 
 func TestReadsHaveTheRequestedValueSize(t *testing.T) {
-	dir := t.TempDir()
 	for _, size := range []int{100, 0} {
+		dir := t.TempDir()
 		r := results(t, "readrandom --target embedded:%s --keys 20 --ops 10 --value-size %d", dir, size)[0]
 		if got := r.Operations[0].Bytes; r.ValueBytes != size || got != uint64(10*(16+size)) {
 			t.Errorf("--value-size %d: reported %d, and read %d bytes", size, r.ValueBytes, got)
 		}
+	}
+}
+
+func TestReadsDoNotOverwriteValuesOfAnotherSize(t *testing.T) {
+	dir := t.TempDir()
+	results(t, "fillrandom --target embedded:%s --keys 20 --workers 1 --value-size 1000", dir)
+	r := results(t, "readrandom --target embedded:%s --keys 20 --workers 1 --ops 10 --verify", dir)[0]
+	if got := r.Operations[0].Bytes; got != 10*1016 || !strings.Contains(warningsOf(r), "1,016 B per pair") {
+		t.Errorf("read %d bytes, warnings %q", got, r.Warnings)
 	}
 }
 

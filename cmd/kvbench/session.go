@@ -126,7 +126,8 @@ func (m *session) spec(name string) bench.Spec {
 	return spec
 }
 
-// load writes the keys unless they already exist with values of the right size. It uses Async
+// load writes the keys unless they already exist. Values of another size stay, because the user may
+// want to verify them or may lack the right to write; the result then has a warning. It uses Async
 // durability, because Settle flushes an engine or a single node afterwards.
 func (m *session) load(ctx context.Context, spec bench.Spec) error {
 	loaded, err := bench.Loaded(m.store, spec)
@@ -136,8 +137,8 @@ func (m *session) load(ctx context.Context, spec bench.Spec) error {
 	if loaded {
 		return nil
 	}
-	fmt.Fprintf(m.stderr, "%s needs existing keys with values of %d B: loading %s keys first "+
-		"(--no-load skips this)\n", spec.Workload, m.valueBytes, m.keys.String())
+	fmt.Fprintf(m.stderr, "%s needs existing keys: loading %s keys first "+
+		"(--no-load skips this)\n", spec.Workload, m.keys.String())
 	name := spec.Workload
 	spec.Workload, spec.Ops, spec.Duration, spec.Rate = "fillrandom", 0, 0, 0
 	spec.Workers = max(spec.Workers, 16)
