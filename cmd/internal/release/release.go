@@ -11,13 +11,19 @@ import (
 // Number is the version that this source tree is, or will be released as.
 const Number = "0.6"
 
-// packagedCommit is set by cmd/kvd/package/build, because Go records no commit in a Git worktree.
-var packagedCommit string
+// These are set by cmd/kvd/package/build.
+var (
+	packagedVersion string // the packager's own version, if any, which replaces all of Version
+	packagedCommit  string // Go records no commit in a Git worktree
+)
 
 // Version returns Number, followed by the commit if the build has recorded one. Examples are "0.6",
 // "0.6+0123456789ab" and, for a modified tree, "0.6+0123456789ab.changes". It contains no spaces,
 // because it is also a value in the memcached protocol.
 func Version() string {
+	if packagedVersion != "" {
+		return packagedVersion
+	}
 	info, ok := debug.ReadBuildInfo()
 	if !ok {
 		return Number

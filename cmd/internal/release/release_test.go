@@ -42,7 +42,7 @@ func TestFilesAgreeWithTheNumber(t *testing.T) {
 		{"CHANGELOG.md", `(?s)\A.*?\n## (\S+)`},
 		{"cmd/kvd/package/chart/Chart.yaml", `(?m)^appVersion: "(.*)"$`},
 		{"cmd/kvd/package/chart/Chart.yaml", `(?m)^version: (.*?)(?:\.0)?$`},
-		{"docs/kubernetes.md", `\bkvd:(\d+(?:\.\d+)+)`},
+		{"docs/kubernetes.md", `\b(?:kvd:|image\.tag=)(\d+(?:\.\d+)+)`},
 		{"README.md", `\[version (\S+)\]`},
 		{"docs/upgrades.md", `(?s)\A.*?\n\| (\d\S+) \|`},
 	} {
