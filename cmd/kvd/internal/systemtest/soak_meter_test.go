@@ -8,6 +8,7 @@ import (
 	"math"
 	"net/http"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -99,12 +100,12 @@ func (m *soakMeter) sample(requests int64) string {
 	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &usage)
 	ownCPU := time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 	for _, n := range m.c.nodes {
-		var now map[string]float64
-		m.c.retry(func() (err error) { now, err = readMetrics(n.Ready.Admin); return err })
+		now := parseMetrics(m.admin(n, "/metrics"))
+		goroutines := countGoroutines(m.admin(n, "/debug/pprof/goroutine?debug=1"))
 		increase := func(name string) float64 { return now[name] - m.metrics[n.PID][name] }
 		cpu := increase("process_cpu_seconds_total")
 		for i, value := range []float64{now["process_resident_memory_bytes"] / mib,
-			now["go_memstats_next_gc_bytes"] / mib, now["go_goroutines"], now["process_open_fds"],
+			now["go_memstats_next_gc_bytes"] / mib, goroutines, now["process_open_fds"],
 			directoryBytes(n.Data) / mib, now["kvd_tombstones"],
 			1e6 * cpu / float64(max(requests-m.requests, 1)), 100 * cpu / (ownCPU - m.ownCPU).Seconds()} {
 			series := [2]string{n.ID, soakResources[i].name}
@@ -153,20 +154,46 @@ func (m *soakMeter) report(isJudged bool) {
 	t.Log(table)
 }
 
-// readMetrics returns the metrics of a node by their name, which includes the labels.
-func readMetrics(admin string) (map[string]float64, error) {
-	response, err := (&http.Client{Timeout: time.Minute}).Get("http://" + admin + "/metrics")
-	if err != nil {
-		return nil, err
-	}
-	defer response.Body.Close()
-	text, err := io.ReadAll(response.Body)
+// admin returns a page of the admin listener of a node.
+func (m *soakMeter) admin(n *chaosNode, path string) string {
+	var text []byte
+	m.c.retry(func() error {
+		response, err := (&http.Client{Timeout: time.Minute}).Get("http://" + n.Ready.Admin + path)
+		if err != nil {
+			return err
+		}
+		defer response.Body.Close()
+		if response.StatusCode != http.StatusOK {
+			return fmt.Errorf("%s of %s: %s", path, n.ID, response.Status)
+		}
+		text, err = io.ReadAll(response.Body)
+		return err
+	})
+	return string(text)
+}
+
+// parseMetrics returns the metrics by their name, which includes the labels.
+func parseMetrics(text string) map[string]float64 {
 	metrics := map[string]float64{}
-	for line := range strings.Lines(string(text)) {
+	for line := range strings.Lines(text) {
 		name, value, _ := strings.Cut(strings.TrimSpace(line), " ")
 		metrics[name], _ = strconv.ParseFloat(value, 64) // comments have no number
 	}
-	return metrics, err
+	return metrics
+}
+
+// profiledStack matches the count and the innermost function of a stack in a goroutine profile.
+var profiledStack = regexp.MustCompile(`(?m)^(\d+) @.*\n(?:#\s+\S+\s+([^+]+))?`)
+
+// countGoroutines omits the idle workers of the QUIC server. Their pool is bounded, but keeps the size
+// of the largest burst of requests, which can come at any time.
+func countGoroutines(profile string) (sum float64) {
+	for _, stack := range profiledStack.FindAllStringSubmatch(profile, -1) {
+		if n, _ := strconv.Atoi(stack[1]); stack[2] != "kvd/netquic.(*workers).run" {
+			sum += float64(n)
+		}
+	}
+	return sum
 }
 
 func directoryBytes(dir string) (sum float64) {
