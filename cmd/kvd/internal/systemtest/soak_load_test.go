@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	soakRate  = 160   // requests per second
+	soakRate  = 110   // steps per second; each is a read and a write
 	soakSlots = 12000 // keys at a time, in all buckets together
 	soakTTL   = 5 * time.Second
 	absent    = "" // the value of a key that has none
@@ -101,32 +101,32 @@ func (l *soakLoad) run(ctx context.Context) {
 			s.Lock()
 			defer s.Unlock()
 			time.Sleep(time.Until(s.since))
-			l.request(s, r)
-			l.requests.Add(1)
+			l.step(s, r)
 		})
 	}
 }
 
-func (l *soakLoad) request(s *soakSlot, r *rand.Rand) {
+// step writes a key only after it has checked the previous write, whose loss would otherwise be hidden.
+func (l *soakLoad) step(s *soakSlot, r *rand.Rand) {
 	ctx, cancel := context.WithTimeout(context.Background(), chaosTimeout)
 	defer cancel()
-	hasEnded := s.value == absent && !s.since.IsZero()
-	choice := r.IntN(10)
-	if hasEnded || choice < 3 {
-		if l.read(ctx, s) && hasEnded {
-			s.generation++
-			s.since, s.hasExpired = time.Time{}, false
-		}
+	if !l.read(ctx, s) {
 		return
 	}
+	if hasEnded := s.value == absent && !s.since.IsZero(); hasEnded {
+		s.generation++
+		s.since, s.hasExpired = time.Time{}, false
+	}
+	l.requests.Add(1)
+	choice := r.IntN(7)
 	key, value := s.key(), soakValue(r)
 	outcome, ttl := string(value), time.Duration(0)
 	var err error
 	switch {
-	case choice == 3 && s.value != absent:
+	case choice == 0 && s.value != absent:
 		outcome = absent
 		_, err = l.client.Delete(ctx, []byte(key), client.WriteOptions{})
-	case choice == 4 && s.value != absent:
+	case choice == 1 && s.value != absent:
 		outcome, ttl = absent, soakTTL
 		fallthrough
 	default:
@@ -165,6 +165,7 @@ func (l *soakLoad) read(ctx context.Context, s *soakSlot) bool {
 			}
 		}
 	}
+	l.requests.Add(1)
 	v, err := l.client.Get(ctx, []byte(s.key()), client.ReadOptions{})
 	if err != nil {
 		l.failures.Add(1)
@@ -237,6 +238,10 @@ func (l *soakLoad) checkBuckets() {
 
 func (l *soakLoad) report() {
 	count(l.c.t, "soak requests failed", l.failures.Load())
+	// A majority is always up, so only requests that are in progress at a fault may fail.
+	if failed, all := l.failures.Load(), l.requests.Load(); failed > all/100 {
+		l.c.t.Errorf("%d of %d requests failed, which is more than 1%%", failed, all)
+	}
 	for what, n := range map[string]*atomic.Int64{"requests": &l.requests, "reads checked": &l.reads,
 		"keys checked at a watcher": &l.copies, "writes acknowledged": &l.writes,
 		"keys deleted or expired": &l.endings, "short connections": &l.visits} {

@@ -25,12 +25,13 @@ type soakResource struct {
 }
 
 // A quantity that grows steadily from zero rises by 40% between those quarters, so each share is at
-// most half of that.
+// most half of that. A quarter has four restarts and five backups, so a slack of 3 detects the leak
+// of one goroutine or descriptor in each.
 var soakResources = []soakResource{
 	{"RSS MiB", 0.1, 4},       // the runtime returns free memory lazily
 	{"heap goal MiB", 0.1, 2}, // twice the live heap, which includes pooled buffers
-	{"goroutines", 0, 5},      // those of requests and connections in progress
-	{"descriptors", 0.1, 5},   // most are SSTables, whose number follows the cycle of compactions
+	{"goroutines", 0, 3},      // those of requests and connections in progress
+	{"descriptors", 0, 3},     // most are SSTables, whose number follows the cycle of compactions
 	{"disk MiB", 0.2, 3},      // the same cycle, and five recycled log segments
 	{"tombstones", 0.2, 500},  // they are purged in bursts, between faults
 	// Other programs on the machine change the CPU time of the same work, so it is judged relative to
