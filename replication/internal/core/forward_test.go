@@ -1,7 +1,9 @@
 package core_test
 
 import (
+	"bytes"
 	"errors"
+	"fmt"
 	"testing"
 	"time"
 
@@ -90,32 +92,76 @@ func TestLostForwardDoesNotMarkOwnersUnresponsive(t *testing.T) {
 
 // A forwarded write waits in the socket of a paused node, or in the queue of a paused leader, until
 // its sender has given up and the client has written a newer value.
+//
+// From the protocol version Failover on, the sender voids the attempt and repeats the write. With an
+// earlier version it gives up, and only the late arrival keeps the write from being executed.
 func TestPausedNodeDropsAbandonedForwardedWrite(t *testing.T) {
 	testform.Slow(t)
 	for _, key := range []string{"k", "atomic/k"} {
-		for pauseAfter := time.Duration(0); pauseAfter < time.Millisecond; pauseAfter += 250 * time.Microsecond {
-			s := sim.AtomicCluster(t, 4, 3)
-			owners, others := s.Owners(key)
-			via := others[0]
-			if _, err := s.Put(via, key, "first", ring.Quorum, true); err != nil {
-				t.Fatal(err)
-			}
-			s.RunFor(time.Second)
-			s.OnSend = func(to *sim.Node, msg []byte) {
-				if env.Kind(msg[0]) == env.MsgForward {
-					s.OnSend = nil
-					s.Net.After(pauseAfter, func() { s.PauseFor(to, 4*time.Second) })
+		for _, protocol := range []uint8{env.TimedForwards, env.Protocol} {
+			t.Run(fmt.Sprint(key, " protocol ", protocol), func(t *testing.T) {
+				for after := time.Duration(0); after < time.Millisecond; after += 250 * time.Microsecond {
+					forwardToPausedNode(t, key, protocol, after)
 				}
-			}
-			isOver := false
-			op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Tombstone: true, Strict: true}
-			s.Send(via, op, time.Minute, func([]byte) { isOver = true })
-			s.Until(t, "the sender gives up", func() bool { return isOver })
-			if _, err := s.Put(via, key, "later", ring.Quorum, true); err != nil {
-				t.Fatal(err)
-			}
-			s.RunFor(10 * time.Second)
-			s.WantValue(t, owners[0], key, "later")
+			})
 		}
 	}
+}
+
+func forwardToPausedNode(t *testing.T, key string, protocol uint8, pauseAfter time.Duration) {
+	s := sim.AtomicCluster(t, 4, 3)
+	owners, others := s.Owners(key)
+	via := others[0]
+	if _, err := s.Put(via, key, "first", ring.Quorum, true); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(time.Second)
+	for _, n := range owners {
+		via.Do(func(c *sim.Core) { c.Env.Link(n.ID).Protocol = protocol })
+	}
+	s.OnSend = func(to *sim.Node, msg []byte) {
+		if env.Kind(msg[0]) == env.MsgForward {
+			s.OnSend = nil
+			s.Net.After(pauseAfter, func() { s.PauseFor(to, 4*time.Second) })
+		}
+	}
+	isOver := false
+	op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Tombstone: true, Strict: true}
+	s.Send(via, op, time.Minute, func([]byte) { isOver = true })
+	s.Until(t, "the sender gives up", func() bool { return isOver })
+	if _, err := s.Put(via, key, "later", ring.Quorum, true); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(10 * time.Second)
+	s.WantValue(t, owners[0], key, "later")
+}
+
+// The write times out before its sender suspects the leader, so no inquiry ends the round of its ticket.
+func TestForwardedWriteThatArrivesAfterItsDeadlineIsRefused(t *testing.T) {
+	const key = "atomic/k"
+	s := sim.AtomicCluster(t, 4, 3)
+	owners, others := s.Owners(key)
+	leader, via := owners[0], others[0]
+	if _, err := s.Put(via, key, "first", ring.Quorum, true); err != nil {
+		t.Fatal(err)
+	}
+	var delayed []byte
+	s.OnSend = func(to *sim.Node, msg []byte) {
+		if to == leader && env.Kind(msg[0]) == env.MsgForward {
+			delayed = bytes.Clone(msg)
+		}
+	}
+	s.Net.Cut(via.Name, leader.Name)
+	isOver := false
+	op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Tombstone: true, Strict: true}
+	s.Send(via, op, 20*time.Millisecond, func([]byte) { isOver = true })
+	s.Until(t, "the forwarded write times out", func() bool { return isOver && delayed != nil })
+	s.OnSend = nil
+	s.Net.Heal()
+	if _, err := s.Put(leader, key, "later", ring.Quorum, true); err != nil {
+		t.Fatal(err)
+	}
+	leader.Step(env.Event{Kind: env.EventMessage, From: via.ID, Message: delayed})
+	s.RunFor(100 * time.Millisecond)
+	s.WantValue(t, leader, key, "later")
 }
