@@ -7,8 +7,10 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
+	"kvd/replication/cas"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sim"
+	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -111,6 +113,29 @@ func TestWatcherHearsMemberWithSlowDisk(t *testing.T) {
 		if w.Keys() != 40 || w.MissedPages > 0 {
 			t.Fatalf("the copy has %d keys, and %d pages were missed", w.Keys(), w.MissedPages)
 		}
+	}
+}
+
+// A transaction is acknowledged before its keys are written. Until then, only the journal entries of its
+// commit record keep a watcher from becoming current without them.
+func TestCurrentWatcherHasWritesOfCommitRecord(t *testing.T) {
+	s, w := watchedCluster(t, "atomic")
+	s.Setup.Transactions = true // the copy is then compared with commit records too
+	owners, _ := s.Owners(sim.CommitA)
+	keys, part := []string{sim.CommitA, sim.CommitB}, ring.PartitionOf([]byte(sim.CommitA))
+	for _, n := range owners {
+		n.BeforeWork = func(work *replica.Work) time.Duration {
+			if record, _ := cas.RecordOf(n.Disk.Live.Object(part, cas.CommitKey(part))); record.Exists() &&
+				slices.Contains(keys, string(work.Key)) {
+				return time.Minute
+			}
+			return 0
+		}
+	}
+	s.MustCommit(t, owners[0], fixture.CommitWrites("v", keys...))
+	wantCopy(t, s, w, 42)
+	if slices.ContainsFunc(owners, func(n *sim.Node) bool { return n.Has(sim.CommitA) }) {
+		t.Error("the writes have been applied, so the watcher did not need the commit record")
 	}
 }
 

@@ -17,6 +17,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/feed"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -405,6 +406,35 @@ func TestTopologyChangeCancelsIngestion(t *testing.T) {
 		s.check(name, s.live)
 		if slices.ContainsFunc(s.pages, func(p *Work) bool { return p.Result.Changed }) {
 			t.Errorf("%s: a page counts as stored", name)
+		}
+	}
+}
+
+// Streamed keys have no journal entries. Without a marker, a watcher would not know that it needs the
+// journal of their source.
+func TestStreamedPageLeavesMarker(t *testing.T) {
+	source := feed.Source{Node: 7, Disk: 8}
+	for _, how := range []string{"ingested", "merged", "empty"} {
+		s := newMoveStory(t, 1)
+		j := &journalTest{Journal: JournalOf(s.r), t: t}
+		must(t, j.Configure(JournalConfig{Buckets: []string{"b"}, Disk: 1}))
+		start, page := j.page(0).Head, s.pages[0]
+		s.pages = s.pages[:1]
+		StreamOf(page).Source = source
+		if how == "empty" {
+			page.Entries = nil
+		}
+		if how == "ingested" {
+			must(t, s.ingest(func() {}))
+		} else {
+			s.r.Do(page)
+			must(t, page.Result.Err)
+		}
+		var parts feed.Set
+		parts.Add(page.Part)
+		want, got := feed.NewMarker(0, source, parts), j.page(start).Entries
+		if len(got) != 1 || !bytes.Equal(got[0].AppendTo(nil), want.AppendTo(nil)) {
+			t.Errorf("%s page: the journal has %+v, want %+v", how, got, want)
 		}
 	}
 }
