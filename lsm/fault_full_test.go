@@ -16,10 +16,24 @@ import (
 	"kvd/lsm/vfs"
 )
 
+// unmeasuredFS does not report its capacity, so a database cannot keep a reserve on it.
+type unmeasuredFS struct{ vfs.FS }
+
+// TestFullDisk fills a disk, waits and frees space. If the capacity is known, the reserve rejects
+// writes before a file operation fails. Otherwise the database must recover from ENOSPC.
 func TestFullDisk(t *testing.T) {
+	t.Run("known capacity", func(t *testing.T) { testFullDisk(t, true) })
+	t.Run("unknown capacity", func(t *testing.T) { testFullDisk(t, false) })
+}
+
+func testFullDisk(t *testing.T, isCapacityKnown bool) {
 	synctest.Test(t, func(t *testing.T) {
 		mem := vfs.NewMem()
-		db := mustOpen(t, "data", tinyOptions(mem))
+		o, wait := tinyOptions(mem), time.Hour
+		if !isCapacityKnown {
+			o.FS, wait = unmeasuredFS{mem}, time.Minute // recovery is attempted every second
+		}
+		db := mustOpen(t, "data", o)
 		acked := map[string]bool{}
 		d := Sync
 		put := func(i int) error {
@@ -51,7 +65,8 @@ func TestFullDisk(t *testing.T) {
 				}
 				has("full")
 				synctest.Wait()
-				full = put(next) != nil
+				// Recovery from a failure that this write causes would race with the checks below.
+				full = (isCapacityKnown || db.failure.Load() != nil) && put(next) != nil
 			}
 			files, _ := mem.List("data")
 			began := time.Now()
@@ -63,11 +78,11 @@ func TestFullDisk(t *testing.T) {
 			if d := time.Since(began); d > 0 {
 				t.Errorf("writes on a full disk wait for %v", d)
 			}
-			time.Sleep(time.Hour)
+			time.Sleep(wait)
 			synctest.Wait() // a retry may fall on this moment
-			has("full for an hour")
+			has("still full")
 			if now, _ := mem.List("data"); len(now) > len(files)+4 {
-				t.Errorf("in an hour without room the files grew from %v to %v", files, now)
+				t.Errorf("in %v without room the files grew from %v to %v", wait, files, now)
 			}
 			mem.SetCapacity(-1)
 			began = time.Now()
@@ -80,7 +95,7 @@ func TestFullDisk(t *testing.T) {
 			has("room again")
 		}
 		mustClose(t, db)
-		db = mustOpen(t, "data", tinyOptions(mem))
+		db = mustOpen(t, "data", o)
 		has("reopened")
 		if err := db.Check(); err != nil {
 			t.Error(err)

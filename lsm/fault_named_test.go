@@ -16,8 +16,6 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// TestFullDisk fills a disk up, waits and makes room.
-
 // failingFS fails the operations that match while it is armed.
 
 type failingFS struct {
