@@ -134,6 +134,38 @@ func TestLogIsNeededUntilTheFlushIsInTheManifest(t *testing.T) {
 	})
 }
 
+// Recovery from a full disk deletes retired WAL segments to free space. A segment must therefore
+// not be retired until the manifest lists the SSTable that replaces it.
+func TestFailedFlushRetiresNoLogSegment(t *testing.T) {
+	fsys := newFailingFS(func(o vfs.Op) error {
+		if o.Kind == vfs.OpWriteAt && strings.Contains(o.Name, datadir.ManifestPrefix) {
+			return syscall.ENOSPC
+		}
+		return nil
+	})
+	synctest.Test(t, func(t *testing.T) {
+		db := mustOpen(t, "data", tinyOptions(fsys))
+		defer mustClose(t, db)
+		if err := db.Put([]byte("k"), []byte("v"), Sync); err != nil {
+			t.Fatal(err)
+		}
+		fsys.armed.Store(true)
+		if err := db.Flush(); !errors.Is(err, ErrDiskFull) {
+			t.Fatalf("Flush: %v", err)
+		}
+		time.Sleep(10 * retryMax)
+		synctest.Wait()
+		crashed := fsys.mem.Crash(nil, vfs.KeepAll)
+		fsys.armed.Store(false)
+		time.Sleep(2 * retryMax) // so that Close succeeds
+		after := mustOpen(t, "data", tinyOptions(crashed))
+		defer mustClose(t, after)
+		if v, err := after.Get([]byte("k")); err != nil || string(v) != "v" {
+			t.Errorf("after a crash: %q, %v", v, err)
+		}
+	})
+}
+
 func TestCloseOnFullDisk(t *testing.T) {
 	fsys := newFailingFS(func(o vfs.Op) error {
 		if o.Kind == vfs.OpCreate && strings.HasSuffix(o.Name, datadir.TableSuffix) ||
