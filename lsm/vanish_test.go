@@ -1,12 +1,13 @@
 package lsm
 
 import (
+	"embed"
 	"encoding/binary"
 	"fmt"
 	"go/ast"
 	"go/parser"
 	"go/token"
-	"path/filepath"
+	"io/fs"
 	"runtime"
 	"strings"
 	"sync"
@@ -93,7 +94,8 @@ func TestOverwrittenKeyNeverVanishes(t *testing.T) {
 		}
 	}
 	rounds := 2
-	for until := time.Now().Add(max(time.Second, *budget)); time.Now().Before(until); rounds++ {
+	until := time.Now().Add(max(time.Second, *budget))
+	for ; time.Now().Before(until) && !t.Failed(); rounds++ {
 		put(rounds)
 		if rounds%2 == 0 {
 			if err := db.Flush(); err != nil {
@@ -107,11 +109,17 @@ func TestOverwrittenKeyNeverVanishes(t *testing.T) {
 	mustClose(t, db)
 }
 
+// compiledSources holds the files as the compiler saw them. Unlike the files on the disk, they
+// include the seeded bugs that are applied with -overlay.
+//
+//go:embed *.go
+var compiledSources embed.FS
+
 // TestStateBeforeSequence checks the source code. A function that loads the visible sequence number
 // for a read must have loaded the read state first, or must hold the lock under which compactions
 // list snapshots.
 func TestStateBeforeSequence(t *testing.T) {
-	files, err := filepath.Glob("*.go")
+	files, err := fs.Glob(compiledSources, "*.go")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -120,7 +128,11 @@ func TestStateBeforeSequence(t *testing.T) {
 		if strings.HasSuffix(name, "_test.go") || name == "metrics.go" { // which reads nothing with it
 			continue
 		}
-		file, err := parser.ParseFile(token.NewFileSet(), name, nil, 0)
+		source, err := compiledSources.ReadFile(name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		file, err := parser.ParseFile(token.NewFileSet(), name, source, 0)
 		if err != nil {
 			t.Fatal(err)
 		}
