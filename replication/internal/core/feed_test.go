@@ -13,6 +13,7 @@ import (
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
+	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
@@ -98,6 +99,36 @@ func TestSyncedReadOfOnlyOwnerNeedsItsSuccessor(t *testing.T) {
 	read.Synced = true
 	if _, err := s.Call(old, &read); err == nil {
 		t.Fatal("the read has succeeded without the successor")
+	}
+}
+
+// A watcher keeps what it has read, so a power failure must not undo it, even if the write has not asked
+// for a sync.
+func TestSyncedReadMakesItsValueDurable(t *testing.T) {
+	s := sim.ChangingCluster(t, 3, 3)
+	n, key := s.Nodes[0], []byte("b/k")
+	part := ring.PartitionOf(key)
+	settings := ring.Settings{ring.FeedSetting("b"): "1h"}
+	mustSettle(t, s, s.ChangeMembers(n, ring.Change{Do: ring.Configure, Settings: settings}))
+	s.RunFor(time.Second)
+	durableCopies := func() (copies int) {
+		for _, n := range s.Nodes {
+			copies += len(n.Disk.Durable.Object(part, key).Siblings)
+		}
+		return copies
+	}
+	// The simulator syncs the write of a client at every durability level, so this one bypasses it.
+	value := version.Sibling{Dot: version.Dot{Actor: version.MakeActor(7, 1), Seq: 1}, Value: []byte("v")}
+	for _, n := range s.Nodes {
+		w := &replica.Work{Kind: replica.WorkMerge, Part: part, Stamp: n.Core.Env.Place.Stamp(part), Key: key,
+			Object: version.Object{}.Update(nil, value, version.KeepSiblings)}
+		if n.Replica.Do(w); w.Result.Err != nil || durableCopies() != 0 {
+			t.Fatalf("the write has left %d durable copies: %v", durableCopies(), w.Result.Err)
+		}
+	}
+	a, err := s.Call(n, &wire.Op{Kind: wire.KindRead, Key: key, Level: ring.All, Strict: true, Synced: true})
+	if err != nil || len(a.Values) != 1 || durableCopies() != 3 {
+		t.Fatalf("the read has returned %q with %d durable copies: %v", a.Values, durableCopies(), err)
 	}
 }
 
