@@ -114,7 +114,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: "/readyz?synced&allow-full{{ if .Values.readyNeedsMajority }}&majority{{ end }}", port: admin}
+            httpGet: {path: "/readyz?synced&allow-full {{- if .Values.readyNeedsMajority }}&majority{{ end }}", port: admin}
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 3
