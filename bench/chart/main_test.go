@@ -54,7 +54,7 @@ func TestHeadlineFollowsTheTable(t *testing.T) {
 		page = clusterHeading + "| PUT | 1 | 0.5 |\n| PUT | 64 | 0.98 |\n| " + readRow + " | 64 | 1234.5 |\n" +
 			diskHeading + "| " + diskReadRow + " | 20 MB | 21 |\n| " + diskReadRow + " | " + diskData + " | 7 |\n| " +
 			diskWriteRow + " | " + diskData + " | 3.2 |\n"
-		old  = "before\n" + marker + "old\ntext\n\nafter\n"
+		old = "before\n" + marker + "old\ntext\n\nafter\n"
 	)
 	got, err := withHeadline(old, page)
 	if err != nil || !strings.Contains(got, "1,234,500 quorum reads or 980 synced") ||
