@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/cmd/internal/release"
 	"kvd/cmd/kvd/internal/demo"
 	"kvd/cmd/kvprove/testform"
 )
@@ -49,7 +50,7 @@ func TestInstallAsGoTool(t *testing.T) {
 	run(app, "go", "mod", "init", "app")
 	run(app, "go", "mod", "edit", "-replace=kvd=example.test/kvd.git@trunk")
 	run(app, "go", "get", "-tool", "kvd/cmd/kvd")
-	if got := run(app, "go", "tool", "kvd", "version"); !strings.HasSuffix(got, "-"+commit) {
-		t.Errorf("version is %q, want the suffix -%s", got, commit)
+	if got := run(app, "go", "tool", "kvd", "version"); !strings.HasSuffix(got, " "+release.Number+"+"+commit) {
+		t.Errorf("version is %q, want %s+%s", got, release.Number, commit)
 	}
 }
