@@ -56,6 +56,7 @@ type probeState struct {
 	steadyAt   atomicDuration // suspectTime after the peer was last silent
 	minRTT     atomicDuration
 	minRTTEnd  atomicDuration // when minRTT expires
+	raisedAt   atomicDuration // when minRTT was last raised by a capped step
 }
 
 // Replied records a completed round trip to the peer.
@@ -190,17 +191,21 @@ func (e *Env) PingMessage(from ring.NodeID, m *Message) {
 		e.Send(from, ClassGossip, &Message{Kind: MsgPing, ID: m.ID, Flags: FlagReply})
 	case m.ID <= uint64(now): // otherwise an earlier process has sent the ping
 		e.Link(from).Replied(now)
-		e.Link(from).noteRoundTrip(now, now-time.Duration(m.ID))
+		e.Link(from).noteRoundTrip(time.Duration(m.ID), now)
 	}
 }
 
-// noteRoundTrip takes an upper bound on the round trip. One sample may include a pause of either
-// node, so a large rise needs several: the value stays expired, which causes further pings.
-func (l *probeState) noteRoundTrip(now, took time.Duration) {
-	old, end := l.minRTT.get(), l.minRTTEnd.get()
+// noteRoundTrip updates the minimum round trip from a ping and its reply. A sample may include a
+// pause of either node, so it can only about double the value. After such a capped step the value
+// stays expired, which causes further pings. Those that were already in transit are ignored,
+// because the same pause has delayed them.
+func (l *probeState) noteRoundTrip(sent, now time.Duration) {
+	took, old := now-sent, l.minRTT.get()
 	switch highest := 2*old + pingInterval; {
-	case took >= old && now < end:
+	case sent < l.raisedAt.get():
+	case took >= old && now < l.minRTTEnd.get():
 	case took > highest:
+		l.raisedAt.raise(now) // first, so that a shard that sees the new value sees this too
 		l.minRTT.set(highest)
 	default:
 		l.minRTT.set(took)

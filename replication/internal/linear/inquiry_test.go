@@ -289,6 +289,18 @@ func TestLeaderKeepsAResultThatIsTooLargeForANote(t *testing.T) {
 	}
 }
 
+// wantPromptFailover kills the leader, and requires that a write through sender succeeds promptly.
+func (q *inquirer) wantPromptFailover(sender *sim.Node) {
+	q.t.Helper()
+	isolate(q.s, q.owners[0])
+	q.owners[0].Paused = true
+	began := q.s.Net.Now()
+	_, err := q.s.CallRaw(sender, incrementOp(inquiredKey))
+	if took := q.s.Net.Now() - began; err != nil || took > 300*time.Millisecond {
+		q.t.Errorf("%v after %v", err, took)
+	}
+}
+
 func TestPauseDuringAPingDoesNotDelayALaterFailover(t *testing.T) {
 	q := newInquirer(t)
 	leader, sender := q.owners[0], q.owners[1]
@@ -296,13 +308,26 @@ func TestPauseDuringAPingDoesNotDelayALaterFailover(t *testing.T) {
 	sender.Do(func(c *sim.Core) { c.Env.Ping(leader.ID) })
 	q.s.PauseFor(sender, 1500*time.Millisecond)
 	q.s.RunFor(3 * time.Second)
-	isolate(q.s, leader)
-	leader.Paused = true
-	began := q.s.Net.Now()
-	_, err := q.s.CallRaw(sender, incrementOp(inquiredKey))
-	if took := q.s.Net.Now() - began; err != nil || took > 300*time.Millisecond {
-		t.Errorf("%v after %v", err, took)
+	q.wantPromptFailover(sender)
+}
+
+// A paused node returns many pings at once, and each reply used to double the minimum round trip. The cut link stands
+// for the full congestion window of the sender, which keeps a recent ping from correcting the value.
+func TestBacklogOfPingsDoesNotDelayALaterFailover(t *testing.T) {
+	q := newInquirer(t)
+	leader, sender := q.owners[0], q.owners[1]
+	q.s.RunFor(15 * time.Second) // the minimum round trip expires
+	q.s.PauseFor(leader, 1500*time.Millisecond)
+	for i := range 50 {
+		if i == 30 {
+			q.s.Net.Cut(sender.Name, leader.Name)
+		}
+		sender.Do(func(c *sim.Core) { c.Env.Probe(leader.ID) })
+		q.s.RunFor(30 * time.Millisecond)
 	}
+	q.s.HealNetwork()
+	q.s.RunFor(3 * time.Second)
+	q.wantPromptFailover(sender)
 }
 
 // A leader refused an invocation with the very ticket that it had come with, so that it never ran.
