@@ -34,7 +34,7 @@ const (
 
 	// probeTimeout is how long a peer is silent until it is unresponsive.
 	probeTimeout = 2 * time.Second
-	// failoverTimeout replaces probeTimeout for a leader that another owner can replace.
+	// failoverTimeout replaces probeTimeout for a silent leader that another owner can replace.
 	failoverTimeout = 800 * time.Millisecond
 	// reconnectGrace is how long a response may still arrive after the connection that carried the
 	// request has ended: it can arrive on the next connection, or on the second connection of a
@@ -269,7 +269,7 @@ func (e *Env) lacksRecentReply(id ring.NodeID) bool {
 // before probeTimeout, so that its client can continue with another leader. The other owners must
 // be replying, and the silence must last at least twice the leader's mean response time. Otherwise
 // this node or the whole cluster is slow, and giving up would only turn a late success into an
-// unknown outcome.
+// unknown outcome. The leader must also be silent, or the next request would choose it again.
 func (e *Env) IsReplaceable(leader ring.NodeID, part ring.Partition, sent time.Duration) bool {
 	if e.Now.Since < sent+CheckInterval {
 		return false
@@ -278,7 +278,8 @@ func (e *Env) IsReplaceable(leader ring.NodeID, part ring.Partition, sent time.D
 		e.Probe(id)
 	}
 	l := e.Link(leader)
-	return l.silence.get() >= max(failoverTimeout, 2*l.mean.get()) && e.QuorumReplies(part)
+	return l.isSilent() && l.silence.get() >= max(failoverTimeout, 2*l.mean.get()) &&
+		e.QuorumReplies(part)
 }
 
 // QuorumReplies reports whether the owners of a partition that are not silent are a majority.

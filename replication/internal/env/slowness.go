@@ -14,7 +14,7 @@ const (
 	maxLateness = time.Second
 	// slackPerLateness allows for a pause of each of two nodes, in each direction.
 	slackPerLateness = 4
-	// maxSlack keeps the limit on silence below failoverTimeout.
+	// maxSlack bounds how much a slow node delays a failover.
 	maxSlack = 600 * time.Millisecond
 	// The slack shrinks by one millisecond in every slackDecay milliseconds.
 	slackDecay = 16

@@ -330,6 +330,25 @@ func TestBacklogOfPingsDoesNotDelayALaterFailover(t *testing.T) {
 	q.wantPromptFailover(sender)
 }
 
+// On a slow node, the limit on a distant leader's silence exceeds the failover timeout. Requests used to fail at that
+// timeout, instead of being repeated through another owner.
+func TestSlowNodeSurvivesTheFailureOfADistantLeader(t *testing.T) {
+	q := newInquirer(t)
+	leader, sender := q.owners[0], q.owners[1]
+	q.s.Net.Faults.Delay = 75 * time.Millisecond
+	for range 20 {
+		sender.Do(func(c *sim.Core) { c.Env.Ping(leader.ID); c.Env.Ping(q.owners[2].ID) })
+		q.s.RunFor(time.Second)
+	}
+	if measured := sender.Core.Env.Link(leader.ID).MinRoundTrip(); measured < 150*time.Millisecond {
+		t.Fatalf("the minimum round trip has risen only to %v", measured)
+	}
+	sender.Do(func(c *sim.Core) { c.Env.NoteTimer(c.Env.Now.Since - 300*time.Millisecond) })
+	isolate(q.s, leader)
+	leader.Paused = true
+	q.wantCounter(sender, "1")
+}
+
 // A leader refused an invocation with the very ticket that it had come with, so that it never ran.
 func TestRefusedInvocationGetsAUsableTicket(t *testing.T) {
 	for name, shift := range map[string]int64{"a later round": 1 << 24, "an earlier round": -1 << 24} {
