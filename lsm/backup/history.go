@@ -64,7 +64,7 @@ func linkByDatabase(all []Backup) disjointSets {
 		if len(all[i].clusters()) > 1 {
 			continue
 		}
-		for _, p := range all[i].Parts {
+		for _, p := range all[i].ownParts() {
 			if previous, isKnown := latest[p.Database]; isKnown && !p.Damaged {
 				sets.merge(i, previous)
 			}
@@ -85,7 +85,7 @@ func (b *Backup) clusters() (ids []string) {
 }
 
 func (b *Backup) haveAllJoined() bool {
-	return !slices.ContainsFunc(b.Parts, func(p Part) bool { return !p.Joined })
+	return !slices.ContainsFunc(b.ownParts(), func(p Part) bool { return !p.Joined })
 }
 
 // disjointSets is a union-find structure in which the lowest index represents its set.

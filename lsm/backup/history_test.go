@@ -2,6 +2,7 @@ package backup_test
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -95,5 +96,29 @@ func TestPruningDoesNotMergeHistories(t *testing.T) {
 			mustPrune(t, s, 1)
 			checkListed(t, s, all[0], all[2], all[4])
 		})
+	}
+}
+
+func TestStandalonePartDoesNotAffectTheBackupOfACluster(t *testing.T) {
+	standalone := backup.Part{Node: "node", Database: "s"}
+	for _, name := range []string{"n1", "z1"} {
+		member := backup.Part{Node: name, Members: []string{name}, Database: "a", Set: 7}
+		shared := backup.Backup{Parts: []backup.Part{member, standalone}}
+		slices.SortFunc(shared.Parts, func(a, b backup.Part) int { return strings.Compare(a.Node, b.Node) })
+		if missing := shared.Missing(); len(missing) > 0 {
+			t.Errorf("the backup of %s is missing %v", name, missing)
+		}
+		got := backup.Histories([]backup.Backup{shared, {Parts: []backup.Part{standalone}}, {Parts: []backup.Part{member}}})
+		if len(got) != 2 || len(got[1]) != 1 || got[1][0].Parts[0].Node != "node" {
+			t.Errorf("the standalone node has no history of its own: %v", got)
+		}
+	}
+}
+
+func TestMemberMayHaveTheNameOfAStandaloneNode(t *testing.T) {
+	members := []string{"n1", "node"}
+	b := backup.Backup{Parts: []backup.Part{{Node: "n1", Members: members}, {Node: "node", Members: members}}}
+	if missing := b.Missing(); len(missing) > 0 {
+		t.Errorf("the backup is missing %v", missing)
 	}
 }

@@ -26,19 +26,20 @@ type Backup struct {
 // set that has the most parts; see Part.Set.
 func (b *Backup) Missing() (nodes []string) {
 	has, sizes, largest := map[string]bool{}, map[uint64]int{}, uint64(0)
-	for _, p := range b.Parts {
+	parts := b.ownParts()
+	for _, p := range parts {
 		if !p.Damaged {
 			if sizes[p.Set]++; sizes[p.Set] > sizes[largest] {
 				largest = p.Set
 			}
 		}
 	}
-	for _, p := range b.Parts {
+	for _, p := range parts {
 		if has[p.Node] = true; p.Damaged || p.Set != largest {
 			nodes = append(nodes, p.Node)
 		}
 	}
-	for _, p := range b.Parts {
+	for _, p := range parts {
 		for _, m := range p.Members {
 			if !has[m] {
 				has[m] = true
@@ -47,6 +48,19 @@ func (b *Backup) Missing() (nodes []string) {
 		}
 	}
 	return nodes
+}
+
+// ownParts returns the parts, except for one that a standalone node has saved under the timestamp
+// of a cluster's backup. Equal schedules cause that, because neither knows of the other.
+func (b *Backup) ownParts() []Part {
+	isOfCluster := slices.ContainsFunc(b.Parts, func(p Part) bool { return len(p.Members) > 0 })
+	isForeign := func(p Part) bool {
+		return isOfCluster && p.Node == defaultNode && len(p.Members) == 0 && !p.Damaged
+	}
+	if !slices.ContainsFunc(b.Parts, isForeign) {
+		return b.Parts
+	}
+	return slices.DeleteFunc(slices.Clone(b.Parts), isForeign)
 }
 
 // Bytes returns the total size of all parts.

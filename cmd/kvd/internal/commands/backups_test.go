@@ -62,3 +62,12 @@ func TestRuleDifferences(t *testing.T) {
 		}
 	}
 }
+
+func TestRestoreOfAClusterIgnoresAStandalonePart(t *testing.T) {
+	b := &backup.Backup{Parts: []backup.Part{{Node: "node"}, {Node: "z1", Members: []string{"z1"}}}}
+	for flag, want := range map[string]string{"": "[z1]", "node": "[node]"} {
+		if got, err := partsToRead(b, flag); err != nil || fmt.Sprint(got) != want {
+			t.Errorf("--node %q: got %v, %v, want %s", flag, got, err, want)
+		}
+	}
+}

@@ -12,6 +12,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/nodebackup"
 	"kvd/lsm"
 	"kvd/lsm/backup"
 	"kvd/lsm/tier"
@@ -102,12 +103,17 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 }
 
 // partsToRead returns the nodes that --node names, or all nodes of the backup if it names none.
+// A standalone node that has used the timestamp of a cluster's backup is not one of its nodes.
 func partsToRead(b *backup.Backup, list string) (names []string, err error) {
 	if list != "" {
 		return strings.Split(list, ","), nil
 	}
+	isMember := func(p backup.Part) bool { return len(p.Members) > 0 }
+	isOfCluster := slices.ContainsFunc(b.Parts, isMember)
 	for _, part := range b.Parts {
-		names = append(names, part.Node)
+		if !isOfCluster || isMember(part) || part.Node != nodebackup.StandaloneName {
+			names = append(names, part.Node)
+		}
 	}
 	if missing := b.Missing(); len(missing) > 0 {
 		return nil, cli.Usagef("the backup is missing %s, so writes that were stored only there "+

@@ -79,10 +79,12 @@ func planBackup(now time.Time, every time.Duration, seen []backupState, facts *b
 	}
 	isMember := func(node string) bool { return slices.Contains(facts.members, node) }
 	// The parts of an earlier backup may be from a cluster that has since lost its disks. Adding a
-	// part would merge the two histories, and the backups of the lost data would be pruned.
-	mayBeOfLostCluster := len(latest.missing) > 0 && facts.started.After(latest.moment)
+	// part would merge the two histories, and the backups of the lost data would be pruned. For a
+	// standalone node, any existing part is of another database.
+	mayBeForeign := len(latest.missing) > 0 &&
+		(facts.started.After(latest.moment) || len(facts.members) == 0)
 	isTooLate := now.Sub(latest.moment) > window || latest.moment.Equal(facts.missed) ||
-		latest.isInOtherSet || mayBeOfLostCluster
+		latest.isInOtherSet || mayBeForeign
 	switch {
 	case latest.hasOwn && slices.ContainsFunc(latest.missing, isMember):
 		return backupWait, time.Time{}

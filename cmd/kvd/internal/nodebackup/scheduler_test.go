@@ -285,3 +285,15 @@ func TestMomentFromWrongClockIsRefused(t *testing.T) {
 		}
 	}
 }
+
+func TestStandaloneNodeDoesNotAddToTheBackupOfACluster(t *testing.T) {
+	period := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
+	for want, seen := range map[backupAction][]backupState{
+		backupAddPart:  nil,
+		backupBeginNew: {{moment: period, missing: []string{StandaloneName}}},
+	} {
+		if got, _ := planBackup(period.Add(2*time.Second), time.Hour, seen, new(backupFacts)); got != want {
+			t.Errorf("with the backups %v: action %d, want %d", seen, got, want)
+		}
+	}
+}
