@@ -62,12 +62,16 @@ type backupScheduler struct {
 	node  scheduledNode
 	flags Schedule
 
-	current   Schedule
-	due       time.Time // of the next step
-	since     time.Time // earlier backups need not be listed again
-	waiting   time.Time // when the node last saved a part, or began to fail; zero if neither
-	beganLast time.Time // when it last began a new backup
-	missed    time.Time // see backupFacts.missed
+	current Schedule
+	due     time.Time // of the next step
+	since   time.Time // earlier backups need not be listed again
+	waiting time.Time // when the node last saved a part, or began to fail; zero if neither
+	missed  time.Time // see backupFacts.missed
+
+	// Members that cannot take their checkpoints together, or whose partitions keep moving, would
+	// supersede each other's backups continually. A node therefore backs off until one is complete.
+	beganLast time.Time     // when the node last began a new backup
+	backoff   time.Duration // from then until it may begin another
 }
 
 const (
@@ -112,7 +116,7 @@ func (s *backupScheduler) step(ctx context.Context) {
 	now := time.Now()
 	s.due = period.Add(every)
 	if err == nil && action == backupDone {
-		s.waiting = time.Time{}
+		s.waiting, s.backoff = time.Time{}, 0
 		return
 	}
 	if s.waiting.IsZero() || err == nil && action != backupWait {
@@ -140,12 +144,12 @@ func (s *backupScheduler) attempt(ctx context.Context, facts *backupFacts) (back
 	switch {
 	case action == backupDone, action == backupWait:
 		return action, nil
-	case action == backupBeginNew && now.Sub(s.beganLast) < min(status.BackupWindow,
-		s.current.every):
-		return backupWait, nil // while partitions move, nodes could outbid each other continually
+	case action == backupBeginNew && now.Sub(s.beganLast) < s.backoff:
+		return backupWait, nil
 	}
 	if err = s.node.saveAndPrune(ctx, s.current, moment); err == nil && action == backupBeginNew {
 		s.beganLast = now
+		s.backoff = min(max(3*s.backoff, backupOnTime), status.BackupWindow, s.current.every)
 	}
 	if errors.Is(err, replication.ErrBackupTooLate) {
 		s.missed = moment
