@@ -45,6 +45,9 @@ type Source struct {
 	// Tier is the object store that holds the database's remote SSTables, or nil if there is none.
 	// The backup gets its own copy of those SSTables.
 	Tier tier.Store
+	// OnList, if not nil, receives the result of the [List] that Save performs before it uploads,
+	// so that the caller need not read every part again. It must not modify the backups.
+	OnList func([]Backup)
 }
 
 // Progress reports the progress of a transfer. It may be read while the transfer runs.
@@ -92,9 +95,16 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 	if made, err := findPart(ctx, s, p, from.Again); made != nil || err != nil {
 		return made, err
 	}
+	all, err := listUnmarked(ctx, s, marks, time.Time{})
+	if err != nil {
+		return nil, err
+	}
+	if from.OnList != nil {
+		from.OnList(all)
+	}
 	u := &upload{store: s, source: src, prefix: nodePrefix(p.Node),
 		progress: cmp.Or(progress, new(Progress))}
-	if err := u.scanStore(ctx, p, marks); err != nil {
+	if err := u.scanStore(ctx, p, all); err != nil {
 		return nil, err
 	}
 	if p.Files, err = u.saveFiles(ctx); err != nil {

@@ -12,7 +12,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -40,11 +39,7 @@ type content struct {
 }
 
 // scanStore finds the node's objects that this Save may reuse, and sets p.Started.
-func (u *upload) scanStore(ctx context.Context, p *Part, marks map[string]time.Time) error {
-	all, err := listUnmarked(ctx, u.store, marks, time.Time{})
-	if err != nil {
-		return err
-	}
+func (u *upload) scanStore(ctx context.Context, p *Part, all []Backup) error {
 	if isOfAnotherDatabase(all, p) {
 		return errors.New("the destination holds backups of another database; use a separate " +
 			"location, such as another prefix")

@@ -50,6 +50,7 @@ type Manager struct {
 	failedAt  time.Time        // moment of the backup that status.Error is about, if it failed
 	listErr   string           // why the store of the schedule could not be listed last time
 	awaited   awaitedBackup
+	listed    saveListing
 	scheduled string // URL of the schedule in force
 	suspended string // URL in suspendedMarker
 	moves     observedMoves
@@ -85,6 +86,19 @@ func (b *Manager) open(url string) (tier.Store, error) {
 type awaitedBackup struct {
 	url           string // "" if there is none
 	moment, saved time.Time
+}
+
+// saveListing is what the store held when this node saved its last part. It is kept until that
+// backup is complete, because the parts of other members can decide which history it belongs to.
+type saveListing struct {
+	moment time.Time
+	all    []backup.Backup
+}
+
+func (l saveListing) countHistories(complete backup.Backup) int {
+	others := slices.DeleteFunc(slices.Clone(l.all),
+		func(b backup.Backup) bool { return b.Moment.Equal(l.moment) })
+	return len(backup.Histories(append(others, complete)))
 }
 
 // Report summarizes the backup of one node.
@@ -207,6 +221,11 @@ func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.
 	if b.cluster != nil {
 		from.Cluster, from.Joined = b.cluster.Ring().Cluster, b.hasJoined
 	}
+	from.OnList = func(all []backup.Backup) {
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		b.listed = saveListing{moment.Truncate(time.Second), all}
+	}
 	err = b.withCheckpoint(ctx, moment, isScheduled, func(dir string, set uint64) (err error) {
 		if from.Dir, err = filepath.Abs(dir); err != nil {
 			return err
@@ -264,29 +283,6 @@ func (b *Manager) list(ctx context.Context, s tier.Store, since time.Time) (
 	if err != nil {
 		return nil, err
 	}
-	seen, hasNewBackup := b.observeListing(all)
-	if hasNewBackup {
-		b.countHistories(ctx, s)
-	}
-	return seen, nil
-}
-
-// countHistories updates status.Histories. It reads the header of every part in the store.
-func (b *Manager) countHistories(ctx context.Context, s tier.Store) {
-	all, err := backup.List(ctx, s)
-	if err != nil {
-		b.log.Warn("cannot check the backup location for backups of other databases", "error", err)
-		return
-	}
-	count := len(backup.Histories(all))
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.status.Histories = count
-}
-
-// observeListing updates the status from the listed backups. hasNewBackup reports whether the
-// latest complete backup has changed.
-func (b *Manager) observeListing(all []backup.Backup) (seen []backupState, hasNewBackup bool) {
 	self, _ := b.names()
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -297,11 +293,16 @@ func (b *Manager) observeListing(all []backup.Backup) (seen []backupState, hasNe
 		if x.hasOwn && !b.failedAt.IsZero() && !x.moment.Before(b.failedAt) {
 			b.status.Error, b.failedAt = "", time.Time{} // only the store's response was lost
 		}
+		if len(x.missing) == 0 && x.moment.Equal(b.listed.moment) {
+			b.status.Histories, b.listed = b.listed.countHistories(all[i]), saveListing{}
+		}
 		seen = append(seen, x)
 	}
-	before := b.status.Last
+	if since.IsZero() {
+		b.status.Histories = len(backup.Histories(all))
+	}
 	observe(&b.status, seen, time.Now())
-	return seen, b.status.Last != nil && (before == nil || b.status.Last.After(*before))
+	return seen, nil
 }
 
 // stateOf judges a backup for the node self. Unless isEarlier, the backup needs a part of that very
