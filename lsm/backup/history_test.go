@@ -12,7 +12,7 @@ import (
 
 func TestHistories(t *testing.T) {
 	// A part is written as its database, its cluster if it records one, and "+" if the node has joined.
-	// "?" is an unreadable part, and "-" a missing one.
+	// "?" is an unreadable part, and "-" a missing one. "<a" means that a backup of a was restored.
 	for name, c := range map[string]struct{ backups, want string }{
 		"empty disks":                     {"aX+ bX+, aX+ bX+, cY+ dY+", "[[0 1] [2]]"},
 		"empty disks, same cluster ID":    {"aX bX, cX dX eX+", "[[0] [1]]"},
@@ -25,6 +25,14 @@ func TestHistories(t *testing.T) {
 		"converted":                       {"a, aX bX+", "[[0 1]]"},
 		"restored after empty disks":      {"aX bX, cY dY, aX bX", "[[0 2] [1]]"},
 		"two clusters with one timestamp": {"aX bX, aX dY, cY dY", "[[0] [1] [2]]"},
+		"filled by a restore":             {"aX bX, cY<b dY, cY<b dY", "[[0 1 2]]"},
+		"filled after an empty backup":    {"aX, cY, aX, cY<a", "[[0 1 2 3]]"},
+		"filled twice":                    {"a, bY<a, cZ<b", "[[0 1 2]]"},
+		"filled, backup incomplete":       {"aX, cY dY, cY<a -", "[[0] [1 2]]"},
+		"filled, then empty disks":        {"aX, bX<a, cX", "[[0 1] [2]]"},
+		"filled from an empty cluster":    {"aX, bY, cZ<b", "[[0] [1 2]]"},
+		"filled from another location":    {"aX, cY<e", "[[0] [1]]"},
+		"filled, original still in use":   {"aX, cY<a, aX, cY<a", "[[0 2] [1 3]]"},
 		"unreadable":                      {"?, aX, ?, bY ?, bY", "[[0 1 2] [3 4]]"},
 	} {
 		var all []backup.Backup
@@ -37,6 +45,7 @@ func TestHistories(t *testing.T) {
 				}
 				p := backup.Part{Node: part, Damaged: part == "?"}
 				if !p.Damaged {
+					part, p.RestoredFrom, _ = strings.Cut(part, "<")
 					p.Database = part[:1]
 					p.Cluster, p.Joined = strings.CutSuffix(part[1:], "+")
 				}
@@ -108,7 +117,8 @@ func TestStandalonePartDoesNotAffectTheBackupOfACluster(t *testing.T) {
 		if missing := shared.Missing(); len(missing) > 0 {
 			t.Errorf("the backup of %s is missing %v", name, missing)
 		}
-		got := backup.Histories([]backup.Backup{shared, {Parts: []backup.Part{standalone}}, {Parts: []backup.Part{member}}})
+		got := backup.Histories([]backup.Backup{shared,
+			{Parts: []backup.Part{standalone}}, {Parts: []backup.Part{member}}})
 		if len(got) != 2 || len(got[1]) != 1 || got[1][0].Parts[0].Node != "node" {
 			t.Errorf("the standalone node has no history of its own: %v", got)
 		}
@@ -121,4 +131,15 @@ func TestMemberMayHaveTheNameOfAStandaloneNode(t *testing.T) {
 	if missing := b.Missing(); len(missing) > 0 {
 		t.Errorf("the backup is missing %v", missing)
 	}
+}
+
+func TestRemovingALostClusterKeepsTheBackupsOfItsSuccessor(t *testing.T) {
+	t.Parallel()
+	s, lost, successor := newMemory(), checkpoints(t, 1)[0], checkpoints(t, 2)[1]
+	successor.Members, successor.RestoredFrom = []string{"node"}, mustSave(t, s, lost).Database
+	mustSave(t, s, successor)
+	if _, err := backup.PruneHistory(t.Context(), s, lost.Moment, 0); err != nil {
+		t.Fatal(err)
+	}
+	checkListed(t, s, successor)
 }

@@ -48,6 +48,10 @@ type Part struct {
 	Cluster string `json:"cluster,omitempty"`
 	Joined  bool   `json:"joined,omitempty"`
 
+	// RestoredFrom is the Database of a part of a backup whose keys were all written to this
+	// database or its cluster before Moment. See [Histories].
+	RestoredFrom string `json:"restored_from,omitempty"`
+
 	Damaged bool `json:"-"` // the part is unreadable; only Moment and Node are set
 }
 

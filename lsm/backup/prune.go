@@ -34,7 +34,8 @@ func Prune(ctx context.Context, s tier.Store, keep int) (r Pruned, err error) {
 }
 
 // PruneHistory is like [Prune] for the history of the backup at moment, unless moment is zero. If
-// keep is 0, it removes that whole history, provided that another one has an intact backup.
+// keep is 0, it removes that whole history, provided that another one has an intact backup. For
+// that purpose, Part.RestoredFrom does not connect histories.
 func PruneHistory(ctx context.Context, s tier.Store, moment time.Time, keep int) (
 	r Pruned, err error) {
 	if keep < 0 || keep == 0 && moment.IsZero() {

@@ -77,7 +77,11 @@ func retainHistory(all []*candidate, moment time.Time, keep int) error {
 			return fmt.Errorf("no backup has the timestamp %s", moment.UTC().Format(time.RFC3339))
 		}
 	}
-	sets := linkCandidates(all)
+	link := linkBackups
+	if keep == 0 { // removing a lost cluster's backups must not remove those of its successor
+		link = linkByCluster
+	}
+	sets := link(backupsOf(all))
 	var history []*candidate
 	for i, c := range all {
 		if sets.first(i) == sets.first(chosen) {
@@ -98,12 +102,12 @@ func retainHistory(all []*candidate, moment time.Time, keep int) error {
 	return nil
 }
 
-func linkCandidates(all []*candidate) disjointSets {
+func backupsOf(all []*candidate) []Backup {
 	backups := make([]Backup, len(all))
 	for i, c := range all {
 		backups[i] = *c.Backup
 	}
-	return linkBackups(backups)
+	return backups
 }
 
 // keepHistoriesApart sets isKept for each backup whose removal would merge two histories, such as
@@ -121,7 +125,7 @@ func keepHistoriesApart(all []*candidate, histories disjointSets) {
 		}
 		others := slices.DeleteFunc(slices.Clone(remaining),
 			func(other *candidate) bool { return other == c })
-		sets := linkCandidates(others)
+		sets := linkBackups(backupsOf(others))
 		for i, other := range others {
 			if historyOf[other] != historyOf[others[sets.first(i)]] {
 				c.isKept = true

@@ -39,6 +39,9 @@ type Source struct {
 	Set     uint64   // see Part.Set
 	Cluster string   // see Part.Cluster
 	Joined  bool     // see Part.Joined
+
+	RestoredFrom string // see Part.RestoredFrom
+
 	// Again marks a retry of a failed attempt with the same Moment. If that attempt wrote its part
 	// and only the response was lost, Save returns the existing part.
 	Again bool
@@ -70,7 +73,7 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 	}
 	p := &Part{Moment: from.Moment.UTC().Truncate(time.Second), Members: from.Members,
 		Node: cmp.Or(from.Node, defaultNode), Kvd: from.Version, Set: from.Set,
-		Cluster: from.Cluster, Joined: from.Joined}
+		Cluster: from.Cluster, Joined: from.Joined, RestoredFrom: from.RestoredFrom}
 	switch {
 	case from.Dir == "":
 		return nil, errors.New("invalid backup source: Source.Dir is empty")

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"kvd/cmd/kvd/internal/bulk"
 	"kvd/cmd/kvd/internal/cli"
@@ -30,6 +31,7 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 	if err != nil {
 		return err
 	}
+	var source string // the ID of any database in the backup
 	var dbs []*lsm.DB
 	defer func() {
 		for _, db := range dbs {
@@ -45,7 +47,7 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 		if err != nil {
 			return fmt.Errorf("open the backup of %s: %w", name, err)
 		}
-		dbs = append(dbs, db)
+		dbs, source = append(dbs, db), part.Database
 	}
 	env.UseBulkTimeout()
 	to, err := env.Dial(ctx)
@@ -99,7 +101,27 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 	if err := report.Conclude(env, "kvd restore", did, err); err != nil {
 		return err
 	}
-	return report.Outcome("pairs")
+	if err := report.Outcome("pairs"); err != nil || o.prefix != "" || o.node != "" {
+		return err
+	}
+	if err := continueHistory(ctx, env, source); err != nil {
+		fmt.Fprintf(env.Stderr, "kvd restore: all keys are restored, but a new cluster will begin "+
+			"its own backup history, because the node did not record the restore: %v\n", err)
+	}
+	return nil
+}
+
+// continueHistory tells the target that it now has all keys of a backup of the given database.
+func continueHistory(ctx context.Context, env *cli.Env, database string) error {
+	ctx, cancel := env.WithTimeout(ctx)
+	defer cancel()
+	n, err := env.Connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer n.Conn.Close()
+	_, err = n.Client().Backup(ctx, nodebackup.RestoredScheme+database, time.Now())
+	return err
 }
 
 // partsToRead returns the nodes that --node names, or all nodes of the backup if it names none.

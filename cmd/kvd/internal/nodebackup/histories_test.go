@@ -4,6 +4,7 @@ import (
 	"context"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/lsm"
@@ -64,4 +65,22 @@ func TestBackupReadsEarlierPartsOnce(t *testing.T) {
 	if s.reads != 2 || restarted.status.Histories != 2 {
 		t.Errorf("after a restart: %d reads and %d histories, want 2 and 2", s.reads, restarted.status.Histories)
 	}
+}
+
+func TestOnlyBackupsAfterARestoreNameItsSource(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, before, source := &Manager{data: t.TempDir()}, time.Now(), databaseName(7)
+		time.Sleep(time.Millisecond)
+		_, err := b.Save(t.Context(), RestoredScheme+source, before)
+		check(t, err)
+		if _, err := b.Save(t.Context(), RestoredScheme+"7", before); err == nil {
+			t.Error("an invalid database ID was accepted")
+		}
+		restarted := &Manager{data: b.data}
+		for moment, want := range map[time.Time]string{before: "", time.Now().Truncate(time.Second): source} {
+			if got := restarted.restoredFrom(moment); got != want {
+				t.Errorf("the backup at %v names %q, want %q", moment, got, want)
+			}
+		}
+	})
 }
