@@ -4,8 +4,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"strings"
+	"sync"
 	"testing"
 
 	"kvd/lsm/tier"
@@ -47,5 +49,37 @@ func TestArchivedObjectsAreReported(t *testing.T) {
 	}
 	if _, err := s.Size(t.Context(), "GLACIER"); !errors.Is(err, tier.ErrArchived) {
 		t.Error(err)
+	}
+}
+
+func TestUploadsReuseConnections(t *testing.T) {
+	t.Parallel()
+	var clients sync.Map
+	s := open(t, func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		clients.Store(r.RemoteAddr, true)
+		next.ServeHTTP(w, r)
+	})
+	for i := range 20 {
+		if err := s.Put(t.Context(), fmt.Sprint(i), strings.NewReader("data"), 4); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if n := len(maps.Collect(clients.Range)); n > 10 {
+		t.Errorf("20 uploads opened %d connections", n)
+	}
+}
+
+// A store that ignores the range sends the whole object, which Size must not wait for.
+func TestSizeDoesNotDownloadTheObject(t *testing.T) {
+	t.Parallel()
+	s := open(t, func(w http.ResponseWriter, r *http.Request, _ http.Handler) {
+		w.Header().Set("Content-Length", "1000000")
+		w.Header().Set("Last-Modified", "Mon, 02 Jan 2006 15:04:05 GMT")
+		w.Header().Set("ETag", `"1"`)
+		w.Write(make([]byte, 100_000))
+		<-r.Context().Done()
+	})
+	if size, err := s.Size(t.Context(), "name"); size != 1_000_000 || err != nil {
+		t.Error(size, err)
 	}
 }

@@ -191,6 +191,9 @@ func (s *Store) Size(ctx context.Context, name string) (int64, error) {
 	if err != nil {
 		return 0, err
 	}
+	// The connection is reused only if the body is read to its end. The limit is for a store that
+	// ignores the range.
+	_, _ = io.CopyN(io.Discard, body, 2)
 	return got.total, body.Close()
 }
 
