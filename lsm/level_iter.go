@@ -43,6 +43,9 @@ func (l *levelIter) enter(i int) bool {
 	l.tables[i].noteRead()
 	if !l.open || l.at != i {
 		l.leave()
+		if t := l.tables[i]; t.remote != nil && t.stubsExclude(l.opts, &l.it) {
+			return false // t encloses the bounds, so no other SSTable of the level is within them
+		}
 		r, err := l.tables[i].openReader()
 		if err != nil {
 			l.err = err

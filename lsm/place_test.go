@@ -150,7 +150,7 @@ func TestRemovedDatabaseRefusesWrites(t *testing.T) {
 	}
 }
 
-func check(t *testing.T, errs ...error) {
+func check(t testing.TB, errs ...error) {
 	t.Helper()
 	if err := errors.Join(errs...); err != nil {
 		t.Fatal(err)

@@ -36,6 +36,7 @@ type remoteTable struct {
 	opening singleflight.Group             // concurrent callers share one attempt to open
 
 	stubBytes atomic.Int64 // size of the stub file; 0 if there is none
+	stubs     stubFile
 
 	lookups atomic.Int32  // lookups in progress
 	fetched atomic.Uint64 // bytes that lookups read from the object in this read window
@@ -75,8 +76,9 @@ func (t *table) spansBlocks(off int64, n int) bool {
 	return r != nil && !same(r.KeyAt(uint64(off)+1), r.KeyAt(uint64(off)+uint64(n)))
 }
 
-// closeRemote closes the reader of a remote SSTable, if it is open.
+// closeRemote closes the open files of a remote SSTable.
 func (t *table) closeRemote() error {
+	t.remote.stubs.close()
 	r := t.remote.reader.Swap(nil)
 	if r == nil {
 		return nil
@@ -225,12 +227,14 @@ func (t *table) lookUp(dst, user []byte, hash uint64, at sstable.Seq, wait readT
 			return found, nil
 		}
 	}
-	found, err := seekVersion(r, dst, user, at)
+	found, err := seekVersion(r, sstable.IterOptions{}, dst, user, at)
 	return found, datadir.WithFile(err, t.name)
 }
 
-func seekVersion(r *sstable.Reader, dst, user []byte, at sstable.Seq) (lookup, error) {
-	found, it := lookup{value: dst}, r.NewIter(sstable.IterOptions{})
+func seekVersion(r *sstable.Reader, o sstable.IterOptions, dst, user []byte, at sstable.Seq) (
+	lookup, error,
+) {
+	found, it := lookup{value: dst}, r.NewIter(o)
 	for ok := it.SeekGE(user); ok && same(it.Key().User, user); ok = it.Next() {
 		if k := it.Key(); k.Seq() <= at {
 			found = lookup{append(dst, it.Value()...), k.Kind(), k.Seq(), true}

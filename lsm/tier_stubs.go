@@ -1,13 +1,16 @@
 package lsm
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"time"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
 
@@ -17,9 +20,9 @@ import (
 // Its UID is the complement of the remote SSTable's, so that neither can be mistaken for the other.
 //
 // The file is a cache and is not recorded in the manifest. While it is missing or corrupt, lookups
-// use the object store, until rebuildStubs has recreated it.
+// and scans use the object store, until rebuildStubs has recreated it.
 
-// stubBlockBytes is large to keep the index small, because every lookup reads the index.
+// stubBlockBytes is large to keep the index small.
 const stubBlockBytes = 16 << 10
 
 // kindStub is the kind of a lookup result that is a stub. It is never stored.
@@ -45,45 +48,104 @@ func (db *DB) GetStub(dst, key []byte) (value []byte, isStub bool, err error) {
 
 func stubsID(m *sstable.Meta) sstable.ID { return sstable.ID{Num: m.Num, UID: ^m.UID} }
 
-// getStub is like getRemote, but reads the stub file. isKnown is false if the object must be read.
-func (t *table) getStub(dst, user []byte, at sstable.Seq) (found lookup, isKnown bool) {
+// stubFile is the stub file of a remote SSTable. It is opened on first use, and stays open until it
+// is found corrupt or the SSTable is closed.
+type stubFile struct {
+	inUse   sync.RWMutex // shared by readers; exclusive to close a corrupt file
+	opening sync.Mutex
+	file    vfs.File
+	reader  *sstable.Reader // nil while the file is closed
+}
+
+func (s *stubFile) open(t *table, size int64) error {
+	s.opening.Lock()
+	defer s.opening.Unlock()
+	if s.reader != nil {
+		return nil
+	}
+	name := datadir.StubsName(t.db.dir, t.meta.Num)
+	file, err := t.db.files.Open(name)
+	if err != nil {
+		return datadir.MissingFile(name, err)
+	}
+	r, err := sstable.NewReaderWithin(file, size, stubsID(t.meta), t.db.cache,
+		t.db.remoteIndexBytes())
+	if err != nil {
+		return errors.Join(err, file.Close())
+	}
+	s.file, s.reader = file, r
+	return nil
+}
+
+func (s *stubFile) close() {
+	if s.reader != nil {
+		_, _ = s.reader.Close(), s.file.Close() // nothing was written
+		s.reader = nil
+	}
+}
+
+// useStubs calls read with the stub file of t, if there is one, and reports whether that succeeded.
+func (t *table) useStubs(read func(*sstable.Reader) error) bool {
+	s := &t.remote.stubs
+	s.inUse.RLock()
 	size := t.remote.stubBytes.Load()
 	if size == 0 {
-		return found, false
+		s.inUse.RUnlock()
+		return false
 	}
-	found, err := t.readStub(dst, user, at, size)
+	err := s.open(t, size)
+	if err == nil {
+		err = read(s.reader)
+	}
+	s.inUse.RUnlock()
+	if err == nil {
+		return true
+	}
+	err = datadir.WithFile(err, datadir.StubsName(t.db.dir, t.meta.Num))
 	if _, isDamage := errors.AsType[*CorruptError](err); isDamage {
 		t.loseStubs(size, err)
 	}
-	if err != nil || !found.ok || found.kind != sstable.KindPut {
-		return found, err == nil
+	return false
+}
+
+// getStub is like getRemote, but reads the stub file. isKnown is false if the object must be read.
+func (t *table) getStub(dst, user []byte, at sstable.Seq) (found lookup, isKnown bool) {
+	isKnown = t.useStubs(func(r *sstable.Reader) (err error) {
+		// A stub is rarely read twice, because its reader is about to overwrite the key.
+		found, err = seekVersion(r, sstable.IterOptions{NoFill: true}, dst, user, at)
+		return err
+	})
+	if !isKnown || !found.ok || found.kind != sstable.KindPut {
+		return found, isKnown
 	}
 	found.kind = kindStub
 	return found, len(found.value) > len(dst)
 }
 
+// stubsExclude reports whether the stubs show that the bounds of o lie between two adjacent keys of
+// the remote SSTable t. It borrows the buffers of it, which must be closed.
+func (t *table) stubsExclude(o sstable.IterOptions, it *sstable.TableIter) (isEmpty bool) {
+	if len(o.Upper) == 0 || bytes.Compare(o.Upper, t.meta.Largest.User) > 0 ||
+		bytes.Compare(o.Lower, t.meta.Smallest.User) <= 0 {
+		return false
+	}
+	isKnown := t.useStubs(func(r *sstable.Reader) error {
+		it.Init(r, sstable.IterOptions{NoFill: o.NoFill})
+		isEmpty = it.SeekGE(o.Lower) && bytes.Compare(it.Key().User, o.Upper) >= 0
+		return it.Close()
+	})
+	return isKnown && isEmpty
+}
+
 // loseStubs marks the stub file as missing, so that it is rebuilt, unless its size has changed
 // since the caller read it.
 func (t *table) loseStubs(size int64, why error) {
+	t.remote.stubs.inUse.Lock()
+	defer t.remote.stubs.inUse.Unlock()
+	t.remote.stubs.close() // first, because the rebuild deletes the file
 	if t.remote.stubBytes.CompareAndSwap(size, 0) {
 		t.db.log.Warn("stub file is corrupt and will be rebuilt", "error", why)
 	}
-}
-
-func (t *table) readStub(dst, user []byte, at sstable.Seq, size int64) (lookup, error) {
-	name := datadir.StubsName(t.db.dir, t.meta.Num)
-	file, err := t.db.opts.FS.Open(name)
-	if err != nil {
-		return lookup{}, datadir.MissingFile(name, err)
-	}
-	defer file.Close()
-	r, err := sstable.NewReader(file, size, stubsID(t.meta), nil)
-	if err != nil {
-		return lookup{}, datadir.WithFile(err, name)
-	}
-	defer r.Close()
-	found, err := seekVersion(r, dst, user, at)
-	return found, datadir.WithFile(err, name)
 }
 
 // readStubs scrubs the stub file of t, so that a corrupt one is rebuilt while the object is
@@ -126,7 +188,7 @@ func (tm *tierManager) findStubs(t *table) {
 
 // writeStubs reads t, writes its stub file and returns the size of that file.
 func (tm *tierManager) writeStubs(ctx context.Context, t *table) (size int64, err error) {
-	tm.removeStubs(t.meta.Num) // do not overwrite it: a lookup may have it open
+	tm.removeStubs(t.meta.Num) // do not overwrite it: a scrub may have it open
 	file, err := tm.db.opts.FS.Create(datadir.StubsName(tm.db.dir, t.meta.Num))
 	if err != nil {
 		return 0, err

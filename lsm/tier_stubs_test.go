@@ -3,6 +3,7 @@ package lsm
 import (
 	"bytes"
 	"errors"
+	"sync/atomic"
 	"testing"
 
 	"kvd/lsm/internal/datadir"
@@ -136,4 +137,81 @@ func TestStubsAreRebuilt(t *testing.T) {
 		t.Errorf("a scrub leaves %d tables without stubs: %+v, %v", len(db.tiering.withoutStubs()), report, err)
 	}
 	mend("found by a scrub", func(n int) bool { return n < 400 })
+}
+
+// A range between two keys of a remote SSTable needs no request. A range with a remote key must
+// fail during an outage, and so must one for which the stubs are corrupt.
+func TestScanOfLocalKeysDoesNotNeedTheStore(t *testing.T) {
+	store, disk := newMemoryStore(t), vfs.NewMem()
+	o := coldOptions(disk, store)
+	o.Tier.Stub = firstBytes
+	db := coldDB(t, "d", o)
+	defer func() { mustClose(t, db) }()
+	moveAll(t, db)
+	var isDown atomic.Bool
+	store.before = func(string, string) error {
+		if isDown.Load() {
+			return tier.ErrAway
+		}
+		return nil
+	}
+	expect := func(from, to, want int, wantErr error) {
+		t.Helper()
+		it, n := db.NewIter(IterOptions{Lower: coldKey(from), Upper: coldKey(to)}), 0
+		for ok := it.First(); ok; ok = it.Next() {
+			n++
+		}
+		for ok := it.Last(); ok; ok = it.Prev() {
+			n++
+		}
+		if err := it.Close(); n != 2*want || !errors.Is(err, wantErr) {
+			t.Fatalf("[%d, %d): %d keys in both directions, %v", from, to, n, err)
+		}
+	}
+	mustClose(t, db)
+	check(t, disk.FlipByte(datadir.StubsName("d", stubFiles(t, disk)[0]), 100, 1))
+	db = mustOpen(t, "d", o)
+	isDown.Store(true)
+	for i := 1001; i < 2000; i += 2 {
+		if i == 1501 { // iterators take another path if there is a range tombstone
+			check(t, db.DeleteRange(coldKey(3000), coldKey(3002), NoSync))
+		}
+		check(t, db.Put(coldKey(i), nil, NoSync))
+		expect(i, i+1, 1, nil)
+	}
+	expect(1000, 1001, 0, ErrTierAway)
+	expect(3, 4, 0, ErrTierAway)
+
+	isDown.Store(false)
+	check(t, db.tiering.rebuildStubs(t.Context()))
+	for i := 1000; i < 2000; i++ {
+		expect(i, i+1, 1, nil)
+	}
+	isDown.Store(true)
+	expect(3, 4, 0, nil)
+	if n := len(db.tiering.withoutStubs()); n > 0 {
+		t.Errorf("%d stub files are unusable after they were rebuilt", n)
+	}
+}
+
+// Stubs must add little to a short scan of remote data that is cached.
+func BenchmarkCachedRemoteScan(b *testing.B) {
+	o := coldOptions(vfs.NewMem(), newMemoryStore(b))
+	o.Tier.Stub = firstBytes
+	db, err := Open("d", o)
+	check(b, err)
+	defer db.Close()
+	for i := range 2000 {
+		check(b, db.Put(coldKey(i), coldValue(i), NoSync))
+	}
+	check(b, db.Compact(b.Context(), nil, nil), db.tiering.moveTables(b.Context(), seconds(later)))
+	bounds := IterOptions{Lower: coldKey(20), Upper: coldKey(30)}
+	for b.Loop() {
+		it := db.NewIter(bounds)
+		for ok := it.First(); ok; ok = it.Next() {
+		}
+		if err := it.Close(); err != nil {
+			b.Fatal(err)
+		}
+	}
 }

@@ -50,10 +50,14 @@ func parseSettings(text string) (s settings, err error) {
 	return s, nil
 }
 
+// noStub makes the stub files hold only keys, which is all that iterators use.
+func noStub(dst, _, _ []byte) []byte { return dst }
+
 func (s settings) options(fsys vfs.FS, store tier.Store) lsm.Options {
+	tiering := lsm.Tier{Store: store, After: time.Duration(s.tier) * time.Millisecond, CacheBytes: 1, Stub: noStub}
 	return lsm.Options{
 		MaxOpenFiles:     s.files,
-		Tier:             lsm.Tier{Store: store, After: time.Duration(s.tier) * time.Millisecond, CacheBytes: 1},
+		Tier:             tiering,
 		FS:               fsys,
 		MemtableBytes:    s.memtable,
 		CacheBytes:       s.cache,
