@@ -84,6 +84,9 @@ type TierMetrics struct {
 	Errors       uint64 // failed requests
 	FetchedBytes uint64
 	IsAway       bool // the object store was recently found unavailable
+	// Error says why SSTables cannot move to or from the object store. It is empty if no failure
+	// is known.
+	Error string `json:",omitempty"`
 	// Prefix is the name prefix of the objects that this database writes. It is unique to the
 	// database.
 	Prefix string

@@ -38,8 +38,9 @@ type tierManager struct {
 	token   chan struct{} // semaphore, held during moveTables and RemoveObjects
 	stopped atomic.Bool   // set by RemoveObjects
 
-	isAway       atomic.Bool // the last probe found the store unavailable
-	loggedOutage atomic.Bool // an outage was logged, but not yet its end
+	outage       atomic.Pointer[error] // why the last probe found the store unavailable, or nil
+	moveFailure  atomic.Pointer[error] // the last error of moveTables, or nil after a recovery
+	loggedOutage atomic.Bool           // an outage was logged, but not yet its end
 
 	// removingTails is set from before an edit that forgets dropped objects until their tail files
 	// are removed. Check does not report tail files meanwhile.
@@ -149,17 +150,21 @@ func (tm *tierManager) setUnavailableLocked() {
 	time.AfterFunc(unavailablePause, tm.db.wake)
 }
 
-// loop runs moveTables periodically, and after each round of MarkCold.
+// loop runs moveTables periodically, and after each round of MarkCold. After a failure it retries
+// sooner, with exponential backoff, so that the metrics do not report a brief failure for long.
 func (tm *tierManager) loop() {
 	defer tm.db.loops.Done()
 	every := min(tm.db.opts.Tier.After/checksPerPeriod, tm.db.opts.Tier.Keep/4, maxCheckInterval)
 	ticker := time.NewTicker(max(every, time.Millisecond))
 	defer ticker.Stop()
+	var retry <-chan time.Time
+	backoff := storeProbeInterval
 	for {
 		select {
 		case <-tm.db.done:
 			return
 		case <-ticker.C:
+		case <-retry:
 		case <-tm.marked.due:
 			tm.compactMarked(tm.db.ctx)
 		}
@@ -168,6 +173,15 @@ func (tm *tierManager) loop() {
 			signal(tm.cache.Failed) // not every such error is counted as a failed request
 		}
 		tm.logOutcome(err)
+		if err == nil {
+			tm.moveFailure.Store(nil)
+			retry, backoff = nil, storeProbeInterval
+			continue
+		}
+		tm.moveFailure.Store(&err)
+		if backoff < every {
+			retry, backoff = time.After(backoff), 2*backoff
+		}
 	}
 }
 
@@ -183,7 +197,7 @@ func (tm *tierManager) logOutcome(err error) {
 		}
 	case err != nil:
 		tm.db.log.Error("cannot move SSTables to or from the object store; retrying", "error", err)
-	case !tm.isAway.Load() && tm.loggedOutage.Swap(false):
+	case tm.outage.Load() == nil && tm.loggedOutage.Swap(false):
 		tm.db.log.Info("object store is available again")
 	}
 }
@@ -409,6 +423,7 @@ func (tm *tierManager) moveOut(ctx context.Context, t *table) error {
 		return err
 	}
 	tm.movedOut.Add(1)
+	tm.moveFailure.Store(nil) // moveTables may run for hours
 	tm.cache.Warm(meta.Object, t.file, int64(meta.Bytes), t.usage)
 	return nil
 }
@@ -547,8 +562,12 @@ func (tm *tierManager) metrics(v *version) TierMetrics {
 		}
 	}
 	m.Waiting = int(tm.waiting.Load())
+	outage := tm.outage.Load()
+	if err := cmp.Or(outage, tm.moveFailure.Load()); err != nil {
+		m.Error = (*err).Error()
+	}
 	tm.db.mu.Lock()
-	m.IsAway = tm.isUnavailableLocked() || tm.isAway.Load()
+	m.IsAway = tm.isUnavailableLocked() || outage != nil && m.Tables > 0
 	tm.db.mu.Unlock()
 	return m
 }

@@ -130,6 +130,7 @@ func (tm *tierManager) listOwnObjects(ctx context.Context, owner uint64,
 	tm.cache.Requests.Add(1)
 	for o, err := range tm.db.opts.Tier.Store.List(ctx, manifest.ObjectPrefix(owner)) {
 		if err != nil {
+			tm.cache.RecordFailure()
 			return nil, "", fmt.Errorf("list objects: %w", err)
 		}
 		t, ok := recorded[o.Name]

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/remote"
 )
 
@@ -28,14 +29,14 @@ func (tm *tierManager) start() {
 	go tm.loop()
 }
 
-// watchStore maintains isAway. It probes the store at the start, because cold data may not be read
+// watchStore maintains outage. It probes the store at the start, because cold data may not be read
 // for days, and closes probed. Later it probes only after failures, because requests cost money.
 func (tm *tierManager) watchStore(probed chan<- struct{}) {
 	defer tm.db.loops.Done()
 	tm.probeStore()
 	close(probed)
 	for {
-		if !tm.isAway.Load() { // no timer runs meanwhile, so that an idle database is not woken
+		if tm.outage.Load() == nil { // no timer runs meanwhile, so an idle database is not woken
 			select {
 			case <-tm.db.done:
 				return
@@ -55,16 +56,16 @@ func (tm *tierManager) watchStore(probed chan<- struct{}) {
 	}
 }
 
-// probeStore looks for the object of one remote SSTable, if there is any. A directory on a hung
-// file server ignores the deadline. It must neither block Close nor accumulate requests.
+// probeStore looks for the object of one remote SSTable, or begins a listing if there is none. A
+// directory on a hung file server ignores the deadline. It must neither block Close nor accumulate
+// requests.
 func (tm *tierManager) probeStore() {
-	t := tm.anyRemoteTable()
-	if t == nil {
-		tm.setAway(nil)
-		return
+	t, probe := tm.anyRemoteTable(), tm.tryListing
+	if t != nil {
+		probe = t.findObject
 	}
 	result := make(chan error, 1)
-	go func() { result <- t.findObject() }()
+	go func() { result <- probe() }()
 	for overdue := time.After(remote.RequestTimeout); ; {
 		select {
 		case <-tm.db.done:
@@ -72,18 +73,40 @@ func (tm *tierManager) probeStore() {
 		case <-overdue:
 			tm.setAway(remote.AsUnavailable(context.DeadlineExceeded))
 		case err := <-result:
-			if !tm.stopped.Load() { // otherwise RemoveObjects may have deleted the object
-				t.reportError(err)
-				tm.setAway(err)
+			if tm.stopped.Load() { // RemoveObjects may have deleted the object
+				return
 			}
+			if err != nil {
+				tm.cache.Failures.Add(1)
+			}
+			if t != nil {
+				t.reportError(err)
+			}
+			tm.setAway(err)
 			return
 		}
 	}
 }
 
+// tryListing requests the first of this database's objects, which tests the bucket and the
+// credentials without a write.
+func (tm *tierManager) tryListing() error {
+	ctx, cancel := context.WithTimeout(tm.db.ctx, remote.RequestTimeout)
+	defer cancel()
+	tm.cache.Requests.Add(1)
+	for _, err := range tm.db.opts.Tier.Store.List(ctx, manifest.ObjectPrefix(tm.owner.Load())) {
+		return remote.AsUnavailable(err)
+	}
+	return nil
+}
+
 // setAway records the result of a probe.
 func (tm *tierManager) setAway(err error) {
-	if isAway := errors.Is(err, ErrTierAway); tm.isAway.Swap(isAway) != isAway {
+	if errors.Is(err, ErrTierAway) {
+		tm.outage.Store(&err)
+		tm.logOutcome(err)
+	} else if tm.outage.Swap(nil) != nil {
+		tm.moveFailure.Store(nil) // the next attempt to move may be minutes away
 		tm.logOutcome(err)
 	}
 }

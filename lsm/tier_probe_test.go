@@ -2,6 +2,7 @@ package lsm
 
 import (
 	"errors"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -92,6 +93,60 @@ func TestIdleDatabaseDoesNotPollForStoreFailures(t *testing.T) {
 				t.Fatalf("%d probes since the failure, want %d", probes, want)
 			}
 			time.Sleep(time.Millisecond)
+		}
+	})
+}
+
+// A store that refuses requests is reported even if no SSTable has moved yet. The report ends soon
+// after the failure, because scripts wait for that.
+func TestRefusingStoreIsReported(t *testing.T) {
+	for name, c := range map[string]struct {
+		refused  string // a prefix of the names of the methods
+		duration time.Duration
+	}{
+		"a mistyped bucket": {"", 0},
+		"a long outage":     {"", 3 * time.Hour},
+		"one failed upload": {"Put", maxCheckInterval},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				var isRepaired atomic.Bool
+				store := newMemoryStore(t)
+				store.before = func(method, _ string) error {
+					if !isRepaired.Load() && strings.HasPrefix(method, c.refused) {
+						return errors.New("access denied")
+					}
+					return nil
+				}
+				db := mustOpen(t, "db", Options{FS: vfs.NewMem(), Tier: Tier{Store: store}})
+				defer mustClose(t, db)
+				after := func(d time.Duration) TierMetrics {
+					time.Sleep(d)
+					synctest.Wait()
+					return db.Metrics().Tier
+				}
+				if m := after(c.duration); !strings.Contains(m.Error, "access denied") || m.Errors == 0 || m.IsAway {
+					t.Errorf("during the failure: %+v", m)
+				}
+				isRepaired.Store(true)
+				if m := after(storeProbeInterval); m.Error != "" {
+					t.Errorf("after the failure: %+v", m)
+				}
+			})
+		})
+	}
+}
+
+// A program that opens the database briefly must not leave an object behind on every run.
+func TestOpenOnlyReadsFromTheStore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store := newMemoryStore(t)
+		db := mustOpen(t, "db", Options{FS: vfs.NewMem(), Tier: Tier{Store: store}})
+		time.Sleep(time.Minute)
+		m := db.Metrics().Tier
+		mustClose(t, db)
+		if m.Error != "" || m.Requests > 1 || len(store.objects) > 0 {
+			t.Errorf("%d objects, %+v", len(store.objects), m)
 		}
 	})
 }
