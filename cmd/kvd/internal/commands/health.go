@@ -17,9 +17,10 @@ func healthCommand(env *cli.Env) *cobra.Command {
 		Short: "Check the health of a node or cluster and suggest fixes",
 		Long: `Check the node at --addr and, in a cluster, every other member. The command
 prints one line for each health issue, with the recommended action. It does not
-write any data. Administrators also get a notice for each listener that is not
-protected. Notices do not affect the exit code. For a cluster, one line says to
-which versions its feature level and storage formats allow a downgrade.
+write any data. Advice is printed as a notice, which does not affect the exit
+code. Administrators also get a notice for each listener that is not protected.
+For a cluster, one line says to which versions its feature level and storage
+formats allow a downgrade.
 
 Exit codes:
   0  Healthy. Every node has all of its data, and no partition is moving. With a

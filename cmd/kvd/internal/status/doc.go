@@ -21,6 +21,10 @@
 // partition's only replica is reported if a node starts with an empty disk and a running peer knows
 // that it had another.
 //
+// Scripts wait until there is no issue. An issue is therefore something that is failing, is in
+// progress, or will fail unless the operator acts. Advice on a configuration that can work
+// indefinitely is a [Notice].
+//
 // These issues are always warnings:
 //
 //   - The disk space for new data is below 20% of the data size, or below 1.5 GB (20% of a smaller
@@ -30,8 +34,8 @@
 //     connections are taken.
 //   - Bloom filters and indexes take more than 20% of a node's memory.
 //   - Rebalancing is running, paused or stuck, or partitions have too few replicas.
-//   - Only some members have a zone, a small zone stores at least twice its share, or all replicas
-//     of a partition are in one named zone.
+//   - SSTables cannot move to the object store.
+//   - All replicas of a partition are in one named zone, although the cluster has several.
 //   - A backup failed or is incomplete, the schedule is suspended, or the location has several
 //     histories.
 //   - A certificate expires within 30 days.
@@ -44,6 +48,8 @@
 //   - The node has object store credentials, but neither --backup-allow nor authentication.
 //   - A shared secret is set but ignored.
 //   - An unencrypted network port accepts tokens or passwords.
+//   - Only some members have a zone, all have the same, or a small zone stores at least twice its
+//     share.
 //
 // # Catching up
 //

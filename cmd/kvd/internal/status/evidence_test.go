@@ -97,6 +97,13 @@ func TestHealthNeedsEvidence(t *testing.T) {
 				v.Ring.Members[i].Zone = zone
 			}
 		}, status.Warning, true, []string{`all replicas of 1 partition are in one zone ("a")`}},
+		{"they share it because a member has no zone", func(v *status.Cluster) {
+			for i, zone := range []string{"a", "a", "a", "b", ""} {
+				v.Ring.Members[i].Zone = zone
+			}
+		}, status.Warning, true, []string{"run kvd node set NODE --zone ZONE"}},
+		{"the object store refuses uploads", func(v *status.Cluster) { v.Nodes["n2"].Engine.Tier.Error = "denied" },
+			status.Warning, true, []string{"n2 cannot move SSTables to or from its object store (denied)"}},
 		{"lost replicas are being restored", func(v *status.Cluster) {
 			statustest.Kill(v, "n2")
 			v.Members.Members[1] = wire.MemberState{ID: "n2", State: "lost", Alive: "down"}

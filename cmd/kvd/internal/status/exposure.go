@@ -67,7 +67,7 @@ func (l Listener) Clients() string {
 // Notice is a weakness in the configuration. Unlike an Issue, it does not affect the health of a
 // node, because the operator may have accepted it.
 type Notice struct {
-	Nodes []string `json:"nodes,omitempty"` // empty for a standalone node
+	Nodes []string `json:"nodes,omitempty"` // empty for a standalone node or a whole cluster
 	What  string   `json:"what"`
 	Do    string   `json:"do"`
 }

@@ -76,9 +76,13 @@ func (s *Node) localIssues(now time.Time) (all []Issue) {
 	if m.Damaged > 0 && s.Cluster == nil {
 		all = append(all, s.corruptionIssue(Critical, useBackup))
 	}
+	const checkStore = "check --tier, the connection to the object store and the access keys"
 	if m.Tier.IsAway {
-		add(worst, "check the connection to the object store and the access keys",
+		add(worst, checkStore,
 			"the object store of %s does not respond, so remote SSTables cannot be read", name)
+	} else if e := m.Tier.Error; e != "" {
+		add(Warning, checkStore, "%s cannot move SSTables to or from its object store (%s)", name,
+			display.Escape(e))
 	}
 	if e := m.Restore.Error; e != "" {
 		add(worst, "fix the cause; the node retries automatically",

@@ -89,6 +89,7 @@ func (v *Cluster) Report() *Report {
 	h.Notices, h.IsProbeDenied = v.exposures().Notices(), v.isProbeDenied
 	h.FeatureLevel = v.featureLevel()
 	h.Tombstones = v.tombstones()
+	h.Notices = append(h.Notices, v.zoneNotices()...)
 	return h
 }
 

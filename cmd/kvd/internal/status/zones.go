@@ -9,37 +9,55 @@ import (
 	"kvd/cmd/kvd/internal/display"
 )
 
-// zoneIssues reports zones that fail to protect the data, or that overload some members. A cluster
-// in which no member has a zone does not use zones.
-func (v *Cluster) zoneIssues() []Issue {
-	usesZones, without := false, []string(nil)
+// zones returns the names of the zones, and the members without one. It ignores dead members.
+func (v *Cluster) zones() (names, without []string) {
 	for _, m := range v.Ring.Members {
 		switch {
 		case v.isDeclaredDead(m.ID):
 		case m.Zone == "":
 			without = append(without, string(m.ID))
-		default:
-			usesZones = true
+		case !slices.Contains(names, m.Zone):
+			names = append(names, m.Zone)
 		}
 	}
-	if !usesZones {
-		return nil
-	}
-	if len(without) == 0 {
-		return append(v.singleZoneIssues(), v.smallZoneIssues()...)
-	}
-	return append(v.smallZoneIssues(), Issue{Warning, "",
-		"only some members have a zone; it is missing for " + strings.Join(without, ", "),
-		"run kvd node set NODE --zone ZONE for each of them, or " + stopUsingZones})
+	return names, without
 }
 
-const stopUsingZones = "stop using zones by running kvd node set NODE --zone '' for every node"
+// zoneNotices returns advice on the assignment of members to zones. A cluster in which no member
+// has a zone does not use zones.
+func (v *Cluster) zoneNotices() []Notice {
+	names, without := v.zones()
+	all := v.smallZoneNotices()
+	switch {
+	case len(names) > 0 && len(without) > 0:
+		all = append(all, Notice{
+			What: "replicas may not be spread over the zones, because the zone is missing for " +
+				strings.Join(without, ", "),
+			Do: setZones})
+	case len(names) == 1 && FewestReplicas(v.Ring) > 1:
+		all = append(all, Notice{What: fmt.Sprintf("all members are in one zone (%q)", names[0]),
+			Do: addZone})
+	}
+	return all
+}
 
-// singleZoneIssues reports partitions whose replicas are all in one zone.
-func (v *Cluster) singleZoneIssues() []Issue {
+const (
+	stopUsingZones = "stop using zones by running kvd node set NODE --zone '' for every node"
+	addZone        = "add a node in another zone, or " + stopUsingZones
+	setZones       = "run kvd node set NODE --zone ZONE for each node without a zone, or " +
+		stopUsingZones
+)
+
+// zoneIssues reports partitions whose replicas are all in one zone although the cluster has
+// several, so that they lack the protection that the operator has configured.
+func (v *Cluster) zoneIssues() []Issue {
+	names, without := v.zones()
+	if len(names) < 2 {
+		return nil
+	}
 	partitions, zones := 0, []string(nil)
 	for _, owners := range v.Ring.Owners {
-		if len(owners) < 2 {
+		if len(owners) < 2 || v.Ring.Members[owners[0]].Zone == "" {
 			continue
 		}
 		zone := v.Ring.Members[owners[0]].Zone
@@ -53,15 +71,18 @@ func (v *Cluster) singleZoneIssues() []Issue {
 	if partitions == 0 {
 		return nil
 	}
+	do := addZone
+	if len(without) > 0 {
+		do = setZones
+	}
 	return []Issue{{Warning, "", fmt.Sprintf("all replicas of %s are in one zone (%s)",
-		display.Plural(partitions, "partition"), strings.Join(zones, ", ")),
-		"add a node in another zone, or " + stopUsingZones}}
+		display.Plural(partitions, "partition"), strings.Join(zones, ", ")), do}}
 }
 
-// smallZoneIssues reports the zones that have a replica of every partition, although that is at
+// smallZoneNotices reports the zones that have a replica of every partition, although that is at
 // least twice their share, both by weight and by the number of members. Zones whose sizes differ by
 // only one member stay below that.
-func (v *Cluster) smallZoneIssues() (all []Issue) {
+func (v *Cluster) smallZoneNotices() (all []Notice) {
 	type size struct{ replicas, members, weight int }
 	held := make([]int, len(v.Ring.Members))
 	for _, owners := range v.Ring.Owners {
@@ -81,10 +102,10 @@ func (v *Cluster) smallZoneIssues() (all []Issue) {
 		if z.replicas >= len(v.Ring.Owners) &&
 			z.replicas*total.members >= 2*total.replicas*z.members &&
 			z.replicas*total.weight >= 2*total.replicas*z.weight {
-			all = append(all, Issue{Warning, "", fmt.Sprintf("zone %q has only %d of %d members, "+
+			all = append(all, Notice{What: fmt.Sprintf("zone %q has only %d of %d members, "+
 				"but stores %d%% of the replicas", name, z.members, total.members,
 				100*z.replicas/total.replicas),
-				"add nodes to that zone, or raise their weights if they are large enough"})
+				Do: "add nodes to that zone, or raise their weights if they are large enough"})
 		}
 	}
 	return all

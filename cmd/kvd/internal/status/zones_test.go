@@ -10,7 +10,7 @@ import (
 	"kvd/replication/wire"
 )
 
-func TestMixedAndLopsidedZonesAreReported(t *testing.T) {
+func TestAdviceOnZonesIsOnlyANotice(t *testing.T) {
 	// Each letter is the zone of a member. "-" is no zone, and a capital letter has the weight 3.
 	for zones, says := range map[string][]string{
 		"------":  nil,
@@ -19,13 +19,15 @@ func TestMixedAndLopsidedZonesAreReported(t *testing.T) {
 		"aab":     nil,
 		"Abc":     nil,
 		"aaabbbC": nil,
-		"aabbc-":  {"it is missing for n6"},
+		"aabbc-":  {"is missing for n6"},
+		"-bc":     {"is missing for n1"},
+		"aaa":     {`all members are in one zone ("a")`},
 		"aaabbbc": {`zone "c" has only 1 of 7 members, but stores 33% of the replicas`},
 		"aaaaaab": {`zone "b" has only 1 of 7 members`},
-		"aaabbb-": {`zone "" has only 1 of 7 members`, "it is missing for n7"},
+		"aaabbb-": {`zone "" has only 1 of 7 members`, "is missing for n7"},
 	} {
 		var members []ring.Member
-		r := new(wire.Ring)
+		r := &wire.Ring{Replicas: 3}
 		for i, letter := range strings.Split(zones, "") {
 			m := ring.Member{ID: ring.NodeID(fmt.Sprint("n", i+1)), Weight: 1,
 				Zone: strings.Trim(strings.ToLower(letter), "-")}
@@ -48,9 +50,13 @@ func TestMixedAndLopsidedZonesAreReported(t *testing.T) {
 			}
 			r.Owners = append(r.Owners, owners)
 		}
-		issues := (&Cluster{Ring: r}).zoneIssues()
-		if !slices.EqualFunc(issues, says, func(i Issue, s string) bool { return strings.Contains(i.String(), s) }) {
-			t.Errorf("%s: %v, want %q", zones, issues, says)
+		v := &Cluster{Ring: r}
+		if issues := v.zoneIssues(); len(issues) > 0 {
+			t.Errorf("%s: %v", zones, issues)
+		}
+		notices := v.Report().Notices
+		if !slices.EqualFunc(notices, says, func(n Notice, s string) bool { return strings.Contains(n.String(), s) }) {
+			t.Errorf("%s: %v, want %q", zones, notices, says)
 		}
 	}
 }
