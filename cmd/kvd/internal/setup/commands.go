@@ -32,7 +32,10 @@ directory. HOST is the IP address or the host name of that node. Separate severa
 node's certificate is valid for all of them. For each --client NAME, the command writes
 NAME.credentials. The files contain private keys, and belong to the user who ran sudo.`
 
-const clientUsage = "name of a client to create credentials for; can be repeated"
+const (
+	clientUsage = "name of a client to create credentials for; can be repeated"
+	zoneUsage   = "failure domain (rack or availability zone) of this node"
+)
 
 func initCommand(env *cli.Env) *cobra.Command {
 	var o initOptions
@@ -52,6 +55,7 @@ restarts the service, and enables it at boot.
 		"(default: the local address that routes to the invited nodes)")
 	f.StringSliceVar(&o.hosts, "host", nil,
 		"additional host names and IP addresses for this node's certificate")
+	f.StringVar(&o.zone, "zone", "", zoneUsage)
 	f.StringSliceVar(&clients, "client", nil, clientUsage)
 	f.BoolVar(&o.agreed, "yes", false, "convert a node that has data without asking")
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
@@ -108,7 +112,7 @@ The command changes nothing if the cluster is unreachable or if the node on this
 	f := cmd.Flags()
 	f.StringVar(&o.address, "address", "", "IP[:PORT] at which other machines reach this node "+
 		"(default: the address in the invitation, or the local address that routes to the cluster)")
-	f.StringVar(&o.zone, "zone", "", "failure domain (rack or availability zone) of this node")
+	f.StringVar(&o.zone, "zone", "", zoneUsage)
 	addTimeoutFlag(cmd, &o.timeout)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		o.file = args[0]

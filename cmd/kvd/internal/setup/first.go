@@ -10,12 +10,15 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/service"
 	"kvd/netquic"
+	"kvd/replication/client"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
 // initOptions are the arguments of "kvd setup init".
 type initOptions struct {
 	address  string
+	zone     string
 	hosts    []string
 	agreed   bool
 	invitees []invitee
@@ -51,6 +54,10 @@ func (m *machine) initialize(ctx context.Context, o initOptions) error {
 	if err != nil {
 		return err
 	}
+	zone, err := zoneChange(o.zone, cmp.Or(node.ID, cli.FirstNode), list)
+	if err != nil {
+		return err
+	}
 	if m.acceptsAnyClient() {
 		if netquic.IsLoopback(cmp.Or(m.setting("listen"), node.Addr)) {
 			return errAnyClient
@@ -64,6 +71,9 @@ func (m *machine) initialize(ctx context.Context, o initOptions) error {
 		}
 	}
 	err = m.expose(ctx, addr, settings)
+	if err == nil && zone != nil {
+		err = m.changeTopology(ctx, zone)
+	}
 	if err == nil {
 		fmt.Fprintf(m.env.Stderr, "%s is a cluster member at %s.\n", node.ID, addr)
 		err = m.invite(ctx, o.invitees)
@@ -131,6 +141,39 @@ func (m *machine) firstSettings(o initOptions, node service.Node,
 		settings["tls-hosts"] = hosts
 	}
 	return addr, settings, m.checkOverrides(settings)
+}
+
+// zoneChange returns the change that puts the first member in a zone, or nil if none is needed. The
+// setting "zone" cannot do that, because it applies only when a node joins.
+func zoneChange(zone, id string, list wire.ClusterMembers) (*ring.Change, error) {
+	if zone == "" || zone == findMember(list, id).Zone {
+		return nil, nil
+	}
+	if len(list.Members) > 1 { // data may move, so the operator should see the plan
+		return nil, refusef("change its zone with kvd node set",
+			"%s is already a member of a cluster with other nodes", id)
+	}
+	self := ring.Member{ID: ring.NodeID(id), Zone: zone, Weight: 1}
+	if _, err := ring.NewPlacement(1, []ring.Member{self}, 1); err != nil { // validates the name
+		return nil, &cli.UsageError{Err: err}
+	}
+	return &ring.Change{Do: ring.Set, Node: self.ID, Zone: &zone}, nil
+}
+
+// changeTopology applies a change through the running member.
+func (m *machine) changeTopology(ctx context.Context, change *ring.Change) error {
+	node, err := service.ReadNode(service.RuntimeDir)
+	if err != nil {
+		return err
+	}
+	env, err := m.connect(node)
+	if err != nil {
+		return err
+	}
+	return env.WithCluster(ctx, func(c *client.ClusterClient) error {
+		_, err := c.Members(ctx, change, false)
+		return err
+	})
 }
 
 // convert converts the standalone node that client connects to, and returns the member. It asks for
