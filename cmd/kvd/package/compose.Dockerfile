@@ -12,5 +12,5 @@ FROM alpine:3
 RUN mkdir -m 750 /backups /data /tls && chown 65532:65532 /backups /data /tls
 COPY --from=build /kvd /usr/bin/kvd
 USER 65532:65532
-ENV HOME=/data KVD_DATA=/data/kvd
+ENV HOME=/data KVD_DATA=/data/kvd TMPDIR=/data
 ENTRYPOINT ["/usr/bin/kvd"]

@@ -152,7 +152,8 @@ func (p *pod) commandIn(c container, args []string) *exec.Cmd {
 	cmd := exec.Command("ip", append([]string{"netns", "exec", p.netns, "chroot",
 		fmt.Sprintf("--userspec=+%d:+%d", user.RunAsUser, user.RunAsGroup),
 		fmt.Sprintf("--groups=+%d", user.FSGroup), p.root}, args...)...)
-	cmd.Env = []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin", "KVD_DATA=/data/kvd", "HOME=/data"} // as in the image
+	cmd.Env = []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin",
+		"KVD_DATA=/data/kvd", "HOME=/data", "TMPDIR=/data"} // as in the image
 	var references []string
 	for _, e := range c.Env {
 		value := strings.NewReplacer(references...).Replace(e.Value)

@@ -1,0 +1,16 @@
+package chartcheck
+
+import (
+	"os"
+	"strings"
+	"testing"
+)
+
+// The root of a container is read-only, and kvd import copies a piped RDB file to TMPDIR.
+func TestImagesHaveAWritableTemporaryDirectory(t *testing.T) {
+	for _, name := range []string{"../image", "../compose.Dockerfile"} {
+		if b, err := os.ReadFile(name); !strings.Contains(string(b), " TMPDIR=/data") {
+			t.Errorf("%s does not put TMPDIR on the data volume (%v)", name, err)
+		}
+	}
+}
