@@ -18,11 +18,11 @@ func (h handler) get(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	level, err := levelOf(q, "r")
+	level, isStrict, err := quorumOf(q, "r")
 	if err != nil {
 		return err
 	}
-	v, err := h.store.get(r.Context(), h.key, client.ReadOptions{Level: level})
+	v, err := h.store.get(r.Context(), h.key, client.ReadOptions{Level: level, Strict: isStrict})
 	if err != nil {
 		return err
 	}

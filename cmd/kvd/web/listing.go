@@ -56,7 +56,7 @@ func listingOf(q url.Values) (l listing, err error) {
 	if l.cursor, err = base64.RawURLEncoding.DecodeString(q.Get("cursor")); err != nil {
 		return l, badRequest("cursor: must be empty, or the Next-Cursor of the previous page")
 	}
-	l.options.Level, err = levelOf(q, "r")
+	l.options.Level, l.options.Strict, err = quorumOf(q, "r")
 	return l, err
 }
 

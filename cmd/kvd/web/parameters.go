@@ -59,15 +59,17 @@ func boundsOf(q url.Values) (lower, upper []byte) {
 	return frontend.Bounds(q.Get("prefix"), q.Get("from"), q.Get("to"))
 }
 
-// levelOf parses a consistency level. The default is QUORUM.
-func levelOf(q url.Values, name string) (level ring.Level, err error) {
-	if !q.Has(name) {
-		return ring.Quorum, nil
+// quorumOf parses a consistency level and the parameter sloppy. The default is a sloppy QUORUM.
+func quorumOf(q url.Values, name string) (level ring.Level, isStrict bool, err error) {
+	isSloppy, err := switchOf(q, "sloppy")
+	isStrict = q.Has("sloppy") && !isSloppy
+	if err != nil || !q.Has(name) {
+		return ring.Quorum, isStrict, err
 	}
 	if level, err = ring.ParseLevel(q.Get(name)); err != nil {
-		return 0, badRequest("%s=%s: %v", name, q.Get(name), err)
+		return 0, false, badRequest("%s=%s: %v", name, q.Get(name), err)
 	}
-	return level, nil
+	return level, isStrict, nil
 }
 
 // writeOptions parses the parameters of a write.
@@ -81,7 +83,7 @@ func (h handler) writeOptions(r *http.Request) (o client.WriteOptions, err error
 			return o, badRequest("ttl=%s: %v", q.Get("ttl"), err)
 		}
 	}
-	if o.Level, err = levelOf(q, "w"); err != nil {
+	if o.Level, o.Strict, err = quorumOf(q, "w"); err != nil {
 		return o, err
 	}
 	// Ignoring these headers would silently drop a precondition, or replace a whole value with a

@@ -34,7 +34,7 @@ type route struct {
 var (
 	readMethods     = []string{http.MethodGet, http.MethodHead}
 	post            = []string{http.MethodPost}
-	writeParameters = []string{"w", "ttl"}
+	writeParameters = []string{"w", "ttl", "sloppy"}
 )
 
 // routes replaces http.ServeMux, which would rewrite keys such as a//b and a/../b.
@@ -42,11 +42,11 @@ var routes = []route{
 	{pathOfPage, readMethods, frontend.Nothing, handler.servePage, nil},
 	{pathOfOpenAPI, readMethods, frontend.Nothing, handler.serveOpenAPI, nil},
 	{pathOfAll, readMethods, frontend.Read, handler.list,
-		[]string{"prefix", "from", "to", "reverse", "limit", "r", "cursor", "keys_only"}},
+		[]string{"prefix", "from", "to", "reverse", "limit", "r", "cursor", "keys_only", "sloppy"}},
 	{pathOfAll, []string{http.MethodDelete}, frontend.ReadWrite, handler.deleteRange,
-		[]string{"prefix", "from", "to", "w", "dry_run"}},
+		[]string{"prefix", "from", "to", "w", "dry_run", "sloppy"}},
 	{pathOfAll, post, frontend.Write, handler.putLines, writeParameters},
-	{pathOfKey, readMethods, frontend.Read, handler.get, []string{"r"}},
+	{pathOfKey, readMethods, frontend.Read, handler.get, []string{"r", "sloppy"}},
 	{pathOfKey, []string{http.MethodPut}, frontend.Write, handler.put, writeParameters},
 	{pathOfKey, []string{http.MethodDelete}, frontend.Write, handler.delete, writeParameters},
 	{pathOfCounter, post, frontend.ReadWrite, handler.add, []string{"ttl"}},

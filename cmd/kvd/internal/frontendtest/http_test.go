@@ -1,0 +1,113 @@
+package frontendtest
+
+import (
+	"fmt"
+	"io"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
+	"kvd/lsm/vfs"
+	"kvd/replication/client"
+	"kvd/replication/ring"
+)
+
+type httpResult struct {
+	status     int
+	body, etag string
+}
+
+// callHTTP sends one request for a target below /v1/kv. An empty ifMatch omits that header.
+func (f *frontEnds) callHTTP(t *testing.T, method, target, body, ifMatch string) httpResult {
+	t.Helper()
+	conn := f.dial(viaHTTP)
+	defer conn.Close()
+	if ifMatch != "" {
+		ifMatch = "If-Match: " + ifMatch + "\r\n"
+	}
+	conn.send(fmt.Sprintf("%s /v1/kv%s HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"+
+		"%sContent-Length: %d\r\n\r\n%s", method, target, ifMatch, len(body), body))
+	r, err := http.ReadResponse(conn.in, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	text, _ := io.ReadAll(r.Body)
+	return httpResult{r.StatusCode, string(text), r.Header.Get("ETag")}
+}
+
+func TestETagOfAWriteCoversNoUnseenSibling(t *testing.T) {
+	t.Parallel()
+	check := func(t *testing.T, f *frontEnds, key, level string) {
+		read := func() httpResult { return f.callHTTP(t, "GET", key+"?r=ALL", "", "") }
+		write := func(method, value, ifMatch string, wantETag bool) string {
+			t.Helper()
+			r := f.callHTTP(t, method, key+"?w="+level, value, ifMatch)
+			if r.status != http.StatusNoContent || (r.etag != "") != wantETag {
+				t.Fatalf("%s %s %q: %+v", method, key, value, r)
+			}
+			return r.etag
+		}
+		empty := read().etag
+		tag := empty
+		for _, value := range []string{"tea", "tea", "", "milk"} { // a single writer never needs to read
+			tag = write("PUT", value, tag, true)
+		}
+		if r := read(); r.body != "milk" {
+			t.Fatalf("%s has siblings: %+v", key, r)
+		}
+		isLWW := strings.HasPrefix(key, "/"+lwwBucket)
+		write("DELETE", "", empty, isLWW)
+		write("PUT", "eggs", empty, isLWW)
+		tag = write("PUT", "eggs milk", read().etag, true)
+		write("DELETE", "", tag, true)
+	}
+	synctest.Test(t, func(t *testing.T) {
+		c := startCluster(t, 1, 5, noFaults)
+		for i := range 15 {
+			key := fmt.Sprintf("/%s/%d", []string{"cart", lwwBucket}[i/12], i)
+			check(t, c.process(i%5).frontEnds, key, []string{"ONE", "QUORUM", "ALL"}[i%3])
+		}
+	})
+	f := startFrontEnds(t, frontend.Options{Store: frontend.Alone(storetest.Node(t))})
+	defer f.close()
+	check(t, f, "/cart", "QUORUM")
+}
+
+func TestHTTPCanRequireAStrictQuorum(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const key = "cart/{7}"
+		c := startCluster(t, 1, 5, noFaults)
+		w, err := c.process(0).store.Put(t.Context(), []byte(key), nil, client.WriteOptions{Level: ring.All})
+		if err != nil {
+			t.Fatal(err)
+		}
+		var survivor *process
+		for i := range 5 {
+			if p := c.process(i); slices.Contains(w.Nodes[1:], ring.NodeID(p.name)) {
+				c.kill(i, nil, vfs.KeepAll)
+			} else {
+				survivor = p
+			}
+		}
+		time.Sleep(2 * idleTimeout)
+		for _, q := range [][3]string{
+			{"PUT", "/" + key + "?", "milk"},
+			{"POST", "?", `{"key":"` + key + `","value":"tea"}`},
+			{"GET", "/" + key + "?r=2&"},
+			{"GET", "?prefix=" + key + "&"},
+			{"DELETE", "/" + key + "?w=2&"},
+		} {
+			for sloppy, class := range map[string]int{"": 2, "sloppy=true": 2, "sloppy=false": 5, "sloppy=no": 4} {
+				if r := survivor.callHTTP(t, q[0], q[1]+sloppy, q[2], ""); r.status/100 != class {
+					t.Errorf("%s %s%s: %+v", q[0], q[1], sloppy, r)
+				}
+			}
+		}
+	})
+}
