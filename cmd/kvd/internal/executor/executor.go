@@ -54,6 +54,7 @@ import (
 	"errors"
 	"log/slog"
 	"math/bits"
+	"sync/atomic"
 	"time"
 
 	"kvd/cmd/kvd/internal/abandon"
@@ -76,6 +77,7 @@ type Executor struct {
 	log     *slog.Logger
 	memory  *budget.Memory
 	queue   frontend.Queue
+	running atomic.Int64 // the chains of all groups that have a goroutine; see maxChains
 
 	// isAlwaysNative is set for the bucket atomic of a standalone node, whose rule cannot change.
 	isAlwaysNative bool

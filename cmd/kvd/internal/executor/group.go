@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 	"math"
 	"slices"
@@ -93,7 +94,8 @@ func (g *group) command(i int) *frontend.Command {
 func (g *group) beginRound() {
 	g.began = time.Now()
 	g.formChains()
-	for i := 0; i < len(g.chains) && len(g.others) < frontend.MaxConcurrent; i++ {
+	limit := maxChains(g.x.running.Load(), g.x.memory.Limit())
+	for i := 0; i < len(g.chains) && len(g.others) < limit; i++ {
 		c := &g.chains[i]
 		if !g.isWorthASequence(c.indexes) {
 			c.indexes = c.indexes[:1]
@@ -102,6 +104,15 @@ func (g *group) beginRound() {
 			g.others = append(g.others, c)
 		}
 	}
+}
+
+// maxChains returns how many chains that are not plain a round may run. Each is a request to a
+// leader, and a node refuses those above a limit that follows its memory budget. Well below that
+// limit, pipelines fall back to one chain at a time, so a burst waits in its connections instead.
+func maxChains(running, memoryBytes int64) int {
+	const maxRunning, chainBytes = 1024, 128 << 10
+	spare := min(cmp.Or(memoryBytes/chainBytes, maxRunning), maxRunning) - running
+	return int(min(max(spare, 1), frontend.MaxConcurrent))
 }
 
 // addPlain builds the request of the command at index i. It reports false unless that is plain.
@@ -183,7 +194,7 @@ func (g *group) Finish() (next int, slowest time.Duration) {
 		if len(g.others) == 0 {
 			g.runPlain()
 		} else {
-			frontend.Concurrently(len(g.others)+min(len(g.plain), 1), g.runTask)
+			g.runTasks()
 		}
 		slowest = max(slowest, time.Since(g.began))
 		g.endRound()
@@ -229,6 +240,12 @@ func (g *group) complete(n int) (next int) {
 	next = min(fitting, growth*g.width, frontend.MaxPipeline)
 	g.release()
 	return next
+}
+
+func (g *group) runTasks() {
+	g.x.running.Add(int64(len(g.others)))
+	defer g.x.running.Add(-int64(len(g.others)))
+	frontend.Concurrently(len(g.others)+min(len(g.plain), 1), g.runTask)
 }
 
 // runTask runs at least the first command of a chain. The last task is for all plain commands.
