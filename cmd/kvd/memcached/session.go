@@ -16,6 +16,7 @@ type session struct {
 	in       *reader
 	caller   frontend.Caller
 	hasBegun bool // a command with keys has been parsed while the client had access
+	usesNoop bool // the client has sent a no-op, which is how it waits for quiet commands
 	// batch is the current batch. Between batches it keeps only its buffers, and the unsent replies
 	// in out.
 	batch batch
@@ -83,6 +84,7 @@ const requestBytes = 256
 // take appends the commands that have arrived to Requests. It returns errMore when it has taken all
 // complete commands.
 func (s *session) take() error {
+	defer s.noteExpectedReplies()
 	s.in.IsAuthenticated = s.caller.IsAuthenticated()
 	for len(s.Requests) < min(frontend.MaxPipeline, s.FreeBytes/requestBytes) && !s.in.isFull() {
 		s.Requests = append(s.Requests, request{})
@@ -107,6 +109,18 @@ func (s *session) take() error {
 		}
 	}
 	return nil
+}
+
+// noteExpectedReplies tells the connection whether the client can time out on Requests.
+func (s *session) noteExpectedReplies() {
+	expects := false
+	for i := range s.Requests {
+		q := &s.Requests[i]
+		s.usesNoop = s.usesNoop || q.server == noopCommand
+		isUnawaited := q.isQuiet && q.verb != verbGet && !s.usesNoop
+		expects = expects || !q.isNoreply && !isUnawaited && q.server != quitCommand
+	}
+	s.SetExpectsReply(expects)
 }
 
 // divertLogin replaces a storage command that is a login.

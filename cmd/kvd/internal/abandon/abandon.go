@@ -11,9 +11,12 @@
 // Requests that exceed the receive window form a backlog in the client's kernel, which sends them
 // after the pause, and only then the FIN. Their arrival does not prove that the client is waiting.
 // The first write therefore reads ahead until the backlog ends, or has become too long to be one.
+//
+// A client that expects no reply cannot time out, so its writes are neither delayed nor refused.
 package abandon
 
 import (
+	"log/slog"
 	"sync/atomic"
 	"time"
 
@@ -34,15 +37,18 @@ const (
 // Detector notices the pauses of this process. A nil *Detector notices none.
 type Detector struct {
 	started time.Time
+	log     *slog.Logger
 	// These are durations since started. resumed is the end of the last pause, or 0. It is stored
 	// before the heartbeat that ends the pause, so one of the two always reveals that pause.
 	heartbeat, resumed atomic.Int64
+	paused             atomic.Int64 // the last heartbeat before resumed
+	abandoned          atomic.Uint64
 	isStopped          atomic.Bool
 }
 
 // StartDetector returns a Detector that runs until Stop.
-func StartDetector() *Detector {
-	d := &Detector{started: time.Now()}
+func StartDetector(log *slog.Logger) *Detector {
+	d := &Detector{started: time.Now(), log: log}
 	d.beat()
 	return d
 }
@@ -54,19 +60,29 @@ func (d *Detector) Stop() {
 	}
 }
 
+// Abandoned returns the number of connections whose writes have been refused.
+func (d *Detector) Abandoned() uint64 {
+	if d == nil {
+		return 0
+	}
+	return d.abandoned.Load()
+}
+
 func (d *Detector) beat() {
 	now := time.Since(d.started)
-	d.resumed.Store(int64(d.pauseEnd(now)))
+	paused, resumed := d.lastPause(now)
+	d.paused.Store(int64(paused))
+	d.resumed.Store(int64(resumed))
 	d.heartbeat.Store(int64(now))
 	if !d.isStopped.Load() {
 		time.AfterFunc(heartbeatInterval, d.beat)
 	}
 }
 
-// pauseEnd returns when the last pause ended, or 0 if there was none.
-func (d *Detector) pauseEnd(now time.Duration) time.Duration {
-	if now-time.Duration(d.heartbeat.Load()) >= minPause {
-		return now // after a pause, requests can run before the next heartbeat
+// lastPause returns when the last pause began and ended, or zeros if there was none.
+func (d *Detector) lastPause(now time.Duration) (paused, resumed time.Duration) {
+	if last := time.Duration(d.heartbeat.Load()); now-last >= minPause {
+		return last, now // after a pause, requests can run before the next heartbeat
 	}
-	return time.Duration(d.resumed.Load())
+	return time.Duration(d.paused.Load()), time.Duration(d.resumed.Load())
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"crypto/tls"
 	"io"
+	"log/slog"
 	"math/rand/v2"
 	"net"
 	"strings"
@@ -57,13 +58,16 @@ func TestOnlyConnectionsFromBeforeAPauseAreAbandoned(t *testing.T) {
 		{"send pause reset heartbeat", true, 2},
 		{"pause send heartbeat", false, 2},
 		{"pause send heartbeat check close", true, 2},
+		{"pause send close heartbeat noreply", false, 2},
+		{"pause send close heartbeat noreply check reply", true, 2},
 		{"pause heartbeat send close", false, 1},
 		{"pause heartbeat send check pause close heartbeat", true, 2},
 	} {
 		t.Run(x.events, func(t *testing.T) {
 			t.Parallel()
 			client, server := connect(t)
-			d := &Detector{started: time.Now().Add(-time.Second)}
+			var log strings.Builder
+			d := &Detector{started: time.Now().Add(-time.Second), log: slog.New(slog.NewTextHandler(&log, nil))}
 			d.Stop()
 			d.heartbeat.Store(int64(time.Hour)) // a busy machine must not add a pause
 			c := ConnOf(WithConn(t.Context(), tls.Server(d.Watch(server, nil), nil)))
@@ -85,6 +89,8 @@ func TestOnlyConnectionsFromBeforeAPauseAreAbandoned(t *testing.T) {
 					d.beat()
 					d.heartbeat.Store(int64(time.Hour))
 					time.Sleep(tick)
+				case "noreply", "reply":
+					c.SetExpectsReply(event == "reply")
 				case "check":
 					c.IsAbandoned()
 				}
@@ -94,6 +100,9 @@ func TestOnlyConnectionsFromBeforeAPauseAreAbandoned(t *testing.T) {
 			if first != x.want || second != x.want || server.queries != x.queries {
 				t.Errorf("got %v and %v with %d queries, want %v with %d", first, second, server.queries,
 					x.want, x.queries)
+			}
+			if n := strings.Count(log.String(), "\n"); n > 1 || (n == 1) != x.want || d.Abandoned() != uint64(n) {
+				t.Errorf("counted %d connections, and logged %q", d.Abandoned(), log.String())
 			}
 		})
 	}
@@ -108,7 +117,7 @@ func TestBacklogDoesNotHideThatTheClientHasClosed(t *testing.T) {
 			t.Parallel()
 			client, server := connect(t)
 			_ = client.SetWriteBuffer(1 << 20)
-			d, memory := &Detector{started: time.Now()}, budget.NewMemory(1<<30)
+			d, memory := &Detector{started: time.Now(), log: slog.New(slog.DiscardHandler)}, budget.NewMemory(1<<30)
 			d.heartbeat.Store(int64(time.Hour))
 			c := d.Watch(server, memory.NewAccount(nil))
 			sent := 0

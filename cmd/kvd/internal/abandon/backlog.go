@@ -21,34 +21,66 @@ const (
 	chunkBytes   = 64 << 10
 )
 
-// awaitBacklog reads ahead until the connection is closed, or the client proves to be waiting: it
-// sends almost nothing for a round although the window is open, or more than its kernel could hold.
-// A client that is still undecided after maxRounds counts as waiting too.
+// stall is the point at which a pause stopped the reading of a connection.
+type stall struct {
+	began    time.Duration
+	consumed uint64 // the bytes that had been read by then
+}
+
+// hasCaughtUp reports whether a backlog has ended, given the bytes that have arrived in the last
+// round, in the round before it, and in an average round since the pause began.
+//
+// A backlog arrives at the speed of the link, which was idle for most of the pause. Once TCP's slow
+// start is over, it is therefore well above the average. New requests arrive at the average rate,
+// however high that is. A link that stays saturated nears the average after twice the pause, and a
+// client that gave up within the pause would have timed out on such a transfer anyway.
+func hasCaughtUp(last, previous, average uint64) bool {
+	isAccelerating := last > previous+previous/4
+	return last < minWindowBytes || !isAccelerating && last <= average+average/2
+}
+
+// awaitBacklog reads ahead until the connection is closed, or the client proves to be waiting: its
+// input has caught up although the window is open, or exceeds what its kernel could hold. A client
+// that is still undecided after maxRounds counts as waiting too.
 func (c *Conn) awaitBacklog() {
 	c.awaiting.Lock()
 	defer c.awaiting.Unlock()
 	s := inspect(c.Conn)
-	limit := s.received + maxBacklogBytes
+	limit, round := s.received+maxBacklogBytes, s.roundTrip+roundMargin
+	var previous uint64
 	for range maxRounds {
-		before, end := s.received, time.Now().Add(s.roundTrip+roundMargin)
+		before, end := s.received, time.Now().Add(round)
 		for isOver := false; !isOver && s.received < limit; s = inspect(c.Conn) {
 			if _, hasBacklog := c.examine(0); !hasBacklog {
 				return
 			}
-			if !c.ReadAhead(c.account.TrySpare) {
+			if c.ReadAhead(c.account.TrySpare) {
+				continue
+			}
+			if isOver = time.Now().After(end); !isOver {
 				time.Sleep(pollInterval)
-				isOver = time.Now().After(end)
 			}
 		}
-		if s.received >= limit || s.received-before < minWindowBytes && s.unread < minWindowBytes {
+		last, average := s.received-before, c.averageBytes(s.received, round)
+		if s.received >= limit ||
+			s.unread < minWindowBytes && hasCaughtUp(last, previous, average) {
 			break
 		}
+		previous = last
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !s.isClosed {
 		c.horizon = time.Since(c.detector.started)
 	}
+}
+
+// averageBytes returns how much input has arrived per round since the pause began.
+func (c *Conn) averageBytes(received uint64, round time.Duration) uint64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	elapsed := time.Since(c.detector.started) - c.stall.began
+	return uint64(float64(received-c.stall.consumed) * round.Seconds() / elapsed.Seconds())
 }
 
 // ReadAhead moves a chunk from the socket to memory, which reserve must charge to the account of

@@ -17,6 +17,9 @@ type Conn struct {
 	detector *Detector
 	survived atomic.Int64 // the end of a pause after which the client has sent data, or 0
 
+	expectsNoReply atomic.Bool
+	isReported     atomic.Bool // the connection has been counted and logged as abandoned
+
 	awaiting sync.Mutex // held by awaitBacklog, and acquired first
 
 	reading       sync.Mutex  // held during reads, which keeps the input in order
@@ -30,6 +33,7 @@ type Conn struct {
 	// Only data that arrives after horizon proves that the client has survived the pause. It is in
 	// the future while a backlog may be arriving.
 	horizon time.Duration
+	stall   stall // that has caused the backlog
 }
 
 // socketState is what the kernel knows about a connection.
@@ -95,8 +99,17 @@ func (c *Conn) IsAbandoned() bool {
 		c.awaitBacklog()
 		isAbandoned, _ = c.examine(0)
 	}
+	if isAbandoned && !c.isReported.Swap(true) {
+		c.detector.abandoned.Add(1)
+		c.detector.log.Warn("dropping the writes of a client that closed its connection while "+
+			"this node was paused", "client", c.RemoteAddr().String())
+	}
 	return isAbandoned
 }
+
+// SetExpectsReply records whether the client waits for a reply to the commands that run next. By
+// default, it does.
+func (c *Conn) SetExpectsReply(expects bool) { c.expectsNoReply.Store(!expects) }
 
 // IsSuspect reports whether IsAbandoned would wait or return true. It does not block.
 func (c *Conn) IsSuspect() bool {
@@ -111,7 +124,7 @@ func (c *Conn) examine(justRead int) (isAbandoned, hasBacklog bool) {
 		return false, false
 	}
 	now := time.Since(c.detector.started)
-	resumed := c.detector.pauseEnd(now)
+	paused, resumed := c.detector.lastPause(now)
 	if int64(resumed) == c.survived.Load() {
 		return false, false
 	}
@@ -124,11 +137,17 @@ func (c *Conn) examine(justRead int) (isAbandoned, hasBacklog bool) {
 		// A read that was blocked during the pause has already opened the window for more data.
 		mayBeOld := arrived <= resumed || justRead > 0 && now-resumed < maxWakeTime
 		if mayBeOld && justRead+s.unread >= minWindowBytes {
+			if c.horizon == resumed { // otherwise the backlog of an earlier pause is still arriving
+				c.stall = stall{began: paused, consumed: s.received - uint64(justRead+s.unread)}
+			}
 			c.horizon = now + backlogLifetime
 		}
 	}
 	if arrived > c.horizon {
 		c.survived.Store(int64(resumed))
+		return false, false
+	}
+	if c.expectsNoReply.Load() {
 		return false, false
 	}
 	return s.isClosed, !s.isClosed && now < c.horizon

@@ -25,7 +25,7 @@ func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *s
 	redis.LimitScripts(n.requests) // a member runs scripts even without a Redis port
 	n.executeCommands(log)
 	if n.cluster != nil { // only there can other nodes accept writes during a pause
-		n.pauses = abandon.StartDetector()
+		n.pauses = abandon.StartDetector(log)
 	}
 	if err := s.openHTTP(ctx, n, log); err != nil {
 		n.pauses.Stop()

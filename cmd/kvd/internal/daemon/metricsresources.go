@@ -49,4 +49,6 @@ func (e emitter) resources(s *status.Node) {
 		float64(r.Connections.Limit))
 	e.counter("kvd_tcp_evictions_total", "Idle connections that were closed to admit others.",
 		r.Connections.Evicted)
+	e.counter("kvd_tcp_abandoned_total", "Connections whose writes were dropped, because the "+
+		"client closed them while the node was paused.", r.Abandoned)
 }

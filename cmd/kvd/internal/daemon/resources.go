@@ -118,7 +118,8 @@ func (r *resources) report(n *servedNode) *status.Resources {
 	}
 	report := &status.Resources{MemoryLimitBytes: r.memory.Total, MemoryUsedBytes: usedMemory(),
 		RequestMemory: n.requests.Metrics(), FileLimit: r.files, OpenFiles: openFiles(),
-		Connections: r.connections.Metrics(), Eviction: status.Eviction(n.node.EvictionStatus())}
+		Connections: r.connections.Metrics(), Eviction: status.Eviction(n.node.EvictionStatus()),
+		Abandoned: n.pauses.Abandoned()}
 	if recent := r.recent.Load(); recent != nil {
 		report.Recent = *recent
 	}

@@ -37,7 +37,8 @@ func rawWrites(n *chaosNode) []rawWrite {
 		{"redis-multi", ready.Redis, "MULTI\r\nAPPEND KEY 1\r\nEXEC\r\n", "+OK\r\n+QUEUED\r\n-LOADING"},
 		{"memcached-set", ready.Memcached, "set KEY 0 0 1\r\n1\r\n", "SERVER_ERROR"},
 		{"memcached-delete", ready.Memcached, "delete KEY\r\n", "SERVER_ERROR"},
-		{"memcached-noreply", ready.Memcached, "set KEY 0 0 1 noreply\r\n1\r\n", ""},
+		{"memcached-noreply", ready.Memcached, "set KEY 0 0 1 noreply\r\n1\r\nget KEY\r\n", ""},
+		{"memcached-quiet", ready.Memcached, "ms KEY 1 q\r\n1\r\nmn\r\n", "SERVER_ERROR"},
 		{"http-pipeline", web, "PUT /v1/kv/atomic/KEY" + headers + "Content-Length: 1\r\n\r\n1" +
 			"PUT /v1/kv/atomic/KEY-large" + headers + "Content-Length: 400000\r\n\r\n" + large, "HTTP/1.1 503"},
 		{"redis-pipeline", ready.Redis, "SET KEY 1\r\n*2\r\n$4\r\nECHO\r\n$400000\r\n" + large + "\r\n", "-LOADING"},
@@ -115,6 +116,35 @@ func TestPausedNodeDropsAbandonedWrites(t *testing.T) {
 	}
 	if executed == 0 { // some may fail, because partition leaders can change during the pause
 		t.Error("no write was executed for a client that kept waiting")
+	}
+}
+
+// A client that expects no reply closes its connection because it has finished, not because it has given up.
+func TestPausedNodeKeepsWritesWithoutReplies(t *testing.T) {
+	systemTest(t)
+	t.Parallel()
+	c := newApplicationCluster(t)
+	other, addr := c.clientThrough(c.nodes[1]), c.nodes[0].Ready.Memcached
+	for _, w := range []rawWrite{
+		{name: "noreply", addr: addr, request: "set KEY 0 0 1 noreply\r\n1\r\n"},
+		{name: "quit", addr: addr, request: "add KEY 0 0 1 noreply\r\n1\r\nquit\r\n"},
+		{name: "quiet", addr: addr, request: "ms KEY 1 q\r\n1\r\n"},
+	} {
+		c.retry(func() error { // a write can fail, because partition leaders can change during the pause
+			c.pause(0, true)
+			if err := unix.Waitid(unix.P_PID, c.nodes[0].PID, nil, unix.WSTOPPED, nil); err != nil {
+				t.Fatal(err)
+			}
+			conn := w.sendLast(t, "")
+			time.Sleep(400 * time.Millisecond)
+			c.pause(0, false)
+			_, _ = io.ReadAll(conn)
+			v, err := other.Get(t.Context(), []byte("atomic/"+w.name), client.ReadOptions{})
+			if err == nil && len(v.All) == 0 {
+				err = fmt.Errorf("%q was dropped", w.request)
+			}
+			return err
+		})
 	}
 }
 

@@ -59,6 +59,10 @@ const (
 // Arrived records that a complete command has been received.
 func (c *Conn) Arrived() { c.hasNewCommand = true }
 
+// SetExpectsReply records whether the client waits for the commands that have arrived. If it does
+// not, closing the connection does not withdraw them; see package abandon.
+func (c *Conn) SetExpectsReply(expects bool) { c.watched.SetExpectsReply(expects) }
+
 // Use protects the connection from being closed for another, because its client has sent a command
 // that it may send. It returns false if that has happened already.
 func (c *Conn) Use() bool {
