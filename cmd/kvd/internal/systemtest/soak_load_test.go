@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"context"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"math"
 	"math/rand/v2"
@@ -12,6 +13,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"testing"
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
@@ -46,7 +48,7 @@ type soakSlot struct {
 	value              string              // of the last acknowledged write
 	since              time.Time           // from when reads must return it
 	hasExpired         bool                // watchers may learn that later
-	inDoubt            map[string][]string // by key, the values of failed writes
+	inDoubt            map[string][]string // by key, the values of writes with an unknown outcome
 }
 
 func (s *soakSlot) key() string { return s.keyOf(s.generation) }
@@ -55,7 +57,15 @@ func (s *soakSlot) keyOf(generation int) string {
 	return fmt.Sprintf("%s/%d-%d", s.bucket, s.number, generation)
 }
 
-// check judges the values of the current or an earlier key. A failed write may apply at any time.
+// noteFailure records the values that a failed write would have left. If its outcome is unknown, it
+// may apply at any time. Every other error guarantees that it never does.
+func (s *soakSlot) noteFailure(err error, values ...string) {
+	if errors.Is(err, client.ErrInDoubt) {
+		s.inDoubt[s.key()] = append(s.inDoubt[s.key()], values...)
+	}
+}
+
+// check judges the values of the current or an earlier key.
 func (s *soakSlot) check(key string, values [][]byte) error {
 	want := absent
 	if key == s.key() {
@@ -66,11 +76,24 @@ func (s *soakSlot) check(key string, values [][]byte) error {
 	}
 	for _, v := range values {
 		if string(v) != want && !slices.Contains(s.inDoubt[key], string(v)) {
-			return fmt.Errorf("%s has %.8x, want %.8x since %s or one of the failed writes %.8x", key,
+			return fmt.Errorf("%s has %.8x, want %.8x since %s or one of the unconfirmed writes %.8x", key,
 				values, want, s.since.Format(time.StampMilli), s.inDoubt[key])
 		}
 	}
 	return nil
+}
+
+func TestSoakModelDetectsALossAfterARefusedDelete(t *testing.T) {
+	for err, mayBeAbsent := range map[error]bool{client.ErrOverloaded: false, client.ErrInDoubt: true} {
+		s := &soakSlot{bucket: "lww", value: "acknowledged", inDoubt: map[string][]string{}}
+		s.noteFailure(fmt.Errorf("delete: %w", err), absent)
+		if problem := s.check(s.key(), nil); (problem == nil) != mayBeAbsent {
+			t.Errorf("the key is missing after %q, and the check returns %v", err, problem)
+		}
+		if problem := s.check(s.key(), [][]byte{[]byte(s.value)}); problem != nil {
+			t.Errorf("after %q: %v", err, problem)
+		}
+	}
 }
 
 func newSoakLoad(c *chaosCluster) *soakLoad {
@@ -133,8 +156,8 @@ func (l *soakLoad) step(s *soakSlot, r *rand.Rand) {
 		_, err = l.client.Put(ctx, []byte(key), value, client.WriteOptions{TTL: ttl})
 	}
 	if err != nil {
-		s.inDoubt[key] = append(s.inDoubt[key], string(value), outcome)
-		l.failures.Add(1)
+		s.noteFailure(err, string(value), outcome)
+		l.countFailure("write", key, err)
 		return
 	}
 	s.value, s.since, s.hasExpired = outcome, time.Now(), ttl > 0
@@ -143,6 +166,13 @@ func (l *soakLoad) step(s *soakSlot, r *rand.Rand) {
 	}
 	if l.writes.Add(1); outcome == absent {
 		l.endings.Add(1)
+	}
+}
+
+// countFailure also logs the first hundred errors.
+func (l *soakLoad) countFailure(request, key string, err error) {
+	if l.failures.Add(1) <= 100 {
+		l.c.t.Logf("a %s of %s failed: %v", request, key, err)
 	}
 }
 
@@ -168,7 +198,7 @@ func (l *soakLoad) read(ctx context.Context, s *soakSlot) bool {
 	l.requests.Add(1)
 	v, err := l.client.Get(ctx, []byte(s.key()), client.ReadOptions{})
 	if err != nil {
-		l.failures.Add(1)
+		l.countFailure("read", s.key(), err)
 		return false
 	}
 	l.reads.Add(1)
