@@ -65,9 +65,7 @@ func TestReleasedBackupOfAClusterWithValueFiles(t *testing.T) {
 
 func TestReleasedExpiringKeys(t *testing.T) {
 	systemTest(t)
-	for _, commit := range []string{"06f193e9", "4d3ed20f"} {
-		t.Run(commit, func(t *testing.T) { checkReleasedExpiringKeys(t, released(t, commit)) })
-	}
+	forReleasesSince(t, "06f193e9", checkReleasedExpiringKeys)
 }
 
 func checkReleasedExpiringKeys(t *testing.T, dir string) {
@@ -90,9 +88,7 @@ func checkReleasedExpiringKeys(t *testing.T, dir string) {
 func TestReleasedMirrorResumes(t *testing.T) {
 	systemTest(t)
 	t.Parallel()
-	for _, commit := range []string{"06f193e9", "4d3ed20f"} {
-		t.Run(commit, func(t *testing.T) { checkReleasedMirrorResumes(t, released(t, commit)) })
-	}
+	forReleasesSince(t, "06f193e9", checkReleasedMirrorResumes)
 }
 
 func checkReleasedMirrorResumes(t *testing.T, dir string) {

@@ -27,79 +27,89 @@ import (
 //	promoted             a standalone node that is a promoted mirror
 //	loss-n1 to loss-n3   a cluster without redundancy that has lost a disk
 //
-// A default TTL is at most ten years, so the archive must be generated again before December 2036.
+// The same script has made the archive of e98ea9ba, whose backups also record the ID of the cluster.
+// A default TTL is at most ten years, so the archives must be generated again before December 2036.
 
 func TestReleasedStandaloneCache(t *testing.T) {
 	systemTest(t)
 	t.Parallel()
-	dir := released(t, "4d3ed20f")
-	recorded := filepath.Join(dir, "standalone")
-	n, client := startStandalone(t, dir, "standalone")
-	checkReleasedCache(t, recorded, n, client)
-	checkReleasedCursor(t, recorded, client)
+	forReleasesSince(t, "4d3ed20f", func(t *testing.T, dir string) {
+		recorded := filepath.Join(dir, "standalone")
+		n, client := startStandalone(t, dir, "standalone")
+		checkReleasedCache(t, recorded, n, client)
+		checkReleasedCursor(t, recorded, client)
 
-	kvd(t, "backup", "verify", recorded+"-backup")
-	kvd(t, "restore", recorded+"-backup", "--data", filepath.Join(dir, "restored"))
-	n, client = startStandalone(t, dir, "restored")
-	checkReleasedCache(t, recorded, n, client)
+		kvd(t, "backup", "verify", recorded+"-backup")
+		kvd(t, "restore", recorded+"-backup", "--data", filepath.Join(dir, "restored"))
+		n, client = startStandalone(t, dir, "restored")
+		checkReleasedCache(t, recorded, n, client)
+	})
 }
 
 func TestReleasedClusterWithFloors(t *testing.T) {
 	systemTest(t)
 	testform.SkipRace(t, "a cluster of real processes")
 	t.Parallel()
-	dir := released(t, "4d3ed20f")
-	n, client := startListedCluster(t, dir, "")
-	checkReleasedCache(t, filepath.Join(dir, "cluster-last"), n, client)
-	converse(t, n.Ready.Redis, "SELECT 1", "+OK", "GET {flushed}1-1", "$-1", "GET {flushed}hinted", "$1\r\nv")
-	checkReleasedCursor(t, filepath.Join(dir, "cluster"), client)
-	checkPromotedVersions(t, client)
+	forReleasesSince(t, "4d3ed20f", func(t *testing.T, dir string) {
+		n, client := startListedCluster(t, dir, "")
+		checkReleasedCache(t, filepath.Join(dir, "cluster-last"), n, client)
+		converse(t, n.Ready.Redis, "SELECT 1", "+OK", "GET {flushed}1-1", "$-1", "GET {flushed}hinted", "$1\r\nv")
+		checkReleasedCursor(t, filepath.Join(dir, "cluster"), client)
+		checkPromotedVersions(t, client)
+	})
 }
 
 func TestReleasedBackupOfAClusterWithFloors(t *testing.T) {
 	systemTest(t)
 	testform.SkipRace(t, "a cluster of real processes")
 	t.Parallel()
-	dir := released(t, "4d3ed20f")
-	n, client := restoreCluster(t, dir)
-	checkReleasedCache(t, filepath.Join(dir, "cluster"), n, client)
+	forReleasesSince(t, "4d3ed20f", func(t *testing.T, dir string) {
+		n, client := restoreCluster(t, dir)
+		checkReleasedCache(t, filepath.Join(dir, "cluster"), n, client)
+	})
 }
 
 func TestReleasedPromotedNode(t *testing.T) {
 	systemTest(t)
 	t.Parallel()
-	_, client := startStandalone(t, released(t, "4d3ed20f"), "promoted")
-	checkPromotedVersions(t, client)
+	forReleasesSince(t, "4d3ed20f", func(t *testing.T, dir string) {
+		_, client := startStandalone(t, dir, "promoted")
+		checkPromotedVersions(t, client)
+	})
 }
 
 func TestReleasedClusterRemembersItsLoss(t *testing.T) {
 	systemTest(t)
 	testform.SkipRace(t, "a cluster of real processes")
 	t.Parallel()
-	_, client := startListedCluster(t, released(t, "4d3ed20f"), "loss-", "--replicas", "1")
-	out := kvd(t, append([]string{"node", "ls", "-o", "json"}, client...)...)
-	if !strings.Contains(out, ring.LastLoss) {
-		t.Errorf("the topology records no loss: %s", out)
-	}
+	forReleasesSince(t, "4d3ed20f", func(t *testing.T, dir string) {
+		_, client := startListedCluster(t, dir, "loss-", "--replicas", "1")
+		out := kvd(t, append([]string{"node", "ls", "-o", "json"}, client...)...)
+		if !strings.Contains(out, ring.LastLoss) {
+			t.Errorf("the topology records no loss: %s", out)
+		}
+	})
 }
 
 // No request shows a marker, so this test decodes the stored object.
 func TestReleasedMarkerOfARepeatedWrite(t *testing.T) {
 	systemTest(t)
-	db, err := lsm.Open(filepath.Join(released(t, "4d3ed20f"), "n3"), lsm.Options{ReadOnly: true})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer db.Close()
-	key := []byte("repeated")
-	part := ring.PartitionOf(key)
-	stored, err := db.Get(slices.Concat([]byte{'d', byte(part >> 8), byte(part)}, key))
-	if err != nil {
-		t.Fatal(err)
-	}
-	if o, err := version.DecodeObject(stored); err != nil || len(o.Clock.Markers()) != 1 {
-		t.Errorf("got %+v, %v; want one marker", o, err)
-	}
+	forReleasesSince(t, "4d3ed20f", func(t *testing.T, dir string) {
+		db, err := lsm.Open(filepath.Join(dir, "n3"), lsm.Options{ReadOnly: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer db.Close()
+		key := []byte("repeated")
+		part := ring.PartitionOf(key)
+		stored, err := db.Get(slices.Concat([]byte{'d', byte(part >> 8), byte(part)}, key))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if o, err := version.DecodeObject(stored); err != nil || len(o.Clock.Markers()) != 1 {
+			t.Errorf("got %+v, %v; want one marker", o, err)
+		}
+	})
 }
 
 // checkReleasedCache compares a node with the file recorded.jsonl, which has the expiry times too.

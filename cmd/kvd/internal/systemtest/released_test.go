@@ -29,7 +29,14 @@ import (
 //	                 earlier than the others and lacks a write and a deletion, n2 was killed
 
 // releases lists the released commits, oldest first.
-var releases = []string{"b97497d", "ac710e0", "9e9e5509", "06f193e9", "4d3ed20f"}
+var releases = []string{"b97497d", "ac710e0", "9e9e5509", "06f193e9", "4d3ed20f", "e98ea9ba"}
+
+// forReleasesSince runs a subtest on the unpacked data of a release, and of each later one.
+func forReleasesSince(t *testing.T, first string, test func(t *testing.T, dir string)) {
+	for _, commit := range releases[slices.Index(releases, first):] {
+		t.Run(commit, func(t *testing.T) { test(t, released(t, commit)) })
+	}
+}
 
 func TestReleasedNamesCompile(t *testing.T) {
 	systemTest(t)

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Usage: 4d3ed20f.sh SOURCE
 #
-# Writes 4d3ed20f.tar.gz into the current directory. SOURCE is a checkout of commit 4d3ed20f, and the kvd in PATH has
-# to be built from it. released_4d3ed20f_test.go describes the contents.
+# Writes COMMIT.tar.gz into the current directory. SOURCE is a checkout of commit 4d3ed20f or e98ea9ba, and the kvd in
+# PATH has to be built from it. released_4d3ed20f_test.go describes the contents.
 set -euo pipefail
-out=$PWD/4d3ed20f.tar.gz
+out=$PWD/$(git -C "$1" rev-parse --short=8 HEAD).tar.gz
 source=$(realpath "$1")
 work=$(mktemp -d)
 pids=()
