@@ -19,12 +19,16 @@ type simRouter struct {
 	simnet.PerfectRouter
 	cut        atomic.Bool
 	maxPayload atomic.Int64 // larger datagrams are dropped; 0 for no limit
+
+	packets, bytes atomic.Int64 // that were not dropped
 }
 
 func (r *simRouter) SendPacket(p simnet.Packet) error {
 	if limit := r.maxPayload.Load(); r.cut.Load() || limit > 0 && int64(len(p.Data)) > limit {
 		return nil
 	}
+	r.packets.Add(1)
+	r.bytes.Add(int64(len(p.Data)))
 	return r.PerfectRouter.SendPacket(p)
 }
 

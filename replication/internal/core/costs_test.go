@@ -60,7 +60,7 @@ func costPipeline(i int) [][]wire.Op {
 
 // The counts are for one request, and cover all nodes with their background work. Requests go to each node in turn.
 // The simulator has no group commit and no engine, so "syncs" counts the writes that wait for one, and "allocations"
-// those of the cores. Package replication has the rows with real engines.
+// those of the cores. The packages replication and frontendtest have the rows with real engines and group commit.
 func TestCostTable(t *testing.T) {
 	testform.Slow(t)
 	if ring.Partitions < 1024 {
