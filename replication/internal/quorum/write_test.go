@@ -261,3 +261,23 @@ func TestAcknowledgedWritesReleaseResources(t *testing.T) {
 		t.Errorf("%d timers are left, there were %d", n, timers)
 	}
 }
+
+func TestOnlySyncedWritesSurvivePowerLoss(t *testing.T) {
+	for _, durability := range []lsm.Durability{lsm.Sync, lsm.Async, lsm.NoSync} {
+		s, lost := sim.QuietCluster(t, 3, env.Switches{}), 0
+		for i := range 10 {
+			op := wire.Op{Kind: wire.KindWrite, Key: fmt.Append(nil, i), Level: ring.All, Durability: durability}
+			if _, err := s.Call(s.Nodes[0], &op); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for _, n := range s.Nodes {
+			if n.Crash(); !n.Has("9") {
+				lost++
+			}
+		}
+		if (lost == 0) != (durability == lsm.Sync) {
+			t.Errorf("%v: %d replicas have lost the last write", durability, lost)
+		}
+	}
+}

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/lsm"
 	"kvd/replication/internal/core"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
@@ -371,7 +372,9 @@ func (n *Node) work(w *replica.Work) {
 								return
 							}
 						}
-						n.Disk.DurableTo(mark)
+						if w.Durability == lsm.Sync { // a crash may lose a write of another class
+							n.Disk.DurableTo(mark)
+						}
 						w.Result.Durable = true
 						n.Deliver(env.Event{Kind: env.EventWork, Work: w})
 					})
