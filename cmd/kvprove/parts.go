@@ -37,6 +37,8 @@ var suites = []suite{
 		"simulated clusters with crashes, network partitions, lost disks and clock skew"},
 	{"applications", core, "^TestApplicationSimulation$", 8, 1, "fewpartitions",
 		"clients without causal contexts change nodes and retry, and read what they last wrote"},
+	{"outages", "./replication/internal/quorum", "^TestOutageSimulation$", 2, 1, "fewpartitions",
+		"a majority of the replicas misses writes, and later deletes still replace them"},
 	{"moves", core, "^TestMoves$", 12, 1, "fewpartitions",
 		"simulated clusters whose nodes join, leave and are replaced under the same faults"},
 	{"expiry", core, "^TestExpirySimulation$", 6, 1, "fewpartitions",

@@ -149,6 +149,7 @@ func (c *Core) runControl(now env.Instant, inputs []input, out *env.Output) {
 	cachesNext := c.FullCaches.tick(c.Env, len(c.Caches()) > 0)
 	c.wakeAt.Set(min(c.Env.NextTimer(), c.Env.Clocks.NextWake(), c.Topology.NextWake(),
 		c.Repair.NextWake(), modesNext, feedNext, cachesNext))
+	c.Env.ExpectControlStep(c.wakeAt.Get())
 	c.end(inputs, out)
 }
 

@@ -151,7 +151,7 @@ const (
 // are the stubs of the objects in which it has found something. Older releases send 0 or 1.
 const (
 	WriteCompared = 2
-	// WriteComparedWhileCatchingUp comes from a replica that may have lost acknowledged writes.
+	// WriteComparedWhileCatchingUp comes from a replica that may lack acknowledged writes.
 	WriteComparedWhileCatchingUp = 3
 )
 

@@ -52,6 +52,8 @@ type shared struct {
 	anonymousDeadline atomicDuration // latest deadline of a request admitted without authentication
 	quarantineEnd     atomicDuration // see Env.Quarantine
 	slackEnd          atomicDuration // when Env.Slack will be zero
+	backlogEnd        atomicDuration // see Env.NoteBacklog
+	controlDue        atomicDuration // see Env.ExpectControlStep
 
 	retention retention
 

@@ -57,13 +57,15 @@ func (e *Env) IsConnected(id ring.NodeID) bool {
 type PeerState struct {
 	Liveness     gossip.Verdict
 	LimitsRepair bool // repair traffic to it depends on its responses to client writes
+	// Unverified has the partitions in which it may have writes that this node has missed.
+	Unverified ring.PartitionSet
 }
 
 // RepairState is the part of a View that package repair contributes.
 type RepairState interface {
 	// CatchingUp returns the partitions whose local reads do not count toward a quorum.
 	CatchingUp() ring.PartitionSet
-	// DescribePeer sets LimitsRepair.
+	// DescribePeer sets LimitsRepair and Unverified.
 	DescribePeer(id ring.NodeID, s PeerState) PeerState
 }
 

@@ -31,6 +31,7 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 	}
 	if m.Flags&env.FlagHandoff != 0 {
 		qm.env.Counts.HintsReceived++
+		qm.env.NoteBacklog()
 	}
 	w.Others = slices.Grow(w.Others, len(m.Entries))
 	for i := range m.Entries {

@@ -197,6 +197,12 @@ func (r *witnessRead) end(e *env.Env, stored version.Object, ok bool) {
 	p.check(e)
 }
 
+// isConclusiveWitness reports whether this node counts toward a majority of witnesses. Without such
+// a majority, a write waits for all responsive targets, but still succeeds with W of them.
+func (qm *Mode) isConclusiveWitness(part ring.Partition) bool {
+	return qm.catchUp.ReadsCount(part) && !qm.env.MayHaveMissedWrites(part)
+}
+
 // ackOfWrite returns a replica's response to the write w.
 func (qm *Mode) ackOfWrite(w *replica.Work) env.Message {
 	m := env.Message{Kind: env.MsgWriteAck, ID: w.ID, Ack: env.AckOf(w.Result.Err)}
@@ -208,7 +214,7 @@ func (qm *Mode) ackOfWrite(w *replica.Work) env.Message {
 	}
 	if w.Blind && env.EntriesBytes(w.Result.Entries) <= version.MaxBytes {
 		m.Digest, m.Entries = env.WriteCompared, w.Result.Entries
-		if !qm.catchUp.ReadsCount(w.Part) {
+		if !qm.isConclusiveWitness(w.Part) {
 			m.Digest = env.WriteComparedWhileCatchingUp
 		}
 	}

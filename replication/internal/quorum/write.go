@@ -177,7 +177,7 @@ func (p *putOp) begin(e *env.Env) {
 	}
 	if t := p.targetOf(e.Self); t != nil {
 		t.comparison = inconclusive
-		if p.mode.catchUp.ReadsCount(p.part) {
+		if p.mode.isConclusiveWitness(p.part) {
 			t.comparison = compared // the local write covers all that this node has
 		}
 	}

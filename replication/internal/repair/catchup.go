@@ -117,7 +117,7 @@ func (cu *CatchUp) followOwners(part ring.Partition, was, is []ring.NodeID) {
 	cu.awaitedSet = nil
 	cu.awaited.follow(cu.env.Self, part, was, is)
 	cu.unreceived.follow(cu.env.Self, part, was, is)
-	cu.verification.unverified.follow(cu.env.Self, part, was, is)
+	cu.verification.followOwners(part, was, is)
 	// A node that starts empty from an outdated member list learns only now of partitions that
 	// were moved to its previous disk. It has copied nothing of them.
 	isGained := slices.Contains(is, cu.env.Self) && !slices.Contains(was, cu.env.Self)
@@ -125,7 +125,9 @@ func (cu *CatchUp) followOwners(part ring.Partition, was, is []ring.NodeID) {
 		others := env.Pick(is, func(id ring.NodeID) bool { return id != cu.env.Self })
 		cu.awaited.set(part, others)
 		cu.unreceived.set(part, slices.Clone(others))
-		cu.verification.unverified.set(part, slices.Clone(others))
+		for _, id := range others {
+			cu.verification.mark(id, true, part)
+		}
 	}
 }
 
@@ -255,7 +257,7 @@ func (cu *CatchUp) KeyProgress() (keys, expected int) {
 // MarkAllInSync is markInSync for all partitions that are shared with a peer.
 func (cu *CatchUp) MarkAllInSync(id ring.NodeID) {
 	cu.markInSync(id, cu.antiEntropy.shared[id]...)
-	cu.verification.unverified.received(id, cu.antiEntropy.shared[id])
+	cu.verification.mark(id, false, cu.antiEntropy.shared[id]...)
 }
 
 // Awaited returns the replicas whose data this node needs before its reads of a partition count.

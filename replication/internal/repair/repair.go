@@ -91,7 +91,8 @@ func (s *Services) Init(e *env.Env, r Reports, l Linear) {
 	s.CatchUp = CatchUp{env: e, antiEntropy: &s.AntiEntropy, reports: r,
 		verification: &s.Verification}
 	s.Verification = Verification{env: e, antiEntropy: &s.AntiEntropy,
-		unverified: awaitedReplicas{}, lostContact: make(map[ring.NodeID]uint32)}
+		unverified:  make(map[ring.NodeID]ring.PartitionSet),
+		lostContact: make(map[ring.NodeID]uint32)}
 	s.Streams = Streams{env: e, reports: r, pageBytes: assumedPageBytes,
 		announced: make(map[ring.NodeID]bool), lastPage: make(map[ring.NodeID]time.Duration)}
 	s.sender = streamSender{env: e, reports: r, reading: make(map[streamID]bool)}

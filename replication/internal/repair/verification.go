@@ -1,6 +1,7 @@
 package repair
 
 import (
+	"math"
 	"slices"
 	"time"
 
@@ -11,8 +12,8 @@ import (
 )
 
 // Verification tracks the partitions in which this node may have missed writes of any bucket type.
-// Health checks depend on it, and no request does. Pending hints are not enough evidence, because
-// writes leave none after a long outage, or if their coordinator fails.
+// Health checks depend on it, and so does env.Env.MayHaveMissedWrites. Pending hints are not enough
+// evidence, because writes leave none after a long outage, or if their coordinator fails.
 //
 // Every outage makes partitions unverified: a restart, a pause of the process, a disk that refused
 // writes, or the loss of contact with a running peer. A partition is verified against a peer when
@@ -22,7 +23,7 @@ type Verification struct {
 	env         *env.Env
 	antiEntropy *AntiEntropy
 
-	unverified awaitedReplicas
+	unverified map[ring.NodeID]ring.PartitionSet
 	// lostContact has the incarnation that a peer had when contact was lost. A peer that returns
 	// with another one was down, and has accepted no writes meanwhile.
 	lostContact map[ring.NodeID]uint32
@@ -46,13 +47,52 @@ const (
 // IsPending reports whether a running replica may have writes to a partition that this node lacks.
 func (v *Verification) IsPending(part ring.Partition) bool {
 	return slices.ContainsFunc(v.env.Place.Owners(part), func(id ring.NodeID) bool {
-		return v.env.Reachable(id) && v.isInDoubt(peerPartition{id, part})
+		parts := v.inDoubt(id)
+		return v.env.Reachable(id) && parts.Has(int(part))
 	})
 }
 
-// isInDoubt reports whether a peer may have writes to a partition that this node has missed.
-func (v *Verification) isInDoubt(at peerPartition) bool {
-	return slices.Contains(v.unverified[at.part], at.peer) || v.ranApart(at.peer)
+// inDoubt returns the partitions in which a peer may have writes that this node has missed.
+func (v *Verification) inDoubt(id ring.NodeID) ring.PartitionSet {
+	parts := v.unverified[id]
+	if v.ranApart(id) {
+		for i := range parts {
+			parts[i] = math.MaxUint64
+		}
+	}
+	return parts
+}
+
+func (v *Verification) isUnverified(id ring.NodeID, part ring.Partition) bool {
+	parts := v.unverified[id]
+	return parts.Has(int(part))
+}
+
+// mark records whether some partitions are unverified against a peer.
+func (v *Verification) mark(id ring.NodeID, isUnverified bool, parts ...ring.Partition) {
+	set := v.unverified[id]
+	for _, part := range parts {
+		if set.Has(int(part)) != isUnverified {
+			set.Flip(int(part))
+		}
+	}
+	if set != v.unverified[id] {
+		v.unverified[id] = set
+		if set == (ring.PartitionSet{}) {
+			delete(v.unverified, id)
+		}
+		v.env.Touch(id)
+	}
+}
+
+// followOwners applies a change of owners; see awaitedReplicas.follow.
+func (v *Verification) followOwners(part ring.Partition, was, is []ring.NodeID) {
+	awaited := awaitedReplicas{
+		part: env.Pick(was, func(id ring.NodeID) bool { return v.isUnverified(id, part) })}
+	awaited.follow(v.env.Self, part, was, is)
+	for _, id := range slices.Concat(was, is) {
+		v.mark(id, slices.Contains(awaited[part], id), part)
+	}
 }
 
 // ranApart reports whether contact with a peer was lost, and it is not known to have restarted.
@@ -63,6 +103,7 @@ func (v *Verification) ranApart(id ring.NodeID) bool {
 
 func (v *Verification) noteLostContact(id ring.NodeID) {
 	v.lostContact[id] = v.env.Members.Incarnation(id)
+	v.env.Touch(id)
 }
 
 // tick detects the end of an outage.
@@ -104,35 +145,32 @@ func (v *Verification) resetAll() {
 
 // reset makes all partitions that are shared with a peer unverified.
 func (v *Verification) reset(id ring.NodeID) {
+	v.env.Touch(id)
 	if v.env.Off.Trees {
 		return
 	}
 	v.outageEnd = v.env.Now.Since
-	for _, part := range v.antiEntropy.shared[id] {
-		if !slices.Contains(v.unverified[part], id) {
-			v.unverified[part] = append(v.unverified[part], id)
-		}
-	}
+	v.mark(id, true, v.antiEntropy.shared[id]...)
 }
 
 // foundEqual records that a peer has the same Merkle root. That of an unreadable partition proves
 // nothing.
 func (v *Verification) foundEqual(id ring.NodeID, part ring.Partition) {
-	if len(v.unverified[part]) > 0 && v.env.Replica.Root(part) != replica.UnknownRoot {
-		v.unverified.received(id, []ring.Partition{part})
+	if v.isUnverified(id, part) && v.env.Replica.Root(part) != replica.UnknownRoot {
+		v.mark(id, false, part)
 	}
 }
 
 // wantsStream reports whether a stream would verify a partition. An acceptor that cannot vote takes
 // no repairs, and misses writes until it has recovered.
 func (v *Verification) wantsStream(at peerPartition) bool {
-	return slices.Contains(v.unverified[at.part], at.peer) &&
+	return v.isUnverified(at.peer, at.part) &&
 		(v.env.Level() < ring.Linearizable || v.env.Replica.CanVote(at.part))
 }
 
 // streamed records that a stream has delivered all that a peer had at the time began.
 func (v *Verification) streamed(at peerPartition, began time.Duration) {
 	if v.outageEnd <= began {
-		v.unverified.received(at.peer, []ring.Partition{at.part})
+		v.mark(at.peer, false, at.part)
 	}
 }

@@ -27,6 +27,7 @@ func (s *Services) CatchingUp() (parts ring.PartitionSet) {
 func (s *Services) DescribePeer(id ring.NodeID, state env.PeerState) env.PeerState {
 	r := s.Backoff.of[id]
 	state.LimitsRepair = r != nil && (r.pause > 0 || r.failures > 0)
+	state.Unverified = s.Verification.inDoubt(id)
 	return state
 }
 
