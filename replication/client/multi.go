@@ -171,7 +171,7 @@ func (m *multiCall) start(r *multiRequest) {
 
 // send sends r and completes each of its items.
 func (m *multiCall) send(r *multiRequest) {
-	release, err := func() {}, error(nil)
+	release, err := func(time.Duration) {}, error(nil)
 	if r.op.Changes() && m.c.sendsAttempts(r.ring) {
 		if release, err = m.c.link.acquire(m.ctx, int64(r.bytes)); err != nil {
 			for _, i := range r.items {
@@ -181,16 +181,20 @@ func (m *multiCall) send(r *multiRequest) {
 		}
 	}
 	if m.isStopped.Load() {
-		release()
+		release(targetDelay)
 		return
 	}
 	deadline := wire.DeadlineOf(m.ctx, m.c.Timeout)
-	calls := make([]sender.Call, len(r.items))
+	calls, began := make([]sender.Call, len(r.items)), m.c.now()
 	responses, err := m.exchange(r, deadline, calls)
-	release()
+	now := m.c.now()
+	if err == nil {
+		release(calls[0].Delay(responses[0], now))
+	} else {
+		release(max(now-began, targetDelay))
+	}
 	var retries sync.WaitGroup
 	defer retries.Wait()
-	now := m.c.now()
 	for j, i := range r.items {
 		next := sender.Action{Step: sender.Finish, Err: errNotAttempted}
 		if err == nil && len(responses[j]) > 0 {

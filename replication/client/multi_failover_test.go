@@ -134,6 +134,7 @@ func TestBulkWritesContinueAtAnotherNode(t *testing.T) {
 type sharedLink struct {
 	ring             []byte
 	perByte, latency time.Duration
+	execution        time.Duration // from the arrival of a write to its response
 
 	mu      sync.Mutex
 	freeAt  time.Time
@@ -151,6 +152,7 @@ func (l *sharedLink) Call(_ context.Context, req, _ []byte) ([]byte, error) {
 	l.freeAt = time.Now().Add(wait)
 	l.mu.Unlock()
 	time.Sleep(wait + l.latency)
+	defer time.Sleep(l.execution)
 	elements, err := wire.DecodeMulti(req)
 	if err != nil {
 		return l.execute(req), nil
@@ -165,7 +167,11 @@ func (l *sharedLink) execute(req []byte) []byte {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now().UnixMilli()
-	if op, _ := wire.DecodeOp(req); now > int64(op.Ceiling)+sender.MaxLateness.Milliseconds() {
+	op, _ := wire.DecodeOp(req)
+	if op.Attempt != nil {
+		return attempt.Wrap(nil, wire.AppendWritten(nil, nil, nil))
+	}
+	if now > int64(op.Ceiling)+sender.MaxLateness.Milliseconds() {
 		l.refused++
 		return sender.Refusal{WallMillis: now}.Encode()
 	}
@@ -175,7 +181,7 @@ func (l *sharedLink) execute(req []byte) []byte {
 // The requests of an import waited so long behind each other that they missed their ceilings.
 func TestBulkWritesUseASlowOrLongLinkWithoutRefusals(t *testing.T) {
 	const workers, batches, batchBytes = 8, 4, 500 << 10
-	for _, mbits := range []time.Duration{2, 8, 50, 1000} {
+	for _, mbits := range []time.Duration{2, 3, 4, 8, 20, 50, 1000} {
 		for _, valueBytes := range []int{2 << 10, 100 << 10} {
 			synctest.Test(t, func(t *testing.T) {
 				l := &sharedLink{ring: ringWithAttempts(t), perByte: 8000 / mbits, latency: 80 * time.Millisecond}
@@ -206,6 +212,40 @@ func TestBulkWritesUseASlowOrLongLinkWithoutRefusals(t *testing.T) {
 	}
 }
 
+// Slow responses were taken for a slow link, so a load had only one request in flight.
+func TestBulkWritesOverlapWhenResponsesAreSlow(t *testing.T) {
+	const keys, valueBytes = 8000, 2000
+	for _, c := range []struct {
+		bucket                    string
+		mbits, latency, execution time.Duration
+	}{
+		{"user", 1000, 0, 500 * time.Millisecond},
+		{"user", 1000, 80 * time.Millisecond, 2 * time.Second},
+		{"user", 8, 80 * time.Millisecond, time.Second},
+		{"user", 2, 80 * time.Millisecond, 200 * time.Millisecond},
+		{"atomic", 1000, 0, 500 * time.Millisecond},
+		{"atomic", 2, 80 * time.Millisecond, 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l := &sharedLink{ring: ringWithAttempts(t), perByte: 8000 / c.mbits, latency: c.latency,
+				execution: c.execution}
+			client := NewClusterClient([]string{"a"}, func(string) (Caller, error) { return l, nil }, errNoResponse)
+			defer client.Close()
+			pairs, _ := selfPairs(c.bucket+"/%d", keys)
+			for i := range pairs {
+				pairs[i].Value = make([]byte, valueBytes)
+			}
+			began := time.Now()
+			err := client.PutAll(t.Context(), pairs, WriteOptions{}, nil)
+			const rounds = keys*(valueBytes+keyWeightBytes)/multiWindowBytes + 4
+			limit := keys*valueBytes*l.perByte*5/4 + rounds*(c.latency+c.execution)
+			if took := time.Since(began); err != nil || l.refused > 0 || took > limit {
+				t.Errorf("%+v: %v after %v, with a limit of %v; %d refusals", c, err, took, limit, l.refused)
+			}
+		})
+	}
+}
+
 // One request has failed for good, which stops the call, before another loses its response.
 func TestStoppedPutAllReportsAnUnknownOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -233,8 +273,8 @@ func TestStalledBulkWriteLeavesTheWindow(t *testing.T) {
 		if took := time.Since(began); err != nil || took != stalledAfter {
 			t.Fatalf("%v after %v", err, took)
 		}
-		releaseStalled()
-		release()
+		releaseStalled(targetDelay)
+		release(targetDelay)
 		if n := w.inFlight.Load(); n != 0 {
 			t.Errorf("%d bytes remain in flight", n)
 		}

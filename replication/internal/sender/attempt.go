@@ -126,6 +126,21 @@ func (c *Call) Responded(op *wire.Op, response []byte, now time.Duration) Action
 	return Action{Step: SameNode}
 }
 
+// Delay returns how much later than expected the last attempt has reached its node, for comparison
+// with MaxLateness.
+func (c *Call) Delay(response []byte, now time.Duration) time.Duration {
+	// An attempt without a ceiling reports no arrival time, and must only meet its deadline.
+	const toleranceWithoutCeiling = 3
+	took := now - c.sent
+	if c.method != bounded {
+		return took / toleranceWithoutCeiling
+	}
+	if _, began, ok := splitClock(response); ok {
+		return min(time.Duration(began-c.write.ceiling)*time.Millisecond+c.write.margin, took)
+	}
+	return took
+}
+
 // refused handles a response that asks for a higher ceiling, or that brings a newer ticket.
 func (c *Call) refused(op *wire.Op, now time.Duration) Action {
 	c.refusals++

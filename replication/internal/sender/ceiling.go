@@ -75,9 +75,9 @@ func (w *Write) IsInDoubt() bool { return w.floor > 0 }
 // Handle takes the response to the last attempt. It returns the response that the write would have
 // had without a ceiling, or false if another attempt is needed after the Pause.
 func (w *Write) Handle(response []byte, clock *Clock, now time.Duration) ([]byte, bool) {
-	if end := len(response) - clockBytes; end > 0 && response[0] == byte(wire.StatusOK) {
-		clock.observe(binary.LittleEndian.Uint64(response[end:]), w.sent, now, w.isShared)
-		return response[:end], true
+	if rest, began, ok := splitClock(response); ok {
+		clock.observe(began, w.sent, now, w.isShared)
+		return rest, true
 	}
 	r, isRefusal := decodeRefusal(response)
 	if !isRefusal {
@@ -98,6 +98,15 @@ const clockBytes = 8
 // coordinator began it.
 func AppendClock(response []byte, wallMillis int64) []byte {
 	return binary.LittleEndian.AppendUint64(response, uint64(wallMillis))
+}
+
+// splitClock reverses AppendClock. It returns false unless the response is a success.
+func splitClock(response []byte) (rest []byte, wallMillis uint64, ok bool) {
+	end := len(response) - clockBytes
+	if end <= 0 || response[0] != byte(wire.StatusOK) {
+		return nil, 0, false
+	}
+	return response[:end], binary.LittleEndian.Uint64(response[end:]), true
 }
 
 // Refusal is the response to an attempt that cannot be completed below its ceiling:
