@@ -237,7 +237,7 @@ func TestBackupIssues(t *testing.T) {
 		"is of an earlier version": {&status.Backup{Last: &now}, "is incomplete"},
 		"is still saving":          {&status.Backup{Running: true}, ""},
 		"has seen all parts":       {&status.Backup{Verified: true, Last: &now}, ""},
-		"has seen two histories":   {&status.Backup{Running: true, Histories: 2}, "2 different databases"},
+		"has seen two histories":   {&status.Backup{Running: true, Histories: 2}, ""},
 		"is a restored copy":       {&status.Backup{Running: true, Suspended: "/b"}, "are suspended"},
 	} {
 		got := status.BackupIssues(map[replication.NodeID]*status.Node{"b": {Backup: c.other},
@@ -295,5 +295,12 @@ func TestStandaloneNodeDoesNotAddToTheBackupOfACluster(t *testing.T) {
 		if got, _ := planBackup(period.Add(2*time.Second), time.Hour, seen, new(backupFacts)); got != want {
 			t.Errorf("with the backups %v: action %d, want %d", seen, got, want)
 		}
+	}
+}
+
+func TestSeveralHistoriesAreOnlyANotice(t *testing.T) {
+	h := (&status.Node{Backup: &status.Backup{Histories: 2}}).Report(time.Now())
+	if !slices.Equal(h.Issues, new(status.Node).Report(time.Now()).Issues) || len(h.Notices) != 1 {
+		t.Errorf("the report is %+v", h)
 	}
 }

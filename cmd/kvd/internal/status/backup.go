@@ -63,21 +63,31 @@ func (s *Backup) String() string {
 	return text + "; destination " + s.URL
 }
 
-// historyIssues reports a location that holds the backups of several databases.
-func (s *Backup) historyIssues() []Issue {
+// notices reports a location that holds the backups of several databases.
+func (s *Backup) notices() []Notice {
 	if s == nil || s.Histories < 2 {
 		return nil
 	}
-	return []Issue{{Severity: Warning,
+	return []Notice{{
 		What: fmt.Sprintf("the backup location %s holds the histories of %d different databases",
 			display.Escape(s.URL), s.Histories),
 		Do: "list them with kvd backup ls; if the nodes have lost their data, restore it with " +
-			"kvd restore --at TIME; then use another location, or remove the unwanted history " +
-			"with kvd backup prune --history TIME --keep 0, and take a backup"}}
+			"kvd restore --at TIME; otherwise use another location, or remove the unwanted " +
+			"history with kvd backup prune --history TIME --keep 0, and take a backup"}}
 }
 
-// BackupIssues reports a location with several histories, a suspended schedule, and an incomplete
-// latest backup unless its missing parts are being saved. nodes are the nodes that responded.
+// backupNotices returns the notices of one member, because the members share the location.
+func (v *Cluster) backupNotices() (all []Notice) {
+	for _, id := range slices.Sorted(maps.Keys(v.Nodes)) {
+		if s := v.Nodes[id]; s != nil && len(all) == 0 {
+			all = s.Backup.notices()
+		}
+	}
+	return all
+}
+
+// BackupIssues reports a suspended schedule, and an incomplete latest backup unless its missing
+// parts are being saved. nodes are the nodes that responded.
 func BackupIssues(nodes map[ring.NodeID]*Node) (all []Issue) {
 	var latest *Backup // the view of the latest incomplete backup that has the most parts
 	var complete time.Time
@@ -87,9 +97,6 @@ func BackupIssues(nodes map[ring.NodeID]*Node) (all []Issue) {
 			continue
 		}
 		s := nodes[id].Backup
-		if len(all) == 0 { // the members share the location, so one warning is enough
-			all = s.historyIssues()
-		}
 		if s.Last != nil && s.Last.After(complete) && s.Verified {
 			complete = *s.Last
 		}

@@ -99,9 +99,6 @@ func (s *Node) localIssues(now time.Time) (all []Issue) {
 		add(Warning, "fix the cause, then run kvd backup to retry", "the last backup of %s "+
 			"failed (%s)", name, display.Escape(s.Backup.Error))
 	}
-	if s.Cluster == nil { // BackupIssues covers a cluster
-		all = append(all, s.Backup.historyIssues()...)
-	}
 	return append(all, certificateIssues(name, s.Transport.CertExpires, now)...)
 }
 

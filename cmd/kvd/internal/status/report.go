@@ -79,6 +79,7 @@ func (s *Node) Report(now time.Time) *Report {
 	}
 	h := NewReport(1, 1, s.localIssues(now))
 	h.Verified, h.Notices = h.Health != Critical, s.Exposure.Notices()
+	h.Notices = append(h.Notices, s.Backup.notices()...)
 	return h
 }
 
@@ -87,6 +88,7 @@ func (v *Cluster) Report() *Report {
 	h := NewReport(len(v.Ring.Members), len(v.Nodes), v.Issues())
 	h.Verified = h.Health != Critical && v.isServingVerified()
 	h.Notices, h.IsProbeDenied = v.exposures().Notices(), v.isProbeDenied
+	h.Notices = append(h.Notices, v.backupNotices()...)
 	h.FeatureLevel = v.featureLevel()
 	h.Tombstones = v.tombstones()
 	h.Notices = append(h.Notices, v.zoneNotices()...)
