@@ -36,8 +36,7 @@
 //   - Rebalancing is running, paused or stuck, or partitions have too few replicas.
 //   - SSTables cannot move to the object store.
 //   - All replicas of a partition are in one named zone, although the cluster has several.
-//   - A backup failed or is incomplete, the schedule is suspended, or the location has several
-//     histories.
+//   - A backup failed or is incomplete, or the schedule is suspended.
 //   - A certificate expires within 30 days.
 //
 // These configurations cause a notice, which affects neither the exit code nor /readyz, and is in
@@ -50,6 +49,7 @@
 //   - An unencrypted network port accepts tokens or passwords.
 //   - Only some members have a zone, all have the same, or a small zone stores at least twice its
 //     share.
+//   - The backup location has several histories.
 //
 // # Catching up
 //
