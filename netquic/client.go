@@ -138,7 +138,7 @@ func (c *Client) call(ctx context.Context, deadline time.Time, timed bool, req, 
 		if err != nil {
 			return dst, &CallError{Addr: c.addr, Err: err}
 		}
-		if retry, err := s.verify(ctx, deadline, timed); retry {
+		if retry, err := s.verify(ctx, deadline, timed, p); retry {
 			continue
 		} else if err != nil {
 			return dst, &CallError{Addr: c.addr, Err: err}

@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"kvd/lsm/roundtrip"
 )
 
 // gate admits the claim "original" only.
@@ -104,7 +106,7 @@ func TestCopyIsNotTakenForAPeerThatHasJustStopped(t *testing.T) {
 		hostAddr, _ := startGated(t, dir, "n0", map[string]string{"n1": addr}, host)
 		time.Sleep(time.Second)
 		startGated(t, dir, "n1", map[string]string{"n0": hostAddr}, &gate{claim: "copy"})
-		time.Sleep(baseSilence / 2)
+		time.Sleep(roundtrip.SilenceLimit(0) / 2)
 		original.s.Shutdown(t.Context())
 		time.Sleep(time.Second)
 		if h, _ := host.judgedAfter.Load().(string); !strings.Contains(h, "down n1") {

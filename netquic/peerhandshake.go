@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/quic-go/quic-go"
+
+	"kvd/lsm/roundtrip"
 )
 
 // Two nodes share one connection, which either of them may have dialed. It carries no message until
@@ -180,7 +182,7 @@ func (c *peerConn) rival() string {
 		// It is not its own rival, so give it time to reset the connection that admit has probed.
 		select {
 		case <-old.qc.Context().Done():
-		case <-time.After(baseSilence + 2*old.qc.ConnectionStats().MinRTT):
+		case <-time.After(roundtrip.SilenceLimit(old.qc.ConnectionStats().MinRTT)):
 		}
 	}
 	if old.qc.Context().Err() != nil {

@@ -21,20 +21,20 @@ type serverCheck func(call func(req []byte) ([]byte, error)) (final bool, err er
 
 // verify runs the client's check on a session that has not passed it yet. Concurrent calls share
 // one run. retry says that the session was closing and another one is needed.
-func (s *session) verify(ctx context.Context, deadline time.Time, timed bool) (retry bool,
-	err error) {
+func (s *session) verify(ctx context.Context, deadline time.Time, timed bool, p persistence) (
+	retry bool, err error) {
 	check := s.c.check.Load()
 	if check == nil || s.verified.Load() {
 		return false, nil
 	}
-	return s.runCheck(ctx, deadline, timed, *check)
+	return s.runCheck(ctx, deadline, timed, p, *check)
 }
 
 // runCheck is separate from verify because retry escapes to the heap, which would cost every
 // request an allocation.
-func (s *session) runCheck(ctx context.Context, deadline time.Time, timed bool,
+func (s *session) runCheck(ctx context.Context, deadline time.Time, timed bool, p persistence,
 	check serverCheck) (retry bool, err error) {
-	timer := time.NewTimer(time.Until(deadline))
+	timer, silences := time.NewTimer(time.Until(deadline)), s.detector.silences.Load()
 	defer timer.Stop()
 	select {
 	case s.verifying <- struct{}{}:
@@ -47,8 +47,12 @@ func (s *session) runCheck(ctx context.Context, deadline time.Time, timed bool,
 	if s.verified.Load() {
 		return false, nil
 	}
+	// The calls that have waited for an unanswered check do not each wait for another one.
+	if p == untilSilent && s.detector.silences.Load() != silences {
+		return false, errSilent
+	}
 	final, err := check(func(req []byte) (resp []byte, err error) {
-		resp, retry, err = s.nextStream().call(ctx, deadline, timed, req, nil, untilDeadline)
+		resp, retry, err = s.nextStream().call(ctx, deadline, timed, req, nil, p)
 		if e, ok := err.(*CallError); ok {
 			err = e.Err // the check may be in doubt, but the caller's request was not sent
 		}

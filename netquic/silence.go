@@ -6,6 +6,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"kvd/lsm/roundtrip"
 )
 
 // A server that is killed, stopped or cut off sends no notice, and its connection times out only
@@ -13,13 +15,6 @@ import (
 // servers to turn to therefore pings this one, and counts for how long it is silent. Packets,
 // unlike responses, do not wait for a disk or behind a large value.
 const (
-	// pingInterval is the time between two checks.
-	pingInterval = 20 * time.Millisecond
-	// After baseSilence plus twice its minimum round trip, a server is silent. A smoothed estimate
-	// would learn to tolerate a server that stutters.
-	baseSilence = 100 * time.Millisecond
-	// minRTTLifetime lets the minimum round trip rise after a change of the route.
-	minRTTLifetime = 10 * time.Second
 	// suspectChecks is for how many checks, or 2 s, a server that was silent remains suspect.
 	suspectChecks = 100
 	// idleChecks is how many checks are omitted after a packet from a suspect server, if no call
@@ -56,6 +51,15 @@ func (c *Client) IsSuspect() bool {
 	return s != nil && s.detector.isSuspect.Load()
 }
 
+// MinRoundTrip returns the shortest recent round trip to the server, or 0 before the first CallOnce
+// on the current connection.
+func (c *Client) MinRoundTrip() (roundTrip time.Duration) {
+	if s := c.links[0].current.Load(); s != nil {
+		roundTrip, _ = s.detector.minRTT.Get()
+	}
+	return roundTrip
+}
+
 // persistence is how long a call keeps trying one server.
 type persistence uint8
 
@@ -70,31 +74,27 @@ const (
 type silenceDetector struct {
 	isArmed   atomic.Bool // the timer is set, or check is running
 	isSuspect atomic.Bool
+	silences  atomic.Uint32 // calls of endRepeatable
 
 	mu         sync.Mutex
 	timer      *time.Timer
-	minRTT     recentMinRTT
-	packets    uint64 // received by the last check
-	quiet      int    // consecutive checks without a packet
-	suspect    int    // remaining checks for which the server is suspect
-	wasSuspect bool   // when the last packet arrived
-	hasGivenUp bool   // the session is retired, and closes when its last call has ended
+	born       time.Time // origin of the times of minRTT
+	minRTT     roundtrip.Minimum
+	lastRTTs   [2]time.Duration // see noteRoundTrip
+	packets    uint64           // received by the last check
+	quiet      int              // consecutive checks without a packet
+	suspect    int              // remaining checks for which the server is suspect
+	wasSuspect bool             // when the last packet arrived
+	hasGivenUp bool             // the session is retired, and closes when its last call has ended
 }
 
-// recentMinRTT is a minimum round trip that expires, unlike that of QUIC.
-type recentMinRTT struct {
-	value   time.Duration
-	expires time.Time
-}
-
-// add takes a sample. One sample may include a pause of either side, so a large rise needs several.
-func (r *recentMinRTT) add(sample time.Duration) {
-	switch now, highest := time.Now(), 2*r.value+pingInterval; {
-	case sample > r.value && now.Before(r.expires):
-	case sample > highest:
-		r.value = highest
-	default:
-		r.value, r.expires = sample, now.Add(minRTTLifetime)
+// noteRoundTrip takes the latest sample of QUIC, whose own minimum never expires. That sample stays
+// the same until the next acknowledgment, and must count only once. An equal sample that is new
+// still moves the smoothed estimate.
+func (d *silenceDetector) noteRoundTrip(latest, smoothed time.Duration) {
+	if now, rtts := time.Since(d.born), [2]time.Duration{latest, smoothed}; rtts != d.lastRTTs {
+		d.lastRTTs = rtts
+		d.minRTT.Add(now-latest, now)
 	}
 }
 
@@ -111,9 +111,10 @@ func (s *session) watch() {
 	d.wasSuspect = false
 	if d.timer == nil {
 		d.timer = stoppedTimer(s.checkSilence)
-		d.minRTT = recentMinRTT{stats.MinRTT, time.Now().Add(minRTTLifetime)}
+		d.born = time.Now()
+		d.minRTT.Set(stats.MinRTT, 0)
 	}
-	d.timer.Reset(pingInterval)
+	d.timer.Reset(roundtrip.CheckInterval)
 }
 
 func (s *session) checkSilence() {
@@ -125,7 +126,7 @@ func (s *session) checkSilence() {
 	if stats.PacketsReceived != d.packets {
 		d.packets, d.quiet = stats.PacketsReceived, 0
 		d.wasSuspect = d.suspect > 0
-		d.minRTT.add(stats.LatestRTT)
+		d.noteRoundTrip(stats.LatestRTT, stats.SmoothedRTT)
 	}
 	checks := 1 // that pass until the next call of this method
 	if d.quiet == 0 && d.suspect > 1+idleChecks && s.waiting.Load() == 0 {
@@ -134,7 +135,8 @@ func (s *session) checkSilence() {
 	d.suspect = max(d.suspect-checks, 0)
 	d.wasSuspect = d.wasSuspect && d.suspect > 0
 	// Calls that began while the server was silent end after a further period.
-	limit := int((baseSilence + 2*d.minRTT.value) / pingInterval)
+	minRTT, _ := d.minRTT.Get()
+	limit := int(roundtrip.SilenceLimit(minRTT) / roundtrip.CheckInterval)
 	if d.quiet >= limit {
 		d.suspect = suspectChecks
 		d.isSuspect.Store(true)
@@ -162,11 +164,11 @@ func (s *session) checkSilence() {
 		}
 	}
 	// One ping in each period is enough, because QUIC retransmits it.
-	if d.quiet%limit == 1+int(d.minRTT.value/pingInterval) {
+	if d.quiet%limit == 1+int(minRTT/roundtrip.CheckInterval) {
 		// Every release responds to a request with a zero timeout, and does not execute it.
 		s.streams[0].out.trySend(appendRequest(nil, pingID, 0, nil))
 	}
-	d.timer.Reset(time.Duration(checks) * pingInterval)
+	d.timer.Reset(time.Duration(checks) * roundtrip.CheckInterval)
 }
 
 // pingID is the ID of no call.
@@ -174,6 +176,7 @@ const pingID = 0
 
 // endRepeatable fails the calls that wait only until the server is silent.
 func (s *session) endRepeatable() {
+	s.detector.silences.Add(1)
 	for _, l := range s.streams {
 		for _, k := range *l.slots.Load() {
 			id := k.state.Load()

@@ -3,6 +3,7 @@ package netquic
 import (
 	"context"
 	"errors"
+	"sync"
 	"testing"
 	"time"
 )
@@ -144,6 +145,45 @@ func TestLongerRouteIsNotSilence(t *testing.T) {
 		_, err := c.CallOnce(t.Context(), time.Now().Add(5*time.Second), nil, nil, true)
 		if !errors.Is(err, ErrInDoubt) {
 			t.Errorf("a silent server: %v", err)
+		}
+	})
+}
+
+// The first calls of a connection waited until their deadline for the check of a dead server.
+func TestSilenceEndsTheCheckOfAServer(t *testing.T) {
+	inSimulatedTime(t, func(t *testing.T) {
+		r := &holdingRelay{latency: time.Millisecond}
+		c := dialRelayed(t, serve(t, sleeper, Options{}), r)
+		c.CheckServer(func(call func([]byte) ([]byte, error)) (bool, error) {
+			_, err := call(nil)
+			return true, err
+		})
+		time.Sleep(time.Second)
+		r.hold(5 * time.Second)
+		var calls sync.WaitGroup
+		for range 10 {
+			calls.Go(func() {
+				began := time.Now()
+				_, err := c.CallOnce(t.Context(), began.Add(3*time.Second), nil, nil, true)
+				if took := time.Since(began); err == nil || errors.Is(err, ErrInDoubt) || took > 140*time.Millisecond {
+					t.Errorf("%v after %v", err, took)
+				}
+			})
+		}
+		calls.Wait()
+	})
+}
+
+func TestDelayedRoundTripCountsOnce(t *testing.T) {
+	inSimulatedTime(t, func(t *testing.T) {
+		d := silenceDetector{born: time.Now()}
+		d.minRTT.Set(time.Millisecond, 0)
+		for range 10 {
+			time.Sleep(11 * time.Second)
+			d.noteRoundTrip(time.Second, time.Second/8)
+		}
+		if got, _ := d.minRTT.Get(); got > 25*time.Millisecond {
+			t.Errorf("one delayed sample has raised the minimum to %v", got)
 		}
 	})
 }
