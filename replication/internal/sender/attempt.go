@@ -117,6 +117,9 @@ func (c *Call) Responded(op *wire.Op, response []byte, now time.Duration) Action
 	switch {
 	case err == nil:
 		return Action{Step: Finish, Response: response, Body: body}
+	case !isOutcome && c.mayLeaveNode(err):
+		c.hasLeftNode = true
+		return c.Failed(op, err, now)
 	case isOutcome || c.limits.IsRelay || !c.isMethodRejected(err):
 		return c.fail(op, response, err, now)
 	case c.IsInDoubt(): // another node may accept the floor or the inquiry
@@ -124,6 +127,13 @@ func (c *Call) Responded(op *wire.Op, response []byte, now time.Duration) Action
 	}
 	c.isPlain = true // the ring is outdated, or the write fails without a ceiling or ticket too
 	return Action{Step: SameNode}
+}
+
+// mayLeaveNode reports whether an unknown outcome counts as a lost response. That is so, once, if
+// no other replica has acknowledged the write, because the node may be cut off from its peers.
+func (c *Call) mayLeaveNode(err error) bool {
+	doubt, ok := errors.AsType[*wire.InDoubtError](err)
+	return ok && doubt.Got <= 1 && c.method != plain && !c.limits.IsRelay && !c.hasLeftNode
 }
 
 // Delay returns how much later than expected the last attempt has reached its node, for comparison

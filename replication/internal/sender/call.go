@@ -68,12 +68,13 @@ type Call struct {
 	doubt   error // why an attempt has had no response
 	last    error // the most informative error so far
 
-	failures   int
-	round      int
-	rejections int  // error responses in this round
-	refusals   int  // of ceilings or tickets, by this node
-	omitsEpoch bool // until this round ends
-	isPlain    bool // a node has rejected a ceiling or a ticket, so the write has neither
+	failures    int
+	round       int
+	rejections  int  // error responses in this round
+	refusals    int  // of ceilings or tickets, by this node
+	omitsEpoch  bool // until this round ends
+	isPlain     bool // a node has rejected a ceiling or a ticket, so the write has neither
+	hasLeftNode bool // see mayLeaveNode
 }
 
 // New returns a call that draws the IDs of its attempts and its pauses from seed.
@@ -195,6 +196,7 @@ func (c *Call) RouteEnded(op *wire.Op, now time.Duration) Action {
 	next := Action{Step: NewRoute, At: now + pause}
 	switch {
 	case next.At > c.limits.Deadline,
+		c.hasLeftNode && c.IsInDoubt(),                       // the other nodes can do no better
 		op.Kind == wire.KindMembers && IsUnsupported(c.last), // all nodes run an older version
 		errors.Is(c.last, wire.ErrClock),                     // it will not be corrected in time
 		c.limits.Unavailable != 0 && errors.Is(c.last, kv.ErrDiskFull):

@@ -89,6 +89,7 @@ func TestActionsOfCalls(t *testing.T) {
 	ok := wire.AppendWritten(nil, nil, nil)
 	written, applied, notApplied := AppendClock(ok, epoch), attempt.Wrap(nil, ok), attempt.Wrap(nil, nil)
 	silence, down := fmt.Errorf("%w: silent", wire.ErrInDoubt), &ConnError{"a", errors.New("down")}
+	cutOff := refusedWith(&wire.InDoubtError{Need: 2, Got: 1})
 	late := Refusal{WallMillis: epoch}.Encode()
 	unknown := refusedWith(&wire.MessageError{Kind: wire.KindWrite, Reason: "trailing bytes"})
 	for name, c := range map[string]struct {
@@ -108,8 +109,16 @@ func TestActionsOfCalls(t *testing.T) {
 			"bounded same bounded same bounded same bounded next", nil},
 		"a refusal does not end the doubt": {put, Limits{}, []event{silence, refusedWith(wire.ErrTooManySiblings)},
 			"bounded wait next repeat finish", wire.ErrInDoubt},
-		"a reported doubt is final": {put, Limits{}, []event{refusedWith(&wire.InDoubtError{Need: 2})},
-			"bounded finish", wire.ErrInDoubt},
+		"the doubt of a node with peers is final": {put, Limits{},
+			[]event{refusedWith(&wire.InDoubtError{Need: 3, Got: 2})}, "bounded finish", wire.ErrInDoubt},
+		"a put leaves a cut-off node": {put, Limits{}, []event{cutOff, written},
+			"bounded wait next repeat finish", nil},
+		"an increment leaves a cut-off node": {add, Limits{}, []event{cutOff, applied},
+			"tracked next inquiry finish", nil},
+		"a second doubt is final": {put, Limits{}, []event{cutOff, cutOff},
+			"bounded wait next repeat finish", wire.ErrInDoubt},
+		"a doubt does not wait for dead nodes": {put, Limits{}, []event{cutOff, down, nil},
+			"bounded wait next repeat next finish", wire.ErrInDoubt},
 		"an old node gets a plain put": {put, Limits{}, []event{unknown, silence},
 			"bounded same plain finish", wire.ErrInDoubt},
 		"a repeat never loses its floor": {put, Limits{}, []event{silence, unknown, written},

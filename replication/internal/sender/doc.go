@@ -21,5 +21,7 @@
 // With any clocks, an abandoned attempt can then neither replace nor outrank the repeat, or a write
 // that has seen it. A bad estimate costs a refusal.
 //
+// The same follows, once, if a node responds that it has reached no other replica.
+//
 // If a call fails while an earlier attempt may have been applied, its outcome is unknown.
 package sender
