@@ -40,7 +40,7 @@ var forbiddenImports = []struct{ from, to string }{
 	{"replication/internal/(quorum|linear|repair|topology)", "replication/internal/(quorum|linear|repair|topology)"},
 	{"replication/internal", "replication$"},
 	{"replication/internal/core", "replication/internal/(background|checkpoint|standalone)|lsm$"},
-	{"replication/internal/(attempt|capture|feed|floor|sender)$", "lsm$|replication$|replication/internal"},
+	{"replication/internal/(attempt|capture|feed|floor|sender|verdict)$", "lsm$|replication$|replication/internal"},
 	{"replication/internal/floor", "replication/(cas|client|access)"},
 	{"bench$", "lsm$|replication|netquic|cmd"},
 }
@@ -48,10 +48,10 @@ var forbiddenImports = []struct{ from, to string }{
 // deterministic matches the files that must use no clock, global randomness, goroutine or file, so that tests and
 // simulations can reproduce their results. The exceptions are the shells around them.
 var (
-	deterministic = regexp.MustCompile(`^(compaction|lsm/kv|lsm/internal/(manifest|walfile)|` +
+	deterministic = regexp.MustCompile(`^(compaction|lsm/kv|lsm/roundtrip|lsm/internal/(manifest|walfile)|` +
 		`replication(/(ring|version|cas|register|wire|fields))?|` +
 		`replication/internal/(attempt|core|gossip|env|feed|feedserver|floor|linear|quorum|repair|sender|` +
-		`topology|sim|sim/\w+))/\w+\.go$|` +
+		`topology|verdict|sim|sim/\w+))/\w+\.go$|` +
 		`^(lsm/batch|lsm/procs/controller|replication/internal/stats/throttle)\.go$`)
 	shells = regexp.MustCompile(`^(compaction/run|replication/wire/deadline|replication/internal/sim/run|` +
 		`replication/((cluster|node|standalone|admission_)\w*|digest|multi|offlinemerge|stall|users))\.go$`)
@@ -125,7 +125,7 @@ func TestTidyImports(t *testing.T) {
 				// The client shares these protocols with the nodes, and a rule keeps them as light as the client.
 				name := strings.TrimPrefix(path, "kvd/replication/internal/")
 				isShared := s.dir() == "replication/client" &&
-					(name == "attempt" || name == "capture" || name == "feed" || name == "sender")
+					(name == "attempt" || name == "capture" || name == "feed" || name == "sender" || name == "verdict")
 				// The same rule keeps floor below cas. It is internal only because applications do not need it.
 				isShared = isShared || s.dir() == "replication/cas" && name == "floor"
 				isShared = isShared || s.dir() == "replication/internal/sender" && name == "attempt"
