@@ -64,8 +64,21 @@ type RingMember struct {
 	// Silent means that a request is waiting for this member, which has not responded for about a
 	// second. State and Connected take several seconds to change. Older versions omit it.
 	Silent bool `json:"silent,omitempty"`
+	// Slow is set if the responding node finds this member much slower than the others.
+	Slow *Slowness `json:"slow,omitempty"`
 	// Twins lists the addresses of the nodes that use this ID, if there are several.
 	Twins      []string `json:"twins,omitempty"`
 	Partitions int      `json:"partitions"`
 	Primaries  int      `json:"primaries"`
+}
+
+// Slowness is the evidence that a member is slow.
+type Slowness struct {
+	Work string `json:"work"` // such as "writes"
+	// LatencySeconds is the member's 95th percentile, and OthersSeconds the highest of the others.
+	LatencySeconds float64 `json:"latency_seconds"`
+	OthersSeconds  float64 `json:"others_seconds"`
+	// ForSeconds is the time from the first observation to the last, which was AgoSeconds ago.
+	ForSeconds float64 `json:"for_seconds"`
+	AgoSeconds float64 `json:"ago_seconds"`
 }

@@ -35,6 +35,11 @@ func (c *Core) Ring() wire.Ring {
 			Incarnation: c.Env.Members.Incarnation(m.ID),
 			Hints:       replica.PendingHints(c.Env.Replica, m.ID.Number())}
 		rm.Twins = c.duplicatesOf(m.ID)
+		if s := c.Env.Slow(); s.Node == string(m.ID) {
+			rm.Slow = &wire.Slowness{Work: s.Kind.String(), LatencySeconds: s.Latency.Seconds(),
+				OthersSeconds: s.Others.Seconds(), ForSeconds: (s.Last - s.First).Seconds(),
+				AgoSeconds: (c.Env.Now.Since - s.Last).Seconds()}
+		}
 		if l := c.Env.Links[m.ID]; l != nil {
 			rm.Connected, rm.Refuses = l.Up, l.Standing == env.Rejecting
 			rm.Silent = c.Env.IsSilent(m.ID) && !l.HasJustReplied(c.Env.Now.Since-reportedSilence)

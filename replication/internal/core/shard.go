@@ -214,6 +214,7 @@ func (s *Shard) workDone(w *replica.Work) {
 	if w.AwaitsSync() && !isLast {
 		return
 	}
+	s.Env.NoteWork(w)
 	if w.AwaitsSync() && w.Kind == replica.WorkUpdate { // deliver the withheld first event
 		result := w.Result
 		w.Result.Err, w.Result.Durable = nil, false

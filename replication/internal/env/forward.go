@@ -3,6 +3,7 @@ package env
 import (
 	"time"
 
+	"kvd/lsm/roundtrip"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -46,7 +47,8 @@ func (f *forwardOp) send(e *Env) {
 func (f *forwardOp) wakeLater(e *Env) {
 	next := e.Now.Since + CheckInterval
 	if f.isRepeatable() {
-		next = max(e.Now.Since+pingInterval, f.transit.Sent+baseSilence/2)
+		next = max(e.Now.Since+roundtrip.CheckInterval,
+			f.transit.Sent+roundtrip.SilenceLimit(0)/2)
 	}
 	e.WakeAt(f.id, min(f.deadline, next))
 }

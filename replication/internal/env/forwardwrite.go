@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -42,8 +43,8 @@ func (e *Env) Forward(from Origin, op *wire.Op, deadline time.Duration) bool {
 // bestOwner returns "" if no other owner is responsive and eligible.
 func (e *Env) bestOwner(part ring.Partition, isEligible func(ring.NodeID) bool) (best ring.NodeID) {
 	for _, id := range e.Place.Owners(part) {
-		if id != e.Self && e.IsResponsive(id) && isEligible(id) && (best == "" ||
-			e.Link(id).RequestCost(e.Now.Since) < e.Link(best).RequestCost(e.Now.Since)) {
+		if id != e.Self && e.IsResponsive(id) && isEligible(id) &&
+			(best == "" || e.RequestCost(id) < e.RequestCost(best)) {
 			best = id
 		}
 	}
@@ -66,7 +67,8 @@ func (f *forwardOp) isRepeatable() bool {
 func (f *forwardOp) repeatElsewhere(e *Env) bool {
 	w := f.write
 	e.probeAlternatives(f.to, w.part)
-	hasFailed := e.IsSilent(f.to) || e.IsResponseLost(f.to, f.transit.Sent)
+	hasFailed := e.IsSilent(f.to) || e.DiskOf(f.to) == replica.DiskStalled ||
+		e.IsResponseLost(f.to, f.transit.Sent)
 	if !hasFailed || e.Now.Since < w.call.RepeatAt() || !e.TakesAttempts() {
 		return false
 	}

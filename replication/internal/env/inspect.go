@@ -3,6 +3,7 @@ package env
 import (
 	"time"
 
+	"kvd/replication/internal/verdict"
 	"kvd/replication/ring"
 )
 
@@ -54,4 +55,9 @@ func UnpublishedLink(e *Env, r RepairState) ring.NodeID {
 		}
 	}
 	return ""
+}
+
+// DeclareSlow gives a node a verdict without evidence. e belongs to its control shard.
+func DeclareSlow(e *Env, id ring.NodeID) {
+	e.shared.detector.Declare(e.Now.Since, verdict.Evidence{Node: string(id)})
 }

@@ -117,12 +117,20 @@ func (e *Env) markRemoteLinks() {
 // preferred. Traffic between zones often costs money, even where it adds little latency.
 const remotePenalty = 10 * time.Millisecond
 
+// slowPenalty ranks a slow node between the healthy ones and those that Cost takes for silent.
+const slowPenalty = 30 * time.Second
+
 // RequestCost is Cost for choosing the replica that serves a client's request.
-func (l *Link) RequestCost(now time.Duration) time.Duration {
-	if l.isRemote {
-		return l.Cost(now) + remotePenalty
+func (e *Env) RequestCost(id ring.NodeID) (cost time.Duration) {
+	if l := e.Links[id]; l != nil {
+		if cost = l.Cost(e.Now.Since); l.isRemote {
+			cost += remotePenalty
+		}
 	}
-	return l.Cost(now)
+	if e.IsSuspect(id) {
+		cost += slowPenalty
+	}
+	return cost
 }
 
 // SetLinkUp records that a peer has connected or disconnected. It returns false for a non-member.

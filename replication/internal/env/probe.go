@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/lsm/roundtrip"
 	"kvd/replication/ring"
 )
 
@@ -15,17 +16,10 @@ import (
 // busy with large values is never taken for dead. Only replies count: a peer that can send but not
 // receive completes no request. Package netquic has the same rule for clients.
 const (
-	// pingInterval is the time between two checks of a peer.
-	pingInterval = 20 * time.Millisecond
 	// pingsPerSilence limits the pings until a peer is silent. One would do, but it can be lost.
 	pingsPerSilence = 4
-	// After baseSilence plus twice its minimum round trip plus Env.Slack, a peer is silent. A
-	// smoothed estimate would learn to tolerate a peer that stutters.
-	baseSilence = 100 * time.Millisecond
 	// suspectTime is how long a peer that was silent is chosen last.
 	suspectTime = 2 * time.Second
-	// minRTTLifetime lets the minimum round trip rise after a change of the route.
-	minRTTLifetime = 10 * time.Second
 	// assumedRTT stands for a round trip that has not been measured. That of a peer without MsgPing
 	// never is.
 	assumedRTT = 150 * time.Millisecond
@@ -54,9 +48,7 @@ type probeState struct {
 	slack      atomicDuration // Env.Slack at the last check
 	pingedAt   atomicDuration // of the last ping of a probeOp
 	steadyAt   atomicDuration // suspectTime after the peer was last silent
-	minRTT     atomicDuration
-	minRTTEnd  atomicDuration // when minRTT expires
-	raisedAt   atomicDuration // when minRTT was last raised by a capped step
+	minRTT     roundtrip.Minimum
 }
 
 // Replied records a completed round trip to the peer.
@@ -71,14 +63,14 @@ func (l *probeState) HasJustReplied(now time.Duration) bool {
 }
 
 func (l *probeState) roundTrip() time.Duration {
-	if l.minRTTEnd.get() == 0 {
-		return assumedRTT
+	if roundTrip, expiry := l.minRTT.Get(); expiry != 0 {
+		return roundTrip
 	}
-	return l.minRTT.get()
+	return assumedRTT
 }
 
 func (l *probeState) silenceLimit() time.Duration {
-	return baseSilence + 2*l.roundTrip() + l.slack.get()
+	return roundtrip.SilenceLimit(l.roundTrip()) + l.slack.get()
 }
 
 // pingPause returns the least time between two pings.
@@ -118,7 +110,7 @@ func (e *Env) Probe(id ring.NodeID) {
 	}
 	p := &probeOp{id: e.NewID(), peer: id, last: e.Now.Since, wasDue: true}
 	e.Begin(p.id, p)
-	p.checkIn(e, pingInterval)
+	p.checkIn(e, roundtrip.CheckInterval)
 }
 
 func (p *probeOp) checkIn(e *Env, interval time.Duration) {
@@ -137,11 +129,12 @@ func (p *probeOp) Wake(e *Env) {
 		l.slack.set(e.Slack())
 	}
 	hasPings := e.HasProtocol(p.peer, Failover)
-	interval := pingInterval
+	interval := roundtrip.CheckInterval
 	if l.silence.get() >= probeTimeout || !hasPings && l.silence.get() > assumedRTT {
 		interval = CheckInterval
 	}
-	needsPing := hasPings && now >= l.minRTTEnd.get()
+	_, expiry := l.minRTT.Get()
+	needsPing := hasPings && now >= expiry
 	if p.wasDue && l.repliedAt.get() < p.last {
 		// A much longer interval means that this node was paused itself: the reply may be waiting.
 		silence := time.Duration(l.silence.ns.Add(int64(min(now-p.last, 2*interval))))
@@ -178,7 +171,7 @@ func (e *Env) Ping(to ring.NodeID) {
 // MeasureRoundTrip pings a peer whose round trip is unknown, so that the limit on its silence is
 // known before the first request.
 func (e *Env) MeasureRoundTrip(id ring.NodeID) {
-	if e.HasProtocol(id, Failover) && e.Link(id).minRTTEnd.get() == 0 {
+	if _, expiry := e.Link(id).minRTT.Get(); expiry == 0 && e.HasProtocol(id, Failover) {
 		e.Ping(id)
 	}
 }
@@ -191,33 +184,8 @@ func (e *Env) PingMessage(from ring.NodeID, m *Message) {
 		e.Send(from, ClassGossip, &Message{Kind: MsgPing, ID: m.ID, Flags: FlagReply})
 	case m.ID <= uint64(now): // otherwise an earlier process has sent the ping
 		e.Link(from).Replied(now)
-		e.Link(from).noteRoundTrip(time.Duration(m.ID), now)
+		e.Link(from).minRTT.Add(time.Duration(m.ID), now)
 	}
-}
-
-// noteRoundTrip updates the minimum round trip from a ping and its reply. A sample may include a
-// pause of either node, so it can only about double the value. After such a capped step the value
-// stays expired, which causes further pings. Those that were already in transit are ignored,
-// because the same pause has delayed them.
-func (l *probeState) noteRoundTrip(sent, now time.Duration) {
-	took, old := now-sent, l.minRTT.get()
-	switch highest := 2*old + pingInterval; {
-	case sent < l.raisedAt.get():
-	case took >= old && now < l.minRTTEnd.get():
-	case took > highest:
-		l.raisedAt.raise(now) // first, so that a shard that sees the new value sees this too
-		l.minRTT.set(highest)
-	default:
-		l.minRTT.set(took)
-		l.minRTTEnd.set(now + minRTTLifetime)
-	}
-}
-
-// IsSuspect reports whether a peer should be chosen last, because it is silent, has been so
-// recently, or is about to stop.
-func (e *Env) IsSuspect(id ring.NodeID) bool {
-	l := e.Links[id]
-	return l != nil && l.isSuspect(e.Now.Since)
 }
 
 // IsUnresponsive reports whether a peer has ignored probes for probeTimeout. It starts probing, so

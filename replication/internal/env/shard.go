@@ -7,6 +7,7 @@ import (
 
 	"kvd/lsm/budget"
 	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/verdict"
 	"kvd/replication/ring"
 )
 
@@ -56,6 +57,10 @@ type shared struct {
 	controlDue        atomicDuration // see Env.ExpectControlStep
 
 	retention retention
+
+	detector         verdict.Detector // belongs to the control shard
+	samples          verdict.Samples  // of the local replica
+	syncedAt, hungAt atomicDuration   // see Env.NotePendingWrite
 
 	expiryOrigin atomic.Int64 // Clocks.ExpiryTime at the start of the node; 0 below ring.Expiry
 

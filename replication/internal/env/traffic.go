@@ -6,6 +6,7 @@ import (
 
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sender"
+	"kvd/replication/internal/verdict"
 	"kvd/replication/ring"
 )
 
@@ -24,6 +25,7 @@ type traffic struct {
 	heardAt     atomicDuration // last message outside the control shard
 	sentVersion atomic.Uint64  // topology version that the peer is known to have
 	clock       peerClock
+	samples     verdict.Samples
 	Sender      sender.Peer
 	probeState
 	peerDisk
@@ -87,7 +89,10 @@ const SilentAfter = 250 * time.Millisecond
 const silentRoundTrips = 6
 
 // MinRoundTrip returns a lower bound on the round trip to the peer, or 0 before the first ping.
-func (t *traffic) MinRoundTrip() time.Duration { return t.minRTT.get() }
+func (t *traffic) MinRoundTrip() time.Duration {
+	roundTrip, _ := t.minRTT.Get()
+	return roundTrip
+}
 
 // silent reports whether requests or probes have gone without a response for too long, or the peer
 // has reported a stalled disk.

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/gossip"
+	"kvd/replication/internal/verdict"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -40,6 +41,7 @@ type viewKey struct {
 	ready      bool
 	clockRound time.Duration
 	catchingUp ring.PartitionSet
+	slow       verdict.Evidence
 }
 
 // PublishedTopology returns the topology of the latest View, or nil. It is safe for concurrent use.
@@ -75,7 +77,8 @@ func (e *Env) Publish(r RepairState) (isNewTopology bool) {
 	old := e.shared.view.Load()
 	key := viewKey{turn: e.Known.Turn, topology: e.Topology, place: e.Place,
 		rules: e.Replica.Rules(), stored: e.Stored, mark: e.Mark, ready: e.Ready,
-		clockRound: e.Clocks.round, catchingUp: r.CatchingUp()}
+		clockRound: e.Clocks.round, catchingUp: r.CatchingUp(),
+		slow: e.shared.detector.Slow(e.Now.Since)}
 	links, hasNewLinks := e.linksToPublish(old.links, r)
 	if key == old.viewKey && !hasNewLinks && !e.Clocks.hasNewReading {
 		return false

@@ -38,7 +38,8 @@ func (l *leadOp) confirmWithQuorum(e *env.Env, m *cas.Message) bool {
 		}
 	}
 	slices.SortFunc(peers, func(a, b ring.NodeID) int {
-		return cmp.Compare(e.Link(a).Confirms.Mean(), e.Link(b).Confirms.Mean())
+		return cmp.Or(cmp.Compare(e.Verdict(a), e.Verdict(b)),
+			cmp.Compare(e.Link(a).Confirms.Mean(), e.Link(b).Confirms.Mean()))
 	})
 	quorum := append(make([]ring.NodeID, 0, ring.MaxReplicas), e.Self)
 	hedgeDelay := time.Duration(0)

@@ -5,6 +5,7 @@ import (
 
 	"kvd/replication/cas"
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/verdict"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -12,7 +13,7 @@ import (
 // This file chooses the leader of a partition. Paxos is safe whichever nodes start rounds, so these
 // rules affect only availability. They move the leadership to an owner that all nodes can reach:
 //
-//   - The first responsive owner replaces a leader that does not respond.
+//   - The first responsive owner replaces a leader that is silent or slow.
 //   - A node that has just lost a round to a leader that it cannot reach does not take over again,
 //     because the two would keep deposing each other. It turns to another owner. So does a node
 //     that has recently had trouble reaching most owners, such as one that loses many packets.
@@ -79,7 +80,11 @@ func (lm *Mode) yields(part ring.Partition) bool {
 		return false
 	}
 	l := lm.leads.get(part)
-	return l != nil && l.isCutOffFromWinner(lm.env) || !lm.env.HasSteadyQuorum(part)
+	// On a bad link, two nodes take each other for slow.
+	hasLostToSlow := l != nil && lm.env.Now.Since < l.yieldUntil &&
+		lm.env.Verdict(lm.leaders[part]) == verdict.Slow
+	return hasLostToSlow || l != nil && l.isCutOffFromWinner(lm.env) ||
+		!lm.env.HasSteadyQuorum(part)
 }
 
 // isCutOffFromWinner reports whether this node has just lost a round to one that it cannot reach.
@@ -89,9 +94,11 @@ func (l *leadOp) isCutOffFromWinner(e *env.Env) bool {
 
 // isPausing reports whether the pause after a lost round still prevents another. A node that has
 // missed a round learns of it only by losing, perhaps after the winner has failed. A single loss to
-// a silent node is therefore not taken for a duel.
+// a silent or slow node is therefore not taken for a duel.
 func (l *leadOp) isPausing(e *env.Env) bool {
-	return e.Now.Since < l.next && !(l.hasLostOnce && e.IsSilent(l.mode.leaders[l.part]))
+	winner := l.mode.leaders[l.part]
+	isReplaceable := e.IsSilent(winner) || e.Verdict(winner) == verdict.Slow
+	return e.Now.Since < l.next && !(l.hasLostOnce && isReplaceable)
 }
 
 func (l *leadOp) mayBeginRound(e *env.Env) bool {
@@ -125,8 +132,8 @@ func (l *leadOp) lost(e *env.Env, leader version.Actor) {
 	l.tries++
 }
 
-// nominate asks an owner to replace a leader that this node cannot reach. The message is a response
-// for round 0, which no leader uses, so that released versions ignore it.
+// nominate asks an owner to replace a leader. The message is a response for round 0,
+// which no leader uses, so that released versions ignore it.
 func (lm *Mode) nominate(owner ring.NodeID, part ring.Partition, leader ring.NodeID) {
 	m := cas.Message{Kind: cas.Confirmed, Holder: version.MakeActor(leader.Number(), 0)}
 	lm.env.Send(owner, env.ClassRequest,
@@ -141,11 +148,13 @@ func isNomination(m *cas.Message) bool {
 // nominated takes over from the given leader, unless that has been replaced already.
 func (lm *Mode) nominated(part ring.Partition, leader version.Actor) {
 	e, l := lm.env, lm.leadOf(part)
-	if l.lead.Round != 0 || e.Now.Since < max(l.next, l.nextNomination) ||
-		lm.leaders[part].Number() != leader.Node() {
+	isCurrent := l.lead.Round == 0 && lm.leaders[part].Number() == leader.Node() ||
+		l.lead.Round < e.Replica.PromisedRound(part) &&
+			e.Replica.PromisedTo(part).Node() == leader.Node()
+	if !isCurrent || e.Now.Since < l.nextNomination || e.Now.Since < l.next && !l.hasLostOnce {
 		return
 	}
-	l.nextNomination = e.Now.Since + nominationInterval
+	l.next, l.nextNomination = 0, e.Now.Since+nominationInterval
 	l.beginRound(e)
 	l.advance(e)
 }

@@ -7,6 +7,7 @@ import (
 	"kvd/replication/cas"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/verdict"
 	"kvd/replication/ring"
 )
 
@@ -16,8 +17,8 @@ import (
 type missedAccepts struct {
 	id      uint64 // of the operation, while there are accepts
 	accepts []sentAccept
-	keys    []byte            // of the accepts, one after the other
-	awaited map[acceptID]bool // those of them without an acknowledgment
+	keys    []byte                     // of the accepts, one after the other
+	awaited map[acceptID]time.Duration // send times of those without an acknowledgment
 }
 
 // acceptID identifies an Accept that was sent to one peer.
@@ -38,6 +39,8 @@ const (
 	// hintDelay is how long a connected peer has for its acknowledgment.
 	hintDelay   = 2 * time.Second
 	acceptBytes = 96 // memory of an accept, without its key
+	// rejected replaces the send time of an accept that has had a negative response.
+	rejected = env.Never
 )
 
 // awaitedBytes limits the memory of a shard's accepts. At the limit, the oldest ones get their
@@ -60,16 +63,24 @@ func (ma *missedAccepts) sent(e *env.Env, to ring.NodeID, part ring.Partition, m
 			ma.storeHints(e, ma.accepts[len(ma.accepts)/2].at)
 		}
 	}
-	ma.awaited[id] = true
+	ma.awaited[id] = e.Now.Since
 	ma.accepts = append(ma.accepts, sentAccept{id, len(m.Key), e.Now.Since})
 	ma.keys = append(ma.keys, m.Key...)
 }
 
 // responded handles the response to an Accept. An acceptor that is recovering needs no hint,
 // because it will stream all records.
-func (ma *missedAccepts) responded(from ring.NodeID, part ring.Partition, m *cas.Message) {
+func (ma *missedAccepts) responded(e *env.Env, from ring.NodeID, part ring.Partition,
+	m *cas.Message) {
+	id := acceptID{from, part, m.ID}
+	sent, isAwaited := ma.awaited[id]
+	if isAwaited && sent != rejected {
+		e.NoteLatency(from, verdict.Write, part, e.Now.Since-sent)
+	}
 	if m.Verdict == cas.Done || m.Verdict == cas.NotWhole {
-		delete(ma.awaited, acceptID{from, part, m.ID})
+		delete(ma.awaited, id)
+	} else if isAwaited {
+		ma.awaited[id] = rejected
 	}
 }
 
@@ -92,9 +103,13 @@ func (ma *missedAccepts) storeHints(e *env.Env, latest time.Duration) {
 	for _, a := range accepts {
 		key := keys[:a.keyBytes]
 		keys = keys[a.keyBytes:]
-		switch {
-		case !ma.awaited[a.acceptID]:
+		switch sent, isAwaited := ma.awaited[a.acceptID]; {
+		case !isAwaited:
 		case a.at > latest && e.Reachable(a.to) && e.Link(a.to).Since <= a.at:
+			// A very slow peer would otherwise leave no evidence.
+			if age := e.Now.Since - sent; sent != rejected && age/hintCheckInterval == 2 {
+				e.NoteLatency(a.to, verdict.Write, a.part, age)
+			}
 			ma.accepts = append(ma.accepts, a)
 			ma.keys = append(ma.keys, key...)
 		default:

@@ -280,7 +280,7 @@ func (lm *Mode) paxosMessage(from ring.NodeID, m *env.Message) {
 	case about.Kind.IsAnswer():
 		lm.env.Link(from).Replied(lm.env.Now.Since)
 		if about.Kind == cas.Accepted {
-			lm.missed.responded(from, m.Part, &about)
+			lm.missed.responded(lm.env, from, m.Part, &about)
 		}
 		lm.paxosResponse(from, m.Part, &about)
 	default:

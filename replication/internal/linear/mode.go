@@ -19,6 +19,7 @@ type Mode struct {
 
 	leads     leadTable
 	leaders   map[ring.Partition]ring.NodeID // last reported leader of each partition
+	slow      slowLeader
 	acceptors acceptorRecovery
 	commits   commitWatch
 	missed    missedAccepts
@@ -58,7 +59,7 @@ func newMode(e *env.Env, g env.Guards) env.Mode {
 		e.Replica.SetDisk(e.Config.Disk)
 	}
 	return &Mode{env: e, gate: g.Gate, captures: newRecorder(e),
-		missed:    missedAccepts{awaited: make(map[acceptID]bool)},
+		missed:    missedAccepts{awaited: make(map[acceptID]time.Duration)},
 		leaders:   make(map[ring.Partition]ring.NodeID),
 		acceptors: acceptorRecovery{ops: make(map[ring.Partition]*acceptorRecoveryOp)}}
 }
@@ -81,7 +82,7 @@ func (lm *Mode) Routes() env.Routes {
 // Tick implements env.Mode.
 func (lm *Mode) Tick() time.Duration {
 	if lm.env.Shard != env.Control {
-		return lm.watchCommits()
+		return min(lm.followVerdict(), lm.watchCommits())
 	}
 	lm.tickAcceptorRecovery()
 	return lm.nextAcceptorRecovery()

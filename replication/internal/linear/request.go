@@ -9,6 +9,7 @@ import (
 	"kvd/replication/cas"
 	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/verdict"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -143,6 +144,10 @@ func (r *casOp) route(e *env.Env) {
 	r.endForward(e)
 	r.request, r.to, r.search = nil, "", nil
 	to := r.mode.leaderOf(r.part)
+	if known := r.mode.leaders[r.part]; r.hops == maxPromptHops && to != e.Self &&
+		known != e.Self && e.Verdict(known) == verdict.Slow && isUsableLeader(e, known) {
+		to = known // no other owner has taken over, and a slow leader is better than none
+	}
 	switch {
 	case to == e.Self:
 		r.begin(e)
@@ -287,6 +292,9 @@ func (r *casOp) Forwarded(e *env.Env, from ring.NodeID, m *env.Message) {
 			return
 		}
 	}
+	if r.op.Kind == wire.KindRead && len(body) <= maxBodyBytes {
+		e.NoteLatency(from, verdict.Lead, r.part, e.Now.Since-r.transit.Sent)
+	}
 	if e.Place.Writes(from, r.part) {
 		r.mode.leaders[r.part] = from
 	}
@@ -314,7 +322,7 @@ func (r *casOp) redirected(e *env.Env, from, leader ring.NodeID) {
 		r.mode.nominate(from, r.part, leader)
 	}
 	switch {
-	case leader != from && isUsableLeader(e, leader) && !e.IsSuspect(leader) &&
+	case leader != from && isUsableLeader(e, leader) && e.Verdict(leader) != verdict.Silent &&
 		r.hops <= maxPromptHops:
 		r.route(e)
 	case e.IsUnresponsive(leader) && e.Now.Since >= r.began+casRedirects:

@@ -1,9 +1,12 @@
 package quorum
 
 import (
+	"slices"
 	"time"
 
 	"kvd/replication/internal/env"
+	"kvd/replication/internal/sender"
+	"kvd/replication/internal/verdict"
 	"kvd/replication/ring"
 )
 
@@ -52,4 +55,34 @@ func (p *putOp) nextFallback(e *env.Env) ring.NodeID {
 		}
 	}
 	return ""
+}
+
+// prefersOtherOwner reports whether this node is slow, and another owner is a better coordinator.
+func (qm *Mode) prefersOtherOwner(part ring.Partition) bool {
+	e := qm.env
+	return e.IsSuspect(e.Self) && slices.ContainsFunc(e.Place.Owners(part),
+		func(id ring.NodeID) bool { return e.IsResponsive(id) && !e.IsSuspect(id) })
+}
+
+// notePending records the targets that have not responded, because a very slow one would otherwise
+// leave no evidence. If the local disk hangs, it makes a client repeat its attempt, which this node
+// then forwards.
+func (p *putOp) notePending(e *env.Env) {
+	age := e.Now.Since - p.began
+	for i := range p.targets {
+		switch t := &p.targets[i]; {
+		case t.state != targetWaiting:
+		case age >= env.CheckInterval && age < 2*env.CheckInterval &&
+			(p.written || t.node == e.Self):
+			e.NoteLatency(t.node, verdict.Write, p.part, e.Now.Since-max(t.sent, p.began))
+		case t.node == e.Self && e.NotePendingWrite(p.began) && p.mayBeRepeated():
+			p.reply(e, sender.Refusal{MayBeApplied: true, WallMillis: e.Now.WallMillis}.Encode())
+		}
+	}
+}
+
+// mayBeRepeated reports whether p is the first attempt of a client that waits for the local write.
+func (p *putOp) mayBeRepeated() bool {
+	return !p.replied && !p.written && p.from.Node == "" && p.op.Ceiling != 0 && p.op.Floor == 0 &&
+		p.mode.prefersOtherOwner(p.part)
 }

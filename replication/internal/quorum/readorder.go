@@ -10,7 +10,8 @@ import (
 
 // readOrder returns the nodes to read from, best first: this node if its reads count, the other
 // reachable owners by zone and expected latency, and then, unless strict, one fallback replica for
-// each missing owner. It reuses the memory of buf.
+// each missing owner. A slow node is the last of the responsive owners.
+// It reuses the memory of buf.
 func (qm *Mode) readOrder(buf []ring.NodeID, part ring.Partition, strict bool) []ring.NodeID {
 	owners, order := qm.env.Place.Owners(part), buf[:0]
 	for _, id := range owners {
@@ -20,13 +21,10 @@ func (qm *Mode) readOrder(buf []ring.NodeID, part ring.Partition, strict bool) [
 	}
 	move := qm.env.Place.Move(part)
 	cost := func(id ring.NodeID) time.Duration {
-		switch {
-		case move != nil && move.Moving() && !move.Stays(id):
+		if move != nil && move.Moving() && !move.Stays(id) {
 			return time.Hour // counts for only the old or the new replica set
-		case id == qm.env.Self:
-			return -1
 		}
-		return qm.env.Links[id].RequestCost(qm.env.Now.Since)
+		return qm.env.RequestCost(id)
 	}
 	slices.SortStableFunc(order, func(a, b ring.NodeID) int {
 		return cmp.Compare(cost(a), cost(b))

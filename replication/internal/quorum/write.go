@@ -9,6 +9,7 @@ import (
 	"kvd/lsm"
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
+	"kvd/replication/internal/verdict"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -90,7 +91,8 @@ func (qm *Mode) startPut(from env.Origin, op wire.Op, raw []byte, deadline time.
 		return
 	}
 	own := qm.env.Place.Owns(qm.env.Self, part)
-	if (!own || !qm.env.Ready) && qm.env.Forward(from, &op, deadline) {
+	if (!own || !qm.env.Ready || qm.prefersOtherOwner(part)) &&
+		qm.env.Forward(from, &op, deadline) {
 		return
 	}
 	if !own && from.Node != "" {
@@ -412,6 +414,9 @@ func (p *putOp) mark(e *env.Env, node ring.NodeID, s targetState) {
 		}
 		if t.state == targetWaiting && node != e.Self {
 			e.RequestDone(node, e.Now.Since-t.sent)
+			if s == targetHolds {
+				e.NoteLatency(node, verdict.Write, p.part, e.Now.Since-t.sent)
+			}
 		}
 		t.state = s
 		if s == targetFailed {
@@ -558,6 +563,7 @@ func (p *putOp) Wake(e *env.Env) {
 			}
 		}
 	}
+	p.notePending(e)
 	p.check(e)
 	switch {
 	case p.isOver || !p.alarm.IsDue(e):

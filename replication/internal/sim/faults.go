@@ -54,6 +54,7 @@ func (s *Cluster) injectFault(until time.Duration) {
 		n.Slow = time.Duration(s.Rand.IntN(300)) * time.Millisecond
 		s.Net.After(end, func() { n.Slow = 0 })
 	})
+	add(c.Slow, func() { s.degradeFor(n, end) })
 	add(c.FullDisks && n.Up, func() {
 		s.Counters["full disks"]++
 		n.Disk.Full = true
@@ -185,6 +186,7 @@ func (s *Cluster) Heal() {
 	s.Net.Faults.Loss, s.Net.Faults.Double = 0, 0
 	for _, n := range s.Nodes {
 		n.Slow, n.Disk.Full = 0, false
+		n.Degrade(Slowness{})
 		n.Disk.Cold.Restore()
 		switch {
 		case !n.Up && (n.IsSpare() || n.Lost):

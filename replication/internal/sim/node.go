@@ -36,6 +36,8 @@ type Node struct {
 	drift        float64       // seconds that its wall clock gains per second
 	Slow         time.Duration // added to the latency of all disk work
 	Stalled      time.Duration // added to the latency of replicated writes and topology writes
+	Distance     time.Duration // its position on a line, as a one-way delay
+	slowness     Slowness
 	nextTick     time.Duration // time of the scheduled tick
 	tokens       map[uint64]func([]byte)
 	links        map[*Node]*link
@@ -324,6 +326,8 @@ func (n *Node) send(f env.Effect) {
 		}
 		if s.Setup.Late > 0 && !s.Ending && s.Net.Rand.IntN(50) == 0 {
 			s.Net.After(time.Duration(s.Net.Rand.Int64N(int64(s.Setup.Late))), arrive)
+		} else if delay := n.extraDelay(m); delay > 0 {
+			s.Net.After(delay, arrive)
 		} else if m.Up {
 			arrive()
 		}
@@ -333,7 +337,7 @@ func (n *Node) send(f env.Effect) {
 // work executes w after a simulated disk delay, and makes it durable after a further delay.
 func (n *Node) work(w *replica.Work) {
 	process, rng := n.Process, n.Cluster.Net.Rand
-	delay := time.Duration(rng.IntN(100))*time.Microsecond + n.Slow
+	delay := time.Duration(rng.IntN(100))*time.Microsecond + n.Slow + n.slowness.Reads
 	if w.Kind == replica.WorkMerge || w.Kind == replica.WorkAdopt {
 		delay += n.Stalled
 	}
@@ -364,7 +368,8 @@ func (n *Node) work(w *replica.Work) {
 			if durable && w.For != env.ForNothing {
 				n.Cluster.Syncs++
 				mark := n.Disk.Mark()
-				took := time.Duration(200+rng.IntN(3000))*time.Microsecond + n.Slow
+				took := time.Duration(200+rng.IntN(3000))*time.Microsecond + n.Slow +
+					n.slowness.Syncs
 				n.Cluster.Net.After(took, func() {
 					n.arrivesFromDisk(process, func() {
 						if sh := n.shards; sh != nil {

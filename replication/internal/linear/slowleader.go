@@ -1,0 +1,79 @@
+package linear
+
+import (
+	"time"
+
+	"kvd/replication/internal/env"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// Requests replace a slow leader as they do a silent one. This file covers the two cases in which
+// no request would: only the leader knows that it is slow, or a node has recovered.
+
+// returnDelay lets the verdicts of the other members end too, before a node leads again.
+const returnDelay = 3 * time.Second
+
+// slowLeader is what a shard remembers of the verdicts.
+type slowLeader struct {
+	current, recovered ring.NodeID
+	returnAt           time.Duration
+}
+
+// followVerdict acts on a change of the slow node. It returns when it must be called again.
+func (lm *Mode) followVerdict() time.Duration {
+	e, s := lm.env, &lm.slow
+	if slow := ring.NodeID(e.Slow().Node); slow != s.current {
+		if s.current != "" {
+			s.recovered, s.returnAt = s.current, e.Now.Since+returnDelay
+		}
+		if s.current = slow; slow == e.Self {
+			lm.moveLeaders(func(from, _ ring.NodeID) bool { return from == e.Self })
+		}
+	}
+	switch {
+	case s.recovered == "" || e.IsLost(s.recovered):
+		return env.Never
+	case e.Now.Since < s.returnAt:
+	case !isHealthy(e, s.recovered):
+		s.returnAt = e.Now.Since + returnDelay
+	default:
+		lm.moveLeaders(func(_, to ring.NodeID) bool { return to == s.recovered })
+		s.recovered = ""
+		return env.Never
+	}
+	return s.returnAt
+}
+
+func isHealthy(e *env.Env, id ring.NodeID) bool { return isUsableLeader(e, id) && !e.IsSuspect(id) }
+
+// moveLeaders nominates the first healthy owner of each partition of the shard, if that is wanted.
+func (lm *Mode) moveLeaders(isWanted func(from, to ring.NodeID) bool) {
+	e := lm.env
+	for part := range ring.Partition(ring.Partitions) {
+		if env.ShardOf(part) != e.Shard {
+			continue
+		}
+		leader := lm.leaders[part]
+		if e.Place.Owns(e.Self, part) {
+			promisedTo, _ := e.Place.ByNumber(e.Replica.PromisedTo(part).Node())
+			leader = promisedTo.ID
+		}
+		switch best := firstHealthyOwner(e, part); {
+		case leader == "" || best == "" || best == leader || !isWanted(leader, best):
+		case best == e.Self:
+			lm.nominated(part, version.MakeActor(leader.Number(), 0))
+		default:
+			lm.nominate(best, part, leader)
+		}
+	}
+}
+
+func firstHealthyOwner(e *env.Env, part ring.Partition) ring.NodeID {
+	for _, id := range e.Place.Owners(part) {
+		if isHealthy(e, id) {
+			return id
+		}
+	}
+	return ""
+}
