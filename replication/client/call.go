@@ -102,13 +102,16 @@ func (c *ClusterClient) attempt(ctx context.Context, deadline time.Time, r *wire
 	if err != nil {
 		return call.Failed(op, &sender.ConnError{Addr: addr, Err: err}, c.now())
 	}
-	sent := call.Prepare(op, c.target(r, conn, op), c.now())
+	began := c.now()
+	sent := call.Prepare(op, c.target(r, conn, op), began)
 	response, err := c.exchange(ctx, deadline, conn, &sent, call.Timeout(op),
 		sender.MayAbandon(&sent))
+	now := c.now()
+	c.noteLatency(conn, &sent, len(response), began, now)
 	if err != nil {
-		return call.Failed(op, err, c.now())
+		return call.Failed(op, err, now)
 	}
-	return call.Responded(op, response, c.now())
+	return call.Responded(op, response, now)
 }
 
 // sendsAttempts reports whether writes have a ceiling or a ticket. The node of a local client hides

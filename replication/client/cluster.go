@@ -14,6 +14,7 @@ import (
 	"kvd/replication/internal/attempt"
 	"kvd/replication/internal/feed"
 	"kvd/replication/internal/sender"
+	"kvd/replication/internal/verdict"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -66,9 +67,10 @@ type ClusterClient struct {
 	feedLayout atomic.Pointer[feed.Layout] // the last one that a watcher has received
 
 	mu       sync.Mutex
-	refresh  *time.Timer     // triggers the periodic fetch of the ring
-	departed map[string]bool // connected addresses that the last ring did not list
-	fetching *ringFetch      // nil unless a fetch is in flight
+	refresh  *time.Timer      // triggers the periodic fetch of the ring
+	departed map[string]bool  // connected addresses that the last ring did not list
+	fetching *ringFetch       // nil unless a fetch is in flight
+	detector verdict.Detector // its nodes are named by their addresses
 }
 
 // NewClusterClient returns a client that discovers the cluster through any of the seed addresses

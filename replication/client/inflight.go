@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/sender"
+	"kvd/replication/internal/verdict"
 )
 
 // nodeConn is the transport to one node, with the requests in flight on it.
@@ -15,6 +16,16 @@ type nodeConn struct {
 	failover failoverCaller // Caller, if it is one
 	inFlight inFlight
 	peer     sender.Peer
+	samples  verdict.Samples
+}
+
+// isConnected is false for a nil connection, and for a transport that cannot tell.
+func (n *nodeConn) isConnected() bool {
+	if n == nil {
+		return false
+	}
+	to, ok := n.Caller.(Connector)
+	return ok && to.Connected()
 }
 
 // Close closes the transport.

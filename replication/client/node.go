@@ -163,12 +163,7 @@ func (c *ClusterClient) setSpare(addr string) {
 // connected.
 func (c *ClusterClient) hasSpare(addr string) bool {
 	t := c.table()
-	spare := t.conns[t.spare]
-	if spare == nil || t.spare == addr || t.isAvoided(t.spare) {
-		return false
-	}
-	to, ok := spare.Caller.(Connector)
-	return ok && to.Connected()
+	return t.spare != addr && !t.isAvoided(t.spare) && t.conns[t.spare].isConnected()
 }
 
 // connFailure returns the transport error err as a ConnError. It marks addr as failed, unless the

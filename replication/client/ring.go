@@ -149,7 +149,10 @@ func (c *ClusterClient) startRingFetch() *ringFetch {
 		c.mu.Lock()
 		if c.fetching = nil; fetch.err == nil {
 			now := time.Since(c.born)
-			c.updateLocked(func(t *routingTable) { t.setRing(fetch.ring, addr, now) })
+			c.updateLocked(func(t *routingTable) {
+				t.setRing(fetch.ring, addr, now)
+				t.slow = c.adoptVerdictLocked(fetch.ring, now)
+			})
 			c.closeDepartedLocked()
 		}
 		c.refreshLaterLocked()
@@ -161,6 +164,9 @@ func (c *ClusterClient) startRingFetch() *ringFetch {
 
 func (c *ClusterClient) refreshLaterLocked() {
 	every := cmp.Or(c.refreshEvery, refreshEvery)
+	if c.table().slow.Node != "" {
+		every = min(every, slowRefresh)
+	}
 	switch {
 	case c.closing.Err() != nil:
 	case c.refresh == nil:
@@ -193,7 +199,7 @@ func (c *ClusterClient) closeDepartedLocked() {
 }
 
 // addresses returns the addresses of all seeds and members, without duplicates. Addresses that are
-// marked as failed come last.
+// slow or marked as failed come last.
 func (c *ClusterClient) addresses() (addrs []string) {
 	t, all := c.table(), slices.Clone(c.seeds)
 	if t.ring != nil {
@@ -204,7 +210,7 @@ func (c *ClusterClient) addresses() (addrs []string) {
 	seen := make(map[string]bool, len(all))
 	for _, bad := range []bool{false, true} {
 		for _, addr := range all {
-			if addr != "" && t.bad[addr] == bad && !seen[addr] {
+			if addr != "" && (t.bad[addr] || addr == t.slow.Node) == bad && !seen[addr] {
 				seen[addr] = true
 				addrs = append(addrs, addr)
 			}

@@ -4,25 +4,26 @@ import (
 	"math/rand/v2"
 	"slices"
 
+	"kvd/replication/internal/verdict"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
 // route iterates over the addresses at which a request is attempted: the replicas of the key, the
-// spare address, the other members from a random starting point, and the seeds. A second pass
-// returns the addresses that are marked as failed. Addresses are computed lazily, because the first
-// one almost always succeeds.
+// spare address, the other members from a random starting point, and the seeds. Further passes
+// return the slow and the silent ones. Addresses are computed lazily, because the first one almost
+// always succeeds.
 type route struct {
 	c      *ClusterClient
 	ring   *wire.Ring
 	owners []int
-	isFeed bool // the route begins with routingTable.feedAddr
-	first  int  // index in owners of the replica to try first
-	begin  int  // index of the member to try first
-	bad    bool
-	pos    int      // position in the current pass
-	tried  []string // returned before last; a first attempt does not allocate
+	isFeed bool            // the route begins with routingTable.feedAddr
+	first  int             // index in owners of the replica to try first
+	begin  int             // index of the member to try first
+	pass   verdict.Verdict // the worst one that the current pass accepts
+	pos    int             // position in the current pass
+	tried  []string        // returned before last; a first attempt does not allocate
 	last   string
 }
 
@@ -75,12 +76,12 @@ func (w *route) next() string {
 		addr, end := w.at(w.pos, t)
 		w.pos++
 		switch {
-		case end && w.bad:
+		case end && w.pass == verdict.Silent:
 			w.last = ""
 			return ""
 		case end:
-			w.bad, w.pos = true, 0
-		case addr != "" && (w.bad || !t.isAvoided(addr)) && !slices.Contains(w.tried, addr):
+			w.pass, w.pos = w.pass+1, 0
+		case addr != "" && t.verdict(addr) <= w.pass && !slices.Contains(w.tried, addr):
 			w.last = addr
 			return addr
 		}

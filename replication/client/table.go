@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/replication/internal/verdict"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -21,13 +22,25 @@ type routingTable struct {
 	bad      map[string]bool // addresses that are tried last: see markFailed
 	feedAddr string          // tried first by watchers, if set: see moveWatchers
 	spare    string          // the address that responded when others did not
+	slow     verdict.Evidence
 }
 
-// isAvoided reports whether an address is tried last.
-func (t *routingTable) isAvoided(addr string) bool {
+// verdict ranks the node at an address. One that has failed but still responds counts as slow: no
+// probe succeeds without a quorum, and the last running node must precede the dead ones.
+func (t *routingTable) verdict(addr string) verdict.Verdict {
 	conn := t.conns[addr]
-	return t.bad[addr] || conn != nil && conn.failover != nil && conn.failover.IsSuspect()
+	v := t.slow.Of(addr, conn != nil && conn.failover != nil && conn.failover.IsSuspect())
+	switch {
+	case !t.bad[addr]:
+		return v
+	case conn.isConnected():
+		return max(v, verdict.Slow)
+	}
+	return verdict.Silent
 }
+
+// isAvoided reports whether an address is tried after the healthy ones.
+func (t *routingTable) isAvoided(addr string) bool { return t.verdict(addr) != verdict.Healthy }
 
 // table returns the current routing table.
 func (c *ClusterClient) table() *routingTable { return c.routing.Load() }
