@@ -310,3 +310,23 @@ func TestUnchangedPageIsNotResent(t *testing.T) {
 		t.Errorf("a second later the curves are others: %+v, %+v", a.Traffic, b.Traffic)
 	}
 }
+
+func TestPageShowsNoticesOnlyToAdministrators(t *testing.T) {
+	s := nodeOf(cluster("alive", "alive", "alive"))
+	s.Cluster.Members[0].Zone = "a"
+	s.Cluster.Members[1].Slow = &wire.Slowness{Work: "reads", LatencySeconds: 0.04}
+	for _, isRedacted := range []bool{false, true} {
+		p := New(Options{Status: func(context.Context) status.Node { return s }, History: new(History),
+			Viewer: func(*http.Request) (Viewer, bool) { return Viewer{IsRedacted: isRedacted}, true },
+			Logger: slog.New(slog.DiscardHandler)})
+		server := httptest.NewServer(muxOf(p))
+		t.Cleanup(server.Close)
+		t.Cleanup(p.Close)
+		code, page := get(t, server.URL)
+		for _, notice := range []string{"on n2, reads are slow (p95 of 40ms", "the zone is missing for n2, n3"} {
+			if code != http.StatusOK || strings.Contains(words(page), notice) == isRedacted {
+				t.Errorf("redacted: %t, notice %q: %d %s", isRedacted, notice, code, words(page))
+			}
+		}
+	}
+}

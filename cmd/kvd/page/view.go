@@ -19,6 +19,7 @@ type view struct {
 
 	Waits     string // why the node is not serving; if set, the page shows only its header
 	Issues    []status.Issue
+	Notices   []status.Notice
 	Moves     string
 	Keys      []keyNote
 	At        string
@@ -49,7 +50,8 @@ func makeView(s *status.Node, h *History, now time.Time) *view {
 		v.Waits = "The node is shutting down and waits for requests in flight to finish."
 		return v
 	}
-	v.Issues = s.Report(now).Issues
+	report := s.Report(now)
+	v.Issues, v.Notices = report.Issues, report.Notices
 	if m := s.Local.Members; m != nil {
 		v.Moves = status.DescribeMoves(m, status.MoveRate{})
 	}
@@ -70,6 +72,7 @@ func (v *view) redact() {
 		v.Issues = []status.Issue{{What: "the node reports " + display.Plural(n, "health issue"),
 			Do: "run kvd health, or log in as an administrator"}}
 	}
+	v.Notices = nil // they also describe weaknesses in the security settings
 	v.Backup, v.BackupErr = "shown only to administrators", ""
 }
 

@@ -17,6 +17,7 @@ import (
 	"kvd/lsm/vfs"
 	"kvd/netquic"
 	"kvd/replication"
+	"kvd/replication/wire"
 )
 
 var update = flag.Bool("update", false, "rewrite testdata/metrics*.txt")
@@ -66,7 +67,9 @@ func (scheduledBackups) Snapshot() status.Backup {
 func memberMetrics() prometheus.Gatherer {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(collectFunc(func(e emitter) {
-		e.cluster(*statustest.HealthyCluster().Ring, replication.CoreCounts{})
+		r := statustest.HealthyCluster().Ring
+		r.Members[1].Slow = &wire.Slowness{Work: "writes", LatencySeconds: 0.4}
+		e.cluster(*r, replication.CoreCounts{})
 		e.health(&replication.NodeHealth{})
 		one := map[string]uint64{"x": 1}
 		e.peers(netquic.PeerMetrics{Sent: one, Dropped: one, Closed: one})
@@ -74,6 +77,19 @@ func memberMetrics() prometheus.Gatherer {
 		e.tier(lsm.TierMetrics{})
 	}))
 	return registry
+}
+
+func TestMetricNamesOnlyTheSlowMember(t *testing.T) {
+	families, err := memberMetrics().Gather()
+	for _, f := range families {
+		if m := f.GetMetric(); f.GetName() == "kvd_slow_member_latency_seconds" {
+			if len(m) != 1 || m[0].GetLabel()[0].GetValue() != "n2" || m[0].GetGauge().GetValue() != 0.4 {
+				t.Errorf("got %v, want only n2 with 0.4", m)
+			}
+			return
+		}
+	}
+	t.Errorf("the metric is missing (error: %v)", err)
 }
 
 type collectFunc func(e emitter)

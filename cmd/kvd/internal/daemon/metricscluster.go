@@ -18,6 +18,12 @@ func (e emitter) cluster(r wire.Ring, c replication.CoreCounts) {
 		if m.Refuses {
 			refusing++
 		}
+		if s := m.Slow; s != nil {
+			e.gauge("kvd_slow_member_latency_seconds", "Last observed 95th percentile latency of "+
+				"the member that this node considers slow, by kind of work (reads, writes or "+
+				"linearizable requests). Absent if no member is slow.",
+				s.LatencySeconds, "member", string(m.ID), "work", s.Work)
+		}
 		if m.ID != r.Self {
 			e.gauge("kvd_hints_pending", "Hints that this node stores for each peer, one per key.",
 				float64(m.Hints), "peer", string(m.ID))

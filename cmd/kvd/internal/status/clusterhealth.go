@@ -46,7 +46,8 @@ func (v *Cluster) persistentIssues() []Issue {
 			}
 		}
 	}
-	return slices.Concat(all, v.voterIssues(), v.moveIssues(), v.clockIssues(),
+	slow, _ := v.slowNodes()
+	return slices.Concat(all, slow, v.voterIssues(), v.moveIssues(), v.clockIssues(),
 		v.zoneIssues(), BackupIssues(v.Nodes), v.probeIssues())
 }
 

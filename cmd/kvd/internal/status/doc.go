@@ -38,8 +38,9 @@
 //   - All replicas of a partition are in one named zone, although the cluster has several.
 //   - A backup failed or is incomplete, or the schedule is suspended.
 //   - A certificate expires within 30 days.
+//   - A node has been slow for a minute and still is, with a latency of at least 100 ms.
 //
-// These configurations cause a notice, which affects neither the exit code nor /readyz, and is in
+// These conditions cause a notice, which affects neither the exit code nor /readyz, and is in
 // the JSON field "notices":
 //
 //   - One port requires credentials, but another port serves the same data without any.
@@ -50,6 +51,7 @@
 //   - Only some members have a zone, all have the same, or a small zone stores at least twice its
 //     share.
 //   - The backup location has several histories.
+//   - A node is slow, but does not meet the thresholds of the warning.
 //
 // # Catching up
 //

@@ -64,8 +64,8 @@ func (l Listener) Clients() string {
 	return "any local client"
 }
 
-// Notice is a weakness in the configuration. Unlike an Issue, it does not affect the health of a
-// node, because the operator may have accepted it.
+// Notice is a weakness in the configuration or the hardware. Unlike an Issue, it does not affect
+// the health of a node, because the operator may have accepted it.
 type Notice struct {
 	Nodes []string `json:"nodes,omitempty"` // empty for a standalone node or a whole cluster
 	What  string   `json:"what"`

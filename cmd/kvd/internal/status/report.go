@@ -87,11 +87,11 @@ func (s *Node) Report(now time.Time) *Report {
 func (v *Cluster) Report() *Report {
 	h := NewReport(len(v.Ring.Members), len(v.Nodes), v.Issues())
 	h.Verified = h.Health != Critical && v.isServingVerified()
-	h.Notices, h.IsProbeDenied = v.exposures().Notices(), v.isProbeDenied
-	h.Notices = append(h.Notices, v.backupNotices()...)
+	_, slow := v.slowNodes()
+	h.Notices = slices.Concat(slow, v.exposures().Notices(), v.backupNotices(), v.zoneNotices())
+	h.IsProbeDenied = v.isProbeDenied
 	h.FeatureLevel = v.featureLevel()
 	h.Tombstones = v.tombstones()
-	h.Notices = append(h.Notices, v.zoneNotices()...)
 	return h
 }
 
