@@ -74,6 +74,8 @@
 //   - If a write gets no response, the client repeats it so that the first attempt cannot undo
 //     later writes. In a linearizable bucket, it first asks another node whether the write has
 //     taken effect. The same holds for each write of PutAll, PutEach and DeleteRange.
+//   - It does so once, too, if the node responds that it has reached no other replica.
+//   - A node that is several times slower than all others is tried after them.
 //   - If too few replicas are reachable, the request is retried until its deadline or until
 //     ClusterClient.UnavailableTimeout.
 //   - A node that does not respond to a connection attempt delays a request by at most 0.5 s. Later
