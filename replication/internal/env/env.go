@@ -7,6 +7,7 @@ import (
 	"kvd/replication/internal/gossip"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/stats"
+	"kvd/replication/internal/verdict"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -41,6 +42,7 @@ type Env struct {
 
 	Links  map[ring.NodeID]*Link // for a deterministic order, iterate over Place.Members
 	Clocks Clocks
+	slow   verdict.Evidence // of the latest View
 
 	// Only in the control shard.
 	Members   *gossip.Membership

@@ -54,12 +54,7 @@ func (e *Env) updateVerdicts() {
 }
 
 // Slow returns the evidence against the slow node, if there is one.
-func (e *Env) Slow() *verdict.Evidence {
-	if e.Shard == Control {
-		return &e.shared.view.Load().slow
-	}
-	return &e.view.slow
-}
+func (e *Env) Slow() *verdict.Evidence { return &e.slow }
 
 // Verdict ranks a member, which may be this node. A peer also counts as silent if it has been so
 // recently, or is about to stop.

@@ -75,10 +75,11 @@ type RepairState interface {
 // the topology has changed.
 func (e *Env) Publish(r RepairState) (isNewTopology bool) {
 	old := e.shared.view.Load()
+	e.slow = e.shared.detector.Slow(e.Now.Since)
 	key := viewKey{turn: e.Known.Turn, topology: e.Topology, place: e.Place,
 		rules: e.Replica.Rules(), stored: e.Stored, mark: e.Mark, ready: e.Ready,
 		clockRound: e.Clocks.round, catchingUp: r.CatchingUp(),
-		slow: e.shared.detector.Slow(e.Now.Since)}
+		slow: e.slow}
 	links, hasNewLinks := e.linksToPublish(old.links, r)
 	if key == old.viewKey && !hasNewLinks && !e.Clocks.hasNewReading {
 		return false
@@ -163,7 +164,7 @@ func (e *Env) Refresh() bool {
 	if v == e.view {
 		return false
 	}
-	e.view = v
+	e.view, e.slow = v, v.slow
 	e.Known, e.Topology, e.Encoded, e.Place = v.known, v.topology, v.encoded, v.place
 	e.Stored, e.Mark, e.Ready, e.Links = v.stored, v.mark, v.ready, v.links
 	e.Clocks.of, e.Clocks.compared, e.Clocks.isConfirmed = v.clocks, v.compared, false
