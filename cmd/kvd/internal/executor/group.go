@@ -107,11 +107,12 @@ func (g *group) beginRound() {
 }
 
 // maxChains returns how many chains that are not plain a round may run. Each is a request to a
-// leader, and a node refuses those above a limit that follows its memory budget. Well below that
+// leader, and a node refuses those above a limit that follows its memory budget. Close to that
 // limit, pipelines fall back to one chain at a time, so a burst waits in its connections instead.
 func maxChains(running, memoryBytes int64) int {
-	const maxRunning, chainBytes = 1024, 128 << 10
-	spare := min(cmp.Or(memoryBytes/chainBytes, maxRunning), maxRunning) - running
+	// The node admits at most 4,096 such requests, or 2,048 if it has no budget.
+	const maxRunning, defaultRunning, chainBytes = 3072, 1024, 128 << 10
+	spare := min(cmp.Or(memoryBytes/chainBytes, defaultRunning), maxRunning) - running
 	return int(min(max(spare, 1), frontend.MaxConcurrent))
 }
 
