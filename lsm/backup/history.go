@@ -14,7 +14,7 @@ import (
 // history of its predecessor, or else to the first history.
 //
 // A complete backup with Part.RestoredFrom continues the history of that database, unless that
-// history has a later backup, which shows that the original is still in use.
+// history has a backup after the restore, which shows that the original is still in use.
 func Histories(all []Backup) (histories [][]Backup) {
 	sets, position := linkBackups(all), map[int]int{}
 	for i, b := range all {
@@ -41,7 +41,9 @@ func linkBackups(all []Backup) disjointSets {
 			// backups, the latest one may be of either.
 			if r := (restore{p.RestoredFrom, p.Database}); r.from != "" && !isJudged[r] {
 				isJudged[r] = true
-				if source, isKnown := latest[r.from]; isKnown && sets.last(source) < i {
+				source, isKnown := latest[r.from]
+				last := sets.last(source)
+				if isKnown && last < i && all[last].Moment.Before(p.RestoredAt) {
 					sets.merge(i, source)
 				}
 			}

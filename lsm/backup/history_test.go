@@ -12,7 +12,8 @@ import (
 
 func TestHistories(t *testing.T) {
 	// A part is written as its database, its cluster if it records one, and "+" if the node has joined.
-	// "?" is an unreadable part, and "-" a missing one. "<a" means that a backup of a was restored.
+	// "?" is an unreadable part, and "-" a missing one. "<a" means that a backup of a was restored
+	// just before, and "<<a" that it was restored before the previous backup.
 	for name, c := range map[string]struct{ backups, want string }{
 		"empty disks":                     {"aX+ bX+, aX+ bX+, cY+ dY+", "[[0 1] [2]]"},
 		"empty disks, same cluster ID":    {"aX bX, cX dX eX+", "[[0] [1]]"},
@@ -33,6 +34,7 @@ func TestHistories(t *testing.T) {
 		"filled from an empty cluster":    {"aX, bY, cZ<b", "[[0] [1 2]]"},
 		"filled from another location":    {"aX, cY<e", "[[0] [1]]"},
 		"filled, original still in use":   {"aX, cY<a, aX, cY<a", "[[0 2] [1 3]]"},
+		"filled, original backs up first": {"aX, aX, cY<<a, cY<a", "[[0 1] [2 3]]"},
 		"unreadable":                      {"?, aX, ?, bY ?, bY", "[[0 1 2] [3 4]]"},
 	} {
 		var all []backup.Backup
@@ -45,7 +47,8 @@ func TestHistories(t *testing.T) {
 				}
 				p := backup.Part{Node: part, Damaged: part == "?"}
 				if !p.Damaged {
-					part, p.RestoredFrom, _ = strings.Cut(part, "<")
+					p.RestoredAt = time.Unix(int64(i-strings.Count(part, "<")), 1)
+					part, p.RestoredFrom, _ = strings.Cut(strings.Replace(part, "<<", "<", 1), "<")
 					p.Database = part[:1]
 					p.Cluster, p.Joined = strings.CutSuffix(part[1:], "+")
 				}
@@ -137,6 +140,7 @@ func TestRemovingALostClusterKeepsTheBackupsOfItsSuccessor(t *testing.T) {
 	t.Parallel()
 	s, lost, successor := newMemory(), checkpoints(t, 1)[0], checkpoints(t, 2)[1]
 	successor.Members, successor.RestoredFrom = []string{"node"}, mustSave(t, s, lost).Database
+	successor.RestoredAt = lost.Moment.Add(time.Millisecond)
 	mustSave(t, s, successor)
 	if _, err := backup.PruneHistory(t.Context(), s, lost.Moment, 0); err != nil {
 		t.Fatal(err)

@@ -49,8 +49,9 @@ type Part struct {
 	Joined  bool   `json:"joined,omitempty"`
 
 	// RestoredFrom is the Database of a part of a backup whose keys were all written to this
-	// database or its cluster before Moment. See [Histories].
-	RestoredFrom string `json:"restored_from,omitempty"`
+	// database or its cluster by RestoredAt, which is before Moment. See [Histories].
+	RestoredFrom string    `json:"restored_from,omitempty"`
+	RestoredAt   time.Time `json:"restored_at,omitzero"`
 
 	Damaged bool `json:"-"` // the part is unreadable; only Moment and Node are set
 }

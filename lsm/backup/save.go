@@ -40,7 +40,8 @@ type Source struct {
 	Cluster string   // see Part.Cluster
 	Joined  bool     // see Part.Joined
 
-	RestoredFrom string // see Part.RestoredFrom
+	RestoredFrom string    // see Part.RestoredFrom
+	RestoredAt   time.Time // see Part.RestoredAt
 
 	// Again marks a retry of a failed attempt with the same Moment. If that attempt wrote its part
 	// and only the response was lost, Save returns the existing part.
@@ -73,7 +74,8 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 	}
 	p := &Part{Moment: from.Moment.UTC().Truncate(time.Second), Members: from.Members,
 		Node: cmp.Or(from.Node, defaultNode), Kvd: from.Version, Set: from.Set,
-		Cluster: from.Cluster, Joined: from.Joined, RestoredFrom: from.RestoredFrom}
+		Cluster: from.Cluster, Joined: from.Joined, RestoredFrom: from.RestoredFrom,
+		RestoredAt: from.RestoredAt.UTC()}
 	switch {
 	case from.Dir == "":
 		return nil, errors.New("invalid backup source: Source.Dir is empty")

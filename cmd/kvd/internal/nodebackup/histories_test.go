@@ -78,8 +78,8 @@ func TestOnlyBackupsAfterARestoreNameItsSource(t *testing.T) {
 		}
 		restarted := &Manager{data: b.data}
 		for moment, want := range map[time.Time]string{before: "", time.Now().Truncate(time.Second): source} {
-			if got := restarted.restoredFrom(moment); got != want {
-				t.Errorf("the backup at %v names %q, want %q", moment, got, want)
+			if got, at := restarted.restoredFrom(moment); got != want || want != "" && !at.After(before) {
+				t.Errorf("the backup at %v names %q at %v, want %q", moment, got, at, want)
 			}
 		}
 	})

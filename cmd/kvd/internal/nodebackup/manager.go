@@ -221,8 +221,8 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time, isSche
 
 func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.Time,
 	isScheduled bool, progress *backup.Progress) (part *backup.Part, err error) {
-	from := backup.Source{Moment: moment, Version: release.Version(), Tier: b.tier,
-		RestoredFrom: b.restoredFrom(moment)}
+	from := backup.Source{Moment: moment, Version: release.Version(), Tier: b.tier}
+	from.RestoredFrom, from.RestoredAt = b.restoredFrom(moment)
 	from.Node, from.Members = b.names()
 	if b.cluster != nil {
 		from.Cluster, from.Joined = b.cluster.Ring().Cluster, b.hasJoined

@@ -40,13 +40,13 @@ func (b *Manager) recordRestore(ctx context.Context, database string) error {
 	return err
 }
 
-// restoredFrom returns backup.Part.RestoredFrom for the backup at moment. An unreadable record only
-// leaves the histories separate, so it does not fail the backup.
-func (b *Manager) restoredFrom(moment time.Time) string {
+// restoredFrom returns backup.Part.RestoredFrom and RestoredAt for the backup at moment. An
+// unreadable record only leaves the histories separate, so it does not fail the backup.
+func (b *Manager) restoredFrom(moment time.Time) (database string, at time.Time) {
 	var r restoreRecord
 	data, err := os.ReadFile(b.restoreRecordPath())
 	if err != nil || json.Unmarshal(data, &r) != nil || !moment.After(r.Finished) {
-		return ""
+		return "", time.Time{}
 	}
-	return r.Database
+	return r.Database, r.Finished
 }
