@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -133,6 +134,7 @@ func (f *frontEnds) close() error {
 type cluster struct {
 	maxLevel     *uint64            // for the nodes that start from now on
 	adjustEngine func(*lsm.Options) // may be nil
+	hasSlowDisks bool               // whether the slowness of a process applies to its disk
 
 	memory int64
 	t      *testing.T
@@ -158,6 +160,9 @@ type process struct {
 	store  frontend.Store
 	memory *budget.Memory
 	stop   func() error
+
+	slowness atomic.Pointer[slowness]
+	delays   atomic.Int64 // that its slowness has caused
 
 	// Under cluster.mu:
 	isDead    bool
@@ -267,6 +272,9 @@ func (c *cluster) start(i int) {
 	if c.adjustEngine != nil {
 		c.adjustEngine(&engine)
 	}
+	if c.hasSlowDisks {
+		engine.FS = vfs.NewFault(engine.FS, p.awaitDisk)
+	}
 	member := testcluster.Open(c.t, engine, replication.ClusterOptions{Self: id, Placement: c.place,
 		Node:      replication.NodeOptions{Memory: p.memory},
 		Authority: 1, Buckets: bucketRules, Members: func([]ring.Member) {}, MaxFeatureLevel: c.maxLevel,
@@ -326,6 +334,10 @@ func (c *cluster) send(from *process, to ring.NodeID, class replication.Class, b
 		c.net.Send(from.name, conn.to.name, bytes, func(bytes []byte) {
 			c.arrived = append(c.arrived, message{from, conn.to, bytes})
 		})
+	}
+	if delay := from.packetDelay(c.net.Rand) + conn.to.packetDelay(c.net.Rand); delay > 0 {
+		c.net.After(delay, transmit)
+		return true
 	}
 	if c.bandwidth == 0 || class != replication.ClassRequest {
 		transmit()

@@ -16,10 +16,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/cmd/kvprove/testcluster"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
-	"kvd/lsm/vfs"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
@@ -36,30 +34,6 @@ const (
 	faultTime = idleTimeout + 2*time.Second
 )
 
-// nodeFault is one column of the failover matrix.
-type nodeFault struct {
-	name   string
-	strike func(m *matrix)
-	lasts  time.Duration // 0 means until all operations have ended
-	oneIn  int           // if it is not 0, the fault gets only a sample of the operations, in the long form
-}
-
-var nodeFaults = []nodeFault{
-	{name: "killed", strike: crashVictim},
-	{name: "paused", strike: (*matrix).pause},
-	{name: "cut off", strike: func(m *matrix) { m.cutOff(victim) }},
-	{name: "clock 6 h ahead", strike: wrongClock(6 * time.Hour)}, // beyond all expiry times
-	{name: "resumed during the failover", strike: (*matrix).pause, lasts: 3 * silenceLimit / 2, oneIn: 2},
-	{name: "clock 6 h behind", strike: wrongClock(-6 * time.Hour), oneIn: 4},
-	{name: "clock 2 s ahead", strike: wrongClock(2 * time.Second), oneIn: 4},
-}
-
-func crashVictim(m *matrix) { m.crash(victim) }
-
-func wrongClock(offset time.Duration) func(m *matrix) {
-	return func(m *matrix) { testcluster.SetClockOffset(m.process(victim).node, offset) }
-}
-
 // matrix is a cluster of three nodes in which one fault occurs.
 type matrix struct {
 	*cluster
@@ -70,6 +44,7 @@ type matrix struct {
 	calls         sync.WaitGroup                   // of the Go clients
 	isUnreachable [3]atomic.Bool                   // for the Go clients
 	recovered     chan struct{}
+	grace         time.Duration // see nodeFault
 
 	mu       sync.Mutex
 	buckets  map[bucketAt]*frontEnds
@@ -82,7 +57,7 @@ type bucketAt struct {
 }
 
 func newMatrix(t *testing.T, hasFeed bool) *matrix {
-	c := &cluster{t: t, inject: noFaults, net: simnet.New(1), processes: make([]*process, 3),
+	c := &cluster{t: t, inject: noFaults, net: simnet.New(1), processes: make([]*process, 3), hasSlowDisks: true,
 		adjustEngine: func(o *lsm.Options) { o.MemtableBytes = 256 << 20 }}
 	m := &matrix{cluster: c, rng: rand.New(rand.NewPCG(testform.Seed(t), 0)), recovered: make(chan struct{}),
 		goClients: map[bool][]*client.ClusterClient{}, buckets: map[bucketAt]*frontEnds{},
@@ -109,46 +84,6 @@ func newMatrix(t *testing.T, hasFeed bool) *matrix {
 		time.Sleep(5 * time.Second)
 	}
 	return m
-}
-
-func (m *matrix) cutFromPeers(node int) {
-	m.change(func() {
-		for _, peer := range m.processes {
-			m.net.Cut(m.processes[node].name, peer.name)
-			m.net.Cut(peer.name, m.processes[node].name)
-		}
-	})
-}
-
-func (m *matrix) cutOff(node int) {
-	m.isUnreachable[node].Store(true)
-	m.cutFromPeers(node)
-}
-
-// crash is a power failure, which also loses the messages that the node has just sent.
-func (m *matrix) crash(node int) {
-	m.cutOff(node)
-	m.kill(node, nil, vfs.KeepNone)
-}
-
-func (m *matrix) pause() {
-	m.isUnreachable[victim].Store(true)
-	m.change(func() { m.processes[victim].isStalled = true })
-}
-
-// recover ends every fault.
-func (m *matrix) recover() {
-	for node := range m.processes {
-		p, isDead := m.process(node), false
-		m.change(func() { p.isStalled, isDead = false, p.isDead })
-		testcluster.SetClockOffset(p.node, 0)
-		if isDead {
-			m.start(node)
-		}
-		m.isUnreachable[node].Store(false)
-	}
-	m.change(m.net.Heal)
-	close(m.recovered)
 }
 
 // frontEndsOf returns the front ends of a node for a bucket.
@@ -342,7 +277,7 @@ func (t *trial) checkResponse() {
 
 // succeed executes the operation, which must return the right result promptly.
 func (t *trial) succeed() {
-	if t.execute(); !t.hasSucceeded() || t.took > longestFailover {
+	if t.execute(); !t.hasSucceeded() || t.took > longestFailover+t.m.grace {
 		t.fatalf("%v after %v", t.response, t.took)
 	}
 	t.checkResponse()
@@ -412,6 +347,7 @@ const maxLead = time.Second
 
 // strike runs a step of each trial at its offset from the beginning of a fault.
 func (m *matrix) strike(f nodeFault, trials []*trial, step func(t *trial)) {
+	m.grace = f.grace
 	begin(trials)
 	var fault sync.WaitGroup
 	fault.Go(func() {
@@ -482,7 +418,7 @@ func (m *matrix) checkTiming(trials []*trial) {
 func (m *matrix) run(f nodeFault, operations []timedOperation) {
 	var early, late []*trial
 	for _, o := range operations {
-		before, after := m.plan(o, o.isSecondary || f.oneIn > 0 || !testform.IsLong())
+		before, after := m.plan(o, o.isSecondary || f.oneIn > 0 || f.isPartial || !testform.IsLong())
 		early, late = append(early, before...), append(late, after...)
 	}
 	var overwrites atomic.Int64
@@ -502,6 +438,9 @@ func (m *matrix) run(f nodeFault, operations []timedOperation) {
 		m.recover()
 	}
 	concurrently(late, func(t *trial) {
+		if t.via == victim && t.protocol != viaGo {
+			time.Sleep(f.resumesAfter)
+		}
 		time.Sleep(t.offset)
 		t.connect()
 		t.succeed()

@@ -57,6 +57,10 @@ func (g *goTransport) Call(ctx context.Context, req, dst []byte) ([]byte, error)
 // travel takes as long as a packet does. Packets wait while their node is unreachable.
 func (g *goTransport) travel() {
 	time.Sleep(2 * networkTick / 3) // between two ticks, so that the time of a call does not vary
+	g.cluster.mu.Lock()
+	delay := g.processes[g.node].packetDelay(g.net.Rand)
+	g.cluster.mu.Unlock()
+	time.Sleep(delay)
 	if g.isUnreachable[g.node].Load() {
 		<-g.recovered
 	}
