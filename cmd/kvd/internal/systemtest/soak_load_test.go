@@ -169,10 +169,11 @@ func (l *soakLoad) step(s *soakSlot, r *rand.Rand) {
 	}
 }
 
-// countFailure also logs the first hundred errors.
+// countFailure fails the test, because at most one node is faulty at a time. It prints the first
+// hundred errors.
 func (l *soakLoad) countFailure(request, key string, err error) {
 	if l.failures.Add(1) <= 100 {
-		l.c.t.Logf("a %s of %s failed: %v", request, key, err)
+		l.c.t.Errorf("%s: a %s of %s failed: %v", time.Now().Format(time.StampMilli), request, key, err)
 	}
 }
 
@@ -268,10 +269,6 @@ func (l *soakLoad) checkBuckets() {
 
 func (l *soakLoad) report() {
 	count(l.c.t, "soak requests failed", l.failures.Load())
-	// A majority is always up, so only requests that are in progress at a fault may fail.
-	if failed, all := l.failures.Load(), l.requests.Load(); failed > all/100 {
-		l.c.t.Errorf("%d of %d requests failed, which is more than 1%%", failed, all)
-	}
 	for what, n := range map[string]*atomic.Int64{"requests": &l.requests, "reads checked": &l.reads,
 		"keys checked at a watcher": &l.copies, "writes acknowledged": &l.writes,
 		"keys deleted or expired": &l.endings, "short connections": &l.visits} {

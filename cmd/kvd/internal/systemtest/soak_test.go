@@ -22,7 +22,8 @@ const soakFullLength = time.Hour
 var soakFlags = []string{"--memory", "512MiB", "--memtable", "512KiB", "--cache", "2MiB"}
 
 // TestSoak runs a constant load on three nodes for -budget, with a fault in each of 60 intervals.
-// Reads and watchers must see every acknowledged write, and the resources must level off.
+// No request may fail, reads and watchers must see every acknowledged write, and the resources must
+// level off.
 func TestSoak(t *testing.T) {
 	if *budget == 0 {
 		t.Skip("pass -budget=1h -timeout=0 to run it")
