@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"syscall"
 	"time"
@@ -39,6 +40,7 @@ var faults = []struct {
 	{"kill", (*failoverTest).kill},
 	{"pause", (*failoverTest).pause},
 	{"rolling restart", (*failoverTest).restartEach},
+	{"slow", (*failoverTest).throttle},
 }
 
 func measureFailover(ctx context.Context, t *turn) error {
@@ -88,6 +90,18 @@ func (f *failoverTest) pause() error {
 		sleep(f.ctx, 2*time.Second))
 }
 
+// throttle lets a server run for a tenth of the time. Unlike a CPU quota, that needs no privileges,
+// and delays every store equally, however little CPU time it needs.
+func (f *failoverTest) throttle() error {
+	const stopped, running = 90 * time.Millisecond, 10 * time.Millisecond
+	p, err := f.store.victim()
+	for began := time.Now(); err == nil && time.Since(began) < f.window; {
+		err = cmp.Or(p.Signal(syscall.SIGSTOP), sleep(f.ctx, stopped),
+			p.Signal(syscall.SIGCONT), sleep(f.ctx, running))
+	}
+	return err
+}
+
 func (f *failoverTest) restartEach() error {
 	for _, p := range f.store.servers() {
 		if err := f.store.prepareStop(p); err != nil {
@@ -112,7 +126,7 @@ func (f *failoverTest) measure(what string, inject func() error) error {
 	var (
 		mu           sync.Mutex
 		sent, failed int
-		longest      time.Duration
+		waits        []time.Duration // in the order of the responses
 		all          sync.WaitGroup
 	)
 	running, stop := context.WithCancel(f.ctx)
@@ -130,7 +144,7 @@ func (f *failoverTest) measure(what string, inject func() error) error {
 				err := request(ctx, key)
 				mu.Lock()
 				defer mu.Unlock()
-				if longest = max(longest, time.Since(due)); err != nil {
+				if waits = append(waits, time.Since(due)); err != nil {
 					failed++
 				}
 			})
@@ -140,8 +154,11 @@ func (f *failoverTest) measure(what string, inject func() error) error {
 	stop()
 	all.Wait()
 	if err == nil {
+		// The second half shows whether the store has adapted to a lasting fault.
+		longest, late := slices.Max(waits), slices.Sorted(slices.Values(waits[len(waits)/2:]))
 		f.record(what, figure{"failed requests", float64(failed)},
-			figure{"ms longest wait", longest.Seconds() * 1000}, figure{"requests", float64(sent)})
+			figure{"ms longest wait", longest.Seconds() * 1000}, figure{"requests", float64(sent)},
+			figure{"ms p99, second half", late[len(late)*99/100].Seconds() * 1000})
 	}
 	return err
 }
