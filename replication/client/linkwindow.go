@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"sync/atomic"
 	"time"
@@ -11,10 +12,8 @@ import (
 const (
 	minLinkWindow = multiByteLimit
 	maxLinkWindow = 64 << 20
-	// targetDelay is how long a request may take to its node. It leaves room for bursts.
-	targetDelay = sender.MaxLateness * 2 / 3
-	// maxGrowth is the factor by which the window can grow in one round trip.
-	maxGrowth = 4
+	// promptDelay leaves room for bursts, and for a fall of the bandwidth.
+	promptDelay = sender.MaxLateness / 2
 	// After stalledAfter, a request probably waits for a disk or a quorum. It leaves the window, so
 	// that it does not hold up the requests to other nodes.
 	stalledAfter = sender.MaxLateness * 3 / 2
@@ -28,6 +27,7 @@ type linkWindow struct {
 	released chan struct{} // wakes that request
 	inFlight atomic.Int64
 	bytes    atomic.Int64 // an update that is lost to a concurrent one only delays the adaptation
+	fastest  atomic.Int64 // response time of the requests whose delay was estimated
 }
 
 func newLinkWindow() *linkWindow {
@@ -37,7 +37,7 @@ func newLinkWindow() *linkWindow {
 }
 
 // acquire waits until a request of the given size fits, or is the only one. Call release when its
-// response has arrived, with the result of sender.Call.Delay.
+// response has arrived, with its delay.
 func (w *linkWindow) acquire(ctx context.Context, size int64) (
 	release func(delay time.Duration), err error) {
 	select {
@@ -54,25 +54,48 @@ func (w *linkWindow) acquire(ctx context.Context, size int64) (
 		}
 	}
 	isFull := 2*w.inFlight.Add(size) > w.bytes.Load()
-	stalled := time.AfterFunc(stalledAfter, func() { w.remove(size) })
+	stalled := time.AfterFunc(stalledAfter, func() { w.release(size, -size) })
 	return func(delay time.Duration) {
-		if change := windowChange(size, delay); change < 0 || isFull {
-			w.bytes.Store(min(max(w.bytes.Load()+change, minLinkWindow), maxLinkWindow))
-		}
-		if stalled.Stop() {
-			w.remove(size)
+		if change := windowChange(size, delay, isFull); stalled.Stop() {
+			w.release(size, change)
 		} else {
-			w.remove(0) // the window may have grown
+			w.release(0, change+size) // the link may not have been the cause
 		}
 	}, nil
 }
 
-// windowChange returns the share of one request in scaling the window by targetDelay/delay.
-func windowChange(size int64, delay time.Duration) int64 {
-	return size*int64(targetDelay)/int64(max(delay, targetDelay/maxGrowth)) - size
+// windowChange makes a full window settle below promptDelay. It grows at most fourfold in a round
+// trip.
+func windowChange(size int64, delay time.Duration, wasFull bool) int64 {
+	switch {
+	case delay >= promptDelay:
+		return -size
+	case !wasFull:
+		return 0
+	}
+	const target = promptDelay * 3 / 4
+	return size*int64(target)/int64(max(delay, target/4)) - size
 }
 
-func (w *linkWindow) remove(size int64) {
+// delayOf returns the delay of a request whose first item has had the given response after took.
+func (w *linkWindow) delayOf(call *sender.Call, response []byte, took time.Duration) time.Duration {
+	switch delay, isKnown := call.Delay(response); {
+	case sender.IsRefusal(response):
+		return took
+	case isKnown && took-delay >= promptDelay:
+		return delay - promptDelay/2 // the link is idle while the nodes work, so a burst may queue
+	case isKnown:
+		return min(delay, took)
+	}
+	// A linearizable write reports no arrival time. The time beyond the fastest response comes from
+	// queues, and so may a part of the rest.
+	fastest := min(cmp.Or(time.Duration(w.fastest.Load()), took), took)
+	w.fastest.Store(int64(fastest))
+	return max(took-fastest, took/3)
+}
+
+func (w *linkWindow) release(size, change int64) {
+	w.bytes.Store(min(max(w.bytes.Load()+change, minLinkWindow), maxLinkWindow))
 	w.inFlight.Add(-size)
 	select {
 	case w.released <- struct{}{}:

@@ -181,17 +181,17 @@ func (m *multiCall) send(r *multiRequest) {
 		}
 	}
 	if m.isStopped.Load() {
-		release(targetDelay)
+		release(promptDelay)
 		return
 	}
 	deadline := wire.DeadlineOf(m.ctx, m.c.Timeout)
 	calls, began := make([]sender.Call, len(r.items)), m.c.now()
 	responses, err := m.exchange(r, deadline, calls)
 	now := m.c.now()
-	if err == nil {
-		release(calls[0].Delay(responses[0], now))
+	if err != nil {
+		release(now - began)
 	} else {
-		release(max(now-began, targetDelay))
+		release(m.c.link.delayOf(&calls[0], responses[0], now-began))
 	}
 	var retries sync.WaitGroup
 	defer retries.Wait()

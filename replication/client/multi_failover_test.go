@@ -246,6 +246,27 @@ func TestBulkWritesOverlapWhenResponsesAreSlow(t *testing.T) {
 	}
 }
 
+// A long queue on the link would make the writes miss their ceilings once the bandwidth falls.
+func TestBulkWritesSurviveAFallOfTheBandwidth(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := &sharedLink{ring: ringWithAttempts(t), perByte: 8000 / 20, latency: 80 * time.Millisecond}
+		c := NewClusterClient([]string{"a"}, func(string) (Caller, error) { return l, nil }, errNoResponse)
+		defer c.Close()
+		time.AfterFunc(4*time.Second, func() {
+			l.mu.Lock()
+			defer l.mu.Unlock()
+			l.perByte *= 2
+		})
+		pairs, _ := selfPairs("%d", 3000)
+		for i := range pairs {
+			pairs[i].Value = make([]byte, 8000)
+		}
+		if err := c.PutAll(t.Context(), pairs, WriteOptions{}, nil); err != nil || l.refused > 0 {
+			t.Errorf("%v, with %d refusals", err, l.refused)
+		}
+	})
+}
+
 // One request has failed for good, which stops the call, before another loses its response.
 func TestStoppedPutAllReportsAnUnknownOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -273,8 +294,8 @@ func TestStalledBulkWriteLeavesTheWindow(t *testing.T) {
 		if took := time.Since(began); err != nil || took != stalledAfter {
 			t.Fatalf("%v after %v", err, took)
 		}
-		releaseStalled(targetDelay)
-		release(targetDelay)
+		releaseStalled(0)
+		release(0)
 		if n := w.inFlight.Load(); n != 0 {
 			t.Errorf("%d bytes remain in flight", n)
 		}

@@ -136,19 +136,12 @@ func (c *Call) mayLeaveNode(err error) bool {
 	return ok && doubt.Got <= 1 && c.method != plain && !c.limits.IsRelay && !c.hasLeftNode
 }
 
-// Delay returns how much later than expected the last attempt has reached its node, for comparison
-// with MaxLateness.
-func (c *Call) Delay(response []byte, now time.Duration) time.Duration {
-	// An attempt without a ceiling reports no arrival time, and must only meet its deadline.
-	const toleranceWithoutCeiling = 3
-	took := now - c.sent
-	if c.method != bounded {
-		return took / toleranceWithoutCeiling
-	}
-	if _, began, ok := splitClock(response); ok {
-		return min(time.Duration(began-c.write.ceiling)*time.Millisecond+c.write.margin, took)
-	}
-	return took
+// Delay returns how much later than expected the last attempt has reached its node. Only the
+// success of an attempt with a ceiling shows that.
+func (c *Call) Delay(response []byte) (delay time.Duration, isKnown bool) {
+	_, began, ok := splitClock(response)
+	return time.Duration(began-c.write.ceiling)*time.Millisecond + c.write.margin,
+		ok && c.method == bounded
 }
 
 // refused handles a response that asks for a higher ceiling, or that brings a newer ticket.
