@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
+	"kvd/replication/internal/env"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/sender"
 	"kvd/replication/internal/sim"
@@ -214,5 +215,15 @@ func TestHungCoordinatorPassesWritesOn(t *testing.T) {
 		if next.Step != sender.Finish || next.Err != nil || (attempts == 2) != isHung {
 			t.Errorf("hung %v: %+v after %d attempts", isHung, next, attempts)
 		}
+	}
+}
+
+func TestIsolatedSlowNodeServesLevelOne(t *testing.T) {
+	s := sim.AtomicCluster(t, 3, 3)
+	n := s.Nodes[0]
+	n.Do(func(c *sim.Core) { env.DeclareSlow(c.Env, n.ID) })
+	s.Nodes[1].Paused, s.Nodes[2].Paused = true, true
+	if _, err := s.Put(n, "k", "v", ring.One, false); err != nil {
+		t.Error(err)
 	}
 }

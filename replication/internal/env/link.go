@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/gossip"
+	"kvd/replication/internal/verdict"
 	"kvd/replication/ring"
 )
 
@@ -131,6 +132,15 @@ func (e *Env) RequestCost(id ring.NodeID) (cost time.Duration) {
 		cost += slowPenalty
 	}
 	return cost
+}
+
+// ReadCost is RequestCost for a read. A slow node is charged only the latency of its reads,
+// because slow syncs are no reason to read from another zone.
+func (e *Env) ReadCost(id ring.NodeID) time.Duration {
+	if e.Verdict(id) == verdict.Slow {
+		return e.RequestCost(id) - slowPenalty + e.Slow().ReadLatency
+	}
+	return e.RequestCost(id)
 }
 
 // SetLinkUp records that a peer has connected or disconnected. It returns false for a non-member.

@@ -10,7 +10,7 @@ import (
 
 // readOrder returns the nodes to read from, best first: this node if its reads count, the other
 // reachable owners by zone and expected latency, and then, unless strict, one fallback replica for
-// each missing owner. A slow node is the last of the responsive owners.
+// each missing owner. This node loses its place if its reads are slow.
 // It reuses the memory of buf.
 func (qm *Mode) readOrder(buf []ring.NodeID, part ring.Partition, strict bool) []ring.NodeID {
 	owners, order := qm.env.Place.Owners(part), buf[:0]
@@ -24,7 +24,7 @@ func (qm *Mode) readOrder(buf []ring.NodeID, part ring.Partition, strict bool) [
 		if move != nil && move.Moving() && !move.Stays(id) {
 			return time.Hour // counts for only the old or the new replica set
 		}
-		return qm.env.RequestCost(id)
+		return qm.env.ReadCost(id)
 	}
 	slices.SortStableFunc(order, func(a, b ring.NodeID) int {
 		return cmp.Compare(cost(a), cost(b))

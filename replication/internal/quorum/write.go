@@ -91,7 +91,9 @@ func (qm *Mode) startPut(from env.Origin, op wire.Op, raw []byte, deadline time.
 		return
 	}
 	own := qm.env.Place.Owns(qm.env.Self, part)
-	if (!own || !qm.env.Ready || qm.prefersOtherOwner(part)) &&
+	// A write at ONE must not depend on a peer merely because this node is slow.
+	mayAvoidSelf := need > 1 || qm.env.Verdict(qm.env.Self) == verdict.Silent
+	if (!own || !qm.env.Ready || mayAvoidSelf && qm.prefersOtherOwner(part)) &&
 		qm.env.Forward(from, &op, deadline) {
 		return
 	}

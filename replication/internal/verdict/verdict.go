@@ -37,6 +37,8 @@ const (
 	// A node is an outlier if one of lateShare responses is late, in at least minPartitions.
 	lateShare     = 8
 	minPartitions = 3
+	// Above maxReference, the samples of peers may be only the ages of pending requests.
+	maxReference = 150 * time.Millisecond
 	// An outlier becomes slow after minStreak windows.
 	minStreak = 3
 
@@ -63,6 +65,7 @@ type Evidence struct {
 	Node            string // "" if no node is slow
 	Kind            Kind
 	Latency, Others time.Duration // its 95th percentile, and the highest of the other nodes
+	ReadLatency     time.Duration // the last Latency of kind Read, or 0
 	First, Last     time.Duration // when it was observed
 }
 
@@ -85,6 +88,8 @@ type Detector struct {
 	latest   Evidence      // of the last slow node
 	until    time.Duration // when that verdict ends
 	relapses int
+
+	suspendedUntil time.Duration
 }
 
 type window struct {
@@ -126,6 +131,24 @@ func (d *Detector) Update(now time.Duration, nodes []Node) {
 			d.endWindow(now, k, nodes)
 		}
 	}
+	if isIndispensable(d.latest.Node, nodes) {
+		d.until = min(d.until, now)
+	}
+}
+
+// isIndispensable reports whether fewer than two nodes respond besides a peer. That peer may then
+// be the only leader that all others can reach.
+func isIndispensable(peer string, nodes []Node) bool {
+	others := 0
+	for _, n := range nodes {
+		if n.Name == peer && n.IsSelf {
+			return false
+		}
+		if n.Name != peer && !n.IsSilent {
+			others++
+		}
+	}
+	return others < min(2, len(nodes)-1)
 }
 
 func (d *Detector) endWindow(now time.Duration, k Kind, nodes []Node) {
@@ -147,8 +170,12 @@ func (d *Detector) endWindow(now time.Duration, k Kind, nodes []Node) {
 	}
 	found.Last = now
 	w.outlier, w.streak = found, w.streak+1
-	// Another node is not declared before the verdict ends, because the load may have moved to it.
-	if w.streak >= minStreak && (slow.Node == "" || slow.Node == found.Node) {
+	switch {
+	case w.streak < minStreak || now < d.suspendedUntil:
+	case slow.Node != "" && slow.Node != found.Node:
+		// The load may have moved there, and would move again. No node is slow for a while.
+		d.suspendedUntil, d.until = d.until, now
+	default:
 		d.Declare(now, found)
 		w.streak = 0
 	}
@@ -158,9 +185,12 @@ func (d *Detector) endWindow(now time.Duration, k Kind, nodes []Node) {
 func (d *Detector) Declare(now time.Duration, e Evidence) {
 	e.First, e.Last = now, now
 	if e.Node == d.Slow(now).Node {
-		e.First = d.latest.First
+		e.First, e.ReadLatency = d.latest.First, d.latest.ReadLatency
 	} else if d.latest.Node != "" {
 		d.relapses = min(d.relapses+1, maxRelapses)
+	}
+	if e.Kind == Read {
+		e.ReadLatency = e.Latency
 	}
 	d.latest, d.until = e, now+RecoveryTime<<d.relapses
 }
@@ -184,6 +214,8 @@ func (w *window) findOutlier(k Kind, nodes []Node, slow Evidence) (Evidence, boo
 		}
 	}
 	switch {
+	case worst.IsSelf && e.Others >= maxReference:
+		return e, false
 	case references >= minSamples/2:
 		w.others = e.Others
 	case worst.IsSelf && worst.Name == slow.Node && w.others > 0 &&

@@ -40,7 +40,7 @@ func (o *observer) run(length time.Duration, extra delay) (verdicts int) {
 		if o.ClaimUpdate(o.now) {
 			o.Update(o.now, o.nodes)
 		}
-		if o.Slow(o.now).Node != before {
+		if is := o.Slow(o.now).Node; is != before && is != "" {
 			verdicts++
 		}
 	}
@@ -103,7 +103,34 @@ func TestVerdictDoesNotChaseTheLoad(t *testing.T) {
 	n := newObserver().run(30*time.Minute, delayIf(func(o *observer, node string, _ ring.Partition) bool {
 		return node != "c" && (node == "b") == (o.Slow(o.now).Node == "a")
 	}))
-	if n > 15 {
+	if n > 1+maxRelapses+int(30*time.Minute/(RecoveryTime<<maxRelapses)) {
 		t.Errorf("%d verdicts in half an hour", n)
+	}
+}
+
+func TestVerdictEndsWhenAvoidingTheNodeWouldHarm(t *testing.T) {
+	for name, isLate := range map[string]func(o *observer, node string, _ ring.Partition) bool{
+		"another node is slow": func(_ *observer, node string, _ ring.Partition) bool { return node == "b" },
+		"another node is silent": func(o *observer, node string, _ ring.Partition) bool {
+			o.nodes[1].IsSilent = true
+			return node == "a"
+		},
+	} {
+		o := newObserver()
+		o.run(2*time.Second, slowA)
+		if o.run(2*time.Second, delayIf(isLate)); o.Slow(o.now).Node != "" {
+			t.Errorf("%s: %+v", name, o.Slow(o.now))
+		}
+	}
+}
+
+// The samples of its peers were the ages of pending requests, and its own were complete.
+func TestOverloadedNodeDoesNotFindItselfSlow(t *testing.T) {
+	o := newObserver()
+	o.nodes[0].IsSelf = true
+	if o.run(time.Minute, func(_ *observer, node string, _ ring.Partition) time.Duration {
+		return map[bool]time.Duration{true: 3 * time.Second, false: 200 * ms}[node == "a"]
+	}) > 0 {
+		t.Errorf("%+v", o.latest)
 	}
 }
