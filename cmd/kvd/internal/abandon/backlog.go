@@ -32,11 +32,11 @@ type stall struct {
 //
 // A backlog arrives at the speed of the link, which was idle for most of the pause. Once TCP's slow
 // start is over, it is therefore well above the average. New requests arrive at the average rate,
-// however high that is. A link that stays saturated nears the average after twice the pause, and a
-// client that gave up within the pause would have timed out on such a transfer anyway.
+// however high that is. On a link that stays saturated the two look alike, and the wait continues,
+// because an abandoned write could undo a later one.
 func hasCaughtUp(last, previous, average uint64) bool {
 	isAccelerating := last > previous+previous/4
-	return last < minWindowBytes || !isAccelerating && last <= average+average/2
+	return last < minWindowBytes || !isAccelerating && last <= average+average/16
 }
 
 // awaitBacklog reads ahead until the connection is closed, or the client proves to be waiting: its

@@ -20,10 +20,10 @@ func TestSteadyInputIsNotABacklog(t *testing.T) {
 		{"fast client", 350 * ms, ms, 125e6, 0, 10e6, 2},
 		{"long pause", 5000 * ms, ms, 125e6, 0, 500e3, 2},
 		{"steady client on a slow link", 350 * ms, 80 * ms, 1.25e6, 0, 500e3, 6},
-		{"saturated link", 350 * ms, ms, 1.25e6, 0, 1.25e6, 9},
+		{"saturated link", 350 * ms, ms, 1.25e6, 0, 1.25e6, maxRounds},
 		{"pipeline", 350 * ms, ms, 125e6, 4e6, 0, 0},
 		{"pipeline on a slow link", 1500 * ms, ms, 1.25e6, 2e6, 0, 0},
-		{"pipeline on a slow link after a short pause", 350 * ms, ms, 1.25e6, 500e3, 0, 0},
+		{"pipeline on a slow link after a short pause", 300 * ms, ms, 1.25e6, 2e6, 0, 0},
 		{"distant pipeline", 350 * ms, 80 * ms, 125e6, 4e6, 0, 0},
 	} {
 		round, elapsed := (x.roundTrip + roundMargin).Seconds(), x.pause.Seconds()
