@@ -40,12 +40,13 @@ func (c *ClusterClient) noteLatency(conn *nodeConn, op *wire.Op, responseBytes i
 		return
 	}
 	conn.samples.Add(kind, ring.PartitionOf(op.Key), now-sent)
-	if c.detector.ClaimUpdate(now) {
-		c.updateVerdicts(now)
+	if c.detector.ClaimUpdate(now) && c.updateVerdicts(now) {
+		c.startRingFetch()
 	}
 }
 
-func (c *ClusterClient) updateVerdicts(now time.Duration) {
+// updateVerdicts reports whether to ask the members about a suspect. They have more samples.
+func (c *ClusterClient) updateVerdicts(now time.Duration) (shouldAsk bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	t := c.table()
@@ -62,6 +63,7 @@ func (c *ClusterClient) updateVerdicts(now time.Duration) {
 		c.updateLocked(func(t *routingTable) { t.slow = slow })
 		c.refreshLaterLocked()
 	}
+	return t.slow.Node == "" && c.detector.HasSuspect() && now >= t.ringAt+time.Second
 }
 
 // adoptVerdictLocked takes the verdict of the node that has sent a ring, and returns the client's.

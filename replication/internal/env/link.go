@@ -138,7 +138,7 @@ func (e *Env) RequestCost(id ring.NodeID) (cost time.Duration) {
 // because slow syncs are no reason to read from another zone.
 func (e *Env) ReadCost(id ring.NodeID) time.Duration {
 	if e.Verdict(id) == verdict.Slow {
-		return e.RequestCost(id) - slowPenalty + e.Slow().ReadLatency
+		return e.RequestCost(id) - slowPenalty + max(e.Slow().ReadLatency, remotePenalty)
 	}
 	return e.RequestCost(id)
 }

@@ -1,7 +1,6 @@
 package verdict
 
 import (
-	"math/bits"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -47,14 +46,13 @@ func (s *Samples) Add(k Kind, part ring.Partition, took time.Duration) {
 // histogram also has a hash set of the partitions in each bucket.
 type histogram [buckets]struct{ count, partitions atomic.Uint32 }
 
-// atLeast counts the samples that are certainly not below limit, and their partitions.
-func (h *histogram) atLeast(limit time.Duration) (count, partitions int) {
-	set := uint32(0)
+// atLeast counts the samples that are certainly not below limit, and returns their partitions.
+func (h *histogram) atLeast(limit time.Duration) (count int, partitions uint32) {
 	for i := buckets - 1; i >= 0 && bounds[i] >= limit; i-- {
 		count += int(h[i].count.Load())
-		set |= h[i].partitions.Load()
+		partitions |= h[i].partitions.Load()
 	}
-	return count, bits.OnesCount32(set)
+	return count, partitions
 }
 
 func (h *histogram) size() int {

@@ -2,16 +2,18 @@
 // alike. It has no clock and performs no I/O. A verdict affects only the choice of coordinators,
 // read sources and leaders, and never the safety of a request.
 //
-// A node is silent if it does not return pings; see package roundtrip. It is slow if, for about a
-// second, many of its responses take several times as long as those of every other node at the same
-// kind of work. So at most one node is slow, and none is when all are overloaded. The time that its
-// distance explains does not count, and neither do the requests of a few busy partitions.
+// A node is silent if it does not return pings; see package roundtrip. It is slow if, for a second
+// or more, some of its responses take several times as long as those of every other node at the
+// same kind of work. So at most one node is slow, and none is when all are overloaded. The time
+// that its distance explains does not count, and neither do the requests of two busy partitions.
 //
 // A node without load looks healthy. The verdict therefore outlasts its evidence by a time that
 // doubles with each relapse.
 package verdict
 
 import (
+	"math/bits"
+	"slices"
 	"sync/atomic"
 	"time"
 )
@@ -29,18 +31,6 @@ const (
 	// A window ends after minWindow if the nodes have minSamples on average, or after maxWindow.
 	minWindow, maxWindow = 300 * time.Millisecond, 5 * time.Second
 	minSamples           = 10
-
-	// A response is late if it takes slowFactor times the highest 95th percentile of the other
-	// nodes, plus slowMargin, plus slowFactor round trips.
-	slowFactor = 3
-	slowMargin = 2 * time.Millisecond
-	// A node is an outlier if one of lateShare responses is late, in at least minPartitions.
-	lateShare     = 8
-	minPartitions = 3
-	// Above maxReference, the samples of peers may be only the ages of pending requests.
-	maxReference = 150 * time.Millisecond
-	// An outlier becomes slow after minStreak windows.
-	minStreak = 3
 
 	// RecoveryTime is how long a first verdict outlasts its evidence.
 	RecoveryTime = 10 * time.Second
@@ -84,19 +74,12 @@ func (e *Evidence) Of(node string, isSilent bool) Verdict {
 type Detector struct {
 	nextUpdate atomic.Int64
 
-	windows  [kinds]window
-	latest   Evidence      // of the last slow node
-	until    time.Duration // when that verdict ends
-	relapses int
+	suspicions [kinds]suspicion
+	latest     Evidence      // of the last slow node
+	until      time.Duration // when that verdict ends
+	relapses   int
 
 	suspendedUntil time.Duration
-}
-
-type window struct {
-	began   time.Duration
-	outlier Evidence
-	streak  int           // the windows with that outlier, less those without
-	others  time.Duration // the last known Evidence.Others
 }
 
 // Slow returns the evidence against the node that is slow at the given time.
@@ -127,7 +110,8 @@ func (d *Detector) Update(now time.Duration, nodes []Node) {
 			size := n.Samples[k].size()
 			samples, sampled = samples+size, sampled+min(size, 1)
 		}
-		if samples >= minSamples*sampled || now >= d.windows[k].began+maxWindow {
+		if samples > 0 && samples >= minSamples*sampled ||
+			len(nodes) > 0 && now >= d.suspicions[k].began+maxWindow {
 			d.endWindow(now, k, nodes)
 		}
 	}
@@ -152,32 +136,20 @@ func isIndispensable(peer string, nodes []Node) bool {
 }
 
 func (d *Detector) endWindow(now time.Duration, k Kind, nodes []Node) {
-	w, slow := &d.windows[k], d.Slow(now)
-	found, isFound := w.findOutlier(k, nodes, slow)
+	s, slow := &d.suspicions[k], d.Slow(now)
+	s.add(k, nodes, slow)
+	s.began = now
 	for _, n := range nodes {
-		// A node that has hardly responded has not disproved anything.
-		if !isFound && n.Name == w.outlier.Node && n.Name != slow.Node &&
-			n.Samples[k].size() >= minSamples/2 {
-			w.streak = max(w.streak-1, 0)
-		}
 		n.Samples[k].reset()
 	}
-	if w.began = now; !isFound {
-		return
-	}
-	if found.Node != w.outlier.Node || now > w.outlier.Last+2*maxWindow {
-		w.streak = 0
-	}
-	found.Last = now
-	w.outlier, w.streak = found, w.streak+1
 	switch {
-	case w.streak < minStreak || now < d.suspendedUntil:
-	case slow.Node != "" && slow.Node != found.Node:
+	case !s.isConclusive() || now < d.suspendedUntil:
+	case slow.Node != "" && slow.Node != s.Node:
 		// The load may have moved there, and would move again. No node is slow for a while.
 		d.suspendedUntil, d.until = d.until, now
 	default:
-		d.Declare(now, found)
-		w.streak = 0
+		d.Declare(now, s.Evidence)
+		s.score = 0
 	}
 }
 
@@ -195,36 +167,9 @@ func (d *Detector) Declare(now time.Duration, e Evidence) {
 	d.latest, d.until = e, now+RecoveryTime<<d.relapses
 }
 
-// findOutlier returns the node that has been much slower than all others in the current window.
-func (w *window) findOutlier(k Kind, nodes []Node, slow Evidence) (Evidence, bool) {
-	e := Evidence{Kind: k}
-	var worst Node
-	for _, n := range nodes {
-		if p := n.Samples[k].p95(); p > e.Latency {
-			worst, e.Node, e.Latency = n, n.Name, p
-		}
-	}
-	references := 0
-	for _, n := range nodes {
-		if n.Name == worst.Name {
-			continue
-		}
-		if e.Others = max(e.Others, n.Samples[k].p95()); !n.IsSelf {
-			references += n.Samples[k].size()
-		}
-	}
-	switch {
-	case worst.IsSelf && e.Others >= maxReference:
-		return e, false
-	case references >= minSamples/2:
-		w.others = e.Others
-	case worst.IsSelf && worst.Name == slow.Node && w.others > 0 &&
-		slow.Last < slow.First+forgetAfter:
-		e.Others = w.others // it has stopped coordinating, but still works as a replica
-	default:
-		return e, false
-	}
-	h := &worst.Samples[k]
-	late, partitions := h.atLeast(slowFactor*(e.Others+worst.RoundTrip) + slowMargin)
-	return e, late*lateShare >= h.size() && partitions >= minPartitions
+// HasSuspect reports whether there is more evidence against a node than a single stall leaves.
+func (d *Detector) HasSuspect() bool {
+	return slices.ContainsFunc(d.suspicions[:], func(s suspicion) bool {
+		return s.score > maxGain && bits.OnesCount32(s.partitions) >= minPartitions
+	})
 }

@@ -75,13 +75,24 @@ func TestRecoveryTakesLongerAfterEachRelapse(t *testing.T) {
 	}
 }
 
+func TestPacketLossCausesAVerdict(t *testing.T) {
+	if newObserver().run(4*time.Second, delayIf(func(o *observer, node string, _ ring.Partition) bool {
+		return node == "a" && o.rng.IntN(10) == 0
+	})) != 1 {
+		t.Error("no node is slow")
+	}
+}
+
 func TestHarmlessDelaysCauseNoVerdict(t *testing.T) {
 	for name, isLate := range map[string]func(o *observer, node string, part ring.Partition) bool{
 		"two slow nodes": func(_ *observer, node string, _ ring.Partition) bool { return node != "a" },
 		"two busy keys":  func(_ *observer, node string, part ring.Partition) bool { return node == "a" && part < 2 },
 		"cold reads":     func(o *observer, _ string, _ ring.Partition) bool { return o.rng.IntN(12) == 0 },
 		"occasional stalls": func(o *observer, node string, _ ring.Partition) bool {
-			return node == "a" && o.now%(5000*ms) < 200*ms
+			return node == "a" && o.now%(10_000*ms) < 200*ms
+		},
+		"rare cold reads": func(o *observer, _ string, _ ring.Partition) bool {
+			return o.rng.IntN(30) == 0
 		},
 		"distance": func(o *observer, node string, _ ring.Partition) bool {
 			o.nodes[0].RoundTrip = 80 * ms
@@ -92,7 +103,7 @@ func TestHarmlessDelaysCauseNoVerdict(t *testing.T) {
 			return node == "a"
 		},
 	} {
-		if n := newObserver().run(10*time.Minute, delayIf(isLate)); n > 0 {
+		if n := newObserver().run(time.Hour, delayIf(isLate)); n > 0 {
 			t.Errorf("%s: %d verdicts", name, n)
 		}
 	}

@@ -1,0 +1,95 @@
+package verdict
+
+import (
+	"math/bits"
+	"time"
+)
+
+const (
+	// A response is late if it takes slowFactor times the highest 95th percentile of the other
+	// nodes, plus slowMargin, plus slowFactor round trips.
+	slowFactor = 3
+	slowMargin = 2 * time.Millisecond
+	// A node may have a share of usualLate late responses, plus lateFactor times that of another.
+	usualLate  = 0.03
+	lateFactor = 4
+	// Each further one adds to its score. At slowScore, chance is no explanation. A window adds at
+	// most maxGain, so that a single stall is not enough.
+	slowScore, maxGain = 13, 5
+	// The late responses must belong to minPartitions.
+	minPartitions = 3
+	// Above maxReference, the samples of peers may be only the ages of pending requests.
+	maxReference = 150 * time.Millisecond
+)
+
+// suspicion accumulates the evidence against one node, for one kind of work.
+type suspicion struct {
+	Evidence
+	score      float64
+	partitions uint32 // hash set
+
+	began     time.Duration // the current window
+	reference time.Duration // the last measured Evidence.Others
+}
+
+func (s *suspicion) isConclusive() bool {
+	return s.score >= slowScore && bits.OnesCount32(s.partitions) >= minPartitions
+}
+
+// add evaluates a window. Once the suspect is cleared, the slowest node takes its place.
+func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
+	var suspect, slowest *Node
+	for i := range nodes {
+		n := &nodes[i]
+		if n.Name == s.Node {
+			suspect = n
+		}
+		if slowest == nil || n.Samples[k].p95() > slowest.Samples[k].p95() {
+			slowest = n
+		}
+	}
+	if suspect == nil || s.score <= 0 {
+		suspect, s.score, s.partitions = slowest, 0, 0
+	}
+	s.Node, s.Kind = suspect.Name, k
+	if !s.findReference(suspect, nodes, slow) {
+		s.score--
+		return
+	}
+	h, limit := &suspect.Samples[k], slowFactor*(s.reference+suspect.RoundTrip)+slowMargin
+	allowed := usualLate
+	for _, n := range nodes {
+		if late, _ := n.Samples[k].atLeast(limit); late > 0 && n.Name != s.Node {
+			allowed = max(allowed, usualLate+lateFactor*float64(late)/float64(n.Samples[k].size()))
+		}
+	}
+	late, partitions := h.atLeast(limit)
+	if late > 0 {
+		s.Latency, s.Others = h.p95(), s.reference
+	} else if slowest.Samples[k].p95() > slowFactor*h.p95()+slowMargin && h.size() > 0 {
+		s.score -= maxGain // the delays affect the other nodes too
+	}
+	s.score += min(float64(late)-allowed*float64(max(h.size(), minSamples)), maxGain)
+	s.score = min(s.score, slowScore)
+	s.partitions |= partitions
+}
+
+// findReference reports whether it is known how long the other nodes take.
+func (s *suspicion) findReference(suspect *Node, nodes []Node, slow Evidence) bool {
+	others, samples := time.Duration(0), 0
+	for _, n := range nodes {
+		if n.Name == suspect.Name {
+			continue
+		}
+		if others = max(others, n.Samples[s.Kind].p95()); !n.IsSelf {
+			samples += n.Samples[s.Kind].size()
+		}
+	}
+	if samples >= minSamples/2 {
+		s.reference = others
+		return !suspect.IsSelf || others < maxReference
+	}
+	// A slow node has stopped coordinating, but still works as a replica.
+	return suspect.IsSelf && suspect.Name == slow.Node && slow.Last < slow.First+forgetAfter &&
+		s.reference > 0 && s.reference < maxReference
+}
