@@ -120,7 +120,7 @@ func TestSlowNodeIsAvoidedUntilItRecovers(t *testing.T) {
 				}
 				end()
 				after := l.run(16*time.Second, l.Nodes)
-				if now := l.partitionsLedBy(slow); now < led*9/10 || after.failed > 0 {
+				if now := l.partitionsLedBy(slow); now < led || after.failed > 0 {
 					t.Errorf("after its recovery it leads %d partitions instead of %d: %v", now, led, after)
 				}
 			})

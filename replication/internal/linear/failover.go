@@ -150,7 +150,7 @@ func (lm *Mode) nominated(part ring.Partition, leader version.Actor) {
 	e, l := lm.env, lm.leadOf(part)
 	isCurrent := l.lead.Round == 0 && lm.leaders[part].Number() == leader.Node() ||
 		l.lead.Round < e.Replica.PromisedRound(part) &&
-			e.Replica.PromisedTo(part).Node() == leader.Node()
+			lm.promisedLeader(part).Number() == leader.Node()
 	if !isCurrent || e.Now.Since < l.nextNomination || e.Now.Since < l.next && !l.hasLostOnce {
 		return
 	}

@@ -315,6 +315,10 @@ func (lm *Mode) acceptorResponded(w *replica.Work) {
 	}
 	if q.Request.Holder == cas.Closed {
 		delete(lm.leaders, w.Part) // the previous leader has lost its round
+	} else if q.Request.Kind == cas.Promise && lm.env.Replica.PromisedTo(w.Part) == 0 &&
+		q.Request.Round == lm.env.Replica.PromisedRound(w.Part) {
+		// An Accept has overtaken the Promise, as is common on a slow node, and names no leader.
+		lm.leaders[w.Part] = w.From
 	}
 	if w.From == lm.env.Self {
 		lm.paxosResponse(lm.env.Self, w.Part, &q.Response)

@@ -54,11 +54,7 @@ func (lm *Mode) moveLeaders(isWanted func(from, to ring.NodeID) bool) {
 		if env.ShardOf(part) != e.Shard {
 			continue
 		}
-		leader := lm.leaders[part]
-		if e.Place.Owns(e.Self, part) {
-			promisedTo, _ := e.Place.ByNumber(e.Replica.PromisedTo(part).Node())
-			leader = promisedTo.ID
-		}
+		leader := lm.promisedLeader(part)
 		switch best := firstHealthyOwner(e, part); {
 		case leader == "" || best == "" || best == leader || !isWanted(leader, best):
 		case best == e.Self:
@@ -76,4 +72,14 @@ func firstHealthyOwner(e *env.Env, part ring.Partition) ring.NodeID {
 		}
 	}
 	return ""
+}
+
+// promisedLeader returns the leader of the local acceptor's round, or else the last reported one.
+func (lm *Mode) promisedLeader(part ring.Partition) ring.NodeID {
+	e := lm.env
+	m, isKnown := e.Place.ByNumber(e.Replica.PromisedTo(part).Node())
+	if isKnown && e.Place.Owns(e.Self, part) {
+		return m.ID
+	}
+	return lm.leaders[part]
 }
