@@ -115,7 +115,7 @@ func TestSlowNodeIsAvoidedUntilItRecovers(t *testing.T) {
 				}
 				t.Logf("healthy %v, onset %v, lasting %v, measured %v", healthy, onset, lasting, measured)
 				if onset.failed+lasting.failed+measured.failed > 0 || measured.p99 > 2*healthy.p99 ||
-					lasting.moves > 1 {
+					onset.moves+lasting.moves > 2 {
 					t.Error("the slow node was not hidden")
 				}
 				end()

@@ -42,8 +42,9 @@ type casOp struct {
 	fences       int     // rounds that were too early for that inquiry
 	search       *search // set while this node follows the notes for that inquiry
 
-	wasDeferred  bool // see holdTable.defers
-	wasSubmitted bool // the local leader has received a request of this operation
+	wasDeferred    bool // see holdTable.defers
+	wasSubmitted   bool // the local leader has received a request of this operation
+	hasFoundLeader bool // this node was leading at that time
 }
 
 // casOps recycles the operations that a local leader has completed, and those that it has never
@@ -190,7 +191,8 @@ func (r *casOp) staysHere(e *env.Env, to ring.NodeID) bool {
 	case r.mayForward():
 		return to != "" && !e.HasProtocol(to, env.Failover) && e.MayForwardWrite(to)
 	}
-	return to == r.from.Node || to != r.mode.leaders[r.part]
+	// A sender that has deposed this node since it sent the request is not deposed in turn.
+	return to == r.from.Node && !r.hasFoundLeader || to != r.mode.leaders[r.part]
 }
 
 // begin queues the request at this node's partition leader.
@@ -237,7 +239,7 @@ func (r *casOp) begin(e *env.Env) {
 
 // submit passes q to the local leader.
 func (r *casOp) submit(e *env.Env, l *leadOp, q *cas.Request) {
-	r.request, r.wasSubmitted = q, true
+	r.request, r.wasSubmitted, r.hasFoundLeader = q, true, l.lead.IsLeading
 	r.wakeIn(e, env.CheckInterval)
 	// A Learn is small, but the values that it returns are probably as large as their replacements.
 	l.pacer.note(e.Now.Since, len(r.raw))
