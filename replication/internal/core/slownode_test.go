@@ -25,9 +25,9 @@ type steadyLoad struct {
 }
 
 type loadResult struct {
-	p99    time.Duration
-	failed int
-	moves  uint64 // the most rounds that one partition has begun
+	p99, longest time.Duration
+	failed       int
+	moves        uint64 // the most rounds that one partition has begun
 }
 
 const loadKeys = 100
@@ -72,7 +72,7 @@ func (l *steadyLoad) run(length time.Duration, at []*sim.Node) (r loadResult) {
 		r.moves = max(r.moves, round-min(before[part], round))
 	}
 	slices.Sort(times)
-	r.p99 = times[requests*99/100]
+	r.p99, r.longest = times[requests*99/100], times[requests-1]
 	return r
 }
 
@@ -225,5 +225,24 @@ func TestIsolatedSlowNodeServesLevelOne(t *testing.T) {
 	s.Nodes[1].Paused, s.Nodes[2].Paused = true, true
 	if _, err := s.Put(n, "k", "v", ring.One, false); err != nil {
 		t.Error(err)
+	}
+}
+
+// One member returns the partitions to a node while another still finds it slow.
+func TestDifferentVerdictsDelayNoRequest(t *testing.T) {
+	testform.Slow(t)
+	for _, apart := range []time.Duration{-5 * time.Second, 0, 4 * time.Second, 6 * time.Second} {
+		l := newSteadyLoad(t, 3)
+		l.interval = 5 * time.Millisecond
+		l.change = func(op *wire.Op) { op.Key = fmt.Append(nil, "atomic/", l.rng.IntN(1000)) }
+		l.run(10*time.Second, l.Nodes[1:2])
+		for i, after := range []time.Duration{max(-apart, 0), max(apart, 0)} {
+			declare := func() { env.DeclareSlow(l.Nodes[i].Core.Env, l.Nodes[2].ID) }
+			declare()
+			l.Net.After(after, declare)
+		}
+		if r := l.run(25*time.Second, l.Nodes[1:2]); r.failed > 0 || r.longest > 40*time.Millisecond {
+			t.Errorf("%v apart: %+v", apart, r)
+		}
 	}
 }
