@@ -25,7 +25,9 @@ func (lm *Mode) followVerdict() time.Duration {
 	e, s := lm.env, &lm.slow
 	if slow := ring.NodeID(e.Slow().Node); slow != s.current {
 		if s.current != "" {
-			s.recovered, s.returnAt = s.current, e.Now.Since+returnDelay
+			// The shards take turns, so that the new rounds do not queue ahead of requests.
+			turn := returnDelay / 2 * time.Duration(e.Shard) / env.DataShards
+			s.recovered, s.returnAt = s.current, e.Now.Since+returnDelay+turn
 		}
 		if s.current = slow; slow == e.Self {
 			lm.moveLeaders(func(from, _ ring.NodeID) bool { return from == e.Self })
