@@ -3,6 +3,7 @@ package quorum
 import (
 	"bytes"
 	"slices"
+	"time"
 
 	"kvd/replication/internal/env"
 	"kvd/replication/internal/overwrite"
@@ -19,6 +20,9 @@ type secondRound struct {
 	hasNewDot bool
 }
 
+// minWitnessCheck is when a write first checks whether the witness that it awaits has stopped.
+const minWitnessCheck = 10 * time.Millisecond
+
 // settle acts on the findings of the witnesses. It returns false if the write must not report
 // success yet. isEnough means that W nodes have acknowledged it.
 func (p *putOp) settle(e *env.Env, isEnough bool) bool {
@@ -31,7 +35,10 @@ func (p *putOp) settle(e *env.Env, isEnough bool) bool {
 			return false
 		}
 		p.replaceFound(e, false)
-	case !isEnough || p.awaitsWitness(e, maxAwaitTime):
+	case !isEnough:
+		return false
+	case p.awaitsWitness(e, maxAwaitTime):
+		e.WakeAt(p.id, e.Now.Since+max(minWitnessCheck, e.Now.Since-p.began))
 		return false
 	default: // the consistency level allows it to succeed without a majority
 		p.replaceFound(e, false)

@@ -129,7 +129,8 @@ func (p *putOp) hasWitnessQuorum(e *env.Env, keepingDot bool) bool {
 func (p *putOp) awaitsWitness(e *env.Env, limit time.Duration) bool {
 	return slices.ContainsFunc(p.targets, func(t target) bool {
 		isPending := t.comparison == notCompared && t.state == targetWaiting &&
-			e.Now.Since < min(p.began+limit, p.halfTime()) && e.IsResponsive(t.node)
+			e.Now.Since < min(p.began+limit, p.halfTime()) && e.IsResponsive(t.node) &&
+			e.Link(t.node).Since <= t.sent // otherwise the write was lost with its connection
 		return isPending || t.comparison == beingRead
 	})
 }
