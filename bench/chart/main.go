@@ -55,6 +55,8 @@ var charts = []chart{{
 		{row: "Kill: failed requests"}, {row: "Pause: failed requests"},
 		{row: "Rolling restart: failed requests"}, {row: "Kill: longest wait, ms"},
 		{row: "Pause: longest wait, ms"}, {row: "Rolling restart: longest wait, ms"},
+		{row: "Slow: failed requests"}, {row: "Slow: longest wait, ms"},
+		{row: "Slow: p99 of the second half, ms"},
 	},
 	notes: []string{"Lower is better; each panel has its own scale."},
 }}
