@@ -137,8 +137,12 @@ func TestWriteAwaitsSlowestReplicaOnlyAfterAnOutage(t *testing.T) {
 	s.RunFor(10 * time.Second)
 	put("after the verification of a fast replica", prompt)
 	restart(owners[1])
-	s.Net.After(6*time.Millisecond, func() { owners[2].Crash(); owners[2].Start() })
-	put("in a rolling restart", 3*prompt)
+	s.Net.After(6*time.Millisecond, func() {
+		owners[2].Crash()
+		owners[2].Stalled = 0
+		owners[2].Start()
+	})
+	put("in a rolling restart", 4*prompt)
 	s.RunFor(10 * time.Second)
 	restart(owners[1])
 	owners[2].Paused = true

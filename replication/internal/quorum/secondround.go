@@ -38,6 +38,7 @@ func (p *putOp) settle(e *env.Env, isEnough bool) bool {
 	case !isEnough:
 		return false
 	case p.awaitsWitness(e, maxAwaitTime):
+		p.resendToReconnected(e)
 		e.WakeAt(p.id, e.Now.Since+max(minWitnessCheck, e.Now.Since-p.began))
 		return false
 	default: // the consistency level allows it to succeed without a majority

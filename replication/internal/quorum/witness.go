@@ -129,10 +129,20 @@ func (p *putOp) hasWitnessQuorum(e *env.Env, keepingDot bool) bool {
 func (p *putOp) awaitsWitness(e *env.Env, limit time.Duration) bool {
 	return slices.ContainsFunc(p.targets, func(t target) bool {
 		isPending := t.comparison == notCompared && t.state == targetWaiting &&
-			e.Now.Since < min(p.began+limit, p.halfTime()) && e.IsResponsive(t.node) &&
-			e.Link(t.node).Since <= t.sent // otherwise the write was lost with its connection
+			e.Now.Since < min(p.began+limit, p.halfTime()) && e.IsResponsive(t.node)
 		return isPending || t.comparison == beingRead
 	})
+}
+
+// resendToReconnected repeats the write for the pending targets that may have lost it with their
+// previous connection.
+func (p *putOp) resendToReconnected(e *env.Env) {
+	for i := range p.targets {
+		t := &p.targets[i]
+		if l := e.Links[t.node]; l != nil && l.Up && l.Since > t.sent && t.state == targetWaiting {
+			p.sendTo(e, t)
+		}
+	}
 }
 
 // readFrom reads the keys of the write from a target that has not compared it, such as a node of an
