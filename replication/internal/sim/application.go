@@ -200,3 +200,19 @@ func (a *application) finish() {
 		a.check(key, body)
 	}
 }
+
+// unreadableReplica names an owner of an application's key that is still catching up. It may have
+// all data already, but serves no reads until anti-entropy has confirmed that.
+func (s *Cluster) unreadableReplica() string {
+	for _, a := range s.apps {
+		for _, key := range a.keys {
+			part := ring.PartitionOf([]byte(key))
+			for _, n := range s.Nodes {
+				if n.Up && !n.Lost && !n.Core.Repair.CatchUp.ReadsCount(part) {
+					return fmt.Sprintf("%s is catching up on %s", n.ID, key)
+				}
+			}
+		}
+	}
+	return ""
+}

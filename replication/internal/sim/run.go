@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"maps"
@@ -56,7 +57,8 @@ func (s *Cluster) Run() {
 	if s.Setup.NewHistory != nil {
 		s.RunFor(maxApplicationTimeout)
 	}
-	convergence.Await(missing, afterRandomFaults, s.Checker.Converged)
+	convergence.Await(missing, afterRandomFaults,
+		func() string { return cmp.Or(s.Checker.Converged(), s.unreadableReplica()) })
 	if s.Failure != "" {
 		return
 	}
