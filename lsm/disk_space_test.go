@@ -213,6 +213,7 @@ func TestCrashWhileReleasingSpace(t *testing.T) {
 		if err := errors.Join(db.segments.Trim(), db.wal.Load().Trim()); err != nil {
 			t.Fatal(err)
 		}
+		check(t, db.Delete(make([]byte, twoPages/2), NoSync)) // so that the sync extends the segment again
 		if err := db.Put([]byte("after"), []byte("value"), Sync); err != nil {
 			t.Fatal(err)
 		}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"math/bits"
 	"runtime"
 	"slices"
 	"syscall"
@@ -328,10 +329,11 @@ func (s *segment) prewrite(g *group) error {
 	return nil
 }
 
-// prewriteEnd returns the end of the prewrite step that holds the last frame.
+// prewriteEnd returns the end of the prewrite step that holds the last frame. The first steps
+// double the file, so that a short log costs little.
 func (s *segment) prewriteEnd() int64 {
 	step := min(s.PrewriteBytes, prewriteBytes)
-	return (s.initialized + step - 1) / step * step
+	return min((s.initialized+step-1)/step*step, 1<<bits.Len64(uint64(s.initialized-1)))
 }
 
 // sync makes the frames of the segment durable.

@@ -40,9 +40,8 @@ type Header struct {
 	// written: the size of a recycled file, else 0. It is not stored. Syncing inside this area is
 	// faster because the file system has no metadata to write.
 	Prewritten int64
-	// PrewriteBytes is the step by which syncing flushes extend the segment, a multiple of 4096. 0
-	// means 1 MiB. It is not stored. A log that rotates every few KiB should use a small step,
-	// because recovery reads the whole file.
+	// PrewriteBytes is the largest step by which syncing flushes extend the segment, a multiple of
+	// 4096. 0 means 1 MiB. It is not stored. A smaller segment is doubled instead.
 	PrewriteBytes int64
 }
 

@@ -122,7 +122,7 @@ func TestPrewriteOnFullDisk(t *testing.T) {
 		return nil
 	}
 	for range 3 {
-		if err := w.Sync(w.Append([]byte("x"))); err != nil {
+		if err := w.Sync(w.Append(make([]byte, pageBytes))); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -193,6 +193,7 @@ func TestRotateOrder(t *testing.T) {
 			}
 		}
 	}
+	w.Append(make([]byte, pageBytes)) // a segment with one page of frames is not extended
 	if err := w.Sync(NoPos); err != nil {
 		t.Fatal(err)
 	}
