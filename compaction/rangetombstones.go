@@ -57,7 +57,11 @@ func (r RangeTombstones) Without(others RangeTombstones) RangeTombstones {
 	if len(r) == 0 || len(others) == 0 {
 		return r
 	}
-	var left RangeTombstones
+	return r.appendWithout(nil, others)
+}
+
+// appendWithout appends the result of Without to left.
+func (r RangeTombstones) appendWithout(left, others RangeTombstones) RangeTombstones {
 	for _, t := range r {
 		for len(others) > 0 && !before(t.Lower, others[0].Upper) {
 			others = others[1:]
@@ -82,22 +86,28 @@ func (r RangeTombstones) Without(others RangeTombstones) RangeTombstones {
 
 // Onto merges r with an older list. Where they overlap, r takes precedence.
 func (r RangeTombstones) Onto(older RangeTombstones) RangeTombstones {
-	older = older.Without(r)
 	if len(older) == 0 {
 		return r
 	}
 	if len(r) == 0 {
 		return older
 	}
-	all := make(RangeTombstones, 0, len(older)+len(r))
-	for len(older) > 0 && len(r) > 0 {
-		if bytes.Compare(older[0].Lower, r[0].Lower) < 0 {
-			all, older = append(all, older[0]), older[1:]
+	older = older.appendWithout(make(RangeTombstones, 0, len(older)+len(r)), r)
+	if len(older) == 0 {
+		return r
+	}
+	// Merge from the end, in place.
+	all := slices.Grow(older, len(r))[:len(older)+len(r)]
+	for i, j := len(older)-1, len(r)-1; j >= 0; {
+		if i >= 0 && bytes.Compare(all[i].Lower, r[j].Lower) >= 0 {
+			all[i+j+1] = all[i]
+			i--
 		} else {
-			all, r = append(all, r[0]), r[1:]
+			all[i+j+1] = r[j]
+			j--
 		}
 	}
-	return append(append(all, older...), r...)
+	return all
 }
 
 // Newest returns the highest sequence number.

@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"sync/atomic"
 	"time"
 
 	"kvd/lsm/internal/datadir"
@@ -29,8 +30,26 @@ type readState struct {
 
 	isTablesOnly bool // holds no references to its memtables; see acquireTables
 
-	refs  rcu.Counter // references from acquireState
+	refs  lazyCounter // references from acquireState
 	freed bool        // used only by the cleaner
+}
+
+// lazyCounter is an rcu.Counter that takes its 4 KiB only when it is used. Each range deletion
+// creates a read state, and most of those never get a reference.
+type lazyCounter struct{ counter atomic.Pointer[rcu.Counter] }
+
+func (c *lazyCounter) Add(n int64) {
+	if c.counter.Load() == nil {
+		c.counter.CompareAndSwap(nil, new(rcu.Counter))
+	}
+	c.counter.Load().Add(n)
+}
+
+func (c *lazyCounter) Sum() int64 {
+	if counter := c.counter.Load(); counter != nil {
+		return counter.Sum()
+	}
+	return 0
 }
 
 // get finds the newest version of user that is not newer than at and appends its value to dst. It

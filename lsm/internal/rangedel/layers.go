@@ -78,8 +78,10 @@ func (r Layers) With(list compaction.RangeTombstones, cuts Cuts) Layers {
 	for n := len(next); n > 1 && next[n-2].weight <= 2*next[n-1].weight; n-- {
 		older, newer := next[n-2], next[n-1]
 		merged := newLayer(newer.list.Onto(older.list), older.oldest, newer.newest)
-		merged.older, merged.newer, merged.weight = older, newer, older.weight+newer.weight
-		next = append(next[:n-2], merged.pruned(cuts))
+		if cuts != nil && cuts(merged.oldest, merged.newest) {
+			merged = merged.withParts(older.pruned(cuts), newer.pruned(cuts))
+		}
+		next = append(next[:n-2], merged)
 	}
 	newest := list.Newest()
 	return append(next, newLayer(list, newest, newest))
@@ -201,17 +203,19 @@ func (l *layer) over(user []byte, seq sstable.Seq) sstable.Seq {
 
 // FromRecord returns the range tombstones of a batch whose first write has sequence number first.
 func FromRecord(record []byte, first sstable.Seq) compaction.RangeTombstones {
-	var all Layers
+	var earlier Layers
+	var last compaction.RangeTombstones
 	for ops := kv.WritesOf(record); ops.Next(); first++ {
 		if ops.Kind == kv.KindDeleteRange {
 			t := compaction.RangeTombstone{Lower: bytes.Clone(ops.Key), Seq: first}
 			if len(ops.Value) > 0 {
 				t.Upper = bytes.Clone(ops.Value)
 			}
-			all = all.With(compaction.RangeTombstones{t}, nil)
+			earlier = earlier.With(last, nil)
+			last = compaction.RangeTombstones{t}
 		}
 	}
-	return all.Within(0, math.MaxUint64)
+	return last.Onto(earlier.Within(0, math.MaxUint64))
 }
 
 // Before reports whether a, a key or an upper bound, is less than the upper bound b. Nil is greater
