@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"math"
 	"testing"
 
 	"kvd/lsm/internal/memindex"
@@ -40,7 +41,7 @@ func TestArenaFullAtEveryByte(t *testing.T) {
 		for off := -8; off <= 8; off++ {
 			var m memtable
 			clear(a.Slots)
-			m.init(a, nil)
+			m.init(a, nil, math.MaxUint64)
 			for i := range a.Words[memindex.FirstOffset:] {
 				a.Words[memindex.FirstOffset+i] = 0xdbdbdbdbdbdbdbdb // of its last life
 			}
@@ -127,7 +128,7 @@ func TestEndOfTheLargestMemtable(t *testing.T) {
 	}
 	defer a.Free()
 	var m memtable
-	m.init(a, nil)
+	m.init(a, nil, math.MaxUint64)
 	var b Batch
 	b.Put([]byte("at the start"), []byte("1"))
 	if !applyTo(&m, &b, 1) {

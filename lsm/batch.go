@@ -164,21 +164,15 @@ type preparedBatch struct {
 }
 
 func prepareBatch(b *Batch) preparedBatch {
-	w := preparedBatch{Content: kv.ContentOf(b)}
-	w.computeSizes(rand.Uint64())
+	c := kv.ContentOf(b)
+	w := preparedBatch{Content: c, seed: rand.Uint64(), nodeBytes: nodeBytesOf(c)}
+	for i := range w.Count {
+		w.towerBytes += 8 * int64(memindex.HeightOf(w.seed, i))
+	}
 	return w
 }
 
-// computeSizes sets seed, nodeBytes and towerBytes.
-func (w *preparedBatch) computeSizes(seed uint64) {
-	w.seed = seed
-	w.nodeBytes = memindex.NodeHeader*8*int64(w.Count) + 8*w.Words
-	links := 0
-	for i := range w.Count {
-		links += memindex.HeightOf(seed, i)
-	}
-	w.towerBytes = 8 * int64(links)
-}
+func nodeBytesOf(c *kv.Content) int64 { return memindex.NodeHeader*8*int64(c.Count) + 8*c.Words }
 
 // seal writes the batch header, after which Record is a complete WAL record.
 func (w *preparedBatch) seal(base sstable.Seq) {

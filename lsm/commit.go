@@ -154,6 +154,10 @@ func (db *DB) makeRoom(w *preparedBatch) error {
 // releases before it inserts the entries.
 func (db *DB) commitReserved(w *preparedBatch, at uint32, links bool) (*wal.Writer, wal.Pos) {
 	mem, log := db.commit.mem, db.wal.Load()
+	if !mem.index.HasRoom(mem.entries) {
+		db.published.Wait(db.commit.lastSeq) // until all earlier entries are inserted
+		mem.index.Grow(mem.entries)
+	}
 	first := db.commit.lastSeq + 1
 	last := db.commit.lastSeq + sstable.Seq(w.Count)
 	db.commit.lastSeq = last
@@ -229,7 +233,7 @@ func (db *DB) newMemtable(bytes int64, entries uint64) (*memtable, error) {
 	if p := db.keyPrefix.Load(); p != nil {
 		prefix = *p
 	}
-	m.init(a, prefix)
+	m.init(a, prefix, max(entries, db.commit.mem.entries)) // steady writes never wait for growth
 	m.mark.initNew(db)
 	return m, nil
 }

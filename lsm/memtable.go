@@ -50,6 +50,7 @@ type memtable struct {
 	links   bool // new entries go into list
 
 	hasExpiring bool // an entry has an expiry time; guarded by the commit lock
+	isUnindexed bool // during WAL replay, which builds the index only of memtables that it keeps
 
 	full        atomic.Bool  // accepts no more reservations
 	ordering    sync.Mutex   // serializes sorts
@@ -94,10 +95,11 @@ func (s *firstByteSet) excludes(lower, upper []byte) bool {
 	return upper[0] == lower[0] || len(upper) == 1 && upper[0]-1 == lower[0]
 }
 
-// init makes m an empty memtable in a. Its skip list abbreviates keys after prefix.
-func (m *memtable) init(a *memindex.Arena, prefix []byte) {
+// init makes m an empty memtable in a. Its skip list abbreviates keys after prefix, and its index
+// begins with room for the given entries.
+func (m *memtable) init(a *memindex.Arena, prefix []byte, entries uint64) {
 	m.arena = a
-	m.index.Init(a)
+	m.index.Init(a, entries)
 	m.list.Init(a, prefix)
 	m.used, m.shadowOffset = memindex.FirstOffset*8, memindex.FirstOffset
 }
@@ -150,7 +152,9 @@ func (m *memtable) apply(w *preparedBatch, at uint32, links bool, base sstable.S
 		if links {
 			m.list.Insert(at, height)
 		}
-		m.index.Insert(at, memindex.Hash(ops.Key))
+		if !m.isUnindexed {
+			m.index.Insert(at, memindex.Hash(ops.Key))
+		}
 		m.firstBytes.add(ops.Key)
 		at = end
 	}

@@ -3,6 +3,7 @@ package lsm
 import (
 	"bytes"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"runtime"
 	"slices"
@@ -26,7 +27,7 @@ func memtableDB(t *testing.T, arenaBytes int64, prefix []byte) *DB {
 	db := new(DB)
 	db.published.Init(0)
 	db.commit.mem = new(memtable)
-	db.commit.mem.init(a, prefix)
+	db.commit.mem.init(a, prefix, math.MaxUint64)
 	return db
 }
 
@@ -254,7 +255,7 @@ func BenchmarkMemtablePut(b *testing.B) {
 					b.StopTimer()
 					clear(a.Slots)
 					m = memtable{}
-					m.init(a, nil)
+					m.init(a, nil, math.MaxUint64)
 					m.links = ordered
 					b.StartTimer()
 				}
@@ -292,7 +293,7 @@ func benchmarkOrder(b *testing.B, key func(i int) []byte) {
 	}
 	defer a.Free()
 	m := new(memtable)
-	m.init(a, nil)
+	m.init(a, nil, math.MaxUint64)
 	db.commit.mem = m
 	for i := range entries {
 		var batch Batch

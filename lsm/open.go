@@ -299,7 +299,7 @@ func (db *DB) setVersion(v *version) {
 		m = new(memtable)
 		// Small arenas are on the Go heap, so this cannot fail.
 		a, _ := memindex.NewArena(memtableBytesMin, 0)
-		m.init(a, nil)
+		m.init(a, nil, 0)
 		db.commit.mem = m
 	}
 	db.setStateLocked(m, db.frozen, v)

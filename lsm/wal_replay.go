@@ -141,7 +141,7 @@ func (r *replayer) apply(record []byte) error {
 	if ops.Err != nil {
 		return r.damaged(ops.Err)
 	}
-	w.computeSizes(datadir.RandomID())
+	w.nodeBytes = nodeBytesOf(w.Content) // there are no towers, because replay builds no skip list
 	if r.isCounting {
 		r.bytes += w.nodeBytes
 		r.entries += uint64(count)
@@ -156,11 +156,11 @@ func (r *replayer) apply(record []byte) error {
 	at, links, _ := r.mem.reserve(w) // cannot fail after fits or renew
 	r.last = base + sstable.Seq(count) - 1
 	r.mem.lastSeq = r.last
+	r.mem.isUnindexed = true
 	r.mem.apply(w, at, links, base)
 	if w.Ranges > 0 {
 		r.db.ranges.live = r.db.ranges.live.With(rangedel.FromRecord(record, base), r.separates)
 	}
-	r.db.published.Init(r.last) // for this replay only; there are no readers yet
 	return nil
 }
 
@@ -193,6 +193,10 @@ func (r *replayer) renew() (err error) {
 // finish flushes the memtable being filled or, in read-only mode, adds it to full.
 func (r *replayer) finish() error {
 	m := r.mem
+	if m != nil && (r.isSingleMemtable || r.db.opts.ReadOnly) {
+		m.index.Build(uint32(m.used/8), m.entries)
+		m.isUnindexed = false
+	}
 	if m == nil || r.isSingleMemtable {
 		return nil
 	}
@@ -201,6 +205,7 @@ func (r *replayer) finish() error {
 		r.full = append(r.full, m)
 		return nil
 	}
+	r.db.published.Init(r.last) // for this flush only; there are no readers yet
 	// Keep tombstones: the version lacks the SSTables of this replay.
 	added, err := r.db.writeMemtable(m, nil)
 	if err != nil {

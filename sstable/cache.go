@@ -71,6 +71,7 @@ func NewCache(budgetBytes int64) *Cache {
 	c := &Cache{budget: budget, owners: map[uint32]*Reader{}}
 	c.yielder.created = time.Now()
 	c.scratch.New = func() any { return new(scratch) }
+	memory.StartSmall()
 	c.log.init(memory)
 	c.builders = make(chan struct{}, maxBuilders)
 	c.remoteBuilders = make(chan struct{}, maxBuilders)

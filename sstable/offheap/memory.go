@@ -42,7 +42,7 @@ func Alloc(bytes, mappedMin int64) (Memory, error) {
 	if err != nil {
 		return Memory{}, fmt.Errorf("map %d bytes of memory: %w", n*8, err)
 	}
-	adviseHuge(mem)
+	adviseHuge(mem, true)
 	m := view(unsafe.Slice((*uint64)(unsafe.Pointer(unsafe.SliceData(mem))), n))
 	m.mapped = mem
 	mapped.Add(int64(len(mem)))
@@ -52,6 +52,15 @@ func Alloc(bytes, mappedMin int64) (Memory, error) {
 func view(words []uint64) Memory {
 	bytes := unsafe.Slice((*byte)(unsafe.Pointer(unsafe.SliceData(words))), len(words)*8)
 	return Memory{Words: words, Bytes: bytes}
+}
+
+// StartSmall keeps huge pages from the start of memory that is filled in order, so that it takes no
+// more than it holds. Call it before the first access.
+func (m *Memory) StartSmall() {
+	const hugePage = 2 << 20
+	if m.mapped != nil {
+		adviseHuge(m.mapped[:min(len(m.mapped), hugePage)], false)
+	}
 }
 
 // Release returns the whole pages within the byte range [from, to) to the operating system, if the

@@ -6,4 +6,4 @@ package offheap
 const mapNoReserve = 0
 
 // adviseHuge does nothing on systems without MADV_HUGEPAGE.
-func adviseHuge([]byte) {}
+func adviseHuge([]byte, bool) {}

@@ -33,6 +33,6 @@ func unmapPages(mem []byte) {
 }
 
 // adviseHuge does nothing, because large pages need a privilege and cannot be paged out.
-func adviseHuge([]byte) {}
+func adviseHuge([]byte, bool) {}
 
 func addressOf(mem []byte) uintptr { return uintptr(unsafe.Pointer(unsafe.SliceData(mem))) }

@@ -16,6 +16,8 @@ type Arena struct {
 	Bytes  []byte // the same memory
 	Slots  []uint64
 	Memory offheap.Memory
+
+	areSlotsUsed bool // otherwise they need no clearing, which would make them resident
 }
 
 // NewArena allocates an arena with the given size and with slots for at least the given entries.
@@ -29,6 +31,7 @@ func NewArena(bytes int64, entries uint64) (*Arena, error) {
 	if err != nil {
 		return nil, err
 	}
+	m.StartSmall()
 	return &Arena{
 		Words: m.Words[:n:n], Bytes: m.Bytes[: n*8 : n*8], Slots: m.Words[n:], Memory: m,
 	}, nil
@@ -80,8 +83,9 @@ func (p *ArenaPool) Get(bytes int64, entries uint64) (*Arena, error) {
 // Put returns an arena that has no more readers to the pool.
 func (p *ArenaPool) Put(a *Arena) {
 	pooled := int64(len(a.Bytes)) == (p.ArenaBytes+7)/8*8 && len(a.Slots) == slotsFor(p.ArenaBytes)
-	if pooled {
+	if pooled && a.areSlotsUsed {
 		clear(a.Slots) // not in Get, where a commit would wait for it
+		a.areSlotsUsed = false
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()

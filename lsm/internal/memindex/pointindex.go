@@ -3,10 +3,12 @@ package memindex
 import (
 	"bytes"
 	"hash/maphash"
+	"math"
 	"math/bits"
 	"sync/atomic"
 
 	"kvd/sstable"
+	"kvd/sstable/prefetch"
 )
 
 // PointIndex finds the versions of a key. It is a lock-free, insert-only hash table with open
@@ -20,11 +22,23 @@ import (
 //
 // An old version is found by walking from the newest, so a read at a snapshot costs one step for
 // each later write of that key in the memtable.
+//
+// Even a few keys would touch all pages of the arena's slots, so the index begins with small tables
+// on the Go heap. A replaced table stays valid for the readers that have loaded it: they chose
+// their sequence numbers earlier, so it has all that they can see.
 type PointIndex struct {
 	arena *Arena
-	slots []uint64
-	shift uint
+	table atomic.Pointer[slotTable]
 }
+
+type slotTable struct {
+	slots    []uint64
+	shift    uint
+	capacity uint64 // entries up to which the table need not grow
+}
+
+// Tables on the heap grow fourfold. Commits wait for that: a few milliseconds at maxHeapSlots.
+const minHeapSlots, maxHeapSlots = 1 << 10, 1 << 16
 
 // indexSeed makes the hash unpredictable. The hash of the bloom filters is public, and keys chosen
 // to collide would cause long probe sequences.
@@ -40,21 +54,77 @@ func slotsFor(bytes int64) int {
 }
 
 // MaxEntries returns the number of entries up to which probe sequences stay short.
-func (x *PointIndex) MaxEntries() uint64 { return uint64(len(x.slots)) / 4 * 3 }
+func (x *PointIndex) MaxEntries() uint64 { return uint64(len(x.arena.Slots)) / 4 * 3 }
 
-// Init makes x an empty index over a, whose slots must be zero.
-func (x *PointIndex) Init(a *Arena) {
-	x.arena, x.slots = a, a.Slots
-	x.shift = uint(64 - bits.Len(uint(len(a.Slots)-1)))
+// Init makes x an empty index over a, whose slots must be zero, with room for the given entries.
+func (x *PointIndex) Init(a *Arena, entries uint64) {
+	x.arena = a
+	x.table.Store(newSlotTable(a, entries))
+}
+
+func newSlotTable(a *Arena, entries uint64) *slotTable {
+	n := minHeapSlots
+	for n <= maxHeapSlots && uint64(n/2) < entries {
+		n *= 4
+	}
+	t := &slotTable{slots: a.Slots, capacity: math.MaxUint64}
+	if n <= maxHeapSlots && n < len(a.Slots) {
+		t.slots, t.capacity = make([]uint64, n), uint64(n/2)
+	} else {
+		a.areSlotsUsed = true
+	}
+	t.shift = uint(64 - bits.Len(uint(len(t.slots)-1)))
+	return t
+}
+
+// HasRoom reports whether x can hold the given total of entries without a call of Grow.
+func (x *PointIndex) HasRoom(entries uint64) bool { return entries <= x.table.Load().capacity }
+
+// Grow makes room for the given total of entries, for which HasRoom must be false. Readers may run
+// concurrently, but Insert must not.
+func (x *PointIndex) Grow(entries uint64) {
+	t := newSlotTable(x.arena, entries)
+	for _, slot := range x.table.Load().slots {
+		if slot == 0 {
+			continue
+		}
+		i := Hash(x.arena.Key(uint32(slot)).User) >> t.shift
+		for t.slots[i] != 0 {
+			i = (i + 1) & uint64(len(t.slots)-1)
+		}
+		t.slots[i] = slot
+	}
+	x.table.Store(t)
+}
+
+// Build makes x the index of the given number of nodes, which end at word offset end. It is faster
+// than separate inserts, because their cache misses overlap. x must be empty and have no readers.
+func (x *PointIndex) Build(end uint32, entries uint64) {
+	x.Init(x.arena, entries)
+	t := x.table.Load()
+	var hashes [16]uint64
+	for node := uint32(FirstOffset); node < end; {
+		n := 0
+		for ahead := node; ahead < end && n < len(hashes); ahead = x.arena.NextNode(ahead) {
+			hashes[n] = Hash(x.arena.Key(ahead).User)
+			prefetch.Slice(t.slots[hashes[n]>>t.shift:][:1])
+			n++
+		}
+		for _, hash := range hashes[:n] {
+			x.Insert(node, hash)
+			node = x.arena.NextNode(node)
+		}
+	}
 }
 
 // Insert adds a node. hash is the Hash of its user key.
 func (x *PointIndex) Insert(node uint32, hash uint64) {
 	words, tag := x.arena.Words, hash<<32
 	user := x.arena.Key(node).User
-	mask := uint64(len(x.slots) - 1)
-	for i := hash >> x.shift; ; i = (i + 1) & mask {
-		slot := &x.slots[i]
+	t := x.table.Load()
+	mask := uint64(len(t.slots) - 1)
+	for i := hash >> t.shift; ; i = (i + 1) & mask {
+		slot := &t.slots[i]
 		first := atomic.LoadUint64(slot)
 		for first == 0 { // the slot is free, unless another insert wins the race
 			words[node+OlderWord] = 0
@@ -91,9 +161,10 @@ func (x *PointIndex) push(slot *uint64, node uint32, tag uint64) {
 // hash is Hash(user).
 func (x *PointIndex) Find(user []byte, hash, trailer uint64) uint32 {
 	words, tag := x.arena.Words, hash&0xffffffff
-	mask := uint64(len(x.slots) - 1)
-	for i := hash >> x.shift; ; i = (i + 1) & mask {
-		first := atomic.LoadUint64(&x.slots[i])
+	t := x.table.Load()
+	mask := uint64(len(t.slots) - 1)
+	for i := hash >> t.shift; ; i = (i + 1) & mask {
+		first := atomic.LoadUint64(&t.slots[i])
 		if first == 0 {
 			return 0
 		}
@@ -117,9 +188,10 @@ const (
 // EstimateKeys estimates by how much a memtable changes the number of keys with a prefix. Slots are
 // assigned by hash, so the first slots are a random sample of the keys.
 func (x *PointIndex) EstimateKeys(prefix []byte) int64 {
+	t := x.table.Load()
 	var change, keys, slots int64
-	for ; slots < min(int64(len(x.slots)), maxSampledSlots) && keys < maxSampledKeys; slots++ {
-		node := uint32(atomic.LoadUint64(&x.slots[slots]))
+	for ; slots < min(int64(len(t.slots)), maxSampledSlots) && keys < maxSampledKeys; slots++ {
+		node := uint32(atomic.LoadUint64(&t.slots[slots]))
 		if node == 0 {
 			continue
 		}
@@ -132,5 +204,5 @@ func (x *PointIndex) EstimateKeys(prefix []byte) int64 {
 			change-- // the deleted key is in an older memtable or in an SSTable
 		}
 	}
-	return change * int64(len(x.slots)) / max(slots, 1)
+	return change * int64(len(t.slots)) / max(slots, 1)
 }

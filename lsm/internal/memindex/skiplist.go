@@ -112,8 +112,20 @@ func (l *Skiplist) seekGE(key sstable.Key) uint32 {
 	return uint32(next)
 }
 
-// seekLT returns the last node before key, 0 when there is none.
-func (l *Skiplist) seekLT(key sstable.Key) uint32 {
+// path has, for each level, the last node of that level at or before a position, or the head.
+// Concurrent inserts can make its upper nodes earlier than necessary, which only costs steps.
+type path [maxHeight]uint32
+
+// node returns the node at the position, or 0 if that is the head.
+func (p *path) node() uint32 {
+	if p[0] == headNode {
+		return 0
+	}
+	return p[0]
+}
+
+// seekLT moves p to the last node before key and returns it, or 0 if there is none.
+func (l *Skiplist) seekLT(p *path, key sstable.Key) uint32 {
 	code, node := l.code(key.User), uint32(headNode)
 	for level := maxHeight - 1; level >= 0; level-- {
 		for {
@@ -123,31 +135,42 @@ func (l *Skiplist) seekLT(key sstable.Key) uint32 {
 			}
 			node = uint32(next)
 		}
+		p[level] = node
 	}
-	if node == headNode {
-		return 0
-	}
-	return node
+	return p.node()
 }
 
 // First returns the first node, or 0 if the list is empty.
 func (l *Skiplist) First() uint32 { return uint32(l.link(headNode, 0)) }
 
-func (l *Skiplist) last() uint32 {
+// last moves p to the last node and returns it, or 0 if the list is empty.
+func (l *Skiplist) last(p *path) uint32 {
+	*p = path{} // the end, which is on every level
+	return l.stepBack(p)
+}
+
+// stepBack moves p to the previous node and returns it, or 0 if there is none. It searches only the
+// levels of the current node, and compares no keys, so a scan takes constant time for each step.
+func (l *Skiplist) stepBack(p *path) uint32 {
+	current, height := p[0], 1
+	for height < maxHeight && p[height] == current {
+		height++
+	}
 	node := uint32(headNode)
-	for level := maxHeight - 1; level >= 0; level-- {
+	if height < maxHeight {
+		node = p[height]
+	}
+	for level := height - 1; level >= 0; level-- {
 		for {
-			next := l.link(node, level)
-			if next == linkEnd {
+			next := uint32(l.link(node, level))
+			if next == current {
 				break
 			}
-			node = uint32(next)
+			node = next
 		}
+		p[level] = node
 	}
-	if node == headNode {
-		return 0
-	}
-	return node
+	return p.node()
 }
 
 // Next returns the node after node, or 0.
@@ -221,28 +244,35 @@ type ListIter struct {
 	List *Skiplist
 	Seq  sstable.Seq // SeekGE skips newer versions of the key that it seeks
 	node uint32      // 0 when exhausted
+	path path        // of the last backward move
 }
 
 func (it *ListIter) at(node uint32) bool { it.node = node; return node != 0 }
 
 func (it *ListIter) First() bool { return it.at(it.List.First()) }
 
-func (it *ListIter) Last() bool { return it.at(it.List.last()) }
+func (it *ListIter) Last() bool { return it.at(it.List.last(&it.path)) }
 
 func (it *ListIter) SeekGE(user []byte) bool {
 	return it.at(it.List.seekGE(sstable.MakeKey(user, it.Seq, 0xff)))
 }
 
 func (it *ListIter) SeekLT(user []byte) bool {
-	return it.at(it.List.seekLT(sstable.MakeKey(user, sstable.SeqMax, 0xff)))
+	return it.at(it.List.seekLT(&it.path, sstable.MakeKey(user, sstable.SeqMax, 0xff)))
 }
 
 func (it *ListIter) Next() bool { return it.node != 0 && it.at(it.List.Next(it.node)) }
 
-// Prev searches from the top. Backward links would cost 4 bytes per level and another atomic
-// operation per insert, for a move that is rare.
+// Prev searches from the top only after a forward move. Backward links would instead cost space
+// and another atomic operation for each insert.
 func (it *ListIter) Prev() bool {
-	return it.node != 0 && it.at(it.List.seekLT(it.List.Arena.Key(it.node)))
+	switch it.node {
+	case 0:
+		return false
+	case it.path[0]:
+		return it.at(it.List.stepBack(&it.path))
+	}
+	return it.at(it.List.seekLT(&it.path, it.Key()))
 }
 
 func (it *ListIter) Key() sstable.Key { return it.List.Arena.Key(it.node) }

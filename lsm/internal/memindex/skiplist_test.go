@@ -70,6 +70,9 @@ func TestSkiplistContention(t *testing.T) {
 				height := HeightOf(1, uint32(n))
 				l.Arena.WriteNode(at, height, k, nil)
 				l.Insert(at, height)
+				if i%16 == 0 {
+					checkStepsBack(t, &l, at)
+				}
 			}
 		})
 	}
@@ -86,6 +89,20 @@ func TestSkiplistContention(t *testing.T) {
 		}
 		if level == 0 && count != goroutines*each {
 			t.Fatalf("%d entries of %d", count, goroutines*each)
+		}
+	}
+}
+
+// checkStepsBack expects that backward steps skip no node, whatever is inserted meanwhile.
+func checkStepsBack(t *testing.T, l *Skiplist, node uint32) {
+	it := ListIter{List: l, node: node}
+	for i := 0; i < 8 && l.Next(it.node) != 0; i++ {
+		it.Next()
+	}
+	for it.node != node {
+		if before := it.Key(); !it.Prev() || sstable.Compare(it.Key(), before) >= 0 {
+			t.Errorf("backward steps have missed %v", l.Arena.Key(node))
+			return
 		}
 	}
 }
@@ -143,7 +160,7 @@ func compareSkiplist(
 			node = l.Next(node)
 		}
 	}
-	fail("last", l.last(), len(model)-1)
+	fail("last", l.last(new(path)), len(model)-1)
 	it := ListIter{List: l, Seq: sstable.SeqMax}
 	it.Last()
 	for i := len(model) - 1; i >= -1; i-- {
@@ -154,7 +171,7 @@ func compareSkiplist(
 		k := sstable.MakeKey(user, sstable.Seq(r.IntN(len(model)+2)), 0xff)
 		i, _ := slices.BinarySearchFunc(model, k, sstable.Compare)
 		fail("seekGE "+k.String(), l.seekGE(k), i)
-		fail("seekLT "+k.String(), l.seekLT(k), i-1)
+		fail("seekLT "+k.String(), l.seekLT(new(path), k), i-1)
 		for _, other := range users {
 			code := cmp.Compare(l.code(user), l.code(other))
 			if order := bytes.Compare(user, other); code != 0 && code != order {
@@ -177,7 +194,7 @@ func TestPointIndexSharesOneSlot(t *testing.T) {
 	for _, same := range []bool{true, false} {
 		clear(a.Slots)
 		var x PointIndex
-		x.Init(a)
+		x.Init(a, keys*versions)
 		hash := func(key int) uint64 {
 			if same {
 				return 1 << 40
