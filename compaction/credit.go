@@ -22,6 +22,10 @@ const (
 	TableCredit     = 32 << 10 // a program opens a table in level 0
 )
 
+// cachedDiscount divides the credit of reads if level 0 is small beside the level below it. Its
+// blocks are then mostly cached, and the next flush undoes the benefit of the job.
+const cachedDiscount = 32
+
 // Pays is the rule for all optional work. It reports whether a job has earned its cost, given the
 // garbage that it reclaims and the newly written bytes that it merges into the tree. While writes
 // continue, those bytes earn nothing, because merging them later with more is cheaper.

@@ -172,6 +172,9 @@ func (p *Picker) pickGarbage(l *Levels, t *Targets, c Credit, o *Limits) (Job, b
 		return Job{}, false
 	}
 	p.sizes.update(l)
+	if j, ok := p.levelZeroGarbageJob(l, t, c, o); ok {
+		return j, true
+	}
 	for level := range l {
 		if p.sizes.withGarbage[level] == 0 {
 			continue
@@ -242,30 +245,74 @@ func (s *failedSearch) stillValid(l *Levels, c Credit, o *Limits) bool {
 		s.released == o.released() && s.deleted.same(o.Deleted) && o.Expired < s.until
 }
 
-// pushDownJob returns a job that moves m toward the data that it shadows, if that data pays for it.
-func (p *Picker) pushDownJob(
-	l *Levels, t *Targets, level int, m *sstable.Meta, c Credit, o *Limits,
-) (Job, bool) {
-	freed, below := l.shadowedBytes(level, m, o)
+// freedByPushDown is like shadowedBytes, but includes the space of the tombstones themselves.
+func (l *Levels) freedByPushDown(level int, m *sstable.Meta, o *Limits) (freed, below uint64) {
+	freed, below = l.shadowedBytes(level, m, o)
 	if below > 0 && !o.snapshotBetween(0, m.MaxSeq) {
 		// Tombstones take space even if they delete nothing. Each has a key and no value.
 		own := scale(m.Bytes, m.Tombstones*uint64(len(m.Smallest.User)), m.RawBytes)
 		freed += min(own, scale(m.Bytes, m.Tombstones, m.Entries))
 	}
-	if level == 0 {
-		if freed == 0 || !c.Pays(below, freed, 0) {
-			return Job{}, false
+	return freed, below
+}
+
+// paysTogether reports whether the data that all inputs of j shadow pays for rewriting its key
+// range down to the bottom. If each table were judged alone, each could keep a share of garbage.
+func (l *Levels) paysTogether(j *Job, c Credit, o *Limits) bool {
+	var garbage [2]uint64
+	for i, level := range []int{j.Level, j.Target} {
+		for _, m := range j.Inputs[i] {
+			if hasGarbage(m) {
+				freed, _ := l.freedByPushDown(level, m, o)
+				garbage[i] += freed
+			}
 		}
+	}
+	cost := j.InputBytes()
+	lo, hi := j.Range()
+	for level := j.Target + 1; level < NumLevels; level++ {
+		cost += tablesBytes(l.Overlaps(level, lo, hi))
+	}
+	// The upper tables must earn this step, or a few deletes could repeat it after every flush.
+	return Credit{IsIdle: true}.Pays(j.InputBytes(), garbage[0], 0) &&
+		c.Pays(cost, garbage[0]+garbage[1], 0)
+}
+
+// levelZeroGarbageJob returns a job for a group of L0 tables that pay for it together.
+func (p *Picker) levelZeroGarbageJob(l *Levels, t *Targets, c Credit, o *Limits) (Job, bool) {
+	if p.sizes.withGarbage[0] == 0 {
+		return Job{}, false
+	}
+	for _, g := range p.config.l0Groups(l, t, l[0], o) {
+		j, ok := p.config.pickL0(l, t, l[0], g.lo, g.hi, o)
+		if ok && l.paysTogether(&j, c, o) && !o.conflicts(&j) {
+			j.Reason = Garbage
+			return j, true
+		}
+	}
+	return Job{}, false
+}
+
+// pushDownJob returns a job that moves m toward the data that it shadows, if that data pays for it.
+func (p *Picker) pushDownJob(
+	l *Levels, t *Targets, level int, m *sstable.Meta, c Credit, o *Limits,
+) (Job, bool) {
+	freed, below := l.freedByPushDown(level, m, o)
+	if freed == 0 || level == 0 && !c.Pays(below, freed, 0) {
+		return Job{}, false
+	}
+	if level == 0 {
 		j, ok := p.config.pickL0(l, t, l[0], m.Smallest.User, m.Largest.User, o)
 		return j, ok && c.Pays(j.InputBytes(), freed, 0)
 	}
-	if freed > 0 && c.Pays(m.Bytes+below, freed, 0) {
-		lower := l.Overlaps(level+1, m.Smallest.User, m.Largest.User)
-		j := makeJob(l, p.config, t, level, level+1, []*sstable.Meta{m}, lower)
-		j.Move = p.isTrivialMove(&j)
-		return j, true
+	upper, lower := []*sstable.Meta{m}, l.Overlaps(level+1, m.Smallest.User, m.Largest.User)
+	candidate := Job{Level: level, Target: level + 1, Inputs: [2][]*sstable.Meta{upper, lower}}
+	if !c.Pays(m.Bytes+below, freed, 0) && !l.paysTogether(&candidate, c, o) {
+		return Job{}, false
 	}
-	return Job{}, false
+	j := makeJob(l, p.config, t, level, level+1, upper, lower)
+	j.Move = p.isTrivialMove(&j)
+	return j, true
 }
 
 // inPlaceJob is like pushDownJob, for the garbage that m contains.

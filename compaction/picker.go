@@ -173,6 +173,9 @@ func (p *Picker) pickEarnedL0(l *Levels, t *Targets, c Credit, o *Limits) (Job, 
 	if slices.ContainsFunc(j.Inputs[1], (*sstable.Meta).Away) {
 		c.Wasted = 0 // local reads do not pay for downloads
 	}
+	if p.tooExpensive(&j) {
+		c.Wasted /= cachedDiscount
+	}
 	if !ok || !c.Pays(j.InputBytes(), 0, tablesBytes(j.Inputs[0])) || !o.fits(&j) {
 		return Job{}, false
 	}

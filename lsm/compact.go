@@ -46,6 +46,7 @@ type compactor struct {
 	retryPause time.Duration // backoff after the last compaction; 0 if it succeeded
 
 	lacksRoom  bool // a job is waiting for disk space
+	hadGarbage bool // hasExcessGarbageLocked was true at Open
 	sweep      sweep
 	idleSeq    sstable.Seq // the last write before the latest idle period
 	noValueJob valueSearch // the last search that found no compaction of value files

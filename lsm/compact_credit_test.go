@@ -35,27 +35,35 @@ func putBothEnds(t *testing.T, db *DB) {
 		db.Put(creditKey(creditKeys-1), make([]byte, 1000), NoSync))
 }
 
+// A level 0 of a few pairs is cached, so it takes far more seeks to justify a rewrite of the tree.
 func TestSeeksEarnACompactionBesideAHeartbeat(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		db, _ := openCompacted(t, compaction.Config{})
-		defer mustClose(t, db)
-		for range 3 {
-			putBothEnds(t, db)
-			check(t, db.Flush())
-		}
-		for _, step := range []struct{ seeks, wantTables int }{{100, 3}, {1000, 0}} {
-			it := db.NewIter(IterOptions{})
-			for i := range step.seeks {
-				it.SeekGE(creditKey(i))
-				check(t, db.Put([]byte("heartbeat"), nil, NoSync))
-				time.Sleep(time.Millisecond)
+	for _, c := range []struct{ pairs, tooFew, enough int }{{100, 100, 1000}, {0, 10_000, 20_000}} {
+		synctest.Test(t, func(t *testing.T) {
+			db, _ := openCompacted(t, compaction.Config{})
+			defer mustClose(t, db)
+			for range 3 {
+				putBothEnds(t, db)
+				for i := range c.pairs {
+					check(t, db.Put(creditKey(i), make([]byte, 1000), NoSync))
+				}
+				check(t, db.Flush())
 			}
-			check(t, it.Close())
-			if n := db.Metrics().Levels[0].Tables; n != step.wantTables {
-				t.Errorf("%d SSTables in level 0 after %d seeks", n, step.seeks)
+			for _, step := range []struct{ seeks, wantTables int }{{c.tooFew, 3}, {c.enough, 0}} {
+				it := db.NewIter(IterOptions{})
+				for i := range step.seeks {
+					it.SeekGE(creditKey(i % creditKeys))
+					if i%20 == 0 {
+						check(t, db.Put([]byte("heartbeat"), nil, NoSync))
+						time.Sleep(20 * time.Millisecond)
+					}
+				}
+				check(t, it.Close())
+				if n := db.Metrics().Levels[0].Tables; n != step.wantTables {
+					t.Errorf("%d SSTables in level 0 after %d seeks", n, step.seeks)
+				}
 			}
-		}
-	})
+		})
+	}
 }
 
 func TestCloseCompactsALoad(t *testing.T) {

@@ -28,13 +28,18 @@ func (cp *compactor) compactAtOpen() {
 		}
 	}
 	if n := uint64(len(cp.db.state.Load().version.levels[0])); n >= minLeftoverTables {
-		cp.catchUpLocked(compaction.Credit{Wasted: n * n / 2 * compaction.TableCredit}, 0)
+		credit := compaction.Credit{Wasted: n * n / 2 * compaction.TableCredit}
+		cp.catchUpLocked(cp.isLevelZeroFullLocked, credit, 0)
 	}
+	cp.hadGarbage = cp.hasExcessGarbageLocked()
 }
 
 // compactAtClose spends what this process has earned by the SSTables that it leaves in level 0. The
 // next process may be read-only, and could then never compact them. A server skips this compaction,
 // because its restart continues the work. So does a database whose jobs may need downloads.
+//
+// If earlier runs have left too much garbage, Close also starts jobs until this process has
+// compacted BaseBytes. Open could not do that, because it cannot tell a short run from a server.
 func (cp *compactor) compactAtClose() {
 	db := cp.db
 	mayDownload := db.opts.Tier.Store != nil || db.opts.Restore != nil
@@ -46,20 +51,37 @@ func (cp *compactor) compactAtClose() {
 	defer db.mu.Unlock()
 	db.bulk.endLocked()
 	v, credit := db.state.Load().version, compaction.Credit{IsIdle: true}
+	baseBytes := db.disk.State().Compaction.WithDefaults().BaseBytes
 	if len(v.levels[0]) >= maxLeftoverTables {
-		credit.Wasted = maxLeftoverFactor * db.disk.State().Compaction.WithDefaults().BaseBytes
+		credit.Wasted = maxLeftoverFactor * baseBytes
 	}
-	cp.catchUpLocked(credit, min(db.counters.flushed.Load(), v.sizes()[0]))
+	written := min(db.counters.flushed.Load(), v.sizes()[0])
+	cp.catchUpLocked(cp.isLevelZeroFullLocked, credit, written)
+	cp.catchUpLocked(func() bool {
+		return cp.hadGarbage && db.counters.compactedRead.Load() < baseBytes &&
+			cp.hasExcessGarbageLocked()
+	}, compaction.Credit{Wasted: maxLeftoverFactor * baseBytes}, 0)
 }
 
-// catchUpLocked runs or awaits compactions until level 0 is within its target, as long as the
-// credit and the written bytes pay for them. It releases DB.mu meanwhile.
-func (cp *compactor) catchUpLocked(credit compaction.Credit, written uint64) {
+func (cp *compactor) isLevelZeroFullLocked() bool {
+	return cp.picker.IsLevelZeroFull(&cp.db.state.Load().version.levels)
+}
+
+// hasExcessGarbageLocked reports whether the garbage would pay for rewriting the whole tree.
+func (cp *compactor) hasExcessGarbageLocked() bool {
+	s := cp.db.state.Load()
+	sizes, garbage := s.version.sizes(), s.version.garbage(cp.db.expiry.now())+s.deletedBytes(0)
+	return garbage >= minIdleFlushBytes && compaction.Credit{}.Pays(sizes.Total(), garbage, 0)
+}
+
+// catchUpLocked runs or awaits compactions while isBehind is true, as long as the credit and the
+// written bytes pay for them. It releases DB.mu meanwhile.
+func (cp *compactor) catchUpLocked(isBehind func() bool, credit compaction.Credit, written uint64) {
 	db := cp.db
 	before := db.counters.compactedRead.Load()
 	for db.failure.Load() == nil && cp.retryPause == 0 && len(db.quarantined) == 0 {
 		levels, limits := &db.state.Load().version.levels, cp.limitsLocked()
-		if db.closing || !cp.picker.IsLevelZeroFull(levels) {
+		if db.closing || !isBehind() {
 			return
 		}
 		cost := db.counters.compactedRead.Load() - before

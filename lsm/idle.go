@@ -29,7 +29,8 @@ const (
 	minIdleFlushBytes = 1 << 20
 	// While writes continue, the same check runs every busyFlushAfter, and the flush must reclaim
 	// 1/busyFlushShare of the tree. At a few writes per second, a memtable takes hours to fill.
-	busyFlushAfter, busyFlushShare = 5 * time.Second, 4
+	// The share is small because it adds to the garbage that compactions tolerate in SSTables.
+	busyFlushAfter, busyFlushShare = 5 * time.Second, 32
 	// Only SSTables record when their entries expire, so a memtable of minIdleFlushBytes that has
 	// such entries is flushed after expiringFlushAfter without writes.
 	expiringFlushAfter = 5 * time.Second

@@ -19,7 +19,9 @@ import (
 // There are two estimates, and the larger one counts. One assumes that an older version has the
 // average size of its SSTable, which misses the deletion of only the large values. The other
 // measures older versions, and may miss large values that are rare among the sampled keys. If the
-// versions that were read are much smaller than the average, the first is scaled down to them.
+// versions that were read are much smaller than the average, the first is scaled down to them. The
+// missing bytes are then in rare large values, which no sample finds reliably, so from then on each
+// tombstone is looked up in the indexes.
 type shadowEstimator struct {
 	older      *version // the SSTables to search; nil disables the estimate
 	from       int      // the first level with older versions
@@ -45,6 +47,12 @@ type shadowSample struct {
 
 	readBytes, readAverage float64 // sums for the versions that were read: measured and assumed
 	replaced               float64 // size of the new entries that assumed covers
+
+	// These fields apply only to tombstones.
+	isSkewed   bool    // a version was at least minSkewBytes smaller than expected
+	largeBytes float64 // the large versions of all keys since then
+	// The entry counts, by number, of the older SSTables whose indexes do not reveal large values.
+	opaqueEntries map[uint64]uint64
 }
 
 const (
@@ -52,12 +60,17 @@ const (
 	shadowReadInterval = 32
 	shadowTolerance    = 1.5 // a version is unexpected if it is this many times the average
 	maxShadowSurplus   = 8   // in versions, so that one huge value causes only a few reads
+	minSkewBytes       = 64  // compacting this much takes about as long as a lookup in the indexes
 )
 
 func (b *shadowEstimator) add(k sstable.Key, value int) {
 	s := &b.puts
 	if k.Kind() == sstable.KindDelete {
 		s = &b.deletes
+	}
+	if s.isSkewed {
+		old, _ := b.measure(k.User, false)
+		s.largeBytes += old
 	}
 	if s.toSkip > 0 {
 		s.toSkip--
@@ -97,9 +110,16 @@ func (b *shadowEstimator) sample(s *shadowSample, k sstable.Key, value int) {
 	if mayRead && old > 0 {
 		s.readBytes += old
 		s.readAverage += average
+		s.isSkewed = s.isSkewed || !k.Kind().IsPut() && average >= shadowTolerance*old+minSkewBytes
 		if s.assumed > 2*s.replaced && s.correction() < 1 {
 			s.untilRead /= 8 // a few reads must not overrule the assumption
 		}
+	}
+	if s.isSkewed && (!t.hasFilter() || b.withValues && t.meta.ReferencedBytes > 0) {
+		if s.opaqueEntries == nil {
+			s.opaqueEntries = make(map[uint64]uint64)
+		}
+		s.opaqueEntries[t.meta.Num] = t.meta.Entries
 	}
 	expected := shadowTolerance * max(average, own)
 	s.surplus = min(max(s.surplus+old-expected, 0), maxShadowSurplus*expected)
@@ -165,10 +185,25 @@ func (s *shadowSample) correction() float64 {
 	return min(shadowTolerance*s.readBytes/s.readAverage, 1)
 }
 
+// minCorrection stands in for the lookups where indexes are not in memory or values are separated.
+// It rises from 0 if half of the entries there are deleted to 1 if all are.
+func (s *shadowSample) minCorrection() float64 {
+	entries := uint64(0)
+	for _, n := range s.opaqueEntries {
+		entries += n
+	}
+	if entries == 0 {
+		return 0
+	}
+	return 2*float64(s.seen)/float64(entries) - 1
+}
+
 // bytes returns the larger estimate. It subtracts two standard errors from the measurement, so that
 // a large value that was sampled by chance causes no compaction.
 func (s *shadowSample) bytes() uint64 {
-	return uint64(max(s.assumed*s.correction()-s.replaced, s.measured-2*math.Sqrt(s.variance), 0))
+	corrected := min(s.assumed*max(s.correction(), s.minCorrection())+s.largeBytes, s.assumed)
+	measured := max(s.measured-2*math.Sqrt(s.variance), s.largeBytes)
+	return uint64(max(corrected-s.replaced, measured))
 }
 
 // shadowedBytes estimates the space that the entries in the first used bytes of the arena would

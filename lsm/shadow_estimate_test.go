@@ -141,11 +141,13 @@ func TestBurstsOfDeletionsRewriteLittle(t *testing.T) {
 		written := m.FlushedBytes + m.CompactedWrittenBytes -
 			before.FlushedBytes - before.CompactedWrittenBytes
 		deleted := s.full * bursts * each / pairs
-		if written > 4*deleted {
+		// The first pause with a tenth of garbage rewrites 90% of the tree, a further quarter of garbage
+		// 65%, and the final rest 50%. That is 4.1 times what was deleted.
+		if float64(written) > 4.2*float64(deleted) {
 			t.Errorf("%.1f bytes were written for each that was deleted",
 				float64(written)/float64(deleted))
 		}
-		s.has("when all has ended", 50, 65)
+		s.has("when all has ended", 50, 56)
 		mustClose(t, s.db)
 	})
 }

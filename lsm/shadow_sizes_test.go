@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -114,5 +115,29 @@ func TestOverwritesOfEqualSizeAreCheapToMeasureAndNoGarbage(t *testing.T) {
 		}
 		db.releaseState(state)
 		mustClose(t, db)
+	}
+}
+
+func TestDeletingEveryKeyFreesRareLargeValues(t *testing.T) {
+	testform.Slow(t)
+	const keys = 20_000
+	for name, o := range map[string]Options{"default": {}, "paged indexes": {IndexBytes: 1},
+		"no filters": {FilterBitsPerKey: -1}, "separated": {SeparateValues: true}} {
+		synctest.Test(t, func(t *testing.T) {
+			o.FS, o.Compression = vfs.NewMem(), NoCompression
+			db := mustOpen(t, "d", o)
+			defer mustClose(t, db)
+			for i := range keys {
+				check(t, db.Put(creditKey(i), make([]byte, 1+i%4000/3999*3_000_000), NoSync))
+			}
+			check(t, db.Compact(t.Context(), nil, nil))
+			for i := range keys {
+				check(t, db.Delete(creditKey(i), NoSync))
+			}
+			time.Sleep(time.Minute)
+			if left := db.state.Load().version.all(); len(left) > 0 {
+				t.Errorf("%s: %d files remain", name, len(left))
+			}
+		})
 	}
 }

@@ -31,6 +31,8 @@ var suites = []suite{
 		"the intact data of a corrupt database is copied to a new one"},
 	{"scrub", "./lsm", "^TestScrub", 2, 2, "",
 		"corruption under an open database is detected, with no false positives"},
+	{"compaction", "./lsm", "^TestCompactionStaysWithinItsBounds$", 3, 1, "",
+		"space, bytes written and blocks per seek stay within their bounds in random workloads"},
 	{"processes", "./cmd/kvd/internal/systemtest", "^TestProcess", 18, 1, "",
 		"a real node under load is killed, terminated, stopped, and its disk fills up"},
 	{"cluster", core, "^Test(Simulation|Register)$", 20, 1, "",
