@@ -9,6 +9,8 @@ type Credit struct {
 	Wasted uint64
 	// IsIdle is set if no write competes with the job, and an Account allows it.
 	IsIdle bool
+	// IsAtRest is the result of Account.IsAtRest.
+	IsAtRest bool
 }
 
 // The credit for one byte that a job reclaims. A quarter of the tree, or a tenth of an idle one,
@@ -23,7 +25,8 @@ const (
 )
 
 // cachedDiscount divides the credit of reads if level 0 is small beside the level below it. Its
-// blocks are then mostly cached, and the next flush undoes the benefit of the job.
+// blocks are then mostly cached, and the next flush undoes the benefit of the job. It does not
+// apply to a database at rest.
 const cachedDiscount = 32
 
 // Pays is the rule for all optional work. It reports whether a job has earned its cost, given the
@@ -56,9 +59,12 @@ type Account struct {
 	writtenAt time.Duration // last write
 }
 
+// IsAtRest reports whether the last write was so long ago that no further one is expected.
+func (a *Account) IsAtRest(now time.Duration) bool { return now-a.writtenAt >= restAfter }
+
 // NoteWrite records the time of a write.
 func (a *Account) NoteWrite(now time.Duration) {
-	if now-a.writtenAt >= restAfter {
+	if a.IsAtRest(now) {
 		a.debt = 0
 	}
 	a.writtenAt = now

@@ -21,14 +21,14 @@
 //	a byte of deleted or expired data that it reclaims    4               10
 //	a byte that it merges from level 0                    0               10
 //	a block that a seek has read from level 0             1 KiB           1 KiB
-//	the same, if level 0 is under a tenth of the job      32              32
+//	the same, if level 0 is under a tenth of the job      32              1 KiB at rest
 //	a tombstone that an iterator has stepped over         16              16
 //	an SSTable in level 0 that a program has opened       32 KiB, at Open
 //
 // The work of an idle period is a debt, which a tenth of all other bytes written repays
 // ([Account]). In debt, only a pause that is much longer than usual, or lasts five minutes, counts
 // as idle. Regular pauses thus cost little, and a database at rest still returns its garbage. Close
-// counts as idle for the bytes that its own process has written. It also works off the garbage
+// counts as idle for the bytes that its own process has written. It also reclaims the garbage
 // that earlier runs were too short to reclaim.
 //
 // # Work that is avoided

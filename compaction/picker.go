@@ -166,14 +166,14 @@ func (p *Picker) pickEarned(l *Levels, t *Targets, o *Limits) (Job, bool) {
 }
 
 func (p *Picker) pickEarnedL0(l *Levels, t *Targets, c Credit, o *Limits) (Job, bool) {
-	if c == (Credit{}) {
+	if c.Wasted == 0 && !c.IsIdle {
 		return Job{}, false
 	}
 	j, ok := p.config.pickL0(l, t, l[0], nil, nil, o)
 	if slices.ContainsFunc(j.Inputs[1], (*sstable.Meta).Away) {
 		c.Wasted = 0 // local reads do not pay for downloads
 	}
-	if p.tooExpensive(&j) {
+	if p.tooExpensive(&j) && !c.IsAtRest {
 		c.Wasted /= cachedDiscount
 	}
 	if !ok || !c.Pays(j.InputBytes(), 0, tablesBytes(j.Inputs[0])) || !o.fits(&j) {

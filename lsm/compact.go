@@ -184,6 +184,7 @@ func (cp *compactor) limitsLocked() *compaction.Limits {
 		Expired:   cp.db.expiry.horizonLocked(),
 		Away:      cp.db.tiering.isUnavailableLocked(),
 	}
+	limits.Credit.IsAtRest = cp.db.writeIdle.account.IsAtRest(cp.db.uptime())
 	if cp.db.ingester.placing {
 		limits.Busy = func(uint64) bool { return true }
 	}

@@ -66,6 +66,25 @@ func TestSeeksEarnACompactionBesideAHeartbeat(t *testing.T) {
 	}
 }
 
+func TestSeeksSoonCompactADatabaseAtRest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db, _ := openCompacted(t, compaction.Config{})
+		defer mustClose(t, db)
+		putBothEnds(t, db)
+		check(t, db.Flush())
+		time.Sleep(6 * time.Minute)
+		it := db.NewIter(IterOptions{})
+		for i := range 3000 {
+			it.SeekGE(creditKey(i % creditKeys))
+		}
+		check(t, it.Close())
+		time.Sleep(time.Second)
+		if n := db.Metrics().Levels[0].Tables; n != 0 {
+			t.Errorf("%d SSTables in level 0", n)
+		}
+	})
+}
+
 func TestCloseCompactsALoad(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := vfs.NewMem()

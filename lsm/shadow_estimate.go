@@ -185,23 +185,23 @@ func (s *shadowSample) correction() float64 {
 	return min(shadowTolerance*s.readBytes/s.readAverage, 1)
 }
 
-// minCorrection stands in for the lookups where indexes are not in memory or values are separated.
-// It rises from 0 if half of the entries there are deleted to 1 if all are.
-func (s *shadowSample) minCorrection() float64 {
+// deletesEverything reports whether there is a tombstone for each entry of the older SSTables. That
+// is the only evidence of rare large values if they are separated, or an index is not in memory.
+func (s *shadowSample) deletesEverything() bool {
 	entries := uint64(0)
 	for _, n := range s.opaqueEntries {
 		entries += n
 	}
-	if entries == 0 {
-		return 0
-	}
-	return 2*float64(s.seen)/float64(entries) - 1
+	return entries > 0 && s.seen-s.toSkip >= entries
 }
 
 // bytes returns the larger estimate. It subtracts two standard errors from the measurement, so that
 // a large value that was sampled by chance causes no compaction.
 func (s *shadowSample) bytes() uint64 {
-	corrected := min(s.assumed*max(s.correction(), s.minCorrection())+s.largeBytes, s.assumed)
+	corrected := min(s.assumed*s.correction()+s.largeBytes, s.assumed)
+	if s.deletesEverything() {
+		corrected = s.assumed
+	}
 	measured := max(s.measured-2*math.Sqrt(s.variance), s.largeBytes)
 	return uint64(max(corrected-s.replaced, measured))
 }

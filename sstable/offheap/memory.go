@@ -54,8 +54,8 @@ func view(words []uint64) Memory {
 	return Memory{Words: words, Bytes: bytes}
 }
 
-// StartSmall keeps huge pages from the start of memory that is filled in order, so that it takes no
-// more than it holds. Call it before the first access.
+// StartSmall disables huge pages for the first 2 MiB of memory that is filled in order, so that it
+// takes no more than it holds. Call it before the first access.
 func (m *Memory) StartSmall() {
 	const hugePage = 2 << 20
 	if m.mapped != nil {
