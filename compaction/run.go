@@ -264,7 +264,7 @@ func (r *subcompaction) merge(ctx context.Context) (err error) {
 
 // copy writes the surviving entries of m to the outputs. It leaves the last output open.
 func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
-	credit, reported := 0, uint64(0)
+	credit, steps, reported := 0, 0, uint64(0)
 	isFirstKept := true // no version of the current user key has been written
 	var yielder procs.Yielder
 	began := time.Now()
@@ -284,10 +284,10 @@ func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 			}
 			yielder.Yield()
 			credit += yieldBytes
-			if r.env.Rest != nil {
-				if worked := time.Since(began); worked >= pauseInterval {
+			if steps++; r.env.Rest != nil {
+				if worked := time.Since(began); worked >= pauseInterval || steps >= pauseSteps {
 					r.env.Rest(worked)
-					began = time.Now()
+					began, steps = time.Now(), 0
 				}
 			}
 		}

@@ -103,6 +103,7 @@ func (d *Drain) Rate() float64 {
 
 const (
 	pauseInterval  = 500 * time.Microsecond // working time between pauses
+	pauseSteps     = 256 << 10 / yieldBytes // or this many steps, because they use the disk too
 	maxCountedWork = 10 * time.Millisecond  // longer intervals are assumed to include waiting
 )
 

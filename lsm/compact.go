@@ -12,6 +12,7 @@ import (
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/pacing"
 	"kvd/lsm/internal/staging"
 	"kvd/lsm/procs"
 	"kvd/sstable"
@@ -30,9 +31,10 @@ const (
 
 // compactor schedules and runs compactions. The fields after yield are guarded by DB.mu.
 type compactor struct {
-	db    *DB
-	seeks seekCredit
-	yield atomic.Pointer[func(context.Context, time.Duration)] // see DB.SetCompactionYield
+	db         *DB
+	seeks      seekCredit
+	pacedCalls atomic.Int32                 // DB.activeCalls that are paced compactions
+	yield      atomic.Pointer[pacing.Yield] // see DB.SetCompactionYield
 
 	picker *compaction.Picker
 	// requested is set by requestCompaction, and nil if there is no request.
@@ -407,13 +409,21 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 		e.Removed = append(e.Removed, RemovedTable{Level: job.Level, Num: m.Num})
 		e.Added = append(e.Added, LevelTable{Level: job.Target, Meta: m})
 	}
-	if err := cp.db.install(e, nil); err != nil {
+	if err := cp.installOutputs(e, env.Rest); err != nil {
 		return err
 	}
 	// Do this before endJob, after which other compactions may merge the outputs.
 	cp.db.tiering.backdateUnread(unread)
 	cp.countJob(m, &result, time.Since(began))
 	return nil
+}
+
+// installOutputs is DB.install, but on a server it calls rest after it has opened each SSTable.
+func (cp *compactor) installOutputs(e *manifest.Edit, rest func(time.Duration)) error {
+	if cp.serverYield() == nil {
+		rest = nil
+	}
+	return cp.db.installPaced(e, nil, rest)
 }
 
 func (cp *compactor) countJob(m *compactionRun, r *compaction.Result, took time.Duration) {
@@ -463,7 +473,7 @@ func (db *DB) Compact(ctx context.Context, lo, hi []byte) error {
 	return db.compactor.compactOrPurge(ctx, lo, hi)
 }
 
-// compactTables is Compact without the flush.
+// compactTables is Compact without the flush. The caller is between beginCall and endCall.
 func (cp *compactor) compactTables(ctx context.Context, lo, hi []byte,
 	newPlan func(l *compaction.Levels, lo, hi []byte) *compaction.Manual,
 ) error {
@@ -471,8 +481,6 @@ func (cp *compactor) compactTables(ctx context.Context, lo, hi []byte,
 	defer stop()
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
-	cp.db.activeCalls++
-	defer func() { cp.db.activeCalls--; cp.db.work.Broadcast() }()
 	if cp.db.closing {
 		return ErrClosed
 	}

@@ -7,35 +7,75 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/pacing"
 )
 
-// SetCompactionYield makes all background compactions yield to the requests of a server. Between
-// their steps they call yield, concurrently, with the time worked. yield may block in proportion.
-// They do not call it if writes are about to be delayed, or if a caller may be waiting for them.
+// SetCompactionYield makes background compactions, the background scrub and uploads to the tier
+// yield to the requests of a server. Between their steps they call yield, concurrently, with the
+// processor and disk time that they have used. yield may block in proportion. They do not call it
+// if writes are about to be delayed, or if a caller may be waiting for them.
 //
 // It is meant for the kvd server; programs that embed the engine do not need it.
 func (db *DB) SetCompactionYield(yield func(ctx context.Context, worked time.Duration)) {
 	db.compactor.yield.Store(&yield)
 }
 
+// WithYield returns a context in which [DB.Compact], [DB.Scrub] and backups call yield like the
+// work that [DB.SetCompactionYield] lists. They do not call it while the disk is nearly full,
+// because they may hold space or free it.
+func (db *DB) WithYield(ctx context.Context,
+	yield func(ctx context.Context, worked time.Duration)) context.Context {
+	return pacing.With(ctx, func(ctx context.Context, worked time.Duration) {
+		if !db.disk.isTight() {
+			yield(ctx, worked)
+		}
+	})
+}
+
+// serverYield returns the argument of SetCompactionYield, or nil.
+func (cp *compactor) serverYield() pacing.Yield {
+	if yield := cp.yield.Load(); yield != nil {
+		return *yield
+	}
+	return nil
+}
+
+// yieldUnlessUrgent calls yield, which may be nil, for the part of some work that can wait.
+func (cp *compactor) yieldUnlessUrgent(ctx context.Context, yield pacing.Yield,
+	worked time.Duration) {
+	if yield == nil {
+		return
+	}
+	cp.db.pace.refresh()
+	if worked = compaction.Deferrable(worked, cp.urgency()); worked > 0 {
+		yield(ctx, worked)
+	}
+}
+
+// yieldToServer is the pacing.Yield of background work that can hold up compactions or writes.
+func (cp *compactor) yieldToServer(ctx context.Context, worked time.Duration) {
+	cp.yieldUnlessUrgent(ctx, cp.serverYield(), worked)
+}
+
 // throttleFor returns the function that pauses a compaction between its steps, or nil.
 func (cp *compactor) throttleFor(ctx context.Context, m *compactionRun) func(worked time.Duration) {
-	if !m.background && m.unread == nil {
+	requested := pacing.From(ctx)
+	if !m.background && m.unread == nil && requested == nil {
 		return nil
 	}
-	fixed := cp.fixedThrottleFor(ctx, m)
+	fixed, charged := cp.fixedThrottleFor(ctx, m), new(atomic.Int64)
 	return func(worked time.Duration) {
-		yield := cp.yield.Load() // the first compaction may begin before the server
+		yield := requested
+		if yield == nil {
+			yield = cp.serverYield() // the first compaction may begin before the server
+		}
 		if yield == nil {
 			fixed(worked)
 			return
 		}
-		cp.db.pace.refresh()
-		if worked = compaction.Deferrable(worked, cp.urgency()); worked > 0 {
-			began := time.Now()
-			(*yield)(ctx, worked)
-			m.paused.Add(int64(time.Since(began)))
-		}
+		began, written := time.Now(), m.written.Load()
+		cp.yieldUnlessUrgent(ctx, yield, worked+pacing.DiskTime(written-charged.Swap(written)))
+		m.paused.Add(int64(time.Since(began)))
 	}
 }
 
@@ -98,15 +138,15 @@ func (a *activity) isRecent() bool {
 }
 
 // urgency returns the write pressure. It returns infinity if a caller may be waiting for a
-// compaction, for its SSTables or for disk space.
+// compaction, for its SSTables, for disk space or for the memory of a flushed memtable.
 func (cp *compactor) urgency() float64 {
 	if cp.db.disk.isTight() {
 		return math.Inf(1)
 	}
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
-	if cp.db.closing || cp.db.activeCalls > 0 || cp.requested != nil ||
-		cp.db.failure.Load() != nil ||
+	if cp.db.closing || cp.db.activeCalls > int(cp.pacedCalls.Load()) || cp.requested != nil ||
+		cp.db.failure.Load() != nil || cp.db.uncleaned > 0 ||
 		cp.db.tiering.marked.round != nil {
 		return math.Inf(1)
 	}

@@ -3,11 +3,13 @@ package lsm
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/pacing"
 	"kvd/lsm/vfs"
 )
 
@@ -156,4 +158,63 @@ func TestCompactionYieldsUntilWritesWouldBeDelayed(t *testing.T) {
 			t.Errorf("after the backlog has gone, it yields for %v of 1ms", deferred)
 		}
 	})
+}
+
+func TestUploadsAndTheBackgroundScrubYieldToAServer(t *testing.T) {
+	const size = 2 << 20
+	for name, c := range map[string]struct {
+		o     Options
+		reads int64 // of the SSTable
+	}{
+		"upload": {Options{Tier: Tier{After: time.Hour}, ScrubPeriod: -1}, 2},
+		"scrub":  {Options{ScrubPeriod: time.Hour}, 1},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			c.o.FS, c.o.Compression = vfs.NewMem(), NoCompression
+			if c.o.Tier.After > 0 {
+				c.o.Tier.Store = newMemoryStore(t)
+			}
+			db := mustOpen(t, "data", c.o)
+			defer mustClose(t, db)
+			check(t, db.Put([]byte("key"), make([]byte, size), NoSync), db.Compact(t.Context(), nil, nil))
+			var charged atomic.Int64
+			db.SetCompactionYield(func(_ context.Context, used time.Duration) { charged.Add(int64(used)) })
+			time.Sleep(3 * time.Hour)
+			if got := time.Duration(charged.Load()); got < pacing.DiskTime(c.reads*size)*9/10 {
+				t.Errorf("the %s was charged %v", name, got)
+			}
+		})
+	}
+}
+
+func TestRequestedWorkDoesNotYieldOnANearlyFullDisk(t *testing.T) {
+	disk := vfs.NewMem()
+	db := mustOpen(t, "data", Options{FS: disk})
+	defer mustClose(t, db)
+	check(t, db.Put([]byte("key"), make([]byte, 1<<20), Sync))
+	for _, isTight := range []bool{false, true} {
+		if used, _, _ := disk.Usage("data"); isTight {
+			disk.SetCapacity(used + used/20)
+			db.disk.Measure()
+		}
+		hasYielded := false
+		_, err := db.Scrub(db.WithYield(t.Context(), func(context.Context, time.Duration) { hasYielded = true }))
+		if err != nil || hasYielded == isTight {
+			t.Errorf("nearly full: %v; yielded: %v; error %v", isTight, hasYielded, err)
+		}
+	}
+}
+
+func TestDeletionInStepsLeavesCheckpointsIntact(t *testing.T) {
+	o, value := Options{Compression: NoCompression}, make([]byte, 3*freeStepBytes)
+	db, saved := mustOpen(t, t.TempDir(), o), t.TempDir()
+	db.SetCompactionYield(func(context.Context, time.Duration) {})
+	check(t, db.Put([]byte("key"), value, NoSync), db.Checkpoint(saved))
+	check(t, db.Put([]byte("key"), value, NoSync), db.Compact(t.Context(), nil, nil))
+	mustClose(t, db)
+	db = mustOpen(t, saved, o)
+	defer mustClose(t, db)
+	if got, err := db.Get([]byte("key")); len(got) != len(value) {
+		t.Errorf("the checkpoint has %d bytes: %v", len(got), err)
+	}
 }

@@ -271,7 +271,7 @@ func (in *ingestion) commit(ctx context.Context) error {
 		for i, m := range metas {
 			added[i].Meta = m
 		}
-		opened, err := db.openTables(added)
+		opened, err := db.openTables(added, nil)
 		if err == nil {
 			err = in.blockWriters(ctx, metas)
 		}

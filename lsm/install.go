@@ -2,6 +2,7 @@ package lsm
 
 import (
 	"fmt"
+	"time"
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
@@ -10,7 +11,12 @@ import (
 // install makes e durable in the manifest and then makes the resulting version current. flushed, if
 // not nil, is the memtable whose contents e adds. It must be the oldest frozen memtable.
 func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
-	added, err := db.openAdded(e)
+	return db.installPaced(e, flushed, nil)
+}
+
+// installPaced is install with the argument rest of openTables.
+func (db *DB) installPaced(e *manifest.Edit, flushed *memtable, rest func(time.Duration)) error {
+	added, err := db.openAdded(e, rest)
 	if added == nil {
 		return err
 	}
@@ -97,7 +103,7 @@ func (db *DB) installOpened(
 // openAdded opens the SSTables that e adds. It holds no lock, because a large compaction adds
 // hundreds, and a flush that waited for 500 of them stalled writers for 100 ms. On error, it
 // returns the SSTables opened so far.
-func (db *DB) openAdded(e *manifest.Edit) (map[uint64]*table, error) {
+func (db *DB) openAdded(e *manifest.Edit, rest func(time.Duration)) (map[uint64]*table, error) {
 	db.mu.Lock()
 	s := db.state.Load()
 	if s == nil {
@@ -106,7 +112,7 @@ func (db *DB) openAdded(e *manifest.Edit) (map[uint64]*table, error) {
 	}
 	added := missingFrom(s.version.byNum, e.Added) // a moved SSTable is open already
 	db.mu.Unlock()
-	return db.openTables(added)
+	return db.openTables(added, rest)
 }
 
 // closeUnlisted closes SSTables that no version lists.

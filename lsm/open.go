@@ -266,7 +266,7 @@ func (db *DB) load(num uint64) error {
 func (db *DB) openVersion(all *manifest.Edit, manifestPath string) error {
 	// The upper levels get Options.IndexBytes first, because they serve the most lookups per byte.
 	slices.SortFunc(all.Added, func(a, b LevelTable) int { return a.Level - b.Level })
-	opened, err := db.openTables(all.Added)
+	opened, err := db.openTables(all.Added, nil)
 	var v *version
 	if err == nil {
 		v, err = (&version{}).with(all, opened)

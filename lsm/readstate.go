@@ -322,7 +322,7 @@ func (db *DB) freeTable(t *table) {
 	if t.inBackup() || t.remote != nil && db.tiering.keepsTail(t) {
 		return
 	}
-	if removeErr := db.remover.Remove(t.name); err == nil {
+	if removeErr := db.removeInSteps(t.name, t.fileBytes()); err == nil {
 		err = removeErr
 	}
 	if err != nil {

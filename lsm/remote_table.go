@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -11,6 +12,7 @@ import (
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/filecache"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/pacing"
 	"kvd/lsm/internal/remote"
 	"kvd/lsm/procs"
 	"kvd/lsm/tier"
@@ -345,11 +347,12 @@ func (f *trackedFile) TryReadAt(p []byte, off int64) (filled, started bool) {
 
 // openVerified verifies all of a local SSTable and returns a copy of t that supports only newIter.
 // The caller closes the copy's reader. Its reads do not count as use, and they yield the processor.
-func (t *table) openVerified() (*table, error) {
+func (t *table) openVerified(ctx context.Context) (*table, error) {
 	procs.Begin()
 	defer procs.End()
 	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
-	r, err := sstable.NewReader(&yieldingFile{file: t.file}, int64(t.meta.Bytes), id, nil)
+	file := pacing.Reader(ctx, &yieldingFile{file: t.file})
+	r, err := sstable.NewReader(file, int64(t.meta.Bytes), id, nil)
 	if err != nil {
 		return nil, datadir.WithFile(err, t.name)
 	}

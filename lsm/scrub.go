@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/lsm/internal/pacing"
 	"kvd/lsm/internal/scrubplan"
 	"kvd/lsm/procs"
 )
@@ -77,8 +78,8 @@ type scrubRequest struct {
 }
 
 // Scrub immediately verifies every SSTable block, the manifest and the WAL. It makes the same
-// checks as the background scrub, without a rate limit. It repairs corruption if an intact copy of
-// the data is in memory or a repeated read succeeds.
+// checks as the background scrub, without a rate limit (but see [DB.WithYield]). It repairs
+// corruption if an intact copy of the data is in memory or a repeated read succeeds.
 //
 // Corruption is listed in the report and is not an error. An error means that the scrub did not
 // finish: ctx ended, the database was closed ([ErrClosed]), or it was opened read-only
@@ -156,6 +157,7 @@ func (sc *scrubber) loop() {
 func (r *scrubRun) step() bool {
 	if r.next != nil {
 		r.request, r.next = r.next, nil
+		r.went = r.db.uptime()
 		r.serve()
 		close(r.request.done)
 		r.request = nil
@@ -221,9 +223,25 @@ func (r *scrubRun) serve() {
 		if q.err = r.visit(&items[i]); q.err != nil {
 			break
 		}
+		r.serveRepair()
 	}
 	q.report.Took = r.db.uptime() - began
 	r.endPass()
+}
+
+// serveRepair serves a waiting request for one SSTable during a requested pass, which may take
+// hours. A request for another pass stays in r.next.
+func (r *scrubRun) serveRepair() {
+	if r.next == nil {
+		select {
+		case r.next = <-r.db.scrub.requests:
+		default:
+		}
+	}
+	if pass := r.request; r.next != nil && r.next.table != nil {
+		r.step()
+		r.request = pass
+	}
 }
 
 // endPass starts the next pass if the current one is complete.
@@ -251,6 +269,10 @@ func (r *scrubRun) await(bytes int64) error {
 	db := r.db
 	if q := r.request; q != nil {
 		runtime.Gosched() // a step takes a millisecond of processor time, so let others run
+		if yield := pacing.From(q.ctx); yield != nil {
+			yield(q.ctx, db.uptime()-r.went+pacing.DiskTime(bytes))
+			r.went = db.uptime()
+		}
 		select {
 		case <-db.done:
 			return ErrClosed
@@ -261,7 +283,11 @@ func (r *scrubRun) await(bytes int64) error {
 		}
 	}
 	rested := db.uptime()
-	rested += procs.ScrubShare.Pause(rested - r.went)
+	if db.compactor.serverYield() != nil {
+		db.compactor.yieldToServer(db.ctx, rested-r.went+pacing.DiskTime(bytes))
+	} else {
+		rested += procs.ScrubShare.Pause(rested - r.went)
+	}
 	for {
 		now := db.uptime()
 		r.earned += r.rate * (now - r.counted).Seconds()

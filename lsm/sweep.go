@@ -13,6 +13,7 @@ import (
 
 	"kvd/compaction"
 	"kvd/lsm/internal/disk"
+	"kvd/lsm/internal/pacing"
 	"kvd/sstable"
 )
 
@@ -324,7 +325,8 @@ func (cp *compactor) isWorthPurging(ctx context.Context, m *compactionRun, e com
 		return false, err
 	}
 	output := int64(m.InputBytes() - garbage)
-	fits := output == 0 || output <= cp.db.disk.settle().Last
+	fits := output == 0 || output <= cp.db.disk.Measure().Last ||
+		output <= cp.db.disk.settle().Last
 	if !fits && m.Level == ValueLevel {
 		m.whyKept = errNoRoom
 	}
@@ -362,6 +364,10 @@ func (cp *compactor) compactOrPurge(ctx context.Context, lo, hi []byte) error {
 		return err
 	}
 	defer cp.db.endCall()
+	if pacing.From(ctx) != nil {
+		cp.pacedCalls.Add(1)
+		defer cp.pacedCalls.Add(-1)
+	}
 	err := cp.compactTables(ctx, lo, hi, compaction.NewManual)
 	if errors.Is(err, errNoRoom) {
 		err = cp.purgeRange(ctx, lo, hi)

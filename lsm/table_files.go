@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"kvd/compaction"
 	"kvd/lsm/internal/datadir"
@@ -20,9 +21,10 @@ import (
 // it goes. Otherwise the final sync would write the whole file at once and delay other I/O, above
 // all that of the WAL.
 type tableFile struct {
-	file    vfs.File
-	off     int64
-	started int64 // writeback has been started up to this offset
+	file     vfs.File
+	off      int64
+	started  int64 // writeback has been started up to this offset
+	isShared bool  // a server shares the disk with its requests, so each write is a step of its own
 
 	written *atomic.Int64 // if not nil, counts the bytes
 }
@@ -36,14 +38,16 @@ func (f *tableFile) Write(p []byte) (int, error) {
 	if f.written != nil {
 		f.written.Add(int64(n))
 	}
-	if f.off-f.started >= startWritingBytes {
+	if f.isShared || f.off-f.started >= startWritingBytes {
 		f.startWriting()
 	}
 	return n, err
 }
 
 func (f *tableFile) startWriting() {
-	vfs.StartWriting(f.file, f.started, f.off-f.started)
+	if f.off > f.started { // a length of 0 would mean the rest of the file
+		vfs.StartWriting(f.file, f.started, f.off-f.started)
+	}
 	f.started = f.off
 }
 
@@ -71,6 +75,7 @@ func (db *DB) createTable(level int) (*tableWriter, error) {
 		return nil, err
 	}
 	w.out.file = file
+	w.out.isShared = db.compactor.serverYield() != nil
 	w.Writer = db.writers.get()
 	w.Reset(&w.out, db.tableOptions(num, level))
 	return w, nil
@@ -214,6 +219,32 @@ func (db *DB) removePending(num uint64) {
 	db.mu.Unlock()
 }
 
+// freeStepBytes takes about 2 ms to free. Freeing 64 MiB at once delays WAL syncs by 35 ms.
+const freeStepBytes = 2 << 20
+
+// removeInSteps deletes an obsolete SSTable. On a server, it frees the space in steps that yield,
+// unless a checkpoint shares the file.
+func (db *DB) removeInSteps(name string, size int64) error {
+	if db.compactor.serverYield() == nil || size <= freeStepBytes {
+		return db.remover.Remove(name)
+	}
+	f, err := db.opts.FS.OpenReadWrite(name)
+	if err != nil {
+		return db.remover.Remove(name)
+	}
+	err = db.remover.Remove(name)
+	began := time.Now()
+	if err == nil && vfs.IsUnlinked(f) {
+		for size -= freeStepBytes; size > 0 && f.Truncate(size) == nil; size -= freeStepBytes {
+			db.compactor.yieldToServer(db.ctx, time.Since(began))
+			began = time.Now()
+		}
+	}
+	_ = f.Close() // frees the rest; the contents no longer matter
+	db.compactor.yieldToServer(db.ctx, time.Since(began))
+	return err
+}
+
 // openTable opens a table for reading. Its descriptor belongs to db.files, which may reopen the
 // file by name, so the file must not be deleted before table.close.
 func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
@@ -271,14 +302,18 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 const tablesPerOpener, maxOpeners = 8, 16
 
 // openTables opens SSTables, roughly in the given order, and returns them by number. On error, it
-// also returns those that it has opened.
-func (db *DB) openTables(added []LevelTable) (map[uint64]*table, error) {
+// also returns those that it has opened. If rest is not nil, it gets the time that each has taken.
+func (db *DB) openTables(added []LevelTable, rest func(time.Duration)) (map[uint64]*table, error) {
 	tables, errs := make([]*table, len(added)), make([]error, len(added))
 	var next atomic.Int64
 	open := func() {
 		for i := next.Add(1) - 1; i < int64(len(added)); i = next.Add(1) - 1 {
+			began := time.Now()
 			if tables[i], errs[i] = db.openTable(added[i].Meta); errs[i] != nil {
 				next.Store(int64(len(added)))
+			}
+			if rest != nil {
+				rest(time.Since(began))
 			}
 		}
 	}

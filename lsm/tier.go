@@ -15,6 +15,7 @@ import (
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/pacing"
 	"kvd/lsm/internal/remote"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -381,7 +382,8 @@ func (tm *tierManager) moveOut(ctx context.Context, t *table) error {
 		return nil
 	}
 	defer free()
-	verified, err := t.openVerified()
+	ctx = pacing.With(ctx, tm.db.compactor.yieldToServer)
+	verified, err := t.openVerified(ctx)
 	if err != nil {
 		t.reportError(err)
 		return err
@@ -437,7 +439,7 @@ func (tm *tierManager) upload(ctx context.Context, name string, t *table) error 
 	defer cancel()
 	store := tm.db.opts.Tier.Store
 	tm.cache.Requests.Add(1)
-	if err := store.Put(ctx, name, t.file, size); err != nil {
+	if err := store.Put(ctx, name, pacing.Reader(ctx, t.file), size); err != nil {
 		tm.cache.RecordFailure()
 		return err
 	}

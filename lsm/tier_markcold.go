@@ -161,6 +161,10 @@ func (tm *tierManager) compactMarked(ctx context.Context) {
 }
 
 func (tm *tierManager) compactMarkedRange(ctx context.Context, r unreadRange) error {
+	if err := tm.db.beginCall(); err != nil {
+		return err
+	}
+	defer tm.db.endCall()
 	if err := tm.db.compactor.compactTables(ctx, r.lower, r.upper,
 		compaction.NewManualBefore); err != nil {
 		return err

@@ -108,7 +108,7 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 		from.OnList(all)
 	}
 	u := &upload{store: s, source: src, prefix: nodePrefix(p.Node),
-		progress: cmp.Or(progress, new(Progress))}
+		progress: cmp.Or(progress, new(Progress)), diskSlot: make(chan struct{}, 1)}
 	if err := u.scanStore(ctx, p, all); err != nil {
 		return nil, err
 	}

@@ -4,15 +4,14 @@ import (
 	"context"
 	"errors"
 	"testing"
-	"testing/iotest"
 )
 
 // A cancelled Save does not read the remaining SSTables.
 func TestCancelledSaveReadsNoMore(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	log := iotest.ErrReader(errors.New("it is read"))
-	err := new(upload).hashFile(ctx, &File{Name: "000001.wal"}, log)
+	u := &upload{diskSlot: make(chan struct{}, 1)}
+	err := u.examine(ctx, &File{Name: "000001.wal"}, nil) // a read would panic
 	if !errors.Is(err, context.Canceled) {
 		t.Error(err)
 	}

@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -14,6 +15,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/internal/filelock"
 	"kvd/lsm/internal/opened"
+	"kvd/lsm/internal/pacing"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
@@ -253,7 +255,9 @@ func (s *source) download(ctx context.Context, t lsm.Elsewhere, to io.WriterAt) 
 			return err
 		})
 		if err == nil {
-			_, err = to.WriteAt(buf, off)
+			fetched := pacing.Reader(ctx, bytes.NewReader(buf))
+			_, err = io.Copy(io.NewOffsetWriter(to, off),
+				io.NewSectionReader(fetched, 0, int64(len(buf))))
 		}
 		if err != nil {
 			return err
@@ -286,7 +290,7 @@ func (s *source) confirmLoss(ctx context.Context, object string) error {
 }
 
 // checkTable reads a whole SSTable and describes the corruption that it finds, or returns "".
-func (s *source) checkTable(name string, file vfs.File) string {
+func (s *source) checkTable(ctx context.Context, name string, file vfs.File) string {
 	m := s.saved.Table(name).Meta
 	size, err := file.Size()
 	if err == nil && size != int64(m.Bytes) {
@@ -294,7 +298,8 @@ func (s *source) checkTable(name string, file vfs.File) string {
 	}
 	var r *sstable.Reader
 	if err == nil {
-		r, err = sstable.NewReader(file, size, sstable.ID{Num: m.Num, UID: m.UID}, nil)
+		id := sstable.ID{Num: m.Num, UID: m.UID}
+		r, err = sstable.NewReader(pacing.Reader(ctx, file), size, id, nil)
 	}
 	if err == nil {
 		defer r.Close()

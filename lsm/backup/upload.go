@@ -11,10 +11,10 @@ import (
 	"path"
 	"slices"
 	"strings"
-	"sync"
 
 	"golang.org/x/sync/errgroup"
 
+	"kvd/lsm/internal/pacing"
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 )
@@ -25,7 +25,7 @@ type upload struct {
 	source   *source
 	prefix   string // object name prefix of the node's files
 	progress *Progress
-	diskMu   sync.Mutex // serializes whole-file reads, to leave disk bandwidth for the WAL
+	diskSlot chan struct{} // serializes whole-file reads, to leave disk bandwidth for the WAL
 
 	last      map[string]File    // SSTables of the node's last part, by UID
 	existing  map[string]int64   // sizes of the node's usable objects, by name
@@ -138,10 +138,7 @@ func (u *upload) save(ctx context.Context, f *File) error {
 		return err
 	}
 	defer file.Close()
-	if err := u.check(ctx, f, file); err != nil {
-		return err
-	}
-	if err := u.hashFile(ctx, f, io.NewSectionReader(file, 0, math.MaxInt64)); err != nil {
+	if err := u.examine(ctx, f, file); err != nil {
 		if f.Damaged == "" || ctx.Err() != nil {
 			return err
 		}
@@ -154,7 +151,7 @@ func (u *upload) save(ctx context.Context, f *File) error {
 	// reuseLeftover before a backup references it, or deleted by Prune.
 	err = withRetry(ctx, func() error {
 		f.Object = u.prefix + f.Sum + "-" + rand.Text()[:8]
-		return u.store.Put(ctx, f.Object, file, f.Bytes)
+		return u.store.Put(ctx, f.Object, pacing.Reader(ctx, file), f.Bytes)
 	})
 	if err == nil {
 		u.progress.Done.Add(f.Bytes)
@@ -199,28 +196,20 @@ func (u *upload) reuseLeftover(ctx context.Context, f *File) (ok bool, err error
 	return err == nil, err
 }
 
-// check sets f.Damaged if the file is a corrupt SSTable. SSTables are checked before the upload,
-// because later backups reuse them without reading them again.
-func (u *upload) check(ctx context.Context, f *File, file vfs.File) error {
-	u.diskMu.Lock()
-	defer u.diskMu.Unlock()
-	err := ctx.Err()
-	if err == nil && f.UID != "" {
-		f.Damaged = u.source.checkTable(f.Name, file)
-	}
-	return err
-}
-
-// hashFile reads the whole file and sets f.Bytes and f.Sum.
-func (u *upload) hashFile(ctx context.Context, f *File, file io.Reader) error {
-	u.diskMu.Lock()
-	defer u.diskMu.Unlock()
+// examine sets f.Bytes and f.Sum, and f.Damaged if the file is a corrupt SSTable. SSTables are
+// checked before the upload, because later backups reuse them without reading them again.
+func (u *upload) examine(ctx context.Context, f *File, file vfs.File) error {
+	u.diskSlot <- struct{}{}
+	defer func() { <-u.diskSlot }()
 	err := ctx.Err()
 	if err != nil { // do not read the remaining files after cancellation
 		return err
 	}
-	hash := sha256.New()
-	if f.Bytes, err = io.Copy(hash, file); err == nil {
+	if f.UID != "" {
+		f.Damaged = u.source.checkTable(ctx, f.Name, file)
+	}
+	hash, all := sha256.New(), io.NewSectionReader(pacing.Reader(ctx, file), 0, math.MaxInt64)
+	if f.Bytes, err = io.Copy(hash, all); err == nil {
 		f.Sum = hex.EncodeToString(hash.Sum(nil))
 	}
 	return err

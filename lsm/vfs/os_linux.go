@@ -64,6 +64,13 @@ func (f *osFile) startWriting(off, n int64) {
 	})
 }
 
+func (f *osFile) isUnlinked() bool {
+	var volume unix.Statfs_t
+	err := f.control("statfs", func(fd int) error { return unix.Fstatfs(fd, &volume) })
+	isLocal := volume.Type == unix.EXT4_SUPER_MAGIC || volume.Type == unix.XFS_SUPER_MAGIC
+	return err == nil && isLocal && errors.Is(f.control("statx", checkLinked), errRemoved)
+}
+
 func (f *osFile) allocate(size int64) error {
 	err := f.control("fallocate", func(fd int) error {
 		if err := unix.Fallocate(fd, 0, 0, size); err != nil {

@@ -34,6 +34,8 @@ func (s osFS) SyncDir(dir string) error {
 
 func (*osFile) startWriting(int64, int64) {}
 
+func (*osFile) isUnlinked() bool { return false }
+
 func (*osFile) allocate(int64) error { return errors.ErrUnsupported }
 
 // checkLinked returns errRemoved if the open file has been unlinked.

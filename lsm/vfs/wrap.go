@@ -39,6 +39,17 @@ func StartWriting(f File, off, n int64) {
 	})
 }
 
+// IsUnlinked reports whether it is certain that no name leads to f. It trusts only the link counts
+// of ext4 and XFS, because network file systems may not count hard links.
+func IsUnlinked(f File) (is bool) {
+	_ = around(f, func(f File) error {
+		local, ok := f.(*osFile)
+		is = ok && local.isUnlinked()
+		return nil
+	})
+	return is
+}
+
 // Allocate extends f to size bytes and allocates their space without writing them. The error
 // matches errors.ErrUnsupported if the file system cannot do that. On file systems other than [OS],
 // Allocate is File.Truncate.

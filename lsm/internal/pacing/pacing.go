@@ -1,0 +1,66 @@
+// Package pacing connects the bulk work of the engine and of backups to the scheduler of a server.
+// The scheduler travels in the context of a call, because the same call can be urgent for another
+// caller: a full cache compacts to free space. Without a scheduler, nothing is delayed.
+package pacing
+
+import (
+	"context"
+	"io"
+	"sync/atomic"
+	"time"
+)
+
+// Yield is called between the steps of bulk work, with the processor and disk time that a step has
+// used. It may block in proportion, and must be safe for concurrent use.
+type Yield = func(ctx context.Context, used time.Duration)
+
+type contextKey struct{}
+
+// With returns a context whose bulk work calls yield.
+func With(ctx context.Context, yield Yield) context.Context {
+	return context.WithValue(ctx, contextKey{}, yield)
+}
+
+// From returns the Yield of a context, or nil.
+func From(ctx context.Context) Yield {
+	yield, _ := ctx.Value(contextKey{}).(Yield)
+	return yield
+}
+
+// DiskTime returns the charge for a transfer, which the clock does not show: writes are buffered,
+// the kernel reads ahead, and a cloud volume responds at once until its quota is used up. The rate
+// of 250 MB/s only weighs the disk against the processor. The scheduler finds the actual limit.
+func DiskTime(bytes int64) time.Duration { return time.Duration(4 * bytes) }
+
+// StepBytes is the most that one step transfers, so that no request queues behind more.
+const StepBytes = 128 << 10
+
+// Reader returns r with steps that call the Yield of ctx, if there is one. The time between reads
+// is not charged, because the caller may be waiting for an object store.
+func Reader(ctx context.Context, r io.ReaderAt) io.ReaderAt {
+	if yield := From(ctx); yield != nil {
+		return &reader{ctx: ctx, yield: yield, from: r}
+	}
+	return r
+}
+
+type reader struct {
+	ctx   context.Context
+	yield Yield
+	from  io.ReaderAt
+	used  atomic.Int64 // nanoseconds since the last yield
+}
+
+// ReadAt implements io.ReaderAt.
+func (r *reader) ReadAt(p []byte, off int64) (n int, err error) {
+	for n < len(p) && err == nil {
+		began, got := time.Now(), 0
+		got, err = r.from.ReadAt(p[n:min(n+StepBytes, len(p))], off+int64(n))
+		n += got
+		used := r.used.Add(int64(time.Since(began) + DiskTime(int64(got))))
+		if time.Duration(used) >= DiskTime(StepBytes) {
+			r.yield(r.ctx, time.Duration(r.used.Swap(0)))
+		}
+	}
+	return n, err
+}
