@@ -186,6 +186,7 @@ func NewCluster(db *lsm.DB, o ClusterOptions) (*Cluster, error) {
 	c.mu = &c.core.Mutex
 	c.invocations.init()
 	c.background = c.newScheduler()
+	c.node.background = c.background
 	db.SetCompactionYield(c.background.YieldCompaction)
 	c.node.cluster, c.node.health, c.node.users = c.Ring, c.health, memberUsers{c}
 	c.node.member, c.node.caches = c, c.core.Caches

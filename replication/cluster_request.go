@@ -80,7 +80,12 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if kind == wire.KindTransact {
 		return append(dst, c.transact(ctx, req)...), nil
 	}
-	return append(dst, c.ask(ctx, req)...), nil
+	began := time.Now()
+	resp := c.ask(ctx, req)
+	if kind == wire.KindPage && isFullPage(req, resp) {
+		c.node.yieldPage(ctx, began, len(resp))
+	}
+	return append(dst, resp...), nil
 }
 
 // ask passes a request to the core and waits for the response, which arrives by the deadline.

@@ -15,6 +15,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/budget"
 	"kvd/replication/access"
+	"kvd/replication/internal/background"
 	"kvd/replication/internal/eviction"
 	"kvd/replication/internal/replica"
 	"kvd/replication/internal/standalone"
@@ -79,6 +80,8 @@ type Node struct {
 	pageSlots      *semaphore.Weighted // see newPageSlots
 	conversionWake chan struct{}       // signals the start or abort of a conversion
 
+	background *background.Scheduler // that of the store, or of the member
+
 	users   usersStore
 	cluster func() wire.Ring  // nil on a standalone node
 	health  func() NodeHealth // likewise
@@ -121,6 +124,7 @@ func newNode(db *lsm.DB, o NodeOptions) *Node {
 		Watch: &n.watch, Memory: o.Memory, IsCacheFull: n.isCacheFull, Recency: n.evictor.Recency,
 		HoldsLevel: o.MaxFeatureLevel != nil && *o.MaxFeatureLevel < ring.LRUCaches})
 	n.caches = n.store.Caches
+	n.background = n.store.Scheduler()
 	return n
 }
 
@@ -215,7 +219,7 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 	case wire.KindFlush:
 		return dst, n.db.Flush()
 	case wire.KindCompact:
-		return dst, n.store.Compact(ctx, bound(r.Lower), bound(r.Upper))
+		return dst, n.store.Compact(n.InBackground(ctx), bound(r.Lower), bound(r.Upper))
 	case wire.KindCheckpoint:
 		dir := string(r.Dir)
 		if !filepath.IsAbs(dir) {
@@ -237,7 +241,7 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 		text, err := json.Marshal(report)
 		return append(dst, text...), err
 	case wire.KindScrub:
-		report, err := n.db.Scrub(ctx)
+		report, err := n.db.Scrub(n.InBackground(ctx))
 		if err != nil {
 			return dst, err
 		}
@@ -262,9 +266,9 @@ func tooLate(err error) error {
 }
 
 // readPage appends one page of a scan, read from a single snapshot. With op it uses the cluster
-// protocol's page format; op is nil for a KindScan.
+// protocol's page format; op is nil for a KindScan. isFull is set if its size has ended the page.
 func (n *Node) readPage(ctx context.Context, r *wire.Request, dst []byte,
-	op *wire.Op) ([]byte, error) {
+	op *wire.Op) (_ []byte, isFull bool, _ error) {
 	entries := uint64(wire.MaxPageEntries)
 	if r.Entries > 0 {
 		entries = min(entries, r.Entries)
@@ -292,7 +296,7 @@ func (n *Node) readPage(ctx context.Context, r *wire.Request, dst []byte,
 			break
 		}
 		if ctx.Err() != nil {
-			return dst, errors.Join(ctx.Err(), it.Close())
+			return dst, false, errors.Join(ctx.Err(), it.Close())
 		}
 		switch {
 		case op != nil:
@@ -308,7 +312,7 @@ func (n *Node) readPage(ctx context.Context, r *wire.Request, dst []byte,
 		next = append(slices.Clip(next), 0) // an upper bound is exclusive
 	}
 	dst = wire.AppendPageEnd(dst, next)
-	return dst, it.Close()
+	return dst, next != nil && entries > 0, it.Close()
 }
 
 // bound turns the empty bound of a message into the engine's open one.

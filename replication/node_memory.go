@@ -2,6 +2,7 @@ package replication
 
 import (
 	"context"
+	"time"
 
 	"golang.org/x/sync/semaphore"
 
@@ -65,7 +66,15 @@ func newPageSlots(m *budget.Memory) *semaphore.Weighted {
 
 // page is readPage within the budget.
 func (n *Node) page(ctx context.Context, r *wire.Request, dst []byte, op *wire.Op) ([]byte, error) {
-	return n.inPageSlot(ctx, dst, func() ([]byte, error) { return n.readPage(ctx, r, dst, op) })
+	began, isFull := time.Now(), false
+	out, err := n.inPageSlot(ctx, dst, func() (out []byte, err error) {
+		out, isFull, err = n.readPage(ctx, r, dst, op)
+		return out, err
+	})
+	if isFull {
+		n.yieldPage(ctx, began, len(out)-len(dst))
+	}
+	return out, err
 }
 
 // inPageSlot calls read, which iterates over the store and appends to dst, within the budget.

@@ -23,7 +23,7 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 	tasks.Go(func() { n.trimJournal(ctx) })
 	tasks.Go(func() { n.store.RecordExpiries(ctx, clock.read) })
 	for done := int64(0); ; { // the last minute that has been swept
-		n.store.ObserveRequests()
+		n.background.Observe()
 		minute := passed() / replica.MinuteMillis
 		// Else retried; the disk may be full.
 		if minute != done && n.store.Sweep(ctx, passed) == nil {

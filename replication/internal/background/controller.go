@@ -18,10 +18,13 @@ const (
 	Reclaim                 // expiry and tombstone garbage collection, which are not urgent
 	Overdue                 // expiry that has fallen behind, and would let the disk fill up
 	Compaction              // of the engine, on its own goroutines; see YieldCompaction
+	Bulk                    // backups, and requested scrubs and compactions; see YieldBulk
+	Scan                    // pages of long scans; see YieldPage
 	classes
 )
 
-// Shares are measured in processors: 0.5 is half of the time of one processor.
+// Shares are measured in processors: 0.5 is half of the time of one processor. The engine adds the
+// disk time of its work.
 const (
 	minShare     = 0.1  // of all classes together, whatever the latency
 	initialShare = 0.4  // at the start of a job
@@ -29,6 +32,7 @@ const (
 	reclaimShare = 0.2  // upper bound for Reclaim
 	repairShare  = 0.1  // lower bound for Repair, and for Handoff
 	overdueShare = 0.5  // lower bound for Overdue
+	bulkShare    = 0.1  // lower bound for Bulk, and for Scan, for each processor and at least two
 	quietShare   = 0.02 // less work than this is assumed not to affect requests
 )
 
@@ -51,6 +55,9 @@ const (
 
 	maxDecrease = 0.7 // per decision
 	maxIncrease = 1.2 // smaller, because the compactions that work causes come later
+	// bulkIncrease applies beside work that can use up the quota of a volume. Latency gives no
+	// warning of that, and an excess of 5% already stalls the volume for 5 ms in every 100.
+	bulkIncrease = 1.05
 
 	minRequests      = 20  // needed for a baseline
 	decisionRequests = 150 // needed to adjust the share; fewer say too little about the p99
@@ -171,11 +178,19 @@ func (c *controller) followLatency(used float64) (hasBaseline bool) {
 		return false
 	}
 	n := count(&c.busy)
+	isBulk := (c.isActive[Bulk] || c.isActive[Scan]) && !c.isActive[Transfer]
 	if n < decisionRequests || c.quietFor > 0 {
+		// A few requests say little about the p99, but work may speed up while none is too slow.
+		if isBulk && shareChange(latest.Slowest(0.01), c.busy.Slowest(0)) > 1 {
+			c.share = min(c.share*bulkIncrease, max(c.share, 2*used))
+		}
 		return true
 	}
 	tail := max(0.01, 2/float64(n)) // at least two requests are slower than the quantile
 	change := shareChange(min(latest.Slowest(tail), longer.Slowest(tail)), c.busy.Slowest(tail))
+	if isBulk {
+		change = min(change, bulkIncrease)
+	}
 	// An unused share does not grow. Otherwise it would take long to reduce it to any effect.
 	c.share = min(c.share*change, max(c.share, 2*used))
 	c.busy = stats.RequestTimes{}
@@ -213,6 +228,8 @@ func (c *controller) divide(minRate, most float64) limits {
 	l.share[Reclaim] = min(l.share[Reclaim], reclaimShare)
 	l.guaranteed[Repair], l.guaranteed[Handoff] = repairShare, repairShare
 	l.guaranteed[Overdue] = overdueShare
+	l.guaranteed[Bulk] = bulkShare * max(most/maxFraction, 2)
+	l.guaranteed[Scan] = l.guaranteed[Bulk]
 	needed := c.cost * (rateMargin*minRate + c.deficit/catchUpSeconds)
 	l.guaranteed[Transfer] = max(l.guaranteed[Transfer], min(needed, most/maxFraction))
 	for class := range classes {

@@ -23,8 +23,7 @@ type Scheduler struct {
 	sources Sources
 	queues  [classes]chan func(*Task)
 	poller  poller
-
-	compactionPoll sharedSlice
+	slices  [classes]sharedSlice // of the classes without workers
 
 	mu         sync.Mutex
 	controller controller
@@ -35,6 +34,7 @@ type Scheduler struct {
 	transfers  stats.Transfers    // cumulative, at began
 	worked     [classes]time.Duration
 	paid       [classes]time.Time // when the work so far is covered by the share of its class
+	scanned    scanVolume
 }
 
 const (
@@ -61,7 +61,9 @@ func New(sources Sources) *Scheduler {
 	s := &Scheduler{sources: sources, poller: newPoller()}
 	s.begin(time.Now())
 	for class := range s.queues {
-		s.queues[class] = make(chan func(*Task), queueLength)
+		if workers[class] > 0 {
+			s.queues[class] = make(chan func(*Task), queueLength)
+		}
 	}
 	return s
 }
@@ -184,8 +186,8 @@ func (s *Scheduler) account(class Class, now time.Time, worked time.Duration) bo
 			s.paid[class] = earliest
 		}
 		s.paid[class] = s.paid[class].Add(time.Duration(float64(worked) / share))
-		// Compactions continue after maxCompactionWait, so their debt could grow without bound.
-		if latest := now.Add(interval); class == Compaction && s.paid[class].After(latest) {
+		// Classes without workers limit their waits, so their debt could grow without bound.
+		if latest := now.Add(interval); workers[class] == 0 && s.paid[class].After(latest) {
 			s.paid[class] = latest
 		}
 	}

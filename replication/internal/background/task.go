@@ -70,15 +70,26 @@ func (t *Task) beginSlice() {
 func (s *Scheduler) YieldCompaction(ctx context.Context, worked time.Duration) {
 	now := time.Now()
 	s.account(Compaction, now, min(worked, maxCharge))
-	switch wait, guaranteed := s.admit(Compaction, now); {
+	s.waitOnce(ctx, Compaction, now)
+}
+
+// YieldBulk is like YieldCompaction, for work that an operator has requested; see lsm.DB.WithYield.
+func (s *Scheduler) YieldBulk(ctx context.Context, worked time.Duration) {
+	now := time.Now()
+	s.charge(Bulk, now, worked)
+	s.waitOnce(ctx, Bulk, now)
+}
+
+func (s *Scheduler) waitOnce(ctx context.Context, class Class, now time.Time) {
+	switch wait, guaranteed := s.admit(class, now); {
 	case wait > 0:
 		sleep(ctx, min(wait, maxCompactionWait))
 	case guaranteed > 0:
-		s.compactionPoll.await(&s.poller, guaranteed)
+		s.slices[class].await(&s.poller, guaranteed)
 	}
 }
 
-// sharedSlice is the time slice of all compaction workers. Only one of them polls at a time, so
+// sharedSlice is the time slice of all goroutines of a class. Only one of them polls at a time, so
 // that they do not queue for the poller ahead of the other classes.
 type sharedSlice struct {
 	mu   sync.Mutex

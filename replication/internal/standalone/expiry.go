@@ -39,8 +39,8 @@ func (s *Store) Sweep(ctx context.Context, passed func() int64) error {
 	return nil
 }
 
-// ObserveRequests keeps the baseline of the store's scheduler recent. Call it every few seconds.
-func (s *Store) ObserveRequests() { s.background.Observe() }
+// Scheduler returns the scheduler of the store's background work.
+func (s *Store) Scheduler() *background.Scheduler { return s.background }
 
 // SweepChunk purges the expired values of the next objects of d, at most limit of them.
 func (s *Store) SweepChunk(ctx context.Context, d *replica.ExpiryCursor, limit int,

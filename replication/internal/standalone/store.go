@@ -24,8 +24,8 @@ type Store struct {
 	layout
 	db         *lsm.DB
 	free       func() (int64, error) // see Options
-	background *background.Scheduler // of expiry and conversion
-	throttle   stats.Throttle        // counts the bytes of a conversion
+	background *background.Scheduler
+	throttle   stats.Throttle // counts the bytes of a conversion
 	conversion conversion
 	versions   versionState
 	feed       changeFeed

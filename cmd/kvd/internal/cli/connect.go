@@ -154,5 +154,5 @@ const (
 	// BulkTimeout bounds one request of an import, which may wait for flushes and compactions.
 	BulkTimeout = 2 * time.Minute
 	// CompactTimeout bounds a request that makes a node read or rewrite all of its data.
-	CompactTimeout = 6 * time.Hour
+	CompactTimeout = 4 * 24 * time.Hour
 )

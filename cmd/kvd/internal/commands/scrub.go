@@ -19,8 +19,8 @@ func scrubCommand(env *cli.Env) *cobra.Command {
 		Use:   "scrub",
 		Short: "Check all files of a running node for corruption",
 		Long: `Make the node read its SSTables, manifest and write-ahead log (WAL) from disk
-and verify their checksums. The scrub runs at full speed while the node keeps
-serving. Every node also runs a throttled scrub in the background, once per
+and verify their checksums. The scrub runs as fast as the latency of requests
+allows. Every node also runs a throttled scrub in the background, once per
 --scrub-period.
 
 If the contents of a corrupt file are still in memory, the node rewrites the file.

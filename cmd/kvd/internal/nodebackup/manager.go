@@ -242,7 +242,7 @@ func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.
 		}
 		b.setDatabase(layout.DatabaseID)
 		from.Set = set
-		part, err = backup.Save(ctx, s, from, progress)
+		part, err = backup.Save(b.node.InBackground(ctx), s, from, progress)
 		return err
 	})
 	return part, err

@@ -1,0 +1,34 @@
+package replication
+
+import (
+	"context"
+	"time"
+
+	"kvd/replication/wire"
+)
+
+// InBackground returns a context in which a backup, a scrub or a manual compaction yields to the
+// requests of the node.
+func (n *Node) InBackground(ctx context.Context) context.Context {
+	return n.db.WithYield(ctx, n.background.YieldBulk)
+}
+
+// isFullPage reports whether the size of a response has ended its page, rather than the end of the
+// range or the limit of the request.
+func isFullPage(req, resp []byte) bool {
+	if len(resp) < wire.MaxPageBytes/4 { // responses lack the clocks that count toward a page
+		return false
+	}
+	op, err := wire.DecodeOp(req)
+	if err != nil || op.LastPart != 0 { // a span of partitions has a format of its own
+		return err == nil && op.Limit == 0
+	}
+	count, hasMore, err := wire.AdvancePage(&op, resp[1:])
+	return err == nil && hasMore && uint64(count) != op.Limit
+}
+
+// yieldPage delays the response to a full page, whose request began at the given time, if it
+// belongs to a long scan.
+func (n *Node) yieldPage(ctx context.Context, began time.Time, bytes int) {
+	n.background.YieldPage(ctx, wire.DeadlineOf(ctx, wire.DefaultTimeout), bytes, time.Since(began))
+}

@@ -1,0 +1,110 @@
+package replication
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/cmd/kvprove/testform"
+	"kvd/lsm"
+	"kvd/lsm/vfs"
+	"kvd/replication/client"
+	"kvd/replication/wire"
+)
+
+type nodeCaller struct{ *Node }
+
+func (nodeCaller) Close() error { return nil }
+
+// In simulated time, work takes no time unless the scheduler delays it.
+func TestBulkWorkYieldsOnlyBesideRequests(t *testing.T) {
+	testform.Slow(t)
+	t.Run("standalone", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
+			if err != nil || FoundAlone(db) != nil {
+				t.Fatal("cannot create the database:", err)
+			}
+			defer db.Close()
+			node := NewNode(db, NodeOptions{})
+			c := client.NewClusterClient([]string{"node"},
+				func(string) (client.Caller, error) { return nodeCaller{node}, nil }, nil)
+			defer c.Close()
+			checkBulkWorkYields(t, node, c)
+		})
+	})
+	t.Run("member", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			l := newLocalCluster(t, 3, switches{InitialLevel: true})
+			checkBulkWorkYields(t, l.nodes[0].node, l.spanlessClient(false))
+		})
+	})
+}
+
+func checkBulkWorkYields(t *testing.T, node *Node, c *client.ClusterClient) {
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	request := func(kind wire.Kind) func() error {
+		return func() error {
+			_, err := node.execute(ctx, &wire.Request{Kind: kind}, nil)
+			return err
+		}
+	}
+	scan := func(limit int) func() error {
+		return func() error {
+			return c.Scan(ctx, []byte("{a}"), []byte("{a}z"), limit, client.ReadOptions{},
+				func([]byte, [][]byte) error { return nil })
+		}
+	}
+	pairs, random := make([]client.Pair, 1000), rand.NewChaCha8([32]byte{})
+	for i := range pairs {
+		pairs[i] = client.Pair{Key: fmt.Append(nil, "{a}", i), Value: make([]byte, 10_000)}
+		_, _ = random.Read(pairs[i].Value) // never fails
+	}
+	for _, isBusy := range []bool{false, true} {
+		if err := errors.Join(c.PutAll(ctx, pairs, client.WriteOptions{}, nil), node.db.Flush()); err != nil {
+			t.Fatal(err)
+		}
+		go func() {
+			for ; isBusy && ctx.Err() == nil; time.Sleep(20 * time.Millisecond) {
+				_, _ = c.Get(ctx, []byte("missing"), client.ReadOptions{})
+			}
+		}()
+		for _, work := range []struct {
+			name   string
+			run    func() error
+			yields bool
+		}{
+			{"listing of 1 MB", scan(100), false},
+			{"series of 100 listings", func() (err error) {
+				for range 100 {
+					err = errors.Join(err, scan(15)())
+				}
+				return err
+			}, false},
+			{"long scan", scan(0), true},
+			{"scrub", request(wire.KindScrub), true},
+			{"compaction", func() error {
+				err := c.PutAll(ctx, pairs[:2], client.WriteOptions{}, nil)
+				return errors.Join(err, request(wire.KindCompact)())
+			}, true},
+		} {
+			for range 5 {
+				time.Sleep(time.Second)
+				node.background.Observe()
+			}
+			began := time.Now()
+			err := work.run()
+			took := time.Since(began)
+			if err != nil || (took > 20*time.Millisecond) != (isBusy && work.yields) || took > time.Second {
+				t.Errorf("with requests: %v; the %s took %v (error %v)", isBusy, work.name, took, err)
+			}
+		}
+	}
+	cancel()
+	time.Sleep(2 * time.Second) // until the requests and the timers of the scheduler have ended
+}
