@@ -7,7 +7,10 @@ import (
 	"path/filepath"
 	"regexp"
 	"strconv"
+	"strings"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // cpuPeriod is short, so that a throttled node pauses for much less than any of its timeouts.
@@ -30,6 +33,32 @@ func (c *cluster) limitCPU(x *node, percent int) error {
 	return os.WriteFile(members, []byte(strconv.Itoa(x.Pid)), 0)
 }
 
+// limitDisk moves p into a new cgroup whose reads and writes are each limited to the given MB/s and
+// to 3,000 IOPS, like the default volume of a cloud. 0 means no limit.
+func (g *group) limitDisk(p *process, megabytes int) error {
+	var dir unix.Stat_t
+	if err := unix.Stat(g.dir, &dir); err != nil || megabytes == 0 {
+		return err
+	}
+	device := fmt.Sprintf("%d:%d", unix.Major(dir.Dev), unix.Minor(dir.Dev))
+	if _, err := os.Stat("/sys/dev/block/" + device + "/partition"); err == nil {
+		whole, _ := os.ReadFile("/sys/dev/block/" + device + "/../dev") // only disks have limits
+		device = strings.TrimSpace(string(whole))
+	}
+	bytes, iops := fmt.Sprint(megabytes*1e6), "3000"
+	members, err := g.newCgroup(&node{process: p}, "blkio", controls{
+		{"blkio.throttle.read_bps_device", device + " " + bytes},
+		{"blkio.throttle.write_bps_device", device + " " + bytes},
+		{"blkio.throttle.read_iops_device", device + " " + iops},
+		{"blkio.throttle.write_iops_device", device + " " + iops},
+	}, controls{{"io.max",
+		fmt.Sprintf("%s rbps=%s wbps=%[2]s riops=%s wiops=%[3]s", device, bytes, iops)}})
+	if err != nil {
+		return fmt.Errorf("a disk limit needs a block device and a writable I/O cgroup: %w", err)
+	}
+	return os.WriteFile(members, []byte(strconv.Itoa(p.Pid)), 0)
+}
+
 // limitMemory returns a command that runs cmd in a new cgroup with c.memoryMiB, which includes the
 // page cache.
 func (c *cluster) limitMemory(x *node, cmd *exec.Cmd) (*exec.Cmd, error) {
@@ -45,7 +74,7 @@ func (c *cluster) limitMemory(x *node, cmd *exec.Cmd) (*exec.Cmd, error) {
 
 // newCgroup creates a cgroup for x below that of this process, with the controls of the cgroup
 // version in use. It returns the file that lists the members.
-func (c *cluster) newCgroup(x *node, controller string, v1, v2 controls) (string, error) {
+func (g *group) newCgroup(x *node, controller string, v1, v2 controls) (string, error) {
 	own, err := os.ReadFile("/proc/self/cgroup")
 	if err != nil {
 		return "", err
@@ -63,7 +92,7 @@ func (c *cluster) newCgroup(x *node, controller string, v1, v2 controls) (string
 	if err != nil {
 		return "", err
 	}
-	c.cleanups = append(c.cleanups, func() {
+	g.cleanups = append(g.cleanups, func() {
 		if x.process != nil {
 			x.kill()
 		}

@@ -32,7 +32,7 @@ type settings struct {
 	deadline   time.Duration
 
 	rate, megabytes, pairs int
-	memoryMiB              int
+	memoryMiB, diskRate    int
 	limit, pause           time.Duration
 	standalone             bool
 	watchers               int
@@ -82,6 +82,8 @@ func (s *settings) flags() *flag.FlagSet {
 		"disk, tail, join, busyjoin, grow: `megabytes` of 1000-byte values", positive)
 	valueFlag(f, &s.memoryMiB, "memory", "300",
 		"disk: `MiB` of memory for each node, including the page cache", positive)
+	valueFlag(f, &s.diskRate, "disk-rate", "",
+		"tail: limit the disk to this many `MB/s`, and to 3,000 IOPS", positive)
 	valueFlag(f, &s.pairs, "pairs", "", "import, expiry: `number` of pairs", positive)
 	valueFlag(f, &s.limit, "limit", "1m",
 		"join, busyjoin, expiry: `time` after which an incomplete measurement ends", duration)

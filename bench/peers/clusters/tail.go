@@ -60,6 +60,9 @@ func reserveCore(ctx context.Context) (core string, restore func(), _ error) {
 }
 
 func (t *turn) nodeTail(c *cluster) error {
+	if err := c.limitDisk(c.nodes[0].process, t.diskRate); err != nil {
+		return err
+	}
 	if err := t.loadKeys(c, true); err != nil {
 		return err
 	}
@@ -124,6 +127,9 @@ func (t *turn) redisTail(ctx context.Context, core string) error {
 	r := newRedisClient(g, testaddr.Free())
 	p := &peer{g, r}
 	if err := startRedisServer(g, r.addr, "--auto-aof-rewrite-percentage", "0"); err != nil {
+		return err
+	}
+	if err := g.limitDisk(g.processes[0], t.diskRate); err != nil {
 		return err
 	}
 	if err := retry(g.ctx, func() error { return r.Put([]byte("ready"), nil) }); err != nil {
