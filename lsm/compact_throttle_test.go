@@ -191,7 +191,10 @@ func TestRequestedWorkDoesNotYieldOnANearlyFullDisk(t *testing.T) {
 	disk := vfs.NewMem()
 	db := mustOpen(t, "data", Options{FS: disk})
 	defer mustClose(t, db)
-	check(t, db.Put([]byte("key"), make([]byte, 1<<20), Sync))
+	other, err := disk.Create("other") // so that 5% of the disk are enough for the database
+	check(t, err)
+	_, err = other.WriteAt(make([]byte, 8<<20), 0)
+	check(t, err, other.Close())
 	for _, isTight := range []bool{false, true} {
 		if used, _, _ := disk.Usage("data"); isTight {
 			disk.SetCapacity(used + used/20)
