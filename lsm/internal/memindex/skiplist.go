@@ -149,6 +149,10 @@ func (l *Skiplist) last(p *path) uint32 {
 	return l.stepBack(p)
 }
 
+// maxPathSteps on one level show that many nodes were inserted since a path was found. Unless it is
+// found again, each backward step would walk over all of them.
+const maxPathSteps = 32
+
 // stepBack moves p to the previous node and returns it, or 0 if there is none. It searches only the
 // levels of the current node, and compares no keys, so a scan takes constant time for each step.
 func (l *Skiplist) stepBack(p *path) uint32 {
@@ -161,10 +165,13 @@ func (l *Skiplist) stepBack(p *path) uint32 {
 		node = p[height]
 	}
 	for level := height - 1; level >= 0; level-- {
-		for {
+		for steps := 0; ; steps++ {
 			next := uint32(l.link(node, level))
 			if next == current {
 				break
+			}
+			if steps == maxPathSteps && current != 0 {
+				return l.seekLT(p, l.Arena.Key(current))
 			}
 			node = next
 		}

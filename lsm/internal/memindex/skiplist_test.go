@@ -93,6 +93,33 @@ func TestSkiplistContention(t *testing.T) {
 	}
 }
 
+func TestBackwardStepsDoNotWalkOverLaterInserts(t *testing.T) {
+	const nodes, words = 1000, NodeHeader + maxHeight + 1
+	arena, err := NewArena(8*(FirstOffset+nodes*words), 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var l Skiplist
+	l.Init(arena, nil)
+	insert := func(i uint32, height int) {
+		key := sstable.MakeKey(binary.BigEndian.AppendUint32(nil, i), 1, sstable.KindPut)
+		arena.WriteNode(FirstOffset+i*words, height, key, nil)
+		l.Insert(FirstOffset+i*words, height)
+	}
+	insert(nodes-1, 1)
+	it := ListIter{List: &l}
+	it.Last()
+	for i := range uint32(nodes - 1) {
+		insert(i, HeightOf(1, i))
+	}
+	if !it.Prev() || it.node != FirstOffset+(nodes-2)*words {
+		t.Fatalf("the iterator is at node %d", it.node)
+	}
+	if n := (it.node - it.path[1]) / words; n > maxPathSteps {
+		t.Errorf("the next step would walk over %d nodes", n)
+	}
+}
+
 // checkStepsBack expects that backward steps skip no node, whatever is inserted meanwhile.
 func checkStepsBack(t *testing.T, l *Skiplist, node uint32) {
 	it := ListIter{List: l, node: node}
