@@ -3,7 +3,7 @@ package replication
 import (
 	"encoding/binary"
 
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

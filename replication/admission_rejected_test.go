@@ -11,7 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
 	"kvd/replication/wire"

@@ -3,10 +3,10 @@ package replication
 import (
 	"time"
 
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/gossip"
-	"kvd/replication/internal/replica"
-	"kvd/replication/internal/stats"
+	"kvd/replication/internal/dynamo/gossip"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/internal/member/stats"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )

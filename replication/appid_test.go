@@ -8,7 +8,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 	"kvd/replication/version"

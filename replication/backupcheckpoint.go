@@ -5,9 +5,9 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/internal/checkpoint"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/linear/checkpoint"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 

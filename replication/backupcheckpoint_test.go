@@ -10,7 +10,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 

@@ -1,9 +1,9 @@
 package replication
 
 import (
-	"kvd/replication/internal/background"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/background"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/wire"
 )
 

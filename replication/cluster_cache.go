@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

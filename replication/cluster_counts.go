@@ -1,10 +1,10 @@
 package replication
 
 import (
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"sync"
 
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 )
 
 // Counts returns the counters of the core and its replica.

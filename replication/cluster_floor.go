@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/floor"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/linear/floor"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -4,7 +4,7 @@ import (
 	"bytes"
 	"time"
 
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 )
 

@@ -8,8 +8,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/replication/internal/env"
 	"kvd/replication/internal/linear"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

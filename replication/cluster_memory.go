@@ -8,8 +8,8 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"kvd/lsm/budget"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

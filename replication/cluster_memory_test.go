@@ -16,8 +16,8 @@ import (
 	"kvd/lsm/vfs"
 	"kvd/replication/cas"
 	"kvd/replication/client"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

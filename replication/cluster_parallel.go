@@ -3,8 +3,8 @@ package replication
 import (
 	"sync"
 
-	"kvd/replication/internal/core"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/core"
+	"kvd/replication/internal/member/env"
 )
 
 // minInputsPerGoroutine is the least work that repays waking another processor.

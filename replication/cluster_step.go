@@ -7,9 +7,9 @@ import (
 
 	"kvd/lsm/budget"
 	"kvd/lsm/procs"
-	"kvd/replication/internal/attempt"
-	"kvd/replication/internal/core"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/linear/attempt"
+	"kvd/replication/internal/member/core"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sender"
 	"kvd/replication/wire"
 )

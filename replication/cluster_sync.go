@@ -6,7 +6,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/procs"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 )
 
 // syncer implements group commit: one sync covers all Work that has arrived during the previous

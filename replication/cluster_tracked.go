@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/linear/attempt"
 	"kvd/replication/wire"
 )
 

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"kvd/lsm/budget"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 )
 
 // Work that has missed the block cache stays in its batch. A reader prefetches the objects of the

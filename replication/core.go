@@ -3,9 +3,9 @@ package replication
 import (
 	"time"
 
-	"kvd/replication/internal/core"
-	"kvd/replication/internal/repair"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/dynamo/repair"
+	"kvd/replication/internal/member/core"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/wire"
 )
 

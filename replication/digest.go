@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"

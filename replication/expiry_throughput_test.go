@@ -9,8 +9,8 @@ import (
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/client"
-	"kvd/replication/internal/repair"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/dynamo/repair"
+	"kvd/replication/internal/member/replica"
 )
 
 var expiredKeys = flag.Int("expired", 20000, "values in TestExpiryKeepsUpWithManyValues")

@@ -9,8 +9,8 @@ import (
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
-	"kvd/replication/internal/repair"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/dynamo/repair"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"

@@ -1,6 +1,6 @@
 package replication
 
-import "kvd/replication/internal/env"
+import "kvd/replication/internal/member/env"
 
 // switches disable mechanisms of the core.
 type switches = env.Switches

@@ -4,7 +4,7 @@ import (
 	"errors"
 
 	"kvd/lsm"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 )

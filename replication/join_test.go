@@ -6,8 +6,8 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/member/topology"
 	"kvd/replication/internal/sim/fixture"
-	"kvd/replication/internal/topology"
 	"kvd/replication/ring"
 )
 

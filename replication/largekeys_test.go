@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"kvd/lsm"
-	"kvd/replication/internal/stats"
+	"kvd/replication/internal/member/stats"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -10,7 +10,7 @@ import (
 
 	"kvd/cmd/kvprove/costs"
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/gossip"
+	"kvd/replication/internal/dynamo/gossip"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
 )

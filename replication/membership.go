@@ -3,7 +3,7 @@ package replication
 import (
 	"time"
 
-	"kvd/replication/internal/gossip"
+	"kvd/replication/internal/dynamo/gossip"
 )
 
 // Membership is the gossip-based failure detector of a node. Each [Core] has its own; this type

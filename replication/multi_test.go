@@ -19,7 +19,7 @@ import (
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
 	"kvd/replication/fields"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"

@@ -11,7 +11,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/procs"
 	"kvd/replication/cas"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 	"kvd/replication/version"

@@ -9,7 +9,7 @@ import (
 
 	"kvd/replication/cas"
 	"kvd/replication/internal/eviction"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/feed"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/wire"
 )
 

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/version"
 	"kvd/replication/wire"

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/internal/offlinemerge"
+	"kvd/replication/internal/member/offlinemerge"
 	"kvd/replication/version"
 )
 

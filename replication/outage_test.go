@@ -10,7 +10,7 @@ import (
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/client"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"time"
 
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/wire"
 )
 

@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"kvd/lsm"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 	"kvd/replication/wire"

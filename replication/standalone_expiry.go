@@ -5,9 +5,9 @@ import (
 	"sync"
 	"time"
 
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/repair"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/dynamo/repair"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 )
 
 // EmptyExpired purges expired values and old entries of the change feed to reclaim their disk

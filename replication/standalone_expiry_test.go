@@ -9,7 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/wire"
 )

@@ -15,7 +15,7 @@ import (
 	"kvd/lsm/vfs"
 	"kvd/replication/cas"
 	"kvd/replication/client"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 	"kvd/replication/version"

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication/internal/repair"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/dynamo/repair"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )

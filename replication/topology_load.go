@@ -5,8 +5,8 @@ import (
 	"fmt"
 
 	"kvd/lsm"
-	"kvd/replication/internal/replica"
-	"kvd/replication/internal/topology"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/internal/member/topology"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 )

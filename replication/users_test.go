@@ -13,7 +13,7 @@ import (
 	"kvd/lsm/vfs"
 	"kvd/replication/access"
 	"kvd/replication/client"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
 	"kvd/replication/wire"

@@ -30,9 +30,10 @@
 //
 // Some randomized tests are extended with go test directly:
 //
-//	go test ./replication/internal/topology -run TestUsersSimulation -users.seeds=500
-//	go test ./replication/internal/txnmodel -schedules=1000000
-//	go test -tags fewpartitions ./replication/internal/topology -run TestRecoveriesUnderLoad \
+//	go test ./replication/internal/member/topology -run TestUsersSimulation -users.seeds=500
+//	go test ./replication/internal/linear/txnmodel -schedules=1000000
+//	go test -tags fewpartitions ./replication/internal/member/topology \
+//		-run TestRecoveriesUnderLoad \
 //		-budget=10m
 //	go test -tags fewpartitions ./replication/internal/linear -run TestTransactionSimulation \
 //		-sim.seeds=20000

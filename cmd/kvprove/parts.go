@@ -15,7 +15,10 @@ type suite struct {
 // until their time is up.
 const repeated = 0
 
-const core = "./replication/internal/core"
+const (
+	core   = "./replication/internal/member/core"
+	dynamo = "./replication/internal/dynamo"
+)
 
 // suites lists the suites in the order in which they run.
 var suites = []suite{
@@ -39,7 +42,7 @@ var suites = []suite{
 		"simulated clusters with crashes, network partitions, lost disks and clock skew"},
 	{"applications", core, "^TestApplicationSimulation$", 8, 1, "fewpartitions",
 		"clients without causal contexts change nodes and retry, and read what they last wrote"},
-	{"outages", "./replication/internal/quorum", "^TestOutageSimulation$", 2, 1, "fewpartitions",
+	{"outages", dynamo + "/quorum", "^TestOutageSimulation$", 2, 1, "fewpartitions",
 		"a majority of the replicas misses writes, and later deletes still replace them"},
 	{"moves", core, "^TestMoves$", 12, 1, "fewpartitions",
 		"simulated clusters whose nodes join, leave and are replaced under the same faults"},
@@ -72,9 +75,9 @@ var suites = []suite{
 		"the write-ahead log recovers after power losses, also in recycled segments"},
 	{"scans", "./replication", "^TestScanModel$", 1, repeated, "",
 		"scans of a standalone node match a sorted list"},
-	{"clusterscans", "./replication/internal/quorum", "^TestScansDuringFaults$", 1, repeated, "",
+	{"clusterscans", dynamo + "/quorum", "^TestScansDuringFaults$", 1, repeated, "",
 		"scans of simulated clusters miss no acknowledged write"},
-	{"gossip", "./replication/internal/gossip", "^TestMergeIsOrderIndependent$", 1, repeated, "",
+	{"gossip", dynamo + "/gossip", "^TestMergeIsOrderIndependent$", 1, repeated, "",
 		"membership tables merge to the same result in any order"},
 	{"wire", "./replication/wire", "^TestRandomRequestsRoundTrip$", 1, repeated, "",
 		"random requests are decoded as they were encoded"},

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"strconv"
 
-	"kvd/replication/internal/floor"
+	"kvd/replication/internal/linear/floor"
 	"kvd/replication/wire"
 )
 

@@ -8,7 +8,7 @@ import (
 	"sync"
 
 	"kvd/replication/fields"
-	"kvd/replication/internal/floor"
+	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
 )
 

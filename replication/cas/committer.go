@@ -4,7 +4,7 @@ import (
 	"maps"
 	"slices"
 
-	"kvd/replication/internal/floor"
+	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
 )
 

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication/internal/floor"
+	"kvd/replication/internal/linear/floor"
 )
 
 // This file adds evictions, flushes and sweeps to a world with transactions. To the checker, an

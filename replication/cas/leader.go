@@ -5,7 +5,7 @@ import (
 	"maps"
 	"slices"
 
-	"kvd/replication/internal/floor"
+	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"

@@ -5,7 +5,7 @@ import (
 	"math/bits"
 	"slices"
 
-	"kvd/replication/internal/floor"
+	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
 )
 

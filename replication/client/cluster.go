@@ -11,10 +11,10 @@ import (
 	"time"
 
 	"kvd/lsm/kv"
-	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/dynamo/verdict"
 	"kvd/replication/internal/feed"
+	"kvd/replication/internal/linear/attempt"
 	"kvd/replication/internal/sender"
-	"kvd/replication/internal/verdict"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

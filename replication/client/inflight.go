@@ -5,8 +5,8 @@ import (
 	"sync"
 	"time"
 
+	"kvd/replication/internal/dynamo/verdict"
 	"kvd/replication/internal/sender"
-	"kvd/replication/internal/verdict"
 )
 
 // nodeConn is the transport to one node, with the requests in flight on it.

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/internal/capture"
+	"kvd/replication/internal/feed/capture"
 	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 )

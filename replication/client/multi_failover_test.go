@@ -12,7 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/linear/attempt"
 	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"

@@ -4,7 +4,7 @@ import (
 	"math/rand/v2"
 	"slices"
 
-	"kvd/replication/internal/verdict"
+	"kvd/replication/internal/dynamo/verdict"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"

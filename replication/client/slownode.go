@@ -3,8 +3,8 @@ package client
 import (
 	"time"
 
+	"kvd/replication/internal/dynamo/verdict"
 	"kvd/replication/internal/sender"
-	"kvd/replication/internal/verdict"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

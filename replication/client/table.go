@@ -5,7 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/replication/internal/verdict"
+	"kvd/replication/internal/dynamo/verdict"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -3,7 +3,7 @@ package server
 import (
 	"kvd/netquic"
 	"kvd/replication/cas"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/wire"
 )
 

@@ -5,7 +5,7 @@ import (
 
 	"kvd/netquic"
 	"kvd/replication/cas"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 )
 

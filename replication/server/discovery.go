@@ -11,7 +11,7 @@ import (
 	"strconv"
 	"time"
 
-	"kvd/replication/internal/topology"
+	"kvd/replication/internal/member/topology"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -143,7 +143,7 @@ var clockGrace = regexp.MustCompile(`(?m)^(\s*[cC]lockGrace +=) \d+ \* time\.Min
 
 // setClockGrace finds the file with that constant and writes a copy with another value to patched.
 func setClockGrace(tree, patched string, grace time.Duration) (original string, _ error) {
-	for _, dir := range []string{"replication/internal/env", "replication"} {
+	for _, dir := range []string{"replication/internal/member/env", "replication"} {
 		names, _ := filepath.Glob(filepath.Join(tree, dir, "*.go"))
 		for _, name := range names {
 			text, err := os.ReadFile(name)

@@ -2,8 +2,8 @@ package linear
 
 import (
 	"kvd/replication/cas"
-	"kvd/replication/internal/capture"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/feed/capture"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/wire"
 )
 

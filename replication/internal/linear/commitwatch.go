@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 )
 

@@ -4,8 +4,8 @@ import (
 	"slices"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 

@@ -4,8 +4,8 @@ import (
 	"time"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/verdict"
+	"kvd/replication/internal/dynamo/verdict"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication/internal/env"
 	"kvd/replication/internal/linear"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
 	"kvd/replication/wire"

@@ -4,9 +4,9 @@ import (
 	"bytes"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/floor"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/linear/floor"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

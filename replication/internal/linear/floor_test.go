@@ -12,9 +12,9 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/cas"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/offlinemerge"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/offlinemerge"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"

@@ -5,9 +5,9 @@ import (
 	"time"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
-	"kvd/replication/internal/verdict"
+	"kvd/replication/internal/dynamo/verdict"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 

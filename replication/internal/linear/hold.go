@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -4,8 +4,8 @@ import (
 	"slices"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/attempt"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/linear/attempt"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

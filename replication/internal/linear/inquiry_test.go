@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication/internal/attempt"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/linear/attempt"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"

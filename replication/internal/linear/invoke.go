@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -9,9 +9,9 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/budget"
 	"kvd/replication/cas"
-	"kvd/replication/internal/attempt"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/linear/attempt"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 

@@ -9,7 +9,7 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/replication/cas"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/capture"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/feed/capture"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )

@@ -6,8 +6,8 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/cas"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 

@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/attempt"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/verdict"
+	"kvd/replication/internal/dynamo/verdict"
+	"kvd/replication/internal/linear/attempt"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"

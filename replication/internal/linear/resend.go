@@ -3,7 +3,7 @@ package linear
 import (
 	"time"
 
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 )
 
 const (

@@ -3,7 +3,7 @@ package linear
 import (
 	"time"
 
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )

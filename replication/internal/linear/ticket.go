@@ -2,8 +2,8 @@ package linear
 
 import (
 	"kvd/replication/cas"
-	"kvd/replication/internal/attempt"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/linear/attempt"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"

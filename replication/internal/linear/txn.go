@@ -2,9 +2,9 @@ package linear
 
 import (
 	"kvd/replication/cas"
-	"kvd/replication/internal/attempt"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/linear/attempt"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"time"
 
-	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/linear/attempt"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"kvd/lsm/kv"
-	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/linear/attempt"
 	"kvd/replication/wire"
 )
 

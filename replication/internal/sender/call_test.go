@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"kvd/lsm/kv"
-	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/linear/attempt"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

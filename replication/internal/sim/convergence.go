@@ -3,8 +3,8 @@ package sim
 import (
 	"time"
 
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim/simdisk"
 )
 

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/floor"
+	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim/simdisk"
 )
 

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/replication/internal/attempt"
+	"kvd/replication/internal/linear/attempt"
 	"kvd/replication/internal/sender"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"

@@ -5,7 +5,7 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 )
 
 // SetLinks gives all links between nodes an exact round trip, without jitter, and a bandwidth in

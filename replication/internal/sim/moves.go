@@ -6,9 +6,9 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/internal/member/topology"
 	"kvd/replication/internal/sim/simdisk"
-	"kvd/replication/internal/topology"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/wire"

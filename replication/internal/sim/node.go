@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/internal/core"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/core"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/register"

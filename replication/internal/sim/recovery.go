@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/internal/topology"
+	"kvd/replication/internal/member/topology"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 )

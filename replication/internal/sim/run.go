@@ -16,9 +16,9 @@ import (
 	"testing"
 	"time"
 
-	"kvd/replication/internal/core"
-	"kvd/replication/internal/env"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/core"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/register"
 )
 
@@ -228,7 +228,7 @@ func runSeed(t *testing.T, seed uint64, twice bool, change func(*Setup)) map[str
 // RepeatCommand returns the command that runs one seed of a test from the root of the module. It
 // includes the build tags, because the number of partitions changes what a seed does.
 func RepeatCommand(t testing.TB, seed uint64) string {
-	tags, dir := "", "replication/internal/core"
+	tags, dir := "", "replication/internal/member/core"
 	if info, ok := debug.ReadBuildInfo(); ok {
 		dir = strings.TrimSuffix(strings.TrimPrefix(info.Path, "kvd/"), ".test")
 	}

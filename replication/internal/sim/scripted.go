@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/register"
 	"kvd/replication/ring"
 )

@@ -4,7 +4,7 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
 )

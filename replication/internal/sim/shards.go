@@ -6,10 +6,10 @@ import (
 	"time"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/core"
-	"kvd/replication/internal/env"
 	"kvd/replication/internal/linear"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/core"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 

@@ -3,7 +3,7 @@ package sim
 import (
 	"time"
 
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/env"
 )
 
 // Slowness describes a node that half works. The zero value is a healthy node.

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"kvd/replication/cas"
-	"kvd/replication/internal/core"
-	"kvd/replication/internal/env"
+	"kvd/replication/internal/member/core"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/internal/offlinemerge"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/offlinemerge"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"

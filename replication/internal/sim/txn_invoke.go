@@ -5,8 +5,8 @@ import (
 	"errors"
 	"time"
 
-	"kvd/replication/internal/env"
 	"kvd/replication/internal/linear"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/wire"
 )
 

@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/internal/capture"
+	"kvd/replication/internal/feed/capture"
 	"kvd/replication/wire"
 )
 

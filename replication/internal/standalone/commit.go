@@ -8,7 +8,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/cas"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 )
 
 // isolation selects the writes that a transaction excludes while it reads and applies its batch.

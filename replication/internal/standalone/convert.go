@@ -14,8 +14,8 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/kv"
 	"kvd/replication/access"
-	"kvd/replication/internal/background"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/background"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )

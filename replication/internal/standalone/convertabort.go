@@ -8,7 +8,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/kv"
 	"kvd/replication/access"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 

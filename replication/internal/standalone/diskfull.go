@@ -5,7 +5,7 @@ import (
 	"errors"
 
 	"kvd/lsm"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/version"
 )
 

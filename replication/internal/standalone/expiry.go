@@ -7,8 +7,8 @@ import (
 	"slices"
 
 	"kvd/lsm/kv"
-	"kvd/replication/internal/background"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/background"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/version"
 )
 

@@ -12,7 +12,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/internal/feed"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )

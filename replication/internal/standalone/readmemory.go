@@ -6,7 +6,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/budget"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/version"
 )
 

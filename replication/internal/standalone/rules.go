@@ -11,7 +11,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/access"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )

@@ -11,10 +11,10 @@ import (
 	"kvd/lsm/budget"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
-	"kvd/replication/internal/background"
 	"kvd/replication/internal/eviction"
-	"kvd/replication/internal/replica"
-	"kvd/replication/internal/stats"
+	"kvd/replication/internal/member/background"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/internal/member/stats"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )

@@ -15,8 +15,8 @@ import (
 	"kvd/lsm/kv"
 	"kvd/replication/cas"
 	"kvd/replication/fields"
-	"kvd/replication/internal/replica"
-	"kvd/replication/internal/stats"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/internal/member/stats"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )

@@ -5,7 +5,7 @@ import (
 	"errors"
 
 	"kvd/lsm/kv"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 )
 
 // Keys calls visit with the keys that have a prefix, in no particular order, until it returns

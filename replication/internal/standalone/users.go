@@ -8,7 +8,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/access"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 )
 
 // Users stores the user policy of a standalone node under replica.UsersKey.

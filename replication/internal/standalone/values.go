@@ -10,7 +10,7 @@ import (
 	"kvd/lsm/budget"
 	"kvd/lsm/kv"
 	"kvd/replication/fields"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"

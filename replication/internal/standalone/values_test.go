@@ -12,8 +12,8 @@ import (
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
-	"kvd/replication/internal/replica"
-	"kvd/replication/internal/stats"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/internal/member/stats"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )

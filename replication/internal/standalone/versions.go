@@ -16,7 +16,7 @@ import (
 	"kvd/replication/access"
 	"kvd/replication/cas"
 	"kvd/replication/fields"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"

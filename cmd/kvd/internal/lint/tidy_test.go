@@ -23,6 +23,9 @@ const (
 	tabColumns     = 4
 )
 
+// protocols are the subsystems of a member, which only its core connects.
+const protocols = "replication/internal/(dynamo/(quorum|repair)|linear$|member/topology)"
+
 // forbiddenImports lists the directions in which non-test files must not import. Both sides are
 // regular expressions for a directory, and include the packages below it.
 var forbiddenImports = []struct{ from, to string }{
@@ -37,11 +40,12 @@ var forbiddenImports = []struct{ from, to string }{
 	{"replication", "bench|cmd"},
 	{"replication$|replication/(internal|access|cas|client|fields|register|ring|version|wire)", "netquic"},
 	{"replication/(access|cas|client|fields|register|ring|version|wire)", "replication$|replication/internal"},
-	{"replication/internal/(quorum|linear|repair|topology)", "replication/internal/(quorum|linear|repair|topology)"},
+	{protocols, protocols},
 	{"replication/internal", "replication$"},
-	{"replication/internal/core", "replication/internal/(background|checkpoint|standalone)|lsm$"},
-	{"replication/internal/(attempt|capture|feed|floor|sender|verdict)$", "lsm$|replication$|replication/internal"},
-	{"replication/internal/floor", "replication/(cas|client|access)"},
+	{"replication/internal/member/core", "replication/internal/(member/background|linear/checkpoint|standalone)|lsm$"},
+	{"replication/internal/(linear/(attempt|floor)|feed|feed/capture|sender|dynamo/verdict)$",
+		"lsm$|replication$|replication/internal"},
+	{"replication/internal/linear/floor", "replication/(cas|client|access)"},
 	{"bench$", "lsm$|replication|netquic|cmd"},
 }
 
@@ -50,9 +54,9 @@ var forbiddenImports = []struct{ from, to string }{
 var (
 	deterministic = regexp.MustCompile(`^(compaction|lsm/kv|lsm/roundtrip|lsm/internal/(manifest|walfile)|` +
 		`replication(/(ring|version|cas|register|wire|fields))?|` +
-		`replication/internal/(attempt|core|gossip|env|feed|feedserver|floor|linear|quorum|repair|sender|` +
-		`topology|verdict|sim|sim/\w+))/\w+\.go$|` +
-		`^(lsm/batch|lsm/procs/controller|replication/internal/stats/throttle)\.go$`)
+		`replication/internal/(dynamo/(gossip|quorum|repair|verdict)|member/(core|env|topology)|` +
+		`linear|linear/(attempt|floor)|feed|feed/feedserver|sender|sim|sim/\w+))/\w+\.go$|` +
+		`^(lsm/batch|lsm/procs/controller|replication/internal/member/stats/throttle)\.go$`)
 	shells = regexp.MustCompile(`^(compaction/run|replication/wire/deadline|replication/internal/sim/run|` +
 		`replication/((cluster|node|standalone|admission_)\w*|digest|multi|offlinemerge|stall|users))\.go$`)
 )
@@ -111,6 +115,7 @@ var parsed = sync.OnceValues(func() (all []*source, err error) {
 })
 
 func TestTidyImports(t *testing.T) {
+	sharedWithClient := []string{"linear/attempt", "feed", "feed/capture", "sender", "dynamo/verdict"}
 	for _, rule := range forbiddenImports {
 		from := regexp.MustCompile(`^(` + rule.from + `)(/|$)`)
 		to := regexp.MustCompile(`^kvd/(` + rule.to + `)(/|$)`)
@@ -124,11 +129,10 @@ func TestTidyImports(t *testing.T) {
 				path := strings.Trim(spec.Path.Value, `"`)
 				// The client shares these protocols with the nodes, and a rule keeps them as light as the client.
 				name := strings.TrimPrefix(path, "kvd/replication/internal/")
-				isShared := s.dir() == "replication/client" &&
-					(name == "attempt" || name == "capture" || name == "feed" || name == "sender" || name == "verdict")
+				isShared := s.dir() == "replication/client" && slices.Contains(sharedWithClient, name)
 				// The same rule keeps floor below cas. It is internal only because applications do not need it.
-				isShared = isShared || s.dir() == "replication/cas" && name == "floor"
-				isShared = isShared || s.dir() == "replication/internal/sender" && name == "attempt"
+				isShared = isShared || s.dir() == "replication/cas" && name == "linear/floor"
+				isShared = isShared || s.dir() == "replication/internal/sender" && name == "linear/attempt"
 				if to.MatchString(path) && !isShared {
 					t.Errorf("%s must not import %s", s.path, path)
 				}
@@ -275,7 +279,7 @@ func TestTidyCoreHasNoIO(t *testing.T) {
 	forbidden := regexp.MustCompile(`^"(os|net|io|log|syscall)[/"]`)
 	found := 0
 	for _, s := range sources(t) {
-		if s.isTest || s.dir() != "replication/internal/core" {
+		if s.isTest || s.dir() != "replication/internal/member/core" {
 			continue
 		}
 		found++

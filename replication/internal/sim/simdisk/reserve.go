@@ -4,7 +4,7 @@ import (
 	"bytes"
 
 	"kvd/lsm"
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 )
 
 // reserveFile is the reserve of a Disk: it survives crashes and works while the disk is full.

@@ -1,7 +1,7 @@
 package simdisk
 
 import (
-	"kvd/replication/internal/replica"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 

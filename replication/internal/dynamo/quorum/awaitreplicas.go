@@ -1,0 +1,44 @@
+package quorum
+
+import (
+	"time"
+
+	"kvd/replication/internal/member/env"
+)
+
+// A bulk load that waits only for a quorum runs at the speed of the faster replicas. The backlog of
+// the slowest one then grows until it misses writes and needs hints. A write with
+// wire.Op.AwaitReplicas therefore delays its response while a responsive replica has not
+// acknowledged it. The delay never changes the outcome, which depends only on the consistency
+// level.
+
+// maxAwaitTime limits the delay, in case the message to a responsive replica was lost.
+const maxAwaitTime = 2 * time.Second
+
+// awaits reports whether the write should wait for t, instead of responding without it. Until it
+// responds, a write is checked every env.CheckInterval, so the wait ends at least that long before
+// the deadline.
+func (p *putOp) awaits(e *env.Env, t *target) bool {
+	return p.op.AwaitReplicas && t.state == targetWaiting && e.IsResponsive(t.node) &&
+		e.Now.Since < min(p.began+maxAwaitTime, p.deadline-2*env.CheckInterval)
+}
+
+// onlyAwaits reports whether the write waits for t although it has succeeded. A fallback replica
+// for t would then be useless.
+func (p *putOp) onlyAwaits(e *env.Env, t *target) bool {
+	if !p.awaits(e, t) {
+		return false
+	}
+	_, isEnough := e.Place.Enough(p.part, p.op.Level, heldBy(p.targets, true))
+	return isEnough
+}
+
+// awaitsAny reports whether the write should wait for any of its targets.
+func (p *putOp) awaitsAny(e *env.Env) bool {
+	for i := range p.targets {
+		if p.awaits(e, &p.targets[i]) {
+			return true
+		}
+	}
+	return false
+}

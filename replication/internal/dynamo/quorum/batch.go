@@ -1,0 +1,84 @@
+package quorum
+
+import (
+	"slices"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// Each node applies a multi-key batch atomically, so a crash keeps all of its writes or none.
+// Repair copies single objects. That suffices, because every object eventually reaches all replicas
+// as long as one node has it. The exception is that a write is visible before it is durable: repair
+// could copy one object of a batch from a node that then loses power, and with it the other
+// objects. No object of a batch therefore leaves a node before the batch is durable there.
+
+// checkBatch returns an error if op is a batch that a replica may be unable to decode.
+func (qm *Mode) checkBatch(op *wire.Op) error {
+	if op.Kind != wire.KindBatch {
+		return nil
+	}
+	if op.Independent && !qm.peersReadBatches(ring.PartitionOf(op.Key)) {
+		return &wire.BatchError{Reason: "a node may run an older version that does not support " +
+			"batches; write one key at a time"}
+	}
+	return nil
+}
+
+// addOthers adds the further keys of a batch to its local write w, and removes the expiry time from
+// its deletes.
+func (p *putOp) addOthers(e *env.Env, w *replica.Work) {
+	w.Others = slices.Grow(w.Others, len(p.others))
+	for i := range p.others {
+		o, x := &p.others[i], e.NewWork()
+		x.Key, x.Value, x.Tombstone = o.Key, o.Value, o.Tombstone
+		if !o.Tombstone {
+			x.Expires = w.Expires
+		}
+		w.Others = append(w.Others, x)
+	}
+	if w.Tombstone {
+		w.Expires = 0
+	}
+}
+
+// peersReadBatches reports whether all nodes that a write may be sent to can read a batch. An
+// independent batch does not raise the feature level to ensure that: a node that is down now
+// receives its objects one by one, and nothing stored depends on the level.
+func (qm *Mode) peersReadBatches(part ring.Partition) bool {
+	e := qm.env
+	if e.Level() >= ring.Batches {
+		return true
+	}
+	for _, nodes := range [][]ring.NodeID{e.Place.Writers(part), e.Place.Fallbacks(part)} {
+		for _, id := range nodes {
+			if e.Reachable(id) && !readsBatches(e, id) {
+				return false
+			}
+		}
+	}
+	return true
+}
+
+// readsBatches reports whether a node is known to read batches. A peer that has reconnected may run
+// another release, so it is not until it has gossiped.
+func readsBatches(e *env.Env, id ring.NodeID) bool {
+	if id == e.Self || e.Level() >= ring.Batches {
+		return true
+	}
+	l := e.Link(id)
+	return !l.Older && !l.ReleaseStale && l.Level >= ring.Batches
+}
+
+// isReadableBy reports whether a node can read the messages of the write. The result of checkBatch
+// does not last, because peers may connect or become replicas while the write is in progress.
+func (p *putOp) isReadableBy(id ring.NodeID) bool {
+	return !p.op.Independent || readsBatches(p.mode.env, id)
+}
+
+// canReach reports whether a node may become a target. An owner that may not receives hints.
+func (p *putOp) canReach(id ring.NodeID) bool {
+	return p.mode.env.Reachable(id) && p.isReadableBy(id)
+}

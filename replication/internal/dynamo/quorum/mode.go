@@ -1,0 +1,97 @@
+package quorum
+
+import (
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// Mode serves all buckets that no other mode claims. It implements env.Mode.
+type Mode struct {
+	env     *env.Env
+	catchUp env.CatchUp
+	backoff env.Backoff
+	gate    env.Gate
+
+	completeCommit func(ring.NodeID, *env.Message) // see env.Guards
+
+	flights map[flight]*getOp // reads in flight, which identical reads may join
+	// commits holds the position of the commit record that the last scan of a partition has seen.
+	commits map[ring.Partition]cas.At
+	// nextRetire is the earliest start of a retireOp.
+	nextRetire time.Duration
+}
+
+// Spec declares the quorum mode. It is the last mode, and so needs no Serves function.
+var Spec = env.ModeSpec{Name: "quorum", New: newMode, HasInlineReads: true, HasBatches: true}
+
+func newMode(e *env.Env, g env.Guards) env.Mode {
+	return &Mode{env: e, catchUp: g.CatchUp, backoff: g.Backoff, gate: g.Gate,
+		flights: make(map[flight]*getOp), commits: make(map[ring.Partition]cas.At),
+		completeCommit: g.CompleteCommit}
+}
+
+// Routes implements env.Mode.
+func (qm *Mode) Routes() env.Routes {
+	return env.Routes{
+		Messages: env.MessageHandlers{
+			env.MsgWrite: qm.peerWrite, env.MsgWriteAck: qm.writeAck,
+			env.MsgRead: qm.peerRead, env.MsgReadAck: qm.readAck,
+			env.MsgScan: qm.peerScan, env.MsgPage: qm.scanPage,
+			env.MsgScanDigest: qm.peerScan, env.MsgPageDigest: qm.scanPage,
+			env.MsgScanSpan: qm.peerSpan,
+		},
+		Work: env.WorkHandlers{
+			env.ForPut: qm.putWork, env.ForGet: qm.getWork, env.ForRepair: qm.repairWork,
+			env.ForPeerWrite: qm.peerWritten, env.ForPeerRead: qm.peerHasRead,
+			env.ForScan: qm.scanWork,
+		},
+	}
+}
+
+// Start implements env.Mode.
+func (qm *Mode) Start(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) {
+	switch op.Kind {
+	case wire.KindRead:
+		qm.startGet(from, op, deadline)
+	case wire.KindWrite, wire.KindBatch:
+		qm.startPut(from, op, raw, deadline)
+	case wire.KindPage:
+		qm.startPage(from, op, deadline)
+	default:
+		qm.env.Reject(from, qm.env.NotLinearizable())
+	}
+}
+
+// OwnersChanged implements env.Mode. Each operation checks the partition epoch when it continues.
+func (*Mode) OwnersChanged(ring.Partition, *ring.Placement) {}
+
+// RulesChanged implements env.Mode.
+func (*Mode) RulesChanged() {}
+
+// Tick implements env.Mode. The mode has no periodic task.
+func (*Mode) Tick() time.Duration { return env.Never }
+
+func (qm *Mode) putWork(w *replica.Work) {
+	if op, ok := qm.env.Ops[w.ID].(*putOp); ok {
+		op.stored(qm.env, w)
+		op.recycleIfOver()
+	}
+}
+
+func (qm *Mode) getWork(w *replica.Work) {
+	if op, ok := qm.env.Ops[w.ID].(*getOp); ok {
+		op.localRead(qm.env, w)
+		op.recycleIfOver()
+	}
+}
+
+func (qm *Mode) repairWork(w *replica.Work) {
+	if op, ok := qm.env.Ops[w.ID].(*getOp); ok {
+		op.localRepair(qm.env, w)
+	}
+}

@@ -1,0 +1,128 @@
+package quorum
+
+import (
+	"slices"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// This file handles the read and write requests of other coordinators, and routes the responses to
+// this node's own requests.
+
+// peerWrite merges an object, or all objects of a batch atomically, and acknowledges once the write
+// has the requested durability.
+func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
+	w := qm.env.NewWork()
+	*w = replica.Work{Kind: replica.WorkMerge, For: env.ForPeerWrite, From: from, ID: m.ID,
+		Part: ring.PartitionOf(m.Key), Durability: m.Durability}
+	if replica.SetMerge(w, m.Key, m.Object) != nil { // the message's memory is reused after Step
+		qm.env.Counts.Malformed++
+		return
+	}
+	// A client waits for a read repair, so it is not background work. Anti-entropy has the ID 0.
+	if m.Flags&env.FlagHandoff != 0 || m.Flags&env.FlagRepair != 0 && m.ID == 0 {
+		replica.SetRepair(w)
+	}
+	w.Blind = m.Flags&env.FlagCompare != 0
+	if m.Flags&env.FlagRepair != 0 {
+		qm.env.Counts.RepairsReceived++
+	}
+	if m.Flags&env.FlagHandoff != 0 {
+		qm.env.Counts.HintsReceived++
+		qm.env.NoteBacklog()
+	}
+	w.Others = slices.Grow(w.Others, len(m.Entries))
+	for i := range m.Entries {
+		other := qm.env.NewWork()
+		if replica.SetMerge(other, m.Entries[i].Key, m.Entries[i].Object) != nil {
+			qm.env.Counts.Malformed++
+			return
+		}
+		w.Others = append(w.Others, other)
+	}
+	if m.Target != 0 {
+		w.Targets = []uint32{m.Target}
+	} else if !qm.env.Place.Writes(qm.env.Self, w.Part) {
+		qm.env.Counts.NotOwned++ // the sender has another placement; store nothing
+		return
+	}
+	qm.env.Do(w)
+}
+
+func (qm *Mode) peerWritten(w *replica.Work) {
+	isOver := w.Result.Err != nil || w.Result.Durable
+	if !isOver && len(w.Result.Entries) == 0 {
+		return
+	}
+	if isOver && w.Result.Err == nil && w.Result.Changed {
+		qm.env.Counts.Merged++
+	}
+	m := qm.ackOfWrite(w)
+	qm.env.Send(w.From, env.ClassRequest, &m)
+}
+
+// peerRead responds with the object of a key, or with only its digest if that was requested.
+func (qm *Mode) peerRead(from ring.NodeID, m *env.Message) {
+	part := ring.PartitionOf(m.Key)
+	if !qm.catchUp.ReadsCount(part) {
+		qm.env.Send(from, env.ClassRequest,
+			&env.Message{Kind: env.MsgReadAck, ID: m.ID, Ack: env.AckFailed})
+		return
+	}
+	w := qm.env.NewWork()
+	*w = replica.Work{Kind: replica.WorkRead, For: env.ForPeerRead, From: from, ID: m.ID,
+		Part: part, OnlyDigest: m.Flags&env.FlagDigest != 0}
+	replica.SetKey(w, m.Key)
+	if m.Flags&env.FlagSynced != 0 {
+		replica.SetSynced(w)
+	}
+	qm.env.Do(w)
+}
+
+func (qm *Mode) peerHasRead(w *replica.Work) {
+	m := env.Message{Kind: env.MsgReadAck, ID: w.ID, Ack: env.AckOf(w.Result.Err)}
+	if w.Result.Err == nil {
+		m.Digest = w.Result.Digest
+		if !w.OnlyDigest {
+			m.Flags, m.Object = env.FlagFound, w.Result.Encoded
+		}
+	}
+	qm.env.Send(w.From, env.ClassRequest, &m)
+}
+
+// writeAck passes an acknowledgment to the operation that sent the write.
+func (qm *Mode) writeAck(from ring.NodeID, m *env.Message) {
+	qm.backoff.NoteWriteAck(from, m)
+	switch op := qm.env.Ops[m.ID].(type) {
+	case *putOp:
+		op.acked(qm.env, from, m)
+		op.recycleIfOver()
+	case *getOp:
+		op.repaired(qm.env, from, m.Ack)
+	case writeWaiter:
+		op.WriteAcked(qm.env, from, m)
+	}
+}
+
+func (qm *Mode) readAck(from ring.NodeID, m *env.Message) {
+	switch op := qm.env.Ops[m.ID].(type) {
+	case *getOp:
+		op.readAck(qm.env, from, m)
+		op.recycleIfOver()
+	case readWaiter:
+		op.ReadAcked(qm.env, from, m)
+	}
+}
+
+// writeWaiter and readWaiter are operations of other subsystems that send writes or reads to the
+// replicas, such as hinted handoff. They receive the responses.
+type (
+	writeWaiter interface {
+		WriteAcked(e *env.Env, from ring.NodeID, m *env.Message)
+	}
+	readWaiter interface {
+		ReadAcked(e *env.Env, from ring.NodeID, m *env.Message)
+	}
+)

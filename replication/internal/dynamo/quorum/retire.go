@@ -1,0 +1,110 @@
+package quorum
+
+import (
+	"bytes"
+	"slices"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// retireOp removes the old markers of one key; see package version. Only a write adds a marker, so
+// only a write starts it: a key that is not written again keeps its markers.
+//
+// It reads the key from all members in turn, the owners last, because a fallback replica deletes
+// its copy after an owner has stored it. If only owners have the key, and each has a timestamp
+// above the markers, then no abandoned attempt can still run, and the merged clock covers those
+// that did. The markers are retired together with that clock. Later writes and repair spread it.
+//
+// The markers must also be older than any message, however many the key has. No read shows an
+// attempt that is on its way to a fallback replica, or from a coordinator that has lost it.
+type retireOp struct {
+	id     uint64
+	key    []byte
+	part   ring.Partition
+	epoch  uint64
+	upTo   version.Stamp
+	merged version.Object
+	unread []ring.NodeID // the first one is being read
+}
+
+const (
+	// retirePause separates two operations in a shard. retireTimeout limits one.
+	retirePause   = 100 * time.Millisecond
+	retireTimeout = 10 * time.Second
+)
+
+// retireMarkers starts a retireOp if a written object has markers that are older than any message.
+func (qm *Mode) retireMarkers(key []byte, o version.Object) {
+	e, markers := qm.env, o.Clock.Markers()
+	if len(markers) == 0 || e.Now.Since < qm.nextRetire {
+		return
+	}
+	r := &retireOp{part: ring.PartitionOf(key)}
+	limit := stampAt(e.Now.WallMillis - e.Config.CollectGrace.Milliseconds())
+	for _, marker := range markers {
+		if stamp := version.Stamp(marker.Seq); stamp < limit {
+			r.upTo = max(r.upTo, stamp)
+		}
+	}
+	if r.upTo == 0 || e.Place.IsMoving() || !e.Place.Owns(e.Self, r.part) {
+		return
+	}
+	qm.nextRetire = e.Now.Since + retirePause
+	for _, m := range e.Place.Members {
+		if m.State != ring.Lost && !e.Place.Owns(m.ID, r.part) {
+			r.unread = append(r.unread, m.ID)
+		}
+	}
+	r.unread = append(r.unread, env.Without(e.Place.Owners(r.part), e.Self)...)
+	// An earlier release would keep the markers, and so differ from the other replicas.
+	cannotTakePart := func(id ring.NodeID) bool {
+		return !e.Reachable(id) || !e.HasProtocol(id, env.Failover)
+	}
+	if slices.ContainsFunc(r.unread, cannotTakePart) {
+		return
+	}
+	r.id, r.key, r.epoch = e.NewID(), bytes.Clone(key), e.Place.Stamp(r.part)
+	r.merged = mustDecode(o.AppendTo(nil)) // o is in memory that will be reused
+	e.Begin(r.id, r)
+	e.WakeAt(r.id, e.Now.Since+retireTimeout)
+	r.proceed(e)
+}
+
+func (r *retireOp) proceed(e *env.Env) {
+	if len(r.unread) > 0 {
+		e.Send(r.unread[0], env.ClassRequest, &env.Message{Kind: env.MsgRead, ID: r.id, Key: r.key})
+		return
+	}
+	e.End(r.id)
+	r.merged.Clock = r.merged.Clock.Retiring(r.upTo)
+	w := &replica.Work{Kind: replica.WorkMerge, For: env.ForNothing, Part: r.part, Key: r.key,
+		Object: r.merged, Durability: env.DurabilityOfRepair}
+	replica.SetRepair(w)
+	e.Do(w)
+}
+
+// ReadAcked implements readWaiter.
+func (r *retireOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
+	if from != r.unread[0] {
+		return // a duplicate
+	}
+	theirs, err := version.DecodeObject(bytes.Clone(m.Object))
+	isExpected := len(m.Object) == 0
+	if e.Place.Owns(from, r.part) {
+		isExpected = err == nil && theirs.MaxStamp() > r.upTo
+	}
+	if m.Ack != env.AckOK || !isExpected || e.Place.Stamp(r.part) != r.epoch {
+		e.End(r.id)
+		return
+	}
+	r.merged = version.Merge(r.merged, theirs, e.Config.Policy(r.key))
+	r.unread = r.unread[1:]
+	r.proceed(e)
+}
+
+// Wake gives up. A later write starts again.
+func (r *retireOp) Wake(e *env.Env) { e.End(r.id) }

@@ -1,0 +1,391 @@
+package quorum
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"kvd/lsm/budget"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// scanOp reads one page of a partition from R replicas and merges the results. At least one of them
+// must be an owner, because a page of only fallback replicas would lack older keys and yet look
+// complete. One replica, this node if possible, sends its page, and the other R-1 send digests. A
+// page is fetched only if its digest matches no page that the coordinator has. With digests one
+// client scans 116 to 141 MB/s, against 55 to 73 MB/s when two replicas send pages.
+//
+// The response, after the status byte, has the pairs in scan order with all their values, an empty
+// key, and the bound of the next page, which is empty at the end of the partition:
+//
+//	( key | n uvarint | n values )* | 00 | next     with expiry times, if requested
+type scanOp struct {
+	mode     *Mode
+	id       uint64
+	from     env.Origin
+	op       wire.Op
+	deadline time.Duration
+	need     int
+	epoch    uint64 // partition epoch for which the replicas were chosen
+	left     []ring.NodeID
+	pages    []page // one for each queried replica
+	commit   scanCommit
+}
+
+// page is the response of one replica.
+type page struct {
+	node    ring.NodeID
+	state   askedState      // waiting, answered or failed
+	full    bool            // the page was requested, not only its digest
+	slow    time.Duration   // when to hedge with another replica
+	digest  uint64          // unless full
+	entries []replica.Entry // if full
+	more    bool            // if full
+
+	awaitsCommit bool // the replica's commit record has been requested, and has not arrived
+}
+
+const maxScanEntries = 4096
+
+func (qm *Mode) startScan(from env.Origin, op wire.Op, deadline time.Duration) {
+	if op.Part >= ring.Partitions {
+		qm.env.Reject(from, &wire.MessageError{Kind: op.Kind, Reason: "no such partition"})
+		return
+	}
+	s := &scanOp{mode: qm, from: from, op: op, deadline: deadline}
+	some, all := linearizableRange(qm.env.Replica.Rules(), op.Lower, op.Upper)
+	s.commit = scanCommit{isWanted: some, known: qm.commits[op.Part]}
+	// A fallback replica has no linearizable keys, so it must not take the place of an owner that
+	// is only slow. Without a majority of the owners, only the other buckets can be scanned.
+	if all || some && len(qm.readOrder(nil, op.Part, true)) > len(qm.env.Place.Owners(op.Part))/2 {
+		s.op.Strict = true
+	}
+	s.begin(qm.env)
+}
+
+// begin queries the current replicas.
+func (s *scanOp) begin(e *env.Env) {
+	var err error
+	if s.need, err = s.op.Level.Need(len(e.Place.Owners(s.op.Part))); err != nil {
+		e.Reject(s.from, err)
+		return
+	}
+	s.id, s.epoch, s.pages = e.NewID(), e.Place.Stamp(s.op.Part), nil
+	s.left = s.mode.readOrder(nil, s.op.Part, s.op.Strict || e.Off.Sloppy)
+	if s.mode.mayLackRecords(s.op.Part, s.op.Lower, s.op.Upper) {
+		s.left = env.Without(s.left, e.Self)
+	}
+	if err := s.dropOlderReplicas(e); err != nil {
+		e.Reject(s.from, err)
+		return
+	}
+	if len(s.left) < s.need || !e.Place.Owns(s.left[0], s.op.Part) { // owners come first
+		e.Counts.Unavailable++
+		e.Reject(s.from, &wire.UnavailableError{Need: s.need, Got: len(s.left)})
+		return
+	}
+	e.Begin(s.id, s)
+	e.WakeAt(s.id, s.deadline)
+	for i := range s.need {
+		s.ask(e, i == 0)
+	}
+}
+
+// dropOlderReplicas removes the replicas that cannot serve a reverse scan. It returns an error if
+// too few others remain. A fallback replica must not take the place of an owner that is up.
+func (s *scanOp) dropOlderReplicas(e *env.Env) error {
+	isOlder := func(id ring.NodeID) bool { return e.LacksProtocol(id, env.ReverseScans) }
+	if !s.op.Reverse || !slices.ContainsFunc(s.left, isOlder) {
+		return nil
+	}
+	var older []string
+	var usable []ring.NodeID
+	for _, id := range s.left {
+		if isOlder(id) {
+			older = append(older, string(id))
+		} else if e.Place.Owns(id, s.op.Part) {
+			usable = append(usable, id)
+		}
+	}
+	if len(usable) < s.need {
+		return fmt.Errorf("%w: too few replicas support reverse scans; upgrade %s",
+			wire.ErrBadRequest, strings.Join(older, ", "))
+	}
+	s.left = usable
+	return nil
+}
+
+// ask queries the next replica for its page or, unless full, its digest. A fallback replica always
+// sends its page: it has only the writes made during an outage, so its digest would never match.
+// ask returns false if no replica is left.
+func (s *scanOp) ask(e *env.Env, full bool) bool {
+	if len(s.left) == 0 {
+		return false
+	}
+	s.pages = append(s.pages, page{node: s.left[0]})
+	s.left = s.left[1:]
+	p := &s.pages[len(s.pages)-1]
+	isOwner := e.Place.Owns(p.node, s.op.Part)
+	if isOwner && s.commit.isWanted {
+		s.askForCommit(e, p)
+	}
+	s.askFor(e, p, full || !isOwner)
+	return true
+}
+
+func (s *scanOp) askFor(e *env.Env, p *page, full bool) {
+	p.state, p.full = askedWaiting, full
+	p.slow = e.Now.Since + scanHedgeFactor*e.HedgeDelay(p.node)
+	if p.node == e.Self {
+		p.full = true // a local page costs no more than its digest
+		e.Do(&replica.Work{Kind: replica.WorkScan, For: env.ForScan, ID: s.id, From: e.Self,
+			Part: s.op.Part, Lower: s.op.Lower, Upper: s.op.Upper, Limit: int(s.op.Limit),
+			IsReverse: s.op.Reverse})
+		return
+	}
+	m := env.Message{Kind: env.MsgScan, ID: s.id, Part: s.op.Part, Key: s.op.Lower,
+		Upper: s.op.Upper, Limit: s.op.Limit, IsReverse: s.op.Reverse}
+	if !full {
+		m.Kind = env.MsgScanDigest
+	}
+	e.Send(p.node, env.ClassRequest, &m)
+	e.WakeAt(s.id, p.slow)
+}
+
+// scanHedgeFactor is the hedge delay of a page, as a multiple of that of a single object.
+const scanHedgeFactor = 4
+
+// peerScan reads a page, or computes its digest, for another coordinator.
+func (qm *Mode) peerScan(from ring.NodeID, m *env.Message) {
+	w := &replica.Work{Kind: replica.WorkScan, For: env.ForScan, ID: m.ID, From: from, Part: m.Part,
+		Lower: append([]byte(nil), m.Key...), Upper: append([]byte(nil), m.Upper...),
+		Limit: int(min(m.Limit, maxScanEntries)), IsReverse: m.IsReverse}
+	if m.Kind == env.MsgScanDigest {
+		w.Kind = replica.WorkScanDigest
+	}
+	if !qm.catchUp.ReadsCount(m.Part) || qm.mayLackRecords(m.Part, m.Key, m.Upper) {
+		w.Result.Err = errCatchingUp
+		qm.scanWork(w)
+		return
+	}
+	qm.env.Do(w)
+}
+
+func (qm *Mode) scanWork(w *replica.Work) {
+	if span, ok := replica.OperationOf(w).(*replica.Span); ok {
+		qm.spanWork(w, span)
+		return
+	}
+	a := env.AckOf(w.Result.Err)
+	if w.Kind == replica.WorkRead {
+		if s, ok := qm.env.Ops[w.ID].(*scanOp); ok {
+			s.ReadAcked(qm.env, qm.env.Self, &env.Message{Ack: a, Object: w.Result.Encoded})
+		}
+		return
+	}
+	if w.From == qm.env.Self {
+		if s, ok := qm.env.Ops[w.ID].(*scanOp); ok {
+			s.responded(qm.env, page{node: qm.env.Self, full: true, entries: w.Result.Entries,
+				more: w.Result.More}, a)
+		}
+		return
+	}
+	if w.Kind == replica.WorkScanDigest {
+		qm.env.Send(w.From, env.ClassRequest, &env.Message{Kind: env.MsgPageDigest, ID: w.ID,
+			Ack: a, Digest: w.Result.Digest})
+		return
+	}
+	m := env.Message{Kind: env.MsgPage, ID: w.ID, Part: w.Part, Ack: a}
+	if a == env.AckOK {
+		m.Entries = w.Result.Entries
+	}
+	if w.Result.More {
+		m.Flags = env.FlagMore
+	}
+	qm.env.Send(w.From, env.ClassRequest, &m)
+}
+
+func (qm *Mode) scanPage(from ring.NodeID, m *env.Message) {
+	if s, ok := qm.env.Ops[m.ID].(*spanOp); ok {
+		s.responded(qm.env, from, m.Body)
+		return
+	}
+	s, ok := qm.env.Ops[m.ID].(*scanOp)
+	if !ok {
+		return
+	}
+	mem := replica.Arena{}
+	for i := range m.Entries {
+		e := &m.Entries[i]
+		e.Key, e.Object = mem.Copy(e.Key), mem.Copy(e.Object)
+	}
+	s.responded(qm.env, page{node: from, full: m.Kind == env.MsgPage, digest: m.Digest,
+		entries: m.Entries, more: m.Flags&env.FlagMore != 0}, m.Ack)
+}
+
+// responded handles a replica's page or digest.
+func (s *scanOp) responded(e *env.Env, got page, a env.Ack) {
+	p := s.pageOf(got.node)
+	if p == nil || p.state != askedWaiting || p.full != got.full {
+		return // unsolicited, a duplicate, or a superseded digest
+	}
+	if s.admit(e, p, a, env.EntriesBytes(got.entries)) {
+		p.state, p.digest, p.entries, p.more = askedResponded, got.digest, got.entries, got.more
+		s.check(e)
+	}
+}
+
+// pageOf returns the state of a queried replica, or nil.
+func (s *scanOp) pageOf(node ring.NodeID) *page {
+	if i := slices.IndexFunc(s.pages, func(p page) bool { return p.node == node }); i >= 0 {
+		return &s.pages[i]
+	}
+	return nil
+}
+
+// admit reports whether a response of the given size can be used. Otherwise it continues without
+// that response, or ends the scan.
+func (s *scanOp) admit(e *env.Env, p *page, a env.Ack, size int) bool {
+	switch {
+	case e.Now.Since >= s.deadline: // a later page may lack tombstones that have been purged
+		s.fail(e)
+	case s.epoch != e.Place.Stamp(s.op.Part): // the owners have changed
+		e.End(s.id)
+		s.begin(e)
+	case a != env.AckOK:
+		p.state = askedFailed
+		if !s.ask(e, !s.havePage()) {
+			s.check(e)
+		}
+	case !e.Retain(s.from, size):
+		e.End(s.id)
+		e.Reject(s.from, budget.ErrExhausted)
+	default:
+		return true
+	}
+	return false
+}
+
+// isWaiting reports whether a response of the replica is outstanding.
+func (p *page) isWaiting() bool {
+	return p.state == askedWaiting || p.state == askedResponded && p.awaitsCommit
+}
+
+// havePage reports whether there is a page that a digest can be compared with.
+func (s *scanOp) havePage() bool {
+	return slices.ContainsFunc(s.pages, func(p page) bool {
+		return p.full && p.state == askedResponded
+	})
+}
+
+// check evaluates the responses. Once there are enough, it fetches the pages that differ, or
+// responds. It fails the scan when enough responses are no longer possible.
+func (s *scanOp) check(e *env.Env) {
+	responses, waiting, hasOwner := 0, 0, false
+	for _, p := range s.pages {
+		switch {
+		case p.isWaiting():
+			waiting++
+		case p.state == askedResponded:
+			responses++
+			// Only an owner has all keys.
+			hasOwner = hasOwner || e.Place.Owns(p.node, s.op.Part)
+		}
+	}
+	enough := responses >= s.need && hasOwner
+	switch {
+	case enough && s.isMajority(e) && s.commit.hasProposedFloor():
+		s.awaitFloor(e)
+	case enough && s.commit.isWanted && s.commit.latest.At != s.commit.known:
+		s.mode.commits[s.op.Part] = s.commit.latest.At
+		s.commit.isWanted = false
+		e.End(s.id)
+		s.begin(e) // the pages may be older than the commit record
+	case enough && s.fetchOthers(e):
+		// check runs again when the pages arrive.
+	case enough:
+		s.finish(e)
+	case waiting == 0, responses+waiting+len(s.left) < s.need:
+		s.fail(e)
+	}
+}
+
+// fetchOthers requests the pages whose digests match no received page, one for each distinct
+// digest.
+func (s *scanOp) fetchOthers(e *env.Env) (asking bool) {
+	var here []uint64
+	for i := range s.pages {
+		p := &s.pages[i]
+		if p.full || p.state != askedResponded {
+			continue
+		}
+		if here == nil {
+			here = s.digests()
+		}
+		if !slices.Contains(here, p.digest) {
+			s.askFor(e, p, true)
+			here, asking = append(here, p.digest), true
+		}
+	}
+	return asking
+}
+
+// digests returns the digests of the received pages. With enough responses there is at least one:
+// the first queries include a full page, and later ones ask for a digest only once a page has
+// arrived.
+func (s *scanOp) digests() (all []uint64) {
+	for _, p := range s.pages {
+		if p.full && p.state == askedResponded {
+			all = append(all, p.sum())
+		}
+	}
+	return all
+}
+
+// sum returns the digest of a received page.
+func (p *page) sum() uint64 {
+	sum := replica.NewPageDigest()
+	for i := range p.entries {
+		sum.Add(p.entries[i].Key, p.entries[i].Object)
+	}
+	return sum.Finish(p.more)
+}
+
+func (s *scanOp) fail(e *env.Env) {
+	responses := 0
+	for _, p := range s.pages {
+		if p.state == askedResponded && !p.awaitsCommit {
+			responses++
+		}
+	}
+	e.End(s.id)
+	e.Counts.Unavailable++
+	e.Respond(s.from, wire.AppendOpError(nil, &wire.UnavailableError{Need: s.need, Got: responses},
+		false))
+}
+
+func (s *scanOp) Wake(e *env.Env) {
+	if e.Now.Since >= s.deadline {
+		s.fail(e)
+		return
+	}
+	if len(s.pages) == 0 { // see awaitFloor
+		e.End(s.id)
+		s.begin(e)
+		return
+	}
+	slow := slices.ContainsFunc(s.pages, func(p page) bool {
+		return p.isWaiting() && e.Now.Since >= p.slow
+	})
+	if slow && len(s.pages) < s.need+2 {
+		s.ask(e, !s.havePage())
+	}
+}
+
+// errCatchingUp rejects a scan of a partition on which this node is catching up.
+var errCatchingUp = errors.New("the replica is still catching up on this partition")

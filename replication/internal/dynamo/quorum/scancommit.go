@@ -1,0 +1,175 @@
+package quorum
+
+import (
+	"bytes"
+	"errors"
+	"slices"
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/linear/floor"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// A transaction is acknowledged before its writes are in the registers of their keys, so a scan of
+// a linearizable bucket also reads the partition's commit record from its replicas. The latest
+// record of a majority either has an acknowledged write, or was proposed after that write had been
+// applied on a majority. The pages are therefore complete together with that record, provided that
+// they were read after it was proposed.
+//
+// To save a round trip, the record and the pages are requested together. The pages are read again
+// unless this node had seen the same record before it requested them.
+
+// scanCommit is what a scanOp knows of the commit record.
+type scanCommit struct {
+	isWanted bool       // the replicas are asked for it together with their pages
+	known    cas.At     // the record that this node had seen before the scan
+	latest   cas.Record // of the responses
+	waits    int        // calls of awaitFloor
+}
+
+// linearizableRange reports whether some keys in [lower, upper) are in a linearizable bucket, and
+// whether all are in one such bucket. An empty upper means no bound.
+func linearizableRange(rules *ring.Rules, lower, upper []byte) (some, all bool) {
+	for _, name := range rules.Buckets() {
+		if rules.Rule(name).Policy != version.Linearizable {
+			continue
+		}
+		first, end := name+"/", name+"0" // '0' follows '/'
+		if string(lower) >= first && len(upper) > 0 && string(upper) <= end {
+			return true, true
+		}
+		overlaps := string(lower) < end && (len(upper) == 0 || string(upper) > first)
+		some = some || overlaps || name == "" // the unnamed bucket has keys in any range
+	}
+	return some, false
+}
+
+// mayLackRecords reports whether a range is in a linearizable bucket, and this replica has lost or
+// not yet received the writes that it is counted for.
+func (qm *Mode) mayLackRecords(part ring.Partition, lower, upper []byte) bool {
+	if qm.env.Replica.CanVote(part) {
+		return false
+	}
+	_, all := linearizableRange(qm.env.Replica.Rules(), lower, upper)
+	return all
+}
+
+// askForCommit requests the commit record with an ordinary read, which every release serves.
+func (s *scanOp) askForCommit(e *env.Env, p *page) {
+	p.awaitsCommit = true
+	key := cas.CommitKey(s.op.Part)
+	if p.node != e.Self {
+		e.Send(p.node, env.ClassRequest, &env.Message{Kind: env.MsgRead, ID: s.id, Key: key})
+		return
+	}
+	e.Do(&replica.Work{Kind: replica.WorkRead, For: env.ForScan, ID: s.id, Part: s.op.Part,
+		Key: key})
+}
+
+// ReadAcked handles the commit record of a replica.
+func (s *scanOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
+	p := s.pageOf(from)
+	if p == nil || !p.awaitsCommit || p.state == askedFailed {
+		return
+	}
+	var o version.Object
+	ack := m.Ack
+	if len(m.Object) > 0 {
+		var err error
+		if o, err = version.DecodeObject(m.Object); err != nil {
+			ack = env.AckFailed
+		}
+	}
+	if !s.admit(e, p, ack, len(m.Object)) {
+		return
+	}
+	if rec, _ := cas.RecordOf(o); rec.At > s.commit.latest.At {
+		rec.Value = bytes.Clone(rec.Value)
+		s.commit.latest = rec
+	}
+	p.awaitsCommit = false
+	s.check(e)
+}
+
+// hasProposedFloor reports whether the latest record has a floor that is not known to be chosen. A
+// scan can neither apply that floor, which the next leader may never find, nor ignore it, because
+// its flush may have been acknowledged.
+func (c *scanCommit) hasProposedFloor() bool {
+	floors, _, _ := floor.Cut(c.latest.Value) // scanCommit.page reports an error
+	return floors.Changes > 0 && !floors.IsChosen
+}
+
+// isMajority reports whether the scan needs a majority of the owners. Any other scan must succeed
+// without a leader.
+func (s *scanOp) isMajority(e *env.Env) bool {
+	return s.op.Strict && s.need > len(e.Place.Owners(s.op.Part))/2
+}
+
+// firstFloorPause doubles with each further wait of a scan.
+const firstFloorPause = 5 * time.Millisecond
+
+// awaitFloor asks the leader to decide a proposed floor, and repeats the scan after a pause.
+func (s *scanOp) awaitFloor(e *env.Env) {
+	e.End(s.id)
+	s.id, s.pages = e.NewID(), nil
+	s.commit.isWanted = true
+	e.Begin(s.id, s)
+	e.WakeAt(s.id, min(e.Now.Since+firstFloorPause<<s.commit.waits, s.deadline))
+	s.commit.waits++
+	for _, id := range e.Place.Writers(s.op.Part) {
+		m := env.Message{Kind: env.MsgCompleteCommit, Part: s.op.Part}
+		if id == e.Self {
+			s.mode.completeCommit(id, &m)
+		} else {
+			e.Send(id, env.ClassRequest, &m)
+		}
+	}
+}
+
+// errFloorRaised means that a replica may have deleted records by a floor that the scan does not
+// know. The older records of another replica would then seem current.
+var errFloorRaised = errors.New("a floor was raised during the scan")
+
+// takeFloors returns the floors that apply to the pages, and removes the marks of their replicas.
+func (s *scanOp) takeFloors(e *env.Env) (floor.Set, error) {
+	floors, _, _ := floor.Cut(s.commit.latest.Value) // scanCommit.page reports an error
+	isRaised := false
+	for i := range s.pages {
+		var changes uint64
+		s.pages[i].entries, changes = replica.CutFloorMark(s.pages[i].entries)
+		isRaised = isRaised || changes > floors.Changes
+	}
+	if isRaised {
+		if some, _ := linearizableRange(e.Replica.Rules(), s.op.Lower, s.op.Upper); some {
+			return floors, errFloorRaised
+		}
+	}
+	return floors, nil
+}
+
+// page returns the writes of the commit record in the range of op, as if a replica had sent them.
+func (c *scanCommit) page(op *wire.Op) (p page, _ error) {
+	lower, upper := op.Lower, op.Upper
+	writes, err := cas.DecodeCommit(c.latest.Value)
+	writes = slices.DeleteFunc(writes, func(w cas.CommitEntry) bool {
+		return string(w.Key) < string(lower) || len(upper) > 0 && string(w.Key) >= string(upper)
+	})
+	slices.SortFunc(writes, func(a, b cas.CommitEntry) int {
+		return compareInScan(op, a.Key, b.Key)
+	})
+	size := 0
+	for _, w := range writes {
+		size += len(w.Key) + len(w.Value) + replica.MaxEntryOverhead
+		if p.more = size > replica.PageBytes && len(p.entries) > 0; p.more {
+			break
+		}
+		o := w.Object()
+		p.entries = append(p.entries, replica.Entry{Key: w.Key, Object: o.AppendTo(nil)})
+	}
+	return p, err
+}

@@ -1,0 +1,172 @@
+package quorum
+
+import (
+	"bytes"
+	"encoding/binary"
+	"fmt"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// compareInScan compares two keys by the order in which the page request op returns them.
+func compareInScan(op *wire.Op, a, b []byte) int {
+	if op.Reverse {
+		return bytes.Compare(b, a)
+	}
+	return bytes.Compare(a, b)
+}
+
+// finish responds with the merged pages. A replica that has sent an object that cannot be decoded
+// counts as failed, because without that object its page would deny that the key exists.
+func (s *scanOp) finish(e *env.Env) {
+	merging := *s // a merge consumes its pages
+	merging.pages = append(make([]page, 0, len(s.pages)+1), s.pages...)
+	head := appendPageHead(make([]byte, 0, s.responseBytes()), &s.op, s.op.Part)
+	merged, corrupt, err := merging.merge(e, mergedPage{pairs: head})
+	if err == errFloorRaised {
+		s.commit.isWanted = true
+		e.End(s.id)
+		s.begin(e)
+		return
+	}
+	if corrupt == nil {
+		response := wire.AppendPageEnd(merged.pairs, merged.next)
+		if err != nil {
+			response = wire.AppendOpError(nil, err, false)
+		}
+		e.End(s.id)
+		e.Respond(s.from, response)
+		return
+	}
+	e.Counts.Malformed++
+	p := s.pageOf(corrupt.node)
+	if p == nil { // the page of the commit record
+		s.fail(e)
+		return
+	}
+	p.entries = nil
+	s.admit(e, p, env.AckCorrupt, 0)
+}
+
+// appendPageHead appends what precedes the pairs in a response that ends in the partition last.
+func appendPageHead(dst []byte, op *wire.Op, last ring.Partition) []byte {
+	dst = append(dst, byte(wire.StatusOK))
+	if op.LastPart == 0 {
+		return dst
+	}
+	return binary.LittleEndian.AppendUint16(dst, uint16(last))
+}
+
+// mergedPage is a response under construction.
+type mergedPage struct {
+	pairs []byte
+	count uint64
+	next  []byte // the bound of the next page, or nil at the end of a partition
+}
+
+// merge appends the merged pages to out, or returns a page that is corrupt.
+func (s *scanOp) merge(e *env.Env, out mergedPage) (_ mergedPage, corrupt *page, _ error) {
+	committed, err := s.commit.page(&s.op)
+	if err != nil && e.Level() >= ring.Transactions { // below that level, the key is a client's
+		return out, nil, err
+	}
+	floors, err := s.takeFloors(e)
+	if err != nil {
+		return out, nil, err
+	}
+	s.pages = append(s.pages, committed)
+	end := s.lastCoveredKey()
+	var previous []byte
+	for {
+		key := s.nextKey()
+		switch {
+		case key == nil || end != nil && compareInScan(&s.op, key, end) > 0:
+			out.next = s.boundAfter(end)
+			return out, nil, nil
+		case out.count == s.op.Limit && s.op.Reverse:
+			out.next = previous
+			return out, nil, nil
+		case out.count == s.op.Limit:
+			out.next = key
+			return out, nil, nil
+		}
+		o, corrupt := s.takeObject(e, key)
+		if corrupt != nil {
+			return out, corrupt, nil
+		}
+		if !o.Fits() {
+			return out, nil, fmt.Errorf("%w: %q", wire.ErrTooManySiblings, key)
+		}
+		if rec, _ := cas.RecordOf(o); floors.Covers(key, uint64(rec.At)) {
+			o = version.Object{}
+		}
+		if values := o.ValuesAt(e.Clocks.ExpiryTime()); len(values) > 0 {
+			out.count++
+			out.pairs = s.op.AppendPair(out.pairs, key, values)
+		}
+		previous = key
+	}
+}
+
+// lastCoveredKey returns where the shortest truncated page ends, or nil if all are complete. Such a
+// page says nothing about later keys, so the response must end there too.
+func (s *scanOp) lastCoveredKey() (end []byte) {
+	for _, p := range s.pages {
+		if !p.more || len(p.entries) == 0 {
+			continue
+		}
+		last := p.entries[len(p.entries)-1].Key
+		if end == nil || compareInScan(&s.op, last, end) < 0 {
+			end = last
+		}
+	}
+	return end
+}
+
+// boundAfter returns the bound of the page that follows key, or nil if key is nil. A lower bound is
+// inclusive, and an upper bound is exclusive.
+func (s *scanOp) boundAfter(key []byte) []byte {
+	if key == nil || s.op.Reverse {
+		return key
+	}
+	return append(bytes.Clone(key), 0)
+}
+
+// nextKey returns the first key that remains in any page, or nil.
+func (s *scanOp) nextKey() (key []byte) {
+	for _, p := range s.pages {
+		if len(p.entries) > 0 && (key == nil || compareInScan(&s.op, p.entries[0].Key, key) < 0) {
+			key = p.entries[0].Key
+		}
+	}
+	return key
+}
+
+// takeObject removes the result of nextKey from all pages, and returns the merge of its objects.
+func (s *scanOp) takeObject(e *env.Env, key []byte) (o version.Object, corrupt *page) {
+	for i := range s.pages {
+		p := &s.pages[i]
+		if len(p.entries) == 0 || !bytes.Equal(p.entries[0].Key, key) {
+			continue
+		}
+		theirs, err := version.DecodeObject(p.entries[0].Object)
+		p.entries = p.entries[1:]
+		if err != nil {
+			return o, p
+		}
+		o = version.Merge(o, theirs, e.Config.Policy(key))
+	}
+	return o, nil
+}
+
+// responseBytes estimates the size of the response from the largest page.
+func (s *scanOp) responseBytes() (limit int) {
+	for _, p := range s.pages {
+		limit = max(limit, env.EntriesBytes(p.entries))
+	}
+	return limit + env.MessageHeadBytes
+}

@@ -1,0 +1,326 @@
+package quorum
+
+import (
+	"bytes"
+	"encoding/binary"
+	"slices"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// spanOp reads a page that spans consecutive partitions, with one message to each of their owners.
+// It reads the local replica first, which shows how many partitions fit in the page. The other
+// owners get the digests of the local pages, and send only the pages that differ.
+//
+// The response ends before the first partition that lacks a strict quorum of intact pages. If it
+// would be empty, a scanOp takes over, so fallback replicas and errors are handled only there.
+type spanOp struct {
+	mode     *Mode
+	id       uint64
+	from     env.Origin
+	op       wire.Op
+	deadline time.Duration
+	until    time.Duration // end of the current wait
+	epoch    uint64        // topology epoch at the start of the round
+	parts    []spanPart    // from op.Part on
+	awaited  []ring.NodeID
+	commits  []cas.Record // in the second round: the latest records of the first
+}
+
+// spanPart is the state of one partition.
+type spanPart struct {
+	missing int                // responses that the quorum lacks
+	local   []byte             // the encoded page of this node, if it counts
+	pages   []replica.SpanPage // without the copies of the local page
+}
+
+const (
+	// maxSpanWait limits the wait for the local replica, and that for the others. Each also leaves
+	// half of the remaining time, in case a scanOp has to take over.
+	maxSpanWait = 500 * time.Millisecond
+	// spanPartBytes is the memory that the coordinator needs for a partition without keys.
+	spanPartBytes = 192
+	// minSpanBytes is the smallest share of a page that a replica may fill.
+	minSpanBytes = 16 << 10
+)
+
+// startPage serves a request for a page.
+func (qm *Mode) startPage(from env.Origin, op wire.Op, deadline time.Duration) {
+	if op.Limit == 0 || op.Limit > maxScanEntries {
+		op.Limit = maxScanEntries
+	}
+	if op.LastPart == 0 || !qm.env.Retain(from, spanPartBytes*int(op.LastPart-op.Part)) {
+		qm.startScan(from, op, deadline)
+		return
+	}
+	s := &spanOp{mode: qm, from: from, op: op, deadline: deadline}
+	s.begin(qm.env)
+}
+
+// begin starts a round with the local read.
+func (s *spanOp) begin(e *env.Env) {
+	s.id, s.epoch, s.parts, s.awaited = e.NewID(), e.Place.Epoch, nil, nil
+	e.Begin(s.id, s)
+	s.startWait(e)
+	wanted := make([]replica.SpanItem, 0, s.op.LastPart-s.op.Part+1)
+	for part := s.op.Part; part <= s.op.LastPart; part++ {
+		wanted = append(wanted, replica.SpanItem{Part: part, Epoch: e.Place.Stamp(part)})
+	}
+	s.mode.readSpan(e.Self, s.request(nil), wanted)
+}
+
+func (s *spanOp) startWait(e *env.Env) {
+	s.until = e.Now.Since + min((s.deadline-e.Now.Since)/2, maxSpanWait)
+	e.WakeAt(s.id, s.until)
+}
+
+func (s *spanOp) request(wanted []replica.SpanItem) *env.Message {
+	return &env.Message{Kind: env.MsgScanSpan, ID: s.id, Key: s.op.Lower, Upper: s.op.Upper,
+		Limit: s.op.Limit, Body: replica.EncodeSpanItems(wanted)}
+}
+
+func (qm *Mode) peerSpan(from ring.NodeID, m *env.Message) {
+	qm.readSpan(from, m, replica.DecodeSpanItems(bytes.Clone(m.Body)))
+}
+
+// readSpan reads the wanted partitions in which this replica counts toward a quorum.
+func (qm *Mode) readSpan(from ring.NodeID, m *env.Message, wanted []replica.SpanItem) {
+	e := qm.env
+	share := replica.PageBytes * e.Place.N / max(len(e.Place.Members), e.Place.N)
+	some, all := linearizableRange(e.Replica.Rules(), m.Key, m.Upper)
+	span := &replica.Span{Lower: bytes.Clone(m.Key), Upper: bytes.Clone(m.Upper), WithCommits: some,
+		MaxKeys: int(min(m.Limit, maxScanEntries)), MaxBytes: max(share, minSpanBytes)}
+	span.Wanted = slices.DeleteFunc(wanted, func(w replica.SpanItem) bool {
+		return w.Epoch != e.Place.Stamp(w.Part) || !e.Place.Owns(e.Self, w.Part) ||
+			!qm.catchUp.ReadsCount(w.Part) || all && !e.Replica.CanVote(w.Part)
+	})
+	w := replica.NewSpanWork(e.Replica, span, env.ForScan)
+	w.ID, w.From = m.ID, from
+	e.Do(w)
+}
+
+// spanWork passes the pages of the local replica to their coordinator. A peer gets no data for a
+// page that equals its own, and no item for a page that was not read.
+func (qm *Mode) spanWork(w *replica.Work, span *replica.Span) {
+	if w.From == qm.env.Self {
+		if s, ok := qm.env.Ops[w.ID].(*spanOp); ok {
+			s.localRead(qm.env, span)
+		}
+		return
+	}
+	items := make([]replica.SpanItem, 0, len(span.Pages))
+	for i, page := range span.Pages {
+		switch wanted := span.Wanted[i]; {
+		case page == nil:
+		case bytes.Equal(spanDigest(page), wanted.Data):
+			items = append(items, replica.SpanItem{Part: wanted.Part})
+		default:
+			items = append(items, replica.SpanItem{Part: wanted.Part, Data: page})
+		}
+	}
+	qm.env.Send(w.From, env.ClassRequest,
+		&env.Message{Kind: env.MsgPage, ID: w.ID, Body: replica.EncodeSpanItems(items)})
+}
+
+// spanDigest returns the hash of an encoded page, or the page itself if that is shorter.
+func spanDigest(page []byte) []byte {
+	if len(page) < 8 {
+		return page
+	}
+	return binary.LittleEndian.AppendUint64(nil, xxhash.Sum64(page))
+}
+
+// partitionsToFill estimates how many consecutive partitions have the keys of one page. In a large
+// cluster, the partitions that the local replica has read are only a sample of them. The estimate
+// is an eighth too high, because a page that falls short costs a further request.
+func partitionsToFill(sample *replica.Span) int {
+	if sample.Keys == 0 {
+		return ring.Partitions
+	}
+	exact := sample.MaxKeys * len(sample.Pages) / sample.Keys
+	return exact + exact/8 + 1
+}
+
+// localRead shortens the span to what the local replica has covered and the page needs, and queries
+// the others.
+func (s *spanOp) localRead(e *env.Env, span *replica.Span) {
+	end, n := s.op.LastPart+1, len(span.Pages)
+	if n < len(span.Wanted) {
+		end = span.Wanted[n].Part
+	}
+	if n == 0 && len(span.Wanted) > 0 || e.Now.Since >= s.until {
+		s.finish(e)
+		return
+	}
+	s.parts = make([]spanPart, min(int(end-s.op.Part), partitionsToFill(span)))
+	for i, page := range span.Pages {
+		if at := int(span.Wanted[i].Part - s.op.Part); at < len(s.parts) {
+			s.parts[at].local = page
+		}
+	}
+	if !e.Retain(s.from, 2*span.Bytes) { // with the decoded entries
+		s.parts = nil
+	}
+	wanted := s.chooseReplicas(e)
+	for _, m := range e.Place.Members {
+		if len(wanted[m.ID]) > 0 {
+			s.awaited = append(s.awaited, m.ID)
+			e.Send(m.ID, env.ClassRequest, s.request(wanted[m.ID]))
+		}
+	}
+	s.startWait(e)
+	s.check(e)
+}
+
+// chooseReplicas counts the local pages, and returns the partitions to request from each peer. It
+// chooses all owners, so that one that is slow or catching up causes no further round trip.
+func (s *spanOp) chooseReplicas(e *env.Env) map[ring.NodeID][]replica.SpanItem {
+	wanted := map[ring.NodeID][]replica.SpanItem{}
+	var order []ring.NodeID
+	for i := range s.parts {
+		p, part := &s.parts[i], s.op.Part+ring.Partition(i)
+		order = slices.DeleteFunc(s.mode.readOrder(order, part, true), func(id ring.NodeID) bool {
+			return id == e.Self && p.local == nil || e.LacksProtocol(id, env.ScanSpans)
+		})
+		need, err := s.op.Level.Need(len(e.Place.Owners(part)))
+		if err != nil || len(order) < need {
+			s.parts = s.parts[:i]
+			break
+		}
+		if move := e.Place.Move(part); move != nil && move.Moving() {
+			order = order[:need] // prefer the owners that stay, as a scanOp does
+		}
+		p.missing = need
+		if slices.Contains(order, e.Self) {
+			p.add(p.local)
+		} else {
+			p.local = nil
+		}
+		item := replica.SpanItem{Part: part, Epoch: e.Place.Stamp(part), Data: spanDigest(p.local)}
+		for _, id := range order {
+			if id != e.Self && p.missing > 0 {
+				wanted[id] = append(wanted[id], item)
+			}
+		}
+	}
+	return wanted
+}
+
+// add counts the encoded page of a replica. Empty data stands for a copy of the local page.
+func (p *spanPart) add(data []byte) {
+	if len(data) == 0 && p.local != nil {
+		p.missing--
+	} else if page, ok := replica.DecodeSpanPage(data); ok {
+		p.pages = append(p.pages, page)
+		p.missing--
+	}
+}
+
+// responded handles the pages of a peer.
+func (s *spanOp) responded(e *env.Env, from ring.NodeID, body []byte) {
+	if !slices.Contains(s.awaited, from) {
+		return
+	}
+	s.awaited = env.Without(s.awaited, from)
+	if e.Now.Since < s.until && e.Retain(s.from, 2*len(body)) {
+		for _, item := range replica.DecodeSpanItems(bytes.Clone(body)) {
+			i := int(item.Part) - int(s.op.Part)
+			if i >= 0 && i < len(s.parts) && s.parts[i].missing > 0 {
+				s.parts[i].add(item.Data)
+			}
+		}
+	}
+	s.check(e)
+}
+
+// complete returns the leading partitions that have a quorum of their current owners.
+func (s *spanOp) complete(e *env.Env) []spanPart {
+	for i := range s.parts {
+		if s.parts[i].missing > 0 || e.Place.Stamp(s.op.Part+ring.Partition(i)) > s.epoch {
+			return s.parts[:i]
+		}
+	}
+	return s.parts
+}
+
+func (s *spanOp) check(e *env.Env) {
+	if len(s.awaited) == 0 || len(s.complete(e)) == len(s.parts) {
+		s.finish(e)
+	}
+}
+
+func (s *spanOp) Wake(e *env.Env) {
+	if e.Now.Since >= s.until {
+		s.finish(e)
+	}
+}
+
+// finish ends a round. Pages must be read after the latest commit record was proposed; see
+// scanCommit. That holds if each replica had that record, and otherwise takes a second round.
+func (s *spanOp) finish(e *env.Env) {
+	e.End(s.id)
+	s.parts = s.complete(e)
+	if s.commits == nil {
+		var isAgreed bool
+		if s.commits, isAgreed = latestCommits(s.parts); !isAgreed {
+			s.begin(e)
+			return
+		}
+	}
+	if response := s.merge(e); response != nil {
+		e.Respond(s.from, response)
+		return
+	}
+	s.mode.startScan(s.from, s.op, s.deadline)
+}
+
+// latestCommits returns the latest commit record of each partition, and whether all its pages came
+// with that record.
+func latestCommits(parts []spanPart) (latest []cas.Record, isAgreed bool) {
+	latest, isAgreed = make([]cas.Record, len(parts)), true
+	for i, part := range parts {
+		for _, p := range part.pages {
+			isAgreed = isAgreed && p.Commit.At == part.pages[0].Commit.At
+			if p.Commit.At > latest[i].At {
+				latest[i] = p.Commit
+			}
+		}
+	}
+	return latest, isAgreed
+}
+
+// merge returns the response, or nil if it would not cover the first partition.
+func (s *spanOp) merge(e *env.Env) []byte {
+	one := scanOp{op: s.op}
+	var all mergedPage
+	covered := 0
+	for i := range min(len(s.parts), len(s.commits)) {
+		one.pages, one.commit.latest = one.pages[:0], s.commits[i]
+		if one.commit.hasProposedFloor() {
+			break
+		}
+		for _, p := range s.parts[i].pages {
+			one.pages = append(one.pages, page{entries: p.Entries, more: p.More})
+		}
+		longer, corrupt, err := one.merge(e, all)
+		if corrupt != nil || err != nil {
+			break
+		}
+		all, covered = longer, i+1
+		if all.next != nil || all.count == s.op.Limit || len(all.pairs) >= replica.PageBytes {
+			break
+		}
+	}
+	if covered == 0 {
+		return nil
+	}
+	head := appendPageHead(nil, &s.op, s.op.Part+ring.Partition(covered-1))
+	return wire.AppendPageEnd(append(head, all.pairs...), all.next)
+}

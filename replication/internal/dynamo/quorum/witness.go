@@ -1,0 +1,233 @@
+package quorum
+
+import (
+	"bytes"
+	"slices"
+	"time"
+
+	"kvd/replication/internal/dynamo/overwrite"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// A write without a causal context must replace every write that a quorum has acknowledged, also if
+// the coordinator lacks it. Its targets are therefore witnesses: they compare the write with what
+// they had stored, by the rules of package overwrite. This file collects their findings, and
+// secondround.go acts on them.
+
+// comparison is how far a target has got with comparing the write.
+type comparison uint8
+
+const (
+	notCompared comparison = iota
+	beingRead              // it has not compared the write, so the coordinator reads its objects
+	compared
+	inconclusive // it may lack acknowledged writes, has discarded this one, or a read has failed
+)
+
+// finding is what a target has found for one key of the write.
+type finding struct {
+	overwrite.Finding
+	node ring.NodeID
+	key  int // see putOp.keyAt
+}
+
+// keyAt returns the i-th key of the write, and the object that was sent for it.
+func (p *putOp) keyAt(i int) (key, object []byte) {
+	if i == 0 {
+		return p.op.Key, p.object
+	}
+	return p.others[i-1].Key, p.others[i-1].object
+}
+
+// needsWitnesses reports whether p is the first round of a write without a context, and has been
+// sent but not answered.
+func (p *putOp) needsWitnesses() bool {
+	return !p.op.HasContext && p.second == nil && p.object != nil && !p.replied
+}
+
+func (p *putOp) targetOf(node ring.NodeID) *target {
+	if i := slices.IndexFunc(p.targets, func(t target) bool { return t.node == node }); i >= 0 {
+		return &p.targets[i]
+	}
+	return nil
+}
+
+// noteComparison takes the findings from a response that says that the write has been applied.
+func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
+	t := p.targetOf(from)
+	if !p.needsWitnesses() || t == nil || t.comparison != notCompared {
+		return
+	}
+	if m.Digest < env.WriteCompared {
+		p.readFrom(e, t)
+		return
+	}
+	t.comparison = compared
+	if m.Digest != env.WriteCompared {
+		t.comparison = inconclusive
+	}
+	entries := m.Entries // in the order of the keys
+	for i := 0; i <= len(p.others) && len(entries) > 0; i++ {
+		if key, _ := p.keyAt(i); bytes.Equal(key, entries[0].Key) {
+			stub, err := version.DecodeStub(entries[0].Object)
+			if err != nil {
+				break
+			}
+			p.judge(e, from, i, stub.Object)
+			entries = entries[1:]
+		}
+	}
+	if len(entries) > 0 {
+		e.Counts.Malformed++
+		t.comparison = inconclusive
+	}
+}
+
+// judge records what the object of a node has beyond the write.
+func (p *putOp) judge(e *env.Env, node ring.NodeID, i int, stored version.Object) {
+	key, encoded := p.keyAt(i)
+	write, policy := mustDecode(encoded), e.Config.Policy(key)
+	if f := overwrite.Compare(write, stored, policy); !f.IsEmpty() {
+		p.findings = append(p.findings, finding{f, node, i})
+	}
+	if overwrite.IsInconclusive(write, stored, policy) {
+		p.targetOf(node).comparison = inconclusive
+	}
+}
+
+// mustDecode decodes an object that this node has encoded.
+func mustDecode(encoded []byte) version.Object {
+	o, err := version.DecodeObject(encoded)
+	if err != nil {
+		panic(err)
+	}
+	return o
+}
+
+// hasWitnessQuorum reports whether a majority of the owners has compared the write. With
+// keepingDot, those that require a new dot do not count: a value that they alone have is
+// concurrent, because no quorum had acknowledged it.
+func (p *putOp) hasWitnessQuorum(e *env.Env, keepingDot bool) bool {
+	witnesses := make([]ring.Held, 0, 4) // on the stack
+	for i := range p.targets {
+		t := &p.targets[i]
+		requiresNewDot := func(f finding) bool { return f.node == t.node && f.NeedsNewDot() }
+		if t.comparison == compared && t.node == t.owner &&
+			!(keepingDot && slices.ContainsFunc(p.findings, requiresNewDot)) {
+			witnesses = append(witnesses, ring.Held{Node: t.node, Owner: t.owner})
+		}
+	}
+	_, isEnough := e.Place.Enough(p.part, ring.Quorum, witnesses)
+	return isEnough
+}
+
+// awaitsWitness reports whether a responsive target has yet to compare the write, and is worth
+// waiting for at most limit. A read has its own time limit.
+func (p *putOp) awaitsWitness(e *env.Env, limit time.Duration) bool {
+	return slices.ContainsFunc(p.targets, func(t target) bool {
+		isPending := t.comparison == notCompared && t.state == targetWaiting &&
+			e.Now.Since < min(p.began+limit, p.halfTime()) && e.IsResponsive(t.node)
+		return isPending || t.comparison == beingRead
+	})
+}
+
+// resendToReconnected repeats the write for the pending targets that may have lost it with their
+// previous connection.
+func (p *putOp) resendToReconnected(e *env.Env) {
+	for i := range p.targets {
+		t := &p.targets[i]
+		if l := e.Links[t.node]; l != nil && l.Up && l.Since > t.sent && t.state == targetWaiting {
+			p.sendTo(e, t)
+		}
+	}
+}
+
+// readFrom reads the keys of the write from a target that has not compared it, such as a node of an
+// earlier release. The write has been merged by now, so an lww key can show nothing.
+func (p *putOp) readFrom(e *env.Env, t *target) {
+	t.comparison = compared
+	for i := range 1 + len(p.others) {
+		key, _ := p.keyAt(i)
+		if e.Config.Policy(key) == version.LastWriterWins {
+			continue
+		}
+		r := &witnessRead{id: e.NewID(), put: p.id, node: t.node, key: i, sent: e.Now.Since}
+		e.Begin(r.id, r)
+		e.WakeAt(r.id, min(e.InnerDeadline(p.deadline), e.Now.Since+maxAwaitTime))
+		e.Send(t.node, env.ClassRequest, &env.Message{Kind: env.MsgRead, ID: r.id, Key: key})
+		e.RequestSent(t.node)
+		t.comparison = beingRead
+		t.reads++
+	}
+}
+
+// witnessRead is the read of one key by putOp.readFrom.
+type witnessRead struct {
+	id, put uint64
+	node    ring.NodeID
+	key     int
+	sent    time.Duration
+}
+
+// ReadAcked implements readWaiter.
+func (r *witnessRead) ReadAcked(e *env.Env, _ ring.NodeID, m *env.Message) {
+	e.RequestDone(r.node, e.Now.Since-r.sent)
+	stored, err := version.DecodeObject(m.Object)
+	r.end(e, stored, m.Ack == env.AckOK && err == nil)
+}
+
+// Wake gives up.
+func (r *witnessRead) Wake(e *env.Env) {
+	e.RequestDone(r.node, -1)
+	r.end(e, version.Object{}, false)
+}
+
+func (r *witnessRead) end(e *env.Env, stored version.Object, ok bool) {
+	e.End(r.id)
+	p, isRunning := e.Ops[r.put].(*putOp)
+	if !isRunning || !p.needsWitnesses() {
+		return
+	}
+	t := p.targetOf(r.node)
+	if t == nil || t.comparison != beingRead {
+		return
+	}
+	t.reads--
+	if ok {
+		p.judge(e, r.node, r.key, stored)
+	}
+	switch {
+	case !ok:
+		t.comparison = inconclusive
+	case t.reads == 0:
+		t.comparison = compared
+	}
+	p.check(e)
+}
+
+// isConclusiveWitness reports whether this node counts toward a majority of witnesses. Without such
+// a majority, a write waits for all responsive targets, but still succeeds with W of them.
+func (qm *Mode) isConclusiveWitness(part ring.Partition) bool {
+	return qm.catchUp.ReadsCount(part) && !qm.env.MayHaveMissedWrites(part)
+}
+
+// ackOfWrite returns a replica's response to the write w.
+func (qm *Mode) ackOfWrite(w *replica.Work) env.Message {
+	m := env.Message{Kind: env.MsgWriteAck, ID: w.ID, Ack: env.AckOf(w.Result.Err)}
+	if w.Result.Err != nil {
+		return m
+	}
+	if !w.Result.Durable {
+		m.Ack = env.AckApplied
+	}
+	if w.Blind && env.EntriesBytes(w.Result.Entries) <= version.MaxBytes {
+		m.Digest, m.Entries = env.WriteCompared, w.Result.Entries
+		if !qm.isConclusiveWitness(w.Part) {
+			m.Digest = env.WriteComparedWhileCatchingUp
+		}
+	}
+	return m
+}

@@ -1,0 +1,148 @@
+package repair
+
+import (
+	"slices"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// legacyExchange responds in the anti-entropy rounds of releases up to 06f193e9, which repair both
+// nodes. After the roots, such an initiator, on the left, continues as follows:
+//
+//	leaves  ──►            of a partition whose roots differ
+//	        ◄── writes     the objects of leaves that are empty on the initiator
+//	        ◄── digests    the keys, digests and timestamps in leaves that differ, and the
+//	                       leaves that are empty on the responder; or a read error
+//	writes  ──►            objects that are newer on the initiator, or only there
+//	want    ──►            keys that are newer on the responder, or only there
+//	        ◄── writes
+type legacyExchange struct {
+	env     *env.Env
+	backoff *Backoff
+	catchUp *CatchUp
+}
+
+// compareLeaves sends the objects of leaves that are empty on the initiator, and the digests of
+// the other leaves that differ.
+func (lx *legacyExchange) compareLeaves(from ring.NodeID, m *env.Message) {
+	theirs, err := ring.DecodeLeaves(m.Body)
+	if err != nil {
+		lx.env.Counts.Malformed++
+		return
+	}
+	keys := 0
+	for _, leaf := range theirs {
+		keys += int(leaf.Count)
+	}
+	lx.catchUp.notePeerKeys(m.Part, keys)
+	tree, _ := lx.env.Replica.Tree(m.Part)
+	if tree == nil || !lx.env.Place.Owns(lx.env.Self, m.Part) {
+		lx.cannotCompare(from, m.ID, m.Part)
+		return
+	}
+	ours := tree.Leaves()
+	var send, list, give [ring.Leaves]bool
+	some := false
+	for _, leaf := range ring.Diff(ours, theirs) {
+		switch {
+		case theirs[leaf].Count == 0:
+			send[leaf], some = true, true
+		case ours[leaf].Count == 0:
+			give[leaf] = true
+		default:
+			list[leaf] = true
+		}
+	}
+	if some {
+		lx.readObjects(from, m.Part, &send, nil)
+	}
+	w := &replica.Work{Kind: replica.WorkDigests, For: env.ForSync, From: from, ID: m.ID,
+		Part: m.Part, Leaves: &list}
+	w.After = append([]byte(nil), m.Key...)
+	w.Value = append(appendLeafSet(nil, &list), appendLeafSet(nil, &give)...)
+	lx.env.Do(w)
+}
+
+func appendLeafSet(dst []byte, set *[ring.Leaves]bool) []byte {
+	var b replica.LeafSet
+	for i, in := range set {
+		if in {
+			b.Add(i)
+		}
+	}
+	return append(dst, b[:]...)
+}
+
+func (lx *legacyExchange) want(from ring.NodeID, m *env.Message) {
+	lx.readObjects(from, m.Part, nil, cloneKeys(m.Entries))
+}
+
+func (lx *legacyExchange) workDone(w *replica.Work) {
+	switch failed := w.Result.Err != nil; {
+	case w.Kind == replica.WorkObjects && failed: // the next round retries
+	case w.Kind == replica.WorkObjects:
+		lx.push(w.From, w.Result.Entries, w.Result.Gen)
+	case failed:
+		lx.cannotCompare(w.From, w.ID, w.Part)
+	default:
+		m := env.Message{Kind: env.MsgDigests, ID: w.ID, Part: w.Part, Key: w.After, Body: w.Value,
+			Entries: w.Result.Entries}
+		if w.Result.More {
+			m.Flags = env.FlagMore
+		}
+		lx.env.Send(w.From, env.ClassBulk, &m)
+	}
+}
+
+// cannotCompare reports to the initiator that a partition cannot be read. Without a response, the
+// round would wait for it until it times out.
+func (lx *legacyExchange) cannotCompare(to ring.NodeID, id uint64, part ring.Partition) {
+	lx.env.Send(to, env.ClassBulk, &env.Message{Kind: env.MsgDigests, ID: id, Part: part,
+		Ack: env.AckCorrupt})
+}
+
+// readObjects reads a page of the objects in some leaves, or with some keys, for push.
+func (lx *legacyExchange) readObjects(to ring.NodeID, part ring.Partition,
+	leaves *[ring.Leaves]bool, keys []replica.Entry) {
+	lx.env.Do(&replica.Work{Kind: replica.WorkObjects, For: env.ForSync, From: to, Part: part,
+		Leaves: leaves, Entries: keys, OnlyDeletions: lx.backoff.onlyDeletions(to)})
+}
+
+// push sends objects to a node, up to its repair credit. The next round finds the remainder again.
+func (lx *legacyExchange) push(to ring.NodeID, entries []replica.Entry, gen uint64) {
+	if lx.backoff.isWindowFull(to) {
+		return
+	}
+	isRecord := func(e replica.Entry) bool {
+		return lx.env.IsLinearizable(e.Key) && !replica.IsEncodedLegacy(e.Key, e.Object)
+	}
+	entries = slices.DeleteFunc(entries, func(e replica.Entry) bool {
+		return isRecord(e) && !lx.env.Replica.CanVote(e.Part)
+	})
+	if n := lx.backoff.repairCredit(to); n < len(entries) {
+		// So that one rejected object cannot block the rest.
+		from := lx.env.Config.Rand.IntN(len(entries) - n + 1)
+		entries = entries[from : from+n]
+	}
+	lx.backoff.spendRepairCredit(to, len(entries))
+	lx.backoff.awaitRepairAcks(to, entries)
+	for _, e := range entries {
+		if isRecord(e) {
+			lx.sendCopy(to, e, gen)
+			continue
+		}
+		lx.env.Counts.SyncSent++
+		lx.env.Counts.SyncBytesSent += uint64(len(e.Key) + len(e.Object))
+		lx.env.Send(to, env.ClassBulk, &env.Message{Kind: env.MsgWrite, ID: 0,
+			Flags: env.FlagRepair, Durability: env.DurabilityOfRepair, Key: e.Key,
+			Object: e.Object})
+	}
+}
+
+// sendCopy sends a Paxos record, with the purge generation from before it was read.
+func (lx *legacyExchange) sendCopy(to ring.NodeID, e replica.Entry, gen uint64) {
+	lx.env.Send(to, env.ClassBulk, &env.Message{Kind: env.MsgCopies, Part: e.Part, Digest: gen,
+		Entries: []replica.Entry{e}})
+}

@@ -1,0 +1,158 @@
+package repair
+
+import (
+	"math"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// Backoff holds the repairBackoff of each node that has unacknowledged or rejected repair writes.
+type Backoff struct {
+	env *env.Env
+
+	of map[ring.NodeID]*repairBackoff
+}
+
+// repairBackoff limits the repair traffic to one node, from hinted handoff and from the
+// anti-entropy of older releases (legacyExchange).
+//
+// While anti-entropy writes to the node are unacknowledged, no new round starts, because it would
+// send the same objects again. A node that rejects writes, usually because its disk is full, is
+// probed with a single object after exponentially growing pauses. Each write that it accepts,
+// including a client's, earns it credit for two more. It therefore catches up soon after it has
+// space again, and little is sent in vain.
+//
+// A node that reports a lack of room is not probed. It is sent all deletions, and nothing else.
+type repairBackoff struct {
+	waiting  int           // unacknowledged anti-entropy writes
+	bytes    int           // their estimated size
+	heard    time.Duration // time of the last acknowledgment, or of the first send
+	failures int           // consecutive rejections
+	full     time.Duration // when it last reported a full disk
+	pause    time.Duration // pause after the next probe; 0 if not backing off
+	until    time.Duration // earliest time of the next probe
+	credit   int           // repair writes that may be sent
+}
+
+const (
+	minBackoff = time.Second
+	maxBackoff = 16 * time.Second
+	// consecutive rejections other than AckFull that start a backoff
+	backoffFailures  = 32
+	backoffEndCredit = 256              // credit at which the backoff ends
+	repairAckTimeout = 10 * time.Second // a longer wait counts as a rejection
+)
+
+// onlyDeletions reports whether a node has room for nothing but deletions.
+func (bo *Backoff) onlyDeletions(id ring.NodeID) bool { return bo.env.DiskOf(id).LacksRoom() }
+
+// isActive reports whether anti-entropy must skip a node.
+func (bo *Backoff) isActive(id ring.NodeID) bool {
+	r := bo.of[id]
+	if r == nil {
+		return false
+	}
+	// Writes that were sent on an earlier connection were lost with it.
+	if r.waiting > 0 && bo.env.Link(id).Since <= r.heard {
+		if bo.env.Now.Since < r.heard+repairAckTimeout {
+			return true
+		}
+		r.stop(bo.env.Now.Since)
+	}
+	r.waiting, r.bytes = 0, 0
+	return r.pause > 0 && r.credit == 0 && bo.env.Now.Since < r.until && !bo.onlyDeletions(id)
+}
+
+// stop begins a pause.
+func (r *repairBackoff) stop(now time.Duration) {
+	if r.pause == 0 || r.credit > 0 {
+		r.pause = max(r.pause, minBackoff)
+		r.until, r.credit = now+r.pause, 0
+	}
+}
+
+// repairCredit returns the number of repair writes that may be sent to a node now.
+func (bo *Backoff) repairCredit(id ring.NodeID) int {
+	r := bo.of[id]
+	if r == nil || r.pause == 0 || bo.onlyDeletions(id) {
+		return math.MaxInt
+	}
+	if r.credit == 0 && bo.env.Now.Since >= r.until {
+		r.credit, r.until = 1, bo.env.Now.Since+r.pause
+		r.pause = min(2*r.pause, maxBackoff)
+	}
+	return r.credit
+}
+
+// spendRepairCredit records that repair writes have been sent to a node.
+func (bo *Backoff) spendRepairCredit(id ring.NodeID, objects int) {
+	if r := bo.of[id]; r != nil {
+		r.credit = max(r.credit-objects, 0)
+	}
+}
+
+// isWindowFull reports whether a node has so much unacknowledged anti-entropy that it must not be
+// sent more. A round would otherwise queue a page of every partition on one of the two nodes.
+func (bo *Backoff) isWindowFull(id ring.NodeID) bool {
+	r := bo.of[id]
+	return r != nil && r.bytes >= bo.env.Config.BackgroundBytes()
+}
+
+// awaitRepairAcks records that anti-entropy has sent objects to a node.
+func (bo *Backoff) awaitRepairAcks(id ring.NodeID, objects []replica.Entry) {
+	if len(objects) == 0 {
+		return
+	}
+	r := bo.backoffOf(id)
+	if r.waiting == 0 {
+		r.heard = bo.env.Now.Since
+	}
+	r.waiting += len(objects)
+	r.bytes += env.EntriesBytes(objects)
+}
+
+func (bo *Backoff) backoffOf(id ring.NodeID) *repairBackoff {
+	r := bo.of[id]
+	if r == nil {
+		r = new(repairBackoff)
+		bo.of[id] = r
+	}
+	return r
+}
+
+// NoteWriteAck updates a node's backoff from its response to any write. Anti-entropy writes have
+// the message ID 0.
+func (bo *Backoff) NoteWriteAck(id ring.NodeID, m *env.Message) {
+	r := bo.of[id]
+	if r != nil && m.ID == 0 {
+		r.bytes -= r.bytes / max(r.waiting, 1)
+		r.waiting, r.heard = max(r.waiting-1, 0), bo.env.Now.Since
+	}
+	switch {
+	case m.Ack != env.AckOK && m.ID == 0:
+		bo.noteRepairRejected(id, m.Ack)
+	case m.Ack == env.AckOK && r != nil:
+		r.failures = 0
+		if r.credit += 2; r.credit >= backoffEndCredit {
+			r.pause = 0
+		}
+		if r.pause == 0 && r.waiting == 0 {
+			delete(bo.of, id)
+		}
+	}
+}
+
+// noteRepairRejected records that a node has rejected a repair write.
+func (bo *Backoff) noteRepairRejected(id ring.NodeID, a env.Ack) {
+	r := bo.backoffOf(id)
+	r.failures++
+	if a == env.AckFull {
+		r.full = bo.env.Now.Since
+	}
+	if a == env.AckFull || r.failures >= backoffFailures {
+		r.stop(bo.env.Now.Since)
+	}
+}

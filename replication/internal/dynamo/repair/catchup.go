@@ -1,0 +1,268 @@
+package repair
+
+import (
+	"slices"
+	"time"
+
+	"kvd/replication/internal/dynamo/gossip"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// A node that has lost its disk accepts writes long before it has recovered the writes that it once
+// acknowledged. Until it has caught up on a partition, its reads of that partition do not count
+// toward a quorum. It has caught up when, for each other owner, their Merkle trees have been equal
+// once or it has streamed that owner's data (Repairs). An owner that has itself started empty and
+// received nothing has no data to offer, so a new cluster serves immediately.
+//
+// An owner that is down is not awaited if this node and the owners that it has caught up with form
+// a majority, so a cluster that starts with one node missing also serves. A write that only the
+// lost disk and the down node had is then invisible until that node returns.
+
+// CatchUp tracks the partitions in which this node has all the data of the other replicas.
+type CatchUp struct {
+	env          *env.Env
+	antiEntropy  *AntiEntropy
+	reports      Reports
+	verification *Verification
+
+	// awaited lists the replicas to catch up with before local reads of a partition count.
+	awaited awaitedReplicas
+	// awaitedSet caches the keys of awaited. Every change of awaited must reset it to nil.
+	awaitedSet *ring.PartitionSet
+	// unreceived is like awaited, but is filled at every start and affects no request. Both cover
+	// only ordinary objects, because an acceptor recovers its Paxos records before it votes.
+	unreceived awaitedReplicas
+	// peerKeys is the number of keys that another replica has of a partition in awaited.
+	peerKeys map[ring.Partition]int
+	// announcedDisk is the disk that peers know to be complete; 0 while a new disk catches up.
+	announcedDisk uint64
+}
+
+// awaitedReplicas lists, by partition, the other replicas whose data this node has yet to receive.
+// A partition that awaits none has no entry.
+type awaitedReplicas map[ring.Partition][]ring.NodeID
+
+// allSharedReplicas awaits every other replica of every partition that this node owns.
+func (cu *CatchUp) allSharedReplicas() awaitedReplicas {
+	a := awaitedReplicas{}
+	if cu.env.Off.Trees {
+		return a
+	}
+	for _, m := range cu.env.Place.Members {
+		for _, part := range cu.antiEntropy.shared[m.ID] {
+			a[part] = append(a[part], m.ID)
+		}
+	}
+	return a
+}
+
+func (a awaitedReplicas) set(part ring.Partition, ids []ring.NodeID) {
+	if a[part] = ids; len(ids) == 0 {
+		delete(a, part)
+	}
+}
+
+// received notes that this node has everything that a replica has of some partitions.
+func (a awaitedReplicas) received(from ring.NodeID, parts []ring.Partition) {
+	if len(a) == 0 {
+		return
+	}
+	for _, part := range parts {
+		a.set(part, slices.DeleteFunc(a[part], func(id ring.NodeID) bool { return id == from }))
+	}
+}
+
+// follow applies a change of owners. New owners have everything that the previous ones had, so they
+// are awaited in their place.
+func (a awaitedReplicas) follow(self ring.NodeID, part ring.Partition, was, is []ring.NodeID) {
+	left := env.Pick(a[part], func(id ring.NodeID) bool { return slices.Contains(is, id) })
+	if len(left) < len(a[part]) {
+		came := env.Pick(is, func(id ring.NodeID) bool { return !slices.Contains(was, id) })
+		left = append(left, came...)
+	}
+	if !slices.Contains(is, self) {
+		left = nil
+	}
+	a.set(part, left)
+}
+
+// start determines the replicas that this node must catch up with.
+func (cu *CatchUp) start() {
+	cu.awaitedSet = nil
+	cu.awaited, cu.unreceived = awaitedReplicas{}, cu.allSharedReplicas()
+	cu.peerKeys = map[ring.Partition]int{}
+	if cu.env.StartedEmpty {
+		cu.awaited = cu.allSharedReplicas()
+	} else {
+		cu.announcedDisk = cu.env.Config.Disk
+	}
+	cu.env.Replica.SetCatchingUp(len(cu.awaited) > 0)
+}
+
+// awaitedPartitions returns the partitions for which a replica is awaited.
+func (cu *CatchUp) awaitedPartitions() ring.PartitionSet {
+	if cu.awaitedSet == nil {
+		cu.awaitedSet = new(ring.PartitionSet)
+		for part := range cu.awaited {
+			cu.awaitedSet.Flip(int(part))
+		}
+	}
+	return *cu.awaitedSet
+}
+
+// followOwners updates the awaited replicas of a partition after its owners have changed.
+func (cu *CatchUp) followOwners(part ring.Partition, was, is []ring.NodeID) {
+	cu.awaitedSet = nil
+	cu.awaited.follow(cu.env.Self, part, was, is)
+	cu.unreceived.follow(cu.env.Self, part, was, is)
+	cu.verification.followOwners(part, was, is)
+	// A node that starts empty from an outdated member list learns only now of partitions that
+	// were moved to its previous disk. It has copied nothing of them.
+	isGained := slices.Contains(is, cu.env.Self) && !slices.Contains(was, cu.env.Self)
+	if isGained && cu.env.StartedEmpty && !cu.env.Off.Trees && !cu.reports.HasProgress(part) {
+		others := env.Pick(is, func(id ring.NodeID) bool { return id != cu.env.Self })
+		cu.awaited.set(part, others)
+		cu.unreceived.set(part, slices.Clone(others))
+		for _, id := range others {
+			cu.verification.mark(id, true, part)
+		}
+	}
+}
+
+// ReadsCount reports whether this node's reads of a partition count toward a quorum.
+func (cu *CatchUp) ReadsCount(part ring.Partition) bool {
+	left := cu.awaited[part]
+	if len(left) == 0 {
+		return true
+	}
+	owners := len(cu.env.Place.Owners(part))
+	mayBeUp := func(id ring.NodeID) bool { return cu.env.Liveness(id) != gossip.Down }
+	return owners-len(left) > owners/2 && !slices.ContainsFunc(left, mayBeUp)
+}
+
+// isInDoubt reports whether this node needs evidence that it has a peer's data of a partition.
+func (cu *CatchUp) isInDoubt(at peerPartition) bool {
+	return cu.isUnreceived(at) || cu.verification.wantsStream(at)
+}
+
+// streamed records that a stream has delivered all that a peer had at the time began.
+func (cu *CatchUp) streamed(at peerPartition, began time.Duration, hasRecords bool) {
+	if l := cu.env.Link(at.peer); !l.Up || l.Since > began {
+		return // writes may have been missed meanwhile
+	}
+	cu.markInSync(at.peer, at.part)
+	if hasRecords || cu.env.Level() < ring.Linearizable {
+		cu.verification.streamed(at, began)
+	}
+}
+
+// foundEqual records that a peer has the same Merkle roots for some partitions. Two unreadable
+// partitions do not count as equal.
+func (cu *CatchUp) foundEqual(id ring.NodeID, parts ...ring.Partition) {
+	for _, part := range parts {
+		delete(cu.antiEntropy.differs, peerPartition{id, part})
+		cu.antiEntropy.repairs.forget(peerPartition{id, part})
+		cu.verification.foundEqual(id, part)
+		if cu.isUnreceived(peerPartition{id, part}) &&
+			cu.env.Replica.Root(part) != replica.UnknownRoot {
+			cu.markInSync(id, part)
+		}
+	}
+}
+
+// isUnreceived reports whether this node has yet to receive a peer's objects of a partition. A peer
+// that has lost the partition and regained it can be awaited again.
+func (cu *CatchUp) isUnreceived(at peerPartition) bool {
+	return slices.Contains(cu.unreceived[at.part], at.peer) ||
+		slices.Contains(cu.awaited[at.part], at.peer)
+}
+
+// markInSync records that this node has all the data that a peer has of some partitions.
+func (cu *CatchUp) markInSync(id ring.NodeID, parts ...ring.Partition) {
+	cu.unreceived.received(id, parts)
+	if len(cu.awaited) == 0 {
+		return
+	}
+	cu.awaitedSet = nil
+	cu.awaited.received(id, parts)
+	cu.env.Replica.SetCatchingUp(len(cu.awaited) > 0)
+	cu.Finish()
+}
+
+// Finish deletes the catch-up marker once the node has caught up and the topology records
+// its disk. The order matters: a node that has data on a disk that the topology does not name is
+// treated as replaced.
+func (cu *CatchUp) Finish() {
+	m, _ := cu.env.Place.Member(cu.env.Self)
+	if cu.env.StartedEmpty && len(cu.awaited) == 0 &&
+		(cu.env.Topology == nil || m.Disk == cu.env.Config.Disk) {
+		cu.env.StartedEmpty = false
+		cu.env.Do(&replica.Work{Kind: replica.WorkCaughtUp, For: env.ForNothing})
+	}
+	if !cu.env.StartedEmpty && m.Disk == cu.env.Config.Disk {
+		cu.announceDisk()
+	}
+}
+
+// announceDisk tells the peers, once per disk, that it is complete and recorded in the topology.
+// Until then they go by the report that they received when they connected.
+func (cu *CatchUp) announceDisk() {
+	if cu.env.Topology == nil || cu.announcedDisk == cu.env.Config.Disk {
+		return
+	}
+	cu.announcedDisk = cu.env.Config.Disk
+	for _, peer := range cu.env.Place.Members {
+		if peer.ID != cu.env.Self && cu.env.Link(peer.ID).Up {
+			// A peer rejects a disk with data that its topology does not name.
+			cu.env.SendTopology(peer.ID)
+			cu.reports.Send(peer.ID)
+		}
+	}
+}
+
+// notePeerKeys records the number of keys that another replica has of a partition.
+func (cu *CatchUp) notePeerKeys(part ring.Partition, keys int) {
+	if len(cu.awaited[part]) > 0 && keys > 0 {
+		cu.peerKeys[part] = max(cu.peerKeys[part], keys)
+	}
+}
+
+// KeyProgress returns the number of keys on this node and an estimate of the final number. Keys are
+// spread evenly, so a partition of unknown size counts as the mean of the known sizes.
+func (cu *CatchUp) KeyProgress() (keys, expected int) {
+	peerKeys := cu.peerKeys
+	if len(cu.awaited) == 0 || len(peerKeys) == 0 {
+		return 0, 0
+	}
+	sum := 0
+	for _, n := range peerKeys {
+		sum += n
+	}
+	for _, part := range cu.env.Place.Owned(cu.env.Self) {
+		own := 0
+		if tree, _ := cu.env.Replica.Tree(part); tree != nil {
+			own = tree.Entries()
+		}
+		theirs, isKnown := peerKeys[part]
+		if !isKnown && len(cu.awaited[part]) > 0 {
+			theirs = sum / len(peerKeys)
+		}
+		keys, expected = keys+own, expected+max(own, theirs)
+	}
+	return keys, expected
+}
+
+// MarkAllInSync is markInSync for all partitions that are shared with a peer.
+func (cu *CatchUp) MarkAllInSync(id ring.NodeID) {
+	cu.markInSync(id, cu.antiEntropy.shared[id]...)
+	cu.verification.mark(id, false, cu.antiEntropy.shared[id]...)
+}
+
+// Awaited returns the replicas whose data this node needs before its reads of a partition count.
+func (cu *CatchUp) Awaited(part ring.Partition) []ring.NodeID { return cu.awaited[part] }
+
+// Unreceived returns the replicas whose ordinary objects this node has not received since its
+// start.
+func (cu *CatchUp) Unreceived(part ring.Partition) []ring.NodeID { return cu.unreceived[part] }

@@ -1,0 +1,93 @@
+package repair
+
+import (
+	"slices"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+const (
+	MaxSweepEntries  = 128             // index entries per step
+	SweepInterval    = 5 * time.Second // between checks while nothing is due
+	sweepVoteTimeout = time.Second     // that a step waits for the previous step's Paxos rounds
+	sweepVotePoll    = 50 * time.Millisecond
+)
+
+// Expiry purges expired values. See package replica for the expiry index.
+type Expiry struct {
+	env    *env.Env
+	linear Linear
+
+	next  time.Duration
+	began time.Duration // start of the current step
+	busy  bool
+	due   *replica.ExpiryCursor // nil if no sweep is in progress
+	done  int64                 // last minute that has been swept
+	votes []replica.Entry       // linearizable keys of the last step, being deleted by Paxos
+}
+
+// sweepPhase returns when a node first checks for expired values. Nodes that start together thus
+// sweep, flush and compact at different times, and a quorum can do without the one that is slow.
+func sweepPhase(self ring.NodeID) time.Duration {
+	return time.Duration(ring.KeyHash([]byte(self)) % uint64(SweepInterval))
+}
+
+func (ex *Expiry) nextWake() time.Duration {
+	if ex.env.Level() < ring.Expiry || ex.busy {
+		return env.Never
+	}
+	return ex.next
+}
+
+// Tick starts the next step of the sweep when it is due.
+func (ex *Expiry) Tick() {
+	if ex.env.Now.Since < ex.nextWake() {
+		return
+	}
+	// Wait for the deletions of the last step, or requests would queue behind them.
+	if ex.env.Now.Since < ex.began+sweepVoteTimeout {
+		ex.votes = slices.DeleteFunc(ex.votes, func(v replica.Entry) bool {
+			return !ex.linear.IsExpiring(v.Part, v.Key)
+		})
+		if len(ex.votes) > 0 {
+			ex.next = ex.env.Now.Since + sweepVotePoll
+			return
+		}
+	}
+	ex.next = ex.env.Now.Since + SweepInterval
+	until := ex.env.Clocks.Passed()
+	if ex.due != nil && until < ex.due.Until { // a clock was set back
+		ex.due = nil
+	}
+	if ex.due == nil {
+		if until == 0 || until/replica.MinuteMillis == ex.done {
+			return
+		}
+		ex.due = replica.NewExpiryCursor(until, false)
+	}
+	ex.due.Observe(until)
+	ex.busy, ex.began = true, ex.env.Now.Since
+	ex.env.Do(&replica.Work{Kind: replica.WorkEmpty, For: env.ForExpiry, Due: ex.due,
+		Limit: MaxSweepEntries})
+}
+
+// sweepStepDone makes the next step due at once. The scheduler of background work paces the steps.
+func (ex *Expiry) sweepStepDone(w *replica.Work) {
+	ex.busy = false
+	ex.env.Counts.Expired += uint64(len(w.Result.Entries))
+	ex.votes = w.Result.Ended
+	for _, v := range ex.votes {
+		ex.linear.ExpireKey(v.Part, v.Key)
+	}
+	switch {
+	case w.Result.Err != nil:
+		ex.due = nil // retried later; the disk may be full
+	case ex.due.IsDone():
+		ex.due, ex.done = nil, ex.due.Until/replica.MinuteMillis
+	default:
+		ex.next = ex.env.Now.Since
+	}
+}

@@ -1,0 +1,53 @@
+package repair
+
+import (
+	"slices"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// When a hint's target no longer owns the partition, the hint is retargeted to all current owners.
+// A hint does not record which node replaced its target, and delivering it only to an owner that
+// already has the write would lose a replica.
+
+// retargetRetry is the delay after a storage error.
+const retargetRetry = time.Second
+
+// initRetarget schedules all partitions, because the node may have stopped between a topology
+// change and the retargeting of its hints.
+func (hh *Handoff) initRetarget() {
+	hasHints := func(k replica.HintKind) bool { return k.Counts(hh.env.Replica).Total() > 0 }
+	if !slices.ContainsFunc(replica.HintKinds[:], hasHints) {
+		return
+	}
+	for part := range ring.Partition(ring.Partitions) {
+		hh.toRetarget = append(hh.toRetarget, part)
+	}
+}
+
+// tickRetarget retargets the hints of partitions whose owners have changed.
+func (hh *Handoff) tickRetarget() {
+	if len(hh.toRetarget) == 0 || hh.env.Now.Since < hh.nextRetarget {
+		return
+	}
+	hh.nextRetarget = env.Never
+	w := &replica.Work{Kind: replica.WorkHeirs, For: env.ForRetarget}
+	for _, part := range hh.toRetarget {
+		w.Entries = append(w.Entries, replica.Entry{Part: part})
+	}
+	hh.toRetarget = nil
+	hh.env.Do(w)
+}
+
+func (hh *Handoff) hintsRetargeted(w *replica.Work) {
+	hh.nextRetarget = 0
+	if w.Result.Err != nil {
+		hh.nextRetarget = hh.env.Now.Since + retargetRetry
+		for _, e := range w.Entries {
+			hh.toRetarget = append(hh.toRetarget, e.Part)
+		}
+	}
+}

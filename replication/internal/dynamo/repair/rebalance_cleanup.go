@@ -1,0 +1,123 @@
+package repair
+
+import (
+	"slices"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// After a partition moves, the previous owner retains its data until a majority of the new owners
+// have streamed it again (rebalance_stream.go), because a late write may exist only here. It then
+// deletes the partition at once or, if it has hints for it, a few objects at a time. It keeps the
+// hinted objects, as any fallback replica does. Only the completion is reported, so after a crash
+// the deletion simply starts again.
+
+// Cleanup tracks the partitions that this node must delete after they have moved away.
+type Cleanup struct {
+	env     *env.Env
+	reports Reports
+
+	epoch    uint64                    // topology epoch for which the list was made
+	parts    []ring.Partition          // deletion not yet started
+	next     time.Duration             // when parts is examined next
+	dropping map[ring.Partition]uint64 // started or finished, with the partition epoch
+	doing    int                       // WorkLeave in progress
+	// While isSending, more partitions are about to move away, and deletions start only once per
+	// dropInterval. Neighbouring partitions share SSTables, which compactions then rewrite once.
+	isSending bool
+	nextRound time.Duration
+}
+
+const (
+	maxConcurrentDrops = 64 // they share one sync
+	leavePause         = 20 * time.Millisecond
+	dropInterval       = 5 * time.Second
+	// leaveRetry is the delay after a storage error.
+	leaveRetry = time.Second
+)
+
+// tick starts deleting the partitions that a majority of their owners have streamed from this
+// node.
+func (cl *Cleanup) tick() {
+	if cl.epoch != cl.env.Place.Epoch {
+		cl.list()
+	}
+	if cl.env.Now.Since < cl.next {
+		return
+	}
+	if cl.isSending && cl.env.Now.Since < cl.nextRound {
+		cl.next = cl.nextRound
+		return
+	}
+	cl.next = env.Never
+	cl.parts = slices.DeleteFunc(cl.parts, func(part ring.Partition) bool {
+		if cl.doing == maxConcurrentDrops ||
+			!cl.env.Place.Move(part).Relieved(cl.reports.PulledFromHere(part), cl.env.IsLost) {
+			cl.next = cl.env.Now.Since + leavePause
+			return false
+		}
+		cl.dropping[part] = cl.env.Place.Stamp(part)
+		cl.deletePage(part, nil)
+		return true
+	})
+	if cl.doing == 0 {
+		cl.nextRound = cl.env.Now.Since + dropInterval
+	}
+}
+
+// list lists the partitions that this node has left and not dropped yet.
+func (cl *Cleanup) list() {
+	before := cl.dropping
+	cl.epoch, cl.parts, cl.next = cl.env.Place.Epoch, nil, env.Never
+	cl.dropping = make(map[ring.Partition]uint64)
+	wasSending := cl.isSending
+	cl.isSending = false
+	for part := range ring.Partition(ring.Partitions) {
+		if o := cl.env.Place.Move(part); o != nil && o.Phase == ring.Copying {
+			cl.isSending = cl.isSending ||
+				slices.Contains(o.From, cl.env.Self) && !slices.Contains(o.To, cl.env.Self)
+		}
+		switch epoch := cl.env.Place.Stamp(part); {
+		case !cl.env.HasLeft(cl.env.Self, part):
+		case before[part] == epoch:
+			cl.dropping[part] = epoch
+		default:
+			cl.parts, cl.next = append(cl.parts, part), cl.env.Now.Since
+		}
+	}
+	if !wasSending {
+		cl.nextRound = cl.env.Now.Since + dropInterval
+	}
+}
+
+func (cl *Cleanup) deletePage(part ring.Partition, lower []byte) {
+	cl.doing++
+	cl.env.Do(&replica.Work{Kind: replica.WorkLeave, For: env.ForLeaving, Part: part, Lower: lower,
+		Durability: lsm.Sync})
+}
+
+// pageDeleted continues once the deletion of a page is durable.
+func (cl *Cleanup) pageDeleted(w *replica.Work) {
+	if w.Result.Err == nil && !w.Result.Durable {
+		return
+	}
+	cl.doing--
+	switch {
+	case w.Stamp != cl.env.Place.Stamp(w.Part): // list lists it again if necessary
+	case w.Result.Err != nil:
+		cl.reports.NoteFailed(w.Part, cl.env.Self) // so that the removal of this node need not wait
+		delete(cl.dropping, w.Part)
+		cl.parts, cl.next = append(cl.parts, w.Part), cl.env.Now.Since+leaveRetry
+		return
+	case w.Result.More:
+		cl.deletePage(w.Part, w.After)
+		return
+	default:
+		cl.reports.NoteDropped(w.Part)
+	}
+	cl.next = min(cl.next, cl.env.Now.Since)
+}

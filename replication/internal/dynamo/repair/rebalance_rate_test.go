@@ -1,0 +1,122 @@
+package repair_test
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"kvd/cmd/kvprove/testform"
+	"kvd/replication/internal/member/topology"
+	"kvd/replication/internal/sim"
+	"kvd/replication/ring"
+)
+
+// The maximum rate is reached but not exceeded, whatever the round trips and scans cost.
+func TestMoveKeepsItsRateLimits(t *testing.T) {
+	testform.Slow(t)
+	for _, c := range []struct {
+		name             string
+		minRate, maxRate float64
+		least, most      float64
+	}{
+		{"maximum", 1e5, 4e5, 3.6e5, 4.2e5},
+		{"fixed rate", 2e5, 2e5, 1.9e5, 2.1e5},
+	} {
+		e := sim.NewPartitionMove(t, 200, 20_000)
+		e.Net.Faults.Delay = 10 * time.Millisecond
+		for _, n := range e.Nodes {
+			n.Core.Env.Throttle.SetLimits(c.minRate, c.maxRate)
+		}
+		e.RunFor(3 * time.Second)
+		began := e.Net.Now()
+		e.StartCopying()
+		e.Until(5*time.Minute, "the new owner has the data", e.IsStreamed)
+		rate := float64(e.NewOwner.Core.Counts.PulledBytes) / (e.Net.Now() - began).Seconds()
+		if t.Logf("%s: %.0f bytes a second", c.name, rate); rate < c.least || rate > c.most {
+			t.Errorf("%s: want %.0f to %.0f", c.name, c.least, c.most)
+		}
+	}
+}
+
+// The maximum rate also applies to the records of linearizable buckets.
+func TestLinearizableRecordsAreRateLimited(t *testing.T) {
+	if !testform.IsLong() {
+		t.Skip("a whole join; set KVD_TEST_LONG")
+	}
+	const keys, valueBytes, maxRate = 200, 20_000, 500_000
+	s := sim.ChangingCluster(t, 3, 3)
+	for _, change := range []ring.Change{
+		{Do: ring.Bucket, Bucket: ring.Atomic, Rule: "linearizable"},
+		{Do: ring.Configure, Settings: ring.Settings{ring.MoveRateMax: fmt.Sprint(maxRate)}},
+	} {
+		if err := s.ChangeMembers(s.Nodes[0], change); err != nil {
+			t.Fatal(err)
+		}
+	}
+	s.RunFor(3 * time.Second)
+	key := func(i int) string { return fmt.Sprint("atomic/{hot}", i) }
+	for i := range keys {
+		if _, err := s.Put(s.Nodes[0], key(i), string(make([]byte, valueBytes)), ring.Quorum, true); err != nil {
+			t.Fatal(err)
+		}
+	}
+	n := s.AddSpare("n4")
+	replace := n.Joining()
+	replace.Do, replace.Node, replace.By = ring.Replace, s.Nodes[2].ID, n.ID
+	if err := s.ChangeMembers(s.Nodes[0], replace); err != nil {
+		t.Fatal(err)
+	}
+	n.Joined(s.Nodes[0].Core.Env.Known)
+	took, err := s.Settle(2 * time.Minute)
+	if t.Log(took); err != nil || !n.Has(key(keys-1)) || took < keys*valueBytes/maxRate*time.Second {
+		t.Errorf("%d bytes took %v: %v", keys*valueBytes, took, err)
+	}
+}
+
+func TestFirstSettingNeedsAllMembers(t *testing.T) {
+	testform.Slow(t)
+	s := sim.ChangingCluster(t, 3, 3)
+	a, old := s.Nodes[0], s.Nodes[2]
+	change := ring.Change{Do: ring.Configure, Settings: ring.Settings{ring.MoveRateMax: "5000000"}}
+	topology.Inspect(a.Core.Topology).SetLevel(old.ID, ring.Linearizable)
+	if err := a.Core.Topology.Manager.MayChange(change); err == nil {
+		t.Error("a setting is accepted although a member cannot read it")
+	}
+	topology.Inspect(a.Core.Topology).SetLevel(old.ID, ring.Features)
+	if err := s.ChangeMembers(a, change); err != nil {
+		t.Fatal(err)
+	}
+	old.Crash() // later changes need only the voters
+	change.Settings = ring.Settings{ring.MoveRateMax: "7000000"}
+	if err := s.ChangeMembers(a, change); err != nil {
+		t.Fatal(err)
+	}
+	old.Start()
+	s.RunFor(5 * time.Second)
+	for _, n := range s.Nodes {
+		if n.Core.Env.Throttle.MaxRate() != 7e6 {
+			t.Errorf("%s has the maximum %v", n.ID, n.Core.Env.Throttle.MaxRate())
+		}
+	}
+}
+
+// A source sends no faster than its own throttle allows, even if the new owner has no limit.
+func TestSourceThrottleLimitsMoveRate(t *testing.T) {
+	took := func(busy bool) time.Duration {
+		e := sim.NewPartitionMove(t, 100, 40_000)
+		for _, n := range e.Nodes {
+			if n == e.NewOwner || !busy {
+				continue
+			}
+			n.Core.Env.Throttle.SetLimits(1<<20, 1<<20)
+		}
+		e.RunFor(3 * time.Second)
+		began := e.Net.Now()
+		e.StartCopying()
+		e.Until(time.Minute, "the new owner has the data", e.IsStreamed)
+		return e.Net.Now() - began
+	}
+	if idle, busy := took(false), took(true); idle > time.Second || busy < time.Second || busy > 10*time.Second {
+		t.Errorf("4 MB took %v without a limit and %v with one", idle, busy)
+	}
+}

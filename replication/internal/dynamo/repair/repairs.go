@@ -1,0 +1,165 @@
+package repair
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// Repairs streams the partitions that anti-entropy has found to differ. A partition has one source
+// at a time, so what several replicas have is sent only once.
+type Repairs struct {
+	env     *env.Env
+	streams *Streams
+	catchUp *CatchUp
+
+	// fills are the first streams of an empty disk. The others go first, because the reads of a
+	// filled partition count only after it has been compared with the remaining replicas.
+	todo, fills []peerPartition
+	// pending has the queued and running partitions. The value is true for those that count for
+	// isCatchingUp.
+	pending map[ring.Partition]bool
+	running int                             // streams other than fills
+	filled  map[ring.Partition]bool         // awaited partitions that have had a complete stream
+	failed  map[peerPartition]time.Duration // when a stream may be tried again
+	// fruitless is like failed, for a stream that has read much and found nothing. Trees may differ
+	// for long, for example by the records of an acceptor that cannot recover.
+	fruitless map[peerPartition]time.Duration
+
+	hintsUntil time.Duration // until when hints are expected
+	// While the disk refuses writes, one stream probes it after exponentially growing pauses.
+	pause, resumeAt time.Duration
+}
+
+const (
+	// hintsPause is how long repairs wait after a peer has announced further hints.
+	hintsPause = 2 * time.Second
+	// faultyPause follows a storage error, which the next stream would probably meet again.
+	faultyPause = 10 * time.Second
+	// Fruitless streams read a partition at fruitlessRate bytes per second on average, but at least
+	// once in maxFruitlessPause.
+	fruitlessRate     = 4 << 10
+	maxFruitlessPause = 10 * time.Minute
+)
+
+func (rp *Repairs) awaitHints() { rp.hintsUntil = rp.env.Now.Since + hintsPause }
+
+func (rp *Repairs) awaitsHints() bool { return rp.env.Now.Since < rp.hintsUntil }
+
+// isCatchingUp reports whether this node is receiving writes that it has missed. Its peers
+// postpone their repairs meanwhile, so streams that may fail forever do not count.
+func (rp *Repairs) isCatchingUp() bool {
+	return rp.awaitsHints() || slices.Contains(slices.Collect(maps.Values(rp.pending)), true)
+}
+
+// add queues a repair, unless the partition has one already or must wait after a failure.
+func (rp *Repairs) add(at peerPartition) (isAdded bool) {
+	e := rp.env
+	_, isPending := rp.pending[at.part]
+	retryAt, hasFailed := rp.failed[at]
+	isInDoubt := rp.catchUp.isInDoubt(at)
+	if !isInDoubt {
+		retryAt = max(retryAt, rp.fruitless[at])
+	}
+	if isPending || e.Now.Since < max(retryAt, rp.resumeAt) {
+		return false
+	}
+	rp.pending[at.part] = isInDoubt && !hasFailed && rp.pause == 0
+	if len(rp.catchUp.awaited[at.part]) > 0 && !rp.filled[at.part] && rp.pause == 0 {
+		rp.fills = append(rp.fills, at)
+	} else {
+		rp.todo = append(rp.todo, at)
+	}
+	return true
+}
+
+// tick starts streams up to the concurrency limit, of which it leaves half to fills and moves.
+func (rp *Repairs) tick() {
+	for len(rp.todo) > 0 && rp.streams.mayStart(false) &&
+		(rp.running == 0 || rp.pause == 0 && rp.running < rp.streams.limit()/2) {
+		at := rp.todo[0]
+		rp.todo = rp.todo[1:]
+		rp.start(at, false)
+	}
+	for len(rp.fills) > 0 && rp.streams.mayStart(true) {
+		at := rp.fills[0]
+		rp.fills = rp.fills[1:]
+		rp.start(at, true)
+	}
+}
+
+// isNeeded reports whether a queued repair should still run. If not, a later round decides again.
+func (rp *Repairs) isNeeded(at peerPartition) bool {
+	e := rp.env
+	_, differs := rp.catchUp.antiEntropy.differs[at] // a change of the owners clears it too
+	if e.DiskOf(e.Self).LacksRoom() && !rp.streams.isCurrent(at.peer) {
+		return false // an older release would send its values too
+	}
+	return differs && e.Reachable(at.peer) && e.Now.Since >= rp.resumeAt &&
+		(!rp.awaitsHints() || len(rp.catchUp.awaited[at.part]) > 0)
+}
+
+func (rp *Repairs) start(at peerPartition, isFill bool) {
+	if !rp.isNeeded(at) {
+		delete(rp.pending, at.part)
+		return
+	}
+	e := rp.env
+	t := transfer{peer: at.peer, part: at.part, isNew: isFill}
+	t.Flags = replica.ForRepair
+	if e.Replica.CanVote(at.part) { // an acceptor takes no repairs until it has recovered
+		t.Flags |= replica.WithRecords
+	}
+	if e.DiskOf(e.Self).LacksRoom() {
+		t.Flags |= replica.OnlyDeletions
+		t.isNew = false
+	}
+	if !t.isNew {
+		rp.running++
+	}
+	began := e.Now.Since
+	rp.streams.start(t, func(o outcome) { rp.ended(&t, began, o) })
+}
+
+func (rp *Repairs) ended(t *transfer, began time.Duration, o outcome) {
+	at, now := peerPartition{t.peer, t.part}, rp.env.Now.Since
+	delete(rp.pending, at.part)
+	if !t.isNew {
+		rp.running--
+	}
+	rp.catchUp.notePeerKeys(at.part, o.peerKeys)
+	switch {
+	case o.faulty == rp.env.Self && o.cause == env.AckFull:
+		if now >= rp.resumeAt {
+			rp.pause = min(max(2*rp.pause, minBackoff), maxBackoff)
+			rp.resumeAt = now + rp.pause
+		}
+		return
+	case o.faulty != "":
+		rp.failed[at] = now + faultyPause
+		return
+	case o.hasAll:
+		rp.forget(at)
+		if !o.hasWritten && !t.isNew && !t.Flags.Has(replica.OnlyDeletions) {
+			pause := time.Duration(o.scanned/fruitlessRate) * time.Second
+			rp.fruitless[at] = now + min(pause, maxFruitlessPause)
+		}
+		rp.filled[at.part] = true
+		rp.catchUp.streamed(at, began, t.Flags.Has(replica.WithRecords))
+	default:
+		rp.failed[at] = now + failedPause
+	}
+	if o.hasWritten {
+		rp.pause = 0
+	}
+}
+
+// forget ends the pauses of a partition.
+func (rp *Repairs) forget(at peerPartition) {
+	delete(rp.failed, at)
+	delete(rp.fruitless, at)
+}

@@ -1,0 +1,231 @@
+package repair
+
+import (
+	"slices"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/internal/member/stats"
+	"kvd/replication/ring"
+)
+
+// A partition stream copies the objects that a peer has and this node lacks, of any bucket type. It
+// serves moves (Incoming), the recovery of acceptors (Recoveries), and empty disks and anti-entropy
+// (Repairs). At the end, the receiver durably has everything that the sender had at the start.
+// Later writes arrive by normal replication.
+//
+//	pull  ──►          the receiver's Merkle root
+//	      ◄── pulled   the end of the stream if the roots are equal, or else the sender's leaves
+//	pull  ──►          the complete leaves, and hashes of the other objects in a key range
+//	      ◄── pulled   pages of the objects with other hashes, up to the requested size
+//	pull  ──►          continues from the end of the last page
+//
+// An empty receiver omits the first step and is sent everything, and an interrupted one only what
+// it still lacks. Each of the sender's objects is in a complete leaf, among the hashes or sent, so
+// no final verification is needed.
+
+// Streams receives partition streams, and divides memory and bandwidth among them.
+type Streams struct {
+	env     *env.Env
+	reports Reports
+
+	running   []*pullOp
+	pulls     int       // streams with isActive set
+	filling   []*pullOp // those of them whose pages are ingested
+	parked    int       // see pullOp.park
+	more      int       // allowed active streams beyond minPulls
+	pageBytes int       // decaying maximum of the pages received
+	queue     ingestQueue
+
+	// announced has the peers that have sent env.FlagStreams on their current connection. Nodes
+	// with a fixed placement report no protocol version.
+	announced map[ring.NodeID]bool
+	lastPage  map[ring.NodeID]time.Duration // when a peer last sent objects, in any stream
+}
+
+// transfer describes a stream.
+type transfer struct {
+	peer ring.NodeID
+	part ring.Partition
+	replica.Selection
+	isNew      bool // this node should have almost nothing of the selection
+	isRecovery bool // the sender's purge generation must be Gen
+}
+
+// outcome is the result of a stream.
+type outcome struct {
+	hasAll     bool
+	hasWritten bool        // a page with objects went to a WorkTake
+	faulty     ring.NodeID // node whose storage error ended the stream
+	cause      env.Ack     // that error
+	scanned    int64       // local bytes that were read for hashes
+	peerGen    uint64      // the sender's purge generation
+	peerKeys   int         // the number of its keys, or 0 if that is unknown
+}
+
+const (
+	// PullAhead is the approximate number of bytes in flight to this node. With one page per round
+	// trip, a stream would mostly wait.
+	PullAhead = 4 << 20
+	// minPullBytes is the smallest request size per stream. It limits the number of streams beyond
+	// minPulls.
+	minPullBytes = 64 << 10
+	// minPulls streams may run at any rate limit. A stream of a small partition mostly waits: one
+	// at a time, a thousand of them took half an hour on a busy machine.
+	minPulls = 8
+	// assumedPageBytes is the size of a page until pages have been received.
+	assumedPageBytes = 2 << 20
+)
+
+// start starts a stream. ended is called once, after start has returned, and when none of the
+// stream's pages is being stored any more.
+func (st *Streams) start(t transfer, ended func(outcome)) *pullOp {
+	e := st.env
+	p := &pullOp{streams: st, transfer: t, id: e.NewID(), epoch: e.Place.Stamp(t.part),
+		isLegacy: !st.isCurrent(t.peer), progress: e.Now.Since, came: make(map[string]pageEnd),
+		ingests: t.isNew && st.mayIngest(), ended: ended}
+	if p.isLegacy {
+		p.splitLegacy()
+	} else if tree, _ := e.Replica.Tree(t.part); t.needsComparison(tree) {
+		p.comparisons = maxComparisons
+	}
+	if t.isNew {
+		p.activate()
+	}
+	if p.ingests {
+		st.filling = append(st.filling, p)
+	}
+	st.running = append(st.running, p)
+	e.Begin(p.id, p)
+	p.ask(e)
+	p.alarm.Set(e, p.id, e.Now.Since+PullTimeout)
+	return p
+}
+
+// needsComparison reports whether a stream should begin with the Merkle leaves, given the local
+// tree, which may be nil. They do not help a receiver that has almost nothing.
+func (t *transfer) needsComparison(tree *ring.Tree) bool {
+	hasFew := tree == nil || tree.Entries() <= replica.FirstHashes
+	if t.isRecovery {
+		return !t.isNew && !hasFew
+	}
+	return !t.isNew || !hasFew
+}
+
+// isCurrent reports whether a peer understands a replica.Selection.
+func (st *Streams) isCurrent(id ring.NodeID) bool {
+	return st.announced[id] || st.env.HasProtocol(id, env.SelectiveStreams)
+}
+
+// cancelStale ends the streams whose partition has other replicas by now. Data that has already
+// been merged stays.
+func (st *Streams) cancelStale() {
+	for _, p := range slices.Clone(st.running) {
+		if p.isStale(st.env) {
+			p.fail(st.env)
+		}
+	}
+}
+
+// limit returns how many streams may run at a time. A page has at least one whole object, and may
+// therefore need much more memory than was requested.
+func (st *Streams) limit() int {
+	inMemory := st.env.Config.BackgroundBytes() / max(st.pageBytes, replica.PageBytes)
+	return min(max(bytesAhead(st.env)/minPullBytes, minPulls), max(inMemory, 2))
+}
+
+// mayStart reports whether the concurrency limits allow another stream. Most streams that are not
+// new find equal Merkle trees, so they need no share of PullAhead. Streams that only wait for an
+// ingestion do not count.
+func (st *Streams) mayStart(isNew bool) bool {
+	if len(st.running)-st.parked >= st.limit() {
+		return false
+	}
+	return !isNew || st.pulls < minPulls+st.more && !st.isQueueFull()
+}
+
+// adapt adjusts the number of active streams after p has received the page m. These streams share
+// PullAhead, so their number grows only while one request suffices for a partition. It returns to
+// the minimum when a sender is throttled, which is unknown before its first page.
+func (st *Streams) adapt(p *pullOp, m *env.Message) {
+	st.pageBytes = max(env.EntriesBytes(m.Entries), st.pageBytes-st.pageBytes/16)
+	switch {
+	case m.Millis > 0:
+		st.more = 0
+	case !p.isNew:
+	case p.atEnd:
+		st.more = min(st.more+1, PullAhead/minPullBytes)
+	case !p.awaits && len(m.Entries) > 0:
+		st.more /= 2
+	}
+}
+
+// bytesAhead returns the limit on the bytes that all streams together may have requested.
+func bytesAhead(e *env.Env) int {
+	return e.Throttle.LimitBurst(min(PullAhead, e.Config.BackgroundBytes()/2))
+}
+
+// share returns the size of one request. Under a rate limit, streams alternate, so each may use the
+// whole limit.
+func (st *Streams) share() int {
+	if st.env.Throttle.IsLimited() {
+		return bytesAhead(st.env)
+	}
+	return bytesAhead(st.env) / max(st.pulls, 1)
+}
+
+// nextPullSlot returns when p may send its next request. Under a rate limit, the streams from one
+// node are spaced by the time that one request takes. Otherwise both nodes would read, send and
+// write for all streams at once, and client requests would wait behind that burst.
+func (st *Streams) nextPullSlot(p *pullOp) time.Duration {
+	l, now := st.env.Link(p.peer), st.env.Now.Since
+	if p.Flags.Has(replica.Urgent) {
+		return now
+	}
+	free := max(now+st.env.Throttle.Delay(now), l.PullAt)
+	if p.hasSlot && free < now+stats.BurstDuration {
+		return max(free, p.askAt)
+	}
+	slot := max(free, l.NextPullSlot)
+	l.NextPullSlot = slot + min(free-now, stats.BurstDuration)
+	return slot
+}
+
+// purposeOf returns the purpose of the storage work of a stream, on either node.
+func purposeOf(flags replica.StreamFlags) replica.Purpose {
+	if flags.Has(replica.Urgent) {
+		return env.ForUrgentPull
+	}
+	return env.ForPull
+}
+
+// workDone continues a stream with the result of a Work.
+func (st *Streams) workDone(w *replica.Work) {
+	switch p, isRunning := st.env.Ops[w.ID].(*pullOp); {
+	case w.Kind == replica.WorkIngest:
+		st.ingested(w)
+	case !isRunning:
+	case w.Kind == replica.WorkSums:
+		p.hashed(st.env, w)
+	case w.Result.Durable || w.Result.Err != nil:
+		p.stored(st.env, w)
+	}
+}
+
+// pulled passes a response to its stream.
+func (st *Streams) pulled(from ring.NodeID, m *env.Message) {
+	p, ok := st.env.Ops[m.ID].(*pullOp)
+	if !ok || from != p.peer || p.atEnd {
+		return
+	}
+	var header replica.PageHeader
+	if m.Ack == env.AckOK && (!p.isLegacy || p.Flags.Has(replica.WithRecords)) {
+		var err error
+		if header, err = replica.DecodePageHeader(m.Notes); err != nil {
+			st.env.Counts.Malformed++
+			return
+		}
+	}
+	p.receive(st.env, m, &header)
+}

@@ -1,0 +1,212 @@
+package repair
+
+import (
+	"slices"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+const (
+	// maxGapWait limits how long an ingestion waits for a page that would close a gap in its keys.
+	maxGapWait = 100 * time.Millisecond
+	// busyMemory is how long after a live write the limits of a busy node apply.
+	busyMemory = 4 * time.Second
+	// ingestRetryPause is how long streams use ordinary writes after an ingestion has failed.
+	ingestRetryPause = 30 * time.Second
+)
+
+// ingestQueue collects the pages of partitions that are new to this node, and stores them as
+// SSTables with one WorkIngest at a time. An ingestion costs several syncs and a flush, and a
+// partition may be small, so one ingestion covers many streams.
+//
+// The queue is in memory. A stream ends only when all its pages are durable, so a crash loses
+// nothing that was reported. The streams pause while the queue is full.
+type ingestQueue struct {
+	pages   []queuedPage
+	bytes   int
+	limits  replica.IngestLimits
+	due     time.Duration // when the pages are stored at the latest
+	running bool          // a WorkIngest is in progress
+
+	liveWrites uint64        // the last value of Replica.LiveWrites
+	busyUntil  time.Duration // busyMemory after it changed
+	retryAt    time.Duration // no ingestion starts earlier
+}
+
+// noteWrites records the current value of Replica.LiveWrites.
+func (q *ingestQueue) noteWrites(now time.Duration, liveWrites uint64) {
+	if liveWrites != q.liveWrites {
+		q.liveWrites, q.busyUntil = liveWrites, now+busyMemory
+	}
+}
+
+// isWorthFilling reports whether pages that arrive at up to maxRate, or at any rate if that is 0,
+// can be ingested. Otherwise they would wait in vain, and then be written in one burst.
+func (q *ingestQueue) isWorthFilling(now time.Duration, l replica.IngestLimits,
+	maxRate float64) bool {
+	return l.Enough > 0 && now >= q.retryAt &&
+		(maxRate == 0 || maxRate*l.Wait.Seconds() >= float64(l.Least))
+}
+
+type queuedPage struct {
+	*replica.Work // of kind WorkTake
+	bytes         int
+}
+
+// mayIngest reports whether streams may be ingested. A version that cannot open ingested SSTables
+// must not be a member, because the operator may still return all members to it.
+func (st *Streams) mayIngest() bool {
+	return st.queue.isWorthFilling(st.env.Now.Since, st.ingestLimits(),
+		st.env.Throttle.MaxRate()) && st.reports.AllSupport(ring.Ingestion)
+}
+
+// ingestLimits returns the store's limits, reduced to the memory of this node. One ingestion runs
+// while the pages of the next are collected.
+func (st *Streams) ingestLimits() replica.IngestLimits {
+	l := st.env.Replica.IngestLimits(st.env.Now.Since < st.queue.busyUntil)
+	if most := st.env.Config.BackgroundBytes() / 2; l.Enough > most {
+		l.Enough = most
+		l.Least = min(l.Least, most/2)
+	}
+	return l
+}
+
+func (st *Streams) isQueueFull() bool {
+	return st.queue.bytes > 0 && st.queue.bytes >= st.queue.limits.Enough
+}
+
+// restartQueue sets the limits for the pages that are collected next.
+func (st *Streams) restartQueue() {
+	q := &st.queue
+	q.limits = st.ingestLimits()
+	q.due = st.env.Now.Since + q.limits.Wait
+}
+
+// enqueue adds a page of p to the queue.
+func (st *Streams) enqueue(p *pullOp, page *replica.Work) {
+	q, size := &st.queue, env.EntriesBytes(page.Entries)
+	if len(q.pages) == 0 {
+		st.restartQueue()
+	}
+	page.Stamp = p.epoch
+	q.pages, q.bytes = append(q.pages, queuedPage{page, size}), q.bytes+size
+	p.queued++
+}
+
+// park sets whether the stream has received all its pages and only waits for an ingestion.
+func (p *pullOp) park(isParked bool) {
+	switch {
+	case isParked && !p.isParked:
+		p.streams.parked++
+	case !isParked && p.isParked:
+		p.streams.parked--
+	}
+	p.isParked = isParked
+}
+
+// tickIngest stores the queued pages if there are enough, if they have waited long enough, or if no
+// more are expected. hasMore says whether further streams are about to start. It returns when it
+// must be called again at the latest.
+func (st *Streams) tickIngest(hasMore bool) time.Duration {
+	q := &st.queue
+	q.noteWrites(st.env.Now.Since, st.env.Replica.LiveWrites())
+	if len(q.pages) == 0 || q.running {
+		return env.Never
+	}
+	if !st.isQueueFull() && st.env.Now.Since < q.due && (hasMore || len(st.filling) > 0) {
+		return q.due
+	}
+	first := st.firstIncomplete()
+	pages, size := q.take(first, st.env.Now.Since < q.due)
+	if len(pages) == 0 {
+		return min(q.due, first.progress+maxGapWait)
+	}
+	least := q.limits.Least
+	if st.restartQueue(); size >= least && st.mayIngest() {
+		q.running = true
+		st.env.Do(&replica.Work{Kind: replica.WorkIngest, For: env.ForPull, Pages: pages})
+	} else {
+		st.finishPages(pages)
+	}
+	for _, p := range slices.Clone(st.filling) {
+		p.advance(st.env)
+	}
+	if q.running || len(q.pages) == 0 {
+		return env.Never
+	}
+	return q.due
+}
+
+// firstIncomplete returns the stream of the lowest partition that lacks pages, or nil. It ignores
+// streams that are not progressing, so that a lost message or a slow sender delays no other stream.
+func (st *Streams) firstIncomplete() (first *pullOp) {
+	for _, p := range st.filling {
+		if st.env.Now.Since < p.progress+maxGapWait && (first == nil || p.part < first.part) {
+			first = p
+		}
+	}
+	return first
+}
+
+// take removes and returns the pages to store next. So that the tables of consecutive ingestions do
+// not overlap, it prefers to keep the partitions from the first incomplete one on. If that would
+// keep most pages, it takes them all, or none if it may wait for a page that is on its way.
+func (q *ingestQueue) take(incomplete *pullOp, mayWait bool) (pages []*replica.Work, size int) {
+	first, isAwaited := ring.Partition(ring.Partitions), false
+	if incomplete != nil {
+		first, isAwaited = incomplete.part, incomplete.awaits
+	}
+	for _, page := range q.pages {
+		if page.Part < first {
+			size += page.bytes
+		}
+	}
+	if size <= q.bytes/2 {
+		if mayWait && isAwaited {
+			return nil, 0
+		}
+		first, size = ring.Partitions, q.bytes
+	}
+	q.bytes -= size
+	q.pages = slices.DeleteFunc(q.pages, func(page queuedPage) bool {
+		if page.Part < first {
+			pages = append(pages, page.Work)
+		}
+		return page.Part < first
+	})
+	return pages, size
+}
+
+// ingested handles the result of a WorkIngest. After an error no page has been ingested. Ordinary
+// writes then either succeed, or put the engine into a state that the node reports, such as that of
+// a full disk.
+func (st *Streams) ingested(w *replica.Work) {
+	if st.queue.running = false; w.Result.Err != nil {
+		st.queue.retryAt = st.env.Now.Since + ingestRetryPause
+	}
+	st.finishPages(w.Pages)
+}
+
+// finishPages passes the pages that were ingested to their streams, and the others to a WorkTake.
+func (st *Streams) finishPages(pages []*replica.Work) {
+	for _, page := range pages {
+		if p, ok := st.env.Ops[page.ID].(*pullOp); ok {
+			p.queued--
+			p.park(p.atEnd && p.queued > 0)
+			p.size += env.EntriesBytes(page.Entries)
+		}
+		switch {
+		case page.Result.Changed:
+			page.Result.Durable = true
+			st.workDone(page)
+		case page.Stamp != st.env.Place.Stamp(page.Part): // Env.Do would give it the new epoch
+			page.Result.Err = replica.ErrStale
+			st.workDone(page)
+		default:
+			st.env.Do(page)
+		}
+	}
+}

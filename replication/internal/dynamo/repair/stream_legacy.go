@@ -1,0 +1,76 @@
+package repair
+
+import (
+	"bytes"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// Releases up to 06f193e9 know no replica.Selection. Their MsgPull delivers all objects except the
+// Paxos records, and their MsgRecords delivers all records, one page for each request. This file
+// translates between these messages and streams.
+
+// splitLegacy leaves the records of a stream that also has objects to a second stream.
+func (p *pullOp) splitLegacy() {
+	if !p.Flags.Has(replica.WithRecords) || p.Flags.Has(replica.NoObjects) {
+		return
+	}
+	records, ended := p.transfer, p.ended
+	records.Flags |= replica.NoObjects
+	records.isNew = false
+	p.Flags &^= replica.WithRecords
+	p.ended = func(o outcome) {
+		if o.hasAll {
+			p.streams.start(records, ended)
+		} else {
+			ended(o)
+		}
+	}
+}
+
+func (p *pullOp) askLegacyRecords(e *env.Env) {
+	e.Send(p.peer, env.ClassRequest,
+		&env.Message{Kind: env.MsgRecords, ID: p.id, Part: p.part, Key: p.next, Digest: p.Gen})
+}
+
+// legacyRecords handles a MsgRecords.
+func (s *Services) legacyRecords(from ring.NodeID, m *env.Message) {
+	if m.Flags&env.FlagReply == 0 {
+		s.sender.readLegacyRecords(from, m)
+		return
+	}
+	promise, err := cas.DecodePledge(m.Body)
+	if err != nil {
+		s.env.Counts.Malformed++
+		return
+	}
+	header := replica.PageHeader{Promise: promise}
+	s.Streams.pulled(from, &env.Message{Kind: env.MsgPulled, ID: m.ID, Key: m.Key, Upper: m.Upper,
+		Notes: header.AppendTo(nil), Entries: m.Entries})
+}
+
+// readLegacyRecords is urgent, because the peer starts over if a page takes two seconds.
+func (ss *streamSender) readLegacyRecords(from ring.NodeID, m *env.Message) {
+	if ss.env.Stored < ss.env.Place.Stamp(m.Part) {
+		return // the peer retries
+	}
+	ss.env.Do(&replica.Work{Kind: replica.WorkRecords, For: env.ForUrgentPull, From: from, ID: m.ID,
+		Part: m.Part, Lower: bytes.Clone(m.Key), Copies: &replica.RecordTransfer{Gen: m.Digest}})
+}
+
+func (ss *streamSender) sendLegacyRecords(w *replica.Work) {
+	if w.Result.Err != nil || w.Stamp != ss.env.Place.Stamp(w.Part) {
+		return
+	}
+	m := env.Message{Kind: env.MsgRecords, ID: w.ID, Flags: env.FlagReply, Part: w.Part,
+		Key: w.Lower, Upper: w.After, Body: w.Copies.Promise.AppendTo(nil),
+		Entries: w.Result.Entries}
+	if w.Result.More {
+		m.Flags |= env.FlagMore
+	}
+	ss.env.Throttle.ChargeTransfer(ss.env.Now.Since, env.EntriesBytes(m.Entries))
+	ss.env.Send(w.From, env.ClassBulk, &m)
+}

@@ -1,0 +1,391 @@
+package repair
+
+import (
+	"bytes"
+	"slices"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// pullOp is the receiving side of one stream.
+type pullOp struct {
+	transfer
+	streams  *Streams
+	id       uint64
+	epoch    uint64
+	isLegacy bool          // see stream_legacy.go
+	progress time.Duration // when a request was last sent, or a page arrived or was merged
+	silent   int           // consecutive timeouts
+	waits    int           // those of them at which the sender was still reading
+	alarm    env.Alarm
+	askAt    time.Duration // time of the next request; 0 if it has been sent
+	hasSlot  bool          // askAt is a slot from Streams.nextPullSlot
+
+	comparisons int        // remaining comparisons of leaves before pages are requested
+	compared    *ring.Tree // the local tree when the sender's leaves were requested
+
+	next    []byte             // first key of the next expected page
+	awaits  bool               // requested pages are outstanding
+	atEnd   bool               // the last page has arrived, or the stream has failed
+	came    map[string]pageEnd // pages that arrived out of order, by first key
+	hashing int                // WorkSums in progress, which the scheduler may delay for long
+	merging int                // pages that are not durable yet
+	queued  int                // those of them that await an ingestion
+	size    int                // bytes of the others
+	runs    runFinder
+
+	ingests      bool // pages go to the ingestQueue
+	isActive     bool // it expects objects, and so has a share of PullAhead
+	isParked     bool
+	isIncomplete bool // some objects were not stored
+
+	outcome outcome
+	ended   func(outcome)
+}
+
+// pageEnd is the end of a page, and whether the next page follows without a request.
+type pageEnd struct {
+	next []byte
+	more bool
+}
+
+const (
+	// PullTimeout is the time without progress after which a request is repeated. It doubles with
+	// each repetition, because a large value may take longer than that on a slow link.
+	PullTimeout = 2 * time.Second
+	pullTries   = 3  // repetitions after which the stream fails
+	maxWaits    = 60 // after that, the read of the sender is taken to hang
+	// maxQueueWait limits how long the pages of other streams postpone a timeout.
+	maxQueueWait = 30 * time.Second
+	pullSoon     = 20 * time.Millisecond
+	// maxComparisons limits the comparisons of the leaves of a partition that is being written.
+	maxComparisons = 4
+)
+
+// isStale reports whether the partition has other owners than when the pull began.
+func (p *pullOp) isStale(e *env.Env) bool { return p.epoch != e.Place.Stamp(p.part) }
+
+func (p *pullOp) activate() {
+	if !p.isActive {
+		p.isActive = true
+		p.streams.pulls++
+	}
+}
+
+// stopReceiving is called when no more pages are expected.
+func (p *pullOp) stopReceiving() {
+	st := p.streams
+	p.atEnd = true
+	if p.isActive {
+		p.isActive = false
+		st.pulls--
+	}
+	st.filling = slices.DeleteFunc(st.filling, func(other *pullOp) bool { return other == p })
+}
+
+// fail ends the stream as soon as the pages that have arrived are stored.
+func (p *pullOp) fail(e *env.Env) {
+	p.isIncomplete = true
+	p.stopReceiving()
+	p.advance(e)
+}
+
+// blame is fail for the storage error of a node.
+func (p *pullOp) blame(e *env.Env, faulty ring.NodeID, cause env.Ack) {
+	if cause != env.AckStale {
+		p.outcome.faulty, p.outcome.cause = faulty, cause
+	}
+	p.fail(e)
+}
+
+func (p *pullOp) end(e *env.Env) {
+	st := p.streams
+	e.End(p.id)
+	st.running = slices.DeleteFunc(st.running, func(other *pullOp) bool { return other == p })
+	if p.outcome.hasWritten && p.isBulk() {
+		e.PersistTree(p.part)
+	}
+	p.outcome.hasAll = !p.isIncomplete && !p.isStale(e)
+	p.ended(p.outcome)
+}
+
+// isBulk reports whether the stream may bring a whole partition; see replica.StreamStep.Source.
+func (p *pullOp) isBulk() bool { return p.isNew || !p.Flags.Has(replica.ForRepair) }
+
+// newWork returns storage work for the stream.
+func (p *pullOp) newWork(kind replica.WorkKind) *replica.Work {
+	w := &replica.Work{Kind: kind, For: purposeOf(p.Flags), ID: p.id, Part: p.part}
+	replica.StreamOf(w).Selection = p.Selection
+	return w
+}
+
+// askIn schedules the next request.
+func (p *pullOp) askIn(e *env.Env, d time.Duration) {
+	p.askAt, p.hasSlot = e.Now.Since+d, false
+	p.alarm.Set(e, p.id, p.askAt)
+}
+
+// ask begins the next request. One for pages first hashes the local objects from p.next on.
+func (p *pullOp) ask(e *env.Env) {
+	if at := p.streams.nextPullSlot(p); at > e.Now.Since {
+		p.askAt, p.hasSlot, p.progress = at, true, max(p.progress, at)
+		p.alarm.Set(e, p.id, at)
+		return
+	}
+	p.awaits, p.askAt, p.hasSlot = true, 0, false
+	if p.Flags.Has(replica.ForRepair) {
+		p.Gen = e.Replica.PurgeGeneration(p.part)
+	}
+	switch {
+	case p.isLegacy && p.Flags.Has(replica.NoObjects):
+		p.askLegacyRecords(e)
+	case p.comparisons > 0:
+		p.compared, _ = e.Replica.Tree(p.part)
+		p.request(e, replica.OnlyLeaves, new(env.Message))
+	default:
+		p.hash(e)
+	}
+}
+
+func (p *pullOp) hash(e *env.Env) {
+	w := p.newWork(replica.WorkSums)
+	w.Lower = p.next
+	switch isFirst := len(p.next) == 0; {
+	case isFirst && p.isNew && p.compared == nil:
+		w.Limit = replica.FirstHashes
+	case isFirst && p.isLegacy: // an empty list compares only the Merkle roots
+	default:
+		w.Limit = replica.MaxHashes
+		p.activate()
+	}
+	p.hashing++
+	e.Do(w)
+}
+
+// hashed sends the hashes of a WorkSums to the peer.
+func (p *pullOp) hashed(e *env.Env, w *replica.Work) {
+	p.hashing--
+	p.progress = max(p.progress, e.Now.Since)
+	switch {
+	case p.atEnd:
+	case p.isStale(e):
+		p.fail(e)
+	case w.Result.Err != nil:
+		p.blame(e, e.Self, env.AckOf(w.Result.Err))
+	case w.Result.Later:
+		p.awaits = false
+		p.askIn(e, sourceRetryPause)
+	default:
+		e.Throttle.ChargeScan(e.Now.Since, w.Result.Read)
+		p.outcome.scanned += int64(w.Result.Read)
+		size := p.streams.share()
+		// The request mainly compares the Merkle roots, or its values will be refused.
+		if !p.isActive || e.DiskOf(e.Self).LacksRoom() {
+			size = min(size, minPullBytes)
+		}
+		p.request(e, 0,
+			&env.Message{Key: w.Lower, Upper: w.Upper, Limit: uint64(size), Body: w.Value})
+	}
+}
+
+// request completes and sends a MsgPull.
+func (p *pullOp) request(e *env.Env, extra replica.StreamFlags, m *env.Message) {
+	m.Kind, m.ID, m.Part, m.Digest = env.MsgPull, p.id, p.part, p.root(e)
+	if !p.isLegacy {
+		s := p.Selection
+		s.Flags |= extra
+		m.Notes = s.AppendTo(nil)
+	}
+	e.Send(p.peer, env.ClassRequest, m)
+}
+
+// root returns the local Merkle root to compare with the sender's. A previous owner accepts no more
+// writes, so it is compared with the root that this node had when the owners changed.
+func (p *pullOp) root(e *env.Env) uint64 {
+	if e.HasLeft(p.peer, p.part) {
+		return e.Replica.FencedRoot(p.part)
+	}
+	return e.Replica.Root(p.part)
+}
+
+// receive handles a response of the sender.
+func (p *pullOp) receive(e *env.Env, m *env.Message, h *replica.PageHeader) {
+	p.outcome.peerGen = max(p.outcome.peerGen, h.Promise.Gen)
+	p.outcome.peerKeys = max(p.outcome.peerKeys, int(h.Keys))
+	switch {
+	case p.isStale(e):
+		p.fail(e)
+	case m.Ack == env.AckStale: // the epochs differ, or tombstones were purged during the read
+		p.askIn(e, pullSoon)
+	case m.Ack == env.AckOverloaded: // the sender is still reading for an earlier request
+		if p.waits++; p.waits < maxWaits {
+			p.progress, p.silent = e.Now.Since, 0
+		}
+	case m.Ack != env.AckOK:
+		p.blame(e, p.peer, m.Ack)
+	case !p.acceptsSender(h):
+		p.fail(e)
+	case m.Flags&env.FlagLeaves != 0:
+		p.compareLeaves(e, h)
+	case bytes.Compare(m.Key, p.next) >= 0: // otherwise it is a duplicate
+		p.receivePage(e, m, h)
+	}
+}
+
+// acceptsSender reports whether the acceptor that h describes is a valid source. It may have lost
+// its disk, or purged tombstones, since it was chosen.
+func (t *transfer) acceptsSender(h *replica.PageHeader) bool {
+	needsVote := t.Flags.Has(replica.WithRecords) && !t.Flags.Has(replica.ForRepair|replica.Urgent)
+	return (h.Promise.Whole || !needsVote) && (h.Promise.Gen == t.Gen || !t.isRecovery)
+}
+
+// compareLeaves excludes the leaves that are equal from the stream. A leaf is chosen by hash, so a
+// single one that differs makes both nodes read the partition. In a partition that is being
+// written, it may differ only by a write in flight, and is therefore compared again after a pause.
+func (p *pullOp) compareLeaves(e *env.Env, h *replica.PageHeader) {
+	if p.comparisons == 0 || p.askAt > 0 {
+		return // a duplicate
+	}
+	p.progress, p.silent = e.Now.Since, 0
+	p.comparisons--
+	current, _ := e.Replica.Tree(p.part)
+	switch left := completeLeaves(&p.Complete, h.Leaves, p.compared, current); {
+	case left == 0:
+		p.receivePage(e, new(env.Message), h)
+	case p.comparisons > 0 && !p.isNew && isBeingWritten(e, p.part) && !e.HasLeft(p.peer, p.part):
+		p.askIn(e, pullSoon<<(maxComparisons-1-p.comparisons))
+	default:
+		p.comparisons = 0
+		p.ask(e)
+	}
+}
+
+// completeLeaves adds to complete those of a peer's leaves that are empty, or equal to the leaf in
+// any of the local trees. It returns the number of the others. Unknown trees are nil.
+func completeLeaves(complete *replica.LeafSet, theirs []ring.LeafSum, ours ...*ring.Tree) int {
+	left := ring.Leaves
+	for i, leaf := range theirs {
+		isEqual := func(t *ring.Tree) bool { return t != nil && t.Leaf(i) == leaf }
+		if leaf.Count == 0 || complete.Has(i) || slices.ContainsFunc(ours, isEqual) {
+			complete.Add(i)
+			left--
+		}
+	}
+	return left
+}
+
+func (p *pullOp) receivePage(e *env.Env, m *env.Message, h *replica.PageHeader) {
+	p.progress, p.silent, p.waits = e.Now.Since, 0, 0
+	p.isIncomplete = p.isIncomplete || h.Omitted > 0
+	p.came[string(m.Key)] = pageEnd{bytes.Clone(m.Upper), m.Flags&env.FlagMore != 0}
+	for end, came := p.came[string(p.next)]; came && !p.atEnd; end, came = p.came[string(p.next)] {
+		delete(p.came, string(p.next))
+		p.next, p.awaits = end.next, end.more
+		if len(end.next) == 0 {
+			p.stopReceiving()
+		}
+	}
+	if len(m.Entries) > 0 {
+		p.streams.lastPage[p.peer] = e.Now.Since
+	}
+	e.Throttle.ChargeTransfer(e.Now.Since, env.EntriesBytes(m.Entries))
+	wait := time.Duration(min(m.Millis, maxSenderWaitMillis)) * time.Millisecond
+	e.Link(p.peer).PullAt = e.Now.Since + wait
+	p.streams.adapt(p, m)
+	p.store(e, m, h)
+	p.advance(e)
+}
+
+// store starts making a page durable.
+func (p *pullOp) store(e *env.Env, m *env.Message, h *replica.PageHeader) {
+	size := env.EntriesBytes(m.Entries)
+	data := size - len(m.Entries)*replica.MaxEntryOverhead
+	page := p.newWork(replica.WorkTake)
+	page.Lower, page.Upper = bytes.Clone(m.Key), bytes.Clone(m.Upper)
+	page.Cold = p.runs.page(m)
+	page.Durability = lsm.Sync
+	replica.StreamOf(page).Header = *h
+	if p.isBulk() {
+		replica.StreamOf(page).Source = e.SourceOf(p.peer)
+		e.Counts.Pulled += uint64(len(m.Entries))
+		e.Counts.PulledBytes += uint64(data)
+	}
+	if p.Flags.Has(replica.ForRepair) {
+		e.Counts.RepairsReceived += uint64(len(m.Entries))
+	}
+	page.KeepPage(m.Entries, data)
+	p.merging++
+	if p.ingests && size > 0 {
+		p.streams.enqueue(p, page)
+		return
+	}
+	// The objects that were hashed may not be durable yet, so even an empty page needs a sync.
+	p.size += size
+	e.Do(page)
+}
+
+// stored handles a page that is durable or has failed.
+func (p *pullOp) stored(e *env.Env, w *replica.Work) {
+	defer w.ReleasePage()
+	p.merging--
+	p.size -= env.EntriesBytes(w.Entries)
+	p.progress = e.Now.Since
+	p.isIncomplete = p.isIncomplete || replica.StreamOf(w).IsIncomplete
+	p.outcome.hasWritten = p.outcome.hasWritten || len(w.Entries) > 0 && !w.Result.Changed
+	switch {
+	case p.isStale(e):
+		p.fail(e)
+	case w.Result.Err != nil:
+		p.blame(e, e.Self, env.AckOf(w.Result.Err))
+	default:
+		p.advance(e)
+	}
+}
+
+// advance ends the stream when all pages are durable. It requests more when at most half a
+// request's worth of data still awaits a sync, unless it must wait for an ingestion.
+func (p *pullOp) advance(e *env.Env) {
+	p.park(p.atEnd && p.queued > 0)
+	switch {
+	case e.Ops[p.id] != p: // it has ended
+	case p.atEnd && p.merging == 0:
+		p.end(e)
+	case p.queued > 0 && p.streams.isQueueFull(): // tickIngest calls advance again
+	case !p.atEnd && !p.awaits && p.askAt == 0 && p.size <= p.streams.share()/2:
+		p.ask(e)
+	}
+}
+
+// timeout returns when the last request counts as lost. Its pages may be queued behind those of
+// other streams, so the time runs only while the peer sends none at all.
+func (p *pullOp) timeout() time.Duration {
+	busyUntil := min(p.streams.lastPage[p.peer], p.progress+maxQueueWait)
+	return max(p.progress, busyUntil) + PullTimeout<<min(p.silent, pullTries-1)
+}
+
+func (p *pullOp) Wake(e *env.Env) {
+	now := e.Now.Since
+	if !p.alarm.IsDue(e) || p.atEnd {
+		return
+	}
+	switch isLost := now >= p.timeout() && p.merging == 0 && p.hashing == 0; {
+	case p.isStale(e), !e.Reachable(p.peer), isLost && p.silent == pullTries:
+		p.fail(e)
+		return
+	case isLost:
+		p.silent++
+		p.progress = now
+		p.ask(e)
+	case p.askAt > 0 && now >= p.askAt:
+		p.ask(e)
+	}
+	next := min(max(p.timeout(), now+PullTimeout/8), now+PullTimeout)
+	if p.askAt > 0 {
+		next = min(next, p.askAt)
+	}
+	p.alarm.Set(e, p.id, next)
+}

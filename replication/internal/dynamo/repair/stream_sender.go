@@ -1,0 +1,110 @@
+package repair
+
+import (
+	"bytes"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// streamSender responds to the requests of partition streams. It keeps no state between requests.
+type streamSender struct {
+	env     *env.Env
+	reports Reports
+
+	// reading has the streams with a request in progress. Throttled work can outlast the timeout of
+	// the receiver, and its repeated requests must not add to the backlog.
+	reading map[streamID]bool
+}
+
+type streamID struct {
+	receiver ring.NodeID
+	id       uint64
+}
+
+// pull handles a request. It refuses until the partition's current epoch is stored, because until
+// then this node may still accept writes for the previous owners, which the receiver would miss.
+func (ss *streamSender) pull(from ring.NodeID, m *env.Message) {
+	step := replica.StreamStep{Root: m.Digest, OmitHeader: len(m.Notes) == 0}
+	if !step.OmitHeader {
+		var err error
+		if step.Selection, err = replica.DecodeSelection(m.Notes); err != nil {
+			ss.env.Counts.Malformed++
+			return
+		}
+	}
+	response := env.Message{Kind: env.MsgPulled, ID: m.ID, Part: m.Part, Key: m.Key}
+	switch {
+	case ss.env.Stored < ss.env.Place.Stamp(m.Part):
+		response.Ack = env.AckStale
+	case ss.reading[streamID{from, m.ID}] && !step.OmitHeader:
+		response.Ack = env.AckOverloaded
+	case len(m.Key) == 0 && !step.Flags.Has(replica.WithRecords) &&
+		m.Digest == ss.env.Replica.Root(m.Part) && m.Digest != replica.UnknownRoot:
+		// Without records, equal roots need no promise, and so no storage work.
+		if !step.OmitHeader {
+			response.Flags, response.Notes = env.FlagStreams, step.Header.AppendTo(nil)
+		}
+	default:
+		ss.read(step, &replica.Work{From: from, ID: m.ID, Part: m.Part, Lower: bytes.Clone(m.Key),
+			Upper: bytes.Clone(m.Upper), Sums: replica.DecodeHashes(m.Body),
+			Limit: int(min(m.Limit, uint64(bytesAhead(ss.env))))})
+		return
+	}
+	ss.env.Send(from, env.ClassRequest, &response)
+}
+
+func (ss *streamSender) read(step replica.StreamStep, w *replica.Work) {
+	ss.reading[streamID{w.From, w.ID}] = true
+	w.Kind, w.For = replica.WorkLacking, purposeOf(step.Flags)
+	step.Header = replica.PageHeader{}
+	*replica.StreamOf(w) = step
+	ss.env.Do(w)
+}
+
+// sendPage sends the result of a WorkLacking, and reads the next page if the request's limit
+// allows.
+func (ss *streamSender) sendPage(w *replica.Work) {
+	e, step := ss.env, replica.StreamOf(w)
+	delete(ss.reading, streamID{w.From, w.ID})
+	m := env.Message{Kind: env.MsgPulled, ID: w.ID, Part: w.Part, Key: w.Lower, Upper: w.After,
+		Ack: env.AckOf(w.Result.Err), Entries: w.Result.Entries}
+	if w.Stamp != e.Place.Stamp(w.Part) {
+		m.Ack = env.AckStale // the partition may have been deleted
+	}
+	if m.Ack != env.AckOK {
+		m.Entries = nil
+	} else if ss.flagsRemote(w) {
+		m.Kind, m.Body = env.MsgPulledCold, coldBits(m.Entries)
+	}
+	if !step.OmitHeader {
+		m.Flags, m.Notes = env.FlagStreams, step.Header.AppendTo(nil)
+	}
+	class := env.ClassBulk
+	if step.IsEqual || step.Flags.Has(replica.OnlyLeaves) {
+		class = env.ClassRequest // behind pages, the leaves would be outdated
+	}
+	if step.Flags.Has(replica.OnlyLeaves) && !step.IsEqual {
+		m.Flags |= env.FlagLeaves
+	}
+	sent := env.EntriesBytes(m.Entries)
+	if step.Flags.Has(replica.ForRepair) {
+		e.Counts.SyncSent += uint64(len(m.Entries))
+		e.Counts.SyncBytesSent += uint64(sent - len(m.Entries)*replica.MaxEntryOverhead)
+	}
+	e.Throttle.ChargeTransfer(e.Now.Since, sent)
+	e.Throttle.ChargeScan(e.Now.Since, max(w.Result.Read-sent, 0))
+	m.Millis = uint64(e.Throttle.Delay(e.Now.Since).Milliseconds())
+	left := w.Limit - sent
+	goesOn := m.Ack == env.AckOK && w.Result.More && left > 0
+	if goesOn {
+		m.Flags |= env.FlagMore
+	}
+	e.Send(w.From, class, &m)
+	w.ReleasePage()
+	if goesOn {
+		ss.read(*step, &replica.Work{From: w.From, ID: w.ID, Part: w.Part, Lower: w.After,
+			Upper: w.Upper, Sums: w.Sums, Limit: left})
+	}
+}

@@ -1,0 +1,90 @@
+package repair
+
+import (
+	"bytes"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+)
+
+// flagsRemote reports whether a page should flag its remote objects. A page that omits most of the
+// data that was read does not, because it says nothing about the keys between its entries.
+func (ss *streamSender) flagsRemote(w *replica.Work) bool {
+	return ss.env.Replica.HasRemoteTables() && ss.reports.HasTier(w.From) &&
+		2*env.EntriesBytes(w.Result.Entries) > w.Result.Read
+}
+
+// coldBits returns a bitmap of the entries that are remote, least significant bit first.
+func coldBits(entries []replica.Entry) []byte {
+	bits := make([]byte, (len(entries)+7)/8)
+	for i := range entries {
+		if entries[i].Remote {
+			bits[i/8] |= 1 << (i % 8)
+		}
+	}
+	return bits
+}
+
+// A run ends when objects of the other kind lead by twice runBound bytes. Each run becomes an
+// SSTable, so a remote run must not end at a single recently written object.
+const runBound = 32 << 10
+
+// runFinder finds runs of remote objects in the pages of a stream. It keeps the balance of remote
+// bytes against local bytes, clamped to ±runBound. When the balance crosses from one bound to the
+// other, the run ends at the key at which the balance left the first bound. The zero value is at
+// the start of a partition.
+type runFinder struct {
+	next     []byte // where the next page begins
+	balance  int
+	side     int    // last bound reached: 1 remote, -1 local, 0 none yet
+	boundary []byte // key at which the balance left that bound
+	from     []byte // all keys before it have been reported
+	bytes    int    // remote bytes since from
+}
+
+// page processes the next page, and returns the runs, or parts of runs, that are now certain.
+func (f *runFinder) page(m *env.Message) (runs []replica.RemoteRange) {
+	if m.Kind != env.MsgPulledCold {
+		return nil
+	}
+	if !bytes.Equal(m.Key, f.next) { // a gap between pages; start afresh
+		*f = runFinder{from: bytes.Clone(m.Key)}
+	}
+	f.next = bytes.Clone(m.Upper)
+	report := func(upper []byte) {
+		if len(upper) == 0 || bytes.Compare(f.from, upper) < 0 {
+			runs = append(runs, replica.RemoteRange{Lower: f.from, Upper: upper, Bytes: f.bytes})
+		}
+		f.from, f.bytes = upper, 0
+	}
+	for i := range m.Entries {
+		e := &m.Entries[i]
+		size, side := len(e.Key)+len(e.Object), -1
+		if m.Body[i/8]>>(i%8)&1 != 0 {
+			side, f.bytes = 1, f.bytes+size
+		}
+		if f.balance == f.side*runBound && side == -f.side {
+			f.boundary = bytes.Clone(e.Key)
+		}
+		f.balance = max(min(f.balance+side*size, runBound), -runBound)
+		if f.balance != side*runBound {
+			continue
+		}
+		switch {
+		case f.side == 1 && side == -1:
+			report(f.boundary)
+		case f.side == -1 && side == 1:
+			f.from = f.boundary
+		case side == -1:
+			f.bytes = 0
+		}
+		f.side = side
+	}
+	switch isLast := len(m.Upper) == 0; {
+	case isLast && (f.side == 1 || f.side == 0 && f.balance > 0), f.balance == runBound:
+		report(f.next)
+	case f.side == 1:
+		report(f.boundary)
+	}
+	return runs
+}

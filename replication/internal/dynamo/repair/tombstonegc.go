@@ -1,0 +1,440 @@
+package repair
+
+import (
+	"bytes"
+	"encoding/binary"
+	"slices"
+	"time"
+
+	"kvd/replication/internal/dynamo/gossip"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// TombstoneGC performs tombstone garbage collection. A tombstone is purged when no node can
+// resurrect the values that it covers: every owner durably has exactly this tombstone, and no other
+// node has another version of the key. This is checked twice, CollectGrace apart. A node may have
+// sent an older value just before the first check; by the second, that message has arrived or is
+// lost. Nodes may restart between the checks, because what they have confirmed is durable. The
+// first owner of a partition runs the checks. They do not depend on wall clocks.
+//
+// A check involves the nodes that can hold the key. For a linearizable key, these are the owners.
+// For any other key, they are all members: each can be a fallback replica, and can even accept a
+// write that no other node knows of, which only the tombstone would supersede.
+//
+// A cache has a shorter grace period, because it evicts a key for each new one and would fill its
+// disk with tombstones. A cache is linearizable, so its purge generation rejects late messages; see
+// package cas. The period only has to outlast a scan, which would return a deleted value if it
+// merged a page from before the first check with one from after the purge.
+//
+// The collector walks the tombstone index (see package replica) page by page. Each page is one
+// round of requests, which is the first check for some of its tombstones and the
+// second for others. The scheduler of background work limits the load that the rounds cause.
+type TombstoneGC struct {
+	env *env.Env
+
+	next      time.Duration // when to read a page
+	nextCheck time.Duration // next check which members are up
+	from      []byte        // index key of the next page; nil starts a new walk
+	walk      time.Duration // when the next walk may begin
+	began     time.Duration // start of the current round
+	page      int           // tombstones per round; reduced while rounds time out
+	busy      bool          // a page is being read
+	round     *collectRound
+
+	clock   replica.GraceClock             // as of the start of the node
+	upSince map[ring.NodeID]time.Duration  // of the peers that are alive and connected
+	lagging map[ring.Partition]ring.NodeID // see Tombstones.Lagging
+	counter tombstoneCounter
+}
+
+// collectRound checks one page of tombstones with the nodes that can hold their keys.
+type collectRound struct {
+	id      uint64
+	part    ring.Partition
+	entries []replica.Entry
+	epoch   uint64        // of the partition
+	asked   []ring.NodeID // the nodes that must confirm each entry
+	agreed  []int         // for each entry, how many of them have
+	gen     uint64        // the owners' highest purge generation; see package cas
+	waiting map[ring.NodeID]bool
+}
+
+const (
+	MaxCollectPage        = 1024 // tombstones per round
+	minCollectPage        = 16
+	collectTimeout        = 5 * time.Second
+	livenessCheckInterval = 200 * time.Millisecond
+	// collectPause separates rounds. Each round can cost a message to every member and a sync on
+	// every owner, for which the scheduler of background work does not account.
+	collectPause = 5 * time.Millisecond
+	// cacheSpeedup divides CollectGrace for a cache, and CollectInterval while there is one. The
+	// default grace period is then 75 seconds, and a request ends within a minute.
+	cacheSpeedup = 8
+	// A member takes part in checks after it has been up for CollectGrace/settleDivisor, 30 seconds
+	// by default. One that was paused must first process the messages that it has buffered.
+	settleDivisor = 20
+)
+
+func (gc *TombstoneGC) start() {
+	gc.clock = gc.env.Replica.StartGraceClock(gc.env.Config.Disk)
+	gc.upSince = make(map[ring.NodeID]time.Duration)
+	gc.lagging = make(map[ring.Partition]ring.NodeID)
+	gc.counter.next = time.Second // most Merkle trees are built by then
+	gc.next = gc.env.Jitter(gc.env.Config.CollectInterval)
+	gc.page = MaxCollectPage
+	if gc.env.Off.Collect {
+		gc.next, gc.nextCheck = env.Never, env.Never
+	}
+}
+
+func (gc *TombstoneGC) tick() {
+	if gc.nextCheck == 0 {
+		gc.start()
+	}
+	if gc.env.Now.Since < min(gc.next, gc.nextCheck) {
+		return
+	}
+	gc.nextCheck = gc.env.Now.Since + livenessCheckInterval
+	gc.ObserveMembers()
+	gc.counter.tick(gc.env)
+	if gc.round != nil && gc.env.Now.Since >= gc.began+collectTimeout {
+		gc.page = max(gc.page/2, minCollectPage) // an owner may be throttled, or have a slow disk
+		gc.endCollectRound()
+	}
+	if gc.env.Now.Since < gc.next {
+		return
+	}
+	caches := gc.caches()
+	interval, shortestGrace := gc.env.Config.CollectInterval, gc.env.Config.CollectGrace
+	if len(caches) > 0 {
+		interval /= cacheSpeedup
+		shortestGrace /= cacheSpeedup
+	}
+	gc.next = gc.env.Now.Since + gc.env.Jitter(interval)
+	if gc.busy || gc.round != nil {
+		return
+	}
+	clock := gc.readClock()
+	if gc.from == nil {
+		gc.walk = gc.next
+		if gc.counter.hasTombstones() {
+			gc.env.Do(replica.NewUnsyncedWork(clock, env.ForNothing))
+		}
+	}
+	w := &replica.Work{Kind: replica.WorkDeleted, For: env.ForCollect, Lower: gc.from,
+		Limit: gc.page, Latest: clock.Reading - gc.env.Config.CollectGrace,
+		Caches: caches, CacheLatest: clock.Reading - shortestGrace}
+	for _, id := range gc.membersWhere(gc.isUnavailable) {
+		w.Targets = append(w.Targets, id.Number())
+	}
+	gc.busy = true
+	gc.env.Do(w)
+}
+
+func (gc *TombstoneGC) readClock() replica.GraceClock {
+	clock := gc.clock
+	clock.Reading += gc.env.Now.Since
+	return clock
+}
+
+// caches returns the buckets that have the shorter grace period. There are none while rebalancing
+// is paused, because an operator may then be taking checkpoints of one member after another, and
+// relies on the full period. A backup does not rely on it, because at the feature level of caches
+// the members take their checkpoints together.
+func (gc *TombstoneGC) caches() ring.CacheBuckets {
+	if t := gc.env.Topology; t != nil && !t.Paused {
+		return t.Settings.Caches()
+	}
+	return nil
+}
+
+// endCollectRound ends the current round, and schedules the next page or the next walk.
+func (gc *TombstoneGC) endCollectRound() {
+	gc.round = nil
+	gc.next = gc.env.Now.Since + collectPause
+	if gc.from == nil {
+		gc.next = max(gc.next, gc.walk)
+	}
+}
+
+// abandonRound is called when a response may be lost, or a new member has not been asked.
+func (gc *TombstoneGC) abandonRound() { gc.round = nil }
+
+// ObserveMembers records since when each peer has been alive and connected.
+func (gc *TombstoneGC) ObserveMembers() {
+	for id, l := range gc.env.Links {
+		since, wasUp := gc.upSince[id]
+		if !l.Up || gc.env.Liveness(id) != gossip.Alive {
+			delete(gc.upSince, id)
+		} else if !wasUp || since < l.Since {
+			gc.upSince[id] = gc.env.Now.Since
+		}
+	}
+}
+
+// isUnavailable reports whether a member cannot take part in a check.
+func (gc *TombstoneGC) isUnavailable(id ring.NodeID) bool {
+	since, isUp := gc.upSince[id]
+	return id != gc.env.Self &&
+		(!isUp || gc.env.Now.Since < since+gc.env.Config.CollectGrace/settleDivisor)
+}
+
+// membersWhere returns the members that match and have not been declared dead.
+func (gc *TombstoneGC) membersWhere(matches func(ring.NodeID) bool) (ids []ring.NodeID) {
+	for _, m := range gc.env.Place.Members {
+		if m.State != ring.Lost && matches(m.ID) {
+			ids = append(ids, m.ID)
+		}
+	}
+	return ids
+}
+
+func (gc *TombstoneGC) workDone(w *replica.Work) {
+	switch w.Kind {
+	case replica.WorkDeleted:
+		gc.startCollectRound(w)
+	case replica.WorkOperation:
+		gc.counter.done(gc.env.Now.Since, replica.OperationOf(w).(*replica.TombstoneCount))
+		for _, n := range gc.counter.counts {
+			if n.NeedsReindex {
+				gc.reindex(n.Part)
+			}
+		}
+	case replica.WorkCheck:
+		if w.Result.Err == nil && !w.Result.Durable {
+			return
+		}
+		m := env.Message{Kind: env.MsgCollected, ID: w.ID, Part: w.Part,
+			Ack: env.AckOf(w.Result.Err), Entries: w.Result.Entries, Body: appendGen(w.Result.Gen)}
+		if w.Result.Any {
+			m.Flags = env.FlagAny
+		}
+		if w.From == gc.env.Self {
+			gc.collected(gc.env.Self, &m)
+			return
+		}
+		gc.env.Send(w.From, env.ClassBulk, &m)
+	case replica.WorkDrop:
+		gc.env.Counts.Collected += uint64(len(w.Result.Entries))
+	}
+}
+
+// startCollectRound sends a page of tombstones to the owners. Other members that can hold the keys
+// are first asked only whether they have hints for the partition.
+func (gc *TombstoneGC) startCollectRound(w *replica.Work) {
+	gc.busy, gc.from = false, w.Lower
+	if w.Result.Err != nil || len(w.Result.Entries) == 0 {
+		gc.endCollectRound()
+		return
+	}
+	isSloppy := slices.ContainsFunc(w.Result.Entries, func(e replica.Entry) bool {
+		return gc.env.Replica.Policy(e.Key) != version.Linearizable
+	})
+	isOwner := func(id ring.NodeID) bool { return gc.env.Place.Owns(id, w.Part) }
+	nodes := gc.membersWhere(func(id ring.NodeID) bool { return isSloppy || isOwner(id) })
+	if gc.hasDataOnNonOwners(w.Part) || slices.ContainsFunc(nodes, gc.isUnavailable) {
+		gc.skipPartition(w.Part)
+		return
+	}
+	r := &collectRound{id: gc.env.NewID(), part: w.Part, entries: w.Result.Entries,
+		epoch: gc.env.Place.Stamp(w.Part), asked: slices.Clone(gc.env.Place.Owners(w.Part)),
+		agreed: make([]int, len(w.Result.Entries)), waiting: make(map[ring.NodeID]bool)}
+	gc.round, gc.began = r, gc.env.Now.Since
+	delete(gc.lagging, r.part)
+	for _, id := range nodes {
+		gc.query(r, id)
+	}
+}
+
+func (gc *TombstoneGC) query(r *collectRound, id ring.NodeID) {
+	r.waiting[id] = true
+	var entries []replica.Entry
+	if slices.Contains(r.asked, id) {
+		entries = r.entries
+	}
+	if id == gc.env.Self {
+		gc.env.Do(&replica.Work{Kind: replica.WorkCheck, For: env.ForCollect, From: id, ID: r.id,
+			Part: r.part, Entries: entries})
+		return
+	}
+	gc.env.Send(id, env.ClassBulk, &env.Message{Kind: env.MsgCollect, ID: r.id, Part: r.part,
+		Entries: entries})
+}
+
+func (gc *TombstoneGC) message(from ring.NodeID, m *env.Message) {
+	switch m.Kind {
+	case env.MsgCollect:
+		gc.env.Do(&replica.Work{Kind: replica.WorkCheck, For: env.ForCollect, From: from, ID: m.ID,
+			Part: m.Part, Entries: cloneKeys(m.Entries)})
+	case env.MsgCollected:
+		gc.collected(from, m)
+	case env.MsgPurge:
+		if gc.env.Place.Owns(gc.env.Self, m.Part) && gc.env.Place.Owners(m.Part)[0] == from {
+			gc.env.Do(&replica.Work{Kind: replica.WorkDrop, For: env.ForCollect, Part: m.Part,
+				Entries: cloneKeys(m.Entries), Gen: genOf(m.Body)})
+		}
+	}
+}
+
+// cloneKeys copies entries and their keys out of a message.
+func cloneKeys(entries []replica.Entry) []replica.Entry {
+	all := make([]replica.Entry, 0, len(entries))
+	for _, e := range entries {
+		e.Key = append([]byte(nil), e.Key...)
+		all = append(all, e)
+	}
+	return all
+}
+
+// hasDataOnNonOwners reports whether the partition is being copied to new owners, or a previous
+// owner has yet to delete it. The owners will merge such data later.
+func (gc *TombstoneGC) hasDataOnNonOwners(part ring.Partition) bool {
+	move := gc.env.Place.Move(part)
+	return move != nil && (move.Moving() || len(move.Left) > 0)
+}
+
+// appendGen and genOf encode and decode the purge generation of linearizable buckets in the
+// messages of a round. Releases without such buckets neither write nor read it.
+func appendGen(gen uint64) []byte {
+	if gen == 0 {
+		return nil
+	}
+	return binary.AppendUvarint(nil, gen)
+}
+
+func genOf(b []byte) uint64 {
+	gen, _ := binary.Uvarint(b)
+	return gen
+}
+
+// skipPartition ends the round, and continues the walk after the partition.
+func (gc *TombstoneGC) skipPartition(part ring.Partition) {
+	if next := replica.TombstoneKey(part+1, nil); gc.from != nil &&
+		bytes.Compare(gc.from, next) < 0 {
+		gc.from = next
+	}
+	gc.endCollectRound()
+}
+
+// collected handles a node's response. A fallback replica with hints is asked again, about each
+// key. An earlier release reports its hints even then, which ends the round, as an error does.
+func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
+	r := gc.round
+	if r == nil || r.id != m.ID || !r.waiting[from] {
+		return
+	}
+	wasAsked, hasHints := slices.Contains(r.asked, from), m.Flags&env.FlagAny != 0
+	if hasHints && !wasAsked {
+		r.asked = append(r.asked, from)
+		gc.query(r, from)
+		return
+	}
+	hasFailed := m.Ack != env.AckOK || hasHints
+	if hasFailed || wasAsked && len(m.Entries) == 0 {
+		gc.lagging[r.part] = from
+	}
+	if hasFailed || r.epoch != gc.env.Place.Stamp(r.part) {
+		gc.skipPartition(r.part)
+		return
+	}
+	delete(r.waiting, from)
+	if wasAsked {
+		r.count(m.Entries)
+	}
+	if gc.env.Place.Owns(from, r.part) {
+		r.gen = max(r.gen, genOf(m.Body))
+	}
+	if len(r.waiting) > 0 {
+		return
+	}
+	if len(r.entries) >= gc.page && gc.env.Now.Since < gc.began+collectTimeout/4 {
+		gc.page = min(2*gc.page, MaxCollectPage)
+	}
+	gc.endCollectRound()
+	gc.allAgreed(r)
+}
+
+// count tallies the tombstones that a node has confirmed. They are in the order of the request.
+func (r *collectRound) count(same []replica.Entry) {
+	for i := range r.entries {
+		if len(same) > 0 && bytes.Equal(r.entries[i].Key, same[0].Key) {
+			r.agreed[i]++
+			same = same[1:]
+		}
+	}
+}
+
+// allAgreed purges the tombstones that all nodes have confirmed for the second time, and records
+// the agreement on those that they have confirmed for the first time. A failed second check revokes
+// the agreement, because an older value may be in flight again.
+func (gc *TombstoneGC) allAgreed(r *collectRound) {
+	owners := gc.env.Place.Owners(r.part)
+	var first, second []replica.Entry
+	for i, e := range r.entries {
+		switch {
+		case r.agreed[i] < len(r.asked):
+			if e.Agreed {
+				first = append(first, replica.Entry{Key: e.Key})
+			}
+		case e.Agreed:
+			second = append(second, e)
+		default:
+			first = append(first, e)
+		}
+	}
+	if len(first) > 0 {
+		gc.env.Do(&replica.Work{Kind: replica.WorkAgreed, For: env.ForCollect, Part: r.part,
+			Entries: first, Latest: gc.readClock().Reading})
+	}
+	if len(second) == 0 {
+		return
+	}
+	for _, id := range owners {
+		if id == gc.env.Self {
+			gc.env.Do(&replica.Work{Kind: replica.WorkDrop, For: env.ForCollect, Part: r.part,
+				Entries: second, Gen: r.gen + 1})
+			continue
+		}
+		gc.env.Send(id, env.ClassBulk, &env.Message{Kind: env.MsgPurge, ID: r.id, Part: r.part,
+			Entries: second, Body: appendGen(r.gen + 1)})
+	}
+}
+
+// reindex builds the tombstone index of a partition of which this node has become the first owner,
+// or whose entries did not fit on the disk.
+func (gc *TombstoneGC) reindex(part ring.Partition) {
+	gc.env.Replica.ExpectReindex(part)
+	gc.relist(part)
+}
+
+// relist is one attempt of reindex. A tombstone that is not indexed is never collected, so it is
+// retried until it succeeds.
+func (gc *TombstoneGC) relist(part ring.Partition) {
+	gc.env.Do(&replica.Work{Kind: replica.WorkRelist, For: env.ForRelist, Part: part})
+}
+
+// relistPause is the delay before a failed relist is retried.
+const relistPause = time.Second
+
+func (gc *TombstoneGC) relisted(w *replica.Work) {
+	if w.Result.Err != nil {
+		again := &relistOp{gc: gc, id: gc.env.NewID(), part: w.Part}
+		gc.env.Begin(again.id, again)
+		gc.env.WakeAt(again.id, gc.env.Now.Since+relistPause)
+	}
+}
+
+// relistOp is the timer of such a retry.
+type relistOp struct {
+	gc   *TombstoneGC
+	id   uint64
+	part ring.Partition
+}
+
+func (o *relistOp) Wake(e *env.Env) {
+	e.End(o.id)
+	o.gc.relist(o.part)
+}

@@ -1,0 +1,98 @@
+package repair
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// Tombstones describes the partitions whose tombstones a node collects, which are those that have
+// it as their first owner. The sum over all nodes therefore counts each key once.
+type Tombstones struct {
+	Partitions int `json:"partitions"`
+	LiveKeys   int `json:"live_keys"`
+	Count      int `json:"count"`
+	// Blocked counts the tombstones that wait for a member or a move. The others wait for the grace
+	// period, or for the repair of the Lagging members.
+	Blocked int `json:"blocked"`
+	// Unreachable lists the members that can hold the keys of blocked tombstones.
+	Unreachable []ring.NodeID `json:"unreachable,omitempty"`
+	// Moving is set if some tombstones are in partitions that are being moved.
+	Moving bool `json:"moving,omitempty"`
+	// Lagging lists the members that have confirmed none of the tombstones in a partition's last
+	// check. They have missed the deletions, or have hints with the deleted values.
+	Lagging []ring.NodeID `json:"lagging,omitempty"`
+}
+
+// The tombstone index is counted every countInterval. A large index is counted less often, so that
+// the pause is countPauseFactor times as long as the count, but at most maxCountPause.
+const (
+	countInterval    = 5 * time.Second
+	countPauseFactor = 100
+	maxCountPause    = 10 * time.Minute
+)
+
+// tombstoneCounter keeps a recent count of the tombstone index.
+type tombstoneCounter struct {
+	next, began time.Duration
+	counts      []replica.KeyCount
+}
+
+func (c *tombstoneCounter) tick(e *env.Env) {
+	if e.Now.Since >= c.next {
+		c.next, c.began = env.Never, e.Now.Since
+		e.Do(e.Replica.NewTombstoneCount(env.ForCollect))
+	}
+}
+
+// done takes the result of a count. One that has failed covers no partition.
+func (c *tombstoneCounter) done(now time.Duration, result *replica.TombstoneCount) {
+	c.counts = result.Counts
+	c.next = now + countInterval
+	if c.hasTombstones() {
+		c.next = max(c.next, now+min(countPauseFactor*(now-c.began), maxCountPause))
+	}
+}
+
+func (c *tombstoneCounter) hasTombstones() bool {
+	return slices.ContainsFunc(c.counts, func(n replica.KeyCount) bool { return n.Tombstones > 0 })
+}
+
+// Report returns the last count of the tombstones, and what they wait for now.
+func (gc *TombstoneGC) Report() (t Tombstones) {
+	down := gc.membersWhere(func(id ring.NodeID) bool { return !gc.env.Reachable(id) })
+	unreachable, lagging := map[ring.NodeID]bool{}, map[ring.NodeID]bool{}
+	for _, n := range gc.counter.counts {
+		if gc.env.Place.Owners(n.Part)[0] != gc.env.Self {
+			continue
+		}
+		t.Partitions++
+		t.LiveKeys += n.Live
+		t.Count += n.Tombstones
+		if n.Tombstones == 0 {
+			continue
+		}
+		blocked := 0
+		for _, id := range down {
+			if gc.env.Place.Owns(id, n.Part) {
+				blocked, unreachable[id] = n.Tombstones, true
+			} else if n.Sloppy > 0 {
+				blocked, unreachable[id] = max(blocked, n.Sloppy), true
+			}
+		}
+		if gc.hasDataOnNonOwners(n.Part) {
+			blocked, t.Moving = n.Tombstones, true
+		}
+		if id := gc.lagging[n.Part]; blocked == 0 && gc.env.Reachable(id) {
+			lagging[id] = true
+		}
+		t.Blocked += blocked
+	}
+	t.Unreachable = slices.Sorted(maps.Keys(unreachable))
+	t.Lagging = slices.Sorted(maps.Keys(lagging))
+	return t
+}

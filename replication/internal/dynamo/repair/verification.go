@@ -1,0 +1,176 @@
+package repair
+
+import (
+	"math"
+	"slices"
+	"time"
+
+	"kvd/replication/internal/dynamo/gossip"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// Verification tracks the partitions in which this node may have missed writes of any bucket type.
+// Health checks depend on it, and so does env.Env.MayHaveMissedWrites. Pending hints are not enough
+// evidence, because writes leave none after a long outage, or if their coordinator fails.
+//
+// Every outage makes partitions unverified: a restart, a pause of the process, a disk that refused
+// writes, or the loss of contact with a running peer. A partition is verified against a peer when
+// their Merkle trees are equal, or when this node has streamed the peer's objects and Paxos
+// records.
+type Verification struct {
+	env         *env.Env
+	antiEntropy *AntiEntropy
+
+	unverified map[ring.NodeID]ring.PartitionSet
+	// lostContact has the incarnation that a peer had when contact was lost. A peer that returns
+	// with another one was down, and has accepted no writes meanwhile.
+	lostContact map[ring.NodeID]uint32
+	outageEnd   time.Duration // of the latest outage
+
+	lastTick      time.Duration
+	nextPeerCheck time.Duration
+	wasRefusing   bool // the disk refused writes at lastTick
+}
+
+const (
+	// minPause is the time between two ticks from which the process counts as paused. Its peers
+	// drop the messages that their send queues cannot hold.
+	minPause          = 3 * time.Second
+	peerCheckInterval = 250 * time.Millisecond
+	// incarnationRounds is the number of gossip intervals after which the incarnation of a
+	// reconnected peer is taken as current. If it is not, the verification is merely needless.
+	incarnationRounds = 3
+)
+
+// IsPending reports whether a running replica may have writes to a partition that this node lacks.
+func (v *Verification) IsPending(part ring.Partition) bool {
+	return slices.ContainsFunc(v.env.Place.Owners(part), func(id ring.NodeID) bool {
+		parts := v.inDoubt(id)
+		return v.env.Reachable(id) && parts.Has(int(part))
+	})
+}
+
+// inDoubt returns the partitions in which a peer may have writes that this node has missed.
+func (v *Verification) inDoubt(id ring.NodeID) ring.PartitionSet {
+	parts := v.unverified[id]
+	if v.ranApart(id) {
+		for i := range parts {
+			parts[i] = math.MaxUint64
+		}
+	}
+	return parts
+}
+
+func (v *Verification) isUnverified(id ring.NodeID, part ring.Partition) bool {
+	parts := v.unverified[id]
+	return parts.Has(int(part))
+}
+
+// mark records whether some partitions are unverified against a peer.
+func (v *Verification) mark(id ring.NodeID, isUnverified bool, parts ...ring.Partition) {
+	set := v.unverified[id]
+	for _, part := range parts {
+		if set.Has(int(part)) != isUnverified {
+			set.Flip(int(part))
+		}
+	}
+	if set != v.unverified[id] {
+		v.unverified[id] = set
+		if set == (ring.PartitionSet{}) {
+			delete(v.unverified, id)
+		}
+		v.env.Touch(id)
+	}
+}
+
+// followOwners applies a change of owners; see awaitedReplicas.follow.
+func (v *Verification) followOwners(part ring.Partition, was, is []ring.NodeID) {
+	awaited := awaitedReplicas{
+		part: env.Pick(was, func(id ring.NodeID) bool { return v.isUnverified(id, part) })}
+	awaited.follow(v.env.Self, part, was, is)
+	for _, id := range slices.Concat(was, is) {
+		v.mark(id, slices.Contains(awaited[part], id), part)
+	}
+}
+
+// ranApart reports whether contact with a peer was lost, and it is not known to have restarted.
+func (v *Verification) ranApart(id ring.NodeID) bool {
+	incarnation, isLost := v.lostContact[id]
+	return isLost && incarnation == v.env.Members.Incarnation(id)
+}
+
+func (v *Verification) noteLostContact(id ring.NodeID) {
+	v.lostContact[id] = v.env.Members.Incarnation(id)
+	v.env.Touch(id)
+}
+
+// tick detects the end of an outage.
+func (v *Verification) tick() {
+	now, disk := v.env.Now.Since, v.env.Replica.DiskState()
+	isRefusing := disk == replica.DiskFull || disk == replica.DiskStalled
+	if now-v.lastTick >= minPause || v.wasRefusing && !isRefusing {
+		v.resetAll()
+	}
+	v.lastTick = now
+	v.wasRefusing = isRefusing
+	if now >= v.nextPeerCheck {
+		v.nextPeerCheck = now + peerCheckInterval
+		v.checkPeers()
+	}
+}
+
+// checkPeers notes the peers that are down, and resets those that have returned without a restart.
+func (v *Verification) checkPeers() {
+	for _, m := range v.env.Place.Members {
+		switch l := v.env.Links[m.ID]; {
+		case l == nil:
+		case v.env.Liveness(m.ID) == gossip.Down:
+			v.noteLostContact(m.ID)
+		case l.Up && v.env.Now.Since >= l.Since+incarnationRounds*v.env.Config.GossipInterval:
+			if v.ranApart(m.ID) {
+				v.reset(m.ID)
+			}
+			delete(v.lostContact, m.ID)
+		}
+	}
+}
+
+func (v *Verification) resetAll() {
+	for _, m := range v.env.Place.Members {
+		v.reset(m.ID)
+	}
+}
+
+// reset makes all partitions that are shared with a peer unverified.
+func (v *Verification) reset(id ring.NodeID) {
+	v.env.Touch(id)
+	if v.env.Off.Trees {
+		return
+	}
+	v.outageEnd = v.env.Now.Since
+	v.mark(id, true, v.antiEntropy.shared[id]...)
+}
+
+// foundEqual records that a peer has the same Merkle root. That of an unreadable partition proves
+// nothing.
+func (v *Verification) foundEqual(id ring.NodeID, part ring.Partition) {
+	if v.isUnverified(id, part) && v.env.Replica.Root(part) != replica.UnknownRoot {
+		v.mark(id, false, part)
+	}
+}
+
+// wantsStream reports whether a stream would verify a partition. An acceptor that cannot vote takes
+// no repairs, and misses writes until it has recovered.
+func (v *Verification) wantsStream(at peerPartition) bool {
+	return v.isUnverified(at.peer, at.part) &&
+		(v.env.Level() < ring.Linearizable || v.env.Replica.CanVote(at.part))
+}
+
+// streamed records that a stream has delivered all that a peer had at the time began.
+func (v *Verification) streamed(at peerPartition, began time.Duration) {
+	if v.outageEnd <= began {
+		v.mark(at.peer, false, at.part)
+	}
+}

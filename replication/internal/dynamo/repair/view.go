@@ -1,0 +1,56 @@
+package repair
+
+import (
+	"slices"
+
+	"kvd/replication/internal/dynamo/gossip"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/ring"
+)
+
+// CatchingUp implements env.RepairState. It runs after every step of the control shard.
+func (s *Services) CatchingUp() (parts ring.PartitionSet) {
+	isDown := func(m ring.Member) bool { return s.env.Liveness(m.ID) == gossip.Down }
+	// An awaited partition can count only while a replica is down.
+	if len(s.CatchUp.awaited) == 0 || !slices.ContainsFunc(s.env.Place.Members, isDown) {
+		return s.CatchUp.awaitedPartitions()
+	}
+	for part := range s.CatchUp.awaited {
+		if !s.CatchUp.ReadsCount(part) {
+			parts.Flip(int(part))
+		}
+	}
+	return parts
+}
+
+// DescribePeer implements env.RepairState.
+func (s *Services) DescribePeer(id ring.NodeID, state env.PeerState) env.PeerState {
+	r := s.Backoff.of[id]
+	state.LimitsRepair = r != nil && (r.pause > 0 || r.failures > 0)
+	state.Unverified = s.Verification.inDoubt(id)
+	return state
+}
+
+// Proxy represents [CatchUp] and [Backoff] outside the control shard. It answers queries from
+// the shard's env.View, and posts an update to the control shard only if it changes something.
+type Proxy struct {
+	env      *env.Env
+	services *Services // only for use in a task of the control shard
+}
+
+// Proxy returns the proxy for the shard of e.
+func (s *Services) Proxy(e *env.Env) *Proxy { return &Proxy{e, s} }
+
+// ReadsCount is CatchUp.ReadsCount.
+func (p *Proxy) ReadsCount(part ring.Partition) bool { return !p.env.IsCatchingUp(part) }
+
+// NoteWriteAck is Backoff.NoteWriteAck for the response to a client's write.
+func (p *Proxy) NoteWriteAck(id ring.NodeID, m *env.Message) {
+	if m.Ack == env.AckOK && p.env.Link(id).State.LimitsRepair {
+		ack := &env.Message{Kind: m.Kind, ID: m.ID, Ack: m.Ack}
+		p.env.Post(env.Control, func() {
+			p.services.Backoff.NoteWriteAck(id, ack)
+			p.services.env.Touch(id)
+		})
+	}
+}

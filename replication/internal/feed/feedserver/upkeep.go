@@ -1,0 +1,167 @@
+package feedserver
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	"kvd/replication/internal/feed"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// upkeep makes the journal follow the topology, trims it, and has it record expiries. It runs one
+// job at a time.
+type upkeep struct {
+	env     *env.Env
+	journal *replica.Journal
+
+	topology *ring.Topology // the last one that followTopology has seen
+	feeds    map[string]time.Duration
+
+	// mayBeComplete means that all data of the store has arrived in ways that the journal notices.
+	// That ends when a node that started empty has caught up: equal Merkle trees may stand for
+	// deletions that were purged.
+	mayBeComplete bool
+	marked        feed.Set     // partitions for which markers of a lost disk have been made
+	markers       []feed.Entry // those that have yet to be written
+
+	isDue         bool // the journal must be configured
+	isConfiguring bool
+	isBusy        bool // with another job
+	retryAt       time.Duration
+	trimAt        time.Duration
+	expiriesAt    time.Duration
+}
+
+const retryPause = time.Second
+
+// isSettled reports whether the journal is configured for the current topology.
+func (u *upkeep) isSettled() bool {
+	u.followTopology()
+	return !u.isDue && !u.isConfiguring
+}
+
+// followTopology notes what a new topology requires.
+func (u *upkeep) followTopology() {
+	t := u.env.Topology
+	if t == u.topology {
+		return
+	}
+	if u.topology != nil && !u.env.StartedEmpty && !u.journal.IsOn() && !u.isDue {
+		u.mayBeComplete = false
+	}
+	feeds := t.Settings.Feeds()
+	if !slices.Equal(slices.Sorted(maps.Keys(feeds)), slices.Sorted(maps.Keys(u.feeds))) {
+		u.isDue = true
+		u.announce()
+	}
+	u.topology = t
+	u.feeds = feeds
+	if len(feeds) > 0 && u.env.StartedEmpty {
+		u.markLostPartitions()
+	}
+}
+
+// announce sends the topology to the members, which would otherwise refuse watchers until gossip
+// reaches them.
+func (u *upkeep) announce() {
+	for _, m := range u.env.Place.Members {
+		if m.ID != u.env.Self && u.env.Reachable(m.ID) {
+			u.env.SendTopology(m.ID)
+		}
+	}
+}
+
+// markLostPartitions makes markers for the partitions that this node owns although it has started
+// empty. Repair gives each key that it delivers an entry, but only the journals of the other owners
+// have the deletions that have been purged.
+func (u *upkeep) markLostPartitions() {
+	e := u.env
+	bySource := make(map[ring.NodeID]feed.Set)
+	for _, part := range e.Place.Owned(e.Self) {
+		if u.marked.Has(part) {
+			continue
+		}
+		u.marked.Add(part)
+		for _, id := range e.Place.Owners(part) {
+			parts := bySource[id]
+			parts.Add(part)
+			bySource[id] = parts
+		}
+	}
+	for _, m := range e.Place.Members {
+		if parts := bySource[m.ID]; m.ID != e.Self && m.State != ring.Lost && !parts.IsEmpty() {
+			u.markers = append(u.markers, feed.NewMarker(e.Now.WallMillis, e.SourceOf(m.ID), parts))
+			u.isDue = true
+		}
+	}
+}
+
+// tick starts the job that is due, and returns when the next one is.
+func (u *upkeep) tick() time.Duration {
+	u.followTopology()
+	now := u.env.Now.Since
+	switch {
+	case u.isConfiguring || u.isBusy:
+	case u.isDue && now < u.retryAt:
+		return u.retryAt
+	case u.isDue:
+		u.configure()
+	case len(u.feeds) == 0:
+	case now >= u.trimAt:
+		u.trim()
+	case now >= u.expiriesAt:
+		u.recordExpiries()
+	default:
+		return min(u.trimAt, u.expiriesAt)
+	}
+	return env.Never
+}
+
+func (u *upkeep) configure() {
+	config := replica.JournalConfig{Buckets: slices.Sorted(maps.Keys(u.feeds)),
+		Disk: u.env.Config.Disk, IsEmpty: u.mayBeComplete, Markers: u.markers}
+	u.markers = nil
+	u.isDue = false
+	u.isConfiguring = true
+	do(u.env, func() error { return u.journal.Configure(config) }, func(err error) {
+		u.isConfiguring = false
+		u.trimAt = u.env.Now.Since + min(replica.Retention(u.feeds), replica.FirstTrimAfter)
+		if err != nil {
+			u.markers = slices.Concat(config.Markers, u.markers)
+			u.isDue = true
+			u.retryAt = u.env.Now.Since + retryPause
+		}
+	})
+}
+
+func (u *upkeep) trim() {
+	now, retention := u.env.Now.WallMillis, replica.Retention(u.feeds)
+	u.isBusy = true
+	do(u.env, func() error { return u.journal.Trim(now, retention) }, func(error) {
+		u.isBusy = false // the next one repeats what has failed
+		u.trimAt = u.env.Now.Since + min(retention, replica.TrimInterval)
+	})
+}
+
+func (u *upkeep) recordExpiries() {
+	e := u.env
+	// Two clocks that agree with a majority can differ by twice the tolerance.
+	clock := replica.ExpiryClock{Uptime: e.Now.Since.Milliseconds(), Now: e.Clocks.ExpiryTime(),
+		Passed: e.Clocks.Passed(), Skew: 2 * env.ClockOff.Milliseconds()}
+	store, hasMore := e.Replica, false
+	step := func() (err error) {
+		hasMore, err = replica.RecordExpiries(store, clock)
+		return err
+	}
+	u.isBusy = true
+	u.expiriesAt = e.Now.Since + clock.NextSecond()
+	do(e, step, func(error) {
+		u.isBusy = false // the next step repeats what has failed
+		if hasMore {
+			u.expiriesAt = e.Now.Since
+		}
+	})
+}

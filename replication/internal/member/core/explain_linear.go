@@ -1,0 +1,51 @@
+package core
+
+import (
+	"slices"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// explainRound is the part of an explanation that identifies the partition leader. It asks each
+// owner for the last round that it has promised.
+type explainRound struct {
+	wire.ExplainedRound
+	asked []ring.NodeID // owners that have not responded
+}
+
+func (ex *explainOp) askRound(e *env.Env) {
+	ex.round = &explainRound{asked: slices.Clone(e.Place.Writers(ex.part))}
+	ex.waiting += len(ex.round.asked)
+	m := cas.Message{Kind: cas.Confirm, ID: ex.id} // round 0 is rejected with the promised round
+	for _, id := range e.Place.Writers(ex.part) {
+		if id == e.Self {
+			ex.shard.Linear.AskAcceptor(id, ex.part, m)
+			continue
+		}
+		e.Send(id, env.ClassRequest, &env.Message{Kind: env.MsgPaxos, Part: ex.part,
+			Body: m.AppendTo(nil)})
+	}
+}
+
+// Promised records an owner's promise.
+func (ex *explainOp) Promised(e *env.Env, from ring.NodeID, m cas.Message) {
+	r := ex.round
+	at := slices.Index(r.asked, from)
+	if at < 0 {
+		return
+	}
+	r.asked = slices.Delete(r.asked, at, at+1)
+	if m.Last > r.Round {
+		r.ExplainedRound = wire.ExplainedRound{Round: m.Last}
+	}
+	leader, isKnown := e.Place.ByNumber(m.Holder.Node())
+	if m.Last == r.Round && isKnown {
+		r.Holder, r.Votes = leader.ID, append(r.Votes, from)
+	}
+	if ex.waiting--; ex.waiting == 0 {
+		ex.finish(e)
+	}
+}

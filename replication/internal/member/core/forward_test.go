@@ -1,0 +1,167 @@
+package core_test
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"kvd/cmd/kvprove/testform"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/sim"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// A client that is connected to only one node has most of its writes forwarded. If the owner that
+// received a write crashes, the client gets an error promptly, not at the deadline.
+func TestForwardedWriteFailsPromptlyWhenOwnerCrashes(t *testing.T) {
+	s := sim.QuietCluster(t, 5, env.Switches{})
+	owners, others := s.Owners("k")
+	for _, n := range owners {
+		n.Slow = 5 * time.Second
+	}
+	var response []byte
+	began, took := s.Net.Now(), time.Duration(0)
+	s.Send(others[0], &wire.Op{Kind: wire.KindWrite, Key: []byte("k")}, time.Minute, func(a []byte) {
+		response, took = a, s.Net.Now()-began
+	})
+	s.Net.Run(began + 100*time.Millisecond)
+	for _, n := range owners {
+		if n.Received(env.MsgForward) > 0 {
+			n.Crash()
+		}
+	}
+	s.Net.Run(began + time.Minute + time.Second)
+	if _, err := wire.DecodeAnswer(response); !errors.Is(err, wire.ErrInDoubt) || took > 5*time.Second {
+		t.Errorf("after %v: %v", took, err)
+	}
+}
+
+// If the rebalance coordinator has just become unresponsive, the node that receives a membership
+// change makes it itself.
+func TestMembershipChangeWithUnresponsiveCoordinator(t *testing.T) {
+	s := sim.ChangingCluster(t, 5, 3)
+	coordinator := s.ByID[s.Nodes[0].Core.Topology.Rebalancer.Coordinator()]
+	coordinator.Paused = true
+	for _, n := range s.Nodes {
+		if n == coordinator {
+			continue
+		}
+		began := s.Net.Now()
+		op := &wire.Op{Kind: wire.KindMembers, Change: []byte(`{"do":"pause"}`)}
+		if _, err := s.CallRaw(n, op); err != nil || !n.Core.Env.Topology.Paused || s.Net.Now()-began > time.Second {
+			t.Errorf("%s, after %v: %v", n.ID, s.Net.Now()-began, err)
+		}
+	}
+}
+
+// Forwarded requests that are lost with their connection must not leave their targets marked as
+// unresponsive until the client deadline.
+func TestLostForwardDoesNotMarkOwnersUnresponsive(t *testing.T) {
+	s := sim.QuietCluster(t, 4, env.Switches{})
+	owners, others := s.Owners("k")
+	d := others[0]
+	link := func(n *sim.Node, up bool) {
+		d.Step(env.Event{Kind: env.EventLink, From: n.ID, Up: up})
+		n.Step(env.Event{Kind: env.EventLink, From: d.ID, Up: up})
+	}
+	for _, o := range owners {
+		s.Net.Cut(d.Name, o.Name)
+		s.Net.Cut(o.Name, d.Name)
+	}
+	for range owners {
+		s.Send(d, &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("v"), Level: ring.Quorum,
+			Strict: true}, time.Hour, func([]byte) {})
+		s.RunFor(400 * time.Millisecond)
+	}
+	for _, o := range owners {
+		link(o, false)
+	}
+	s.HealNetwork()
+	s.RunFor(100 * time.Millisecond)
+	for _, o := range owners {
+		link(o, true)
+	}
+	s.RunFor(20 * time.Second)
+	if _, err := s.Put(d, "k", "v", ring.Quorum, true); err != nil {
+		t.Errorf("20 s after all links are restored: %v", err)
+	}
+}
+
+// A forwarded write waits in the socket of a paused node, or in the queue of a paused leader, until
+// its sender has given up and the client has written a newer value.
+//
+// From the protocol version Failover on, the sender voids the attempt and repeats the write. With an
+// earlier version it gives up, and only the late arrival keeps the write from being executed.
+func TestPausedNodeDropsAbandonedForwardedWrite(t *testing.T) {
+	testform.Slow(t)
+	for _, key := range []string{"k", "atomic/k"} {
+		for _, protocol := range []uint8{env.TimedForwards, env.Protocol} {
+			t.Run(fmt.Sprint(key, " protocol ", protocol), func(t *testing.T) {
+				for after := time.Duration(0); after < time.Millisecond; after += 250 * time.Microsecond {
+					forwardToPausedNode(t, key, protocol, after)
+				}
+			})
+		}
+	}
+}
+
+func forwardToPausedNode(t *testing.T, key string, protocol uint8, pauseAfter time.Duration) {
+	s := sim.AtomicCluster(t, 4, 3)
+	owners, others := s.Owners(key)
+	via := others[0]
+	if _, err := s.Put(via, key, "first", ring.Quorum, true); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(time.Second)
+	for _, n := range owners {
+		via.Do(func(c *sim.Core) { c.Env.Link(n.ID).Protocol = protocol })
+	}
+	s.OnSend = func(to *sim.Node, msg []byte) {
+		if env.Kind(msg[0]) == env.MsgForward {
+			s.OnSend = nil
+			s.Net.After(pauseAfter, func() { s.PauseFor(to, 4*time.Second) })
+		}
+	}
+	isOver := false
+	op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Tombstone: true, Strict: true}
+	s.Send(via, op, time.Minute, func([]byte) { isOver = true })
+	s.Until(t, "the sender gives up", func() bool { return isOver })
+	if _, err := s.Put(via, key, "later", ring.Quorum, true); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(10 * time.Second)
+	s.WantValue(t, owners[0], key, "later")
+}
+
+// The write times out before its sender suspects the leader, so no inquiry ends the round of its ticket.
+func TestForwardedWriteThatArrivesAfterItsDeadlineIsRefused(t *testing.T) {
+	const key = "atomic/k"
+	s := sim.AtomicCluster(t, 4, 3)
+	owners, others := s.Owners(key)
+	leader, via := owners[0], others[0]
+	if _, err := s.Put(via, key, "first", ring.Quorum, true); err != nil {
+		t.Fatal(err)
+	}
+	var delayed []byte
+	s.OnSend = func(to *sim.Node, msg []byte) {
+		if to == leader && env.Kind(msg[0]) == env.MsgForward {
+			delayed = bytes.Clone(msg)
+		}
+	}
+	s.Net.Cut(via.Name, leader.Name)
+	isOver := false
+	op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Tombstone: true, Strict: true}
+	s.Send(via, op, 20*time.Millisecond, func([]byte) { isOver = true })
+	s.Until(t, "the forwarded write times out", func() bool { return isOver && delayed != nil })
+	s.OnSend = nil
+	s.Net.Heal()
+	if _, err := s.Put(leader, key, "later", ring.Quorum, true); err != nil {
+		t.Fatal(err)
+	}
+	leader.Step(env.Event{Kind: env.EventMessage, From: via.ID, Message: delayed})
+	s.RunFor(100 * time.Millisecond)
+	s.WantValue(t, leader, key, "later")
+}

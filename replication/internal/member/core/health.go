@@ -1,0 +1,291 @@
+package core
+
+import (
+	"slices"
+	"time"
+
+	"kvd/replication/internal/dynamo/gossip"
+	"kvd/replication/internal/dynamo/repair"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/register"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// NodeHealth is what a node of a cluster knows about its own ability to serve as a replica and as a
+// voter. Readiness probes and cluster-wide health checks are built on it.
+type NodeHealth struct {
+	// NotReady is the reason why the node should not be counted as available yet, or empty if it is
+	// ready. Readiness never waits for a node that is down or for an operator, because the nodes of
+	// a cluster must be able to start in any order.
+	NotReady string `json:"not_ready,omitempty"`
+	// Starting is set while a node with a new disk asks its peers for its previous incarnation. It
+	// accepts no writes until then.
+	Starting bool    `json:"starting,omitempty"`
+	CatchUp  CatchUp `json:"catch_up"`
+	// BuildingTrees is set while the node rebuilds its Merkle trees from its data. Its key count is
+	// incomplete until then.
+	BuildingTrees bool `json:"building_trees,omitempty"`
+	// PeersCatchingUp lists the peers that have a new disk and have not finished catching up.
+	PeersCatchingUp []ring.NodeID `json:"peers_catching_up,omitempty"`
+
+	// LowDiskSpace is set while the disk is so full that the node accepts only deletions from
+	// hinted handoff, anti-entropy and moves.
+	LowDiskSpace bool `json:"low_disk_space,omitempty"`
+
+	// Tombstones is zero until the node has counted them.
+	Tombstones repair.Tombstones `json:"tombstones,omitzero"`
+
+	// LostPartitions counts the partitions whose only replica was on a disk that this node has
+	// lost. It is reported until the node restarts.
+	LostPartitions int `json:"lost_partitions,omitempty"`
+
+	// VoteLost is set when the topology names this node as a voter, but with another disk.
+	VoteLost bool `json:"vote_lost,omitempty"`
+	// VotersChanging is set while the cluster has not yet agreed on the voters it should have.
+	VotersChanging bool `json:"voters_changing,omitempty"`
+	// DiskIsCopy is set when the node runs on a restored or copied disk that its peers reject.
+	DiskIsCopy bool `json:"disk_is_copy,omitempty"`
+
+	// ClockSkewSeconds is how far the clock is ahead of its peers' (negative: behind), if it is
+	// known to disagree with the majority; otherwise 0.
+	ClockSkewSeconds float64 `json:"clock_skew_seconds,omitempty"`
+
+	// MovingPartitions counts the partitions of the cluster that are still being moved.
+	MovingPartitions int `json:"moving_partitions,omitempty"`
+	// StuckMoves is reported only by the rebalance coordinator.
+	StuckMoves []StuckMove `json:"stuck_moves,omitempty"`
+	// StreamStatus tells an operator why partitions that are moving to this node have not arrived.
+	StreamStatus string `json:"stream_status,omitempty"`
+}
+
+// CatchUp reports how much of its data a node has received.
+type CatchUp struct {
+	// Partitions counts the partitions that the node owns, plus under-replicated partitions that
+	// are moving to it.
+	Partitions int `json:"partitions"`
+	// Missing counts the partitions, among these, that the node has yet to receive in full, or for
+	// whose linearizable keys it cannot vote yet.
+	Missing int `json:"missing"`
+	// Unverified counts further partitions that anti-entropy has not compared with every running
+	// replica since the node's last outage, such as a restart, a network partition or a full disk.
+	// They may lack writes of any bucket type that were made meanwhile.
+	Unverified int `json:"unverified"`
+	// Keys is the number of keys on the node, including tombstones, and ExpectedKeys is an estimate
+	// of the final number. Both are 0 unless the node has a new disk and its
+	// peers have reported their key counts.
+	Keys         int `json:"keys,omitempty"`
+	ExpectedKeys int `json:"expected_keys,omitempty"`
+	// WaitsFor names the replicas that the missing partitions depend on.
+	WaitsFor []ring.NodeID `json:"waits_for,omitempty"`
+	// NoQuorum lists the owned partitions in which this replica does not count toward a quorum.
+	NoQuorum []ring.Partition `json:"no_quorum,omitempty"`
+}
+
+// healthState is what a Core remembers in order to report its health.
+type healthState struct {
+	// isCopy is set if the node started with data on a disk that the topology did not know.
+	isCopy bool
+	// wasComplete latches readiness. Without it, a cluster-wide event such as the first
+	// linearizable bucket would make all nodes unready at the same moment.
+	wasComplete bool
+	nextCheck   time.Duration
+	epochs      epochAge
+}
+
+const healthCheckInterval = 250 * time.Millisecond
+
+func (c *Core) tickHealth() {
+	h := &c.health
+	h.epochs.observe(c.Env.Now.Since, c.Env.Place.Epoch)
+	if h.wasComplete || c.Env.Now.Since < h.nextCheck {
+		return
+	}
+	h.nextCheck = c.Env.Now.Since + healthCheckInterval
+	if c.Env.Ready && !c.Env.StartedEmpty && !c.isJoining() && !c.hasLostVote() {
+		progress, _ := c.catchUp()
+		h.wasComplete = progress.Missing == 0
+	}
+}
+
+// Health reports the state of this node. It changes nothing.
+func (c *Core) Health() NodeHealth {
+	progress, canProgress := c.catchUp()
+	progress.Keys, progress.ExpectedKeys = c.Repair.CatchUp.KeyProgress()
+	h := NodeHealth{NotReady: c.whyNotReady(canProgress), Starting: !c.Env.Ready, CatchUp: progress,
+		VoteLost: c.hasLostVote(), DiskIsCopy: c.Env.IsReplaced(c.Env.Self, c.Env.Config.Disk,
+			c.Env.StartedEmpty),
+		LostPartitions: c.Topology.Incarnation.LostPartitions,
+		LowDiskSpace:   c.Env.Replica.DiskState().LacksRoom(),
+		Tombstones:     c.Repair.TombstoneGC.Report(),
+		BuildingTrees:  c.Repair.AntiEntropy.IsBuilding()}
+	for _, m := range c.Env.Place.Members {
+		// A released version does not report that it has caught up; equal trees prove it.
+		_, isFresh, _ := c.Topology.Reports.LastDisk(m.ID)
+		if l := c.Env.Link(m.ID); isFresh && l.Up && l.EqualAt <= l.Since {
+			h.PeersCatchingUp = append(h.PeersCatchingUp, m.ID)
+		}
+	}
+	if state, ahead := c.Env.Clocks.Assess(); state == env.ClockWrong {
+		h.ClockSkewSeconds = ahead.Seconds()
+	}
+	if c.Env.Topology == nil {
+		return h
+	}
+	h.MovingPartitions = c.Env.Topology.Progress(func(ring.Partition) int64 { return 0 }).Partitions
+	h.StreamStatus = c.Topology.Reports.ExplainStreams()
+	h.VotersChanging = c.Env.Known.Turn == 1 || len(c.Env.Known.Before) > 0
+	if c.Topology.Rebalancer.Coordinator() == c.Env.Self {
+		h.VotersChanging = h.VotersChanging || c.Topology.Rebalancer.WantedVoters() != nil
+		h.StuckMoves = c.stuckMoves()
+	}
+	return h
+}
+
+// whyNotReady returns NodeHealth.NotReady.
+func (c *Core) whyNotReady(isReceiving bool) string {
+	switch {
+	case c.Env.Replica.StallError() != nil:
+		return "its disk is stalled"
+	case c.Env.IsRejected():
+		return "the other members reject this node"
+	case c.Topology.Users.Guard().Stale() && c.reachesPeer():
+		return "refusing clients until it can enforce the current users"
+	case c.health.wasComplete:
+		return ""
+	case !c.Env.Ready:
+		return "asking its peers for its previous incarnation"
+	case c.isJoining() && !c.Env.Topology.Paused && c.Env.Now.Since < c.Env.Config.FreshWait:
+		return "joining the cluster"
+	case isReceiving:
+		return "catching up"
+	case c.hasLostVote() && c.canRegainVote():
+		return "its new disk has no topology vote yet"
+	}
+	return ""
+}
+
+func (c *Core) reachesPeer() bool {
+	return slices.ContainsFunc(c.Env.Place.Members, func(m ring.Member) bool {
+		return m.ID != c.Env.Self && c.Env.Reachable(m.ID)
+	})
+}
+
+// catchUp measures what this node lacks. canProgress reports whether some of it can be received
+// from the nodes that are running.
+func (c *Core) catchUp() (p CatchUp, canProgress bool) {
+	// The first user or cluster setting also raises the feature level to where replicas acquire
+	// votes. No request needs those votes unless a bucket is linearizable.
+	needsVotes := c.hasLinearizableBucket()
+	for part := range ring.Partition(ring.Partitions) {
+		isOwner := c.Env.Place.Owns(c.Env.Self, part)
+		if !isOwner && !c.restoresReplica(part) {
+			continue
+		}
+		p.Partitions++
+		// Ordinary keys are received from each replica separately. Moves and the recovery of a
+		// linearizable vote may need all replicas at once.
+		each, all := c.Repair.CatchUp.Awaited(part), []ring.NodeID(nil)
+		if c.health.isCopy {
+			each = c.Repair.CatchUp.Unreceived(part)
+		}
+		abstains := isOwner && c.abstainsFrom(part)
+		if abstains || !isOwner {
+			all = env.Pick(c.Env.Place.Owners(part), func(id ring.NodeID) bool {
+				return id != c.Env.Self && !c.Env.IsLost(id)
+			})
+			isHeld := !isOwner && c.Env.Topology.Paused
+			canProgress = canProgress || !isHeld && !slices.ContainsFunc(all, c.isUnavailable)
+		}
+		canProgress = canProgress || !c.areUnavailable(each)
+		switch {
+		case len(each) > 0 || abstains || !isOwner:
+			p.Missing++
+			p.WaitsFor = union(union(p.WaitsFor, each), all)
+		case c.Repair.Verification.IsPending(part):
+			p.Unverified++
+		}
+		if abstains && needsVotes || isOwner && !c.Repair.CatchUp.ReadsCount(part) {
+			p.NoQuorum = append(p.NoQuorum, part)
+		}
+	}
+	return p, canProgress
+}
+
+// restoresReplica reports whether a partition is moving to this node because it has fewer replicas
+// than it should have, as opposed to being rebalanced.
+func (c *Core) restoresReplica(part ring.Partition) bool {
+	move := c.Env.Place.Move(part)
+	return move != nil && slices.Contains(move.To, c.Env.Self) && move.Missing(c.Env.IsLost) > 0
+}
+
+// abstainsFrom reports whether this replica cannot vote on the linearizable keys of a partition
+// until it has heard from the others. A sole replica has nothing to wait for.
+func (c *Core) abstainsFrom(part ring.Partition) bool {
+	return c.Env.Level() >= ring.Linearizable && c.Env.Config.Disk != 0 &&
+		len(c.Env.Place.Owners(part)) > 1 && !c.Env.Replica.CanVote(part)
+}
+
+func (c *Core) hasLinearizableBucket() bool {
+	if c.Env.Topology == nil {
+		return false
+	}
+	rules := c.Env.Topology.Rules()
+	return slices.ContainsFunc(rules.Buckets(), func(name string) bool {
+		r := rules.Rule(name)
+		return r.Policy == version.Linearizable || r.Next == version.Linearizable
+	})
+}
+
+// isUnavailable reports whether there is no point in waiting for a peer. Shortly after a start, a
+// peer that is merely slow to connect can be taken for down, so it is given FreshWait.
+func (c *Core) isUnavailable(id ring.NodeID) bool {
+	return c.Env.IsLost(id) || c.Env.Link(id).IsExcluded() ||
+		c.Env.Now.Since >= c.Env.Config.FreshWait && c.Env.Liveness(id) == gossip.Down
+}
+
+func (c *Core) areUnavailable(ids []ring.NodeID) bool {
+	return !slices.ContainsFunc(ids, func(id ring.NodeID) bool { return !c.isUnavailable(id) })
+}
+
+func (c *Core) isJoining() bool {
+	self, _ := c.Env.Place.Member(c.Env.Self)
+	return c.Env.Topology != nil && self.State == ring.Joining
+}
+
+func (c *Core) hasLostVote() bool {
+	isOldDisk := func(v register.Voter) bool {
+		return v.Node == c.Env.Self && v.Disk != 0 && v.Disk != c.Env.Config.Disk
+	}
+	return slices.ContainsFunc(c.Env.Known.Voters, isOldDisk) ||
+		slices.ContainsFunc(c.Env.Known.Before, isOldDisk)
+}
+
+// canRegainVote reports whether enough other voters may be running, with the disks that hold their
+// votes, to give a vote to this node's disk.
+func (c *Core) canRegainVote() bool {
+	var present []register.Voter
+	for _, v := range slices.Concat(c.Env.Known.Voters, c.Env.Known.Before) {
+		disk := v.Disk
+		if reported, _, ok := c.Topology.Reports.LastDisk(v.Node); ok {
+			disk = reported
+		}
+		if v.Node == c.Env.Self {
+			disk = c.Env.Config.Disk
+		}
+		if disk == v.Disk && !c.isUnavailable(v.Node) && !c.Env.Link(v.Node).Older {
+			present = append(present, v)
+		}
+	}
+	return c.Env.Known.CanChange(present)
+}
+
+// union adds ids to a sorted set.
+func union(set, ids []ring.NodeID) []ring.NodeID {
+	for _, id := range ids {
+		if at, found := slices.BinarySearch(set, id); !found {
+			set = slices.Insert(set, at, id)
+		}
+	}
+	return set
+}

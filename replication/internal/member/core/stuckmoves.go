@@ -1,0 +1,137 @@
+package core
+
+import (
+	"slices"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/ring"
+)
+
+// StuckMove identifies a node that blocks rebalancing.
+type StuckMove struct {
+	Node       ring.NodeID `json:"node"`
+	Cause      string      `json:"cause"` // one of the Stuck constants
+	Partitions int         `json:"partitions"`
+}
+
+// The causes of a StuckMove.
+const (
+	StuckNodeDown     = "down"     // the node is down
+	StuckStoreFails   = "store"    // its store fails to read, write or delete a partition
+	StuckTopologyLags = "topology" // it has not stored the topology that starts the step
+)
+
+// epochAge remembers an epoch that is old enough for every working member to have stored it.
+type epochAge struct {
+	old, recent uint64
+	next        time.Duration
+}
+
+// storeGrace is the minimum time that a member is given to store a topology and report it.
+const storeGrace = 3 * time.Second
+
+func (a *epochAge) observe(now time.Duration, epoch uint64) {
+	if now >= a.next {
+		a.old, a.recent, a.next = a.recent, epoch, now+storeGrace
+	}
+}
+
+// stuckMoves finds the nodes that moves are waiting for in vain. Members send their reports only to
+// the rebalance coordinator, so other nodes cannot tell.
+func (c *Core) stuckMoves() (all []StuckMove) {
+	if c.Env.Topology.Paused {
+		return nil
+	}
+	f := stuckFinder{View: c.Topology.Rebalancer.View(), isLost: c.Env.IsLost,
+		oldEpoch: c.health.epochs.old}
+	for part := range ring.Partition(ring.Partitions) {
+		move := c.Env.Place.Move(part)
+		if move == nil {
+			continue
+		}
+		for _, s := range f.blockers(part, move) {
+			at := slices.IndexFunc(all, func(o StuckMove) bool {
+				return o.Node == s.Node && o.Cause == s.Cause
+			})
+			if at < 0 {
+				at, all = len(all), append(all, s)
+			}
+			all[at].Partitions++
+		}
+	}
+	return all
+}
+
+// stuckFinder checks the conditions of ring.Steer for nodes that cannot meet them.
+type stuckFinder struct {
+	ring.View
+	isLost   func(ring.NodeID) bool
+	oldEpoch uint64
+}
+
+// blockers returns the nodes that prevent the next step of one move.
+func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []StuckMove) {
+	add := func(id ring.NodeID, cause string) {
+		if s := (StuckMove{Node: id, Cause: cause}); !slices.Contains(all, s) {
+			all = append(all, s)
+		}
+	}
+	// need blames the failing nodes if fewer than n of the nodes are done or can get done.
+	need := func(nodes []ring.NodeID, n int, isDone func(ring.NodeID) bool) {
+		nodes = env.Pick(nodes, func(id ring.NodeID) bool { return !f.isLost(id) })
+		failing := env.Pick(nodes, func(id ring.NodeID) bool {
+			return !isDone(id) && f.fault(id, o) != ""
+		})
+		if len(nodes)-len(failing) < min(n, len(nodes)) {
+			for _, id := range failing {
+				add(id, f.fault(id, o))
+			}
+		}
+	}
+	switch {
+	case len(o.Left) > 0:
+		for _, id := range o.Left {
+			if !f.Dropped(part, id) && f.Faulty(part, id) == id {
+				add(id, StuckStoreFails)
+			}
+		}
+		need(o.Left, len(o.Left), func(id ring.NodeID) bool { return f.Dropped(part, id) })
+		need(o.From, len(o.From)/2+1, func(id ring.NodeID) bool {
+			return f.Covered(part, id, o.Left[0])
+		})
+	case o.Phase == ring.Planned:
+		nodes := slices.Concat(o.From, o.To)
+		need(nodes, len(nodes), func(id ring.NodeID) bool { return !f.Down(id) })
+	case o.Phase == ring.Copying:
+		for _, d := range o.Duties(f.isLost) {
+			isCovered := func(whom ring.NodeID) bool { return f.Covered(part, d.Who, whom) }
+			if d.IsDone(isCovered) {
+				continue
+			}
+			if id := f.Faulty(part, d.Who); id != "" {
+				add(id, StuckStoreFails)
+			}
+			need([]ring.NodeID{d.Who}, 1, func(id ring.NodeID) bool { return !f.Down(id) })
+			need(d.Whom, len(d.Whom), isCovered)
+			need(d.Others, d.Least, isCovered)
+		}
+	case o.Phase == ring.Switching:
+		hasStored := func(id ring.NodeID) bool { return f.Stored(id) >= o.Since }
+		leaving := env.Pick(o.From, func(id ring.NodeID) bool { return !slices.Contains(o.To, id) })
+		need(leaving, len(leaving), hasStored)
+		need(o.From, len(o.From)/2+1, hasStored)
+	}
+	return all
+}
+
+// fault says why a node cannot take part in the current step of a move; "" if it can.
+func (f *stuckFinder) fault(id ring.NodeID, o *ring.Ownership) string {
+	switch {
+	case f.Down(id):
+		return StuckNodeDown
+	case o.Since <= f.oldEpoch && f.Stored(id) < o.Since:
+		return StuckTopologyLags
+	}
+	return ""
+}

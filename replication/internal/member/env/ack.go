@@ -1,0 +1,33 @@
+package env
+
+import (
+	"errors"
+
+	"kvd/lsm"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/version"
+)
+
+// AckOf converts the result of a storage operation to the status that is sent to a peer.
+func AckOf(err error) Ack {
+	if err == nil {
+		return AckOK
+	}
+	if err == replica.ErrStale {
+		return AckStale
+	}
+	if errors.Is(err, lsm.ErrDiskFull) || errors.Is(err, lsm.ErrSuspended) ||
+		errors.Is(err, replica.ErrHintsFull) {
+		return AckFull
+	}
+	_, file := errors.AsType[*lsm.CorruptError](err)
+	_, object := errors.AsType[*version.ObjectError](err)
+	if file || object {
+		return AckCorrupt
+	}
+	return AckFailed
+}
+
+// DurabilityOfRepair is the strongest class, because a repair does not know the durability of the
+// original write.
+const DurabilityOfRepair = lsm.Sync

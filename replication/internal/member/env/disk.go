@@ -1,0 +1,62 @@
+package env
+
+import (
+	"sync/atomic"
+	"time"
+
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// A member whose disk is low on space, full or stalled tells its peers every DiskReportInterval.
+// They believe it for diskReportLifetime, so a lost or late report misleads them only briefly.
+const (
+	DiskReportInterval = time.Second
+	diskReportLifetime = 3 * DiskReportInterval
+)
+
+// peerDisk is what a peer has last reported about its disk.
+type peerDisk struct {
+	diskState atomic.Uint32
+	diskUntil atomicDuration
+}
+
+// NoteDisk records a report of the peer.
+func (d *peerDisk) NoteDisk(now time.Duration, s replica.DiskState) {
+	d.diskUntil.set(now + diskReportLifetime)
+	d.diskState.Store(uint32(s))
+}
+
+func (d *peerDisk) diskAt(now time.Duration) replica.DiskState {
+	if now >= d.diskUntil.get() {
+		return replica.DiskUnknown
+	}
+	return replica.DiskState(d.diskState.Load())
+}
+
+// DiskOf returns the state of a member's disk. It may be DiskUnknown for a disk that is in order.
+func (e *Env) DiskOf(id ring.NodeID) replica.DiskState {
+	if id == e.Self {
+		return e.Replica.DiskState()
+	}
+	if l := e.Links[id]; l != nil {
+		return l.diskAt(e.Now.Since)
+	}
+	return replica.DiskUnknown
+}
+
+// IsFull reports whether every quorum of a partition includes a member with a full disk.
+func (e *Env) IsFull(part ring.Partition) bool {
+	writers := e.Place.Writers(part)
+	withRoom := make([]ring.Held, 0, 4) // on the stack
+	for _, id := range writers {
+		if e.DiskOf(id) != replica.DiskFull {
+			withRoom = append(withRoom, ring.Held{Node: id, Owner: id})
+		}
+	}
+	if len(withRoom) == len(writers) {
+		return false
+	}
+	_, isEnough := e.Place.Enough(part, ring.Quorum, withRoom)
+	return !isEnough
+}

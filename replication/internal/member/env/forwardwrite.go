@@ -1,0 +1,122 @@
+package env
+
+import (
+	"bytes"
+	"errors"
+	"time"
+
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/internal/sender"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// forwardedWrite is the part of a forwardOp that repeats a write at another owner if the first one
+// falls silent; see package sender. If the client has set the ceiling, the client repeats it.
+type forwardedWrite struct {
+	op       wire.Op
+	part     ring.Partition
+	isSender bool // this node sets the ceiling
+	call     sender.Call
+}
+
+// Forward sends a write to the responsive owner with the lowest expected latency. It returns false
+// if there is none, or if the request has already been forwarded once.
+func (e *Env) Forward(from Origin, op *wire.Op, deadline time.Duration) bool {
+	if from.Node != "" {
+		return false
+	}
+	part := ring.PartitionOf(op.Key)
+	to := e.bestOwner(part, e.MayForwardWrite)
+	if to == "" {
+		return false
+	}
+	w := &forwardedWrite{op: *op, part: part,
+		isSender: op.Ceiling == 0 && e.HasProtocol(to, Failover),
+		call:     sender.New(sender.Limits{Deadline: deadline, IsRelay: true}, 0)}
+	f := &forwardOp{from: from, to: to, write: w, deadline: deadline,
+		doubt: &wire.InDoubtError{Need: 1}}
+	f.send(e)
+	return true
+}
+
+// bestOwner returns "" if no other owner is responsive and eligible.
+func (e *Env) bestOwner(part ring.Partition, isEligible func(ring.NodeID) bool) (best ring.NodeID) {
+	for _, id := range e.Place.Owners(part) {
+		if id != e.Self && e.IsResponsive(id) && isEligible(id) &&
+			(best == "" || e.RequestCost(id) < e.RequestCost(best)) {
+			best = id
+		}
+	}
+	return best
+}
+
+// encode returns the next request for a node.
+func (w *forwardedWrite) encode(e *Env, to ring.NodeID) []byte {
+	peer := &e.Link(to).Sender
+	peer.Clock.Assume(e.Now.WallMillis, e.Now.Since)
+	sent := w.call.Prepare(&w.op, sender.Target{TakesAttempts: w.isSender, Peer: peer}, e.Now.Since)
+	return sent.Encode()
+}
+
+func (f *forwardOp) isRepeatable() bool {
+	return f.write != nil && (f.write.isSender || f.write.op.Ceiling != 0)
+}
+
+// repeatElsewhere abandons the attempt if its owner has failed and another one can take over.
+func (f *forwardOp) repeatElsewhere(e *Env) bool {
+	w := f.write
+	e.probeAlternatives(f.to, w.part)
+	hasFailed := e.IsSilent(f.to) || e.DiskOf(f.to) == replica.DiskStalled ||
+		e.IsResponseLost(f.to, f.transit.Sent)
+	if !hasFailed || e.Now.Since < w.call.RepeatAt() || !e.TakesAttempts() {
+		return false
+	}
+	next := e.bestOwner(w.part, func(id ring.NodeID) bool {
+		return id != f.to && !e.lacksRecentReply(id) && e.HasProtocol(id, Failover)
+	})
+	if next == "" {
+		return false
+	}
+	e.End(f.id)
+	e.RequestDone(f.to, -1)
+	if !w.isSender {
+		refusal := sender.Refusal{MayBeApplied: true, WallMillis: e.Now.WallMillis}
+		e.Respond(f.from, refusal.Encode())
+		return true
+	}
+	f.to = next
+	f.perform(e, w.call.Failed(&w.op, f.doubt, e.Now.Since))
+	return true
+}
+
+// perform carries out a decision about a write of which this node is the sender.
+func (f *forwardOp) perform(e *Env, next sender.Action) {
+	switch {
+	case next.At > e.Now.Since:
+		pause := &delayedAction{e.NewID(), f, next}
+		pause.next.Response = bytes.Clone(next.Response)
+		e.Begin(pause.id, pause)
+		e.WakeAt(pause.id, next.At)
+	case next.Step != sender.Finish:
+		f.send(e)
+	case next.Response != nil:
+		e.Respond(f.from, bytes.Clone(next.Response))
+	case errors.Is(next.Err, wire.ErrInDoubt):
+		f.reportDoubt(e)
+	default:
+		e.Reject(f.from, next.Err)
+	}
+}
+
+// delayedAction is the pause of a forwarded write after a refusal.
+type delayedAction struct {
+	id      uint64
+	forward *forwardOp
+	next    sender.Action
+}
+
+func (d *delayedAction) Wake(e *Env) {
+	e.End(d.id)
+	d.forward.perform(e, d.next)
+}

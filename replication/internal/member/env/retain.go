@@ -1,0 +1,93 @@
+package env
+
+import (
+	"fmt"
+	"sync"
+	"sync/atomic"
+
+	"kvd/lsm/budget"
+	"kvd/replication/internal/linear/attempt"
+	"kvd/replication/wire"
+)
+
+// SmallBytes is the largest object or response that a request holds without a reservation.
+// Config.MaxPending bounds the sum of those.
+const SmallBytes = budget.FreeBytes
+
+// retention is the memory of the large objects that requests in flight hold.
+type retention struct {
+	memory *budget.Memory // nil means no limit
+	count  atomic.Int64   // len(held); lets a response skip the lock
+
+	mu   sync.Mutex
+	held map[Origin]*retained
+}
+
+type retained struct {
+	account *budget.Account
+	bytes   int
+}
+
+// UseMemory sets the budget of all shards. It must be called before the first step.
+func (e *Env) UseMemory(m *budget.Memory) {
+	e.shared.retention.memory, e.shared.retention.held = m, map[Origin]*retained{}
+}
+
+// Retain reserves n more bytes until the response to a request has been delivered. The request must
+// not have been answered yet. If Retain returns false, the caller must drop the data.
+func (e *Env) Retain(o Origin, n int) bool {
+	if n <= SmallBytes || e.shared.retention.memory == nil {
+		return true
+	}
+	return e.shared.retention.reserve(o, func(int) int { return n })
+}
+
+// reserve reserves the bytes that missing returns, given what the request holds.
+func (r *retention) reserve(o Origin, missing func(held int) int) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	h := r.held[o]
+	if h == nil {
+		// The data is in memory already, so it must not wait in line behind new large requests.
+		h = &retained{account: r.memory.NewPriorityAccount()}
+		r.held[o] = h
+		r.count.Add(1)
+	}
+	n := max(missing(h.bytes), 0)
+	// Reads leave room for small requests. A write has been admitted with its own reservation.
+	m := r.memory.Metrics()
+	isOverShare := !o.IsWrite && !o.IsAdmin && n > 0 && m.UsedBytes+int64(n) > m.LimitBytes/16*13
+	if isOverShare || !h.account.TryReserve(int64(n)) {
+		r.memory.CountRefusal()
+		return false
+	}
+	h.bytes += n
+	return true
+}
+
+// fitResponse returns the response to a request if there is memory for it, and an error otherwise.
+// It passes the request's reservation to the output, which releases it after the delivery.
+func (e *Env) fitResponse(o Origin, response []byte) []byte {
+	r, size := &e.shared.retention, len(response)
+	if r.memory == nil || size <= SmallBytes && r.count.Load() == 0 {
+		return response
+	}
+	if size > SmallBytes && !r.reserve(o, func(held int) int { return size - held }) {
+		err := budget.ErrExhausted
+		if o.IsWrite && attempt.StatusOf(response) == wire.StatusOK {
+			err = errResponseDropped
+		}
+		response = wire.AppendError(nil, err, false)
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if h := r.held[o]; h != nil {
+		e.accounts = append(e.accounts, h.account)
+		delete(r.held, o)
+		r.count.Add(-1)
+	}
+	return response
+}
+
+var errResponseDropped = fmt.Errorf("%w: the node has no memory for the response",
+	wire.ErrInDoubt)

@@ -1,0 +1,203 @@
+package env
+
+import (
+	"sync/atomic"
+	"time"
+
+	"kvd/replication/internal/dynamo/verdict"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/internal/sender"
+	"kvd/replication/ring"
+)
+
+// traffic describes the messages to and from one peer. All shards share it, so that one slow
+// response warns them all, and so that reads that arrive together choose the same replica and share
+// a packet. The fields are updated one by one: a sample that is lost to a concurrent update only
+// makes an estimate a little less precise.
+type traffic struct {
+	latency // of requests that need the peer's store
+	// Confirms is separate, because a Confirm says nothing about the peer's disk.
+	Confirms latency
+
+	outstanding atomic.Int32   // requests without a response
+	burst       atomic.Int32   // requests that were sent at burstAt
+	burstAt     atomicDuration // time of the latest request
+	heardAt     atomicDuration // last message outside the control shard
+	sentVersion atomic.Uint64  // topology version that the peer is known to have
+	clock       peerClock
+	samples     verdict.Samples
+	Sender      sender.Peer
+	probeState
+	peerDisk
+}
+
+// latency estimates a response time as TCP does (RFC 6298). The mean plus four mean deviations is
+// near the 95th percentile on a typical network.
+type latency struct {
+	mean         atomicDuration // 0 before the first response
+	deviation    atomicDuration
+	lastResponse atomicDuration // Env.RequestSent also raises it, if no request is outstanding
+}
+
+const (
+	hedgeFloor   = 1 * time.Millisecond   // a shorter delay is normal
+	hedgeUnknown = 50 * time.Millisecond  // before anything was measured
+	hedgeCeiling = 500 * time.Millisecond // the longest wait before hedging
+)
+
+// NoteResponse updates the estimate with one response time.
+func (t *latency) NoteResponse(now, took time.Duration) {
+	t.lastResponse.raise(now)
+	mean, deviation := t.mean.get(), t.deviation.get()
+	if mean == 0 {
+		t.deviation.set(took / 2)
+		t.mean.set(took)
+		return
+	}
+	diff := took - mean
+	t.mean.set(mean + diff/8)
+	t.deviation.set(deviation + (max(diff, -diff)-deviation)/4)
+}
+
+// Mean returns the mean response time.
+func (t *latency) Mean() time.Duration { return t.mean.get() }
+
+// latencyLifetime is how long an estimate is trusted without a further response.
+const latencyLifetime = 100 * time.Millisecond
+
+// IsOutdated reports whether the peer has not responded to any request recently.
+func (t *latency) IsOutdated(now time.Duration) bool {
+	return now-t.lastResponse.get() > latencyLifetime
+}
+
+// HedgeDelay returns how long to wait for a response before another node is tried.
+func (t *latency) HedgeDelay() time.Duration {
+	if t.mean.get() == 0 {
+		return hedgeUnknown
+	}
+	return min(max(t.upperEstimate(), hedgeFloor), hedgeCeiling)
+}
+
+func (t *latency) upperEstimate() time.Duration { return t.mean.get() + 4*t.deviation.get() }
+
+// SilentAfter is how long a node may leave requests without a response, although it may return
+// pings, before other nodes take its place.
+const SilentAfter = 250 * time.Millisecond
+
+// silentRoundTrips extends SilentAfter for a distant peer. A request that is forwarded to a new
+// leader takes up to five round trips.
+const silentRoundTrips = 6
+
+// MinRoundTrip returns a lower bound on the round trip to the peer, or 0 before the first ping.
+func (t *traffic) MinRoundTrip() time.Duration {
+	roundTrip, _ := t.minRTT.Get()
+	return roundTrip
+}
+
+// silent reports whether requests or probes have gone without a response for too long, or the peer
+// has reported a stalled disk.
+func (t *traffic) silent(now time.Duration) bool {
+	limit := SilentAfter + t.slack.get()
+	patience := max(limit, silentRoundTrips*t.MinRoundTrip())
+	return t.outstanding.Load() > 0 && now-t.lastResponse.get() > patience ||
+		t.silence.get() > limit || t.diskAt(now) == replica.DiskStalled
+}
+
+// IsFailing reports whether a node is unreachable, is silent or has a stalled disk.
+func (e *Env) IsFailing(id ring.NodeID) bool {
+	return !e.Reachable(id) || e.IsSilent(id) ||
+		e.Link(id).diskAt(e.Now.Since) == replica.DiskStalled
+}
+
+// IsResponsive reports whether a node is reachable and not silent.
+func (e *Env) IsResponsive(id ring.NodeID) bool {
+	return e.Reachable(id) && (id == e.Self || !e.Links[id].silent(e.Now.Since))
+}
+
+// IsStuck reports whether a peer has completed no request for much longer than usual, although it
+// may return pings.
+func (e *Env) IsStuck(id ring.NodeID) bool {
+	l := e.Links[id]
+	return l != nil && l.outstanding.Load() > 0 &&
+		e.Now.Since-l.lastResponse.get() > max(probeTimeout, l.upperEstimate())
+}
+
+// MaxBurst is the approximate number of requests that fit in one or two packets.
+const MaxBurst = 32
+
+// Cost returns the expected response time, by which replicas are ranked. Requests sent at this
+// instant do not count: one more would share their packet, whereas another replica would need its
+// own.
+func (t *traffic) Cost(now time.Duration) time.Duration {
+	if t.silent(now) {
+		return time.Hour
+	}
+	if t.isSuspect(now) {
+		return time.Minute + t.mean.get()
+	}
+	waiting := t.outstanding.Load()
+	if t.burstAt.get() == now {
+		waiting -= min(t.burst.Load(), MaxBurst, waiting)
+	}
+	return (t.mean.get() + time.Microsecond) * time.Duration(1+waiting)
+}
+
+// RequestSent records an outstanding request to a peer. Each call needs a matching call of
+// RequestDone.
+func (e *Env) RequestSent(to ring.NodeID) {
+	l, now := e.Links[to], e.Now.Since
+	if l == nil {
+		return
+	}
+	if l.outstanding.Load() == 0 { // first, or another shard could take the peer for silent
+		l.lastResponse.raise(now)
+	}
+	l.outstanding.Add(1)
+	e.Probe(to)
+	if l.burstAt.get() != now {
+		l.burstAt.set(now)
+		l.burst.Store(1)
+	} else if l.burst.Load() < MaxBurst {
+		l.burst.Add(1)
+	}
+}
+
+// RequestDone ends an outstanding request. took is its response time, or negative if it was
+// abandoned.
+func (e *Env) RequestDone(node ring.NodeID, took time.Duration) {
+	l := e.Links[node]
+	if l == nil {
+		return
+	}
+	// The count is reset when the connection changes, so it may be zero already.
+	for n := l.outstanding.Load(); n > 0 && !l.outstanding.CompareAndSwap(n, n-1); {
+		n = l.outstanding.Load()
+	}
+	if took >= 0 {
+		l.Replied(e.Now.Since)
+		l.NoteResponse(e.Now.Since, took)
+	}
+}
+
+// HedgeDelay returns how long to wait for a node's response before another node is tried.
+func (e *Env) HedgeDelay(node ring.NodeID) time.Duration {
+	if l := e.Links[node]; l != nil {
+		return l.HedgeDelay()
+	}
+	return hedgeCeiling // a local read, possibly from the object store
+}
+
+// Heard records that a shard other than the control shard has received a message from the peer.
+func (t *traffic) Heard(now time.Duration) { t.heardAt.raise(now) }
+
+// BeforeGossip must precede every update of the liveness states, in the same step of the control
+// shard. It passes the calls of Heard to the failure detector.
+func (e *Env) BeforeGossip() {
+	e.touched.isAll = true
+	for i := range e.Place.Members {
+		id := e.Place.Members[i].ID
+		if l := e.Links[id]; l != nil {
+			e.Members.HeardEarlier(l.heardAt.get(), id)
+		}
+	}
+}

@@ -1,0 +1,180 @@
+package env
+
+import (
+	"maps"
+	"time"
+
+	"kvd/replication/internal/dynamo/gossip"
+	"kvd/replication/internal/dynamo/verdict"
+	"kvd/replication/register"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// View is the state of the control shard that the other shards depend on. It is immutable.
+//
+// The control shard publishes a View at the end of a step, before the effects of that step are
+// performed. Another shard loads the View once per step, after the step's events have arrived. Each
+// step therefore sees all steps of the control shard that may have caused its events, and no part
+// of any later one. The outcome is the same as if all steps had run under one lock.
+//
+// Some state is read outside the View, and may change during a step: Replica.CanVote,
+// Replica.Rules, the node's incarnation, and the traffic counters of a Link. These are safe for
+// concurrent use, but may be newer than the View, and two reads in one step may differ.
+type View struct {
+	viewKey
+	known    register.Value
+	encoded  []byte
+	links    map[ring.NodeID]*Link
+	clocks   map[ring.NodeID]int64 // see Clocks.of
+	compared int64                 // see Clocks.compared
+}
+
+// viewKey is the part of a View that can be compared. turn stands for known and encoded.
+type viewKey struct {
+	turn       uint64
+	topology   *ring.Topology
+	place      *ring.Placement
+	rules      *ring.Rules
+	stored     uint64
+	mark       uint64
+	ready      bool
+	clockRound time.Duration
+	catchingUp ring.PartitionSet
+	slow       verdict.Evidence
+}
+
+// PublishedTopology returns the topology of the latest View, or nil. It is safe for concurrent use.
+func (e *Env) PublishedTopology() *ring.Topology { return e.shared.view.Load().topology }
+
+// IsConnected reports whether the link to a peer is up in the latest View. It is safe for
+// concurrent use.
+func (e *Env) IsConnected(id ring.NodeID) bool {
+	l := e.shared.view.Load().links[id]
+	return l != nil && l.Up
+}
+
+// PeerState is what the subsystems of the control shard know about a peer. It is set only in the
+// links of a View.
+type PeerState struct {
+	Liveness     gossip.Verdict
+	LimitsRepair bool // repair traffic to it depends on its responses to client writes
+	// Unverified has the partitions in which it may have writes that this node has missed.
+	Unverified ring.PartitionSet
+}
+
+// RepairState is the part of a View that package repair contributes.
+type RepairState interface {
+	// CatchingUp returns the partitions whose local reads do not count toward a quorum.
+	CatchingUp() ring.PartitionSet
+	// DescribePeer sets LimitsRepair and Unverified.
+	DescribePeer(id ring.NodeID, s PeerState) PeerState
+}
+
+// Publish replaces the View if the state of the control shard differs from it. It reports whether
+// the topology has changed.
+func (e *Env) Publish(r RepairState) (isNewTopology bool) {
+	old := e.shared.view.Load()
+	e.slow = e.shared.detector.Slow(e.Now.Since)
+	key := viewKey{turn: e.Known.Turn, topology: e.Topology, place: e.Place,
+		rules: e.Replica.Rules(), stored: e.Stored, mark: e.Mark, ready: e.Ready,
+		clockRound: e.Clocks.round, catchingUp: r.CatchingUp(),
+		slow: e.slow}
+	links, hasNewLinks := e.linksToPublish(old.links, r)
+	if key == old.viewKey && !hasNewLinks && !e.Clocks.hasNewReading {
+		return false
+	}
+	e.Clocks.hasNewReading = false
+	e.shared.view.Store(&View{viewKey: key, known: e.Known, encoded: e.Encoded, links: links,
+		clocks: maps.Clone(e.Clocks.of), compared: e.Clocks.compared})
+	return key.topology != old.topology || key.place != old.place
+}
+
+// touchedLinks lists the peers whose Link or PeerState may differ from the View. It keeps the cost
+// of a step independent of the size of the cluster.
+type touchedLinks struct {
+	ids   []ring.NodeID
+	isAll bool
+}
+
+// Touch makes the next Publish examine the link of a peer. Env.Link calls it, so it is needed only
+// by code that changes a PeerState without calling Env.Link.
+func (e *Env) Touch(id ring.NodeID) {
+	if e.Shard == Control {
+		e.touch(id, e.Links[id])
+	}
+}
+
+func (e *Env) touch(id ring.NodeID, l *Link) {
+	if l != nil && !l.isTouched {
+		l.isTouched, e.touched.ids = true, append(e.touched.ids, id)
+	}
+}
+
+// linksToPublish returns copies of the links. It returns old if none of them has changed.
+func (e *Env) linksToPublish(old map[ring.NodeID]*Link,
+	r RepairState) (links map[ring.NodeID]*Link, hasChanged bool) {
+	if e.touched.isAll {
+		for id, l := range e.Links {
+			e.touch(id, l)
+		}
+		for id := range old {
+			if e.Links[id] == nil {
+				e.touched.ids = append(e.touched.ids, id)
+			}
+		}
+	}
+	links = old
+	for _, id := range e.touched.ids {
+		l, was := e.Links[id], old[id]
+		var is Link
+		if l != nil {
+			is = e.copyLink(id, l, r)
+			l.isTouched = false
+		}
+		if was == nil && l == nil || was != nil && *was == is {
+			continue
+		}
+		if !hasChanged {
+			links, hasChanged = make(map[ring.NodeID]*Link, len(e.Links)), true
+			maps.Copy(links, old)
+		}
+		if l == nil {
+			delete(links, id)
+		} else {
+			links[id] = new(is)
+		}
+	}
+	e.touched = touchedLinks{ids: e.touched.ids[:0]}
+	return links, hasChanged
+}
+
+func (e *Env) copyLink(id ring.NodeID, l *Link, r RepairState) Link {
+	c := *l
+	c.isTouched = false
+	c.EqualAt, c.PullAt, c.NextPullSlot = 0, 0, 0 // they change often, and no request needs them
+	c.State = r.DescribePeer(id, PeerState{Liveness: e.Members.Verdict(id)})
+	return c
+}
+
+// Refresh makes a shard other than the control shard adopt the latest View. It reports whether that
+// is a new one.
+func (e *Env) Refresh() bool {
+	v := e.shared.view.Load()
+	if v == e.view {
+		return false
+	}
+	e.view, e.slow = v, v.slow
+	e.Known, e.Topology, e.Encoded, e.Place = v.known, v.topology, v.encoded, v.place
+	e.Stored, e.Mark, e.Ready, e.Links = v.stored, v.mark, v.ready, v.links
+	e.Clocks.of, e.Clocks.compared, e.Clocks.isConfirmed = v.clocks, v.compared, false
+	return true
+}
+
+// policy is Config.Policy outside the control shard. The rules of the replica may already be those
+// of the next View.
+func (e *Env) policy(key []byte) version.Policy { return e.Replica.PolicyUnder(e.view.rules, key) }
+
+// IsCatchingUp reports whether, in the shard's View, local reads of a partition do not count toward
+// a quorum.
+func (e *Env) IsCatchingUp(part ring.Partition) bool { return e.view.catchingUp.Has(int(part)) }

@@ -1,0 +1,83 @@
+package env
+
+import (
+	"sync"
+
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// spareWork recycles Work values. Allocating them would be nearly half of the garbage of a write.
+var spareWork = sync.Pool{New: func() any { return new(replica.Work) }}
+
+// NewWork returns a zero Work. It is safe for concurrent use.
+func (*Env) NewWork() *replica.Work { return spareWork.Get().(*replica.Work) }
+
+// Reuse recycles the Work of a request and its replica.Scratch, if its final event has just been
+// handled. The caller must not use w or its Result afterwards. It is safe for concurrent use.
+func (*Env) Reuse(w *replica.Work) {
+	isOver := w.Result.Durable || w.Kind == replica.WorkRead && !w.AwaitsSync()
+	switch w.For {
+	case ForPut, ForGet, ForPeerWrite, ForPeerRead:
+		if isOver {
+			for _, other := range w.Others {
+				recycle(other)
+			}
+			recycle(w)
+		} else if w.For == ForPeerWrite && len(w.Others) == 0 {
+			// The acknowledgment needs neither key nor object, and the memory is still cached.
+			replica.ReleaseScratch(w)
+			w.Result.Object, w.Result.Encoded = version.Object{}, nil // they have no reservation
+		}
+	case ForPaxos:
+		replica.ReusePaxosWork(w)
+	}
+}
+
+func recycle(w *replica.Work) {
+	replica.ReleaseScratch(w)
+	*w = replica.Work{} // keep nothing alive
+	spareWork.Put(w)
+}
+
+// The values of Work.For. They select the part of the core that receives the result.
+const (
+	// ForNothing has no receiver, and the store is not synced for it.
+	ForNothing   replica.Purpose = iota
+	ForPut                       // local part of a coordinated write
+	ForGet                       // local part of a coordinated read
+	ForRepair                    // local part of a read repair
+	ForPeerWrite                 // a peer's write
+	ForPeerRead                  // a peer's read
+	ForHandoff                   // hint replay
+	ForSync                      // anti-entropy
+	ForCollect                   // collecting tombstones
+	ForScan
+	ForIncarnation
+	ForVote
+	ForTopology
+	ForRetarget
+	ForRelist
+	ForBootstrap
+	ForPull // what one node lacks and another has
+	ForLeaving
+	ForFence
+	ForExpiry
+	ForBucket
+	ForPaxos
+	ForAcceptorRecovery
+	ForUrgentPull // ForPull, but not background work
+	ForCopies
+	ForExplain
+	ForUsers       // the policy that the topology names
+	ForStagedUsers // a proposed policy
+	ForJournal
+	ForFloor
+)
+
+// PersistTree persists the Merkle tree of a partition after a stream has ended, and again after any
+// page that finishes merging later.
+func (e *Env) PersistTree(part ring.Partition) {
+	e.Do(&replica.Work{Kind: replica.WorkKeepTree, For: ForPull, Part: part})
+}

@@ -1,0 +1,172 @@
+// Package offlinemerge merges the stores of the stopped nodes of a cluster, partition by partition.
+// A restore into a running cluster reads a backup in this way. The result includes every write that
+// any of the stores has, and the writes of transactions that are only in a commit record.
+package offlinemerge
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"slices"
+
+	"kvd/lsm"
+	"kvd/replication/cas"
+	"kvd/replication/internal/linear/floor"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// Source is the store of a stopped node.
+type Source struct {
+	Store replica.Store
+	Self  ring.NodeID
+	Place *ring.Placement // nil if the node has not stored a topology
+
+	it replica.StoreIter // nil after the last object
+}
+
+// next advances to the next object. An error must end the merge, because the other copies alone may
+// be stale.
+func (s *Source) next() error {
+	if s.it.Next() {
+		return nil
+	}
+	it := s.it
+	s.it = nil
+	return it.Close()
+}
+
+// mergeInto merges an encoded object of this source into o. It ignores a Paxos record that a
+// previous owner has not deleted yet, because the owners may have purged its tombstone already.
+func (s *Source) mergeInto(o *version.Object, part ring.Partition, encoded []byte) error {
+	own, err := version.DecodeObject(bytes.Clone(encoded))
+	if err != nil {
+		return err
+	}
+	_, isRecord := cas.RecordOf(own)
+	if !isRecord || s.Place == nil || s.Place.Writes(s.Self, part) {
+		*o = version.Merge(*o, own, version.KeepSiblings)
+	}
+	return nil
+}
+
+// merge is the state of Each.
+type merge struct {
+	sources []*Source
+	now     int64 // in Unix milliseconds
+	fn      func(key []byte, values []version.Sibling) error
+	// committed holds the remaining writes in the commit record of the partition, in key order.
+	committed []cas.CommitEntry
+	floors    floor.Set // of that record
+}
+
+// Each calls fn for each key, with the values that have not expired at now, in Unix milliseconds.
+func Each(sources []*Source, now int64,
+	fn func(key []byte, values []version.Sibling) error) (err error) {
+	for _, s := range sources {
+		s.it = s.Store.Iter(replica.ObjectKeys())
+		err = errors.Join(err, s.next())
+	}
+	m := &merge{sources: sources, now: now, fn: fn}
+	for part := ring.Partition(0); err == nil && part < ring.Partitions; part++ {
+		err = m.mergePartition(part)
+	}
+	for _, s := range sources {
+		if s.it == nil {
+			continue
+		}
+		if err == nil {
+			err = fmt.Errorf("%q is not the storage key of an object", s.it.Key())
+		}
+		err = errors.Join(err, s.it.Close())
+	}
+	return err
+}
+
+// nextKey returns the lowest remaining key of a partition, or nil if there is none.
+func (m *merge) nextKey(part ring.Partition) (lowest []byte) {
+	if len(m.committed) > 0 {
+		lowest = m.committed[0].Key
+	}
+	for _, s := range m.sources {
+		if key := s.keyIn(part); key != nil && (lowest == nil || bytes.Compare(key, lowest) < 0) {
+			lowest = key
+		}
+	}
+	return bytes.Clone(lowest)
+}
+
+// keyIn returns the key at the position of s, or nil if it is not in the partition.
+func (s *Source) keyIn(part ring.Partition) []byte {
+	if s.it != nil {
+		if at, key, ok := replica.ObjectKey(s.it.Key()); ok && at == part {
+			return key
+		}
+	}
+	return nil
+}
+
+func (m *merge) mergePartition(part ring.Partition) error {
+	if m.nextKey(part) == nil {
+		return nil
+	}
+	if err := m.loadCommitted(part); err != nil {
+		return fmt.Errorf("commit record of partition %d: %w", part, err)
+	}
+	for key := m.nextKey(part); key != nil; key = m.nextKey(part) {
+		var merged version.Object
+		for _, s := range m.sources {
+			if !bytes.Equal(s.keyIn(part), key) {
+				continue
+			}
+			if err := s.mergeInto(&merged, part, s.it.Value()); err != nil {
+				return fmt.Errorf("%q: %w", key, err)
+			}
+			if err := s.next(); err != nil {
+				return err
+			}
+		}
+		if len(m.committed) > 0 && bytes.Equal(m.committed[0].Key, key) {
+			// Versions are compared, because a position can be that of a later re-proposal.
+			if stored, ok := cas.RecordOf(merged); ok && stored.Version < m.committed[0].Version {
+				merged = m.committed[0].Object()
+			}
+			m.committed = m.committed[1:]
+		}
+		if rec, _ := cas.RecordOf(merged); m.floors.Covers(key, uint64(rec.At)) {
+			continue
+		}
+		values := merged.ValuesAt(m.now)
+		if cas.IsCommitKey(key) { // only the values of a legacy object belong to a client
+			values = slices.DeleteFunc(values,
+				func(s version.Sibling) bool { return s.Dot.Actor == cas.Actor })
+		}
+		if len(values) > 0 {
+			if err := m.fn(key, values); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// loadCommitted reads the latest commit record of a partition, as a new leader would.
+func (m *merge) loadCommitted(part ring.Partition) (err error) {
+	var merged version.Object
+	for _, s := range m.sources {
+		encoded, err := s.Store.Get(nil, replica.DataKey(part, cas.CommitKey(part)))
+		if err == nil && !replica.IsEncodedLegacy(cas.CommitKey(part), encoded) {
+			err = s.mergeInto(&merged, part, encoded)
+		}
+		if err != nil && !errors.Is(err, lsm.ErrNotFound) {
+			return err
+		}
+	}
+	record, _ := cas.RecordOf(merged)
+	m.floors, _, _ = floor.Cut(record.Value) // DecodeCommit reports an error
+	m.committed, err = cas.DecodeCommit(record.Value)
+	byKey := func(a, b cas.CommitEntry) int { return bytes.Compare(a.Key, b.Key) }
+	slices.SortFunc(m.committed, byKey)
+	return err
+}

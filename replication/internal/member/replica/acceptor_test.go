@@ -1,0 +1,51 @@
+package replica_test
+
+import (
+	"testing"
+
+	"kvd/lsm"
+	"kvd/replication/cas"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/internal/sim/fixture"
+	"kvd/replication/internal/sim/simdisk"
+	"kvd/replication/version"
+)
+
+// The generation is the revision of absent keys, which could repeat if a quorum forgot it.
+func TestLearnedPurgeGenerationSurvivesRestart(t *testing.T) {
+	disk, place := new(simdisk.Disk), fixture.Placement(3, 3, 0)
+	var b lsm.Batch
+	promise := cas.Pledge{Promised: 1, Whole: true}
+	b.Put(replica.PromiseKey(0), promise.AppendTo(make([]byte, replica.DiskIDBytes)))
+	if err := disk.Apply(&b); err != nil {
+		t.Fatal(err)
+	}
+	var r *replica.Replica
+	restart := func() {
+		var err error
+		keep := func([]byte) version.Policy { return version.KeepSiblings }
+		r, err = replica.Open(place.Members[0].ID, disk, place, 1, keep)
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	learn := func(gen uint64, wantsSync bool) *replica.Work {
+		t.Helper()
+		w := replica.NewPaxosWork(0, &cas.Message{Kind: cas.Learn, Round: 1, Gen: gen})
+		r.Do(w)
+		if q := w.Question; w.Result.Err != nil || q.Response.Gen != 7 || q.NeedsSync != wantsSync {
+			t.Fatalf("response %+v, needs a sync: %v, error %v", q.Response, q.NeedsSync, w.Result.Err)
+		}
+		return w
+	}
+	restart()
+	page := &replica.Work{Kind: replica.WorkLacking}
+	replica.StreamOf(page).Gen = 7
+	r.Do(page) // raises it in memory
+	first := learn(7, true)
+	learn(7, true) // the first sync has not finished
+	r.MarkResponseDurable(first)
+	learn(7, false)
+	restart()
+	learn(0, false)
+}

@@ -1,0 +1,126 @@
+package replica
+
+import (
+	"kvd/replication/cas"
+	"kvd/replication/internal/linear/floor"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// The commit record of a partition is stored like the record of any linearizable key, under
+// cas.CommitKey, and repair and recovery copy it in the same way. It belongs to no bucket, is
+// hidden from scans and counts, and its tombstone is never purged.
+
+// Values of promiseState.commit. Any other value is the version of a commit record that a
+// leader has yet to replace.
+const (
+	commitUnread  = 0
+	commitAbsent  = 1
+	commitCleared = 2
+)
+
+// noteCommit records the stored commit record. The caller holds the partition's lock.
+func (s *promiseState) noteCommit(r *cas.Record) {
+	switch {
+	case r.At == 0:
+		s.commit.Store(commitAbsent)
+	case isCleared(r):
+		s.commit.Store(commitCleared)
+	default:
+		s.commit.Store(uint64(r.Version))
+	}
+}
+
+// isCleared reports whether a commit record has neither writes nor floors that are only proposed.
+func isCleared(r *cas.Record) bool {
+	floors, writes, _ := floor.Cut(r.Value)
+	return r.Deleted || floors.IsChosen && len(writes) == 0
+}
+
+// PendingCommit returns the version of a partition's commit record, or 0 if it is cleared or
+// absent. isKnown is false until the acceptor has read or written the record in this incarnation.
+func (r *Replica) PendingCommit(part ring.Partition) (version cas.At, isKnown bool) {
+	state := r.acceptor.parts[part].commit.Load()
+	if state <= commitCleared {
+		return 0, state != commitUnread
+	}
+	return cas.At(state), true
+}
+
+// AcceptCount returns a number that changes whenever the partition's current leader sends an
+// Accept, even one that the acceptor cannot store.
+func (r *Replica) AcceptCount(part ring.Partition) uint32 {
+	return r.acceptor.parts[part].accepts.Load()
+}
+
+// respondWithStubs is respond, except that a cleared commit record is read from its stub if it is
+// in the object store. Every change of leader reads that record, and must not depend on the store.
+func (a *acceptor) respondWithStubs(w *Work) (sync bool, err error) {
+	if cas.IsCommitKey(w.Key) && a.objects.mayUseStubs(w) {
+		w.useStubs = true
+		sync, err = a.respond(w)
+		if w.useStubs = false; err != errNeedsValues {
+			return sync, err
+		}
+	}
+	return a.respond(w)
+}
+
+// readRecord sets c.old to the stored object of w.Key. Only the stub of a tombstone is sufficient.
+func (a *acceptor) readRecord(w *Work, c *change) (err error) {
+	if !w.useStubs {
+		c.old, c.stored, err = a.objects.readFor(w, w.Key)
+		return err
+	}
+	if err = a.objects.readStub(w.Part, c); err == nil && c.stub != nil && !c.old.Deleted() {
+		return errNeedsValues
+	}
+	return err
+}
+
+// readClearedCommit reads a commit record from its stub, and reports false unless that is a
+// tombstone. Every scan reads the record, and a scan of local keys must not need the object store.
+func (st *objectStore) readClearedCommit(w *Work) bool {
+	c := change{key: w.Key}
+	if st.readStub(w.Part, &c) != nil || c.stub == nil || !c.old.Deleted() {
+		return false
+	}
+	w.Result.Object, w.Result.Encoded, w.Result.Digest = c.old, c.old.AppendTo(nil), c.stub.Digest
+	return true
+}
+
+// isPurgeable reports whether o is a tombstone that garbage collection may remove.
+func isPurgeable(key []byte, o *version.Object) bool {
+	return o.Deleted() && !cas.IsCommitKey(key)
+}
+
+// checkCommit refuses a commit record that writes to a bucket that is not linearizable. Such a
+// write could never be applied, and would escape the check that a closed bucket is empty.
+func (st *objectStore) checkCommit(key []byte, r *cas.Record) error {
+	if !cas.IsCommitKey(key) {
+		return nil
+	}
+	entries, err := cas.DecodeCommit(r.Value)
+	for i := range entries {
+		if !st.isPaxos(entries[i].Key) {
+			return ErrBucketClosed
+		}
+	}
+	return err
+}
+
+// committedKeys returns the keys of a bucket that the stored commit record of a partition writes.
+func (st *objectStore) committedKeys(bucket string, part ring.Partition) (keys [][]byte, _ error) {
+	o, _, err := st.read(part, cas.CommitKey(part))
+	if err != nil {
+		return nil, err
+	}
+	rec, _ := cas.RecordOf(o)
+	entries, err := cas.DecodeCommit(rec.Value)
+	for _, e := range entries {
+		if string(ring.BucketOf(e.Key)) == bucket {
+			keys = append(keys, e.Key)
+		}
+	}
+	return keys, err
+}

@@ -1,0 +1,192 @@
+package replica
+
+import (
+	"bytes"
+	"errors"
+	"math/bits"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/cas"
+	"kvd/replication/internal/linear/floor"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// Recency knows which keys have been read recently. Its methods must be safe for concurrent use,
+// and must not block.
+type Recency interface {
+	// Touch is called at the partition leader for each key that a client reads.
+	Touch(key []byte)
+	// IsRecent reports whether a key was read within the given time.
+	IsRecent(key []byte, idle time.Duration) bool
+	// Accepted is called for each proposal that the local acceptor stores.
+	Accepted(part ring.Partition, at cas.At)
+}
+
+// SetRecency sets the Recency of a replica. Without one, eviction follows the order of the writes.
+func SetRecency(r *Replica, recency Recency) { r.acceptor.recency.Store(&recency) }
+
+// Touch calls [Recency.Touch].
+func Touch(r *Replica, key []byte) {
+	if recency := r.acceptor.recency.Load(); recency != nil {
+		(*recency).Touch(key)
+	}
+}
+
+func (r *Replica) isRecent(key []byte, idle time.Duration) bool {
+	recency := r.acceptor.recency.Load()
+	return recency != nil && (*recency).IsRecent(key, idle)
+}
+
+func (a *acceptor) noteAccepted(part ring.Partition, at cas.At) {
+	if recency := a.recency.Load(); recency != nil {
+		(*recency).Accepted(part, at)
+	}
+}
+
+// recordPageBytes limits the data that one iterator reads. An open iterator keeps the SSTables that
+// compactions have replaced on the disk.
+const recordPageBytes = 1 << 20
+
+// visitRecords visits a page of the Paxos records with a prefix, starting at the key from. It
+// returns the start of the next page, or nil at the end and once visit has returned false.
+func (st *objectStore) visitRecords(part ring.Partition, prefix string, from []byte,
+	visit func(floor.Record) bool) (next []byte, err error) {
+	lower := []byte(max(prefix, string(from)))
+	it := st.scanOnce(dataSpan(part, lower, PrefixEnd([]byte(prefix))))
+	var arena version.Arena
+	for read, wantsMore := 0, true; wantsMore && it.Next(); {
+		key := it.Key()[DataHeadBytes:]
+		if read >= recordPageBytes {
+			next = bytes.Clone(key)
+			break
+		}
+		read += len(key) + len(it.Value())
+		arena.Reset()
+		o, _, err := decodeStoredIn(&arena, it.Value(), nil, part, key)
+		if err != nil {
+			return nil, errors.Join(err, it.Close())
+		}
+		if r, isRecord := cas.RecordOf(o); isRecord {
+			wantsMore = visit(floor.Record{Key: key, At: uint64(r.At), IsDeleted: r.Deleted,
+				Bytes: len(key) + len(r.Value), HasExpiry: r.Expires != 0})
+		}
+	}
+	return next, it.Close()
+}
+
+// Survey is the Operation that executes a floor.Survey.
+type Survey struct {
+	*floor.Survey
+	Replica *Replica
+	Part    ring.Partition
+}
+
+// Run implements Operation.
+func (s *Survey) Run(Store) (err error) {
+	objects := &s.Replica.objects
+	s.IsShortOfSpace = objects.checkRoomForRepair() != nil
+	add := func(r floor.Record) bool { return s.Add(r, s.Replica.isRecent) }
+	for from := s.From; ; {
+		from, err = objects.visitRecords(s.Part, s.Prefix, from, add)
+		if from == nil || err != nil {
+			return err
+		}
+	}
+}
+
+// Sweep is the Operation that deletes the records below the floors of a partition. Each run deletes
+// one page.
+type Sweep struct {
+	replica *Replica
+	part    ring.Partition
+	work    *Work
+	state   *floorState
+	left    uint64 // the floors that remain, like floorState.unswept
+	from    []byte
+}
+
+// BeginSweep returns the sweep of a partition, or nil if it needs none or has one already.
+func BeginSweep(r *Replica, part ring.Partition) *Sweep {
+	state := r.objects.floorsOf(part)
+	if state.unswept == 0 || r.objects.parts[part].isSweeping.Swap(true) {
+		return nil
+	}
+	return &Sweep{replica: r, part: part, state: state, left: state.unswept}
+}
+
+// End must be called when the sweep is complete or has failed.
+func (s *Sweep) End() { s.replica.objects.parts[s.part].isSweeping.Store(false) }
+
+// NextWork returns the Work for the next page, or nil after the last.
+func (s *Sweep) NextWork(purpose Purpose) *Work {
+	if s.left == 0 {
+		return nil
+	}
+	s.work = NewUnsyncedWork(s, purpose)
+	s.work.Part = s.part
+	return s.work
+}
+
+// Run implements Operation.
+func (s *Sweep) Run(Store) (err error) {
+	objects, index := &s.replica.objects, bits.TrailingZeros64(s.left)
+	var keys Arena
+	list := func(r floor.Record) bool {
+		if s.state.Covers(r.Key, r.At) {
+			s.work.Entries = append(s.work.Entries, Entry{Key: keys.Copy(r.Key)})
+		}
+		return true
+	}
+	s.from, err = objects.visitRecords(s.part, s.state.Floors[index].Prefix, s.from, list)
+	err = errors.Join(err, objects.inLockedChunks(s.work, s.deleteCovered))
+	if err != nil || s.from != nil {
+		return err
+	}
+	s.left &^= 1 << index
+	if s.left != 0 {
+		return nil
+	}
+	return objects.replaceFloors(s.part, s.state, &floorState{Set: s.state.Set})
+}
+
+// deleteCovered deletes the keys that have not been written since they were listed. It also deletes
+// their hints, which would otherwise fill the disk while a member is down.
+func (s *Sweep) deleteCovered(entries []Entry, b *lsm.Batch) error {
+	r := s.replica
+	floors, targets := r.objects.floorsOf(s.part), r.recordHints.counts.Targets()
+	changes := make([]change, 0, len(entries))
+	var hinted []uint32
+	for _, e := range entries {
+		old, _, err := r.objects.read(s.part, e.Key)
+		if err != nil {
+			return err
+		}
+		if rec, _ := cas.RecordOf(old); !floors.Covers(e.Key, uint64(rec.At)) {
+			continue
+		}
+		b.Delete(DataKey(s.part, e.Key))
+		r.objects.updateIndexes(b, s.part, e.Key, &old, &version.Object{})
+		changes = append(changes, change{key: e.Key, old: old})
+		for _, target := range targets {
+			hint := RecordHints.Key(target, s.part, e.Key)
+			exists, err := HasKey(r.objects.store, hint)
+			if err != nil {
+				return err
+			}
+			if exists {
+				b.Delete(hint)
+				hinted = append(hinted, target)
+			}
+		}
+	}
+	if len(changes) == 0 {
+		return nil
+	}
+	err := r.acceptor.apply(s.work, b, changes, r.acceptor.parts[s.part].promise)
+	if IsVisible(err) {
+		r.recordHints.counts.Add(hinted, -1)
+	}
+	return err
+}

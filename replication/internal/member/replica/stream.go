@@ -1,0 +1,196 @@
+package replica
+
+import (
+	"encoding/binary"
+	"errors"
+
+	"kvd/lsm"
+	"kvd/replication/cas"
+	"kvd/replication/internal/linear/floor"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// This file has the reads of a partition stream. The receiver hashes the objects that it has, and
+// the sender reads the objects whose hashes are not in that list. See streamreceive.go for the
+// writes.
+
+const (
+	HashBytes = 8
+	// MaxHashes and maxHashReadBytes limit the objects that are read for one list of hashes. The
+	// first list of a partition that should be almost empty is limited to FirstHashes.
+	MaxHashes        = 8 << 10
+	FirstHashes      = 32
+	maxHashReadBytes = 8 << 20
+	// lockedObjects is the maximum number of objects processed per acquisition of a partition's
+	// lock.
+	lockedObjects = 32
+)
+
+// hashObjects executes a WorkSums. If the partition is almost empty, it also builds its Merkle
+// tree, which would otherwise read all streamed objects again.
+func (r *Replica) hashObjects(w *Work) error {
+	err := r.objects.hashObjects(w)
+	if err == nil && !w.Result.Later && len(w.Lower) == 0 && w.Upper == nil &&
+		!StreamOf(w).Flags.Has(NoObjects) && !r.objects.hasRemote &&
+		!r.objects.isStale(w) && r.Root(w.Part) == UnknownRoot {
+		_ = r.buildTree(w, w.Part) // after an error, anti-entropy builds it
+	}
+	return err
+}
+
+// hashObjects appends the hashes of the objects from w.Lower on to w.Value. It sets w.Upper to the
+// end of the hashed range, which is nil at the end of the partition.
+func (st *objectStore) hashObjects(w *Work) error {
+	if w.Result.Later = st.isTieringBacklogged(); w.Result.Later {
+		return nil
+	}
+	s := StreamOf(w)
+	var it StoreIter
+	if w.Limit <= FirstHashes && !s.Flags.Has(NoObjects) {
+		it = st.store.Iter(dataSpan(w.Part, w.Lower, nil)) // too few objects to read ahead
+	} else {
+		it = st.streamIter(w)
+	}
+	for ; it.Next(); w.yield() {
+		key, object := it.Key()[DataHeadBytes:], it.Value()
+		if len(w.Value) == w.Limit*HashBytes || w.Result.Read > maxHashReadBytes {
+			w.Upper = append([]byte(nil), key...)
+			break
+		}
+		w.Result.Read += len(object)
+		if !st.selects(&s.Selection, key, object) {
+			continue
+		}
+		sum := ring.EntryHash(key, version.DigestOf(object))
+		w.Value = binary.LittleEndian.AppendUint64(w.Value, sum)
+	}
+	err := it.Close()
+	if len(w.Lower) == 0 && errors.Is(err, lsm.ErrTierAway) {
+		return nil // the first request also has the root, which suffices if the roots match
+	}
+	return err
+}
+
+// streamIter returns an iterator that includes the selected objects in [w.Lower, w.Upper).
+func (st *objectStore) streamIter(w *Work) StoreIter {
+	if StreamOf(w).Flags.Has(NoObjects) {
+		return st.records(w.Part, w.Lower, w.Upper)
+	}
+	return st.scanOnce(dataSpan(w.Part, w.Lower, w.Upper))
+}
+
+// selects reports whether an object belongs to a stream.
+func (st *objectStore) selects(s *Selection, key, object []byte) bool {
+	switch {
+	case s.Complete != LeafSet{} && s.Complete.Has(ring.LeafOf(ring.KeyHash(key))):
+		return false
+	case st.isRecord(key, object):
+		return s.Flags.Has(WithRecords)
+	}
+	return !s.Flags.Has(NoObjects)
+}
+
+// HashSet is a set of object hashes.
+type HashSet map[uint64]struct{}
+
+func (s HashSet) has(key, object []byte) bool {
+	if len(s) == 0 {
+		return false
+	}
+	_, has := s[ring.EntryHash(key, version.DigestOf(object))]
+	return has
+}
+
+// DecodeHashes decodes a list of hashes that WorkSums produced. len(b) must be a multiple of
+// HashBytes.
+func DecodeHashes(b []byte) HashSet {
+	set := make(HashSet, len(b)/HashBytes)
+	for ; len(b) > 0; b = b[HashBytes:] {
+		set[binary.LittleEndian.Uint64(b)] = struct{}{}
+	}
+	return set
+}
+
+// readPage executes the request of a stream on the sender.
+func (r *Replica) readPage(w *Work) error {
+	s := StreamOf(w)
+	s.Header.Promise = r.acceptor.promiseInGeneration(w.Part, s.Gen)
+	tree, _ := r.Tree(w.Part)
+	if tree != nil {
+		s.Header.Keys = uint64(tree.Entries())
+		s.IsEqual = len(w.Lower) == 0 && tree.Root() == s.Root
+	}
+	switch {
+	case s.IsEqual:
+	case s.Flags.Has(OnlyLeaves):
+		s.Header.Leaves = leavesExcept(tree, &s.Complete)
+	default:
+		if err := r.objects.missingPage(w); err != nil {
+			return err
+		}
+	}
+	// A page that lacks purged tombstones must not have the generation from before the purge.
+	if s.Flags.Has(WithRecords) &&
+		r.acceptor.promiseInGeneration(w.Part, 0).Gen != s.Header.Promise.Gen {
+		return ErrStale
+	}
+	return nil
+}
+
+func leavesExcept(tree *ring.Tree, except *LeafSet) []ring.LeafSum {
+	if tree == nil {
+		return nil
+	}
+	leaves := tree.Leaves()
+	for i := range leaves {
+		if except.Has(i) {
+			leaves[i] = ring.LeafSum{}
+		}
+	}
+	return leaves
+}
+
+// missingPage reads a page of the objects in [w.Lower, w.Upper) whose hashes are not in w.Sums. It
+// sets w.After to the end of the page, which is w.Upper for the last page.
+func (st *objectStore) missingPage(w *Work) error {
+	w.After = w.Upper
+	s, it := StreamOf(w), st.streamIter(w)
+	size, mem := 0, newPageBuffer(PageBytes)
+	w.page, w.Result.Entries = mem, mem.entries
+	for ; it.Next(); w.yield() {
+		key, object := it.Key()[DataHeadBytes:], it.Value()
+		if w.Result.Read > maxHashReadBytes { // a short page shows progress to the receiver
+			w.After, w.Result.More = append([]byte(nil), key...), true
+			break
+		}
+		w.Result.Read += len(object)
+		if !st.selects(&s.Selection, key, object) || w.Sums.has(key, object) {
+			continue
+		}
+		if s.Flags.Has(OnlyDeletions) && !MayFreeSpace(key, object) {
+			s.Header.Omitted++
+			continue
+		}
+		n := len(key) + len(object) + MaxEntryOverhead
+		if size += n; size > min(PageBytes, w.Limit) && len(w.Result.Entries) > 0 {
+			w.After, w.Result.More = append([]byte(nil), key...), true
+			break
+		}
+		w.Result.Entries = append(w.Result.Entries,
+			Entry{Part: w.Part, Key: mem.keep(key), Object: mem.keep(object), Remote: isRemote(it)})
+	}
+	mem.entries = w.Result.Entries
+	return it.Close()
+}
+
+// MayFreeSpace reports whether an encoded object has a deletion, or is a commit record that has
+// only floors.
+func MayFreeSpace(key, object []byte) bool {
+	o, err := version.DecodeObject(object)
+	if rec, _ := cas.RecordOf(o); rec.Exists() && cas.IsCommitKey(key) {
+		_, writes, _ := floor.Cut(rec.Value)
+		return len(writes) == 0
+	}
+	return err == nil && HasDeletion(&o)
+}

@@ -1,0 +1,335 @@
+package replica
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"kvd/lsm"
+	"kvd/replication/cas"
+	"kvd/replication/internal/dynamo/overwrite"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// writer writes objects, both those that the node coordinates and those that it receives. The
+// objects of one Work and all records derived from them go into a single batch, which is applied
+// under partition.mu. Its own fields are shared by all partitions and synchronize themselves.
+type writer struct {
+	objects     *objectStore
+	trees       *treeStore
+	hints       *hintStore
+	incarnation *incarnation
+
+	peers         peerIncarnations
+	unsynced      unsyncedKeys
+	lastTimestamp atomic.Uint64 // the node's hybrid logical clock
+}
+
+// update applies a client's write or multi-key batch on the coordinator. It assigns a dot to each
+// value and merges the value into the stored object.
+func (wr *writer) update(w *Work) error {
+	p, err := wr.objects.lockFor(w)
+	if err != nil {
+		return err
+	}
+	defer p.mu.Unlock()
+	if p.handedOffIn == wr.incarnation.current.Load() {
+		if w.noWait {
+			return errWouldWait
+		}
+		// A vector clock covers all dots of an actor up to its counter. After deleting a handed-off
+		// key, this node no longer knows which dots it assigned to that key. A further dot of the
+		// same actor would claim to have seen them, and replicas would discard their values. A new
+		// incarnation is a new actor.
+		if err := wr.incarnation.raise(p.handedOffIn + 1); err != nil {
+			return err
+		}
+	}
+	var buf [1]change
+	changes, err := wr.readAll(w, buf[:0])
+	if err != nil {
+		return err
+	}
+	ceiling, err := checkCeilings(w, changes)
+	if err != nil {
+		return err
+	}
+	newest, isAtomic := version.Stamp(0), isAtomicBatch(w)
+	for i := 0; i < len(changes) && (i == 0 || isAtomic); i++ {
+		newest = max(newest, changes[i].old.MaxStamp(), w.KeyAt(i).Newest)
+	}
+	// All keys of an atomic batch share one timestamp, so that under last-write-wins the same batch
+	// wins for every key.
+	timestamp, size := wr.nextTimestamp(w.WallMillis, newest), 0
+	for i := range changes {
+		x, c := w.KeyAt(i), &changes[i]
+		if i > 0 && !isAtomic {
+			newest = max(c.old.MaxStamp(), x.Newest)
+			timestamp = wr.nextTimestamp(w.WallMillis, newest)
+		}
+		if !isAtomic {
+			ceiling = x.ceiling
+		}
+		seen := x.Seen
+		if w.Blind {
+			seen = c.old.Clock.Merge(seen)
+		}
+		if cas.IsCommitKey(c.key) {
+			if !IsLegacy(c.key, c.old) {
+				return ErrReservedKey
+			}
+			seen = slices.DeleteFunc(slices.Clone(seen), isDotOfRecord)
+		}
+		s := version.Sibling{
+			Dot:       wr.nextDot(p, c.old.Clock, p.seq+1+uint64(i)),
+			Stamp:     limit(timestamp, ceiling, newest, w.WallMillis),
+			Tombstone: x.Tombstone,
+			Value:     x.Value,
+			Expires:   x.Expires,
+		}
+		if err := c.applyWrite(seen, s, wr.objects.placement.Load().N, x); err != nil {
+			return err
+		}
+		size += len(x.Key) + len(c.object) + MaxEntryOverhead
+	}
+	if len(changes) > 1 && size > version.MaxBytes {
+		return wire.ErrTooManySiblings // the batch would not fit in a message
+	}
+	// The counter advances even if the write fails: a dot that may be in the WAL must never be
+	// assigned again.
+	p.seq += uint64(len(changes))
+	err = wr.writeOnce(w, changes)
+	if err == errWouldWait {
+		p.seq -= uint64(len(changes))
+	}
+	return err
+}
+
+// maxClockLeadMillis limits how far an observed timestamp may advance the node's hybrid logical
+// clock beyond its wall clock.
+const maxClockLeadMillis = 3_600_000
+
+// nextTimestamp returns a timestamp greater than seen and than the node's hybrid logical clock.
+// seen may come from a client's causal context and cannot be trusted. If it is too far ahead, it
+// affects only this write; advancing the clock to it would make writes to all keys win over later
+// ones.
+func (wr *writer) nextTimestamp(wallMillis int64, seen version.Stamp) version.Stamp {
+	for {
+		last := wr.lastTimestamp.Load()
+		own := max(uint64(wallMillis)<<16, last+1)
+		next := max(own, uint64(seen)+overwrite.MinStep)
+		keep := max(own, min(next, uint64(wallMillis+maxClockLeadMillis)<<16))
+		if wr.lastTimestamp.CompareAndSwap(last, keep) {
+			return version.Stamp(next)
+		}
+	}
+}
+
+// change is the transition of one object from old to next.
+type change struct {
+	key       []byte
+	policy    version.Policy
+	old, next version.Object
+	stored    []byte        // old, encoded
+	stub      *version.Stub // set if old is a stub, which lacks the values
+	object    []byte        // next, encoded
+	scratch   *Scratch      // memory for next and object, or nil
+
+	// The effect on the Merkle tree; see treeStore.stage.
+	digests          [2]uint64 // of old and next; both 0 until computed
+	leaf             int
+	oldHash, newHash uint64
+}
+
+// ErrTooManyMarkers refuses the repeat of a write. The repeat has written nothing, but the outcome
+// of the write is unknown, because its abandoned attempt remains valid without a marker.
+var ErrTooManyMarkers = fmt.Errorf("%w: an attempt of the write was not confirmed and may still "+
+	"take effect; it was not repeated, because the key has reached the limit of %d markers of "+
+	"repeated writes; send the write again", wire.ErrInDoubt, version.MaxMarkers)
+
+// applyWrite computes the object that results from writing s with causal context seen. The limit on
+// the size of the siblings depends on the number of replicas.
+func (c *change) applyWrite(seen version.Clock, s version.Sibling, replicas int, w *Work) error {
+	next, ok := c.updated(seen, s)
+	if !ok {
+		return errNeedsValues
+	}
+	if n := len(next.Siblings); n > version.MaxSiblings ||
+		n > 1 && next.SiblingsBytes() > version.ShareBytes(replicas) {
+		return wire.ErrTooManySiblings
+	}
+	// The context of a repeat has one marker, its own. That of a second round has the markers that
+	// other replicas have accepted, which must not be refused, as in a merge.
+	isRepeat, markers := len(w.Seen.Markers()) == 1, len(next.Clock.Markers())
+	if isRepeat && markers > version.MaxMarkers && markers > len(c.old.Clock.Markers()) {
+		return ErrTooManyMarkers
+	}
+	return c.setResult(next, w)
+}
+
+// setResult records next as the new object and as the result of w. It encodes next, unless
+// c.object is set already.
+func (c *change) setResult(next version.Object, w *Work) error {
+	if !next.Fits() {
+		return wire.ErrTooManySiblings
+	}
+	if c.next = next; c.object == nil {
+		c.object = next.AppendTo(c.scratch.alloc(next.BytesMost()))
+	}
+	w.Result.Object, w.Result.Encoded, w.Result.Changed = c.next, c.object, true
+	return nil
+}
+
+// readAll reads the current object of each key of w. It fails if a key's bucket is closed or
+// linearizable. For a commit key, the caller must check that it changes only a legacy object.
+func (wr *writer) readAll(w *Work, changes []change) ([]change, error) {
+	changes = slices.Grow(changes, w.NumKeys())
+	for i := range w.NumKeys() {
+		key := w.KeyAt(i).Key
+		policy := wr.objects.policy(key)
+		if cas.IsCommitKey(key) {
+			policy = version.KeepSiblings
+		}
+		if !rulesOf(policy).merges {
+			return nil, ErrBucketClosed
+		}
+		scratch := cmp.Or(w.KeyAt(i).scratch, w.scratch)
+		changes = append(changes, change{key: key, policy: policy, scratch: scratch})
+		c, err := &changes[len(changes)-1], error(nil)
+		if w.useStubs {
+			err = wr.objects.readStub(w.Part, c)
+		} else {
+			c.old, c.stored, err = wr.objects.readFor(w, key)
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return changes, nil
+}
+
+// merge merges objects that a peer sent into the store. An object that changes nothing is not
+// written.
+func (wr *writer) merge(w *Work) error {
+	p, err := wr.objects.lockFor(w)
+	if err != nil {
+		return err
+	}
+	defer p.mu.Unlock()
+	var buf [1]change
+	all, err := wr.readAll(w, buf[:0])
+	if err != nil {
+		return err
+	}
+	changes := all[:0]
+	w.Result.Entries = nil // of an attempt with stubs
+	for i := range all {
+		x, c := w.KeyAt(i), &all[i]
+		if cas.IsCommitKey(c.key) && !mergesAsLegacy(c.key, c.old, x.Object) {
+			continue // an error would make the peer send it forever
+		}
+		if w.Blind && (!overwrite.Compare(x.Object, c.old, c.policy).IsEmpty() ||
+			overwrite.IsInconclusive(x.Object, c.old, c.policy)) {
+			w.Result.Entries = append(w.Result.Entries,
+				Entry{Key: bytes.Clone(c.key), Object: c.old.AppendStub(nil)})
+		}
+		next, ok := c.merged(x.Object)
+		if !ok {
+			return errNeedsValues
+		}
+		x.Result.Object = next
+		if isSameVersion(&next, &x.Object) { // the usual case: it replaces the stored object
+			next, c.object = x.Object, x.encoded
+		}
+		c.digests = [2]uint64{c.oldDigest(), digestOf(&next, c.object)}
+		if c.digests[0] == c.digests[1] {
+			continue
+		}
+		if err := c.setResult(next, x); err != nil {
+			return err // both nodes keep their own object
+		}
+		w.Result.Changed = true
+		changes = append(changes, *c)
+	}
+	if len(changes) == 0 && len(w.Targets) == 0 {
+		return nil
+	}
+	return wr.writeOnce(w, changes)
+}
+
+// isSameVersion reports whether two objects have the same encoding. It does not compare the bytes
+// of their values, which the dots identify.
+func isSameVersion(a, b *version.Object) bool {
+	return slices.Equal(a.Clock, b.Clock) &&
+		slices.EqualFunc(a.Siblings, b.Siblings, func(x, y version.Sibling) bool {
+			return x.Dot == y.Dot && x.Emptied == y.Emptied
+		})
+}
+
+// writeOnce calls writeLocked with a pooled batch.
+func (wr *writer) writeOnce(w *Work, changes []change) error {
+	b := writeBatches.Get().(*lsm.Batch)
+	overflow := &wr.objects.parts[w.Part].overflow
+	omitted := overflow.omitted.Load()
+	err := wr.writeLocked(w, b, changes)
+	overflow.rollBack(omitted, err)
+	if b.Bytes() <= MaxInlineBytes {
+		writeBatches.Put(b)
+	}
+	return err
+}
+
+// writeLocked applies the changes and the hints of w atomically. It resets and reuses b. The caller
+// holds partition.mu.
+func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
+	b.Reset()
+	var actors []version.Actor
+	var name [128]byte
+	for i := range changes {
+		c := &changes[i]
+		b.Put(AppendDataKey(name[:0], w.Part, c.key), c.object)
+		wr.objects.updateIndexes(b, w.Part, c.key, &c.old, &c.next)
+		actors = append(actors, wr.stageIncarnations(b, c.next.Clock)...)
+	}
+	added, err := wr.hints.stage(b, w)
+	if err != nil || b.Len() == 0 {
+		return err
+	}
+	if err := wr.objects.admit(w, b, changes); err != nil {
+		return err
+	}
+	wr.trees.stage(b, w.Part, changes)
+	if len(changes) > 0 && isAtomicBatch(w) {
+		wr.unsynced.add(w, 1)
+		w.unsynced = true
+	}
+	err = wr.objects.applyChanges(w, b, changes)
+	if err != nil && w.unsynced {
+		wr.unsynced.add(w, -1)
+		w.unsynced = false
+	}
+	if !IsVisible(err) {
+		return err
+	}
+	// A write that fails with ErrInDoubt is visible, and the Merkle tree and the counts must match
+	// what is visible.
+	wr.hints.counts.Add(added, 1)
+	wr.peers.learn(actors)
+	wr.objects.countWrites(w, len(changes))
+	wr.trees.commit(w.Part, changes, w.WallMillis)
+	return err
+}
+
+// writeBatches recycles the batches of writeOnce.
+var writeBatches = sync.Pool{New: func() any { return new(lsm.Batch) }}
+
+// storeHints stores the hints of w without writing an object.
+func (wr *writer) storeHints(w *Work) error {
+	p := wr.objects.lock(w.Part)
+	defer p.mu.Unlock()
+	return wr.writeOnce(w, nil)
+}

@@ -1,0 +1,139 @@
+package topology
+
+import (
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/register"
+	"kvd/replication/ring"
+)
+
+// ApplyTopology applies a chosen value of the topology register, unless it is not newer than the
+// current one.
+//
+// The new topology takes effect immediately, also for operations in progress, which count their
+// quorum by the owners at the time of the response. A message about a partition carries the
+// partition epoch, and is rejected by a node with another one (Env.CheckEpoch). Partitions whose
+// owners are unchanged are not affected.
+//
+// The node reports an epoch as stored only when the topology is durable and no Work of an earlier
+// partition epoch can change a partition. A write for the previous owners is therefore either
+// rejected or visible to every read in the new epoch.
+func (tm *Manager) ApplyTopology(v register.Value) error {
+	if v.Turn <= tm.env.Known.Turn {
+		return nil
+	}
+	before, t, next := tm.env.Place, tm.env.Topology, tm.env.Place
+	if t != nil {
+		var err error
+		if t, err = replica.DecodeTopology(v); err != nil {
+			return err
+		}
+		if !tm.mayFollow(t) {
+			return nil
+		}
+		if next, err = t.Placement(); err != nil {
+			return err
+		}
+	}
+	if t != nil && t.Level > tm.env.Level() {
+		tm.rises = append(tm.rises, Rise{From: tm.env.Level(), To: t.Level, Cause: causeOfRise(t)})
+	}
+	generation, previousTurn := tm.env.Generation(), tm.env.Known.Turn
+	tm.env.Known, tm.env.Topology, tm.env.Encoded = v, t, v.AppendTo(nil)
+	tm.env.Place = next
+	tm.env.Replica.SetPlacement(next)
+	if t != nil {
+		tm.env.Replica.SetRules(t.Rules())
+	}
+	if next.Epoch != before.Epoch {
+		tm.FollowPlacement(before)
+	}
+	tm.continueBootstrap(previousTurn)
+	if tm.env.Generation() != generation {
+		tm.generationChanged()
+	}
+	for id, r := range tm.reports.of { // the topology may now name a reported disk
+		tm.reports.checkExclusion(id, r)
+	}
+	tm.users.topologyChanged()
+	tm.catchUp.Finish()
+	tm.env.AnnounceMembers()
+	tm.env.Do(&replica.Work{Kind: replica.WorkAdopt, For: env.ForTopology,
+		Adopt: tm.topologyUpdate()})
+	tm.incarnation.checkIncarnationQuery()
+	return nil
+}
+
+// FollowPlacement notifies the other subsystems that Env.Place has changed from before, and notes
+// why this node was removed, if it was.
+func (tm *Manager) FollowPlacement(before *ring.Placement) {
+	if _, isMember := tm.env.Place.Member(tm.env.Self); !isMember {
+		was, _ := before.Member(tm.env.Self)
+		tm.DeclaredDead = was.State != ring.Leaving && was.State != ring.Joining
+	}
+	tm.hooks.PlacementChanged(before)
+}
+
+// StorePause is the delay before a failed attempt to store the topology is repeated.
+const StorePause = time.Second
+
+// tickStore retries storing the current topology.
+func (tm *Manager) tickStore() {
+	if tm.env.Now.Since < tm.storeNext || tm.storeNext == 0 {
+		return
+	}
+	tm.storeNext = 0
+	tm.env.Do(&replica.Work{Kind: replica.WorkAdopt, For: env.ForTopology,
+		Adopt: tm.topologyUpdate()})
+}
+
+// topologyUpdate returns the parameters of a WorkAdopt for the current topology.
+func (tm *Manager) topologyUpdate() *replica.TopologyUpdate {
+	return &replica.TopologyUpdate{Value: tm.env.Encoded, Version: tm.env.Known.Turn,
+		Generation: tm.env.Generation(), Epoch: tm.env.Place.Epoch, Placement: tm.env.Place,
+		Users: tm.users.wanted.Version, Gained: tm.linear.GainedPartitions()}
+}
+
+func (tm *Manager) topologyStored(w *replica.Work) {
+	switch a := *w.Adopt; {
+	// the fences are raised; use the reserve and retry later
+	case w.Result.Err != nil && !a.ToReserve:
+		tm.storeNext, a.ToReserve = tm.env.Now.Since+StorePause, true
+		tm.env.Do(&replica.Work{Kind: replica.WorkAdopt, For: env.ForTopology, Adopt: &a})
+	case w.Result.Err == nil && (w.Result.Durable || a.ToReserve):
+		tm.env.Stored = max(tm.env.Stored, w.Adopt.Epoch)
+		tm.reports.due, tm.rebalancer.due = true, true
+		tm.users.topologyStored(w.Adopt.Users)
+	}
+}
+
+// NotifyFormerMember sends the topology to a non-member, so that a removed node learns of its
+// removal.
+func (tm *Manager) NotifyFormerMember(to ring.NodeID) {
+	if tm.env.Place.Epoch > 1 {
+		tm.sendTopologyAcross(to)
+	}
+}
+
+// topologyMessage applies a peer's topology. An empty message is a request for this node's
+// topology.
+func (tm *Manager) topologyMessage(from ring.NodeID, m *env.Message) {
+	if len(m.Body) == 0 {
+		tm.env.Link(from).ForgetVersion() // an earlier copy may have been lost
+		tm.env.SendTopology(from)
+		return
+	}
+	v, err := register.DecodeValue(m.Body)
+	if err == nil {
+		err = tm.ApplyTopology(v)
+	}
+	if err != nil {
+		tm.env.Counts.Malformed++
+		return
+	}
+	if l := tm.env.Links[from]; l != nil {
+		l.NoteVersion(v.Turn)
+	}
+}

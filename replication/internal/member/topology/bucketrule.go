@@ -1,0 +1,256 @@
+package topology
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/register"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// bucketOp changes a bucket to or from the linearizable policy. Ordinary objects and Paxos records
+// cannot be mixed, so no member may have any data of the bucket at that moment: no object, no
+// tombstone, and no object held as a fallback replica.
+//
+// It first queries all members. If the bucket is empty everywhere, it proposes a topology that
+// closes the bucket to writes. When all members have stored that topology and the bucket is still
+// empty, it reopens the bucket with the new policy, and otherwise with the old one. Clients retry
+// meanwhile.
+//
+// The rebalance coordinator runs this operation. If it stops midway, its successor continues.
+type bucketOp struct {
+	manager   *Manager
+	id        uint64
+	change    ring.Change    // has only Bucket if another coordinator began it
+	closed    *ring.Topology // topology that closes the bucket; nil before that
+	deadline  time.Duration  // for the members' responses
+	asked     map[ring.NodeID]time.Duration
+	responses map[ring.NodeID]wire.Holding
+	asking    []uint64 // IDs of the queries
+	done      func(before, after *ring.Topology, err error)
+}
+
+const (
+	bucketPoll = 20 * time.Millisecond // between checks of the responses
+	bucketAsk  = time.Second           // before a query is repeated
+	bucketTime = 5 * time.Second       // for all members to respond
+)
+
+// changeBucket makes a change after which a bucket is, or no longer is, linearizable.
+func (tm *Manager) changeBucket(change ring.Change, deadline time.Duration,
+	done func(before, after *ring.Topology, err error)) {
+	b := &bucketOp{manager: tm, id: tm.env.NewID(), change: change, done: done,
+		deadline: min(tm.env.InnerDeadline(deadline), tm.env.Now.Since+bucketTime)}
+	b.begin(tm.env)
+}
+
+// openBucket completes the change of a bucket that an earlier operation has left closed.
+func (tm *Manager) openBucket(name string) {
+	b := &bucketOp{manager: tm, id: tm.env.NewID(), change: ring.Change{Bucket: name},
+		closed: tm.env.Topology, deadline: tm.env.Now.Since + bucketTime,
+		done: func(*ring.Topology, *ring.Topology, error) {}}
+	b.begin(tm.env)
+}
+
+// begin queries all members. Rebalancing pauses meanwhile, because each of its steps would change
+// the topology.
+func (b *bucketOp) begin(e *env.Env) {
+	b.asked, b.responses = make(map[ring.NodeID]time.Duration), make(map[ring.NodeID]wire.Holding)
+	b.manager.rebalancer.bucket = true
+	e.Begin(b.id, b)
+	b.Wake(e)
+}
+
+func (b *bucketOp) Wake(e *env.Env) {
+	isOpen := false // a response is outstanding
+	for _, m := range e.Place.Members {
+		if _, hasResponded := b.responses[m.ID]; hasResponded || m.State == ring.Lost {
+			continue
+		}
+		isOpen = true
+		at, isAsked := b.asked[m.ID]
+		switch {
+		case !e.Reachable(m.ID) || e.Now.Since >= b.deadline:
+			b.evaluate(e)
+			return
+		case !isAsked || e.Now.Since >= at+bucketAsk:
+			b.ask(e, m.ID)
+		}
+	}
+	if !isOpen {
+		b.evaluate(e)
+		return
+	}
+	e.WakeAt(b.id, e.Now.Since+bucketPoll)
+}
+
+// ask queries a member for its data in the bucket. A member responds only after it has stored the
+// topology that closes the bucket.
+func (b *bucketOp) ask(e *env.Env, node ring.NodeID) {
+	epoch := uint64(0)
+	if b.closed != nil {
+		epoch = b.closed.Epoch
+	}
+	if node == e.Self && e.Stored < epoch {
+		return
+	}
+	id := e.NewID()
+	b.asked[node], b.asking = e.Now.Since, append(b.asking, id)
+	e.Begin(id, b)
+	if node == e.Self {
+		e.Do(&replica.Work{Kind: replica.WorkHolding, For: env.ForBucket, ID: id,
+			Key: []byte(b.change.Bucket)})
+		return
+	}
+	change, err := json.Marshal(ring.Change{Do: ring.Holding, Bucket: b.change.Bucket})
+	if err != nil {
+		panic(err) // all fields can be encoded
+	}
+	e.SendTopology(node)
+	op := wire.Op{Kind: wire.KindMembers, Epoch: epoch, OnlyPlan: true, Change: change}
+	e.Send(node, env.ClassRequest, &env.Message{Kind: env.MsgForward, ID: id,
+		Millis: uint64(bucketAsk / time.Millisecond), Body: op.AppendTo(nil)})
+}
+
+// Forwarded records a member's response. A member that has not yet stored the topology is queried
+// again.
+func (b *bucketOp) Forwarded(_ *env.Env, from ring.NodeID, m *env.Message) {
+	var h wire.Holding
+	body, err := wire.DecodeAnswer(m.Body)
+	if err == nil {
+		err = json.Unmarshal(body, &h)
+	}
+	if _, isBehind := errors.AsType[*wire.EpochError](err); isBehind {
+		delete(b.asked, from)
+		return
+	}
+	if err != nil {
+		h.Fault = err.Error()
+	}
+	b.responses[from] = h
+}
+
+// evaluate proceeds to the next phase if the bucket is empty. Otherwise the bucket keeps its old
+// policy.
+func (b *bucketOp) evaluate(e *env.Env) {
+	for _, id := range append(b.asking, b.id) {
+		e.End(id)
+	}
+	b.asking, b.manager.rebalancer.bucket = nil, false
+	fault := cmp.Or(b.manager.users.authorize(b.change.Caller, e.Topology), b.fault(e))
+	switch {
+	case b.closed != nil:
+		b.open(e, fault)
+	case fault != nil:
+		b.done(nil, nil, fault)
+	default:
+		b.manager.choose(b.change, e.Now.Since+proposalTimeout,
+			func(before, after *ring.Topology, err error) {
+				if err != nil {
+					b.done(before, after, err)
+					return
+				}
+				b.closed, b.deadline = after, e.Now.Since+bucketTime
+				b.begin(e)
+			})
+	}
+}
+
+// fault returns an error that names the members that have data in the bucket or have not responded,
+// or nil if there are none.
+func (b *bucketOp) fault(e *env.Env) error {
+	var node []string
+	for _, m := range e.Place.Members {
+		h, hasResponded := b.responses[m.ID]
+		switch {
+		case m.State == ring.Lost:
+		case !e.Reachable(m.ID):
+			node = append(node, fmt.Sprintf("%s is down", m.ID))
+		case !hasResponded && e.Now.Since >= b.deadline:
+			node = append(node, fmt.Sprintf("%s does not respond", m.ID))
+		case hasResponded && h != wire.Holding{}:
+			node = append(node, fmt.Sprintf("%s %v", m.ID, h))
+		}
+	}
+	if len(node) == 0 {
+		return nil
+	}
+	return &ring.ChangeError{Reason: "a bucket can be changed to or from linearizable only while " +
+		"it is empty and all nodes are up; " + strings.Join(node, "; ")}
+}
+
+// open reopens the bucket: with the new policy if fault is nil, and otherwise with the old one.
+func (b *bucketOp) open(e *env.Env, fault error) {
+	name, base := b.change.Bucket, b.closed
+	make := func(v register.Value) (register.Value, error) {
+		t, err := replica.DecodeTopology(v)
+		if err == nil && fault == nil && v.Turn != base.Turn {
+			err = errMoved // the bucket may have been open in between
+		}
+		if err == nil {
+			v.Data = t.Reopened(name, fault == nil).AppendTo(nil)
+		}
+		return v, err
+	}
+	b.manager.Propose(e.Now.Since+proposalTimeout, make, func(v register.Value, err error) {
+		after, faulty := replica.DecodeTopology(v)
+		switch {
+		case faulty != nil:
+			err = faulty
+		case err == errMoved && after.Rules().Rule(name).Changes():
+			b.closed, b.deadline = after, e.Now.Since+bucketTime
+			b.begin(e)
+			return
+		case err == nil || err == errMoved: // or another node has opened it
+			if err = fault; after.Rules().Rule(name).Policy.String() == b.change.Rule {
+				err = nil
+			} else if fault == nil {
+				err = &ring.ChangeError{Reason: "the bucket was changed concurrently by another " +
+					"request"}
+			}
+		}
+		b.done(base, after, err)
+	})
+}
+
+// holdingOp reports this node's data in a bucket to another node or a client.
+type holdingOp struct {
+	id   uint64
+	from env.Origin
+}
+
+// Wake implements env.Operation. A holdingOp ends when its Work completes.
+func (*holdingOp) Wake(*env.Env) {}
+
+func (tm *Manager) startHolding(from env.Origin, op *wire.Op, name string) {
+	if op.Epoch > tm.env.Stored {
+		tm.env.Reject(from, &wire.EpochError{Have: op.Epoch, Want: tm.env.Stored})
+		return
+	}
+	h := &holdingOp{tm.env.NewID(), from}
+	tm.env.Begin(h.id, h)
+	tm.env.Do(&replica.Work{Kind: replica.WorkHolding, For: env.ForBucket, ID: h.id,
+		Key: []byte(name)})
+}
+
+// holdingCounted handles the result of a WorkHolding.
+func (tm *Manager) holdingCounted(w *replica.Work) {
+	h := w.Result.Holding
+	if w.Result.Err != nil {
+		h.Fault = w.Result.Err.Error()
+	}
+	switch op := tm.env.Ops[w.ID].(type) {
+	case *bucketOp:
+		op.responses[tm.env.Self] = h
+	case *holdingOp:
+		tm.env.End(w.ID)
+		tm.env.RespondJSON(op.from, h)
+	}
+}

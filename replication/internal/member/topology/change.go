@@ -1,0 +1,263 @@
+package topology
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"kvd/replication/internal/dynamo/gossip"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/register"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+// ChangeMembers proposes a change that an operator or a joining node has requested. done receives
+// the topologies before and after it.
+func (tm *Manager) ChangeMembers(change ring.Change, deadline time.Duration,
+	done func(before, after *ring.Topology, err error)) {
+	err := tm.MayChange(change)
+	if err == nil && change.Do == ring.Bucket {
+		var next *ring.Topology
+		if next, err = tm.env.Topology.With(change); err == nil && len(next.Closed()) > 0 {
+			tm.changeBucket(change, deadline, done)
+			return
+		}
+	}
+	if err != nil {
+		done(nil, nil, err)
+		return
+	}
+	if change.Do == ring.Configure {
+		change.Level = tm.preferredLevel(change.Settings)
+	}
+	tm.choose(change, deadline, done)
+}
+
+// preferredLevel returns a feature level that the settings do not need but work better with, if all
+// members support it. Otherwise it returns 0.
+func (tm *Manager) preferredLevel(settings ring.Settings) uint64 {
+	if len(settings.Caches()) > 0 && tm.canRaise(ring.LRUCaches) == nil {
+		return ring.LRUCaches
+	}
+	return 0
+}
+
+// choose proposes a change that has passed the checks of ChangeMembers.
+func (tm *Manager) choose(change ring.Change, deadline time.Duration,
+	done func(before, after *ring.Topology, err error)) {
+	var before *ring.Topology
+	make := func(v register.Value) (register.Value, error) {
+		t, err := replica.DecodeTopology(v)
+		if err != nil {
+			return v, err
+		}
+		if err := tm.users.authorize(change.Caller, t); err != nil {
+			return v, err
+		}
+		next, err := t.With(change)
+		if err != nil {
+			return v, err
+		}
+		before, v.Data = t, tm.fenceAbsent(t, next).AppendTo(nil)
+		return v, nil
+	}
+	tm.Propose(deadline, make, func(v register.Value, err error) {
+		after, faulty := replica.DecodeTopology(v)
+		if err == nil {
+			err = faulty
+		}
+		done(before, after, err)
+	})
+}
+
+// MayChange rejects a change while a member may run a release that does not support it.
+func (tm *Manager) MayChange(change ring.Change) error {
+	if tm.env.Topology == nil {
+		return errFixed
+	}
+	if change.Do == ring.Raise {
+		return tm.canRaise(change.Level)
+	}
+	if change.Do == ring.Configure && change.Settings.VersionsAbove() > 0 &&
+		tm.env.Level() < ring.LRUCaches {
+		return tm.canRaise(ring.LRUCaches)
+	}
+	if change.Rule == version.Linearizable.String() && tm.env.Level() < ring.Linearizable {
+		if err := tm.canRaise(ring.Linearizable); err != nil {
+			return &ring.ChangeError{Reason: "linearizable buckets: " + err.Error()}
+		}
+	}
+	if len(change.Settings.Feeds()) > 0 && tm.env.Level() < ring.ChangeFeeds {
+		if err := tm.canRaise(ring.ChangeFeeds); err != nil {
+			return &ring.ChangeError{Reason: "change feeds: " + err.Error()}
+		}
+	}
+	if len(change.Settings.Caches()) > 0 && tm.env.Level() < ring.Caches {
+		if err := tm.canRaise(ring.Caches); err != nil {
+			return &ring.ChangeError{Reason: "cache buckets: " + err.Error()}
+		}
+	}
+	if change.Do == ring.Configure && tm.env.Level() < ring.ClusterSettings {
+		if err := tm.canRaise(ring.ClusterSettings); err != nil {
+			return &ring.ChangeError{Reason: "cluster-wide settings: " + err.Error()}
+		}
+	}
+	if tm.env.Place.Epoch > 1 {
+		return nil
+	}
+	var silent []string
+	for _, m := range tm.env.Place.Members {
+		switch isDead := change.Dead && change.Node == m.ID; {
+		case m.ID == tm.env.Self || tm.followsChanges(m.ID):
+		case change.Do == ring.Join && change.Node == m.ID: // it is rejoining after a disk loss
+		case !isDead:
+			silent = append(silent, string(m.ID))
+		case tm.env.Known.Turn == 1: // the bootstrap needs all members
+			return &ring.ChangeError{Reason: fmt.Sprintf("no node can be declared dead until all "+
+				"initial members have connected to each other; start %s again under the same ID, "+
+				"with an empty data directory if its disk is lost", m.ID)}
+		}
+	}
+	if len(silent) == 0 {
+		return nil
+	}
+	return &ring.ChangeError{Reason: fmt.Sprintf("the first membership change needs support from "+
+		"every member, but these are down or run an older version: %s", strings.Join(silent, ", "))}
+}
+
+// followsChanges reports whether a member runs a release that supports membership changes. A
+// disconnected member may return with an older release, so its previous release counts only while
+// it is Down.
+func (tm *Manager) followsChanges(id ring.NodeID) bool {
+	l := tm.env.Link(id)
+	isDown := !l.Up && tm.env.Liveness(id) == gossip.Down
+	hasReported := tm.reports.of[id] != nil || isDown && tm.env.RecordedLevel(id) > 0
+	return hasReported && !l.Older && (!l.ReleaseStale || isDown)
+}
+
+// errFixed rejects changes of a cluster with a fixed placement.
+var errFixed = &ring.ChangeError{Reason: "this cluster has a fixed member list"}
+
+// StartMembers serves a request to list the members, to change them, or to plan a change. It
+// forwards the request to the rebalance coordinator if that is responsive.
+func (tm *Manager) StartMembers(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) {
+	if tm.env.Topology == nil {
+		tm.env.Reject(from, errFixed)
+		return
+	}
+	var change ring.Change
+	if len(op.Change) > 0 {
+		if err := json.Unmarshal(op.Change, &change); err != nil {
+			tm.env.Reject(from, &ring.ChangeError{Reason: "cannot decode the requested " +
+				"change: " + err.Error()})
+			return
+		}
+	}
+	if change.Do == ring.Holding {
+		tm.startHolding(from, &op, change.Bucket)
+		return
+	}
+	if change.Do == ring.Recover {
+		tm.startRecovery(from, change, op.OnlyPlan, deadline)
+		return
+	}
+	if len(op.Change) == 0 && op.OnlyPlan {
+		tm.env.RespondJSON(from, tm.membersWithBound())
+		return
+	}
+	if s := tm.rebalancer.Coordinator(); s != tm.env.Self && s != "" && from.Node == "" &&
+		tm.env.IsResponsive(s) {
+		tm.probeCoordinator(&coordinatorOp{manager: tm, coordinator: s, from: from, op: op,
+			change: change, raw: raw,
+			deadline: deadline})
+		return
+	}
+	tm.serveMembers(from, op, change, deadline)
+}
+
+// serveMembers executes such a request on this node.
+func (tm *Manager) serveMembers(from env.Origin, op wire.Op, change ring.Change,
+	deadline time.Duration) {
+	if len(op.Change) == 0 {
+		tm.env.RespondJSON(from, tm.clusterMembers())
+		return
+	}
+	if err := tm.checkRoom(change); err != nil {
+		tm.env.Reject(from, err)
+		return
+	}
+	if op.OnlyPlan {
+		next, err := tm.env.Topology.With(change)
+		if err == nil {
+			err = tm.MayChange(change)
+		}
+		if err != nil {
+			tm.env.Reject(from, err)
+			return
+		}
+		tm.env.RespondJSON(from, tm.planned(tm.env.Topology, next))
+		return
+	}
+	tm.ChangeMembers(change, tm.env.InnerDeadline(deadline),
+		func(before, after *ring.Topology, err error) {
+			switch {
+			case errors.Is(err, register.ErrInDoubt):
+				tm.env.Respond(from, wire.AppendOpError(nil, wire.ErrInDoubt, true))
+			case err != nil:
+				tm.env.Reject(from, err)
+			default:
+				m := tm.planned(before, after)
+				m.Topology = tm.env.Encoded
+				tm.env.RespondJSON(from, m)
+			}
+		})
+}
+
+var memberStates = [...]string{ring.Full: "full", ring.Joining: "joining",
+	ring.Draining: "draining", ring.Lost: "lost", ring.Leaving: "leaving"}
+
+func (tm *Manager) clusterMembers() wire.ClusterMembers {
+	t, size := tm.env.Topology, tm.rebalancer.partitionBytes()
+	m := wire.ClusterMembers{Turn: tm.env.Known.Turn, Epoch: t.Epoch, Line: t.Line,
+		Paused: t.Paused, Replicas: t.Replicas,
+		Progress: t.Progress(func(ring.Partition) int64 { return size }),
+		Waits:    tm.rebalancer.explainWait(), Buckets: t.Buckets, Settings: tm.Settings()}
+	for _, x := range t.Members {
+		parts := len(tm.env.Place.Owned(x.ID))
+		m.Members = append(m.Members, wire.MemberState{ID: x.ID, Addr: x.Addr,
+			ClientAddr: x.ClientAddr, Zone: x.Zone,
+			Weight: max(x.Weight, 1), State: memberStates[x.State],
+			Alive: tm.env.Liveness(x.ID).String(), Partitions: parts, Bytes: int64(parts) * size,
+			DiskFull: tm.env.DiskOf(x.ID) == replica.DiskFull,
+			Voter: slices.ContainsFunc(tm.env.Known.Voters, func(v register.Voter) bool {
+				return v.Node == x.ID
+			})})
+	}
+	return m
+}
+
+// planned returns the member list together with the plan that leads from before to after.
+func (tm *Manager) planned(before, after *ring.Topology) wire.ClusterMembers {
+	m := tm.clusterMembers()
+	size := tm.rebalancer.partitionBytes()
+	plan := ring.PlanOf(before, after, func(ring.Partition) int64 { return size })
+	m.Plan = &plan
+	return m
+}
+
+// Settings returns the cluster-wide settings that apply to this node.
+func (tm *Manager) Settings() ring.Settings {
+	switch {
+	case tm.env.Topology == nil:
+		return nil
+	case tm.env.IsReplaced(tm.env.Self, tm.env.Config.Disk, tm.env.StartedEmpty):
+		return tm.env.Topology.Settings.Restored()
+	}
+	return tm.env.Topology.Settings
+}

@@ -1,0 +1,124 @@
+package topology
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// diskReport is the part of a report that describes the member's disk. Its encoding is:
+//
+//	room << 3 | state
+type diskReport struct {
+	state replica.DiskState
+	room  int64 // bytes that moves may add; 0 if the state is DiskUnknown
+}
+
+const (
+	diskStateBits   = 3
+	maxReportedRoom = 1<<(protocolShift-diskStateBits) - 1
+)
+
+func (d diskReport) encode() uint64 {
+	return uint64(min(d.room, maxReportedRoom))<<diskStateBits | uint64(d.state)
+}
+
+func decodeDiskReport(id uint64) diskReport {
+	return diskReport{replica.DiskState(id % (1 << diskStateBits)), int64(id >> diskStateBits)}
+}
+
+// isImpaired reports whether the peers must treat the member differently.
+func (d diskReport) isImpaired() bool { return d.state >= replica.DiskLow }
+
+// hasDriftedFrom reports whether the room has changed enough to be worth a report to all members.
+func (d diskReport) hasDriftedFrom(sent diskReport) bool {
+	return max(d.room-sent.room, sent.room-d.room) > sent.room/16
+}
+
+// diskCheckInterval is the shortest time between two checks of the disk. An idle node checks it
+// only when it gossips.
+const diskCheckInterval = 100 * time.Millisecond
+
+// diskReporter checks this node's disk, and tells all members when it has changed.
+type diskReporter struct {
+	env     *env.Env
+	reports *Reports
+
+	nextCheck  time.Duration
+	nextReport time.Duration // earliest time of a report with an unchanged state
+}
+
+func (dr *diskReporter) tick() {
+	e, sent := dr.env, &dr.reports.own.space
+	if e.Now.Since < dr.nextCheck {
+		return
+	}
+	dr.nextCheck = e.Now.Since + diskCheckInterval
+	room := replica.RoomForRepair(e.Replica.CheckDisk())
+	now := diskReport{e.Replica.DiskState(), max(room, 0)}
+	isDue := e.Now.Since >= dr.nextReport && (now.isImpaired() || now.hasDriftedFrom(*sent))
+	if now.state == sent.state && !isDue {
+		return
+	}
+	*sent = now
+	dr.nextReport = e.Now.Since + env.DiskReportInterval
+	for _, m := range e.Place.Members {
+		if e.Reachable(m.ID) { // the others receive a report when they connect
+			dr.reports.Send(m.ID)
+		}
+	}
+}
+
+func (dr *diskReporter) nextWake() time.Duration {
+	if !dr.reports.own.space.isImpaired() {
+		return env.Never
+	}
+	return dr.nextCheck
+}
+
+// roomOf returns how many bytes moves may add to a member. That is unknown for a member with an
+// object store, which takes the data that its disk cannot hold.
+func (rs *Reports) roomOf(id ring.NodeID) (room int64, isKnown bool) {
+	r := rs.reportOf(id)
+	if r == nil || r.isPast || r.flags&reportsTier != 0 {
+		return 0, false
+	}
+	return r.space.room, r.space.state != replica.DiskUnknown && r.space.state < replica.DiskStalled
+}
+
+// checkRoom refuses a change whose moves do not fit on the members that receive them. It never
+// refuses to remove a dead member: the moves then restore as many replicas as fit.
+func (tm *Manager) checkRoom(change ring.Change) error {
+	e := tm.env
+	movesData := change.Do == ring.Remove || change.Do == ring.Drain || change.Do == ring.Replace ||
+		change.Do == ring.Replicas || change.Weight != 0 && change.Do == ring.Set ||
+		change.Zone != nil && change.Do == ring.Set
+	// The size of a partition is estimated from the local data.
+	canEstimate := len(e.Place.Owned(e.Self)) > 0 && !e.Replica.HasRemoteTables()
+	if !movesData || change.Dead || !canEstimate {
+		return nil
+	}
+	next, err := e.Topology.With(change)
+	if err != nil {
+		return nil // the proposal reports it, from the latest topology
+	}
+	size := tm.rebalancer.partitionBytes()
+	plan := ring.PlanOf(e.Topology, next, func(ring.Partition) int64 { return size })
+	var short []string
+	for _, m := range next.Members {
+		needed := plan.Nodes[m.ID].BytesIn - plan.Nodes[m.ID].BytesOut
+		if room, isKnown := tm.reports.roomOf(m.ID); isKnown && needed > room {
+			short = append(short, fmt.Sprintf("%s needs about %.1f MB and has %.1f MB available",
+				m.ID, float64(needed)/1e6, float64(room)/1e6))
+		}
+	}
+	if len(short) == 0 {
+		return nil
+	}
+	return &ring.ChangeError{Reason: "the data does not fit: " + strings.Join(short, ", ") +
+		"; first add a node, enlarge these disks, or delete data and run kvd compact on every node"}
+}

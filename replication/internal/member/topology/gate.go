@@ -1,0 +1,42 @@
+package topology
+
+import (
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/wire"
+)
+
+// Gate implements env.Gate in a data shard. It hands a write that cannot begin at once to the
+// control shard, which rejects the write or passes it to Hooks.Serve.
+type Gate struct {
+	env     *env.Env
+	manager *Manager // only for use in a task of the control shard
+}
+
+// Gate returns the gate for the shard of e.
+func (tm *Manager) Gate(e *env.Env) *Gate { return &Gate{e, tm} }
+
+// MayBegin implements env.Gate.
+func (g *Gate) MayBegin(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) bool {
+	need := levelOf(g.env, &op)
+	if need == 0 {
+		return true
+	}
+	// An invalid write must not raise the level. Once it is raised, the clocks are compared first.
+	isRaised, isCompared := g.env.Level() >= need, knowsClocks(g.env, &op)
+	if _, err := op.EndsAt(g.env.Clocks.ExpiryTime()); err != nil && (isCompared || !isRaised) {
+		g.env.Reject(from, err)
+		return false
+	}
+	if isRaised && isCompared {
+		return true
+	}
+	g.delay(from, op, raw, deadline)
+	return false
+}
+
+// delay is separate from MayBegin so that only a delayed op escapes to the heap.
+func (g *Gate) delay(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) {
+	g.env.Post(env.Control, func() { g.manager.awaitLevel(from, op, raw, deadline) })
+}

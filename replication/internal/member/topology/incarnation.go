@@ -1,0 +1,126 @@
+package topology
+
+import (
+	"math"
+
+	"kvd/replication/internal/dynamo/gossip"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// This file connects gossip.Membership to the network, and uses gossip to determine the incarnation
+// of a node that has started with an empty disk.
+
+// Incarnation drives gossip, and tracks the query for this node's earlier incarnations.
+type Incarnation struct {
+	env     *env.Env
+	catchUp CatchUp
+
+	querying       bool                 // the node is not ready until the peers have responded
+	heardVersion   uint64               // latest topology version that a peer has reported
+	responded      map[ring.NodeID]bool // peers that have responded to the query
+	minIncarnation uint32               // lower bound from the peers' responses
+	raising        bool                 // a WorkIncarnation is in progress
+	// LostPartitions counts the partitions whose only replica was on this node's previous disk.
+	LostPartitions int
+}
+
+func (ic *Incarnation) tick() {
+	if ic.env.Now.Since < ic.env.Members.Next() {
+		return
+	}
+	ic.querying = ic.querying && ic.env.Now.Since < ic.env.Config.FreshWait
+	ic.confirmIncarnation()
+	for _, id := range ic.env.Members.Tick(ic.env.Now.Since) {
+		ic.env.SendGossip(id, true)
+	}
+}
+
+// gossipMessage merges a peer's table. If the peer knows a later incarnation of this node than the
+// node itself, the node has lost its disk, and continues with the incarnation after that one.
+func (ic *Incarnation) gossipMessage(from ring.NodeID, m *env.Message) {
+	rows, wantReply, err := gossip.Decode(m.Body)
+	if err != nil {
+		ic.env.Counts.Malformed++
+		return
+	}
+	ic.env.Link(from).NoteRelease(m.ID == 0)
+	if m.ID == 0 { // that release sends no reports
+		ic.env.RecordPeerLevel(from, 0)
+	}
+	if m.ID > ic.env.Known.Turn { // the outdated node asks, so that it gets only one copy
+		ic.env.AskTopology(from)
+		ic.heardVersion = max(ic.heardVersion, m.ID)
+	}
+	if gossip.HasNoEarlierData(rows, from.Number(), ic.env.Self.Number()) {
+		ic.catchUp.MarkAllInSync(from)
+	}
+	own := ic.env.Members.Receive(ic.env.Now.Since, from, rows)
+	if wantReply {
+		ic.env.SendGossip(from, false)
+	} else {
+		ic.env.Link(from).Replied(ic.env.Now.Since)
+	}
+	if own > 0 {
+		ic.noteEarlierIncarnation()
+	}
+	mine := ic.env.Replica.Incarnation()
+	later := own > mine || own == mine && !ic.env.Ready
+	if later && own < math.MaxUint32 && own >= ic.minIncarnation {
+		ic.env.Counts.LivesForgotten++
+		ic.env.Ready, ic.minIncarnation = false, own+1
+	}
+	if ic.querying && !wantReply { // a response to this node's gossip
+		ic.responded[from] = true
+	}
+	ic.checkIncarnationQuery()
+}
+
+// checkIncarnationQuery ends the query for earlier incarnations when all peers have responded and
+// this node has the latest topology that they know. With an older topology it might accept writes
+// for partitions that it no longer owns, which no other node would ever read.
+func (ic *Incarnation) checkIncarnationQuery() {
+	if len(ic.responded) >= len(ic.env.Links) && ic.env.Known.Turn >= ic.heardVersion {
+		ic.querying = false
+	}
+	ic.confirmIncarnation()
+}
+
+// confirmIncarnation makes the node's incarnation durable once the query has ended. The node
+// assigns no dots until then. The only member of a new cluster is ready from the start, but must
+// confirm too, or its next start would wait for the nodes that have joined since.
+func (ic *Incarnation) confirmIncarnation() {
+	if ic.env.Ready && !ic.env.Config.Fresh || ic.querying || ic.raising {
+		return
+	}
+	ic.raising = true
+	ic.env.Do(&replica.Work{Kind: replica.WorkIncarnation, For: env.ForIncarnation,
+		Number: max(ic.minIncarnation, ic.env.Replica.Incarnation())})
+}
+
+func (ic *Incarnation) incarnationRaised(w *replica.Work) {
+	ic.raising = false
+	if w.Result.Err != nil {
+		return // the next gossip tries again
+	}
+	ic.env.Ready, ic.env.Config.Fresh = w.Number >= ic.minIncarnation, false
+	if ic.env.Ready {
+		ic.env.Members.SetUndecided(false)
+	}
+	ic.confirmIncarnation()
+}
+
+// noteEarlierIncarnation is called when a peer remembers this node from before the present start.
+// If the disk is empty, the partitions that have no other replica are lost.
+func (ic *Incarnation) noteEarlierIncarnation() {
+	if !ic.env.Config.Empty || ic.env.Ready {
+		return
+	}
+	ic.LostPartitions = 0
+	for _, part := range ic.env.Place.Owned(ic.env.Self) {
+		if len(ic.env.Place.Owners(part)) == 1 {
+			ic.LostPartitions++
+		}
+	}
+}

@@ -1,0 +1,291 @@
+package topology
+
+import (
+	"errors"
+	"slices"
+	"time"
+
+	"kvd/replication/internal/dynamo/gossip"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/register"
+	"kvd/replication/ring"
+)
+
+// Rebalancer runs the rebalance coordinator if this node is the first voter that is up. The
+// coordinator advances partition moves. Each step is a compare-and-set of the topology, so two
+// nodes that both act as coordinator only delay each other.
+type Rebalancer struct {
+	env     *env.Env
+	reports *Reports
+	manager *Manager
+
+	due        bool          // there is news to evaluate
+	next       time.Duration // earliest time of the next evaluation
+	nextPoll   time.Duration // latest time of the next evaluation
+	nextStep   time.Duration // earliest time of the next step if expectsProgress
+	inProgress bool          // a proposal is pending
+	voted      uint64        // version of the last value that this voter accepted
+	votedAt    time.Duration // when it did; 0 if in an earlier incarnation
+	bucket     bool          // a bucketOp is querying the members
+	waitFor    string        // what the first blocked move waits for, or ""
+
+	lastObstacle cachedObstacle
+}
+
+const (
+	stepPause       = 20 * time.Millisecond // between evaluations
+	batchPause      = time.Second           // between proposals; see expectsProgress
+	joinerPoll      = 50 * time.Millisecond // between evaluations while a member is joining
+	stepPoll        = time.Second           // between evaluations without news
+	proposalTimeout = 10 * time.Second      // timeout of a proposal
+	voteKnown       = 2 * time.Second       // time in which a voter should learn the outcome
+	voterLost       = 10 * time.Minute      // a voter that is down this long is replaced
+)
+
+// errMoved rejects a step that was computed from an earlier topology.
+var errMoved = errors.New("the topology was changed concurrently")
+
+// Coordinator returns the first reachable voter that supports membership changes, or "".
+func (rb *Rebalancer) Coordinator() ring.NodeID {
+	for _, v := range rb.env.Known.Voters {
+		if v.Node == rb.env.Self || rb.env.Reachable(v.Node) && !rb.env.Link(v.Node).Older {
+			return v.Node
+		}
+	}
+	return ""
+}
+
+// nextWake returns the next time at which rebalancing needs a tick.
+func (rb *Rebalancer) nextWake() time.Duration {
+	if rb.env.Topology == nil {
+		return env.Never
+	}
+	next := min(max(rb.reports.repeat, rb.reports.next), max(rb.nextPoll, rb.next))
+	if rb.manager.storeNext > 0 {
+		next = min(next, rb.manager.storeNext)
+	}
+	if rb.reports.due {
+		next = min(next, rb.reports.next)
+	}
+	if rb.due {
+		next = min(next, rb.next)
+	}
+	return next
+}
+
+// evaluateSoon requests an evaluation in a later step. The current one may run on a goroutine that
+// also delivers requests.
+func (rb *Rebalancer) evaluateSoon() {
+	if !rb.due {
+		rb.due = true
+		rb.next = max(rb.next, rb.env.Now.Since+time.Millisecond)
+	}
+}
+
+func (rb *Rebalancer) tick() {
+	if rb.env.Topology == nil || rb.env.Now.Since < rb.next ||
+		!rb.due && rb.env.Now.Since < rb.nextPoll {
+		return
+	}
+	rb.due, rb.next, rb.nextPoll = false, rb.env.Now.Since+stepPause, rb.env.Now.Since+stepPoll
+	if !rb.env.Ready || rb.manager.fence != 0 || rb.inProgress || rb.bucket ||
+		len(rb.manager.proposing) > 0 {
+		return
+	}
+	if rb.voted > rb.env.Known.Turn && rb.env.Now.Since > rb.votedAt+voteKnown {
+		// The value that this voter accepted may have been chosen, and its proposer may have
+		// stopped before announcing it.
+		rb.proposeStep(register.Read)
+		return
+	}
+	if rb.Coordinator() != rb.env.Self {
+		return
+	}
+	base := rb.env.Topology
+	if slices.ContainsFunc(base.Members, isJoining) {
+		rb.nextPoll = rb.env.Now.Since + joinerPoll // no event tells that it has become reachable
+	}
+	if closed := base.Closed(); len(closed) > 0 {
+		rb.manager.openBucket(closed[0])
+		return
+	}
+	view := rb.View()
+	if rb.env.Now.Since < rb.nextStep && rb.expectsProgress(&view) {
+		rb.nextPoll = min(rb.nextPoll, rb.nextStep)
+		return
+	}
+	next, why := ring.Steer(base, view)
+	if rb.waitFor = why; next != nil {
+		rb.nextStep = rb.env.Now.Since + batchPause
+		rb.proposeTopology(base, next, rb.env.Known.Voters)
+		return
+	}
+	if next := base.WithDisks(rb.newDisk); next != base {
+		rb.proposeTopology(base, next, rb.env.Known.Voters)
+	} else if voters := rb.WantedVoters(); voters != nil {
+		rb.proposeTopology(base, base, voters)
+	} else if len(rb.env.Known.Before) > 0 {
+		rb.proposeStep(register.Read) // complete an unfinished change of the voters
+	}
+}
+
+// expectsProgress reports whether a step should wait for batchPause, because further partitions
+// will soon be ready for it. That is so while a new owner is still streaming a partition, and while
+// only deletions remain. Each topology costs every member a sync, and CPU time for all partitions.
+func (rb *Rebalancer) expectsProgress(view *ring.View) bool {
+	isDropping, isMoving := false, false
+	for part := range ring.Partition(ring.Partitions) {
+		switch o := rb.env.Place.Move(part); {
+		case o == nil:
+		case o.Phase == ring.Copying && !rb.isCopied(view, part, o):
+			return true
+		case o.Phase != ring.Rest:
+			isMoving = true
+		default:
+			isDropping = isDropping || slices.ContainsFunc(o.Left, func(id ring.NodeID) bool {
+				return !rb.reports.isDropped(part, id)
+			})
+		}
+	}
+	return isDropping && !isMoving
+}
+
+// isCopied reports whether the new owners of a partition have streamed it from all its sources.
+func (rb *Rebalancer) isCopied(view *ring.View, part ring.Partition, o *ring.Ownership) bool {
+	for _, d := range o.Duties(rb.env.IsLost) {
+		if !d.IsDone(func(whom ring.NodeID) bool { return view.Covered(part, d.Who, whom) }) {
+			return false
+		}
+	}
+	return true
+}
+
+// newDisk returns the disk ID to record for a member, or 0. A disk with data never supersedes the
+// recorded disk, because it is itself a disk that was replaced.
+func (rb *Rebalancer) newDisk(id ring.NodeID) uint64 {
+	switch r := rb.reports.of[id]; {
+	case id == rb.env.Self && !rb.env.IsReplaced(id, rb.env.Config.Disk, rb.env.StartedEmpty):
+		return rb.env.Config.Disk
+	case r != nil && !r.isPast && !rb.env.IsReplaced(id, r.disk, r.flags&reportsFresh != 0):
+		return r.disk
+	}
+	return 0
+}
+
+// proposeTopology proposes next and voters, on the condition that the topology is still base.
+func (rb *Rebalancer) proposeTopology(base, next *ring.Topology, voters []register.Voter) {
+	data := next.AppendTo(nil)
+	rb.proposeStep(func(v register.Value) (register.Value, error) {
+		if v.Turn != base.Turn {
+			return v, errMoved
+		}
+		v.Data, v.Voters = data, voters
+		return v, nil
+	})
+}
+
+// proposeStep proposes a change, and schedules another evaluation when it ends.
+func (rb *Rebalancer) proposeStep(change register.Change) {
+	began := rb.env.Now.Since
+	rb.inProgress = true
+	rb.manager.Propose(began+proposalTimeout, change, func(_ register.Value, err error) {
+		rb.inProgress, rb.due = false, true
+		if err == nil && rb.votedAt <= began {
+			rb.voted = 0 // an earlier accepted value can no longer be chosen
+		}
+	})
+}
+
+// View returns this node's knowledge of the members, as input for ring.Steer.
+func (rb *Rebalancer) View() ring.View {
+	size := rb.partitionBytes()
+	return ring.View{
+		Alive: func(id ring.NodeID) bool {
+			return id == rb.env.Self || rb.env.Reachable(id) && rb.env.Liveness(id) == gossip.Alive
+		},
+		Down: func(id ring.NodeID) bool {
+			return id != rb.env.Self &&
+				rb.env.Liveness(id) == gossip.Down
+		},
+		Stored: func(id ring.NodeID) uint64 {
+			if id == rb.env.Self {
+				return rb.env.Stored
+			}
+			if r := rb.reports.reportOf(id); r != nil {
+				return r.stored
+			}
+			return 0
+		},
+		KeepsHints: func(id ring.NodeID) bool {
+			if id == rb.env.Self {
+				return rb.env.Replica.Hints().Total() > 0
+			}
+			r := rb.reports.reportOf(id)
+			return r == nil || r.flags&reportsHints != 0
+		},
+		Votes: func(id ring.NodeID) bool {
+			return slices.ContainsFunc(slices.Concat(rb.env.Known.Voters, rb.env.Known.Before),
+				func(v register.Voter) bool { return v.Node == id })
+		},
+		Covered: rb.reports.isStreamed,
+		Dropped: rb.reports.isDropped,
+		Faulty: func(part ring.Partition, node ring.NodeID) ring.NodeID {
+			if p := rb.reports.progressOf(part, node); p != nil && p.faulty != 0 {
+				m, _ := rb.env.Place.ByNumber(p.faulty)
+				return m.ID
+			}
+			return ""
+		},
+		Bytes: func(ring.Partition) int64 { return size },
+	}
+}
+
+// partitionBytes estimates the size of a partition, assuming that keys are evenly distributed.
+func (rb *Rebalancer) partitionBytes() int64 {
+	if rb.env.Config.DataBytes == nil {
+		return 0
+	}
+	return rb.env.Config.DataBytes() / int64(max(len(rb.env.Place.Owned(rb.env.Self)), 1))
+}
+
+// WantedVoters returns the voters that the cluster should have, or nil if no change is due.
+func (rb *Rebalancer) WantedVoters() (voters []register.Voter) {
+	var now []ring.NodeID
+	for _, v := range rb.env.Known.Voters {
+		now = append(now, v.Node)
+	}
+	view := rb.View()
+	downLong := func(id ring.NodeID) bool {
+		l := rb.env.Links[id]
+		return id != rb.env.Self &&
+			(l == nil || rb.env.Liveness(id) == gossip.Down && rb.env.Now.Since > l.Since+voterLost)
+	}
+	wanted := ring.WantedVoters(rb.env.Topology, now, view.Alive, downLong)
+	for _, id := range wanted {
+		at := slices.Index(now, id)
+		switch r := rb.reports.reportOf(id); {
+		case at >= 0 && !rb.hasOtherDisk(rb.env.Known.Voters[at]):
+			voters = append(voters, rb.env.Known.Voters[at])
+		case id == rb.env.Self:
+			voters = append(voters, rb.manager.voter())
+		case r == nil:
+			return nil // its disk ID is not known yet
+		default:
+			voters = append(voters, register.Voter{Node: id, Disk: r.disk})
+		}
+	}
+	isNew := func(v register.Voter) bool { return !slices.Contains(rb.env.Known.Voters, v) }
+	if len(voters) == len(rb.env.Known.Voters) && !slices.ContainsFunc(voters, isNew) {
+		return nil
+	}
+	return voters
+}
+
+// hasOtherDisk reports whether a voter now runs on a disk other than the one registered to vote.
+func (rb *Rebalancer) hasOtherDisk(v register.Voter) bool {
+	if v.Node == rb.env.Self {
+		return v.Disk != rb.env.Config.Disk
+	}
+	r := rb.reports.reportOf(v.Node)
+	return r != nil && r.disk != v.Disk
+}

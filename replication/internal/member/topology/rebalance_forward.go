@@ -1,0 +1,55 @@
+package topology
+
+import (
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// coordinatorOp forwards a membership request to the rebalance coordinator, which knows what moves
+// are waiting for, and whose own proposals would conflict with those of other nodes. It probes the
+// coordinator first. A change sent to a node that has just died would end in doubt, and would hide
+// the real error if too few voters are left.
+type coordinatorOp struct {
+	manager     *Manager
+	id          uint64
+	coordinator ring.NodeID
+	from        env.Origin
+	op          wire.Op
+	change      ring.Change
+	raw         []byte
+	deadline    time.Duration
+}
+
+func (tm *Manager) probeCoordinator(o *coordinatorOp) {
+	o.id = tm.env.NewID()
+	tm.env.Begin(o.id, o)
+	tm.env.WakeAt(o.id, min(o.deadline, tm.env.Now.Since+env.SilentAfter))
+	ask := tm.position(RecoveryQuery)
+	ask.Fence = 0
+	tm.sendRecovery(o.coordinator, o.id, &ask)
+}
+
+// forward forwards the request once the coordinator has responded to the probe.
+func (o *coordinatorOp) forward(e *env.Env) {
+	e.End(o.id)
+	// A coordinator of an older release ignores the caller. Its response has brought the topology
+	// of this node up to date.
+	if err := o.manager.users.authorize(o.change.Caller, e.Topology); err != nil {
+		e.Reject(o.from, err)
+		return
+	}
+	var doubt error
+	if o.op.Changes() {
+		doubt = wire.ErrInDoubt
+	}
+	e.ForwardTo(o.coordinator, o.from, o.raw, o.deadline, doubt)
+}
+
+// Wake serves the request locally if the coordinator has not responded.
+func (o *coordinatorOp) Wake(e *env.Env) {
+	e.End(o.id)
+	o.manager.serveMembers(o.from, o.op, o.change, o.deadline)
+}

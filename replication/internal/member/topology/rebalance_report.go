@@ -1,0 +1,355 @@
+package topology
+
+import (
+	"encoding/binary"
+	"maps"
+	"slices"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// A report is a member's progress with the partitions that are moving. It goes to the rebalance
+// coordinator, which takes the next step when all members are ready for it, and to previous owners
+// that wait to delete a partition. Each report is complete, so any of them may be lost.
+//
+//	disk u64 | stored uvarint | flags u8 | n × (part u16 | what u8 | epoch uvarint | node u32)
+//
+// The ID of its message is protocol << 60 | diskReport; see env.Protocol. Older releases neither
+// set nor read it.
+//
+// Fixed-size numbers are little endian. For example, disk 7 has stored epoch 5, has pending hints,
+// and has streamed partition 2, in partition epoch 4, from node 0x01020304:
+//
+//	07 00 00 00 00 00 00 00  05  01  02 00 01 04 04 03 02 01
+type report struct {
+	disk   uint64 // disk ID
+	stored uint64 // latest epoch that is durable
+	flags  uint8
+	parts  map[ring.Partition]*progress
+	space  diskReport
+	isPast bool // received on an earlier connection; the disk may have changed
+}
+
+// progress is a member's progress with one partition in one partition epoch.
+type progress struct {
+	epoch    uint64
+	streamed []uint32 // numbers of the nodes that it has streamed from completely
+	faulty   uint32   // node whose storage error ended the last stream; 0: none
+	dropped  bool
+}
+
+const (
+	reportsHints = 1 << 0 // it has pending hints
+	reportsFresh = 1 << 1 // it started empty and is catching up
+	reportsTier  = 1 << 2 // it may have an object store, and reads MsgPulledCold
+	reportsHeld  = 1 << 3 // the level is a limit set by the operator; the version supports more
+	reportsLevel = 4      // shift of the feature level that it supports
+
+	protocolShift = 60
+
+	entryStreamed = 1
+	entryDropped  = 2
+	entryFailed   = 3
+
+	reportPause = 20 * time.Millisecond // minimum time between reports
+	// Progress is reported once it has stopped for reportQuiet, or reportDelay after the last
+	// report.
+	reportQuiet, reportDelay = 5 * time.Millisecond, 150 * time.Millisecond
+	reportEvery              = time.Second // repetition while partitions move
+)
+
+func (r *report) appendTo(dst []byte) []byte {
+	dst = binary.LittleEndian.AppendUint64(dst, r.disk)
+	dst = append(binary.AppendUvarint(dst, r.stored), r.flags)
+	for _, part := range slices.Sorted(maps.Keys(r.parts)) {
+		p := r.parts[part]
+		entry := func(what byte, node uint32) {
+			dst = append(binary.LittleEndian.AppendUint16(dst, uint16(part)), what)
+			dst = binary.AppendUvarint(dst, p.epoch)
+			dst = binary.LittleEndian.AppendUint32(dst, node)
+		}
+		for _, node := range p.streamed {
+			entry(entryStreamed, node)
+		}
+		if p.dropped {
+			entry(entryDropped, 0)
+		}
+		if p.faulty != 0 {
+			entry(entryFailed, p.faulty)
+		}
+	}
+	return dst
+}
+
+// level returns the feature level that the member supports.
+func (r *report) level() uint64 { return uint64(r.flags >> reportsLevel) }
+
+func decodeReport(b []byte) (*report, error) {
+	d := wire.Decode(b)
+	r := &report{disk: d.Fixed64(), stored: d.Uvarint(), flags: d.Byte()}
+	if len(d.Rest) > 0 {
+		r.parts = make(map[ring.Partition]*progress, min(len(d.Rest)/8, ring.Partitions))
+	}
+	for len(d.Rest) > 0 && d.Reason == "" {
+		part, what, epoch, node := d.Partition(), d.Byte(), d.Uvarint(), d.Fixed32()
+		p := r.at(part, epoch)
+		switch {
+		case what == entryStreamed && !slices.Contains(p.streamed, node):
+			p.streamed = append(p.streamed, node)
+		case what == entryDropped && node == 0 && !p.dropped:
+			p.dropped = true
+		case what == entryFailed && node != 0 && p.faulty == 0:
+			p.faulty = node
+		default:
+			d.Fail("empty report")
+		}
+	}
+	if d.Reason != "" {
+		return nil, &env.MessageError{Kind: env.MsgReport, Reason: d.Reason}
+	}
+	return r, nil
+}
+
+// at returns the progress of a partition in a partition epoch. It discards that of any other epoch.
+func (r *report) at(part ring.Partition, epoch uint64) *progress {
+	p := r.parts[part]
+	if p == nil || p.epoch != epoch {
+		p = &progress{epoch: epoch}
+		if r.parts == nil {
+			r.parts = make(map[ring.Partition]*progress)
+		}
+		r.parts[part] = p
+	}
+	return p
+}
+
+// Reports holds this node's own report and those that it has received.
+type Reports struct {
+	env        *env.Env
+	rebalancer *Rebalancer
+
+	own    report
+	of     map[ring.NodeID]*report // the latest report of each member
+	due    bool                    // own has changed
+	next   time.Duration           // earliest time of the next report
+	sent   time.Duration           // time of the last report
+	repeat time.Duration           // when an unchanged report is repeated
+
+	transfers transferClock
+}
+
+// NoteStreamed records that this node has durably streamed a partition from a current or previous
+// owner.
+func (rs *Reports) NoteStreamed(part ring.Partition, source ring.NodeID) {
+	p := rs.own.at(part, rs.env.Place.Stamp(part))
+	if p.faulty = 0; !slices.Contains(p.streamed, source.Number()) {
+		p.streamed = append(p.streamed, source.Number())
+		rs.noteProgress()
+	}
+}
+
+// noteProgress schedules a report. A report lists all moving partitions, and many of them make
+// progress at about the same time.
+func (rs *Reports) noteProgress() {
+	rs.transfers.at = rs.env.Now.Since
+	rs.due, rs.next = true, max(rs.next, min(rs.env.Now.Since+reportQuiet, rs.sent+reportDelay))
+}
+
+// NoteFailed records the node whose storage error has ended a stream. It ignores "".
+func (rs *Reports) NoteFailed(part ring.Partition, faulty ring.NodeID) {
+	if faulty != "" {
+		rs.own.at(part, rs.env.Place.Stamp(part)).faulty, rs.due = faulty.Number(), true
+	}
+}
+
+// HasStreamed reports whether NoteStreamed was called for the source in the current partition
+// epoch.
+func (rs *Reports) HasStreamed(part ring.Partition, source ring.NodeID) bool {
+	p := rs.own.parts[part]
+	return p != nil && p.epoch == rs.env.Place.Stamp(part) &&
+		slices.Contains(p.streamed, source.Number())
+}
+
+// NoteDropped records that this node has deleted a partition that has moved away.
+func (rs *Reports) NoteDropped(part ring.Partition) {
+	rs.own.at(part, rs.env.Place.Stamp(part)).dropped = true
+	rs.noteProgress()
+}
+
+// PulledFromHere returns a predicate for the nodes that have streamed a partition from this node.
+func (rs *Reports) PulledFromHere(part ring.Partition) func(ring.NodeID) bool {
+	return func(id ring.NodeID) bool { return rs.isStreamed(part, id, rs.env.Self) }
+}
+
+// isStreamed reports whether node has reported, in the current partition epoch, that it has
+// streamed the partition from source.
+func (rs *Reports) isStreamed(part ring.Partition, node, source ring.NodeID) bool {
+	p := rs.progressOf(part, node)
+	return p != nil && slices.Contains(p.streamed, source.Number())
+}
+
+// isDropped reports whether node has reported, in the current partition epoch, that it has deleted
+// the partition.
+func (rs *Reports) isDropped(part ring.Partition, node ring.NodeID) bool {
+	p := rs.progressOf(part, node)
+	return p != nil && p.dropped
+}
+
+// progressOf returns a member's progress with a partition in the current partition epoch, or nil.
+func (rs *Reports) progressOf(part ring.Partition, node ring.NodeID) *progress {
+	if r := rs.reportOf(node); r != nil {
+		if p := r.parts[part]; p != nil && p.epoch == rs.env.Place.Stamp(part) {
+			return p
+		}
+	}
+	return nil
+}
+
+// reportOf returns a member's latest report, or nil if that came from a disk other than the one in
+// the topology.
+func (rs *Reports) reportOf(id ring.NodeID) *report {
+	if id == rs.env.Self {
+		return &rs.own
+	}
+	r := rs.of[id]
+	if m, ok := rs.env.Place.Member(id); r == nil || !ok || m.Disk != 0 && m.Disk != r.disk {
+		return nil
+	}
+	return r
+}
+
+// tick sends the report when it has changed, and periodically while partitions move.
+func (rs *Reports) tick() {
+	rs.transfers.observe(rs.env)
+	if rs.env.Topology == nil || rs.env.Now.Since < rs.next ||
+		!rs.due && rs.env.Now.Since < rs.repeat {
+		return
+	}
+	rs.due, rs.next, rs.repeat = false, rs.env.Now.Since+reportPause, env.Never
+	rs.sent = rs.env.Now.Since
+	for part, p := range rs.own.parts {
+		if p.epoch != rs.env.Place.Stamp(part) {
+			delete(rs.own.parts, part)
+		}
+	}
+	self, _ := rs.env.Place.Member(rs.env.Self)
+	if rs.env.Place.IsMoving() || len(rs.own.parts) > 0 || self.State != ring.Full {
+		rs.repeat = rs.env.Now.Since + reportEvery
+	}
+	to := []ring.NodeID{rs.rebalancer.Coordinator()}
+	for part, p := range rs.own.parts {
+		if m := rs.env.Place.Move(part); m != nil && len(p.streamed) > 0 {
+			to = append(to, m.Left...)
+		}
+	}
+	slices.Sort(to)
+	for _, id := range slices.Compact(to) {
+		rs.Send(id)
+	}
+}
+
+// Send sends this node's report to a member.
+func (rs *Reports) Send(to ring.NodeID) {
+	if rs.env.Topology == nil || rs.env.Links[to] == nil {
+		return
+	}
+	r := &rs.own
+	r.disk, r.stored = rs.env.Config.Disk, rs.env.Stored
+	r.flags = uint8(rs.env.OwnLevel() << reportsLevel)
+	if rs.env.OwnLevel() < ring.Features {
+		r.flags |= reportsHeld
+	}
+	if rs.env.Replica.Hints().Total() > 0 {
+		r.flags |= reportsHints
+	}
+	if rs.env.StartedEmpty {
+		r.flags |= reportsFresh
+	}
+	if rs.env.Replica.HasRemoteTables() {
+		r.flags |= reportsTier
+	}
+	rs.env.Send(to, env.ClassRequest, &env.Message{Kind: env.MsgReport,
+		ID: env.Protocol<<protocolShift | r.space.encode(), Body: r.appendTo(nil)})
+}
+
+// message handles a member's report.
+func (rs *Reports) message(from ring.NodeID, m *env.Message) {
+	r, err := decodeReport(m.Body)
+	if err != nil {
+		rs.env.Counts.Malformed++
+		return
+	}
+	r.space = decodeDiskReport(m.ID % (1 << protocolShift))
+	rs.of[from] = r
+	rs.env.Link(from).NoteDisk(rs.env.Now.Since, r.space.state)
+	rs.env.Link(from).NoteRelease(false)
+	rs.env.Link(from).Level = r.level()
+	rs.env.Link(from).Protocol = uint8(m.ID >> protocolShift)
+	rs.env.MeasureRoundTrip(from)
+	rs.env.Link(from).IsHeld = r.flags&reportsHeld != 0
+	rs.env.RecordPeerLevel(from, r.level())
+	rs.rebalancer.evaluateSoon()
+	rs.checkExclusion(from, r)
+	if rs.IsDiskReplaced() { // detectable only through reports; the topology may be unchanged
+		rs.env.AnnounceMembers()
+	}
+}
+
+// checkExclusion decides whether a peer's report disqualifies it in the current topology.
+func (rs *Reports) checkExclusion(id ring.NodeID, r *report) {
+	l := rs.env.Link(id)
+	l.Replaced = rs.env.IsReplaced(id, r.disk, r.flags&reportsFresh != 0)
+	l.IsTooOld = !r.isPast && !l.IsHeld && r.level() < rs.env.Level()
+}
+
+// HasProgress reports whether this node has reported any progress with a partition.
+func (rs *Reports) HasProgress(part ring.Partition) bool { return rs.own.parts[part] != nil }
+
+// HasTier reports whether a peer may have an object store, and reads MsgPulledCold.
+func (rs *Reports) HasTier(id ring.NodeID) bool {
+	r := rs.of[id]
+	return r != nil && r.flags&reportsTier != 0
+}
+
+// AllSupport reports whether this node allows a feature level, and every other member, except those
+// declared dead, has reported on its current connection that it does.
+func (rs *Reports) AllSupport(level uint64) bool {
+	if rs.env.OwnLevel() < level {
+		return false
+	}
+	return !slices.ContainsFunc(rs.env.Place.Members, func(m ring.Member) bool {
+		r := rs.of[m.ID]
+		return m.ID != rs.env.Self && m.State != ring.Lost &&
+			(r == nil || r.isPast || r.level() < level)
+	})
+}
+
+// LastDisk returns the disk in a peer's last report, and whether that disk was catching up.
+func (rs *Reports) LastDisk(id ring.NodeID) (disk uint64, isFresh, ok bool) {
+	if r := rs.of[id]; r != nil {
+		return r.disk, r.flags&reportsFresh != 0, true
+	}
+	return 0, false, false
+}
+
+// LinkDown marks a peer's report as outdated, because the peer may return with another disk or
+// version.
+func (rs *Reports) LinkDown(id ring.NodeID) {
+	if r := rs.of[id]; r != nil {
+		r.isPast = true
+		rs.checkExclusion(id, r)
+	}
+}
+
+// IsDiskReplaced reports whether this node's disk has been replaced, while some member runs on its
+// recorded disk. If no member does, the whole cluster was restored from copies.
+func (rs *Reports) IsDiskReplaced() bool {
+	return rs.env.IsReplaced(rs.env.Self, rs.env.Config.Disk, rs.env.StartedEmpty) &&
+		slices.ContainsFunc(rs.env.Place.Members, func(m ring.Member) bool {
+			r := rs.of[m.ID]
+			return r != nil && r.disk == m.Disk && m.Disk != 0
+		})
+}

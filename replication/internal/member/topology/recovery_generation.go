@@ -1,0 +1,228 @@
+package topology
+
+import (
+	"encoding/binary"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/register"
+	"kvd/replication/ring"
+)
+
+// When a majority of the voters is lost, the topology cannot change until an operator forces a
+// recovery, which starts a new generation of topologies (ring.Topology.Recover). recovery.go
+// creates the first one. This file moves a node from one generation to the next.
+//
+// Every message header identifies the generation, so placements of different generations never
+// meet. A node that was declared dead and keeps running in the old generation is a non-member to
+// the new one.
+//
+// No surviving member may learn a topology of the old generation that the new one is not based on.
+// Each member therefore first raises a durable recovery fence: it stops voting, accepts no further
+// topology of its generation, and reports what it knows. The fence ends when the node enters the
+// new generation, when a later recovery raises its own fence, when the recovery is abandoned, or
+// after FenceTimeout without news, because the recovering node may have crashed. The old generation
+// then continues if enough of its voters are back.
+//
+// If the new generation has begun nevertheless, each of its members sends the topology to the other
+// nodes that it hears from, and they enter it late. A node that has meanwhile advanced in the old
+// generation cannot. It rejects clients, and can rejoin only with an empty disk.
+
+const (
+	FenceTimeout   = time.Minute
+	followTime     = 5 * time.Second
+	nonMemberPause = time.Second // between topologies sent to one non-member
+)
+
+// generationMark returns the value that identifies a cluster and generation in message headers. For
+// generation 0 it is the cluster ID.
+func generationMark(cluster, generation uint64) uint64 {
+	if generation == 0 {
+		return cluster
+	}
+	b := binary.LittleEndian.AppendUint64(nil, cluster)
+	return ring.KeyHash(binary.LittleEndian.AppendUint64(b, generation))
+}
+
+func (tm *Manager) initGeneration() {
+	tm.env.Mark = generationMark(tm.env.Config.Cluster, tm.env.Generation())
+	tm.env.Replica.InitGeneration(tm.env.Generation())
+	if p := tm.env.Replica.RecoveryFence(); p > tm.env.Generation() {
+		tm.fence, tm.fenceExpires = p, FenceTimeout
+	}
+	// An unreadable record is reported when the node has to vote.
+	if votes, err := replica.LoadVotes(tm.env.Replica.Store(), tm.env.Config.Disk); err == nil {
+		tm.rebalancer.voted = votes.Value.Turn
+	}
+}
+
+// mayFollow reports whether this node may apply topology t.
+func (tm *Manager) mayFollow(t *ring.Topology) bool {
+	return t.Follows(tm.env.Topology) && (tm.fence == 0 || t.Line >= tm.fence) &&
+		!tm.isRecoveryOfCopies(t)
+}
+
+// generationChanged resets the state that belongs to the previous generation.
+func (tm *Manager) generationChanged() {
+	tm.env.Mark, tm.graceEnds = generationMark(tm.env.Config.Cluster, tm.env.Generation()),
+		tm.env.Now.Since+followTime
+	tm.fence = 0
+	// A stored fence is harmless, because it is not above this generation.
+	tm.env.Replica.SetRecoveryFence(0)
+	for _, m := range tm.env.Place.Members {
+		tm.env.Link(m.ID).ForgetVersion()
+	}
+	tm.endProposals()
+}
+
+// endProposals ends all pending proposals.
+func (tm *Manager) endProposals() {
+	for n := len(tm.proposing); n > 0; n = len(tm.proposing) {
+		tm.proposing[n-1].finish(tm.env) // last first, or ending one would start the next
+	}
+}
+
+// raiseFence makes this node reject topologies of earlier generations. Its pending proposals may
+// still be chosen without its knowledge, so they end in doubt.
+func (tm *Manager) raiseFence(generation uint64, from ring.NodeID, id uint64) {
+	tm.endProposals()
+	tm.fence, tm.fenceExpires = generation, tm.env.Now.Since+FenceTimeout
+	tm.env.Replica.SetRecoveryFence(generation)
+	tm.env.Do(&replica.Work{Kind: replica.WorkPledge, For: env.ForFence, From: from, ID: id,
+		Durability: lsm.Sync})
+}
+
+func (tm *Manager) fenceStored(w *replica.Work) {
+	if w.Result.Err == nil && w.Result.Durable && w.Result.Digest == tm.fence {
+		tm.sendPosition(w.From, w.ID)
+	}
+}
+
+func (tm *Manager) liftFence() {
+	tm.fence = 0
+	tm.env.Replica.SetRecoveryFence(0)
+	tm.env.Do(&replica.Work{Kind: replica.WorkPledge, For: env.ForNothing})
+}
+
+func (tm *Manager) tickFence() {
+	if tm.fence != 0 && tm.env.Now.Since >= tm.fenceExpires {
+		tm.liftFence()
+	}
+}
+
+// position returns a message with this node's generation, topology version, disk and fence.
+func (tm *Manager) position(step recoveryStep) RecoveryMessage {
+	m := RecoveryMessage{Step: step, Fence: tm.fence, Generation: tm.env.Generation(),
+		Version: tm.env.Known.Turn,
+		Epoch:   tm.env.Place.Epoch, Disk: tm.env.Config.Disk}
+	if tm.env.StartedEmpty {
+		m.flags |= recoveryFresh
+	}
+	if tm.env.Stored >= tm.env.Place.Epoch {
+		m.flags |= recoveryStored
+	}
+	return m
+}
+
+func (tm *Manager) sendRecovery(to ring.NodeID, id uint64, m *RecoveryMessage) {
+	tm.env.Send(to, env.ClassRequest, &env.Message{Kind: env.MsgRecovery, ID: id,
+		Body: m.AppendTo(nil)})
+}
+
+// sendPosition responds to a RecoveryQuery.
+func (tm *Manager) sendPosition(to ring.NodeID, id uint64) {
+	m := tm.position(RecoveryPosition)
+	if to == tm.env.Self {
+		tm.positionReceived(to, id, &m)
+		return
+	}
+	tm.sendRecovery(to, id, &m)
+}
+
+// sendTopologyAcross sends the current topology to a non-member or a node of another generation, at
+// most once per nonMemberPause.
+func (tm *Manager) sendTopologyAcross(to ring.NodeID) {
+	if last, wasSent := tm.nonMembers[to]; wasSent && tm.env.Now.Since < last+nonMemberPause {
+		return
+	}
+	tm.nonMembers[to] = tm.env.Now.Since
+	m := tm.position(RecoveryPosition)
+	m.value = tm.env.Encoded
+	tm.sendRecovery(to, 0, &m)
+}
+
+// OtherMark handles a message from another generation or another cluster.
+func (tm *Manager) OtherMark(from ring.NodeID) {
+	if tm.env.Generation() > 0 {
+		tm.sendTopologyAcross(from)
+	}
+	if tm.fence != 0 || tm.env.Now.Since < tm.graceEnds {
+		return // a recovery is in progress
+	}
+	tm.env.SetStanding(from, env.Rejecting)
+	tm.env.Counts.WrongCluster++
+}
+
+// HandleRecovery handles a MsgRecovery message, which may come from any generation.
+func (tm *Manager) HandleRecovery(from ring.NodeID, m *env.Message) {
+	l, err := decodeRecovery(m.Body)
+	if err == nil && len(l.value) > 0 {
+		err = tm.ApplyEncoded(l.value)
+	}
+	if l.Generation > tm.env.Generation() && tm.fence == 0 {
+		tm.env.SetStanding(from, env.Rejecting) // this node cannot enter that generation
+	}
+	switch {
+	case err != nil || tm.env.Topology == nil:
+		tm.env.Counts.Malformed++
+	case tm.env.Links[from] == nil:
+		tm.NotifyFormerMember(from)
+	case l.Step == RecoveryPosition:
+		// Also within one generation: the sender may know no current member, and accepts no other
+		// message from a node that it does not know.
+		if l.Generation < tm.env.Generation() ||
+			l.Generation == tm.env.Generation() && l.Version < tm.env.Known.Turn {
+			tm.sendTopologyAcross(from)
+		}
+		tm.positionReceived(from, m.ID, &l)
+	case l.Step == recoveryLift:
+		if l.Fence == tm.fence {
+			tm.liftFence()
+		}
+	case l.Generation == tm.env.Generation() && l.Fence > l.Generation && l.Fence >= tm.fence:
+		tm.raiseFence(l.Fence, from, m.ID)
+	case l.Generation < tm.env.Generation() ||
+		l.Generation == tm.env.Generation() && l.Version < tm.env.Known.Turn:
+		w := tm.position(RecoveryPosition)
+		w.value = tm.env.Encoded
+		tm.sendRecovery(from, m.ID, &w)
+	default:
+		tm.sendPosition(from, m.ID)
+	}
+}
+
+// ApplyEncoded applies an encoded topology of any generation, if this node may follow it.
+func (tm *Manager) ApplyEncoded(value []byte) error {
+	v, err := register.DecodeValue(value)
+	if err != nil || tm.env.Topology == nil {
+		return err
+	}
+	return tm.ApplyTopology(v)
+}
+
+// isRecoveryOfCopies reports whether t was made by recovering copies of this node's cluster: it
+// starts another generation, in which no member has the disk that it has here.
+func (tm *Manager) isRecoveryOfCopies(t *ring.Topology) bool {
+	if t.Line == tm.env.Generation() || !tm.env.OnRecordedDisk() {
+		return false
+	}
+	for _, m := range t.Members {
+		old, _ := tm.env.Place.Member(m.ID)
+		if m.State != ring.Lost && (old.Disk == m.Disk || old.Disk == 0) {
+			return false
+		}
+	}
+	return true
+}

@@ -1,0 +1,105 @@
+// Package topology decides which nodes are members of the cluster and which partitions they own.
+// [Manager] runs the consensus on the topology register, applies chosen topologies, serves
+// membership requests and performs forced recoveries. [Rebalancer] advances partition moves from
+// the progress in [Reports]. [Incarnation] drives gossip. [Users] replicates the user policy that
+// the topology names. The data itself is moved by package repair.
+package topology
+
+import (
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/ring"
+)
+
+// Hooks are the calls from this package to the dispatcher.
+type Hooks struct {
+	// PlacementChanged is called when Env.Place has another epoch than before.
+	PlacementChanged func(before *ring.Placement)
+	// Serve dispatches a request again, after it has waited for the feature level.
+	Serve func(from env.Origin, raw []byte, deadline time.Duration)
+}
+
+// CatchUp tracks whether this node has all the data of its partitions. See repair.CatchUp.
+type CatchUp interface {
+	MarkAllInSync(id ring.NodeID)
+	Finish()
+}
+
+// Linear lists the partitions whose Paxos acceptor is new on this node. See linear.Mode.
+type Linear interface {
+	GainedPartitions() []ring.Partition
+}
+
+// Services holds the topology subsystems of a node. It must not be copied after Init.
+type Services struct {
+	Manager     Manager
+	Rebalancer  Rebalancer
+	Reports     Reports
+	Incarnation Incarnation
+	Users       Users
+
+	disk diskReporter
+}
+
+// Init connects the subsystems, and starts all except Users.
+func (s *Services) Init(e *env.Env, hooks Hooks, c CatchUp, l Linear) {
+	s.Manager = Manager{env: e, hooks: hooks, catchUp: c, linear: l, rebalancer: &s.Rebalancer,
+		reports: &s.Reports, incarnation: &s.Incarnation, users: &s.Users,
+		nonMembers: make(map[ring.NodeID]time.Duration), voteTimes: make(voteTimes)}
+	s.Rebalancer = Rebalancer{env: e, reports: &s.Reports, manager: &s.Manager}
+	s.Reports = Reports{env: e, rebalancer: &s.Rebalancer, of: make(map[ring.NodeID]*report)}
+	s.Incarnation = Incarnation{env: e, catchUp: c, querying: !e.Ready,
+		responded: make(map[ring.NodeID]bool)}
+	s.Users = Users{env: e, manager: &s.Manager, unconfirmed: make(map[ring.NodeID]uint64)}
+	s.disk = diskReporter{env: e, reports: &s.Reports}
+	s.Manager.initGeneration()
+	s.Manager.startBootstrap()
+}
+
+// Routes returns the messages and the Work results that the subsystems handle. MsgRecovery is not
+// among them, because it bypasses the checks of the dispatcher; see Manager.HandleRecovery.
+func (s *Services) Routes() env.Routes {
+	tm := &s.Manager
+	return env.Routes{
+		Messages: env.MessageHandlers{
+			env.MsgGossip: s.Incarnation.gossipMessage, env.MsgReport: s.Reports.message,
+			env.MsgRegister: tm.registerMessage, env.MsgTopology: tm.topologyMessage,
+			env.MsgUsers: s.Users.message,
+		},
+		Work: env.WorkHandlers{
+			env.ForIncarnation: s.Incarnation.incarnationRaised, env.ForVote: tm.voted,
+			env.ForFence: tm.fenceStored, env.ForTopology: tm.topologyStored,
+			env.ForBootstrap: tm.bootstrapValueStored, env.ForBucket: tm.holdingCounted,
+			env.ForUsers: s.Users.workDone, env.ForStagedUsers: s.Users.stageDone,
+		},
+	}
+}
+
+// Tick runs the periodic tasks.
+func (s *Services) Tick() {
+	s.disk.tick()
+	s.Incarnation.tick()
+	s.Manager.tickFence()
+	s.Reports.tick()
+	s.Rebalancer.tick()
+	s.Manager.tickStore()
+	s.Users.tick()
+}
+
+// NextWake returns the latest time at which a subsystem needs a tick.
+func (s *Services) NextWake() time.Duration {
+	return min(s.Incarnation.env.Members.Next(), s.Rebalancer.nextWake(), s.Users.nextWake(),
+		s.disk.nextWake())
+}
+
+// MembersRemoved deletes the state of removed members.
+func (s *Services) MembersRemoved(removed []ring.NodeID) {
+	for _, id := range removed {
+		delete(s.Incarnation.responded, id)
+		delete(s.Reports.of, id)
+		delete(s.Manager.voteTimes, id)
+		s.Reports.env.RecordPeerLevel(id, 0)
+		delete(s.Users.unconfirmed, id)
+	}
+}

@@ -1,0 +1,339 @@
+package topology
+
+import (
+	"slices"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/access"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// Users keeps the user policy of this node equal to the one that the topology names.
+//
+// The topology holds only the version and the hash of the policy, so the register orders all
+// changes, and a copy from any source can be verified. users_change.go makes a policy durable on a
+// majority of the voters before it proposes a topology that names it. This file obtains that
+// policy from the node's own disk or from a peer, gives it to the guard, and stores it.
+//
+// A node never enforces a policy that no chosen topology has named. If it lacks the current one
+// while authentication is enabled, it refuses clients after at most UsersGrace.
+type Users struct {
+	env     *env.Env
+	manager *Manager
+	guard   *access.Guard
+
+	wanted ring.UsersRef       // what the topology names
+	held   replica.UsersRecord // the last wanted policy that the node has obtained
+	policy *access.Policy      // decoded from held
+	staged replica.UsersRecord // the last proposed policy; saves reading it back
+
+	isStored  bool          // held is durable
+	isWorking bool          // a Work loads wanted or stores held
+	named     uint64        // the latest version that a durable topology names
+	durable   ring.UsersRef // the latest policy that a restart would find
+	next      time.Duration // of the next attempt to obtain or store the policy, or env.Never
+	graceEnds time.Duration // until then the guard may keep the previous policy, or env.Never
+	resumeAt  time.Duration // the end of the quarantine (see env.Env.Quarantine), or env.Never
+	fetches   int           // since wanted has changed
+	source    ring.NodeID   // a peer that is known to have wanted, or ""
+
+	unconfirmed map[ring.NodeID]uint64 // the version that each peer wants confirmed
+
+	changes []*usersOp // in progress, in order of arrival
+}
+
+const (
+	// UsersGrace is how long a node keeps enforcing the previous policy while it fetches the next
+	// one. Without it, every change would make requests fail for a round trip.
+	UsersGrace = 2 * time.Second
+
+	// A policy is requested or sent again after usersPause, which doubles up to maxUsersPause.
+	usersPause    = 100 * time.Millisecond
+	maxUsersPause = 800 * time.Millisecond
+	// slowLinkRate, in bytes per second, extends the pause, so that copies of a large policy do not
+	// queue up behind each other.
+	slowLinkRate = 2 << 20
+)
+
+func pauseAfter(attempts, bytes int) time.Duration {
+	return min(usersPause<<min(attempts, 8), maxUsersPause) +
+		time.Duration(bytes)*time.Second/slowLinkRate
+}
+
+// Start loads the stored policy into guard, before the node serves its first request.
+func (u *Users) Start(guard *access.Guard) {
+	u.guard, u.next, u.graceEnds, u.resumeAt = guard, env.Never, env.Never, env.Never
+	if u.env.Topology != nil {
+		u.wanted = u.env.Topology.Users
+	}
+	r := replica.UsersRecord{Ref: u.wanted}
+	if u.wanted.Version > 0 {
+		// After an error, tick reads the record again, and then asks the peers.
+		_ = replica.LoadUsers(u.env.Replica.Store(), &r)
+		u.policy, _ = access.DecodePolicy(r.Data)
+	}
+	u.named = u.wanted.Version
+	if u.wanted.Version > 0 && u.policy == nil {
+		u.next = 0
+		u.withdraw()
+		return
+	}
+	u.held, u.isStored, u.durable = r, true, r.Ref
+	guard.SetPolicy(u.policy)
+}
+
+// Guard returns the guard that receives the policy.
+func (u *Users) Guard() *access.Guard { return u.guard }
+
+// IsCurrent reports whether the node has the policy that its topology names.
+func (u *Users) IsCurrent() bool { return u.held.Ref == u.wanted }
+
+// authorize checks that caller is an administrator in the policy that t names. If this node lacks
+// that policy it returns access.ErrStale, which makes the client retry.
+func (u *Users) authorize(caller *access.Caller, t *ring.Topology) error {
+	now := time.UnixMilli(u.env.Now.WallMillis)
+	switch {
+	case caller == nil || !t.Users.Enabled:
+		return caller.AllowAdmin(nil, now)
+	case t.Users != u.held.Ref:
+		return access.ErrStale
+	}
+	return caller.AllowAdmin(u.policy, now)
+}
+
+// withdraw takes an outdated policy away from the guard.
+func (u *Users) withdraw() {
+	if u.graceEnds = env.Never; u.wanted.Enabled {
+		u.guard.SetStale()
+	} else {
+		u.guard.SetPolicy(nil)
+	}
+}
+
+// topologyChanged starts to obtain the policy, if the topology names another one.
+func (u *Users) topologyChanged() {
+	if u.env.Topology == nil || u.env.Topology.Users == u.wanted {
+		return
+	}
+	if u.env.Topology.Users.Enabled && !u.wanted.Enabled {
+		if until := u.env.Quarantine(); until > u.env.Now.Since {
+			u.resumeAt = until
+		}
+	}
+	u.wanted, u.fetches, u.source = u.env.Topology.Users, 0, ""
+	if u.adopt(u.staged) {
+		return
+	}
+	u.next, u.graceEnds = u.env.Now.Since, min(u.graceEnds, u.env.Now.Since+UsersGrace)
+	if u.wanted.Enabled && !u.guard.Enabled() {
+		u.withdraw()
+	}
+}
+
+// adopt enforces r if it is the missing policy. Its hash must have been verified.
+func (u *Users) adopt(r replica.UsersRecord) bool {
+	if r.Ref != u.wanted || r.Data == nil || u.IsCurrent() {
+		return false
+	}
+	p, err := access.DecodePolicy(r.Data)
+	if err != nil {
+		u.env.Counts.Malformed++ // no correct node proposes such a policy
+		return false
+	}
+	u.held, u.policy, u.isStored = r, p, false
+	u.next, u.graceEnds = u.env.Now.Since, env.Never
+	u.enforce()
+	u.wakeChanges()
+	return true
+}
+
+// enforce gives the current policy to the guard. During a quarantine the node could not complete
+// requests, so it sends clients to other nodes.
+func (u *Users) enforce() {
+	if u.resumeAt != env.Never && u.wanted.Enabled {
+		u.guard.SetStale()
+	} else {
+		u.guard.SetPolicy(u.policy)
+	}
+}
+
+func (u *Users) nextWake() time.Duration { return min(u.next, u.graceEnds, u.resumeAt) }
+
+func (u *Users) tick() {
+	if u.env.Now.Since >= u.resumeAt {
+		if u.resumeAt = env.Never; u.IsCurrent() {
+			u.enforce()
+		}
+	}
+	if u.env.Now.Since >= u.graceEnds {
+		u.withdraw()
+	}
+	if u.env.Now.Since < u.next {
+		return
+	}
+	u.next = env.Never
+	switch {
+	case u.isWorking: // workDone continues
+	case !u.IsCurrent():
+		u.isWorking = true
+		u.env.Do(&replica.Work{Kind: replica.WorkLoadUsers, For: env.ForUsers,
+			Users: &replica.UsersRecord{Ref: u.wanted}})
+	case !u.isStored:
+		u.isWorking = true
+		u.env.Do(&replica.Work{Kind: replica.WorkStoreUsers, For: env.ForUsers,
+			Durability: lsm.Sync, Users: new(u.held)})
+	}
+}
+
+func (u *Users) workDone(w *replica.Work) {
+	isStore := w.Kind == replica.WorkStoreUsers
+	if isStore && w.Result.Err == nil && !w.Result.Durable {
+		return
+	}
+	u.isWorking, u.next = false, u.env.Now.Since
+	switch {
+	case isStore && w.Result.Err != nil:
+		u.next += StorePause
+	case isStore:
+		u.isStored = w.Users.Ref == u.held.Ref
+		u.noteDurable()
+	case w.Users.Ref == u.wanted && !u.IsCurrent() && !u.adopt(*w.Users):
+		u.fetch()
+	}
+}
+
+// fetch asks one peer for the wanted policy. The voters come first, because a majority of them has
+// stored it.
+func (u *Users) fetch() {
+	var peers []ring.NodeID
+	add := func(id ring.NodeID) {
+		if id != u.env.Self && u.env.Reachable(id) && !slices.Contains(peers, id) {
+			peers = append(peers, id)
+		}
+	}
+	add(u.source)
+	for _, v := range u.env.Known.Voters {
+		add(v.Node)
+	}
+	for _, m := range u.env.Place.Members {
+		add(m.ID)
+	}
+	u.next = u.env.Now.Since + pauseAfter(u.fetches/max(len(peers), 1), len(u.held.Data))
+	if len(peers) > 0 {
+		u.send(peers[u.fetches%len(peers)], usersFetch, replica.UsersRecord{Ref: u.wanted})
+		u.fetches++
+	}
+}
+
+// topologyStored is called when a topology that names a version of the policy is durable.
+func (u *Users) topologyStored(version uint64) {
+	u.named = max(u.named, version)
+	u.noteDurable()
+}
+
+// noteDurable confirms the held policy once a restart would find it, and deletes earlier ones.
+func (u *Users) noteDurable() {
+	if !u.isStored || u.named < u.held.Ref.Version || u.durable == u.held.Ref {
+		return
+	}
+	u.durable = u.held.Ref
+	u.env.Do(&replica.Work{Kind: replica.WorkPruneUsers, For: env.ForNothing,
+		Users: &replica.UsersRecord{Ref: u.durable}})
+	u.applied(u.env.Self, u.durable.Version)
+	for _, m := range u.env.Place.Members {
+		if version, ok := u.unconfirmed[m.ID]; ok {
+			u.confirm(m.ID, version)
+		}
+	}
+}
+
+// confirm tells a peer which version is durable here, and does so again until that reaches version.
+func (u *Users) confirm(to ring.NodeID, version uint64) {
+	u.send(to, usersApplied, replica.UsersRecord{Ref: u.durable})
+	if u.durable.Version >= version {
+		delete(u.unconfirmed, to)
+	}
+}
+
+func (u *Users) send(to ring.NodeID, step usersStep, r replica.UsersRecord) {
+	m := usersMessage{step: step, UsersRecord: r, disk: u.env.Config.Disk}
+	u.env.Send(to, env.ClassRequest, &env.Message{Kind: env.MsgUsers, Body: m.appendTo(nil)})
+}
+
+// LinkUp sends the topology to a peer that has connected, if the cluster has users. The peer may
+// have missed a revocation, or have lost its disk, and should not wait for gossip to learn of it.
+func (u *Users) LinkUp(peer ring.NodeID) {
+	if u.wanted.Version > 0 {
+		u.env.SendTopology(peer)
+	}
+	if !u.IsCurrent() {
+		u.next = min(u.next, u.env.Now.Since)
+	}
+}
+
+func (u *Users) message(from ring.NodeID, msg *env.Message) {
+	m, err := decodeUsersMessage(msg.Body)
+	if err != nil {
+		u.env.Counts.Malformed++
+		return
+	}
+	switch m.step {
+	case usersStage:
+		if m.Ref.Version > u.wanted.Version {
+			u.stage(from, m.UsersRecord)
+		} else {
+			u.exchangeTopology(from, 0) // the proposal is based on an outdated policy
+		}
+	case usersStaged:
+		u.stagedOn(from, m.disk, m.Ref)
+	case usersFetch:
+		if m.Ref == u.held.Ref && u.held.Data != nil {
+			u.send(from, usersFetched, u.held)
+		}
+		u.exchangeTopology(from, m.Ref.Version)
+	case usersFetched:
+		u.adopt(m.UsersRecord)
+	case usersConfirm:
+		if m.Ref == u.wanted {
+			u.source = from
+		}
+		u.unconfirmed[from] = max(u.unconfirmed[from], m.Ref.Version)
+		u.confirm(from, u.unconfirmed[from])
+		if m.Ref.Version > u.wanted.Version {
+			u.env.AskTopology(from)
+		}
+	case usersApplied:
+		u.applied(from, m.Ref.Version)
+	}
+}
+
+// exchangeTopology updates the node whose topology names the earlier version of the policy. A voter
+// serves a policy that it has staged only after it has learned that the policy was chosen.
+func (u *Users) exchangeTopology(peer ring.NodeID, version uint64) {
+	if version > u.wanted.Version {
+		u.env.AskTopology(peer)
+	} else if version < u.wanted.Version {
+		u.env.Link(peer).ForgetVersion() // an earlier copy may have been lost
+		u.env.SendTopology(peer)
+	}
+}
+
+// stage stores a policy that a node intends to propose.
+func (u *Users) stage(proposer ring.NodeID, r replica.UsersRecord) {
+	u.staged = r
+	u.env.Do(&replica.Work{Kind: replica.WorkStoreUsers, For: env.ForStagedUsers, From: proposer,
+		Durability: lsm.Sync, Users: &r})
+}
+
+func (u *Users) stageDone(w *replica.Work) {
+	switch {
+	case w.Result.Err != nil || !w.Result.Durable:
+	case w.From == u.env.Self:
+		u.stagedOn(w.From, u.env.Config.Disk, w.Users.Ref)
+	default:
+		u.send(w.From, usersStaged, *w.Users)
+	}
+}

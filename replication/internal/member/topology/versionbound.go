@@ -1,0 +1,33 @@
+package topology
+
+import (
+	"kvd/replication/cas"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// membersWithBound returns the member list with this node's version bound.
+func (tm *Manager) membersWithBound() wire.ClusterMembers {
+	m := tm.clusterMembers()
+	for i := range m.Members {
+		if m.Members[i].ID == tm.env.Self {
+			m.Members[i].VersionBound = versionBound(tm.env)
+		}
+	}
+	return m
+}
+
+// versionBound returns wire.MemberState.VersionBound for this node. A replica that cannot vote may
+// have lost its promises, so it has no bound.
+func versionBound(e *env.Env) uint64 {
+	round := cas.At(e.Topology.Settings.VersionsAbove()).Round()
+	for part := range ring.Partition(ring.Partitions) {
+		isShared := e.Place.Owns(e.Self, part) && len(e.Place.Owners(part)) > 1
+		if isShared && !e.Replica.CanVote(part) {
+			return 0
+		}
+		round = max(round, e.Replica.PromisedRound(part))
+	}
+	return uint64(cas.EndOf(round))
+}

@@ -1,0 +1,89 @@
+package topology
+
+import (
+	"kvd/lsm"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/register"
+	"kvd/replication/ring"
+)
+
+// This file implements the node's role as a voter of the topology register. propose.go implements
+// the proposer.
+
+// proposalNumber returns a number that this node has not used in any incarnation. The node must be
+// ready.
+func (tm *Manager) proposalNumber() uint64 {
+	tm.proposals++
+	return uint64(tm.env.Replica.Incarnation())<<32 | uint64(tm.proposals)
+}
+
+// registerMessage handles a proposer's request or a voter's response.
+func (tm *Manager) registerMessage(from ring.NodeID, m *env.Message) {
+	r, err := register.DecodeMessage(m.Body)
+	isAsked := r.Kind == register.Prepare || r.Kind == register.Accept || r.Kind == register.Ask
+	switch {
+	case err != nil, r.Key != "", !isAsked && r.Voter.Node != from:
+		tm.env.Counts.Malformed++
+	case isAsked:
+		tm.vote(from, m.ID, r)
+	default:
+		tm.voteReceived(m.ID, &r)
+	}
+}
+
+// voteReceived routes a voter's response to its operation.
+func (tm *Manager) voteReceived(id uint64, m *register.Message) {
+	switch op := tm.env.Ops[id].(type) {
+	case *proposeOp:
+		op.responded(tm.env, m)
+	case *bootstrapOp:
+		op.responded(tm.env, m)
+	}
+}
+
+func (tm *Manager) voter() register.Voter {
+	return register.Voter{Node: tm.env.Self, Disk: tm.env.Config.Disk}
+}
+
+// vote handles a proposer's request. The response is sent once any promise in it is durable.
+func (tm *Manager) vote(from ring.NodeID, id uint64, asked register.Message) {
+	switch {
+	case asked.Kind == register.Ask && tm.env.Known.Turn > 1:
+		tm.env.Link(from).ForgetVersion() // the peer has missed the topology
+		tm.env.SendTopology(from)
+		return
+	case tm.env.Config.Disk == 0 || tm.fence != 0:
+		return
+	}
+	tm.env.Do(&replica.Work{Kind: replica.WorkVote, For: env.ForVote, From: from, ID: id,
+		Durability: lsm.Sync, Ballot: &replica.Ballot{Voter: tm.voter(),
+			Generation: tm.env.Generation(), Request: asked}})
+}
+
+func (tm *Manager) voted(w *replica.Work) {
+	b := w.Ballot
+	if w.Result.Err != nil || !b.HasResponse || b.NeedsSync() && !w.Result.Durable {
+		return
+	}
+	if b.Response.Kind == register.Accepted {
+		tm.rebalancer.voted, tm.rebalancer.votedAt = b.Request.Value.Turn, tm.env.Now.Since
+	}
+	if w.From == tm.env.Self {
+		tm.voteReceived(w.ID, &b.Response)
+		return
+	}
+	tm.sendRegister(w.From, w.ID, &b.Response)
+}
+
+func (tm *Manager) sendRegister(to ring.NodeID, id uint64, m *register.Message) {
+	tm.env.Send(to, env.ClassRequest, &env.Message{Kind: env.MsgRegister, ID: id,
+		Body: m.AppendTo(nil)})
+}
+
+// Learn applies a chosen value.
+func (tm *Manager) Learn(v register.Value) {
+	if err := tm.ApplyTopology(v); err != nil {
+		tm.env.Counts.Malformed++ // no correct node proposes such a value
+	}
+}
