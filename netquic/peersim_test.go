@@ -29,9 +29,6 @@ func TestPeersArePartitioned(t *testing.T) {
 		for i, addr := range addrs {
 			options[i] = Options{Cluster: ids[i], socket: network.NewEndpoint(addr, link)}
 		}
-		if err := network.Start(); err != nil {
-			t.Fatal(err)
-		}
 		var nodes [2]*node
 		for i := range nodes {
 			peers := map[string]string{ids[1-i].name: addrs[1-i].String()}

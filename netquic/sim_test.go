@@ -45,9 +45,6 @@ func simulate(t *testing.T, h Handler, so, co Options,
 		link := simnet.NodeBiDiLinkSettings{Latency: simRTT / 2}
 		so.socket = network.NewEndpoint(&net.UDPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 7400}, link)
 		co.socket = network.NewEndpoint(&net.UDPAddr{IP: net.IPv4(10, 0, 0, 2), Port: 999}, link)
-		if err := network.Start(); err != nil {
-			t.Fatal(err)
-		}
 		s, err := Listen("", so)
 		if err != nil {
 			t.Fatal(err)

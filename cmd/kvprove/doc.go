@@ -33,8 +33,7 @@
 //	go test ./replication/internal/member/topology -run TestUsersSimulation -users.seeds=500
 //	go test ./replication/internal/linear/txnmodel -schedules=1000000
 //	go test -tags fewpartitions ./replication/internal/member/topology \
-//		-run TestRecoveriesUnderLoad \
-//		-budget=10m
+//		-run TestRecoveriesUnderLoad -budget=10m
 //	go test -tags fewpartitions ./replication/internal/linear -run TestTransactionSimulation \
 //		-sim.seeds=20000
 //	go test ./cmd/kvd/internal/systemtest -run TestProcessDeaths -kills=100
