@@ -43,7 +43,10 @@ func TestReleasedNamesCompile(t *testing.T) {
 	testform.SkipRace(t, "it only compiles")
 	build := exec.Command("go", "build")
 	for _, commit := range releases {
-		build.Args = append(build.Args, "./testdata/released/"+commit)
+		// Every declaration of these two releases is also in the file of 4d3ed20f.
+		if commit != "9e9e5509" && commit != "06f193e9" {
+			build.Args = append(build.Args, "./testdata/released/"+commit)
+		}
 	}
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Errorf("programs written for an earlier version no longer compile: %v\n%s", err, out)
