@@ -34,7 +34,6 @@ type soakLoad struct {
 	r        *rand.Rand
 	slots    []*soakSlot
 	watchers map[string]*soakWatcher // by bucket
-	visited  []cli.ReadyLine
 
 	requests, failures, reads, copies, writes, endings, visits atomic.Int64
 }
@@ -107,9 +106,6 @@ func newSoakLoad(c *chaosCluster) *soakLoad {
 	for i := range soakSlots {
 		l.slots = append(l.slots, &soakSlot{bucket: buckets[i%len(buckets)], number: i,
 			inDoubt: map[string][]string{}})
-	}
-	for _, n := range c.nodes {
-		l.visited = append(l.visited, n.Ready)
 	}
 	return l
 }
@@ -210,7 +206,7 @@ func (l *soakLoad) read(ctx context.Context, s *soakSlot) bool {
 }
 
 // visit opens short connections of each protocol. They may fail, because of the faults.
-func (l *soakLoad) visit(ctx context.Context) {
+func (l *soakLoad) visit(ctx context.Context, nodes []cli.ReadyLine) {
 	exchange := func(addr, request, want string) {
 		conn, err := net.DialTimeout("tcp", addr, time.Second)
 		if err != nil {
@@ -224,11 +220,12 @@ func (l *soakLoad) visit(ctx context.Context) {
 		}
 	}
 	for i := 0; cli.Sleep(ctx, 500*time.Millisecond); i++ {
-		n := l.visited[i%len(l.visited)]
+		n := nodes[i%len(nodes)]
 		exchange(n.Redis, fmt.Sprintf("SET visit%d x EX 5\r\n", i), "+OK")
+		exchange(n.Memcached, "set visit 0 5 1\r\nx\r\n", "STORED")
 		exchange(n.HTTP, "PUT /v1/kv/visit HTTP/1.1\r\nHost: "+n.HTTP+"\r\nContent-Length: 1\r\n\r\nx",
 			"HTTP/1.1 204")
-		native := l.c.client(i % len(l.visited))
+		native := l.c.client(i % len(nodes))
 		if _, err := native.Get(ctx, []byte("visit"), client.ReadOptions{}); err == nil {
 			l.visits.Add(1)
 		}

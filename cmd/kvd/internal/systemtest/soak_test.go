@@ -9,7 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvprove/testaddr"
+	"kvd/replication/client"
 )
 
 // soakFullLength is the shortest run that is judged for growth. Two periods cannot be configured: a
@@ -21,9 +23,9 @@ const soakFullLength = time.Hour
 // limit its memory because some tables are sized by it, and large ones would hide a leak.
 var soakFlags = []string{"--memory", "512MiB", "--memtable", "512KiB", "--cache", "2MiB"}
 
-// TestSoak runs a constant load on three nodes for -budget, with a fault in each of 60 intervals.
-// No request may fail, reads and watchers must see every acknowledged write, and the resources must
-// level off.
+// TestSoak runs a constant load on three nodes. It first replaces a node, and then continues for
+// -budget, with a fault in each of 60 intervals. No request may fail, reads and watchers must see
+// every acknowledged write, and the resources must level off.
 func TestSoak(t *testing.T) {
 	if *budget == 0 {
 		t.Skip("pass -budget=1h -timeout=0 to run it")
@@ -43,7 +45,13 @@ func TestSoak(t *testing.T) {
 		watchers.Go(func() { w.run(watching, c) })
 	}
 	clients.Go(func() { load.run(loading) })
-	clients.Go(func() { load.visit(loading) })
+	time.Sleep(interval / 4) // so that there is data to move
+	c.replaceLastNode(load.client)
+	var visited []cli.ReadyLine
+	for _, n := range c.nodes {
+		visited = append(visited, n.Ready)
+	}
+	clients.Go(func() { load.visit(loading, visited) })
 
 	meter, faults, began := newSoakMeter(c), c.drawSoakFaults(interval/4), time.Now()
 	for i := 0; i < int(*budget/interval) && !t.Failed(); i++ {
@@ -83,8 +91,7 @@ func newSoakCluster(t *testing.T, backupEvery time.Duration) *chaosCluster {
 		members = append(members, id+"="+c.add(id).proxy.addr())
 	}
 	for i, n := range c.nodes {
-		n.clusterFlags = []string{"--cluster", strings.Join(members, ","),
-			"--http", testaddr.Free(), "--redis", testaddr.Free()} // they stay valid after a restart
+		n.clusterFlags = append(fixedFrontEnds(), "--cluster", strings.Join(members, ","))
 		c.start(i)
 	}
 	commands := []string{"health", "bucket cache cache --ttl 5m --size 1MB"}
@@ -99,6 +106,27 @@ func newSoakCluster(t *testing.T, backupEvery time.Duration) *chaosCluster {
 			fmt.Sprint("backup-every=", backupEvery))
 	})
 	return c
+}
+
+// fixedFrontEnds returns the flags for listeners whose addresses stay valid after a restart.
+func fixedFrontEnds() []string {
+	return []string{"--http", testaddr.Free(), "--redis", testaddr.Free(), "--memcached", testaddr.Free()}
+}
+
+// replaceLastNode lets a new node join, and then decommissions the one before it.
+func (c *chaosCluster) replaceLastNode(admin *client.ClusterClient) {
+	began, size := time.Now(), len(c.nodes)
+	g, leaving := &elasticCluster{chaosCluster: c, admin: admin, created: size}, c.nodes[size-1]
+	if err := g.prepareJoin(fixedFrontEnds()...)(); err != nil {
+		c.t.Fatal(err)
+	}
+	g.await("the new node has joined", func() bool { return g.isSettled(size + 1) })
+	if err := c.command("node", "decommission", leaving.ID, "--yes", "--timeout", "4m"); err != nil {
+		c.t.Fatal(err)
+	}
+	g.awaitRemovedExit(leaving)
+	g.await("the old node has left", func() bool { return g.isSettled(size) })
+	c.t.Logf("%s was replaced in %v", leaving.ID, time.Since(began).Round(time.Second))
 }
 
 type soakFault struct {

@@ -15,8 +15,7 @@
 // after the load, and no acknowledged write may be lost.
 //
 // TestSmallestNode checks the same on a node with 128 MiB, with single values of 8 MiB and then 16
-// clients with values of 2 MiB. TestSoak checks that memory, descriptors, goroutines and disk use
-// level off at 100 requests per second, while one node joins and another is removed.
+// clients with values of 2 MiB.
 //
 // TestIdlePools fills a node with idle connections, which must all be served when they become
 // active at once.
@@ -31,7 +30,6 @@
 //	go test -timeout 30m
 //	go test -v -run Exhaustion/cluster/redis -kinds 'hgetall|mget' -load 1m
 //	go test -v -run Exhaustion/standalone/http -profiles DIR   # heap profiles at the peak
-//	go test -v -run Soak -soak 30m -timeout 1h
 //	go test -v -run CacheOnASmallVolume -cache-volume 500MB -cache-turns 2 -timeout 1h
 //	go test -v -run CacheOnASmallVolume -cache-volume 500MB -cache-other 45 -timeout 1h
 //	go test -v -run CacheHitRate -redis-server $(which redis-server)

@@ -131,7 +131,6 @@ func isClosed(c <-chan struct{}) bool {
 type usage struct {
 	rssBytes, peakRSSBytes int64
 	fileBytes              int64 // the part of the RSS that the kernel can reclaim: mostly the executable
-	cgroupBytes            int64 // includes the page cache, which the kernel can reclaim
 	diskBytes              int64
 	descriptors            int64
 }
@@ -142,9 +141,6 @@ func (n *node) usage() usage {
 		rssBytes:     numberIn(proc+"/status", "VmRSS:") << 10,
 		peakRSSBytes: numberIn(proc+"/status", "VmHWM:") << 10,
 		fileBytes:    numberIn(proc+"/status", "RssFile:") << 10,
-	}
-	if n.cgroup != "" {
-		u.cgroupBytes = numberIn(n.cgroup+"/memory.usage_in_bytes", "") + numberIn(n.cgroup+"/memory.current", "")
 	}
 	open, _ := os.ReadDir(proc + "/fd")
 	u.descriptors = int64(len(open))
