@@ -72,7 +72,7 @@ func (h handler) put(w http.ResponseWriter, r *http.Request) error {
 			return written(w)(m.apply(idempotencyKey, putIf))
 		}
 		o.Context, o.IdempotencyKey = m.context, idempotencyKey
-		return written(w)(h.store.put(ctx, h.key, value, o))
+		return h.writtenWithContext(ctx, w, m, value)(h.store.put(ctx, h.key, value, o))
 	})
 }
 
@@ -104,7 +104,7 @@ func (h handler) delete(w http.ResponseWriter, r *http.Request) error {
 			return written(w)(m.apply(idempotencyKey, deleteIf))
 		}
 		o.Context, o.IdempotencyKey = m.context, idempotencyKey
-		return written(w)(h.store.delete(ctx, h.key, o))
+		return h.writtenWithContext(ctx, w, m)(h.store.delete(ctx, h.key, o))
 	})
 }
 
@@ -124,6 +124,22 @@ func written(w http.ResponseWriter) func(client.Written, error) error {
 			w.WriteHeader(http.StatusNoContent)
 		}
 		return err
+	}
+}
+
+// writtenWithContext is [written] for a write whose If-Match may hold a causal context.
+func (h handler) writtenWithContext(ctx context.Context, w http.ResponseWriter, m match,
+	own ...[]byte) func(client.Written, error) error {
+	return func(done client.Written, err error) error {
+		if err != nil {
+			return err
+		}
+		next, mayHaveSiblings := h.store.nextContext(ctx, h.key, m.context, done, own...)
+		if mayHaveSiblings {
+			w.Header().Set("Unread-Siblings", "true")
+		}
+		done.Context = next
+		return written(w)(done, nil)
 	}
 }
 

@@ -10,7 +10,6 @@ import (
 	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/replication/access"
 	"kvd/replication/client"
-	"kvd/replication/wire"
 )
 
 // checkedStore is the store as one caller may use it. It does not embed the store, so it has no
@@ -42,24 +41,12 @@ func needOfWrite(o client.WriteOptions) frontend.Need {
 	return frontend.Write
 }
 
-// keepsSiblings reports whether a write leaves the values that its client has not read. Its
-// resulting context covers them, so it must not become the If-Match of the client's next write.
-func keepsSiblings(o client.WriteOptions) bool {
-	_, isVersion := wire.VersionOf(o.Context)
-	return len(o.Context) > 0 && !isVersion
-}
-
 func (s checkedStore) put(ctx context.Context, key, value []byte,
 	o client.WriteOptions) (client.Written, error) {
 	if err := s.allow(needOfWrite(o), key); err != nil {
 		return client.Written{}, err
 	}
-	w, err := s.unchecked.Put(ctx, key, value, o)
-	if err == nil && keepsSiblings(o) &&
-		frontend.MayHaveLeftSiblings(ctx, s.unchecked, key, w, value) {
-		w.Context = nil
-	}
-	return w, err
+	return s.unchecked.Put(ctx, key, value, o)
 }
 
 func (s checkedStore) delete(ctx context.Context, key []byte,
@@ -67,11 +54,14 @@ func (s checkedStore) delete(ctx context.Context, key []byte,
 	if err := s.allow(needOfWrite(o), key); err != nil {
 		return client.Written{}, err
 	}
-	w, err := s.unchecked.Delete(ctx, key, o)
-	if err == nil && keepsSiblings(o) && frontend.MayHaveLeftSiblings(ctx, s.unchecked, key, w) {
-		w.Context = nil
-	}
-	return w, err
+	return s.unchecked.Delete(ctx, key, o)
+}
+
+// nextContext completes a write that was permitted. It needs no right to read, as it returns no
+// value.
+func (s checkedStore) nextContext(ctx context.Context, key, sent []byte, w client.Written,
+	own ...[]byte) (next []byte, mayHaveSiblings bool) {
+	return frontend.NextContext(ctx, s.unchecked, key, sent, w, own...)
 }
 
 func (s checkedStore) putIf(ctx context.Context, key, value []byte, when client.Condition,

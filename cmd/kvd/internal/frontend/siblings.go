@@ -7,15 +7,44 @@ import (
 
 	"kvd/replication/client"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
-// MayHaveLeftSiblings reports whether the context that a write has returned may cover values of
-// other clients. own holds the value of a put, and is empty for a delete.
+// A client that writes without reading adds a sibling each time while it keeps its old context.
+// These limits end that growth far below the number and the size at which a write is refused.
+const (
+	maxUnreadSiblings     = 16
+	maxUnreadSiblingBytes = 256 << 10
+)
+
+// NextContext returns the causal context for the next write of a client that has just written with
+// the context sent, and whether that write may have left siblings. own holds the value of a put,
+// and is empty for a delete.
+//
+// The context in w covers the siblings, which the client has not read, and a vector clock cannot
+// cover the write alone. The client therefore keeps its old context, within the limits above.
+func NextContext(ctx context.Context, s Store, key, sent []byte, w client.Written,
+	own ...[]byte) (next []byte, mayHaveSiblings bool) {
+	if _, isVersion := wire.VersionOf(sent); isVersion || len(sent) == 0 {
+		return w.Context, false
+	}
+	values, mayHaveSiblings := readAfterWrite(ctx, s, key, w, own)
+	size := 0
+	for _, value := range values {
+		size += len(value)
+	}
+	if mayHaveSiblings && len(values) < maxUnreadSiblings && size < maxUnreadSiblingBytes {
+		return sent, true
+	}
+	return w.Context, mayHaveSiblings
+}
+
+// readAfterWrite returns the values of a key, and whether w may cover some of other clients.
 //
 // The response to a write does not say so, and only a replica that has the write can. The first
 // read usually reaches one without a message, because an owner coordinates its own writes.
-func MayHaveLeftSiblings(ctx context.Context, s Store, key []byte, w client.Written,
-	own ...[]byte) bool {
+func readAfterWrite(ctx context.Context, s Store, key []byte, w client.Written,
+	own [][]byte) (values [][]byte, mayHaveSiblings bool) {
 	ctx, cancel := context.WithTimeout(ctx, 2*UnavailableTimeout)
 	defer cancel()
 	hasWrite := func(id ring.NodeID) bool { return slices.Contains(w.Nodes, id) }
@@ -23,13 +52,14 @@ func MayHaveLeftSiblings(ctx context.Context, s Store, key []byte, w client.Writ
 		v, err := s.Get(ctx, key, client.ReadOptions{Level: level})
 		switch {
 		case err != nil:
-			return true
+			return values, true
 		case bytes.Equal(v.Context, w.Context):
-			return len(v.All) > 0 && !slices.EqualFunc(v.All, own, bytes.Equal)
+			return v.All, len(v.All) > 0 && !slices.EqualFunc(v.All, own, bytes.Equal)
 		case len(w.Nodes) == 0 || slices.ContainsFunc(v.Nodes, hasWrite):
 			// A later write that has replaced this one has replaced its siblings too.
-			return len(v.All) > len(own)
+			return v.All, len(v.All) > len(own)
 		}
+		values = v.All
 	}
-	return true
+	return values, true
 }

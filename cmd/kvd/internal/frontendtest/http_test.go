@@ -18,8 +18,9 @@ import (
 )
 
 type httpResult struct {
-	status     int
-	body, etag string
+	status      int
+	body, etag  string
+	hasSiblings bool
 }
 
 // callHTTP sends one request for a target below /v1/kv. An empty ifMatch omits that header.
@@ -37,17 +38,18 @@ func (f *frontEnds) callHTTP(t *testing.T, method, target, body, ifMatch string)
 		t.Fatal(err)
 	}
 	text, _ := io.ReadAll(r.Body)
-	return httpResult{r.StatusCode, string(text), r.Header.Get("ETag")}
+	return httpResult{r.StatusCode, string(text), r.Header.Get("ETag"), r.Header.Get("Unread-Siblings") == "true"}
 }
 
 func TestETagOfAWriteCoversNoUnseenSibling(t *testing.T) {
 	t.Parallel()
 	check := func(t *testing.T, f *frontEnds, key, level string) {
 		read := func() httpResult { return f.callHTTP(t, "GET", key+"?r=ALL", "", "") }
-		write := func(method, value, ifMatch string, wantETag bool) string {
+		write := func(method, value, ifMatch string, isOnlyValue bool) string {
 			t.Helper()
 			r := f.callHTTP(t, method, key+"?w="+level, value, ifMatch)
-			if r.status != http.StatusNoContent || (r.etag != "") != wantETag {
+			if r.status != http.StatusNoContent || r.etag == "" || r.hasSiblings == isOnlyValue ||
+				r.hasSiblings && r.etag != ifMatch {
 				t.Fatalf("%s %s %q: %+v", method, key, value, r)
 			}
 			return r.etag
@@ -76,6 +78,27 @@ func TestETagOfAWriteCoversNoUnseenSibling(t *testing.T) {
 	f := startFrontEnds(t, frontend.Options{Store: frontend.Alone(storetest.Node(t))})
 	defer f.close()
 	check(t, f, "/cart", "QUORUM")
+}
+
+func TestClientThatNeverReadsKeepsWritingAfterAConflict(t *testing.T) {
+	t.Parallel()
+	f := startFrontEnds(t, frontend.Options{Store: frontend.Alone(storetest.Node(t))})
+	defer f.close()
+	for size, writes := range map[int]int{10: 150, 100_000: 30, 1_000_000: 4} {
+		key, value := fmt.Sprint("/key", size), strings.Repeat("v", size)
+		tag := f.callHTTP(t, "GET", key, "", "").etag
+		f.callHTTP(t, "PUT", key, "of another client", tag)
+		for i := range writes {
+			r := f.callHTTP(t, "PUT", key, fmt.Sprint(value, i), tag)
+			if r.status != http.StatusNoContent || r.etag == "" || i == 0 && !r.hasSiblings {
+				t.Fatalf("write %d of %d bytes: %+v", i, size, r)
+			}
+			tag = r.etag
+		}
+		if r := f.callHTTP(t, "GET", key, "", ""); r.body != fmt.Sprint(value, writes-1) {
+			t.Errorf("%s has the status %d and the value %.50q", key, r.status, r.body)
+		}
+	}
 }
 
 func TestHTTPCanRequireAStrictQuorum(t *testing.T) {
