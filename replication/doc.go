@@ -6,9 +6,10 @@
 // [kvd/replication/connect.Dial]. Use this package directly to supply a transport of your own.
 //
 // A [Node] serves one lsm database to clients. A [Cluster] is one member of a cluster. The cluster
-// divides keys into partitions, stores each partition on N replicas, and keeps accepting writes
-// while some nodes are down. Each request chooses its consistency level: the number of replicas
-// that must respond to a read (R) or acknowledge a write (W).
+// hashes keys to the partitions of a ring, and stores each partition on N replicas. Members learn
+// through gossip which nodes are down, and keep accepting writes meanwhile. Each request chooses
+// its consistency level: the number of replicas that must respond to a read (R) or acknowledge a
+// write (W). [kvd/replication/internal/dynamo] names the source file of each technique.
 //
 // # Example
 //
