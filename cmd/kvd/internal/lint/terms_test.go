@@ -58,7 +58,7 @@ var (
 	packagePrefix = regexp.MustCompile(`^(lsm|wal|sstable|compaction|vfs|kv|tier|tierurl|s3|netquic|` +
 		`replication|client|ring|wire|register|cas|version|fields|node|door|backup): `)
 	textFile = regexp.MustCompile(`^([A-Z]+\.md|docs/.*\.(md|svg)|cmd/kvd/package/.*\.(toml|yml|yaml|json|service)|` +
-		`cmd/kvd/(page|web)/.*\.html)$`)
+		`cmd/kvd/page/.*\.html|cmd/kvd/web/page\.txt)$`)
 )
 
 // frozenText marks a line whose string released programs compare, so that it cannot be reworded.
@@ -72,6 +72,8 @@ type prose struct {
 }
 
 func TestRetiredTerms(t *testing.T) {
+	pathPattern(t, textFile.String())
+	pathPattern(t, "^("+strings.Join(documentedPackages, "|")+")$")
 	passages := collectProse(t)
 	if len(passages) < 5000 {
 		t.Fatalf("found only %d passages", len(passages))

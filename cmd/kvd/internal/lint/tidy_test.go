@@ -51,14 +51,14 @@ var forbiddenImports = []struct{ from, to string }{
 
 // deterministic matches the files that must use no clock, global randomness, goroutine or file, so that tests and
 // simulations can reproduce their results. The exceptions are the shells around them.
-var (
-	deterministic = regexp.MustCompile(`^(compaction|lsm/kv|lsm/roundtrip|lsm/internal/(manifest|walfile)|` +
+const (
+	deterministic = `^(compaction|lsm/kv|lsm/roundtrip|lsm/internal/(manifest|walfile)|` +
 		`replication(/(ring|version|cas|register|wire|fields))?|` +
 		`replication/internal/(dynamo/(gossip|quorum|repair|verdict)|member/(core|env|topology)|` +
 		`linear|linear/(attempt|floor)|feed|feed/feedserver|sender|sim|sim/\w+))/\w+\.go$|` +
-		`^(lsm/batch|lsm/procs/controller|replication/internal/member/stats/throttle)\.go$`)
-	shells = regexp.MustCompile(`^(compaction/run|replication/wire/deadline|replication/internal/sim/run|` +
-		`replication/((cluster|node|standalone|admission_)\w*|digest|multi|offlinemerge|stall|users))\.go$`)
+		`^(lsm/batch|lsm/procs/controller|replication/internal/member/stats/throttle)\.go$`
+	shells = `^(compaction/run|replication/wire/deadline|replication/internal/sim/run|` +
+		`replication/((cluster|node|standalone|admission_)\w*|digest|multi|offlinemerge|stall|users))\.go$`
 )
 
 type source struct {
@@ -117,14 +117,12 @@ var parsed = sync.OnceValues(func() (all []*source, err error) {
 func TestTidyImports(t *testing.T) {
 	sharedWithClient := []string{"linear/attempt", "feed", "feed/capture", "sender", "dynamo/verdict"}
 	for _, rule := range forbiddenImports {
-		from := regexp.MustCompile(`^(` + rule.from + `)(/|$)`)
-		to := regexp.MustCompile(`^kvd/(` + rule.to + `)(/|$)`)
-		checked := 0
+		from := pathPattern(t, `^(`+rule.from+`)(/|$)`)
+		to := pathPattern(t, `^(`+rule.to+`)(/|$)`)
 		for _, s := range sources(t) {
 			if s.isTest || !from.MatchString(s.dir()) {
 				continue
 			}
-			checked++
 			for _, spec := range s.file.Imports {
 				path := strings.Trim(spec.Path.Value, `"`)
 				// The client shares these protocols with the nodes, and a rule keeps them as light as the client.
@@ -133,13 +131,10 @@ func TestTidyImports(t *testing.T) {
 				// The same rule keeps floor below cas. It is internal only because applications do not need it.
 				isShared = isShared || s.dir() == "replication/cas" && name == "linear/floor"
 				isShared = isShared || s.dir() == "replication/internal/sender" && name == "linear/attempt"
-				if to.MatchString(path) && !isShared {
+				if dir, ours := strings.CutPrefix(path, "kvd/"); ours && to.MatchString(dir) && !isShared {
 					t.Errorf("%s must not import %s", s.path, path)
 				}
 			}
-		}
-		if checked == 0 {
-			t.Errorf("no package matches %s", rule.from)
 		}
 	}
 }
@@ -147,6 +142,7 @@ func TestTidyImports(t *testing.T) {
 // The simulator registers flags and links package testing.
 func TestTidySimulatorIsOnlyForTests(t *testing.T) {
 	const sim = "replication/internal/sim/"
+	pathPattern(t, "^"+sim)
 	for _, s := range sources(t) {
 		if s.isTest || strings.HasPrefix(s.path, sim) {
 			continue
@@ -182,6 +178,7 @@ func TestTidyClientHasNoEngine(t *testing.T) {
 		}
 	}
 	linked := []string{"replication/client", "replication/connect", "netquic"}
+	pathPattern(t, "^("+strings.Join(linked, "|")+")$")
 	for i := 0; i < len(linked); i++ {
 		for _, path := range imported[linked[i]] {
 			if !slices.Contains(linked, path) {
@@ -257,9 +254,10 @@ func TestTidyWords(t *testing.T) {
 }
 
 func TestTidyPureFiles(t *testing.T) {
+	pure, exempt := pathPattern(t, deterministic), pathPattern(t, shells)
 	found := 0
 	for _, s := range sources(t) {
-		if s.isTest || !deterministic.MatchString(s.path) || shells.MatchString(s.path) {
+		if s.isTest || !pure.MatchString(s.path) || exempt.MatchString(s.path) {
 			continue
 		}
 		found++
@@ -300,14 +298,10 @@ func TestTidyCoreHasNoIO(t *testing.T) {
 func TestTidyClock(t *testing.T) {
 	wall := regexp.MustCompile(`\.(Unix|UnixNano|UnixMicro|UnixMilli|UTC|Local|Round|Truncate|` +
 		`MarshalBinary|MarshalText|AppendFormat|Format)\((0|time\.|\))|time\.(Date|Parse|Unix)\w*\(`)
+	engine := pathPattern(t, `^(wal|sstable|compaction|lsm|lsm/(procs|vfs)|lsm/internal/(datadir|manifest|memindex|`+
+		`rangedel|overlay|sequence|txn|remote|repair|snapshots|spans|walfile|filecache))$`)
 	for _, s := range sources(t) {
-		switch s.dir() {
-		case "wal", "sstable", "compaction", "lsm", "lsm/procs", "lsm/vfs",
-			"lsm/internal/datadir", "lsm/internal/manifest", "lsm/internal/memindex", "lsm/internal/rangedel",
-			"lsm/internal/overlay", "lsm/internal/sequence", "lsm/internal/txn",
-			"lsm/internal/remote", "lsm/internal/repair", "lsm/internal/snapshots", "lsm/internal/spans",
-			"lsm/internal/walfile", "lsm/internal/filecache":
-		default:
+		if !engine.MatchString(s.dir()) {
 			continue
 		}
 		if at := wall.FindString(s.text); at != "" && !s.isTest {
