@@ -113,12 +113,17 @@ const (
 	fullDiskNotice = 24 * time.Hour
 	// maxForecast is the longest time until the disk is full that is worth showing.
 	maxForecast = 90 * 24 * time.Hour
+	// maxForecastFactor is the largest ratio of available space to data that allows a forecast.
+	maxForecastFactor = 100
 )
 
-// fullIn estimates the time until the node refuses new data, at the recent rate of growth.
+// fullIn estimates the time until the node refuses new data, at the recent rate of growth. That
+// rate covers the whole file system. On a nearly empty node it reflects only preallocated files and
+// other programs, so there is no estimate.
 func (s *Node) fullIn() (d time.Duration, ok bool) {
 	disk := &s.Engine.Disk
-	if disk.AvailableBytes <= 0 || disk.GrowthBytesPerSecond <= 0 {
+	if disk.AvailableBytes <= 0 || disk.GrowthBytesPerSecond <= 0 ||
+		s.LocalBytes() < disk.AvailableBytes/maxForecastFactor {
 		return 0, false
 	}
 	seconds := float64(disk.AvailableBytes) / disk.GrowthBytesPerSecond

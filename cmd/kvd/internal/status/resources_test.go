@@ -53,3 +53,25 @@ func setDisk(s *Node, capacity, used, available int64, growth float64) {
 	s.Engine.Disk = lsm.DiskMetrics{CapacityBytes: capacity, FreeBytes: capacity - used,
 		AvailableBytes: available, GrowthBytesPerSecond: growth}
 }
+
+func TestEmptyNodeDoesNotPredictFullDisk(t *testing.T) {
+	const gb = 1_000_000_000
+	for name, c := range map[string]struct {
+		used, available        int64
+		hasForecast, isWarning bool
+	}{
+		"empty":                       {0, 60 * gb, false, false},
+		"a few keys":                  {1e6, 60 * gb, false, false},
+		"empty on a crowded disk":     {0, gb, false, true},
+		"the start of a bulk load":    {gb, 60 * gb, true, false},
+		"filling its disk":            {60 * gb, 36 * gb, true, true},
+		"another program fills it up": {gb / 10, gb, true, true},
+	} {
+		s := &Node{}
+		setDisk(s, 100*gb, c.used, c.available, 2e6)
+		text, issues := s.Usages(func(int64) string { return "" })[0].Text, s.resourceIssues()
+		if strings.Contains(text, "full in") != c.hasForecast || (len(issues) > 0) != c.isWarning {
+			t.Errorf("%s: %q, issues %q", name, text, issues)
+		}
+	}
+}
