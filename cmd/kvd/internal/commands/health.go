@@ -3,6 +3,7 @@ package commands
 import (
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -16,11 +17,12 @@ func healthCommand(env *cli.Env) *cobra.Command {
 		Use:   "health",
 		Short: "Check the health of a node or cluster and suggest fixes",
 		Long: `Check the node at --addr and, in a cluster, every other member. The command
-prints one line for each health issue, with the recommended action. It does not
-write any data. Advice is printed as a notice, which does not affect the exit
-code. Administrators also get a notice for each listener that is not protected.
-For a cluster, one line says to which versions its feature level and storage
-formats allow a downgrade.
+does not write any data. Its output begins with the verdict: either that no
+problem was found, or one line for each health issue, the most severe first,
+with the recommended action. Advice follows as notices, which do not affect the
+exit code. Administrators also get a notice for each listener that is not
+protected. For a cluster, the last line says to which versions its feature level
+and storage formats allow a downgrade.
 
 Exit codes:
   0  Healthy. Every node has all of its data, and no partition is moving. With a
@@ -50,47 +52,42 @@ func printHealth(env *cli.Env, h *status.Report) (err error) {
 	if env.Output == cli.OutputJSON {
 		err = env.PrintJSON(h)
 	} else {
-		for _, t := range h.Issues {
-			if _, err = fmt.Fprintf(env.Stdout, "%s: %s\n", t.Severity, t); err != nil {
-				return err
-			}
-		}
-		for _, n := range h.Notices {
-			_, err = fmt.Fprintln(env.Stdout, "notice:", display.Escape(n.String()))
-			if err != nil {
-				return err
-			}
-		}
-		if h.Tombstones.Count > 0 {
-			_, err = fmt.Fprintln(env.Stdout, status.DescribeTombstones(&h.Tombstones))
-			if err != nil {
-				return err
-			}
-		}
-		if h.FeatureLevel != nil {
-			if _, err = fmt.Fprintln(env.Stdout, h.FeatureLevel); err != nil {
-				return err
-			}
-		}
-		switch {
-		case h.Health != status.Healthy:
-		case h.Verified:
-			_, err = fmt.Fprintf(env.Stdout, "all is well with %s\n",
-				display.Plural(h.Nodes, "node"))
-		case h.IsProbeDenied:
-			_, err = fmt.Fprintln(env.Stdout, "no problem was found, but reads were not tested, "+
-				"because your user may not read the key", status.ProbeKey)
-		case h.Responded == h.Nodes:
-			_, err = fmt.Fprintln(env.Stdout, "no problem was found, but the nodes run an older "+
-				"version of kvd, which does not report whether their data is complete")
-		default:
-			_, err = fmt.Fprintf(env.Stdout, "no problem was found, but only %d of %s could be "+
-				"queried; use --tls to query all nodes\n", h.Responded,
-				display.Plural(h.Nodes, "node"))
-		}
+		_, err = fmt.Fprintln(env.Stdout, strings.Join(healthLines(h), "\n"))
 	}
 	if err != nil || h.Health == status.Healthy {
 		return err
 	}
 	return &status.HealthError{Report: h}
+}
+
+// healthLines returns the verdict, followed by the lines that do not affect the exit code.
+func healthLines(h *status.Report) (lines []string) {
+	add := func(format string, args ...any) { lines = append(lines, fmt.Sprintf(format, args...)) }
+	switch {
+	case h.Health != status.Healthy:
+		for _, issue := range h.Issues {
+			add("%s: %s", issue.Severity, issue)
+		}
+	case h.Verified:
+		add("all is well with %s", display.Plural(h.Nodes, "node"))
+	case h.IsProbeDenied:
+		add("no problem was found, but reads were not tested, because your user may not read "+
+			"the key %s", status.ProbeKey)
+	case h.Responded == h.Nodes:
+		add("no problem was found, but the nodes run an older version of kvd, which does not " +
+			"report whether their data is complete")
+	default:
+		add("no problem was found, but only %d of %s could be queried; use --tls to query all "+
+			"nodes", h.Responded, display.Plural(h.Nodes, "node"))
+	}
+	for _, n := range h.Notices {
+		add("notice: %s", display.Escape(n.String()))
+	}
+	if h.Tombstones.Count > 0 {
+		add("%s", status.DescribeTombstones(&h.Tombstones))
+	}
+	if h.FeatureLevel != nil {
+		add("%s", h.FeatureLevel)
+	}
+	return lines
 }
