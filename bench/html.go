@@ -94,6 +94,9 @@ func (r *Result) facts() []Stat {
 			facts = append(facts, Stat{name, value})
 		}
 	}
+	if r.Cluster != nil {
+		add("Cluster", r.Cluster.String(), true)
+	}
 	add("Durability", r.Durability, r.Durability != "")
 	add("Warm-up", duration(1e6*r.WarmupSecs), r.WarmupSecs > 0)
 	add("Verified", "every read", r.Verified)

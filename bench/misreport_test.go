@@ -98,3 +98,32 @@ func TestOpenLoopDoesNotOverstateItsRate(t *testing.T) {
 		})
 	}
 }
+
+// slowWriter takes 10 ms for each write.
+type slowWriter struct{ Target }
+
+func (w slowWriter) Put(key, value []byte) error {
+	time.Sleep(10 * time.Millisecond)
+	return w.Target.Put(key, value)
+}
+
+func TestFillThatIsCutShortIsReported(t *testing.T) {
+	for _, c := range []struct {
+		spec  Spec
+		isCut bool
+	}{
+		{Spec{Workload: "fillseq", Duration: time.Second}, true},
+		{Spec{Workload: "fillrandom", Duration: time.Second, Rate: 10}, true},
+		{Spec{Workload: "fillseq", Duration: 2 * time.Second}, false},
+		{Spec{Workload: "fillseq", Duration: time.Second, Ops: 10}, false},
+		{Spec{Workload: "overwrite", Duration: time.Second, Ops: 200}, false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			c.spec.Keys, c.spec.Workers = 200, 1
+			r, err := run(t.Context(), slowWriter{loaded(t, 1, nil)}, c.spec, time.Sleep)
+			if err != nil || hasWarning(r, "of 200 keys") != c.isCut {
+				t.Errorf("%+v: %v, warnings %q", c.spec, err, r.Warnings)
+			}
+		})
+	}
+}

@@ -42,6 +42,9 @@ func (r *Result) setting() string {
 	var parts []string
 	add := func(format string, args ...any) { parts = append(parts, fmt.Sprintf(format, args...)) }
 	add("%s", r.Target)
+	if r.Cluster != nil {
+		add("%s", r.Cluster)
+	}
 	if r.Durability != "" {
 		add("%s", r.Durability)
 	}

@@ -3,6 +3,7 @@ package bench
 import (
 	"fmt"
 	"math"
+	"strings"
 	"time"
 )
 
@@ -27,6 +28,8 @@ type Result struct {
 	Seed       uint64  `json:"seed"`
 	Verified   bool    `json:"verified"`
 
+	Cluster *Cluster `json:"cluster,omitempty"` // set by the caller of Run
+
 	Started      time.Time   `json:"started"`
 	Seconds      float64     `json:"seconds"`
 	SettledSecs  float64     `json:"settled_seconds,omitempty"` // time in Target.Settle
@@ -42,6 +45,19 @@ type Result struct {
 	Warnings     []string    `json:"warnings,omitempty"`
 	TargetStats  []Stat      `json:"target_stats,omitempty"`
 	ComparedPing float64     `json:"p50_per_ping,omitempty"` // p50 of the reads / p50 of ping
+}
+
+// Cluster holds the members, the replication factor and the read and write quorums of a run.
+type Cluster struct {
+	Nodes []string `json:"nodes"`
+	N     int      `json:"n"`
+	R     int      `json:"r"`
+	W     int      `json:"w"`
+}
+
+func (c *Cluster) String() string {
+	return fmt.Sprintf("%d %s (%s), N=%d R=%d W=%d", len(c.Nodes), plural(len(c.Nodes), "node"),
+		strings.Join(c.Nodes, ", "), c.N, c.R, c.W)
 }
 
 // Operation holds the statistics of one kind of operation.
@@ -245,6 +261,11 @@ func (r *runner) warnings(out *Result) []string {
 	}
 	if n := out.Errors(); n > 0 {
 		add("%s operations failed; latencies exclude them", count(float64(n)))
+	}
+	isTimeUp := r.spec.Duration > 0 && r.elapsed >= r.spec.Duration
+	if r.load.Fill && isTimeUp && out.Ops()+out.Errors() < r.spec.Ops {
+		add("--duration ended the fill after %s of %s keys; omit it to complete the fill",
+			count(float64(out.Ops())), count(float64(r.spec.Ops)))
 	}
 	read := out.Operation(Read)
 	if read != nil && read.Missing > 0 && r.load.Order != Absent {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -32,33 +33,38 @@ func (l *levelFlag) Type() string   { return "level" }
 type cluster struct {
 	ctx       context.Context
 	client    *client.ClusterClient
-	seed      *client.Client // of the node that --target names, for Ping
-	members   []wire.RingMember
+	seed      *client.Client // of a node that --target names, for Ping
+	ring      *wire.Ring
 	read      client.ReadOptions
 	write     client.WriteOptions
 	seen      *sync.Map      // last known version of each key, for Swap
 	conflicts *atomic.Uint64 // of Swap, since the last call of Stats
 }
 
-func dialCluster(ctx context.Context, addr string, s *settings) (store, error) {
+func dialCluster(ctx context.Context, s *settings) (store, error) {
 	o, err := s.network.options()
 	if err != nil {
 		return nil, err
 	}
 	dial := func(addr string) (client.Caller, error) { return netquic.NewClient(addr, o) }
-	c := client.NewClusterClient([]string{addr}, dial, netquic.ErrInDoubt)
+	c := client.NewClusterClient(s.addrs, dial, netquic.ErrInDoubt)
 	c.Timeout = s.network.timeout
 	c.Zone = s.zone
 	r, err := c.Ring(ctx)
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("cannot reach the cluster at %s: %w", addr, err),
-			c.Close())
+		return nil, errors.Join(fmt.Errorf("cannot reach %s: %w", s.target, err), c.Close())
+	}
+	addr := s.addrs[0]
+	for _, m := range r.Members {
+		if len(s.addrs) > 1 && m.ID == r.Self {
+			addr = m.Addr // the first node of the list may be down
+		}
 	}
 	seed, err := connectTo(ctx, addr, o)
 	if err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
-	return &cluster{ctx: ctx, client: c, seed: seed, members: r.Members,
+	return &cluster{ctx: ctx, client: c, seed: seed, ring: &r,
 		read: client.ReadOptions{Level: ring.Level(s.r)},
 		write: client.WriteOptions{Level: ring.Level(s.w),
 			Durability: lsm.Durability(s.durability)},
@@ -67,10 +73,27 @@ func dialCluster(ctx context.Context, addr string, s *settings) (store, error) {
 
 func (c *cluster) remote() bool { return true }
 
+// describe returns the members, and the quorums that w requests.
+func (c *cluster) describe(w bench.Workload) *bench.Cluster {
+	d := &bench.Cluster{N: min(c.ring.Replicas, len(c.ring.Members))}
+	need := func(l ring.Level) int {
+		if w.Changes() {
+			l = ring.Quorum // linearizable writes always use a majority
+		}
+		n, _ := l.Need(d.N) // 0 if l exceeds N, which the requests report as an error
+		return cmp.Or(n, int(l))
+	}
+	d.R, d.W = need(c.read.Level), need(c.write.Level)
+	for _, m := range c.ring.Members {
+		d.Nodes = append(d.Nodes, string(m.ID))
+	}
+	return d
+}
+
 func (c *cluster) warnings() []string {
 	zone := c.client.Zone
 	isInZone := func(m wire.RingMember) bool { return m.Zone == zone }
-	if zone == "" || slices.ContainsFunc(c.members, isInZone) {
+	if zone == "" || slices.ContainsFunc(c.ring.Members, isInZone) {
 		return nil
 	}
 	return []string{fmt.Sprintf("--zone has no effect: no node is in the zone %q", zone)}

@@ -9,7 +9,7 @@
 // they do not exist. Stored values of another size cause a warning, and so does a flag that has no
 // effect on the target or the workloads. Progress goes to stderr and results go to stdout.
 //
-// If --target is not given, kvbench uses KVD_TARGET, or the node at KVD_ADDR. KVD_KNOWN_NODES is
+// If --target is not given, kvbench uses KVD_TARGET, or the nodes at KVD_ADDR. KVD_KNOWN_NODES is
 // the default for --known-nodes.
 //
 // An embedded target is a directory that contains a database, is empty, or does not exist yet.

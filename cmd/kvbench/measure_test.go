@@ -1,10 +1,8 @@
 package main
 
 import (
-	"context"
 	"encoding/json"
 	"fmt"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -72,16 +70,7 @@ func TestClusterAgreesWithItsCounters(t *testing.T) {
 	if _, err := netquic.CreateAuthority(tls); err != nil {
 		t.Fatal(err)
 	}
-	s, err := server.Open(t.Context(), server.Config{ID: "n1", Dir: t.TempDir(), TLSDir: tls,
-		Cluster: "n1=" + addr, Buckets: "atomic=linearizable"})
-	if err != nil {
-		t.Fatal(err)
-	}
-	ctx, stop := context.WithCancel(t.Context())
-	stopped := make(chan error)
-	go func() { stopped <- s.Run(ctx) }()
-	defer func() { stop(); <-stopped; _ = s.Close() }()
-	t.Setenv("KVD_KNOWN_NODES", filepath.Join(t.TempDir(), "known_nodes"))
+	s := serve(t, server.Config{ID: "n1", TLSDir: tls, Cluster: "n1=" + addr, Buckets: "atomic=linearizable"})
 	on := func(scheme, args string) []*bench.Result {
 		t.Helper()
 		return results(t, "%s --target %s://%s --tls %s --keys 50 --timeout 1m", args, scheme, addr, tls)

@@ -13,6 +13,7 @@ import (
 	"kvd/bench"
 	"kvd/lsm"
 	"kvd/lsm/procs"
+	"kvd/replication/client"
 )
 
 // store is a bench.Target with the additional methods that a session needs. It is implemented by
@@ -32,11 +33,15 @@ func open(ctx context.Context, s *settings) (store, error) {
 	if dir, ok := strings.CutPrefix(s.target, "embedded:"); ok {
 		return openEmbedded(ctx, dir, lsm.Durability(s.durability), int64(s.cacheMB)<<20)
 	}
-	if addr, ok := strings.CutPrefix(s.target, "cluster://"); ok {
-		return dialCluster(ctx, addr, s)
+	if s.scheme != "quic" {
+		st, err := dialCluster(ctx, s)
+		if s.isCluster() || len(s.addrs) > 1 || !errors.Is(err, client.ErrNoCluster) {
+			s.scheme = "cluster"
+			return st, err
+		}
+		s.scheme = "quic"
 	}
-	addr := strings.TrimPrefix(s.target, "quic://")
-	return dialNode(ctx, addr, lsm.Durability(s.durability), &s.network)
+	return dialNode(ctx, s.addrs[0], lsm.Durability(s.durability), &s.network)
 }
 
 // session runs workloads sequentially on one store.
@@ -61,6 +66,9 @@ func measure(ctx context.Context, s *settings, names []string, stdout, stderr io
 	st, err := open(ctx, s)
 	if err != nil {
 		return err
+	}
+	if err := s.checkSupport(names); err != nil {
+		return errors.Join(err, st.Close())
 	}
 	if st.remote() {
 		go procs.Follow(ctx) // as in kvd; both ends of a connection benefit from it
@@ -89,7 +97,8 @@ func measure(ctx context.Context, s *settings, names []string, stdout, stderr io
 // workload runs one workload, and first loads the keys if the workload needs them.
 func (m *session) workload(ctx context.Context, name string) error {
 	spec := m.spec(name)
-	if w, _ := bench.WorkloadByName(name); w.NeedsData && !m.noLoad {
+	w, _ := bench.WorkloadByName(name)
+	if w.NeedsData && !m.noLoad {
 		if err := m.load(ctx, spec); err != nil {
 			return err
 		}
@@ -98,6 +107,9 @@ func (m *session) workload(ctx context.Context, name string) error {
 	result, err := bench.Run(ctx, m.store, spec)
 	m.progress.end()
 	if result != nil && (result.Ops() > 0 || result.Errors() > 0) {
+		if c, ok := m.store.(*cluster); ok {
+			result.Cluster = c.describe(w)
+		}
 		result.Warnings = append(result.Warnings, m.warnings...)
 		m.report.Results = append(m.report.Results, result)
 	}

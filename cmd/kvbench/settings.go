@@ -4,20 +4,20 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"net"
 	"os"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize"
 	"github.com/spf13/pflag"
 
 	"kvd/bench"
 	"kvd/lsm"
 )
 
-// settings are the flags. They are fixed once parsed.
+// settings are the flags. They are fixed once the target is open.
 type settings struct {
 	target     string
 	zone       string
@@ -39,21 +39,26 @@ type settings struct {
 	network    networkSettings
 	r, w       levelFlag // of a cluster
 
-	isGiven func(flag string) bool // whether the flag is on the command line
+	flags  *pflag.FlagSet
+	scheme string   // of the target; open replaces kvd with quic or cluster
+	addrs  []string // of the target
 }
 
 func (s *settings) addTo(f *pflag.FlagSet) {
-	s.keys, s.isGiven = 1_000_000, f.Changed
+	s.keys, s.keyBytes, s.valueBytes, s.flags = 1_000_000, 16, 100, f
 	f.SortFlags = false
 	f.StringVar(&s.target, "target", defaultTarget(),
-		"quic://HOST:PORT (one node), cluster://HOST:PORT or embedded:DIR. Without this flag, "+
-			"kvbench uses $KVD_TARGET, or else quic://$KVD_ADDR")
+		"kvd://HOST[:PORT][,...][?OPTIONS] (the URL of the Go client; flags override its "+
+			"options), quic://HOST:PORT (one node), cluster://HOST:PORT[,...] or embedded:DIR "+
+			"(default: $KVD_TARGET, or else $KVD_ADDR, or else quic://127.0.0.1:7400)")
+	f.Lookup("target").DefValue = "" // the help must not print a password from the environment
 	f.StringVar(&s.zone, "zone", "", "prefer the replicas in this zone (cluster targets only)")
 	f.Var(&s.r, "r", "read quorum (cluster targets only)")
 	f.Var(&s.w, "w", "write quorum (cluster targets only)")
 	f.Var(&s.keys, "keys", "number of keys, such as 500k or 10M")
-	f.IntVar(&s.keyBytes, "key-size", 16, "bytes per key")
-	f.IntVar(&s.valueBytes, "value-size", 100, "bytes per value")
+	f.Var((*sizeFlag)(&s.keyBytes), "key-size", "bytes per key")
+	f.Var((*sizeFlag)(&s.valueBytes), "value-size",
+		"bytes per value, such as 100, 1k (1,000) or 1KiB (1,024)")
 	f.IntVar(&s.workers, "workers", 16, "number of concurrent operations")
 	f.DurationVar(&s.duration, "duration", 0,
 		"how long each workload runs (default 10s, unless --ops is given; a fill writes every "+
@@ -82,7 +87,9 @@ func defaultTarget() string {
 	if target := os.Getenv("KVD_TARGET"); target != "" {
 		return target
 	}
-	if addr := os.Getenv("KVD_ADDR"); addr != "" {
+	if addr := os.Getenv("KVD_ADDR"); strings.Contains(addr, ",") {
+		return "cluster://" + addr
+	} else if addr != "" {
 		return "quic://" + addr
 	}
 	return "quic://127.0.0.1:7400"
@@ -118,40 +125,35 @@ func (s *settings) check(workloads []string) error {
 	case s.cacheMB < 0 || s.cacheMB > 1<<20:
 		return usagef("--cache %d: must be 0 to %d MiB", s.cacheMB, 1<<20)
 	}
+	if err := s.parseTarget(); err != nil {
+		return err
+	}
 	if err := s.checkPaths(); err != nil {
 		return err
 	}
-	for _, name := range workloads {
-		w, _ := bench.WorkloadByName(name)
-		if w.Changes() && !s.isCluster() {
-			return usagef("%s requires a cluster target: --target cluster://HOST:PORT",
-				name)
-		}
-	}
-	switch kind, where, _ := strings.Cut(s.target, ":"); {
-	case kind == "embedded" && where != "":
-		for _, name := range workloads {
-			if w, _ := bench.WorkloadByName(name); w.Share[bench.Ping] > 0 {
-				return usagef("%s requires a node: an embedded target cannot be pinged", name)
-			}
-		}
-		return nil
-	case (kind == "quic" || kind == "cluster") && strings.HasPrefix(where, "//"):
-		host, port, err := net.SplitHostPort(where[2:])
-		if _, e := net.LookupPort("udp", port); err == nil && e == nil && host != "" {
-			return nil
-		}
-	}
-	return usagef("--target %q: must be quic://HOST:PORT, cluster://HOST:PORT or embedded:DIR", s.target)
+	return s.checkSupport(workloads)
 }
 
-func (s *settings) isCluster() bool { return strings.HasPrefix(s.target, "cluster:") }
+// checkSupport rejects the workloads that the target is known not to support.
+func (s *settings) checkSupport(workloads []string) error {
+	for _, name := range workloads {
+		switch w, _ := bench.WorkloadByName(name); {
+		case w.Changes() && !s.isCluster() && s.scheme != "kvd":
+			return usagef("%s requires a cluster target: --target cluster://HOST:PORT", name)
+		case w.Share[bench.Ping] > 0 && s.scheme == "embedded":
+			return usagef("%s requires a node: an embedded target cannot be pinged", name)
+		}
+	}
+	return nil
+}
+
+func (s *settings) isCluster() bool { return s.scheme == "cluster" }
 
 // ignoredFlags returns a warning for each flag on the command line that does not take effect.
 func (s *settings) ignoredFlags(names []string) (warnings []string) {
 	ignored := func(isIgnored bool, flags, why string) {
 		for flag := range strings.FieldsSeq(flags) {
-			if isIgnored && s.isGiven(strings.TrimPrefix(flag, "--")) {
+			if isIgnored && s.flags.Changed(strings.TrimPrefix(flag, "--")) {
 				warnings = append(warnings, flag+" "+why)
 			}
 		}
@@ -163,7 +165,7 @@ func (s *settings) ignoredFlags(names []string) (warnings []string) {
 		hasChanges = hasChanges || w.Changes()
 		hasReads = hasReads || w.Share[bench.Read]+w.Share[bench.Scan] > 0
 	}
-	isEmbedded := strings.HasPrefix(s.target, "embedded:")
+	isEmbedded := s.scheme == "embedded"
 	ignored(!s.isCluster(), "--r --w --zone", "has no effect without --target cluster://HOST:PORT")
 	ignored(!isEmbedded, "--cache", "has no effect without --target embedded:DIR")
 	ignored(isEmbedded, "--connections --lanes --timeout", "has no effect on an embedded target")
@@ -193,6 +195,27 @@ func (d *durabilityFlag) Set(s string) error {
 
 func (d *durabilityFlag) String() string { return durabilityNames[*d] }
 func (d *durabilityFlag) Type() string   { return "class" }
+
+// sizeFlag is a number of bytes: an integer in Go syntax, or a number with a unit.
+type sizeFlag int
+
+func (b *sizeFlag) Set(s string) error {
+	if n, err := strconv.ParseInt(s, 0, 0); err == nil {
+		*b = sizeFlag(n)
+		return nil
+	}
+	// ParseBytes alone would read "1,5k" as 15k, and "1.5" as 1.
+	n, err := humanize.ParseBytes(s)
+	if err != nil || n > math.MaxInt || strings.Contains(s, ",") ||
+		!strings.ContainsAny(s, "BKMGbkmg") {
+		return errors.New("must be a size such as 100, 1k or 4KiB")
+	}
+	*b = sizeFlag(n)
+	return nil
+}
+
+func (b *sizeFlag) String() string { return strconv.Itoa(int(*b)) }
+func (b *sizeFlag) Type() string   { return "size" }
 
 // countFlag is a count with an optional suffix or exponent: 1000, 500k, 10M, 1e6.
 type countFlag uint64
