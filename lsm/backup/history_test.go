@@ -147,3 +147,48 @@ func TestRemovingALostClusterKeepsTheBackupsOfItsSuccessor(t *testing.T) {
 	}
 	checkListed(t, s, successor)
 }
+
+func TestCopyDoesNotPruneTheBackupsOfItsOriginal(t *testing.T) {
+	t.Parallel()
+	const latest = -1
+	databases := []backup.Source{checkpoints(t, 1)[0], checkpoints(t, 1)[0]}
+	// Backups are written as the hours of their timestamps. Pruning keeps two.
+	for name, c := range map[string]struct {
+		original, copy []int
+		history        int
+		want           []int
+	}{
+		"original is not due":     {[]int{0, 24}, []int{25, 26, 49}, latest, []int{0, 24, 26, 49}},
+		"original is overdue":     {[]int{0, 24}, []int{48, 72}, latest, []int{48, 72}},
+		"interval is unknown":     {[]int{0}, []int{48, 72}, latest, []int{0, 48, 72}},
+		"copy has too few":        {[]int{0, 24}, []int{72}, latest, []int{0, 24, 72}},
+		"scheduled, in an outage": {[]int{0, 24}, []int{48, 72}, 72, []int{0, 24, 48, 72}},
+		"scheduled, much later":   {[]int{0, 24}, []int{48, 800}, 800, []int{48, 800}},
+		"original is selected":    {[]int{0, 1, 2}, []int{3, 4, 800}, 0, []int{1, 2, 3, 4, 800}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s, saved, source := newMemory(), map[int]backup.Source{}, ""
+			start := time.Now().Add(-100 * day).Truncate(time.Second)
+			for i, hours := range [][]int{c.original, c.copy} {
+				from := databases[i]
+				from.Members, from.RestoredFrom = []string{"node"}, source
+				from.RestoredAt = start.Add(time.Duration(hours[0])*time.Hour - time.Minute)
+				for _, hour := range hours {
+					from.Moment = start.Add(time.Duration(hour) * time.Hour)
+					saved[hour], source = from, mustSave(t, s, from).Database
+				}
+			}
+			if _, err := backup.PruneHistory(t.Context(), s, saved[c.history].Moment, 2); err != nil {
+				t.Fatal(err)
+			}
+			all, err := backup.List(t.Context(), s)
+			var got []int
+			for _, b := range all {
+				got = append(got, int(b.Moment.Sub(start).Hours()))
+			}
+			if err != nil || !slices.Equal(got, c.want) {
+				t.Errorf("the backups %v remain, want %v (%v)", got, c.want, err)
+			}
+		})
+	}
+}
