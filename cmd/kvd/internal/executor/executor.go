@@ -54,8 +54,9 @@ import (
 	"errors"
 	"log/slog"
 	"math/bits"
-	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/semaphore"
 
 	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/frontend"
@@ -77,7 +78,7 @@ type Executor struct {
 	log     *slog.Logger
 	memory  *budget.Memory
 	queue   frontend.Queue
-	running atomic.Int64 // the chains of all groups that have a goroutine; see maxChains
+	slots   *semaphore.Weighted // one for each running chain of a pipeline; see maxChains
 
 	// isAlwaysNative is set for the bucket atomic of a standalone node, whose rule cannot change.
 	isAlwaysNative bool
@@ -91,6 +92,7 @@ func New(o *frontend.Options) *Executor {
 	return &Executor{store: o.Store, cluster: o.Cluster, node: o.Node, memory: o.Memory,
 		prefix: prefix, isAlwaysNative: o.Node != nil && string(prefix) == ring.Atomic+"/",
 		holdsLevel: o.MaxFeatureLevel != nil && *o.MaxFeatureLevel < ring.LRUCaches,
+		slots:      semaphore.NewWeighted(maxChains(o.Memory.Limit())),
 		log:        cmp.Or(o.Logger, slog.New(slog.DiscardHandler))}
 }
 

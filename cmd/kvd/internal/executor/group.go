@@ -94,8 +94,7 @@ func (g *group) command(i int) *frontend.Command {
 func (g *group) beginRound() {
 	g.began = time.Now()
 	g.formChains()
-	limit := maxChains(g.x.running.Load(), g.x.memory.Limit())
-	for i := 0; i < len(g.chains) && len(g.others) < limit; i++ {
+	for i := 0; i < len(g.chains) && len(g.others) < frontend.MaxConcurrent; i++ {
 		c := &g.chains[i]
 		if !g.isWorthASequence(c.indexes) {
 			c.indexes = c.indexes[:1]
@@ -106,14 +105,13 @@ func (g *group) beginRound() {
 	}
 }
 
-// maxChains returns how many chains that are not plain a round may run. Each is a request to a
-// leader, and a node refuses those above a limit that follows its memory budget. Close to that
-// limit, pipelines fall back to one chain at a time, so a burst waits in its connections instead.
-func maxChains(running, memoryBytes int64) int {
-	// The node admits at most 4,096 such requests, or 2,048 if it has no budget.
-	const maxRunning, defaultRunning, chainBytes = 3072, 1024, 128 << 10
-	spare := min(cmp.Or(memoryBytes/chainBytes, defaultRunning), maxRunning) - running
-	return int(min(max(spare, 1), frontend.MaxConcurrent))
+// maxChains returns how many chains all pipelines together may run. Each is a request to a leader,
+// and a node refuses those above a limit that follows its memory budget. At least an eighth of that
+// limit is left for single commands.
+func maxChains(memoryBytes int64) int64 {
+	const maxRunning, defaultAdmitted, requestBytes = 3072, 2048, 64 << 10
+	admitted := cmp.Or(memoryBytes/requestBytes, defaultAdmitted)
+	return min(max(admitted*7/8, frontend.MaxConcurrent), maxRunning)
 }
 
 // addPlain builds the request of the command at index i. It reports false unless that is plain.
@@ -192,10 +190,14 @@ func (g *group) bytesRead() (n int) {
 // Finish implements frontend.Group. It also sends the requests, unless Start has done so.
 func (g *group) Finish() (next int, slowest time.Duration) {
 	for {
-		if len(g.others) == 0 {
+		switch {
+		case len(g.others) == 0:
 			g.runPlain()
-		} else {
-			g.runTasks()
+		case len(g.plain) == 0:
+			g.runChains()
+		default:
+			tasks := [...]func(){g.runPlain, g.runChains}
+			frontend.Concurrently(len(tasks), func(i int) { tasks[i]() })
 		}
 		slowest = max(slowest, time.Since(g.began))
 		g.endRound()
@@ -243,19 +245,27 @@ func (g *group) complete(n int) (next int) {
 	return next
 }
 
-func (g *group) runTasks() {
-	g.x.running.Add(int64(len(g.others)))
-	defer g.x.running.Add(-int64(len(g.others)))
-	frontend.Concurrently(len(g.others)+min(len(g.plain), 1), g.runTask)
+// runChains runs the chains that are not plain. In a burst, pipelines wait for their turn instead
+// of being refused. If that takes too long, the admission control of the node decides.
+func (g *group) runChains() {
+	n := int64(len(g.others))
+	hasSlots := n > 1 && (g.x.slots.TryAcquire(n) || g.awaitSlots(n))
+	frontend.Concurrently(len(g.others), func(i int) {
+		if hasSlots {
+			defer g.x.slots.Release(1)
+		}
+		g.runChain(g.others[i])
+	})
 }
 
-// runTask runs at least the first command of a chain. The last task is for all plain commands.
-func (g *group) runTask(task int) {
-	if task == len(g.others) {
-		g.runPlain()
-		return
-	}
-	c := g.others[task]
+func (g *group) awaitSlots(n int64) bool {
+	ctx, cancel := context.WithTimeout(g.ctx, frontend.StoreTimeout)
+	defer cancel()
+	return g.x.slots.Acquire(ctx, n) == nil
+}
+
+// runChain runs at least the first command of a chain.
+func (g *group) runChain(c *chain) {
 	n, err := g.runSequence(c)
 	if n == 0 {
 		n, err = 1, g.x.execute(g.ctx, &g.commands[c.indexes[0]])

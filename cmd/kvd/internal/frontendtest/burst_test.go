@@ -45,3 +45,39 @@ func TestBurstOfPipelinesIsNotRefused(t *testing.T) {
 		}
 	})
 }
+
+// The node admits more than half of these commands at once, so two turns are enough.
+func TestPipelinesAreNotSerializedOnASmallNode(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const connections, commands, delay = 50, 16, 80 * time.Millisecond
+		c := startClusterWith(t, 1, 1, func(int, storeCall) *fault {
+			time.Sleep(delay)
+			return nil
+		}, 32<<20)
+		var clients sync.WaitGroup
+		began := time.Now()
+		for i := range connections {
+			conn := c.process(0).dial(viaRedis)
+			var pipeline strings.Builder
+			for j := range commands {
+				fmt.Fprintf(&pipeline, "HSET k%d-%d f v\r\n", i, j)
+			}
+			clients.Go(func() {
+				conn.send(pipeline.String())
+				for range commands {
+					if reply := conn.readLine(); reply != ":1" {
+						t.Errorf("HSET: %s", reply)
+					}
+				}
+			})
+			synctest.Wait()
+		}
+		clients.Wait()
+		// A turn takes a read and a commit.
+		if took := time.Since(began); took > 5*delay {
+			t.Errorf("the pipelines took %v", took)
+		}
+	})
+}
