@@ -38,7 +38,7 @@
 //   - All replicas of a partition are in one named zone, although the cluster has several.
 //   - A backup failed or is incomplete, or the schedule is suspended.
 //   - A certificate expires within 30 days.
-//   - A node has been slow for a minute and still is, with a latency of at least 100 ms.
+//   - A node has been slow for a minute and still is, with a latency of at least one second.
 //
 // These conditions cause a notice, which affects neither the exit code nor /readyz, and is in
 // the JSON field "notices":

@@ -13,7 +13,7 @@ import (
 // warning, and a cluster can work indefinitely with one disk that is somewhat slower.
 const (
 	minSlowDuration = time.Minute
-	minSlowLatency  = 100 * time.Millisecond
+	minSlowLatency  = time.Second // from here on, a member regards its own disk as hung
 	// Under a light load, a member renews its evidence only about every 15 seconds.
 	maxEvidenceAge = 20 * time.Second
 )

@@ -21,11 +21,11 @@ func TestSlowNodeIsReportedOnce(t *testing.T) {
 		health     status.Severity
 		says       string
 	}{
-		"at the thresholds": {slowWrites(0.1, 60, 20), slowWrites(0.1, 60, 20), status.Warning,
-			"on n2, writes are slow (p95 of 100ms, against 3ms on other nodes, observed by n1 for 60s until 20s ago)"},
-		"severe for one member": {slowWrites(0.4, 5, 0), slowWrites(0.4, 90, 2), status.Warning, "by n3"},
+		"at the thresholds": {slowWrites(1, 60, 20), slowWrites(1, 60, 20), status.Warning,
+			"on n2, writes are slow (p95 of 1s, against 3ms on other nodes, observed by n1 for 60s until 20s ago)"},
+		"severe for one member": {slowWrites(4, 5, 0), slowWrites(4, 90, 2), status.Warning, "by n3"},
 		"short episode":         {slowWrites(5, 59, 0), nil, status.Healthy, "on n2, writes are slow"},
-		"somewhat slower disk":  {slowWrites(0.099, 86400, 0), nil, status.Healthy, "99ms"},
+		"somewhat slower disk":  {slowWrites(0.999, 86400, 0), nil, status.Healthy, "999ms"},
 		"recovered":             {slowWrites(5, 600, 90), slowWrites(5, 600, 21), status.Healthy, "21s ago"},
 	} {
 		v := statustest.ReportingCluster()
