@@ -21,6 +21,7 @@ import (
 
 	"kvd/bench"
 	"kvd/bench/peers/clusters/driver"
+	"kvd/cmd/kvprove/udpproxy"
 	"kvd/netquic"
 
 	"kvd/cmd/kvprove/testaddr"
@@ -97,11 +98,13 @@ func (c *cluster) bootstrap(l layout) error {
 	for range l.nodes {
 		x := c.addNode()
 		if l.roundTrip > 0 {
-			proxy, err := newDelayProxy(x.listen, l.roundTrip/2)
+			proxy, err := udpproxy.New(x.listen)
 			if err != nil {
 				return err
 			}
-			x.advertise, c.cleanups = proxy.addr(), append(c.cleanups, proxy.close)
+			// The nodes are not registered as peers, so that their packets stay in order.
+			proxy.ClientDelay.Store(int64(l.roundTrip / 2))
+			x.advertise, c.cleanups = proxy.Addr(), append(c.cleanups, proxy.Close)
 		}
 		members = append(members, x.id+"="+x.advertise)
 		c.config.Addrs = append(c.config.Addrs, x.advertise)

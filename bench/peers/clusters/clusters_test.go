@@ -3,14 +3,11 @@ package main
 import (
 	"bytes"
 	"io"
-	"net"
-	"net/netip"
 	"os"
 	"regexp"
 	"slices"
 	"strings"
 	"testing"
-	"time"
 )
 
 // TestSmoke runs measurements of the working tree at tiny sizes, and checks only that they produce
@@ -102,39 +99,6 @@ func TestLineSumIgnoresOnlyOrderAndChunks(t *testing.T) {
 	}
 	if sum("ab\nce\n") == want || sum("ab\nab\n") == want || sum("a\nbcd\n") == want {
 		t.Error("different lines have the same sum")
-	}
-}
-
-func TestProxyDelaysBothDirections(t *testing.T) {
-	const delay = 10 * time.Millisecond
-	echo, err := listenLoopback()
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer echo.Close()
-	go readPackets(echo, func(data []byte, from netip.AddrPort) { _, _ = echo.WriteToUDPAddrPort(data, from) })
-	proxy, err := newDelayProxy(echo.LocalAddr().String(), delay)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer proxy.close()
-	conn, err := net.Dial("udp", proxy.addr())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer conn.Close()
-	_ = conn.SetDeadline(time.Now().Add(time.Minute))
-	began := time.Now()
-	for i := range byte(10) {
-		if _, err := conn.Write([]byte{i}); err != nil {
-			t.Fatal(err)
-		}
-	}
-	for i := range byte(10) {
-		var got [1]byte
-		if _, err := conn.Read(got[:]); err != nil || got[0] != i || time.Since(began) < 2*delay {
-			t.Fatalf("packet %d: got %d after %v: %v", i, got[0], time.Since(began), err)
-		}
 	}
 }
 

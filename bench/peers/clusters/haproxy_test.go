@@ -8,7 +8,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -17,7 +16,6 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -26,6 +24,7 @@ import (
 	goredis "github.com/redis/go-redis/v9"
 
 	"kvd/cmd/kvprove/testaddr"
+	"kvd/cmd/kvprove/udpproxy"
 	"kvd/netquic"
 )
 
@@ -51,7 +50,8 @@ func TestClientsLeaveABadNodeBehindHAProxy(t *testing.T) {
 	}))
 	c.scenario("paused", c.fault(1, func(x *node) { c.must(x.Signal(syscall.SIGSTOP)) },
 		func(x *node) { c.must(x.Signal(syscall.SIGCONT)) }))
-	c.scenario("cut off", c.fault(2, c.cutOff.Store, func(*node) { c.cutOff.Store(nil) }))
+	reconnect := func(*node) { c.cutOff(nil) }
+	c.scenario("cut off", c.fault(2, c.cutOff, reconnect))
 }
 
 // proxiedCluster is three nodes behind HAProxy. As in the manual, all use the same ports, so each
@@ -61,8 +61,8 @@ type proxiedCluster struct {
 	t      *testing.T
 	ports  map[string]string // by the name of the flag
 	stats  string            // the address of HAProxy's statistics
-	cutOff atomic.Pointer[node]
-	keys   int // how many counters have been used
+	relays []*udpproxy.Proxy // in the order of the nodes
+	keys   int               // how many counters have been used
 }
 
 func (c *proxiedCluster) must(err error) {
@@ -94,7 +94,11 @@ func startProxiedCluster(t *testing.T) *proxiedCluster {
 	var members []string
 	for range replicas {
 		x := c.addNode()
-		members = append(members, x.id+"="+c.relay(x))
+		relay, err := udpproxy.New(x.listen)
+		c.must(err)
+		t.Cleanup(relay.Close)
+		c.relays = append(c.relays, relay)
+		members = append(members, x.id+"="+relay.Addr())
 	}
 	for i, x := range c.nodes {
 		host := fmt.Sprint("127.0.0.", i+2)
@@ -125,34 +129,15 @@ func startProxiedCluster(t *testing.T) *proxiedCluster {
 	return c
 }
 
-// relay returns an address that forwards packets to x, except between c.cutOff and its peers.
-func (c *proxiedCluster) relay(x *node) string {
-	front, err := listenLoopback()
-	c.must(err)
-	c.cleanups = append(c.cleanups, func() { front.Close() })
-	forward := func(data []byte, sender netip.AddrPort, via *net.UDPConn, to netip.AddrPort) {
-		if bad := c.cutOff.Load(); bad == nil || bad != x && bad.listen != sender.String() {
-			_, _ = via.WriteToUDPAddrPort(data, to)
+// cutOff drops the packets between x and its peers, and restores all other links. x may be nil.
+func (c *proxiedCluster) cutOff(x *node) {
+	for i, target := range c.nodes {
+		for _, peer := range c.nodes {
+			link, isCut := c.relays[i].Peer(peer.listen), x == target || x == peer
+			link.CutToTarget.Store(isCut)
+			link.CutFromTarget.Store(isCut)
 		}
 	}
-	go func() {
-		sockets := map[netip.AddrPort]*net.UDPConn{}
-		readPackets(front, func(data []byte, sender netip.AddrPort) {
-			if sockets[sender] == nil {
-				socket, err := listenLoopback()
-				if err != nil {
-					return
-				}
-				sockets[sender] = socket
-				go readPackets(socket, func(data []byte, _ netip.AddrPort) { forward(data, sender, front, sender) })
-			}
-			forward(data, sender, sockets[sender], netip.MustParseAddrPort(x.listen))
-		})
-		for _, socket := range sockets {
-			socket.Close()
-		}
-	}()
-	return front.LocalAddr().String()
 }
 
 // stat returns a column of HAProxy's statistics for a node, or "" if HAProxy does not respond yet.

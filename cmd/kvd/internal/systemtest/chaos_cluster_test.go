@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/kvdtest"
+	"kvd/cmd/kvprove/udpproxy"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
@@ -34,7 +35,7 @@ type chaosCluster struct {
 
 type chaosNode struct {
 	*kvdtest.Member
-	proxy        *udpProxy
+	proxy        *udpproxy.Proxy
 	clusterFlags []string // flags that bootstrap or join the cluster
 	stopped      bool     // by SIGSTOP
 	leaving      bool     // being removed: the process exits by itself and may refuse to restart
@@ -53,7 +54,7 @@ func (c *chaosCluster) startListed(n int, binary string) {
 	var list []string
 	for i := range n {
 		x := c.add(fmt.Sprintf("n%d", i+1))
-		list = append(list, x.ID+"="+x.proxy.addr())
+		list = append(list, x.ID+"="+x.proxy.Addr())
 	}
 	for i, x := range c.nodes {
 		x.Binary, x.clusterFlags = binary, []string{"--cluster", strings.Join(list, ",")}
@@ -66,7 +67,7 @@ func emptyChaosCluster(t *testing.T, seed uint64) *chaosCluster {
 	c := &chaosCluster{t: t, r: rand.New(rand.NewPCG(seed, 11))}
 	t.Cleanup(func() { // runs after the nodes were killed
 		for _, n := range c.nodes {
-			_ = n.proxy.socket.Close()
+			n.proxy.Close()
 		}
 	})
 	c.Cluster = kvdtest.NewCluster(t)
@@ -79,14 +80,14 @@ func (c *chaosCluster) add(id string) *chaosNode {
 	c.t.Helper()
 	x := &chaosNode{Member: c.Add(id)}
 	var err error
-	if x.proxy, err = newUDPProxy(x.Addr); err != nil {
+	if x.proxy, err = udpproxy.New(x.Addr); err != nil {
 		c.t.Fatal(err)
 	}
 	c.listenAddrs.Store(x.Addr, x.Addr)
-	c.listenAddrs.Store(x.proxy.addr(), x.Addr)
+	c.listenAddrs.Store(x.proxy.Addr(), x.Addr)
 	for _, o := range c.nodes {
-		o.proxy.route(x.Addr)
-		x.proxy.route(o.Addr)
+		o.proxy.Peer(x.Addr)
+		x.proxy.Peer(o.Addr)
 	}
 	c.nodes = append(c.nodes, x)
 	return x
@@ -128,8 +129,8 @@ func (c *chaosCluster) pause(i int, stop bool) {
 // connection.
 func (c *chaosCluster) cut(from, to int, stop bool) {
 	a, b := c.nodes[from], c.nodes[to]
-	b.proxy.route(a.Addr).cutToTarget.Store(stop)
-	a.proxy.route(b.Addr).cutFromTarget.Store(stop)
+	b.proxy.Peer(a.Addr).CutToTarget.Store(stop)
+	a.proxy.Peer(b.Addr).CutFromTarget.Store(stop)
 }
 
 // isolate blocks or unblocks all packets between node i and the other nodes.
@@ -146,9 +147,9 @@ func (c *chaosCluster) isolate(i int, stop bool) {
 // them.
 func (c *chaosCluster) degradeNetwork(lossPercent, duplicatePercent int, delay time.Duration) {
 	for _, n := range c.nodes {
-		n.proxy.lossPercent.Store(int64(lossPercent))
-		n.proxy.duplicatePercent.Store(int64(duplicatePercent))
-		n.proxy.delay.Store(int64(delay))
+		n.proxy.PeerLossPercent.Store(int64(lossPercent))
+		n.proxy.PeerDuplicatePercent.Store(int64(duplicatePercent))
+		n.proxy.PeerDelay.Store(int64(delay))
 	}
 }
 
@@ -162,7 +163,7 @@ func (c *chaosCluster) client(first int) *client.ClusterClient {
 
 // command runs kvd with the addresses of all nodes.
 func (c *chaosCluster) command(args ...string) error {
-	return c.Run(c.addresses(func(n *chaosNode) string { return n.proxy.addr() }), args...)
+	return c.Run(c.addresses(func(n *chaosNode) string { return n.proxy.Addr() }), args...)
 }
 
 // awaitConvergence waits until no hints remain and all owners of keys agree. It returns the time

@@ -74,8 +74,8 @@ func (c *chaosCluster) losePackets(i int, isOn bool) {
 		percent = 40
 	}
 	for _, other := range c.nodes {
-		other.proxy.route(c.nodes[i].Addr).lossPercent.Store(percent)
-		c.nodes[i].proxy.route(other.Addr).lossPercent.Store(percent)
+		other.proxy.Peer(c.nodes[i].Addr).LossPercent.Store(percent)
+		c.nodes[i].proxy.Peer(other.Addr).LossPercent.Store(percent)
 	}
 }
 

@@ -94,7 +94,7 @@ func newElasticClusterOf(t *testing.T, binary string, n int) *elasticCluster {
 		events: map[string]int64{}, created: n}
 	if n == 1 {
 		first := g.add("n1")
-		first.clusterFlags = []string{"--advertise", first.proxy.addr()}
+		first.clusterFlags = []string{"--advertise", first.proxy.Addr()}
 		g.start(0)
 	} else {
 		g.startListed(n, binary)
@@ -171,12 +171,12 @@ func (g *elasticCluster) prepareJoin(flags ...string) func() error {
 	var proxyAddrs []string
 	for _, x := range g.nodes {
 		if x.IsStarted() {
-			proxyAddrs = append(proxyAddrs, x.proxy.addr())
+			proxyAddrs = append(proxyAddrs, x.proxy.Addr())
 		}
 	}
 	g.created++
 	x := g.add(fmt.Sprintf("n%d", g.created))
-	x.clusterFlags = append([]string{"--advertise", x.proxy.addr(), "--join", strings.Join(proxyAddrs, ",")},
+	x.clusterFlags = append([]string{"--advertise", x.proxy.Addr(), "--join", strings.Join(proxyAddrs, ",")},
 		flags...)
 	i := len(g.nodes) - 1
 	return func() error { return g.tryStart(i) }
@@ -286,6 +286,6 @@ func (g *elasticCluster) awaitRemovedExit(x *chaosNode) {
 	if output := x.LogTail(100); !strings.Contains(output, "is no longer a member of") {
 		g.t.Errorf("%s did not log why it exited: %s", x.ID, output)
 	}
-	_ = x.proxy.socket.Close()
+	x.proxy.Close()
 	g.nodes = slices.DeleteFunc(g.nodes, func(o *chaosNode) bool { return o == x })
 }

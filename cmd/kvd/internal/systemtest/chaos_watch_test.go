@@ -168,7 +168,7 @@ type killedWatcher struct {
 func (w *killedWatcher) learnMembers() {
 	var addrs []string
 	for _, n := range w.g.nodes {
-		addrs = append(addrs, n.proxy.addr())
+		addrs = append(addrs, n.proxy.Addr())
 	}
 	w.addrs.Store(strings.Join(addrs, ","))
 }

@@ -40,7 +40,7 @@ func failEachWay(t *testing.T, size int, length time.Duration) {
 	c.startListed(size, "kvd")
 	awaitHealth := func() { c.retry(func() error { return c.command("health") }) }
 	awaitHealth()
-	direct, proxied := c.client(0), c.Client(func(addr string) string { return addr }, c.nodes[0].proxy.addr())
+	direct, proxied := c.client(0), c.Client(func(addr string) string { return addr }, c.nodes[0].proxy.Addr())
 	defer direct.Close()
 	defer proxied.Close()
 	frontEnds := frontEndRequests(t, c.nodes[0])
@@ -75,11 +75,11 @@ func failEachWay(t *testing.T, size int, length time.Duration) {
 	awaitHealth()
 	under("cut off", proxied, func() {
 		c.isolate(1, true)
-		c.nodes[1].proxy.areClientsCut.Store(true)
+		c.nodes[1].proxy.AreClientsCut.Store(true)
 		time.Sleep(length)
 	})
 	c.isolate(1, false)
-	c.nodes[1].proxy.areClientsCut.Store(false)
+	c.nodes[1].proxy.AreClientsCut.Store(false)
 	awaitHealth()
 	kill := func() {
 		c.kill(2)

@@ -47,8 +47,8 @@ func newMirrorSites(t *testing.T, seed uint64, hasLink bool, buckets ...string) 
 			x.clusterFlags = []string{"--cluster", strings.Join(list, ","), "--buckets", "atomic=linearizable",
 				"--redis", "127.0.0.1:0"}
 			if hasLink && c == s.source {
-				x.clusterFlags = append(x.clusterFlags, "--advertise-clients", x.proxy.addr())
-				x.proxy.clientDelay.Store(int64(siteLatency / 2))
+				x.clusterFlags = append(x.clusterFlags, "--advertise-clients", x.proxy.Addr())
+				x.proxy.ClientDelay.Store(int64(siteLatency / 2))
 			}
 			c.start(i)
 		}
@@ -99,8 +99,8 @@ func (s *mirrorSites) hasUsers(c *chaosCluster) bool { return c == s.target || s
 
 func (s *mirrorSites) urlOf(c *chaosCluster, user string) string {
 	url := c.addresses(func(n *chaosNode) string {
-		if n.proxy.clientDelay.Load() > 0 {
-			return n.proxy.addr()
+		if n.proxy.ClientDelay.Load() > 0 {
+			return n.proxy.Addr()
 		}
 		return n.Addr
 	}) + "?tls=" + c.TLS()

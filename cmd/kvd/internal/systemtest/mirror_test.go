@@ -292,13 +292,13 @@ func (m *mirrorStory) kills() {
 
 func (m *mirrorStory) setLinkCut(isCut bool) {
 	for _, n := range m.source.nodes {
-		n.proxy.areClientsCut.Store(isCut)
+		n.proxy.AreClientsCut.Store(isCut)
 	}
 }
 
 func (s *mirrorSites) setLatency(roundTrip time.Duration) {
 	for _, n := range s.source.nodes {
-		n.proxy.clientDelay.Store(int64(roundTrip / 2))
+		n.proxy.ClientDelay.Store(int64(roundTrip / 2))
 	}
 }
 

@@ -88,7 +88,7 @@ func newSoakCluster(t *testing.T, backupEvery time.Duration) *chaosCluster {
 		"lww=lww,linearizable=linearizable,cache=linearizable,atomic=linearizable"})
 	var members []string
 	for _, id := range []string{"n1", "n2", "n3"} {
-		members = append(members, id+"="+c.add(id).proxy.addr())
+		members = append(members, id+"="+c.add(id).proxy.Addr())
 	}
 	for i, n := range c.nodes {
 		n.clusterFlags = append(fixedFrontEnds(), "--cluster", strings.Join(members, ","))

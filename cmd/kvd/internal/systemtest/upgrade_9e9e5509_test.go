@@ -28,8 +28,8 @@ func testFeedInMixedCluster(t *testing.T, old string) {
 	g.retry(g.makeAtomic)
 	for i := range g.nodes {
 		for _, n := range g.nodes {
-			g.retry(func() error { return g.Run(n.proxy.addr(), "put", "cfg/k", "v", "--w", "ALL") })
-			err := g.Run(n.proxy.addr(), "bucket", "feed", "cfg")
+			g.retry(func() error { return g.Run(n.proxy.Addr(), "put", "cfg/k", "v", "--w", "ALL") })
+			err := g.Run(n.proxy.Addr(), "bucket", "feed", "cfg")
 			if err == nil || !strings.Contains(err.Error(), "older version") {
 				t.Fatalf("%s must refuse a feed while only %d members are upgraded: %v", n.ID, i, err)
 			}
@@ -37,7 +37,7 @@ func testFeedInMixedCluster(t *testing.T, old string) {
 		g.restartAs(i, "kvd")
 	}
 	g.retry(func() error { return g.command("bucket", "feed", "cfg") })
-	g.retry(func() error { return g.Run(g.nodes[0].proxy.addr(), "watch", "cfg/", "--until-current") })
+	g.retry(func() error { return g.Run(g.nodes[0].proxy.Addr(), "watch", "cfg/", "--until-current") })
 	g.stop(0)
 	g.nodes[0].Binary = old
 	if err := g.tryStart(0); err == nil {

@@ -152,7 +152,7 @@ func (g *elasticCluster) checkAll(c *client.ClusterClient, keys [][]byte, o clie
 func (g *elasticCluster) startKvbench(binary string, args ...string) (stop func() *bench.Result) {
 	var stdout, stderr bytes.Buffer
 	cmd := exec.CommandContext(g.t.Context(), binary, append(args, "--rate", "100", "--duration", "1h",
-		"--json", "-", "--tls", g.TLS(), "--target", "cluster://"+g.nodes[0].proxy.addr())...)
+		"--json", "-", "--tls", g.TLS(), "--target", "cluster://"+g.nodes[0].proxy.Addr())...)
 	cmd.Env, cmd.Stdout, cmd.Stderr = demo.WithoutSettings(os.Environ()), &stdout, &stderr
 	if err := cmd.Start(); err != nil {
 		g.t.Fatal(err)
@@ -199,7 +199,7 @@ func (g *elasticCluster) checkFill(fill *bench.Result) {
 func (g *elasticCluster) export(binary string) []string {
 	g.t.Helper()
 	file := filepath.Join(g.t.TempDir(), "export.jsonl")
-	cmd := g.Command(g.t.Context(), binary, g.nodes[0].proxy.addr(), "export", "--jsonl", file, "--prefix", "bulk")
+	cmd := g.Command(g.t.Context(), binary, g.nodes[0].proxy.Addr(), "export", "--jsonl", file, "--prefix", "bulk")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		g.t.Fatalf("%v: %v: %s", cmd, err, out)
 	}

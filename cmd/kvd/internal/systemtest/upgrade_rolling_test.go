@@ -74,7 +74,7 @@ func (g *elasticCluster) outputOf(binary string, args ...string) string {
 	var stdout strings.Builder
 	g.retry(func() error {
 		var stderr strings.Builder
-		cmd := g.Command(g.t.Context(), binary, g.nodes[0].proxy.addr(), args...)
+		cmd := g.Command(g.t.Context(), binary, g.nodes[0].proxy.Addr(), args...)
 		cmd.Stdout, cmd.Stderr = &stdout, &stderr
 		if err := cmd.Run(); err != nil {
 			return fmt.Errorf("%v: %w: %s%s", cmd, err, &stdout, &stderr)

@@ -31,7 +31,7 @@ func TestUpgradeFromList(t *testing.T) {
 				continue
 			}
 			change := func(flag string) error {
-				return g.Run(n.proxy.addr(), "node", "set", "n1", "--weight", "2", flag)
+				return g.Run(n.proxy.Addr(), "node", "set", "n1", "--weight", "2", flag)
 			}
 			isRefused := func(err error) bool {
 				return err != nil && strings.Contains(err.Error(), "the first membership change") &&
