@@ -52,17 +52,22 @@ func TestClientsLeaveABadNodeBehindHAProxy(t *testing.T) {
 		func(x *node) { c.must(x.Signal(syscall.SIGCONT)) }))
 	reconnect := func(*node) { c.cutOff(nil) }
 	c.scenario("cut off", c.fault(2, c.cutOff, reconnect))
+	c.scenario("cut off during a reload", c.fault(0, func(x *node) {
+		c.cutOff(x)
+		c.reload()
+	}, reconnect))
 }
 
 // proxiedCluster is three nodes behind HAProxy. As in the manual, all use the same ports, so each
 // has its own loopback address.
 type proxiedCluster struct {
 	*cluster
-	t      *testing.T
-	ports  map[string]string // by the name of the flag
-	stats  string            // the address of HAProxy's statistics
-	relays []*udpproxy.Proxy // in the order of the nodes
-	keys   int               // how many counters have been used
+	t       *testing.T
+	ports   map[string]string // by the name of the flag
+	stats   string            // the address of HAProxy's statistics
+	haproxy *process
+	relays  []*udpproxy.Proxy // in the order of the nodes
+	keys    int               // how many counters have been used
 }
 
 func (c *proxiedCluster) must(err error) {
@@ -86,7 +91,7 @@ func startProxiedCluster(t *testing.T) *proxiedCluster {
 	_, err = netquic.CreateAuthority(c.trust[1])
 	c.must(err)
 
-	var replacements []string
+	replacements := []string{"hard-stop-after 15s", "hard-stop-after 1s"} // shortens the test
 	for flag, port := range map[string]string{"redis": "6379", "memcached": "11211", "http": "7480", "admin": "7401"} {
 		_, c.ports[flag], _ = net.SplitHostPort(testaddr.Free())
 		replacements = append(replacements, port, c.ports[flag])
@@ -124,9 +129,21 @@ func startProxiedCluster(t *testing.T) *proxiedCluster {
 	}
 	config += "listen stats\n mode http\n bind " + c.stats + "\n stats uri /\n"
 	c.must(os.WriteFile(filepath.Join(c.dir, "haproxy.cfg"), []byte(config), 0o600))
-	_, err = c.start("haproxy", c.command("haproxy", "-db", "-n", "100", "-f", "haproxy.cfg"))
+	c.haproxy, err = c.start("haproxy", c.command("haproxy", "-db", "-n", "100", "-f", "haproxy.cfg"))
 	c.must(err)
 	return c
+}
+
+// reload replaces the HAProxy process. The old one no longer checks the nodes, so it must not keep
+// its clients.
+func (c *proxiedCluster) reload() {
+	old := c.haproxy
+	close(old.expected)
+	args := slices.Concat(old.args[1:], []string{"-sf", strconv.Itoa(old.Pid)})
+	var err error
+	c.haproxy, err = c.start("haproxy-reloaded", c.command("haproxy", args...))
+	c.must(err)
+	c.await("the old HAProxy process exits", func() bool { return isClosed(old.exited) })
 }
 
 // cutOff drops the packets between x and its peers, and restores all other links. x may be nil.
