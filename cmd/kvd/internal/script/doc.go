@@ -18,11 +18,7 @@
 //
 // # Slow scripts
 //
-// A script is quick up to 50,000 instructions, 10 ms and 512 KiB of allocations, medium up to
-// 4,000,000 instructions and 1 s, and slow beyond that. A command costs about 50 instructions, and
-// so do 1,600 bytes of allocations. The time limit begins when a script becomes medium. Outside the
-// lock of a standalone node, up to 2 s in commands do not count. Four medium and four slow scripts
-// run at a time, and SCRIPT KILL aborts only scripts of these classes.
+// docs/reference/limits.md#lua-scripts defines quick, medium and slow scripts.
 //
 // In a cluster, only the writes of a script are replicated. If a plain write changes one of its
 // keys, the script runs again while the leader defers such writes for up to 500 ms. A script that
