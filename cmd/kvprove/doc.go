@@ -44,6 +44,6 @@
 //
 // The directory museum holds deliberate bugs as patches (see seeded_bug.go). With -museum, kvprove
 // applies each patch through go test -overlay, which leaves the source tree unchanged, and runs the
-// tests that must catch it. A bug that survives its time budget shows a gap in the tests. A patch
-// that no longer applies is reported and must be updated or removed.
+// tests that must catch it. A bug that survives shows a gap in the tests. A patch that no longer
+// applies is reported and must be updated or removed.
 package main

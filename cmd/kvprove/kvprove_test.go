@@ -67,7 +67,7 @@ func TestParseSeededBugs(t *testing.T) {
 		t.Errorf("read %d seeded bugs, want at least 25; error: %v", len(all), err)
 	}
 	for _, text := range []string{"", "a description\n", "a description\n\ntests: ./lsm ^TestA$\n",
-		"a description\n\ntests: ./lsm (\n\n--- a/x.go\n", "a description\n\nbudget: long\n\n--- a/x.go\n",
+		"a description\n\ntests: ./lsm (\n\n--- a/x.go\n",
 		"a description\n\nwhat: is this\n\n--- a/x.go\n"} {
 		if x, err := parseSeededBug("none", []byte(text)); err == nil {
 			t.Errorf("invalid patch %q was parsed as %+v", text, x)

@@ -11,7 +11,6 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"time"
 )
 
 // seededBugDir holds one patch per seeded bug. Each patch starts with a header, which git ignores:
@@ -19,7 +18,6 @@ import (
 //	a one-line description, naming any project known to have shipped a similar bug
 //
 //	tests: ./lsm ^TestCrash(AtEveryOperation|DuringRecovery)$
-//	budget: 2m0s
 //	hangs: yes
 //	tags: fewpartitions
 //
@@ -27,10 +25,9 @@ import (
 //	+++ b/lsm/commit.go
 //	...
 //
-// "tests" gives the package and a regular expression for the tests that must catch the bug. With
-// "budget", they continue with new seeds for that long; otherwise they run their fixed workload.
-// "hangs" means that a test that never finishes counts as catching the bug. "tags" gives build
-// tags.
+// "tests" gives the package and a regular expression for the tests that must catch the bug. They
+// must catch it in every run, so prefer a deterministic unit test of the changed package. "hangs"
+// means that a test that never finishes counts as catching the bug. "tags" gives build tags.
 const seededBugDir = "cmd/kvprove/museum"
 
 // seededBug is a parsed patch from seededBugDir.
@@ -39,7 +36,6 @@ type seededBug struct {
 	description string
 	pkg         string
 	run         string
-	budget      time.Duration
 	hangs       bool
 	tags        string
 	patch       []byte   // the whole file
@@ -81,8 +77,6 @@ func parseSeededBug(name string, text []byte) (seededBug, error) {
 		case "tests":
 			x.pkg, x.run, _ = strings.Cut(value, " ")
 			_, err = regexp.Compile(x.run)
-		case "budget":
-			x.budget, err = time.ParseDuration(value)
 		case "tags":
 			x.tags = value
 		case "hangs":
