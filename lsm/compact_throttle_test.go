@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/compaction"
+	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/pacing"
 	"kvd/lsm/vfs"
 )
@@ -219,5 +220,23 @@ func TestDeletionInStepsLeavesCheckpointsIntact(t *testing.T) {
 	defer mustClose(t, db)
 	if got, err := db.Get([]byte("key")); len(got) != len(value) {
 		t.Errorf("the checkpoint has %d bytes: %v", len(got), err)
+	}
+}
+
+// A program such as cp or tar may still be reading an SSTable when it becomes obsolete.
+func TestDeletionInStepsLeavesOpenFilesIntact(t *testing.T) {
+	dir, value := t.TempDir(), make([]byte, 3*freeStepBytes)
+	db := mustOpen(t, dir, Options{Compression: NoCompression})
+	db.SetCompactionYield(func(context.Context, time.Duration) {})
+	check(t, db.Put([]byte("key"), value, NoSync), db.Flush())
+	tables, err := datadir.ListFiles(vfs.OS, dir, datadir.FileTable)
+	check(t, err)
+	f, err := vfs.OS.Open(datadir.TableName(dir, tables[0]))
+	check(t, err)
+	defer f.Close()
+	check(t, db.Delete([]byte("key"), NoSync), db.Compact(t.Context(), nil, nil))
+	mustClose(t, db)
+	if n, err := f.ReadAt(value, 0); err != nil {
+		t.Errorf("read %d of %d bytes: %v", n, len(value), err)
 	}
 }

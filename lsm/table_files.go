@@ -223,7 +223,7 @@ func (db *DB) removePending(num uint64) {
 const freeStepBytes = 2 << 20
 
 // removeInSteps deletes an obsolete SSTable. On a server, it frees the space in steps that yield,
-// unless a checkpoint shares the file.
+// unless a checkpoint shares the file or a program such as cp has it open.
 func (db *DB) removeInSteps(name string, size int64) error {
 	if db.compactor.serverYield() == nil || size <= freeStepBytes {
 		return db.remover.Remove(name)
@@ -234,7 +234,7 @@ func (db *DB) removeInSteps(name string, size int64) error {
 	}
 	err = db.remover.Remove(name)
 	began := time.Now()
-	if err == nil && vfs.IsUnlinked(f) {
+	if err == nil && vfs.IsLastReference(f) {
 		for size -= freeStepBytes; size > 0 && f.Truncate(size) == nil; size -= freeStepBytes {
 			db.compactor.yieldToServer(db.ctx, time.Since(began))
 			began = time.Now()

@@ -64,11 +64,22 @@ func (f *osFile) startWriting(off, n int64) {
 	})
 }
 
-func (f *osFile) isUnlinked() bool {
+func (f *osFile) isLastReference() bool {
 	var volume unix.Statfs_t
 	err := f.control("statfs", func(fd int) error { return unix.Fstatfs(fd, &volume) })
 	isLocal := volume.Type == unix.EXT4_SUPER_MAGIC || volume.Type == unix.XFS_SUPER_MAGIC
-	return err == nil && isLocal && errors.Is(f.control("statx", checkLinked), errRemoved)
+	return err == nil && isLocal && errors.Is(f.control("statx", checkLinked), errRemoved) &&
+		f.control("fcntl", checkOpenOnce) == nil
+}
+
+// checkOpenOnce fails if the file may also be open or mapped elsewhere, in any process. The kernel
+// grants a write lease only if it is not.
+func checkOpenOnce(fd int) error {
+	_, err := unix.FcntlInt(uintptr(fd), unix.F_SETLEASE, unix.F_WRLCK)
+	if err == nil {
+		_, err = unix.FcntlInt(uintptr(fd), unix.F_SETLEASE, unix.F_UNLCK)
+	}
+	return err
 }
 
 func (f *osFile) allocate(size int64) error {

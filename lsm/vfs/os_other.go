@@ -34,7 +34,7 @@ func (s osFS) SyncDir(dir string) error {
 
 func (*osFile) startWriting(int64, int64) {}
 
-func (*osFile) isUnlinked() bool { return false }
+func (*osFile) isLastReference() bool { return false }
 
 func (*osFile) allocate(int64) error { return errors.ErrUnsupported }
 

@@ -220,7 +220,7 @@ func checkLinked(fd int) error {
 
 func (*osFile) startWriting(int64, int64) {}
 
-func (*osFile) isUnlinked() bool { return false }
+func (*osFile) isLastReference() bool { return false }
 
 // allocate relies on NTFS allocating the clusters of a file that is extended. It does so unless the
 // file is sparse or compressed.

@@ -39,12 +39,12 @@ func StartWriting(f File, off, n int64) {
 	})
 }
 
-// IsUnlinked reports whether it is certain that no name leads to f. It trusts only the link counts
-// of ext4 and XFS, because network file systems may not count hard links.
-func IsUnlinked(f File) (is bool) {
+// IsLastReference reports whether it is certain that f has no name and is not open elsewhere. It
+// trusts only ext4 and XFS, because network file systems may not count hard links.
+func IsLastReference(f File) (is bool) {
 	_ = around(f, func(f File) error {
 		local, ok := f.(*osFile)
-		is = ok && local.isUnlinked()
+		is = ok && local.isLastReference()
 		return nil
 	})
 	return is
