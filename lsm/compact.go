@@ -51,6 +51,7 @@ type compactor struct {
 	hadGarbage bool // hasExcessGarbageLocked was true at Open
 	sweep      sweep
 	idleSeq    sstable.Seq // the last write before the latest idle period
+	openSeq    sstable.Seq // the last write before Open
 	noValueJob valueSearch // the last search that found no compaction of value files
 }
 

@@ -214,3 +214,34 @@ func TestSalvageAfterHalfOfAFlush(t *testing.T) {
 		}
 	}
 }
+
+func TestCloseReclaimsGarbageOnlyAfterAWrite(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db, o := openCompacted(t, compaction.Config{})
+		for i := range creditKeys * 3 / 4 {
+			check(t, db.Delete(creditKey(i), NoSync))
+		}
+		mustClose(t, db)
+		o.FS = slowCreateFS{o.FS}
+		for _, writes := range []bool{false, true} {
+			db = mustOpen(t, "data", o)
+			if writes {
+				check(t, db.Put([]byte("key"), nil, NoSync))
+			}
+			mustClose(t, db)
+			if n := db.counters.compactedWritten.Load(); (n > 0) != writes {
+				t.Errorf("the program has written: %v; compactions wrote %d bytes", writes, n)
+			}
+		}
+	})
+}
+
+// slowCreateFS keeps a background compaction from finishing before Close, in simulated time.
+type slowCreateFS struct{ vfs.FS }
+
+func (s slowCreateFS) Create(name string) (vfs.File, error) {
+	if strings.HasSuffix(name, ".sst") {
+		time.Sleep(time.Millisecond)
+	}
+	return s.FS.Create(name)
+}

@@ -31,7 +31,7 @@ func (cp *compactor) compactAtOpen() {
 		credit := compaction.Credit{Wasted: n * n / 2 * compaction.TableCredit}
 		cp.catchUpLocked(cp.isLevelZeroFullLocked, credit, 0)
 	}
-	cp.hadGarbage = cp.hasExcessGarbageLocked()
+	cp.hadGarbage, cp.openSeq = cp.hasExcessGarbageLocked(), cp.db.published.Seq()
 }
 
 // compactAtClose spends what this process has earned by the SSTables that it leaves in level 0. The
@@ -40,6 +40,7 @@ func (cp *compactor) compactAtOpen() {
 //
 // If earlier runs have left too much garbage, Close also starts jobs until this process has
 // compacted BaseBytes. Open could not do that, because it cannot tell a short run from a server.
+// A process that has only read does not wait for those jobs.
 func (cp *compactor) compactAtClose() {
 	db := cp.db
 	mayDownload := db.opts.Tier.Store != nil || db.opts.Restore != nil
@@ -57,9 +58,11 @@ func (cp *compactor) compactAtClose() {
 	}
 	written := min(db.counters.flushed.Load(), v.sizes()[0])
 	cp.catchUpLocked(cp.isLevelZeroFullLocked, credit, written)
+	if !cp.hadGarbage || db.published.Seq() == cp.openSeq {
+		return
+	}
 	cp.catchUpLocked(func() bool {
-		return cp.hadGarbage && db.counters.compactedRead.Load() < baseBytes &&
-			cp.hasExcessGarbageLocked()
+		return db.counters.compactedRead.Load() < baseBytes && cp.hasExcessGarbageLocked()
 	}, compaction.Credit{Wasted: maxLeftoverFactor * baseBytes}, 0)
 }
 

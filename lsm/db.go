@@ -176,9 +176,9 @@ func (db *DB) newFileNum() uint64 { return db.fileNum.Add(1) - 1 }
 //
 // If this process has filled level 0, as a bulk load does, Close first compacts it. That takes time
 // in proportion to what the process has written there. Close also compacts a level 0 that many
-// short runs have left with 48 SSTables. If they have left over 25% of garbage, it starts
-// compactions until this process has compacted Compaction.BaseBytes. The kvd server skips all this,
-// and so does a database that is tiered or being restored.
+// short runs have left with 48 SSTables. If they have left over 25% of garbage and this process has
+// written anything, it starts compactions until the process has compacted Compaction.BaseBytes. The
+// kvd server skips all this, and so does a database that is tiered or being restored.
 //
 // Close iterators and snapshots first; otherwise Close returns an error that reports how many are
 // open. After Close, snapshot reads fail, and iterators may fail when they need data that is not in
