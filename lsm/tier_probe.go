@@ -16,15 +16,17 @@ const (
 	firstProbeWait     = time.Second // how long a store that does not respond delays Open
 )
 
-// start starts the goroutines of tm. It waits briefly for the first probe, so that the metrics
-// report a missing store as soon as Open returns.
+// start starts the goroutines of tm. If reads depend on the store, it waits briefly for the first
+// probe, so that the metrics report a missing store as soon as Open returns.
 func (tm *tierManager) start() {
 	tm.db.loops.Add(2)
 	probed := make(chan struct{})
 	go tm.watchStore(probed)
-	select {
-	case <-probed:
-	case <-time.After(firstProbeWait):
+	if tm.anyRemoteTable() != nil {
+		select {
+		case <-probed:
+		case <-time.After(firstProbeWait):
+		}
 	}
 	go tm.loop()
 }

@@ -150,3 +150,16 @@ func TestOpenOnlyReadsFromTheStore(t *testing.T) {
 		}
 	})
 }
+
+func TestOpenDoesNotWaitForAStoreThatHoldsNoData(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store, responds := newMemoryStore(t), make(chan struct{})
+		defer close(responds)
+		store.before = func(string, string) error { <-responds; return nil }
+		began := time.Now()
+		mustClose(t, mustOpen(t, "db", Options{FS: vfs.NewMem(), Tier: Tier{Store: store}}))
+		if took := time.Since(began); took >= firstProbeWait {
+			t.Errorf("Open and Close took %v", took)
+		}
+	})
+}
