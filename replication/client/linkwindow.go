@@ -21,13 +21,15 @@ const (
 
 // linkWindow limits the bytes of the multi-key writes that all calls of a client have in flight. A
 // write with a ceiling is refused if it waits too long behind others on a slow link. The window
-// therefore follows the delay on the way to the nodes. Replication and syncs do not count.
+// therefore follows the delay on the way to the nodes. Replication and syncs count only as far as
+// they grow with the load, because a write also fails if it waits for them until its deadline.
 type linkWindow struct {
 	turn     chan struct{} // has an element while a request is the first in line
 	released chan struct{} // wakes that request
 	inFlight atomic.Int64
 	bytes    atomic.Int64 // an update that is lost to a concurrent one only delays the adaptation
-	fastest  atomic.Int64 // response time of the requests whose delay was estimated
+
+	fastestBounded, fastestOther atomic.Int64 // response times, with and without a ceiling
 }
 
 func newLinkWindow() *linkWindow {
@@ -82,16 +84,21 @@ func (w *linkWindow) delayOf(call *sender.Call, response []byte, took time.Durat
 	switch delay, isKnown := call.Delay(response); {
 	case sender.IsRefusal(response):
 		return took
-	case isKnown && took-delay >= promptDelay:
-		return delay - promptDelay/2 // the link is idle while the nodes work, so a burst may queue
 	case isKnown:
-		return min(delay, took)
+		if took-delay >= promptDelay {
+			delay -= promptDelay / 2 // the link is idle while the nodes work, so a burst may queue
+		}
+		return max(min(delay, took), queueTime(&w.fastestBounded, took)/3)
 	}
-	// A linearizable write reports no arrival time. The time beyond the fastest response comes from
-	// queues, and so may a part of the rest.
-	fastest := min(cmp.Or(time.Duration(w.fastest.Load()), took), took)
-	w.fastest.Store(int64(fastest))
-	return max(took-fastest, took/3)
+	// A linearizable write reports no arrival time, and even the fastest may have been queued.
+	return max(queueTime(&w.fastestOther, took), took/3)
+}
+
+// queueTime updates the fastest response time, and returns by how much took exceeds it.
+func queueTime(fastest *atomic.Int64, took time.Duration) time.Duration {
+	least := min(cmp.Or(time.Duration(fastest.Load()), took), took)
+	fastest.Store(int64(least))
+	return took - least
 }
 
 func (w *linkWindow) release(size, change int64) {

@@ -301,3 +301,45 @@ func TestStalledBulkWriteLeavesTheWindow(t *testing.T) {
 		}
 	})
 }
+
+// slowReplicas is a cluster that stores writes in turn, more slowly than they arrive.
+type slowReplicas struct {
+	sharedLink
+	storePerByte time.Duration
+	storedAt     time.Time
+}
+
+func (r *slowReplicas) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
+	response, err := r.sharedLink.Call(ctx, req, dst)
+	r.mu.Lock()
+	wait := max(time.Until(r.storedAt), 0) + time.Duration(len(req))*r.storePerByte
+	r.storedAt = time.Now().Add(wait)
+	r.mu.Unlock()
+	if sleep(ctx, wait); ctx.Err() != nil {
+		return nil, errNoResponse
+	}
+	return response, err
+}
+
+// The window ignored the queues behind the coordinator, and grew until the writes timed out.
+func TestBulkWritesDoNotOverrunSlowReplicas(t *testing.T) {
+	pairs, _ := selfPairs("%d", 300)
+	for i := range pairs {
+		pairs[i].Value = make([]byte, 20_000)
+	}
+	for _, mbits := range []time.Duration{2, 10} {
+		synctest.Test(t, func(t *testing.T) {
+			r := &slowReplicas{sharedLink: sharedLink{ring: ringWithAttempts(t)}, storePerByte: 8000 / mbits}
+			c := NewClusterClient([]string{"a"}, func(string) (Caller, error) { return r, nil }, errNoResponse)
+			defer c.Close()
+			var failures errorSet
+			var running sync.WaitGroup
+			for range 8 {
+				running.Go(func() { failures.add(c.PutAll(t.Context(), pairs, WriteOptions{}, nil)) })
+			}
+			if running.Wait(); failures.err != nil {
+				t.Errorf("%d Mbit/s: %v", mbits, failures.err)
+			}
+		})
+	}
+}
