@@ -20,6 +20,8 @@ const (
 	minPartitions = 3
 	// Above maxReference, the samples of peers may be only the ages of pending requests.
 	maxReference = 150 * time.Millisecond
+	// A node with a round trip above maxLocalRoundTrip is in another region.
+	maxLocalRoundTrip = 25 * time.Millisecond
 )
 
 // suspicion accumulates the evidence against one node, for one kind of work.
@@ -52,7 +54,7 @@ func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
 		suspect, s.score, s.partitions = slowest, 0, 0
 	}
 	s.Node, s.Kind = suspect.Name, k
-	if !s.findReference(suspect, nodes, slow) {
+	if k == Write && hasDistantSuccessor(suspect, nodes) || !s.findReference(suspect, nodes, slow) {
 		s.score--
 		return
 	}
@@ -72,6 +74,18 @@ func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
 	s.score += min(float64(late)-allowed*float64(max(h.size(), minSamples)), maxGain)
 	s.score = min(s.score, slowScore)
 	s.partitions |= partitions
+}
+
+// hasDistantSuccessor reports whether a member's verdict could move the work of suspect to another
+// region. Slow writes of a replica do not justify that, because a quorum hides slow syncs.
+func hasDistantSuccessor(suspect *Node, nodes []Node) bool {
+	isMember, isDistant := false, false
+	for _, n := range nodes {
+		isMember = isMember || n.IsSelf
+		isDistant = isDistant ||
+			n.Name != suspect.Name && !n.IsSilent && n.RoundTrip > maxLocalRoundTrip
+	}
+	return isMember && isDistant
 }
 
 // findReference reports whether it is known how long the other nodes take.

@@ -246,3 +246,31 @@ func TestDifferentVerdictsDelayNoRequest(t *testing.T) {
 		}
 	}
 }
+
+// The slow node forwarded all writes to the peer that responded first, which refused them.
+func TestSlowNodeForwardsNoWritesToAFullDisk(t *testing.T) {
+	s := sim.AtomicCluster(t, 3, 3)
+	n := s.Nodes[0]
+	s.Nodes[1].Disk.LeaveRoom(0)
+	s.RunFor(2 * env.DiskReportInterval)
+	n.Do(func(c *sim.Core) { env.DeclareSlow(c.Env, n.ID) })
+	for i := range 20 {
+		if _, err := s.Put(n, fmt.Sprint(i), "v", ring.Quorum, false); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// Leaders and coordinators moved to another region, although a quorum hides slow syncs.
+func TestOnlySlowReadsMoveWorkToADistantZone(t *testing.T) {
+	testform.Slow(t)
+	for _, s := range []sim.Slowness{{Syncs: 400 * time.Millisecond}, {Reads: 400 * time.Millisecond}} {
+		l := newSteadyLoad(t, 3)
+		l.interval, l.Nodes[2].Distance = 5*time.Millisecond, 40*time.Millisecond
+		l.RunFor(time.Minute)
+		l.Nodes[0].Degrade(s)
+		if r := l.run(8*time.Second, l.Nodes); r.failed > 0 || (r.moves > 0) != (s.Reads > 0) {
+			t.Errorf("%+v: %+v", s, r)
+		}
+	}
+}
