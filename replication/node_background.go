@@ -4,17 +4,23 @@ import (
 	"context"
 	"time"
 
+	"kvd/replication/internal/sender"
 	"kvd/replication/wire"
 )
 
 // InBackground returns a context in which a backup, a scrub or a manual compaction yields to the
-// requests of the node.
+// requests of the node, for at most a quarter of the time until the deadline of ctx.
 func (n *Node) InBackground(ctx context.Context) context.Context {
-	return n.db.WithYield(ctx, n.background.YieldBulk)
+	began := time.Now()
+	return n.db.WithYield(ctx, func(step context.Context, worked time.Duration) {
+		if !sender.IsUrgent(ctx, began, time.Now()) {
+			n.background.YieldBulk(step, worked)
+		}
+	})
 }
 
 // isFullPage reports whether the size of a response has ended its page, rather than the end of the
-// range or the limit of the request.
+// range or the limit of the request. An urgent page does not count.
 func isFullPage(req, resp []byte) bool {
 	if len(resp) < wire.MaxPageBytes/4 { // responses lack the clocks that count toward a page
 		return false
@@ -24,7 +30,7 @@ func isFullPage(req, resp []byte) bool {
 		return err == nil && op.Limit == 0
 	}
 	count, hasMore, err := wire.AdvancePage(&op, resp[1:])
-	return err == nil && hasMore && uint64(count) != op.Limit
+	return err == nil && hasMore && uint64(count) != op.Limit && op.Limit != sender.UrgentLimit
 }
 
 // yieldPage delays the response to a full page, whose request began at the given time, if it

@@ -7,6 +7,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"kvd/lsm/budget"
+	"kvd/replication/internal/sender"
 	"kvd/replication/wire"
 )
 
@@ -71,7 +72,7 @@ func (n *Node) page(ctx context.Context, r *wire.Request, dst []byte, op *wire.O
 		out, isFull, err = n.readPage(ctx, r, dst, op)
 		return out, err
 	})
-	if isFull {
+	if isFull && r.Entries != sender.UrgentLimit {
 		n.yieldPage(ctx, began, len(out)-len(dst))
 	}
 	return out, err

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"kvd/lsm/budget"
 	"kvd/replication/internal/sender"
@@ -81,7 +82,7 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 	// scans per second.
 	window := 1
 	queue := firstSpans(r, parts, limit > 0 && c.dense.has(upper))
-	hasLargePages := false
+	hasLargePages, began := false, time.Now()
 	for running, count := 0, 0; len(queue) > 0; {
 		for i := 0; i == 0 || i < len(queue) && running < window; i++ {
 			if queue[i].pages != nil {
@@ -90,7 +91,7 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 			pages := make(chan fetched, 1)
 			queue[i].pages = pages
 			running++
-			s := partitionScan{c, queue[i].parts, lower, upper, max(limit-count, 0), o}
+			s := partitionScan{c, queue[i].parts, lower, upper, max(limit-count, 0), o, began}
 			wg.Go(func() {
 				defer close(pages)
 				s.run(ctx, pages)
@@ -174,6 +175,7 @@ type partitionScan struct {
 	lower, upper []byte
 	limit        int // 0: none
 	o            ReadOptions
+	began        time.Time // the whole scan
 }
 
 // run sends validated pages to the channel until the partition or the limit is exhausted, or ctx is
@@ -183,6 +185,7 @@ func (s *partitionScan) run(ctx context.Context, pages chan<- fetched) {
 		Limit: uint64(s.limit), Level: s.o.Level, Strict: s.o.Strict, Reverse: s.o.Reverse,
 		HidesExpiry: s.o.OmitDefaultTTL}
 	for got, parts := 0, s.parts; ; parts = nil {
+		op.Limit = pageLimit(ctx, s.began, op.Limit)
 		body, rest, err := s.c.callSpan(ctx, &op, parts)
 		count, hasMore := 0, false
 		if err == nil {

@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"time"
 
 	"kvd/lsm/kv"
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -85,19 +87,27 @@ func (c *Client) scan(ctx context.Context, r wire.Request, limit int,
 	return ctx.Err()
 }
 
+// pageLimit returns the entry limit for the next page of a scan that began at the given time.
+func pageLimit(ctx context.Context, began time.Time, limit uint64) uint64 {
+	if (limit == 0 || limit >= wire.MaxPageEntries) && sender.IsUrgent(ctx, began, time.Now()) {
+		return sender.UrgentLimit
+	}
+	return limit
+}
+
 // fetchPages sends pages to the channel until the range or the limit is exhausted, a request fails,
 // or ctx is done. It takes the buffer for each page from spare.
 func (c *Client) fetchPages(ctx context.Context, r wire.Request, limit int,
 	pages chan<- fetched, spare <-chan []byte) {
 	r.Kind = wire.KindScan
-	for left := limit; ; {
+	for left, began := limit, time.Now(); ; {
 		var buf []byte
 		select {
 		case buf = <-spare:
 		case <-ctx.Done():
 			return
 		}
-		r.Entries = uint64(left)
+		r.Entries = pageLimit(ctx, began, uint64(left))
 		resp, err := c.roundTrip(ctx, &r, buf[:0])
 		count, following := 0, []byte(nil)
 		if err == nil {
