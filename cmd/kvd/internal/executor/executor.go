@@ -54,6 +54,7 @@ import (
 	"errors"
 	"log/slog"
 	"math/bits"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -79,6 +80,7 @@ type Executor struct {
 	memory  *budget.Memory
 	queue   frontend.Queue
 	slots   *semaphore.Weighted // one for each running chain of a pipeline; see maxChains
+	debt    atomic.Int64        // the slots in use beyond that limit
 
 	// isAlwaysNative is set for the bucket atomic of a standalone node, whose rule cannot change.
 	isAlwaysNative bool

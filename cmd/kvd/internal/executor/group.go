@@ -245,23 +245,38 @@ func (g *group) complete(n int) (next int) {
 	return next
 }
 
-// runChains runs the chains that are not plain. In a burst, pipelines wait for their turn instead
-// of being refused. If that takes too long, the admission control of the node decides.
+// runChains runs the chains that are not plain. In a burst, its workers wait for slots instead of
+// being refused. The first one borrows a slot, because slow partitions may hold all of them, and a
+// write that outlasts the timeout of its client could undo a newer one.
 func (g *group) runChains() {
-	n := int64(len(g.others))
-	hasSlots := n > 1 && (g.x.slots.TryAcquire(n) || g.awaitSlots(n))
-	frontend.Concurrently(len(g.others), func(i int) {
-		if hasSlots {
-			defer g.x.slots.Release(1)
+	if len(g.others) == 1 {
+		g.runChain(g.others[0])
+		return
+	}
+	ctx, stopWaiting := context.WithTimeout(g.ctx, frontend.StoreTimeout)
+	var started atomic.Int32
+	frontend.Concurrently(len(g.others), func(worker int) {
+		defer stopWaiting()
+		if worker == 0 && !g.x.slots.TryAcquire(1) {
+			g.x.debt.Add(1)
 		}
-		g.runChain(g.others[i])
+		if worker == 0 || g.x.slots.Acquire(ctx, 1) == nil {
+			defer g.x.releaseSlot()
+		}
+		for n := started.Add(1); int(n) <= len(g.others); n = started.Add(1) {
+			g.runChain(g.others[n-1])
+		}
 	})
 }
 
-func (g *group) awaitSlots(n int64) bool {
-	ctx, cancel := context.WithTimeout(g.ctx, frontend.StoreTimeout)
-	defer cancel()
-	return g.x.slots.Acquire(ctx, n) == nil
+// releaseSlot repays a borrowed slot before it admits another worker.
+func (x *Executor) releaseSlot() {
+	for n := x.debt.Load(); n > 0; n = x.debt.Load() {
+		if x.debt.CompareAndSwap(n, n-1) {
+			return
+		}
+	}
+	x.slots.Release(1)
 }
 
 // runChain runs at least the first command of a chain.

@@ -1,0 +1,51 @@
+package frontendtest
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/cmd/kvprove/testform"
+)
+
+// A write that waited behind those pipelines would run after its client had timed out, and could
+// replace a newer value.
+func TestPipelinesOnSlowPartitionsDoNotDelayOthers(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const connections, commands, delay = 29, 16, 4 * time.Second
+		c := startClusterWith(t, 1, 1, func(_ int, call storeCall) *fault {
+			if strings.Contains(call.key, "slow") {
+				time.Sleep(delay)
+			}
+			return nil
+		}, 32<<20)
+		for i := range connections {
+			var pipeline strings.Builder
+			for j := range commands {
+				fmt.Fprintf(&pipeline, "HSET slow%d-%d f v\r\n", i, j)
+			}
+			c.process(0).dial(viaRedis).send(pipeline.String())
+			synctest.Wait()
+		}
+		impatient := c.process(0).dial(viaRedis)
+		impatient.send("HSET a f old\r\nHSET b f old\r\n")
+		time.Sleep(500 * time.Millisecond)
+		_ = impatient.Close()
+
+		conn := c.process(0).dial(viaRedis)
+		conn.send("HSET b f new\r\n")
+		if reply := conn.readLine(); reply != ":0" {
+			t.Errorf("the earlier pipeline has not run yet: HSET returned %s", reply)
+		}
+		time.Sleep(6 * delay)
+		conn = c.process(0).dial(viaRedis)
+		conn.send("HGET b f\r\n")
+		if _, value := conn.readLine(), conn.readLine(); value != "new" {
+			t.Errorf("the value is %q, want the newer one", value)
+		}
+	})
+}
