@@ -13,7 +13,7 @@ import (
 // A client that writes without reading adds a sibling each time while it keeps its old context.
 // These limits end that growth far below the number and the size at which a write is refused.
 const (
-	maxUnreadSiblings     = 16
+	maxUnreadSiblings     = 8
 	maxUnreadSiblingBytes = 256 << 10
 )
 
