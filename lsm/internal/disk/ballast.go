@@ -2,6 +2,7 @@ package disk
 
 import (
 	"errors"
+	"syscall"
 
 	"kvd/lsm/vfs"
 )
@@ -60,8 +61,16 @@ func (b *ballast) shrink(bytes int64) {
 
 // release frees the space, and reports whether there was any.
 func (b *ballast) release() bool {
-	if b.bytes == 0 || b.file.Truncate(0) != nil {
+	if b.bytes == 0 {
 		return false
+	}
+	if err := b.file.Truncate(0); err != nil {
+		// With an exhausted quota, btrfs refuses to truncate a file, but still deletes it.
+		if !errors.Is(err, syscall.EDQUOT) || vfs.RemoveFile(b.fs, b.name) != nil {
+			return false
+		}
+		_ = b.file.Close() // it holds no data
+		b.file = nil
 	}
 	b.bytes, b.owed = 0, max(b.bytes, b.owed)
 	return true

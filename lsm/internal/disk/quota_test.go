@@ -51,3 +51,24 @@ func TestQuotaIsLearnedAndForgotten(t *testing.T) {
 		want(50e6, false)
 	})
 }
+
+// quotaBoundFile is a file of btrfs while its quota is exhausted.
+type quotaBoundFile struct{ vfs.File }
+
+func (quotaBoundFile) Truncate(int64) error { return syscall.EDQUOT }
+
+func TestBallastIsReleasedIfTheQuotaPreventsItsTruncation(t *testing.T) {
+	const size = 1 << 20
+	mem := vfs.NewMem()
+	b := ballast{fs: mem, name: "/ballast"}
+	if err := b.grow(size); err != nil {
+		t.Fatal(err)
+	}
+	b.file = quotaBoundFile{b.file}
+	if !b.release() || mem.UsedBytes() != 0 || b.owed != size {
+		t.Fatalf("%d bytes are in use after the release of %+v", mem.UsedBytes(), b)
+	}
+	if err := b.grow(size); err != nil || mem.UsedBytes() != size {
+		t.Errorf("the new ballast has %d bytes: %v", mem.UsedBytes(), err)
+	}
+}
