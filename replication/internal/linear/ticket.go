@@ -135,6 +135,8 @@ func (lm *Mode) appendAllTickets(dst []byte) []byte {
 		t, promised := e.Tickets().Get(part), e.Replica.PromisedRound(part)
 		switch owners := e.Place.Owners(part); {
 		case e.Replica.PromisedTo(part) == self && cas.At(t.At).Round() == promised:
+			// The leader itself learns of a purge only with the next request for the partition.
+			t.Gen = max(t.Gen, e.Replica.PurgeGeneration(part))
 			dst = attempt.AppendTicket(dst, part, t)
 		case len(owners) > 0 && owners[0] == e.Self:
 			t = attempt.Ticket{At: uint64(cas.EndOf(promised)) + 1,

@@ -143,6 +143,7 @@ func (t *Table) Set(part ring.Partition, ticket Ticket) {
 
 // Merge takes the tickets of a response. The first concerns the request. A further one replaces
 // only an earlier position, or none, because the responding node may have been deposed meanwhile.
+// A later generation is valid from any node.
 func (t *Table) Merge(tickets []byte) {
 	d := wire.Decode(tickets)
 	for isFirst := true; len(d.Rest) > 0; isFirst = false {
@@ -153,6 +154,8 @@ func (t *Table) Merge(tickets []byte) {
 		known := t[part].at.Load()
 		if isFirst || known == 0 || ticket.At >= known && !ticket.isGuess() {
 			t.Set(ring.Partition(part), ticket)
+		} else if ticket.Gen > t[part].gen.Load() {
+			t[part].gen.Store(ticket.Gen)
 		}
 	}
 }
