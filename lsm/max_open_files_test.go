@@ -194,6 +194,8 @@ func TestFailedReopenIsNotCorruption(t *testing.T) {
 		return nil
 	})}, 2)
 	defer mustClose(t, db)
+	// A parallel compaction can leave any SSTables open. After a scan, only the last two are.
+	check(t, scanLimited(db.NewIter(IterOptions{})))
 	exhausted.Store(true)
 	if err := scanLimited(db.NewIter(IterOptions{})); !errors.Is(err, syscall.EMFILE) {
 		t.Errorf("scan: %v", err)
