@@ -13,7 +13,7 @@ type ballast struct {
 	fs   vfs.FS
 	name string
 
-	file        vfs.File // nil until the file exists
+	file        vfs.File // nil while the file does not exist
 	bytes       int64
 	owed        int64 // size before the release, until it has been allocated again
 	unsupported bool  // the file system cannot allocate space without writing it
@@ -54,7 +54,7 @@ func (b *ballast) grow(bytes int64) error {
 
 // shrink reduces the file to the given size. After a failure it keeps its previous size.
 func (b *ballast) shrink(bytes int64) {
-	if b.file.Truncate(bytes) == nil {
+	if bytes < b.bytes && b.file.Truncate(bytes) == nil {
 		b.bytes = bytes
 	}
 }

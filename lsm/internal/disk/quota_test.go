@@ -68,6 +68,7 @@ func TestBallastIsReleasedIfTheQuotaPreventsItsTruncation(t *testing.T) {
 	if !b.release() || mem.UsedBytes() != 0 || b.owed != size {
 		t.Fatalf("%d bytes are in use after the release of %+v", mem.UsedBytes(), b)
 	}
+	b.shrink(size / 2) // a measurement from before the release can ask for this
 	if err := b.grow(size); err != nil || mem.UsedBytes() != size {
 		t.Errorf("the new ballast has %d bytes: %v", mem.UsedBytes(), err)
 	}
