@@ -245,15 +245,19 @@ func (g *group) complete(n int) (next int) {
 	return next
 }
 
+// maxSlotWait equals the time for which a node queues a request before it refuses it. A worker then
+// runs without a slot, because a write that outlasts the timeout of its client could undo a newer
+// one.
+const maxSlotWait = time.Second
+
 // runChains runs the chains that are not plain. In a burst, its workers wait for slots instead of
-// being refused. The first one borrows a slot, because slow partitions may hold all of them, and a
-// write that outlasts the timeout of its client could undo a newer one.
+// being refused. The first one borrows a slot, because slow partitions may hold all of them.
 func (g *group) runChains() {
 	if len(g.others) == 1 {
 		g.runChain(g.others[0])
 		return
 	}
-	ctx, stopWaiting := context.WithTimeout(g.ctx, frontend.StoreTimeout)
+	ctx, stopWaiting := context.WithTimeout(g.ctx, maxSlotWait)
 	var started atomic.Int32
 	frontend.Concurrently(len(g.others), func(worker int) {
 		defer stopWaiting()

@@ -15,6 +15,16 @@ import (
 func TestPipelinesOnSlowPartitionsDoNotDelayOthers(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
+	t.Run("healthy keys", func(t *testing.T) {
+		checkPipelineRunsWithin(t, "HSET a f old\r\nHSET b f old\r\n", 500*time.Millisecond)
+	})
+	t.Run("behind a slow key of its own", func(t *testing.T) {
+		checkPipelineRunsWithin(t, "HSET slow f old\r\nHSET b f old\r\n", 1100*time.Millisecond)
+	})
+}
+
+// checkPipelineRunsWithin sends a pipeline that writes the key b while slow ones hold all slots.
+func checkPipelineRunsWithin(t *testing.T, request string, timeout time.Duration) {
 	synctest.Test(t, func(t *testing.T) {
 		const connections, commands, delay = 29, 16, 4 * time.Second
 		c := startClusterWith(t, 1, 1, func(_ int, call storeCall) *fault {
@@ -32,8 +42,8 @@ func TestPipelinesOnSlowPartitionsDoNotDelayOthers(t *testing.T) {
 			synctest.Wait()
 		}
 		impatient := c.process(0).dial(viaRedis)
-		impatient.send("HSET a f old\r\nHSET b f old\r\n")
-		time.Sleep(500 * time.Millisecond)
+		impatient.send(request)
+		time.Sleep(timeout)
 		_ = impatient.Close()
 
 		conn := c.process(0).dial(viaRedis)
