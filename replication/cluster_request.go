@@ -82,7 +82,7 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	}
 	began := time.Now()
 	resp := c.ask(ctx, req)
-	if kind == wire.KindPage && isFullPage(req, resp) {
+	if kind == wire.KindPage && isYieldingPage(req, resp) {
 		c.node.yieldPage(ctx, began, len(resp))
 	}
 	return append(dst, resp...), nil

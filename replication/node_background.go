@@ -19,18 +19,20 @@ func (n *Node) InBackground(ctx context.Context) context.Context {
 	})
 }
 
-// isFullPage reports whether the size of a response has ended its page, rather than the end of the
-// range or the limit of the request. An urgent page does not count.
-func isFullPage(req, resp []byte) bool {
+// isYieldingPage reports whether a response is a full page of a scan that may yield.
+func isYieldingPage(req, resp []byte) bool {
 	if len(resp) < wire.MaxPageBytes/4 { // responses lack the clocks that count toward a page
 		return false
 	}
 	op, err := wire.DecodeOp(req)
-	if err != nil || op.LastPart != 0 { // a span of partitions has a format of its own
-		return err == nil && op.Limit == 0
+	if err != nil || op.Limit != sender.YieldingLimit {
+		return false
 	}
-	count, hasMore, err := wire.AdvancePage(&op, resp[1:])
-	return err == nil && hasMore && uint64(count) != op.Limit && op.Limit != sender.UrgentLimit
+	if op.LastPart != 0 { // a span of partitions has a format of its own
+		return true
+	}
+	_, hasMore, err := wire.AdvancePage(&op, resp[1:])
+	return err == nil && hasMore
 }
 
 // yieldPage delays the response to a full page, whose request began at the given time, if it

@@ -13,12 +13,18 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
 type nodeCaller struct{ *Node }
 
 func (nodeCaller) Close() error { return nil }
+
+// requestServer is a standalone node or a member.
+type requestServer interface {
+	Call(ctx context.Context, req, dst []byte) ([]byte, error)
+}
 
 // In simulated time, work takes no time unless the scheduler delays it.
 func TestBulkWorkYieldsOnlyBesideRequests(t *testing.T) {
@@ -34,18 +40,18 @@ func TestBulkWorkYieldsOnlyBesideRequests(t *testing.T) {
 			c := client.NewClusterClient([]string{"node"},
 				func(string) (client.Caller, error) { return nodeCaller{node}, nil }, nil)
 			defer c.Close()
-			checkBulkWorkYields(t, node, c)
+			checkBulkWorkYields(t, node, node, c)
 		})
 	})
 	t.Run("member", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			l := newLocalCluster(t, 3, switches{InitialLevel: true})
-			checkBulkWorkYields(t, l.nodes[0].node, l.spanlessClient(false))
+			checkBulkWorkYields(t, l.nodes[0].node, l.nodes[0], l.spanlessClient(false))
 		})
 	})
 }
 
-func checkBulkWorkYields(t *testing.T, node *Node, c *client.ClusterClient) {
+func checkBulkWorkYields(t *testing.T, node *Node, server requestServer, c *client.ClusterClient) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	request := func(kind wire.Kind) func() error {
@@ -87,6 +93,10 @@ func checkBulkWorkYields(t *testing.T, node *Node, c *client.ClusterClient) {
 				return err
 			}, false},
 			{"long scan", scan(0), true},
+			{"long scan with a high limit", scan(1 << 20), true},
+			// These two could not stop yielding before their deadline.
+			{"listing of 10 MB", scan(len(pairs)), false},
+			{"long scan of an older client", func() error { return scanWithoutLimit(ctx, server) }, false},
 			{"scrub", request(wire.KindScrub), true},
 			{"compaction", func() error {
 				err := c.PutAll(ctx, pairs[:2], client.WriteOptions{}, nil)
@@ -107,4 +117,21 @@ func checkBulkWorkYields(t *testing.T, node *Node, c *client.ClusterClient) {
 	}
 	cancel()
 	time.Sleep(2 * time.Second) // until the requests and the timers of the scheduler have ended
+}
+
+// scanWithoutLimit requests the pages of the hash tag {a} as clients up to version 0.6 do.
+func scanWithoutLimit(ctx context.Context, server requestServer) error {
+	op := wire.Op{Kind: wire.KindPage, Part: wire.AllKeys, Lower: []byte("{a}"), Upper: []byte("{a}z")}
+	if _, isMember := server.(*Cluster); isMember {
+		op.Part = ring.PartitionOf(op.Lower)
+	}
+	for {
+		resp, err := server.Call(ctx, op.Encode(), nil)
+		if err != nil || wire.Status(resp[0]) != wire.StatusOK {
+			return fmt.Errorf("response %q, error %v", resp, err)
+		}
+		if _, hasMore, err := wire.AdvancePage(&op, resp[1:]); err != nil || !hasMore {
+			return err
+		}
+	}
 }

@@ -72,7 +72,7 @@ func (n *Node) page(ctx context.Context, r *wire.Request, dst []byte, op *wire.O
 		out, isFull, err = n.readPage(ctx, r, dst, op)
 		return out, err
 	})
-	if isFull && r.Entries != sender.UrgentLimit {
+	if isFull && r.Entries == sender.YieldingLimit {
 		n.yieldPage(ctx, began, len(out)-len(dst))
 	}
 	return out, err

@@ -89,10 +89,10 @@ func (c *Client) scan(ctx context.Context, r wire.Request, limit int,
 
 // pageLimit returns the entry limit for the next page of a scan that began at the given time.
 func pageLimit(ctx context.Context, began time.Time, limit uint64) uint64 {
-	if (limit == 0 || limit >= wire.MaxPageEntries) && sender.IsUrgent(ctx, began, time.Now()) {
-		return sender.UrgentLimit
+	if (limit == 0 || limit >= wire.MaxPageEntries) && !sender.IsUrgent(ctx, began, time.Now()) {
+		return sender.YieldingLimit
 	}
-	return limit
+	return min(limit, wire.MaxPageEntries)
 }
 
 // fetchPages sends pages to the channel until the range or the limit is exhausted, a request fails,

@@ -6,9 +6,10 @@ import (
 	"time"
 )
 
-// UrgentLimit is the entry limit of a page that must not yield to other requests. The node cannot
-// decide that, because it does not know when the scan began. Every release treats it as no limit.
-const UrgentLimit uint64 = math.MaxUint64
+// YieldingLimit is the entry limit of a page that may yield to other requests. Only the client can
+// allow that, because the node knows neither the start nor the deadline of the whole scan. Every
+// release treats it as no limit.
+const YieldingLimit uint64 = math.MaxUint64
 
 // IsUrgent reports whether long work has used a quarter of the time until the deadline of ctx. It
 // then stops yielding to requests, so that yielding does not make it fail.
