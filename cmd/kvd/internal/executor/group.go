@@ -245,7 +245,7 @@ func (g *group) complete(n int) (next int) {
 	return next
 }
 
-// maxSlotWait equals the time for which a node queues a request before it refuses it. A worker then
+// maxSlotWait equals the time for which an overloaded node retries a command anyway. A worker then
 // runs without a slot, because a write that outlasts the timeout of its client could undo a newer
 // one.
 const maxSlotWait = time.Second
