@@ -246,12 +246,11 @@ func (g *group) complete(n int) (next int) {
 }
 
 // maxSlotWait equals the time for which an overloaded node retries a command anyway. A worker then
-// runs without a slot, because a write that outlasts the timeout of its client could undo a newer
-// one.
+// borrows a slot, because a write that outlasts the timeout of its client could undo a newer one.
 const maxSlotWait = time.Second
 
 // runChains runs the chains that are not plain. In a burst, its workers wait for slots instead of
-// being refused. The first one borrows a slot, because slow partitions may hold all of them.
+// being refused. The first one borrows a slot at once, because slow partitions may hold all of them.
 func (g *group) runChains() {
 	if len(g.others) == 1 {
 		g.runChain(g.others[0])
@@ -261,12 +260,11 @@ func (g *group) runChains() {
 	var started atomic.Int32
 	frontend.Concurrently(len(g.others), func(worker int) {
 		defer stopWaiting()
-		if worker == 0 && !g.x.slots.TryAcquire(1) {
+		hasSlot := g.x.slots.TryAcquire(1) || worker > 0 && g.x.slots.Acquire(ctx, 1) == nil
+		if !hasSlot {
 			g.x.debt.Add(1)
 		}
-		if worker == 0 || g.x.slots.Acquire(ctx, 1) == nil {
-			defer g.x.releaseSlot()
-		}
+		defer g.x.releaseSlot()
 		for n := started.Add(1); int(n) <= len(g.others); n = started.Add(1) {
 			g.runChain(g.others[n-1])
 		}
