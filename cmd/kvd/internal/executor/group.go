@@ -250,7 +250,7 @@ func (g *group) complete(n int) (next int) {
 const maxSlotWait = time.Second
 
 // runChains runs the chains that are not plain. In a burst, its workers wait for slots instead of
-// being refused. The first one borrows a slot at once, because slow partitions may hold all of them.
+// being refused. The first one borrows a slot at once, because slow partitions may hold them all.
 func (g *group) runChains() {
 	if len(g.others) == 1 {
 		g.runChain(g.others[0])
