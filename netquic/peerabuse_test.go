@@ -199,10 +199,15 @@ func TestPeerRemovedAfterHandshake(t *testing.T) {
 	served := make(chan error, 1)
 	go func() { served <- s.Serve(t.Context(), echo{true}) }()
 	qc, err := rawPeer(t, s, PeerProtocol, member(t, dir, "n1", RoleNode, noExpiry))
-	if err != nil {
+	var got Reason
+	if closed, ok := errors.AsType[*quic.ApplicationError](err); ok && closed.Remote {
+		got = Reason(closed.ErrorCode) // the close has arrived before the dial returned
+	} else if err != nil {
 		t.Fatal(err)
+	} else {
+		got = closedWith(t, qc)
 	}
-	if got := closedWith(t, qc); got != ReasonRemoved {
+	if got != ReasonRemoved {
 		t.Errorf("closed for %v", got)
 	}
 	if err := errors.Join(s.Shutdown(t.Context()), <-served); err != nil {
