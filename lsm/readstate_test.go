@@ -46,6 +46,7 @@ func TestLastIteratorFreesItsTables(t *testing.T) {
 			synctest.Wait()
 		}
 		rewrite()
+		time.Sleep(time.Second) // until the SSTables that are already obsolete are deleted
 		before := tables()
 		iters := make(chan *Iter, 8)
 		for range cap(iters) {
