@@ -84,6 +84,7 @@ func TestIdleCompactionYieldsToReads(t *testing.T) {
 		}
 		rest := db.compactor.throttleFor(t.Context(), m)
 		pauses := func() bool {
+			awaitRest(db) // nothing pauses until the cleaner has released the flushed memtables
 			before := m.paused.Load()
 			rest(time.Millisecond)
 			return m.paused.Load() > before
