@@ -408,6 +408,8 @@ func TestPeerOpensTooManyStreams(t *testing.T) {
 	if got := closedWith(t, qc); got != ReasonMalformed {
 		t.Errorf("closed for %v", got)
 	}
+	// The closed connection must not be mistaken for the next one.
+	waitPeers(t, n, func(m PeerMetrics) bool { return m.Incoming == 0 })
 	old, err := rawPeer(t, n.s, PeerProtocol, n1)
 	if err != nil {
 		t.Fatal(err)
