@@ -3,6 +3,7 @@ package lsm
 import (
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"kvd/lsm/vfs"
 )
@@ -15,6 +16,7 @@ func TestCompactionDoesNotKeepFlushedMemtables(t *testing.T) {
 		flush := func() {
 			check(t, db.Put([]byte("key"), []byte("value"), NoSync))
 			check(t, db.Flush())
+			time.Sleep(time.Millisecond) // the cleaner may sleep until a reader has left
 			synctest.Wait()
 		}
 		flush()

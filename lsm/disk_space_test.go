@@ -333,7 +333,7 @@ func TestSSTableCountsAsObsoleteUntilItIsDeleted(t *testing.T) {
 			check(t, db.Put(coldKey(0), []byte(spaceValue(i)), NoSync), db.Flush())
 		}
 		check(t, db.Compact(t.Context(), nil, nil))
-		synctest.Wait()
+		awaitRest(db)
 		if obsolete := db.disk.Measure().Obsolete; deleted.Load() < 2 || obsolete != 0 {
 			t.Errorf("%d SSTables were deleted, and %d bytes are obsolete", deleted.Load(), obsolete)
 		}
