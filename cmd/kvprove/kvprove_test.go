@@ -143,6 +143,30 @@ func TestScannerSumsCounters(t *testing.T) {
 	}
 }
 
+func TestFailedSuiteKeepsItsWholeOutput(t *testing.T) {
+	testform.SkipWindows(t, "the suite is a shell script")
+	dir := t.TempDir()
+	t.Setenv("TMPDIR", dir)
+	for status, end := range []string{"exit 0", "exit 1"} {
+		binary := filepath.Join(t.TempDir(), "suite")
+		script := "#!/bin/sh\necho the cause; seq 1000; echo '--- PASS'; " + end
+		if err := os.WriteFile(binary, []byte(script), 0o700); err != nil {
+			t.Fatal(err)
+		}
+		r := (&suite{name: "s", pkg: ".", tests: 1}).runBinary(t.Context(), binary, 0)
+		logs, _ := filepath.Glob(filepath.Join(dir, "*.log"))
+		if len(logs) != status {
+			t.Fatalf("%s left the logs %q: %s", end, logs, r.failure)
+		}
+		for _, name := range logs {
+			text, err := os.ReadFile(name)
+			if !bytes.HasPrefix(text, []byte("the cause")) || !strings.Contains(r.failure, name) {
+				t.Errorf("%s has %.20q (error %v), and the report is %s", name, text, err, r.failure)
+			}
+		}
+	}
+}
+
 func TestRecordAppendsRuns(t *testing.T) {
 	t.Chdir(t.TempDir())
 	sum := counters{}

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -161,13 +162,22 @@ func (p *suite) runBinary(ctx context.Context, binary string, budget time.Durati
 	}
 	seed := fmt.Sprint("KVD_TEST_SEED=", rand.Uint64N(1<<32)+1)
 	cmd.Dir, cmd.Env = moduleFile(p.pkg), append(longFormEnv(), seed)
+	// The logs of the nodes can follow a failed check, so the end of the output is not enough.
+	log, err := os.CreateTemp("", "kvprove-"+p.name+"-*.log")
+	if err != nil {
+		return result{suite: p.name, failure: err.Error()}
+	}
 	out := &scanner{counters: counters{}}
-	cmd.Stdout, cmd.Stderr = out, out
-	err := cmd.Run()
+	both := io.MultiWriter(out, log)
+	cmd.Stdout, cmd.Stderr = both, both
+	if err = errors.Join(cmd.Run(), log.Close()); err == nil || ctx.Err() != nil {
+		_ = os.Remove(log.Name()) // it is in the temporary directory
+	}
 	r := result{suite: p.name, counters: out.counters}
 	switch {
 	case err != nil:
-		r.failure = fmt.Sprintf("%s\n%v with %s", out.tail(), err, seed)
+		r.failure = fmt.Sprintf("%s\n%v with %s; the whole output is in %s", out.tail(), err, seed,
+			log.Name())
 	case out.passed == 0:
 		r.failure = "no test ran: " + p.run
 	}
