@@ -2,6 +2,7 @@ package systemtest
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -130,10 +131,26 @@ func (k *chaosKey) check(values [][]byte) error {
 	}
 	for _, w := range left {
 		if replaced[w] {
-			return fmt.Errorf("%s has %q, which an acknowledged write had replaced", k.name, w.value)
+			return fmt.Errorf("%s has %q, which an acknowledged write had replaced; %s", k.name,
+				w.value, k.describeReplacement(w))
 		}
 	}
 	return nil
+}
+
+// describeReplacement tells whether w was replaced during its own call. Only then may a repeat by
+// its client bring it back.
+func (k *chaosKey) describeReplacement(w *chaosWrite) string {
+	text := "its outcome was unknown"
+	if !w.ended.IsZero() {
+		text = fmt.Sprintf("its call took %v", w.ended.Sub(w.began))
+	}
+	for _, next := range k.writes {
+		if slices.Contains(next.saw, w) {
+			text += fmt.Sprintf("; %q saw it and began %v after it", next.value, next.began.Sub(w.began))
+		}
+	}
+	return text
 }
 
 // accounted returns the remaining writes, the deletes, and all writes that those may have
@@ -195,7 +212,7 @@ func TestChaosRecord(t *testing.T) {
 		{[]*chaosWrite{a}, "a x", "never written"},
 		{[]*chaosWrite{a, b}, "b", ""},
 		{[]*chaosWrite{a, b}, "a", "lost"},
-		{[]*chaosWrite{a, b}, "a b", "replaced"},
+		{[]*chaosWrite{a, b}, "a b", `replaced; its outcome was unknown; "b" saw it and began 0s`},
 		{[]*chaosWrite{a, b, doubt}, "doubt", ""},
 		{[]*chaosWrite{a, b, doubt}, "b", ""},
 		{[]*chaosWrite{a, b, doubt}, "b doubt", ""}, // the write in doubt is still propagating
