@@ -25,6 +25,22 @@ func standaloneIn(t *testing.T, rule string) frontend.Options {
 	return o
 }
 
+// withSecondBucket runs test with a Redis connection to a linearizable bucket of a standalone node.
+// A large transaction must finish within frontend.StoreTimeout. The race detector makes it about ten
+// times slower, so time is simulated there.
+func withSecondBucket(t *testing.T, test func(t *testing.T, conn *connection)) {
+	run := func(t *testing.T) {
+		f := startFrontEnds(t, standaloneIn(t, "linearizable"))
+		defer f.close()
+		test(t, f.dial(viaRedis))
+	}
+	if testform.Race {
+		synctest.Test(t, run)
+	} else {
+		run(t)
+	}
+}
+
 func TestStandaloneNodeFollowsTheRuleOfItsBucket(t *testing.T) {
 	t.Parallel()
 	o := standaloneIn(t, "lww")
@@ -79,65 +95,61 @@ func TestCommandsSucceedWhileTheRuleChanges(t *testing.T) {
 
 func TestMultiBeyondANativeTransactionRunsInASecondBucket(t *testing.T) {
 	t.Parallel()
-	f := startFrontEnds(t, standaloneIn(t, "linearizable"))
-	defer f.close()
-	conn := f.dial(viaRedis)
-	const size, reads = 1 << 20, 70
-	conn.expect(t, fmt.Sprintf("SETRANGE a %d x => %d", size-1, size))
-	got := conn.exec(append(slices.Repeat([]string{"GETRANGE a -1 -1"}, reads), "INCR n")...).texts()
-	if want := strings.Repeat("x ", reads) + "1"; got != want {
-		t.Errorf("got %q", got)
-	}
+	withSecondBucket(t, func(t *testing.T, conn *connection) {
+		const size, reads = 1 << 20, 70
+		conn.expect(t, fmt.Sprintf("SETRANGE a %d x => %d", size-1, size))
+		got := conn.exec(append(slices.Repeat([]string{"GETRANGE a -1 -1"}, reads), "INCR n")...).texts()
+		if want := strings.Repeat("x ", reads) + "1"; got != want {
+			t.Errorf("got %q", got)
+		}
+	})
 }
 
 func TestMultiBeyondANativeTransactionWritesALargeHash(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
-	f := startFrontEnds(t, standaloneIn(t, "linearizable"))
-	defer f.close()
-	conn := f.dial(viaRedis)
-	const size, reads = 1 << 20, 70
-	conn.expect(t, fmt.Sprintf("SETRANGE a %d x => %d", size-1, size), hsetLarge("h"))
-	got := conn.exec(append(slices.Repeat([]string{"GETRANGE a -1 -1"}, reads), "HSET h new 1")...).texts()
-	if want := strings.Repeat("x ", reads) + "1"; got != want {
-		t.Errorf("got %q", got)
-	}
-	conn.expect(t, "HGET h new => 1", "HLEN h => 131")
+	withSecondBucket(t, func(t *testing.T, conn *connection) {
+		const size, reads = 1 << 20, 70
+		conn.expect(t, fmt.Sprintf("SETRANGE a %d x => %d", size-1, size), hsetLarge("h"))
+		got := conn.exec(append(slices.Repeat([]string{"GETRANGE a -1 -1"}, reads), "HSET h new 1")...).texts()
+		if want := strings.Repeat("x ", reads) + "1"; got != want {
+			t.Errorf("got %q", got)
+		}
+		conn.expect(t, "HGET h new => 1", "HLEN h => 131")
 
-	// Each command replaces a page, and together they exceed a native transaction.
-	const writes = 50_000
-	conn.expect(t, "HSET wide "+strings.Join(series(2000, "f# "+strings.Repeat("v", 60)), " ")+" => 2000")
-	got = conn.exec(slices.Repeat([]string{"HINCRBY wide n 1"}, writes)...).texts()
-	if want := strings.Join(series(writes, "#"), " "); got != want {
-		t.Errorf("got %.200q", got)
-	}
+		// Each command replaces a page, and together they exceed a native transaction.
+		const writes = 50_000
+		conn.expect(t, "HSET wide "+strings.Join(series(2000, "f# "+strings.Repeat("v", 60)), " ")+" => 2000")
+		got = conn.exec(slices.Repeat([]string{"HINCRBY wide n 1"}, writes)...).texts()
+		if want := strings.Join(series(writes, "#"), " "); got != want {
+			t.Errorf("got %.200q", got)
+		}
+	})
 }
 
 func TestCommandBeyondANativeTransactionRunsInASecondBucket(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
-	f := startFrontEnds(t, standaloneIn(t, "linearizable"))
-	defer f.close()
-	conn := f.dial(viaRedis)
-	const size, reads = 1 << 20, 60
-	conn.expect(t, fmt.Sprintf("SETRANGE a %d x => %d", size-1, size))
-	// The commands around it still need native transactions.
-	conn.expectPipeline(t, "SET b 1 => OK", "RENAME b c => OK", "MGET"+strings.Repeat(" a", reads)+" => [",
-		"RENAME c d => OK")
+	withSecondBucket(t, func(t *testing.T, conn *connection) {
+		const size, reads = 1 << 20, 60
+		conn.expect(t, fmt.Sprintf("SETRANGE a %d x => %d", size-1, size))
+		// The commands around it still need native transactions.
+		conn.expectPipeline(t, "SET b 1 => OK", "RENAME b c => OK", "MGET"+strings.Repeat(" a", reads)+" => [",
+			"RENAME c d => OK")
+	})
 }
 
 func TestMultiBeyondTheWorkLimitRunsInASecondBucket(t *testing.T) {
 	t.Parallel()
-	f := startFrontEnds(t, standaloneIn(t, "linearizable"))
-	defer f.close()
-	conn := f.dial(viaRedis)
-	const size, reads = 900 << 10, 160 // a list that the MULTI has written counts only as work
-	commands := append([]string{"RPUSH a x " + strings.Repeat("v", size)},
-		slices.Repeat([]string{"LINDEX a 0"}, reads)...)
-	got := conn.exec(append(commands, "INCR n")...).texts()
-	if want := "2 " + strings.Repeat("x ", reads) + "1"; got != want {
-		t.Errorf("got %q", got)
-	}
+	withSecondBucket(t, func(t *testing.T, conn *connection) {
+		const size, reads = 900 << 10, 160 // a list that the MULTI has written counts only as work
+		commands := append([]string{"RPUSH a x " + strings.Repeat("v", size)},
+			slices.Repeat([]string{"LINDEX a 0"}, reads)...)
+		got := conn.exec(append(commands, "INCR n")...).texts()
+		if want := "2 " + strings.Repeat("x ", reads) + "1"; got != want {
+			t.Errorf("got %q", got)
+		}
+	})
 }
 
 // eachWriteCommand calls try with the Redis and memcached commands that the executor runs, each in

@@ -97,18 +97,17 @@ func TestSimulationOfAMultiCallsOnlyDamagedPagesCorrupt(t *testing.T) {
 func TestMultiBeyondANativeTransactionWritesALargeSortedSet(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
-	f := startFrontEnds(t, standaloneIn(t, "linearizable"))
-	defer f.close()
-	conn := f.dial(viaRedis)
-	const size, reads = 1 << 20, 70
-	conn.expect(t, fmt.Sprintf("SETRANGE a %d x => %d", size-1, size))
-	for i := range 18 {
-		conn.expect(t, fmt.Sprint("ZADD z 1 ", strings.Repeat("m", 60_000), i, " => 1"))
-	}
-	got := conn.exec(append(slices.Repeat([]string{"GETRANGE a -1 -1"}, reads), "ZADD z 1 new")...).texts()
-	if want := strings.Repeat("x ", reads) + "1"; got != want {
-		t.Errorf("got %q", got)
-	}
+	withSecondBucket(t, func(t *testing.T, conn *connection) {
+		const size, reads = 1 << 20, 70
+		conn.expect(t, fmt.Sprintf("SETRANGE a %d x => %d", size-1, size))
+		for i := range 18 {
+			conn.expect(t, fmt.Sprint("ZADD z 1 ", strings.Repeat("m", 60_000), i, " => 1"))
+		}
+		got := conn.exec(append(slices.Repeat([]string{"GETRANGE a -1 -1"}, reads), "ZADD z 1 new")...).texts()
+		if want := strings.Repeat("x ", reads) + "1"; got != want {
+			t.Errorf("got %q", got)
+		}
+	})
 }
 
 func TestStandaloneNodeWithAHeldLevelKeepsSortedSetsInOneValue(t *testing.T) {
