@@ -75,6 +75,7 @@ func (w *chaosWriter) write(k *chaosKey, n int) {
 		x.blind = true
 	case k.shared:
 		var err error
+		x.readBegan = time.Now()
 		if x.saw, o.Context, err = w.read(k); err != nil {
 			return
 		}

@@ -2,7 +2,6 @@ package systemtest
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -29,10 +28,11 @@ type chaosWrite struct {
 	deletes bool
 	state   chaosState
 	began   time.Time
-	ended   time.Time // zero while the write may still take effect
+	ended   time.Time // when the call returned; a write in doubt may take effect later
 	// saw lists the writes that the context is known to cover: those that were read, or the
 	// writer's previous write.
-	saw []*chaosWrite
+	saw       []*chaosWrite
+	readBegan time.Time // zero unless a read provided the context
 	// A blind write replaces whatever its coordinator holds, which may be any write that began
 	// before it ended.
 	blind bool
@@ -64,9 +64,7 @@ func (k *chaosKey) begin(w *chaosWrite) {
 func (k *chaosKey) end(w *chaosWrite, s chaosState, context []byte) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if w.state = s; s != chaosInDoubt {
-		w.ended = time.Now()
-	}
+	w.state, w.ended = s, time.Now()
 	if s == chaosAcked {
 		k.last, k.lastContext = w, context
 	}
@@ -97,7 +95,17 @@ func (w *chaosWrite) mayHaveSeen(older *chaosWrite) bool {
 			return true
 		}
 	}
-	return w.blind && (w.ended.IsZero() || older.began.Before(w.ended))
+	return w.blind && (w.state == chaosInDoubt || older.began.Before(w.ended))
+}
+
+// earliestRepeat is the shortest time after which a client or a node repeats a write.
+const earliestRepeat = 100 * time.Millisecond
+
+// mayHaveMissedRepeat reports whether w can have read the first attempt of older, and not its repeat.
+// The repeat then remains as a sibling; see "Safe retries" in docs/consistency.md.
+func (w *chaosWrite) mayHaveMissedRepeat(older *chaosWrite) bool {
+	return older.ended.Sub(older.began) >= earliestRepeat &&
+		!w.readBegan.IsZero() && w.readBegan.Before(older.ended)
 }
 
 // check validates the final values of the key. Each acknowledged write must be present, or have
@@ -109,48 +117,46 @@ func (k *chaosKey) check(values [][]byte) error {
 		return err
 	}
 	accounted := k.accounted(left)
-	replaced := map[*chaosWrite]bool{}
-	var cover func(w *chaosWrite)
-	cover = func(w *chaosWrite) {
-		for _, older := range w.saw {
-			if !replaced[older] {
-				replaced[older] = true
-				cover(older)
-			}
-		}
-	}
 	for _, w := range k.writes {
-		if w.state != chaosAcked {
-			continue
-		}
-		if !accounted[w] {
+		if w.state == chaosAcked && !accounted[w] {
 			return fmt.Errorf("%s has lost %q, which was acknowledged: it has %q", k.name, w.value,
 				values)
 		}
-		cover(w)
 	}
+	replacedBy := k.replacements()
 	for _, w := range left {
-		if replaced[w] {
-			return fmt.Errorf("%s has %q, which an acknowledged write had replaced; %s", k.name,
-				w.value, k.describeReplacement(w))
+		if next := replacedBy[w]; next != nil {
+			return fmt.Errorf("%s has %q, which %q had replaced; its call took %v, and the replacement "+
+				"began %v after its end", k.name, w.value, next.value, w.ended.Sub(w.began),
+				next.began.Sub(w.ended))
 		}
 	}
 	return nil
 }
 
-// describeReplacement tells whether w was replaced during its own call. Only then may a repeat by
-// its client bring it back.
-func (k *chaosKey) describeReplacement(w *chaosWrite) string {
-	text := "its outcome was unknown"
-	if !w.ended.IsZero() {
-		text = fmt.Sprintf("its call took %v", w.ended.Sub(w.began))
-	}
-	for _, next := range k.writes {
-		if slices.Contains(next.saw, w) {
-			text += fmt.Sprintf("; %q saw it and began %v after it", next.value, next.began.Sub(w.began))
+// replacements maps each write that must be gone to a write that replaced it. That write was
+// acknowledged, or an acknowledged write has seen it, directly or transitively.
+func (k *chaosKey) replacements() map[*chaosWrite]*chaosWrite {
+	replacedBy, visited := map[*chaosWrite]*chaosWrite{}, map[*chaosWrite]bool{}
+	var visit func(w *chaosWrite)
+	visit = func(w *chaosWrite) {
+		if visited[w] {
+			return
+		}
+		visited[w] = true
+		for _, older := range w.saw {
+			if !w.mayHaveMissedRepeat(older) {
+				replacedBy[older] = w
+			}
+			visit(older)
 		}
 	}
-	return text
+	for _, w := range k.writes {
+		if w.state == chaosAcked {
+			visit(w)
+		}
+	}
+	return replacedBy
 }
 
 // accounted returns the remaining writes, the deletes, and all writes that those may have
@@ -189,7 +195,7 @@ func TestChaosRecord(t *testing.T) {
 	now := time.Now()
 	at := func(second int) time.Time { return now.Add(time.Duration(second) * time.Second) }
 	write := func(value string, s chaosState, saw ...*chaosWrite) *chaosWrite {
-		return &chaosWrite{value: value, state: s, began: at(0), saw: saw}
+		return &chaosWrite{value: value, state: s, began: at(0), ended: at(0), saw: saw}
 	}
 	a := write("a", chaosAcked)
 	b := write("b", chaosAcked, a)
@@ -202,6 +208,14 @@ func TestChaosRecord(t *testing.T) {
 	blind.blind, blind.ended = true, at(1)
 	late := write("late", chaosAcked)
 	late.began = at(2)
+	slow := write("slow", chaosAcked, a)
+	slow.ended = at(2)
+	readAt := func(second int, value string, saw ...*chaosWrite) *chaosWrite {
+		w := write(value, chaosAcked, saw...)
+		w.readBegan = at(second)
+		return w
+	}
+	during := readAt(1, "during", slow)
 	for _, c := range []struct {
 		writes []*chaosWrite
 		left   string // values
@@ -212,7 +226,7 @@ func TestChaosRecord(t *testing.T) {
 		{[]*chaosWrite{a}, "a x", "never written"},
 		{[]*chaosWrite{a, b}, "b", ""},
 		{[]*chaosWrite{a, b}, "a", "lost"},
-		{[]*chaosWrite{a, b}, "a b", `replaced; its outcome was unknown; "b" saw it and began 0s`},
+		{[]*chaosWrite{a, b}, "a b", `"b" had replaced`},
 		{[]*chaosWrite{a, b, doubt}, "doubt", ""},
 		{[]*chaosWrite{a, b, doubt}, "b", ""},
 		{[]*chaosWrite{a, b, doubt}, "b doubt", ""}, // the write in doubt is still propagating
@@ -225,6 +239,13 @@ func TestChaosRecord(t *testing.T) {
 		{[]*chaosWrite{a, blind}, "a blind", ""}, // the coordinator did not have a
 		{[]*chaosWrite{a, blind}, "a", "lost"},
 		{[]*chaosWrite{late, blind}, "blind", "lost"},
+		{[]*chaosWrite{a, slow, during}, "during", ""},
+		{[]*chaosWrite{a, slow, during}, "slow during", ""}, // slow was repeated
+		{[]*chaosWrite{a, slow, during}, "slow", "lost"},
+		{[]*chaosWrite{a, slow, during}, "a during", "replaced"},
+		{[]*chaosWrite{a, slow, during, readAt(3, "c", slow, during)}, "slow c", "replaced"},
+		{[]*chaosWrite{a, slow, write("own", chaosAcked, slow)}, "slow own", "replaced"},
+		{[]*chaosWrite{a, readAt(-1, "c", a)}, "a c", "replaced"}, // a was too quick for a repeat
 	} {
 		k := newChaosKey("k", true, true)
 		for _, w := range c.writes {

@@ -117,6 +117,45 @@ func TestAbandonedAttemptDoesNotReturnAfterDelete(t *testing.T) {
 	wantValues(t, s, owners[1], "k", "other")
 }
 
+// A repeat is a new version, which a context from before the repeat does not cover. The other client
+// therefore finds the value again, but loses nothing.
+func TestValueReadBeforeItsRepeatRemainsAsASibling(t *testing.T) {
+	for order, want := range map[string][]string{
+		"read replace repeat": {"other", "repeated"},
+		"read repeat replace": {"other", "repeated"},
+		"repeat read replace": {"other"},
+	} {
+		t.Run(order, func(t *testing.T) {
+			s := sim.ChangingCluster(t, 3, 3)
+			owners, _ := s.Owners("k")
+			read, err := s.Get(owners[0], "k", ring.All)
+			if err != nil {
+				t.Fatal(err)
+			}
+			w := newManualWrite(t, s, "k", "repeated")
+			w.op.HasContext, w.op.Context = true, read.Context
+			w.abandon(owners[0])
+			wantValues(t, s, owners[2], "k", "repeated")
+			for step := range strings.FieldsSeq(order) {
+				switch step {
+				case "read":
+					read, err = s.Get(owners[2], "k", ring.All)
+				case "replace":
+					_, err = s.Call(owners[2], &wire.Op{Kind: wire.KindWrite, Key: []byte("k"),
+						Value: []byte("other"), HasContext: true, Context: read.Context})
+				case "repeat":
+					_, err = w.complete(owners[1])
+				}
+				if err != nil {
+					t.Fatalf("%s: %v", step, err)
+				}
+			}
+			s.RunFor(10 * time.Second)
+			wantValues(t, s, owners[1], "k", want...)
+		})
+	}
+}
+
 // The paused node's clock is ahead, and it runs the first attempt after the application has written again.
 func TestLateAttemptOutranksNothing(t *testing.T) {
 	for _, rule := range []version.Policy{version.KeepSiblings, version.LastWriterWins} {
