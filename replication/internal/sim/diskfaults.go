@@ -17,15 +17,16 @@ func (n *Node) watchReserve(w *replica.Work) func() {
 	if n.Disk.Space.Limit == 0 || w.Kind == replica.WorkAnswer && w.Question.Request.UsesReserve {
 		return func() {}
 	}
-	before, values := n.Disk.Disk(), n.Disk.ValueBytes()
+	before := n.Disk.Disk()
 	isClients := w.For == env.ForPut || w.For == env.ForPaxos || w.For == env.ForRepair ||
 		w.For == env.ForPeerWrite && env.ShardOfID(w.ID) != env.Control
+	if !before.IsFull && (isClients || before.AvailableBytes >= simdisk.ReserveBytes/4) {
+		return func() {}
+	}
+	values := n.Disk.ValueBytes() // decodes the whole disk
 	return func() {
 		// A deletion may replace a sibling of its own size with one that the replica has missed.
-		if n.Disk.ValueBytes() <= values || replica.HasDeletion(&w.Result.Object) {
-			return
-		}
-		if before.IsFull || !isClients && before.AvailableBytes < simdisk.ReserveBytes/4 {
+		if n.Disk.ValueBytes() > values && !replica.HasDeletion(&w.Result.Object) {
 			n.Cluster.Failf("work of kind %d for %d has added values to %s: %+v",
 				w.Kind, w.For, n.ID, before)
 		}
