@@ -83,9 +83,9 @@ func (w *chaosWriter) write(k *chaosKey, n int) {
 		x.saw, o.Context = []*chaosWrite{k.last}, k.lastContext
 		x.blind = k.blind // the context may cover values that this writer never read
 	}
-	k.begin(x)
 	var done client.Written
 	err := w.stats.timed("write", k.name, func(ctx context.Context) (err error) {
+		k.begin(x)
 		if x.deletes {
 			done, err = w.client.Delete(ctx, []byte(k.name), o)
 		} else {

@@ -2,6 +2,7 @@ package systemtest
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -104,13 +105,13 @@ const earliestRepeat = 100 * time.Millisecond
 // mayHaveMissedRepeat reports whether w can have read the first attempt of older, and not its repeat.
 // The repeat then remains as a sibling; see "Safe retries" in docs/consistency.md.
 func (w *chaosWrite) mayHaveMissedRepeat(older *chaosWrite) bool {
-	return older.ended.Sub(older.began) >= earliestRepeat &&
-		!w.readBegan.IsZero() && w.readBegan.Before(older.ended)
+	return older.ended.Sub(older.began) >= earliestRepeat && !w.readBegan.IsZero() &&
+		(w.readBegan.Before(older.ended) || older.state == chaosInDoubt)
 }
 
 // check validates the final values of the key. Each acknowledged write must be present, or have
 // been superseded by a chain of writes that ends in a present value or a delete. No value may be
-// present that an acknowledged write superseded, directly or transitively.
+// present twice, or after its replacement; see replacements.
 func (k *chaosKey) check(values [][]byte) error {
 	left, err := k.writesOf(values)
 	if err != nil {
@@ -124,7 +125,10 @@ func (k *chaosKey) check(values [][]byte) error {
 		}
 	}
 	replacedBy := k.replacements()
-	for _, w := range left {
+	for i, w := range left {
+		if slices.Contains(left[:i], w) {
+			return fmt.Errorf("%s has %q twice", k.name, w.value)
+		}
 		if next := replacedBy[w]; next != nil {
 			return fmt.Errorf("%s has %q, which %q had replaced; its call took %v, and the replacement "+
 				"began %v after its end", k.name, w.value, next.value, w.ended.Sub(w.began),
@@ -215,6 +219,8 @@ func TestChaosRecord(t *testing.T) {
 		w.readBegan = at(second)
 		return w
 	}
+	unconfirmed := write("unconfirmed", chaosInDoubt)
+	unconfirmed.ended = at(2)
 	during := readAt(1, "during", slow)
 	for _, c := range []struct {
 		writes []*chaosWrite
@@ -241,6 +247,8 @@ func TestChaosRecord(t *testing.T) {
 		{[]*chaosWrite{late, blind}, "blind", "lost"},
 		{[]*chaosWrite{a, slow, during}, "during", ""},
 		{[]*chaosWrite{a, slow, during}, "slow during", ""}, // slow was repeated
+		{[]*chaosWrite{a, slow, during}, "slow slow during", "twice"},
+		{[]*chaosWrite{unconfirmed, readAt(3, "c", unconfirmed)}, "unconfirmed c", ""}, // a late repeat
 		{[]*chaosWrite{a, slow, during}, "slow", "lost"},
 		{[]*chaosWrite{a, slow, during}, "a during", "replaced"},
 		{[]*chaosWrite{a, slow, during, readAt(3, "c", slow, during)}, "slow c", "replaced"},

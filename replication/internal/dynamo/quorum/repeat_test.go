@@ -121,6 +121,7 @@ func TestAbandonedAttemptDoesNotReturnAfterDelete(t *testing.T) {
 // therefore finds the value again, but loses nothing.
 func TestValueReadBeforeItsRepeatRemainsAsASibling(t *testing.T) {
 	for order, want := range map[string][]string{
+		"read replace":        {"other"},
 		"read replace repeat": {"other", "repeated"},
 		"read repeat replace": {"other", "repeated"},
 		"repeat read replace": {"other"},
