@@ -23,6 +23,7 @@ import (
 func TestReleasedScripts(t *testing.T) {
 	systemTest(t)
 	testform.SkipRace(t, "the older scripts expect nodes that run at full speed")
+	hasRun := map[string]bool{} // several releases have scripts that differ only in their wording
 	for _, commit := range releases {
 		t.Run(commit, func(t *testing.T) {
 			dir := released(t, commit+"-scripts")
@@ -36,13 +37,6 @@ func TestReleasedScripts(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				if isUnchanged(filepath.Base(name), string(text)) {
-					if err := os.Remove(name); err != nil {
-						t.Fatal(err)
-					}
-					continue
-				}
-				changed++
 				script := withoutWording(string(text))
 				for _, a := range scriptAmendments[commit+"/"+strings.TrimSuffix(filepath.Base(name), ".txtar")] {
 					if !strings.Contains(script, a.old) {
@@ -50,6 +44,15 @@ func TestReleasedScripts(t *testing.T) {
 					}
 					script = strings.ReplaceAll(script, a.old, a.new)
 				}
+				checks := withoutComments(script)
+				if hasRun[checks] || isUnchanged(filepath.Base(name), string(text)) {
+					if err := os.Remove(name); err != nil {
+						t.Fatal(err)
+					}
+					continue
+				}
+				hasRun[checks] = true
+				changed++
 				if err := os.WriteFile(name, []byte(script), 0o644); err != nil {
 					t.Fatal(err)
 				}
