@@ -24,6 +24,7 @@ func TestInstallAsGoTool(t *testing.T) {
 		flags += " -trimpath"
 	}
 	env := append(demo.WithoutSettings(os.Environ()), "GOPRIVATE=example.test", flags,
+		"GOGC=400", // the compiler trades memory for processor time
 		"GIT_CONFIG_COUNT=1", "GIT_CONFIG_KEY_0=url."+dir+"/kvd.git.insteadOf",
 		"GIT_CONFIG_VALUE_0=https://example.test/kvd")
 	run := func(in string, command ...string) string {
