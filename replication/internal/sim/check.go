@@ -454,6 +454,7 @@ func (k *Checker) Idle() {
 	for end := k.sim.Net.Now() + 10*time.Second; k.isStreaming() && k.sim.Net.Now() < end; {
 		k.sim.RunFor(time.Second)
 	}
+	var probes []env.Operation
 	for _, n := range k.sim.Nodes {
 		if !n.Up {
 			continue
@@ -464,7 +465,26 @@ func (k *Checker) Idle() {
 				n.ID, n.Core.Env.Pending(), len(n.tokens))
 		}
 		for _, op := range n.Operations() {
-			k.sim.Failf("S12: %s still has an operation of type %T", n.ID, op)
+			if fmt.Sprintf("%T", op) == "*env.probeOp" {
+				probes = append(probes, op)
+			} else {
+				k.sim.Failf("S12: %s still has an operation of type %T", n.ID, op)
+			}
+		}
+	}
+	if len(probes) > 0 {
+		k.probesEnd(probes)
+	}
+}
+
+// probesEnd checks S12 for the failure detector. A leader election begins probes without any
+// request, so a probe has leaked only if it outlasts its round trips.
+func (k *Checker) probesEnd(probes []env.Operation) {
+	k.sim.RunFor(time.Second)
+	isOld := func(op env.Operation) bool { return slices.Contains(probes, op) }
+	for _, n := range k.sim.Nodes {
+		if n.Up && slices.ContainsFunc(n.Operations(), isOld) {
+			k.sim.Failf("S12: %s does not stop probing a peer", n.ID)
 		}
 	}
 }
