@@ -195,6 +195,14 @@ func (rs *restorer) loop() {
 // tablesInBackup returns the SSTables that are still in the backup, upper levels first.
 func (rs *restorer) tablesInBackup() []*table { return rs.db.tablesWhere((*table).inBackup) }
 
+// remainingBytes returns the size of the SSTables that are still in the backup.
+func (rs *restorer) remainingBytes() (bytes int64) {
+	for _, t := range rs.tablesInBackup() {
+		bytes += int64(t.meta.Bytes)
+	}
+	return bytes
+}
+
 // fetchTables tries once to download each SSTable that no compaction is using. It returns the first
 // error other than corruption, and stops early if that error would affect all other SSTables too.
 func (rs *restorer) fetchTables() error {
@@ -322,12 +330,16 @@ func (rs *restorer) fetchTable(t *table, level int) error {
 }
 
 // mayFetch fails if t could not be installed, or if the downloads in progress, which total under
-// bytes, would take the disk space that flushes need.
+// bytes, would take the disk space that flushes need. Only a restore that can finish may also take
+// the last space for new data, because the database then no longer depends on the backup.
 func (rs *restorer) mayFetch(t *table, under int64) error {
 	if f := rs.db.failure.Load(); f != nil { // %v, because a corruption error would not concern t
 		return fmt.Errorf("fetch %s: %v", filepath.Base(t.name), f.err)
 	}
-	if under > rs.db.disk.Measure().Room {
+	space := rs.db.disk.Measure()
+	leavesSpaceForWrites := under+space.MemtableBytes <= space.Available
+	canFinish := rs.remainingBytes() <= space.Restore
+	if under > space.Room || !leavesSpaceForWrites && !canFinish {
 		return fmt.Errorf("fetch %s: %w", filepath.Base(t.name), syscall.ENOSPC)
 	}
 	return nil

@@ -16,6 +16,7 @@ import (
 	"syscall"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm/internal/datadir"
@@ -521,4 +522,37 @@ func TestRestoreLeavesRoomForWrites(t *testing.T) {
 	<-saved.done
 	checkPairs(t, db, model)
 	mustClose(t, db)
+}
+
+// On a disk of any size, a restore either finishes or leaves space for writes. It finishes also if
+// it needs the space that is reserved for compactions.
+func TestRestoreFinishesOrLeavesSpaceForWrites(t *testing.T) {
+	var unfinished, finishedInReserve int
+	for percent := int64(90); percent <= 124; percent += 2 {
+		synctest.Test(t, func(t *testing.T) {
+			disk := vfs.NewMem()
+			savedPairs(t, disk, 3000)
+			saved := restoringDir(t, disk, "saved")
+			used, _, err := disk.Usage("d")
+			if err != nil {
+				t.Fatal(err)
+			}
+			disk.SetCapacity(used + saved.Bytes()*percent/100)
+			db := mustOpen(t, "d", restoreOptions(disk, saved))
+			defer mustClose(t, db)
+			time.Sleep(2 * fetchPauseMax)
+			err = db.Put(coldKey(1), coldValue(1), Sync)
+			switch left := db.Metrics().Restore.Tables; {
+			case left > 0 && err != nil:
+				t.Errorf("with space for %d%% of the backup, %d SSTables remain: %v", percent, left, err)
+			case left > 0:
+				unfinished++
+			case errors.Is(err, ErrDiskFull):
+				finishedInReserve++
+			}
+		})
+	}
+	if unfinished == 0 || finishedInReserve == 0 {
+		t.Errorf("%d restores did not fit, and %d barely did; want some of each", unfinished, finishedInReserve)
+	}
 }

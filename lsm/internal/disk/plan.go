@@ -39,6 +39,7 @@ type Plan struct {
 	Reserve   int64 // free space that new data must leave
 	Available int64 // for new data
 	Room      int64 // for the outputs of compactions, including those written so far
+	Restore   int64 // for the rest of a restore, if all of it fits: all but the space for flushes
 	Spare     int64 // for deletes: the rest is needed for one flush and to rewrite one SSTable
 	Last      int64 // for that rewrite: all but the space for a manifest edit
 	Margin    int64 // for the manifest and the padding of the WAL
@@ -74,7 +75,7 @@ const (
 func (c Config) Plan(u Usage) Plan {
 	if u.Capacity == 0 {
 		return Plan{Available: unlimited, Room: unlimited, Spare: unlimited, Last: unlimited,
-			MemtableBytes: unlimited, Compaction: c.compaction()}
+			Restore: unlimited, MemtableBytes: unlimited, Compaction: c.compaction()}
 	}
 	span := u.Free + u.Ballast + u.Tables + u.Obsolete + u.Outputs + u.Unflushed
 	p := Plan{
@@ -101,7 +102,8 @@ func (c Config) Plan(u Usage) Plan {
 	free, oneMemtable := u.Free-u.Buffered, memtables/3
 	unreserved := free + u.Obsolete + u.Outputs - p.Reserve
 	p.Available = min(unreserved, free-flush+oneMemtable)
-	p.Room = free + u.Outputs - flush - min(max(unreserved, 0), oneMemtable)
+	p.Restore = free + u.Outputs - flush
+	p.Room = p.Restore - min(max(unreserved, 0), oneMemtable)
 	p.Bulk = max(p.Room, 0) / bulkShare
 	p.Last = free + u.Ballast - min(p.Margin, span/16)/2
 	p.Spare = p.Last + u.Outputs - u.LargestMemtable - min(u.LargestTable, 2*span/memtableShare)
