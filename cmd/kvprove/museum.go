@@ -140,6 +140,9 @@ func (c *bugResult) runTests(ctx context.Context, binary, overlayFile string) er
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, binary, "-test.run", c.run, "-test.failfast", "-test.v")
+	if c.seed != "" {
+		cmd.Args = append(cmd.Args, "-sim.seed", c.seed)
+	}
 	cmd.Dir, cmd.Env = moduleFile(c.pkg), longFormEnv()
 	// The system tests build kvd themselves, and that binary must have the bug too.
 	cmd.Env = append(cmd.Env, "GOFLAGS="+os.Getenv("GOFLAGS")+" '-overlay="+overlayFile+"'")

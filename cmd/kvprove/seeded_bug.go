@@ -20,6 +20,7 @@ import (
 //	tests: ./lsm ^TestCrash(AtEveryOperation|DuringRecovery)$
 //	hangs: yes
 //	tags: fewpartitions
+//	seed: 7
 //
 //	--- a/lsm/commit.go
 //	+++ b/lsm/commit.go
@@ -28,6 +29,7 @@ import (
 // "tests" gives the package and a regular expression for the tests that must catch the bug. They
 // must catch it in every run, so prefer a deterministic unit test of the changed package. "hangs"
 // means that a test that never finishes counts as catching the bug. "tags" gives build tags.
+// "seed" is the one seed that a cluster simulation runs.
 const seededBugDir = "cmd/kvprove/museum"
 
 // seededBug is a parsed patch from seededBugDir.
@@ -38,6 +40,7 @@ type seededBug struct {
 	run         string
 	hangs       bool
 	tags        string
+	seed        string
 	patch       []byte   // the whole file
 	files       []string // the files that the patch changes
 }
@@ -79,6 +82,8 @@ func parseSeededBug(name string, text []byte) (seededBug, error) {
 			_, err = regexp.Compile(x.run)
 		case "tags":
 			x.tags = value
+		case "seed":
+			x.seed = value
 		case "hangs":
 			x.hangs = value == "yes"
 		default:

@@ -185,6 +185,9 @@ func TestRegister(t *testing.T) {
 	if *sim.Budget > 0 {
 		first, runs = uint64(began.UnixNano()), 1<<62
 	}
+	if *sim.Seed != 0 {
+		first, runs = *sim.Seed, 1
+	}
 	operations := 0
 	for seed := first; seed-first < runs; seed++ {
 		if *sim.Budget > 0 && time.Since(began) > *sim.Budget {
