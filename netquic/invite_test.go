@@ -170,6 +170,9 @@ func TestForeignInvitation(t *testing.T) {
 		if err := os.WriteFile(file, []byte(c.text), c.mode); err != nil {
 			t.Fatal(err)
 		}
+		if err := os.Chmod(file, c.mode); err != nil { // the umask has removed permissions
+			t.Fatal(err)
+		}
 		_, err := ReadInvitation(file)
 		if err == nil || !strings.HasPrefix(err.Error(), file+": ") ||
 			!strings.Contains(err.Error(), c.want) {

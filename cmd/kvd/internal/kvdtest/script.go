@@ -28,6 +28,9 @@ func RunScripts(t *testing.T, dir string) {
 	testscript.Run(t, testscript.Params{
 		Dir: dir,
 		Setup: func(e *testscript.Env) error {
+			if err := makeReadable(e.WorkDir); err != nil {
+				return err
+			}
 			e.Setenv("KVD_KNOWN_NODES", e.WorkDir+"/known_nodes")
 			e.Setenv("GORACE", "atexit_sleep_ms=0")
 			e.Setenv("KVD_TIMEOUT", "1m") // allows for a busy machine
@@ -285,4 +288,15 @@ func (t *nodeTable) get(work string) *Node {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.m[work]
+}
+
+// makeReadable gives the files of a script the same mode with every umask. Scripts rely on it to
+// check that kvd refuses a secret that other users can read.
+func makeReadable(dir string) error {
+	return filepath.WalkDir(dir, func(name string, entry os.DirEntry, err error) error {
+		if err != nil || entry.IsDir() {
+			return err
+		}
+		return os.Chmod(name, 0o644)
+	})
 }
