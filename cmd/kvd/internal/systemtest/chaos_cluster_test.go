@@ -31,6 +31,8 @@ type chaosCluster struct {
 	r           *rand.Rand
 	nodes       []*chaosNode
 	listenAddrs sync.Map // maps an advertised address to the listen address of the node
+
+	prepare func(*kvdtest.Member) // if set, it is called for each new node
 }
 
 type chaosNode struct {
@@ -79,6 +81,9 @@ func emptyChaosCluster(t *testing.T, seed uint64) *chaosCluster {
 func (c *chaosCluster) add(id string) *chaosNode {
 	c.t.Helper()
 	x := &chaosNode{Member: c.Add(id)}
+	if c.prepare != nil {
+		c.prepare(x.Member)
+	}
 	var err error
 	if x.proxy, err = udpproxy.New(x.Addr); err != nil {
 		c.t.Fatal(err)

@@ -3,6 +3,7 @@ package systemtest
 import (
 	"context"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/kvdtest"
 	"kvd/cmd/kvprove/testaddr"
 	"kvd/replication/client"
 )
@@ -19,9 +21,12 @@ import (
 // The data therefore reaches its steady size only in the second quarter of an hour's run.
 const soakFullLength = time.Hour
 
-// soakFlags give a node a flush every few seconds, and more data than its block cache holds. They
-// limit its memory because some tables are sized by it, and large ones would hide a leak.
-var soakFlags = []string{"--memory", "512MiB", "--memtable", "512KiB", "--cache", "2MiB"}
+// soakFlags give a node a flush every few seconds, and more data than its block cache holds.
+var soakFlags = []string{"--memtable", "512KiB", "--cache", "2MiB"}
+
+// The operating system enforces these limits on each node. Some tables are sized by the memory, and
+// large ones would hide a leak.
+const soakMemoryBytes, soakDescriptors = 256 << 20, 256
 
 // TestSoak runs a constant load on three nodes. It first replaces a node, and then continues for
 // -budget, with a fault in each of 60 intervals. No request may fail, reads and watchers must see
@@ -86,6 +91,7 @@ func newSoakCluster(t *testing.T, backupEvery time.Duration) *chaosCluster {
 	c := emptyChaosCluster(t, drawSeed(t))
 	c.Flags = slices.Concat(soakFlags, []string{"--buckets",
 		"lww=lww,linearizable=linearizable,cache=linearizable,atomic=linearizable"})
+	c.prepare = func(m *kvdtest.Member) { limitSoakNode(t, m) }
 	var members []string
 	for _, id := range []string{"n1", "n2", "n3"} {
 		members = append(members, id+"="+c.add(id).proxy.Addr())
@@ -106,6 +112,23 @@ func newSoakCluster(t *testing.T, backupEvery time.Duration) *chaosCluster {
 			fmt.Sprint("backup-every=", backupEvery))
 	})
 	return c
+}
+
+// limitSoakNode makes m run in a cgroup of its own, in which the kernel kills it if it exceeds its
+// memory. A release needs that, but a developer may run the test without root.
+func limitSoakNode(t *testing.T, m *kvdtest.Member) {
+	cgroup, err := kvdtest.NewMemoryCgroup(t, soakMemoryBytes)
+	limitMemory := fmt.Sprintf("echo $$ >'%s/cgroup.procs'", cgroup)
+	switch {
+	case err != nil && os.Getenv("CI") != "":
+		t.Fatalf("cannot create a memory cgroup; run the test as root: %v", err)
+	case err != nil:
+		t.Logf("%s: SKIPPED the memory cgroup; using KVD_MEMORY: %v", m.ID, err)
+		limitMemory = fmt.Sprint("export KVD_MEMORY=", soakMemoryBytes)
+	}
+	script := fmt.Sprintf(`%s && ulimit -n %d && exec "$@"`, limitMemory, soakDescriptors)
+	m.Launcher = []string{"sh", "-c", script, "sh"}
+	t.Cleanup(m.Kill) // before its cgroup is removed
 }
 
 // fixedFrontEnds returns the flags for listeners whose addresses stay valid after a restart.

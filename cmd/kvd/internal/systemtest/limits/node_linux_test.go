@@ -10,7 +10,6 @@ import (
 	"strconv"
 	"syscall"
 	"testing"
-	"time"
 
 	"kvd/cmd/kvd/internal/kvdtest"
 )
@@ -66,42 +65,12 @@ func (c *cluster) newNode(id string, l limits) *node {
 }
 
 // createCgroup creates a memory cgroup below that of the test.
-func (n *node) createCgroup(t *testing.T) error {
+func (n *node) createCgroup(t *testing.T) (err error) {
 	if *profileDir != "" {
 		return errors.New("-profiles needs the node to survive its peak")
 	}
-	own, err := os.ReadFile("/proc/self/cgroup")
-	if err != nil {
-		return err
-	}
-	root, limit, swap := "/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.swappiness"
-	path := regexp.MustCompile(`(?m)^\d+:memory:(.*)$`).FindSubmatch(own)
-	if path == nil {
-		root, limit, swap = "/sys/fs/cgroup", "memory.max", "memory.swap.max"
-		path = regexp.MustCompile(`(?m)^0::(.*)$`).FindSubmatch(own)
-	}
-	if path == nil {
-		return fmt.Errorf("the test is in no memory cgroup: %q", own)
-	}
-	dir, err := os.MkdirTemp(filepath.Join(root, string(path[1])), "kvd-test-")
-	if err != nil {
-		return err
-	}
-	t.Cleanup(func() {
-		// A cgroup stays busy for a moment after its last process has exited.
-		if err := kvdtest.Retry(10*time.Second, func() error { return os.Remove(dir) }); err != nil {
-			t.Error(err)
-		}
-	})
-	if _, err := os.Stat(filepath.Join(dir, limit)); err != nil {
-		return err
-	}
-	if err := os.WriteFile(filepath.Join(dir, limit), fmt.Append(nil, n.memoryBytes), 0); err != nil {
-		return err
-	}
-	_ = os.WriteFile(filepath.Join(dir, swap), []byte("0"), 0) // absent on a kernel without swap
-	n.cgroup = dir
-	return nil
+	n.cgroup, err = kvdtest.NewMemoryCgroup(t, n.memoryBytes)
+	return err
 }
 
 func (n *node) createVolume() error {

@@ -1,0 +1,46 @@
+package kvdtest
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"testing"
+	"time"
+)
+
+// NewMemoryCgroup creates a cgroup with a memory limit below that of the test, and returns its
+// directory. That needs Linux and root. The processes in it must end before the cleanup removes it.
+func NewMemoryCgroup(t testing.TB, bytes int64) (string, error) {
+	own, err := os.ReadFile("/proc/self/cgroup")
+	if err != nil {
+		return "", err
+	}
+	root, limit, swap := "/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.swappiness"
+	path := regexp.MustCompile(`(?m)^\d+:memory:(.*)$`).FindSubmatch(own)
+	if path == nil {
+		root, limit, swap = "/sys/fs/cgroup", "memory.max", "memory.swap.max"
+		path = regexp.MustCompile(`(?m)^0::(.*)$`).FindSubmatch(own)
+	}
+	if path == nil {
+		return "", fmt.Errorf("the test is in no memory cgroup: %q", own)
+	}
+	dir, err := os.MkdirTemp(filepath.Join(root, string(path[1])), "kvd-test-")
+	if err != nil {
+		return "", err
+	}
+	t.Cleanup(func() {
+		// A cgroup stays busy for a moment after its last process has exited.
+		if err := Retry(10*time.Second, func() error { return os.Remove(dir) }); err != nil {
+			t.Error(err)
+		}
+	})
+	if _, err := os.Stat(filepath.Join(dir, limit)); err != nil {
+		return "", err
+	}
+	if err := os.WriteFile(filepath.Join(dir, limit), fmt.Append(nil, bytes), 0); err != nil {
+		return "", err
+	}
+	_ = os.WriteFile(filepath.Join(dir, swap), []byte("0"), 0) // absent on a kernel without swap
+	return dir, nil
+}
