@@ -24,6 +24,7 @@ var releases = []release{
 	{number: "0.4", commit: "06f193e9", level: ring.Caches, format: 8},
 	{number: "0.5", commit: "4d3ed20f", level: ring.LRUCaches, format: 8},
 	{number: "0.6", commit: "e98ea9ba", level: ring.LRUCaches, format: 8},
+	{number: "0.7", commit: "265d8651", level: ring.LRUCaches, format: 8},
 }
 
 // oldestRelease returns the oldest release that supports a topology and a storage format, or the

@@ -28,6 +28,11 @@ import (
 //	loss-n1 to loss-n3   a cluster without redundancy that has lost a disk
 //
 // The same script has made the archive of e98ea9ba, whose backups also record the ID of the cluster.
+// That of 265d8651 also has the records that "kvd restore --running" has left:
+//
+//	rebuilt-n1 to rebuilt-n3   a new cluster that was filled from the backup
+//	rebuilt-backup             that backup, and a later one of the new cluster
+//
 // A default TTL is at most ten years, so the archives must be generated again before December 2036.
 
 func TestReleasedStandaloneCache(t *testing.T) {
@@ -66,6 +71,19 @@ func TestReleasedBackupOfAClusterWithFloors(t *testing.T) {
 	forReleasesSince(t, "4d3ed20f", func(t *testing.T, dir string) {
 		n, client := restoreCluster(t, dir)
 		checkReleasedCache(t, filepath.Join(dir, "cluster"), n, client)
+	})
+}
+
+func TestReleasedRebuiltCluster(t *testing.T) {
+	systemTest(t)
+	testform.SkipRace(t, "a cluster of real processes")
+	t.Parallel()
+	forReleasesSince(t, "265d8651", func(t *testing.T, dir string) {
+		_, client := startListedCluster(t, dir, "rebuilt-")
+		pairs := strings.Split(strings.TrimSpace(kvd(t, append([]string{"scan", "-o", "json"}, client...)...)), "\n")
+		slices.Sort(pairs)
+		same(t, pairs, lines(t, filepath.Join(dir, "rebuilt.jsonl")))
+		kvd(t, "backup", "verify", filepath.Join(dir, "rebuilt-backup"))
 	})
 }
 

@@ -29,7 +29,7 @@ import (
 //	                 earlier than the others and lacks a write and a deletion, n2 was killed
 
 // releases lists the released commits, oldest first.
-var releases = []string{"b97497d", "ac710e0", "9e9e5509", "06f193e9", "4d3ed20f", "e98ea9ba"}
+var releases = []string{"b97497d", "ac710e0", "9e9e5509", "06f193e9", "4d3ed20f", "e98ea9ba", "265d8651"}
 
 // forReleasesSince runs a subtest on the unpacked data of a release, and of each later one.
 func forReleasesSince(t *testing.T, first string, test func(t *testing.T, dir string)) {
@@ -42,11 +42,9 @@ func TestReleasedNamesCompile(t *testing.T) {
 	systemTest(t)
 	testform.SkipRace(t, "it only compiles")
 	build := exec.Command("go", "build")
-	for _, commit := range releases {
-		// Every declaration of these two releases is also in the file of 4d3ed20f.
-		if commit != "9e9e5509" && commit != "06f193e9" {
-			build.Args = append(build.Args, "./testdata/released/"+commit)
-		}
+	// The list of the last release repeats every declaration of those that are omitted here.
+	for _, commit := range []string{"b97497d", "ac710e0", releases[len(releases)-1]} {
+		build.Args = append(build.Args, "./testdata/released/"+commit)
 	}
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Errorf("programs written for an earlier version no longer compile: %v\n%s", err, out)

@@ -16,6 +16,8 @@ func TestUpgradeFrom4D3ED20F(t *testing.T) { testRollingUpgrade(t, "4d3ed20f", r
 
 func TestUpgradeFromE98EA9BA(t *testing.T) { testRollingUpgrade(t, "e98ea9ba", ring.LRUCaches) }
 
+func TestUpgradeFrom265D8651(t *testing.T) { testRollingUpgrade(t, "265d8651", ring.LRUCaches) }
+
 // testRollingUpgrade upgrades a cluster at the highest feature level of a release, one node
 // at a time and under load. One node returns to the release while the versions are still mixed, so
 // the level cannot have risen. After each restart, the commands of both versions must continue from

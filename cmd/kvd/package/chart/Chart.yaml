@@ -2,7 +2,7 @@ apiVersion: v2
 name: kvd
 description: A replicated key-value store with native, HTTP, Redis and memcached protocols
 type: application
-version: 0.7.0
-appVersion: "0.7"
+version: 1.0.0
+appVersion: "1.0"
 kubeVersion: ">=1.30.0-0"
 keywords: [database, key-value]

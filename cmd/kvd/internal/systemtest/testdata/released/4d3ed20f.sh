@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Usage: 4d3ed20f.sh SOURCE
 #
-# Writes COMMIT.tar.gz into the current directory. SOURCE is a checkout of commit 4d3ed20f or e98ea9ba, and the kvd in
-# PATH has to be built from it. released_4d3ed20f_test.go describes the contents.
+# Writes COMMIT.tar.gz into the current directory. SOURCE is a checkout of commit 4d3ed20f or a later release, and the
+# kvd in PATH has to be built from it. released_4d3ed20f_test.go describes the contents.
 set -euo pipefail
 out=$PWD/$(git -C "$1" rev-parse --short=8 HEAD).tar.gz
 source=$(realpath "$1")
@@ -181,5 +181,14 @@ member n3 --data loss-n3 --replicas 1
 await has_lost
 crash
 
+# A new cluster is filled from the backup of the first one, and takes a backup to a copy of that location.
+cp -r cluster-backup rebuilt-backup
+for id in n1 n2 n3; do member $id --data rebuilt-$id; done
+await kvd health
+kvd restore rebuilt-backup --running
+kvd backup rebuilt-backup
+kvd scan -o json | LC_ALL=C sort >rebuilt.jsonl
+crash
+
 tar czSf "$out" --exclude=tls --exclude=reserve-ballast --sort=name --owner=0 --group=0 --numeric-owner \
-	expiring standalone* target* promoted cluster* n1 n2 n3 loss-*
+	expiring standalone* target* promoted cluster* n1 n2 n3 loss-* rebuilt*
