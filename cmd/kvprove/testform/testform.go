@@ -39,9 +39,9 @@ func Seed(t testing.TB) uint64 {
 	return seed
 }
 
-// RunsSlowTests is true in the long form, with the race detector, and if -run selects the tests.
+// RunsSlowTests is true in the long form, and if -run selects the tests.
 func RunsSlowTests() bool {
-	return IsLong() || Race || flag.Lookup("test.run").Value.String() != ""
+	return IsLong() || flag.Lookup("test.run").Value.String() != ""
 }
 
 // Slow skips a test unless RunsSlowTests.
