@@ -80,9 +80,7 @@ func TestReleasedRebuiltCluster(t *testing.T) {
 	t.Parallel()
 	forReleasesSince(t, "265d8651", func(t *testing.T, dir string) {
 		_, client := startListedCluster(t, dir, "rebuilt-")
-		pairs := strings.Split(strings.TrimSpace(kvd(t, append([]string{"scan", "-o", "json"}, client...)...)), "\n")
-		slices.Sort(pairs)
-		same(t, pairs, lines(t, filepath.Join(dir, "rebuilt.jsonl")))
+		same(t, sortedScan(t, client), lines(t, filepath.Join(dir, "rebuilt.jsonl")))
 		kvd(t, "backup", "verify", filepath.Join(dir, "rebuilt-backup"))
 	})
 }
