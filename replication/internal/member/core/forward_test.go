@@ -165,3 +165,30 @@ func TestForwardedWriteThatArrivesAfterItsDeadlineIsRefused(t *testing.T) {
 	s.RunFor(100 * time.Millisecond)
 	s.WantValue(t, leader, key, "later")
 }
+
+// The leader returns all pings, and only the write waits in its queue.
+func TestQueuedForwardIsNotUnavailable(t *testing.T) {
+	const key = "atomic/k"
+	s := sim.AtomicCluster(t, 4, 3)
+	owners, others := s.Owners(key)
+	leader, via := owners[0], others[0]
+	if _, err := s.Put(via, key, "first", ring.Quorum, true); err != nil {
+		t.Fatal(err)
+	}
+	s.OnSend = func(to *sim.Node, msg []byte) {
+		if to == leader && env.Kind(msg[0]) == env.MsgForward {
+			queued := env.Event{Kind: env.EventMessage, From: via.ID, Message: bytes.Clone(msg)}
+			s.Net.After(time.Second, func() { leader.Step(queued) })
+		}
+	}
+	s.Net.Cut(via.Name, leader.Name)
+	s.Net.After(10*time.Millisecond, s.Net.Heal)
+	var response []byte
+	op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Tombstone: true, Strict: true}
+	s.Send(via, op, time.Minute, func(b []byte) { response = bytes.Clone(b) })
+	s.Until(t, "the write ends", func() bool { return response != nil })
+	if _, err := wire.DecodeAnswer(response); !errors.Is(err, wire.ErrOverloaded) {
+		t.Errorf("got %v, want an overloaded node", err)
+	}
+	s.WantValue(t, leader, key, "first")
+}
