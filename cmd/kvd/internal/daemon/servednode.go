@@ -14,6 +14,7 @@ import (
 	"kvd/cmd/internal/release"
 	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/nodebackup"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/cmd/kvd/web"
@@ -43,6 +44,7 @@ type servedNode struct {
 	http             *web.Server       // nil if disabled
 	redis, memcached tcpFrontEnd       // nil if disabled
 	pauses           *abandon.Detector // nil for a standalone node
+	window           *frontend.Window
 	backups          backupRunner
 	exposure         status.Exposure
 

@@ -1,31 +1,23 @@
 package executor
 
 import (
-	"context"
-
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
 )
-
-// blindPut is a buffered write for which isBlindPut is true.
-type blindPut struct {
-	txn *eachKey
-	key *entry
-}
 
 // isBlindPut reports whether the buffered write sets a key that the transaction has not read.
 func (k *entry) isBlindPut() bool { return !k.isRead && k.next.Version > 0 }
 
 // putTogether sends blind puts as multi-key requests, and returns their errors as classified by
 // writeError.
-func putTogether(ctx context.Context, s frontend.Store, all []blindPut) []error {
+func (t *eachKey) putTogether(all []*entry) []error {
 	writes, errs := make([]client.Write, len(all)), make([]error, len(all))
-	for i, w := range all {
-		writes[i] = client.Write{Key: w.key.key, Value: w.key.next.Value, Options: w.key.options()}
+	for i, k := range all {
+		writes[i] = client.Write{Key: k.key, Value: k.next.Value, Options: k.options()}
 	}
-	s.PutEach(ctx, writes, func(i int, w client.Written, err error) {
+	t.store.PutEach(t.ctx, writes, func(i int, w client.Written, err error) {
 		if errs[i] = err; err == nil {
-			all[i].key.report(w.Version)
+			all[i].report(w.Version)
 		}
 	})
 	var past []int // their expiry time has passed, which makes them deletes
@@ -35,8 +27,7 @@ func putTogether(ctx context.Context, s frontend.Store, all []blindPut) []error 
 		}
 	}
 	frontend.Concurrently(len(past), func(j int) {
-		w := all[past[j]]
-		errs[past[j]] = writeError(w.txn.send(w.key))
+		errs[past[j]] = writeError(t.send(all[past[j]]))
 	})
 	return errs
 }

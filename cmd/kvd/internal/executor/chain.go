@@ -21,7 +21,7 @@ const closedTag = -1
 var tagSeed = maphash.MakeSeed()
 
 // formChains divides the first commands that are not done into chains. The first of these commands
-// always begins one.
+// always begins one, and the others only as far as the window allows.
 //
 // A round that leaves out an earlier command obliges the group to execute it too, however large the
 // replies are by then. Once a hash tag repeats, the round therefore ends at the width, or at the
@@ -33,6 +33,7 @@ func (g *group) formChains() {
 	length := g.batch.Len()
 	limit := min(max(g.width, frontend.MaxConcurrent), frontend.MaxTogether)
 	hasLeaders := length > 1 && g.x.hasLeaders()
+	allowance := g.x.window.Allowance()
 	isOneChain := true
 	for i := g.prefix; i < length && (i < limit || isOneChain); i++ {
 		c := g.command(i)
@@ -61,11 +62,23 @@ func (g *group) formChains() {
 			g.chains[at].indexes = append(g.chains[at].indexes, i)
 		case isRepeated:
 			g.setTags(c, closedTag)
+		case i > g.prefix && allowance <= 0:
+			g.isNarrowed = true
+			return
 		default:
+			allowance -= g.x.partOf(c)
 			g.setTags(c, len(g.chains))
 			g.beginChain(i)
 		}
 	}
+}
+
+// partOf estimates the part of the window that a chain takes if it begins with c.
+func (x *Executor) partOf(c *frontend.Command) int {
+	if c.Options.IsPlain {
+		return x.window.Plain
+	}
+	return x.window.Command
 }
 
 // keepsLittleMemory reports whether the memory that c holds until its group ends is independent of

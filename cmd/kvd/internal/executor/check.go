@@ -2,7 +2,6 @@ package executor
 
 import (
 	"context"
-	"slices"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
@@ -15,7 +14,7 @@ import (
 // stopping halfway.
 func (x *Executor) check(ctx context.Context, commands []frontend.Command) error {
 	// The first pass only finds out which keys are needed, so that they can be read concurrently.
-	plan := newEachKey(ctx, x.store, frontend.TxnOptions{Atomicity: frontend.AtomicityEachKey})
+	plan := x.newEachKey(ctx, frontend.TxnOptions{Atomicity: frontend.AtomicityEachKey})
 	plan.dry = &dryRun{isPlanning: true}
 	for _, c := range commands {
 		_ = plan.attempt(c.Do) // the second pass reports errors, from real data
@@ -24,7 +23,7 @@ func (x *Executor) check(ctx context.Context, commands []frontend.Command) error
 		}
 	}
 
-	t := newEachKey(ctx, x.store, plan.needs).connect()
+	t := x.newEachKey(ctx, plan.needs).connect()
 	defer t.close()
 	t.dry = &dryRun{isMember: x.cluster != nil}
 	if err := t.probe(plan.dry.unreadPartitions(plan.keys)); err != nil {
@@ -96,13 +95,15 @@ func (d *dryRun) unreadPartitions(keys map[string]*entry) (samples [][]byte) {
 
 // probe reads keys only to see that their partitions are available.
 func (t *eachKey) probe(keys [][]byte) error {
-	for part := range slices.Chunk(keys, frontend.MaxConcurrent) {
-		if _, err := t.store.GetAll(t.ctx, part, client.ReadOptions{}); err != nil {
+	for len(keys) > 0 {
+		all, err := t.readNext(keys, frontend.MaxConcurrent)
+		if err != nil {
 			return err
 		}
-		for _, key := range part {
+		for _, key := range keys[:len(all)] {
 			t.entryOf(key)
 		}
+		keys = keys[len(all):]
 		t.progressed()
 	}
 	return nil

@@ -30,6 +30,7 @@ type eachKey struct {
 	parent, ctx context.Context // ctx adds frontend.StoreTimeout
 	cancel      context.CancelFunc
 	needs       frontend.TxnOptions
+	window      *frontend.Window
 	dry         *dryRun // nil except in check
 
 	isOffline  bool   // a read fails with errNeedsRead
@@ -37,22 +38,23 @@ type eachKey struct {
 	first      *entry // the first key that was accessed
 	hasWritten bool   // the store has accepted a write
 	hasPeeked  bool
+	isNarrowed bool // the window has divided a step
 }
 
 // errNeedsRead ends an offline run of a command that needs a read.
 var errNeedsRead = errors.New("the command needs a read")
 
 // newEachKey returns an offline transaction. It needs no cleanup unless connect is called.
-func newEachKey(ctx context.Context, s frontend.Store, needs frontend.TxnOptions) *eachKey {
+func (x *Executor) newEachKey(ctx context.Context, needs frontend.TxnOptions) *eachKey {
 	t := new(eachKey)
-	t.init(ctx, s, needs)
+	t.init(ctx, x, needs)
 	return t
 }
 
-func (t *eachKey) init(ctx context.Context, s frontend.Store, needs frontend.TxnOptions) {
-	*t = eachKey{txn: t.txn, parent: ctx, ctx: ctx, needs: needs, isOffline: true,
+func (t *eachKey) init(ctx context.Context, x *Executor, needs frontend.TxnOptions) {
+	*t = eachKey{txn: t.txn, parent: ctx, ctx: ctx, needs: needs, window: x.window, isOffline: true,
 		isOneKey: needs.Atomicity == frontend.AtomicityRequired}
-	t.source, t.store = t, s
+	t.source, t.store = t, x.store
 }
 
 // connect allows reads, and starts the timeout. The caller must call close.
@@ -64,12 +66,27 @@ func (t *eachKey) connect() *eachKey {
 
 func (t *eachKey) close() { t.cancel() }
 
-// progressed restarts the timeout of a command with many keys. No request may be in flight.
+// progressed restarts the timeout of a command with many steps. No request may be in flight.
 func (t *eachKey) progressed() {
-	if len(t.keys) > frontend.MaxConcurrent {
+	if len(t.keys) > frontend.MaxConcurrent || t.isNarrowed {
 		t.cancel()
 		t.connect()
 	}
+}
+
+// widen is frontend.Window.Widen for the next keys of the command.
+func (t *eachKey) widen(wanted, partEach int, send func(n int)) {
+	if t.window.Widen(wanted, partEach, send) < wanted {
+		t.isNarrowed = true
+	}
+}
+
+// readNext reads at least the first of keys, and at most width of them.
+func (t *eachKey) readNext(keys [][]byte, width int) (all []client.Values, err error) {
+	t.widen(min(len(keys), width), t.window.BulkRead, func(n int) {
+		all, err = t.store.GetAll(t.ctx, keys[:n], client.ReadOptions{})
+	})
+	return all, err
 }
 
 // execute runs a command to its end. Each write is conditional on the version that was read; after
@@ -171,19 +188,18 @@ func (t *eachKey) admit(k *entry) {
 // fetch reads keys concurrently until it has read maxBytes or a read fails.
 func (t *eachKey) fetch(keys [][]byte, maxBytes int) {
 	for width := frontend.MaxConcurrent; len(keys) > 0 && t.bytes < maxBytes; {
-		part := keys[:min(len(keys), width)]
-		all, err := t.store.GetAll(t.ctx, part, client.ReadOptions{})
+		all, err := t.readNext(keys, width)
 		if err != nil {
 			return
 		}
 		size := 0
 		for i := range all {
-			t.rememberValues(t.entryOf(part[i]), &all[i])
+			t.rememberValues(t.entryOf(keys[i]), &all[i])
 			for _, value := range all[i].All {
 				size += len(value)
 			}
 		}
-		keys, width = keys[len(part):], frontend.WidthAfter(size)
+		keys, width = keys[len(all):], frontend.WidthAfter(size)
 		t.progressed()
 	}
 }
@@ -366,21 +382,29 @@ func (t *eachKey) commit() (err error) {
 func (t *eachKey) sendNext(writes []*entry) (part []*entry, errs []error) {
 	part = withinSendBytes(writes[:min(len(writes), frontend.MaxTogether)])
 	needsOwnRequest := func(k *entry) bool { return k.isDone || !k.isBlindPut() }
-	if len(part) > 1 && !slices.ContainsFunc(part, needsOwnRequest) {
-		puts := make([]blindPut, len(part))
-		for i, k := range part {
-			puts[i] = blindPut{t, k}
-		}
-		return part, putTogether(t.ctx, t.store, puts)
+	if slices.ContainsFunc(part, needsOwnRequest) {
+		part = part[:min(len(part), frontend.MaxConcurrent)]
 	}
-	part = withinSendBytes(writes[:min(len(writes), frontend.MaxConcurrent)])
-	errs = make([]error, len(part))
-	frontend.Concurrently(len(part), func(i int) {
-		if !part[i].isDone {
-			errs[i] = writeError(t.send(part[i]))
+	t.widen(len(part), t.window.Plain, func(n int) {
+		part = part[:n]
+		if n > 1 && !slices.ContainsFunc(part, needsOwnRequest) {
+			errs = t.putTogether(part)
+		} else {
+			errs = t.sendEach(part)
 		}
 	})
 	return part, errs
+}
+
+// sendEach sends a request for each write that is not done, concurrently, and returns their errors.
+func (t *eachKey) sendEach(writes []*entry) []error {
+	errs := make([]error, len(writes))
+	frontend.Concurrently(len(writes), func(i int) {
+		if !writes[i].isDone {
+			errs[i] = writeError(t.send(writes[i]))
+		}
+	})
+	return errs
 }
 
 // withinSendBytes returns the first write, and as many of the next ones as fit in sendBytes.

@@ -28,7 +28,8 @@
 // tag go to the leader as one sequence if that saves a commit or several round trips. Otherwise
 // they run in successive rounds, as do the commands that must wait for one that spans hash tags.
 // Once a hash tag repeats, only writes with short replies run ahead of other commands or are
-// overtaken, so that large replies do not accumulate.
+// overtaken, so that large replies do not accumulate. In a burst, frontend.Window narrows the
+// rounds.
 //
 // # Plain commands
 //
@@ -54,10 +55,7 @@ import (
 	"errors"
 	"log/slog"
 	"math/bits"
-	"sync/atomic"
 	"time"
-
-	"golang.org/x/sync/semaphore"
 
 	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/frontend"
@@ -79,8 +77,7 @@ type Executor struct {
 	log     *slog.Logger
 	memory  *budget.Memory
 	queue   frontend.Queue
-	slots   *semaphore.Weighted // one for each running chain of a pipeline; see maxChains
-	debt    atomic.Int64        // the slots in use beyond that limit
+	window  *frontend.Window
 
 	// isAlwaysNative is set for the bucket atomic of a standalone node, whose rule cannot change.
 	isAlwaysNative bool
@@ -94,7 +91,7 @@ func New(o *frontend.Options) *Executor {
 	return &Executor{store: o.Store, cluster: o.Cluster, node: o.Node, memory: o.Memory,
 		prefix: prefix, isAlwaysNative: o.Node != nil && string(prefix) == ring.Atomic+"/",
 		holdsLevel: o.MaxFeatureLevel != nil && *o.MaxFeatureLevel < ring.LRUCaches,
-		slots:      semaphore.NewWeighted(maxChains(o.Memory.Limit())),
+		window:     cmp.Or(o.Window, frontend.NewWindow(o.Memory)),
 		log:        cmp.Or(o.Logger, slog.New(slog.DiscardHandler))}
 }
 
@@ -231,7 +228,7 @@ func (x *Executor) runEachKey(ctx context.Context, c *frontend.Command, reason e
 	if isDivisibleMulti(c) { // runMulti checks and orders its commands
 		return reason
 	}
-	t := newEachKey(ctx, x.store, c.Options).connect()
+	t := x.newEachKey(ctx, c.Options).connect()
 	defer t.close()
 	return t.execute(c.Do)
 }
@@ -244,7 +241,7 @@ func (x *Executor) runPlain(ctx context.Context, c *frontend.Command) (isDone, m
 	if c.Options.IsScript {
 		return false, true, nil
 	}
-	t := newEachKey(ctx, x.store, c.Options)
+	t := x.newEachKey(ctx, c.Options)
 	if c.Options.IsReadOnly && len(c.Keys) == 1 {
 		defer t.connect().close()
 		t.isOneKey = true
@@ -382,15 +379,22 @@ func (x *Executor) runAtLeader(ctx context.Context, c *frontend.Command, payload
 // retryPause is the time between attempts to reach a leader.
 const retryPause = 20 * time.Millisecond
 
-// invoke repeats a refused invocation for as long as a plain request waits for a quorum.
+// invoke repeats a refused invocation: without a quorum for as long as a plain request does, and on
+// an overloaded node while half of its time is left.
 func (x *Executor) invoke(ctx context.Context, key, payload []byte, mayWrite bool) ([]byte, error) {
 	for began := time.Now(); ; time.Sleep(retryPause) {
 		if mayWrite && abandon.ConnOf(ctx).IsAbandoned() {
 			return nil, abandon.ErrAbandoned
 		}
 		response, err := x.cluster.Invoke(ctx, key, payload, mayWrite)
-		isRefused := has[*client.UnavailableError](err) || errors.Is(err, client.ErrOverloaded)
-		if !isRefused || time.Since(began) >= frontend.UnavailableTimeout || ctx.Err() != nil {
+		var patience time.Duration
+		switch {
+		case has[*client.UnavailableError](err):
+			patience = frontend.UnavailableTimeout
+		case errors.Is(err, client.ErrOverloaded):
+			patience = frontend.StoreTimeout / 2
+		}
+		if time.Since(began) >= patience || ctx.Err() != nil {
 			return response, err
 		}
 	}

@@ -1,7 +1,6 @@
 package executor
 
 import (
-	"cmp"
 	"context"
 	"math"
 	"slices"
@@ -32,7 +31,8 @@ type group struct {
 	prefix   int                // the number of first commands that are done
 	bytes    int                // the size of the data that earlier rounds have read
 
-	firstRepeat int // the index of the first command that repeats a hash tag, or math.MaxInt
+	firstRepeat int  // the index of the first command that repeats a hash tag, or math.MaxInt
+	isNarrowed  bool // the window has ended a round early
 
 	// Of the current round:
 	began   time.Time
@@ -103,15 +103,12 @@ func (g *group) beginRound() {
 			g.others = append(g.others, c)
 		}
 	}
+	g.x.window.Add(g.windowPart())
 }
 
-// maxChains returns how many chains all pipelines together may run. Each is a request to a leader,
-// and a node refuses those above a limit that follows its memory budget. At least an eighth of that
-// limit is left for single commands.
-func maxChains(memoryBytes int64) int64 {
-	const maxRunning, defaultAdmitted, requestBytes = 3072, 2048, 64 << 10
-	admitted := cmp.Or(memoryBytes/requestBytes, defaultAdmitted)
-	return min(max(admitted*7/8, frontend.MaxConcurrent), maxRunning)
+// windowPart returns the part of the window that the current round takes.
+func (g *group) windowPart() int {
+	return len(g.plain)*g.x.window.Plain + len(g.others)*g.x.window.Command
 }
 
 // addPlain builds the request of the command at index i. It reports false unless that is plain.
@@ -133,6 +130,7 @@ func (g *group) addPlain(i int) bool {
 
 // endRound forgets the current round. No request may be in flight.
 func (g *group) endRound() {
+	g.x.window.Add(-g.windowPart())
 	g.bytes += g.bytesRead()
 	for _, p := range g.plain {
 		p.reset()
@@ -188,30 +186,38 @@ func (g *group) bytesRead() (n int) {
 }
 
 // Finish implements frontend.Group. It also sends the requests, unless Start has done so.
-func (g *group) Finish() (next int, slowest time.Duration) {
+func (g *group) Finish() frontend.Step {
+	var slowest time.Duration
 	for {
-		switch {
-		case len(g.others) == 0:
-			g.runPlain()
-		case len(g.plain) == 0:
-			g.runChains()
-		default:
-			tasks := [...]func(){g.runPlain, g.runChains}
-			frontend.Concurrently(len(tasks), func(i int) { tasks[i]() })
-		}
+		g.runRound()
 		slowest = max(slowest, time.Since(g.began))
-		g.endRound()
 		for g.prefix < len(g.isDone) && g.isDone[g.prefix] {
 			g.prefix++
 		}
 		if !slices.Contains(g.isDone[g.prefix:], true) {
-			return g.complete(g.prefix), slowest
+			return g.complete(g.prefix, slowest)
 		}
 		if slowest >= frontend.StallTime && slices.ContainsFunc(g.errs, stalls) {
-			return g.complete(g.skipRest()), slowest
+			return g.complete(g.skipRest(), slowest)
 		}
 		g.beginRound()
 	}
+}
+
+// runRound runs and ends the current round. Its plain commands are one task.
+func (g *group) runRound() {
+	defer g.endRound() // a panic must not shrink the window for good
+	if len(g.others) == 0 {
+		g.runPlain()
+		return
+	}
+	frontend.Concurrently(len(g.others)+min(len(g.plain), 1), func(i int) {
+		if i < len(g.others) {
+			g.runChain(g.others[i])
+		} else {
+			g.runPlain()
+		}
+	})
 }
 
 // stalls reports whether a slow command that has ended with err leads to frontend.ErrStalled.
@@ -233,52 +239,17 @@ func (g *group) skipRest() (n int) {
 	return n
 }
 
-// complete ends the group after its first n commands, and returns the next width. The size of a
+// complete ends the group after its first n commands, and chooses the next width. The size of a
 // value is unknown until it has been read, so the width grows in steps, and only as far as values
 // like the last ones fit in half a batch.
-func (g *group) complete(n int) (next int) {
+func (g *group) complete(n int, slowest time.Duration) frontend.Step {
 	const growth = 4
 	size := max(g.bytes, g.batch.Complete(g.errs[:n]), 1)
 	fitting := max(n*(frontend.MaxBatchBytes/2)/size, 1)
-	next = min(fitting, growth*g.width, frontend.MaxPipeline)
+	step := frontend.Step{NextWidth: min(fitting, growth*g.width, frontend.MaxPipeline),
+		Slowest: slowest, IsNarrowed: g.isNarrowed}
 	g.release()
-	return next
-}
-
-// maxSlotWait equals the time for which an overloaded node retries a command anyway. A worker then
-// borrows a slot, because a write that outlasts the timeout of its client could undo a newer one.
-const maxSlotWait = time.Second
-
-// runChains runs the chains that are not plain. In a burst, its workers wait for slots instead of
-// being refused. The first one borrows a slot at once, because slow partitions may hold them all.
-func (g *group) runChains() {
-	if len(g.others) == 1 {
-		g.runChain(g.others[0])
-		return
-	}
-	ctx, stopWaiting := context.WithTimeout(g.ctx, maxSlotWait)
-	var started atomic.Int32
-	frontend.Concurrently(len(g.others), func(worker int) {
-		defer stopWaiting()
-		hasSlot := g.x.slots.TryAcquire(1) || worker > 0 && g.x.slots.Acquire(ctx, 1) == nil
-		if !hasSlot {
-			g.x.debt.Add(1)
-		}
-		defer g.x.releaseSlot()
-		for n := started.Add(1); int(n) <= len(g.others); n = started.Add(1) {
-			g.runChain(g.others[n-1])
-		}
-	})
-}
-
-// releaseSlot repays a borrowed slot before it admits another worker.
-func (x *Executor) releaseSlot() {
-	for n := x.debt.Load(); n > 0; n = x.debt.Load() {
-		if x.debt.CompareAndSwap(n, n-1) {
-			return
-		}
-	}
-	x.slots.Release(1)
+	return step
 }
 
 // runChain runs at least the first command of a chain.

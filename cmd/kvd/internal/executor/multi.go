@@ -59,13 +59,13 @@ func (x *Executor) runMulti(ctx context.Context, c *frontend.Command) error {
 // command that spans workers waits for all commands before it.
 func (m *multi) apply() {
 	queues := make([][]int, multiWorkers)
+	window := m.x.window
 	drain := func() {
 		busy := slices.DeleteFunc(slices.Clone(queues), func(l []int) bool { return len(l) == 0 })
-		frontend.Concurrently(len(busy), func(worker int) {
-			for _, i := range busy[worker] {
-				m.run(i)
-			}
-		})
+		for len(busy) > 0 {
+			done := window.Widen(len(busy), window.Command, func(n int) { m.runQueues(busy[:n]) })
+			busy = busy[done:]
+		}
 		clear(queues)
 	}
 	hasLeaders := m.x.hasLeaders()
@@ -80,6 +80,14 @@ func (m *multi) apply() {
 		m.run(i)
 	}
 	drain()
+}
+
+func (m *multi) runQueues(queues [][]int) {
+	frontend.Concurrently(len(queues), func(worker int) {
+		for _, i := range queues[worker] {
+			m.run(i)
+		}
+	})
 }
 
 // workerOf returns the worker for a command, if all its keys map to the same one.

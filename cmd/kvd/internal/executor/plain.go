@@ -58,7 +58,7 @@ func (p *plainCommand) prepare(index int) bool {
 	c := &g.commands[index]
 	p.index = index
 	p.key.key = c.Keys[0]
-	t.init(g.ctx, g.x.store, c.Options)
+	t.init(g.ctx, g.x, c.Options)
 	t.declared = &p.key
 	if c.Options.IsReadOnly {
 		r.Op = wire.Op{Kind: wire.KindRead, Key: p.key.key}

@@ -3,7 +3,6 @@ package frontend
 import (
 	"bytes"
 	"slices"
-	"time"
 
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/replication/access"
@@ -84,7 +83,7 @@ type Group interface {
 	TryFinish() bool
 	// Finish completes the commands as Executor.Run does, and ends the Group. It does not block if
 	// TryFinish has succeeded.
-	Finish() (next int, slowest time.Duration)
+	Finish() Step
 }
 
 // Waiter is a connection that awaits responses. Resume must not block.

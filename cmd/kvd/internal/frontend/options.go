@@ -33,6 +33,8 @@ type Options struct {
 	// Memory and Connections are shared by all front ends of a node. nil means no limit.
 	Memory      *budget.Memory
 	Connections *connlimit.Pool
+	// Window is shared too. With nil, the front end has one of its own.
+	Window *Window
 
 	// Evictor is nil if the node evicts nothing.
 	Evictor interface {

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/replication"
 	"kvd/replication/client"
 )
@@ -94,6 +95,7 @@ func Concurrently(n int, do func(i int)) {
 					panics.Store(&fault)
 				}
 			}()
+			memory.GrowStack(memory.RequestStackBytes)
 			do(i)
 		})
 	}

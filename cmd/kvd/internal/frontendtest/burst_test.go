@@ -2,6 +2,7 @@ package frontendtest
 
 import (
 	"fmt"
+	"io"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -11,6 +12,106 @@ import (
 
 	"kvd/cmd/kvprove/testform"
 )
+
+// burst is what each connection sends at once. In repeated, # stands for a key of its own.
+type burst struct {
+	via                   protocol
+	first, repeated, last string
+	keys                  int
+	replies               string
+}
+
+func (b burst) request(connection int) string {
+	var request strings.Builder
+	for i := range b.keys {
+		request.WriteString(strings.ReplaceAll(b.repeated, "#", fmt.Sprint("k", connection, "-", i)))
+	}
+	return b.first + request.String() + strings.ReplaceAll(b.last, "#", fmt.Sprint("k", connection, "-", b.keys-1))
+}
+
+// run sends the burst on new connections to the first node, and returns how long it has taken.
+func (b burst) run(t *testing.T, c *cluster, connections int) time.Duration {
+	var clients sync.WaitGroup
+	var report sync.Once
+	began := time.Now()
+	for i := range connections {
+		conn := c.process(0).dial(b.via)
+		clients.Go(func() { _, _ = io.WriteString(conn, b.request(i)) }) // the reader reports a failure
+		clients.Go(func() {
+			defer conn.Close()
+			for want := range strings.FieldsSeq(b.replies) {
+				if got, err := conn.in.ReadString('\n'); !strings.HasPrefix(got, want) {
+					report.Do(func() { t.Errorf("after %v: got %q, %v; want %s", time.Since(began), got, err, want) })
+					return
+				}
+			}
+		})
+	}
+	clients.Wait()
+	return time.Since(began)
+}
+
+func redisPipeline(command, reply string, n int) burst {
+	return burst{via: viaRedis, repeated: command + "\r\n", keys: n, replies: strings.Repeat(reply+" ", n)}
+}
+
+// servesPerSecond makes the requests to a store queue, as they do for a busy processor. As on a real
+// node, a read costs a third of a write.
+func servesPerSecond(writes int) func(int, storeCall) *fault {
+	turn := make(chan struct{}, 1)
+	return func(_ int, call storeCall) *fault {
+		cost := time.Second / time.Duration(writes)
+		if call.method == "Get" {
+			cost /= 3
+		}
+		turn <- struct{}{}
+		time.Sleep(cost)
+		<-turn
+		return nil
+	}
+}
+
+// Each burst holds more work than the node does within the timeout of a command.
+func TestBurstOnlySlowsANodeDown(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	for name, b := range map[string]burst{
+		"SET":    redisPipeline("SET # v", "+OK", 80),
+		"GET":    redisPipeline("GET #", "$-1", 160),
+		"INCR":   redisPipeline("INCR #", ":1", 64),
+		"HSET":   redisPipeline("HSET # f v", ":1", 32),
+		"script": redisPipeline(`EVAL "return redis.call('incr', KEYS[1])" 1 #`, ":1", 32),
+		"MSET":   {viaRedis, "MSET", " # v", "\r\n", 64, "+OK"},
+		"MGET":   {viaRedis, "MGET", " #", "\r\n", 160, "*160" + strings.Repeat(" $-1", 160)},
+		"MULTI": {viaRedis, "MULTI\r\n", "SET # v\r\n", "EXEC\r\n", 101,
+			"+OK " + strings.Repeat("+QUEUED ", 101) + "*101" + strings.Repeat(" +OK", 101)},
+		// A write that fails without a reply closes the connection.
+		"noreply": {viaMemcached, "", "set # 0 0 1 noreply\r\nv\r\n", "get #\r\n", 80, "VALUE v END"},
+	} {
+		for node, memory := range map[string]int64{"normal": 4 << 30, "small": memoryBytes} {
+			t.Run(name+"/"+node, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					b.run(t, startClusterWith(t, 1, 1, servesPerSecond(1500), memory), 300)
+				})
+			})
+		}
+	}
+}
+
+// Requests to distant replicas take long without loading the node, so many must be in flight.
+func TestDistantReplicasDoNotNarrowCommands(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const delay = 120 * time.Millisecond
+		c := startCluster(t, 1, 1, func(int, storeCall) *fault {
+			time.Sleep(delay)
+			return nil
+		})
+		b := burst{viaRedis, "MSET", " # v", "\r\n", 128, "+OK"}
+		if alone, together := b.run(t, c, 1), b.run(t, c, 100); together >= alone+delay {
+			t.Errorf("one MSET takes %v, and 100 take %v", alone, together)
+		}
+	})
+}
 
 // Together, the pipelines have more hash tags than a node admits requests, and each commit is slow.
 func TestBurstOfPipelinesIsNotRefused(t *testing.T) {

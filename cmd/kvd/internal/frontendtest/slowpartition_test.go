@@ -23,7 +23,7 @@ func TestPipelinesOnSlowPartitionsDoNotDelayOthers(t *testing.T) {
 	})
 }
 
-// checkPipelineRunsWithin sends a pipeline that writes the key b while slow ones hold all slots.
+// checkPipelineRunsWithin sends a pipeline that writes the key b while many slow ones are running.
 func checkPipelineRunsWithin(t *testing.T, request string, timeout time.Duration) {
 	synctest.Test(t, func(t *testing.T) {
 		const connections, commands, delay = 29, 16, 4 * time.Second
@@ -57,5 +57,32 @@ func checkPipelineRunsWithin(t *testing.T, request string, timeout time.Duration
 		if _, value := conn.readLine(), conn.readLine(); value != "new" {
 			t.Errorf("the value is %q, want the newer one", value)
 		}
+	})
+}
+
+// With a full window, a command waits only for the earlier ones of its own connection. It is not
+// executed if the node finds meanwhile that its client has gone.
+func TestFullWindowDelaysOnlyTheRestOfASlowPipeline(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const delay = 4 * time.Second
+		c := startClusterWith(t, 1, 1, func(_ int, call storeCall) *fault {
+			if strings.Contains(call.key, "slow") {
+				time.Sleep(delay)
+			}
+			return nil
+		}, 32<<20)
+		for i := range 100 {
+			c.process(0).dial(viaRedis).send(redisPipeline("SET slow# v", "", 16).request(i))
+			synctest.Wait()
+		}
+		impatient := c.process(0).dial(viaRedis)
+		impatient.send("SET slow v\r\nSET k0-0 old\r\n")
+		time.Sleep(time.Second)
+		_ = impatient.Close()
+		if took := redisPipeline("SETNX # new", ":1", 16).run(t, c, 1); took > delay/10 {
+			t.Errorf("a pipeline of healthy keys took %v", took)
+		}
+		time.Sleep(6 * delay)
+		redisPipeline("GET #", "$3 new", 1).run(t, c, 1)
 	})
 }

@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/lsm/procs"
 )
 
@@ -268,7 +269,7 @@ func (l *loop) enqueue(all ...*Conn) {
 
 // runGroups executes shared batches until no connection is queued.
 func (l *loop) runGroups() {
-	growStack(0)
+	memory.GrowStack(memory.RequestStackBytes)
 	for {
 		l.mu.Lock()
 		all := l.group
@@ -286,16 +287,6 @@ func (l *loop) runGroups() {
 		}
 		clear(all)
 	}
-}
-
-// growStack grows the stack of a new goroutine to the size that a transaction needs. The runtime
-// adjusts every frame when it grows a stack, so doing that deep inside the engine costs more than
-// the rest of a write.
-//
-//go:noinline
-func growStack(i int) byte {
-	var frame [8 << 10]byte
-	return frame[i]
 }
 
 // executeGroup executes the commands of a prefix of all, and returns its length. After a panic

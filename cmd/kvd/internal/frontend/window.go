@@ -1,0 +1,57 @@
+package frontend
+
+import (
+	"cmp"
+	"sync/atomic"
+
+	"kvd/lsm/budget"
+)
+
+// Window limits the requests that the Redis and memcached commands of a node have in flight. Each
+// step of a pipeline, or of a command with many keys, starts only as many as the window allows. The
+// rest of a burst thus stays with its connections, where it has no goroutine and no deadline.
+//
+// Nothing waits for the window, because slow partitions could fill it: a step always starts at
+// least one request.
+type Window struct {
+	// These are the parts of windowSize that one request takes.
+	Plain    int // a read or a write of one key
+	Command  int // any other command, which has goroutines here and at its leader
+	BulkRead int // a key of Store.GetAll, which reads about half of its keys at a time
+
+	used atomic.Int64
+}
+
+const windowSize = 1 << 24
+
+// NewWindow returns the window of a node with the given memory for requests, which may be nil. It
+// is nearly as large as the number of requests that the node admits, because distant replicas need
+// that many in flight. The rest is left for single commands and for other protocols.
+func NewWindow(m *budget.Memory) *Window {
+	const requestBytes, defaultAdmitted, maxAdmitted = 32 << 10, 4096, 8192
+	admitted := min(cmp.Or(m.Limit()/requestBytes, defaultAdmitted), maxAdmitted)
+	requests := max(int(admitted)*7/8, MaxTogether)
+	// A node admits only half as many commands for leaders. The smallest nodes exceed that by a few
+	// hundred, whose retries cost less than another step of their pipelines.
+	commands := max(requests/2, min(requests, 1024))
+	return &Window{Plain: windowSize / requests, Command: windowSize / commands,
+		BulkRead: windowSize / (2 * requests)}
+}
+
+// Allowance returns how much of the window the next step may take: a quarter of what is free. If a
+// step could take all of it, the first connections would keep their width throughout a burst, and
+// the others would run one command at a time.
+func (w *Window) Allowance() int { return int(max(windowSize-w.used.Load(), 0) / 4) }
+
+// Add takes a part of the window, or returns it if it is negative.
+func (w *Window) Add(part int) { w.used.Add(int64(part)) }
+
+// Widen runs a step of a command, which already counts as one request. It calls send with the
+// number of requests that the step may send at once, from 1 to wanted, and returns that number.
+func (w *Window) Widen(wanted, partEach int, send func(n int)) int {
+	extra := min(wanted-1, w.Allowance()/partEach)
+	w.Add(extra * partEach)
+	defer w.Add(-extra * partEach)
+	send(1 + extra)
+	return 1 + extra
+}
