@@ -73,7 +73,29 @@ func (t *turn) redisCommands(s *redisService) error {
 			}
 		}
 	}
+	job.callers, job.depth = 1000, 64
+	t.redisBurst(s, job)
 	return nil
+}
+
+// redisBurst sends one pipeline of writes from each caller, all at once. Failures are a result.
+func (t *turn) redisBurst(s *redisService, job redisJob) {
+	var failed atomic.Int64
+	var callers sync.WaitGroup
+	began, cpu := time.Now(), s.serverCPU()
+	for i := range job.callers {
+		callers.Go(func() {
+			if s.pipeline(job, i%len(s.primaries)) != nil {
+				failed.Add(1)
+			}
+		})
+	}
+	callers.Wait()
+	done := float64((job.callers - int(failed.Load())) * job.depth)
+	t.record(fmt.Sprintf("SET, burst of %d pipelines of %d", job.callers, job.depth),
+		figure{"µs of server CPU per request", microsEach(s.serverCPU()-cpu, max(done, 1))},
+		figure{"kops/s", done / time.Since(began).Seconds() / 1000},
+		figure{"% of pipelines succeed", 100 * done / float64(job.callers*job.depth)})
 }
 
 func redisKey(n uint64) []byte { return fmt.Appendf(nil, "%016x", n) }
