@@ -9,7 +9,7 @@ import (
 // rangeTombstoneCost is the benefit, in bytes, of removing a range tombstone, in addition to the
 // data that it deletes. Every read checks the range tombstones, and one is removed only when all
 // tables that it affects have been rewritten. This cost limits them to a small number per megabyte
-// of the tree.
+// of the tree. It is no garbage, so only the picker counts it.
 const rangeTombstoneCost = 16 << 10
 
 // PickDrop returns a delete-only compaction, which removes tables that range tombstones cover
@@ -77,8 +77,11 @@ func (p *Picker) pickDeletedIn(l *Levels, t *Targets, level int, c Credit, o *Li
 		return Job{}, false
 	}
 	for i, m := range l[level] {
-		if o.anyBusy(m) ||
-			!c.Pays(rewriteCost(l[level][i:i+1]), o.rangeDeletedBytes(level, i, m), 0) {
+		if o.anyBusy(m) {
+			continue
+		}
+		benefit := o.rangeDeletedBytes(level, i, m, rangeTombstoneCost)
+		if !c.Pays(rewriteCost(l[level][i:i+1]), benefit, 0) {
 			continue
 		}
 		j := makeJob(l, p.config, t, level, level, []*sstable.Meta{m}, nil)
@@ -104,9 +107,8 @@ const (
 )
 
 // rangeDeletedBytes estimates the bytes that range tombstones delete from m, which is table i of
-// the level, plus rangeTombstoneCost for each of those tombstones. Its cost is logarithmic in their
-// number.
-func (o *Limits) rangeDeletedBytes(level, i int, m *sstable.Meta) (sum uint64) {
+// the level, plus extra for each of those tombstones. Its cost is logarithmic in their number.
+func (o *Limits) rangeDeletedBytes(level, i int, m *sstable.Meta, extra uint64) (sum uint64) {
 	lo, hi, n := m.Smallest.User, m.Largest.User, 0
 	for _, r := range o.Deleted {
 		n += len(r.overlapping(lo, hi))
@@ -116,32 +118,35 @@ func (o *Limits) rangeDeletedBytes(level, i int, m *sstable.Meta) (sum uint64) {
 	}
 	if n <= exactTombstones {
 		for _, t := range o.Deleted.Overlapping(lo, hi) {
-			sum += o.benefit(level, i, m, t, 1, m.Bytes)
+			sum += o.benefit(level, i, m, t, 1, m.Bytes, extra)
 		}
 		return sum
 	}
 	for _, r := range o.Deleted { // keys that several lists delete are counted repeatedly
-		sum += o.sampleDeletedBytes(level, i, m, r.overlapping(lo, hi))
+		sum += o.sampleDeletedBytes(level, i, m, r.overlapping(lo, hi), extra)
 	}
 	return sum
 }
 
 // sampleDeletedBytes implements rangeDeletedBytes for a long list of tombstones that overlap m.
-func (o *Limits) sampleDeletedBytes(level, i int, m *sstable.Meta, r RangeTombstones) uint64 {
+func (o *Limits) sampleDeletedBytes(
+	level, i int, m *sstable.Meta, r RangeTombstones, extra uint64,
+) uint64 {
 	if len(r) == 0 {
 		return 0
 	}
 	half, spanned := len(r)/2, o.Between(level, i, r[0].Lower, r[len(r)-1].Upper)
 	if len(r) == 1 || spanned <= m.Bytes/sampledParts {
-		return o.benefit(level, i, m, r[half], len(r), spanned)
+		return o.benefit(level, i, m, r[half], len(r), spanned, extra)
 	}
-	return o.sampleDeletedBytes(level, i, m, r[:half]) + o.sampleDeletedBytes(level, i, m, r[half:])
+	return o.sampleDeletedBytes(level, i, m, r[:half], extra) +
+		o.sampleDeletedBytes(level, i, m, r[half:], extra)
 }
 
 // benefit estimates the benefit of applying count tombstones like t to m, of which they span at
 // most the given bytes.
 func (o *Limits) benefit(
-	level, i int, m *sstable.Meta, t RangeTombstone, count int, spanned uint64,
+	level, i int, m *sstable.Meta, t RangeTombstone, count int, spanned, extra uint64,
 ) uint64 {
 	if !t.mayDeleteFrom(m) {
 		return 0
@@ -150,7 +155,7 @@ func (o *Limits) benefit(
 	if t.Seq <= m.MaxSeq { // assume that sequence numbers are evenly distributed
 		n = scale(n, uint64(t.Seq-m.MinSeq), uint64(m.MaxSeq-m.MinSeq+1))
 	}
-	return n + uint64(count)*rangeTombstoneCost
+	return n + uint64(count)*extra
 }
 
 // DeletedBytes estimates the table bytes that range tombstones delete.
@@ -160,7 +165,7 @@ func (l *Levels) DeletedBytes(o *Limits) (sum uint64) {
 	}
 	for level := range l {
 		for i, m := range l[level] {
-			sum += min(o.rangeDeletedBytes(level, i, m), m.Bytes)
+			sum += min(o.rangeDeletedBytes(level, i, m, 0), m.Bytes)
 		}
 	}
 	return sum

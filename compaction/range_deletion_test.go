@@ -42,9 +42,13 @@ func TestDeletedBytesSamplesManyTombstones(t *testing.T) {
 			to, _ := strconv.Atoi(string(upper))
 			return uint64(to-from) * keyBytes
 		}}
-		want := uint64(keys/2+n)*keyBytes + uint64(n+1)*rangeTombstoneCost
+		want := uint64(keys/2+n) * keyBytes
 		if got := (&Levels{bottomLevel: {m}}).DeletedBytes(o); got != want || calls > 100 {
 			t.Errorf("%d tombstones: %d bytes, want %d; %d index searches", n, got, want, calls)
+		}
+		want += uint64(n+1) * rangeTombstoneCost
+		if got := o.rangeDeletedBytes(bottomLevel, 0, m, rangeTombstoneCost); got != want {
+			t.Errorf("%d tombstones: the picker counts %d bytes, want %d", n, got, want)
 		}
 	}
 }

@@ -44,10 +44,11 @@ type memtable struct {
 	base  sstable.Seq                  // all entries are newer than this; immutable
 
 	// Guarded by the commit lock until the memtable is full, and immutable afterward.
-	used    int64 // reserved bytes of the arena
-	lastSeq sstable.Seq
-	entries uint64
-	links   bool // new entries go into list
+	used       int64 // reserved bytes of the arena
+	rangeBytes int64 // estimated heap of its range tombstones
+	lastSeq    sstable.Seq
+	entries    uint64
+	links      bool // new entries go into list
 
 	hasExpiring bool // an entry has an expiry time; guarded by the commit lock
 	isUnindexed bool // during WAL replay, which builds the index only of memtables that it keeps
@@ -114,11 +115,16 @@ func (m *memtable) reserve(w *preparedBatch) (at uint32, links, ok bool) {
 	m.used += m.bytesOf(w)
 	m.entries += uint64(w.Count)
 	m.hasExpiring = m.hasExpiring || w.HasExpiring
+	if w.Ranges > 0 {
+		const listedBytes = 64 // a compaction.RangeTombstone without its keys
+		m.rangeBytes += int64(w.Ranges) * (listedBytes + int64(len(w.Record))/int64(w.Count))
+	}
 	return at, m.links, true
 }
 
 func (m *memtable) fits(w *preparedBatch) bool {
-	return m.used+m.bytesOf(w) <= int64(len(m.arena.Bytes)) &&
+	size := int64(len(m.arena.Bytes))
+	return m.used+m.bytesOf(w) <= size && m.rangeBytes <= size/2 &&
 		m.entries+uint64(w.Count) <= m.index.MaxEntries() && !m.full.Load()
 }
 
