@@ -51,7 +51,11 @@ func (l *levelIter) enter(i int) bool {
 			l.err = err
 			return false
 		}
-		l.it.Init(r, l.opts)
+		opts := l.opts
+		if l.tables[i].remote != nil { // the cache of the object store has its own readahead
+			opts.ReadaheadBytes = max(opts.ReadaheadBytes, 1)
+		}
+		l.it.Init(r, opts)
 		l.at, l.open = i, true
 	}
 	return l.err == nil

@@ -42,6 +42,7 @@ type Cache struct {
 	pinned               atomic.Int64
 	scanHits, scanMisses atomic.Int64 // of NoFill iterators and BackgroundGet; not in the above
 	waiting              atomic.Int32 // lookups that are waiting for the disk
+	scans                atomic.Int64 // iterators with a large readahead buffer; see scanState
 	yielder              missYielder
 
 	mu        sync.Mutex
@@ -198,6 +199,16 @@ func (c *Cache) insert(r *Reader, i int, b *block) {
 	if !c.mu.TryLock() || !c.insertLocked(r, i, b, bytes) {
 		c.yielder.yield()
 	}
+}
+
+// hasSpace reports whether more is free than the reserve of evictLocked. Like insert, it does not
+// wait for the mutex.
+func (c *Cache) hasSpace() bool {
+	if !c.mu.TryLock() {
+		return false
+	}
+	defer c.mu.Unlock()
+	return c.used+3*c.log.batchBytes() < c.budget
 }
 
 // preload inserts a page that no lookup has needed yet, provided that pages then take at most half

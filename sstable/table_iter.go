@@ -14,7 +14,7 @@ type IterOptions struct {
 	// new ones. It is for one-time scans such as compactions.
 	NoFill bool
 	// ReadaheadBytes is the read size on a cache miss. It is rounded down to whole blocks, with a
-	// minimum of one block.
+	// minimum of one block. With 0, the iterator adapts to the length of its scan; see scanState.
 	ReadaheadBytes int
 	// Lower and Upper bound the iteration to the blocks that may contain keys in [Lower, Upper).
 	// The first and last of those blocks may also yield entries outside the bounds. Seek keys must
@@ -43,9 +43,10 @@ type TableIter struct {
 	trailer uint64
 	value   []byte
 
-	scratch    scratch // for uncached blocks; stored is the readahead window
-	windowFrom int     // blocks [windowFrom, windowTo) are in scratch.stored
+	scratch    scratch // for uncached blocks
+	windowFrom int     // blocks [windowFrom, windowTo) are in windowBuffer
 	windowTo   int
+	scan       scanState
 	misses     int64
 	hits       int64
 
@@ -76,6 +77,7 @@ func (r *Reader) NewIter(o IterOptions) *TableIter {
 func (it *TableIter) Init(r *Reader, o IterOptions) {
 	it.flushStats()
 	it.unpin()
+	it.endScan()
 	it.r, it.o, it.err, it.valid = r, o, nil, false
 	it.x = &r.index
 	it.windowFrom, it.windowTo = 0, 0
@@ -86,6 +88,7 @@ func (it *TableIter) Init(r *Reader, o IterOptions) {
 func (it *TableIter) Close() error {
 	it.flushStats()
 	it.unpin()
+	it.endScan()
 	it.r, it.x, it.valid, it.value = nil, nil, false, nil
 	it.windowFrom, it.windowTo = 0, 0
 	it.scratch.trim()
@@ -162,9 +165,19 @@ func (it *TableIter) Last() bool {
 	return it.checkOpen() && it.lastOf(it.r.blocks-1)
 }
 
+// endsAt reports whether the upper bound excludes the blocks after block i, which is in it.x.
+func (it *TableIter) endsAt(i int) bool {
+	return len(it.o.Upper) > 0 && !it.x.before(i-it.x.first, it.o.Upper)
+}
+
+// beginsAfter reports whether the lower bound excludes block i, which is in it.x.
+func (it *TableIter) beginsAfter(i int) bool {
+	return len(it.o.Lower) > 0 && it.x.before(i-it.x.first, it.o.Lower)
+}
+
 // nextBlock moves to the first entry of the next block.
 func (it *TableIter) nextBlock() bool {
-	if upper := it.o.Upper; len(upper) > 0 && !it.x.before(it.index-it.x.first, upper) {
+	if it.endsAt(it.index) {
 		it.valid = false
 		return false
 	}
@@ -217,9 +230,7 @@ func (it *TableIter) prefetchFrom(i int) {
 
 // previousBlock moves to the last entry of the block before this one.
 func (it *TableIter) previousBlock() bool {
-	lower := it.o.Lower
-	if it.index > 0 && len(lower) > 0 &&
-		(!it.locate(it.index-1) || it.x.before(it.index-1-it.x.first, lower)) {
+	if it.index > 0 && (!it.locate(it.index-1) || it.beginsAfter(it.index-1)) {
 		it.valid = false
 		return false
 	}
@@ -347,6 +358,9 @@ func (it *TableIter) load(i int, backward bool) bool {
 	if it.block != nil && it.index == i && !it.isEvicted() {
 		return true
 	}
+	if it.block == nil || i > it.index+1 || i < it.index-1 {
+		it.scan.bytes = 0
+	}
 	it.unpin()
 	if it.hits+it.misses >= statsFlushBlocks {
 		it.flushStats()
@@ -389,14 +403,14 @@ func (it *TableIter) read(i int, backward bool) error {
 	if i < it.windowFrom || i >= it.windowTo {
 		from, to := it.window(i, backward)
 		// After a seek the read is random. From then on, the kernel's read-ahead serves a scan.
-		random := it.o.ReadaheadBytes == 0 && (backward || i != it.index+1)
+		random := it.o.ReadaheadBytes == 0 && to == from+1 && (backward || i != it.index+1)
 		it.windowFrom, it.windowTo = 0, 0
-		it.scratch.stored = resize(it.scratch.stored, int(it.offsetOf(to)-it.offsetOf(from)))
+		buffer := it.windowBuffer(from, to)
 		var err error
 		if random {
-			err = it.r.readBlock(it.scratch.stored, int64(it.offsetOf(from)), readWait)
+			err = it.r.readBlock(buffer, int64(it.offsetOf(from)), readWait)
 		} else {
-			err = readFull(it.r.f, it.scratch.stored, it.r.id.Num, int64(it.offsetOf(from)))
+			err = readFull(it.r.f, buffer, it.r.id.Num, int64(it.offsetOf(from)))
 		}
 		if err != nil {
 			return err
@@ -406,7 +420,9 @@ func (it *TableIter) read(i int, backward bool) error {
 	if err := it.r.decode(it.offsetOf(i), it.storedBlock(i), &it.scratch); err != nil {
 		return err
 	}
-	if !it.o.NoFill {
+	it.scan.bytes += it.offsetOf(i+1) - it.offsetOf(i)
+	it.scan.blocks++
+	if it.cachesBlock() {
 		it.r.cache.insert(it.r, i, &it.scratch.block)
 	}
 	return nil
@@ -415,17 +431,19 @@ func (it *TableIter) read(i int, backward bool) error {
 // storedBlock returns the stored bytes of block i, which must be in the readahead window.
 func (it *TableIter) storedBlock(i int) []byte {
 	start := it.offsetOf(it.windowFrom)
-	return it.scratch.stored[it.offsetOf(i)-start : it.offsetOf(i+1)-start]
+	return it.windowBuffer(it.windowFrom, it.windowTo)[it.offsetOf(i)-start : it.offsetOf(i+1)-start]
 }
 
 // window returns the blocks [from, to) to read when block i is wanted.
 func (it *TableIter) window(i int, backward bool) (from, to int) {
-	limit := uint64(max(it.o.ReadaheadBytes, 0))
+	limit := it.readaheadBytes()
 	from, to = i, i+1
-	for !backward && it.x.has(to) && it.offsetOf(to+1)-it.offsetOf(from) <= limit {
+	for !backward && it.x.has(to) && it.offsetOf(to+1)-it.offsetOf(from) <= limit &&
+		!it.endsAt(to-1) {
 		to++
 	}
-	for backward && it.x.has(from-1) && it.offsetOf(to)-it.offsetOf(from-1) <= limit {
+	for backward && it.x.has(from-1) && it.offsetOf(to)-it.offsetOf(from-1) <= limit &&
+		!it.beginsAfter(from-1) {
 		from--
 	}
 	return from, to
