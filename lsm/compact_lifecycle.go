@@ -3,6 +3,7 @@ package lsm
 import (
 	"kvd/compaction"
 	"kvd/lsm/procs"
+	"kvd/sstable"
 )
 
 // A short-lived program leaves a new SSTable on every run, and never stays up long enough for a
@@ -34,20 +35,47 @@ func (cp *compactor) compactAtOpen() {
 	cp.hadGarbage, cp.openSeq = cp.hasExcessGarbageLocked(), cp.db.published.Seq()
 }
 
-// compactAtClose spends what this process has earned by the SSTables that it leaves in level 0. The
-// next process may be read-only, and could then never compact them. A server skips this compaction,
-// because its restart continues the work. So does a database whose jobs may need downloads.
+// maxReplayBytes is the size of the memtables that Close may leave to the next Open. Each read-only
+// Open would replay them again.
+const maxReplayBytes = 4 << 20
+
+// prepareClose does the work that the next process could not do if it is read-only. A server skips
+// it, because its restart continues the work. So does a database whose jobs may need downloads. The
+// result is that of flushAtClose.
+func (db *DB) prepareClose() (synced sstable.Seq) {
+	mayDownload := db.opts.Tier.Store != nil || db.opts.Restore != nil
+	if db.compactor.yield.Load() != nil || mayDownload || db.beginCall() != nil {
+		return 0
+	}
+	defer db.endCall()
+	synced = db.flushAtClose()
+	db.compactor.compactAtClose()
+	return synced
+}
+
+// flushAtClose flushes large memtables. It first syncs the WAL, so that no failure of the flush can
+// lose a write, and returns the last sequence number that it has synced, or 0.
+func (db *DB) flushAtClose() (synced sstable.Seq) {
+	db.commit.Lock()
+	last, used := db.commit.lastSeq, db.commit.mem.used
+	for _, m := range db.state.Load().frozen {
+		used += m.used
+	}
+	db.commit.Unlock()
+	if used <= maxReplayBytes || db.disk.State().IsLow || db.Apply(new(Batch), Sync) != nil {
+		return 0
+	}
+	_ = db.Flush() // a failure has been logged, and the next Open replays the WAL
+	return last
+}
+
+// compactAtClose spends what this process has earned by the SSTables that it leaves in level 0.
 //
 // If earlier runs have left too much garbage, Close also starts jobs until this process has
 // compacted BaseBytes. Open could not do that, because it cannot tell a short run from a server.
 // A process that has only read does not wait for those jobs.
 func (cp *compactor) compactAtClose() {
 	db := cp.db
-	mayDownload := db.opts.Tier.Store != nil || db.opts.Restore != nil
-	if cp.yield.Load() != nil || mayDownload || db.beginCall() != nil {
-		return
-	}
-	defer db.endCall()
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	db.bulk.endLocked()

@@ -174,17 +174,18 @@ func (db *DB) newFileNum() uint64 { return db.fileNum.Add(1) - 1 }
 // [NoSync] writes, are present at the next Open. Close releases the disk space that the WAL and the
 // manifest had reserved. Call [DB.Flush] first to leave no records in the WAL either.
 //
-// If this process has filled level 0, as a bulk load does, Close first compacts it. That takes time
-// in proportion to what the process has written there. Close also compacts a level 0 that many
-// short runs have left with 48 SSTables. If they have left over 25% of garbage and this process has
-// written anything, it starts compactions until the process has compacted Compaction.BaseBytes. The
-// kvd server skips all this, and so does a database that is tiered or being restored.
+// Close first flushes memtables of over 4 MiB, so that the next Open need not replay them. If this
+// process has filled level 0, as a bulk load does, Close compacts it. That takes time in proportion
+// to what the process has written there. Close also compacts a level 0 that many short runs have
+// left with 48 SSTables. If they have left over 25% of garbage and this process has written
+// anything, it starts compactions until the process has compacted Compaction.BaseBytes. The kvd
+// server skips all this, and so does a database that is tiered or being restored.
 //
 // Close iterators and snapshots first; otherwise Close returns an error that reports how many are
 // open. After Close, snapshot reads fail, and iterators may fail when they need data that is not in
 // memory. A second Close returns [ErrClosed].
 func (db *DB) Close() error {
-	db.compactor.compactAtClose()
+	synced := db.prepareClose()
 	db.commit.Lock()
 	db.mu.Lock()
 	if db.closing {
@@ -222,6 +223,9 @@ func (db *DB) Close() error {
 		} else if broken == nil {
 			errs = append(errs, fmt.Errorf("close the WAL: %w", err))
 		}
+	}
+	if synced > 0 && synced == last {
+		errs = nil // they stem from the optional flush, and every write is durable
 	}
 	db.awaitIdle()
 	if broken == nil || broken.transient {
