@@ -297,13 +297,12 @@ func (p *Picker) levelZeroGarbageJob(l *Levels, t *Targets, c Credit, o *Limits)
 func (p *Picker) pushDownJob(
 	l *Levels, t *Targets, level int, m *sstable.Meta, c Credit, o *Limits,
 ) (Job, bool) {
-	freed, below := l.freedByPushDown(level, m, o)
-	if freed == 0 || level == 0 && !c.Pays(below, freed, 0) {
+	if level == 0 { // see levelZeroGarbageJob
 		return Job{}, false
 	}
-	if level == 0 {
-		j, ok := p.config.pickL0(l, t, l[0], m.Smallest.User, m.Largest.User, o)
-		return j, ok && c.Pays(j.InputBytes(), freed, 0)
+	freed, below := l.freedByPushDown(level, m, o)
+	if freed == 0 {
+		return Job{}, false
 	}
 	upper, lower := []*sstable.Meta{m}, l.Overlaps(level+1, m.Smallest.User, m.Largest.User)
 	candidate := Job{Level: level, Target: level + 1, Inputs: [2][]*sstable.Meta{upper, lower}}
