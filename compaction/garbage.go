@@ -301,14 +301,10 @@ func (p *Picker) pushDownJob(
 		return Job{}, false
 	}
 	freed, below := l.freedByPushDown(level, m, o)
-	if freed == 0 {
+	if freed == 0 || !c.Pays(m.Bytes+below, freed, 0) {
 		return Job{}, false
 	}
 	upper, lower := []*sstable.Meta{m}, l.Overlaps(level+1, m.Smallest.User, m.Largest.User)
-	candidate := Job{Level: level, Target: level + 1, Inputs: [2][]*sstable.Meta{upper, lower}}
-	if !c.Pays(m.Bytes+below, freed, 0) && !l.paysTogether(&candidate, c, o) {
-		return Job{}, false
-	}
 	j := makeJob(l, p.config, t, level, level+1, upper, lower)
 	j.Move = p.isTrivialMove(&j)
 	return j, true
