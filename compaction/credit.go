@@ -79,10 +79,6 @@ func (a *Account) NoteOutput(bytes uint64, isIdleWork bool) {
 	}
 }
 
-// NoteEarlyFlush records that an idle period flushes a memtable with the given bytes before it is
-// full. Its cost is the work that a small table causes later.
-func (a *Account) NoteEarlyFlush(bytes uint64) { a.debt += idleCredit * bytes }
-
 // BeginIdle begins an idle period and returns 0, or returns how much longer the pause must last. If
 // the debt exceeds Overdraft, the pause must last twice the time from the last idle period to the
 // last write, up to restAfter. Regular pauses are shorter.

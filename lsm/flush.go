@@ -131,7 +131,7 @@ func (db *DB) flushOldest() error {
 			raw += a.Meta.RawBytes + a.Meta.ReferencedBytes
 		}
 	}
-	db.writeIdle.flushedLocked(event.BytesWritten)
+	db.writeIdle.account.NoteOutput(event.BytesWritten, false)
 	db.counters.flushed.Add(event.BytesWritten)
 	db.pace.space.overwriteShare = 1 - insertShare
 	// The time of a small flush is mostly syncs, which would distort the rate.

@@ -54,7 +54,6 @@ type idleDetector struct {
 	seenAt  time.Time     // when seen last changed
 
 	written      atomic.Bool // there was a write since the last idle period; the timer is set
-	isFlushing   atomic.Bool // an idle period has caused the next flush
 	lastEstimate time.Time   // last check of the memtable while writes continued
 	estimating   sync.Mutex  // serializes calls of memtable.shadowedBytes
 }
@@ -149,17 +148,7 @@ func (d *idleDetector) onTimer() {
 		signal(d.db.disk.wake)
 	}
 	if of := d.poll(); of > 0 && d.flushReclaims(of) {
-		d.isFlushing.Store(of != busyFlushShare)
 		_ = d.db.Flush() // the next writer gets the error
-	}
-}
-
-// flushedLocked enters a flush in the account. The caller holds DB.mu.
-func (d *idleDetector) flushedLocked(bytes uint64) {
-	if d.isFlushing.Swap(false) {
-		d.account.NoteEarlyFlush(bytes)
-	} else {
-		d.account.NoteOutput(bytes, false)
 	}
 }
 
