@@ -29,9 +29,7 @@ const (
 	minIdleFlushBytes = 1 << 20
 	// While writes continue, the same check runs every busyFlushAfter, and the flush must reclaim
 	// 1/busyFlushShare of the tree. At a few writes per second, a memtable takes hours to fill.
-	busyFlushAfter, busyFlushShare = 5 * time.Second, 4
-	// The garbage in SSTables counts toward that share, but the flush must add 1/minFlushShare.
-	minFlushShare = 32
+	busyFlushAfter, busyFlushShare = 5 * time.Second, 32
 	// Only SSTables record when their entries expire, so a memtable of minIdleFlushBytes that has
 	// such entries is flushed after expiringFlushAfter without writes.
 	expiringFlushAfter = 5 * time.Second
@@ -214,12 +212,7 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 	for _, level := range s.version.totals[:ValueLevel] {
 		total += uint64(level.bytes + level.valueBytes)
 	}
-	share := total / of
-	if share > minIdleFlushBytes {
-		known := s.version.garbage(d.db.expiry.now())
-		share = max(share-min(known, share), total/minFlushShare)
-	}
-	least := max(minIdleFlushBytes, uint64(used), share)
+	least := max(minIdleFlushBytes, uint64(used), total/of)
 	if s.deletedBytes(s.flushed())+s.deletedValueBytes(s.flushed()) >= least {
 		return true
 	}
