@@ -195,7 +195,8 @@ func (p *Picker) IsLevelZeroFull(l *Levels) bool {
 
 // pickTable picks a table to compact into the next level. Among the pickWindow available tables
 // after the cursor, it chooses the one with the lowest ratio of overlapping bytes to its own size.
-// Tombstones count double, because the data that they delete is also reclaimed.
+// Tombstones count double, because the data that they delete is also reclaimed. Otherwise the
+// workload "churn" of the table of costs writes 12% more with pauses.
 func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bool) {
 	tables := l[level]
 	start := 0

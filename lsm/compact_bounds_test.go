@@ -109,14 +109,18 @@ func runPolicyStory(t *testing.T, seed uint64) {
 	t.Logf("%s, %s values, memtables of %d bytes", s.rhythm.name, s.sizes.name, s.options.MemtableBytes)
 	s.db = mustOpen(t, "data", s.options)
 	defer func() { mustClose(t, s.db) }()
-	for range 12 {
-		switch n := s.random.IntN(12); {
+	for range 16 {
+		switch n := s.random.IntN(16); {
 		case n == 0 || len(s.live) < s.sizes.pairs/4:
 			s.importPairs()
 		case n == 1:
 			s.seekBesideFlushes()
 		case n == 2:
 			s.deletePairs(1)
+		case n < 5:
+			s.deleteLargeRange(s.random.Float64() / 2)
+		case n < 7:
+			s.deleteSmallRanges(s.random.Float64() / 4)
 		default:
 			s.deletePairs(s.random.Float64() / 4)
 		}
@@ -161,6 +165,34 @@ func (s *policyStory) deletePairs(share float64) {
 		}
 		if isDeleted {
 			check(s.t, s.db.Delete(p.key, NoSync))
+			s.changed += p.bytes()
+		}
+		return isDeleted
+	})
+}
+
+// deleteLargeRange deletes about a share of the keys with one range tombstone.
+func (s *policyStory) deleteLargeRange(share float64) {
+	s.t.Logf("delete a range of %.2f", share)
+	from := s.random.Float64() * (1 - share)
+	lower, upper := fmt.Sprintf("%04x", int(from*0xffff)), fmt.Sprintf("%04xz", int((from+share)*0xffff))
+	check(s.t, s.db.DeleteRange([]byte(lower), []byte(upper), NoSync))
+	s.live = slices.DeleteFunc(s.live, func(p policyPair) bool {
+		isDeleted := lower <= string(p.key) && string(p.key) < upper
+		if isDeleted {
+			s.changed += p.bytes()
+		}
+		return isDeleted
+	})
+}
+
+// deleteSmallRanges deletes a share of the keys, each with a range tombstone of its own.
+func (s *policyStory) deleteSmallRanges(share float64) {
+	s.t.Logf("delete %.2f in small ranges", share)
+	s.live = slices.DeleteFunc(s.live, func(p policyPair) bool {
+		isDeleted := s.random.Float64() < share
+		if isDeleted {
+			check(s.t, s.db.DeleteRange(p.key, append(slices.Clip(p.key), 0), NoSync))
 			s.changed += p.bytes()
 		}
 		return isDeleted

@@ -61,6 +61,11 @@ func (k *KVD) Put(key, value []byte, ttl time.Duration) error {
 // Delete implements Engine.
 func (k *KVD) Delete(key []byte) error { return k.db.Delete(key, lsm.NoSync) }
 
+// DeleteRange implements Engine.
+func (k *KVD) DeleteRange(lower, upper []byte) error {
+	return k.db.DeleteRange(lower, upper, lsm.NoSync)
+}
+
 // Get implements Engine.
 func (k *KVD) Get(key []byte) error {
 	_, err := k.db.Get(key)

@@ -24,17 +24,22 @@ const (
 	getsPerBatch    = 4
 	batchesPerRun   = 3
 	timeSeries      = 1000
+	tenants         = 20
 )
 
 // Workloads are the values of Run.Workload. "hash" inserts keys at random places, "series" appends
 // to 1,000 prefixes, and "expiring" inserts keys that live until a tenth of the data is written.
-var Workloads = []string{"uniform", "zipf", "hash", "series", "queue", "expiring"}
+// "churn" deletes the oldest of scattered keys for each new one. "documents" deletes the range of a
+// key before it writes the key again, and "tenants" does that for a twentieth of the keys at once.
+var Workloads = []string{"uniform", "zipf", "hash", "series", "queue", "expiring", "churn",
+	"documents", "tenants"}
 
 // Engine is a database under test.
 type Engine interface {
 	// Put writes a pair, which expires unless ttl is 0.
 	Put(key, value []byte, ttl time.Duration) error
 	Delete(key []byte) error
+	DeleteRange(lower, upper []byte) error
 	Get(key []byte) error
 	SeekGE(key []byte) error
 	Flush() error
@@ -162,8 +167,32 @@ func (w *runner) write() error {
 	case "expiring":
 		ttl := w.Pause * time.Duration(w.loaded/10/w.batch)
 		return w.put(key(w.random.IntN(w.loaded), 1+w.step), ttl)
+	case "churn":
+		return errors.Join(w.put(w.churnKey(w.loaded+w.step), 0), w.engine.Delete(w.churnKey(w.step)))
+	case "documents":
+		i := w.random.IntN(w.loaded)
+		return errors.Join(w.engine.DeleteRange(key(i, 0), key(i+1, 0)), w.put(key(i, 0), 0))
+	case "tenants":
+		return w.reloadTenant()
 	}
 	return errors.New("unknown workload " + w.Workload)
+}
+
+// churnKey returns the nth key of the workload "churn", of which the first ones are loaded.
+func (w *runner) churnKey(n int) []byte {
+	generation := n / w.loaded
+	return key(int(uint64(n+generation*w.loaded/2)*2654435761%uint64(w.loaded)), generation)
+}
+
+// reloadTenant writes the next key of a tenant. Before the first one, it deletes all of them.
+func (w *runner) reloadTenant() (err error) {
+	i, size := w.step%w.loaded, w.loaded/tenants
+	if i%size == 0 {
+		err = w.engine.DeleteRange(key(i, 0), key(i+size, 0))
+		w.live -= size
+	}
+	w.live++
+	return errors.Join(err, w.put(key(i, 0), 0))
 }
 
 // put writes a value that does not compress.
@@ -181,8 +210,13 @@ func (w *runner) loadedKey(i int) []byte {
 }
 
 func (w *runner) existingKey() []byte {
-	if w.Workload == "queue" {
+	switch w.Workload {
+	case "queue":
 		return key(w.step+w.random.IntN(w.loaded), 0)
+	case "churn":
+		return w.churnKey(w.step + w.random.IntN(w.loaded))
+	case "tenants":
+		return key((w.step+w.loaded-1-w.random.IntN(w.live))%w.loaded, 0)
 	}
 	return w.loadedKey(w.random.IntN(w.loaded))
 }

@@ -36,6 +36,10 @@ func (p pebbleEngine) Put(key, value []byte, _ time.Duration) error {
 
 func (p pebbleEngine) Delete(key []byte) error { return p.DB.Delete(key, pebble.NoSync) }
 
+func (p pebbleEngine) DeleteRange(lower, upper []byte) error {
+	return p.DB.DeleteRange(lower, upper, pebble.NoSync)
+}
+
 func (p pebbleEngine) Get(key []byte) error {
 	_, value, err := p.DB.Get(key)
 	if err != nil {
