@@ -151,13 +151,22 @@ func (u *upload) save(ctx context.Context, f *File) error {
 	// reuseLeftover before a backup references it, or deleted by Prune.
 	err = withRetry(ctx, func() error {
 		f.Object = u.prefix + f.Sum + "-" + rand.Text()[:8]
-		return u.store.Put(ctx, f.Object, pacing.Reader(ctx, file), f.Bytes)
+		return u.store.Put(ctx, f.Object, u.reread(ctx, file), f.Bytes)
 	})
 	if err == nil {
 		u.progress.Done.Add(f.Bytes)
 		u.progress.Sent.Add(f.Bytes)
 	}
 	return err
+}
+
+// reread paces a further pass over a file. For a directory it is charged as disk time, because the
+// copy may be written and synced on the disk of the database.
+func (u *upload) reread(ctx context.Context, file io.ReaderAt) io.ReaderAt {
+	if _, isDirectory := u.store.(*tier.Dir); isDirectory {
+		return pacing.Reader(ctx, file)
+	}
+	return pacing.Rereader(ctx, file)
 }
 
 // reuseLast reuses the object that the last part has for the same SSTable, if it is still readable.
@@ -205,10 +214,12 @@ func (u *upload) examine(ctx context.Context, f *File, file vfs.File) error {
 	if err != nil { // do not read the remaining files after cancellation
 		return err
 	}
+	paced := pacing.Reader
 	if f.UID != "" {
 		f.Damaged = u.source.checkTable(ctx, f.Name, file)
+		paced = u.reread
 	}
-	hash, all := sha256.New(), io.NewSectionReader(pacing.Reader(ctx, file), 0, math.MaxInt64)
+	hash, all := sha256.New(), io.NewSectionReader(paced(ctx, file), 0, math.MaxInt64)
 	if f.Bytes, err = io.Copy(hash, all); err == nil {
 		f.Sum = hex.EncodeToString(hash.Sum(nil))
 	}

@@ -38,17 +38,28 @@ const StepBytes = 128 << 10
 // Reader returns r with steps that call the Yield of ctx, if there is one. The time between reads
 // is not charged, because the caller may be waiting for an object store.
 func Reader(ctx context.Context, r io.ReaderAt) io.ReaderAt {
+	return newReader(ctx, r, DiskTime(1))
+}
+
+// Rereader is Reader for a file that has just been read, and is therefore in the page cache. It
+// charges only the processor time that hashing or sending the bytes takes, at about 1 GB/s.
+func Rereader(ctx context.Context, r io.ReaderAt) io.ReaderAt {
+	return newReader(ctx, r, time.Nanosecond)
+}
+
+func newReader(ctx context.Context, r io.ReaderAt, perByte time.Duration) io.ReaderAt {
 	if yield := From(ctx); yield != nil {
-		return &reader{ctx: ctx, yield: yield, from: r}
+		return &reader{ctx: ctx, yield: yield, from: r, perByte: perByte}
 	}
 	return r
 }
 
 type reader struct {
-	ctx   context.Context
-	yield Yield
-	from  io.ReaderAt
-	used  atomic.Int64 // nanoseconds since the last yield
+	ctx     context.Context
+	yield   Yield
+	from    io.ReaderAt
+	perByte time.Duration
+	used    atomic.Int64 // nanoseconds since the last yield
 }
 
 // ReadAt implements io.ReaderAt.
@@ -57,8 +68,8 @@ func (r *reader) ReadAt(p []byte, off int64) (n int, err error) {
 		began, got := time.Now(), 0
 		got, err = r.from.ReadAt(p[n:min(n+StepBytes, len(p))], off+int64(n))
 		n += got
-		used := r.used.Add(int64(time.Since(began) + DiskTime(int64(got))))
-		if time.Duration(used) >= DiskTime(StepBytes) {
+		used := r.used.Add(int64(time.Since(began) + r.perByte*time.Duration(got)))
+		if time.Duration(used) >= r.perByte*StepBytes {
 			r.yield(r.ctx, time.Duration(r.used.Swap(0)))
 		}
 	}
