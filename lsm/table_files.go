@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"io/fs"
+	"os"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -44,11 +45,13 @@ func (f *tableFile) Write(p []byte) (int, error) {
 	return n, err
 }
 
+// startWriting omits a partial page, which the next write would make dirty again.
 func (f *tableFile) startWriting() {
-	if f.off > f.started { // a length of 0 would mean the rest of the file
-		vfs.StartWriting(f.file, f.started, f.off-f.started)
+	end := f.off - f.off%int64(os.Getpagesize())
+	if end > f.started { // a length of 0 would mean the rest of the file
+		vfs.StartWriting(f.file, f.started, end-f.started)
 	}
-	f.started = f.off
+	f.started = end
 }
 
 // tableWriter creates, writes and syncs one SSTable. It is the compaction.Output of flushes and
