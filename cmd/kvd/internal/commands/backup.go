@@ -15,7 +15,6 @@ import (
 	"kvd/cmd/kvd/internal/nodebackup"
 	"kvd/lsm"
 	"kvd/lsm/backup"
-	"kvd/lsm/tier/tierurl"
 	"kvd/replication"
 )
 
@@ -94,7 +93,7 @@ func backupDirectory(ctx context.Context, env *cli.Env, dir, url string) error {
 	if known != nil {
 		from.Members = nodebackup.DataHolders(known.Members)
 	}
-	s, err := tierurl.Open(url)
+	s, err := nodebackup.CreateStore(url)
 	if err != nil {
 		return err
 	}

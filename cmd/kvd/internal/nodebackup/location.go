@@ -33,5 +33,5 @@ func OpenStore(typed string) (tier.Store, error) {
 			return nil, err
 		}
 	}
-	return tierurl.Open(url)
+	return CreateStore(url)
 }
