@@ -13,8 +13,8 @@ import (
 // Part.Cluster and Part.Joined connect them. A backup without a readable part is assigned to the
 // history of its predecessor, or else to the first history.
 //
-// A complete backup with Part.RestoredFrom continues the history of that database, unless that
-// history has a backup after the restore, which shows that the original is still in use.
+// A database into which the keys of a backup were written has a history of its own, because nothing
+// tells a successor from a copy.
 func Histories(all []Backup) (histories [][]Backup) {
 	sets, position := linkBackups(all), map[int]int{}
 	for i, b := range all {
@@ -30,31 +30,6 @@ func Histories(all []Backup) (histories [][]Backup) {
 
 // linkBackups returns one set of indexes into all for each history.
 func linkBackups(all []Backup) disjointSets {
-	type restore struct{ from, to string }
-	sets, latest, isJudged := linkByCluster(all), map[string]int{}, map[restore]bool{}
-	for i := range all {
-		if len(all[i].Missing()) > 0 || len(all[i].clusters()) > 1 {
-			continue
-		}
-		for _, p := range all[i].ownParts() {
-			// Only the first backup after a restore counts. If the original and its copy both take
-			// backups, the latest one may be of either.
-			if r := (restore{p.RestoredFrom, p.Database}); r.from != "" && !isJudged[r] {
-				isJudged[r] = true
-				source, isKnown := latest[r.from]
-				last := sets.last(source)
-				if isKnown && last < i && all[last].Moment.Before(p.RestoredAt) {
-					sets.merge(i, source)
-				}
-			}
-			latest[p.Database] = i
-		}
-	}
-	return sets
-}
-
-// linkByCluster returns one set for each standalone database or cluster.
-func linkByCluster(all []Backup) disjointSets {
 	sets := linkByDatabase(all)
 	// An incomplete backup may lack the very members that bootstrapped the cluster.
 	firstComplete := map[int]*Backup{}
@@ -124,14 +99,6 @@ func (s disjointSets) first(i int) int {
 		i = s[i]
 	}
 	return i
-}
-
-func (s disjointSets) last(i int) int {
-	j := len(s) - 1
-	for s.first(j) != s.first(i) {
-		j--
-	}
-	return j
 }
 
 func (s disjointSets) merge(i, j int) {

@@ -12,8 +12,7 @@ import (
 
 func TestHistories(t *testing.T) {
 	// A part is written as its database, its cluster if it records one, and "+" if the node has joined.
-	// "?" is an unreadable part, and "-" a missing one. "<a" means that a backup of a was restored
-	// just before, and "<<a" that it was restored before the previous backup.
+	// "?" is an unreadable part, and "-" a missing one. "<a" means that a backup of a was restored.
 	for name, c := range map[string]struct{ backups, want string }{
 		"empty disks":                     {"aX+ bX+, aX+ bX+, cY+ dY+", "[[0 1] [2]]"},
 		"empty disks, same cluster ID":    {"aX bX, cX dX eX+", "[[0] [1]]"},
@@ -26,15 +25,7 @@ func TestHistories(t *testing.T) {
 		"converted":                       {"a, aX bX+", "[[0 1]]"},
 		"restored after empty disks":      {"aX bX, cY dY, aX bX", "[[0 2] [1]]"},
 		"two clusters with one timestamp": {"aX bX, aX dY, cY dY", "[[0] [1] [2]]"},
-		"filled by a restore":             {"aX bX, cY<b dY, cY<b dY", "[[0 1 2]]"},
-		"filled after an empty backup":    {"aX, cY, aX, cY<a", "[[0 1 2 3]]"},
-		"filled twice":                    {"a, bY<a, cZ<b", "[[0 1 2]]"},
-		"filled, backup incomplete":       {"aX, cY dY, cY<a -", "[[0] [1 2]]"},
-		"filled, then empty disks":        {"aX, bX<a, cX", "[[0 1] [2]]"},
-		"filled from an empty cluster":    {"aX, bY, cZ<b", "[[0] [1 2]]"},
-		"filled from another location":    {"aX, cY<e", "[[0] [1]]"},
-		"filled, original still in use":   {"aX, cY<a, aX, cY<a", "[[0 2] [1 3]]"},
-		"filled, original backs up first": {"aX, aX, cY<<a, cY<a", "[[0 1] [2 3]]"},
+		"filled by a restore":             {"aX bX, cY<b dY, cY<b dY", "[[0] [1 2]]"},
 		"unreadable":                      {"?, aX, ?, bY ?, bY", "[[0 1 2] [3 4]]"},
 	} {
 		var all []backup.Backup
@@ -47,8 +38,8 @@ func TestHistories(t *testing.T) {
 				}
 				p := backup.Part{Node: part, Damaged: part == "?"}
 				if !p.Damaged {
-					p.RestoredAt = time.Unix(int64(i-strings.Count(part, "<")), 1)
-					part, p.RestoredFrom, _ = strings.Cut(strings.Replace(part, "<<", "<", 1), "<")
+					p.RestoredAt = time.Unix(int64(i-1), 1)
+					part, p.RestoredFrom, _ = strings.Cut(part, "<")
 					p.Database = part[:1]
 					p.Cluster, p.Joined = strings.CutSuffix(part[1:], "+")
 				}
@@ -159,11 +150,11 @@ func TestCopyDoesNotPruneTheBackupsOfItsOriginal(t *testing.T) {
 		want           []int
 	}{
 		"original is not due":     {[]int{0, 24}, []int{25, 26, 49}, latest, []int{0, 24, 26, 49}},
-		"original is overdue":     {[]int{0, 24}, []int{48, 72}, latest, []int{48, 72}},
+		"original is overdue":     {[]int{0, 24}, []int{48, 72}, latest, []int{0, 24, 48, 72}},
 		"interval is unknown":     {[]int{0}, []int{48, 72}, latest, []int{0, 48, 72}},
 		"copy has too few":        {[]int{0, 24}, []int{72}, latest, []int{0, 24, 72}},
 		"scheduled, in an outage": {[]int{0, 24}, []int{48, 72}, 72, []int{0, 24, 48, 72}},
-		"scheduled, much later":   {[]int{0, 24}, []int{48, 800}, 800, []int{48, 800}},
+		"scheduled, much later":   {[]int{0, 24}, []int{48, 800}, 800, []int{0, 24, 48, 800}},
 		"original is selected":    {[]int{0, 1, 2}, []int{3, 4, 800}, 0, []int{1, 2, 3, 4, 800}},
 	} {
 		t.Run(name, func(t *testing.T) {

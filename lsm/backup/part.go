@@ -44,7 +44,8 @@ type Part struct {
 	// Cluster is the ID of the node's cluster, if known. It does not identify a history by itself,
 	// because nodes that bootstrap from a member list derive the same ID again on empty disks.
 	// Joined means that the node was started with the address of a cluster to join, which does not
-	// rule out that it bootstrapped the cluster earlier. See [Histories].
+	// rule out that it bootstrapped the cluster earlier. Only kvd 0.7 sets these
+	// fields, and they do not affect [Histories].
 	Cluster string `json:"cluster,omitempty"`
 	Joined  bool   `json:"joined,omitempty"`
 

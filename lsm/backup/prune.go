@@ -25,8 +25,7 @@ type Pruned struct {
 // Prune removes old backups from the history of the latest backup; see [Histories]. It keeps the
 // last keep complete backups in the order of [List], all newer backups, and the last backup without
 // missing or corrupt files. It marks the others as pruned, and deletes objects that have been
-// unneeded for a week. The backups of a database that Part.RestoredFrom names are kept until its
-// next backup is overdue, because it may still be in use.
+// unneeded for a week.
 //
 // Prune reads all metadata first. If a request fails at that stage, or the responses contradict
 // each other, it deletes nothing.
@@ -35,9 +34,7 @@ func Prune(ctx context.Context, s tier.Store, keep int) (r Pruned, err error) {
 }
 
 // PruneHistory is like [Prune] for the history of the backup at moment, unless moment is zero. If
-// keep is 0, it removes that whole history, provided that another one has an intact backup. For
-// that purpose, Part.RestoredFrom does not connect histories. Otherwise, with a moment, the
-// database that it names keeps its backups for at least 30 days, which suits scheduled pruning.
+// keep is 0, it removes that whole history, provided that another one has an intact backup.
 func PruneHistory(ctx context.Context, s tier.Store, moment time.Time, keep int) (
 	r Pruned, err error) {
 	if keep < 0 || keep == 0 && moment.IsZero() {

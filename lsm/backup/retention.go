@@ -77,16 +77,10 @@ func retainHistory(all []*candidate, moment time.Time, keep int) error {
 			return fmt.Errorf("no backup has the timestamp %s", moment.UTC().Format(time.RFC3339))
 		}
 	}
-	sets, clusters := linkBackups(backupsOf(all)), linkByCluster(backupsOf(all))
-	byCluster := map[int][]*candidate{}
-	for i, c := range all {
-		byCluster[clusters.first(i)] = append(byCluster[clusters.first(i)], c)
-	}
+	sets := linkCandidates(all)
 	var history []*candidate
 	for i, c := range all {
-		cluster, own := clusters.first(i), clusters.first(chosen)
-		if cluster == own || keep > 0 && sets.first(i) == sets.first(own) &&
-			isSuperseded(byCluster[cluster], byCluster[own], keep, moment.IsZero()) {
+		if sets.first(i) == sets.first(chosen) {
 			history = append(history, c)
 		} else {
 			c.isKept = true
@@ -104,30 +98,12 @@ func retainHistory(all []*candidate, moment time.Time, keep int) error {
 	return nil
 }
 
-// isSuperseded reports whether the backups of a cluster may be pruned in favor of those of its
-// restored copy. The original may still be running, so it must have taken no backup for 30 days,
-// nor for longer than usual. A manual prune needs only the latter, if the usual interval is known.
-// All backups stay until the copy has keep newer ones, because they show that interval.
-func isSuperseded(original, restored []*candidate, keep int, isManual bool) bool {
-	var wait time.Duration
-	for i, c := range original[1:] {
-		wait = max(wait, c.Moment.Sub(original[i].Moment)*3/2)
-	}
-	if wait == 0 || !isManual {
-		wait = max(wait, 30*24*time.Hour)
-	}
-	last := original[len(original)-1].Moment
-	newer := slices.DeleteFunc(slices.Clone(restored),
-		func(c *candidate) bool { return !c.isComplete || !c.Moment.After(last) })
-	return len(newer) >= keep && newer[len(newer)-1].Moment.Sub(last) > wait
-}
-
-func backupsOf(all []*candidate) []Backup {
+func linkCandidates(all []*candidate) disjointSets {
 	backups := make([]Backup, len(all))
 	for i, c := range all {
 		backups[i] = *c.Backup
 	}
-	return backups
+	return linkBackups(backups)
 }
 
 // keepHistoriesApart sets isKept for each backup whose removal would merge two histories, such as
@@ -145,7 +121,7 @@ func keepHistoriesApart(all []*candidate, histories disjointSets) {
 		}
 		others := slices.DeleteFunc(slices.Clone(remaining),
 			func(other *candidate) bool { return other == c })
-		sets := linkBackups(backupsOf(others))
+		sets := linkCandidates(others)
 		for i, other := range others {
 			if historyOf[other] != historyOf[others[sets.first(i)]] {
 				c.isKept = true

@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
@@ -91,9 +93,9 @@ func addMomentFlag(cmd *cobra.Command, at *string) {
 
 // chooseBackup returns the backup that --at selects and, if there is one, a later incomplete
 // backup. at may be empty. See lastBackup. If the choice is between several histories, it fails if
-// isStrict is set, and otherwise warns.
-func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, at string, isStrict bool) (
-	b, newer *backup.Backup, err error) {
+// isStrict is set, and otherwise warns. command is the result of commandWithoutMoment.
+func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, command, at string,
+	isStrict bool) (b, newer *backup.Backup, err error) {
 	var until time.Time
 	if at != "" {
 		if until, err = time.Parse(time.RFC3339, at); err != nil {
@@ -104,7 +106,7 @@ func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, at string, is
 	if err != nil {
 		return nil, nil, err
 	}
-	if err := checkOneHistory(all, until); err != nil {
+	if err := checkOneHistory(all, until, command); err != nil {
 		if isStrict {
 			return nil, nil, err
 		}
@@ -132,16 +134,20 @@ func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, at string, is
 
 // checkOneHistory returns an error that lists the histories if several have a backup up to until,
 // unless until is the timestamp of a backup. The latest one may be that of an empty database.
-func checkOneHistory(all []backup.Backup, until time.Time) error {
+func checkOneHistory(all []backup.Backup, until time.Time, command string) error {
 	if slices.ContainsFunc(all, func(b backup.Backup) bool { return b.Moment.Equal(until) }) {
 		return nil
 	}
 	var lines []string
 	for i, history := range backup.Histories(all) {
 		if b, _ := lastBackup(history, until); b != nil {
-			lines = append(lines, fmt.Sprintf("  history %d: --at %s (%s, %s)", i+1,
-				b.Moment.Format(time.RFC3339), display.Plural(len(b.Parts), "node"),
-				display.Bytes(b.Bytes())))
+			var nodes []string
+			for _, p := range b.Parts {
+				nodes = append(nodes, display.Escape(p.Node))
+			}
+			at := "--at " + b.Moment.Format(time.RFC3339)
+			lines = append(lines, fmt.Sprintf("  history %d: %s (%s; %s)\n    %s %s", i+1, at,
+				strings.Join(nodes, ", "), display.Bytes(b.Bytes()), command, at))
 		}
 	}
 	if len(lines) < 2 {
@@ -149,6 +155,25 @@ func checkOneHistory(all []backup.Backup, until time.Time) error {
 	}
 	return cli.Usagef("the location holds the backups of %d different databases; choose a backup "+
 		"by its exact timestamp. The latest ones are:\n%s", len(lines), strings.Join(lines, "\n"))
+}
+
+// commandWithoutMoment returns the command line of cmd without --at.
+func commandWithoutMoment(cmd *cobra.Command) string {
+	line := cmd.CommandPath() + " " + shellWord(cmd.Flags().Arg(0))
+	cmd.Flags().Visit(func(f *pflag.Flag) {
+		if f.Name != "at" {
+			line += " --" + f.Name + "=" + shellWord(f.Value.String())
+		}
+	})
+	return line
+}
+
+// shellWord quotes s if a shell would interpret it.
+func shellWord(s string) string {
+	if regexp.MustCompile(`^[\w./:,-]+$`).MatchString(s) {
+		return s
+	}
+	return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"
 }
 
 // lastBackup returns the last complete backup up to until, and the latest backup up to then if that
@@ -190,7 +215,8 @@ intact.`,
 			return err
 		}
 		defer s.Close()
-		b, newer, err := chooseBackup(cmd.Context(), env, s, at, false)
+		b, newer, err := chooseBackup(cmd.Context(), env, s, commandWithoutMoment(cmd), at,
+			false)
 		if err != nil {
 			return err
 		}

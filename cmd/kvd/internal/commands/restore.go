@@ -92,7 +92,7 @@ func restoreCommand(env *cli.Env) *cobra.Command {
 			return err
 		}
 		defer s.Close()
-		b, _, err := chooseBackup(cmd.Context(), env, s, o.at, true)
+		b, _, err := chooseBackup(cmd.Context(), env, s, commandWithoutMoment(cmd), o.at, true)
 		if err != nil {
 			return err
 		}

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"kvd/cmd/kvd/internal/bulk"
 	"kvd/cmd/kvd/internal/cli"
@@ -31,7 +30,6 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 	if err != nil {
 		return err
 	}
-	var source string // the ID of any database in the backup
 	var dbs []*lsm.DB
 	defer func() {
 		for _, db := range dbs {
@@ -47,7 +45,7 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 		if err != nil {
 			return fmt.Errorf("open the backup of %s: %w", name, err)
 		}
-		dbs, source = append(dbs, db), part.Database
+		dbs = append(dbs, db)
 	}
 	env.UseBulkTimeout()
 	to, err := env.Dial(ctx)
@@ -101,27 +99,7 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 	if err := report.Conclude(env, "kvd restore", did, err); err != nil {
 		return err
 	}
-	if err := report.Outcome("pairs"); err != nil || o.prefix != "" || o.node != "" {
-		return err
-	}
-	if err := continueHistory(ctx, env, source); err != nil {
-		fmt.Fprintf(env.Stderr, "kvd restore: all keys are restored, but a new cluster will begin "+
-			"its own backup history, because the node did not record the restore: %v\n", err)
-	}
-	return nil
-}
-
-// continueHistory tells the target that it now has all keys of a backup of the given database.
-func continueHistory(ctx context.Context, env *cli.Env, database string) error {
-	ctx, cancel := env.WithTimeout(ctx)
-	defer cancel()
-	n, err := env.Connect(ctx)
-	if err != nil {
-		return err
-	}
-	defer n.Conn.Close()
-	_, err = n.Client().Backup(ctx, nodebackup.RestoredScheme+database, time.Now())
-	return err
+	return report.Outcome("pairs")
 }
 
 // partsToRead returns the nodes that --node names, or all nodes of the backup if it names none.

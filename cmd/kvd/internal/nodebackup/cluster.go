@@ -201,11 +201,17 @@ func (b *Manager) saveAndPrune(ctx context.Context, s Schedule, moment time.Time
 		defer a.withdraw(ctx, to)
 	}
 	saved, err := b.save(ctx, s.url, moment, true)
-	if err != nil || s.keep == 0 {
+	if err != nil {
 		return err
 	}
-	_, err = backup.PruneHistory(ctx, to, saved.Moment, s.keep)
+	if s.keep > 0 {
+		_, err = backup.PruneHistory(ctx, to, saved.Moment, s.keep)
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.status.PruneError = ""
 	if err != nil {
+		b.status.PruneError = err.Error()
 		b.log.Error("cannot prune old backups", "error", err)
 	}
 	return nil

@@ -2,11 +2,14 @@ package nodebackup
 
 import (
 	"context"
+	"log/slog"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/lsm/backup"
 	"kvd/lsm/tier"
@@ -67,20 +70,24 @@ func TestBackupReadsEarlierPartsOnce(t *testing.T) {
 	}
 }
 
-func TestOnlyBackupsAfterARestoreNameItsSource(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		b, before, source := &Manager{data: t.TempDir()}, time.Now(), databaseName(7)
-		time.Sleep(time.Millisecond)
-		_, err := b.Save(t.Context(), RestoredScheme+source, before)
-		check(t, err)
-		if _, err := b.Save(t.Context(), RestoredScheme+"7", before); err == nil {
-			t.Error("an invalid database ID was accepted")
+func TestFailedPruneIsReportedUntilOneSucceeds(t *testing.T) {
+	testform.SkipWindows(t, "symbolic links need a privilege")
+	t.Parallel()
+	b := &Manager{data: t.TempDir(), allowed: new(AllowList), log: slog.New(slog.DiscardHandler)}
+	db, err := lsm.Open(b.data, lsm.Options{})
+	check(t, err)
+	defer db.Close()
+	b.node = replication.NewNode(db, replication.NodeOptions{})
+	schedule := Schedule{url: t.TempDir(), keep: 1}
+	obstacle := filepath.Join(schedule.url, "pruned")
+	check(t, os.Symlink("missing", obstacle))
+	for i, wantsError := range []bool{false, true, false} {
+		check(t, b.saveAndPrune(t.Context(), schedule, time.Now().Add(time.Duration(i-3)*time.Minute)))
+		if s := b.Snapshot(); (s.PruneError != "") != wantsError || s.Error != "" {
+			t.Fatalf("after backup %d: %+v", i, s)
 		}
-		restarted := &Manager{data: b.data}
-		for moment, want := range map[time.Time]string{before: "", time.Now().Truncate(time.Second): source} {
-			if got, at := restarted.restoredFrom(moment); got != want || want != "" && !at.After(before) {
-				t.Errorf("the backup at %v names %q at %v, want %q", moment, got, at, want)
-			}
+		if wantsError {
+			check(t, os.Remove(obstacle))
 		}
-	})
+	}
 }

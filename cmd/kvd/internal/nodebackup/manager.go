@@ -129,10 +129,10 @@ const StandaloneName = "node"
 var errBackingUp = errors.New("a backup is already in progress on this node; wait for it to finish")
 
 // Save backs up the database to the object store at url, for a client that waits for the result.
-// See also [RestoredScheme].
 func (b *Manager) Save(ctx context.Context, url string, moment time.Time) (any, error) {
-	if database, ok := strings.CutPrefix(url, RestoredScheme); ok {
-		return nil, b.recordRestore(ctx, database)
+	// Version 0.7 announces the end of "kvd restore --running" this way.
+	if strings.HasPrefix(url, "restored-from://") {
+		return nil, nil
 	}
 	if err := b.allowed.Allow(url); err != nil { // a refusal must not count as a failed backup
 		return nil, err
@@ -222,7 +222,6 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time, isSche
 func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.Time,
 	isScheduled bool, progress *backup.Progress) (part *backup.Part, err error) {
 	from := backup.Source{Moment: moment, Version: release.Version(), Tier: b.tier}
-	from.RestoredFrom, from.RestoredAt = b.restoredFrom(moment)
 	from.Node, from.Members = b.names()
 	if b.cluster != nil {
 		from.Cluster, from.Joined = b.cluster.Ring().Cluster, b.hasJoined
@@ -276,10 +275,8 @@ func (b *Manager) withCheckpoint(ctx context.Context, moment time.Time, willRetr
 func (b *Manager) setDatabase(id uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.database = databaseName(id)
+	b.database = fmt.Sprintf("%016x", id)
 }
-
-func databaseName(id uint64) string { return fmt.Sprintf("%016x", id) }
 
 // checkpointDir returns the directory of the checkpoint that is being uploaded.
 func (b *Manager) checkpointDir() string { return filepath.Join(b.data, "backup-checkpoint") }
@@ -345,7 +342,7 @@ func (b *Manager) begin(url string, progress *backup.Progress) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if url != b.status.URL {
-		b.status.Histories = 0
+		b.status.Histories, b.status.PruneError = 0, ""
 	}
 	b.progress, b.status.URL = progress, url
 }

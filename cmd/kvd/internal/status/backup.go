@@ -31,6 +31,8 @@ type Backup struct {
 	Suspended string `json:"suspended,omitempty"`
 	// Histories is the number of databases that had backups at URL when Last was completed.
 	Histories int `json:"histories,omitempty"`
+	// PruneError is why the pruning after the last scheduled backup has failed.
+	PruneError string `json:"prune_error,omitempty"`
 
 	// The remaining fields are known only in the node's own process.
 	Made, Failed uint64        `json:"-"`
@@ -63,23 +65,29 @@ func (s *Backup) String() string {
 	return text + "; destination " + s.URL
 }
 
-// notices reports a location that holds the backups of several databases.
-func (s *Backup) notices() []Notice {
-	if s == nil || s.Histories < 2 {
-		return nil
+// notices reports pruning that fails, and a location that holds the backups of several databases.
+func (s *Backup) notices() (all []Notice) {
+	if s != nil && s.PruneError != "" {
+		all = append(all, Notice{
+			What: "old backups were not pruned: " + display.Escape(s.PruneError),
+			Do: "let the node read, write and delete everything at the backup location; it tries " +
+				"again after the next scheduled backup"})
 	}
-	return []Notice{{
+	if s == nil || s.Histories < 2 {
+		return all
+	}
+	return append(all, Notice{
 		What: fmt.Sprintf("the backup location %s holds the histories of %d different databases",
 			display.Escape(s.URL), s.Histories),
 		Do: "list them with kvd backup ls; if the nodes have lost their data, restore it with " +
 			"kvd restore --at TIME; otherwise use another location, or remove the unwanted " +
-			"history with kvd backup prune --history TIME --keep 0, and take a backup"}}
+			"history with kvd backup prune --history TIME --keep 0, and take a backup"})
 }
 
-// backupNotices returns the notices of one member, because the members share the location.
+// backupNotices returns the notices of the member that has the most, because all share a location.
 func (v *Cluster) backupNotices() (all []Notice) {
 	for _, id := range slices.Sorted(maps.Keys(v.Nodes)) {
-		if s := v.Nodes[id]; s != nil && len(all) == 0 {
+		if s := v.Nodes[id]; s != nil && len(s.Backup.notices()) > len(all) {
 			all = s.Backup.notices()
 		}
 	}
