@@ -16,9 +16,11 @@ import (
 const expiryLevel = ring.Expiry
 
 // Expire sets the expiry of a key's value to TTL or Expires in o. If neither is set, the value no
-// longer expires. Expire reads the value and writes it back with its causal context, so it does not
-// overwrite a concurrent write. It returns ErrNotFound if the key has no value, and a
-// [SeveralError] if the key has siblings.
+// longer expires. It returns ErrNotFound if the key has no value, and a [SeveralError] if the key
+// has siblings.
+//
+// Expire reads the value and writes it back. That is atomic only in a linearizable bucket, so keep
+// sessions and tokens there. Elsewhere it can undo a concurrent write or delete.
 func (c *ClusterClient) Expire(ctx context.Context, key []byte, o WriteOptions) (Written, error) {
 	if err := o.expiry(new(wire.Op)); err != nil {
 		return Written{}, err

@@ -66,9 +66,12 @@ func expireCommand(env *cli.Env) *cobra.Command {
 		Short: "Set or remove the expiry time of a key",
 		Long: `Change the expiry time of KEY without changing its value. If the key
 does not exist, the exit code is 3. If the key has siblings (concurrent values), the command fails;
-replace them with one value first.`,
-		Example: "  kvd expire session --ttl 30m\n" +
-			"  kvd expire session --never    # remove the expiry time",
+replace them with one value first.
+
+Outside linearizable buckets, the command can undo a concurrent write or delete, so keep sessions
+and tokens in a linearizable bucket such as atomic.`,
+		Example: "  kvd expire atomic/session --ttl 30m\n" +
+			"  kvd expire atomic/session --never    # remove the expiry time",
 		Args: cli.ExactArgs(1, "a key"),
 	}
 	env.AddClientFlags(cmd)

@@ -177,7 +177,7 @@ RULES is a comma-separated list of NAME=lww or NAME=siblings. Every lww bucket
 that is not listed is reset to siblings, so an empty list ('') resets all lww
 buckets. Linearizable buckets are not affected. To change a single bucket or a
 linearizable bucket, use "kvd bucket set".`,
-		Example: "  kvd node buckets sessions=lww,cache=lww",
+		Example: "  kvd node buckets readings=lww,cache=lww",
 		Args:    cli.ExactArgs(1, "a list of rules"),
 	}, func(args []string) (ring.Change, error) {
 		_, err := ring.CheckRules(args[0])

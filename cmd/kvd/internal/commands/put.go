@@ -31,7 +31,7 @@ written and the exit code is 4. The current value and version are then printed o
 
 const putExample = `  kvd put greeting 'hello, world'
   kvd put photo - < photo.jpg                       # read the value from stdin
-  kvd put session 4711 --ttl 30m                    # expire after 30 minutes
+  kvd put atomic/session 4711 --ttl 30m             # expire after 30 minutes
   kvd put atomic/leader n1 --if-absent --ttl 30s    # only one client succeeds
   kvd put -- temperature -5                         # a value that starts with "-"`
 
