@@ -41,7 +41,8 @@ func (it *TableIter) readaheadBytes() uint64 {
 // cachesBlock reports whether the block that has just been read is added to the cache.
 func (it *TableIter) cachesBlock() bool {
 	isLong := it.o.ReadaheadBytes == 0 && it.scan.bytes > longScanBytes
-	return !it.o.NoFill && (!isLong || it.scan.blocks%scanFillInterval == 0 || it.r.cache.hasSpace())
+	return !it.o.NoFill &&
+		(!isLong || it.scan.blocks%scanFillInterval == 0 || it.r.cache.hasSpace())
 }
 
 // windowBuffer returns the memory of a readahead window with the blocks [from, to). The pooled

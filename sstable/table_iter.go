@@ -431,7 +431,8 @@ func (it *TableIter) read(i int, backward bool) error {
 // storedBlock returns the stored bytes of block i, which must be in the readahead window.
 func (it *TableIter) storedBlock(i int) []byte {
 	start := it.offsetOf(it.windowFrom)
-	return it.windowBuffer(it.windowFrom, it.windowTo)[it.offsetOf(i)-start : it.offsetOf(i+1)-start]
+	window := it.windowBuffer(it.windowFrom, it.windowTo)
+	return window[it.offsetOf(i)-start : it.offsetOf(i+1)-start]
 }
 
 // window returns the blocks [from, to) to read when block i is wanted.

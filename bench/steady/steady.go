@@ -168,7 +168,8 @@ func (w *runner) write() error {
 		ttl := w.Pause * time.Duration(w.loaded/10/w.batch)
 		return w.put(key(w.random.IntN(w.loaded), 1+w.step), ttl)
 	case "churn":
-		return errors.Join(w.put(w.churnKey(w.loaded+w.step), 0), w.engine.Delete(w.churnKey(w.step)))
+		return errors.Join(w.put(w.churnKey(w.loaded+w.step), 0),
+			w.engine.Delete(w.churnKey(w.step)))
 	case "documents":
 		i := w.random.IntN(w.loaded)
 		return errors.Join(w.engine.DeleteRange(key(i, 0), key(i+1, 0)), w.put(key(i, 0), 0))

@@ -274,8 +274,8 @@ func (p *Pipeline[R]) SendReplies() (err error) {
 	return err
 }
 
-// sendIfDue bounds the reply buffer, and sends the replies of a delayed pipeline after each step. It
-// ends the session if they cannot be sent, so a client that has given up causes no further work.
+// sendIfDue bounds the reply buffer, and sends the replies of a delayed pipeline after each step.
+// It ends the session if they cannot be sent, which stops the work for a client that has given up.
 func (p *Pipeline[R]) sendIfDue() (err error) {
 	if len(*p.out) > p.FreeBytes || p.delay >= StallTime {
 		err = p.SendReplies()
