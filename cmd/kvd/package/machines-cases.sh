@@ -28,7 +28,7 @@ unchanged 2 'already the cluster member n1' db1 'sudo kvd setup join n2.invite'
 unchanged 2 'n2 is the name of a node' db1 'sudo kvd setup invite --client n2'
 unchanged 2 'with sudo' db1 'kvd setup invite --client reports'
 expect 0 '' db1 'sudo kvd setup invite n7=10.0.0.1; sudo systemctl stop kvd'
-unchanged 2 'Starting over' db1 'sed -i "s/10.0.0.1:7400, //" n7.invite; sudo kvd setup join n7.invite'
+unchanged 2 'move the directory away' db1 'sed -i "s/10.0.0.1:7400, //" n7.invite; sudo kvd setup join n7.invite'
 root db1 'systemctl start kvd'
 
 step "files have the right owners"

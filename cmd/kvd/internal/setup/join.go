@@ -123,6 +123,11 @@ const dataHint = "to keep the data, make this machine the first member with kvd 
 
 const memberHint = "see \"Starting over\" in docs/deployment.md"
 
+// ownedHint is for the data of a member on a machine without its settings, as after a restore.
+const ownedHint = "a restored member needs its old settings and certificates instead of an " +
+	"invitation; see \"All machines are lost\" in docs/backup.md. To join without this data, " +
+	"move the directory away"
+
 // checkUnused rejects a service that has data or belongs to a cluster, without stopping it. node is
 // the zero value if the service is not running.
 func (m *machine) checkUnused(ctx context.Context, node service.Node) error {
@@ -241,7 +246,7 @@ func (m *machine) configure(ctx context.Context, node service.Node, invitation *
 		if !isRepeated { // only now is it certain that no client writes to the node
 			err := daemon.CheckJoiner(m.setting("data"))
 			if _, isMember := errors.AsType[*replication.OwnedError](err); isMember {
-				return refusef(memberHint, "%w", err)
+				return refusef(ownedHint, "%w", err)
 			}
 			if err != nil {
 				return refusef(dataHint, "%w", err)
