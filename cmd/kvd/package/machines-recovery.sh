@@ -28,7 +28,7 @@ contents() { user app 'kvd export --jsonl - | sort' && user db1 'sudo kvd user l
 verify() {
 	[ "$(contents)" = "$1" ] || fail "the data or the users differ"
 	expect 6 '' app 'kvd user add intruder --admin'
-	expect 0 '' db1 "until sudo kvd backup $backups; do sleep 1; done; sudo kvd backup verify $backups"
+	expect 0 '' db1 "sudo kvd backup verify $backups"
 	expect 0 '' db1 "umask 077; sudo kvd backup prune $backups --keep 1; sudo kvd health"
 	expect 0 '' db1 "[ -z \"\$(sudo find $backups ! -user kvd; sudo kvd backup ls $backups | grep history)\" ]"
 }
