@@ -1,7 +1,7 @@
 // Package compaction implements leveled compaction for the storage engine. [Picker.Pick] chooses
 // which SSTables to merge, and [Run] merges them and drops the versions that no reader can see. The
-// caller opens the files, makes the outputs durable and records the change. Applications need only
-// [Config], which they set through lsm.Options.
+// caller opens the files, makes the outputs durable and records the change. The package serves kvd
+// itself; applications set lsm.Options.Compaction.
 //
 // # Required work
 //

@@ -85,7 +85,7 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 // Like every commit, TryApply waits for earlier commits to finish their memtable inserts. To make
 // its writes durable, apply an empty batch with [Sync].
 //
-// It is meant for the kvd server; programs that embed the engine do not need it.
+// It is meant for the kvd server; programs that embed the engine use [DB.ApplyContext].
 func (db *DB) TryApply(b *Batch) (done bool, err error) {
 	if b.Err() != nil || b.Len() == 0 {
 		return true, db.Apply(b, NoSync)

@@ -15,7 +15,7 @@ import (
 // processor and disk time that they have used. yield may block in proportion. They do not call it
 // if writes are about to be delayed, or if a caller may be waiting for them.
 //
-// It is meant for the kvd server; programs that embed the engine do not need it.
+// It is meant for the kvd server; programs that embed the engine keep the default pace.
 func (db *DB) SetCompactionYield(yield func(ctx context.Context, worked time.Duration)) {
 	db.compactor.yield.Store(&yield)
 }
@@ -23,6 +23,8 @@ func (db *DB) SetCompactionYield(yield func(ctx context.Context, worked time.Dur
 // WithYield returns a context in which [DB.Compact], [DB.Scrub] and backups call yield like the
 // work that [DB.SetCompactionYield] lists. They do not call it while the disk is nearly full,
 // because they may hold space or free it.
+//
+// It is meant for the kvd server; programs that embed the engine pass their own context.
 func (db *DB) WithYield(ctx context.Context,
 	yield func(ctx context.Context, worked time.Duration)) context.Context {
 	return pacing.With(ctx, func(ctx context.Context, worked time.Duration) {

@@ -58,7 +58,7 @@ func (db *DB) multiGet(keys [][]byte, snap *Snapshot) ([][]byte, error) {
 // It skips values of more than limit bytes and those in an object store. It ignores errors, which a
 // later read of the key reports.
 //
-// It is meant for the kvd server; programs that embed the engine do not need it.
+// It is meant for the kvd server; programs that embed the engine use [DB.MultiGet].
 func (db *DB) Prefetch(keys [][]byte, limit int) {
 	buffer := discardedValues.Get().(*[]byte)
 	defer discardedValues.Put(buffer)

@@ -24,7 +24,7 @@ const ApplicationOnly = manifest.ApplicationOnly
 // ApplicationID returns the ID most recently set by [DB.SetApplicationID]. A checkpoint or a
 // salvaged database inherits the ID of its source.
 //
-// It is meant for the kvd server; programs that embed the engine do not need it.
+// It is meant for the kvd server; programs that embed the engine store such an ID under a key.
 func (db *DB) ApplicationID() ApplicationID {
 	db.installing.Lock()
 	defer db.installing.Unlock()
@@ -37,7 +37,7 @@ func (db *DB) ID() uint64 { return db.databaseID }
 
 // SetApplicationID durably records which application owns the records in the database.
 //
-// It is meant for the kvd server; programs that embed the engine do not need it.
+// It is meant for the kvd server; programs that embed the engine store such an ID under a key.
 func (db *DB) SetApplicationID(id ApplicationID) error {
 	db.installing.Lock() // held throughout, because the scrubber compares CURRENT with the ID
 	defer db.installing.Unlock()
@@ -61,7 +61,7 @@ func (db *DB) SetApplicationID(id ApplicationID) error {
 // The first call generates the number and stores it durably in the file "disk" in the data
 // directory. If you copy the whole directory, delete that file from the copy.
 //
-// It is meant for the kvd server; programs that embed the engine do not need it.
+// It is meant for the kvd server; programs that embed the engine use [DB.ID].
 func (db *DB) DiskNumber() (uint64, error) {
 	if err := db.beginCall(); err != nil {
 		return 0, err

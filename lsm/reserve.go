@@ -27,7 +27,7 @@ type Reserve struct{ db *DB }
 
 // Reserve returns the database's reserved space, which is empty until [Reserve.Allocate] is called.
 //
-// It is meant for the kvd server; programs that embed the engine do not need it.
+// It is meant for the kvd server; programs that embed the engine use [DB.Delete] on a full disk.
 func (db *DB) Reserve() Reserve { return Reserve{db} }
 
 const (

@@ -23,7 +23,7 @@ import (
 // keys are treated like any others. While the object store is unavailable, they remain on the local
 // disk.
 //
-// It is meant for the kvd server; programs that embed the engine do not need it.
+// It is meant for the kvd server; programs that embed the engine let [Tier] find cold data.
 func (db *DB) MarkCold(lower, upper []byte, size int) {
 	if db.opts.Tier.Store == nil || db.opts.ReadOnly || bytes.Compare(lower, upper) >= 0 {
 		return
@@ -47,7 +47,7 @@ func (db *DB) MarkCold(lower, upper []byte, size int) {
 // previous round to finish. It reports true for at most ten minutes per round, so that a slow
 // object store cannot block the caller indefinitely.
 //
-// It is meant for the kvd server; programs that embed the engine do not need it.
+// It is meant for the kvd server; programs that embed the engine let [Tier] find cold data.
 func (db *DB) IsBehindMarks() bool {
 	db.mu.Lock()
 	defer db.mu.Unlock()

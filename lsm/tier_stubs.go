@@ -34,7 +34,7 @@ var errStub = errors.New("only the stub of the value was read")
 // GetStub is like [DB.GetTo], but may append the value's stub (see Tier.Stub) to dst instead of the
 // value. It does so when that avoids a request to the object store, and then isStub is true.
 //
-// It is meant for the kvd server; programs that embed the engine do not need it.
+// It is meant for the kvd server; programs that embed the engine use [DB.Get].
 func (db *DB) GetStub(dst, key []byte) (value []byte, isStub bool, err error) {
 	value, err = db.get(dst, key, readLocal, sstable.NoLimit)
 	if err == errRemote {

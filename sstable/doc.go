@@ -1,4 +1,5 @@
-// Package sstable reads and writes SSTables, the storage engine's immutable sorted files.
+// Package sstable reads and writes SSTables, the storage engine's immutable sorted files. The
+// package serves kvd itself; applications build SSTables with [kvd/lsm/ingest].
 //
 //	w := sstable.NewWriter(file, sstable.WriterOptions{Num: 1, UID: uid})
 //	w.Add(sstable.MakeKey([]byte("apple"), 7, sstable.KindPut), []byte("red"))

@@ -1,6 +1,6 @@
-// Package metamorphic tests kvd/lsm against its documented behavior. It generates random operation
-// lists, replays each list on databases with very different options, and compares all results. The
-// package contains only tests:
+// Package metamorphic tests kvd/lsm against its documented behavior. The package serves kvd itself;
+// applications test with [kvd/lsm/vfs]. It generates random operation lists, replays each list on
+// databases with very different options, and compares all results. The package contains only tests:
 //
 //	go test ./lsm/metamorphic -budget=10m
 //

@@ -1,5 +1,5 @@
 // Package procs adjusts GOMAXPROCS to the load of a server process, to reduce the CPU cost of small
-// requests.
+// requests. The package serves kvd itself; applications set GOMAXPROCS.
 //
 //	go procs.Follow(ctx)
 //	...

@@ -1,6 +1,6 @@
 // Package roundtrip estimates the distance to another process, and derives when it counts as
-// silent. It is shared by netquic and replication, which do not import each other. Applications do
-// not need it.
+// silent. It is shared by netquic and replication, which do not import each other. The package
+// serves kvd itself; applications use [kvd/replication/client].
 package roundtrip
 
 import (

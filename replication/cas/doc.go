@@ -2,9 +2,8 @@
 // compare-and-set, and a majority of the partition's replicas must accept each change. The protocol
 // is CASPaxos (Rystsov, "CASPaxos: Replicated State Machines without logs", 2018), with one promise
 // for the whole partition instead of one for each key. Package register uses the same protocol for
-// the topology, which determines the replicas.
-//
-// Applications use this package through the conditional writes of package client.
+// the topology, which determines the replicas. The package serves kvd itself; applications use the
+// conditional writes of [kvd/replication/client].
 //
 // # Protocol
 //

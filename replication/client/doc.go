@@ -1,13 +1,7 @@
 // Package client is the Go client for kvd. It does not link the storage engine.
 //
-// Most programs use a [ClusterClient], which works with both a cluster and a standalone node. It
-// routes each request to a replica of the key, and supports consistency levels, siblings, expiry
-// and conditional writes. A [Client] talks to one specific node, and also has administrative
-// requests such as flush, checkpoint and scrub.
-//
-// # Example
-//
-// Package kvd/replication/connect creates a ClusterClient from a URL:
+// Most programs need only Get, Put and Delete of a [ClusterClient], which package
+// [kvd/replication/connect] creates from a URL:
 //
 //	c, err := connect.Dial(ctx, "kvd://10.0.0.1:7400?tls=certs")
 //	if err != nil {
@@ -23,7 +17,9 @@
 //	// Replace exactly the values in v.All.
 //	_, err = c.Put(ctx, key, []byte("hello"), client.WriteOptions{Context: v.Context})
 //
-// Reads and writes use the consistency level [Quorum] by default.
+// A ClusterClient works with both a cluster and a standalone node. It routes each request to a
+// replica of the key, at the consistency level [Quorum] by default. A [Client] talks to one
+// specific node, and also has administrative requests such as flush, checkpoint and scrub.
 //
 // # Siblings
 //

@@ -1,6 +1,11 @@
 // Package connect connects a Go program to a standalone node or a cluster in one call:
 //
 //	c, err := connect.Dial(ctx, "kvd://10.0.0.1:7400,10.0.0.2:7400?tls=certs&cert=app")
+//	if err != nil {
+//		return err
+//	}
+//	defer c.Close()
+//	_, err = c.Put(ctx, []byte("greeting"), []byte("hello"), client.WriteOptions{})
 //
 // The result is a [client.ClusterClient], whose package documents the requests and their errors.
 // [Dial] takes a URL, and [Config.Dial] takes the same settings as a struct. Like package client,

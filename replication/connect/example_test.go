@@ -22,9 +22,15 @@ func ExampleDial() {
 	c, err := connect.Dial(ctx, url)
 	check(err)
 	defer c.Close()
+	_, err = c.Put(ctx, []byte("greeting"), []byte("hello"), client.WriteOptions{})
+	check(err)
+	values, err := c.Get(ctx, []byte("greeting"), client.ReadOptions{})
+	fmt.Printf("%s %v\n", values.All, err)
 	visits, err := c.Add(ctx, []byte("atomic/visits"), 1, client.WriteOptions{})
 	fmt.Println(visits, err)
-	// Output: 1 <nil>
+	// Output:
+	// [hello] <nil>
+	// 1 <nil>
 }
 
 // startStandalone runs a standalone node with an in-memory database on a loopback port.

@@ -1,5 +1,6 @@
 // Package register implements a replicated value that changes only by compare-and-set. A majority
-// of the voters must accept each change. kvd stores the cluster topology in such a register.
+// of the voters must accept each change. kvd stores the cluster topology in such a register. The
+// package serves kvd itself; applications use [kvd/replication/client].
 //
 // The protocol is CASPaxos (Rystsov, "CASPaxos: Replicated State Machines without logs", 2018). It
 // has no log and no leader, and any node may propose a change for any key.

@@ -1,4 +1,5 @@
-// Package version tracks causality between the writes to a key, using dotted version vectors.
+// Package version tracks causality between the writes to a key, using dotted version vectors. The
+// package serves kvd itself; applications use the causal contexts of [kvd/replication/client].
 //
 // A [Dot] uniquely identifies a write. A [Clock] is a vector clock: it records the dots that have
 // been seen. An [Object] is the state of a key on one replica. It consists of a clock and the
