@@ -9,7 +9,7 @@ import (
 // rangeTombstoneCost is the benefit, in bytes, of removing a range tombstone, in addition to the
 // data that it deletes. Every read checks the range tombstones, and one is removed only when all
 // tables that it affects have been rewritten. This cost limits them to a small number per megabyte
-// of the tree. It is no garbage, so only the picker counts it.
+// of the tree. It is not garbage, so only the picker counts it.
 const rangeTombstoneCost = 16 << 10
 
 // PickDrop returns a delete-only compaction, which removes tables that range tombstones cover

@@ -123,14 +123,14 @@ func (m *memtable) reserve(w *preparedBatch) (at uint32, links, ok bool) {
 }
 
 func (m *memtable) fits(w *preparedBatch) bool {
-	size := int64(len(m.arena.Bytes))
-	return m.used+m.bytesOf(w) <= size && m.rangeBytes <= size/2 &&
+	return m.used+m.bytesOf(w) <= int64(len(m.arena.Bytes)) &&
 		m.entries+uint64(w.Count) <= m.index.MaxEntries() && !m.full.Load()
 }
 
-// staysWithin reports whether w fits, and leaves at most limit bytes in use.
+// staysWithin reports whether w fits, and leaves at most limit bytes in use. It also limits the
+// range tombstones. fits must not, because recovery on a full disk needs the WAL in one memtable.
 func (m *memtable) staysWithin(w *preparedBatch, limit int64) bool {
-	return m.used+m.bytesOf(w) <= limit && m.fits(w)
+	return m.used+m.bytesOf(w) <= limit && m.rangeBytes <= int64(len(m.arena.Bytes)/2) && m.fits(w)
 }
 
 func (m *memtable) bytesOf(w *preparedBatch) int64 {

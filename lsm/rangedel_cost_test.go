@@ -47,3 +47,19 @@ func TestRangeTombstonesCountTowardTheMemtable(t *testing.T) {
 		}
 	}
 }
+
+func TestOpenOnAFullDiskKeepsTheWritesAfterManyRangeDeletes(t *testing.T) {
+	disk := vfs.NewMem()
+	db := mustOpen(t, "d", Options{FS: disk})
+	for i := range 10_000 {
+		check(t, db.DeleteRange(scannedKey(2*i), scannedKey(2*i+1), NoSync))
+	}
+	check(t, db.Put([]byte("last"), []byte("v"), Sync))
+	mustClose(t, db)
+	used, _, err := disk.Usage("d")
+	check(t, err)
+	disk.SetCapacity(used)
+	db = mustOpen(t, "d", Options{FS: disk, MemtableBytes: 1 << 20})
+	defer db.Close() // it may report the full disk
+	checkPairs(t, db, map[string]string{"last": "v"})
+}
