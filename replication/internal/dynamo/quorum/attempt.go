@@ -5,6 +5,7 @@ import (
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sender"
 	"kvd/replication/version"
+	"kvd/replication/wire"
 )
 
 // This file keeps the timestamp of a write within two ceilings. One is the sender's, if the write
@@ -66,8 +67,10 @@ func (p *putOp) foundNewer(e *env.Env, found version.Stamp) {
 	case found >= stampAt(e.Now.WallMillis+1): // it comes from a clock that is ahead
 		p.ceiling = p.senderCeiling()
 		p.begin(e)
-	default: // the write has been delayed; a client that is still waiting repeats it
+	case e.HasDiskHungSince(p.began): // only a client that is still waiting may repeat the write
 		p.refuseAsUnavailable(e)
+	default: // the write has only queued
+		p.refuse(e, wire.ErrOverloaded)
 	}
 }
 

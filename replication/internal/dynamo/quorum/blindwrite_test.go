@@ -1,6 +1,7 @@
 package quorum_test
 
 import (
+	"errors"
 	"fmt"
 	"testing"
 	"time"
@@ -330,6 +331,28 @@ func TestDelayedWriteDoesNotReplaceLaterOne(t *testing.T) {
 			if err != nil || len(v.Values) == 0 || string(v.Values[0]) != "later" {
 				t.Errorf("%s, lww %v: %q, %v", name, isLWW, v.Values, err)
 			}
+		}
+	}
+}
+
+// A front end repeats an overloaded write until its timeout, but an unavailable one only for a second.
+func TestOvertakenWriteIsUnavailableOnlyIfItsDiskHasHung(t *testing.T) {
+	for delay, hasOnlyQueued := range map[time.Duration]bool{time.Second: true, 5 * time.Second: false} {
+		s := sim.QuietCluster(t, 3, env.Switches{})
+		var result error
+		op := &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("overtaken")}
+		s.Send(s.Nodes[0], op, time.Minute, func(b []byte) { _, result = wire.DecodeAnswer(b) })
+		s.Nodes[0].Slow = delay
+		s.RunFor(10 * time.Millisecond)
+		s.Nodes[0].Slow = 0
+		s.RunFor(500 * time.Millisecond)
+		if _, err := s.Put(s.Nodes[1], "k", "later", ring.Quorum, false); err != nil {
+			t.Fatal(err)
+		}
+		s.RunFor(20 * time.Second)
+		_, isUnavailable := errors.AsType[*wire.UnavailableError](result)
+		if errors.Is(result, wire.ErrOverloaded) != hasOnlyQueued || isUnavailable == hasOnlyQueued {
+			t.Errorf("after a delay of %v: %v", delay, result)
 		}
 	}
 }

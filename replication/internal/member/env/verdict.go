@@ -84,3 +84,6 @@ func (e *Env) NotePendingWrite(began time.Duration) bool {
 	}
 	return isHung
 }
+
+// HasDiskHungSince reports whether NotePendingWrite has found the disk hanging after t.
+func (e *Env) HasDiskHungSince(t time.Duration) bool { return e.shared.hungAt.get() > t }
