@@ -103,7 +103,7 @@ func (g *group) beginRound() {
 			g.others = append(g.others, c)
 		}
 	}
-	g.x.window.Add(g.windowPart())
+	g.x.window.Take(g.windowPart())
 }
 
 // windowPart returns the part of the window that the current round takes.
@@ -130,7 +130,9 @@ func (g *group) addPlain(i int) bool {
 
 // endRound forgets the current round. No request may be in flight.
 func (g *group) endRound() {
-	g.x.window.Add(-g.windowPart())
+	if part := g.windowPart(); part > 0 {
+		g.x.window.Release(part, time.Since(g.began))
+	}
 	g.bytes += g.bytesRead()
 	for _, p := range g.plain {
 		p.reset()

@@ -3,6 +3,7 @@ package frontend
 import (
 	"cmp"
 	"sync/atomic"
+	"time"
 
 	"kvd/lsm/budget"
 )
@@ -19,10 +20,16 @@ type Window struct {
 	Command  int // any other command, which has goroutines here and at its leader
 	BulkRead int // a key of Store.GetAll, which reads about half of its keys at a time
 
-	used atomic.Int64
+	used     atomic.Int64
+	withheld atomic.Int64 // the part by which the window has shrunk; see adapt
 }
 
-const windowSize = 1 << 24
+const (
+	windowSize  = 1 << 24
+	maxWithheld = windowSize * 7 / 8
+	// slowStep exceeds what distance explains, and is far below StoreTimeout.
+	slowStep = time.Second
+)
 
 // NewWindow returns the window of a node with the given memory for requests, which may be nil. It
 // is nearly as large as the number of requests that the node admits, because distant replicas need
@@ -41,17 +48,40 @@ func NewWindow(m *budget.Memory) *Window {
 // Allowance returns how much of the window the next step may take: a quarter of what is free. If a
 // step could take all of it, the first connections would keep their width throughout a burst, and
 // the others would run one command at a time.
-func (w *Window) Allowance() int { return int(max(windowSize-w.used.Load(), 0) / 4) }
+func (w *Window) Allowance() int { return int(max(w.size()-w.used.Load(), 0) / 4) }
 
-// Add takes a part of the window, or returns it if it is negative.
-func (w *Window) Add(part int) { w.used.Add(int64(part)) }
+func (w *Window) size() int64 { return windowSize - w.withheld.Load() }
+
+// Take takes a part of the window for a step.
+func (w *Window) Take(part int) { w.used.Add(int64(part)) }
+
+// Release returns the part of a step that has ended.
+func (w *Window) Release(part int, took time.Duration) {
+	w.adapt(part, took)
+	w.Take(-part)
+}
+
+// adapt shrinks a full window by the part of a slow step, and grows it by that of a prompt one. On
+// a starved cluster, the whole window would be more work than fits in the timeout of a request. A
+// lost update only delays the change.
+func (w *Window) adapt(part int, took time.Duration) {
+	n, withheld := int64(part), w.withheld.Load()
+	switch {
+	case took >= slowStep && w.used.Load() >= w.size()*7/8:
+		w.withheld.Store(min(withheld+n, maxWithheld))
+	case took < slowStep && withheld > 0:
+		w.withheld.Store(max(withheld-n, 0))
+	}
+}
 
 // Widen runs a step of a command, which already counts as one request. It calls send with the
 // number of requests that the step may send at once, from 1 to wanted, and returns that number.
 func (w *Window) Widen(wanted, partEach int, send func(n int)) int {
 	extra := min(wanted-1, w.Allowance()/partEach)
-	w.Add(extra * partEach)
-	defer w.Add(-extra * partEach)
+	began := time.Now()
+	w.Take(extra * partEach)
+	defer w.Take(-extra * partEach)
 	send(1 + extra)
+	w.adapt((1+extra)*partEach, time.Since(began))
 	return 1 + extra
 }

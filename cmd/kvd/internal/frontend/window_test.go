@@ -4,6 +4,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
+	"time"
 
 	"kvd/lsm/budget"
 )
@@ -15,14 +16,38 @@ func TestBusyConnectionsGetEqualSharesOfTheWindow(t *testing.T) {
 		for range 10 {
 			for _, i := range random.Perm(len(widths)) {
 				previous := widths[i]
-				w.Add(-previous * w.Plain)
+				w.Release(previous*w.Plain, 0)
 				widths[i] = w.Widen(MaxTogether, w.Plain, func(int) {})
-				w.Add(widths[i] * w.Plain)
+				w.Take(widths[i] * w.Plain)
 				total += widths[i] - previous
 			}
 		}
 		if total < admitted*3/4 || total > admitted || slices.Max(widths) > 2*slices.Min(widths) {
 			t.Errorf("%d of %d requests are in flight, with the widths %v", total, admitted, widths)
+		}
+	}
+}
+
+func TestWindowShrinksOnlyWhileItIsFullAndSlow(t *testing.T) {
+	w := NewWindow(nil)
+	whole := w.Allowance()
+	for _, c := range []struct {
+		name    string
+		percent int
+		took    time.Duration
+		want    int
+	}{
+		{"distant replicas", 100, 500 * time.Millisecond, whole},
+		{"a slow partition", 50, 5 * time.Second, whole},
+		{"starved nodes", 100, 2 * time.Second, whole / 8},
+		{"recovery", 100, time.Millisecond, whole},
+	} {
+		w.Take(c.percent * (windowSize / 100))
+		for range c.percent {
+			w.Release(windowSize/100, c.took)
+		}
+		if got := w.Allowance(); got != c.want {
+			t.Errorf("after %s, a step may take %d, want %d", c.name, got, c.want)
 		}
 	}
 }
