@@ -44,13 +44,13 @@ type Part struct {
 	// Cluster is the ID of the node's cluster, if known. It does not identify a history by itself,
 	// because nodes that bootstrap from a member list derive the same ID again on empty disks.
 	// Joined means that the node was started with the address of a cluster to join, which does not
-	// rule out that it bootstrapped the cluster earlier. Only kvd 0.7 sets these
-	// fields, and they do not affect [Histories].
+	// rule out that it bootstrapped the cluster earlier. See [Histories].
 	Cluster string `json:"cluster,omitempty"`
 	Joined  bool   `json:"joined,omitempty"`
 
 	// RestoredFrom is the Database of a part of a backup whose keys were all written to this
-	// database or its cluster by RestoredAt, which is before Moment. See [Histories].
+	// database or its cluster by RestoredAt, which is before Moment. Only kvd 0.7 sets these
+	// fields, and they do not affect [Histories].
 	RestoredFrom string    `json:"restored_from,omitempty"`
 	RestoredAt   time.Time `json:"restored_at,omitzero"`
 

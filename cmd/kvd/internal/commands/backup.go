@@ -93,7 +93,7 @@ func backupDirectory(ctx context.Context, env *cli.Env, dir, url string) error {
 	if known != nil {
 		from.Members = nodebackup.DataHolders(known.Members)
 	}
-	s, err := nodebackup.CreateStore(url)
+	s, err := nodebackup.CreateStore(url, from.Dir)
 	if err != nil {
 		return err
 	}

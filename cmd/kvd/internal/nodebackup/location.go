@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/service"
 	"kvd/lsm/tier"
 	"kvd/lsm/tier/tierurl"
 )
@@ -33,5 +34,5 @@ func OpenStore(typed string) (tier.Store, error) {
 			return nil, err
 		}
 	}
-	return CreateStore(url)
+	return CreateStore(url, service.StateDir)
 }

@@ -16,13 +16,13 @@ import (
 
 // CreateStore opens a backup location for a command, and creates it if it is a missing directory.
 // Under sudo, what the command writes there belongs to the user of the location, because a node
-// that runs as that user could not use the files of root.
-func CreateStore(url string) (tier.Store, error) {
+// that runs as that user could not use the files of root. data is a directory of that node.
+func CreateStore(url, data string) (tier.Store, error) {
 	dir := strings.TrimPrefix(url, "file://")
 	if os.Geteuid() != 0 || !filepath.IsAbs(dir) {
 		return tierurl.Open(url)
 	}
-	s := &ownedStore{owner: ownerOf(dir)}
+	s := &ownedStore{owner: ownerOf(dir, data)}
 	err := s.asOwner(func() (err error) {
 		s.Store, err = tierurl.Open(url)
 		return err
@@ -31,17 +31,18 @@ func CreateStore(url string) (tier.Store, error) {
 }
 
 // ownerOf returns a file of the user who writes to a location: its backups, the nearest directory
-// that exists or, if that is shared with other users, the directory of the service.
-func ownerOf(dir string) fs.FileInfo {
+// that exists or, if that is shared with other users, the directory data.
+func ownerOf(dir, data string) fs.FileInfo {
 	name := filepath.Join(dir, "backups")
 	info, err := os.Stat(name)
+	isEmpty := err != nil
 	for err != nil && name != filepath.Dir(name) {
 		name = filepath.Dir(name)
 		info, err = os.Stat(name)
 	}
-	if err == nil && name == dir && info.Mode()&0o022 != 0 {
-		if state, err := os.Stat(service.StateDir); err == nil {
-			return state
+	if err == nil && isEmpty && info.Mode()&0o022 != 0 {
+		if node, err := os.Stat(data); err == nil {
+			return node
 		}
 	}
 	return info
@@ -57,7 +58,7 @@ func (s *ownedStore) Put(ctx context.Context, name string, r io.ReaderAt, size i
 	return s.asOwner(func() error { return s.Store.Put(ctx, name, r, size) })
 }
 
-// asOwner writes as root only where the owner may not, and so cannot be locked out.
+// asOwner calls write as the owner, and again as root if the owner lacks permission.
 func (s *ownedStore) asOwner(write func() error) error {
 	if s.owner != nil {
 		if err := service.ThreadAsOwner(s.owner, write); !errors.Is(err, fs.ErrPermission) {

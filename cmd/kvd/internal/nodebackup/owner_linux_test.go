@@ -26,6 +26,7 @@ func TestSudoDoesNotLockTheServiceOutOfItsBackups(t *testing.T) {
 	}{
 		"missing location":       {map[string]int{".": user}, user},
 		"empty location":         {map[string]int{"store": user}, user},
+		"shared location":        {map[string]int{"store": 0}, user},
 		"node that runs as root": {map[string]int{"store": user, "store/backups": 0}, 0},
 		"owner cannot reach it":  {map[string]int{".": 0, "store": user}, 0},
 	} {
@@ -40,7 +41,10 @@ func TestSudoDoesNotLockTheServiceOutOfItsBackups(t *testing.T) {
 				check(t, os.Chown(filepath.Join(top, dir), uid, uid))
 			}
 			location := filepath.Join(top, "store")
-			s, err := CreateStore(location)
+			if name == "shared location" {
+				check(t, os.Chmod(location, 0o777))
+			}
+			s, err := CreateStore(location, top)
 			check(t, err)
 			for _, moment := range []time.Time{time.Now().Add(-time.Hour), time.Now()} {
 				_, err = backup.Save(t.Context(), s, backup.Source{Dir: source, Node: "node", Moment: moment}, nil)
