@@ -14,6 +14,8 @@ trap 'rm -rf "$work"' EXIT
 # time, also in the builds that tests start, whereas the tests keep their own settings.
 export GOFLAGS="'-toolexec=env GOGC=400' -mod=readonly -vet=off -timeout=30m -trimpath -count=1"
 export KVD_TEST_LONG=1
+# With CI, a test fails instead of being skipped if the clone lacks a release that it needs.
+export CI=true
 # Releases and the package are built without cgo, so this way they share their compiled dependencies
 # with the tests. Only the race detector needs it.
 export CGO_ENABLED=0
