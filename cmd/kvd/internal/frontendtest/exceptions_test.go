@@ -78,7 +78,7 @@ func TestExceptionsLeaveOutcomesUnknown(t *testing.T) {
 }
 
 func TestManualListsTheExceptionsOfTheFailoverMatrix(t *testing.T) {
-	page, err := os.ReadFile("../../../../docs/consistency.md")
+	page, err := os.ReadFile("../../../../docs/reference/further-guarantees.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -90,6 +90,6 @@ func TestManualListsTheExceptionsOfTheFailoverMatrix(t *testing.T) {
 	if !slices.EqualFunc(items, distinct, func(item string, e exception) bool {
 		return strings.HasPrefix(item, e.manual)
 	}) {
-		t.Errorf("the exceptions under Safe retries differ from those of the test: %q", items)
+		t.Errorf("the exceptions under Unknown outcomes differ from those of the test: %q", items)
 	}
 }
