@@ -256,15 +256,18 @@ func (l *Levels) freedByPushDown(level int, m *sstable.Meta, o *Limits) (freed, 
 	return freed, below
 }
 
-// paysTogether reports whether the data that all inputs of j shadow pays for rewriting its key
-// range down to the bottom. If each table were judged alone, each could keep a share of garbage.
-func (l *Levels) paysTogether(j *Job, c Credit, o *Limits) bool {
+// paysTogether reports whether the shadowed and range-deleted data of all inputs of j pays for
+// rewriting its key range down to the bottom. Judged alone, each could keep a share of garbage.
+func (l *Levels) paysTogether(j *Job, sizes *Sizes, c Credit, o *Limits) bool {
 	var garbage [2]uint64
 	for i, level := range []int{j.Level, j.Target} {
 		for _, m := range j.Inputs[i] {
 			if hasGarbage(m) {
 				freed, _ := l.freedByPushDown(level, m, o)
 				garbage[i] += freed
+			}
+			if o.hasDeleted() {
+				garbage[i] += l.deletedBytes(level, slices.Index(l[level], m), sizes, o)
 			}
 		}
 	}
@@ -280,12 +283,12 @@ func (l *Levels) paysTogether(j *Job, c Credit, o *Limits) bool {
 
 // levelZeroGarbageJob returns a job for a group of L0 tables that pay for it together.
 func (p *Picker) levelZeroGarbageJob(l *Levels, t *Targets, c Credit, o *Limits) (Job, bool) {
-	if p.sizes.withGarbage[0] == 0 {
+	if p.sizes.withGarbage[0] == 0 && (len(l[0]) == 0 || !o.hasDeleted()) {
 		return Job{}, false
 	}
 	for _, g := range p.config.l0Groups(l, t, l[0], o) {
 		j, ok := p.config.pickL0(l, t, l[0], g.lo, g.hi, o)
-		if ok && l.paysTogether(&j, c, o) && !o.conflicts(&j) {
+		if ok && l.paysTogether(&j, &p.sizes.sizes, c, o) && !o.conflicts(&j) {
 			j.Reason = Garbage
 			return j, true
 		}

@@ -60,7 +60,7 @@ func (j Job) withoutCovered(deleted RangeTombstones) Job {
 }
 
 // pickDeleted picks a table to rewrite without its range-deleted keys, if they pay for that. It
-// skips L0, which is compacted soon anyway.
+// leaves L0 to levelZeroGarbageJob.
 func (p *Picker) pickDeleted(l *Levels, t *Targets, c Credit, o *Limits) (Job, bool) {
 	for level := 1; level < NumLevels; level++ {
 		if j, ok := p.pickDeletedIn(l, t, level, c, o); ok {
@@ -73,15 +73,15 @@ func (p *Picker) pickDeleted(l *Levels, t *Targets, c Credit, o *Limits) (Job, b
 func (p *Picker) pickDeletedIn(l *Levels, t *Targets, level int, c Credit, o *Limits) (
 	Job, bool,
 ) {
-	if o == nil || len(o.Deleted) == 0 {
+	if !o.hasDeleted() {
 		return Job{}, false
 	}
 	for i, m := range l[level] {
 		if o.anyBusy(m) {
 			continue
 		}
-		benefit := o.rangeDeletedBytes(level, i, m, rangeTombstoneCost)
-		if !c.Pays(rewriteCost(l[level][i:i+1]), benefit, 0) {
+		d := o.rangeDeleted(level, i, m)
+		if !c.Pays(rewriteCost(l[level][i:i+1]), d.bytes+d.tombstones*rangeTombstoneCost, 0) {
 			continue
 		}
 		j := makeJob(l, p.config, t, level, level, []*sstable.Meta{m}, nil)
@@ -91,6 +91,8 @@ func (p *Picker) pickDeletedIn(l *Levels, t *Targets, level int, c Credit, o *Li
 	}
 	return Job{}, false
 }
+
+func (o *Limits) hasDeleted() bool { return o != nil && len(o.Deleted) > 0 }
 
 // mayDeleteFrom reports whether a range tombstone may delete an entry of m.
 func (o *Limits) mayDeleteFrom(m *sstable.Meta) bool {
@@ -106,66 +108,77 @@ const (
 	sampledParts = 16
 )
 
-// rangeDeletedBytes estimates the bytes that range tombstones delete from m, which is table i of
-// the level, plus extra for each of those tombstones. Its cost is logarithmic in their number.
-func (o *Limits) rangeDeletedBytes(level, i int, m *sstable.Meta, extra uint64) (sum uint64) {
+// deletion sums the range tombstones that affect a table, and the bytes that they delete from it.
+type deletion struct{ tombstones, bytes uint64 }
+
+// add counts tombstones like t, which together cover the given bytes of m.
+func (d *deletion) add(m *sstable.Meta, t RangeTombstone, count, covered uint64) {
+	if !t.mayDeleteFrom(m) {
+		return
+	}
+	if t.Seq <= m.MaxSeq { // assume that sequence numbers are evenly distributed
+		covered = scale(covered, uint64(t.Seq-m.MinSeq), uint64(m.MaxSeq-m.MinSeq+1))
+	}
+	d.tombstones += count
+	d.bytes += covered
+}
+
+// rangeDeleted estimates what range tombstones delete from m, which is table i of the level. Its
+// cost is logarithmic in their number.
+func (o *Limits) rangeDeleted(level, i int, m *sstable.Meta) (d deletion) {
 	lo, hi, n := m.Smallest.User, m.Largest.User, 0
 	for _, r := range o.Deleted {
 		n += len(r.overlapping(lo, hi))
 	}
-	if n == 0 {
-		return 0
-	}
-	if n <= exactTombstones {
-		for _, t := range o.Deleted.Overlapping(lo, hi) {
-			sum += o.benefit(level, i, m, t, 1, m.Bytes, extra)
+	if n > exactTombstones {
+		for _, r := range o.Deleted { // keys that several lists delete are counted repeatedly
+			o.sampleDeleted(&d, level, i, m, r.overlapping(lo, hi))
 		}
-		return sum
+	} else if n > 0 {
+		for _, t := range o.Deleted.Overlapping(lo, hi) {
+			d.add(m, t, 1, o.Between(level, i, t.Lower, t.Upper))
+		}
 	}
-	for _, r := range o.Deleted { // keys that several lists delete are counted repeatedly
-		sum += o.sampleDeletedBytes(level, i, m, r.overlapping(lo, hi), extra)
-	}
-	return sum
+	return d
 }
 
-// sampleDeletedBytes implements rangeDeletedBytes for a long list of tombstones that overlap m.
-func (o *Limits) sampleDeletedBytes(
-	level, i int, m *sstable.Meta, r RangeTombstones, extra uint64,
-) uint64 {
+// sampleDeleted implements rangeDeleted for a long list of tombstones that overlap m.
+func (o *Limits) sampleDeleted(d *deletion, level, i int, m *sstable.Meta, r RangeTombstones) {
 	if len(r) == 0 {
-		return 0
+		return
 	}
 	half, spanned := len(r)/2, o.Between(level, i, r[0].Lower, r[len(r)-1].Upper)
 	if len(r) == 1 || spanned <= m.Bytes/sampledParts {
-		return o.benefit(level, i, m, r[half], len(r), spanned, extra)
+		t, count := r[half], uint64(len(r))
+		d.add(m, t, count, min(count*o.Between(level, i, t.Lower, t.Upper), spanned))
+		return
 	}
-	return o.sampleDeletedBytes(level, i, m, r[:half], extra) +
-		o.sampleDeletedBytes(level, i, m, r[half:], extra)
+	o.sampleDeleted(d, level, i, m, r[:half])
+	o.sampleDeleted(d, level, i, m, r[half:])
 }
 
-// benefit estimates the benefit of applying count tombstones like t to m, of which they span at
-// most the given bytes.
-func (o *Limits) benefit(
-	level, i int, m *sstable.Meta, t RangeTombstone, count int, spanned, extra uint64,
-) uint64 {
-	if !t.mayDeleteFrom(m) {
-		return 0
+// deletedBytes estimates the bytes that range tombstones delete from table i of a level. An index
+// does not show a range within one block, so each tombstone counts as at least one average entry.
+// The sorted runs share that entry by their sizes.
+func (l *Levels) deletedBytes(level, i int, sizes *Sizes, o *Limits) uint64 {
+	m, runBytes := l[level][i], sizes[level]
+	if level == 0 {
+		runBytes = m.Bytes
 	}
-	n := min(uint64(count)*o.Between(level, i, t.Lower, t.Upper), spanned)
-	if t.Seq <= m.MaxSeq { // assume that sequence numbers are evenly distributed
-		n = scale(n, uint64(t.Seq-m.MinSeq), uint64(m.MaxSeq-m.MinSeq+1))
-	}
-	return n + uint64(count)*extra
+	d := o.rangeDeleted(level, i, m)
+	entryBytes := scale(scale(m.Bytes, d.tombstones, m.Entries), runBytes, sizes.Total())
+	return min(max(d.bytes, entryBytes), m.Bytes)
 }
 
 // DeletedBytes estimates the table bytes that range tombstones delete.
 func (l *Levels) DeletedBytes(o *Limits) (sum uint64) {
-	if len(o.Deleted) == 0 {
+	if !o.hasDeleted() {
 		return 0
 	}
+	sizes := l.Sizes()
 	for level := range l {
-		for i, m := range l[level] {
-			sum += min(o.rangeDeletedBytes(level, i, m, 0), m.Bytes)
+		for i := range l[level] {
+			sum += l.deletedBytes(level, i, &sizes, o)
 		}
 	}
 	return sum

@@ -27,7 +27,7 @@ func (s snapshotList) Released() uint64 { return -uint64(len(s)) }
 func TestDeletedBytesSamplesManyTombstones(t *testing.T) {
 	const keys, keyBytes = 1 << 20, 1 << 16
 	key := func(i int) []byte { return fmt.Appendf(nil, "%07d", i) }
-	m := &sstable.Meta{Num: 1, Bytes: keys * keyBytes, MinSeq: 1, MaxSeq: 1}
+	m := &sstable.Meta{Num: 1, Bytes: keys * keyBytes, Entries: keys, MinSeq: 1, MaxSeq: 1}
 	m.Smallest.User, m.Largest.User = key(0), key(keys-1)
 	for _, n := range []int{10, 100, 10_000} {
 		list := RangeTombstones{{key(0), key(keys / 2), 2}}
@@ -46,9 +46,9 @@ func TestDeletedBytesSamplesManyTombstones(t *testing.T) {
 		if got := (&Levels{bottomLevel: {m}}).DeletedBytes(o); got != want || calls > 100 {
 			t.Errorf("%d tombstones: %d bytes, want %d; %d index searches", n, got, want, calls)
 		}
-		want += uint64(n+1) * rangeTombstoneCost
-		if got := o.rangeDeletedBytes(bottomLevel, 0, m, rangeTombstoneCost); got != want {
-			t.Errorf("%d tombstones: the picker counts %d bytes, want %d", n, got, want)
+		o.Between = func(int, int, []byte, []byte) uint64 { return 0 }
+		if got := (&Levels{bottomLevel: {m}}).DeletedBytes(o); got != uint64(n+1)*keyBytes {
+			t.Errorf("%d tombstones within blocks: %d bytes, want an entry for each", n, got)
 		}
 	}
 }

@@ -276,3 +276,10 @@ func (s *policyStory) checkBounds() {
 		s.t.Fatalf("%.1f bytes were written for each byte that was put or deleted", n)
 	}
 }
+
+func TestRangeDeletedDataIsReclaimed(t *testing.T) {
+	testform.Slow(t)
+	for name, seed := range map[string]uint64{"in level 0": 160, "in ranges within one block": 1505242669} {
+		t.Run(name, func(t *testing.T) { synctest.Test(t, func(t *testing.T) { runPolicyStory(t, seed) }) })
+	}
+}
