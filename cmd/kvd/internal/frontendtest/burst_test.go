@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvprove/testform"
 )
 
@@ -71,6 +72,16 @@ func servesPerSecond(writes int) func(int, storeCall) *fault {
 	}
 }
 
+// queueingStore lets all requests of a batch join that queue at once, as on a real node. With
+// faultyStore.Start alone, each would join it only after the previous one has been served.
+type queueingStore struct{ frontend.Store }
+
+func (s queueingStore) Start(requests []*frontend.Request) {
+	for _, r := range requests {
+		go s.Store.Start([]*frontend.Request{r})
+	}
+}
+
 // Each burst holds more work than the node does within the timeout of a command.
 func TestBurstOnlySlowsANodeDown(t *testing.T) {
 	testform.Slow(t)
@@ -91,7 +102,14 @@ func TestBurstOnlySlowsANodeDown(t *testing.T) {
 		for node, memory := range map[string]int64{"normal": 4 << 30, "small": memoryBytes} {
 			t.Run(name+"/"+node, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					b.run(t, startClusterWith(t, 1, 1, servesPerSecond(1500), memory), 300)
+					c := startClusterWith(t, 1, 1, servesPerSecond(1500), memory)
+					p := c.process(0)
+					if err := p.close(); err != nil {
+						t.Fatal(err)
+					}
+					p.frontEnds = startFrontEnds(t,
+						frontend.Options{Store: queueingStore{p.store}, Cluster: p.node, Memory: p.memory})
+					b.run(t, c, 300)
 				})
 			})
 		}
