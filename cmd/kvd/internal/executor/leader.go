@@ -145,7 +145,7 @@ func (l *leader) enqueue(ctx context.Context, key []byte, j *job) error {
 // drain runs batches until the queue is empty. The jobs that arrive during one commit share the
 // next.
 func (l *leader) drain(ctx context.Context, name queueName, q *queue) {
-	memory.GrowStack(memory.LeaderStackBytes)
+	memory.GrowStack[memory.LeaderFrame](0)
 	r := runner{snapshot: newSnapshot(l.store, false), isSupported: l.cluster.HasTransactionLevel,
 		cluster: l.cluster, member: l.cluster.Node(), log: l.log}
 	reads := memory.NewReservation(l.memory.NewAccount(nil))

@@ -95,7 +95,7 @@ func Concurrently(n int, do func(i int)) {
 					panics.Store(&fault)
 				}
 			}()
-			memory.GrowStack(memory.RequestStackBytes)
+			memory.GrowStack[memory.RequestFrame](0)
 			do(i)
 		})
 	}

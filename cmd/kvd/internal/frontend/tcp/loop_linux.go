@@ -269,7 +269,7 @@ func (l *loop) enqueue(all ...*Conn) {
 
 // runGroups executes shared batches until no connection is queued.
 func (l *loop) runGroups() {
-	memory.GrowStack(memory.RequestStackBytes)
+	memory.GrowStack[memory.RequestFrame](0)
 	for {
 		l.mu.Lock()
 		all := l.group
