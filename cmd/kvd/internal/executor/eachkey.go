@@ -386,11 +386,8 @@ func (t *eachKey) sendNext(writes []*entry) (part []*entry, errs []error) {
 		part = part[:min(len(part), frontend.MaxConcurrent)]
 	}
 	t.widen(len(part), t.window.Plain, func(n int) {
-		// In a burst, a few keys cost less as single requests, which join those of other clients.
-		const fewKeys = 8
-		isNarrow := n == 1 || n <= fewKeys && n < len(part)
 		part = part[:n]
-		if !isNarrow && !slices.ContainsFunc(part, needsOwnRequest) {
+		if n > 1 && !slices.ContainsFunc(part, needsOwnRequest) {
 			errs = t.putTogether(part)
 		} else {
 			errs = t.sendEach(part)
