@@ -216,6 +216,9 @@ func TestKeys(t *testing.T) {
 	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
 		t.Fatal(err)
 	}
+	if err := os.Chmod(file, 0o644); err != nil { // the umask has removed permissions
+		t.Fatal(err)
+	}
 	wrong("chmod 600")
 	if err := os.Chmod(file, 0o600); err != nil {
 		t.Fatal(err)
