@@ -227,9 +227,17 @@ func (s *policyStory) seekBesideFlushes() {
 // seek returns the number of blocks that n seeks have read.
 func (s *policyStory) seek(n int) float64 {
 	before := s.db.cache.Lookups()
-	for i := range n {
+	// A pooled cursor collects the credit of several seeks. The race detector makes pools drop a quarter
+	// of their items, so there an iterator must live long enough to report its credit.
+	seeksEach := 1
+	if testform.Race {
+		seeksEach = 500
+	}
+	for i := 0; i < n; i += seeksEach {
 		it := s.db.NewIter(IterOptions{})
-		it.SeekGE(s.live[s.random.IntN(len(s.live))].key)
+		for range seeksEach {
+			it.SeekGE(s.live[s.random.IntN(len(s.live))].key)
+		}
 		check(s.t, it.Close())
 		if i%500 == 0 {
 			time.Sleep(time.Millisecond)
