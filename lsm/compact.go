@@ -44,7 +44,8 @@ type compactor struct {
 	workers    int                         // goroutines in use by background compactions
 	maxWorkers int                         // limit for workers; see compaction.Workers
 
-	retryAfter time.Time     // after a failure, no background compaction starts before this time
+	retryAfter time.Time     // after a failure, background compactions pause until this time
+	retryCause error         // that failure
 	retryPause time.Duration // backoff after the last compaction; 0 if it succeeded
 
 	lacksRoom  bool // a job is waiting for disk space
@@ -95,18 +96,28 @@ func (cp *compactor) awaitJob() *compactionRun {
 		if cp.db.closing {
 			return nil
 		}
-		f := cp.db.failure.Load()
-		if (f == nil || f.transient) && !time.Now().Before(cp.retryAfter) {
-			if m := cp.pickLocked(cp.maxWorkers - cp.workers); m != nil {
-				m.background, m.mayBypass = true, true
-				m.workers = m.Workers(m.maxWorkers)
-				cp.workers += m.workers
-				cp.beginJobLocked(m)
-				return m
-			}
+		if m := cp.nextJobLocked(); m != nil {
+			m.background, m.mayBypass = true, true
+			m.workers = m.Workers(m.maxWorkers)
+			cp.workers += m.workers
+			cp.beginJobLocked(m)
+			return m
 		}
 		cp.db.work.Wait()
 	}
+}
+
+// nextJobLocked returns the job that a background worker may start now, or nil.
+func (cp *compactor) nextJobLocked() *compactionRun {
+	switch f := cp.db.failure.Load(); {
+	case f != nil && !f.transient:
+		return nil
+	case !time.Now().Before(cp.retryAfter):
+		return cp.pickLocked(cp.maxWorkers - cp.workers)
+	case errors.Is(cp.retryCause, errNoRoom): // the sweep frees the space that the retry needs
+		return cp.pickPurgeLocked(cp.db.disk.State(), cp.limitsLocked())
+	}
+	return nil
 }
 
 // pickLocked returns the most urgent job for at most the given workers, or nil.
@@ -268,7 +279,7 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 		if errors.Is(err, errNoRoom) || cp.db.disk.State().Full != nil {
 			cp.retryPause = compactRetryMin
 		}
-		cp.retryAfter = time.Now().Add(cp.retryPause)
+		cp.retryAfter, cp.retryCause = time.Now().Add(cp.retryPause), err
 		time.AfterFunc(cp.retryPause, cp.db.wake)
 	}
 	if err != nil {

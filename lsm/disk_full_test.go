@@ -269,6 +269,28 @@ func runFillStory(t *testing.T, seed uint64, values *valueCoverage) {
 	s.check(s.db)
 }
 
+// A merge that ran out of room paused the sweep too. If its retries failed as well, writes stayed
+// rejected although half of the data had been deleted.
+func TestMergeWithoutRoomDoesNotPauseTheSweep(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newFillStory(t, 1, 2<<20, Options{})
+		s.fill()
+		synctest.Wait()
+		cp, merge := &s.db.compactor, &compactionRun{background: true}
+		s.db.mu.Lock()
+		cp.beginJobLocked(merge)
+		s.db.mu.Unlock()
+		cp.endJob(merge, errNoRoom)
+		s.db.mu.Lock()
+		cp.retryAfter = time.Now().Add(time.Hour) // as if every retry failed
+		s.db.mu.Unlock()
+
+		s.deleteHalf(byKeys)
+		s.awaitWritable()
+		s.check(s.db)
+	})
+}
+
 func TestFullDiskRecoversByExpiryAlone(t *testing.T) {
 	testform.Slow(t)
 	for _, isShared := range []bool{false, true} {
