@@ -1,12 +1,12 @@
 package nodebackup
 
 import (
+	"net/url"
 	"os"
 	"path/filepath"
 	"strings"
 
 	"kvd/cmd/kvd/internal/cli"
-	"kvd/cmd/kvd/internal/service"
 	"kvd/lsm/tier"
 	"kvd/lsm/tier/tierurl"
 )
@@ -25,14 +25,26 @@ func StoreURL(typed string) (string, error) {
 
 // OpenStore opens an existing backup location with the credentials of this process.
 func OpenStore(typed string) (tier.Store, error) {
-	url, err := StoreURL(typed)
+	where, err := StoreURL(typed)
 	if err != nil {
 		return nil, err
 	}
-	if dir := strings.TrimPrefix(url, "file://"); filepath.IsAbs(dir) { // Open would create it
+	dir := directoryOf(where)
+	if dir != "" { // Open would create it
 		if _, err := os.Stat(dir); err != nil {
 			return nil, err
 		}
 	}
-	return CreateStore(url, service.StateDir)
+	return CreateStore(where, dir)
+}
+
+// directoryOf returns the directory that a result of StoreURL names, or "".
+func directoryOf(where string) string {
+	if u, err := url.Parse(where); err == nil && u.Scheme == "file" {
+		where = u.Path
+	}
+	if !filepath.IsAbs(where) {
+		return ""
+	}
+	return where
 }

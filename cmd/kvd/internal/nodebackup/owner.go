@@ -7,7 +7,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"strings"
 
 	"kvd/cmd/kvd/internal/service"
 	"kvd/lsm/tier"
@@ -15,14 +14,14 @@ import (
 )
 
 // CreateStore opens a backup location for a command, and creates it if it is a missing directory.
-// Under sudo, what the command writes there belongs to the user of the location, because a node
-// that runs as that user could not use the files of root. data is a directory of that node.
-func CreateStore(url, data string) (tier.Store, error) {
-	dir := strings.TrimPrefix(url, "file://")
-	if os.Geteuid() != 0 || !filepath.IsAbs(dir) {
+// Under sudo, what the command writes there belongs to the user of the node, which could not use
+// the files of root. The directory source holds what the command copies.
+func CreateStore(url, source string) (tier.Store, error) {
+	dir := directoryOf(url)
+	if os.Geteuid() != 0 || dir == "" {
 		return tierurl.Open(url)
 	}
-	s := &ownedStore{owner: ownerOf(dir, data)}
+	s := &ownedStore{owner: ownerOf(dir, source)}
 	err := s.asOwner(func() (err error) {
 		s.Store, err = tierurl.Open(url)
 		return err
@@ -30,28 +29,24 @@ func CreateStore(url, data string) (tier.Store, error) {
 	return s, err
 }
 
-// ownerOf returns a file of the user who writes to a location: its backups, the nearest directory
-// that exists or, if that is shared with other users, the directory data.
-func ownerOf(dir, data string) fs.FileInfo {
-	name := filepath.Join(dir, "backups")
-	info, err := os.Stat(name)
-	isEmpty := err != nil
-	for err != nil && name != filepath.Dir(name) {
-		name = filepath.Dir(name)
-		info, err = os.Stat(name)
+// ownerOf returns a file of the user who writes to a location, or nil for root. The owner of an
+// empty location does not count, because that user may have no right to read the source.
+func ownerOf(dir, source string) fs.FileInfo {
+	if info, err := os.Stat(filepath.Join(dir, "backups")); err == nil {
+		return info
 	}
-	if err == nil && isEmpty && info.Mode()&0o022 != 0 {
-		if node, err := os.Stat(data); err == nil {
-			return node
+	for _, name := range []string{source, service.StateDir} {
+		if info, err := os.Stat(name); err == nil && !service.BelongsToRoot(info) {
+			return info
 		}
 	}
-	return info
+	return nil
 }
 
 // ownedStore is a directory to which root writes as another user.
 type ownedStore struct {
 	tier.Store
-	owner fs.FileInfo // nil if it is unknown
+	owner fs.FileInfo // nil for root
 }
 
 func (s *ownedStore) Put(ctx context.Context, name string, r io.ReaderAt, size int64) error {

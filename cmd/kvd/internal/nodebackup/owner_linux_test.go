@@ -24,11 +24,12 @@ func TestSudoDoesNotLockTheServiceOutOfItsBackups(t *testing.T) {
 		owners map[string]int // of the directories that exist
 		want   uint32
 	}{
-		"missing location":       {map[string]int{".": user}, user},
-		"empty location":         {map[string]int{"store": user}, user},
-		"shared location":        {map[string]int{"store": 0}, user},
-		"node that runs as root": {map[string]int{"store": user, "store/backups": 0}, 0},
-		"owner cannot reach it":  {map[string]int{".": 0, "store": user}, 0},
+		"missing location":        {map[string]int{".": user}, user},
+		"empty location":          {map[string]int{"store": user}, user},
+		"shared location":         {map[string]int{"store": 0}, user},
+		"node that runs as root":  {map[string]int{"store": user, "store/backups": 0}, 0},
+		"another user's location": {map[string]int{"store": user - 1}, 0},
+		"owner cannot reach it":   {map[string]int{".": 0, "store": user}, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			defer syscall.Umask(syscall.Umask(0o077))
@@ -44,7 +45,7 @@ func TestSudoDoesNotLockTheServiceOutOfItsBackups(t *testing.T) {
 			if name == "shared location" {
 				check(t, os.Chmod(location, 0o777))
 			}
-			s, err := CreateStore(location, top)
+			s, err := CreateStore("file://localhost"+location, top)
 			check(t, err)
 			for _, moment := range []time.Time{time.Now().Add(-time.Hour), time.Now()} {
 				_, err = backup.Save(t.Context(), s, backup.Source{Dir: source, Node: "node", Moment: moment}, nil)
