@@ -1,4 +1,5 @@
-// Package abandon recognizes requests whose clients have given up while this process was paused.
+// Package abandon recognizes requests whose clients have given up while this process was paused or
+// overloaded.
 //
 // HTTP, Redis and memcached requests carry no deadline. A client that times out closes its
 // connection, retries at another node, and goes on to write newer values. Its first attempt waits
@@ -11,6 +12,10 @@
 // Requests that exceed the receive window form a backlog in the client's kernel, which sends them
 // after the pause, and only then the FIN. Their arrival does not prove that the client is waiting.
 // The first write therefore reads ahead until the backlog ends, or has become too long to be one.
+//
+// An overloaded node delays writes itself: it postpones the rest of a pipeline, or repeats a
+// refused request. The connection is then abandoned if it was closed only after a silence, during
+// which its client was evidently waiting; see Conn.NoteDelay.
 //
 // A client that expects no reply cannot time out, so its writes are neither delayed nor refused.
 package abandon
@@ -26,7 +31,8 @@ import (
 // ErrAbandoned refuses a write. It matches client.ErrClosed, which the node does not retry, and
 // which tells a client that is still reading that it may retry.
 var ErrAbandoned error = &client.RemoteError{Sentinel: client.ErrClosed,
-	Text: "not executed: the node was paused, and the client has closed its connection"}
+	Text: "not executed: the node was paused or overloaded, and the client has closed its " +
+		"connection"}
 
 const (
 	heartbeatInterval = 50 * time.Millisecond

@@ -20,6 +20,8 @@ type Conn struct {
 	expectsNoReply atomic.Bool
 	isReported     atomic.Bool // the connection has been counted and logged as abandoned
 
+	isDelayed atomic.Bool // since the last read; see NoteDelay
+
 	awaiting sync.Mutex // held by awaitBacklog, and acquired first
 
 	reading       sync.Mutex  // held during reads, which keeps the input in order
@@ -34,12 +36,23 @@ type Conn struct {
 	// the future while a backlog may be arriving.
 	horizon time.Duration
 	stall   stall // that has caused the backlog
+	closing closing
 }
+
+// closing is how the client of delayed commands has closed its connection.
+type closing uint8
+
+const (
+	isOpen         closing = iota
+	closedPromptly         // right after its last data, so it has not timed out
+	closedLate
+)
 
 // socketState is what the kernel knows about a connection.
 type socketState struct {
 	isClosed  bool          // a FIN or a reset has arrived, even behind unread data
 	silence   time.Duration // since the last data arrived
+	quiet     time.Duration // without data in either direction, before the last packet arrived
 	roundTrip time.Duration
 	received  uint64 // all bytes that have arrived
 	unread    int    // the bytes in the receive buffer
@@ -99,12 +112,39 @@ func (c *Conn) IsAbandoned() bool {
 		c.awaitBacklog()
 		isAbandoned, _ = c.examine(0)
 	}
-	if isAbandoned && !c.isReported.Swap(true) {
+	isAbandoned = isAbandoned || c.hasStoppedWaiting()
+	if isAbandoned && c.detector != nil && !c.isReported.Swap(true) {
 		c.detector.abandoned.Add(1)
 		c.detector.log.Warn("dropping the writes of a client that closed its connection while "+
-			"this node was paused", "client", c.RemoteAddr().String())
+			"this node was paused or overloaded", "client", c.RemoteAddr().String())
 	}
 	return isAbandoned
+}
+
+// NoteDelay records that the node is delaying the commands that it has read from c.
+func (c *Conn) NoteDelay() {
+	if c != nil {
+		c.isDelayed.Store(true)
+	}
+}
+
+// hasStoppedWaiting reports whether the client of delayed commands has waited for their replies,
+// and has then closed its connection. The first finding stands, because a client that has only
+// half-closed its connection goes on to acknowledge replies.
+func (c *Conn) hasStoppedWaiting() bool {
+	if c == nil || !c.isDelayed.Load() || c.expectsNoReply.Load() {
+		return false
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.closing == isOpen {
+		if s := inspect(c.Conn); s.isClosed && s.quiet >= minPause+s.roundTrip {
+			c.closing = closedLate
+		} else if s.isClosed {
+			c.closing = closedPromptly
+		}
+	}
+	return c.closing == closedLate
 }
 
 // SetExpectsReply records whether the client waits for a reply to the commands that run next. By
@@ -114,7 +154,7 @@ func (c *Conn) SetExpectsReply(expects bool) { c.expectsNoReply.Store(!expects) 
 // IsSuspect reports whether IsAbandoned would wait or return true. It does not block.
 func (c *Conn) IsSuspect() bool {
 	isAbandoned, hasBacklog := c.examine(0)
-	return isAbandoned || hasBacklog
+	return isAbandoned || hasBacklog || c.hasStoppedWaiting()
 }
 
 // examine judges the connection by the state of its socket, from which the caller has just read
@@ -164,6 +204,9 @@ func (c *Conn) Read(p []byte) (int, error) {
 		return n, nil
 	}
 	c.examine(0)
+	if c.isDelayed.Load() && !c.hasStoppedWaiting() {
+		c.isDelayed.Store(false)
+	}
 	n, err := c.Conn.Read(p)
 	c.examine(n)
 	return n, err

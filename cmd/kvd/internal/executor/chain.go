@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"hash/maphash"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/ring"
 )
@@ -63,7 +64,7 @@ func (g *group) formChains() {
 		case isRepeated:
 			g.setTags(c, closedTag)
 		case i > g.prefix && allowance <= 0:
-			g.isNarrowed = true
+			abandon.ConnOf(g.ctx).NoteDelay()
 			return
 		default:
 			allowance -= g.x.partOf(c)

@@ -76,7 +76,7 @@ func (t *eachKey) progressed() {
 
 // widen is frontend.Window.Widen for the next keys of the command.
 func (t *eachKey) widen(wanted, partEach int, send func(n int)) {
-	if t.window.Widen(wanted, partEach, send) < wanted {
+	if t.window.Widen(t.parent, wanted, partEach, send) < wanted {
 		t.isNarrowed = true
 	}
 }

@@ -31,8 +31,7 @@ type group struct {
 	prefix   int                // the number of first commands that are done
 	bytes    int                // the size of the data that earlier rounds have read
 
-	firstRepeat int  // the index of the first command that repeats a hash tag, or math.MaxInt
-	isNarrowed  bool // the window has ended a round early
+	firstRepeat int // the index of the first command that repeats a hash tag, or math.MaxInt
 
 	// Of the current round:
 	began   time.Time
@@ -42,6 +41,7 @@ type group struct {
 	plain   []*plainCommand // a prefix of buffers
 	others  []*chain        // the chains that are not one plain command
 
+	part    atomic.Int64    // of the window, for the commands that have not ended
 	pending atomic.Int32    // requests without a response
 	waiter  frontend.Waiter // nil until the requests are queued
 	blocked *blockedWaiter
@@ -103,12 +103,16 @@ func (g *group) beginRound() {
 			g.others = append(g.others, c)
 		}
 	}
-	g.x.window.Take(g.windowPart())
+	part := len(g.plain)*g.x.window.Plain + len(g.others)*g.x.window.Command
+	g.part.Store(int64(part))
+	g.x.window.Take(part)
 }
 
-// windowPart returns the part of the window that the current round takes.
-func (g *group) windowPart() int {
-	return len(g.plain)*g.x.window.Plain + len(g.others)*g.x.window.Command
+// releasePart returns a part of the window before the round ends, so that one slow command does not
+// hold the parts of all others.
+func (g *group) releasePart(part int) {
+	g.part.Add(-int64(part))
+	g.x.window.Release(part, time.Since(g.began))
 }
 
 // addPlain builds the request of the command at index i. It reports false unless that is plain.
@@ -130,8 +134,8 @@ func (g *group) addPlain(i int) bool {
 
 // endRound forgets the current round. No request may be in flight.
 func (g *group) endRound() {
-	if part := g.windowPart(); part > 0 {
-		g.x.window.Release(part, time.Since(g.began))
+	if part := g.part.Load(); part > 0 {
+		g.releasePart(int(part))
 	}
 	g.bytes += g.bytesRead()
 	for _, p := range g.plain {
@@ -188,8 +192,7 @@ func (g *group) bytesRead() (n int) {
 }
 
 // Finish implements frontend.Group. It also sends the requests, unless Start has done so.
-func (g *group) Finish() frontend.Step {
-	var slowest time.Duration
+func (g *group) Finish() (next int, slowest time.Duration) {
 	for {
 		g.runRound()
 		slowest = max(slowest, time.Since(g.began))
@@ -197,10 +200,10 @@ func (g *group) Finish() frontend.Step {
 			g.prefix++
 		}
 		if !slices.Contains(g.isDone[g.prefix:], true) {
-			return g.complete(g.prefix, slowest)
+			return g.complete(g.prefix), slowest
 		}
 		if slowest >= frontend.StallTime && slices.ContainsFunc(g.errs, stalls) {
-			return g.complete(g.skipRest(), slowest)
+			return g.complete(g.skipRest()), slowest
 		}
 		g.beginRound()
 	}
@@ -216,6 +219,7 @@ func (g *group) runRound() {
 	frontend.Concurrently(len(g.others)+min(len(g.plain), 1), func(i int) {
 		if i < len(g.others) {
 			g.runChain(g.others[i])
+			g.releasePart(g.x.window.Command)
 		} else {
 			g.runPlain()
 		}
@@ -241,17 +245,16 @@ func (g *group) skipRest() (n int) {
 	return n
 }
 
-// complete ends the group after its first n commands, and chooses the next width. The size of a
+// complete ends the group after its first n commands, and returns the next width. The size of a
 // value is unknown until it has been read, so the width grows in steps, and only as far as values
 // like the last ones fit in half a batch.
-func (g *group) complete(n int, slowest time.Duration) frontend.Step {
+func (g *group) complete(n int) (next int) {
 	const growth = 4
 	size := max(g.bytes, g.batch.Complete(g.errs[:n]), 1)
 	fitting := max(n*(frontend.MaxBatchBytes/2)/size, 1)
-	step := frontend.Step{NextWidth: min(fitting, growth*g.width, frontend.MaxPipeline),
-		Slowest: slowest, IsNarrowed: g.isNarrowed}
+	next = min(fitting, growth*g.width, frontend.MaxPipeline)
 	g.release()
-	return step
+	return next
 }
 
 // runChain runs at least the first command of a chain.

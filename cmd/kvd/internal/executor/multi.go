@@ -63,7 +63,8 @@ func (m *multi) apply() {
 	drain := func() {
 		busy := slices.DeleteFunc(slices.Clone(queues), func(l []int) bool { return len(l) == 0 })
 		for len(busy) > 0 {
-			done := window.Widen(len(busy), window.Command, func(n int) { m.runQueues(busy[:n]) })
+			done := window.Widen(m.ctx, len(busy), window.Command,
+				func(n int) { m.runQueues(busy[:n]) })
 			busy = busy[done:]
 		}
 		clear(queues)

@@ -98,6 +98,9 @@ func (p *plainCommand) receive(h replication.Held, err error) {
 		p.key.report(h.Version)
 		p.isFinished = true
 	}
+	if err == nil { // a request that is repeated keeps its part
+		g.releasePart(g.x.window.Plain)
+	}
 	if g.pending.Add(-1) == 0 {
 		g.waiter.Resume()
 	}

@@ -18,19 +18,20 @@ import (
 // Run implements frontend.Executor. On a standalone node, the commands of a linearizable bucket
 // share a native transaction. Otherwise commands on different hash tags run concurrently, and
 // in a cluster those on one hash tag share a transaction at its leader.
-func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) frontend.Step {
+func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) (next int,
+	slowest time.Duration) {
 	if x.HasNativeTxns() {
 		began := time.Now()
 		err := x.transactBatch(ctx, b)
 		if err == nil {
-			return frontend.Step{NextWidth: width, Slowest: time.Since(began)}
+			return width, time.Since(began)
 		}
 		// Outside the bucket atomic, earlier versions ran a command key by key and a MULTI command
 		// by command, so the limits of a native transaction must not refuse them.
 		isTooLarge := exceedsTxn(err)
 		if x.isAlwaysNative || !isTooLarge && !errors.Is(err, client.ErrNotLinearizable) {
 			b.Fail(err)
-			return frontend.Step{NextWidth: width, Slowest: time.Since(began)}
+			return width, time.Since(began)
 		}
 		if isTooLarge {
 			b.KeepFirst() // the next command may need a native transaction

@@ -3,6 +3,7 @@ package frontend
 import (
 	"bytes"
 	"slices"
+	"time"
 
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/replication/access"
@@ -83,7 +84,7 @@ type Group interface {
 	TryFinish() bool
 	// Finish completes the commands as Executor.Run does, and ends the Group. It does not block if
 	// TryFinish has succeeded.
-	Finish() Step
+	Finish() (next int, slowest time.Duration)
 }
 
 // Waiter is a connection that awaits responses. Resume must not block.

@@ -64,7 +64,8 @@ func (p *Pipeline[R]) finishStarted() {
 	s := p.started
 	p.started = started{}
 	p.IsClosing = true // after a panic, Serve must not execute the commands again
-	p.endStep(s.batch, s.group.Finish())
+	next, slowest := s.group.Finish()
+	p.endStep(s.batch, next, slowest)
 	done, err := p.protocol.EndBatch()
 	p.Requests = slices.Delete(p.Requests, 0, done)
 	p.IsClosing = err != nil

@@ -87,22 +87,15 @@ type Batch interface {
 }
 
 // Executor is package executor, as a Pipeline sees it. A width limits how much of a batch one step
-// takes.
+// takes. Each step returns the width for the next, and the time that its slowest command took.
 type Executor interface {
 	// Run executes or fails a non-empty prefix of b.
-	Run(ctx context.Context, b Batch, width int) Step
+	Run(ctx context.Context, b Batch, width int) (next int, slowest time.Duration)
 	// Prepare is the beginning of Run for an event loop. It neither blocks nor accesses the store.
 	// It returns nil unless each command of the prefix is one request to a cluster.
 	Prepare(ctx context.Context, b Batch, width int) Group
 	// HasNativeTxns reports whether Run currently uses the transactions of a standalone node.
 	HasNativeTxns() bool
-}
-
-// Step is the result of one step of an Executor.
-type Step struct {
-	NextWidth  int
-	Slowest    time.Duration // the time that its slowest command took
-	IsNarrowed bool          // it has left out commands because the Window was full
 }
 
 // Pipeline is the command loop of one connection. It executes the commands that have arrived in
@@ -116,10 +109,9 @@ type Pipeline[R any] struct {
 	protocol   Protocol[R]
 	executor   Executor
 	caller     *Caller
-	out        *[]byte       // the protocol's buffer of replies that have not been sent
-	hasStalled bool          // see ErrStalled
-	width      int           // for the next step of the executor
-	delay      time.Duration // how long narrowed steps have delayed the remaining commands
+	out        *[]byte // the protocol's buffer of replies that have not been sent
+	hasStalled bool    // see ErrStalled
+	width      int     // for the next step of the executor
 	started    started
 }
 
@@ -149,7 +141,7 @@ func (p *Pipeline[R]) executeAll() {
 	if p.started.batch != nil {
 		p.finishStarted()
 	}
-	_ = p.sendIfDue() // it sets IsClosing
+	_ = p.sendIfLarge() // it sets IsClosing
 	if len(p.Requests) > 0 && !p.Admit() {
 		p.IsClosing = true
 	}
@@ -161,7 +153,7 @@ func (p *Pipeline[R]) executeAll() {
 		if n == 0 {
 			p.protocol.ExecuteOne(&reqs[0])
 			p.settle()
-			_ = p.sendIfDue() // it sets IsClosing
+			_ = p.sendIfLarge() // it sets IsClosing
 		} else if p.ExecuteBatches(reqs[:n]) != nil {
 			p.IsClosing = true
 		}
@@ -176,7 +168,6 @@ func (p *Pipeline[R]) executeAll() {
 // reset forgets the effects of the executed commands on the rest of their pipeline.
 func (p *Pipeline[R]) reset() {
 	p.hasStalled = false
-	p.delay = 0
 	p.width = MaxConcurrent
 	p.Memory.Resume()
 }
@@ -194,7 +185,7 @@ func (p *Pipeline[R]) Admit() bool {
 }
 
 // ExecuteBatches authorizes and executes key commands, and sends their replies whenever those are
-// due. It stops at an error of Protocol.EndBatch or of the connection.
+// large. It stops at an error of Protocol.EndBatch or of the connection.
 //
 // A client that reads its replies slowly can postpone the rest of its pipeline, so the remaining
 // commands are authorized again if the caller's rights may have changed since the last batch.
@@ -216,7 +207,7 @@ func (p *Pipeline[R]) ExecuteBatches(reqs []R) error {
 			err = p.protocol.Deny(reqs, refusal)
 		}
 		if err == nil {
-			err = p.sendIfDue()
+			err = p.sendIfLarge()
 		}
 		if err != nil {
 			return err
@@ -232,18 +223,16 @@ func (p *Pipeline[R]) Run(b Batch) {
 		p.Finish(b, ErrStalled)
 		return
 	}
-	p.endStep(b, p.executor.Run(p.Context, b, p.width))
+	next, slowest := p.executor.Run(p.Context, b, p.width)
+	p.endStep(b, next, slowest)
 }
 
 // endStep follows each step of the executor.
-func (p *Pipeline[R]) endStep(b Batch, step Step) {
-	p.width = step.NextWidth
-	if step.IsNarrowed {
-		p.delay += step.Slowest
-	}
+func (p *Pipeline[R]) endStep(b Batch, nextWidth int, slowest time.Duration) {
+	p.width = nextWidth
 	p.settle()
 	if b.HasStoreFailed() && !p.Memory.HasTimedOut() { // small commands go on without memory
-		p.hasStalled = p.hasStalled || step.Slowest >= StallTime
+		p.hasStalled = p.hasStalled || slowest >= StallTime
 	}
 }
 
@@ -274,10 +263,9 @@ func (p *Pipeline[R]) SendReplies() (err error) {
 	return err
 }
 
-// sendIfDue bounds the reply buffer, and sends the replies of a delayed pipeline after each step.
-// It ends the session if they cannot be sent, which stops the work for a client that has given up.
-func (p *Pipeline[R]) sendIfDue() (err error) {
-	if len(*p.out) > p.FreeBytes || p.delay >= StallTime {
+// sendIfLarge bounds the reply buffer. It ends the session if the replies cannot be sent.
+func (p *Pipeline[R]) sendIfLarge() (err error) {
+	if len(*p.out) > p.FreeBytes {
 		err = p.SendReplies()
 		p.IsClosing = p.IsClosing || err != nil
 	}

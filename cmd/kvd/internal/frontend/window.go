@@ -2,9 +2,11 @@ package frontend
 
 import (
 	"cmp"
+	"context"
 	"sync/atomic"
 	"time"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/lsm/budget"
 )
 
@@ -76,8 +78,11 @@ func (w *Window) adapt(part int, took time.Duration) {
 
 // Widen runs a step of a command, which already counts as one request. It calls send with the
 // number of requests that the step may send at once, from 1 to wanted, and returns that number.
-func (w *Window) Widen(wanted, partEach int, send func(n int)) int {
+func (w *Window) Widen(ctx context.Context, wanted, partEach int, send func(n int)) int {
 	extra := min(wanted-1, w.Allowance()/partEach)
+	if 1+extra < wanted {
+		abandon.ConnOf(ctx).NoteDelay()
+	}
 	began := time.Now()
 	w.Take(extra * partEach)
 	defer w.Take(-extra * partEach)

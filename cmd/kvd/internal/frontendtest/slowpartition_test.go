@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvprove/testform"
 )
 
@@ -60,29 +61,41 @@ func checkPipelineRunsWithin(t *testing.T, request string, timeout time.Duration
 	})
 }
 
-// With a full window, a command waits only for the earlier ones of its own connection. It is not
-// executed if the node finds meanwhile that its client has gone.
-func TestFullWindowDelaysOnlyTheRestOfASlowPipeline(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const delay = 4 * time.Second
-		c := startClusterWith(t, 1, 1, func(_ int, call storeCall) *fault {
-			if strings.Contains(call.key, "slow") {
-				time.Sleep(delay)
-			}
-			return nil
-		}, 32<<20)
-		for i := range 100 {
-			c.process(0).dial(viaRedis).send(redisPipeline("SET slow# v", "", 16).request(i))
-			synctest.Wait()
-		}
-		impatient := c.process(0).dial(viaRedis)
-		impatient.send("SET slow v\r\nSET k0-0 old\r\n")
-		time.Sleep(time.Second)
-		_ = impatient.Close()
-		if took := redisPipeline("SETNX # new", ":1", 16).run(t, c, 1); took > delay/10 {
-			t.Errorf("a pipeline of healthy keys took %v", took)
-		}
-		time.Sleep(6 * delay)
-		redisPipeline("GET #", "$3 new", 1).run(t, c, 1)
-	})
+// One slow command must hold neither the window for the rest of its step, nor other connections.
+func TestSlowKeysDoNotNarrowThePipelinesOfOthers(t *testing.T) {
+	for name, c := range map[string]struct {
+		slow   burst
+		rounds time.Duration // of the healthy pipeline
+	}{
+		"one in each pipeline": {burst{first: "SET slow v\r\n", repeated: "SET other# v\r\n", keys: 15}, 1},
+		"a full window":        {redisPipeline("SET slow# v", "", 16), 16},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				const delay = 10 * time.Millisecond
+				cluster := startClusterWith(t, 1, 1, func(_ int, call storeCall) *fault {
+					if strings.Contains(call.key, "slow") {
+						time.Sleep(4 * time.Second)
+					}
+					time.Sleep(delay)
+					return nil
+				}, 32<<20)
+				p := cluster.process(0)
+				if err := p.close(); err != nil {
+					t.Fatal(err)
+				}
+				p.frontEnds = startFrontEnds(t,
+					frontend.Options{Store: queueingStore{p.store}, Cluster: p.node, Memory: p.memory})
+				for i := range 100 {
+					p.dial(viaRedis).send(c.slow.request(i))
+					synctest.Wait()
+				}
+				time.Sleep(time.Second)
+				if took := redisPipeline("SET # v", "+OK", 16).run(t, cluster, 1); took >= 2*c.rounds*delay {
+					t.Errorf("a pipeline of healthy keys took %v", took)
+				}
+				time.Sleep(2 * time.Minute)
+			})
+		})
+	}
 }
