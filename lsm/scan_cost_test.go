@@ -83,11 +83,13 @@ func TestOnlyARepeatedScanFillsTheCache(t *testing.T) {
 	if n := getHotKeys(); n > 5 {
 		t.Errorf("a full scan has evicted %d of 100 hot keys", n)
 	}
-	for range 20 {
+	var total int64
+	for range 10 {
 		check(t, s.scan(t, 8000, 9000, false).Close())
+		total += s.readBytes.Load()
 	}
-	if n := s.reads.Load(); n > 0 {
-		t.Errorf("a range that is scanned repeatedly still takes %d reads", n)
+	if n := s.reads.Load(); n > 0 || total > 5*1000*scannedPairBytes {
+		t.Errorf("ten scans of 1 MB have read %d bytes, and the last took %d reads", total, n)
 	}
 }
 

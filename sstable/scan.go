@@ -6,8 +6,8 @@ import "sync"
 // blocks, the more it reads ahead, because the kernel does that only forward, and each read is a
 // system call. It also caches fewer blocks, which would evict those of hot keys.
 type scanState struct {
-	bytes  uint64 // since the iterator last skipped a block
-	blocks uint
+	bytes  uint64              // since the iterator last skipped a block
+	blocks uint                // since the last cache hit
 	buffer *[maxReadahead]byte // if not nil, it counts in Cache.scans
 }
 
@@ -15,14 +15,14 @@ const (
 	// Only as many iterators read more than smallReadahead as fit in an eighth of the cache's size,
 	// and at least minScans.
 	smallReadahead, maxReadahead, minScans = 8 << 10, 128 << 10, 8
-	// After longScanBytes, a scan adds one in scanFillInterval blocks to a full cache. A range that
-	// is scanned repeatedly is thus still cached in the end.
+	// After longScanBytes, a scan adds one in scanFillInterval blocks to a full cache, and each one
+	// that follows a cached block. That many scans of a range thus cache all of it.
 	longScanBytes, scanFillInterval = 64 << 10, 8
 )
 
 var scanBuffers = sync.Pool{New: func() any { return new([maxReadahead]byte) }}
 
-// readaheadBytes returns the size of the next read. A scan wastes at most a third of its reads.
+// readaheadBytes returns the size of the next read, which is at most half of what has been used.
 func (it *TableIter) readaheadBytes() uint64 {
 	if it.o.ReadaheadBytes != 0 {
 		return uint64(max(it.o.ReadaheadBytes, 0))
@@ -42,7 +42,14 @@ func (it *TableIter) readaheadBytes() uint64 {
 func (it *TableIter) cachesBlock() bool {
 	isLong := it.o.ReadaheadBytes == 0 && it.scan.bytes > longScanBytes
 	return !it.o.NoFill &&
-		(!isLong || it.scan.blocks%scanFillInterval == 0 || it.r.cache.hasSpace())
+		(!isLong || it.scan.blocks%scanFillInterval == 1 || it.r.cache.hasSpace())
+}
+
+// isCachedRun reports whether an adaptive readahead ends before blocks i and j. It includes one
+// cached block, which costs less than another system call.
+func (it *TableIter) isCachedRun(i, j int) bool {
+	return it.o.ReadaheadBytes == 0 && it.x.has(j) &&
+		it.r.slot(i).Load() != 0 && it.r.slot(j).Load() != 0
 }
 
 // windowBuffer returns the memory of a readahead window with the blocks [from, to). The pooled

@@ -368,6 +368,7 @@ func (it *TableIter) load(i int, backward bool) bool {
 	b := it.pin(i)
 	if b != nil {
 		it.hits++
+		it.scan.blocks = 0
 		it.releaseLargeBuffers()
 		if !it.o.NoFill {
 			b.markReferenced()
@@ -440,11 +441,11 @@ func (it *TableIter) window(i int, backward bool) (from, to int) {
 	limit := it.readaheadBytes()
 	from, to = i, i+1
 	for !backward && it.x.has(to) && it.offsetOf(to+1)-it.offsetOf(from) <= limit &&
-		!it.endsAt(to-1) {
+		!it.endsAt(to-1) && !it.isCachedRun(to, to+1) {
 		to++
 	}
 	for backward && it.x.has(from-1) && it.offsetOf(to)-it.offsetOf(from-1) <= limit &&
-		!it.beginsAfter(from-1) {
+		!it.beginsAfter(from-1) && !it.isCachedRun(from-1, from-2) {
 		from--
 	}
 	return from, to
