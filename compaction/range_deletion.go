@@ -166,7 +166,9 @@ func (l *Levels) deletedBytes(level, i int, sizes *Sizes, o *Limits) uint64 {
 		runBytes = m.Bytes
 	}
 	d := o.rangeDeleted(level, i, m)
-	entryBytes := scale(scale(m.Bytes, d.tombstones, m.Entries), runBytes, sizes.Total())
+	const maxEntryBytes = 4 << 10 // a larger entry has a block of its own, which the index shows
+	entryBytes := min(scale(m.Bytes, d.tombstones, m.Entries), d.tombstones*maxEntryBytes)
+	entryBytes = scale(entryBytes, runBytes, sizes.Total())
 	return min(max(d.bytes, entryBytes), m.Bytes)
 }
 

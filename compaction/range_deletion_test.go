@@ -47,7 +47,12 @@ func TestDeletedBytesSamplesManyTombstones(t *testing.T) {
 			t.Errorf("%d tombstones: %d bytes, want %d; %d index searches", n, got, want, calls)
 		}
 		o.Between = func(int, int, []byte, []byte) uint64 { return 0 }
-		if got := (&Levels{bottomLevel: {m}}).DeletedBytes(o); got != uint64(n+1)*keyBytes {
+		if got := (&Levels{bottomLevel: {m}}).DeletedBytes(o); got != uint64(n+1)*4096 {
+			t.Errorf("%d tombstones between large entries: %d bytes, want a block for each", n, got)
+		}
+		small := *m
+		small.Bytes = keys * 128
+		if got := (&Levels{bottomLevel: {&small}}).DeletedBytes(o); got != uint64(n+1)*128 {
 			t.Errorf("%d tombstones within blocks: %d bytes, want an entry for each", n, got)
 		}
 	}
