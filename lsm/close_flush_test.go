@@ -67,6 +67,21 @@ func TestFailedFlushDoesNotFailClose(t *testing.T) {
 	}
 }
 
+func TestCloseReportsAnEarlierFailureBesideALargeMemtable(t *testing.T) {
+	var isBroken atomic.Bool
+	db := mustOpen(t, "d", Options{FS: vfs.NewFault(vfs.NewMem(), func(op vfs.Op) error {
+		if op.Kind == vfs.OpCreate && strings.HasSuffix(op.Name, ".sst") && isBroken.Load() {
+			return syscall.EIO
+		}
+		return nil
+	})})
+	putLargeValues(t, db, 50)
+	isBroken.Store(true)
+	if db.Flush() == nil || db.Close() == nil {
+		t.Error("Flush or Close has not reported the failure")
+	}
+}
+
 func TestCloseReportsALargeMemtableThatItCannotSync(t *testing.T) {
 	var isBroken atomic.Bool
 	db := mustOpen(t, "d", Options{FS: vfs.NewFault(vfs.NewMem(), func(op vfs.Op) error {

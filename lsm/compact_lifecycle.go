@@ -62,7 +62,9 @@ func (db *DB) flushAtClose() (synced sstable.Seq) {
 		used += m.used
 	}
 	db.commit.Unlock()
-	if used <= maxReplayBytes || db.disk.State().IsLow || db.Apply(new(Batch), Sync) != nil {
+	hasFailed := db.failure.Load() != nil // Close must report that
+	if used <= maxReplayBytes || hasFailed || db.disk.State().IsLow ||
+		db.Apply(new(Batch), Sync) != nil {
 		return 0
 	}
 	_ = db.Flush() // a failure has been logged, and the next Open replays the WAL
