@@ -556,3 +556,33 @@ func TestRestoreFinishesOrLeavesSpaceForWrites(t *testing.T) {
 		t.Errorf("%d restores did not fit, and %d barely did; want some of each", unfinished, finishedInReserve)
 	}
 }
+
+// The file that caches reads from the backup never shrinks.
+func TestReadsDoNotTakeTheSpaceOfARestore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const pairs = 30_000
+		disk := vfs.NewMem()
+		savedPairs(t, disk, pairs)
+		saved, hold := restoringDir(t, disk, "saved"), make(chan struct{})
+		saved.before = func(method, _ string) error {
+			if method == "Fetch" {
+				<-hold
+			}
+			return nil
+		}
+		used, _, err := disk.Usage("d")
+		check(t, err)
+		disk.SetCapacity(used + saved.Bytes()*130/100)
+		db := mustOpen(t, "d", restoreOptions(disk, saved))
+		defer mustClose(t, db)
+		for i := 0; i < pairs; i += 50 {
+			_, _ = db.Get(coldKey(i))
+			time.Sleep(10 * time.Millisecond)
+		}
+		close(hold)
+		time.Sleep(2 * fetchPauseMax)
+		if m := db.Metrics().Restore; m.Tables > 0 {
+			t.Errorf("the restore has not finished: %+v", m)
+		}
+	})
+}

@@ -96,14 +96,16 @@ func (tm *tierManager) open() (err error) {
 	return err
 }
 
-// limitRemoteCache keeps c out of the disk reserve, and its memory in proportion to the options.
+// limitRemoteCache keeps the memory of c in proportion to the options. Its file never shrinks, so it
+// must take neither the disk reserve nor the space that a restore still needs.
 func (db *DB) limitRemoteCache(c *remote.Cache) {
 	c.MayGrow = func() bool {
 		s := db.disk.State()
 		if s.Capacity > 0 {
 			signal(db.disk.wake)
 		}
-		return !s.IsLow
+		return !s.IsLow &&
+			(db.opts.Restore == nil || db.restore.remainingBytes() < s.Available)
 	}
 	if !db.opts.ReadOnly {
 		c.LimitMemory(db.opts.bufferBytes())

@@ -292,10 +292,12 @@ func (c *Cache) insert(claimed *chunk, data []byte, used bool) {
 
 // writeLocked writes a slot of the file, and reports whether it could. It releases mu meanwhile.
 func (c *Cache) writeLocked(slot int, data []byte) bool {
-	if slot >= c.fileSlots && c.MayGrow != nil && !c.MayGrow() {
+	grows := slot >= c.fileSlots
+	c.mu.Unlock()
+	if grows && c.MayGrow != nil && !c.MayGrow() {
+		c.mu.Lock()
 		return false
 	}
-	c.mu.Unlock()
 	_, err := c.file.WriteAt(data, int64(slot)*ChunkBytes)
 	c.mu.Lock()
 	if err == nil {
