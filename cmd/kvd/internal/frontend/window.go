@@ -34,12 +34,11 @@ const (
 )
 
 // NewWindow returns the window of a node with the given memory for requests, which may be nil. It
-// is nearly as large as the number of requests that the node admits, because distant replicas need
-// that many in flight. The rest is left for single commands and for other protocols.
+// holds as many requests as the node admits, because distant replicas need that many in flight.
 func NewWindow(m *budget.Memory) *Window {
 	const requestBytes, defaultAdmitted, maxAdmitted = 32 << 10, 4096, 8192
 	admitted := min(cmp.Or(m.Limit()/requestBytes, defaultAdmitted), maxAdmitted)
-	requests := max(int(admitted)*7/8, MaxTogether)
+	requests := max(int(admitted), MaxTogether)
 	// A node admits only half as many commands for leaders. The smallest nodes exceed that by a few
 	// hundred, whose retries cost less than another step of their pipelines.
 	commands := max(requests/2, min(requests, 1024))
