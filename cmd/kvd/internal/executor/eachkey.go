@@ -352,6 +352,9 @@ func (t *eachKey) rememberValues(k *entry, v *client.Values) {
 // commit sends the writes, several at a time, and stops after the first failure. It returns
 // errConflict if a key has changed or expired after it was read.
 func (t *eachKey) commit() (err error) {
+	// Nothing is rolled back any more. In a burst, the undo records of waiting commands would take
+	// a third of their memory.
+	t.marks[stepStart].undo, t.marks[commandStart].undo = nil, nil
 	var conflict error
 	for rest := t.writes; len(rest) > 0; {
 		part, errs := t.sendNext(rest)
