@@ -166,8 +166,14 @@ func TestForwardedWriteThatArrivesAfterItsDeadlineIsRefused(t *testing.T) {
 	s.WantValue(t, leader, key, "later")
 }
 
-// The leader returns all pings, and only the write waits in its queue.
+// The write waits in the queue of its leader, whose pings are at most briefly delayed.
 func TestQueuedForwardIsNotUnavailable(t *testing.T) {
+	for _, silence := range []time.Duration{10 * time.Millisecond, 400 * time.Millisecond} {
+		t.Run(silence.String(), func(t *testing.T) { checkQueuedForward(t, silence) })
+	}
+}
+
+func checkQueuedForward(t *testing.T, silence time.Duration) {
 	const key = "atomic/k"
 	s := sim.AtomicCluster(t, 4, 3)
 	owners, others := s.Owners(key)
@@ -181,8 +187,10 @@ func TestQueuedForwardIsNotUnavailable(t *testing.T) {
 			s.Net.After(time.Second, func() { leader.Step(queued) })
 		}
 	}
-	s.Net.Cut(via.Name, leader.Name)
-	s.Net.After(10*time.Millisecond, s.Net.Heal)
+	for _, owner := range owners { // with all of them silent, the leader is not replaced
+		s.Net.Cut(via.Name, owner.Name)
+	}
+	s.Net.After(silence, s.Net.Heal)
 	var response []byte
 	op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Tombstone: true, Strict: true}
 	s.Send(via, op, time.Minute, func(b []byte) { response = bytes.Clone(b) })

@@ -85,9 +85,9 @@ func (e *Env) ForwardResponse(from ring.NodeID, m *Message) {
 	if m.Timing.IsPresent {
 		e.Link(from).clock.observe(m.Timing, e.Now.Since)
 	}
-	// A peer that has returned its pings was neither paused nor cut off, so the request has only
-	// queued. The peer cannot tell, and reports it as unavailable.
-	if m.Timing.IsLate && !e.Link(from).isSuspect(e.Now.Since) {
+	// The peer reports a late request as unavailable. Unless the peer was paused or cut off, the
+	// request has only queued. Busy nodes delay pings too, so a brief silence does not count.
+	if m.Timing.IsLate && e.Now.Since >= e.Link(from).outageEnd.get() {
 		m.Body = wire.AppendOpError(nil, wire.ErrOverloaded, true)
 	}
 	if op, ok := e.Ops[m.ID].(Forwarder); ok {

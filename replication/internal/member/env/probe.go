@@ -48,6 +48,7 @@ type probeState struct {
 	slack      atomicDuration // Env.Slack at the last check
 	pingedAt   atomicDuration // of the last ping of a probeOp
 	steadyAt   atomicDuration // suspectTime after the peer was last silent
+	outageEnd  atomicDuration // suspectTime after the silence last exceeded failoverTimeout
 	minRTT     roundtrip.Minimum
 }
 
@@ -140,6 +141,9 @@ func (p *probeOp) Wake(e *Env) {
 		silence := time.Duration(l.silence.ns.Add(int64(min(now-p.last, 2*interval))))
 		if silence >= l.silenceLimit() {
 			l.steadyAt.raise(now + suspectTime)
+		}
+		if silence >= failoverTimeout {
+			l.outageEnd.raise(now + suspectTime)
 		}
 		needsPing = needsPing || silence > l.roundTrip()+l.slack.get()/pingsPerSilence
 	}
