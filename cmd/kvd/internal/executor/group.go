@@ -105,7 +105,7 @@ func (g *group) beginRound() {
 	}
 	part := len(g.plain)*g.x.window.Plain + len(g.others)*g.x.window.Command
 	g.part.Store(int64(part))
-	g.x.window.Take(part)
+	g.x.window.BeginStep(part)
 }
 
 // releasePart returns a part of the window before the round ends, so that one slow command does not
@@ -134,8 +134,8 @@ func (g *group) addPlain(i int) bool {
 
 // endRound forgets the current round. No request may be in flight.
 func (g *group) endRound() {
-	if part := g.part.Load(); part > 0 {
-		g.releasePart(int(part))
+	if len(g.plain)+len(g.others) > 0 {
+		g.x.window.EndStep(int(g.part.Swap(0)), time.Since(g.began))
 	}
 	g.bytes += g.bytesRead()
 	for _, p := range g.plain {

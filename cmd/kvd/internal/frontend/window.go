@@ -23,6 +23,7 @@ type Window struct {
 	BulkRead int // a key of Store.GetAll, which reads about half of its keys at a time
 
 	used     atomic.Int64
+	steps    atomic.Int64 // of pipelines, between BeginStep and EndStep
 	withheld atomic.Int64 // the part by which the window has shrunk; see adapt
 }
 
@@ -46,10 +47,24 @@ func NewWindow(m *budget.Memory) *Window {
 		BulkRead: windowSize / (2 * requests)}
 }
 
-// Allowance returns how much of the window the next step may take: a quarter of what is free. If a
-// step could take all of it, the first connections would keep their width throughout a burst, and
-// the others would run one command at a time.
-func (w *Window) Allowance() int { return int(max(w.size()-w.used.Load(), 0) / 4) }
+// Allowance returns how much of the window the next step may take: a quarter of what is free, and
+// less if many steps compete. Requests end in batches, and the first connections would otherwise
+// take all that a batch frees, while the others ran one command at a time.
+func (w *Window) Allowance() int {
+	return int(max(w.size()-w.used.Load(), 0) / max(w.steps.Load()/16, 4))
+}
+
+// BeginStep counts a step of a pipeline, and takes its part of the window.
+func (w *Window) BeginStep(part int) {
+	w.steps.Add(1)
+	w.Take(part)
+}
+
+// EndStep follows each BeginStep, and returns what the step has not released yet.
+func (w *Window) EndStep(part int, took time.Duration) {
+	w.steps.Add(-1)
+	w.Release(part, took)
+}
 
 func (w *Window) size() int64 { return windowSize - w.withheld.Load() }
 

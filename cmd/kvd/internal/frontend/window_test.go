@@ -51,3 +51,23 @@ func TestWindowShrinksOnlyWhileItIsFullAndSlow(t *testing.T) {
 		}
 	}
 }
+
+// All requests of a hundred steps end at once, as they do when they share a commit.
+func TestCompetingStepsShareWhatABatchFrees(t *testing.T) {
+	const steps, ended, width = 1000, 100, 4
+	w := NewWindow(budget.NewMemory(4 << 30))
+	for range steps {
+		w.BeginStep(width * w.Command)
+	}
+	for range ended {
+		w.EndStep(width*w.Command, 0)
+	}
+	var widths []int
+	for range ended {
+		widths = append(widths, max(w.Allowance()/w.Command, 1))
+		w.BeginStep(widths[len(widths)-1] * w.Command)
+	}
+	if slices.Max(widths) > 3*width {
+		t.Errorf("the next steps have the widths %v", widths)
+	}
+}
