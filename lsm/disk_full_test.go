@@ -240,6 +240,10 @@ func runFillStory(t *testing.T, seed uint64, values *valueCoverage) {
 		s.takeRest()
 	}
 	s.fill()
+	// Postponed idle work may have freed space since the last refusal.
+	for synctest.Wait(); !s.db.Disk().IsFull && s.put() == nil; synctest.Wait() {
+		s.fill()
+	}
 	d, m := s.db.Disk(), s.db.Metrics()
 	if !d.IsFull || d.Refused == 0 || d.AvailableBytes != 0 || !errors.Is(m.WriteError, ErrDiskFull) {
 		t.Errorf("a full disk is reported as %+v, %v", d, m.WriteError)
