@@ -96,8 +96,8 @@ func (tm *tierManager) open() (err error) {
 	return err
 }
 
-// limitRemoteCache keeps the memory of c in proportion to the options. Its file never shrinks, so it
-// must take neither the disk reserve nor the space that a restore still needs.
+// limitRemoteCache keeps the memory of c in proportion to the options. Its file never shrinks, so
+// it must take neither the disk reserve nor the space that a restore still needs.
 func (db *DB) limitRemoteCache(c *remote.Cache) {
 	c.MayGrow = func() bool {
 		s := db.disk.State()

@@ -78,7 +78,8 @@ func TestDelayedWriteOfAClientThatHasGivenUpUndoesNothing(t *testing.T) {
 			_ = impatient.Conn.(*net.TCPConn).CloseWrite() // like Close, but the test sees the end
 			exchange{"SET " + c.key + " new\r\n", "+OK\r\n"}.run(other)
 			close(store.release)
-			if replies, err := io.ReadAll(impatient.In); err != nil || !strings.Contains(string(replies), "closed its") {
+			replies, err := io.ReadAll(impatient.In)
+			if err != nil || !strings.Contains(string(replies), "closed its") {
 				t.Errorf("got %q, %v; want a refusal", replies, err)
 			}
 			exchange{"GET " + c.key + "\r\n", "$3\r\nnew\r\n"}.run(other)

@@ -24,7 +24,7 @@ type Resources struct {
 	Connections      connlimit.Metrics `json:"tcp_connections"`
 	Recent           Refusals          `json:"recent_refusals"` // within RefusalWindow
 	Eviction         Eviction          `json:"eviction,omitzero"`
-	Abandoned        uint64            `json:"abandoned_connections,omitzero"` // see package abandon
+	Abandoned        uint64            `json:"abandoned_connections,omitzero"`
 }
 
 // Eviction describes the cache buckets of a node.
