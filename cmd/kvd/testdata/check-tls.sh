@@ -1,6 +1,7 @@
 #!/bin/bash
-# Runs the procedures of docs/security.md against real nodes on loopback addresses, with curl, redis-cli
-# and openssl as clients. It takes about four minutes, because nodes reload once a minute.
+# Runs the procedures of docs/security.md and docs/reference/certificates.md against real nodes on
+# loopback addresses, with curl, redis-cli and openssl as clients. It takes about four minutes, because
+# nodes reload once a minute.
 #
 # usage: check-tls.sh [standalone|provided|ca]...    kvd must be in PATH; Linux only
 set -eu
