@@ -13,9 +13,9 @@
 // after the pause, and only then the FIN. Their arrival does not prove that the client is waiting.
 // The first write therefore reads ahead until the backlog ends, or has become too long to be one.
 //
-// An overloaded node delays writes itself: it postpones the rest of a pipeline, or repeats a
-// refused request. The connection is then abandoned if it was closed only after a silence, during
-// which its client was evidently waiting; see Conn.NoteDelay.
+// In a burst, a node postpones the rest of a pipeline, which can then outlast the timeout of a
+// request. The connection is abandoned if it was closed after a silence of that length; see
+// Conn.NoteDelay. A shorter silence proves nothing, because scripts send, sleep and close.
 //
 // A client that expects no reply cannot time out, so its writes are neither delayed nor refused.
 package abandon
@@ -38,6 +38,8 @@ const (
 	heartbeatInterval = 50 * time.Millisecond
 	// minPause is the shortest time without a heartbeat that counts as a pause.
 	minPause = 250 * time.Millisecond
+	// minClientTimeout is the timeout of a request. The manual tells clients to wait for longer.
+	minClientTimeout = 10 * time.Second
 )
 
 // Detector notices the pauses of this process. A nil *Detector notices none.

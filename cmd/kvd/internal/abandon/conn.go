@@ -44,7 +44,7 @@ type closing uint8
 
 const (
 	isOpen         closing = iota
-	closedPromptly         // right after its last data, so it has not timed out
+	closedPromptly         // too early for a timeout
 	closedLate
 )
 
@@ -121,16 +121,16 @@ func (c *Conn) IsAbandoned() bool {
 	return isAbandoned
 }
 
-// NoteDelay records that the node is delaying the commands that it has read from c.
+// NoteDelay records that the node is postponing the commands that it has read from c.
 func (c *Conn) NoteDelay() {
 	if c != nil {
 		c.isDelayed.Store(true)
 	}
 }
 
-// hasStoppedWaiting reports whether the client of delayed commands has waited for their replies,
-// and has then closed its connection. The first finding stands, because a client that has only
-// half-closed its connection goes on to acknowledge replies.
+// hasStoppedWaiting reports whether the client of delayed commands has waited for their replies
+// until a timeout, and has then closed its connection. The first finding stands, because a client
+// that has only half-closed its connection goes on to acknowledge replies.
 func (c *Conn) hasStoppedWaiting() bool {
 	if c == nil || !c.isDelayed.Load() || c.expectsNoReply.Load() {
 		return false
@@ -138,7 +138,7 @@ func (c *Conn) hasStoppedWaiting() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closing == isOpen {
-		if s := inspect(c.Conn); s.isClosed && s.quiet >= minPause+s.roundTrip {
+		if s := inspect(c.Conn); s.isClosed && s.quiet >= minClientTimeout {
 			c.closing = closedLate
 		} else if s.isClosed {
 			c.closing = closedPromptly

@@ -397,6 +397,5 @@ func (x *Executor) invoke(ctx context.Context, key, payload []byte, mayWrite boo
 		if time.Since(began) >= patience || ctx.Err() != nil {
 			return response, err
 		}
-		abandon.ConnOf(ctx).NoteDelay()
 	}
 }

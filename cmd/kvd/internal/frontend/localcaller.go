@@ -22,20 +22,10 @@ type localCaller struct {
 }
 
 func (l *localCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
-	c := abandon.ConnOf(ctx)
-	if deadline, ok := ctx.Deadline(); ok && isLate(deadline) && isWrite(req) {
-		c.NoteDelay()
-	}
-	if c.IsSuspect() && isWrite(req) && c.IsAbandoned() {
+	if c := abandon.ConnOf(ctx); c.IsSuspect() && isWrite(req) && c.IsAbandoned() {
 		return wire.AppendError(dst, abandon.ErrAbandoned, false), nil
 	}
 	return l.LocalCaller.Call(ctx, req, dst)
-}
-
-// isLate reports whether an attempt of a write begins so long after its command that the client
-// may have given up. An overloaded node still repeats the write then.
-func isLate(deadline time.Time) bool {
-	return time.Until(deadline) <= StoreTimeout-UnavailableTimeout
 }
 
 func isWrite(req []byte) bool {
@@ -58,8 +48,7 @@ func (l *localCaller) CallBy(ctx context.Context, deadline time.Time, req, dst [
 // tryCall returns nil if the request has had no effect and needs Call, which can wait.
 func (l *localCaller) tryCall(ctx context.Context, deadline time.Time, req, dst []byte) []byte {
 	kind, lease := wire.Kind(req[0]), budget.LeaseOf(ctx)
-	isPromptWrite := kind == wire.KindWrite && !isLate(deadline)
-	if kind != wire.KindRead && !isPromptWrite || len(req) > budget.FreeBytes {
+	if kind != wire.KindRead && kind != wire.KindWrite || len(req) > budget.FreeBytes {
 		return nil
 	}
 	if response, ok := l.Cluster.TryCall(req, dst); ok {

@@ -2,6 +2,7 @@ package frontendtest
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"net"
 	"strings"
@@ -11,43 +12,34 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication"
 	"kvd/replication/client"
 )
 
-// heldStore holds the writes of the key "slow", and the first attempt for the key "refused", which
-// it then refuses as overloaded.
+// heldStore holds the writes of the keys that begin with "slow".
 type heldStore struct {
 	frontend.Store
 	held    chan struct{} // receives a value for each such write
 	release chan struct{}
 }
 
-func (s heldStore) hold() {
-	s.held <- struct{}{}
-	<-s.release
+func (s heldStore) hold(key []byte) {
+	if strings.HasPrefix(string(key), "atomic/slow") {
+		s.held <- struct{}{}
+		<-s.release
+	}
 }
 
 func (s heldStore) Start(requests []*frontend.Request) {
 	for _, r := range requests {
 		go func() {
-			switch key := string(r.Op.Key); {
-			case key == "atomic/refused" && string(r.Op.Value) == "old":
-				s.hold()
-				r.Done(replication.Held{}, client.ErrOverloaded)
-				return
-			case key == "atomic/slow":
-				s.hold()
-			}
+			s.hold(r.Op.Key)
 			s.Store.Start([]*frontend.Request{r})
 		}()
 	}
 }
 
 func (s heldStore) Put(ctx context.Context, key, value []byte, o client.WriteOptions) (client.Written, error) {
-	if string(key) == "atomic/slow" {
-		s.hold()
-	}
+	s.hold(key)
 	return s.Store.Put(ctx, key, value, o)
 }
 
@@ -63,48 +55,69 @@ func startHeldStore(t *testing.T) (heldStore, server) {
 func TestDelayedWriteOfAClientThatHasGivenUpUndoesNothing(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
-	for name, c := range map[string]struct{ request, key string }{
-		"pipeline": {"SET slow v\r\nSET key old\r\n", "key"},
-		"MSET":     {"MSET slow v key old\r\n", "key"},
-		"repeat":   {"SET refused old\r\n", "refused"},
+	for name, request := range map[string]string{
+		"pipeline": "SET slow1 v\r\nSET slow2 v\r\nSET slow3 v\r\nSET key old\r\n",
+		// The timeout of a command with this many keys restarts at each step.
+		"MSET": "MSET slow1 v slow2 v slow3 v " + manyPairs(16) + "key old\r\n",
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			store, s := startHeldStore(t)
-			impatient, other := storetest.Dial(t, s.Addr()), storetest.Dial(t, s.Addr())
-			impatient.Send(c.request)
-			<-store.held
-			time.Sleep(frontend.UnavailableTimeout)
+			impatient := storetest.Dial(t, s.Addr())
+			impatient.Send(request)
+			for i := range 3 { // no single write times out, but together they take longer
+				<-store.held
+				time.Sleep(frontend.StoreTimeout * 7 / 20)
+				if i < 2 {
+					store.release <- struct{}{}
+				}
+			}
 			_ = impatient.Conn.(*net.TCPConn).CloseWrite() // like Close, but the test sees the end
-			exchange{"SET " + c.key + " new\r\n", "+OK\r\n"}.run(other)
+			other := storetest.Dial(t, s.Addr())
+			exchange{"SET key new\r\n", "+OK\r\n"}.run(other)
 			close(store.release)
 			replies, err := io.ReadAll(impatient.In)
 			if err != nil || !strings.Contains(string(replies), "closed its") {
 				t.Errorf("got %q, %v; want a refusal", replies, err)
 			}
-			exchange{"GET " + c.key + "\r\n", "$3\r\nnew\r\n"}.run(other)
+			exchange{"GET key\r\n", "$3\r\nnew\r\n"}.run(other)
 		})
 	}
 }
 
-func TestClientThatClosesAtOnceLosesNoDelayedWrite(t *testing.T) {
+func manyPairs(n int) (pairs string) {
+	for i := range n {
+		pairs += fmt.Sprintf("k%d v ", i)
+	}
+	return pairs
+}
+
+// The idiom "(cat commands; sleep 1) | nc" closes the connection without having timed out.
+func TestScriptThatSleepsAndClosesLosesNoDelayedWrite(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
-	store, s := startHeldStore(t)
-	hasty, other := storetest.Dial(t, s.Addr()), storetest.Dial(t, s.Addr())
-	began := time.Now()
-	hasty.Send("SET slow v\r\nSET a 1\r\nSET b 1\r\nMSET c 1 last 1\r\n")
-	_ = hasty.Close()
-	defer close(store.release)
-	if time.Since(began) > 200*time.Millisecond {
-		t.Skip("the machine has delayed the close, so the client looks like one that has timed out")
+	for name, c := range map[string]struct {
+		sleep time.Duration
+		close func(*net.TCPConn) error
+	}{
+		"closes at once":    {0, (*net.TCPConn).Close},
+		"closes later":      {time.Second, (*net.TCPConn).Close},
+		"half-closes later": {time.Second, (*net.TCPConn).CloseWrite},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			store, s := startHeldStore(t)
+			script, other := storetest.Dial(t, s.Addr()), storetest.Dial(t, s.Addr())
+			script.Send("SET slow v\r\nSET a 1\r\nSET b 1\r\nMSET c 1 last 1\r\n")
+			time.Sleep(c.sleep)
+			_ = c.close(script.Conn.(*net.TCPConn))
+			<-store.held
+			close(store.release)
+			await(t, "the writes", func() bool {
+				other.Send("EXISTS a b c last\r\n")
+				reply, _ := other.In.ReadString('\n')
+				return reply == ":4\r\n"
+			})
+		})
 	}
-	<-store.held
-	time.Sleep(frontend.UnavailableTimeout)
-	store.release <- struct{}{}
-	await(t, "the writes", func() bool {
-		other.Send("EXISTS a b c last\r\n")
-		reply, _ := other.In.ReadString('\n')
-		return reply == ":4\r\n"
-	})
 }
