@@ -218,10 +218,17 @@ func member(t testing.TB) *replication.Cluster {
 	c := testcluster.New(t, lsm.Options{MemtableBytes: 1 << 20}, replication.ClusterOptions{
 		Authority: 1, Buckets: ring.Atomic + "=linearizable", Members: func([]ring.Member) {}})
 	c.Launch()
-	// A new cluster reaches its feature level a moment after it has started.
-	for began := time.Now(); !c.HasTransactionLevel(); time.Sleep(time.Millisecond) {
+	// A new member reaches its feature level, and can vote in every partition, only a moment after
+	// it has started. A scan of a linearizable bucket needs all of those votes.
+	store := frontend.InCluster(c.Cluster)
+	defer store.(io.Closer).Close()
+	isReady := func() bool {
+		return c.HasTransactionLevel() && store.ScanValues(t.Context(), []byte("atomic/"),
+			[]byte("atomic0"), 0, client.ReadOptions{}, nil) == nil
+	}
+	for began := time.Now(); !isReady(); time.Sleep(time.Millisecond) {
 		if time.Since(began) > time.Minute {
-			t.Fatal("the cluster has not reached the feature level of transactions")
+			t.Fatal("the new member is not ready for transactions and scans")
 		}
 	}
 	return c.Cluster
