@@ -45,3 +45,13 @@ func TestPassForTheDiskEndsItsCause(t *testing.T) {
 		t.Errorf("%v is evicted although a compaction suffices", share)
 	}
 }
+
+// A share of 0 let the pass end without the problem tooFewKeys, so all members kept delaying writers.
+func TestFullDiskWithTinyCacheDoesNotAwaitEviction(t *testing.T) {
+	full := lsm.DiskMetrics{CapacityBytes: 1 << 30, ReserveBytes: 1 << 26, IsFull: true}
+	for _, cacheBytes := range []int64{0, 4096} {
+		if share := shareForDisk(full, cacheBytes, 0); share != 1 {
+			t.Errorf("a cache of %d bytes loses the share %v", cacheBytes, share)
+		}
+	}
+}
