@@ -367,9 +367,9 @@ func (r *casOp) Wake(e *env.Env) {
 // repetition would send again. An attempt is followed by an inquiry, if the other owners could
 // decide one. Any other write has to wait, because the leader may have applied it.
 func (r *casOp) checkLeader(e *env.Env) {
-	to, sent, since := r.to, r.transit.Sent, e.Link(r.to).Since
+	to, sent := r.to, r.transit.Sent
 	isLost := e.IsResponseLost(to, sent) || e.IsReplaceable(to, r.part, sent)
-	isBroken := since > sent && e.Now.Since >= since+brokenGrace
+	isBroken := e.HasDisconnected(to, sent, brokenGrace)
 	isRepeatable, isAttempt := !r.op.Changes() || r.isInDoubt, r.attempt.ID != 0
 	switch {
 	case isRepeatable && (isBroken || e.IsFailing(to)):

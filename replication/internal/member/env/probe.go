@@ -205,8 +205,14 @@ func (e *Env) IsResponseLost(from ring.NodeID, sent time.Duration) bool {
 	if from == e.Self || e.Now.Since < sent+CheckInterval {
 		return false
 	}
-	changed := e.Link(from).Since
-	return e.IsUnresponsive(from) || changed > sent && e.Now.Since >= changed+reconnectGrace
+	return e.IsUnresponsive(from) || e.HasDisconnected(from, sent, reconnectGrace)
+}
+
+// HasDisconnected reports whether a peer has left the cluster, or the connection that carried a
+// request has ended at least grace ago.
+func (e *Env) HasDisconnected(id ring.NodeID, sent, grace time.Duration) bool {
+	l := e.Links[id]
+	return l == nil || l.Since > sent && e.Now.Since >= l.Since+grace
 }
 
 // IsSilent reports whether a peer has left pings without a response for too long. Unlike a late
