@@ -107,6 +107,7 @@ type Cluster struct {
 	processors      atomic.Int32  // for tests; 0 means as many as the process uses
 	clockOffset     atomic.Int64  // for tests; the milliseconds by which the wall clock is wrong
 	busy            atomic.Int32  // goroutines that are running shards
+	ioErrorMinute   atomic.Int64  // the last minute since born in which an I/O error was logged
 	stopped         atomic.Bool   // Run has returned; events are dropped
 	sleeping        core.WakeTime // when tickLoop wakes next
 	wake            chan struct{}

@@ -1,6 +1,10 @@
 package replication
 
 import (
+	"errors"
+	"io/fs"
+	"time"
+
 	"kvd/replication/internal/member/background"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
@@ -34,9 +38,17 @@ func (c *Cluster) schedule(w *Work) bool {
 
 // logBackgroundError logs the error of w if the core works around it without reporting it.
 func (c *Cluster) logBackgroundError(w *Work) {
-	if w.Kind == replica.WorkIngest {
+	_, isIOError := errors.AsType[*fs.PathError](w.Result.Err)
+	switch {
+	case w.Kind == replica.WorkIngest:
 		c.options.Logger.Warn("cannot ingest streamed partitions; using ordinary writes",
 			"error", w.Result.Err)
+	case w.For == env.ForPut && isIOError:
+		minute := int64(time.Since(c.born)/time.Minute) + 1
+		if c.ioErrorMinute.Swap(minute) != minute {
+			c.options.Logger.Error("cannot coordinate a write; check the disk",
+				"error", w.Result.Err)
+		}
 	}
 }
 

@@ -23,7 +23,8 @@ type Limits struct {
 	Failures int
 	// IsLocal is set if every address leads to the same node, in the sender's process.
 	IsLocal bool
-	// IsRelay is set if the sender acts for a client, which then decides about an error response.
+	// IsRelay is set if the sender forwards a write for a client. It tries each owner once, and
+	// leaves further rounds to that client.
 	IsRelay bool
 }
 
@@ -139,7 +140,10 @@ func (c *Call) fail(op *wire.Op, response []byte, err error, now time.Duration) 
 	isBroken, isStale := has[*ConnError](err), has[*wire.EpochError](err)
 	switch {
 	case c.limits.IsRelay && !isBroken:
-		return c.finish(response, err)
+		// After a long wait, the client may have given up and written newer values.
+		if !isFaultOfNode(err) || now-c.sent >= MaxLateness {
+			return c.finish(response, err)
+		}
 	case isStale && c.hasEpoch && op.Kind != wire.KindMembers: // there it is a condition
 		// Without an epoch, the node passes the request on to the current owners, so no request has
 		// to wait for the new ring.
@@ -195,7 +199,7 @@ func (c *Call) RouteEnded(op *wire.Op, now time.Duration) Action {
 	pause := max(BackOff(c.round, c.random.Uint64()), c.write.Pause(now))
 	next := Action{Step: NewRoute, At: now + pause}
 	switch {
-	case next.At > c.limits.Deadline,
+	case next.At > c.limits.Deadline, c.limits.IsRelay,
 		c.hasLeftNode && c.IsInDoubt(),                       // the other nodes can do no better
 		op.Kind == wire.KindMembers && IsUnsupported(c.last), // all nodes run an older version
 		errors.Is(c.last, wire.ErrClock),                     // it will not be corrected in time

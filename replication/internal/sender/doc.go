@@ -4,7 +4,8 @@
 // has no clock and performs no I/O. Its times are readings of the sender's monotonic clock.
 //
 // A request that certainly had no effect continues at the next node of its route, if the error is
-// temporary; see [CanRetry]. After the last node, a new round begins after a random pause.
+// temporary; see [CanRetry]. After the last node, a new round begins after a random pause. A node
+// that forwards a write makes one round, and continues it only after a fault of the owner itself.
 //
 // A write that gets no response may have been applied. In a linearizable bucket, the sender asks
 // the next node what became of it; see package attempt. In a siblings or lww bucket, it repeats the

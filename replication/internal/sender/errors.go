@@ -77,6 +77,13 @@ func isDiskError(err error) bool {
 		errors.Is(err, kv.ErrReadOnly)
 }
 
+// isFaultOfNode reports whether a node has certainly not applied a write, for a reason that another
+// node may not have. Overload does not count, because further attempts would add to it.
+func isFaultOfNode(err error) bool {
+	return isDiskError(err) || has[*kv.CorruptError](err) || has[*wire.UnavailableError](err) ||
+		errors.Is(err, kv.ErrClosed) || errors.Is(err, wire.ErrClock)
+}
+
 // mostInformative returns the error with the higher errorRank, or the later error err on a tie.
 func mostInformative(last, err error) error {
 	if errorRank(err) < errorRank(last) {

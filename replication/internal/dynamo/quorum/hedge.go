@@ -58,13 +58,8 @@ func (p *putOp) nextFallback(e *env.Env) ring.NodeID {
 }
 
 // prefersOtherOwner reports whether this node is slow, and another owner is a better coordinator.
-// An owner with a full disk would refuse the write, which is forwarded only once.
 func (qm *Mode) prefersOtherOwner(part ring.Partition) bool {
 	e := qm.env
-	if e.Verdict(e.Self) == verdict.Slow && slices.ContainsFunc(e.Place.Owners(part),
-		func(id ring.NodeID) bool { return id != e.Self && e.DiskOf(id).LacksRoom() }) {
-		return false
-	}
 	return e.IsSuspect(e.Self) && slices.ContainsFunc(e.Place.Owners(part),
 		func(id ring.NodeID) bool { return e.IsResponsive(id) && !e.IsSuspect(id) })
 }

@@ -277,9 +277,10 @@ func (p *putOp) failedHere(e *env.Env, err error) {
 		p.second == nil && e.Forward(p.from, &p.op, p.deadline) {
 		return
 	}
-	if errors.Is(err, replica.ErrHintsFull) || errors.Is(err, lsm.ErrTierAway) ||
-		err == replica.ErrStale {
-		// Nothing was written, so the client may retry here or on another node.
+	// Nothing was written, unless the engine is in doubt. An error without a status of its own,
+	// such as that of a failed read, would nevertheless be sent as an unknown outcome.
+	lacksStatus := wire.Status(wire.AppendOpError(nil, err, false)[0]) == wire.StatusFailed
+	if lacksStatus && !errors.Is(err, lsm.ErrInDoubt) || errors.Is(err, lsm.ErrTierAway) {
 		err = &wire.UnavailableError{Need: p.need}
 	}
 	p.refuse(e, err)

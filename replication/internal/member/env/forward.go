@@ -109,8 +109,8 @@ func (f *forwardOp) Forwarded(e *Env, _ ring.NodeID, m *Message) {
 		f.send(e)
 		return
 	}
-	if w := f.write; w != nil && w.isSender {
-		f.perform(e, w.call.Responded(&w.op, m.Body, e.Now.Since))
+	if f.write != nil {
+		f.writeResponded(e, m)
 		return
 	}
 	e.Respond(f.from, append([]byte(nil), m.Body...))

@@ -3,6 +3,7 @@ package env
 import (
 	"bytes"
 	"errors"
+	"slices"
 	"time"
 
 	"kvd/replication/internal/member/replica"
@@ -11,13 +12,15 @@ import (
 	"kvd/replication/wire"
 )
 
-// forwardedWrite is the part of a forwardOp that repeats a write at another owner if the first one
-// falls silent; see package sender. If the client has set the ceiling, the client repeats it.
+// forwardedWrite is the part of a forwardOp that takes a write to another owner if one refuses it
+// or falls silent; see package sender. If the client has set the ceiling, only the client repeats
+// an attempt that may have been applied.
 type forwardedWrite struct {
 	op       wire.Op
 	part     ring.Partition
 	isSender bool // this node sets the ceiling
 	call     sender.Call
+	refusers []ring.NodeID // the owners that have refused the write
 }
 
 // Forward sends a write to the responsive owner with the lowest expected latency. It returns false
@@ -59,6 +62,27 @@ func (w *forwardedWrite) encode(e *Env, to ring.NodeID) []byte {
 	return sent.Encode()
 }
 
+// mayGoTo reports whether an owner can take the next attempt.
+func (w *forwardedWrite) mayGoTo(e *Env, id ring.NodeID) bool {
+	hasCeiling := w.isSender || w.op.Ceiling != 0
+	return !slices.Contains(w.refusers, id) && e.MayForwardWrite(id) &&
+		(!hasCeiling || e.HasProtocol(id, Failover))
+}
+
+// writeResponded handles the response of an owner.
+func (f *forwardOp) writeResponded(e *Env, m *Message) {
+	w := f.write
+	next := w.call.Responded(&w.op, m.Body, e.Now.Since)
+	if next.Step == sender.NextNode {
+		w.refusers = append(w.refusers, f.to)
+		f.to = e.bestOwner(w.part, func(id ring.NodeID) bool { return w.mayGoTo(e, id) })
+		if f.to == "" || m.Timing.IsLate { // see Transit.MayRepeat
+			next = w.call.RouteEnded(&w.op, e.Now.Since)
+		}
+	}
+	f.perform(e, next)
+}
+
 func (f *forwardOp) isRepeatable() bool {
 	return f.write != nil && (f.write.isSender || f.write.op.Ceiling != 0)
 }
@@ -73,7 +97,7 @@ func (f *forwardOp) repeatElsewhere(e *Env) bool {
 		return false
 	}
 	next := e.bestOwner(w.part, func(id ring.NodeID) bool {
-		return id != f.to && !e.lacksRecentReply(id) && e.HasProtocol(id, Failover)
+		return id != f.to && !e.lacksRecentReply(id) && w.mayGoTo(e, id)
 	})
 	if next == "" {
 		return false
@@ -90,7 +114,7 @@ func (f *forwardOp) repeatElsewhere(e *Env) bool {
 	return true
 }
 
-// perform carries out a decision about a write of which this node is the sender.
+// perform carries out a decision about a forwarded write.
 func (f *forwardOp) perform(e *Env, next sender.Action) {
 	switch {
 	case next.At > e.Now.Since:
