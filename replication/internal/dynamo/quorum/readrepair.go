@@ -34,8 +34,8 @@ func (g *getOp) isHeld(e *env.Env, states ...askedState) bool {
 // promises that only to a watcher, for which the only owner of a partition is a quorum.
 func (g *getOp) awaitsRepair() bool { return g.need > 1 || g.op.Synced }
 
-// repair sends the merged object to the stale replicas. While the partition moves, it also sends it
-// to as many further replicas as isHeld requires.
+// repair sends the merged object to the stale replicas, and perhaps to further ones while the
+// partition moves.
 func (g *getOp) repair(e *env.Env, digest uint64) {
 	if !g.merged.Fits() {
 		g.end(e, wire.AppendOpError(nil, wire.ErrTooManySiblings, false))
@@ -60,16 +60,23 @@ func (g *getOp) repair(e *env.Env, digest uint64) {
 		g.end(e, g.success(e))
 		return
 	}
+	g.widenRepair(e, encoded, g.failing)
+	g.widenRepair(e, encoded, nil) // a replica that has failed is the last resort
+	g.checkRepairs(e)
+}
+
+// widenRepair sends the merged object to the replicas that were not read, if isHeld requires more.
+// All of them get it, because any one may be faulty.
+func (g *getOp) widenRepair(e *env.Env, encoded []byte, except []ring.NodeID) {
+	if g.isHeld(e, askedCurrent, askedRepairing) {
+		return
+	}
 	for _, id := range e.Place.Writers(g.part) {
-		if g.isHeld(e, askedCurrent, askedRepairing) {
-			break
-		}
-		if g.of(id) == nil && e.Reachable(id) {
+		if g.of(id) == nil && e.Reachable(id) && !slices.Contains(except, id) {
 			g.asked = append(g.asked, asked{node: id})
 			g.sendRepair(e, &g.asked[len(g.asked)-1], encoded)
 		}
 	}
-	g.checkRepairs(e)
 }
 
 // sendRepair sends the merged object to one replica.
@@ -99,6 +106,9 @@ func (g *getOp) localRepair(e *env.Env, w *replica.Work) {
 
 // repaired handles the outcome of the repair of one replica.
 func (g *getOp) repaired(e *env.Env, node ring.NodeID, a env.Ack) {
+	if g.restartIfStale(e) {
+		return // the repair was planned for other replicas, and a healthy one may have rejected it
+	}
 	if r := g.of(node); r != nil && r.state == askedRepairing {
 		r.state = askedCurrent
 		if a != env.AckOK {
