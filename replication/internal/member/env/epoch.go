@@ -52,6 +52,10 @@ func (e *Env) CheckEpoch(from ring.NodeID, m *Message) bool {
 		response.Kind = MsgPageDigest
 	case MsgPull:
 		response.Kind = MsgPulled
+	case MsgPaxos:
+		// The sender has stored its proposal, so a move can still bring it to the new owners.
+		e.KeepNotes(from, part, m.Notes)
+		return false
 	default:
 		return false
 	}
