@@ -105,6 +105,8 @@ type demo struct {
 	counter demoCounter
 	watcher demoWatcher
 	start   time.Time
+
+	rejected int // writes and increments that were refused while at most one node was down
 }
 
 func runDemo(ctx context.Context, env *cli.Env, o demoOptions) (err error) {
@@ -131,20 +133,31 @@ func runDemo(ctx context.Context, env *cli.Env, o demoOptions) (err error) {
 		}
 	}
 	if o.keep {
+		d.say("\n%s", conclusion(d.rejected, time.Since(d.start)))
 		if err := d.keep(ctx); err != nil && ctx.Err() == nil {
 			return err
 		}
 		return nil // Ctrl-C is the normal way to end --keep
 	}
-	d.say("\nAll checks passed in %s. The nodes were stopped and their files deleted. "+
-		"Next steps:\n\n%s"+
+	d.say("\n%s The nodes were stopped and their files deleted. Next steps:\n\n%s"+
 		"  kvd                          start a node on ./kvd-data\n"+
 		"  kvd put greeting 'hello'     write a key (in another terminal)\n"+
 		"  kvd get greeting             read it\n"+
 		"  kvd import --dir SOME/DIR    import a directory, one key per file\n"+
 		"  kvd demo --keep              run the demo again and keep the cluster running\n",
-		display.Duration(time.Since(d.start)), installHint())
+		conclusion(d.rejected, time.Since(d.start)), installHint())
 	return nil
+}
+
+// conclusion sums up a run in which no data was lost. Rejected writes are no error, because a busy
+// machine can stall several nodes at once.
+func conclusion(rejected int, took time.Duration) string {
+	if rejected == 0 {
+		return fmt.Sprintf("All checks passed in %s.", display.Duration(took))
+	}
+	return fmt.Sprintf("Finished in %s. No data was lost, but the cluster rejected %d of the "+
+		"writes while at most one node was down. That is expected only on an overloaded machine.",
+		display.Duration(took), rejected)
 }
 
 // say prints a line of narration. With -o json it goes to stderr, so that stdout has only JSON.

@@ -47,7 +47,8 @@ func (d *demo) writeThroughFailure(ctx context.Context) error {
 	if err := d.killOneNode(ctx); err != nil {
 		return err
 	}
-	_, during, err := d.runLoad(ctx, load{length: d.options.writing / 2}, d.nodes[3].kill)
+	_, during, err := d.runLoad(ctx, load{length: d.options.writing / 2, hasTwoFailures: true},
+		d.nodes[3].kill)
 	if err != nil {
 		return err
 	}
@@ -112,6 +113,8 @@ type load struct {
 	length  time.Duration
 	pause   time.Duration         // between the rounds of a client
 	through *client.ClusterClient // if nil, each request goes to the next running node
+
+	hasTwoFailures bool // some writes may then lack a quorum
 }
 
 // runLoad runs eight clients and calls strike after a third of the load's length. It returns
@@ -126,6 +129,7 @@ func (d *demo) runLoad(ctx context.Context, l load, strike func()) (
 	}
 	defer root.Close()
 	before, after = new(demoLoad), new(demoLoad)
+	refusedIncrements := d.counter.refused.Load()
 	var current atomic.Pointer[demoLoad]
 	current.Store(before)
 	ctx, stop := context.WithCancel(ctx)
@@ -153,6 +157,10 @@ func (d *demo) runLoad(ctx context.Context, l load, strike func()) (
 		return nil, nil, err
 	}
 	d.written = slices.Concat(d.written, before.written, after.written)
+	d.rejected += before.refused
+	if !l.hasTwoFailures {
+		d.rejected += after.refused + int(d.counter.refused.Load()-refusedIncrements)
+	}
 	if len(after.puts) == 0 {
 		return nil, nil, errors.New("no write was acknowledged while nodes were down")
 	}
