@@ -49,6 +49,7 @@ func DrawApplications(s *Setup) {
 	if !s.CAS && choice%4 == 0 {
 		s.Strict, s.Pauses, s.Crashes, s.Cuts, s.OneWay = false, false, false, false, false
 		s.Slow, s.FullDisks, s.Exhausts, s.Cold, s.Faults.Loss = false, false, false, false, 0
+		s.FailedDisks = false
 	}
 }
 

@@ -96,3 +96,51 @@ func (s *Cluster) exhaustDisks(rng *rand.Rand, until time.Duration) {
 		}
 	})
 }
+
+// withFailedDisks extends change so that disks fail in a quarter of the seeds. New does not draw
+// that, so that the seeds of regression tests keep their events.
+func withFailedDisks(seed uint64, change func(*Setup)) func(*Setup) {
+	return func(c *Setup) {
+		c.FailedDisks = rand.New(rand.NewPCG(seed, 18)).IntN(4) == 0
+		if change != nil {
+			change(c)
+		}
+	}
+}
+
+// diskFailures are the ways in which failDisks makes a disk fail.
+var diskFailures = []simdisk.Failure{{IsReadOnly: true}, {IsUnreadable: true}, {IsCorrupt: true},
+	{IsReadOnly: true, IsUnreadable: true}}
+
+// failDisks makes disks fail at random intervals. All of that ends before the given time.
+func (s *Cluster) failDisks(rng *rand.Rand, until time.Duration) {
+	s.Net.After(s.Setup.scaled(time.Duration(200+rng.IntN(6000))*time.Millisecond), func() {
+		length := min(s.Setup.scaled(time.Duration(500+rng.IntN(9000))*time.Millisecond),
+			until-s.Net.Now())
+		if length <= 0 {
+			return
+		}
+		if n := s.Nodes[rng.IntN(len(s.Nodes))]; n.Up && n.Disk.Failure == (simdisk.Failure{}) {
+			s.Counters["failed disks"]++
+			s.Net.After(length, n.FailDisk(diskFailures[rng.IntN(len(diskFailures))]))
+		}
+		s.failDisks(rng, until)
+	})
+}
+
+// FailDisk makes the disk of a running node fail until the returned function is called. As with the
+// engine, only a restart ends the read-only state.
+func (n *Node) FailDisk(f simdisk.Failure) (repair func()) {
+	process := n.Process
+	n.Disk.Failure = f
+	return func() {
+		switch {
+		case n.Process != process:
+		case f.IsReadOnly:
+			n.Crash()
+			n.Start()
+		default:
+			n.Disk.Failure = simdisk.Failure{}
+		}
+	}
+}

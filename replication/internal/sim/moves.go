@@ -141,7 +141,7 @@ func (s *Cluster) drawChange() {
 		return
 	}
 	if len(spares) > 0 && k < 9 {
-		s.joinSoon(spares[s.Rand.IntN(len(spares))])
+		s.JoinSoon(spares[s.Rand.IntN(len(spares))])
 		return
 	}
 	switch {
@@ -180,7 +180,7 @@ func (s *Cluster) declareDead(n, at *Node, spares []*Node) {
 		change = spares[0].Joining()
 		change.Do, change.By, change.Node, change.Dead = ring.Replace, spares[0].ID, n.ID, true
 	}
-	s.retryChange(change)
+	s.RetryChange(change)
 	if s.Rand.IntN(2) == 0 {
 		s.Net.After(time.Duration(s.Rand.IntN(20000))*time.Millisecond, func() {
 			s.Counters["nodes that come back"]++
@@ -251,10 +251,10 @@ func (k *Checker) hasSingleCopyHint() bool {
 	return false
 }
 
-// retryChange proposes change until it is committed or rejected.
-func (s *Cluster) retryChange(change ring.Change) {
+// RetryChange proposes change until it is committed or rejected.
+func (s *Cluster) RetryChange(change ring.Change) {
 	at := s.AnyMember()
-	again := func() { s.Net.After(500*time.Millisecond, func() { s.retryChange(change) }) }
+	again := func() { s.Net.After(500*time.Millisecond, func() { s.RetryChange(change) }) }
 	if !at.Up || at.Paused || at.Lost {
 		again()
 		return
@@ -301,11 +301,11 @@ func (s *Cluster) changed(change ring.Change, err error) {
 	}
 }
 
-// joinSoon asks random members to add n until one of them succeeds.
-func (s *Cluster) joinSoon(n *Node) {
+// JoinSoon asks random members to add n until one of them succeeds.
+func (s *Cluster) JoinSoon(n *Node) {
 	n.isJoining = true
 	at := s.AnyMember()
-	again := func() { s.Net.After(500*time.Millisecond, func() { s.joinSoon(n) }) }
+	again := func() { s.Net.After(500*time.Millisecond, func() { s.JoinSoon(n) }) }
 	if !at.Up || at.Paused {
 		again()
 		return

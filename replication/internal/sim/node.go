@@ -377,10 +377,7 @@ func (n *Node) work(w *replica.Work) {
 								return
 							}
 						}
-						if w.Durability == lsm.Sync { // a crash may lose a write of another class
-							n.Disk.DurableTo(mark)
-						}
-						w.Result.Durable = true
+						n.completeSync(w, mark)
 						n.Deliver(env.Event{Kind: env.EventWork, Work: w})
 					})
 				})
@@ -388,6 +385,17 @@ func (n *Node) work(w *replica.Work) {
 			n.Deliver(env.Event{Kind: env.EventWork, Work: w})
 		})
 	})
+}
+
+// completeSync sets the result of the sync that w has waited for. mark is the end of its batch.
+func (n *Node) completeSync(w *replica.Work, mark int) {
+	switch {
+	case n.Disk.Failure.IsReadOnly:
+		w.Result.Err = lsm.ErrReadOnly
+	case w.Durability == lsm.Sync: // a crash may lose a write of another class
+		n.Disk.DurableTo(mark)
+	}
+	w.Result.Durable = true
 }
 
 func (n *Node) arrivesFromDisk(process int, fn func()) {

@@ -46,6 +46,9 @@ func (s *Cluster) Run() {
 	if s.Setup.Exhausts {
 		s.exhaustDisks(rand.New(rand.NewPCG(s.seed, 5)), s.Setup.Length)
 	}
+	if s.Setup.FailedDisks {
+		s.failDisks(rand.New(rand.NewPCG(s.seed, 19)), s.Setup.Length)
+	}
 	if s.Setup.Caches {
 		s.keepEvicting(rand.New(rand.NewPCG(s.seed, 17)))
 	}
@@ -151,7 +154,7 @@ func (s *Cluster) String() string {
 // counters. Seeds run on all processors, so change must not modify anything but its argument.
 func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func(*Setup)) {
 	if *Seed != 0 {
-		s := Simulate(Concurrent(t), *Seed, withLinks(*Seed, change))
+		s := Simulate(Concurrent(t), *Seed, withLinks(*Seed, withFailedDisks(*Seed, change)))
 		t.Logf("%v\n%v\ntrace %x", s, s.Counters, s.Net.Hash())
 		if s.Failure != "" {
 			t.Fatal(s.Failure)
@@ -207,7 +210,7 @@ func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func
 // runSeed simulates one seed and returns its counters. With twice, a second run must give the same
 // trace.
 func runSeed(t *testing.T, seed uint64, twice bool, change func(*Setup)) map[string]int64 {
-	change = withLinks(seed, change)
+	change = withLinks(seed, withFailedDisks(seed, change))
 	s := Simulate(Concurrent(t), seed, change)
 	if s.Failure != "" {
 		t.Errorf("seed %d: %s\nrepeat: %s\n%v", seed, s.Failure, RepeatCommand(t, seed), s)

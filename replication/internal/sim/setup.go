@@ -23,6 +23,7 @@ type Setup struct {
 	Wipes, Clocks, Slow    bool
 	FullDisks              bool
 	Exhausts               bool // disks fill up to their reserve, or stall
+	FailedDisks            bool // disks become read-only, unreadable or corrupt
 	Cold                   bool // disks have an object store, which may fail
 	Deletes                bool
 

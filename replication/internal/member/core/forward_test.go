@@ -8,6 +8,9 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
+	"kvd/lsm"
+	"kvd/lsm/budget"
+	"kvd/replication/cas"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
@@ -199,4 +202,48 @@ func checkQueuedForward(t *testing.T, silence time.Duration) {
 		t.Errorf("got %v, want an overloaded node", err)
 	}
 	s.WantValue(t, leader, key, "first")
+}
+
+// A relay continues at the next owner only if that can help, and is safe.
+func TestForwardsOfARefusedWrite(t *testing.T) {
+	fill := func(n *sim.Node) { n.Disk.Full = true }
+	for name, c := range map[string]struct {
+		prepare  func(owner *sim.Node)
+		op       wire.Op
+		pause    time.Duration // of the relay, while the first response is in transit
+		want     error
+		forwards uint64
+	}{
+		"all disks are full":     {prepare: fill, want: lsm.ErrDiskFull, forwards: 3},
+		"the client may be gone": {prepare: fill, pause: 1500 * time.Millisecond, want: lsm.ErrDiskFull, forwards: 1},
+		"the request is invalid": {prepare: func(*sim.Node) {},
+			op:   wire.Op{Key: cas.CommitKey(ring.PartitionOf([]byte("k"))), Tombstone: true},
+			want: wire.ErrBadRequest, forwards: 1},
+		"the owners lack memory": {prepare: func(n *sim.Node) { n.Core.Env.UseMemory(budget.NewMemory(1 << 20)) },
+			op: wire.Op{Value: make([]byte, 500<<10)}, want: wire.ErrOverloaded, forwards: 1},
+	} {
+		s := sim.ChangingCluster(t, 5, 3)
+		owners, others := s.Owners("k")
+		relay := others[0]
+		s.PutAll(t, relay, 100, ring.Quorum) // so that the relay knows the clock of each owner
+		for _, n := range owners {
+			c.prepare(n)
+		}
+		forwards := uint64(0)
+		s.OnSend = func(_ *sim.Node, msg []byte) {
+			if env.Kind(msg[0]) == env.MsgForwarded {
+				forwards++
+				s.PauseFor(relay, c.pause)
+			}
+		}
+		c.op.Kind = wire.KindWrite
+		if c.op.Key == nil {
+			c.op.Key = []byte("k")
+		}
+		began := s.Net.Now()
+		_, err := s.Call(relay, &c.op)
+		if took := s.Net.Now() - began; !errors.Is(err, c.want) || forwards != c.forwards || took > c.pause+10*time.Millisecond {
+			t.Errorf("%s: %d forwards in %v: %v", name, forwards, took, err)
+		}
+	}
 }

@@ -1,6 +1,6 @@
 // Package simdisk is the disk of a simulated node: an in-memory replica.Store that loses unsynced
-// writes in a crash, and can fill up, stall or lose its object store. Only tests use it. It does
-// not import package replication, so a test can also open a single replica on the zero Disk.
+// writes in a crash, and can fill up, stall, fail or lose its object store. Only tests use it. It
+// does not import package replication, so a test can also open a single replica on the zero Disk.
 package simdisk
 
 import (
@@ -32,6 +32,7 @@ type Disk struct {
 	Cold       *Tier // nil without an object store
 	reserve    reserveFile
 	Space      Space
+	Failure    Failure
 
 	IngestBytes int     // if not 0, the size of an ingestion, and ingestions do not fail
 	Ingestions  int     // calls of Ingest
@@ -84,6 +85,9 @@ func (d *Disk) Get(dst, key []byte) ([]byte, error) {
 }
 
 func (d *Disk) get(dst, key []byte) ([]byte, error) {
+	if err := d.readError(key); err != nil {
+		return dst, err
+	}
 	if i, there := d.Live.Find(key); there {
 		return append(dst, d.Live[i].Value...), nil
 	}
@@ -125,6 +129,9 @@ func (d *Disk) Apply(b *lsm.Batch) error {
 func (d *Disk) apply(b *lsm.Batch) error {
 	if err := b.Err(); err != nil {
 		return err
+	}
+	if d.Failure.IsReadOnly {
+		return lsm.ErrReadOnly
 	}
 	if d.Full {
 		return lsm.ErrDiskFull
@@ -303,6 +310,9 @@ func (d *Disk) DurableTo(mark int) {
 // Sync serves work that syncs inline, such as raising the incarnation. All other writes become
 // durable after a delay that the simulator chooses.
 func (d *Disk) Sync(lsm.Durability) error {
+	if d.Failure.IsReadOnly {
+		return lsm.ErrReadOnly
+	}
 	d.DurableTo(d.Mark())
 	return nil
 }
@@ -321,9 +331,15 @@ func (d *Disk) ReverseIter(lower, upper []byte) replica.StoreIter {
 
 func (d *Disk) iterate(pairs Pairs) replica.StoreIter {
 	it := &iterator{pairs: pairs, cold: d.Cold}
-	i := slices.IndexFunc(it.pairs, func(w Pair) bool { return d.Cold.isUnavailable(w.Key) })
-	if i >= 0 {
-		it.pairs, it.err = it.pairs[:i], lsm.ErrTierAway
+	for i, w := range pairs {
+		it.err = d.readError(w.Key)
+		if d.Cold.isUnavailable(w.Key) {
+			it.err = lsm.ErrTierAway
+		}
+		if it.err != nil {
+			it.pairs = pairs[:i]
+			break
+		}
 	}
 	return it
 }
@@ -362,6 +378,7 @@ func (d *Disk) Crash(rng *rand.Rand) {
 	d.Log = nil
 	d.Live = slices.Clone(d.Durable)
 	d.Full = false
+	d.Failure = Failure{}
 }
 
 // Object returns the decoded object of key, or the zero Object if there is none.

@@ -1,0 +1,147 @@
+package core_test
+
+import (
+	"errors"
+	"fmt"
+	"strconv"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/internal/sim"
+	"kvd/replication/internal/sim/fixture"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// This file has the clients of the availability tests.
+
+const (
+	siblingsBucket = "s"
+	lwwBucket      = "b" // see sim.Cluster.SetBucket
+)
+
+var (
+	quorumBuckets = []string{siblingsBucket, lwwBucket}
+	atomicBuckets = []string{ring.Atomic}
+	allBuckets    = []string{siblingsBucket, lwwBucket, ring.Atomic}
+)
+
+// requestKind is a request without its keys and values, and the buckets that support it.
+type requestKind struct {
+	name    string
+	buckets []string
+	op      wire.Op
+}
+
+var requestKinds = []requestKind{
+	{"get", allBuckets, wire.Op{Kind: wire.KindRead}},
+	{"get at ONE", quorumBuckets, wire.Op{Kind: wire.KindRead, Level: ring.One}},
+	{"strict get", quorumBuckets, wire.Op{Kind: wire.KindRead, Strict: true}},
+	{"scan", allBuckets, wire.Op{Kind: wire.KindPage, Limit: 10}},
+	{"put", allBuckets, wire.Op{Kind: wire.KindWrite}},
+	{"put at ONE", quorumBuckets, wire.Op{Kind: wire.KindWrite, Level: ring.One}},
+	{"strict put", quorumBuckets, wire.Op{Kind: wire.KindWrite, Strict: true}},
+	{"put with a TTL", allBuckets, wire.Op{Kind: wire.KindWrite, TTL: 3_600_000}},
+	{"put with a context", allBuckets, wire.Op{Kind: wire.KindWrite, HasContext: true}},
+	{"delete", allBuckets, wire.Op{Kind: wire.KindWrite, Tombstone: true}},
+	{"batch", quorumBuckets, wire.Op{Kind: wire.KindBatch}},
+	{"bulk write", quorumBuckets, wire.Op{Kind: wire.KindBatch, Independent: true, AwaitReplicas: true}},
+	{"increment", atomicBuckets, wire.Op{Kind: wire.KindChange, Make: wire.Change{Do: wire.DoAdd, By: 1}}},
+	{"transaction", atomicBuckets, wire.Op{Kind: wire.KindTransact}},
+}
+
+// oneShotClient sends requests of one kind through any healthy node, and repeats none of them.
+type oneShotClient struct {
+	trial    *availabilityTrial
+	kind     requestKind
+	bucket   string
+	sent     int
+	contexts map[string][]byte // of the last write, by key
+	sums     map[string]int    // the acknowledged increments, by key
+}
+
+const (
+	keysPerClient  = 24
+	oneShotTimeout = 10 * time.Second // that of the front ends
+	// maxWait is shorter than a fault, so that no request succeeds by waiting for its end.
+	maxWait = 3 * time.Second
+)
+
+// key returns a key that only this client writes. A reader uses those of the plain puts.
+func (c *oneShotClient) key(number int) string {
+	writer := c.kind.name
+	if kind := c.kind.op.Kind; kind == wire.KindRead || kind == wire.KindPage {
+		writer = "put"
+	}
+	return fmt.Sprintf("%s/{%s %d}", c.bucket, writer, number)
+}
+
+func (c *oneShotClient) request(key string) *wire.Op {
+	op, value := c.kind.op, fmt.Sprint(key, c.sent)
+	op.Key, op.Durability = []byte(key), lsm.Sync
+	switch op.Kind {
+	case wire.KindPage:
+		op.Part = ring.PartitionOf(op.Key)
+		op.Lower, op.Upper = []byte(c.bucket+"/"), []byte(c.bucket+"0")
+	case wire.KindWrite:
+		op.Value, op.Context = []byte(value), c.contexts[key]
+		op.HasContext = op.HasContext && op.Context != nil
+	case wire.KindBatch:
+		op.Value, op.Others = []byte(value), []wire.Write{{Key: []byte(key + "+"), Value: []byte(value + "+")}}
+	case wire.KindTransact:
+		return fixture.CommitWrites(value, key, key+"+")
+	}
+	return &op
+}
+
+func (c *oneShotClient) next() {
+	s := c.trial.cluster
+	if s.Ending {
+		c.trial.clients--
+		return
+	}
+	c.sent++
+	key, entry, began := c.key(s.Rand.IntN(keysPerClient)), c.trial.entryNode(), s.Net.Now()
+	op := c.request(key)
+	s.Send(entry, op, oneShotTimeout, func(response []byte) {
+		took := s.Net.Now() - began
+		switch err := c.check(key, response); {
+		case c.isOutdatedByMove(op, took, err):
+			s.Counters["writes outdated by a move"]++
+		case err != nil || took > maxWait:
+			s.Failf("S18: the %s of %s through %s takes %v, with the error %v", c.kind.name, key, entry.ID, took, err)
+		}
+		s.Counters["requests"]++
+		s.Net.After(time.Duration(s.Rand.IntN(200))*time.Millisecond, c.next)
+	})
+}
+
+// isOutdatedByMove reports whether err is the one tolerated refusal; see TestOneFaultyNodeFailsNoRequest.
+func (c *oneShotClient) isOutdatedByMove(op *wire.Op, took time.Duration, err error) bool {
+	_, isUnavailable := errors.AsType[*wire.UnavailableError](err)
+	return isUnavailable && c.trial.hasDistantMoves && c.bucket == ring.Atomic && op.Changes() &&
+		took > 500*time.Millisecond && took <= maxWait
+}
+
+// check returns the error of a response, or an error if it shows that a write was applied twice.
+func (c *oneShotClient) check(key string, response []byte) error {
+	if response == nil {
+		return sim.ErrNoResponse
+	}
+	body, err := wire.DecodeAnswer(response)
+	if err != nil {
+		return err
+	}
+	switch c.kind.op.Kind {
+	case wire.KindWrite:
+		written, err := wire.DecodeOpAnswer(body, false)
+		c.contexts[key] = written.Context
+		return err
+	case wire.KindChange:
+		c.sums[key]++
+		if outcome, err := wire.DecodeOutcome(body); err != nil || string(outcome.Value) != strconv.Itoa(c.sums[key]) {
+			return fmt.Errorf("increment %d returns %q, %v", c.sums[key], outcome.Value, err)
+		}
+	}
+	return nil
+}
