@@ -12,6 +12,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -133,9 +134,12 @@ func (f *frontEnds) close() error {
 // cluster is a set of real nodes inside a synctest bubble. Their messages travel through a
 // simnet.Net that follows the bubble's clock, and their disks can lose power.
 type cluster struct {
-	maxLevel     *uint64            // for the nodes that start from now on
-	adjustEngine func(*lsm.Options) // may be nil
-	hasSlowDisks bool               // whether the slowness of a process applies to its disk
+	maxLevel      *uint64            // for the nodes that start from now on
+	adjustEngine  func(*lsm.Options) // may be nil
+	hasDiskFaults bool               // whether the disk of a process can be slow or fail
+	// isVictimNearest delays the messages between all other nodes. A relay prefers the replica with the
+	// lowest latency, and could otherwise avoid the victim by chance.
+	isVictimNearest bool
 
 	memory int64
 	t      *testing.T
@@ -164,6 +168,9 @@ type process struct {
 
 	slowness atomic.Pointer[slowness]
 	delays   atomic.Int64 // that its slowness has caused
+
+	hasFailedDisk atomic.Bool
+	failedReads   atomic.Int64
 
 	// Under cluster.mu:
 	isDead    bool
@@ -273,8 +280,8 @@ func (c *cluster) start(i int) {
 	if c.adjustEngine != nil {
 		c.adjustEngine(&engine)
 	}
-	if c.hasSlowDisks {
-		engine.FS = vfs.NewFault(engine.FS, p.awaitDisk)
+	if c.hasDiskFaults {
+		engine.FS = vfs.NewFault(vfs.NewFault(engine.FS, p.diskError), p.awaitDisk)
 	}
 	member := testcluster.Open(c.t, engine, replication.ClusterOptions{Self: id, Placement: c.place,
 		Node:      replication.NodeOptions{Memory: p.memory},
@@ -307,7 +314,9 @@ func (c *cluster) kill(i int, rng *rand.Rand, mode vfs.CrashMode) {
 	}
 	p.disconnect() // before the disk is copied, so that nothing later is acknowledged
 	c.disks[i] = c.disks[i].Crash(rng, mode)
-	if err := p.stop(); err != nil {
+	err := p.stop()
+	isInjected := p.hasFailedDisk.Load() && errors.Is(err, syscall.EIO)
+	if err != nil && !isInjected {
 		c.t.Error(err)
 	}
 }
@@ -336,7 +345,11 @@ func (c *cluster) send(from *process, to ring.NodeID, class replication.Class, b
 			c.arrived = append(c.arrived, message{from, conn.to, bytes})
 		})
 	}
-	if delay := from.packetDelay(c.net.Rand) + conn.to.packetDelay(c.net.Rand); delay > 0 {
+	delay := from.packetDelay(c.net.Rand) + conn.to.packetDelay(c.net.Rand)
+	if c.isVictimNearest && from.index != victim && conn.to.index != victim {
+		delay += networkTick
+	}
+	if delay > 0 {
 		c.net.After(delay, transmit)
 		return true
 	}

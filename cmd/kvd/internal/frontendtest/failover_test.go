@@ -27,14 +27,15 @@ import (
 // concurrently. One node, the victim, leads the partitions of these keys, and fails.
 
 const (
-	victim = 0
+	victim   = 0
+	replicas = 3
 	// longestFailover limits the time that an operation takes during a fault.
 	longestFailover = 2 * time.Second
 	// faultTime is long enough for the victim's connections to time out.
 	faultTime = idleTimeout + 2*time.Second
 )
 
-// matrix is a cluster of three nodes in which one fault occurs.
+// matrix is a cluster in which one fault occurs.
 type matrix struct {
 	*cluster
 	rng           *rand.Rand
@@ -42,7 +43,7 @@ type matrix struct {
 	isBusy        [ring.Partitions]bool
 	goClients     map[bool][]*client.ClusterClient // by isPinned and by their seed
 	calls         sync.WaitGroup                   // of the Go clients
-	isUnreachable [3]atomic.Bool                   // for the Go clients
+	isUnreachable []atomic.Bool                    // for the Go clients
 	recovered     chan struct{}
 	grace         time.Duration // see nodeFault
 
@@ -56,12 +57,12 @@ type bucketAt struct {
 	bucket string
 }
 
-func newMatrix(t *testing.T, hasFeed bool) *matrix {
-	c := &cluster{t: t, inject: noFaults, net: simnet.New(1), processes: make([]*process, 3), hasSlowDisks: true,
-		adjustEngine: func(o *lsm.Options) { o.MemtableBytes = 256 << 20 }}
+func newMatrix(t *testing.T, nodes int, hasFeed bool) *matrix {
+	c := &cluster{t: t, inject: noFaults, net: simnet.New(1), processes: make([]*process, nodes), hasDiskFaults: true,
+		isVictimNearest: nodes > replicas, adjustEngine: func(o *lsm.Options) { o.MemtableBytes = 256 << 20 }}
 	m := &matrix{cluster: c, rng: rand.New(rand.NewPCG(testform.Seed(t), 0)), recovered: make(chan struct{}),
 		goClients: map[bool][]*client.ClusterClient{}, buckets: map[bucketAt]*frontEnds{},
-		problems: map[string]string{}}
+		problems: map[string]string{}, isUnreachable: make([]atomic.Bool, nodes)}
 	t.Cleanup(m.calls.Wait)
 	c.bootstrap()
 	t.Cleanup(func() {
@@ -130,10 +131,30 @@ type trial struct {
 	problem  string  // it ends the trial
 }
 
-// newTrial chooses keys whose partition the given node leads.
+// hasRelays reports whether some nodes are no replicas of a key, and must relay its requests.
+func (m *matrix) hasRelays() bool { return len(m.processes) > replicas }
+
+// anyLeader draws the leader of a trial. Nodes 1 and 2 receive the requests, so they cannot lead if they must relay.
+func (m *matrix) anyLeader() int {
+	if m.hasRelays() {
+		return []int{victim, 3, 4}[m.rng.IntN(3)]
+	}
+	return m.rng.IntN(3)
+}
+
+// suits reports whether a partition has the given leader and a replica on the victim. If the cluster has
+// relays, via must be one of them, unless it is the victim.
+func (m *matrix) suits(part ring.Partition, leader, via int) bool {
+	members := m.place.Members
+	if m.hasRelays() && via != victim && m.place.Owns(members[via].ID, part) {
+		return false
+	}
+	return m.place.Owners(part)[0] == members[leader].ID && m.place.Owns(members[victim].ID, part)
+}
+
+// newTrial chooses keys whose partition suits the given nodes.
 func (m *matrix) newTrial(o operation, leader, via int, when string, offset time.Duration) *trial {
 	t := &trial{operation: o, m: m, via: via, when: when, offset: offset}
-	isLed := func(part ring.Partition) bool { return m.place.Owners(part)[0] == m.place.Members[leader].ID }
 	format := "{k%d}"
 	if o.hasSeveralTags || o.isOnOneDatabase {
 		format = "k%d-"
@@ -144,7 +165,7 @@ func (m *matrix) newTrial(o operation, leader, via int, when string, offset time
 		m.trials++
 		t.space.prefix = fmt.Sprintf(format, m.trials)
 		part := ring.PartitionOf([]byte(t.bucket + "/" + t.space.word("a")))
-		if isLed(part) && (offset > 0 || !m.isBusy[part] || misses > ring.Partitions) {
+		if m.suits(part, leader, via) && (offset > 0 || !m.isBusy[part] || misses > ring.Partitions) {
 			m.isBusy[part] = m.isBusy[part] || offset <= 0
 			break
 		}
@@ -152,8 +173,12 @@ func (m *matrix) newTrial(o operation, leader, via int, when string, offset time
 	if o.needsOwnBucket() {
 		t.bucket += fmt.Sprint("/", m.trials) // to a front end, a bucket is only a prefix
 	}
-	for i := 0; o.isOnOneDatabase && (i == 0 || !isLed(ring.PartitionOf(fmt.Append(nil, t.database)))); i++ {
+	// There are only 16 such databases. In a cluster with relays, it is possible that none of them suits.
+	for i := 0; o.isOnOneDatabase && i < 16; i++ {
 		t.database = 16 + (m.trials+i)%16
+		if m.suits(ring.PartitionOf(fmt.Append(nil, t.database)), leader, via) {
+			break
+		}
 	}
 	t.space.padding, t.space.padded = strings.Repeat("_", o.paddingBytes), []string{"7", "10"}
 	if o.start[0].kind > hash {
@@ -392,9 +417,9 @@ func (m *matrix) plan(o timedOperation, isSample bool) (early, late []*trial) {
 			}
 		}
 	case choice == 1:
-		add(&early, "during the fault", m.rng.IntN(3), survivor) // the victim may be a follower
+		add(&early, "during the fault", m.anyLeader(), survivor) // the victim may be a follower
 	case choice == 2:
-		add(&late, "afterwards", m.rng.IntN(3), m.rng.IntN(3))
+		add(&late, "afterwards", m.anyLeader(), m.rng.IntN(3))
 	}
 	return early, late
 }
@@ -418,7 +443,11 @@ func (m *matrix) checkTiming(trials []*trial) {
 func (m *matrix) run(f nodeFault, operations []timedOperation) {
 	var early, late []*trial
 	for _, o := range operations {
-		before, after := m.plan(o, o.isSecondary || f.oneIn > 0 || f.isPartial || !testform.IsLong())
+		isSample := o.isSecondary || f.oneIn > 0 || f.isPartial || !testform.IsLong()
+		if m.hasRelays() {
+			isSample = !o.isForwardedWrite()
+		}
+		before, after := m.plan(o, isSample)
 		early, late = append(early, before...), append(late, after...)
 	}
 	var overwrites atomic.Int64
@@ -451,10 +480,14 @@ func (m *matrix) run(f nodeFault, operations []timedOperation) {
 	m.t.Logf("%d operations, %d trials", len(operations), len(early)+len(late))
 }
 
-// inMatrix runs a test in a new cluster.
+// inMatrix runs a test in a new cluster in which every node is a replica of every key.
 func inMatrix(t *testing.T, hasFeed bool, test func(m *matrix)) {
+	inMatrixOf(t, replicas, hasFeed, test)
+}
+
+func inMatrixOf(t *testing.T, nodes int, hasFeed bool, test func(m *matrix)) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newMatrix(t, hasFeed)
+		m := newMatrix(t, nodes, hasFeed)
 		test(m)
 		m.report()
 	})

@@ -1,6 +1,7 @@
 package frontendtest
 
 import (
+	"syscall"
 	"time"
 
 	"kvd/cmd/kvprove/testcluster"
@@ -29,6 +30,36 @@ var nodeFaults = []nodeFault{
 	{name: "resumed during the failover", strike: (*matrix).pause, lasts: 3 * silenceLimit / 2, oneIn: 2},
 	{name: "clock 6 h behind", strike: wrongClock(-6 * time.Hour), oneIn: 4},
 	{name: "clock 2 s ahead", strike: wrongClock(2 * time.Second), oneIn: 4},
+}
+
+// refusalFaults leave the victim responsive, but it refuses requests.
+var refusalFaults = []nodeFault{
+	{name: "full disk", strike: fillDisk, isPartial: true},
+	{name: "failed disk", strike: failDisk, isPartial: true},
+}
+
+func fillDisk(m *matrix) { m.disks[victim].SetCapacity(m.disks[victim].UsedBytes()) }
+
+func failDisk(m *matrix) {
+	m.flushVictim()
+	p := m.process(victim)
+	p.hasFailedDisk.Store(true)
+	m.t.Cleanup(func() {
+		if p.failedReads.Load() == 0 {
+			m.t.Error("the fault has failed no read")
+		}
+	})
+}
+
+// diskError runs before each operation of the node's disk.
+func (p *process) diskError(op vfs.Op) error {
+	if !p.hasFailedDisk.Load() {
+		return nil
+	}
+	if op.Kind == vfs.OpReadAt {
+		p.failedReads.Add(1)
+	}
+	return syscall.EIO
 }
 
 func crashVictim(m *matrix) { m.crash(victim) }
@@ -66,6 +97,11 @@ func (m *matrix) pause() {
 func (m *matrix) recover() {
 	for node := range m.processes {
 		p, isDead := m.process(node), false
+		m.disks[node].SetCapacity(-1)
+		if p.hasFailedDisk.Load() { // the engine stays read-only until it is reopened
+			m.crash(node)
+			time.Sleep(faultTime) // the disk is repaired
+		}
 		m.change(func() { p.isStalled, isDead = false, p.isDead })
 		testcluster.SetClockOffset(p.node, 0)
 		p.slowness.Store(nil)

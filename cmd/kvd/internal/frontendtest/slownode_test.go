@@ -67,11 +67,15 @@ func degrade(to slowness) func(m *matrix) {
 
 func hangDisk(m *matrix) { degrade(slowness{hangsUntil: m.recovered})(m) }
 
-// slowReads begins with a checkpoint, which flushes the victim's memtable.
-func slowReads(m *matrix) {
+// flushVictim takes a checkpoint, which flushes the victim's memtable, so that its reads need the disk.
+func (m *matrix) flushVictim() {
 	if err := m.process(victim).node.Node().Checkpoint("/checkpoint"); err != nil {
 		m.t.Error(err)
 	}
+}
+
+func slowReads(m *matrix) {
+	m.flushVictim()
 	degrade(slowness{reads: 50 * time.Millisecond})(m)
 }
 
