@@ -100,7 +100,6 @@ func (m *matrix) recover() {
 		m.disks[node].SetCapacity(-1)
 		if p.hasFailedDisk.Load() { // the engine stays read-only until it is reopened
 			m.crash(node)
-			time.Sleep(faultTime) // the disk is repaired
 		}
 		m.change(func() { p.isStalled, isDead = false, p.isDead })
 		testcluster.SetClockOffset(p.node, 0)

@@ -20,7 +20,8 @@ const maxAwaitTime = 2 * time.Second
 // the deadline.
 func (p *putOp) awaits(e *env.Env, t *target) bool {
 	return p.op.AwaitReplicas && t.state == targetWaiting && e.IsResponsive(t.node) &&
-		e.Now.Since < min(p.began+maxAwaitTime, p.deadline-2*env.CheckInterval)
+		e.Now.Since < min(p.began+maxAwaitTime, p.deadline-2*env.CheckInterval) &&
+		!e.IsResponseLost(t.node, max(t.sent, p.began))
 }
 
 // onlyAwaits reports whether the write waits for t although it has succeeded. A fallback replica
