@@ -67,6 +67,16 @@ func (qm *Mode) Start(from env.Origin, op wire.Op, raw []byte, deadline time.Dur
 	}
 }
 
+// connectTime is how long a node that has started may need to connect to its peers. It is shorter
+// than the time for which a front end repeats an unavailable request.
+const connectTime = 750 * time.Millisecond
+
+// isStrict reports whether a request must do without fallback replicas. A node that is still
+// connecting would use them in place of healthy owners, and so miss acknowledged writes.
+func isStrict(e *env.Env, op *wire.Op) bool {
+	return op.Strict || e.Off.Sloppy || e.Now.Since < connectTime
+}
+
 // OwnersChanged implements env.Mode. Each operation checks the partition epoch when it continues.
 func (*Mode) OwnersChanged(ring.Partition, *ring.Placement) {}
 

@@ -147,7 +147,7 @@ func (g *getOp) choose(e *env.Env) (err error) {
 	if g.need, err = g.op.Level.Need(len(e.Place.Owners(g.part))); err != nil {
 		return err
 	}
-	g.left = g.mode.readOrder(g.leftSpace[:0], g.part, g.op.Strict || e.Off.Sloppy)
+	g.left = g.mode.readOrder(g.leftSpace[:0], g.part, isStrict(e, &g.op))
 	if len(g.left) < g.need {
 		e.Counts.Unavailable++
 		return &wire.UnavailableError{Need: g.need, Got: len(g.left)}

@@ -155,7 +155,7 @@ func (g *getOp) restartIfRepairStuck(e *env.Env) bool {
 		return false
 	}
 	var order, last []ring.NodeID
-	for _, id := range g.mode.readOrder(nil, g.part, g.op.Strict || e.Off.Sloppy) {
+	for _, id := range g.mode.readOrder(nil, g.part, isStrict(e, &g.op)) {
 		switch {
 		case stuck(id):
 			last = append(last, id)

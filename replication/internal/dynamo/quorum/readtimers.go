@@ -78,7 +78,7 @@ const recheckPause = 50 * time.Millisecond
 
 // askFallback queries a fallback replica when no owner is left to hedge with.
 func (g *getOp) askFallback(e *env.Env) {
-	if g.op.Strict || e.Off.Sloppy {
+	if isStrict(e, &g.op) {
 		return
 	}
 	for _, id := range e.Place.Fallbacks(g.part) {

@@ -76,7 +76,7 @@ func (s *scanOp) begin(e *env.Env) {
 		return
 	}
 	s.id, s.epoch, s.pages = e.NewID(), e.Place.Stamp(s.op.Part), nil
-	s.left = s.mode.readOrder(nil, s.op.Part, s.op.Strict || e.Off.Sloppy)
+	s.left = s.mode.readOrder(nil, s.op.Part, isStrict(e, &s.op))
 	if s.mode.mayLackRecords(s.op.Part, s.op.Lower, s.op.Upper) {
 		s.left = env.Without(s.left, e.Self)
 	}

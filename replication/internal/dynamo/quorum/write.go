@@ -321,7 +321,7 @@ func (p *putOp) sendTo(e *env.Env, t *target) {
 }
 
 // isSloppy reports whether the write may use fallback replicas.
-func (p *putOp) isSloppy(e *env.Env) bool { return !p.op.Strict && !e.Off.Sloppy }
+func (p *putOp) isSloppy(e *env.Env) bool { return !isStrict(e, &p.op) }
 
 // acked handles a peer's response to the write.
 func (p *putOp) acked(e *env.Env, from ring.NodeID, m *env.Message) {
