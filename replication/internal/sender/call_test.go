@@ -141,7 +141,8 @@ func TestActionsOfCalls(t *testing.T) {
 		"a relay does not repeat an unknown outcome": {put, Limits{IsRelay: true}, []event{cutOff},
 			"bounded finish", wire.ErrInDoubt},
 		"a full disk does not end the doubt of a relay": {put, Limits{IsRelay: true},
-			[]event{silence, refusedWith(kv.ErrDiskFull), nil}, "bounded wait next repeat next finish", wire.ErrInDoubt},
+			[]event{silence, refusedWith(kv.ErrDiskFull), nil},
+			"bounded wait next repeat next finish", wire.ErrInDoubt},
 		"full disks end a prompt call": {put, Limits{Unavailable: time.Second},
 			[]event{refusedWith(kv.ErrDiskFull), down, nil}, "bounded next bounded next finish", kv.ErrDiskFull},
 	} {

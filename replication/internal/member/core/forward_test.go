@@ -242,7 +242,8 @@ func TestForwardsOfARefusedWrite(t *testing.T) {
 		}
 		began := s.Net.Now()
 		_, err := s.Call(relay, &c.op)
-		if took := s.Net.Now() - began; !errors.Is(err, c.want) || forwards != c.forwards || took > c.pause+10*time.Millisecond {
+		took := s.Net.Now() - began
+		if !errors.Is(err, c.want) || forwards != c.forwards || took > c.pause+10*time.Millisecond {
 			t.Errorf("%s: %d forwards in %v: %v", name, forwards, took, err)
 		}
 	}
