@@ -17,7 +17,7 @@ import (
 // InvokeHandler executes the payload of [Cluster.Invoke] at the partition leader, on a goroutine of
 // its own. It should return by the deadline, with a result of at most wire.MaxInvokeBytes. It may
 // retain the payload. ctx is canceled when the node stops. Requests that the handler sends to its
-// own node with ctx are served even while the node is draining, like those of peers.
+// own node with ctx are served even while the node is draining or overloaded, like those of peers.
 type InvokeHandler func(ctx context.Context, deadline time.Time, payload []byte) []byte
 
 // ErrNoInvokeHandler means that the partition leader has no InvokeHandler. Nothing was executed.
@@ -45,6 +45,9 @@ type invocationKey struct{}
 func (v *invocations) init() {
 	v.ctx, v.stop = context.WithCancel(context.WithValue(context.Background(), invocationKey{}, v))
 }
+
+// isHandler reports whether ctx is that of this node's InvokeHandler.
+func (v *invocations) isHandler(ctx context.Context) bool { return ctx.Value(invocationKey{}) == v }
 
 // The first byte of a successful response to an invocation.
 const (
@@ -114,14 +117,13 @@ func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool
 // closedFor is like closed, for a request with the given context and kind.
 func (c *Cluster) closedFor(ctx context.Context, kind wire.Kind) error {
 	err := c.closedToAll()
-	isInvoked := func() bool { return ctx.Value(invocationKey{}) == &c.invocations }
 	switch {
-	case err == wire.ErrDraining && (kind == wire.KindRing || isInvoked()):
+	case err == wire.ErrDraining && (kind == wire.KindRing || c.invocations.isHandler(ctx)):
 		return nil
 	case err != nil || kind == wire.KindRing || kind == wire.KindMembers:
 		return err
 	}
-	if err := c.replica.StallError(); err != nil && !isInvoked() {
+	if err := c.replica.StallError(); err != nil && !c.invocations.isHandler(ctx) {
 		return err
 	}
 	return nil

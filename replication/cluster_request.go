@@ -95,8 +95,8 @@ func (c *Cluster) ask(ctx context.Context, req []byte) []byte {
 	deliver := func(resp []byte) {
 		answer <- c.node.keep(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
 	}
-	c.Start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
-		[]func([]byte){deliver})
+	c.start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
+		[]func([]byte){deliver}, c.invocations.isHandler(ctx))
 	if hasWaited {
 		return afterDelay(<-answer)
 	}
@@ -118,6 +118,12 @@ func (c *Cluster) Starts(req []byte) bool {
 
 // Start passes requests to the core. Each request receives a response by its deadline.
 func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte)) {
+	c.start(reqs, deadlines, answers, false)
+}
+
+// start is Start. areAccepted exempts the requests from the limit on those in flight.
+func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte),
+	areAccepted bool) {
 	now, reads := time.Now(), c.node.watch.NoteRequests(reqs)
 	s := c.newStepping()
 	for i, req := range reqs {
@@ -137,7 +143,7 @@ func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(res
 			answers[i](wire.AppendError(nil, wire.ErrDraining, false))
 		case left > 0:
 			left -= min(left/20, 20*time.Millisecond) // respond before the client times out
-			s.AddRequest(s.tokens[i], req, now.Sub(c.born)+left)
+			s.AddRequest(s.tokens[i], req, now.Sub(c.born)+left, areAccepted)
 		default:
 			if call, ok := c.calls.take(s.tokens[i]); ok {
 				c.answer([]answeredCall{

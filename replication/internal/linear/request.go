@@ -386,7 +386,8 @@ func (r *casOp) checkLeader(e *env.Env) {
 	}
 }
 
-// fail fails the request: as in doubt if it may have been applied, and otherwise as unavailable.
+// fail fails the request: as in doubt if it may have been applied, and otherwise as unavailable. A
+// write that has only queued in a burst fails as overloaded, which clients repeat for longer.
 func (r *casOp) fail(e *env.Env) {
 	need := len(e.Place.Owners(r.part))/2 + 1
 	lacksTicket := r.attempt.ID != 0 && r.attempt.At == 0
@@ -401,6 +402,11 @@ func (r *casOp) fail(e *env.Env) {
 	if mayBeApplied || r.isInDoubt {
 		e.Counts.InDoubt++
 		r.respond(e, wire.AppendOpError(nil, &wire.InDoubtError{Need: need}, true))
+		return
+	}
+	if r.isOutdated(e) && e.IsBusy() && e.QuorumReplies(r.part) {
+		e.Counts.Overloaded++
+		r.respond(e, wire.AppendOpError(nil, wire.ErrOverloaded, true))
 		return
 	}
 	e.Counts.Unavailable++

@@ -22,8 +22,7 @@ const maxHeld = 4 * feed.MaxWaiting
 
 // waits is the state of the waiting requests.
 type waits struct {
-	coordinated int
-	held        map[requestID]*heldWait
+	held map[requestID]*heldWait
 
 	// Writers add to woken, in any goroutine.
 	hasWoken atomic.Bool
@@ -46,12 +45,12 @@ const majorityCheckInterval = time.Second
 func (s *Service) startWait(from env.Origin, prefix []byte, r feed.Request,
 	deadline time.Duration) {
 	e := s.env
-	if s.waits.coordinated >= min(feed.MaxWaiting, e.Config.MaxPending/2) {
+	if e.LongPolls() >= min(feed.MaxWaiting, e.Config.MaxPending/2) {
 		e.Counts.Overloaded++
 		e.Reject(from, feed.ErrTooManyWatchers)
 		return
 	}
-	s.waits.coordinated++
+	e.AddLongPolls(1)
 	r.Wait = max(min(r.Wait, deadline-e.Now.Since), time.Millisecond)
 	w := &waitOp{service: s, id: e.NewID(), from: from, until: e.Now.Since + r.Wait}
 	w.asked = s.ask(env.MsgAwait, w.id, prefix, r)
@@ -102,7 +101,7 @@ func (w *waitOp) woken(by ring.NodeID, ack env.Ack) {
 func (w *waitOp) end(err error) {
 	e := w.service.env
 	e.End(w.id)
-	w.service.waits.coordinated--
+	e.AddLongPolls(-1)
 	if err != nil {
 		e.Reject(w.from, err)
 	} else {

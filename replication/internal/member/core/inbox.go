@@ -29,6 +29,8 @@ type clientRequest struct {
 	raw      []byte
 	op       wire.Op // aliases raw
 	err      error   // of decoding
+	// isAccepted is set if the request is a step of a command that this node has accepted.
+	isAccepted bool
 }
 
 // inbox decodes the events of a batch and sorts them by shard, without any lock. The events of one
@@ -53,7 +55,7 @@ func (in *inbox) Add(now env.Instant, e *env.Event) {
 		in.pending |= 1 << env.Control
 		in.addDue(now)
 	case env.EventRequest:
-		in.AddRequest(e.Token, e.Request, e.Deadline)
+		in.AddRequest(e.Token, e.Request, e.Deadline, false)
 	case env.EventMessage:
 		in.AddMessage(e.From, e.Message)
 	case env.EventWork:
@@ -86,9 +88,11 @@ func (in *inbox) AddTasks(tasks []env.Task) {
 	}
 }
 
-// AddRequest queues a copy of a client request.
-func (in *inbox) AddRequest(token uint64, req []byte, deadline time.Duration) {
-	in.requests = append(in.requests, clientRequest{token: token, deadline: deadline})
+// AddRequest queues a copy of a client request. If isAccepted is set, Config.MaxPending does not
+// reject it.
+func (in *inbox) AddRequest(token uint64, req []byte, deadline time.Duration, isAccepted bool) {
+	in.requests = append(in.requests,
+		clientRequest{token: token, deadline: deadline, isAccepted: isAccepted})
 	r := &in.requests[len(in.requests)-1]
 	r.raw = in.keep(req)
 	r.op, r.err = wire.DecodeOp(r.raw)

@@ -30,10 +30,13 @@ func originOf(node ring.NodeID, token uint64, op *wire.Op) env.Origin {
 		IsAdmin: op.Kind == wire.KindRing || op.Kind == wire.KindMembers}
 }
 
-// request admits a client request, or rejects it if too many are in flight.
+// request admits a client request, or rejects it if too many are in flight. The steps of accepted
+// commands always continue. They count too, so that new requests are rejected in their place.
 func (s *Shard) request(r *clientRequest) {
 	from := originOf("", r.token, &r.op)
-	if !s.Env.Admit() && (!from.IsAdmin || s.Env.Pending() > s.Env.Config.MaxPending+adminPending) {
+	isAdmitted := s.Env.Admit()
+	hasReserve := from.IsAdmin && s.Env.Pending() <= s.Env.Config.MaxPending+adminPending
+	if !isAdmitted && !hasReserve && !r.isAccepted {
 		s.Env.Counts.Overloaded++
 		s.Env.Reject(from, wire.ErrOverloaded)
 		return

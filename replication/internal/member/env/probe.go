@@ -48,7 +48,7 @@ type probeState struct {
 	slack      atomicDuration // Env.Slack at the last check
 	pingedAt   atomicDuration // of the last ping of a probeOp
 	steadyAt   atomicDuration // suspectTime after the peer was last silent
-	outageEnd  atomicDuration // suspectTime after the silence last exceeded failoverTimeout
+	outageEnd  atomicDuration // suspectTime after it was last silent beyond failoverTimeout
 	minRTT     roundtrip.Minimum
 }
 
@@ -142,7 +142,7 @@ func (p *probeOp) Wake(e *Env) {
 		if silence >= l.silenceLimit() {
 			l.steadyAt.raise(now + suspectTime)
 		}
-		if silence >= failoverTimeout {
+		if silence >= max(failoverTimeout, l.silenceLimit()) {
 			l.outageEnd.raise(now + suspectTime)
 		}
 		needsPing = needsPing || silence > l.roundTrip()+l.slack.get()/pingsPerSilence

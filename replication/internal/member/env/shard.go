@@ -72,6 +72,7 @@ type shared struct {
 	_         [64]byte     // every request writes pending, and every step reads view
 	pending   atomic.Int64 // client requests in flight
 	forwarded atomic.Int64 // requests of peers in flight
+	longPolls atomic.Int64 // the part of pending that only waits for changes
 }
 
 // NewShard returns the environment of another shard of the same node. It reads only what is fixed
@@ -147,6 +148,12 @@ func (e *Env) Admit() bool { return e.shared.pending.Add(1) <= int64(e.Config.Ma
 
 // Pending returns the number of client requests in flight in all shards.
 func (e *Env) Pending() int { return int(e.shared.pending.Load()) }
+
+// LongPolls returns how many of those requests only wait for changes, and so cause no load.
+func (e *Env) LongPolls() int { return int(e.shared.longPolls.Load()) }
+
+// AddLongPolls changes the result of LongPolls.
+func (e *Env) AddLongPolls(n int) { e.shared.longPolls.Add(int64(n)) }
 
 // atomicDuration is a time or a duration that several shards access.
 type atomicDuration struct{ ns atomic.Int64 }

@@ -7,6 +7,9 @@ import "time"
 // therefore measures how late its own timers are, and extends its limits on delays by a multiple of
 // that. A single slow node is still avoided, because its peers are on time. Lifeguard calls this
 // local health awareness.
+//
+// In a burst, all nodes become slow at once, before any timer has been late. The slack therefore
+// also grows with the requests in flight, each of which queues work at the peers.
 const (
 	// normalLateness is the part of a timer's delay that the fixed limits cover.
 	normalLateness = 20 * time.Millisecond
@@ -18,6 +21,14 @@ const (
 	maxSlack = 600 * time.Millisecond
 	// The slack shrinks by one millisecond in every slackDecay milliseconds.
 	slackDecay = 16
+
+	// slackPerRequest is about the CPU time that a command costs all nodes together.
+	slackPerRequest = 400 * time.Microsecond
+	// maxBusySlack bounds how much a burst delays a failover. A peer must become silent before it
+	// is unresponsive; see probeTimeout.
+	maxBusySlack = 1600 * time.Millisecond
+	// busySlack is more than the requests of a few hundred ordinary clients cause.
+	busySlack = 200 * time.Millisecond
 )
 
 // NoteTimer records that this step handles a timer that was due at the given time, or precedes it.
@@ -28,8 +39,13 @@ func (e *Env) NoteTimer(due time.Duration) {
 	}
 }
 
-// Slack returns how much longer than usual this node waits for its peers, because it is slow
-// itself.
+// Slack returns how much longer than usual this node waits for its peers, because it is slow or
+// busy itself.
 func (e *Env) Slack() time.Duration {
-	return max(e.shared.slackEnd.get()-e.Now.Since, 0) / slackDecay
+	slow := max(e.shared.slackEnd.get()-e.Now.Since, 0) / slackDecay
+	busy := time.Duration(e.Pending()-e.LongPolls()) * slackPerRequest
+	return min(slow+busy, maxBusySlack)
 }
+
+// IsBusy reports whether this node's own load explains a delay of a few hundred milliseconds.
+func (e *Env) IsBusy() bool { return e.Slack() >= busySlack }

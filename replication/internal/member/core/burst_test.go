@@ -1,0 +1,66 @@
+package core_test
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"kvd/cmd/kvprove/testform"
+	"kvd/replication/internal/sim"
+	"kvd/replication/wire"
+)
+
+// burst sends increments to each of the nodes at once, and waits for all responses.
+func (l *steadyLoad) burst(each int, at []*sim.Node) (r loadResult) {
+	before, began, left := l.rounds(), l.Net.Now(), each*len(at)
+	for i := range left {
+		op := &wire.Op{Kind: wire.KindChange, Key: fmt.Appendf(nil, "atomic/%d", i%loadKeys+loadKeys),
+			Make: wire.Change{Do: wire.DoAdd, By: 1}}
+		l.Send(at[i/each], op, 10*time.Second, func(response []byte) {
+			if _, err := wire.DecodeAnswer(response); err != nil {
+				r.failed++
+			}
+			r.longest = l.Net.Now() - began
+			left--
+		})
+	}
+	l.RunAtMost(time.Minute, func() bool { return left == 0 })
+	for part, round := range l.rounds() {
+		r.moves = max(r.moves, round-before[part])
+	}
+	return r
+}
+
+func TestBusyNodeGivesItsPeersMoreTime(t *testing.T) {
+	testform.Slow(t)
+	stall := func(l *steadyLoad) { l.PauseFor(l.Nodes[0], 200*time.Millisecond) }
+	crash := func(l *steadyLoad) { l.Nodes[0].Crash() }
+	for name, c := range map[string]struct {
+		fault     func(*steadyLoad)
+		requests  int // at each node
+		longPolls int
+		failsOver bool
+		longest   time.Duration
+	}{
+		"a peer stalls in a burst":         {stall, 3000, 0, false, 400 * time.Millisecond},
+		"a peer stalls without a burst":    {stall, loadKeys, 0, true, 400 * time.Millisecond},
+		"a peer dies in a burst":           {crash, 3000, 0, true, 2 * time.Second},
+		"a peer dies beside idle watchers": {crash, loadKeys, 2000, true, 250 * time.Millisecond},
+	} {
+		t.Run(name, func(t *testing.T) {
+			l := newSteadyLoad(t, 5)
+			l.burst(loadKeys, l.Nodes) // elects the leaders
+			for _, n := range l.Nodes {
+				for range c.longPolls {
+					n.Core.Env.Admit()
+					n.Core.Env.AddLongPolls(1)
+				}
+			}
+			c.fault(l)
+			r := l.burst(c.requests, l.Nodes[1:])
+			if r.failed > 0 || r.moves > 0 != c.failsOver || r.longest > c.longest {
+				t.Errorf("got %+v", r)
+			}
+		})
+	}
+}
