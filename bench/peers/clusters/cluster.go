@@ -57,7 +57,7 @@ type layout struct {
 	syncDelay  time.Duration // added to each sync of the first node
 	memoryMiB  int           // limit of each node, or 0
 	core       string        // see group.core
-	frontEnd   []string      // flags that give the first node a front end
+	frontEnds  [][]string    // flags that give the first nodes a front end
 }
 
 type node struct {
@@ -110,11 +110,11 @@ func (c *cluster) bootstrap(l layout) error {
 		c.config.Addrs = append(c.config.Addrs, x.advertise)
 		c.config.Direct[x.advertise] = x.listen
 	}
-	for _, x := range c.nodes {
+	for i, x := range c.nodes {
 		args := []string{"--cluster", strings.Join(members, ","),
 			"--buckets", "atomic=linearizable"}
-		if x == c.nodes[0] {
-			args = append(args, l.frontEnd...)
+		if i < len(l.frontEnds) {
+			args = append(args, l.frontEnds[i]...)
 		}
 		if err := c.startNode(x, args...); err != nil {
 			return err

@@ -18,23 +18,33 @@ import (
 type redisService struct {
 	*group
 	primaries []*redis
+	// entries are the nodes that all accept any key, over which a burst is spread; nil for Redis.
+	entries   []*redis
 	primaryOf func(key []byte) int
 	// awaitsReplica adds WAIT 1 to each pipeline of writes.
 	awaitsReplica bool
 	metric        func(name string) (float64, error) // sum over the nodes; nil for Redis
 }
 
-// measureFrontEnd compares the Redis front end of one of three nodes with Redis Cluster.
+// measureFrontEnd compares the Redis front end of three nodes with Redis Cluster. The closed loops
+// use one of the nodes, and the burst all.
 func measureFrontEnd(ctx context.Context, t *turn) error {
 	if t.build == nil {
 		return withRedisCluster(ctx, t.redisCommands)
 	}
-	addr := testaddr.Free()
-	l := layout{nodes: peerNodes, frontEnd: []string{"--redis", addr}}
+	l := layout{nodes: peerNodes}
+	for range peerNodes {
+		l.frontEnds = append(l.frontEnds, []string{"--redis", testaddr.Free()})
+	}
 	return t.withCluster(ctx, l, func(c *cluster) error {
+		var entries []*redis
+		for _, flags := range l.frontEnds {
+			entries = append(entries, newRedisClient(c.group, flags[1]))
+		}
 		return t.redisCommands(&redisService{
 			group:     c.group,
-			primaries: []*redis{newRedisClient(c.group, addr)},
+			primaries: entries[:1],
+			entries:   entries,
 			primaryOf: func([]byte) int { return 0 },
 			metric: func(name string) (float64, error) {
 				return c.metric(name, c.nodes...)
@@ -84,8 +94,13 @@ func (t *turn) redisBurst(s *redisService, job redisJob) {
 	var callers sync.WaitGroup
 	began, cpu := time.Now(), s.serverCPU()
 	for i := range job.callers {
+		primary := i % len(s.primaries)
+		via := s.primaries[primary]
+		if s.entries != nil {
+			via = s.entries[i%len(s.entries)]
+		}
 		callers.Go(func() {
-			if s.pipeline(job, i%len(s.primaries)) != nil {
+			if s.pipeline(job, primary, via) != nil {
 				failed.Add(1)
 			}
 		})
@@ -165,8 +180,9 @@ func (s *redisService) run(job redisJob, d time.Duration) (float64, error) {
 	errs, end := make([]error, job.callers), time.Now().Add(d)
 	for i := range errs {
 		callers.Go(func() {
+			primary := i % len(s.primaries)
 			for {
-				errs[i] = s.pipeline(job, i%len(s.primaries))
+				errs[i] = s.pipeline(job, primary, s.primaries[primary])
 				pipelines.Add(1)
 				if errs[i] != nil || time.Now().After(end) {
 					return
@@ -178,18 +194,19 @@ func (s *redisService) run(job redisJob, d time.Duration) (float64, error) {
 	return float64(pipelines.Load()) * float64(job.depth), cmp.Or(errs...)
 }
 
-func (s *redisService) pipeline(job redisJob, primary int) error {
+// pipeline sends commands on the keys of a primary to the node via.
+func (s *redisService) pipeline(job redisJob, primary int, via *redis) error {
 	keys := make([][]byte, 0, job.depth)
 	if !job.isWrite {
 		for range job.depth {
 			keys = append(keys, job.loaded[primary][rand.IntN(len(job.loaded[primary]))])
 		}
-		return s.primaries[primary].getAll(keys)
+		return via.getAll(keys)
 	}
 	for len(keys) < job.depth {
 		if key := redisKey(rand.Uint64()); s.primaryOf(key) == primary {
 			keys = append(keys, key)
 		}
 	}
-	return s.primaries[primary].setAll(keys, redisValue, s.awaitsReplica)
+	return via.setAll(keys, redisValue, s.awaitsReplica)
 }

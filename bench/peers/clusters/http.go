@@ -22,7 +22,7 @@ func measureHTTP(ctx context.Context, t *turn) error {
 		return t.withPeer(ctx, measure)
 	}
 	addr := testaddr.Free()
-	l := layout{nodes: peerNodes, frontEnd: []string{"--http", addr}}
+	l := layout{nodes: peerNodes, frontEnds: [][]string{{"--http", addr}}}
 	return t.withCluster(ctx, l, func(c *cluster) error {
 		return measure(&peer{c.group, newHTTPTarget(c.group, "http://"+addr+"/v1/kv/%s")})
 	})

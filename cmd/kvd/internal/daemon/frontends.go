@@ -31,7 +31,7 @@ func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *s
 		n.pauses.Stop()
 		return err
 	}
-	n.window = frontend.NewWindow(n.requests)
+	n.window = frontend.NewWindow(n.requests, n.cluster)
 	var err error
 	if n.redis, err = s.redis.open(ctx, n, log, makeRedis); err == nil {
 		n.memcached, err = s.memcached.open(ctx, n, log, makeMemcached)

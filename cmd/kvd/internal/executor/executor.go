@@ -91,7 +91,7 @@ func New(o *frontend.Options) *Executor {
 	return &Executor{store: o.Store, cluster: o.Cluster, node: o.Node, memory: o.Memory,
 		prefix: prefix, isAlwaysNative: o.Node != nil && string(prefix) == ring.Atomic+"/",
 		holdsLevel: o.MaxFeatureLevel != nil && *o.MaxFeatureLevel < ring.LRUCaches,
-		window:     cmp.Or(o.Window, frontend.NewWindow(o.Memory)),
+		window:     cmp.Or(o.Window, frontend.NewWindow(o.Memory, o.Cluster)),
 		log:        cmp.Or(o.Logger, slog.New(slog.DiscardHandler))}
 }
 

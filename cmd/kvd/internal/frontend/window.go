@@ -8,6 +8,7 @@ import (
 
 	"kvd/cmd/kvd/internal/abandon"
 	"kvd/lsm/budget"
+	"kvd/replication"
 )
 
 // Window limits the requests that the Redis and memcached commands of a node have in flight. Each
@@ -16,6 +17,10 @@ import (
 //
 // Nothing waits for the window, because slow partitions could fill it: a step always starts at
 // least one request.
+//
+// A burst may reach all members at once, and their whole windows together would queue for longer
+// than they wait for each other. Like TCP, a member therefore begins a burst with a part of its
+// window, which grows while the steps are prompt.
 type Window struct {
 	// These are the parts of windowSize that one request takes.
 	Plain    int // a read or a write of one key
@@ -25,6 +30,10 @@ type Window struct {
 	used     atomic.Int64
 	steps    atomic.Int64 // of pipelines, between BeginStep and EndStep
 	withheld atomic.Int64 // the part by which the window has shrunk; see adapt
+
+	cluster  *replication.Cluster // may be nil
+	created  time.Time
+	burstEnd atomic.Int64 // since created: burstGap after used last fell below burstPart
 }
 
 const (
@@ -32,11 +41,18 @@ const (
 	maxWithheld = windowSize * 7 / 8
 	// slowStep exceeds what distance explains, and is far below StoreTimeout.
 	slowStep = time.Second
+
+	// A burst begins when burstPart is used, after less has been used for burstGap.
+	burstPart = windowSize / 16
+	burstGap  = 500 * time.Millisecond
+	// initialRequests is the size of a member's window at that time.
+	initialRequests = 2048
 )
 
-// NewWindow returns the window of a node with the given memory for requests, which may be nil. It
-// holds as many requests as the node admits, because distant replicas need that many in flight.
-func NewWindow(m *budget.Memory) *Window {
+// NewWindow returns the window of a node with the given memory for requests. It holds as many
+// requests as the node admits, because distant replicas need that many in flight. Both arguments
+// may be nil.
+func NewWindow(m *budget.Memory, c *replication.Cluster) *Window {
 	const requestBytes, defaultAdmitted, maxAdmitted = 32 << 10, 4096, 8192
 	admitted := min(cmp.Or(m.Limit()/requestBytes, defaultAdmitted), maxAdmitted)
 	requests := max(int(admitted), MaxTogether)
@@ -44,7 +60,7 @@ func NewWindow(m *budget.Memory) *Window {
 	// hundred, whose retries cost less than another step of their pipelines.
 	commands := max(requests/2, min(requests, 1024))
 	return &Window{Plain: windowSize / requests, Command: windowSize / commands,
-		BulkRead: windowSize / (2 * requests)}
+		BulkRead: windowSize / (2 * requests), cluster: c, created: time.Now()}
 }
 
 // Allowance returns how much of the window the next step may take: a quarter of what is free, and
@@ -69,7 +85,22 @@ func (w *Window) EndStep(part int, took time.Duration) {
 func (w *Window) size() int64 { return windowSize - w.withheld.Load() }
 
 // Take takes a part of the window for a step.
-func (w *Window) Take(part int) { w.used.Add(int64(part)) }
+func (w *Window) Take(part int) {
+	used := w.used.Add(int64(part))
+	isBusy, wasBusy := used >= burstPart, used-int64(part) >= burstPart
+	switch {
+	case wasBusy && !isBusy:
+		w.burstEnd.Store(int64(time.Since(w.created) + burstGap))
+	case isBusy && !wasBusy && int64(time.Since(w.created)) >= w.burstEnd.Load():
+		w.beginBurst()
+	}
+}
+
+func (w *Window) beginBurst() {
+	if w.cluster != nil && len(w.cluster.Members()) > 1 {
+		w.withheld.Store(max(w.withheld.Load(), windowSize-int64(initialRequests*w.Plain)))
+	}
+}
 
 // Release returns the part of a step that has ended.
 func (w *Window) Release(part int, took time.Duration) {
@@ -78,15 +109,17 @@ func (w *Window) Release(part int, took time.Duration) {
 }
 
 // adapt shrinks a full window by the part of a slow step, and grows it by that of a prompt one. On
-// a starved cluster, the whole window would be more work than fits in the timeout of a request. A
-// lost update only delays the change.
+// a starved cluster, the whole window would be more work than fits in the timeout of a request. The
+// growth fades as the steps approach slowStep, so that it does not overshoot. A lost update only
+// delays the change.
 func (w *Window) adapt(part int, took time.Duration) {
 	n, withheld := int64(part), w.withheld.Load()
 	switch {
 	case took >= slowStep && w.used.Load() >= w.size()*7/8:
 		w.withheld.Store(min(withheld+n, maxWithheld))
 	case took < slowStep && withheld > 0:
-		w.withheld.Store(max(withheld-n, 0))
+		growth := n - n*int64(took)/int64(slowStep)
+		w.withheld.Store(max(withheld-growth, 0))
 	}
 }
 

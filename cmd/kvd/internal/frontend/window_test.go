@@ -11,7 +11,7 @@ import (
 
 func TestBusyConnectionsGetEqualSharesOfTheWindow(t *testing.T) {
 	for memory, admitted := range map[int64]int{4 << 30: 8192, 78 << 20: 2496, 32 << 20: 1024} {
-		w, widths, total := NewWindow(budget.NewMemory(memory)), make([]int, 200), 0
+		w, widths, total := NewWindow(budget.NewMemory(memory), nil), make([]int, 200), 0
 		random := rand.New(rand.NewPCG(1, 1))
 		for range 10 {
 			for _, i := range random.Perm(len(widths)) {
@@ -29,7 +29,7 @@ func TestBusyConnectionsGetEqualSharesOfTheWindow(t *testing.T) {
 }
 
 func TestWindowShrinksOnlyWhileItIsFullAndSlow(t *testing.T) {
-	w := NewWindow(nil)
+	w := NewWindow(nil, nil)
 	whole := w.Allowance()
 	for _, c := range []struct {
 		name    string
@@ -55,7 +55,7 @@ func TestWindowShrinksOnlyWhileItIsFullAndSlow(t *testing.T) {
 // All requests of a hundred steps end at once, as they do when they share a commit.
 func TestCompetingStepsShareWhatABatchFrees(t *testing.T) {
 	const steps, ended, width = 1000, 100, 4
-	w := NewWindow(budget.NewMemory(4 << 30))
+	w := NewWindow(budget.NewMemory(4<<30), nil)
 	for range steps {
 		w.BeginStep(width * w.Command)
 	}

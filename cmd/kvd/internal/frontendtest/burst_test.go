@@ -30,13 +30,13 @@ func (b burst) request(connection int) string {
 	return b.first + request.String() + strings.ReplaceAll(b.last, "#", fmt.Sprint("k", connection, "-", b.keys-1))
 }
 
-// run sends the burst on new connections to the first node, and returns how long it has taken.
+// run sends the burst on new connections to all nodes, and returns how long it has taken.
 func (b burst) run(t *testing.T, c *cluster, connections int) time.Duration {
 	var clients sync.WaitGroup
 	var report sync.Once
 	began := time.Now()
 	for i := range connections {
-		conn := c.process(0).dial(b.via)
+		conn := c.process(i % len(c.processes)).dial(b.via)
 		clients.Go(func() { _, _ = io.WriteString(conn, b.request(i)) }) // the reader reports a failure
 		clients.Go(func() {
 			defer conn.Close()
@@ -114,6 +114,44 @@ func TestBurstOnlySlowsANodeDown(t *testing.T) {
 			})
 		}
 	}
+}
+
+// Each leader gets as many commands as its own clients send, which is more than it admits.
+func TestBurstThroughAllNodesFailsNothing(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := startClusterWith(t, 1, 5, noFaults, 16<<20)
+		redisPipeline("HINCRBY # f 1", ":1", 16).run(t, c, 300)
+	})
+}
+
+// The whole windows of all members were more work than they waited for each other.
+func TestMemberBeginsABurstWithAPartOfItsWindow(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := startCluster(t, 1, 3, noFaults).process(0)
+		w := frontend.NewWindow(p.memory, p.node)
+		// round fills the window with steps that take the given time, and returns their number.
+		round := func(took time.Duration) (requests int) {
+			for ; w.Allowance() > 0; requests++ {
+				w.Take(w.Plain)
+			}
+			time.Sleep(took)
+			for range requests {
+				w.Release(w.Plain, took)
+			}
+			return requests
+		}
+		const distant, busy = 120 * time.Millisecond, 900 * time.Millisecond
+		if first, _, _, fourth := round(distant), round(distant), round(distant), round(distant); first != 2048 ||
+			fourth != 8192 {
+			t.Errorf("with distant replicas, the window grows from %d to %d", first, fourth)
+		}
+		time.Sleep(time.Second)
+		if first, second := round(busy), round(busy); first != 2048 || second > 2300 {
+			t.Errorf("in the next burst on busy nodes, the window grows from %d to %d", first, second)
+		}
+	})
 }
 
 // Requests to distant replicas take long without loading the node, so many must be in flight.

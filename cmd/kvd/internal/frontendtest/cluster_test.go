@@ -67,7 +67,7 @@ func (sharedStore) Close() error { return nil }
 
 func startFrontEnds(t *testing.T, o frontend.Options) *frontEnds {
 	o.Store, o.Flush, o.Logger = sharedStore{o.Store}, true, discard
-	o.Window = frontend.NewWindow(o.Memory)
+	o.Window = frontend.NewWindow(o.Memory, o.Cluster)
 	f := &frontEnds{redis: redis.New(o), memcached: memcached.New(o), accepted: make(pipeListener)}
 	if err := f.redis.Listen("127.0.0.1:0"); err != nil { // it needs an address to tell clients
 		t.Fatal(err)

@@ -47,7 +47,7 @@ func (s heldStore) Put(ctx context.Context, key, value []byte, o client.WriteOpt
 func startHeldStore(t *testing.T) (heldStore, server) {
 	o := startLinkedCluster(t, 1)
 	store := heldStore{o.Store, make(chan struct{}, 1), make(chan struct{})}
-	o.Store, o.Window = store, frontend.NewWindow(nil)
+	o.Store, o.Window = store, frontend.NewWindow(nil, nil)
 	o.Window.Take(4 * o.Window.Allowance()) // all of it
 	return store, dialects[viaRedis].serve(t, o)
 }
