@@ -13,9 +13,9 @@
 // after the pause, and only then the FIN. Their arrival does not prove that the client is waiting.
 // The first write therefore reads ahead until the backlog ends, or has become too long to be one.
 //
-// In a burst, a node postpones the rest of a pipeline, which can then outlast the timeout of a
-// request. The connection is abandoned if it was closed after a silence of that length; see
-// Conn.NoteDelay. A shorter silence proves nothing, because scripts send, sleep and close.
+// In a burst, a node postpones the rest of a pipeline, which can then outlast the timeout of its
+// client. The connection is abandoned if it was closed at least minClientTimeout after its last
+// data; see Conn.NoteDelay. An earlier close proves nothing, because scripts send, sleep and close.
 //
 // A client that expects no reply cannot time out, so its writes are neither delayed nor refused.
 package abandon
@@ -38,8 +38,9 @@ const (
 	heartbeatInterval = 50 * time.Millisecond
 	// minPause is the shortest time without a heartbeat that counts as a pause.
 	minPause = 250 * time.Millisecond
-	// minClientTimeout is the timeout of a request. The manual tells clients to wait for longer.
-	minClientTimeout = 10 * time.Second
+	// minClientTimeout lies between the usual sleep of a script, one second, and the shortest
+	// default timeout of the common Redis libraries, two seconds.
+	minClientTimeout = 1500 * time.Millisecond
 )
 
 // Detector notices the pauses of this process. A nil *Detector notices none.

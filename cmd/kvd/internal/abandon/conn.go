@@ -21,6 +21,7 @@ type Conn struct {
 	isReported     atomic.Bool // the connection has been counted and logged as abandoned
 
 	isDelayed atomic.Bool // since the last read; see NoteDelay
+	closing   closeWatch
 
 	awaiting sync.Mutex // held by awaitBacklog, and acquired first
 
@@ -36,17 +37,7 @@ type Conn struct {
 	// the future while a backlog may be arriving.
 	horizon time.Duration
 	stall   stall // that has caused the backlog
-	closing closing
 }
-
-// closing is how the client of delayed commands has closed its connection.
-type closing uint8
-
-const (
-	isOpen         closing = iota
-	closedPromptly         // too early for a timeout
-	closedLate
-)
 
 // socketState is what the kernel knows about a connection.
 type socketState struct {
@@ -123,28 +114,15 @@ func (c *Conn) IsAbandoned() bool {
 
 // NoteDelay records that the node is postponing the commands that it has read from c.
 func (c *Conn) NoteDelay() {
-	if c != nil {
-		c.isDelayed.Store(true)
+	if c != nil && !c.isDelayed.Swap(true) {
+		c.closing.isLate(c.Conn) // begins to watch
 	}
 }
 
 // hasStoppedWaiting reports whether the client of delayed commands has waited for their replies
-// until a timeout, and has then closed its connection. The first finding stands, because a client
-// that has only half-closed its connection goes on to acknowledge replies.
+// until a timeout, and has then closed its connection.
 func (c *Conn) hasStoppedWaiting() bool {
-	if c == nil || !c.isDelayed.Load() || c.expectsNoReply.Load() {
-		return false
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.closing == isOpen {
-		if s := inspect(c.Conn); s.isClosed && s.quiet >= minClientTimeout {
-			c.closing = closedLate
-		} else if s.isClosed {
-			c.closing = closedPromptly
-		}
-	}
-	return c.closing == closedLate
+	return c != nil && c.isDelayed.Load() && !c.expectsNoReply.Load() && c.closing.isLate(c.Conn)
 }
 
 // SetExpectsReply records whether the client waits for a reply to the commands that run next. By
@@ -222,6 +200,7 @@ func (c *Conn) CloseWrite() error {
 
 // Close closes the socket, and the account of a connection from WatchAll.
 func (c *Conn) Close() error {
+	c.closing.stop()
 	if c.ownsAccount {
 		c.account.Close()
 	}

@@ -2,6 +2,7 @@ package frontendtest
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -52,36 +53,55 @@ func startHeldStore(t *testing.T) (heldStore, server) {
 	return store, dialects[viaRedis].serve(t, o)
 }
 
+// reset closes a connection as Jedis does.
+func reset(c *net.TCPConn) error { return errors.Join(c.SetLinger(0), c.Close()) }
+
 func TestDelayedWriteOfAClientThatHasGivenUpUndoesNothing(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
-	for name, request := range map[string]string{
-		"pipeline": "SET slow1 v\r\nSET slow2 v\r\nSET slow3 v\r\nSET key old\r\n",
+	const pipeline = "SET slow v\r\nSET key old\r\n"
+	for name, c := range map[string]struct {
+		request string
+		resets  bool
+	}{
+		"pipeline": {pipeline, false},
+		"reset":    {pipeline, true},
 		// The timeout of a command with this many keys restarts at each step.
-		"MSET": "MSET slow1 v slow2 v slow3 v " + manyPairs(16) + "key old\r\n",
+		"MSET": {"MSET slow v " + manyPairs(18) + "key old\r\n", false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			store, s := startHeldStore(t)
 			impatient := storetest.Dial(t, s.Addr())
-			impatient.Send(request)
-			for i := range 3 { // no single write times out, but together they take longer
-				<-store.held
-				time.Sleep(frontend.StoreTimeout * 7 / 20)
-				if i < 2 {
-					store.release <- struct{}{}
-				}
+			impatient.Send(c.request)
+			<-store.held
+			time.Sleep(3 * time.Second)
+			if conn := impatient.Conn.(*net.TCPConn); c.resets {
+				_ = reset(conn)
+			} else {
+				_ = conn.CloseWrite() // like Close, but the test sees the refusal
 			}
-			_ = impatient.Conn.(*net.TCPConn).CloseWrite() // like Close, but the test sees the end
 			other := storetest.Dial(t, s.Addr())
 			exchange{"SET key new\r\n", "+OK\r\n"}.run(other)
 			close(store.release)
-			replies, err := io.ReadAll(impatient.In)
-			if err != nil || !strings.Contains(string(replies), "closed its") {
+			if c.resets {
+				await(t, "the end of the session", func() bool { return connectedClients(other) == 1 })
+			} else if replies, err := io.ReadAll(impatient.In); err != nil || !strings.Contains(string(replies), "closed its") {
 				t.Errorf("got %q, %v; want a refusal", replies, err)
 			}
 			exchange{"GET key\r\n", "$3\r\nnew\r\n"}.run(other)
 		})
+	}
+}
+
+func connectedClients(c *storetest.Terminal) (n int) {
+	c.Send("INFO clients\r\nPING\r\n")
+	for {
+		line, err := c.In.ReadString('\n')
+		if err != nil || line == "+PONG\r\n" {
+			return n
+		}
+		_, _ = fmt.Sscanf(line, "connected_clients:%d", &n)
 	}
 }
 
@@ -92,7 +112,8 @@ func manyPairs(n int) (pairs string) {
 	return pairs
 }
 
-// The idiom "(cat commands; sleep 1) | nc" closes the connection without having timed out.
+// The idiom "(cat commands; sleep 1) | nc" closes the connection without having timed out. The node
+// looks at it again only when a timeout would have been possible.
 func TestScriptThatSleepsAndClosesLosesNoDelayedWrite(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
@@ -103,15 +124,22 @@ func TestScriptThatSleepsAndClosesLosesNoDelayedWrite(t *testing.T) {
 		"closes at once":    {0, (*net.TCPConn).Close},
 		"closes later":      {time.Second, (*net.TCPConn).Close},
 		"half-closes later": {time.Second, (*net.TCPConn).CloseWrite},
+		"resets later":      {time.Second, reset},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			store, s := startHeldStore(t)
 			script, other := storetest.Dial(t, s.Addr()), storetest.Dial(t, s.Addr())
 			script.Send("SET slow v\r\nSET a 1\r\nSET b 1\r\nMSET c 1 last 1\r\n")
+			sent := time.Now()
 			time.Sleep(c.sleep)
 			_ = c.close(script.Conn.(*net.TCPConn))
+			if time.Since(sent) > 1400*time.Millisecond {
+				close(store.release)
+				t.Skip("the machine has delayed the script until it looks like a timeout")
+			}
 			<-store.held
+			time.Sleep(2 * time.Second)
 			close(store.release)
 			await(t, "the writes", func() bool {
 				other.Send("EXISTS a b c last\r\n")
