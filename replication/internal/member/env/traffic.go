@@ -37,6 +37,7 @@ type latency struct {
 	mean         atomicDuration // 0 before the first response
 	deviation    atomicDuration
 	lastResponse atomicDuration // Env.RequestSent also raises it, if no request is outstanding
+	sampledAt    atomicDuration
 }
 
 const (
@@ -45,9 +46,14 @@ const (
 	hedgeCeiling = 500 * time.Millisecond // the longest wait before hedging
 )
 
-// NoteResponse updates the estimate with one response time.
+// NoteResponse updates the estimate with one response time. The responses of a batch are one
+// sample, because their equal times would take the deviation to zero.
 func (t *latency) NoteResponse(now, took time.Duration) {
 	t.lastResponse.raise(now)
+	if t.sampledAt.get() == now {
+		return
+	}
+	t.sampledAt.set(now)
 	mean, deviation := t.mean.get(), t.deviation.get()
 	if mean == 0 {
 		t.deviation.set(took / 2)
