@@ -324,6 +324,34 @@ func TestMarkersAreRetiredOnlyWhenAllMembersRespond(t *testing.T) {
 	wantValues(t, s, owners[0], "k", "later")
 }
 
+// Only the coordinator retired the marker, so anti-entropy read the whole partition to find the key.
+func TestRetiredMarkerLeavesNothingToAntiEntropy(t *testing.T) {
+	s := sim.ChangingCluster(t, 5, 3)
+	owners, _ := s.Owners("k")
+	if err := repeatAt(t, s, owners[0], "k", "repeated"); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(time.Minute)
+	if len(storedObject(owners[0], "k").Clock.Markers()) != 1 {
+		t.Fatal("the repeated write has left no marker")
+	}
+	if _, err := s.Put(owners[0], "k", "later", ring.All, true); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(100 * time.Millisecond)
+	for _, n := range owners {
+		if got := storedObject(n, "k").Clock.Markers(); len(got) != 0 {
+			t.Errorf("%s has the markers %v", n.ID, got)
+		}
+	}
+	s.RunFor(time.Minute)
+	for _, n := range owners {
+		if sent := n.Core.Counts.SyncSent; sent > 0 {
+			t.Errorf("anti-entropy at %s has sent %d objects", n.ID, sent)
+		}
+	}
+}
+
 // Responses from all members do not suffice to retire a marker, because the only copy of the abandoned attempt can be
 // in a message from a coordinator that has lost it.
 func TestMarkerOutlivesDelayedMessage(t *testing.T) {

@@ -17,7 +17,7 @@ import (
 // It reads the key from all members in turn, the owners last, because a fallback replica deletes
 // its copy after an owner has stored it. If only owners have the key, and each has a timestamp
 // above the markers, then no abandoned attempt can still run, and the merged clock covers those
-// that did. The markers are retired together with that clock. Later writes and repair spread it.
+// that did. The markers are retired together with that clock, at all owners.
 //
 // The markers must also be older than any message, however many the key has. No read shows an
 // attempt that is on its way to a fallback replica, or from a coordinator that has lost it.
@@ -83,6 +83,12 @@ func (r *retireOp) proceed(e *env.Env) {
 	r.merged.Clock = r.merged.Clock.Retiring(r.upTo)
 	w := &replica.Work{Kind: replica.WorkMerge, For: env.ForNothing, Part: r.part, Key: r.key,
 		Object: r.merged, Durability: env.DurabilityOfRepair}
+	// If the owners differed, anti-entropy would read the whole partition to find this key.
+	repair := env.Message{Kind: env.MsgWrite, Flags: env.FlagRepair,
+		Durability: env.DurabilityOfRepair, Key: r.key, Object: r.merged.AppendTo(nil)}
+	for _, id := range env.Without(e.Place.Owners(r.part), e.Self) {
+		e.Send(id, env.ClassRequest, &repair)
+	}
 	replica.SetRepair(w)
 	e.Do(w)
 }
