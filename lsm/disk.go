@@ -253,6 +253,7 @@ func (d *diskManager) loop() {
 		}
 		d.db.pace.noticeSpace()
 		d.db.compactor.noticeSpace(s)
+		d.db.tiering.noticeSpace(s)
 		if d.db.opts.RejectWhenStalled && time.Since(probed) >= probeInterval {
 			d.Probe()
 			probed = time.Now()

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/disk"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/pacing"
 	"kvd/lsm/internal/remote"
@@ -35,6 +36,9 @@ type tierManager struct {
 	movedOut, movedBack, deleted atomic.Uint64
 
 	waiting atomic.Int64 // objects to delete; Metrics must not wait for DB.installing
+
+	filling chan struct{} // signaled by noticeSpace
+	noticed fillLevel     // at its last call; used only by diskManager.loop
 
 	token   chan struct{} // semaphore, held during moveTables and RemoveObjects
 	stopped atomic.Bool   // set by RemoveObjects
@@ -85,6 +89,7 @@ func (tm *tierManager) readWindow() int64 {
 func (tm *tierManager) open() (err error) {
 	tm.held, tm.token = make(map[uint64]struct{}), make(chan struct{}, 1)
 	tm.marked.due = make(chan struct{}, 1)
+	tm.filling = make(chan struct{}, 1)
 	if tm.db.opts.Tier.Store == nil {
 		return nil
 	}
@@ -153,8 +158,38 @@ func (tm *tierManager) setUnavailableLocked() {
 	time.AfterFunc(unavailablePause, tm.db.wake)
 }
 
-// loop runs moveTables periodically, and after each round of MarkCold. After a failure it retries
-// sooner, with exponential backoff, so that the metrics do not report a brief failure for long.
+// fillLevel is what the moves for lack of disk space depend on. The zero value needs none.
+type fillLevel struct {
+	version *version
+	excess  int64 // in memtables, so that small writes of other programs change nothing
+}
+
+// noticeSpace starts a move after a measurement, if the disk is too full and the last move may not
+// have sufficed. After a failure, loop retries at its own pace.
+func (tm *tierManager) noticeSpace(space *disk.State) {
+	var level fillLevel
+	excess := excessBytes(space, tm.db.opts.Tier.DiskFull)
+	if tm.cache != nil && excess > 0 && tm.moveFailure.Load() == nil {
+		level = fillLevel{tm.db.state.Load().version, excess / space.MemtableBytes}
+	}
+	if level.version != nil && level != tm.noticed {
+		signal(tm.filling)
+	}
+	tm.noticed = level
+}
+
+// excessBytes returns how much must move to bring the usage of the disk below threshold.
+func excessBytes(space *disk.State, threshold float64) int64 {
+	excess := space.Used() - int64(float64(space.Capacity)*threshold)
+	if space.IsLow && threshold < 1 { // the reserve may keep the usage below the threshold
+		return max(excess, space.MemtableBytes)
+	}
+	return excess
+}
+
+// loop runs moveTables periodically, when the disk fills, and after each round of MarkCold. After a
+// failure it retries sooner, with exponential backoff, so that the metrics do not report a brief
+// failure for long.
 func (tm *tierManager) loop() {
 	defer tm.db.loops.Done()
 	every := min(tm.db.opts.Tier.After/checksPerPeriod, tm.db.opts.Tier.Keep/4, maxCheckInterval)
@@ -168,6 +203,7 @@ func (tm *tierManager) loop() {
 			return
 		case <-ticker.C:
 		case <-retry:
+		case <-tm.filling:
 		case <-tm.marked.due:
 			tm.compactMarked(tm.db.ctx)
 		}
@@ -258,7 +294,7 @@ func (tm *tierManager) moveTables(ctx context.Context, age int64) error {
 // may be due or the WAL needs the remaining disk space.
 func (tm *tierManager) shouldYield(began time.Time) bool {
 	return tm.stopped.Load() || time.Since(began) > maxCheckInterval ||
-		len(tm.marked.due) > 0 || tm.db.disk.isTight()
+		len(tm.marked.due)+len(tm.filling) > 0 || tm.db.disk.isTight()
 }
 
 // persistReadTimes periodically writes the database's age and the last use of its SSTables to the
@@ -310,11 +346,7 @@ func (tm *tierManager) coldTables(age int64) []*table {
 	slices.SortFunc(tables, func(a, b *table) int {
 		return cmp.Compare(a.usage.LastUsed.Load(), b.usage.LastUsed.Load())
 	})
-	space, threshold := tm.db.disk.Measure(), tm.db.opts.Tier.DiskFull
-	excess := space.Used() - int64(float64(space.Capacity)*threshold)
-	if space.IsLow && threshold < 1 { // the reserve may keep the usage below the threshold
-		excess = max(excess, space.MemtableBytes)
-	}
+	excess := excessBytes(tm.db.disk.Measure(), tm.db.opts.Tier.DiskFull)
 	return dueTables(tables, age-seconds(tm.db.opts.Tier.After), excess)
 }
 
