@@ -50,6 +50,7 @@ func (db *DB) prepareClose() (synced sstable.Seq) {
 	defer db.endCall()
 	synced = db.flushAtClose()
 	db.compactor.compactAtClose()
+	db.compactor.collectValuesAtClose()
 	return synced
 }
 

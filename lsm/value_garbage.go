@@ -34,6 +34,7 @@ type garbageEstimator struct {
 type valueSample struct {
 	garbage    atomic.Uint64 // estimated bytes
 	isObsolete atomic.Bool   // the file is known to be all garbage
+	isKnown    atomic.Bool   // this process has estimated the garbage
 
 	// Used only by the running pass.
 	size int           // number of keys drawn; 0 until the first pass
@@ -151,17 +152,16 @@ func (g *garbageEstimator) estimateFile(seq sstable.Seq) (end sstable.Seq, err e
 	case isCorrupt: // it cannot be rewritten, only dropped
 		t.sample.isObsolete.Store(filter.isFileObsolete(t.meta, math.MaxUint64))
 	case !t.inBackup():
-		err = t.updateSample(filter)
+		err = t.sample.update(t, filter)
 		t.reportError(err)
 	}
 	return t.meta.MaxSeq, cmp.Or(err, filter.err)
 }
 
-// updateSample estimates the garbage of a local value file.
-func (t *table) updateSample(filter *valueFilter) error {
-	s := &t.sample
+// update estimates the garbage of t, which is a local value file.
+func (s *valueSample) update(t *table, filter *valueFilter) error {
 	if s.size == 0 {
-		if err := t.drawSample(); err != nil {
+		if err := s.draw(t); err != nil {
 			return err
 		}
 	}
@@ -172,12 +172,13 @@ func (t *table) updateSample(filter *valueFilter) error {
 		s.isObsolete.Store(filter.isFileObsolete(t.meta, t.meta.Bytes/16))
 	}
 	s.garbage.Store(t.meta.Bytes * uint64(s.size-len(s.live)) / uint64(s.size))
+	s.isKnown.Store(true)
 	return nil
 }
 
-// drawSample draws one key from each of several equal parts of a local value file. The offsets are
+// draw draws one key from each of several equal parts of a local value file. The offsets are
 // random, because evenly spaced ones could miss a regular pattern of deletes.
-func (t *table) drawSample() error {
+func (s *valueSample) draw(t *table) error {
 	it := t.reader.Load().NewIter(sstable.IterOptions{NoFill: true})
 	defer it.Close() // Sample returns its error
 	bytes := t.reader.Load().Properties().DataBytes
@@ -190,7 +191,7 @@ func (t *table) drawSample() error {
 			return datadir.WithFile(err, t.name)
 		}
 	}
-	t.sample.size = len(keys)
-	t.sample.live = keys
+	s.size = len(keys)
+	s.live = keys
 	return nil
 }

@@ -1,0 +1,175 @@
+package lsm
+
+import (
+	"math/rand/v2"
+	"runtime"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/cmd/kvprove/costs"
+	"kvd/cmd/kvprove/testform"
+	"kvd/lsm/vfs"
+)
+
+// briefRuns is a database with value files, of a program that runs briefly.
+type briefRuns struct {
+	*separatedDB
+	written atomic.Int64 // bytes, to SSTables and value files
+	reads   atomic.Int64
+}
+
+// withBriefRuns makes reads take time, so that a run ends before its background work.
+func withBriefRuns(t *testing.T, story func(b *briefRuns)) {
+	withSeparatedDB(t, func(s *separatedDB) {
+		b := &briefRuns{separatedDB: s}
+		s.o.FS = vfs.NewFault(s.o.FS, func(op vfs.Op) error {
+			switch isTable := strings.HasSuffix(op.Name, ".sst"); {
+			case isTable && op.Kind == vfs.OpReadAt:
+				b.reads.Add(1)
+				time.Sleep(100 * time.Microsecond)
+			case isTable && op.Kind == vfs.OpWriteAt:
+				b.written.Add(op.Len)
+			}
+			return nil
+		})
+		s.reopen()
+		story(b)
+	})
+}
+
+// keysPerRun is about a memtable of values.
+const keysPerRun = 50
+
+// run calls change keysPerRun times in each of n runs. It returns the mean and the peak size of the
+// value files at the end of a run, relative to the values that were loaded.
+func (b *briefRuns) run(n int, change func(run, i int)) (mean, peak float64) {
+	for run := range n {
+		for i := range keysPerRun {
+			change(run, i)
+		}
+		b.must(b.Flush()) // as Close does for a memtable of the default size
+		b.reopen()
+		size := float64(b.Metrics().ValueFiles.Bytes) / (separatedKeys * separatedBytes)
+		mean += size / float64(n)
+		peak = max(peak, size)
+	}
+	return mean, peak
+}
+
+// Each Close left a value file, and no run lasted long enough to collect the earlier ones.
+func TestCostTableOfBriefRunsWithSeparateValues(t *testing.T) {
+	testform.Slow(t)
+	testform.SkipRace(t, "the counts need no detector")
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // the number of compaction workers follows it
+	const runs = 300
+	random := rand.New(rand.NewPCG(1, 1))
+	for _, c := range []struct {
+		name string
+		key  func(i int) int
+	}{
+		{"the same keys", func(i int) int { return separatedKeys - 1 - i }},
+		{"random keys", func(int) int { return random.IntN(separatedKeys) }},
+	} {
+		withBriefRuns(t, func(b *briefRuns) {
+			mean, peak := b.run(runs, func(_, i int) { b.put(c.key(i), separatedBytes) })
+			if peak > 2 {
+				b.t.Errorf("%s: the value files take %.2f times the live data", c.name, peak)
+			}
+			costs.Check(b.t, "engine, separate values, brief runs, "+c.name, costs.Counts{"mean-space": mean,
+				"written": float64(b.written.Load()) / (runs * keysPerRun * separatedBytes)})
+		})
+	}
+}
+
+func TestBriefRunsThatOnlyDeleteFreeTheirValues(t *testing.T) {
+	testform.Slow(t)
+	for name, remove := range map[string]func(b *briefRuns, i int){
+		"keys": (*briefRuns).delete,
+		"ranges": func(b *briefRuns, i int) {
+			delete(b.want, string(separatedKey(i)))
+			b.must(b.DeleteRange(separatedKey(i), separatedKey(i+1), NoSync))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withBriefRuns(t, func(b *briefRuns) {
+				b.run(separatedKeys/keysPerRun*4/5, func(run, i int) { remove(b, run*keysPerRun+i) })
+				b.expectValues(separatedKeys/5, separatedKeys/2)
+			})
+		})
+	}
+}
+
+func TestCloseExaminesValueFilesOnlyAfterABriefRunThatWrites(t *testing.T) {
+	withBriefRuns(t, func(b *briefRuns) {
+		for name, c := range map[string]struct {
+			writes   int
+			length   time.Duration
+			examines bool
+		}{
+			"brief":         {keysPerRun, 0, true},
+			"brief, reader": {0, 0, false},
+			"long":          {keysPerRun, time.Minute, false},
+		} {
+			b.reopen()
+			for i := range c.writes {
+				b.put(i, separatedBytes)
+			}
+			b.must(b.Flush())
+			time.Sleep(c.length)
+			before := b.reads.Load()
+			b.compactor.collectValuesAtClose()
+			if reads := b.reads.Load() - before; reads > 0 != c.examines {
+				b.t.Errorf("%s: %d reads", name, reads)
+			}
+		}
+	})
+}
+
+// From each file operation of Close on, the disk is full or broken, and it then loses power.
+func TestFailedCollectionInCloseLosesNothing(t *testing.T) {
+	testform.Slow(t)
+	withSeparatedDB(t, func(s *separatedDB) {
+		for i := range separatedKeys * 3 / 4 {
+			s.delete(i)
+		}
+		s.must(s.Flush())
+		image := s.o.FS.(*vfs.Mem).Crash(nil, vfs.KeepAll)
+		for _, fault := range []error{syscall.ENOSPC, syscall.EIO} {
+			for first, isReached := int64(0), true; isReached; first++ {
+				var left atomic.Int64
+				left.Store(1 << 40)
+				disk, o := image.Crash(nil, vfs.KeepAll), s.o
+				o.FS = vfs.NewFault(disk, func(op vfs.Op) error {
+					switch op.Kind {
+					case vfs.OpReadAt:
+						time.Sleep(100 * time.Microsecond)
+					case vfs.OpCreate, vfs.OpWriteAt, vfs.OpSync, vfs.OpSyncDir, vfs.OpRename:
+						if left.Add(-1) < 0 {
+							return fault
+						}
+					}
+					return nil
+				})
+				db := mustOpen(s.t, "data", o)
+				for i := range keysPerRun {
+					s.must(db.Delete(separatedKey(i), Sync))
+				}
+				synctest.Wait()
+				left.Store(first)
+				_ = db.Close() // it may report the fault
+				isReached = left.Load() < 0
+				o.FS = disk.Crash(rand.New(rand.NewPCG(uint64(first), 0)), vfs.KeepNone)
+				after := &separatedDB{DB: mustOpen(s.t, "data", o), t: s.t, want: s.want}
+				after.verify()
+				if n := after.Metrics().ValueFiles.Entries; !isReached && n > separatedKeys*9/10 {
+					s.t.Errorf("without a fault, Close has left %d values", n)
+				}
+				mustClose(s.t, after.DB)
+			}
+		}
+	})
+}
