@@ -57,11 +57,7 @@ func (r RangeTombstones) Without(others RangeTombstones) RangeTombstones {
 	if len(r) == 0 || len(others) == 0 {
 		return r
 	}
-	return r.appendWithout(nil, others)
-}
-
-// appendWithout appends the result of Without to left.
-func (r RangeTombstones) appendWithout(left, others RangeTombstones) RangeTombstones {
+	var left RangeTombstones
 	for _, t := range r {
 		for len(others) > 0 && !before(t.Lower, others[0].Upper) {
 			others = others[1:]
@@ -92,20 +88,34 @@ func (r RangeTombstones) Onto(older RangeTombstones) RangeTombstones {
 	if len(r) == 0 {
 		return older
 	}
-	older = older.appendWithout(make(RangeTombstones, 0, len(older)+len(r)), r)
-	if len(older) == 0 {
-		return r
-	}
-	// Merge from the end, in place.
-	all := slices.Grow(older, len(r))[:len(older)+len(r)]
-	for i, j := len(older)-1, len(r)-1; j >= 0; {
-		if i >= 0 && bytes.Compare(all[i].Lower, r[j].Lower) >= 0 {
-			all[i+j+1] = all[i]
-			i--
-		} else {
-			all[i+j+1] = r[j]
-			j--
+	all := make(RangeTombstones, 0, len(older)+len(r))
+	lower := older[0].Lower // of the part of older[0] that is left
+	advance := func() {
+		older = older[1:]
+		if len(older) > 0 {
+			lower = older[0].Lower
 		}
+	}
+	for _, t := range r {
+		for len(older) > 0 && !before(t.Lower, older[0].Upper) {
+			all = append(all, RangeTombstone{lower, older[0].Upper, older[0].Seq})
+			advance()
+		}
+		for len(older) > 0 && before(lower, t.Upper) {
+			if bytes.Compare(lower, t.Lower) < 0 {
+				all = append(all, RangeTombstone{lower, t.Lower, older[0].Seq})
+			}
+			if before(t.Upper, older[0].Upper) {
+				lower = t.Upper
+			} else {
+				advance()
+			}
+		}
+		all = append(all, t)
+	}
+	if len(older) > 0 {
+		all = append(all, RangeTombstone{lower, older[0].Upper, older[0].Seq})
+		all = append(all, older[1:]...)
 	}
 	return all
 }

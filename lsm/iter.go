@@ -270,6 +270,9 @@ func (c *cursor) close() error {
 	}
 	c.separated.close()
 	db, s := c.db, c.state
+	if c.ranges != nil {
+		db.ranges.noteSearches(s, c.ranges)
+	}
 	c.state, c.key, c.ranges = nil, nil, nil
 	c.spans, c.ownSpans = nil, nil
 	c.time = readTime{}

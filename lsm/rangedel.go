@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"math"
 	"slices"
+	"sync/atomic"
 
 	"kvd/compaction"
 	"kvd/lsm/internal/manifest"
@@ -33,6 +34,8 @@ type rangeTombstones struct {
 	db     *DB
 	live   rangedel.Layers
 	writes uint64 // number of commits with range tombstones so far
+
+	extraSearches atomic.Int64 // of iterators, since they have last paid for a merge
 }
 
 // add adds the range tombstones of a commit to the read state, before the commit becomes visible.
@@ -41,14 +44,39 @@ func (r *rangeTombstones) add(record []byte, first sstable.Seq) {
 	db.published.Wait(first - 1) // Layers.With requires all earlier tombstones to be visible
 	db.mu.Lock()
 	defer db.mu.Unlock()
-	s := db.state.Load()
-	r.live = r.live.With(list, func(from, to sstable.Seq) bool {
-		starts := func(m *memtable) bool { return from <= m.base && m.base < to }
-		return starts(s.mem) || slices.ContainsFunc(s.frozen, starts) ||
-			db.snapshots.AnyIn(from, to)
-	})
 	r.writes++
-	db.setStateLocked(s.mem, db.frozen, s.version)
+	r.setLocked(r.live.With(list, r.hasCutLocked))
+}
+
+// hasCutLocked implements rangedel.Cuts. The caller holds DB.mu.
+func (r *rangeTombstones) hasCutLocked(from, to sstable.Seq) bool {
+	s := r.db.state.Load()
+	starts := func(m *memtable) bool { return from <= m.base && m.base < to }
+	return starts(s.mem) || slices.ContainsFunc(s.frozen, starts) || r.db.snapshots.AnyIn(from, to)
+}
+
+func (r *rangeTombstones) setLocked(live rangedel.Layers) {
+	s := r.db.state.Load()
+	r.live = live
+	r.db.setStateLocked(s.mem, r.db.frozen, s.version)
+}
+
+// searchesPerMerged is how many searches of a layer take longer than merging one tombstone.
+const searchesPerMerged = 8
+
+// noteSearches merges the layers once iterators have spent more on searching them one by one. view
+// is that of a finished iterator on s.
+func (r *rangeTombstones) noteSearches(s *readState, view *rangedel.View) {
+	n := int64(view.ExtraSearches())
+	if n == 0 || r.extraSearches.Add(n) < searchesPerMerged*int64(s.ranges.Weight()) {
+		return
+	}
+	r.extraSearches.Store(0)
+	r.db.mu.Lock()
+	defer r.db.mu.Unlock()
+	if len(r.live) > 2 && !r.db.closing {
+		r.setLocked(r.live.Merged(r.hasCutLocked))
+	}
 }
 
 // stableLocked returns the range tombstones whose covered entries may be dropped, given that all

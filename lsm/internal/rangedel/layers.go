@@ -23,8 +23,7 @@ import (
 type Layers []*layer
 
 type layer struct {
-	list compaction.RangeTombstones
-	runs runIndex // of list
+	indexedList
 
 	// The layer contains the commits that ended from oldest to newest. Readers before oldest see
 	// none of it, and readers from newest on see all of it.
@@ -39,7 +38,7 @@ type Cuts func(from, to sstable.Seq) bool
 
 func newLayer(list compaction.RangeTombstones, oldest, newest sstable.Seq) *layer {
 	return &layer{
-		list: list, runs: newRunIndex(list), oldest: oldest, newest: newest, weight: len(list),
+		indexedList: newIndexedList(list), oldest: oldest, newest: newest, weight: len(list),
 	}
 }
 
@@ -76,15 +75,38 @@ func (r Layers) With(list compaction.RangeTombstones, cuts Cuts) Layers {
 	}
 	next := append(make(Layers, 0, len(r)+1), r...)
 	for n := len(next); n > 1 && next[n-2].weight <= 2*next[n-1].weight; n-- {
-		older, newer := next[n-2], next[n-1]
-		merged := newLayer(newer.list.Onto(older.list), older.oldest, newer.newest)
-		if cuts != nil && cuts(merged.oldest, merged.newest) {
-			merged = merged.withParts(older.pruned(cuts), newer.pruned(cuts))
-		}
-		next = append(next[:n-2], merged)
+		next = append(next[:n-2], merge(next[n-2], next[n-1], cuts))
 	}
 	newest := list.Newest()
 	return append(next, newLayer(list, newest, newest))
+}
+
+func merge(older, newer *layer, cuts Cuts) *layer {
+	merged := newLayer(newer.list.Onto(older.list), older.oldest, newer.newest)
+	if cuts != nil && cuts(merged.oldest, merged.newest) {
+		return merged.withParts(older.pruned(cuts), newer.pruned(cuts))
+	}
+	return merged
+}
+
+// Merged returns r with all layers merged, except for the newest, which need not be visible.
+func (r Layers) Merged(cuts Cuts) Layers {
+	if len(r) <= 2 {
+		return r
+	}
+	all := r[len(r)-2]
+	for _, l := range slices.Backward(r[:len(r)-2]) {
+		all = merge(l, all, cuts)
+	}
+	return Layers{all, r[len(r)-1]}
+}
+
+// Weight is proportional to the time that Merged takes.
+func (r Layers) Weight() (sum int) {
+	for _, l := range r {
+		sum += l.weight
+	}
+	return sum
 }
 
 // Without returns r without the tombstones in ended. It copies only the lists that overlap them.
@@ -186,7 +208,7 @@ func (l *layer) over(user []byte, seq sstable.Seq) sstable.Seq {
 	if seq < l.oldest {
 		return 0
 	}
-	i, in := l.list.Find(user)
+	i, in := l.find(user)
 	switch {
 	case !in:
 		return 0
@@ -207,10 +229,10 @@ func FromRecord(record []byte, first sstable.Seq) compaction.RangeTombstones {
 	var last compaction.RangeTombstones
 	for ops := kv.WritesOf(record); ops.Next(); first++ {
 		if ops.Kind == kv.KindDeleteRange {
-			t := compaction.RangeTombstone{Lower: bytes.Clone(ops.Key), Seq: first}
-			if len(ops.Value) > 0 {
-				t.Upper = bytes.Clone(ops.Value)
-			}
+			n := len(ops.Key) // the bounds share an allocation, and so a cache line
+			bounds := append(append(make([]byte, 0, n+len(ops.Value)), ops.Key...), ops.Value...)
+			t := compaction.RangeTombstone{Lower: bounds[:n:n], Upper: NilIfEmpty(bounds[n:]),
+				Seq: first}
 			earlier = earlier.With(last, nil)
 			last = compaction.RangeTombstones{t}
 		}

@@ -34,12 +34,18 @@ func (m *model) over(k int, after, upTo sstable.Seq) (over sstable.Seq) {
 }
 
 func TestLayersAgainstModel(t *testing.T) {
-	for seed := range uint64(16) {
+	for seed := range uint64(32) {
 		r := rand.New(rand.NewPCG(seed, 1))
 		var layers Layers
 		var m model
 		var cuts []sstable.Seq
 		for seq := sstable.Seq(1); seq < 150; seq++ {
+			hasCut := func(from, to sstable.Seq) bool {
+				return slices.ContainsFunc(cuts, func(c sstable.Seq) bool { return from <= c && c < to })
+			}
+			if seed%2 == 1 && r.IntN(16) == 0 {
+				layers = layers.Merged(hasCut)
+			}
 			from := r.IntN(modelKeys)
 			to := min(from+1+r.IntN(1+int(seed%8)), modelKeys)
 			if r.IntN(8) == 0 {
@@ -53,9 +59,7 @@ func TestLayersAgainstModel(t *testing.T) {
 				if to == modelKeys {
 					list[0].Upper = nil
 				}
-				layers = layers.With(list, func(from, to sstable.Seq) bool {
-					return slices.ContainsFunc(cuts, func(c sstable.Seq) bool { return from <= c && c < to })
-				})
+				layers = layers.With(list, hasCut)
 				for k := from; k < to; k++ {
 					m[k] = append(m[k], seq)
 				}

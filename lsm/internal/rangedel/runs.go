@@ -13,7 +13,7 @@ import (
 //
 // It is a complete binary tree of minimums in an array, with the root at index 1. Leaf i is the
 // lower of the sequence numbers of tombstones i-1 and i if they are adjacent, and otherwise 0. The
-// first and the last leaf are always 0. The index is nil if no tombstones are adjacent.
+// first and the last leaf are always 0. A nil index takes no tombstones for adjacent.
 type runIndex []sstable.Seq
 
 func newRunIndex(list compaction.RangeTombstones) (x runIndex) {

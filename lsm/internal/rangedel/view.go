@@ -14,6 +14,9 @@ type View struct {
 	layers   Layers      // the visible layers
 	from, to []byte      // seq applies to the keys in [from, to)
 	seq      sstable.Seq // newest covering tombstone, or 0
+	// positions has the last result of find in each of the largest layers, plus 1.
+	positions [12]uint32
+	seeks     int
 }
 
 // View returns a View of all tombstones in r.
@@ -38,6 +41,9 @@ func (v *View) Newest() sstable.Seq {
 	return v.layers[len(v.layers)-1].newest
 }
 
+// ExtraSearches returns how many of the searches so far [Layers.Merged] would have saved.
+func (v *View) ExtraSearches() int { return v.seeks * max(len(v.layers)-2, 0) }
+
 // Over returns the sequence number of the newest tombstone that covers user, or 0 if there is none.
 func (v *View) Over(user []byte) sstable.Seq {
 	if bytes.Compare(user, v.from) < 0 || v.to != nil && bytes.Compare(user, v.to) >= 0 {
@@ -52,13 +58,29 @@ func (v *View) Deletes(k sstable.Key) bool { return k.Seq() < v.Over(k.User) }
 // Hides reports whether a range tombstone deletes all versions of user up to newest.
 func (v *View) Hides(user []byte, newest sstable.Seq) bool { return v.Over(user) >= max(newest, 1) }
 
+// find searches the list of a layer, beginning at the previous result.
+func (v *View) find(layer int, user []byte) (i int, in bool) {
+	l := v.layers[layer]
+	if layer >= len(v.positions) {
+		return l.find(user)
+	}
+	if at := v.positions[layer]; at == 0 {
+		i, in = l.find(user)
+	} else {
+		i, in = l.findNear(user, int(at-1))
+	}
+	v.positions[layer] = uint32(i + 1)
+	return i, in
+}
+
 func (v *View) seek(user []byte) {
 	if user == nil {
 		user = []byte{} // Find would take nil for the end of the key space
 	}
 	v.seq, v.from, v.to = 0, nil, nil
-	for _, l := range slices.Backward(v.layers) {
-		i, in := l.list.Find(user)
+	v.seeks++
+	for layer, l := range slices.Backward(v.layers) {
+		i, in := v.find(layer, user)
 		var from, to []byte
 		switch {
 		case in:
@@ -93,9 +115,9 @@ func (v *View) SkipForward(user, last []byte, newest sstable.Seq) (next []byte, 
 		if end == nil || bytes.Compare(last, end) < 0 {
 			break
 		}
-		for _, l := range v.layers {
-			if i, in := l.list.Find(end); in && l.list[i].Seq >= least {
-				if end = l.list[l.runs.last(i, least)].Upper; end == nil {
+		for layer, l := range v.layers {
+			if i, in := v.find(layer, end); in && l.list[i].Seq >= least {
+				if end = l.list[l.runIndex().last(i, least)].Upper; end == nil {
 					return nil, false
 				}
 			}
@@ -114,14 +136,14 @@ func (v *View) SkipBackward(upper, first []byte, newest sstable.Seq) (next []byt
 			return upper, true
 		}
 		moved = false
-		for _, l := range v.layers {
-			i, _ := l.list.Find(upper)
+		for layer, l := range v.layers {
+			i, _ := v.find(layer, upper)
 			if i > 0 && bytes.Equal(l.list[i-1].Upper, upper) {
 				i--
 			}
 			if i < len(l.list) && l.list[i].Seq >= least &&
 				bytes.Compare(l.list[i].Lower, upper) < 0 {
-				upper, moved = l.list[l.runs.first(i, least)].Lower, true
+				upper, moved = l.list[l.runIndex().first(i, least)].Lower, true
 			}
 		}
 	}
