@@ -29,6 +29,8 @@ contents:
   - {src: "${OUT}/alerts.yml", dst: /usr/share/kvd/alerts.yml, expand: true}
   - {src: "${OUT}/grafana.json", dst: /usr/share/kvd/grafana.json, expand: true}
   - {src: "${OUT}/LICENSE", dst: /usr/share/doc/kvd/copyright, expand: true}
+  - {src: "${OUT}/manual/*.md", dst: /usr/share/doc/kvd/, expand: true}
+  - {src: "${OUT}/manual/docs", dst: /usr/share/doc/kvd/docs, expand: true, type: tree}
   - {src: kvd.openrc, dst: /etc/init.d/kvd, file_info: {mode: 0755}, packager: apk}
 scripts:
   postinstall: postinstall.sh

@@ -46,7 +46,10 @@ It runs as a standalone node, or as a cluster that partitions and replicates the
 consistency. Applications connect with the Go client, HTTP, or a Redis or memcached client.
 
 This binary is both the server and the command-line client. Without a command, kvd runs a node,
-exactly as "kvd serve" does. The flags below, except for the global flags, configure that node.`
+exactly as "kvd serve" does. The flags below, except for the global flags, configure that node.
+
+Help and errors cite pages of the manual, such as docs/backup.md. They are in the source tree, and
+packages install them in /usr/share/doc/kvd.`
 
 const rootExample = `  kvd                         # run a standalone node on ./kvd-data
   kvd put greeting hello      # in another terminal: write a key
