@@ -192,6 +192,20 @@ func didYouMean(name string, known []string) string {
 	return fmt.Sprintf("; did you mean %q?", best)
 }
 
+// SuggestCommand returns the subcommand that an unknown name probably means, or "". A synonym
+// precedes a similar spelling, so that "set" does not suggest "get".
+func SuggestCommand(parent *cobra.Command, name string) string {
+	for _, c := range parent.Commands() {
+		if slices.Contains(c.SuggestFor, name) {
+			return c.Name()
+		}
+	}
+	if like := parent.SuggestionsFor(name); len(like) > 0 {
+		return Closest(name, like)
+	}
+	return ""
+}
+
 // Closest returns the element of names with the smallest edit distance to name.
 func Closest(name string, names []string) string {
 	return slices.MinFunc(names, func(a, b string) int {

@@ -15,8 +15,9 @@ func delCommand(env *cli.Env) *cobra.Command {
 	var once idempotencyKey
 	var many rangeDelete
 	cmd := &cobra.Command{
-		Use:   "del [KEY]",
-		Short: "Delete a key or a range of keys",
+		Use:        "del [KEY]",
+		SuggestFor: []string{"delete", "rm"},
+		Short:      "Delete a key or a range of keys",
 		Long: `Del deletes KEY. Deleting a key that does not exist is not an error.
 
 With --context, del deletes only the values that an earlier "kvd get -o json" returned. The --if-*

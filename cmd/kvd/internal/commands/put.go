@@ -42,11 +42,12 @@ func putCommand(env *cli.Env) *cobra.Command {
 	var only condition
 	var once idempotencyKey
 	cmd := &cobra.Command{
-		Use:     "put KEY VALUE",
-		Short:   "Set the value of a key",
-		Long:    putHelp,
-		Example: putExample,
-		Args:    cli.ExactArgs(2, "a key and a value"),
+		Use:        "put KEY VALUE",
+		SuggestFor: []string{"set"},
+		Short:      "Set the value of a key",
+		Long:       putHelp,
+		Example:    putExample,
+		Args:       cli.ExactArgs(2, "a key and a value"),
 	}
 	env.AddClientFlags(cmd)
 	cli.AddDurabilityFlag(cmd, &durability)

@@ -34,11 +34,12 @@ func scanCommand(env *cli.Env) *cobra.Command {
 	var keysOnly, isReverse bool
 	var o cli.Consistency
 	cmd := &cobra.Command{
-		Use:     "scan",
-		Short:   "List keys and their values",
-		Long:    scanHelp,
-		Example: scanExample,
-		Args:    cli.NoArgs,
+		Use:        "scan",
+		SuggestFor: []string{"ls", "list", "keys"},
+		Short:      "List keys and their values",
+		Long:       scanHelp,
+		Example:    scanExample,
+		Args:       cli.NoArgs,
 	}
 	env.AddClientFlags(cmd)
 	keys.AddFlags(cmd)

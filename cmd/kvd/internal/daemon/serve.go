@@ -70,17 +70,18 @@ func Command(env *cli.Env) *cobra.Command {
 func newCommand(env *cli.Env) (*cobra.Command, *serveSettings) {
 	s := serveSettings{memtable: 64 << 20, cache: 64 << 20, client: &env.Client}
 	cmd := &cobra.Command{
-		Use:     "serve",
-		Short:   "Run a standalone node or a member of a cluster",
-		Long:    serveHelp,
-		Example: serveExample,
+		Use:        "serve",
+		SuggestFor: []string{"start", "run"},
+		Short:      "Run a standalone node or a member of a cluster",
+		Long:       serveHelp,
+		Example:    serveExample,
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
 				return nil
 			}
 			err := fmt.Errorf("unknown command %q", args[0])
-			if like := cmd.Root().SuggestionsFor(args[0]); len(like) > 0 {
-				err = fmt.Errorf("%w; did you mean %q?", err, cli.Closest(args[0], like))
+			if meant := cli.SuggestCommand(cmd.Root(), args[0]); meant != "" {
+				err = fmt.Errorf("%w; did you mean %q?", err, meant)
 			}
 			return &cli.UsageError{Err: err}
 		},
