@@ -1,11 +1,13 @@
 package server
 
 import (
+	"errors"
 	"log/slog"
 	"maps"
 	"slices"
 	"sync"
 
+	"kvd/netquic"
 	"kvd/replication/ring"
 )
 
@@ -63,7 +65,8 @@ func (b *addressBook) setFound(found map[string]string) {
 
 // publish gives the transport the current addresses. The caller holds mu.
 func (b *addressBook) publish() {
-	if err := b.update(b.addresses(b.members)); err != nil {
+	err := b.update(b.addresses(b.members))
+	if err != nil && !errors.Is(err, netquic.ErrClosed) { // the node may be stopping
 		b.log.Error("cannot update the addresses of the cluster's members", "error", err)
 	}
 }

@@ -290,7 +290,7 @@ func (s *settings) needsCluster(stored replication.NodeID) error {
 	}
 	return &ConfigError{fmt.Errorf("%s does not belong to a cluster", s.Dir),
 		"to join a cluster, add --join HOST:PORT (and --id for a former member); to bootstrap a " +
-			"new cluster, add --id NAME"}
+			"new cluster, add --id NAME; to run a standalone node, remove --tls and unset KVD_TLS"}
 }
 
 // isInvited reports whether Join names an invitation file.
