@@ -25,6 +25,7 @@ var releases = []release{
 	{number: "0.5", commit: "4d3ed20f", level: ring.LRUCaches, format: 8},
 	{number: "0.6", commit: "e98ea9ba", level: ring.LRUCaches, format: 8},
 	{number: "0.7", commit: "265d8651", level: ring.LRUCaches, format: 8},
+	{number: "1.0", commit: "1ced050a", level: ring.LRUCaches, format: 8},
 }
 
 // oldestRelease returns the oldest release that supports a topology and a storage format, or the

@@ -33,10 +33,13 @@ func TestNoRequestFailsWithItsNode(t *testing.T) {
 // is checked in simulated time, by TestFailureOfOneNodeIsInvisible.
 const maxFailoverWait = 3 * time.Second
 
+// frontEndFlags give a node the buckets and the ports for frontEndRequests and nativeRequests.
+var frontEndFlags = []string{"--buckets", "atomic=linearizable,linearizable=linearizable,lww=lww",
+	"--redis", "127.0.0.1:0", "--memcached", "127.0.0.1:0"}
+
 func failEachWay(t *testing.T, size int, length time.Duration) {
 	c := emptyChaosCluster(t, drawSeed(t))
-	c.Flags = slices.Concat(c.Flags, []string{"--buckets", "atomic=linearizable,linearizable=linearizable,lww=lww",
-		"--redis", "127.0.0.1:0", "--memcached", "127.0.0.1:0"})
+	c.Flags = slices.Concat(c.Flags, frontEndFlags)
 	c.startListed(size, "kvd")
 	awaitHealth := func() { c.retry(func() error { return c.command("health") }) }
 	awaitHealth()

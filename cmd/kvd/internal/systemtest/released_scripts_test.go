@@ -18,7 +18,8 @@ import (
 //
 //	git archive --format=tar.gz COMMIT:cmd/kvd/testdata/script
 //
-// The archive of a new release must also contain the files in testdata/script of this package.
+// The archive of a new release must also contain the files in testdata/script of this package. It may
+// omit the scripts that the previous release had too.
 // The test is not parallel, because the older scripts expect an idle machine.
 func TestReleasedScripts(t *testing.T) {
 	systemTest(t)

@@ -29,11 +29,15 @@ import (
 //	                 earlier than the others and lacks a write and a deletion, n2 was killed
 
 // releases lists the released commits, oldest first.
-var releases = []string{"b97497d", "ac710e0", "9e9e5509", "06f193e9", "4d3ed20f", "e98ea9ba", "265d8651"}
+var releases = []string{"b97497d", "ac710e0", "9e9e5509", "06f193e9", "4d3ed20f", "e98ea9ba", "265d8651", "1ced050a"}
+
+// lastWithFixtures is the last release with names and data of its own. 1ced050a exports the same names and writes the
+// same formats. Its upgrade tests open what its binary has written.
+const lastWithFixtures = "265d8651"
 
 // forReleasesSince runs a subtest on the unpacked data of a release, and of each later one.
 func forReleasesSince(t *testing.T, first string, test func(t *testing.T, dir string)) {
-	for _, commit := range releases[slices.Index(releases, first):] {
+	for _, commit := range releases[slices.Index(releases, first) : slices.Index(releases, lastWithFixtures)+1] {
 		t.Run(commit, func(t *testing.T) { test(t, released(t, commit)) })
 	}
 }
@@ -43,7 +47,7 @@ func TestReleasedNamesCompile(t *testing.T) {
 	testform.SkipRace(t, "it only compiles")
 	build := exec.Command("go", "build")
 	// The list of the last release repeats every declaration of those that are omitted here.
-	for _, commit := range []string{"b97497d", "ac710e0", releases[len(releases)-1]} {
+	for _, commit := range []string{"b97497d", "ac710e0", lastWithFixtures} {
 		build.Args = append(build.Args, "./testdata/released/"+commit)
 	}
 	if out, err := build.CombinedOutput(); err != nil {

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/ring"
@@ -17,6 +18,36 @@ func TestUpgradeFrom4D3ED20F(t *testing.T) { testRollingUpgrade(t, "4d3ed20f", r
 func TestUpgradeFromE98EA9BA(t *testing.T) { testRollingUpgrade(t, "e98ea9ba", ring.LRUCaches) }
 
 func TestUpgradeFrom265D8651(t *testing.T) { testRollingUpgrade(t, "265d8651", ring.LRUCaches) }
+
+func TestUpgradeFrom1CED050A(t *testing.T) { testRollingUpgrade(t, "1ced050a", ring.LRUCaches) }
+
+// Five nodes go from the last release to this version and back, one at a time. The front ends of another node than the
+// one that restarts are under load, as is the Go client, and no request may fail.
+func TestUpgradeFromLastReleaseAndBackFailsNoRequest(t *testing.T) {
+	systemTest(t)
+	testform.SkipRace(t, "the released binary is not instrumented")
+	skipUnlessLong(t, "builds kvd again")
+	old := releasedBinaries(t, releases[len(releases)-1], "kvd")[0]
+	c := emptyChaosCluster(t, drawSeed(t))
+	c.Flags = slices.Concat(c.Flags, frontEndFlags)
+	c.startListed(5, old)
+	awaitHealth := func() { c.retry(func() error { return c.command("health") }) }
+	awaitHealth()
+	native := c.client(0)
+	defer native.Close()
+	for round, binary := range []string{"kvd", old} {
+		for i, n := range c.nodes {
+			requests := slices.Concat(frontEndRequests(t, c.nodes[(i+2)%len(c.nodes)]), nativeRequests(native))
+			t.Logf("round %d, %s: %s", round, n.ID, runOpenLoop(t, fmt.Sprint("r", round, n.ID, "-"), requests, func() {
+				c.stop(i)
+				n.Binary = binary
+				c.start(i)
+				awaitHealth()
+				time.Sleep(time.Second)
+			}))
+		}
+	}
+}
 
 // testRollingUpgrade upgrades a cluster at the highest feature level of a release, one node
 // at a time and under load. One node returns to the release while the versions are still mixed, so
