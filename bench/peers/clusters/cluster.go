@@ -58,6 +58,8 @@ type layout struct {
 	memoryMiB  int           // limit of each node, or 0
 	core       string        // see group.core
 	frontEnds  [][]string    // flags that give the first nodes a front end
+
+	hasSmallDisk bool // the last node has a volume of smallDiskBytes
 }
 
 type node struct {
@@ -109,6 +111,11 @@ func (c *cluster) bootstrap(l layout) error {
 		members = append(members, x.id+"="+x.advertise)
 		c.config.Addrs = append(c.config.Addrs, x.advertise)
 		c.config.Direct[x.advertise] = x.listen
+	}
+	if l.hasSmallDisk {
+		if err := c.mountSmallDisk(c.nodes[l.nodes-1]); err != nil {
+			return err
+		}
 	}
 	for i, x := range c.nodes {
 		args := []string{"--cluster", strings.Join(members, ","),

@@ -52,7 +52,7 @@ func measureFailover(ctx context.Context, t *turn) error {
 			return fmt.Errorf("%s: %w", fault.name, err)
 		}
 	}
-	return nil
+	return t.measureFullDisk(ctx)
 }
 
 // withFailing calls use with a new store.

@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"math"
@@ -27,6 +28,8 @@ func measureHTTP(ctx context.Context, t *turn) error {
 		return measure(&peer{c.group, newHTTPTarget(c.group, "http://"+addr+"/v1/kv/%s")})
 	})
 }
+
+var errHTTPNotFound = errors.New("404 Not Found")
 
 type httpTarget struct {
 	driver.PointTarget
@@ -66,6 +69,9 @@ func (h httpTarget) do(method string, key, body []byte) ([]byte, error) {
 	}
 	defer response.Body.Close()
 	body, err = io.ReadAll(response.Body)
+	if response.StatusCode == http.StatusNotFound {
+		return nil, errHTTPNotFound
+	}
 	if response.StatusCode >= http.StatusBadRequest {
 		return nil, fmt.Errorf("%s: %s", response.Status, body)
 	}
