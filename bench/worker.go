@@ -179,7 +179,8 @@ func (w *worker) finish(end, took int64) {
 	}
 	if o.err != nil {
 		r.rec.failed(op.kind, end, o.err)
-		if w.consecutiveErrors++; w.consecutiveErrors >= maxConsecutiveErrors {
+		w.consecutiveErrors++
+		if w.consecutiveErrors >= maxConsecutiveErrors {
 			r.fail(fmt.Errorf("stopped after %d consecutive failures; last error: %w",
 				w.consecutiveErrors, o.err))
 		}

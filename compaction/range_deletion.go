@@ -85,7 +85,8 @@ func (p *Picker) pickDeletedIn(l *Levels, t *Targets, level int, c Credit, o *Li
 			continue
 		}
 		j := makeJob(l, p.config, t, level, level, []*sstable.Meta{m}, nil)
-		if j.Reason = "deleted"; !o.conflicts(&j) {
+		j.Reason = "deleted"
+		if !o.conflicts(&j) {
 			return j, true
 		}
 	}

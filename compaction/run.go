@@ -284,7 +284,8 @@ func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 			}
 			yielder.Yield()
 			credit += yieldBytes
-			if steps++; r.env.Rest != nil {
+			steps++
+			if r.env.Rest != nil {
 				if worked := time.Since(began); worked >= pauseInterval || steps >= pauseSteps {
 					r.env.Rest(worked)
 					began, steps = time.Now(), 0

@@ -185,7 +185,8 @@ func (c *stateCounts) add(s *readState) {
 	for _, m := range s.heldMemtables() {
 		c.mems[m]++
 	}
-	if c.versions[s.version]++; c.versions[s.version] > 1 {
+	c.versions[s.version]++
+	if c.versions[s.version] > 1 {
 		return
 	}
 	for _, tables := range s.version.tables {

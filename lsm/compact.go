@@ -344,7 +344,8 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 			return has
 		})
 	}
-	if m.fitted = job; !job.Move && !job.Drop {
+	m.fitted = job
+	if !job.Move && !job.Drop {
 		procs.Begin()
 		defer procs.End()
 	}

@@ -300,7 +300,8 @@ func (c *cursor) forward(ok, skip bool) bool {
 		if skip && c.from != nil {
 			c.deleted++
 		}
-		if passed++; passed != versionsPassed {
+		passed++
+		if passed != versionsPassed {
 			ok = c.merge.Next()
 			continue
 		}

@@ -26,7 +26,8 @@ func (db *DB) multiGet(keys [][]byte, snap *Snapshot) ([][]byte, error) {
 	defer g.close()
 	if snap != nil {
 		g.time = snap.time
-		if g.seq = snap.seq; snap.closed.Load() { // after the state; see Snapshot.Get
+		g.seq = snap.seq
+		if snap.closed.Load() { // after the state; see Snapshot.Get
 			return nil, ErrClosed
 		}
 	}

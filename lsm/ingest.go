@@ -218,7 +218,8 @@ func (in *ingestion) prepare(ctx context.Context, paths []string, o IngestOption
 		err := in.set.Build(table, format, func(w *staging.Writer) error {
 			return cmp.Or(o.Build(IngestWriter{w, in}), in.refusal)
 		})
-		if db.writers.put(table); err != nil {
+		db.writers.put(table)
+		if err != nil {
 			return err
 		}
 	}

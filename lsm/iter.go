@@ -177,7 +177,8 @@ func (it *Iter) setPair(ok bool) bool {
 	}
 	c, pair := it.c, &it.buffer.pairs[0]
 	it.n, it.at = 1, 0
-	if pair.Key.User = c.key; c.place == placeBackward {
+	pair.Key.User = c.key
+	if c.place == placeBackward {
 		pair.Value = c.value
 	} else {
 		pair.Value = c.merge.Value()

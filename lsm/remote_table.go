@@ -174,7 +174,8 @@ func (db *DB) getRemote(dst, key []byte, snap *Snapshot, wait readTier, valid *v
 	}
 	defer db.releaseState(s)
 	if snap != nil {
-		if at = snap.seq; snap.closed.Load() { // after the state; see Snapshot.Get
+		at = snap.seq
+		if snap.closed.Load() { // after the state; see Snapshot.Get
 			return dst, ErrClosed
 		}
 		when = snap.time

@@ -94,7 +94,8 @@ func (sc *scrubber) repairRemote(ctx context.Context, t *table) error {
 	sc.db.mu.Lock()
 	defer sc.db.mu.Unlock()
 	sc.db.compactor.picker.Forget()
-	if delete(sc.db.quarantined, t.meta.Num); err != nil {
+	delete(sc.db.quarantined, t.meta.Num)
+	if err != nil {
 		sc.db.quarantined[t.meta.Num] = t.name
 	} else {
 		t.sawCorruption.Store(false)

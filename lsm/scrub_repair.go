@@ -109,7 +109,8 @@ func (sc *scrubber) rewriteTable(ctx context.Context, t *table) error {
 	sc.db.jobs--
 	delete(sc.db.busy, t.meta.Num)
 	sc.db.compactor.picker.Forget()
-	if delete(sc.db.quarantined, t.meta.Num); err != nil {
+	delete(sc.db.quarantined, t.meta.Num)
+	if err != nil {
 		sc.db.quarantined[t.meta.Num] = t.name
 	}
 	sc.db.work.Broadcast()

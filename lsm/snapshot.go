@@ -170,7 +170,8 @@ func (c changeSearch) inTable(t *table, after sstable.Seq) (bool, error) {
 	for _, key := range keys {
 		v, _, seq, ok, err := t.get(value[:0], key, sstable.Hash(key), sstable.SeqMax, readRemote,
 			sstable.NoLimit)
-		if value = v; err != nil || ok && seq > after {
+		value = v
+		if err != nil || ok && seq > after {
 			return err == nil, err
 		}
 	}

@@ -137,7 +137,8 @@ func (tm *tierManager) listOwnObjects(ctx context.Context, owner uint64,
 		if !ok && objectNamePattern.MatchString(o.Name) {
 			return nil, o.Name, nil
 		}
-		if there[o.Name] = true; t != nil && o.Archived {
+		there[o.Name] = true
+		if t != nil && o.Archived {
 			archived++
 		}
 	}
@@ -167,7 +168,8 @@ func (tm *tierManager) findUnlisted(ctx context.Context, owner uint64, recorded 
 			if _, damaged := errors.AsType[*CorruptError](err); err != nil && !damaged {
 				return "", err
 			}
-			if t.reportError(err); err == nil && t.meta.Object.Owner == owner {
+			t.reportError(err)
+			if err == nil && t.meta.Object.Owner == owner {
 				omitted = name
 			}
 			continue

@@ -217,7 +217,8 @@ func (tm *tierManager) addStubs(ctx context.Context, w *sstable.Writer, t *table
 	var stub []byte
 	for ok := it.First(); ok && err == nil; ok = it.Next() {
 		k := it.Key()
-		if stub = stub[:0]; k.Kind() == sstable.KindPut {
+		stub = stub[:0]
+		if k.Kind() == sstable.KindPut {
 			stub = tm.db.opts.Tier.Stub(stub, k.User, it.Value())
 		}
 		if k.Kind() == sstable.KindExpiring { // it gets no stub, because a stub cannot expire

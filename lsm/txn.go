@@ -363,7 +363,8 @@ func (t *Txn) Commit(d Durability) error {
 	}
 	writable := t.sets != nil
 	end, err := t.commit(context.Background())
-	if t.Discard(); err != nil || !writable {
+	t.Discard()
+	if err != nil || !writable {
 		return err
 	}
 	return end.await(t.snap.db, d)

@@ -65,7 +65,8 @@ func (s *groSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 		}
 		to.N = copy(to.Buffers[0], from.Buffers[0][s.offset:end])
 		to.NN, to.Flags, to.Addr = copy(to.OOB, control), from.Flags, from.Addr
-		if s.offset = end; end == from.N {
+		s.offset = end
+		if end == from.N {
 			s.unread, s.offset = s.unread[1:], 0
 		}
 	}

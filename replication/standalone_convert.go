@@ -141,7 +141,8 @@ func becomeMember(p *standalone.Store, o ClusterOptions) error {
 	}
 	return p.FinishConversion(o.Self, o.Placement, func(db *lsm.DB, expiry bool,
 		users ring.UsersRef) ([]byte, error) {
-		if o.users = users; collectionLevel > 0 {
+		o.users = users
+		if collectionLevel > 0 {
 			o.level = collectionLevel
 		} else if hasCompanions {
 			o.level = ring.Transactions

@@ -110,7 +110,8 @@ func (s *Salvager) noteHarmless(offset int64, reason string) {
 func (s *Salvager) readMetadata(known *Meta) error {
 	id := &s.r.id
 	end := s.size
-	if s.r.stamp = stampOf(*id, 0); known != nil && known.Ingested {
+	s.r.stamp = stampOf(*id, 0)
+	if known != nil && known.Ingested {
 		s.r.stamp = stampOf(*id, known.MinSeq)
 	}
 	if known != nil && int64(known.Bytes) < end && known.Bytes >= footerBytes {
@@ -406,7 +407,8 @@ func (s *Salvager) startGap(off, n int64, reason string) {
 // of the table.
 func (s *Salvager) endGap(next []byte) {
 	g := s.gap
-	if s.gap = nil; g == nil {
+	s.gap = nil
+	if g == nil {
 		return
 	}
 	s.gaps++

@@ -154,7 +154,8 @@ func (c *cluster) Swap(key, value []byte) error {
 		} else if err != nil {
 			return err
 		}
-		if c.seen.Store(string(key), w.Version); !conflict {
+		c.seen.Store(string(key), w.Version)
+		if !conflict {
 			return nil
 		}
 	}

@@ -16,7 +16,8 @@ func (s *settings) parseTarget() error {
 	invalid := usagef("--target must be kvd://HOST[:PORT][,...][?OPTIONS], quic://HOST:PORT, " +
 		"cluster://HOST:PORT or embedded:DIR")
 	if kind, dir, _ := strings.Cut(s.target, ":"); kind == "embedded" {
-		if s.scheme = kind; dir == "" {
+		s.scheme = kind
+		if dir == "" {
 			return invalid
 		}
 		return nil

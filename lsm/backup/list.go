@@ -29,13 +29,15 @@ func (b *Backup) Missing() (nodes []string) {
 	parts := b.ownParts()
 	for _, p := range parts {
 		if !p.Damaged {
-			if sizes[p.Set]++; sizes[p.Set] > sizes[largest] {
+			sizes[p.Set]++
+			if sizes[p.Set] > sizes[largest] {
 				largest = p.Set
 			}
 		}
 	}
 	for _, p := range parts {
-		if has[p.Node] = true; p.Damaged || p.Set != largest {
+		has[p.Node] = true
+		if p.Damaged || p.Set != largest {
 			nodes = append(nodes, p.Node)
 		}
 	}

@@ -143,7 +143,8 @@ func retain(all []*candidate, keep int) {
 		left, hasIntact := keep, false
 		for _, c := range all {
 			c.isKept = c.isKept || left > 0 || c.isIntact && !hasIntact
-			if hasIntact = hasIntact || c.isIntact; c.isComplete {
+			hasIntact = hasIntact || c.isIntact
+			if c.isComplete {
 				left--
 			}
 		}

@@ -83,7 +83,8 @@ func DecodePolicy(b []byte) (*Policy, error) {
 	}
 	p := &Policy{version: d.Uvarint()}
 	enabled, n := d.Byte(), d.Uvarint()
-	if p.enabled = enabled == 1; enabled > 1 || n > MaxUsers {
+	p.enabled = enabled == 1
+	if enabled > 1 || n > MaxUsers {
 		d.Fail("invalid header")
 	}
 	for ; n > 0 && d.Reason == ""; n-- {
@@ -111,14 +112,16 @@ func decodeUser(d *fields.Decoder) *user {
 	}
 	u.isAdmin = flags&flagAdmin != 0
 	if flags&flagToken != 0 {
-		if copy(u.token[:], d.Take(len(u.token))); u.token.IsZero() {
+		copy(u.token[:], d.Take(len(u.token)))
+		if u.token.IsZero() {
 			d.Fail("empty token hash")
 		}
 	}
 	if flags&flagPrevious != 0 {
 		copy(u.previous[:], d.Take(len(u.previous)))
 		end := d.Uvarint()
-		if u.previousEnd = int64(end); u.previous.IsZero() || end == 0 || end > math.MaxInt64 {
+		u.previousEnd = int64(end)
+		if u.previous.IsZero() || end == 0 || end > math.MaxInt64 {
 			d.Fail("invalid previous token")
 		}
 	}

@@ -38,7 +38,8 @@ func (b *ballot) take(l *Lead, from ring.NodeID, m *Message) ballotResult {
 			return failed
 		}
 	case m.Kind == Learned && b.state == learning:
-		if b.handleLearned(l, from, m); l.Enough(b.responded) {
+		b.handleLearned(l, from, m)
+		if l.Enough(b.responded) {
 			b.state = known
 			return learned
 		}

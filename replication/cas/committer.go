@@ -137,13 +137,15 @@ func (c *committer) step(l *Lead) {
 	c.arrivals = emptied(c.arrivals)
 	for i := 0; i < len(c.touched); i++ { // advanceLock may append to it
 		k := c.touched[i]
-		if k.isTouched = false; c.locks[k.name] == k {
+		k.isTouched = false
+		if c.locks[k.name] == k {
 			c.advanceLock(l, k)
 		}
 	}
 	c.touched = emptied(c.touched)
 	for k := c.fetches.next(); k != nil; k = c.fetches.next() {
-		if k.fetchSlot.isWaiting = false; c.locks[k.name] == k {
+		k.fetchSlot.isWaiting = false
+		if c.locks[k.name] == k {
 			c.advanceLock(l, k)
 		}
 	}
@@ -164,7 +166,8 @@ func (c *committer) step(l *Lead) {
 				return false
 			}
 		}
-		if c.leaveLines(r); !r.IsGone {
+		c.leaveLines(r)
+		if !r.IsGone {
 			c.evaluate(l, r)
 		}
 		return true
@@ -296,7 +299,8 @@ func (c *committer) committed(l *Lead) {
 	}
 	c.named, c.entries, c.unappliedBytes = c.entries, emptied(c.named), 0
 	for _, k := range c.named {
-		if k.isNamed = true; !k.isApplied {
+		k.isNamed = true
+		if !k.isApplied {
 			c.unappliedBytes += k.entryBytes()
 		}
 	}

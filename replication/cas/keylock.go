@@ -85,7 +85,8 @@ func (c *committer) sortedLocks() (locks []*keyLock) {
 
 // touch schedules a call of advanceLock.
 func (c *committer) touch(k *keyLock) {
-	if c.isDirty = true; !k.isTouched {
+	c.isDirty = true
+	if !k.isTouched {
 		k.isTouched = true
 		c.touched = append(c.touched, k)
 	}
@@ -243,7 +244,8 @@ func (c *committer) finishApply(l *Lead, k *keyLock, result ballotResult) {
 		}
 	}
 	for next := c.applies.next(); next != nil; next = c.applies.next() {
-		if next.applySlot.isWaiting = false; !next.isApplied && !next.applySlot.isOpen {
+		next.applySlot.isWaiting = false
+		if !next.isApplied && !next.applySlot.isOpen {
 			c.startApply(l, next)
 		}
 	}

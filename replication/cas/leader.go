@@ -469,7 +469,8 @@ func (l *Lead) handleConfirmed(from ring.NodeID, m *Message) {
 
 // fail fails a request with why, or with an unknown outcome if its writes have been proposed.
 func (l *Lead) fail(r *Request, why error) {
-	if r.Err = why; r.IsSent {
+	r.Err = why
+	if r.IsSent {
 		r.Err = &wire.InDoubtError{Need: 1}
 	}
 	l.Done = append(l.Done, r)

@@ -152,7 +152,8 @@ func (c *ClusterClient) executeOnce(ctx context.Context, r idempotentRequest) (o
 		if time.Until(deadline) < pause {
 			return o, afterDoubt(doubt, err)
 		}
-		if sleep(ctx, pause); ctx.Err() != nil {
+		sleep(ctx, pause)
+		if ctx.Err() != nil {
 			return o, afterDoubt(doubt, err)
 		}
 	}

@@ -140,7 +140,8 @@ func (p *partitionWrites) sendAlone(ctx context.Context, g int) error {
 func (p *partitionWrites) fail(_ int, err error) { p.failures.add(err) }
 
 func (p *partitionWrites) report(g int, err error) error {
-	if p.failures.add(err); err == nil && p.done != nil {
+	p.failures.add(err)
+	if err == nil && p.done != nil {
 		for _, i := range p.groups[g] {
 			p.done(i)
 		}

@@ -147,7 +147,8 @@ func (c *ClusterClient) startRingFetch() *ringFetch {
 		addr := ""
 		fetch.ring, addr, fetch.err = c.fetchRing(ctx, addrs, isFirst)
 		c.mu.Lock()
-		if c.fetching = nil; fetch.err == nil {
+		c.fetching = nil
+		if fetch.err == nil {
 			now := time.Since(c.born)
 			c.updateLocked(func(t *routingTable) {
 				t.setRing(fetch.ring, addr, now)

@@ -91,7 +91,8 @@ func (w *route) next() string {
 // at returns the address at position i, even if it has failed or was already returned.
 func (w *route) at(i int, t *routingTable) (addr string, end bool) {
 	if w.isFeed {
-		if i--; i < 0 {
+		i--
+		if i < 0 {
 			return t.feedAddr, false
 		}
 	}
@@ -101,7 +102,8 @@ func (w *route) at(i int, t *routingTable) (addr string, end bool) {
 	if i -= len(w.owners); i == 0 {
 		return t.spare, false
 	}
-	if i--; i < len(w.ring.Members) {
+	i--
+	if i < len(w.ring.Members) {
 		if i == 0 {
 			w.begin = rand.IntN(len(w.ring.Members))
 		}

@@ -111,7 +111,8 @@ func (p *Proposal) Answer(m *Message) []Message {
 		return p.pendingRequests() // the found value may name additional voters
 	case m.Kind == Promised:
 		p.newVoters = nil
-		if p.next = p.choose(); p.newVoters != nil {
+		p.next = p.choose()
+		if p.newVoters != nil {
 			return p.pendingRequests()
 		}
 		return p.startPhase(Accepted)

@@ -75,7 +75,8 @@ func (a *assignment) add(part, i int) {
 	a.holds[i].Flip(part)
 	a.have[i]++
 	a.zoneHave[zone]++
-	if a.inZone[part][zone]++; a.inZone[part][zone] > a.lower[zone] {
+	a.inZone[part][zone]++
+	if a.inZone[part][zone] > a.lower[zone] {
 		a.extra[part]++
 	}
 }
@@ -87,7 +88,8 @@ func (a *assignment) remove(part, i int) {
 	a.holds[i].Flip(part)
 	a.have[i]--
 	a.zoneHave[zone]--
-	if a.inZone[part][zone]--; a.inZone[part][zone] >= a.lower[zone] {
+	a.inZone[part][zone]--
+	if a.inZone[part][zone] >= a.lower[zone] {
 		a.extra[part]--
 	}
 }

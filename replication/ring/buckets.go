@@ -125,7 +125,8 @@ func (t *Topology) setRule(c Change) error {
 	case r.Policy == next:
 		return nil
 	}
-	if r.Next = next; !involvesLinearizable(r) {
+	r.Next = next
+	if !involvesLinearizable(r) {
 		r = Steady(next)
 	}
 	if next == version.Linearizable {

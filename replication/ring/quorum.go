@@ -86,7 +86,8 @@ func countReplicas(nodes, owners []NodeID, l Level, holds []Held) ([]NodeID, boo
 		if isDuplicate || !slices.Contains(owners, h.Owner) {
 			continue
 		}
-		if counted = append(counted, h); !slices.Contains(nodes, h.Node) {
+		counted = append(counted, h)
+		if !slices.Contains(nodes, h.Node) {
 			nodes = append(nodes, h.Node)
 		}
 	}

@@ -47,7 +47,8 @@ func Steer(t *Topology, v View) (next *Topology, why string) {
 	}
 	s := &rebalancer{View: v, t: t, in: map[NodeID]load{}, out: map[NodeID]load{},
 		restoring: map[NodeID]bool{}}
-	if s.admitJoiners(); s.next == nil {
+	s.admitJoiners()
+	if s.next == nil {
 		s.advanceMoves()
 		s.removeDeparted()
 	}

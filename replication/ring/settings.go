@@ -90,7 +90,8 @@ func checkCount(value string) error {
 // A maximum of 0 means no limit.
 func (s Settings) MoveRates() (minRate, maxRate int64) {
 	minRate, maxRate = s.rate(MoveRateMin), s.rate(MoveRateMax)
-	if minRate = cmp.Or(minRate, DefaultMoveRateMin); maxRate > 0 {
+	minRate = cmp.Or(minRate, DefaultMoveRateMin)
+	if maxRate > 0 {
 		minRate = min(minRate, maxRate)
 	}
 	return minRate, maxRate

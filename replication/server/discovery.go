@@ -206,7 +206,8 @@ func (c *memberStartup) awaitCluster(ctx context.Context) (member string, err er
 			c.first, err = c.s.newTopology(initialMembers(listed, empty))
 			return "", err
 		}
-		if previous = empty; reason != nil && time.Since(warned) > joinReminder {
+		previous = empty
+		if reason != nil && time.Since(warned) > joinReminder {
 			warned = time.Now()
 			c.log.Warn("waiting for the cluster: no member responds, and a new cluster is "+
 				"bootstrapped only when all nodes have confirmed that they have no data", "reason",

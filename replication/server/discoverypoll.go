@@ -74,7 +74,8 @@ func (c *memberStartup) startSession(ctx context.Context, watches bool) (*emptyS
 		return nil, err
 	}
 	server := c.server
-	if c.server = nil; watches {
+	c.server = nil
+	if watches {
 		if _, err := server.StartPeers(netquic.PeerOptions{}, session); err != nil {
 			closeTransport(server)
 			return nil, err
@@ -142,7 +143,8 @@ func (c *memberStartup) poll(ctx context.Context, listed []ring.Member,
 	record := func(r pollResult, addr string) {
 		mu.Lock()
 		defer mu.Unlock()
-		if results = append(results, r); r.err == errIsMember && member == "" {
+		results = append(results, r)
+		if r.err == errIsMember && member == "" {
 			member = addr
 			cancel()
 		}
@@ -211,7 +213,8 @@ func resolveOneFamily(ctx context.Context, addr string) ([]string, error) {
 	}
 	var v4, all []string
 	for _, ip := range ips {
-		if all = append(all, net.JoinHostPort(ip.String(), port)); ip.IP.To4() != nil {
+		all = append(all, net.JoinHostPort(ip.String(), port))
+		if ip.IP.To4() != nil {
 			v4 = append(v4, all[len(all)-1])
 		}
 	}

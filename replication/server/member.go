@@ -75,7 +75,8 @@ func (s *settings) openMember(ctx context.Context, db *lsm.DB) (n *servedNode, e
 	if n, err = c.start(o); err != nil {
 		return nil, err
 	}
-	if n.joined = joined; c.bootstrapsWithoutList() {
+	n.joined = joined
+	if c.bootstrapsWithoutList() {
 		c.markBootstrapped()
 	}
 	if c.hasMoved() {

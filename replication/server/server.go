@@ -193,7 +193,8 @@ func (s *Server) closeNode() (err error) {
 
 func (s *Server) closeDatabase() error {
 	db := s.db
-	if s.db = nil; db == nil {
+	s.db = nil
+	if db == nil {
 		return nil
 	}
 	s.settings.Logger.Info("closing the database")

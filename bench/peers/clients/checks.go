@@ -101,7 +101,8 @@ func DiesAt(addr string, set func(k, v string) error, get func(k string) (string
 			time.Sleep(50 * time.Millisecond)
 			continue
 		}
-		if kept = append(kept, k); i > before {
+		kept = append(kept, k)
+		if i > before {
 			late++
 		}
 	}

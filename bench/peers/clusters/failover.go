@@ -144,7 +144,8 @@ func (f *failoverTest) measure(what string, inject func() error) error {
 				err := request(ctx, key)
 				mu.Lock()
 				defer mu.Unlock()
-				if waits = append(waits, time.Since(due)); err != nil {
+				waits = append(waits, time.Since(due))
+				if err != nil {
 					failed++
 				}
 			})

@@ -97,7 +97,8 @@ var lineSeed = maphash.MakeSeed()
 
 func (s *lineSum) Write(p []byte) (int, error) {
 	for line := range bytes.Lines(p) {
-		if s.partial = append(s.partial, line...); line[len(line)-1] == '\n' {
+		s.partial = append(s.partial, line...)
+		if line[len(line)-1] == '\n' {
 			s.lines++
 			s.sum += maphash.Bytes(lineSeed, s.partial)
 			s.partial = s.partial[:0]

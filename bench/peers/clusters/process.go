@@ -83,7 +83,8 @@ func (g *group) launch(p *process, cmd *exec.Cmd) error {
 		return err
 	}
 	defer log.Close()
-	if cmd.Stderr = log; cmd.Stdout == nil {
+	cmd.Stderr = log
+	if cmd.Stdout == nil {
 		cmd.Stdout = log
 	}
 	if err := cmd.Start(); err != nil {

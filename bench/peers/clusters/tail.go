@@ -99,7 +99,8 @@ func (t *turn) duringCompaction(c *cluster, idle *bench.Result) (megabytes int, 
 		if err == nil {
 			isDone, err = isCompacting()
 		}
-		if megabytes += step; err != nil {
+		megabytes += step
+		if err != nil {
 			return 0, err
 		}
 	}

@@ -47,7 +47,8 @@ func (b *batch) end() {
 	if b.parts != nil {
 		b.parts.release()
 	}
-	if clear(b.results); cap(b.results) > frontend.MaxPipeline {
+	clear(b.results)
+	if cap(b.results) > frontend.MaxPipeline {
 		b.results = nil
 	}
 	if cap(b.keyBuf) > frontend.MaxKeptKeyBytes {
@@ -146,7 +147,8 @@ func (b *batch) work(t frontend.Txn) {
 				return
 			}
 			b.results, b.awaitsCAS = b.results[:n+1], b.awaitsCAS || r.awaitsCAS
-			if valueBytes += len(r.value); j < len(q.keys)-1 && r.failure() != nil {
+			valueBytes += len(r.value)
+			if j < len(q.keys)-1 && r.failure() != nil {
 				return // the other keys of the command get no results
 			}
 		}
@@ -173,7 +175,8 @@ func (b *batch) format() {
 			}
 			b.out, hasSucceeded = q.appendResult(b.out, q.keys[i], r), true
 			if q.verb == verbGet {
-				if b.lookups++; r.status == statusOK {
+				b.lookups++
+				if r.status == statusOK {
 					b.hits++
 				}
 			}

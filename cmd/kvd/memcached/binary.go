@@ -129,7 +129,8 @@ func (q *request) readCommand(sizes packetSizes) error {
 		q.options |= returnsCAS
 	}
 	if q.cas != 0 && c.verb != verbGet && c.verb != verbTouch {
-		if q.options |= comparesCAS; c.verb == verbAdd || c.verb == verbReplace {
+		q.options |= comparesCAS
+		if c.verb == verbAdd || c.verb == verbReplace {
 			q.verb = verbSet
 		}
 	}

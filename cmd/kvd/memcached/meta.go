@@ -136,7 +136,8 @@ func (q *request) readMetaSet(words [][]byte) error {
 	case 'E':
 		q.verb = verbAdd
 	case 'R':
-		if q.options |= f.option('C', comparesCAS); !f.has('C') {
+		q.options |= f.option('C', comparesCAS)
+		if !f.has('C') {
 			q.verb = verbReplace
 		}
 	case 'A':
@@ -158,7 +159,8 @@ func comparesUnlessZero(cas uint64) options {
 
 func (q *request) readMetaDelete(words [][]byte) error {
 	f, err := q.readMeta(words)
-	if q.options = f.option('C', comparesCAS); f.has('x') {
+	q.options = f.option('C', comparesCAS)
+	if f.has('x') {
 		q.verb = verbClear
 	}
 	return err
@@ -241,7 +243,8 @@ func (q *request) appendFlag(out, word []byte, r *result) []byte {
 	case flag == 'O':
 		return append(append(out, ' '), word...)
 	case flag == 'k':
-		if out = append(append(out, " k"...), q.words[0]...); !bytes.Equal(q.words[0], q.keys[0]) {
+		out = append(append(out, " k"...), q.words[0]...)
+		if !bytes.Equal(q.words[0], q.keys[0]) {
 			return append(out, " b"...)
 		}
 	case flag == 'c' && q.has(returnsCAS) && (r.status == statusOK || isStorage):

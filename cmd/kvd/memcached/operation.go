@@ -269,7 +269,8 @@ func (o *operation) update(t frontend.Txn, key []byte, r *result, initial []byte
 		}
 	}
 	expiry.Put(t, key, frontend.Text(s, flags))
-	if r.size, r.cas = len(s), uncommitted; o.has(returnsValue) {
+	r.size, r.cas = len(s), uncommitted
+	if o.has(returnsValue) {
 		r.value = s
 	}
 	return statusOK

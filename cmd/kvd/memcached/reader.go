@@ -139,7 +139,8 @@ func (r *reader) nextPacket(q *request, held []byte) error {
 func (r *reader) nextLine(q *request, held []byte) error {
 	end := bytes.IndexByte(r.Buf[r.At:], '\n')
 	isWhole := end >= 0
-	if end += r.At - r.From; !isWhole {
+	end += r.At - r.From
+	if !isWhole {
 		end, r.At = len(held), len(r.Buf)
 	}
 	if end > r.lineLimit(held) {
@@ -167,7 +168,8 @@ func (r *reader) nextLine(q *request, held []byte) error {
 		return err
 	}
 	whole := end + 1 + size + len(newline)
-	if r.need = whole; len(held) < whole {
+	r.need = whole
+	if len(held) < whole {
 		r.Expect(whole, 0)
 		return errMore
 	}

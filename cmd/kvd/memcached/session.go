@@ -199,7 +199,8 @@ func (s *session) EndBatch() (done int, err error) {
 	d.stats.gets.Add(uint64(b.lookups))
 	d.stats.hits.Add(uint64(b.hits))
 	d.stats.commands.Add(uint64(b.done))
-	if done, err = b.done, b.lost; b.part > 0 {
+	done, err = b.done, b.lost
+	if b.part > 0 {
 		q := &b.reqs[done]
 		q.keys, q.hasWritten = q.keys[b.part:], q.writes()
 	}

@@ -63,7 +63,8 @@ func (p *Page) explain(ctx context.Context, typed string) *keyView {
 		if x.Data != nil {
 			text, left := preview(x.Data)
 			left += x.Bytes - len(x.Data)
-			if w.Text = text; left > 0 {
+			w.Text = text
+			if left > 0 {
 				w.More = size(float64(left)) + " more"
 			}
 		}

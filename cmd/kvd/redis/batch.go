@@ -229,7 +229,8 @@ func (b *batch) Fail(err error) {
 	b.done, b.call.hits, b.call.misses = max(b.done, 1), 0, 0 // a failed read is not a miss
 	b.noteFailure(err)
 	err = withBatchAdvice(err, b.reqs)
-	if b.err = err; b.isTransaction {
+	b.err = err
+	if b.isTransaction {
 		return
 	}
 	text := formatError(err)

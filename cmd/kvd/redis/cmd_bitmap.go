@@ -46,7 +46,8 @@ func setBit(c *call) error {
 	next := make([]byte, max(len(s), at+1))
 	copy(next, s)
 	c.count(next[at]&bit != 0)
-	if next[at] &^= bit; isSet {
+	next[at] &^= bit
+	if isSet {
 		next[at] |= bit
 	}
 	c.Put(key, stored(next), h.Expires)

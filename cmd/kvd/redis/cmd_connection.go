@@ -65,7 +65,8 @@ func hello(s *session, r request) error {
 			"otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate " +
 			"the client and select the RESP protocol version at the same time")
 	}
-	if s.V3 = isV3; name != nil {
+	s.V3 = isV3
+	if name != nil {
 		s.name = name
 	}
 	s.Map(7)

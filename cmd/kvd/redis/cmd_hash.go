@@ -107,7 +107,8 @@ func hmget(c *call) error {
 // fields writes names, each followed by its value if withValues is set.
 func (c *call) fields(fields []hashpages.Field, withValues bool) {
 	for _, f := range fields {
-		if c.Bulk(f.Name); withValues {
+		c.Bulk(f.Name)
+		if withValues {
 			c.Bulk(f.Value)
 		}
 	}

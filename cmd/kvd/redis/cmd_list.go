@@ -311,7 +311,8 @@ func lrem(c *call) error {
 	if n > 0 {
 		found = found[:min(n, int64(len(found)))]
 	}
-	if c.Int(int64(len(found))); len(found) == 0 {
+	c.Int(int64(len(found)))
+	if len(found) == 0 {
 		return nil
 	}
 	first, last := slices.Min(found), slices.Max(found)

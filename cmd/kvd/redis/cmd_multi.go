@@ -179,7 +179,8 @@ func exec(s *session, _ request) error {
 	}
 	b := s.newBatch(reqs)
 	b.isTransaction, b.watched = true, m.watched
-	if s.run(&b); b.err != nil {
+	s.run(&b)
+	if b.err != nil {
 		return b.err
 	}
 	if b.isStale {

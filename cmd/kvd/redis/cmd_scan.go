@@ -145,7 +145,8 @@ func (s *session) tryScan(from *scanPosition, o *scanOptions, limit int) (found 
 	defer cancel()
 	d, bytesRead := s.server, 0
 	next, err = d.scanner.scan(ctx, from, s.prefixOf(o), limit, func(key, value []byte) {
-		if key = key[len(d.prefix):]; !o.allDatabases {
+		key = key[len(d.prefix):]
+		if !o.allDatabases {
 			if !s.db.Contains(key) {
 				return
 			}

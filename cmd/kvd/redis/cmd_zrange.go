@@ -95,7 +95,8 @@ func (kind rangeKind) find(c *call, key, first, last []byte, start side) (z *has
 		if err != nil {
 			return nil, 0, 0, err
 		}
-		if from, to = indexRange(firstRank, lastRank, z.Len()); start == right {
+		from, to = indexRange(firstRank, lastRank, z.Len())
+		if start == right {
 			from, to = z.Len()-to, z.Len()-from
 		}
 		return z, from, to, err

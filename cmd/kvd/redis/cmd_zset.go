@@ -106,7 +106,8 @@ func (c *call) memberArray(members []collection.Member, withScores bool) {
 		if withScores && c.V3 {
 			c.Array(2)
 		}
-		if c.Bulk(m.Name); withScores {
+		c.Bulk(m.Name)
+		if withScores {
 			c.score(m.Score)
 		}
 	}

@@ -67,7 +67,8 @@ func shortened(pattern []byte) []byte {
 	for p := 0; p < len(pattern); {
 		isOpen := false
 		for ; p < len(pattern) && (pattern[p] == '*' || pattern[p] == '?'); p++ {
-			if isOpen = isOpen || pattern[p] == '*'; pattern[p] == '?' {
+			isOpen = isOpen || pattern[p] == '*'
+			if pattern[p] == '?' {
 				short = append(short, '?')
 			}
 		}

@@ -91,7 +91,8 @@ func (c *keyCounter) refresh(ctx context.Context, isFull bool) {
 	} else {
 		pause = max(pause, countPause/10*took)
 	}
-	if c.nextLimited = time.Now().Add(pause); !errors.Is(err, errCountLimit) {
+	c.nextLimited = time.Now().Add(pause)
+	if !errors.Is(err, errCountLimit) {
 		c.nextFull = c.nextLimited
 	}
 	close(c.running)

@@ -109,7 +109,8 @@ func (s *openedSet) settle(r *request, t frontend.Txn) (err error) {
 			err = cmp.Or(err, s.save(string(key)))
 		case r.flags&(buffered|writes) == writes:
 			h := t.Has(o.key)
-			if o.expires = h.Expires; h.Version == 0 {
+			o.expires = h.Expires
+			if h.Version == 0 {
 				delete(s.byKey, string(key))
 			}
 		default:

@@ -56,7 +56,8 @@ func (b *batch) AppendRequest(dst []byte) []byte {
 		if len(dst) > wire.MaxInvokeBytes {
 			break // it will not be sent, and each EVALSHA would add the text of its script
 		}
-		if dst = fields.AppendField(dst, []byte(r.name)); r.isPlaceholder() {
+		dst = fields.AppendField(dst, []byte(r.name))
+		if r.isPlaceholder() {
 			continue
 		}
 		dst = appendCount(dst, len(r.args))

@@ -69,7 +69,8 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 			from.after = lastCompanion(from.after)
 			return errCompanions
 		}
-		if count++; count == limit {
+		count++
+		if count == limit {
 			next = positionAfter(bytes.Clone(key), isCluster)
 		}
 		fn(key, v.All[0])
@@ -161,7 +162,8 @@ func (s *scanner) locate(ctx context.Context, c cursor, prefix []byte) (
 	errFound := errors.New("found")
 	err = s.store.ScanPartitions(ctx, []ring.Partition{at.part}, prefix, frontend.PrefixEnd(prefix),
 		maxSearched, client.ReadOptions{}, func(key []byte, _ client.Values) error {
-			if searched++; cursorOf(&scanPosition{key, at.part}, isCluster) != c {
+			searched++
+			if cursorOf(&scanPosition{key, at.part}, isCluster) != c {
 				return nil
 			}
 			at.after = bytes.Clone(key)

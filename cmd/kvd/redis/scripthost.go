@@ -64,7 +64,8 @@ func (t *scriptTxn) noteKey(key []byte) {
 
 // noteWrite charges the script for a buffered write, which replaces an earlier one of the key.
 func (t *scriptTxn) noteWrite(key, value []byte) {
-	if t.hasWritten = true; t.memory == nil {
+	t.hasWritten = true
+	if t.memory == nil {
 		return
 	}
 	t.noteKey(key)

@@ -74,7 +74,8 @@ func (h *scriptHost) matchingKeys(o *scanOptions) (keys [][]byte, err error) {
 	}
 	examined := 0
 	h.txn.Keys(prefix, func(key []byte) bool {
-		if examined++; examined > maxScriptKeys {
+		examined++
+		if examined > maxScriptKeys {
 			err = errScriptKeys
 		} else if key = h.db.ClientKey(key[len(h.outer.prefix):]); o.matches(key) {
 			err = h.inner.reserveFor(1, len(key)+2*keyOverhead) // scanStep needs as much

@@ -54,7 +54,8 @@ func (s *session) take() error {
 		s.in.Trim()
 	}
 	isAuthenticated := s.IsAuthenticated()
-	if s.in.Limits = limits; !isAuthenticated {
+	s.in.Limits = limits
+	if !isAuthenticated {
 		s.in.Limits = resp.BeforeAuth
 	}
 	for len(s.Requests) < frontend.MaxPipeline && !s.in.HasManyArgs() {

@@ -223,7 +223,8 @@ func (r *Run) sortEqualHeads(items, spare []runItem, depth int, step *SortStep) 
 	}
 	for i := range items {
 		key := r.Arena.Key(items[i].Node)
-		if items[i].Head = ^key.Trailer; !areSame {
+		items[i].Head = ^key.Trailer
+		if !areSame {
 			items[i].Head = shortHead(key.User[same:])
 		}
 		step.looked(1)

@@ -92,13 +92,15 @@ func (x *index) insert(n, add *node) *node {
 		n.isExpiring = add.isExpiring
 	case c < 0:
 		child := x.insert(n.left, add) // mutable, like every result of insert
-		if n.left = child; child.rank > n.rank {
+		n.left = child
+		if child.rank > n.rank {
 			n.left, child.right = child.right, n
 			return child
 		}
 	default:
 		child := x.insert(n.right, add)
-		if n.right = child; child.rank > n.rank {
+		n.right = child
+		if child.rank > n.rank {
 			n.right, child.left = child.left, n
 			return child
 		}

@@ -183,7 +183,8 @@ func (c *Cache) recordOutcome(began int64, err error, hasTimedOut bool) {
 	case c.answered.Load() < began: // a long request is recorded only here
 		c.unanswered.CompareAndSwap(0, began)
 	}
-	if c.refused.Store(0); err != nil && !hasTimedOut {
+	c.refused.Store(0)
+	if err != nil && !hasTimedOut {
 		c.refused.Store(now)
 	}
 }

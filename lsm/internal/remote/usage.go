@@ -57,7 +57,8 @@ func (u *Usage) RecordRead(off, n, size, age int64) {
 		u.everRead[i] |= u.read[i].Swap(0)
 		chunks += bits.OnesCount64(u.everRead[i])
 	}
-	if u.times++; int64(chunks)*ChunkBytes > size/2 {
+	u.times++
+	if int64(chunks)*ChunkBytes > size/2 {
 		u.since, u.times = age, 0
 		clear(u.everRead)
 	}
@@ -101,7 +102,8 @@ func (u *Usage) Unread(size, before int64) (all []Span, since int64) {
 			from = (chunk+1)*ChunkBytes + spanMargin
 		}
 	}
-	if end(size); sum < size/2 {
+	end(size)
+	if sum < size/2 {
 		return nil, 0
 	}
 	return all, u.since

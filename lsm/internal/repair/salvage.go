@@ -329,7 +329,8 @@ func (s *salvage) flush() error {
 func (s *salvage) count() error {
 	it := s.newIter()
 	for ok := it.First(); ok; ok = it.Next() {
-		if s.report.Keys++; s.report.Keys%1024 == 0 && s.ctx.Err() != nil {
+		s.report.Keys++
+		if s.report.Keys%1024 == 0 && s.ctx.Err() != nil {
 			break
 		}
 	}

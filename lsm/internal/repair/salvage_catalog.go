@@ -455,7 +455,8 @@ func (s *salvage) addUnlisted(num uint64, id sstable.ID) error {
 		return err
 	}
 	m, ok := r.Meta()
-	if t.ingested = m.Ingested; ok {
+	t.ingested = m.Ingested
+	if ok {
 		t.id, t.meta = sstable.ID{Num: m.Num, UID: m.UID}, &m
 		t.from, t.to = m.Smallest.User, m.Largest.User
 	}

@@ -273,7 +273,8 @@ func (l *salvageLog) settle(base sstable.Seq, at Loss) {
 		loss.FirstSeq, loss.LastSeq = l.last+1, base-1
 		if loss.MayBeOld != allKeys { // otherwise the start of the lost region is unknown
 			loss.Entries = uint64(base - 1 - l.last)
-			if loss.MayBeOld = loss.Entries; l.s.ranged { // one range deletion can affect any key
+			loss.MayBeOld = loss.Entries
+			if l.s.ranged { // one range deletion can affect any key
 				loss.MayBeOld = allKeys
 			}
 		}

@@ -242,7 +242,8 @@ func (m *salvageMerge) close() {
 // lost records an unreadable region of t. It is called before any entry after the region is
 // written, so weigh sees the loss in time.
 func (m *salvageMerge) lost(t *salvageTable, l sstable.Lost) {
-	if t.losses++; t.losses > lossesPerTable {
+	t.losses++
+	if t.losses > lossesPerTable {
 		last := m.all[len(m.all)-1]
 		for i := len(m.all) - 1; last.table != t; i-- {
 			last = m.all[i]

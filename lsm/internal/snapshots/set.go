@@ -47,14 +47,16 @@ func (s *Set) Remove(seq sstable.Seq) {
 	i := s.search(seq)
 	e := &s.entries[i]
 	s.open--
-	if e.count--; e.count > 0 {
+	e.count--
+	if e.count > 0 {
 		return
 	}
 	if e.reported {
 		s.released++
 	}
 	e.next = i + 1
-	if s.closed++; 2*s.closed > len(s.entries) {
+	s.closed++
+	if 2*s.closed > len(s.entries) {
 		s.entries = slices.DeleteFunc(s.entries, func(e entry) bool { return e.count == 0 })
 		s.closed = 0
 	}

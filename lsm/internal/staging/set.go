@@ -193,7 +193,8 @@ func (s *Set) link(f *file) error {
 		}
 	}
 	err := vfs.Link(s.Outside, c.path, s.FS, s.name(f))
-	if f.linked = err == nil; datadir.IsRefused(err) {
+	f.linked = err == nil
+	if datadir.IsRefused(err) {
 		return nil
 	}
 	return err

@@ -41,7 +41,8 @@ func (c *source) open() (*sstable.External, error) {
 		}
 	}
 	handle, err := c.fs.OpenReadWrite(c.path) // first, because Lock creates missing files
-	if c.writable = err == nil; errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.EROFS) {
+	c.writable = err == nil
+	if errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.EROFS) {
 		handle, err = c.fs.Open(c.path)
 	}
 	if err != nil {

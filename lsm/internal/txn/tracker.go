@@ -45,7 +45,8 @@ func (t *Tracker) restart(end *[]byte, key []byte) bool {
 
 // forward extends the range to include the current key, or to the bound if there is none.
 func (t *Tracker) forward(ok bool) bool {
-	if t.hasSeen = true; ok {
+	t.hasSeen = true
+	if ok {
 		t.seen.Upper = append(append(t.seen.Upper[:0], t.Key().User...), 0)
 	} else {
 		t.seen.Upper = append(t.seen.Upper[:0], t.bounds.Upper...)

@@ -32,7 +32,8 @@ var providerTransport = func(caFile string, r route) (http.RoundTripper, error) 
 	if err != nil {
 		return nil, safeError(err.Error())
 	}
-	if t.DisableKeepAlives = true; r == direct {
+	t.DisableKeepAlives = true
+	if r == direct {
 		t.Proxy = nil
 	}
 	return t, nil

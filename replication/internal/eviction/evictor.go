@@ -180,7 +180,8 @@ func (e *Evictor) check(ctx context.Context) {
 	if problem = cmp.Or(e.disk.problem, problem); problem == *e.problem.Load() || ctx.Err() != nil {
 		return
 	}
-	if e.problem.Store(new(problem)); problem != "" {
+	e.problem.Store(new(problem))
+	if problem != "" {
 		e.log.Warn("cannot evict enough keys", "reason", problem)
 	}
 }

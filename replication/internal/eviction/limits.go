@@ -187,7 +187,8 @@ func (e *Evictor) freeDisk(ctx context.Context, written int64,
 		keys += c.candidates
 		liveBytes += b.liveBytes(c, disk.ReserveBytes)
 	}
-	if share = shareForDisk(disk, e.cacheBytes.Load(), liveBytes); keys == 0 {
+	share = shareForDisk(disk, e.cacheBytes.Load(), liveBytes)
+	if keys == 0 {
 		share = 1
 	}
 	remaining := int64((1 - share) * float64(liveBytes))

@@ -106,7 +106,8 @@ func (t *holdTable) txnDone(e *env.Env, txn *wire.Txn, hasWritten bool) {
 	if txn.Hold && !hasWritten {
 		return
 	}
-	if t.release(e, txn); txn.Hold {
+	t.release(e, txn)
+	if txn.Hold {
 		t.place(e, txn)
 	}
 }

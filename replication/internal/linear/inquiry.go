@@ -65,7 +65,8 @@ func (r *casOp) fenced(e *env.Env, q *cas.Request) {
 func (r *casOp) advanceSearch(e *env.Env) {
 	s := r.search
 	s.asked = nil
-	if e.FollowNotes(r.part, &s.Search); !s.IsOver() {
+	e.FollowNotes(r.part, &s.Search)
+	if !s.IsOver() {
 		s.asked = env.Pick(e.Place.Writers(r.part), func(id ring.NodeID) bool {
 			return id != e.Self && e.HasProtocol(id, env.Failover)
 		})

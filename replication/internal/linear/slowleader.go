@@ -29,7 +29,8 @@ func (lm *Mode) followVerdict() time.Duration {
 			turn := returnDelay / 2 * time.Duration(e.Shard) / env.DataShards
 			s.recovered, s.returnAt = s.current, e.Now.Since+returnDelay+turn
 		}
-		if s.current = slow; slow == e.Self {
+		s.current = slow
+		if slow == e.Self {
 			lm.moveLeaders(func(from, _ ring.NodeID) bool { return from == e.Self })
 		}
 	}

@@ -160,7 +160,8 @@ func (c *Call) fail(op *wire.Op, response []byte, err error, now time.Duration) 
 	if !isBroken {
 		c.rejections++
 	}
-	if c.last = mostInformative(c.last, err); errors.Is(err, context.Canceled) && isBroken {
+	c.last = mostInformative(c.last, err)
+	if errors.Is(err, context.Canceled) && isBroken {
 		c.last = err // the caller must be able to recognize its own cancellation
 	}
 	next := Action{Step: NextNode, At: now + c.write.Pause(now)}

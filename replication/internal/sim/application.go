@@ -101,7 +101,8 @@ func (a *application) proceed() {
 }
 
 func (a *application) drawWrite(key string) wire.Write {
-	if a.writes++; a.rng.IntN(4) == 0 {
+	a.writes++
+	if a.rng.IntN(4) == 0 {
 		return wire.Write{Key: []byte(key), Tombstone: true}
 	}
 	return wire.Write{Key: []byte(key), Value: fmt.Appendf(nil, "%s-%d", a.name, a.writes)}
@@ -114,7 +115,8 @@ func (a *application) call(op *wire.Op, done func(token uint64, body []byte, err
 		if isOver {
 			return
 		}
-		if isOver = true; response == nil {
+		isOver = true
+		if response == nil {
 			done(token, nil, ErrNoResponse)
 			return
 		}
@@ -181,7 +183,8 @@ func (a *application) check(key string, body []byte) {
 		}
 		err = a.known[key].CheckRead(values)
 	}
-	if a.sim.Counters["reads"]++; err != nil {
+	a.sim.Counters["reads"]++
+	if err != nil {
 		a.sim.Failf("S17: %s: %v", key, err)
 	}
 }

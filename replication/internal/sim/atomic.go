@@ -86,7 +86,8 @@ func (v casValue) meets(in *casInput) []bool {
 	case wire.IfValue:
 		is = v.exists && v.value == string(c.Have)
 	case wire.IfVersion:
-		if is = v.exists && v.version == c.At; c.At == 0 {
+		is = v.exists && v.version == c.At
+		if c.At == 0 {
 			is = !v.exists
 		} else if v.exists && v.version == 0 {
 			return []bool{true, false}

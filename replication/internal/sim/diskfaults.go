@@ -61,7 +61,8 @@ func (n *Node) Hang() (resume func()) {
 	n.Cluster.Net.After(simdisk.StallAfter, func() { s.IsStalled = s.IsStalled || !isOver })
 	return func() {
 		isOver = true
-		if s.Hangs--; s.Hangs > 0 {
+		s.Hangs--
+		if s.Hangs > 0 {
 			return
 		}
 		s.IsStalled = false

@@ -239,7 +239,8 @@ func (n *Node) Instant() env.Instant {
 // Step passes an event to the core at once, and executes the resulting effects.
 func (n *Node) Step(e env.Event) {
 	if sh := n.shards; sh != nil {
-		if sh.finishControl(); sh.isStopped() {
+		sh.finishControl()
+		if sh.isStopped() {
 			return
 		}
 	}
@@ -273,7 +274,8 @@ func (n *Node) perform(effects []env.Effect) {
 			n.Cluster.bank.invoke(n, f)
 		case env.EffectMembers:
 			n.Cluster.Checker.topology(n)
-			if n.follow(f.Members); n.Core != core {
+			n.follow(f.Members)
+			if n.Core != core {
 				return // the node has left the cluster
 			}
 		case env.EffectAnswer:
@@ -373,7 +375,8 @@ func (n *Node) work(w *replica.Work) {
 				n.Cluster.Net.After(took, func() {
 					n.arrivesFromDisk(process, func() {
 						if sh := n.shards; sh != nil {
-							if sh.handleNow(w); sh.isStopped() {
+							sh.handleNow(w)
+							if sh.isStopped() {
 								return
 							}
 						}

@@ -141,7 +141,8 @@ func (r *rangeCheck) replace(key, value string) {
 func (r *rangeCheck) write(prefix string) {
 	for range 6 {
 		key, value := r.randomKey(prefix), ""
-		if r.writes++; r.rng.IntN(4) > 0 {
+		r.writes++
+		if r.rng.IntN(4) > 0 {
 			value = fmt.Sprint("range-", r.writes)
 		}
 		r.replace(key, value)

@@ -36,7 +36,8 @@ func (s *Cluster) LoseVoters(lost int, comeBack bool) (dead []ring.NodeID, left 
 		if isVoter && len(dead) < lost {
 			dead = append(dead, n.ID)
 			n.Lost = true
-			if n.Crash(); !comeBack {
+			n.Crash()
+			if !comeBack {
 				n.Disk = s.NewDisk()
 			}
 		} else {

@@ -191,7 +191,8 @@ func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func
 			}
 		})
 	}
-	if workers.Wait(); t.Failed() {
+	workers.Wait()
+	if t.Failed() {
 		t.FailNow()
 	}
 	// Only quorum writes read stubs.

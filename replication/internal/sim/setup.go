@@ -195,7 +195,8 @@ func DrawTransactions(s *Setup) {
 	s.Length = time.Second + s.Length/20
 	s.Faults.Jitter /= 2
 	s.Expires = s.Zones%2 == 0
-	if s.LWW = false; s.Strict {
+	s.LWW = false
+	if s.Strict {
 		s.Late = 500 * time.Millisecond
 	}
 }

@@ -156,7 +156,8 @@ func (sh *interleaver) perform(out *env.Output) {
 		effects[i].Message = slices.Clone(effects[i].Message)
 	}
 	out.Reset()
-	if sh.node.perform(effects); !sh.isStopped() {
+	sh.node.perform(effects)
+	if !sh.isStopped() {
 		sh.runSoon()
 	}
 }

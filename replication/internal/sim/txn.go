@@ -82,7 +82,8 @@ func newBank(s *Cluster) *bank {
 // chooseLagging keeps changing the lagging node. Such a node has only some writes of a transaction,
 // and a lagging leader leaves its records on a minority.
 func (b *bank) chooseLagging() {
-	if b.lagging = nil; b.sim.Ending {
+	b.lagging = nil
+	if b.sim.Ending {
 		return
 	}
 	if b.sim.Rand.IntN(3) > 0 {
@@ -276,7 +277,8 @@ func (r *bankRequest) end(o *bankOp, kind wire.Kind, response []byte) {
 		!r.txn.Ends():
 		s.Failf("a valid request was refused: %v", err)
 	}
-	if o.end = s.Net.Now(); err != nil {
+	o.end = s.Net.Now()
+	if err != nil {
 		s.Counters["requests that failed"]++
 		return
 	}

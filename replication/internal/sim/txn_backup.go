@@ -82,7 +82,8 @@ func (b *backup) step(i int) {
 		for _, r := range b.replicas {
 			r.PauseCommits(false)
 		}
-		if b.lagging = nil; !s.Ending {
+		b.lagging = nil
+		if !s.Ending {
 			s.Net.After(100*time.Millisecond, b.begin)
 		}
 		return
@@ -93,10 +94,12 @@ func (b *backup) step(i int) {
 		n.Replica.PauseCommits(true)
 		b.replicas = append(b.replicas, n.Replica)
 	case 1:
-		if b.last = s.Net.Now(); i == count {
+		b.last = s.Net.Now()
+		if i == count {
 			b.first = b.last
 		}
-		if b.checkpoints = append(b.checkpoints, slices.Clone(n.Disk.Live)); i == 2*count-2 {
+		b.checkpoints = append(b.checkpoints, slices.Clone(n.Disk.Live))
+		if i == 2*count-2 {
 			delay = 500 * time.Millisecond
 		}
 	default:
@@ -144,7 +147,8 @@ func (b *backup) check() {
 			s.Failf("T4: the merged backup has %d values for the key %q", len(values), key)
 			return nil
 		})
-	if s.Counters["backups merged"]++; err != nil {
+	s.Counters["backups merged"]++
+	if err != nil {
 		s.Failf("T4: merging the backup: %v", err)
 	}
 	for i, t := range s.bank.tags {

@@ -225,7 +225,8 @@ func (w *Watcher) read(round *feed.Round, events map[string]wire.Answer, done fu
 				events[string(key)] = a
 				round.Succeeded(key, a.Context, a.IsAtRest)
 			}
-			if left--; left == 0 {
+			left--
+			if left == 0 {
 				w.read(round, events, done)
 			}
 		})

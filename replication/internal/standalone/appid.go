@@ -234,7 +234,8 @@ func samplesMatch(db *lsm.DB, lower, upper []byte, most int, is func(key, value 
 	it := db.NewIter(lsm.IterOptions{Lower: lower, Upper: upper})
 	defer it.Close() // only read
 	for ok := it.First(); ok && most > 0; ok = it.Next() {
-		if most--; !is(it.Key(), it.Value()) {
+		most--
+		if !is(it.Key(), it.Value()) {
 			return false
 		}
 	}

@@ -54,7 +54,8 @@ func (s *Store) findTooLarge(ctx context.Context) error {
 			isLarge = isLarge || checkPair(it.Key(), it.values[i].Value) != nil
 		}
 		if isLarge {
-			if large.Pairs++; large.Pairs <= maxNamedKeys {
+			large.Pairs++
+			if large.Pairs <= maxNamedKeys {
 				large.Keys = append(large.Keys, bytes.Clone(it.Key()))
 			}
 		}

@@ -26,7 +26,8 @@ var errClockBack = errors.New("the system clock was set back")
 func (s *Store) Sweep(ctx context.Context, passed func() int64) error {
 	task := s.background.NewTask(ctx, background.Reclaim)
 	for d := replica.NewExpiryCursor(passed(), true); !d.IsDone(); task.Yield() {
-		if d.Observe(passed()); d.IsOverdue() {
+		d.Observe(passed())
+		if d.IsOverdue() {
 			task.SetClass(background.Overdue)
 		}
 		if err := ctx.Err(); err != nil {

@@ -38,7 +38,8 @@ func (t *Txn) Peek(keys ...[]byte) []Held {
 	}
 	if !t.ordered && t.snapshot == nil && guard.key != nil &&
 		t.Has(guard.key).Version != guard.version {
-		if t.isTorn = true; t.noWait {
+		t.isTorn = true
+		if t.noWait {
 			t.Fail(ErrWouldBlock)
 		}
 		t.Fail(errTorn)

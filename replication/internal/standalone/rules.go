@@ -145,7 +145,8 @@ func (s *Store) saveRules(ctx context.Context, rules ring.Rules, w *bucketWatch,
 	}
 	s.versions.absences = absences{} // writes outside linearizable buckets do not end an absence
 	r := g.record()
-	if r.rules = &rules; rules.String() == DefaultRules.String() {
+	r.rules = &rules
+	if rules.String() == DefaultRules.String() {
 		r.rules = nil // older releases can write to the database again
 	}
 	return s.saveRecord(ctx, r, caller)

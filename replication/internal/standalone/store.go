@@ -210,7 +210,8 @@ func (s *Store) TryWrite(r *wire.Request) (done bool, err error) {
 	if s.hasVersionedKey(userWrites{request: r}) {
 		return false, nil
 	}
-	if r.Fill(&b.convertingBatch); s.conversion.err != nil || b.err != nil {
+	r.Fill(&b.convertingBatch)
+	if s.conversion.err != nil || b.err != nil {
 		return false, nil
 	}
 	staged := s.stageJournal(b.b)

@@ -141,7 +141,8 @@ func (x *transaction) check(to *writeBatch) error {
 		if c.If == wire.IfRevision && !rec.Exists() {
 			r.Generation = to.absences.of(c.Key)
 		}
-		if r.Change(rec, to.last+1); errors.Is(r.Err, wire.ErrCondition) {
+		r.Change(rec, to.last+1)
+		if errors.Is(r.Err, wire.ErrCondition) {
 			x.unmet = i
 			return nil
 		} else if r.Err != nil {

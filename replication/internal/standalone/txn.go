@@ -131,7 +131,8 @@ func (t *Txn) Fail(err error) { t.err = cmp.Or(t.err, err) }
 // writes and returns its error.
 func (t *Txn) Step() error {
 	err := t.err
-	if t.err = nil; err != nil {
+	t.err = nil
+	if err != nil {
 		for i := t.step; i < len(t.writes); i++ {
 			t.size -= t.writes[i].size()
 		}
@@ -171,7 +172,8 @@ func (t *Txn) read(key []byte) storedState {
 	withKey := append(append(t.buf, objectPrefix), key...)
 	storageKey := withKey[at:]
 	tierErr, err := t.unreachable[string(key)], error(nil)
-	if t.buf = withKey; t.snapshot != nil {
+	t.buf = withKey
+	if t.snapshot != nil {
 		var object []byte
 		object, err = t.snapshot.Get(storageKey)
 		t.buf = append(withKey, object...)
@@ -409,7 +411,8 @@ func (s *Store) View(now time.Time, do func(t *Txn)) error {
 
 func (s *Store) view(t *Txn, now time.Time, do func(t *Txn)) error {
 	t.begin(s, now, true)
-	if do(t); t.isTorn {
+	do(t)
+	if t.isTorn {
 		t.begin(s, now, true)
 		t.snapshot = s.db.NewSnapshot()
 		defer t.snapshot.Close()

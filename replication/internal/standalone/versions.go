@@ -89,7 +89,8 @@ func RaiseVersions(db *lsm.DB) error {
 	it := s.IterAt(nil, nil, 0)
 	for it.Next() {
 		at := cas.At(it.Values()[0].Stamp)
-		if last = max(last, at); at > 0 && !s.IsVersioned(it.Key()) {
+		last = max(last, at)
+		if at > 0 && !s.IsVersioned(it.Key()) {
 			withoutRule[string(ring.BucketOf(it.Key()))] = true
 		}
 	}
@@ -300,7 +301,8 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 	if err != nil {
 		return err
 	}
-	if err = s.syncVersioned(); !isChanged {
+	err = s.syncVersioned()
+	if !isChanged {
 		err = causeOf(err)
 	}
 	return err

@@ -62,7 +62,8 @@ func checkCache(ctx context.Context, nodes []*redis.Client) {
 
 func checkLock(ctx context.Context, nodes []*redis.Client) {
 	lock, err := redislock.New(nodes[0]).Obtain(ctx, "lock", 10*time.Second, nil)
-	if clients.Check("redislock, obtain", err == nil, err); err != nil {
+	clients.Check("redislock, obtain", err == nil, err)
+	if err != nil {
 		return
 	}
 	_, err = redislock.New(nodes[1]).Obtain(ctx, "lock", time.Second, nil)
@@ -97,7 +98,8 @@ func checkLimiter(ctx context.Context, nodes []*redis.Client) {
 		if err != nil {
 			return err
 		}
-		if allowed.Add(int64(r.Allowed)); r.RetryAfter > time.Minute {
+		allowed.Add(int64(r.Allowed))
+		if r.RetryAfter > time.Minute {
 			waiting.Add(1)
 		}
 		return nil

@@ -98,7 +98,8 @@ func (c *groupedChunk) appendLatest(dst []latestPair, part int) []latestPair {
 // sorted by partition, each would in turn grow to the size of a whole chunk.
 func (c *groupedChunk) reset() {
 	for i, part := range c.parts {
-		if c.parts[i] = part[:0]; cap(part) > 2*groupedChunkBytes/ring.Partitions {
+		c.parts[i] = part[:0]
+		if cap(part) > 2*groupedChunkBytes/ring.Partitions {
 			c.parts[i] = nil
 		}
 	}

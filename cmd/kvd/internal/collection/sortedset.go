@@ -135,7 +135,8 @@ type Index struct {
 
 // Find returns the position of a name in Members, or -1.
 func (x *Index) Find(name []byte) int {
-	if x.lookups++; x.lookups <= SearchedLookups {
+	x.lookups++
+	if x.lookups <= SearchedLookups {
 		return slices.IndexFunc(x.Members, func(m Member) bool { return bytes.Equal(m.Name, name) })
 	}
 	if x.places == nil {

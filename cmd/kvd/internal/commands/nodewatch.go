@@ -242,7 +242,8 @@ func watch(ctx context.Context, env *cli.Env, c *client.ClusterClient) error {
 		looks = append(looks, look{time.Now(), m.Progress})
 		looks = looks[max(0, len(looks)-rateSamples):]
 		r := status.RateBetween(looks[0].left, m.Progress, time.Since(looks[0].at))
-		if quiet++; !status.IsSettled(&m) {
+		quiet++
+		if !status.IsSettled(&m) {
 			quiet = 0
 		}
 		// Completed moves may be followed by others that are planned a moment later.
@@ -290,7 +291,8 @@ func showMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate, isDone b
 	}
 	if cli.IsTerminal(env.Stdout) {
 		const clearLine = "\r\x1b[K"
-		if text = clearLine + text; isDone {
+		text = clearLine + text
+		if isDone {
 			text += "\n"
 		}
 	} else {

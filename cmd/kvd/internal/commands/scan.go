@@ -84,7 +84,8 @@ func scan(env *cli.Env, keysOnly bool, walk func(print cli.ScanFunc) error) erro
 	print := func(key []byte, v client.Values) error {
 		value := v.All[0]
 		if len(v.All) > 1 && !keysOnly && env.Output != cli.OutputJSON {
-			if several++; several == 1 {
+			several++
+			if several == 1 {
 				first = display.Printable(key)
 			}
 		}

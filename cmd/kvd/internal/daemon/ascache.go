@@ -28,7 +28,8 @@ func (*cacheFlag) Type() string     { return "ttl[,size]" }
 func (f *cacheFlag) String() string { return f.text }
 
 func (f *cacheFlag) Set(text string) error {
-	if *f = (cacheFlag{text: text, isSet: text != ""}); !f.isSet {
+	*f = (cacheFlag{text: text, isSet: text != ""})
+	if !f.isSet {
 		return nil
 	}
 	ttl, size, hasSize := strings.Cut(text, ",")
@@ -127,7 +128,8 @@ func (n *servedNode) makeCaches(ctx context.Context) error {
 		}
 		have, isCache := m.Settings.Caches()[bucket]
 		want := n.daemon.s.asCache.Cache
-		if want.Bytes = cmp.Or(want.Bytes, have.Bytes); isCache && want == have {
+		want.Bytes = cmp.Or(want.Bytes, have.Bytes)
+		if isCache && want == have {
 			continue
 		}
 		if !isCache {

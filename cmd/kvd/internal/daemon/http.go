@@ -107,7 +107,8 @@ func (s *serveSettings) openHTTP(ctx context.Context, n *servedNode, log *slog.L
 		n.http = d
 		return nil
 	}
-	if err = errors.Join(err, d.Close()); !s.http.isSet {
+	err = errors.Join(err, d.Close())
+	if !s.http.isSet {
 		log.Warn("cannot start the HTTP front end; continuing without it", "error", err)
 		return nil
 	}

@@ -23,7 +23,8 @@ func (n *servedNode) publish() {
 	s := n.daemon.s
 	node := service.Node{Addr: localAddress(n.addr), Pin: n.pin.String()}
 	var dataErr, tlsErr error
-	if node.Data, dataErr = filepath.Abs(s.Dir); n.cluster != nil {
+	node.Data, dataErr = filepath.Abs(s.Dir)
+	if n.cluster != nil {
 		node.ID = s.ID
 		node.TLS, tlsErr = filepath.Abs(s.TLSDir)
 	}

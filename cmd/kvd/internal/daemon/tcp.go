@@ -59,7 +59,8 @@ func (s *tcpSettings) check(hasCA bool) error {
 	if err != nil {
 		return err
 	}
-	if s.password = password; password == "" && !hasCA && !netquic.IsLoopback(s.addr) {
+	s.password = password
+	if password == "" && !hasCA && !netquic.IsLoopback(s.addr) {
 		return cli.Usagef("--%s %s would give other machines unauthenticated access to the data; "+
 			"listen on 127.0.0.1, or require a password with --%[1]s-password FILE; for TLS and "+
 			"users, add --secure", s.name, s.addr)

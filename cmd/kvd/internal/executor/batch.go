@@ -338,14 +338,16 @@ func (r *runner) settle(batch, rest []*job, err error) []*job {
 		}
 		return rest
 	}
-	if r.forgetAll(); err == errConflict {
+	r.forgetAll()
+	if err == errConflict {
 		r.isContended = true
 	}
 	var again, last []*job
 	for _, j := range batch {
 		switch isInDoubt := frontend.IsInDoubt(err); {
 		case err == errConflict && j.isSlow:
-			if j.slowConflicts++; j.slowConflicts == maxSlowConflicts {
+			j.slowConflicts++
+			if j.slowConflicts == maxSlowConflicts {
 				j.finish(errContended)
 				continue
 			}

@@ -16,13 +16,15 @@ func (t *eachKey) putTogether(all []*entry) []error {
 		writes[i] = client.Write{Key: k.key, Value: k.next.Value, Options: k.options()}
 	}
 	t.store.PutEach(t.ctx, writes, func(i int, w client.Written, err error) {
-		if errs[i] = err; err == nil {
+		errs[i] = err
+		if err == nil {
 			all[i].report(w.Version)
 		}
 	})
 	var past []int // their expiry time has passed, which makes them deletes
 	for i, err := range errs {
-		if errs[i] = writeError(err); isPast(err) {
+		errs[i] = writeError(err)
+		if isPast(err) {
 			past = append(past, i)
 		}
 	}

@@ -458,7 +458,8 @@ func (t *eachKey) send(k *entry) (err error) {
 	if k.next.Version > 0 {
 		var w client.Written
 		o := k.options()
-		if o.Context = seen; isBlind {
+		o.Context = seen
+		if isBlind {
 			w, err = t.store.Put(t.ctx, k.key, k.next.Value, o)
 		} else {
 			w, err = t.store.PutIf(t.ctx, k.key, k.next.Value, k.condition(), o)

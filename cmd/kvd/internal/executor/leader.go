@@ -66,7 +66,8 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 		if fault := recover(); fault != nil {
 			l.log.Error("panic while encoding or decoding a command", "panic", fault,
 				"stack", string(debug.Stack()))
-			if response = appendFailure(nil, errFault); mayHaveRun {
+			response = appendFailure(nil, errFault)
+			if mayHaveRun {
 				response = appendFailure(nil, inDoubt(errFault))
 			}
 		}
@@ -164,7 +165,8 @@ func (l *leader) take(name queueName, q *queue, jobs []*job) []*job {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	jobs = append(jobs, q.arrived...)
-	if q.arrived, q.taken = nil, len(jobs); len(jobs) == 0 {
+	q.arrived, q.taken = nil, len(jobs)
+	if len(jobs) == 0 {
 		delete(l.queues, name)
 	}
 	return jobs

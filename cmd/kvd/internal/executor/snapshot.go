@@ -263,7 +263,8 @@ func (t *snapshot) commit() error {
 			k.report(state.Version)
 		}
 		t.keptBytes += len(state.Value) - len(k.was.Value)
-		if t.remember(k, &state); !k.isChecked {
+		t.remember(k, &state)
+		if !k.isChecked {
 			k.readAt = t.requests
 		}
 	}
@@ -287,7 +288,8 @@ func (t *snapshot) requestWrites() []client.TxnWrite {
 	t.readErr = nil
 	writes := make([]client.TxnWrite, len(t.writes))
 	for i, k := range t.writes {
-		if t.last = k; k.next.Version == 0 || k.ttl == 0 && t.written(k).Version == 0 {
+		t.last = k
+		if k.next.Version == 0 || k.ttl == 0 && t.written(k).Version == 0 {
 			writes[i] = client.TxnWrite{Key: k.key, Delete: true}
 			continue
 		}

@@ -214,7 +214,8 @@ func (t *txn) at(key []byte) *entry {
 
 // load reads a key, and makes the transaction conditional on it.
 func (t *txn) load(k *entry, withDetail bool) {
-	if t.source.load(k, withDetail); k.isRead && !k.isChecked && t.readErr == nil {
+	t.source.load(k, withDetail)
+	if k.isRead && !k.isChecked && t.readErr == nil {
 		k.isChecked, t.checked = true, append(t.checked, k)
 		t.guardsAt = max(t.guardsAt, k.readAt)
 	}
@@ -261,7 +262,8 @@ func (t *txn) Peek(keys ...[]byte) []replication.Held {
 	}))
 	states := make([]replication.Held, len(keys))
 	for i, k := range all {
-		if states[i] = k.was; k.isWritten {
+		states[i] = k.was
+		if k.isWritten {
 			states[i] = t.written(k)
 		}
 	}
@@ -287,7 +289,8 @@ func (t *txn) Revision(key []byte) uint64 {
 	if k.isWritten { // by an earlier command of the batch
 		return uncommitted
 	}
-	if t.load(k, true); k.was.Version > 0 {
+	t.load(k, true)
+	if k.was.Version > 0 {
 		return k.was.Version
 	}
 	return k.revision

@@ -171,7 +171,8 @@ func (e *txnEntry) check() (c client.Check, err error) {
 	for name, text := range e.scalars {
 		if name == "exists" {
 			exists, err := e.flag(name)
-			if c.If = client.IfAbsent; exists {
+			c.If = client.IfAbsent
+			if exists {
 				c.If = client.IfPresent
 			}
 			return c, err
@@ -180,7 +181,8 @@ func (e *txnEntry) check() (c client.Check, err error) {
 		if err != nil {
 			return c, fmt.Errorf("%s must be the %[1]s of the key in an earlier result", name)
 		}
-		if c.If = client.IfVersion(at); name == "revision" {
+		c.If = client.IfVersion(at)
+		if name == "revision" {
 			c.If = client.IfRevision(at)
 		}
 	}

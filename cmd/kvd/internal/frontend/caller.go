@@ -90,7 +90,8 @@ func (o *Options) NewCaller(protocol string, conn *tcp.Conn) Caller {
 // open relies on the TLS configuration, which package netquic builds, to have verified a
 // certificate in state.
 func (c *Caller) open(addr string, state *tls.ConnectionState) {
-	if c.addr = addr; state != nil {
+	c.addr = addr
+	if state != nil {
 		role, name := netquic.HolderOf(*state)
 		c.certificate = access.Credentials{Certificate: name, Node: role == netquic.RoleNode}
 	}
@@ -207,7 +208,8 @@ func (c *Caller) ensureOpen() {
 // users are disabled, so its answer for an untrusted caller counts only if users were enabled
 // throughout.
 func (c *Caller) check(ask func() error) error {
-	if c.ensureOpen(); c.isTrusted() {
+	c.ensureOpen()
+	if c.isTrusted() {
 		return ask()
 	}
 	for guard := c.auth.Guard; ; {

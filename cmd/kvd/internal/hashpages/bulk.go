@@ -123,10 +123,12 @@ func Read(fetch Fetch, key []byte) (fields []Field, held replication.Held, err e
 			current, fields, cursor = r, nil, 0
 		}
 		found, next, err := f.scan(key, held, cursor, bulkCount>>attempt)
-		if attempt++; errors.Is(err, ErrCorrupt) && attempt < maxAttempts {
+		attempt++
+		if errors.Is(err, ErrCorrupt) && attempt < maxAttempts {
 			continue
 		}
-		if fields = append(fields, found...); err != nil || next == 0 {
+		fields = append(fields, found...)
+		if err != nil || next == 0 {
 			return fields, held, err
 		}
 		cursor, attempt = next, 0

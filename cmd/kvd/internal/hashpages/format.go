@@ -266,7 +266,8 @@ func (it *item) storedBytes() int64 {
 }
 
 func (it *item) appendTo(b []byte) []byte {
-	if b = binary.AppendUvarint(b, uint64(it.size)); it.blob != 0 {
+	b = binary.AppendUvarint(b, uint64(it.size))
+	if it.blob != 0 {
 		b = binary.AppendUvarint(b, uint64(it.blob))
 	}
 	return append(b, it.data...)

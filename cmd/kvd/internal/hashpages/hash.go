@@ -216,7 +216,10 @@ func (h *Hash) Set(fields ...Field) (added int64, err error) {
 	for _, f := range fields {
 		if at := find(f.Name); at >= 0 {
 			h.fields[at].Value = f.Value
-		} else if h.fields = append(h.fields, f); index != nil {
+			continue
+		}
+		h.fields = append(h.fields, f)
+		if index != nil {
 			index[string(f.Name)] = len(h.fields) - 1
 		}
 	}

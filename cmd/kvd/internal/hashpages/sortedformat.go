@@ -86,7 +86,8 @@ func (r *root) decodeNode(number int64, b []byte) (*node, error) {
 			return nil, ErrCorrupt
 		}
 		n.links[i] = link{score: scoreOf(d.Rest), name: name, count: 1}
-		if d.Rest = rest; height == 0 {
+		d.Rest = rest
+		if height == 0 {
 			continue
 		}
 		child, count := d.Uvarint(), d.Uvarint()

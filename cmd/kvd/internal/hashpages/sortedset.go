@@ -93,7 +93,8 @@ func (z *SortedSet) Scores(names [][]byte) ([]float64, error) {
 		return scores, err
 	}
 	for i, name := range names {
-		if z.lookups++; z.lookups == collection.SearchedLookups+1 {
+		z.lookups++
+		if z.lookups == collection.SearchedLookups+1 {
 			if err := reserve(z.txn, z.Len()*memberBytes+z.storedBytes); err != nil {
 				return nil, err
 			}

@@ -230,7 +230,8 @@ func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, 
 		o.keepUntil, hasMore = sweeping, len(parts) == sweepBatch
 	}
 	isLast := o.keepUntil == sweeping && !hasMore
-	if txn.Writes = []client.TxnWrite{{Key: key, Delete: isLast}}; !isLast {
+	txn.Writes = []client.TxnWrite{{Key: key, Delete: isLast}}
+	if !isLast {
 		txn.Writes[0].Value = o.encode()
 	}
 	for _, part := range parts {
@@ -241,7 +242,8 @@ func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, 
 	if _, err := p.store.Transact(ctx, txn); err != nil {
 		return false, err
 	}
-	if p.deleted += len(txn.Writes) - 1; isLast {
+	p.deleted += len(txn.Writes) - 1
+	if isLast {
 		p.deleted++
 	}
 	return hasMore, nil

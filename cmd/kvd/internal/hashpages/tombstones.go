@@ -94,7 +94,8 @@ func (t *table) purge() error {
 	for number := first; number < end; number++ {
 		t.cache[number].isDirty = true
 	}
-	if s.pagesLeft = uint64(first); first == 0 {
+	s.pagesLeft = uint64(first)
+	if first == 0 {
 		s.ranges = s.ranges[s.purging:]
 		s.purging = 0
 	}

@@ -211,7 +211,8 @@ func (t *tree) splice(n *node, e edit) {
 
 // balance drops, merges and splits the spliced nodes below n, and updates the links to them.
 func (t *tree) balance(n *node) error {
-	if n.needsBalance = false; n.height == 0 {
+	n.needsBalance = false
+	if n.height == 0 {
 		return nil
 	}
 	var underfull []int // indexes in n.links, in ascending order

@@ -42,7 +42,8 @@ func (a *AllowList) AddFlag(f *pflag.FlagSet) {
 
 // Check validates the flag and completes the list. own is the node's schedule, after its Check.
 func (a *AllowList) Check(own Schedule, dataDir string) (err error) {
-	if a.roots = nil; a.flag == "" {
+	a.roots = nil
+	if a.flag == "" {
 		return nil
 	}
 	if a.data, err = filepath.Abs(dataDir); err != nil {

@@ -32,7 +32,8 @@ func (b *Manager) Run(ctx context.Context, flags Schedule) {
 	var background sync.WaitGroup
 	defer background.Wait()
 	if b.cluster == nil {
-		if b.setDatabase(b.id); flags.url == "" {
+		b.setDatabase(b.id)
+		if flags.url == "" {
 			return
 		}
 	} else {
@@ -151,7 +152,8 @@ func (b *Manager) inspect(ctx context.Context, url string, since time.Time) (
 	seen, err := b.listScheduled(ctx, url, since)
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.listErr = ""; err != nil && ctx.Err() == nil {
+	b.listErr = ""
+	if err != nil && ctx.Err() == nil {
 		b.failed++
 		b.listErr = err.Error()
 		b.log.Error("cannot list the location of scheduled backups", "error", err)

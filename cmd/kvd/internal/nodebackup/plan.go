@@ -144,7 +144,8 @@ func observe(s *status.Backup, seen []backupState, now time.Time) {
 		case b.moment.After(now.Add(status.BackupWindow)):
 		case s.Last != nil && b.moment.Before(*s.Last): // two stores may have the same moment
 		case len(b.missing) == 0:
-			if s.Last = &b.moment; s.Incomplete != nil && !b.moment.Before(*s.Incomplete) {
+			s.Last = &b.moment
+			if s.Incomplete != nil && !b.moment.Before(*s.Incomplete) {
 				s.Incomplete, s.Missing = nil, nil
 			}
 		case s.Incomplete == nil || !b.moment.Before(*s.Incomplete):

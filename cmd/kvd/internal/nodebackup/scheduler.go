@@ -94,7 +94,8 @@ func (s *backupScheduler) run(ctx context.Context) {
 		if schedule := s.node.schedule(s.flags); schedule != s.current {
 			*s = backupScheduler{node: s.node, flags: s.flags, current: schedule}
 		}
-		if pause = time.Second; s.current.url == "" {
+		pause = time.Second
+		if s.current.url == "" {
 			continue
 		}
 		// A step is overdue, too, if the wall clock was set back.

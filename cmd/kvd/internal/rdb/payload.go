@@ -91,7 +91,8 @@ func DumpFields(kind hashpages.Kind, fields []hashpages.Field) []byte {
 	}
 	b := appendLength([]byte{code}, len(fields))
 	for _, f := range fields {
-		if b = appendString(b, f.Name); code == hashCode {
+		b = appendString(b, f.Name)
+		if code == hashCode {
 			b = appendString(b, f.Value)
 		}
 	}

@@ -160,7 +160,8 @@ func sortedFields(elements [][]byte, hasValues bool) (fields []hashpages.Field, 
 	for i := 0; i < len(elements); i++ {
 		f := hashpages.Field{Name: elements[i]}
 		if hasValues {
-			if i++; i == len(elements) {
+			i++
+			if i == len(elements) {
 				return nil, errors.New("a field has no value")
 			}
 			f.Value = elements[i]
@@ -184,7 +185,8 @@ func (v *Value) decodeSortedSet(elements [][]byte, hasTextScores bool) error {
 	members := make([]collection.Member, len(fields))
 	for i, f := range fields {
 		m := &members[i]
-		if m.Name = f.Name; hasTextScores {
+		m.Name = f.Name
+		if hasTextScores {
 			m.Score = parseScore(f.Value)
 		} else {
 			m.Score = math.Float64frombits(binary.LittleEndian.Uint64(f.Value))

@@ -116,7 +116,8 @@ func baseNextItem(m *machine) int {
 func (m *machine) pairs(t *lua.LTable) iter.Seq2[lua.LValue, lua.LValue] {
 	return func(yield func(key, value lua.LValue) bool) {
 		for i, v := range *tableArray.of(t) {
-			if m.step(1); v != lua.LNil && !yield(lua.LNumber(i+1), v) {
+			m.step(1)
+			if v != lua.LNil && !yield(lua.LNumber(i+1), v) {
 				return
 			}
 		}
@@ -242,7 +243,8 @@ func (m *machine) load(source string) int {
 	}
 	m.promote(medium)
 	proto, size, err := compile(source, abridge(m.optionalString(2, "[string]")))
-	if m.check(); err != nil {
+	m.check()
+	if err != nil {
 		return m.push(lua.LNil, m.newString(err.Error()))
 	}
 	m.charge(size)

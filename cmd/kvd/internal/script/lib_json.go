@@ -171,7 +171,8 @@ func jsonDecode(m *machine) int {
 	d := jsonDecoder{m: m, text: m.stringArg(1), scratch: buffer{m: m}}
 	m.scan(d.text)
 	value := d.decode(1)
-	if d.skipSpace(); d.at < len(d.text) {
+	d.skipSpace()
+	if d.at < len(d.text) {
 		d.expected("the end")
 	}
 	return m.push(value)
@@ -191,7 +192,8 @@ func (d *jsonDecoder) skipSpace() {
 
 // accept consumes the next token if it is the given one.
 func (d *jsonDecoder) accept(token string) bool {
-	if d.skipSpace(); !strings.HasPrefix(d.text[d.at:], token) {
+	d.skipSpace()
+	if !strings.HasPrefix(d.text[d.at:], token) {
 		return false
 	}
 	d.at += len(token)
@@ -240,7 +242,8 @@ func (d *jsonDecoder) decodeTable(closing string, depth int) lua.LValue {
 			if !d.accept(`"`) {
 				d.expected("object key string")
 			}
-			if key = d.decodeString(); !d.accept(":") {
+			key = d.decodeString()
+			if !d.accept(":") {
 				d.expected("colon")
 			}
 		}
@@ -259,7 +262,8 @@ func (d *jsonDecoder) decodeString() lua.LValue {
 			d.expected("the end of a string")
 		}
 		out.write(d.text[d.at : d.at+n])
-		if d.at += n; d.accept(`"`) {
+		d.at += n
+		if d.accept(`"`) {
 			return out.value()
 		}
 		if i := strings.IndexByte(jsonEscapes, d.text[d.at+1]); i >= 0 {

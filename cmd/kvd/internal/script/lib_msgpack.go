@@ -139,7 +139,8 @@ func (m *machine) unpackValues(offset, limit int) int {
 	for ; limit > 0 && u.rest != ""; limit-- {
 		m.l.Push(u.unpack(0))
 	}
-	if offset = len(s) - len(u.rest); u.rest == "" {
+	offset = len(s) - len(u.rest)
+	if u.rest == "" {
 		offset = -1
 	}
 	m.l.Replace(1, lua.LNumber(offset))
@@ -157,7 +158,8 @@ func (u *unpacker) take(n uint64) (taken string) {
 func (u *unpacker) number(size int) uint64 { return readUint(u.take(uint64(size)), true) }
 
 func (u *unpacker) unpack(depth int) lua.LValue {
-	if u.m.step(1); depth > maxUnpackDepth {
+	u.m.step(1)
+	if depth > maxUnpackDepth {
 		u.m.abort(errStack)
 	}
 	switch kind := u.take(1)[0]; {

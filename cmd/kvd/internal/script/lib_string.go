@@ -108,7 +108,8 @@ func parseDirective(s string) (d directive, rest string, ok bool) {
 		}
 		return n
 	}
-	if d.width = number(); strings.HasPrefix(rest, ".") {
+	d.width = number()
+	if strings.HasPrefix(rest, ".") {
 		rest = rest[1:]
 		d.precision = number()
 	}
@@ -145,7 +146,8 @@ func stringFormat(m *machine) int {
 	for arg := 2; ; {
 		m.step(1)
 		literal, rest, hasDirective := strings.Cut(format, "%")
-		if out.write(literal); !hasDirective {
+		out.write(literal)
+		if !hasDirective {
 			return m.push(out.value())
 		}
 		if strings.HasPrefix(rest, "%") {
@@ -220,7 +222,8 @@ func (m *machine) find(withPositions bool) int {
 	m.scan(pattern)
 	if withPositions && (m.l.ToBool(4) || !strings.ContainsAny(pattern, "^$*+?.([%-")) {
 		for i := from; i+len(pattern) <= len(s); i++ {
-			if m.step(1 + len(pattern)/256); strings.HasPrefix(s[i:], pattern) {
+			m.step(1 + len(pattern)/256)
+			if strings.HasPrefix(s[i:], pattern) {
 				return m.push(lua.LNumber(i+1), lua.LNumber(i+len(pattern)))
 			}
 		}
@@ -321,7 +324,8 @@ func (p *matcher) expand(out *buffer, template string, start, end int) {
 	for {
 		p.m.step(1)
 		literal, rest, _ := strings.Cut(template, "%")
-		if out.write(literal); rest == "" {
+		out.write(literal)
+		if rest == "" {
 			return
 		}
 		switch c := rest[0]; {

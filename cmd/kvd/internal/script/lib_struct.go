@@ -50,7 +50,8 @@ func (l *layout) number(otherwise int) (n int) {
 		return otherwise
 	}
 	for ; l.rest != "" && isDigit(l.rest[0]); l.rest = l.rest[1:] {
-		if l.m.step(1); n > math.MaxInt32/100 {
+		l.m.step(1)
+		if n > math.MaxInt32/100 {
 			l.m.raise("integral size overflow")
 		}
 		n = 10*n + int(l.rest[0]-'0')
@@ -118,7 +119,8 @@ func structPack(m *machine) int {
 			} else if l.size > 0 {
 				s = s[:l.size]
 			}
-			if out.write(s); l.kind == 's' {
+			out.write(s)
+			if l.kind == 's' {
 				out.writeByte(0)
 			}
 		default:

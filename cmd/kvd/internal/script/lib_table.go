@@ -17,7 +17,8 @@ func tableConcat(m *machine) int {
 			m.raise("invalid value (%s) at index %d in table for 'concat'",
 				element(t, i).Type(), i)
 		}
-		if out.write(s); i < last {
+		out.write(s)
+		if i < last {
 			out.write(separator)
 		}
 	}
@@ -84,7 +85,8 @@ func tableSort(m *machine) int {
 		values[i] = element(t, i+1)
 	}
 	quicksort(values, func(a, b lua.LValue) bool {
-		if m.step(1); less == lua.LNil {
+		m.step(1)
+		if less == lua.LNil {
 			return m.l.LessThan(a, b)
 		}
 		return lua.LVAsBool(m.call(less, a, b))

@@ -56,7 +56,8 @@ type instructionHook struct {
 
 func (h *instructionHook) Done() <-chan struct{} {
 	m := h.m
-	if m.step(1); m.bytes > m.measureAt {
+	m.step(1)
+	if m.bytes > m.measureAt {
 		m.measure()
 	}
 	m.executeDiverted()
@@ -203,7 +204,8 @@ func (c *census) add(value lua.LValue) {
 	case lua.LString:
 		// Substrings are always copied, so equal addresses mean the same string.
 		const small = 64
-		if c.bytes += stringBytes; len(v) <= small || c.isNew(addressOf(v)) {
+		c.bytes += stringBytes
+		if len(v) <= small || c.isNew(addressOf(v)) {
 			c.bytes += int64(len(v))
 		}
 	case *lua.LTable, *lua.LFunction:
@@ -231,7 +233,8 @@ func (c *census) visit(value lua.LValue) {
 	case *lua.LFunction:
 		c.bytes += functionBytes
 		for _, u := range v.Upvalues {
-			if c.bytes += slotBytes; u != nil && c.isNew(u) {
+			c.bytes += slotBytes
+			if u != nil && c.isNew(u) {
 				c.bytes += upvalueBytes
 				c.add(u.Value())
 				if u.IsClosed() {

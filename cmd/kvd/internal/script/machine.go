@@ -198,7 +198,8 @@ func (m *machine) frame(level int) (source string, line int) {
 			break
 		}
 		if _, err := m.l.GetInfo("Sl", d, nil); err == nil && d.CurrentLine > 0 {
-			if level--; level == 0 {
+			level--
+			if level == 0 {
 				return d.Source, d.CurrentLine
 			}
 		}

@@ -35,7 +35,8 @@ func (p *matcher) matchAt(s int) int {
 }
 
 func (p *matcher) match(s, i int) int {
-	if p.depth++; p.depth > maxPatternDepth {
+	p.depth++
+	if p.depth > maxPatternDepth {
 		p.m.abort(errStack)
 	}
 	end := p.matchItems(s, i)
@@ -199,7 +200,8 @@ func (p *matcher) balanced(s, i int) int {
 		p.m.step(1)
 		switch s++; p.subject[s] {
 		case closing:
-			if depth--; depth == 0 {
+			depth--
+			if depth == 0 {
 				return s + 1
 			}
 		case opening:
@@ -237,7 +239,8 @@ func (p *matcher) backReference(s, n int) int {
 		return -1
 	}
 	text := p.subject[c.start:c.end]
-	if p.m.scan(text); !strings.HasPrefix(p.subject[s:], text) {
+	p.m.scan(text)
+	if !strings.HasPrefix(p.subject[s:], text) {
 		return -1
 	}
 	return s + len(text)

@@ -116,7 +116,8 @@ var lineBreaks = strings.NewReplacer("\r", " ", "\n", " ")
 // writeLine writes a reply of one line, or a bulk string if kind is 0.
 func (m *machine) writeLine(kind byte, s string) {
 	m.charge(int64(len(s)))
-	if s = lineBreaks.Replace(s); kind == 0 {
+	s = lineBreaks.Replace(s)
+	if kind == 0 {
 		m.Reply.Bulk([]byte(s))
 		return
 	}

@@ -119,7 +119,8 @@ func discover(ctx context.Context, cluster *cli.Env) (addrs []string, err error)
 	for i, addr := range addrs {
 		probes.Go(func() {
 			conn, err := cluster.DialOne(ctx, addr)
-			if errs[i] = err; err == nil {
+			errs[i] = err
+			if err == nil {
 				_ = conn.Close()
 			}
 		})

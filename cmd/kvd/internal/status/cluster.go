@@ -65,7 +65,8 @@ func viewCluster(ctx context.Context, env *cli.Env, n *cli.Connection,
 	conns := QueryNodes(statusCtx, env, v, n)
 	defer CloseConnections(conns, n)
 	members.Wait()
-	if v.Now = time.Now(); len(v.quorumIssues()) == 0 { // otherwise the reads would time out
+	v.Now = time.Now()
+	if len(v.quorumIssues()) == 0 { // otherwise the reads would time out
 		probeCtx, cancel := cli.HalfDeadline(ctx)
 		defer cancel()
 		v.Probes = probeNodes(probeCtx, conns)

@@ -97,7 +97,8 @@ func StandbyNotice(m *wire.ClusterMembers) string {
 		if x.State != "full" && x.State != "joining" {
 			continue
 		}
-		if full++; x.Partitions == 0 {
+		full++
+		if x.Partitions == 0 {
 			idle = x.ID
 		}
 	}

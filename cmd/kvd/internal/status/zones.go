@@ -64,7 +64,8 @@ func (v *Cluster) zoneIssues() []Issue {
 		if slices.ContainsFunc(owners, func(i int) bool { return v.Ring.Members[i].Zone != zone }) {
 			continue
 		}
-		if partitions++; !slices.Contains(zones, fmt.Sprintf("%q", zone)) {
+		partitions++
+		if !slices.Contains(zones, fmt.Sprintf("%q", zone)) {
 			zones = append(zones, fmt.Sprintf("%q", zone))
 		}
 	}

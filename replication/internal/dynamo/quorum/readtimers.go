@@ -67,7 +67,8 @@ func (g *getOp) Wake(e *env.Env) {
 		}
 		e.Counts.Hedged++
 	}
-	if g.check(e); e.Ops[g.id] == g && !g.merging && e.Now.Since >= g.recheck {
+	g.check(e)
+	if e.Ops[g.id] == g && !g.merging && e.Now.Since >= g.recheck {
 		g.recheck = e.Now.Since + recheckPause
 		e.WakeAt(g.id, g.recheck)
 	}

@@ -526,7 +526,8 @@ func (p *putOp) reply(e *env.Env, response []byte) {
 // fallback replica has acknowledged the write.
 func (p *putOp) finish(e *env.Env) {
 	p.isOver = true
-	if e.End(p.id); p.messageID != p.id {
+	e.End(p.id)
+	if p.messageID != p.id {
 		e.End(p.messageID)
 	}
 	for i := range p.targets {

@@ -59,7 +59,8 @@ func (cu *CatchUp) allSharedReplicas() awaitedReplicas {
 }
 
 func (a awaitedReplicas) set(part ring.Partition, ids []ring.NodeID) {
-	if a[part] = ids; len(ids) == 0 {
+	a[part] = ids
+	if len(ids) == 0 {
 		delete(a, part)
 	}
 }

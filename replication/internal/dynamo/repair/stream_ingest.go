@@ -125,7 +125,8 @@ func (st *Streams) tickIngest(hasMore bool) time.Duration {
 		return min(q.due, first.progress+maxGapWait)
 	}
 	least := q.limits.Least
-	if st.restartQueue(); size >= least && st.mayIngest() {
+	st.restartQueue()
+	if size >= least && st.mayIngest() {
 		q.running = true
 		st.env.Do(&replica.Work{Kind: replica.WorkIngest, For: env.ForPull, Pages: pages})
 	} else {
@@ -184,7 +185,8 @@ func (q *ingestQueue) take(incomplete *pullOp, mayWait bool) (pages []*replica.W
 // writes then either succeed, or put the engine into a state that the node reports, such as that of
 // a full disk.
 func (st *Streams) ingested(w *replica.Work) {
-	if st.queue.running = false; w.Result.Err != nil {
+	st.queue.running = false
+	if w.Result.Err != nil {
 		st.queue.retryAt = st.env.Now.Since + ingestRetryPause
 	}
 	st.finishPages(w.Pages)

@@ -222,7 +222,8 @@ func (p *pullOp) receive(e *env.Env, m *env.Message, h *replica.PageHeader) {
 	case m.Ack == env.AckStale: // the epochs differ, or tombstones were purged during the read
 		p.askIn(e, pullSoon)
 	case m.Ack == env.AckOverloaded: // the sender is still reading for an earlier request
-		if p.waits++; p.waits < maxWaits {
+		p.waits++
+		if p.waits < maxWaits {
 			p.progress, p.silent = e.Now.Since, 0
 		}
 	case m.Ack != env.AckOK:

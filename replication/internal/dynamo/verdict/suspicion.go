@@ -95,7 +95,8 @@ func (s *suspicion) findReference(suspect *Node, nodes []Node, slow Evidence) bo
 		if n.Name == suspect.Name {
 			continue
 		}
-		if others = max(others, n.Samples[s.Kind].p95()); !n.IsSelf {
+		others = max(others, n.Samples[s.Kind].p95())
+		if !n.IsSelf {
 			samples += n.Samples[s.Kind].size()
 		}
 	}

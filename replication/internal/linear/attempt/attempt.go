@@ -109,7 +109,8 @@ func Unwrap(response []byte) (tickets, inner []byte, isOutcome bool) {
 		return nil, response, false
 	}
 	d := fields.Decoder{Rest: response[1:]}
-	if tickets = d.Field(); d.Reason != "" {
+	tickets = d.Field()
+	if d.Reason != "" {
 		return nil, response, false
 	}
 	return tickets, d.Rest, true

@@ -227,7 +227,8 @@ func (s *Service) discard(a *attempt) {
 
 // leave ends one use of an attempt's directory.
 func (s *Service) leave(a *attempt) {
-	if a.users--; a.users == 0 && a != s.reserved && a != s.kept {
+	a.users--
+	if a.users == 0 && a != s.reserved && a != s.kept {
 		a.cancel()
 		go os.RemoveAll(a.dir) // after a failure, the next start deletes it
 	}

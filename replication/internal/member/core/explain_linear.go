@@ -45,7 +45,8 @@ func (ex *explainOp) Promised(e *env.Env, from ring.NodeID, m cas.Message) {
 	if m.Last == r.Round && isKnown {
 		r.Holder, r.Votes = leader.ID, append(r.Votes, from)
 	}
-	if ex.waiting--; ex.waiting == 0 {
+	ex.waiting--
+	if ex.waiting == 0 {
 		ex.finish(e)
 	}
 }

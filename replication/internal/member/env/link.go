@@ -124,7 +124,8 @@ const slowPenalty = 30 * time.Second
 // RequestCost is Cost for choosing the replica that serves a client's request.
 func (e *Env) RequestCost(id ring.NodeID) (cost time.Duration) {
 	if l := e.Links[id]; l != nil {
-		if cost = l.Cost(e.Now.Since); l.isRemote {
+		cost = l.Cost(e.Now.Since)
+		if l.isRemote {
 			cost += remotePenalty
 		}
 	}

@@ -69,7 +69,8 @@ func (t *timers) due(now time.Duration, runs func(id uint64) bool) (id uint64, o
 		if !isOver && n.at > now {
 			break
 		}
-		if t.near.pop(); !isOver {
+		t.near.pop()
+		if !isOver {
 			return n.id, true
 		}
 	}

@@ -59,7 +59,8 @@ func (a *acceptor) respondWithStubs(w *Work) (sync bool, err error) {
 	if cas.IsCommitKey(w.Key) && a.objects.mayUseStubs(w) {
 		w.useStubs = true
 		sync, err = a.respond(w)
-		if w.useStubs = false; err != errNeedsValues {
+		w.useStubs = false
+		if err != errNeedsValues {
 			return sync, err
 		}
 	}

@@ -121,7 +121,8 @@ func (c *ExpiryCursor) read(store Store, yield func()) error {
 			next = append(next, k...)
 			break
 		}
-		if bytes += len(k); len(k) > ExpiryHeadBytes {
+		bytes += len(k)
+		if len(k) > ExpiryHeadBytes {
 			entries = append(entries, mem.Copy(k))
 		}
 	}
@@ -135,7 +136,8 @@ func (c *ExpiryCursor) read(store Store, yield func()) error {
 	if c.byKey { // avoids one block read per object
 		compared := 0
 		slices.SortFunc(entries, func(a, b []byte) int {
-			if compared++; compared%comparisonsPerStep == 0 {
+			compared++
+			if compared%comparisonsPerStep == 0 {
 				yield()
 			}
 			return bytes.Compare(a[ExpiryHeadBytes:], b[ExpiryHeadBytes:])
@@ -172,7 +174,8 @@ func (st *objectStore) purgeExpired(w *Work) error {
 			n++
 		}
 		chunk := entries[:n]
-		if entries = entries[n:]; st.hasRemote { // unreachable objects stay in the index
+		entries = entries[n:]
+		if st.hasRemote { // unreachable objects stay in the index
 			part := DecodePartition(head[ExpiryHeadBytes-2:])
 			chunk = slices.DeleteFunc(chunk, func(e []byte) bool {
 				w.yield()

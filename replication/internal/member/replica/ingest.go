@@ -148,7 +148,8 @@ func (in *ingestion) add(page *Work) {
 			continue
 		}
 		for _, d := range o.Clock.Writes() {
-			if d.Seq = 1; !dots.Covers(d) {
+			d.Seq = 1
+			if !dots.Covers(d) {
 				dots = dots.With(d)
 			}
 		}
@@ -236,7 +237,8 @@ func (in *ingestion) tableEnds() []bool {
 	ends, tables, total := make([]bool, len(in.pages)), 0, 0
 	for i, page := range in.pages {
 		ends[i] = i == len(in.pages)-1 || !in.areAdjacent(page.Work, in.pages[i+1].Work)
-		if total += page.bytes; ends[i] {
+		total += page.bytes
+		if ends[i] {
 			tables++
 		}
 	}

@@ -45,7 +45,8 @@ func (p *pageBuffer) keep(b []byte) []byte {
 // KeepPage sets w.Entries to entries, and replaces their keys and objects, which have size bytes in
 // all, with copies. The copies are valid until ReleasePage.
 func (w *Work) KeepPage(entries []Entry, size int) {
-	if w.Entries = entries; len(entries) == 0 {
+	w.Entries = entries
+	if len(entries) == 0 {
 		return
 	}
 	w.page = newPageBuffer(size)

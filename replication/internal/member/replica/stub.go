@@ -76,7 +76,8 @@ func (wr *writer) withStubs(w *Work, write func(*writer, *Work) error) error {
 	if wr.objects.mayUseStubs(w) {
 		w.useStubs = true
 		err := write(wr, w)
-		if w.useStubs = false; err != errNeedsValues {
+		w.useStubs = false
+		if err != errNeedsValues {
 			return err
 		}
 	}

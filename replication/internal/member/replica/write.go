@@ -177,7 +177,8 @@ func (c *change) setResult(next version.Object, w *Work) error {
 	if !next.Fits() {
 		return wire.ErrTooManySiblings
 	}
-	if c.next = next; c.object == nil {
+	c.next = next
+	if c.object == nil {
 		c.object = next.AppendTo(c.scratch.alloc(next.BytesMost()))
 	}
 	w.Result.Object, w.Result.Encoded, w.Result.Changed = c.next, c.object, true

@@ -209,7 +209,8 @@ func (b *bucketOp) open(e *env.Env, fault error) {
 			b.begin(e)
 			return
 		case err == nil || err == errMoved: // or another node has opened it
-			if err = fault; after.Rules().Rule(name).Policy.String() == b.change.Rule {
+			err = fault
+			if after.Rules().Rule(name).Policy.String() == b.change.Rule {
 				err = nil
 			} else if fault == nil {
 				err = &ring.ChangeError{Reason: "the bucket was changed concurrently by another " +

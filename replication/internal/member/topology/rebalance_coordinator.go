@@ -115,7 +115,8 @@ func (rb *Rebalancer) tick() {
 		return
 	}
 	next, why := ring.Steer(base, view)
-	if rb.waitFor = why; next != nil {
+	rb.waitFor = why
+	if next != nil {
 		rb.nextStep = rb.env.Now.Since + batchPause
 		rb.proposeTopology(base, next, rb.env.Known.Voters)
 		return

@@ -145,7 +145,8 @@ type Reports struct {
 // owner.
 func (rs *Reports) NoteStreamed(part ring.Partition, source ring.NodeID) {
 	p := rs.own.at(part, rs.env.Place.Stamp(part))
-	if p.faulty = 0; !slices.Contains(p.streamed, source.Number()) {
+	p.faulty = 0
+	if !slices.Contains(p.streamed, source.Number()) {
 		p.streamed = append(p.streamed, source.Number())
 		rs.noteProgress()
 	}

@@ -65,7 +65,8 @@ func (o *recoverOp) ask(e *env.Env) {
 		case m.State == ring.Lost || o.isReady(e, m.ID):
 		case m.ID != e.Self:
 			ask := o.manager.position(RecoveryQuery)
-			if ask.Fence = o.fence; o.isDead(m.ID) {
+			ask.Fence = o.fence
+			if o.isDead(m.ID) {
 				ask.Fence = 0 // only check whether it is alive
 			}
 			o.manager.sendRecovery(m.ID, o.id, &ask)

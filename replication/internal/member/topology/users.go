@@ -106,7 +106,8 @@ func (u *Users) authorize(caller *access.Caller, t *ring.Topology) error {
 
 // withdraw takes an outdated policy away from the guard.
 func (u *Users) withdraw() {
-	if u.graceEnds = env.Never; u.wanted.Enabled {
+	u.graceEnds = env.Never
+	if u.wanted.Enabled {
 		u.guard.SetStale()
 	} else {
 		u.guard.SetPolicy(nil)
@@ -164,7 +165,8 @@ func (u *Users) nextWake() time.Duration { return min(u.next, u.graceEnds, u.res
 
 func (u *Users) tick() {
 	if u.env.Now.Since >= u.resumeAt {
-		if u.resumeAt = env.Never; u.IsCurrent() {
+		u.resumeAt = env.Never
+		if u.IsCurrent() {
 			u.enforce()
 		}
 	}

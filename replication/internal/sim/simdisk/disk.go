@@ -171,7 +171,8 @@ func (d *Disk) Ingest(build func(replica.TableWriter) error, overlay func(*lsm.B
 	if err := overlay(&above); err != nil {
 		return err
 	}
-	if d.Ingestions++; d.Ingestions%5 == 0 && d.IngestBytes == 0 {
+	d.Ingestions++
+	if d.Ingestions%5 == 0 && d.IngestBytes == 0 {
 		return lsm.ErrDiskFull
 	}
 	if d.Mirror != nil {
@@ -237,7 +238,8 @@ func (t *tableWriter) ingestInto(db *lsm.DB, overlay *lsm.Batch) error {
 	return db.Ingest(context.Background(), nil, lsm.IngestOptions{
 		Build: func(w lsm.IngestWriter) (err error) {
 			t.batch.Each(func(_ lsm.Kind, key, value []byte) bool {
-				if err = w.Put(key, value); slices.Contains(t.ends, string(key)) {
+				err = w.Put(key, value)
+				if slices.Contains(t.ends, string(key)) {
 					err = w.EndTable()
 				}
 				return err == nil

@@ -182,7 +182,8 @@ func (s *Server) admit(conn net.Conn, config *tls.Config) {
 			"client", conn.RemoteAddr(), "waited", ReplyTimeout.String())
 	})
 	c.outbox.onBlocked = c.readAhead
-	if c.stream = c.outbox; config != nil {
+	c.stream = c.outbox
+	if config != nil {
 		c.Conn = tls.Server(c.outbox, config)
 		c.stream = c.Conn
 	}
