@@ -69,7 +69,7 @@ type (
 	Result = replica.Result
 )
 
-// The kinds of Work.
+// The kinds of Work, by their released names.
 const (
 	WorkUpdate      = replica.WorkUpdate
 	WorkMerge       = replica.WorkMerge
@@ -80,33 +80,33 @@ const (
 	WorkDigests     = replica.WorkDigests
 	WorkObjects     = replica.WorkObjects
 	WorkBuild       = replica.WorkBuild
-	WorkDeleted     = replica.WorkDeleted
+	WorkDeleted     = replica.WorkScanTombstones
 	WorkAgreed      = replica.WorkAgreed
 	WorkCheck       = replica.WorkCheck
-	WorkDrop        = replica.WorkDrop
+	WorkDrop        = replica.WorkPurgeTombstones
 	WorkScan        = replica.WorkScan
 	WorkScanDigest  = replica.WorkScanDigest
 	WorkIncarnation = replica.WorkIncarnation
 	WorkCaughtUp    = replica.WorkCaughtUp
 	WorkVote        = replica.WorkVote
-	WorkAdopt       = replica.WorkAdopt
-	WorkHeirs       = replica.WorkHeirs
+	WorkAdopt       = replica.WorkApplyTopology
+	WorkHeirs       = replica.WorkRetargetHints
 	WorkRelist      = replica.WorkRelist
-	WorkFound       = replica.WorkFound
-	WorkSums        = replica.WorkSums
-	WorkLacking     = replica.WorkLacking
-	WorkTake        = replica.WorkTake
+	WorkFound       = replica.WorkBootstrap
+	WorkSums        = replica.WorkHashObjects
+	WorkLacking     = replica.WorkReadMissing
+	WorkTake        = replica.WorkMergePage
 	WorkKeepTree    = replica.WorkKeepTree
-	WorkLeave       = replica.WorkLeave
-	WorkPledge      = replica.WorkPledge
-	WorkEmpty       = replica.WorkEmpty
-	WorkHolding     = replica.WorkHolding
-	WorkAnswer      = replica.WorkAnswer
+	WorkLeave       = replica.WorkDropPartition
+	WorkPledge      = replica.WorkStoreFence
+	WorkEmpty       = replica.WorkPurgeExpired
+	WorkHolding     = replica.WorkCountKeys
+	WorkAnswer      = replica.WorkPaxos
 	WorkRecords     = replica.WorkRecords
 	WorkTakeRecords = replica.WorkTakeRecords
 	WorkTakeCopies  = replica.WorkTakeCopies
 	WorkDropRecords = replica.WorkDropRecords
-	WorkComplete    = replica.WorkComplete
+	WorkComplete    = replica.WorkStartVoting
 )
 
 // HintsMax limits the number of pending hints for one target node. Beyond the limit, a replica

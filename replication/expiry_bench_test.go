@@ -51,7 +51,7 @@ func BenchmarkEmpty(b *testing.B) {
 	}
 	afterLoading(b, db)
 	emptied := 0
-	for w := (&Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
+	for w := (&Work{Kind: replica.WorkPurgeExpired, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
 		Limit: repair.MaxSweepEntries}); !w.Due.IsDone(); {
 		if r.Do(w); w.Result.Err != nil {
 			b.Fatal(w.Result.Err)

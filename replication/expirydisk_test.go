@@ -72,7 +72,7 @@ func expireOnDisk(t *testing.T, valueBytes int, isBusy bool) {
 	}
 	time.Sleep(time.Second)
 	before := bytes()
-	for w := (&Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
+	for w := (&Work{Kind: replica.WorkPurgeExpired, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
 		Limit: repair.MaxSweepEntries}); ; {
 		if r.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)

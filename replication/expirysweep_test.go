@@ -69,7 +69,8 @@ func TestExpirySweepReadsOnlyExpiredValues(t *testing.T) {
 	}
 	write(live, 0) // overwrites one of the expired values
 	store.reads, store.walks = 0, 0
-	w := &Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(fixture.WallMillis+2*replica.MinuteMillis, false),
+	w := &Work{Kind: replica.WorkPurgeExpired,
+		Due:   replica.NewExpiryCursor(fixture.WallMillis+2*replica.MinuteMillis, false),
 		Limit: 8}
 	for emptied := 0; !w.Due.IsDone() || emptied != expired-1; emptied += len(w.Result.Entries) {
 		if r.Do(w); w.Result.Err != nil || len(w.Result.Entries) == 0 {
@@ -83,8 +84,8 @@ func TestExpirySweepReadsOnlyExpiredValues(t *testing.T) {
 		t.Errorf("the index was read in %d parts", store.walks)
 	}
 	store.reads = 0
-	if r.Do(&Work{Kind: WorkEmpty, Due: replica.NewExpiryCursor(fixture.WallMillis+2*replica.MinuteMillis, false),
-		Limit: repair.MaxSweepEntries}); store.reads > 1 {
+	if r.Do(&Work{Kind: replica.WorkPurgeExpired, Limit: repair.MaxSweepEntries,
+		Due: replica.NewExpiryCursor(fixture.WallMillis+2*replica.MinuteMillis, false)}); store.reads > 1 {
 		t.Errorf("%d reads when nothing has expired", store.reads)
 	}
 }
@@ -126,7 +127,7 @@ func TestExpirySweepPurgesUpToCorruption(t *testing.T) {
 	}
 	emptied := 0
 	due := replica.NewExpiryCursor(fixture.WallMillis, false)
-	for w := (&Work{Kind: WorkEmpty, Due: due, Limit: 8}); w.Result.Err == nil; {
+	for w := (&Work{Kind: replica.WorkPurgeExpired, Due: due, Limit: 8}); w.Result.Err == nil; {
 		r.Do(w)
 		emptied += len(w.Result.Entries)
 		if err = w.Result.Err; w.Due.IsDone() {
@@ -176,7 +177,7 @@ func TestExpirySweepTriesUnresponsiveObjectStoreOnce(t *testing.T) {
 	store.here = []byte("k07")
 	emptied := 0
 	due := replica.NewExpiryCursor(fixture.WallMillis, false)
-	for w := (&Work{Kind: WorkEmpty, Due: due, Limit: 8}); !w.Due.IsDone(); {
+	for w := (&Work{Kind: replica.WorkPurgeExpired, Due: due, Limit: 8}); !w.Due.IsDone(); {
 		if r.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}

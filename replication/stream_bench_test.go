@@ -84,7 +84,7 @@ func copyPartition(b *testing.B, source, target *replica.Replica) (total int) {
 	go func() {
 		defer close(pages)
 		for more, next := true, []byte(nil); more; {
-			w := &Work{Kind: WorkLacking, Part: 1, Lower: next, Limit: repair.PullAhead}
+			w := &Work{Kind: replica.WorkReadMissing, Part: 1, Lower: next, Limit: repair.PullAhead}
 			source.Do(w)
 			if w.Result.Err != nil {
 				b.Error(w.Result.Err)
@@ -106,7 +106,7 @@ func copyPartition(b *testing.B, source, target *replica.Replica) (total int) {
 		}
 	}()
 	for page := range pages {
-		w := &Work{Kind: WorkTake, Part: ring.Partition(1), Entries: page}
+		w := &Work{Kind: replica.WorkMergePage, Part: ring.Partition(1), Entries: page}
 		target.Do(w)
 		if w.Result.Err != nil {
 			b.Error(w.Result.Err)

@@ -206,7 +206,7 @@ func (o *acceptorRecoveryOp) next(e *env.Env) {
 		return
 	}
 	if len(o.from) == 0 {
-		e.Do(&replica.Work{Kind: replica.WorkComplete, For: env.ForAcceptorRecovery, ID: o.id,
+		e.Do(&replica.Work{Kind: replica.WorkStartVoting, For: env.ForAcceptorRecovery, ID: o.id,
 			Part: o.part, Durability: lsm.Sync,
 			Copies: &replica.RecordTransfer{Round: o.cover.Round}})
 		return

@@ -96,7 +96,7 @@ func (k *Checker) afterWork(n *Node, w *replica.Work, old []version.Object) {
 	if w.Result.Err != nil {
 		return
 	}
-	if w.Kind == replica.WorkEmpty {
+	if w.Kind == replica.WorkPurgeExpired {
 		k.checkPurged(n, w)
 		return
 	}

@@ -14,7 +14,7 @@ import (
 // watchReserve returns a function that checks, after w has been executed, that w has added values
 // only to the space that is meant for them.
 func (n *Node) watchReserve(w *replica.Work) func() {
-	if n.Disk.Space.Limit == 0 || w.Kind == replica.WorkAnswer && w.Question.Request.UsesReserve {
+	if n.Disk.Space.Limit == 0 || w.Kind == replica.WorkPaxos && w.Question.Request.UsesReserve {
 		return func() {}
 	}
 	before := n.Disk.Disk()

@@ -340,7 +340,7 @@ func (n *Node) send(f env.Effect) {
 func (n *Node) work(w *replica.Work) {
 	process, rng := n.Process, n.Cluster.Net.Rand
 	delay := time.Duration(rng.IntN(100))*time.Microsecond + n.Slow + n.slowness.Reads
-	if w.Kind == replica.WorkMerge || w.Kind == replica.WorkAdopt {
+	if w.Kind == replica.WorkMerge || w.Kind == replica.WorkApplyTopology {
 		delay += n.Stalled
 	}
 	if n.BeforeWork != nil {

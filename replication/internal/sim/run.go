@@ -120,7 +120,7 @@ func (n *Node) trace(e env.Event) {
 				at, e.From, m.Kind, m.ID, m.Part, m.Key, m.Ack, m.Flags)
 		}
 	case env.EventWork:
-		if w := e.Work; w.Kind != replica.WorkBuild && w.Kind != replica.WorkDeleted {
+		if w := e.Work; w.Kind != replica.WorkBuild && w.Kind != replica.WorkScanTombstones {
 			fmt.Printf("%s work %d for %d part=%d key=%q durable=%v err=%v %s\n", at, w.Kind, w.For,
 				w.Part, w.Key, w.Result.Durable, w.Result.Err, DescribeObject(w.Result.Object))
 		}

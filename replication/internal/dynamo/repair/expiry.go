@@ -70,7 +70,7 @@ func (ex *Expiry) Tick() {
 	}
 	ex.due.Observe(until)
 	ex.busy, ex.began = true, ex.env.Now.Since
-	ex.env.Do(&replica.Work{Kind: replica.WorkEmpty, For: env.ForExpiry, Due: ex.due,
+	ex.env.Do(&replica.Work{Kind: replica.WorkPurgeExpired, For: env.ForExpiry, Due: ex.due,
 		Limit: MaxSweepEntries})
 }
 

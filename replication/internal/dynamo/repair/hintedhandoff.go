@@ -19,7 +19,7 @@ type Handoff struct {
 	active  []*targetHandoff // in progress
 
 	toRetarget   []ring.Partition // partitions whose hints may need new targets
-	nextRetarget time.Duration    // earliest time of the next WorkHeirs
+	nextRetarget time.Duration    // earliest time of the next WorkRetargetHints
 }
 
 // hintQueue identifies the hints of one kind for one target node.

@@ -34,7 +34,7 @@ func (hh *Handoff) tickRetarget() {
 		return
 	}
 	hh.nextRetarget = env.Never
-	w := &replica.Work{Kind: replica.WorkHeirs, For: env.ForRetarget}
+	w := &replica.Work{Kind: replica.WorkRetargetHints, For: env.ForRetarget}
 	for _, part := range hh.toRetarget {
 		w.Entries = append(w.Entries, replica.Entry{Part: part})
 	}

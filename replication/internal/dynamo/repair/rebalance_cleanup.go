@@ -25,7 +25,7 @@ type Cleanup struct {
 	parts    []ring.Partition          // deletion not yet started
 	next     time.Duration             // when parts is examined next
 	dropping map[ring.Partition]uint64 // started or finished, with the partition epoch
-	doing    int                       // WorkLeave in progress
+	doing    int                       // WorkDropPartition in progress
 	// While isSending, more partitions are about to move away, and deletions start only once per
 	// dropInterval. Neighbouring partitions share SSTables, which compactions then rewrite once.
 	isSending bool
@@ -96,8 +96,8 @@ func (cl *Cleanup) list() {
 
 func (cl *Cleanup) deletePage(part ring.Partition, lower []byte) {
 	cl.doing++
-	cl.env.Do(&replica.Work{Kind: replica.WorkLeave, For: env.ForLeaving, Part: part, Lower: lower,
-		Durability: lsm.Sync})
+	cl.env.Do(&replica.Work{Kind: replica.WorkDropPartition, For: env.ForLeaving, Part: part,
+		Lower: lower, Durability: lsm.Sync})
 }
 
 // pageDeleted continues once the deletion of a page is durable.

@@ -142,7 +142,7 @@ func (s *Services) syncWorkDone(w *replica.Work) {
 
 func (s *Services) streamWorkDone(w *replica.Work) {
 	switch w.Kind {
-	case replica.WorkLacking:
+	case replica.WorkReadMissing:
 		s.sender.sendPage(w)
 	case replica.WorkRecords:
 		s.sender.sendLegacyRecords(w)

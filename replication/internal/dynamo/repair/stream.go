@@ -56,7 +56,7 @@ type transfer struct {
 // outcome is the result of a stream.
 type outcome struct {
 	hasAll     bool
-	hasWritten bool        // a page with objects went to a WorkTake
+	hasWritten bool        // a page with objects went to a WorkMergePage
 	faulty     ring.NodeID // node whose storage error ended the stream
 	cause      env.Ack     // that error
 	scanned    int64       // local bytes that were read for hashes
@@ -206,7 +206,7 @@ func (st *Streams) workDone(w *replica.Work) {
 	case w.Kind == replica.WorkIngest:
 		st.ingested(w)
 	case !isRunning:
-	case w.Kind == replica.WorkSums:
+	case w.Kind == replica.WorkHashObjects:
 		p.hashed(st.env, w)
 	case w.Result.Durable || w.Result.Err != nil:
 		p.stored(st.env, w)

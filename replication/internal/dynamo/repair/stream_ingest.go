@@ -52,7 +52,7 @@ func (q *ingestQueue) isWorthFilling(now time.Duration, l replica.IngestLimits,
 }
 
 type queuedPage struct {
-	*replica.Work // of kind WorkTake
+	*replica.Work // of kind WorkMergePage
 	bytes         int
 }
 
@@ -192,7 +192,8 @@ func (st *Streams) ingested(w *replica.Work) {
 	st.finishPages(w.Pages)
 }
 
-// finishPages passes the pages that were ingested to their streams, and the others to a WorkTake.
+// finishPages passes the pages that were ingested to their streams, and the others to a
+// WorkMergePage.
 func (st *Streams) finishPages(pages []*replica.Work) {
 	for _, page := range pages {
 		if p, ok := st.env.Ops[page.ID].(*pullOp); ok {

@@ -32,7 +32,7 @@ type pullOp struct {
 	awaits  bool               // requested pages are outstanding
 	atEnd   bool               // the last page has arrived, or the stream has failed
 	came    map[string]pageEnd // pages that arrived out of order, by first key
-	hashing int                // WorkSums in progress, which the scheduler may delay for long
+	hashing int                // WorkHashObjects in progress, which the scheduler may delay
 	merging int                // pages that are not durable yet
 	queued  int                // those of them that await an ingestion
 	size    int                // bytes of the others
@@ -152,7 +152,7 @@ func (p *pullOp) ask(e *env.Env) {
 }
 
 func (p *pullOp) hash(e *env.Env) {
-	w := p.newWork(replica.WorkSums)
+	w := p.newWork(replica.WorkHashObjects)
 	w.Lower = p.next
 	switch isFirst := len(p.next) == 0; {
 	case isFirst && p.isNew && p.compared == nil:
@@ -166,7 +166,7 @@ func (p *pullOp) hash(e *env.Env) {
 	e.Do(w)
 }
 
-// hashed sends the hashes of a WorkSums to the peer.
+// hashed sends the hashes of a WorkHashObjects to the peer.
 func (p *pullOp) hashed(e *env.Env, w *replica.Work) {
 	p.hashing--
 	p.progress = max(p.progress, e.Now.Since)
@@ -305,7 +305,7 @@ func (p *pullOp) receivePage(e *env.Env, m *env.Message, h *replica.PageHeader) 
 func (p *pullOp) store(e *env.Env, m *env.Message, h *replica.PageHeader) {
 	size := env.EntriesBytes(m.Entries)
 	data := size - len(m.Entries)*replica.MaxEntryOverhead
-	page := p.newWork(replica.WorkTake)
+	page := p.newWork(replica.WorkMergePage)
 	page.Lower, page.Upper = bytes.Clone(m.Key), bytes.Clone(m.Upper)
 	page.Cold = p.runs.page(m)
 	page.Durability = lsm.Sync

@@ -57,13 +57,13 @@ func (ss *streamSender) pull(from ring.NodeID, m *env.Message) {
 
 func (ss *streamSender) read(step replica.StreamStep, w *replica.Work) {
 	ss.reading[streamID{w.From, w.ID}] = true
-	w.Kind, w.For = replica.WorkLacking, purposeOf(step.Flags)
+	w.Kind, w.For = replica.WorkReadMissing, purposeOf(step.Flags)
 	step.Header = replica.PageHeader{}
 	*replica.StreamOf(w) = step
 	ss.env.Do(w)
 }
 
-// sendPage sends the result of a WorkLacking, and reads the next page if the request's limit
+// sendPage sends the result of a WorkReadMissing, and reads the next page if the request's limit
 // allows.
 func (ss *streamSender) sendPage(w *replica.Work) {
 	e, step := ss.env, replica.StreamOf(w)

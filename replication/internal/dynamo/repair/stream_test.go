@@ -125,7 +125,7 @@ func TestJoinWithLargeValuesStaysWithinMemory(t *testing.T) {
 	// Every page takes a second to store, so that all those that are requested pile up.
 	pages, most := 0, 0
 	joiner.BeforeWork = func(w *replica.Work) (delay time.Duration) {
-		if w.Kind != replica.WorkTake && w.Kind != replica.WorkTakeRecords || len(w.Entries) == 0 {
+		if w.Kind != replica.WorkMergePage && w.Kind != replica.WorkTakeRecords || len(w.Entries) == 0 {
 			return 0
 		}
 		size := env.EntriesBytes(w.Entries)

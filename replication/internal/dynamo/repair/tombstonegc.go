@@ -124,7 +124,7 @@ func (gc *TombstoneGC) tick() {
 			gc.env.Do(replica.NewUnsyncedWork(clock, env.ForNothing))
 		}
 	}
-	w := &replica.Work{Kind: replica.WorkDeleted, For: env.ForCollect, Lower: gc.from,
+	w := &replica.Work{Kind: replica.WorkScanTombstones, For: env.ForCollect, Lower: gc.from,
 		Limit: gc.page, Latest: clock.Reading - gc.env.Config.CollectGrace,
 		Caches: caches, CacheLatest: clock.Reading - shortestGrace}
 	for _, id := range gc.membersWhere(gc.isUnavailable) {
@@ -194,7 +194,7 @@ func (gc *TombstoneGC) membersWhere(matches func(ring.NodeID) bool) (ids []ring.
 
 func (gc *TombstoneGC) workDone(w *replica.Work) {
 	switch w.Kind {
-	case replica.WorkDeleted:
+	case replica.WorkScanTombstones:
 		gc.startCollectRound(w)
 	case replica.WorkOperation:
 		gc.counter.done(gc.env.Now.Since, replica.OperationOf(w).(*replica.TombstoneCount))
@@ -217,7 +217,7 @@ func (gc *TombstoneGC) workDone(w *replica.Work) {
 			return
 		}
 		gc.env.Send(w.From, env.ClassBulk, &m)
-	case replica.WorkDrop:
+	case replica.WorkPurgeTombstones:
 		gc.env.Counts.Collected += uint64(len(w.Result.Entries))
 	}
 }
@@ -273,8 +273,8 @@ func (gc *TombstoneGC) message(from ring.NodeID, m *env.Message) {
 		gc.collected(from, m)
 	case env.MsgPurge:
 		if gc.env.Place.Owns(gc.env.Self, m.Part) && gc.env.Place.Owners(m.Part)[0] == from {
-			gc.env.Do(&replica.Work{Kind: replica.WorkDrop, For: env.ForCollect, Part: m.Part,
-				Entries: cloneKeys(m.Entries), Gen: genOf(m.Body)})
+			gc.env.Do(&replica.Work{Kind: replica.WorkPurgeTombstones, For: env.ForCollect,
+				Part: m.Part, Entries: cloneKeys(m.Entries), Gen: genOf(m.Body)})
 		}
 	}
 }
@@ -394,8 +394,8 @@ func (gc *TombstoneGC) allAgreed(r *collectRound) {
 	}
 	for _, id := range owners {
 		if id == gc.env.Self {
-			gc.env.Do(&replica.Work{Kind: replica.WorkDrop, For: env.ForCollect, Part: r.part,
-				Entries: second, Gen: r.gen + 1})
+			gc.env.Do(&replica.Work{Kind: replica.WorkPurgeTombstones, For: env.ForCollect,
+				Part: r.part, Entries: second, Gen: r.gen + 1})
 			continue
 		}
 		gc.env.Send(id, env.ClassBulk, &env.Message{Kind: env.MsgPurge, ID: r.id, Part: r.part,

@@ -334,7 +334,7 @@ func TestTombstoneRequestsWithLongKeysFitAMessage(t *testing.T) {
 		}
 	}
 	owners, _ := s.Owners("{same}")
-	w := &replica.Work{Kind: replica.WorkDeleted, Limit: repair.MaxCollectPage}
+	w := &replica.Work{Kind: replica.WorkScanTombstones, Limit: repair.MaxCollectPage}
 	owners[0].Replica.Do(w)
 	if n := env.EntriesBytes(w.Result.Entries); n == 0 || n > replica.PageBytes || w.Lower == nil {
 		t.Errorf("a request of %d bytes, continued from %.5x", n, w.Lower)
@@ -391,7 +391,7 @@ func TestTombstonesAreIndexedAfterCrash(t *testing.T) {
 			t.Error(err)
 		}
 		for _, f := range c.Env.Effects {
-			if f.Kind == env.EffectWork && f.Work.Kind == replica.WorkAdopt {
+			if f.Kind == env.EffectWork && f.Work.Kind == replica.WorkApplyTopology {
 				next.Replica.Do(f.Work)
 			}
 		}

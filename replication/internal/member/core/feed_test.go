@@ -272,7 +272,8 @@ func TestStreamSendsOnlyDurableWrites(t *testing.T) {
 		s, _ := watchedCluster(t, bucket)
 		n := s.Nodes[0]
 		part := ring.PartitionOf([]byte(bucket + "/1"))
-		w := &replica.Work{Kind: replica.WorkLacking, Part: part, Stamp: n.Core.Env.Place.Stamp(part), Limit: 1 << 20}
+		w := &replica.Work{Kind: replica.WorkReadMissing, Part: part, Stamp: n.Core.Env.Place.Stamp(part),
+			Limit: 1 << 20}
 		replica.StreamOf(w).Flags = replica.WithRecords
 		if needsSync := n.Replica.Do(w); !needsSync || !w.AwaitsSync() || len(w.Result.Entries) == 0 {
 			t.Errorf("a page of %d objects of %s does not await a sync", len(w.Result.Entries), bucket)

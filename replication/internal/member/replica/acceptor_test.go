@@ -39,7 +39,7 @@ func TestLearnedPurgeGenerationSurvivesRestart(t *testing.T) {
 		return w
 	}
 	restart()
-	page := &replica.Work{Kind: replica.WorkLacking}
+	page := &replica.Work{Kind: replica.WorkReadMissing}
 	replica.StreamOf(page).Gen = 7
 	r.Do(page) // raises it in memory
 	first := learn(7, true)

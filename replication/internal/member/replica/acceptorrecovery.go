@@ -17,7 +17,7 @@ import (
 type RecordTransfer struct {
 	Gen     uint64     // for WorkRecords: the purge generation known to the requester
 	Promise cas.Pledge // the sender's, read before the records
-	Round   uint64     // for WorkComplete: the round that the other owners have closed
+	Round   uint64     // for WorkStartVoting: the round that the other owners have closed
 }
 
 // promiseInGeneration returns the promise of a partition, after raising its purge generation to at
@@ -223,7 +223,7 @@ func (a *acceptor) completeRecovery(w *Work) error {
 	return applyMetadata(a.objects.store, &b) // EnableVoting follows once this is durable
 }
 
-// EnableVoting lets the acceptor vote, after w, a WorkComplete, has become durable. It does
+// EnableVoting lets the acceptor vote, after w, a WorkStartVoting, has become durable. It does
 // nothing and returns false if the partition is locked, because the holder may wait for the disk.
 // It also does so if a later promise has overwritten that of w, because the acceptor would lose its
 // vote at the next restart.

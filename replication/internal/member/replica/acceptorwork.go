@@ -23,12 +23,12 @@ const maxKeptBytes = 8 << 10
 
 var paxosRequests = sync.Pool{New: func() any { return new(PaxosRequest) }}
 
-// NewPaxosWork returns a WorkAnswer for the request m. The key and the value of m must not change
+// NewPaxosWork returns a WorkPaxos for the request m. The key and the value of m must not change
 // while the Work is in use, unless the caller calls [PaxosRequest.CopyRequest].
 func NewPaxosWork(part ring.Partition, m *cas.Message) *Work {
 	q := paxosRequests.Get().(*PaxosRequest)
 	w := &q.work
-	q.Request, w.Kind, w.Part, w.Key, w.Question = *m, WorkAnswer, part, m.Key, q
+	q.Request, w.Kind, w.Part, w.Key, w.Question = *m, WorkPaxos, part, m.Key, q
 	if m.Kind == cas.Promise && m.Holder != cas.Closed {
 		w.Key = cas.CommitKey(part) // the response reports whether this record exists
 	}

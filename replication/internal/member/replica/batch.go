@@ -82,7 +82,7 @@ func (wr *writer) needsDurableResult(w *Work) bool {
 		return !w.Blind && wr.unsynced.hasAnyKeyOf(w)
 	case WorkHintScan, WorkObjects:
 		return wr.unsynced.has(nil)
-	case WorkLacking:
+	case WorkReadMissing:
 		return wr.unsynced.has(nil) || wr.objects.journal.IsOn()
 	case WorkRecords:
 		return wr.objects.journal.IsOn()

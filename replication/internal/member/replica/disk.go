@@ -93,7 +93,7 @@ func (st *objectStore) admit(w *Work, b *lsm.Batch, changes []change) error {
 		b.AllowWhenFull()
 	case len(changes) == 1 && IsPromotionRecord(changes[0].key) && st.promotions.Take(st.disk(), b):
 		b.AllowWhenFull()
-	case w.Kind == WorkAnswer:
+	case w.Kind == WorkPaxos:
 		if w.Question.Request.UsesReserve && MayRewrite(st.disk()) {
 			b.AllowWhenFull()
 		}
@@ -139,7 +139,8 @@ func (c *change) addsData(w *Work) bool {
 	}
 	for i := range c.next.Siblings {
 		if s := &c.next.Siblings[i]; !isDeletion(s) && !c.old.Clock.Covers(s.Dot) {
-			if w.Kind == WorkTake && (!w.isRepair || valueBytes(&c.next) > valueBytes(&c.old)) {
+			if w.Kind == WorkMergePage &&
+				(!w.isRepair || valueBytes(&c.next) > valueBytes(&c.old)) {
 				return true
 			}
 			return !HasDeletion(&c.next) || c.next.SiblingsBytes() > c.old.SiblingsBytes()
@@ -213,9 +214,9 @@ func (r *Replica) refuseIfStalled(w *Work) (isRefused bool) {
 		return false
 	}
 	switch w.Kind {
-	case WorkUpdate, WorkMerge, WorkRead, WorkHint, WorkScan, WorkScanDigest, WorkAnswer, WorkVote,
-		WorkDigests, WorkObjects, WorkLacking, WorkCheck, WorkDrop, WorkRecords, WorkTakeCopies,
-		WorkHolding:
+	case WorkUpdate, WorkMerge, WorkRead, WorkHint, WorkScan, WorkScanDigest, WorkPaxos, WorkVote,
+		WorkDigests, WorkObjects, WorkReadMissing, WorkCheck, WorkPurgeTombstones, WorkRecords,
+		WorkTakeCopies, WorkCountKeys:
 		w.Result = Result{Err: err}
 		return true
 	}

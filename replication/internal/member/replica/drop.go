@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// maxDroppedKeys and maxDroppedReadBytes limit the data that one WorkLeave reads.
+	// maxDroppedKeys and maxDroppedReadBytes limit the data that one WorkDropPartition reads.
 	maxDroppedKeys      = 1024
 	maxDroppedReadBytes = 8 << 20
 )

@@ -101,7 +101,7 @@ func TestDeletionInDoubtUpdatesMerkleTree(t *testing.T) {
 	}, version.KeepSiblings)
 	r.Do(&replica.Work{Kind: replica.WorkMerge, Part: part, Key: key, Object: o})
 	disk.doubt = true
-	w := &replica.Work{Kind: replica.WorkDrop, Part: part, Entries: []replica.Entry{{Part: part, Key: key,
+	w := &replica.Work{Kind: replica.WorkPurgeTombstones, Part: part, Entries: []replica.Entry{{Part: part, Key: key,
 		Digest: o.Digest()}}}
 	r.Do(w)
 	left, _, err := r.Read(part, key)

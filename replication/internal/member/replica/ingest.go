@@ -16,7 +16,7 @@ import (
 )
 
 // A WorkIngest stores many pages of partition streams as SSTables, so that their objects bypass the
-// WAL, the memtable and most compactions. The result is the same as that of a WorkTake per page:
+// WAL, the memtable and most compactions. The result is that of a WorkMergePage per page:
 //
 //  1. Without any lock, the pages are validated and written to tables as if no key existed here.
 //  2. The partitions are locked. The few keys that do exist, mostly from live writes, are merged
@@ -24,7 +24,7 @@ import (
 //     Paxos promises and the Merkle trees go into an overlay, which overrides the tables.
 //  3. The store commits the tables and the overlay atomically, and the partitions are unlocked.
 //
-// A page that is unusual in any way is left to a WorkTake, which also reports its errors.
+// A page that is unusual in any way is left to a WorkMergePage, which also reports its errors.
 
 const (
 	// A page is ingested only if its key range has at most minLocalBytes of local data, or the
@@ -105,7 +105,7 @@ func (r *Replica) ingestPages(w *Work) error {
 	return nil
 }
 
-// add adds the next page to the ingestion, unless it must be left to a WorkTake.
+// add adds the next page to the ingestion, unless it must be left to a WorkMergePage.
 func (in *ingestion) add(page *Work) {
 	size := 0
 	for i := range page.Entries {
@@ -327,7 +327,7 @@ func (in *ingestion) mergeObject(b *lsm.Batch, p *ingestedPart, e *Entry, stored
 		return err
 	}
 	if _, isRecord := cas.RecordOf(old); !isRecord && in.objects.isPaxos(e.Key) {
-		return errOutdated // a WorkTake knows the rules for a legacy object
+		return errOutdated // a WorkMergePage knows the rules for a legacy object
 	}
 	theirs, _ := version.DecodeObject(e.Object) // add has validated it
 	next := version.Merge(old, theirs, in.objects.policy(e.Key))

@@ -91,9 +91,9 @@ func newMoveStory(t *testing.T, seed uint64) *moveStory {
 	must(t, err)
 	s.r.RestoreTrees(&start)
 	for _, part := range storyParts {
-		s.r.Do(&Work{Kind: WorkSums, Part: part, Limit: FirstHashes}) // builds and persists the tree
+		s.r.Do(&Work{Kind: WorkHashObjects, Part: part, Limit: FirstHashes}) // builds and persists the tree
 		for first := 0; first < storyKeys; first += storyKeys / 2 {
-			page := &Work{Kind: WorkTake, Part: part, Stamp: 1}
+			page := &Work{Kind: WorkMergePage, Part: part, Stamp: 1}
 			for i := first; i < first+storyKeys/2; i++ {
 				key, o := storyKey(i), s.write(7+uint32(part), version.Object{})
 				s.streamed[string(DataKey(part, key))] = o

@@ -27,7 +27,7 @@ func (r *Replica) TryDo(w *Work) (sync, done bool) {
 	}
 	switch w.Kind {
 	case WorkRead:
-	case WorkAnswer:
+	case WorkPaxos:
 		if len(w.Question.Request.Record.Value) > MaxInlineBytes {
 			return false, false
 		}
@@ -69,7 +69,7 @@ func DoSmall(r *Replica, w *Work) (sync bool, largeBytes int) {
 	switch w.Kind {
 	case WorkScan, WorkScanDigest: // an iterator cannot tell the size of an object in advance
 		return false, wire.MaxObjectValueBytes / 2
-	case WorkRead, WorkAnswer, WorkUpdate, WorkMerge:
+	case WorkRead, WorkPaxos, WorkUpdate, WorkMerge:
 		if n := PayloadBytes(w); n > MaxInlineBytes {
 			return false, n
 		}
@@ -85,7 +85,7 @@ func DoSmall(r *Replica, w *Work) (sync bool, largeBytes int) {
 
 // PayloadBytes returns the size of the values that w writes.
 func PayloadBytes(w *Work) int {
-	if w.Kind == WorkAnswer {
+	if w.Kind == WorkPaxos {
 		return len(w.Question.Request.Record.Value)
 	}
 	return w.MinBytes()
@@ -93,7 +93,7 @@ func PayloadBytes(w *Work) int {
 
 // ReadBytes returns the size of the result of w, if w has read one key for a request.
 func ReadBytes(w *Work) (size int, isRead bool) {
-	if w.Kind == WorkAnswer {
+	if w.Kind == WorkPaxos {
 		return len(w.Question.Response.Record.Value), w.Question.Request.Kind == cas.Learn
 	}
 	return len(w.Result.Encoded), w.Kind == WorkRead

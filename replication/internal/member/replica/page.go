@@ -56,7 +56,7 @@ func (w *Work) KeepPage(entries []Entry, size int) {
 	}
 }
 
-// ReleasePage recycles the memory of the entries of a WorkLacking or WorkTake that has ended.
+// ReleasePage recycles the memory of the entries of a finished WorkReadMissing or WorkMergePage.
 func (w *Work) ReleasePage() {
 	if p := w.page; p != nil {
 		clear(p.entries)

@@ -87,35 +87,35 @@ func (r *Replica) do(w *Work) (sync bool, err error) {
 			return false, r.recordHints.storeRecordHints(w)
 		}
 		err = r.writer.storeHints(w)
-	case WorkTake:
+	case WorkMergePage:
 		err = r.receivePage(w)
 	case WorkCheck:
 		err = r.tombstones.check(w)
-	case WorkLeave:
+	case WorkDropPartition:
 		if err = r.dropPartitionPage(w); err == nil {
 			err = r.objects.dropFloors(w.Part)
 		}
-	case WorkAdopt:
+	case WorkApplyTopology:
 		if w.Adopt.ToReserve {
 			return false, r.voter.reserveTopology(w.Adopt)
 		}
 		err = r.applyTopology(w.Adopt)
 	case WorkVote:
 		return r.voter.vote(w)
-	case WorkFound:
+	case WorkBootstrap:
 		err = r.voter.storeBootstrapValue(w)
-	case WorkPledge:
+	case WorkStoreFence:
 		err = r.voter.storeRecoveryFence(w)
 	case WorkOperation:
 		err = w.operation.Run(r.objects.store)
 		return err == nil && w.Durability != lsm.NoSync, err
 	case WorkStoreUsers:
 		err = storeUsers(r.objects.store, w.Users)
-	case WorkAnswer:
+	case WorkPaxos:
 		return r.acceptor.respondWithStubs(w)
 	case WorkTakeRecords:
 		err = r.acceptor.receiveRecords(w)
-	case WorkComplete:
+	case WorkStartVoting:
 		err = r.acceptor.completeRecovery(w)
 	default:
 		return false, r.doWithoutSync(w)
@@ -132,24 +132,24 @@ func (r *Replica) doWithoutSync(w *Work) error {
 		return r.objects.checkRead(w, r.objects.scan(w))
 	case WorkRecords:
 		return r.acceptor.recordPage(w)
-	case WorkLacking:
+	case WorkReadMissing:
 		return r.objects.checkRead(w, r.readPage(w))
 	case WorkDigests, WorkObjects:
 		w.Result.Gen = r.acceptor.parts[w.Part].gen.Load()
 		return r.objects.leafPage(w)
-	case WorkSums:
+	case WorkHashObjects:
 		return r.hashObjects(w)
 	case WorkIngest: // it is durable on return
 		return r.ingestPages(w)
-	case WorkEmpty:
+	case WorkPurgeExpired:
 		return r.objects.purgeExpired(w)
-	case WorkHolding:
+	case WorkCountKeys:
 		return r.objects.countBucket(w)
 	case WorkHintScan:
 		return r.hintsOf(HintKindOf(w)).page(w)
 	case WorkHintDone:
 		return r.hintsOf(HintKindOf(w)).removeAllDelivered(w)
-	case WorkHeirs:
+	case WorkRetargetHints:
 		return errors.Join(r.hints.retarget(w), r.recordHints.retarget(w))
 	case WorkBuild:
 		return r.buildTrees(w)
@@ -157,11 +157,11 @@ func (r *Replica) doWithoutSync(w *Work) error {
 		p := r.objects.lock(w.Part)
 		defer p.mu.Unlock()
 		r.trees.persist(w.Part)
-	case WorkDeleted:
+	case WorkScanTombstones:
 		return r.tombstones.page(w)
 	case WorkAgreed:
 		return r.tombstones.recordAgreement(w)
-	case WorkDrop:
+	case WorkPurgeTombstones:
 		return r.tombstones.purge(w)
 	case WorkRelist:
 		return r.tombstones.reindexPartition(w)

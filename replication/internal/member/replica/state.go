@@ -19,7 +19,7 @@ func (r *Replica) HasRemoteTables() bool { return r.objects.hasRemote }
 func (r *Replica) Placement() *ring.Placement { return r.objects.placement.Load() }
 
 // SetPlacement replaces the placement. Work for the previous placement is rejected only after a
-// WorkAdopt has raised the fences of the affected partitions.
+// WorkApplyTopology has raised the fences of the affected partitions.
 func (r *Replica) SetPlacement(p *ring.Placement) { r.objects.placement.Store(p) }
 
 // Rules returns the current bucket rules. The caller must not modify them.
@@ -87,7 +87,7 @@ func (r *Replica) PromisedRound(part ring.Partition) uint64 {
 }
 
 // MarkResponseDurable records that the promise and the purge generation in the response to a
-// WorkAnswer have been synced.
+// WorkPaxos have been synced.
 func (r *Replica) MarkResponseDurable(w *Work) {
 	response := &w.Question.Response
 	r.acceptor.parts[w.Part].markDurable(response.Last, response.Gen)
@@ -100,7 +100,7 @@ func (r *Replica) InitGeneration(generation uint64) { r.voter.generation = gener
 // recovery is in progress.
 func (r *Replica) RecoveryFence() uint64 { return r.voter.recoveryFence.Load() }
 
-// SetRecoveryFence sets the recovery fence in memory. A WorkPledge persists it.
+// SetRecoveryFence sets the recovery fence in memory. A WorkStoreFence persists it.
 func (r *Replica) SetRecoveryFence(generation uint64) { r.voter.recoveryFence.Store(generation) }
 
 // Finish must be called when w has become durable or has failed. If w wrote a multi-key batch, the

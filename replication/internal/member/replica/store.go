@@ -181,7 +181,7 @@ func (r *Replica) LiveWrites() uint64 { return r.objects.written.Load() }
 
 // countWrites counts n objects that w has written.
 func (st *objectStore) countWrites(w *Work, n int) {
-	if w.Kind == WorkTake || w.Kind == WorkTakeRecords {
+	if w.Kind == WorkMergePage || w.Kind == WorkTakeRecords {
 		st.streamed.Add(uint64(n))
 	} else {
 		st.written.Add(uint64(n))

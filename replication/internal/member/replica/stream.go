@@ -27,8 +27,8 @@ const (
 	lockedObjects = 32
 )
 
-// hashObjects executes a WorkSums. If the partition is almost empty, it also builds its Merkle
-// tree, which would otherwise read all streamed objects again.
+// hashObjects executes a WorkHashObjects. If the partition is almost empty, it also builds its
+// Merkle tree, which would otherwise read all streamed objects again.
 func (r *Replica) hashObjects(w *Work) error {
 	err := r.objects.hashObjects(w)
 	if err == nil && !w.Result.Later && len(w.Lower) == 0 && w.Upper == nil &&
@@ -102,7 +102,7 @@ func (s HashSet) has(key, object []byte) bool {
 	return has
 }
 
-// DecodeHashes decodes a list of hashes that WorkSums produced. len(b) must be a multiple of
+// DecodeHashes decodes a list of hashes that WorkHashObjects produced. len(b) must be a multiple of
 // HashBytes.
 func DecodeHashes(b []byte) HashSet {
 	set := make(HashSet, len(b)/HashBytes)

@@ -107,7 +107,8 @@ func DecodePageHeader(b []byte) (h PageHeader, err error) {
 	return h, nil
 }
 
-// StreamStep holds the parameters and results of a WorkSums, WorkLacking or WorkTake.
+// StreamStep holds the parameters and results of a WorkHashObjects, WorkReadMissing or
+// WorkMergePage.
 type StreamStep struct {
 	Selection
 	Header PageHeader // a result on the sender, and a parameter on the receiver

@@ -28,7 +28,7 @@ func TestPullStartsWhileObjectStoreIsUnavailable(t *testing.T) {
 	}
 	disk.Cold = &simdisk.Tier{Unavailable: true}
 	for lower, want := range map[string]error{"": nil, "k": lsm.ErrTierAway} {
-		w := &replica.Work{Kind: replica.WorkSums, Lower: []byte(lower), Limit: replica.FirstHashes}
+		w := &replica.Work{Kind: replica.WorkHashObjects, Lower: []byte(lower), Limit: replica.FirstHashes}
 		if r.Do(w); !errors.Is(w.Result.Err, want) {
 			t.Errorf("hashes from %q on: %v", lower, w.Result.Err)
 		}
@@ -82,10 +82,10 @@ func TestPartitionIsNotLockedForTheObjectStore(t *testing.T) {
 	for _, w := range []*replica.Work{
 		{Kind: replica.WorkUpdate, Key: key, Blind: true},
 		{Kind: replica.WorkMerge, Key: key},
-		{Kind: replica.WorkTake, Entries: entries},
+		{Kind: replica.WorkMergePage, Entries: entries},
 		{Kind: replica.WorkHintDone, Key: key},
 		{Kind: replica.WorkCheck, Entries: entries},
-		{Kind: replica.WorkDrop, Entries: entries},
+		{Kind: replica.WorkPurgeTombstones, Entries: entries},
 		{Kind: replica.WorkRelist},
 		{Kind: replica.WorkTakeRecords, Entries: entries, Copies: new(replica.RecordTransfer)},
 		{Kind: replica.WorkTakeCopies, Entries: entries, Copies: new(replica.RecordTransfer)},
@@ -95,8 +95,8 @@ func TestPartitionIsNotLockedForTheObjectStore(t *testing.T) {
 			t.Errorf("kind %d: %v", w.Kind, w.Result.Err)
 		}
 	}
-	empty := &replica.Work{Kind: replica.WorkEmpty, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
-		Limit: repair.MaxSweepEntries}
+	empty := &replica.Work{Kind: replica.WorkPurgeExpired, Limit: repair.MaxSweepEntries,
+		Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false)}
 	if r.Do(empty); empty.Result.Err != nil {
 		t.Error(empty.Result.Err)
 	}

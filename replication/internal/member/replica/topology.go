@@ -16,7 +16,7 @@ import (
 // ErrStale rejects Work with an outdated partition epoch. The work has had no effect.
 var ErrStale = errors.New("the replicas of the partition have changed")
 
-// TopologyUpdate is the topology that a WorkAdopt stores.
+// TopologyUpdate is the topology that a WorkApplyTopology stores.
 type TopologyUpdate struct {
 	Gained     []ring.Partition // partitions that are new to this node
 	Value      []byte           // the encoded register value

@@ -14,47 +14,47 @@ import (
 type WorkKind uint8
 
 const (
-	WorkUpdate      WorkKind = iota + 1 // read, assign a dot to the write, merge, write
-	WorkMerge                           // read, merge a received object, write
-	WorkRead                            // read one object
-	WorkHint                            // store a hint for Target and Key
-	WorkHintScan                        // read a page of the hints for Target
-	WorkHintDone                        // delete the hint that was delivered to Target
-	WorkDigests                         // read keys and digests of some Merkle leaves
-	WorkObjects                         // read objects of some Merkle leaves, or of Entries
-	WorkBuild                           // build the Merkle tree of a partition
-	WorkDeleted                         // read a page of the tombstones
-	WorkAgreed                          // record that all replicas agree on some tombstones
-	WorkCheck                           // check which tombstones are unchanged
-	WorkDrop                            // purge tombstones that are unchanged
-	WorkScan                            // read a page of a partition for a client
-	WorkScanDigest                      // compute the digest of such a page
-	WorkIncarnation                     // store the incarnation number
-	WorkCaughtUp                        // record that the node has caught up
-	WorkVote                            // vote on a ballot of the topology register
-	WorkAdopt                           // apply a new topology
-	WorkHeirs                           // retarget hints whose target is no longer a replica
-	WorkRelist                          // rebuild the tombstone list of a partition
-	WorkFound                           // store the bootstrap value as a voter
-	WorkSums                            // hash the objects of a partition
-	WorkLacking                         // read a page of the objects that a peer lacks
-	WorkTake                            // merge the objects of such a page
-	WorkKeepTree                        // store the Merkle tree of a streamed partition
-	WorkLeave                           // delete a page of a partition that has moved away
-	WorkPledge                          // store the recovery fence
-	WorkEmpty                           // purge expired values
-	WorkHolding                         // count the keys in the bucket Key
-	WorkAnswer                          // respond to a partition leader (package cas)
-	WorkRecords                         // read a page of Paxos records for an older release
-	WorkTakeRecords                     // apply the Paxos records of a move or a recovery
-	WorkTakeCopies                      // apply Paxos records received through repair
-	WorkDropRecords                     // delete all Paxos records of a partition
-	WorkComplete                        // let this replica vote from now on
-	WorkIngest                          // merge many pages of streams by ingesting SSTables
-	WorkLoadUsers                       // read a user policy
-	WorkStoreUsers                      // store a user policy
-	WorkPruneUsers                      // delete the user policies that another has replaced
-	WorkOperation                       // run an Operation; use it instead of a new kind
+	WorkUpdate          WorkKind = iota + 1 // read, assign a dot to the write, merge, write
+	WorkMerge                               // read, merge a received object, write
+	WorkRead                                // read one object
+	WorkHint                                // store a hint for Target and Key
+	WorkHintScan                            // read a page of the hints for Target
+	WorkHintDone                            // delete the hint that was delivered to Target
+	WorkDigests                             // read keys and digests of some Merkle leaves
+	WorkObjects                             // read objects of some Merkle leaves, or of Entries
+	WorkBuild                               // build the Merkle tree of a partition
+	WorkScanTombstones                      // read a page of the tombstones
+	WorkAgreed                              // record that all replicas agree on some tombstones
+	WorkCheck                               // check which tombstones are unchanged
+	WorkPurgeTombstones                     // purge tombstones that are unchanged
+	WorkScan                                // read a page of a partition for a client
+	WorkScanDigest                          // compute the digest of such a page
+	WorkIncarnation                         // store the incarnation number
+	WorkCaughtUp                            // record that the node has caught up
+	WorkVote                                // vote on a ballot of the topology register
+	WorkApplyTopology                       // apply a new topology
+	WorkRetargetHints                       // retarget hints whose target is no longer a replica
+	WorkRelist                              // rebuild the tombstone list of a partition
+	WorkBootstrap                           // store the bootstrap value as a voter
+	WorkHashObjects                         // hash the objects of a partition
+	WorkReadMissing                         // read a page of the objects that a peer lacks
+	WorkMergePage                           // merge the objects of such a page
+	WorkKeepTree                            // store the Merkle tree of a streamed partition
+	WorkDropPartition                       // delete a page of a partition that has moved away
+	WorkStoreFence                          // store the recovery fence
+	WorkPurgeExpired                        // purge expired values
+	WorkCountKeys                           // count the keys in the bucket Key
+	WorkPaxos                               // respond to a partition leader (package cas)
+	WorkRecords                             // read a page of Paxos records for an older release
+	WorkTakeRecords                         // apply the Paxos records of a move or a recovery
+	WorkTakeCopies                          // apply Paxos records received through repair
+	WorkDropRecords                         // delete all Paxos records of a partition
+	WorkStartVoting                         // let this replica vote from now on
+	WorkIngest                              // merge many pages of streams by ingesting SSTables
+	WorkLoadUsers                           // read a user policy
+	WorkStoreUsers                          // store a user policy
+	WorkPruneUsers                          // delete the user policies that another has replaced
+	WorkOperation                           // run an Operation; use it instead of a new kind
 )
 
 // Work is a storage operation. The core creates it, [Replica.Do] executes it and sets Result, and
@@ -88,29 +88,29 @@ type Work struct {
 	// batch. Only the per-key fields and Result of these entries are used.
 	Others []*Work
 
-	// The comments name the kinds that use a field, without the prefix Work: "take" is WorkTake.
+	// The comments name the kinds that use a field, without the prefix Work: "merge" is WorkMerge.
 	Object  version.Object // merge
-	Targets []uint32       // update, merge: nodes to store hints for; deleted: unavailable ones
+	Targets []uint32       // update, merge: hint targets; scan tombstones: unavailable nodes
 	Target  uint32         // hint scan and done
 	Digest  uint64         // hint done: digest of the delivered object
 	After   []byte         // pages: start after this key
 	Lower   []byte         // scan
 	Upper   []byte
 	Limit   int                // entries of a page
-	Adopt   *TopologyUpdate    // adopt
+	Adopt   *TopologyUpdate    // apply topology
 	Leaves  *[ring.Leaves]bool // digests, objects
-	Entries []Entry            // agreed, check, drop, take
-	Sums    HashSet            // lacking: what the peer has
-	Cold    []RemoteRange      // take: the peer's remote SSTable data
-	Pages   []*Work            // ingest: Work of kind WorkTake
-	page    *pageBuffer        // lacking, take: the memory of the entries
+	Entries []Entry            // agreed, check, purge tombstones, merge page
+	Sums    HashSet            // read missing: what the peer has
+	Cold    []RemoteRange      // merge page: the peer's remote SSTable data
+	Pages   []*Work            // ingest: Work of kind WorkMergePage
+	page    *pageBuffer        // read missing, merge page: the memory of the entries
 	Number  uint32             // incarnation
-	Gen     uint64             // drop: new generation of the Paxos records
-	Due     *ExpiryCursor      // empty: expired values; Limit are purged
-	Ballot  *Ballot            // vote, found
-	Known   *register.Value    // found
+	Gen     uint64             // purge tombstones: new generation of the Paxos records
+	Due     *ExpiryCursor      // purge expired: Limit values are purged
+	Ballot  *Ballot            // vote, bootstrap
+	Known   *register.Value    // bootstrap
 	Users   *UsersRecord       // load, store and prune users
-	// Question is the partition leader's request, for WorkAnswer.
+	// Question is the partition leader's request, for WorkPaxos.
 	Question *PaxosRequest
 	// Copies describes the Paxos records for WorkRecords and the kinds after it. It also marks the
 	// work on record hints; see HintKindOf.
@@ -175,8 +175,9 @@ func OperationOf(w *Work) Operation { return w.operation }
 // IsBulk reports whether the work reads or writes many objects.
 func (w *Work) IsBulk() bool {
 	switch w.Kind {
-	case WorkBuild, WorkRelist, WorkSums, WorkLacking, WorkTake, WorkKeepTree, WorkLeave,
-		WorkEmpty, WorkHolding, WorkRecords, WorkTakeRecords, WorkDropRecords, WorkIngest:
+	case WorkBuild, WorkRelist, WorkHashObjects, WorkReadMissing, WorkMergePage, WorkKeepTree,
+		WorkDropPartition, WorkPurgeExpired, WorkCountKeys, WorkRecords, WorkTakeRecords,
+		WorkDropRecords, WorkIngest:
 		return true
 	}
 	switch w.operation.(type) {
@@ -217,14 +218,14 @@ type Result struct {
 	Changed bool           // merge: the store changed
 	Durable bool           // false when applied; true once durable as requested
 	Entries []Entry        // pages
-	Ended   []Entry        // empty: linearizable keys for the partition leader to delete
+	Ended   []Entry        // purge expired: linearizable keys for the leader to delete
 	More    bool           // pages: more entries follow
 	Any     bool           // check: pending hints prevent purging in this partition
 	Digest  uint64         // read; scan digest: see PageDigest
-	Holding wire.Holding   // holding
+	Holding wire.Holding   // count keys
 	Gen     uint64         // objects: tombstone purge generation before the read
-	Later   bool           // sums: retry later; see objectStore.isTieringBacklogged
-	Read    int            // sums, lacking: bytes examined
+	Later   bool           // hash objects: retry later; see objectStore.isTieringBacklogged
+	Read    int            // hash objects, read missing: bytes examined
 }
 
 // digestOf returns o.Digest(). It is faster if the encoding is given, because most objects are
@@ -244,8 +245,8 @@ type Entry struct {
 	Stamp   version.Stamp
 	Object  []byte // encoded; nil if only digests were requested
 	Corrupt bool   // WorkHintScan: the object cannot be read
-	Remote  bool   // WorkLacking: the object is in a remote SSTable
-	Agreed  bool   // WorkDeleted: all owners had it one grace period ago
+	Remote  bool   // WorkReadMissing: the object is in a remote SSTable
+	Agreed  bool   // WorkScanTombstones: all owners had it one grace period ago
 }
 
 // Arena allocates the keys and objects of a page in chunks. Together with presized responses, it

@@ -99,15 +99,16 @@ func TestBackgroundWorkYieldsAfterSmallSteps(t *testing.T) {
 		run("building a tree", &Work{Kind: WorkBuild, Entries: []Entry{{Part: 0}}})
 		keys := run("digests", &Work{Kind: WorkDigests, Leaves: &leaves})
 		run("named objects", &Work{Kind: WorkObjects, Entries: keys})
-		run("hashes", &Work{Kind: WorkSums, Limit: MaxHashes})
-		run("a page of a stream", &Work{Kind: WorkLacking, Limit: PageBytes})
-		purged := run("expiry", &Work{Kind: WorkEmpty, Due: NewExpiryCursor(MinuteMillis, false), Limit: math.MaxInt})
+		run("hashes", &Work{Kind: WorkHashObjects, Limit: MaxHashes})
+		run("a page of a stream", &Work{Kind: WorkReadMissing, Limit: PageBytes})
+		purged := run("expiry", &Work{Kind: WorkPurgeExpired, Due: NewExpiryCursor(MinuteMillis, false),
+			Limit: math.MaxInt})
 		r.ExpectReindex(0)
 		run("indexing tombstones", &Work{Kind: WorkRelist})
-		deleted := run("listing tombstones", &Work{Kind: WorkDeleted, Limit: size.objects})
+		deleted := run("listing tombstones", &Work{Kind: WorkScanTombstones, Limit: size.objects})
 		run("checking tombstones", &Work{Kind: WorkCheck, Entries: deleted})
 		run("agreeing on tombstones", &Work{Kind: WorkAgreed, Entries: deleted})
-		dropped := run("purging tombstones", &Work{Kind: WorkDrop, Entries: deleted})
+		dropped := run("purging tombstones", &Work{Kind: WorkPurgeTombstones, Entries: deleted})
 		if len(purged) != size.objects || len(dropped) != size.objects {
 			t.Errorf("%d values and %d tombstones of %d were purged", len(purged), len(dropped), size.objects)
 		}

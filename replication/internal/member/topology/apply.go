@@ -60,7 +60,7 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 	tm.users.topologyChanged()
 	tm.catchUp.Finish()
 	tm.env.AnnounceMembers()
-	tm.env.Do(&replica.Work{Kind: replica.WorkAdopt, For: env.ForTopology,
+	tm.env.Do(&replica.Work{Kind: replica.WorkApplyTopology, For: env.ForTopology,
 		Adopt: tm.topologyUpdate()})
 	tm.incarnation.checkIncarnationQuery()
 	return nil
@@ -85,11 +85,11 @@ func (tm *Manager) tickStore() {
 		return
 	}
 	tm.storeNext = 0
-	tm.env.Do(&replica.Work{Kind: replica.WorkAdopt, For: env.ForTopology,
+	tm.env.Do(&replica.Work{Kind: replica.WorkApplyTopology, For: env.ForTopology,
 		Adopt: tm.topologyUpdate()})
 }
 
-// topologyUpdate returns the parameters of a WorkAdopt for the current topology.
+// topologyUpdate returns the parameters of a WorkApplyTopology for the current topology.
 func (tm *Manager) topologyUpdate() *replica.TopologyUpdate {
 	return &replica.TopologyUpdate{Value: tm.env.Encoded, Version: tm.env.Known.Turn,
 		Generation: tm.env.Generation(), Epoch: tm.env.Place.Epoch, Placement: tm.env.Place,
@@ -101,7 +101,7 @@ func (tm *Manager) topologyStored(w *replica.Work) {
 	// the fences are raised; use the reserve and retry later
 	case w.Result.Err != nil && !a.ToReserve:
 		tm.storeNext, a.ToReserve = tm.env.Now.Since+StorePause, true
-		tm.env.Do(&replica.Work{Kind: replica.WorkAdopt, For: env.ForTopology, Adopt: &a})
+		tm.env.Do(&replica.Work{Kind: replica.WorkApplyTopology, For: env.ForTopology, Adopt: &a})
 	case w.Result.Err == nil && (w.Result.Durable || a.ToReserve):
 		tm.env.Stored = max(tm.env.Stored, w.Adopt.Epoch)
 		tm.reports.due, tm.rebalancer.due = true, true

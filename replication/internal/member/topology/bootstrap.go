@@ -97,7 +97,7 @@ func (f *bootstrapOp) next(e *env.Env) {
 		}
 	case !f.votes:
 		known := e.Known
-		e.Do(&replica.Work{Kind: replica.WorkFound, For: env.ForBootstrap, ID: f.id,
+		e.Do(&replica.Work{Kind: replica.WorkBootstrap, For: env.ForBootstrap, ID: f.id,
 			Durability: lsm.Sync, Ballot: &replica.Ballot{Voter: f.manager.voter(),
 				Generation: e.Generation()}, Known: &known})
 	case len(f.manager.proposing) == 0:

@@ -105,7 +105,7 @@ func (b *bucketOp) ask(e *env.Env, node ring.NodeID) {
 	b.asked[node], b.asking = e.Now.Since, append(b.asking, id)
 	e.Begin(id, b)
 	if node == e.Self {
-		e.Do(&replica.Work{Kind: replica.WorkHolding, For: env.ForBucket, ID: id,
+		e.Do(&replica.Work{Kind: replica.WorkCountKeys, For: env.ForBucket, ID: id,
 			Key: []byte(b.change.Bucket)})
 		return
 	}
@@ -237,11 +237,11 @@ func (tm *Manager) startHolding(from env.Origin, op *wire.Op, name string) {
 	}
 	h := &holdingOp{tm.env.NewID(), from}
 	tm.env.Begin(h.id, h)
-	tm.env.Do(&replica.Work{Kind: replica.WorkHolding, For: env.ForBucket, ID: h.id,
+	tm.env.Do(&replica.Work{Kind: replica.WorkCountKeys, For: env.ForBucket, ID: h.id,
 		Key: []byte(name)})
 }
 
-// holdingCounted handles the result of a WorkHolding.
+// holdingCounted handles the result of a WorkCountKeys.
 func (tm *Manager) holdingCounted(w *replica.Work) {
 	h := w.Result.Holding
 	if w.Result.Err != nil {

@@ -57,7 +57,7 @@ func TestLevelRisesWhenAnotherProposalCompletesBootstrap(t *testing.T) {
 	})
 	n := s.Nodes[0]
 	n.BeforeWork = func(w *replica.Work) time.Duration {
-		if w.Kind != replica.WorkFound {
+		if w.Kind != replica.WorkBootstrap {
 			return 0
 		}
 		const delay = 10 * time.Millisecond // so that only the sync of this Work is slow

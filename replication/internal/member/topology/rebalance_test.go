@@ -99,7 +99,7 @@ func TestSecondChangeIsStoredFirst(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, f := range n.Core.Env.Effects {
-			if f.Kind == env.EffectWork && f.Work.Kind == replica.WorkAdopt {
+			if f.Kind == env.EffectWork && f.Work.Kind == replica.WorkApplyTopology {
 				adopt = append(adopt, f.Work)
 			}
 		}

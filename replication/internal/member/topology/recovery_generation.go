@@ -90,7 +90,7 @@ func (tm *Manager) raiseFence(generation uint64, from ring.NodeID, id uint64) {
 	tm.endProposals()
 	tm.fence, tm.fenceExpires = generation, tm.env.Now.Since+FenceTimeout
 	tm.env.Replica.SetRecoveryFence(generation)
-	tm.env.Do(&replica.Work{Kind: replica.WorkPledge, For: env.ForFence, From: from, ID: id,
+	tm.env.Do(&replica.Work{Kind: replica.WorkStoreFence, For: env.ForFence, From: from, ID: id,
 		Durability: lsm.Sync})
 }
 
@@ -103,7 +103,7 @@ func (tm *Manager) fenceStored(w *replica.Work) {
 func (tm *Manager) liftFence() {
 	tm.fence = 0
 	tm.env.Replica.SetRecoveryFence(0)
-	tm.env.Do(&replica.Work{Kind: replica.WorkPledge, For: env.ForNothing})
+	tm.env.Do(&replica.Work{Kind: replica.WorkStoreFence, For: env.ForNothing})
 }
 
 func (tm *Manager) tickFence() {
