@@ -46,7 +46,8 @@ func TestIndexedListFindsWhatTheListFinds(t *testing.T) {
 			}
 			hint := min(max(want+r.IntN(9)-4, 0), len(x.list))
 			if got, in := x.findNear(key, hint); got != want || in != wantIn {
-				t.Fatalf("seed %d: findNear(%v, %d) returns %d, %v; want %d, %v", seed, key, hint, got, in, want, wantIn)
+				t.Fatalf("seed %d: findNear(%v, %d) returns %d, %v; want %d, %v",
+					seed, key, hint, got, in, want, wantIn)
 			}
 		}
 	}

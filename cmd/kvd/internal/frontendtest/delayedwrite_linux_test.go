@@ -86,8 +86,11 @@ func TestDelayedWriteOfAClientThatHasGivenUpUndoesNothing(t *testing.T) {
 			close(store.release)
 			if c.resets {
 				await(t, "the end of the session", func() bool { return connectedClients(other) == 1 })
-			} else if replies, err := io.ReadAll(impatient.In); err != nil || !strings.Contains(string(replies), "closed its") {
-				t.Errorf("got %q, %v; want a refusal", replies, err)
+			} else {
+				replies, err := io.ReadAll(impatient.In)
+				if err != nil || !strings.Contains(string(replies), "closed its") {
+					t.Errorf("got %q, %v; want a refusal", replies, err)
+				}
 			}
 			exchange{"GET key\r\n", "$3\r\nnew\r\n"}.run(other)
 		})
