@@ -303,7 +303,7 @@ groups:
         annotations:
           summary: "One node blocks the rebalancing of {{ $value }} partitions"
           action: "Run kvd node ls to find the node and the cause."
-          runbook: docs/operations.md#if-rebalancing-does-not-progress
+          runbook: docs/reference/nodes.md#if-rebalancing-does-not-progress
 
       - alert: KvdMovesStalled
         expr: kvd_moving_partitions > 0 and changes(kvd_moving_partitions[1h]) == 0
@@ -312,7 +312,7 @@ groups:
         annotations:
           summary: "Rebalancing has made no progress for an hour, with {{ $value }} partitions left"
           action: "Run kvd health to see whether rebalancing is paused or blocked."
-          runbook: docs/operations.md#if-rebalancing-does-not-progress
+          runbook: docs/reference/nodes.md#if-rebalancing-does-not-progress
 
       # These two need kvd mirror run --metrics. The lag is also high during a long first copy.
       - alert: KvdMirrorLagging
