@@ -248,3 +248,26 @@ func TestForwardsOfARefusedWrite(t *testing.T) {
 		}
 	}
 }
+
+// The relay found the only owner with room, which stored the write, and so turned a refusal into an unknown outcome.
+func TestRelayStopsIfTooFewDisksHaveRoom(t *testing.T) {
+	s := sim.ChangingCluster(t, 5, 3)
+	owners, others := s.Owners("k")
+	relay, last := others[0], owners[2]
+	last.Degrade(sim.Slowness{Reads: 5 * time.Millisecond}) // so that the relay prefers the others
+	s.PutAll(t, relay, 100, ring.Quorum)
+	for _, n := range []*sim.Node{owners[0], owners[1], relay} {
+		n.Disk.LeaveRoom(0)
+	}
+	for _, c := range []struct {
+		fill  *sim.Node
+		level ring.Level
+		want  error
+	}{{relay, ring.Quorum, nil}, {others[1], ring.Quorum, lsm.ErrDiskFull}, {relay, ring.One, nil}} {
+		c.fill.Disk.LeaveRoom(0)
+		s.RunFor(2 * env.DiskReportInterval)
+		if _, err := s.Put(relay, "k", "v", c.level, false); !errors.Is(err, c.want) {
+			t.Errorf("at %v: got %v, want %v", c.level, err, c.want)
+		}
+	}
+}

@@ -6,6 +6,7 @@ import (
 
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // A member whose disk is low on space, full or stalled tells its peers every DiskReportInterval.
@@ -59,4 +60,16 @@ func (e *Env) IsFull(part ring.Partition) bool {
 	}
 	_, isEnough := e.Place.Enough(part, ring.Quorum, withRoom)
 	return !isEnough
+}
+
+// lacksRoomFor reports whether the members without a full disk are too few for the level of a
+// write, even with the fallback replicas that it may use.
+func (e *Env) lacksRoomFor(op *wire.Op, part ring.Partition) bool {
+	missing, _ := op.Level.Need(len(e.Place.Owners(part))) // an owner rejects an invalid level
+	for _, m := range e.Place.Members {
+		if (!op.Strict || e.Place.Owns(m.ID, part)) && e.DiskOf(m.ID) != replica.DiskFull {
+			missing--
+		}
+	}
+	return missing > 0
 }

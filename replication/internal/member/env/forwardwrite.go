@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/lsm"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
@@ -76,7 +77,10 @@ func (f *forwardOp) writeResponded(e *Env, m *Message) {
 	if next.Step == sender.NextNode {
 		w.refusers = append(w.refusers, f.to)
 		f.to = e.bestOwner(w.part, func(id ring.NodeID) bool { return w.mayGoTo(e, id) })
-		if f.to == "" || m.Timing.IsLate { // see Transit.MayRepeat
+		// An owner with room would store the write in vain, and could only report it as in doubt.
+		_, err := wire.DecodeAnswer(m.Body)
+		isFutile := errors.Is(err, lsm.ErrDiskFull) && e.lacksRoomFor(&w.op, w.part)
+		if f.to == "" || isFutile || m.Timing.IsLate { // see Transit.MayRepeat
 			next = w.call.RouteEnded(&w.op, e.Now.Since)
 		}
 	}
