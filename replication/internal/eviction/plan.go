@@ -51,7 +51,7 @@ func isDiskCritical(d lsm.DiskMetrics) bool {
 func shareForDisk(d lsm.DiskMetrics, cacheBytes, liveBytes int64) float64 {
 	room := cacheBytes + d.AvailableBytes
 	keep := max(min(int64(diskLow*float64(room)), room-2*d.ReserveBytes), 0)
-	if keep == 0 { // also if the keys are so few that liveBytes is estimated at 0
+	if keep == 0 && liveBytes == 0 { // the keys are too few for the estimate
 		return 1
 	}
 	if liveBytes <= max(keep, (keep+diskLimit(d, cacheBytes))/2) {

@@ -55,3 +55,10 @@ func TestFullDiskWithTinyCacheDoesNotAwaitEviction(t *testing.T) {
 		}
 	}
 }
+
+func TestNearlyFullDiskKeepsACacheThatIsMostlyGarbage(t *testing.T) {
+	d := lsm.DiskMetrics{CapacityBytes: 1 << 30, ReserveBytes: 1 << 26, AvailableBytes: 1 << 25}
+	if share := shareForDisk(d, 1<<26, 1<<20); share != 0 {
+		t.Errorf("%v is evicted although a compaction suffices", share)
+	}
+}
