@@ -119,6 +119,9 @@ func (s *session) noteExpectedReplies() {
 		s.usesNoop = s.usesNoop || q.server == noopCommand
 		isUnawaited := q.isQuiet && q.verb != verbGet && !s.usesNoop
 		expects = expects || !q.isNoreply && !isUnawaited && q.server != quitCommand
+		if q.server == quitCommand {
+			s.NoteQuit()
+		}
 	}
 	s.SetExpectsReply(expects)
 }

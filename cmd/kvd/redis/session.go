@@ -83,6 +83,8 @@ func (s *session) take() error {
 			r.command = refusedWatch(err)
 		case err != nil:
 			r.command = refused(err)
+		case r.name == "quit":
+			s.NoteQuit()
 		}
 		s.Requests = append(s.Requests, r)
 		// This command may change how the next one is parsed: its limits, or its database.

@@ -56,7 +56,7 @@ func (w *closeWatch) inspectAfter(d time.Duration, conn net.Conn) {
 	})
 }
 
-// stop ends the inspections, because the node is about to close the socket.
+// stop ends the inspections. No further close counts as late.
 func (w *closeWatch) stop() {
 	w.mu.Lock()
 	defer w.mu.Unlock()

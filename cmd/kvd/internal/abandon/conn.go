@@ -125,6 +125,10 @@ func (c *Conn) hasStoppedWaiting() bool {
 	return c != nil && c.isDelayed.Load() && !c.expectsNoReply.Load() && c.closing.isLate(c.Conn)
 }
 
+// NoteQuit records that the client has sent QUIT. Only a script sends that without waiting for the
+// earlier replies, so it does not withdraw delayed commands, however late it closes.
+func (c *Conn) NoteQuit() { c.closing.stop() }
+
 // SetExpectsReply records whether the client waits for a reply to the commands that run next. By
 // default, it does.
 func (c *Conn) SetExpectsReply(expects bool) { c.expectsNoReply.Store(!expects) }

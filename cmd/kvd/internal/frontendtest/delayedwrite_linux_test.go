@@ -123,21 +123,23 @@ func TestScriptThatSleepsAndClosesLosesNoDelayedWrite(t *testing.T) {
 	for name, c := range map[string]struct {
 		sleep time.Duration
 		close func(*net.TCPConn) error
+		last  string
 	}{
-		"closes at once":    {0, (*net.TCPConn).Close},
-		"closes later":      {time.Second, (*net.TCPConn).Close},
-		"half-closes later": {time.Second, (*net.TCPConn).CloseWrite},
-		"resets later":      {time.Second, reset},
+		"closes at once":          {0, (*net.TCPConn).Close, ""},
+		"closes later":            {time.Second, (*net.TCPConn).Close, ""},
+		"half-closes later":       {time.Second, (*net.TCPConn).CloseWrite, ""},
+		"resets later":            {time.Second, reset, ""},
+		"quits, and closes later": {3 * time.Second, (*net.TCPConn).Close, "QUIT\r\n"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			store, s := startHeldStore(t)
 			script, other := storetest.Dial(t, s.Addr()), storetest.Dial(t, s.Addr())
-			script.Send("SET slow v\r\nSET a 1\r\nSET b 1\r\nMSET c 1 last 1\r\n")
+			script.Send("SET slow v\r\nSET a 1\r\nSET b 1\r\nMSET c 1 last 1\r\n" + c.last)
 			sent := time.Now()
 			time.Sleep(c.sleep)
 			_ = c.close(script.Conn.(*net.TCPConn))
-			if time.Since(sent) > 1400*time.Millisecond {
+			if c.last == "" && time.Since(sent) > 1400*time.Millisecond {
 				close(store.release)
 				t.Skip("the machine has delayed the script until it looks like a timeout")
 			}

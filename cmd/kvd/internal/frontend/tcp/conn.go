@@ -63,6 +63,9 @@ func (c *Conn) Arrived() { c.hasNewCommand = true }
 // not, closing the connection does not withdraw them; see package abandon.
 func (c *Conn) SetExpectsReply(expects bool) { c.watched.SetExpectsReply(expects) }
 
+// NoteQuit records that the commands that have arrived end with QUIT; see package abandon.
+func (c *Conn) NoteQuit() { c.watched.NoteQuit() }
+
 // Use protects the connection from being closed for another, because its client has sent a command
 // that it may send. It returns false if that has happened already.
 func (c *Conn) Use() bool {
