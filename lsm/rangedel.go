@@ -74,8 +74,11 @@ func (r *rangeTombstones) noteSearches(s *readState, view *rangedel.View) {
 	r.extraSearches.Store(0)
 	r.db.mu.Lock()
 	defer r.db.mu.Unlock()
-	if len(r.live) > 2 && !r.db.closing {
-		r.setLocked(r.live.Merged(r.hasCutLocked))
+	if r.db.closing {
+		return
+	}
+	if merged := r.live.Merged(r.hasCutLocked); len(merged) < len(r.live) {
+		r.setLocked(merged)
 	}
 }
 

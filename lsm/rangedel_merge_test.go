@@ -41,7 +41,7 @@ func TestScansMergeTheLayersOfRangeTombstones(t *testing.T) {
 		for range 10 {
 			expect(db.NewIter(IterOptions{}), keys*2/3)
 		}
-		if after := len(db.state.Load().ranges); before <= 2 || after != 2 {
+		if after := len(db.state.Load().ranges); after >= before || after > 4 {
 			t.Errorf("scans have turned %d layers into %d", before, after)
 		}
 		if !isReadOnly {

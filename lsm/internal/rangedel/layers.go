@@ -89,16 +89,18 @@ func merge(older, newer *layer, cuts Cuts) *layer {
 	return merged
 }
 
-// Merged returns r with all layers merged, except for the newest, which need not be visible.
-func (r Layers) Merged(cuts Cuts) Layers {
-	if len(r) <= 2 {
-		return r
+// Merged returns r with the layers between two cuts merged, except for the newest layer, which need
+// not be visible. A merge across a cut would keep its parts, and so add a copy with each call.
+func (r Layers) Merged(cuts Cuts) (merged Layers) {
+	for _, l := range slices.Backward(r) {
+		if n := len(merged); n > 1 && !cuts(l.oldest, merged[n-1].newest) {
+			merged[n-1] = merge(l, merged[n-1], nil)
+		} else {
+			merged = append(merged, l)
+		}
 	}
-	all := r[len(r)-2]
-	for _, l := range slices.Backward(r[:len(r)-2]) {
-		all = merge(l, all, cuts)
-	}
-	return Layers{all, r[len(r)-1]}
+	slices.Reverse(merged)
+	return merged
 }
 
 // Weight is proportional to the time that Merged takes.

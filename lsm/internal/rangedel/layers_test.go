@@ -154,6 +154,27 @@ func TestLayersStayLogarithmic(t *testing.T) {
 	}
 }
 
+// Each merge across a snapshot once kept the previous list as one of its parts.
+func TestMergesBesideASnapshotAddNoCopies(t *testing.T) {
+	const n, snapshot = 2000, 500
+	hasCut := func(from, to sstable.Seq) bool { return from <= snapshot && snapshot < to }
+	var layers Layers
+	for i := range n {
+		layers = layers.With(tombstone(2*i, 2*i+1, sstable.Seq(i+1)), hasCut)
+		if i > n/2 {
+			layers = layers.Merged(hasCut)
+		}
+	}
+	stored := 0
+	for _, l := range layers {
+		_, s := l.shape()
+		stored += s
+	}
+	if len(layers) > 4 || stored > 4*n {
+		t.Errorf("%d layers store %d tombstones", len(layers), stored)
+	}
+}
+
 // One search of the index crosses any number of adjacent tombstones.
 func TestRunIndexFindsTheEndsOfALongRun(t *testing.T) {
 	const n = 1000
