@@ -103,6 +103,29 @@ func TestBriefRunsThatOnlyDeleteFreeTheirValues(t *testing.T) {
 	}
 }
 
+// The deletes are too small for a flush in Close, so only later runs can find their garbage.
+func TestSmallRunsFreeWhatOneRunHasDeleted(t *testing.T) {
+	const deleted = separatedKeys * 4 / 5
+	for _, isRange := range []bool{false, true} {
+		withBriefRuns(t, func(b *briefRuns) {
+			for i := range deleted {
+				delete(b.want, string(separatedKey(i)))
+				if !isRange {
+					b.delete(i)
+				}
+			}
+			if isRange {
+				b.must(b.DeleteRange(nil, separatedKey(deleted), NoSync))
+			}
+			for range 30 {
+				b.reopen()
+				b.put(0, 10)
+			}
+			b.expectValues(separatedKeys/5, separatedKeys*2/5)
+		})
+	}
+}
+
 func TestCloseExaminesValueFilesOnlyAfterABriefRunThatWrites(t *testing.T) {
 	withBriefRuns(t, func(b *briefRuns) {
 		for name, c := range map[string]struct {
@@ -158,6 +181,7 @@ func TestFailedCollectionInCloseLosesNothing(t *testing.T) {
 				for i := range keysPerRun {
 					s.must(db.Delete(separatedKey(i), Sync))
 				}
+				s.must(db.Flush())
 				synctest.Wait()
 				left.Store(first)
 				_ = db.Close() // it may report the fault
