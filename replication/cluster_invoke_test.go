@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -26,7 +27,12 @@ func TestOverloadedLeaderCompletesAcceptedCommands(t *testing.T) {
 		}
 		for _, c := range l.nodes {
 			c.HandleInvocations(func(invocation context.Context, _ time.Time, _ []byte) []byte {
-				for c.core.Env.Admit() { // takes all places
+				for range 2 * c.core.Env.Config.MaxPending { // as by the requests of other handlers
+					c.core.Env.Admit(env.Origin{})
+				}
+				response, _ := c.Call(t.Context(), (&wire.Op{Kind: wire.KindRing}).Encode(), nil)
+				if _, err := wire.DecodeAnswer(response); err != nil {
+					t.Errorf("an administrative request returns %v", err)
 				}
 				if err := write(t.Context(), c); !errors.Is(err, wire.ErrOverloaded) {
 					t.Errorf("a new request returns %v, want ErrOverloaded", err)

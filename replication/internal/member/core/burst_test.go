@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/wire"
 )
@@ -52,7 +53,7 @@ func TestBusyNodeGivesItsPeersMoreTime(t *testing.T) {
 			l.burst(loadKeys, l.Nodes) // elects the leaders
 			for _, n := range l.Nodes {
 				for range c.longPolls {
-					n.Core.Env.Admit()
+					n.Core.Env.Admit(env.Origin{})
 					n.Core.Env.AddLongPolls(1)
 				}
 			}

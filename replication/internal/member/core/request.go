@@ -18,9 +18,6 @@ import (
 // It must be shorter than the tombstone grace period of a cache; see repair.TombstoneGC.
 const MaxRequestTime = time.Minute
 
-// adminPending is the number of administrative requests that may exceed Config.MaxPending.
-const adminPending = 256
-
 // forwardCopies is how often a forwarded write is in memory: in the request, the object, the batch
 // and the messages to the other replicas.
 const forwardCopies = 5
@@ -34,9 +31,8 @@ func originOf(node ring.NodeID, token uint64, op *wire.Op) env.Origin {
 // commands always continue. They count too, so that new requests are rejected in their place.
 func (s *Shard) request(r *clientRequest) {
 	from := originOf("", r.token, &r.op)
-	isAdmitted := s.Env.Admit()
-	hasReserve := from.IsAdmin && s.Env.Pending() <= s.Env.Config.MaxPending+adminPending
-	if !isAdmitted && !hasReserve && !r.isAccepted {
+	isAdmitted := s.Env.Admit(from)
+	if !isAdmitted && !r.isAccepted {
 		s.Env.Counts.Overloaded++
 		s.Env.Reject(from, wire.ErrOverloaded)
 		return

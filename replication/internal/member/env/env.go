@@ -139,6 +139,9 @@ func (e *Env) Respond(o Origin, response []byte) {
 	response = e.fitResponse(o, response)
 	if o.Node == "" {
 		e.shared.pending.Add(-1)
+		if o.IsAdmin {
+			e.shared.admin.Add(-1)
+		}
 		e.Effects = append(e.Effects, Effect{Kind: EffectAnswer, Token: o.Token, Answer: response})
 		return
 	}

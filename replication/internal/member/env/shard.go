@@ -72,6 +72,7 @@ type shared struct {
 	_         [64]byte     // every request writes pending, and every step reads view
 	pending   atomic.Int64 // client requests in flight
 	forwarded atomic.Int64 // requests of peers in flight
+	admin     atomic.Int64 // the part of pending that has Origin.IsAdmin
 	longPolls atomic.Int64 // the part of pending that only waits for changes
 }
 
@@ -142,9 +143,16 @@ func (o *Output) encode(m *Message) []byte {
 	return o.buffer[at:len(o.buffer):len(o.buffer)]
 }
 
+// adminPending is the number of administrative requests that Config.MaxPending does not reject.
+const adminPending = 256
+
 // Admit counts a client request as in flight until Respond. It returns false if the node has more
-// than Config.MaxPending of them.
-func (e *Env) Admit() bool { return e.shared.pending.Add(1) <= int64(e.Config.MaxPending) }
+// than Config.MaxPending of them, unless the request fits in the reserve for administration.
+func (e *Env) Admit(o Origin) bool {
+	hasPlace := e.shared.pending.Add(1) <= int64(e.Config.MaxPending)
+	hasReserve := o.IsAdmin && e.shared.admin.Add(1) <= adminPending
+	return hasPlace || hasReserve
+}
 
 // Pending returns the number of client requests in flight in all shards.
 func (e *Env) Pending() int { return int(e.shared.pending.Load()) }
