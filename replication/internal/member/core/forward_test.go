@@ -271,3 +271,18 @@ func TestRelayStopsIfTooFewDisksHaveRoom(t *testing.T) {
 		}
 	}
 }
+
+func TestRelayCountsNoDeadMemberAsHavingRoom(t *testing.T) {
+	s := sim.ChangingCluster(t, 5, 3)
+	owners, others := s.Owners("k")
+	owners[2].Degrade(sim.Slowness{Reads: 5 * time.Millisecond})
+	s.PutAll(t, others[0], 100, ring.Quorum)
+	for _, n := range []*sim.Node{owners[0], owners[1], others[0]} {
+		n.Disk.LeaveRoom(0)
+	}
+	others[1].Crash()
+	s.RunFor(30 * time.Second)
+	if _, err := s.Put(others[0], "k", "v", ring.Quorum, false); !errors.Is(err, lsm.ErrDiskFull) {
+		t.Errorf("got %v, want ErrDiskFull", err)
+	}
+}

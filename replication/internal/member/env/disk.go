@@ -62,14 +62,19 @@ func (e *Env) IsFull(part ring.Partition) bool {
 	return !isEnough
 }
 
-// lacksRoomFor reports whether the members without a full disk are too few for the level of a
-// write, even with the fallback replicas that it may use.
+// lacksRoomFor reports whether the members that could store a write are too few for its level, even
+// with the fallback replicas that it may use. A full disk still accepts a delete.
 func (e *Env) lacksRoomFor(op *wire.Op, part ring.Partition) bool {
 	missing, _ := op.Level.Need(len(e.Place.Owners(part))) // an owner rejects an invalid level
 	for _, m := range e.Place.Members {
-		if (!op.Strict || e.Place.Owns(m.ID, part)) && e.DiskOf(m.ID) != replica.DiskFull {
+		disk := e.DiskOf(m.ID)
+		hasRoom := !op.Strict && !disk.LacksRoom() // for a hint
+		if e.Place.Owns(m.ID, part) {
+			hasRoom = disk != replica.DiskFull
+		}
+		if hasRoom && e.Reachable(m.ID) {
 			missing--
 		}
 	}
-	return missing > 0
+	return missing > 0 && !op.Tombstone
 }
