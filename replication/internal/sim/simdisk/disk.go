@@ -313,7 +313,7 @@ func (d *Disk) DurableTo(mark int) {
 // durable after a delay that the simulator chooses.
 func (d *Disk) Sync(lsm.Durability) error {
 	if d.Failure.IsReadOnly {
-		return lsm.ErrReadOnly
+		return errFailedSync
 	}
 	d.DurableTo(d.Mark())
 	return nil

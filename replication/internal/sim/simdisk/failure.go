@@ -1,6 +1,7 @@
 package simdisk
 
 import (
+	"fmt"
 	"io/fs"
 	"syscall"
 
@@ -18,6 +19,9 @@ type Failure struct {
 }
 
 const tableName = "000001.sst"
+
+// errFailedSync is in doubt, as with replica.EngineStore: the earlier writes may survive a crash.
+var errFailedSync = fmt.Errorf("%w: %w", lsm.ErrInDoubt, lsm.ErrReadOnly)
 
 // readError returns the error of a read of key, or nil if it succeeds.
 func (d *Disk) readError(key []byte) error {
