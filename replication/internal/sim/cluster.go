@@ -51,6 +51,8 @@ type Cluster struct {
 	OnSend func(to *Node, message []byte) // observes the messages between nodes; may be nil
 	// BeforeStep and AfterStep enclose the core's part of Node.Step. Set both or neither.
 	BeforeStep, AfterStep func()
+
+	treesRetriedAt time.Duration // see Node.noteFailedBuild
 }
 
 // ClusterID is the ID of every simulated cluster.

@@ -49,6 +49,7 @@ type Overhead struct {
 func (c *Convergence) Await(missing int64, o Overhead, remaining func() string) {
 	s := c.sim
 	limit := o.Timers + convergenceRoundTrips*(2*s.Net.Faults.Delay+s.Net.Faults.Jitter)
+	limit += max(s.treesRetriedAt-c.began, 0)
 	if s.Setup.Bandwidth > 0 {
 		limit += time.Duration(copiesSent * missing * int64(time.Second) / s.Setup.Bandwidth)
 	}

@@ -145,3 +145,14 @@ func (n *Node) FailDisk(f simdisk.Failure) (repair func()) {
 		}
 	}
 }
+
+// treeRetry is how long a node waits before it reads a failed disk again to build a Merkle tree.
+const treeRetry = time.Minute
+
+// noteFailedBuild records if a failed disk has kept w from building a Merkle tree. Anti-entropy
+// cannot repair that replica until the next attempt.
+func (n *Node) noteFailedBuild(w *replica.Work) {
+	if w.Kind == replica.WorkBuild && w.Result.Err != nil && n.Disk.Failure != (simdisk.Failure{}) {
+		n.Cluster.treesRetriedAt = n.Cluster.Net.Now() + treeRetry
+	}
+}

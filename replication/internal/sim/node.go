@@ -366,6 +366,7 @@ func (n *Node) work(w *replica.Work) {
 				durable = n.Replica.Do(w)
 			}
 			checkReserve()
+			n.noteFailedBuild(w)
 			n.Cluster.Checker.afterWork(n, w, before)
 			if durable && w.For != env.ForNothing {
 				n.Cluster.Syncs++
@@ -394,7 +395,7 @@ func (n *Node) work(w *replica.Work) {
 func (n *Node) completeSync(w *replica.Work, mark int) {
 	switch {
 	case n.Disk.Failure.IsReadOnly:
-		w.Result.Err = lsm.ErrReadOnly
+		w.Result.Err = n.Replica.Store().Sync(w.Durability)
 	case w.Durability == lsm.Sync: // a crash may lose a write of another class
 		n.Disk.DurableTo(mark)
 	}
