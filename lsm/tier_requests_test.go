@@ -132,8 +132,11 @@ func TestCloseReleasesRemoteReaders(t *testing.T) {
 			began := time.Now()
 			mustClose(t, db)
 			group.Wait()
-			if n := requests.Swap(0); n != limit || tables < limit+10 || time.Since(began) > 0 {
-				t.Errorf("%s: %d requests for %d SSTables; Close took %v", dir, n, tables, time.Since(began))
+			// Close polls for the readers that are still returning. The clock then advances by one interval
+			// of that poll, whereas waiting for a request would take seconds.
+			took := time.Since(began)
+			if n := requests.Swap(0); n != limit || tables < limit+10 || took > time.Millisecond {
+				t.Errorf("%s: %d requests for %d SSTables; Close took %v", dir, n, tables, took)
 			}
 		}
 	})
