@@ -286,3 +286,30 @@ func TestRelayCountsNoDeadMemberAsHavingRoom(t *testing.T) {
 		t.Errorf("got %v, want ErrDiskFull", err)
 	}
 }
+
+// Only the first write of a batch decided whether it needs room.
+func TestRelayStopsForBatchWithAnyPut(t *testing.T) {
+	for _, c := range []struct {
+		isDelete [2]bool
+		want     error
+	}{
+		{[2]bool{false, true}, lsm.ErrDiskFull},
+		{[2]bool{true, false}, lsm.ErrDiskFull},
+		{[2]bool{true, true}, nil},
+	} {
+		s := sim.ChangingCluster(t, 5, 3)
+		owners, others := s.Owners("{k}a")
+		owners[2].Degrade(sim.Slowness{Reads: 5 * time.Millisecond}) // so that the relay prefers the others
+		s.PutAll(t, others[0], 100, ring.Quorum)
+		for _, n := range []*sim.Node{owners[0], owners[1], others[0], others[1]} {
+			n.Disk.LeaveRoom(0)
+		}
+		s.RunFor(2 * env.DiskReportInterval)
+		batch := wire.Op{Kind: wire.KindBatch, Level: ring.Quorum, Durability: lsm.Sync,
+			Key: []byte("{k}a"), Tombstone: c.isDelete[0],
+			Others: []wire.Write{{Key: []byte("{k}b"), Tombstone: c.isDelete[1]}}}
+		if _, err := s.CallRaw(others[0], &batch); !errors.Is(err, c.want) {
+			t.Errorf("deletes %v: got %v, want %v", c.isDelete, err, c.want)
+		}
+	}
+}

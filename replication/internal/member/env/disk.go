@@ -1,6 +1,7 @@
 package env
 
 import (
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -76,5 +77,7 @@ func (e *Env) lacksRoomFor(op *wire.Op, part ring.Partition) bool {
 			missing--
 		}
 	}
-	return missing > 0 && !op.Tombstone
+	isPut := func(w wire.Write) bool { return !w.Tombstone }
+	needsRoom := !op.Tombstone || slices.ContainsFunc(op.Others, isPut)
+	return needsRoom && missing > 0
 }
