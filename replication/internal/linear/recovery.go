@@ -20,7 +20,8 @@ import (
 // in one round trip.
 //
 // The records arrive by partition streams. A recovery whose stream fails closes a round again, but
-// keeps the records that it has received, so the next stream sends only the rest.
+// keeps the records that it has received, so the next stream sends only the rest. Closing a round
+// deposes the leader, so the pause doubles while the streams keep failing, as on a full disk.
 
 // acceptorRecoveryOp recovers this node's acceptor for one partition.
 type acceptorRecoveryOp struct {
@@ -38,6 +39,7 @@ type acceptorRecoveryOp struct {
 	// hasSources is set once the sources are chosen. From then on, a Work or a stream is always in
 	// progress, and only its end may restart the recovery.
 	hasSources bool
+	failures   int // streams that have failed
 	alarm      env.Alarm
 }
 
@@ -61,6 +63,7 @@ const (
 	recoveryBatchPause   = 5 * time.Millisecond
 	recoveryScanInterval = time.Second // between scans for remaining partitions
 	recoveryRetry        = 200 * time.Millisecond
+	maxRecoveryBackoff   = 4 // doublings of recoveryRetry after failed streams
 )
 
 func (lm *Mode) nextAcceptorRecovery() time.Duration {
@@ -228,7 +231,9 @@ func (o *acceptorRecoveryOp) fetched(hasAll bool, gen uint64) {
 	o.noteGeneration(gen)
 	o.heard = max(o.heard, o.cover.Round)
 	o.hasSources, o.cover.Round = false, 0
-	o.alarm.Set(e, o.id, e.Now.Since+recoveryScanInterval)
+	o.alarm = 0 // that of ask may still be set, and would end the pause
+	o.alarm.Set(e, o.id, e.Now.Since+recoveryRetry<<min(o.failures, maxRecoveryBackoff))
+	o.failures++
 }
 
 // acceptorRecoveryWork continues a recovery with the result of a Work.

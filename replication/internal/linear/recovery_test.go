@@ -123,3 +123,35 @@ func TestAcceptorStillVotesAfterARestart(t *testing.T) {
 		}
 	}
 }
+
+// A node that could not store the records closed a round, and so deposed the leader, five times a second.
+func TestFailingRecoveryRarelyDeposesTheLeader(t *testing.T) {
+	const key = "atomic/k"
+	s := sim.AtomicCluster(t, 3, 3)
+	full, part := s.Nodes[1], ring.PartitionOf([]byte(key))
+	if _, err := s.Put(s.Nodes[0], key, "v", ring.Quorum, false); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(time.Second)
+	s.ReplaceDisk(full)
+	full.Disk.LeaveRoom(0)
+	s.RunFor(5 * time.Second)
+
+	closed := 0
+	s.OnSend = func(to *sim.Node, message []byte) {
+		m, _ := env.DecodeMessage(message)
+		about, _ := cas.DecodeMessage(m.Body)
+		isClosing := m.Kind == env.MsgPaxos && about.Kind == cas.Promise && about.Holder == cas.Closed
+		if isClosing && m.Part == part && to == s.Nodes[0] {
+			closed++
+		}
+	}
+	s.RunFor(10 * time.Second)
+	if closed == 0 || closed > 4 || full.Replica.CanVote(part) {
+		t.Errorf("%d rounds were closed in 10 s; votes: %v", closed, full.Replica.CanVote(part))
+	}
+	full.Disk.Space.Limit = 0
+	if !s.RunAtMost(5*time.Second, func() bool { return full.Replica.CanVote(part) }) {
+		t.Error("the recovery has not continued")
+	}
+}
