@@ -32,6 +32,8 @@ type bootstrapOp struct {
 const (
 	bootstrapPause    = 100 * time.Millisecond
 	MaxBootstrapPause = 15 * time.Second
+	// resumedPause limits the pause once the voters are recorded. It grew while one was down.
+	resumedPause = time.Second
 )
 
 // startBootstrap starts a bootstrapOp, unless the bootstrap is complete.
@@ -77,6 +79,7 @@ func (f *bootstrapOp) isComplete(e *env.Env) bool {
 func (tm *Manager) continueBootstrap(previousTurn uint64) {
 	f, isRunning := tm.env.Ops[tm.bootstrapID].(*bootstrapOp)
 	if isRunning && (previousTurn == 1 || f.isComplete(tm.env)) {
+		f.pause = min(f.pause, resumedPause)
 		tm.env.WakeAt(f.id, tm.env.Now.Since)
 	}
 }

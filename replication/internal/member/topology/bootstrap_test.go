@@ -87,3 +87,27 @@ func TestLateBootstrapEndsWhenTheLevelIsRaised(t *testing.T) {
 		}
 	}
 }
+
+// A voter that had waited long for the others slept for MaxBootstrapPause if its first attempt to raise
+// the level came to nothing.
+func TestLateBootstrapRaisesTheLevelSoon(t *testing.T) {
+	testform.Slow(t)
+	for seed := range uint64(12) {
+		s := sim.New(t, seed, func(c *sim.Setup) {
+			*c = sim.Setup{Nodes: 3, Replicas: 3, Length: time.Second, Bootstraps: true, Moves: true, IsNew: true,
+				Faults: simnet.Faults{Delay: time.Millisecond, Jitter: 8 * time.Millisecond}}
+		})
+		first, restarted := s.Nodes[0].Core.Env, s.Nodes[1:]
+		for _, n := range restarted {
+			n.Crash() // only the first node can then raise the level
+		}
+		s.RunFor(time.Duration(28_000+50*seed) * time.Millisecond)
+		for _, n := range restarted {
+			n.Start()
+		}
+		s.RunAtMost(time.Minute, func() bool { return first.Known.Turn > 1 })
+		if !s.RunAtMost(5*time.Second, func() bool { return first.Level() > 0 }) {
+			t.Errorf("seed %d: the level has not risen at %v", seed, s.Net.Now())
+		}
+	}
+}
