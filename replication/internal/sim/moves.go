@@ -373,6 +373,9 @@ func (s *Cluster) Unsettled() string {
 		if n.isJoining {
 			return fmt.Sprintf("E5: %s still asks to join", n.ID)
 		}
+		if n.Up && topology.Inspect(n.Core.Topology).IsBootstrapping {
+			return fmt.Sprintf("E5: %s has not completed the bootstrap", n.ID)
+		}
 		if n.Up && n.Core.Env.Known.Turn != last.Env.Known.Turn {
 			return fmt.Sprintf("E1: %s is at version %d, want %d",
 				n.ID, n.Core.Env.Known.Turn, last.Env.Known.Turn)

@@ -6,14 +6,16 @@ import "kvd/replication/ring"
 type Internals struct {
 	s *Services
 
-	IsProposing bool   // a proposal is pending or queued
-	IsStepping  bool   // the rebalance coordinator has a proposal pending
-	WaitFor     string // what the first blocked move waits for
+	IsBootstrapping bool   // the node may still record the voters or raise the first level
+	IsProposing     bool   // a proposal is pending or queued
+	IsStepping      bool   // the rebalance coordinator has a proposal pending
+	WaitFor         string // what the first blocked move waits for
 }
 
 // Inspect returns the current state of s.
 func Inspect(s *Services) Internals {
-	return Internals{s, len(s.Manager.proposing) > 0, s.Rebalancer.inProgress,
+	_, isBootstrapping := s.Manager.env.Ops[s.Manager.bootstrapID].(*bootstrapOp)
+	return Internals{s, isBootstrapping, len(s.Manager.proposing) > 0, s.Rebalancer.inProgress,
 		s.Rebalancer.waitFor}
 }
 
