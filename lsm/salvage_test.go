@@ -21,6 +21,7 @@ import (
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/walfile"
 	"kvd/lsm/vfs"
 	"kvd/wal"
@@ -324,6 +325,34 @@ func lossCovers(l *Loss, key string) bool {
 		(l.To == nil || bytes.Compare([]byte(key), l.To) <= 0)
 }
 
+// tree returns the names of the live SSTables other than value files, which yield no key on their own.
+func (m *salvageImage) tree(t *testing.T) (bases []string) {
+	t.Helper()
+	disk := m.disk(t, m.files)
+	num, err := datadir.ReadCurrent(disk, salvageDir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var state manifest.State
+	if err := manifest.Read(disk, salvageDir, num, state.Apply); err != nil {
+		t.Fatal(err)
+	}
+	for num, table := range state.Tables {
+		if !table.Meta.IsValueFile {
+			bases = append(bases, filepath.Base(datadir.TableName(salvageDir, num)))
+		}
+	}
+	return bases
+}
+
+// keepsTable reports whether the damaged files include an SSTable of the tree that is unchanged.
+func (m *salvageImage) keepsTable(t *testing.T, damaged map[string][]byte) bool {
+	t.Helper()
+	return slices.ContainsFunc(m.tree(t), func(base string) bool {
+		return bytes.Equal(damaged[base], m.files[base])
+	})
+}
+
 // run damages a copy of the image, salvages it and checks the result.
 func (m *salvageImage) run(t *testing.T, c salvageCell) {
 	t.Helper()
@@ -339,7 +368,7 @@ func (m *salvageImage) run(t *testing.T, c salvageCell) {
 	if disk.OpenFiles() != 0 {
 		t.Fatalf("%s: %d files left open", what, disk.OpenFiles())
 	}
-	if errors.Is(err, ErrNothingSalvaged) && len(m.files) < 6 {
+	if errors.Is(err, ErrNothingSalvaged) && !m.keepsTable(t, files) {
 		return
 	}
 	if err != nil {
