@@ -374,7 +374,9 @@ func (s *scanOp) Wake(e *env.Env) {
 		s.fail(e)
 		return
 	}
-	if len(s.pages) == 0 { // see awaitFloor
+	// A former owner may have left the cluster, and would then never respond to a hedge.
+	hasMoved := s.epoch != e.Place.Stamp(s.op.Part)
+	if hasMoved || len(s.pages) == 0 { // see awaitFloor
 		e.End(s.id)
 		s.begin(e)
 		return
