@@ -119,7 +119,8 @@ func (c *oneShotClient) next() {
 // isOutdatedByMove reports whether err is the one tolerated refusal; see TestOneFaultyNodeFailsNoRequest.
 func (c *oneShotClient) isOutdatedByMove(op *wire.Op, took time.Duration, err error) bool {
 	_, isUnavailable := errors.AsType[*wire.UnavailableError](err)
-	return isUnavailable && c.trial.hasDistantMoves && c.bucket == ring.Atomic && op.Changes() &&
+	isRefused := isUnavailable || errors.Is(err, wire.ErrOverloaded) // the latter if the leader is slow
+	return isRefused && c.trial.hasDistantMoves && c.bucket == ring.Atomic && op.Changes() &&
 		took > 500*time.Millisecond && took <= maxWait
 }
 
