@@ -345,12 +345,17 @@ func (m *salvageImage) tree(t *testing.T) (bases []string) {
 	return bases
 }
 
-// keepsTable reports whether the damaged files include an SSTable of the tree that is unchanged.
-func (m *salvageImage) keepsTable(t *testing.T, damaged map[string][]byte) bool {
+// isBeyondSalvage reports whether the damage includes the manifest and every SSTable of the tree.
+func (m *salvageImage) isBeyondSalvage(t *testing.T, damaged map[string][]byte) bool {
 	t.Helper()
-	return slices.ContainsFunc(m.tree(t), func(base string) bool {
-		return bytes.Equal(damaged[base], m.files[base])
-	})
+	isIntact := func(base string) bool { return bytes.Equal(damaged[base], m.files[base]) }
+	hasLostManifest := false
+	for base := range m.files {
+		if kind, _ := datadir.ParseName(base); kind == datadir.FileManifest && !isIntact(base) {
+			hasLostManifest = true
+		}
+	}
+	return hasLostManifest && !slices.ContainsFunc(m.tree(t), isIntact)
 }
 
 // run damages a copy of the image, salvages it and checks the result.
@@ -368,7 +373,7 @@ func (m *salvageImage) run(t *testing.T, c salvageCell) {
 	if disk.OpenFiles() != 0 {
 		t.Fatalf("%s: %d files left open", what, disk.OpenFiles())
 	}
-	if errors.Is(err, ErrNothingSalvaged) && !m.keepsTable(t, files) {
+	if errors.Is(err, ErrNothingSalvaged) && !c.harmless && m.isBeyondSalvage(t, files) {
 		return
 	}
 	if err != nil {
