@@ -126,6 +126,7 @@ type availabilityTrial struct {
 	clients int         // that have not ended
 
 	hasDistantMoves bool
+	hasCPUQuota     bool
 }
 
 func (a *availabilityTrial) entryNode() *sim.Node {
@@ -148,7 +149,7 @@ func (c availabilityCase) run(t testing.TB, seed uint64) *sim.Cluster {
 
 	members := slices.Clone(s.Nodes[:c.nodes])
 	s.Rand.Shuffle(len(members), func(i, j int) { members[i], members[j] = members[j], members[i] })
-	a := &availabilityTrial{cluster: s, entries: members[1:],
+	a := &availabilityTrial{cluster: s, entries: members[1:], hasCPUQuota: c.fault.name == "CPU quota",
 		hasDistantMoves: c.change != "" && c.roundTrip > localRoundTrip}
 	switch c.change {
 	case ring.Join:
