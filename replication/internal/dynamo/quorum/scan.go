@@ -35,6 +35,7 @@ type scanOp struct {
 	left     []ring.NodeID
 	pages    []page // one for each queried replica
 	commit   scanCommit
+	stale    []ring.NodeID // replicas that have rejected a query for its partition epoch
 }
 
 // page is the response of one replica.
@@ -257,6 +258,10 @@ func (s *scanOp) admit(e *env.Env, p *page, a env.Ack, size int) bool {
 	case s.epoch != e.Place.Stamp(s.op.Part): // the owners have changed
 		e.End(s.id)
 		s.begin(e)
+	case a == env.AckStale && !slices.Contains(s.stale, p.node):
+		s.stale = append(s.stale, p.node)
+		e.End(s.id)
+		s.begin(e) // the rejection has started an exchange of the topology
 	case a != env.AckOK:
 		p.state = askedFailed
 		if !s.ask(e, !s.havePage()) {

@@ -266,4 +266,5 @@ func TestAvailabilityBetweenPhasesOfAMove(t *testing.T) {
 	t.Run("only a former owner has the note of a write", func(t *testing.T) { checkAvailability(t, 1237) })
 	t.Run("a move begins during a read repair", func(t *testing.T) { checkAvailability(t, 1248) })
 	t.Run("a scan hedges to a member that has left", func(t *testing.T) { checkAvailability(t, 3978841768) })
+	t.Run("two replicas of a scan have another epoch", func(t *testing.T) { checkAvailability(t, 1735590541) })
 }
