@@ -87,8 +87,8 @@ func BenchmarkGetMissing(b *testing.B) {
 	}
 }
 
-// BenchmarkFilter compares mayContain with the bloom package's own lookup, for absent keys and
-// including the hash.
+// BenchmarkFilter compares mayContain with a lookup by the bloom package's own hash, for absent
+// keys and including the hash.
 func BenchmarkFilter(b *testing.B) {
 	hashes := make([]uint64, benchEntries)
 	own := bloom.NewWithEstimates(benchEntries, 0.01)
@@ -104,7 +104,7 @@ func BenchmarkFilter(b *testing.B) {
 		k[15]++
 	}
 	for name, test := range map[string]func(k []byte) bool{
-		"line": func(k []byte) bool { return f.mayContain(Hash(k)) }, "container": own.Test,
+		"line": func(k []byte) bool { return f.mayContain(Hash(k)) }, "scattered": own.Test,
 	} {
 		b.Run(name, func(b *testing.B) {
 			n := 0

@@ -98,7 +98,12 @@ func FuzzFilter(f *testing.F) {
 	f.Add([]byte("0123456789abcdef"), uint64(3), uint8(10))
 	f.Fuzz(func(t *testing.T, section []byte, seed uint64, bits uint8) {
 		g := decodeFilter(section[:len(section)/lineBytes*lineBytes], uint32(bits%maxProbes)+1)
-		g.mayContain(seed)
+		if g.lines > 0 {
+			line := section[lineOf(seed, g.lines)*lineBytes:][:lineBytes]
+			if g.mayContain(seed) != lineMayContain(line, g.probes, seed) {
+				t.Fatalf("the resident and the paged filter disagree on hash %#x", seed)
+			}
+		}
 		r := rand.New(rand.NewPCG(seed, 1))
 		hashes := make([]uint64, 1+len(section))
 		for i := range hashes {

@@ -1,7 +1,6 @@
 package sstable
 
 import (
-	"encoding/binary"
 	"errors"
 	"slices"
 	"sync"
@@ -278,12 +277,7 @@ func (r *Reader) filterMatches(hash uint64, mode readMode) (matches bool, _ erro
 	q.extents[0].offset = page * filterPageBytes
 	q.extents[0].length = min(filterPageBytes, foot.filter.length-page*filterPageBytes)
 	err = r.usePage(&q, mode, func(p []byte) {
-		var words [lineWords]uint64
-		for i := range words {
-			words[i] = binary.LittleEndian.Uint64(p[int(at%filterPageBytes)+8*i:])
-		}
-		line := filter{words: words[:], lines: 1, probes: foot.probes}
-		matches = line.mayContain(hash)
+		matches = lineMayContain(p[at%filterPageBytes:][:lineBytes], foot.probes, hash)
 	})
 	return matches, err
 }
