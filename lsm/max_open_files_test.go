@@ -240,7 +240,7 @@ func TestTryReadAtReachesTheFile(t *testing.T) {
 	db := limitedDB(t, "data", Options{FS: counter}, -1)
 	defer mustClose(t, db)
 	first := db.tablesWhere(func(*table) bool { return true })[0]
-	for _, f := range []io.ReaderAt{first.file, &trackedFile{first.file, first, 1}} {
+	for _, f := range []io.ReaderAt{first.file, &trackedFile{first.file.(*filecache.File), first, 1}} {
 		before := counter.tries.Load()
 		try, ok := f.(filecache.TryReaderAt)
 		if ok {

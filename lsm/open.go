@@ -81,6 +81,10 @@ func Open(dir string, o Options) (*DB, error) {
 	fsys := db.opts.FS
 	db.remover.FS = fsys
 	db.files = filecache.New(fsys, o.MaxOpenFiles)
+	if !o.NoMappedReads {
+		limit := o.maxMappedBytes()
+		db.files.AllowMappedReads(func() bool { return db.disk.tableBytes.Load() <= limit })
+	}
 	db.dirSync = &datadir.Syncer{FS: fsys, Dir: dir}
 	db.segments = walfile.Pool{FS: fsys, Dir: dir, DirSync: db.dirSync, NewFileNum: db.newFileNum,
 		PrewriteBytes: prewriteBytes}

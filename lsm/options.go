@@ -57,6 +57,16 @@ type Options struct {
 	// each SSTable that a flush or a compaction is writing. Reads keep working while the process
 	// has no free descriptor.
 	MaxOpenFiles int
+	// NoMappedReads makes every read of an SSTable a system call. By default, on 64-bit Linux, a
+	// miss of the block cache copies the block from a memory mapping, provided that the whole file
+	// is in the page cache and all SSTables fit in half of the memory that the process may use.
+	// That halves the time of such a read. Mapped pages count in the RSS of the process, although
+	// the kernel can reclaim them like the rest of the page cache.
+	//
+	// Set it if the program must keep running while its disk hangs. A mapped read of a page that
+	// was evicted within the last second waits in a page fault, which can stop all goroutines.
+	// RejectWhenStalled implies this option.
+	NoMappedReads bool
 	// BlockBytes is the target size of a data block before compression. 0 means 4096. Where
 	// adjacent keys share more than 256 bytes, a block may grow to 16 times the shared length,
 	// which keeps the index small.
@@ -176,6 +186,7 @@ func (o Options) withDefaults() Options {
 	if o.MaxOpenFiles == 0 {
 		o.MaxOpenFiles = filecache.DefaultLimit()
 	}
+	o.NoMappedReads = o.NoMappedReads || o.RejectWhenStalled
 	o.BlockBytes = cmp.Or(o.BlockBytes, 4096)
 	o.FilterBitsPerKey = cmp.Or(o.FilterBitsPerKey, 10)
 	o.ScrubPeriod = cmp.Or(o.ScrubPeriod, 7*24*time.Hour)
@@ -201,6 +212,11 @@ func (o Options) prewriteBytes(capacity int64) int64 {
 
 // memoryLimit is determined once, because that reads several files.
 var memoryLimit = sync.OnceValue(procs.MemoryLimit)
+
+// maxMappedBytes returns the total size of SSTables that the page cache is likely to keep.
+func (o Options) maxMappedBytes() int64 {
+	return (memoryLimit() - o.MemtableBytes - max(o.CacheBytes, 0)) / 2
+}
 
 // bufferBytes bounds each of the engine's other uses of memory, so that they follow the options: 32
 // MiB by default, and at least 4 MiB.

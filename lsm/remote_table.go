@@ -316,7 +316,7 @@ func (v *version) restoreReadTimes(reads []manifest.TableRead) {
 // trackedFile wraps the file of a local SSTable and records its reads, which are the block cache
 // misses, in the SSTable's usage.
 type trackedFile struct {
-	vfs.File
+	*filecache.File
 	t         *table
 	dataBytes int64 // 0 while the table is being opened
 }
@@ -337,13 +337,20 @@ func (f *trackedFile) ReadAt(p []byte, off int64) (int, error) {
 // TryReadAt implements filecache.TryReaderAt. It records only successful reads, because the caller
 // repeats the others with ReadAt.
 func (f *trackedFile) TryReadAt(p []byte, off int64) (filled, started bool) {
-	if file, ok := f.File.(filecache.TryReaderAt); ok {
-		filled, started = file.TryReadAt(p, off)
-	}
+	filled, started = f.File.TryReadAt(p, off)
 	if filled {
 		f.record(off, len(p))
 	}
 	return filled, started
+}
+
+// ReadMapped is like [filecache.File.ReadMapped], and records reads as TryReadAt does.
+func (f *trackedFile) ReadMapped(p []byte, off int64) bool {
+	filled := f.File.ReadMapped(p, off)
+	if filled {
+		f.record(off, len(p))
+	}
+	return filled
 }
 
 // openVerified verifies all of a local SSTable and returns a copy of t that supports only newIter.

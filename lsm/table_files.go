@@ -262,7 +262,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 		meta.ExpiringBytes = t.remoteExpiringBytes()
 		return t, nil
 	}
-	t.file, err = db.files.Open(t.name)
+	cached, err := db.files.Open(t.name)
 	if errors.Is(err, fs.ErrNotExist) && db.manifest.Restoring {
 		db.restore.initInBackup(t)
 		return t, nil
@@ -270,7 +270,8 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	if err != nil {
 		return nil, datadir.MissingFile(t.name, err)
 	}
-	tracked := &trackedFile{File: t.file, t: t}
+	t.file = cached
+	tracked := &trackedFile{File: cached, t: t}
 	size, err := t.file.Size()
 	if err == nil && size != int64(meta.Bytes) {
 		err = &CorruptError{File: t.name, Offset: size, Reason: "size differs from the manifest"}

@@ -68,9 +68,28 @@ func TestWideBlock(t *testing.T) {
 	}
 }
 
+// checkCommonEntries checks that checkCommonEntry accepts nothing that checkEntry rejects.
+func checkCommonEntries(t *testing.T, data []byte) {
+	for start := range min(len(data), 400) {
+		e := data[start:min(start+9+start%130, len(data))]
+		if head, ok := checkCommonEntry(e); ok {
+			if want, isValid := new(block).checkEntry(e); !isValid || head != want {
+				t.Fatalf("entry %x has head %x, want %x and %v", e, head, want, isValid)
+			}
+		}
+	}
+}
+
 // checkBlock checks that an accepted payload can be read and encoded again.
 func checkBlock(t *testing.T, data []byte) {
 	var b, again block
+	checkCommonEntries(t, data)
+	for _, user := range []string{"", "ap", "prefix\x05", "\xff"} {
+		target := MakeKey([]byte(user), SeqMax, KindPut)
+		if decodeEntryFor(&b, data, make([]byte, oneEntryTableBytes), target, 0) == "" {
+			b.entry(0)
+		}
+	}
 	if decodeBlock(&b, data, make([]byte, searchTableBytes(data))) != "" {
 		return
 	}

@@ -81,6 +81,7 @@ func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 	o := s.Engine
 	o.Logger = cmp.Or(o.Logger, s.Logger)
 	o.RejectWhenStalled = true // clients go to another node
+	o.NoMappedReads = true     // a node must respond while its disk hangs
 	o.Ballast = true
 	wasMember := s.inCluster()
 	if wasMember {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/lsm/vfs"
+	"kvd/sstable/rcu"
 )
 
 const (
@@ -27,6 +28,10 @@ const (
 type Cache struct {
 	fs    vfs.FS
 	limit int // for reading
+
+	created       time.Time
+	fitsInMemory  func() bool // nil unless mapped reads are allowed
+	mappedReaders rcu.Domain  // of the mappings of all files
 
 	// writers counts the files that ReserveWriter has admitted.
 	writers    atomic.Int64
@@ -56,15 +61,15 @@ func New(fsys vfs.FS, limit int) *Cache {
 	if limit < 1 {
 		limit = math.MaxInt
 	}
-	c := &Cache{fs: fsys, limit: limit - limit/8, writersMax: int64(limit / 8)}
+	c := &Cache{fs: fsys, limit: limit - limit/8, writersMax: int64(limit / 8), created: time.Now()}
 	c.changed.L = &c.mu
 	return c
 }
 
-// Open opens an existing file for reading. It returns the errors of vfs.FS.Open. The result is a
-// [*File].
-func (c *Cache) Open(name string) (vfs.File, error) {
+// Open opens an existing file for reading. It returns the errors of vfs.FS.Open.
+func (c *Cache) Open(name string) (*File, error) {
 	f := &File{cache: c, name: name}
+	f.mapping.readers = &c.mappedReaders
 	d, err := c.attach(f)
 	if err != nil {
 		return nil, err

@@ -108,7 +108,7 @@ func openFiles(t *testing.T, p *process, c *Cache, n int) (files []*File) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		files = append(files, f.(*File))
+		files = append(files, f)
 	}
 	return files
 }

@@ -10,6 +10,9 @@
 // When the process runs out of descriptors, the cache gives some up, but keeps a floor. A file that
 // cannot be reopened is then read through a memory mapping, where the platform allows that.
 //
+// On Linux, the same mapping can serve small reads while the whole file is in the page cache, which
+// saves their system calls; see [Cache.AllowMappedReads].
+//
 // A read of a file that has a descriptor takes no lock. Until the cache first has to close a
 // descriptor, it does not write to shared memory either.
 package filecache

@@ -4,7 +4,7 @@ package filecache
 // limit on open files, and allows a process about 16 million handles.
 func DefaultLimit() int { return 16 << 10 }
 
-// hasAddressSpace disables mappings, which only help a process that runs out of descriptors.
+// hasAddressSpace disables mappings, which vfs.Map does not support on Windows.
 func hasAddressSpace() bool { return false }
 
 func unmap([]byte) {}

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"kvd/lsm/vfs"
+	"kvd/sstable/rcu"
 )
 
 func TestFaultInAMappingIsAnError(t *testing.T) {
@@ -22,7 +23,7 @@ func TestFaultInAMappingIsAnError(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var m mapping
+	m := mapping{readers: new(rcu.Domain)}
 	m.create(file)
 	defer m.close()
 	if err := errors.Join(file.Close(), os.Truncate(path, 0)); err != nil {

@@ -315,8 +315,8 @@ func TestTidyClock(t *testing.T) {
 
 // TestTidyMmap: no file is mapped into memory, where a full or broken disk would be a fault that
 // kills the process instead of an error. Memtables and cache are mapped, without a file, and so are the
-// queues of io_uring, which are kernel memory. The one exception is vfs.Map, for reads while the
-// process has no descriptors; see filecache.TestFaultInAMappingIsAnError.
+// queues of io_uring, which are kernel memory. The one exception is vfs.Map in package filecache,
+// which turns a fault into an error; see filecache.TestFaultInAMappingIsAnError.
 func TestTidyMmap(t *testing.T) {
 	mapped := 0
 	for _, s := range sources(t) {

@@ -1,0 +1,9 @@
+//go:build !linux
+
+package filecache
+
+const canCheckPageCache = false
+
+func isInPageCache([]byte) bool { return false }
+
+func dropPageTables([]byte) {}
