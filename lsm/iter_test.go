@@ -100,7 +100,7 @@ func (s *scanStory) walk(newIter func(IterOptions) *Iter, model map[string]strin
 			inRun++
 		}
 	}
-	for range 12 {
+	for range 24 {
 		target := []byte(s.key(s.r.IntN(scanStoryKeys)))
 		if it.Valid() && s.r.IntN(3) == 0 {
 			target = it.Key() // points into the iterator's buffers
@@ -116,8 +116,9 @@ func (s *scanStory) walk(newIter func(IterOptions) *Iter, model map[string]strin
 		default:
 			expect("SeekGE", it.SeekGE(target), i)
 		}
+		isMostlyForward := s.r.IntN(2) == 0
 		for n := s.r.IntN(200); n > 0 && it.Valid(); n-- {
-			if s.r.IntN(25) == 0 {
+			if isTurn := s.r.IntN(25) == 0; isTurn == isMostlyForward {
 				expect("Prev", it.Prev(), at-1)
 			} else {
 				expect("Next", it.Next(), at+1)

@@ -31,7 +31,7 @@ func runEntries(r *rand.Rand) []entry {
 }
 
 // mergeOfStretches distributes all over several SSTables in stretches of random length.
-func mergeOfStretches(t *testing.T, r *rand.Rand, all []entry, upper []byte) *Merge {
+func mergeOfStretches(t *testing.T, r *rand.Rand, all []entry, bounds IterOptions) *Merge {
 	parts, into := make([][]entry, 1+r.IntN(6)), 0
 	for _, e := range all {
 		if r.IntN(12) == 0 {
@@ -43,7 +43,7 @@ func mergeOfStretches(t *testing.T, r *rand.Rand, all []entry, upper []byte) *Me
 	for _, es := range parts {
 		if len(es) > 0 {
 			table := build(t, WriterOptions{BlockBytes: 256 << r.IntN(5)}, es)
-			it := open(t, table, nil).NewIter(IterOptions{Upper: upper})
+			it := open(t, table, nil).NewIter(bounds)
 			inputs = append(inputs, MergeInput{Iterator: it, Table: it})
 		}
 	}
@@ -67,7 +67,7 @@ func TestPeekAgainstModel(t *testing.T) {
 		beyond := func(i int) bool {
 			return i == len(all) || len(upper) > 0 && bytes.Compare(all[i].key.User, upper) >= 0
 		}
-		m := mergeOfStretches(t, r, all, upper)
+		m := mergeOfStretches(t, r, all, IterOptions{Upper: upper})
 		for i, ok := 0, m.First(); !beyond(i); {
 			if !ok || Compare(m.Key(), all[i].key) != 0 || !bytes.Equal(m.Value(), all[i].value) {
 				t.Fatalf("seed %d: not at entry %d, %v", seed, i, all[i].key)
@@ -103,6 +103,61 @@ func TestPeekAgainstModel(t *testing.T) {
 	}
 	if peeked < total/10 {
 		t.Fatalf("only %d of %d entries came from Peek", peeked, total)
+	}
+}
+
+func TestPeekBackAgainstModel(t *testing.T) {
+	peeked, total := 0, 0
+	for seed := range uint64(150) {
+		r := seeded(t, seed)
+		all := runEntries(r)
+		lower, seq := []byte(nil), SeqMax
+		if r.IntN(2) == 0 {
+			lower = all[r.IntN(len(all))].key.User
+		}
+		if r.IntN(3) == 0 {
+			seq = all[r.IntN(len(all))].key.Seq()
+		}
+		isWithin := func(i int) bool { return i >= 0 && bytes.Compare(all[i].key.User, lower) >= 0 }
+		continuesKey := func(i int) bool {
+			return i > 0 && i < len(all) && bytes.Equal(all[i].key.User, all[i-1].key.User)
+		}
+
+		m := mergeOfStretches(t, r, all, IterOptions{Lower: lower})
+		for i, ok := len(all)-1, m.Last(); isWithin(i); {
+			if !ok || Compare(m.Key(), all[i].key) != 0 {
+				t.Fatalf("seed %d: not at entry %d, %v", seed, i, all[i].key)
+			}
+			var run []Entry
+			if isOldestVersion := !continuesKey(i + 1); isOldestVersion {
+				run = make([]Entry, r.IntN(20))
+				run = run[:m.PeekBack(run, make([]byte, r.IntN(1000)), seq)]
+			}
+			if len(run) == 0 {
+				ok = m.Prev()
+			} else {
+				ok = m.SkipBack(len(run))
+			}
+			i -= max(len(run), 1)
+
+			for j, got := range run {
+				at := i + 1 + j
+				if !isWithin(at) || Compare(got.Key, all[at].key) != 0 || !bytes.Equal(got.Value, all[at].value) {
+					t.Fatalf("seed %d: peeked %v in place of entry %d", seed, got.Key, at)
+				}
+				if got.Key.Kind() != KindPut || got.Key.Seq() > seq || continuesKey(at) {
+					t.Fatalf("seed %d: peeked %v, which needs further checks at %d", seed, got.Key, seq)
+				}
+			}
+			peeked += len(run)
+			total += max(len(run), 1)
+		}
+		if err := m.Close(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if peeked < total/20 {
+		t.Fatalf("only %d of %d entries came from PeekBack", peeked, total)
 	}
 }
 
