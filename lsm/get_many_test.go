@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"runtime"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -109,6 +110,7 @@ func TestMultiGetAndHasAgreeWithGet(t *testing.T) {
 	key := func() []byte { return fmt.Appendf(nil, "%03d", random.IntN(300)) }
 	type reader interface {
 		Get([]byte) ([]byte, error)
+		GetTo(dst, key []byte) ([]byte, error)
 		Has([]byte) (bool, error)
 		MultiGet([][]byte) ([][]byte, error)
 	}
@@ -137,6 +139,9 @@ func TestMultiGetAndHasAgreeWithGet(t *testing.T) {
 			}
 			for i, k := range keys {
 				want, _ := r.Get(k)
+				if got, _ := r.GetTo([]byte("dst"), k); string(got) != "dst"+string(want) {
+					t.Fatalf("%T, %s: Get %q, GetTo %q", r, k, want, got)
+				}
 				has, err := r.Has(k)
 				if !bytes.Equal(values[i], want) || (values[i] != nil) != (want != nil) ||
 					has != (want != nil) || err != nil {
@@ -155,6 +160,46 @@ func TestMultiGetAndHasAgreeWithGet(t *testing.T) {
 	}
 	if _, err := db.MultiGet(nil); err != ErrClosed {
 		t.Errorf("MultiGet after Close: %v", err)
+	}
+}
+
+// Without range tombstones, most keys take the path for cached blocks. Each of the others has
+// something that this path must not overlook.
+func TestCachedMultiGetAgreesWithGet(t *testing.T) {
+	db := mustOpen(t, "data", Options{FS: vfs.NewMem(), BlockBytes: 128})
+	defer mustClose(t, db)
+	pauseCompactions(db)
+	random := rand.New(rand.NewPCG(1, 2))
+	var keys [][]byte
+	for i := range 400 {
+		keys = append(keys, fmt.Appendf(nil, "%03d", i))
+		check(t, db.Put(keys[i], bytes.Repeat(keys[i], i%3), NoSync))
+	}
+
+	var snapshots []*Snapshot
+	for round := range 8 {
+		if round < 6 {
+			check(t, db.Flush())
+		}
+		for range 5 {
+			check(t, db.Put(keys[random.IntN(len(keys))], []byte{byte(round)}, NoSync))
+			check(t, db.Delete(keys[random.IntN(len(keys))], NoSync))
+		}
+		snapshots = append(snapshots, db.NewSnapshot())
+	}
+
+	for _, s := range slices.Concat(snapshots, snapshots) { // the first pass fills the cache
+		values, err := s.MultiGet(keys)
+		check(t, err)
+		for i, key := range keys {
+			want, _ := s.Get(key)
+			if !bytes.Equal(values[i], want) || (values[i] == nil) != (want == nil) {
+				t.Fatalf("%s: Get %q, MultiGet %q", key, want, values[i])
+			}
+		}
+	}
+	for _, s := range snapshots {
+		check(t, s.Close())
 	}
 }
 

@@ -1,0 +1,70 @@
+package lsm
+
+import (
+	"kvd/lsm/internal/memindex"
+	"kvd/sstable"
+)
+
+const (
+	// probeGroup is how many lookups in cached blocks overlap their CPU cache misses.
+	probeGroup = 16
+	// minProbedKeys is the smallest batch in which the overlap outweighs the extra steps.
+	minProbedKeys = 4
+)
+
+// readCached sets those values that are ordinary puts in cached blocks. readLocal looks up all
+// other keys again, so readCached gives up after a group in which they were the majority.
+func (g *batchGet) readCached(values [][]byte) {
+	if len(g.keys) < minProbedKeys || len(g.state.ranges) > 0 {
+		return
+	}
+
+	g.cached = values
+	for from := 0; from < len(g.keys); from += probeGroup {
+		to := min(from+probeGroup, len(g.keys))
+		found := g.probe(g.keys[from:to], values[from:to])
+		if 2*found < to-from {
+			return
+		}
+	}
+}
+
+// probe implements readCached for one group, and returns how many values it has set.
+func (g *batchGet) probe(keys, values [][]byte) (found int) {
+	cell := g.db.readers.Enter() // protects cached blocks
+	defer cell.Exit()
+
+	var probes [probeGroup]sstable.Probe
+	for i, key := range keys {
+		if g.state.isInMemtable(key, g.seq) {
+			continue
+		}
+		if t := g.state.version.newestCandidate(key, 0); t != nil && t.remote == nil {
+			t.noteRead()
+			probes[i] = t.reader.Load().Probe(key)
+		}
+	}
+
+	for i, key := range keys {
+		probes[i].SearchBlock(key)
+	}
+
+	for i, key := range keys {
+		if value, ok := probes[i].Value(key, g.seq); ok {
+			values[i] = make([]byte, len(value))
+			copy(values[i], value)
+			found++
+		}
+	}
+	return found
+}
+
+// isInMemtable reports whether a memtable has a version of user that is not newer than at.
+func (s *readState) isInMemtable(user []byte, at sstable.Seq) bool {
+	hash := memindex.Hash(user)
+	_, _, ok := s.mem.get(user, hash, at)
+	for i := 0; !ok && i < len(s.frozen); i++ {
+		_, _, ok = s.frozen[i].get(user, hash, at)
+	}
+	return ok
+}
