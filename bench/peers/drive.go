@@ -301,19 +301,39 @@ func (r *reader) pair(want bench.Number, key, value []byte) error {
 	return r.check(want, value)
 }
 
+// direction is the key order of a full scan.
+type direction uint8
+
+const (
+	forward direction = iota
+	reverse
+)
+
 // scanAll reads every pair in each of readers goroutines.
-func (d *data) scanAll(t store, readers int, low, top uint64) (outcome, error) {
+func (d *data) scanAll(t store, readers int, low, top uint64, dir direction) (outcome, error) {
 	return parallel(readers, func(w int, _ time.Time) (uint64, error) {
 		r := d.newReader(t, low, top, 0)
 		var bad error
-		first := d.space.AppendKey(nil, d.space.Loaded(0))
-		got, err := t.Scan(first, -1, func(key, value []byte) bool {
+		visit := func(key, value []byte) bool {
 			if r.count%sampleEvery == 0 && bad == nil {
-				bad = r.pair(d.space.Loaded(r.count), key, value)
+				position := r.count
+				if dir == reverse {
+					position = d.keys - 1 - r.count
+				}
+				bad = r.pair(d.space.Loaded(position), key, value)
 			}
 			r.count++
 			return true
-		})
+		}
+
+		var got int
+		var err error
+		if dir == reverse {
+			got, err = t.ScanReverse(visit)
+		} else {
+			got, err = t.Scan(d.space.AppendKey(nil, d.space.Loaded(0)), -1, visit)
+		}
+
 		if err == nil && uint64(got) != d.keys {
 			err = fmt.Errorf("peers: full scan gave %d pairs of %d", got, d.keys)
 		}

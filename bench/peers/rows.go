@@ -34,6 +34,7 @@ const (
 	rowSeekLeft      = "seek10-left"
 	rowSeekCompact   = "seek10-compacted"
 	rowScan          = "scan-compacted"
+	rowReverse       = "reverse-compacted"
 	rowBesideReads   = "beside-reads"
 	rowBesideWrites  = "beside-writes"
 	rowBesideLatency = "beside-p99"
@@ -100,6 +101,7 @@ func (c *config) rows() []row {
 		{rowSeekLeft, "seek + 10 next, left", false},
 		{rowSeekCompact, "seek + 10 next, compacted", false},
 		{rowScan, "full scan, compacted (pairs)", false},
+		{rowReverse, "reverse scan, compacted (pairs)", false},
 		{rowBesideReads, "1 reader beside 1 writer: reads", false},
 		{rowBesideWrites, "1 reader beside 1 writer: writes", false},
 		{rowBesideLatency, "1 reader beside 1 writer: p99", true},

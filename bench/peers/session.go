@@ -322,18 +322,21 @@ func (s *session) compact(t store, dir string, longest time.Duration) error {
 }
 
 // treeRows names the read rows for one state of the LSM tree. An empty name skips the row.
-type treeRows struct{ uniform, zipf, miss, filtered, seek, scan string }
+type treeRows struct{ uniform, zipf, miss, filtered, seek, scan, reverse string }
 
 var (
-	leftRows      = treeRows{rowReadLeft, rowZipfLeft, rowMissLeft, "", rowSeekLeft, ""}
+	leftRows = treeRows{
+		uniform: rowReadLeft, zipf: rowZipfLeft, miss: rowMissLeft, seek: rowSeekLeft,
+	}
 	compactedRows = treeRows{
-		rowReadCompact, rowZipfCompact, rowMissCompact, rowMissLastLevel, rowSeekCompact, rowScan,
+		uniform: rowReadCompact, zipf: rowZipfCompact, miss: rowMissCompact,
+		filtered: rowMissLastLevel, seek: rowSeekCompact, scan: rowScan, reverse: rowReverse,
 	}
 )
 
 func (r treeRows) all() []string {
 	var names []string
-	for _, n := range []string{r.uniform, r.zipf, r.miss, r.filtered, r.seek, r.scan} {
+	for _, n := range []string{r.uniform, r.zipf, r.miss, r.filtered, r.seek, r.scan, r.reverse} {
 		if n != "" {
 			names = append(names, n)
 		}
@@ -376,19 +379,24 @@ func (s *session) readTree(t store, rows treeRows) error {
 		}
 		s.showRate(c.row, o)
 	}
-	if rows.scan == "" || !s.wants(rows.scan) {
-		return nil
+
+	if err := s.scanFor(t, rows.scan, forward); err != nil {
+		return err
 	}
-	return s.scanFor(t, rows.scan)
+	return s.scanFor(t, rows.reverse, reverse)
 }
 
-// scanFor repeats the full scan until s.Cell has passed.
-func (s *session) scanFor(t store, row string) error {
+// scanFor repeats the full scan until s.Cell has passed, if the row was requested.
+func (s *session) scanFor(t store, row string, dir direction) error {
+	if row == "" || !s.wants(row) {
+		return nil
+	}
+
 	var all outcome
 	for all.took < s.Cell {
-		o, err := s.scanAll(t, readers, 1, 1)
+		o, err := s.scanAll(t, readers, 1, 1, dir)
 		if err != nil {
-			return err
+			return fmt.Errorf("%s: %w", row, err)
 		}
 		all.ops += o.ops
 		all.took += o.took
@@ -400,7 +408,7 @@ func (s *session) scanFor(t store, row string) error {
 
 // warm fills the caches with one full scan and with random reads for a quarter of s.Cell.
 func (s *session) warm(t store) error {
-	if _, err := s.scanAll(t, 1, 1, 1); err != nil {
+	if _, err := s.scanAll(t, 1, 1, 1, forward); err != nil {
 		return err
 	}
 	_, err := s.readFor(t, readers, s.Cell/4, 1, 1, false, readUniform)

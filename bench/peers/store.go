@@ -43,6 +43,9 @@ const minBlobBytes = 256
 // (see settle.go). Compact and Close are never called concurrently with other methods.
 type store interface {
 	bench.Target
+	// ScanReverse calls fn for every pair in descending key order until it returns false, and
+	// returns the number of calls.
+	ScanReverse(fn func(key, value []byte) bool) (int, error)
 	// Compact merges everything that was written into the engine's most compact form.
 	Compact() error
 }

@@ -82,12 +82,23 @@ func (s *badgerStore) Load(n int, pair func(i int) (key, value []byte)) error {
 	return wb.Flush()
 }
 
-// Scan does not prefetch values, because they are stored with their keys in the LSM tree.
 func (s *badgerStore) Scan(start []byte, n int, fn func(key, value []byte) bool) (int, error) {
+	return s.scan(forward, start, n, fn)
+}
+
+func (s *badgerStore) ScanReverse(fn func(key, value []byte) bool) (int, error) {
+	return s.scan(reverse, nil, -1, fn)
+}
+
+// scan does not prefetch values, because they are stored with their keys in the LSM tree. An empty
+// start is the first key in the given direction.
+func (s *badgerStore) scan(dir direction, start []byte, n int, fn func(key, value []byte) bool,
+) (int, error) {
 	count := 0
 	err := s.db.View(func(txn *badger.Txn) error {
 		o := badger.DefaultIteratorOptions
 		o.PrefetchValues = false
+		o.Reverse = dir == reverse
 		it := txn.NewIterator(o)
 		defer it.Close()
 		more := true

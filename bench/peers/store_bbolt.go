@@ -109,6 +109,21 @@ func (s *bboltStore) Scan(start []byte, n int, fn func(key, value []byte) bool) 
 	return count, err
 }
 
+func (s *bboltStore) ScanReverse(fn func(key, value []byte) bool) (int, error) {
+	count := 0
+	err := s.db.View(func(tx *bolt.Tx) error {
+		c := tx.Bucket(bboltBucket).Cursor()
+		for k, v := c.Last(); k != nil; k, v = c.Prev() {
+			count++
+			if !fn(k, v) {
+				break
+			}
+		}
+		return nil
+	})
+	return count, err
+}
+
 // Compact has nothing to do: the B+tree is always in its final form.
 func (s *bboltStore) Compact() error { return nil }
 

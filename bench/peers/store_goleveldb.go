@@ -66,6 +66,20 @@ func (s *goleveldbStore) Scan(start []byte, n int, fn func(key, value []byte) bo
 	return count, it.Error()
 }
 
+func (s *goleveldbStore) ScanReverse(fn func(key, value []byte) bool) (int, error) {
+	it := s.db.NewIterator(nil, nil)
+	defer it.Release()
+
+	count := 0
+	for ok := it.Last(); ok; ok = it.Prev() {
+		count++
+		if !fn(it.Key(), it.Value()) {
+			break
+		}
+	}
+	return count, it.Error()
+}
+
 func (s *goleveldbStore) Compact() error { return s.db.CompactRange(util.Range{}) }
 
 func (s *goleveldbStore) Close() error { return s.db.Close() }

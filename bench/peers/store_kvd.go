@@ -74,6 +74,18 @@ func (s *kvdStore) Scan(start []byte, n int, fn func(key, value []byte) bool) (i
 	return count, errors.Join(it.Err(), it.Close())
 }
 
+func (s *kvdStore) ScanReverse(fn func(key, value []byte) bool) (int, error) {
+	it := s.db.NewIter(lsm.IterOptions{})
+	count := 0
+	for ok := it.Last(); ok; ok = it.Prev() {
+		count++
+		if !fn(it.Key(), it.Value()) {
+			break
+		}
+	}
+	return count, errors.Join(it.Err(), it.Close())
+}
+
 func (s *kvdStore) MultiGet(keys [][]byte) ([][]byte, error) { return s.db.MultiGet(keys) }
 
 func (s *kvdStore) Append(entries []byte) error {

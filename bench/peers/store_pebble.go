@@ -118,6 +118,22 @@ func (s *pebbleStore) Scan(start []byte, n int, fn func(key, value []byte) bool)
 	return count, it.Close()
 }
 
+func (s *pebbleStore) ScanReverse(fn func(key, value []byte) bool) (int, error) {
+	it, err := s.db.NewIter(nil)
+	if err != nil {
+		return 0, err
+	}
+
+	count := 0
+	for ok := it.Last(); ok; ok = it.Prev() {
+		count++
+		if !fn(it.Key(), it.Value()) {
+			break
+		}
+	}
+	return count, it.Close()
+}
+
 func (s *pebbleStore) Append(entries []byte) error {
 	b := s.db.NewBatch()
 	defer b.Close()

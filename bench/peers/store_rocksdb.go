@@ -205,7 +205,15 @@ func (s *rocksdbStore) MultiGet(keys [][]byte) ([][]byte, error) {
 }
 
 func (s *rocksdbStore) Scan(start []byte, n int, fn func(key, value []byte) bool) (int, error) {
-	scan := C.scan_open(s.db, s.read, cData(start), cSize(start), C.long(n))
+	return consumeScan(C.scan_open(s.db, s.read, cData(start), cSize(start), C.long(n)), n, fn)
+}
+
+func (s *rocksdbStore) ScanReverse(fn func(key, value []byte) bool) (int, error) {
+	return consumeScan(C.scan_open_reverse(s.db, s.read), -1, fn)
+}
+
+// consumeScan passes up to n pairs to fn, and closes the scan.
+func consumeScan(scan *C.scan, n int, fn func(key, value []byte) bool) (int, error) {
 	count := 0
 	for more := n != 0; more && scan.count > 0; {
 		for i := 0; more && i < int(scan.count); i++ {

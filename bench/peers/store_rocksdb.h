@@ -11,6 +11,7 @@ enum { SCAN_PAIRS = 32, MAX_COPY_BYTES = 512 };
 // A scan holds a batch of pairs. The iterator stays on the last one, which is not copied.
 typedef struct {
 	rocksdb_iterator_t *iter;
+	void (*step)(rocksdb_iterator_t *); // rocksdb_iter_next or rocksdb_iter_prev
 	int count; // 0 at the end of the database
 	rocksdb_slice_t keys[SCAN_PAIRS], values[SCAN_PAIRS];
 	char copies[SCAN_PAIRS * MAX_COPY_BYTES];
@@ -26,7 +27,7 @@ static char *move_slice(rocksdb_slice_t *slice, char *to) {
 static void scan_fill(scan *s, long limit) {
 	char *unused = s->copies;
 	s->count = 0;
-	for (; rocksdb_iter_valid(s->iter); rocksdb_iter_next(s->iter)) {
+	for (; rocksdb_iter_valid(s->iter); s->step(s->iter)) {
 		rocksdb_slice_t *key = &s->keys[s->count], *value = &s->values[s->count];
 		*key = rocksdb_iter_key_slice(s->iter);
 		*value = rocksdb_iter_value_slice(s->iter);
@@ -38,18 +39,32 @@ static void scan_fill(scan *s, long limit) {
 	}
 }
 
-static scan *scan_open(rocksdb_t *db, rocksdb_readoptions_t *options, char *start, size_t size,
-		long limit) {
+static scan *scan_create(rocksdb_t *db, rocksdb_readoptions_t *options,
+		void (*step)(rocksdb_iterator_t *)) {
 	scan *s = malloc(sizeof *s);
 	if (!s) abort();
 	s->iter = rocksdb_create_iterator(db, options);
+	s->step = step;
+	return s;
+}
+
+static scan *scan_open(rocksdb_t *db, rocksdb_readoptions_t *options, char *start, size_t size,
+		long limit) {
+	scan *s = scan_create(db, options, rocksdb_iter_next);
 	rocksdb_iter_seek(s->iter, start, size);
 	scan_fill(s, limit);
 	return s;
 }
 
+static scan *scan_open_reverse(rocksdb_t *db, rocksdb_readoptions_t *options) {
+	scan *s = scan_create(db, options, rocksdb_iter_prev);
+	rocksdb_iter_seek_to_last(s->iter);
+	scan_fill(s, -1);
+	return s;
+}
+
 static void scan_next(scan *s, long limit) {
-	if (rocksdb_iter_valid(s->iter)) rocksdb_iter_next(s->iter);
+	if (rocksdb_iter_valid(s->iter)) s->step(s->iter);
 	scan_fill(s, limit);
 }
 
