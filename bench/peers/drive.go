@@ -165,6 +165,7 @@ type reader struct {
 	random   *rand.Rand
 	drawn    []bench.Number // Zipfian numbers, drawn before the clock starts
 	count    uint64
+	sum      byte // see touch
 	key, buf []byte
 	_        [128]byte // padding against false sharing between readers
 }
@@ -278,6 +279,7 @@ func seekTen(r *reader) error {
 	var bad error
 	seen, sampled := 0, r.count%sampleEvery == 0
 	got, err := r.t.Scan(r.key, seekPairs, func(key, value []byte) bool {
+		r.touch(value)
 		if sampled && bad == nil {
 			bad = r.pair(r.space.Loaded(i+uint64(seen)), key, value)
 		}
@@ -291,6 +293,17 @@ func seekTen(r *reader) error {
 		return fmt.Errorf("peers: scan from %s gave %d pairs, not %d", r.key, got, want)
 	}
 	return bad
+}
+
+// touch reads every cache line of a value. An engine that returns values in place has not loaded
+// them from memory, so a scan that ignored them would measure only the keys.
+func (r *reader) touch(value []byte) {
+	const cacheLineBytes = 64
+	sum := r.sum
+	for i := 0; i < len(value); i += cacheLineBytes {
+		sum += value[i]
+	}
+	r.sum = sum
 }
 
 // pair checks that a scan returned the expected key and a valid value.
@@ -315,6 +328,7 @@ func (d *data) scanAll(t store, readers int, low, top uint64, dir direction) (ou
 		r := d.newReader(t, low, top, 0)
 		var bad error
 		visit := func(key, value []byte) bool {
+			r.touch(value)
 			if r.count%sampleEvery == 0 && bad == nil {
 				position := r.count
 				if dir == reverse {
