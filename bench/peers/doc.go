@@ -5,11 +5,11 @@
 //
 // README.md describes the rows and the settings that make the comparison fair.
 //
-// Each engine is wrapped as a store (bench.Target plus Compact) in a file store_NAME.go. RocksDB
+// Each engine is wrapped as a store (an extended bench.Target) in a file store_NAME.go. RocksDB
 // needs its C library, so it is included only with the build tag rocksdb.
 //
 // rows.go defines the rows, drive.go the timed loops and session.go the stages of one engine.
-// large.go, sustain.go and raftlog.go hold the long-running rows, and cost.go counts
-// their I/O. main.go, child.go and limit.go run each engine in its own process, and settle.go
-// detects when background work has finished.
+// bulk.go holds the bulk load and the reads that follow it. large.go, sustain.go and raftlog.go
+// hold the long-running rows, and cost.go counts their I/O. main.go, child.go and limit.go run each
+// engine in its own process, and settle.go detects when background work has finished.
 package main

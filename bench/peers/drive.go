@@ -114,15 +114,20 @@ func (d *data) write(t store, writers int, o order, version uint64,
 	})
 }
 
-// rest writes the keys that write did not reach. It is not timed.
-func (d *data) rest(t store, o order, version, done uint64) error {
+// pairs returns the pairs of an order, beginning at position first.
+func (d *data) pairs(o order, version, first uint64) pairSource {
 	var key, value []byte
-	pair := func(i int) ([]byte, []byte) {
-		n := o(done + uint64(i))
+	return func(i int) ([]byte, []byte) {
+		n := o(first + uint64(i))
 		key = d.space.AppendKey(key[:0], n)
 		value = d.values.Append(value[:0], n, version)
 		return key, value
 	}
+}
+
+// rest writes the keys that write did not reach. It is not timed.
+func (d *data) rest(t store, o order, version, done uint64) error {
+	pair := d.pairs(o, version, done)
 	count := int(d.keys - done)
 	if b, ok := t.(bulkLoader); ok {
 		return b.Load(count, pair)

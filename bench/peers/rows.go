@@ -44,6 +44,14 @@ const (
 	rowPacedLatency  = "paced-p99"
 	rowPacedTail     = "paced-p99.9"
 
+	rowBulkLoad    = "bulk-load"
+	rowBulkRead    = "bulk-read"
+	rowBulkZipf    = "bulk-zipfian"
+	rowBulkSeek    = "bulk-seek10"
+	rowBulkScan    = "bulk-scan"
+	rowBulkReverse = "bulk-reverse"
+	rowBulkTables  = "bulk-tables"
+
 	rowTxnOne         = "txn1-system"
 	rowTxnSixteen     = "txn16-system"
 	rowTxnSyncOne     = "txn1-synced"
@@ -111,6 +119,7 @@ func (c *config) rows() []row {
 		{rowPacedLatency, "1 reader beside 1 paced writer: p99", true},
 		{rowPacedTail, "1 reader beside 1 paced writer: p99.9", true},
 	}
+	lines = append(lines, bulkLines()...)
 	for _, r := range sustainedRows {
 		lines = append(lines, settledLines(r.name, r.title)...)
 	}

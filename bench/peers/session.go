@@ -109,7 +109,7 @@ func (s *session) note(format string, a ...any) {
 func runStore(s *session, open opener) error {
 	stages := []func(opener) error{
 		s.stageSequential, s.stageSystem, s.stageWriters, s.stageTree, s.stageSynced,
-		s.stageTransactions, s.stageSustained, s.stageRaftLog,
+		s.stageTransactions, s.stageBulk, s.stageSustained, s.stageRaftLog,
 	}
 	if s.Large {
 		stages = []func(opener) error{s.stageLarge}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"maps"
 	"strings"
 
 	"kvd/bench"
@@ -46,9 +47,15 @@ type store interface {
 	// ScanReverse calls fn for every pair in descending key order until it returns false, and
 	// returns the number of calls.
 	ScanReverse(fn func(key, value []byte) bool) (int, error)
+	// LoadSorted writes n pairs with ascending keys to an empty store, through the engine's fastest
+	// documented path. When it returns, the pairs survive power loss.
+	LoadSorted(n int, pair pairSource) error
 	// Compact merges everything that was written into the engine's most compact form.
 	Compact() error
 }
+
+// pairSource returns the i-th pair of a load. The slices are valid until the next call.
+type pairSource = func(i int) (key, value []byte)
 
 // opener opens the store in dir, creating it if dir is empty.
 type opener func(dir string, o settings) (store, error)
@@ -56,7 +63,7 @@ type opener func(dir string, o settings) (store, error)
 // bulkLoader is implemented by engines whose individual writes are slow. When a load reaches its
 // time limit, Load writes the remaining pairs in large transactions.
 type bulkLoader interface {
-	Load(n int, pair func(i int) (key, value []byte)) error
+	Load(n int, pair pairSource) error
 }
 
 // engine is one column of the table.
@@ -79,6 +86,12 @@ func withValueSeparation(e *engine) *engine {
 	blob := *e
 	blob.name += "-blob"
 	blob.separatesValues = true
+
+	blob.skip = map[string]string{}
+	maps.Copy(blob.skip, e.skip)
+	for _, name := range rowNames(bulkLines()) {
+		blob.skip[name] = "ingestion does not separate values"
+	}
 	return &blob
 }
 

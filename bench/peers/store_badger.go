@@ -1,8 +1,12 @@
 package main
 
 import (
+	"errors"
+
 	"github.com/dgraph-io/badger/v4"
 	"github.com/dgraph-io/badger/v4/options"
+	"github.com/dgraph-io/badger/v4/pb"
+	"github.com/dgraph-io/ristretto/v2/z"
 )
 
 func badgerEngine() *engine {
@@ -69,7 +73,7 @@ func (s *badgerStore) Get(dst, key []byte) ([]byte, bool, error) {
 	return dst, err == nil, err
 }
 
-func (s *badgerStore) Load(n int, pair func(i int) (key, value []byte)) error {
+func (s *badgerStore) Load(n int, pair pairSource) error {
 	wb := s.db.NewWriteBatch()
 	defer wb.Cancel()
 	for i := range n {
@@ -80,6 +84,30 @@ func (s *badgerStore) Load(n int, pair func(i int) (key, value []byte)) error {
 		}
 	}
 	return wb.Flush()
+}
+
+// LoadSorted uses a StreamWriter, which writes SSTables directly to the last level.
+func (s *badgerStore) LoadSorted(n int, pair pairSource) (err error) {
+	w := s.db.NewStreamWriter()
+	defer w.Cancel()
+	if err := w.Prepare(); err != nil {
+		return err
+	}
+
+	const batchBytes = 1 << 20
+	batch := z.NewBuffer(2*batchBytes, "peers")
+	defer func() { err = errors.Join(err, batch.Release()) }()
+	entry := &pb.KV{Version: 1}
+	for i := 0; i < n; {
+		for batch.Reset(); i < n && batch.LenNoPadding() < batchBytes; i++ {
+			entry.Key, entry.Value = pair(i)
+			badger.KVToBuffer(entry, batch)
+		}
+		if err := w.Write(batch); err != nil {
+			return err
+		}
+	}
+	return w.Flush()
 }
 
 func (s *badgerStore) Scan(start []byte, n int, fn func(key, value []byte) bool) (int, error) {

@@ -72,16 +72,31 @@ func (s *bboltStore) Get(dst, key []byte) ([]byte, bool, error) {
 	return dst, found, err
 }
 
-// Load writes transactions of 20,000 pairs.
-func (s *bboltStore) Load(n int, pair func(i int) (key, value []byte)) error {
+func (s *bboltStore) Load(n int, pair pairSource) error {
+	return s.load(n, pair, bolt.DefaultFillPercent)
+}
+
+// LoadSorted fills the pages completely, because no later key falls between those of a page.
+func (s *bboltStore) LoadSorted(n int, pair pairSource) error {
+	if err := s.load(n, pair, 1); err != nil {
+		return err
+	}
+	return s.db.Sync()
+}
+
+// load writes transactions of 20,000 pairs.
+func (s *bboltStore) load(n int, pair pairSource, fillPercent float64) error {
 	const group = 20_000
+	var values []byte // Put keeps each value until the commit
 	for from := 0; from < n; from += group {
 		err := s.db.Update(func(tx *bolt.Tx) error {
 			b := tx.Bucket(bboltBucket)
+			b.FillPercent = fillPercent
+			values = values[:0]
 			for i := from; i < min(from+group, n); i++ {
 				k, v := pair(i)
-				// Put keeps the value until the commit.
-				if err := b.Put(k, append([]byte(nil), v...)); err != nil {
+				values = append(values, v...)
+				if err := b.Put(k, values[len(values)-len(v):]); err != nil {
 					return err
 				}
 			}

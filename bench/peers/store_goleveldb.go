@@ -80,6 +80,23 @@ func (s *goleveldbStore) ScanReverse(fn func(key, value []byte) bool) (int, erro
 	return count, it.Error()
 }
 
+// LoadSorted uses one transaction, which writes SSTables and bypasses the WAL.
+func (s *goleveldbStore) LoadSorted(n int, pair pairSource) error {
+	txn, err := s.db.OpenTransaction()
+	if err != nil {
+		return err
+	}
+	defer txn.Discard()
+
+	for i := range n {
+		key, value := pair(i)
+		if err := txn.Put(key, value, nil); err != nil {
+			return err
+		}
+	}
+	return txn.Commit()
+}
+
 func (s *goleveldbStore) Compact() error { return s.db.CompactRange(util.Range{}) }
 
 func (s *goleveldbStore) Close() error { return s.db.Close() }

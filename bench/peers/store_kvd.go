@@ -86,6 +86,21 @@ func (s *kvdStore) ScanReverse(fn func(key, value []byte) bool) (int, error) {
 	return count, errors.Join(it.Err(), it.Close())
 }
 
+// LoadSorted skips the verification of the tables, as is documented for those that the same process
+// has just built. Pebble and RocksDB do not verify them either.
+func (s *kvdStore) LoadSorted(n int, pair pairSource) error {
+	build := func(w lsm.IngestWriter) error {
+		for i := range n {
+			if err := w.Put(pair(i)); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	o := lsm.IngestOptions{Build: build, SkipChecksums: true}
+	return s.db.Ingest(context.Background(), nil, o)
+}
+
 func (s *kvdStore) MultiGet(keys [][]byte) ([][]byte, error) { return s.db.MultiGet(keys) }
 
 func (s *kvdStore) Append(entries []byte) error {

@@ -3,12 +3,18 @@ package main
 import (
 	"bytes"
 	"context"
+	"errors"
+	"fmt"
 	"log"
+	"path/filepath"
 	"slices"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/bloom"
+	"github.com/cockroachdb/pebble/v2/objstorage/objstorageprovider"
+	"github.com/cockroachdb/pebble/v2/sstable"
+	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"kvd/bench"
 )
@@ -28,8 +34,9 @@ func pebbleEngine() *engine {
 
 type pebbleStore struct {
 	quiet
-	db *pebble.DB
-	wo *pebble.WriteOptions
+	db   *pebble.DB
+	wo   *pebble.WriteOptions
+	opts *pebble.Options
 }
 
 // openPebble uses CockroachDB's tuning (level-0 thresholds, four memtables, large index blocks),
@@ -64,6 +71,7 @@ func openPebble(dir string, o settings) (store, error) {
 			TargetGarbageRatio:    0.2,
 		}
 	}
+	opts.EnsureDefaults() // LoadSorted needs the options of the last level
 	db, err := pebble.Open(dir, opts)
 	if err != nil {
 		return nil, err
@@ -72,7 +80,7 @@ func openPebble(dir string, o settings) (store, error) {
 	if o.Class == synced {
 		wo = pebble.Sync
 	}
-	return &pebbleStore{quiet: quiet(dir), db: db, wo: wo}, nil
+	return &pebbleStore{quiet: quiet(dir), db: db, wo: wo, opts: opts}, nil
 }
 
 func (s *pebbleStore) Put(key, value []byte) error { return s.db.Set(key, value, s.wo) }
@@ -132,6 +140,42 @@ func (s *pebbleStore) ScanReverse(fn func(key, value []byte) bool) (int, error) 
 		}
 	}
 	return count, it.Close()
+}
+
+// LoadSorted builds SSTables and ingests them, which links the files and removes the originals.
+func (s *pebbleStore) LoadSorted(n int, pair pairSource) error {
+	var paths []string
+	for i := 0; i < n; {
+		path := filepath.Join(string(s.quiet), fmt.Sprintf("external-%d", len(paths)))
+		w, err := s.createTable(path)
+		if err != nil {
+			return err
+		}
+		paths = append(paths, path)
+
+		// An estimate of the size has a cost, so it is not made for every pair.
+		isFull := func() bool { return i%64 == 0 && w.Raw().EstimatedSize() >= ingestedTableBytes }
+		for ; i < n && err == nil && !isFull(); i++ {
+			err = w.Set(pair(i))
+		}
+		if err := errors.Join(err, w.Close()); err != nil {
+			return err
+		}
+	}
+
+	return s.db.Ingest(context.Background(), paths)
+}
+
+// createTable starts an SSTable with the options that a compaction into the last level would use.
+func (s *pebbleStore) createTable(path string) (*sstable.Writer, error) {
+	file, err := vfs.Default.Create(path, vfs.WriteCategoryUnspecified)
+	if err != nil {
+		return nil, err
+	}
+
+	file = vfs.NewSyncingFile(file, vfs.SyncingFileOptions{BytesPerSync: s.opts.BytesPerSync})
+	o := s.opts.MakeWriterOptions(len(s.opts.Levels)-1, s.db.TableFormat())
+	return sstable.NewWriter(objstorageprovider.NewFileWritable(file), o), nil
 }
 
 func (s *pebbleStore) Append(entries []byte) error {

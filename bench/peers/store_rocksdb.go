@@ -23,7 +23,6 @@ import (
 	"regexp"
 	"runtime"
 	"slices"
-	"time"
 	"unsafe"
 
 	"kvd/bench"
@@ -46,12 +45,7 @@ func rocksdbEngines() []*engine {
 
 // runRocksDB first reports what may put RocksDB at a disadvantage: its build, and the cost of cgo.
 func runRocksDB(s *session) error {
-	const calls = 100_000
-	before := processCPU()
-	for range calls {
-		C.do_nothing()
-	}
-	s.fact(factCgoCall, float64((processCPU()-before)/time.Nanosecond)/calls)
+	s.showCgoCost()
 	err := s.fresh(openRocksDB, s.base, "build", func(_ store, dir string) error {
 		build := regexp.MustCompile(`(RocksDB version|Fast CRC32 supported): .*`)
 		for _, line := range build.FindAllString(contents(filepath.Join(dir, "LOG")), -1) {
@@ -68,6 +62,7 @@ func runRocksDB(s *session) error {
 type rocksdbStore struct {
 	quiet
 	db         *C.rocksdb_t
+	options    *C.rocksdb_options_t // also those of the SSTables that LoadSorted builds
 	family     *C.rocksdb_column_family_handle_t
 	read       *C.rocksdb_readoptions_t
 	write      *C.rocksdb_writeoptions_t
@@ -143,32 +138,31 @@ func openRocksDB(dir string, o settings) (store, error) {
 	defer C.rocksdb_options_destroy(base)
 	setCacheAndFilter(base, o)
 	options := C.rocksdb_options_create()
-	defer C.rocksdb_options_destroy(options)
 	var failure *C.char
 	C.rocksdb_get_options_from_string(base, cString(rocksdbOptions(o)), options, &failure)
 	if failure != nil {
+		C.rocksdb_options_destroy(options)
 		return nil, takeError(failure)
 	}
 	db := C.rocksdb_open(options, cString(dir), &failure)
 	if failure != nil {
+		C.rocksdb_options_destroy(options)
 		return nil, takeError(failure)
 	}
 	s := &rocksdbStore{
 		quiet:      quiet(dir),
 		db:         db,
+		options:    options,
 		family:     C.rocksdb_get_default_column_family_handle(db),
 		read:       C.rocksdb_readoptions_create(),
 		write:      C.rocksdb_writeoptions_create(),
 		batch:      C.rocksdb_writebatch_create(),
 		valueBytes: o.ValueBytes,
-		procs:      runtime.GOMAXPROCS(0),
+		procs:      addProcessors(o),
 	}
 	if o.Class == synced {
 		C.rocksdb_writeoptions_set_sync(s.write, 1)
 	}
-	// A goroutine that blocks in C keeps others from running until the Go scheduler notices. With
-	// a processor for each caller, only the kernel schedules them, like the threads of a C program.
-	runtime.GOMAXPROCS(s.procs + max(o.Writers, maxReaders))
 	return s, nil
 }
 
@@ -227,6 +221,56 @@ func consumeScan(scan *C.scan, n int, fn func(key, value []byte) bool) (int, err
 	return count, takeError(C.scan_close(scan))
 }
 
+// LoadSorted builds SSTables with SstFileWriter, and moves them into the database.
+func (s *rocksdbStore) LoadSorted(n int, pair pairSource) error {
+	env := C.rocksdb_envoptions_create()
+	defer C.rocksdb_envoptions_destroy(env)
+	writer := C.rocksdb_sstfilewriter_create(env, s.options)
+	defer C.rocksdb_sstfilewriter_destroy(writer)
+
+	var paths []*C.char
+	defer func() {
+		for _, path := range paths {
+			C.free(unsafe.Pointer(path))
+		}
+	}()
+
+	var failure *C.char
+	isOpen := false
+	for batch := range concatenated(n, pair) {
+		if !isOpen {
+			name := fmt.Sprintf("external-%d", len(paths))
+			paths = append(paths, C.CString(filepath.Join(string(s.quiet), name)))
+			C.rocksdb_sstfilewriter_open(writer, paths[len(paths)-1], &failure)
+		}
+		if failure == nil {
+			isOpen = bool(C.table_append(writer, cData(batch), cSize(batch), bench.DefaultKeyBytes,
+				C.size_t(s.valueBytes), ingestedTableBytes, &failure))
+		}
+		if failure != nil {
+			return takeError(failure)
+		}
+	}
+	if isOpen {
+		C.rocksdb_sstfilewriter_finish(writer, &failure)
+	}
+	if failure != nil {
+		return takeError(failure)
+	}
+
+	return s.ingest(paths)
+}
+
+func (s *rocksdbStore) ingest(paths []*C.char) error {
+	o := C.rocksdb_ingestexternalfileoptions_create()
+	defer C.rocksdb_ingestexternalfileoptions_destroy(o)
+	C.rocksdb_ingestexternalfileoptions_set_move_files(o, 1)
+
+	var failure *C.char
+	C.rocksdb_ingest_external_file(s.db, unsafe.SliceData(paths), C.size_t(len(paths)), o, &failure)
+	return takeError(failure)
+}
+
 func (s *rocksdbStore) Append(entries []byte) error {
 	return takeError(C.put_batch(s.db, s.write, s.batch, cData(entries), cSize(entries),
 		bench.DefaultKeyBytes, raftValueBytes))
@@ -249,6 +293,7 @@ func (s *rocksdbStore) Close() error {
 	C.rocksdb_flush_wal(s.db, 0, &failure)
 	C.rocksdb_column_family_handle_destroy(s.family)
 	C.rocksdb_close(s.db)
+	C.rocksdb_options_destroy(s.options)
 	C.rocksdb_readoptions_destroy(s.read)
 	C.rocksdb_writeoptions_destroy(s.write)
 	C.rocksdb_writebatch_destroy(s.batch)
@@ -256,10 +301,6 @@ func (s *rocksdbStore) Close() error {
 	runtime.GOMAXPROCS(s.procs)
 	return takeError(failure)
 }
-
-func cData(b []byte) *C.char   { return (*C.char)(unsafe.Pointer(unsafe.SliceData(b))) }
-func cSize(b []byte) C.size_t  { return C.size_t(len(b)) }
-func cString(s string) *C.char { return cData([]byte(s + "\x00")) }
 
 func goBytes(s C.rocksdb_slice_t) []byte {
 	return unsafe.Slice((*byte)(unsafe.Pointer(s.data)), s.size)

@@ -112,4 +112,17 @@ static char *put_batch(rocksdb_t *db, rocksdb_writeoptions_t *options, rocksdb_w
 	return err;
 }
 
-static void do_nothing(void) {}
+// table_append adds concatenated pairs to an SSTable, and finishes the table if it has then reached
+// max_bytes. It returns whether the table is still open.
+static bool table_append(rocksdb_sstfilewriter_t *writer, char *pairs, size_t size, size_t key_size,
+		size_t value_size, uint64_t max_bytes, char **err) {
+	for (char *p = pairs; p < pairs + size && !*err; p += key_size + value_size) {
+		rocksdb_sstfilewriter_put(writer, p, key_size, p + key_size, value_size, err);
+	}
+
+	uint64_t written;
+	rocksdb_sstfilewriter_file_size(writer, &written);
+	if (*err || written < max_bytes) return true;
+	rocksdb_sstfilewriter_finish(writer, err);
+	return false;
+}
