@@ -69,6 +69,8 @@ func parse(args []string) (plan, error) {
 	f.BoolVar(&p.Large, "large", false, "run only the larger-than-memory rows")
 	f.BoolVar(&p.Paged, "paged", false,
 		"run only the larger-than-memory reads, with filters and indexes within --cache")
+	f.BoolVar(&p.Defaults, "defaults", false,
+		"run only the bulk rows, with the default options of each engine")
 	f.Int64Var(&limitMB, "limit", 0, "memory of each engine with its page cache, MiB (0: any)")
 	f.DurationVar(&p.Sustain, "sustain", 10*time.Minute, "duration of the row large-overwrite")
 	f.Int64Var(&dataMB, "data", 4096, "uncompressed data of the sustained and raftlog rows, MiB")
@@ -82,6 +84,11 @@ func parse(args []string) (plan, error) {
 	}
 	if f.NArg() > 0 {
 		return p, fmt.Errorf("unexpected argument %q", f.Arg(0))
+	}
+	if p.Defaults {
+		if err := checkFlagsOfDefaults(f); err != nil {
+			return p, err
+		}
 	}
 	if quick {
 		p.Keys, p.Cell = min(p.Keys, 100_000), min(p.Cell, 500*time.Millisecond)
@@ -103,10 +110,23 @@ func parse(args []string) (plan, error) {
 	p.engines = split(names)
 	if p.engines == nil {
 		for _, e := range engines() {
-			p.engines = append(p.engines, e.name)
+			if !p.Defaults || !e.separatesValues {
+				p.engines = append(p.engines, e.name)
+			}
 		}
 	}
 	return p, p.check()
+}
+
+// checkFlagsOfDefaults rejects the flags that would have no effect with --defaults.
+func checkFlagsOfDefaults(f *flag.FlagSet) (err error) {
+	f.Visit(func(given *flag.Flag) {
+		switch given.Name {
+		case "cache", "memtable", "large", "paged":
+			err = fmt.Errorf("--defaults cannot be combined with --%s", given.Name)
+		}
+	})
+	return err
 }
 
 func (p *plan) check() error {

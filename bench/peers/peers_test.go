@@ -56,6 +56,19 @@ func TestEngines(t *testing.T) {
 	}
 }
 
+func TestEnginesWithDefaultOptions(t *testing.T) {
+	for _, e := range engines() {
+		t.Run(e.name, func(t *testing.T) {
+			c := tiny(t, e.name)
+			c.Defaults = true
+			cells := runRows(t, e, c)
+			if _, ran := cells[rowFillSeq]; ran {
+				t.Errorf("ran more than the bulk rows: %v", cells)
+			}
+		})
+	}
+}
+
 func TestPagedRoundsShareOneLoad(t *testing.T) {
 	p := plan{config: tiny(t, ours), engines: []string{ours}, rounds: 2}
 	p.Large, p.Paged, p.Round = true, true, 0
@@ -295,6 +308,8 @@ func TestParse(t *testing.T) {
 		{"--rows", "nosuch"}, {"--cell", "0s"}, {"--cache", "0"}, {"extra"},
 		{"--pretouch", "-1"}, {"--limit", "-1"}, {"--sustain", "0s"}, {"--pace", "0"},
 		{"--large", "--rows", "fillseq"}, {"--data", "0"}, {"--passes", "0"}, {"--rest", "-1s"},
+		{"--defaults", "--cache", "8"}, {"--defaults", "--large"},
+		{"--defaults", "--rows", "fillseq"},
 	} {
 		if _, err := parse(args); err == nil {
 			t.Errorf("%v was accepted", args)

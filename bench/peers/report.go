@@ -273,9 +273,7 @@ func (r *report) header() []string {
 		fmt.Sprintf("build: %s GOMAXPROCS=%d %s", m.Go, m.GOMAXPROCS, m.Build),
 		fmt.Sprintf("data: %d keys of 16 B, values of %d B half compressible, seed %d",
 			c.Keys, c.ValueBytes, c.Seed),
-		fmt.Sprintf("each engine: %d MiB cache, %d MiB memtable, 4 KiB blocks, snappy, "+
-			"10-bit filters; %d rounds, %v per timed row",
-			c.CacheBytes>>20, c.MemtableBytes>>20, r.Rounds, c.Cell),
+		fmt.Sprintf("each engine: %s; %d rounds, %v per timed row", c.options(), r.Rounds, c.Cell),
 		"memory of each engine, page cache included: " + limited(c.Limit),
 		fmt.Sprintf("inside every clock: %.0f ns to make a pair, %.0f ns to make a key",
 			m.WriteNanos, m.ReadNanos),
@@ -304,6 +302,16 @@ func (r *report) header() []string {
 	return lines
 }
 
+// options describes the options that all engines have in common.
+func (c *config) options() string {
+	if c.Defaults {
+		return fmt.Sprintf("its default options, with any block cache raised to at least %d MiB",
+			defaultCacheBytes>>20)
+	}
+	return fmt.Sprintf("%d MiB cache, %d MiB memtable, 4 KiB blocks, snappy, 10-bit filters",
+		c.CacheBytes>>20, c.MemtableBytes>>20)
+}
+
 func limited(bytes int64) string {
 	if bytes == 0 {
 		return "not limited"
@@ -316,7 +324,7 @@ func (r *report) notes() []string {
 	out := []string{
 		"* has no buffered class: its unsynced rows survive kill -9, ours need not",
 	}
-	if !r.Config.Large {
+	if !r.Config.Large && !r.Config.Defaults {
 		out = append(out, "left = as the load left it, background work over; "+
 			"compacted = after a full compaction")
 	}

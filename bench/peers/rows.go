@@ -72,6 +72,9 @@ const (
 
 // rows returns the rows that this configuration can produce.
 func (c *config) rows() []row {
+	if c.Defaults {
+		return bulkLines()
+	}
 	if c.Large {
 		lines := []row{
 			{rowLargeRead1, "large: readrandom, 1 reader", false},

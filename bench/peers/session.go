@@ -27,6 +27,7 @@ type config struct {
 	Pretouch       int64 // if nonzero, only touch this many bytes and run no engine
 	Large          bool  // run the larger-than-memory rows instead of the usual ones
 	Paged          bool  // with Large: see settings.PagedIndexes, and stagePaged
+	Defaults       bool  // run only the bulk rows, with settings.Defaults
 	Sustain        time.Duration
 	Pace           float64       // writes per second of a paced writer
 	Limit          int64         // bytes of memory a session may use; 0: no limit
@@ -58,7 +59,7 @@ func newSession(c config) (*session, error) {
 	s.base = settings{
 		Class: e.loadClass(), CacheBytes: c.CacheBytes, MemtableBytes: c.MemtableBytes, Writers: 1,
 		ValueBytes: c.ValueBytes, SeparateValues: e.separatesValues,
-		RocksDBOptions: c.RocksDBOptions, PagedIndexes: c.Paged,
+		RocksDBOptions: c.RocksDBOptions, PagedIndexes: c.Paged, Defaults: c.Defaults,
 	}
 	return s, nil
 }
@@ -110,6 +111,9 @@ func runStore(s *session, open opener) error {
 	stages := []func(opener) error{
 		s.stageSequential, s.stageSystem, s.stageWriters, s.stageTree, s.stageSynced,
 		s.stageTransactions, s.stageBulk, s.stageSustained, s.stageRaftLog,
+	}
+	if s.Defaults {
+		stages = []func(opener) error{s.stageBulk}
 	}
 	if s.Large {
 		stages = []func(opener) error{s.stageLarge}

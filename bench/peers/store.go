@@ -34,8 +34,13 @@ type settings struct {
 	ValueBytes     int    // size of every value
 	SeparateValues bool   // separate large values; in peers, those of at least minBlobBytes
 	PagedIndexes   bool   // filters and indexes are read in pieces, and count toward CacheBytes
+	Defaults       bool   // use the engine's default options instead of the sizes above and the tuning
 	RocksDBOptions string // overrides the tuning of RocksDB
 }
+
+// defaultCacheBytes is the size of kvd's default block cache. With settings.Defaults, an engine
+// whose own default is smaller gets this size, so that kvd gains nothing from using more memory.
+const defaultCacheBytes = 64 << 20
 
 // minBlobBytes is CockroachDB's default threshold for value separation.
 const minBlobBytes = 256

@@ -45,6 +45,9 @@ func openBadger(dir string, o settings) (store, error) {
 		WithBlockSize(4096).
 		WithNumCompactors(2).
 		WithNumVersionsToKeep(1)
+	if o.Defaults {
+		opts = badger.DefaultOptions(dir).WithLogger(nil)
+	}
 	db, err := badger.Open(opts)
 	if err != nil {
 		return nil, err

@@ -30,13 +30,18 @@ type bboltStore struct {
 // openBbolt sets no cache size, because bbolt reads through mmap. A batch commits as soon as every
 // writer has joined it, since no writer can submit another write before then.
 func openBbolt(dir string, o settings) (store, error) {
-	db, err := bolt.Open(filepath.Join(dir, "data.db"), 0o644, &bolt.Options{
-		NoSync:          o.Class != synced,
+	opts := bolt.Options{
 		NoFreelistSync:  true,
 		FreelistType:    bolt.FreelistMapType,
 		InitialMmapSize: 1 << 30,
 		NoStatistics:    true,
-	})
+	}
+	if o.Defaults {
+		opts = *bolt.DefaultOptions
+	}
+	opts.NoSync = o.Class != synced
+
+	db, err := bolt.Open(filepath.Join(dir, "data.db"), 0o644, &opts)
 	if err != nil {
 		return nil, err
 	}

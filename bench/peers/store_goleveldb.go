@@ -25,8 +25,11 @@ type goleveldbStore struct {
 	wo *opt.WriteOptions
 }
 
-func openGoleveldb(dir string, o settings) (store, error) {
-	db, err := leveldb.OpenFile(dir, &opt.Options{
+func goleveldbOptions(o settings) *opt.Options {
+	if o.Defaults {
+		return &opt.Options{BlockCacheCapacity: defaultCacheBytes}
+	}
+	return &opt.Options{
 		WriteBuffer:            int(o.MemtableBytes),
 		BlockCacheCapacity:     int(o.CacheBytes),
 		BlockSize:              4096,
@@ -35,7 +38,11 @@ func openGoleveldb(dir string, o settings) (store, error) {
 		OpenFilesCacheCapacity: 4096,
 		CompactionTableSize:    8 << 20, // the default of 2 MiB creates four times as many files
 		DisableSeeksCompaction: true,
-	})
+	}
+}
+
+func openGoleveldb(dir string, o settings) (store, error) {
+	db, err := leveldb.OpenFile(dir, goleveldbOptions(o))
 	if err != nil {
 		return nil, err
 	}

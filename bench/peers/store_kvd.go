@@ -30,19 +30,27 @@ type kvdStore struct {
 	batch      lsm.Batch // reused by Append
 }
 
-func openKVD(dir string, o settings) (store, error) {
+func kvdOptions(o settings) lsm.Options {
+	if o.Defaults {
+		return lsm.Options{}
+	}
+
 	var indexBytes int64
 	if o.PagedIndexes {
 		indexBytes = o.CacheBytes / 8
 	}
-	db, err := lsm.Open(dir, lsm.Options{
+	return lsm.Options{
 		MemtableBytes:    o.MemtableBytes,
 		CacheBytes:       o.CacheBytes - indexBytes,
 		IndexBytes:       indexBytes,
 		BlockBytes:       4096,
 		FilterBitsPerKey: 10,
 		SeparateValues:   o.SeparateValues,
-	})
+	}
+}
+
+func openKVD(dir string, o settings) (store, error) {
+	db, err := lsm.Open(dir, kvdOptions(o))
 	if err != nil {
 		return nil, err
 	}

@@ -39,14 +39,17 @@ type pebbleStore struct {
 	opts *pebble.Options
 }
 
-// openPebble uses CockroachDB's tuning (level-0 thresholds, four memtables, large index blocks),
+// pebbleOptions uses CockroachDB's tuning (level-0 thresholds, four memtables, large index blocks),
 // with the same block size, cache, memtable and filters as the other engines. Pebble charges the
 // active memtable and one recycled memtable to the cache, so the cache is enlarged by both.
-func openPebble(dir string, o settings) (store, error) {
-	cache := pebble.NewCache(o.CacheBytes + 2*o.MemtableBytes)
-	defer cache.Unref() // the DB holds its own reference
+func pebbleOptions(o settings) *pebble.Options {
+	if o.Defaults {
+		const memtableBytes = 4 << 20 // Pebble's default
+		return &pebble.Options{CacheSize: defaultCacheBytes + 2*memtableBytes, Logger: silent{}}
+	}
+
 	opts := &pebble.Options{
-		Cache:                       cache,
+		CacheSize:                   o.CacheBytes + 2*o.MemtableBytes,
 		FormatMajorVersion:          pebble.FormatNewest,
 		MemTableSize:                uint64(o.MemtableBytes),
 		MemTableStopWritesThreshold: 4,
@@ -71,6 +74,11 @@ func openPebble(dir string, o settings) (store, error) {
 			TargetGarbageRatio:    0.2,
 		}
 	}
+	return opts
+}
+
+func openPebble(dir string, o settings) (store, error) {
+	opts := pebbleOptions(o)
 	opts.EnsureDefaults() // LoadSorted needs the options of the last level
 	db, err := pebble.Open(dir, opts)
 	if err != nil {

@@ -47,7 +47,7 @@ func rocksdbEngines() []*engine {
 func runRocksDB(s *session) error {
 	s.showCgoCost()
 	err := s.fresh(openRocksDB, s.base, "build", func(_ store, dir string) error {
-		build := regexp.MustCompile(`(RocksDB version|Fast CRC32 supported): .*`)
+		build := regexp.MustCompile(`(RocksDB version|Fast CRC32 supported|Options.compression): .*`)
 		for _, line := range build.FindAllString(contents(filepath.Join(dir, "LOG")), -1) {
 			s.note("%s", line)
 		}
@@ -86,6 +86,10 @@ const partitionedOptions = "optimize_filters_for_hits=true;block_based_table_fac
 // rocksdbOptions returns an options string. Files and levels are sized as in RocksDB's
 // tools/run_blob_bench.sh. Three background jobs are one flush and two compactions.
 func rocksdbOptions(o settings) string {
+	if o.Defaults {
+		return "create_if_missing=true;" + o.RocksDBOptions
+	}
+
 	text := "create_if_missing=true;compression=kSnappyCompression;max_open_files=-1;" +
 		"max_background_jobs=3;max_subcompactions=2;bytes_per_sync=1M;max_write_buffer_number=4;" +
 		"memtable_whole_key_filtering=true;memtable_prefix_bloom_size_ratio=0.02;"
@@ -116,6 +120,10 @@ func rocksdbOptions(o settings) string {
 // setCacheAndFilter prefers HyperClockCache, which is documented only for blocks. Blobs therefore
 // share an LRU cache with the blocks.
 func setCacheAndFilter(options *C.rocksdb_options_t, o settings) {
+	if o.Defaults {
+		o.CacheBytes = defaultCacheBytes
+	}
+
 	var cache *C.rocksdb_cache_t
 	if usesBlobFiles(o) {
 		cache = C.rocksdb_cache_create_lru(C.size_t(o.CacheBytes))
@@ -127,9 +135,11 @@ func setCacheAndFilter(options *C.rocksdb_options_t, o settings) {
 	table := C.rocksdb_block_based_options_create()
 	defer C.rocksdb_block_based_options_destroy(table)
 	C.rocksdb_block_based_options_set_block_cache(table, cache)
-	C.rocksdb_block_based_options_set_block_size(table, 4096)
-	filter := C.rocksdb_filterpolicy_create_bloom_full(10)
-	C.rocksdb_block_based_options_set_filter_policy(table, filter) // takes ownership
+	if !o.Defaults {
+		C.rocksdb_block_based_options_set_block_size(table, 4096)
+		filter := C.rocksdb_filterpolicy_create_bloom_full(10)
+		C.rocksdb_block_based_options_set_filter_policy(table, filter) // takes ownership
+	}
 	C.rocksdb_options_set_block_based_table_factory(options, table)
 }
 
