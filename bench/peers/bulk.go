@@ -42,8 +42,10 @@ func (s *session) stageBulk(open opener) error {
 		return err
 	}
 
+	o := s.base
+	o.Bulk = true
 	for _, phase := range []func(t store, dir string) error{s.loadBulk, s.readBulk} {
-		t, err := open(dir, s.base)
+		t, err := open(dir, o)
 		if err != nil {
 			return fmt.Errorf("bulk: open: %w", err)
 		}

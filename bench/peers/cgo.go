@@ -1,4 +1,4 @@
-//go:build rocksdb
+//go:build lmdb || rocksdb
 
 package main
 

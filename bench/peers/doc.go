@@ -1,12 +1,12 @@
-// Peers runs the same workload on kvd's engine, Pebble, Badger, goleveldb, bbolt and RocksDB, and
-// prints one table:
+// Peers runs the same workload on kvd's engine, Pebble, Badger, goleveldb, bbolt, LMDB and
+// RocksDB, and prints one table:
 //
 //	go run . --rounds 2
 //
 // README.md describes the rows and the settings that make the comparison fair.
 //
-// Each engine is wrapped as a store (an extended bench.Target) in a file store_NAME.go. RocksDB
-// needs its C library, so it is included only with the build tag rocksdb.
+// Each engine is wrapped as a store (an extended bench.Target) in a file store_NAME.go. LMDB and
+// RocksDB need their C libraries, so they are included only with the build tags lmdb and rocksdb.
 //
 // rows.go defines the rows, drive.go the timed loops and session.go the stages of one engine.
 // bulk.go holds the bulk load and the reads that follow it. large.go, sustain.go and raftlog.go

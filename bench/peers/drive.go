@@ -191,6 +191,14 @@ func (d *data) readFor(t store, readers int, limit time.Duration, low, top uint6
 	rs, seed := make([]*reader, readers), d.newReadSeed()
 	for i := range rs {
 		rs[i] = d.newReader(t, low, top, seed+uint64(i))
+		if opener, ok := t.(readerOpener); ok {
+			own, err := opener.OpenReader()
+			if err != nil {
+				return outcome{}, err
+			}
+			defer own.Close()
+			rs[i].t = own
+		}
 		if zipfian {
 			rs[i].draw()
 		}
@@ -256,20 +264,20 @@ func (r *reader) check(n bench.Number, value []byte) error {
 	return nil
 }
 
-// missWith returns an operation that reads keys that do not exist.
-func missWith(get getter) operation {
-	return func(r *reader) error {
-		n := r.space.Missing(r.random.Uint64N(r.keys))
-		r.key = r.space.AppendKey(r.key[:0], n)
-		v, found, err := get(r.buf[:0], r.key)
-		if err != nil {
-			return err
-		}
-		if found {
-			return fmt.Errorf("peers: key %s was never written and is there: %q", r.key, v)
-		}
-		return nil
+func readMissing(r *reader) error { return r.miss(r.t.Get) }
+
+// miss reads a key that does not exist.
+func (r *reader) miss(get getter) error {
+	n := r.space.Missing(r.random.Uint64N(r.keys))
+	r.key = r.space.AppendKey(r.key[:0], n)
+	v, found, err := get(r.buf[:0], r.key)
+	if err != nil {
+		return err
 	}
+	if found {
+		return fmt.Errorf("peers: key %s was never written and is there: %q", r.key, v)
+	}
+	return nil
 }
 
 // seekPairs is the length of a short scan: the pair that it seeks and the next ten.

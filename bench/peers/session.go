@@ -60,6 +60,7 @@ func newSession(c config) (*session, error) {
 		Class: e.loadClass(), CacheBytes: c.CacheBytes, MemtableBytes: c.MemtableBytes, Writers: 1,
 		ValueBytes: c.ValueBytes, SeparateValues: e.separatesValues,
 		RocksDBOptions: c.RocksDBOptions, PagedIndexes: c.Paged, Defaults: c.Defaults,
+		LargerThanMemory: c.Large || c.Limit > 0,
 	}
 	return s, nil
 }
@@ -358,9 +359,9 @@ func (s *session) readTree(t store, rows treeRows) error {
 	if err := s.warm(t); err != nil {
 		return err
 	}
-	filtered := t.Get
+	filtered := readMissing
 	if p, ok := t.(*pebbleStore); ok {
-		filtered = p.getFiltered
+		filtered = func(r *reader) error { return r.miss(p.getFiltered) }
 	}
 	cells := []struct {
 		row     string
@@ -369,8 +370,8 @@ func (s *session) readTree(t store, rows treeRows) error {
 	}{
 		{rows.uniform, false, readUniform},
 		{rows.zipf, true, readZipfian},
-		{rows.miss, false, missWith(t.Get)},
-		{rows.filtered, false, missWith(filtered)},
+		{rows.miss, false, readMissing},
+		{rows.filtered, false, filtered},
 		{rows.seek, false, seekTen},
 	}
 	for _, c := range cells {
@@ -484,13 +485,12 @@ func besideNames() (names []string) {
 // values in full. It also reads the same number of keys that must not exist.
 func (s *session) verify(t store, o order, count, low, top uint64) error {
 	r := s.newReader(t, low, top, 3000)
-	miss := missWith(t.Get)
 	for range min(count, 1000) {
 		r.count = 0 // makes read check every value
 		if err := r.read(t.Get, o(r.random.Uint64N(count))); err != nil {
 			return err
 		}
-		if err := miss(r); err != nil {
+		if err := readMissing(r); err != nil {
 			return err
 		}
 	}

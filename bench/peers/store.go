@@ -1,8 +1,10 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"maps"
+	"slices"
 	"strings"
 
 	"kvd/bench"
@@ -26,16 +28,18 @@ func (c class) String() string { return [...]string{"buffered", "system", "synce
 
 // settings are the options that every engine receives.
 type settings struct {
-	Class          class
-	CacheBytes     int64
-	MemtableBytes  int64
-	Writers        int    // concurrent writers, for engines that batch by count
-	Transactions   bool   // detect conflicts, for engines that can switch that off
-	ValueBytes     int    // size of every value
-	SeparateValues bool   // separate large values; in peers, those of at least minBlobBytes
-	PagedIndexes   bool   // filters and indexes are read in pieces, and count toward CacheBytes
-	Defaults       bool   // use the engine's default options instead of the sizes above and the tuning
-	RocksDBOptions string // overrides the tuning of RocksDB
+	Class            class
+	CacheBytes       int64
+	MemtableBytes    int64
+	Writers          int    // concurrent writers, for engines that batch by count
+	Transactions     bool   // detect conflicts, for engines that can switch that off
+	ValueBytes       int    // size of every value
+	SeparateValues   bool   // separate large values; in peers, those of at least minBlobBytes
+	PagedIndexes     bool   // filters and indexes are read in pieces, and count toward CacheBytes
+	Bulk             bool   // the only write is LoadSorted
+	LargerThanMemory bool   // the database does not fit in the page cache
+	Defaults         bool   // the engine's default options replace all sizes and tuning
+	RocksDBOptions   string // overrides the tuning of RocksDB
 }
 
 // defaultCacheBytes is the size of kvd's default block cache. With settings.Defaults, an engine
@@ -69,6 +73,12 @@ type opener func(dir string, o settings) (store, error)
 // time limit, Load writes the remaining pairs in large transactions.
 type bulkLoader interface {
 	Load(n int, pair pairSource) error
+}
+
+// readerOpener is implemented by engines that read fastest if each goroutine reuses its own state.
+type readerOpener interface {
+	// OpenReader returns a handle of the store for one goroutine. Its Close closes only the handle.
+	OpenReader() (store, error)
 }
 
 // engine is one column of the table.
@@ -122,7 +132,7 @@ func (e *engine) row(name string) bool {
 // engines returns all engines in column order, with kvd first.
 func engines() []*engine {
 	pebble := withoutTransactions(pebbleEngine(), "no transactions")
-	return append([]*engine{
+	return slices.Concat([]*engine{
 		kvdEngine(),
 		withValueSeparation(kvdEngine()),
 		pebble,
@@ -130,7 +140,7 @@ func engines() []*engine {
 		badgerEngine(),
 		withoutTransactions(goleveldbEngine(), "each of its transactions writes an SSTable"),
 		bboltEngine(),
-	}, rocksdbEngines()...)
+	}, lmdbEngines(), rocksdbEngines())
 }
 
 func engineNamed(name string) (*engine, error) {
@@ -138,6 +148,9 @@ func engineNamed(name string) (*engine, error) {
 		if e.name == name {
 			return e, nil
 		}
+	}
+	if name == "lmdb" {
+		return nil, errors.New("the engine lmdb needs a build with -tags lmdb")
 	}
 	if strings.HasPrefix(name, "rocksdb") && rocksdbEngines() == nil {
 		return nil, fmt.Errorf("the engine %s needs a build with -tags rocksdb", name)

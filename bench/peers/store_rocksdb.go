@@ -47,7 +47,8 @@ func rocksdbEngines() []*engine {
 func runRocksDB(s *session) error {
 	s.showCgoCost()
 	err := s.fresh(openRocksDB, s.base, "build", func(_ store, dir string) error {
-		build := regexp.MustCompile(`(RocksDB version|Fast CRC32 supported|Options.compression): .*`)
+		build := regexp.MustCompile(
+			`(RocksDB version|Fast CRC32 supported|Options.compression): .*`)
 		for _, line := range build.FindAllString(contents(filepath.Join(dir, "LOG")), -1) {
 			s.note("%s", line)
 		}

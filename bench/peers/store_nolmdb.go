@@ -1,0 +1,5 @@
+//go:build !lmdb
+
+package main
+
+func lmdbEngines() []*engine { return nil }
