@@ -146,6 +146,60 @@ func BenchmarkEngine(b *testing.B) {
 			measured(b, db, lsm.NoSync, bench.Spec{Workload: name, Keys: keys})
 		})
 	}
+
+	b.Run("beyond-cache", benchmarkBeyondCache)
+}
+
+// benchmarkBeyondCache reads a database with default options that is five times as large as its
+// block cache, so most reads must fetch a block from the page cache and decompress it.
+func benchmarkBeyondCache(b *testing.B) {
+	keys := uint64(3_000_000)
+	if testing.Short() {
+		keys = 50_000
+	}
+	db := openEngine(b, lsm.Options{})
+	ingestPairs(b, db, keys)
+
+	// A cache that is not yet full evicts nothing, so its misses would be too cheap.
+	mustRun(b, db, lsm.NoSync, bench.Spec{Workload: "readrandom", Keys: keys, Ops: keys / 30})
+
+	stream := uint32(0)
+	read := func(name string, s bench.Spec) {
+		b.Run(name, func(b *testing.B) {
+			stream++ // the keys of an earlier run may still be cached
+			s.Keys, s.Stream = keys, stream
+			measured(b, db, lsm.NoSync, s)
+		})
+	}
+	read("readrandom", bench.Spec{Workload: "readrandom"})
+	read("seek10", bench.Spec{Workload: "scan", ScanKeys: 11}) // the first pair and ten steps
+}
+
+// ingestPairs loads the keys that a fill would write, with values of 100 bytes.
+func ingestPairs(b *testing.B, db *lsm.DB, keys uint64) {
+	b.Helper()
+	space, err := bench.NewKeyspace(keys, bench.DefaultKeyBytes, 0)
+	if err != nil {
+		b.Fatal(err)
+	}
+	values := bench.NewValues(100, 0)
+
+	build := func(w lsm.IngestWriter) error {
+		var key, value []byte
+		for i := range keys {
+			n := space.Loaded(i)
+			key = space.AppendKey(key[:0], n)
+			value = values.Append(value[:0], n, 1)
+			if err := w.Put(key, value); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	o := lsm.IngestOptions{Build: build, SkipChecksums: true}
+	if err := db.Ingest(b.Context(), nil, o); err != nil {
+		b.Fatal(err)
+	}
 }
 
 // measured makes b.N operations and reports the tail beside the mean.
