@@ -50,7 +50,7 @@ func (b *IndexedBatch) DeleteRange(lower, upper []byte) error {
 }
 
 // Get returns a copy of the value of key, or [ErrNotFound].
-func (b *IndexedBatch) Get(key []byte) ([]byte, error) { return nilOnError(b.GetTo([]byte{}, key)) }
+func (b *IndexedBatch) Get(key []byte) ([]byte, error) { return b.GetTo(nil, key) }
 
 // GetTo appends the value of key to dst and returns the result. On error it returns dst unchanged.
 func (b *IndexedBatch) GetTo(dst, key []byte) ([]byte, error) {
@@ -60,7 +60,7 @@ func (b *IndexedBatch) GetTo(dst, key []byte) ([]byte, error) {
 	case deleted:
 		return dst, ErrNotFound
 	default:
-		return append(dst, value...), nil
+		return nonNil(append(dst, value...)), nil
 	}
 }
 

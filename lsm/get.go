@@ -9,21 +9,21 @@ import (
 
 // Get returns a copy of the value of key, or [ErrNotFound]. It returns a [*CorruptError] if a
 // corrupt file prevents it from determining the value.
-func (db *DB) Get(key []byte) ([]byte, error) {
-	value, err := db.GetTo(nil, key)
-	if err != nil {
-		return nil, err
-	}
-	if value == nil {
-		value = []byte{}
-	}
-	return value, nil
-}
+func (db *DB) Get(key []byte) ([]byte, error) { return db.GetTo(nil, key) }
 
 // GetTo appends the value of key to dst and returns the result. On error it returns dst unchanged.
 // It does not allocate if dst has enough capacity and the data block is cached.
 func (db *DB) GetTo(dst, key []byte) ([]byte, error) {
 	return db.get(dst, key, readLocalFirst, sstable.NoLimit)
+}
+
+// nonNil returns the result of a lookup that has found value. Programs take nil for a missing key,
+// so an empty value is never nil.
+func nonNil(value []byte) []byte {
+	if value == nil {
+		return []byte{}
+	}
+	return value
 }
 
 // LimitError reports a lookup that has stopped before it allocated a buffer of Bytes.

@@ -283,7 +283,7 @@ func (t *Txn) AllowWhenFull() {
 }
 
 // Get returns a copy of the value of key, or [ErrNotFound].
-func (t *Txn) Get(key []byte) ([]byte, error) { return nilOnError(t.GetTo([]byte{}, key)) }
+func (t *Txn) Get(key []byte) ([]byte, error) { return t.GetTo(nil, key) }
 
 // GetTo appends the value of key to dst and returns the result. On error it returns dst unchanged.
 func (t *Txn) GetTo(dst, key []byte) ([]byte, error) { return t.get(dst, key, sstable.NoLimit) }
@@ -296,7 +296,7 @@ func (t *Txn) get(dst, key []byte, limit int) ([]byte, error) {
 		if value, deleted, written := t.sets.writes.Get(key); deleted {
 			return dst, ErrNotFound
 		} else if written {
-			return append(dst, value...), nil
+			return nonNil(append(dst, value...)), nil
 		}
 		if err := t.sets.reads.AddKey(key); err != nil {
 			return dst, err
