@@ -6,7 +6,7 @@ import "kvd/sstable"
 //
 //	keyLen 24 bits, height 8 bits, valueLen 32 bits
 //	trailer: seq<<8|kind
-//	link to the next older version of the same key; see PointIndex
+//	links to older versions of the same key; see PointIndex
 //	height skip list links, level 0 first; none if the entry is not in the list
 //	key bytes, value bytes, padding to a word
 //

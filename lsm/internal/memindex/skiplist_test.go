@@ -264,6 +264,39 @@ func TestPointIndexSharesOneSlot(t *testing.T) {
 	}
 }
 
+// A get in a snapshot stepped over every later version of its key.
+func TestOldVersionOfAHotKeyIsFoundInFewSteps(t *testing.T) {
+	const versions, searches = 200_000, 1000
+	for _, valueBytes := range []int{0, 8, 104} { // ranks follow from the offsets of the nodes
+		a, err := NewArena(8*FirstOffset+versions*nodeBytes(4, valueBytes, 0), 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var x PointIndex
+		x.Init(a, versions)
+		user, value := []byte("head"), make([]byte, valueBytes)
+		var newest uint32
+		for seq, at := sstable.Seq(1), uint32(FirstOffset); seq <= versions; seq++ {
+			newest = at
+			at = a.WriteNode(at, 0, sstable.MakeKey(user, seq, sstable.KindPut), value)
+			x.Insert(newest, Hash(user))
+		}
+
+		maxSteps := 0
+		for seq := uint64(1); seq <= versions; seq += versions / searches {
+			node, steps := x.walk(newest, seq<<8|0xff)
+			if node == 0 || a.Words[node+1]>>8 != seq {
+				t.Fatalf("version %d is not found", seq)
+			}
+			maxSteps = max(maxSteps, steps)
+		}
+		if maxSteps > 300 {
+			t.Errorf("values of %d bytes: up to %d steps", valueBytes, maxSteps)
+		}
+		a.Free()
+	}
+}
+
 // hardKeys are keys whose abbreviations collide or lie at the ends: runs of 0x00 and 0xff, shared
 // prefixes, keys shorter than the prefix, keys that are prefixes of others.
 func hardKeys(r *rand.Rand, prefix string, n int) [][]byte {
