@@ -44,6 +44,9 @@ type runItem struct {
 	Node uint32
 }
 
+// RunItemBytes is the memory that a Run takes for each entry.
+const RunItemBytes = int(unsafe.Sizeof(runItem{}))
+
 // NewRun sorts the nodes in the words [from, to) of a, which must all be completely written. n is
 // the expected number of nodes. Memory corruption can make the actual number differ.
 //
@@ -125,7 +128,7 @@ func (s *SortStep) end() {
 // scratch space for the sort.
 func (r *Run) alloc(n int, lasts bool) (spare []runItem) {
 	const mapped = 1 << 20 // less is not worth a mapping of its own
-	if bytes := 2 * int64(n) * int64(unsafe.Sizeof(runItem{})); lasts && bytes >= mapped {
+	if bytes := 2 * int64(n) * int64(RunItemBytes); lasts && bytes >= mapped {
 		if m, err := offheap.Alloc(bytes, mapped); err == nil {
 			r.Memory = m
 			both := unsafe.Slice((*runItem)(unsafe.Pointer(unsafe.SliceData(m.Words))), 2*n)
