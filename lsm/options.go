@@ -146,7 +146,7 @@ type Tier struct {
 	// local disk even if they are cold. Nil or empty means no bound.
 	Upper []byte
 	// DiskFull is a disk usage threshold between 0 and 1. Above it, SSTables move without waiting
-	// for After, least recently read first. 0 means 1.
+	// for After, least recently read first, unless a checkpoint shares their files. 0 means 1.
 	DiskFull float64
 	// CacheBytes is the size of the local disk cache for remote data. 0 means 256 MiB.
 	CacheBytes int64

@@ -2,11 +2,14 @@ package lsm
 
 import (
 	"errors"
+	"math/rand/v2"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"kvd/cmd/kvprove/costs"
+	"kvd/cmd/kvprove/testform"
 	"kvd/lsm/vfs"
 )
 
@@ -49,7 +52,7 @@ func TestFillingDiskStartsTheMoveToTheTier(t *testing.T) {
 		db.tiering.token <- struct{}{} // a further pass would wait for this, and leave its signal to the next
 		before := requests.Load()
 		time.Sleep(time.Minute)
-		if len(db.tiering.filling) > 0 || requests.Load() > before {
+		if len(db.tiering.fill.due) > 0 || requests.Load() > before {
 			t.Error("an idle database keeps starting moves")
 		}
 		<-db.tiering.token
@@ -84,5 +87,132 @@ func TestFullDiskAndUnreachableStoreCauseNoBusyLoop(t *testing.T) {
 		if cold, all := db.countCold(); cold != all {
 			t.Errorf("%d of %d SSTables have moved after the outage", cold, all)
 		}
+	})
+}
+
+// sharedVolume is a tiered database of 4 MB, on a volume that another program fills.
+type sharedVolume struct {
+	*DB
+	t     *testing.T
+	disk  *vfs.Mem
+	store *memoryStore
+}
+
+const (
+	sharedPairs, sharedBytes = 8000, sharedPairs * 500
+	sharedCapacity           = 128 << 20
+)
+
+func withSharedVolume(t *testing.T, threshold float64, story func(v *sharedVolume)) {
+	synctest.Test(t, func(t *testing.T) {
+		v := &sharedVolume{t: t, disk: vfs.NewMem(), store: newMemoryStore(t)}
+		v.disk.SetCapacity(sharedCapacity)
+		o := coldOptions(v.disk, v.store)
+		o.Tier.DiskFull, o.MemtableBytes, o.RejectWhenStalled = threshold, 256<<10, true
+		o.Tier.CacheBytes = sharedBytes / 4
+		v.DB = mustOpen(t, "d", o)
+		defer mustClose(t, v.DB)
+
+		for i := range sharedPairs {
+			check(t, v.Put(coldKey(i), coldValue(i), NoSync))
+		}
+		check(t, v.Compact(t.Context(), nil, nil))
+		time.Sleep(time.Minute)
+		story(v)
+	})
+}
+
+// fillTo lets another program bring the usage of the volume to the given bytes.
+func (v *sharedVolume) fillTo(bytes int64) {
+	check(v.t, v.disk.WriteFile("other", make([]byte, bytes-v.disk.UsedBytes())))
+}
+
+// uploaded returns the size of all objects, relative to the database.
+func (v *sharedVolume) uploaded() float64 {
+	v.store.mu.Lock()
+	defer v.store.mu.Unlock()
+	bytes := 0
+	for _, o := range v.store.objects {
+		bytes += len(o.data)
+	}
+	return float64(bytes) / sharedBytes
+}
+
+// retainers hold the files of a database until release is called.
+var retainers = map[string]func(v *sharedVolume) (release func()){
+	"an iterator": func(v *sharedVolume) func() {
+		it := v.NewIter(IterOptions{})
+		return func() { check(v.t, it.Close()) }
+	},
+	"a checkpoint": func(v *sharedVolume) func() {
+		check(v.t, v.Checkpoint("copy"))
+		return func() {
+			names, err := v.disk.List("copy")
+			check(v.t, err)
+			for _, name := range names {
+				check(v.t, v.disk.Remove("copy/"+name))
+			}
+		}
+	},
+}
+
+// Retained files kept the usage up, so the same excess moved again and again.
+func TestCostTableOfMovesBesideRetainedFiles(t *testing.T) {
+	testform.Slow(t)
+	const excess = sharedBytes / 10
+	for name, retain := range retainers {
+		withSharedVolume(t, 0.5, func(v *sharedVolume) {
+			release := retain(v)
+			v.fillTo(sharedCapacity/2 + excess)
+			time.Sleep(3 * maxCheckInterval)
+			release()
+			time.Sleep(2 * maxCheckInterval)
+
+			if v.disk.UsedBytes() > sharedCapacity/2 {
+				v.t.Errorf("%s: the volume is still above the threshold", name)
+			}
+			costs.Check(v.t, "engine, tier, an excess of 0.1 beside "+name,
+				costs.Counts{"uploaded": v.uploaded()})
+		})
+	}
+}
+
+// A disk that is about to reject writes gains nothing from retained files, but must not wait for
+// the next regular check once they are released.
+func TestLowDiskMovesFilesWhenTheyAreReleased(t *testing.T) {
+	testform.Slow(t)
+	for name, retain := range retainers {
+		withSharedVolume(t, 0.999, func(v *sharedVolume) {
+			release := retain(v)
+			v.fillTo(sharedCapacity - 1<<20)
+			time.Sleep(time.Minute)
+			if !v.DB.disk.State().IsLow || v.uploaded() > 0.1 {
+				v.t.Errorf("%s: %.2f of the database has moved in vain", name, v.uploaded())
+			}
+
+			release()
+			time.Sleep(10 * time.Second)
+			if v.DB.disk.State().IsLow {
+				v.t.Errorf("%s: space is still low, and %.2f has moved", name, v.uploaded())
+			}
+		})
+	}
+}
+
+// Each output of a compaction was uploaded at once, and downloaded by the next compaction.
+func TestCostTableOfMovesBesideOverwrites(t *testing.T) {
+	testform.Slow(t)
+	withSharedVolume(t, 0.5, func(v *sharedVolume) {
+		v.fillTo(sharedCapacity * 6 / 10)
+		time.Sleep(3*maxCheckInterval + time.Second) // the growth is over, and everything has moved
+		before := v.uploaded()
+
+		random := rand.New(rand.NewPCG(1, 1))
+		for i := range 5 * sharedPairs {
+			check(v.t, v.Put(coldKey(random.IntN(sharedPairs)), coldValue(i), NoSync))
+			time.Sleep(time.Millisecond)
+		}
+		costs.Check(v.t, "engine, tier, overwrites above the threshold",
+			costs.Counts{"uploaded": v.uploaded() - before})
 	})
 }
