@@ -48,13 +48,12 @@ type compactor struct {
 	retryCause error         // that failure
 	retryPause time.Duration // backoff after the last compaction; 0 if it succeeded
 
-	lacksRoom    bool // a job is waiting for disk space
-	hadGarbage   bool // hasExcessGarbageLocked was true at Open
-	sweep        sweep
-	idleSeq      sstable.Seq // the last write before the latest idle period
-	openSeq      sstable.Seq // the last write before Open
-	replayedFrom sstable.Seq // the last one that Open did not replay
-	noValueJob   valueSearch // the last search that found no compaction of value files
+	lacksRoom  bool // a job is waiting for disk space
+	hadGarbage bool // hasExcessGarbageLocked was true at Open
+	sweep      sweep
+	idleSeq    sstable.Seq // the last write before the latest idle period
+	openSeq    sstable.Seq // the last write before Open
+	noValueJob valueSearch // the last search that found no compaction of value files
 }
 
 // compactionRun is a running compaction.

@@ -107,7 +107,7 @@ func (db *DB) flushOldest() error {
 
 	large := 2*m.used > int64(len(m.arena.Bytes))
 	e := &manifest.Edit{LogSegment: m.next.segment, LogStart: m.next.start, LastSeq: m.lastSeq}
-	s := db.acquireState() // this goroutine has installed all older memtables
+	s := db.acquireTables() // this goroutine has installed all older memtables
 	added, err := db.writeMemtable(m, s.version)
 	insertShare := 1.0
 	if len(added) > 0 {
@@ -194,6 +194,8 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	snapshots := db.snapshots.Separating(m.base+1, m.lastSeq)
 	deleted := db.ranges.stableLocked(m.lastSeq).View()
 	expired := db.expiry.horizonLocked()
+	ranges := db.ranges.live
+	isBriefRun := !db.valueGarbage.hasKeptUpLocked()
 	db.mu.Unlock()
 	if m.entries == 0 {
 		return nil, nil
@@ -207,6 +209,7 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	}
 	w.shadow.older = cmp.Or(older, db.state.Load().version) // no compaction runs during WAL replay
 	w.shadow.isFlush = older != nil
+	w.shadow.findsSeparated = isBriefRun && w.shadow.older.hasValueFiles()
 	w.Clear(deleted.Newest())
 	// WAL replay does not separate values, because otherwise each run of a short-lived program
 	// would leave a value file.
@@ -218,6 +221,9 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	read, written, err := copyNewest(out, it, snapshots, expired, deleted, older, &yielder)
 	if err == nil && read != m.entries {
 		err = fmt.Errorf("%w: found %d of %d", errEntriesLost, read, m.entries)
+	}
+	if w.shadow.findsSeparated {
+		db.valueGarbage.noteFlush(m, &w.shadow, ranges)
 	}
 	if err != nil || written == 0 {
 		out.abort()

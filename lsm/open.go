@@ -245,7 +245,6 @@ func (db *DB) load(num uint64) error {
 	}
 	db.manifest.Application = id
 	db.databaseID, db.lastSeq = m.DatabaseID, m.LastSeq
-	db.compactor.replayedFrom = m.LastSeq
 	db.logSegment, db.logStart, db.logEnd = m.LogSegment, m.LogStart, m.LogEnd
 	db.crashed = m.LogEnd == 0
 	db.objects = m.Objects

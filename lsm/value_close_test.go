@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"fmt"
 	"math/rand/v2"
 	"runtime"
 	"strings"
@@ -19,6 +20,7 @@ import (
 type briefRuns struct {
 	*separatedDB
 	written atomic.Int64 // bytes, to SSTables and value files
+	read    atomic.Int64 // likewise
 	reads   atomic.Int64
 }
 
@@ -30,6 +32,7 @@ func withBriefRuns(t *testing.T, story func(b *briefRuns)) {
 			switch isTable := strings.HasSuffix(op.Name, ".sst"); {
 			case isTable && op.Kind == vfs.OpReadAt:
 				b.reads.Add(1)
+				b.read.Add(op.Len)
 				time.Sleep(100 * time.Microsecond)
 			case isTable && op.Kind == vfs.OpWriteAt:
 				b.written.Add(op.Len)
@@ -82,6 +85,102 @@ func TestCostTableOfBriefRunsWithSeparateValues(t *testing.T) {
 			costs.Check(b.t, "engine, separate values, brief runs, "+c.name, costs.Counts{"mean-space": mean,
 				"written": float64(b.written.Load()) / (runs * keysPerRun * separatedBytes)})
 		})
+	}
+}
+
+// collect returns the bytes that the collection of value files in Close reads, writes and frees.
+func (b *briefRuns) collect() (read, written, freed int64) {
+	b.must(b.Flush())
+	read, written = -b.read.Load(), -b.written.Load()
+	freed = int64(b.Metrics().ValueFiles.Bytes)
+	b.compactor.collectValuesAtClose()
+	return read + b.read.Load(), written + b.written.Load(), freed - int64(b.Metrics().ValueFiles.Bytes)
+}
+
+// Close took each small write for a replaced value, and read large values to find no garbage.
+func TestCloseReadsLittleWithoutGarbage(t *testing.T) {
+	testform.Slow(t)
+	index := func(i int) []byte { return fmt.Appendf(nil, "index%05d", i) }
+	for name, change := range map[string]func(b *briefRuns, i int) error{
+		"added":    func(b *briefRuns, i int) error { return b.Put(index(10_000+i), nil, NoSync) },
+		"replaced": func(b *briefRuns, i int) error { return b.Put(index(i), nil, NoSync) },
+		"deleted":  func(b *briefRuns, i int) error { return b.Delete(index(i), NoSync) },
+	} {
+		withBriefRuns(t, func(b *briefRuns) {
+			for i := range separatedKeys {
+				b.must(b.Put(index(i), nil, NoSync))
+			}
+			b.must(b.Flush())
+			b.reopen()
+			for i := range separatedKeys {
+				b.must(change(b, i))
+			}
+
+			b.must(b.Flush())
+			if n := b.valueGarbage.obsoleted.Load(); n > 0 {
+				b.t.Errorf("%s: %d bytes count as obsolete", name, n)
+			}
+			if read, _, _ := b.collect(); read > separatedKeys*separatedBytes/4 {
+				b.t.Errorf("%s: Close reads %d bytes", name, read)
+			}
+			b.must(b.DeleteRange(index(0), []byte("index~"), NoSync))
+		})
+	}
+}
+
+// Close examined at most eight memtables, which is less than a run can make obsolete.
+func TestCostTableOfCloseAfterLargeRuns(t *testing.T) {
+	testform.Slow(t)
+	testform.SkipRace(t, "the counts need no detector")
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // the number of compaction workers follows it
+	const runs, changed = 60, separatedKeys / 2
+	withBriefRuns(t, func(b *briefRuns) {
+		b.o.MemtableBytes = 64 << 10
+		random := rand.New(rand.NewPCG(1, 1))
+		var read, written, space float64
+		for range runs {
+			b.reopen()
+			for range changed {
+				b.put(random.IntN(separatedKeys), separatedBytes)
+			}
+			r, w, _ := b.collect()
+			read += float64(r) / (runs * changed * separatedBytes)
+			written += float64(w) / (runs * changed * separatedBytes)
+			space += float64(b.Metrics().ValueFiles.Bytes) / (runs * separatedKeys * separatedBytes)
+		}
+		costs.Check(b.t, "engine, separate values, Close after large runs",
+			costs.Counts{"read": read, "written": written, "mean-space": space})
+	})
+}
+
+// Two obsolete values in a sample of four made Close copy a file that had little garbage.
+func TestCloseDoesNotPurgeOnASmallSample(t *testing.T) {
+	testform.Slow(t)
+	testform.SkipRace(t, "one goroutine")
+	const values = 40
+	db := mustOpen(t, "data", Options{FS: vfs.NewMem(), SeparateValues: true, Compression: NoCompression})
+	defer mustClose(t, db)
+	pauseCompactions(db)
+	for i := range values {
+		check(t, db.Put(separatedKey(i), make([]byte, 900<<10), NoSync))
+	}
+	check(t, db.Flush())
+	for i := 0; i < values; i += 4 {
+		check(t, db.Delete(separatedKey(i), NoSync))
+	}
+	check(t, db.Flush())
+
+	s := db.acquireState()
+	defer db.releaseState(s)
+	db.mu.Lock()
+	filter := db.newValueFilterLocked(s, db.published.Seq())
+	db.mu.Unlock()
+	for _, file := range s.version.tables[ValueLevel] {
+		for range 30 {
+			if garbage, _ := file.garbageAtClose(filter); 2*garbage >= file.meta.Bytes {
+				t.Fatalf("a quarter is garbage, but the estimate is %d of %d bytes", garbage, file.meta.Bytes)
+			}
+		}
 	}
 }
 

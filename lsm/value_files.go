@@ -179,17 +179,35 @@ func (s *readState) deletedValueBytes(after sstable.Seq) (bytes uint64) {
 		return 0
 	}
 	for _, r := range s.ranges.Within(after, sstable.SeqMax) {
-		for level, tables := range s.version.tree() {
-			i := 0
-			if level > 0 {
-				i = find(tables, r.Lower)
-			}
-			for ; i < len(tables) && (level == 0 || tables[i].within(r.Lower, r.Upper)); i++ {
-				m := tables[i].meta
-				share := float64(s.version.between(level, i, r.Lower, r.Upper)) / float64(m.Bytes)
-				bytes += uint64(share * float64(m.ReferencedBytes))
-			}
+		bytes += s.version.valueBytesIn(r.Lower, r.Upper)
+	}
+	return bytes
+}
+
+// valueBytesIn estimates the size of the separated values of the keys in [lower, upper).
+func (v *version) valueBytesIn(lower, upper []byte) (bytes uint64) {
+	for level, tables := range v.tree() {
+		i := 0
+		if level > 0 {
+			i = find(tables, lower)
+		}
+		for ; i < len(tables) && (level == 0 || tables[i].within(lower, upper)); i++ {
+			m := tables[i].meta
+			share := float64(v.between(level, i, lower, upper)) / float64(m.Bytes)
+			bytes += uint64(share * float64(m.ReferencedBytes))
 		}
 	}
 	return bytes
+}
+
+// separatedBytes returns the size of the newest value of user if that is separated, and otherwise
+// 0. v must have value files. It reads only the tree, and ignores errors, which the lookup records.
+func (v *version) separatedBytes(user []byte) uint64 {
+	defer v.tables[ValueLevel][0].db.readers.Enter().Exit()
+	stored, kind, _, found, _ := v.get(nil, user, sstable.Hash(user), sstable.SeqMax, 0,
+		readBackground, sstable.NoLimit)
+	if !found || kind != sstable.KindReference {
+		return 0
+	}
+	return uint64(sstable.ReferencedBytes(stored))
 }

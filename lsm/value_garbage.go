@@ -15,9 +15,14 @@ import (
 )
 
 // garbageEstimator estimates the garbage in the value files, by looking up a sample of the keys of
-// each. The estimates only guide compactions, and are not stored. DB.mu guards the fields.
+// each. The estimates only guide compactions, and are not stored. DB.mu guards the fields
+// after obsoleted.
 type garbageEstimator struct {
 	db *DB
+
+	// obsoleted estimates the bytes of separated values that the flushes of a brief run have
+	// replaced or deleted; see collectValuesAtClose.
+	obsoleted atomic.Uint64
 
 	isRunning bool
 	updates   uint64 // changes whenever the estimates may have changed
@@ -35,6 +40,8 @@ type valueSample struct {
 	garbage    atomic.Uint64 // estimated bytes
 	isObsolete atomic.Bool   // the file is known to be all garbage
 	isKnown    atomic.Bool   // this process has estimated the garbage
+
+	minKeys uint64 // see table.sampleKeys
 
 	// Used only by the running pass.
 	size int           // number of keys drawn; 0 until the first pass
@@ -176,14 +183,20 @@ func (s *valueSample) update(t *table, filter *valueFilter) error {
 	return nil
 }
 
+// sampleKeys returns the size of a sample of a local value file. It has minKeys even if reading
+// them is expensive, unless the file has hardly that many.
+func (t *table) sampleKeys(minKeys uint64) uint64 {
+	affordable := sampleReadBytes * t.meta.Entries / t.meta.Bytes
+	return min(max(affordable, minSampleKeys, minKeys), maxSampleKeys, 2*t.meta.Entries)
+}
+
 // draw draws one key from each of several equal parts of a local value file. The offsets are
 // random, because evenly spaced ones could miss a regular pattern of deletes.
 func (s *valueSample) draw(t *table) error {
 	it := t.reader.Load().NewIter(sstable.IterOptions{NoFill: true})
 	defer it.Close() // Sample returns its error
 	bytes := t.reader.Load().Properties().DataBytes
-	affordable := max(sampleReadBytes*t.meta.Entries/bytes, minSampleKeys)
-	keys := make([]sstable.Key, min(maxSampleKeys, affordable, 2*t.meta.Entries))
+	keys := make([]sstable.Key, t.sampleKeys(s.minKeys))
 	for i := range keys {
 		offset := (uint64(i)*bytes + rand.Uint64N(bytes)) / uint64(len(keys))
 		var err error
