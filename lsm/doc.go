@@ -148,6 +148,9 @@
 // In a transaction, repeated seeks do not step over the same deletions again, so a loop that takes
 // and deletes the first pair runs in linear time.
 //
+// On 64-bit Linux, SSTables that are in the page cache are read through memory mappings; see
+// Options.NoMappedReads.
+//
 // On Linux, a lookup starts its disk read and lets other goroutines run until the data arrives.
 // On other systems, a disk read holds one of the Go scheduler's processors, so a program with many
 // readers of a large database benefits from a GOMAXPROCS above the number of cores.

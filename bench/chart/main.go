@@ -42,12 +42,21 @@ var charts = []chart{{
 	panels: []panel{
 		{"fillrandom, 1 writer", "Unsynced random writes, 1 writer"},
 		{"synced, 16 writers", "Synced writes, 16 writers"},
-		{"readrandom, as loaded", "Random reads, 2 readers"},
+		{"readrandom", "Random reads, all in the cache"},
 	},
 	notes: []string{
 		"Thousands of operations per second; each panel has its own scale.",
 		"* Unsynced writes of these engines survive a process crash; those of the others may not.",
 	},
+}, {
+	path: "docs/images/reads.svg", title: "Reads of more data than the default block cache holds",
+	heading: "### Default options\n", corner: "kops/s", hasRatios: true,
+	panels: []panel{
+		{"get", "Random reads, default options"},
+		{"seek and ten steps", "Short scans, default options"},
+		{"disk space, MB", "Disk space in MB; less is better"},
+	},
+	notes: []string{"Thousands of operations per second, with data of five times the block cache."},
 }, {
 	path: "docs/images/failover.svg", title: "Requests during the failure of a server",
 	heading: "### The failure of a node\n", corner: "fault",
