@@ -57,10 +57,9 @@ type DB struct {
 	pace       pacer
 	keyPrefix  atomic.Pointer[[]byte] // common key prefix of the most recently sorted memtable
 	spans      tombstoneSpans
-	batches    sync.Pool   // of *Batch, for Put and Delete
-	cursors    sync.Pool   // of *cursor
-	iterators  rcu.Counter // that are open
-	writers    writerPool  // for flushes and compactions
+	batches    sync.Pool  // of *Batch, for Put and Delete
+	cursors    sync.Pool  // of *cursor
+	writers    writerPool // for flushes and compactions
 	counters   counters
 	events     eventQueue
 	scrub      scrubber

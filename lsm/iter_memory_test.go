@@ -57,15 +57,19 @@ func TestCostTableOfOpenIterators(t *testing.T) {
 }
 
 // Runs that nothing retains cost no memory, and the skip list would slow down all later writes.
-func TestClosedIteratorsDoNotStartTheSkipList(t *testing.T) {
+func TestClosedAndIdleIteratorsDoNotStartTheSkipList(t *testing.T) {
 	testform.Slow(t)
 	db := mustOpen(t, "data", Options{FS: vfs.NewMem(), MemtableBytes: 2 * scannedMemtableBytes})
 	defer mustClose(t, db)
+	var idle []*Iter
+	for range 100 {
+		idle = append(idle, db.NewIter(IterOptions{}))
+	}
 
-	for _, it := range scanBetweenWrites(t, db, 2) {
+	for _, it := range append(idle, scanBetweenWrites(t, db, 2)...) {
 		check(t, it.Close())
 	}
-	if m := db.commit.mem; m.links || m.listed*16 < int64(len(m.arena.Bytes)) {
-		t.Errorf("skip list: %v, after runs of %d entries", m.links, m.listed)
+	if m := db.commit.mem; m.links || m.held.Bytes() == 0 {
+		t.Errorf("skip list: %v, with runs of %d bytes", m.links, m.held.Bytes())
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"kvd/sstable"
 	"kvd/sstable/offheap"
 	"kvd/sstable/prefetch"
+	"kvd/sstable/rcu"
 )
 
 // Run is an immutable sorted array of the nodes that a memtable had at the time of a sort.
@@ -24,6 +25,8 @@ type Run struct {
 	Last   sstable.Seq    // the run has every entry up to this sequence number
 	Final  bool           // later entries are in the skip list
 	Memory offheap.Memory // backs Items; empty if they are on the Go heap
+
+	holders *rcu.Counter // see HeldRuns; nil for a small run
 }
 
 // Covers reports whether r and the skip list together have every entry up to seq. r may be nil.

@@ -1,0 +1,46 @@
+package memindex
+
+import (
+	"slices"
+
+	"kvd/sstable/rcu"
+)
+
+// HeldRuns measures the memory of the runs of a memtable that open iterators retain. It does not
+// retain them itself. It is not safe for concurrent use.
+type HeldRuns struct{ runs []heldRun }
+
+type heldRun struct {
+	holders *rcu.Counter
+	bytes   int
+}
+
+// minWatchedItems makes a run much larger than its counter.
+const minWatchedItems = 1024
+
+// Watch counts the holders of r from now on. It must be called before r is shared.
+func (h *HeldRuns) Watch(r *Run) {
+	if len(r.Items) < minWatchedItems {
+		return
+	}
+	h.runs = slices.DeleteFunc(h.runs, func(old heldRun) bool { return old.holders.Sum() == 0 })
+
+	r.holders = new(rcu.Counter)
+	h.runs = append(h.runs, heldRun{r.holders, len(r.Items) * RunItemBytes})
+}
+
+// Bytes returns the size of the latest run, and of the earlier ones that had holders when it was
+// made.
+func (h *HeldRuns) Bytes() (total int) {
+	for _, r := range h.runs {
+		total += r.bytes
+	}
+	return total
+}
+
+// AddHolders records that n more iterators retain the items of r. n may be negative.
+func (r *Run) AddHolders(n int64) {
+	if r.holders != nil {
+		r.holders.Add(n)
+	}
+}
