@@ -12,8 +12,9 @@ const (
 	minProbedKeys = 4
 )
 
-// readCached sets those values that are ordinary puts in cached blocks. readLocal looks up all
-// other keys again, so readCached gives up after a group in which they were the majority.
+// readCached sets those values that are ordinary puts in cached blocks, and notes the keys that no
+// filter admits. readLocal looks up all other keys again, so readCached gives up after a group in
+// which they were the majority.
 func (g *batchGet) readCached(values [][]byte) {
 	if len(g.keys) < minProbedKeys || len(g.state.ranges) > 0 {
 		return
@@ -22,15 +23,15 @@ func (g *batchGet) readCached(values [][]byte) {
 	g.cached = values
 	for from := 0; from < len(g.keys); from += probeGroup {
 		to := min(from+probeGroup, len(g.keys))
-		found := g.probe(g.keys[from:to], values[from:to])
-		if 2*found < to-from {
+		if resolved := g.probe(from, to); 2*resolved < to-from {
 			return
 		}
 	}
 }
 
-// probe implements readCached for one group, and returns how many values it has set.
-func (g *batchGet) probe(keys, values [][]byte) (found int) {
+// probe implements readCached for one group, and returns how many keys it has resolved.
+func (g *batchGet) probe(from, to int) (resolved int) {
+	keys, values := g.keys[from:to], g.cached[from:to]
 	cell := g.db.readers.Enter() // protects cached blocks
 	defer cell.Exit()
 
@@ -39,7 +40,11 @@ func (g *batchGet) probe(keys, values [][]byte) (found int) {
 		if g.state.isInMemtable(key, g.seq) {
 			continue
 		}
-		if t := g.state.version.newestCandidate(key, 0); t != nil && t.remote == nil {
+		switch t := g.state.version.newestCandidate(key, 0); {
+		case t == nil:
+			g.noteAbsent(from + i)
+			resolved++
+		case t.remote == nil:
 			t.noteRead()
 			probes[i] = t.reader.Load().Probe(key)
 		}
@@ -53,10 +58,17 @@ func (g *batchGet) probe(keys, values [][]byte) (found int) {
 		if value, ok := probes[i].Value(key, g.seq); ok {
 			values[i] = make([]byte, len(value))
 			copy(values[i], value)
-			found++
+			resolved++
 		}
 	}
-	return found
+	return resolved
+}
+
+func (g *batchGet) noteAbsent(i int) {
+	if g.absent == nil {
+		g.absent = make([]bool, len(g.keys))
+	}
+	g.absent[i] = true
 }
 
 // isInMemtable reports whether a memtable has a version of user that is not newer than at.
