@@ -34,3 +34,7 @@ func isInPageCache(data []byte) bool {
 func dropPageTables(data []byte) {
 	_ = unix.Madvise(data, unix.MADV_DONTNEED) // only a hint
 }
+
+func adviseRandomAccess(data []byte) {
+	_ = unix.Madvise(data, unix.MADV_RANDOM) // only a hint
+}

@@ -7,3 +7,5 @@ const canCheckPageCache = false
 func isInPageCache([]byte) bool { return false }
 
 func dropPageTables([]byte) {}
+
+func adviseRandomAccess([]byte) {}

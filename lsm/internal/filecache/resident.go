@@ -32,9 +32,10 @@ const (
 	slowRead = 50 * time.Microsecond
 
 	// The costs of a mapping grow with the file, so a check takes place only after system calls
-	// have cost about as much: one for each bytesPerFirstCheck of the file before its pages are
-	// mapped, and one for each bytesPerRecheck afterward. Short runs thus never pay them.
-	bytesPerFirstCheck = 32 << 10
+	// have cost several times as much: one for each bytesPerFirstCheck of the file before its pages
+	// are mapped, and one for each bytesPerRecheck afterward. A run that ends just then loses
+	// only a few percent.
+	bytesPerFirstCheck = 8 << 10
 	bytesPerRecheck    = 512 << 10
 	minReadsPerCheck   = 64
 )
@@ -107,6 +108,9 @@ func (f *File) checkResidency() {
 	}
 
 	wasResident := f.residency.wasResident.Swap(isResident)
+	if isResident && !wasResident {
+		f.mapping.disableReadahead()
+	}
 	if isResident {
 		f.residency.validUntil.Store(began + int64(residencyPeriod))
 	} else if wasResident {
