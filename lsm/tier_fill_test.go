@@ -199,6 +199,21 @@ func TestLowDiskMovesFilesWhenTheyAreReleased(t *testing.T) {
 	}
 }
 
+// A move that had to skip all SSTables counted as the one move between two regular checks.
+func TestBlockedMoveContinuesWhenFilesAreReleased(t *testing.T) {
+	withSharedVolume(t, 0.7, func(v *sharedVolume) {
+		release := retainers["a checkpoint"](v)
+		v.fillTo(sharedCapacity*7/10 + 1<<20)
+		time.Sleep(time.Minute)
+
+		release()
+		time.Sleep(10 * time.Second)
+		if v.uploaded() == 0 {
+			v.t.Error("nothing has moved")
+		}
+	})
+}
+
 // Each output of a compaction was uploaded at once, and downloaded by the next compaction.
 func TestCostTableOfMovesBesideOverwrites(t *testing.T) {
 	testform.Slow(t)
