@@ -209,7 +209,9 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	}
 	w.shadow.older = cmp.Or(older, db.state.Load().version) // no compaction runs during WAL replay
 	w.shadow.isFlush = older != nil
-	w.shadow.findsSeparated = isBriefRun && w.shadow.older.hasValueFiles()
+	if isBriefRun && w.shadow.older.hasValueFiles() {
+		w.shadow.separated = &separatedCount{older: w.shadow.older}
+	}
 	w.Clear(deleted.Newest())
 	// WAL replay does not separate values, because otherwise each run of a short-lived program
 	// would leave a value file.
@@ -222,8 +224,8 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	if err == nil && read != m.entries {
 		err = fmt.Errorf("%w: found %d of %d", errEntriesLost, read, m.entries)
 	}
-	if w.shadow.findsSeparated {
-		db.valueGarbage.noteFlush(m, &w.shadow, ranges)
+	if err == nil && w.shadow.separated != nil {
+		db.valueGarbage.noteFlush(m, w.shadow.separated, ranges)
 	}
 	if err != nil || written == 0 {
 		out.abort()

@@ -28,10 +28,7 @@ type shadowEstimator struct {
 	withValues bool     // separated values count too; compacting the tree does not free them
 	isFlush    bool     // writers may be waiting, so the tails of remote SSTables are not read
 
-	// If findsSeparated is set, each sampled key is looked up, and separatedBytes estimates the
-	// separated values that the entries replace or delete.
-	findsSeparated bool
-	separatedBytes uint64
+	separated *separatedCount // nil unless the caller needs it
 
 	puts, deletes shadowSample // separate, so that many puts cannot hide a few deletes
 }
@@ -69,6 +66,10 @@ const (
 )
 
 func (b *shadowEstimator) add(k sstable.Key, value int) {
+	if b.separated != nil {
+		b.separated.add(k)
+	}
+
 	s := &b.puts
 	if k.Kind() == sstable.KindDelete {
 		s = &b.deletes
@@ -88,9 +89,6 @@ func (b *shadowEstimator) add(k sstable.Key, value int) {
 func (b *shadowEstimator) sample(s *shadowSample, k sstable.Key, value int) {
 	stands := 1 + s.seen/shadowSamples
 	s.seen, s.toSkip = s.seen+stands, stands-1
-	if b.findsSeparated {
-		b.separatedBytes += stands * b.older.separatedBytes(k.User)
-	}
 
 	t := b.older.newestCandidate(k.User, b.from)
 	// Without a filter, the key of a put may well be new.

@@ -202,6 +202,30 @@ func TestBriefRunsThatOnlyDeleteFreeTheirValues(t *testing.T) {
 	}
 }
 
+// A sample of the deletes missed the few that had large values.
+func TestFlushCountsLargeValuesAmongSmallDeletes(t *testing.T) {
+	withBriefRuns(t, func(b *briefRuns) {
+		const small, large = 3000, 7
+		smallKey := func(i int) []byte { return fmt.Appendf(nil, "\x01%05d", i) }
+		for i := range small {
+			b.must(b.Put(smallKey(i), []byte("v"), NoSync))
+		}
+		b.must(b.Flush())
+		b.reopen()
+
+		for i := range small {
+			b.must(b.Delete(smallKey(i), NoSync))
+		}
+		for i := range large {
+			b.delete(i)
+		}
+		b.must(b.Flush())
+		if got := b.valueGarbage.obsoleted.Load(); got != large*separatedBytes {
+			t.Errorf("%d bytes are obsolete, want %d", got, large*separatedBytes)
+		}
+	})
+}
+
 // The deletes are too small for a flush in Close, so only later runs can find their garbage.
 func TestSmallRunsFreeWhatOneRunHasDeleted(t *testing.T) {
 	const deleted = separatedKeys * 4 / 5

@@ -192,8 +192,13 @@ func (v *version) valueBytesIn(lower, upper []byte) (bytes uint64) {
 			i = find(tables, lower)
 		}
 		for ; i < len(tables) && (level == 0 || tables[i].within(lower, upper)); i++ {
-			m := tables[i].meta
-			share := float64(v.between(level, i, lower, upper)) / float64(m.Bytes)
+			t, m := tables[i], tables[i].meta
+			if !t.within(lower, upper) {
+				continue
+			}
+			// An index cannot locate a range within a block, which may refer to large values.
+			covered := max(v.between(level, i, lower, upper), uint64(t.db.opts.BlockBytes)/2)
+			share := min(float64(covered)/float64(m.Bytes), 1)
 			bytes += uint64(share * float64(m.ReferencedBytes))
 		}
 	}
