@@ -20,7 +20,8 @@ import (
 //   - A node that is redirected to a leader that it cannot reach nominates the redirecting owner,
 //     which reaches both. So does a node that is redirected in a circle.
 //   - A node that cannot reach a majority starts no round. It could not complete one, but
-//     might still depose the leader. Raft's pre-vote has the same purpose.
+//     might still depose the leader. Raft's pre-vote has the same purpose. It also resigns to the
+//     nodes that forward requests to it; see Env.ResignIfCutOff.
 
 const (
 	// yieldTime is how long a node that has lost a round leaves the leadership to the other owners.
@@ -71,6 +72,15 @@ func (lm *Mode) chooseLeader(part ring.Partition, isAvoided func(ring.NodeID) bo
 		}
 	}
 	return ""
+}
+
+// passOver turns from an owner that ignores its nominations, such as one that is not ready yet, to
+// the next one.
+func (lm *Mode) passOver(owner ring.NodeID, part ring.Partition) {
+	isAvoided := func(id ring.NodeID) bool { return id == owner }
+	if next := lm.chooseLeader(part, isAvoided); next != "" {
+		lm.leaders[part] = next
+	}
 }
 
 // yields reports whether this node leaves it to another owner to replace the known leader, because
@@ -130,14 +140,6 @@ func (l *leadOp) lost(e *env.Env, leader version.Actor) {
 	l.hasLostOnce = e.Now.Since >= l.yieldUntil
 	l.yieldUntil = e.Now.Since + yieldTime
 	l.tries++
-}
-
-// nominate asks an owner to replace a leader. The message is a response for round 0,
-// which no leader uses, so that released versions ignore it.
-func (lm *Mode) nominate(owner ring.NodeID, part ring.Partition, leader ring.NodeID) {
-	m := cas.Message{Kind: cas.Confirmed, Holder: version.MakeActor(leader.Number(), 0)}
-	lm.env.Send(owner, env.ClassRequest,
-		&env.Message{Kind: env.MsgPaxos, Part: part, Body: lm.encode(&m)})
 }
 
 // isNomination is false for the response to the query of an explanation, which has an ID.

@@ -63,7 +63,7 @@ func (lm *Mode) moveLeaders(isWanted func(from, to ring.NodeID) bool) {
 		case best == e.Self:
 			lm.nominated(part, version.MakeActor(leader.Number(), 0))
 		default:
-			lm.nominate(best, part, leader)
+			e.Nominate(best, part, leader)
 		}
 	}
 }

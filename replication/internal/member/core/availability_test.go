@@ -58,6 +58,10 @@ var nodeFaults = []nodeFault{
 	{"isolation", cutLinks(true, true)},
 	{"no incoming messages", cutLinks(true, false)},
 	{"no outgoing messages", cutLinks(false, true)},
+	{"one broken link", breakLinks(func(peer, _ int) bool { return peer == 0 })},
+	{"half of the links broken", breakLinks(func(peer, _ int) bool { return peer%2 == 0 })},
+	{"one working link", breakLinks(func(peer, _ int) bool { return peer > 0 })},
+	{"any links broken", breakLinks(func(_, coin int) bool { return coin == 0 })},
 	{"slow reads", degraded(sim.Slowness{Reads: 80 * time.Millisecond})},
 	{"slow syncs", degraded(sim.Slowness{Syncs: 300 * time.Millisecond})},
 	{"CPU quota", degraded(sim.Slowness{Pause: 80 * time.Millisecond})},
@@ -105,6 +109,45 @@ func cutLinks(incoming, outgoing bool) func(*sim.Cluster, *sim.Node) func() {
 	}
 }
 
+// breakLinks cuts some links of a node, each in one direction or in both. isBroken gets the position
+// of a peer in a random order, and a random bit. Halfway through the fault, the connections on those
+// links time out, so that nothing passes in either direction.
+func breakLinks(isBroken func(peer, coin int) bool) func(*sim.Cluster, *sim.Node) func() {
+	return func(s *sim.Cluster, n *sim.Node) func() {
+		var broken []*sim.Node
+		others := slices.DeleteFunc(slices.Clone(s.Nodes), func(m *sim.Node) bool { return m == n })
+		for position, i := range s.Rand.Perm(len(others)) {
+			if !isBroken(position, s.Rand.IntN(2)) {
+				continue
+			}
+			peer := others[i]
+			broken = append(broken, peer)
+
+			const incoming, outgoing = 1, 2
+			directions := 1 + s.Rand.IntN(3)
+			if directions&incoming != 0 {
+				s.Net.Cut(peer.Name, n.Name)
+			}
+			if directions&outgoing != 0 {
+				s.Net.Cut(n.Name, peer.Name)
+			}
+		}
+
+		s.Net.After(faultTime/2, func() {
+			for _, peer := range broken {
+				s.Net.Cut(peer.Name, n.Name)
+				s.Net.Cut(n.Name, peer.Name)
+				peer.LinkBreaks(n)
+				n.LinkBreaks(peer)
+			}
+		})
+		return s.Heal
+	}
+}
+
+// The phases of a case.
+const warmUp, faultTime, recoveryTime = 2 * time.Second, 6 * time.Second, 2 * time.Second
+
 // availabilityCase is a cluster with three replicas, and what happens to it.
 type availabilityCase struct {
 	nodes, zones int
@@ -113,6 +156,8 @@ type availabilityCase struct {
 	// changeAfter is the time from the start of the fault to the change. It may be negative.
 	changeAfter time.Duration
 	roundTrip   time.Duration
+	// contendedBucket, if set, has concurrent writers of one key from the change on.
+	contendedBucket string
 }
 
 func (c availabilityCase) String() string {
@@ -125,6 +170,7 @@ type availabilityTrial struct {
 	entries []*sim.Node // the nodes that are healthy members throughout
 	clients int         // that have not ended
 
+	contentionEnd   time.Duration
 	hasDistantMoves bool
 	hasCPUQuota     bool
 }
@@ -133,9 +179,15 @@ func (a *availabilityTrial) entryNode() *sim.Node {
 	return a.entries[a.cluster.Rand.IntN(len(a.entries))]
 }
 
+func (a *availabilityTrial) startClient(kind requestKind, bucket string) {
+	client := &oneShotClient{trial: a, kind: kind, bucket: bucket,
+		contexts: map[string][]byte{}, sums: map[string]int{}}
+	a.clients++
+	client.next()
+}
+
 // run simulates the case. The caller checks Failure.
 func (c availabilityCase) run(t testing.TB, seed uint64) *sim.Cluster {
-	const warmUp, faultTime, recovery = 2 * time.Second, 6 * time.Second, 2 * time.Second
 	s := sim.New(t, seed, func(setup *sim.Setup) {
 		*setup = sim.Setup{Nodes: c.nodes, Zones: c.zones, Replicas: 3, Spares: 1, Bootstraps: true,
 			Moves: true, IsNew: true, CAS: true, Cold: c.fault.name == "unreachable tier",
@@ -160,17 +212,22 @@ func (c availabilityCase) run(t testing.TB, seed uint64) *sim.Cluster {
 	}
 	for _, kind := range requestKinds {
 		for _, bucket := range kind.buckets {
-			client := &oneShotClient{trial: a, kind: kind, bucket: bucket,
-				contexts: map[string][]byte{}, sums: map[string]int{}}
-			a.clients++
-			client.next()
+			a.startClient(kind, bucket)
 		}
+	}
+	if c.contendedBucket != "" {
+		s.Net.After(warmUp+c.changeAfter, func() {
+			a.contentionEnd = s.Net.Now() + contentionTime
+			for range contendingClients {
+				a.startClient(contendedPut, c.contendedBucket)
+			}
+		})
 	}
 	s.RunFor(warmUp)
 	end := c.fault.begin(s, members[0])
 	s.RunFor(faultTime)
 	end()
-	s.RunFor(recovery)
+	s.RunFor(recoveryTime)
 	s.Ending = true
 	if !s.RunAtMost(2*oneShotTimeout, func() bool { return a.clients == 0 }) {
 		s.Failf("%d requests have no response", a.clients)
@@ -221,7 +278,8 @@ func availabilityMatrix() (all []availabilityCase) {
 		for _, nodes := range []int{3, 5, 9} {
 			for _, zones := range []int{0, 3} {
 				for _, change := range changesOf(nodes) {
-					all = append(all, availabilityCase{nodes, zones, fault, change, time.Second, localRoundTrip})
+					all = append(all, availabilityCase{nodes: nodes, zones: zones, fault: fault, change: change,
+						changeAfter: time.Second, roundTrip: localRoundTrip})
 				}
 			}
 		}
@@ -246,13 +304,12 @@ func drawAvailabilityCase(seed uint64) availabilityCase {
 func TestAvailabilitySimulation(t *testing.T) {
 	first := testform.Seed(t)
 	for i := range testform.Size[uint64](1, 2, 24) {
-		t.Run(fmt.Sprint(i), func(t *testing.T) { checkAvailability(t, first+i) })
+		t.Run(fmt.Sprint(i), func(t *testing.T) { drawAvailabilityCase(first+i).check(t, first+i) })
 	}
 }
 
-func checkAvailability(t *testing.T, seed uint64) {
+func (c availabilityCase) check(t *testing.T, seed uint64) {
 	t.Parallel()
-	c := drawAvailabilityCase(seed)
 	if s := c.run(t, seed); s.Failure != "" {
 		t.Errorf("KVD_TEST_SEED=%d: %v after %v, round trip %v: %s", seed, c, c.changeAfter, c.roundTrip, s.Failure)
 	}
@@ -263,8 +320,50 @@ func TestAvailabilityBetweenPhasesOfAMove(t *testing.T) {
 	if ring.Partitions == 1024 {
 		t.Skip("the seeds need the build tag fewpartitions")
 	}
-	t.Run("only a former owner has the note of a write", func(t *testing.T) { checkAvailability(t, 1237) })
-	t.Run("a move begins during a read repair", func(t *testing.T) { checkAvailability(t, 1248) })
-	t.Run("a scan hedges to a member that has left", func(t *testing.T) { checkAvailability(t, 3978841768) })
-	t.Run("two replicas of a scan have another epoch", func(t *testing.T) { checkAvailability(t, 1735590541) })
+	const ms, us = time.Millisecond, time.Microsecond
+	for _, c := range []struct {
+		name                   string
+		seed                   uint64
+		nodes, zones           int
+		fault                  string
+		change                 ring.Verb
+		changeAfter, roundTrip time.Duration
+	}{
+		{"only a former owner has the note of a write", 1237, 4, 0, "slow reads", ring.Remove, 26 * ms, 52452 * us},
+		{"a move begins during a read repair", 1248, 9, 2, "crash", ring.Join, 2435 * ms, localRoundTrip},
+		{"a scan hedges to a member that has left", 3978841768, 4, 0, "no outgoing messages", ring.Remove,
+			-390 * ms, 39791 * us},
+		{"two replicas of a scan have another epoch", 1735590541, 4, 2, "read-only disk", ring.Join,
+			464 * ms, localRoundTrip},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			availabilityCase{nodes: c.nodes, zones: c.zones, fault: faultNamed(c.fault), change: c.change,
+				changeAfter: c.changeAfter, roundTrip: c.roundTrip}.check(t, c.seed)
+		})
+	}
+}
+
+func faultNamed(name string) nodeFault {
+	return nodeFaults[slices.IndexFunc(nodeFaults, func(f nodeFault) bool { return f.name == name })]
+}
+
+// A write without a context needs a second round if a replica has a value that its coordinator
+// lacks. By then, a move may have taken the partition away from that coordinator.
+func TestAvailabilityOfContendedKeysDuringAMove(t *testing.T) {
+	if ring.Partitions == 1024 {
+		t.Skip("the seeds need the build tag fewpartitions")
+	}
+	noFault := nodeFault{"no fault", func(s *sim.Cluster, _ *sim.Node) func() { return s.Heal }}
+	for _, bucket := range allBuckets {
+		for _, fault := range []nodeFault{noFault, faultNamed("half of the links broken")} {
+			for seed := range uint64(6) {
+				c := availabilityCase{nodes: 3 + int(seed)/2, fault: fault, change: ring.Join,
+					changeAfter: time.Second, roundTrip: localRoundTrip, contendedBucket: bucket}
+				if c.nodes > 3 && seed%2 == 1 {
+					c.change = ring.Remove
+				}
+				t.Run(fmt.Sprint(bucket, "/", c), func(t *testing.T) { c.check(t, seed) })
+			}
+		}
+	}
 }

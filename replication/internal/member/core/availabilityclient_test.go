@@ -50,6 +50,17 @@ var requestKinds = []requestKind{
 	{"transaction", atomicBuckets, wire.Op{Kind: wire.KindTransact}},
 }
 
+// contendedPut is sent by several clients to the same key, without a pause, so that many of the
+// writes need a second round. The key changes often, because the simulator's checks take time with
+// the square of a key's writes.
+var contendedPut = requestKind{"contended put", allBuckets, wire.Op{Kind: wire.KindWrite}}
+
+const (
+	contendingClients = 6
+	contentionTime    = 2 * time.Second
+	contentionPerKey  = 20 * time.Millisecond
+)
+
 // oneShotClient sends requests of one kind through any healthy node, and repeats none of them.
 type oneShotClient struct {
 	trial    *availabilityTrial
@@ -67,7 +78,7 @@ const (
 	maxWait = 3 * time.Second
 )
 
-// key returns a key that only this client writes. A reader uses those of the plain puts.
+// key returns a key that only clients of this kind write. A reader uses those of the plain puts.
 func (c *oneShotClient) key(number int) string {
 	writer := c.kind.name
 	if kind := c.kind.op.Kind; kind == wire.KindRead || kind == wire.KindPage {
@@ -94,14 +105,31 @@ func (c *oneShotClient) request(key string) *wire.Op {
 	return &op
 }
 
+func (c *oneShotClient) isContending() bool { return c.kind.name == contendedPut.name }
+
+func (c *oneShotClient) nextKey() string {
+	s := c.trial.cluster
+	if c.isContending() {
+		return c.key(int(s.Net.Now() / contentionPerKey))
+	}
+	return c.key(s.Rand.IntN(keysPerClient))
+}
+
+func (c *oneShotClient) pause() time.Duration {
+	if c.isContending() {
+		return 0
+	}
+	return time.Duration(c.trial.cluster.Rand.IntN(200)) * time.Millisecond
+}
+
 func (c *oneShotClient) next() {
 	s := c.trial.cluster
-	if s.Ending {
+	if s.Ending || c.isContending() && s.Net.Now() > c.trial.contentionEnd {
 		c.trial.clients--
 		return
 	}
 	c.sent++
-	key, entry, began := c.key(s.Rand.IntN(keysPerClient)), c.trial.entryNode(), s.Net.Now()
+	key, entry, began := c.nextKey(), c.trial.entryNode(), s.Net.Now()
 	op := c.request(key)
 	s.Send(entry, op, oneShotTimeout, func(response []byte) {
 		took := s.Net.Now() - began
@@ -112,7 +140,7 @@ func (c *oneShotClient) next() {
 			s.Failf("S18: the %s of %s through %s takes %v, with the error %v", c.kind.name, key, entry.ID, took, err)
 		}
 		s.Counters["requests"]++
-		s.Net.After(time.Duration(s.Rand.IntN(200))*time.Millisecond, c.next)
+		s.Net.After(c.pause(), c.next)
 	})
 }
 

@@ -8,6 +8,7 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -63,5 +64,33 @@ func TestBusyNodeGivesItsPeersMoreTime(t *testing.T) {
 				t.Errorf("got %+v", r)
 			}
 		})
+	}
+}
+
+// Requests that only waited for a dead leader counted as load, which gave that leader more time.
+func TestWaitingRequestsDoNotDelayAFailover(t *testing.T) {
+	l := newSteadyLoad(t, 3)
+	key := []byte("atomic/popular")
+	read := func(at *sim.Node, done func()) {
+		l.Send(at, &wire.Op{Kind: wire.KindRead, Key: key}, 10*time.Second, func(response []byte) {
+			if _, err := wire.DecodeAnswer(response); err != nil {
+				t.Errorf("a read fails: %v", err)
+			}
+			done()
+		})
+	}
+	owners := l.Nodes[0].Core.Env.Place.Owners(ring.PartitionOf(key))
+	leader, entry := l.ByID[owners[0]], l.ByID[owners[1]]
+	read(entry, func() {})
+	l.RunFor(time.Second)
+
+	leader.Crash()
+	began, left := l.Net.Now(), 3000
+	for range left {
+		read(entry, func() { left-- })
+	}
+	l.RunAtMost(time.Minute, func() bool { return left == 0 })
+	if took := l.Net.Now() - began; took > 400*time.Millisecond {
+		t.Errorf("the failover takes %v", took)
 	}
 }

@@ -52,6 +52,8 @@ type Env struct {
 	// StartedEmpty is set while the store has the catch-up marker. Package repair clears it.
 	StartedEmpty bool
 
+	resignations map[ring.Partition]resignation
+
 	Ops    map[uint64]Operation // in progress, by ID
 	timers timers
 	lastID uint64

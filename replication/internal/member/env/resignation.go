@@ -1,0 +1,64 @@
+package env
+
+import (
+	"time"
+
+	"kvd/replication/cas"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// An owner whose links are partly broken can reply to the node that forwards a request, and still
+// reach too few replicas to complete it. Neither node can tell alone whether that owner or its
+// peers have failed. The owner therefore resigns: it asks the forwarder to replace it. If the other
+// owners reply to the forwarder, it treats the one that has resigned like a silent one. Otherwise
+// it keeps waiting, as the owner does in any case.
+
+// resignation is the latest one that this node has received for a partition.
+type resignation struct {
+	owner ring.NodeID
+	at    time.Duration
+}
+
+// Nominate asks a node to replace the leader of a partition. The message is a Paxos response for
+// round 0, which no leader uses, so that the earliest releases ignore it.
+func (e *Env) Nominate(to ring.NodeID, part ring.Partition, leader ring.NodeID) {
+	m := cas.Message{Kind: cas.Confirmed, Holder: version.MakeActor(leader.Number(), 0)}
+	e.Send(to, ClassRequest, &Message{Kind: MsgPaxos, Part: part, Body: m.AppendTo(nil)})
+}
+
+// ResignIfCutOff tells the node that has forwarded a request if this node reaches no majority of
+// the owners.
+func (e *Env) ResignIfCutOff(from Origin, part ring.Partition) {
+	isCutOffFrom := func(id ring.NodeID) bool { return !e.Reachable(id) || e.IsSilent(id) }
+	if from.Node != "" && !isCutOffFrom(from.Node) && !e.hasQuorumWithout(part, isCutOffFrom) {
+		e.Nominate(from.Node, part, e.Self)
+	}
+}
+
+// NoteResignation records that an owner has nominated its own replacement.
+func (e *Env) NoteResignation(owner ring.NodeID, part ring.Partition) {
+	if e.resignations == nil {
+		e.resignations = make(map[ring.Partition]resignation)
+	}
+	e.resignations[part] = resignation{owner, e.Now.Since}
+
+	for _, id := range e.Place.Writers(part) {
+		e.Probe(id)
+	}
+}
+
+// AcceptResignation reports whether an owner has resigned since a request was sent to it, and a
+// majority without it replies. The owner is then suspect in all partitions.
+func (e *Env) AcceptResignation(owner ring.NodeID, part ring.Partition, sent time.Duration) bool {
+	if r := e.resignations[part]; r.owner != owner || r.at < sent {
+		return false
+	}
+
+	isExcluded := func(id ring.NodeID) bool { return id == owner || e.lacksRecentReply(id) }
+	if !e.hasQuorumWithout(part, isExcluded) {
+		return false
+	}
+	e.Link(owner).resignedUntil.raise(e.Now.Since + suspectTime)
+	return true
+}
