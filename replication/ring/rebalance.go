@@ -9,6 +9,7 @@ import (
 // View is the rebalance coordinator's knowledge of the members. When a fact is unknown, each
 // function must return the value that makes Steer wait: normally false or 0.
 type View struct {
+	Self       NodeID // the coordinator, for messages
 	Alive      func(NodeID) bool
 	Down       func(NodeID) bool   // confirmed down, not merely suspect
 	Stored     func(NodeID) uint64 // last epoch that the member reports as durable
@@ -161,7 +162,8 @@ func (s *rebalancer) startMoves(planned []Partition) {
 	for _, part := range planned {
 		o := &s.t.Parts[part]
 		if down := s.firstDown(o.From, o.To); down != "" {
-			s.wait(waitsToBegin, "partition %d waits for %s, which is down", part, down)
+			s.wait(waitsToBegin, "partition %d waits for %s, which %s", part, down,
+				s.absenceOf(down))
 			continue
 		}
 		s.noteRestore(o)
@@ -307,7 +309,16 @@ func (s *rebalancer) downSuffix(id NodeID) string {
 	if s.Alive(id) {
 		return ""
 	}
-	return ", but is down"
+	return ", but " + s.absenceOf(id)
+}
+
+// absenceOf says why a node is not alive. Gossip passes a broken link by way of other nodes, so one
+// that the coordinator cannot reach need not be down.
+func (s *rebalancer) absenceOf(id NodeID) string {
+	if s.Self == "" || s.Down(id) {
+		return "is down"
+	}
+	return fmt.Sprintf("cannot be reached from %s", s.Self)
 }
 
 // removeDeparted removes the leaving and dead members that hold no data and are not voters. A

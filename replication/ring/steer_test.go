@@ -64,6 +64,18 @@ func TestSteerWaits(t *testing.T) {
 	}
 }
 
+// Gossip keeps a node behind a broken link alive, so a wait for it must not call it down.
+func TestSteerNamesABrokenLink(t *testing.T) {
+	topo := founded(t, 4)
+	topo.Parts[0] = Ownership{Since: 1, From: []NodeID{"n1", "n2", "n3"}, To: []NodeID{"n2", "n3", "n4"},
+		Phase: Planned}
+	v := idealView(nil)
+	v.Self, v.Alive = "n1", func(id NodeID) bool { return id != "n4" }
+	if _, why := Steer(topo, v); why != "partition 0 waits for n4, which cannot be reached from n1" {
+		t.Errorf("%q", why)
+	}
+}
+
 // A move is suspended if an incoming and a remaining owner are down, while the old owners still
 // have a majority.
 func TestSteerSuspendsMoveThatBlocksWrites(t *testing.T) {

@@ -21,7 +21,7 @@ import (
 
 func init() { callerWait = 0 }
 
-// podSet runs the nodes n0 to n3 from one template, whose member list has the first few.
+// podSet runs the nodes n0 to n4 from one template, whose member list has the first few.
 type podSet struct {
 	t        *testing.T
 	template Config
@@ -34,7 +34,7 @@ func newPodSet(t *testing.T, listed int) *podSet {
 	p := &podSet{t: t, dir: t.TempDir(), template: Config{TLSDir: t.TempDir(), DrainTimeout: -1}}
 	_, err := netquic.CreateAuthority(p.template.TLSDir)
 	check(t, err)
-	for range 4 {
+	for range 5 {
 		conn, err := net.ListenPacket("udp", anyPort)
 		check(t, err)
 		defer conn.Close()
@@ -75,7 +75,10 @@ func (p *testPod) hasLogged(text string) bool {
 
 func (p *podSet) config(i int) Config {
 	c := p.template
-	c.ID, c.Zone, c.Listen = fmt.Sprint("n", i), fmt.Sprint("zone", i%3), p.addrs[i]
+	c.ID, c.Listen = fmt.Sprint("n", i), p.addrs[i]
+	if c.Join != "" { // a member list alone has the zones
+		c.Zone = fmt.Sprint("zone", i%3)
+	}
 	c.Dir = filepath.Join(p.dir, c.ID)
 	return c
 }

@@ -15,6 +15,7 @@ import (
 type peerHandler struct {
 	*replication.Cluster
 	refused chan struct{}
+	called  chan struct{} // by a member of the cluster that this node should rejoin
 	book    *addressBook
 	// Until then a restored copy at a new address ignores rejections: it looks for the other
 	// copies, and meanwhile dials the recorded addresses, where the originals may be running.
@@ -36,6 +37,9 @@ func (h *peerHandler) AdmitPeer(name, addr, rival string, claim []byte) string {
 	if rejection == "" {
 		h.book.calledFrom(name, addr)
 	}
+	if h.FormerCluster() != "" {
+		signal(h.called)
+	}
 	return rejection
 }
 
@@ -51,10 +55,14 @@ var _ netquic.PeerGate = (*peerHandler)(nil)
 func (h *peerHandler) PeerRefused(name string, byPeer bool, err error) {
 	h.Cluster.PeerRefused(name, byPeer, err)
 	if byPeer {
-		select {
-		case h.refused <- struct{}{}:
-		default: // a signal is already pending
-		}
+		signal(h.refused)
+	}
+}
+
+func signal(to chan<- struct{}) {
+	select {
+	case to <- struct{}{}:
+	default: // a signal is already pending
 	}
 }
 

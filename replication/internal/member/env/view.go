@@ -47,6 +47,9 @@ type viewKey struct {
 // PublishedTopology returns the topology of the latest View, or nil. It is safe for concurrent use.
 func (e *Env) PublishedTopology() *ring.Topology { return e.shared.view.Load().topology }
 
+// PublishedTurn returns the version of that topology. It is safe for concurrent use.
+func (e *Env) PublishedTurn() uint64 { return e.shared.view.Load().turn }
+
 // IsConnected reports whether the link to a peer is up in the latest View. It is safe for
 // concurrent use.
 func (e *Env) IsConnected(id ring.NodeID) bool {

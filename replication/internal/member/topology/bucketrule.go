@@ -171,6 +171,8 @@ func (b *bucketOp) fault(e *env.Env) error {
 		h, hasResponded := b.responses[m.ID]
 		switch {
 		case m.State == ring.Lost:
+		case hasBrokenLink(e, m.ID):
+			node = append(node, faultOf(e, m.ID))
 		case !e.Reachable(m.ID):
 			node = append(node, fmt.Sprintf("%s is down", m.ID))
 		case !hasResponded && e.Now.Since >= b.deadline:

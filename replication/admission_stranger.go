@@ -1,0 +1,119 @@
+package replication
+
+import (
+	"fmt"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/wire"
+)
+
+// A node that has lost its disk starts as it did on its first day, and so begins a new cluster.
+// Clients would mistake that for the real one. The evidence is a stranger: a node with a valid
+// certificate that is no member here, but connects to this node as its peer.
+//
+//   - A single node has begun a cluster with a random ID. It refuses clients for as long as the
+//     stranger keeps calling.
+//   - Nodes with a member list have begun a cluster with the ID of the real one. They refuse
+//     clients until they have rejoined it, or until all of them have completed the bootstrap. The
+//     latter is how an operator rebuilds a cluster on purpose.
+
+// WatchesStrangers reports whether this node may have begun a second cluster: it is the only member
+// that its cluster has ever had, or has not completed the bootstrap.
+func (c *Cluster) WatchesStrangers() bool { return c.hasAlwaysBeenAlone() || c.isBootstrapping() }
+
+func (c *Cluster) hasAlwaysBeenAlone() bool {
+	place := c.placement()
+	return place.Epoch == 1 && len(place.Members) == 1
+}
+
+// isBootstrapping reports whether this node still has the topology of its list of several members.
+func (c *Cluster) isBootstrapping() bool {
+	return c.core.Env.PublishedTurn() == 1 && len(c.placement().Members) > 1
+}
+
+// secondClusterError refuses clients of a node that another cluster counts as its member.
+type secondClusterError struct {
+	self, by, addr string
+	seen           time.Time
+	hasList        bool
+	hasData        bool
+}
+
+func (e *secondClusterError) Error() string {
+	rejoin := fmt.Sprintf("stop this node, empty its data directory and start it with --join %s",
+		e.addr)
+	if !e.hasList {
+		return fmt.Sprintf("this node is a single-node cluster, but %s at %s belongs to another "+
+			"cluster that has %s as a member; if %[3]s lost its disk, %s", e.by, e.addr, e.self,
+			rejoin)
+	}
+
+	advice := "If this node does not rejoin it within a minute, "
+	if e.hasData {
+		advice = "This node keeps the writes that it has stored since. To rejoin without them, "
+	}
+	return fmt.Sprintf("the --cluster list of %s is outdated: %s at %s belongs to a cluster that "+
+		"has grown from that list. %s%s. To build a new cluster instead, start all listed nodes",
+		e.self, e.by, e.addr, advice, rejoin)
+}
+
+func (e *secondClusterError) Unwrap() error { return wire.ErrDraining }
+
+// calledByStranger handles a non-member that takes this node for its peer.
+func (c *Cluster) calledByStranger(name string, own peerClaim, from caller) {
+	hasSameID := from.claim != nil && from.claim.cluster == own.cluster && !own.restored
+	hasOutdatedList := hasSameID && !from.claim.restored && from.claim.version > 1 &&
+		c.isBootstrapping()
+	if !hasOutdatedList && (hasSameID || !c.hasAlwaysBeenAlone()) {
+		return
+	}
+
+	err := &secondClusterError{self: string(c.options.Self), by: name, addr: from.addr,
+		seen: time.Now(), hasList: hasOutdatedList, hasData: !c.hasNoData()}
+	if c.secondCluster() == nil {
+		c.options.Logger.Error("rejecting client requests", "reason", err)
+	}
+	c.second.Store(err)
+}
+
+func (c *Cluster) hasNoData() bool {
+	return c.core.Env.Config.Empty && c.replica.ObjectsWritten() == 0
+}
+
+// secondCluster returns why clients are refused because of a stranger, or nil.
+func (c *Cluster) secondCluster() error {
+	switch err := c.second.Load(); {
+	case err == nil:
+	case err.hasList && c.isBootstrapping(), !err.hasList && time.Since(err.seen) < redialInterval:
+		return err
+	}
+	return nil
+}
+
+// FormerCluster returns the address of a member of the cluster that this node should rejoin with
+// [Cluster.Rejoin], or "". There is one if this node has no data and an outdated member list, and
+// that member has called it.
+func (c *Cluster) FormerCluster() (addr string) {
+	if err := c.second.Load(); err != nil && c.isBootstrapping() && c.hasNoData() {
+		return err.addr
+	}
+	return ""
+}
+
+// Rejoin adopts the topology with which the former cluster has responded to the plan of a join. It
+// does nothing if FormerCluster no longer returns an address.
+func (c *Cluster) Rejoin(topology []byte) {
+	adopt := func() {
+		if c.FormerCluster() == "" {
+			return
+		}
+		if err := c.core.Topology.Manager.ApplyEncoded(topology); err != nil {
+			c.options.Logger.Error("cannot rejoin the cluster", "error", err)
+		}
+	}
+
+	s := c.newStepping()
+	s.AddTasks([]env.Task{{Shard: env.Control, Run: adopt}})
+	c.drive(s)
+}
