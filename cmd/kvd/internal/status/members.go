@@ -127,6 +127,8 @@ func (v *Cluster) StuckIssue(s replication.StuckMove) Issue {
 		why, do = fmt.Sprintf("%s (%s)", why, n.EngineText()), n.EngineState().advice()
 	} else if v.lacksRoom(s.Node) {
 		why, do = "has too little disk space", "delete data, enlarge its disk, or add a node"
+	} else if peers := v.cutOffFrom(s.Node); len(peers) > 0 {
+		why, do = "cannot be reached from "+joinNodes(peers), checkNetwork
 	}
 	return Issue{Warning, string(s.Node), fmt.Sprintf("the move of %s is stuck because %s %s",
 		display.Plural(s.Partitions, "partition"), s.Node, why), do}
