@@ -2,6 +2,7 @@ package frontendtest
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -45,16 +46,66 @@ func (s heldStore) Put(ctx context.Context, key, value []byte, o client.WriteOpt
 }
 
 // The kernel tells how a connection was closed, so these tests need TCP and the real clock.
-func startHeldStore(t *testing.T) (heldStore, server) {
+func startHeldStore(t *testing.T, over transport) (heldStore, heldServer) {
 	o := startLinkedCluster(t, 1)
+	if over.tlsVersion != 0 {
+		o.TLS = storetest.TLS(t)
+		o.TLS.MinVersion = over.tlsVersion
+	}
 	store := heldStore{o.Store, make(chan struct{}, 1), make(chan struct{})}
 	o.Store, o.Window = store, frontend.NewWindow(nil, nil)
 	o.Window.Take(4 * o.Window.Allowance()) // all of it
-	return store, dialects[viaRedis].serve(t, o)
+	return store, heldServer{dialects[over.protocol].serve(t, o), over}
+}
+
+// transport is how a client talks to the node.
+type transport struct {
+	protocol   protocol
+	tlsVersion uint16 // 0 without TLS
+}
+
+var transports = map[string]transport{"TCP": {viaRedis, 0}, "TLS": {viaRedis, tls.VersionTLS13}}
+
+type heldServer struct {
+	server
+	over transport
+}
+
+func (s heldServer) dial(t *testing.T) *storetest.Terminal {
+	c := storetest.Dial(t, s.Addr())
+	if s.over.tlsVersion == 0 {
+		return c
+	}
+	return storetest.Talk(t, tls.Client(c.Conn, &tls.Config{InsecureSkipVerify: true, MaxVersion: s.over.tlsVersion}))
+}
+
+func socketOf(c net.Conn) *net.TCPConn {
+	if secure, isTLS := c.(*tls.Conn); isTLS {
+		c = secure.NetConn()
+	}
+	return c.(*net.TCPConn)
 }
 
 // reset closes a connection as Jedis does.
-func reset(c *net.TCPConn) error { return errors.Join(c.SetLinger(0), c.Close()) }
+func reset(c net.Conn) error { return errors.Join(socketOf(c).SetLinger(0), c.Close()) }
+
+// closeWrite is like Close, which over TLS sends an alert first, but lets the test see the replies.
+func closeWrite(c net.Conn) (err error) {
+	if secure, isTLS := c.(*tls.Conn); isTLS {
+		err = secure.CloseWrite()
+	}
+	return errors.Join(err, socketOf(c).CloseWrite())
+}
+
+// overEachTransport runs the parallel subtests of a case.
+func overEachTransport(t *testing.T, name string, test func(t *testing.T, over transport)) {
+	for transportName, over := range transports {
+		t.Run(name+"/"+transportName, func(t *testing.T) {
+			t.Parallel()
+			test(t, over)
+		})
+	}
+}
 
 func TestDelayedWriteOfAClientThatHasGivenUpUndoesNothing(t *testing.T) {
 	testform.Slow(t)
@@ -69,19 +120,18 @@ func TestDelayedWriteOfAClientThatHasGivenUpUndoesNothing(t *testing.T) {
 		// The timeout of a command with this many keys restarts at each step.
 		"MSET": {"MSET slow v " + manyPairs(18) + "key old\r\n", false},
 	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			store, s := startHeldStore(t)
-			impatient := storetest.Dial(t, s.Addr())
+		overEachTransport(t, name, func(t *testing.T, over transport) {
+			store, s := startHeldStore(t, over)
+			impatient := s.dial(t)
 			impatient.Send(c.request)
 			<-store.held
 			time.Sleep(3 * time.Second)
-			if conn := impatient.Conn.(*net.TCPConn); c.resets {
-				_ = reset(conn)
+			if c.resets {
+				_ = reset(impatient.Conn)
 			} else {
-				_ = conn.CloseWrite() // like Close, but the test sees the refusal
+				_ = closeWrite(impatient.Conn)
 			}
-			other := storetest.Dial(t, s.Addr())
+			other := s.dial(t)
 			exchange{"SET key new\r\n", "+OK\r\n"}.run(other)
 			close(store.release)
 			if c.resets {
@@ -115,6 +165,33 @@ func manyPairs(n int) (pairs string) {
 	return pairs
 }
 
+func pingAndClose(c net.Conn) error {
+	_, err := io.WriteString(c, "PING\r\n")
+	return errors.Join(err, c.Close())
+}
+
+func TestTimeoutOfAMemcachedClientIsRecognized(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	for _, version := range []uint16{0, tls.VersionTLS12, tls.VersionTLS13} {
+		t.Run(tls.VersionName(version), func(t *testing.T) {
+			t.Parallel()
+			store, s := startHeldStore(t, transport{viaMemcached, version})
+			impatient := s.dial(t)
+			impatient.Send("set slow 0 0 1\r\nv\r\nset key 0 0 3\r\nold\r\n")
+			<-store.held
+			time.Sleep(3 * time.Second)
+			_ = closeWrite(impatient.Conn)
+
+			other := s.dial(t)
+			exchange{"set key 0 0 3\r\nnew\r\n", "STORED\r\n"}.run(other)
+			close(store.release)
+			_, _ = io.ReadAll(impatient.In) // until the session has ended
+			exchange{"get key\r\n", "VALUE key 0 3\r\nnew\r\n"}.run(other)
+		})
+	}
+}
+
 // The idiom "(cat commands; sleep 1) | nc" closes the connection without having timed out. The node
 // looks at it again only when a timeout would have been possible.
 func TestScriptThatSleepsAndClosesLosesNoDelayedWrite(t *testing.T) {
@@ -122,23 +199,23 @@ func TestScriptThatSleepsAndClosesLosesNoDelayedWrite(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		sleep time.Duration
-		close func(*net.TCPConn) error
+		close func(net.Conn) error
 		last  string
 	}{
-		"closes at once":          {0, (*net.TCPConn).Close, ""},
-		"closes later":            {time.Second, (*net.TCPConn).Close, ""},
-		"half-closes later":       {time.Second, (*net.TCPConn).CloseWrite, ""},
+		"sends more, and closes":  {3 * time.Second, pingAndClose, "PING\r\n"},
+		"closes at once":          {0, net.Conn.Close, ""},
+		"closes later":            {time.Second, net.Conn.Close, ""},
+		"half-closes later":       {time.Second, closeWrite, ""},
 		"resets later":            {time.Second, reset, ""},
-		"quits, and closes later": {3 * time.Second, (*net.TCPConn).Close, "QUIT\r\n"},
+		"quits, and closes later": {3 * time.Second, net.Conn.Close, "QUIT\r\n"},
 	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			store, s := startHeldStore(t)
-			script, other := storetest.Dial(t, s.Addr()), storetest.Dial(t, s.Addr())
+		overEachTransport(t, name, func(t *testing.T, over transport) {
+			store, s := startHeldStore(t, over)
+			script, other := s.dial(t), s.dial(t)
 			script.Send("SET slow v\r\nSET a 1\r\nSET b 1\r\nMSET c 1 last 1\r\n" + c.last)
 			sent := time.Now()
 			time.Sleep(c.sleep)
-			_ = c.close(script.Conn.(*net.TCPConn))
+			_ = c.close(script.Conn)
 			if c.last == "" && time.Since(sent) > 1400*time.Millisecond {
 				close(store.release)
 				t.Skip("the machine has delayed the script until it looks like a timeout")
