@@ -75,11 +75,14 @@ func (lm *Mode) chooseLeader(part ring.Partition, isAvoided func(ring.NodeID) bo
 }
 
 // passOver turns from an owner that ignores its nominations, such as one that is not ready yet, to
-// the next one.
+// the next one. If there is none, this node leads, even though it would rather yield.
 func (lm *Mode) passOver(owner ring.NodeID, part ring.Partition) {
 	isAvoided := func(id ring.NodeID) bool { return id == owner }
-	if next := lm.chooseLeader(part, isAvoided); next != "" {
+	switch next := lm.chooseLeader(part, isAvoided); {
+	case next != "":
 		lm.leaders[part] = next
+	case lm.mayLead(part) && lm.env.HasSteadyQuorum(part):
+		lm.leaders[part] = lm.env.Self
 	}
 }
 
@@ -109,6 +112,12 @@ func (l *leadOp) isPausing(e *env.Env) bool {
 	winner := l.mode.leaders[l.part]
 	isReplaceable := e.IsSilent(winner) || e.Verdict(winner) == verdict.Slow
 	return e.Now.Since < l.next && !(l.hasLostOnce && isReplaceable)
+}
+
+// pausesBeyond reports whether such a pause prevents a round of this node until after t.
+func (lm *Mode) pausesBeyond(part ring.Partition, t time.Duration) bool {
+	l := lm.leads.get(part)
+	return l != nil && l.lead.Round == 0 && l.isPausing(lm.env) && l.next > t
 }
 
 func (l *leadOp) mayBeginRound(e *env.Env) bool {

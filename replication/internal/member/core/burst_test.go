@@ -84,7 +84,7 @@ func TestWaitingRequestsDoNotDelayAFailover(t *testing.T) {
 	read(entry, func() {})
 	l.RunFor(time.Second)
 
-	leader.Crash()
+	leader.Paused = true
 	began, left := l.Net.Now(), 3000
 	for range left {
 		read(entry, func() { left-- })

@@ -1,6 +1,7 @@
 package env
 
 import (
+	"slices"
 	"time"
 
 	"kvd/replication/cas"
@@ -31,7 +32,10 @@ func (e *Env) Nominate(to ring.NodeID, part ring.Partition, leader ring.NodeID) 
 // the owners.
 func (e *Env) ResignIfCutOff(from Origin, part ring.Partition) {
 	isCutOffFrom := func(id ring.NodeID) bool { return !e.Reachable(id) || e.IsSilent(id) }
-	if from.Node != "" && !isCutOffFrom(from.Node) && !e.hasQuorumWithout(part, isCutOffFrom) {
+	if from.Node == "" || !slices.ContainsFunc(e.Place.Writers(part), isCutOffFrom) {
+		return
+	}
+	if !isCutOffFrom(from.Node) && !e.hasQuorumWithout(part, isCutOffFrom) {
 		e.Nominate(from.Node, part, e.Self)
 	}
 }
