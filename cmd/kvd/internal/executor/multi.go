@@ -1,12 +1,14 @@
 package executor
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"slices"
 	"sync/atomic"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/lsm/budget"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 )
@@ -20,7 +22,7 @@ const (
 	multiWorkers = 64
 )
 
-// isDivisibleMulti reports whether c is a MULTI that runs command by command whenever it cannot
+// isDivisibleMulti reports whether c is a MULTI that runs in steps whenever it cannot
 // have a transaction. A MULTI on one key needs none to be atomic.
 func isDivisibleMulti(c *frontend.Command) bool {
 	return c.Multi != nil && !frontend.HaveOneKey(c.Keys)
@@ -32,16 +34,18 @@ type multi struct {
 	ctx        context.Context
 	commands   frontend.Multi
 	plan       []frontend.Command
+	seen       revisions
 	failure    atomic.Pointer[error] // the first failure of the store; no command starts after it
 	hasWritten atomic.Bool           // a command has, or may have, changed a key
 }
 
-// runMulti checks the commands of a MULTI as a whole, and then applies them one by one. If it fails
+// runMulti checks the commands of a MULTI as a whole, and then applies them in steps. If it fails
 // before it has changed anything, it returns the error, so that the client can retry the MULTI.
 func (x *Executor) runMulti(ctx context.Context, c *frontend.Command) error {
 	m := multi{x: x, ctx: ctx, commands: c.Multi, plan: c.Multi.Plan()}
 	if len(m.plan) > 1 || isDivisibleMulti(c) { // a single write checks itself
-		err := x.check(ctx, m.plan)
+		var err error
+		m.seen, err = x.check(ctx, m.plan)
 		c.Options.Meter.Keep(0) // the commands reserve their memory again
 		if err != nil {
 			return err
@@ -55,13 +59,68 @@ func (x *Executor) runMulti(ctx context.Context, c *frontend.Command) error {
 	return nil
 }
 
-// apply runs the commands. Those on one hash tag go to the same worker, which keeps their order. A
-// command that spans workers waits for all commands before it.
+// step is a range of the plan: one command, or adjacent ones that take effect together.
+type step struct{ from, to int }
+
+// stepsOf divides a plan into steps. A single step would be the transaction that has just failed.
+func stepsOf(plan []frontend.Command, hasLeaders bool) (steps []step) {
+	var stepTag []byte // nil if the last step cannot be continued
+	for i := range plan {
+		c := &plan[i]
+		var tag []byte
+		switch {
+		case !hasLeaders || mayAccessAnyKey(c, hasLeaders) || !frontend.HaveOneTag(c.Keys):
+		case len(c.Keys) == 0: // such as PING
+			tag = stepTag
+		default:
+			tag = ring.Tag(c.Keys[0])
+		}
+
+		if tag != nil && bytes.Equal(tag, stepTag) {
+			steps[len(steps)-1].to++
+		} else {
+			steps = append(steps, step{i, i + 1})
+		}
+		stepTag = tag
+	}
+
+	if hasLeaders && len(steps) == 1 {
+		return stepsOf(plan, false)
+	}
+	return steps
+}
+
+func (m *multi) keysOf(s step) (keys [][]byte) {
+	for _, c := range m.plan[s.from:s.to] {
+		keys = appendKeys(keys, c.Keys)
+	}
+	return keys
+}
+
 func (m *multi) apply() {
-	queues := make([][]int, multiWorkers)
+	steps := stepsOf(m.plan, m.x.hasLeaders())
+	if len(m.plan) > MaxSequential {
+		m.runConcurrently(steps)
+		return
+	}
+
+	for len(steps) > 0 && m.failure.Load() == nil {
+		reads := m.leadingReads(steps)
+		end := max(len(reads), 1)
+		for _, s := range steps[m.shareReads(reads):end] {
+			m.run(s)
+		}
+		steps = steps[end:]
+	}
+}
+
+// runConcurrently gives the steps on one hash tag to the same worker, which keeps their order. A
+// step that spans workers waits for all steps before it.
+func (m *multi) runConcurrently(steps []step) {
+	queues := make([][]step, multiWorkers)
 	window := m.x.window
 	drain := func() {
-		busy := slices.DeleteFunc(slices.Clone(queues), func(l []int) bool { return len(l) == 0 })
+		busy := slices.DeleteFunc(slices.Clone(queues), func(l []step) bool { return len(l) == 0 })
 		for len(busy) > 0 {
 			done := window.Widen(m.ctx, len(busy), window.Command,
 				func(n int) { m.runQueues(busy[:n]) })
@@ -70,23 +129,23 @@ func (m *multi) apply() {
 		clear(queues)
 	}
 	hasLeaders := m.x.hasLeaders()
-	for i := range m.plan {
-		c := &m.plan[i]
+	for _, s := range steps {
+		c := &m.plan[s.from]
 		worker, ok := workerOf(c.Keys)
-		if ok && len(m.plan) > MaxSequential && !mayAccessAnyKey(c, hasLeaders) {
-			queues[worker] = append(queues[worker], i)
+		if ok && !mayAccessAnyKey(c, hasLeaders) {
+			queues[worker] = append(queues[worker], s)
 			continue
 		}
 		drain()
-		m.run(i)
+		m.run(s)
 	}
 	drain()
 }
 
-func (m *multi) runQueues(queues [][]int) {
+func (m *multi) runQueues(queues [][]step) {
 	frontend.Concurrently(len(queues), func(worker int) {
-		for _, i := range queues[worker] {
-			m.run(i)
+		for _, s := range queues[worker] {
+			m.run(s)
 		}
 	})
 }
@@ -103,15 +162,48 @@ func workerOf(keys [][]byte) (worker int, ok bool) {
 	return worker, true
 }
 
-func (m *multi) run(i int) {
-	if m.failure.Load() != nil {
+// run executes a step. If its commands cannot share a transaction, they run one by one.
+func (m *multi) run(s step) {
+	if s.to > s.from+1 && !isRefusedTogether(m.try(s, m.executeTogether)) {
 		return
 	}
-	err := m.commands.Run(i, func(c frontend.Command) error {
-		c.Options.IsBestEffort = true
-		return m.x.execute(m.ctx, &c)
+	for i := s.from; i < s.to; i++ {
+		_ = m.try(step{i, i + 1}, m.executeAlone) // the error is part of the reply
+	}
+}
+
+func (m *multi) executeAlone(c frontend.Command) error {
+	c.Options.IsBestEffort = true
+	return m.x.execute(m.ctx, &c)
+}
+
+func (m *multi) executeTogether(c frontend.Command) error {
+	return c.Options.Meter.Retry(m.ctx, func() error {
+		return m.x.runAtomic(m.ctx, &c, jobOf(&c, true))
 	})
-	if !m.plan[i].Options.IsReadOnly && (err == nil || frontend.IsInDoubt(err)) {
+}
+
+// isRefusedTogether reports whether a transaction has written nothing, for a reason that its
+// commands may not have by themselves, such as its size.
+func isRefusedTogether(err error) bool {
+	return err != nil && !frontend.IsInDoubt(err) &&
+		(!isOutage(err) || errors.Is(err, budget.ErrExhausted))
+}
+
+// try passes the commands of a step to execute, unless an earlier step has failed.
+func (m *multi) try(s step, execute func(frontend.Command) error) error {
+	if m.failure.Load() != nil {
+		return nil
+	}
+	err := m.commands.Run(s.from, s.to, execute)
+	if s.to > s.from+1 && isRefusedTogether(err) {
+		m.commands.Forget(s.from, s.to)
+		return err
+	}
+
+	isWriter := func(c frontend.Command) bool { return !c.Options.IsReadOnly }
+	mayBeApplied := err == nil || frontend.IsInDoubt(err)
+	if mayBeApplied && slices.ContainsFunc(m.plan[s.from:s.to], isWriter) {
 		m.hasWritten.Store(true)
 	}
 	// An invalid command fails alone, as in Redis. After a failure of the store, going on would
@@ -119,4 +211,5 @@ func (m *multi) run(i int) {
 	if err != nil && !errors.Is(err, client.ErrNotLinearizable) {
 		m.failure.CompareAndSwap(nil, &err)
 	}
+	return err
 }

@@ -82,9 +82,9 @@ func TestOnlyIndependentCommandsAreConcurrent(t *testing.T) {
 		}{
 			{"atomic", "set {job}data; set other; set {x}a; set {job}ready", 16, "[0 3][1][2]"},
 			{"other", "set {job}data; set other; set {x}a; set {job}ready", 16, "[0][1][2]"},
-			{"atomic", "get a; set a; get b; set b; set b", 16, "[0]"},
+			{"atomic", "get a; set a; get b; set b; set b", 16, "[0][2]"},
 			{"atomic", "get a; get b; set a; set b; set b", 16, "[0][1 3 4]"},
-			{"atomic", "get a; get b; get a; get b; get a", 16, "[0][1]"},
+			{"atomic", "get a; get b; get a; get b; get a", 16, "[0 2 4][1]"},
 			// No command overtakes one that has several hash tags.
 			{"atomic", "del a b; del c b", 16, "[0]"},
 			{"atomic", "del a b; set a; set c", 16, "[0][2]"},

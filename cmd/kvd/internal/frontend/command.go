@@ -41,9 +41,11 @@ type Multi interface {
 	// Plan returns the commands for a simulation. Their Do reserves the memory of the replies in
 	// the Meter of the MULTI, but does not keep them.
 	Plan() []Command
-	// Run passes the command at index i of the plan to execute, and keeps its reply and its error.
-	// It may be called concurrently.
-	Run(i int, execute func(c Command) error) error
+	// Run passes the commands from index from up to index to of the plan to execute, as one, and
+	// keeps their replies and their error. It may be called concurrently for different commands.
+	Run(from, to int, execute func(c Command) error) error
+	// Forget discards what Run has kept for those commands.
+	Forget(from, to int)
 	// Reply writes the replies, including those of the commands that were not run.
 	Reply()
 }

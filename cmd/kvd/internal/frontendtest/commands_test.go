@@ -168,6 +168,7 @@ type bench struct {
 	injector
 	*frontEnds
 	bucket           string
+	isCluster        bool
 	admin            *connection // sets and reads the keys, without faults
 	clients          map[protocol]*connection
 	now              state     // what the keys hold
@@ -177,7 +178,7 @@ type bench struct {
 }
 
 func newBench(t *testing.T, bucket string, isCluster bool) *bench {
-	b := &bench{t: t, bucket: bucket}
+	b := &bench{t: t, bucket: bucket, isCluster: isCluster}
 	o := frontend.Options{Bucket: bucket}
 	if isCluster {
 		p := startCluster(t, 1, 1, b.inject).process(0)
@@ -279,6 +280,7 @@ func (b *bench) observe(mayHaveChanged func(key string) bool) state {
 // prepare makes the reads that a request depends on.
 func (b *bench) prepare(c *connection, q request) request {
 	q.commands = slices.Clone(q.commands)
+	q.hasSteps = b.isCluster && b.bucket == atomicBucket
 	for i, cmd := range q.commands {
 		if strings.Contains(cmd.line, "$version") {
 			c.version = "1"

@@ -1,0 +1,121 @@
+package executor
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/client"
+)
+
+// Reads that run concurrently could see a later write in one key and miss an earlier one in the
+// next. They are as good as reads in order, however, if their keys have had the same revisions
+// before and after. A MULTI therefore runs its reads concurrently, compares the revisions, and
+// repeats the reads that may be out of order.
+
+const (
+	// minSharedReads is the fewest steps for which that saves round trips.
+	minSharedReads = 4
+	// maxComparedBytes limits the values, because reading a revision also transfers the value.
+	maxComparedBytes = 1 << 20
+)
+
+// revisions has the revision of each key at some earlier time.
+type revisions map[string]uint64
+
+// leadingReads returns the first steps, as far as they read only keys whose revisions are known.
+func (m *multi) leadingReads(steps []step) []step {
+	isUnknown := func(key []byte) bool {
+		_, isKnown := m.seen[string(key)]
+		return !isKnown
+	}
+	isOther := func(c frontend.Command) bool {
+		return !c.Options.IsReadOnly || c.Options.IsScript || slices.ContainsFunc(c.Keys, isUnknown)
+	}
+	for i, s := range steps {
+		if slices.ContainsFunc(m.plan[s.from:s.to], isOther) {
+			return steps[:i]
+		}
+	}
+	return steps
+}
+
+// shareReads runs steps that only read, and returns how many of the first ones are done. It gives
+// up when their keys change so often that reading in order is faster.
+func (m *multi) shareReads(steps []step) (done int) {
+	for len(steps)-done >= minSharedReads {
+		rest := steps[done:]
+		m.runConcurrently(rest)
+		if m.failure.Load() != nil {
+			break
+		}
+
+		ordered := countOrdered(m.findChanged(rest))
+		done += ordered
+		if ordered < minSharedReads {
+			break
+		}
+	}
+
+	for _, s := range steps[done:] {
+		m.commands.Forget(s.from, s.to)
+	}
+	if failure := m.failure.Load(); failure != nil { // the reply must show it, and no later result
+		s := steps[done]
+		_ = m.commands.Run(s.from, s.to, func(frontend.Command) error { return *failure })
+	}
+	return done
+}
+
+// findChanged reports for each step whether its keys may have changed since m.seen, which it
+// updates.
+func (m *multi) findChanged(steps []step) []bool {
+	var keys [][]byte
+	for _, s := range steps {
+		keys = append(keys, m.keysOf(s)...)
+	}
+	now := m.x.readRevisions(m.ctx, keys)
+
+	hasChanged := func(key []byte) bool {
+		revision, isKnown := now[string(key)]
+		return !isKnown || revision != m.seen[string(key)]
+	}
+	changed := make([]bool, len(steps))
+	for i, s := range steps {
+		changed[i] = slices.ContainsFunc(m.keysOf(s), hasChanged)
+	}
+
+	maps.Copy(m.seen, now)
+	return changed
+}
+
+// countOrdered returns how many of the first steps have results that they could have had in order.
+// Those with unchanged keys would have had the same at any time, so one other may be among them.
+func countOrdered(changed []bool) int {
+	first := slices.Index(changed, true)
+	if second := slices.Index(changed[first+1:], true); first >= 0 && second >= 0 {
+		return first + 1 + second
+	}
+	return len(changed)
+}
+
+// readRevisions omits the keys that it cannot read.
+func (x *Executor) readRevisions(ctx context.Context, keys [][]byte) revisions {
+	t := x.newEachKey(ctx, frontend.TxnOptions{IgnoresValues: true}).connect()
+	defer t.close()
+	t.readOptions = client.ReadOptions{Detail: true}
+	t.fetch(keys, maxComparedBytes)
+	return t.revisions()
+}
+
+// revisions returns those of the keys that t has fetched from a linearizable bucket.
+func (t *eachKey) revisions() revisions {
+	all := make(revisions, len(t.keys))
+	for name, k := range t.keys {
+		if k.hasRevision && k.isLinearizable {
+			all[name] = k.revision
+		}
+	}
+	return all
+}
