@@ -335,6 +335,10 @@ func TestAvailabilityBetweenPhasesOfAMove(t *testing.T) {
 			-390 * ms, 39791 * us},
 		{"two replicas of a scan have another epoch", 1735590541, 4, 2, "read-only disk", ring.Join,
 			464 * ms, localRoundTrip},
+		{"a replica rejects a read repair for its epoch", 505, 8, 3, "half of the links broken", ring.Join,
+			-603 * ms, 63832 * us},
+		{"a strict write reaches an owner long after its links broke", 262, 5, 0, "one working link", "",
+			0, localRoundTrip},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			availabilityCase{nodes: c.nodes, zones: c.zones, fault: faultNamed(c.fault), change: c.change,
