@@ -165,6 +165,25 @@ func manyPairs(n int) (pairs string) {
 	return pairs
 }
 
+// In a burst all of these pipelines are postponed, and each client has half-closed at once.
+func TestBurstOfScriptsLosesNoWrite(t *testing.T) {
+	testform.Slow(t)
+	overEachTransport(t, "half-close", func(t *testing.T, over transport) {
+		_, s := startHeldStore(t, over)
+		b := redisPipeline("SET # v", "+OK", 100)
+		var scripts []*storetest.Terminal
+		for i := range 20 {
+			scripts = append(scripts, s.dial(t))
+			scripts[i].Send(b.request(i))
+			_ = closeWrite(scripts[i].Conn)
+		}
+
+		for _, script := range scripts {
+			exchange{reply: strings.Repeat("+OK\r\n", b.keys)}.expect(script)
+		}
+	})
+}
+
 func pingAndClose(c net.Conn) error {
 	_, err := io.WriteString(c, "PING\r\n")
 	return errors.Join(err, c.Close())
