@@ -7,12 +7,14 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
 	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // bootstrapMarker marks the directory of a CA whose cluster was bootstrapped by a single node. A
@@ -120,7 +122,7 @@ func (c *memberStartup) detectRunningCluster(ctx context.Context) error {
 			continue
 		}
 		if m.Epoch > 1 {
-			c.seeds = others
+			c.seeds = withMembers(others, &m, x.ID)
 			c.isEmpty, err = replication.ClaimJoiner(c.db, x.ID)
 		}
 		return err
@@ -129,4 +131,15 @@ func (c *memberStartup) detectRunningCluster(ctx context.Context) error {
 		fmt.Errorf("%s is not a member of the cluster at %s", c.s.ID, strings.Join(others, ", ")),
 		fmt.Sprintf("to join the cluster, run: kvd --join %s --tls %s --data %s", others[0],
 			c.s.TLSDir, c.s.Dir)}
+}
+
+// withMembers adds the addresses of the members other than self. The listed node that has named
+// them may be leaving the cluster.
+func withMembers(addrs []string, m *wire.ClusterMembers, self ring.NodeID) []string {
+	for _, x := range m.Members {
+		if x.ID != self && x.State != "lost" && x.Addr != "" && !slices.Contains(addrs, x.Addr) {
+			addrs = append(addrs, x.Addr)
+		}
+	}
+	return addrs
 }
