@@ -54,8 +54,8 @@ func (e *secondClusterError) Error() string {
 		advice = "This node keeps the writes that it has stored since. To rejoin without them, "
 	}
 	return fmt.Sprintf("the --cluster list of %s is outdated: %s at %s belongs to a cluster that "+
-		"has grown from that list. %s%s. To build a new cluster instead, start all listed nodes",
-		e.self, e.by, e.addr, advice, rejoin)
+		"has grown from that list. %s%s. To build a new cluster instead, stop the old members, "+
+		"and start all listed nodes", e.self, e.by, e.addr, advice, rejoin)
 }
 
 func (e *secondClusterError) Unwrap() error { return wire.ErrDraining }
@@ -78,7 +78,7 @@ func (c *Cluster) calledByStranger(name string, own peerClaim, from caller) {
 }
 
 func (c *Cluster) hasNoData() bool {
-	return c.core.Env.Config.Empty && c.replica.ObjectsWritten() == 0
+	return c.beganWithoutData && c.replica.ObjectsWritten() == 0
 }
 
 // secondCluster returns why clients are refused because of a stranger, or nil.

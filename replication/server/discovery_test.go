@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -30,15 +31,19 @@ type podSet struct {
 	listed   int
 }
 
+// portsTried selects ports below the ephemeral range, which no client takes while a pod is stopped.
+var portsTried atomic.Uint32
+
 func newPodSet(t *testing.T, listed int) *podSet {
 	p := &podSet{t: t, dir: t.TempDir(), template: Config{TLSDir: t.TempDir(), DrainTimeout: -1}}
 	_, err := netquic.CreateAuthority(p.template.TLSDir)
 	check(t, err)
-	for range 5 {
-		conn, err := net.ListenPacket("udp", anyPort)
-		check(t, err)
-		defer conn.Close()
-		p.addrs = append(p.addrs, conn.LocalAddr().String())
+	for len(p.addrs) < 5 {
+		addr := fmt.Sprint("127.0.0.1:", 20000+(uint32(os.Getpid())*100+portsTried.Add(1))%10000)
+		if conn, err := net.ListenPacket("udp", addr); err == nil {
+			check(t, conn.Close())
+			p.addrs = append(p.addrs, addr)
+		}
 	}
 	var members []string
 	for i, addr := range p.addrs[:listed] {

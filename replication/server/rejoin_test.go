@@ -52,6 +52,39 @@ func TestOutdatedListRejoinsWhenAMemberCalls(t *testing.T) {
 	}
 }
 
+// The second node found the cluster at the first, and then waited for voters such as itself.
+func TestLostVotersRejoinOneAfterTheOther(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	p, _ := outgrownList(t)
+	p.wipe(0)
+	p.wipe(1)
+
+	for i := range 2 {
+		s := p.opened(p.start(i))
+		p.await("the rejoin", func() bool { return len(s.Status().Cluster.Members) == 5 })
+	}
+}
+
+func TestEmptyNodeRejoinsAfterARestart(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	p, joined := outgrownList(t)
+	for _, pod := range joined {
+		pod.stop()
+	}
+	p.wipe(0)
+	alone := p.start(0)
+	p.opened(alone)
+	alone.stop()
+
+	s := p.opened(p.start(0))
+	p.template.Cluster = ""
+	p.opened(p.start(3))
+	p.opened(p.start(4))
+	p.await("the rejoin", func() bool { return len(s.Status().Cluster.Members) == 5 })
+}
+
 func TestClusterIsRebuiltBesideOneOldMember(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
