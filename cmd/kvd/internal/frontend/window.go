@@ -34,6 +34,8 @@ type Window struct {
 	cluster  *replication.Cluster // may be nil
 	created  time.Time
 	burstEnd atomic.Int64 // since created: burstGap after used last fell below burstPart
+
+	delays atomic.Uint64 // see NoteDelay
 }
 
 const (
@@ -128,7 +130,7 @@ func (w *Window) adapt(part int, took time.Duration) {
 func (w *Window) Widen(ctx context.Context, wanted, partEach int, send func(n int)) int {
 	extra := min(wanted-1, w.Allowance()/partEach)
 	if 1+extra < wanted {
-		abandon.ConnOf(ctx).NoteDelay()
+		w.NoteDelay(ctx)
 	}
 	began := time.Now()
 	w.Take(extra * partEach)
@@ -137,3 +139,12 @@ func (w *Window) Widen(ctx context.Context, wanted, partEach int, send func(n in
 	w.adapt((1+extra)*partEach, time.Since(began))
 	return 1 + extra
 }
+
+// NoteDelay records that the window has postponed commands of the connection of ctx.
+func (w *Window) NoteDelay(ctx context.Context) {
+	w.delays.Add(1)
+	abandon.ConnOf(ctx).NoteDelay()
+}
+
+// Delays counts the calls of NoteDelay. It rises only during a burst.
+func (w *Window) Delays() uint64 { return w.delays.Load() }

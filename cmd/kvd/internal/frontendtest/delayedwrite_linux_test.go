@@ -54,8 +54,9 @@ func startHeldStore(t *testing.T, over transport) (heldStore, heldServer) {
 	}
 	store := heldStore{o.Store, make(chan struct{}, 1), make(chan struct{})}
 	o.Store, o.Window = store, frontend.NewWindow(nil, nil)
-	o.Window.Take(4 * o.Window.Allowance()) // all of it
-	return store, heldServer{dialects[over.protocol].serve(t, o), over}
+	taken := 4 * o.Window.Allowance() // all of it
+	o.Window.Take(taken)
+	return store, heldServer{dialects[over.protocol].serve(t, o), over, o.Window, taken}
 }
 
 // transport is how a client talks to the node.
@@ -68,7 +69,9 @@ var transports = map[string]transport{"TCP": {viaRedis, 0}, "TLS": {viaRedis, tl
 
 type heldServer struct {
 	server
-	over transport
+	over   transport
+	window *frontend.Window
+	taken  int // of window
 }
 
 func (s heldServer) dial(t *testing.T) *storetest.Terminal {
@@ -145,6 +148,25 @@ func TestDelayedWriteOfAClientThatHasGivenUpUndoesNothing(t *testing.T) {
 			exchange{"GET key\r\n", "$3\r\nnew\r\n"}.run(other)
 		})
 	}
+}
+
+// The first step of this pipeline fits into the window. The burst begins while it runs.
+func TestPipelineThatABurstHasSlowedDownUndoesNothing(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	store, s := startHeldStore(t, transports["TCP"])
+	s.window.Take(-s.taken)
+	impatient, other := s.dial(t), s.dial(t)
+	impatient.Send("SET slow v\r\n" + strings.Join(series(100, "SET k# v\r\n"), "") + "SET key old\r\n")
+	<-store.held
+	s.window.NoteDelay(t.Context())
+	time.Sleep(3 * time.Second)
+	_ = closeWrite(impatient.Conn)
+
+	exchange{"SET key new\r\n", "+OK\r\n"}.run(other)
+	close(store.release)
+	_, _ = io.ReadAll(impatient.In) // until the session has ended
+	exchange{"GET key\r\n", "$3\r\nnew\r\n"}.run(other)
 }
 
 func connectedClients(c *storetest.Terminal) (n int) {
