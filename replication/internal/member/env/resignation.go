@@ -53,13 +53,17 @@ func (e *Env) NoteResignation(owner ring.NodeID, part ring.Partition) {
 }
 
 // AcceptResignation reports whether an owner has resigned since a request was sent to it, and a
-// majority without it replies. The owner is then suspect in all partitions.
+// majority without it replies promptly. The owner is then suspect in all partitions.
 func (e *Env) AcceptResignation(owner ring.NodeID, part ring.Partition, sent time.Duration) bool {
 	if r := e.resignations[part]; r.owner != owner || r.at < sent {
 		return false
 	}
 
-	isExcluded := func(id ring.NodeID) bool { return id == owner || e.lacksRecentReply(id) }
+	// If the others have been silent here too, the whole network is slow.
+	isExcluded := func(id ring.NodeID) bool {
+		l := e.Links[id]
+		return id == owner || e.lacksRecentReply(id) || l != nil && e.Now.Since < l.steadyAt.get()
+	}
 	if !e.hasQuorumWithout(part, isExcluded) {
 		return false
 	}
